@@ -3,7 +3,8 @@
 //! Scores are computed transposed, `K Q^T`: keys are rows already, as the left side of a tile product wants them; each lane of a vector is one query,
 //! so the softmax needs no sum across lanes; and what it gives is, pair by pair of tokens, the right side of `V^T P^T`. Online softmax over [`SPAN`] tokens
 //! at a time (FlashAttention, Dao et al. 2022), for the query heads that share a KV head while their keys and values are in the cache. Queries and
-//! weights are rounded to bfloat16, as LibTorch does, and so are 8-bit keys and values times their scales.
+//! weights are rounded to bfloat16, as LibTorch does, and so are 8-bit keys and values times their scales. Where no instruction multiplies bfloat16, both sides
+//! of both products become int16 ([`int16`]), with a scale for each query, each key, and over a span for each query's weights and each element of V.
 
 #![allow(unsafe_code)]
 
@@ -14,9 +15,10 @@ use std::ops::Range;
 use crate::attention::{AttentionError, DecodeShape, context_of};
 use crate::buffer::Line;
 use crate::element::{Element, int8_halves};
+use crate::int16::{self, Scaled};
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, Simd, exp2_rough, run};
-use crate::multiply::{Block, Fetch, Multiply, NO_BLOCK, load};
+use crate::multiply::{Block, Fetch, Multiply, NO_BLOCK, load, store};
 use crate::product::put;
 use crate::slab::CellRef;
 use crate::team::{Parts, Team};
@@ -35,6 +37,8 @@ const ITEM_LINES: usize = 4096;
 const NO_SCORE: f32 = -1e30;
 /// Tokens of one step of a tile product.
 const STEP: usize = 2 * LANES;
+/// Lines of 16 elements of V over a span.
+const VALUE_TILE_LINES: usize = SPAN / STEP * LANES;
 const NOTHING: Line = Line([0; LANES]);
 
 /// Consecutive tokens of a sequence.
@@ -85,9 +89,14 @@ impl Packed {
         SPAN * self.dim_steps
     }
 
-    /// Lines of keys, then of values: `[dim_tiles, SPAN / 32 steps, 16 elements]` of 32 tokens.
+    /// Lines of the values: `[dim_tiles, SPAN / 32 steps, 16 elements]` of 32 tokens.
+    fn values(self) -> usize {
+        self.dim_tiles * VALUE_TILE_LINES
+    }
+
+    /// Lines of keys, then of values, then one for each tile of both, with its scales if it is int16.
     fn lines(self) -> usize {
-        self.keys() + self.dim_tiles * SPAN / STEP * LANES
+        self.keys() + self.values() + SPAN / LANES + self.dim_tiles
     }
 
     /// Query heads that one item may have, of `group` that share a KV head.
@@ -121,6 +130,7 @@ impl ChunkAttention {
         self.packed.resize(shape.kv_heads * spans * lines, NOTHING);
         team.chunks(&mut self.packed, lines, 1, |index, lines| {
             pack((shape, isa), packed, (index / spans, from + index % spans), &context, cell, lines);
+            run(isa, ToInt16 { packed, lines });
         });
         let (group, blocks) = (shape.heads / shape.kv_heads, chunk.tokens.div_ceil(QUERIES));
         // Where there would be fewer items than threads, heads that share a KV head go apart.
@@ -189,9 +199,30 @@ fn pack<'a>(
             }
             let place = token / STEP * LANES;
             for (tile, value) in cell_values[at..at + value_dim].chunks(LANES).enumerate() {
-                let lines = &mut values[tile * (SPAN / STEP) * LANES + place..][..value.len()];
+                let lines = &mut values[tile * VALUE_TILE_LINES + place..][..value.len()];
                 lines.iter_mut().zip(value).for_each(|(line, value)| line[token % STEP] = *value);
             }
+        }
+    }
+}
+
+/// Makes a packed span int16, for sets that do not multiply bfloat16.
+struct ToInt16<'a> {
+    packed: Packed,
+    lines: &'a mut [Line],
+}
+
+impl Kernel for ToInt16<'_> {
+    #[inline(always)]
+    fn run<S: Simd>(self, s: S) {
+        if S::PAIRS {
+            return;
+        }
+        let (keys, rest) = self.lines.split_at_mut(self.packed.keys());
+        let (values, scales) = rest.split_at_mut(self.packed.values());
+        for (tile, scales) in keys.chunks_mut(self.packed.dim_steps * LANES).chain(values.chunks_mut(VALUE_TILE_LINES)).zip(scales)
+        {
+            *scales = int16::round_tile(s, tile);
         }
     }
 }
@@ -215,14 +246,25 @@ fn halves_of<'a>((shape, isa): (&DecodeShape, Isa), cell: &'a [u8], kv_head: usi
 struct Scratch {
     /// `[heads, 2 halves of the queries, dim_steps, 16 pairs of elements]` of 16 queries.
     queries: Vec<Line>,
+    /// `[heads, 2 halves]`, where queries are int16.
+    query_scales: Vec<Line>,
     /// Weighted sums of V, `[heads, pairs of dim_tiles]`.
     sums: Vec<Block>,
     /// `[heads]`.
     running: Vec<Running>,
     /// Of one head and span, `K Q^T`.
     scores: Box<[Block; SPAN / STEP]>,
-    /// The softmax of those, `[2 halves of the queries, SPAN / 2 pairs of tokens]` of 16 queries.
-    weights: Box<[[Line; SPAN / 2]; 2]>,
+    /// The softmax of those, for each half of the queries.
+    weights: Box<[Weights; 2]>,
+}
+
+/// What the tokens of a span weigh for 16 queries.
+#[derive(Clone, Copy)]
+struct Weights {
+    /// One for each pair of tokens.
+    lines: [Line; SPAN / 2],
+    /// Where they are int16.
+    scales: Line,
 }
 
 /// The running softmax of one head, of each query: the score that weights are relative to, as a power of two, and the sum of weights.
@@ -235,10 +277,11 @@ struct Running {
 thread_local! {
     static SCRATCH: RefCell<Scratch> = RefCell::new(Scratch {
         queries: Vec::new(),
+        query_scales: Vec::new(),
         sums: Vec::new(),
         running: Vec::new(),
         scores: Box::new([NO_BLOCK; SPAN / STEP]),
-        weights: Box::new([[NOTHING; SPAN / 2]; 2]),
+        weights: Box::new([Weights { lines: [NOTHING; SPAN / 2], scales: NOTHING }; 2]),
     });
 }
 
@@ -282,12 +325,12 @@ impl Kernel for Item<'_> {
         self.scratch.sums.resize(heads * self.packed.dim_tiles.div_ceil(2), NO_BLOCK);
         self.scratch.running.clear();
         self.scratch.running.resize(heads, Running { base: [[NO_SCORE; LANES]; 2], total: [[0.0; LANES]; 2] });
-        let mut multiply = Multiply::new(self.isa);
+        let multiply = Multiply::new(self.isa);
         let begin = self.chunk.start + self.first;
         for first in (context_of(begin, self.chunk.window).start / SPAN * SPAN..begin + count).step_by(SPAN) {
             let steps = (begin + count - first).min(SPAN).div_ceil(STEP);
             for head in 0..heads {
-                self.span(s, &mut multiply, head, Span { first, steps, begin, window: self.chunk.window });
+                self.span(s, &multiply, head, Span { first, steps, begin, window: self.chunk.window });
             }
         }
         for head in 0..heads {
@@ -302,6 +345,7 @@ impl Item<'_> {
     fn place_queries<S: Simd>(&mut self, s: S, count: usize) {
         let (dim, steps) = (self.shape.head_dim, self.packed.dim_steps);
         self.scratch.queries.resize(self.heads.len() * 2 * steps * LANES, NOTHING);
+        self.scratch.query_scales.clear();
         let places = self.heads.clone().flat_map(|head| (0..2).map(move |half| (head, half)));
         for ((head, half), lines) in places.zip(self.scratch.queries.chunks_mut(steps * LANES)) {
             let first = self.first + half * LANES;
@@ -314,21 +358,25 @@ impl Item<'_> {
                 }
                 s.transpose(&by_query, lines);
             }
+            self.scratch.query_scales.push(if S::PAIRS { NOTHING } else { int16::round_panel(s, lines) });
         }
     }
 
     /// One head over one span.
     #[inline(always)]
-    fn span<S: Simd>(&mut self, s: S, multiply: &mut Multiply, head: usize, span: Span) {
+    fn span<S: Simd>(&mut self, s: S, multiply: &Multiply, head: usize, span: Span) {
         let Span { first, steps, .. } = span;
         let Packed { dim_steps, dim_tiles } = self.packed;
         let lines = &self.keys_values[(first / SPAN - self.from) * self.packed.lines()..][..self.packed.lines()];
-        let (keys, values) = lines.split_at(self.packed.keys());
-        let Scratch { queries, sums, running, scores, weights } = &mut *self.scratch;
-        let panel = |half: usize| &queries[(2 * head + half) * dim_steps * LANES..][..dim_steps * LANES];
-        let tile = |tile: usize| &keys[tile * dim_steps * LANES..][..dim_steps * LANES];
+        let (keys, rest) = lines.split_at(self.packed.keys());
+        let (values, scales) = rest.split_at(self.packed.values());
+        let (key_scales, value_scales) = scales.split_at(SPAN / LANES);
+        let Scratch { queries, query_scales, sums, running, scores, weights } = &mut *self.scratch;
+        let size = dim_steps * LANES;
+        let panel = |at: usize| Scaled { lines: &queries[at * size..][..size], scales: &query_scales[at] };
+        let tile = |at: usize| Scaled { lines: &keys[at * size..][..size], scales: &key_scales[at] };
         for (step, scores) in scores.iter_mut().enumerate().take(steps) {
-            multiply.product(s, [tile(2 * step), tile(2 * step + 1)], [panel(0), panel(1)], Fetch::Nothing, scores);
+            product::<S, false>(s, multiply, [tile(2 * step), tile(2 * step + 1)], [panel(2 * head), panel(2 * head + 1)], scores);
         }
         let (scale, running, scores) = (self.shape.scale * LOG2_E, &mut running[head], &mut scores[..steps]);
         let sums = &mut sums[head * dim_tiles.div_ceil(2)..][..dim_tiles.div_ceil(2)];
@@ -336,15 +384,15 @@ impl Item<'_> {
             if let Some(shrink) = softmax(s, (scale, half), scores, span, running, weights) {
                 for tile in sums.as_flattened_mut() {
                     for line in &mut tile[half] {
-                        s.store(s.mul(load(s, line), shrink), bytemuck::cast_mut(&mut line.0));
+                        store(s, s.mul(load(s, line), shrink), line);
                     }
                 }
             }
         }
-        let weights = [&weights[0][..steps * LANES], &weights[1][..steps * LANES]];
-        let tile = |tile: usize| &values[tile * (SPAN / STEP) * LANES..][..steps * LANES];
+        let panel = |at: usize| Scaled { lines: &weights[at].lines[..steps * LANES], scales: &weights[at].scales };
+        let tile = |at: usize| Scaled { lines: &values[at * VALUE_TILE_LINES..][..steps * LANES], scales: &value_scales[at] };
         for (pair, sums) in sums.iter_mut().enumerate() {
-            multiply.add_product(s, [tile(2 * pair), tile((2 * pair + 1).min(dim_tiles - 1))], weights, sums);
+            product::<S, true>(s, multiply, [tile(2 * pair), tile((2 * pair + 1).min(dim_tiles - 1))], [panel(0), panel(1)], sums);
         }
     }
 
@@ -373,6 +421,20 @@ impl Item<'_> {
                 }
             }
         }
+    }
+}
+
+/// `c[i][j] = a[i] b[j]`, or with `ADD` `+=`, in what the set multiplies.
+#[inline(always)]
+fn product<S: Simd, const ADD: bool>(s: S, multiply: &Multiply, a: [Scaled<'_>; 2], b: [Scaled<'_>; 2], c: &mut Block) {
+    if !S::PAIRS {
+        for (index, sums) in c.as_flattened_mut().iter_mut().enumerate() {
+            int16::product::<S, ADD>(s, a[index / 2], b[index % 2], sums);
+        }
+    } else if ADD {
+        multiply.add_product(s, [a[0].lines, a[1].lines], [b[0].lines, b[1].lines], c);
+    } else {
+        multiply.product(s, [a[0].lines, a[1].lines], [b[0].lines, b[1].lines], Fetch::Nothing, c);
     }
 }
 
@@ -410,7 +472,7 @@ fn softmax<S: Simd>(
     scores: &mut [Block],
     span: Span,
     running: &mut Running,
-    weights: &mut [Line; SPAN / 2],
+    weights: &mut Weights,
 ) -> Option<S::V> {
     let scores = scores.as_flattened_mut();
     if span.first + scores.len() * LANES > span.begin {
@@ -437,13 +499,31 @@ fn softmax<S: Simd>(
         (base, total, shrink) = (now, s.mul(total, by), Some(by));
         s.store(base, &mut running.base[half]);
     }
-    let less = s.sub(s.splat(0.0), base);
-    for (scores, weights) in scores.iter().zip(weights.as_chunks_mut::<{ LANES / 2 }>().0) {
-        for ([low, high], weights) in scores[half].as_chunks().0.iter().zip(weights) {
-            let low = exp2_rough(s, s.fma(load(s, low), scale, less));
-            let high = exp2_rough(s, s.fma(load(s, high), scale, less));
+    // Squares begin at a normal number: those of hidden tokens are none, and a sum that is none is slow.
+    let (less, mut squares) = (s.sub(s.splat(0.0), base), s.splat(f32::MIN_POSITIVE));
+    let tiles = weights.lines.as_chunks_mut::<{ LANES / 2 }>().0;
+    for (scores, lines) in scores.iter_mut().zip(&mut *tiles) {
+        for ([first, second], line) in scores[half].as_chunks_mut().0.iter_mut().zip(lines) {
+            let low = exp2_rough(s, s.fma(load(s, first), scale, less));
+            let high = exp2_rough(s, s.fma(load(s, second), scale, less));
             total = s.add(total, s.add(low, high));
-            s.store_words(s.halves(low, high), &mut weights.0);
+            if S::PAIRS {
+                s.store_words(s.halves(low, high), &mut line.0);
+            } else {
+                // They wait in place of their scores until their scale is known.
+                store(s, low, first);
+                store(s, high, second);
+                squares = s.fma(high, high, s.fma(low, low, squares));
+            }
+        }
+    }
+    if !S::PAIRS {
+        let inverse;
+        (weights.scales, inverse) = int16::scales(s, squares);
+        for (waiting, lines) in scores.iter().zip(tiles) {
+            for ([low, high], line) in waiting[half].as_chunks().0.iter().zip(lines) {
+                *line = int16::round_pairs(s, [load(s, low), load(s, high)], inverse);
+            }
         }
     }
     s.store(total, &mut running.total[half]);
@@ -478,6 +558,6 @@ fn hide_earlier<S: Simd>(s: S, half: usize, scores: &mut [[[Line; LANES]; 2]], s
 fn mask<S: Simd>(s: S, half: usize, from: usize, line: &mut Line) {
     if from != QUERIES {
         let mask = MASK[from + half * LANES..].first_chunk().expect("the mask is 96 long, and `from` 64 at most");
-        s.store(s.add(load(s, line), s.load(mask)), bytemuck::cast_mut(&mut line.0));
+        store(s, s.add(load(s, line), s.load(mask)), line);
     }
 }

@@ -93,7 +93,7 @@ impl Kernel for (Item<'_>, &mut [[Vec<Line>; 2]; 2]) {
     #[inline(always)]
     fn run<S: Simd>(self, s: S) {
         let (item, [first, second]) = self;
-        let mut multiply = Multiply::new(item.isa);
+        let multiply = Multiply::new(item.isa);
         let count = (item.gate_up[0].panels() - 2 * item.step).min(2);
         let panels = [item.panels(s, 0, first), item.panels(s, count - 1, second)];
         // Where there is one panel, what would be the second's stays zero.

@@ -14,6 +14,7 @@ pub mod element;
 pub mod elementwise;
 mod gated;
 pub mod heap;
+mod int16;
 pub mod isa;
 mod lanes;
 pub mod logits;

@@ -7,7 +7,10 @@
 use half::f16;
 
 use crate::buffer::{Buffer, Line};
-use crate::lanes::{LANES, Simd, prefetch_l2};
+use crate::int16::{GROUP_STEPS, round_panel};
+use crate::isa::Isa;
+use crate::lanes::{Kernel, LANES, Simd, prefetch_l2, run};
+use crate::multiply::{load, store};
 
 /// Numbers of one quantised block; every row is filled up to a multiple of it.
 pub const BLOCK: usize = 32;
@@ -20,6 +23,9 @@ pub enum Format {
     F32,
     /// The upper half of a single.
     Bf16,
+    /// bfloat16 in a [`Source`]; kept as whole numbers of 16 bits, with a power of two for each 256. Only numbers below 1/128 of the Euclidean length of
+    /// those are changed by that, by 2^-15 of it at most.
+    Int16,
     /// Blocks of 32: `d q`, q of 8 bits, signed.
     Q8_0,
     /// Blocks of 32: `d (q - 8)`, q of 4 bits.
@@ -29,19 +35,25 @@ pub enum Format {
 }
 
 impl Format {
+    /// What `isa` multiplies fastest of the formats whose source is bfloat16.
+    #[must_use]
+    pub fn for_bf16(isa: Isa) -> Self {
+        if isa.has_bf16() { Self::Bf16 } else { Self::Int16 }
+    }
+
     /// Bytes of 32 numbers, in a file and here.
     #[must_use]
     pub const fn block_bytes(self) -> usize {
         match self {
             Self::F32 => 4 * BLOCK,
-            Self::Bf16 => 2 * BLOCK,
+            Self::Bf16 | Self::Int16 => 2 * BLOCK,
             Self::Q8_0 => 2 + BLOCK,
             Self::Q4_0 => 2 + BLOCK / 2,
             Self::Q4_1 => 4 + BLOCK / 2,
         }
     }
 
-    /// Whether numbers share scales, so that a row is whole blocks.
+    /// Whether numbers of a source share scales, so that a row is whole blocks.
     #[must_use]
     pub const fn is_quantised(self) -> bool {
         matches!(self, Self::Q8_0 | Self::Q4_0 | Self::Q4_1)
@@ -64,7 +76,7 @@ impl Format {
     /// Sets of 16 halves that a block of a panel has beside its numbers: scales, minima.
     const fn scales(self) -> usize {
         match self {
-            Self::F32 | Self::Bf16 => 0,
+            Self::F32 | Self::Bf16 | Self::Int16 => 0,
             Self::Q8_0 | Self::Q4_0 => 1,
             Self::Q4_1 => 2,
         }
@@ -118,7 +130,7 @@ pub(crate) struct Part {
     pub(crate) steps: usize,
     /// `[panels, steps, Format::lines]`.
     lines: Buffer,
-    /// `[panels, steps, Format::scales, 16]` halves.
+    /// `[panels, steps, Format::scales, 16]` halves; of [`Format::Int16`] `[panels, groups, 16]` f32.
     scales: Buffer,
 }
 
@@ -184,9 +196,16 @@ impl Part {
         }
         let (rows, steps) = (bytes.len() / row, columns.div_ceil(BLOCK));
         let blocks = rows.div_ceil(LANES) * steps;
-        let (lines, scales) = (Buffer::zeroed(blocks * format.lines()), Buffer::zeroed((blocks * format.scales()).div_ceil(2)));
+        let scales = match format {
+            Format::Int16 => rows.div_ceil(LANES) * steps.div_ceil(GROUP_STEPS),
+            _ => (blocks * format.scales()).div_ceil(2),
+        };
+        let (lines, scales) = (Buffer::zeroed(blocks * format.lines()), Buffer::zeroed(scales));
         let mut part = Self { format, first, rows, steps, lines, scales };
         bytes.chunks_exact(row).enumerate().for_each(|(row, bytes)| part.pack(row / LANES, row % LANES, bytes));
+        if format == Format::Int16 {
+            run(Isa::best(), ToInt16(&mut part));
+        }
         Ok(part)
     }
 
@@ -196,7 +215,7 @@ impl Part {
         let lines = &mut self.lines[panel * steps * format.lines()..][..steps * format.lines()];
         let word = |bytes: &[u8]| bytes.iter().rev().fold(0u32, |word, &byte| word << 8 | u32::from(byte));
         match format {
-            Format::F32 | Format::Bf16 => {
+            Format::F32 | Format::Bf16 | Format::Int16 => {
                 row.chunks(4).zip(lines).for_each(|(bytes, line)| line.0[lane] = word(bytes));
             }
             Format::Q8_0 | Format::Q4_0 | Format::Q4_1 => {
@@ -233,6 +252,13 @@ impl Part {
         &bytemuck::cast_slice::<Line, [u16; LANES]>(&self.scales)[panel * sets..][..sets]
     }
 
+    /// Scales of one panel of [`Format::Int16`], `[groups, 16]` f32.
+    #[inline(always)]
+    pub(crate) fn group_scales(&self, panel: usize) -> &[Line] {
+        let groups = self.steps.div_ceil(GROUP_STEPS);
+        &self.scales[panel * groups..][..groups]
+    }
+
     /// Up to 32 numbers of one row.
     fn block(&self, panel: usize, step: usize, lane: usize, out: &mut [f32]) {
         let lines = &self.panel(panel)[step * self.format.lines()..][..self.format.lines()];
@@ -245,6 +271,10 @@ impl Part {
                 Format::F32 => f32::from_bits(lines[i].0[lane]),
                 Format::Bf16 if i % 2 == 0 => f32::from_bits(lines[i / 2].0[lane] << 16),
                 Format::Bf16 => f32::from_bits(lines[i / 2].0[lane] & 0xffff_0000),
+                Format::Int16 => {
+                    let scale = f32::from_bits(self.group_scales(panel)[step / GROUP_STEPS].0[lane]);
+                    f32::from(i16::from_le_bytes([bytes(2 * i), bytes(2 * i + 1)])) * scale
+                }
                 Format::Q8_0 => (f32::from(bytes(i)) - zero) * set(0),
                 Format::Q4_0 => (f32::from(nibble(i)) - zero) * set(0),
                 Format::Q4_1 => f32::from(nibble(i)) * set(0) + set(1),
@@ -259,13 +289,20 @@ impl Part {
         match self.format {
             Format::F32 => {
                 for (pair, lines) in lines.as_chunks::<2>().0.iter().enumerate() {
-                    out.put(s, pair, s.load(bytemuck::cast_ref(&lines[0].0)), s.load(bytemuck::cast_ref(&lines[1].0)));
+                    out.put(s, pair, load(s, &lines[0]), load(s, &lines[1]));
                 }
             }
             Format::Bf16 => {
                 for (pair, line) in lines.iter().enumerate() {
                     let words = s.words(&line.0);
                     out.put(s, pair, s.low_halves(words), s.high_halves(words));
+                }
+            }
+            Format::Int16 => {
+                for (pair, line) in lines.iter().enumerate() {
+                    let (words, scale) = (s.words(&line.0), load(s, &self.group_scales(panel)[pair / (GROUP_STEPS * LANES)]));
+                    let (low, high) = (s.dot_int16(s.splat_word(0), words, 1), s.dot_int16(s.splat_word(0), words, 1 << 16));
+                    out.put(s, pair, s.mul(s.floats(low), scale), s.mul(s.floats(high), scale));
                 }
             }
             Format::Q8_0 => self.unpack_blocks::<S, 8>(s, panel, out),
@@ -299,6 +336,20 @@ impl Part {
     }
 }
 
+/// Rounds a part that was packed as bfloat16.
+struct ToInt16<'a>(&'a mut Part);
+
+impl Kernel for ToInt16<'_> {
+    #[inline(always)]
+    fn run<S: Simd>(self, s: S) {
+        let Part { steps, lines, scales, .. } = self.0;
+        let groups = lines.chunks_mut(*steps * LANES).flat_map(|panel| panel.chunks_mut(GROUP_STEPS * LANES));
+        for (group, scales) in groups.zip(scales.iter_mut()) {
+            *scales = round_panel(s, group);
+        }
+    }
+}
+
 /// Where the numbers of a panel go. A trait and not a closure: closures that are not inlined make vector instructions calls.
 pub(crate) trait Unpacked {
     /// Takes columns `2 pair` and `2 pair + 1` of all 16 rows. Implementations are `inline(always)`.
@@ -313,8 +364,8 @@ pub(crate) struct InF32<'a>(pub(crate) &'a mut [Line]);
 impl Unpacked for InF32<'_> {
     #[inline(always)]
     fn put<S: Simd>(&mut self, s: S, pair: usize, low: S::V, high: S::V) {
-        s.store(low, bytemuck::cast_mut(&mut self.0[2 * pair].0));
-        s.store(high, bytemuck::cast_mut(&mut self.0[2 * pair + 1].0));
+        store(s, low, &mut self.0[2 * pair]);
+        store(s, high, &mut self.0[2 * pair + 1]);
     }
 
     #[inline(always)]
@@ -364,8 +415,6 @@ mod tests {
     use half::bf16;
 
     use super::*;
-    use crate::isa::Isa;
-    use crate::lanes::{Kernel, run};
 
     #[test]
     fn what_is_not_rows_is_refused() {

@@ -7,21 +7,24 @@
 //! |---|---|---|
 //! | f32 | f32 | f32 |
 //! | bf16 | f32 | bf16: AMX tiles or `vdpbf16ps` |
+//! | int16 | f32 | int16 |
 //! | quantised | f32 on dequantised panels | up to `bytes_rows_max` rows 8-bit dot products; above, dequantised panels in bf16 |
 //!
-//! Where no instruction multiplies pairs of bfloat16, f32 stands for it: that is as fast there, and rounds less.
+//! Where no instruction multiplies pairs of bfloat16, f32 stands for it, and int16 is the faster format ([`Format::for_bf16`]).
 
 mod bytes;
+mod int16;
 
 use std::cell::RefCell;
 use std::ops::Range;
 
 use self::bytes::Bytes;
+use self::int16::Int16;
 use crate::buffer::Line;
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, Simd, claim, run, silu};
 use crate::matrix::{BLOCK, Format, InF32, InHalves, Matrix, Part};
-use crate::multiply::{Fetch, LATER_LINES, Later, Multiply, NO_BLOCK, load, rows_by_lanes, rows_in_f32};
+use crate::multiply::{Fetch, LATER_LINES, Later, Multiply, NO_BLOCK, load, rows_by_lanes};
 use crate::rows::{Forms, Norm, Rows, TILE_ROWS};
 use crate::team::{Parts, Team};
 
@@ -121,11 +124,12 @@ impl Products {
     }
 }
 
-/// How a part is multiplied: in f32, in bfloat16, or by dot products of bytes.
+/// How a part is multiplied: in f32, in bfloat16, or by dot products of int16 or of bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Path {
     Plain,
     Halves,
+    Int16,
     Bytes,
 }
 
@@ -137,6 +141,7 @@ fn path(isa: Isa, format: Format, count: usize, precision: Precision, mixed: boo
         _ if mixed => halves,
         Format::F32 => Path::Plain,
         Format::Bf16 => halves,
+        Format::Int16 => Path::Int16,
         _ if count <= precision.bytes_rows_max => Path::Bytes,
         _ => halves,
     }
@@ -145,7 +150,7 @@ fn path(isa: Isa, format: Format, count: usize, precision: Precision, mixed: boo
 /// The forms that the parts of a matrix read.
 pub(crate) fn forms(isa: Isa, matrix: &Matrix, count: usize, precision: Precision, mixed: bool) -> Forms {
     let any = |wanted| matrix.parts.iter().any(|part| path(isa, part.format, count, precision, mixed) == wanted);
-    Forms { plain: any(Path::Plain), halves: any(Path::Halves), bytes: any(Path::Bytes) }
+    Forms { plain: any(Path::Plain), halves: any(Path::Halves), int16: any(Path::Int16), bytes: any(Path::Bytes) }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,9 +249,7 @@ struct Far<'a> {
 }
 
 impl<'a> Far<'a> {
-    /// None of it where there are so many rows that the wait for it does not count.
-    fn new(panel: &'a [Line], rows: usize) -> Self {
-        let lines = if rows <= FAR_ROWS_MAX { panel } else { &[] };
+    fn new(lines: &'a [Line], rows: usize) -> Self {
         Self { lines, each: lines.len().div_ceil(rows) }
     }
 }
@@ -274,10 +277,11 @@ impl Kernel for (Item<'_>, &mut [Vec<Line>; 2]) {
                     _ => item.sweep(s, Halves { rows: call.rows, panels, item: &item }),
                 }
             }
+            Path::Int16 => item.sweep(s, Int16::new(&item)),
             Path::Bytes => match format {
-                Format::Q8_0 => item.sweep(s, Bytes::<8, false>(&item)),
-                Format::Q4_0 => item.sweep(s, Bytes::<4, false>(&item)),
-                _ => item.sweep(s, Bytes::<4, true>(&item)),
+                Format::Q8_0 => item.sweep(s, Bytes::<8, false>::new(&item)),
+                Format::Q4_0 => item.sweep(s, Bytes::<4, false>::new(&item)),
+                _ => item.sweep(s, Bytes::<4, true>::new(&item)),
             },
         }
     }
@@ -321,6 +325,9 @@ impl<'a> Item<'a> {
     #[inline(always)]
     fn later<const R: usize, const P: usize>(&self, row: usize, panel: usize) -> Later<'a> {
         let Item { far, first, last, .. } = *self;
+        if last - first > FAR_ROWS_MAX {
+            return Later::NONE;
+        }
         let share = |p: usize| {
             let Far { lines, each } = far[p];
             let lines = if R == last - first && lines.len() > SHORT_LINES_MAX { &[] } else { lines };
@@ -369,7 +376,7 @@ impl<'a> Item<'a> {
 
     #[inline(always)]
     fn in_tiles<S: Simd>(&self, s: S, panels: [&[Line]; 2]) {
-        let (mut multiply, mut sums) = (Multiply::new(self.call.isa), NO_BLOCK);
+        let (multiply, mut sums) = (Multiply::new(self.call.isa), NO_BLOCK);
         for first in (self.first..self.last).step_by(2 * TILE_ROWS) {
             let tile = first / TILE_ROWS;
             let next = if first + TILE_ROWS < self.last { tile + 1 } else { tile };
@@ -459,8 +466,40 @@ impl Inner for Plain<'_> {
         for r in 0..R {
             rows[r] = self.rows.plain(row + r).as_chunks().0;
         }
-        rows_in_f32(s, rows, panels, [[s.splat(0.0); P]; R])
+        rows_in_f32(s, rows, panels)
     }
+}
+
+/// The products of `R` rows with `P` panels of so many steps, in f32.
+#[inline(always)]
+#[allow(clippy::needless_range_loop, reason = "iterators over rows and panels become calls, and check each number's place")]
+fn rows_in_f32<S: Simd, const R: usize, const P: usize>(
+    s: S,
+    rows: [&[[f32; BLOCK]]; R],
+    panels: [&[[Line; BLOCK]]; P],
+) -> [[S::V; P]; R] {
+    let steps = panels[0].len();
+    assert!(rows.iter().all(|row| row.len() == steps) && panels.iter().all(|panel| panel.len() == steps));
+    let mut sums = [[s.splat(0.0); P]; R];
+    for step in 0..steps {
+        let mut blocks = [&[0.0; BLOCK]; R];
+        for r in 0..R {
+            blocks[r] = &rows[r][step];
+        }
+        for i in 0..BLOCK {
+            let mut columns = [s.splat(0.0); P];
+            for p in 0..P {
+                columns[p] = load(s, &panels[p][step][i]);
+            }
+            for r in 0..R {
+                let x = s.splat(blocks[r][i]);
+                for p in 0..P {
+                    sums[r][p] = s.fma(columns[p], x, sums[r][p]);
+                }
+            }
+        }
+    }
+    sums
 }
 
 /// f32 by bfloat16, which is widened on the way.

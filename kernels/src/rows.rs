@@ -5,6 +5,7 @@
 use std::cell::RefCell;
 
 use crate::buffer::Line;
+use crate::int16::{GROUP_STEPS, round_row};
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, ROUND, Simd, claim, run};
 use crate::matrix::BLOCK;
@@ -22,13 +23,15 @@ pub(crate) struct Forms {
     pub(crate) plain: bool,
     /// bfloat16.
     pub(crate) halves: bool,
+    /// 16-bit whole numbers with a scale for each group of blocks.
+    pub(crate) int16: bool,
     /// 8-bit whole numbers with a scale for each block.
     pub(crate) bytes: bool,
 }
 
 impl Forms {
     /// bfloat16 alone.
-    pub(crate) const HALVES: Self = Self { plain: false, halves: true, bytes: false };
+    pub(crate) const HALVES: Self = Self { plain: false, halves: true, int16: false, bytes: false };
 }
 
 /// A norm that is applied on the way: RMS norm, or LayerNorm where it has a bias.
@@ -53,11 +56,15 @@ impl Norm<'_> {
 #[derive(Default)]
 pub(crate) struct Rows {
     count: usize,
-    columns: usize,
+    steps: usize,
     /// `[rows, steps * 32]`.
     plain: Vec<f32>,
     /// `[tiles of 16 rows, steps, 16 rows]` lines of 32 bfloat16.
     halves: Vec<Line>,
+    /// `[rows, steps]` lines of 32 int16.
+    int16: Vec<Line>,
+    /// `[rows, groups]`: what those are multiplied by.
+    group_scales: Vec<f32>,
     /// `[rows, steps]` blocks of 32 signed bytes.
     bytes: Vec<[u32; BLOCK / 4]>,
     /// `[rows, steps]`.
@@ -81,7 +88,7 @@ impl Rows {
 
     /// Blocks of each.
     pub(crate) fn steps(&self) -> usize {
-        self.columns.div_ceil(BLOCK)
+        self.steps
     }
 
     /// Takes `x`, `[rows, columns]`, through `norm` if there is one, in `forms`.
@@ -90,16 +97,19 @@ impl Rows {
     /// When the lengths do not fit.
     pub(crate) fn fill(&mut self, team: &Team, isa: Isa, x: &[f32], columns: usize, norm: Option<Norm<'_>>, forms: Forms) {
         assert!(columns > 0 && x.len().is_multiple_of(columns) && norm.is_none_or(|norm| norm.fits(columns)));
-        (self.count, self.columns) = (x.len() / columns, columns);
-        let (count, steps) = (self.count, self.steps());
+        let (count, steps) = (x.len() / columns, columns.div_ceil(BLOCK));
+        (self.count, self.steps) = (count, steps);
         grow(&mut self.plain, if forms.plain { count * steps * BLOCK } else { 0 }, 0.0);
         grow(&mut self.halves, if forms.halves { count.next_multiple_of(TILE_ROWS) * steps } else { 0 }, Line([0; 16]));
+        grow(&mut self.int16, if forms.int16 { count * steps } else { 0 }, Line([0; 16]));
+        grow(&mut self.group_scales, if forms.int16 { count * steps.div_ceil(GROUP_STEPS) } else { 0 }, 0.0);
         grow(&mut self.bytes, if forms.bytes { count * steps } else { 0 }, [0; BLOCK / 4]);
         grow(&mut self.scales, if forms.bytes { count * steps } else { 0 }, Scale::default());
-        let (plain, halves) = (Parts::new(&mut self.plain), Parts::new(&mut self.halves));
-        let (bytes, scales) = (Parts::new(&mut self.bytes), Parts::new(&mut self.scales));
+        let (plain, halves) = (&Parts::new(&mut self.plain), &Parts::new(&mut self.halves));
+        let (int16, group_scales) = (&Parts::new(&mut self.int16), &Parts::new(&mut self.group_scales));
+        let (bytes, scales) = (&Parts::new(&mut self.bytes), &Parts::new(&mut self.scales));
         team.each(count, ALONE_MAX / columns, |row| {
-            let place = Place { row, steps, forms, plain: &plain, halves: &halves, bytes: &bytes, scales: &scales };
+            let place = Place { row, steps, forms, plain, halves, int16, group_scales, bytes, scales };
             SCRATCH.with_borrow_mut(|scratch| {
                 run(isa, Prepare { x: &x[row * columns..][..columns], norm, place, scratch });
             });
@@ -108,7 +118,7 @@ impl Rows {
 
     /// Room for `count` rows of `columns` in bfloat16: `[tiles of 16 rows, steps, 16 rows]` lines, which stand as they stood.
     pub(crate) fn room(&mut self, count: usize, columns: usize) -> &mut [Line] {
-        (self.count, self.columns) = (count, columns);
+        (self.count, self.steps) = (count, columns.div_ceil(BLOCK));
         let lines = count.next_multiple_of(TILE_ROWS) * self.steps();
         grow(&mut self.halves, lines, Line([0; 16]));
         &mut self.halves[..lines]
@@ -123,6 +133,18 @@ impl Rows {
     pub(crate) fn tile(&self, tile: usize) -> &[Line] {
         let lines = self.steps() * TILE_ROWS;
         &self.halves[tile * lines..][..lines]
+    }
+
+    /// `[steps]` blocks of int16.
+    pub(crate) fn int16(&self, row: usize) -> &[Line] {
+        let steps = self.steps();
+        &self.int16[row * steps..][..steps]
+    }
+
+    /// `[groups]`.
+    pub(crate) fn group_scales(&self, row: usize) -> &[f32] {
+        let groups = self.steps().div_ceil(GROUP_STEPS);
+        &self.group_scales[row * groups..][..groups]
     }
 
     /// `[steps]` blocks of bytes.
@@ -156,6 +178,8 @@ struct Place<'a> {
     forms: Forms,
     plain: &'a Parts<'a, f32>,
     halves: &'a Parts<'a, Line>,
+    int16: &'a Parts<'a, Line>,
+    group_scales: &'a Parts<'a, f32>,
     bytes: &'a Parts<'a, [u32; BLOCK / 4]>,
     scales: &'a Parts<'a, Scale>,
 }
@@ -198,6 +222,16 @@ impl Kernel for Prepare<'_> {
                 // SAFETY: this row's own line of the tile, and each row comes once.
                 let line = unsafe { place.halves.part(at..at + 1) };
                 s.store_words(s.narrow(s.load(&block[0]), s.load(&block[1])), &mut line[0].0);
+            }
+        }
+        if forms.int16 {
+            let own = |each: usize| row * each..(row + 1) * each;
+            // SAFETY: this row's own ranges, and each row comes once.
+            let (lines, scales) =
+                unsafe { (place.int16.part(own(steps)), place.group_scales.part(own(steps.div_ceil(GROUP_STEPS)))) };
+            claim(lines);
+            for ((blocks, lines), scale) in blocks.chunks(GROUP_STEPS).zip(lines.chunks_mut(GROUP_STEPS)).zip(scales) {
+                *scale = round_row(s, blocks, lines);
             }
         }
         for ((block, bytes), scale) in blocks.iter().zip(bytes).zip(scales) {

@@ -5,7 +5,7 @@
 use half::{bf16, f16};
 use millrace_kernels::{Format, Into, Isa, Matrix, Norm, Precision, Products, Source};
 
-const FORMATS: [Format; 5] = [Format::F32, Format::Bf16, Format::Q8_0, Format::Q4_0, Format::Q4_1];
+const FORMATS: [Format; 6] = [Format::F32, Format::Bf16, Format::Int16, Format::Q8_0, Format::Q4_0, Format::Q4_1];
 const EXACT: Precision = Precision { exact: true, bytes_rows_max: 0 };
 const BYTES: Precision = Precision { exact: false, bytes_rows_max: usize::MAX };
 const FEW_BYTES: Precision = Precision { exact: false, bytes_rows_max: 16 };
@@ -37,7 +37,9 @@ impl Noise {
     fn weights(&mut self, format: Format, rows: usize, columns: usize) -> Vec<u8> {
         match format {
             Format::F32 => self.vector(rows * columns).iter().flat_map(|x| x.to_le_bytes()).collect(),
-            Format::Bf16 => self.vector(rows * columns).iter().flat_map(|x| bf16::from_f32(*x).to_le_bytes()).collect(),
+            Format::Bf16 => halves(self.vector(rows * columns)),
+            // Steps that are kept as they are, so that the bytes say what the weights are.
+            Format::Int16 => halves(self.vector(rows * columns).iter().map(|x| (x * 1024.0).round() / 1024.0)),
             _ => (0..rows * columns / 32).flat_map(|_| self.block(format)).collect(),
         }
     }
@@ -54,6 +56,10 @@ impl Noise {
     }
 }
 
+fn halves(numbers: impl IntoIterator<Item = f32>) -> Vec<u8> {
+    numbers.into_iter().flat_map(|x| bf16::from_f32(x).to_le_bytes()).collect()
+}
+
 /// What the bytes say, by the formats' definitions.
 fn numbers(format: Format, bytes: &[u8]) -> Vec<f64> {
     let half = |b: &[u8]| f16::from_le_bytes([b[0], b[1]]).to_f64();
@@ -61,7 +67,7 @@ fn numbers(format: Format, bytes: &[u8]) -> Vec<f64> {
     let block = |b: &[u8]| -> Vec<f64> {
         match format {
             Format::F32 => b.chunks(4).map(|b| f64::from(f32::from_le_bytes(b.try_into().unwrap()))).collect(),
-            Format::Bf16 => b.chunks(2).map(|b| bf16::from_le_bytes([b[0], b[1]]).to_f64()).collect(),
+            Format::Bf16 | Format::Int16 => b.chunks(2).map(|b| bf16::from_le_bytes([b[0], b[1]]).to_f64()).collect(),
             Format::Q8_0 => b[2..].iter().map(|q| f64::from(*q as i8) * half(b)).collect(),
             Format::Q4_0 => nibbles(&b[2..]).iter().map(|q| (q - 8.0) * half(b)).collect(),
             Format::Q4_1 => nibbles(&b[4..]).iter().map(|q| q * half(b) + half(&b[2..])).collect(),
@@ -82,13 +88,16 @@ struct Case {
 
 fn case(format: Format, count: usize, outputs: usize, columns: usize, noise: &mut Noise) -> Case {
     let bytes = noise.weights(format, outputs, columns);
-    let x = noise.vector(count * columns);
-    let weights = numbers(format, &bytes);
+    case_of(Source { format, bytes: &bytes }, noise.vector(count * columns), columns)
+}
+
+fn case_of(source: Source<'_>, x: Vec<f32>, columns: usize) -> Case {
+    let weights = numbers(source.format, source.bytes);
     let sum = |x: &[f32], w: &[f64]| {
         x.iter().zip(w).fold((0.0, 0.0), |(sum, size), (x, w)| (sum + f64::from(*x) * w, size + (f64::from(*x) * w).abs()))
     };
     let want = x.chunks(columns).flat_map(|x| weights.chunks(columns).map(move |w| sum(x, w))).collect();
-    Case { matrix: Matrix::new(columns, &[Source { format, bytes: &bytes }]).unwrap(), x, want, outputs }
+    Case { matrix: Matrix::new(columns, &[source]).unwrap(), x, want, outputs: weights.len() / columns }
 }
 
 impl Case {
@@ -112,7 +121,7 @@ fn ways(format: Format) -> Vec<(Precision, f64)> {
 }
 
 fn columns(format: Format, noise: &mut Noise) -> usize {
-    if format.is_quantised() { 32 * (1 + noise.below(7)) } else { 1 + noise.below(200) }
+    if format.is_quantised() { 32 * (1 + noise.below(7)) } else { 1 + noise.below(600) }
 }
 
 #[test]
@@ -128,6 +137,41 @@ fn every_format_and_instruction_set_is_near_the_plain_sum() {
                     case.assert_near(&case.run(isa, precision, 2), tolerance, &note);
                 }
             }
+        }
+    }
+}
+
+/// The largest sums there are, those of a vector with itself and with its negative: of lengths on both sides of a power of two, in one number or in all.
+#[test]
+fn sums_of_int16_do_not_overflow() {
+    for (columns, used) in [(256, 1), (256, 2), (256, 256), (14_336, 14_336)] {
+        let sizes = [0.703_125, 0.710_937_5, 0.996_093_75, 1.0, 1.007_812_5, 2f32.powi(40)];
+        let row = |size: f32| (0..columns).map(move |column| if column < used { size } else { 0.0 });
+        let rows: Vec<f32> = sizes.into_iter().flat_map(|size| row(size).chain(row(-size))).collect();
+        let x = rows.iter().copied().chain(row(0.999_999)).collect();
+        let case = case_of(Source { format: Format::Int16, bytes: &halves(rows) }, x, columns);
+        for isa in Isa::available() {
+            case.assert_near(&case.run(isa, HALVES, 1), 1e-5, &format!("{isa:?}, {used} of {columns}"));
+        }
+    }
+}
+
+/// Also where a few columns of the activations are far larger than the rest, as they are in trained models.
+#[test]
+fn int16_errs_less_than_activations_in_bfloat16_would() {
+    let (mut noise, columns) = (Noise(9), 1100);
+    let bytes = halves(noise.vector(40 * columns).iter().map(|x| x * x * x));
+    let source = Source { format: Format::Int16, bytes: &bytes };
+    for outlier in [1.0, 30.0, 3000.0] {
+        let mut x = noise.vector(13 * columns);
+        x.iter_mut().step_by(columns / 2).for_each(|x| *x *= outlier);
+        let rounded = case_of(source, x.iter().map(|x| bf16::from_f32(*x).to_f32()).collect(), columns);
+        let case = case_of(source, x, columns);
+        let error = |got: Vec<f64>| got.iter().zip(&case.want).map(|(got, want)| (got - want.0).powi(2)).sum::<f64>().sqrt();
+        let of_bfloat16 = error(rounded.want.iter().map(|sum| sum.0).collect());
+        for isa in Isa::available() {
+            let of_int16 = error(case.run(isa, HALVES, 2).into_iter().map(f64::from).collect());
+            assert!(of_int16 < of_bfloat16 / 3.0, "{isa:?}, outliers of {outlier}: {of_int16} beside {of_bfloat16}");
         }
     }
 }
@@ -189,7 +233,13 @@ fn a_row_has_the_same_bits_in_any_company_on_any_threads() {
 #[test]
 fn norm_sum_and_swiglu_on_the_way() {
     let mut noise = Noise(5);
-    for (gate_format, up_format) in [(Format::F32, Format::F32), (Format::Q4_1, Format::Q8_0), (Format::Q4_0, Format::Bf16)] {
+    for (gate_format, up_format) in [
+        (Format::F32, Format::F32),
+        (Format::Q4_1, Format::Q8_0),
+        (Format::Q4_0, Format::Bf16),
+        (Format::Int16, Format::Int16),
+        (Format::Int16, Format::Q8_0),
+    ] {
         let (count, half, columns) = (3, 45, 64);
         let sources = [noise.weights(gate_format, half, columns), noise.weights(up_format, half, columns)];
         let [gate, up] = [Source { format: gate_format, bytes: &sources[0] }, Source { format: up_format, bytes: &sources[1] }];

@@ -1,7 +1,7 @@
-//! What cached keys and values of fewer bits cost and give: the same text read with f32, bf16 and int8 KV, and the time of decoding and of prompts.
+//! What fewer bits cost and give: the same text read all in f32, in bf16, and in bf16 with int8 KV; and the time of decoding and of prompts.
 //!
 //! Quality: of each window of a text the first tokens are computed as one prompt, and each of the next is told the right one before it (one step of
-//! single-token rows, as decoding is). Two engines that differ in nothing but the KV give logits for the same contexts: how much less likely the
+//! single-token rows, as decoding is). Two engines give logits for the same contexts: how much less likely the
 //! right tokens are (ratio of perplexities), how often both would write the same token, the mean divergence, and the largest difference of a logit.
 //!
 //! ```text
@@ -22,6 +22,10 @@ use tch::Device;
 type Failure = Box<dyn std::error::Error>;
 
 const BLOCK_TOKENS: u16 = 16;
+/// The engines: types of activations and of KV.
+const EXACT: (Dtype, KvDtype) = (Dtype::F32, KvDtype::F32);
+const BF16: (Dtype, KvDtype) = (Dtype::Bf16, KvDtype::Bf16);
+const INT8: (Dtype, KvDtype) = (Dtype::Bf16, KvDtype::Int8);
 /// Tokens before those that are scored.
 const CONTEXTS: [usize; 3] = [512, 1024, 2048];
 /// Tokens of a window that are scored.
@@ -39,9 +43,6 @@ struct Args {
     model: PathBuf,
     /// Texts to read, joined
     text: Vec<PathBuf>,
-    /// Type of weights and activations
-    #[arg(long, default_value = "bf16")]
-    dtype: Dtype,
     #[arg(long, default_value_t = 2)]
     threads: usize,
     /// Windows of the text for each context
@@ -61,10 +62,10 @@ fn main() -> Result<(), Failure> {
     if args.speed { speed(&args) } else { quality(&args) }
 }
 
-fn open(args: &Args, kv_dtype: KvDtype, tokens: usize) -> Result<ModelEngine, Failure> {
+fn open(args: &Args, (dtype, kv_dtype): (Dtype, KvDtype), tokens: usize) -> Result<ModelEngine, Failure> {
     let compute = Compute { switch: Switch::Never, kv_dtype: Some(kv_dtype), ..Compute::fixed(args.threads) };
     let slots = tokens.div_ceil(BLOCK_TOKENS.into());
-    let settings = Settings { device: Device::Cpu, dtype: args.dtype, slots, block_tokens: BLOCK_TOKENS, compute };
+    let settings = Settings { device: Device::Cpu, dtype, slots, block_tokens: BLOCK_TOKENS, compute };
     Ok(ModelEngine::load(&Checkpoint::open(&args.model)?, settings)?)
 }
 
@@ -124,12 +125,13 @@ fn likeliest(logits: &[f32]) -> usize {
 fn quality(args: &Args) -> Result<(), Failure> {
     let tokens = tokens(&args.model, &args.text)?;
     let most = CONTEXTS[CONTEXTS.len() - 1] + SCORED;
-    let mut engines = [open(args, KvDtype::F32, most)?, open(args, KvDtype::Bf16, most)?, open(args, KvDtype::Int8, most)?];
-    println!("{} tokens of text, {} windows for each context, activations {}", tokens.len(), args.windows, args.dtype.as_str());
+    let mut engines = [open(args, EXACT, most)?, open(args, BF16, most)?, open(args, INT8, most)?];
+    println!("{} tokens of text, {} windows for each context", tokens.len(), args.windows);
     println!(
         "context, KV | tokens | perplexity of the second | ratio | same next token | mean divergence | largest difference of a logit"
     );
-    for context in CONTEXTS {
+    let positions = Checkpoint::open(&args.model)?.config.max_positions;
+    for context in CONTEXTS.into_iter().filter(|context| context + SCORED <= positions) {
         let (mut rounded, mut eight) = (Beside::default(), Beside::default());
         let last = tokens.len().checked_sub(context + SCORED + 1).ok_or("the text is too short")?;
         for window in 0..args.windows {
@@ -161,7 +163,7 @@ fn tokens(model: &Path, texts: &[PathBuf]) -> Result<Vec<TokenId>, Failure> {
 /// Times decoding and prompts with int8 beside bf16, both in each round.
 fn speed(args: &Args) -> Result<(), Failure> {
     let most = BATCHES[2] * (TIMED[1] + args.steps + usize::from(BLOCK_TOKENS));
-    let mut engines = [open(args, KvDtype::Bf16, most)?, open(args, KvDtype::Int8, most)?];
+    let mut engines = [open(args, BF16, most)?, open(args, INT8, most)?];
     println!("what | bf16, tokens/s | int8, tokens/s | int8 / bf16, median (least..greatest) of {}", args.rounds);
     for tokens in TIMED {
         compare(args, &format!("prompt of {tokens}"), |which| prompt_rate(&mut engines[which], tokens))?;

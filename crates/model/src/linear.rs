@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use half::f16;
 use millrace_checkpoint::{Checkpoint, ModelConfig, NormKind, TensorType, TensorView};
 use millrace_kernels::matrix::BLOCK;
-use millrace_kernels::{Format, Matrix, Norm, Source, convert};
+use millrace_kernels::{Format, Isa, Matrix, Norm, Source, convert};
 use tch::{Device, Tensor};
 
 use crate::compute::{Choice, Weights};
@@ -98,8 +98,8 @@ impl Loader<'_> {
 
     /// What the own kernels keep: bits of the file where they can multiply them, else the engine's type or eight bits.
     fn kept<'v>(&self, view: &'v TensorView<'_>) -> (Format, Cow<'v, [u8]>) {
-        let borrowed = |format| (format, Cow::Borrowed(&*view.bytes));
-        let halves = || (Format::Bf16, Cow::Owned(bytemuck::cast_slice(&view.converted(convert::rounded)).to_vec()));
+        let borrowed = |kept| (kept, Cow::Borrowed(&*view.bytes));
+        let halves = || (format(Dtype::Bf16), Cow::Owned(bytemuck::cast_slice(&view.converted(convert::rounded)).to_vec()));
         let bytes = || (Format::Q8_0, Cow::Owned(view.converted(quantised)));
         let whole_blocks = view.shape.last().is_some_and(|columns| columns.is_multiple_of(BLOCK));
         match self.weights {
@@ -111,7 +111,8 @@ impl Loader<'_> {
             (TensorType::Q8_0, _) => borrowed(Format::Q8_0),
             (TensorType::Q4_0, _) => borrowed(Format::Q4_0),
             (TensorType::Q4_1, _) => borrowed(Format::Q4_1),
-            (TensorType::BF16, _) => borrowed(Format::Bf16),
+            (TensorType::BF16, Dtype::F32) => borrowed(Format::Bf16),
+            (TensorType::BF16, Dtype::Bf16) => borrowed(format(Dtype::Bf16)),
             (TensorType::F32, Dtype::F32) => borrowed(Format::F32),
             (_, Dtype::F32) => (Format::F32, Cow::Owned(bytemuck::cast_slice(&view.to_f32()).to_vec())),
             (TensorType::F32 | TensorType::F16, Dtype::Bf16) => halves(),
@@ -132,11 +133,19 @@ impl Loader<'_> {
 
 /// Rows of `columns` numbers, kept in `dtype`.
 pub(crate) fn packed(dtype: Dtype, columns: usize, numbers: &[f32]) -> Result<Matrix, ModelError> {
-    let (format, bytes) = match dtype {
-        Dtype::F32 => (Format::F32, Cow::Borrowed(bytemuck::cast_slice(numbers))),
-        Dtype::Bf16 => (Format::Bf16, Cow::Owned(bytemuck::cast_slice(&convert::rounded(numbers)).to_vec())),
+    let bytes = match dtype {
+        Dtype::F32 => Cow::Borrowed(bytemuck::cast_slice(numbers)),
+        Dtype::Bf16 => Cow::Owned(bytemuck::cast_slice(&convert::rounded(numbers)).to_vec()),
     };
-    Ok(Matrix::new(columns, &[Source { format, bytes: &bytes }])?)
+    Ok(Matrix::new(columns, &[Source { format: format(dtype), bytes: &bytes }])?)
+}
+
+/// What weights of the type of the activations are kept as on this processor.
+fn format(dtype: Dtype) -> Format {
+    match dtype {
+        Dtype::F32 => Format::F32,
+        Dtype::Bf16 => Format::for_bf16(Isa::best()),
+    }
 }
 
 /// Whole blocks of Q8_0, as ggml's `quantize_row_q8_0` makes them.

@@ -109,24 +109,27 @@ impl<T: Widened> Numbers for T {
     #[inline(always)]
     fn scores<S: Simd, const G: usize>(s: S, dim: usize, query: &[f32], keys: &[T], ahead: Place) -> [S::V; G] {
         let size = <T as Widened>::len(dim);
-        let vector = size * size_of::<T>();
-        let queries: [&[[f32; LANES]]; G] = std::array::from_fn(|g| query[g * dim..][..dim].as_chunks().0);
-        let mut folded = [[s.splat(0.0); 2]; G];
+        let mut queries: [&[[f32; LANES]]; G] = [&[]; G];
+        for g in 0..G {
+            queries[g] = &query[g * dim..].as_chunks().0[..dim / LANES];
+        }
+        let (mut sums, mut folded) = ([[s.splat(0.0); LANES / 2]; G], [[s.splat(0.0); 2]; G]);
         for (half, keys) in keys.chunks(LANES / 2 * size).enumerate().take(2) {
-            let mut sums = [[s.splat(0.0); LANES / 2]; G];
-            let keys = eight(keys, size);
-            #[allow(clippy::needless_range_loop, reason = "it counts in several slices")]
-            for c in 0..dim / LANES {
-                let begins = begins_line::<T>(c);
-                let mut ahead = ahead.behind((half * LANES / 2 * size + c * LANES) * size_of::<T>());
-                for token in 0..LANES / 2 {
-                    if begins {
-                        ahead = ahead.prefetch().behind(vector);
+            // Token by token: the sums of several for all heads are more than AVX2 has registers.
+            for (token, key) in keys.chunks_exact(size).enumerate().take(LANES / 2) {
+                let (mut own, mut ahead) = ([s.splat(0.0); G], ahead.behind((half * LANES / 2 + token) * size_of_val(key)));
+                #[allow(clippy::needless_range_loop, reason = "it counts in several slices")]
+                for c in 0..dim / LANES {
+                    if begins_line::<T>(c) {
+                        ahead = ahead.prefetch().behind(LINE_BYTES);
                     }
-                    let key = T::lanes(s, keys[token], dim, c);
+                    let key = T::lanes(s, key, dim, c);
                     for g in 0..G {
-                        sums[g][token] = s.fma(s.load(&queries[g][c]), key, sums[g][token]);
+                        own[g] = s.fma(s.load(&queries[g][c]), key, own[g]);
                     }
+                }
+                for g in 0..G {
+                    sums[g][token] = own[g];
                 }
             }
             for g in 0..G {
@@ -212,7 +215,7 @@ fn eight<N>(vectors: &[N], size: usize) -> [&[N]; LANES / 2] {
 /// Whether register `c` of a vector is the first of so many bytes as memory gives at a time.
 #[inline(always)]
 fn begins_line<T>(c: usize) -> bool {
-    (c * LANES * size_of::<T>()).is_multiple_of(LINE_BYTES)
+    c.is_multiple_of(LINE_BYTES / (LANES * size_of::<T>()))
 }
 
 /// Numbers `LANES * c` and on of a head's sums.

@@ -67,6 +67,39 @@ fn packed(x: [__m256; 2]) -> __m256i {
     _mm256_permute4x64_epi64::<0b11_01_10_00>(_mm256_packus_epi32(low, high))
 }
 
+/// `sum + w . x` by one instruction that multiplies and one that adds. Assembly, because the compiler may reorder sums of whole numbers, and then keeps
+/// more products than there are registers.
+macro_rules! multiply_add {
+    ($($name:ident = $multiply:literal, $add:literal;)+) => {$(
+        #[inline]
+        #[target_feature(enable = "avx2")]
+        fn $name([mut low, mut high]: [__m256i; 2], w: [__m256i; 2], x: __m256i) -> [__m256i; 2] {
+            // SAFETY: instructions of AVX2, which this function asks for, on registers that are named below.
+            unsafe {
+                std::arch::asm!(
+                    concat!($multiply, " {product}, {w_low}, {x}"),
+                    concat!($multiply, " {x}, {w_high}, {x}"),
+                    concat!($add, " {low}, {low}, {product}"),
+                    concat!($add, " {high}, {high}, {x}"),
+                    low = inout(ymm_reg) low,
+                    high = inout(ymm_reg) high,
+                    w_low = in(ymm_reg) w[0],
+                    w_high = in(ymm_reg) w[1],
+                    x = inout(ymm_reg) x => _,
+                    product = out(ymm_reg) _,
+                    options(nomem, nostack, preserves_flags),
+                );
+            }
+            [low, high]
+        }
+    )+};
+}
+
+multiply_add! {
+    add_int16 = "vpmaddwd", "vpaddd";
+    add_nibbles = "vpmaddubsw", "vpaddw";
+}
+
 impl<const DOT: bool> Simd for Avx2<DOT> {
     type V = [__m256; 2];
     type I = [__m256i; 2];
@@ -94,6 +127,26 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
         };
     }
 
+    /// Pairs of lanes, then pairs of those, then halves: each register's sum in its lane of the first eight.
+    #[inline(always)]
+    fn fold(self, x: [Self::V; LANES / 2]) -> Self::V {
+        // SAFETY: `self` proves AVX2.
+        unsafe {
+            let mut fours = [_mm256_setzero_ps(); 2];
+            for (four, [a, b, c, d]) in fours.iter_mut().zip(x.as_chunks().0) {
+                let first = _mm256_hadd_ps(_mm256_add_ps(a[0], a[1]), _mm256_add_ps(b[0], b[1]));
+                *four = _mm256_hadd_ps(first, _mm256_hadd_ps(_mm256_add_ps(c[0], c[1]), _mm256_add_ps(d[0], d[1])));
+            }
+            let [first, last] = fours;
+            [_mm256_add_ps(_mm256_permute2f128_ps::<0x21>(first, last), _mm256_blend_ps::<0xf0>(first, last)); 2]
+        }
+    }
+
+    #[inline(always)]
+    fn join(self, first: Self::V, last: Self::V) -> Self::V {
+        [first[0], last[0]]
+    }
+
     #[inline(always)]
     fn splat(self, x: f32) -> Self::V {
         // SAFETY: `self` proves AVX2.
@@ -116,9 +169,10 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
     fn load_bf16(self, from: &[u16; LANES]) -> Self::V {
         // SAFETY: `self` proves AVX2; twice 16 bytes are read from an array of 16 halves.
         unsafe {
-            let low = _mm256_cvtepu16_epi32(_mm_loadu_si128(from.as_ptr().cast()));
-            let high = _mm256_cvtepu16_epi32(_mm_loadu_si128(from[8..].as_ptr().cast()));
-            [_mm256_castsi256_ps(_mm256_slli_epi32::<16>(low)), _mm256_castsi256_ps(_mm256_slli_epi32::<16>(high))]
+            // Loads that fill both halves of a register, and one shuffle: widening and shifting would be two instructions.
+            let places = _mm256_setr_epi16(-1, 0x100, -1, 0x302, -1, 0x504, -1, 0x706, -1, 0x908, -1, 0xb0a, -1, 0xd0c, -1, 0xf0e);
+            let halves = [_mm_loadu_si128(from.as_ptr().cast()), _mm_loadu_si128(from[8..].as_ptr().cast())];
+            both!(halves => _mm256_castsi256_ps(_mm256_shuffle_epi8(_mm256_broadcastsi128_si256(halves), places)))
         }
     }
 
@@ -191,10 +245,7 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
             return self.dot_bytes(sum, w, x);
         }
         // SAFETY: `self` proves AVX2.
-        unsafe {
-            let x = _mm256_set1_epi32(x as i32);
-            both!(sum, w => _mm256_add_epi16(sum, _mm256_maddubs_epi16(w, x)))
-        }
+        unsafe { add_nibbles(sum, w, _mm256_set1_epi32(x as i32)) }
     }
 
     #[inline(always)]
@@ -204,6 +255,18 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
         }
         // SAFETY: `self` proves AVX2.
         unsafe { both!(sum => _mm256_madd_epi16(sum, _mm256_set1_epi16(1))) }
+    }
+
+    #[inline(always)]
+    fn dot_int16(self, sum: Self::I, w: Self::I, x: u32) -> Self::I {
+        // SAFETY: `self` proves AVX2, and AVX-VNNI where `DOT` is set.
+        unsafe {
+            let x = _mm256_set1_epi32(x as i32);
+            if DOT {
+                return both!(sum, w => _mm256_dpwssd_avx_epi32(sum, w, x));
+            }
+            add_int16(sum, w, x)
+        }
     }
 
     #[inline(always)]

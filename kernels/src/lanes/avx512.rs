@@ -55,6 +55,7 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
         splat_word(x: u32) -> __m512i = _mm512_set1_epi32(x as i32);
         low_nibbles(x: __m512i) -> __m512i = _mm512_and_si512(x, _mm512_set1_epi8(15));
         high_nibbles(x: __m512i) -> __m512i = _mm512_and_si512(_mm512_srli_epi16::<4>(x), _mm512_set1_epi8(15));
+        dot_int16(sum: __m512i, w: __m512i, x: u32) -> __m512i = _mm512_add_epi32(sum, _mm512_madd_epi16(w, _mm512_set1_epi32(x as i32)));
         floats(x: __m512i) -> __m512 = _mm512_cvtepi32_ps(x);
         low_halves(x: __m512i) -> __m512 = _mm512_castsi512_ps(_mm512_slli_epi32::<16>(x));
         high_halves(x: __m512i) -> __m512 = _mm512_castsi512_ps(_mm512_and_si512(x, _mm512_set1_epi32(0xffff_0000u32 as i32)));

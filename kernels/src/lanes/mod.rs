@@ -135,6 +135,8 @@ pub(crate) trait Simd: Copy {
     fn dots(self, sum: Self::I) -> Self::I {
         sum
     }
+    /// `sum + w . x` in each lane: the two signed halves of a word of `w` with those of `x`. Exact where 32 bits hold it.
+    fn dot_int16(self, sum: Self::I, w: Self::I, x: u32) -> Self::I;
     /// Signed words as floats.
     fn floats(self, x: Self::I) -> Self::V;
     /// The lower halves of the words as bfloat16, widened.
@@ -475,6 +477,8 @@ mod tests {
             assert_eq!(lane(s.floats(high), &mut got), f32::from(bytes[i][3] >> 4));
             let [a, b, c, d] = bytes[i].map(|b| f32::from(b & 15));
             assert_eq!(lane(s.floats(s.dots(eight)), &mut got), 8.0 * 127.0 * (a - b + c + d));
+            let halves = 7 - 32_767 * i32::from(words[i] as i16) + 3 * (words[i] as i32 >> 16);
+            assert_eq!(lane(s.floats(s.dot_int16(s.splat_word(7), w, 0x0003_8001)), &mut got), halves as f32);
             assert_eq!(lane(s.byte::<0>(w), &mut got), f32::from(bytes[i][0]));
             assert_eq!(lane(s.byte::<3>(w), &mut got), f32::from(bytes[i][3]));
             assert_eq!(lane(s.low_halves(w), &mut low).to_bits(), words[i] << 16);

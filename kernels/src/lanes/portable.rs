@@ -120,6 +120,12 @@ impl Simd for Portable {
     }
 
     #[inline(always)]
+    fn dot_int16(self, sum: Self::I, w: Self::I, x: u32) -> Self::I {
+        let low = |w: u32, x: u32| i32::from(w as i16) * i32::from(x as i16);
+        std::array::from_fn(|i| sum[i].wrapping_add_signed(low(w[i], x)).wrapping_add_signed(low(w[i] >> 16, x >> 16)))
+    }
+
+    #[inline(always)]
     fn floats(self, x: Self::I) -> Self::V {
         x.map(|x| x as i32 as f32)
     }

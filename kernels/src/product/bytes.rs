@@ -2,11 +2,23 @@
 
 use super::{Inner, Item};
 use crate::buffer::Line;
-use crate::lanes::Simd;
+use crate::lanes::{LANES, Simd};
 
 /// Quantised weights by bytes: `LINES` lines of numbers for a block, with minima where `MIN`.
 #[derive(Clone, Copy)]
-pub(super) struct Bytes<'a, const LINES: usize, const MIN: bool>(pub(super) &'a Item<'a>);
+pub(super) struct Bytes<'a, const LINES: usize, const MIN: bool> {
+    item: &'a Item<'a>,
+    panels: [&'a [[Line; LINES]]; 2],
+    scales: [&'a [[u16; LANES]]; 2],
+}
+
+impl<'a, const LINES: usize, const MIN: bool> Bytes<'a, LINES, MIN> {
+    #[inline(always)]
+    pub(super) fn new(item: &'a Item<'a>) -> Self {
+        let panels = item.pair.map(|(part, index)| part.panel(index).as_chunks().0);
+        Self { item, panels, scales: item.pair.map(|(part, index)| part.panel_scales(index)) }
+    }
+}
 
 impl<const LINES: usize, const MIN: bool> Inner for Bytes<'_, LINES, MIN> {
     #[inline(always)]
@@ -18,30 +30,23 @@ impl<const LINES: usize, const MIN: bool> Inner for Bytes<'_, LINES, MIN> {
     #[inline(always)]
     #[allow(clippy::needless_range_loop, reason = "said above")]
     fn tile<S: Simd, const R: usize, const P: usize>(self, s: S, row: usize, panel: usize) -> [[S::V; P]; R] {
-        let (rows, pair) = (self.0.call.rows, self.0.pair);
-        let (steps, zero, sets) = (rows.steps(), -pair[0].0.format.zero(), if MIN { 2 } else { 1 });
+        let rows = self.item.call.rows;
+        let (steps, zero, sets) = (rows.steps(), -self.item.pair[0].0.format.zero(), if MIN { 2 } else { 1 });
         let (mut panels, mut scales): ([&[[Line; LINES]]; P], [&[_]; P]) = ([&[]; P], [&[]; P]);
         for p in 0..P {
-            let (part, index) = pair[panel + p];
-            panels[p] = &part.panel(index).as_chunks().0[..steps];
-            scales[p] = &part.panel_scales(index)[..steps * sets];
+            (panels[p], scales[p]) = (&self.panels[panel + p][..steps], &self.scales[panel + p][..steps * sets]);
         }
         let (mut x, mut x_scales): ([&[_]; R], [&[_]; R]) = ([&[]; R], [&[]; R]);
         for r in 0..R {
             (x[r], x_scales[r]) = (&rows.bytes(row + r)[..steps], &rows.scales(row + r)[..steps]);
         }
-        let mut later = self.0.later::<R, P>(row, panel);
+        let mut later = self.item.later::<R, P>(row, panel);
         let mut sums = [[s.splat(0.0); P]; R];
         for step in 0..steps {
-            let later = later.next();
-            if LINES == 8 {
-                later.prefetch_all();
-            }
+            let later = later.next().line_by_line(LINES == 4);
             let mut dots = [[s.splat_word(0); P]; R];
             for i in 0..LINES {
-                if LINES == 4 {
-                    later.prefetch(i);
-                }
+                later.prefetch(i);
                 for p in 0..P {
                     let words = s.words(&panels[p][step][i].0);
                     if LINES == 8 {
