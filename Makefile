@@ -7,11 +7,14 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check sim matrix fuzz bench bench-engines bench-load bench-routing cached gpu-check clean clean-cache
+.PHONY: help setup setup-q4 demo test check sim matrix fuzz bench bench-engines bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
 own_model := $(abspath $(or $(MODEL),$(MILLRACE_MODEL)))
+demo_model := $(or $(own_model),$(cache)/models/smollm2-135m-instruct)
+# Tests and benchmarks take the same in 4 bits.
 model := $(or $(own_model),$(cache)/models/smollm2-135m-instruct.gguf)
+fetch := export MILLRACE_MODEL='$(own_model)'; deploy/check-tools && python3 deploy/fetch.py
 export MILLRACE_MODEL := $(model)
 # Other systems, for `make bench PEERS=1`; made last, so that it is there only when they are.
 peers_python := $(cache)/peers/bin/python-with-peers
@@ -31,15 +34,19 @@ REPEATS ?= 1
 help: ## list the verbs
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-setup: ## fetch LibTorch and the demo's model (once; 640 MB)
-	@export MILLRACE_MODEL='$(own_model)'; deploy/check-tools && python3 deploy/fetch.py
+setup: ## fetch LibTorch and the demo's model (once; 820 MB)
+	@$(fetch)
+
+setup-q4: ## fetch LibTorch and the same model in 4 bits, for tests and benchmarks (90 MB more)
+	@$(fetch) --models smollm2-q4_1
 
 demo: setup ## build everything, run a whole cluster on this machine and talk to it (DEMO_ARGS=...)
 	cargo build --release
 	@# Nodes that measured for themselves whether LibTorch multiplies could round differently, and the demo compares two answers to the letter.
-	MILLRACE_LIBTORCH_ABOVE=never "$(target_dir)/release/millctl" demo --model '$(model)' $(DEMO_ARGS)
+	MILLRACE_LIBTORCH_ABOVE=never "$(target_dir)/release/millctl" demo --model '$(demo_model)' $(DEMO_ARGS)
 
-test: setup ## build everything and run every test
+test: setup-q4 ## build everything and run every test
+	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2 gpt2
 	cd deploy && python3 -B -m unittest test_fetch
 	cargo build --release --workspace --all-targets
 	cargo test --release --workspace --no-fail-fast
@@ -59,19 +66,19 @@ else
 		$(if $(CORRUPTIONS),--corruptions $(CORRUPTIONS)) $(SIM_ARGS)
 endif
 
-matrix: setup ## lose each party of a request in each state, in each way, REPEATS times, and decode nodes at each token (MATRIX_ARGS=...)
+matrix: setup-q4 ## lose each party of a request in each state, in each way, REPEATS times, and decode nodes at each token (MATRIX_ARGS=...)
 	cargo build --release
 	"$(target_dir)/release/millmatrix" --repeats $(REPEATS) --model-migrate-each 1 $(MATRIX_ARGS)
 
 fuzz: ## spoiled inputs to every parser, for SECONDS=n in all; what breaks a promise is kept in tests/fuzz/corpus (TARGETS=, SEED=)
 	cargo run --release --bin millrace-fuzz -- run $(TARGETS) --seed $(SEED) --seconds $(or $(SECONDS),600)
 
-bench: setup $(if $(PEERS),$(peers_python)) ## measure a local cluster under load (BENCH_ARGS=...; PEERS=1 measures other systems beside it)
+bench: setup-q4 $(if $(PEERS),$(peers_python)) ## measure a local cluster under load (BENCH_ARGS=...; PEERS=1 measures other systems beside it)
 	cargo build --release
 	$(if $(PEERS),MILLRACE_PEERS_PYTHON='$(peers_python)') "$(target_dir)/release/millbench" $(BENCH_ARGS)
 	$(if $(PEERS),$(if $(BENCH_ARGS),,$(MAKE) bench-engines))
 
-bench-engines: setup ## our engines and other systems', each behind its own server, asked by the same client (ENGINES_ARGS=...; installs 8 GB once)
+bench-engines: setup-q4 ## our engines and other systems', each behind its own server, asked by the same client (ENGINES_ARGS=...; installs 8 GB once)
 	cargo build --release
 	python3 -B tests/load/peers/install.py --model '$(model)' --cache '$(cache)/peers'
 	python3 -B tests/load/peers/engines.py --bin "$(target_dir)/release" --model '$(model)' --cache '$(cache)/peers' $(ENGINES_ARGS)
@@ -89,12 +96,13 @@ ifdef PEERS
 	python3 -B tests/load/peers/agree.py --millload "$(target_dir)/release/millload" --model '$(model)' --cache '$(cache)/peers' $(PEERS_ARGS)
 endif
 
-bench-routing: setup ## ways of placing requests against each other on the traces in the folder TRACES= (REQUESTS=, EXPERIMENT_ARGS=...)
+bench-routing: setup-q4 ## ways of placing requests against each other on the traces in the folder TRACES= (REQUESTS=, EXPERIMENT_ARGS=...)
 	cargo build --release
 	tests/load/routing.sh "$(target_dir)/release" '$(model)' '$(TRACES)' "$(target_dir)/routing" $(EXPERIMENT_ARGS)
 
-cached: setup ## GPT-2 with and without a KV cache: the same tokens, the times, and a plot in cached.svg (CACHED_ARGS=...)
-	cargo run --release --example cached -- --svg cached.svg $(CACHED_ARGS)
+cached: ## GPT-2 with and without a KV cache: the same tokens, the times, and a plot in cached.svg (CACHED_ARGS=...; fetches 550 MB once)
+	@$(fetch) --models gpt2
+	cargo run --release --example cached -- --model '$(or $(own_model),$(cache)/models/gpt2)' --svg cached.svg $(CACHED_ARGS)
 
 gpu-check: setup ## check and measure a CUDA device, where there is one; else put what a machine with one needs into .gpu-check (DEVICE=cpu: the checks here; GPU_ARGS=...)
 	cargo build --release --workspace --example gpu-check

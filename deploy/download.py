@@ -1,8 +1,9 @@
-"""Gets one pinned wheel onto the disk, whole and checked, going on where an earlier try stopped.
+"""Gets one pinned file onto the disk, whole and checked, going on where an earlier try stopped.
 
-Where the wheel lies comes from pip, so pip's index, proxy and certificates are honoured and no host is named here. When
+Where a wheel lies comes from pip, so pip's index, proxy and certificates are honoured. When
 pip cannot name an address that this module can read (an index with a password, say), pip downloads the wheel itself.
-Which wheels there are, and what happens to them, is decided in `fetch.py`.
+Models come from the Hugging Face Hub, or from the mirror that HF_ENDPOINT names.
+Which files there are, and what happens to them, is decided in `fetch.py`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import urllib.error
 import urllib.request
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Callable
+from typing import Callable, Union
 
 ATTEMPTS_MAX = 5  # tries in a row that bring no new byte
 PAUSE_S = 1.0  # before the second try; doubles
@@ -42,7 +43,7 @@ class Refused(FetchError):
 
 @dataclass(frozen=True)
 class Wheel:
-    """One exact file."""
+    """One exact file of a Python package."""
 
     name: str
     version: str
@@ -55,6 +56,38 @@ class Wheel:
         """What makes pip choose this file on any machine."""
         tags = ["--python-version", PYTHON_TAG, "--implementation", "cp", "--platform", self.platform]
         return [command, "--no-deps", "--only-binary=:all:", *tags, f"{self.name}=={self.version}"]
+
+    def command(self) -> str:
+        """What gets it on another machine."""
+        return f"pip {' '.join(self.pip_arguments('download'))}"
+
+
+@dataclass(frozen=True)
+class HubFile:
+    """One exact file of a model on the Hugging Face Hub."""
+
+    repository: str
+    revision: str
+    name: str
+    size: int
+    sha256: str
+
+    @property
+    def file(self) -> str:
+        """Its name among the downloads, where every model has a config.json."""
+        return f"{self.repository.split('/')[-1]}-{self.name}"
+
+    @property
+    def url(self) -> str:
+        hub = os.environ.get("HF_ENDPOINT") or "https://huggingface.co"
+        return f"{hub.rstrip('/')}/{self.repository}/resolve/{self.revision}/{self.name}"
+
+    def command(self) -> str:
+        """What gets it on another machine."""
+        return f"curl -fL -o {self.file} {self.url}"
+
+
+Source = Union[Wheel, HubFile]
 
 
 def sha256_of(path: Path) -> str:
@@ -143,78 +176,80 @@ def pip_reason(said: list[str]) -> str:
     return re.sub(r"<[^>]*>[:,]? ?", "", line.rsplit("(Caused by ", 1)[-1])[:300]
 
 
-def get_wheel(wheel: Wheel, folder: Path, index: PipIndex, say: Callable[[str], None]) -> None:
-    """Returns when `folder` holds the wheel with the pinned size and sha256."""
-    final = folder / wheel.file
+def get(source: Source, folder: Path, index: PipIndex, say: Callable[[str], None]) -> None:
+    """Returns when `folder` holds the file with the pinned size and sha256."""
+    final = folder / source.file
     if final.exists():
-        if reason := mismatch(wheel, final):
+        if reason := mismatch(source, final):
             say(f"{final} {reason}; it is fetched again")
             final.unlink()
         else:
-            say(f"{wheel.file} is there")
+            say(f"{source.file} is there")
             return
-    url = index.address(wheel)
-    part = folder / (wheel.file + ".part")
+    url = source.url if isinstance(source, HubFile) else index.address(source)
+    part = folder / (source.file + ".part")
     try:
-        fetch(wheel, url, part, index.opener(), say)
+        fetch(source, url, part, index.opener(), say)
     except Refused as error:
+        if isinstance(source, HubFile):
+            raise
         say(f"{error}; pip tries by itself")
         part.unlink(missing_ok=True)
-        index.download(wheel, folder)
+        index.download(source, folder)
         part = final
-    if reason := mismatch(wheel, part):
+    if reason := mismatch(source, part):
         part.unlink(missing_ok=True)
-        raise FetchError(f"{wheel.file} {reason}; it was thrown away")
+        raise FetchError(f"{source.file} {reason}; it was thrown away")
     os.replace(part, final)
 
 
-def mismatch(wheel: Wheel, path: Path) -> str | None:
+def mismatch(source: Source, path: Path) -> str | None:
     """How the file differs from the pinned one, or None."""
     if not path.exists():
         return "did not come"
-    if (size := path.stat().st_size) != wheel.size:
-        return f"has {size} bytes, not {wheel.size}"
-    if (found := sha256_of(path)) != wheel.sha256:
-        return f"has sha256 {found}, not {wheel.sha256}"
+    if (size := path.stat().st_size) != source.size:
+        return f"has {size} bytes, not {source.size}"
+    if (found := sha256_of(path)) != source.sha256:
+        return f"has sha256 {found}, not {source.sha256}"
     return None
 
 
 def fetch(
-    wheel: Wheel, url: str, part: Path, opener: urllib.request.OpenerDirector, say: Callable[[str], None]
+    source: Source, url: str, part: Path, opener: urllib.request.OpenerDirector, say: Callable[[str], None]
 ) -> None:
     """Fills `part` to the pinned size. A resumed file that proves damaged is thrown away and fetched whole, once."""
     resumed = size_of(part) > 0
     if resumed:
-        say(f"going on with {wheel.file} at {size_of(part) // 10**6} of {wheel.size // 10**6} MB")
-    fill(wheel, url, part, opener)
-    if resumed and (reason := mismatch(wheel, part)):
+        say(f"going on with {source.file} at {size_of(part) // 10**6} of {source.size // 10**6} MB")
+    fill(source, url, part, opener)
+    if resumed and (reason := mismatch(source, part)):
         say(f"{part.name} {reason}; its beginning was damaged, so it is fetched from the start")
         part.unlink()
-        fill(wheel, url, part, opener)
+        fill(source, url, part, opener)
 
 
-def fill(wheel: Wheel, url: str, part: Path, opener: urllib.request.OpenerDirector) -> None:
+def fill(source: Source, url: str, part: Path, opener: urllib.request.OpenerDirector) -> None:
     failures = 0
-    while size_of(part) < wheel.size:
+    while size_of(part) < source.size:
         before, reason = size_of(part), "the connection ended early"
         try:
-            fetch_once(wheel, url, part, opener)
+            fetch_once(source, url, part, opener)
         except urllib.error.HTTPError as error:
             if error.code < 500 and error.code not in (408, 416, 429):
-                raise Refused(f"{wheel.file}: the server answers {error.code} {error.reason}") from error
+                raise Refused(f"{source.file}: the server answers {error.code} {error.reason}") from error
             reason = f"{error.code} {error.reason}"
         except (OSError, http.client.HTTPException) as error:
             if isinstance(getattr(error, "reason", error), ssl.SSLCertVerificationError):
-                raise Refused(f"{wheel.file}: {error}") from error
+                raise Refused(f"{source.file}: {error}") from error
             reason = str(error)
         failures = 0 if size_of(part) > before else failures + 1
         if failures >= ATTEMPTS_MAX:
-            raise FetchError(f"{wheel.file} cannot be fetched: {reason}")
-        if failures and size_of(part) < wheel.size:
+            raise FetchError(f"{source.file} cannot be fetched: {reason}")
+        if failures and size_of(part) < source.size:
             time.sleep(PAUSE_S * 2 ** (failures - 1))
 
 
-def fetch_once(wheel: Wheel, url: str, part: Path, opener: urllib.request.OpenerDirector) -> None:
+def fetch_once(source: Source, url: str, part: Path, opener: urllib.request.OpenerDirector) -> None:
     """One request. Appends when the server continues at our offset, begins again when it sends the whole file."""
     have = size_of(part)
     request = urllib.request.Request(url, headers={"Range": f"bytes={have}-"} if have else {})
@@ -223,11 +258,11 @@ def fetch_once(wheel: Wheel, url: str, part: Path, opener: urllib.request.Opener
         if reply.status == 206 and not continues:
             part.unlink(missing_ok=True)
             return
-        progress = Progress(wheel.file, wheel.size, have if continues else 0)
+        progress = Progress(source.file, source.size, have if continues else 0)
         with part.open("ab" if continues else "wb") as out:
             while piece := reply.read(PIECE_BYTES):
-                if out.tell() + len(piece) > wheel.size:
-                    raise Refused(f"{wheel.file}: the server sends more than {wheel.size} bytes")
+                if out.tell() + len(piece) > source.size:
+                    raise Refused(f"{source.file}: the server sends more than {source.size} bytes")
                 out.write(piece)
                 progress.add(len(piece))
         progress.end()

@@ -1,4 +1,4 @@
-//! The demo's model against the reference: tokens, texts and chats of transformers. Runs where both are on the machine.
+//! The demo's model in 4 bits against the reference: tokens, texts and chats of transformers. Runs where both are on the machine.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 

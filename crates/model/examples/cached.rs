@@ -1,31 +1,21 @@
 //! The experiment of the lectures on KV caches: GPT-2 writes the same tokens with and without a cache, and the time is plotted.
 //!
 //! Without a cache every token computes all tokens before it anew: the time for n tokens grows with the square of n. With one it computes itself
-//! alone, and reads: the time grows with n. Without `--model` a model of GPT-2's shape (124 million parameters) is made on the spot, with random
-//! weights: the time is the same, and so is the test that both ways write the same tokens.
-//!
-//! ```text
-//! cargo run --release --example cached -- --tokens 256 --svg cached.svg
-//! ```
+//! alone, and reads: the time grows with n. `make cached` fetches GPT-2 and runs this.
 
 use std::fmt::Write as _;
-use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::Parser;
 use millrace_checkpoint::Checkpoint;
 use millrace_core::engine::{Engine, Step};
 use millrace_core::ids::TokenId;
-use millrace_core::sampling::mix;
 use millrace_model::{Compute, Dtype, ModelEngine, Settings, Switch, bench};
-use serde_json::{Value, json};
 use tch::Device;
 
 type Failure = Box<dyn std::error::Error>;
 
-/// Tokens that a model reads before it writes.
-const PROMPT: [TokenId; 4] = [11, 7, 5, 3];
 const BLOCK_TOKENS: u16 = 16;
 /// Rows of the table that is printed.
 const LINES: usize = 8;
@@ -33,9 +23,12 @@ const LINES: usize = 8;
 /// GPT-2 with and without a KV cache.
 #[derive(Parser)]
 struct Args {
-    /// A model; if absent one of GPT-2's shape is made, with random weights
+    /// Model directory or GGUF file
     #[arg(long)]
-    model: Option<PathBuf>,
+    model: PathBuf,
+    /// What the model reads before it writes
+    #[arg(long, default_value = "The old mill by the river")]
+    prompt: String,
     /// Tokens to write
     #[arg(long, default_value_t = 256)]
     tokens: usize,
@@ -46,33 +39,26 @@ struct Args {
     svg: Option<PathBuf>,
 }
 
+/// Runs both ways, prints the times, and plots them.
 fn main() -> Result<(), Failure> {
     let args = Args::parse();
-    let made = std::env::temp_dir().join(format!("millrace-gpt2-{}", std::process::id()));
-    let ran = match &args.model {
-        Some(model) => compare(&args, model),
-        None => make(&made).and_then(|()| compare(&args, &made)),
-    };
-    if made.exists() {
-        std::fs::remove_dir_all(&made)?;
+    let checkpoint = Checkpoint::open(&args.model)?;
+    let text = checkpoint.text.as_ref().ok_or("the model has no tokenizer")?;
+    let prompt = text.encode(&args.prompt)?;
+    let tokens = args.tokens.min(checkpoint.config.max_positions.saturating_sub(prompt.len()));
+    if prompt.is_empty() || tokens < LINES {
+        return Err(format!("the experiment needs a prompt, and at least {LINES} tokens after it").into());
     }
-    ran
-}
-
-/// Runs both ways, prints the times, and plots them.
-fn compare(args: &Args, model: &Path) -> Result<(), Failure> {
-    let checkpoint = Checkpoint::open(model)?;
-    let longest = checkpoint.config.max_positions - PROMPT.len();
-    let tokens = args.tokens.clamp(LINES, longest);
-    let slots = (PROMPT.len() + tokens).div_ceil(BLOCK_TOKENS.into());
+    let slots = (prompt.len() + tokens).div_ceil(BLOCK_TOKENS.into());
     let compute = Compute { switch: Switch::Never, ..Compute::fixed(args.threads) };
     let settings = Settings { device: Device::Cpu, dtype: Dtype::F32, slots, block_tokens: BLOCK_TOKENS, compute };
     let mut engine = ModelEngine::load(&checkpoint, settings)?;
-    let (cached_ids, cached) = write(&mut engine, tokens, true)?;
-    let (ids, without) = write(&mut engine, tokens, false)?;
+    let (cached_ids, cached) = write(&mut engine, &prompt, tokens, true)?;
+    let (ids, without) = write(&mut engine, &prompt, tokens, false)?;
     if ids != cached_ids {
         return Err("both ways must write the same tokens".into());
     }
+    println!("both ways write: {}{}\n", args.prompt, text.decode(&ids, true)?);
     println!("tokens  without cache, s  with cache, s  ratio");
     for line in 1..=LINES {
         let at = tokens * line / LINES;
@@ -88,8 +74,8 @@ fn compare(args: &Args, model: &Path) -> Result<(), Failure> {
 }
 
 /// Writes `tokens` tokens; gives them, and the seconds since the begin at which each was there.
-fn write(engine: &mut ModelEngine, tokens: usize, cached: bool) -> Result<(Vec<TokenId>, Vec<f64>), Failure> {
-    let (mut all, mut seconds, mut computed) = (PROMPT.to_vec(), Vec::new(), 0);
+fn write(engine: &mut ModelEngine, prompt: &[TokenId], tokens: usize, cached: bool) -> Result<(Vec<TokenId>, Vec<f64>), Failure> {
+    let (mut all, mut seconds, mut computed) = (prompt.to_vec(), Vec::new(), 0);
     let begin = Instant::now();
     while seconds.len() < tokens {
         let start = if cached { computed } else { 0 };
@@ -99,7 +85,7 @@ fn write(engine: &mut ModelEngine, tokens: usize, cached: bool) -> Result<(Vec<T
         all.extend(sampled.first().map(|sampled| sampled.token));
         seconds.push(begin.elapsed().as_secs_f64());
     }
-    Ok((all.split_off(PROMPT.len()), seconds))
+    Ok((all.split_off(prompt.len()), seconds))
 }
 
 /// The exponent of n in the time for n tokens, from the last half to the whole.
@@ -136,50 +122,4 @@ fn plot(without: &[f64], cached: &[f64]) -> String {
         add(format!("<text x='{:.0}' y='{:.0}' fill='{colour}'>{name}</text>", left + 20.0, top + 15.0 + row));
     }
     svg + "</svg>\n"
-}
-
-/// A directory with a model of GPT-2's shape, in bfloat16.
-fn make(directory: &Path) -> Result<(), Failure> {
-    const WIDTH: usize = 768;
-    let config =
-        json!({"model_type": "gpt2", "vocab_size": 50257, "n_embd": WIDTH, "n_head": 12, "n_layer": 12, "n_positions": 1024});
-    std::fs::create_dir_all(directory)?;
-    std::fs::write(directory.join("config.json"), config.to_string())?;
-    let mut tensors: Vec<(String, Vec<usize>)> =
-        vec![("wte.weight".into(), vec![50257, WIDTH]), ("wpe.weight".into(), vec![1024, WIDTH])];
-    let mut pair = |name: String, weight: Vec<usize>| {
-        let bias = vec![*weight.last().expect("a weight has sides")];
-        tensors.extend([(format!("{name}.weight"), weight), (format!("{name}.bias"), bias)]);
-    };
-    for layer in 0..12 {
-        let sides = [
-            ("attn.c_attn", [WIDTH, 3 * WIDTH]),
-            ("attn.c_proj", [WIDTH; 2]),
-            ("mlp.c_fc", [WIDTH, 4 * WIDTH]),
-            ("mlp.c_proj", [4 * WIDTH, WIDTH]),
-        ];
-        ["ln_1", "ln_2"].iter().for_each(|norm| pair(format!("h.{layer}.{norm}"), vec![WIDTH]));
-        sides.iter().for_each(|(part, sides)| pair(format!("h.{layer}.{part}"), sides.to_vec()));
-    }
-    pair("ln_f".into(), vec![WIDTH]);
-    let (mut header, mut offset) = (serde_json::Map::new(), 0);
-    for (name, shape) in &tensors {
-        let end = offset + 2 * shape.iter().product::<usize>();
-        header.insert(name.clone(), json!({"dtype": "BF16", "shape": shape, "data_offsets": [offset, end]}));
-        offset = end;
-    }
-    let header = Value::Object(header).to_string();
-    let mut file = std::io::BufWriter::new(std::fs::File::create(directory.join("model.safetensors"))?);
-    file.write_all(&(header.len() as u64).to_le_bytes())?;
-    file.write_all(header.as_bytes())?;
-    let mut counter = 0u64;
-    for (name, shape) in tensors {
-        let middle = if name.contains("ln_") && name.ends_with("weight") { 1.0 } else { 0.0 };
-        for _ in 0..shape.iter().product() {
-            counter += 1;
-            let uniform = (mix(counter) >> 40) as f32 / (1u64 << 24) as f32 - 0.5;
-            file.write_all(&half::bf16::from_f32(middle + 0.07 * uniform).to_le_bytes())?;
-        }
-    }
-    Ok(file.flush()?)
 }

@@ -13,7 +13,7 @@ use support::{Golden, load, read_golden, run, sequences, settings};
 fn engine(dtype: Dtype) -> ModelEngine {
     let default = PathBuf::from(std::env::var("HOME").unwrap()).join(".cache/millrace/models/smollm2-135m-instruct.gguf");
     let model = std::env::var("MILLRACE_MODEL").map_or(default, PathBuf::from);
-    assert!(model.is_file(), "{} is not there; `make setup` fetches it", model.display());
+    assert!(model.is_file(), "{} is not there; `make setup-q4` fetches it", model.display());
     let compute = Compute { threads: 2, switch: Switch::Never, ..Compute::default() };
     load(&model, Settings { slots: 1024, ..settings(dtype, compute) })
 }

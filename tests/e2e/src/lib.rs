@@ -76,7 +76,7 @@ pub fn prompt(number: usize, tokens: usize) -> Vec<u32> {
     (0..tokens).map(|i| 3 + ((i * (7 + number % 13) + number * 31) % 290) as u32).collect()
 }
 
-/// The demo's model: `MILLRACE_MODEL`, else where `make setup` puts it.
+/// The demo's model in 4 bits: `MILLRACE_MODEL`, else where `make setup-q4` puts it.
 ///
 /// # Panics
 /// When it is not there.
@@ -85,7 +85,7 @@ pub fn real_model() -> PathBuf {
     let named = std::env::var_os("MILLRACE_MODEL").filter(|path| !path.is_empty()).map(PathBuf::from);
     let home = || PathBuf::from(std::env::var_os("HOME").expect("HOME is set"));
     let path = named.unwrap_or_else(|| home().join(".cache/millrace/models/smollm2-135m-instruct.gguf"));
-    assert!(path.exists(), "{} is not there; `make setup` fetches it", path.display());
+    assert!(path.exists(), "{} is not there; `make setup-q4` fetches it", path.display());
     path
 }
 
