@@ -32,7 +32,7 @@ tiny_models = $(own_tiny) $(filter-out $(own_tiny:tests/data/%=../shared/golden/
 REPEATS ?= 1
 
 help: ## list the verbs
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## fetch LibTorch and the demo's model (once; 820 MB)
 	@$(fetch)

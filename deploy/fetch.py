@@ -336,7 +336,7 @@ def check_space(products: list[Product], cache: Path) -> None:
 
 
 def by_hand(reason: str, products: list[Product], downloads: Path) -> str:
-    lines = [reason, f"To go on without it, put these files into {downloads} and run `make setup` again:"]
+    lines = [reason, f"To go on without it, put these files into {downloads} and run the same command again:"]
     for source in (s for p in products for s in p.sources):
         if not (downloads / source.file).exists():
             lines += [f"  {source.file}", f"    sha256 {source.sha256}, {source.size} bytes"]
@@ -428,7 +428,7 @@ def verify(products: list[Product], cache: Path) -> None:
             reason = damage(product, cache, deep=True)
             if reason is not None:
                 manifest_path(product, cache).unlink(missing_ok=True)
-                raise FetchError(f"{product.title}: {reason}; `make setup` makes it anew")
+                raise FetchError(f"{product.title}: {reason}; it is made anew when it is next needed")
             say(f"{product.title}: every file has its size and sha256")
 
 
