@@ -4,7 +4,7 @@
 //! so the softmax needs no sum across lanes; and what it gives is, pair by pair of tokens, the right side of `V^T P^T`. Online softmax over [`SPAN`] tokens
 //! at a time (FlashAttention, Dao et al. 2022), for the query heads that share a KV head while their keys and values are in the cache. Queries and
 //! weights are rounded to bfloat16, as LibTorch does, and so are 8-bit keys and values times their scales. Where no instruction multiplies bfloat16, both sides
-//! of both products become int16 ([`int16`]), with a scale for each query, each key, and over a span for each query's weights and each element of V.
+//! of both products become int16 (`int16`), with a scale for each query, each key, and over a span for each query's weights and each element of V.
 
 #![allow(unsafe_code)]
 
@@ -15,7 +15,7 @@ use std::ops::Range;
 use crate::attention::{AttentionError, DecodeShape, context_of};
 use crate::buffer::Line;
 use crate::element::{Element, int8_halves};
-use crate::int16::{self, Scaled};
+use crate::int16::{self, Operand};
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, Simd, exp2_rough, run};
 use crate::multiply::{Block, Fetch, Multiply, NO_BLOCK, load, store};
@@ -373,8 +373,8 @@ impl Item<'_> {
         let (key_scales, value_scales) = scales.split_at(SPAN / LANES);
         let Scratch { queries, query_scales, sums, running, scores, weights } = &mut *self.scratch;
         let size = dim_steps * LANES;
-        let panel = |at: usize| Scaled { lines: &queries[at * size..][..size], scales: &query_scales[at] };
-        let tile = |at: usize| Scaled { lines: &keys[at * size..][..size], scales: &key_scales[at] };
+        let panel = |at: usize| Operand { lines: &queries[at * size..][..size], scales: &query_scales[at] };
+        let tile = |at: usize| Operand { lines: &keys[at * size..][..size], scales: &key_scales[at] };
         for (step, scores) in scores.iter_mut().enumerate().take(steps) {
             product::<S, false>(s, multiply, [tile(2 * step), tile(2 * step + 1)], [panel(2 * head), panel(2 * head + 1)], scores);
         }
@@ -389,8 +389,8 @@ impl Item<'_> {
                 }
             }
         }
-        let panel = |at: usize| Scaled { lines: &weights[at].lines[..steps * LANES], scales: &weights[at].scales };
-        let tile = |at: usize| Scaled { lines: &values[at * VALUE_TILE_LINES..][..steps * LANES], scales: &value_scales[at] };
+        let panel = |at: usize| Operand { lines: &weights[at].lines[..steps * LANES], scales: &weights[at].scales };
+        let tile = |at: usize| Operand { lines: &values[at * VALUE_TILE_LINES..][..steps * LANES], scales: &value_scales[at] };
         for (pair, sums) in sums.iter_mut().enumerate() {
             product::<S, true>(s, multiply, [tile(2 * pair), tile((2 * pair + 1).min(dim_tiles - 1))], [panel(0), panel(1)], sums);
         }
@@ -426,7 +426,7 @@ impl Item<'_> {
 
 /// `c[i][j] = a[i] b[j]`, or with `ADD` `+=`, in what the set multiplies.
 #[inline(always)]
-fn product<S: Simd, const ADD: bool>(s: S, multiply: &Multiply, a: [Scaled<'_>; 2], b: [Scaled<'_>; 2], c: &mut Block) {
+fn product<S: Simd, const ADD: bool>(s: S, multiply: &Multiply, a: [Operand<'_>; 2], b: [Operand<'_>; 2], c: &mut Block) {
     if !S::PAIRS {
         for (index, sums) in c.as_flattened_mut().iter_mut().enumerate() {
             int16::product::<S, ADD>(s, a[index / 2], b[index % 2], sums);
@@ -499,7 +499,7 @@ fn softmax<S: Simd>(
         (base, total, shrink) = (now, s.mul(total, by), Some(by));
         s.store(base, &mut running.base[half]);
     }
-    // Squares begin at a normal number: those of hidden tokens are none, and a sum that is none is slow.
+    // Squares of hidden tokens underflow. Their sum begins at a normal number, because some processors are slow with subnormal ones.
     let (less, mut squares) = (s.sub(s.splat(0.0), base), s.splat(f32::MIN_POSITIVE));
     let tiles = weights.lines.as_chunks_mut::<{ LANES / 2 }>().0;
     for (scores, lines) in scores.iter_mut().zip(&mut *tiles) {

@@ -15,9 +15,9 @@ use crate::multiply::{Later, load, store};
 /// Blocks of a row of weights or activations that share a scale. With 256 numbers the error is an eighth of bfloat16's, and one outlier coarsens no more than these.
 pub(crate) const GROUP_STEPS: usize = 8;
 
-/// Operands of a product, and what the numbers of each of their 16 rows are multiplied by.
+/// One side of a product, and what the numbers of each of its 16 rows are multiplied by.
 #[derive(Clone, Copy)]
-pub(crate) struct Scaled<'a> {
+pub(crate) struct Operand<'a> {
     pub(crate) lines: &'a [Line],
     /// f32.
     pub(crate) scales: &'a Line,
@@ -97,7 +97,7 @@ pub(crate) fn round_pairs<S: Simd>(s: S, pair: [S::V; 2], inverse: S::V) -> Line
 
 /// `sums = tile panel`, or with `ADD` `+=`. `tile`: `[steps, 16 rows, 32]`; `panel`: `[steps, 16 pairs, 16 columns, 2]`; `sums`: `[16 rows, 16 columns]` in f32.
 #[inline(always)]
-pub(crate) fn product<S: Simd, const ADD: bool>(s: S, tile: Scaled<'_>, panel: Scaled<'_>, sums: &mut [Line; LANES]) {
+pub(crate) fn product<S: Simd, const ADD: bool>(s: S, tile: Operand<'_>, panel: Operand<'_>, sums: &mut [Line; LANES]) {
     const ROWS: usize = 4;
     for first in (0..LANES).step_by(ROWS) {
         let mut dots = [[s.splat_word(0)]; ROWS];

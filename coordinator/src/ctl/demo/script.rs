@@ -1,4 +1,4 @@
-//! What is said in the demo. The model is small: it answers well what the page before it answers.
+//! What is said in the demo. The model is small: it mixes up even some of what the page before it answers, so the questions are ones that it gets right.
 
 /// The system prompt that all turns share: long enough to be worth caching.
 pub const SYSTEM: &str = "You are the friendly guide of Millrace. You answer questions with the help of this page.
@@ -31,7 +31,7 @@ Is Millrace safe?
 Yes. All messages are encrypted, and every computer proves with a certificate who it is.";
 
 /// The user's side of the conversation.
-pub const QUESTIONS: [&str; 3] = ["What is decode?", "What happens when the leader dies?", "What is Millrace?"];
+pub const QUESTIONS: [&str; 3] = ["What is Millrace?", "What happens when the leader dies?", "Is Millrace safe?"];
 
 /// The question whose answer is disturbed.
 pub const LONG_QUESTION: &str = "Write a short story about a miller's daughter who saves the mill in a storm.";
