@@ -20,6 +20,8 @@ import sys
 import tempfile
 import venv
 
+from install import as_directory
+
 AIPERF = ["aiperf==0.13.0", "gguf==0.19.0"]
 PROMPT_TOKENS, ANSWER_TOKENS = 200, 32
 OFF_MAX = 0.05
@@ -57,7 +59,7 @@ def aiperf(args, url, scratch):
 
 def vllm(args, url, scratch):
     """vLLM's client for any server, `vllm bench serve`."""
-    program, tokenizer = args.cache / "vllm" / "bin" / "vllm", args.cache / "model-bf16"
+    program, tokenizer = args.cache / "vllm" / "bin" / "vllm", as_directory(args.cache, args.model)
     if not (program.exists() and tokenizer.exists()):
         return None
     ask = ["--backend", "openai", "--base-url", url, "--endpoint", "/v1/completions", "--model", "scripted", "--ignore-eos"]

@@ -1,16 +1,18 @@
 """Our engines and other systems', each behind its own server, asked by the same client with the same plans, in turn and in one run.
 
-usage: engines.py --bin target/release --model MODEL.gguf --cache FOLDER [--rounds 3] [--together] [--servers A,B] [--cases C,D]
+usage: engines.py --bin target/release --model MODEL --cache FOLDER [--rounds 3] [--together] [--servers A,B] [--cases C,D] [--beside A] [--kv-gib 2]
 
 Servers are installed by `install.py` into FOLDER; those that are not there are left out, and that is said. Every round starts each
 server once, asks it everything, and stops it; the figure is the median over rounds, beside the least and the most. All run
-on all processors of this machine; ours is one prefill and one decode node, or (`whole`) one decode node that does all. `file`: weights
+on all processors of this machine; ours is one prefill and one decode node, or (`whole`) one decode node that does all; `split` always hands over. `file`: weights
 as quantised in the file. With `--together` all run from the beginning to the end and take turns at every case, so that a machine whose speed
-changes by the minute is as fast for one as for the other; those that wait have to leave the processors alone.
+changes by the minute is as fast for one as for the other; those that wait have to leave the processors alone. `--beside` adds each figure's ratio
+to that server's in the same round. llama.cpp needs a GGUF file; transformers is called as a library, for prefill and decode only.
 
 prefill   one request at a time with one token of answer: tokens of the prompt over the mean time to the first token
 decode    N users at once, 128 tokens in and 96 out: N over the median time between two tokens
 serving   N users at once, 256 tokens in and 64 out: all tokens of answers over the time of the run, and the time to the first token
+cold      1,500 new tokens and two of answer, one request: the time to the first token, and to the second, which waits for a hand-over
 warm      1,500 tokens that were asked before and 32 that were not: the median time to the first token
 """
 
@@ -27,14 +29,23 @@ import subprocess
 import sys
 import tempfile
 import time
+import typing
 import urllib.error
 import urllib.request
+
+from install import as_bf16_file, as_directory
 
 # The first start of some compiles for many minutes.
 READY_S = 1800
 STOP_S = 30
 # Of a server that is not installed, does not start or answers wrongly.
 FAILURES = (RuntimeError, ValueError, FileNotFoundError)
+
+
+class Case(typing.NamedTuple):
+    plan: list  # for `millload plan`
+    rows: typing.Callable  # figures by name, of its result
+    batch: tuple = ()  # as for `random_plan`, where a library without a scheduler can do the same
 
 
 def random_plan(prompt, output, users, requests):
@@ -44,12 +55,14 @@ def random_plan(prompt, output, users, requests):
 
 def prefill_case(tokens):
     rows = lambda result: {f"prefill, {tokens} tokens, tokens/s": tokens * 1e3 / mean(result, "ttft_sent")}
-    return random_plan(tokens, 1, 1, 6), rows
+    batch = (tokens, 1, 1, 6)
+    return Case(random_plan(*batch), rows, batch)
 
 
 def decode_case(users):
     rows = lambda result: {f"decode, {users} at once, tokens/s": users * 1e3 / p50(result, "itl")}
-    return random_plan(128, 96, users, max(2, users)), rows
+    batch = (128, 96, users, max(2, users))
+    return Case(random_plan(*batch), rows, batch)
 
 
 def serving_case(users):
@@ -58,13 +71,21 @@ def serving_case(users):
         f"{name}, tokens/s": result["output_tokens_per_s"],
         f"{name}, TTFT p50 ms": p50(result, "ttft_sent"),
     }
-    return random_plan(256, 64, users, 4 * users), rows
+    return Case(random_plan(256, 64, users, 4 * users), rows)
+
+
+def cold_case():
+    rows = lambda result: {
+        "cold, 1500 tokens, first token, ms": mean(result, "ttft_sent"),
+        "cold, 1500 tokens, second token, ms": mean(result, "e2e_sent"),
+    }
+    return Case(random_plan(1500, 2, 1, 1), rows)
 
 
 def warm_case():
     shared = ["prefix", "--groups", 1, "--prefix", 1500, "--prompt", 32, "--output", 1, "--requests", 24]
     rows = lambda result: {"warm, 1500 tokens shared, TTFT p50 ms": p50(result, "ttft_sent")}
-    return [*shared, "--arrivals", "closed", "--users", 1], rows
+    return Case([*shared, "--arrivals", "closed", "--users", 1], rows)
 
 
 CASES = {
@@ -75,6 +96,7 @@ CASES = {
     "decode-32": decode_case(32),
     "serving-8": serving_case(8),
     "serving-32": serving_case(32),
+    "cold": cold_case(),
     "warm": warm_case(),
 }
 
@@ -90,10 +112,15 @@ def p50(result, name):
     return value
 
 
+def kv_blocks(args):
+    kinds = json.loads(run([args.bin / "millctl", "model", "show", args.model, "-o", "json"]))["kv"]
+    return (args.kv_gib << 30) // next(kind["block_bytes"] for kind in kinds if kind["own"])
+
+
 def ours(weights, *nodes):
     def command(args, port):
         up = [args.bin / "millctl", "local", "up", "--model", args.model, "--coordinators", 1, *nodes]
-        threads = ["--threads", os.cpu_count(), "--http", f"127.0.0.1:{port}", "--kv-blocks", 8192]
+        threads = ["--threads", os.cpu_count(), "--http", f"127.0.0.1:{port}", "--kv-blocks", kv_blocks(args)]
         # the others take the memory of their caches before they listen, too
         threads.append("--kv-populate")
         return [*up, *threads], {"MILLRACE_WEIGHTS": weights}
@@ -106,20 +133,21 @@ PAIR = ("--prefill", 1, "--decode", 1)
 
 def vllm(dtype):
     def command(args, port):
-        serve = [args.cache / "vllm" / "bin" / "vllm", "serve", args.cache / "model-bf16", "--dtype", dtype, "--max-model-len", 4096]
+        model = as_directory(args.cache, args.model)
+        serve = [args.cache / "vllm" / "bin" / "vllm", "serve", model, "--dtype", dtype, "--max-model-len", 4096]
         # left alone it keeps one processor for itself
-        threads = {"VLLM_CPU_OMP_THREADS_BIND": f"0-{os.cpu_count() - 1}", "VLLM_CPU_KVCACHE_SPACE": "2"}
+        threads = {"VLLM_CPU_OMP_THREADS_BIND": f"0-{os.cpu_count() - 1}", "VLLM_CPU_KVCACHE_SPACE": str(args.kv_gib)}
         env = threads | {"HF_HUB_OFFLINE": "1", "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1"}
         return [*serve, "--host", "127.0.0.1", "--port", port], env
 
     return command
 
 
-def llama(model):
+def llama(weights):
     def command(args, port):
         # 32 slots share the context; `--repack 0`: the repacked Q4_1 path dies at an AMX instruction on some virtual machines
         size = ["-c", 32 * 2304, "-np", 32, "-t", os.cpu_count(), "-tb", os.cpu_count(), "--no-repack"]
-        path = args.cache / model if model else args.model
+        path = as_bf16_file(args.cache, args.model) if weights == "bf16" else args.model
         return [args.cache / "llama" / "llama-server", "-m", path, *size, "--port", port], {}
 
     return command
@@ -128,12 +156,14 @@ def llama(model):
 SERVERS = {
     "ours-bf16": ours("bf16", *PAIR),
     "ours-file": ours("file", *PAIR),
+    "ours-bf16-split": ours("bf16", *PAIR, "--route", "split"),
     "ours-bf16-whole": ours("bf16", "--prefill", 0, "--decode", 1),
     "vllm-bf16": vllm("bfloat16"),
     "vllm-f32": vllm("float32"),  # the faster one where no instruction multiplies bfloat16
-    "llama.cpp-bf16": llama("model-bf16.gguf"),
-    "llama.cpp-file": llama(None),
+    "llama.cpp-bf16": llama("bf16"),
+    "llama.cpp-file": llama("file"),
 }
+LIBRARIES = {"transformers-bf16": "bfloat16", "transformers-f32": "float32"}
 
 
 def free_port():
@@ -148,6 +178,7 @@ class Server:
     def __init__(self, args, name, scratch):
         port = free_port()
         command, env = SERVERS[name](args, port)
+        self.args, self.scratch = args, scratch
         self.url, self.log = f"http://127.0.0.1:{port}", scratch / "server.log"
         with open(self.log, "wb") as log:
             words = [str(word) for word in command]
@@ -160,6 +191,7 @@ class Server:
                 if self.process.poll() is not None or time.monotonic() > deadline:
                     raise RuntimeError(f"does not serve:\n{self.log.read_text(errors='replace')[-2000:]}")
                 time.sleep(0.25)
+            self.ask(CASES["decode-1"], 0)  # whatever is done at the first request
         except BaseException:
             self.__exit__()
             raise
@@ -183,23 +215,33 @@ class Server:
             except (ProcessLookupError, subprocess.TimeoutExpired):
                 continue
 
+    def ask(self, case, seed):
+        millload, plan, out = self.args.bin / "millload", self.scratch / "plan", self.scratch / "result"
+        run([millload, "plan", "-o", plan, *case.plan, "--seed", seed])
+        # one of them closes connections without a word
+        run([millload, "run", plan, "--url", self.url, "--quiet", "--allow-lag", "--fresh-connections", "-o", out])
+        result = json.loads((out / "result.json").read_text())
+        if result["ok"] != result["counted"]:
+            raise RuntimeError(f"{result['counted'] - result['ok']} of {result['counted']} failed: {result['errors']}")
+        return case.rows(result)
 
-def ask(args, server, case, seed, scratch):
-    plan, out = scratch / "plan", scratch / "result"
-    words, rows = CASES[case]
-    run([args.bin / "millload", "plan", "-o", plan, *words, "--seed", seed])
-    # one of them closes connections without a word
-    run([args.bin / "millload", "run", plan, "--url", server.url, "--quiet", "--allow-lag", "--fresh-connections", "-o", out])
-    result = json.loads((out / "result.json").read_text())
-    if result["ok"] != result["counted"]:
-        raise RuntimeError(f"{result['counted'] - result['ok']} of {result['counted']} failed: {result['errors']}")
-    return rows(result)
+
+class Library:
+    """transformers, in a new process for each case."""
+
+    def __init__(self, args, name):
+        script = pathlib.Path(__file__).with_name("in_transformers.py")
+        self.command = [args.cache / "vllm" / "bin" / "python", script, as_directory(args.cache, args.model), LIBRARIES[name]]
+
+    def ask(self, case, _seed):
+        return case.rows(json.loads(run([*self.command, *case.batch]))) if case.batch else {}
 
 
 def run(words):
     done = subprocess.run([str(word) for word in words], capture_output=True, text=True)
     if done.returncode != 0:
         raise RuntimeError(f"{words[0]} {words[1]}: {done.stdout[-500:]}{done.stderr[-1500:]}")
+    return done.stdout
 
 
 def leave_out(name, error, left_out):
@@ -214,16 +256,14 @@ def run_servers(args, names, rounds, figures, left_out):
         for name in names:
             scratch = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
             try:
-                server = stack.enter_context(Server(args, name, scratch))
-                ask(args, server, "decode-1", 10_000 + rounds[0], scratch)  # whatever is done at the first request
-                servers.append((name, server, scratch))
+                servers.append((name, Library(args, name) if name in LIBRARIES else stack.enter_context(Server(args, name, scratch))))
             except FAILURES as error:
                 leave_out(name, error, left_out)
-        for number, (index, case), (name, server, scratch) in itertools.product(rounds, enumerate(args.cases), servers):
+        for number, (index, case), (name, server) in itertools.product(rounds, enumerate(args.cases), servers):
             if name in left_out:
                 continue
             try:
-                rows = ask(args, server, case, 100 * number + index + 1, scratch)
+                rows = server.ask(CASES[case], 100 * number + index + 1)
             except FAILURES as error:
                 leave_out(name, error, left_out)
                 continue
@@ -239,11 +279,28 @@ def arguments():
     parser.add_argument("--cache", type=pathlib.Path, required=True)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--together", action="store_true")
-    parser.add_argument("--servers", default=",".join(SERVERS))
+    parser.add_argument("--servers", default=",".join([*SERVERS, *LIBRARIES]))
     parser.add_argument("--cases", default=",".join(CASES))
+    parser.add_argument("--beside")
+    parser.add_argument("--kv-gib", type=int, default=2)
     args = parser.parse_args()
     args.cases, args.servers = args.cases.split(","), args.servers.split(",")
+    unknown = {*args.servers} - {*SERVERS, *LIBRARIES} | {*args.cases} - {*CASES} | {args.beside} - {None, *args.servers}
+    if unknown:
+        parser.error(f"not among the servers or cases: {', '.join(sorted(unknown))}")
     return args
+
+
+def spread(values):
+    return f"{statistics.median(values):.4g} ({min(values):.4g}..{max(values):.4g})" if values else ""
+
+
+def print_table(figures, beside):
+    print(f"| what | whose | median (min..max) | rounds | ratio to {beside or 'none'} |\n|---|---|---:|---:|---:|")
+    for what, by_server in figures.items():
+        for name, values in by_server.items():
+            ratios = [own / other for own, other in zip(values, by_server.get(beside, [])) if name != beside]
+            print(f"| {what} | {name} | {spread(values)} | {len(values)} | {spread(ratios)} |")
 
 
 def main():
@@ -256,10 +313,7 @@ def main():
         names = [name for name in names if name not in left_out]
         print(f"round {rounds[0] + 1} of {args.rounds}: {', '.join(names)}", file=sys.stderr, flush=True)
         run_servers(args, names, rounds, figures, left_out)
-    print("| what | whose | median | min..max | rounds |\n|---|---|---:|---:|---:|")
-    for what, by_server in figures.items():
-        for name, values in by_server.items():
-            print(f"| {what} | {name} | {statistics.median(values):.4g} | {min(values):.4g}..{max(values):.4g} | {len(values)} |")
+    print_table(figures, args.beside)
     for name, why in left_out.items():
         print(f"\n{name} was left out: {why.splitlines()[0]}")
 

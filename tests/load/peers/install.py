@@ -1,9 +1,10 @@
 """Installs the systems beside which ours are measured, each where `engines.py` looks for it. What is there already stays.
 
-usage: install.py --model MODEL.gguf --cache FOLDER    (PyPI only; 8 GB and, for llama.cpp, ten minutes of compiling)
+usage: install.py --model MODEL --cache FOLDER    (PyPI only; 8 GB and, for llama.cpp, ten minutes of compiling)
 """
 
 import argparse
+import hashlib
 import json
 import pathlib
 import shutil
@@ -88,9 +89,24 @@ def install_llama(cache):
         shutil.copy(build / "bin" / "llama-server", home)
 
 
+def made_of(cache, model):
+    """The folder for what is made of this very file: with another model's in it, different models would be compared."""
+    about = model.stat()
+    return cache / "models" / hashlib.sha256(f"{model.resolve()} {about.st_size} {about.st_mtime_ns}".encode()).hexdigest()[:16]
+
+
+def as_directory(cache, model):
+    """The model as vLLM and transformers read it."""
+    return model if model.is_dir() else made_of(cache, model) / "bf16"
+
+
+def as_bf16_file(cache, model):
+    return made_of(cache, model) / "bf16.gguf"
+
+
 def bf16_directory(cache, model):
     """The GGUF's weights, widened, as the directory that vLLM reads."""
-    target = cache / "model-bf16"
+    target = as_directory(cache, model)
     if (target / "config.json").exists():
         return
     widen = f"""
@@ -108,8 +124,9 @@ model.save_pretrained({str(target)!r})
 
 def bf16_file(cache, model):
     """The same as a GGUF."""
-    target = cache / "model-bf16.gguf"
-    if not target.exists():
+    target = as_bf16_file(cache, model)
+    if model.is_file() and not target.exists():
+        target.parent.mkdir(parents=True, exist_ok=True)
         run(cache / "llama" / "llama-quantize", "--allow-requantize", model, target, "BF16")
 
 
@@ -120,8 +137,8 @@ def main():
     args = parser.parse_args()
     args.cache.mkdir(parents=True, exist_ok=True)
     steps = [
-        ("vLLM", lambda: install_vllm(args.cache)),
-        ("the model for vLLM", lambda: bf16_directory(args.cache, args.model)),
+        ("vLLM and transformers", lambda: install_vllm(args.cache)),
+        ("the model for them", lambda: bf16_directory(args.cache, args.model)),
         ("llama.cpp", lambda: install_llama(args.cache)),
         ("the model for llama.cpp", lambda: bf16_file(args.cache, args.model)),
     ]
