@@ -1,13 +1,14 @@
-//! Memory for weights and activations: zeroed, aligned to cache lines, in huge pages where it is large. Streaming weights through 4 KiB
+//! Memory for weights: zeroed, aligned to cache lines, in huge pages that neighbours share. Streaming weights through 4 KiB
 //! pages costs a walk of the page table every 64 lines.
 
 #![allow(unsafe_code)]
 
-use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
+use std::io;
 use std::ops::{Deref, DerefMut};
-use std::ptr::NonNull;
 
 use bytemuck::{Pod, Zeroable};
+
+use crate::piece::{Part, Piece};
 
 /// Sixteen words of 32 bits: a cache line, the widest vector, one row of a tile.
 #[derive(Clone, Copy, Debug)]
@@ -19,76 +20,46 @@ unsafe impl Zeroable for Line {}
 // SAFETY: as above; it is `Copy` and holds no pointer.
 unsafe impl Pod for Line {}
 
-/// A huge page: from this size on memory begins on one.
-pub(crate) const HUGE_BYTES: usize = 2 << 20;
+/// How much is mapped at a time, at least. What stays unused of it takes no memory, but for the rest of one huge page.
+const PIECE_BYTES: usize = 256 << 20;
+
+/// Gives buffers one behind the other. A piece goes back to the system with the last of its buffers.
+#[derive(Default)]
+pub(crate) struct Arena {
+    rest: Option<Part>,
+}
+
+impl Arena {
+    /// `lines` lines of zero.
+    ///
+    /// # Errors
+    /// When the system does not map so much.
+    pub(crate) fn zeroed(&mut self, lines: usize) -> io::Result<Buffer> {
+        let bytes = lines * size_of::<Line>();
+        if self.rest.as_ref().is_none_or(|rest| rest.len() < bytes) {
+            let piece_bytes = bytes.max(PIECE_BYTES);
+            self.rest = Piece::zeroed(piece_bytes, piece_bytes, 1)?.1.next();
+        }
+        Ok(Buffer(self.rest.as_mut().expect("a piece has the part that was asked for").split_to(bytes)))
+    }
+}
 
 /// Owned lines that do not move.
-pub(crate) struct Buffer {
-    start: NonNull<Line>,
-    lines: usize,
-}
-
-// SAFETY: a buffer owns its memory alone, as a boxed slice does.
-unsafe impl Send for Buffer {}
-// SAFETY: as above; shared access only reads.
-unsafe impl Sync for Buffer {}
-
-impl Buffer {
-    /// `lines` lines of zero.
-    pub(crate) fn zeroed(lines: usize) -> Self {
-        if lines == 0 {
-            return Self { start: NonNull::dangling(), lines };
-        }
-        let layout = Self::layout(lines);
-        // SAFETY: the layout is not empty.
-        let memory = unsafe { alloc(layout) };
-        let Some(start) = NonNull::new(memory.cast::<Line>()) else { handle_alloc_error(layout) };
-        if layout.align() == HUGE_BYTES {
-            advise_huge(memory, layout.size());
-        }
-        // SAFETY: the memory is there, `lines` lines long, and nobody else knows of it.
-        unsafe { start.write_bytes(0, lines) };
-        Self { start, lines }
-    }
-
-    fn layout(lines: usize) -> Layout {
-        let plain = Layout::array::<Line>(lines).expect("a buffer is smaller than the address space");
-        match plain.size() >= HUGE_BYTES {
-            true => plain.align_to(HUGE_BYTES).expect("the alignment is a power of two"),
-            false => plain,
-        }
-    }
-}
+pub(crate) struct Buffer(Part);
 
 impl Deref for Buffer {
     type Target = [Line];
 
+    #[inline(always)]
     fn deref(&self) -> &[Line] {
-        // SAFETY: `start` is valid for `lines` initialised lines as long as `self` lives.
-        unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.lines) }
+        bytemuck::cast_slice(&self.0)
     }
 }
 
 impl DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [Line] {
-        // SAFETY: as above, and `self` is borrowed mutably.
-        unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.lines) }
+        bytemuck::cast_slice_mut(&mut self.0)
     }
-}
-
-impl Drop for Buffer {
-    fn drop(&mut self) {
-        if self.lines > 0 {
-            // SAFETY: the memory came from `alloc` with this very layout.
-            unsafe { dealloc(self.start.as_ptr().cast(), Self::layout(self.lines)) }
-        }
-    }
-}
-
-/// Asks the system for huge pages under a range of our own; a refusal changes nothing but speed.
-pub(crate) fn advise_huge(memory: *mut u8, bytes: usize) {
-    // SAFETY: this advice changes how a range of our own memory is backed, never what stands in it.
-    let _ = unsafe { rustix::mm::madvise(memory.cast(), bytes, rustix::mm::Advice::LinuxHugepage) };
 }
 
 #[cfg(test)]
@@ -96,14 +67,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_and_huge_are_zero_and_aligned() {
-        for lines in [0, 1, 100, HUGE_BYTES / 64, HUGE_BYTES / 64 * 3 + 1] {
-            let mut buffer = Buffer::zeroed(lines);
-            assert!(buffer.len() == lines && buffer.iter().all(|line| line.0 == [0; 16]));
-            let align = if lines * 64 >= HUGE_BYTES { HUGE_BYTES } else { 64 };
-            assert_eq!(buffer.as_ptr() as usize % align, 0);
-            buffer.iter_mut().enumerate().for_each(|(i, line)| line.0[15] = i as u32);
-            assert!(buffer.iter().enumerate().all(|(i, line)| line.0[15] == i as u32));
+    fn buffers_are_zero_and_apart_and_outlive_their_arena() {
+        let (mut arena, piece) = (Arena::default(), PIECE_BYTES / size_of::<Line>());
+        let sizes = [2, 100, piece - 102, 2, piece + 1, 3];
+        let mut buffers = sizes.map(|lines| arena.zeroed(lines).unwrap());
+        drop(arena);
+        for (buffer, lines) in buffers.iter_mut().zip(sizes) {
+            assert_eq!(buffer.len(), lines);
+            for end in [0, lines - 1] {
+                assert_eq!(std::mem::replace(&mut buffer[end].0, [1; 16]), [0; 16]);
+            }
         }
+        assert_eq!(buffers[0].as_ptr_range().end, buffers[1].as_ptr(), "small ones share a page");
+    }
+
+    #[test]
+    fn what_cannot_be_mapped_is_an_error() {
+        let mut arena = Arena::default();
+        assert!(arena.zeroed(1 << 55).is_err());
+        assert!(arena.zeroed(0).unwrap().is_empty());
     }
 }

@@ -4,12 +4,15 @@
 //! load serves sixteen outputs. For bfloat16 this is also the order that AMX wants. Quantised weights stay quantised, bit for bit, and take the
 //! bytes they take in a GGUF file; block formats: `ggml-common.h`.
 
+mod pack;
+
 use half::f16;
 
+pub use self::pack::{MatrixError, Packer};
 use crate::buffer::{Buffer, Line};
-use crate::int16::{GROUP_STEPS, round_panel};
+use crate::int16::GROUP_STEPS;
 use crate::isa::Isa;
-use crate::lanes::{Kernel, LANES, Simd, prefetch_l2, run};
+use crate::lanes::{LANES, Simd, prefetch_l2};
 use crate::multiply::{load, store};
 
 /// Numbers of one quantised block; every row is filled up to a multiple of it.
@@ -92,28 +95,7 @@ pub struct Source<'a> {
     pub bytes: &'a [u8],
 }
 
-/// Weights that cannot be a matrix.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MatrixError {
-    /// Rows of quantised numbers that are not whole blocks, or rows of none.
-    #[error("rows of {columns} numbers in {format:?}")]
-    Columns {
-        /// Numbers of a row.
-        columns: usize,
-        /// Their format.
-        format: Format,
-    },
-    /// Bytes that are not whole rows, or none.
-    #[error("{got} bytes are not rows of {row} bytes")]
-    Rows {
-        /// Bytes given.
-        got: usize,
-        /// Bytes of a row.
-        row: usize,
-    },
-}
-
-/// A linear layer's weights `[rows, columns]`: one or several sources, rows after rows.
+/// A linear layer's weights `[rows, columns]`: one or several sources, rows after rows. A [`Packer`] makes it.
 pub struct Matrix {
     pub(crate) parts: Vec<Part>,
     rows: usize,
@@ -135,23 +117,6 @@ pub(crate) struct Part {
 }
 
 impl Matrix {
-    /// Copies `sources` into order.
-    ///
-    /// # Errors
-    /// [`MatrixError`] when a source is not whole rows of `columns` numbers, or empty.
-    pub fn new(columns: usize, sources: &[Source<'_>]) -> Result<Self, MatrixError> {
-        let (mut parts, mut rows) = (Vec::new(), 0);
-        for source in sources {
-            let part = Part::new(columns, source, rows)?;
-            rows += part.rows;
-            parts.push(part);
-        }
-        if rows == 0 {
-            return Err(MatrixError::Rows { got: 0, row: columns });
-        }
-        Ok(Self { parts, rows, columns })
-    }
-
     /// Outputs.
     #[must_use]
     pub fn rows(&self) -> usize {
@@ -185,54 +150,6 @@ impl Matrix {
 }
 
 impl Part {
-    fn new(columns: usize, source: &Source<'_>, first: usize) -> Result<Self, MatrixError> {
-        let Source { format, bytes } = *source;
-        if columns == 0 || (format.is_quantised() && !columns.is_multiple_of(BLOCK)) {
-            return Err(MatrixError::Columns { columns, format });
-        }
-        let row = columns * format.block_bytes() / BLOCK;
-        if bytes.is_empty() || !bytes.len().is_multiple_of(row) {
-            return Err(MatrixError::Rows { got: bytes.len(), row });
-        }
-        let (rows, steps) = (bytes.len() / row, columns.div_ceil(BLOCK));
-        let blocks = rows.div_ceil(LANES) * steps;
-        let scales = match format {
-            Format::Int16 => rows.div_ceil(LANES) * steps.div_ceil(GROUP_STEPS),
-            _ => (blocks * format.scales()).div_ceil(2),
-        };
-        let (lines, scales) = (Buffer::zeroed(blocks * format.lines()), Buffer::zeroed(scales));
-        let mut part = Self { format, first, rows, steps, lines, scales };
-        bytes.chunks_exact(row).enumerate().for_each(|(row, bytes)| part.pack(row / LANES, row % LANES, bytes));
-        if format == Format::Int16 {
-            run(Isa::best(), ToInt16(&mut part));
-        }
-        Ok(part)
-    }
-
-    /// Puts one row in its lane.
-    fn pack(&mut self, panel: usize, lane: usize, row: &[u8]) {
-        let (format, steps) = (self.format, self.steps);
-        let lines = &mut self.lines[panel * steps * format.lines()..][..steps * format.lines()];
-        let word = |bytes: &[u8]| bytes.iter().rev().fold(0u32, |word, &byte| word << 8 | u32::from(byte));
-        match format {
-            Format::F32 | Format::Bf16 | Format::Int16 => {
-                row.chunks(4).zip(lines).for_each(|(bytes, line)| line.0[lane] = word(bytes));
-            }
-            Format::Q8_0 | Format::Q4_0 | Format::Q4_1 => {
-                let sets = format.scales();
-                let scales = bytemuck::cast_slice_mut::<Line, [u16; LANES]>(&mut self.scales);
-                let scales = &mut scales[panel * steps * sets..][..steps * sets];
-                let blocks = row.chunks_exact(format.block_bytes()).zip(lines.chunks_exact_mut(format.lines()));
-                for ((block, lines), scales) in blocks.zip(scales.chunks_exact_mut(sets)) {
-                    let (halves, numbers) = block.split_at(2 * sets);
-                    scales.iter_mut().zip(halves.chunks_exact(2)).for_each(|(set, half)| set[lane] = word(half) as u16);
-                    let flip = if format == Format::Q8_0 { 0x8080_8080 } else { 0 };
-                    lines.iter_mut().zip(numbers.chunks_exact(4)).for_each(|(line, bytes)| line.0[lane] = word(bytes) ^ flip);
-                }
-            }
-        }
-    }
-
     /// Panels of 16 rows; the last may hold fewer, with zeroes behind them.
     pub(crate) fn panels(&self) -> usize {
         self.rows.div_ceil(LANES)
@@ -336,20 +253,6 @@ impl Part {
     }
 }
 
-/// Rounds a part that was packed as bfloat16.
-struct ToInt16<'a>(&'a mut Part);
-
-impl Kernel for ToInt16<'_> {
-    #[inline(always)]
-    fn run<S: Simd>(self, s: S) {
-        let Part { steps, lines, scales, .. } = self.0;
-        let groups = lines.chunks_mut(*steps * LANES).flat_map(|panel| panel.chunks_mut(GROUP_STEPS * LANES));
-        for (group, scales) in groups.zip(scales.iter_mut()) {
-            *scales = round_panel(s, group);
-        }
-    }
-}
-
 /// Where the numbers of a panel go. A trait and not a closure: closures that are not inlined make vector instructions calls.
 pub(crate) trait Unpacked {
     /// Takes columns `2 pair` and `2 pair + 1` of all 16 rows. Implementations are `inline(always)`.
@@ -415,17 +318,18 @@ mod tests {
     use half::bf16;
 
     use super::*;
+    use crate::lanes::{Kernel, run};
 
     #[test]
     fn what_is_not_rows_is_refused() {
-        let new = |columns, format, bytes: &[u8]| Matrix::new(columns, &[Source { format, bytes }]).map(|m| m.rows());
+        let new = |columns, format, bytes: &[u8]| Packer::new(1).pack(columns, &[Source { format, bytes }]).map(|m| m.rows());
         assert_eq!(new(3, Format::F32, &[0; 24]), Ok(2));
         assert_eq!(new(32, Format::Q4_1, &[0; 60]), Ok(3));
         assert_eq!(new(33, Format::Q4_1, &[0; 60]), Err(MatrixError::Columns { columns: 33, format: Format::Q4_1 }));
         assert_eq!(new(0, Format::F32, &[0; 4]), Err(MatrixError::Columns { columns: 0, format: Format::F32 }));
         assert_eq!(new(3, Format::Bf16, &[0; 7]), Err(MatrixError::Rows { got: 7, row: 6 }));
         assert_eq!(new(3, Format::Bf16, &[]), Err(MatrixError::Rows { got: 0, row: 6 }));
-        assert!(matches!(Matrix::new(4, &[]), Err(MatrixError::Rows { .. })));
+        assert!(matches!(Packer::new(1).pack(4, &[]), Err(MatrixError::Rows { .. })));
     }
 
     /// A panel of a part in bfloat16.
@@ -451,7 +355,7 @@ mod tests {
                     block[2..4].copy_from_slice(&min.to_le_bytes());
                 }
             }
-            let matrix = Matrix::new(COLUMNS, &[Source { format, bytes: &bytes }]).unwrap();
+            let matrix = Packer::new(1).pack(COLUMNS, &[Source { format, bytes: &bytes }]).unwrap();
             for isa in Isa::available() {
                 let mut lines = vec![Line([0; LANES]); COLUMNS / 2];
                 run(isa, Halved(&matrix.parts[0], &mut lines));
@@ -472,7 +376,7 @@ mod tests {
     fn quantised_weights_take_the_bytes_they_take_in_a_file() {
         for format in [Format::Q8_0, Format::Q4_0, Format::Q4_1] {
             let bytes = vec![0; 64 * 576 / BLOCK * format.block_bytes()];
-            assert_eq!(Matrix::new(576, &[Source { format, bytes: &bytes }]).unwrap().bytes(), bytes.len());
+            assert_eq!(Packer::new(1).pack(576, &[Source { format, bytes: &bytes }]).unwrap().bytes(), bytes.len());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One run of memory with equal parts that are lent apart: what a slab stands on.
+//! One run of memory with parts that are lent apart: what a slab and weights stand on.
 //!
 //! It is mapped, not allocated: the system gives pages, all zero, as they are first touched, and huge ones where it has them.
 //! A device may read and write the whole run by its address; whoever lets it holds the locks of the parts that are meant.
@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 
-use crate::buffer::{HUGE_BYTES, advise_huge};
+/// A huge page.
+const HUGE_BYTES: usize = 2 << 20;
 
 /// The run.
 pub(crate) struct Piece {
@@ -34,7 +35,7 @@ pub(crate) struct Part {
     start: NonNull<u8>,
     bytes: usize,
     /// Keeps the memory.
-    _piece: Arc<Piece>,
+    piece: Arc<Piece>,
 }
 
 // SAFETY: a part owns its bytes alone, as a boxed slice does.
@@ -52,8 +53,8 @@ impl Piece {
     /// When there are none, they overlap, or they are more than the address space.
     pub(crate) fn zeroed(bytes: usize, stride: usize, count: usize) -> io::Result<(Arc<Self>, impl Iterator<Item = Part>)> {
         assert!(bytes <= stride);
-        let whole = stride.checked_mul(count).filter(|&whole| whole > 0).expect("a slab's size is checked");
-        let mapped_bytes = whole.checked_add(HUGE_BYTES).expect("a slab is smaller than the address space");
+        let whole = stride.checked_mul(count).filter(|&whole| whole > 0).expect("a piece's size is checked");
+        let mapped_bytes = whole.checked_add(HUGE_BYTES).expect("a piece is smaller than the address space");
         let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
         // SAFETY: a new mapping at a place that the system picks touches nothing of ours.
         let mapped = unsafe { mmap_anonymous(null_mut(), mapped_bytes, ProtFlags::READ | ProtFlags::WRITE, flags) }?;
@@ -62,12 +63,13 @@ impl Piece {
         // SAFETY: less than a huge page is skipped, and so much more than the run was mapped.
         let start = unsafe { mapped.cast::<u8>().add(skipped) };
         if whole >= HUGE_BYTES {
-            advise_huge(start.as_ptr(), whole);
+            // SAFETY: this advice changes how a range of our own memory is backed, never what stands in it. A refusal costs only speed.
+            let _ = unsafe { madvise(start.as_ptr().cast(), whole, Advice::LinuxHugepage) };
         }
         let piece = Arc::new(Self { mapped, mapped_bytes, start, bytes: whole });
         let parts = (0..count).scan(piece.clone(), move |piece, index| {
             // SAFETY: part `index` of `count` lies within the run.
-            Some(Part { start: unsafe { piece.start.add(index * stride) }, bytes, _piece: piece.clone() })
+            Some(Part { start: unsafe { piece.start.add(index * stride) }, bytes, piece: piece.clone() })
         });
         Ok((piece, parts))
     }
@@ -100,11 +102,26 @@ impl Drop for Piece {
     }
 }
 
+impl Part {
+    /// Gives away its first `bytes` bytes.
+    ///
+    /// # Panics
+    /// When it has fewer.
+    pub(crate) fn split_to(&mut self, bytes: usize) -> Self {
+        assert!(bytes <= self.bytes);
+        let first = Self { start: self.start, bytes, piece: self.piece.clone() };
+        // SAFETY: within this part, or at its end.
+        self.start = unsafe { self.start.add(bytes) };
+        self.bytes -= bytes;
+        first
+    }
+}
+
 impl Deref for Part {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: `zeroed` gave these bytes to this part only, and they live as long as the piece.
+        // SAFETY: `zeroed` or `split_to` gave these bytes to this part only, and they live as long as the piece.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.bytes) }
     }
 }

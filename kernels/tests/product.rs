@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use half::{bf16, f16};
-use millrace_kernels::{Format, Into, Isa, Matrix, Norm, Precision, Products, Source};
+use millrace_kernels::{Format, Into, Isa, Matrix, Norm, Packer, Precision, Products, Source};
 
 const FORMATS: [Format; 6] = [Format::F32, Format::Bf16, Format::Int16, Format::Q8_0, Format::Q4_0, Format::Q4_1];
 const EXACT: Precision = Precision { exact: true, bytes_rows_max: 0 };
@@ -97,7 +97,7 @@ fn case_of(source: Source<'_>, x: Vec<f32>, columns: usize) -> Case {
         x.iter().zip(w).fold((0.0, 0.0), |(sum, size), (x, w)| (sum + f64::from(*x) * w, size + (f64::from(*x) * w).abs()))
     };
     let want = x.chunks(columns).flat_map(|x| weights.chunks(columns).map(move |w| sum(x, w))).collect();
-    Case { matrix: Matrix::new(columns, &[source]).unwrap(), x, want, outputs: weights.len() / columns }
+    Case { matrix: Packer::new(2).pack(columns, &[source]).unwrap(), x, want, outputs: weights.len() / columns }
 }
 
 impl Case {
@@ -243,7 +243,7 @@ fn norm_sum_and_swiglu_on_the_way() {
         let (count, half, columns) = (3, 45, 64);
         let sources = [noise.weights(gate_format, half, columns), noise.weights(up_format, half, columns)];
         let [gate, up] = [Source { format: gate_format, bytes: &sources[0] }, Source { format: up_format, bytes: &sources[1] }];
-        let matrix = Matrix::new(columns, &[gate, up]).unwrap();
+        let matrix = Packer::new(2).pack(columns, &[gate, up]).unwrap();
         let (x, weight) = (noise.vector(count * columns), noise.vector(columns));
         for isa in Isa::available() {
             for precision in [EXACT, BYTES] {
@@ -279,7 +279,7 @@ fn rows_of_a_matrix_are_what_their_bytes_say() {
         let columns = columns(format, &mut noise);
         let sources = [noise.weights(format, 21, columns), noise.weights(Format::F32, 5, columns)];
         let parts = [Source { format, bytes: &sources[0] }, Source { format: Format::F32, bytes: &sources[1] }];
-        let matrix = Matrix::new(columns, &parts).unwrap();
+        let matrix = Packer::new(2).pack(columns, &parts).unwrap();
         let want: Vec<f64> = numbers(format, &sources[0]).into_iter().chain(numbers(Format::F32, &sources[1])).collect();
         let mut got = vec![0.0; columns];
         for row in 0..26 {
@@ -338,8 +338,8 @@ fn a_gated_layer_is_its_two_products() {
         let [gate, up] = [0, 1].map(|_| noise.weights(format, width, columns));
         let down_bytes = noise.weights(format, columns, width);
         let source = |bytes| Source { format, bytes };
-        let gate_up = Matrix::new(columns, &[source(&gate), source(&up)]).unwrap();
-        let down = Matrix::new(width, &[source(&down_bytes)]).unwrap();
+        let gate_up = Packer::new(2).pack(columns, &[source(&gate), source(&up)]).unwrap();
+        let down = Packer::new(2).pack(width, &[source(&down_bytes)]).unwrap();
         let weight = noise.vector(columns);
         let norm = Norm { weight: &weight, bias: None, eps: 1e-5 };
         for (count, (isa, precision)) in counts.into_iter().flat_map(|count| {

@@ -8,7 +8,6 @@ use crate::{
     Architecture, Attention, AttentionKind, CheckpointError, Grouped, LAYERS_MAX, Mlp, MlpKind, ModelConfig, Norm, NormKind,
     Positions, Rope, Scaling, TensorType, TensorView, names,
 };
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -154,7 +153,7 @@ impl Keys<'_> {
         if info.dtype != TensorType::F32 || info.shape.len() != 1 || info.shape[0] > crate::HEAD_DIM_MAX {
             return Err(CheckpointError::malformed(self.gguf.file, "tensor rope_freqs.weight", "is not a short row of F32"));
         }
-        let raw = Cow::Borrowed(&bytes[info.range.clone()]);
+        let raw = bytes[info.range.clone()].to_vec().into();
         Ok(TensorView { dtype: info.dtype, shape: info.shape.clone(), bytes: raw }.to_f32())
     }
 }

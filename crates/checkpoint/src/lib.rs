@@ -39,6 +39,7 @@ pub use config::{
 };
 pub use error::{CheckpointError, TextError};
 pub use gguf::{GGUF_ALIGNMENT_MAX, GGUF_KEYS_MAX, GGUF_NAME_BYTES_MAX, GGUF_TENSORS_MAX};
+pub use mapping::TensorBytes;
 pub use parts::{
     Attention, AttentionKind, EXPERTS_MAX, EXPERTS_TOTAL_MAX, Experts, Grouped, Groups, LATENT_MAX, LATENT_NORM_EPS, Latent, Mlp,
     MlpKind, Norm, NormKind, Positions, Router, Score,

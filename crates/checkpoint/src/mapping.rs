@@ -5,6 +5,7 @@
 use crate::CheckpointError;
 use std::fs::File;
 use std::io::Read;
+use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
 
 /// A regular file, mapped read-only for as long as this value lives.
@@ -31,6 +32,59 @@ impl MappedFile {
 
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.map
+    }
+
+    /// Some of its bytes, which are resident no longer than they are held.
+    pub(crate) fn lend(&self, range: Range<usize>) -> TensorBytes<'_> {
+        assert!(self.map.get(range.clone()).is_some(), "places in a file are checked when it is opened");
+        TensorBytes(Place::Mapped(&self.map, range))
+    }
+}
+
+/// Bytes of weights: a part of a mapped file, or a copy. Pages of a file leave the process when this is dropped, and stay in the system's cache.
+/// Else whoever has read a model once would have all of it resident, beside what was made of it.
+#[derive(Debug, Clone)]
+pub struct TensorBytes<'a>(Place<'a>);
+
+#[derive(Debug, Clone)]
+enum Place<'a> {
+    Mapped(&'a memmap2::Mmap, Range<usize>),
+    Copied(Vec<u8>),
+}
+
+impl From<Vec<u8>> for TensorBytes<'_> {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self(Place::Copied(bytes))
+    }
+}
+
+impl Deref for TensorBytes<'_> {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match &self.0 {
+            Place::Mapped(map, range) => &map[range.clone()],
+            Place::Copied(bytes) => bytes,
+        }
+    }
+}
+
+impl PartialEq for TensorBytes<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        **self == **other
+    }
+}
+
+impl Drop for TensorBytes<'_> {
+    fn drop(&mut self) {
+        /// With a page the system maps its neighbours, up to a huge page.
+        const AROUND_BYTES: usize = 2 << 20;
+        let Place::Mapped(map, range) = &self.0 else { return };
+        let (start, end) = (range.start.saturating_sub(AROUND_BYTES), map.len().min(range.end + AROUND_BYTES));
+        // SAFETY: the range is within a map of a file that nothing was written to, so whoever reads there later or meanwhile gets the same bytes
+        // from the file again. A refusal costs only memory.
+        #[allow(unsafe_code)]
+        let _ = unsafe { map.unchecked_advise_range(memmap2::UncheckedAdvice::DontNeed, start, end - start) };
     }
 }
 

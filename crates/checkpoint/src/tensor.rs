@@ -3,8 +3,8 @@
 //! The block formats are those of ggml (`ggml-common.h`, `dequantize_row_q*` in `ggml-quants.c`): the numbers of a block share
 //! scales, and a row is a whole number of blocks. All bytes are little-endian; none is assumed to be aligned.
 
+use crate::TensorBytes;
 use half::{bf16, f16};
-use std::borrow::Cow;
 
 /// Numbers in one block of a quantised type, but for those that end in K.
 pub const QUANT_BLOCK: usize = 32;
@@ -78,7 +78,7 @@ pub struct TensorView<'a> {
     /// Sides, outermost first: a projection is `[out, in]`.
     pub shape: Vec<usize>,
     /// Exactly `dtype.bytes_for(&shape)` bytes. Borrowed from the mapped file, or owned where rows had to be put in order.
-    pub bytes: Cow<'a, [u8]>,
+    pub bytes: TensorBytes<'a>,
 }
 
 impl TensorView<'_> {
@@ -225,7 +225,7 @@ mod tests {
     fn view(dtype: TensorType, bytes: Vec<u8>) -> TensorView<'static> {
         let (numbers, size) = dtype.block();
         let shape = vec![bytes.len() / size * numbers];
-        TensorView { dtype, shape, bytes: Cow::Owned(bytes) }
+        TensorView { dtype, shape, bytes: bytes.into() }
     }
 
     fn half(x: f32) -> [u8; 2] {

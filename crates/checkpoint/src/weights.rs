@@ -4,11 +4,13 @@
 
 use crate::mapping::MappedFile;
 use crate::{CheckpointError, ModelConfig, TensorType, TensorView};
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::path::Path;
+
+/// How much of a file is resident at a time for its digest.
+const DIGESTED_BYTES: usize = 8 << 20;
 
 /// Where one tensor lies.
 pub(crate) struct Slot {
@@ -76,13 +78,13 @@ impl Weights {
     pub(crate) fn view(&self, name: &str) -> Option<TensorView<'_>> {
         let slot = self.slots.get(name)?;
         let dtype = *slot.dtype.as_ref().ok()?;
-        let raw = &self.files[slot.file].bytes()[slot.range.clone()];
+        let raw = self.files[slot.file].lend(slot.range.clone());
         let bytes = match (slot.order, slot.shape.as_slice()) {
             (Order::Paired { heads, turned }, &[rows, _]) if heads > 0 && rows.is_multiple_of(heads) && rows / heads >= turned => {
-                Cow::Owned(rows_in_halves(raw, rows, heads, turned))
+                rows_in_halves(&raw, rows, heads, turned).into()
             }
-            (Order::Transposed, &[rows, columns]) => Cow::Owned(transposed(raw, rows, columns)),
-            _ => Cow::Borrowed(raw),
+            (Order::Transposed, &[rows, columns]) => transposed(&raw, rows, columns).into(),
+            _ => raw,
         };
         Some(TensorView { dtype, shape: slot.shape.clone(), bytes })
     }
@@ -96,7 +98,9 @@ impl Weights {
         let mut hasher = blake3::Hasher::new_derive_key("millrace 2026 weights v1");
         for (file, range) in self.files.iter().zip(&self.digested) {
             hasher.update(&(range.len() as u64).to_le_bytes());
-            hasher.update(&file.bytes()[range.clone()]);
+            for start in range.clone().step_by(DIGESTED_BYTES) {
+                hasher.update(&file.lend(start..range.end.min(start + DIGESTED_BYTES)));
+            }
         }
         *hasher.finalize().as_bytes()
     }

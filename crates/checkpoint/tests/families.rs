@@ -222,7 +222,7 @@ fn as_gguf(name: &str, architecture: &str) -> Option<(Checkpoint, Gguf)> {
         .u32(&key("vocab_size"), 300);
     let gguf = c.tensors().into_iter().fold(gguf, |gguf, (name, shape)| {
         let shape: Vec<u64> = shape.iter().map(|&side| side as u64).collect();
-        gguf.tensor(&gguf_name(&name), &shape, 0, model.tensor(&name).unwrap().bytes.into_owned())
+        gguf.tensor(&gguf_name(&name), &shape, 0, model.tensor(&name).unwrap().bytes.to_vec())
     });
     Some((model, gguf))
 }

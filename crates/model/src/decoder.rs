@@ -10,7 +10,7 @@ use std::sync::Arc;
 use millrace_checkpoint::{AttentionKind, Checkpoint, Positions};
 use millrace_core::engine::Step;
 use millrace_core::layout::KvLayout;
-use millrace_kernels::{Into, KvSlab, Matrix, Team, elementwise};
+use millrace_kernels::{Into, KvSlab, Matrix, Packer, Team, elementwise};
 
 use crate::ModelError;
 use crate::angles::{Angles, Turn};
@@ -76,19 +76,20 @@ impl Decoder {
         settings: Settings,
     ) -> Result<Self, ModelError> {
         let (config, Settings { dtype, compute, .. }) = (&checkpoint.config, settings);
-        let loader = Loader { checkpoint, dtype, weights: compute.weights, threads: compute.threads };
+        let loader = Loader { checkpoint, dtype, weights: compute.weights, packer: Packer::new(compute.threads) };
         let plain = |name: &str| loader.linear(&[name.to_owned()], false);
         let (positions, turn) = match &config.positions {
             Positions::Learned => (Some(loader.numbers("model.embed_positions.weight")?), None),
             Positions::Rotary(rope) => (None, Some(Turn::new(rope, config.attention.turned_dim()))),
         };
         let mut decoder = Self {
+            // The largest first: a tensor is in memory twice while it is packed.
+            embedding: plain("model.embed_tokens")?,
+            head: if config.tie_word_embeddings { None } else { Some(plain("lm_head")?) },
             layers: (0..config.layers).map(|layer| Layer::load(&loader, layer)).collect::<Result<_, _>>()?,
             norm: loader.norm("model.norm")?,
-            embedding: plain("model.embed_tokens")?,
             positions,
             turn,
-            head: if config.tie_word_embeddings { None } else { Some(plain("lm_head")?) },
             attention: Attention::new(config, dtype, layout, compute.batch_invariant),
             multiplier: Multiplier::new(compute, dtype),
             scratch: Scratch::default(),

@@ -11,7 +11,7 @@ use crate::attend::rows_of;
 use crate::compute::{Between, Multiplier, sized};
 use crate::decoder::ALONE_MAX;
 use crate::feed::SwiGlu;
-use crate::linear::{Linear, Loader, packed};
+use crate::linear::{Linear, Loader};
 use crate::{Dtype, ModelError};
 
 /// Added to a sum of weights before they are divided by it.
@@ -33,11 +33,11 @@ impl Experts {
         let name = |part: &str| format!("{prefix}mlp.{part}");
         // Most of a model's weights, one small matrix after another.
         let mut experts: Vec<_> = (0..shape.count).map(|_| None).collect();
-        Team::new(loader.threads).chunks(&mut experts, 1, 1, |index, expert| {
+        loader.packer.team().chunks(&mut experts, 1, 1, |index, expert| {
             expert[0] = Some(SwiGlu::load(loader, &name(&format!("experts.{index}."))));
         });
         Ok(Self {
-            gate: packed(Dtype::F32, loader.config().hidden_size, &loader.numbers(&name("gate.weight"))?)?,
+            gate: loader.packed(Dtype::F32, loader.config().hidden_size, &loader.numbers(&name("gate.weight"))?)?,
             bias: if shape.router.bias { Some(loader.numbers(&name("gate.e_score_correction_bias"))?) } else { None },
             experts: experts.into_iter().flatten().collect::<Result<_, _>>()?,
             shared: if shape.shared_width > 0 { Some(SwiGlu::load(loader, &name("shared_experts."))?) } else { None },

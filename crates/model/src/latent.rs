@@ -11,7 +11,7 @@ use crate::ModelError;
 use crate::angles::Angles;
 use crate::compute::{Between, Multiplier, sized};
 use crate::decoder::ALONE_MAX;
-use crate::linear::{Linear, Loader, NormWeights, packed};
+use crate::linear::{Linear, Loader, NormWeights};
 
 /// The weights.
 pub(crate) struct Latent {
@@ -39,14 +39,14 @@ impl Latent {
         let of_heads = || both.chunks_exact((plain_dim + value_dim) * rank).map(|head| head.split_at(plain_dim * rank));
         let to_latent = |(keys, _): (&[f32], &[f32])| {
             let turned: Vec<f32> = (0..rank).flat_map(|r| keys.iter().skip(r).step_by(rank)).copied().collect();
-            packed(loader.dtype, plain_dim, &turned)
+            loader.packed(loader.dtype, plain_dim, &turned)
         };
         Ok(Self {
             down: loader.linear(&[name(first), name("kv_a_proj_with_mqa")], false)?,
             query: shape.query_rank.map(|_| query()).transpose()?,
             norm: loader.rms_norm(&name("kv_a_layernorm"), LATENT_NORM_EPS)?,
             to_latent: of_heads().map(to_latent).collect::<Result<_, _>>()?,
-            from_latent: of_heads().map(|(_, values)| packed(loader.dtype, rank, values)).collect::<Result<_, _>>()?,
+            from_latent: of_heads().map(|(_, values)| loader.packed(loader.dtype, rank, values)).collect::<Result<_, _>>()?,
             shape: shape.clone(),
         })
     }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use half::f16;
 use millrace_checkpoint::{Checkpoint, ModelConfig, NormKind, TensorType, TensorView};
 use millrace_kernels::matrix::BLOCK;
-use millrace_kernels::{Format, Isa, Matrix, Norm, Source, convert};
+use millrace_kernels::{Format, Isa, Matrix, Norm, Packer, Source, convert};
 use tch::{Device, Tensor};
 
 use crate::compute::{Choice, Weights};
@@ -48,8 +48,7 @@ pub(crate) struct Loader<'a> {
     pub(crate) checkpoint: &'a Checkpoint,
     pub(crate) dtype: Dtype,
     pub(crate) weights: Weights,
-    /// For what is many matrices.
-    pub(crate) threads: usize,
+    pub(crate) packer: Packer,
 }
 
 impl Loader<'_> {
@@ -85,7 +84,7 @@ impl Loader<'_> {
         let columns = views.first().and_then(|view| view.shape.last().copied()).unwrap_or(0);
         let kept: Vec<(Format, Cow<'_, [u8]>)> = views.iter().map(|view| self.kept(view)).collect();
         let sources: Vec<Source<'_>> = kept.iter().map(|(format, bytes)| Source { format: *format, bytes }).collect();
-        let matrix = Matrix::new(columns, &sources)?;
+        let matrix = self.packer.pack(columns, &sources)?;
         let biases = || names.iter().map(|name| self.numbers(&format!("{name}.bias"))).collect::<Result<Vec<_>, _>>();
         let bias = if bias { Some(biases()?.concat()) } else { None };
         drop(kept);
@@ -99,11 +98,11 @@ impl Loader<'_> {
     /// What the own kernels keep: bits of the file where they can multiply them, else the engine's type or eight bits.
     fn kept<'v>(&self, view: &'v TensorView<'_>) -> (Format, Cow<'v, [u8]>) {
         let borrowed = |kept| (kept, Cow::Borrowed(&*view.bytes));
-        let halves = || (format(Dtype::Bf16), Cow::Owned(bytemuck::cast_slice(&view.converted(convert::rounded)).to_vec()));
+        let halves = || (format(Dtype::Bf16), Cow::Owned(view.converted(rounded)));
         let bytes = || (Format::Q8_0, Cow::Owned(view.converted(quantised)));
         let whole_blocks = view.shape.last().is_some_and(|columns| columns.is_multiple_of(BLOCK));
         match self.weights {
-            Weights::Bf16 => return halves(),
+            Weights::Bf16 if view.dtype != TensorType::BF16 => return halves(),
             Weights::Q8_0 if whole_blocks && view.dtype != TensorType::Q8_0 => return bytes(),
             _ => {}
         }
@@ -114,7 +113,7 @@ impl Loader<'_> {
             (TensorType::BF16, Dtype::F32) => borrowed(Format::Bf16),
             (TensorType::BF16, Dtype::Bf16) => borrowed(format(Dtype::Bf16)),
             (TensorType::F32, Dtype::F32) => borrowed(Format::F32),
-            (_, Dtype::F32) => (Format::F32, Cow::Owned(bytemuck::cast_slice(&view.to_f32()).to_vec())),
+            (_, Dtype::F32) => (Format::F32, Cow::Owned(view.converted(|numbers| bytemuck::cast_slice(numbers).to_vec()))),
             (TensorType::F32 | TensorType::F16, Dtype::Bf16) => halves(),
             // The same four bits, with scales and minima in half precision: a ninth more bytes than in the file.
             (TensorType::Q4_K, Dtype::Bf16) => (Format::Q4_1, Cow::Owned(view.as_q4_1())),
@@ -129,15 +128,15 @@ impl Loader<'_> {
         let parts = views.iter().map(|view| tensors::from_file(view, self.dtype, Device::Cpu)).collect::<Result<Vec<_>, _>>()?;
         Ok(Tensor::f_cat(&parts, 0)?)
     }
-}
 
-/// Rows of `columns` numbers, kept in `dtype`.
-pub(crate) fn packed(dtype: Dtype, columns: usize, numbers: &[f32]) -> Result<Matrix, ModelError> {
-    let bytes = match dtype {
-        Dtype::F32 => Cow::Borrowed(bytemuck::cast_slice(numbers)),
-        Dtype::Bf16 => Cow::Owned(bytemuck::cast_slice(&convert::rounded(numbers)).to_vec()),
-    };
-    Ok(Matrix::new(columns, &[Source { format: format(dtype), bytes: &bytes }])?)
+    /// Rows of `columns` numbers, kept in `dtype`.
+    pub(crate) fn packed(&self, dtype: Dtype, columns: usize, numbers: &[f32]) -> Result<Matrix, ModelError> {
+        let bytes = match dtype {
+            Dtype::F32 => Cow::Borrowed(bytemuck::cast_slice(numbers)),
+            Dtype::Bf16 => Cow::Owned(rounded(numbers)),
+        };
+        Ok(self.packer.pack(columns, &[Source { format: format(dtype), bytes: &bytes }])?)
+    }
 }
 
 /// What weights of the type of the activations are kept as on this processor.
@@ -146,6 +145,11 @@ fn format(dtype: Dtype) -> Format {
         Dtype::F32 => Format::F32,
         Dtype::Bf16 => Format::for_bf16(Isa::best()),
     }
+}
+
+/// Bytes of bfloat16.
+fn rounded(numbers: &[f32]) -> Vec<u8> {
+    bytemuck::cast_slice(&convert::rounded(numbers)).to_vec()
 }
 
 /// Whole blocks of Q8_0, as ggml's `quantize_row_q8_0` makes them.
@@ -179,15 +183,15 @@ mod tests {
         for (from, halves, small) in types {
             let mut bytes: Vec<u8> = (0..from.block().1).map(|i| (i * 37) as u8).collect();
             bytes[halves].chunks_exact_mut(2).for_each(|half| half.copy_from_slice(&f16::from_f32(0.5).to_le_bytes()));
-            let view = TensorView { dtype: from, shape: vec![1, 256], bytes: Cow::Owned(bytes) };
+            let view = TensorView { dtype: from, shape: vec![1, 256], bytes: bytes.into() };
             let numbers = view.to_f32();
             let step = numbers.iter().fold(0.0f32, |largest, x| largest.max(x.abs())) / 127.0;
             for (dtype, format, room) in [(Dtype::F32, Format::F32, 0.0), (Dtype::Bf16, small, step)] {
-                let loader = Loader { checkpoint: &checkpoint, dtype, weights: Weights::Kept, threads: 1 };
+                let loader = Loader { checkpoint: &checkpoint, dtype, weights: Weights::Kept, packer: Packer::new(1) };
                 let (kept, bytes) = loader.kept(&view);
                 assert_eq!(kept, format);
                 let mut row = [0.0; 256];
-                Matrix::new(256, &[Source { format, bytes: &bytes }]).unwrap().row(0, &mut row);
+                Packer::new(1).pack(256, &[Source { format, bytes: &bytes }]).unwrap().row(0, &mut row);
                 assert!(row.iter().zip(&numbers).all(|(a, b)| (a - b).abs() <= room), "{from:?} {dtype:?}: {row:?}");
             }
         }
@@ -196,7 +200,7 @@ mod tests {
     #[test]
     fn quantised_numbers_are_near() {
         let numbers: Vec<f32> = (0..64).map(|i| (i as f32 * 0.9).sin() * if i < 32 { 3.0 } else { 0.0 }).collect();
-        let matrix = Matrix::new(64, &[Source { format: Format::Q8_0, bytes: &quantised(&numbers) }]).unwrap();
+        let matrix = Packer::new(1).pack(64, &[Source { format: Format::Q8_0, bytes: &quantised(&numbers) }]).unwrap();
         let mut row = [0.0; 64];
         matrix.row(0, &mut row);
         assert!(row.iter().zip(&numbers).all(|(a, b)| (a - b).abs() < 0.015), "{row:?}");

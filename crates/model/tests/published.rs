@@ -9,15 +9,9 @@ use std::path::PathBuf;
 use millrace_checkpoint::Checkpoint;
 use millrace_model::{Compute, Dtype, Switch};
 use serde_json::Value;
-use support::{LOGITS_TOLERANCE, Sequence, load, read_golden, repository, run, sequences, settings};
+use support::{LOGITS_TOLERANCE, Sequence, load, published, read_golden, repository, run, sequences, settings};
 
 const MODELS: [&str; 2] = ["smollm2-135m-instruct", "gpt2"];
-
-fn directory(model: &str) -> PathBuf {
-    let path = PathBuf::from(std::env::var("HOME").unwrap()).join(".cache/millrace/models").join(model);
-    assert!(path.is_dir(), "{} is not there; `make test` fetches it", path.display());
-    path
-}
 
 fn rows(model: &str) -> PathBuf {
     repository().join(format!("crates/model/tests/data/{model}.jsonl"))
@@ -25,7 +19,7 @@ fn rows(model: &str) -> PathBuf {
 
 /// All rows together and in chunks, each told the reference's tokens.
 fn answers(model: &str, dtype: Dtype) -> Vec<Sequence> {
-    let mut engine = load(&directory(model), settings(dtype, Compute { switch: Switch::Never, ..Compute::fixed(2) }));
+    let mut engine = load(&published(model), settings(dtype, Compute { switch: Switch::Never, ..Compute::fixed(2) }));
     let mut all = sequences(&read_golden(&rows(model)), &engine);
     all.iter_mut().for_each(|sequence| sequence.forced = true);
     run(&mut engine, &mut all, 100);
@@ -35,7 +29,7 @@ fn answers(model: &str, dtype: Dtype) -> Vec<Sequence> {
 #[test]
 fn texts_and_chats_become_the_reference_tokens() {
     for model in MODELS {
-        let text = Checkpoint::open(&directory(model)).unwrap().text.unwrap();
+        let text = Checkpoint::open(&published(model)).unwrap().text.unwrap();
         for line in std::fs::read_to_string(rows(model)).unwrap().lines() {
             let row: Value = serde_json::from_str(line).unwrap();
             let ids = match row["prompt"].as_str() {

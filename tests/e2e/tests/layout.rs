@@ -215,5 +215,5 @@ fn code_that_the_compiler_does_not_check_is_in_the_kernels_and_in_one_line_that_
     }
     let elsewhere: Vec<_> = found.iter().filter(|(path, _)| path != mapping).collect();
     assert!(elsewhere.is_empty(), "{elsewhere:#?}");
-    assert_eq!(found.len(), 1, "the one that maps files: {found:#?}");
+    assert_eq!(found.len(), 2, "to map a file, and to give its pages back: {found:#?}");
 }

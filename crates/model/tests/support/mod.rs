@@ -60,6 +60,13 @@ pub fn small() -> PathBuf {
     repository().join("tests/data/tiny-llama-gqa-tied")
 }
 
+/// The directory of a model that `make test` fetches.
+pub fn published(model: &str) -> PathBuf {
+    let path = PathBuf::from(std::env::var("HOME").unwrap()).join(".cache/millrace/models").join(model);
+    assert!(path.is_dir(), "{} is not there; `make test` fetches it", path.display());
+    path
+}
+
 pub fn read_golden(file: &Path) -> Vec<Golden> {
     let text = std::fs::read_to_string(file).unwrap_or_else(|e| panic!("{}: {e}", file.display()));
     let rows: Vec<Golden> = text.lines().map(|line| golden(&serde_json::from_str(line).unwrap())).collect();
