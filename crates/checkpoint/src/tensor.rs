@@ -10,8 +10,8 @@ use half::{bf16, f16};
 pub const QUANT_BLOCK: usize = 32;
 /// Numbers in one block of those.
 const K_BLOCK: usize = 256;
-/// Numbers that [`TensorView::converted`] decodes at a time: whole blocks of any type.
-const PIECE_NUMBERS: usize = 8192;
+/// Numbers that [`TensorView::pieces`] decodes at a time: whole blocks of any type.
+const PIECE_NUMBERS: usize = 32_768;
 
 /// How the numbers of a tensor are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -99,17 +99,20 @@ impl TensorView<'_> {
         out
     }
 
-    /// What `convert` makes of the numbers of [`Self::to_f32`]. It gets them by pieces that stay in the cache: a whole embedding in f32 would be
-    /// written to memory only to be read once.
-    pub fn converted<T>(&self, convert: impl Fn(&[f32]) -> Vec<T>) -> Vec<T> {
+    /// The numbers of [`Self::to_f32`] by pieces that stay in the cache: a whole embedding in f32 would be written to memory only to be read once.
+    pub fn pieces(&self) -> impl Iterator<Item = Vec<f32>> {
         let (numbers, size) = self.dtype.block();
-        let mut piece = vec![0.0; PIECE_NUMBERS];
+        self.bytes.chunks(PIECE_NUMBERS / numbers * size).map(move |bytes| {
+            let mut piece = vec![0.0; bytes.len() / size * numbers];
+            decode(self.dtype, bytes, &mut piece);
+            piece
+        })
+    }
+
+    /// What `convert` makes of its [`Self::pieces`], joined.
+    pub fn converted<T>(&self, convert: impl Fn(&[f32]) -> Vec<T>) -> Vec<T> {
         let mut out = Vec::with_capacity(self.len());
-        for bytes in self.bytes.chunks(PIECE_NUMBERS / numbers * size) {
-            let piece = &mut piece[..bytes.len() / size * numbers];
-            decode(self.dtype, bytes, piece);
-            out.extend(convert(piece));
-        }
+        self.pieces().for_each(|piece| out.extend(convert(&piece)));
         out
     }
 

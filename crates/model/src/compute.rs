@@ -184,6 +184,9 @@ impl Multiplier {
         rows_max: usize,
         begin: Instant,
     ) -> Result<Vec<Choice>, ModelError> {
+        if begin.elapsed() > MEASURED_MAX {
+            return Ok(vec![Choice::NEVER; linears.len()]);
+        }
         let _no_grad = tch::no_grad_guard();
         let both = linears.iter().map(|linear| Ok((&linear.matrix, loader.torch(&linear.names)?)));
         let both = both.collect::<Result<Vec<_>, ModelError>>()?;

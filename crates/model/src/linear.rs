@@ -124,9 +124,7 @@ impl Loader<'_> {
 
     /// The same for LibTorch, in the engine's type.
     pub(crate) fn torch(&self, names: &[String]) -> Result<Tensor, ModelError> {
-        let views = self.views(names)?;
-        let parts = views.iter().map(|view| tensors::from_file(view, self.dtype, Device::Cpu)).collect::<Result<Vec<_>, _>>()?;
-        Ok(Tensor::f_cat(&parts, 0)?)
+        tensors::from_file(&self.views(names)?, self.dtype, Device::Cpu)
     }
 
     /// Rows of `columns` numbers, kept in `dtype`.

@@ -38,13 +38,16 @@ pub(crate) fn from_f32(values: &[f32], shape: &[i64], kind: Kind, device: Device
     from_bytes(bytemuck::cast_slice(&convert::rounded(values)), shape, kind, device)
 }
 
-/// A model file's tensor in `dtype`.
-pub(crate) fn from_file(view: &TensorView<'_>, dtype: Dtype, device: Device) -> Result<Tensor, ModelError> {
-    let shape: Vec<i64> = view.shape.iter().map(|&side| side as i64).collect();
-    match dtype {
-        Dtype::F32 => from_f32(&view.to_f32(), &shape, Kind::Float, device),
-        Dtype::Bf16 => from_bytes(bytemuck::cast_slice(&view.converted(convert::rounded)), &shape, Kind::BFloat16, device),
+/// Tensors of a model file as one, rows after rows, in `dtype`. It is filled piece by piece: a second copy of a head would be the peak of a node's memory.
+pub(crate) fn from_file(views: &[TensorView<'_>], dtype: Dtype, device: Device) -> Result<Tensor, ModelError> {
+    let all = Tensor::f_empty([views.iter().map(TensorView::len).sum::<usize>() as i64], (kind(dtype), Device::Cpu))?;
+    let mut filled = 0;
+    for piece in views.iter().flat_map(TensorView::pieces) {
+        all.f_narrow(0, filled, piece.len() as i64)?.f_copy_(&Tensor::f_from_slice(&piece)?)?;
+        filled += piece.len() as i64;
     }
+    let row = views.iter().take(1).flat_map(|view| view.shape.iter().skip(1)).map(|&side| side as i64);
+    Ok(all.f_reshape([-1].into_iter().chain(row).collect::<Vec<_>>())?.f_to_device(device)?)
 }
 
 /// The numbers of a tensor in row-major order.

@@ -92,7 +92,7 @@ impl Loader<'_> {
     fn tensor_in(&self, dtype: Dtype, name: &str) -> Result<Tensor, ModelError> {
         match &self.source {
             Source::Random(shapes) => self.drawn(name, shapes, tensors::kind(dtype)),
-            Source::Checkpoint(checkpoint) => tensors::from_file(&checkpoint.tensor(name)?, dtype, self.device),
+            Source::Checkpoint(checkpoint) => tensors::from_file(&[checkpoint.tensor(name)?], dtype, self.device),
         }
     }
 
