@@ -206,7 +206,7 @@ fn files_are_short_say_what_they_are_and_finish_what_they_begin() {
 }
 
 #[test]
-fn code_that_the_compiler_does_not_check_is_in_the_kernels_and_in_one_line_that_maps_files() {
+fn code_that_the_compiler_does_not_check_is_in_the_kernels_and_where_files_are_mapped() {
     let mapping = Path::new("crates/checkpoint/src/mapping.rs");
     let mut found = Vec::new();
     for (path, text) in sources().into_iter().filter(|(path, _)| !path.starts_with("kernels")) {
