@@ -78,7 +78,7 @@ bench: setup-q4 $(if $(PEERS),$(peers_python)) ## measure a local cluster under 
 	$(if $(PEERS),MILLRACE_PEERS_PYTHON='$(peers_python)') "$(target_dir)/release/millbench" $(BENCH_ARGS)
 	$(if $(PEERS),$(if $(BENCH_ARGS),,$(MAKE) bench-engines))
 
-bench-engines: setup-q4 ## our engines and other systems', each behind its own server, asked by the same client (ENGINES_ARGS=...; installs 8 GB once)
+bench-engines: setup-q4 ## our engines beside vLLM, llama.cpp and transformers, in one run (ENGINES_ARGS=...; installs 8 GB once)
 	cargo build --release
 	python3 -B tests/load/peers/install.py --model '$(model)' --cache '$(cache)/peers'
 	python3 -B tests/load/peers/engines.py --bin "$(target_dir)/release" --model '$(model)' --cache '$(cache)/peers' $(ENGINES_ARGS)
