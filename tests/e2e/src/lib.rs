@@ -1,7 +1,7 @@
 //! The harness of the end-to-end tests: starts a whole cluster as real processes, talks to it as clients and operators do, and
 //! breaks it on purpose. The tests are in `tests/`.
 //!
-//! The binaries are those that lie beside the test executable, so build the workspace first: `make test` does. Tests of one file
+//! The binaries are those that lie beside the test executable, so build the workspace first: `make test` does. Tests
 //! take turns, because a cluster needs the whole machine. That machine may be busy all the same, and stand still for a second: what is
 //! awaited has time ([`eventually`]), and what such a pause can spoil is tried again ([`in_tries`]).
 
@@ -26,6 +26,9 @@ pub const WAIT_MAX: Duration = Duration::from_secs(120);
 pub const TRIES_MAX: usize = 4;
 /// Pause between two looks at something that is awaited.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
+
+/// Held by the one test that may run a cluster.
+static TURN: Mutex<()> = Mutex::const_new(());
 
 /// Looks again and again until there is what is awaited, and panics with the last reason why not after `wait_max`.
 pub async fn eventually<T>(what: &str, wait_max: Duration, mut look: impl AsyncFnMut() -> Result<T, String>) -> T {
@@ -54,8 +57,15 @@ pub async fn in_tries<T>(what: &str, tries_max: usize, mut try_once: impl AsyncF
 
 /// Waits for this test's turn, which lasts until the guard is dropped.
 pub async fn turn() -> MutexGuard<'static, ()> {
-    static TURN: Mutex<()> = Mutex::const_new(());
     TURN.lock().await
+}
+
+/// [`turn`] for synchronous tests.
+///
+/// # Panics
+/// When called inside an async runtime.
+pub fn blocking_turn() -> MutexGuard<'static, ()> {
+    TURN.blocking_lock()
 }
 
 /// The root of the repository.

@@ -12,7 +12,7 @@ use crate::json;
 use crate::mutate::Random;
 
 /// The GGUF writer and the small tokenizer of the readers' own tests.
-#[path = "../../../../crates/checkpoint/tests/common/mod.rs"]
+#[path = "../../../../crates/checkpoint/tests/checkpoint/common/mod.rs"]
 mod common;
 
 use common::{Gguf, alphabet, tiny_gguf, use_all, with_pieces};

@@ -2,13 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-mod batch_common;
-
-use batch_common::{BLOCK, Rig, answer, attempt, config, expected, split, steady, ticket};
 use millrace_core::batch::{BatchConfig, Input, Output, ROOM_WAIT_MAX_US};
 use millrace_core::engine::{EngineError, Sampled};
 use millrace_core::ids::Time;
 use millrace_core::message::{BlockOp, FailKind, Finish, Ticket};
+
+use crate::batch_common::{BLOCK, Rig, answer, attempt, config, expected, split, steady, ticket};
 
 fn refused(outputs: &[Output]) -> Option<FailKind> {
     outputs.iter().find_map(|o| if let Output::Refused { kind, .. } = o { Some(*kind) } else { None })

@@ -2,12 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-mod common;
-
-use common::{
-    Gguf, Seeded, alphabet, array, mutate, open_bytes, q8_0, refused, rope, string, tiny, tiny_gguf, use_all, with_pieces,
-};
 use millrace_checkpoint::{Checkpoint, CheckpointError, Scaling, TensorType};
+
+use crate::common::{
+    self, Gguf, Seeded, alphabet, array, mutate, open_bytes, q8_0, refused, rope, string, tiny, tiny_gguf, use_all, with_pieces,
+};
 
 #[test]
 fn gives_the_tensors_of_the_directory_it_was_made_of() {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use millrace_e2e::cluster::{Cluster, Plan, lives};
 use millrace_e2e::process::{self, Ended};
-use millrace_e2e::{TRIES_MAX, WAIT_MAX, in_tries, real_model, tiny_model};
+use millrace_e2e::{TRIES_MAX, WAIT_MAX, in_tries, real_model, tiny_model, turn};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
@@ -94,6 +94,7 @@ fn truncate(file: &Path, keep: impl Fn(u64) -> u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_model_that_cannot_be_served_is_refused_by_name() {
+    let _turn = turn().await;
     let scratch = Scratch::new().await;
     let bloom = scratch.tiny("bloom");
     let config = r#"{"architectures": ["BloomForCausalLM"], "model_type": "bloom", "n_embed": 64, "n_head": 4, "n_layer": 3, "vocab_size": 300}"#;
@@ -130,6 +131,7 @@ async fn a_model_that_cannot_be_served_is_refused_by_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_port_in_use_is_refused_by_its_number() {
+    let _turn = turn().await;
     let scratch = Scratch::new().await;
     let (udp, tcp) = (UdpSocket::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let (quic, http) = (udp.local_addr().unwrap().to_string(), tcp.local_addr().unwrap().to_string());
@@ -146,6 +148,7 @@ async fn a_port_in_use_is_refused_by_its_number() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn arguments_and_certificates_that_do_not_fit_are_refused() {
+    let _turn = turn().await;
     let scratch = Scratch::new().await;
     let tiny = tiny_model();
     let node = async |more: &[&str]| scratch.node("prefill", &tiny, &[&["--checksum-engine", "0"], more].concat()).await;

@@ -1,14 +1,13 @@
 //! Batch-invariant mode: a row's logits are the same bits alone or among others, in any chunks, on any number of threads.
 #![allow(clippy::unwrap_used)]
 
-mod support;
-
 use std::path::{Path, PathBuf};
 
 use millrace_core::engine::{Engine, Row, Step};
 use millrace_core::ids::TokenId;
 use millrace_model::{Compute, Dtype, KvDtype, ModelEngine, Settings, Switch, bench};
-use support::{load, repository, settings, small};
+
+use crate::support::{load, repository, settings, small};
 
 const SLOTS: usize = 512;
 const BLOCKS: usize = 8;

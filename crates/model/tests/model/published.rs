@@ -2,14 +2,13 @@
 //! tokenizers, and a few activations that are far larger than all others.
 #![allow(clippy::unwrap_used)]
 
-mod support;
-
 use std::path::PathBuf;
 
 use millrace_checkpoint::Checkpoint;
 use millrace_model::{Compute, Dtype, Switch};
 use serde_json::Value;
-use support::{LOGITS_TOLERANCE, Sequence, load, published, read_golden, repository, run, sequences, settings};
+
+use crate::support::{LOGITS_TOLERANCE, Sequence, load, published, read_golden, repository, run, sequences, settings};
 
 const MODELS: [&str; 2] = ["smollm2-135m-instruct", "gpt2"];
 

@@ -2,11 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-mod support;
-
 use half::bf16;
 use millrace_kernels::{AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, RowPart, Team, merge_parts, paged_part};
-use support::{Noise, shape, slab};
+
+use crate::support::{Noise, shape, slab};
 
 /// Which tokens are attended for: those before, those of the chunk, how many each sees.
 type Tokens = (usize, usize, Option<usize>);

@@ -2,12 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-mod common;
-
-use common::{shared, use_all};
 use millrace_checkpoint::{Checkpoint, TensorType};
 use serde_json::Value;
 use std::path::PathBuf;
+
+use crate::common::{shared, use_all};
 
 /// The fetched model, or none on a machine that has not fetched it.
 fn model() -> Option<Checkpoint> {

@@ -1,15 +1,14 @@
 //! Every family's configuration: what it becomes, and hostile versions of it.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-mod common;
-
-use common::{Gguf, Seeded, gguf_name, grouped, mutate, open_bytes, rope, shared, tiny, tiny_gguf, use_all};
 use millrace_checkpoint::{
     Architecture, AttentionKind, Checkpoint, Groups, Latent, MlpKind, ModelConfig, NormKind, Positions, Scaling, Score,
 };
 use millrace_core::layout::{KvDtype, KvParts};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+
+use crate::common::{self, Gguf, Seeded, gguf_name, grouped, mutate, open_bytes, rope, shared, tiny, tiny_gguf, use_all};
 
 fn llama_like(architecture: &str) -> Value {
     json!({"architectures": [architecture], "vocab_size": 300, "hidden_size": 64, "intermediate_size": 160, "num_hidden_layers": 3,

@@ -3,15 +3,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-mod batch_common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use batch_common::{Dice, Rig, attempt, config, expected, split, ticket};
 use millrace_core::batch::{BatchConfig, Input, Output};
 use millrace_core::engine::EngineError;
 use millrace_core::ids::{AttemptId, BlockHash, SlotRef, TokenId};
 use millrace_core::message::{BlockOp, FailKind, Ticket};
+
+use crate::batch_common::{self, Dice, Rig, attempt, config, expected, split, ticket};
 
 /// What the test knows of one request.
 struct Request {

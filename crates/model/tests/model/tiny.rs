@@ -1,8 +1,6 @@
 //! The tiny models of every family against transformers: every chunk size, alone and batched, cold and on cached prefixes.
 #![allow(clippy::unwrap_used)]
 
-mod support;
-
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use millrace_checkpoint::Checkpoint;
@@ -10,7 +8,8 @@ use millrace_core::engine::{Engine, Row, Step};
 use millrace_model::bench::row;
 use millrace_model::compute::Weights;
 use millrace_model::{Compute, Dtype, KvDtype, ModelEngine, ModelError, Settings, Switch};
-use support::{SLOTS, check, each, goldens, load, models, relative_error, run, sequences, settings, small};
+
+use crate::support::{self, SLOTS, check, each, goldens, load, models, relative_error, run, sequences, settings, small};
 
 /// How far, relative to their size, logits with int8 KV may be from the reference in f32.
 const INT8_TOLERANCE: f32 = 0.025;

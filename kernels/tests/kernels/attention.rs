@@ -2,10 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-mod support;
-
 use millrace_kernels::{AttentionError, CellRef, DecodeShape, Element, Isa, KvSlab, RowPart, merge_parts, paged_part};
-use support::{Noise, shape, slab};
+
+use crate::support::{Noise, shape, slab};
 
 const ELEMENTS: [Element; 3] = [Element::F32, Element::Bf16, Element::Int8];
 

@@ -2,15 +2,14 @@
 //! against the decoder for processors, with hand-overs between the two. `gpu-check` does the same on a CUDA device.
 #![allow(clippy::unwrap_used)]
 
-mod support;
-
 use millrace_checkpoint::Checkpoint;
 use millrace_core::engine::Step;
 use millrace_model::bench::row;
 use millrace_model::compute::Weights;
 use millrace_model::{Compute, Dtype, ModelEngine, Settings};
-use support::{each, in_tensors, models, settings};
 use tch::Device;
+
+use crate::support::{self, each, in_tensors, models, settings};
 
 #[test]
 fn batched_and_alone_in_any_chunks() {

@@ -3,12 +3,11 @@
 //! A few rows lie beside this file. `MILLRACE_GOLDEN=FILE` runs all rows of another file; the shares are printed (`--nocapture`).
 #![allow(clippy::unwrap_used)]
 
-mod support;
-
 use std::path::{Path, PathBuf};
 
 use millrace_model::{Compute, Dtype, ModelEngine, Settings, Switch};
-use support::{Golden, load, read_golden, run, sequences, settings};
+
+use crate::support::{Golden, load, read_golden, run, sequences, settings};
 
 fn engine(dtype: Dtype) -> ModelEngine {
     let default = PathBuf::from(std::env::var("HOME").unwrap()).join(".cache/millrace/models/smollm2-135m-instruct.gguf");

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, unsafe_code, reason = "a failed unwrap is a failed test; compiled C++ is called")]
 
-#[path = "cuda/compile.rs"]
+#[path = "../cuda/compile.rs"]
 mod compile;
 
 use std::any::Any;

@@ -2,12 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-mod batch_common;
-
-use batch_common::{BLOCK, Rig, answer, attempt, config, expected, split, steady};
 use millrace_core::batch::{BatchConfig, Input, Output};
 use millrace_core::ids::TokenId;
 use millrace_core::message::{BlockOp, FailKind};
+
+use crate::batch_common::{BLOCK, Rig, answer, attempt, config, expected, split, steady};
 
 /// Blocks of the pool; half of them can be pinned.
 const SLOTS: u32 = 8;

@@ -12,13 +12,14 @@ use std::process::{Command, Stdio};
 use millrace_core::ids::ReplicaId;
 use millrace_core::message::{CacheDigest, Hello, Message, ModelIdentity, ReplicaAddress, Role};
 use millrace_e2e::process::binary;
-use millrace_e2e::{TRIES_MAX, WAIT_MAX, eventually, tiny_model};
+use millrace_e2e::{TRIES_MAX, WAIT_MAX, blocking_turn, eventually, tiny_model};
 use peers::{CLUSTER, Cluster, Peer, beat, delta, hello, join, model, operator};
 use serde_json::{Value, json};
 
 /// Runs a scenario, and again when links that it held were lost: the machine paused for longer than the second and a half that they
 /// live through.
 fn unless_links_are_lost(scenario: impl AsyncFn()) {
+    let _turn = blocking_turn();
     for _ in 0..TRIES_MAX {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let Err(panic) = catch_unwind(AssertUnwindSafe(|| runtime.block_on(scenario()))) else { return };
@@ -148,6 +149,7 @@ async fn an_incarnation_is_followed_by_the_next() {
 
 #[test]
 fn a_replica_that_cannot_start_says_why() {
+    let _turn = blocking_turn();
     let cluster = Cluster::start();
     let fails = |command: &mut Command, code: i32, word: &str| {
         let out = command.stderr(Stdio::piped()).output().unwrap();

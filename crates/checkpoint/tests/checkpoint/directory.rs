@@ -2,13 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-mod common;
-
-use common::{Seeded, alphabet, grouped, mutate, rope, tiny, use_all};
 use millrace_checkpoint::{Checkpoint, CheckpointError, Grouped, Llama3Scaling, Rope, Scaling, TensorType};
 use serde_json::{Value, json};
 use std::path::Path;
 use tempfile::TempDir;
+
+use crate::common::{Seeded, alphabet, grouped, mutate, rope, tiny, use_all};
 
 /// A copy of the tiny model with a changed config.json.
 fn copy(change: impl FnOnce(&mut Value)) -> TempDir {

@@ -2,14 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-mod batch_common;
-
 use std::collections::BTreeMap;
 
-use batch_common::{Dice, Rig, answer, attempt, config, split, steady};
 use millrace_core::batch::{Batch, BatchConfig, Input};
 use millrace_core::engine::Sampled;
 use millrace_core::ids::Time;
+
+use crate::batch_common::{Dice, Rig, answer, attempt, config, split, steady};
 
 /// Tokens of a step.
 const STEP: usize = 64;

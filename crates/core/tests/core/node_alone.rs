@@ -2,15 +2,14 @@
 //! how long it asks to be a member.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-mod batch_common;
-
 use std::collections::BTreeSet;
 
-use batch_common::{BLOCK, attempt, config, ticket};
 use millrace_core::ids::{Epoch, NodeId, ReplicaId, Time};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
 use millrace_core::message::{FailKind, Join, Message, ModelIdentity, Open, Peer, Role, Ticket};
 use millrace_core::node::{Effect, Input, LinkNo, Node, Note};
+
+use crate::batch_common::{BLOCK, attempt, config, ticket};
 
 const UPLINK: LinkNo = LinkNo(1);
 /// Two links of one sender.

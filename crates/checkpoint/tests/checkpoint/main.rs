@@ -1,0 +1,7 @@
+//! Integration tests of `millrace-checkpoint`.
+
+mod common;
+mod directory;
+mod families;
+mod gguf;
+mod smollm;

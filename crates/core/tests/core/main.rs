@@ -1,0 +1,22 @@
+//! Integration tests of `millrace-core`.
+
+mod batch_common;
+mod batch_mixed;
+mod batch_model;
+mod batch_pins;
+mod batch_scenarios;
+mod cluster_log;
+mod cluster_members;
+mod cluster_membership;
+mod cluster_policy;
+mod identity_binds;
+mod node_alone;
+mod node_pair;
+mod pool_model;
+mod route_correct;
+mod route_place;
+mod route_policy;
+mod route_spread;
+mod transfer_pace;
+mod transfer_pair;
+mod transfer_states;

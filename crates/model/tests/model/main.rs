@@ -1,0 +1,10 @@
+//! Integration tests of `millrace-model`. `../memory.rs` is a separate executable because it measures peak process memory.
+
+mod checksum;
+mod invariant;
+mod published;
+mod smollm2;
+#[path = "../support/mod.rs"]
+mod support;
+mod tensor;
+mod tiny;

@@ -1,0 +1,8 @@
+//! Integration tests of `millrace-kernels`. `../gpu.rs` is a separate executable because it loads a mock CUDA driver and a mock
+//! NVRTC into its process.
+
+mod attention;
+mod chunk;
+mod cuda;
+mod product;
+mod support;

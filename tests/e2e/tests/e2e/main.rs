@@ -1,0 +1,25 @@
+//! End-to-end tests, and checks of the workspace layout.
+//!
+//! Tests that start servers or depend on timing run serially by holding [`millrace_e2e::turn`]. The harness's `Cluster` and `Parts`
+//! take that lock themselves; any other such test must take it. It is not reentrant.
+
+mod api;
+mod bad_input;
+mod families;
+mod faults;
+mod gateway;
+mod golden;
+mod handover;
+mod kv_port;
+mod layout;
+mod leader;
+mod liveness;
+mod matrix;
+mod millctl;
+mod policy;
+mod pressure;
+mod refusals;
+mod relay;
+mod replicas;
+mod route;
+mod soak;
