@@ -10,6 +10,7 @@ What it makes, under the cache (`~/.cache/millrace`):
   models/smollm2-135m-instruct/         a small instruct model, for the demo
   models/smollm2-135m-instruct.gguf     the same in 4 bits, for tests and benchmarks (`--models smollm2-q4_1`)
   models/gpt2/                          for tests and `make cached` (`--models gpt2`)
+  nvrtc-13.0/                           compiles the CUDA kernels in tests; needs no GPU (`--nvrtc`)
   manifests/                            size and sha256 of every file above
   dl/                                   files under way, or put there by hand
 and in the checkout `.cargo/libtorch.toml`, which tells Cargo where LibTorch is.
@@ -108,6 +109,30 @@ LIBTORCH = Product(
         "libtorch-2.11.0-cpu/build-version": "2.11.0\n",
     },
     loads="libtorch-2.11.0-cpu/lib/libtorch_cpu.so",
+)
+
+NVRTC = Product(
+    title="NVRTC 13.0",
+    path="nvrtc-13.0",
+    unpacked_bytes=114_000_000,
+    override="MILLRACE_NVRTC",
+    sources=(
+        Wheel(
+            name="nvidia-cuda-nvrtc",
+            version="13.0.88",
+            file="nvidia_cuda_nvrtc-13.0.88-py3-none-manylinux2010_x86_64.manylinux_2_12_x86_64.whl",
+            size=90_215_200,
+            sha256="ad9b6d2ead2435f11cbb6868809d2adeeee302e9bb94bcf0539c7a40d80e8575",
+            platform="manylinux2010_x86_64",
+        ),
+    ),
+    takes={
+        "nvidia/cu13/lib/libnvrtc.so.13": "nvrtc-13.0/lib/libnvrtc.so.13",
+        "nvidia/cu13/lib/libnvrtc-builtins.so.13.0": "nvrtc-13.0/lib/libnvrtc-builtins.so.13.0",
+        "nvidia_cuda_nvrtc-13.0.88.dist-info/licenses/": "nvrtc-13.0/licenses/",
+    },
+    texts={},
+    loads="nvrtc-13.0/lib/libnvrtc.so.13",
 )
 
 
@@ -441,10 +466,13 @@ def main() -> int:
     parser.add_argument("--cache", type=Path, default=CACHE, help="where all goes (default: %(default)s)")
     parser.add_argument("--model", default=os.environ.get("MILLRACE_MODEL"), help="your own model (MILLRACE_MODEL)")
     parser.add_argument("--models", nargs="+", choices=MODELS, default=["smollm2"], help="else these (default: smollm2)")
+    parser.add_argument("--nvrtc", action="store_true", help="NVRTC too, on x86_64, unless MILLRACE_NVRTC names its folder")
     parser.add_argument("--keep", action="store_true", help="keep the downloads after unpacking")
     arguments = parser.parse_args()
     try:
         products, cache = wanted(arguments.model, arguments.models), arguments.cache.absolute()
+        if arguments.nvrtc and platform.machine() == "x86_64" and not os.environ.get(NVRTC.override):
+            products.append(NVRTC)
         if arguments.command == "verify":
             verify(products, cache)
         elif arguments.command == "check":

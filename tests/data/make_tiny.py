@@ -2,7 +2,7 @@
 
 usage: make_tiny.py [NAME...]        (needs transformers and torch; the tests do not)
 
-They are for what the shared golden models do not have: YaRN, routing by groups of experts, windows that differ by layer. A model whose
+They are for what the other golden models do not have: YaRN, routing by groups of experts, windows that differ by layer. A model whose
 greedy answer hangs on a near tie is made again from the next seed, and so is one that rounding to bf16 sends to other experts.
 """
 

@@ -202,8 +202,9 @@ mod tests {
 
     /// llama.cpp's vocabularies (`models/ggml-vocab-*.gguf`) with their texts and the right tokens, where `MILLRACE_VOCABS` names a folder of them.
     #[test]
+    #[ignore = "needs llama.cpp's vocabulary files: make test-vocabs VOCABS=path/to/llama.cpp/models"]
     fn whole_vocabularies() {
-        let Some(folder) = std::env::var_os("MILLRACE_VOCABS") else { return };
+        let folder = std::env::var_os("MILLRACE_VOCABS").expect("MILLRACE_VOCABS must name llama.cpp's models directory");
         let (mut checked, mut wrong) = (0, 0);
         for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
             let beside = |ending: &str| std::fs::read_to_string(format!("{}.{ending}", path.display()));

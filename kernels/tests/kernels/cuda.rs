@@ -1,5 +1,5 @@
 //! The text of the CUDA kernels, run on the processor as C++ behind `cuda/processor.h`: bit for bit against plain copies, and against the naive
-//! attention in f64. And compiled by the real NVRTC, where there is one.
+//! attention in f64. And compiled by the real NVRTC.
 
 #![allow(clippy::unwrap_used, unsafe_code, reason = "a failed unwrap is a failed test; compiled C++ is called")]
 
@@ -9,10 +9,11 @@ mod compile;
 use std::any::Any;
 use std::ffi::{CString, c_char, c_void};
 use std::ops::Range;
+use std::path::PathBuf;
 
 use half::bf16;
 use libloading::Library;
-use millrace_kernels::cuda::{THREADS, attend_grid, can_attend, machine_code, part_tokens, parts, text};
+use millrace_kernels::cuda::{THREADS, attend_grid, can_attend, machine_code, open_library, part_tokens, parts, text};
 use millrace_kernels::{DecodeShape, Element};
 
 /// Numbers in [-1, 1) from a counter.
@@ -389,13 +390,20 @@ fn what_attend_is_not_for_is_said() {
     assert!(!text(&shape(4, 2, 6, 16, Element::F32)).unwrap().contains("attend("));
 }
 
-/// NVRTC needs no device. It is not fetched by anything here: where it is not installed this says so, and passes.
-#[test]
-fn nvrtc_compiles_the_text_where_there_is_nvrtc() {
-    if !std::panic::catch_unwind(|| unsafe { cudarc::nvrtc::sys::is_culib_present() }).unwrap_or(false) {
-        eprintln!("skipped: no libnvrtc on the loader's path");
-        return;
+/// Loads NVRTC 13.0 from the directory `MILLRACE_NVRTC`, or from where `make setup-test` puts it.
+fn load_nvrtc() {
+    let fetched = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache/millrace/nvrtc-13.0/lib");
+    let directory = std::env::var_os("MILLRACE_NVRTC").filter(|path| !path.is_empty()).map_or_else(fetched, PathBuf::from);
+    for name in ["libnvrtc-builtins.so.13.0", "libnvrtc.so.13"] {
+        open_library(&directory.join(name)).unwrap_or_else(|error| panic!("{error}; `make setup-test` fetches NVRTC"));
     }
+}
+
+/// NVRTC needs no device.
+#[test]
+#[cfg_attr(not(target_arch = "x86_64"), ignore = "NVRTC is fetched only for x86_64: MILLRACE_NVRTC=directory make test-nvrtc")]
+fn nvrtc_compiles_the_text() {
+    load_nvrtc();
     let latent = DecodeShape { latent: Some(512), ..shape(16, 1, 576, 16, Element::Bf16) };
     for shape in
         [shape(32, 8, 128, 16, Element::Bf16), shape(9, 3, 64, 16, Element::F32), shape(8, 8, 80, 32, Element::Bf16), latent]

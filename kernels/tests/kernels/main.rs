@@ -4,5 +4,6 @@
 mod attention;
 mod chunk;
 mod cuda;
+mod isa;
 mod product;
 mod support;

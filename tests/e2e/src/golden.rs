@@ -31,16 +31,14 @@ pub struct Row {
     pub top5: Vec<Vec<(u32, f64)>>,
 }
 
-/// All rows: of `MILLRACE_GOLDEN`, else of the folder that the project shares beside the repository, else the few in the repository.
+/// All rows: of `MILLRACE_GOLDEN`, else of `tests/data/smollm2-135m.jsonl`.
 ///
 /// # Panics
 /// When the file is not what it should be.
 #[must_use]
 pub fn rows() -> Vec<Row> {
-    let shared = repository().join("../shared/golden/smollm2-135m.jsonl");
-    let few = repository().join("tests/data/smollm2-few.jsonl");
     let named = std::env::var_os("MILLRACE_GOLDEN").map(PathBuf::from);
-    read(&named.unwrap_or(if shared.exists() { shared } else { few }))
+    read(&named.unwrap_or_else(|| repository().join("tests/data/smollm2-135m.jsonl")))
 }
 
 /// The rows of a file.

@@ -149,10 +149,28 @@ mod tests {
 
     #[test]
     fn lines_stay_lines() {
+        let example: [&[u8]; 3] = [br#"{"a":1}"#, br#"{"b":[2]}"#, br#"{"c":"x"}"#];
+        let (mut still, mut changed) = (0, 0);
         for number in 0..500 {
-            let mut bytes = b"{\"a\":1}\n{\"b\":[2]}\n".to_vec();
-            lines(&mut bytes, b"", &mut Random::new(2, number));
-            lines(&mut Vec::new(), b"x\ny", &mut Random::new(2, number));
+            let mut bytes = example.join(&b'\n');
+            lines(&mut bytes, b"[7]\n[8]", &mut Random::new(2, number));
+            let after: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').collect();
+            let others_kept = (0..3).any(|at| after.starts_with(&example[..at]) && after.ends_with(&example[at + 1..]));
+            assert!(others_kept, "more than one line changed: {}", bytes.escape_ascii());
+            still += u32::from(after.iter().all(|line| serde_json::from_slice::<Value>(line).is_ok()));
+            changed += u32::from(after != example);
         }
+        assert!(still > 425 && changed > 425, "{still} are JSON lines, {changed} changed");
+    }
+
+    #[test]
+    fn an_empty_file_can_gain_any_line_of_the_other() {
+        let mutated = |number| {
+            let mut bytes = Vec::new();
+            lines(&mut bytes, b"x\ny", &mut Random::new(2, number));
+            bytes
+        };
+        let all: Vec<Vec<u8>> = (0..500).map(mutated).collect();
+        assert!(all.contains(&b"x\n".to_vec()) && all.contains(&b"y\n".to_vec()));
     }
 }

@@ -144,11 +144,15 @@ mod tests {
 
     #[test]
     fn nothing_is_too_short_to_be_spoiled() {
-        for number in 0..2000 {
-            let mut random = Random::new(1, number);
-            for len in [0, 1, 2, 7] {
-                bytes(&mut vec![7; len], &[], &mut random);
-                bytes(&mut vec![7; len], b"x", &mut random);
+        for len in [0, 1, 2, 7] {
+            for other in [&b""[..], b"x"] {
+                let changes = |number: &u64| {
+                    let mut input = vec![7; len];
+                    bytes(&mut input, other, &mut Random::new(1, *number));
+                    input != vec![7; len]
+                };
+                let changed = (0..2000).filter(changes).count();
+                assert!(changed > 1000, "{changed} of 2000 inputs of {len} bytes changed");
             }
         }
     }

@@ -8,7 +8,7 @@ use millrace_core::layout::{KvDtype, KvParts};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{self, Gguf, Seeded, gguf_name, grouped, mutate, open_bytes, rope, shared, tiny, tiny_gguf, use_all};
+use crate::common::{self, Gguf, Seeded, fixture, gguf_name, grouped, mutate, open_bytes, rope, tiny, tiny_gguf, use_all};
 
 fn llama_like(architecture: &str) -> Value {
     json!({"architectures": [architecture], "vocab_size": 300, "hidden_size": 64, "intermediate_size": 160, "num_hidden_layers": 3,
@@ -160,33 +160,33 @@ fn no_configuration_stops_the_process() {
             let mut bytes = config.to_string().into_bytes();
             mutate(&mut bytes, 3000, &mut random);
             std::fs::write(dir.path().join("config.json"), bytes).unwrap();
-            if let Ok(model) = Checkpoint::open(dir.path()) {
-                use_all(&model);
-            }
+            // The directory lacks the model's tensors, so a configuration that still parses is refused too.
+            let error = Checkpoint::open(dir.path()).map(drop).unwrap_err().to_string();
+            assert!(error.contains(dir.path().to_str().unwrap()), "the error names no file: {error}");
         }
     }
 }
 
-/// The reference models, where this machine has them.
-fn reference(name: &str) -> Option<ModelConfig> {
-    let model = Checkpoint::open(&shared("golden/tiny")?.join(name)).unwrap();
+/// A reference model.
+fn reference(name: &str) -> ModelConfig {
+    let model = Checkpoint::open(&fixture(name)).unwrap();
     use_all(&model);
-    Some(model.config)
+    model.config
 }
 
 #[test]
 fn the_reference_models() {
-    let Some(mistral) = reference("tiny-mistral") else { return };
+    let mistral = reference("tiny-mistral");
     assert_eq!((mistral.architecture, &mistral.attention.windows), (Architecture::Mistral, &vec![Some(32); 3]));
-    let qwen2 = reference("tiny-qwen2").unwrap();
+    let qwen2 = reference("tiny-qwen2");
     assert!(qwen2.attention.qkv_bias && !qwen2.attention.output_bias && !grouped(&qwen2).norms);
-    let qwen3 = reference("tiny-qwen3").unwrap();
+    let qwen3 = reference("tiny-qwen3");
     assert_eq!((grouped(&qwen3).norms, grouped(&qwen3).head_dim), (true, 32));
-    let gpt2 = reference("tiny-gpt2").unwrap();
+    let gpt2 = reference("tiny-gpt2");
     assert_eq!((gpt2.norm.kind, gpt2.positions == Positions::Learned, gpt2.mlp.kind), (NormKind::Layer, true, MlpKind::Gelu));
     assert_eq!((gpt2.mlp.width, gpt2.tie_word_embeddings, gpt2.attention.letters()), (256, true, "MHA"));
     for (name, query_rank) in [("tiny-deepseek-v2", None), ("tiny-deepseek-v3", Some(24))] {
-        let config = reference(name).unwrap();
+        let config = reference(name);
         let latent = Latent { query_rank, rank: 32, plain_dim: 16, turned_dim: 8, value_dim: 16, pairs: true };
         assert_eq!((&config.attention.kind, config.attention.letters()), (&AttentionKind::Latent(latent), "MLA"));
         assert_eq!(config.attention.cached(), (KvParts::Latent, 1, 40));
@@ -200,8 +200,8 @@ fn the_reference_models() {
 }
 
 /// The directory as llama.cpp's converter would write it.
-fn as_gguf(name: &str, architecture: &str) -> Option<(Checkpoint, Gguf)> {
-    let model = Checkpoint::open(&shared("golden/tiny")?.join(name)).unwrap();
+fn as_gguf(name: &str, architecture: &str) -> (Checkpoint, Gguf) {
+    let model = Checkpoint::open(&fixture(name)).unwrap();
     let mut gguf = tiny_gguf();
     gguf.keys.retain(|(key, _, _)| !key.starts_with("llama."));
     gguf.tensors.clear();
@@ -223,13 +223,13 @@ fn as_gguf(name: &str, architecture: &str) -> Option<(Checkpoint, Gguf)> {
         let shape: Vec<u64> = shape.iter().map(|&side| side as u64).collect();
         gguf.tensor(&gguf_name(&name), &shape, 0, model.tensor(&name).unwrap().bytes.to_vec())
     });
-    Some((model, gguf))
+    (model, gguf)
 }
 
 #[test]
 fn a_gguf_of_other_families_is_the_same_model() {
     for (name, architecture) in [("tiny-qwen2", "qwen2"), ("tiny-qwen3", "qwen3"), ("tiny-gpt2", "gpt2")] {
-        let Some((directory, gguf)) = as_gguf(name, architecture) else { return };
+        let (directory, gguf) = as_gguf(name, architecture);
         let model = open_bytes(&gguf.build()).unwrap();
         let eps = directory.config.norm.eps;
         assert!((model.config.norm.eps - eps).abs() < 1e-9);
@@ -254,8 +254,7 @@ fn a_gguf_of_other_families_is_the_same_model() {
 /// A latent of `rank + turned` numbers is what a token costs, whatever the number of heads.
 #[test]
 fn a_latents_layout() {
-    let Some(root) = shared("golden/tiny") else { return };
-    let layout = |name: &str| Checkpoint::open(&root.join(name)).unwrap().kv_layout(KvDtype::Bf16, 16);
+    let layout = |name: &str| Checkpoint::open(&fixture(name)).unwrap().kv_layout(KvDtype::Bf16, 16);
     assert_eq!(layout("tiny-deepseek-v2").token_bytes(), 40 * 2);
     assert_eq!(layout("tiny-llama-mha").token_bytes(), 2 * 4 * 16 * 2);
     assert_eq!(layout("tiny-llama-mha").differs(&layout("tiny-deepseek-v2")), Some("parts"));
@@ -263,8 +262,7 @@ fn a_latents_layout() {
 
 #[test]
 fn experts_that_all_tokens_share_are_there_by_default() {
-    let Some(root) = shared("golden/tiny") else { return };
-    let source = root.join("tiny-deepseek-v3");
+    let source = fixture("tiny-deepseek-v3");
     let mut config: Value = serde_json::from_slice(&std::fs::read(source.join("config.json")).unwrap()).unwrap();
     config.as_object_mut().unwrap().remove("n_shared_experts");
     let dir = directory(&config);
@@ -274,9 +272,8 @@ fn experts_that_all_tokens_share_are_there_by_default() {
 
 #[test]
 fn yarn_as_deepseek_writes_it() {
-    let Some(root) = shared("golden/tiny") else { return };
     let dir = tempfile::tempdir().unwrap();
-    let source = root.join("tiny-deepseek-v2");
+    let source = fixture("tiny-deepseek-v2");
     std::fs::copy(source.join("model.safetensors"), dir.path().join("model.safetensors")).unwrap();
     let mut config: Value = serde_json::from_slice(&std::fs::read(source.join("config.json")).unwrap()).unwrap();
     config.as_object_mut().unwrap().remove("rope_parameters");

@@ -1,4 +1,4 @@
-//! The demo's model in 4 bits against the reference: tokens, texts and chats of transformers. Runs where both are on the machine.
+//! The demo's model in 4 bits against the reference: tokens, texts and chats of transformers.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
@@ -6,15 +6,16 @@ use millrace_checkpoint::{Checkpoint, TensorType};
 use serde_json::Value;
 use std::path::PathBuf;
 
-use crate::common::{shared, use_all};
+use crate::common::{fixture, use_all};
 
-/// The fetched model, or none on a machine that has not fetched it.
-fn model() -> Option<Checkpoint> {
+/// The fetched model.
+fn model() -> Checkpoint {
     let path = match std::env::var_os("MILLRACE_TEST_MODEL") {
         Some(path) => PathBuf::from(path),
-        None => PathBuf::from(std::env::var_os("HOME")?).join(".cache/millrace/models/smollm2-135m-instruct.gguf"),
+        None => PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache/millrace/models/smollm2-135m-instruct.gguf"),
     };
-    path.exists().then(|| Checkpoint::open(&path).expect("the fetched model opens"))
+    assert!(path.exists(), "{} is missing; `make setup-test` fetches it", path.display());
+    Checkpoint::open(&path).expect("the fetched model opens")
 }
 
 fn ids(row: &Value, field: &str) -> Vec<u32> {
@@ -31,7 +32,7 @@ fn reference_cuts_otherwise(text: &str) -> bool {
 
 #[test]
 fn agrees_with_every_reference_row() {
-    let (Some(model), Some(golden)) = (model(), shared("golden/smollm2-135m.jsonl")) else { return };
+    let (model, golden) = (model(), fixture("smollm2-135m.jsonl"));
     let text = model.text.as_ref().expect("it has a tokenizer");
     let (mut prompts, mut chats) = (0, 0);
     for line in std::fs::read_to_string(golden).unwrap().lines() {
@@ -60,7 +61,7 @@ fn agrees_with_every_reference_row() {
 
 #[test]
 fn shape_and_numbers() {
-    let Some(model) = model() else { return };
+    let model = model();
     let c = &model.config;
     assert_eq!((c.vocab_size, c.hidden_size, c.layers, c.attention.heads, c.attention.letters()), (49152, 576, 30, 9, "GQA"));
     assert_eq!((c.eos.as_slice(), c.tie_word_embeddings, c.max_positions), ([0, 2].as_slice(), true, 8192));

@@ -117,12 +117,12 @@ fn tiny_models() {
 /// A window, learned positions, norms of heads, a latent with experts.
 #[test]
 fn other_kinds_of_layers() {
-    let beside = repository().join("../shared/golden/tiny");
-    for name in ["tiny-mistral", "tiny-gpt2", "tiny-qwen3", "tiny-deepseek-v3"].into_iter().filter(|_| beside.is_dir()) {
-        check(&beside.join(name), F32, &[77], &[7]);
-        check(&beside.join(name), BF16, &[40], &[3]);
-        check(&beside.join(name), INT8[1], &[40], &[3]);
-        check_hits(&beside.join(name), INT8[1]);
+    let data = repository().join("tests/data");
+    for name in ["tiny-mistral", "tiny-gpt2", "tiny-qwen3", "tiny-deepseek-v3"] {
+        check(&data.join(name), F32, &[77], &[7]);
+        check(&data.join(name), BF16, &[40], &[3]);
+        check(&data.join(name), INT8[1], &[40], &[3]);
+        check_hits(&data.join(name), INT8[1]);
     }
 }
 

@@ -1,13 +1,16 @@
 //! SmolLM2-135M-Instruct, from its Q4_1 GGUF file, against transformers on the same weights.
 //!
-//! A few rows lie beside this file. `MILLRACE_GOLDEN=FILE` runs all rows of another file; the shares are printed (`--nocapture`).
+//! A few rows run by default. `MILLRACE_GOLDEN=FILE` runs all rows of a file; the shares are printed (`--nocapture`).
 #![allow(clippy::unwrap_used)]
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use millrace_model::{Compute, Dtype, ModelEngine, Settings, Switch};
 
-use crate::support::{Golden, load, read_golden, run, sequences, settings};
+use crate::support::{Golden, load, read_golden, repository, run, sequences, settings};
+
+/// The rows that run by default; the end-to-end tests use the rest.
+const ROWS: [&str; 6] = ["one_token", "capital", "chinese", "block_17", "block_129", "chat_hello"];
 
 fn engine(dtype: Dtype) -> ModelEngine {
     let default = PathBuf::from(std::env::var("HOME").unwrap()).join(".cache/millrace/models/smollm2-135m-instruct.gguf");
@@ -18,8 +21,11 @@ fn engine(dtype: Dtype) -> ModelEngine {
 }
 
 fn goldens() -> Vec<Golden> {
-    let few = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/smollm2-few.jsonl");
-    read_golden(&std::env::var("MILLRACE_GOLDEN").map_or(few, PathBuf::from))
+    if let Some(file) = std::env::var_os("MILLRACE_GOLDEN") {
+        return read_golden(file.as_ref());
+    }
+    let all = read_golden(&repository().join("tests/data/smollm2-135m.jsonl"));
+    ROWS.map(|name| all.iter().find(|row| row.name == name).expect(name).clone()).into()
 }
 
 #[test]

@@ -2,7 +2,6 @@
 //! engines, and what every way to compute must pass.
 #![allow(dead_code, missing_docs, clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use millrace_checkpoint::Checkpoint;
@@ -253,17 +252,14 @@ pub fn bf16_room(model: &Path) -> f32 {
     if model.to_string_lossy().contains("deepseek") { 0.02 } else { 0.01 }
 }
 
-/// The tiny models beside the repository, and those inside it.
+/// All golden models: `tests/data/tiny-*`.
 pub fn models() -> Vec<PathBuf> {
-    let folders = [repository().join("tests/data"), repository().join("../shared/golden/tiny")];
-    let entries = folders.iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten();
-    let models = entries.map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
-    let found: BTreeMap<_, _> = models.map(|model| (model.file_name().unwrap().to_owned(), model)).collect();
-    for model in found.values() {
-        assert!(model.join("model.safetensors").is_file(), "{} is not there", model.display());
-    }
-    assert!(found.len() == 5 || found.len() >= 14, "{found:?}");
-    found.into_values().collect()
+    let entries = std::fs::read_dir(repository().join("tests/data")).unwrap().map(|entry| entry.unwrap());
+    let tiny = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("tiny-"));
+    let mut models: Vec<PathBuf> = tiny.map(|entry| entry.path()).collect();
+    models.sort();
+    assert!(models.len() >= 14, "golden models are missing from tests/data: found only {models:?}");
+    models
 }
 
 /// One model's name and what went wrong with it, so that a failure of one does not hide the others.

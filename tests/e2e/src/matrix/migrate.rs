@@ -13,7 +13,7 @@ pub const LOSSES: usize = 64;
 /// Tokens of each answer: the last loss leaves some to be done.
 const ANSWER_TOKENS: usize = 80;
 const PROMPT_TOKENS: usize = 100;
-/// Prompts of the reference for the model, those of the repository's own few among them.
+/// Prompts of the reference for the model.
 const MODEL_PROMPTS: [&str; 4] = ["code", "capital", "block_17", "chat_turn2"];
 
 /// What one loss cost.

@@ -1,10 +1,7 @@
 //! One model of every family through a whole cluster, in f32 and with the KV handed over from one node to the other: every id must be the
 //! reference's, near ties aside, cold and on a cached prefix, one request after the other and all at once.
-//!
-//! Some models lie in the repository, others beside it.
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
@@ -17,12 +14,12 @@ use serde_json::{Value, json};
 const POOL_BLOCKS: u32 = 256;
 
 fn models() -> Vec<PathBuf> {
-    let folders = [repository().join("tests/data"), repository().join("../shared/golden/tiny")];
-    let entries = folders.iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten();
-    let models = entries.map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
-    let by_name: BTreeMap<_, _> = models.map(|model| (model.file_name().unwrap().to_owned(), model)).collect();
-    assert!(by_name.len() >= 5, "the repository's own models are not there: {by_name:?}");
-    by_name.into_values().collect()
+    let entries = std::fs::read_dir(repository().join("tests/data")).unwrap().map(|entry| entry.unwrap());
+    let tiny = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("tiny-"));
+    let mut models: Vec<PathBuf> = tiny.map(|entry| entry.path()).collect();
+    models.sort();
+    assert!(models.len() >= 14, "golden models are missing from tests/data: found only {models:?}");
+    models
 }
 
 /// Asks with token ids; gives how much of the prompt was found cached.

@@ -182,9 +182,48 @@ fn is_unsafe(line: &str) -> bool {
     })
 }
 
+/// Whether a line has an `ignore` attribute, plain or in `cfg_attr`, that gives no reason.
+fn ignores_without_reason(line: &str) -> bool {
+    let line: String = code(line).split_whitespace().collect();
+    let bare = ["[ignore]", ",ignore)", ",ignore,", "ignore=\"\""];
+    line.starts_with("#[") && bare.iter().any(|form| line.contains(form))
+}
+
+#[test]
+fn an_ignored_test_needs_a_reason() {
+    for line in ["#[ignore]", "  #[ignore] // slow", r#"#[ignore = " "]"#, "#[cfg_attr(unix, ignore)]"] {
+        assert!(ignores_without_reason(line), "{line}");
+    }
+    for line in [r#"#[ignore = "needs a GPU"]"#, r#"#[cfg_attr(unix, ignore = "needs a GPU")]"#, "#[arg(long, ignore_case = true)]"]
+    {
+        assert!(!ignores_without_reason(line), "{line}");
+    }
+}
+
+/// Manifests set `test = false` and `doctest = false` to save build time. Cargo would silently skip a test added to such a target.
+#[test]
+fn targets_with_tests_turned_off_have_none() {
+    let (metadata, sources, root) = (metadata(), sources(), repository());
+    for target in metadata.workspace_packages().iter().flat_map(|package| &package.targets) {
+        let main = target.src_path.canonicalize().unwrap();
+        let has_tests = std::fs::read_to_string(&main).unwrap().contains("#[cfg(test)]");
+        assert!(target.test || !has_tests, "{} has tests: set `test = true`", main.display());
+        if target.is_lib() && !target.doctest {
+            for (path, text) in sources.iter().filter(|(path, _)| root.join(path).starts_with(main.parent().unwrap())) {
+                assert!(!has_doctest(text), "{} has a doctest: remove `doctest = false`", path.display());
+            }
+        }
+    }
+}
+
+fn has_doctest(text: &str) -> bool {
+    let fences = text.lines().map(str::trim).filter_map(|line| line.strip_prefix("/// ```").or(line.strip_prefix("//! ```")));
+    fences.step_by(2).any(|tags| tags.split(',').any(|tag| ["", "rust", "no_run", "should_panic", "compile_fail"].contains(&tag)))
+}
+
 #[test]
 fn files_are_short_say_what_they_are_and_finish_what_they_begin() {
-    let unfinished = [concat!("to", "do!("), concat!("unimpl", "emented!("), concat!("#[ig", "nore")];
+    let unfinished = [concat!("to", "do!("), concat!("unimpl", "emented!(")];
     let mut wrong = Vec::new();
     for (path, text) in sources() {
         let lines = text.lines().count();
@@ -197,7 +236,7 @@ fn files_are_short_say_what_they_are_and_finish_what_they_begin() {
             wrong.push(format!("{}: does not begin by saying what it is", path.display()));
         }
         for (number, line) in text.lines().enumerate() {
-            if unfinished.iter().any(|mark| code(line).contains(mark)) {
+            if unfinished.iter().any(|mark| code(line).contains(mark)) || ignores_without_reason(line) {
                 wrong.push(format!("{}:{}: {}", path.display(), number + 1, line.trim()));
             }
         }

@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 
 /// The repository's own tiny model.
 pub fn tiny() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data/tiny-llama-gqa-tied")
+    fixture("tiny-llama-gqa-tied")
 }
 
-/// Reference material beside the repository, if this machine has it.
-pub fn shared(path: &str) -> Option<PathBuf> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared").join(path);
-    path.exists().then_some(path)
+/// A file or directory in the repository's `tests/data`. Panics if it is missing.
+pub fn fixture(name: &str) -> PathBuf {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data").join(name);
+    assert!(path.exists(), "missing fixture {}", path.display());
+    path
 }
 
 /// A GGUF file in the making. Values go in as they are told, sound or not.
