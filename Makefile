@@ -7,7 +7,8 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-q4 demo test check sim matrix fuzz bench bench-engines bench-load bench-routing cached gpu-check clean clean-cache
+.PHONY: help setup setup-q4 setup-test demo test test-vocabs test-isa test-nvrtc check check-rust check-python
+.PHONY: sim matrix fuzz bench bench-engines bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
 own_model := $(abspath $(or $(MODEL),$(MILLRACE_MODEL)))
@@ -25,11 +26,12 @@ target_dir = $$(cargo metadata --format-version 1 --no-deps | python3 -c 'import
 # The simulator's first seed, and steps for each; SEEDS=n runs n seeds.
 SEED ?= 1
 STEPS ?= 10000
-# The models with golden rows that gpu-check takes along: those inside the checkout, and what others are beside it.
-own_tiny = $(wildcard tests/data/tiny-*)
-tiny_models = $(own_tiny) $(filter-out $(own_tiny:tests/data/%=../shared/golden/tiny/%),$(wildcard ../shared/golden/tiny/tiny-*))
+# The models with golden rows that gpu-check takes along.
+tiny_models = $(wildcard tests/data/tiny-*)
 # Rounds of the failure matrix.
 REPEATS ?= 1
+# llama.cpp's vocabularies, for test-vocabs.
+VOCABS ?= $(MILLRACE_VOCABS)
 
 help: ## list the verbs
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -40,18 +42,37 @@ setup: ## fetch LibTorch and the demo's model (once; 820 MB)
 setup-q4: ## fetch LibTorch and the same model in 4 bits, for tests and benchmarks (90 MB more)
 	@$(fetch) --models smollm2-q4_1
 
-demo: setup ## build everything, run a whole cluster on this machine and talk to it (DEMO_ARGS=...)
-	cargo build --release
+setup-test: setup-q4 ## fetch all that tests need: also SmolLM2, GPT-2 and NVRTC (640 MB more)
+	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2 smollm2-q4_1 gpt2 --nvrtc
+
+demo: setup ## build the servers and millctl, run a whole cluster on this machine and talk to it (DEMO_ARGS=...)
+	cargo build --release --bin millctl --bin coordinator --bin prefill-node --bin decode-node
 	@# Nodes that measured for themselves whether LibTorch multiplies could round differently, and the demo compares two answers to the letter.
 	MILLRACE_LIBTORCH_ABOVE=never "$(target_dir)/release/millctl" demo --model '$(demo_model)' $(DEMO_ARGS)
 
-test: setup-q4 ## build everything and run every test
-	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2 gpt2
+test: setup-test ## build the programs and run every test that is not marked as ignored
 	cd deploy && python3 -B -m unittest test_fetch
-	cargo build --release --workspace --all-targets
-	cargo test --release --workspace --no-fail-fast
+	@# No test runs an example, so they are not built here; `make check` type-checks them.
+	cargo build --release --workspace --bins --tests
+	cargo test --release --workspace --tests --no-fail-fast
+	cargo test --release --workspace --doc --no-fail-fast
 
-check: setup ## formatting and lints; any finding fails
+test-vocabs: setup ## test GGUF tokenizers against llama.cpp's vocabularies (VOCABS=path/to/llama.cpp/models)
+	$(if $(VOCABS),,$(error set VOCABS to the models directory of a llama.cpp checkout))
+	MILLRACE_VOCABS='$(abspath $(VOCABS))' cargo test --release --workspace --lib whole_vocabularies -- --ignored --nocapture
+
+test-isa: setup-test ## run the kernel tests, and fail unless this CPU has every supported instruction set
+	cargo test --release --workspace --test kernels -- --include-ignored
+
+test-nvrtc: setup-test ## compile the CUDA kernels with NVRTC; part of `make test` on x86_64 (elsewhere: MILLRACE_NVRTC=directory)
+	cargo test --release --workspace --test kernels nvrtc -- --include-ignored
+
+check: check-python check-rust ## formatting and lints; any finding fails
+
+check-python: ## ruff and mypy (installs them into the cache once)
+	.ci/lint-python
+
+check-rust: setup ## rustfmt and clippy
 	@cargo fmt --version >/dev/null 2>&1 || { echo "check: rustfmt is missing: rustup component add rustfmt" >&2; exit 1; }
 	@cargo clippy --version >/dev/null 2>&1 || { echo "check: clippy is missing: rustup component add clippy" >&2; exit 1; }
 	cargo fmt --all --check
