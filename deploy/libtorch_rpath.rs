@@ -16,7 +16,8 @@ fn main() {
         stop("LibTorch is not set up");
     };
     let lib = lib_folder(Path::new(&root));
-    println!("cargo:rustc-link-arg=-Wl,-rpath,{}", lib.display());
+    // The relative entry is for packages, where `deploy/dist.py` removes the absolute one.
+    println!("cargo:rustc-link-arg=-Wl,-rpath,{}:$ORIGIN/../lib", lib.display());
 }
 
 /// The real path of `root/lib`; stops the build when LibTorch is not there.
