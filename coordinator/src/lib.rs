@@ -12,7 +12,6 @@ pub mod ctl;
 pub mod deltas;
 pub mod dispatch;
 mod duties;
-mod hex;
 pub mod http;
 mod join;
 mod links;

@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant, SystemTime};
 
+use data_encoding::HEXLOWER;
 use millrace_core::message::ModelIdentity;
 use millrace_node::pki::ALPN;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use super::Admin;
-use crate::hex::hex;
 
 /// Refusals that are remembered; an older one is forgotten.
 const REFUSALS_MAX: usize = 16;
@@ -54,7 +54,7 @@ impl Refusals {
 
 /// A model's name, and the digest of all that must be equal.
 pub(super) fn model(model: &ModelIdentity) -> Value {
-    json!({"name": model.name, "fingerprint": hex(&model.fingerprint().0[..8])})
+    json!({"name": model.name, "fingerprint": HEXLOWER.encode(&model.fingerprint().0[..8])})
 }
 
 impl Admin {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Admin;
-use crate::hex::hex;
 
 /// Saves at a time; one more is refused, because each keeps a whole state in memory.
 pub const SAVES_MAX: usize = 2;
@@ -84,7 +84,7 @@ impl Admin {
             SnapshotQuery::Read { id, offset } => {
                 let state = self.saves.get(id, Instant::now()).ok_or_else(unknown)?;
                 let rest = usize::try_from(offset).ok().and_then(|offset| state.get(offset..)).ok_or("usage: offset")?;
-                Ok(json!({"data": hex(&rest[..rest.len().min(PIECE_BYTES_MAX)])}))
+                Ok(json!({"data": HEXLOWER.encode(&rest[..rest.len().min(PIECE_BYTES_MAX)])}))
             }
             SnapshotQuery::Close { id } => self.saves.forget(id).then(|| json!({})).ok_or_else(unknown),
         }

@@ -1,5 +1,6 @@
 //! Tenants, for operators. API keys are made by the operator's tool: only their digests come here.
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use millrace_core::cluster::{ApiKeyDigest, Limits, LimitsChange, PolicyAnswer, PolicyCommand, Tenant};
 use millrace_core::identity::TenantKey;
 use millrace_core::message::{CacheTask, Evict};
@@ -7,7 +8,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Admin;
-use crate::hex::unhex;
 
 /// A question or change. Its JSON has `"op"`: the variant in snake case.
 #[derive(Debug, Deserialize)]
@@ -115,7 +115,7 @@ fn tenant_json(name: &str, tenant: &Tenant) -> Value {
 }
 
 fn digest(text: &str) -> Result<ApiKeyDigest, String> {
-    let bytes = unhex(text).and_then(|bytes| bytes.try_into().ok());
+    let bytes = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
     bytes.map(ApiKeyDigest).ok_or_else(|| "usage: api_key: 64 hexadecimal digits of its digest".to_owned())
 }
 
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn a_digest_is_sixty_four_hexadecimal_digits() {
         let key = ApiKeyDigest::of("k");
-        let hex = crate::hex::hex(&key.0);
+        let hex = HEXLOWER_PERMISSIVE.encode(&key.0);
         assert_eq!(digest(&hex), Ok(key));
         for wrong in ["", "zz", &hex[1..], &format!("é{}", &hex[2..]), &"+1".repeat(32)] {
             assert!(digest(wrong).is_err_and(|reason| reason.starts_with("usage:")), "{wrong:?}");

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Subcommand;
+use data_encoding::HEXLOWER;
 use millrace_core::cluster::Cluster;
 use serde_json::{Value, json};
 
@@ -13,7 +14,6 @@ use super::context::Which;
 use super::exit::Exit;
 use super::output::{Line, Shape};
 use super::table::{Column, Page, column, state, yes_no};
-use crate::hex::unhex;
 use crate::saved::{self, Head, Writer};
 use millrace_log::{self as raft, RaftConfig};
 
@@ -100,7 +100,11 @@ async fn save(line: &mut Line, file: &Path) -> Result<Head> {
     let mut offset = 0;
     while offset < head.bytes {
         let piece = line.ask(&json!({"q": "snapshot", "op": "read", "id": id, "offset": offset})).await?;
-        let piece = piece["data"].as_str().and_then(unhex).filter(|piece| !piece.is_empty()).context("a piece that is none")?;
+        let piece = piece["data"]
+            .as_str()
+            .and_then(|data| HEXLOWER.decode(data.as_bytes()).ok())
+            .filter(|piece| !piece.is_empty())
+            .context("a piece that is none")?;
         writer.push(&piece)?;
         offset += piece.len() as u64;
     }

@@ -4,13 +4,13 @@
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use data_encoding::HEXLOWER;
 use millrace_core::cluster::ApiKeyDigest;
 use serde_json::{Value, json};
 
 use super::exit::Exit;
 use super::output::{Ask, Change, Line};
 use super::table::{Cell, Column, Page, cell, column, list, text};
-use crate::hex::hex;
 use crate::http::auth::API_KEY_PREFIX;
 
 #[derive(Subcommand, Debug)]
@@ -123,7 +123,7 @@ async fn keyed(change: &Change, plan: &str, mut query: Value, with_key: bool) ->
         return change.plan(plan);
     }
     let key = with_key.then(new_key);
-    query["api_key"] = json!(key.as_ref().map(|key| hex(&ApiKeyDigest::of(key).0)));
+    query["api_key"] = json!(key.as_ref().map(|key| HEXLOWER.encode(&ApiKeyDigest::of(key).0)));
     let answer = Line::with(&change.which, async |line| line.ask(&query).await).await?;
     // Not with the digest that the answer has: nobody should take that for the key.
     let mut shown = json!({"name": answer["name"]});
@@ -135,7 +135,7 @@ async fn keyed(change: &Change, plan: &str, mut query: Value, with_key: bool) ->
 
 /// 256 random bits, with a mark that secret scanners can look for.
 fn new_key() -> String {
-    format!("{API_KEY_PREFIX}{}", hex(&rand::random::<[u8; 32]>()))
+    format!("{API_KEY_PREFIX}{}", HEXLOWER.encode(&rand::random::<[u8; 32]>()))
 }
 
 const COLUMNS: &[Column] = &[

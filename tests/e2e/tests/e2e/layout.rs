@@ -20,7 +20,7 @@ const EDGES: [(&str, &[&str]); 13] = [
     ("millrace-node", &["millrace-core", "millrace-kernels"]),
     ("prefill-node", &["millrace-core", "millrace-model", "millrace-node"]),
     ("decode-node", &["millrace-core", "millrace-model", "millrace-node"]),
-    ("coordinator", &["millrace-core", "millrace-checkpoint", "millrace-log", "millrace-node"]),
+    ("coordinator", &["millrace-checkpoint", "millrace-core", "millrace-log", "millrace-node"]),
     ("millrace-e2e", TESTED),
     ("millrace-sim", TESTED),
     ("millrace-load", TESTED),
