@@ -10,7 +10,7 @@ use millrace_core::cluster::Cluster;
 use millrace_core::ids::ReplicaId;
 use millrace_core::layout::{Dtype, KvDtype};
 use millrace_core::route::policy::Policy;
-use millrace_node::serve::args::{parse_block_tokens, parse_replica};
+use millrace_net::args::{parse_block_tokens, parse_replica};
 
 use millrace_log::{CLUSTER_ID_BYTES_MAX, VOTERS_MAX};
 

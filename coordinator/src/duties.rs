@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use millrace_core::cluster::{Answer, Command, Member, NODES_MAX, ReplicaInfo};
 use millrace_core::identity::TenantKey;
 use millrace_core::ids::{Epoch, NodeId};
-use millrace_node::shutdown::Shutdown;
+use millrace_net::shutdown::Shutdown;
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, error, info, warn};
 

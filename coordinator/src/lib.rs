@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use millrace_checkpoint::Checkpoint;
 use millrace_core::message::ModelIdentity;
-use millrace_node::shutdown::Shutdown;
+use millrace_net::shutdown::Shutdown;
 
 /// What the gateway works with. One for each replica, shared by all of its requests.
 pub struct App {

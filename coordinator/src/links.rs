@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use millrace_core::ids::{Epoch, NodeId, ReplicaId};
 use millrace_core::message::{Hello, Message, Role};
-use millrace_node::endpoint::{Connection, Endpoint};
-use millrace_node::frame::FRAME_MAX;
-use millrace_node::link::{Link, LinkError, LinkReceiver};
+use millrace_net::endpoint::{Connection, Endpoint};
+use millrace_net::frame::FRAME_MAX;
+use millrace_net::link::{Link, LinkError, LinkReceiver};
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{debug, info, warn};
 

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use clap::Parser;
 use coordinator::config::{Args, Config};
 use coordinator::serve;
-use millrace_node::shutdown::Shutdown;
-use millrace_node::telemetry::{self, LogFormat};
+use millrace_net::shutdown::Shutdown;
+use millrace_net::telemetry::{self, LogFormat};
 
 fn main() -> ExitCode {
     let config = match Config::new(Args::parse()) {

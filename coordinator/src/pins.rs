@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use millrace_core::ids::{BlockHash, Epoch, NodeId};
 use millrace_core::message::{CacheResult, CacheTask, PinCount};
-use millrace_node::shutdown::Shutdown;
+use millrace_net::shutdown::Shutdown;
 use tracing::{debug, warn};
 
 use crate::propose::Proposer;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use data_encoding::HEXLOWER;
 use millrace_core::message::ModelIdentity;
-use millrace_node::pki::ALPN;
+use millrace_net::pki::ALPN;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 

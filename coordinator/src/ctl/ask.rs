@@ -9,9 +9,9 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::{Hello, Message};
-use millrace_node::endpoint::{CloseCode, ConnectError, Endpoint, EndpointConfig, Target};
-use millrace_node::link::{Link, LinkError, LinkReceiver};
-use millrace_node::pki::{Identity, Leaf, PkiError};
+use millrace_net::endpoint::{CloseCode, ConnectError, Endpoint, EndpointConfig, Target};
+use millrace_net::link::{Link, LinkError, LinkReceiver};
+use millrace_net::pki::{Identity, Leaf, PkiError};
 use serde_json::Value;
 
 use super::cluster_file::ClusterFile;
@@ -191,7 +191,7 @@ fn source(doors: &[Door]) -> IpAddr {
 #[cfg(test)]
 mod tests {
     use millrace_core::message::Role;
-    use millrace_node::pki::Authority;
+    use millrace_net::pki::Authority;
     use serde_json::json;
 
     use super::super::cluster_file::tests::sample;

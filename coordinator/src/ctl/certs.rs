@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use millrace_core::message::Role;
-use millrace_node::pki::{Authority, Identity, Leaf};
+use millrace_net::pki::{Authority, Identity, Leaf};
 use serde::Serialize;
 use serde_json::json;
 

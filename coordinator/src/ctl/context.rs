@@ -14,8 +14,8 @@ use std::str::FromStr;
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
 use millrace_core::message::Role;
-use millrace_node::endpoint::Target;
-use millrace_node::pki::Identity;
+use millrace_net::endpoint::Target;
+use millrace_net::pki::Identity;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Result;
 use clap::Args;
 use futures_util::future::join_all;
-use millrace_node::pki::{Identity, Leaf};
+use millrace_net::pki::{Identity, Leaf};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 

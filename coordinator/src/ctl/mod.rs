@@ -36,7 +36,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
-use millrace_node::telemetry::tell;
+use millrace_net::telemetry::tell;
 
 use self::exit::Exit;
 

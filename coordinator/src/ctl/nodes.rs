@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use millrace_core::message::Role;
-use millrace_node::endpoint::Target;
+use millrace_net::endpoint::Target;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
-use millrace_node::telemetry::tell;
+use millrace_net::telemetry::tell;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use millrace_core::cluster::{Command, NodeState};
 use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::{Join, Load, Message};
-use millrace_node::link::{Link, LinkReceiver};
+use millrace_net::link::{Link, LinkReceiver};
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use millrace_core::ids::ReplicaId;
 use millrace_core::message::{Message, Role};
-use millrace_node::dial::keep_connected;
-use millrace_node::endpoint::{Endpoint, Target};
-use millrace_node::link::{HELLO_TIMEOUT, Link, LinkReceiver};
-use millrace_node::shutdown::Shutdown;
+use millrace_net::dial::keep_connected;
+use millrace_net::endpoint::{Endpoint, Target};
+use millrace_net::link::{HELLO_TIMEOUT, Link, LinkReceiver};
+use millrace_net::shutdown::Shutdown;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;

@@ -1,6 +1,7 @@
 //! A whole node, which is stopped or loses its device, and a replica that the test plays.
 #![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
+#[path = "../../net/tests/net/common.rs"]
 mod common;
 
 use common::{World, hello, model, ticket};

@@ -9,8 +9,8 @@ use std::time::SystemTime;
 use anyhow::{Context, Result};
 use futures_util::future::join_all;
 use millrace_core::message::Role;
-use millrace_node::endpoint::Target;
-use millrace_node::pki::{Authority, Leaf};
+use millrace_net::endpoint::Target;
+use millrace_net::pki::{Authority, Leaf};
 use serde_json::json;
 
 use super::{Certificate, RotateArgs, folders, print};

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser};
 use millrace_core::layout::{Dtype, KvDtype};
-use millrace_node::shutdown::Shutdown;
+use millrace_net::shutdown::Shutdown;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use millrace_node::pki::{ALPN, Leaf};
+use millrace_net::pki::{ALPN, Leaf};
 use serde::Serialize;
 use serde_json::Value;
 

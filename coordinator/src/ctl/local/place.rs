@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use millrace_core::message::Role;
-use millrace_node::pki::Authority;
+use millrace_net::pki::Authority;
 
 use super::{UpArgs, names};
 use crate::ctl::cluster_file::{ClusterFile, CoordinatorEntry, FILE, NodeEntry, VERSION};
@@ -202,7 +202,7 @@ async fn wait_for_orphans(dir: &Path, former: &ClusterFile) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use millrace_node::pki::Identity;
+    use millrace_net::pki::Identity;
 
     use super::*;
 

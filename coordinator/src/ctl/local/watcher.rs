@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use millrace_core::message::Role;
-use millrace_node::shutdown::Shutdown;
-use millrace_node::telemetry::tell;
+use millrace_net::shutdown::Shutdown;
+use millrace_net::telemetry::tell;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::timeout;

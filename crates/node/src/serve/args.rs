@@ -10,6 +10,7 @@ use millrace_core::batch::BatchConfig;
 use millrace_core::ids::ReplicaId;
 use millrace_core::layout::Dtype;
 use millrace_core::message::{ModelIdentity, Role};
+pub use millrace_net::args::{parse_block_tokens, parse_replica};
 
 use super::NodeConfig;
 use crate::endpoint::{Endpoint, EndpointConfig};
@@ -130,27 +131,5 @@ impl NodeArgs {
         };
         let coordinators = self.coordinators.iter().map(|&(id, addr)| (ReplicaId(id), addr)).collect();
         NodeConfig { advertise: self.advertise, coordinators, model, batch, by_layer: !self.hand_over_after_prefill }
-    }
-}
-
-/// A replica's number and address, `ID=IP:PORT`.
-///
-/// # Errors
-/// What is wrong with the text.
-pub fn parse_replica(text: &str) -> Result<(u64, SocketAddr), String> {
-    let (id, addr) = text.split_once('=').ok_or("expected ID=IP:PORT")?;
-    let id: u64 = id.trim().parse().map_err(|e| format!("replica number {id:?}: {e}"))?;
-    let addr = addr.trim().parse().map_err(|e| format!("address {addr:?}: {e}"))?;
-    if id == 0 { Err("replica numbers start at 1".into()) } else { Ok((id, addr)) }
-}
-
-/// How many tokens a block may have.
-///
-/// # Errors
-/// Another number, or none.
-pub fn parse_block_tokens(text: &str) -> Result<u16, String> {
-    match text.parse() {
-        Ok(tokens @ (16 | 32 | 64 | 128)) => Ok(tokens),
-        _ => Err("expected 16, 32, 64 or 128".into()),
     }
 }

@@ -167,8 +167,8 @@ mod tests {
 
     use super::super::receiving::Gates;
     use super::*;
-    use crate::endpoint::tests::endpoint;
     use crate::pki::Authority;
+    use crate::serve::testing::endpoint;
 
     /// Far more than anything takes that is going to come.
     const PATIENCE: Duration = Duration::from_secs(60);

@@ -14,6 +14,8 @@ pub mod process;
 mod receiving;
 mod replicas;
 mod sending;
+#[cfg(test)]
+mod testing;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -129,8 +129,9 @@ mod tests {
     use millrace_core::message::Role;
 
     use super::*;
-    use crate::endpoint::{Target, tests::endpoint};
+    use crate::endpoint::Target;
     use crate::pki::Authority;
+    use crate::serve::testing::endpoint;
 
     #[tokio::test]
     async fn a_lane_that_keeps_cells_too_long_is_closed() {

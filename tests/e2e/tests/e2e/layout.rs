@@ -11,24 +11,33 @@ use millrace_e2e::repository;
 /// Lines of a file.
 const LINES_MAX: usize = 600;
 /// Each member, and the members that it may depend on.
-const EDGES: [(&str, &[&str]); 13] = [
+const EDGES: &[(&str, &[&str])] = &[
     ("millrace-core", &[]),
     ("millrace-kernels", &[]),
     ("millrace-checkpoint", &["millrace-core"]),
+    ("millrace-net", &["millrace-core"]),
     ("millrace-log", &[]),
     ("millrace-model", &["millrace-core", "millrace-checkpoint", "millrace-kernels"]),
-    ("millrace-node", &["millrace-core", "millrace-kernels"]),
+    ("millrace-node", &["millrace-core", "millrace-kernels", "millrace-net"]),
     ("prefill-node", &["millrace-core", "millrace-model", "millrace-node"]),
     ("decode-node", &["millrace-core", "millrace-model", "millrace-node"]),
-    ("coordinator", &["millrace-checkpoint", "millrace-core", "millrace-log", "millrace-node"]),
+    ("coordinator", &["millrace-checkpoint", "millrace-core", "millrace-log", "millrace-net"]),
     ("millrace-e2e", TESTED),
     ("millrace-sim", TESTED),
     ("millrace-load", TESTED),
     ("millrace-fuzz", &["millrace-core", "millrace-checkpoint", "millrace-node", "millrace-log", "coordinator", "millrace-load"]),
 ];
 /// What the packages of tests may depend on: everything but LibTorch, which comes with the nodes.
-const TESTED: &[&str] =
-    &["millrace-core", "millrace-checkpoint", "millrace-kernels", "millrace-log", "millrace-node", "coordinator"];
+const TESTED: &[&str] = &[
+    "millrace-core",
+    "millrace-checkpoint",
+    "millrace-kernels",
+    "millrace-log",
+    "millrace-net",
+    "millrace-node",
+    "millrace-control",
+    "coordinator",
+];
 /// Members that have LibTorch; all others must build without it.
 const WITH_LIBTORCH: [&str; 3] = ["millrace-model", "prefill-node", "decode-node"];
 
@@ -54,7 +63,7 @@ fn links(metadata: &Metadata, id: &PackageId) -> Vec<PackageId> {
 #[test]
 fn members_depend_only_on_whom_they_may() {
     let metadata = metadata();
-    let allowed: BTreeMap<&str, &[&str]> = EDGES.into_iter().collect();
+    let allowed: BTreeMap<&str, &[&str]> = EDGES.iter().copied().collect();
     let members: BTreeSet<&str> = metadata.workspace_packages().iter().map(|package| package.name.as_str()).collect();
     assert_eq!(members, allowed.keys().copied().collect(), "a new member needs its line in EDGES");
     let mut wrong = Vec::new();
@@ -142,7 +151,7 @@ fn code(line: &str) -> &str {
 
 /// Where the wall clock may be read, and what for. Nothing else may: leases, elections, deadlines and retries run on monotonic time, so
 /// that a clock that jumps changes nothing.
-const WALL_CLOCKS: [(&str, &str); 13] = [
+const WALL_CLOCKS: &[(&str, &str)] = &[
     ("coordinator/src/http/respond.rs", "the `created` field of an answer"),
     ("coordinator/src/ctl/front.rs", "the same"),
     ("coordinator/src/dispatch/decisions.rs", "when a decision was made, for operators"),
@@ -154,8 +163,8 @@ const WALL_CLOCKS: [(&str, &str); 13] = [
     ("coordinator/src/ctl/dates.rs", "dates on the screen"),
     ("coordinator/src/ctl/running.rs", "which cluster of this user is the newest"),
     ("crates/checkpoint/src/strftime.rs", "the date that a chat template asks for"),
-    ("crates/node/src/pki.rs", "the validity of certificates"),
-    ("crates/node/src/renew.rs", "the same"),
+    ("crates/net/src/pki.rs", "the validity of certificates"),
+    ("crates/net/src/renew.rs", "the same"),
 ];
 
 #[test]

@@ -1,17 +1,14 @@
 //! New certificates for a running process: new connections use them, open ones stay, and wrong ones change nothing.
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
-
-mod common;
 
 use std::time::Duration;
 
-use common::{World, pair, target};
+use crate::common::{World, pair, target};
 use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::{Load, Message, Role};
-use millrace_node::endpoint::{Connection, Endpoint};
-use millrace_node::pki::{Identity, Leaf, PkiError};
-use millrace_node::renew::keep_renewed;
-use millrace_node::shutdown::Shutdown;
+use millrace_net::endpoint::{Connection, Endpoint};
+use millrace_net::pki::{Identity, Leaf, PkiError};
+use millrace_net::renew::keep_renewed;
+use millrace_net::shutdown::Shutdown;
 
 /// One handshake from `a` to `b`, both ends.
 async fn handshake(a: &Endpoint, b: &Endpoint) -> (Connection, Connection) {

@@ -1,21 +1,18 @@
 //! Endpoints and links over loopback: who may talk, what ends a link, and that nothing else does.
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
-
-mod common;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::common::{World, hello, meet, pair, target};
 use bytes::Bytes;
-use common::{World, hello, meet, pair, target};
 use millrace_core::ids::{AttemptId, Epoch, NodeId, RequestId};
 use millrace_core::message::{Load, Message, Role};
-use millrace_node::dial::keep_connected;
-use millrace_node::endpoint::{CONNECTIONS_OF_PEER_MAX, ConnectError, Endpoint, EndpointConfig, Target};
-use millrace_node::link::{ClosedKind, LINK_QUEUE_BYTES_MAX, Link, LinkError};
-use millrace_node::shutdown::Shutdown;
+use millrace_net::dial::keep_connected;
+use millrace_net::endpoint::{CONNECTIONS_OF_PEER_MAX, ConnectError, Endpoint, EndpointConfig, Target};
+use millrace_net::link::{ClosedKind, LINK_QUEUE_BYTES_MAX, Link, LinkError};
+use millrace_net::shutdown::Shutdown;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::{mpsc, watch};
@@ -34,7 +31,7 @@ async fn messages_arrive_both_ways_in_order() {
     let (node, replica) = (world.endpoint(Role::Prefill, "p1"), world.endpoint(Role::Coordinator, "c1"));
     let ((up, mut up_in), (down, mut down_in)) = pair(&node, &replica).await;
     assert_eq!((up.peer().name.as_str(), up.peer().role), ("c1", Role::Coordinator));
-    assert_eq!((down.hello().name.as_str(), down.hello().model.as_ref()), ("p1", Some(&common::model())));
+    assert_eq!((down.hello().name.as_str(), down.hello().model.as_ref()), ("p1", Some(&crate::common::model())));
     for n in 0..10_000 {
         up.send(&heartbeat(n)).unwrap();
         down.send(&cancel(n as u16)).unwrap();
@@ -92,7 +89,7 @@ async fn dial_with(world: &World, leaf: Option<PathBuf>, addr: SocketAddr) -> qu
             builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(dir.join("cert.key")).unwrap()).unwrap()
         }
     };
-    tls.alpn_protocols = vec![millrace_node::pki::ALPN.to_vec()];
+    tls.alpn_protocols = vec![millrace_net::pki::ALPN.to_vec()];
     let config = quinn::ClientConfig::new(Arc::new(quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap()));
     let client = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     match client.connect_with(config, addr, "millrace").unwrap().await {
@@ -268,7 +265,7 @@ async fn bytes_that_are_no_frame_end_only_their_connection() {
     let raw = async {
         let connection = bad.connect(&whom).await.unwrap();
         let (mut send, _recv) = connection.quic.open_bi().await.unwrap();
-        let greeting = millrace_node::frame::encode(&Message::Hello(hello(&bad))).unwrap();
+        let greeting = millrace_net::frame::encode(&Message::Hello(hello(&bad))).unwrap();
         send.write_chunk(greeting).await.unwrap();
         send.write_chunk(Bytes::from_static(&[0xff; 64])).await.unwrap();
         connection.quic.closed().await

@@ -1,14 +1,11 @@
 //! The frame decoder believes nothing: whatever the bytes, an error or a message, never a panic, never memory for what has not come.
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
-mod common;
-
+use crate::common::{attempt, ticket};
 use bytes::Bytes;
-use common::{attempt, ticket};
 use millrace_core::ids::{BlockHash, Epoch, Generation, NodeId};
 use millrace_core::message::*;
 use millrace_core::sampling::mix;
-use millrace_node::frame::{Assembler, FRAME_MAX, FrameError, FrameKind, PREAMBLE_BYTES, encode, encode_cells_header};
+use millrace_net::frame::{Assembler, FRAME_MAX, FrameError, FrameKind, PREAMBLE_BYTES, encode, encode_cells_header};
 
 /// One of each shape that archives differently.
 fn messages() -> Vec<Message> {
@@ -18,7 +15,7 @@ fn messages() -> Vec<Message> {
         instance: 1 << 100,
         node: NodeId(1),
         epoch: Epoch(2),
-        model: Some(common::model()),
+        model: Some(crate::common::model()),
     };
     let ops = vec![BlockOp::Stored(BlockHash([1; 16])), BlockOp::Evicted(BlockHash([2; 16]))];
     vec![

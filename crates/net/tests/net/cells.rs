@@ -1,15 +1,12 @@
 //! KV streams over loopback: every byte at its place, and no half taken for a whole.
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
-mod common;
-
+use crate::common::{Nodes, noise};
 use bytes::Bytes;
-use common::{Nodes, noise};
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::{AttemptId, BlockHash, Generation};
 use millrace_core::message::{CellsHeader, STREAM_CELLS_MAX};
-use millrace_node::cells::{CellsError, CellsReader, send_cells};
-use millrace_node::frame::encode_cells_header;
+use millrace_net::cells::{CellsError, CellsReader, send_cells};
+use millrace_net::frame::encode_cells_header;
 
 const CELL_BYTES: usize = 16 << 10;
 

@@ -138,10 +138,11 @@ async fn take_lanes(port: Arc<Port>, lane_port: Weak<LanePort>) {
 
 /// One lane to send on.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Lane {
     /// The connection.
     pub quic: quinn::Connection,
-    pub(crate) thread: Handle,
+    pub thread: Handle,
 }
 
 impl Lane {

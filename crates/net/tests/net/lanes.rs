@@ -1,22 +1,19 @@
 //! KV connections beside a link: their end, and what a peer that means ill, or does not read, can do with them.
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
-
-mod common;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::common::{Nodes, World, hello, meet, pair, patient};
 use bytes::Bytes;
-use common::{Nodes, World, hello, meet, pair, patient};
 use millrace_core::ids::{AttemptId, Generation, RequestId};
 use millrace_core::message::{CellsHeader, Message, Role};
-use millrace_node::cells::{CellsReader, send_cells};
-use millrace_node::endpoint::EndpointConfig;
-use millrace_node::lane::LANES_MAX;
-use millrace_node::link::{ClosedKind, Link, LinkError};
-use millrace_node::pki::{KV_ALPN, TLS_NAME};
-use millrace_node::transport::KV_STREAMS_MAX;
+use millrace_net::cells::{CellsReader, send_cells};
+use millrace_net::endpoint::EndpointConfig;
+use millrace_net::lane::LANES_MAX;
+use millrace_net::link::{ClosedKind, Link, LinkError};
+use millrace_net::pki::{KV_ALPN, TLS_NAME};
+use millrace_net::transport::KV_STREAMS_MAX;
 use quinn::crypto::rustls::QuicClientConfig;
 
 const CELL_BYTES: usize = 16 << 10;

@@ -9,9 +9,9 @@ use millrace_core::ids::{AttemptId, Epoch, NodeId, ReplicaId, RequestId};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
 use millrace_core::message::{Hello, Message, ModelIdentity, Peer, Role, Ticket};
 use millrace_core::sampling::Sampling;
-use millrace_node::endpoint::{Endpoint, EndpointConfig, Target};
-use millrace_node::link::{Link, LinkError, LinkReceiver};
-use millrace_node::pki::{Authority, Identity};
+use millrace_net::endpoint::{Endpoint, EndpointConfig, Target};
+use millrace_net::link::{Link, LinkError, LinkReceiver};
+use millrace_net::pki::{Authority, Identity};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 

@@ -1,0 +1,25 @@
+//! Parsers for the command-line values that nodes and coordinators share.
+
+use std::net::SocketAddr;
+
+/// A replica's number and address, `ID=IP:PORT`.
+///
+/// # Errors
+/// What is wrong with the text.
+pub fn parse_replica(text: &str) -> Result<(u64, SocketAddr), String> {
+    let (id, addr) = text.split_once('=').ok_or("expected ID=IP:PORT")?;
+    let id: u64 = id.trim().parse().map_err(|e| format!("replica number {id:?}: {e}"))?;
+    let addr = addr.trim().parse().map_err(|e| format!("address {addr:?}: {e}"))?;
+    if id == 0 { Err("replica numbers start at 1".into()) } else { Ok((id, addr)) }
+}
+
+/// How many tokens a block may have.
+///
+/// # Errors
+/// Another number, or none.
+pub fn parse_block_tokens(text: &str) -> Result<u16, String> {
+    match text.parse() {
+        Ok(tokens @ (16 | 32 | 64 | 128)) => Ok(tokens),
+        _ => Err("expected 16, 32, 64 or 128".into()),
+    }
+}

@@ -1,0 +1,9 @@
+//! Transport tests over loopback QUIC.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+mod cells;
+mod common;
+mod frames;
+mod lanes;
+mod links;
+mod renew;
