@@ -5,15 +5,9 @@
 //! state, the links and the client, and `routing` what the gateway learns from what became of its [`decisions`]. One task drives one
 //! request; [`registry`] leads what nodes send to the right task.
 
-mod asked;
-pub mod decisions;
-mod observe;
 mod place;
 pub mod registry;
-pub mod request;
-mod routing;
 mod run;
-mod types;
 
 #[cfg(test)]
 mod tests;
@@ -22,6 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use millrace_control::{asked, observe, routing, types};
+pub use millrace_control::{decisions, request};
 use millrace_core::identity::Fingerprint;
 use millrace_core::ids::{BlockHash, NodeId, ReplicaId, RequestId, TokenId};
 use millrace_core::message::{AttemptFailed, HandoverStats, ModelIdentity, TOKENS_MAX, TokenOut};

@@ -34,7 +34,7 @@ pub struct BeliefCounts {
 }
 
 /// See the module.
-pub(super) struct Routing {
+pub struct Routing {
     started: Instant,
     corrections: Mutex<Corrections>,
     hot: Mutex<HotPrefixes>,
@@ -46,7 +46,7 @@ pub(super) struct Routing {
 
 /// The hot prefix of a prompt, and where it is being computed.
 #[derive(Clone, Debug, Default)]
-pub(super) struct HotNow {
+pub struct HotNow {
     pub hot: Option<Hot>,
     pub copying: Vec<NodeId>,
 }
@@ -71,7 +71,7 @@ impl Routing {
     }
 
     /// Takes what one message taught.
-    pub(super) fn learn(&self, now: Instant, learned: Learned) {
+    pub fn learn(&self, now: Instant, learned: Learned) {
         if let Some(seen) = &learned.seen {
             self.corrections.lock().handle(self.time(now), seen);
         }
@@ -88,13 +88,13 @@ impl Routing {
     }
 
     /// Puts each node's correction into its view.
-    pub(super) fn correct(&self, now: Instant, views: &mut [NodeView]) {
+    pub fn correct(&self, now: Instant, views: &mut [NodeView]) {
         let (corrections, time) = (self.corrections.lock(), self.time(now));
         views.iter_mut().for_each(|view| view.correction = corrections.of(time, view.node, view.epoch));
     }
 
     /// What is hot of a prompt; counts it as asked for once more when it is `new`.
-    pub(super) fn hot(&self, now: Instant, names: &[BlockHash], new: bool) -> HotNow {
+    pub fn hot(&self, now: Instant, names: &[BlockHash], new: bool) -> HotNow {
         let (mut prefixes, time) = (self.hot.lock(), self.time(now));
         let hot = if new { prefixes.asked(time, names) } else { prefixes.look(names) };
         let copying = hot.map_or_else(Vec::new, |hot| prefixes.copies(time, names[hot.blocks as usize - 1]));
@@ -102,7 +102,7 @@ impl Routing {
     }
 
     /// A request went where the hot prefix is not known to be: soon it will be.
-    pub(super) fn placed(&self, now: Instant, names: &[BlockHash], hot: Option<Hot>, decision: &Decision) {
+    pub fn placed(&self, now: Instant, names: &[BlockHash], hot: Option<Hot>, decision: &Decision) {
         let Some(hot) = hot.filter(|hot| decision.prefill_cached_blocks < hot.blocks) else { return };
         let takes = Duration::from_micros(decision.cost.ttft_us).saturating_add(COPY_SHOWS_AFTER).min(COPY_WAIT_MAX);
         let until = self.time(now).after(takes.as_micros() as u64);
@@ -110,16 +110,16 @@ impl Routing {
     }
 
     /// Says how requests are placed from now on; only the first word counts.
-    pub(super) fn place_by(&self, policy: Policy) {
+    pub fn place_by(&self, policy: Policy) {
         let _ = self.policy.set(policy);
     }
 
     /// How requests are placed, and how many were so far.
-    pub(super) fn policy(&self) -> (Policy, u64) {
+    pub fn policy(&self) -> (Policy, u64) {
         (self.policy.get().copied().unwrap_or_default(), self.turns.fetch_add(1, Ordering::Relaxed))
     }
 
-    pub(super) fn beliefs(&self) -> BeliefCounts {
+    pub fn beliefs(&self) -> BeliefCounts {
         *self.beliefs.lock()
     }
 }

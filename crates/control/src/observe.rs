@@ -15,11 +15,11 @@ use super::routing::BeliefCounts;
 const STEP_TOKENS: u32 = 16;
 
 /// A node and its incarnation.
-pub(super) type Who = (NodeId, Epoch);
+pub type Who = (NodeId, Epoch);
 
 /// What one message taught.
 #[derive(Debug, Default)]
-pub(super) struct Learned {
+pub struct Learned {
     pub seen: Option<Observation>,
     pub believed: Option<BeliefCounts>,
     pub observed: Option<(DecisionNo, Observed)>,
@@ -27,7 +27,7 @@ pub(super) struct Learned {
 
 /// What is known of a decision when it is made.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub struct Plan {
     pub no: DecisionNo,
     pub attempt: AttemptId,
     pub decision: Box<Decision>,
@@ -41,7 +41,7 @@ pub(super) struct Plan {
 
 /// One running attempt.
 #[derive(Debug)]
-pub(super) struct Watch {
+pub struct Watch {
     pub plan: Plan,
     pub placed: Instant,
     observed: Observed,
@@ -51,24 +51,24 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    pub(super) fn new(placed: Instant, plan: Plan) -> Self {
+    pub fn new(placed: Instant, plan: Plan) -> Self {
         Self { plan, placed, observed: Observed::default(), steady: None, newest: None }
     }
 
     /// Prompt tokens that are still to be computed, as far as is known, and their [`pairs`].
-    pub(super) fn to_compute(&self) -> (u64, u64) {
+    pub fn to_compute(&self) -> (u64, u64) {
         let Plan { decision, tokens, block_tokens, .. } = &self.plan;
         let (tokens, cached) = (u64::from(*tokens), u64::from(decision.prefill_cached_blocks) * u64::from(*block_tokens));
         if self.observed.cached_tokens.is_some() { (0, 0) } else { (tokens.saturating_sub(cached), pairs(cached, tokens)) }
     }
 
     /// Blocks of the sequence, with the next token.
-    pub(super) fn blocks(&self) -> usize {
+    pub fn blocks(&self) -> usize {
         (self.plan.tokens / self.plan.block_tokens) as usize + 1
     }
 
     /// A token.
-    pub(super) fn token(&mut self, now: Instant, token: &TokenOut) -> Learned {
+    pub fn token(&mut self, now: Instant, token: &TokenOut) -> Learned {
         if token.attempt != self.plan.attempt {
             return Learned::default();
         }
@@ -133,7 +133,7 @@ impl Watch {
     }
 
     /// A hand-over ended well.
-    pub(super) fn handover(&mut self, stats: &HandoverStats) -> Learned {
+    pub fn handover(&mut self, stats: &HandoverStats) -> Learned {
         if stats.attempt != self.plan.attempt || self.observed.exposed_us.is_some() {
             return Learned::default();
         }
@@ -155,13 +155,13 @@ impl Watch {
     }
 
     /// A node gave up.
-    pub(super) fn failed(&mut self, failed: &AttemptFailed) -> Learned {
+    pub fn failed(&mut self, failed: &AttemptFailed) -> Learned {
         let ours = failed.attempt == self.plan.attempt;
         Learned { observed: ours.then(|| self.end(Outcome::Failed)), ..Learned::default() }
     }
 
     /// It is over, if it was not already.
-    pub(super) fn end(&mut self, outcome: Outcome) -> (DecisionNo, Observed) {
+    pub fn end(&mut self, outcome: Outcome) -> (DecisionNo, Observed) {
         self.observed.outcome.get_or_insert(outcome);
         if let (Some((from, since)), Some((to, until))) = (self.steady, self.newest)
             && to > from

@@ -89,7 +89,8 @@ struct Ring {
 }
 
 /// What a decision was about.
-pub(super) struct Question {
+#[doc(hidden)]
+pub struct Question {
     pub attempt: AttemptId,
     pub answer: u128,
     pub tokens: u32,
@@ -99,7 +100,7 @@ pub(super) struct Question {
 
 impl Decisions {
     /// Keeps a decision. O(1).
-    pub(super) fn add(&self, asked: &Question, placed: Result<Decision, NoPlace>) -> DecisionNo {
+    pub fn add(&self, asked: &Question, placed: Result<Decision, NoPlace>) -> DecisionNo {
         let at_ms = unix_ms();
         let mut ring = self.0.lock();
         ring.made += 1;
@@ -114,7 +115,7 @@ impl Decisions {
     }
 
     /// Something was learned of a decision; without effect when it is forgotten. O(1).
-    pub(super) fn learned(&self, no: DecisionNo, observed: Observed) {
+    pub fn learned(&self, no: DecisionNo, observed: Observed) {
         let mut ring = self.0.lock();
         let Some(first) = ring.records.front().map(|record| record.no) else { return };
         let at = no.checked_sub(first).and_then(|at| usize::try_from(at).ok());
