@@ -24,10 +24,10 @@ mod roster;
 pub mod saved;
 pub mod serve;
 pub mod state;
-mod traffic;
 
 use std::sync::Arc;
 
+use millrace_api::traffic;
 use millrace_checkpoint::Checkpoint;
 use millrace_core::message::ModelIdentity;
 use millrace_net::shutdown::Shutdown;

@@ -35,9 +35,9 @@ pub(super) use self::health::is_ready;
 pub(super) use self::kept::{Boundary, whole_events};
 use self::kept::{Kept, Room};
 use self::stream::{Live, MOVE_WAIT_MAX};
-use crate::http::error::ApiError;
-use crate::http::front::{HEADER, NOTED, Order};
-use crate::http::{body, listen};
+use millrace_api::error::ApiError;
+use millrace_api::front::{HEADER, NOTED, Order};
+use millrace_api::{body, listen};
 
 /// Time to connect to a gateway.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(2);

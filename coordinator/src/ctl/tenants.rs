@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::exit::Exit;
 use super::output::{Ask, Change, Line};
 use super::table::{Cell, Column, Page, cell, column, list, text};
-use crate::http::auth::API_KEY_PREFIX;
+use millrace_api::auth::API_KEY_PREFIX;
 
 #[derive(Subcommand, Debug)]
 pub enum Tenants {

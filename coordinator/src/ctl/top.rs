@@ -16,7 +16,7 @@ use self::terminal::{Key, Screen};
 use super::cluster::{quorum, unknown};
 use super::output::{Line, colours_wanted, write_out};
 use super::table::{Cell, Column, Page, Tone, cell, column, list, text, word};
-use crate::traffic::Figures;
+use millrace_api::traffic::Figures;
 
 /// Characters of a bar.
 const BAR: usize = 16;

@@ -6,18 +6,11 @@
 //! times, `metrics` counts. Where a request goes is the dispatcher's business.
 
 mod answer;
-pub mod auth;
 mod begin;
-pub(crate) mod body;
 mod clock;
-pub(crate) mod error;
-pub mod front;
 mod limits;
-pub(crate) mod listen;
 mod metrics;
-pub mod request;
 mod respond;
-pub mod stop;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +21,8 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+pub use millrace_api::{auth, front, request, stop};
+use millrace_api::{body, error, listen};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;

@@ -11,8 +11,8 @@ use bytes::{Bytes, BytesMut};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::http::front::{Note, Resume};
-use crate::http::request::PROMPTS_MAX;
+use millrace_api::front::{Note, Resume};
+use millrace_api::request::PROMPTS_MAX;
 
 /// Bytes that are kept for all answers on their way.
 pub const KEPT_BYTES_MAX: usize = 256 << 20;

@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep};
 
 use super::kept::{Boundary, EVENT_BYTES_MAX, Kept, Stage, Taken};
 use super::{Front, Gateway, MOVES_MAX, PAUSE, Wanted, chain, end_to_end, is_stream};
-use crate::http::error::ApiError;
-use crate::http::front::{HEADER, NOTED};
+use millrace_api::error::ApiError;
+use millrace_api::front::{HEADER, NOTED};
 
 /// How long what a gateway has lost waits for one that takes it: longer than gateways wait for nodes.
 pub const MOVE_WAIT_MAX: Duration = Duration::from_secs(15);

@@ -5,7 +5,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::http::body::BODY_BYTES_MAX;
+use millrace_api::body::BODY_BYTES_MAX;
 
 /// What a scripted gateway does with a connection, after it has read a request.
 #[derive(Clone)]

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::error::ApiError;
-use crate::dispatch::CACHE_SALT_BYTES_MAX;
+use millrace_control::types::CACHE_SALT_BYTES_MAX;
 
 /// Prompts in one completions request.
 pub const PROMPTS_MAX: usize = 32;
@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn a_prompt_over_the_context_is_blamed_on_the_field_that_it_came_in() {
-        let model = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/tiny-llama-gqa-tied");
+        let model = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data/tiny-llama-gqa-tied");
         let checkpoint = Checkpoint::open(&model).unwrap();
         let rules = Rules { checkpoint: &checkpoint, model: "tiny", answer_max: 0, tokens_max: 1 << 20 };
         for (chat, field) in [(true, "messages"), (false, "prompt")] {

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use millrace_checkpoint::TextError;
 use serde_json::{Value, json};
 
-use crate::dispatch::{FailureKind, SubmitError};
+use millrace_control::types::{FailureKind, SubmitError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {

@@ -18,7 +18,7 @@ pub const BODY_WAIT_MAX: Duration = Duration::from_secs(30);
 pub const DISCARD_BYTES_MAX: usize = 256 << 20;
 
 /// The whole body; `more_bytes` come before what the client wrote.
-pub(crate) async fn read(headers: &HeaderMap, body: Body, more_bytes: usize) -> Result<Bytes, ApiError> {
+pub async fn read(headers: &HeaderMap, body: Body, more_bytes: usize) -> Result<Bytes, ApiError> {
     let bytes_max = BODY_BYTES_MAX + more_bytes;
     let declared = headers.get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()).and_then(|v| v.parse::<u64>().ok());
     let over = declared.is_some_and(|bytes| bytes > bytes_max as u64);

@@ -4,7 +4,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use millrace_core::cluster::{ApiKeyDigest, Limits, Policy};
 
 use super::error::ApiError;
-use crate::dispatch::DEFAULT_TENANT;
+use millrace_control::types::DEFAULT_TENANT;
 
 /// What all keys of this cluster begin with.
 pub const API_KEY_PREFIX: &str = "mlr-";

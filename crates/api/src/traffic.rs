@@ -1,5 +1,5 @@
 //! What one gateway has served since it started, in counters that only grow: who wants rates asks twice and divides. The histograms for
-//! monitoring are [`crate::http::metrics`]'s; these are the few figures that an operator watches live.
+//! monitoring are `coordinator::http::metrics`'s; these are the few figures that an operator watches live.
 
 use std::time::Duration;
 
