@@ -18,7 +18,6 @@ mod dates;
 mod demo;
 mod doctor;
 pub mod exit;
-pub mod front;
 mod local;
 mod members;
 mod model;
@@ -37,6 +36,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 use millrace_net::telemetry::tell;
+pub use millrace_proxy as front;
 
 use self::exit::Exit;
 

@@ -145,11 +145,7 @@ async fn ask(client: HttpClient, address: SocketAddr, states: Sender) {
 }
 
 /// Whether a gateway says that it can serve: the inner error is its own word, the outer one says why there is none.
-pub(in crate::ctl) async fn is_ready(
-    client: &HttpClient,
-    http: impl Display,
-    wait_max: Duration,
-) -> Result<Result<(), String>, String> {
+pub async fn is_ready(client: &HttpClient, http: impl Display, wait_max: Duration) -> Result<Result<(), String>, String> {
     let request = hyper::Request::get(format!("http://{http}/readyz")).body(Full::<Bytes>::default());
     let request = request.map_err(|error| format!("{http}: {error}"))?;
     match timeout(wait_max, client.request(request)).await {

@@ -31,8 +31,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use self::health::Health;
-pub(super) use self::health::is_ready;
-pub(super) use self::kept::{Boundary, whole_events};
+#[doc(hidden)]
+pub use self::health::is_ready;
+#[doc(hidden)]
+pub use self::kept::{Boundary, whole_events};
 use self::kept::{Kept, Room};
 use self::stream::{Live, MOVE_WAIT_MAX};
 use millrace_api::error::ApiError;
@@ -64,10 +66,12 @@ pub struct Gateway {
 }
 
 /// An HTTP client with whole bodies out and streamed bodies in.
-pub(super) type HttpClient = Client<HttpConnector, Full<Bytes>>;
+#[doc(hidden)]
+pub type HttpClient = Client<HttpConnector, Full<Bytes>>;
 
 /// A client that gives up connecting in time and sends small writes at once.
-pub(super) fn http_client() -> HttpClient {
+#[doc(hidden)]
+pub fn http_client() -> HttpClient {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(CONNECT_WAIT_MAX));
