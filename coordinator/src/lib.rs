@@ -8,7 +8,6 @@
 
 pub mod admin;
 pub mod config;
-pub mod ctl;
 pub mod deltas;
 pub mod dispatch;
 mod duties;
@@ -21,12 +20,12 @@ mod pins;
 mod propose;
 mod replicas;
 mod roster;
-pub mod saved;
 pub mod serve;
 pub mod state;
 
 use std::sync::Arc;
 
+pub use millctl::{self as ctl, saved};
 use millrace_api::traffic;
 use millrace_checkpoint::Checkpoint;
 use millrace_core::message::ModelIdentity;

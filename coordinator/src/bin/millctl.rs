@@ -1,4 +1,4 @@
-//! The `millctl` binary: the operator's tool. What it can do is in `coordinator::ctl`.
+//! The `millctl` binary: the operator's tool. What it can do is in the `millctl` crate.
 
 use std::process::ExitCode;
 

@@ -1,7 +1,7 @@
 //! `millctl local up`: a whole cluster on one machine, in the foreground.
 //!
 //! `place` is its folder, `crew` starts its processes and `process` keeps each running, `watcher` knows how they all are,
-//! `crate::ctl::front` is its door.
+//! `crate::front` is its door.
 //! Here they are put together and, in the reverse order, taken apart: door, nodes, coordinators, folder.
 
 mod control;

@@ -26,6 +26,7 @@ mod output;
 mod prompt;
 mod route;
 mod running;
+pub mod saved;
 mod snapshot;
 mod table;
 mod tenants;

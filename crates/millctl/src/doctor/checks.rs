@@ -8,10 +8,10 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{Findings, Replica};
-use crate::ctl::certs::RENEW_DAYS;
-use crate::ctl::cluster::Member;
-use crate::ctl::dates::days_left;
-use crate::ctl::nodes::Node;
+use crate::certs::RENEW_DAYS;
+use crate::cluster::Member;
+use crate::dates::days_left;
+use crate::nodes::Node;
 
 /// Entries that a replica may be behind before it is said.
 const LAG_MAX: u64 = 256;
@@ -261,7 +261,7 @@ fn certificates(findings: &Findings) -> Vec<Check> {
 }
 
 fn expiry(topic: &mut Topic, name: &str, leaf: &Leaf, days: i64) {
-    let until = crate::ctl::dates::rfc3339(leaf.valid_until);
+    let until = crate::dates::rfc3339(leaf.valid_until);
     if days < 0 {
         topic.bad(format_args!("that of {name} ended at {until}"), ROTATE);
     } else if days < RENEW_DAYS {
@@ -413,7 +413,7 @@ mod tests {
         let members: Vec<Member> = replicas.iter().map(|replica| replica.member.clone().unwrap()).collect();
         let node = json!({"name": "d-1", "kind": "decode", "state": "up", "usable": true, "last_heard_ms": 5, "model": {"fingerprint": "aa"},
             "blocks": {"total": 8, "free": 8, "evictable": 0}});
-        let mut status: crate::ctl::cluster::Status =
+        let mut status: crate::cluster::Status =
             serde_json::from_value(json!({"quorum": true, "leader": "c-1", "nodes": [node]})).unwrap();
         status.members = members;
         let leaf = replicas[0].leaf.clone().unwrap();
@@ -476,7 +476,7 @@ mod tests {
         );
         assert_sick(|f| f.status.as_mut().unwrap().nodes[0].model.fingerprint = "bb".into(), "models: d-1 serves");
         let refusal = json!({"name": "p-9", "reason": "weights differ", "ago_ms": 2000, "times": 3});
-        let refusal: crate::ctl::cluster::Refusal = serde_json::from_value(refusal).unwrap();
+        let refusal: crate::cluster::Refusal = serde_json::from_value(refusal).unwrap();
         assert_sick(|f| f.replicas[0].member.as_mut().unwrap().refusals = vec![refusal], "refused p-9 3 times, 2 s ago: weights");
         let at = |days: u64| Leaf { serial: "1".into(), valid_until: SystemTime::UNIX_EPOCH + Duration::from_secs(days * 86_400) };
         assert_sick(|f| f.replicas[0].leaf = Some(at(3)), "certificates: that of c-1 ends in 3 days");

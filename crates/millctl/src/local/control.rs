@@ -8,11 +8,11 @@ use clap::Args;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::ctl::cluster_file::ClusterFile;
-use crate::ctl::exit::Exit;
-use crate::ctl::output::{Shape, Wait};
-use crate::ctl::running;
-use crate::ctl::table::{Column, Page, column, wide};
+use crate::cluster_file::ClusterFile;
+use crate::exit::Exit;
+use crate::output::{Shape, Wait};
+use crate::running;
+use crate::table::{Column, Page, column, wide};
 
 /// Time that a cluster may take to stop.
 const DOWN_WAIT: Duration = Duration::from_secs(60);

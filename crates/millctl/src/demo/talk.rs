@@ -10,7 +10,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use serde_json::{Value, json};
 
-use crate::ctl::front::{Boundary, HttpClient, http_client, whole_events};
+use crate::front::{Boundary, HttpClient, http_client, whole_events};
 
 /// Characters of an error's body that are shown.
 const ERROR_CHARS_MAX: usize = 400;

@@ -158,7 +158,7 @@ mod tests {
 
     /// The repository's own model, and the reference models where this machine has them.
     fn shown_as(name: &str, kv_dtype: KvDtype) -> Option<Value> {
-        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let beside = repository.join("../shared/golden/tiny").join(name);
         let path = if beside.is_dir() { beside } else { repository.join("tests/data").join(name) };
         let checkpoint = Checkpoint::open(&path).ok()?;

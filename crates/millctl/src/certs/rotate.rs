@@ -14,13 +14,13 @@ use millrace_net::pki::{Authority, Leaf};
 use serde_json::json;
 
 use super::{Certificate, RotateArgs, folders, print};
-use crate::ctl::ask::Asker;
-use crate::ctl::cluster::Status;
-use crate::ctl::cluster_file::{ClusterFile, FILE};
-use crate::ctl::context::{Reach, Which};
-use crate::ctl::dates::days_left;
-use crate::ctl::exit::Exit;
-use crate::ctl::table::{Column, Tone, cell, column, text};
+use crate::ask::Asker;
+use crate::cluster::Status;
+use crate::cluster_file::{ClusterFile, FILE};
+use crate::context::{Reach, Which};
+use crate::dates::days_left;
+use crate::exit::Exit;
+use crate::table::{Column, Tone, cell, column, text};
 
 /// What became of each: its state is `would be issued`, `issued`, `in use` or `not running`.
 const COLUMNS: &[Column] = &[
@@ -149,7 +149,7 @@ mod tests {
 
     use super::super::{init, issue};
     use super::*;
-    use crate::ctl::output::{Shape, Wait};
+    use crate::output::{Shape, Wait};
 
     fn args(dir: &Path, names: &[&str]) -> RotateArgs {
         RotateArgs {

@@ -11,8 +11,8 @@ use tokio::task::JoinHandle;
 use super::place::log;
 use super::process::{Board, Keeper, Order, Spec, State, binary};
 use super::{Place, Say, UpArgs};
-use crate::ctl::cluster_file::{ClusterFile, CoordinatorEntry, NodeEntry};
-use crate::ctl::exit::Exit;
+use crate::cluster_file::{ClusterFile, CoordinatorEntry, NodeEntry};
+use crate::exit::Exit;
 
 /// Orders to one process that wait.
 const ORDERS_MAX: usize = 4;

@@ -15,9 +15,9 @@ use millrace_core::message::Role;
 use millrace_net::pki::Authority;
 
 use super::{UpArgs, names};
-use crate::ctl::cluster_file::{ClusterFile, CoordinatorEntry, FILE, NodeEntry, VERSION};
-use crate::ctl::exit::Exit;
-use crate::ctl::{certs, running};
+use crate::cluster_file::{ClusterFile, CoordinatorEntry, FILE, NodeEntry, VERSION};
+use crate::exit::Exit;
+use crate::{certs, running};
 
 /// Time that processes of a former start in this folder have to end, once that start has ended.
 const ORPHANS_WAIT_MAX: Duration = Duration::from_secs(15);

@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use super::Seen;
 use super::talk::Answer;
-use crate::ctl::local::State;
-use crate::ctl::output::{colours_wanted, write_out};
+use crate::local::State;
+use crate::output::{colours_wanted, write_out};
 
 /// Columns of an answer.
 const WIDTH: usize = 92;

@@ -131,7 +131,7 @@ pub(super) fn save(path: &Path, file: &impl Serialize) -> Result<()> {
 pub(super) mod tests {
     use super::*;
 
-    pub(in crate::ctl) fn sample() -> ClusterFile {
+    pub(crate) fn sample() -> ClusterFile {
         let coordinator = |id: u16, pid| {
             let quic = SocketAddr::from(([127, 0, 0, 1], 7000 + id));
             CoordinatorEntry { pid, ..CoordinatorEntry::new(id.into(), format!("coordinator-{id}"), quic) }

@@ -16,10 +16,10 @@ use tokio::time::timeout;
 
 use super::crew::Crew;
 use super::{Place, State};
-use crate::ctl::ask::Asker;
-use crate::ctl::cluster::{Member, Status};
-use crate::ctl::cluster_file::CoordinatorEntry;
-use crate::ctl::front::Gateway;
+use crate::ask::Asker;
+use crate::cluster::{Member, Status};
+use crate::cluster_file::CoordinatorEntry;
+use crate::front::Gateway;
 
 /// Time between two looks while something is missing.
 const LOOK_SOON: Duration = Duration::from_millis(150);
