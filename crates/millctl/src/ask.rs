@@ -16,37 +16,12 @@ use serde_json::Value;
 
 use super::cluster_file::ClusterFile;
 use super::context::{Door, Reach};
-use super::exit::Exit;
+pub use super::exit::AskError;
 
 /// Time for an answer.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Time for a handshake with one replica.
 const CONNECT_WAIT_MAX: Duration = Duration::from_millis(1500);
-
-/// Why there is no answer.
-#[derive(Debug, thiserror::Error)]
-pub enum AskError {
-    /// No replica can be talked to; says why for each.
-    #[error("no coordinator of the cluster answers: {0}")]
-    Unavailable(String),
-    /// Every replica refuses us.
-    #[error("the cluster refuses this certificate: {0}")]
-    Denied(String),
-    /// A replica answered with an error.
-    #[error("{0}")]
-    Refused(String),
-}
-
-impl AskError {
-    /// The exit code that fits.
-    pub(super) fn exit(&self) -> Exit {
-        match self {
-            Self::Unavailable(_) => Exit::Unavailable,
-            Self::Denied(_) => Exit::Denied,
-            Self::Refused(reason) => Exit::of_refusal(reason),
-        }
-    }
-}
 
 /// A line to a cluster.
 pub struct Asker {
@@ -196,6 +171,7 @@ mod tests {
 
     use super::super::cluster_file::tests::sample;
     use super::*;
+    use crate::exit::Exit;
 
     #[test]
     fn replicas_of_both_kinds_of_addresses_can_be_dialed() {

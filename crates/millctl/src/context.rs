@@ -1,4 +1,4 @@
-//! Which cluster a command is about, and `millctl context`, which gives clusters names.
+//! Which cluster a command is about.
 //!
 //! In this order: `--dir`, `--context`, `MILLRACE_DIR`, `MILLCTL_CONTEXT`, the context in use, the newest local cluster that runs. A context
 //! is where a cluster's replicas listen and the operator's certificate for it; all of them are in one file below
@@ -12,23 +12,20 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use anyhow::{Context as _, Result};
-use clap::{Args, Subcommand};
+use clap::Args;
 use millrace_core::message::Role;
 use millrace_net::endpoint::Target;
-use millrace_net::pki::Identity;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::cluster_file::{ClusterFile, CoordinatorEntry, load, save};
 use super::exit::Exit;
-use super::output::Shape;
 use super::running;
-use super::table::{Column, Page, cell, column};
 
 /// The version of the file's shape; another is refused.
 const VERSION: u32 = 1;
 /// The name that means the newest local cluster that runs.
-const LOCAL: &str = "local";
+pub const LOCAL: &str = "local";
 /// Contexts of one user; a further one is refused.
 const CONTEXTS_MAX: usize = 1024;
 
@@ -148,52 +145,8 @@ fn named(name: &str) -> Result<Reach> {
     Ok(Reach { certs: context.certs.clone(), doors, http: None })
 }
 
-#[derive(Subcommand, Debug)]
-pub enum ContextCommand {
-    /// All named clusters; `*` marks the one in use
-    #[command(after_help = "Example:\n  millctl context list -o wide")]
-    List(Shape),
-    /// Use a cluster from now on; `local` means the newest local cluster that runs
-    #[command(after_help = "Example:\n  millctl context use prod")]
-    Use {
-        /// Its name
-        name: String,
-    },
-    /// Name a cluster, or change what a name means
-    #[command(
-        after_help = "Example:\n  millctl context add prod --certs certs/admin \\\n    --coordinators coordinator-1=10.0.0.1:7000,coordinator-2=10.0.0.2:7000,coordinator-3=10.0.0.3:7000"
-    )]
-    Add {
-        /// Its name
-        name: String,
-        /// Where its replicas listen: NAME=HOST:PORT, or HOST:PORT
-        #[arg(long, required = true, value_delimiter = ',', value_parser = Door::from_str)]
-        coordinators: Vec<Door>,
-        /// Folder of the operator's certificate
-        #[arg(long)]
-        certs: PathBuf,
-        /// Use it from now on
-        #[arg(long = "use")]
-        use_it: bool,
-    },
-    /// One named cluster
-    #[command(after_help = "Example:\n  millctl context show prod -o yaml")]
-    Show {
-        /// Its name; the one in use if absent
-        name: Option<String>,
-        #[command(flatten)]
-        shape: Shape,
-    },
-    /// Forget a name; the cluster and its certificates stay
-    #[command(after_help = "Example:\n  millctl context delete prod")]
-    Delete {
-        /// Its name
-        name: String,
-    },
-}
-
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Context {
+pub struct Context {
     /// Where its replicas listen, as on the command line.
     coordinators: Vec<String>,
     /// Folder of the operator's certificate.
@@ -201,9 +154,9 @@ struct Context {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Contexts {
+pub struct Contexts {
     version: u32,
-    current: Option<String>,
+    pub current: Option<String>,
     contexts: BTreeMap<String, Context>,
 }
 
@@ -211,31 +164,31 @@ fn config_file() -> Option<PathBuf> {
     running::user_dir("XDG_CONFIG_HOME", ".config").map(|base| base.join("millrace/contexts.json"))
 }
 
-fn must_config_file() -> Result<PathBuf> {
+pub fn must_config_file() -> Result<PathBuf> {
     config_file().ok_or_else(|| Exit::Failed.hinted("there is no place for contexts", "set HOME or XDG_CONFIG_HOME"))
 }
 
 impl Contexts {
-    fn load(path: &Path) -> Result<Self> {
+    pub fn load(path: &Path) -> Result<Self> {
         if !path.exists() {
             return Ok(Self { version: VERSION, ..Self::default() });
         }
         load(path, VERSION)
     }
 
-    fn save(&self, path: &Path) -> Result<()> {
+    pub fn save(&self, path: &Path) -> Result<()> {
         fs::create_dir_all(path.parent().unwrap_or(Path::new("."))).with_context(|| path.display().to_string())?;
         save(path, self)
     }
 
-    fn get(&self, name: &str) -> Result<&Context> {
+    pub fn get(&self, name: &str) -> Result<&Context> {
         self.contexts.get(name).ok_or_else(|| {
             Exit::NotFound
                 .hinted(format!("no context {name:?}"), "`millctl context list` shows them; `millctl context add` makes one")
         })
     }
 
-    fn put(&mut self, name: &str, coordinators: &[Door], certs: &Path) -> Result<()> {
+    pub fn put(&mut self, name: &str, coordinators: &[Door], certs: &Path) -> Result<()> {
         let plain = !name.is_empty() && name.len() <= 64 && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
         if !plain || name == LOCAL {
             return Err(Exit::Usage.error(format!("{name:?}: 1 to 64 of letters, digits, '-', '_' and '.'; not {LOCAL:?}")));
@@ -249,7 +202,7 @@ impl Contexts {
         Ok(())
     }
 
-    fn delete(&mut self, name: &str) -> Result<()> {
+    pub fn delete(&mut self, name: &str) -> Result<()> {
         self.get(name)?;
         self.contexts.remove(name);
         if self.current.as_deref() == Some(name) {
@@ -258,7 +211,7 @@ impl Contexts {
         Ok(())
     }
 
-    fn rows(&self) -> Vec<Value> {
+    pub fn rows(&self) -> Vec<Value> {
         let row = |(name, Context { coordinators, certs }): (&String, &Context)| {
             let current = self.current.as_ref() == Some(name);
             json!({"name": name, "current": current, "coordinators": coordinators, "certs": certs})
@@ -266,55 +219,6 @@ impl Contexts {
         let local = json!({"name": LOCAL, "current": self.current.is_none(), "coordinators": [], "certs": null});
         std::iter::once(local).chain(self.contexts.iter().map(row)).collect()
     }
-}
-
-const COLUMNS: &[Column] = &[
-    column("", "current").by(|current| cell(if *current == true { "*" } else { "" })),
-    column("NAME", "name"),
-    column("COORDINATORS", "coordinators"),
-    column("CERTS", "certs"),
-];
-
-fn print(shape: Shape, rows: &[Value]) -> Result<()> {
-    let answer = json!({"contexts": rows});
-    shape.print(&answer, &Page::new().objects("context", "name", COLUMNS, &answer["contexts"]))
-}
-
-pub fn run(command: ContextCommand) -> Result<()> {
-    let path = must_config_file()?;
-    let mut contexts = Contexts::load(&path)?;
-    let said = match command {
-        ContextCommand::List(shape) => return print(shape, &contexts.rows()),
-        ContextCommand::Show { name, shape } => {
-            let name = name.or_else(|| contexts.current.clone()).unwrap_or_else(|| LOCAL.into());
-            if name != LOCAL {
-                contexts.get(&name)?;
-            }
-            let mut rows = contexts.rows();
-            rows.retain(|row| row["name"] == name);
-            return print(shape, &rows);
-        }
-        ContextCommand::Use { name } => {
-            contexts.current = if name == LOCAL { None } else { contexts.get(&name).map(|_| Some(name.clone()))? };
-            format!("using {name}")
-        }
-        ContextCommand::Add { name, coordinators, certs, use_it } => {
-            let certs = certs.canonicalize().with_context(|| format!("--certs {}", certs.display()))?;
-            let me = Identity::load(&certs).context("--certs")?.me;
-            contexts.put(&name, &coordinators, &certs)?;
-            if use_it {
-                contexts.current = Some(name.clone());
-            }
-            format!("{name} is cluster {}, as {me}", me.cluster)
-        }
-        ContextCommand::Delete { name } => {
-            contexts.delete(&name)?;
-            format!("{name} is forgotten")
-        }
-    };
-    contexts.save(&path)?;
-    println!("{said}");
-    Ok(())
 }
 
 #[cfg(test)]

@@ -3,8 +3,6 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use super::ask::AskError;
-
 /// How a command ended, as its exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
@@ -75,6 +73,31 @@ impl Exit {
             _ => return None,
         };
         Some(hint.into())
+    }
+}
+
+/// Why there is no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum AskError {
+    /// No replica can be talked to; says why for each.
+    #[error("no coordinator of the cluster answers: {0}")]
+    Unavailable(String),
+    /// Every replica refuses us.
+    #[error("the cluster refuses this certificate: {0}")]
+    Denied(String),
+    /// A replica answered with an error.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl AskError {
+    /// The exit code that fits.
+    pub(super) fn exit(&self) -> Exit {
+        match self {
+            Self::Unavailable(_) => Exit::Unavailable,
+            Self::Denied(_) => Exit::Denied,
+            Self::Refused(reason) => Exit::of_refusal(reason),
+        }
     }
 }
 

@@ -14,6 +14,7 @@ pub mod cluster_file;
 mod completion;
 pub mod config;
 mod context;
+mod contexts;
 mod dates;
 mod demo;
 mod doctor;
@@ -92,7 +93,7 @@ enum Command {
     Doctor(doctor::DoctorArgs),
     /// Name clusters and choose among them
     #[command(subcommand)]
-    Context(context::ContextCommand),
+    Context(contexts::ContextCommand),
     /// A shell's completion script
     Completion(completion::Completion),
     /// Run a cluster, talk to it, kill its leader in the middle of an answer, and stop it
@@ -141,7 +142,7 @@ fn run(cli: Cli) -> Result<()> {
             Command::Config(command) => config::run(command).await,
             Command::Snapshot(command) => snapshot::run(command).await,
             Command::Model(command) => model::run(command),
-            Command::Context(command) => context::run(command),
+            Command::Context(command) => contexts::run(command),
             Command::Top(args) => top::run(args).await,
             Command::Doctor(args) => doctor::run(args).await,
             Command::Completion(args) => completion::run(args),

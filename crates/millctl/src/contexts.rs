@@ -1,0 +1,106 @@
+//! `millctl context`: lists, adds, selects and deletes named clusters.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use anyhow::{Context as _, Result};
+use clap::Subcommand;
+use millrace_net::pki::Identity;
+use serde_json::{Value, json};
+
+use super::context::{Contexts, Door, LOCAL, must_config_file};
+use super::output::Shape;
+use super::table::{Column, Page, cell, column};
+
+#[derive(Subcommand, Debug)]
+pub enum ContextCommand {
+    /// All named clusters; `*` marks the one in use
+    #[command(after_help = "Example:\n  millctl context list -o wide")]
+    List(Shape),
+    /// Use a cluster from now on; `local` means the newest local cluster that runs
+    #[command(after_help = "Example:\n  millctl context use prod")]
+    Use {
+        /// Its name
+        name: String,
+    },
+    /// Name a cluster, or change what a name means
+    #[command(
+        after_help = "Example:\n  millctl context add prod --certs certs/admin \\\n    --coordinators coordinator-1=10.0.0.1:7000,coordinator-2=10.0.0.2:7000,coordinator-3=10.0.0.3:7000"
+    )]
+    Add {
+        /// Its name
+        name: String,
+        /// Where its replicas listen: NAME=HOST:PORT, or HOST:PORT
+        #[arg(long, required = true, value_delimiter = ',', value_parser = Door::from_str)]
+        coordinators: Vec<Door>,
+        /// Folder of the operator's certificate
+        #[arg(long)]
+        certs: PathBuf,
+        /// Use it from now on
+        #[arg(long = "use")]
+        use_it: bool,
+    },
+    /// One named cluster
+    #[command(after_help = "Example:\n  millctl context show prod -o yaml")]
+    Show {
+        /// Its name; the one in use if absent
+        name: Option<String>,
+        #[command(flatten)]
+        shape: Shape,
+    },
+    /// Forget a name; the cluster and its certificates stay
+    #[command(after_help = "Example:\n  millctl context delete prod")]
+    Delete {
+        /// Its name
+        name: String,
+    },
+}
+
+const COLUMNS: &[Column] = &[
+    column("", "current").by(|current| cell(if *current == true { "*" } else { "" })),
+    column("NAME", "name"),
+    column("COORDINATORS", "coordinators"),
+    column("CERTS", "certs"),
+];
+
+fn print(shape: Shape, rows: &[Value]) -> Result<()> {
+    let answer = json!({"contexts": rows});
+    shape.print(&answer, &Page::new().objects("context", "name", COLUMNS, &answer["contexts"]))
+}
+
+pub fn run(command: ContextCommand) -> Result<()> {
+    let path = must_config_file()?;
+    let mut contexts = Contexts::load(&path)?;
+    let said = match command {
+        ContextCommand::List(shape) => return print(shape, &contexts.rows()),
+        ContextCommand::Show { name, shape } => {
+            let name = name.or_else(|| contexts.current.clone()).unwrap_or_else(|| LOCAL.into());
+            if name != LOCAL {
+                contexts.get(&name)?;
+            }
+            let mut rows = contexts.rows();
+            rows.retain(|row| row["name"] == name);
+            return print(shape, &rows);
+        }
+        ContextCommand::Use { name } => {
+            contexts.current = if name == LOCAL { None } else { contexts.get(&name).map(|_| Some(name.clone()))? };
+            format!("using {name}")
+        }
+        ContextCommand::Add { name, coordinators, certs, use_it } => {
+            let certs = certs.canonicalize().with_context(|| format!("--certs {}", certs.display()))?;
+            let me = Identity::load(&certs).context("--certs")?.me;
+            contexts.put(&name, &coordinators, &certs)?;
+            if use_it {
+                contexts.current = Some(name.clone());
+            }
+            format!("{name} is cluster {}, as {me}", me.cluster)
+        }
+        ContextCommand::Delete { name } => {
+            contexts.delete(&name)?;
+            format!("{name} is forgotten")
+        }
+    };
+    contexts.save(&path)?;
+    println!("{said}");
+    Ok(())
+}
