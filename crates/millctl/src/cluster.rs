@@ -2,12 +2,12 @@
 
 use anyhow::Result;
 use clap::Subcommand;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::exit::Exit;
-use super::nodes::{Model, NODES, Node};
+use super::nodes::NODES;
 use super::output::{Ask, Line, read};
+pub use super::status::{Member, Refusal, Status};
 use super::table::{Cell, Column, Page, Tone, cell, column, failure, list, text, wide, word};
 
 #[derive(Subcommand, Debug)]
@@ -32,80 +32,6 @@ pub(super) async fn run(command: Cluster) -> Result<()> {
         Ok(status)
     };
     read::<Status>(&ask.show_of(question, page).await?)?.verdict(check)
-}
-
-/// What commands decide by, of the whole cluster; tables show the answer itself.
-#[derive(Deserialize, Clone, Debug, Default)]
-#[serde(default)]
-pub struct Status {
-    /// The leader's name.
-    pub leader: Option<String>,
-    /// Whether most replicas follow it.
-    pub quorum: bool,
-    /// Whether nobody vouches for the figures.
-    pub stale: bool,
-    /// What the replica cannot know now.
-    pub unknown: Vec<String>,
-    /// The replicas.
-    pub members: Vec<Member>,
-    /// The nodes.
-    pub nodes: Vec<Node>,
-}
-
-/// A replica.
-#[derive(Deserialize, Clone, Debug, Default)]
-#[serde(default)]
-pub struct Member {
-    /// Its number.
-    pub id: u64,
-    /// Its name.
-    pub name: String,
-    /// leader, follower, learner, unknown ...
-    pub role: String,
-    /// Where its QUIC endpoint listens.
-    pub address: Option<String>,
-    /// Where its gateway listens.
-    pub http: Option<String>,
-    /// Its process.
-    pub pid: Option<u32>,
-    /// Its term.
-    pub term: Option<u64>,
-    /// The entry that it has applied.
-    pub applied: Option<u64>,
-    /// Entries that it is behind the leader.
-    pub lag: Option<u64>,
-    /// The version of its program.
-    pub version: Option<String>,
-    /// Whether it answers.
-    pub reachable: bool,
-    /// Why its log stopped.
-    pub failure: Option<String>,
-    /// Whether its log's disk is full: it learns nothing new until there is room.
-    pub disk_full: bool,
-    /// The protocol that it speaks.
-    pub protocol: Option<String>,
-    /// Its wall clock, milliseconds since 1970.
-    pub wall_ms: Option<u64>,
-    /// What it serves.
-    pub model: Option<Model>,
-    /// Whom it refused lately.
-    pub refusals: Vec<Refusal>,
-    /// Why its gateway takes no requests, if it takes none.
-    pub not_ready: Option<String>,
-}
-
-/// A peer that a replica refused.
-#[derive(Deserialize, Clone, Debug, Default)]
-#[serde(default)]
-pub struct Refusal {
-    /// Whom.
-    pub name: String,
-    /// Why.
-    pub reason: String,
-    /// When it was last so, milliseconds ago.
-    pub ago_ms: u64,
-    /// How often.
-    pub times: u64,
 }
 
 /// The columns of a list of replicas.

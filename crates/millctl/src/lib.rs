@@ -29,6 +29,7 @@ mod route;
 mod running;
 pub mod saved;
 mod snapshot;
+mod status;
 mod table;
 mod tenants;
 mod top;

@@ -4,18 +4,16 @@
 //! node itself says that nothing runs, waits or holds a block. Gateways learn of the drain within milliseconds of one another, so it must be so
 //! for [`EMPTY_LOOKS`] looks in a row.
 
-use std::collections::BTreeMap;
-
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use millrace_core::message::Role;
 use millrace_net::endpoint::Target;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::cluster::Status;
 use super::exit::Exit;
 use super::output::{Ask, Change, Line, Wait, read};
+use super::status::Status;
+pub use super::status::{Blocks, Model, Node};
 use super::table::{Column, Page, cell, column, list, state, text, wide, yes_no};
 
 /// Looks in a row that must find a draining node empty.
@@ -150,56 +148,6 @@ fn find<'a>(status: &'a Status, name: &str) -> Result<&'a Node> {
     })
 }
 
-/// A node.
-#[derive(Deserialize, Clone, Debug, Default)]
-#[serde(default)]
-pub struct Node {
-    /// Its name.
-    pub name: String,
-    /// prefill or decode.
-    pub kind: String,
-    /// Its incarnation.
-    pub epoch: u64,
-    /// up, cordoned, draining, dead or left.
-    pub state: String,
-    /// Whether new requests may go there.
-    pub usable: bool,
-    /// Its process.
-    pub pid: u32,
-    /// Where its QUIC endpoint listens.
-    pub address: String,
-    /// Its pool.
-    pub blocks: Blocks,
-    /// Sequences that are decoding.
-    pub running: u32,
-    /// Sequences that wait for a place.
-    pub waiting: u32,
-    /// Prompt tokens waiting or being computed.
-    pub queued_tokens: u64,
-    /// Sequences that lost their room to others and were computed again, since its process began.
-    pub preemptions: u64,
-    /// Memory that its process had resident at most, bytes; 0 while that is not known.
-    pub resident_bytes_max: u64,
-    /// Since it was last heard from, milliseconds.
-    pub last_heard_ms: Option<u64>,
-    /// Requests that need it, of all gateways that answer.
-    pub requests: u64,
-    /// The same, by gateway.
-    pub requests_by: BTreeMap<String, u64>,
-    /// What it serves.
-    pub model: Model,
-}
-
-/// What is served.
-#[derive(Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[serde(default)]
-pub struct Model {
-    /// Its public name.
-    pub name: String,
-    /// A digest of all that must be equal.
-    pub fingerprint: String,
-}
-
 impl Node {
     /// Whether it should be there.
     pub(super) fn alive(&self) -> bool {
@@ -228,20 +176,6 @@ impl Node {
         let by = if by.is_empty() { String::new() } else { format!(" ({})", by.join(", ")) };
         Some(format!("{requests} requests{by}, {} tokens queued, {in_use} blocks in use", self.queued_tokens))
     }
-}
-
-/// A node's pool, in blocks.
-#[derive(Deserialize, Clone, Debug, Default)]
-#[serde(default)]
-pub struct Blocks {
-    /// All.
-    pub total: u64,
-    /// Unused, and cached but free on demand; `None` while nothing is heard of the node.
-    pub free: Option<u64>,
-    /// See `free`.
-    pub evictable: Option<u64>,
-    /// In use by requests; `None` while nothing is heard of the node.
-    pub in_use: Option<u64>,
 }
 
 /// The columns of a list of nodes.

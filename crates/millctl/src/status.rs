@@ -1,0 +1,143 @@
+//! The typed form of the admin API's `status` response.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+/// What commands decide by, of the whole cluster; tables show the answer itself.
+#[derive(Deserialize, Clone, Debug, Default)]
+#[serde(default)]
+pub struct Status {
+    /// The leader's name.
+    pub leader: Option<String>,
+    /// Whether most replicas follow it.
+    pub quorum: bool,
+    /// Whether nobody vouches for the figures.
+    pub stale: bool,
+    /// What the replica cannot know now.
+    pub unknown: Vec<String>,
+    /// The replicas.
+    pub members: Vec<Member>,
+    /// The nodes.
+    pub nodes: Vec<Node>,
+}
+
+/// A replica.
+#[derive(Deserialize, Clone, Debug, Default)]
+#[serde(default)]
+pub struct Member {
+    /// Its number.
+    pub id: u64,
+    /// Its name.
+    pub name: String,
+    /// leader, follower, learner, unknown ...
+    pub role: String,
+    /// Where its QUIC endpoint listens.
+    pub address: Option<String>,
+    /// Where its gateway listens.
+    pub http: Option<String>,
+    /// Its process.
+    pub pid: Option<u32>,
+    /// Its term.
+    pub term: Option<u64>,
+    /// The entry that it has applied.
+    pub applied: Option<u64>,
+    /// Entries that it is behind the leader.
+    pub lag: Option<u64>,
+    /// The version of its program.
+    pub version: Option<String>,
+    /// Whether it answers.
+    pub reachable: bool,
+    /// Why its log stopped.
+    pub failure: Option<String>,
+    /// Whether its log's disk is full: it learns nothing new until there is room.
+    pub disk_full: bool,
+    /// The protocol that it speaks.
+    pub protocol: Option<String>,
+    /// Its wall clock, milliseconds since 1970.
+    pub wall_ms: Option<u64>,
+    /// What it serves.
+    pub model: Option<Model>,
+    /// Whom it refused lately.
+    pub refusals: Vec<Refusal>,
+    /// Why its gateway takes no requests, if it takes none.
+    pub not_ready: Option<String>,
+}
+
+/// A peer that a replica refused.
+#[derive(Deserialize, Clone, Debug, Default)]
+#[serde(default)]
+pub struct Refusal {
+    /// Whom.
+    pub name: String,
+    /// Why.
+    pub reason: String,
+    /// When it was last so, milliseconds ago.
+    pub ago_ms: u64,
+    /// How often.
+    pub times: u64,
+}
+
+/// A node.
+#[derive(Deserialize, Clone, Debug, Default)]
+#[serde(default)]
+pub struct Node {
+    /// Its name.
+    pub name: String,
+    /// prefill or decode.
+    pub kind: String,
+    /// Its incarnation.
+    pub epoch: u64,
+    /// up, cordoned, draining, dead or left.
+    pub state: String,
+    /// Whether new requests may go there.
+    pub usable: bool,
+    /// Its process.
+    pub pid: u32,
+    /// Where its QUIC endpoint listens.
+    pub address: String,
+    /// Its pool.
+    pub blocks: Blocks,
+    /// Sequences that are decoding.
+    pub running: u32,
+    /// Sequences that wait for a place.
+    pub waiting: u32,
+    /// Prompt tokens waiting or being computed.
+    pub queued_tokens: u64,
+    /// Sequences that lost their room to others and were computed again, since its process began.
+    pub preemptions: u64,
+    /// Memory that its process had resident at most, bytes; 0 while that is not known.
+    pub resident_bytes_max: u64,
+    /// Since it was last heard from, milliseconds.
+    pub last_heard_ms: Option<u64>,
+    /// Requests that need it, of all gateways that answer.
+    pub requests: u64,
+    /// The same, by gateway.
+    pub requests_by: BTreeMap<String, u64>,
+    /// What it serves.
+    pub model: Model,
+}
+
+/// What is served.
+#[derive(Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(default)]
+pub struct Model {
+    /// Its public name.
+    pub name: String,
+    /// A digest of all that must be equal.
+    pub fingerprint: String,
+}
+
+/// A node's pool, in blocks.
+#[derive(Deserialize, Clone, Debug, Default)]
+#[serde(default)]
+pub struct Blocks {
+    /// All.
+    pub total: u64,
+    /// Unused, and cached but free on demand; `None` while nothing is heard of the node.
+    pub free: Option<u64>,
+    /// See `free`.
+    pub evictable: Option<u64>,
+    /// In use by requests; `None` while nothing is heard of the node.
+    pub in_use: Option<u64>,
+}
