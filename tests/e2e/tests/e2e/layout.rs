@@ -18,7 +18,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("millrace-net", &["millrace-core"]),
     ("millrace-control", &["millrace-core"]),
     ("millrace-api", &["millrace-checkpoint", "millrace-control", "millrace-core"]),
-    ("millrace-proxy", &["millrace-api"]),
+    ("millrace-proxy", &["millrace-net", "millrace-api"]),
     ("millctl", &["millrace-api", "millrace-checkpoint", "millrace-core", "millrace-log", "millrace-net", "millrace-proxy"]),
     ("millrace-log", &[]),
     ("millrace-model", &["millrace-core", "millrace-checkpoint", "millrace-kernels"]),

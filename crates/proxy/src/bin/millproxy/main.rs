@@ -1,0 +1,75 @@
+//! `millproxy`: the failover proxy as its own process. Exit code 2 for bad arguments, 1 for any other failure.
+
+mod discovery;
+
+use std::io::Write as _;
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use clap::Parser;
+use millrace_net::shutdown::Shutdown;
+use millrace_net::telemetry::{self, LogFormat};
+use serde_json::json;
+use tokio::net::TcpListener;
+
+/// Balances requests over the coordinators' gateways, and resumes a stream on another gateway when its own fails.
+#[derive(Parser, Debug)]
+#[command(name = "millproxy", version)]
+struct Args {
+    /// Address to serve the API on; port 0 picks a free port
+    #[arg(long, default_value = "127.0.0.1:8080")]
+    listen: SocketAddr,
+    /// The coordinators' --http addresses. Names are resolved every second, and each address of a name is a gateway
+    #[arg(long, required = true, value_name = "HOST:PORT", value_delimiter = ',', value_parser = discovery::parse)]
+    gateways: Vec<String>,
+    /// Seconds that running requests get to finish at shutdown
+    #[arg(long, default_value_t = 30)]
+    drain_seconds: u64,
+    /// Stop when the parent process ends
+    #[arg(long)]
+    exit_with_parent: bool,
+    /// Log format
+    #[arg(long, default_value = "text", value_enum)]
+    log: LogFormat,
+}
+
+#[tokio::main]
+async fn main() -> ExitCode {
+    match run(Args::parse()).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            telemetry::tell(&format!("millproxy: {error:#}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run(args: Args) -> Result<()> {
+    telemetry::init(args.log)?;
+    let shutdown = Shutdown::new();
+    shutdown.on_signals()?;
+    if args.exit_with_parent {
+        shutdown.on_stdin_end()?;
+    }
+    let listener = TcpListener::bind(args.listen).await.with_context(|| format!("--listen {}", args.listen))?;
+    let http = listener.local_addr()?;
+    let gateways = discovery::watch(args.gateways).await;
+    // A closed standard output is no reason to stop serving.
+    let _ = writeln!(std::io::stdout(), "ready {}", json!({"http": http, "pid": std::process::id()}));
+    tracing::info!(%http, "serving");
+    let stop = async {
+        let reason = shutdown.wait().await;
+        tracing::info!(reason, "stopping");
+    };
+    let drain_timeout = async {
+        shutdown.wait().await;
+        tokio::time::sleep(Duration::from_secs(args.drain_seconds)).await;
+    };
+    tokio::select! {
+        () = millrace_proxy::serve(listener, gateways, stop) => {}
+        () = drain_timeout => tracing::warn!("drain timed out; closing the remaining connections"),
+    }
+    Ok(())
+}
