@@ -28,7 +28,9 @@ pub struct TelemetryError(String);
 /// [`TelemetryError`] names the filter's mistake.
 pub fn init(format: LogFormat) -> Result<(), TelemetryError> {
     let filter = match std::env::var(FILTER_VARIABLE) {
-        Ok(text) => EnvFilter::try_new(&text).map_err(|e| TelemetryError(format!("{FILTER_VARIABLE}={text:?}: {e}")))?,
+        Ok(text) => {
+            EnvFilter::try_new(with_moved_targets(&text)).map_err(|e| TelemetryError(format!("{FILTER_VARIABLE}={text:?}: {e}")))?
+        }
         Err(_) => EnvFilter::new("info"),
     };
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
@@ -44,4 +46,41 @@ pub fn init(format: LogFormat) -> Result<(), TelemetryError> {
 /// A line on standard error that is no log. It is lost where nobody reads or the disk is full: `eprintln!` would panic.
 pub fn tell(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
+}
+
+/// Log targets are module paths. These modules are also known under the path that re-exports them.
+const MOVED_TARGETS: [(&str, &str); 5] = [
+    ("millrace_node", "millrace_net"),
+    ("coordinator::dispatch", "millrace_control"),
+    ("coordinator::http", "millrace_api"),
+    ("coordinator::ctl", "millctl"),
+    ("coordinator::ctl::front", "millrace_proxy"),
+];
+
+/// Extends a filter so that a directive for a re-exported path also applies to the module behind it.
+fn with_moved_targets(filter: &str) -> String {
+    let mut directives: Vec<_> = filter.split(',').map(|text| text.split_at(text.find('=').unwrap_or(text.len()))).collect();
+    // Among directives for one target the last wins, so the more specific ones and the user's own go last.
+    directives.sort_by_key(|(target, _)| target.len());
+    let mut extended = String::new();
+    for (target, level) in directives.into_iter().filter(|(target, _)| !target.is_empty() && !target.contains('[')) {
+        for (old, new) in MOVED_TARGETS {
+            if let Some(rest) = target.strip_prefix(old).or(old.starts_with(target).then_some("")) {
+                extended += &format!("{new}{rest}{level},");
+            }
+        }
+    }
+    extended + filter
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_follow_moved_modules() {
+        assert_eq!(with_moved_targets("info"), "info");
+        assert_eq!(with_moved_targets("warn,millrace_node::link=debug"), "millrace_net::link=debug,warn,millrace_node::link=debug");
+        assert_eq!(with_moved_targets("coordinator::ctl=off"), "millctl=off,millrace_proxy=off,coordinator::ctl=off");
+    }
 }
