@@ -22,6 +22,7 @@ mod replicas;
 mod roster;
 pub mod serve;
 pub mod state;
+mod upgrade;
 
 use std::sync::Arc;
 

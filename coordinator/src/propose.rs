@@ -54,7 +54,7 @@ pub struct Proposer {
 impl Proposer {
     /// Puts a command into the log and gives the state machine's answer.
     pub async fn propose(&self, command: &Command) -> Result<Answer, NoAnswer> {
-        let bytes = cluster::encode(command);
+        let bytes = self.cluster.read().encode_command(command);
         let answer = match self.raft.status().leader {
             Some(leader) if leader != self.me.0 => self.replicas.forward(ReplicaId(leader), bytes, FORWARD_WAIT_MAX).await?,
             Some(_) => {

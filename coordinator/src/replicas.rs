@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use millrace_core::ids::ReplicaId;
 use millrace_core::message::Message;
+use millrace_core::version::Version;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -38,7 +39,7 @@ type Reply = Result<Vec<u8>, String>;
 #[derive(Default)]
 struct Inner {
     /// The newest last: it is the one that is written to.
-    links: BTreeMap<ReplicaId, Vec<(u64, Outbox)>>,
+    links: BTreeMap<ReplicaId, Vec<(u64, Outbox, Version)>>,
     calls: HashMap<u64, (ReplicaId, oneshot::Sender<Reply>)>,
     made: u64,
 }
@@ -50,7 +51,7 @@ pub struct Replicas {
 
 impl Replicas {
     /// A link to `id` is up, and is written to from now on. The number names this link for [`Replicas::detach`].
-    pub fn attach(&self, id: ReplicaId, outbox: Outbox) -> u64 {
+    pub fn attach(&self, id: ReplicaId, version: Version, outbox: Outbox) -> u64 {
         let mut inner = self.inner.lock();
         inner.made += 1;
         let link = inner.made;
@@ -58,7 +59,7 @@ impl Replicas {
         if links.len() >= LINKS_MAX {
             links.remove(0);
         }
-        links.push((link, outbox));
+        links.push((link, outbox, version));
         link
     }
 
@@ -66,8 +67,8 @@ impl Replicas {
     pub fn detach(&self, id: ReplicaId, link: u64) {
         let mut inner = self.inner.lock();
         let Some(links) = inner.links.get_mut(&id) else { return };
-        let current = links.last().is_some_and(|(newest, _)| *newest == link);
-        links.retain(|(other, _)| *other != link);
+        let current = links.last().is_some_and(|(newest, ..)| *newest == link);
+        links.retain(|(other, ..)| *other != link);
         if links.is_empty() {
             inner.links.remove(&id);
         }
@@ -78,7 +79,7 @@ impl Replicas {
 
     /// Whether `link` to `id` is still one of those that count.
     pub fn holds(&self, id: ReplicaId, link: u64) -> bool {
-        self.inner.lock().links.get(&id).is_some_and(|links| links.iter().any(|(other, _)| *other == link))
+        self.inner.lock().links.get(&id).is_some_and(|links| links.iter().any(|(other, ..)| *other == link))
     }
 
     /// Uses the links to `id` no more; what was asked over it will not be answered.
@@ -93,9 +94,14 @@ impl Replicas {
         self.inner.lock().links.keys().copied().collect()
     }
 
+    /// The protocol version negotiated with `id`; `None` without a link.
+    pub fn version(&self, id: ReplicaId) -> Option<Version> {
+        self.inner.lock().links.get(&id)?.iter().map(|(.., version)| *version).min()
+    }
+
     /// Sends without waiting; `false` when there is no link or its queue is full.
     pub fn send(&self, id: ReplicaId, message: Message) -> bool {
-        let outbox = self.inner.lock().links.get(&id).and_then(|links| links.last()).map(|(_, outbox)| outbox.clone());
+        let outbox = self.inner.lock().links.get(&id).and_then(|links| links.last()).map(|(_, outbox, _)| outbox.clone());
         outbox.is_some_and(|outbox| outbox(message))
     }
 
@@ -167,7 +173,7 @@ mod tests {
     fn linked() -> (Arc<Replicas>, u64, mpsc::UnboundedReceiver<Message>) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let replicas = Arc::new(Replicas::default());
-        let link = replicas.attach(TWO, Arc::new(move |message| sender.send(message).is_ok()));
+        let link = replicas.attach(TWO, Version::MAX, Arc::new(move |message| sender.send(message).is_ok()));
         (replicas, link, receiver)
     }
 
@@ -191,7 +197,7 @@ mod tests {
         let asking = replicas.clone();
         let answer = tokio::spawn(async move { asking.query(TWO, "{}".into(), Duration::from_secs(60)).await });
         sent.recv().await.unwrap();
-        let older = replicas.attach(TWO, Arc::new(|_| true));
+        let older = replicas.attach(TWO, Version::MAX, Arc::new(|_| true));
         replicas.detach(TWO, older);
         replicas.detach(TWO, link + 100);
         assert!(replicas.holds(TWO, link), "another link's end is no news");

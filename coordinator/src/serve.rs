@@ -12,8 +12,8 @@ use millrace_core::cluster::ReplicaInfo;
 use millrace_core::message::{ModelIdentity, Role};
 use millrace_net::endpoint::{Endpoint, EndpointConfig};
 use millrace_net::pki::Identity;
-use millrace_net::renew;
 use millrace_net::shutdown::Shutdown;
+use millrace_net::{negotiate, renew};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
@@ -34,6 +34,7 @@ use crate::propose::Proposer;
 use crate::replicas::Replicas;
 use crate::roster::Roster;
 use crate::state::{Replicated, SharedCluster};
+use crate::upgrade;
 use millrace_log::{self as raft, RaftConfig, RaftHandle};
 
 /// How long each part may take to stop.
@@ -161,6 +162,7 @@ fn start(config: Config, opened: Opened, (shutdown, over): (Shutdown, Shutdown))
     tokio::spawn(carry_raft(proposer.clone(), frames));
     tokio::spawn(deltas::run(proposer.clone(), inbox));
     tokio::spawn(duties.run(over.clone()));
+    tokio::spawn(upgrade::run(proposer.clone(), negotiate::version_max().map_err(anyhow::Error::msg)?, over.clone()));
     tokio::spawn(pins::run(proposer.clone(), over.clone()));
     tokio::spawn(links.clone().keep(endpoint.clone(), over.clone()));
     tokio::spawn(renew::keep_renewed(endpoint.clone(), config.args.certs.clone(), renew::LOOK_INTERVAL, over));

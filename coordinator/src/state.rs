@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use millrace_core::cluster::{self, Cluster, CodecError};
+use millrace_core::cluster::{Cluster, Entry};
 use parking_lot::RwLock;
 
 use millrace_log::{EntryError, RestoreError, StateMachine};
@@ -27,9 +27,10 @@ impl StateMachine for Replicated {
     type State = Cluster;
 
     fn apply(&mut self, index: u64, command: &[u8]) -> Result<Vec<u8>, EntryError> {
-        let command = cluster::decode(command).map_err(|error| EntryError(foreign(&error)))?;
-        let answer = self.cluster.write().apply(index, &command);
-        Ok(cluster::encode_answer(&answer))
+        let entry = Entry::decode(command).map_err(|error| EntryError(foreign(&error)))?;
+        let mut cluster = self.cluster.write();
+        let answer = cluster.apply_entry(index, &entry);
+        Ok(cluster.encode_answer(&answer))
     }
 
     fn view(&self) -> Cluster {
@@ -52,13 +53,13 @@ impl StateMachine for Replicated {
 }
 
 /// What is in a log was whole when it was written, and its checksums are right: another version wrote it.
-fn foreign(error: &CodecError) -> String {
+fn foreign(error: &impl std::error::Error) -> String {
     format!("{error}; start the version of the coordinator that wrote it")
 }
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::cluster::{Answer, Command};
+    use millrace_core::cluster::{self, Answer, Command};
     use millrace_core::identity::TenantKey;
 
     use super::*;

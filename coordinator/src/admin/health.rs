@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use data_encoding::HEXLOWER;
 use millrace_core::message::ModelIdentity;
-use millrace_net::pki::ALPN;
+use millrace_net::negotiate;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
@@ -69,7 +69,7 @@ impl Admin {
         let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         json!({
             "version": env!("CARGO_PKG_VERSION"),
-            "protocol": String::from_utf8_lossy(ALPN),
+            "protocol": negotiate::version_max().ok().map(negotiate::alpn),
             "wall_ms": wall.as_millis() as u64,
             "model": model(self.dispatcher.model()),
             "snapshot_index": raft.snapshot_index,

@@ -134,7 +134,7 @@ impl Admin {
             return self.changed(&change).await;
         }
         self.proposer.cluster.read().may_change(&change).map_err(|reason| Refused::ForGood(format!("conflict: {reason}")))?;
-        let command = cluster::encode(&Command::Members(change.clone()));
+        let command = self.proposer.cluster.read().encode_command(&Command::Members(change.clone()));
         let asked = self.proposer.raft.change(raft_change(&change), status.members_index, command);
         let answer = match tokio::time::timeout(COMMIT_WAIT_MAX, asked).await {
             Ok(Ok(answer)) => answer,

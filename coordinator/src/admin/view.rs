@@ -95,6 +95,7 @@ impl Admin {
         json!({
             "cluster": self.config.args.cluster,
             "model": self.dispatcher.model().name,
+            "cluster_version": self.proposer.cluster.read().version().number(),
             "answered_by": self.config.args.name,
             "leader": leader.map(|leader| leader["name"].clone()),
             "unknown": unknown,

@@ -125,7 +125,7 @@ impl Links {
             return link.drain(LAST_WORD_WAIT_MAX, &why).await;
         }
         let replicas = self.proposer.replicas.clone();
-        let attached = Attached(replicas.attach(id, outbox(&link)), id, replicas.clone());
+        let attached = Attached(replicas.attach(id, link.version(), outbox(&link)), id, replicas.clone());
         info!(replica = %id, "replica linked");
         while let Some(message) = receiver.recv().await {
             // An expelled replica is not heard, whatever it goes on saying.

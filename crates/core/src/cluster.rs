@@ -1,6 +1,6 @@
 //! The cluster as the log describes it: who its nodes are, which incarnation of each may speak, until when, and what they hold.
 //!
-//! [`Cluster::apply`] is the only mutator and is deterministic: replicas that applied the same entries are equal to the byte
+//! [`Cluster::apply_entry`] is the only mutator and is deterministic: replicas that applied the same entries are equal to the byte
 //! ([`Cluster::snapshot`]). Time is *log time*: it moves only as [`Command::Renew`] entries say, so no replica's clock decides.
 //! Not decided here: whether a join under the name of a live process is proposed at all, and how busy nodes are (heartbeats stay
 //! out of the log).
@@ -9,13 +9,16 @@ mod apply;
 mod audit;
 mod codec;
 mod command;
+mod entry;
 mod members;
 mod policy;
 mod refound;
+mod tags;
 
 pub use audit::{Audit, Checksum};
 pub use codec::{COMMAND_BYTES_MAX, CodecError, DELTAS_OPS_MAX, decode, decode_answer, encode, encode_answer};
 pub use command::{Answer, Command, DeltaVerdict, DigestVerdict, Node, NodeState, ReplicaInfo, SnapshotVerdict};
+pub use entry::{Entry, UnreadableEntry};
 pub use members::{Estranged, Member, MemberChange, REPLICA_NUMBERS_MAX};
 pub use policy::{
     API_KEYS_MAX, ApiKeyDigest, Change, Config, Kind, Limits, LimitsChange, PIN_BLOCKS_MAX, PINNED_BLOCKS_MAX, PINS_MAX, Pin,
@@ -31,6 +34,7 @@ use crate::identity::TenantKey;
 use crate::ids::{BlockHash, Epoch, NodeId, ReplicaId};
 use crate::message::{ModelIdentity, Peer};
 use crate::planted::{Bug, planted};
+use crate::version::Version;
 
 /// Log time that a node may live without a renewal, microseconds.
 pub const LEASE_US: u64 = 6_000_000;
@@ -61,6 +65,7 @@ struct Assembly {
 /// The replicated state.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
+    version: Version,
     applied: u64,
     now_us: u64,
     last_epoch: Epoch,

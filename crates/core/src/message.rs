@@ -1,4 +1,4 @@
-//! Every message of the cluster, as data. Framing and transport are `millrace-node`'s; who may send which is [`Message::may_send`].
+//! Every message of the cluster, as data. Framing and transport are `millrace-net`'s; who may send which is [`Message::may_send`].
 //!
 //! Three links exist. *node to coordinator*: each node keeps one to every replica (join, heartbeats, deltas up; tickets down; tokens up).
 //! *coordinator to coordinator*: raft and forwarded commands. *prefill to decode*: one hand-over at a time is a few messages here,
@@ -9,6 +9,7 @@
 mod cached;
 mod member;
 mod request;
+mod tags;
 mod upkeep;
 
 pub use cached::*;
@@ -25,7 +26,7 @@ use crate::ids::{AttemptId, Epoch, Generation, NodeId};
 /// Bytes of a reason or a detail that are read; the rest is cut off. Whoever gets one may pass it on with words of its own.
 pub const TEXT_MAX: usize = 4096;
 
-/// A control frame. The variant order is the wire format: append only, and raise the protocol version for any other change.
+/// A control frame. Frozen, because protocol version 2 archives the whole enum: new kinds extend it ([`crate::kinds`]).
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub enum Message {
     /// First on every link, both ways.

@@ -47,6 +47,7 @@ pub(super) const MEMBERS: &[Column] = &[
     column("LAG", "lag"),
     wide("REQUESTS", "requests"),
     wide("VERSION", "version"),
+    wide("PROTOCOL", "protocol"),
     wide("FAILURE", "failure").by(failure),
 ];
 

@@ -9,12 +9,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use millrace_core::message::Role;
+use millrace_core::version::Version;
 use parking_lot::{Mutex, RwLock};
 use quinn::VarInt;
 use rustls::pki_types::CertificateDer;
 
 use crate::lane::LanePort;
-use crate::pki::{ALPN, Identity, Leaf, PeerIdentity, PkiError, TLS_NAME};
+use crate::negotiate;
+use crate::pki::{Identity, Leaf, PeerIdentity, PkiError, TLS_NAME};
 use crate::socket::CappedSocket;
 use crate::transport::{Both, DATAGRAM_MAX, Traffic};
 
@@ -152,6 +154,7 @@ pub struct Connection {
     pub peer: Arc<PeerIdentity>,
     /// Where the KV beside it goes; `None` for those who have none.
     pub(crate) lane_port: Option<Arc<LanePort>>,
+    pub(crate) version: Version,
 }
 
 impl Connection {
@@ -322,7 +325,9 @@ impl Endpoint {
             Ok(Err(e)) => return Err(ConnectError::Handshake { addr, reason: explain(&e) }),
         };
         let peer = Arc::new(who(&quic).map_err(|source| ConnectError::Certificate { addr, source })?);
-        let connection = Connection { quic, peer, lane_port: self.lane_port.clone() };
+        let unversioned = || ConnectError::Handshake { addr, reason: "no protocol version was negotiated".into() };
+        let version = negotiate::chosen(&quic).ok_or_else(unversioned)?;
+        let connection = Connection { quic, peer, lane_port: self.lane_port.clone(), version };
         expect(&connection, "cluster", &connection.peer.cluster, &self.me.cluster)?;
         Ok(connection)
     }
@@ -391,7 +396,6 @@ pub(crate) fn explain(error: &quinn::ConnectionError) -> String {
     // (an authority of the same name, another key). 120 is no_application_protocol.
     let outdated = |code: u64| code == 0x12d;
     let foreign = |code: u64| matches!(code, 0x130 | 0x133);
-    let speaks = String::from_utf8_lossy(ALPN);
     let text = match error {
         // Without the error's own words, which name the time of the look: whoever dials again and again says the same once.
         quinn::ConnectionError::TransportError(e) if outdated(e.code.into()) => {
@@ -407,7 +411,8 @@ pub(crate) fn explain(error: &quinn::ConnectionError) -> String {
             format!("our certificate is signed by another authority than the peer's ca.pem ({error})")
         }
         quinn::ConnectionError::ConnectionClosed(e) if u64::from(e.error_code) == 0x178 => {
-            format!("the peer speaks another protocol than our {speaks} ({error})")
+            let [min, max] = [Version::MIN, negotiate::version_max().unwrap_or(Version::MAX)].map(negotiate::alpn);
+            format!("the peer speaks another protocol than our {min} to {max}; upgrade one version at a time ({error})")
         }
         other => other.to_string(),
     };

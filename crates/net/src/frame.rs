@@ -1,25 +1,30 @@
 //! Bytes to messages and back. Every frame is a fixed preamble and one rkyv archive.
 //!
 //! ```text
-//! 0  magic u32   4  version u8   5  kind u8   6  zero u16   8  archive_len u32   12  zero u32   16  archive ...
+//! 0  magic u32   4  version u8   5  kind u8   6  zero u16   8  archive_len u32   12  tag u32   16  archive ...
 //! ```
+//! The tag names the kind of a message in frame version 3, and is zero in version 2.
 //! All little-endian; 16 bytes, so that an archive written behind it stays aligned. The decoder is pure, believes nothing
 //! (checked access only) and keeps at most what has arrived, up to a named bound. QUIC's encryption guards the bytes on the wire,
 //! so there is no checksum. What a message means, and who may send it, is not decided here.
 
 use bytes::{Buf, Bytes};
+use millrace_core::kinds::{Kinds, Tag};
 use millrace_core::message::{
     AttemptFailed, CellsHeader, DELTA_OPS_MAX, Message, ModelIdentity, REPLICAS_TOLD_MAX, SNAPSHOT_PAGE_MAX, TEXT_MAX, TOKENS_MAX,
     Ticket,
 };
+use millrace_core::version::Version;
 use quinn::RecvStream;
 use rkyv::rancor;
 use rkyv::util::AlignedVec;
 
 /// `MLRC`, first on every frame.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"MLRC");
-/// The format of preamble and archives; raised with every change that is not an appended message.
+/// Frames without a tag: KV stream headers, and messages at protocol version 2.
 pub const VERSION: u8 = 2;
+/// Frames with a [`Tag`] and an archive of that kind: messages from protocol version 3.
+const TAGGED_VERSION: u8 = 3;
 /// Bytes before the archive.
 pub const PREAMBLE_BYTES: usize = 16;
 /// Archive bytes of one message.
@@ -76,13 +81,38 @@ pub enum FrameError {
     Read(#[from] quinn::ReadError),
 }
 
-/// One message as a frame.
+/// One message as a frame of protocol version 2; see [`encode_at`].
 ///
 /// # Errors
 /// [`FrameError::Bound`] when the message breaks the protocol's bounds: the peer would close the link.
 pub fn encode(message: &Message) -> Result<Bytes, FrameError> {
     check_bounds(message)?;
     let frame = rkyv::api::high::to_bytes_in::<_, rancor::Error>(message, blank()).map_err(archive)?;
+    sealed(frame, FrameKind::Message)
+}
+
+/// Encodes a message for a link that negotiated `version`.
+///
+/// # Errors
+/// As [`encode`].
+pub fn encode_at(version: Version, message: &Message) -> Result<Bytes, FrameError> {
+    if version < Version::V3 {
+        return encode(message);
+    }
+    check_bounds(message)?;
+    encode_kind(version, message)
+}
+
+/// Encodes a tagged frame for a link that negotiated `version`, which is 3 or later.
+///
+/// # Errors
+/// The kind is newer than `version`, or the frame is too large.
+pub fn encode_kind(version: Version, message: &impl Kinds) -> Result<Bytes, FrameError> {
+    message.allowed_at(version).map_err(archive)?;
+    let mut frame = blank();
+    let tag = message.write(&mut frame);
+    frame[4] = TAGGED_VERSION;
+    frame[12..16].copy_from_slice(&tag.to_bytes());
     sealed(frame, FrameKind::Message)
 }
 
@@ -98,6 +128,7 @@ pub fn encode_cells_header(header: &CellsHeader) -> Result<Bytes, FrameError> {
 fn blank() -> AlignedVec<16> {
     let mut frame = AlignedVec::with_capacity(256);
     frame.resize(PREAMBLE_BYTES, 0);
+    frame[4] = VERSION;
     frame
 }
 
@@ -105,13 +136,12 @@ fn sealed(mut frame: AlignedVec<16>, kind: FrameKind) -> Result<Bytes, FrameErro
     let len = frame.len() - PREAMBLE_BYTES;
     bound("bytes of archive", len, kind.archive_max())?;
     frame[0..4].copy_from_slice(&MAGIC.to_le_bytes());
-    frame[4] = VERSION;
     frame[5] = kind as u8;
     frame[8..12].copy_from_slice(&(len as u32).to_le_bytes());
     Ok(Bytes::from_owner(frame))
 }
 
-fn archive(error: rancor::Error) -> FrameError {
+fn archive(error: impl std::error::Error) -> FrameError {
     FrameError::Archive(error.to_string())
 }
 
@@ -123,13 +153,14 @@ fn parse_preamble(head: &[u8; PREAMBLE_BYTES], kind: FrameKind) -> Result<usize,
     if word(0) != MAGIC {
         return wrong(format!("bad magic {:#010x}", word(0)));
     }
-    if head[4] != VERSION {
-        return wrong(format!("frame version {}, not {VERSION}", head[4]));
+    let tagged = head[4] == TAGGED_VERSION && kind == FrameKind::Message;
+    if head[4] != VERSION && !tagged {
+        return wrong(format!("frame version {} is not supported", head[4]));
     }
     if head[5] != kind as u8 {
         return wrong(format!("frame kind {}, not {kind:?}", head[5]));
     }
-    if head[6..8] != [0; 2] || word(12) != 0 {
+    if head[6..8] != [0; 2] || (word(12) != 0 && !tagged) {
         return wrong("reserved bytes are not zero".into());
     }
     bound("bytes of archive", len, kind.archive_max())?;
@@ -189,12 +220,26 @@ impl Assembler {
     /// # Errors
     /// [`FrameError::Archive`] and [`FrameError::Bound`].
     pub fn take_message(&mut self) -> Result<Message, FrameError> {
-        let message = rkyv::from_bytes::<Message, rancor::Error>(&self.archive).map_err(archive);
+        let message = match self.head[4] {
+            TAGGED_VERSION => self.take_kind(),
+            _ => rkyv::from_bytes::<Message, rancor::Error>(&self.archive).map_err(archive),
+        };
         self.reset();
         let mut message = message?;
         check_bounds(&message)?;
         cut_text(&mut message);
         Ok(message)
+    }
+
+    /// Reads a complete tagged frame as one of the kinds of `T`, and resets the assembler.
+    ///
+    /// # Errors
+    /// [`FrameError::Archive`] for an unknown tag or an invalid archive.
+    pub fn take_kind<T: Kinds>(&mut self) -> Result<T, FrameError> {
+        let [.., a, b, c, d] = self.head;
+        let message = T::read(Tag::from_bytes([a, b, c, d]), &self.archive).map_err(archive);
+        self.reset();
+        message
     }
 
     /// The whole frame as the header of a KV stream; readies the assembler for the next.

@@ -14,6 +14,7 @@ pub mod endpoint;
 pub mod frame;
 pub mod lane;
 pub mod link;
+pub mod negotiate;
 pub mod pki;
 pub mod renew;
 pub mod shutdown;

@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use millrace_core::message::{Hello, Message, Role};
+use millrace_core::version::Version;
 use quinn::{ConnectionError, RecvStream, SendStream};
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio::time::timeout;
 
 use crate::endpoint::{CloseCode, ConnectError, Connection, Endpoint, Target, explain};
-use crate::frame::{FrameError, FrameReader, encode};
+use crate::frame::{FrameError, FrameReader, encode_at};
 use crate::lane::{Arriving, Lane, Lanes};
 use crate::pki::{Leaf, PeerIdentity};
 use crate::shutdown::Shutdown;
@@ -211,7 +212,7 @@ impl Link {
         if let Some(closed) = self.is_closed() {
             return Err(closed);
         }
-        let frame = match encode(message) {
+        let frame = match encode_at(self.version(), message) {
             Ok(frame) => frame,
             Err(e) => return Err(self.end(ClosedKind::Protocol, CloseCode::BadFrame, format!("cannot send: {e}"))),
         };
@@ -224,6 +225,12 @@ impl Link {
             }
             Err(TrySendError::Closed(_)) => Err(LinkClosed { kind: ClosedKind::Local, reason: "it is being closed".into() }),
         }
+    }
+
+    /// The negotiated protocol version: the newest that both peers offer.
+    #[must_use]
+    pub fn version(&self) -> Version {
+        self.0.connection.version
     }
 
     /// Who is at the other end, by its certificate.
@@ -416,7 +423,7 @@ async fn greet(connection: &Connection, ours: &Hello, dialed: bool) -> Result<(S
 }
 
 async fn say(connection: &Connection, stream: &mut SendStream, message: &Message) -> Result<(), LinkError> {
-    let frame = encode(message).map_err(|e| protocol(connection, &e.to_string()))?;
+    let frame = encode_at(connection.version, message).map_err(|e| protocol(connection, &e.to_string()))?;
     stream.write_chunk(frame).await.map_err(|e| match e {
         quinn::WriteError::ConnectionLost(error) => lost(connection, &error),
         other => protocol(connection, &other.to_string()),

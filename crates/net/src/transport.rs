@@ -11,6 +11,7 @@ use quinn::TransportConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 
 use crate::endpoint::EndpointConfig;
+use crate::negotiate;
 use crate::pki::{ALPN, Identity, KV_ALPN, PkiError};
 
 /// UDP payload of the largest datagram unless set otherwise: a 9,000-byte Ethernet frame less IPv6 and UDP headers.
@@ -74,11 +75,16 @@ impl Settings {
     fn new(identity: &Identity, transport: TransportConfig, traffic: Traffic) -> Result<Self, PkiError> {
         let transport = Arc::new(transport);
         let alpn = if traffic == Traffic::Kv { KV_ALPN } else { ALPN };
+        let (mut server_tls, mut client_tls) = (identity.server_tls(alpn)?, identity.client_tls(alpn)?);
+        if traffic == Traffic::Control {
+            server_tls.alpn_protocols = negotiate::offer(negotiate::version_max().map_err(PkiError::Tls)?);
+            client_tls.alpn_protocols.clone_from(&server_tls.alpn_protocols);
+        }
         let tls = |e: quinn::crypto::rustls::NoInitialCipherSuite| PkiError::Tls(e.to_string());
-        let crypto = QuicServerConfig::try_from(identity.server_tls(alpn)?).map_err(tls)?;
+        let crypto = QuicServerConfig::try_from(server_tls).map_err(tls)?;
         let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
         server.transport_config(Arc::clone(&transport)).migration(false);
-        let crypto = QuicClientConfig::try_from(identity.client_tls(alpn)?).map_err(tls)?;
+        let crypto = QuicClientConfig::try_from(client_tls).map_err(tls)?;
         let mut client = quinn::ClientConfig::new(Arc::new(crypto));
         client.transport_config(transport);
         Ok(Self { client, server: Arc::new(server) })

@@ -14,12 +14,16 @@ use super::policy::PolicyImage;
 use super::{Answer, Assembly, Audit, Cluster, Command, Member, NODES_MAX, Node, Policy, ReplicaInfo};
 use crate::holders::{Drift, Held, Holders, HoldersError};
 use crate::ids::{Epoch, NodeId, ReplicaId};
+use crate::kinds::{Kinds, Tag};
 use crate::message::{DELTA_OPS_MAX, ModelIdentity, SNAPSHOT_PAGE_MAX};
+use crate::version::Version;
 
-/// Version of the formats of commands and answers. A reader refuses any other.
+/// Format of commands and answers at cluster version 2: an archive of the whole enum.
 const VERSION: u8 = 4;
-/// Version of the format of snapshots.
-const SNAPSHOT_VERSION: u8 = 5;
+/// Their format from cluster version 3: a [`Tag`], then an archive of that kind.
+pub(super) const TAGGED_VERSION: u8 = 5;
+/// A snapshot's format is its cluster version plus this, so a release refuses the state of a version that it does not support.
+const SNAPSHOT_OFFSET: u8 = 3;
 /// Bytes of one encoded command; a longer one is refused unread.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 /// Block operations in all deltas of one command: what a leader may fold into one entry.
@@ -29,7 +33,10 @@ pub const DELTAS_OPS_MAX: usize = 1 << 16;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// The first byte names another format.
-    #[error("format {}, where this program reads {VERSION} in the log and {SNAPSHOT_VERSION} in snapshots", .got.unwrap_or(0))]
+    #[error(
+        "format {}, where this program reads {VERSION} to {TAGGED_VERSION} in the log and {} to {} in snapshots",
+        .got.unwrap_or(0), snapshot_format(Version::MIN), snapshot_format(Version::MAX)
+    )]
     Version {
         /// The byte; `None` when there are no bytes.
         got: Option<u8>,
@@ -55,7 +62,7 @@ pub enum CodecError {
     Inconsistent(&'static str),
 }
 
-/// The bytes of a command.
+/// The bytes of a command at cluster version 2; see [`Cluster::encode_command`].
 #[must_use]
 pub fn encode(command: &Command) -> Vec<u8> {
     to_bytes(command)
@@ -68,7 +75,12 @@ pub fn encode(command: &Command) -> Vec<u8> {
 pub fn decode(bytes: &[u8]) -> Result<Command, CodecError> {
     within("bytes", bytes.len(), COMMAND_BYTES_MAX)?;
     let command = from_bytes(bytes)?;
-    match &command {
+    check_bounds(&command)?;
+    Ok(command)
+}
+
+pub(super) fn check_bounds(command: &Command) -> Result<(), CodecError> {
+    match command {
         Command::Renew { nodes, .. } => within("nodes", nodes.len(), NODES_MAX)?,
         Command::Deltas(deltas) => {
             deltas.iter().try_for_each(|delta| within("operations in a delta", delta.ops.len(), DELTA_OPS_MAX))?;
@@ -78,10 +90,10 @@ pub fn decode(bytes: &[u8]) -> Result<Command, CodecError> {
         Command::Digests(digests) => within("digests", digests.len(), NODES_MAX)?,
         _ => {}
     }
-    Ok(command)
+    Ok(())
 }
 
-/// The bytes of an answer, for the replica that forwarded the command.
+/// The bytes of an answer at cluster version 2, for the replica that forwarded the command.
 #[must_use]
 pub fn encode_answer(answer: &Answer) -> Vec<u8> {
     to_bytes(answer)
@@ -118,15 +130,41 @@ where
     rkyv::to_bytes::<Error>(value).expect("bounded far below rkyv's 2 GiB, and memory is all it needs")
 }
 
+pub(super) fn tagged(value: &impl Kinds) -> Vec<u8> {
+    let mut archive = AlignedVec::new();
+    let tag = value.write(&mut archive);
+    [&[TAGGED_VERSION][..], &tag.to_bytes(), &archive].concat()
+}
+
+pub(super) fn split_tagged(bytes: &[u8]) -> Result<(Tag, AlignedVec), CodecError> {
+    within("bytes", bytes.len(), COMMAND_BYTES_MAX)?;
+    let ([_, tag @ ..], archive) = bytes.split_first_chunk::<5>().ok_or(CodecError::Malformed)?;
+    Ok((Tag::from_bytes(*tag), aligned(archive)))
+}
+
+fn aligned(archive: &[u8]) -> AlignedVec {
+    let mut aligned = AlignedVec::with_capacity(archive.len());
+    aligned.extend_from_slice(archive);
+    aligned
+}
+
+const fn snapshot_format(version: Version) -> u8 {
+    version.number() + SNAPSHOT_OFFSET
+}
+
 fn from_bytes<T>(bytes: &[u8]) -> Result<T, CodecError>
 where
-    T: Archive,
+    T: Archive + Kinds,
     T::Archived: for<'a> CheckBytes<HighValidator<'a, Error>> + Deserialize<T, HighDeserializer<Error>>,
 {
-    let Some((&VERSION, archive)) = bytes.split_first() else {
-        return Err(CodecError::Version { got: bytes.first().copied() });
-    };
-    from_archive(archive)
+    match bytes {
+        [VERSION, archive @ ..] => from_archive(archive),
+        [TAGGED_VERSION, ..] => {
+            let (tag, archive) = split_tagged(bytes)?;
+            T::read(tag, &archive).map_err(|_| CodecError::Malformed)
+        }
+        _ => Err(CodecError::Version { got: bytes.first().copied() }),
+    }
 }
 
 fn from_archive<T>(archive: &[u8]) -> Result<T, CodecError>
@@ -134,9 +172,7 @@ where
     T: Archive,
     T::Archived: for<'a> CheckBytes<HighValidator<'a, Error>> + Deserialize<T, HighDeserializer<Error>>,
 {
-    let mut aligned = AlignedVec::<16>::with_capacity(archive.len());
-    aligned.extend_from_slice(archive);
-    rkyv::from_bytes::<T, Error>(&aligned).map_err(|_| CodecError::Malformed)
+    rkyv::from_bytes::<T, Error>(&aligned(archive)).map_err(|_| CodecError::Malformed)
 }
 
 /// The state as it is written: sorted lists, nothing that can be derived.
@@ -171,7 +207,7 @@ impl Cluster {
     pub fn snapshot_pieces(&self) -> impl Iterator<Item = Vec<u8>> {
         let head = archive(&self.image());
         let mut first = Vec::with_capacity(5 + head.len());
-        first.push(SNAPSHOT_VERSION);
+        first.push(snapshot_format(self.version));
         first.extend_from_slice(&(head.len() as u32).to_le_bytes());
         first.extend_from_slice(&head);
         core::iter::once(first).chain(self.holders.pieces())
@@ -200,13 +236,14 @@ impl Cluster {
     /// # Errors
     /// When the bytes are not a snapshot, or of a state that no log leads to.
     pub fn restore(bytes: &[u8]) -> Result<Self, CodecError> {
-        let (head, blocks) = split_snapshot(bytes)?;
+        let (version, head, blocks) = split_snapshot(bytes)?;
         let image: Image = from_archive(head)?;
         let listed = [image.nodes.len(), image.replicas.len(), image.assemblies.len()];
         let listed_members = (image.members.len(), image.removed.len());
         let mut holders = Holders::default();
         holders.read((image.drift, &image.holders), blocks)?;
         let cluster = Self {
+            version,
             applied: image.applied,
             now_us: image.now_us,
             last_epoch: image.last_epoch,
@@ -231,13 +268,13 @@ impl Cluster {
     }
 }
 
-/// The archive of a snapshot and the blocks after it.
-fn split_snapshot(bytes: &[u8]) -> Result<(&[u8], &[u8]), CodecError> {
-    let Some((&SNAPSHOT_VERSION, rest)) = bytes.split_first() else {
-        return Err(CodecError::Version { got: bytes.first().copied() });
-    };
-    let (len, rest) = rest.split_first_chunk().ok_or(CodecError::Malformed)?;
-    rest.split_at_checked(u32::from_le_bytes(*len) as usize).ok_or(CodecError::Malformed)
+/// The cluster version of a snapshot, its archive and the blocks after it.
+fn split_snapshot(bytes: &[u8]) -> Result<(Version, &[u8], &[u8]), CodecError> {
+    let got = bytes.first().copied();
+    let version = got.and_then(|format| Version::new(format.checked_sub(SNAPSHOT_OFFSET)?)).ok_or(CodecError::Version { got })?;
+    let (len, rest) = bytes[1..].split_first_chunk().ok_or(CodecError::Malformed)?;
+    let (head, blocks) = rest.split_at_checked(u32::from_le_bytes(*len) as usize).ok_or(CodecError::Malformed)?;
+    Ok((version, head, blocks))
 }
 
 #[cfg(test)]
@@ -292,7 +329,7 @@ mod tests {
         let bytes = |image: &Image| {
             let head = archive(image);
             let head_len = (head.len() as u32).to_le_bytes();
-            [&[SNAPSHOT_VERSION][..], &head_len, &head, &block, &[1, 0], &[0, 0]].concat()
+            [&[snapshot_format(Version::V2)][..], &head_len, &head, &block, &[1, 0], &[0, 0]].concat()
         };
         let whole = bytes(&image(vec![node("x")], vec![held()]));
         let cluster = Cluster::restore(&whole).unwrap();

@@ -1,5 +1,5 @@
-//! What the log may say, and what the state machine answers. The variant order is the log's format: append only, and raise the
-//! codec's version for any other change.
+//! What the log may say, and what the state machine answers. These types are frozen, because log format 4 archives whole
+//! enums. New commands go in [`super::Entry`].
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -22,7 +22,7 @@ use super::{Answer, TENANTS_MAX};
 use crate::identity::TenantKey;
 use crate::ids::BlockHash;
 
-/// A change of policy, as an entry of the log. Append variants only.
+/// A change of policy, as an entry of the log. Frozen: new commands go in [`super::Entry`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub enum PolicyCommand {
     /// Changes settings, all or none. Answers [`PolicyAnswer::Config`].

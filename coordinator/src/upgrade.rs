@@ -1,0 +1,37 @@
+//! The leader's task that raises the cluster version. The rule is [`millrace_core::cluster::Cluster::next_version`].
+
+use std::time::Duration;
+
+use millrace_core::ids::ReplicaId;
+use millrace_core::version::Version;
+use millrace_log::Role;
+use millrace_net::shutdown::Shutdown;
+use tokio::time::{sleep, timeout};
+
+use crate::propose::{COMMIT_WAIT_MAX, Proposer};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Runs until the cluster version reaches `own`, the newest that this process offers, or until shutdown.
+pub async fn run(proposer: Proposer, own: Version, shutdown: Shutdown) {
+    while proposer.cluster.read().version() < own && !shutdown.has_begun() {
+        if let Some(entry) = next_entry(&proposer, own)
+            && let Ok(Ok(_)) = timeout(COMMIT_WAIT_MAX, proposer.raft.propose(entry)).await
+        {
+            tracing::info!(version = %proposer.cluster.read().version(), "cluster version raised");
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn next_entry(proposer: &Proposer, own: Version) -> Option<Vec<u8>> {
+    let status = proposer.raft.status();
+    if status.role != Role::Leader {
+        return None;
+    }
+    let members = [&status.members.voters, &status.members.outgoing, &status.members.learners].into_iter().flatten();
+    let version = |&id: &u64| if id == status.id { Some(own) } else { proposer.replicas.version(ReplicaId(id)) };
+    let versions: Vec<_> = members.map(version).collect();
+    let cluster = proposer.cluster.read();
+    cluster.encode_entry(&cluster.next_version(versions)?).ok()
+}

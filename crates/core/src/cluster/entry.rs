@@ -1,0 +1,113 @@
+//! Log entries, and the replicated cluster version that decides which of them may be written and in which format.
+//!
+//! The version only rises, and only when every coordinator supports the new one. Until then the log and its snapshots stay
+//! readable by the older release.
+
+use alloc::vec::Vec;
+
+use super::codec::{self, TAGGED_VERSION};
+use super::{Answer, Cluster, CodecError, Command};
+use crate::kinds::{KindError, Kinds, TooNew};
+use crate::version::Version;
+
+/// One entry of the replicated log.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum Entry {
+    /// A command that every version knows.
+    Command(Command),
+    /// Raises the cluster version. A lower number changes nothing.
+    RaiseVersion {
+        /// The new version's number.
+        to: u8,
+    },
+}
+
+/// Why an entry cannot be read. A replica stops at a committed entry that it cannot read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum UnreadableEntry {
+    /// The format is unknown, or a limit is exceeded.
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+    /// The kind is unknown, or its archive is invalid.
+    #[error(transparent)]
+    Kind(#[from] KindError),
+    /// The entry sets a version that this build does not support.
+    #[error("the cluster version is {0}, but this release supports {min} to {max}", min = Version::MIN, max = Version::MAX)]
+    Version(u8),
+}
+
+impl Entry {
+    /// Validates and reads an entry of any supported format.
+    ///
+    /// # Errors
+    /// [`UnreadableEntry`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, UnreadableEntry> {
+        if bytes.first() != Some(&TAGGED_VERSION) {
+            return Ok(Self::Command(codec::decode(bytes)?));
+        }
+        let (tag, archive) = codec::split_tagged(bytes)?;
+        let entry = Self::read(tag, &archive)?;
+        match &entry {
+            Self::Command(command) => codec::check_bounds(command)?,
+            Self::RaiseVersion { to } => _ = Version::new(*to).ok_or(UnreadableEntry::Version(*to))?,
+        }
+        Ok(entry)
+    }
+}
+
+impl Cluster {
+    /// The cluster version, which every coordinator supported when it was set.
+    #[must_use]
+    pub const fn version(&self) -> Version {
+        self.version
+    }
+
+    /// The entry that raises the version as far as is safe, if any.
+    ///
+    /// `members` gives the newest version of each voter and learner. `None` stands for an unreachable one, which blocks the
+    /// upgrade because it may still run the older release.
+    pub fn next_version(&self, members: impl IntoIterator<Item = Option<Version>>) -> Option<Entry> {
+        let common = members.into_iter().min().flatten()?;
+        (common > self.version).then_some(Entry::RaiseVersion { to: common.number() })
+    }
+
+    /// Encodes a command in the format of the cluster version.
+    #[must_use]
+    pub fn encode_command(&self, command: &Command) -> Vec<u8> {
+        if self.version < Version::V3 { codec::encode(command) } else { codec::tagged(command) }
+    }
+
+    /// Encodes an answer in the format of the cluster version.
+    #[must_use]
+    pub fn encode_answer(&self, answer: &Answer) -> Vec<u8> {
+        if self.version < Version::V3 { codec::encode_answer(answer) } else { codec::tagged(answer) }
+    }
+
+    /// Encodes an entry for proposal.
+    ///
+    /// # Errors
+    /// [`TooNew`] until the cluster version has reached the one that introduced the entry's kind.
+    pub fn encode_entry(&self, entry: &Entry) -> Result<Vec<u8>, TooNew> {
+        entry.allowed_at(self.version)?;
+        Ok(match entry {
+            Entry::Command(command) => self.encode_command(command),
+            _ => codec::tagged(entry),
+        })
+    }
+
+    /// Applies the entry at `index`, under the rules of [`Self::apply`].
+    pub fn apply_entry(&mut self, index: u64, entry: &Entry) -> Answer {
+        match entry {
+            Entry::Command(command) => self.apply(index, command),
+            Entry::RaiseVersion { to } => self.apply_once(index, |cluster| cluster.raise_version(*to)),
+        }
+    }
+
+    fn raise_version(&mut self, to: u8) -> Answer {
+        let Some(to) = Version::new(to) else { return Answer::Refused(alloc::format!("unsupported cluster version {to}")) };
+        self.version = self.version.max(to);
+        Answer::Done
+    }
+}
