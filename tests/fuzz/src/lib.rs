@@ -8,8 +8,12 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect"))]
 
 pub mod corpus;
+#[cfg(test)]
+mod formats;
 mod json;
 mod mutate;
+#[cfg(test)]
+mod released_paths;
 pub mod run;
 mod samples;
 pub mod targets;

@@ -1,16 +1,17 @@
 //! One valid example of each message, command and answer. A test reads the enums' source and names what is missing here.
 
 use millrace_core::cluster::{
-    Answer, ApiKeyDigest, Checksum, Cluster, Command, DeltaVerdict, DigestVerdict, Limits, LimitsChange, Member, MemberChange,
-    NodeState, PolicyCommand, ReplicaInfo, SnapshotVerdict,
+    Answer, ApiKeyDigest, Checksum, Cluster, Command, DeltaVerdict, DigestVerdict, Entry, Limits, LimitsChange, Member,
+    MemberChange, NodeState, PolicyCommand, ReplicaInfo, SnapshotVerdict,
 };
 use millrace_core::identity::{Owner, TenantKey};
 use millrace_core::ids::{AttemptId, BlockHash, Epoch, Generation, NodeId, ReplicaId, RequestId};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
 use millrace_core::message::*;
 use millrace_core::sampling::Sampling;
+use millrace_core::version::Version;
 
-fn attempt() -> AttemptId {
+pub fn attempt() -> AttemptId {
     AttemptId { request: RequestId(0x1234 << 64), attempt: 1 }
 }
 
@@ -185,6 +186,7 @@ pub fn commands() -> Vec<Command> {
         Command::Policy(PolicyCommand::DeleteTenant { name: "nobody".into() }),
         Command::Leave { node: NodeId(3), epoch: Epoch(3) },
         Command::Forget { node: NodeId(3) },
+        Command::Members(MemberChange::Replace { old: ReplicaId(3), new: ReplicaId(1) }),
     ]
 }
 
@@ -195,6 +197,19 @@ pub fn cluster() -> Cluster {
         cluster.apply(cluster.applied() + 1, &command);
     }
     cluster
+}
+
+/// [`cluster`] at a cluster version.
+pub fn cluster_at(version: Version) -> Cluster {
+    let mut cluster = cluster();
+    cluster.apply_entry(cluster.applied() + 1, &Entry::RaiseVersion { to: version.number() });
+    cluster
+}
+
+/// Each value encoded at each supported version.
+pub fn at_all_versions<T>(values: &[T], encode: impl Fn(&Cluster, &T) -> Vec<u8>) -> Vec<Vec<u8>> {
+    let clusters: Vec<Cluster> = Version::MAX.and_older().map(cluster_at).collect();
+    clusters.iter().flat_map(|cluster| values.iter().map(|value| encode(cluster, value))).collect()
 }
 
 /// Answers of each kind.

@@ -3,9 +3,10 @@
 use std::fs;
 
 use coordinator::saved::{self, Head, Writer};
-use millrace_core::cluster::{self, Cluster, Command};
+use millrace_core::cluster::{self, Cluster, Command, Entry};
 use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::Role;
+use millrace_core::version::Version;
 
 use super::{Parser, Target, mutate, same, times};
 use crate::mutate::Random;
@@ -14,10 +15,10 @@ use crate::samples;
 pub(super) const COMMAND: Target = Target {
     name: "command",
     what: "a command, forwarded by any replica, and what it does to the state",
-    examples: || samples::commands().iter().map(cluster::encode).collect(),
+    examples: || samples::at_all_versions(&samples::commands(), Cluster::encode_command),
     spoil: mutate::bytes,
     open: || {
-        let base = samples::cluster();
+        let base = samples::cluster_at(Version::MAX);
         Box::new(move |bytes| command(&base, bytes))
     },
     // A copy of the state is made for each input.
@@ -29,7 +30,7 @@ pub(super) const COMMAND: Target = Target {
 pub(super) const ANSWER: Target = Target {
     name: "answer",
     what: "the answer to a forwarded command, from the leader",
-    examples: || samples::answers().iter().map(cluster::encode_answer).collect(),
+    examples: || samples::at_all_versions(&samples::answers(), Cluster::encode_answer),
     spoil: mutate::bytes,
     open: || {
         Box::new(|bytes| {
@@ -66,10 +67,11 @@ pub(super) const SAVED: Target = Target {
 };
 
 fn command(base: &Cluster, bytes: &[u8]) -> Result<bool, String> {
-    let Ok(command) = cluster::decode(bytes) else { return Ok(false) };
-    same("a command", &cluster::decode(&cluster::encode(&command)).ok().as_ref(), &Some(&command))?;
+    let Ok(entry) = Entry::decode(bytes) else { return Ok(false) };
+    let encoded = base.encode_entry(&entry).map_err(|error| error.to_string())?;
+    same("an entry", &Entry::decode(&encoded).ok().as_ref(), &Some(&entry))?;
     let mut state = base.clone();
-    let answer = state.apply(base.applied() + 1, &command);
+    let answer = state.apply_entry(base.applied() + 1, &entry);
     state.check();
     same("an answer", &cluster::decode_answer(&cluster::encode_answer(&answer)).ok(), &Some(answer))?;
     carries_on(state)?;

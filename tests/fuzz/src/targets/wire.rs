@@ -9,7 +9,7 @@ use millrace_core::route::{Ask, CostModel, NodeView, Slo, View, cost, place};
 use millrace_core::transfer::gate::{Gate, Place};
 use millrace_core::transfer::recv::{Input, Receiver};
 use millrace_core::transfer::{Grid, Span};
-use millrace_node::frame::{Assembler, FrameKind, PREAMBLE_BYTES, encode, encode_cells_header};
+use millrace_node::frame::{Assembler, FrameKind, PREAMBLE_BYTES, encode, encode_at, encode_cells_header};
 use millrace_node::pki::{Authority, Leaf, PeerIdentity};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -21,7 +21,11 @@ use crate::samples;
 pub(super) const MESSAGE: Target = Target {
     name: "message",
     what: "a frame on a link, from any peer",
-    examples: || samples::messages().iter().map(|message| encode(message).expect("a valid message").to_vec()).collect(),
+    examples: || {
+        samples::at_all_versions(&samples::messages(), |at, message| {
+            encode_at(at.version(), message).expect("a valid message").to_vec()
+        })
+    },
     spoil: frame,
     open: || Box::new(message),
     // A list of short texts is 8 bytes each in the archive, and an allocation each in memory.
