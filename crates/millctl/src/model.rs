@@ -156,19 +156,16 @@ mod tests {
 
     use super::*;
 
-    /// The repository's own model, and the reference models where this machine has them.
-    fn shown_as(name: &str, kv_dtype: KvDtype) -> Option<Value> {
-        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let beside = repository.join("../shared/golden/tiny").join(name);
-        let path = if beside.is_dir() { beside } else { repository.join("tests/data").join(name) };
-        let checkpoint = Checkpoint::open(&path).ok()?;
+    fn shown_as(name: &str, kv_dtype: KvDtype) -> Value {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data").join(name);
+        let checkpoint = Checkpoint::open(&path).unwrap();
         let args = ShowArgs { model: path, block_tokens: 16, context: Some(100), kv_dtype, shape: Shape::default() };
         let shown = describe(&checkpoint.config, &args);
         assert_eq!(own(&shown)["block_bytes"], checkpoint.kv_layout(kv_dtype, 16).block_bytes(), "as nodes have it");
-        Some(shown)
+        shown
     }
 
-    fn shown(name: &str) -> Option<Value> {
+    fn shown(name: &str) -> Value {
         shown_as(name, KvDtype::F32)
     }
 
@@ -179,7 +176,7 @@ mod tests {
 
     #[test]
     fn bytes_of_grouped_queries() {
-        let shown = shown("tiny-llama-gqa-tied").unwrap();
+        let shown = shown("tiny-llama-gqa-tied");
         // 3 layers, 2 KV heads of 16, K and V, 4 bytes; 100 tokens are 7 blocks.
         let token = 3 * 2 * 16 * 2 * 4;
         let want = json!({"kind": "GQA", "own": true, "numbers": 64, "token_bytes": token, "block_bytes": 16 * token,
@@ -192,13 +189,12 @@ mod tests {
 
     #[test]
     fn bytes_of_eight_bits_and_their_scales() {
-        let shown = shown_as("tiny-llama-gqa-tied", KvDtype::Int8).unwrap();
+        let shown = shown_as("tiny-llama-gqa-tied", KvDtype::Int8);
         // 3 layers, 2 KV heads, K and V, 16 bytes and one scale.
         assert_eq!(own(&shown)["token_bytes"], 3 * 2 * 2 * (16 + 2));
         assert!(page(&shown).render(false, false).contains("KV in int8"));
-        if let Some(latent) = shown_as("tiny-deepseek-v3", KvDtype::Int8) {
-            assert_eq!(own(&latent)["token_bytes"], 3 * (40 + 2 * 2), "two groups");
-        }
+        let latent = shown_as("tiny-deepseek-v3", KvDtype::Int8);
+        assert_eq!(own(&latent)["token_bytes"], 3 * (40 + 2 * 2), "two groups");
     }
 
     #[test]
@@ -210,7 +206,7 @@ mod tests {
             ("tiny-gpt2", "MHA", 128),
         ];
         for (name, kind, numbers) in kinds {
-            let Some(shown) = shown(name) else { continue };
+            let shown = shown(name);
             let own = own(&shown);
             assert_eq!(
                 (&own["kind"], &own["numbers"], &own["token_bytes"]),
