@@ -52,10 +52,9 @@ demo: setup ## build the servers and millctl, run a whole cluster on this machin
 
 test: setup-test ## build the programs and run every test that is not marked as ignored
 	cd deploy && python3 -B -m unittest test_fetch
-	@# No test runs an example, so they are not built here; `make check` type-checks them.
+	@# --tests leaves out examples, which `make check` type-checks, and doctests, of which a layout test allows none.
 	cargo build --release --workspace --bins --tests
 	cargo test --release --workspace --tests --no-fail-fast
-	cargo test --release --workspace --doc --no-fail-fast
 
 test-vocabs: setup ## test GGUF tokenizers against llama.cpp's vocabularies (VOCABS=path/to/llama.cpp/models)
 	$(if $(VOCABS),,$(error set VOCABS to the models directory of a llama.cpp checkout))

@@ -216,17 +216,17 @@ fn an_ignored_test_needs_a_reason() {
     }
 }
 
-/// Manifests set `test = false` and `doctest = false` to save build time. Cargo would silently skip a test added to such a target.
+/// To save build time, binaries have `test = false` and `make test` runs no doctests. A test in either place would never run.
 #[test]
-fn targets_with_tests_turned_off_have_none() {
+fn no_test_is_where_it_would_not_run() {
     let (metadata, sources, root) = (metadata(), sources(), repository());
     for target in metadata.workspace_packages().iter().flat_map(|package| &package.targets) {
         let main = target.src_path.canonicalize().unwrap();
         let has_tests = std::fs::read_to_string(&main).unwrap().contains("#[cfg(test)]");
         assert!(target.test || !has_tests, "{} has tests: set `test = true`", main.display());
-        if target.is_lib() && !target.doctest {
+        if target.is_lib() {
             for (path, text) in sources.iter().filter(|(path, _)| root.join(path).starts_with(main.parent().unwrap())) {
-                assert!(!has_doctest(text), "{} has a doctest: remove `doctest = false`", path.display());
+                assert!(!has_doctest(text), "{} has a doctest: make it a unit test", path.display());
             }
         }
     }
