@@ -14,12 +14,12 @@ pub mod exposed;
 pub mod faults;
 pub mod handover;
 pub mod index;
-pub mod local;
 pub mod machine;
-pub mod millload;
 pub mod raft;
 pub mod rebuild;
 pub mod replicas;
 pub mod report;
 pub mod route;
 pub mod wire;
+
+pub use ::millload::{self, local};

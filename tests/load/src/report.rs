@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+pub use millload::figures::median;
+
 /// One figure.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Row {
@@ -16,19 +18,6 @@ impl Row {
     #[must_use]
     pub fn new(what: impl Into<String>, values: Vec<f64>) -> Self {
         Self { what: what.into(), values }
-    }
-}
-
-/// The middle value; of an even number, the mean of the two in the middle. NaN when there is none.
-#[must_use]
-pub fn median(values: &[f64]) -> f64 {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    let half = sorted.len() / 2;
-    match sorted.len() {
-        0 => f64::NAN,
-        n if n % 2 == 1 => sorted[half],
-        _ => (sorted[half - 1] + sorted[half]) / 2.0,
     }
 }
 

@@ -21,6 +21,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("millrace-proxy", &["millrace-net", "millrace-api"]),
     ("millctl", &["millrace-api", "millrace-checkpoint", "millrace-core", "millrace-log", "millrace-net", "millrace-proxy"]),
     ("millrace-log", &[]),
+    ("millload", &[]),
     ("millrace-model", &["millrace-core", "millrace-checkpoint", "millrace-kernels"]),
     ("millrace-node", &["millrace-core", "millrace-kernels", "millrace-net"]),
     ("prefill-node", &["millrace-core", "millrace-model", "millrace-node"]),
@@ -32,7 +33,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("millrace-e2e", TESTED),
     ("millrace-sim", TESTED),
     ("millrace-load", TESTED),
-    ("millrace-fuzz", &["millrace-core", "millrace-checkpoint", "millrace-node", "millrace-log", "coordinator", "millrace-load"]),
+    ("millrace-fuzz", &["millrace-core", "millrace-checkpoint", "millrace-node", "millrace-log", "coordinator", "millload"]),
 ];
 /// What the packages of tests may depend on: everything but LibTorch, which comes with the nodes.
 const TESTED: &[&str] = &[
@@ -44,6 +45,7 @@ const TESTED: &[&str] = &[
     "millrace-node",
     "millrace-control",
     "coordinator",
+    "millload",
 ];
 /// Members that have LibTorch; all others must build without it.
 const WITH_LIBTORCH: [&str; 3] = ["millrace-model", "prefill-node", "decode-node"];
@@ -169,6 +171,7 @@ const WALL_CLOCKS: &[(&str, &str)] = &[
     ("crates/millctl/src/certs/rotate.rs", "the same"),
     ("crates/millctl/src/dates.rs", "dates on the screen"),
     ("crates/millctl/src/running.rs", "which cluster of this user is the newest"),
+    ("crates/millload/src/command/execute.rs", "the start time of a load test"),
     ("crates/checkpoint/src/strftime.rs", "the date that a chat template asks for"),
     ("crates/net/src/pki.rs", "the validity of certificates"),
     ("crates/net/src/renew.rs", "the same"),

@@ -16,7 +16,7 @@ use super::network::{self, Cut};
 use super::plan::{Slo, millis};
 use super::record::{Outcome, Record};
 use super::summary::{About, good};
-use crate::report::median;
+use crate::figures::median;
 
 /// Steps of one timeline.
 pub const STEPS_MAX: usize = 64;

@@ -6,11 +6,11 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 
 use super::Verdict;
-use crate::millload::cache::reuse;
-use crate::millload::plan::Plan;
-use crate::millload::trace;
-use crate::millload::verify::verify;
-use crate::millload::workload::Workload;
+use crate::cache::reuse;
+use crate::plan::Plan;
+use crate::trace;
+use crate::verify::verify;
+use crate::workload::Workload;
 
 /// What to do.
 #[derive(Args, Debug)]

@@ -8,7 +8,7 @@ use super::record::Record;
 use super::report::Results;
 use super::report::text::{ms, percent};
 use super::summary::{About, Summary};
-use crate::report::median;
+use crate::figures::median;
 
 /// All rounds of one rule on one plan.
 #[derive(Clone, Debug)]

@@ -9,11 +9,11 @@ use clap::Args;
 
 use super::Verdict;
 use super::execute::{Once, SendArgs, execute};
-use crate::millload::plan::{Header, Plan};
-use crate::millload::report::html::{card, document_head};
-use crate::millload::report::svg::{Plot, Scale, Series};
-use crate::millload::report::text::{LATE, ms, percent};
-use crate::millload::search::{Point, Search};
+use crate::plan::{Header, Plan};
+use crate::report::html::{card, document_head};
+use crate::report::svg::{Plot, Scale, Series};
+use crate::report::text::{LATE, ms, percent};
+use crate::search::{Point, Search};
 
 /// What both have in common.
 #[derive(Args, Debug)]

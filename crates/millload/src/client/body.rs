@@ -10,8 +10,8 @@ use serde_json::json;
 
 use super::Answer;
 use super::pool::Target;
-use crate::millload::plan::{Answers, Plan, Planned, Role};
-use crate::millload::rng::{mix, prf};
+use crate::plan::{Answers, Plan, Planned, Role};
+use crate::rng::{mix, prf};
 
 /// Which API is asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -140,7 +140,7 @@ fn words(seed: u64, key: u64, count: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::millload::plan::tests::{header, planned};
+    use crate::plan::tests::{header, planned};
     use serde_json::Value;
 
     fn writer(api: Api) -> Writer {

@@ -8,11 +8,11 @@ use clap::Args;
 
 use super::Verdict;
 use super::execute::{Once, SendArgs, execute};
-use crate::millload::faults::{self, Site, Step};
-use crate::millload::golden::Compared;
-use crate::millload::plan::{Plan, Slo};
-use crate::millload::report::{Results, text};
-use crate::millload::summary::{Summary, Validity, summarise};
+use crate::faults::{self, Site, Step};
+use crate::golden::Compared;
+use crate::plan::{Plan, Slo};
+use crate::report::{Results, text};
+use crate::summary::{Summary, Validity, summarise};
 
 /// What to run.
 #[derive(Args, Debug)]

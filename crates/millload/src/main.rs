@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use millrace_load::millload::command::{Arguments, main as run};
+use millload::command::{Arguments, main as run};
 
 fn main() -> ExitCode {
     match run(&Arguments::parse()) {

@@ -8,12 +8,12 @@ use clap::Args;
 
 use super::Verdict;
 use super::execute::{Once, SendArgs, execute};
+use crate::experiment::{Ran, against, table, verdict};
 use crate::local::Local;
-use crate::millload::experiment::{Ran, against, table, verdict};
-use crate::millload::plan::Plan;
-use crate::millload::report::Results;
-use crate::millload::report::text::{LATE, ms, percent};
-use crate::millload::summary::Validity;
+use crate::plan::Plan;
+use crate::report::Results;
+use crate::report::text::{LATE, ms, percent};
+use crate::summary::Validity;
 
 /// What to try.
 #[derive(Args, Debug)]

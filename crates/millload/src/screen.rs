@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::live::{Live, Recent};
 use super::report::text::{ms, percent};
-use crate::report::median;
+use crate::figures::median;
 
 /// Between two drawings on a terminal.
 const REDRAW: Duration = Duration::from_millis(250);

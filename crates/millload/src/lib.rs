@@ -17,6 +17,7 @@ pub mod figures;
 pub mod golden;
 pub mod lengths;
 pub mod live;
+pub mod local;
 pub mod network;
 pub mod plan;
 pub mod record;

@@ -7,9 +7,9 @@ use anyhow::{Result, ensure};
 use clap::Args;
 
 use super::Verdict;
-use crate::millload::compare::{Better, Line, compare};
-use crate::millload::report::Results;
-use crate::millload::report::text::{ms, verdict};
+use crate::compare::{Better, Line, compare};
+use crate::report::Results;
+use crate::report::text::{ms, verdict};
 
 /// What to compare.
 #[derive(Args, Debug)]

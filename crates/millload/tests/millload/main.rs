@@ -7,15 +7,15 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use millrace_load::millload::client::body::{Api, Writer};
-use millrace_load::millload::client::pool::{IDLE_MAX, Target};
-use millrace_load::millload::live::Live;
-use millrace_load::millload::plan::Plan;
-use millrace_load::millload::record::{Outcome, Record};
-use millrace_load::millload::report::Results;
-use millrace_load::millload::run::{Options, Ran, Stop, run};
-use millrace_load::millload::server::{MODEL, Script, Server};
-use millrace_load::millload::workload::Workload;
+use millload::client::body::{Api, Writer};
+use millload::client::pool::{IDLE_MAX, Target};
+use millload::live::Live;
+use millload::plan::Plan;
+use millload::record::{Outcome, Record};
+use millload::report::Results;
+use millload::run::{Options, Ran, Stop, run};
+use millload::server::{MODEL, Script, Server};
+use millload::workload::Workload;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 

@@ -11,11 +11,11 @@ use tokio::net::TcpListener;
 
 use super::Verdict;
 use super::execute::{Once, SendArgs, execute};
-use crate::millload::plan::Plan;
-use crate::millload::report::text::ms;
-use crate::millload::server::{Script, Server};
-use crate::millload::summary::Summary;
-use crate::millload::workload::Workload;
+use crate::plan::Plan;
+use crate::report::text::ms;
+use crate::server::{Script, Server};
+use crate::summary::Summary;
+use crate::workload::Workload;
 
 /// What to serve.
 #[derive(Args, Debug)]
@@ -166,7 +166,7 @@ fn case(name: &str, script: &[&str], plan: &str, truths: &[Truth]) -> Result<boo
         holds &= off.abs() <= 0.01;
         println!("{name:<34}{figure:<20}{:>12}{:>12}{:>9.2} %", ms(*truth), ms(measured), off * 100.0);
     }
-    println!("{name:<34}{}", crate::millload::report::text::verdict(&results.summary));
+    println!("{name:<34}{}", crate::report::text::verdict(&results.summary));
     Ok(holds)
 }
 

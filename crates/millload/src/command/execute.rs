@@ -13,16 +13,16 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
-use crate::millload::client::body::{Api, Writer};
-use crate::millload::client::first_model;
-use crate::millload::client::pool::{IDLE_MAX, Target};
-use crate::millload::faults::{self, Site};
-use crate::millload::live::Live;
-use crate::millload::plan::{Plan, Slo};
-use crate::millload::report::Results;
-use crate::millload::run::{Options, Ran, Stop, run};
-use crate::millload::summary::{About, summarise};
-use crate::millload::{golden, screen};
+use crate::client::body::{Api, Writer};
+use crate::client::first_model;
+use crate::client::pool::{IDLE_MAX, Target};
+use crate::faults::{self, Site};
+use crate::live::Live;
+use crate::plan::{Plan, Slo};
+use crate::report::Results;
+use crate::run::{Options, Ran, Stop, run};
+use crate::summary::{About, summarise};
+use crate::{golden, screen};
 
 /// Longer than any run.
 const NEVER: Duration = Duration::from_secs(1 << 30);

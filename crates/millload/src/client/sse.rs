@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::millload::record::ServerTimes;
+use crate::record::ServerTimes;
 
 /// Bytes of one event; a longer one is malformed.
 pub const EVENT_BYTES_MAX: usize = 1 << 20;
