@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
+use millrace_files::table::{Names, Row, Table};
 
 use super::rng::{Draws, Stream};
 
@@ -57,8 +58,14 @@ pub struct Window {
     pub family: Family,
     /// The family's shape.
     pub shape: f64,
-    /// The family's scale, seconds.
+    /// The family's scale, seconds. Infinite in an idle window, which gets no requests.
     pub scale_s: f64,
+}
+
+impl Window {
+    fn is_busy(&self) -> bool {
+        self.scale_s != f64::INFINITY
+    }
 }
 
 /// A family of distributions.
@@ -78,7 +85,9 @@ impl Arrivals {
             Self::Constant { rate } => format!("constant, {rate}/s"),
             Self::Poisson { rate } => format!("Poisson, {rate}/s"),
             Self::Gamma { rate, cv } => format!("gamma, {rate}/s, CV {cv}"),
-            Self::Windows { windows, speed } => format!("{} windows, speed {speed}", windows.len()),
+            Self::Windows { windows, speed } => {
+                format!("{} windows, speed {speed}", windows.iter().filter(|w| w.is_busy()).count())
+            }
             Self::Times { at_ns, speed } => format!("{} recorded times, speed {speed}", at_ns.len()),
             Self::Closed { users } => format!("closed loop of {users} users"),
         }
@@ -129,17 +138,27 @@ fn cumulate(count: usize, gap_s: impl Fn(usize) -> f64) -> Vec<u64> {
 
 fn window_times(windows: &[Window], speed: f64, seed: u64, count: usize) -> Result<Vec<u64>> {
     positive("speed", speed)?;
-    ensure!(!windows.is_empty(), "no windows");
+    ensure!(windows.iter().any(Window::is_busy), "no windows with a rate above 0");
     windows
         .iter()
+        .filter(|w| w.is_busy())
         .try_for_each(|w| positive("a window's shape", w.shape).and_then(|()| positive("a window's scale", w.scale_s)))?;
     let spacing = windows.get(1).map_or(600.0, |second| second.start_s - windows[0].start_s);
-    let span_s = windows[windows.len() - 1].start_s - windows[0].start_s + spacing;
-    let (mut at_s, mut due) = (0.0, Vec::with_capacity(count));
+    // Gaps are sampled on a clock that stops during idle windows. Each busy window keeps the idle time before it.
+    let (mut busy, mut idle_s) = (Vec::new(), 0.0);
+    for (index, window) in windows.iter().enumerate() {
+        if window.is_busy() {
+            busy.push((Window { start_s: window.start_s - idle_s, ..*window }, idle_s));
+        } else {
+            idle_s += windows.get(index + 1).map_or(spacing, |next| next.start_s - window.start_s);
+        }
+    }
+    let span_s = windows[windows.len() - 1].start_s - windows[0].start_s + spacing - idle_s;
+    let (mut at_s, mut due) = (0.0_f64, Vec::with_capacity(count));
     for index in 0..count {
-        due.push((at_s / speed * 1e9) as u64);
         let place = windows[0].start_s + at_s % span_s;
-        let window = &windows[windows.partition_point(|w| w.start_s <= place).saturating_sub(1)];
+        let (window, idle_before_s) = busy[busy.partition_point(|(w, _)| w.start_s <= place).saturating_sub(1)];
+        due.push(((at_s + (at_s / span_s).floor() * idle_s + idle_before_s) / speed * 1e9) as u64);
         let mut draws = Draws::new(seed, Stream::Arrivals, index as u64);
         at_s += window.scale_s
             * match window.family {
@@ -174,29 +193,50 @@ pub fn spread(at_ns: &mut [u64]) {
     }
 }
 
-/// Reads the windows of a ServeGen client: start, requests a second, CV, family, shape, scale; no header.
+/// Columns of a ServeGen file. The digits are the header that pandas writes for unnamed columns.
+const COLUMNS: [Names<'_>; 6] = [
+    &["start", "start_s", "timestamp", "0"],
+    &["rate", "1"],
+    &["cv", "2"],
+    &["family", "3"],
+    &["shape", "4"],
+    &["scale", "scale_s", "5"],
+];
+
+/// Reads the windows of a ServeGen client: start, requests a second, CV, family, shape, scale; the header is optional.
 ///
 /// # Errors
 /// Names the line that is wrong.
 pub fn read_windows(path: &Path) -> Result<Vec<Window>> {
-    let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
-    let parse = |line: &str| {
-        let fields: Vec<&str> = line.split(',').map(str::trim).collect();
-        let [start, _, _, family, shape, scale] = fields[..] else { return None };
-        let family = match family {
-            "Gamma" => Family::Gamma,
-            "Weibull" => Family::Weibull,
-            _ => return None,
-        };
-        Some(Window { start_s: start.parse().ok()?, family, shape: shape.parse().ok()?, scale_s: scale.parse().ok()? })
-    };
-    // Windows without traffic have no family.
-    let busy = text.lines().enumerate().filter(|(_, line)| line.contains("Gamma") || line.contains("Weibull"));
-    let windows = busy.map(|(at, line)| parse(line).with_context(|| format!("{}: line {}: {line}", path.display(), at + 1)));
-    let windows: Vec<Window> = windows.collect::<Result<_>>()?;
-    ensure!(!windows.is_empty(), "{}: no windows (start,rate,CV,Gamma|Weibull,shape,scale)", path.display());
-    ensure!(windows.is_sorted_by(|a, b| a.start_s < b.start_s), "{}: windows are not in order", path.display());
+    let table = Table::open_positional(path, &COLUMNS)?;
+    let [start, rate, _, family, shape, scale] = COLUMNS.map(|names| table.column(names));
+    let columns @ [start, ..] = [start?, rate?, family?, shape?, scale?];
+    let mut windows: Vec<Window> = Vec::new();
+    for row in table.rows() {
+        let row = row?;
+        let window = parse_window(&row, columns)?;
+        if let Some(last) = windows.last().filter(|last| last.start_s >= window.start_s) {
+            return Err(row.expected(start, format_args!("a start after {} (windows are not in order)", last.start_s)).into());
+        }
+        windows.push(window);
+    }
+    ensure!(windows.iter().any(Window::is_busy), "{}: no windows with a rate above 0", path.display());
     Ok(windows)
+}
+
+fn parse_window(row: &Row<'_>, [start, rate, family, shape, scale]: [usize; 5]) -> Result<Window> {
+    let start_s = row.number(start)?;
+    // Shape and scale determine the rate, so its cell may be empty.
+    if !row.text(rate).is_empty() && row.number_where(rate, "a rate of 0 or more", |value| value >= 0.0)? == 0.0 {
+        return Ok(Window { start_s, family: Family::Gamma, shape: 1.0, scale_s: f64::INFINITY });
+    }
+    let family = match row.text(family).to_lowercase().as_str() {
+        "gamma" => Family::Gamma,
+        "weibull" => Family::Weibull,
+        _ => return Err(row.expected(family, "Gamma or Weibull where the rate is not 0").into()),
+    };
+    let parameter = |column| row.number_where(column, "a number above 0", |value| value > 0.0);
+    Ok(Window { start_s, family, shape: parameter(shape)?, scale_s: parameter(scale)? })
 }
 
 #[cfg(test)]

@@ -61,7 +61,7 @@ impl FromStr for Step {
             format!("{text:?}: expected at TIME {named}, at TIME heal, or at TIME millctl ARGUMENTS")
         };
         let ["at", time, verb, rest @ ..] = &words[..] else { return Err(wrong()) };
-        let at = Duration::from_secs_f64(millis(time)? / 1e3);
+        let at = Duration::try_from_secs_f64(millis(time)? / 1e3).map_err(|_| format!("{time:?} is too long"))?;
         let signals = [("kill", "KILL"), ("term", "TERM"), ("stop", "STOP"), ("cont", "CONT")];
         let cuts = [("partition", Cut::Partition), ("mute", Cut::Mute), ("deafen", Cut::Deafen)];
         let cut = cuts.iter().find(|(name, _)| name == verb).map(|(_, cut)| *cut);
@@ -85,8 +85,12 @@ impl FromStr for Step {
 /// Names the step that is wrong.
 pub fn parse(text: &str) -> Result<Vec<Step>, String> {
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default());
-    let parts = lines.flat_map(|line| line.split(';')).map(str::trim).filter(|part| !part.is_empty());
-    let mut steps: Vec<Step> = parts.map(str::parse).collect::<Result<_, _>>()?;
+    let mut steps: Vec<Step> = Vec::new();
+    for (index, line) in lines.enumerate() {
+        for part in line.split(';').map(str::trim).filter(|part| !part.is_empty()) {
+            steps.push(part.parse().map_err(|error| format!("line {}: {error}", index + 1))?);
+        }
+    }
     if steps.len() > STEPS_MAX {
         return Err(format!("{} steps, the limit is {STEPS_MAX}", steps.len()));
     }
@@ -165,9 +169,7 @@ impl Site {
 
 /// The number of a process of the cluster.
 fn pid(dir: &Path, name: &str) -> Result<u64> {
-    let path = dir.join("cluster.json");
-    let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-    let file: serde_json::Value = serde_json::from_str(&text).with_context(|| path.display().to_string())?;
+    let file: serde_json::Value = millrace_files::json::read(&dir.join("cluster.json"))?;
     let entries = ["nodes", "coordinators"].iter().filter_map(|kind| file[*kind].as_array()).flatten();
     let entry = entries.into_iter().find(|entry| entry["name"] == name).with_context(|| format!("no process {name:?}"))?;
     entry["pid"].as_u64().with_context(|| format!("{name} does not run"))

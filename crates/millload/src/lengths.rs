@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, ensure};
+use millrace_files::table::{self, Names, Table};
+use millrace_files::warn;
 
 use super::rng::Draws;
 
@@ -59,39 +61,35 @@ pub struct Row {
     pub answer: u32,
 }
 
-/// Names of the columns that are looked for, of Azure, BurstGPT and Vidur files: time, prompt, answer.
-const COLUMNS: [[&str; 3]; 3] = [
-    ["TIMESTAMP", "ContextTokens", "GeneratedTokens"],
-    ["Timestamp", "Request tokens", "Response tokens"],
-    ["", "num_prefill_tokens", "num_decode_tokens"],
-];
+/// Column names in Azure, BurstGPT and Vidur files.
+const PROMPT: Names<'_> = &["ContextTokens", "Request tokens", VIDUR_PROMPT];
+const ANSWER: Names<'_> = &["GeneratedTokens", "Response tokens", "num_decode_tokens"];
+const VIDUR_PROMPT: &str = "num_prefill_tokens";
+/// Added to Unix times before they become floats. It fixes how due times round, and so the digests of existing plans.
+const EPOCH_OFFSET_S: u64 = 719_469 * 86_400;
 
 /// Reads times and lengths from a CSV file of Azure's, BurstGPT's or Vidur's shape. Rows without an answer (failed requests of BurstGPT)
-/// are left out; times are sorted and counted from the first.
+/// are left out with a warning; times are sorted and counted from the first.
 ///
 /// # Errors
 /// Names the line that is wrong.
 pub fn read_csv(path: &Path) -> Result<Vec<Row>> {
-    let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
-    let mut lines = text.lines();
-    let names: Vec<&str> = lines.next().unwrap_or_default().trim_start_matches('\u{feff}').split(',').map(str::trim).collect();
-    let place = |name: &str| names.iter().position(|other| *other == name);
-    let known = COLUMNS.iter().find_map(|[time, prompt, answer]| Some((place(time), place(prompt)?, place(answer)?)));
-    let Some((time, prompt, answer)) = known else {
-        bail!("{}: columns of Azure, BurstGPT or Vidur expected, found {names:?}", path.display());
-    };
-    let mut rows = Vec::new();
-    for (at, line) in lines.enumerate().filter(|(_, line)| !line.trim().is_empty()) {
-        let fields: Vec<&str> = line.split(',').map(str::trim).collect();
-        let number = |column: usize| fields.get(column).and_then(|f| f.parse::<f64>().ok()).map(|n| n as u32);
-        let read = || {
-            let at_s = time.map(|column| fields.get(column).copied().and_then(seconds));
-            Some((at_s.map_or(Some(None), |at| at.map(Some))?, number(prompt)?, number(answer)?))
-        };
-        let (at_s, prompt, answer) = read().with_context(|| format!("{}: line {}: {line}", path.display(), at + 2))?;
-        if prompt > 0 && answer > 0 {
-            rows.push((at_s, prompt, answer));
+    let table = Table::open(path, &[PROMPT, ANSWER])?;
+    let (prompt, answer) = (table.column(PROMPT)?, table.column(ANSWER)?);
+    let time = if table.find(&[VIDUR_PROMPT])? == Some(prompt) { None } else { table.find(&["timestamp"])? };
+    let (mut rows, mut skipped, mut numeric) = (Vec::new(), Vec::new(), None);
+    for row in table.rows() {
+        let row = row?;
+        // The first row decides between seconds and dates, which have different origins.
+        let is_numeric = |column| row.is_number(column) || !row.text(column).contains([':', '-']);
+        let at_s = time.map(|column| seconds(&row, column, *numeric.get_or_insert_with(|| is_numeric(column)))).transpose()?;
+        match (row.count(prompt)?, row.count(answer)?) {
+            (0, _) | (_, 0) => skipped.push(row.line()),
+            (prompt, answer) => rows.push((at_s, prompt, answer)),
         }
+    }
+    if let Some(first) = skipped.first() {
+        warn(path, format_args!("line {first}: skipped a row with 0 prompt or output tokens ({} in total)", skipped.len()));
     }
     ensure!(!rows.is_empty(), "{}: no rows", path.display());
     rows.sort_by(|a, b| a.0.unwrap_or(0.0).total_cmp(&b.0.unwrap_or(0.0)));
@@ -102,20 +100,12 @@ pub fn read_csv(path: &Path) -> Result<Vec<Row>> {
 }
 
 /// Seconds, or a date and time of day as `2023-11-16 18:15:46.6805900`.
-fn seconds(text: &str) -> Option<f64> {
-    if let Ok(seconds) = text.parse() {
-        return Some(seconds);
+fn seconds(row: &table::Row<'_>, column: usize, numeric: bool) -> Result<f64> {
+    if numeric {
+        return Ok(row.number(column)?);
     }
-    let (date, time) = text.split_once([' ', 'T'])?;
-    let date: Vec<i64> = date.split('-').map(str::parse).collect::<Result<_, _>>().ok()?;
-    let [year, month, day] = date[..] else { return None };
-    let mut parts = time.trim_end_matches('Z').splitn(3, ':');
-    let (hours, minutes, seconds): (f64, f64, f64) =
-        (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
-    // Days since an epoch, of the proleptic Gregorian calendar (Hinnant, "chrono-compatible low-level date algorithms").
-    let (y, m) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let days = 365 * y + y.div_euclid(4) - y.div_euclid(100) + y.div_euclid(400) + (153 * m + 2) / 5 + day;
-    Some(days as f64 * 86_400.0 + hours * 3600.0 + minutes * 60.0 + seconds)
+    let unix = row.timestamp(column)?;
+    Ok((unix.as_secs() + EPOCH_OFFSET_S) as f64 + f64::from(unix.subsec_nanos()) / 1e9)
 }
 
 #[cfg(test)]

@@ -5,10 +5,11 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
-use std::io::{BufRead, BufReader, BufWriter, Write};
+use std::io::{BufWriter, Write};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
+use millrace_files::json;
 use serde::{Deserialize, Serialize};
 
 use super::rng::{mix, prf};
@@ -274,15 +275,13 @@ impl Plan {
     /// # Errors
     /// Names the line that is wrong.
     pub fn load(path: &Path) -> Result<Self> {
-        let file = BufReader::new(File::open(path).with_context(|| path.display().to_string())?);
-        let mut lines = file.lines();
+        let mut lines = json::lines(path)?;
         let first = lines.next().with_context(|| format!("{}: empty", path.display()))??;
-        let header: Header =
-            serde_json::from_str(&first).with_context(|| format!("{}: line 1 is no plan header", path.display()))?;
+        let header: Header = json::record(path, &first).context("no plan header")?;
         let mut requests = Vec::new();
-        for (at, line) in lines.enumerate() {
+        for line in lines {
             ensure!(requests.len() < REQUESTS_MAX, "{}: over {REQUESTS_MAX} requests", path.display());
-            requests.push(serde_json::from_str(&line?).with_context(|| format!("{}: line {}", path.display(), at + 2))?);
+            requests.push(json::record(path, &line?)?);
         }
         let announced = header.requests;
         ensure!(announced == requests.len(), "{}: cut off: {} of {announced} requests", path.display(), requests.len());

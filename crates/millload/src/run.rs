@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 
 use super::client::body::Writer;
 use super::client::pool::Pool;
+use super::client::tls::Tls;
 use super::client::{Answer, Listening, exchange};
 use super::clock::{SPIN, until};
 use super::live::Live;
@@ -86,6 +87,18 @@ pub fn run(
     stop: &watch::Receiver<Stop>,
     started: &Arc<OnceLock<Instant>>,
 ) -> Result<Ran> {
+    run_over(plan, options, None, live, stop, started)
+}
+
+/// [`run`], optionally over TLS.
+pub(crate) fn run_over(
+    plan: &Arc<Plan>,
+    options: &Options,
+    tls: Option<&Tls>,
+    live: &Arc<Live>,
+    stop: &watch::Receiver<Stop>,
+    started: &Arc<OnceLock<Instant>>,
+) -> Result<Ran> {
     let (index, of) = options.part;
     let users = plan.header.users;
     ensure!(users.is_none_or(|users| users >= of), "a closed loop of fewer users than generators");
@@ -105,7 +118,7 @@ pub fn run(
                 stop: stop.clone(),
                 started: started.clone(),
                 keep_gaps: output <= GAPS_MAX,
-                pool: Pool::new(&options.writer.target, options.idle_max),
+                pool: Pool::new(&options.writer.target, options.idle_max).with_tls(tls),
             };
             let barrier = barrier.clone();
             scope.spawn(move || thread(Arc::new(shared), units, users, &barrier))

@@ -2,11 +2,12 @@
 //! it. Every id becomes `block_tokens` tokens, so a trace of 512-token blocks fits a small model with its sharing exactly as it was.
 
 use std::collections::{HashMap, VecDeque};
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use millrace_files::json::{self, Lenient};
+use millrace_files::warn;
 use serde::Deserialize;
 
 use super::plan::{Class, Plan, Planned, Role, Slo};
@@ -33,6 +34,7 @@ pub struct TraceArgs {
 
 /// A line of a trace.
 #[derive(Clone, Debug, Deserialize)]
+#[serde(try_from = "RawRow")]
 pub struct TraceRow {
     /// Milliseconds from the start.
     pub timestamp: f64,
@@ -45,10 +47,40 @@ pub struct TraceRow {
     /// Its session.
     pub session: Option<u32>,
     /// Milliseconds since the answer before.
-    #[serde(default)]
     pub delay_ms: f64,
     /// Its kind.
     pub cls: Option<String>,
+}
+
+/// A [`TraceRow`] as files spell it.
+#[derive(Deserialize)]
+#[serde(expecting = "an object with timestamp, input_length, output_length and hash_ids")]
+struct RawRow {
+    timestamp: Lenient<f64>,
+    input_length: Lenient<u64>,
+    output_length: Lenient<u64>,
+    hash_ids: Vec<Lenient<u64>>,
+    session: Option<Lenient<u32>>,
+    delay_ms: Option<Lenient<f64>>,
+    cls: Option<String>,
+}
+
+impl TryFrom<RawRow> for TraceRow {
+    type Error = anyhow::Error;
+
+    fn try_from(raw: RawRow) -> Result<Self> {
+        let timestamp = raw.timestamp.0;
+        ensure!(timestamp.abs() * 1e6 < i64::MAX as f64, "timestamp {timestamp:e} is out of range; the unit is milliseconds");
+        Ok(Self {
+            timestamp,
+            input_length: raw.input_length.0,
+            output_length: raw.output_length.0,
+            hash_ids: raw.hash_ids.into_iter().map(|id| id.0).collect(),
+            session: raw.session.map(|session| session.0),
+            delay_ms: raw.delay_ms.map_or(0.0, |delay| delay.0),
+            cls: raw.cls,
+        })
+    }
 }
 
 /// Reads a trace, at most `rows_max` rows of it.
@@ -56,9 +88,12 @@ pub struct TraceRow {
 /// # Errors
 /// Names the line that is wrong.
 pub fn read(path: &Path, rows_max: usize) -> Result<Vec<TraceRow>> {
-    let file = std::fs::File::open(path).with_context(|| path.display().to_string())?;
-    let lines = BufReader::new(file).lines().take(rows_max).enumerate();
-    lines.map(|(at, line)| serde_json::from_str(&line?).with_context(|| format!("{}: line {}", path.display(), at + 1))).collect()
+    Ok(read_numbered(path, rows_max)?.into_iter().map(|(_, row)| row).collect())
+}
+
+/// The rows with their line numbers.
+fn read_numbered(path: &Path, rows_max: usize) -> Result<Vec<(usize, TraceRow)>, millrace_files::Error> {
+    json::lines(path)?.take(rows_max).map(|line| line.and_then(|line| Ok((line.number, json::record(path, &line)?)))).collect()
 }
 
 /// Tokens of a row's prompt at `block_tokens` for each id: every block whole but the last, which keeps its share.
@@ -73,9 +108,15 @@ pub fn scaled_tokens(row: &TraceRow, trace_block: u32, block_tokens: u32) -> u64
 /// A row whose ids do not fit its length; what [`read`] finds.
 pub fn plan(args: &TraceArgs) -> Result<Plan> {
     let common = &args.common;
-    let mut rows = read(&args.file, common.requests.unwrap_or(usize::MAX))?;
+    ensure!(args.trace_block > 0, "--trace-block must be above 0");
+    let mut rows = read_numbered(&args.file, common.requests.unwrap_or(usize::MAX))?;
     ensure!(!rows.is_empty(), "{}: no rows", args.file.display());
-    rows.sort_by(|a, b| a.timestamp.total_cmp(&b.timestamp));
+    rows.sort_by(|(_, a), (_, b)| a.timestamp.total_cmp(&b.timestamp));
+    let (lines, rows): (Vec<usize>, Vec<TraceRow>) = rows.into_iter().unzip();
+    if args.by_session && rows.iter().all(|row| row.session.is_none()) {
+        warn(&args.file, "--by-session has no effect: no row has a field named `session`");
+    }
+    let origin_ms = rows[0].timestamp.min(0.0);
     let what = format!("trace {}, {} tokens for each block of {}", file_name(&args.file), common.block_tokens, args.trace_block);
     let mut maker = Maker::new(common, what)?;
     let classes = classes(&mut maker.header.classes, common, &rows);
@@ -85,7 +126,8 @@ pub fn plan(args: &TraceArgs) -> Result<Plan> {
     let mut sessions: HashMap<u32, (usize, u32, u64)> = HashMap::new();
     let mut first_times = Vec::new();
     for (at, row) in rows.iter().enumerate() {
-        let prompt = prompt(&mut maker, args, row).with_context(|| format!("{}: row {}", args.file.display(), at + 1))?;
+        let prompt = prompt(&mut maker, args, row)
+            .with_context(|| format!("{}: line {} (row {} by time), hash_ids", args.file.display(), lines[at], at + 1))?;
         let out = ((row.output_length as f64 * output_scale).round() as u32).clamp(1, common.output_max.max(1));
         let class = row.cls.as_ref().and_then(|cls| classes.get(cls)).copied().unwrap_or(0);
         let mut planned = Planned { i: 0, due_ns: 0, prompt, out, class, session: None, turn: 0, after_ms: 0 };
@@ -102,7 +144,7 @@ pub fn plan(args: &TraceArgs) -> Result<Plan> {
             }
         }
         if arrival == first_times.len() {
-            first_times.push((row.timestamp * 1e6) as u64);
+            first_times.push(((row.timestamp - origin_ms) * 1e6) as u64);
         }
         requests.push((arrival, planned));
     }

@@ -265,9 +265,10 @@ impl<'a> Maker<'a> {
             }
             ArrivalKind::Trace => {
                 let mut at_ns = match (&common.shape, recorded) {
-                    (Some(path), _) => {
-                        read_csv(path)?.iter().map(|row| row.at_ns.context("--shape has no times")).collect::<Result<_>>()?
-                    }
+                    (Some(path), _) => read_csv(path)?
+                        .iter()
+                        .map(|row| row.at_ns.context("--shape has no times: no TIMESTAMP column"))
+                        .collect::<Result<_>>()?,
                     (None, Some(recorded)) => recorded,
                     (None, None) => anyhow::bail!("--arrivals trace needs a trace, or --shape FILE"),
                 };

@@ -3,6 +3,7 @@
 pub mod body;
 pub mod pool;
 pub mod sse;
+pub(crate) mod tls;
 
 use std::time::Instant;
 
@@ -49,8 +50,13 @@ impl Listening {
 /// # Errors
 /// It does not answer, or has none.
 pub async fn first_model(writer: &Writer) -> Result<String> {
+    first_model_over(writer, None).await
+}
+
+/// [`first_model`], optionally over TLS.
+pub(crate) async fn first_model_over(writer: &Writer, tls: Option<&tls::Tls>) -> Result<String> {
     let target = &writer.target;
-    let mut sender = Pool::new(target, 0).connect().await.with_context(|| target.address.to_string())?;
+    let mut sender = Pool::new(target, 0).with_tls(tls).connect().await.with_context(|| target.address.to_string())?;
     let request = writer.begin(Method::GET, "/v1/models").body(Full::default())?;
     let response = sender.send_request(request).await?;
     let status = response.status();

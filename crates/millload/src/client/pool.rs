@@ -10,7 +10,10 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+
+use super::tls::Tls;
 
 /// A connection that can take requests.
 pub type Sender = SendRequest<Full<Bytes>>;
@@ -36,9 +39,15 @@ impl Target {
     /// It is no such address, or the name has none.
     pub fn parse(url: &str) -> Result<Self> {
         let rest = url.strip_prefix("http://").with_context(|| format!("{url}: expected http://HOST:PORT"))?;
+        Self::resolve(rest, 80).with_context(|| url.to_owned())
+    }
+
+    /// Resolves the part of a URL that follows the scheme.
+    pub(super) fn resolve(rest: &str, default_port: u16) -> Result<Self> {
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let with_port = if authority.contains(':') { authority.to_owned() } else { format!("{authority}:80") };
-        let mut found = with_port.to_socket_addrs().with_context(|| format!("{url}: {with_port}"))?;
+        let has_port = authority.contains(':') && !authority.ends_with(']');
+        let with_port = if has_port { authority.to_owned() } else { format!("{authority}:{default_port}") };
+        let mut found = with_port.to_socket_addrs().with_context(|| with_port.clone())?;
         let address = found.next().with_context(|| format!("{with_port} has no address"))?;
         let path = path.trim_end_matches('/').trim_end_matches("v1").trim_end_matches('/');
         let prefix = if path.is_empty() { String::new() } else { format!("/{path}") };
@@ -50,6 +59,7 @@ impl Target {
 #[derive(Clone, Debug)]
 pub struct Pool {
     address: SocketAddr,
+    tls: Option<Tls>,
     idle_max: usize,
     idle: Arc<Mutex<Vec<Sender>>>,
 }
@@ -58,7 +68,11 @@ impl Pool {
     /// With no connections yet; keeps at most `idle_max` that are idle.
     #[must_use]
     pub fn new(target: &Target, idle_max: usize) -> Self {
-        Self { address: target.address, idle_max, idle: Arc::default() }
+        Self { address: target.address, tls: None, idle_max, idle: Arc::default() }
+    }
+
+    pub(crate) fn with_tls(self, tls: Option<&Tls>) -> Self {
+        Self { tls: tls.cloned(), ..self }
     }
 
     /// An idle connection, the one used last, or a new one.
@@ -83,9 +97,11 @@ impl Pool {
     pub async fn connect(&self) -> io::Result<Sender> {
         let stream = TcpStream::connect(self.address).await?;
         stream.set_nodelay(true)?;
-        let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        tokio::spawn(connection);
-        Ok(sender)
+        match &self.tls {
+            // Boxed to keep the TLS state out of every request's future.
+            Some(tls) => Box::pin(async { start_http(tls.handshake(stream).await?).await }).await,
+            None => start_http(stream).await,
+        }
     }
 
     /// Gives a connection back, once its answer is read to the end.
@@ -110,6 +126,12 @@ impl Pool {
             idle.push(sender);
         }
     }
+}
+
+async fn start_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::Result<Sender> {
+    let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+    tokio::spawn(connection);
+    Ok(sender)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Everything around one run: the model's name, the screen, the interrupt, the faults, the figures.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -14,23 +14,26 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
 use crate::client::body::{Api, Writer};
-use crate::client::first_model;
-use crate::client::pool::{IDLE_MAX, Target};
+use crate::client::first_model_over;
+use crate::client::pool::{IDLE_MAX, Pool};
+use crate::client::tls::{self, Tls};
 use crate::faults::{self, Site};
 use crate::live::Live;
 use crate::plan::{Plan, Slo};
 use crate::report::Results;
-use crate::run::{Options, Ran, Stop, run};
+use crate::run::{Options, Ran, Stop, run_over};
 use crate::summary::{About, summarise};
 use crate::{golden, screen};
 
 /// Longer than any run.
 const NEVER: Duration = Duration::from_secs(1 << 30);
+/// For the TLS connection that is tried before a run.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where requests go and how.
 #[derive(Args, Clone, Debug)]
 pub struct SendArgs {
-    /// The server
+    /// The server, http:// or https://
     #[arg(long, default_value = "http://127.0.0.1:8080")]
     pub url: String,
     /// The model's name; the server's first when absent
@@ -118,6 +121,11 @@ impl Once {
 /// # Errors
 /// The server cannot be found, or the settings make no sense.
 pub fn execute(plan: &Arc<Plan>, send: &SendArgs, once: &Once) -> Result<Results> {
+    execute_trusting(plan, send, once, None)
+}
+
+/// [`execute`], with a file of CA certificates in place of the system's roots.
+pub(super) fn execute_trusting(plan: &Arc<Plan>, send: &SendArgs, once: &Once, cacert: Option<&Path>) -> Result<Results> {
     ensure!(once.speed.is_finite() && once.speed > 0.0, "--speed must be above 0");
     ensure!(once.faults.is_empty() || once.site.is_some(), "faults need --cluster DIR");
     let golden = once.golden.as_deref().map(Results::load).transpose()?;
@@ -125,12 +133,25 @@ pub fn execute(plan: &Arc<Plan>, send: &SendArgs, once: &Once) -> Result<Results
         ensure!(golden.summary.about.plan == plan.digest, "the golden run is of another plan ({})", golden.summary.about.plan);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(watched(plan, send, once, golden.as_ref()))
+    runtime.block_on(watched(plan, send, once, golden.as_ref(), cacert))
 }
 
-async fn watched(plan: &Arc<Plan>, send: &SendArgs, once: &Once, golden: Option<&Results>) -> Result<Results> {
+async fn watched(
+    plan: &Arc<Plan>,
+    send: &SendArgs,
+    once: &Once,
+    golden: Option<&Results>,
+    cacert: Option<&Path>,
+) -> Result<Results> {
+    let (target, tls) = tls::resolve(&send.url, cacert)?;
+    if tls.is_some() {
+        // Otherwise a bad certificate would show only as a count of failed connections.
+        let pool = Pool::new(&target, 0).with_tls(tls.as_ref());
+        let connected = tokio::time::timeout(HANDSHAKE_TIMEOUT, pool.connect()).await.unwrap_or_else(|late| Err(late.into()));
+        connected.with_context(|| format!("TLS connection to {} (a private CA needs --cacert FILE)", send.url))?;
+    }
     let mut writer = Writer {
-        target: Target::parse(&send.url)?,
+        target,
         api: send.api,
         model: send.model.clone().unwrap_or_default(),
         key: send.key.clone(),
@@ -138,7 +159,8 @@ async fn watched(plan: &Arc<Plan>, send: &SendArgs, once: &Once, golden: Option<
         extensions: !send.plain,
     };
     if send.model.is_none() {
-        writer.model = first_model(&writer).await.with_context(|| format!("asking {} for its model", send.url))?;
+        writer.model =
+            first_model_over(&writer, tls.as_ref()).await.with_context(|| format!("asking {} for its model", send.url))?;
     }
     let model = writer.model.clone();
     let options = Options {
@@ -151,7 +173,7 @@ async fn watched(plan: &Arc<Plan>, send: &SendArgs, once: &Once, golden: Option<
         idle_max: if send.fresh_connections { 0 } else { IDLE_MAX },
         begin: once.begin_unix_s.map(instant_of).transpose()?,
     };
-    let (ran, performed, partial) = generate(plan, options, send, once).await?;
+    let (ran, performed, partial) = generate(plan, options, tls, send, once).await?;
     let about = About {
         plan: plan.digest.clone(),
         workload: plan.header.workload.clone(),
@@ -179,7 +201,13 @@ async fn watched(plan: &Arc<Plan>, send: &SendArgs, once: &Once, golden: Option<
 }
 
 /// Runs the generator's threads, and everything beside them, to the end.
-async fn generate(plan: &Arc<Plan>, options: Options, send: &SendArgs, once: &Once) -> Result<(Ran, Vec<faults::Done>, bool)> {
+async fn generate(
+    plan: &Arc<Plan>,
+    options: Options,
+    tls: Option<Tls>,
+    send: &SendArgs,
+    once: &Once,
+) -> Result<(Ran, Vec<faults::Done>, bool)> {
     let (live, started) = (Arc::new(Live::default()), Arc::new(OnceLock::new()));
     let (stopper, stop) = watch::channel(Stop::No);
     let (done, mut ended) = oneshot::channel();
@@ -191,7 +219,7 @@ async fn generate(plan: &Arc<Plan>, options: Options, send: &SendArgs, once: &On
     };
     let worker = {
         let (plan, live, started) = (plan.clone(), live.clone(), started.clone());
-        std::thread::spawn(move || drop(done.send(run(&plan, &options, &live, &stop, &started))))
+        std::thread::spawn(move || drop(done.send(run_over(&plan, &options, tls.as_ref(), &live, &stop, &started))))
     };
     while started.get().is_none() && !worker.is_finished() {
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use millrace_files::escape::terminal;
 
 use super::Verdict;
 use super::execute::{Once, SendArgs, execute};
@@ -63,7 +64,7 @@ pub fn main(args: &ExperimentArgs) -> Result<Verdict> {
         let plan = Arc::new(Plan::load(path)?);
         let name = path.file_stem().map_or_else(|| plan.digest.clone(), |stem| stem.to_string_lossy().into_owned());
         let ran = rounds(args, &plan, &name)?;
-        let text = table(&name, &ran);
+        let text = table(&terminal(&name), &ran);
         println!("\n{text}");
         std::fs::write(args.out.join(&name).join("table.md"), text)?;
         worse |= judge(args, &ran);
@@ -73,7 +74,16 @@ pub fn main(args: &ExperimentArgs) -> Result<Verdict> {
 
 /// All rules in turn, the first one another in each round.
 fn rounds(args: &ExperimentArgs, plan: &Arc<Plan>, name: &str) -> Result<Vec<Ran>> {
-    println!("{:<22}{:>6}  {:<14}{:>10}{:>14}{:>14}{:>10}", name, "round", "rule", "reused", "TTFT mean ms", "E2E mean ms", "good");
+    println!(
+        "{:<22}{:>6}  {:<14}{:>10}{:>14}{:>14}{:>10}",
+        terminal(name),
+        "round",
+        "rule",
+        "reused",
+        "TTFT mean ms",
+        "E2E mean ms",
+        "good"
+    );
     let mut ran: Vec<Ran> = args.rules.iter().map(|rule| Ran::new(rule)).collect();
     for round in 0..args.rounds {
         for turn in 0..ran.len() {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use millrace_files::escape::terminal;
 
 use super::Verdict;
 use crate::cache::reuse;
@@ -72,8 +73,8 @@ fn describe(plan: &Plan) {
     let output: u64 = requests.iter().map(|request| u64::from(request.out)).sum();
     let n = requests.len().max(1) as f64;
     println!("plan        {} (seed {})", plan.digest, plan.header.seed);
-    println!("workload    {}", plan.header.workload);
-    println!("arrivals    {}; the last is due after {span_s:.1} s", plan.header.arrivals);
+    println!("workload    {}", terminal(&plan.header.workload));
+    println!("arrivals    {}; the last is due after {span_s:.1} s", terminal(&plan.header.arrivals));
     println!("requests    {} ({} units)", requests.len(), plan.units().len());
     println!("tokens      prompt {prompt} (mean {:.1}), answer {output} (mean {:.1})", prompt as f64 / n, output as f64 / n);
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use super::Verdict;
-use super::execute::{Once, SendArgs, execute};
+use super::execute::{Once, SendArgs, execute_trusting};
 use crate::faults::{self, Site, Step};
 use crate::golden::Compared;
 use crate::plan::{Plan, Slo};
@@ -54,6 +54,9 @@ pub struct RunArgs {
     allow_lag: bool,
     #[command(flatten)]
     send: SendArgs,
+    /// CA certificates (PEM) to trust for an https:// URL, instead of the system's
+    #[arg(long, value_name = "FILE")]
+    cacert: Option<PathBuf>,
 }
 
 fn parse_part(text: &str) -> Result<(u32, u32), String> {
@@ -67,12 +70,15 @@ fn parse_part(text: &str) -> Result<(u32, u32), String> {
 /// The timeline: a file of that name, or the text itself.
 fn timeline(given: Option<&str>) -> Result<Vec<Step>> {
     let Some(given) = given else { return Ok(Vec::new()) };
-    let text = if given.trim_start().starts_with("at ") {
-        given.to_owned()
-    } else {
-        std::fs::read_to_string(given).context(given.to_owned())?
-    };
-    faults::parse(&text).map_err(anyhow::Error::msg)
+    if given.trim_start().starts_with("at ") {
+        return faults::parse(given).map_err(anyhow::Error::msg);
+    }
+    let steps =
+        faults::parse(&millrace_files::text::read(given.as_ref())?).map_err(anyhow::Error::msg).context(given.to_owned())?;
+    if steps.is_empty() {
+        millrace_files::warn(given.as_ref(), "the timeline has no steps");
+    }
+    Ok(steps)
 }
 
 /// Does it.
@@ -94,7 +100,7 @@ pub fn main(args: &RunArgs) -> Result<Verdict> {
         site: args.cluster.clone().map(|dir| Site { dir, millctl }),
         golden: args.golden.clone(),
     };
-    let results = execute(&plan, &args.send, &once)?;
+    let results = execute_trusting(&plan, &args.send, &once, args.cacert.as_deref())?;
     results.save(&args.out)?;
     print!("{}", text::report(&results.summary));
     println!("\nwritten {}", args.out.join("report.html").display());

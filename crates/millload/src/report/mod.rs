@@ -5,10 +5,12 @@ pub mod svg;
 pub mod text;
 
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, BufWriter, Write};
+use std::io::{BufWriter, Write};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use millrace_files::escape::csv_field;
+use millrace_files::json;
 
 use super::record::Record;
 use super::summary::{Summary, VERSION, good};
@@ -53,12 +55,10 @@ impl Results {
     /// Names the file that is wrong.
     pub fn load(dir: &Path) -> Result<Self> {
         let (summary, lines) = (dir.join("result.json"), dir.join("requests.jsonl"));
-        let text = fs::read_to_string(&summary).with_context(|| summary.display().to_string())?;
-        let summary: Summary = serde_json::from_str(&text).with_context(|| summary.display().to_string())?;
+        let summary: Summary = json::read(&summary)?;
         ensure!(summary.millload_result == VERSION, "{}: version {}", dir.display(), summary.millload_result);
-        let file = BufReader::new(File::open(&lines).with_context(|| lines.display().to_string())?);
-        let records = file.lines().map(|line| Ok(serde_json::from_str(&line?)?)).collect::<Result<Vec<Record>>>();
-        Ok(Self { summary, records: records.with_context(|| lines.display().to_string())? })
+        let records = json::lines(&lines)?.map(|line| json::record(&lines, &line?)).collect::<Result<_, _>>()?;
+        Ok(Self { summary, records })
     }
 
     /// One line for each request.
@@ -72,7 +72,7 @@ impl Results {
             let server = r.server.clone().unwrap_or_default();
             let fields = [
                 r.i.to_string(),
-                class.replace([',', '"', '\n'], " "),
+                csv_field(class),
                 format!("{:.6}", r.due_ns as f64 / 1e9),
                 format!("{:.6}", r.sent_ns as f64 / 1e9),
                 or_none(r.ttft_ms()),
@@ -83,15 +83,15 @@ impl Results {
                 r.prompt_tokens.to_string(),
                 r.output_tokens.to_string(),
                 r.cached_tokens.map_or(String::new(), |tokens| tokens.to_string()),
-                r.outcome.word().replace([',', '"', '\n'], " "),
+                csv_field(&r.outcome.word()),
                 u8::from(good(r, &about.slo(r.class))).to_string(),
                 format!("{:.3}", r.connect_ms()),
                 server.front_us.to_string(),
                 server.gateway_us.to_string(),
                 server.queue_us.to_string(),
                 server.compute_us.to_string(),
-                server.prefill,
-                server.decode,
+                csv_field(&server.prefill),
+                csv_field(&server.decode),
                 server.attempts.to_string(),
             ];
             out.push_str(&fields.join(","));

@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use millrace_files::escape::terminal;
+
 use super::super::figures::{Dist, PERCENTILES};
 use super::super::summary::{Summary, Validity};
 
@@ -66,7 +68,8 @@ pub fn report(summary: &Summary) -> String {
     let mut out = String::new();
     let about = &summary.about;
     let _ = writeln!(out, "{}", verdict(summary));
-    let _ = writeln!(out, "plan {} ({}; {}), speed {}", about.plan, about.workload, about.arrivals, about.speed);
+    let _ =
+        writeln!(out, "plan {} ({}; {}), speed {}", about.plan, terminal(&about.workload), terminal(&about.arrivals), about.speed);
     let _ = writeln!(
         out,
         "{} planned, {} sent, {} counted, {} whole; {:.1} s; {:.2} requests/s, {:.1} tokens/s out, {:.1} in\n",
@@ -92,8 +95,15 @@ pub fn report(summary: &Summary) -> String {
     for g in &summary.goodput {
         let (low, high) = g.interval;
         let range = format!("{}..{}", percent(low), percent(high));
-        let _ =
-            writeln!(out, "goodput {:<14} {} of {} ({}, 95 %: {range}), {:.2}/s", g.class, g.good, g.n, percent(g.share), g.per_s);
+        let _ = writeln!(
+            out,
+            "goodput {:<14} {} of {} ({}, 95 %: {range}), {:.2}/s",
+            terminal(&g.class),
+            g.good,
+            g.n,
+            percent(g.share),
+            g.per_s
+        );
     }
     if let Some(reuse) = &summary.reuse {
         let lru =
@@ -118,14 +128,14 @@ pub fn report(summary: &Summary) -> String {
 /// What went wrong, by itself or on purpose, and whether the answers were right.
 fn incidents(out: &mut String, summary: &Summary) {
     for (kind, n) in &summary.errors {
-        let _ = writeln!(out, "not whole: {kind:<12} {n}");
+        let _ = writeln!(out, "not whole: {:<12} {n}", terminal(kind));
     }
     for f in &summary.faults {
         let what = f.error.as_ref().map_or_else(
             || format!("{} failed, {} bad, recovered after {:.2} s", f.failed, f.bad, f.recovery_s),
-            |error| format!("could not be done: {error}"),
+            |error| format!("could not be done: {}", terminal(error)),
         );
-        let _ = writeln!(out, "at {:.1} s {:<20} {what}", f.at_s, f.act);
+        let _ = writeln!(out, "at {:.1} s {:<20} {what}", f.at_s, terminal(&f.act));
     }
     if let Some(golden) = &summary.golden {
         let _ = writeln!(

@@ -2,6 +2,9 @@
 //! here depends on how fast the machine is.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
+mod files;
+mod https;
+
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock};
