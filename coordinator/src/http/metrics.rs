@@ -60,8 +60,8 @@ const TENANT_TOKENS: Metric = ("millrace.tenant.tokens", "Tokens of a tenant: in
 
 /// Tenants that have a label of their own: the first that ask; the rest are [`OTHER_TENANTS`].
 pub const TENANT_LABELS_MAX: usize = 64;
-/// The label of the rest.
-pub const OTHER_TENANTS: &str = "other";
+/// The label of the rest. Tenant names cannot contain parentheses.
+pub const OTHER_TENANTS: &str = "(other)";
 
 const LATENCY_BOUNDS: [f64; 16] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0];
 
@@ -341,6 +341,11 @@ impl Drop for Watch {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_tenant_named_other_is_not_counted_with_the_rest() {
+        assert_ne!(&*label(&mut BTreeSet::new(), "other"), OTHER_TENANTS);
+    }
 
     #[test]
     fn labels_are_bounded_and_stay() {

@@ -192,8 +192,12 @@ async fn in_turn<T: Send + 'static>(turns: &Arc<Semaphore>, work: impl FnOnce() 
 
 /// Reads JSON of the API's shape. No field has to be there, so one that is to blame does not fit by itself either.
 fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
+    // RFC 8259, section 8.1: JSON is UTF-8, and a parser may ignore a byte order mark.
+    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     serde_json::from_slice(bytes).map_err(|error| {
         let what = if error.is_data() { "the body does not fit the API" } else { "the body is not valid JSON" };
+        let utf8 = str::from_utf8(bytes).is_ok() && !matches!(bytes, [0, ..] | [_, 0, ..]);
+        let what = if utf8 { what } else { "the body is not valid JSON (its encoding must be UTF-8)" };
         let fields: serde_json::Map<String, Value> = serde_json::from_slice(bytes).unwrap_or_default();
         let misfit = fields.into_iter().find(|(name, value)| serde_json::from_value::<T>(json!({name: value})).is_err());
         let param = misfit.map(|(name, _)| name);
@@ -267,6 +271,15 @@ async fn metrics_text(State(gateway): State<Gateway>) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_byte_order_mark_is_ignored_and_other_encodings_are_named() {
+        let clean = from_json::<Value>(include_bytes!("../../../tests/data/files/body.clean.json")).unwrap();
+        assert_eq!(from_json::<Value>(include_bytes!("../../../tests/data/files/body.bom.json")).unwrap(), clean);
+        for body in [&b"\xff\xfe{\0}\0"[..], b"{\0}\0", b"{\"prompt\":\"\xe9\"}"] {
+            assert!(from_json::<CompletionBody>(body).unwrap_err().message.contains("UTF-8"));
+        }
+    }
 
     #[test]
     fn a_field_of_the_wrong_type_is_named() {

@@ -69,7 +69,7 @@ impl ChatTemplate {
 }
 
 /// Checks the shape that every template relies on, and gives it to what OpenAI's clients write: joins lists of text parts, names roles as
-/// models know them, and leaves out empty fields, as templates ask only whether a field is there. A message with neither text nor
+/// models know them, and leaves out empty fields, as templates ask only whether a field is there. An assistant message with neither text nor
 /// tool calls gets the empty text: templates fail on none, or write `None`.
 fn checked_messages(messages: &Json) -> Result<Vec<Json>, TextError> {
     let wrong = |field: String, reason: &str| Err(TextError::Messages { field, reason: reason.into() });
@@ -84,6 +84,10 @@ fn checked_messages(messages: &Json) -> Result<Vec<Json>, TextError> {
         };
         if *role == "developer" {
             *role = "system".into();
+        }
+        // OpenAI's schema makes content optional for these two roles only.
+        if !matches!(role.as_str(), "assistant" | "function") && message.get("content").is_none_or(Json::is_null) {
+            return wrong(format!("messages[{index}].content"), "is required");
         }
         if let Some(fields) = message.as_object_mut() {
             fields.retain(|name, value| name == "content" || !(value.is_null() || value.as_array().is_some_and(Vec::is_empty)));
@@ -245,6 +249,10 @@ mod tests {
         assert_eq!(field(json!([])), "messages");
         assert_eq!(field(json!([{"role": "user", "content": "a"}, {"content": "b"}])), "messages[1].role");
         assert_eq!(field(json!([{"role": "user", "content": 7}])), "messages[0].content");
+        for role in ["user", "system", "developer", "tool"] {
+            assert_eq!(field(json!([{"role": role, "text": "hi"}])), "messages[0].content");
+            assert_eq!(field(json!([{"role": role, "content": null}])), "messages[0].content");
+        }
         let image = json!([{"role": "user", "content": [{"type": "text", "text": "a"}, {"type": "image_url"}]}]);
         assert_eq!(field(image), "messages[0].content[1]");
         let parts = json!([{"role": "user", "content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]}]);
