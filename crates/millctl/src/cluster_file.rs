@@ -114,7 +114,7 @@ struct Versioned {
 /// Reads a file of this tool's own: JSON with a `version`, of which only this one is known.
 pub(super) fn load<T: DeserializeOwned>(path: &Path, version: u32) -> Result<T> {
     let named = || path.display().to_string();
-    let text = fs::read_to_string(path).with_context(named)?;
+    let text = millrace_files::text::read(path)?;
     // First of all: another version may have another shape.
     let file: Versioned = serde_json::from_str(&text).with_context(named)?;
     ensure!(file.version == version, "{}: version {}, this millctl knows {version}", named(), file.version);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
@@ -77,8 +77,14 @@ pub type Wanted = BTreeMap<String, Option<String>>;
 
 fn parse(pair: &str) -> Result<(String, Option<String>), String> {
     let (key, value) = pair.split_once('=').ok_or_else(|| format!("{pair:?} is not KEY=VALUE"))?;
-    let (key, value) = (key.trim(), value.trim());
+    let (key, value) = (key.trim(), canonical(value.trim()));
     if key.is_empty() { Err(format!("{pair:?} names no key")) } else { Ok((key.into(), (!value.is_empty()).then(|| value.into()))) }
+}
+
+/// Removes enclosing quotes and lowercases booleans.
+fn canonical(value: &str) -> &str {
+    let value = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote)).unwrap_or(value);
+    ["true", "false"].into_iter().find(|word| word.eq_ignore_ascii_case(value)).unwrap_or(value)
 }
 
 /// Settings of a file: `KEY = VALUE` lines; `#` begins a comment.
@@ -86,7 +92,7 @@ fn parse(pair: &str) -> Result<(String, Option<String>), String> {
 /// # Errors
 /// Names the line that is wrong.
 pub fn read(path: &Path) -> Result<Wanted> {
-    let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
+    let text = millrace_files::text::read(path)?;
     let mut wanted = Wanted::new();
     for (i, line) in text.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default().trim();
@@ -156,6 +162,16 @@ fn changes(answer: &Value) -> Page {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn settings_files_agree_however_they_were_saved() {
+        let expected = Wanted::from([("slo.ttft_ms".into(), Some("1500".into())), ("auth.required".into(), Some("true".into()))]);
+        for name in ["clean", "bom", "cr", "true-case"] {
+            let path = format!("{}/../../tests/data/files/settings.{name}.conf", env!("CARGO_MANIFEST_DIR"));
+            assert_eq!(read(path.as_ref()).unwrap(), expected, "{name}");
+        }
+        assert_eq!(parse("a = 'FALSE'"), Ok(("a".into(), Some("false".into()))));
+    }
 
     #[test]
     fn pairs_and_files_are_read() {

@@ -1,6 +1,6 @@
 //! A prompt on the command line, in one of three forms, and the question about it.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -62,7 +62,7 @@ impl PromptForm {
 
 fn at_file(text: &str) -> Result<String> {
     match text.strip_prefix('@') {
-        Some(path) => std::fs::read_to_string(path).with_context(|| path.to_owned()),
+        Some(path) => Ok(millrace_files::text::read_verbatim(path.as_ref())?),
         None => Ok(text.to_owned()),
     }
 }
@@ -77,6 +77,15 @@ mod tests {
     struct Line {
         #[command(flatten)]
         prompt: Prompt,
+    }
+
+    #[test]
+    fn a_prompt_file_loses_its_byte_order_mark_and_keeps_its_line_ends() {
+        let case = |name: &str| format!("{}/../../tests/data/files/prompt.{name}.txt", env!("CARGO_MANIFEST_DIR"));
+        assert_eq!(at_file(&format!("@{}", case("bom"))).unwrap(), std::fs::read_to_string(case("clean")).unwrap());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, b"\xff\xfea\0\r\0\n\0\xe9\0").unwrap();
+        assert_eq!(at_file(&format!("@{}", file.path().display())).unwrap(), "a\r\né");
     }
 
     #[test]

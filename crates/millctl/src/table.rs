@@ -4,6 +4,7 @@
 
 use std::fmt::Display;
 
+use millrace_files::escape::terminal;
 use serde_json::Value;
 
 /// What a cell means, for its colour.
@@ -53,7 +54,7 @@ impl Cell {
 }
 
 pub fn cell(value: impl Display) -> Cell {
-    Cell { text: value.to_string(), tone: Tone::Plain }
+    Cell { text: terminal(&value.to_string()), tone: Tone::Plain }
 }
 
 /// A value as people read it: `-` for nothing, commas between several.
@@ -185,7 +186,7 @@ impl Page {
     /// Adds the names of objects of one kind; `field` has the name of each that has one.
     pub fn named<'a>(mut self, kind: &str, field: &str, objects: impl IntoIterator<Item = &'a Value>) -> Self {
         let names = objects.into_iter().map(|object| &object[field]).filter(|name| !name.is_null());
-        self.names.extend(names.map(|name| format!("{kind}/{}", text(name))));
+        self.names.extend(names.map(|name| format!("{kind}/{}", terminal(&text(name)))));
         self
     }
 
@@ -257,6 +258,14 @@ mod tests {
 
     fn rows(rows: &[(&str, Option<u32>, bool)]) -> Vec<Value> {
         rows.iter().map(|(name, term, up)| json!({"name": name, "log": {"term": term}, "up": up})).collect()
+    }
+
+    #[test]
+    fn control_characters_are_escaped_before_columns_are_measured() {
+        let rows = json!(rows(&[("a\n\x1b[2J", Some(7), true)]));
+        let page = Page::new().line("b\r").objects("pin", "name", COLUMNS, &rows);
+        assert_eq!(page.render(false, false), "b\\r\n\nNAME          TERM\na\\n\\u{1b}[2J     7\n");
+        assert_eq!(page.names, [r"pin/a\n\u{1b}[2J"]);
     }
 
     #[test]
