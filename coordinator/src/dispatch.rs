@@ -1,11 +1,9 @@
 //! The owner of running requests: takes a tokenised prompt, finds nodes for it, hands its tokens to the client in order, and moves it
 //! when a node fails.
 //!
-//! [`request`] decides what becomes of one request; `millrace_core::route` where it goes; here is what joins them to the applied
-//! state, the links and the client, and `routing` what the gateway learns from what became of its [`decisions`]. One task drives one
-//! request; [`registry`] leads what nodes send to the right task.
+//! The rules are in `millrace-control`; here is what joins them to the clock and the client. One task drives one request;
+//! [`registry`] leads what nodes send to the right task.
 
-mod place;
 pub mod registry;
 mod run;
 
@@ -14,16 +12,14 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use millrace_control::{asked, observe, routing, types};
+use millrace_control::gateway::Gateway;
+use millrace_control::{asked, routing, types};
 pub use millrace_control::{decisions, request};
-use millrace_core::identity::Fingerprint;
 use millrace_core::ids::{BlockHash, NodeId, ReplicaId, RequestId, TokenId};
-use millrace_core::message::{AttemptFailed, HandoverStats, ModelIdentity, TOKENS_MAX, TokenOut};
-use millrace_core::route::hot::Hot;
+use millrace_core::message::{AttemptFailed, HandoverStats, ModelIdentity, TokenOut};
 use millrace_core::route::policy::Policy;
-use millrace_core::route::{Decision, NoPlace};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::nodes::Nodes;
@@ -38,8 +34,8 @@ use request::Request;
 pub use routing::BeliefCounts;
 use routing::Routing;
 pub use types::{
-    ATTEMPTS_MAX, CACHE_SALT_BYTES_MAX, DEFAULT_TENANT, Delivered, Event, FailureKind, Prompt, REQUEST_BUDGET, REQUESTS_MAX,
-    SubmitError, Timings, Usage,
+    ATTEMPTS_MAX, CACHE_SALT_BYTES_MAX, CachedAt, DEFAULT_TENANT, Delivered, Event, Explanation, FailureKind, Prompt,
+    REQUEST_BUDGET, REQUESTS_MAX, SubmitError, Timings, Usage,
 };
 
 /// Events that wait for a client; a client that leaves them unread for [`CLIENT_WAIT_MAX`] loses its request.
@@ -53,15 +49,10 @@ pub struct Dispatcher(Arc<Inner>);
 
 /// What the dispatcher reads and keeps.
 struct Inner {
-    me: ReplicaId,
-    model: ModelIdentity,
-    fingerprint: Fingerprint,
-    cluster: SharedCluster,
+    gateway: Gateway,
     nodes: Arc<Nodes>,
     raft: watch::Receiver<RaftStatus>,
     registry: Registry,
-    routing: Routing,
-    asked: AskedPrefixes,
     traffic: Traffic,
 }
 
@@ -92,34 +83,6 @@ impl Running {
     }
 }
 
-/// Where a prompt would go now, and why.
-#[derive(Clone, Debug)]
-pub struct Explanation {
-    /// Tokens of the prompt.
-    pub prompt_tokens: usize,
-    /// Tokens of a block.
-    pub block_tokens: usize,
-    /// Full blocks of the prompt.
-    pub blocks: usize,
-    /// The live nodes and what they are believed to hold.
-    pub nodes: Vec<CachedAt>,
-    /// The prefix of the prompt that is asked for often.
-    pub hot: Option<Hot>,
-    /// Where it would go.
-    pub decision: Result<Decision, NoPlace>,
-}
-
-/// What a node is believed to hold of a prompt.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CachedAt {
-    /// The node.
-    pub node: NodeId,
-    /// Its name.
-    pub name: String,
-    /// Leading full blocks.
-    pub cached_blocks: u32,
-}
-
 impl Dispatcher {
     /// A dispatcher over the applied state and the nodes that this replica hears.
     #[must_use]
@@ -130,15 +93,15 @@ impl Dispatcher {
         nodes: Arc<Nodes>,
         raft: watch::Receiver<RaftStatus>,
     ) -> Self {
-        let fingerprint = model.fingerprint();
-        let (registry, routing, asked) = (Registry::default(), Routing::default(), AskedPrefixes::default());
-        let traffic = Traffic::default();
-        Self(Arc::new(Inner { me, model, fingerprint, cluster, nodes, raft, registry, routing, asked, traffic }))
+        let routing = Routing::new(Instant::now(), Decisions::with_clock(unix_ms));
+        let gateway = Gateway::new(me, model, cluster, nodes.table.clone(), routing);
+        let registry = Registry::new(gateway.registry.clone());
+        Self(Arc::new(Inner { gateway, nodes, raft, registry, traffic: Traffic::default() }))
     }
 
     /// Says how requests are placed, before the first.
     pub fn place_by(&self, policy: Policy) {
-        self.0.routing.place_by(policy);
+        self.0.gateway.routing.place_by(policy);
     }
 
     /// Starts a request, or goes on with one that another gateway began, after the tokens that its client has: as if an attempt had been
@@ -147,17 +110,14 @@ impl Dispatcher {
     /// # Errors
     /// See [`SubmitError`]; nothing was started then.
     pub fn resume(&self, prompt: Prompt, delivered: Delivered) -> Result<Running, SubmitError> {
-        self.check(&prompt)?;
-        if delivered.tokens.len() >= prompt.sampling.max_new as usize {
-            return Err(SubmitError::Invalid("every token is delivered already".into()));
-        }
+        self.0.gateway.check(&prompt, &delivered)?;
         let (now, id) = (Instant::now(), RequestId(rand::random()));
         let (inner, (events, receiver)) = (self.0.clone(), mpsc::channel(EVENTS_MAX));
         let inputs = self.0.registry.open(id)?;
         let mut request = Request::resumed(now, id, prompt, delivered);
-        if let Err(error) = self.0.first_place(now, &mut request) {
-            let learned = self.0.registry.close(id);
-            self.0.routing.learn(now, learned);
+        let placed = self.0.place(now, &mut request);
+        if let Err(error) = self.0.gateway.admit(now, &mut request, placed) {
+            self.0.close(id);
             return Err(error);
         }
         let (took, usage) = oneshot::channel();
@@ -173,7 +133,7 @@ impl Dispatcher {
     /// # Errors
     /// When the tenant is unknown.
     pub fn explain(&self, tenant: &str, tokens: &[TokenId], max_new: u32) -> Result<Explanation, SubmitError> {
-        self.0.explain(Instant::now(), tenant, tokens, max_new)
+        self.0.gateway.explain(Instant::now(), tenant, tokens, max_new)
     }
 
     /// The names of the full blocks of a prompt of this tenant. O(tokens).
@@ -181,28 +141,24 @@ impl Dispatcher {
     /// # Errors
     /// When the tenant is unknown.
     pub fn block_names(&self, tenant: &str, tokens: &[TokenId]) -> Result<Vec<BlockHash>, SubmitError> {
-        self.0.names_of(tenant, tokens)
+        self.0.gateway.names_of(tenant, tokens)
     }
 
     /// Which beginnings of prompts this gateway is asked for most, the most frequent first.
     #[must_use]
     pub fn asked(&self, most: usize) -> Vec<Asked> {
-        self.0.asked.ranked(most)
+        self.0.gateway.asked.ranked(most)
     }
 
     /// Tokens of prompt and answer that a request may have, by the cluster's settings.
     #[must_use]
     pub fn tokens_max(&self) -> usize {
-        self.0.cluster.read().config().tokens_max().min(TOKENS_MAX)
+        self.0.gateway.tokens_max()
     }
 
-    /// Whether a prompt may be submitted at all, by the cluster's settings.
-    fn check(&self, prompt: &Prompt) -> Result<(), SubmitError> {
-        check(prompt, self.tokens_max())?;
-        if self.running() >= self.0.cluster.read().config().running_max() {
-            return Err(SubmitError::NoCapacity);
-        }
-        Ok(())
+    /// The rules that this dispatcher drives.
+    pub(crate) fn gateway(&self) -> &Gateway {
+        &self.0.gateway
     }
 
     /// Whether requests can be served.
@@ -221,7 +177,7 @@ impl Dispatcher {
         if raft.disk_full && raft.leader != Some(raft.id) {
             return Err("the disk of this replica's log is full".into());
         }
-        let cluster = self.0.cluster.read();
+        let cluster = self.0.gateway.cluster.read();
         if cluster.tenant(DEFAULT_TENANT).is_none() {
             return Err("the default tenant has no key yet".into());
         }
@@ -235,7 +191,7 @@ impl Dispatcher {
     /// What is served.
     #[must_use]
     pub fn model(&self) -> &ModelIdentity {
-        &self.0.model
+        &self.0.gateway.model
     }
 
     /// Requests that run on this replica.
@@ -247,13 +203,13 @@ impl Dispatcher {
     /// The last decisions.
     #[must_use]
     pub fn decisions(&self) -> &Decisions {
-        &self.0.routing.decisions
+        &self.0.gateway.routing.decisions
     }
 
     /// How many cached blocks were believed in and how many were found.
     #[must_use]
     pub fn beliefs(&self) -> BeliefCounts {
-        self.0.routing.beliefs()
+        self.0.gateway.routing.beliefs()
     }
 
     /// What was served since the start.
@@ -284,8 +240,8 @@ impl Dispatcher {
     }
 
     fn heard(&self, id: RequestId, input: Input) {
-        let learned = self.0.registry.input(id, input);
-        self.0.routing.learn(Instant::now(), learned);
+        self.0.gateway.observe(Instant::now(), id, &input);
+        self.0.registry.input(id, input);
     }
 
     /// Takes no new requests; those that run go on.
@@ -299,18 +255,6 @@ impl Dispatcher {
     }
 }
 
-fn check(prompt: &Prompt, tokens_max: usize) -> Result<(), SubmitError> {
-    if prompt.tokens.is_empty() {
-        return Err(SubmitError::Invalid("the prompt is empty".into()));
-    }
-    if prompt.sampling.max_new == 0 {
-        return Err(SubmitError::Invalid("no token is asked for".into()));
-    }
-    if prompt.cache_salt.len() > CACHE_SALT_BYTES_MAX {
-        return Err(SubmitError::Invalid(format!("cache_salt: at most {CACHE_SALT_BYTES_MAX} bytes")));
-    }
-    match prompt.tokens.len().saturating_add(prompt.sampling.max_new as usize) {
-        tokens if tokens > tokens_max => Err(SubmitError::TooLong { tokens, max: tokens_max }),
-        _ => Ok(()),
-    }
+fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

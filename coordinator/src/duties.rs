@@ -4,24 +4,18 @@
 
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Answer, Command, Member, NODES_MAX, ReplicaInfo};
+use millrace_control::leases::Leases;
+use millrace_core::cluster::{Answer, Command, Member, ReplicaInfo};
 use millrace_core::identity::TenantKey;
-use millrace_core::ids::{Epoch, NodeId};
 use millrace_net::shutdown::Shutdown;
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, error, info, warn};
 
 use crate::config::Config;
-use crate::deltas::must_join_again;
 use crate::dispatch::DEFAULT_TENANT;
 use crate::propose::{NoAnswer, Proposer};
 use millrace_log::Role;
 
-/// How often leases are renewed.
-pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Time that a new leader gives members to be heard: log time stands still meanwhile, so that nobody's lease ends because its link to
-/// this replica is not up yet. Longer than a node takes to dial a replica that was restarted.
-pub const HEARING_WAIT_MAX: Duration = Duration::from_secs(8);
 /// How often a replica looks whether there is something to do.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -31,10 +25,7 @@ pub struct Duties {
     config: Config,
     /// Where this replica can be reached.
     info: ReplicaInfo,
-    /// The last renewal of this term of leadership.
-    renewed: Option<Instant>,
-    /// Since when it leads, while members may still have to be heard.
-    hearing_since: Option<Instant>,
+    leases: Leases,
     /// The entry of the last checksum that was told.
     told: u64,
 }
@@ -43,7 +34,8 @@ impl Duties {
     /// Duties of the replica that proposes through `proposer`.
     #[must_use]
     pub fn new(proposer: Proposer, config: Config, info: ReplicaInfo) -> Self {
-        Self { proposer, config, info, renewed: None, hearing_since: None, told: 0 }
+        let leases = Leases::new(proposer.cluster.clone(), proposer.nodes.table.clone());
+        Self { proposer, config, info, leases, told: 0 }
     }
 
     /// Does them until shutdown.
@@ -67,7 +59,7 @@ impl Duties {
             self.put_tenant().await?;
             self.renew(now).await?;
         } else {
-            self.renewed = None;
+            self.leases.follow();
         }
         self.stop_if_differing();
         // While its disk is full a replica would not see that it was heard, and go on saying the same.
@@ -113,60 +105,15 @@ impl Duties {
     }
 
     async fn renew(&mut self, now: Instant) -> Result<(), NoAnswer> {
-        let elapsed = self.renewed.map(|last| now.saturating_duration_since(last));
-        if elapsed.is_some_and(|elapsed| elapsed < RENEW_INTERVAL) {
-            return Ok(());
-        }
-        // The first renewal of a term adds no time: whoever was heard in the last interval is alive.
-        let mut nodes = self.proposer.nodes.live(now, elapsed.unwrap_or(RENEW_INTERVAL));
-        nodes.truncate(NODES_MAX);
-        if elapsed.is_none() {
-            self.hearing_since = Some(now);
-        }
-        let still = self.hears_not_all_yet(now);
-        let elapsed_us = if still { 0 } else { elapsed.unwrap_or_default().as_micros() as u64 };
-        self.renewed = Some(now);
-        let answer = self.proposer.propose(&Command::Renew { elapsed_us, nodes: nodes.clone() }).await?;
-        if let Answer::Renewed { expired, stale } = answer {
-            self.tell_stale(&nodes, &stale);
-            if !expired.is_empty() {
-                warn!(nodes = ?expired, "leases ended");
-            }
-        }
+        let Some(renewal) = self.leases.renew(now) else { return Ok(()) };
+        let answer = self.proposer.propose(&renewal.command()).await?;
+        self.leases.renewed(&renewal, &answer);
         Ok(())
     }
 
-    /// Renews leases that the leader lets end though their nodes are heard here: a network can fail between two alone.
     async fn vouch(&self, now: Instant) -> Result<(), NoAnswer> {
-        let heard = self.proposer.nodes.live(now, RENEW_INTERVAL);
-        let nodes = self.proposer.cluster.read().neglected(&heard);
-        if nodes.is_empty() {
-            return Ok(());
-        }
-        self.proposer.propose(&Command::Renew { elapsed_us: 0, nodes }).await.map(drop)
-    }
-
-    /// Whether log time must stand still: this replica leads so lately that members without a word from them may be well.
-    fn hears_not_all_yet(&mut self, now: Instant) -> bool {
-        let Some(since) = self.hearing_since else { return false };
-        let cluster = self.proposer.cluster.read();
-        let mut members = cluster.nodes().filter(|node| node.state.alive());
-        let unheard = members
-            .any(|node| self.proposer.nodes.seen(now, &node.name, node.epoch).is_none_or(|seen| seen.silent > RENEW_INTERVAL));
-        let still = unheard && now.saturating_duration_since(since) < HEARING_WAIT_MAX;
-        if !still {
-            self.hearing_since = None;
-        }
-        still
-    }
-
-    /// Nodes that are heard though the log has done with their incarnation must join again.
-    fn tell_stale(&self, heard: &[(NodeId, Epoch)], stale: &[NodeId]) {
-        for &(node, epoch) in heard.iter().filter(|(node, _)| stale.contains(node)) {
-            if self.proposer.cluster.read().current(node, epoch).is_none() {
-                self.proposer.nodes.send_to((node, epoch), must_join_again(epoch));
-            }
-        }
+        let Some(renewal) = self.leases.vouch(now) else { return Ok(()) };
+        self.proposer.propose(&renewal.command()).await.map(drop)
     }
 
     /// Says which log is this replica's, and where it listens.

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millrace_control::join;
 use millrace_core::cluster::{self, Answer, Command};
 use millrace_core::ids::ReplicaId;
-use millrace_core::message::Join;
 
 use crate::nodes::Nodes;
 use crate::replicas::{CallError, Replicas};
@@ -81,10 +81,8 @@ impl Proposer {
     }
 
     async fn propose_here(&self, command: &Command, bytes: Vec<u8>) -> Result<Vec<u8>, NoAnswer> {
-        if let Command::Join(join) = command
-            && let Some(reason) = name_is_held(&self.nodes, &self.cluster, Instant::now(), join)
-        {
-            return Ok(cluster::encode_answer(&Answer::Held(reason)));
+        if let Some(answer) = join::veto(&self.nodes, &self.cluster, Instant::now(), command) {
+            return Ok(cluster::encode_answer(&answer));
         }
         match command {
             // What changes the members goes with a change of raft's, in one entry.
@@ -99,14 +97,4 @@ impl Proposer {
             Err(_) => Err(NoAnswer::Timeout),
         }
     }
-}
-
-/// Whether another live process has the name that `join` wants: then it is not proposed, because the log would take
-/// the name from that one.
-pub fn name_is_held(nodes: &Nodes, cluster: &SharedCluster, now: Instant, join: &Join) -> Option<String> {
-    let holder = nodes.live_other(now, &join.name, join.instance)?;
-    let pid = cluster.read().node_named(&join.name).filter(|n| n.instance == holder.instance).map(|n| n.pid);
-    let pid = pid.map_or_else(|| "unknown pid".into(), |pid| format!("pid {pid}"));
-    // The same words each time: whoever asks again and again is told, logged and counted once.
-    Some(format!("identity {} is held by a live process ({pid})", join.name))
 }

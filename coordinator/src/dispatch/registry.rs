@@ -1,195 +1,103 @@
-//! The table of running requests: leads what nodes send to the task of its request, and knows what of them the nodes' own figures cannot
-//! show yet.
+//! Leads what nodes send to the task of its request. The table of running requests is in `millrace_control::registry`.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
 use std::time::Instant;
 
+pub use millrace_control::registry::Input;
+use millrace_control::registry::Registry as Table;
 use millrace_core::ids::{NodeId, RequestId};
-use millrace_core::message::{AttemptFailed, HandoverStats, TokenOut};
 use millrace_core::route::NodeView;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::decisions::Outcome;
-use super::observe::{Learned, Plan, Watch};
-use super::types::{REQUESTS_MAX, SubmitError};
+use super::types::SubmitError;
 
 /// Messages of nodes that wait for the task of one request; at more the request ends, because its client does not read.
 pub const INPUTS_MAX: usize = 8192;
 
-/// What a node said about a request.
-#[derive(Debug)]
-pub enum Input {
-    /// A token.
-    Token(NodeId, TokenOut),
-    /// An attempt's end without its last token.
-    Failed(NodeId, AttemptFailed),
-    /// A hand-over's end.
-    Handover(NodeId, HandoverStats),
-}
-
-/// How far the newest attempt of a request is.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Stage {
-    /// None runs: the request waits for a place.
-    #[default]
-    Waits,
-    /// It was placed.
-    Placed,
-    /// The node that decodes has the sequence, so that its load shows it.
-    Decodes,
-}
-
-#[derive(Default)]
-struct Entry {
-    inputs: Option<mpsc::Sender<Input>>,
-    watch: Option<Watch>,
-    stage: Stage,
-}
-
-impl Entry {
-    /// The attempt that runs.
-    fn running(&self) -> Option<&Watch> {
-        self.watch.as_ref().filter(|_| self.stage != Stage::Waits)
-    }
-}
-
-/// The table.
+/// The table, and each request's input queue.
 #[derive(Default)]
 pub struct Registry {
-    entries: Mutex<HashMap<RequestId, Entry>>,
-    stopping: AtomicBool,
+    table: Arc<Table>,
+    inputs: Mutex<HashMap<RequestId, mpsc::Sender<Input>>>,
 }
 
 impl Registry {
+    pub(super) fn new(table: Arc<Table>) -> Self {
+        Self { table, inputs: Mutex::default() }
+    }
+
     /// A new request and what nodes will say about it.
     ///
     /// # Errors
     /// When [`REQUESTS_MAX`] run, or the replica stops.
     pub fn open(&self, id: RequestId) -> Result<mpsc::Receiver<Input>, SubmitError> {
-        let mut entries = self.entries.lock();
-        if self.stopping() {
-            return Err(SubmitError::NotReady("this replica is stopping".into()));
-        }
-        if entries.len() >= REQUESTS_MAX {
-            return Err(SubmitError::NoCapacity);
-        }
+        // Locked first, so that `stop` cannot miss the queue of a request that the table has accepted.
+        let mut inputs = self.inputs.lock();
+        self.table.open(id)?;
         let (sender, receiver) = mpsc::channel(INPUTS_MAX);
-        entries.insert(id, Entry { inputs: Some(sender), ..Entry::default() });
+        inputs.insert(id, sender);
         Ok(receiver)
     }
 
-    /// The request has ended.
-    pub(super) fn close(&self, id: RequestId) -> Learned {
-        let watch = self.entries.lock().remove(&id).and_then(|entry| entry.watch);
-        Learned { observed: watch.map(|mut watch| watch.end(Outcome::Dropped)), ..Learned::default() }
+    /// Drops the queue of a request that has ended.
+    pub(super) fn close(&self, id: RequestId) {
+        self.inputs.lock().remove(&id);
+    }
+
+    /// Leads an input to its request. Dropped when that has ended; ends that when its queue is full.
+    pub(super) fn input(&self, id: RequestId, input: Input) {
+        let mut inputs = self.inputs.lock();
+        if inputs.get(&id).is_some_and(|queue| queue.try_send(input).is_err()) {
+            inputs.remove(&id);
+        }
     }
 
     /// Requests in the table.
     pub fn running(&self) -> usize {
-        self.entries.lock().len()
-    }
-
-    /// Leads an input to its request, and says what it teaches. Dropped when that has ended; ends that when its queue is full.
-    pub(super) fn input(&self, id: RequestId, input: Input) -> Learned {
-        let mut entries = self.entries.lock();
-        let Some(entry) = entries.get_mut(&id) else { return Learned::default() };
-        let (Input::Token(from, _) | Input::Failed(from, _) | Input::Handover(from, _)) = &input;
-        let ours = entry.running().is_some_and(|watch| [watch.plan.prefill.0, watch.plan.decode.0].contains(from));
-        let learned = match (entry.watch.as_mut().filter(|_| ours), &input) {
-            (Some(watch), Input::Token(_, token)) => watch.token(Instant::now(), token),
-            (Some(watch), Input::Handover(_, stats)) => watch.handover(stats),
-            (Some(watch), Input::Failed(_, failed)) => watch.failed(failed),
-            (None, _) => Learned::default(),
-        };
-        if entry.inputs.as_ref().is_some_and(|inputs| inputs.try_send(input).is_err()) {
-            entry.inputs = None;
-        }
-        learned
-    }
-
-    /// The request runs there now.
-    pub(super) fn placed(&self, id: RequestId, watch: Watch) -> Learned {
-        let mut entries = self.entries.lock();
-        let Some(entry) = entries.get_mut(&id) else { return Learned::default() };
-        entry.stage = Stage::Placed;
-        let moved = entry.watch.replace(watch);
-        Learned { observed: moved.map(|mut watch| watch.end(Outcome::Moved)), ..Learned::default() }
+        self.table.running()
     }
 
     /// The decoding node has the sequence.
     pub fn decoding(&self, id: RequestId) {
-        if let Some(entry) = self.entries.lock().get_mut(&id).filter(|entry| entry.stage == Stage::Placed) {
-            entry.stage = Stage::Decodes;
-        }
+        self.table.decoding(id);
     }
 
     /// The request runs nowhere now: it waits for a place.
     pub fn waits(&self, id: RequestId) {
-        if let Some(entry) = self.entries.lock().get_mut(&id) {
-            entry.stage = Stage::Waits;
-        }
+        self.table.waits(id);
     }
 
     /// Adds to each view what its load, which is from `since` (one for each view), cannot show: prompts that were sent after it and are not
     /// computed yet, and sequences that will be decoded there. The views must be sorted by node. O(requests).
     pub fn add_in_flight(&self, views: &mut [NodeView], since: &[Instant]) {
-        let Some(oldest) = since.iter().min() else { return };
-        let find = |views: &[NodeView], node| views.binary_search_by_key(&node, |view| view.node).ok();
-        for entry in self.entries.lock().values() {
-            // Most decode for long, and every load shows them.
-            let late = |watch: &&Watch| entry.stage == Stage::Placed || watch.placed >= *oldest;
-            let Some(watch) = entry.running().filter(late) else { continue };
-            let (prefill, decode) = (watch.plan.prefill.0, watch.plan.decode.0);
-            let unseen = find(views, prefill).filter(|at| watch.placed >= since[*at]);
-            if let Some(at) = unseen {
-                let (tokens, pairs) = watch.to_compute();
-                views[at].inflight_tokens = views[at].inflight_tokens.saturating_add(tokens);
-                views[at].inflight_pairs = views[at].inflight_pairs.saturating_add(pairs);
-            }
-            let comes = if prefill == decode { unseen.is_some() } else { entry.stage == Stage::Placed };
-            if let Some(at) = find(views, decode).filter(|_| comes) {
-                views[at].inflight_sequences += 1;
-            }
-        }
+        self.table.add_in_flight(views, since);
     }
 
     /// Blocks of the sequences that were sent to be decoded at `node` from `since` on. O(requests).
     pub fn blocks_sent(&self, node: NodeId, since: Instant) -> usize {
-        let entries = self.entries.lock();
-        let sent = entries.values().filter_map(Entry::running).filter(|watch| watch.plan.decode.0 == node && watch.placed >= since);
-        sent.map(Watch::blocks).sum()
+        self.table.blocks_sent(node, since)
     }
 
     /// How many requests still need each node: the one that decodes, and the one that computes the prompt until that is done.
     pub fn needed(&self) -> BTreeMap<NodeId, u32> {
-        let mut needed = BTreeMap::new();
-        for entry in self.entries.lock().values() {
-            let Some(Plan { prefill, decode, .. }) = entry.running().map(|watch| &watch.plan) else { continue };
-            *needed.entry(decode.0).or_default() += 1;
-            if entry.stage == Stage::Placed && prefill != decode {
-                *needed.entry(prefill.0).or_default() += 1;
-            }
-        }
-        needed
+        self.table.needed()
     }
 
     /// Takes no new requests.
     pub fn drain(&self) {
-        // Under the lock, so that no request is opened after it.
-        let _entries = self.entries.lock();
-        self.stopping.store(true, Ordering::Release);
+        self.table.drain();
     }
 
     /// Takes no new requests and ends those that run.
     pub fn stop(&self) {
         self.drain();
-        self.entries.lock().values_mut().for_each(|entry| entry.inputs = None);
+        self.inputs.lock().clear();
     }
 
     /// Whether [`Registry::drain`] or [`Registry::stop`] was called.
     pub fn stopping(&self) -> bool {
-        self.stopping.load(Ordering::Acquire)
+        self.table.stopping()
     }
 }

@@ -7,6 +7,7 @@ use millrace_core::identity::TenantKey;
 use millrace_core::ids::{AttemptId, Epoch};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
 use millrace_core::message::{Finish, Join, Load, Message, PrefillStats, Role, Ticket};
+use millrace_core::route::NoPlace;
 use millrace_core::sampling::Sampling;
 
 use super::decisions::Outcome;
@@ -442,7 +443,7 @@ fn a_drained_node_keeps_what_it_decodes_until_another_has_room() {
     let moves = |free_blocks, total_blocks| {
         let load = Load { free_blocks, total_blocks, ..Load::default() };
         world.nodes.heartbeat(Instant::now() + Duration::from_secs(3600), &other.name, other.link, other.who, load);
-        world.dispatcher.0.to_be_emptied(Instant::now(), &peer, 33)
+        world.dispatcher.gateway().to_be_emptied(Instant::now(), &peer, 33)
     };
     assert!(!moves(2, 100) && moves(3, 100), "33 tokens take three blocks");
     assert!(moves(0, 0), "nothing is known of it yet");
@@ -456,7 +457,7 @@ async fn of_a_drained_node_no_more_leave_than_others_have_room_for() {
     let other = world.join("decode-1", Role::Decode, 3);
     world.apply(&Command::SetState { node: drained.who.0, state: NodeState::Draining });
     let peer = world.cluster.read().peer(drained.who.0).unwrap();
-    let leaves = |tokens| world.dispatcher.0.to_be_emptied(Instant::now(), &peer, tokens);
+    let leaves = |tokens| world.dispatcher.gateway().to_be_emptied(Instant::now(), &peer, tokens);
     assert!(leaves(900), "57 of 100 blocks");
     let _running = world.submit(prompt(900)).unwrap();
     assert_eq!(prefill.ticket().await.decode.map(|decode| decode.node), Some(other.who.0));
@@ -470,7 +471,7 @@ async fn what_a_node_computes_and_decodes_alone_takes_its_room_too() {
     let mut other = world.join("decode-1", Role::Decode, 2);
     world.apply(&Command::SetState { node: drained.who.0, state: NodeState::Draining });
     let peer = world.cluster.read().peer(drained.who.0).unwrap();
-    let leaves = |tokens| world.dispatcher.0.to_be_emptied(Instant::now(), &peer, tokens);
+    let leaves = |tokens| world.dispatcher.gateway().to_be_emptied(Instant::now(), &peer, tokens);
     let _running = world.submit(prompt(900)).unwrap();
     assert_eq!(other.ticket().await.decode, None);
     assert!(!leaves(900) && leaves(600));

@@ -130,11 +130,11 @@ impl Links {
             (served.outbox)(Message::NotNow("too many joins at a time".into()));
             return;
         };
-        let (proposer, model) = (self.proposer.clone(), self.dispatcher.model().clone());
+        let (proposer, dispatcher) = (self.proposer.clone(), self.dispatcher.clone());
         let (who, id, outbox) = (served.who.clone(), served.id, served.outbox.clone());
         let admin = self.admin.clone();
         tokio::spawn(async move {
-            let answer = join::join(&proposer, &who, join, &model).await;
+            let answer = join::join(&proposer, &who, join, dispatcher.gateway()).await;
             match &answer {
                 Message::Joined { node, epoch } => {
                     proposer.nodes.joined(&who.name, id, (*node, *epoch));

@@ -41,7 +41,7 @@ pub struct Asked {
 
 struct Counts {
     top: Top<BlockHash, Prefix>,
-    halved: Instant,
+    halved: Option<Instant>,
 }
 
 /// The counts of one gateway.
@@ -49,7 +49,7 @@ pub struct AskedPrefixes(Mutex<Counts>);
 
 impl Default for AskedPrefixes {
     fn default() -> Self {
-        Self(Mutex::new(Counts { top: Top::new(PREFIXES_MAX), halved: Instant::now() }))
+        Self(Mutex::new(Counts { top: Top::new(PREFIXES_MAX), halved: None }))
     }
 }
 
@@ -58,8 +58,8 @@ impl AskedPrefixes {
     pub fn count(&self, now: Instant, tenant: &str, names: &[BlockHash]) {
         let tenant: Arc<str> = tenant.into();
         let mut counts = self.0.lock();
-        if now.saturating_duration_since(counts.halved) >= HALF_LIFE {
-            counts.halved = now;
+        if now.saturating_duration_since(*counts.halved.get_or_insert(now)) >= HALF_LIFE {
+            counts.halved = Some(now);
             counts.top.decay();
         }
         let mut above = None;

@@ -1,7 +1,6 @@
 //! The last routing decisions of this gateway: why each was made, and what became of it. A ring; nothing here is replicated.
 
 use std::collections::VecDeque;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use millrace_core::ids::{AttemptId, RequestId};
 use millrace_core::route::hot::Hot;
@@ -79,8 +78,18 @@ pub enum Outcome {
 }
 
 /// The ring.
-#[derive(Debug, Default)]
-pub struct Decisions(Mutex<Ring>);
+#[derive(Debug)]
+pub struct Decisions {
+    ring: Mutex<Ring>,
+    unix_ms: fn() -> u64,
+}
+
+impl Default for Decisions {
+    /// A ring without a clock: every timestamp is 1, so that a listing since 0 has all records.
+    fn default() -> Self {
+        Self::with_clock(|| 1)
+    }
+}
 
 #[derive(Debug, Default)]
 struct Ring {
@@ -99,10 +108,16 @@ pub struct Question {
 }
 
 impl Decisions {
+    /// An empty ring whose timestamps come from `unix_ms`. They are shown to operators; no rule reads them.
+    #[must_use]
+    pub fn with_clock(unix_ms: fn() -> u64) -> Self {
+        Self { ring: Mutex::default(), unix_ms }
+    }
+
     /// Keeps a decision. O(1).
     pub fn add(&self, asked: &Question, placed: Result<Decision, NoPlace>) -> DecisionNo {
-        let at_ms = unix_ms();
-        let mut ring = self.0.lock();
+        let at_ms = (self.unix_ms)();
+        let mut ring = self.ring.lock();
         ring.made += 1;
         let no = ring.made;
         if ring.records.len() >= DECISIONS_MAX {
@@ -116,18 +131,18 @@ impl Decisions {
 
     /// Something was learned of a decision; without effect when it is forgotten. O(1).
     pub fn learned(&self, no: DecisionNo, observed: Observed) {
-        let mut ring = self.0.lock();
+        let mut ring = self.ring.lock();
         let Some(first) = ring.records.front().map(|record| record.no) else { return };
         let at = no.checked_sub(first).and_then(|at| usize::try_from(at).ok());
         if let Some(record) = at.and_then(|at| ring.records.get_mut(at)) {
-            (record.observed, record.changed_ms) = (observed, unix_ms());
+            (record.observed, record.changed_ms) = (observed, (self.unix_ms)());
         }
     }
 
     /// The newest `limit` of those that changed after `since_ms` and are of `request`, if one is named, or of the answer with its id; oldest first.
     #[must_use]
     pub fn list(&self, since_ms: u64, limit: usize, request: Option<RequestId>) -> Vec<Record> {
-        let ring = self.0.lock();
+        let ring = self.ring.lock();
         let wanted = |record: &&Record| {
             record.changed_ms > since_ms && request.is_none_or(|id| record.attempt.request == id || record.answer == id.0)
         };
@@ -135,10 +150,6 @@ impl Decisions {
         newest.reverse();
         newest
     }
-}
-
-fn unix_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 #[cfg(test)]

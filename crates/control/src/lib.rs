@@ -1,10 +1,34 @@
-//! The coordinator's rules, without I/O. Hidden modules are shared within the workspace and are not a stable API.
+//! The coordinator's rules, without I/O: admission, placement, migration, joins, leases and cache reports.
+//!
+//! The coordinator drives them with tasks and the simulator with virtual time. The caller passes in the time, request ids and an outbox
+//! for each link; nothing here waits, reads a clock or depends on hash order. Hidden modules are shared within the workspace and are
+//! not a stable API.
 
+mod admission;
 pub mod asked;
 pub mod decisions;
 #[doc(hidden)]
+pub mod deltas;
+#[doc(hidden)]
+pub mod gateway;
+#[doc(hidden)]
+pub mod join;
+#[doc(hidden)]
+pub mod leases;
+#[doc(hidden)]
+pub mod migrate;
+#[doc(hidden)]
+pub mod nodes;
+#[doc(hidden)]
 pub mod observe;
+#[doc(hidden)]
+pub mod place;
+#[doc(hidden)]
+pub mod registry;
 pub mod request;
 #[doc(hidden)]
 pub mod routing;
 pub mod types;
+
+/// The applied state. The log writes it; the rules only read it.
+pub type SharedCluster = std::sync::Arc<parking_lot::RwLock<millrace_core::cluster::Cluster>>;

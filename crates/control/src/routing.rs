@@ -51,21 +51,20 @@ pub struct HotNow {
     pub copying: Vec<NodeId>,
 }
 
-impl Default for Routing {
-    fn default() -> Self {
+impl Routing {
+    /// The state of a gateway that has learned nothing yet.
+    pub fn new(started: Instant, decisions: Decisions) -> Self {
         Self {
-            started: Instant::now(),
+            started,
             corrections: Mutex::default(),
             hot: Mutex::default(),
-            decisions: Decisions::default(),
+            decisions,
             beliefs: Mutex::default(),
             policy: OnceLock::new(),
             turns: AtomicU64::new(0),
         }
     }
-}
 
-impl Routing {
     fn time(&self, now: Instant) -> Time {
         Time(now.saturating_duration_since(self.started).as_micros() as u64)
     }

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use millrace_core::ids::TokenId;
+use millrace_core::ids::{NodeId, TokenId};
 use millrace_core::message::{Finish, HandoverStats, PrefillStats};
+use millrace_core::route::hot::Hot;
+use millrace_core::route::{Decision, NoPlace};
 use millrace_core::sampling::Sampling;
 
 /// Requests that one replica runs at a time; one more gets [`SubmitError::NoCapacity`].
@@ -172,4 +174,32 @@ pub enum SubmitError {
     /// This replica cannot serve yet (503), and why.
     #[error("not ready: {0}")]
     NotReady(String),
+}
+
+/// Where a prompt would go now, and why.
+#[derive(Clone, Debug)]
+pub struct Explanation {
+    /// Tokens of the prompt.
+    pub prompt_tokens: usize,
+    /// Tokens of a block.
+    pub block_tokens: usize,
+    /// Full blocks of the prompt.
+    pub blocks: usize,
+    /// The live nodes and what they are believed to hold.
+    pub nodes: Vec<CachedAt>,
+    /// The prefix of the prompt that is asked for often.
+    pub hot: Option<Hot>,
+    /// Where it would go.
+    pub decision: Result<Decision, NoPlace>,
+}
+
+/// What a node is believed to hold of a prompt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CachedAt {
+    /// The node.
+    pub node: NodeId,
+    /// Its name.
+    pub name: String,
+    /// Leading full blocks.
+    pub cached_blocks: u32,
 }

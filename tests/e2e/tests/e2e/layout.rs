@@ -175,7 +175,7 @@ fn code(line: &str) -> &str {
 const WALL_CLOCKS: &[(&str, &str)] = &[
     ("coordinator/src/http/respond.rs", "the `created` field of an answer"),
     ("crates/proxy/src/lib.rs", "the same"),
-    ("crates/control/src/decisions.rs", "when a decision was made, for operators"),
+    ("coordinator/src/dispatch.rs", "when a decision was made, for operators"),
     ("coordinator/src/admin/health.rs", "how far the clocks are apart, for operators"),
     ("crates/millctl/src/doctor.rs", "the same"),
     ("crates/millctl/src/doctor/checks.rs", "the same, and the validity of certificates"),

@@ -11,18 +11,27 @@ use millrace_core::route::policy::{self, Policy};
 use millrace_core::route::{Ask, CostModel, Decision, NoPlace, NodeView, Slo, View, read_at};
 
 use super::decisions::{DecisionNo, Question};
+use super::gateway::Gateway;
 use super::observe::{Plan, Watch};
-use super::request::{Expected, NODES_WAIT_MAX, Request};
+use super::request::{Expected, Request};
 use super::routing::HotNow;
-use super::types::SubmitError;
-use super::{CachedAt, Explanation, Inner};
+use super::types::{CachedAt, Explanation, SubmitError};
 
-/// `Retry-After` when the cluster does not say how long, seconds.
-const RETRY_AFTER_S: u32 = 1;
+/// The log target that operators filter by.
+const LOG: &str = "coordinator::dispatch::place";
+
+/// A placement whose ticket has not been sent yet.
+#[derive(Debug)]
+pub struct Assignment {
+    /// The node that gets the ticket.
+    pub prefill: Peer,
+    /// The ticket, which names the decode node.
+    pub ticket: Ticket,
+}
 
 /// Why there is no place.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NotPlaced {
+pub enum NotPlaced {
     /// The tenant has no key.
     #[error("tenant {0:?} is not known here")]
     NoTenant(String),
@@ -34,49 +43,11 @@ pub(super) enum NotPlaced {
     Unsent,
 }
 
-impl Inner {
-    /// Places a new request; one that only has to wait for a moment is not an error.
-    pub(super) fn first_place(&self, now: Instant, request: &mut Request) -> Result<(), SubmitError> {
-        // The machine asks for a place first; this is that answer.
-        let _ = request.poll();
-        match self.place(now, request) {
-            Ok(()) => Ok(()),
-            Err(error @ NotPlaced::NoTenant(_)) => Err(SubmitError::NotReady(error.to_string())),
-            Err(error @ (NotPlaced::NoPlace(NoPlace::NoNodes) | NotPlaced::Unsent)) if self.any_heard(now) => {
-                request.unplaced(now, false, error.to_string());
-                Ok(())
-            }
-            Err(NotPlaced::Unsent) => Err(self.refusal(request, NoPlace::NoNodes)),
-            Err(NotPlaced::NoPlace(error)) => Err(self.refusal(request, error)),
-        }
-    }
-
-    fn refusal(&self, request: &Request, error: NoPlace) -> SubmitError {
+impl Gateway {
+    /// Finds nodes for the next attempt, if possible none that failed the request or is in `avoid`. O(tokens).
+    pub fn place(&self, now: Instant, request: &mut Request, avoid: &[NodeId]) -> Result<Assignment, NotPlaced> {
         let prompt = request.prompt();
-        match error {
-            NoPlace::NoNodes => SubmitError::NoNodes { detail: error.to_string() },
-            NoPlace::TooBig { largest_blocks, .. } => SubmitError::TooLong {
-                tokens: prompt.tokens.len() + 1, // the least that an answer has
-                max: largest_blocks as usize * self.block_tokens(),
-            },
-            NoPlace::Overloaded { ttft_us, tpot_us, retry_after_us } => {
-                let seconds = u32::try_from(retry_after_us.div_ceil(1_000_000)).unwrap_or(u32::MAX);
-                SubmitError::TooLate { ttft_us, tpot_us, retry_after_s: seconds.max(RETRY_AFTER_S) }
-            }
-        }
-    }
-
-    /// Whether a member that may take requests was heard from here not long ago, though its link may have ended: after a pause all are made anew.
-    fn any_heard(&self, now: Instant) -> bool {
-        let cluster = self.cluster.read();
-        let mut members = cluster.nodes().filter(|node| node.state.usable());
-        members.any(|node| self.nodes.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.silent < NODES_WAIT_MAX))
-    }
-
-    /// Finds nodes for the next attempt and sends the ticket.
-    pub(super) fn place(&self, now: Instant, request: &mut Request) -> Result<(), NotPlaced> {
-        let prompt = request.prompt();
-        let avoid: Vec<NodeId> = request.avoid().iter().copied().collect();
+        let avoid: Vec<NodeId> = request.avoid().iter().chain(avoid).copied().collect();
         let key = self.cluster.read().tenant(&prompt.tenant).copied();
         let key = key.ok_or_else(|| NotPlaced::NoTenant(prompt.tenant.clone()))?;
         let (tokens, attempt, new) = (request.tokens(), request.next_attempt(), request.is_new());
@@ -108,7 +79,7 @@ impl Inner {
         self.routing.placed(now, &names, hot.hot, &decision);
         let ticket = self.ticket(now, request, tokens, key, decode.clone());
         tracing::debug!(
-            attempt = %ticket.attempt, prefill = prefill.name, decode = decode.as_ref().map(|peer| peer.name.as_str()),
+            target: LOG, attempt = %ticket.attempt, prefill = prefill.name, decode = decode.as_ref().map(|peer| peer.name.as_str()),
             cached_blocks = decision.prefill_cached_blocks, cost_us = decision.cost.total_us(), "placed"
         );
         request.expects(Expected {
@@ -117,7 +88,13 @@ impl Inner {
             ..Expected::default()
         });
         self.watch(now, no, &question, decision, (&prefill, decode.as_ref().unwrap_or(&prefill)));
-        let leaves = Instant::now();
+        Ok(Assignment { prefill, ticket })
+    }
+
+    /// Sends the ticket. Read the clock again for `leaves`: hashing takes time, and a link younger than its attempt counts as lost.
+    pub fn send(&self, leaves: Instant, request: &mut Request, assignment: Assignment) -> Result<(), NotPlaced> {
+        let Assignment { prefill, ticket } = assignment;
+        let decode = ticket.decode.clone();
         if !self.nodes.send(&prefill.name, prefill.epoch, Message::Assign(ticket)) {
             return Err(NotPlaced::Unsent);
         }
@@ -198,7 +175,7 @@ impl Inner {
         block_names(&Chain::new(*key, &self.fingerprint, salt), &tokens[..full], self.block_tokens())
     }
 
-    pub(super) fn names_of(&self, tenant: &str, tokens: &[TokenId]) -> Result<Vec<BlockHash>, SubmitError> {
+    pub fn names_of(&self, tenant: &str, tokens: &[TokenId]) -> Result<Vec<BlockHash>, SubmitError> {
         let key = self.cluster.read().tenant(tenant).copied();
         let key = key.ok_or_else(|| SubmitError::NotReady(format!("tenant {tenant:?} is not known here")))?;
         Ok(self.names(&key, &[], tokens))
@@ -229,7 +206,7 @@ impl Inner {
         views
     }
 
-    pub(super) fn explain(&self, now: Instant, tenant: &str, tokens: &[TokenId], max_new: u32) -> Result<Explanation, SubmitError> {
+    pub fn explain(&self, now: Instant, tenant: &str, tokens: &[TokenId], max_new: u32) -> Result<Explanation, SubmitError> {
         let names = self.names_of(tenant, tokens)?;
         let hot = self.routing.hot(now, &names, false);
         let cluster = self.cluster.read();

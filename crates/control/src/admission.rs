@@ -1,0 +1,88 @@
+//! Admission: whether a new request is accepted, and the error that its client gets if not. The SLO prediction is the router's.
+
+use std::time::Instant;
+
+use millrace_core::message::TOKENS_MAX;
+use millrace_core::route::NoPlace;
+
+use crate::gateway::Gateway;
+use crate::place::NotPlaced;
+use crate::request::{NODES_WAIT_MAX, Request};
+use crate::types::{CACHE_SALT_BYTES_MAX, Delivered, Prompt, SubmitError};
+
+/// `Retry-After` when the cluster does not say how long, seconds.
+const RETRY_AFTER_S: u32 = 1;
+
+impl Gateway {
+    /// Tokens of prompt and answer that a request may have, by the cluster's settings.
+    #[must_use]
+    pub fn tokens_max(&self) -> usize {
+        self.cluster.read().config().tokens_max().min(TOKENS_MAX)
+    }
+
+    /// Whether a prompt may be submitted at all, by the cluster's settings.
+    pub fn check(&self, prompt: &Prompt, delivered: &Delivered) -> Result<(), SubmitError> {
+        check(prompt, self.tokens_max())?;
+        if self.registry.running() >= self.cluster.read().config().running_max() {
+            return Err(SubmitError::NoCapacity);
+        }
+        if delivered.tokens.len() >= prompt.sampling.max_new as usize {
+            return Err(SubmitError::Invalid("every token is delivered already".into()));
+        }
+        Ok(())
+    }
+
+    /// Judges a new request by its first placement; one that only has to wait for a moment is not an error.
+    pub fn admit(&self, now: Instant, request: &mut Request, placed: Result<(), NotPlaced>) -> Result<(), SubmitError> {
+        // The machine asks for a place first; this is that answer.
+        let _ = request.poll();
+        match placed {
+            Ok(()) => Ok(()),
+            Err(error @ NotPlaced::NoTenant(_)) => Err(SubmitError::NotReady(error.to_string())),
+            Err(error @ (NotPlaced::NoPlace(NoPlace::NoNodes) | NotPlaced::Unsent)) if self.any_heard(now) => {
+                request.unplaced(now, false, error.to_string());
+                Ok(())
+            }
+            Err(NotPlaced::Unsent) => Err(self.refusal(request, NoPlace::NoNodes)),
+            Err(NotPlaced::NoPlace(error)) => Err(self.refusal(request, error)),
+        }
+    }
+
+    fn refusal(&self, request: &Request, error: NoPlace) -> SubmitError {
+        let prompt = request.prompt();
+        match error {
+            NoPlace::NoNodes => SubmitError::NoNodes { detail: error.to_string() },
+            NoPlace::TooBig { largest_blocks, .. } => SubmitError::TooLong {
+                tokens: prompt.tokens.len() + 1, // the least that an answer has
+                max: largest_blocks as usize * self.block_tokens(),
+            },
+            NoPlace::Overloaded { ttft_us, tpot_us, retry_after_us } => {
+                let seconds = u32::try_from(retry_after_us.div_ceil(1_000_000)).unwrap_or(u32::MAX);
+                SubmitError::TooLate { ttft_us, tpot_us, retry_after_s: seconds.max(RETRY_AFTER_S) }
+            }
+        }
+    }
+
+    /// Whether a member that may take requests was heard from here not long ago, though its link may have ended: after a pause all are made anew.
+    fn any_heard(&self, now: Instant) -> bool {
+        let cluster = self.cluster.read();
+        let mut members = cluster.nodes().filter(|node| node.state.usable());
+        members.any(|node| self.nodes.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.silent < NODES_WAIT_MAX))
+    }
+}
+
+fn check(prompt: &Prompt, tokens_max: usize) -> Result<(), SubmitError> {
+    if prompt.tokens.is_empty() {
+        return Err(SubmitError::Invalid("the prompt is empty".into()));
+    }
+    if prompt.sampling.max_new == 0 {
+        return Err(SubmitError::Invalid("no token is asked for".into()));
+    }
+    if prompt.cache_salt.len() > CACHE_SALT_BYTES_MAX {
+        return Err(SubmitError::Invalid(format!("cache_salt: at most {CACHE_SALT_BYTES_MAX} bytes")));
+    }
+    match prompt.tokens.len().saturating_add(prompt.sampling.max_new as usize) {
+        tokens if tokens > tokens_max => Err(SubmitError::TooLong { tokens, max: tokens_max }),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,106 @@
+//! When a running request moves: its node is lost, reports a failure, or is drained while another has free capacity.
+
+use std::time::Instant;
+
+use millrace_core::cluster::{Node, NodeState};
+use millrace_core::message::{Load, Peer, Role};
+use millrace_core::route::{NoPlace, Speed};
+use tracing::info;
+
+use crate::gateway::Gateway;
+use crate::nodes::Seen;
+use crate::place::NotPlaced;
+use crate::registry::Input;
+use crate::request::Request;
+use crate::types::FailureKind;
+
+/// The log target that operators filter by.
+const LOG: &str = "coordinator::dispatch::run";
+
+/// Passes a node's message to its request.
+pub fn take(now: Instant, request: &mut Request, input: Input) {
+    match input {
+        Input::Token(from, token) => request.token(now, from, token),
+        Input::Failed(from, failed) => {
+            info!(target: LOG, attempt = %failed.attempt, node = %from, kind = ?failed.kind, detail = failed.detail, "an attempt failed");
+            request.failed(now, from, failed);
+        }
+        Input::Handover(from, stats) => request.handover(now, from, stats),
+    }
+}
+
+/// Tells an admitted request how a later placement went.
+pub fn retried(now: Instant, request: &mut Request, placed: Result<(), NotPlaced>) {
+    match placed {
+        Ok(()) => {
+            if let Some(running) = request.running().filter(|r| r.id.attempt > 0) {
+                let decode = running.decode.as_ref().map(|peer| peer.name.as_str());
+                info!(target: LOG, attempt = %running.id, prefill = running.prefill.name, decode, delivered = request.delivered(), "moved");
+            }
+        }
+        Err(NotPlaced::NoTenant(name)) => request.cancel(FailureKind::TenantGone, &tenant_gone(&name)),
+        Err(NotPlaced::NoPlace(NoPlace::Overloaded { .. })) => request.unplaced(now, true, "the cluster is full".into()),
+        // A ticket that never left is no failed attempt: a replica that stood still finds all its links ended at once.
+        Err(error @ (NotPlaced::NoPlace(_) | NotPlaced::Unsent)) => request.unplaced(now, false, error.to_string()),
+    }
+}
+
+impl Gateway {
+    /// Tells the request which of its nodes is lost, or that its tenant is.
+    pub fn look_after(&self, now: Instant, request: &mut Request) {
+        let tenant = &request.prompt().tenant;
+        if self.cluster.read().tenant(tenant).is_none() {
+            let detail = tenant_gone(tenant);
+            return request.cancel(FailureKind::TenantGone, &detail);
+        }
+        if let Some(speed) = request.awaited().and_then(|peer| self.measured(now, peer)) {
+            request.measured(&speed);
+        }
+        let Some(running) = request.running() else { return };
+        let tokens = request.prompt().tokens.len() + request.delivered() as usize;
+        let lost = {
+            let cluster = self.cluster.read();
+            let lost = |peer: &&Peer| {
+                let placed = now.saturating_duration_since(running.placed());
+                let silent = self.nodes.seen(now, &peer.name, peer.epoch).is_none_or(|seen| seen.lost_since(placed));
+                silent || cluster.current(peer.node, peer.epoch).is_none()
+            };
+            running.needs().find(lost).cloned()
+        };
+        if let Some(peer) = lost {
+            info!(target: LOG, attempt = %running.id, node = peer.name, "the node of an attempt is lost");
+            request.lost(now, peer.node);
+        } else if let Some(peer) = request.decoding().filter(|peer| self.to_be_emptied(now, peer, tokens)) {
+            tracing::debug!(target: LOG, attempt = %running.id, node = peer.name, "decodes on a node that is drained");
+            request.drained(now);
+        }
+    }
+
+    /// How fast a node computes prompts; `None` where it has not measured it lately.
+    fn measured(&self, now: Instant, peer: &Peer) -> Option<Speed> {
+        let Load { prefill_ns_per_token, prefill_ps_per_pair, .. } = self.nodes.seen(now, &peer.name, peer.epoch)?.load;
+        (prefill_ns_per_token > 0).then(|| Speed { prefill_ns_per_token, prefill_ps_per_pair, ..Speed::default() })
+    }
+
+    /// Whether a sequence of so many tokens that decodes there is to go on elsewhere: the node is drained, and another has room for it, beside
+    /// those that left before it and that the other's load cannot show yet.
+    pub fn to_be_emptied(&self, now: Instant, peer: &Peer, tokens: usize) -> bool {
+        let cluster = self.cluster.read();
+        if cluster.current(peer.node, peer.epoch).is_none_or(|node| node.state != NodeState::Draining) {
+            return false;
+        }
+        let blocks = self.blocks(tokens);
+        let room = |load: &Load| load.free_blocks as usize + load.evictable_blocks as usize;
+        let takes = |node: &Node| {
+            let Some(seen) = self.nodes.seen(now, &node.name, node.epoch).filter(Seen::usable) else { return false };
+            let since = now - seen.load_age;
+            let left = room(&seen.load).checked_sub(blocks);
+            seen.load.total_blocks == 0 || left.is_some_and(|left| left >= self.registry.blocks_sent(node.node, since))
+        };
+        cluster.nodes().any(|node| node.role == Role::Decode && node.state.usable() && takes(node))
+    }
+}
+
+fn tenant_gone(name: &str) -> String {
+    format!("the tenant {name:?} was deleted")
+}

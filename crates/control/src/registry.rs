@@ -1,0 +1,178 @@
+//! The table of running requests: knows what of them the nodes' own figures cannot show yet.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use millrace_core::ids::{NodeId, RequestId};
+use millrace_core::message::{AttemptFailed, HandoverStats, TokenOut};
+use millrace_core::route::NodeView;
+use parking_lot::Mutex;
+
+use super::decisions::Outcome;
+use super::observe::{Learned, Plan, Watch};
+use super::types::{REQUESTS_MAX, SubmitError};
+
+/// What a node said about a request.
+#[derive(Debug)]
+pub enum Input {
+    /// A token.
+    Token(NodeId, TokenOut),
+    /// An attempt's end without its last token.
+    Failed(NodeId, AttemptFailed),
+    /// A hand-over's end.
+    Handover(NodeId, HandoverStats),
+}
+
+/// How far the newest attempt of a request is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stage {
+    /// None runs: the request waits for a place.
+    #[default]
+    Waits,
+    /// It was placed.
+    Placed,
+    /// The node that decodes has the sequence, so that its load shows it.
+    Decodes,
+}
+
+#[derive(Default)]
+struct Entry {
+    watch: Option<Watch>,
+    stage: Stage,
+}
+
+impl Entry {
+    /// The attempt that runs.
+    fn running(&self) -> Option<&Watch> {
+        self.watch.as_ref().filter(|_| self.stage != Stage::Waits)
+    }
+}
+
+/// The table.
+#[derive(Default)]
+pub struct Registry {
+    entries: Mutex<BTreeMap<RequestId, Entry>>,
+    stopping: AtomicBool,
+}
+
+impl Registry {
+    /// A new request.
+    ///
+    /// # Errors
+    /// When [`REQUESTS_MAX`] run, or the replica stops.
+    pub fn open(&self, id: RequestId) -> Result<(), SubmitError> {
+        let mut entries = self.entries.lock();
+        if self.stopping() {
+            return Err(SubmitError::NotReady("this replica is stopping".into()));
+        }
+        if entries.len() >= REQUESTS_MAX {
+            return Err(SubmitError::NoCapacity);
+        }
+        entries.insert(id, Entry::default());
+        Ok(())
+    }
+
+    /// The request has ended.
+    pub fn close(&self, id: RequestId) -> Learned {
+        let watch = self.entries.lock().remove(&id).and_then(|entry| entry.watch);
+        Learned { observed: watch.map(|mut watch| watch.end(Outcome::Dropped)), ..Learned::default() }
+    }
+
+    /// Requests in the table.
+    pub fn running(&self) -> usize {
+        self.entries.lock().len()
+    }
+
+    /// What an input teaches; nothing when its request has ended.
+    pub fn input(&self, now: Instant, id: RequestId, input: &Input) -> Learned {
+        let mut entries = self.entries.lock();
+        let Some(entry) = entries.get_mut(&id) else { return Learned::default() };
+        let (Input::Token(from, _) | Input::Failed(from, _) | Input::Handover(from, _)) = input;
+        let ours = entry.running().is_some_and(|watch| [watch.plan.prefill.0, watch.plan.decode.0].contains(from));
+        match (entry.watch.as_mut().filter(|_| ours), input) {
+            (Some(watch), Input::Token(_, token)) => watch.token(now, token),
+            (Some(watch), Input::Handover(_, stats)) => watch.handover(stats),
+            (Some(watch), Input::Failed(_, failed)) => watch.failed(failed),
+            (None, _) => Learned::default(),
+        }
+    }
+
+    /// The request runs there now.
+    pub fn placed(&self, id: RequestId, watch: Watch) -> Learned {
+        let mut entries = self.entries.lock();
+        let Some(entry) = entries.get_mut(&id) else { return Learned::default() };
+        entry.stage = Stage::Placed;
+        let moved = entry.watch.replace(watch);
+        Learned { observed: moved.map(|mut watch| watch.end(Outcome::Moved)), ..Learned::default() }
+    }
+
+    /// The decoding node has the sequence.
+    pub fn decoding(&self, id: RequestId) {
+        if let Some(entry) = self.entries.lock().get_mut(&id).filter(|entry| entry.stage == Stage::Placed) {
+            entry.stage = Stage::Decodes;
+        }
+    }
+
+    /// The request runs nowhere now: it waits for a place.
+    pub fn waits(&self, id: RequestId) {
+        if let Some(entry) = self.entries.lock().get_mut(&id) {
+            entry.stage = Stage::Waits;
+        }
+    }
+
+    /// Adds to each view what its load, which is from `since` (one for each view), cannot show: prompts that were sent after it and are not
+    /// computed yet, and sequences that will be decoded there. The views must be sorted by node. O(requests).
+    pub fn add_in_flight(&self, views: &mut [NodeView], since: &[Instant]) {
+        let Some(oldest) = since.iter().min() else { return };
+        let find = |views: &[NodeView], node| views.binary_search_by_key(&node, |view| view.node).ok();
+        for entry in self.entries.lock().values() {
+            // Most decode for long, and every load shows them.
+            let late = |watch: &&Watch| entry.stage == Stage::Placed || watch.placed >= *oldest;
+            let Some(watch) = entry.running().filter(late) else { continue };
+            let (prefill, decode) = (watch.plan.prefill.0, watch.plan.decode.0);
+            let unseen = find(views, prefill).filter(|at| watch.placed >= since[*at]);
+            if let Some(at) = unseen {
+                let (tokens, pairs) = watch.to_compute();
+                views[at].inflight_tokens = views[at].inflight_tokens.saturating_add(tokens);
+                views[at].inflight_pairs = views[at].inflight_pairs.saturating_add(pairs);
+            }
+            let comes = if prefill == decode { unseen.is_some() } else { entry.stage == Stage::Placed };
+            if let Some(at) = find(views, decode).filter(|_| comes) {
+                views[at].inflight_sequences += 1;
+            }
+        }
+    }
+
+    /// Blocks of the sequences that were sent to be decoded at `node` from `since` on. O(requests).
+    pub fn blocks_sent(&self, node: NodeId, since: Instant) -> usize {
+        let entries = self.entries.lock();
+        let sent = entries.values().filter_map(Entry::running).filter(|watch| watch.plan.decode.0 == node && watch.placed >= since);
+        sent.map(Watch::blocks).sum()
+    }
+
+    /// How many requests still need each node: the one that decodes, and the one that computes the prompt until that is done.
+    pub fn needed(&self) -> BTreeMap<NodeId, u32> {
+        let mut needed = BTreeMap::new();
+        for entry in self.entries.lock().values() {
+            let Some(Plan { prefill, decode, .. }) = entry.running().map(|watch| &watch.plan) else { continue };
+            *needed.entry(decode.0).or_default() += 1;
+            if entry.stage == Stage::Placed && prefill != decode {
+                *needed.entry(prefill.0).or_default() += 1;
+            }
+        }
+        needed
+    }
+
+    /// Takes no new requests.
+    pub fn drain(&self) {
+        // Under the lock, so that no request is opened after it.
+        let _entries = self.entries.lock();
+        self.stopping.store(true, Ordering::Release);
+    }
+
+    /// Whether [`Registry::drain`] was called.
+    pub fn stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
+    }
+}
