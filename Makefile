@@ -79,7 +79,8 @@ check-rust: setup ## rustfmt and clippy
 
 sim: ## run the whole cluster in the deterministic simulator (SEED=, SEEDS=, STEPS=; MUTANTS=1: planted bugs; CORRUPTIONS=n: damaged KV)
 ifdef MUTANTS
-	RUSTFLAGS="--cfg millrace_planted" CARGO_TARGET_DIR="$(target_dir)/planted" cargo run --release --bin millrace-sim -- \
+	@# A target directory of its own shares nothing, so here -p saves the features that only other packages need.
+	RUSTFLAGS="--cfg millrace_planted" CARGO_TARGET_DIR="$(target_dir)/planted" cargo run --release -p millrace-sim -- \
 		--mutants '$(filter-out 1,$(MUTANTS))' --seed $(SEED) --steps $(STEPS) --seeds $(or $(SEEDS),40) $(SIM_ARGS)
 else
 	cargo run --release --bin millrace-sim -- --seed $(SEED) --steps $(STEPS) $(if $(SEEDS),--seeds $(SEEDS)) \

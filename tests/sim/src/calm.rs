@@ -85,6 +85,7 @@ impl World {
     /// One leader, whom all follow, and the same state everywhere.
     fn replicas_unrest(&self) -> Option<String> {
         let replicas: Vec<_> = self.hosts.iter().filter_map(HostState::replica).collect();
+        assert!(replicas.iter().all(|replica| replica.gateway.registry.running() == 0), "I9: an ended request counts as running");
         if let Some(unrest) = replicas.iter().find_map(|replica| replica.unrest()) {
             return Some(unrest);
         }

@@ -1,6 +1,8 @@
 //! Clients: what they ask, which gateway they ask, when they leave; and the gateways' part of events.
 
-use coordinator::dispatch::{FailureKind, Prompt};
+use std::time::Duration;
+
+use millrace_control::types::{FailureKind, Prompt};
 use millrace_core::ids::{NodeId, TokenId};
 use millrace_core::message::Message;
 use millrace_core::sampling::Sampling;
@@ -11,6 +13,9 @@ use crate::gateway::name;
 use crate::memory::{RESERVED_TOKENS, undisturbed};
 use crate::plan::REPLICAS;
 use crate::world::World;
+
+/// TTFT SLOs that clients ask for, milliseconds.
+const OWN_SLOS_MS: [u64; 4] = [2, 10, 50, 250];
 
 impl World {
     /// A client asks something, and when the next one does.
@@ -47,7 +52,8 @@ impl World {
         let expected = undisturbed(name(id, 0), &tokens, &sampling, (self.plan.model.layout.layers, self.plan.vocab));
         let Caller { tenant, salt } = Caller::of_client(id);
         let (tenant, cache_salt) = (TENANTS[tenant].to_owned(), salt.to_vec());
-        let prompt = Prompt { tokens, sampling, tenant, cache_salt, ttft_max: None, answer: None, trace: [0; 25] };
+        let ttft_max = self.random.chance(self.plan.own_slo).then(|| Duration::from_millis(self.random.pick(&OWN_SLOS_MS)));
+        let prompt = Prompt { tokens, sampling, tenant, cache_salt, ttft_max, answer: None, trace: [0; 25] };
         let home = self.random.below(REPLICAS as u64) as Host;
         self.gateway.open(home, prompt, expected, self.now.after(budget_us));
         self.schedule(budget_us, Event::Request(id, RequestEvent::Deadline));
@@ -59,7 +65,10 @@ impl World {
         let length = self.random.between(self.plan.prompt_tokens) as usize;
         let earlier = self.gateway.requests.len() as u64;
         let mut prompt = Vec::new();
-        if earlier > 0 && self.random.chance(self.plan.shared) {
+        if self.random.chance(self.plan.system_prompt) {
+            let system = (RESERVED_TOKENS..self.plan.vocab).cycle().take(self.plan.prompt_tokens.1 as usize / 2);
+            prompt.extend(system.take(length));
+        } else if earlier > 0 && self.random.chance(self.plan.shared) {
             let id = self.random.below(earlier) + 1;
             let model = self.gateway.requests[&id].prompt();
             let take = self.random.below(model.len() as u64 + 1) as usize;

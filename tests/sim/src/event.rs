@@ -4,7 +4,7 @@ use std::fmt;
 
 use millrace_core::cluster::NodeState;
 use millrace_core::ids::{AttemptId, NodeId, ReplicaId};
-use millrace_core::message::{Hello, Message, Peer};
+use millrace_core::message::{Hello, Message, Peer, Role};
 pub use millrace_core::node::{LinkNo, SpanJob};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -98,7 +98,9 @@ pub enum ReplicaEvent {
     /// A link to another replica is up.
     ReplicaUp(ReplicaId, LinkNo),
     /// A node's link is up, with its first words.
-    NodeUp(LinkNo, Box<Hello>),
+    NodeUp(LinkNo, Role, Box<Hello>),
+    /// A node's transport has acknowledged what the replica sent.
+    Acknowledged(LinkNo),
     /// A link is gone.
     Down(LinkNo),
     /// A message on a link.

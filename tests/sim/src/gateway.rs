@@ -1,22 +1,21 @@
-//! Clients' fronts and gateways. What becomes of a request is decided by the product's own machine, `coordinator::dispatch::request`: a gateway
-//! tells it what nodes say, which of them are lost or drained, and the time, and does what it wants done. Places are found by the real
-//! router over the gateway's applied state. When a gateway is lost, the client's front goes on at another one, under another request id, after
+//! Clients' fronts and gateways. Admission, placement and migration are decided by `millrace-control`: a gateway passes on what nodes say
+//! and the time, and does what the rules want done. When a gateway is lost, the client's front goes on at another one, under another request id, after
 //! the tokens that went through. Every token is compared with the undisturbed answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use coordinator::dispatch::request::{Effect, Request as Machine, Running};
-use coordinator::dispatch::{ATTEMPTS_MAX, Delivered, Event, FailureKind, Prompt, Usage};
-use millrace_core::cluster::{Cluster, NodeState};
-use millrace_core::identity::{Chain, block_names};
-use millrace_core::ids::{AttemptId, BlockHash, Epoch, NodeId, ReplicaId, RequestId, Time, TokenId};
-use millrace_core::message::{AttemptFailed, FailKind, Finish, HandoverStats, Message, Peer, Role, Ticket, TokenOut};
-use millrace_core::route::{self, Ask, CostModel, Decision, NodeView, View};
+use millrace_control::migrate;
+use millrace_control::place::NotPlaced;
+use millrace_control::registry::Input;
+use millrace_control::request::{Effect, Request as Machine, Running};
+use millrace_control::types::{ATTEMPTS_MAX, Delivered, Event, FailureKind, Prompt, SubmitError, Usage};
+use millrace_core::ids::{AttemptId, Epoch, NodeId, RequestId, Time, TokenId};
+use millrace_core::message::{AttemptFailed, FailKind, Finish, HandoverStats, Message, Role, TokenOut};
 use millrace_core::sampling::mix;
 
-use crate::callers::Caller;
 use crate::event::{Client, Host, LinkNo};
+use crate::placements::Placements;
 use crate::plan::{Plan, REPLICAS};
 use crate::replica::Replica;
 
@@ -34,6 +33,8 @@ pub enum End {
     Deadline,
     /// Its gateway gave up: too many attempts met faults, or no pool can hold it beside what is pinned.
     GivenUp,
+    /// It was not admitted, because it would have missed its SLO.
+    Refused,
     /// The client went away.
     ClientLeft,
 }
@@ -82,8 +83,6 @@ pub struct Desk<'a> {
     /// The world's time.
     pub now: Time,
     /// Its own.
-    pub local: Time,
-    /// The same, as the product's machine takes it.
     pub clock: Instant,
 }
 
@@ -112,8 +111,8 @@ pub struct Gateway {
     pub split: u64,
     /// Requests that went on at another gateway.
     pub moved: u64,
-    /// Number of the tenant that a name belongs to: no two may share one.
-    owners: BTreeMap<BlockHash, usize>,
+    /// Checks what the gateways decide.
+    pub placements: Placements,
     /// Whether operators pin blocks in this world: else every sequence fits into a pool.
     pins: bool,
     /// What is to be done.
@@ -145,22 +144,51 @@ impl Gateway {
 
     /// The gateway on a host is gone, with all that it ran.
     pub fn lose(&mut self, host: Host) {
+        self.placements.lose(host);
         self.run_on(host).into_iter().for_each(|id| self.move_on(id));
     }
 
     /// The front asks this gateway, or the pause before the next try to place is over.
     pub fn due(&mut self, id: Client, desk: Desk<'_>) {
         let Some(request) = self.requests.get_mut(&id).filter(|r| r.end.is_none()) else { return };
-        if request.machine.is_none() {
-            if desk.replica.cluster().tenant(&request.prompt.tenant).is_none() {
-                return self.move_on(id); // it is not ready
-            }
-            let delivered = Delivered { tokens: request.expected[..request.delivered].to_vec(), cached_tokens: 0 };
-            let name = name(id, request.moves);
-            request.machine = Some(Machine::resumed(desk.clock, name, request.prompt.clone(), delivered));
-            request.faults = 0;
+        if request.machine.is_some() {
+            return self.tell(id, desk, "no token in time", Machine::on_time);
         }
-        self.tell(id, desk, "no token in time", Machine::on_time);
+        request.faults = 0;
+        match self.submit(id, desk) {
+            Ok(machine) => self.drive(id, desk, machine, desk.clock),
+            Err(error) => self.refused(id, desk, &error),
+        }
+    }
+
+    /// Starts a request at a gateway, after the tokens that its client has.
+    fn submit(&mut self, id: Client, desk: Desk<'_>) -> Result<Machine, SubmitError> {
+        let (request, rules) = (&self.requests[&id], &desk.replica.gateway);
+        let delivered = Delivered { tokens: request.expected[..request.delivered].to_vec(), cached_tokens: 0 };
+        let name = name(id, request.moves);
+        rules.check(&request.prompt, &delivered)?;
+        rules.registry.open(name)?;
+        let mut machine = Machine::resumed(desk.clock, name, request.prompt.clone(), delivered);
+        self.placements.submitted(desk, &machine);
+        let placed = self.place(id, &mut machine, desk);
+        rules.admit(desk.clock, &mut machine, placed).inspect_err(|_| rules.close(desk.clock, name))?;
+        Ok(machine)
+    }
+
+    /// A gateway does not admit a request: only for a reason that the world gave it.
+    fn refused(&mut self, id: Client, desk: Desk<'_>, error: &SubmitError) {
+        assert!(desk.replica.take_sent().is_empty(), "I9: request {id} is refused and a node hears of it");
+        let end = match error {
+            SubmitError::NotReady(_) | SubmitError::NoNodes { .. } => return self.move_on(id),
+            SubmitError::TooLate { retry_after_s, .. } => {
+                assert!(*retry_after_s > 0, "I9: request {id} is told to retry at once");
+                End::Refused
+            }
+            SubmitError::TooLong { .. } if self.pins => End::GivenUp,
+            _ => panic!("I3: request {id} is refused for no reason: {error}"),
+        };
+        self.requests.entry(id).and_modify(|request| request.end = Some(end));
+        self.live.remove(&id);
     }
 
     /// The client waits no longer. The gateway of the request, if it has one, tells the nodes.
@@ -177,12 +205,12 @@ impl Gateway {
     pub fn token(&mut self, from: NodeId, token: TokenOut, desk: Desk<'_>) {
         let id = client(token.attempt.request);
         self.requests[&id].check(&token);
-        self.tell(id, desk, "a token is missing", |machine, now| machine.token(now, from, token));
+        self.input(token.attempt, desk, "a token is missing", Input::Token(from, token));
     }
 
     /// A hand-over is done.
     pub fn handover(&mut self, from: NodeId, stats: HandoverStats, desk: Desk<'_>) {
-        self.tell(client(stats.attempt.request), desk, "handed over", |machine, now| machine.handover(now, from, stats));
+        self.input(stats.attempt, desk, "handed over", Input::Handover(from, stats));
     }
 
     /// The node `from` gave up on an attempt.
@@ -194,7 +222,14 @@ impl Gateway {
             let honest = kind != FailKind::Integrity || self.damaged.contains(&attempt);
             assert!(honest, "I2: {attempt}: KV that nobody damaged is refused: {detail}");
         }
-        self.tell(client(attempt.request), desk, &format!("{kind:?}"), |machine, now| machine.failed(now, from, failed));
+        self.input(attempt, desk, &format!("{kind:?}"), Input::Failed(from, failed));
+    }
+
+    fn input(&mut self, attempt: AttemptId, desk: Desk<'_>, what: &str, input: Input) {
+        let id = client(attempt.request);
+        desk.replica.gateway.observe(desk.clock, attempt.request, &input);
+        self.tell(id, desk, what, |machine, now| migrate::take(now, machine, input));
+        self.look_after(id, desk);
     }
 
     /// An attempt, if it runs.
@@ -211,17 +246,12 @@ impl Gateway {
 
     /// Looks after what this gateway runs: whose node is lost, or drained, or too slow.
     pub fn sweep(&mut self, desk: Desk<'_>) {
-        for id in self.run_on(desk.host) {
-            let machine = self.requests[&id].machine.as_ref();
-            let lost = machine.and_then(|machine| lost(desk, machine.running()?));
-            let drained = machine.and_then(Machine::decoding).is_some_and(|peer| is_to_be_emptied(desk, peer));
-            if let Some(node) = lost {
-                self.tell(id, desk, "node lost", |machine, now| machine.lost(now, node));
-            } else if drained {
-                self.tell(id, desk, "drained", Machine::drained);
-            }
-            self.tell(id, desk, "no token in time", Machine::on_time);
-        }
+        self.run_on(desk.host).into_iter().for_each(|id| self.look_after(id, desk));
+    }
+
+    fn look_after(&mut self, id: Client, desk: Desk<'_>) {
+        self.tell(id, desk, "node lost", |machine, now| desk.replica.gateway.look_after(now, machine));
+        self.tell(id, desk, "no token in time", Machine::on_time);
     }
 
     /// Requests that the gateway on a host has.
@@ -237,23 +267,32 @@ impl Gateway {
         let (ran, due) = (machine.running().is_some(), machine.deadline());
         say(&mut machine, desk.clock);
         if ran && machine.running().is_none() && !machine.ended() {
+            let what = if machine.holder().is_some() { "drained" } else { what };
             request.faults += u16::from(!NO_FAULT.contains(&what));
             *self.broken.entry(what.to_owned()).or_default() += 1;
         }
+        self.drive(id, desk, machine, due);
+    }
+
+    /// Does what a machine wants done, and keeps it unless it has ended. `due` is the deadline that it had before.
+    fn drive(&mut self, id: Client, desk: Desk<'_>, mut machine: Machine, due: Instant) {
+        let rules = &desk.replica.gateway;
         while let Some(effect) = machine.poll() {
             match effect {
                 Effect::Deliver(event) => self.deliver(id, event),
-                Effect::Cancel(peer, attempt) => {
-                    self.acts.extend(desk.replica.links_to(&peer.name).map(|link| Act::Send(link, Message::Cancel(attempt))));
+                Effect::Cancel(peer, attempt) => rules.nodes.cancel(&peer.name, attempt),
+                Effect::Place => {
+                    let placed = self.place(id, &mut machine, desk);
+                    migrate::retried(desk.clock, &mut machine, placed);
                 }
-                Effect::Place => match self.place(id, &machine, desk) {
-                    Some((prefill, decode)) => machine.placed(desk.clock, prefill, decode),
-                    None => machine.unplaced(desk.clock, false, "no node can take it".into()),
-                },
             }
         }
-        if machine.ended() {
-            return;
+        self.acts.extend(desk.replica.take_sent().into_iter().map(|(link, message)| Act::Send(link, message)));
+        match machine.running() {
+            _ if machine.ended() => return rules.close(desk.clock, machine.id()),
+            None => rules.registry.waits(machine.id()),
+            Some(running) if running.handed_over() => rules.registry.decoding(machine.id()),
+            Some(_) => {}
         }
         // A new pause. What an attempt waits for is looked after by `sweep`.
         if machine.running().is_none() && machine.deadline() != due {
@@ -286,50 +325,23 @@ impl Gateway {
         self.live.remove(&id);
     }
 
-    /// Finds nodes for the next attempt and sends the ticket. Gives who computes the prompt and who decodes.
-    fn place(&mut self, id: Client, machine: &Machine, desk: Desk<'_>) -> Option<(Peer, Option<Peer>)> {
-        let Desk { replica, plan, .. } = desk;
-        let (prompt, tokens, attempt) = (machine.prompt(), machine.tokens(), machine.next_attempt());
-        let tenant_key = replica.cluster().tenant(&prompt.tenant).copied()?;
-        let chain = Chain::new(tenant_key, &plan.model.fingerprint(), &prompt.cache_salt);
-        let block_tokens = usize::from(plan.model.layout.block_tokens);
-        let names = block_names(&chain, &tokens[..tokens.len() / block_tokens * block_tokens], block_tokens);
-        let tenant = Caller::of_client(id).tenant;
-        for block in &names {
-            let owner = *self.owners.entry(*block).or_insert(tenant);
-            assert_eq!(owner, tenant, "I8: two tenants share the block {block}");
-        }
-        let mut avoid: Vec<NodeId> = machine.avoid().iter().copied().collect();
-        if attempt.attempt == 0 && mix(id) % 1000 < plan.whole {
+    /// Finds nodes for the next attempt and sends the ticket.
+    fn place(&mut self, id: Client, machine: &mut Machine, desk: Desk<'_>) -> Result<(), NotPlaced> {
+        let Desk { replica, plan, clock, .. } = desk;
+        let mut avoid = Vec::new();
+        if machine.next_attempt().attempt == 0 && mix(id) % 1000 < plan.whole {
             avoid.extend(replica.cluster().nodes().filter(|n| n.role == Role::Decode).map(|n| n.node));
         }
-        let (views, holder) = (views(desk, &names), machine.holder());
-        let views = holder.map_or(views.clone(), |holder| route::read_at(&views, holder));
-        let view = View { nodes: &views, costs: CostModel { handover_us: 0, ..CostModel::default() } };
-        let decision = route::place(&view, &ask(id, machine, plan, &avoid)).ok()?;
-        check_choice(desk, &decision, &avoid, holder);
-        let peer = |node| replica.cluster().peer(node).expect("chosen nodes are alive");
-        let (prefill, decode) = (peer(decision.prefill), decision.decode.map(peer));
-        let Some((link, _)) = replica.link_of(prefill.node, prefill.epoch) else {
-            assert_eq!(holder, Some(prefill.node), "usable nodes are linked");
-            return None; // the holder is gone, and its KV with it
-        };
-        let ticket = Ticket {
-            attempt,
-            gateway: ReplicaId(desk.host as u64 + 1),
-            decode: decode.clone(),
-            tokens,
-            prompt_tokens: prompt.tokens.len() as u32,
-            sampling: prompt.sampling.clone(),
-            tenant_key,
-            cache_salt: prompt.cache_salt.clone(),
-            // The product gives a day. Here it is what the client has left, so that nodes see deadlines pass.
-            budget_us: self.requests[&id].until.since(desk.now),
-            trace: prompt.trace,
-        };
-        self.split += u64::from(decode.is_some());
-        self.acts.push(Act::Send(link, Message::Assign(ticket)));
-        Some((prefill, decode))
+        let placed = replica.gateway.place(clock, machine, &avoid);
+        self.placements.check(desk, machine, &avoid);
+        let mut assignment = placed?;
+        // The product gives a day. Here it is what the client has left, so that nodes see deadlines pass.
+        assignment.ticket.budget_us = self.requests[&id].until.since(desk.now);
+        let (prefill, split) = (assignment.prefill.node, assignment.ticket.decode.is_some());
+        let sent = replica.gateway.send(clock, machine, assignment);
+        assert!(sent.is_ok() || machine.holder() == Some(prefill), "usable nodes are linked");
+        self.split += u64::from(split && sent.is_ok());
+        sent
     }
 }
 
@@ -375,86 +387,4 @@ impl Request {
             _ => panic!("I3: request {id} ends for no reason: {kind:?}, {detail}"),
         }
     }
-}
-
-/// What is to be placed.
-fn ask<'a>(id: Client, machine: &Machine, plan: &Plan, exclude: &'a [NodeId]) -> Ask<'a> {
-    let (layout, prompt, delivered) = (&plan.model.layout, machine.prompt(), machine.delivered());
-    Ask {
-        tokens: prompt.tokens.len() as u32 + delivered,
-        max_new: prompt.sampling.max_new - delivered,
-        block_tokens: layout.block_tokens.into(),
-        block_bytes: layout.block_bytes() as u64,
-        layers: layout.layers,
-        seed: id.wrapping_mul(31).wrapping_add(machine.next_attempt().attempt.into()),
-        exclude,
-        slo: None,
-        hot: None,
-        copying: &[],
-    }
-}
-
-/// The node that an attempt waits for in vain.
-fn lost(desk: Desk<'_>, running: &Running) -> Option<NodeId> {
-    let age_us = desk.clock.saturating_duration_since(running.placed()).as_micros() as u64;
-    let lost = |peer: &&Peer| desk.replica.lost(desk.local, (peer.node, peer.epoch), age_us);
-    running.needs().find(lost).map(|peer| peer.node)
-}
-
-/// Whether what decodes there is to go on elsewhere: the node is drained, and another can decode. Unlike the product it does not look for
-/// room there, so that some come where there is none.
-fn is_to_be_emptied(desk: Desk<'_>, peer: &Peer) -> bool {
-    let cluster = desk.replica.cluster();
-    let drained = cluster.current(peer.node, peer.epoch).is_some_and(|node| node.state == NodeState::Draining);
-    let others: Vec<_> = cluster.nodes().filter(|n| n.role == Role::Decode).map(|n| (n.node, n.epoch)).collect();
-    drop(cluster);
-    drained && others.iter().any(|(node, epoch)| desk.replica.usable(desk.local, *node, *epoch))
-}
-
-/// A decision names nodes that may be used, and none that failed the request while others can do it. `holder` is drained.
-fn check_choice(desk: Desk<'_>, decision: &Decision, avoid: &[NodeId], holder: Option<NodeId>) {
-    let chosen = std::iter::once(decision.prefill).chain(decision.decode);
-    for node in chosen.filter(|node| Some(*node) != holder) {
-        let up = desk.replica.cluster().node(node).filter(|n| n.state == NodeState::Up).map(|n| n.epoch);
-        let usable = up.is_some_and(|epoch| desk.replica.usable(desk.local, node, epoch));
-        assert!(usable, "I3: node {node} is routed to and not usable");
-        assert!(decision.exclusion_ignored || !avoid.contains(&node), "I3: node {node} failed the request and gets it again");
-    }
-}
-
-/// A node that is said to hold `n` leading blocks has the `n`-th in the index and not the one after.
-fn check_prefixes(cluster: &Cluster, names: &[BlockHash], prefixes: &[(NodeId, u32)]) {
-    let holds = |at: usize, node| names.get(at).is_some_and(|name| cluster.holders().of(name).contains(&node));
-    for (node, blocks) in prefixes {
-        let end = *blocks as usize;
-        assert!(holds(end - 1, *node) && !holds(end, *node), "I6: node {node} does not hold {end} leading blocks of a prompt");
-    }
-}
-
-/// What is known of each live node, with a view to these blocks.
-fn views(desk: Desk<'_>, names: &[BlockHash]) -> Vec<NodeView> {
-    let replica = desk.replica;
-    let (prefixes, live): (_, Vec<_>) = {
-        let cluster = replica.cluster();
-        let prefixes = cluster.holders().prefix_lengths(names);
-        check_prefixes(&cluster, names, &prefixes);
-        (prefixes, cluster.nodes().filter(|n| n.state.alive()).cloned().collect())
-    };
-    let view = |n: &millrace_core::cluster::Node| {
-        let mut load = replica.link_of(n.node, n.epoch).map(|(_, linked)| linked.load).unwrap_or_default();
-        load.queued_tokens += if n.role == Role::Decode { desk.plan.split_bias } else { 0 };
-        NodeView {
-            node: n.node,
-            role: n.role,
-            usable: replica.usable(desk.local, n.node, n.epoch),
-            epoch: n.epoch,
-            load,
-            prefix_blocks: prefixes.iter().find(|(node, _)| *node == n.node).map_or(0, |(_, blocks)| *blocks),
-            inflight_tokens: 0,
-            inflight_pairs: 0,
-            inflight_sequences: 0,
-            correction: Default::default(),
-        }
-    };
-    live.iter().map(view).collect()
 }

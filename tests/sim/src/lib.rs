@@ -2,9 +2,10 @@
 //! engine that exist only here. Time is virtual; every delay, fault and request is drawn from the seed, so a failure repeats.
 //!
 //! What is real: `node` with all that is in it (`batch`, `transfer`, `publish`), `cluster`, `holders`, `route`, the replicated log
-//! (`millrace-log`: raft-rs, its files, its snapshots) of three replicas over disks that lose what was not synced, and what becomes of a
-//! request at its gateway (`coordinator::dispatch::request`). What is modelled: the shell of a node (`node`), links and KV streams (`net`;
-//! in some worlds they are real QUIC, `quic`), what a replica does round its log (`replica`), what else gateways do (`gateway`), KV memory
+//! (`millrace-log`: raft-rs, its files, its snapshots) of three replicas over disks that lose what was not synced, and the coordinator's
+//! rules (`millrace-control`: admission, placement, migration, joins, leases, cache reports).
+//! What is modelled: the shell of a node (`node`), links and KV streams (`net`;
+//! in some worlds they are real QUIC, `quic`), the tasks of a replica (`replica`) and of its requests (`gateway`), KV memory
 //! and the arithmetic of the `checksum` engine (`memory`), so that a lost, stale or misplaced cell changes an answer.
 //!
 //! To find the way, follow an event. `plan` has drawn the world. `world` takes the earliest event of its queue (`event`). What concerns a
@@ -28,6 +29,7 @@ mod net;
 mod node;
 mod operators;
 mod orders;
+mod placements;
 mod plan;
 mod probe;
 mod process;
@@ -37,4 +39,5 @@ mod reception;
 mod replica;
 mod world;
 
-pub use world::{Options, Outcome, run};
+pub use placements::Coverage;
+pub use world::{Options, Outcome, run, run_with_coverage};

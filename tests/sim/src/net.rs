@@ -136,7 +136,7 @@ impl World {
     }
 
     /// Links need both directions.
-    fn unreachable(&self, from: Host, to: Host) -> bool {
+    pub(crate) fn unreachable(&self, from: Host, to: Host) -> bool {
         let until = |key| self.outages.get(&key).is_some_and(|until| self.now < *until);
         until((from, to)) || until((to, from))
     }

@@ -39,13 +39,14 @@ impl Operators {
         self.history.iter().filter(|op| op.ret.is_some()).count() as u64
     }
 
-    fn ask(&mut self, host: usize, register: usize, write: bool) -> (u64, Asked) {
+    fn ask(&mut self, host: usize, register: usize, write: bool, slo_ms: u64) -> (u64, Asked) {
         self.clock += 1;
         let setting = REGISTERS[register];
         let (kind, asked) = match write {
             true => {
                 self.value += 1;
-                (Kind::Write(self.value), Asked::Write(setting, self.value))
+                let value = self.value + if setting == Setting::HandoverUs { 0 } else { slo_ms };
+                (Kind::Write(value), Asked::Write(setting, value))
             }
             false => (Kind::Read(None), Asked::Read(setting)),
         };
@@ -94,6 +95,13 @@ impl Operators {
 }
 
 impl World {
+    /// Removes the cluster's SLOs. Operators have stopped by now, and number 0 is no part of their history.
+    pub(crate) fn clear_slos(&mut self) {
+        for setting in [Setting::SloTtft, Setting::SloTpot] {
+            self.tell_replica(0, crate::event::ReplicaEvent::Operator(0, Asked::Write(setting, 0)));
+        }
+    }
+
     /// An operator asks something, and when the next one does.
     pub(crate) fn operator(&mut self) {
         if self.calm {
@@ -106,7 +114,7 @@ impl World {
         if self.hosts[host].replica().is_none() || self.operators.waiting() >= ASKED_MAX {
             return;
         }
-        let (no, asked) = self.operators.ask(host, register, write);
+        let (no, asked) = self.operators.ask(host, register, write, self.plan.slo_ms);
         self.tell_replica(host, crate::event::ReplicaEvent::Operator(no, asked));
     }
 }

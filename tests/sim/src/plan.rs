@@ -125,6 +125,12 @@ pub struct Plan {
     pub quic: Option<u32>,
     /// What goes wrong.
     pub faults: Faults,
+    /// Operators set the cluster's SLOs a little above this, milliseconds.
+    pub slo_ms: u64,
+    /// How many requests have a TTFT SLO of their own, in thousandths.
+    pub own_slo: u64,
+    /// How many prompts begin with the same system prompt, in thousandths.
+    pub system_prompt: u64,
 }
 
 impl Plan {
@@ -179,6 +185,9 @@ impl Plan {
             operator_gap_us: (10_000, random.pick(&[200_000, 2_000_000])),
             quic,
             faults: Self::faults(random),
+            slo_ms: random.pick(&[0, 50, 30_000, 30_000, 30_000, 30_000]),
+            own_slo: random.pick(&[0, 0, 200]),
+            system_prompt: random.pick(&[0, 0, 700]),
         };
         let crowd = (WORK_MAX_US / plan.compute_us()).min(HANDOVERS_MAX_US / plan.handover_us().max(1));
         plan.live_max = crowd.clamp(3, 100) as usize;

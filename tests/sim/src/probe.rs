@@ -11,21 +11,33 @@ const PROBES: usize = 6;
 const PROBE_MAX_US: u64 = 10_000_000;
 /// By then both ends of a link that was cut have noticed, microseconds.
 const NOTICE_MAX_US: u64 = 3_000_000;
+/// By then every replica has a new setting and a new heartbeat of each node, microseconds.
+const SPREAD_US: u64 = 1_000_000;
 
 impl World {
     /// Sends the probes.
     pub(crate) fn probe(&mut self) {
-        (self.plan.split_bias, self.plan.whole) = (1_000_000, 0); // a hand-over each time
-        let noticed = self.now.after(NOTICE_MAX_US);
-        while self.now < noticed {
+        (self.plan.split_bias, self.plan.whole) = (0, 0);
+        self.run_for(NOTICE_MAX_US);
+        self.probe_once(); // under the world's SLOs, which an idle cluster must not refuse for
+        self.clear_slos();
+        (self.plan.split_bias, self.plan.own_slo) = (1_000_000, 0); // a hand-over each time
+        self.run_for(SPREAD_US);
+        (0..PROBES).for_each(|_| self.probe_once());
+    }
+
+    fn probe_once(&mut self) {
+        let broken = self.gateway.broken.clone();
+        let id = self.ask(PROBE_MAX_US);
+        self.run_until_ended(id);
+        assert_eq!(self.gateway.broken, broken, "I3: a calm cluster breaks an attempt");
+        self.come_to_rest();
+    }
+
+    fn run_for(&mut self, duration_us: u64) {
+        let until = self.now.after(duration_us);
+        while self.now < until {
             self.step();
-        }
-        for _ in 0..PROBES {
-            let broken = self.gateway.broken.clone();
-            let id = self.ask(PROBE_MAX_US);
-            self.run_until_ended(id);
-            assert_eq!(self.gateway.broken, broken, "I3: a calm cluster breaks an attempt");
-            self.come_to_rest();
         }
     }
 
@@ -34,6 +46,7 @@ impl World {
             self.step();
         }
         let request = &self.gateway.requests[&id];
+        assert_ne!(request.end, Some(End::Refused), "I9: an idle cluster refuses for its SLO: {request:?}");
         assert_eq!(request.end, Some(End::Whole), "I3: a calm cluster does not answer: {request:?}");
     }
 }

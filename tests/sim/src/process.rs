@@ -137,7 +137,7 @@ impl World {
         let (state, plan, now) = (&self.hosts[host], &self.plan, self.now);
         let local = state.local(now);
         let clock = self.base + Duration::from_micros(local.0);
-        state.replica().map(|replica| Desk { host, replica, plan, now, local, clock })
+        state.replica().map(|replica| Desk { host, replica, plan, now, clock })
     }
 
     pub(crate) fn tell_node(&mut self, host: Host, life: Life, input: Input) {
@@ -165,7 +165,7 @@ impl World {
         let replica = ReplicaId(peer as u64 + 1);
         match (host < REPLICAS, peer < REPLICAS) {
             (true, true) => self.tell_replica(host, ReplicaEvent::ReplicaUp(replica, link)),
-            (true, false) => self.tell_replica(host, ReplicaEvent::NodeUp(link, Box::new(hello))),
+            (true, false) => self.tell_replica(host, ReplicaEvent::NodeUp(link, self.hosts[peer].role, Box::new(hello))),
             (false, true) => self.tell_node(host, life, Input::UplinkUp(replica, link)),
             (false, false) => {
                 let up = if dialled { Input::Dialed } else { Input::PeerUp };
@@ -191,6 +191,15 @@ impl World {
         let report = matches!(*message, Message::Delta(_) | Message::Snapshot(_));
         if self.hosts[host].life != life || report && self.random.chance(self.plan.faults.report_lost) {
             return;
+        }
+        if let Message::Heartbeat { load, .. } = &mut *message
+            && let Some((peer, _)) = self.other_end(link, host)
+        {
+            load.queued_tokens += if self.hosts[peer].role == Role::Decode { self.plan.split_bias } else { 0 };
+            // Pings are not simulated: they are as frequent as heartbeats, and acknowledged while both directions are open.
+            if !self.unreachable(host, peer) {
+                self.tell_replica(host, ReplicaEvent::Acknowledged(link));
+            }
         }
         if let Message::Delta(delta) = &mut *message {
             if self.random.chance(self.plan.faults.forgotten) {
@@ -376,6 +385,7 @@ impl World {
     fn start_replica(&mut self, host: Host) {
         let setup = Setup {
             id: ReplicaId(host as u64 + 1),
+            model: self.plan.model.clone(),
             replicas: REPLICAS as u64,
             disk: self.hosts[host].disk.clone(),
             base: self.base,

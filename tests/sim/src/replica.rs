@@ -1,24 +1,31 @@
-//! A replica of the coordinator, without its gateway: the real driver of the log with the real state machine over a disk that behaves badly,
-//! and round it what `coordinator` does with tasks: links and loads of nodes, joins, reports folded into entries, commands passed to the
-//! leader, leases. It is stepped in virtual time like a node: events go in, acts come out.
+//! A replica of the coordinator: the real driver of the log with the real state machine over a disk that behaves badly, and the rules of
+//! `millrace-control`. In place of the coordinator's tasks, it is stepped in virtual time like a node: events go in, acts come out.
 
 mod applied;
 mod calls;
 mod reports;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coordinator::deltas::{Report, must_join_again};
+use millrace_control::SharedCluster;
+use millrace_control::decisions::Decisions;
+use millrace_control::deltas::{Report, Reported};
+use millrace_control::gateway::Gateway;
+use millrace_control::join::{self, Identity};
+use millrace_control::leases::Leases;
+use millrace_control::nodes::{LinkId, Nodes, Outbox};
+use millrace_control::routing::Routing;
 use millrace_core::cluster::{Cluster, Command, NodeState};
 use millrace_core::ids::{Epoch, NodeId, ReplicaId, Time};
-use millrace_core::message::{Hello, Join, Load, Message};
+use millrace_core::message::{self, Hello, Message, ModelIdentity};
 use millrace_log::testing::simdisk::SimDisk;
 use millrace_log::{LogLimits, RaftConfig, RaftFailure, RaftStartError, RaftStatus, Role, Stepped, Stop};
+use parking_lot::{Mutex, RwLockReadGuard};
 
+use applied::Applied;
 pub use applied::Ledger;
-use applied::{Applied, Shared};
 pub use calls::{Asked, Outcome};
 use calls::{Asker, Calls};
 use reports::Reports;
@@ -32,32 +39,22 @@ use crate::callers::{TENANTS, tenant_key};
 use crate::event::{Act, LinkNo, ReplicaEvent};
 use crate::invariants::check_report;
 
-/// A node that was silent for so long gets nothing new, microseconds.
-const FRESH_US: u64 = 1_000_000;
-/// A node that was silent for so long is lost, microseconds.
-const SILENT_MAX_US: u64 = 5_000_000;
 /// Between two looks at what a replica does unasked, microseconds.
 const LOOK_US: u64 = 250_000;
-/// Between two renewals of leases, microseconds.
-const RENEW_US: u64 = 1_000_000;
 
-/// A node's link, and what was said on it.
-#[derive(Debug)]
-pub struct Linked {
-    name: String,
-    instance: u128,
-    who: Option<(NodeId, Epoch)>,
-    /// When it came up.
-    since: Time,
-    heard: Time,
-    /// How busy the node is.
-    pub load: Load,
+/// A node's link.
+struct Linked {
+    who: Identity,
+    id: LinkId,
+    outbox: Outbox,
 }
 
 /// What a replica's process is started with.
 pub struct Setup {
     /// Which.
     pub id: ReplicaId,
+    /// The served model.
+    pub model: ModelIdentity,
     /// How many founded the cluster.
     pub replicas: u64,
     /// Outlives the process.
@@ -77,14 +74,19 @@ pub struct Replica {
     id: ReplicaId,
     base: Instant,
     raft: Stepped<Applied>,
-    cluster: Shared,
+    /// The product's rules and their state.
+    pub gateway: Gateway,
+    /// When the process started, on its own clock.
+    pub started: Instant,
+    /// What the rules have put into the outboxes of nodes.
+    sent: Arc<Mutex<Vec<(LinkNo, Message)>>>,
     now: Time,
     nodes: BTreeMap<LinkNo, Linked>,
     /// Links to other replicas; the newest is written to.
     others: BTreeMap<ReplicaId, Vec<LinkNo>>,
     calls: Calls,
     reports: Reports,
-    renewed: Option<Time>,
+    leases: Leases,
     next_look: Time,
     inbox: VecDeque<ReplicaEvent>,
     acts: Vec<Act>,
@@ -96,8 +98,8 @@ impl Replica {
     /// # Errors
     /// The disk has no room, or holds what it should not.
     pub fn start(setup: Setup, now: Time) -> Result<Self, RaftStartError> {
-        let Setup { id, replicas, disk, base, seed, entries_max, ledger } = setup;
-        let cluster = Shared::default();
+        let Setup { id, model, replicas, disk, base, seed, entries_max, ledger } = setup;
+        let cluster = SharedCluster::default();
         let machine = Applied::new(Arc::clone(&cluster), ledger);
         let founders = (1..=replicas).collect();
         let log = LogLimits { entries_max, entries_kept: 8, ..LogLimits::default() };
@@ -110,17 +112,21 @@ impl Replica {
             () if planted(Bug::EarlyAck) => Planted::EarlyAck,
             () => Planted::Nothing,
         });
+        let (nodes, started) = (Arc::new(Nodes::default()), base + Duration::from_micros(now.0));
+        let leases = Leases::new(cluster.clone(), nodes.clone());
         Ok(Self {
             id,
             base,
             raft,
-            cluster,
+            gateway: Gateway::new(id, model, cluster, nodes, Routing::new(started, Decisions::default())),
+            started,
+            sent: Arc::default(),
             now,
             nodes: BTreeMap::new(),
             others: BTreeMap::new(),
             calls: Calls::default(),
             reports: Reports::default(),
-            renewed: None,
+            leases,
             next_look: now,
             inbox: VecDeque::new(),
             acts: Vec::new(),
@@ -128,8 +134,17 @@ impl Replica {
     }
 
     /// The applied state.
-    pub fn cluster(&self) -> MutexGuard<'_, Cluster> {
-        applied::lock(&self.cluster)
+    pub fn cluster(&self) -> RwLockReadGuard<'_, Cluster> {
+        self.gateway.cluster.read()
+    }
+
+    /// Takes the messages that wait in the outboxes of nodes, oldest first.
+    pub fn take_sent(&self) -> Vec<(LinkNo, Message)> {
+        std::mem::take(&mut self.sent.lock())
+    }
+
+    fn clock(&self) -> Instant {
+        self.base + Duration::from_micros(self.now.0)
     }
 
     /// How the log is.
@@ -150,7 +165,7 @@ impl Replica {
         }
         self.duties();
         self.send_reports();
-        match self.raft.step(self.base + Duration::from_micros(now.0)) {
+        match self.raft.step(self.clock()) {
             Ok(()) => {}
             Err(Stop::Failed(RaftFailure::Disk(_))) => self.acts.push(Act::Exit),
             Err(stop) => panic!("replica {} broke: {stop:?}", self.id),
@@ -163,6 +178,7 @@ impl Replica {
             self.tell_replica(ReplicaId(to), Message::Raft(frame));
         }
         self.settle_calls();
+        self.acts.extend(self.take_sent().into_iter().map(|(link, message)| Act::Send(link, message)));
         std::mem::take(&mut self.acts)
     }
 
@@ -192,29 +208,10 @@ impl Replica {
 
     // --- what is known of nodes ------------------------------------------------------------------------------------
 
-    /// The link of an incarnation; the newest if there are several.
-    pub fn link_of(&self, node: NodeId, epoch: Epoch) -> Option<(LinkNo, &Linked)> {
-        let mine = self.nodes.iter().rev().find(|(_, linked)| linked.who == Some((node, epoch)));
-        mine.map(|(link, linked)| (*link, linked))
-    }
-
-    /// The links of all processes of a name.
-    pub fn links_to(&self, name: &str) -> impl Iterator<Item = LinkNo> {
-        self.nodes.iter().filter(move |(_, linked)| linked.name == name).map(|(link, _)| *link)
-    }
-
-    /// Whether new requests may go to an incarnation.
-    pub fn usable(&self, now: Time, node: NodeId, epoch: Epoch) -> bool {
-        let up = self.cluster().current(node, epoch).is_some_and(|n| n.state.usable());
-        up && self.link_of(node, epoch).is_some_and(|(_, linked)| now.since(linked.heard) <= FRESH_US)
-    }
-
-    /// Whether an attempt on an incarnation that was placed so long ago is lost.
-    pub fn lost(&self, now: Time, (node, epoch): (NodeId, Epoch), age_us: u64) -> bool {
-        // A node whose link ended has cancelled what came over it, or never got it.
-        let lost = |linked: &Linked| now.since(linked.heard) > SILENT_MAX_US || now.since(linked.since) < age_us;
-        let silent = self.link_of(node, epoch).is_none_or(|(_, linked)| lost(linked));
-        silent || self.cluster().current(node, epoch).is_none()
+    /// The link of an incarnation.
+    pub fn link_of(&self, node: NodeId, epoch: Epoch) -> Option<LinkNo> {
+        let mine = |linked: &Linked| self.gateway.nodes.who(&linked.who.name, linked.id) == Some((node, epoch));
+        self.nodes.iter().find(|(_, linked)| mine(linked)).map(|(link, _)| *link)
     }
 
     // --- events ----------------------------------------------------------------------------------------------------
@@ -222,7 +219,12 @@ impl Replica {
     fn on_event(&mut self, event: ReplicaEvent) {
         match event {
             ReplicaEvent::ReplicaUp(id, link) => self.others.entry(id).or_default().push(link),
-            ReplicaEvent::NodeUp(link, hello) => self.node_up(link, &hello),
+            ReplicaEvent::NodeUp(link, role, hello) => self.node_up(link, role, &hello),
+            ReplicaEvent::Acknowledged(link) => {
+                if let Some(linked) = self.nodes.get(&link) {
+                    self.gateway.nodes.answered(self.clock(), &linked.who.name, linked.id);
+                }
+            }
             ReplicaEvent::Down(link) => self.down(link),
             ReplicaEvent::Message(link, message) => match self.replica_on(link) {
                 Some(id) => self.on_replica(id, link, *message),
@@ -233,19 +235,26 @@ impl Replica {
         }
     }
 
-    fn node_up(&mut self, link: LinkNo, hello: &Hello) {
-        let who = (hello.epoch != Epoch(0)).then_some((hello.node, hello.epoch));
-        // A later link of the same process replaces its former one.
-        self.nodes.retain(|_, linked| linked.instance != hello.instance);
-        let (name, instance, load) = (hello.name.clone(), hello.instance, Load::default());
-        let linked = Linked { name, instance, who, since: self.now, heard: self.now, load };
-        self.nodes.insert(link, linked);
+    fn node_up(&mut self, link: LinkNo, role: message::Role, hello: &Hello) {
+        let sent = self.sent.clone();
+        let outbox: Outbox = Arc::new(move |message| {
+            sent.lock().push((link, message));
+            true
+        });
+        let who = Identity { name: hello.name.clone(), role, instance: hello.instance };
+        let id = self.gateway.nodes.attach(self.clock(), &who.name, who.instance, outbox.clone());
+        if hello.epoch != Epoch(0) {
+            self.gateway.nodes.joined(&who.name, id, (hello.node, hello.epoch));
+        }
+        self.nodes.insert(link, Linked { who, id, outbox });
+        self.acts.push(Act::Look);
     }
 
     fn down(&mut self, link: LinkNo) {
         self.others.values_mut().for_each(|links| links.retain(|other| *other != link));
         self.calls.lose(link);
-        if self.nodes.remove(&link).is_some() {
+        if let Some(linked) = self.nodes.remove(&link) {
+            self.gateway.nodes.detach(&linked.who.name, linked.id);
             self.acts.push(Act::Look);
         }
     }
@@ -270,15 +279,19 @@ impl Replica {
     }
 
     fn on_node(&mut self, link: LinkNo, message: Message) {
-        let Some(linked) = self.nodes.get_mut(&link) else { return };
-        linked.heard = self.now;
-        let who = linked.who;
+        let Some(Linked { who, id, outbox }) = self.nodes.get(&link) else { return };
+        let (now, nodes) = (self.clock(), &self.gateway.nodes);
+        let reported = |report| Reported { report, reply: outbox.clone() };
+        nodes.heard(now, &who.name, *id);
         match message {
-            Message::Heartbeat { node, epoch, load } => (linked.who, linked.load) = (Some((node, epoch)), load),
-            Message::Join(join) => self.on_join(link, join),
-            Message::Delta(delta) => self.reports.push(self.now, link, Report::Delta(delta)),
-            Message::CacheDigest(digest) => self.reports.push(self.now, link, Report::Digest(digest)),
-            Message::Snapshot(page) => self.reports.push(self.now, link, Report::Page(page)),
+            Message::Heartbeat { node, epoch, load } => nodes.heartbeat(now, &who.name, *id, (node, epoch), load),
+            Message::Join(join) => match join::refusal(&self.gateway, now, who, &join) {
+                Some(refused) => self.answer_join(link, refused),
+                None => self.propose(Command::Join(join), Asker::Join(link)),
+            },
+            Message::Delta(delta) => self.reports.push(self.now, reported(Report::Delta(delta))),
+            Message::CacheDigest(digest) => self.reports.push(self.now, reported(Report::Digest(digest))),
+            Message::Snapshot(page) => self.reports.push(self.now, reported(Report::Page(page))),
             Message::Leave { node, epoch } => self.propose(Command::Leave { node, epoch }, Asker::Nobody),
             Message::Drain { node, epoch } => {
                 if self.cluster().current(node, epoch).is_some() {
@@ -286,24 +299,20 @@ impl Replica {
                 }
             }
             Message::Token(_) | Message::Failed(_) | Message::Handover(_) => {
-                self.acts.extend(who.map(|(node, _)| Act::Gateway(node, message)));
+                self.acts.extend(nodes.who(&who.name, *id).map(|(node, _)| Act::Gateway(node, message)));
             }
             Message::CacheReport(report) => check_report(&report),
             other => panic!("a replica got {other:?} from a node"),
         }
     }
 
-    fn on_join(&mut self, link: LinkNo, join: Join) {
-        match self.name_is_held(&join) {
-            Some(reason) => self.acts.push(Act::Send(link, Message::JoinRefused { reason, retry: true })),
-            None => self.propose(Command::Join(join), Asker::Join(link)),
+    fn answer_join(&self, link: LinkNo, answer: Message) {
+        let Some(Linked { who, id, outbox }) = self.nodes.get(&link) else { return };
+        assert!(!matches!(answer, Message::JoinRefused { retry: false, .. }), "I3: {} is refused for good: {answer:?}", who.name);
+        if let Message::Joined { node, epoch } = answer {
+            self.gateway.nodes.joined(&who.name, *id, (node, epoch));
         }
-    }
-
-    /// Whether another live process has the name: then the log is not asked, because it would take the name from that one.
-    fn name_is_held(&self, join: &Join) -> Option<String> {
-        let fresh = |l: &&Linked| l.name == join.name && l.instance != join.instance && self.now.since(l.heard) <= FRESH_US;
-        self.nodes.values().find(fresh).map(|_| "the name is held by a live process".to_owned())
+        outbox(answer);
     }
 
     // --- what a replica does unasked -------------------------------------------------------------------------------
@@ -314,38 +323,32 @@ impl Replica {
         }
         self.next_look = self.now.after(LOOK_US);
         self.acts.push(Act::Look);
-        if self.status().role != Role::Leader {
-            self.renewed = None;
+        // The coordinator awaits each renewal before its next duty.
+        if self.calls.renewing() {
             return;
         }
+        let status = self.status();
+        if status.role == Role::Leader {
+            self.put_tenants();
+            if let Some(renewal) = self.leases.renew(self.clock()) {
+                return self.propose(renewal.command(), Asker::Renew(renewal));
+            }
+        } else {
+            self.leases.follow();
+        }
+        if status.leader.is_some()
+            && !status.disk_full
+            && let Some(renewal) = self.leases.vouch(self.clock())
+        {
+            self.propose(renewal.command(), Asker::Vouch);
+        }
+    }
+
+    fn put_tenants(&mut self) {
         for (number, name) in TENANTS.into_iter().enumerate() {
             if self.cluster().tenant(name).is_none() {
                 self.propose(Command::PutTenant { name: name.into(), key: tenant_key(number) }, Asker::Nobody);
             }
-        }
-        self.renew();
-    }
-
-    /// Renews the leases of nodes that were heard lately. The first renewal of a term adds no time.
-    fn renew(&mut self) {
-        let elapsed_us = self.renewed.map(|then| self.now.since(then));
-        if elapsed_us.is_some_and(|elapsed| elapsed < RENEW_US) {
-            return;
-        }
-        let window_us = elapsed_us.unwrap_or(RENEW_US);
-        let fresh = self.nodes.values().filter(|l| self.now.since(l.heard) <= window_us);
-        let nodes: Vec<_> = fresh.filter_map(|l| l.who).collect();
-        self.renewed = Some(self.now);
-        let asker = Asker::Renew(nodes.clone());
-        self.propose(Command::Renew { elapsed_us: elapsed_us.unwrap_or(0), nodes }, asker);
-    }
-
-    /// Nodes that are heard though the log has done with their incarnation must join again.
-    fn tell_stale(&mut self, heard: &[(NodeId, Epoch)], stale: &[NodeId]) {
-        for &(node, epoch) in heard.iter().filter(|(node, _)| stale.contains(node)) {
-            let gone = self.cluster().current(node, epoch).is_none();
-            let link = self.link_of(node, epoch).map(|(link, _)| link);
-            self.acts.extend(link.filter(|_| gone).map(|link| Act::Send(link, must_join_again(epoch))));
         }
     }
 }

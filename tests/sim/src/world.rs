@@ -16,6 +16,7 @@ use crate::gateway::{self, End, Gateway};
 use crate::invariants::Watch;
 use crate::net::{Link, Stream};
 use crate::operators::Operators;
+use crate::placements::Coverage;
 use crate::plan::{NODES_PER_ROLE, Plan, REPLICAS};
 use crate::process::HostState;
 use crate::quic::Quic;
@@ -148,10 +149,20 @@ impl Drop for Repeat {
 /// When an invariant does not hold, or the world does not come to rest.
 #[must_use]
 pub fn run(options: Options) -> Outcome {
+    run_with_coverage(options).0
+}
+
+/// As [`run`], and counts which admission and placement rules the world reached.
+///
+/// # Panics
+/// As [`run`].
+#[must_use]
+pub fn run_with_coverage(options: Options) -> (Outcome, Coverage) {
     let _repeat = Repeat(format!("--seed {} --steps {} --trace", options.seed, options.steps));
     let mut world = World::new(options);
     world.run_to_rest(options.steps);
-    world.outcome(options.seed)
+    let coverage = world.gateway.placements.coverage;
+    (world.outcome(options.seed), coverage)
 }
 
 impl World {
@@ -312,7 +323,7 @@ impl World {
             trace: self.trace.hash.digest(),
             events: self.events,
             elapsed_us: self.now.0,
-            ends: [End::Whole, End::Deadline, End::GivenUp, End::ClientLeft].map(count),
+            ends: [count(End::Whole), count(End::Deadline), count(End::GivenUp) + count(End::Refused), count(End::ClientLeft)],
             split: self.gateway.split,
             resumed: self.watch.resumed,
             moved: self.gateway.moved,

@@ -43,7 +43,7 @@ const EDGES: &[(&str, &[&str])] = &[
         &["millctl", "millrace-api", "millrace-checkpoint", "millrace-control", "millrace-core", "millrace-log", "millrace-net"],
     ),
     ("millrace-e2e", TESTED),
-    ("millrace-sim", TESTED),
+    ("millrace-sim", &["millrace-control", "millrace-core", "millrace-kernels", "millrace-log"]),
     ("millrace-load", TESTED),
     ("millrace-fuzz", &["millrace-core", "millrace-checkpoint", "millrace-node", "millrace-log", "coordinator", "millload"]),
 ];

@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use millrace_control::SharedCluster;
 use millrace_core::cluster::{self, Cluster};
 use millrace_log::{EntryError, RestoreError, StateMachine};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::invariants::{applied, follows};
-
-/// The applied state: the log writes it, the replica reads.
-pub(super) type Shared = Arc<Mutex<Cluster>>;
 
 /// One thread only, so a lock is never waited for; a replica that panicked is gone.
 pub(super) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -41,12 +39,12 @@ impl Ledger {
 
 /// Applies the log.
 pub(super) struct Applied {
-    cluster: Shared,
+    cluster: SharedCluster,
     ledger: Ledger,
 }
 
 impl Applied {
-    pub fn new(cluster: Shared, ledger: Ledger) -> Self {
+    pub fn new(cluster: SharedCluster, ledger: Ledger) -> Self {
         Self { cluster, ledger }
     }
 }
@@ -57,7 +55,7 @@ impl StateMachine for Applied {
     fn apply(&mut self, index: u64, command: &[u8]) -> Result<Vec<u8>, EntryError> {
         self.ledger.note(index, command);
         let command = cluster::decode(command).map_err(|error| EntryError(error.to_string()))?;
-        let mut cluster = lock(&self.cluster);
+        let mut cluster = self.cluster.write();
         let before = applied(&cluster);
         let answer = cluster.apply(index, &command);
         self.ledger.gap(follows(&before, &cluster, &command, &answer));
@@ -66,7 +64,7 @@ impl StateMachine for Applied {
     }
 
     fn view(&self) -> Cluster {
-        lock(&self.cluster).clone()
+        self.cluster.read().clone()
     }
 
     fn encode(state: &Cluster) -> Vec<u8> {
@@ -80,6 +78,6 @@ impl StateMachine for Applied {
     }
 
     fn install(&mut self, state: Cluster) {
-        *lock(&self.cluster) = state;
+        *self.cluster.write() = state;
     }
 }

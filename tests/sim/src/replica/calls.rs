@@ -5,13 +5,15 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
+use millrace_control::deltas::Batch;
+use millrace_control::join;
+use millrace_control::leases::Renewal;
 use millrace_core::cluster::{self, Answer, Command, PolicyCommand, Setting, Spec};
-use millrace_core::ids::{Epoch, NodeId, ReplicaId, Time};
+use millrace_core::ids::{ReplicaId, Time};
 use millrace_core::message::Message;
 use millrace_log::ProposeError;
 
 use super::Replica;
-use super::reports::Batch;
 use crate::event::{Act, LinkNo};
 
 /// How long a command may take to be applied, and how long a follower waits for the leader's word, microseconds.
@@ -39,12 +41,12 @@ pub enum Outcome {
 }
 
 /// Who waits for an answer of the state machine.
-#[derive(Clone, Debug)]
 pub(super) enum Asker {
     Nobody,
     Join(LinkNo),
     Reports(Batch),
-    Renew(Vec<(NodeId, Epoch)>),
+    Renew(Renewal),
+    Vouch,
     /// Another replica, for its own asker.
     Replica(LinkNo, u64),
     /// An operator, with the number of the question.
@@ -87,6 +89,11 @@ impl Calls {
     /// Whether the log has something to do for a call.
     pub fn fresh(&self) -> bool {
         self.fresh
+    }
+
+    /// Whether a lease renewal awaits its answer.
+    pub fn renewing(&self) -> bool {
+        self.waiting.values().any(|call| matches!(call.asker, Asker::Renew(_) | Asker::Vouch))
     }
 
     /// When the first is given up.
@@ -150,10 +157,9 @@ impl Replica {
     /// Another replica passes a command on, because it takes this one for the leader.
     pub(super) fn forwarded(&mut self, link: LinkNo, id: u64, bytes: Vec<u8>) {
         let asker = Asker::Replica(link, id);
-        if let Ok(Command::Join(join)) = cluster::decode(&bytes)
-            && let Some(reason) = self.name_is_held(&join)
-        {
-            return self.calls.fail(asker, &reason, true);
+        let command = cluster::decode(&bytes).expect("a replica of this program forwards");
+        if let Some(answer) = join::veto(&self.gateway.nodes, &self.gateway.cluster, self.clock(), &command) {
+            return self.calls.done.push((asker, Ok(cluster::encode_answer(&answer))));
         }
         self.submit(bytes, asker, false);
     }
@@ -244,18 +250,12 @@ impl Replica {
                 self.acts.push(Act::Operated(no, outcome));
             }
             (Asker::Reports(batch), answer) => self.reports_answered(batch, answer.ok()),
-            (Asker::Join(link), Ok(Answer::Joined { node, epoch })) => {
-                if let Some(linked) = self.nodes.get_mut(&link) {
-                    linked.who = Some((node, epoch));
-                    self.acts.push(Act::Send(link, Message::Joined { node, epoch }));
-                }
+            (Asker::Join(link), answer @ (Ok(Answer::Joined { .. } | Answer::Held(_)) | Err(_))) => {
+                self.answer_join(link, join::told(answer.map_err(|no| no.reason)));
             }
-            (Asker::Join(link), Err(no)) => {
-                self.acts.push(Act::Send(link, Message::NotNow(no.reason)));
-            }
-            (Asker::Renew(heard), Ok(Answer::Renewed { stale, .. })) => self.tell_stale(&heard, &stale),
+            (Asker::Renew(renewal), Ok(answer @ Answer::Renewed { .. })) => self.leases.renewed(&renewal, &answer),
             (Asker::Join(_) | Asker::Renew(_), Ok(other)) => panic!("an entry is answered {other:?}"),
-            (Asker::Nobody | Asker::Renew(_) | Asker::Replica(..), _) => {}
+            (Asker::Nobody | Asker::Vouch | Asker::Renew(_) | Asker::Replica(..), _) => {}
         }
     }
 }

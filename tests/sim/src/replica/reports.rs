@@ -2,31 +2,17 @@
 
 use std::collections::VecDeque;
 
-use coordinator::deltas::{REPORTS_MAX, Report, must_join_again};
-use millrace_core::cluster::{Answer, Command, DeltaVerdict, DigestVerdict, SnapshotVerdict};
-use millrace_core::ids::{Epoch, NodeId, Time};
-use millrace_core::message::Message;
+use millrace_control::deltas::{Batch, FOLD_WAIT, REPORTS_MAX, RETRY_PAUSE, Reported, next_batch, tell};
+use millrace_core::cluster::Answer;
+use millrace_core::ids::Time;
 
 use super::Replica;
 use super::calls::Asker;
-use crate::event::{Act, LinkNo};
-
-/// How long the first report of a batch waits for others, microseconds.
-const FOLD_US: u64 = 10_000;
-/// Pause before a batch that was not committed is proposed again, microseconds.
-const RETRY_US: u64 = 200_000;
-
-/// One entry to be, and who waits for its answer.
-#[derive(Clone, Debug)]
-pub(super) struct Batch {
-    command: Command,
-    waiting: Vec<(LinkNo, Epoch)>,
-}
 
 /// Reports that wait, and the batch that is on its way.
 #[derive(Default)]
 pub(super) struct Reports {
-    queue: VecDeque<(LinkNo, Report)>,
+    queue: VecDeque<Reported>,
     /// When the next batch may be made.
     due: Option<Time>,
     flying: bool,
@@ -34,10 +20,10 @@ pub(super) struct Reports {
 }
 
 impl Reports {
-    pub fn push(&mut self, now: Time, link: LinkNo, report: Report) {
+    pub fn push(&mut self, now: Time, reported: Reported) {
         if self.queue.len() < REPORTS_MAX {
-            self.queue.push_back((link, report));
-            self.due.get_or_insert(now.after(FOLD_US));
+            self.queue.push_back(reported);
+            self.due.get_or_insert(now.after(FOLD_WAIT.as_micros() as u64));
         }
     }
 
@@ -59,35 +45,9 @@ impl Reports {
         if self.flying || self.again.is_some() || self.due.is_none_or(|due| now < due) {
             return None;
         }
-        let batch = self.fold();
+        let batch = next_batch(&mut self.queue);
         self.due = (!self.queue.is_empty()).then_some(now);
         batch
-    }
-
-    /// The run of deltas at the front of the queue, or one page, or one digest.
-    fn fold(&mut self) -> Option<Batch> {
-        let (mut deltas, mut waiting) = (Vec::new(), Vec::new());
-        while let Some((link, report)) = self.queue.pop_front() {
-            match report {
-                Report::Delta(delta) => {
-                    waiting.push((link, delta.epoch));
-                    deltas.push(delta);
-                }
-                report if !deltas.is_empty() => {
-                    self.queue.push_front((link, report));
-                    break;
-                }
-                Report::Page(page) => {
-                    let waiting = vec![(link, page.epoch)];
-                    return Some(Batch { command: Command::Snapshot(page), waiting });
-                }
-                Report::Digest(digest) => {
-                    let waiting = vec![(link, digest.epoch)];
-                    return Some(Batch { command: Command::Digests(vec![digest]), waiting });
-                }
-            }
-        }
-        (!deltas.is_empty()).then_some(Batch { command: Command::Deltas(deltas), waiting })
     }
 }
 
@@ -104,47 +64,10 @@ impl Replica {
     pub(super) fn reports_answered(&mut self, batch: Batch, answer: Option<Answer>) {
         self.reports.flying = false;
         let Some(answer) = answer else {
-            self.reports.again = Some((self.now.after(RETRY_US), batch));
+            self.reports.again = Some((self.now.after(RETRY_PAUSE.as_micros() as u64), batch));
             return;
         };
-        let replies: Vec<Option<Message>> = match answer {
-            Answer::Deltas(verdicts) => {
-                let reply = |((_, verdict), (_, epoch)): (&(NodeId, DeltaVerdict), &(LinkNo, Epoch))| delta_reply(*epoch, *verdict);
-                verdicts.iter().zip(&batch.waiting).map(reply).collect()
-            }
-            Answer::Digests(verdicts) => {
-                verdicts.iter().zip(&batch.waiting).map(|(verdict, (_, epoch))| digest_reply(*epoch, *verdict)).collect()
-            }
-            Answer::Snapshot(verdict) => batch.waiting.iter().map(|(_, epoch)| page_reply(*epoch, verdict)).collect(),
-            other => panic!("reports are answered {other:?}"),
-        };
-        for (reply, (link, _)) in replies.into_iter().zip(batch.waiting) {
-            self.acts.extend(reply.map(|message| Act::Send(link, message)));
-        }
-    }
-}
-
-fn delta_reply(epoch: Epoch, verdict: DeltaVerdict) -> Option<Message> {
-    Some(match verdict {
-        DeltaVerdict::Applied { seq } | DeltaVerdict::AlreadyApplied { seq } => Message::DeltaApplied { epoch, seq },
-        DeltaVerdict::Gap { .. } => Message::WantSnapshot { epoch },
-        DeltaVerdict::StaleEpoch => must_join_again(epoch),
-    })
-}
-
-fn digest_reply(epoch: Epoch, verdict: DigestVerdict) -> Option<Message> {
-    match verdict {
-        DigestVerdict::Drifted | DigestVerdict::Lacking => Some(Message::WantSnapshot { epoch }),
-        DigestVerdict::StaleEpoch => Some(must_join_again(epoch)),
-        DigestVerdict::Same | DigestVerdict::Skipped => None,
-    }
-}
-
-fn page_reply(epoch: Epoch, verdict: SnapshotVerdict) -> Option<Message> {
-    match verdict {
-        SnapshotVerdict::Wanted { .. } => None,
-        SnapshotVerdict::Applied { seq } => Some(Message::DeltaApplied { epoch, seq }),
-        SnapshotVerdict::Restart => Some(Message::WantSnapshot { epoch }),
-        SnapshotVerdict::StaleEpoch => Some(must_join_again(epoch)),
+        assert!(matches!(answer, Answer::Deltas(_) | Answer::Digests(_) | Answer::Snapshot(_)), "reports are answered {answer:?}");
+        tell(&answer, &batch.waiting);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use millrace_sim::{Options, Outcome, run};
+use millrace_sim::{Coverage, Options, Outcome, run, run_with_coverage};
 
 fn outcome(seed: u64, steps: u64) -> Outcome {
     run(Options { seed, steps, trace: false })
@@ -10,7 +10,9 @@ fn outcome(seed: u64, steps: u64) -> Outcome {
 
 #[test]
 fn a_hundred_worlds_hold_every_invariant() {
-    let outcomes: Vec<_> = (1..=100).map(|seed| outcome(seed, 15_000)).collect();
+    let worlds = (1..=100).map(|seed| run_with_coverage(Options { seed, steps: 15_000, trace: false }));
+    let (outcomes, coverage): (Vec<_>, Vec<_>) = worlds.unzip();
+    assert_gateway_rules_are_reached(&coverage);
     let sum = |of: fn(&Outcome) -> u64| outcomes.iter().map(of).sum::<u64>();
     // The worlds must be worth running: answers, hand-overs and faults in numbers.
     let (whole, split, broken) = (sum(|o| o.ends[0]), sum(|o| o.split), sum(|o| o.broken.values().sum()));
@@ -26,6 +28,23 @@ fn a_hundred_worlds_hold_every_invariant() {
     // Each world came to rest, so each index is that of its caches; some were wrong before and must have been found to be.
     let (planted, found, mended) = (sum(|o| o.drift_planted), sum(|o| o.drift.found), sum(|o| o.drift.repaired));
     assert!(planted > 10 && found > 5 && mended > 5, "{planted} planted, {found} found, {mended} mended");
+}
+
+/// The invariants on admission, hot prefixes and drains say nothing unless the worlds get there.
+fn assert_gateway_rules_are_reached(coverage: &[Coverage]) {
+    let sum = |of: fn(&Coverage) -> u64| coverage.iter().map(of).sum::<u64>();
+    let reached = [
+        ("refusals for the cluster's SLO", sum(|c| c.cluster_slo_refusals), 100),
+        ("refusals for a request's SLO", sum(|c| c.own_slo_refusals), 50),
+        ("later attempts exempt from the SLO", sum(|c| c.slo_exemptions), 50),
+        ("placements with a hot prefix", sum(|c| c.hot_placements), 500),
+        ("replications of a hot prefix", sum(|c| c.hot_replications), 20),
+        ("migrations off a draining node", sum(|c| c.drain_migrations), 3),
+    ];
+    println!("{reached:?}");
+    for (what, count, least) in reached {
+        assert!(count >= least, "{count} {what}, expected at least {least}");
+    }
 }
 
 /// What the program prints for some seeds, in a process of its own.

@@ -1,0 +1,4 @@
+//! The simulator's integration tests, in one executable.
+
+mod corruption;
+mod seeds;
