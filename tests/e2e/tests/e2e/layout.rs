@@ -45,7 +45,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("millrace-e2e", TESTED),
     ("millrace-sim", &["millrace-control", "millrace-core", "millrace-kernels", "millrace-log"]),
     ("millrace-load", TESTED),
-    ("millrace-fuzz", &["millrace-core", "millrace-checkpoint", "millrace-node", "millrace-log", "coordinator", "millload"]),
+    ("millrace-fuzz", &["millrace-core", "millrace-checkpoint", "millrace-node", "millrace-log", "coordinator", "millrace-load"]),
 ];
 /// What the packages of tests may depend on: everything but LibTorch, which comes with the nodes.
 const TESTED: &[&str] = &[
