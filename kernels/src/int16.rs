@@ -1,5 +1,5 @@
 //! Whole numbers of 16 bits in place of bfloat16, for processors that do not multiply that: one instruction multiplies twice as many of them as of f32.
-//! Decides how numbers are scaled and rounded for it. Reasons and figures: decision 97.
+//! Decides how numbers are scaled and rounded for it. Reasons and figures: `docs/design/kernels.md`.
 //!
 //! A vector is divided by the power of two that brings its Euclidean length just below 2^15. Then each of its numbers fits 16 bits, and the dot product of
 //! two such vectors fits 32 however long they are (Cauchy and Schwarz): sums are exact, and are scaled once, at their end. A vector with a number that is

@@ -18,7 +18,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity}
 /// Most threads of a team.
 pub const TEAM_MAX: usize = 256;
 /// How long a thread looks for what it waits for before it parks: longer than what lies between two calls of a step, and than the last item of a product, for
-/// which the others wait. Who wakes comes some ten microseconds late, so one that parks within a step costs the next call, too (decision 85).
+/// which the others wait. Who wakes comes some ten microseconds late, so one that parks within a step costs the next call, too (`docs/design/kernels.md`).
 const SPIN: Duration = Duration::from_micros(200);
 /// Looks between two looks at the clock. A look takes 25 to 50 ns, the processor's pause.
 const LOOKS: u32 = 32;
@@ -227,7 +227,7 @@ fn wait(done: impl Fn() -> bool) -> bool {
 }
 
 /// Has this thread go on elsewhere if it runs on `processor`, and come back there only if the system wants. In a virtual machine Linux may wake a thread
-/// on its waker's processor though another is idle (decision 76): caller and member would take turns there, half as fast as one
+/// on its waker's processor though another is idle (`docs/design/kernels.md`): caller and member would take turns there, half as fast as one
 /// alone, until the system balances its load some ten milliseconds later.
 fn leave(processor: usize) {
     if sched_getcpu() != processor {

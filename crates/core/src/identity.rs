@@ -123,7 +123,7 @@ pub fn block_names(chain: &Chain, tokens: &[TokenId], block_tokens: usize) -> Ve
 
 /// Digest of one cell (the KV of one block in one layer): CRC-64/NVME over its bytes, mixed by XXH3-64 with the block's name and the layer,
 /// so that a right-looking cell in the wrong place does not pass. Made where the bytes are born, checked where they are used. It finds
-/// faults, of memory, of buses and of ours; against those who mean ill there is TLS (decision 46).
+/// faults, of memory, of buses and of ours; against those who mean ill there is TLS (`docs/design/kv-transfer.md`).
 #[must_use]
 pub fn cell_digest(block: &BlockHash, layer: u16, bytes: &[u8]) -> u64 {
     let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, bytes);

@@ -3,7 +3,7 @@
 //!
 //! All are pure machines. They decide what may be sent, what may be written, when a hand-over is whole, and when it is over;
 //! the bytes themselves, the streams and the clock belong to the shell. Every state has an exit for abort from either side,
-//! loss of the peer, and time; `docs/protocol.md` has them in a table. A lost link is not the loss of the peer: on a new one both go on with what
+//! loss of the peer, and time; `docs/design/kv-transfer.md` has them in a table. A lost link is not the loss of the peer: on a new one both go on with what
 //! does not stand yet. A frame that names another generation than the reservation's has no effect and is counted.
 //!
 //! A sequence is a grid of cells, `layers` x `blocks`. Blocks below `have_blocks` are the receiver's already and never move.

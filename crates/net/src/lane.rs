@@ -4,7 +4,7 @@
 //! Whoever accepted a link says on it where its lanes are taken ([`Message::Lanes`](millrace_core::message::Message::Lanes)). Whoever dialed
 //! it opens them, and proves on each that it belongs to the link, by a secret that only the two ends of the link's TLS session can derive.
 //! A link between nodes is up when its lanes are, and ends with the first of them that is lost: so there is one way to go on after a loss,
-//! a new link, and a closed port reads as a node that cannot be reached (decision 47). What goes over a lane is [`crate::cells`]'s.
+//! a new link, and a closed port reads as a node that cannot be reached (`docs/design/kv-transfer.md`). What goes over a lane is [`crate::cells`]'s.
 
 use std::collections::HashMap;
 use std::fmt;

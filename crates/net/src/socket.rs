@@ -19,7 +19,7 @@ pub const SUPER_PACKET_MAX: usize = 65_000;
 /// Kernel buffer asked for, each way, in bytes; the kernel may grant less (`net.core.rmem_max`).
 pub const SOCKET_BUFFER: usize = 4 << 20;
 /// Super-packets that are taken from the kernel at a time. quinn asks for 32, 2 MiB: the first have left a core's cache by the time the last is
-/// copied out (decision 74).
+/// copied out (`docs/design/kv-transfer.md`).
 const RECEIVE_BATCH: usize = 4;
 
 /// A UDP socket of the tokio runtime with at most `segments_max` datagrams in one super-packet.

@@ -1,7 +1,7 @@
 //! Threads for KV: each runs a tokio runtime of its own, on which lanes live and their streams are written and read.
 //!
 //! A lane's packets pass the socket's task, the connection's and the stream's. On a runtime of several threads these three wake each other
-//! across processors, and every byte changes caches on its way; here it stays where it arrived (decision 74). Nothing else runs on these
+//! across processors, and every byte changes caches on its way; here it stays where it arrived (`docs/design/kv-transfer.md`). Nothing else runs on these
 //! threads: what would block one for longer than a span's digest belongs elsewhere.
 
 use std::io;

@@ -1,4 +1,4 @@
-//! From the rows of a file to the panels of a [`Matrix`]. Decides where weights lie in memory, and who puts them there. Reasons and figures: decision 99.
+//! From the rows of a file to the panels of a [`Matrix`]. Decides where weights lie in memory, and who puts them there. Reasons and figures: `docs/design/engine.md`.
 
 use std::io::ErrorKind;
 

@@ -1,4 +1,4 @@
-//! What an engine's threads leave to others where threads share processors. Decides the order of who goes first, nothing else (decision 79).
+//! What an engine's threads leave to others where threads share processors. Decides the order of who goes first, nothing else (`docs/design/scheduler.md`).
 //!
 //! Links, lanes and gateways go first: they need little, and an engine waits for them. Prompts go before tokens: a decode engine computes whatever it has,
 //! however few sequences that are, and with equal shares prompts would wait for it and its batches stay small.
