@@ -7,7 +7,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-q4 setup-test demo test test-vocabs test-isa test-nvrtc check check-rust check-python
+.PHONY: help setup setup-q4 setup-test demo test test-vocabs test-upgrade test-isa test-nvrtc check check-rust check-python
 .PHONY: sim matrix fuzz bench bench-engines bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
@@ -59,6 +59,11 @@ test: setup-test ## build the programs and run every test that is not marked as 
 test-vocabs: setup ## test GGUF tokenizers against llama.cpp's vocabularies (VOCABS=path/to/llama.cpp/models)
 	$(if $(VOCABS),,$(error set VOCABS to the models directory of a llama.cpp checkout))
 	MILLRACE_VOCABS='$(abspath $(VOCABS))' cargo test --release --workspace --lib whole_vocabularies -- --ignored --nocapture
+
+test-upgrade: setup ## roll a cluster from the previous release's binaries to this checkout's (PREVIOUS=directory)
+	$(if $(PREVIOUS),,$(error set PREVIOUS to the directory with the binaries of the previous release))
+	cargo build --release
+	MILLRACE_PREVIOUS_BIN='$(abspath $(PREVIOUS))' cargo test --release --workspace --test e2e previous_release -- --ignored
 
 test-isa: setup-test ## run the kernel tests, and fail unless this CPU has every supported instruction set
 	cargo test --release --workspace --test kernels -- --include-ignored

@@ -142,6 +142,7 @@ async fn take_lanes(port: Arc<Port>, lane_port: Weak<LanePort>) {
 pub struct Lane {
     /// The connection.
     pub quic: quinn::Connection,
+    /// The runtime of the thread that drives the connection.
     pub thread: Handle,
 }
 

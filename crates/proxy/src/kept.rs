@@ -160,8 +160,10 @@ pub fn whole_events(mut piece: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// Holds back the beginning of an event until its end (an empty line) has come.
 #[derive(Debug, Default)]
+#[doc(hidden)]
 pub struct Boundary(BytesMut);
 
+#[doc(hidden)]
 impl Boundary {
     /// Takes bytes; gives all that is whole.
     pub fn push(&mut self, data: &[u8]) -> Bytes {

@@ -117,6 +117,8 @@ pub struct Parts {
     pub http: SocketAddr,
     /// The public name of what it serves.
     pub model: String,
+    /// Makes the command for a program name whenever a process is started.
+    pub launcher: fn(&str) -> Command,
     lines: broadcast::Sender<Line>,
     gateways: watch::Sender<Vec<Gateway>>,
     asker: Asker,
@@ -137,6 +139,14 @@ impl Parts {
     /// # Errors
     /// What does not start.
     pub async fn start(plan: &Plan) -> Result<Self, String> {
+        Self::start_with(plan, |program| Command::new(binary(program))).await
+    }
+
+    /// [`Self::start`] with other binaries or another environment.
+    ///
+    /// # Errors
+    /// A process does not start.
+    pub async fn start_with(plan: &Plan, launcher: fn(&str) -> Command) -> Result<Self, String> {
         let turn = crate::turn().await;
         let folder = tempfile::tempdir().map_err(|e| e.to_string())?;
         let ports = free_ports(home()).map_err(|e| format!("free ports: {e}"))?;
@@ -159,7 +169,8 @@ impl Parts {
         let (gateways, listed) = watch::channel(Vec::new());
         let front = tokio::spawn(front::serve(listener, listed, std::future::pending())).abort_handle();
         let (lines, _) = broadcast::channel(LINES_MAX);
-        let mut all = Self { parts, relays, http, model: String::new(), lines, gateways, asker, front, folder, _turn: turn };
+        let mut all =
+            Self { parts, relays, http, model: String::new(), launcher, lines, gateways, asker, front, folder, _turn: turn };
         for part in 0..all.parts.len() {
             all.spawn(part)?;
         }
@@ -181,7 +192,7 @@ impl Parts {
             Role::Coordinator => "coordinator".to_owned(),
             kind => format!("{}-node", kind.as_str()),
         };
-        let mut command = Command::new(binary(&program));
+        let mut command = (self.launcher)(&program);
         command.args(&spawned.args).env("MILLRACE_LOG", LOG).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::from(out)).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(|e| format!("{}: {e}", spawned.name))?;

@@ -7,10 +7,11 @@ use millrace_core::message::Role;
 use millrace_net::endpoint::{Endpoint, EndpointConfig};
 use millrace_net::pki::{Authority, Identity};
 
-/// An endpoint with a new certificate, and an idle timeout that a loaded machine does not reach.
+/// An endpoint with a new certificate, and timeouts that a loaded machine does not reach.
 pub(super) fn endpoint(authority: &Authority, dir: &Path, role: Role, name: &str) -> Endpoint {
     let dir = dir.join(name);
     authority.issue(role, name, &dir).unwrap();
-    let config = EndpointConfig { idle_timeout: Duration::from_secs(30), ..EndpointConfig::default() };
+    let timeout = Duration::from_secs(60);
+    let config = EndpointConfig { idle_timeout: timeout, connect_timeout: timeout, ..EndpointConfig::default() };
     Endpoint::bind(([127, 0, 0, 1], 0).into(), Identity::load(&dir).unwrap(), config).unwrap()
 }
