@@ -10,8 +10,10 @@ use millrace_core::cluster::Cluster;
 use millrace_core::ids::ReplicaId;
 use millrace_core::layout::{Dtype, KvDtype};
 use millrace_core::route::policy::Policy;
+use millrace_net::address::HostPort;
 use millrace_net::args::{parse_block_tokens, parse_replica};
 
+use crate::cli::{Cli, Options};
 use millrace_log::{CLUSTER_ID_BYTES_MAX, VOTERS_MAX};
 
 /// Longest name of a process, in bytes.
@@ -81,10 +83,14 @@ pub struct Args {
 pub struct Config {
     /// The parsed command line.
     pub args: Args,
+    /// The flags beyond `args`.
+    pub options: Options,
     /// This replica.
     pub me: ReplicaId,
-    /// The other replicas' endpoints.
+    /// The other replicas' endpoints, where `--peers` gives an IP address.
     pub others: BTreeMap<ReplicaId, SocketAddr>,
+    /// All of `--peers`.
+    pub(crate) peers: BTreeMap<ReplicaId, HostPort>,
     /// What all replicas' names begin with, before "-" and the number.
     family: String,
 }
@@ -95,13 +101,22 @@ impl Config {
     /// # Errors
     /// Names the argument that is wrong.
     pub fn new(args: Args) -> anyhow::Result<Self> {
+        Self::from_cli(args.into())
+    }
+
+    /// [`Config::new`] for the full command line.
+    ///
+    /// # Errors
+    /// Names the argument that is wrong.
+    pub fn from_cli(Cli { args, peers, options }: Cli) -> anyhow::Result<Self> {
         let mut all = BTreeMap::new();
-        for &(id, address) in &args.peers {
+        for (id, address) in peers {
             ensure!(all.insert(ReplicaId(id), address).is_none(), "--peers names replica {id} twice");
         }
         ensure!(all.len() <= VOTERS_MAX, "--peers: at most {VOTERS_MAX} replicas");
         let me = ReplicaId(args.id);
         ensure!(me.0 != 0, "--id: replica numbers start at 1");
+        let peers = all.clone();
         let listed = all.remove(&me).is_some();
         ensure!(
             listed || args.join,
@@ -114,7 +129,8 @@ impl Config {
         let family = args.name.strip_suffix(&format!("-{}", args.id)).filter(|family| !family.is_empty());
         let family =
             family.with_context(|| format!("--name {:?} must end in \"-{}\", as --id says", args.name, args.id))?.to_owned();
-        Ok(Self { args, me, others: all, family })
+        let others = all.iter().filter_map(|(id, address)| Some((*id, address.literal()?))).collect();
+        Ok(Self { args, options, me, others, peers, family })
     }
 
     /// The name of a replica, as its certificate must say.
@@ -136,18 +152,15 @@ impl Config {
         if self.args.join {
             return Vec::new();
         }
-        let mut all: Vec<u64> = self.others.keys().map(|id| id.0).collect();
-        all.push(self.me.0);
-        all.sort_unstable();
-        all
+        self.peers.keys().map(|id| id.0).collect()
     }
 
     /// How other processes reach this replica's endpoint: as `--peers` says; if that names others only, as the operator said who added it,
     /// which is in the log; else where it listens.
     #[must_use]
     pub fn address(&self, cluster: &Cluster) -> String {
-        let listed = self.args.peers.iter().find(|(id, _)| *id == self.me.0).map(|(_, address)| address.to_string());
-        let somewhere = |address: &String| address.parse().is_ok_and(|address: SocketAddr| !address.ip().is_unspecified());
+        let listed = self.peers.get(&ReplicaId(self.args.id)).map(ToString::to_string);
+        let somewhere = |address: &String| address.parse().is_ok_and(|address: HostPort| !address.is_unspecified());
         let told = || cluster.member(self.me).map(|member| member.address.clone()).filter(somewhere);
         listed.or_else(told).unwrap_or_else(|| self.args.listen.to_string())
     }

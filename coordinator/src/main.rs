@@ -2,14 +2,15 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
-use coordinator::config::{Args, Config};
+use coordinator::cli::Cli;
+use coordinator::config::Config;
 use coordinator::serve;
 use millrace_net::shutdown::Shutdown;
 use millrace_net::telemetry::{self, LogFormat};
 
 fn main() -> ExitCode {
-    let config = match Config::new(Args::parse()) {
+    let cli = Cli::from_matches(Cli::command().get_matches()).unwrap_or_else(|error| error.exit());
+    let config = match Config::from_cli(cli) {
         Ok(config) => config,
         Err(error) => return fail(&error, 2),
     };

@@ -7,22 +7,23 @@ use clap::Parser;
 use millrace_core::message::Role;
 use millrace_model::args::ComputeArgs;
 use millrace_model::open::{self as model, ModelOptions};
-use millrace_node::serve::args::NodeArgs;
-use millrace_node::serve::process::{Opened, run};
+use millrace_node::serve::cli::NodeCli;
+use millrace_node::serve::process::{Opened, run_cli};
 
 /// A Millrace prefill node: computes prompts and streams their KV to decode nodes.
 #[derive(Parser, Clone, Debug)]
 #[command(name = "prefill-node", version)]
 struct Args {
     #[command(flatten)]
-    node: NodeArgs,
+    cli: NodeCli,
     #[command(flatten)]
     compute: ComputeArgs,
 }
 
 fn main() -> ExitCode {
-    let Args { node, compute } = Args::parse();
-    run(Role::Prefill, &node, || {
+    let Args { cli, compute } = Args::parse();
+    let node = &cli.args;
+    run_cli(Role::Prefill, &cli, || {
         let model = ModelOptions {
             path: &node.model,
             name: node.model_name.as_deref(),

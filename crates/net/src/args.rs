@@ -2,15 +2,32 @@
 
 use std::net::SocketAddr;
 
+use crate::address::HostPort;
+
 /// A replica's number and address, `ID=IP:PORT`.
 ///
 /// # Errors
 /// What is wrong with the text.
 pub fn parse_replica(text: &str) -> Result<(u64, SocketAddr), String> {
-    let (id, addr) = text.split_once('=').ok_or("expected ID=IP:PORT")?;
+    let (id, address) = parse_replica_host(text)?;
+    Ok((id, address.literal().ok_or_else(|| format!("address {address}: expected IP:PORT"))?))
+}
+
+/// A replica's number and address, `ID=HOST:PORT`.
+///
+/// # Errors
+/// What is wrong with the text.
+pub fn parse_replica_host(text: &str) -> Result<(u64, HostPort), String> {
+    let (id, addr) = text.split_once('=').ok_or("expected ID=HOST:PORT")?;
     let id: u64 = id.trim().parse().map_err(|e| format!("replica number {id:?}: {e}"))?;
     let addr = addr.trim().parse().map_err(|e| format!("address {addr:?}: {e}"))?;
-    if id == 0 { Err("replica numbers start at 1".into()) } else { Ok((id, addr)) }
+    if id == 0 { Err("replica numbers start at 1; in a StatefulSet, set `ordinals.start: 1`".into()) } else { Ok((id, addr)) }
+}
+
+/// The replicas whose host is an IP address.
+#[must_use]
+pub fn literal_replicas(replicas: &[(u64, HostPort)]) -> Vec<(u64, SocketAddr)> {
+    replicas.iter().filter_map(|(id, address)| Some((*id, address.literal()?))).collect()
 }
 
 /// How many tokens a block may have.

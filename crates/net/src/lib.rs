@@ -7,6 +7,7 @@
 //! [`shutdown`] and [`telemetry`] serve every binary. What a message means is decided in `millrace-core`, never here.
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect"))]
 
+pub mod address;
 pub mod args;
 pub mod cells;
 pub mod dial;

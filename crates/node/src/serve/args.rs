@@ -13,6 +13,7 @@ use millrace_core::message::{ModelIdentity, Role};
 pub use millrace_net::args::{parse_block_tokens, parse_replica};
 
 use super::NodeConfig;
+use super::cli::Addresses;
 use crate::endpoint::{Endpoint, EndpointConfig};
 use crate::pki::Identity;
 use crate::telemetry::LogFormat;
@@ -103,13 +104,21 @@ impl NodeArgs {
     /// # Errors
     /// A port is taken, the certificate is not this node's, or an argument is wrong.
     pub fn bind(&self, role: Role, identity: Identity) -> Result<Endpoint> {
+        self.bind_with(&self.addresses(), role, identity)
+    }
+
+    pub(super) fn addresses(&self) -> Addresses {
+        Addresses::literal(self.advertise, self.coordinators.iter().map(|&(id, addr)| (ReplicaId(id), addr)))
+    }
+
+    pub(super) fn bind_with(&self, addresses: &Addresses, role: Role, identity: Identity) -> Result<Endpoint> {
         let (me, cluster, name) = (&identity.me, &self.cluster, &self.name);
         let fits = (me.role, &me.cluster, &me.name) == (role, cluster, name);
         ensure!(fits, "the certificate is for {}/{me}, not for {cluster}/{} {name}", me.cluster, role.as_str());
-        let replicas: BTreeSet<u64> = self.coordinators.iter().map(|(id, _)| *id).collect();
-        ensure!(replicas.len() == self.coordinators.len(), "--coordinators names a replica twice");
-        let dialed = self.advertise.unwrap_or(self.listen);
-        ensure!(!dialed.ip().is_unspecified(), "{dialed} is no address that other nodes can dial; say --advertise");
+        let replicas: BTreeSet<ReplicaId> = addresses.coordinators.iter().map(|(id, _)| *id).collect();
+        ensure!(replicas.len() == addresses.coordinators.len(), "--coordinators names a replica twice");
+        let dialed = addresses.advertise.clone().unwrap_or(self.listen.into());
+        ensure!(!dialed.is_unspecified(), "{dialed} is no address that other nodes can dial; say --advertise");
         let (lanes_port, lanes_advertise) = (self.lanes_port, self.advertise_lanes_port);
         let config = EndpointConfig { lanes_port, lanes_advertise, ..EndpointConfig::default() };
         Ok(Endpoint::bind(self.listen, identity, config)?)

@@ -5,6 +5,7 @@
 //! or, on the other side, `Open` -> slots reserved -> cells verified one by one -> batch -> tokens to the gateway.
 
 pub mod args;
+pub mod cli;
 mod compute;
 mod drive;
 mod event;
@@ -31,6 +32,7 @@ use millrace_core::node;
 use millrace_kernels::slab::KvSlab;
 use tokio::sync::mpsc;
 
+use self::cli::Addresses;
 use self::compute::Compute;
 use crate::endpoint::Endpoint;
 use crate::pki::PeerIdentity;
@@ -57,7 +59,19 @@ impl NodeConfig {
     /// # Errors
     /// The cluster refuses the node, or the engine's device or a thread that it cannot do without is gone.
     pub async fn serve(self, endpoint: Endpoint, engine: Box<dyn Engine>, slab: Arc<KvSlab>, shutdown: Shutdown) -> Result<()> {
-        let (hello, join) = self.introduction(&endpoint)?;
+        let addresses = Addresses::literal(self.advertise, self.coordinators.iter().copied());
+        self.serve_with(addresses, endpoint, engine, slab, shutdown).await
+    }
+
+    async fn serve_with(
+        self,
+        addresses: Addresses,
+        endpoint: Endpoint,
+        engine: Box<dyn Engine>,
+        slab: Arc<KvSlab>,
+        shutdown: Shutdown,
+    ) -> Result<()> {
+        let (hello, join) = self.introduction(&endpoint, &addresses)?;
         let (events_tx, events) = mpsc::channel(event::EVENTS_MAX);
         let streams = receiving::StreamContext { gates: receiving::Gates::default(), slab, events: events_tx.clone() };
         let dialer = links::Links::new(endpoint.clone(), hello, streams.clone());
@@ -84,9 +98,10 @@ impl NodeConfig {
     }
 
     /// What the node says of itself: to everybody, and to the cluster.
-    fn introduction(&self, endpoint: &Endpoint) -> Result<(Hello, Join)> {
+    fn introduction(&self, endpoint: &Endpoint, addresses: &Addresses) -> Result<(Hello, Join)> {
         let PeerIdentity { cluster, role, name } = endpoint.me().clone();
-        let address = self.advertise.map_or_else(|| endpoint.local_addr(), Ok).context("the node's own address")?.to_string();
+        let local = endpoint.local_addr().context("the node's own address")?;
+        let address = addresses.advertise.clone().unwrap_or(local.into()).to_string();
         let (instance, model, slots) = (rand::random(), self.model.clone(), self.batch.slots);
         let (node, epoch) = (NodeId::default(), Epoch::default());
         let hello = Hello { cluster, name: name.clone(), instance, node, epoch, model: Some(model.clone()) };

@@ -10,6 +10,7 @@ use millrace_core::message::{ModelIdentity, Role};
 use millrace_kernels::slab::KvSlab;
 
 use super::args::NodeArgs;
+use super::cli::NodeCli;
 use super::priority;
 use crate::pki::Identity;
 use crate::renew;
@@ -39,11 +40,17 @@ pub(super) fn resident_bytes_max() -> u64 {
 /// Runs a node until it is told to stop. When it serves, it prints `ready {…}` on standard output; everything else is log.
 /// The exit code is 0 after a shutdown, 1 after an error, which is printed.
 pub fn run(role: Role, args: &NodeArgs, open: impl FnOnce() -> Result<Opened> + Send) -> ExitCode {
+    run_cli(role, &args.clone().into(), open)
+}
+
+/// [`run`] for the full command line.
+pub fn run_cli(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> + Send) -> ExitCode {
+    let args = &cli.args;
     if let Err(error) = telemetry::init(args.log) {
         tell(&error.to_string());
         return ExitCode::FAILURE;
     }
-    match run_to_end(role, args, open) {
+    match run_to_end(role, cli, open) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -53,11 +60,12 @@ pub fn run(role: Role, args: &NodeArgs, open: impl FnOnce() -> Result<Opened> + 
     }
 }
 
-fn run_to_end(role: Role, args: &NodeArgs, open: impl FnOnce() -> Result<Opened> + Send) -> Result<()> {
+fn run_to_end(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> + Send) -> Result<()> {
+    let args = &cli.args;
     let identity = Identity::load(&args.certs).with_context(|| format!("certificates of {}", args.certs.display()))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     // A model takes minutes to load: what else is wrong is said before.
-    let endpoint = runtime.block_on(async { args.bind(role, identity) })?;
+    let endpoint = runtime.block_on(async { args.bind_with(&cli.addresses, role, identity) })?;
     let opened = priority::lowered(role, open).context("a thread for the engine")?;
     let opened = opened.with_context(|| format!("model {}", args.model.display()))?;
     if args.kv_populate {
@@ -74,7 +82,7 @@ fn run_to_end(role: Role, args: &NodeArgs, open: impl FnOnce() -> Result<Opened>
         // Whoever starts a node without reading what it says gets one that serves all the same.
         let _ = writeln!(std::io::stdout(), "ready {{\"name\":\"{name}\",\"quic\":\"{quic}\",\"pid\":{pid}}}");
         tokio::spawn(renew::keep_renewed(endpoint.clone(), args.certs.clone(), renew::LOOK_INTERVAL, shutdown.clone()));
-        config.serve(endpoint, opened.engine, opened.slab, shutdown).await
+        config.serve_with(cli.addresses.clone(), endpoint, opened.engine, opened.slab, shutdown).await
     });
     runtime.shutdown_background();
     result
