@@ -26,7 +26,7 @@ pub struct Args {
     /// This replica's number, one of --peers unless it joins
     #[arg(long)]
     pub id: u64,
-    /// This replica's name, as its certificate says; must end in "-" and the number, so that replicas know each other
+    /// This replica's name, as its certificate says unless that is a role certificate; must end in "-" and the number, so that replicas know each other
     #[arg(long)]
     pub name: String,
     /// The first replicas and where their QUIC endpoints listen: 1=127.0.0.1:7001,2=127.0.0.1:7002; for one that joins, some
@@ -91,6 +91,8 @@ pub struct Config {
     pub others: BTreeMap<ReplicaId, SocketAddr>,
     /// All of `--peers`.
     pub(crate) peers: BTreeMap<ReplicaId, HostPort>,
+    /// Whether `--auto-join` decided to create a new cluster.
+    pub(crate) bootstraps: bool,
     /// What all replicas' names begin with, before "-" and the number.
     family: String,
 }
@@ -115,7 +117,11 @@ impl Config {
         }
         ensure!(all.len() <= VOTERS_MAX, "--peers: at most {VOTERS_MAX} replicas");
         let me = ReplicaId(args.id);
-        ensure!(me.0 != 0, "--id: replica numbers start at 1");
+        ensure!(me.0 != 0, "--id: replica numbers start at 1; in a StatefulSet, set `ordinals.start: 1`");
+        if options.auto_join {
+            ensure!(all.contains_key(&me), "--auto-join: --id {me} is not one of --peers");
+            ensure!(all.keys().all(|id| id.ordinal() == *id), "--auto-join: --peers must have numbers below {}", ReplicaId::STRIDE);
+        }
         let peers = all.clone();
         let listed = all.remove(&me).is_some();
         ensure!(
@@ -130,13 +136,22 @@ impl Config {
         let family =
             family.with_context(|| format!("--name {:?} must end in \"-{}\", as --id says", args.name, args.id))?.to_owned();
         let others = all.iter().filter_map(|(id, address)| Some((*id, address.literal()?))).collect();
-        Ok(Self { args, options, me, others, peers, family })
+        Ok(Self { args, options, me, others, peers, bootstraps: false, family })
     }
 
     /// The name of a replica, as its certificate must say.
     #[must_use]
     pub fn replica_name(&self, id: ReplicaId) -> String {
-        format!("{}-{id}", self.family)
+        format!("{}-{}", self.family, self.listed_as(id))
+    }
+
+    /// A replica's address in `--peers`.
+    pub(crate) fn peer(&self, id: ReplicaId) -> Option<&HostPort> {
+        self.peers.get(&self.listed_as(id))
+    }
+
+    fn listed_as(&self, id: ReplicaId) -> ReplicaId {
+        if self.options.auto_join { id.ordinal() } else { id }
     }
 
     /// The number of the replica of this name, whether there is one or not.
@@ -149,7 +164,10 @@ impl Config {
     /// The first voters, ascending; none for a replica that joins.
     #[must_use]
     pub fn founders(&self) -> Vec<u64> {
-        if self.args.join {
+        if self.bootstraps {
+            return vec![self.me.0];
+        }
+        if self.args.join || self.options.auto_join {
             return Vec::new();
         }
         self.peers.keys().map(|id| id.0).collect()
@@ -159,7 +177,7 @@ impl Config {
     /// which is in the log; else where it listens.
     #[must_use]
     pub fn address(&self, cluster: &Cluster) -> String {
-        let listed = self.peers.get(&ReplicaId(self.args.id)).map(ToString::to_string);
+        let listed = self.peer(self.me).map(ToString::to_string);
         let somewhere = |address: &String| address.parse().is_ok_and(|address: HostPort| !address.is_unspecified());
         let told = || cluster.member(self.me).map(|member| member.address.clone()).filter(somewhere);
         listed.or_else(told).unwrap_or_else(|| self.args.listen.to_string())

@@ -7,6 +7,7 @@
 //! together. What the rules are is decided in `millrace-core`; no KV byte passes through here, and no LibTorch is linked.
 
 pub mod admin;
+mod auto_join;
 pub mod cli;
 pub mod config;
 pub mod deltas;

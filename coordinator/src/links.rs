@@ -54,7 +54,7 @@ impl Links {
             name: self.config.args.name.clone(),
             instance: self.instance,
             node: NodeId(0),
-            epoch: Epoch(0),
+            epoch: Epoch(self.config.me.0),
             model: (role == Role::Coordinator).then(|| self.dispatcher.model().clone()),
         }
     }
@@ -74,10 +74,9 @@ impl Links {
 
     async fn greet(self: Arc<Self>, connection: Connection) {
         let hello = self.hello(connection.peer.role);
-        let peer = connection.peer.clone();
         match Link::accept(connection, &hello).await {
             Ok((link, receiver)) => self.serve(link, receiver).await,
-            Err(LinkError::Refusing { reason, .. }) => {
+            Err(LinkError::Refusing { peer, reason }) => {
                 if self.admin.refused(&peer.name, &reason) {
                     info!(%peer, reason, "a peer is refused");
                 }

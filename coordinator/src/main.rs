@@ -23,14 +23,17 @@ fn main() -> ExitCode {
 fn run(config: Config) -> anyhow::Result<()> {
     telemetry::init(LogFormat::default())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(async {
+    let result = runtime.block_on(async {
         let shutdown = Shutdown::new();
         shutdown.on_signals()?;
         if config.args.exit_with_parent {
             shutdown.on_stdin_end()?;
         }
         serve::run(config, shutdown).await
-    })
+    });
+    // A DNS lookup cannot be cancelled and must not delay the exit.
+    runtime.shutdown_background();
+    result
 }
 
 fn fail(error: &anyhow::Error, code: u8) -> ExitCode {

@@ -4,11 +4,11 @@
 //! its number is not spoken to: its disk was emptied or exchanged, it may have voted before and does not know it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 
 use millrace_core::cluster::{Cluster, Estranged};
 use millrace_core::ids::ReplicaId;
-use millrace_core::message::{REPLICAS_TOLD_MAX, ReplicaAddress};
+use millrace_core::message::{Hello, REPLICAS_TOLD_MAX, ReplicaAddress};
+use millrace_net::address::HostPort;
 use parking_lot::Mutex;
 
 use crate::config::Config;
@@ -20,7 +20,7 @@ pub struct Place {
     /// Its name, as its certificate says.
     pub name: String,
     /// Where its QUIC endpoint listens; `None` when what is known is no address.
-    pub addr: Option<SocketAddr>,
+    pub addr: Option<HostPort>,
 }
 
 /// All that this replica knows of the others.
@@ -45,18 +45,18 @@ impl Roster {
         let members = self.raft.status().members;
         let cluster = self.cluster.read();
         let ids: BTreeSet<ReplicaId> = match members.voters.is_empty() {
-            true => self.config.others.keys().copied().collect(),
+            true => self.config.peers.keys().copied().collect(),
             false => members.ids().into_iter().map(ReplicaId).collect(),
         };
         let others = ids.into_iter().filter(|id| *id != self.config.me && !cluster.was_removed(*id));
-        others.map(|id| (id, self.place(&cluster, id))).collect()
+        others.map(|id| (id, self.place(&cluster, id))).filter(|(_, place)| place.name != self.config.args.name).collect()
     }
 
     fn place(&self, cluster: &Cluster, id: ReplicaId) -> Place {
         let member = cluster.member(id);
         let name = member.map_or_else(|| self.config.replica_name(id), |member| member.name.clone());
         let addr = member.and_then(|member| member.address.parse().ok());
-        Place { name, addr: addr.or_else(|| self.config.others.get(&id).copied()) }
+        Place { name, addr: addr.or_else(|| self.config.peer(id).cloned()) }
     }
 
     /// The number of the replica of this name. One that nobody has heard of yet gets the number that its name ends in.
@@ -66,6 +66,16 @@ impl Roster {
             return Some(id);
         }
         self.config.replica_of(name).filter(|id| cluster.member(*id).is_none())
+    }
+
+    /// The Raft id of a linked replica. Its own word counts if it fits its name: this replica may not have applied its replacement yet.
+    pub fn id_in(&self, hello: &Hello) -> Option<ReplicaId> {
+        let Some(id) = hello.replica() else { return self.id_of(&hello.name) };
+        let fits = match self.cluster.read().member(id) {
+            Some(member) => member.name == hello.name,
+            None => self.config.replica_of(&hello.name).is_some_and(|listed| listed == id || listed == id.ordinal()),
+        };
+        fits.then_some(id)
     }
 
     /// Whether a replica with this log may be spoken to.
@@ -78,14 +88,17 @@ impl Roster {
         let member = self.raft.status().members.contains(id.0);
         let met = member.then(|| *self.met.lock().entry(id).or_insert(log));
         match estranged {
+            Some(_) if self.config.options.auto_join => Err(format!(
+                "{name} has the log of a removed member or of another cluster; empty its --dir and start it with --auto-join"
+            )),
             Some(Estranged::Removed) => Err(format!(
                 "{name} was removed from the cluster and its number is not given again; add a replica with an empty folder as \
-                 `millctl members add {next} --address IP:PORT`"
+                 `millctl members add {next} --address HOST:PORT`"
             )),
             None if met.is_none_or(|met| met == log) => Ok(()),
             _ => Err(format!(
                 "the log of {name} is not the one that is a member: its folder was emptied or exchanged, and it may have voted \
-                 before; replace it with `millctl members replace {name} {next} --address IP:PORT`"
+                 before; replace it with `millctl members replace {name} {next} --address HOST:PORT`"
             )),
         }
     }
@@ -98,7 +111,7 @@ impl Roster {
     /// Where all replicas are, for nodes: their command line names those that there were when they were started. `None` while this
     /// replica has not joined: it knows no better then.
     pub fn told(&self) -> Option<Vec<ReplicaAddress>> {
-        if self.raft.status().members.voters.is_empty() {
+        if !self.raft.status().members.contains(self.config.me.0) && !self.was_removed(self.config.me) {
             return None;
         }
         let others = self.others().into_iter();

@@ -21,6 +21,7 @@ use tracing::{info, warn};
 
 use crate::App;
 use crate::admin::Admin;
+use crate::auto_join;
 use crate::config::Config;
 use crate::deltas::{self, REPORTS_MAX};
 use crate::dispatch::Dispatcher;
@@ -60,7 +61,7 @@ struct Opened {
 pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
     let opened = open(&config).await?;
     let (http, quic) = (opened.http, opened.endpoint.local_addr()?);
-    let mut config = config;
+    let Some(mut config) = auto_join::identify(config, &opened.endpoint, &shutdown).await? else { return Ok(()) };
     // Port 0 has become a real one.
     config.args.listen = quic;
     // What keeps a replica going goes on while its last requests end.
@@ -105,6 +106,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
 async fn open(config: &Config) -> Result<Opened> {
     let args = &config.args;
     let identity = Identity::load(&args.certs).with_context(|| format!("certificates in {}", args.certs.display()))?;
+    let identity = identity.named(&args.name)?;
     let me = &identity.me;
     ensure!(me.cluster == args.cluster, "the certificate is of cluster {:?}, --cluster says {:?}", me.cluster, args.cluster);
     ensure!(me.role == Role::Coordinator, "the certificate is a {}'s, not a coordinator's", me.role.as_str());
@@ -166,6 +168,9 @@ fn start(config: Config, opened: Opened, (shutdown, over): (Shutdown, Shutdown))
     tokio::spawn(pins::run(proposer.clone(), over.clone()));
     tokio::spawn(links.clone().keep(endpoint.clone(), over.clone()));
     tokio::spawn(renew::keep_renewed(endpoint.clone(), config.args.certs.clone(), renew::LOOK_INTERVAL, over));
+    if config.options.auto_join {
+        tokio::spawn(auto_join::become_voter(config.clone(), proposer.clone(), shutdown.clone()));
+    }
     tokio::spawn(links.accept(endpoint.clone()));
     let app = App { config, model, checkpoint, dispatcher, cluster, nodes, raft, shutdown };
     Ok((Arc::new(app), endpoint, listener))

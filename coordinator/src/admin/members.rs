@@ -6,8 +6,10 @@
 
 use std::time::{Duration, Instant};
 
+use millrace_control::auto_join::{Applicant, Incumbent};
 use millrace_core::cluster::{self, Answer, Command, Member, MemberChange};
 use millrace_core::ids::ReplicaId;
+use millrace_net::address::HostPort;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -47,6 +49,14 @@ pub(super) enum MembersOp {
     /// To the voter that has most of the log if nobody is named.
     TransferLeader {
         to: Option<String>,
+    },
+    /// The next change that brings an `--auto-join` replica closer to a vote.
+    Admit {
+        applicant: Applicant,
+    },
+    /// Checks these steps in order and changes nothing. Not a flag, which an older leader would ignore.
+    DryRun {
+        steps: Vec<MembersOp>,
     },
 }
 
@@ -128,6 +138,9 @@ impl Admin {
             let to = to.as_deref().map(|to| self.replica(to)).transpose()?;
             return self.transfer_leader(&status, to).await;
         }
+        if let MembersOp::DryRun { steps } = op {
+            return self.dry_run(steps, status).map(|()| json!({}));
+        }
         let change = self.change_of(op)?;
         let _one = self.proposer.roster.changing.try_lock().map_err(|_| Refused::conflict(&ChangeError::Pending))?;
         if self.is_made(&change, &status) {
@@ -146,6 +159,42 @@ impl Admin {
             Ok(Answer::Refused(reason)) => Err(Refused::ForGood(format!("conflict: {reason}"))),
             other => Err(Refused::ForGood(format!("unexpected answer {other:?}"))),
         }
+    }
+
+    fn dry_run(&self, steps: &[MembersOp], mut status: RaftStatus) -> Result<(), Refused> {
+        for step in steps {
+            if let MembersOp::TransferLeader { to } = step {
+                to.as_deref().map_or(Ok(()), |to| self.may_lead(&status, self.replica(to)?))?;
+                continue;
+            }
+            let change = self.change_of(step)?;
+            if self.is_made(&change, &status) {
+                continue;
+            }
+            self.proposer.cluster.read().may_change(&change).map_err(|reason| Refused::ForGood(format!("conflict: {reason}")))?;
+            let next = status.members.preview(raft_change(&change)).map_err(|error| self.not_changed(error.into()))?;
+            // `add` and `replace` wait for the new voter to start; `promote` alone does not.
+            if let (MemberChange::Promote { replica }, [_]) = (&change, steps)
+                && !is_alive(&status, replica.0)
+            {
+                return Err(Refused::conflict(&ChangeError::Silent(replica.0)));
+            }
+            let alive = next.voters.iter().filter(|id| is_alive(&status, **id) || !status.members.is_voter(**id)).count();
+            if next.voters != status.members.voters && alive * 2 <= next.voters.len() {
+                return Err(Refused::conflict(&ChangeError::QuorumAtRisk { alive, voters: next.voters.len() }));
+            }
+            status.members = next.into();
+        }
+        Ok(())
+    }
+
+    fn incumbent(&self, name: &str) -> Option<Incumbent> {
+        let status = self.proposer.raft.status();
+        let id = status.members.ids().into_iter().map(ReplicaId).find(|id| self.name_of(*id) == name)?;
+        let enrolled = self.proposer.cluster.read().member(id).is_some_and(|member| member.log.is_some());
+        // A new leader has heard from nobody yet, but has its links.
+        let alive = is_alive(&status, id.0) || self.proposer.replicas.linked_ids().contains(&id);
+        Some(Incumbent { id, alive, enrolled })
     }
 
     /// Whether the members are as the change would make them: who asks again after a time-out is told so, and goes on from there.
@@ -188,17 +237,22 @@ impl Admin {
         Ok(json!({"member": self.name_of(*id), "id": id.0, "role": role, "voters": voters, "learners": learners}))
     }
 
+    fn may_lead(&self, status: &RaftStatus, to: ReplicaId) -> Result<(), Refused> {
+        match to.0 {
+            to if !status.members.contains(to) => Err(self.not_changed(ChangeError::NoMember(to).into())),
+            to if status.members.voters.binary_search(&to).is_err() => Err(Refused::conflict(&ChangeError::NoVoter(to))),
+            to if !is_alive(status, to) => Err(Refused::conflict(&ChangeError::Silent(to))),
+            _ => Ok(()),
+        }
+    }
+
     async fn transfer_leader(&self, status: &RaftStatus, to: Option<ReplicaId>) -> Result<Value, Refused> {
         match to {
             Some(to) if to == self.proposer.me => {}
-            Some(to) if !status.members.contains(to.0) => return Err(self.not_changed(ChangeError::NoMember(to.0).into())),
-            Some(to) if status.members.voters.binary_search(&to.0).is_err() => {
-                return Err(Refused::conflict(&ChangeError::NoVoter(to.0)));
+            Some(to) => {
+                self.may_lead(status, to)?;
+                self.proposer.raft.transfer_leader(to.0);
             }
-            Some(to) if !status.peers.iter().any(|peer| peer.id == to.0 && peer.alive) => {
-                return Err(Refused::conflict(&ChangeError::Silent(to.0)));
-            }
-            Some(to) => self.proposer.raft.transfer_leader(to.0),
             None => self.proposer.raft.hand_over(),
         }
         let heir = |status: &RaftStatus| match to {
@@ -232,19 +286,23 @@ impl Admin {
     fn change_of(&self, op: &MembersOp) -> Result<MemberChange, Refused> {
         Ok(match op {
             MembersOp::Add { name, address } => {
-                address
-                    .parse::<std::net::SocketAddr>()
-                    .map_err(|e| Refused::ForGood(format!("usage: address {address:?}: {e}")))?;
+                let address =
+                    address.parse::<HostPort>().map_err(|e| Refused::ForGood(format!("usage: address {address:?}: {e}")))?;
                 let replica = self.config.replica_of(name).ok_or_else(|| {
                     let like = self.config.replica_name(self.proposer.cluster.read().next_replica());
                     Refused::ForGood(format!("usage: replicas' names end in their numbers, like {like}"))
                 })?;
-                MemberChange::Add { replica, name: name.clone(), address: address.clone() }
+                MemberChange::Add { replica, name: name.clone(), address: address.to_string() }
             }
             MembersOp::Promote { member } => MemberChange::Promote { replica: self.replica(member)? },
             MembersOp::Remove { member } => MemberChange::Remove { replica: self.replica(member)? },
             MembersOp::Replace { old, new } => MemberChange::Replace { old: self.replica(old)?, new: self.replica(new)? },
-            MembersOp::TransferLeader { .. } => return Err(Refused::ForGood("usage: not a change of the members".into())),
+            MembersOp::Admit { applicant } => applicant
+                .next_change(self.incumbent(&applicant.name))
+                .map_err(|reason| Refused::ForGood(format!("conflict: {reason}")))?,
+            MembersOp::TransferLeader { .. } | MembersOp::DryRun { .. } => {
+                return Err(Refused::ForGood("usage: not a change of the members".into()));
+            }
         })
     }
 
@@ -271,6 +329,10 @@ impl Refused {
     fn conflict(error: &ChangeError) -> Self {
         Self::ForGood(format!("conflict: {error}"))
     }
+}
+
+fn is_alive(leader: &RaftStatus, id: u64) -> bool {
+    id == leader.id || leader.peers.iter().any(|peer| peer.id == id && peer.alive)
 }
 
 fn raft_change(change: &MemberChange) -> Change {

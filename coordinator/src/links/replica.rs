@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use millrace_core::ids::ReplicaId;
 use millrace_core::message::{Message, Role};
-use millrace_net::dial::keep_connected;
-use millrace_net::endpoint::{Endpoint, Target};
+use millrace_net::dial::Dialer;
+use millrace_net::endpoint::Endpoint;
 use millrace_net::link::{HELLO_TIMEOUT, Link, LinkReceiver};
 use millrace_net::shutdown::Shutdown;
 use tokio::sync::{mpsc, watch};
@@ -19,6 +19,7 @@ use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
 use super::{Links, outbox};
+use crate::auto_join;
 use crate::config::Config;
 use crate::replicas::Replicas;
 use crate::roster::Place;
@@ -59,7 +60,9 @@ impl Links {
                 _ = shutdown.wait() => return,
             }
             alone = if self.proposer.raft.status().leader.is_some() { 0 } else { alone + 1 };
-            let others = to_dial(self.proposer.roster.others(), &self.config, alone, |id| dialed.contains_key(id));
+            // With --auto-join, a lagging member can have a higher id than a leader that it has never heard of.
+            let dials_all = self.config.options.auto_join && self.proposer.raft.status().leader == Some(self.config.me.0);
+            let others = to_dial(self.proposer.roster.others(), &self.config, alone, |id| dials_all || dialed.contains_key(id));
             self.redial(&mut dialed, others, &endpoint, &shutdown);
             self.expel_removed();
             let now = self.proposer.roster.told();
@@ -81,8 +84,8 @@ impl Links {
         let linked = self.proposer.replicas.linked_ids();
         dialed.retain(|id, old| wanted.get(id).is_some_and(|place| *place == old.place || linked.contains(id)));
         for (id, place) in wanted {
-            if let (Some(addr), false) = (place.addr, dialed.contains_key(&id) || linked.contains(&id)) {
-                let target = Target { addr, role: Role::Coordinator, name: Some(place.name.clone()) };
+            if let (Some(addr), false) = (place.addr.clone(), dialed.contains_key(&id) || linked.contains(&id)) {
+                let target = Dialer::new(addr, Role::Coordinator, Some(place.name.clone()));
                 let mut task = JoinSet::new();
                 task.spawn(self.clone().dial(endpoint.clone(), target, shutdown.clone()));
                 dialed.insert(id, Dialed { place, _task: task });
@@ -90,11 +93,11 @@ impl Links {
         }
     }
 
-    async fn dial(self: Arc<Self>, endpoint: Endpoint, target: Target, shutdown: Shutdown) {
+    async fn dial(self: Arc<Self>, endpoint: Endpoint, target: Dialer, shutdown: Shutdown) {
         // Our words do not change: a closed channel keeps its last value.
         let (_, hello) = watch::channel(self.hello(Role::Coordinator));
         let (up, mut links) = mpsc::channel(1);
-        tokio::spawn(keep_connected(endpoint, target, hello, up, shutdown));
+        tokio::spawn(target.keep_connected(endpoint, hello, up, shutdown));
         while let Some((link, receiver)) = links.recv().await {
             self.clone().serve(link, receiver).await;
         }
@@ -112,7 +115,7 @@ impl Links {
     }
 
     pub(super) async fn serve_replica(self: Arc<Self>, link: Link, mut receiver: LinkReceiver) {
-        let Some(id) = self.proposer.roster.id_of(&link.peer().name).filter(|id| *id != self.config.me) else {
+        let Some(id) = self.proposer.roster.id_in(link.hello()).filter(|_| link.peer().name != self.config.args.name) else {
             return link.close("no other replica of this cluster has that name");
         };
         let Some(log) = self.meet(&link, &mut receiver).await else {
@@ -139,11 +142,16 @@ impl Links {
         info!(replica = %id, closed = ?link.is_closed(), "replica link ended");
     }
 
-    /// Says which log is ours and hears which is the peer's.
+    /// Says which log is ours and hears which is the peer's. A peer without a log gets the answer to its probe instead.
     async fn meet(&self, link: &Link, receiver: &mut LinkReceiver) -> Option<u128> {
         link.send(&Message::Log(self.proposer.raft.status().log)).ok()?;
         match tokio::time::timeout(HELLO_TIMEOUT, receiver.recv()).await {
             Ok(Some(Message::Log(log))) => Some(log),
+            Ok(Some(Message::Query { id, json })) if json == auto_join::PROBE => {
+                let ordinal = self.config.replica_of(&link.peer().name)?;
+                auto_join::answer(link, id, &auto_join::offer(&self.proposer, ordinal).await).await;
+                None
+            }
             _ => None,
         }
     }
@@ -172,7 +180,7 @@ fn to_dial(
     let round = alone / ALONE_LOOKS;
     others.retain(|id, _| *id < config.me || round > 0 || dialed(id));
     if round > 0 && round.is_multiple_of(2) {
-        others.iter_mut().for_each(|(id, place)| place.addr = config.others.get(id).copied().or(place.addr));
+        others.iter_mut().for_each(|(id, place)| place.addr = config.peer(*id).cloned().or(place.addr.take()));
     }
     others
 }
@@ -191,7 +199,7 @@ mod tests {
         let peers = "1=10.0.0.1:7,2=10.0.0.2:7,3=10.0.0.3:7";
         let fixed = "coordinator --id 2 --name c-2 --listen 10.0.0.2:7 --dir d --certs c --cluster x --model m --peers";
         let config = Config::new(Args::try_parse_from(fixed.split(' ').chain([peers])).unwrap()).unwrap();
-        let logged = |id: u8| Place { name: format!("c-{id}"), addr: Some(SocketAddr::from(([10, 9, 9, id], 7))) };
+        let logged = |id: u8| Place { name: format!("c-{id}"), addr: Some(SocketAddr::from(([10, 9, 9, id], 7)).into()) };
         let dials = |alone, dialed: &[u64]| {
             let others = [1_u8, 3].map(|id| (ReplicaId(id.into()), logged(id)));
             let wanted = to_dial(others.into(), &config, alone, |id| dialed.contains(&id.0));

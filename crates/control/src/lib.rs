@@ -6,6 +6,8 @@
 
 mod admission;
 pub mod asked;
+#[doc(hidden)]
+pub mod auto_join;
 pub mod decisions;
 #[doc(hidden)]
 pub mod deltas;

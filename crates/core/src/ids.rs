@@ -110,3 +110,14 @@ impl fmt::Display for BlockHash {
         self.0.iter().try_for_each(|b| write!(f, "{b:02x}"))
     }
 }
+
+impl ReplicaId {
+    /// With `--auto-join`, a replica that lost its log returns with an id that is higher by this much: 2, 1002, 2002.
+    pub const STRIDE: u64 = 1000;
+
+    /// The `--id` of the replica that `--auto-join` gave this id.
+    #[must_use]
+    pub const fn ordinal(self) -> Self {
+        Self(self.0 % Self::STRIDE)
+    }
+}

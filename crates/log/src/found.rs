@@ -26,7 +26,7 @@ pub fn found(config: RaftConfig, index: u64, state: &[u8]) -> Result<(), RaftSta
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
     let dir: &Path = &config.dir;
     disk.create_dir_all(dir).map_err(failed("create", dir))?;
-    if index == 0 || !disk.list(dir).map_err(failed("list", dir))?.is_empty() {
+    if index == 0 || !is_vacant(dir).map_err(failed("list", dir))? {
         return Err(RaftStartError::Config("a log is founded in an empty directory, with at least one entry".into()));
     }
     let owner = Identity { cluster_id: config.cluster_id, node: config.id, log: random_name(disk.as_ref()) };
@@ -38,4 +38,12 @@ pub fn found(config: RaftConfig, index: u64, state: &[u8]) -> Result<(), RaftSta
     let hard = HardState { term: FOUNDING_TERM, vote: 0, commit: index, ..Default::default() };
     Wal::draft(&disk, dir, 1, &owner, at, &[encode_record(&[], &hard)])?.publish()?;
     Ok(())
+}
+
+/// Whether `dir` is empty, apart from the `lost+found` of a fresh volume.
+///
+/// # Errors
+/// It cannot be listed.
+pub fn is_vacant(dir: &Path) -> std::io::Result<bool> {
+    Ok(OsDisk.list(dir)?.iter().all(|path| path.ends_with("lost+found")))
 }

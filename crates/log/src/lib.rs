@@ -48,10 +48,11 @@ use std::time::Duration;
 #[cfg(millrace_planted)]
 pub use driver::Planted;
 pub use driver::Stop;
-pub use found::found;
+pub use found::{found, is_vacant};
 pub use handle::{RaftHandle, start};
 pub use members::{Change, Members};
 pub use stepped::Stepped;
+pub use wal::stored_id;
 
 /// Largest command of one proposal, in bytes; a larger one is refused with [`ProposeError::TooLarge`].
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;

@@ -148,6 +148,14 @@ impl Members {
         Ok(next)
     }
 
+    /// The members after `change`, for a dry run.
+    ///
+    /// # Errors
+    /// Why these members cannot change in this way.
+    pub fn preview(&self, change: Change) -> Result<Self, ChangeError> {
+        self.after(&Step::Change(change))
+    }
+
     fn make(&mut self, change: Change) -> Result<(), ChangeError> {
         match change {
             Change::AddLearner(id) if self.contains(id) => return Err(ChangeError::Member(id)),

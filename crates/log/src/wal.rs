@@ -250,6 +250,21 @@ fn encode_header(seq: u64, salt: u64, owner: &Identity, base: LogPoint) -> Vec<u
     encode_head(MAGIC, VERSION, &body)
 }
 
+/// The Raft id of the log in `dir`, or `None` if there is no log. Creates `dir` if it is absent, and changes no file.
+///
+/// # Errors
+/// The directory cannot be read, or the log's header is damaged.
+pub fn stored_id(dir: &Path) -> Result<Option<u64>, RaftStartError> {
+    let disk = disk::OsDisk;
+    disk.create_dir_all(dir).map_err(failed("create", dir))?;
+    let files = disk.list(dir).map_err(failed("list", dir))?.into_iter();
+    let Some(path) = files.filter(|path| segment_seq(path).is_some()).max() else { return Ok(None) };
+    let file = disk.open(&path).map_err(failed("open", &path))?;
+    let mut bytes = vec![0; CHUNK_BYTES.min(file.size().map_err(failed("read", &path))? as usize)];
+    file.read_at(&mut bytes, 0).map_err(failed("read", &path))?;
+    Ok(Some(decode_header(&path, &bytes)?.owner.node))
+}
+
 fn decode_header(path: &Path, bytes: &[u8]) -> Result<Header, RaftStartError> {
     let (mut body, len) = decode_head(bytes, MAGIC, VERSION).map_err(|what| corrupt(path, 0, what))?;
     let mut fields = || {
@@ -310,13 +325,18 @@ fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<(u64, PathBuf)>, Raf
         let name = path.file_name().and_then(|n| n.to_str()).unwrap_or_default();
         if name.ends_with(".tmp") {
             disk.remove(&path).map_err(failed("remove", &path))?;
-        } else if let Some(seq) = name.strip_prefix("wal-").and_then(|n| n.strip_suffix(".log")) {
+        } else if let Some(seq) = segment_seq(&path) {
             let seq = u64::from_str_radix(seq, 16).map_err(|_| corrupt(&path, 0, "not the name of a log segment"))?;
             segments.push((seq, path));
         }
     }
     segments.sort_unstable();
     Ok(segments)
+}
+
+/// The sequence number in a segment's file name, in hexadecimal.
+fn segment_seq(path: &Path) -> Option<&str> {
+    path.file_name()?.to_str()?.strip_prefix("wal-")?.strip_suffix(".log")
 }
 
 #[cfg(test)]

@@ -9,9 +9,10 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::{Hello, Message};
-use millrace_net::endpoint::{CloseCode, ConnectError, Endpoint, EndpointConfig, Target};
+use millrace_net::dial::{DialError, Dialer};
+use millrace_net::endpoint::{CloseCode, Endpoint, EndpointConfig};
 use millrace_net::link::{Link, LinkError, LinkReceiver};
-use millrace_net::pki::{Identity, Leaf, PkiError};
+use millrace_net::pki::{Identity, Leaf};
 use serde_json::Value;
 
 use super::cluster_file::ClusterFile;
@@ -45,6 +46,7 @@ impl Asker {
     pub(super) fn to(reach: &Reach) -> Result<Self> {
         let certs = &reach.certs;
         let identity = Identity::load(certs).with_context(|| format!("certificates in {}", certs.display()))?;
+        let identity = identity.named("millctl")?;
         let hello = Hello {
             cluster: identity.me.cluster.clone(),
             name: identity.me.name.clone(),
@@ -105,9 +107,9 @@ impl Asker {
     async fn connect(&self) -> Result<(Link, LinkReceiver), AskError> {
         // Why one cannot be talked to, and whether it refuses us.
         let dial = async |door: &Door| {
-            let target = door.target().await.map_err(|error| (format!("{door}: {error}"), false))?;
-            let linked = Link::dial(&self.endpoint, &target, &self.hello).await;
-            linked.map_err(|error| (format!("{door}: {error}"), matches!(error, LinkError::Refused { .. })))
+            let target = door.target().map_err(|error| (format!("{door}: {error}"), false))?;
+            let linked = target.dial(&self.endpoint, &self.hello).await;
+            linked.map_err(|error| (format!("{door}: {error}"), matches!(error, DialError::Link(LinkError::Refused { .. }))))
         };
         let mut dials: FuturesUnordered<_> = self.doors.iter().map(dial).collect();
         let (mut reasons, mut denied) = (Vec::new(), !self.doors.is_empty());
@@ -136,11 +138,11 @@ impl Asker {
     }
 
     /// Shakes hands with a process, within [`CONNECT_WAIT_MAX`], and tells the certificate that it shows; says nothing to it.
-    pub(super) async fn handshake(&self, target: &Target) -> Result<Leaf, ConnectError> {
-        let connection = self.endpoint.connect(target).await?;
+    pub(super) async fn handshake(&self, target: &Dialer) -> Result<Leaf> {
+        let connection = target.connect(&self.endpoint).await?;
         let leaf = connection.leaf();
         connection.close(CloseCode::Done, "only looking");
-        leaf.ok_or_else(|| ConnectError::Certificate { addr: target.addr, source: PkiError::Peer("is missing".into()) })
+        leaf.with_context(|| format!("{}: the peer's certificate is missing", target.address))
     }
 
     /// Drops the link: its replica is known to be dead, which would take the transport a few seconds to find out.

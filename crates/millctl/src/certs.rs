@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use millrace_core::message::Role;
-use millrace_net::pki::{Authority, Identity, Leaf};
+use millrace_net::pki::{ANY_NAME, Authority, Identity, Leaf, has_certificate};
 use serde::Serialize;
 use serde_json::json;
 
@@ -38,7 +38,7 @@ pub enum Certs {
         #[arg(long, default_value = "millrace")]
         cluster: String,
     },
-    /// Issue, or renew, the certificate of one process, in DIR/NAME
+    /// Issue, or renew, the certificate of one process, in DIR/NAME, or of a whole role
     #[command(after_help = "Example:\n  millctl certs issue --dir certs --role decode --name decode-1")]
     Issue {
         /// Folder of the authority
@@ -48,8 +48,11 @@ pub enum Certs {
         #[arg(long, value_parser = PossibleValuesParser::new(ROLES).try_map(|word| Role::parse(&word).ok_or("no role")))]
         role: Role,
         /// Its name, unique in the cluster; a coordinator's ends in "-" and its number
-        #[arg(long)]
-        name: String,
+        #[arg(long, required_unless_present = "shared")]
+        name: Option<String>,
+        /// Issue one certificate for all processes of the role, in DIR/ROLE; each process then chooses its own --name
+        #[arg(long, conflicts_with = "name")]
+        shared: bool,
     },
     /// List the certificates under DIR, each checked as a peer would, and until when they last
     #[command(after_help = "Example:\n  millctl certs show --dir certs -o wide")]
@@ -67,7 +70,7 @@ pub enum Certs {
 
 #[derive(Args, Clone, Debug)]
 pub struct RotateArgs {
-    /// Whose; everybody's if absent
+    /// Whose, by name or, for a role certificate, by role; everybody's if absent
     names: Vec<String>,
     /// Folder of the authority
     #[arg(long)]
@@ -90,7 +93,8 @@ pub struct RotateArgs {
 pub async fn run(command: Certs) -> Result<()> {
     match command {
         Certs::Init { dir, cluster } => init(&dir, &cluster),
-        Certs::Issue { dir, role, name } => {
+        Certs::Issue { dir, role, name: None, .. } => issue_shared(&dir, role),
+        Certs::Issue { dir, role, name: Some(name), .. } => {
             let leaf = issue(&Authority::load(&dir)?, &dir, role, &name)?;
             println!("certificate of {} {name} in {}", role.as_str(), leaf.display());
             Ok(())
@@ -116,12 +120,24 @@ pub fn issue(authority: &Authority, dir: &Path, role: Role, name: &str) -> Resul
     Ok(leaf)
 }
 
+fn issue_shared(dir: &Path, role: Role) -> Result<()> {
+    let folder = dir.join(role.as_str());
+    if let Some((holder, _)) = Leaf::load(&folder).ok().filter(|(holder, _)| !holder.is_shared()) {
+        return Err(Exit::Conflict.error(format!("{} holds the certificate of {holder}", folder.display())));
+    }
+    Authority::load(dir)?.issue_shared(role, &folder)?;
+    println!("role certificate of {} in {}", role.as_str(), folder.display());
+    Ok(())
+}
+
 /// The folders with a certificate: `dir` itself and those below it, by name.
 fn folders(dir: &Path) -> Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(dir).with_context(|| dir.display().to_string())?;
     let below = entries.filter_map(|entry| entry.ok()).map(|entry| entry.path()).filter(|path| path.is_dir());
+    // A mounted Secret has its files again in `..data` and `..TIMESTAMP`.
+    let below = below.filter(|path| !path.file_name().unwrap_or_default().to_string_lossy().starts_with(".."));
     let mut folders: Vec<PathBuf> = std::iter::once(dir.to_owned()).chain(below).collect();
-    folders.retain(|folder| folder.join("cert.pem").exists());
+    folders.retain(|folder| has_certificate(folder));
     folders.sort();
     Ok(folders)
 }
@@ -154,6 +170,15 @@ const COLUMNS: &[Column] = &[
 ];
 
 impl Certificate {
+    fn is_shared(&self) -> bool {
+        self.name.as_deref() == Some(ANY_NAME)
+    }
+
+    /// Whether `name` on the command line selects it.
+    fn is_called(&self, name: &str) -> bool {
+        self.name.as_deref() == Some(name) || (self.is_shared() && self.role == name)
+    }
+
     fn until(self, leaf: &Leaf) -> Self {
         let days_left = Some(days_left(leaf.valid_until, SystemTime::now()));
         Self { valid_until: Some(rfc3339(leaf.valid_until)), days_left, serial: Some(leaf.serial.clone()), ..self }
@@ -211,7 +236,7 @@ mod tests {
         assert!(show(scratch.path(), shape).is_err_and(|e| Exit::of(&e) == Exit::NotFound));
         init(&dir, "x").unwrap();
         assert_eq!(Exit::of(&init(&dir, "x").unwrap_err()), Exit::Conflict);
-        run(Certs::Issue { dir: dir.clone(), role: Role::Admin, name: "op".into() }).await.unwrap();
+        run(Certs::Issue { dir: dir.clone(), role: Role::Admin, name: Some("op".into()), shared: false }).await.unwrap();
         let me = Identity::load(&dir.join("op")).unwrap().me;
         assert_eq!((me.role, me.name.as_str(), me.cluster.as_str()), (Role::Admin, "op", "x"));
         show(&dir, shape).unwrap();

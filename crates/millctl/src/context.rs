@@ -7,14 +7,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;
-use std::net::{IpAddr, SocketAddr, SocketAddrV4};
+use std::net::{SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
 use millrace_core::message::Role;
-use millrace_net::endpoint::Target;
+use millrace_net::dial::Dialer;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -55,13 +55,8 @@ impl Door {
         self.address.parse::<SocketAddrV4>().is_ok_and(|addr| addr.ip().is_loopback())
     }
 
-    pub async fn target(&self) -> std::io::Result<Target> {
-        let none = || std::io::Error::new(std::io::ErrorKind::NotFound, format!("{} has no address", self.address));
-        let mut all = tokio::net::lookup_host(&self.address).await?.collect::<Vec<_>>();
-        // Not every machine can send to IPv6 addresses.
-        all.sort_by_key(|addr| !matches!(addr.ip(), IpAddr::V4(_)));
-        let addr = all.into_iter().next().ok_or_else(none)?;
-        Ok(Target { addr, role: Role::Coordinator, name: self.name.clone() })
+    pub fn target(&self) -> Result<Dialer, String> {
+        Ok(Dialer::new(self.address.parse()?, Role::Coordinator, self.name.clone()))
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Result;
 use clap::Args;
 use futures_util::future::join_all;
+use millrace_net::address::HostPort;
 use millrace_net::pki::{Identity, Leaf};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -186,10 +187,9 @@ async fn look_at(reach: &Reach, door: Door, client: &HttpClient) -> Replica {
 /// another machine is out of reach.
 fn gateway_of(member: &Member) -> Option<String> {
     let http = member.http.clone()?;
-    let place = |text: &str| text.parse::<SocketAddr>().ok();
-    match (place(&http), member.address.as_deref().and_then(place)) {
-        (Some(all), Some(replica)) if all.ip().is_unspecified() => Some(SocketAddr::new(replica.ip(), all.port()).to_string()),
-        (Some(inner), Some(replica)) if inner.ip().is_loopback() && !replica.ip().is_loopback() => None,
+    match (http.parse::<SocketAddr>().ok(), member.address.as_deref().and_then(|text| text.parse::<HostPort>().ok())) {
+        (Some(all), Some(replica)) if all.ip().is_unspecified() => Some(replica.with_port(all.port()).to_string()),
+        (Some(inner), Some(replica)) if inner.ip().is_loopback() && !replica.is_loopback() => None,
         _ => Some(http),
     }
 }
@@ -272,6 +272,7 @@ mod tests {
             gateway_of(&Member { http: Some(http.into()), address: Some(address.into()), ..Member::default() })
         };
         assert_eq!(asked("0.0.0.0:80", "10.0.0.1:7000").as_deref(), Some("10.0.0.1:80"));
+        assert_eq!(asked("0.0.0.0:80", "c-1.svc:7000").as_deref(), Some("c-1.svc:80"));
         assert_eq!(asked("127.0.0.1:80", "127.0.0.1:7000").as_deref(), Some("127.0.0.1:80"));
         assert_eq!(asked("127.0.0.1:80", "10.0.0.1:7000"), None, "here somebody else may listen");
     }

@@ -2,10 +2,11 @@
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use millrace_net::address::HostPort;
 use serde_json::{Value, json};
 
 use super::cluster::MEMBERS;
-use super::exit::Exit;
+use super::exit::{AskError, Exit};
 use super::output::{Ask, Change, Line, Wait, seconds};
 use super::table::{Page, Tone, cell, text};
 
@@ -19,7 +20,7 @@ pub enum Members {
     Add {
         /// The replica's name, as its certificate says; ends in its number
         name: String,
-        /// Where its QUIC endpoint will listen, IP:PORT
+        /// Where its QUIC endpoint will listen, HOST:PORT
         #[arg(long)]
         address: String,
         /// It stays a learner: a gateway that follows the log without a vote
@@ -44,7 +45,7 @@ pub enum Members {
         old: String,
         /// The replica that comes: a learner, or a new one
         new: String,
-        /// Where the new one's QUIC endpoint will listen, IP:PORT; absent when it is a learner already
+        /// Where the new one's QUIC endpoint will listen, HOST:PORT; absent when it is a learner already
         #[arg(long)]
         address: Option<String>,
         #[command(flatten)]
@@ -73,38 +74,61 @@ pub struct Named {
 }
 
 pub async fn run(command: Members) -> Result<()> {
-    let add = |name: &str, address: &str| json!({"q": "members", "op": "add", "name": name, "address": address});
+    let add = |name: &str, address: &str| match address.parse::<HostPort>() {
+        Ok(_) => Ok(json!({"q": "members", "op": "add", "name": name, "address": address})),
+        Err(error) => Err(Exit::Usage.error(format!("address {address:?}: {error}"))),
+    };
     match command {
         Members::List(ask) => ask.show(json!({"q": "members_list"}), members).await,
         Members::Add { name, address, learner, change, timeout } => {
-            let (plan, add) = (format!("take {name} at {address} in as a learner"), add(&name, &address));
-            if learner || change.dry_run {
-                let plan = if learner { plan } else { plan + ", and give it a vote when it has the log" };
-                return change.apply(&plan, add, changed).await;
+            let (plan, add) = (format!("take {name} at {address} in as a learner"), add(&name, &address)?);
+            if learner {
+                return apply(&change, &plan, add, changed).await;
             }
             let promote = json!({"q": "members", "op": "promote", "member": name});
+            if change.dry_run {
+                return dry_run(&change, &(plan + ", and give it a vote when it has the log"), vec![add, promote]).await;
+            }
             once_caught_up(&change, Some(add), (&name, promote), timeout).await
         }
         Members::Promote(Named { name, change }) => {
             let query = json!({"q": "members", "op": "promote", "member": name});
-            change.apply(&format!("give {name} a vote"), query, changed).await
+            apply(&change, &format!("give {name} a vote"), query, changed).await
         }
         Members::Remove(Named { name, change }) => {
             let query = json!({"q": "members", "op": "remove", "member": name});
-            change.apply(&format!("take {name} out of the cluster for good"), query, changed).await
+            apply(&change, &format!("take {name} out of the cluster for good"), query, changed).await
         }
         Members::Replace { old, new, address, change, timeout } => {
-            if change.dry_run {
-                return change.plan(&format!("put {new} in the place of {old}, when it has the log"));
-            }
+            let add = address.map(|address| add(&new, &address)).transpose()?;
             let replace = json!({"q": "members", "op": "replace", "old": old, "new": new});
-            once_caught_up(&change, address.map(|address| add(&new, &address)), (&new, replace), timeout).await
+            if change.dry_run {
+                let plan = format!("put {new} in the place of {old}, when it has the log");
+                return dry_run(&change, &plan, add.into_iter().chain([replace]).collect()).await;
+            }
+            once_caught_up(&change, add, (&new, replace), timeout).await
         }
         Members::TransferLeader { to, change } => {
             let plan = format!("let {} lead", to.as_deref().unwrap_or("the voter that has most of the log"));
-            change.apply(&plan, json!({"q": "members", "op": "transfer_leader", "to": to}), leads).await
+            apply(&change, &plan, json!({"q": "members", "op": "transfer_leader", "to": to}), leads).await
         }
     }
+}
+
+async fn apply(change: &Change, plan: &str, query: Value, page: fn(&Value) -> Page) -> Result<()> {
+    if change.dry_run { dry_run(change, plan, vec![query]).await } else { change.apply(plan, query, page).await }
+}
+
+/// Prints the plan unless the leader would refuse a step. Without a cluster that can check it, the plan comes with a warning.
+async fn dry_run(change: &Change, plan: &str, steps: Vec<Value>) -> Result<()> {
+    let query = json!({"q": "members", "op": "dry_run", "steps": steps});
+    if let Err(error) = Line::with(&change.which, async |line| line.ask(&query).await).await {
+        match error.downcast_ref() {
+            Some(AskError::Refused(reason)) if !reason.contains("unknown variant `dry_run`") => return Err(error),
+            _ => eprintln!("warning: the plan was not checked against the cluster: {error:#}"),
+        }
+    }
+    change.plan(plan)
 }
 
 /// Takes a replica in, unless it is a learner already, and asks `query` until it has the log: until then the answer is a conflict that says

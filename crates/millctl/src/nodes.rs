@@ -7,7 +7,7 @@
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use millrace_core::message::Role;
-use millrace_net::endpoint::Target;
+use millrace_net::dial::Dialer;
 use serde_json::{Value, json};
 
 use super::exit::Exit;
@@ -155,8 +155,8 @@ impl Node {
     }
 
     /// Whom to dial; `None` when what is known of it is no address.
-    pub(super) fn target(&self) -> Option<Target> {
-        Some(Target { addr: self.address.parse().ok()?, role: Role::parse(&self.kind)?, name: Some(self.name.clone()) })
+    pub(super) fn target(&self) -> Option<Dialer> {
+        Some(Dialer::new(self.address.parse().ok()?, Role::parse(&self.kind)?, Some(self.name.clone())))
     }
 
     /// Requests that are still there, whoever knows of them.

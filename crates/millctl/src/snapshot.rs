@@ -118,7 +118,7 @@ async fn save(line: &mut Line, file: &Path) -> Result<Head> {
 fn restore(file: &Path, dir: &Path, id: u64, members: Vec<u64>) -> Result<(String, u64)> {
     let (head, mut cluster) = saved::read(file)?;
     cluster.refound();
-    let taken = dir.exists() && std::fs::read_dir(dir).map_or(true, |mut files| files.next().is_some());
+    let taken = dir.exists() && !raft::is_vacant(dir).unwrap_or(false);
     if taken {
         return Err(Exit::Conflict.error(format!("{} exists and is not an empty folder", dir.display())));
     }

@@ -1,12 +1,19 @@
 //! Keeps a link to one peer up: dials, hands the link over, waits for its end, waits a little, dials again.
+//!
+//! Host names are resolved for every attempt, so a peer that moves, or whose name does not resolve yet, is found later.
 
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::message::Hello;
+use millrace_core::message::{Hello, Role};
+use parking_lot::Mutex;
 use rand::Rng;
 use tokio::sync::{mpsc, watch};
 
-use crate::endpoint::{Endpoint, Target};
+use crate::address::HostPort;
+use crate::endpoint::{ConnectError, Connection, Endpoint, Target};
 use crate::link::{ClosedKind, Link, LinkError, LinkReceiver};
 use crate::shutdown::Shutdown;
 
@@ -14,6 +21,55 @@ use crate::shutdown::Shutdown;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// The longest wait between two attempts, and the life after which a link counts as good.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// Why a [`Dialer`] reached nobody.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum DialError {
+    /// The host name has no usable address.
+    #[error("cannot resolve {0}: {1}")]
+    Resolve(HostPort, std::io::Error),
+    /// Another dialer with the same [`Claims`] uses the address.
+    #[error("{0} is already connected under another name or number")]
+    Claimed(HostPort),
+    /// The handshake or the `Hello` failed.
+    #[error(transparent)]
+    Link(#[from] LinkError),
+}
+
+/// The socket addresses that a group of dialers is using. Stale DNS records can lead two names to one process.
+#[derive(Clone, Debug, Default)]
+pub struct Claims(Arc<Mutex<BTreeSet<SocketAddr>>>);
+
+struct Claim(Claims, SocketAddr);
+
+impl Claims {
+    fn claim(&self, addr: SocketAddr) -> Option<Claim> {
+        self.0.lock().insert(addr).then(|| Claim(self.clone(), addr))
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.0.0.lock().remove(&self.1);
+    }
+}
+
+/// A [`Target`] whose address may be a host name.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Dialer {
+    /// Where the peer listens.
+    pub address: HostPort,
+    /// Tried when `address` fails.
+    pub fallback: Option<HostPort>,
+    /// The role that the peer must have.
+    pub role: Role,
+    /// The name that the peer must have; `None` accepts any.
+    pub name: Option<String>,
+    /// Dialers that share this never keep two links to one socket address.
+    pub claims: Claims,
+}
 
 /// Runs until `shutdown` begins or the receiver of `up` is dropped. Each link made goes to `up`; the next is dialed
 /// when it has ended. `hello` is read anew for every attempt: after a join it says more.
@@ -24,56 +80,115 @@ pub async fn keep_connected(
     up: mpsc::Sender<(Link, LinkReceiver)>,
     shutdown: Shutdown,
 ) {
-    let mut wait = BACKOFF_MIN;
-    let mut last_error = String::new();
-    let run = async {
-        loop {
-            let ours = hello.borrow().clone();
-            match Link::dial(&endpoint, &target, &ours).await {
-                Ok((link, receiver)) => {
-                    tracing::info!(peer = %link.peer(), addr = %target.addr, "link up");
-                    last_error.clear();
-                    let since = Instant::now();
-                    if up.send((link.clone(), receiver)).await.is_err() {
-                        return;
+    Dialer::new(target.addr.into(), target.role, target.name).keep_connected(endpoint, hello, up, shutdown).await;
+}
+
+impl Dialer {
+    /// A dialer without a fallback that shares no claims.
+    #[must_use]
+    pub fn new(address: HostPort, role: Role, name: Option<String>) -> Self {
+        Self { address, fallback: None, role, name, claims: Claims::default() }
+    }
+
+    /// [`Link::dial`] to the first address that works.
+    ///
+    /// # Errors
+    /// The error of the first address.
+    pub async fn dial(&self, endpoint: &Endpoint, hello: &Hello) -> Result<(Link, LinkReceiver), DialError> {
+        Ok(self.dial_claimed(endpoint, hello).await?.0)
+    }
+
+    /// [`Endpoint::connect`] to the first address that works.
+    ///
+    /// # Errors
+    /// The error of the first address.
+    pub async fn connect(&self, endpoint: &Endpoint) -> Result<Connection, DialError> {
+        Ok(self.try_each(endpoint, |target| async move { Ok(endpoint.connect(&target).await?) }).await?.0)
+    }
+
+    /// [`keep_connected`] for this peer.
+    pub async fn keep_connected(
+        self,
+        endpoint: Endpoint,
+        hello: watch::Receiver<Hello>,
+        up: mpsc::Sender<(Link, LinkReceiver)>,
+        shutdown: Shutdown,
+    ) {
+        let mut wait = BACKOFF_MIN;
+        let mut last_error = String::new();
+        let run = async {
+            loop {
+                let ours = hello.borrow().clone();
+                match self.dial_claimed(&endpoint, &ours).await {
+                    Ok(((link, receiver), claim)) => {
+                        tracing::info!(peer = %link.peer(), addr = %claim.1, "link up");
+                        last_error.clear();
+                        let since = Instant::now();
+                        if up.send((link.clone(), receiver)).await.is_err() {
+                            return;
+                        }
+                        let closed = link.closed().await;
+                        tracing::info!(peer = %link.peer(), addr = %claim.1, %closed, "link down");
+                        // One that ends as soon as it is made must not be dialed in a tight loop.
+                        if since.elapsed() > BACKOFF_MAX {
+                            wait = BACKOFF_MIN;
+                        }
                     }
-                    let closed = link.closed().await;
-                    tracing::info!(peer = %link.peer(), addr = %target.addr, %closed, "link down");
-                    // One that ends as soon as it is made must not be dialed in a tight loop.
-                    if since.elapsed() > BACKOFF_MAX {
-                        wait = BACKOFF_MIN;
-                    }
+                    Err(error) => report(&self.address, &error, &mut last_error),
                 }
-                Err(error) => report(&target, &error, &mut last_error),
+                // Shortened by up to half at random, so that many dialers of one restarted peer do not come at once.
+                let shortened = wait.mul_f64(rand::rng().random_range(0.5..=1.0));
+                tokio::time::sleep(shortened).await;
+                wait = (wait * 2).min(BACKOFF_MAX);
             }
-            // Shortened by up to half at random, so that many dialers of one restarted peer do not come at once.
-            let shortened = wait.mul_f64(rand::rng().random_range(0.5..=1.0));
-            tokio::time::sleep(shortened).await;
-            wait = (wait * 2).min(BACKOFF_MAX);
+        };
+        tokio::select! {
+            () = run => {}
+            _ = shutdown.wait() => {}
+            () = up.closed() => {}
         }
-    };
-    tokio::select! {
-        () = run => {}
-        _ = shutdown.wait() => {}
-        () = up.closed() => {}
+    }
+
+    async fn dial_claimed(&self, endpoint: &Endpoint, hello: &Hello) -> Result<((Link, LinkReceiver), Claim), DialError> {
+        self.try_each(endpoint, |target| async move { Link::dial(endpoint, &target, hello).await }).await
+    }
+
+    async fn try_each<T, F>(&self, endpoint: &Endpoint, attempt: impl Fn(Target) -> F) -> Result<(T, Claim), DialError>
+    where
+        F: Future<Output = Result<T, LinkError>>,
+    {
+        let local = endpoint.local_addr().map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip());
+        let (mut errors, mut tried) = (Vec::new(), BTreeSet::new());
+        let fallback = self.fallback.as_ref().filter(|fallback| **fallback != self.address);
+        for address in std::iter::once(&self.address).chain(fallback) {
+            let resolved = address.resolve(local).await.map_err(|error| errors.push(DialError::Resolve(address.clone(), error)));
+            for addr in resolved.unwrap_or_default() {
+                let Some(claim) = self.claims.claim(addr).filter(|_| tried.insert(addr)) else { continue };
+                match attempt(Target { addr, role: self.role, name: self.name.clone() }).await {
+                    Ok(reached) => return Ok((reached, claim)),
+                    Err(error) => errors.push(error.into()),
+                }
+            }
+        }
+        Err(errors.into_iter().next().unwrap_or_else(|| DialError::Claimed(self.address.clone())))
     }
 }
 
 /// Logs an error once, until another takes its place: loud when only a person can mend it.
-fn report(target: &Target, error: &LinkError, last: &mut String) {
+fn report(address: &HostPort, error: &DialError, last: &mut String) {
     let text = error.to_string();
     if text == *last {
         return;
     }
     let waits = match error {
-        LinkError::Connect(crate::endpoint::ConnectError::Timeout { .. }) => true,
-        LinkError::Closed { closed, .. } => matches!(closed.kind, ClosedKind::Lost | ClosedKind::Peer),
+        DialError::Claimed(_) | DialError::Link(LinkError::Connect(ConnectError::Timeout { .. })) => true,
+        DialError::Link(LinkError::Closed { closed, .. }) => matches!(closed.kind, ClosedKind::Lost | ClosedKind::Peer),
         _ => false,
     };
     if waits {
-        tracing::info!(addr = %target.addr, error = text, "no link yet");
+        tracing::info!(addr = %address, error = text, "no link yet");
     } else {
-        tracing::warn!(addr = %target.addr, error = text, "no link");
+        tracing::warn!(addr = %address, error = text, "no link");
     }
     *last = text;
 }

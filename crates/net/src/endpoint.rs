@@ -24,6 +24,8 @@ use crate::transport::{Both, DATAGRAM_MAX, Traffic};
 pub const CONNECTIONS_MAX: usize = 4096;
 /// Connections that one peer may have made to an endpoint; a further one is refused, so that no single certificate can take all places.
 pub const CONNECTIONS_OF_PEER_MAX: usize = 64;
+/// The same for a role certificate, which every node of the cluster may share.
+pub const CONNECTIONS_OF_ROLE_MAX: usize = CONNECTIONS_MAX / 2;
 /// Time for the last packets of a closing endpoint.
 const GOODBYE: Duration = Duration::from_secs(1);
 
@@ -265,7 +267,7 @@ impl Endpoint {
     /// # Errors
     /// [`PkiError::Another`] when it is another process's; it does not serve. Nothing has changed then.
     pub fn renew(&self, identity: &Identity) -> Result<(), PkiError> {
-        if identity.me != *self.me {
+        if identity.me.claimed(&self.me.name) != *self.me {
             return Err(PkiError::Another(format!("is for {}, this process is {}", identity.me, self.me)));
         }
         self.lane_port.as_ref().map_or(Ok(()), |port| port.renew(identity))?;
@@ -286,7 +288,7 @@ impl Endpoint {
         &self.me
     }
 
-    /// Dials, and proves that the peer is the one meant.
+    /// Dials, and proves that the peer is the one meant. The name behind a role certificate is checked by the link.
     ///
     /// # Errors
     /// [`ConnectError`]; the connection is closed with the reason when the peer is another than `target` says.
@@ -294,7 +296,7 @@ impl Endpoint {
         let addr = target.addr;
         let connecting = self.port.dial(addr).map_err(|e| ConnectError::Handshake { addr, reason: e.to_string() })?;
         let connection = self.prove(addr, connecting).await?;
-        let name = target.name.as_ref().unwrap_or(&connection.peer.name);
+        let name = target.name.as_ref().filter(|_| !connection.peer.is_shared()).unwrap_or(&connection.peer.name);
         expect(&connection, "role", connection.peer.role.as_str(), target.role.as_str())?;
         expect(&connection, "name", &connection.peer.name, name)?;
         Ok(connection)
@@ -337,7 +339,8 @@ impl Endpoint {
         let mut callers = self.callers.lock();
         callers.retain(|caller| caller.strong_count() > 0);
         let taken = callers.iter().filter(|caller| caller.upgrade().is_some_and(|caller| caller == connection.peer)).count();
-        if taken < CONNECTIONS_OF_PEER_MAX {
+        let max = if connection.peer.is_shared() { CONNECTIONS_OF_ROLE_MAX } else { CONNECTIONS_OF_PEER_MAX };
+        if taken < max {
             callers.push(Arc::downgrade(&connection.peer));
             return Ok(());
         }
@@ -405,10 +408,10 @@ pub(crate) fn explain(error: &quinn::ConnectionError) -> String {
             "our certificate has expired or is not valid yet, by the peer's clock".into()
         }
         quinn::ConnectionError::TransportError(e) if foreign(e.code.into()) => {
-            format!("the peer's certificate is signed by another authority than our ca.pem ({error})")
+            format!("the peer's certificate is signed by another authority than our ca.pem or ca.crt ({error})")
         }
         quinn::ConnectionError::ConnectionClosed(e) if foreign(e.error_code.into()) => {
-            format!("our certificate is signed by another authority than the peer's ca.pem ({error})")
+            format!("our certificate is signed by another authority than the peer's ca.pem or ca.crt ({error})")
         }
         quinn::ConnectionError::ConnectionClosed(e) if u64::from(e.error_code) == 0x178 => {
             let [min, max] = [Version::MIN, negotiate::version_max().unwrap_or(Version::MAX)].map(negotiate::alpn);

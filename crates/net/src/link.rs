@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use crate::endpoint::{CloseCode, ConnectError, Connection, Endpoint, Target, explain};
 use crate::frame::{FrameError, FrameReader, encode_at};
 use crate::lane::{Arriving, Lane, Lanes};
-use crate::pki::{Leaf, PeerIdentity};
+use crate::pki::{Leaf, PeerIdentity, checked_name};
 use crate::shutdown::Shutdown;
 
 /// Messages that wait to be sent on one link; at more the peer is a slow reader and the link ends.
@@ -122,7 +122,9 @@ fn judge(ours: &Hello, theirs: &Hello, peer: &PeerIdentity) -> Result<(), String
     if theirs.cluster != ours.cluster {
         return Err(format!("cluster: yours is {:?}, ours is {:?}", theirs.cluster, ours.cluster));
     }
-    if theirs.name != peer.name {
+    if peer.is_shared() {
+        checked_name(&theirs.name).map_err(|error| error.to_string())?;
+    } else if theirs.name != peer.name {
         return Err(format!("name: you say {:?}, your certificate says {:?}", theirs.name, peer.name));
     }
     let (Some(our_model), Some(their_model)) = (&ours.model, &theirs.model) else { return Ok(()) };
@@ -134,6 +136,8 @@ fn judge(ours: &Hello, theirs: &Hello, peer: &PeerIdentity) -> Result<(), String
 
 struct Inner {
     connection: Connection,
+    /// The certificate's identity; for a role certificate, with the name from `hello`.
+    peer: PeerIdentity,
     hello: Hello,
     lanes: Arc<Lanes>,
     queue: mpsc::Sender<Bytes>,
@@ -156,7 +160,7 @@ pub struct LinkReceiver {
 
 impl fmt::Debug for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Link({})", self.0.connection.peer)
+        write!(f, "Link({})", self.0.peer)
     }
 }
 
@@ -173,6 +177,11 @@ impl Link {
     /// [`LinkError`].
     pub async fn dial(endpoint: &Endpoint, target: &Target, hello: &Hello) -> Result<(Self, LinkReceiver), LinkError> {
         let (link, mut receiver) = Self::begin(endpoint.connect(target).await?, hello, true).await?;
+        if let Some(name) = target.name.as_ref().filter(|name| **name != link.peer().name) {
+            let reason = format!("name is {:?}, not {name:?}", link.peer().name);
+            link.close(&reason);
+            return Err(ConnectError::Handshake { addr: target.addr, reason }.into());
+        }
         if link.0.lanes.carry() && matches!(link.peer().role, Role::Prefill | Role::Decode) {
             receiver.open_lanes().await.inspect_err(|error| link.close(&error.to_string()))?;
         }
@@ -198,7 +207,8 @@ impl Link {
         let (lanes, draining, closed) = (Lanes::of(&connection, dialed), Shutdown::new(), OnceLock::new());
         let (queue, queued) = mpsc::channel(LINK_QUEUE_MAX);
         let waiting_bytes = AtomicUsize::new(0);
-        let link = Self(Arc::new(Inner { connection, hello, lanes, queue, waiting_bytes, draining, closed }));
+        let peer = connection.peer.claimed(&hello.name);
+        let link = Self(Arc::new(Inner { connection, peer, hello, lanes, queue, waiting_bytes, draining, closed }));
         tokio::spawn(write_loop(link.clone(), send, queued));
         tokio::spawn(end_together(link.clone()));
         Ok((link.clone(), LinkReceiver { frames, link }))
@@ -233,10 +243,10 @@ impl Link {
         self.0.connection.version
     }
 
-    /// Who is at the other end, by its certificate.
+    /// Who is at the other end, by its certificate; the holder of a role certificate has the name in its `Hello`.
     #[must_use]
     pub fn peer(&self) -> &PeerIdentity {
-        &self.0.connection.peer
+        &self.0.peer
     }
 
     /// The certificate that the peer showed.
@@ -452,7 +462,7 @@ async fn agree(connection: &Connection, ours: &Hello, theirs: &Hello, stream: &m
         let _ = timeout(Duration::from_secs(1), stream.stopped()).await;
     }
     connection.close(CloseCode::Refused, &reason);
-    Err(LinkError::Refusing { peer: connection.peer.clone(), reason })
+    Err(LinkError::Refusing { peer: Arc::new(connection.peer.claimed(&theirs.name)), reason })
 }
 
 fn lost(connection: &Connection, error: &ConnectionError) -> LinkError {

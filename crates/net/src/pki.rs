@@ -3,6 +3,11 @@
 //! A leaf certificate carries `millrace://<cluster>/<role>/<name>` as URI name, and the fixed DNS name [`TLS_NAME`] that TLS
 //! wants. Trust is the authority's signature; the name and role are the URI's. What a role may do is not decided here
 //! (`Message::may_send` is). Nothing is ever asked of the network.
+//!
+//! A role certificate is shared by all processes of a role. It carries the URI `millrace://<cluster>/<role>` or the DNS name
+//! `<role>.<cluster>.millrace`, and each holder gives its name in `Hello`.
+
+mod folder;
 
 use std::fmt;
 use std::fs;
@@ -16,14 +21,20 @@ use millrace_core::message::Role;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::{CertificateError, RootCertStore};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
+pub use self::folder::has_certificate;
+use self::folder::{CA_CERT, KEY_TYPES, LEAF_CERT, LEAF_KEY, Paths};
+
+/// The [`PeerIdentity::name`] of a role certificate. No process can have this name.
+pub const ANY_NAME: &str = "*";
 /// The DNS name in every leaf certificate: TLS checks it, we check the URI.
 pub const TLS_NAME: &str = "millrace";
 /// The ALPN name of the newest protocol version; see [`crate::negotiate`].
@@ -39,10 +50,7 @@ pub const LEAF_LIFE: Duration = Duration::from_secs(365 * 86_400);
 /// Certificates begin this long ago, so that a clock that is a little behind takes them.
 const BACKDATE: Duration = Duration::from_secs(86_400);
 
-const CA_CERT: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
-const LEAF_CERT: &str = "cert.pem";
-const LEAF_KEY: &str = "cert.key";
 
 /// Certificates could not be made, read or believed.
 #[derive(Debug, thiserror::Error)]
@@ -98,13 +106,13 @@ impl Leaf {
         Ok(Self { serial, valid_until: SystemTime::UNIX_EPOCH + Duration::from_secs(since_1970) })
     }
 
-    /// Reads it out of `cert.pem` in `dir`, valid or not.
+    /// Reads it out of `cert.pem` or `tls.crt` in `dir`, valid or not.
     ///
     /// # Errors
     /// The file cannot be read or holds no certificate.
     pub fn load(dir: &Path) -> Result<(PeerIdentity, Self), PkiError> {
-        let path = dir.join(LEAF_CERT);
-        let der = parse_certificate(&path, &read_file(&path)?)?;
+        let path = Paths::of(dir).cert;
+        let der = read_certificates(&path)?.swap_remove(0);
         Ok((PeerIdentity::from_certificate(&der).map_err(in_file(&path))?, Self::of(&der).map_err(in_file(&path))?))
     }
 }
@@ -130,7 +138,7 @@ impl PeerIdentity {
     /// Reads the identity out of a leaf certificate (DER), whose signature somebody else has checked.
     ///
     /// # Errors
-    /// [`PkiError::Peer`] unless it has exactly one `millrace:` URI, well formed.
+    /// [`PkiError::Peer`] unless it has exactly one `millrace:` URI, well formed, or else exactly one DNS name of a role.
     pub fn from_certificate(der: &[u8]) -> Result<Self, PkiError> {
         let path = millrace_uri(der)?;
         let mut parts = path.split('/');
@@ -139,31 +147,58 @@ impl PeerIdentity {
             (Some(cluster), Some(role), Some(name), None) if is_name(cluster) && is_name(name) => {
                 Ok(Self { cluster: cluster.to_owned(), role, name: name.to_owned() })
             }
-            _ => Err(PkiError::Peer(format!("names nobody: millrace://{path}"))),
+            (Some(cluster), Some(role), None, None) if is_name(cluster) => {
+                Ok(Self { cluster: cluster.to_owned(), role, name: ANY_NAME.to_owned() })
+            }
+            _ => Err(PkiError::Peer(format!("names nobody: millrace://{path}; expected millrace://CLUSTER/ROLE[/NAME]"))),
         }
+    }
+
+    /// Whether this is the identity of a role certificate.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.name == ANY_NAME
+    }
+
+    /// The identity of a holder that calls itself `name`. Only a role certificate lets it choose, and only a valid name.
+    pub(crate) fn claimed(&self, name: &str) -> Self {
+        if self.is_shared() && is_name(name) { Self { name: name.to_owned(), ..self.clone() } } else { self.clone() }
     }
 }
 
-/// What follows `millrace://` in a certificate's only such URI.
+/// What follows `millrace://` in a certificate's only such URI. Without one, the DNS name of a role stands for it.
 fn millrace_uri(der: &[u8]) -> Result<String, PkiError> {
     let (_, certificate) = X509Certificate::from_der(der).map_err(|e| PkiError::Peer(format!("does not parse: {e}")))?;
     let names = certificate.subject_alternative_name().map_err(|e| PkiError::Peer(format!("has unreadable names: {e}")))?;
-    let mut uris = names.iter().flat_map(|ext| &ext.value.general_names).filter_map(|name| match name {
-        GeneralName::URI(uri) => uri.strip_prefix("millrace://"),
-        _ => None,
-    });
-    match (uris.next(), uris.next()) {
-        (Some(path), None) => Ok(path.to_owned()),
-        (None, _) => Err(PkiError::Peer("has no millrace:// name".into())),
-        (Some(_), Some(_)) => Err(PkiError::Peer("has more than one millrace:// name".into())),
+    let (mut uris, mut roles) = (Vec::new(), Vec::new());
+    for name in names.iter().flat_map(|ext| &ext.value.general_names) {
+        match name {
+            GeneralName::URI(uri) => uris.extend(uri.strip_prefix("millrace://").map(str::to_owned)),
+            GeneralName::DNSName(name) => roles.extend(role_path(name)),
+            _ => {}
+        }
     }
+    match (&uris[..], &roles[..]) {
+        ([path], _) | ([], [path]) => Ok(path.clone()),
+        ([], []) => Err(PkiError::Peer(
+            "has no millrace:// name; add the URI SAN millrace://CLUSTER/ROLE or the DNS SAN ROLE.CLUSTER.millrace".into(),
+        )),
+        ([], _) => Err(PkiError::Peer("has more than one DNS SAN of the form ROLE.CLUSTER.millrace".into())),
+        _ => Err(PkiError::Peer("has more than one millrace:// name".into())),
+    }
+}
+
+/// `CLUSTER/ROLE` for the DNS name `ROLE.CLUSTER.millrace`.
+fn role_path(dns_name: &str) -> Option<String> {
+    let (role, cluster) = dns_name.strip_suffix(".millrace")?.split_once('.')?;
+    (Role::parse(role).is_some() && is_name(cluster)).then(|| format!("{cluster}/{role}"))
 }
 
 fn is_name(name: &str) -> bool {
     (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
 }
 
-fn checked_name(name: &str) -> Result<&str, PkiError> {
+pub(crate) fn checked_name(name: &str) -> Result<&str, PkiError> {
     if is_name(name) { Ok(name) } else { Err(PkiError::Name(name.to_owned())) }
 }
 
@@ -171,6 +206,7 @@ fn checked_name(name: &str) -> Result<&str, PkiError> {
 pub struct Authority {
     cluster: String,
     ca_pem: String,
+    der: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -205,11 +241,16 @@ impl Authority {
     pub fn load(dir: &Path) -> Result<Self, PkiError> {
         let (cert_path, key_path) = (dir.join(CA_CERT), dir.join(CA_KEY));
         let (ca_pem, key_pem) = (read_file(&cert_path)?, read_file(&key_path)?);
-        let der = parse_certificate(&cert_path, &ca_pem)?;
-        let cluster = millrace_uri(&der).map_err(|e| in_file(&cert_path)(format!("not a Millrace authority: {e}")))?;
+        let bundle = read_certificates(&cert_path)?;
         let key = KeyPair::from_pem(&key_pem).map_err(|e| in_file(&key_path)(format!("no private key: {e}")))?;
+        let has_key = |der: &CertificateDer<'_>| {
+            X509Certificate::from_der(der).is_ok_and(|(_, ca)| *ca.public_key().subject_public_key.data == *key.public_key_raw())
+        };
+        let der = bundle.into_iter().find(has_key).ok_or_else(|| in_file(&cert_path)("no certificate matches ca.key"))?;
+        let cluster =
+            millrace_uri(&der).map_err(|_| in_file(&cert_path)("not a Millrace authority: no URI SAN millrace://CLUSTER"))?;
         let issuer = Issuer::from_ca_cert_der(&der, key).map_err(in_file(&cert_path))?;
-        Ok(Self { cluster, ca_pem, issuer })
+        Ok(Self { cluster, ca_pem, der, issuer })
     }
 
     /// The cluster that this authority speaks for.
@@ -223,7 +264,7 @@ impl Authority {
     /// # Errors
     /// As [`Leaf::of`].
     pub fn leaf(&self) -> Result<Leaf, PkiError> {
-        Leaf::of(&parse_certificate(Path::new(CA_CERT), &self.ca_pem)?)
+        Leaf::of(&self.der)
     }
 
     /// Issues a certificate for a year, beginning a day ago: `cert.pem`, `cert.key` (mode 0600) and a copy of `ca.pem` in `dir`.
@@ -241,8 +282,21 @@ impl Authority {
     /// As [`Authority::issue`].
     pub fn issue_at(&self, role: Role, name: &str, dir: &Path, now: SystemTime, life: Duration) -> Result<(), PkiError> {
         let path = format!("{}/{}/{}", self.cluster, role.as_str(), checked_name(name)?);
+        self.sign(&path, dir, now, life)
+    }
+
+    /// [`Authority::issue`] for a role certificate.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub fn issue_shared(&self, role: Role, dir: &Path) -> Result<(), PkiError> {
+        self.sign(&format!("{}/{}", self.cluster, role.as_str()), dir, SystemTime::now(), LEAF_LIFE)
+    }
+
+    fn sign(&self, path: &str, dir: &Path, now: SystemTime, life: Duration) -> Result<(), PkiError> {
+        let name = path.rsplit('/').next().unwrap_or(path);
         let mut params = CertificateParams::new(vec![TLS_NAME.to_owned()])?;
-        params.subject_alt_names.push(uri(&path)?);
+        params.subject_alt_names.push(uri(path)?);
         params.distinguished_name = common_name(name);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -261,28 +315,54 @@ impl Authority {
 pub struct Identity {
     /// Who we are, by our own certificate.
     pub me: PeerIdentity,
-    ca: CertificateDer<'static>,
-    leaf: CertificateDer<'static>,
+    roots: Arc<RootCertStore>,
+    /// The leaf, then its intermediates.
+    chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 }
 
 impl Identity {
-    /// Loads `ca.pem`, `cert.pem` and `cert.key` from `dir` and checks them as a peer would.
+    /// Loads `ca.pem`, `cert.pem` and `cert.key` (or `ca.crt`, `tls.crt` and `tls.key`) from `dir` and checks them as a peer would.
     ///
     /// # Errors
     /// Names the file and what is wrong: missing, no PEM, expired, not valid yet, signed by another authority, key of another certificate.
     pub fn load(dir: &Path) -> Result<Self, PkiError> {
-        let (ca_path, cert_path, key_path) = (dir.join(CA_CERT), dir.join(LEAF_CERT), dir.join(LEAF_KEY));
-        let ca = parse_certificate(&ca_path, &read_file(&ca_path)?)?;
-        let leaf = parse_certificate(&cert_path, &read_file(&cert_path)?)?;
-        let key = PrivateKeyDer::from_pem_slice(read_file(&key_path)?.as_bytes())
-            .map_err(|e| in_file(&key_path)(format!("no private key: {e}")))?;
-        let me = PeerIdentity::from_certificate(&leaf).map_err(in_file(&cert_path))?;
-        let identity = Self { me, ca, leaf, key };
-        let verifier = identity.verifier().map_err(in_file(&ca_path))?;
-        verifier.verify_client_cert(&identity.leaf, &[], UnixTime::now()).map_err(|e| in_file(&cert_path)(why_not(&e)))?;
-        identity.server_tls(ALPN).map_err(in_file(&key_path))?;
+        let paths = Paths::of(dir);
+        let mut roots = RootCertStore::empty();
+        for ca in read_certificates(&paths.ca)? {
+            roots.add(ca).map_err(|_| in_file(&paths.ca)("a certificate in it does not parse"))?;
+        }
+        let chain = read_certificates(&paths.cert)?;
+        let key = folder::read_key(&paths.key).map_err(in_file(&paths.key))?;
+        let me = PeerIdentity::from_certificate(&chain[0]).map_err(|error| match error {
+            PkiError::Peer(reason) => in_file(&paths.cert)(format!("the first certificate {reason}")),
+            other => other,
+        })?;
+        let identity = Self { me, roots: Arc::new(roots), chain, key };
+        identity.verify(&paths)?;
+        identity.server_tls(ALPN).map_err(|e| in_file(&paths.key)(format!("not the key of {} ({e})", paths.cert.display())))?;
         Ok(identity)
+    }
+
+    /// Gives the holder of a role certificate its name. Any other certificate keeps its own.
+    ///
+    /// # Errors
+    /// [`PkiError::Name`].
+    pub fn named(self, name: &str) -> Result<Self, PkiError> {
+        Ok(Self { me: self.me.claimed(checked_name(name)?), ..self })
+    }
+
+    /// Checks the chain as a TLS client's and as a server's. Operators are never dialed.
+    fn verify(&self, paths: &Paths) -> Result<(), PkiError> {
+        let (leaf, intermediates, now) = (&self.chain[0], &self.chain[1..], UnixTime::now());
+        let invalid = |error: rustls::Error| in_file(&paths.cert)(why_not(&error, &paths.ca));
+        self.verifier()?.verify_client_cert(leaf, intermediates, now).map_err(invalid)?;
+        if self.me.role != Role::Admin {
+            let verifier = WebPkiServerVerifier::builder_with_provider(self.roots.clone(), provider()).build().map_err(tls)?;
+            let name = ServerName::try_from(TLS_NAME).map_err(tls)?;
+            verifier.verify_server_cert(leaf, intermediates, &name, &[], now).map_err(invalid)?;
+        }
+        Ok(())
     }
 
     /// Our own certificate's number and end.
@@ -290,17 +370,11 @@ impl Identity {
     /// # Errors
     /// As [`Leaf::of`]; not after [`Identity::load`] believed it.
     pub fn leaf(&self) -> Result<Leaf, PkiError> {
-        Leaf::of(&self.leaf)
+        Leaf::of(&self.chain[0])
     }
 
     fn verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, PkiError> {
-        WebPkiClientVerifier::builder_with_provider(self.roots()?, provider()).build().map_err(tls)
-    }
-
-    fn roots(&self) -> Result<Arc<RootCertStore>, PkiError> {
-        let mut roots = RootCertStore::empty();
-        roots.add(self.ca.clone()).map_err(tls)?;
-        Ok(Arc::new(roots))
+        WebPkiClientVerifier::builder_with_provider(self.roots.clone(), provider()).build().map_err(tls)
     }
 
     /// TLS for accepting: 1.3 only, the peer must prove itself, every connection anew (no resumption). `alpn` names the
@@ -313,7 +387,7 @@ impl Identity {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(tls)?
             .with_client_cert_verifier(self.verifier()?)
-            .with_single_cert(vec![self.leaf.clone()], self.key.clone_key())
+            .with_single_cert(self.chain.clone(), self.key.clone_key())
             .map_err(tls)?;
         config.alpn_protocols = vec![alpn.to_vec()];
         config.ignore_client_order = true;
@@ -329,8 +403,8 @@ impl Identity {
         let mut config = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(tls)?
-            .with_root_certificates(self.roots()?)
-            .with_client_auth_cert(vec![self.leaf.clone()], self.key.clone_key())
+            .with_root_certificates(self.roots.clone())
+            .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
             .map_err(tls)?;
         config.alpn_protocols = vec![alpn.to_vec()];
         config.resumption = rustls::client::Resumption::disabled();
@@ -343,7 +417,8 @@ impl Identity {
 /// # Errors
 /// A file cannot be read.
 pub(crate) fn files(dir: &Path) -> Result<[String; 2], PkiError> {
-    Ok([read_file(&dir.join(CA_CERT))?, read_file(&dir.join(LEAF_CERT))?])
+    let paths = Paths::of(dir);
+    Ok([read_file(&paths.ca)?, read_file(&paths.cert)?])
 }
 
 /// ring, with AES-128-GCM first: the fastest here, and QUIC's mandatory one.
@@ -357,7 +432,7 @@ fn tls(error: impl fmt::Display) -> PkiError {
     PkiError::Tls(error.to_string())
 }
 
-fn why_not(error: &rustls::Error) -> String {
+fn why_not(error: &rustls::Error, ca: &Path) -> String {
     let rustls::Error::InvalidCertificate(reason) = error else { return error.to_string() };
     match reason {
         // Not in rustls's words, which name the time of the look: whoever looks again and again says the same once.
@@ -366,7 +441,18 @@ fn why_not(error: &rustls::Error) -> String {
             "not valid yet, by this machine's clock".into()
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            format!("signed by another authority than {CA_CERT} beside it")
+            let ca = ca.file_name().unwrap_or_default().display();
+            format!("signed by another authority than {ca} beside it, or an intermediate certificate is missing")
+        }
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            format!("lacks the DNS SAN {TLS_NAME:?}, which peers verify")
+        }
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            "its extended key usage must allow both server auth and client auth".into()
+        }
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            format!("unsupported signature algorithm; the issuer must use SHA-256 or SHA-384, and {KEY_TYPES}")
         }
         other => other.to_string(),
     }
@@ -389,12 +475,12 @@ fn set_validity(params: &mut CertificateParams, now: SystemTime, life: Duration)
     params.not_after = now + life;
 }
 
-fn parse_certificate(path: &Path, pem: &str) -> Result<CertificateDer<'static>, PkiError> {
-    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|e| in_file(path)(format!("no certificate: {e}")))
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PkiError> {
+    folder::read_certificates(path).map_err(in_file(path))
 }
 
 fn read_file(path: &Path) -> Result<String, PkiError> {
-    fs::read_to_string(path).map_err(in_file(path))
+    folder::read_pem(path).map_err(in_file(path))
 }
 
 fn make_dir(path: &Path) -> Result<(), PkiError> {
@@ -479,7 +565,7 @@ mod tests {
     #[test]
     fn a_certificate_that_is_out_of_its_time_is_so_in_the_same_words_at_each_look() {
         let at = |second| UnixTime::since_unix_epoch(Duration::from_secs(second));
-        let why = |reason| why_not(&rustls::Error::InvalidCertificate(reason));
+        let why = |reason| why_not(&rustls::Error::InvalidCertificate(reason), Path::new(CA_CERT));
         let expired = |time| why(CertificateError::ExpiredContext { time: at(time), not_after: at(1) });
         let early = |time| why(CertificateError::NotValidYetContext { time: at(time), not_before: at(9) });
         assert_eq!((expired(2), early(2)), (expired(3), early(3)));

@@ -57,6 +57,14 @@ pub struct Hello {
     pub model: Option<ModelIdentity>,
 }
 
+impl Hello {
+    /// The Raft id that a coordinator sends as its `epoch`. It sends 0 while it has no log, as releases before protocol 3 always do.
+    #[must_use]
+    pub fn replica(&self) -> Option<ReplicaId> {
+        (self.epoch.0 != 0).then_some(ReplicaId(self.epoch.0))
+    }
+}
+
 /// What must be equal between two processes that exchange KV or tokens.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub struct ModelIdentity {

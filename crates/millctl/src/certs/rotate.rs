@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use anyhow::{Context, Result};
 use futures_util::future::join_all;
 use millrace_core::message::Role;
-use millrace_net::endpoint::Target;
+use millrace_net::dial::Dialer;
 use millrace_net::pki::{Authority, Leaf};
 use serde_json::json;
 
@@ -41,7 +41,7 @@ pub(super) async fn run(args: &RotateArgs) -> Result<()> {
     let reach = args.wait.wait.then(|| reach(args)).transpose()?;
     for one in &mut rotated {
         let (name, role) = one.name.as_deref().zip(Role::parse(&one.role)).context("a certificate of nobody")?;
-        authority.issue(role, name, &one.folder)?;
+        if one.is_shared() { authority.issue_shared(role, &one.folder) } else { authority.issue(role, name, &one.folder) }?;
         *one = Certificate { state: "issued".into(), ..Certificate::load(&one.folder) };
     }
     let waited = match reach {
@@ -56,15 +56,17 @@ pub(super) async fn run(args: &RotateArgs) -> Result<()> {
 /// The certificates that are meant, valid or not.
 fn choose(args: &RotateArgs) -> Result<Vec<Certificate>> {
     let mut chosen = Vec::new();
-    for folder in folders(&args.dir)?.iter().filter(|folder| **folder != args.dir) {
-        let Ok((who, leaf)) = Leaf::load(folder) else { continue };
-        let named = args.names.is_empty() || args.names.contains(&who.name);
+    // A `tls.crt` belongs to another issuer.
+    for folder in folders(&args.dir)?.iter().filter(|folder| **folder != args.dir && folder.join("cert.pem").exists()) {
+        let Ok((_, leaf)) = Leaf::load(folder) else { continue };
+        let certificate = Certificate::load(folder);
+        let named = args.names.is_empty() || args.names.iter().any(|name| certificate.is_called(name));
         let soon = args.within.is_none_or(|days| days_left(leaf.valid_until, SystemTime::now()) < days);
         if named && soon {
-            chosen.push(Certificate::load(folder));
+            chosen.push(certificate);
         }
     }
-    let found = |name: &&String| chosen.iter().any(|who| who.name.as_ref() == Some(name));
+    let found = |name: &&String| chosen.iter().any(|who| who.is_called(name));
     match args.names.iter().find(|name| !found(name)) {
         Some(name) if args.within.is_none() => {
             let hint = "`millctl certs show` lists them; `millctl certs issue` makes a first one";
@@ -87,10 +89,10 @@ fn reach(args: &RotateArgs) -> Result<Reach> {
 }
 
 /// Whom to shake hands with, by name.
-async fn targets(asker: &mut Asker, reach: &Reach) -> BTreeMap<String, Target> {
+async fn targets(asker: &mut Asker, reach: &Reach) -> BTreeMap<String, Dialer> {
     let mut targets = BTreeMap::new();
     for door in &reach.doors {
-        if let (Some(name), Ok(target)) = (&door.name, door.target().await) {
+        if let (Some(name), Ok(target)) = (&door.name, door.target()) {
             targets.insert(name.clone(), target);
         }
     }
@@ -103,10 +105,10 @@ async fn targets(asker: &mut Asker, reach: &Reach) -> BTreeMap<String, Target> {
 }
 
 /// Whom the cluster names: its replicas, of which a context may not know the latest, and the nodes that live.
-fn told(status: &Status) -> Vec<(String, Target)> {
+fn told(status: &Status) -> Vec<(String, Dialer)> {
     let replicas = status.members.iter().filter_map(|member| {
         let addr = member.address.as_ref()?.parse().ok()?;
-        Some((member.name.clone(), Target { addr, role: Role::Coordinator, name: Some(member.name.clone()) }))
+        Some((member.name.clone(), Dialer::new(addr, Role::Coordinator, Some(member.name.clone()))))
     });
     let nodes = status.nodes.iter().filter(|node| node.alive()).filter_map(|node| Some((node.name.clone(), node.target()?)));
     replicas.chain(nodes).collect()
@@ -115,12 +117,21 @@ fn told(status: &Status) -> Vec<(String, Target)> {
 async fn wait_for(reach: &Reach, args: &RotateArgs, rotated: &mut [Certificate]) -> Result<()> {
     let mut asker = Asker::to(reach)?;
     let targets = targets(&mut asker, reach).await;
-    let runs = |one: &Certificate| one.name.as_ref().is_some_and(|name| targets.contains_key(name));
+    let named: Vec<String> = folders(&args.dir)?.iter().filter_map(|folder| Some(Leaf::load(folder).ok()?.0.name)).collect();
+    // A role certificate is expected of every process of the role that has none of its own.
+    let holders = |one: &Certificate| {
+        let holds = |(name, target): &(&String, &Dialer)| match one.is_shared() {
+            true => target.role.as_str() == one.role && !named.contains(name),
+            false => one.is_called(name),
+        };
+        targets.iter().filter(holds).collect::<Vec<_>>()
+    };
+    let runs = |one: &Certificate| !holders(one).is_empty();
     for one in rotated.iter_mut().filter(|one| !runs(one) && one.role != Role::Admin.as_str()) {
         one.state = "not running".into();
     }
     let result = args.wait.until("not every process shows its new certificate", async || {
-        let looks = rotated.iter_mut().filter(|one| one.state == "issued").map(|one| look(&asker, &targets, one));
+        let looks = rotated.iter_mut().filter(|one| one.state == "issued" && runs(one)).map(|one| look(&asker, holders(one), one));
         let missing: Vec<String> = join_all(looks).await.into_iter().flatten().collect();
         Ok(if missing.is_empty() { Ok(()) } else { Err(missing.join("; ")) })
     });
@@ -129,17 +140,17 @@ async fn wait_for(reach: &Reach, args: &RotateArgs, rotated: &mut [Certificate])
     result
 }
 
-/// Looks at what a process shows; says what is missing.
-async fn look(asker: &Asker, targets: &BTreeMap<String, Target>, one: &mut Certificate) -> Option<String> {
-    let (name, target) = targets.get_key_value(one.name.as_ref()?)?;
-    match asker.handshake(target).await {
-        Ok(leaf) if Some(&leaf.serial) == one.serial.as_ref() => {
-            one.state = "in use".into();
-            None
+/// Looks at what the holders of a certificate show; says what is missing.
+async fn look(asker: &Asker, holders: Vec<(&String, &Dialer)>, one: &mut Certificate) -> Option<String> {
+    for (name, target) in holders {
+        match asker.handshake(target).await {
+            Ok(leaf) if Some(&leaf.serial) == one.serial.as_ref() => {}
+            Ok(_) => return Some(format!("{name} still shows its former one")),
+            Err(error) => return Some(format!("{name}: {error}")),
         }
-        Ok(_) => Some(format!("{name} still shows its former one")),
-        Err(error) => Some(format!("{name}: {error}")),
     }
+    one.state = "in use".into();
+    None
 }
 
 #[cfg(test)]
@@ -168,9 +179,9 @@ mod tests {
         let node = |name: &str, state: &str| json!({"name": name, "kind": "decode", "state": state, "address": "10.0.0.9:1"});
         let members = json!([{"name": "c-4", "address": "10.0.0.4:7000"}, {"name": "c-5", "address": null}]);
         let status = json!({"members": members, "nodes": [node("d-1", "up"), node("d-2", "dead")]});
-        let told: BTreeMap<String, Target> = told(&serde_json::from_value(status).unwrap()).into_iter().collect();
+        let told: BTreeMap<String, Dialer> = told(&serde_json::from_value(status).unwrap()).into_iter().collect();
         assert_eq!(told.keys().collect::<Vec<_>>(), ["c-4", "d-1"]);
-        assert_eq!((told["c-4"].addr.port(), told["c-4"].role), (7000, Role::Coordinator));
+        assert_eq!((told["c-4"].address.literal().unwrap().port(), told["c-4"].role), (7000, Role::Coordinator));
     }
 
     #[tokio::test]

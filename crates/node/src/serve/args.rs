@@ -21,7 +21,7 @@ use crate::telemetry::LogFormat;
 /// Options of a node.
 #[derive(Args, Clone, Debug)]
 pub struct NodeArgs {
-    /// This node's name, unique in the cluster; its certificate says the same
+    /// This node's name, unique in the cluster; its certificate says the same, unless it is a role certificate
     #[arg(long)]
     pub name: String,
     /// The cluster's name
@@ -112,6 +112,7 @@ impl NodeArgs {
     }
 
     pub(super) fn bind_with(&self, addresses: &Addresses, role: Role, identity: Identity) -> Result<Endpoint> {
+        let identity = identity.named(&self.name)?;
         let (me, cluster, name) = (&identity.me, &self.cluster, &self.name);
         let fits = (me.role, &me.cluster, &me.name) == (role, cluster, name);
         ensure!(fits, "the certificate is for {}/{me}, not for {cluster}/{} {name}", me.cluster, role.as_str());

@@ -182,6 +182,7 @@ fn digest(slab: &KvSlab, block: &Resident) -> u64 {
 fn log(note: Note) {
     match note {
         Note::Joined(node, epoch) => tracing::info!(%node, %epoch, "joined"),
+        Note::NotYet(reason) if reason.contains("held by") => tracing::warn!(%reason, "not a member yet"),
         Note::NotYet(reason) => tracing::info!(%reason, "not a member yet"),
         Note::Begun(attempt, cached_blocks) => tracing::debug!(%attempt, cached_blocks, "hand-over: begun"),
         Note::Freed(attempt) => tracing::debug!(%attempt, "cancelled: nothing of it is left"),

@@ -1,25 +1,29 @@
 //! Tasks that make links, to replicas and to nodes, and turn what happens on them into events: one reader for each.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use millrace_core::ids::{Epoch, NodeId, ReplicaId};
 use millrace_core::message::{Hello, Peer, ReplicaAddress, Role};
 use millrace_core::node::{Input, LinkNo};
+use millrace_net::address::HostPort;
 use tokio::sync::{mpsc, watch};
 
 use super::event::Event;
 use super::receiving::{StreamContext, receive_stream};
 use super::replicas::Told;
-use crate::dial::keep_connected;
-use crate::endpoint::{Accepting, Endpoint, Target};
+use crate::dial::{Claims, Dialer};
+use crate::endpoint::{Accepting, Endpoint};
 use crate::link::{Link, LinkReceiver};
 use crate::shutdown::Shutdown;
 
 /// Lists of replicas that wait; a further one is dropped, and comes again with the next link.
 pub(super) const LISTS_MAX: usize = 4;
+
+/// How long a link to another replica than the one dialed is kept: enough to learn the right addresses from it.
+const MISDIALED_LINGER: Duration = Duration::from_secs(1);
 
 /// A replica tells where all of them are.
 pub(super) type ReplicasTold = (ReplicaId, Vec<ReplicaAddress>);
@@ -96,21 +100,23 @@ impl Links {
     }
 
     async fn reach(&self, peer: &Peer) -> Result<(Link, LinkReceiver), String> {
-        let addr = peer.address.parse().map_err(|e| format!("{} is not ip:port: {e}", peer.address))?;
-        let target = Target { addr, role: Role::Decode, name: Some(peer.name.clone()) };
+        let addr = peer.address.parse().map_err(|e| format!("{} is not HOST:PORT: {e}", peer.address))?;
+        let dialer = Dialer::new(addr, Role::Decode, Some(peer.name.clone()));
         let hello = self.hello.borrow().clone();
-        Link::dial(&self.endpoint, &target, &hello).await.map_err(|error| error.to_string())
+        dialer.dial(&self.endpoint, &hello).await.map_err(|error| error.to_string())
     }
 
     /// Keeps links to the coordinator's replicas: those of the command line, then those of which replicas tell ([`Told`]). It ends with the
     /// sender of `lists`: until then a node that is stopping still has to be heard.
-    pub(super) async fn keep_uplinks(self, first: Vec<(ReplicaId, SocketAddr)>, mut lists: mpsc::Receiver<ReplicasTold>) {
+    pub(super) async fn keep_uplinks(self, first: Vec<(ReplicaId, HostPort)>, mut lists: mpsc::Receiver<ReplicasTold>) {
         // Each replica that is being dialed, where, and how to stop.
-        let (mut told, mut dialed) = (Told::new(first), BTreeMap::<ReplicaId, (SocketAddr, Shutdown)>::new());
+        // The key has the ordinal, so the link survives when a replica turns out to have a new Raft id.
+        let (mut told, mut dialed) = (Told::new(first), BTreeMap::<(ReplicaId, HostPort), Shutdown>::new());
+        let claims = Claims::default();
         loop {
             let wanted = told.wanted();
-            dialed.retain(|replica, (addr, gone)| {
-                let stays = wanted.get(replica) == Some(&*addr);
+            dialed.retain(|(replica, addr), gone| {
+                let stays = wanted.iter().any(|(id, at)| id.ordinal() == *replica && at == addr);
                 if !stays {
                     tracing::info!(%replica, %addr, "a replica is not dialed any more");
                     gone.begin("the replica is none any more, or elsewhere");
@@ -118,29 +124,35 @@ impl Links {
                 stays
             });
             for (replica, addr) in wanted {
-                dialed.entry(replica).or_insert_with(|| {
+                dialed.entry((replica.ordinal(), addr.clone())).or_insert_with(|| {
                     let gone = Shutdown::new();
-                    tokio::spawn(self.clone().keep_uplink(replica, addr, gone.clone()));
-                    (addr, gone)
+                    let mut dialer = Dialer::new(addr, Role::Coordinator, None);
+                    (dialer.fallback, dialer.claims) = (told.fallback(replica), claims.clone());
+                    tokio::spawn(self.clone().keep_uplink(replica, dialer, gone.clone()));
+                    gone
                 });
             }
             let Some((from, list)) = lists.recv().await else {
-                return dialed.values().for_each(|(_, gone)| gone.begin("the node has stopped"));
+                return dialed.values().for_each(|gone| gone.begin("the node has stopped"));
             };
             told.hear(from, list);
         }
     }
 
     /// Keeps a link to one replica up, and reads it, until it is gone.
-    async fn keep_uplink(self, replica: ReplicaId, addr: SocketAddr, gone: Shutdown) {
+    async fn keep_uplink(self, replica: ReplicaId, dialer: Dialer, gone: Shutdown) {
         let (up, mut ups) = mpsc::channel(1);
-        let target = Target { addr, role: Role::Coordinator, name: None };
-        tokio::spawn(keep_connected(self.endpoint.clone(), target, self.hello.subscribe(), up, gone.clone()));
+        tokio::spawn(dialer.keep_connected(self.endpoint.clone(), self.hello.subscribe(), up, gone.clone()));
         while let Some((link, receiver)) = ups.recv().await {
-            let reading = self.read(link.clone(), receiver, Some(replica));
+            let actual = link.hello().replica().unwrap_or(replica);
+            let reading = self.read(link.clone(), receiver, Some(actual));
             tokio::pin!(reading);
             tokio::select! {
                 () = &mut reading => {}
+                () = tokio::time::sleep(MISDIALED_LINGER), if actual.ordinal() != replica.ordinal() => {
+                    link.close(&format!("dialed replica {replica}, but reached replica {actual}"));
+                    reading.await;
+                }
                 reason = gone.wait() => {
                     // Its end is an event like any other, so it is waited for.
                     link.close(&reason);
@@ -160,8 +172,6 @@ async fn read_cells(streams: StreamContext, no: LinkNo, link: Link) {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use millrace_core::message::Message;
     use millrace_kernels::slab::KvSlab;
 
@@ -178,7 +188,7 @@ mod tests {
     }
 
     /// A replica that takes links and says nothing, for ever.
-    fn replica(authority: &Authority, dir: &std::path::Path, id: u64) -> (ReplicaId, SocketAddr) {
+    fn replica(authority: &Authority, dir: &std::path::Path, id: u64) -> (ReplicaId, HostPort) {
         let name = format!("coordinator-{id}");
         let endpoint = endpoint(authority, dir, Role::Coordinator, &name);
         let addr = endpoint.local_addr().unwrap();
@@ -188,7 +198,7 @@ mod tests {
                 links.push(Link::accept(accepting.finish().await.unwrap(), &hello(&name)).await.unwrap());
             }
         });
-        (ReplicaId(id), addr)
+        (ReplicaId(id), addr.into())
     }
 
     async fn next(events: &mut mpsc::Receiver<Event>) -> (u64, bool) {

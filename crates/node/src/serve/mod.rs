@@ -76,7 +76,7 @@ impl NodeConfig {
         let streams = receiving::StreamContext { gates: receiving::Gates::default(), slab, events: events_tx.clone() };
         let dialer = links::Links::new(endpoint.clone(), hello, streams.clone());
         let (replicas, told) = mpsc::channel(links::LISTS_MAX);
-        tokio::spawn(dialer.clone().keep_uplinks(self.coordinators, told));
+        tokio::spawn(dialer.clone().keep_uplinks(addresses.coordinators, told));
         tokio::spawn(dialer.clone().accept());
         let compute = Compute::start(engine, events_tx, join.role, self.by_layer).context("starting the engine's thread")?;
         let drive = drive::Drive {

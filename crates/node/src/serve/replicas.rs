@@ -3,21 +3,21 @@
 //! replica that is behind cannot take away what another names.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
 use millrace_core::ids::ReplicaId;
 use millrace_core::message::{REPLICAS_TOLD_MAX, ReplicaAddress};
+use millrace_net::address::HostPort;
 
 /// What replicas tell of one another.
 pub(super) struct Told {
-    first: BTreeMap<ReplicaId, SocketAddr>,
+    first: BTreeMap<ReplicaId, HostPort>,
     /// Who told, and what; the newest last.
-    lists: Vec<(ReplicaId, BTreeMap<ReplicaId, SocketAddr>)>,
+    lists: Vec<(ReplicaId, BTreeMap<ReplicaId, HostPort>)>,
 }
 
 impl Told {
     /// Nothing yet, but for the command line.
-    pub(super) fn new(first: Vec<(ReplicaId, SocketAddr)>) -> Self {
+    pub(super) fn new(first: Vec<(ReplicaId, HostPort)>) -> Self {
         Self { first: first.into_iter().collect(), lists: Vec::new() }
     }
 
@@ -35,14 +35,20 @@ impl Told {
         self.lists.retain(|(teller, _)| wanted.contains_key(teller));
     }
 
+    /// The host name that the command line gives for a replica, or for the one it replaced. It may outlive the address that was told.
+    pub(super) fn fallback(&self, replica: ReplicaId) -> Option<HostPort> {
+        let listed = self.first.get(&replica).or_else(|| self.first.get(&replica.ordinal()));
+        listed.filter(|address| address.literal().is_none()).cloned()
+    }
+
     /// Where to dial, at most [`REPLICAS_TOLD_MAX`]; a newer word on an address counts.
-    pub(super) fn wanted(&self) -> BTreeMap<ReplicaId, SocketAddr> {
+    pub(super) fn wanted(&self) -> BTreeMap<ReplicaId, HostPort> {
         if self.lists.is_empty() {
             return self.first.clone();
         }
         let alone = self.lists.len() == 1;
         let named = self.lists.iter().flat_map(|(teller, list)| list.iter().filter(move |(id, _)| alone || *id != teller));
-        let mut wanted: BTreeMap<_, _> = named.map(|(id, addr)| (*id, *addr)).collect();
+        let mut wanted: BTreeMap<_, _> = named.map(|(id, addr)| (*id, addr.clone())).collect();
         while wanted.len() > REPLICAS_TOLD_MAX {
             wanted.pop_last();
         }
@@ -63,7 +69,7 @@ mod tests {
     }
 
     fn founders() -> Told {
-        Told::new((1..=3).map(|id| (ReplicaId(id), SocketAddr::from(([127, 0, 0, 1], 7000 + id as u16)))).collect())
+        Told::new((1..=3).map(|id| (ReplicaId(id), format!("127.0.0.1:{}", 7000 + id).parse().unwrap())).collect())
     }
 
     #[test]
@@ -99,7 +105,7 @@ mod tests {
         assert_eq!(wanted(&told), [1, 2, 3, 4]);
         let moved = vec![ReplicaAddress { replica: ReplicaId(4), address: "127.0.0.1:9".into() }];
         told.hear(ReplicaId(2), [list(&[1, 2, 3]), moved].concat());
-        assert_eq!(told.wanted()[&ReplicaId(4)].port(), 9, "the newest word on an address counts");
+        assert_eq!(told.wanted()[&ReplicaId(4)].to_string(), "127.0.0.1:9", "the newest word on an address counts");
     }
 
     #[test]
