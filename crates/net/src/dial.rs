@@ -192,3 +192,70 @@ fn report(address: &HostPort, error: &DialError, last: &mut String) {
     }
     *last = text;
 }
+
+#[cfg(test)]
+mod tests {
+    use millrace_core::ids::{Epoch, NodeId};
+
+    use super::*;
+    use crate::endpoint::{CONNECTIONS_OF_PEER_MAX, EndpointConfig};
+    use crate::pki::{ANY_NAME, Authority, Identity};
+
+    fn hello(name: &str) -> Hello {
+        Hello { cluster: "demo".into(), name: name.into(), instance: 1, node: NodeId(0), epoch: Epoch(0), model: None }
+    }
+
+    /// A prefill endpoint, a dialer for the node `decode-a`, and the links that this node accepts. Both have role certificates.
+    fn pair() -> (Endpoint, Dialer, mpsc::UnboundedReceiver<(Link, LinkReceiver)>) {
+        let (dir, wait) = (tempfile::tempdir().unwrap(), Duration::from_secs(60));
+        let authority = Authority::create(dir.path(), "demo").unwrap();
+        let [prefill, decode] = [Role::Prefill, Role::Decode].map(|role| {
+            authority.issue_shared(role, dir.path()).unwrap();
+            let config = EndpointConfig { idle_timeout: wait, connect_timeout: wait, lanes: 1, ..Default::default() };
+            Endpoint::bind("127.0.0.1:0".parse().unwrap(), Identity::load(dir.path()).unwrap(), config).unwrap()
+        });
+        let address = format!("localhost:{}", decode.local_addr().unwrap().port()).parse().unwrap();
+        let (sender, accepted) = mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            while let Some(accepting) = decode.accept().await {
+                if let Ok(link) = Link::accept(accepting.finish().await.unwrap(), &hello("decode-a")).await {
+                    sender.send(link).unwrap();
+                }
+            }
+        });
+        (prefill, Dialer::new(address, Role::Decode, Some("decode-a".into())), accepted)
+    }
+
+    #[tokio::test]
+    async fn a_role_certificate_serves_more_peers_than_the_per_peer_limit() {
+        let (endpoint, dialer, mut accepted) = pair();
+        let mut open = Vec::new();
+        for name in (0..=CONNECTIONS_OF_PEER_MAX).map(|n| format!("prefill-{n}")) {
+            let (ours, theirs) = (dialer.dial(&endpoint, &hello(&name)).await.unwrap(), accepted.recv().await.unwrap());
+            assert_eq!(theirs.0.peer().name, name);
+            open.push((ours, theirs));
+        }
+        assert!(open.iter().all(|(ours, _)| ours.0.lane().is_some()));
+    }
+
+    #[tokio::test]
+    async fn the_name_in_hello_must_be_valid_and_the_one_dialed() {
+        let (endpoint, mut dialer, _accepted) = pair();
+        for name in [ANY_NAME, "", "a\nb"] {
+            assert!(matches!(dialer.dial(&endpoint, &hello(name)).await, Err(DialError::Link(LinkError::Refused { .. }))));
+        }
+        dialer.name = Some("decode-b".into());
+        let error = dialer.dial(&endpoint, &hello("p")).await.unwrap_err().to_string();
+        assert!(error.ends_with(r#"name is "decode-a", not "decode-b""#), "{error}");
+    }
+
+    #[tokio::test]
+    async fn the_fallback_is_dialed_unless_its_address_is_claimed() {
+        let (endpoint, mut dialer, _accepted) = pair();
+        dialer.fallback = Some(std::mem::replace(&mut dialer.address, "127.0.0.1:0".parse().unwrap()));
+        let (_link, claim) = dialer.dial_claimed(&endpoint, &hello("p")).await.unwrap();
+        assert!(dialer.dial(&endpoint, &hello("p")).await.is_err());
+        drop(claim);
+        dialer.dial(&endpoint, &hello("p")).await.unwrap();
+    }
+}
