@@ -10,6 +10,7 @@ mod faults;
 mod gateway;
 mod golden;
 mod handover;
+mod identity;
 mod kv_port;
 mod layout;
 mod leader;

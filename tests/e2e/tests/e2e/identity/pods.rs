@@ -1,0 +1,178 @@
+//! The fixture: starts processes on loopback addresses and keeps their DNS records in a private zone.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use millrace_e2e::process::{self, Ended, binary, home};
+use millrace_e2e::{WAIT_MAX, eventually, http, tiny_model, turn};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::process::{Child, Command};
+
+const PORT: u16 = 17_946;
+
+pub struct Pods {
+    /// How many coordinators the flags of the next process list.
+    pub replicas: u64,
+    running: BTreeMap<String, (Child, Ipv4Addr)>,
+    dir: TempDir,
+    _turn: tokio::sync::MutexGuard<'static, ()>,
+}
+
+pub fn address(name: &str) -> String {
+    format!("{name}.localhost:{PORT}")
+}
+
+impl Pods {
+    /// Role certificates in `certs/` and a millctl context; no process yet.
+    pub async fn new(replicas: u64) -> Self {
+        let pods = Self { replicas, running: BTreeMap::new(), dir: tempfile::tempdir().unwrap(), _turn: turn().await };
+        fs::write(pods.path("resolver.c"), include_str!("resolver.c")).unwrap();
+        pods.shell("mkdir zone; cc -shared -fPIC resolver.c -o resolver.so -ldl");
+        pods.ctl("certs init --dir @certs --cluster k").await;
+        for role in ["coordinator", "prefill", "decode", "admin"] {
+            pods.ctl(&format!("certs issue --dir @certs --role {role} --shared")).await;
+        }
+        let doors: Vec<_> = (1..=replicas).map(|n| format!("c-{n}")).map(|name| format!("{name}={}", address(&name))).collect();
+        pods.ctl(&format!("context add k --use --certs @certs/admin --coordinators {}", doors.join(","))).await;
+        pods
+    }
+
+    /// Three coordinators started in parallel, a prefill node, a decode node and the tenant `acme`.
+    pub async fn cluster() -> Self {
+        let mut pods = Self::new(3).await;
+        pods.start(&["prefill-a", "decode-a", "c-3", "c-2", "c-1"]);
+        pods.voters(&[1, 2, 3]).await;
+        pods.ctl("tenants create acme").await;
+        pods
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    pub fn shell(&self, script: &str) {
+        let output = std::process::Command::new("sh").args(["-ec", script]).current_dir(&self.dir).output().unwrap();
+        assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    /// Starts `c-ORDINAL` or `ROLE-SUFFIX`, each at a new IP address.
+    pub fn start(&mut self, names: &[&str]) {
+        for name in names {
+            let ip = home();
+            let peers = (1..=self.replicas).map(|n| format!("{n}={}", address(&format!("c-{n}")))).collect::<Vec<_>>().join(",");
+            let (program, role, flags) = match name.split_once('-').unwrap() {
+                ("c", n) => {
+                    fs::create_dir_all(self.path(name).join("lost+found")).unwrap();
+                    let flags = format!("--id {n} --auto-join --peers {peers} --dir {name} --http {ip}:{PORT} --route split");
+                    ("coordinator".into(), "coordinator", flags)
+                }
+                (role, _) => {
+                    let flags = format!("--coordinators {peers} --advertise {} --threads 1 --kv-blocks 64", address(name));
+                    (format!("{role}-node"), role, flags)
+                }
+            };
+            let flags = format!("{flags} --name {name} --cluster k --certs certs/{role} --listen {ip}:{PORT} --dtype f32");
+            let mut command = Command::new(binary(&program));
+            command.args(flags.split(' ')).args(["--exit-with-parent", "--model-name", "tiny", "--model"]).arg(tiny_model());
+            command.current_dir(&self.dir).envs(self.env()).env("MILLRACE_LOG", "info").kill_on_drop(true);
+            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(File::create(self.path(&format!("{name}.log"))).unwrap());
+            assert!(self.running.insert((*name).into(), (command.spawn().unwrap(), ip)).is_none());
+            self.point(name, name);
+        }
+    }
+
+    /// Makes the host name of `name` resolve to the address of `target`.
+    pub fn point(&self, name: &str, target: &str) {
+        fs::write(self.path(&format!("zone/{name}.localhost")), self.running[target].1.to_string()).unwrap();
+    }
+
+    pub async fn kill(&mut self, names: &[&str]) {
+        for name in names {
+            let (mut child, _) = self.running.remove(*name).unwrap();
+            assert_eq!(child.try_wait().unwrap(), None, "{name} exited: {}", self.log(name));
+            child.kill().await.unwrap();
+        }
+    }
+
+    pub async fn wipe(&mut self, names: &[&str]) {
+        self.kill(names).await;
+        names.iter().for_each(|name| fs::remove_dir_all(self.path(name)).unwrap());
+    }
+
+    /// The log since the last start.
+    pub fn log(&self, name: &str) -> String {
+        fs::read_to_string(self.path(&format!("{name}.log"))).unwrap()
+    }
+
+    pub async fn logs(&self, name: &str, text: &str) {
+        eventually(text, WAIT_MAX, async || self.log(name).contains(text).then_some(()).ok_or(format!("not from {name}"))).await;
+    }
+
+    /// Runs millctl. `@PATH` is a path in the fixture's directory.
+    pub async fn try_ctl(&self, line: &str) -> Ended {
+        let expand = |word: &str| word.strip_prefix('@').map_or(word.into(), |path| self.path(path).display().to_string());
+        let words: Vec<String> = line.split(' ').map(expand).collect();
+        process::run_as(&self.env(), "millctl", &words.iter().map(String::as_str).collect::<Vec<_>>(), WAIT_MAX).await
+    }
+
+    pub async fn ctl(&self, line: &str) -> String {
+        let ended = process::led(async || self.try_ctl(line).await).await;
+        assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
+        ended.stdout
+    }
+
+    /// Waits until exactly these Raft ids are members, each a reachable voter with its pod's name and host name.
+    pub async fn voters(&self, ids: &[u64]) {
+        let name = |id: &u64| format!("c-{}", id % 1000);
+        let expected: Vec<_> = ids.iter().map(|id| json!([id, name(id), address(&name(id)), true])).collect();
+        eventually("the voters", WAIT_MAX, async || {
+            let list: Value = serde_json::from_str(&self.ctl("members list --fresh -o json").await).unwrap();
+            let row = |m: &Value| json!([m["id"], m["name"], m["address"], m["role"] == "leader" || m["role"] == "follower"]);
+            let found: Vec<_> = list["members"].as_array().unwrap().iter().map(row).collect();
+            if found == expected { Ok(()) } else { Err(json!(found).to_string()) }
+        })
+        .await;
+    }
+
+    /// The tokens of a fixed prompt, once `gateway` serves it with a KV transfer between two nodes.
+    pub async fn tokens(&self, gateway: &str) -> Value {
+        let at = SocketAddr::from((self.running[gateway].1, PORT));
+        let body = json!({
+            "model": "tiny", "prompt": [5, 6, 7, 8], "max_tokens": 6, "temperature": 0,
+            "return_token_ids": true, "millrace_timings": true,
+        });
+        eventually("a disaggregated completion", WAIT_MAX, async || {
+            let reply = http::send(at, "POST", "/v1/completions", body.to_string()).await?;
+            let transferred = reply.status == 200 && ["\"prefill-", "\"decode-"].iter().all(|node| reply.text.contains(node));
+            if transferred { Ok(reply.json()["choices"][0]["token_ids"].clone()) } else { Err(reply.text) }
+        })
+        .await
+    }
+
+    /// Every running coordinator gives the model's tokens.
+    pub async fn assert_serves(&self) {
+        for gateway in self.running.keys().filter(|name| name.starts_with("c-")) {
+            assert_eq!(self.tokens(gateway).await, json!([274, 274, 274, 274, 274, 274]), "{gateway}");
+        }
+    }
+
+    fn env(&self) -> Vec<(String, String)> {
+        let paths = [("LD_PRELOAD", "resolver.so"), ("TEST_ZONE", "zone"), ("XDG_CONFIG_HOME", "config")];
+        let paths = paths.map(|(name, path)| (name.into(), self.path(path).display().to_string()));
+        paths.into_iter().chain([("MILLRACE_DIR".into(), String::new()), ("MILLCTL_CONTEXT".into(), "k".into())]).collect()
+    }
+}
+
+impl Drop for Pods {
+    fn drop(&mut self) {
+        for name in self.running.keys().filter(|_| std::thread::panicking()) {
+            let log = self.log(name);
+            let lines: Vec<_> = log.lines().collect();
+            println!("{name}:\n{}", lines[lines.len().saturating_sub(20)..].join("\n"));
+        }
+    }
+}
