@@ -115,7 +115,8 @@ impl Admin {
                     Err(Refused::ForNow(reason)) => reason,
                 },
             };
-            if Instant::now() >= until {
+            // An applicant retries with the next peer: this replica may be waiting to be admitted too.
+            if Instant::now() >= until || matches!(op, MembersOp::Admit { .. }) {
                 return Err(error);
             }
             tokio::time::sleep(PAUSE).await;

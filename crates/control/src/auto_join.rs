@@ -128,7 +128,9 @@ impl Applicant {
             Some(Incumbent { id, enrolled: true, .. }) if id == replica => Ok(MemberChange::Promote { replica }),
             Some(Incumbent { id, .. }) if id == replica => Err(format!("{name} is still catching up")),
             Some(Incumbent { id, .. }) if id > replica => Err(format!("{name} was replaced by member {id}; this log is outdated")),
-            Some(Incumbent { id, alive: true, .. }) => Err(format!("another process is running as {name} (member {id})")),
+            Some(Incumbent { id, alive: true, .. }) => {
+                Err(format!("member {id} still looks alive; is another process running as {name}?"))
+            }
             Some(Incumbent { id, .. }) => Ok(MemberChange::Remove { replica: id }),
         }
     }
