@@ -1,8 +1,12 @@
 //! The coordinator's full command line: the frozen [`Args`], host names in `--peers`, and the flags in [`Options`].
 
+use std::path::PathBuf;
+
 use clap::{ArgMatches, Args as _, Command, FromArgMatches, Parser};
+use millrace_api::server::ServerArgs;
 use millrace_net::address::HostPort;
 use millrace_net::args::{literal_replicas, parse_replica_host};
+use millrace_net::telemetry::LogFormat;
 
 use crate::config::Args;
 
@@ -10,6 +14,15 @@ use crate::config::Args;
 #[derive(Parser, Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
+    /// Probes, HTTPS and the shutdown delay.
+    #[command(flatten)]
+    pub server: ServerArgs,
+    /// Require an API key, and accept this file's keys (one per line) for the default tenant; reloaded when it changes
+    #[arg(long, value_name = "FILE")]
+    pub api_key_file: Option<PathBuf>,
+    /// Log format
+    #[arg(long, default_value = "text", value_enum)]
+    pub log: LogFormat,
     /// With an empty --dir, bootstrap the cluster if all --peers are empty too; otherwise join it as a new Raft member, replacing any member of the same --name
     #[arg(long, conflicts_with = "join")]
     pub auto_join: bool,

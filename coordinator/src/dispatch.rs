@@ -22,6 +22,7 @@ use millrace_core::message::{AttemptFailed, HandoverStats, ModelIdentity, TokenO
 use millrace_core::route::policy::Policy;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::lifecycle::Lifecycle;
 use crate::nodes::Nodes;
 use crate::state::SharedCluster;
 use crate::traffic::Traffic;
@@ -54,6 +55,7 @@ struct Inner {
     raft: watch::Receiver<RaftStatus>,
     registry: Registry,
     traffic: Traffic,
+    lifecycle: Arc<Lifecycle>,
 }
 
 /// A running request. Dropping it cancels the request.
@@ -96,7 +98,7 @@ impl Dispatcher {
         let routing = Routing::new(Instant::now(), Decisions::with_clock(unix_ms));
         let gateway = Gateway::new(me, model, cluster, nodes.table.clone(), routing);
         let registry = Registry::new(gateway.registry.clone());
-        Self(Arc::new(Inner { gateway, nodes, raft, registry, traffic: Traffic::default() }))
+        Self(Arc::new(Inner { gateway, nodes, raft, registry, traffic: Traffic::default(), lifecycle: Arc::default() }))
     }
 
     /// Says how requests are placed, before the first.
@@ -161,6 +163,10 @@ impl Dispatcher {
         &self.0.gateway
     }
 
+    pub(crate) fn lifecycle(&self) -> Arc<Lifecycle> {
+        self.0.lifecycle.clone()
+    }
+
     /// Whether requests can be served.
     ///
     /// # Errors
@@ -169,12 +175,10 @@ impl Dispatcher {
         if self.0.registry.stopping() {
             return Err("this replica is stopping".into());
         }
+        self.0.lifecycle.ready()?;
         let raft = self.0.raft.borrow().clone();
-        if raft.leader.is_none() {
-            return Err("no leader is known".into());
-        }
         // It does not learn who may ask and which nodes there are.
-        if raft.disk_full && raft.leader != Some(raft.id) {
+        if raft.disk_full && raft.leader.is_some_and(|leader| leader != raft.id) {
             return Err("the disk of this replica's log is full".into());
         }
         let cluster = self.0.gateway.cluster.read();

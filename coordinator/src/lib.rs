@@ -15,6 +15,7 @@ pub mod dispatch;
 mod duties;
 pub mod http;
 mod join;
+mod lifecycle;
 mod links;
 mod nodes;
 mod orders;

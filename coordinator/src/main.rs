@@ -10,18 +10,19 @@ use millrace_net::telemetry::{self, LogFormat};
 
 fn main() -> ExitCode {
     let cli = Cli::from_matches(Cli::command().get_matches()).unwrap_or_else(|error| error.exit());
+    let log = cli.options.log;
     let config = match Config::from_cli(cli) {
         Ok(config) => config,
-        Err(error) => return fail(&error, 2),
+        Err(error) => return fail(log, &error, 2),
     };
     match run(config) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&error, 1),
+        Err(error) => fail(log, &error, 1),
     }
 }
 
 fn run(config: Config) -> anyhow::Result<()> {
-    telemetry::init(LogFormat::default())?;
+    telemetry::init(config.options.log)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let result = runtime.block_on(async {
         let shutdown = Shutdown::new();
@@ -36,7 +37,7 @@ fn run(config: Config) -> anyhow::Result<()> {
     result
 }
 
-fn fail(error: &anyhow::Error, code: u8) -> ExitCode {
-    telemetry::tell(&format!("coordinator: {error:#}"));
+fn fail(log: LogFormat, error: &anyhow::Error, code: u8) -> ExitCode {
+    telemetry::fatal(log, &format!("coordinator: {error:#}"));
     ExitCode::from(code)
 }

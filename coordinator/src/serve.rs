@@ -7,6 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use futures_util::future::OptionFuture;
+use millrace_api::key_file::KeyFile;
+use millrace_api::probes::HealthServer;
+use millrace_api::server::Server;
 use millrace_checkpoint::Checkpoint;
 use millrace_core::cluster::ReplicaInfo;
 use millrace_core::message::{ModelIdentity, Role};
@@ -59,6 +63,9 @@ struct Opened {
 /// # Errors
 /// What keeps it from starting, or why its log stopped.
 pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
+    let health = HealthServer::bind(config.options.server.health).await?;
+    let server = Server::new(&config.options.server, config.args.exit_with_parent).await?;
+    let keys = OptionFuture::from(config.options.api_key_file.as_deref().map(KeyFile::load)).await.transpose()?;
     let opened = open(&config).await?;
     let (http, quic) = (opened.http, opened.endpoint.local_addr()?);
     let Some(mut config) = auto_join::identify(config, &opened.endpoint, &shutdown).await? else { return Ok(()) };
@@ -66,16 +73,20 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
     config.args.listen = quic;
     // What keeps a replica going goes on while its last requests end.
     let over = Shutdown::new();
-    let (app, endpoint, listener) = start(config, opened, (shutdown.clone(), over.clone()))?;
-    let mut gateway = tokio::spawn(http::serve(app.clone(), listener));
+    let (app, endpoint, listener) = start(config, opened, (Shutdown::new(), over.clone()))?;
+    let port = http::Port { listener, server: server.clone(), keys };
+    let mut gateway = tokio::spawn(http::serve(app.clone(), port, &health));
     let name = &app.config.args.name;
-    let ready = json!({"name": name, "http": http.to_string(), "quic": quic.to_string(), "pid": std::process::id()});
+    let ready = json!({"name": name, "http": http.to_string(), "quic": quic.to_string(), "health": health.address(), "pid": std::process::id()});
     // Whoever starts a replica without reading what it says gets one that serves all the same.
     let _ = writeln!(std::io::stdout(), "ready {ready}");
     info!(name, %http, %quic, model = app.model.name, "serving");
     let failure = tokio::select! {
         reason = shutdown.wait() => {
             info!(reason, running = app.dispatcher.running(), "stopping");
+            app.dispatcher.lifecycle().terminate();
+            server.terminate(&reason).await;
+            app.shutdown.begin(&reason);
             app.dispatcher.drain();
             hand_leadership_over(&app.raft).await;
             drained(&app.dispatcher, Duration::from_secs(app.config.args.drain_seconds)).await;
@@ -86,6 +97,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
             let failure = app.raft.status().failure.map(|failure| failure.to_string()).or(differs);
             let failure = failure.unwrap_or_else(|| "it was stopped".into());
             shutdown.begin("the log stopped");
+            app.shutdown.begin("the log stopped");
             Some(failure)
         }
     };
@@ -139,6 +151,7 @@ fn open_model(
 /// Starts the log and every task.
 fn start(config: Config, opened: Opened, (shutdown, over): (Shutdown, Shutdown)) -> Result<(Arc<App>, Endpoint, TcpListener)> {
     let Opened { checkpoint, model, endpoint, listener, http } = opened;
+    let http = if config.options.server.tls_cert.is_some() { format!("https://{http}") } else { http.to_string() };
     let (cluster, nodes, replicas) = (SharedCluster::default(), Arc::new(Nodes::default()), Arc::new(Replicas::default()));
     let (raft, frames) = start_raft(&config, cluster.clone())?;
     let roster = Arc::new(Roster::new(config.clone(), raft.clone(), cluster.clone()));
@@ -148,6 +161,7 @@ fn start(config: Config, opened: Opened, (shutdown, over): (Shutdown, Shutdown))
     dispatcher.place_by(config.args.route);
     let admin = Admin::new(config.clone(), proposer.clone(), dispatcher.clone(), checkpoint.clone(), http.to_string());
     let (reports, inbox) = mpsc::channel(REPORTS_MAX);
+    dispatcher.lifecycle().catch_up(raft.clone(), config.options.auto_join);
     let instance = rand::random();
     let links = Arc::new(Links {
         config: config.clone(),

@@ -7,6 +7,7 @@ use clap::Parser;
 use millrace_core::message::Role;
 use millrace_model::args::ComputeArgs;
 use millrace_model::open::{self as model, ModelOptions};
+use millrace_model::pool_size::PoolSize;
 use millrace_node::serve::cli::NodeCli;
 use millrace_node::serve::process::{Opened, run_cli};
 
@@ -17,11 +18,13 @@ struct Args {
     #[command(flatten)]
     cli: NodeCli,
     #[command(flatten)]
+    pool_size: PoolSize,
+    #[command(flatten)]
     compute: ComputeArgs,
 }
 
 fn main() -> ExitCode {
-    let Args { cli, compute } = Args::parse();
+    let Args { cli, pool_size, compute } = Args::parse();
     let node = &cli.args;
     run_cli(Role::Decode, &cli, || {
         let model = ModelOptions {
@@ -31,7 +34,7 @@ fn main() -> ExitCode {
             block_tokens: node.block_tokens,
             slots: node.kv_blocks as usize,
         };
-        let model::Opened { engine, slab, identity, positions } = compute.open(&model, node.threads())?;
+        let model::Opened { engine, slab, identity, positions } = compute.open_sized(&model, node.threads(), pool_size)?;
         Ok(Opened { engine, slab, identity, positions })
     })
 }

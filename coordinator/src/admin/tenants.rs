@@ -61,7 +61,8 @@ impl Admin {
             TenantQuery::List => {
                 let cluster = self.proposer.cluster.read();
                 let tenants: Vec<Value> = cluster.policy().tenants().map(|(name, tenant)| tenant_json(name, tenant)).collect();
-                Ok(json!({"tenants": tenants, "auth_required": cluster.config().auth_required()}))
+                let auth_required = cluster.config().auth_required() || self.config.options.api_key_file.is_some();
+                Ok(json!({"tenants": tenants, "auth_required": auth_required}))
             }
             TenantQuery::Show { name } => Ok(tenant_json(&name, &self.known_tenant(&name)?)),
             TenantQuery::Create { name, api_key, limits } => {

@@ -17,10 +17,13 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use millrace_api::key_file::KeyFile;
+use millrace_api::probes::{HealthServer, Probe, STALE_HEADER, metrics_response, ready_response};
+use millrace_api::server::Server;
 pub use millrace_api::{auth, front, request, stop};
 use millrace_api::{body, error, listen};
 use serde::de::DeserializeOwned;
@@ -29,7 +32,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tracing::debug;
 
-use self::auth::{Caller, authenticate};
+use self::auth::{Caller, authenticate_with};
 use self::begin::{Begin, Context};
 use self::clock::Clock;
 use self::error::ApiError;
@@ -55,6 +58,14 @@ struct Gateway {
     metrics: Arc<Metrics>,
     limiter: Arc<Limiter>,
     parsing: Parsing,
+    keys: Option<KeyFile>,
+}
+
+/// The API's port and how clients get in.
+pub(crate) struct Port {
+    pub(crate) listener: TcpListener,
+    pub(crate) server: Server,
+    pub(crate) keys: Option<KeyFile>,
 }
 
 /// Turns to parse a body, one for each processor: a body takes many times its length in memory, and the log is to have its share.
@@ -77,11 +88,12 @@ impl Parsing {
 }
 
 /// Serves until `app.shutdown` begins, then ends the open connections.
-pub(crate) async fn serve(app: Arc<App>, listener: TcpListener) {
+pub(crate) fn serve(app: Arc<App>, port: Port, health: &HealthServer) -> impl Future<Output = ()> + use<> {
     let (shutdown, metrics) = (app.shutdown.clone(), Metrics::new(&app));
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let router = router(Gateway { app, metrics, limiter: Arc::default(), parsing: Parsing::new(processors) });
-    listen::serve(listener, router, async { drop(shutdown.wait().await) }).await;
+    let gateway = Gateway { app, metrics, limiter: Arc::default(), parsing: Parsing::new(processors), keys: port.keys };
+    health.attach(Arc::new(gateway.clone()));
+    listen::serve_as(port.server, port.listener, router(gateway), async move { drop(shutdown.wait().await) })
 }
 
 fn router(gateway: Gateway) -> Router {
@@ -116,7 +128,7 @@ async fn chat(State(gateway): State<Gateway>, headers: HeaderMap, body: Body) ->
 
 impl Gateway {
     fn caller(&self, headers: &HeaderMap) -> Result<Caller, ApiError> {
-        authenticate(self.app.cluster.read().policy(), headers)
+        authenticate_with(self.app.cluster.read().policy(), self.keys.as_ref(), headers)
     }
 
     /// Counts a request that never ran.
@@ -254,17 +266,22 @@ impl Gateway {
     }
 }
 
-async fn ready(State(gateway): State<Gateway>) -> (StatusCode, String) {
-    match gateway.app.dispatcher.ready() {
-        Ok(()) => (StatusCode::OK, "ready".into()),
-        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
-    }
+async fn ready(State(gateway): State<Gateway>) -> Response {
+    let stale = gateway.app.raft.status().leader.is_none().then_some([(STALE_HEADER, "true")]);
+    (stale, ready_response(gateway.ready())).into_response()
 }
 
 async fn metrics_text(State(gateway): State<Gateway>) -> Response {
-    match gateway.metrics.text() {
-        Ok(text) => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response(),
-        Err(reason) => ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "metrics", reason).into_response(),
+    metrics_response(gateway.metrics())
+}
+
+impl Probe for Gateway {
+    fn ready(&self) -> Result<(), String> {
+        self.app.dispatcher.ready()
+    }
+
+    fn metrics(&self) -> Result<String, String> {
+        self.metrics.text()
     }
 }
 

@@ -4,6 +4,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use millrace_core::cluster::{ApiKeyDigest, Limits, Policy};
 
 use super::error::ApiError;
+use super::key_file::KeyFile;
 use millrace_control::types::DEFAULT_TENANT;
 
 /// What all keys of this cluster begin with.
@@ -25,18 +26,34 @@ pub struct Caller {
 /// # Errors
 /// 401: an unknown key, or none where one is needed.
 pub fn authenticate(policy: &Policy, headers: &HeaderMap) -> Result<Caller, ApiError> {
+    authenticate_with(policy, None, headers)
+}
+
+/// As [`authenticate`]. With a key file every request needs a key, and the file's keys belong to the default tenant.
+///
+/// # Errors
+/// As [`authenticate`].
+#[doc(hidden)]
+pub fn authenticate_with(policy: &Policy, file: Option<&KeyFile>, headers: &HeaderMap) -> Result<Caller, ApiError> {
     let key = headers.get(header::AUTHORIZATION).and_then(|value| bearer(value.to_str().ok()?));
     // OpenAI's clients always send a key, "EMPTY" for want of one, and browsers what a proxy asked for. What looks like a key of ours is
     // looked up, so that an old one ends.
-    if !policy.config().auth_required() && key.is_none_or(|key| !key.starts_with(API_KEY_PREFIX)) {
-        let limits = policy.tenant(DEFAULT_TENANT).map(|tenant| tenant.limits).unwrap_or_default();
-        return Ok(Caller { tenant: DEFAULT_TENANT.into(), limits });
+    if file.is_none() && !policy.config().auth_required() && key.is_none_or(|key| !key.starts_with(API_KEY_PREFIX)) {
+        return Ok(default_caller(policy));
     }
     let key = key.ok_or_else(|| refused("You didn't provide an API key: send `Authorization: Bearer KEY`"))?;
     // The key itself is not repeated: answers end up in logs.
-    let known = if key.len() <= API_KEY_BYTES_MAX { policy.tenant_of(&ApiKeyDigest::of(key)) } else { None };
-    let (name, tenant) = known.ok_or_else(|| refused("Incorrect API key provided"))?;
-    Ok(Caller { tenant: name.to_owned(), limits: tenant.limits })
+    let digest = (key.len() <= API_KEY_BYTES_MAX).then(|| ApiKeyDigest::of(key));
+    match digest.and_then(|digest| policy.tenant_of(&digest)) {
+        Some((name, tenant)) => Ok(Caller { tenant: name.to_owned(), limits: tenant.limits }),
+        None if file.zip(digest).is_some_and(|(file, digest)| file.contains(&digest)) => Ok(default_caller(policy)),
+        None => Err(refused("Incorrect API key provided")),
+    }
+}
+
+fn default_caller(policy: &Policy) -> Caller {
+    let limits = policy.tenant(DEFAULT_TENANT).map(|tenant| tenant.limits).unwrap_or_default();
+    Caller { tenant: DEFAULT_TENANT.into(), limits }
 }
 
 fn bearer(value: &str) -> Option<&str> {

@@ -5,12 +5,21 @@
 pub mod auth;
 #[doc(hidden)]
 pub mod body;
+mod connection;
 #[doc(hidden)]
 pub mod error;
 pub mod front;
 #[doc(hidden)]
+pub mod key_file;
+#[doc(hidden)]
 pub mod listen;
+#[doc(hidden)]
+pub mod probes;
+mod reload;
 pub mod request;
+#[doc(hidden)]
+pub mod server;
 pub mod stop;
+mod tls;
 #[doc(hidden)]
 pub mod traffic;

@@ -8,12 +8,14 @@ use std::time::Duration;
 use axum::Router;
 use axum::serve::Listener;
 use hyper::server::conn::http1;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
+use hyper_util::rt::TokioTimer;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
+
+use crate::connection::Connection;
+use crate::server::Server;
 
 /// Connections at a time, where the process may have files enough.
 const CONNECTIONS_MAX: u64 = 8192;
@@ -25,11 +27,17 @@ const GONE_AFTER: Duration = Duration::from_secs(30);
 
 /// Serves until `stop` ends, then finishes what runs. A connection too many waits in the listener's queue.
 pub async fn serve(listener: TcpListener, router: Router, stop: impl Future<Output = ()>) {
-    serve_within((connections_max(), HEAD_WAIT_MAX), listener, router, stop).await;
+    serve_as(Server::default(), listener, router, stop).await;
+}
+
+/// As [`serve`], with the TLS and shutdown behaviour of `server`.
+pub async fn serve_as(server: Server, listener: TcpListener, router: Router, stop: impl Future<Output = ()>) {
+    serve_within((connections_max(), HEAD_WAIT_MAX), server, listener, router, stop).await;
 }
 
 async fn serve_within(
     (connections_max, head_wait_max): (u32, Duration),
+    server: Server,
     mut listener: TcpListener,
     router: Router,
     stop: impl Future<Output = ()>,
@@ -38,6 +46,7 @@ async fn serve_within(
     http.timer(TokioTimer::new()).header_read_timeout(head_wait_max);
     let places = Arc::new(Semaphore::new(connections_max as usize));
     let (stopping, stopped) = watch::channel(());
+    let connection = Connection { http, router, server, stopped };
     let mut stop = pin!(stop);
     loop {
         let next = async { (places.clone().acquire_owned().await, Listener::accept(&mut listener).await.0) };
@@ -47,18 +56,10 @@ async fn serve_within(
         };
         // An error says that it is closed already.
         drop(prepare(&stream));
-        let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone()));
-        let mut stopped = stopped.clone();
+        let connection = connection.clone();
         tokio::spawn(async move {
             let _place = place; // until the connection is closed
-            let mut connection = pin!(connection);
-            tokio::select! {
-                _ = connection.as_mut() => {}
-                _ = stopped.changed() => {
-                    connection.as_mut().graceful_shutdown();
-                    drop(connection.await);
-                }
-            }
+            connection.serve(stream).await;
         });
     }
     drop((listener, stopping));
@@ -105,7 +106,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let router = Router::new().fallback(|| async { "ok" });
-        tokio::spawn(serve_within((1, Duration::from_millis(100)), listener, router, std::future::pending()));
+        tokio::spawn(serve_within((1, Duration::from_millis(100)), Server::default(), listener, router, std::future::pending()));
         let silent = TcpStream::connect(address).await.unwrap();
         let mut next = TcpStream::connect(address).await.unwrap();
         next.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();

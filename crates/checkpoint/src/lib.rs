@@ -117,6 +117,11 @@ impl Checkpoint {
         self.weights.view(name).ok_or_else(missing)
     }
 
+    /// How a tensor is stored, without reading it.
+    pub fn tensor_type(&self, name: &str) -> Option<TensorType> {
+        self.weights.dtype(name)
+    }
+
     /// Names of all tensors in the files, sorted; more than [`ModelConfig::tensors`] if the files hold extra ones.
     pub fn tensor_names(&self) -> impl Iterator<Item = &str> {
         self.weights.names()

@@ -89,6 +89,10 @@ impl Weights {
         Some(TensorView { dtype, shape: slot.shape.clone(), bytes })
     }
 
+    pub(crate) fn dtype(&self, name: &str) -> Option<TensorType> {
+        self.slots.get(name)?.dtype.as_ref().ok().copied()
+    }
+
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.slots.keys().map(String::as_str)
     }

@@ -174,9 +174,9 @@ async fn look_at(reach: &Reach, door: Door, client: &HttpClient) -> Replica {
     replica.leaf = asker.peer_leaf();
     asker.close().await;
     if let Ok(member) = &replica.member {
-        replica.http = Some(match gateway_of(member) {
+        replica.http = Some(match gateway_of(member).filter(|http| !http.starts_with("https://")) {
             Some(http) => is_ready(client, http, LOOK_WAIT_MAX).await.flatten(),
-            // Nobody else can ask it, so its own word counts.
+            // Nobody else can ask it, or its certificate is for a public name, so its own word counts.
             None => member.not_ready.as_ref().map_or(Ok(()), |_| Err("is not ready".into())),
         });
     }

@@ -9,6 +9,7 @@ use crate::ModelError;
 use crate::compute::{Compute, Switch, Weights};
 use crate::device::DeviceChoice;
 use crate::open::{EngineKind, ModelOptions, Opened, open};
+use crate::pool_size::{Budget, PoolError, PoolSize};
 
 /// How the engine multiplies.
 #[derive(Args, Clone, Debug)]
@@ -39,10 +40,27 @@ impl ComputeArgs {
     /// # Errors
     /// [`ModelError`]: the file is unsound or unsupported, memory is over its limits, or the device cannot be used.
     pub fn open(&self, model: &ModelOptions<'_>, threads: usize) -> Result<Opened, ModelError> {
+        self.open_with(model, threads, |_| Ok(model.slots))
+    }
+
+    /// As [`Self::open`], with a KV pool of `size` that is checked against the memory limit first.
+    ///
+    /// # Errors
+    /// [`PoolError`].
+    pub fn open_sized(&self, model: &ModelOptions<'_>, threads: usize, size: PoolSize) -> Result<Opened, PoolError> {
+        self.open_with(model, threads, |budget| Ok(budget.blocks(size, model.slots as u64)? as usize))
+    }
+
+    fn open_with<E: From<ModelError>>(
+        &self,
+        model: &ModelOptions<'_>,
+        threads: usize,
+        slots: impl FnOnce(Budget) -> Result<usize, E>,
+    ) -> Result<Opened, E> {
         let Self { libtorch_above: switch, batch_invariant, weights, kv_dtype, device, checksum_engine } = *self;
         let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype };
         let checksum = |us| EngineKind::Checksum { token_delay: Duration::from_micros(us) };
-        open(model, compute, device, checksum_engine.map_or(EngineKind::Model, checksum))
+        open(model, compute, device, checksum_engine.map_or(EngineKind::Model, checksum), slots)
     }
 }
 

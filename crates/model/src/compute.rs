@@ -145,6 +145,7 @@ impl Multiplier {
         compute: Compute,
         layers: Vec<Vec<&'a mut Linear>>,
         head: &'a mut Linear,
+        pool_bytes: u64,
     ) -> Result<bool, ModelError> {
         let first = layers.first().map(Vec::as_slice).unwrap_or_default();
         let (of_layers, of_head) = match compute.switch {
@@ -164,7 +165,7 @@ impl Multiplier {
         let numbers: usize = copied.iter().map(|(linear, _)| linear.matrix.rows() * linear.matrix.columns()).sum();
         let bytes = (numbers * self.kind.elt_size_in_bytes()) as u64;
         // The other half is for KV, steps, and whoever else is here.
-        if let Some(free) = room::free_bytes().filter(|free| compute.switch == Switch::Measured && bytes > free / 2) {
+        if let Some(free) = room::free_bytes(pool_bytes).filter(|free| compute.switch == Switch::Measured && bytes > free / 2) {
             tracing::warn!(bytes, free_bytes = free, "LibTorch would be faster, but there is no room for its copy of the weights");
             return Ok(false);
         }

@@ -8,7 +8,7 @@ use millrace_kernels::matrix::BLOCK;
 use millrace_kernels::{Format, Isa, Matrix, Norm, Packer, Source, convert};
 use tch::{Device, Tensor};
 
-use crate::compute::{Choice, Weights};
+use crate::compute::{Choice, Compute, Switch, Weights};
 use crate::{Dtype, ModelError, tensors};
 
 /// `[out, in]`.
@@ -97,29 +97,19 @@ impl Loader<'_> {
 
     /// What the own kernels keep: bits of the file where they can multiply them, else the engine's type or eight bits.
     fn kept<'v>(&self, view: &'v TensorView<'_>) -> (Format, Cow<'v, [u8]>) {
-        let borrowed = |kept| (kept, Cow::Borrowed(&*view.bytes));
-        let halves = || (format(Dtype::Bf16), Cow::Owned(view.converted(rounded)));
-        let bytes = || (Format::Q8_0, Cow::Owned(view.converted(quantised)));
-        let whole_blocks = view.shape.last().is_some_and(|columns| columns.is_multiple_of(BLOCK));
-        match self.weights {
-            Weights::Bf16 if view.dtype != TensorType::BF16 => return halves(),
-            Weights::Q8_0 if whole_blocks && view.dtype != TensorType::Q8_0 => return bytes(),
-            _ => {}
-        }
-        match (view.dtype, self.dtype) {
-            (TensorType::Q8_0, _) => borrowed(Format::Q8_0),
-            (TensorType::Q4_0, _) => borrowed(Format::Q4_0),
-            (TensorType::Q4_1, _) => borrowed(Format::Q4_1),
-            (TensorType::BF16, Dtype::F32) => borrowed(Format::Bf16),
-            (TensorType::BF16, Dtype::Bf16) => borrowed(format(Dtype::Bf16)),
-            (TensorType::F32, Dtype::F32) => borrowed(Format::F32),
-            (_, Dtype::F32) => (Format::F32, Cow::Owned(view.converted(|numbers| bytemuck::cast_slice(numbers).to_vec()))),
-            (TensorType::F32 | TensorType::F16, Dtype::Bf16) => halves(),
-            // The same four bits, with scales and minima in half precision: a ninth more bytes than in the file.
-            (TensorType::Q4_K, Dtype::Bf16) => (Format::Q4_1, Cow::Owned(view.as_q4_1())),
-            // Half the bytes of bfloat16, and steps that are a quarter of those of the six bits: some 3 % more error than they have already.
-            (TensorType::Q5_0 | TensorType::Q5_1 | TensorType::Q5_K | TensorType::Q6_K, Dtype::Bf16) => bytes(),
-        }
+        let format = kept_format(view.dtype, &view.shape, self.weights, self.dtype);
+        let bytes = match (view.dtype, format) {
+            (TensorType::F32, Format::F32)
+            | (TensorType::BF16, Format::Bf16 | Format::Int16)
+            | (TensorType::Q8_0, Format::Q8_0)
+            | (TensorType::Q4_1, Format::Q4_1)
+            | (_, Format::Q4_0) => return (format, Cow::Borrowed(&*view.bytes)),
+            (_, Format::F32) => view.converted(|numbers| bytemuck::cast_slice(numbers).to_vec()),
+            (_, Format::Bf16 | Format::Int16) => view.converted(rounded),
+            (_, Format::Q8_0) => view.converted(quantised),
+            (_, Format::Q4_1) => view.as_q4_1(),
+        };
+        (format, Cow::Owned(bytes))
     }
 
     /// The same for LibTorch, in the engine's type.
@@ -134,6 +124,38 @@ impl Loader<'_> {
             Dtype::Bf16 => Cow::Owned(rounded(numbers)),
         };
         Ok(self.packer.pack(columns, &[Source { format: format(dtype), bytes: &bytes }])?)
+    }
+}
+
+/// Estimates the memory that the weights take on a CPU, without reading them.
+pub(crate) fn resident_bytes(checkpoint: &Checkpoint, compute: Compute, dtype: Dtype) -> u64 {
+    // `Switch::Measured` makes LibTorch's copy only if there is memory to spare.
+    let copied = matches!(compute.switch, Switch::Above(_)) && !compute.batch_invariant;
+    let bytes = |(name, shape): (String, Vec<usize>)| {
+        let kept = kept_format(checkpoint.tensor_type(&name)?, &shape, compute.weights, dtype);
+        let lookup_only = name.contains(".embed_") && !checkpoint.config.tie_word_embeddings;
+        let copy = if copied && !lookup_only && !name.contains(".experts.") { format(dtype).block_bytes() } else { 0 };
+        Some((shape.iter().product::<usize>().div_ceil(BLOCK) * (kept.block_bytes() + copy)) as u64)
+    };
+    checkpoint.config.tensors().into_iter().filter_map(bytes).sum()
+}
+
+/// The format in memory of a tensor that the file has as `stored`.
+fn kept_format(stored: TensorType, shape: &[usize], weights: Weights, dtype: Dtype) -> Format {
+    let whole_blocks = shape.last().is_some_and(|columns| columns.is_multiple_of(BLOCK));
+    match (stored, dtype) {
+        _ if weights == Weights::Bf16 && stored != TensorType::BF16 => format(Dtype::Bf16),
+        _ if weights == Weights::Q8_0 && whole_blocks => Format::Q8_0,
+        (TensorType::Q8_0, _) => Format::Q8_0,
+        (TensorType::Q4_0, _) => Format::Q4_0,
+        (TensorType::Q4_1, _) => Format::Q4_1,
+        (TensorType::BF16, Dtype::F32) => Format::Bf16,
+        (_, Dtype::F32) => Format::F32,
+        (TensorType::BF16 | TensorType::F32 | TensorType::F16, Dtype::Bf16) => format(Dtype::Bf16),
+        // The same four bits, with scales and minima in half precision: a ninth more bytes than in the file.
+        (TensorType::Q4_K, Dtype::Bf16) => Format::Q4_1,
+        // Half the bytes of bfloat16, and steps that are a quarter of those of the six bits: some 3 % more error than they have already.
+        (TensorType::Q5_0 | TensorType::Q5_1 | TensorType::Q5_K | TensorType::Q6_K, Dtype::Bf16) => Format::Q8_0,
     }
 }
 

@@ -10,7 +10,8 @@ use millrace_core::message::ModelIdentity;
 use millrace_kernels::KvSlab;
 
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
-use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings};
+use crate::pool_size::Budget;
+use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings, linear};
 
 /// Which engine computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,19 +52,25 @@ pub struct Opened {
     pub positions: usize,
 }
 
-/// Opens a model.
+/// Opens a model, with as many blocks as `slots` chooses for the memory there is.
 ///
 /// # Errors
 /// [`ModelError`]: the file is unsound or unsupported, memory is over its limits, or the device cannot be used.
-pub(crate) fn open(
+pub(crate) fn open<E: From<ModelError>>(
     model: &ModelOptions<'_>,
     compute: Compute,
     device: DeviceChoice,
     engine: EngineKind,
-) -> Result<Opened, ModelError> {
-    let ModelOptions { path, name, dtype, block_tokens, slots } = *model;
-    let device = device.open()?;
-    let checkpoint = Checkpoint::open(path)?;
+    slots: impl FnOnce(Budget) -> Result<usize, E>,
+) -> Result<Opened, E> {
+    let ModelOptions { path, name, dtype, block_tokens, .. } = *model;
+    let device = device.open().map_err(ModelError::from)?;
+    let checkpoint = Checkpoint::open(path).map_err(ModelError::from)?;
+    let weight_bytes = match engine {
+        EngineKind::Model => (!device.is_cuda()).then(|| linear::resident_bytes(&checkpoint, compute, dtype)),
+        EngineKind::Checksum { .. } => Some(0),
+    };
+    let slots = slots(Budget::of_process(checkpoint.kv_layout(compute.cached_as(dtype), block_tokens), weight_bytes))?;
     let name = name.map_or_else(|| checkpoint.default_name(), str::to_owned);
     let identity = checkpoint.identity(&name, compute.cached_as(dtype), block_tokens);
     let positions = checkpoint.config.max_positions;
@@ -76,7 +83,7 @@ pub(crate) fn open(
         EngineKind::Checksum { token_delay } => {
             let vocab = checkpoint.config.vocab_size as u32;
             let config = ChecksumConfig { layout: identity.layout, vocab, max_positions: positions, token_delay };
-            let (engine, slab) = ChecksumEngine::new(config, slots)?;
+            let (engine, slab) = ChecksumEngine::new(config, slots).map_err(ModelError::from)?;
             (Box::new(engine), slab)
         }
     };

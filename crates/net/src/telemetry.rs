@@ -1,6 +1,8 @@
 //! Logs: to standard error, as text or JSON lines, filtered by `MILLRACE_LOG`. Standard output stays the program's.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal, Write};
+use std::panic::PanicHookInfo;
 
 use tracing_subscriber::EnvFilter;
 
@@ -38,7 +40,10 @@ pub fn init(format: LogFormat) -> Result<(), TelemetryError> {
     let builder = builder.log_internal_errors(false);
     match format {
         LogFormat::Text => builder.with_ansi(io::stderr().is_terminal()).try_init(),
-        LogFormat::Json => builder.json().flatten_event(true).try_init(),
+        LogFormat::Json => {
+            std::panic::set_hook(Box::new(log_panic));
+            builder.json().flatten_event(true).try_init()
+        }
     }
     .map_err(|e| TelemetryError(e.to_string()))
 }
@@ -46,6 +51,25 @@ pub fn init(format: LogFormat) -> Result<(), TelemetryError> {
 /// A line on standard error that is no log. It is lost where nobody reads or the disk is full: `eprintln!` would panic.
 pub fn tell(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
+}
+
+/// Reports the error that ends the process, whatever the filter says and even if [`init`] failed.
+pub fn fatal(format: LogFormat, message: &str) {
+    match format {
+        LogFormat::Text => tell(message),
+        LogFormat::Json => unfiltered_json(|| tracing::error!("{message}")),
+    }
+}
+
+fn log_panic(panic: &PanicHookInfo<'_>) {
+    let backtrace = Backtrace::capture();
+    let backtrace = (backtrace.status() == BacktraceStatus::Captured).then(|| backtrace.to_string());
+    unfiltered_json(|| tracing::error!(thread = std::thread::current().name(), backtrace, "{panic}"));
+}
+
+fn unfiltered_json(log: impl FnOnce()) {
+    let builder = tracing_subscriber::fmt().with_writer(io::stderr).log_internal_errors(false);
+    tracing::subscriber::with_default(builder.json().flatten_event(true).finish(), log);
 }
 
 /// Log targets are module paths. These modules are also known under the path that re-exports them.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
+use millrace_api::probes::STALE_HEADER;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -29,6 +30,8 @@ pub const STILL_MAX: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     Ready,
+    /// It can serve but knows no leader, so its keys and settings may be out of date.
+    Stale,
     /// It answers, and says that it cannot serve, since then.
     Unready(Instant),
     Lost,
@@ -51,6 +54,11 @@ impl Health {
     /// How the gateway at `address` is; `None` before its first answer.
     pub fn of(&self, address: SocketAddr) -> Option<State> {
         self.0.borrow().get(&address).copied()
+    }
+
+    /// The state of the gateways that get new requests: stale ones only when no other is ready.
+    pub fn best(&self) -> State {
+        if self.0.borrow().values().any(|state| *state == State::Ready) { State::Ready } else { State::Stale }
     }
 
     /// Waits until the gateway at `address` must not be waited for any longer, and says why. `heard` is when it last brought
@@ -88,7 +96,7 @@ enum Verdict {
 }
 
 fn judge(states: &HashMap<SocketAddr, State>, address: SocketAddr, heard: Instant) -> Verdict {
-    let other = states.iter().any(|(at, state)| *at != address && *state == State::Ready);
+    let other = states.iter().any(|(at, state)| *at != address && matches!(state, State::Ready | State::Stale));
     match states.get(&address) {
         Some(State::Lost) => Verdict::Lost,
         // Where nobody else can do better, it stays.
@@ -125,17 +133,19 @@ async fn follow(client: HttpClient, mut gateways: watch::Receiver<Vec<Gateway>>,
 
 async fn ask(client: HttpClient, address: SocketAddr, states: Sender) {
     loop {
-        let ready = is_ready(&client, address, PROBE_WAIT_MAX).await;
+        let ready = probe(&client, address, PROBE_WAIT_MAX).await;
         states.send_if_modified(|states| {
             let former = states.get(&address).copied();
-            let state = match (ready, former) {
-                (Ok(Ok(())), _) => State::Ready,
+            let state = match (ready.clone(), former) {
+                (Ok(Ok(state)), _) => state,
                 (Ok(Err(_)), Some(State::Unready(since))) => State::Unready(since),
                 (Ok(Err(_)), _) => State::Unready(Instant::now()),
                 (Err(_), _) => State::Lost,
             };
             let changed = former != Some(state);
             if changed {
+                let error = ready.flatten().err();
+                tracing::info!(gateway = %address, ready = error.is_none(), stale = state == State::Stale, error, "gateway probed");
                 Arc::make_mut(states).insert(address, state);
             }
             changed
@@ -146,10 +156,16 @@ async fn ask(client: HttpClient, address: SocketAddr, states: Sender) {
 
 /// Whether a gateway says that it can serve: the inner error is its own word, the outer one says why there is none.
 pub async fn is_ready(client: &HttpClient, http: impl Display, wait_max: Duration) -> Result<Result<(), String>, String> {
+    Ok(probe(client, http, wait_max).await?.map(drop))
+}
+
+async fn probe(client: &HttpClient, http: impl Display, wait_max: Duration) -> Result<Result<State, String>, String> {
     let request = hyper::Request::get(format!("http://{http}/readyz")).body(Full::<Bytes>::default());
     let request = request.map_err(|error| format!("{http}: {error}"))?;
     match timeout(wait_max, client.request(request)).await {
-        Ok(Ok(answer)) if answer.status().is_success() => Ok(Ok(())),
+        Ok(Ok(answer)) if answer.status().is_success() => {
+            Ok(Ok(if answer.headers().contains_key(STALE_HEADER) { State::Stale } else { State::Ready }))
+        }
         Ok(Ok(answer)) => Ok(Err(format!("answers {}", answer.status()))),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err("does not answer in time".into()),
@@ -174,6 +190,8 @@ mod tests {
         assert_eq!(judged(Some(State::Lost), None), Verdict::Lost);
         assert_eq!(judged(unready, unready), Verdict::Wait, "nobody could do better");
         assert_eq!(judged(unready, Some(State::Ready)), Verdict::Until(now + STILL_MAX));
+        assert_eq!(judged(unready, Some(State::Stale)), Verdict::Until(now + STILL_MAX), "failover needs no quorum");
+        assert_eq!(judged(Some(State::Stale), Some(State::Ready)), Verdict::Wait, "it still reaches its nodes");
         let long_ago = Some(State::Unready(now - UNREADY_MAX * 3));
         assert_eq!(judged(long_ago, Some(State::Ready)), Verdict::Until(now + STILL_MAX), "while something comes it stays");
     }

@@ -7,6 +7,9 @@
 
 mod health;
 mod kept;
+mod metrics;
+#[doc(hidden)]
+pub mod standalone;
 mod stream;
 
 use std::net::SocketAddr;
@@ -36,6 +39,7 @@ pub use self::health::is_ready;
 #[doc(hidden)]
 pub use self::kept::{Boundary, whole_events};
 use self::kept::{Kept, Room};
+use self::metrics::Metrics;
 use self::stream::{Live, MOVE_WAIT_MAX};
 use millrace_api::error::ApiError;
 use millrace_api::front::{HEADER, NOTED, Order};
@@ -87,14 +91,12 @@ struct Inner {
     health: Health,
     room: Room,
     turn: AtomicUsize,
+    metrics: Metrics,
 }
 
 /// Serves until `stop` ends, then finishes what runs. `gateways` are those whose process lives.
 pub async fn serve(listener: TcpListener, gateways: watch::Receiver<Vec<Gateway>>, stop: impl Future<Output = ()>) {
-    let client = http_client();
-    let health = Health::watch(client.clone(), gateways.clone());
-    let front = Front(Arc::new(Inner { client, gateways, health, room: Room::default(), turn: AtomicUsize::new(0) }));
-    listen::serve(listener, Router::new().fallback(carry).with_state(front), stop).await;
+    listen::serve(listener, Front::new(gateways).router(), stop).await;
 }
 
 /// In which order `gateways` are tried: ready before not, followers before the leader, in turn among equals.
@@ -105,7 +107,13 @@ fn order(mut gateways: Vec<Gateway>, turn: usize) -> Vec<Gateway> {
     gateways
 }
 
-async fn carry(State(front): State<Front>, request: Request) -> Response {
+async fn carry_and_count(State(front): State<Front>, request: Request) -> Response {
+    let response = carry(&front, request).await;
+    front.0.metrics.responses.with_label_values(&[response.status().as_str()]).inc();
+    response
+}
+
+async fn carry(front: &Front, request: Request) -> Response {
     let arrived = Instant::now();
     let (parts, body) = request.into_parts();
     let body = match body::read(&parts.headers, body, 0).await {
@@ -138,6 +146,23 @@ struct Refusal {
 }
 
 impl Front {
+    fn new(gateways: watch::Receiver<Vec<Gateway>>) -> Self {
+        let client = http_client();
+        let health = Health::watch(client.clone(), gateways.clone());
+        Self(Arc::new(Inner {
+            client,
+            gateways,
+            health,
+            room: Room::default(),
+            turn: AtomicUsize::new(0),
+            metrics: Metrics::new(),
+        }))
+    }
+
+    fn router(self) -> Router {
+        Router::new().fallback(carry_and_count).with_state(self)
+    }
+
     async fn answer(&self, wanted: Wanted) -> Response {
         let (mut moves, mut until) = (0, None);
         loop {
@@ -200,7 +225,10 @@ impl Front {
                 // It takes no requests now and has done nothing; another may.
                 Ok(response) if not_now(response.status()) => busy = Some(response),
                 Ok(response) => return Ok((gateway, response)),
-                Err(reason) => failed.push(format!("{}: {reason}", gateway.name)),
+                Err(reason) => {
+                    self.0.metrics.gateway_errors.inc();
+                    failed.push(format!("{}: {reason}", gateway.name));
+                }
             }
         }
         Err(Refusal { failed, busy })
@@ -209,8 +237,9 @@ impl Front {
     /// The gateways, with what the front knows of them itself.
     fn gateways(&self) -> Vec<Gateway> {
         let mut gateways = self.0.gateways.borrow().clone();
+        let best = self.0.health.best();
         for gateway in &mut gateways {
-            gateway.ready = self.0.health.of(gateway.address).map_or(gateway.ready, |state| state == health::State::Ready);
+            gateway.ready = self.0.health.of(gateway.address).map_or(gateway.ready, |state| state == best);
         }
         gateways
     }

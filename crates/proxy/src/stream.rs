@@ -66,6 +66,9 @@ impl Live {
             if let Some(why) = self.lost.take()
                 && let Some(last) = self.move_on(&why).await
             {
+                if !last.is_empty() && last != DONE {
+                    self.front.0.metrics.streams_failed.inc();
+                }
                 return Step::Last(last);
             }
             match self.piece().await {
@@ -136,6 +139,7 @@ impl Live {
             match opened {
                 Ok((gateway, response)) if is_stream(&response) && response.headers().get(&HEADER) == Some(&NOTED) => {
                     (self.gateway, self.body, self.heard) = (gateway, end_to_end(response).1, Instant::now());
+                    self.front.0.metrics.streams_resumed.inc();
                     return None;
                 }
                 Ok((_, response)) => return Some(refused(response).await),

@@ -18,6 +18,8 @@ struct Script {
 }
 
 const WHOLE: Script = Script { say: "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok", stay: true, ready: true };
+/// Also its answer to probes.
+const STALE: Script = Script { say: "HTTP/1.1 200 OK\r\nx-millrace-stale: true\r\ncontent-length: 0\r\n\r\n", ..WHOLE };
 const SILENT: Script = Script { say: "", stay: false, ready: true };
 const BUSY: Script = Script { say: "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 4\r\n\r\nbusy", stay: true, ready: true };
 const FULL: Script = Script { say: "HTTP/1.1 429 Too Many Requests\r\ncontent-length: 4\r\n\r\nfull", ..BUSY };
@@ -71,6 +73,7 @@ async fn upstream(name: &str, script: Script) -> Upstream {
                 while let Some(request) = read_request(&mut stream).await {
                     if request.starts_with("GET /readyz") {
                         let say: &[u8] = if script.ready { b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n" } else { b"" };
+                        let say = if script.say == STALE.say { STALE.say.as_bytes() } else { say };
                         stream.write_all(say).await.unwrap();
                         continue;
                     }
@@ -259,6 +262,19 @@ async fn a_client_that_leaves_takes_its_stream_from_the_gateway() {
     }
     drop(client);
     open.left.wait_for(|left| *left == 1).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_gateway_without_a_leader_is_used_only_when_no_other_is_ready() {
+    let (stale, healthy) = (upstream("c-1", STALE).await.gateway, upstream("c-2", WHOLE).await.gateway);
+    for (listed, expected) in [(vec![stale.clone(), healthy], vec![false, true]), (vec![stale], vec![true])] {
+        let (_keep, gateways) = watch::channel(listed.clone());
+        let front = Front::new(gateways);
+        while listed.iter().any(|gateway| front.0.health.of(gateway.address).is_none()) {
+            sleep(PAUSE / 10).await;
+        }
+        assert_eq!(front.gateways().iter().map(|gateway| gateway.ready).collect::<Vec<_>>(), expected);
+    }
 }
 
 #[test]

@@ -147,7 +147,7 @@ fn quorum(findings: &Findings) -> Vec<Check> {
         } else {
             format!("{needed} of {all} replicas must run, {answer} do: start {} more", needed - answer)
         };
-        topic.bad("there is none: streams in flight go on, nothing can be changed", cure);
+        topic.bad("there is none: gateways keep serving with the nodes they know, nothing can be changed", cure);
         return topic.checks;
     };
     if leaders.len() > 1 {
@@ -359,7 +359,8 @@ fn gateways(findings: &Findings) -> Vec<Check> {
         if let (Some(Err(error)), Ok(member)) = (&replica.http, &replica.member) {
             let why = member.not_ready.as_ref().map_or_else(String::new, |why| format!(" ({why})"));
             let http = member.http.as_deref().unwrap_or("-");
-            topic.warn(format_args!("{} at http://{http} {error}{why}", replica.name), cure);
+            let scheme = if http.contains("://") { "" } else { "http://" };
+            topic.warn(format_args!("{} at {scheme}{http} {error}{why}", replica.name), cure);
         }
     }
     if let Some((http, Err(error))) = &findings.front {
@@ -367,7 +368,7 @@ fn gateways(findings: &Findings) -> Vec<Check> {
     }
     let open = findings.replicas.iter().filter(|replica| matches!(replica.http, Some(Ok(())))).count();
     if open == 0 {
-        topic.bad("no gateway takes requests", "one does as soon as there are a quorum and a usable node");
+        topic.bad("no gateway takes requests", "a gateway needs a usable node, and a node needs a quorum to join");
     }
     topic.or_ok(format_args!("{open} take requests"))
 }

@@ -12,7 +12,11 @@ use super::args::NodeArgs;
 /// Flags beyond [`NodeArgs`]. Each is optional.
 #[derive(Parser, Clone, Debug)]
 #[non_exhaustive]
-pub struct NodeOptions {}
+pub struct NodeOptions {
+    /// Serve /livez, /readyz and /metrics on this address, over plain HTTP
+    #[arg(long, value_name = "IP:PORT")]
+    pub health: Option<SocketAddr>,
+}
 
 impl Default for NodeOptions {
     fn default() -> Self {

@@ -6,15 +6,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::Time;
-use millrace_core::message::Message;
+use millrace_core::message::{Load, Message};
 use millrace_core::node::{Effect, Input, LinkNo, Node, Note};
 use millrace_core::pool::Resident;
 use millrace_kernels::slab::KvSlab;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::compute::Compute;
 use super::event::Event;
+use super::health::{Phase, Status};
 use super::links::{Links, ReplicasTold};
 use super::process::resident_bytes_max;
 use super::receiving::StreamContext;
@@ -28,6 +29,8 @@ const EVENTS_PER_TURN: usize = 256;
 const WAIT_MIN_US: u64 = 1_000;
 /// Time for the last messages to arrive, the goodbye to the coordinator among them.
 const LAST_WORD_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The shortest time between two updates of the status that probes read.
+const STATUS_INTERVAL_US: u64 = 50_000;
 
 /// The machine of a node, and what it acts through.
 pub(super) struct Drive {
@@ -44,6 +47,7 @@ pub(super) struct Drive {
     pub(super) streams: StreamContext,
     /// Where lists of the coordinator's replicas go.
     pub(super) replicas: mpsc::Sender<ReplicasTold>,
+    pub(super) status: watch::Sender<Status>,
     /// Everything is finished.
     pub(super) over: bool,
 }
@@ -52,8 +56,13 @@ impl Drive {
     /// Runs until shutdown, or until the node may not be a member.
     pub(super) async fn run(mut self, shutdown: Shutdown) -> Result<()> {
         let mut stopping = false;
+        let mut status_due = Time(0);
         loop {
             self.tell(Input::Turn)?;
+            if self.now() >= status_due {
+                status_due = self.now().after(STATUS_INTERVAL_US);
+                self.publish_status();
+            }
             if self.over {
                 // To close a link drops what waits on it.
                 let drain = |link: Link| async move { link.drain(LAST_WORD_WAIT_MAX, "the node has stopped").await };
@@ -71,6 +80,13 @@ impl Drive {
                 }
             }
         }
+    }
+
+    fn publish_status(&self) {
+        let phase = if self.node.joined().is_some() { Phase::Joined } else { Phase::Joining };
+        let counts = self.node.counts();
+        let load = Load { stale_frames: counts.stale_frames, resumes: counts.resumes, ..self.node.batch().load() };
+        self.status.send_replace(Status { phase, load });
     }
 
     /// The process's monotonic clock, in the units of `core`.

@@ -9,6 +9,7 @@ pub mod cli;
 mod compute;
 mod drive;
 mod event;
+mod health;
 mod links;
 mod priority;
 pub mod process;
@@ -30,7 +31,7 @@ use millrace_core::ids::{Epoch, NodeId, ReplicaId};
 use millrace_core::message::{Hello, Join, ModelIdentity};
 use millrace_core::node;
 use millrace_kernels::slab::KvSlab;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use self::cli::Addresses;
 use self::compute::Compute;
@@ -60,7 +61,7 @@ impl NodeConfig {
     /// The cluster refuses the node, or the engine's device or a thread that it cannot do without is gone.
     pub async fn serve(self, endpoint: Endpoint, engine: Box<dyn Engine>, slab: Arc<KvSlab>, shutdown: Shutdown) -> Result<()> {
         let addresses = Addresses::literal(self.advertise, self.coordinators.iter().copied());
-        self.serve_with(addresses, endpoint, engine, slab, shutdown).await
+        self.serve_with(addresses, endpoint, engine, slab, shutdown, watch::Sender::default()).await
     }
 
     async fn serve_with(
@@ -70,6 +71,7 @@ impl NodeConfig {
         engine: Box<dyn Engine>,
         slab: Arc<KvSlab>,
         shutdown: Shutdown,
+        status: watch::Sender<health::Status>,
     ) -> Result<()> {
         let (hello, join) = self.introduction(&endpoint, &addresses)?;
         let (events_tx, events) = mpsc::channel(event::EVENTS_MAX);
@@ -90,6 +92,7 @@ impl NodeConfig {
             spans: sending::Spans::new(streams.clone()),
             streams,
             replicas,
+            status,
             over: false,
         };
         let result = drive.run(shutdown).await;

@@ -5,17 +5,20 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use millrace_api::probes::HealthServer;
 use millrace_core::engine::Engine;
 use millrace_core::message::{ModelIdentity, Role};
 use millrace_kernels::slab::KvSlab;
+use tokio::sync::watch;
 
 use super::args::NodeArgs;
 use super::cli::NodeCli;
+use super::health::{NodeProbe, Status};
 use super::priority;
 use crate::pki::Identity;
 use crate::renew;
 use crate::shutdown::Shutdown;
-use crate::telemetry::{self, tell};
+use crate::telemetry::{self, fatal};
 
 /// What the binary brings: an engine and what it serves.
 pub struct Opened {
@@ -47,14 +50,13 @@ pub fn run(role: Role, args: &NodeArgs, open: impl FnOnce() -> Result<Opened> + 
 pub fn run_cli(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> + Send) -> ExitCode {
     let args = &cli.args;
     if let Err(error) = telemetry::init(args.log) {
-        tell(&error.to_string());
+        fatal(args.log, &error.to_string());
         return ExitCode::FAILURE;
     }
     match run_to_end(role, cli, open) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!("{error:#}");
-            tell(&format!("{}-node {}: {error:#}", role.as_str(), args.name));
+            fatal(args.log, &format!("{}-node {}: {error:#}", role.as_str(), args.name));
             ExitCode::FAILURE
         }
     }
@@ -66,24 +68,37 @@ fn run_to_end(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> +
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     // A model takes minutes to load: what else is wrong is said before.
     let endpoint = runtime.block_on(async { args.bind_with(&cli.addresses, role, identity) })?;
+    let (shutdown, status) = (Shutdown::new(), watch::Sender::new(Status::default()));
+    runtime.block_on(async { shutdown.on_signals() }).context("signal handlers")?;
+    let health = runtime.block_on(HealthServer::bind(cli.options.health))?;
+    health.attach(Arc::new(NodeProbe { name: args.name.clone(), status: status.subscribe(), shutdown: shutdown.clone() }));
+    let loading = runtime.spawn(exit_on_signal(shutdown.clone()));
     let opened = priority::lowered(role, open).context("a thread for the engine")?;
     let opened = opened.with_context(|| format!("model {}", args.model.display()))?;
     if args.kv_populate {
         opened.slab.populate().context("taking the KV pool's memory (--kv-populate)")?;
     }
-    let config = args.config(opened.identity, opened.positions);
+    loading.abort();
+    let mut config = args.config(opened.identity, opened.positions);
+    config.batch.slots = opened.slab.slots().try_into().context("the KV pool has too many blocks")?;
     let result = runtime.block_on(async {
-        let shutdown = Shutdown::new();
-        shutdown.on_signals().context("signal handlers")?;
         if args.exit_with_parent {
             shutdown.on_stdin_end().context("watching standard input")?;
         }
         let (name, quic, pid) = (&args.name, endpoint.local_addr()?, std::process::id());
+        let health = health.address().map(|address| format!(",\"health\":\"{address}\"")).unwrap_or_default();
         // Whoever starts a node without reading what it says gets one that serves all the same.
-        let _ = writeln!(std::io::stdout(), "ready {{\"name\":\"{name}\",\"quic\":\"{quic}\",\"pid\":{pid}}}");
+        let _ = writeln!(std::io::stdout(), "ready {{\"name\":\"{name}\",\"quic\":\"{quic}\",\"pid\":{pid}{health}}}");
         tokio::spawn(renew::keep_renewed(endpoint.clone(), args.certs.clone(), renew::LOOK_INTERVAL, shutdown.clone()));
-        config.serve_with(cli.addresses.clone(), endpoint, opened.engine, opened.slab, shutdown).await
+        config.serve_with(cli.addresses.clone(), endpoint, opened.engine, opened.slab, shutdown, status).await
     });
     runtime.shutdown_background();
     result
+}
+
+/// Loading cannot be interrupted, and process 1 of a container has no default action for a signal.
+async fn exit_on_signal(shutdown: Shutdown) {
+    let reason = shutdown.wait().await;
+    tracing::info!(reason, "stopping before the model has loaded");
+    std::process::exit(if reason == "SIGINT" { 130 } else { 143 });
 }

@@ -35,7 +35,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("millrace-files", &[]),
     ("millload", &["millrace-files"]),
     ("millrace-model", &["millrace-core", "millrace-checkpoint", "millrace-kernels"]),
-    ("millrace-node", &["millrace-core", "millrace-kernels", "millrace-net"]),
+    ("millrace-node", &["millrace-api", "millrace-core", "millrace-kernels", "millrace-net"]),
     ("prefill-node", &["millrace-core", "millrace-model", "millrace-node"]),
     ("decode-node", &["millrace-core", "millrace-model", "millrace-node"]),
     (

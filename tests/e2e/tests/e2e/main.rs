@@ -17,6 +17,7 @@ mod leader;
 mod liveness;
 mod matrix;
 mod millctl;
+mod pods;
 mod policy;
 mod pressure;
 mod proxy;

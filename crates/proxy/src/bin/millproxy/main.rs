@@ -9,8 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Parser;
+use millrace_api::probes::HealthServer;
+use millrace_api::server::{Server, ServerArgs};
 use millrace_net::shutdown::Shutdown;
 use millrace_net::telemetry::{self, LogFormat};
+use millrace_proxy::standalone::Proxy;
 use serde_json::json;
 use tokio::net::TcpListener;
 
@@ -24,7 +27,9 @@ struct Args {
     /// The coordinators' --http addresses. Names are resolved every second, and each address of a name is a gateway
     #[arg(long, required = true, value_name = "HOST:PORT", value_delimiter = ',', value_parser = discovery::parse)]
     gateways: Vec<String>,
-    /// Seconds that running requests get to finish at shutdown
+    #[command(flatten)]
+    server: ServerArgs,
+    /// Seconds that running requests get to finish, after --shutdown-delay
     #[arg(long, default_value_t = 30)]
     drain_seconds: u64,
     /// Stop when the parent process ends
@@ -37,10 +42,12 @@ struct Args {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    match run(Args::parse()).await {
+    let args = Args::parse();
+    let log = args.log;
+    match run(args).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            telemetry::tell(&format!("millproxy: {error:#}"));
+            telemetry::fatal(log, &format!("millproxy: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -53,22 +60,24 @@ async fn run(args: Args) -> Result<()> {
     if args.exit_with_parent {
         shutdown.on_stdin_end()?;
     }
+    let server = Server::new(&args.server, args.exit_with_parent).await?;
+    let health = HealthServer::bind(args.server.health).await?;
     let listener = TcpListener::bind(args.listen).await.with_context(|| format!("--listen {}", args.listen))?;
     let http = listener.local_addr()?;
-    let gateways = discovery::watch(args.gateways).await;
+    let proxy = Proxy::start(discovery::watch(args.gateways).await, server.clone(), &health);
     // A closed standard output is no reason to stop serving.
-    let _ = writeln!(std::io::stdout(), "ready {}", json!({"http": http, "pid": std::process::id()}));
+    let _ = writeln!(std::io::stdout(), "ready {}", json!({"http": http, "health": health.address(), "pid": std::process::id()}));
     tracing::info!(%http, "serving");
-    let stop = async {
+    let closing = Shutdown::new();
+    let drain_timeout = async {
         let reason = shutdown.wait().await;
         tracing::info!(reason, "stopping");
-    };
-    let drain_timeout = async {
-        shutdown.wait().await;
+        server.terminate(&reason).await;
+        closing.begin(&reason);
         tokio::time::sleep(Duration::from_secs(args.drain_seconds)).await;
     };
     tokio::select! {
-        () = millrace_proxy::serve(listener, gateways, stop) => {}
+        () = proxy.serve(listener, async { drop(closing.wait().await) }) => {}
         () = drain_timeout => tracing::warn!("drain timed out; closing the remaining connections"),
     }
     Ok(())

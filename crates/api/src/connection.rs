@@ -1,0 +1,85 @@
+//! One client connection: the TLS handshake, its requests, and closing it at shutdown without failing one.
+
+use std::convert::Infallible;
+use std::pin::pin;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::{HeaderValue, Request, StatusCode, header};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+
+use crate::error::ApiError;
+use crate::server::Server;
+use crate::tls::Accepted;
+
+#[derive(Clone)]
+pub(crate) struct Connection {
+    pub(crate) http: http1::Builder,
+    pub(crate) router: Router,
+    pub(crate) server: Server,
+    /// Closes when the listener does.
+    pub(crate) stopped: watch::Receiver<()>,
+}
+
+impl Connection {
+    pub(crate) async fn serve(self, stream: TcpStream) {
+        let Some(tls) = &self.server.tls else { return self.serve_http(stream).await };
+        match tls.accept(stream).await {
+            Ok(Accepted::Tls(stream)) => self.serve_http(stream).await,
+            Ok(Accepted::Plain(stream)) => Self { router: Router::new().fallback(https_required), ..self }.serve_http(stream).await,
+            Err(error) => tracing::debug!(%error, "TLS handshake failed"),
+        }
+    }
+
+    async fn serve_http(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+        let Self { http, router, server, mut stopped } = self;
+        let router = TowerToHyperService::new(router);
+        // Each request holds a receiver until its response body is dropped.
+        let in_flight = watch::Sender::new(());
+        let service = service_fn(|request: Request<Incoming>| {
+            let (guard, server, response) = (in_flight.subscribe(), server.clone(), router.call(request));
+            async move {
+                let Ok(mut response) = response.await;
+                if server.is_terminating() {
+                    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                }
+                Ok::<_, Infallible>(response.map(|body| holding(body, guard)))
+            }
+        });
+        let idle_after_stop = async {
+            let _ = stopped.changed().await;
+            if !server.linger().is_zero() {
+                in_flight.closed().await;
+                tokio::time::sleep(server.linger()).await;
+            }
+        };
+        let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
+        tokio::select! {
+            _ = connection.as_mut() => {}
+            () = idle_after_stop => {
+                connection.as_mut().graceful_shutdown();
+                drop(connection.await);
+            }
+        }
+    }
+}
+
+/// The same body, which now owns `guard`. Unlike `map_frame`, `map_err` preserves the body's length.
+fn holding(body: Body, guard: watch::Receiver<()>) -> Body {
+    Body::new(body.map_err(move |error| {
+        let _guard = &guard;
+        error
+    }))
+}
+
+async fn https_required() -> ApiError {
+    ApiError::new(StatusCode::BAD_REQUEST, "https_required", "a plain HTTP request was sent to an HTTPS port")
+}

@@ -1,0 +1,66 @@
+//! `--api-key-file`: API keys of the default tenant that come from a file, such as a mounted Secret, instead of the replicated log.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use millrace_core::cluster::ApiKeyDigest;
+use tokio::sync::watch;
+
+use crate::auth::API_KEY_BYTES_MAX;
+use crate::reload;
+
+/// The keys that the file holds now.
+#[derive(Clone)]
+pub struct KeyFile(watch::Receiver<BTreeSet<ApiKeyDigest>>);
+
+impl KeyFile {
+    /// Reads one key per line, and keeps following the file. Several keys allow a rotation without downtime.
+    ///
+    /// # Errors
+    /// The file is unreadable, has no key, or has a line that cannot be a bearer token. No error repeats a key.
+    pub async fn load(path: &Path) -> Result<Self> {
+        reload::watch(format!("--api-key-file {}", path.display()), [path.into()], |[bytes]| parse(bytes)).await.map(Self)
+    }
+
+    /// Compares digests, so the time taken reveals nothing about a key.
+    pub(crate) fn contains(&self, key: &ApiKeyDigest) -> bool {
+        self.0.borrow().contains(key)
+    }
+}
+
+fn parse(bytes: &[u8]) -> Result<BTreeSet<ApiKeyDigest>> {
+    let text = std::str::from_utf8(bytes).context("the file is not UTF-8 text")?;
+    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+    let mut keys = BTreeSet::new();
+    for (key, line) in text.split(['\n', '\r']).map(str::trim).zip(1..).filter(|(key, _)| !key.is_empty()) {
+        // Accepting the line would keep a commented-out key usable; skipping it would silently drop a generated password.
+        ensure!(!key.starts_with('#'), "line {line}: a key cannot start with '#', and comments are not supported");
+        ensure!(key.bytes().all(|byte| byte.is_ascii_graphic()), "line {line}: a key must be printable ASCII without spaces");
+        ensure!(key.len() <= API_KEY_BYTES_MAX, "line {line}: a key has at most {API_KEY_BYTES_MAX} bytes");
+        keys.insert(ApiKeyDigest::of(key));
+    }
+    ensure!(!keys.is_empty(), "the file has no key");
+    Ok(keys)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn line_ends_and_a_byte_order_mark_are_not_part_of_a_key() {
+        for text in ["a\nb", "\u{feff}a\r\nb\r\n", "a\rb\r", "\n a \n\n\tb\n"] {
+            assert!(parse(text.as_bytes()).unwrap() == ["a", "b"].map(ApiKeyDigest::of).into(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_line_but_not_the_key() {
+        let long = "secret".repeat(100);
+        for (text, cause) in [(" \n", "no key"), ("a\r\nBearer secret", "line 2"), ("#secret", "comments"), (&long, "512")] {
+            let error = parse(text.as_bytes()).err().unwrap().to_string();
+            assert!(error.contains(cause) && !error.contains("secret"), "{error}");
+        }
+    }
+}

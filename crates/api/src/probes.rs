@@ -1,0 +1,103 @@
+//! The `--health` port of every process: `/livez`, `/readyz` and `/metrics` over plain HTTP, without authentication.
+//!
+//! The port opens before a model loads and closes after the last request, so neither a slow start nor a long drain fails a liveness probe.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use anyhow::{Context, Result};
+use axum::Router;
+use axum::extract::State;
+use axum::http::{HeaderName, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+use crate::error::ApiError;
+use crate::listen;
+
+/// Set on `/readyz` by a gateway that knows no Raft leader. It can serve, but its keys and settings may be out of date.
+pub const STALE_HEADER: HeaderName = HeaderName::from_static("x-millrace-stale");
+
+/// What a process reports about itself.
+pub trait Probe: Send + Sync {
+    /// Whether the process should get new work.
+    ///
+    /// # Errors
+    /// The reason why not.
+    fn ready(&self) -> Result<(), String>;
+
+    /// Metrics in the Prometheus text format.
+    ///
+    /// # Errors
+    /// They cannot be encoded.
+    fn metrics(&self) -> Result<String, String>;
+}
+
+type Attached = Arc<OnceLock<Arc<dyn Probe>>>;
+
+/// Serves the port until dropped. The process is live but not ready until a [`Probe`] is attached.
+#[derive(Default)]
+pub struct HealthServer {
+    address: Option<SocketAddr>,
+    probe: Attached,
+    task: JoinSet<()>,
+}
+
+impl HealthServer {
+    /// Starts serving; opens no port without an address.
+    ///
+    /// # Errors
+    /// The address cannot be bound.
+    pub async fn bind(address: Option<SocketAddr>) -> Result<Self> {
+        let mut server = Self::default();
+        let Some(address) = address else { return Ok(server) };
+        let listener = TcpListener::bind(address).await.with_context(|| format!("--health {address}"))?;
+        server.address = Some(listener.local_addr()?);
+        let router = Router::new()
+            .route("/livez", get(|| async { "ok" }))
+            .route("/readyz", get(ready))
+            .route("/metrics", get(metrics))
+            .with_state(server.probe.clone());
+        server.task.spawn(listen::serve(listener, router, std::future::pending()));
+        Ok(server)
+    }
+
+    /// The bound address.
+    #[must_use]
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.address
+    }
+
+    /// Answers from `probe` from now on.
+    ///
+    /// # Panics
+    /// When called twice.
+    pub fn attach(&self, probe: Arc<dyn Probe>) {
+        assert!(self.probe.set(probe).is_ok(), "a process has one probe");
+    }
+}
+
+/// The response to `/readyz`.
+#[must_use]
+pub fn ready_response(ready: Result<(), String>) -> Response {
+    ready.map(|()| "ready").map_err(|reason| (StatusCode::SERVICE_UNAVAILABLE, reason)).into_response()
+}
+
+/// The response to `/metrics`.
+#[must_use]
+pub fn metrics_response(text: Result<String, String>) -> Response {
+    match text {
+        Ok(text) => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response(),
+        Err(reason) => ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "metrics", reason).into_response(),
+    }
+}
+
+async fn ready(State(probe): State<Attached>) -> Response {
+    ready_response(probe.get().map_or_else(|| Err("starting".into()), |probe| probe.ready()))
+}
+
+async fn metrics(State(probe): State<Attached>) -> Response {
+    metrics_response(probe.get().map_or_else(|| Ok(String::new()), |probe| probe.metrics()))
+}

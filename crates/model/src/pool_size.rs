@@ -1,0 +1,237 @@
+//! Sizes the KV pool, and checks that it fits in memory beside the weights before either is allocated.
+//!
+//! The pool's pages are committed on first use. Without this check an oversized pool starts normally and is OOM-killed under load.
+
+use bytesize::{ByteSize, MIB};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command};
+use millrace_core::layout::KvLayout;
+use millrace_kernels::slab::{CELL_ALIGN, SLAB_CELLS_MAX};
+
+use crate::cgroup::Cgroup;
+use crate::{ModelError, room};
+
+/// Memory of an idle node besides weights and pool (docs/benchmarks.md).
+const RUNTIME_BYTES: u64 = 200 * MIB;
+/// The share of the remaining memory that `auto` takes. The rest is for activations and network buffers.
+const AUTO_PERCENT: u64 = 80;
+/// Bookkeeping for each layer of a block: its lock, and a share of the block's hash table entries.
+const PAGE_OVERHEAD_BYTES: u64 = 128;
+/// The range of `--kv-blocks`.
+const BLOCKS_MIN: u64 = 2;
+const BLOCKS_MAX: u64 = 1 << 22;
+
+/// How the size of the pool was given. Flatten it into a command that has `--kv-blocks`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PoolSize {
+    /// No flag: the default of `--kv-blocks`, or less if that does not fit.
+    Unstated,
+    /// `--kv-blocks N`.
+    Blocks,
+    /// `--kv-cache-size SIZE`, rounded down to whole blocks.
+    Bytes(u64),
+    /// `--kv-cache-size auto`.
+    Auto,
+}
+
+/// Why a model cannot be opened with the requested pool.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum PoolError {
+    /// The model cannot be loaded.
+    #[error(transparent)]
+    Model(#[from] ModelError),
+    /// The size is too few or too many blocks.
+    #[error("--kv-cache-size {size} is out of range: the pool needs {BLOCKS_MIN} to {blocks_max} blocks of {block} each")]
+    Range {
+        /// The requested size.
+        size: ByteSize,
+        /// The size of one block.
+        block: ByteSize,
+        /// The most blocks that a pool of this model can have.
+        blocks_max: u64,
+    },
+    /// Weights and pool exceed the limit.
+    #[error(
+        "not enough memory: weights ({weights}), KV pool ({pool}, {blocks} blocks) and runtime ({}) exceed {limit_name} of {limit}; {}",
+        ByteSize(RUNTIME_BYTES), advice(*.blocks_fit)
+    )]
+    Memory {
+        /// The weights, as loaded.
+        weights: ByteSize,
+        /// The pool, with its bookkeeping.
+        pool: ByteSize,
+        /// Blocks of the pool.
+        blocks: u64,
+        /// Blocks that would fit.
+        blocks_fit: u64,
+        /// The limit.
+        limit: ByteSize,
+        /// Where the limit comes from.
+        limit_name: &'static str,
+    },
+}
+
+fn advice(blocks_fit: u64) -> String {
+    match blocks_fit {
+        ..BLOCKS_MIN => "give the node more memory or use a smaller model".into(),
+        _ => format!("at most {blocks_fit} blocks fit: lower --kv-cache-size or --kv-blocks, or give the node more memory"),
+    }
+}
+
+/// Host memory, and what has to fit in it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Budget {
+    layout: KvLayout,
+    /// `None` when the weights are on a GPU, which also holds a copy of the pool.
+    weight_bytes: Option<u64>,
+    limit_bytes: u64,
+    /// Whether the limit is a cgroup's, not the machine's.
+    contained: bool,
+}
+
+impl Budget {
+    pub(crate) fn of_process(layout: KvLayout, weight_bytes: Option<u64>) -> Self {
+        let machine = room::total_bytes().unwrap_or(u64::MAX);
+        let cgroup = Cgroup::own().map(|group| group.limit_bytes).filter(|limit| *limit <= machine);
+        Self { layout, weight_bytes, limit_bytes: cgroup.unwrap_or(machine), contained: cgroup.is_some() }
+    }
+
+    /// Blocks of the pool. `flag_blocks` is the value of `--kv-blocks`, or its default.
+    pub(crate) fn blocks(&self, size: PoolSize, flag_blocks: u64) -> Result<u64, PoolError> {
+        let blocks_fit = self.blocks_fit();
+        let auto = (blocks_fit * AUTO_PERCENT / 100).min(self.blocks_max()).max(BLOCKS_MIN);
+        let blocks = match size {
+            PoolSize::Blocks => flag_blocks,
+            PoolSize::Bytes(bytes) => self.blocks_in(bytes)?,
+            PoolSize::Auto if self.contained && self.weight_bytes.is_some() => auto,
+            PoolSize::Auto => {
+                tracing::warn!("--kv-cache-size auto needs a cgroup memory limit and --device cpu; using the default size");
+                return self.blocks(PoolSize::Unstated, flag_blocks);
+            }
+            PoolSize::Unstated if flag_blocks <= blocks_fit => flag_blocks,
+            PoolSize::Unstated => {
+                tracing::warn!(
+                    default_blocks = flag_blocks,
+                    blocks_fit,
+                    "the default KV pool does not fit in memory; shrinking it"
+                );
+                auto
+            }
+        };
+        let (weights, limit) = (ByteSize(self.weight_bytes.unwrap_or(0)), ByteSize(self.limit_bytes));
+        let pool = ByteSize(blocks.saturating_mul(self.block_cost_bytes()));
+        if blocks > blocks_fit {
+            let limit_name = if self.contained { "the cgroup memory limit" } else { "the machine's memory" };
+            return Err(PoolError::Memory { weights, pool, blocks, blocks_fit, limit, limit_name });
+        }
+        tracing::info!(blocks, pool_bytes = pool.0, weight_bytes = weights.0, limit_bytes = limit.0, "KV pool sized");
+        Ok(blocks)
+    }
+
+    fn blocks_in(&self, bytes: u64) -> Result<u64, PoolError> {
+        let (block, blocks_max) = (ByteSize(self.layout.block_bytes() as u64), self.blocks_max());
+        let blocks = bytes / block.0;
+        // A size that also exceeds the memory gets that error instead.
+        if blocks < BLOCKS_MIN || (blocks > blocks_max && blocks <= self.blocks_fit()) {
+            return Err(PoolError::Range { size: ByteSize(bytes), block, blocks_max });
+        }
+        Ok(blocks)
+    }
+
+    fn blocks_fit(&self) -> u64 {
+        self.limit_bytes.saturating_sub(self.weight_bytes.unwrap_or(0) + RUNTIME_BYTES) / self.block_cost_bytes()
+    }
+
+    fn blocks_max(&self) -> u64 {
+        BLOCKS_MAX.min(SLAB_CELLS_MAX as u64 / u64::from(self.layout.layers))
+    }
+
+    fn block_cost_bytes(&self) -> u64 {
+        (self.layout.cell_bytes().next_multiple_of(CELL_ALIGN) as u64 + PAGE_OVERHEAD_BYTES) * u64::from(self.layout.layers)
+    }
+}
+
+// Not derived, because a derived struct cannot tell `--kv-blocks 2048` from the default.
+impl clap::Args for PoolSize {
+    fn augment_args(command: Command) -> Command {
+        let help = "Size of the KV pool, such as 512MiB or 4GB; `auto` derives it from the cgroup memory limit";
+        let arg = Arg::new("kv_cache_size").long("kv-cache-size").value_name("SIZE|auto").help(help);
+        command.arg(arg.value_parser(parse).conflicts_with("kv_blocks"))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl clap::FromArgMatches for PoolSize {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let unstated = matches.value_source("kv_blocks") == Some(ValueSource::DefaultValue);
+        Ok(matches.get_one("kv_cache_size").copied().unwrap_or(if unstated { Self::Unstated } else { Self::Blocks }))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|size| *self = size)
+    }
+}
+
+fn parse(text: &str) -> Result<PoolSize, &'static str> {
+    match text.trim() {
+        auto if auto.eq_ignore_ascii_case("auto") => Ok(PoolSize::Auto),
+        size => size
+            .parse()
+            .map(|ByteSize(bytes)| PoolSize::Bytes(bytes))
+            .map_err(|_| "expected `auto` or a size such as 512MiB or 4GB"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use millrace_core::layout::{KvDtype, KvParts};
+
+    use super::*;
+
+    /// Blocks of 1 MiB, and 300 MiB of weights.
+    fn budget(limit_mib: u64) -> Budget {
+        let layout =
+            KvLayout { layers: 16, parts: KvParts::KeysValues, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
+        Budget { layout, weight_bytes: Some(300 * MIB), limit_bytes: limit_mib * MIB, contained: true }
+    }
+
+    #[test]
+    fn sizes_take_binary_decimal_and_kubernetes_units() {
+        for (text, bytes) in [("512MiB", 512 * MIB), ("512Mi", 512 * MIB), ("1.5 gib", 1536 * MIB), ("2MB", 2_000_000), ("77", 77)]
+        {
+            assert_eq!(parse(text), Ok(PoolSize::Bytes(bytes)));
+        }
+        assert!(["", "-1GiB", "GiB", "50%", "1,5GiB"].iter().all(|text| parse(text).is_err()));
+    }
+
+    #[test]
+    fn only_an_unstated_size_shrinks() {
+        assert_eq!(budget(2600).blocks(PoolSize::Unstated, 2048).unwrap(), 2048);
+        assert_eq!(budget(1502).blocks(PoolSize::Unstated, 2048).unwrap(), 800);
+        assert_eq!(budget(1502).blocks(PoolSize::Bytes(1001 * MIB - 1), 2048).unwrap(), 1000);
+        for size in [PoolSize::Blocks, PoolSize::Bytes(1001 * MIB), PoolSize::Bytes(u64::MAX)] {
+            assert!(matches!(budget(1502).blocks(size, 2048), Err(PoolError::Memory { blocks_fit: 1000, .. })));
+        }
+    }
+
+    #[test]
+    fn auto_fills_a_container_but_not_a_machine_or_a_gpu() {
+        let auto = |budget: Budget| budget.blocks(PoolSize::Auto, 2048).unwrap();
+        assert_eq!(auto(budget(10_520)), 8000);
+        assert_eq!(auto(Budget { contained: false, ..budget(10_520) }), 2048);
+        assert_eq!(auto(Budget { weight_bytes: None, ..budget(10_520) }), 2048);
+    }
+
+    #[test]
+    fn weights_over_the_limit_are_refused_with_the_figures() {
+        for size in [PoolSize::Auto, PoolSize::Unstated] {
+            let error = budget(256).blocks(size, 2048).unwrap_err().to_string();
+            assert!(error.contains("weights (300.0 MiB)") && error.contains("cgroup memory limit of 256.0 MiB"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! A node's readiness and metrics. The drive loop publishes a [`Status`], so a probe never waits for it.
+//!
+//! A node that has joined stays ready when it loses its coordinators: their outage must not make an orchestrator replace nodes.
+
+use std::collections::HashMap;
+
+use millrace_api::probes::Probe;
+use millrace_core::message::Load;
+use prometheus::{Gauge, IntCounter, IntGaugeVec, Opts, Registry, TextEncoder};
+use tokio::sync::watch;
+
+use super::process::resident_bytes_max;
+use crate::shutdown::Shutdown;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum Phase {
+    #[default]
+    Loading,
+    Joining,
+    Joined,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Status {
+    pub(super) phase: Phase,
+    pub(super) load: Load,
+}
+
+pub(super) struct NodeProbe {
+    pub(super) name: String,
+    pub(super) status: watch::Receiver<Status>,
+    pub(super) shutdown: Shutdown,
+}
+
+impl Probe for NodeProbe {
+    fn ready(&self) -> Result<(), String> {
+        match self.status.borrow().phase {
+            _ if self.shutdown.has_begun() => Err("draining".into()),
+            Phase::Loading => Err("loading the model".into()),
+            Phase::Joining => Err("not joined to the cluster yet".into()),
+            Phase::Joined => Ok(()),
+        }
+    }
+
+    fn metrics(&self) -> Result<String, String> {
+        self.encode().map_err(|error| error.to_string())
+    }
+}
+
+impl NodeProbe {
+    /// A metric that gateways also export for each node has the same name and labels here.
+    fn encode(&self) -> prometheus::Result<String> {
+        let load = self.status.borrow().load;
+        let labels = HashMap::from([("node".to_owned(), self.name.clone())]);
+        let registry = Registry::new_custom(Some("millrace_node".into()), Some(labels))?;
+        for (name, help, value) in gauges(&load, self.ready().is_ok()) {
+            let gauge = Gauge::new(name, help)?;
+            gauge.set(value);
+            registry.register(Box::new(gauge))?;
+        }
+        for (name, help, value) in counters(&load) {
+            let counter = IntCounter::new(name, help)?;
+            counter.inc_by(value);
+            registry.register(Box::new(counter))?;
+        }
+        let blocks = IntGaugeVec::new(Opts::new("blocks", "Blocks of the KV pool, by state"), &["state"])?;
+        let in_use = held_blocks(&load).saturating_sub(load.pinned_blocks);
+        for (state, count) in
+            [("free", load.free_blocks), ("evictable", load.evictable_blocks), ("pinned", load.pinned_blocks), ("in_use", in_use)]
+        {
+            blocks.with_label_values(&[state]).set(count.into());
+        }
+        registry.register(Box::new(blocks))?;
+        TextEncoder::new().encode_to_string(&registry.gather())
+    }
+}
+
+fn gauges(load: &Load, ready: bool) -> [(&'static str, &'static str, f64); 6] {
+    let usage = f64::from(held_blocks(load)) / f64::from(load.total_blocks.max(1));
+    [
+        ("ready", "1 when the node has joined and is not draining", ready.into()),
+        ("queued_tokens", "Prompt tokens waiting for or in prefill", load.queued_tokens as f64),
+        ("waiting", "Sequences waiting to be scheduled", load.waiting.into()),
+        ("running", "Sequences in decode", load.running.into()),
+        ("kv_cache_usage_ratio", "Share of the KV pool that is in use or pinned", usage),
+        ("resident_bytes_max", "Peak resident memory of the process", resident_bytes_max() as f64),
+    ]
+}
+
+fn counters(load: &Load) -> [(&'static str, &'static str, u64); 3] {
+    [
+        ("preemptions_total", "Sequences preempted and recomputed", load.preemptions),
+        ("handovers_resumed_total", "KV transfers resumed after a lost link", load.resumes),
+        ("stale_frames_total", "Frames ignored because their KV transfer had ended", load.stale_frames),
+    ]
+}
+
+/// Evictable blocks do not count: a warm prefix cache fills the pool of an idle node, and an autoscaler would never scale down.
+fn held_blocks(load: &Load) -> u32 {
+    load.total_blocks.saturating_sub(load.free_blocks).saturating_sub(load.evictable_blocks)
+}

@@ -1,0 +1,52 @@
+//! The proxy as a process of its own: it answers probes itself instead of forwarding them to a gateway.
+
+use std::sync::Arc;
+
+use axum::routing::get;
+use millrace_api::listen;
+use millrace_api::probes::{HealthServer, Probe, ready_response};
+use millrace_api::server::Server;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+use crate::{Front, Gateway};
+
+/// The state behind `millproxy`'s ports.
+#[derive(Clone)]
+pub struct Proxy {
+    front: Front,
+    server: Server,
+}
+
+impl Proxy {
+    /// Starts probing `gateways` and reporting to `health`. Must be called on a tokio runtime.
+    #[must_use]
+    pub fn start(gateways: watch::Receiver<Vec<Gateway>>, server: Server, health: &HealthServer) -> Self {
+        let proxy = Self { front: Front::new(gateways), server };
+        health.attach(Arc::new(proxy.clone()));
+        proxy
+    }
+
+    /// Serves until `stop` resolves, then finishes the running requests.
+    pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
+        let Self { front, server } = self.clone();
+        let ready = get(move || std::future::ready(ready_response(self.ready())));
+        let router = front.router().route("/livez", get(|| async { "ok" })).route("/health", ready.clone()).route("/readyz", ready);
+        listen::serve_as(server, listener, router, stop).await;
+    }
+}
+
+impl Probe for Proxy {
+    fn ready(&self) -> Result<(), String> {
+        if self.server.is_terminating() {
+            return Err("the proxy is stopping".into());
+        }
+        let gateways = self.front.gateways();
+        let any = gateways.iter().any(|gateway| gateway.ready);
+        if any { Ok(()) } else { Err(format!("no gateway is ready ({} known)", gateways.len())) }
+    }
+
+    fn metrics(&self) -> Result<String, String> {
+        self.front.0.metrics.text(&self.front.gateways())
+    }
+}

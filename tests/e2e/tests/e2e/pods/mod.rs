@@ -1,0 +1,8 @@
+//! What an orchestrator needs from each process: probes, graceful shutdown, mounted secrets, memory checks and JSON logs.
+#![allow(clippy::unwrap_used)]
+
+mod harness;
+mod probes;
+mod secrets;
+mod shutdown;
+mod startup;
