@@ -1,4 +1,5 @@
 //! Integration tests of `millrace-core`.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
 mod batch_common;
 mod batch_mixed;

@@ -2,6 +2,7 @@
 //!
 //! Tests that start servers or depend on timing run serially by holding [`millrace_e2e::turn`]. The harness's `Cluster` and `Parts`
 //! take that lock themselves; any other such test must take it. It is not reentrant.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
 mod api;
 mod bad_input;
