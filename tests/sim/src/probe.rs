@@ -1,8 +1,12 @@
 //! After a run, when everything is at rest and whole again: requests that must be answered at once, at the first attempt. A node that was
 //! left in a state which it cannot leave, with too few blocks or with credit that never comes, shows here.
 
-use crate::event::Client;
+use millrace_control::leases::HEARING_WAIT_MAX;
+use millrace_core::cluster::LEASE_US;
+
+use crate::event::{Client, Host};
 use crate::gateway::End;
+use crate::plan::REPLICAS;
 use crate::world::World;
 
 /// Requests that are sent, one after the other.
@@ -13,6 +17,8 @@ const PROBE_MAX_US: u64 = 10_000_000;
 const NOTICE_MAX_US: u64 = 3_000_000;
 /// By then every replica has a new setting and a new heartbeat of each node, microseconds.
 const SPREAD_US: u64 = 1_000_000;
+/// Worlds that end with a lease expiry, in thousandths.
+const EXPIRY_CHANCE: u64 = 125;
 
 impl World {
     /// Sends the probes.
@@ -24,6 +30,24 @@ impl World {
         (self.plan.split_bias, self.plan.own_slo) = (1_000_000, 0); // a hand-over each time
         self.run_for(SPREAD_US);
         (0..PROBES).for_each(|_| self.probe_once());
+        if self.random.chance(EXPIRY_CHANCE) {
+            self.probe_lease_expiry();
+        }
+    }
+
+    /// Keeps a node down until its lease expires, then lets it join again. Random faults seldom outlast a lease under one leader.
+    fn probe_lease_expiry(&mut self) {
+        let host = self.random.between((REPLICAS as u64, self.hosts.len() as u64 - 1)) as Host;
+        let (node, epoch) = self.hosts[host].node().and_then(|node| node.machine.joined()).expect("at rest every node has joined");
+        self.hosts[host].process = None;
+        self.lose_links(host);
+        let expired_by = self.now.after(HEARING_WAIT_MAX.as_micros() as u64 + LEASE_US + NOTICE_MAX_US);
+        while self.hosts[0].replica().is_some_and(|replica| replica.cluster().current(node, epoch).is_some()) {
+            assert!(self.now < expired_by, "I6: node {node} is gone and its lease does not expire");
+            self.step();
+        }
+        self.start(host);
+        self.come_to_rest();
     }
 
     fn probe_once(&mut self) {
