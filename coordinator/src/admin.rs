@@ -7,6 +7,7 @@ mod cache;
 mod config;
 mod health;
 mod members;
+mod models;
 mod route;
 mod snapshot;
 mod tenants;
@@ -17,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use millrace_checkpoint::Checkpoint;
+use millrace_control::models::Offer;
 use millrace_core::cluster::{Answer, Command, NodeState, PolicyAnswer, PolicyCommand, PolicyError};
 use millrace_core::ids::{NodeId, ReplicaId, TokenId};
 use serde::Deserialize;
@@ -25,6 +27,7 @@ use serde_json::{Value, json};
 use self::health::Refusals;
 use crate::config::Config;
 use crate::dispatch::{DEFAULT_TENANT, Dispatcher, Explanation};
+use crate::models::Checkpoints;
 use crate::propose::{NoAnswer, Proposer};
 
 /// How long a member may take to say how it is.
@@ -52,7 +55,13 @@ enum Query {
     /// One replica about itself; asked by the others for `Status`.
     Member,
     CacheLookup(Text),
-    CacheStat,
+    CacheStat {
+        model: Option<String>,
+    },
+    /// Whether a node with this model may join here; asked by the other replicas.
+    AcceptsModel {
+        offer: Offer,
+    },
     RouteExplain(Text),
     RouteDecisions(route::Which),
     /// Cordon, drain or readmit a node.
@@ -86,6 +95,7 @@ struct Text {
     text: Option<String>,
     messages: Option<Value>,
     tenant: Option<String>,
+    model: Option<String>,
     max_new: Option<u32>,
 }
 
@@ -94,7 +104,7 @@ pub struct Admin {
     config: Config,
     proposer: Proposer,
     dispatcher: Dispatcher,
-    checkpoint: Arc<Checkpoint>,
+    checkpoints: Checkpoints,
     /// Where our gateway listens.
     http: String,
     saves: snapshot::Saves,
@@ -120,8 +130,20 @@ impl Admin {
     /// An admin interface over one replica; `http` is where its gateway listens.
     #[must_use]
     pub fn new(config: Config, proposer: Proposer, dispatcher: Dispatcher, checkpoint: Arc<Checkpoint>, http: String) -> Self {
+        let checkpoints = Arc::new([(dispatcher.model().name.clone(), checkpoint)].into());
+        Self::serving(config, proposer, dispatcher, checkpoints, http)
+    }
+
+    /// As [`Self::new`], with the files of each of the dispatcher's models.
+    pub(crate) fn serving(
+        config: Config,
+        proposer: Proposer,
+        dispatcher: Dispatcher,
+        checkpoints: Checkpoints,
+        http: String,
+    ) -> Self {
         let (saves, refusals) = (snapshot::Saves::default(), Refusals::default());
-        Self { config, proposer, dispatcher, checkpoint, http, saves, refusals }
+        Self { config, proposer, dispatcher, checkpoints, http, saves, refusals }
     }
 
     /// Answers a query.
@@ -142,7 +164,8 @@ impl Admin {
             Query::Members { op, passed_on } => self.members_op(&op, passed_on).await?,
             Query::Member => self.member(),
             Query::CacheLookup(text) => self.cache_lookup(&text)?,
-            Query::CacheStat => self.cache_stat(),
+            Query::CacheStat { model } => self.cache_stat(model.as_deref())?,
+            Query::AcceptsModel { offer } => json!(self.models().accepting(&offer).is_some()),
             Query::RouteExplain(text) => self.route_explain(&text)?,
             Query::RouteDecisions(which) => self.route_decisions(&which).await?,
             Query::SetState { node, state } => self.set_state(&node, &state).await?,
@@ -201,10 +224,10 @@ impl Admin {
         }
     }
 
-    fn tokens(&self, text: &Text) -> Result<Vec<TokenId>, String> {
+    fn tokens(checkpoint: &Checkpoint, text: &Text) -> Result<Vec<TokenId>, String> {
         let codec = || {
-            let absent = || self.checkpoint.text_absent().unwrap_or("the model has no tokenizer").to_owned();
-            self.checkpoint.text.as_ref().ok_or_else(absent)
+            let absent = || checkpoint.text_absent().unwrap_or("the model has no tokenizer").to_owned();
+            checkpoint.text.as_ref().ok_or_else(absent)
         };
         match text {
             Text { tokens: Some(tokens), text: None, messages: None, .. } => Ok(tokens.clone()),
@@ -222,13 +245,14 @@ impl Admin {
         if self.proposer.cluster.read().tenant(tenant).is_none() {
             return Err(format!("not found: tenant {tenant:?}"));
         }
-        Ok((tenant, self.tokens(text).map_err(|reason| format!("usage: {reason}"))?))
+        let checkpoint = &self.checkpoints[self.served(text.model.as_deref())?.name()];
+        Ok((tenant, Self::tokens(checkpoint, text).map_err(|reason| format!("usage: {reason}"))?))
     }
 
     fn explain(&self, text: &Text) -> Result<Explanation, String> {
         let (tenant, tokens) = self.prompt(text)?;
         let max_new = text.max_new.unwrap_or(EXPLAIN_MAX_NEW);
-        self.dispatcher.explain(tenant, &tokens, max_new).map_err(|e| e.to_string())
+        self.bound(text.model.as_deref())?.explain(tenant, &tokens, max_new).map_err(|e| e.to_string())
     }
 
     fn cache_lookup(&self, text: &Text) -> Result<Value, String> {

@@ -9,11 +9,14 @@ use millrace_net::args::{literal_replicas, parse_replica_host};
 use millrace_net::telemetry::LogFormat;
 
 use crate::config::Args;
+use crate::models::{self, ModelArgs};
 
 /// Flags beyond [`Args`]. Each is optional.
 #[derive(Parser, Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
+    #[command(flatten)]
+    pub(crate) models: ModelArgs,
     /// Probes, HTTPS and the shutdown delay.
     #[command(flatten)]
     pub server: ServerArgs,
@@ -55,6 +58,7 @@ impl Cli {
         Options::augment_args(command)
             .about(about)
             .long_about(None)
+            .mut_arg("model", models::optional_with_serve)
             .mut_arg("peers", |arg| arg.value_parser(parse_replica_host).value_name("ID=HOST:PORT"))
     }
 

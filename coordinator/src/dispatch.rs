@@ -15,8 +15,10 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use millrace_control::gateway::Gateway;
+use millrace_control::models::{Models, Served, Unbound};
 use millrace_control::{asked, routing, types};
 pub use millrace_control::{decisions, request};
+use millrace_core::identity::Fingerprint;
 use millrace_core::ids::{BlockHash, NodeId, ReplicaId, RequestId, TokenId};
 use millrace_core::message::{AttemptFailed, HandoverStats, ModelIdentity, TokenOut};
 use millrace_core::route::policy::Policy;
@@ -49,12 +51,13 @@ pub const CLIENT_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(
 pub struct Dispatcher(Arc<Inner>);
 
 /// What the dispatcher reads and keeps.
+#[derive(Clone)]
 struct Inner {
     gateway: Gateway,
     nodes: Arc<Nodes>,
     raft: watch::Receiver<RaftStatus>,
-    registry: Registry,
-    traffic: Traffic,
+    registry: Arc<Registry>,
+    traffic: Arc<Traffic>,
     lifecycle: Arc<Lifecycle>,
 }
 
@@ -95,10 +98,26 @@ impl Dispatcher {
         nodes: Arc<Nodes>,
         raft: watch::Receiver<RaftStatus>,
     ) -> Self {
+        Self::serving(me, Models::single(model), cluster, nodes, raft)
+    }
+
+    /// As [`Self::new`], for several models. Submit requests through [`Self::bind`].
+    pub(crate) fn serving(
+        me: ReplicaId,
+        models: Models,
+        cluster: SharedCluster,
+        nodes: Arc<Nodes>,
+        raft: watch::Receiver<RaftStatus>,
+    ) -> Self {
         let routing = Routing::new(Instant::now(), Decisions::with_clock(unix_ms));
-        let gateway = Gateway::new(me, model, cluster, nodes.table.clone(), routing);
-        let registry = Registry::new(gateway.registry.clone());
-        Self(Arc::new(Inner { gateway, nodes, raft, registry, traffic: Traffic::default(), lifecycle: Arc::default() }))
+        let gateway = Gateway::serving(me, models, cluster, nodes.table.clone(), routing);
+        let registry = Arc::new(Registry::new(gateway.registry.clone()));
+        Self(Arc::new(Inner { gateway, nodes, raft, registry, traffic: Arc::default(), lifecycle: Arc::default() }))
+    }
+
+    /// A clone whose requests run on one fingerprint of `served`; see [`Gateway::bind`].
+    pub(crate) fn bind(&self, served: &Arc<Served>, required: Option<Fingerprint>) -> Result<Self, Unbound> {
+        Ok(Self(Arc::new(Inner { gateway: self.0.gateway.bind(served, required)?, ..Inner::clone(&self.0) })))
     }
 
     /// Says how requests are placed, before the first.
@@ -149,7 +168,7 @@ impl Dispatcher {
     /// Which beginnings of prompts this gateway is asked for most, the most frequent first.
     #[must_use]
     pub fn asked(&self, most: usize) -> Vec<Asked> {
-        self.0.gateway.asked.ranked(most)
+        self.0.gateway.models.first().asked.ranked(most)
     }
 
     /// Tokens of prompt and answer that a request may have, by the cluster's settings.
@@ -181,15 +200,10 @@ impl Dispatcher {
         if raft.disk_full && raft.leader.is_some_and(|leader| leader != raft.id) {
             return Err("the disk of this replica's log is full".into());
         }
-        let cluster = self.0.gateway.cluster.read();
-        if cluster.tenant(DEFAULT_TENANT).is_none() {
+        if self.0.gateway.cluster.read().tenant(DEFAULT_TENANT).is_none() {
             return Err("the default tenant has no key yet".into());
         }
-        let now = Instant::now();
-        let usable = |n: &millrace_core::cluster::Node| {
-            n.state.usable() && self.0.nodes.seen(now, &n.name, n.epoch).is_some_and(|seen| seen.usable())
-        };
-        if cluster.nodes().any(usable) { Ok(()) } else { Err("no usable node".into()) }
+        if self.0.gateway.can_serve(Instant::now()) { Ok(()) } else { Err("no usable node".into()) }
     }
 
     /// What is served.

@@ -17,6 +17,7 @@ pub mod http;
 mod join;
 mod lifecycle;
 mod links;
+mod models;
 mod nodes;
 mod orders;
 mod pins;
@@ -39,7 +40,7 @@ use millrace_net::shutdown::Shutdown;
 pub struct App {
     /// The command line.
     pub config: config::Config,
-    /// What is served; its `name` is the public one.
+    /// The first served model; its `name` is the public one.
     pub model: ModelIdentity,
     /// Text to tokens and back (`text`; `text_absent()` says why there is none), context length (`config.max_positions`), end tokens.
     pub checkpoint: Arc<Checkpoint>,

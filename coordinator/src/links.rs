@@ -46,16 +46,15 @@ pub struct Links {
 }
 
 impl Links {
-    /// Our first words to a peer of `role`. Replicas compare models at once; a node's is compared when it joins, so that it gets a
-    /// reason that it can act on.
-    fn hello(&self, role: Role) -> Hello {
+    /// Our first words. They name no model: replicas may serve different ones, and a node's is compared when it joins.
+    fn hello(&self) -> Hello {
         Hello {
             cluster: self.config.args.cluster.clone(),
             name: self.config.args.name.clone(),
             instance: self.instance,
             node: NodeId(0),
             epoch: Epoch(self.config.me.0),
-            model: (role == Role::Coordinator).then(|| self.dispatcher.model().clone()),
+            model: None,
         }
     }
 
@@ -73,7 +72,7 @@ impl Links {
     }
 
     async fn greet(self: Arc<Self>, connection: Connection) {
-        let hello = self.hello(connection.peer.role);
+        let hello = self.hello();
         match Link::accept(connection, &hello).await {
             Ok((link, receiver)) => self.serve(link, receiver).await,
             Err(LinkError::Refusing { peer, reason }) => {
@@ -86,6 +85,14 @@ impl Links {
     }
 
     async fn serve(self: Arc<Self>, link: Link, receiver: LinkReceiver) {
+        if let (Role::Coordinator, Some(model)) = (link.peer().role, &link.hello().model)
+            && let Err(reason) = self.dispatcher.gateway().models.check_single_model_peer(model)
+        {
+            if self.admin.refused(&link.peer().name, &reason) {
+                warn!(peer = %link.peer(), reason, "a peer is refused");
+            }
+            return link.close(&reason);
+        }
         match link.peer().role {
             Role::Coordinator => self.serve_replica(link, receiver).await,
             Role::Prefill | Role::Decode => self.serve_node(link, receiver).await,

@@ -2,7 +2,6 @@
 
 use std::io::Write as _;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,9 +10,9 @@ use futures_util::future::OptionFuture;
 use millrace_api::key_file::KeyFile;
 use millrace_api::probes::HealthServer;
 use millrace_api::server::Server;
-use millrace_checkpoint::Checkpoint;
+use millrace_control::models::Models;
 use millrace_core::cluster::ReplicaInfo;
-use millrace_core::message::{ModelIdentity, Role};
+use millrace_core::message::Role;
 use millrace_net::endpoint::{Endpoint, EndpointConfig};
 use millrace_net::pki::Identity;
 use millrace_net::shutdown::Shutdown;
@@ -33,6 +32,7 @@ use crate::duties::Duties;
 use crate::http;
 use crate::join::JOINS_MAX;
 use crate::links::{ANSWERING_MAX, Links, RAFT_FRAMES_MAX, carry_raft};
+use crate::models::Checkpoints;
 use crate::nodes::Nodes;
 use crate::pins;
 use crate::propose::Proposer;
@@ -51,8 +51,8 @@ const HANDOVER_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// What is known before anything is shared.
 struct Opened {
-    checkpoint: Arc<Checkpoint>,
-    model: ModelIdentity,
+    checkpoints: Checkpoints,
+    models: Models,
     endpoint: Endpoint,
     listener: TcpListener,
     http: SocketAddr,
@@ -68,6 +68,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
     let keys = OptionFuture::from(config.options.api_key_file.as_deref().map(KeyFile::load)).await.transpose()?;
     let opened = open(&config).await?;
     let (http, quic) = (opened.http, opened.endpoint.local_addr()?);
+    let checkpoints = opened.checkpoints.clone();
     let Some(mut config) = auto_join::identify(config, &opened.endpoint, &shutdown).await? else { return Ok(()) };
     // Port 0 has become a real one.
     config.args.listen = quic;
@@ -75,12 +76,12 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
     let over = Shutdown::new();
     let (app, endpoint, listener) = start(config, opened, (Shutdown::new(), over.clone()))?;
     let port = http::Port { listener, server: server.clone(), keys };
-    let mut gateway = tokio::spawn(http::serve(app.clone(), port, &health));
+    let mut gateway = tokio::spawn(http::serve(app.clone(), checkpoints, port, &health));
     let name = &app.config.args.name;
     let ready = json!({"name": name, "http": http.to_string(), "quic": quic.to_string(), "health": health.address(), "pid": std::process::id()});
     // Whoever starts a replica without reading what it says gets one that serves all the same.
     let _ = writeln!(std::io::stdout(), "ready {ready}");
-    info!(name, %http, %quic, model = app.model.name, "serving");
+    info!(name, %http, %quic, model = app.dispatcher.gateway().models.names().join(","), "serving");
     let failure = tokio::select! {
         reason = shutdown.wait() => {
             info!(reason, running = app.dispatcher.running(), "stopping");
@@ -126,40 +127,23 @@ async fn open(config: &Config) -> Result<Opened> {
     let endpoint = Endpoint::bind(args.listen, identity, EndpointConfig::default()).context("--listen")?;
     let listener = TcpListener::bind(args.http).await.with_context(|| format!("--http {}", args.http))?;
     let http = listener.local_addr()?;
-    let (path, name, block_tokens) = (args.model.clone(), args.model_name.clone(), args.block_tokens);
-    let dtype = args.kv_dtype.unwrap_or(args.dtype.into());
-    let opening = tokio::task::spawn_blocking(move || open_model(&path, name, dtype, block_tokens));
-    let (checkpoint, model) = opening.await?.with_context(|| format!("--model {}", args.model.display()))?;
-    Ok(Opened { checkpoint, model, endpoint, listener, http })
-}
-
-fn open_model(
-    path: &Path,
-    name: Option<String>,
-    dtype: millrace_core::layout::KvDtype,
-    block_tokens: u16,
-) -> Result<(Arc<Checkpoint>, ModelIdentity)> {
-    let checkpoint = Checkpoint::open(path)?;
-    let name = name.unwrap_or_else(|| checkpoint.default_name());
-    let model = checkpoint.identity(&name, dtype, block_tokens);
-    if let Some(reason) = checkpoint.text_absent() {
-        warn!(reason, "only token-id prompts are served");
-    }
-    Ok((Arc::new(checkpoint), model))
+    let (wanted, args) = (config.options.models.clone(), args.clone());
+    let (models, checkpoints) = tokio::task::spawn_blocking(move || wanted.open(&args)).await??;
+    Ok(Opened { checkpoints, models, endpoint, listener, http })
 }
 
 /// Starts the log and every task.
 fn start(config: Config, opened: Opened, (shutdown, over): (Shutdown, Shutdown)) -> Result<(Arc<App>, Endpoint, TcpListener)> {
-    let Opened { checkpoint, model, endpoint, listener, http } = opened;
+    let Opened { checkpoints, models, endpoint, listener, http } = opened;
     let http = if config.options.server.tls_cert.is_some() { format!("https://{http}") } else { http.to_string() };
     let (cluster, nodes, replicas) = (SharedCluster::default(), Arc::new(Nodes::default()), Arc::new(Replicas::default()));
     let (raft, frames) = start_raft(&config, cluster.clone())?;
     let roster = Arc::new(Roster::new(config.clone(), raft.clone(), cluster.clone()));
     let me = config.me;
     let proposer = Proposer { me, raft: raft.clone(), replicas, nodes: nodes.clone(), cluster: cluster.clone(), roster };
-    let dispatcher = Dispatcher::new(config.me, model.clone(), cluster.clone(), nodes.clone(), raft.watch_status());
+    let dispatcher = Dispatcher::serving(config.me, models, cluster.clone(), nodes.clone(), raft.watch_status());
     dispatcher.place_by(config.args.route);
-    let admin = Admin::new(config.clone(), proposer.clone(), dispatcher.clone(), checkpoint.clone(), http.to_string());
+    let admin = Admin::serving(config.clone(), proposer.clone(), dispatcher.clone(), checkpoints.clone(), http.to_string());
     let (reports, inbox) = mpsc::channel(REPORTS_MAX);
     dispatcher.lifecycle().catch_up(raft.clone(), config.options.auto_join);
     let instance = rand::random();
@@ -186,6 +170,7 @@ fn start(config: Config, opened: Opened, (shutdown, over): (Shutdown, Shutdown))
         tokio::spawn(auto_join::become_voter(config.clone(), proposer.clone(), shutdown.clone()));
     }
     tokio::spawn(links.accept(endpoint.clone()));
+    let (model, checkpoint) = (dispatcher.model().clone(), checkpoints[&dispatcher.model().name].clone());
     let app = App { config, model, checkpoint, dispatcher, cluster, nodes, raft, shutdown };
     Ok((Arc::new(app), endpoint, listener))
 }

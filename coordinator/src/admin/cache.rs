@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use millrace_control::models::Served;
 use millrace_core::cluster::{PolicyAnswer, PolicyCommand};
 use millrace_core::ids::{BlockHash, Epoch, NodeId};
 use millrace_core::message::{CacheResult, CacheTask, Evict, EvictCount, Verified};
@@ -38,7 +39,9 @@ pub(super) enum CacheQuery {
     Unpin {
         pin: u64,
     },
-    Pins,
+    Pins {
+        model: Option<String>,
+    },
     Evict {
         #[serde(flatten)]
         text: Text,
@@ -49,9 +52,11 @@ pub(super) enum CacheQuery {
         dry_run: bool,
     },
     Verify {
+        model: Option<String>,
         node: Option<String>,
     },
     TopPrefixes {
+        model: Option<String>,
         limit: Option<usize>,
         /// Only what this replica was asked for.
         #[serde(default)]
@@ -70,20 +75,21 @@ impl Admin {
                 self.change(PolicyCommand::Unpin { pin }).await?;
                 Ok(json!({"pin": pin, "pinned": false}))
             }
-            CacheQuery::Pins => Ok(self.pins()),
+            CacheQuery::Pins { model } => self.pins(model.as_deref()),
             CacheQuery::Evict { text, all, node, dry_run } => {
                 let what = self.evicted(&text, all)?;
-                let (nodes, dropped) = self.evict_on(node.as_deref(), CacheTask::Evict { what, dry_run }).await?;
+                let (nodes, dropped) =
+                    self.evict_on(node.as_deref(), text.model.as_deref(), CacheTask::Evict { what, dry_run }).await?;
                 Ok(json!({"dry_run": dry_run, "dropped": dropped, "nodes": nodes}))
             }
-            CacheQuery::Verify { node } => self.verify(node.as_deref()).await,
-            CacheQuery::TopPrefixes { limit, own } => Ok(self.top_prefixes(limit.unwrap_or(20), own).await),
+            CacheQuery::Verify { node, model } => self.verify(node.as_deref(), model.as_deref()).await,
+            CacheQuery::TopPrefixes { model, limit, own } => self.top_prefixes(model.as_deref(), limit.unwrap_or(20), own).await,
         }
     }
 
     fn names(&self, text: &Text) -> Result<Vec<BlockHash>, String> {
         let (tenant, tokens) = self.prompt(text)?;
-        self.dispatcher.block_names(tenant, &tokens).map_err(|e| e.to_string())
+        self.bound(text.model.as_deref())?.block_names(tenant, &tokens).map_err(|e| e.to_string())
     }
 
     async fn pin(&self, text: &Text, label: Option<String>, ttl_s: Option<u64>) -> Result<Value, String> {
@@ -99,7 +105,8 @@ impl Admin {
         }
     }
 
-    fn pins(&self) -> Value {
+    fn pins(&self, model: Option<&str>) -> Result<Value, String> {
+        self.check_filter(model)?;
         let cluster = self.proposer.cluster.read();
         let now_us = cluster.now_us();
         let pins: Vec<_> = cluster.policy().pins().map(|(id, pin)| (id, pin.clone())).collect();
@@ -108,10 +115,18 @@ impl Admin {
             let ends_in_s = pin.until_us.map(|until| until.saturating_sub(now_us).div_ceil(1_000_000));
             json!({
                 "pin": id, "tenant": pin.tenant, "label": pin.label, "blocks": pin.names.len(), "ends_in_s": ends_in_s,
-                "nodes": self.held(&pin.names),
+                "model": self.model_holding(&pin.names), "nodes": self.held(&pin.names),
             })
         });
-        json!({"pins": pins.collect::<Vec<_>>()})
+        let pins = pins.filter(|pin| model.is_none_or(|model| pin["model"].is_null() || pin["model"] == model));
+        Ok(json!({"pins": pins.collect::<Vec<_>>()}))
+    }
+
+    /// The log keeps only a pin's block hashes, so its model is known while a node holds the first block.
+    fn model_holding(&self, names: &[BlockHash]) -> Option<String> {
+        let cluster = self.proposer.cluster.read();
+        let (node, _) = cluster.holders().prefix_lengths(names.get(..1)?).into_iter().find(|(_, blocks)| *blocks > 0)?;
+        Some(self.model_of(cluster.node(node)?).to_owned())
     }
 
     /// Which nodes hold how many of these leading blocks, by the index.
@@ -135,13 +150,17 @@ impl Admin {
     }
 
     /// The live nodes, or the one that is named.
-    fn targets(&self, only: Option<&str>) -> Result<Vec<Target>, String> {
+    fn targets(&self, only: Option<&str>, model: Option<&str>) -> Result<Vec<Target>, String> {
+        self.check_filter(model)?;
         let cluster = self.proposer.cluster.read();
         let wanted = |name: &str| only.is_none_or(|only| only == name);
-        let alive = cluster.nodes().filter(|n| n.state.alive() && wanted(&n.name));
+        let alive = cluster.nodes().filter(|n| n.state.alive() && wanted(&n.name) && self.is_of(n, model));
         let targets: Vec<Target> = alive.map(|n| (n.name.clone(), (n.node, n.epoch))).collect();
         match only.filter(|_| targets.is_empty()) {
-            Some(name) => Err(format!("not found: no live node {name:?}")),
+            Some(name) => {
+                let of = model.map_or_else(String::new, |model| format!(" of model {model:?}"));
+                Err(format!("not found: no live node {name:?}{of}"))
+            }
             None => Ok(targets),
         }
     }
@@ -152,8 +171,13 @@ impl Admin {
     }
 
     /// Has blocks dropped; what each node says, and how many went in all.
-    pub(super) async fn evict_on(&self, only: Option<&str>, task: CacheTask) -> Result<(Vec<Value>, u64), String> {
-        let orders = self.targets(only)?.into_iter().map(|(name, who)| {
+    pub(super) async fn evict_on(
+        &self,
+        only: Option<&str>,
+        model: Option<&str>,
+        task: CacheTask,
+    ) -> Result<(Vec<Value>, u64), String> {
+        let orders = self.targets(only, model)?.into_iter().map(|(name, who)| {
             let task = task.clone();
             async move { (name, self.order(who, task, EVICT_WAIT_MAX).await) }
         });
@@ -170,8 +194,8 @@ impl Admin {
         Ok((nodes, dropped))
     }
 
-    async fn verify(&self, only: Option<&str>) -> Result<Value, String> {
-        let looks = self.targets(only)?.into_iter().map(|(name, who)| async move { (self.verify_one(who).await, name) });
+    async fn verify(&self, only: Option<&str>, model: Option<&str>) -> Result<Value, String> {
+        let looks = self.targets(only, model)?.into_iter().map(|(name, who)| async move { (self.verify_one(who).await, name) });
         let mut clean = true;
         let said = join_all(looks).await.into_iter().map(|(result, name)| {
             let mut said = result.unwrap_or_else(|error| json!({"error": error.to_string(), "clean": false}));
@@ -212,31 +236,33 @@ impl Admin {
         "moving"
     }
 
-    async fn top_prefixes(&self, limit: usize, own: bool) -> Value {
-        let mut all = vec![self.asked_here()];
+    async fn top_prefixes(&self, model: Option<&str>, limit: usize, own: bool) -> Result<Value, String> {
+        let models = self.models().iter().filter(|served| model.is_none_or(|model| served.name() == model));
+        let mut all = vec![models.flat_map(|served| self.asked_here(served)).collect()];
         if !own {
-            let query = json!({"q": "cache", "op": "top_prefixes", "own": true, "limit": PREFIXES_MAX});
+            self.check_filter(model)?;
+            let query = json!({"q": "cache", "op": "top_prefixes", "own": true, "limit": PREFIXES_MAX, "model": model});
             for answer in self.ask_others(query).await.into_iter().filter_map(|(_, answer)| answer) {
                 all.push(answer["prefixes"].as_array().cloned().unwrap_or_default());
             }
         }
         let (gateways, mut prefixes) = (all.len(), sum(all));
         prefixes.truncate(limit.min(PREFIXES_MAX));
-        json!({"gateways": gateways, "prefixes": prefixes})
+        Ok(json!({"gateways": gateways, "prefixes": prefixes}))
     }
 
-    fn asked_here(&self) -> Vec<Value> {
-        let block_tokens = u64::from(self.dispatcher.model().layout.block_tokens);
+    fn asked_here(&self, served: &Served) -> Vec<Value> {
+        let block_tokens = u64::from(served.declared.layout.block_tokens);
         let cluster = self.proposer.cluster.read();
         let prefix = |asked: crate::dispatch::Asked| {
             let holders = cluster.holders().prefix_lengths(&[asked.name]).into_iter().filter(|(_, blocks)| *blocks > 0);
             let holders: Vec<String> = holders.filter_map(|(node, _)| cluster.node(node).map(|n| n.name.clone())).collect();
             json!({
-                "prefix": asked.name.to_string(), "tenant": asked.tenant, "blocks": asked.blocks,
+                "prefix": asked.name.to_string(), "model": served.name(), "tenant": asked.tenant, "blocks": asked.blocks,
                 "tokens": u64::from(asked.blocks) * block_tokens, "count": asked.count, "error": asked.error, "holders": holders,
             })
         };
-        self.dispatcher.asked(PREFIXES_MAX).into_iter().map(prefix).collect()
+        served.asked.ranked(PREFIXES_MAX).into_iter().map(prefix).collect()
     }
 }
 

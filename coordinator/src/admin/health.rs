@@ -67,11 +67,13 @@ impl Admin {
     pub(super) fn health(&self) -> Value {
         let raft = self.proposer.raft.status();
         let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let models = self.models_view();
         json!({
             "version": env!("CARGO_PKG_VERSION"),
             "protocol": negotiate::version_max().ok().map(negotiate::alpn),
             "wall_ms": wall.as_millis() as u64,
-            "model": model(self.dispatcher.model()),
+            "model": {"name": models[0]["name"], "fingerprint": models[0]["fingerprint"].as_str().unwrap_or_default()},
+            "models": models,
             "snapshot_index": raft.snapshot_index,
             "frames_refused": raft.frames_refused,
             "sends_dropped": raft.sends_dropped,

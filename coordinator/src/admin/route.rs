@@ -23,6 +23,8 @@ pub(super) struct Which {
     limit: Option<usize>,
     /// Only of this request, 32 hexadecimal digits, with or without what the API puts before them.
     request: Option<String>,
+    /// Only for this model.
+    model: Option<String>,
     /// Only of the gateway that is asked, not of all.
     #[serde(default)]
     here: bool,
@@ -46,8 +48,10 @@ impl Admin {
         let limit = which.limit.unwrap_or(DECISIONS_LISTED).min(DECISIONS_LISTED_MAX);
         let (mut decisions, mut missing) = (self.own_decisions(which, limit)?, Vec::new());
         if !which.here {
-            let query =
-                json!({"q": "route_decisions", "here": true, "since": which.since, "limit": limit, "request": which.request});
+            self.check_filter(which.model.as_deref())?;
+            let query = json!({
+                "q": "route_decisions", "here": true, "since": which.since, "limit": limit, "request": which.request, "model": which.model,
+            });
             for (id, answer) in self.ask_others(query).await {
                 match answer.as_ref().and_then(|answer| answer["decisions"].as_array()) {
                     Some(theirs) => decisions.extend_from_slice(theirs),
@@ -63,10 +67,10 @@ impl Admin {
 
     fn own_decisions(&self, which: &Which, limit: usize) -> Result<Vec<Value>, String> {
         let request = which.request.as_deref().map(request_id).transpose()?;
-        let records = self.dispatcher.decisions().list(which.since.unwrap_or(0), limit, request);
+        let records = self.dispatcher.decisions().list_of(which.model.as_deref(), which.since.unwrap_or(0), limit, request);
         let cluster = self.proposer.cluster.read();
         let name = |node: NodeId| cluster.node(node).map_or_else(|| node.to_string(), |n| n.name.clone());
-        Ok(records.iter().map(|record| self.recorded(record, &name)).collect())
+        Ok(records.iter().map(|(model, record)| with(self.recorded(record, &name), json!({"model": model}))).collect())
     }
 
     fn recorded(&self, record: &Record, name: &impl Fn(NodeId) -> String) -> Value {

@@ -93,7 +93,7 @@ impl Admin {
         let owner = self.known_tenant(&name)?.key.owner();
         self.change(PolicyCommand::DeleteTenant { name: name.clone() }).await?;
         let task = CacheTask::Evict { what: Evict::Owner(owner), dry_run: false };
-        let (nodes, dropped) = self.evict_on(None, task).await?;
+        let (nodes, dropped) = self.evict_on(None, None, task).await?;
         Ok(json!({"name": name, "deleted": true, "dropped": dropped, "nodes": nodes}))
     }
 

@@ -95,6 +95,7 @@ impl Admin {
         json!({
             "cluster": self.config.args.cluster,
             "model": self.dispatcher.model().name,
+            "models": self.models_view(),
             "cluster_version": self.proposer.cluster.read().version().number(),
             "answered_by": self.config.args.name,
             "leader": leader.map(|leader| leader["name"].clone()),
@@ -130,6 +131,7 @@ impl Admin {
             "pid": node.pid,
             "address": node.address,
             "model": health::model(&node.model),
+            "serves": self.model_of(node),
             "blocks": {
                 "total": total,
                 "free": known.then_some(load.free_blocks),
@@ -148,20 +150,25 @@ impl Admin {
     }
 
     /// What the index holds.
-    pub(super) fn cache_stat(&self) -> Value {
+    pub(super) fn cache_stat(&self, model: Option<&str>) -> Result<Value, String> {
+        self.check_filter(model)?;
         let cluster = self.proposer.cluster.read();
         let holders = cluster.holders();
         let per_node: Vec<Value> = cluster
             .nodes()
+            .filter(|node| self.is_of(node, model))
             .filter_map(|node| holders.tally(node.node).map(|tally| (node, tally)))
             .map(|(node, tally)| {
                 let digest = format!("{:032x}", tally.digest);
-                json!({"name": node.name, "blocks": tally.blocks, "seq": tally.seq, "digest": digest, "refused": tally.refused})
+                json!({
+                    "name": node.name, "model": self.model_of(node), "blocks": tally.blocks, "seq": tally.seq, "digest": digest,
+                    "refused": tally.refused,
+                })
             })
             .collect();
         let (drift, audit) = (holders.drift(), cluster.audit());
         let differing: Vec<Value> = audit.differing().map(|(id, entry)| json!({"replica": id.0, "entry": entry})).collect();
-        json!({
+        Ok(json!({
             "blocks": holders.blocks(),
             "holders": holders.locations(),
             "holders_max": BLOCKS_MAX,
@@ -169,6 +176,6 @@ impl Admin {
             "drift": {"found": drift.found, "repaired": drift.repaired},
             "replicas": {"agreed": audit.agreed(), "differing": differing},
             "nodes": per_node,
-        })
+        }))
     }
 }

@@ -11,8 +11,7 @@ use super::error::ApiError;
 use super::front::{Given, Order, Resume};
 use super::request::Wanted;
 use super::respond::{Choices, Count, Envelope, add};
-use crate::App;
-use crate::dispatch::{Delivered, Prompt, Usage};
+use crate::dispatch::{Delivered, Dispatcher, Prompt, Usage};
 
 /// A request that is about to run.
 pub(super) struct Begin {
@@ -80,7 +79,7 @@ impl Begin {
     }
 
     /// Submits what is not over yet.
-    pub(super) fn start(self, app: &App, context: Context) -> Result<(Envelope, Choices), ApiError> {
+    pub(super) fn start(self, dispatcher: &Dispatcher, context: Context) -> Result<(Envelope, Choices), ApiError> {
         let Wanted { prompts, sampling, seeded, cache_salt, shape } = self.wanted;
         let Context { tenant, ttft_max, trace, mut count } = context;
         // The first token of what is resumed came long ago.
@@ -102,14 +101,14 @@ impl Begin {
                 }
                 let prompt = Prompt { tokens, sampling, tenant, cache_salt, ttft_max, answer, trace };
                 let delivered = Delivered { tokens: given.tokens, cached_tokens: given.cached_tokens };
-                let submitted = app.dispatcher.resume(prompt, delivered)?;
+                let submitted = dispatcher.resume(prompt, delivered)?;
                 first.get_or_insert(submitted.id().0);
                 running = Some(submitted);
             }
             choices.open.push((index, Choice { running, transcript }));
         }
         count.permit.spend();
-        let model = &app.model.name;
+        let model = &dispatcher.model().name;
         let envelope = match &self.order {
             Some(order) => Envelope::carried(order, model, shape, count),
             None => Envelope::new(first.unwrap_or_default(), model, shape, count),

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use millrace_core::cluster::{Cluster, Node};
-use millrace_core::message::Load;
+use millrace_core::message::{self, Load};
 use opentelemetry::KeyValue;
 use opentelemetry::metrics::{AsyncInstrument, Counter, Histogram, Meter, MeterProvider};
 use opentelemetry_sdk::metrics::SdkMeterProvider;
@@ -58,6 +58,11 @@ const ROUTE_FOUND: Metric = ("millrace.route.found_blocks", "Cached blocks that 
 const TENANT_REQUESTS: Metric = ("millrace.tenant.requests", "Requests of a tenant that ended: ok, or with an error's code");
 const TENANT_TOKENS: Metric = ("millrace.tenant.tokens", "Tokens of a tenant: input, cached, output");
 
+const MODEL_REQUESTS: Metric = ("millrace.model.requests", "Requests for a model that ended: ok, or with an error's code");
+const MODEL_TOKENS: Metric = ("millrace.model.tokens", "Tokens of a model: input, cached, output");
+const MODEL_FIRST_TOKEN: Metric = ("millrace.model.time_to_first_token", "From arrival to the first token, by model");
+const MODEL_NODES: Metric = ("millrace.model.usable_nodes", "Nodes that can take a new request for a model");
+
 /// Tenants that have a label of their own: the first that ask; the rest are [`OTHER_TENANTS`].
 pub const TENANT_LABELS_MAX: usize = 64;
 /// The label of the rest. Tenant names cannot contain parentheses.
@@ -79,6 +84,9 @@ pub struct Metrics {
     kv_moved: Counter<u64>,
     tenant_requests: Counter<u64>,
     tenant_tokens: Counter<u64>,
+    model_requests: Counter<u64>,
+    model_tokens: Counter<u64>,
+    model_first_token: Histogram<f64>,
     tenants: Mutex<BTreeSet<Arc<str>>>,
     /// Counts the same for operators; it outlives the meter.
     app: Weak<App>,
@@ -112,6 +120,9 @@ impl Metrics {
             kv_moved: meter.u64_counter(KV_MOVED.0).with_description(KV_MOVED.1).with_unit("By").build(),
             tenant_requests: count(TENANT_REQUESTS),
             tenant_tokens: count(TENANT_TOKENS),
+            model_requests: count(MODEL_REQUESTS),
+            model_tokens: count(MODEL_TOKENS),
+            model_first_token: seconds(MODEL_FIRST_TOKEN),
             tenants: Mutex::default(),
             app: Arc::downgrade(app),
             registry,
@@ -126,8 +137,9 @@ impl Metrics {
     }
 
     /// Where to count the requests of a tenant.
-    pub fn of_tenant(self: &Arc<Self>, tenant: &str) -> TenantMeter {
-        TenantMeter { metrics: self.clone(), tenant: label(&mut self.tenants.lock(), tenant) }
+    pub fn of_tenant(self: &Arc<Self>, tenant: &str, model: &str) -> TenantMeter {
+        let model = KeyValue::new("model", Arc::<str>::from(model));
+        TenantMeter { metrics: self.clone(), model, tenant: label(&mut self.tenants.lock(), tenant) }
     }
 
     fn traffic(&self, count: impl FnOnce(&Traffic)) {
@@ -171,6 +183,7 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(DRIFT_FOUND, |app| one(app.cluster.read().holders().drift().found));
     counter(DRIFT_REPAIRED, |app| one(app.cluster.read().holders().drift().repaired));
     gauge(REPLICAS_DIFFERING, |app| one(app.cluster.read().audit().differing().count() as u64));
+    gauge(MODEL_NODES, model_nodes);
     gauge(NODE_QUEUED, |app| of_nodes(app, |load| load.queued_tokens));
     gauge(NODE_WAITING, |app| of_nodes(app, |load| load.waiting.into()));
     gauge(NODE_RUNNING, |app| of_nodes(app, |load| load.running.into()));
@@ -190,6 +203,18 @@ fn one(value: u64) -> Values {
 /// What each node says of itself.
 fn of_nodes(app: &App, read: fn(&Load) -> u64) -> Values {
     loads(app).into_iter().map(|(name, load)| (read(&load), vec![KeyValue::new("node", name)])).collect()
+}
+
+fn model_nodes(app: &App) -> Values {
+    let gateway = app.dispatcher.gateway();
+    let values = gateway.models.iter().flat_map(|served| {
+        let nodes = gateway.usable_nodes(Instant::now(), served);
+        [message::Role::Prefill, message::Role::Decode].map(|role| {
+            let labels = vec![KeyValue::new("model", served.name().to_owned()), KeyValue::new("kind", role.as_str())];
+            (nodes.iter().filter(|node| node.role == role).count() as u64, labels)
+        })
+    });
+    values.collect()
 }
 
 fn blocks(app: &App) -> Values {
@@ -227,6 +252,7 @@ fn loads(app: &App) -> Vec<(String, Load)> {
 
 #[derive(Clone)]
 pub struct TenantMeter {
+    model: KeyValue,
     metrics: Arc<Metrics>,
     tenant: Arc<str>,
 }
@@ -236,6 +262,7 @@ impl TenantMeter {
     pub fn refused(&self, code: &'static str) {
         let tenant = KeyValue::new("tenant", self.tenant.clone());
         self.metrics.tenant_requests.add(1, &[KeyValue::new("outcome", code), tenant]);
+        self.metrics.model_requests.add(1, &[KeyValue::new("outcome", code), self.model.clone()]);
     }
 }
 
@@ -254,6 +281,7 @@ fn label(labels: &mut BTreeSet<Arc<str>>, tenant: &str) -> Arc<str> {
 
 /// Measures one choice. A choice that is dropped before its end counts as cancelled, with the tokens that it took.
 pub struct Watch {
+    model: KeyValue,
     metrics: Arc<Metrics>,
     tenant: Arc<str>,
     started: Instant,
@@ -264,8 +292,8 @@ pub struct Watch {
 
 impl Watch {
     pub fn start(meter: &TenantMeter) -> Self {
-        let TenantMeter { metrics, tenant } = meter.clone();
-        Self { metrics, tenant, started: Instant::now(), last_token: None, so_far: Usage::default(), over: false }
+        let TenantMeter { model, metrics, tenant } = meter.clone();
+        Self { model, metrics, tenant, started: Instant::now(), last_token: None, so_far: Usage::default(), over: false }
     }
 
     /// A token came; `so_far` is what the choice has taken with it.
@@ -278,6 +306,7 @@ impl Watch {
             None if so_far.completion_tokens > 1 => {}
             None => {
                 self.metrics.traffic(|traffic| traffic.first_token(now - self.started));
+                self.metrics.model_first_token.record((now - self.started).as_secs_f64(), std::slice::from_ref(&self.model));
                 self.metrics.first_token.record((now - self.started).as_secs_f64(), &[]);
             }
             Some(last) => self.metrics.next_token.record((now - last).as_secs_f64(), &[]),
@@ -312,6 +341,7 @@ impl Watch {
         {
             let (tokens, kind) = (u64::from(tokens), KeyValue::new("gen_ai.token.type", kind));
             self.metrics.tenant_tokens.add(tokens, &[kind.clone(), self.tenant()]);
+            self.metrics.model_tokens.add(tokens, &[kind.clone(), self.model.clone()]);
             self.metrics.tokens.add(tokens, &[kind]);
         }
     }
@@ -321,6 +351,7 @@ impl Watch {
         self.metrics.duration.record(self.started.elapsed().as_secs_f64(), &[]);
         let outcome = KeyValue::new("outcome", outcome);
         self.metrics.tenant_requests.add(1, &[outcome.clone(), self.tenant()]);
+        self.metrics.model_requests.add(1, &[outcome.clone(), self.model.clone()]);
         self.metrics.requests.add(1, &[outcome]);
     }
 

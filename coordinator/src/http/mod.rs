@@ -10,22 +10,25 @@ mod begin;
 mod clock;
 mod limits;
 mod metrics;
+mod models;
 mod respond;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::Body;
-use axum::extract::{Path, Request, State};
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use data_encoding::HEXLOWER;
 use millrace_api::key_file::KeyFile;
 use millrace_api::probes::{HealthServer, Probe, STALE_HEADER, metrics_response, ready_response};
 use millrace_api::server::Server;
 pub use millrace_api::{auth, front, request, stop};
 use millrace_api::{body, error, listen};
+use millrace_control::models::Served;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -36,13 +39,14 @@ use self::auth::{Caller, authenticate_with};
 use self::begin::{Begin, Context};
 use self::clock::Clock;
 use self::error::ApiError;
-use self::front::Order;
+use self::front::{FINGERPRINT_HEADER, Order};
 use self::limits::Limiter;
 use self::metrics::Metrics;
 use self::request::{ChatBody, CompletionBody, Rules, Wanted};
 use self::respond::Count;
 use crate::App;
 use crate::dispatch::REQUEST_BUDGET;
+use crate::models::Checkpoints;
 
 /// A client's own objective for the time to the first token, milliseconds: 429 when it is predicted to be missed.
 pub const TTFT_HEADER: &str = "x-millrace-ttft-ms";
@@ -55,6 +59,7 @@ const SMALL_BODY_BYTES_MAX: usize = 64 << 10;
 #[derive(Clone)]
 struct Gateway {
     app: Arc<App>,
+    checkpoints: Checkpoints,
     metrics: Arc<Metrics>,
     limiter: Arc<Limiter>,
     parsing: Parsing,
@@ -88,10 +93,16 @@ impl Parsing {
 }
 
 /// Serves until `app.shutdown` begins, then ends the open connections.
-pub(crate) fn serve(app: Arc<App>, port: Port, health: &HealthServer) -> impl Future<Output = ()> + use<> {
+pub(crate) fn serve(
+    app: Arc<App>,
+    checkpoints: Checkpoints,
+    port: Port,
+    health: &HealthServer,
+) -> impl Future<Output = ()> + use<> {
     let (shutdown, metrics) = (app.shutdown.clone(), Metrics::new(&app));
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let gateway = Gateway { app, metrics, limiter: Arc::default(), parsing: Parsing::new(processors), keys: port.keys };
+    let gateway =
+        Gateway { app, checkpoints, metrics, limiter: Arc::default(), parsing: Parsing::new(processors), keys: port.keys };
     health.attach(Arc::new(gateway.clone()));
     listen::serve_as(port.server, port.listener, router(gateway), async move { drop(shutdown.wait().await) })
 }
@@ -100,8 +111,8 @@ fn router(gateway: Gateway) -> Router {
     Router::new()
         .route("/v1/completions", post(completions))
         .route("/v1/chat/completions", post(chat))
-        .route("/v1/models", get(models))
-        .route("/v1/models/{*id}", get(model))
+        .route("/v1/models", get(models::list))
+        .route("/v1/models/{*id}", get(models::get))
         .route("/livez", get(|| async { "ok" }))
         .route("/health", get(ready))
         .route("/readyz", get(ready))
@@ -117,12 +128,12 @@ fn router(gateway: Gateway) -> Router {
 }
 
 async fn completions(State(gateway): State<Gateway>, headers: HeaderMap, body: Body) -> Response {
-    let answered = gateway.answer(&headers, body, |rules, body: CompletionBody| body.check(rules)).await;
+    let answered = gateway.answer(&headers, body, CompletionBody::model, |rules, body: CompletionBody| body.check(rules)).await;
     gateway.count(answered)
 }
 
 async fn chat(State(gateway): State<Gateway>, headers: HeaderMap, body: Body) -> Response {
-    let answered = gateway.answer(&headers, body, |rules, body: ChatBody| body.check(rules)).await;
+    let answered = gateway.answer(&headers, body, ChatBody::model, |rules, body: ChatBody| body.check(rules)).await;
     gateway.count(answered)
 }
 
@@ -145,45 +156,61 @@ impl Gateway {
         &self,
         headers: &HeaderMap,
         body: Body,
+        model: fn(&T) -> Option<&str>,
         check: impl FnOnce(&Rules, T) -> Result<Wanted, ApiError> + Send + 'static,
     ) -> Result<Response, ApiError> {
         let mut clock = Clock::start();
         let (caller, order) = (self.caller(headers)?, Order::of(headers)?);
         let mut bytes = body::read(headers, body, order.map_or(0, |order| order.resume_bytes)).await?;
         clock.read();
-        let app = self.app.clone();
+        let (gateway, required) = (self.clone(), models::required_fingerprint(headers)?);
         // Parsing and tokenizing megabytes takes tens of milliseconds: not on a thread that carries everybody's tokens.
         let answer_max = caller.limits.answer_tokens_max;
         let turns = self.parsing.turns(bytes.len());
         let parse = move || {
             let resume = begin::resume(order, &mut bytes)?;
-            let tokens_max = app.dispatcher.tokens_max();
-            let rules = Rules { checkpoint: &app.checkpoint, model: &app.model.name, answer_max, tokens_max };
-            let wanted = check(&rules, from_json(&bytes)?)?;
-            Begin::new(&app.checkpoint, wanted, order, resume)
+            let (body, dispatcher) = (from_json(&bytes)?, &gateway.app.dispatcher);
+            // `check` reports a missing name.
+            let served = model(&body).map_or(Ok(gateway.models().first()), |name| gateway.served(name))?;
+            if required.is_some() {
+                // Another model's vocabulary and context length must not fail a stream that the next gateway can resume.
+                dispatcher.bind(served, required)?;
+            }
+            let checkpoint = &gateway.checkpoints[served.name()];
+            let rules = Rules { checkpoint, model: served.name(), answer_max, tokens_max: dispatcher.tokens_max() };
+            Begin::new(checkpoint, check(&rules, body)?, order, resume).map(|begin| (served.clone(), begin))
         };
-        let begin = in_turn(turns, parse).await??;
+        let (served, begin) = in_turn(turns, parse).await??;
         clock.parsed();
-        let submitted = self.submit(&caller, begin, headers, clock).await;
-        submitted.inspect_err(|error| self.metrics.of_tenant(&caller.tenant).refused(error.code))
+        let submitted = self.submit(&caller, &served, begin, headers, clock).await;
+        submitted.inspect_err(|error| self.metrics.of_tenant(&caller.tenant, served.name()).refused(error.code))
     }
 
-    async fn submit(&self, caller: &Caller, begin: Begin, headers: &HeaderMap, clock: Clock) -> Result<Response, ApiError> {
+    async fn submit(
+        &self,
+        caller: &Caller,
+        served: &Arc<Served>,
+        begin: Begin,
+        headers: &HeaderMap,
+        clock: Clock,
+    ) -> Result<Response, ApiError> {
         let (ttft_max, trace) = (ttft_max(headers)?, trace(headers));
+        let dispatcher = self.app.dispatcher.bind(served, models::required_fingerprint(headers)?)?;
+        let fingerprint = HEXLOWER.encode(&dispatcher.gateway().fingerprint().0);
         // What is resumed counts like anything else: a front's word is anybody's.
         let (requests, tokens) = begin.size(caller.limits.prompt_tokens_per_minute);
         let permit = self.limiter.admit(caller, requests, tokens)?;
         let tokens_left = permit.tokens;
-        let count = Count { meter: self.metrics.of_tenant(&caller.tenant), permit, clock };
+        let count = Count { meter: self.metrics.of_tenant(&caller.tenant, served.name()), permit, clock };
         let context = Context { tenant: &caller.tenant, ttft_max, trace, count };
-        let (envelope, choices) = begin.start(&self.app, context)?;
+        let (envelope, choices) = begin.start(&dispatcher, context)?;
         let id = envelope.id.clone();
         let answered = match envelope.shape.stream {
             true => respond::streamed(envelope, choices).await,
             false => respond::whole(envelope, choices).await,
         };
         // What has run is counted, also where it failed.
-        let mut response = ([(ID_HEADER, id)], answered).into_response();
+        let mut response = ([(ID_HEADER, id), (FINGERPRINT_HEADER, fingerprint)], answered).into_response();
         if let Some(left) = tokens_left {
             left.write(response.headers_mut());
         }
@@ -243,27 +270,6 @@ fn trace(headers: &HeaderMap) -> [u8; 25] {
         Some(bytes)
     };
     parse().unwrap_or_default()
-}
-
-async fn models(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
-    gateway.caller(&headers)?;
-    Ok(Json(json!({"object": "list", "data": [gateway.model_json()]})))
-}
-
-async fn model(State(gateway): State<Gateway>, headers: HeaderMap, Path(id): Path<String>) -> Result<Json<Value>, ApiError> {
-    gateway.caller(&headers)?;
-    let served = &gateway.app.model.name;
-    if id == *served { Ok(Json(gateway.model_json())) } else { Err(ApiError::no_model(&id, served)) }
-}
-
-impl Gateway {
-    fn model_json(&self) -> Value {
-        let app = &self.app;
-        json!({
-            "id": app.model.name, "object": "model", "created": 0, "owned_by": "millrace",
-            "max_model_len": app.checkpoint.config.max_positions,
-        })
-    }
 }
 
 async fn ready(State(gateway): State<Gateway>) -> Response {

@@ -33,6 +33,9 @@ impl Links {
         let outbox = outbox(&link);
         let nodes = &self.proposer.nodes;
         let id = nodes.attach(Instant::now(), &who.name, who.instance, outbox.clone());
+        if let Some(model) = &hello.model {
+            nodes.reported_config(&who.name, id, model.weights);
+        }
         let (number, epoch) = (hello.node, hello.epoch);
         if let Some(replicas) = self.proposer.roster.told() {
             outbox(Message::Replicas(replicas));
@@ -134,7 +137,7 @@ impl Links {
         let (who, id, outbox) = (served.who.clone(), served.id, served.outbox.clone());
         let admin = self.admin.clone();
         tokio::spawn(async move {
-            let answer = join::join(&proposer, &who, join, dispatcher.gateway()).await;
+            let answer = join::join(&proposer, &admin, &who, join, dispatcher.gateway()).await;
             match &answer {
                 Message::Joined { node, epoch } => {
                     proposer.nodes.joined(&who.name, id, (*node, *epoch));

@@ -95,7 +95,7 @@ impl Links {
 
     async fn dial(self: Arc<Self>, endpoint: Endpoint, target: Dialer, shutdown: Shutdown) {
         // Our words do not change: a closed channel keeps its last value.
-        let (_, hello) = watch::channel(self.hello(Role::Coordinator));
+        let (_, hello) = watch::channel(self.hello());
         let (up, mut links) = mpsc::channel(1);
         tokio::spawn(target.keep_connected(endpoint, hello, up, shutdown));
         while let Some((link, receiver)) = links.recv().await {

@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use millrace_checkpoint::TextError;
 use serde_json::{Value, json};
 
+use millrace_control::models::Unbound;
 use millrace_control::types::{FailureKind, SubmitError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,6 +87,16 @@ impl From<SubmitError> for ApiError {
             }
             SubmitError::TooLong { .. } => Self { code: "context_length_exceeded", ..Self::invalid(None, message) },
             SubmitError::Invalid(_) => Self::invalid(None, message),
+        }
+    }
+}
+
+impl From<Unbound> for ApiError {
+    fn from(error: Unbound) -> Self {
+        let unavailable = Self::failed(FailureKind::NoNodes, &error.to_string());
+        match error {
+            Unbound::NoNodes(_) => unavailable,
+            Unbound::Fingerprint(_) => Self { code: "model_changed", ..unavailable },
         }
     }
 }

@@ -18,6 +18,8 @@ use super::error::ApiError;
 pub const HEADER: HeaderName = HeaderName::from_static("x-millrace-front");
 /// See [`HEADER`].
 pub const NOTED: HeaderValue = HeaderValue::from_static("noted");
+/// In a response, the fingerprint of the model that produced it, in hexadecimal. In a request, the only fingerprint that may serve it.
+pub const FINGERPRINT_HEADER: &str = "x-millrace-fingerprint";
 /// Tokens of all choices that a front keeps of one answer; an answer that grows longer cannot be resumed.
 pub const KEPT_TOKENS_MAX: usize = 1 << 17;
 /// Bytes of what a front hands over, as JSON: [`KEPT_TOKENS_MAX`] numbers of ten digits, with room.

@@ -127,6 +127,12 @@ pub struct Wanted {
 }
 
 impl CompletionBody {
+    /// The model that is asked for.
+    #[must_use]
+    pub fn model(&self) -> Option<&str> {
+        self.common.model.as_deref()
+    }
+
     /// Checks everything.
     ///
     /// # Errors
@@ -144,6 +150,12 @@ impl CompletionBody {
 }
 
 impl ChatBody {
+    /// The model that is asked for.
+    #[must_use]
+    pub fn model(&self) -> Option<&str> {
+        self.common.model.as_deref()
+    }
+
     /// Checks everything.
     ///
     /// # Errors

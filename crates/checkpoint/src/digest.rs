@@ -7,6 +7,11 @@ use crate::{
 };
 
 impl ModelConfig {
+    /// As [`Self::digest`], but equal with and without the weight files, which have the last word on tied embeddings.
+    pub fn weightless_digest(&self) -> [u8; 32] {
+        Self { tie_word_embeddings: false, ..self.clone() }.digest()
+    }
+
     /// Digest of the fields that change an answer or the layout of its KV. Two machines with the same files agree on it.
     pub fn digest(&self) -> [u8; 32] {
         let Self {

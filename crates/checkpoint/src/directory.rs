@@ -28,6 +28,21 @@ pub(crate) fn open(directory: &Path) -> Result<Parts> {
     let mut config = directory_config::read(directory, crate::model_name(directory))?;
     let weights = open_weights(directory, &config)?;
     config.tie_word_embeddings = config.tie_word_embeddings && !has_own_head(&weights);
+    with_text(directory, config, weights)
+}
+
+/// Reads the config and the tokenizer only.
+pub(crate) fn open_without_weights(directory: &Path) -> Result<Parts> {
+    with_text(directory, directory_config::read(directory, crate::model_name(directory))?, Weights::default())
+}
+
+/// Whether this is a directory without any safetensors file. A shard index alone is metadata, which downloads often include.
+pub(crate) fn lacks_weights(path: &Path) -> bool {
+    let other = |entry: std::fs::DirEntry| entry.path().extension().is_none_or(|extension| extension != "safetensors");
+    std::fs::read_dir(path).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(other)))
+}
+
+fn with_text(directory: &Path, mut config: ModelConfig, weights: Weights) -> Result<Parts> {
     let mut hasher = blake3::Hasher::new_derive_key("millrace 2026 tokenizer v1");
     let text = open_text(directory, &mut config, &mut hasher)?;
     Ok(Parts { config, text, weights, tokenizer_digest: *hasher.finalize().as_bytes() })

@@ -85,11 +85,30 @@ impl Checkpoint {
         let metadata = std::fs::metadata(path).map_err(|e| CheckpointError::io(path, e))?;
         let parts = if metadata.is_dir() { directory::open(path)? } else { open_gguf(path)? };
         parts.weights.check(path, &parts.config)?;
+        Ok(Self::from_parts(path, parts))
+    }
+
+    /// As [`Self::open`], but a directory may have no weight files at all. It then has no tensors, and its digests identify no weights.
+    /// Incomplete or damaged weights are still an error.
+    pub fn open_weights_optional(path: &Path) -> Result<Self, CheckpointError> {
+        if directory::lacks_weights(path) {
+            Ok(Self::from_parts(path, directory::open_without_weights(path)?))
+        } else {
+            Self::open(path)
+        }
+    }
+
+    /// False when [`Self::open_weights_optional`] found no weights.
+    pub fn has_weights(&self) -> bool {
+        !self.weights.files.is_empty()
+    }
+
+    fn from_parts(path: &Path, parts: Parts) -> Self {
         let (text, text_absent) = match parts.text {
             Ok(codec) => (Some(codec), None),
             Err(reason) => (None, Some(reason)),
         };
-        Ok(Self {
+        Self {
             config: parts.config,
             text,
             path: path.into(),
@@ -97,7 +116,7 @@ impl Checkpoint {
             weights: parts.weights,
             tokenizer_digest: parts.tokenizer_digest,
             weights_digest: OnceLock::new(),
-        })
+        }
     }
 
     /// Where the model was opened.

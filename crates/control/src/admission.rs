@@ -6,6 +6,7 @@ use millrace_core::message::TOKENS_MAX;
 use millrace_core::route::NoPlace;
 
 use crate::gateway::Gateway;
+use crate::models::Unbound;
 use crate::place::NotPlaced;
 use crate::request::{NODES_WAIT_MAX, Request};
 use crate::types::{CACHE_SALT_BYTES_MAX, Delivered, Prompt, SubmitError};
@@ -51,7 +52,7 @@ impl Gateway {
     fn refusal(&self, request: &Request, error: NoPlace) -> SubmitError {
         let prompt = request.prompt();
         match error {
-            NoPlace::NoNodes => SubmitError::NoNodes { detail: error.to_string() },
+            NoPlace::NoNodes => SubmitError::NoNodes { detail: Unbound::NoNodes(self.model.name.clone()).to_string() },
             NoPlace::TooBig { largest_blocks, .. } => SubmitError::TooLong {
                 tokens: prompt.tokens.len() + 1, // the least that an answer has
                 max: largest_blocks as usize * self.block_tokens(),
@@ -66,7 +67,7 @@ impl Gateway {
     /// Whether a member that may take requests was heard from here not long ago, though its link may have ended: after a pause all are made anew.
     fn any_heard(&self, now: Instant) -> bool {
         let cluster = self.cluster.read();
-        let mut members = cluster.nodes().filter(|node| node.state.usable());
+        let mut members = self.pool(&cluster).filter(|node| node.state.usable());
         members.any(|node| self.nodes.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.silent < NODES_WAIT_MAX))
     }
 }

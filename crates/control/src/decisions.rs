@@ -93,13 +93,15 @@ impl Default for Decisions {
 
 #[derive(Debug, Default)]
 struct Ring {
-    records: VecDeque<Record>,
+    /// Each with the name of its model.
+    records: VecDeque<(String, Record)>,
     made: DecisionNo,
 }
 
 /// What a decision was about.
 #[doc(hidden)]
 pub struct Question {
+    pub model: String,
     pub attempt: AttemptId,
     pub answer: u128,
     pub tokens: u32,
@@ -123,18 +125,21 @@ impl Decisions {
         if ring.records.len() >= DECISIONS_MAX {
             ring.records.pop_front();
         }
-        let &Question { attempt, answer, tokens, max_new, hot } = asked;
+        let &Question { ref model, attempt, answer, tokens, max_new, hot } = asked;
         let observed = Observed::default();
-        ring.records.push_back(Record { no, at_ms, changed_ms: at_ms, attempt, answer, tokens, max_new, hot, placed, observed });
+        ring.records.push_back((
+            model.clone(),
+            Record { no, at_ms, changed_ms: at_ms, attempt, answer, tokens, max_new, hot, placed, observed },
+        ));
         no
     }
 
     /// Something was learned of a decision; without effect when it is forgotten. O(1).
     pub fn learned(&self, no: DecisionNo, observed: Observed) {
         let mut ring = self.ring.lock();
-        let Some(first) = ring.records.front().map(|record| record.no) else { return };
+        let Some(first) = ring.records.front().map(|(_, record)| record.no) else { return };
         let at = no.checked_sub(first).and_then(|at| usize::try_from(at).ok());
-        if let Some(record) = at.and_then(|at| ring.records.get_mut(at)) {
+        if let Some((_, record)) = at.and_then(|at| ring.records.get_mut(at)) {
             (record.observed, record.changed_ms) = (observed, (self.unix_ms)());
         }
     }
@@ -142,9 +147,17 @@ impl Decisions {
     /// The newest `limit` of those that changed after `since_ms` and are of `request`, if one is named, or of the answer with its id; oldest first.
     #[must_use]
     pub fn list(&self, since_ms: u64, limit: usize, request: Option<RequestId>) -> Vec<Record> {
+        self.list_of(None, since_ms, limit, request).into_iter().map(|(_, record)| record).collect()
+    }
+
+    /// As [`Self::list`], with the name of each decision's model, and optionally for one model only.
+    #[must_use]
+    pub fn list_of(&self, model: Option<&str>, since_ms: u64, limit: usize, request: Option<RequestId>) -> Vec<(String, Record)> {
         let ring = self.ring.lock();
-        let wanted = |record: &&Record| {
-            record.changed_ms > since_ms && request.is_none_or(|id| record.attempt.request == id || record.answer == id.0)
+        let wanted = |(name, record): &&(String, Record)| {
+            model.is_none_or(|model| model == name)
+                && record.changed_ms > since_ms
+                && request.is_none_or(|id| record.attempt.request == id || record.answer == id.0)
         };
         let mut newest: Vec<_> = ring.records.iter().rev().filter(wanted).take(limit).cloned().collect();
         newest.reverse();
@@ -157,7 +170,14 @@ mod tests {
     use super::*;
 
     fn asked(request: u128) -> Question {
-        Question { attempt: AttemptId { request: RequestId(request), attempt: 0 }, answer: 99, tokens: 1, max_new: 1, hot: None }
+        Question {
+            model: "m".into(),
+            attempt: AttemptId { request: RequestId(request), attempt: 0 },
+            answer: 99,
+            tokens: 1,
+            max_new: 1,
+            hot: None,
+        }
     }
 
     #[test]

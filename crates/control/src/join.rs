@@ -6,11 +6,15 @@
 use std::time::Instant;
 
 use millrace_core::cluster::{Answer, Command};
-use millrace_core::message::{Join, Message, ModelIdentity, Role};
+use millrace_core::message::{Join, Message, Role};
 
 use crate::SharedCluster;
 use crate::gateway::Gateway;
+use crate::models::Offer;
 use crate::nodes::Nodes;
+
+const NEEDS_VERSION_3: &str =
+    "a second model needs cluster version 3: start or upgrade all coordinators, without MILLRACE_PROTOCOL_MAX";
 
 /// What the node's link proved.
 #[derive(Clone, Debug)]
@@ -20,8 +24,8 @@ pub struct Identity {
     pub instance: u128,
 }
 
-/// Whether the join fits who asks and what is served here; the reason if not.
-pub fn check(who: &Identity, join: &Join, model: &ModelIdentity) -> Result<(), String> {
+/// Whether the join fits who asks; the reason if not.
+pub fn check(who: &Identity, join: &Join) -> Result<(), String> {
     if join.name != who.name {
         return Err(format!("the certificate says {:?}, the join {:?}", who.name, join.name));
     }
@@ -31,20 +35,46 @@ pub fn check(who: &Identity, join: &Join, model: &ModelIdentity) -> Result<(), S
     if join.instance != who.instance {
         return Err("the instance is not the one of this link".into());
     }
-    match model.differs(&join.model) {
-        Some(field) => {
-            Err(format!("the cluster serves {:?}, and {field} of this node's {:?} differs", model.name, join.model.name))
-        }
-        None => Ok(()),
-    }
+    Ok(())
 }
 
 /// The refusal that a node gets before the log is asked; `None` when its join may be proposed.
 pub fn refusal(gateway: &Gateway, now: Instant, who: &Identity, join: &Join) -> Option<Message> {
-    if let Err(reason) = check(who, join, &gateway.model) {
+    if let Err(reason) = check(who, join) {
         return Some(Message::JoinRefused { reason, retry: false });
     }
+    if let Some(refusal) = model_refusal(gateway, join) {
+        return Some(refusal);
+    }
     name_is_held(&gateway.nodes, &gateway.cluster, now, join).map(|reason| Message::JoinRefused { reason, retry: true })
+}
+
+fn model_refusal(gateway: &Gateway, join: &Join) -> Option<Message> {
+    let (models, config) = (&gateway.models, gateway.nodes.config(&join.name, join.instance));
+    let Some(served) = models.accepting(&Offer::new(&join.model, config)) else {
+        // A new model's nodes often start just before the first coordinator that serves it.
+        let retry = models.named(&join.model.name).is_none();
+        return Some(Message::JoinRefused { reason: models.mismatch(&join.model, config), retry });
+    };
+    let allowed = served.name() == models.first().name() || gateway.cluster.read().allows_several_models();
+    (!allowed).then(|| Message::NotNow(NEEDS_VERSION_3.into()))
+}
+
+/// The model of a join, if this replica does not serve it. Ask the others about it, and pass their answers to [`defer`].
+pub fn unserved(gateway: &Gateway, join: &Join) -> Option<Offer> {
+    let offer = Offer::new(&join.model, gateway.nodes.config(&join.name, join.instance));
+    gateway.models.accepting(&offer).is_none().then_some(offer)
+}
+
+/// A refusal for the model stands only when every other replica agrees; `None` is one that did not answer. Otherwise the node keeps
+/// asking the replicas in turn.
+pub fn defer(refusal: Message, others_accept: &[Option<bool>]) -> Message {
+    match refusal {
+        Message::JoinRefused { reason, .. } if others_accept.iter().any(|accepts| *accepts != Some(false)) => {
+            Message::NotNow(format!("{reason} (waiting: another coordinator may serve it)"))
+        }
+        refusal => refusal,
+    }
 }
 
 /// The leader's answer to a join that it must not propose. It may hear the name's holder when the forwarding replica does not.
@@ -67,6 +97,7 @@ fn name_is_held(nodes: &Nodes, cluster: &SharedCluster, now: Instant, join: &Joi
 pub fn told(answer: Result<Answer, String>) -> Message {
     match answer {
         Ok(Answer::Joined { node, epoch }) => Message::Joined { node, epoch },
+        Ok(answer) if answer.refuses_second_model() => Message::NotNow(NEEDS_VERSION_3.into()),
         Ok(Answer::Refused(reason)) => Message::JoinRefused { reason, retry: false },
         Ok(Answer::Held(reason)) => Message::JoinRefused { reason, retry: true },
         Ok(other) => Message::NotNow(format!("unexpected answer {other:?}")),
@@ -80,6 +111,7 @@ mod tests {
 
     use millrace_core::ids::{Epoch, NodeId};
     use millrace_core::layout::{KvDtype, KvLayout, KvParts};
+    use millrace_core::message::ModelIdentity;
     use parking_lot::RwLock;
 
     use super::*;
@@ -101,21 +133,18 @@ mod tests {
     }
 
     #[test]
-    fn a_join_must_fit_its_link_and_the_model() {
-        assert_eq!(check(&who(1), &asks(1), &model()), Ok(()));
+    fn a_join_must_fit_its_link() {
+        assert_eq!(check(&who(1), &asks(1)), Ok(()));
         type Spoil = fn(&mut Join);
-        let cases: [(Spoil, &str); 6] = [
+        let cases: [(Spoil, &str); 3] = [
             (|j| j.name = "prefill-1".into(), "certificate"),
             (|j| j.role = Role::Decode, "certificate"),
             (|j| j.instance = 2, "instance"),
-            (|j| j.model.weights = [9; 32], "weights"),
-            (|j| j.model.layout.dtype = KvDtype::Bf16, "kv_dtype"),
-            (|j| j.model.layout.dtype = KvDtype::Int8, "kv_dtype"),
         ];
         for (spoil, word) in cases {
             let mut join = asks(1);
             spoil(&mut join);
-            let reason = check(&who(1), &join, &model()).unwrap_err();
+            let reason = check(&who(1), &join).unwrap_err();
             assert!(reason.contains(word), "{reason}");
         }
     }

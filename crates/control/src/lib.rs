@@ -20,6 +20,8 @@ pub mod leases;
 #[doc(hidden)]
 pub mod migrate;
 #[doc(hidden)]
+pub mod models;
+#[doc(hidden)]
 pub mod nodes;
 #[doc(hidden)]
 pub mod observe;

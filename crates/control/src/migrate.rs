@@ -97,7 +97,7 @@ impl Gateway {
             let left = room(&seen.load).checked_sub(blocks);
             seen.load.total_blocks == 0 || left.is_some_and(|left| left >= self.registry.blocks_sent(node.node, since))
         };
-        cluster.nodes().any(|node| node.role == Role::Decode && node.state.usable() && takes(node))
+        self.pool(&cluster).any(|node| node.role == Role::Decode && node.state.usable() && takes(node))
     }
 }
 

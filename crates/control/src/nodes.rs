@@ -81,6 +81,7 @@ struct Process {
     node: NodeId,
     /// 0 until the process says that it joined.
     epoch: Epoch,
+    config: Option<[u8; 32]>,
     link: Option<(LinkId, Outbox)>,
     linked: Instant,
     load: Load,
@@ -134,7 +135,7 @@ impl Nodes {
                 }
                 let (node, epoch, load) = (NodeId(0), Epoch(0), Load::default());
                 let (link, linked, loaded, heard, answered) = (Some((id, outbox)), now, now, now, now);
-                processes.push(Process { instance, node, epoch, link, linked, load, loaded, heard, answered });
+                processes.push(Process { instance, node, epoch, config: None, link, linked, load, loaded, heard, answered });
             }
         }
         drop(table);
@@ -169,6 +170,17 @@ impl Nodes {
     /// The process on this link is a member from now on.
     pub fn joined(&self, name: &str, link: LinkId, who: (NodeId, Epoch)) {
         self.with_link(name, link, |process| (process.node, process.epoch) = who);
+    }
+
+    /// The process on this link reported the digest of its model's config.
+    pub fn reported_config(&self, name: &str, link: LinkId, digest: [u8; 32]) {
+        self.with_link(name, link, |process| process.config = Some(digest));
+    }
+
+    /// The config digest that a process reported here.
+    #[must_use]
+    pub fn config(&self, name: &str, instance: u128) -> Option<[u8; 32]> {
+        self.table.read().by_name.get(name)?.iter().find(|process| process.instance == instance)?.config
     }
 
     fn with_link(&self, name: &str, link: LinkId, change: impl FnOnce(&mut Process)) {

@@ -1,5 +1,6 @@
 //! From the applied state, the nodes' loads and what was just sent, to a ticket on its way.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use millrace_core::cluster::{Cluster, Config as Settings};
@@ -54,11 +55,12 @@ impl Gateway {
         let names = self.names(&key, &prompt.cache_salt, &tokens);
         let hot = self.routing.hot(now, &names, new);
         if new {
-            self.asked.count(now, &prompt.tenant, &names);
+            self.served.asked.count(now, &prompt.tenant, &names);
         }
         let max_new = prompt.sampling.max_new.saturating_sub(request.delivered()).max(1);
         let answer = request.answer_id().0;
-        let question = Question { attempt, answer, tokens: tokens.len() as u32, max_new, hot: hot.hot };
+        let question =
+            Question { model: self.model.name.clone(), attempt, answer, tokens: tokens.len() as u32, max_new, hot: hot.hot };
         let (decision, peers, held) = {
             let cluster = self.cluster.read();
             let views = self.views(now, &cluster, &names);
@@ -164,7 +166,7 @@ impl Gateway {
     fn decide(&self, config: &Settings, nodes: &[NodeView], ask: &Ask, holder: Option<NodeId>) -> Result<Decision, NoPlace> {
         let read = holder.map(|holder| read_at(nodes, holder));
         let view = View { nodes: read.as_deref().unwrap_or(nodes), costs: config.costs(CostModel::default()) };
-        let (policy, turn) = self.routing.policy();
+        let (policy, turn) = (self.routing.policy(), self.served.turns.fetch_add(1, Ordering::Relaxed));
         let policy = if read.is_some() { Policy::Split } else { policy };
         policy::place(policy, turn, &view, ask)
     }
@@ -185,7 +187,7 @@ impl Gateway {
     fn views(&self, now: Instant, cluster: &Cluster, names: &[BlockHash]) -> Vec<NodeView> {
         let prefixes = cluster.holders().prefix_lengths(names);
         let (mut views, mut loaded) = (Vec::new(), Vec::new());
-        for n in cluster.nodes().filter(|n| n.state.alive()) {
+        for n in self.pool(cluster) {
             let seen = self.nodes.seen(now, &n.name, n.epoch);
             loaded.push(seen.map_or(now, |seen| now - seen.load_age));
             views.push(NodeView {

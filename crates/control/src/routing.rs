@@ -2,7 +2,6 @@
 //! The rules are `millrace_core::route`'s; here are their locks, their clock and their counters.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::{BlockHash, NodeId, Time};
@@ -41,7 +40,6 @@ pub struct Routing {
     pub decisions: Decisions,
     beliefs: Mutex<BeliefCounts>,
     policy: OnceLock<Policy>,
-    turns: AtomicU64,
 }
 
 /// The hot prefix of a prompt, and where it is being computed.
@@ -61,7 +59,6 @@ impl Routing {
             decisions,
             beliefs: Mutex::default(),
             policy: OnceLock::new(),
-            turns: AtomicU64::new(0),
         }
     }
 
@@ -113,9 +110,9 @@ impl Routing {
         let _ = self.policy.set(policy);
     }
 
-    /// How requests are placed, and how many were so far.
-    pub fn policy(&self) -> (Policy, u64) {
-        (self.policy.get().copied().unwrap_or_default(), self.turns.fetch_add(1, Ordering::Relaxed))
+    /// How requests are placed.
+    pub fn policy(&self) -> Policy {
+        self.policy.get().copied().unwrap_or_default()
     }
 
     pub fn beliefs(&self) -> BeliefCounts {

@@ -100,7 +100,7 @@ impl Cluster {
         self.now_us
     }
 
-    /// What the cluster serves; `None` before the first join.
+    /// What the cluster serves, of several models the oldest; `None` before the first join.
     #[must_use]
     pub const fn model(&self) -> Option<&ModelIdentity> {
         self.model.as_ref()
@@ -235,7 +235,7 @@ impl Cluster {
         if node.lease_until_us <= self.now_us || node.lease_until_us > self.now_us.saturating_add(LEASE_US) {
             return Err("a live node's lease is over, or too long");
         }
-        if self.model.as_ref().is_none_or(|model| model.differs(&node.model).is_some()) {
+        if self.model.as_ref().is_none_or(|model| model.differs(&node.model).is_some() && !self.allows_several_models()) {
             return Err("a live node serves another model");
         }
         Ok(())

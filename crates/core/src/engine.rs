@@ -71,4 +71,9 @@ pub trait Engine: Send {
     fn is_lost(&self) -> bool {
         false
     }
+
+    /// The digest of the model's config alone. A coordinator without the weights admits only nodes that report its own.
+    fn config_digest(&self) -> Option<[u8; 32]> {
+        None
+    }
 }

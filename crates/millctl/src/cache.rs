@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::exit::Exit;
 use super::output::{Ask, Change, Line};
-use super::prompt::{Prompt, PromptForm};
+use super::prompt::{OfModel, Prompt, PromptForm};
 use super::table::{Column, Page, Tone, cell, column, failure, list, text, warning, wide};
 
 #[derive(Subcommand, Debug)]
@@ -16,10 +16,17 @@ pub enum Cache {
     Lookup(Prompt),
     /// How much is cached
     #[command(after_help = "Example:\n  millctl cache stat --watch")]
-    Stat(Ask),
+    Stat {
+        #[command(flatten)]
+        model: OfModel,
+        #[command(flatten)]
+        ask: Ask,
+    },
     /// Keep the blocks of a prompt from eviction, on every node that has them or gets them
     #[command(after_help = "Example:\n  millctl cache pin --prompt @agent.txt --label agent --ttl 3600")]
     Pin {
+        #[command(flatten)]
+        model: OfModel,
         #[command(flatten)]
         form: PromptForm,
         /// Whose cache; the default tenant's if absent
@@ -44,11 +51,18 @@ pub enum Cache {
     },
     /// What is pinned, and where it is
     #[command(after_help = "Example:\n  millctl cache pins")]
-    Pins(Ask),
+    Pins {
+        #[command(flatten)]
+        model: OfModel,
+        #[command(flatten)]
+        ask: Ask,
+    },
     /// Drop cached blocks that no request uses: those of a prompt, of a tenant, or all
     #[command(after_help = "Example:\n  millctl cache evict --tenant acme --dry-run")]
     #[command(group(ArgGroup::new("whose").args(["prompt", "tokens", "messages", "all", "tenant"]).required(true).multiple(true)))]
     Evict {
+        #[command(flatten)]
+        model: OfModel,
         /// Text; @FILE reads it from a file
         #[arg(long, group = "what")]
         prompt: Option<String>,
@@ -73,6 +87,8 @@ pub enum Cache {
     /// Compare what nodes cache with the index, and the bytes of idle blocks with what they were
     #[command(after_help = "Example:\n  millctl cache verify --node decode-1")]
     Verify {
+        #[command(flatten)]
+        model: OfModel,
         /// Only this node
         #[arg(long)]
         node: Option<String>,
@@ -82,6 +98,8 @@ pub enum Cache {
     /// Which beginnings of prompts are asked for most
     #[command(after_help = "Example:\n  millctl cache top-prefixes --limit 10")]
     TopPrefixes {
+        #[command(flatten)]
+        model: OfModel,
         /// Prefixes to name
         #[arg(long, default_value_t = 20)]
         limit: usize,
@@ -92,30 +110,31 @@ pub enum Cache {
 
 pub async fn run(command: Cache) -> Result<()> {
     match command {
-        Cache::Stat(ask) => ask.show(json!({"q": "cache_stat"}), stat).await,
+        Cache::Stat { model, ask } => ask.show(model.select(json!({"q": "cache_stat"})), stat).await,
         Cache::Lookup(prompt) => prompt.ask.show(prompt.query("cache_lookup")?, lookup).await,
-        Cache::Pin { form, tenant, label, ttl, change } => {
+        Cache::Pin { model, form, tenant, label, ttl, change } => {
             let mut query = json!({"q": "cache", "op": "pin", "tenant": tenant, "label": label, "ttl_s": ttl});
             form.write(&mut query)?;
-            change.apply("pin the blocks of the prompt", query, pinned).await
+            change.apply("pin the blocks of the prompt", model.select(query), pinned).await
         }
         Cache::Unpin { pin, change } => {
             change.apply(&format!("take pin {pin} back"), json!({"q": "cache", "op": "unpin", "pin": pin}), pinned).await
         }
-        Cache::Pins(ask) => ask.show(json!({"q": "cache", "op": "pins"}), pins).await,
+        Cache::Pins { model, ask } => ask.show(model.select(json!({"q": "cache", "op": "pins"})), pins).await,
         // A dry run asks the nodes too: they count what they would drop.
-        Cache::Evict { prompt, tokens, messages, all, tenant, node, change } => {
+        Cache::Evict { model, prompt, tokens, messages, all, tenant, node, change } => {
             let dry_run = change.dry_run;
             let mut query = json!({"q": "cache", "op": "evict", "all": all, "tenant": tenant, "node": node, "dry_run": dry_run});
             PromptForm { prompt, tokens, messages }.write(&mut query)?;
+            let query = model.select(query);
             let answer = Line::with(&change.which, async |line| line.ask(&query).await).await?;
             change.shape.print(&answer, &evicted(&answer))?;
             let silent = list(&answer["nodes"]).iter().filter(|node| !node["error"].is_null());
             let silent: Vec<String> = silent.map(|node| text(&node["name"])).collect();
             if silent.is_empty() { Ok(()) } else { Err(Exit::Degraded.error(format!("not obeyed by {}", silent.join(", ")))) }
         }
-        Cache::Verify { node, ask } => {
-            let query = json!({"q": "cache", "op": "verify", "node": node});
+        Cache::Verify { model, node, ask } => {
+            let query = model.select(json!({"q": "cache", "op": "verify", "node": node}));
             let found = ask.show_of(async |line: &mut Line| line.ask(&query).await, verified).await?;
             // One that was too busy to look says nothing against its cache.
             let sick = list(&found["nodes"]).iter().any(|node| node["clean"] != true && node["error"].is_null());
@@ -125,8 +144,8 @@ pub async fn run(command: Cache) -> Result<()> {
                 false => Err(Exit::Degraded.error("not every node could be verified")),
             }
         }
-        Cache::TopPrefixes { limit, ask } => {
-            ask.show(json!({"q": "cache", "op": "top_prefixes", "limit": limit}), top_prefixes).await
+        Cache::TopPrefixes { model, limit, ask } => {
+            ask.show(model.select(json!({"q": "cache", "op": "top_prefixes", "limit": limit})), top_prefixes).await
         }
     }
 }
@@ -137,6 +156,7 @@ const INDEXED: &[Column] = &[
     column("SEQ", "seq"),
     column("REFUSED", "refused").by(warning),
     wide("DIGEST", "digest"),
+    wide("MODEL", "model"),
 ];
 
 /// What the index holds.
@@ -185,6 +205,7 @@ const PINS: &[Column] = &[
     column("BLOCKS", "blocks"),
     column("ENDS IN S", "ends_in_s"),
     column("HELD", "nodes").by(|nodes| cell(places(nodes))),
+    wide("MODEL", "model"),
 ];
 
 fn pins(answer: &Value) -> Page {
@@ -231,6 +252,7 @@ const PREFIXES: &[Column] = &[
     column("TOKENS", "tokens"),
     column("HOLDERS", "holders"),
     wide("LAST BLOCK", "prefix"),
+    wide("MODEL", "model"),
 ];
 
 fn top_prefixes(answer: &Value) -> Page {

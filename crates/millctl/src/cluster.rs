@@ -5,10 +5,10 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::exit::Exit;
-use super::nodes::NODES;
+use super::nodes::node_columns;
 use super::output::{Ask, Line, read};
 pub use super::status::{Member, Refusal, Status};
-use super::table::{Cell, Column, Page, Tone, cell, column, failure, list, text, wide, word};
+use super::table::{Cell, Column, Page, Tone, cell, column, failure, list, text, wide, word, yes_no};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Cluster {
@@ -51,12 +51,31 @@ pub(super) const MEMBERS: &[Column] = &[
     wide("FAILURE", "failure").by(failure),
 ];
 
+const MODELS: &[Column] = &[
+    column("MODEL", "name"),
+    column("READY", "ready").by(yes_no),
+    column("PREFILL", "prefill"),
+    column("DECODE", "decode"),
+    column("FINGERPRINT", "fingerprint"),
+    wide("WEIGHTS", "weights"),
+];
+
+/// A field of a status in a heading; `model` lists all models.
+pub(super) fn heading(status: &Value, field: &str) -> Cell {
+    let models: Vec<String> = list(&status["models"]).iter().map(|model| text(&model["name"])).collect();
+    let value = if field == "model" && !models.is_empty() { models.join(",") } else { text(&status[field]) };
+    cell(format_args!("{field} {value}"))
+}
+
 fn page(status: &Value) -> Page {
-    let of = |field: &str| format!("{field} {}", text(&status[field]));
     let stale = (status["stale"] == true).then(|| cell("(stale: figures may be old)").tone(Tone::Warn));
-    let head = ["cluster", "model", "http", "leader"].map(|field| cell(of(field)));
+    let head = ["cluster", "model", "http", "leader"].map(|field| heading(status, field));
     let page = Page::new().cells(head.into_iter().chain([quorum(status)]).chain(stale));
-    unknown(page, status).objects("member", "name", MEMBERS, &status["members"]).objects("node", "name", NODES, &status["nodes"])
+    let mut page = unknown(page, status).objects("member", "name", MEMBERS, &status["members"]);
+    if let models @ [_, _, ..] = list(&status["models"]) {
+        page = page.table(MODELS, models);
+    }
+    page.objects("node", "name", &node_columns(&status["nodes"]), &status["nodes"])
 }
 
 /// Whether most replicas follow a leader.

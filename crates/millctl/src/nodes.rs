@@ -69,7 +69,7 @@ pub(super) async fn run(command: Nodes) -> Result<()> {
                 let mut status = line.ask(&json!({"q": "status"})).await?;
                 Ok(json!({"nodes": status["nodes"].take(), "stale": status["stale"].take()}))
             };
-            let page = |answer: &Value| Page::new().objects("node", "name", NODES, &answer["nodes"]);
+            let page = |answer: &Value| Page::new().objects("node", "name", &node_columns(&answer["nodes"]), &answer["nodes"]);
             ask.show_of(question, page).await.map(drop)
         }
         Nodes::Show { name, ask } => show(&name, &ask).await,
@@ -179,7 +179,7 @@ impl Node {
 }
 
 /// The columns of a list of nodes.
-pub(super) const NODES: &[Column] = &[
+const NODES: &[Column] = &[
     wide("ID", "id"),
     column("NODE", "name"),
     column("KIND", "kind"),
@@ -199,6 +199,13 @@ pub(super) const NODES: &[Column] = &[
     wide("MEMORY MIB", "resident_bytes_max").by(|bytes| cell(mib(bytes))),
     wide("HEARD MS AGO", "last_heard_ms"),
 ];
+
+/// [`NODES`] and the model, which the narrow table shows only when the nodes differ in it.
+pub(super) fn node_columns(nodes: &Value) -> Vec<Column> {
+    let several = list(nodes).iter().any(|node| node["serves"] != nodes[0]["serves"]);
+    let model = if several { column("MODEL", "serves") } else { wide("MODEL", "serves") };
+    [NODES, &[model, wide("FINGERPRINT", "model.fingerprint")]].concat()
+}
 
 fn mib(bytes: &Value) -> u64 {
     bytes.as_u64().unwrap_or(0) >> 20

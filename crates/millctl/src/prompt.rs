@@ -22,11 +22,31 @@ pub struct PromptForm {
     pub(super) messages: Option<String>,
 }
 
+/// Selects one of the cluster's models.
+#[derive(Args, Clone, Debug)]
+pub struct OfModel {
+    /// Only this model; needed with a prompt when the cluster serves several
+    #[arg(long, value_name = "NAME")]
+    model: Option<String>,
+}
+
+impl OfModel {
+    /// Adds the model to a query.
+    pub(super) fn select(&self, mut query: Value) -> Value {
+        if let Some(model) = &self.model {
+            query["model"] = json!(model);
+        }
+        query
+    }
+}
+
 /// A question about a prompt.
 #[derive(Args, Clone, Debug)]
 pub struct Prompt {
     #[command(flatten)]
     form: PromptForm,
+    #[command(flatten)]
+    model: OfModel,
     /// Whose cache; the default tenant's if absent
     #[arg(long)]
     tenant: Option<String>,
@@ -39,7 +59,7 @@ impl Prompt {
     pub fn query(&self, q: &str) -> Result<Value> {
         let mut query = json!({"q": q, "tenant": self.tenant});
         self.form.write(&mut query)?;
-        Ok(query)
+        Ok(self.model.select(query))
     }
 }
 

@@ -5,7 +5,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::output::Ask;
-use super::prompt::Prompt;
+use super::prompt::{OfModel, Prompt};
 use super::table::{Cell, Column, Page, cell, column, list, text, wide, word};
 
 #[derive(Subcommand, Debug)]
@@ -16,6 +16,8 @@ pub enum Route {
     /// The last decisions, what was predicted and what came of it
     #[command(after_help = "Examples:\n  millctl route decisions -w\n  millctl route decisions --request chatcmpl-… -o json")]
     Decisions {
+        #[command(flatten)]
+        model: OfModel,
         /// The newest so many
         #[arg(long, default_value_t = 20)]
         limit: usize,
@@ -33,9 +35,9 @@ pub enum Route {
 pub async fn run(command: Route) -> Result<()> {
     match command {
         Route::Explain(prompt) => prompt.ask.show(prompt.query("route_explain")?, explained).await,
-        Route::Decisions { limit, request, since, ask } => {
+        Route::Decisions { model, limit, request, since, ask } => {
             let query = json!({"q": "route_decisions", "limit": limit, "request": request, "since": since});
-            ask.show(query, decisions).await
+            ask.show(model.select(query), decisions).await
         }
     }
 }
@@ -100,6 +102,7 @@ const DECISIONS: &[Column] = &[
     ms("TPOT MS", "cost.tpot_us").wide(),
     ms("WAS", "observed.tpot_us").wide(),
     column("OUTCOME", "").by(outcome),
+    wide("MODEL", "model"),
 ];
 
 fn outcome(decision: &Value) -> Cell {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use serde_json::Value;
 
 /// What commands decide by, of the whole cluster; tables show the answer itself.
 #[derive(Deserialize, Clone, Debug, Default)]
@@ -126,6 +127,27 @@ pub struct Model {
     pub name: String,
     /// A digest of all that must be equal.
     pub fingerprint: String,
+}
+
+/// One model of one coordinator.
+#[derive(Deserialize, Clone, Debug, Default)]
+#[serde(default)]
+pub(crate) struct Served {
+    pub name: String,
+    /// `None` while a coordinator without the weights has no node to take their digest from.
+    pub fingerprint: Option<String>,
+    /// Whether it has a usable node; the first release does not say.
+    pub ready: Option<bool>,
+}
+
+impl Served {
+    /// The models in a `member` response, by name. The first release has only `model`.
+    pub(crate) fn of_member(member: &Value) -> Vec<Self> {
+        let listed = member["models"].as_array().map_or(std::slice::from_ref(&member["model"]), Vec::as_slice);
+        let mut models: Vec<Self> = listed.iter().filter_map(|model| Self::deserialize(model).ok()).collect();
+        models.sort_by(|a, b| a.name.cmp(&b.name));
+        models
+    }
 }
 
 /// A node's pool, in blocks.

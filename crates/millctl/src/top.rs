@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::terminal::{Key, Screen};
-use super::cluster::{quorum, unknown};
+use super::cluster::{heading, quorum, unknown};
 use super::output::{Line, colours_wanted, write_out};
 use super::table::{Cell, Column, Page, Tone, cell, column, list, text, word};
 use millrace_api::traffic::Figures;
@@ -175,7 +175,7 @@ fn page(before: &Look, now: &Look) -> Page {
         })
     };
     let gateways: Vec<Value> = members.iter().map(gateway).collect();
-    let head = ["cluster", "model", "leader"].map(|field| cell(format_args!("{field} {}", text(&status[field]))));
+    let head = ["cluster", "model", "leader"].map(|field| heading(status, field));
     let running: u64 = members.iter().filter_map(|member| member["requests"].as_u64()).sum();
     let share = |hit: Option<f64>| hit.map_or("-".into(), |hit| format!("{hit:.1} %"));
     let (hit, hit_ever) = (share(all.hit), share(Rates::of(ever, 0.0).hit));

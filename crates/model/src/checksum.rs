@@ -35,6 +35,7 @@ pub struct ChecksumConfig {
 pub struct ChecksumEngine {
     config: ChecksumConfig,
     slab: Arc<KvSlab>,
+    pub(crate) config_digest: Option<[u8; 32]>,
 }
 
 impl ChecksumEngine {
@@ -48,7 +49,7 @@ impl ChecksumEngine {
     pub fn new(config: ChecksumConfig, slots: usize) -> Result<(Self, Arc<KvSlab>), SlabError> {
         assert!(config.vocab > RESERVED_TOKENS, "a vocabulary of {} has no token to draw", config.vocab);
         let slab = KvSlab::new(config.layout.cell_bytes(), config.layout.layers.into(), slots)?;
-        Ok((Self { config, slab: slab.clone() }, slab))
+        Ok((Self { config, slab: slab.clone(), config_digest: None }, slab))
     }
 
     /// Computes one layer of a row: reads what is earlier, writes what is new, and gives the hash of all of it.
@@ -101,6 +102,10 @@ impl ChecksumEngine {
 }
 
 impl Engine for ChecksumEngine {
+    fn config_digest(&self) -> Option<[u8; 32]> {
+        self.config_digest
+    }
+
     fn step(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
         let ChecksumConfig { layout, vocab, max_positions, token_delay } = self.config;
         let limits = Limits { vocab: vocab as usize, positions: max_positions, slots: self.slab.slots() };

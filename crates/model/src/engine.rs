@@ -19,6 +19,7 @@ pub struct ModelEngine {
     slab: Arc<KvSlab>,
     layout: KvLayout,
     limits: Limits,
+    config_digest: [u8; 32],
 }
 
 /// What computes a model: `decoder` on processors, `tensor` on CUDA devices.
@@ -109,7 +110,7 @@ impl ModelEngine {
     ) -> Result<Self, ModelError> {
         let slab = KvSlab::new(layout.cell_bytes(), layout.layers.into(), slots)?;
         let limits = Limits { vocab: config.vocab_size, positions: config.max_positions, slots };
-        Ok(Self { decoder: decoder(&slab)?, slab, layout, limits })
+        Ok(Self { decoder: decoder(&slab)?, slab, layout, limits, config_digest: config.weightless_digest() })
     }
 
     /// Computes a step and gives the logits themselves, `[rows that have `sample`, vocab]`.
@@ -157,5 +158,9 @@ impl Engine for ModelEngine {
 
     fn is_lost(&self) -> bool {
         self.decoder.is_lost()
+    }
+
+    fn config_digest(&self) -> Option<[u8; 32]> {
+        Some(self.config_digest)
     }
 }

@@ -83,7 +83,8 @@ pub(crate) fn open<E: From<ModelError>>(
         EngineKind::Checksum { token_delay } => {
             let vocab = checkpoint.config.vocab_size as u32;
             let config = ChecksumConfig { layout: identity.layout, vocab, max_positions: positions, token_delay };
-            let (engine, slab) = ChecksumEngine::new(config, slots).map_err(ModelError::from)?;
+            let (mut engine, slab) = ChecksumEngine::new(config, slots).map_err(ModelError::from)?;
+            engine.config_digest = Some(checkpoint.config.weightless_digest());
             (Box::new(engine), slab)
         }
     };

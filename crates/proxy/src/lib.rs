@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header::{self, HeaderMap, HeaderName};
+use axum::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use axum::http::{Method, StatusCode, Uri, Version};
 use axum::response::{IntoResponse, Response};
 use bytes::{Bytes, BytesMut};
@@ -42,7 +42,7 @@ use self::kept::{Kept, Room};
 use self::metrics::Metrics;
 use self::stream::{Live, MOVE_WAIT_MAX};
 use millrace_api::error::ApiError;
-use millrace_api::front::{HEADER, NOTED, Order};
+use millrace_api::front::{FINGERPRINT_HEADER, HEADER, NOTED, Order};
 use millrace_api::{body, listen};
 
 /// Time to connect to a gateway.
@@ -124,7 +124,7 @@ async fn carry(front: &Front, request: Request) -> Response {
     keep_end_to_end(&mut headers);
     let created_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let order = Order { id: rand::random(), created_s, seed: rand::random(), resume_bytes: 0 };
-    front.answer(Wanted { arrived, method: parts.method, uri: parts.uri, headers, body, order }).await
+    front.answer(Wanted { arrived, method: parts.method, uri: parts.uri, headers, body, order, fingerprint: None }).await
 }
 
 /// A request that can be sent again.
@@ -135,6 +135,8 @@ struct Wanted {
     headers: HeaderMap,
     body: Bytes,
     order: Order,
+    /// The fingerprint of the model that began the stream; no other may resume it.
+    fingerprint: Option<HeaderValue>,
 }
 
 /// No gateway takes a request.
@@ -207,7 +209,7 @@ impl Front {
         resume: Option<&[u8]>,
         after: Option<SocketAddr>,
     ) -> Result<(Gateway, Response<Incoming>), Refusal> {
-        let (mut failed, mut busy) = (Vec::new(), None);
+        let (mut failed, mut busy, mut unknown) = (Vec::new(), None, None);
         let mut gateways = order(self.gateways(), self.0.turn.fetch_add(1, Relaxed));
         gateways.sort_by_key(|gateway| Some(gateway.address) == after);
         let not_now = |status: StatusCode| match status {
@@ -224,6 +226,8 @@ impl Front {
             match asked {
                 // It takes no requests now and has done nothing; another may.
                 Ok(response) if not_now(response.status()) => busy = Some(response),
+                // Gateways serve different models during a rolling update.
+                Ok(response) if response.status() == StatusCode::NOT_FOUND => unknown = Some((gateway, response)),
                 Ok(response) => return Ok((gateway, response)),
                 Err(reason) => {
                     self.0.metrics.gateway_errors.inc();
@@ -231,7 +235,8 @@ impl Front {
                 }
             }
         }
-        Err(Refusal { failed, busy })
+        // A busy gateway may know the model, and a stream's gateway did: those are worth waiting for.
+        unknown.filter(|_| busy.is_none() && after.is_none()).ok_or(Refusal { failed, busy })
     }
 
     /// The gateways, with what the front knows of them itself.
@@ -245,6 +250,7 @@ impl Front {
     }
 
     fn stream(&self, mut wanted: Wanted, gateway: Gateway, response: Response<Incoming>) -> Response {
+        wanted.fingerprint = response.headers().get(FINGERPRINT_HEADER).cloned();
         let noted = response.headers().get(&HEADER) == Some(&NOTED);
         let kept = noted.then(|| Kept::new(&self.0.room, wanted.body.len(), wanted.arrived)).flatten();
         if kept.is_none() {
@@ -294,6 +300,9 @@ impl Wanted {
         // In the place of a client's own: only a front may know what it keeps.
         let order = Order { resume_bytes: resume.map_or(0, <[u8]>::len), ..self.order };
         request.headers_mut().insert(HEADER, order.value());
+        if let Some(fingerprint) = &self.fingerprint {
+            request.headers_mut().insert(FINGERPRINT_HEADER, fingerprint.clone());
+        }
         client.request(request).await.map_err(chain)
     }
 }

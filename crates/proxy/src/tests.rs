@@ -290,3 +290,15 @@ fn followers_take_turns_and_the_leader_and_the_unready_come_last() {
     assert_eq!(order(vec![gateway("lead", true, true)], 5).len(), 1);
     assert!(order(Vec::new(), 1).is_empty());
 }
+
+#[tokio::test]
+async fn a_model_is_unknown_only_when_no_gateway_may_know_it() {
+    let unknown = Script { say: "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n", ..WHOLE };
+    for (other, status) in [(WHOLE, 200), (BUSY, 503), (unknown.clone(), 404), (SILENT, 404)] {
+        let (first, second) = (upstream("c-1", unknown.clone()).await, upstream("c-2", other).await);
+        let (front, _keep) = front(vec![first.gateway, second.gateway]).await;
+        for _turn in 0..2 {
+            assert_eq!(post(front, "{}").await.0, status);
+        }
+    }
+}

@@ -11,8 +11,26 @@ use super::{
 use crate::ids::{Epoch, NodeId, ReplicaId};
 use crate::message::{CacheDigest, Delta, Join, Role, SnapshotPage};
 use crate::planted::{Bug, planted};
+use crate::version::Version;
+
+/// How cluster version 2 begins its refusal of a second model. [`Answer`] is frozen and has no code for it.
+const SECOND_MODEL: &str = "the cluster serves";
+
+impl Answer {
+    /// Whether a join was refused only because cluster version 2 allows one model at a time.
+    #[must_use]
+    pub fn refuses_second_model(&self) -> bool {
+        matches!(self, Self::Refused(reason) if reason.starts_with(SECOND_MODEL))
+    }
+}
 
 impl Cluster {
+    /// Whether nodes of different models may be members at the same time.
+    #[must_use]
+    pub fn allows_several_models(&self) -> bool {
+        self.version >= Version::V3
+    }
+
     /// Applies the entry at `index` of the log. One command an entry, indexes strictly growing (gaps are fine: the consensus
     /// layer has entries of its own). An index that was applied before changes nothing, so a log may be replayed over a snapshot.
     pub fn apply(&mut self, index: u64, command: &Command) -> Answer {
@@ -86,9 +104,19 @@ impl Cluster {
             self.model = Some(join.model.clone());
         }
         self.nodes.insert(id, node);
+        self.retire_model();
         self.assemblies.remove(&id);
         self.holders.begin(id);
         Answer::Joined { node: id, epoch: self.last_epoch }
+    }
+
+    /// When the last node of [`Self::model`] is gone, the oldest member's model takes its place.
+    fn retire_model(&mut self) {
+        let alive = || self.nodes.values().filter(|node| node.state.alive());
+        let served = self.model.as_ref().is_some_and(|model| alive().any(|node| model.differs(&node.model).is_none()));
+        if !served && let Some(oldest) = alive().min_by_key(|node| node.epoch) {
+            self.model = Some(oldest.model.clone());
+        }
     }
 
     /// A number for a new name, and a place for it.
@@ -117,7 +145,7 @@ impl Cluster {
         }
     }
 
-    /// The cluster serves one model for as long as any node of it is alive: that of the first to join.
+    /// At version 2 the cluster serves one model for as long as any node of it is alive: that of the first to join.
     fn may_join(&self, join: &Join) -> Result<(), String> {
         text("name", &join.name)?;
         text("address", &join.address)?;
@@ -136,9 +164,9 @@ impl Cluster {
             _ => {}
         }
         let others = self.nodes.values().any(|n| n.state.alive() && n.name != join.name);
-        match self.model.as_ref().filter(|_| others) {
+        match self.model.as_ref().filter(|_| others && !self.allows_several_models()) {
             Some(model) => model.differs(&join.model).map_or(Ok(()), |field| {
-                Err(format!("the cluster serves {:?}, and {field} of this node's {:?} differs", model.name, join.model.name))
+                Err(format!("{SECOND_MODEL} {:?}, and {field} of this node's {:?} differs", model.name, join.model.name))
             }),
             None => Ok(()),
         }
@@ -162,6 +190,7 @@ impl Cluster {
         }
         self.assemblies.remove(&id);
         self.holders.drop_node(id);
+        self.retire_model();
     }
 
     fn renew(&mut self, elapsed_us: u64, heard: &[(NodeId, Epoch)]) -> Answer {

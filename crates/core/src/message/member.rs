@@ -53,7 +53,8 @@ pub struct Hello {
     pub node: NodeId,
     /// See `node`.
     pub epoch: Epoch,
-    /// What the process serves; `None` for an operator's tool.
+    /// What the process serves; `None` for an operator's tool and a coordinator. Towards a coordinator, which gets the whole identity
+    /// in [`Join`], a node puts [`crate::engine::Engine::config_digest`] in `weights`.
     pub model: Option<ModelIdentity>,
 }
 

@@ -1,5 +1,7 @@
 //! What findings mean: a verdict for each thing that can be wrong, and its cure. Pure: whoever looks is in [`super`].
 
+mod models;
+
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
@@ -203,18 +205,7 @@ fn versions(findings: &Findings) -> Vec<Check> {
 
 fn models(findings: &Findings) -> Vec<Check> {
     let mut topic = Topic::told("models", findings);
-    let mut prints: BTreeSet<&str> = findings.members().filter_map(|m| m.model.as_ref()).map(|m| m.fingerprint.as_str()).collect();
-    if prints.len() > 1 {
-        let of: Vec<String> =
-            findings.members().filter_map(|m| Some(format!("{} {}", m.name, m.model.as_ref()?.fingerprint))).collect();
-        topic.bad(of.join(", "), "replicas must be started with the same --model, --dtype, --kv-dtype and --block-tokens");
-    }
-    for node in findings.nodes().filter(|node| node.alive() && !node.model.fingerprint.is_empty()) {
-        if !prints.is_empty() && !prints.contains(node.model.fingerprint.as_str()) {
-            let detail = format!("{} serves {} ({})", node.name, node.model.name, node.model.fingerprint);
-            topic.bad(detail, "start it with the model of the coordinator");
-        }
-    }
+    let summary = models::check(&mut topic, findings);
     let mut refusals: Vec<_> =
         findings.members().flat_map(|member| member.refusals.iter().map(|one| (&member.name, one))).collect();
     refusals.sort_by_key(|(_, refusal)| refusal.ago_ms);
@@ -228,7 +219,7 @@ fn models(findings: &Findings) -> Vec<Check> {
             topic.warn(detail, "stop that process, or start it with what the reason names set right");
         }
     }
-    topic.or_ok(format_args!("one everywhere: {}", prints.pop_first().unwrap_or("unknown")))
+    topic.or_ok(summary)
 }
 
 fn is_silent(node: &Node) -> bool {
@@ -401,6 +392,7 @@ mod tests {
         Replica {
             name: format!("c-{id}"),
             address: "h:1".into(),
+            models: crate::status::Served::of_member(&member),
             member: Ok(serde_json::from_value(member).unwrap()),
             status: None,
             leaf: Some(leaf),
@@ -471,11 +463,10 @@ mod tests {
         assert_sick(|f| f.replicas[1].member.as_mut().unwrap().failure = Some("fsync".into()), "log: c-2 has stopped: fsync");
         assert_sick(|f| f.status.as_mut().unwrap().members[2].lag = Some(1000), "log: c-3 is 1000 entries behind");
         assert_sick(|f| f.replicas[0].member.as_mut().unwrap().version = Some("9.9".into()), "versions: c-1 is 9.9");
-        assert_sick(
-            |f| f.replicas[0].member.as_mut().unwrap().model.as_mut().unwrap().fingerprint = "bb".into(),
-            "models: c-1 bb, c-2 aa",
-        );
+        assert_sick(|f| f.replicas[0].models[0].fingerprint = Some("bb".into()), "models: c-1 bb, c-2 aa");
         assert_sick(|f| f.status.as_mut().unwrap().nodes[0].model.fingerprint = "bb".into(), "models: d-1 serves");
+        assert_sick(|f| f.replicas[0].models[0].name = "n".into(), "models: n is not served by c-2, c-3");
+        assert_sick(|f| f.replicas.iter_mut().for_each(|r| r.models[0].ready = Some(false)), "models: m has no usable node");
         let refusal = json!({"name": "p-9", "reason": "weights differ", "ago_ms": 2000, "times": 3});
         let refusal: crate::cluster::Refusal = serde_json::from_value(refusal).unwrap();
         assert_sick(|f| f.replicas[0].member.as_mut().unwrap().refusals = vec![refusal], "refused p-9 3 times, 2 s ago: weights");

@@ -33,18 +33,28 @@ pub(super) type ReplicasTold = (ReplicaId, Vec<ReplicaAddress>);
 pub(super) struct Links {
     endpoint: Endpoint,
     hello: watch::Sender<Hello>,
+    /// The greeting for coordinators; see [`Hello::model`].
+    uplink_hello: watch::Sender<Hello>,
     next: Arc<AtomicU64>,
     streams: StreamContext,
 }
 
 impl Links {
     pub(super) fn new(endpoint: Endpoint, hello: Hello, streams: StreamContext) -> Self {
-        Self { endpoint, hello: watch::Sender::new(hello), next: Arc::new(AtomicU64::new(1)), streams }
+        let uplink_hello = watch::Sender::new(hello.clone());
+        Self { endpoint, hello: watch::Sender::new(hello), uplink_hello, next: Arc::new(AtomicU64::new(1)), streams }
+    }
+
+    /// Reports the digest of the model's config to coordinators.
+    pub(super) fn report_config(&self, digest: [u8; 32]) {
+        self.uplink_hello.send_modify(|hello| hello.model.iter_mut().for_each(|model| model.weights = digest));
     }
 
     /// Greets with this incarnation from now on.
     pub(super) fn greet(&self, node: NodeId, epoch: Epoch) {
-        self.hello.send_modify(|hello| (hello.node, hello.epoch) = (node, epoch));
+        for hello in [&self.hello, &self.uplink_hello] {
+            hello.send_modify(|hello| (hello.node, hello.epoch) = (node, epoch));
+        }
     }
 
     /// Turns everything that happens on a link into events, its end included.
@@ -142,7 +152,7 @@ impl Links {
     /// Keeps a link to one replica up, and reads it, until it is gone.
     async fn keep_uplink(self, replica: ReplicaId, dialer: Dialer, gone: Shutdown) {
         let (up, mut ups) = mpsc::channel(1);
-        tokio::spawn(dialer.keep_connected(self.endpoint.clone(), self.hello.subscribe(), up, gone.clone()));
+        tokio::spawn(dialer.keep_connected(self.endpoint.clone(), self.uplink_hello.subscribe(), up, gone.clone()));
         while let Some((link, receiver)) = ups.recv().await {
             let actual = link.hello().replica().unwrap_or(replica);
             let reading = self.read(link.clone(), receiver, Some(actual));

@@ -77,6 +77,9 @@ impl NodeConfig {
         let (events_tx, events) = mpsc::channel(event::EVENTS_MAX);
         let streams = receiving::StreamContext { gates: receiving::Gates::default(), slab, events: events_tx.clone() };
         let dialer = links::Links::new(endpoint.clone(), hello, streams.clone());
+        if let Some(digest) = engine.config_digest() {
+            dialer.report_config(digest);
+        }
         let (replicas, told) = mpsc::channel(links::LISTS_MAX);
         tokio::spawn(dialer.clone().keep_uplinks(addresses.coordinators, told));
         tokio::spawn(dialer.clone().accept());

@@ -18,6 +18,7 @@ mod leader;
 mod liveness;
 mod matrix;
 mod millctl;
+mod models;
 mod pods;
 mod policy;
 mod pressure;

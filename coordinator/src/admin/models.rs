@@ -1,0 +1,69 @@
+//! The served models in admin queries: listing them, and selecting one with `model`.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use millrace_control::models::{Models, Offer, Served};
+use millrace_core::cluster::Node;
+use millrace_core::message::Role;
+use serde_json::{Value, json};
+
+use super::{Admin, health};
+use crate::dispatch::Dispatcher;
+
+impl Admin {
+    pub(super) fn models(&self) -> &Models {
+        &self.dispatcher.gateway().models
+    }
+
+    /// Each model with the fingerprint that new requests get (null while no node supplies it) and its usable nodes.
+    pub(super) fn models_view(&self) -> Vec<Value> {
+        let gateway = self.dispatcher.gateway();
+        let view = |served: &Arc<Served>| {
+            let fingerprint = gateway.bind(served, None).ok().map(|bound| health::model(&bound.model)["fingerprint"].take());
+            let nodes = gateway.usable_nodes(Instant::now(), served);
+            let count = |role| nodes.iter().filter(|node| node.role == role).count();
+            json!({
+                "name": served.name(), "fingerprint": fingerprint, "weights": served.weights, "ready": !nodes.is_empty(),
+                "prefill": count(Role::Prefill), "decode": count(Role::Decode),
+            })
+        };
+        self.models().iter().map(view).collect()
+    }
+
+    /// The name under which clients reach a node's model.
+    pub(super) fn model_of<'a>(&'a self, node: &'a Node) -> &'a str {
+        self.models().of_node(&node.model).map_or(&node.model.name, |served| served.name())
+    }
+
+    /// Whether a node passes a query's `model` filter.
+    pub(super) fn is_of(&self, node: &Node, model: Option<&str>) -> bool {
+        model.is_none_or(|model| self.model_of(node) == model)
+    }
+
+    /// The model that a query names, which it may omit when there is only one.
+    pub(super) fn served(&self, name: Option<&str>) -> Result<&Arc<Served>, String> {
+        let (models, all) = (self.models(), self.models().names().join(", "));
+        match name {
+            Some(name) => models.named(name).ok_or_else(|| format!("not found: model {name:?}; this coordinator serves {all}")),
+            None if models.iter().len() == 1 => Ok(models.first()),
+            None => Err(format!("usage: choose a model with --model: {all}")),
+        }
+    }
+
+    /// Refuses a filter that names no served model.
+    pub(super) fn check_filter(&self, model: Option<&str>) -> Result<(), String> {
+        model.map_or(Ok(()), |_| self.served(model).map(drop))
+    }
+
+    /// The dispatcher that a new request for this model would get.
+    pub(super) fn bound(&self, name: Option<&str>) -> Result<Dispatcher, String> {
+        self.dispatcher.bind(self.served(name)?, None).map_err(|error| format!("unavailable: {error}"))
+    }
+
+    /// Whether each other coordinator would let a node join; `None` for one that does not answer.
+    pub(crate) async fn others_accept(&self, offer: &Offer) -> Vec<Option<bool>> {
+        let answers = self.ask_others(json!({"q": "accepts_model", "offer": offer})).await;
+        answers.into_iter().map(|(_, answer)| answer?.as_bool()).collect()
+    }
+}

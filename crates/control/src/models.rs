@@ -1,0 +1,240 @@
+//! The models that a coordinator serves, which nodes belong to each, and which weights a new request is bound to.
+//!
+//! A request runs on the [`Gateway`] that [`Gateway::bind`] returns, which sees only the nodes of one fingerprint. Block hashes are
+//! rooted in that fingerprint, so models share no entry of the KV index. See `docs/models.md`.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Instant;
+
+use millrace_core::cluster::{Cluster, Node};
+use millrace_core::identity::Fingerprint;
+use millrace_core::message::ModelIdentity;
+use serde::{Deserialize, Serialize};
+
+use crate::asked::AskedPrefixes;
+use crate::gateway::Gateway;
+
+/// Where a coordinator gets the digest of a model's weights.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Weights {
+    /// From its own copy of the files.
+    Local,
+    /// From the nodes that serve the model's name.
+    Nodes,
+}
+
+/// A model on this coordinator's command line.
+pub struct Served {
+    /// With [`Weights::Nodes`], `weights` holds the digest of the config alone.
+    pub declared: ModelIdentity,
+    /// The source of the weights' digest.
+    pub weights: Weights,
+    /// Prefix counts for operators.
+    pub asked: AskedPrefixes,
+    /// Placements so far, for round-robin routing.
+    pub(crate) turns: AtomicU64,
+}
+
+impl Served {
+    /// A model that has had no request yet.
+    pub fn new(declared: ModelIdentity, weights: Weights) -> Self {
+        Self { declared, weights, asked: AskedPrefixes::default(), turns: AtomicU64::new(0) }
+    }
+
+    /// The name that clients use.
+    pub fn name(&self) -> &str {
+        &self.declared.name
+    }
+
+    /// Whether a node has this model's files, as far as the coordinator has them.
+    pub(crate) fn accepts(&self, offer: &Offer) -> bool {
+        let declared = self.declared.fingerprint().0;
+        match self.weights {
+            Weights::Local => offer.fingerprint == declared,
+            Weights::Nodes => offer.name == self.name() && offer.weightless == Some(declared),
+        }
+    }
+}
+
+/// The model of a joining node. Coordinators ask one another about it as JSON.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Offer {
+    name: String,
+    fingerprint: [u8; 32],
+    /// The fingerprint with the config's digest in place of the weights'.
+    weightless: Option<[u8; 32]>,
+}
+
+impl Offer {
+    /// `config` is the digest that the node reported on its link.
+    pub fn new(model: &ModelIdentity, config: Option<[u8; 32]>) -> Self {
+        let weightless = config.map(|weights| ModelIdentity { weights, ..model.clone() }.fingerprint().0);
+        Self { name: model.name.clone(), fingerprint: model.fingerprint().0, weightless }
+    }
+}
+
+/// All models of a coordinator, in command-line order. Never empty.
+#[derive(Clone)]
+pub struct Models(Arc<[Arc<Served>]>);
+
+impl Models {
+    /// The names must be distinct.
+    ///
+    /// # Panics
+    /// Without a model.
+    pub fn new(models: Vec<Served>) -> Self {
+        assert!(!models.is_empty(), "a coordinator serves a model");
+        Self(models.into_iter().map(Arc::new).collect())
+    }
+
+    /// One model whose weights the coordinator has.
+    pub fn single(model: ModelIdentity) -> Self {
+        Self::new(vec![Served::new(model, Weights::Local)])
+    }
+
+    /// The model that single-model outputs report, and the only one at cluster version 2.
+    pub fn first(&self) -> &Arc<Served> {
+        &self.0[0]
+    }
+
+    /// All of them.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Served>> {
+        self.0.iter()
+    }
+
+    /// Their names.
+    pub fn names(&self) -> Vec<&str> {
+        self.iter().map(|served| served.name()).collect()
+    }
+
+    /// The model of this name.
+    pub fn named(&self, name: &str) -> Option<&Arc<Served>> {
+        self.iter().find(|served| served.name() == name)
+    }
+
+    /// The model that a node is meant for: that of its name, else the first with its fingerprint, since a node's default name
+    /// depends on its path.
+    pub fn of_node(&self, model: &ModelIdentity) -> Option<&Arc<Served>> {
+        self.named(&model.name).or_else(|| self.iter().find(|served| served.declared.differs(model).is_none()))
+    }
+
+    /// The model under which a node may join here.
+    pub fn accepting(&self, offer: &Offer) -> Option<&Arc<Served>> {
+        match self.named(&offer.name) {
+            Some(served) => served.accepts(offer).then_some(served),
+            None => self.iter().find(|served| served.accepts(offer)),
+        }
+    }
+
+    /// Why [`Self::accepting`] found no model for a node.
+    pub(crate) fn mismatch(&self, model: &ModelIdentity, config: Option<[u8; 32]>) -> String {
+        let name = &model.name;
+        let only = Some(self.first()).filter(|first| self.0.len() == 1 && first.weights == Weights::Local);
+        let Some(served) = self.named(name).or(only) else {
+            return format!("the cluster serves {:?}, not this node's {name:?}; check --model-name and --serve", self.names());
+        };
+        let field = match served.weights {
+            Weights::Local => served.declared.differs(model),
+            Weights::Nodes if config.is_none_or(|config| config == model.weights) => {
+                return format!("this node reports no config digest; upgrade it, or give the coordinators the weights of {name:?}");
+            }
+            Weights::Nodes => differs_beside_weights(&served.declared, model),
+        };
+        format!("the cluster serves {:?}, and {} of this node's {name:?} differs", served.name(), field.unwrap_or("config"))
+    }
+
+    /// Checks a coordinator of the first release, the only kind that greets with a model. It routes to every member, whatever its
+    /// model, so it must serve the one model that may join at cluster version 2.
+    pub fn check_single_model_peer(&self, theirs: &ModelIdentity) -> Result<(), String> {
+        let ours = self.first();
+        let problem = match ours.weights {
+            Weights::Local => ours.declared.differs(theirs).map(|field| format!("{field} differs")),
+            Weights::Nodes => Some("we have no weights to compare".into()),
+        };
+        let (yours, ours) = (&theirs.name, ours.name());
+        problem.map_or(Ok(()), |problem| {
+            Err(format!("model: {problem} (yours is {yours:?}, ours is {ours:?}); upgrade all coordinators before changing models"))
+        })
+    }
+}
+
+/// Why a request cannot be bound now. Another gateway may be able to.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unbound {
+    /// No node is known to have the model's config, tokenizer and KV layout.
+    #[error("the model `{0}` has no usable node")]
+    NoNodes(String),
+    /// The required fingerprint is not served under this name.
+    #[error("the model `{0}` is not served here with the required fingerprint")]
+    Fingerprint(String),
+}
+
+impl Gateway {
+    /// This gateway, restricted to one fingerprint of `served`. A resumed stream passes the one it began with as `required`.
+    ///
+    /// Takes the state's lock. O(nodes) when they all have the same weights.
+    pub fn bind(&self, served: &Arc<Served>, required: Option<Fingerprint>) -> Result<Self, Unbound> {
+        let allowed = |model: &ModelIdentity| required.is_none_or(|required| required == model.fingerprint());
+        let model = match served.weights {
+            Weights::Local => Some(served.declared.clone()).filter(allowed),
+            Weights::Nodes => self.adopt(&served.declared, allowed),
+        };
+        let unbound = if required.is_some() { Unbound::Fingerprint } else { Unbound::NoNodes };
+        let model = model.ok_or_else(|| unbound(served.name().to_owned()))?;
+        Ok(Self { fingerprint: model.fingerprint(), model, served: served.clone(), ..self.clone() })
+    }
+
+    /// The weights of the longest-standing member with the declared name, config, tokenizer and layout; members that are up come first.
+    ///
+    /// The order comes from the log alone. A replica that has not heard a candidate's config yet chooses nothing, rather than
+    /// other weights than its peers.
+    fn adopt(&self, declared: &ModelIdentity, allowed: impl Fn(&ModelIdentity) -> bool) -> Option<ModelIdentity> {
+        let cluster = self.cluster.read();
+        let fits = |model: &ModelIdentity| model.name == declared.name && differs_beside_weights(declared, model).is_none();
+        let mut candidates: Vec<&Node> =
+            cluster.nodes().filter(|n| n.state.alive() && fits(&n.model) && allowed(&n.model)).collect();
+        candidates.sort_by_key(|node| (!node.state.usable(), node.epoch));
+        for candidate in &candidates {
+            // The weights' digest covers the config, so one node speaks for all that share it.
+            let same = candidates.iter().filter(|node| node.model.weights == candidate.model.weights);
+            let mut configs = same.filter_map(|node| self.nodes.config(&node.name, node.instance)).peekable();
+            configs.peek()?;
+            if configs.any(|config| config == declared.weights) {
+                return Some(candidate.model.clone());
+            }
+        }
+        None
+    }
+
+    /// The fingerprint that this gateway is bound to.
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.fingerprint
+    }
+
+    /// The live nodes of the bound model. Every rule that picks a node starts from these.
+    pub fn pool<'a>(&'a self, cluster: &'a Cluster) -> impl Iterator<Item = &'a Node> {
+        let ours = |model: &ModelIdentity| self.models.of_node(model).is_some_and(|served| Arc::ptr_eq(served, &self.served));
+        cluster.nodes().filter(move |node| node.state.alive() && self.model.differs(&node.model).is_none() && ours(&node.model))
+    }
+
+    /// The nodes that can take a new request for `served` now. Takes the state's lock.
+    pub fn usable_nodes(&self, now: Instant, served: &Arc<Served>) -> Vec<Node> {
+        let Ok(bound) = self.bind(served, None) else { return Vec::new() };
+        let heard = |node: &Node| self.nodes.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.usable());
+        bound.pool(&self.cluster.read()).filter(|node| node.state.usable() && heard(node)).cloned().collect()
+    }
+
+    /// Whether any model has a usable node. Takes the state's lock.
+    pub fn can_serve(&self, now: Instant) -> bool {
+        self.models.iter().any(|served| !self.usable_nodes(now, served).is_empty())
+    }
+}
+
+fn differs_beside_weights(ours: &ModelIdentity, theirs: &ModelIdentity) -> Option<&'static str> {
+    (ours.tokenizer != theirs.tokenizer).then_some("tokenizer").or_else(|| ours.layout.differs(&theirs.layout))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,197 @@
+//! Joins, binding, placement and migration with nodes of several models.
+
+use millrace_core::cluster::{Answer, Command, Entry, NodeState};
+use millrace_core::identity::TenantKey;
+use millrace_core::ids::{NodeId, ReplicaId, RequestId};
+use millrace_core::layout::{KvDtype, KvLayout, KvParts};
+use millrace_core::message::{Join, Load, Message, Role};
+use millrace_core::sampling::Sampling;
+
+use super::*;
+use crate::decisions::Decisions;
+use crate::join;
+use crate::request::Request;
+use crate::routing::Routing;
+use crate::types::{DEFAULT_TENANT, Prompt, SubmitError};
+
+const CONFIG: u8 = 100;
+
+fn model(name: &str, weights: u8) -> ModelIdentity {
+    let layout =
+        KvLayout { layers: 2, parts: KvParts::KeysValues, kv_heads: 1, head_dim: 8, block_tokens: 16, dtype: KvDtype::F32 };
+    ModelIdentity { name: name.into(), weights: [weights; 32], tokenizer: [2; 32], layout }
+}
+
+fn local(name: &str, weights: u8) -> Served {
+    Served::new(model(name, weights), Weights::Local)
+}
+
+fn weightless(name: &str) -> Served {
+    Served::new(model(name, CONFIG), Weights::Nodes)
+}
+
+fn joining(name: &str, model: ModelIdentity) -> Join {
+    Join { name: name.into(), role: Role::Decode, address: "127.0.0.1:9".into(), instance: 1, pid: 1, model, slots: 64 }
+}
+
+struct Replica {
+    gateway: Gateway,
+    now: Instant,
+}
+
+impl Replica {
+    fn new(version: u8, models: Vec<Served>) -> Self {
+        let now = Instant::now();
+        let routing = Routing::new(now, Decisions::default());
+        let gateway = Gateway::serving(ReplicaId(1), Models::new(models), Arc::default(), Arc::default(), routing);
+        gateway.cluster.write().apply_entry(1, &Entry::RaiseVersion { to: version });
+        let replica = Self { gateway, now };
+        replica.apply(&Command::PutTenant { name: DEFAULT_TENANT.into(), key: TenantKey([5; 32]) });
+        replica
+    }
+
+    fn apply(&self, command: &Command) -> Answer {
+        let mut cluster = self.gateway.cluster.write();
+        let index = cluster.applied() + 1;
+        let answer = cluster.apply(index, command);
+        Cluster::restore(&cluster.snapshot()).unwrap().check();
+        answer
+    }
+
+    /// A node that joined through another replica and is heard here.
+    fn member(&self, name: &str, model: ModelIdentity, config: u8) -> NodeId {
+        let Answer::Joined { node, epoch } = self.apply(&Command::Join(joining(name, model))) else { panic!("{name} is refused") };
+        self.gateway.nodes.heartbeat(self.now, name, self.link(name, config), (node, epoch), Load::default());
+        node
+    }
+
+    fn link(&self, name: &str, config: u8) -> crate::nodes::LinkId {
+        let link = self.gateway.nodes.attach(self.now, name, 1, Arc::new(|_| true));
+        self.gateway.nodes.reported_config(name, link, [config; 32]);
+        link
+    }
+
+    fn refusal(&self, model: ModelIdentity, config: u8) -> Option<Message> {
+        self.link("new", config);
+        let who = join::Identity { name: "new".into(), role: Role::Decode, instance: 1 };
+        join::refusal(&self.gateway, self.now, &who, &joining("new", model))
+    }
+
+    fn bind(&self, name: &str, required: Option<u8>) -> Result<Gateway, Unbound> {
+        self.gateway.bind(self.gateway.models.named(name).unwrap(), required.map(|weights| model(name, weights).fingerprint()))
+    }
+
+    fn usable(&self, name: &str) -> Vec<NodeId> {
+        self.gateway.usable_nodes(self.now, self.gateway.models.named(name).unwrap()).iter().map(|node| node.node).collect()
+    }
+
+    fn request(&self) -> Request {
+        let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new: 4, eos: vec![], ignore_eos: false };
+        let (tokens, tenant) = (vec![7; 40], DEFAULT_TENANT.into());
+        let prompt = Prompt { tokens, sampling, tenant, cache_salt: vec![], ttft_max: None, answer: None, trace: [0; 25] };
+        Request::new(self.now, RequestId(1), prompt)
+    }
+}
+
+#[test]
+fn nodes_of_other_weights_neither_serve_nor_make_a_gateway_ready() {
+    let replica = Replica::new(2, vec![local("m", 2)]);
+    replica.member("old", model("m", 1), CONFIG);
+    assert!(!replica.gateway.can_serve(replica.now));
+    let (bound, mut request) = (replica.bind("m", None).unwrap(), replica.request());
+    let placed = bound.place(replica.now, &mut request, &[]).map(drop);
+    assert!(matches!(bound.admit(replica.now, &mut request, placed), Err(SubmitError::NoNodes { .. })));
+    assert_eq!(replica.bind("m", Some(1)).err(), Some(Unbound::Fingerprint("m".into())));
+}
+
+#[test]
+fn retries_and_drains_stay_within_the_bound_weights() {
+    let replica = Replica::new(3, vec![weightless("m")]);
+    let (old, new) = (replica.member("old", model("m", 1), CONFIG), replica.member("new", model("m", 2), CONFIG));
+    let bound = replica.bind("m", None).unwrap();
+    let peer = bound.place(replica.now, &mut replica.request(), &[old]).unwrap().prefill;
+    assert_eq!(peer.node, old, "a node that failed is better than one with other weights");
+    replica.apply(&Command::SetState { node: old, state: NodeState::Draining });
+    assert_eq!(replica.usable("m"), [new]);
+    assert!(bound.place(replica.now, &mut replica.request(), &[]).is_err());
+    assert!(!bound.to_be_emptied(replica.now, &peer, 40));
+    replica.member("spare", model("m", 1), CONFIG);
+    assert!(bound.to_be_emptied(replica.now, &peer, 40));
+    assert_eq!(replica.usable("m"), [new]);
+    assert_eq!(replica.bind("m", Some(1)).unwrap().model, model("m", 1), "a resumed stream keeps its weights");
+}
+
+#[test]
+fn weights_are_adopted_only_with_the_same_name_config_and_tokenizer() {
+    let replica = Replica::new(3, vec![weightless("m")]);
+    replica.member("config", model("m", 1), CONFIG + 1);
+    replica.member("tokenizer", ModelIdentity { tokenizer: [9; 32], ..model("m", 2) }, CONFIG);
+    replica.member("name", model("n", 3), CONFIG);
+    assert_eq!(replica.bind("m", None).err(), Some(Unbound::NoNodes("m".into())));
+    assert!(replica.bind("m", Some(1)).is_err());
+    let right = replica.member("right", model("m", 4), CONFIG);
+    assert_eq!(replica.usable("m"), [right]);
+}
+
+#[test]
+fn the_order_of_links_does_not_choose_the_weights() {
+    let replica = Replica::new(3, vec![weightless("m")]);
+    replica.apply(&Command::Join(joining("unheard", model("m", 1))));
+    replica.member("new", model("m", 2), CONFIG);
+    assert_eq!(replica.usable("m"), []);
+    let twin = replica.member("twin", model("m", 1), CONFIG);
+    assert_eq!(replica.usable("m"), [twin]);
+}
+
+#[test]
+fn a_node_belongs_to_the_model_of_its_name_else_of_its_fingerprint() {
+    let replica = Replica::new(3, vec![local("a", 1), local("b", 1)]);
+    let [a, b, unnamed] = ["a", "b", "path"].map(|name| replica.member(name, model(name, 1), CONFIG));
+    assert_eq!((replica.usable("a"), replica.usable("b")), (vec![a, unnamed], vec![b]));
+}
+
+#[test]
+fn a_refusal_names_the_difference_and_needs_all_replicas() {
+    let replica = Replica::new(3, vec![local("a", 1), weightless("b")]);
+    assert_eq!((replica.refusal(model("a", 1), 1), replica.refusal(model("b", 7), CONFIG)), (None, None));
+    let int8 = |name| ModelIdentity { layout: KvLayout { dtype: KvDtype::Int8, ..model(name, 1).layout }, ..model(name, 1) };
+    for (model, config, word, again) in [
+        (model("a", 2), CONFIG, "weights of", false),
+        (int8("a"), CONFIG, "kv_dtype of", false),
+        (int8("b"), CONFIG, "kv_dtype of", false),
+        (model("b", 2), CONFIG + 1, "config of", false),
+        (model("b", 2), 2, "no config digest", false),
+        (model("c", 2), CONFIG, "--model-name", true),
+    ] {
+        let refusal = replica.refusal(model, config).unwrap();
+        assert!(
+            matches!(&refusal, Message::JoinRefused { reason, retry } if reason.contains(word) && *retry == again),
+            "{refusal:?}"
+        );
+        assert_eq!(join::defer(refusal.clone(), &[Some(false); 2]), refusal);
+        for other in [Some(true), None] {
+            assert!(matches!(join::defer(refusal.clone(), &[Some(false), other]), Message::NotNow(_)));
+        }
+    }
+}
+
+#[test]
+fn a_second_model_waits_for_cluster_version_3() {
+    let replica = Replica::new(2, vec![local("a", 1), local("b", 2)]);
+    assert!(matches!(replica.refusal(model("b", 2), CONFIG), Some(Message::NotNow(_))));
+    replica.member("a", model("a", 1), CONFIG);
+    let refused = replica.apply(&Command::Join(joining("b", model("b", 2))));
+    assert!(matches!(join::told(Ok(refused)), Message::NotNow(reason) if reason.contains("version 3")));
+    assert_eq!(replica.gateway.models.check_single_model_peer(&model("a", 1)), Ok(()));
+    assert!(replica.gateway.models.check_single_model_peer(&model("b", 2)).is_err());
+}
+
+#[test]
+fn the_state_forgets_a_model_with_its_last_node() {
+    let replica = Replica::new(3, vec![local("a", 1)]);
+    let node = replica.member("a", model("a", 1), CONFIG);
+    replica.member("b", model("b", 2), CONFIG);
+    let epoch = replica.gateway.cluster.read().node(node).unwrap().epoch;
+    replica.apply(&Command::Leave { node, epoch });
+    assert_eq!(replica.gateway.cluster.read().model(), Some(&model("b", 2)));
+}

@@ -1,0 +1,47 @@
+//! Checks that all coordinators serve the same models, that each model has nodes, and that each node's model is served.
+
+use std::collections::BTreeSet;
+
+use super::{Findings, Topic};
+use crate::status::Served;
+
+/// Adds what is wrong to `topic`, and returns the summary for when nothing is.
+pub(super) fn check(topic: &mut Topic, findings: &Findings) -> String {
+    let all = || findings.replicas.iter().flat_map(|replica| &replica.models);
+    let names: BTreeSet<&str> = all().map(|model| model.name.as_str()).collect();
+    let mut prints: BTreeSet<&str> = all().filter_map(|model| model.fingerprint.as_deref()).collect();
+    names.iter().for_each(|name| check_model(topic, findings, name));
+    for node in findings.nodes().filter(|node| node.alive() && !node.model.fingerprint.is_empty()) {
+        if !names.is_empty() && !prints.contains(node.model.fingerprint.as_str()) {
+            let detail = format!("{} serves {} ({})", node.name, node.model.name, node.model.fingerprint);
+            topic.bad(detail, "it gets no new requests: start it with a model of the coordinators, or finish replacing the model");
+        }
+    }
+    match names.len() {
+        0 | 1 => format!("one everywhere: {}", prints.pop_first().unwrap_or("unknown")),
+        _ => format!("the same everywhere: {}", Vec::from_iter(names).join(", ")),
+    }
+}
+
+fn check_model(topic: &mut Topic, findings: &Findings, name: &str) {
+    let (mut serving, mut lacking): (Vec<(&str, &Served)>, Vec<&str>) = Default::default();
+    for replica in findings.replicas.iter().filter(|replica| !replica.models.is_empty()) {
+        match replica.models.iter().find(|model| model.name == name) {
+            Some(model) => serving.push((&replica.name, model)),
+            None => lacking.push(&replica.name),
+        }
+    }
+    if !lacking.is_empty() {
+        let cure = "finish the rolling update: start every coordinator with the same --model and --serve";
+        topic.warn(format_args!("{name} is not served by {}", lacking.join(", ")), cure);
+    }
+    let prints: Vec<_> = serving.iter().filter_map(|(replica, model)| Some((replica, model.fingerprint.as_ref()?))).collect();
+    if prints.windows(2).any(|pair| pair[0].1 != pair[1].1) {
+        let each: Vec<String> = prints.iter().map(|(replica, print)| format!("{replica} {print}")).collect();
+        let cure = format!("replicas must serve {name} with the same files, --dtype, --kv-dtype and --block-tokens");
+        topic.bad(each.join(", "), cure);
+    }
+    if serving.iter().all(|(_, model)| model.ready == Some(false)) {
+        topic.bad(format_args!("{name} has no usable node"), format_args!("start or uncordon nodes with --model-name {name}"));
+    }
+}
