@@ -85,7 +85,7 @@ enum Command {
     /// Save the replicated state, look into a saved one, begin a new cluster from one
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
-    /// Look at a model on this machine: what it is made of, what its KV takes
+    /// Download, inspect and test models
     #[command(subcommand)]
     Model(model::Model),
     /// A live screen: nodes, load, requests, cache hits, tokens a second

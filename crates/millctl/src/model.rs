@@ -1,4 +1,9 @@
 //! `millctl model`: what a model on this machine is made of, and what its KV takes. Asks nobody; reads headers only.
+//! The subcommands that use the network are in `pull` and `smoke`.
+
+mod client;
+mod pull;
+mod smoke;
 
 use std::path::PathBuf;
 
@@ -19,6 +24,14 @@ pub enum Model {
     /// own), MQA (all share one), GQA (groups share one), MLA (all are made of one latent).
     #[command(after_help = "Example:\n  millctl model show model.gguf --context 4096")]
     Show(ShowArgs),
+    /// Download a safetensors model from the Hugging Face Hub
+    ///
+    /// Run it again to resume. A directory stays at the commit of its first pull.
+    #[command(after_help = "Example:\n  millctl model pull HuggingFaceTB/SmolLM2-135M-Instruct --dir smollm2")]
+    Pull(pull::PullArgs),
+    /// Check that models answer a short completion through the API
+    #[command(after_help = "Example:\n  millctl model test smollm2 --url http://127.0.0.1:8080")]
+    Test(smoke::TestArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -39,7 +52,14 @@ pub struct ShowArgs {
 }
 
 pub fn run(command: Model) -> Result<()> {
-    let Model::Show(args) = command;
+    match command {
+        Model::Show(args) => show(args),
+        Model::Pull(args) => pull::run(&args),
+        Model::Test(args) => smoke::run(&args),
+    }
+}
+
+fn show(args: ShowArgs) -> Result<()> {
     if !args.block_tokens.is_power_of_two() {
         bail!("--block-tokens {} is not a power of two", args.block_tokens);
     }
