@@ -465,7 +465,7 @@ def main() -> int:
     parser.add_argument("command", nargs="?", choices=("setup", "check", "verify"), default="setup")
     parser.add_argument("--cache", type=Path, default=CACHE, help="where all goes (default: %(default)s)")
     parser.add_argument("--model", default=os.environ.get("MILLRACE_MODEL"), help="your own model (MILLRACE_MODEL)")
-    parser.add_argument("--models", nargs="+", choices=MODELS, default=["smollm2"], help="else these (default: smollm2)")
+    parser.add_argument("--models", nargs="*", choices=MODELS, default=["smollm2"], help="else these (default: smollm2)")
     parser.add_argument("--nvrtc", action="store_true", help="NVRTC too, on x86_64, unless MILLRACE_NVRTC names its folder")
     parser.add_argument("--keep", action="store_true", help="keep the downloads after unpacking")
     arguments = parser.parse_args()

@@ -1,0 +1,12 @@
+# Prefill and decode nodes for CPUs. The build context is dist/millrace, from `make dist`.
+# BASE needs a glibc and libstdc++ at least as new as the build machine's.
+ARG BASE=gcr.io/distroless/cc-debian13
+FROM ${BASE}
+LABEL org.opencontainers.image.title="Millrace CPU node" org.opencontainers.image.licenses="Apache-2.0"
+# LibTorch goes first, so that an upgrade pulls only the binaries.
+COPY lib /opt/millrace/lib
+COPY licenses /opt/millrace/licenses
+COPY bin/prefill-node bin/decode-node /opt/millrace/bin/
+ENV PATH=/opt/millrace/bin:${PATH}
+USER 65532:65532
+CMD ["decode-node", "--help"]

@@ -1,0 +1,26 @@
+# Prefill and decode nodes for NVIDIA GPUs. The build context is dist/millrace, from `make dist`.
+# This image has never run on a GPU.
+# BASE needs a glibc and libstdc++ at least as new as the build machine's.
+ARG BASE=docker.io/library/debian:13-slim
+ARG PYTHON=docker.io/library/python:3.11-slim
+# A stage or image that holds PyTorch 2.11 and its NVIDIA wheels in /wheels.
+ARG TORCH=wheels
+
+FROM ${PYTHON} AS wheels
+RUN pip install --no-cache-dir --target /wheels torch==2.11.0
+
+FROM ${TORCH} AS torch
+
+FROM ${BASE}
+LABEL org.opencontainers.image.title="Millrace CUDA node" org.opencontainers.image.licenses="Apache-2.0"
+# LibTorch finds the CUDA libraries relative to itself, so the wheels' layout stays.
+COPY --from=torch /wheels/nvidia /opt/wheels/nvidia
+COPY --from=torch /wheels/torch/lib /opt/wheels/torch/lib
+COPY licenses /opt/millrace/licenses
+COPY bin/prefill-node bin/decode-node /opt/millrace/bin/
+ENV PATH=/opt/millrace/bin:${PATH} \
+    LD_LIBRARY_PATH=/opt/wheels/torch/lib:/usr/local/nvidia/lib64 \
+    NVIDIA_DRIVER_CAPABILITIES=compute,utility \
+    MILLRACE_DEVICE=cuda:0
+USER 65532:65532
+CMD ["decode-node", "--help"]

@@ -1,0 +1,131 @@
+#!/usr/bin/env python3
+"""Packages built binaries and LibTorch as a relocatable directory, then archives or installs it.
+
+The directory is also the build context of the Containerfiles in deploy/containers.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+CHECKOUT = Path(__file__).resolve().parent.parent
+NODES = ("prefill-node", "decode-node")
+PROGRAMS = ("coordinator", "millctl", "millproxy", "millload", *NODES)
+RELATIVE_RPATH = b"$ORIGIN/../lib"
+
+
+class DistError(Exception):
+    """The package cannot be made."""
+
+
+def stage(binaries: Path, package: Path) -> None:
+    """Writes the package. An earlier one is replaced only when the new one is complete."""
+    if missing := [name for name in PROGRAMS if not (binaries / name).is_file()]:
+        raise DistError(f"{binaries} lacks {', '.join(missing)}: run `cargo build --release`")
+    if package.exists() and not (package / "licenses/millrace").is_dir():
+        raise DistError(f"{package} exists and is not a Millrace package")
+    package.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=package.parent) as scratch:
+        new = Path(scratch) / "new"
+        fill(binaries, new)
+        if package.exists():
+            package.rename(Path(scratch) / "old")
+        new.rename(package)
+
+
+def fill(binaries: Path, package: Path) -> None:
+    for folder in ("bin", "lib", "licenses/millrace"):
+        (package / folder).mkdir(parents=True)
+    for name in PROGRAMS:
+        shutil.copy(binaries / name, package / "bin")
+    folders = {relocate(package / "bin" / name) for name in NODES}
+    if len(folders) > 1:
+        raise DistError(f"the nodes in {binaries} link different LibTorch builds: run `cargo build --release`")
+    libraries = folders.pop()
+    if not (libraries / "libtorch_cpu.so").is_file():
+        raise DistError(f"LibTorch is no longer in {libraries}: run `make setup`")
+    for library in filter(is_elf, libraries.glob("*.so*")):
+        shutil.copy(library, package / "lib")
+    if (libraries.parent / "licenses").is_dir():
+        shutil.copytree(libraries.parent / "licenses", package / "licenses", dirs_exist_ok=True)
+    shutil.copy(CHECKOUT / "LICENSE", package / "licenses/millrace")
+    # Containers run as another user, whatever the builder's umask was.
+    for path in (package, *package.rglob("*")):
+        path.chmod(0o755 if path.is_dir() or path.parent.name == "bin" else 0o644)
+
+
+def relocate(binary: Path) -> Path:
+    """Removes the builder's LibTorch folder from the rpath, in place as chrpath does, and returns that folder."""
+    dynamic = subprocess.check_output(["readelf", "--dynamic", binary], env={**os.environ, "LC_ALL": "C"})
+    rpath = re.search(rb"path: \[((.+):" + re.escape(RELATIVE_RPATH) + rb")\]", dynamic)
+    if rpath is None:
+        raise DistError(f"{binary.name} lacks the rpath of deploy/libtorch_rpath.rs: run `cargo build --release`")
+    binary.write_bytes(binary.read_bytes().replace(rpath[1], RELATIVE_RPATH.ljust(len(rpath[1]), b"\0"), 1))
+    return Path(os.fsdecode(rpath[2]))
+
+
+def is_elf(path: Path) -> bool:
+    with path.open("rb") as file:
+        return file.read(4) == b"\x7fELF"
+
+
+def archive(package: Path, level: int) -> Path:
+    """Writes millrace-VERSION-ARCH-linux.tar.gz beside the package."""
+    version = subprocess.check_output([package / "bin/millctl", "--version"], text=True).split()[1]
+    name = f"millrace-{version}-{platform.machine()}-linux"
+    partial = package.with_name(f"{name}.part")
+    with tarfile.open(partial, "w:gz", compresslevel=level) as tar:
+        tar.add(package, name, filter=without_owner)
+    return partial.replace(package.with_name(f"{name}.tar.gz"))
+
+
+def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    member.uid = member.gid = 0
+    member.uname = member.gname = "root"
+    return member
+
+
+def install(binaries: Path, prefix: Path) -> None:
+    """Puts the package in PREFIX/lib/millrace, so that its libraries shadow no others, and links it into PREFIX/bin."""
+    links = {prefix / "bin" / name: f"../lib/millrace/bin/{name}" for name in PROGRAMS}
+    for link, target in links.items():
+        if os.path.lexists(link) and not (link.is_symlink() and os.readlink(link) == target):
+            raise DistError(f"{link} exists and is not from an earlier install: remove it or choose another prefix")
+    stage(binaries, prefix / "lib/millrace")
+    (prefix / "bin").mkdir(exist_ok=True)
+    for link, target in links.items():
+        if not link.is_symlink():
+            link.symlink_to(target)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--bin", type=Path, required=True, help="folder of the built binaries")
+    parser.add_argument("--out", type=Path, default=CHECKOUT / "dist", help="output folder (default: dist)")
+    parser.add_argument("--level", type=int, choices=range(10), default=6, help="gzip level (default: 6)")
+    parser.add_argument("--prefix", type=Path, help="install under this prefix instead of writing an archive")
+    args = parser.parse_args()
+    try:
+        if args.prefix:
+            install(args.bin, args.prefix.expanduser())
+            print(f"dist: installed {', '.join(PROGRAMS)} in {args.prefix / 'bin'}")
+        else:
+            stage(args.bin, args.out / "millrace")
+            print(f"dist: wrote {archive(args.out / 'millrace', args.level)}")
+    except (DistError, OSError, subprocess.CalledProcessError) as error:
+        print(f"dist: {error}", file=sys.stderr)
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
