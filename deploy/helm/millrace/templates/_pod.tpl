@@ -1,0 +1,146 @@
+{{/* The pod template's metadata. Takes values and the arguments of millrace.selector. */}}
+{{- define "millrace.podMetadata" -}}
+{{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9090" -}}
+labels:
+  {{- merge (include "millrace.selector" . | fromYaml) (.values.podLabels | default dict) | toYaml | nindent 2 }}
+annotations:
+  {{- mergeOverwrite $scrape (.values.podAnnotations | default dict) | toYaml | nindent 2 }}
+{{- end -}}
+
+{{/* Security and scheduling fields of a pod. Takes the arguments of millrace.podMetadata. */}}
+{{- define "millrace.podSpec" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext:
+  {{- toYaml .root.Values.podSecurityContext | nindent 2 }}
+{{- with .root.Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with pick .values "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" "priorityClassName" "runtimeClassName" }}
+{{ toYaml . }}
+{{- end }}
+{{- if not (hasKey .values "topologySpreadConstraints") }}
+topologySpreadConstraints:
+  - topologyKey: topology.kubernetes.io/zone
+    maxSkew: 1
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels:
+        {{- include "millrace.selector" . | nindent 8 }}
+{{- end }}
+{{- /* Not a second spread constraint: the scheduler ignores both on machines without a zone label. */}}
+{{- if not (hasKey .values "affinity") }}
+affinity:
+  podAntiAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels:
+              {{- include "millrace.selector" . | nindent 14 }}
+{{- end }}
+{{- end -}}
+
+{{/* Fields of every container. Takes root, image and values. */}}
+{{- define "millrace.container" -}}
+{{- $image := .root.Values.image -}}
+{{- $tag := $image.tag | default .root.Chart.AppVersion | toJson | trimAll "\"" -}}
+image: {{ printf "%s/%s:%s" (trimSuffix "/" $image.repository) .image $tag | quote }}
+imagePullPolicy: {{ $image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+resources:
+  {{- toYaml .values.resources | nindent 2 }}
+{{- end -}}
+
+{{/* A container that runs one millctl command. Takes the root context. */}}
+{{- define "millrace.millctlContainer" -}}
+{{- $resources := dict "requests" (dict "cpu" "10m" "memory" "64Mi") "limits" (dict "memory" "512Mi") -}}
+{{ include "millrace.container" (dict "root" . "image" "control" "values" (dict "resources" $resources)) }}
+command: [millctl]
+{{- end -}}
+
+{{/* The startup probe allows 30 minutes for reading weights. */}}
+{{- define "millrace.probes" -}}
+startupProbe:
+  httpGet: {path: /livez, port: health}
+  periodSeconds: 2
+  timeoutSeconds: 5
+  failureThreshold: 900
+livenessProbe:
+  httpGet: {path: /livez, port: health}
+  timeoutSeconds: 5
+  failureThreshold: 6
+readinessProbe:
+  httpGet: {path: /readyz, port: health}
+  periodSeconds: 2
+  timeoutSeconds: 5
+{{- end -}}
+
+{{/* Arguments and environment of every server. Both take root and values. */}}
+{{- define "millrace.args" -}}
+- --health=0.0.0.0:9090
+- --log={{ .root.Values.log.format }}
+{{- range .values.extraArgs }}
+- {{ quote . }}
+{{- end }}
+{{- end -}}
+
+{{- define "millrace.env" -}}
+- {name: MILLRACE_LOG, value: {{ quote .root.Values.log.filter }}}
+{{- with .values.extraEnv }}
+{{ toYaml . }}
+{{- end }}
+{{- end -}}
+
+{{/* The peer list comes from a ConfigMap, so that adding coordinators restarts no pod. */}}
+{{- define "millrace.memberEnv" -}}
+- name: POD_NAME
+  valueFrom: {fieldRef: {fieldPath: metadata.name}}
+- name: COORDINATORS
+  valueFrom: {configMapKeyRef: {name: {{ include "millrace.name" . }}, key: coordinators}}
+{{- end -}}
+
+{{/* Takes a model. */}}
+{{- define "millrace.modelVolume" -}}
+{{- $source := .volume | default (dict "emptyDir" dict) -}}
+{{- /* Otherwise the kubelet would change the files' group to fsGroup. */ -}}
+{{- with $source.persistentVolumeClaim }}{{ $_ := set . "readOnly" true }}{{ end -}}
+- name: model-{{ .key }}
+  {{- toYaml $source | nindent 2 }}
+{{- end -}}
+
+{{/* The init container that downloads a model. Takes root, model and weights. */}}
+{{- define "millrace.pullContainer" -}}
+{{- $hub := .root.Values.huggingFace -}}
+- name: pull-{{ .model.key }}
+  {{- include "millrace.millctlContainer" .root | nindent 2 }}
+  args: [model, pull, {{ quote .model.huggingFace }}, --dir=/model{{ if not .weights }}, --no-weights{{ end }}]
+  env:
+    {{- with $hub.endpoint }}
+    - {name: HF_ENDPOINT, value: {{ quote . }}}
+    {{- end }}
+    {{- with $hub.tokenSecret }}
+    - name: HF_TOKEN
+      valueFrom: {secretKeyRef: {name: {{ quote . }}, key: token}}
+    {{- end }}
+    {{- with $hub.extraEnv }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  volumeMounts:
+    - {name: model-{{ .model.key }}, mountPath: /model}
+{{- end -}}
+
+{{/* millctl's context and certificate. Mount it at /config/millrace and set XDG_CONFIG_HOME to /config. */}}
+{{- define "millrace.adminVolume" -}}
+- name: admin
+  projected:
+    sources:
+      - configMap: {name: {{ include "millrace.name" . }}}
+      - secret: {name: {{ include "millrace.name" . }}-admin-tls}
+{{- end -}}

@@ -1,0 +1,136 @@
+{{- $cluster := include "millrace.name" . -}}
+{{- $values := .Values.coordinator -}}
+{{- $this := dict "root" . "name" (printf "%s-coordinator" $cluster) "component" "coordinator" "image" "control" "values" $values -}}
+{{- $models := include "millrace.models" . | fromJsonArray -}}
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "millrace.metadata" $this | nindent 2 }}
+spec:
+  clusterIP: None
+  # Coordinators become ready only after peers and nodes have reached them.
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "millrace.selector" $this | nindent 4 }}
+  ports:
+    - {name: quic, port: 7000, protocol: UDP}
+    - {name: api, port: 8080}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "millrace.metadata" $this | nindent 2 }}
+spec:
+  serviceName: {{ $this.name }}
+  replicas: {{ $values.replicas }}
+  ordinals: {start: 1}
+  # OrderedReady would wait for the first pod, which waits for a quorum.
+  podManagementPolicy: Parallel
+  minReadySeconds: {{ $values.minReadySeconds }}
+  selector:
+    matchLabels:
+      {{- include "millrace.selector" $this | nindent 6 }}
+  template:
+    metadata:
+      {{- include "millrace.podMetadata" $this | nindent 6 }}
+    spec:
+      {{- include "millrace.podSpec" $this | nindent 6 }}
+      terminationGracePeriodSeconds: {{ add $values.shutdownDelaySeconds $values.drainSeconds 10 }}
+      initContainers:
+        {{- range $models }}
+        {{- if .huggingFace }}
+        {{- include "millrace.pullContainer" (dict "root" $ "model" . "weights" false) | nindent 8 }}
+        {{- end }}
+        {{- end }}
+        {{- with .Values.backup.restore }}
+        - name: restore
+          {{- include "millrace.container" $this | nindent 10 }}
+          command: [millctl, snapshot, restore]
+          args:
+            - {{ printf "/backup/%s" . | quote }}
+            - --dir=/data/raft
+            - --id=$(ORDINAL)
+            - --members={{ seq (int $values.replicas) | replace " " "," }}
+          env:
+            - name: ORDINAL
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: backup, mountPath: /backup, readOnly: true}
+        {{- end }}
+      containers:
+        - name: coordinator
+          {{- include "millrace.container" $this | nindent 10 }}
+          command: [coordinator]
+          args:
+            - --cluster={{ $cluster }}
+            - --id=$(ORDINAL)
+            - --name=$(POD_NAME)
+            - --peers=$(COORDINATORS)
+            - --auto-join
+            - --listen=0.0.0.0:7000
+            - --http=0.0.0.0:8080
+            - --dir=/data/raft
+            - --certs=/certs
+            - --shutdown-delay={{ $values.shutdownDelaySeconds }}
+            - --drain-seconds={{ $values.drainSeconds }}
+            {{- range $models }}
+            - {{ printf "--serve=%s=%s,dtype=%s,kv-dtype=%s,block-tokens=%v" .servedName .location .dtype .kvDtype .blockTokens | quote }}
+            {{- end }}
+            {{- if .Values.api.keySecret }}
+            - --api-key-file=/api-key/api-key
+            {{- end }}
+            {{- include "millrace.args" $this | nindent 12 }}
+          env:
+            {{- include "millrace.memberEnv" . | nindent 12 }}
+            - name: ORDINAL
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            - {name: XDG_CONFIG_HOME, value: /config}
+            {{- with $values.protocolMax }}
+            - {name: MILLRACE_PROTOCOL_MAX, value: {{ quote . }}}
+            {{- end }}
+            {{- include "millrace.env" $this | nindent 12 }}
+          ports:
+            - {name: quic, containerPort: 7000, protocol: UDP}
+            - {name: api, containerPort: 8080}
+            - {name: health, containerPort: 9090}
+          {{- include "millrace.probes" . | nindent 10 }}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: certs, mountPath: /certs, readOnly: true}
+            - {name: admin, mountPath: /config/millrace, readOnly: true}
+            {{- range $models }}
+            - {name: model-{{ .key }}, mountPath: /models/{{ .key }}, readOnly: true}
+            {{- end }}
+            {{- if .Values.api.keySecret }}
+            - {name: api-key, mountPath: /api-key, readOnly: true}
+            {{- end }}
+      volumes:
+        - name: certs
+          secret: {secretName: {{ $this.name }}-tls}
+        {{- include "millrace.adminVolume" . | nindent 8 }}
+        {{- range $models }}
+        {{- include "millrace.modelVolume" . | nindent 8 }}
+        {{- end }}
+        {{- with .Values.api.keySecret }}
+        - name: api-key
+          secret: {secretName: {{ quote . }}}
+        {{- end }}
+        {{- if .Values.backup.restore }}
+        - name: backup
+          {{- toYaml .Values.backup.volume | nindent 10 }}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ $values.storage.size }}}
+{{- /* A budget for a single replica would block every machine drain. */}}
+{{- if gt (int $values.replicas) 1 }}
+{{- include "millrace.disruptionBudget" (set $this "budget" (dict "minAvailable" (div $values.replicas 2 | add1))) }}
+{{- end }}

@@ -1,0 +1,45 @@
+{{- if .Values.networkPolicy.enabled }}
+{{- $all := dict "root" . "name" (include "millrace.name" .) }}
+{{- $proxy := dict "root" . "name" (printf "%s-api" $all.name) "component" "proxy" }}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "millrace.metadata" $all | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "millrace.selector" $all | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports:
+        - {port: 7000, protocol: UDP}
+        - {port: 7001, protocol: UDP}
+        - {port: 8080, protocol: TCP}
+      from:
+        - podSelector:
+            matchLabels:
+              {{- include "millrace.selector" $all | nindent 14 }}
+    - ports:
+        - {port: 9090, protocol: TCP}
+      {{- with .Values.networkPolicy.metricsFrom }}
+      from:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "millrace.metadata" $proxy | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "millrace.selector" $proxy | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports:
+        - {port: 8080, protocol: TCP}
+      {{- with .Values.networkPolicy.apiFrom }}
+      from:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+{{- end }}

@@ -1,0 +1,63 @@
+{{- $cluster := include "millrace.name" . -}}
+{{- $values := .Values.proxy -}}
+{{- $this := dict "root" . "name" (printf "%s-proxy" $cluster) "component" "proxy" "image" "control" "values" $values -}}
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "millrace.metadata" (dict "root" . "name" $cluster "component" "proxy") | nindent 2 }}
+  {{- with .Values.service.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ .Values.service.type }}
+  selector:
+    {{- include "millrace.selector" $this | nindent 4 }}
+  ports:
+    - {name: api, port: {{ .Values.service.port }}, targetPort: api}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  {{- include "millrace.metadata" $this | nindent 2 }}
+spec:
+  replicas: {{ $values.replicas }}
+  strategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  selector:
+    matchLabels:
+      {{- include "millrace.selector" $this | nindent 6 }}
+  template:
+    metadata:
+      {{- include "millrace.podMetadata" $this | nindent 6 }}
+    spec:
+      {{- include "millrace.podSpec" $this | nindent 6 }}
+      terminationGracePeriodSeconds: {{ add $values.shutdownDelaySeconds $values.drainSeconds 10 }}
+      containers:
+        - name: proxy
+          {{- include "millrace.container" $this | nindent 10 }}
+          command: [millproxy]
+          args:
+            - --listen=0.0.0.0:8080
+            - --gateways={{ include "millrace.coordinatorDomain" . }}:8080
+            - --shutdown-delay={{ $values.shutdownDelaySeconds }}
+            - --drain-seconds={{ $values.drainSeconds }}
+            {{- if .Values.api.tlsSecret }}
+            - --tls-cert=/tls/tls.crt
+            - --tls-key=/tls/tls.key
+            {{- end }}
+            {{- include "millrace.args" $this | nindent 12 }}
+          env:
+            {{- include "millrace.env" $this | nindent 12 }}
+          ports:
+            - {name: api, containerPort: 8080}
+            - {name: health, containerPort: 9090}
+          {{- include "millrace.probes" . | nindent 10 }}
+      {{- with .Values.api.tlsSecret }}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
+      volumes:
+        - name: tls
+          secret: {secretName: {{ quote . }}}
+      {{- end }}
+{{- include "millrace.disruptionBudget" (set $this "budget" (dict "maxUnavailable" 1 "unhealthyPodEvictionPolicy" "AlwaysAllow")) }}
