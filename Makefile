@@ -8,6 +8,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-q4 setup-test demo test test-vocabs test-upgrade test-isa test-nvrtc check check-rust check-python
+.PHONY: programs dist install images test-kubernetes
 .PHONY: sim matrix fuzz bench bench-engines bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
@@ -32,9 +33,16 @@ tiny_models = $(wildcard tests/data/tiny-*)
 REPEATS ?= 1
 # llama.cpp's vocabularies, for test-vocabs.
 VOCABS ?= $(MILLRACE_VOCABS)
+# What dist, install, images and test-kubernetes package. BIN=folder takes binaries that are already built.
+bin = $(or $(BIN),$(target_dir)/release)
+PREFIX ?= $(HOME)/.local
+BUILDER ?= docker
+REPOSITORY ?= localhost/millrace
+IMAGES ?= control node-cpu
+TAG ?= $(shell sed -n 's/^appVersion: //p' deploy/helm/millrace/Chart.yaml)
 
 help: ## list the verbs
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## fetch LibTorch and the demo's model (once; 820 MB)
 	@$(fetch)
@@ -50,11 +58,35 @@ demo: setup ## build the servers and millctl, run a whole cluster on this machin
 	@# Nodes that measured for themselves whether LibTorch multiplies could round differently, and the demo compares two answers to the letter.
 	MILLRACE_LIBTORCH_ABOVE=never "$(target_dir)/release/millctl" demo --model '$(demo_model)' $(DEMO_ARGS)
 
+programs:
+ifndef BIN
+	@$(fetch) --models
+	cargo build --release $(addprefix --bin ,coordinator prefill-node decode-node millctl millproxy millload)
+endif
+
+dist: programs ## write a relocatable archive of the programs and LibTorch to dist/
+	python3 -B deploy/dist.py --bin "$(bin)"
+
+install: programs ## install the programs and LibTorch under PREFIX (default ~/.local)
+	python3 -B deploy/dist.py --bin "$(bin)" --prefix '$(PREFIX)'
+
+images: dist ## build container images (REPOSITORY=, TAG=, IMAGES=, BASE=, BUILDER=; PUSH=1 pushes them)
+	for image in $(IMAGES); do \
+		$(BUILDER) build $(if $(BASE),--build-arg 'BASE=$(BASE)') -f deploy/containers/$$image.Containerfile \
+			-t "$(REPOSITORY)/$$image:$(TAG)" dist/millrace; \
+		$(if $(filter 1,$(PUSH)),$(BUILDER) push "$(REPOSITORY)/$$image:$(TAG)";) \
+	done
+
 test: setup-test ## build the programs and run every test that is not marked as ignored
 	cd deploy && python3 -B -m unittest test_fetch
 	@# --tests leaves out examples, which `make check` type-checks, and doctests, of which a layout test allows none.
 	cargo build --release --workspace --bins --tests
 	cargo test --release --workspace --tests --no-fail-fast
+	MILLRACE_BIN="$(target_dir)/release" python3 -B -m unittest discover -s deploy -p test_packages.py
+
+test-kubernetes: programs ## test the images and the chart on a private Kubernetes; needs root (SCENARIOS=, KUBERNETES_ARGS=)
+	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2 gpt2
+	python3 -B tests/kubernetes/run.py --bin "$(bin)" $(KUBERNETES_ARGS) $(SCENARIOS)
 
 test-vocabs: setup ## test GGUF tokenizers against llama.cpp's vocabularies (VOCABS=path/to/llama.cpp/models)
 	$(if $(VOCABS),,$(error set VOCABS to the models directory of a llama.cpp checkout))
@@ -147,7 +179,7 @@ endif
 
 clean: ## remove what was built; the cache stays
 	cargo clean
-	rm -rf .gpu-check
+	rm -rf .gpu-check dist
 
 clean-cache: ## remove LibTorch, the model and everything else in ~/.cache/millrace
 	rm -rf '$(cache)' .cargo/libtorch.toml

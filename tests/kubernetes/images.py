@@ -1,0 +1,71 @@
+"""Builds the project's Containerfiles with buildah, on a base made of this machine's C libraries and no shell."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+
+import dist
+from shell import CHECKOUT, check, run
+
+REPOSITORY = "localhost/millrace"
+WORK = Path("/var/lib/images")
+PACKAGE = WORK / "package"
+CONTROL_BYTES_MAX = 100_000_000
+
+
+def build_all(binaries: Path) -> None:
+    dist.stage(binaries, PACKAGE)
+    linked = run("ldd", *(PACKAGE / "bin").iterdir())
+    system = {path for path in re.findall(r"(/\S+) \(0x", linked) if not path.startswith(str(PACKAGE))}
+    from_scratch("base", {path: path for path in system}, "ENV PATH=/usr/bin")
+    from_scratch("pause", {"/sleep": str(shutil.which("busybox"))}, 'ENTRYPOINT ["/sleep", "inf"]')
+    load("pause")
+    for name in ("control", "node-cpu"):
+        build(name)
+        size = load(name)
+        print(f"  image {name}: {size / 1e6:.0f} MB")
+        check(name != "control" or size < CONTROL_BYTES_MAX, "the control image exceeds 100 MB")
+        run("ctr", "-n", "k8s.io", "images", "tag", f"{REPOSITORY}/{name}:test", f"{REPOSITORY}/{name}:next")
+
+
+def build_cuda() -> None:
+    """The CPU part of the PyTorch wheel, in the wheels' layout, stands in for the CUDA download."""
+    files = {}
+    for path in (PACKAGE / "lib").iterdir():
+        folder = "nvidia/cu13" if path.name.startswith("libcu") else "torch"
+        files[f"/wheels/{folder}/lib/{path.name}"] = str(path)
+    from_scratch("torch", files, "")
+    build("node-cuda", f"--build-arg=TORCH={REPOSITORY}/torch:test")
+    load("node-cuda")
+
+
+def buildah(*words: object) -> None:
+    run("buildah", "--storage-driver=overlay", "--root", WORK / "storage", "--runroot=/run/buildah", *words)
+
+
+def build(name: str, *options: str) -> None:
+    file = CHECKOUT / f"deploy/containers/{name}.Containerfile"
+    base = f"--build-arg=BASE={REPOSITORY}/base:test"
+    buildah("build", "--pull-never", base, *options, "-f", file, "-t", f"{REPOSITORY}/{name}:test", PACKAGE)
+
+
+def from_scratch(name: str, files: dict[str, str], instruction: str) -> None:
+    for inside, source in files.items():
+        target = WORK / name / f"root{inside}"
+        target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(source, target)
+    (WORK / name / "Containerfile").write_text(f"FROM scratch\nCOPY root /\n{instruction}\n")
+    buildah("build", "-t", f"{REPOSITORY}/{name}:test", WORK / name)
+    shutil.rmtree(WORK / name)
+
+
+def load(name: str) -> int:
+    """Hands the image to containerd and returns its uncompressed size."""
+    image, archive = f"{REPOSITORY}/{name}:test", WORK / f"{name}.tar"
+    buildah("push", image, f"docker-archive:{archive}:{image}")
+    run("ctr", "-n", "k8s.io", "images", "import", archive)
+    size = archive.stat().st_size
+    archive.unlink()
+    return size

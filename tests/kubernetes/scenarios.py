@@ -1,0 +1,200 @@
+"""Operations and faults on a running release. Each leaves 3 coordinators, 2 prefill and 2 decode pods."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import urllib.request
+from typing import Any
+from unittest import mock
+
+from load import streaming
+from release import Release, container
+from shell import check, run, wait_for
+
+
+def install(release: Release) -> None:
+    release.upgrade({})
+    wait_for("the Service's endpoints", lambda: release.complete()[0] == 200)
+    kinds = sorted(node["kind"] for node in check_quorum(release)["nodes"] if node["usable"])
+    check(kinds == ["decode", "decode", "prefill", "prefill"], f"nodes: {kinds}")
+    release.check_golden(rows=3)
+    check(release.complete("wrong-key")[0] == 401, "a wrong API key was accepted")
+    for name, pod in release.pods().items():
+        check(container(pod)["restartCount"] == 0, f"{name} restarted: {container(pod)}")
+    check("smollm2" in release.helm("test", "millrace", "--logs"), "helm test did not reach the model")
+
+
+def notes(release: Release) -> None:
+    """The commands in the chart's notes work as printed."""
+    commands = [line for line in release.helm("get", "notes", "millrace").splitlines() if line.startswith("  ")]
+    script = "\n".join(["trap 'kill $!' EXIT", *commands])
+    output = run("env", f"KUBECONFIG={release.kubeconfig}", "bash", "-ec", script)
+    check("Paris" in output and "millrace-coordinator-3" in output, output)
+
+
+def upgrade(release: Release) -> None:
+    """Upgrades every pod to another image tag, then rolls back. The certificates stay."""
+    before = certificates(release)
+    with streaming(release):
+        release.upgrade({"image.tag": "next"})
+        check(image_tags(release) == {"next"} and certificates(release) == before, "wrong state after the upgrade")
+        release.helm("rollback", "millrace")
+        del release.settings["image.tag"]
+        release.settle()
+        check(image_tags(release) == {"test"} and certificates(release) == before, "wrong state after the rollback")
+
+
+def restart(release: Release) -> None:
+    before = release.containers()
+    with streaming(release):
+        release.kubectl("rollout", "restart", "deployments,statefulsets")
+        release.settle()
+    check(before.isdisjoint(release.containers()), "a pod was not replaced")
+
+
+def kill(release: Release) -> None:
+    with streaming(release):
+        leader = check_quorum(release)["leader"]
+        kill_busy(release, {leader: release.pods()[leader]}, "millrace_requests_running")
+        for role in ("prefill", "decode"):
+            kill_busy(release, release.pods(role), "millrace_node_running")
+    check_quorum(release)
+
+
+def scale(release: Release) -> None:
+    with streaming(release):
+        for replicas in (4, 2):
+            release.upgrade({"prefill.replicas": replicas, "decode.replicas": replicas})
+            usable = {node["name"] for node in check_quorum(release)["nodes"] if node["usable"]}
+            check(len(usable) == 2 * replicas and usable == set(release.pods("prefill,decode")), f"nodes: {usable}")
+
+
+def scale_coordinators(release: Release) -> None:
+    before = release.containers()
+    with streaming(release):
+        release.upgrade({"coordinator.replicas": 5})
+        check_quorum(release, 5)
+        release.upgrade({"coordinator.replicas": 3})
+        check_quorum(release, 5, reachable=3)
+        for ordinal in (5, 4):
+            release.millctl("members", "remove", f"millrace-coordinator-{ordinal}")
+            release.kubectl("delete", f"pvc/data-millrace-coordinator-{ordinal}")
+        check_quorum(release)
+    check(release.containers() == before, "other pods restarted")
+
+
+def wipe(release: Release) -> None:
+    """The leader loses its volume and returns under its name as a new Raft member."""
+    before = check_quorum(release)
+    name = before["leader"]
+    with streaming(release):
+        release.kubectl("delete", f"pvc/data-{name}", f"pod/{name}")
+        release.settle()
+        ids = {member["name"]: member["id"] for member in check_quorum(release)["members"]}
+    check(ids[name] not in [member["id"] for member in before["members"]], f"{name} reuses a Raft id: {ids}")
+
+
+def rotate(release: Release) -> None:
+    before, containers = certificates(release), release.containers()
+    with streaming(release):
+        release.upgrade({"certificates.generation": 2, "certificates.days": 730})
+        # Any change to a pod makes the kubelet refresh its Secrets now instead of within a minute.
+        release.kubectl("annotate", "pods", "--all", "refresh=certificates")
+        # doctor reads each process's certificate from a TLS handshake.
+        wait_for("the new certificates", lambda: "729 days" in json.dumps(release.millctl("doctor")), 2)
+    kept = [name for name, data in certificates(release).items() if data == before[name]]
+    check(kept == ["millrace-ca"], f"unchanged Secrets: {kept}")
+    check(release.containers() == containers, "a pod restarted")
+
+
+def outage(release: Release) -> None:
+    """All coordinator pods are deleted at once."""
+    key = release.millctl("tenants", "create", "acme")["key"]
+    others, coordinators = release.containers("proxy,prefill,decode"), release.containers("coordinator")
+    release.kubectl("delete", "pods", *release.pods("coordinator"), "--now")
+    release.settle()
+    check_recovered(release, key)
+    check(coordinators.isdisjoint(release.containers()), "a coordinator survived")
+    check(release.containers("proxy,prefill,decode") == others, "a node or proxy restarted")
+
+
+def backup(release: Release) -> None:
+    """Restores a snapshot after the release and all its coordinator volumes are gone."""
+    key = release.millctl("tenants", "create", "saved")["key"]
+    release.upgrade({"backup.volume": release.create_claim("backup")})
+    release.kubectl("create", "job", "manual", "--from=cronjob/millrace-backup")
+    release.kubectl("wait", "job/manual", "--for=condition=Complete", "--timeout=120s")
+    release.helm("uninstall", "millrace", "--cascade=foreground", "--wait")
+    release.kubectl("delete", "pvc", "-l", "app.kubernetes.io/instance=millrace")
+    release.url = ""
+    release.upgrade({"backup.restore": "manual.mr"})
+    release.upgrade({"backup.restore": ""})
+    check_recovered(release, key)
+
+
+def https(release: Release) -> None:
+    cert, key, plain = release.work / "api.crt", release.work / "api.key", release.url
+    extensions = f"-addext subjectAltName=IP:{release.address()} -addext basicConstraints=CA:FALSE"
+    run(*f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=api {extensions}".split(), "-out", cert, "-keyout", key)
+    release.kubectl("create", "secret", "tls", "api-tls", "--cert", cert, "--key", key)
+    release.upgrade({"api.tlsSecret": "api-tls"})
+    release.url = plain.replace("http:", "https:")
+    with mock.patch.dict(os.environ, SSL_CERT_FILE=str(cert)), streaming(release):
+        release.helm("test", "millrace")
+    release.url = plain
+    release.upgrade({"api.tlsSecret": ""})
+
+
+def replace_model(release: Release) -> None:
+    """Adds a model from the Hub, moves the clients to it and removes the old one. Must run last."""
+    with streaming(release):
+        release.upgrade({"models.gpt2": {"huggingFace": "openai-community/gpt2", "dtype": "f32"}})
+        release.check_golden("gpt2")
+    with streaming(release, "gpt2"):
+        release.upgrade({"models.smollm2": None})
+    release.check_golden("gpt2")
+    check(release.complete()[0] == 404, "the old model is still served")
+    check(all("gpt2" in name for name in release.pods("prefill,decode")), "the old model's pods remain")
+
+
+def check_quorum(release: Release, voters: int = 3, reachable: int | None = None) -> Any:
+    def probe() -> Any:
+        status = release.millctl("cluster", "status", "--fresh")
+        members = status["members"]
+        voting = sum(member["reachable"] and member["role"] in ("leader", "follower") for member in members)
+        check(status["quorum"] and (len(members), voting) == (voters, reachable or voters), str(members))
+        return status
+
+    return wait_for(f"{voters} voters", probe)
+
+
+def check_recovered(release: Release, tenant_key: str) -> None:
+    check_quorum(release)
+    wait_for("the Service", lambda: release.complete()[0] == 200)
+    release.check_golden(key=tenant_key)
+    check(release.complete("wrong-key")[0] == 401, "a wrong API key was accepted")
+
+
+def kill_busy(release: Release, pods: dict[str, Any], gauge: str) -> None:
+    """Sends SIGKILL to the first of the pods that has a request in flight, and waits for its return."""
+
+    def is_busy(name: str) -> bool:
+        with urllib.request.urlopen(f"http://{pods[name]['status']['podIP']}:9090/metrics", timeout=10) as response:
+            return bool(re.search(rf"^{gauge}({{.*}})? [1-9]", response.read().decode(), re.MULTILINE))
+
+    name = wait_for(f"{gauge} > 0", lambda: next(filter(is_busy, pods), ""), 0.05)
+    before = container(pods[name])
+    run("ctr", "-n", "k8s.io", "tasks", "kill", "--signal", "SIGKILL", before["containerID"].split("//")[1])
+    wait_for(f"{name} to restart", lambda: container(release.pods()[name])["restartCount"] > before["restartCount"])
+    release.settle()
+
+
+def certificates(release: Release) -> dict[str, Any]:
+    secrets = release.get("secrets", "-l", "app.kubernetes.io/instance=millrace")["items"]
+    return {secret["metadata"]["name"]: secret["data"] for secret in secrets}
+
+
+def image_tags(release: Release) -> set[str]:
+    return {pod["spec"]["containers"][0]["image"].rpartition(":")[2] for pod in release.pods().values()}
