@@ -346,6 +346,11 @@ impl Gateway {
 }
 
 impl Request {
+    /// The name of the node that decodes it now.
+    pub fn decode_node(&self) -> Option<&str> {
+        self.machine.as_ref()?.decoding().map(|peer| peer.name.as_str())
+    }
+
     /// The prompt, for other prompts to begin like it.
     pub fn prompt(&self) -> &[TokenId] {
         &self.prompt.tokens

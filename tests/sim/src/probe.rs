@@ -2,7 +2,7 @@
 //! left in a state which it cannot leave, with too few blocks or with credit that never comes, shows here.
 
 use millrace_control::leases::HEARING_WAIT_MAX;
-use millrace_core::cluster::LEASE_US;
+use millrace_core::cluster::{LEASE_US, NodeState};
 
 use crate::event::{Client, Host};
 use crate::gateway::End;
@@ -19,6 +19,8 @@ const NOTICE_MAX_US: u64 = 3_000_000;
 const SPREAD_US: u64 = 1_000_000;
 /// Worlds that end with a lease expiry, in thousandths.
 const EXPIRY_CHANCE: u64 = 125;
+/// A node that is being drained stands still for so long, microseconds: else its answer ends before the drain is committed.
+const DRAIN_PAUSE_US: u64 = 500_000;
 
 impl World {
     /// Sends the probes.
@@ -32,7 +34,24 @@ impl World {
         (0..PROBES).for_each(|_| self.probe_once());
         if self.random.chance(EXPIRY_CHANCE) {
             self.probe_lease_expiry();
+        } else {
+            self.probe_drain();
         }
+    }
+
+    /// Drains a node while it decodes; the answer must still be complete. Random drains seldom meet a running sequence.
+    fn probe_drain(&mut self) {
+        let id = self.ask(PROBE_MAX_US);
+        while self.gateway.live.contains(&id) && self.gateway.requests[&id].decode_node().is_none() {
+            self.step();
+        }
+        if let Some(name) = self.gateway.requests[&id].decode_node() {
+            let host = self.host_named(name);
+            self.hosts[host].paused = self.now.after(DRAIN_PAUSE_US);
+            self.set_state(host, NodeState::Draining);
+        }
+        self.run_until_ended(id);
+        self.come_to_rest();
     }
 
     /// Keeps a node down until its lease expires, then lets it join again. Random faults seldom outlast a lease under one leader.

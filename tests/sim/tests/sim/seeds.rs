@@ -39,7 +39,7 @@ fn assert_gateway_rules_are_reached(coverage: &[Coverage]) {
         ("later attempts exempt from the SLO", sum(|c| c.slo_exemptions), 50),
         ("placements with a hot prefix", sum(|c| c.hot_placements), 500),
         ("replications of a hot prefix", sum(|c| c.hot_replications), 20),
-        ("migrations off a draining node", sum(|c| c.drain_migrations), 1),
+        ("migrations off a draining node", sum(|c| c.drain_migrations), 15),
     ];
     println!("{reached:?}");
     for (what, count, least) in reached {
