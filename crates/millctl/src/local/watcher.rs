@@ -45,8 +45,9 @@ pub struct View {
 impl View {
     fn of(status: &Status) -> Self {
         let ready = status.members.iter().filter(|member| member.reachable && member.not_ready.is_none());
+        // A member added as `localhost:PORT` is started here like one at a loopback address.
         let seen = |member: &Member| {
-            let address = member.address.as_ref()?.parse().ok()?;
+            let address = member.address.as_ref()?.replace("localhost:", "127.0.0.1:").parse().ok()?;
             Some(CoordinatorEntry::new(member.id, member.name.clone(), address))
         };
         let vouched = status.members.iter().filter(|_| status.quorum && !status.stale);
@@ -223,6 +224,7 @@ mod tests {
         };
         let seen = members(true, false, json!("127.0.0.1:7002"));
         assert_eq!(seen.iter().map(|seen| (seen.id, seen.quic.port())).collect::<Vec<_>>(), [(1, 7001), (2, 7002)]);
+        assert_eq!(members(true, false, json!("localhost:7002")), seen);
         assert_eq!(members(false, false, json!("127.0.0.1:7002")), []);
         assert_eq!(members(true, true, json!("127.0.0.1:7002")), []);
         assert_eq!(members(true, false, Value::Null), []);
