@@ -254,6 +254,7 @@ mod tests {
             name: name.into(),
             address: format!("{name}:1"),
             member,
+            models: Vec::new(),
             status: None,
             leaf: None,
             skew_ms: None,
