@@ -58,8 +58,8 @@ def kill(release: Release) -> None:
     with streaming(release):
         leader = check_quorum(release)["leader"]
         kill_busy(release, {leader: release.pods()[leader]}, "millrace_requests_running")
-        for role in ("prefill", "decode"):
-            kill_busy(release, release.pods(role), "millrace_node_running")
+        kill_busy(release, release.pods("prefill"), "millrace_node_queued_tokens")
+        kill_busy(release, release.pods("decode"), "millrace_node_running")
     check_quorum(release)
 
 
