@@ -173,7 +173,9 @@ impl ChatBody {
         let messages = self.messages.ok_or_else(|| ApiError::invalid("messages", "messages is required"))?;
         self.common.check_model(rules.model)?;
         let text = rules.checkpoint.text.as_ref().ok_or_else(|| no_tokenizer(rules.checkpoint, "messages"))?;
-        let (_, tokens) = text.encode_chat(&messages)?;
+        let prompt = text.render_chat(&messages)?;
+        refuse_oversized(rules.checkpoint, &prompt, "messages")?;
+        let tokens = text.encode_bare(&prompt)?;
         let newer = self.max_completion_tokens.map(|n| (n, "max_completion_tokens"));
         let max = newer.or(self.common.max_tokens.map(|n| (n, "max_tokens")));
         self.common.finish(rules, vec![tokens], max, None, true)
@@ -297,6 +299,19 @@ fn max_new(
     }
 }
 
+/// Refuses text far beyond the context before it is tokenized whole, which could take gigabytes.
+fn refuse_oversized(checkpoint: &Checkpoint, text: &str, field: &'static str) -> Result<(), ApiError> {
+    let context = checkpoint.config.max_positions;
+    if let Some(codec) = &checkpoint.text
+        && codec.clearly_exceeds(text, context)?
+    {
+        let message =
+            format!("This model's maximum context length is {context} tokens; the prompt of {} bytes has more", text.len());
+        return Err(ApiError { code: "context_length_exceeded", ..ApiError::invalid(field, message) });
+    }
+    Ok(())
+}
+
 fn no_tokenizer(checkpoint: &Checkpoint, param: &'static str) -> ApiError {
     let reason = checkpoint.text_absent().unwrap_or("none was found");
     let message = format!("this model has no tokenizer ({reason}): send `prompt` as a list of token ids to /v1/completions");
@@ -319,6 +334,7 @@ fn one_prompt(checkpoint: &Checkpoint, prompt: Value) -> Result<Vec<TokenId>, Ap
     let tokens = match prompt {
         Value::String(text) => {
             let codec = checkpoint.text.as_ref().ok_or_else(|| no_tokenizer(checkpoint, "prompt"))?;
+            refuse_oversized(checkpoint, &text, "prompt")?;
             codec.encode(&text)?
         }
         Value::Array(ids) => ids.iter().map(|id| token_id(checkpoint, id)).collect::<Result<_, _>>()?,

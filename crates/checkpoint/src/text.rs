@@ -10,6 +10,12 @@ use tokenizers::Tokenizer;
 
 /// Longest text that is tokenized, in bytes: far above any context length that is served.
 pub const TEXT_BYTES_MAX: usize = 32 << 20;
+/// Text with at most this many bytes per token of context usually fits, so it is not counted before it is tokenized.
+const PLAUSIBLE_TOKEN_BYTES: usize = 6;
+/// Text that is counted at a time. The tokenizer needs up to 350 times its input in memory.
+const COUNT_CHUNK_BYTES: usize = 32 << 10;
+/// Tokens discounted from each chunk, because a cut can split a token into several.
+const CUT_TOKENS: usize = 256;
 
 /// Lets the tokenizer library do something. It indexes past its tables on some tokenizers that contradict themselves, when it reads them and
 /// when it uses them: its panic is the file's fault, not ours.
@@ -53,10 +59,29 @@ impl TextCodec {
     /// Renders the OpenAI `messages` array with the model's template, the start of the assistant's turn appended, and tokenizes the result.
     /// Content given as a list of text parts is joined by line feeds. Returns the rendered prompt too.
     pub fn encode_chat(&self, messages: &serde_json::Value) -> Result<(String, Vec<u32>), TextError> {
-        let template = self.chat.as_ref().as_ref().map_err(|reason| TextError::NoTemplate { reason: reason.clone() })?;
-        let prompt = template.render(messages)?;
+        let prompt = self.render_chat(messages)?;
         let ids = self.run(&prompt, false)?;
         Ok((prompt, ids))
+    }
+
+    /// The prompt of [`Self::encode_chat`], not yet tokenized.
+    pub fn render_chat(&self, messages: &serde_json::Value) -> Result<String, TextError> {
+        let template = self.chat.as_ref().as_ref().map_err(|reason| TextError::NoTemplate { reason: reason.clone() })?;
+        template.render(messages)
+    }
+
+    /// A cheap check for text far beyond `tokens_max`: counts in chunks and stops at the limit. `false` does not mean that it fits.
+    pub fn clearly_exceeds(&self, mut text: &str, tokens_max: usize) -> Result<bool, TextError> {
+        if text.len() <= tokens_max.saturating_mul(PLAUSIBLE_TOKEN_BYTES).max(COUNT_CHUNK_BYTES) {
+            return Ok(false);
+        }
+        let mut tokens = 0;
+        while !text.is_empty() && tokens <= tokens_max {
+            let (chunk, rest) = text.split_at(text.floor_char_boundary(COUNT_CHUNK_BYTES));
+            tokens += self.run(chunk, false)?.len().saturating_sub(CUT_TOKENS);
+            text = rest;
+        }
+        Ok(tokens > tokens_max)
     }
 
     /// Why chats cannot be rendered, or `None` if they can.
