@@ -7,7 +7,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-q4 setup-test demo test test-vocabs test-upgrade test-isa test-nvrtc check check-rust check-python
+.PHONY: help setup setup-q4 setup-test demo test test-vocabs test-upgrade test-openssl test-isa test-nvrtc check check-rust check-python
 .PHONY: programs dist install images test-kubernetes
 .PHONY: sim matrix fuzz bench bench-engines bench-load bench-routing cached gpu-check clean clean-cache
 
@@ -96,6 +96,11 @@ test-upgrade: setup ## roll a cluster from the previous release's binaries to th
 	$(if $(PREVIOUS),,$(error set PREVIOUS to the directory with the binaries of the previous release))
 	cargo build --release
 	MILLRACE_PREVIOUS_BIN='$(abspath $(PREVIOUS))' cargo test --release --workspace --test e2e previous_release -- --ignored
+
+test-openssl: setup ## test certificate chains, bundles and CA rotation with files made by OpenSSL 3
+	@command -v openssl >/dev/null || { echo "test-openssl: openssl is missing" >&2; exit 1; }
+	cargo build --release
+	cargo test --release --workspace --test e2e identity::certificates -- --ignored
 
 test-isa: setup-test ## run the kernel tests, and fail unless this CPU has every supported instruction set
 	cargo test --release --workspace --test kernels -- --include-ignored

@@ -25,6 +25,7 @@ async fn nodes_share_a_role_certificate_and_all_take_its_rotation() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSL 3: make test-openssl"]
 async fn the_ca_is_rotated_through_a_bundle_in_mounted_secrets() {
     let mut pods = Pods::new(1).await;
     openssl(&pods, r#"authority old "$P256"; authority new "genrsa 2048"; secrets old old.crt"#);
@@ -50,6 +51,7 @@ async fn the_ca_is_rotated_through_a_bundle_in_mounted_secrets() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSL 3: make test-openssl"]
 async fn a_bad_secret_is_refused_with_its_file_and_cause() {
     let mut pods = Pods::new(1).await;
     openssl(&pods, r#"authority ca "$P256"; authority other "$P256""#);
