@@ -14,11 +14,14 @@ mod digest;
 mod directory;
 mod directory_config;
 mod directory_families;
+mod directory_text;
 mod error;
+mod generation;
 mod gguf;
 mod gguf_model;
 mod gguf_pieces;
 mod gguf_text;
+mod grammar;
 mod identity;
 mod json_file;
 mod mapping;
@@ -38,7 +41,9 @@ pub use config::{
     Architecture, EOS_MAX, HEAD_DIM_MAX, HEADS_MAX, HIDDEN_MAX, INTERMEDIATE_MAX, LAYERS_MAX, ModelConfig, POSITIONS_MAX, VOCAB_MAX,
 };
 pub use error::{CheckpointError, TextError};
+pub use generation::GenerationDefaults;
 pub use gguf::{GGUF_ALIGNMENT_MAX, GGUF_KEYS_MAX, GGUF_NAME_BYTES_MAX, GGUF_TENSORS_MAX};
+pub use grammar::{GRAMMAR_BYTES_MAX, GrammarError, Grammars, Matcher};
 pub use mapping::TensorBytes;
 pub use parts::{
     Attention, AttentionKind, EXPERTS_MAX, EXPERTS_TOTAL_MAX, Experts, Grouped, Groups, LATENT_MAX, LATENT_NORM_EPS, Latent, Mlp,
@@ -46,7 +51,7 @@ pub use parts::{
 };
 pub use rope::{Llama3Scaling, ROPE_THETA_MAX, Rope, Scaling, Yarn};
 pub use safetensors::SAFETENSORS_HEADER_BYTES_MAX;
-pub use stream::DecodeStream;
+pub use stream::{DecodeStream, Special};
 pub use template::{CHAT_FUEL, CHAT_TEXT_BYTES_MAX, MESSAGES_MAX};
 pub use tensor::{QUANT_BLOCK, TensorType, TensorView};
 pub use text::{TEXT_BYTES_MAX, TextCodec};
@@ -64,6 +69,8 @@ pub struct Checkpoint {
     pub text: Option<TextCodec>,
     path: PathBuf,
     text_absent: Option<String>,
+    generation: GenerationDefaults,
+    grammars: Option<Grammars>,
     weights: Weights,
     tokenizer_digest: [u8; 32],
     weights_digest: OnceLock<[u8; 32]>,
@@ -74,6 +81,7 @@ struct Parts {
     config: ModelConfig,
     /// The codec, or why there is none.
     text: Result<TextCodec, String>,
+    generation: GenerationDefaults,
     weights: Weights,
     tokenizer_digest: [u8; 32],
 }
@@ -109,6 +117,8 @@ impl Checkpoint {
             Err(reason) => (None, Some(reason)),
         };
         Self {
+            grammars: text.clone().map(|text| Grammars::new(text, parts.config.vocab_size, &parts.config.eos)),
+            generation: parts.generation,
             config: parts.config,
             text,
             path: path.into(),
@@ -127,6 +137,16 @@ impl Checkpoint {
     /// Why `text` is `None`, for the log and for the answer to a text prompt.
     pub fn text_absent(&self) -> Option<&str> {
         self.text_absent.as_deref()
+    }
+
+    /// The model's own sampling defaults.
+    pub fn generation(&self) -> &GenerationDefaults {
+        &self.generation
+    }
+
+    /// The compiler of grammars for this model's tokens; `None` without a tokenizer.
+    pub fn grammars(&self) -> Option<Grammars> {
+        self.grammars.clone()
     }
 
     /// The tensor of a canonical name such as `model.layers.0.self_attn.q_proj.weight`. Borrows from the mapped file, except where
@@ -192,9 +212,10 @@ fn open_gguf(path: &Path) -> Result<Parts, CheckpointError> {
     gguf_model::fill(&gguf, &config, &mut weights)?;
     let text = gguf_text::codec(&gguf, config.vocab_size)?;
     let tokenizer_digest = gguf_text::digest(&gguf);
+    let generation = GenerationDefaults::of_gguf(&gguf);
     weights.files.push(mapped);
     weights.files.extend(later);
-    Ok(Parts { config, text, weights, tokenizer_digest })
+    Ok(Parts { config, text, generation, weights, tokenizer_digest })
 }
 
 /// The last part of the path without a `.gguf` ending and the number of the file. Links are not followed: download caches name what they point to by its digest.
@@ -215,6 +236,8 @@ mod tests {
         shared::<super::Checkpoint>();
         shared::<super::TextCodec>();
         shared::<super::DecodeStream>();
+        shared::<super::Grammars>();
+        shared::<super::Matcher>();
     }
 
     #[test]

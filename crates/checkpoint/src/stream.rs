@@ -13,9 +13,33 @@ const PENDING_TOKENS_MAX: usize = 8;
 /// Tokens before the first one that decoding by difference looks at: some tokenizers give the first word of a text no space.
 const CONTEXT_TOKENS: usize = 5;
 
+/// Which special tokens a decoder gives as text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Special {
+    /// None.
+    Skip,
+    /// All.
+    Keep,
+    /// Those with these ids.
+    KeepOnly(Vec<u32>),
+}
+
+impl Special {
+    /// The token, unless it is unknown or left out.
+    fn visible(&self, tokenizer: &Tokenizer, id: u32) -> Option<String> {
+        let kept = match self {
+            Self::Skip => false,
+            Self::Keep => true,
+            Self::KeepOnly(ids) => ids.contains(&id),
+        };
+        tokenizer.id_to_token(id).filter(|token| kept || !tokenizer.get_added_vocabulary().is_special_token(token))
+    }
+}
+
 /// An incremental decoder; see the module's header.
 pub struct DecodeStream {
     tokenizer: Arc<Tokenizer>,
+    special: Special,
     state: State,
 }
 
@@ -27,34 +51,36 @@ enum State {
 }
 
 impl DecodeStream {
-    pub(crate) fn new(tokenizer: Arc<Tokenizer>, before: &[u32]) -> Self {
+    pub(crate) fn new(tokenizer: Arc<Tokenizer>, before: &[u32], special: Special) -> Self {
         let byte_level = matches!(tokenizer.get_decoder(), Some(DecoderWrapper::ByteLevel(_)));
         let state = if byte_level {
             State::Bytes(Vec::new())
         } else {
-            let mut context = &before[before.len().saturating_sub(CONTEXT_TOKENS)..];
+            let last = before[before.len().saturating_sub(CONTEXT_TOKENS)..].iter().copied();
+            let visible: Vec<u32> = last.filter(|&id| special.visible(&tokenizer, id).is_some()).collect();
+            let mut context = visible.as_slice();
             // A character that is cut off there would spoil all bytes after it.
             let spoiled = |context: &[u32]| {
-                guarded(|| tokenizer.decode(context, true)).is_ok_and(|text| text.starts_with(char::REPLACEMENT_CHARACTER))
+                guarded(|| tokenizer.decode(context, false)).is_ok_and(|text| text.starts_with(char::REPLACEMENT_CHARACTER))
             };
             while spoiled(context) {
                 context = &context[1..];
             }
             State::Window { ids: context.to_vec(), settled: context.len() }
         };
-        Self { tokenizer, state }
+        Self { tokenizer, special, state }
     }
 
-    /// Takes the next token; gives the text that is now certain, if there is any. Special and unknown tokens give nothing.
+    /// Takes the next token; gives the text that is now certain, if there is any. Skipped and unknown tokens give nothing.
     pub fn push(&mut self, token: u32) -> Option<String> {
         match &mut self.state {
             State::Bytes(pending) => {
-                let text = visible_token(&self.tokenizer, token)?;
+                let text = self.special.visible(&self.tokenizer, token)?;
                 append_bytes(&text, pending);
                 non_empty(take_whole_characters(pending))
             }
             State::Window { ids, settled } => {
-                visible_token(&self.tokenizer, token)?;
+                self.special.visible(&self.tokenizer, token)?;
                 ids.push(token);
                 step(&self.tokenizer, ids, settled, ids_waiting_too_long(ids.len() - *settled))
             }
@@ -78,13 +104,27 @@ fn non_empty(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-fn visible_token(tokenizer: &Tokenizer, id: u32) -> Option<String> {
-    tokenizer.id_to_token(id).filter(|token| !tokenizer.get_added_vocabulary().is_special_token(token))
+/// The bytes of a token that is not an added one: what the decoder makes of it, without the steps that concern the ends of a text.
+pub(crate) fn token_bytes(tokenizer: &Tokenizer, token: &str) -> Vec<u8> {
+    let steps = match tokenizer.get_decoder() {
+        Some(DecoderWrapper::Sequence(sequence)) => sequence.get_decoders(),
+        decoder => decoder.map_or(&[][..], std::slice::from_ref),
+    };
+    if steps.iter().any(|step| matches!(step, DecoderWrapper::ByteLevel(_))) {
+        let mut bytes = Vec::new();
+        append_bytes(token, &mut bytes);
+        return bytes;
+    }
+    let byte = token.strip_prefix("<0x").and_then(|rest| u8::from_str_radix(rest.strip_suffix('>')?, 16).ok());
+    match byte.filter(|_| token.len() == 6 && steps.iter().any(|step| matches!(step, DecoderWrapper::ByteFallback(_)))) {
+        Some(byte) => vec![byte],
+        None => token.replace('▁', " ").into_bytes(),
+    }
 }
 
 /// Gives the difference that the waiting tokens make to the text of those before them.
 fn step(tokenizer: &Tokenizer, ids: &mut Vec<u32>, settled: &mut usize, give_all: bool) -> Option<String> {
-    let decode = |ids: &[u32]| guarded(|| tokenizer.decode(ids, true)).ok();
+    let decode = |ids: &[u32]| guarded(|| tokenizer.decode(ids, false)).ok();
     let (before, all) = (decode(&ids[..*settled])?, decode(ids)?);
     if all.ends_with(char::REPLACEMENT_CHARACTER) && !give_all {
         return None;
@@ -161,10 +201,11 @@ mod tests {
         }"#
         .parse()
         .unwrap();
-        let mut stream = DecodeStream::new(Arc::new(tokenizer), &[]);
+        assert_eq!(["<0xF0>", "▁a▁b"].map(|token| token_bytes(&tokenizer, token)), [&b"\xf0"[..], b" a b"]);
+        let mut stream = DecodeStream::new(Arc::new(tokenizer), &[], Special::Skip);
         assert_eq!([0, 1, 2, 3].map(|id| stream.push(id)), [None, None, None, Some("😀".into())]);
         assert_eq!([0, 4, 5].map(|id| stream.push(id)), [None, Some("\u{fffd}a".into()), Some("b".into())]);
-        let mut stream = DecodeStream::new(stream.tokenizer, &[0, 1, 2, 3, 0, 1, 2, 3]);
+        let mut stream = DecodeStream::new(stream.tokenizer, &[0, 1, 2, 3, 0, 1, 2, 3], Special::Skip);
         assert_eq!([0, 1, 2, 3].map(|id| stream.push(id)), [None, None, None, Some("😀".into())], "the context begins inside one");
     }
 
@@ -182,7 +223,7 @@ mod tests {
         .unwrap();
         let tokenizer = Arc::new(tokenizer);
         let text = |before: &[u32]| {
-            let mut stream = DecodeStream::new(tokenizer.clone(), before);
+            let mut stream = DecodeStream::new(tokenizer.clone(), before, Special::Skip);
             [2, 3].map(|id| stream.push(id).unwrap())
         };
         assert_eq!(text(&[]), ["Paris", "."]);

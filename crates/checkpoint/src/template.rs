@@ -217,7 +217,7 @@ mod tests {
         let source = "{% for m in messages %}\n  {% set t = m.content.strip() %}\n[{{ m['role'].upper() }}] {{ t }}\n{% endfor %}\n\
                       {{ bos_token }}{{ eos_token is defined }}{{ none }}{{ add_generation_prompt }}{{ 'a' + 'b' }}";
         assert_eq!(render(source, &hello()).unwrap(), "[USER] <hi> & 'you'\n<s>FalseNoneTrueab");
-        assert_eq!(render("{{ messages[0] | tojson }}", &hello()).unwrap(), r#"{"content": "<hi> & 'you'", "role": "user"}"#);
+        assert_eq!(render("{{ messages[0] | tojson }}", &hello()).unwrap(), r#"{"role": "user", "content": "<hi> & 'you'"}"#);
         assert_eq!(render("{{ [1, {}] | tojson(indent=1) }}", &hello()).unwrap(), "[\n 1,\n {}\n]");
         assert_eq!(render("{%- generation -%} x {%- endgeneration %}", &hello()).unwrap(), "x");
         assert_eq!(render("{{ strftime_now('%%') }}", &hello()).unwrap(), "%");
@@ -268,10 +268,10 @@ mod tests {
             {"role": "assistant", "content": null, "tool_calls": [7]},
         ]);
         let want = [
-            r#"{"content": "a", "role": "system"}"#,
-            r#"{"content": "", "name": "b", "role": "assistant"}"#,
-            r#"{"content": "", "role": "assistant"}"#,
-            r#"{"content": null, "role": "assistant", "tool_calls": [7]}"#,
+            r#"{"role": "system", "content": "a"}"#,
+            r#"{"role": "assistant", "content": "", "name": "b"}"#,
+            r#"{"role": "assistant", "content": ""}"#,
+            r#"{"role": "assistant", "content": null, "tool_calls": [7]}"#,
         ];
         assert_eq!(render("{{ messages | tojson }}", &messages).unwrap(), format!("[{}]", want.join(", ")));
     }

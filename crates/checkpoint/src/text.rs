@@ -3,7 +3,7 @@
 //! Follows transformers: `tokenizer(text)` for a raw prompt, `apply_chat_template` and then `add_special_tokens=False` for a chat.
 
 use crate::template::ChatTemplate;
-use crate::{DecodeStream, TextError};
+use crate::{DecodeStream, Special, TextError, stream};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use tokenizers::Tokenizer;
@@ -96,7 +96,26 @@ impl TextCodec {
 
     /// A decoder for tokens that come one at a time after `before`. It leaves out special tokens. Owns what it needs.
     pub fn decode_stream(&self, before: &[u32]) -> DecodeStream {
-        DecodeStream::new(Arc::clone(&self.tokenizer), before)
+        self.decode_stream_with(before, Special::Skip)
+    }
+
+    /// As [`Self::decode_stream`], with a choice of the special tokens that appear as text.
+    pub fn decode_stream_with(&self, before: &[u32], special: Special) -> DecodeStream {
+        DecodeStream::new(Arc::clone(&self.tokenizer), before, special)
+    }
+
+    /// The bytes that a token stands for in the middle of a text; they need not be whole characters. Added and special tokens give their
+    /// text, and unknown ids nothing.
+    pub fn token_bytes(&self, id: u32) -> Vec<u8> {
+        if let Some(added) = self.tokenizer.get_added_vocabulary().get_added_tokens_decoder().get(&id) {
+            return added.content.clone().into_bytes();
+        }
+        self.tokenizer.id_to_token(id).map_or_else(Vec::new, |token| stream::token_bytes(&self.tokenizer, &token))
+    }
+
+    /// Whether this is a special token, which decoding leaves out unless told otherwise.
+    pub fn is_special(&self, id: u32) -> bool {
+        self.tokenizer.id_to_token(id).is_some_and(|token| self.tokenizer.get_added_vocabulary().is_special_token(&token))
     }
 
     /// The id of the special token with exactly this text, which decoding leaves out.

@@ -4,4 +4,5 @@ mod common;
 mod directory;
 mod families;
 mod gguf;
+mod grammar;
 mod smollm;

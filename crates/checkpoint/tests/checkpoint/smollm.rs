@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use crate::common::{fixture, use_all};
 
 /// The fetched model.
-fn model() -> Checkpoint {
+pub fn model() -> Checkpoint {
     let path = match std::env::var_os("MILLRACE_TEST_MODEL") {
         Some(path) => PathBuf::from(path),
         None => PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache/millrace/models/smollm2-135m-instruct.gguf"),

@@ -1,0 +1,197 @@
+//! Token masks for structured output, computed by llguidance from a grammar in its Lark dialect.
+//!
+//! A matcher's state is a function of its grammar and tokens alone, so replaying the tokens on another node restores it. For that reason
+//! matchers share no lexer state, and work is bounded by llguidance's fuel and not by a clock. Special tokens match only where a grammar
+//! names them, as `<[id]>` or `<name>`.
+
+use crate::TextCodec;
+use llguidance::ParserFactory;
+use llguidance::api::TopLevelGrammar;
+use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+/// Longest grammar, in bytes.
+pub const GRAMMAR_BYTES_MAX: usize = 1 << 20;
+/// Compiled grammars that are kept, the most recently used.
+const CACHED_MAX: usize = 16;
+/// Lexer states of one matcher, 1 to 2 KiB each.
+const LEXER_STATES_MAX: usize = 50_000;
+/// llguidance recurses once for each rule of a chain, so it compiles on a stack that the longest grammar cannot fill. Only the pages
+/// that it touches take memory.
+const COMPILE_STACK_BYTES: usize = 512 << 20;
+/// Longest error message in bytes; llguidance quotes the grammar.
+const MESSAGE_BYTES_MAX: usize = 600;
+
+/// Why a grammar was refused, or cannot go on.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct GrammarError(String);
+
+impl GrammarError {
+    fn new(error: impl std::fmt::Display) -> Self {
+        let text = error.to_string();
+        let text = ["\n<backtrace>", "\n<non-verbose", "\n<state>"]
+            .iter()
+            .fold(text.as_str(), |text, tail| text.split_once(tail).map_or(text, |(message, _)| message));
+        Self(text[..text.floor_char_boundary(MESSAGE_BYTES_MAX)].trim_end().to_owned())
+    }
+}
+
+/// Compiles grammars for one model. Cheap to clone; clones share the token trie and the cache.
+#[derive(Clone)]
+pub struct Grammars(Arc<Shared>);
+
+struct Shared {
+    text: TextCodec,
+    vocab_size: usize,
+    ends: Arc<[u32]>,
+    factory: OnceLock<Result<ParserFactory, GrammarError>>,
+    /// Matchers before their first token, the most recently used last.
+    cache: Mutex<VecDeque<(String, llguidance::Matcher)>>,
+}
+
+impl Grammars {
+    pub(crate) fn new(text: TextCodec, vocab_size: usize, ends: &[u32]) -> Self {
+        let ends = ends.iter().copied().filter(|&id| (id as usize) < vocab_size).collect();
+        Self(Arc::new(Shared { text, vocab_size, ends, factory: OnceLock::new(), cache: Mutex::default() }))
+    }
+
+    /// A matcher at the start of `lark`. Refuses a grammar that is malformed, too complex, or allows no first token. Blocks: the first
+    /// call builds the token trie, and a grammar that is not cached takes milliseconds.
+    pub fn compile(&self, lark: &str) -> Result<Matcher, GrammarError> {
+        if lark.len() > GRAMMAR_BYTES_MAX {
+            return Err(GrammarError(format!("the grammar has {} bytes, the limit is {GRAMMAR_BYTES_MAX}", lark.len())));
+        }
+        let inner = match self.0.cached(lark) {
+            Some(inner) => inner,
+            None => self.0.compile_and_cache(lark)?,
+        };
+        Ok(Matcher { inner, ends: Arc::clone(&self.0.ends), ended: false })
+    }
+}
+
+impl Shared {
+    fn cached(&self, lark: &str) -> Option<llguidance::Matcher> {
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let place = cache.iter().position(|(source, _)| source == lark)?;
+        let entry = cache.remove(place)?;
+        let matcher = entry.1.deep_clone();
+        cache.push_back(entry);
+        Some(matcher)
+    }
+
+    fn compile_and_cache(&self, lark: &str) -> Result<llguidance::Matcher, GrammarError> {
+        let factory = self.factory.get_or_init(|| self.build_factory()).as_ref().map_err(GrammarError::clone)?;
+        let matcher = std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().name("grammar".into()).stack_size(COMPILE_STACK_BYTES);
+            let thread = thread.spawn_scoped(scope, || start(factory, lark)).map_err(GrammarError::new)?;
+            thread.join().map_err(|_| GrammarError::new("the grammar compiler failed"))?
+        })?;
+        let copy = matcher.deep_clone();
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.retain(|(source, _)| source != lark);
+        if cache.len() == CACHED_MAX {
+            cache.pop_front();
+        }
+        cache.push_back((lark.to_owned(), matcher));
+        Ok(copy)
+    }
+
+    fn build_factory(&self) -> Result<ParserFactory, GrammarError> {
+        let end = *self.ends.first().ok_or_else(|| GrammarError::new("the model has no end token, which a grammar needs"))?;
+        let count = u32::try_from(self.vocab_size).map_err(GrammarError::new)?;
+        let words: Vec<Vec<u8>> = (0..count).map(|id| self.word(id)).collect();
+        let build = || {
+            let trie = TokTrie::from(&TokRxInfo::new(count, end), &words).with_eos_tokens(&self.ends);
+            // Declared not canonical, so llguidance forces no tokens and the model chooses among all tokenizations.
+            let tokens: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
+            ParserFactory::new_simple(&tokens)
+        };
+        let mut factory = crate::text::guarded(build).map_err(GrammarError::new)?;
+        let limits = factory.quiet().limits_mut();
+        limits.max_lexer_states = LEXER_STATES_MAX;
+        limits.verbose_errors = false;
+        Ok(factory)
+    }
+
+    /// A token as the trie has it. Empty ones are never allowed.
+    fn word(&self, id: u32) -> Vec<u8> {
+        let mut bytes = self.text.token_bytes(id);
+        if self.text.is_special(id) || self.ends.contains(&id) {
+            bytes.insert(0, TokTrie::SPECIAL_TOKEN_MARKER);
+        } else if bytes.contains(&TokTrie::SPECIAL_TOKEN_MARKER) {
+            bytes.clear();
+        }
+        bytes
+    }
+}
+
+fn start(factory: &ParserFactory, lark: &str) -> Result<llguidance::Matcher, GrammarError> {
+    let parser =
+        factory.create_parser(TopLevelGrammar::from_lark(lark.to_owned())).map_err(|e| GrammarError::new(format!("{e:#}")))?;
+    let mut matcher = llguidance::Matcher::new(Ok(parser));
+    matcher.compute_mask_or_eos().map_err(|e| GrammarError::new(format!("no output can begin under the grammar: {e}")))?;
+    Ok(matcher)
+}
+
+/// The place of one sequence in its grammar. After an error it gives only errors.
+pub struct Matcher {
+    inner: llguidance::Matcher,
+    ends: Arc<[u32]>,
+    /// An end token was taken. Sequences that ignore it get only end tokens from then on.
+    ended: bool,
+}
+
+impl Matcher {
+    /// Takes the next token. Fails if the grammar does not allow it.
+    pub fn advance(&mut self, token: u32) -> Result<(), GrammarError> {
+        let is_end = self.ends.contains(&token);
+        if is_end && self.may_end()? {
+            self.ended = true;
+            Ok(())
+        } else if is_end || self.ended {
+            Err(GrammarError(format!("the grammar does not allow token {token} here")))
+        } else {
+            self.inner.consume_token(token).map_err(GrammarError::new)
+        }
+    }
+
+    /// Sets the logits of forbidden tokens to minus infinity. End tokens are allowed exactly where the grammar may end.
+    pub fn mask(&mut self, logits: &mut [f32]) -> Result<(), GrammarError> {
+        let mut allowed = self.inner.compute_mask_or_eos().map_err(GrammarError::new)?;
+        if self.ended {
+            allowed.set_all(false);
+        }
+        let may_end = self.may_end()?;
+        for &end in self.ends.iter() {
+            allowed.set(end as usize, may_end);
+        }
+        if allowed.is_zero() {
+            return Err(GrammarError::new("the grammar allows no token here"));
+        }
+        let words = allowed.as_slice().iter().copied().chain(std::iter::repeat(0));
+        for (logits, word) in logits.chunks_mut(32).zip(words) {
+            match word {
+                u32::MAX => {}
+                0 => logits.fill(f32::NEG_INFINITY),
+                _ => {
+                    for (bit, logit) in logits.iter_mut().enumerate() {
+                        *logit = if word >> bit & 1 == 1 { *logit } else { f32::NEG_INFINITY };
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn may_end(&mut self) -> Result<bool, GrammarError> {
+        self.inner.is_accepting().map_err(GrammarError::new)
+    }
+}
+
+impl std::fmt::Debug for Matcher {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Matcher").field("ended", &self.ended).finish_non_exhaustive()
+    }
+}

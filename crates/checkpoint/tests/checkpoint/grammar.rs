@@ -1,0 +1,67 @@
+//! Token bytes and grammar masks on the demo model's tokenizer.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+
+use crate::smollm::model;
+use millrace_checkpoint::{GRAMMAR_BYTES_MAX, Matcher, Special};
+
+const VOCAB: usize = 49152;
+
+fn allowed(matcher: &mut Matcher) -> Vec<u32> {
+    // Engines may pad their logits.
+    let mut logits = vec![1.0; VOCAB + 70];
+    matcher.mask(&mut logits).unwrap();
+    (0..).zip(logits).filter(|(_, logit)| *logit == 1.0).map(|(id, _)| id).collect()
+}
+
+#[test]
+fn tokens_have_bytes_and_special_ones_can_be_kept() {
+    let text = model().text.unwrap();
+    let sample = "<|im_start|>né 😀\n<|im_end|>";
+    let ids = text.encode_bare(sample).unwrap();
+    assert_eq!(ids.iter().flat_map(|&id| text.token_bytes(id)).collect::<Vec<_>>(), sample.as_bytes());
+    assert!(text.is_special(1) && !text.is_special(ids[1]) && text.token_bytes(u32::MAX).is_empty());
+    let decode = |special| {
+        let mut stream = text.decode_stream_with(&[], special);
+        ids.iter().filter_map(|&id| stream.push(id)).collect::<String>()
+    };
+    assert_eq!([Special::Keep, Special::Skip, Special::KeepOnly(vec![2])].map(decode), [sample, "né 😀\n", "né 😀\n<|im_end|>"]);
+}
+
+#[test]
+fn end_tokens_are_allowed_exactly_where_the_grammar_may_end() {
+    let model = model();
+    let (grammars, text) = (model.grammars().unwrap(), model.text.unwrap());
+    let [one, two] = ["1", "2"].map(|token| text.token_id(token).unwrap());
+    for _cached in [false, true] {
+        let mut matcher = grammars.compile(r#"start: "1" "2"?"#).unwrap();
+        assert_eq!(allowed(&mut matcher), [one]);
+        matcher.advance(one).unwrap();
+        assert_eq!(allowed(&mut matcher), [0, 2, two]);
+        matcher.advance(two).unwrap();
+        for _ in 0..2 {
+            assert_eq!(allowed(&mut matcher), [0, 2]);
+            matcher.advance(2).unwrap();
+        }
+        assert!(matcher.advance(one).is_err());
+    }
+    for token in [two, 2, u32::MAX] {
+        assert!(grammars.compile(r#"start: "1""#).unwrap().advance(token).is_err());
+    }
+    assert_eq!(allowed(&mut grammars.compile(r#"start: """#).unwrap()), [0, 2]);
+    assert_eq!(allowed(&mut grammars.compile("start: <[1]>").unwrap()), [1]);
+    assert!(!allowed(&mut grammars.compile("start: /(?s:.+)/").unwrap()).iter().any(|&id| text.is_special(id)));
+}
+
+#[test]
+fn bad_grammars_are_refused_briefly() {
+    let grammars = model().grammars().unwrap();
+    let long = " ".repeat(GRAMMAR_BYTES_MAX + 1);
+    let deep = format!("start: /{}a{}/", "(".repeat(9999), ")".repeat(9999));
+    for lark in ["", "start: a", "start: /(/", "start: start", "start: %json false", "start: A\nA: /a/ & /b/", &long, &deep] {
+        let message = grammars.compile(lark).unwrap_err().to_string();
+        assert!((1..=600).contains(&message.len()), "{message}");
+    }
+    let chain: String = (0..20_000).map(|rule| format!("r{rule}: r{}\n", rule + 1)).collect();
+    grammars.compile(&format!("start: r0\n{chain}r20000: \"a\"")).unwrap();
+}
