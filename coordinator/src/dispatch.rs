@@ -6,6 +6,7 @@
 
 pub mod registry;
 mod run;
+mod scores;
 
 #[cfg(test)]
 mod tests;
@@ -20,7 +21,7 @@ use millrace_control::{asked, routing, types};
 pub use millrace_control::{decisions, request};
 use millrace_core::identity::Fingerprint;
 use millrace_core::ids::{BlockHash, NodeId, ReplicaId, RequestId, TokenId};
-use millrace_core::message::{AttemptFailed, HandoverStats, ModelIdentity, TokenOut};
+use millrace_core::message::{AttemptFailed, HandoverStats, ModelIdentity, Scores, TokenOut};
 use millrace_core::route::policy::Policy;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -36,6 +37,8 @@ use registry::{Input, Registry};
 use request::Request;
 pub use routing::BeliefCounts;
 use routing::Routing;
+use scores::{Mailbox, Mailboxes};
+use types::Extras;
 pub use types::{
     ATTEMPTS_MAX, CACHE_SALT_BYTES_MAX, CachedAt, DEFAULT_TENANT, Delivered, Event, Explanation, FailureKind, Prompt,
     REQUEST_BUDGET, REQUESTS_MAX, SubmitError, Timings, Usage,
@@ -57,6 +60,7 @@ struct Inner {
     nodes: Arc<Nodes>,
     raft: watch::Receiver<RaftStatus>,
     registry: Arc<Registry>,
+    scores: Arc<Mailboxes>,
     traffic: Arc<Traffic>,
     lifecycle: Arc<Lifecycle>,
 }
@@ -67,6 +71,9 @@ pub struct Running {
     id: RequestId,
     events: mpsc::Receiver<Event>,
     usage: oneshot::Receiver<Usage>,
+    scores: Option<Arc<Mailbox>>,
+    /// Where the first attempt was placed, if at once.
+    pub(crate) nodes: Vec<NodeId>,
 }
 
 impl Running {
@@ -79,6 +86,11 @@ impl Running {
     /// What happens next; `None` after the last event. Cancel-safe.
     pub async fn next(&mut self) -> Option<Event> {
         self.events.recv().await
+    }
+
+    /// The log probabilities of an [`Event::Token`], if the request asked for any.
+    pub(crate) fn scores(&self, index: u32, token: TokenId) -> Scores {
+        self.scores.as_ref().map(|mailbox| mailbox.take(index, token)).unwrap_or_default()
     }
 
     /// Ends the request, of which nothing more is wanted; gives what it took. Cancel-safe.
@@ -112,7 +124,15 @@ impl Dispatcher {
         let routing = Routing::new(Instant::now(), Decisions::with_clock(unix_ms));
         let gateway = Gateway::serving(me, models, cluster, nodes.table.clone(), routing);
         let registry = Arc::new(Registry::new(gateway.registry.clone()));
-        Self(Arc::new(Inner { gateway, nodes, raft, registry, traffic: Arc::default(), lifecycle: Arc::default() }))
+        Self(Arc::new(Inner {
+            gateway,
+            nodes,
+            raft,
+            registry,
+            scores: Arc::default(),
+            traffic: Arc::default(),
+            lifecycle: Arc::default(),
+        }))
     }
 
     /// A clone whose requests run on one fingerprint of `served`; see [`Gateway::bind`].
@@ -131,22 +151,34 @@ impl Dispatcher {
     /// # Errors
     /// See [`SubmitError`]; nothing was started then.
     pub fn resume(&self, prompt: Prompt, delivered: Delivered) -> Result<Running, SubmitError> {
+        self.start(prompt, Extras::default(), delivered)
+    }
+
+    /// [`Self::resume`] with extras.
+    pub(crate) fn start(&self, prompt: Prompt, extras: Extras, delivered: Delivered) -> Result<Running, SubmitError> {
         self.0.gateway.check(&prompt, &delivered)?;
+        let logits = &extras.options.logits;
+        if !logits.is_plain() && !self.0.gateway.takes_options() {
+            let reason = "logprobs, penalties, token masks and structured output need protocol 3; finish the upgrade first";
+            return Err(SubmitError::NotReady(reason.into()));
+        }
         let (now, id) = (Instant::now(), RequestId(rand::random()));
         let (inner, (events, receiver)) = (self.0.clone(), mpsc::channel(EVENTS_MAX));
         let inputs = self.0.registry.open(id)?;
-        let mut request = Request::resumed(now, id, prompt, delivered);
+        let scores = logits.logprobs.or(logits.prompt_logprobs).map(|_| self.0.scores.open(id));
+        let mut request = Request::resumed(now, id, prompt, delivered).with(extras);
         let placed = self.0.place(now, &mut request);
         if let Err(error) = self.0.gateway.admit(now, &mut request, placed) {
             self.0.close(id);
             return Err(error);
         }
+        let nodes = request.running().into_iter().flat_map(request::Running::needs).map(|peer| peer.node).collect();
         let (took, usage) = oneshot::channel();
         tokio::spawn(async move {
             // Nobody may want to know any more.
             let _ = took.send(run::run(inner, request, inputs, events).await);
         });
-        Ok(Running { id, events: receiver, usage })
+        Ok(Running { id, events: receiver, usage, scores, nodes })
     }
 
     /// Where a prompt would go now. Starts nothing. O(tokens).
@@ -245,6 +277,11 @@ impl Dispatcher {
     /// A token came from a node.
     pub fn token(&self, from: NodeId, token: TokenOut) {
         self.heard(token.attempt.request, Input::Token(from, token));
+    }
+
+    /// Keeps a token's log probabilities for its client. Call it before [`Self::token`].
+    pub(crate) fn scores(&self, token: &TokenOut, scores: Scores) {
+        self.0.scores.put(token, scores);
     }
 
     /// A node gave up on an attempt.

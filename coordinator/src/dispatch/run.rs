@@ -106,6 +106,7 @@ impl Inner {
     /// Forgets a request that has ended or was refused.
     pub(super) fn close(&self, id: RequestId) {
         self.registry.close(id);
+        self.scores.close(id);
         self.gateway.close(Instant::now(), id);
     }
 }

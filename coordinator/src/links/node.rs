@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use millrace_core::cluster::{Command, NodeState};
 use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{Join, Load, Message};
+use millrace_core::message::{Frame, Join, Load, Message};
+use millrace_core::version::Version;
 use millrace_net::link::{Link, LinkReceiver};
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
@@ -33,6 +34,10 @@ impl Links {
         let outbox = outbox(&link);
         let nodes = &self.proposer.nodes;
         let id = nodes.attach(Instant::now(), &who.name, who.instance, outbox.clone());
+        if link.version() >= Version::V3 {
+            let link = link.clone();
+            nodes.carries_frames(&who.name, id, Arc::new(move |frame| link.send_frame(&frame).is_ok()));
+        }
         if let Some(model) = &hello.model {
             nodes.reported_config(&who.name, id, model.weights);
         }
@@ -49,8 +54,8 @@ impl Links {
         ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                message = receiver.recv() => match message {
-                    Some(message) => self.on_node_message(&served, message),
+                frame = receiver.recv_frame() => match frame {
+                    Some(frame) => self.on_node_frame(&served, frame),
                     None => break,
                 },
                 _ = ping.tick() => self.ping(&served, &mut acknowledged),
@@ -67,6 +72,17 @@ impl Links {
             self.proposer.nodes.answered(Instant::now(), &served.who.name, served.id);
         }
         (served.outbox)(Message::Ping);
+    }
+
+    fn on_node_frame(&self, served: &Served, frame: Frame) {
+        match frame {
+            Frame::Message(message) => self.on_node_message(served, message),
+            Frame::Token(token, scores) => {
+                self.dispatcher.scores(&token, scores);
+                self.on_node_message(served, Message::Token(token));
+            }
+            _ => debug!(node = served.who.name, "a frame without meaning from a node"),
+        }
     }
 
     fn on_node_message(&self, served: &Served, message: Message) {

@@ -2,7 +2,8 @@
 
 use std::time::Instant;
 
-use millrace_core::message::TOKENS_MAX;
+use millrace_core::cluster::Node;
+use millrace_core::message::{Role, TOKENS_MAX};
 use millrace_core::route::NoPlace;
 
 use crate::gateway::Gateway;
@@ -31,6 +32,15 @@ impl Gateway {
             return Err(SubmitError::Invalid("every token is delivered already".into()));
         }
         Ok(())
+    }
+
+    /// False while every decode node of the model is linked at protocol 2, which cannot carry request options.
+    #[must_use]
+    pub fn takes_options(&self) -> bool {
+        let cluster = self.cluster.read();
+        let outdated = |node: &&Node| self.nodes.is_outdated(&node.name, node.epoch);
+        let (old, new): (Vec<_>, Vec<_>) = self.pool(&cluster).filter(|node| node.state.usable()).partition(outdated);
+        old.is_empty() || new.iter().any(|node| node.role == Role::Decode)
     }
 
     /// Judges a new request by its first placement; one that only has to wait for a moment is not an error.

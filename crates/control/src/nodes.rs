@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::{AttemptId, Epoch, NodeId};
-use millrace_core::message::{Load, Message};
+use millrace_core::message::{Frame, Load, Message};
 use parking_lot::RwLock;
 
 /// A node that was not heard from for longer gets no new work.
@@ -24,6 +24,9 @@ pub const FORGET_AFTER: Duration = Duration::from_secs(600);
 
 /// Hands a message to a link without waiting; `false` when the link is gone or its queue is full.
 pub type Outbox = Arc<dyn Fn(Message) -> bool + Send + Sync>;
+
+/// As [`Outbox`], for a link of protocol 3 or later.
+pub type FrameOutbox = Arc<dyn Fn(Frame) -> bool + Send + Sync>;
 
 /// One link of one process. A later link of the same process replaces it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -83,6 +86,7 @@ struct Process {
     epoch: Epoch,
     config: Option<[u8; 32]>,
     link: Option<(LinkId, Outbox)>,
+    frames: Option<FrameOutbox>,
     linked: Instant,
     load: Load,
     loaded: Instant,
@@ -127,6 +131,7 @@ impl Nodes {
         match processes.iter_mut().find(|p| p.instance == instance) {
             Some(process) => {
                 (process.link, process.linked, process.heard, process.answered) = (Some((id, outbox)), now, now, now);
+                process.frames = None;
             }
             None => {
                 if processes.len() >= INSTANCES_MAX {
@@ -135,7 +140,19 @@ impl Nodes {
                 }
                 let (node, epoch, load) = (NodeId(0), Epoch(0), Load::default());
                 let (link, linked, loaded, heard, answered) = (Some((id, outbox)), now, now, now, now);
-                processes.push(Process { instance, node, epoch, config: None, link, linked, load, loaded, heard, answered });
+                processes.push(Process {
+                    instance,
+                    node,
+                    epoch,
+                    config: None,
+                    link,
+                    frames: None,
+                    linked,
+                    load,
+                    loaded,
+                    heard,
+                    answered,
+                });
             }
         }
         drop(table);
@@ -143,9 +160,36 @@ impl Nodes {
         id
     }
 
+    /// The link carries every kind of [`Frame`].
+    pub fn carries_frames(&self, name: &str, link: LinkId, outbox: FrameOutbox) {
+        self.with_link(name, link, |process| process.frames = Some(outbox));
+    }
+
+    /// Whether incarnation `epoch` of `name` has a link of protocol 2, which cannot carry request options.
+    #[must_use]
+    pub fn is_outdated(&self, name: &str, epoch: Epoch) -> bool {
+        let table = self.table.read();
+        table.by_name.get(name).into_iter().flatten().any(|p| p.epoch == epoch && p.link.is_some() && p.frames.is_none())
+    }
+
+    /// As [`Self::send`], for any frame. A node of protocol 2 gets it without its hints, or not at all.
+    pub fn send_frame(&self, name: &str, epoch: Epoch, frame: Frame) -> bool {
+        let link = {
+            let table = self.table.read();
+            let process = table.by_name.get(name).into_iter().flatten().find(|p| p.epoch == epoch);
+            process.and_then(|p| Some((p.link.as_ref()?.0, p.frames.clone()?)))
+        };
+        let Some((id, outbox)) = link else { return frame.into_message().is_some_and(|message| self.send(name, epoch, message)) };
+        let sent = outbox(frame);
+        if !sent {
+            self.detach(name, id);
+        }
+        sent
+    }
+
     /// A link is gone.
     pub fn detach(&self, name: &str, link: LinkId) {
-        self.with_link(name, link, |process| process.link = None);
+        self.with_link(name, link, |process| (process.link, process.frames) = (None, None));
         (self.changed)();
     }
 

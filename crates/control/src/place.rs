@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use millrace_core::cluster::{Cluster, Config as Settings};
 use millrace_core::identity::{Chain, TenantKey, block_names};
 use millrace_core::ids::{AttemptId, BlockHash, NodeId, TokenId};
-use millrace_core::message::{Message, Peer, Ticket};
+use millrace_core::message::{Frame, Peer, Ticket};
 use millrace_core::route::correct::Correction;
 use millrace_core::route::policy::{self, Policy};
 use millrace_core::route::{Ask, CostModel, Decision, NoPlace, NodeView, Slo, View, read_at};
@@ -63,11 +63,16 @@ impl Gateway {
             Question { model: self.model.name.clone(), attempt, answer, tokens: tokens.len() as u32, max_new, hot: hot.hot };
         let (decision, peers, held) = {
             let cluster = self.cluster.read();
-            let views = self.views(now, &cluster, &names);
+            let mut views = self.views(now, &cluster, &names);
+            if !request.extras().options.logits.is_plain() {
+                let outdated = |node| cluster.node(node).is_some_and(|n| self.nodes.is_outdated(&n.name, n.epoch));
+                views.retain(|view| !outdated(view.node));
+            }
+            let forced = if new { beside(&mut views, &request.extras().beside, names.len()) } else { None };
             // The first token is what the objective is about: a request that moved is not refused for it.
             let slo = objective(cluster.config(), prompt.ttft_max).filter(|_| attempt.attempt == 0);
             let ask = Ask { seed: seed(attempt), exclude: &avoid, slo, ..self.ask(tokens.len(), max_new, &hot) };
-            let decision = self.decide(cluster.config(), &views, &ask, request.holder());
+            let decision = self.decide(cluster.config(), &views, &ask, (request.holder(), forced));
             let placed = decision.as_ref().ok();
             // Not the decision's word: that counts what is still being computed, for which the request has to wait.
             let held = placed.and_then(|decision| views.iter().find(|view| view.node == decision.prefill));
@@ -97,7 +102,7 @@ impl Gateway {
     pub fn send(&self, leaves: Instant, request: &mut Request, assignment: Assignment) -> Result<(), NotPlaced> {
         let Assignment { prefill, ticket } = assignment;
         let decode = ticket.decode.clone();
-        if !self.nodes.send(&prefill.name, prefill.epoch, Message::Assign(ticket)) {
+        if !self.nodes.send_frame(&prefill.name, prefill.epoch, Frame::assign(ticket, request.extras().options.clone())) {
             return Err(NotPlaced::Unsent);
         }
         request.placed(leaves, prefill, decode);
@@ -163,11 +168,17 @@ impl Gateway {
     }
 
     /// Where it goes; from `holder`, if one is named, the KV is taken.
-    fn decide(&self, config: &Settings, nodes: &[NodeView], ask: &Ask, holder: Option<NodeId>) -> Result<Decision, NoPlace> {
+    fn decide(
+        &self,
+        config: &Settings,
+        nodes: &[NodeView],
+        ask: &Ask,
+        (holder, forced): (Option<NodeId>, Option<Policy>),
+    ) -> Result<Decision, NoPlace> {
         let read = holder.map(|holder| read_at(nodes, holder));
         let view = View { nodes: read.as_deref().unwrap_or(nodes), costs: config.costs(CostModel::default()) };
         let (policy, turn) = (self.routing.policy(), self.served.turns.fetch_add(1, Ordering::Relaxed));
-        let policy = if read.is_some() { Policy::Split } else { policy };
+        let policy = if read.is_some() { Policy::Split } else { forced.unwrap_or(policy) };
         policy::place(policy, turn, &view, ask)
     }
 
@@ -225,9 +236,21 @@ impl Gateway {
             blocks: tokens.len() / self.block_tokens(),
             nodes: views.iter().map(cached).collect(),
             hot: hot.hot,
-            decision: self.decide(cluster.config(), &views, &ask, None),
+            decision: self.decide(cluster.config(), &views, &ask, (None, None)),
         })
     }
+}
+
+/// Narrows `views` to `nodes`, which are computing the same prompt of `blocks` blocks, and gives the policy that uses them in the
+/// same way. Changes nothing unless all of them are usable.
+fn beside(views: &mut Vec<NodeView>, nodes: &[NodeId], blocks: usize) -> Option<Policy> {
+    let usable = |node: &NodeId| views.iter().any(|view| view.node == *node && view.usable);
+    if nodes.is_empty() || !nodes.iter().all(usable) {
+        return None;
+    }
+    views.retain(|view| nodes.contains(&view.node));
+    views.iter_mut().for_each(|view| view.prefix_blocks = blocks as u32);
+    Some(if nodes.len() == 1 { Policy::Whole } else { Policy::Split })
 }
 
 /// What the time to the first token and between tokens is to be: the client's own word on the first counts before the cluster's.

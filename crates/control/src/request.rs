@@ -11,7 +11,9 @@ use millrace_core::ids::{AttemptId, NodeId, RequestId, TokenId};
 use millrace_core::message::{AttemptFailed, FailKind, Finish, HandoverStats, Peer, PrefillStats, TokenOut};
 use millrace_core::route::Speed;
 
-use super::types::{ATTEMPTS_MAX, Delivered, Event, FailureKind, Prompt, REQUEST_BUDGET, Usage};
+use super::types::{
+    ATTEMPTS_MAX, Delivered, Event, Extras, FailureKind, PRIORITY_MAX, PRIORITY_STEP, Prompt, REQUEST_BUDGET, Usage,
+};
 
 /// An attempt whose first token takes longer is broken, unless it was predicted to take more than a quarter of that: a long prompt may queue,
 /// and machines are slow.
@@ -124,6 +126,7 @@ struct Pause {
 pub struct Request {
     id: RequestId,
     prompt: Prompt,
+    extras: Extras,
     started: Instant,
     answer: Vec<TokenId>,
     early: BTreeMap<u32, TokenOut>,
@@ -153,6 +156,7 @@ impl Request {
         Self {
             id,
             prompt,
+            extras: Extras::default(),
             started: now,
             answer: Vec::new(),
             early: BTreeMap::new(),
@@ -180,6 +184,17 @@ impl Request {
             (request.cached_before, request.tickets) = (Some(delivered.cached_tokens), 1);
         }
         request
+    }
+
+    /// The same request with extras.
+    #[must_use]
+    pub fn with(self, extras: Extras) -> Self {
+        Self { extras, ..self }
+    }
+
+    /// What it asks beyond its prompt.
+    pub fn extras(&self) -> &Extras {
+        &self.extras
     }
 
     /// Its name.
@@ -246,9 +261,11 @@ impl Request {
         self.ended
     }
 
-    /// Time left for the answer, as nodes are told. They rank by it, so it counts from the beginning for all.
+    /// Time left for the answer, as nodes are told. They rank by it, so it counts from the beginning for all, shifted by priority.
     pub fn time_left(&self, now: Instant) -> Duration {
-        (self.started + ANSWER_WAIT_MAX).saturating_duration_since(now)
+        let levels = (self.extras.priority.clamp(-PRIORITY_MAX, PRIORITY_MAX) + PRIORITY_MAX).unsigned_abs();
+        let budget = ANSWER_WAIT_MAX + PRIORITY_STEP * levels - PRIORITY_STEP * PRIORITY_MAX.unsigned_abs();
+        (self.started + budget).saturating_duration_since(now)
     }
 
     /// When its time is used up.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use millrace_core::ids::{NodeId, TokenId};
-use millrace_core::message::{Finish, HandoverStats, PrefillStats};
+use millrace_core::message::{Finish, HandoverStats, Options, PrefillStats};
 use millrace_core::route::hot::Hot;
 use millrace_core::route::{Decision, NoPlace};
 use millrace_core::sampling::Sampling;
@@ -36,6 +36,23 @@ pub struct Prompt {
     pub answer: Option<u128>,
     /// W3C trace context: 16 bytes trace id, 8 bytes span id, flags; zeros for none.
     pub trace: [u8; 25],
+}
+
+/// Largest magnitude of [`Extras::priority`].
+pub const PRIORITY_MAX: i32 = 1000;
+/// One level of priority counts as this much waiting, so no level starves.
+pub const PRIORITY_STEP: Duration = Duration::from_secs(60);
+
+/// What a request may ask beyond its [`Prompt`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Extras {
+    /// Sent to the nodes with each ticket.
+    pub options: Options,
+    /// Lower values are scheduled earlier and preempted later.
+    pub priority: i32,
+    /// The nodes of another sample of the same prompt. The first attempt runs there too, so that the prompt is computed once.
+    pub beside: Vec<NodeId>,
 }
 
 /// What a client has of an answer that another gateway began.

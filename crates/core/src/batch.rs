@@ -6,6 +6,7 @@
 //! shortest first for the other half. The machine holds block tables, never KV bytes; it does not compute, send or wait.
 //! Ideas: vLLM v1's scheduler (one token budget, no phases), Sarathi-Serve (chunks beside decodes, OSDI '24).
 
+mod options;
 mod schedule;
 mod sequence;
 mod upkeep;
@@ -20,7 +21,7 @@ use hashbrown::HashMap;
 use crate::engine::{EngineError, Sampled};
 use crate::identity::Fingerprint;
 use crate::ids::{AttemptId, BlockHash, Slot, SlotRef, Time, TokenId};
-use crate::message::{AttemptFailed, BlockOp, FailKind, Load, Ticket, TokenOut};
+use crate::message::{AttemptFailed, BlockOp, FailKind, Load, Options, Scores, Ticket, TokenOut};
 use crate::planted::{Bug, planted};
 use crate::pool::{Pool, PoolStats};
 use crate::route::pairs;
@@ -170,6 +171,8 @@ pub struct Batch {
     /// The head of the queue, when it was found not to fit and no room has been made since.
     blocked: Option<Rank>,
     outputs: VecDeque<Output>,
+    /// Scores of the tokens in `outputs`, by attempt and index.
+    scores: VecDeque<(AttemptId, u32, Scores)>,
     preemptions: u64,
 }
 
@@ -192,6 +195,7 @@ impl Batch {
             arrivals: 0,
             blocked: None,
             outputs: VecDeque::new(),
+            scores: VecDeque::new(),
             preemptions: 0,
         }
     }
@@ -199,8 +203,8 @@ impl Batch {
     /// Takes one input. What names an unknown attempt, or one that is past it, has no effect: messages may come late or twice.
     pub fn handle(&mut self, now: Time, input: Input) {
         match input {
-            Input::Add(ticket) => self.take(now, ticket, false),
-            Input::Reserve(ticket) => self.take(now, ticket, true),
+            Input::Add(ticket) => self.add(now, ticket, Options::default()),
+            Input::Reserve(ticket) => self.reserve(now, ticket, Options::default()),
             Input::Arrived { attempt, first_token, finished } => self.arrived(attempt, first_token, finished),
             Input::Stepped(result) => self.stepped(now, result),
             Input::Cancel(attempt) => {
@@ -336,12 +340,12 @@ impl Batch {
         self.outputs.push_back(Output::Refused { attempt, kind, detail });
     }
 
-    fn take(&mut self, now: Time, ticket: Ticket, receives: bool) {
+    fn take(&mut self, now: Time, ticket: Ticket, options: Options, receives: bool) {
         let attempt = ticket.attempt;
         if let Err((kind, detail)) = self.judge(&ticket) {
             return self.refuse(attempt, kind, detail);
         }
-        let sequence = Sequence::new(now, ticket, &self.config, receives);
+        let sequence = Sequence::new(now, ticket, options, &self.config, receives);
         let rank = (sequence.deadline, self.arrivals);
         self.arrivals += 1;
         self.ranks.insert(attempt, rank);
@@ -351,6 +355,7 @@ impl Batch {
         if waits && self.in_phase(Phase::Waiting).count() > self.config.waiting_max as usize {
             self.free(rank);
             self.refuse(attempt, FailKind::NoRoom, format!("{} sequences wait already", self.config.waiting_max));
+            self.admit();
         }
     }
 
@@ -479,11 +484,13 @@ impl Batch {
         for row in rows {
             let drawn = sampled.next_if(|drawn| row.sample && drawn.attempt == row.attempt);
             let lacks = (row.sample && drawn.is_none()).then_some("no token can be drawn: its logits are not numbers");
-            match (self.sequence(row.rank).phase, error.as_deref().or(lacks)) {
+            let rejected = self.sequence(row.rank).extras.as_mut().and_then(|extras| extras.error.take());
+            let kind = if rejected.is_some() { FailKind::BadTicket } else { FailKind::Engine };
+            match (self.sequence(row.rank).phase, rejected.as_deref().or(error.as_deref()).or(lacks)) {
                 (Phase::Retired, _) => {} // what it computed belongs to nobody
                 (Phase::Doomed, Some(_)) => self.free(row.rank),
                 // What stands in its cells is not to be found by others.
-                (_, Some(detail)) => self.fail(row.rank, FailKind::Engine, detail.into()),
+                (_, Some(detail)) => self.fail(row.rank, kind, detail.into()),
                 (phase, None) => {
                     self.sequence(row.rank).computed += row.tokens;
                     self.publish(row.rank);
@@ -505,6 +512,7 @@ impl Batch {
         let finish = sequence.finish(context_max);
         let (attempt, split, prefill) = (sequence.attempt, sequence.split, sequence.take_prefill_stats(now));
         let token = TokenOut { attempt, index, token: drawn.token, logprob: drawn.logprob, prefill, finish };
+        self.queue_scores(rank, index);
         if planted(Bug::IndexTwice) {
             self.outputs.push_back(Output::Token(token.clone()));
         }

@@ -1,9 +1,11 @@
 //! What an engine is asked and what it answers. Two exist: the LibTorch one (`millrace-model`) and the `checksum` one for tests.
 
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::ids::{AttemptId, Slot, TokenId};
+use crate::message::{Options, Scores};
 use crate::planted::{Bug, planted};
 use crate::sampling::Sampling;
 
@@ -55,6 +57,42 @@ pub struct Sampled {
     pub logprob: f32,
 }
 
+/// What a row needs beyond plain sampling.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RowOptions {
+    /// Whose row it is.
+    pub attempt: AttemptId,
+    /// The scheduler holds this as long as the sequence lives, so an engine can drop its own state when it is the last holder.
+    pub options: Arc<Options>,
+    /// How many of the sequence's tokens are the prompt.
+    pub prompt_tokens: usize,
+    /// The sequence's tokens since it last sampled on this node; all of them the first time. Empty if the row does not sample.
+    pub new_tokens: Vec<TokenId>,
+    /// Prompt tokens to score: `targets[i]` follows `Row::tokens[i]`.
+    pub targets: Vec<TokenId>,
+}
+
+/// What came of a row's [`RowOptions`].
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct RowResult {
+    /// Whose row it is.
+    pub attempt: AttemptId,
+    /// Of the sampled token, and of [`RowOptions::targets`].
+    pub scores: Scores,
+    /// Why the options allow no token. This is the request's fault, so no other node is tried.
+    pub error: Option<String>,
+}
+
+impl RowResult {
+    /// A result without scores or error.
+    #[must_use]
+    pub fn new(attempt: AttemptId) -> Self {
+        Self { attempt, ..Self::default() }
+    }
+}
+
 /// A step could not be computed. The sequences of the step are lost; the engine lives on.
 #[derive(Debug, thiserror::Error)]
 #[error("engine: {0}")]
@@ -66,6 +104,18 @@ pub trait Engine: Send {
     /// Computes one step; one answer for each row that has `sample`, in row order. A row whose logits are not numbers has none: only its
     /// sequence is lost.
     fn step(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError>;
+
+    /// [`Self::step`] where some rows have options; adds a result for each of those. By default these rows are refused.
+    fn step_with(
+        &mut self,
+        step: &Step,
+        options: &[RowOptions],
+        on_layer: &mut dyn FnMut(u16),
+    ) -> Result<(Vec<Sampled>, Vec<RowResult>), EngineError> {
+        let error = || Some("this engine has no logits processors or log probabilities".into());
+        let refused = options.iter().map(|row| RowResult { error: error(), ..RowResult::new(row.attempt) });
+        Ok((self.step(step, on_layer)?, refused.collect()))
+    }
 
     /// After a step that failed: whether every later one will, too, until another process computes.
     fn is_lost(&self) -> bool {

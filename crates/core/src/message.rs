@@ -7,13 +7,17 @@
 #![allow(missing_docs, reason = "rkyv's derive makes undocumented fields for the larger enum; every item here has its text")]
 
 mod cached;
+mod frame;
 mod member;
+mod options;
 mod request;
 mod tags;
 mod upkeep;
 
 pub use cached::*;
+pub use frame::*;
 pub use member::*;
+pub use options::*;
 pub use request::*;
 pub use upkeep::*;
 

@@ -8,6 +8,7 @@
 //! Effects are to be carried out in the order in which they are polled, since they lean on it: a gate is closed before a step or another gate
 //! may use its slots.
 
+mod action;
 mod arriving;
 mod asked;
 mod batching;
@@ -24,6 +25,7 @@ use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
 
+pub use action::Action;
 pub use note::Note;
 
 use crate::batch::{self, Batch, BatchConfig};
@@ -35,6 +37,7 @@ use crate::pool::Resident;
 use crate::transfer::gate::{Gate, Standing};
 use crate::transfer::pace::Pace;
 use crate::transfer::{Cells, Span, recv, send};
+use action::Actions;
 use arriving::{Arriving, Asking};
 use leaving::Leaving;
 use peers::Peers;
@@ -215,7 +218,7 @@ pub struct Node {
     /// The last that a reservation was given.
     generation: Generation,
     stopping: Option<Stopping>,
-    effects: VecDeque<Effect>,
+    effects: Actions,
 }
 
 /// An operator has stopped the process.
@@ -260,7 +263,7 @@ impl Node {
             counts: Counts::default(),
             generation: Generation(0),
             stopping: None,
-            effects: VecDeque::new(),
+            effects: Actions::default(),
         }
     }
 
@@ -289,11 +292,6 @@ impl Node {
         }
         // Heard before the next input: an attempt that ends and is asked for anew must not get the slots that it had before.
         self.drain_batch();
-    }
-
-    /// The next effect; to be drained after each [`Self::handle`].
-    pub fn poll(&mut self) -> Option<Effect> {
-        self.effects.pop_front()
     }
 
     /// When the next [`Input::Turn`] is due, if nothing happens before. O(hand-overs).

@@ -11,8 +11,8 @@
 use bytes::{Buf, Bytes};
 use millrace_core::kinds::{Kinds, Tag};
 use millrace_core::message::{
-    AttemptFailed, CellsHeader, DELTA_OPS_MAX, Message, ModelIdentity, REPLICAS_TOLD_MAX, SNAPSHOT_PAGE_MAX, TEXT_MAX, TOKENS_MAX,
-    Ticket,
+    AttemptFailed, CellsHeader, DELTA_OPS_MAX, Frame, Message, ModelIdentity, REPLICAS_TOLD_MAX, SNAPSHOT_PAGE_MAX, TEXT_MAX,
+    TOKENS_MAX, Ticket,
 };
 use millrace_core::version::Version;
 use quinn::RecvStream;
@@ -101,6 +101,22 @@ pub fn encode_at(version: Version, message: &Message) -> Result<Bytes, FrameErro
     }
     check_bounds(message)?;
     encode_kind(version, message)
+}
+
+/// Encodes any frame for a link that negotiated `version`. At version 2 hints are left out ([`Frame::into_message`]).
+///
+/// # Errors
+/// As [`encode_kind`].
+pub fn encode_frame(version: Version, frame: &Frame) -> Result<Bytes, FrameError> {
+    match frame {
+        Frame::Message(message) => encode_at(version, message),
+        _ if version < Version::V3
+            && let Some(message) = frame.clone().into_message() =>
+        {
+            encode(&message)
+        }
+        _ => check_frame_bounds(frame).and_then(|()| encode_kind(version, frame)),
+    }
 }
 
 /// Encodes a tagged frame for a link that negotiated `version`, which is 3 or later.
@@ -231,6 +247,22 @@ impl Assembler {
         Ok(message)
     }
 
+    /// As [`Self::take_message`], for every kind that this build knows.
+    ///
+    /// # Errors
+    /// [`FrameError::Archive`] and [`FrameError::Bound`].
+    pub fn take_frame(&mut self) -> Result<Frame, FrameError> {
+        if self.head[4] != TAGGED_VERSION {
+            return self.take_message().map(Frame::Message);
+        }
+        let mut frame = self.take_kind()?;
+        check_frame_bounds(&frame)?;
+        if let Frame::Message(message) = &mut frame {
+            cut_text(message);
+        }
+        Ok(frame)
+    }
+
     /// Reads a complete tagged frame as one of the kinds of `T`, and resets the assembler.
     ///
     /// # Errors
@@ -265,12 +297,21 @@ fn bound(what: &'static str, got: usize, max: usize) -> Result<(), FrameError> {
     if got > max { Err(FrameError::Bound { what, got, max }) } else { Ok(()) }
 }
 
+fn check_ticket(ticket: &Ticket) -> Result<(), FrameError> {
+    bound("tokens", ticket.tokens.len(), TOKENS_MAX)?;
+    bound("bytes of cache salt", ticket.cache_salt.len(), CACHE_SALT_MAX)
+}
+
+fn check_frame_bounds(frame: &Frame) -> Result<(), FrameError> {
+    match frame {
+        Frame::Message(message) => check_bounds(message),
+        Frame::Assign(ticket, _) | Frame::Open(ticket, _) => check_ticket(ticket),
+        _ => Ok(()),
+    }
+}
+
 /// The bounds that the protocol gives to the lists and names of a message.
 fn check_bounds(message: &Message) -> Result<(), FrameError> {
-    let ticket = |ticket: &Ticket| {
-        bound("tokens", ticket.tokens.len(), TOKENS_MAX)?;
-        bound("bytes of cache salt", ticket.cache_salt.len(), CACHE_SALT_MAX)
-    };
     // They come back in refusals, logs and what replicas remember of those whom they refused.
     let names = |name: &str, place: &str, model: Option<&ModelIdentity>| {
         bound("bytes of a name", name.len(), TEXT_MAX)?;
@@ -280,8 +321,8 @@ fn check_bounds(message: &Message) -> Result<(), FrameError> {
     match message {
         Message::Hello(hello) => names(&hello.name, &hello.cluster, hello.model.as_ref()),
         Message::Join(join) => names(&join.name, &join.address, Some(&join.model)),
-        Message::Assign(t) => ticket(t),
-        Message::Open(open) => ticket(&open.ticket),
+        Message::Assign(t) => check_ticket(t),
+        Message::Open(open) => check_ticket(&open.ticket),
         Message::Delta(delta) => bound("operations", delta.ops.len(), DELTA_OPS_MAX),
         Message::Snapshot(page) => bound("blocks", page.blocks.len(), SNAPSHOT_PAGE_MAX),
         Message::Replicas(replicas) => bound("replicas", replicas.len(), REPLICAS_TOLD_MAX),
@@ -319,9 +360,18 @@ impl FrameReader {
     /// # Errors
     /// [`FrameError`]; nothing can be read after one.
     pub async fn next(&mut self) -> Result<Option<Message>, FrameError> {
+        self.read(Assembler::take_message).await
+    }
+
+    /// As [`Self::next`], for every kind that this build knows.
+    pub(crate) async fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
+        self.read(Assembler::take_frame).await
+    }
+
+    async fn read<T>(&mut self, take: fn(&mut Assembler) -> Result<T, FrameError>) -> Result<Option<T>, FrameError> {
         loop {
             if self.assembler.feed(&mut self.rest)? {
-                return self.assembler.take_message().map(Some);
+                return take(&mut self.assembler).map(Some);
             }
             match self.stream.read_chunk(usize::MAX, true).await? {
                 Some(chunk) => self.rest = chunk.bytes,

@@ -11,14 +11,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use millrace_core::message::{Hello, Message, Role};
+use millrace_core::message::{Frame, Hello, Message, Role};
 use millrace_core::version::Version;
 use quinn::{ConnectionError, RecvStream, SendStream};
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio::time::timeout;
 
 use crate::endpoint::{CloseCode, ConnectError, Connection, Endpoint, Target, explain};
-use crate::frame::{FrameError, FrameReader, encode_at};
+use crate::frame::{FrameError, FrameReader, encode_at, encode_frame};
 use crate::lane::{Arriving, Lane, Lanes};
 use crate::pki::{Leaf, PeerIdentity, checked_name};
 use crate::shutdown::Shutdown;
@@ -219,10 +219,22 @@ impl Link {
     /// # Errors
     /// [`LinkClosed`] when the link has ended, or ends by this.
     pub fn send(&self, message: &Message) -> Result<(), LinkClosed> {
+        self.enqueue(encode_at(self.version(), message))
+    }
+
+    /// As [`Self::send`], for any frame. One that [`Self::version`] cannot carry ends the link.
+    ///
+    /// # Errors
+    /// [`LinkClosed`].
+    pub fn send_frame(&self, frame: &Frame) -> Result<(), LinkClosed> {
+        self.enqueue(encode_frame(self.version(), frame))
+    }
+
+    fn enqueue(&self, encoded: Result<Bytes, FrameError>) -> Result<(), LinkClosed> {
         if let Some(closed) = self.is_closed() {
             return Err(closed);
         }
-        let frame = match encode_at(self.version(), message) {
+        let frame = match encoded {
             Ok(frame) => frame,
             Err(e) => return Err(self.end(ClosedKind::Protocol, CloseCode::BadFrame, format!("cannot send: {e}"))),
         };
@@ -356,13 +368,23 @@ impl LinkReceiver {
     /// The next message; `None` when the link has ended ([`Link::closed`] says why). What the peer's role may not send,
     /// a second `Hello`, and bytes that are no frame end it. Cancel-safe.
     pub async fn recv(&mut self) -> Option<Message> {
-        let (kind, code, reason) = match self.frames.next().await {
-            Ok(Some(Message::Refuse(reason))) => (ClosedKind::Refused, CloseCode::Done, reason),
-            Ok(Some(message)) if message.may_send(self.link.peer().role) && !matches!(message, Message::Hello(_)) => {
-                return Some(message);
+        let Frame::Message(message) = self.recv_frame().await? else {
+            self.link.end(ClosedKind::Protocol, CloseCode::Violation, "this link takes only the kinds of protocol 2".into());
+            return None;
+        };
+        Some(message)
+    }
+
+    /// As [`Self::recv`], for every kind that this build knows.
+    pub async fn recv_frame(&mut self) -> Option<Frame> {
+        let (kind, code, reason) = match self.frames.next_frame().await {
+            Ok(Some(Frame::Message(Message::Refuse(reason)))) => (ClosedKind::Refused, CloseCode::Done, reason),
+            Ok(Some(frame)) if frame.may_send(self.link.peer().role) && !matches!(frame, Frame::Message(Message::Hello(_))) => {
+                return Some(frame);
             }
-            Ok(Some(message)) => {
-                let reason = format!("{} may not send {}", self.link.peer(), message_name(&message));
+            Ok(Some(frame)) => {
+                let name = if let Frame::Message(message) = &frame { message_name(message) } else { message_name(&frame) };
+                let reason = format!("{} may not send {name}", self.link.peer());
                 (ClosedKind::Protocol, CloseCode::Violation, reason)
             }
             Ok(None) => (ClosedKind::Peer, CloseCode::Done, "the peer has finished".into()),
@@ -475,7 +497,7 @@ fn protocol(connection: &Connection, reason: &str) -> LinkError {
 }
 
 /// The variant's name, out of the beginning of its `Debug` text: a message may be megabytes long.
-fn message_name(message: &Message) -> String {
+fn message_name(message: &impl fmt::Debug) -> String {
     let mut text = [0; 32];
     let _ = write!(&mut text[..], "{message:?}");
     text.into_iter().map(char::from).take_while(char::is_ascii_alphanumeric).collect()

@@ -8,9 +8,9 @@ use data_encoding::HEXLOWER;
 use millrace_core::cluster::{Answer, Cluster, Command, Entry, decode_answer};
 use millrace_core::ids::{AttemptId, Generation};
 use millrace_core::kinds::{AlignedVec, Kinds, Tag};
-use millrace_core::message::{CellsHeader, Message};
+use millrace_core::message::{CellsHeader, Frame, Message};
 use millrace_core::version::Version;
-use millrace_node::frame::{Assembler, FrameKind, encode_at, encode_cells_header, encode_kind};
+use millrace_node::frame::{Assembler, FrameKind, encode_at, encode_cells_header, encode_frame, encode_kind};
 
 use crate::samples;
 
@@ -64,6 +64,24 @@ fn received(frame: &[u8]) -> Assembler {
 fn messages_match_their_golden_bytes() {
     let encode = |at: &Cluster, message: &Message| encode_at(at.version(), message).unwrap().to_vec();
     check_kinds("message", (&samples::messages(), Message::TAGS), encode, |frame| received(frame).take_message().unwrap());
+}
+
+#[test]
+fn frames_match_their_golden_bytes() {
+    let encode = |at: &Cluster, frame: &Frame| encode_frame(at.version(), frame).unwrap().to_vec();
+    check_kinds("frame", (&samples::frames(), Frame::TAGS), encode, |frame| received(frame).take_frame().unwrap());
+}
+
+#[test]
+fn protocol_2_drops_hints_and_refuses_options_that_change_the_answer() {
+    for frame in samples::frames() {
+        assert!(encode_frame(Version::V2, &frame).is_err(), "{frame:?}");
+        if let Frame::Assign(ticket, mut options) = frame {
+            options.logits = Default::default();
+            let sent = encode_frame(Version::V2, &Frame::Assign(ticket.clone(), options)).unwrap();
+            assert_eq!(received(&sent).take_message().unwrap(), Message::Assign(ticket));
+        }
+    }
 }
 
 #[test]

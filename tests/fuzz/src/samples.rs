@@ -190,6 +190,21 @@ pub fn commands() -> Vec<Command> {
     ]
 }
 
+/// One of each kind that [`Frame`] adds to [`Message`].
+pub fn frames() -> Vec<Frame> {
+    let mut options = Options::default();
+    (options.retain, options.cache_key) = (vec![Retain::new(32, 300)], 7);
+    let logits = &mut options.logits;
+    (logits.min_p, logits.presence_penalty, logits.frequency_penalty, logits.repetition_penalty) = (0.1, 0.2, 0.3, Some(1.1));
+    (logits.min_tokens, logits.logit_bias, logits.allowed_tokens, logits.bad_words) =
+        (2, vec![(5, 1.0)], vec![5, 6], vec![vec![7, 8]]);
+    (logits.grammar, logits.logprobs, logits.prompt_logprobs) = (Some("start: /[a-z]+/".into()), Some(2), Some(1));
+    let mut scores = Scores::default();
+    (scores.token, scores.prompt) = (Some(Logprobs::new(-0.5, 2, vec![(6, -0.25)])), vec![Logprobs::new(-1.0, 1, Vec::new())]);
+    let token = TokenOut { attempt: attempt(), index: 0, token: 5, logprob: -0.5, prefill: None, finish: None };
+    vec![Frame::Assign(ticket(), options.clone()), Frame::Token(token, scores), Frame::Open(ticket(), options)]
+}
+
 /// The state after all of [`commands`].
 pub fn cluster() -> Cluster {
     let mut cluster = Cluster::new();

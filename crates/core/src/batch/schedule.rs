@@ -90,7 +90,8 @@ impl Batch {
     /// Leading blocks that may be taken from the cache. The last token is always computed, where one computes: its logits are what is wanted.
     pub(super) fn hits_max(&self, sequence: &Sequence) -> usize {
         let last = usize::from(!sequence.receives && !planted(Bug::NothingToCompute));
-        (sequence.tokens.len() - last) / usize::from(self.config.block_tokens)
+        let cacheable = sequence.extras.as_ref().map_or(usize::MAX, |extras| extras.cacheable_tokens());
+        (sequence.tokens.len() - last).min(cacheable) / usize::from(self.config.block_tokens)
     }
 
     /// Leading tokens of a sequence that need not be computed; of one that waits, those that it would find cached now.

@@ -3,10 +3,11 @@
 
 use alloc::vec::Vec;
 
+use crate::batch::options::Extras;
 use crate::batch::{BatchConfig, ROOM_WAIT_MAX_US};
 use crate::identity::{Chain, Owner};
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time, TokenId};
-use crate::message::{Finish, PrefillStats, Ticket};
+use crate::message::{Finish, Options, PrefillStats, Ticket};
 use crate::planted::{Bug, planted};
 use crate::pool::{Pool, Published};
 use crate::sampling::Sampling;
@@ -38,7 +39,8 @@ pub(super) struct Sequence {
     /// Decoded elsewhere: held after its first token; never preempted, since the sender reads its slots.
     pub split: bool,
     pub sampling: Sampling,
-    prompt_tokens: usize,
+    pub extras: Option<Extras>,
+    pub prompt_tokens: usize,
     /// All known tokens: the prompt, what was delivered, what was drawn.
     pub tokens: Vec<TokenId>,
     /// How many of `tokens` have their KV in the table.
@@ -62,7 +64,7 @@ pub(super) struct Sequence {
 
 impl Sequence {
     /// One that waits. O(tokens): names all full blocks.
-    pub fn new(now: Time, ticket: Ticket, config: &BatchConfig, receives: bool) -> Self {
+    pub fn new(now: Time, ticket: Ticket, options: Options, config: &BatchConfig, receives: bool) -> Self {
         let block_tokens = usize::from(config.block_tokens);
         let mut chain = Chain::new(ticket.tenant_key, &config.fingerprint, &ticket.cache_salt);
         let names = ticket.tokens.chunks_exact(block_tokens).map(|block| chain.push(block)).collect();
@@ -72,6 +74,7 @@ impl Sequence {
             deadline: now.after(ticket.budget_us),
             receives,
             split: ticket.decode.is_some() && !receives,
+            extras: Extras::of(options, &ticket, receives),
             sampling: ticket.sampling,
             prompt_tokens: if planted(Bug::ResumeIndex) { ticket.tokens.len() } else { ticket.prompt_tokens as usize },
             tokens: ticket.tokens,

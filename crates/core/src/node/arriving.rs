@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use super::{Effect, LinkNo, Node};
 use crate::batch;
 use crate::ids::{AttemptId, BlockHash, Epoch, Generation, SlotRef, Time};
-use crate::message::{FailKind, Granted, Message, Resumed, Ticket};
+use crate::message::{FailKind, Granted, Message, Options, Resumed, Ticket};
 use crate::planted::{Bug, planted};
 use crate::transfer::Cells;
 use crate::transfer::gate::Gate;
@@ -39,7 +39,7 @@ pub(super) struct Arriving {
 
 impl Node {
     /// A sender asks for slots.
-    pub(super) fn on_open(&mut self, link: LinkNo, ticket: Ticket) {
+    pub(super) fn on_open(&mut self, link: LinkNo, ticket: Ticket, options: Options) {
         let attempt = ticket.attempt;
         let meant = ticket.decode.as_ref().map(|peer| (peer.node, peer.epoch));
         let here = meant.is_some() && meant == self.joined() && self.stopping.is_none();
@@ -54,7 +54,7 @@ impl Node {
         }
         self.gateways.insert(attempt, ticket.gateway);
         self.asking.insert(attempt, Asking { link, until: self.now.after(ticket.budget_us) });
-        self.batch.handle(self.now, batch::Input::Reserve(ticket));
+        self.batch.reserve(self.now, ticket, options);
     }
 
     /// Whoever asks for slots gets none.

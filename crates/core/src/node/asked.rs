@@ -6,14 +6,14 @@ use alloc::vec::Vec;
 use super::{Effect, Node, Note};
 use crate::batch;
 use crate::ids::{AttemptId, Epoch, NodeId, ReplicaId};
-use crate::message::{AttemptFailed, FailKind, Message, Ticket};
+use crate::message::{AttemptFailed, FailKind, Message, Options, Ticket};
 use crate::planted::{Bug, planted};
 use crate::transfer::{recv, send};
 
 impl Node {
     pub(super) fn on_coordinator(&mut self, replica: ReplicaId, message: Message) {
         match message {
-            Message::Assign(ticket) => self.on_assign(replica, ticket),
+            Message::Assign(ticket) => self.on_assign(replica, ticket, Options::default()),
             Message::Cancel(attempt) => self.cancel(attempt, FailKind::Stopping, "cancelled by the gateway"),
             Message::CacheOrder(order) => self.on_order(replica, order),
             Message::Joined { node, epoch } => self.on_joined(node, epoch),
@@ -58,7 +58,7 @@ impl Node {
         }
     }
 
-    fn on_assign(&mut self, replica: ReplicaId, ticket: Ticket) {
+    pub(super) fn on_assign(&mut self, replica: ReplicaId, ticket: Ticket, options: Options) {
         let attempt = ticket.attempt;
         // Of a node that is drained gateways ask the KV of what they move.
         if self.stopping.is_some() && ticket.decode.is_none() {
@@ -72,7 +72,7 @@ impl Node {
         if ticket.decode.is_some() {
             self.splitting.insert(attempt, ticket.clone());
         }
-        self.batch.handle(self.now, batch::Input::Add(ticket));
+        self.batch.add(self.now, ticket, options);
     }
 
     /// The gateway's process or the way to it is gone: its clients are too, or it has made new tickets.

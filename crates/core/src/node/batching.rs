@@ -2,10 +2,10 @@
 
 use alloc::vec::Vec;
 
-use super::{Effect, Node};
+use super::{Action, Effect, Node};
 use crate::batch::{Input, Output};
 use crate::engine::{EngineError, Row, Sampled};
-use crate::message::{Message, TokenOut};
+use crate::message::{Frame, Message, TokenOut};
 use crate::transfer::{Grid, send};
 
 impl Node {
@@ -45,7 +45,13 @@ impl Node {
             stats.node.clone_from(&self.name);
         }
         let (attempt, first_token, finished) = (token.attempt, token.token, token.finish.is_some());
-        self.tell_gateway(attempt, Message::Token(token));
+        match self.batch.take_scores(&token) {
+            Some(scores) => {
+                let link = self.gateways.get(&attempt).and_then(|replica| self.uplinks.link(*replica));
+                self.effects.extend(link.map(|link| Action::Send(link, Frame::Token(token, scores))));
+            }
+            None => self.tell_gateway(attempt, Message::Token(token)),
+        }
         if self.leaving.contains_key(&attempt) {
             self.send_input(attempt, send::Input::Computed { first_token, finished });
         } else if finished {
@@ -62,7 +68,8 @@ impl Node {
         let ready = |row: &Row| Some((row.attempt, self.leaving.get(&row.attempt)?.blocks(row.end(), block_tokens)));
         self.in_flight = step.rows.iter().filter_map(ready).collect();
         self.rates.begun(self.now, &step);
-        self.effects.push_back(Effect::Step(step));
+        let options = self.batch.row_options();
+        self.effects.push_back(if options.is_empty() { Effect::Step(step).into() } else { Action::Step(step, options) });
     }
 
     pub(super) fn on_layer(&mut self, layer: u16) {

@@ -5,10 +5,10 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::{Effect, LinkNo, Node, Note, SpanJob};
+use super::{Action, Effect, LinkNo, Node, Note, SpanJob};
 use crate::batch;
 use crate::ids::{AttemptId, BlockHash, Epoch, SlotRef, Time};
-use crate::message::{FailKind, Fin, HandoverStats, Message, Open, Peer, Ticket};
+use crate::message::{FailKind, Fin, Frame, HandoverStats, Message, Open, Peer, Ticket};
 use crate::planted::{Bug, planted};
 use crate::transfer::Span;
 use crate::transfer::pace::{self, Waiting};
@@ -94,7 +94,13 @@ impl Node {
     fn on_send_output(&mut self, attempt: AttemptId, output: Output) {
         let leaving = &self.leaving[&attempt];
         let message = match output {
-            Output::Open => Message::Open(Open { ticket: leaving.ticket.clone() }),
+            Output::Open => match self.batch.options(attempt) {
+                Some(options) => {
+                    let open = Frame::Open(leaving.ticket.clone(), options.clone());
+                    return self.effects.extend(leaving.link.map(|link| Action::Send(link, open)));
+                }
+                None => Message::Open(Open { ticket: leaving.ticket.clone() }),
+            },
             Output::Resume(generation) => Message::Resume { attempt, generation },
             Output::Fin { generation, cells, digest_sum, first_token, finished } => {
                 Message::Fin(Fin { attempt, generation, cells, digest_sum, first_token, finished })

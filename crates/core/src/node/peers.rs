@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use super::doubts::Doubts;
 use super::{Effect, LinkNo, Node, Note};
 use crate::ids::{AttemptId, Epoch};
-use crate::message::{FailKind, Fin, Granted, Message, Peer, Resumed};
+use crate::message::{FailKind, Fin, Granted, Message, Options, Peer, Resumed};
 use crate::planted::{Bug, planted};
 use crate::transfer::{recv, send};
 
@@ -112,7 +112,7 @@ impl Node {
 
     pub(super) fn on_peer_message(&mut self, link: LinkNo, message: Message) {
         match message {
-            Message::Open(open) => self.on_open(link, open.ticket),
+            Message::Open(open) => self.on_open(link, open.ticket, Options::default()),
             Message::Granted(Granted { attempt, have_blocks, generation, credit_bytes }) => {
                 self.answer(link, attempt, send::Input::Granted { have_blocks, generation, credit_bytes });
             }

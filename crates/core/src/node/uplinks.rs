@@ -1,9 +1,9 @@
 //! A node's standing with the coordinator: joining, heartbeats, block deltas, and the way of tokens to their gateway.
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use super::{Effect, LinkNo};
+use super::{Actions, Effect, LinkNo};
 use crate::ids::{BlockHash, Epoch, NodeId, ReplicaId, Time};
 use crate::message::{Join, Load, Message};
 use crate::publish::{Output, Publisher};
@@ -84,7 +84,7 @@ impl Uplinks {
     }
 
     /// A refusal; true when the node should give up.
-    pub(super) fn on_refused(&mut self, now: Time, retry: bool, effects: &mut VecDeque<Effect>) -> bool {
+    pub(super) fn on_refused(&mut self, now: Time, retry: bool, effects: &mut Actions) -> bool {
         let since = self.refused.filter(|(_, last)| now.since(*last) <= JOIN_REFUSED_GAP_US).map_or(now, |(first, _)| first);
         self.refused = Some((since, now));
         if !retry || now.since(since) > JOIN_REFUSED_MAX_US {
@@ -95,7 +95,7 @@ impl Uplinks {
     }
 
     /// There is no membership now. Who hears that after joining counts as dead there, and joins again.
-    pub(super) fn join_again(&mut self, now: Time, effects: &mut VecDeque<Effect>) {
+    pub(super) fn join_again(&mut self, now: Time, effects: &mut Actions) {
         if self.joined.is_some() && self.next_join <= now {
             self.ask_to_join(now, effects);
         }
@@ -107,7 +107,7 @@ impl Uplinks {
         now: Time,
         load: impl FnOnce() -> Load,
         cached: impl Fn() -> Vec<BlockHash>,
-        effects: &mut VecDeque<Effect>,
+        effects: &mut Actions,
     ) {
         if self.joined.is_none() && now >= self.next_join {
             self.ask_to_join(now, effects);
@@ -128,7 +128,7 @@ impl Uplinks {
     }
 
     /// To every replica: one may be cut off from the others, and this is said once. The log takes a repeat for what it is.
-    pub(super) fn tell_all(&self, effects: &mut VecDeque<Effect>, message: impl Fn(NodeId, Epoch) -> Message) {
+    pub(super) fn tell_all(&self, effects: &mut Actions, message: impl Fn(NodeId, Epoch) -> Message) {
         if let Some((node, epoch)) = self.joined {
             effects.extend(self.links.values().map(|link| Effect::Send(*link, message(node, epoch))));
         }
@@ -140,14 +140,14 @@ impl Uplinks {
         self.home = self.home.and_then(after).or_else(|| self.links.keys().next().copied());
     }
 
-    fn ask_to_join(&mut self, now: Time, effects: &mut VecDeque<Effect>) {
+    fn ask_to_join(&mut self, now: Time, effects: &mut Actions) {
         self.next_join = now.after(JOIN_RETRY_US);
         self.move_home();
         let link = self.home.and_then(|home| self.link(home));
         effects.extend(link.map(|link| Effect::Send(link, Message::Join(self.join.clone()))));
     }
 
-    fn publish_due(&mut self, now: Time, cached: impl Fn() -> Vec<BlockHash>, effects: &mut VecDeque<Effect>) {
+    fn publish_due(&mut self, now: Time, cached: impl Fn() -> Vec<BlockHash>, effects: &mut Actions) {
         if self.publisher.as_ref().is_some_and(|publisher| publisher.is_overdue(now)) {
             self.move_home();
         }

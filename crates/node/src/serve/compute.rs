@@ -4,7 +4,7 @@
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Instant;
 
-use millrace_core::engine::{Engine, EngineError, Sampled, Step};
+use millrace_core::engine::{Engine, EngineError, RowOptions, RowResult, Sampled, Step};
 use millrace_core::message::Role;
 use millrace_core::node::Input;
 use tokio::sync::mpsc;
@@ -18,7 +18,7 @@ const FRUITLESS_MAX: u32 = 32;
 
 /// Hands steps to the engine; at most one is ever in flight.
 pub(super) struct Compute {
-    steps: SyncSender<Step>,
+    steps: SyncSender<(Step, Vec<RowOptions>)>,
 }
 
 impl Compute {
@@ -33,27 +33,35 @@ impl Compute {
     }
 
     /// Begins a step. False when the engine's thread is gone.
-    pub(super) fn begin(&self, step: Step) -> bool {
-        self.steps.try_send(step).is_ok()
+    pub(super) fn begin(&self, step: Step, options: Vec<RowOptions>) -> bool {
+        self.steps.try_send((step, options)).is_ok()
     }
 }
 
-fn run(mut engine: Box<dyn Engine>, inbox: &Receiver<Step>, events: &mpsc::Sender<Event>, by_layer: bool) {
+fn run(mut engine: Box<dyn Engine>, inbox: &Receiver<(Step, Vec<RowOptions>)>, events: &mpsc::Sender<Event>, by_layer: bool) {
     // One that is not told, because the queue is full or closed or on purpose, only delays its hand-over: `Computed` makes every layer ready.
     let tell = |layer| drop(by_layer.then(|| events.try_send(Event::Node(Input::Layer(layer)))));
     let mut fruitless = 0;
-    while let Ok(step) = inbox.recv() {
+    while let Ok((step, options)) = inbox.recv() {
         let started = Instant::now();
-        let result = guarded(engine.as_mut(), &step, &tell);
+        let (result, results) = match guarded(engine.as_mut(), &step, &options, &tell) {
+            Ok((sampled, results)) => (Ok(sampled), results),
+            Err(error) => (Err(error), Vec::new()),
+        };
         let elapsed_us = started.elapsed().as_micros() as u64;
         match &result {
             Ok(drawn) if !drawn.is_empty() => fruitless = 0,
             Ok(_) if step.rows.iter().all(|row| row.sample.is_none()) => {}
+            // A request whose own options allow no token says nothing about the engine.
+            Ok(_) if results.iter().any(|row| row.error.is_some()) => {}
             _ => fruitless += 1,
         }
         if fruitless >= FRUITLESS_MAX || result.is_err() && engine.is_lost() {
             let error = result.err().unwrap_or_else(|| EngineError("no logits are numbers any more".into()));
             return drop(events.blocking_send(Event::EngineLost(error)));
+        }
+        if !results.is_empty() && events.blocking_send(Event::RowResults(results)).is_err() {
+            return;
         }
         if events.blocking_send(Event::Node(Input::Stepped { result, elapsed_us })).is_err() {
             return;
@@ -62,8 +70,13 @@ fn run(mut engine: Box<dyn Engine>, inbox: &Receiver<Step>, events: &mpsc::Sende
 }
 
 /// A panic inside the engine fails the step, not the node: its sequences end with an error and the next step starts afresh.
-fn guarded(engine: &mut dyn Engine, step: &Step, tell: &dyn Fn(u16)) -> Result<Vec<Sampled>, EngineError> {
-    std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| engine.step(step, &mut |layer| tell(layer))))
+fn guarded(
+    engine: &mut dyn Engine,
+    step: &Step,
+    options: &[RowOptions],
+    tell: &dyn Fn(u16),
+) -> Result<(Vec<Sampled>, Vec<RowResult>), EngineError> {
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| engine.step_with(step, options, &mut |layer| tell(layer))))
         .unwrap_or_else(|_| Err(EngineError("the engine panicked in this step".into())))
 }
 
@@ -95,7 +108,7 @@ mod tests {
         let count = 2 * FRUITLESS_MAX as usize;
         let (steps, inbox) = sync_channel(count);
         // Every other step asks for nothing, and says nothing of the engine.
-        (0..count).for_each(|no| steps.send(step(no % 2 == 1)).unwrap());
+        (0..count).for_each(|no| steps.send((step(no % 2 == 1), Vec::new())).unwrap());
         drop(steps);
         let (events_tx, mut events) = mpsc::channel(count);
         run(Box::new(Spoilt), &inbox, &events_tx, true);

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::Time;
 use millrace_core::message::{Load, Message};
-use millrace_core::node::{Effect, Input, LinkNo, Node, Note};
+use millrace_core::node::{Action, Effect, Input, LinkNo, Node, Note};
 use millrace_core::pool::Resident;
 use millrace_kernels::slab::KvSlab;
 use tokio::sync::{mpsc, watch};
@@ -131,6 +131,14 @@ impl Drive {
             },
             // What it had to do moves when its links end, and whoever started the process starts another.
             Event::EngineLost(error) => bail!("nothing can be computed here any more: {error}"),
+            Event::Frame(no, frame) => {
+                self.node.receive(self.now(), no, *frame);
+                return self.act_on_all();
+            }
+            Event::RowResults(results) => {
+                self.node.row_results(results);
+                return Ok(());
+            }
             Event::Node(input) => input,
         };
         self.tell(input)
@@ -139,8 +147,18 @@ impl Drive {
     /// Tells the machine, and does what it wants done, in its order.
     fn tell(&mut self, input: Input) -> Result<()> {
         self.node.handle(self.now(), input);
-        while let Some(effect) = self.node.poll() {
-            self.act(effect)?;
+        self.act_on_all()
+    }
+
+    fn act_on_all(&mut self) -> Result<()> {
+        while let Some(action) = self.node.poll_action() {
+            match action {
+                Action::Effect(effect) => self.act(effect)?,
+                // A closed link is told by its own event.
+                Action::Send(no, frame) => drop(self.links.get(&no).map(|link| link.send_frame(&frame))),
+                Action::Step(step, options) => ensure!(self.compute.begin(step, options), "the engine's thread is gone"),
+                other => bail!("this driver cannot do {other:?}"),
+            }
         }
         Ok(())
     }
@@ -163,7 +181,7 @@ impl Drive {
             Effect::Greet(node, epoch) => self.dialer.greet(node, epoch),
             // One that finds no room is told again with the next link.
             Effect::Replicas(from, list) => drop(self.replicas.try_send((from, list))),
-            Effect::Step(step) => ensure!(self.compute.begin(step), "the engine's thread is gone"),
+            Effect::Step(step) => ensure!(self.compute.begin(step, Vec::new()), "the engine's thread is gone"),
             Effect::Span(job) => {
                 tracing::debug!(attempt = %job.attempt, cells = job.span.cells(), "hand-over: cells leave");
                 self.spans.start(self.links.get(&job.link), job);

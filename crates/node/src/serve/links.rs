@@ -66,8 +66,8 @@ impl Links {
         if events.send(Event::Up(no, link.clone(), replica)).await.is_err() {
             return;
         }
-        while let Some(message) = receiver.recv().await {
-            if events.send(Event::Node(Input::Message(no, Box::new(message)))).await.is_err() {
+        while let Some(frame) = receiver.recv_frame().await {
+            if events.send(Event::Frame(no, Box::new(frame))).await.is_err() {
                 return;
             }
         }
@@ -182,7 +182,7 @@ async fn read_cells(streams: StreamContext, no: LinkNo, link: Link) {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::message::Message;
+    use millrace_core::message::{Frame, Message};
     use millrace_kernels::slab::KvSlab;
 
     use super::super::receiving::Gates;
@@ -216,7 +216,7 @@ mod tests {
             match tokio::time::timeout(PATIENCE, events.recv()).await.expect("in time").unwrap() {
                 Event::Up(_, _, Some(replica)) => return (replica.0, true),
                 Event::Down(_, Some(replica), _) => return (replica.0, false),
-                Event::Node(Input::Message(_, message)) => assert!(matches!(*message, Message::Ping)),
+                Event::Frame(_, frame) => assert_eq!(*frame, Frame::Message(Message::Ping)),
                 _ => panic!("an event of something else"),
             }
         }

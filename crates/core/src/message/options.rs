@@ -1,0 +1,106 @@
+//! Request options beyond [`Sampling`](crate::sampling::Sampling), and the log probabilities that some of them ask for.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::ids::TokenId;
+
+/// Most alternatives that are reported for one position.
+pub const TOP_LOGPROBS_MAX: u8 = 20;
+
+/// What accompanies a ticket to the prefill node and on to the decode node. The default changes nothing.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Options {
+    /// What the engine does to the logits.
+    pub logits: LogitsOptions,
+    /// Prefixes to keep cached. A hint: nodes of protocol 2 serve the request without it.
+    pub retain: Vec<Retain>,
+    /// Hash of the client's cache key, or 0. A hint, too.
+    pub cache_key: u64,
+}
+
+/// Logits processors, with vLLM's meaning. Their state is a function of the tokens so far, so any node can continue a sequence.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct LogitsOptions {
+    /// Drops tokens that are less likely than this fraction of the likeliest, after temperature.
+    pub min_p: f32,
+    /// Subtracted from the logit of each token that the output contains.
+    pub presence_penalty: f32,
+    /// Subtracted once for each occurrence in the output.
+    pub frequency_penalty: f32,
+    /// Divides positive and multiplies negative logits of tokens in the prompt or the output.
+    pub repetition_penalty: Option<f32>,
+    /// End tokens are masked until the output has this many tokens.
+    pub min_tokens: u32,
+    /// Added to logits.
+    pub logit_bias: Vec<(TokenId, f32)>,
+    /// The only tokens that may be sampled; empty allows all.
+    pub allowed_tokens: Vec<TokenId>,
+    /// Token sequences that the output must not contain.
+    pub bad_words: Vec<Vec<TokenId>>,
+    /// A grammar in llguidance's Lark syntax.
+    pub grammar: Option<String>,
+    /// Report each sampled token's log probability, with this many alternatives.
+    pub logprobs: Option<u8>,
+    /// The same for the prompt's tokens, which then bypass the prefix cache.
+    pub prompt_logprobs: Option<u8>,
+}
+
+impl LogitsOptions {
+    /// Whether plain sampling gives the same result.
+    #[must_use]
+    pub fn is_plain(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Keep the KV of a prompt's first `tokens` for `seconds` after its last use.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Retain {
+    /// Length of the prefix.
+    pub tokens: u32,
+    /// Its lifetime.
+    pub seconds: u32,
+}
+
+impl Retain {
+    /// A prefix length and its lifetime.
+    #[must_use]
+    pub const fn new(tokens: u32, seconds: u32) -> Self {
+        Self { tokens, seconds }
+    }
+}
+
+/// One position under the model's own distribution, before any processor or temperature.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Logprobs {
+    /// Of the token at this position.
+    pub logprob: f32,
+    /// That token's rank; 1 is the likeliest.
+    pub rank: u32,
+    /// The likeliest tokens, in order.
+    pub top: Vec<(TokenId, f32)>,
+}
+
+impl Logprobs {
+    /// A token's log probability and rank, and the likeliest tokens at its position.
+    #[must_use]
+    pub const fn new(logprob: f32, rank: u32, top: Vec<(TokenId, f32)>) -> Self {
+        Self { logprob, rank, top }
+    }
+}
+
+/// The log probabilities that travel with one token.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Scores {
+    /// Of the token itself.
+    pub token: Option<Logprobs>,
+    /// With the first token: of each prompt token after the first.
+    pub prompt: Vec<Logprobs>,
+}

@@ -1,0 +1,74 @@
+//! What a node asks of its driver: the frozen [`Effect`], and what later features add.
+
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+
+use super::{Effect, LinkNo, Node};
+use crate::engine::{RowOptions, RowResult, Step};
+use crate::ids::Time;
+use crate::message::Frame;
+
+/// Something to do, in order. A node that only gets [`Input`](super::Input)s asks only for [`Self::Effect`].
+#[derive(Debug)]
+#[non_exhaustive]
+#[allow(clippy::large_enum_variant, reason = "a few live at a time")]
+pub enum Action {
+    /// See [`Effect`].
+    Effect(Effect),
+    /// [`Effect::Send`] for any frame.
+    Send(LinkNo, Frame),
+    /// [`Effect::Step`] with row options. Pass their results to [`Node::row_results`] before the step's own.
+    Step(Step, Vec<RowOptions>),
+}
+
+impl From<Effect> for Action {
+    fn from(effect: Effect) -> Self {
+        Self::Effect(effect)
+    }
+}
+
+/// The actions that have not been polled yet.
+#[derive(Debug, Default)]
+pub(super) struct Actions(VecDeque<Action>);
+
+impl Actions {
+    pub(super) fn push_back(&mut self, action: impl Into<Action>) {
+        self.0.push_back(action.into());
+    }
+
+    pub(super) fn extend(&mut self, actions: impl IntoIterator<Item: Into<Action>>) {
+        self.0.extend(actions.into_iter().map(Into::into));
+    }
+}
+
+impl Node {
+    /// [`Input::Message`](super::Input::Message) for any frame.
+    pub fn receive(&mut self, now: Time, link: LinkNo, frame: Frame) {
+        self.now = now;
+        match (frame, self.uplinks.replica(link)) {
+            (Frame::Message(message), _) => self.on_message(link, message),
+            (Frame::Assign(ticket, options), Some(replica)) => self.on_assign(replica, ticket, options),
+            (Frame::Open(ticket, options), None) if self.peers.by_link.contains_key(&link) => self.on_open(link, ticket, options),
+            _ => self.counts.stale_frames += 1,
+        }
+        self.drain_batch();
+    }
+
+    /// Takes the results for the options of an [`Action::Step`].
+    pub fn row_results(&mut self, results: Vec<RowResult>) {
+        self.batch.row_results(results);
+    }
+
+    /// The next action; to be drained after each input.
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.effects.0.pop_front()
+    }
+
+    /// [`Self::poll_action`] for a driver that only calls [`Self::handle`].
+    pub fn poll(&mut self) -> Option<Effect> {
+        core::iter::from_fn(|| self.poll_action()).find_map(|action| match action {
+            Action::Effect(effect) => Some(effect),
+            _ => None,
+        })
+    }
+}
