@@ -1,7 +1,7 @@
 # The verbs of Millrace. `make` alone lists them.
 #
 # Everything is built with the release profile, tests too, so that nothing compiles twice. CARGO_TARGET_DIR and LIBTORCH are
-# honoured when set; MILLRACE_MODEL, or MODEL=path, names a model of your own. Programs are named to Cargo without their package (-p):
+# honoured when set; MILLRACE_MODEL, or MODEL=, names a model by path or Hugging Face id. Programs are named to Cargo without their package (-p):
 # with it dependencies have fewer features, and most of the workspace would be compiled once more.
 
 SHELL := /bin/bash
@@ -12,7 +12,9 @@ SHELL := /bin/bash
 .PHONY: sim matrix fuzz bench bench-engines bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
-own_model := $(abspath $(or $(MODEL),$(MILLRACE_MODEL)))
+named_model := $(or $(MODEL),$(MILLRACE_MODEL))
+# What does not exist here may be a Hugging Face id.
+own_model := $(if $(shell test -e '$(named_model)' && echo yes),$(abspath $(named_model)),$(named_model))
 demo_model := $(or $(own_model),$(cache)/models/smollm2-135m-instruct)
 # Tests and benchmarks take the same in 4 bits.
 model := $(or $(own_model),$(cache)/models/smollm2-135m-instruct.gguf)

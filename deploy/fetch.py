@@ -28,6 +28,7 @@ import importlib.util
 import json
 import os
 import platform
+import re
 import shutil
 import subprocess
 import sys
@@ -394,6 +395,11 @@ def check_machine() -> None:
         )
 
 
+def is_hub_id(model: str) -> bool:
+    """Whether the programs take a missing path for ORG/NAME[@REVISION], which they download themselves."""
+    return bool(re.fullmatch(r"[\w-][\w.-]*/[\w-][\w.-]*(@.+)?", model)) and not model.endswith(".gguf")
+
+
 def wanted(model: str | None, names: list[str]) -> list[Product]:
     """The products that the user did not bring; says which ones they did."""
     products = []
@@ -405,7 +411,7 @@ def wanted(model: str | None, names: list[str]) -> list[Product]:
         check_machine()
         products.append(LIBTORCH)
     if model:
-        if not Path(model).exists():
+        if not Path(model).exists() and not is_hub_id(model):
             raise FetchError(f"the model {model} does not exist")
         say(f"the model is {model}, none is fetched")
     else:

@@ -1,4 +1,4 @@
-"""For tests: the parts of the Hugging Face Hub API that `millctl model pull` uses."""
+"""For tests: the parts of the Hugging Face Hub API that Millrace uses."""
 
 from __future__ import annotations
 
@@ -23,6 +23,9 @@ class Hub(ThreadingHTTPServer):
         self.repositories: dict[str, dict[str, bytes]] = {}
         self.downloads: list[str] = []
         self.ranges = True
+        self.gated: set[str] = set()
+        # Mirrors list only the names of files.
+        self.mirror = False
         # Tests replace this to cut or corrupt response bodies.
         self.send: Callable[[bytes], bytes] = bytes
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
@@ -35,7 +38,7 @@ class Hub(ThreadingHTTPServer):
 @functools.lru_cache
 def describe(name: str, content: bytes) -> dict[str, object]:
     lfs = {"sha256": hashlib.sha256(content).hexdigest()} if name.endswith(".safetensors") else None
-    return {"rfilename": name, "size": len(content), "lfs": lfs}
+    return {"rfilename": name, "size": len(content), "blobId": hashlib.sha1(content).hexdigest(), "lfs": lfs}
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -51,6 +54,12 @@ class Handler(BaseHTTPRequestHandler):
         else:
             self.reply(307, b"", Location=f"/cache{self.path}")
 
+    def do_HEAD(self) -> None:
+        """As the Hub does for large files, describes the file and redirects to another host."""
+        repository, name = self.path[1:].split(f"/resolve/{Hub.COMMIT}/")
+        etag = hashlib.sha256(self.server.repositories[repository][name]).hexdigest()
+        self.reply(302, b"", Location=f"http://localhost:{self.server.server_port}/cdn", **{"X-Linked-Etag": f'"{etag}"'})
+
     def list_files(self, repository: str, revision: str) -> None:
         if repository not in self.server.repositories:
             self.reply(404, b'{"error": "Repository not found"}')
@@ -58,9 +67,13 @@ class Handler(BaseHTTPRequestHandler):
             self.reply(404, b'{"error": "Revision not found"}')
         else:
             files = [describe(*file) for file in self.server.repositories[repository].items()]
+            files = [{"rfilename": file["rfilename"]} for file in files] if self.server.mirror else files
             self.reply(200, json.dumps({"sha": Hub.COMMIT, "siblings": files}).encode())
 
     def download(self, repository: str, name: str) -> None:
+        if repository in self.server.gated:
+            self.reply(403, b"Access to the model is restricted", **{"X-Error-Code": "GatedRepo"})
+            return
         self.server.downloads.append(name)
         offset = int(self.headers.get("Range", "bytes=0-")[6:-1]) if self.server.ranges else 0
         self.reply(206 if offset else 200, self.server.repositories[repository][name][offset:])

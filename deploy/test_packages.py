@@ -1,5 +1,8 @@
-"""Tests the archive, the installer and `millctl model pull` with the binaries in MILLRACE_BIN. Needs no root."""
+"""Tests the archive, the installer and model downloads with the binaries in MILLRACE_BIN. Needs no root."""
 
+import contextlib
+import fcntl
+import hashlib
 import json
 import os
 import subprocess
@@ -33,6 +36,28 @@ class Case(unittest.TestCase):
         self.assertEqual(done.returncode, code, done.stderr)
         return done.stdout + done.stderr
 
+    @contextlib.contextmanager
+    def cluster(self, millctl, *words):
+        up = [millctl, "local", "up", "--dtype", "f32", "--http", "127.0.0.1:0", *words]
+        with subprocess.Popen(up, env=self.env, cwd=self.dir, stdout=subprocess.PIPE, text=True) as cluster:
+            try:
+                yield next(line.split()[1] for line in cluster.stdout if line.startswith("ready "))
+            finally:
+                cluster.terminate()
+
+    def assert_answers(self, url, model):
+        golden = json.loads((TINY / "golden.jsonl").read_text().splitlines()[0])
+        body = {
+            "model": model,
+            "prompt": golden["prompt_ids"],
+            "max_tokens": len(golden["output_ids"]),
+            "temperature": 0,
+            "ignore_eos": True,
+            "return_token_ids": True,
+        }
+        with urllib.request.urlopen(f"{url}/v1/completions", json.dumps(body).encode(), 60) as response:
+            self.assertEqual(json.load(response)["choices"][0]["token_ids"], golden["output_ids"])
+
 
 class Packages(Case):
     def dist(self, *words, code=0):
@@ -41,25 +66,10 @@ class Packages(Case):
     def assert_serves(self, millctl, package):
         for node in dist.NODES:
             self.assertIn("[$ORIGIN/../lib]", self.command("readelf", "--dynamic", package / "bin" / node))
-        golden = json.loads((TINY / "golden.jsonl").read_text().splitlines()[0])
-        body = {
-            "model": TINY.name,
-            "prompt": golden["prompt_ids"],
-            "max_tokens": len(golden["output_ids"]),
-            "temperature": 0,
-            "ignore_eos": True,
-            "return_token_ids": True,
-        }
-        up = [millctl, "local", "up", "--model", TINY, "--dtype", "f32", "--http", "127.0.0.1:0"]
-        with subprocess.Popen(up, env=self.env, cwd=self.dir, stdout=subprocess.PIPE, text=True) as cluster:
-            try:
-                url = next(line.split()[1] for line in cluster.stdout if line.startswith("ready "))
-                with urllib.request.urlopen(f"{url}/v1/completions", json.dumps(body).encode(), 60) as response:
-                    self.assertEqual(json.load(response)["choices"][0]["token_ids"], golden["output_ids"])
-                self.assertIn(TINY.name, self.command(millctl, "model", "test", TINY.name, "--url", url))
-                self.assertIn("404", self.command(millctl, "model", "test", "absent", "--url", url, code=5))
-            finally:
-                cluster.terminate()
+        with self.cluster(millctl, "--model", TINY) as url:
+            self.assert_answers(url, TINY.name)
+            self.assertIn(TINY.name, self.command(millctl, "model", "test", TINY.name, "--url", url))
+            self.assertIn("404", self.command(millctl, "model", "test", "absent", "--url", url, code=5))
 
     def test_the_archive_serves_from_anywhere_with_an_empty_home(self):
         self.dist("--out", "out", "--level", "0")
@@ -154,3 +164,108 @@ class Pull(Case):
         (self.dir / "model/.millrace-pull").unlink()
         self.assertIn("not empty", self.pull(code=6))
         self.assertEqual(self.pulled(), WHOLE)
+
+
+class HubIds(Case):
+    FILES = ("config.json", "model.safetensors")
+    SMALLEST = ("--coordinators", "1", "--prefill", "0", "--decode", "1")
+
+    def setUp(self):
+        super().setUp()
+        self.hub = Hub("127.0.0.1", "secret")
+        self.addCleanup(self.hub.close)
+        self.files = {name: (TINY / name).read_bytes() for name in self.FILES}
+        self.hub.repositories["org/tiny"] = self.files
+        self.env.update(HF_ENDPOINT=self.hub.url, HF_TOKEN="secret")
+        self.cache = self.dir / "home/.cache/huggingface/hub"
+        self.snapshot = self.cache / f"models--org--tiny/snapshots/{Hub.COMMIT}"
+        self.etag = hashlib.sha256(self.files["model.safetensors"]).hexdigest()
+
+    def model(self, *words, **more):
+        return self.command(BIN / "millctl", "model", *words, **more)
+
+    def assert_cached(self):
+        self.assertEqual({path.name: path.read_bytes() for path in self.snapshot.iterdir()}, self.files)
+        self.assertEqual(os.readlink(self.snapshot / "model.safetensors"), f"../../blobs/{self.etag}")
+        self.assertEqual((self.cache / "models--org--tiny/refs/main").read_text(), Hub.COMMIT)
+
+    def served(self, url):
+        with urllib.request.urlopen(f"{url}/v1/models", timeout=60) as response:
+            return [model["id"] for model in json.load(response)["data"]]
+
+    def test_a_model_is_served_under_its_id_and_its_commit(self):
+        with self.cluster(BIN / "millctl", "--model", "org/tiny@main", *self.SMALLEST) as url:
+            self.assertEqual(self.served(url), ["org/tiny"])
+            self.assert_answers(url, "org/tiny")
+            self.assert_answers(url, Hub.COMMIT)
+        self.assert_cached()
+        with self.cluster(BIN / "millctl", "--model", self.snapshot, "--model-name", "chat", *self.SMALLEST) as url:
+            self.assertEqual(self.served(url), ["chat"])
+            self.assert_answers(url, "chat")
+        self.assertCountEqual(self.hub.downloads, self.FILES)
+
+    def test_show_downloads_no_weights_and_a_local_path_wins(self):
+        self.assertEqual(json.loads(self.model("show", "org/tiny", "-o", "json").split("downloading")[0])["name"], "org/tiny")
+        self.assertEqual(self.hub.downloads, ["config.json"])
+        (self.dir / "org").mkdir()
+        (self.dir / "org/tiny").symlink_to(TINY)
+        self.assertEqual(json.loads(self.model("show", "org/tiny", "-o", "json"))["name"], "tiny")
+
+    def test_the_standard_variables_place_the_cache_and_give_the_token(self):
+        (self.dir / "hf").mkdir()
+        (self.dir / "hf/token").write_text("secret\n")
+        self.model("pull", "org/tiny", HF_HOME="hf", HF_HUB_CACHE="own")
+        self.model("pull", "org/tiny", XDG_CACHE_HOME="xdg")
+        del self.env["HF_TOKEN"]
+        self.model("pull", "org/tiny", HF_HOME="hf", XDG_CACHE_HOME="xdg")
+        for cache in ("own", "xdg/huggingface/hub", "hf/hub"):
+            self.assertTrue((self.dir / cache / self.snapshot.relative_to(self.cache) / "config.json").exists(), cache)
+
+    def test_the_cache_serves_offline_and_when_the_hub_is_down(self):
+        self.model("pull", "org/tiny", "--no-weights")
+        self.assertIn("HF_HUB_OFFLINE is set", self.model("pull", "org/tiny", HF_HUB_OFFLINE="1", code=5))
+        self.assertEqual(self.hub.downloads, ["config.json"])
+        self.model("pull", "org/tiny")
+        self.hub.close()
+        for source in ("org/tiny", f"org/tiny@{Hub.COMMIT}"):
+            self.assertEqual(self.model("pull", source, HF_HUB_OFFLINE="true"), f"{self.snapshot}: org/tiny@{Hub.COMMIT}\n")
+        self.assertIn("using the cached copy", self.model("pull", "org/tiny"))
+        self.assertIn("Connection refused", self.model("pull", "org/tiny@v2", code=1))
+
+    def test_processes_share_one_download_and_continue_a_partial_file(self):
+        for folder in (".locks/models--org--tiny", "models--org--tiny/blobs"):
+            (self.cache / folder).mkdir(parents=True)
+        (self.cache / f"models--org--tiny/blobs/{self.etag}.incomplete").write_bytes(self.files["model.safetensors"][:-99])
+        sizes = []
+        self.hub.send = lambda body: sizes.append(len(body)) or body
+        pull = [BIN / "millctl", "model", "pull", "org/tiny"]
+        with (self.cache / f".locks/models--org--tiny/{self.etag}.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            pulls = [subprocess.Popen(pull, env=self.env, stdout=subprocess.PIPE, stderr=subprocess.PIPE) for _ in range(3)]
+            for waiting in pulls:
+                self.assertIn(b"waiting for another process", waiting.stderr.readline())
+        for waiting in pulls:
+            self.assertEqual((waiting.communicate()[1].count(b"millctl:"), waiting.returncode), (0, 0))
+        self.assert_cached()
+        self.assertCountEqual(self.hub.downloads, self.FILES)
+        self.assertIn(100, sizes)
+
+    def test_a_mirror_without_digests_in_its_listing_is_verified_by_etag(self):
+        self.hub.mirror = True
+        self.hub.send = lambda body: body.replace(b"\xff", b"\0")
+        self.assertIn("model.safetensors: SHA-256", self.model("pull", "org/tiny", code=1))
+        self.hub.send = bytes
+        self.model("pull", "org/tiny")
+        self.assert_cached()
+
+    def test_errors_name_the_cause_and_the_cure(self):
+        self.hub.gated.add("org/tiny")
+        self.hub.repositories["org/old"] = {"config.json": b"{}", "pytorch_model.bin": b""}
+        for model, token, words in [
+            ("org/tiny", "secret", f"gated: accept its terms at {self.hub.url}/org/tiny"),
+            ("org/tiny", "", "or set HF_TOKEN"),
+            ("org/typo", "secret", "no such file or directory, and as a Hugging Face id.*Repository not found"),
+            ("org/tiny@v9", "secret", "Revision not found"),
+            ("org/old", "secret", "pytorch_model.bin.*save_pretrained"),
+        ]:
+            self.assertRegex(self.command(BIN / "millctl", "local", "up", "--model", model, HF_TOKEN=token, code=2), words)

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use clap::builder::{Arg, ArgPredicate, OsStringValueParser, TypedValueParser};
 use millrace_checkpoint::Checkpoint;
+use millrace_checkpoint::hub::{self, Files};
 use millrace_control::models::{Models, Served, Weights};
 use millrace_core::cluster::NAME_BYTES_MAX;
 use millrace_core::layout::{Dtype, KvDtype};
@@ -22,7 +23,7 @@ pub(crate) type Checkpoints = Arc<BTreeMap<String, Arc<Checkpoint>>>;
 /// Models beside `--model`.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub(crate) struct ModelArgs {
-    /// Serve a model: NAME=PATH[,dtype=TYPE][,kv-dtype=TYPE][,block-tokens=N]. Repeat for several. A directory may lack the weights.
+    /// Serve a model: NAME=PATH[,dtype=TYPE][,kv-dtype=TYPE][,block-tokens=N]. Repeat for several. PATH may be a Hugging Face id; a directory may lack the weights.
     /// The options default to the flags of the same names
     #[arg(long, value_name = "NAME=PATH")]
     serve: Vec<ModelSpec>,
@@ -35,7 +36,7 @@ pub(crate) fn optional_with_serve(model: Arg) -> Arg {
         .required_unless_present("serve")
         .default_value_if("serve", ArgPredicate::IsPresent, "")
         .value_parser(OsStringValueParser::new().map(PathBuf::from))
-        .help("Model directory or GGUF file. Its weights are read once, to be compared with the nodes'; a directory may lack them")
+        .help("Model directory, GGUF file or Hugging Face id. Its weights are read once, to be compared with the nodes'; a directory may lack them")
 }
 
 #[derive(Clone, Debug, Default)]
@@ -67,19 +68,21 @@ impl ModelArgs {
 
 impl ModelSpec {
     fn open(&self, defaults: &Args) -> Result<(Served, Checkpoint)> {
-        let checkpoint = Checkpoint::open_weights_optional(&self.path)?;
+        let path = hub::resolve(&self.path, Files::All, &|line| info!("{line}"))?;
+        let checkpoint = Checkpoint::open_weights_optional(&path)?;
         let model = self.name.clone().unwrap_or_else(|| checkpoint.default_name());
         let kv_dtype = self.kv_dtype.or(defaults.kv_dtype).unwrap_or(self.dtype.unwrap_or(defaults.dtype).into());
         if let Some(reason) = checkpoint.text_absent() {
             warn!(model, reason, "only token-id prompts are served");
         }
         let mut declared = checkpoint.identity(&model, kv_dtype, self.block_tokens.unwrap_or(defaults.block_tokens));
+        let alias = checkpoint.default_alias().filter(|_| self.name.is_none());
         if checkpoint.has_weights() {
-            return Ok((Served::new(declared, Weights::Local), checkpoint));
+            return Ok((Served::new(declared, Weights::Local).with_alias(alias), checkpoint));
         }
         info!(model, "no weights here; their digest comes from the nodes");
         declared.weights = checkpoint.config.weightless_digest();
-        Ok((Served::new(declared, Weights::Nodes), checkpoint))
+        Ok((Served::new(declared, Weights::Nodes).with_alias(alias), checkpoint))
     }
 }
 

@@ -177,7 +177,9 @@ impl Gateway {
                 dispatcher.bind(served, required)?;
             }
             let checkpoint = &gateway.checkpoints[served.name()];
-            let rules = Rules { checkpoint, model: served.name(), answer_max, tokens_max: dispatcher.tokens_max() };
+            // The request may use an alias.
+            let asked = model(&body).unwrap_or(served.name()).to_owned();
+            let rules = Rules { checkpoint, model: &asked, answer_max, tokens_max: dispatcher.tokens_max() };
             Begin::new(checkpoint, check(&rules, body)?, order, resume).map(|begin| (served.clone(), begin))
         };
         let (served, begin) = in_turn(turns, parse).await??;

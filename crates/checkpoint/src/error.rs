@@ -87,6 +87,9 @@ pub enum CheckpointError {
         /// The shape the configuration asks for.
         expected: Vec<usize>,
     },
+    /// A model that was named by its Hugging Face id could not be fetched.
+    #[error(transparent)]
+    Hub(#[from] crate::hub::HubError),
     /// A tensor is stored in a form that cannot be read.
     #[error("{}: tensor {tensor} has type {found}, which is not supported (supported: F32, F16, BF16, Q8_0, Q6_K, Q5_K, Q5_0, Q5_1, Q4_K, Q4_0, Q4_1)", file.display())]
     TensorType {

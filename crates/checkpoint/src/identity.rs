@@ -37,4 +37,10 @@ impl Checkpoint {
     pub fn default_name(&self) -> String {
         self.config.name.clone()
     }
+
+    /// A second name that stands for the default one: the commit of a snapshot in the Hugging Face cache.
+    #[must_use]
+    pub fn default_alias(&self) -> Option<String> {
+        crate::hub::snapshot_of(self.path()).map(|(_, commit)| commit)
+    }
 }

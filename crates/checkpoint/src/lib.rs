@@ -1,8 +1,8 @@
 //! Reads a model's files: a Hugging Face directory or a GGUF file, mapped into memory, checked before use.
 //!
 //! Gives the configuration, the tensors under Hugging Face's names, the tokenizer with its chat template, and a fingerprint that says whether two
-//! machines hold the same model. Does not compute: dequantising a tensor into numbers is as far as it goes. Has no sockets and no
-//! LibTorch, so the gateway uses it too. All bytes are untrusted: a wrong file is refused with the name of what is wrong.
+//! machines hold the same model. Does not compute: dequantising a tensor into numbers is as far as it goes. Has no LibTorch,
+//! so the gateway uses it too. Only [`hub`] uses the network. All bytes are untrusted: a wrong file is refused with the name of what is wrong.
 //!
 //! Replace a model's files by new ones; never edit them in place while a process serves them, because they are mapped.
 //!
@@ -22,9 +22,11 @@ mod gguf_model;
 mod gguf_pieces;
 mod gguf_text;
 mod grammar;
+pub mod hub;
 mod identity;
 mod json_file;
 mod mapping;
+mod misplaced;
 mod names;
 mod parts;
 mod rope;
@@ -91,6 +93,7 @@ impl Checkpoint {
     /// touched (but for a second copy of the embedding), so the gateway may call it as well as the engines.
     pub fn open(path: &Path) -> Result<Self, CheckpointError> {
         let metadata = std::fs::metadata(path).map_err(|e| CheckpointError::io(path, e))?;
+        misplaced::refuse_other_weights(path)?;
         let parts = if metadata.is_dir() { directory::open(path)? } else { open_gguf(path)? };
         parts.weights.check(path, &parts.config)?;
         Ok(Self::from_parts(path, parts))
@@ -99,11 +102,16 @@ impl Checkpoint {
     /// As [`Self::open`], but a directory may have no weight files at all. It then has no tensors, and its digests identify no weights.
     /// Incomplete or damaged weights are still an error.
     pub fn open_weights_optional(path: &Path) -> Result<Self, CheckpointError> {
-        if directory::lacks_weights(path) {
-            Ok(Self::from_parts(path, directory::open_without_weights(path)?))
+        if directory::lacks_weights(path) && path.join("config.json").exists() {
+            Self::open_without_weights(path)
         } else {
             Self::open(path)
         }
+    }
+
+    /// Opens only the config and the tokenizer of a directory, whatever weights it has.
+    pub fn open_without_weights(directory: &Path) -> Result<Self, CheckpointError> {
+        Ok(Self::from_parts(directory, directory::open_without_weights(directory)?))
     }
 
     /// False when [`Self::open_weights_optional`] found no weights.
@@ -218,8 +226,11 @@ fn open_gguf(path: &Path) -> Result<Parts, CheckpointError> {
     Ok(Parts { config, text, generation, weights, tokenizer_digest })
 }
 
-/// The last part of the path without a `.gguf` ending and the number of the file. Links are not followed: download caches name what they point to by its digest.
+/// The id of a snapshot in the Hugging Face cache. Else the last part of the path without a `.gguf` ending and the number of the file. Links are not followed: download caches name what they point to by its digest.
 fn model_name(path: &Path) -> String {
+    if let Some((repository, _)) = hub::snapshot_of(path) {
+        return repository;
+    }
     let full = std::path::absolute(path).unwrap_or_else(|_| path.into());
     let name = full.file_name().map_or_else(|| "model".into(), |n| n.to_string_lossy().into_owned());
     let name = name.strip_suffix(".gguf").unwrap_or(&name);
@@ -246,5 +257,8 @@ mod tests {
         assert_eq!(["a/tiny.gguf", "/m/tiny/", "tiny/.", "tiny-00001-of-00003.gguf"].map(name), ["tiny"; 4]);
         assert_eq!(name("."), std::env::current_dir().unwrap().file_name().unwrap().to_str().unwrap());
         assert_eq!(name("/"), "model");
+        assert_eq!(name("hub/models--org--tiny-1.5/snapshots/c0ffee/"), "org/tiny-1.5");
+        assert_eq!(name("hub/models--org--tiny/snapshots/c0ffee/q4.gguf"), "q4");
+        assert_eq!(name("models--org--tiny/other/c0ffee"), "c0ffee");
     }
 }

@@ -3,6 +3,7 @@
 //! The one place outside `kernels` that needs `unsafe`, because every way to map a file does.
 
 use crate::CheckpointError;
+use crate::misplaced::refuse_lfs_pointer;
 use std::fs::File;
 use std::io::Read;
 use std::ops::{Deref, Range};
@@ -23,6 +24,7 @@ impl MappedFile {
         // Every reader here treats the bytes as untrusted, so a change can spoil results but breaks no invariant.
         #[allow(unsafe_code)]
         let map = unsafe { memmap2::Mmap::map(&file) }.map_err(|e| CheckpointError::io(path, e))?;
+        refuse_lfs_pointer(path, &map)?;
         Ok(Self { path: path.into(), map })
     }
 
@@ -98,6 +100,7 @@ pub(crate) fn read_small(path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>,
     if bytes.len() as u64 > bytes_max {
         return Err(CheckpointError::limit(path, "file size in bytes", bytes.len() as u64, bytes_max));
     }
+    refuse_lfs_pointer(path, &bytes)?;
     Ok(Some(bytes))
 }
 

@@ -35,12 +35,23 @@ pub struct Served {
     pub asked: AskedPrefixes,
     /// Placements so far, for round-robin routing.
     pub(crate) turns: AtomicU64,
+    alias: Option<String>,
 }
 
 impl Served {
     /// A model that has had no request yet.
     pub fn new(declared: ModelIdentity, weights: Weights) -> Self {
-        Self { declared, weights, asked: AskedPrefixes::default(), turns: AtomicU64::new(0) }
+        Self { declared, weights, asked: AskedPrefixes::default(), turns: AtomicU64::new(0), alias: None }
+    }
+
+    /// The same model with a second name, which requests and nodes may use but which is not listed.
+    #[must_use]
+    pub fn with_alias(self, alias: Option<String>) -> Self {
+        Self { alias, ..self }
+    }
+
+    fn is_called(&self, name: &str) -> bool {
+        self.name() == name || self.alias.as_deref() == Some(name)
     }
 
     /// The name that clients use.
@@ -53,7 +64,7 @@ impl Served {
         let declared = self.declared.fingerprint().0;
         match self.weights {
             Weights::Local => offer.fingerprint == declared,
-            Weights::Nodes => offer.name == self.name() && offer.weightless == Some(declared),
+            Weights::Nodes => self.is_called(&offer.name) && offer.weightless == Some(declared),
         }
     }
 }
@@ -109,9 +120,9 @@ impl Models {
         self.iter().map(|served| served.name()).collect()
     }
 
-    /// The model of this name.
+    /// The model of this name, else that of this alias.
     pub fn named(&self, name: &str) -> Option<&Arc<Served>> {
-        self.iter().find(|served| served.name() == name)
+        self.iter().find(|served| served.name() == name).or_else(|| self.iter().find(|served| served.is_called(name)))
     }
 
     /// The model that a node is meant for: that of its name, else the first with its fingerprint, since a node's default name
@@ -179,7 +190,7 @@ impl Gateway {
         let allowed = |model: &ModelIdentity| required.is_none_or(|required| required == model.fingerprint());
         let model = match served.weights {
             Weights::Local => Some(served.declared.clone()).filter(allowed),
-            Weights::Nodes => self.adopt(&served.declared, allowed),
+            Weights::Nodes => self.adopt(served, allowed),
         };
         let unbound = if required.is_some() { Unbound::Fingerprint } else { Unbound::NoNodes };
         let model = model.ok_or_else(|| unbound(served.name().to_owned()))?;
@@ -190,9 +201,9 @@ impl Gateway {
     ///
     /// The order comes from the log alone. A replica that has not heard a candidate's config yet chooses nothing, rather than
     /// other weights than its peers.
-    fn adopt(&self, declared: &ModelIdentity, allowed: impl Fn(&ModelIdentity) -> bool) -> Option<ModelIdentity> {
-        let cluster = self.cluster.read();
-        let fits = |model: &ModelIdentity| model.name == declared.name && differs_beside_weights(declared, model).is_none();
+    fn adopt(&self, served: &Served, allowed: impl Fn(&ModelIdentity) -> bool) -> Option<ModelIdentity> {
+        let (cluster, declared) = (self.cluster.read(), &served.declared);
+        let fits = |model: &ModelIdentity| served.is_called(&model.name) && differs_beside_weights(declared, model).is_none();
         let mut candidates: Vec<&Node> =
             cluster.nodes().filter(|n| n.state.alive() && fits(&n.model) && allowed(&n.model)).collect();
         candidates.sort_by_key(|node| (!node.state.usable(), node.epoch));
@@ -202,7 +213,7 @@ impl Gateway {
             let mut configs = same.filter_map(|node| self.nodes.config(&node.name, node.instance)).peekable();
             configs.peek()?;
             if configs.any(|config| config == declared.weights) {
-                return Some(candidate.model.clone());
+                return Some(ModelIdentity { name: declared.name.clone(), ..candidate.model.clone() });
             }
         }
         None

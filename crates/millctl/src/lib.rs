@@ -142,7 +142,7 @@ fn run(cli: Cli) -> Result<()> {
             Command::Tenants(command) => tenants::run(command).await,
             Command::Config(command) => config::run(command).await,
             Command::Snapshot(command) => snapshot::run(command).await,
-            Command::Model(command) => model::run(command),
+            Command::Model(command) => model::run(command).await,
             Command::Context(command) => contexts::run(command),
             Command::Top(args) => top::run(args).await,
             Command::Doctor(args) => doctor::run(args).await,

@@ -1,16 +1,17 @@
-//! `millctl model`: what a model on this machine is made of, and what its KV takes. Asks nobody; reads headers only.
-//! The subcommands that use the network are in `pull` and `smoke`.
+//! `millctl model`: what a model on this machine is made of, and what its KV takes. Asks no cluster; reads headers only.
+//! The other subcommands are in `pull` and `smoke`.
 
-mod client;
 mod pull;
 mod smoke;
 
 use std::path::PathBuf;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use millrace_checkpoint::hub::{self, Files};
 use millrace_checkpoint::{AttentionKind, Checkpoint, Experts, ModelConfig, Positions};
 use millrace_core::layout::KvDtype;
+use millrace_net::telemetry::tell;
 use serde_json::{Value, json};
 
 use super::output::Shape;
@@ -36,7 +37,7 @@ pub enum Model {
 
 #[derive(Args, Clone, Debug)]
 pub struct ShowArgs {
-    /// The model: a directory or a GGUF file
+    /// The model: a directory, a GGUF file or a Hugging Face id, of which no weights are downloaded
     model: PathBuf,
     /// Tokens of one block, as nodes have it
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..))]
@@ -51,11 +52,11 @@ pub struct ShowArgs {
     shape: Shape,
 }
 
-pub fn run(command: Model) -> Result<()> {
+pub async fn run(command: Model) -> Result<()> {
     match command {
         Model::Show(args) => show(args),
         Model::Pull(args) => pull::run(&args),
-        Model::Test(args) => smoke::run(&args),
+        Model::Test(args) => smoke::run(&args).await,
     }
 }
 
@@ -63,7 +64,8 @@ fn show(args: ShowArgs) -> Result<()> {
     if !args.block_tokens.is_power_of_two() {
         bail!("--block-tokens {} is not a power of two", args.block_tokens);
     }
-    let checkpoint = Checkpoint::open(&args.model)?;
+    let found = hub::resolve(&args.model, Files::NoWeights, &tell).with_context(|| args.model.display().to_string())?;
+    let checkpoint = if found == args.model { Checkpoint::open(&found)? } else { Checkpoint::open_without_weights(&found)? };
     let answer = describe(&checkpoint.config, &args);
     args.shape.print(&answer, &page(&answer))
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use millrace_checkpoint::{Checkpoint, ModelConfig};
+use millrace_checkpoint::ModelConfig;
 use millrace_core::engine::{Engine, EngineError, Row, Step};
 use millrace_core::ids::{AttemptId, RequestId, Slot, TokenId};
 use millrace_kernels::{Isa, Team};
@@ -87,7 +87,7 @@ fn products_figure(tokens: usize) -> String {
 /// # Errors
 /// [`ModelError`] when the model cannot be opened or computed.
 pub fn measure(model: &Path, plan: &Plan, out: &mut Out<'_>) -> Result<(), ModelError> {
-    let checkpoint = Checkpoint::open(model)?;
+    let checkpoint = crate::open::checkpoint(model)?;
     let mut engines = Vec::new();
     let possible = |switch| switch != Switch::Above(0) || !libtorch_lacks_bf16(Isa::best());
     for (name, weights, batch_invariant, switch) in ENGINES.into_iter().filter(|engine| possible(engine.3)) {

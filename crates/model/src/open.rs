@@ -4,7 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use millrace_checkpoint::Checkpoint;
+use millrace_checkpoint::hub::{self, Files};
+use millrace_checkpoint::{Checkpoint, CheckpointError};
 use millrace_core::engine::Engine;
 use millrace_core::message::ModelIdentity;
 use millrace_kernels::KvSlab;
@@ -28,7 +29,7 @@ pub(crate) enum EngineKind {
 /// What to open.
 #[derive(Clone, Debug)]
 pub struct ModelOptions<'a> {
-    /// Model directory or GGUF file.
+    /// Model directory, GGUF file or Hugging Face id.
     pub path: &'a Path,
     /// The model's public name; from the path if absent.
     pub name: Option<&'a str>,
@@ -52,6 +53,12 @@ pub struct Opened {
     pub positions: usize,
 }
 
+/// Opens a model's files, after downloading them if it is named by its Hugging Face id.
+pub(crate) fn checkpoint(model: &Path) -> Result<Checkpoint, ModelError> {
+    let path = hub::resolve(model, Files::All, &|line| tracing::info!("{line}")).map_err(CheckpointError::from)?;
+    Ok(Checkpoint::open(&path)?)
+}
+
 /// Opens a model, with as many blocks as `slots` chooses for the memory there is.
 ///
 /// # Errors
@@ -65,7 +72,7 @@ pub(crate) fn open<E: From<ModelError>>(
 ) -> Result<Opened, E> {
     let ModelOptions { path, name, dtype, block_tokens, .. } = *model;
     let device = device.open().map_err(ModelError::from)?;
-    let checkpoint = Checkpoint::open(path).map_err(ModelError::from)?;
+    let checkpoint = checkpoint(path)?;
     let weight_bytes = match engine {
         EngineKind::Model => (!device.is_cuda()).then(|| linear::resident_bytes(&checkpoint, compute, dtype)),
         EngineKind::Checksum { .. } => Some(0),

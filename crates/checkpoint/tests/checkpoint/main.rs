@@ -5,4 +5,5 @@ mod directory;
 mod families;
 mod gguf;
 mod grammar;
+mod misplaced;
 mod smollm;

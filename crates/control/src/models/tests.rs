@@ -195,3 +195,15 @@ fn the_state_forgets_a_model_with_its_last_node() {
     replica.apply(&Command::Leave { node, epoch });
     assert_eq!(replica.gateway.cluster.read().model(), Some(&model("b", 2)));
 }
+
+#[test]
+fn an_alias_finds_a_model_and_its_nodes_unless_it_is_another_models_name() {
+    let aliased = |name: &str, alias: &str| weightless(name).with_alias(Some(alias.into()));
+    let replica = Replica::new(3, vec![aliased("org/m", "c0ffee"), aliased("org/n", "b"), local("b", 2)]);
+    assert!(replica.refusal(model("c0ffee", 1), CONFIG).is_none());
+    let node = replica.member("old", model("c0ffee", 1), CONFIG);
+    assert_eq!((replica.usable("org/m"), replica.usable("c0ffee")), (vec![node], vec![node]));
+    assert_eq!(replica.bind("c0ffee", None).unwrap().model.name, "org/m");
+    assert_eq!(replica.gateway.models.named("b").unwrap().name(), "b");
+    assert_eq!(replica.gateway.models.names(), ["org/m", "org/n", "b"]);
+}

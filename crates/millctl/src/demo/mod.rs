@@ -39,7 +39,7 @@ const KILL_AT: u32 = 20;
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Example:\n  millctl demo --model model.gguf")]
 pub struct DemoArgs {
-    /// Model directory or GGUF file: an instruct model
+    /// Model directory, GGUF file or Hugging Face id: an instruct model
     #[arg(long)]
     model: PathBuf,
     /// Element type of weights and activations, bf16 or f32
@@ -54,6 +54,7 @@ pub struct DemoArgs {
 }
 
 pub async fn run(args: DemoArgs) -> Result<()> {
+    let model = super::local::fetch_model(&args.model)?;
     let shutdown = Shutdown::new();
     shutdown.on_signals().context("signal handlers")?;
     let screen = Screen::new();
@@ -63,7 +64,7 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     let say: Say = Arc::new(move |line| progress.dim(line));
     // What `local up` starts when nothing else is said, at any free port.
     let usual = UpArgs::parse_from(["up", "--http", "127.0.0.1:0", "--model", "."]);
-    let DemoArgs { model, dtype, kv_dtype, threads } = args;
+    let DemoArgs { dtype, kv_dtype, threads, .. } = args;
     let up = UpArgs { model, dtype, kv_dtype, threads, ..usual };
     let mut local = Local::launch(&up, say).await?;
     let shown = tokio::select! {

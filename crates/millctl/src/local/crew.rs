@@ -127,7 +127,14 @@ impl Crew {
             ("--dtype", self.args.dtype.as_str().to_owned()),
         ];
         let kv_dtype = self.args.kv_dtype.map(|dtype| ("--kv-dtype", dtype.as_str().to_owned()));
-        let args = common.into_iter().chain(kv_dtype).chain(own).flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
+        let model_name = self.args.model_name.clone().map(|name| ("--model-name", name));
+        let args = common
+            .into_iter()
+            .chain(model_name)
+            .chain(kv_dtype)
+            .chain(own)
+            .flat_map(|(flag, value)| [flag.to_owned(), value])
+            .collect();
         let (program, log) = (self.bin.join(binary(kind)), log(&place.dir, name));
         Spec { name: name.to_owned(), kind, program, args, log, restart: !self.args.no_restart }
     }

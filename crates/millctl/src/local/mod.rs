@@ -11,12 +11,13 @@ mod process;
 mod watcher;
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Parser;
+use millrace_checkpoint::hub::{self, Files};
 use millrace_core::layout::{Dtype, KvDtype};
 use millrace_core::message::Role;
 use millrace_net::shutdown::Shutdown;
@@ -46,9 +47,12 @@ pub type Say = Arc<dyn Fn(&str) + Send + Sync>;
     after_help = "Example:\n  millctl local up --model model.gguf --coordinators 3 --prefill 2 --decode 2 --http 127.0.0.1:8080"
 )]
 pub struct UpArgs {
-    /// Model directory or GGUF file
+    /// Model directory, GGUF file or Hugging Face id (ORG/NAME[@REVISION])
     #[arg(long)]
     pub model: PathBuf,
+    /// The name that clients use (default: the Hugging Face id, or the last part of the path)
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub model_name: Option<String>,
     /// Replicas of the coordinator
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=7))]
     pub coordinators: u16,
@@ -101,6 +105,7 @@ pub struct UpArgs {
 
 /// Runs a cluster until a signal.
 pub async fn up(args: UpArgs) -> Result<()> {
+    let args = UpArgs { model: fetch_model(&args.model)?, ..args };
     let shutdown = Shutdown::new();
     shutdown.on_signals().context("signal handlers")?;
     if args.exit_with_parent {
@@ -118,6 +123,11 @@ pub async fn up(args: UpArgs) -> Result<()> {
     }
     local.stop().await;
     result
+}
+
+/// Downloads a model that is named by its id, once for all processes. Call it before handling signals, so that they end a download.
+pub fn fetch_model(model: &Path) -> Result<PathBuf> {
+    hub::resolve(model, Files::All, &tell).map_err(|error| Exit::Usage.error(format!("--model {}: {error}", model.display())))
 }
 
 /// The one line on standard output. Nobody may be reading it.

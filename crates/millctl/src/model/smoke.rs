@@ -1,14 +1,18 @@
 //! `millctl model test`: requests a short completion from each model, as a client would. `helm test` runs it.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::client::{Client, read_json};
+use crate::exit::Exit;
 use crate::output::Shape;
 use crate::table::{Column, Page, column};
 
 const OUTPUT_TOKENS: u64 = 4;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const COLUMNS: &[Column] = &[column("MODEL", "name"), column("TOKENS", "tokens")];
 
 #[derive(Args, Debug)]
@@ -26,18 +30,45 @@ pub struct TestArgs {
     shape: Shape,
 }
 
-pub fn run(args: &TestArgs) -> Result<()> {
-    let client = Client::new(args.url.trim_end_matches('/').trim_end_matches("/v1"), args.key.as_deref())?;
-    let rows = args.models.iter().map(|model| complete(&client, model).with_context(|| format!("model {model}")));
-    let rows = rows.collect::<Result<Vec<_>>>()?;
+pub async fn run(args: &TestArgs) -> Result<()> {
+    if !args.url.starts_with("http://") && !args.url.starts_with("https://") {
+        return Err(Exit::Usage.error(format!("{:?}: expected an http:// or https:// URL", args.url)));
+    }
+    let url = format!("{}/v1/completions", args.url.trim_end_matches('/').trim_end_matches("/v1"));
+    let client = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT).build()?;
+    // Secrets made from files often end in a newline.
+    let key = args.key.as_deref().map(str::trim).filter(|key| !key.is_empty());
+    let mut rows = Vec::new();
+    for model in &args.models {
+        let request = key.into_iter().fold(client.post(&url), reqwest::RequestBuilder::bearer_auth);
+        rows.push(complete(request, model).await.with_context(|| format!("model {model}: {url}"))?);
+    }
     args.shape.print(&json!({"models": rows}), &Page::new().table(COLUMNS, &rows).named("model", "name", &rows))
 }
 
-fn complete(client: &Client, model: &str) -> Result<Value> {
+async fn complete(request: reqwest::RequestBuilder, model: &str) -> Result<Value> {
     // Token ids also work for models without a tokenizer.
-    let request = json!({"model": model, "prompt": [5, 6, 7, 8], "max_tokens": OUTPUT_TOKENS, "ignore_eos": true});
-    let response = read_json(client.post("v1/completions", &request)?)?;
+    let body = json!({"model": model, "prompt": [5, 6, 7, 8], "max_tokens": OUTPUT_TOKENS, "ignore_eos": true});
+    let response = request.json(&body).send().await.map_err(reqwest::Error::without_url)?;
+    let (status, response) = (response.status(), response.json::<Value>().await);
+    if !status.is_success() {
+        return Err(refusal(status, &response.unwrap_or_default()));
+    }
+    let response = response.context("the response is not JSON")?;
     let tokens = &response["usage"]["completion_tokens"];
     ensure!(*tokens == OUTPUT_TOKENS, "expected {OUTPUT_TOKENS} tokens, got {response}");
     Ok(json!({"name": model, "tokens": tokens}))
+}
+
+/// An error with the server's message and a matching exit code.
+fn refusal(status: reqwest::StatusCode, body: &Value) -> anyhow::Error {
+    let exit = match status.as_u16() {
+        401 | 403 => Exit::Denied,
+        404 => Exit::NotFound,
+        _ => Exit::Failed,
+    };
+    match body["error"].as_str().or(body["error"]["message"].as_str()) {
+        Some(message) => exit.error(format!("HTTP {status}: {}", message.replace(char::is_control, " "))),
+        None => exit.error(format!("HTTP {status}")),
+    }
 }

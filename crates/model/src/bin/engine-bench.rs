@@ -11,7 +11,7 @@ use millrace_model::bench::{self, Plan};
 /// Measures engines beside the limits of the machine.
 #[derive(Parser)]
 struct Arguments {
-    /// Model directory or GGUF file
+    /// Model directory, GGUF file or Hugging Face id
     #[arg(long)]
     model: PathBuf,
     /// Threads; 0 takes all processors

@@ -1,0 +1,194 @@
+//! Models by their Hugging Face id: finds them in the standard cache, and downloads what is missing.
+//!
+//! `hf-hub` gives the cache layout and the URLs. Its downloader is not used: it has no timeouts, verifies no digest, gives up when another
+//! process holds a file for five seconds, and fails on mirrors that send ETags only for HEAD requests.
+
+mod cache;
+mod client;
+mod commit;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+pub(crate) use self::cache::snapshot_of;
+pub use self::commit::Commit;
+
+/// The Hub's own address.
+pub const ENDPOINT: &str = "https://huggingface.co";
+
+/// Takes progress messages, one line at a time.
+pub type Progress<'a> = &'a (dyn Fn(&str) + Sync);
+
+type Result<T> = std::result::Result<T, HubError>;
+
+/// The local path of a `--model` argument. An existing path is returned as it is, and so is anything that is not `ORG/NAME[@REVISION]`.
+/// An id is downloaded into the cache, with the settings of [`Hub::from_env`].
+///
+/// # Errors
+/// When the model is neither on the Hub nor in the cache, access is denied, or the download fails.
+pub fn resolve(model: &Path, files: Files, progress: Progress<'_>) -> Result<PathBuf> {
+    let Some(id) = ModelId::of_missing_path(model) else { return Ok(model.into()) };
+    let found = Hub::from_env().snapshot(&id, files, progress);
+    found.map_err(|error| error.within("no such file or directory, and as a Hugging Face id"))
+}
+
+/// Which of a model's files are needed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Files {
+    /// Config, tokenizer and weights.
+    All,
+    /// Config and tokenizer.
+    NoWeights,
+}
+
+/// A repository, and a branch, tag or commit of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ModelId {
+    /// `ORG/NAME`, or `NAME` for the oldest repositories.
+    pub repository: String,
+    /// `main` unless another was given.
+    pub revision: String,
+}
+
+impl ModelId {
+    /// The id that a `--model` argument stands for: `None` if the path exists or does not look like `ORG/NAME[@REVISION]`.
+    pub fn of_missing_path(path: &Path) -> Option<Self> {
+        let id: Self = path.to_str()?.parse().ok()?;
+        let looks_like_id = id.repository.contains('/') && !id.repository.ends_with(".gguf");
+        (looks_like_id && path.symlink_metadata().is_err()).then_some(id)
+    }
+
+    /// The same repository at another revision.
+    #[must_use]
+    pub fn at(&self, revision: &str) -> Self {
+        Self { repository: self.repository.clone(), revision: revision.into() }
+    }
+
+    fn repo(&self) -> hf_hub::Repo {
+        hf_hub::Repo::with_revision(self.repository.clone(), hf_hub::RepoType::Model, self.revision.clone())
+    }
+}
+
+impl FromStr for ModelId {
+    type Err = String;
+
+    fn from_str(text: &str) -> std::result::Result<Self, String> {
+        let (repository, revision) = text.split_once('@').unwrap_or((text, "main"));
+        if !repository.splitn(2, '/').chain(revision.split('/')).all(is_plain) {
+            return Err("expected ORG/NAME or ORG/NAME@REVISION, such as openai-community/gpt2".into());
+        }
+        Ok(Self { repository: repository.into(), revision: revision.into() })
+    }
+}
+
+/// Whether `name` is safe as one segment of a URL and of a path.
+fn is_plain(name: &str) -> bool {
+    !name.is_empty() && !name.starts_with('.') && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+}
+
+/// Where the Hub and the cache are.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Hub {
+    /// The Hub or a mirror of it.
+    pub endpoint: String,
+    /// Access token for gated and private repositories.
+    pub token: Option<String>,
+    /// The cache directory; `None` without a home directory.
+    pub cache: Option<PathBuf>,
+    /// Whether only the cache is used.
+    pub offline: bool,
+}
+
+impl Hub {
+    /// Reads the environment variables of `huggingface_hub`, and the token that `hf auth login` stored.
+    pub fn from_env() -> Self {
+        let path = |name| variable(name).map(|path| expand_home(&path));
+        let caches = || path("XDG_CACHE_HOME").or_else(|| Some(std::env::home_dir()?.join(".cache")));
+        let home = path("HF_HOME").or_else(|| Some(caches()?.join("huggingface")));
+        let stored = || std::fs::read_to_string(path("HF_TOKEN_PATH").or_else(|| Some(home.as_ref()?.join("token")))?).ok();
+        let offline = variable("HF_HUB_OFFLINE").unwrap_or_default().to_ascii_lowercase();
+        Self {
+            endpoint: variable("HF_ENDPOINT").unwrap_or_else(|| ENDPOINT.into()),
+            token: variable("HF_TOKEN").or_else(|| variable("HUGGING_FACE_HUB_TOKEN")).or_else(stored),
+            cache: path("HF_HUB_CACHE").or_else(|| path("HUGGINGFACE_HUB_CACHE")).or_else(|| Some(home.as_ref()?.join("hub"))),
+            offline: ["1", "on", "yes", "true"].contains(&offline.as_str()),
+        }
+    }
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn expand_home(path: &str) -> PathBuf {
+    path.strip_prefix("~/").and_then(|rest| Some(std::env::home_dir()?.join(rest))).unwrap_or_else(|| path.into())
+}
+
+/// Runs `work` on a thread of its own, because the blocking HTTP client must not run inside an async runtime.
+fn outside_runtime<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Why a model could not be fetched.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct HubError {
+    kind: HubErrorKind,
+    message: String,
+}
+
+/// The causes that callers treat differently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum HubErrorKind {
+    /// The endpoint or the token is malformed.
+    Settings,
+    /// The Hub refused access.
+    Denied,
+    /// There is no such repository, revision or file, or it is not cached in offline mode.
+    NotFound,
+    /// Anything else.
+    Failed,
+}
+
+impl HubError {
+    /// Its cause.
+    pub fn kind(&self) -> HubErrorKind {
+        self.kind
+    }
+
+    fn new(kind: HubErrorKind, message: impl fmt::Display) -> Self {
+        Self { kind, message: message.to_string() }
+    }
+
+    fn failed(message: impl fmt::Display) -> Self {
+        Self::new(HubErrorKind::Failed, message)
+    }
+
+    fn io(path: &Path) -> impl Fn(std::io::Error) -> Self {
+        move |error| Self::failed(format_args!("{}: {error}", path.display()))
+    }
+
+    fn within(self, context: impl fmt::Display) -> Self {
+        Self::new(self.kind, format_args!("{context}: {}", self.message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_path_of_two_parts_is_an_id() {
+        let id = |text: &str| ModelId::of_missing_path(text.as_ref()).map(|id| (id.repository, id.revision));
+        assert_eq!(id("Qwen/Qwen3-0.6B"), Some(("Qwen/Qwen3-0.6B".into(), "main".into())));
+        assert_eq!(id("org/model@refs/pr/1"), Some(("org/model".into(), "refs/pr/1".into())));
+        for path in ["src/hub", "model", "/org/model", "./model", "../model", "a/b/c", "models/tiny.gguf", "org/model/", "a/b@.."] {
+            assert_eq!(id(path), None, "{path}");
+        }
+    }
+}

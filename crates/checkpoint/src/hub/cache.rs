@@ -1,0 +1,127 @@
+//! The Hugging Face cache: files are in `blobs/ETAG`, `snapshots/COMMIT` links to them, and `refs/REVISION` names a commit.
+//!
+//! Lock files and partial files have the names that `huggingface_hub` gives them, so both can fill one cache at the same time.
+
+use std::fs::{self, File, TryLockError};
+use std::path::{Path, PathBuf};
+
+use hf_hub::{Cache, CacheRepo};
+
+use super::commit::{CONFIG, Download, Lfs, has_weights};
+use super::{Files, Hub, HubError, HubErrorKind, ModelId, Progress, Result, is_plain};
+
+const SHA256_DIGITS: usize = 64;
+
+impl Hub {
+    /// The snapshot directory of `id` in the cache, after downloading what it lacks. If the Hub does not answer with a file list, a
+    /// cached snapshot is used.
+    ///
+    /// # Errors
+    /// When the files are not cached and cannot be downloaded.
+    pub fn snapshot(&self, id: &ModelId, files: Files, progress: Progress<'_>) -> Result<PathBuf> {
+        let no_home = || HubError::new(HubErrorKind::Settings, "there is no home directory for the cache; set HF_HOME");
+        let root = self.cache.as_ref().ok_or_else(no_home)?;
+        let store = Store::new(std::path::absolute(root).map_err(HubError::io(root))?, id);
+        if self.offline {
+            let message = format!("HF_HUB_OFFLINE is set, and the model is missing or incomplete in {}", root.display());
+            return store.cached(files).ok_or_else(|| HubError::new(HubErrorKind::NotFound, message));
+        }
+        let commit = match self.commit(id) {
+            Ok(commit) => commit,
+            Err(error) => {
+                let warning = format!("using the cached copy of {}: {error}", id.repository);
+                return store.cached(files).inspect(|_| progress(&warning)).ok_or(error);
+            }
+        };
+        let dir = store.repo.pointer_path(commit.hash());
+        commit.each_missing(&dir, files, progress, |download| store.fetch(download, commit.hash()))?;
+        // A read-only cache that already has the snapshot still serves.
+        if let Err(error) = store.record(commit.hash()) {
+            progress(&format!("{}@{} is not recorded for offline use: {error}", id.repository, id.revision));
+        }
+        Ok(dir)
+    }
+}
+
+/// The repository and the commit of a path that ends in `models--ORG--NAME/snapshots/COMMIT`.
+pub(crate) fn snapshot_of(path: &Path) -> Option<(String, String)> {
+    let path = std::path::absolute(path).ok()?;
+    let mut parts = path.iter().rev().map(|part| part.to_str());
+    let (commit, snapshots, folder) = (parts.next()??, parts.next()??, parts.next()??);
+    let repository = folder.strip_prefix("models--").filter(|name| snapshots == "snapshots" && !name.is_empty())?;
+    Some((repository.replacen("--", "/", 1), commit.into()))
+}
+
+/// One repository's part of the cache.
+struct Store<'a> {
+    id: &'a ModelId,
+    repo: CacheRepo,
+    ref_path: PathBuf,
+    locks: PathBuf,
+}
+
+impl<'a> Store<'a> {
+    fn new(root: PathBuf, id: &'a ModelId) -> Self {
+        let folder = id.repo().folder_name();
+        let (ref_path, locks) = (root.join(&folder).join("refs").join(&id.revision), root.join(".locks").join(&folder));
+        Self { id, repo: Cache::new(root).repo(id.repo()), ref_path, locks }
+    }
+
+    /// The snapshot of the revision, if it has the files. A revision without a ref may be a commit.
+    fn cached(&self, files: Files) -> Option<PathBuf> {
+        let by_ref = self.repo.get(CONFIG).and_then(|config| Some(config.parent()?.to_owned()));
+        let dir = by_ref.unwrap_or_else(|| self.repo.pointer_path(&self.id.revision));
+        (dir.join(CONFIG).exists() && (files == Files::NoWeights || has_weights(&dir))).then_some(dir)
+    }
+
+    /// Points the revision's ref at `commit`.
+    fn record(&self, commit: &str) -> std::io::Result<()> {
+        let known = self.id.revision == commit || fs::read_to_string(&self.ref_path).is_ok_and(|held| held == commit);
+        if known { Ok(()) } else { self.repo.create_ref(commit) }
+    }
+
+    /// Downloads a file's blob unless it is there, and links it into the snapshot.
+    fn fetch(&self, mut download: Download<'_>, commit: &str) -> Result<()> {
+        let etag = blob_name(&mut download).unwrap_or_else(|| format!("{commit}-{}", download.file.name));
+        let (blob, link) = (self.repo.blob_path(&etag), self.repo.pointer_path(commit).join(&download.file.name));
+        for dir in [Some(self.locks.as_path()), blob.parent(), link.parent()].into_iter().flatten() {
+            fs::create_dir_all(dir).map_err(HubError::io(dir))?;
+        }
+        let path = self.locks.join(format!("{etag}.lock"));
+        let _lock = lock(&path, &download).map_err(HubError::io(&path))?;
+        if !download.file.is_at(&blob) {
+            download.save(&self.repo.blob_path(&format!("{etag}.incomplete")), &blob)?;
+        }
+        if download.file.is_at(&link) {
+            return Ok(());
+        }
+        // A dangling link or a damaged copy may be in the way.
+        let _ = fs::remove_file(&link);
+        std::os::unix::fs::symlink(Path::new("../../blobs").join(&etag), &link).map_err(HubError::io(&link))
+    }
+}
+
+/// A file's ETag, from the listing or else from the server. One that is a SHA-256 digest is verified as the listing's would be.
+fn blob_name(download: &mut Download<'_>) -> Option<String> {
+    let file = &mut download.file;
+    let listed = file.lfs.as_ref().map(|lfs| lfs.sha256.clone()).or_else(|| file.git_hash.clone());
+    let etag = listed.or_else(|| download.client.etag(&download.path)).filter(|etag| is_plain(etag))?;
+    if etag.len() == SHA256_DIGITS && etag.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        file.lfs = Some(Lfs { sha256: etag.to_ascii_lowercase() });
+    }
+    Some(etag)
+}
+
+/// Waits for any other process that downloads the same blob. Its read timeout bounds how long it can stall.
+fn lock(path: &Path, download: &Download<'_>) -> std::io::Result<File> {
+    let file = File::options().append(true).create(true).open(path)?;
+    match file.try_lock() {
+        Ok(()) => (),
+        Err(TryLockError::Error(error)) => return Err(error),
+        Err(TryLockError::WouldBlock) => {
+            (download.progress)(&format!("waiting for another process to download {}", download.file.name));
+            file.lock()?;
+        }
+    }
+    Ok(file)
+}

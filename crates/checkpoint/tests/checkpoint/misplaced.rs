@@ -1,0 +1,40 @@
+//! Directories that hold something else than a readable model: the error says what, and what to do.
+
+use millrace_checkpoint::Checkpoint;
+
+use crate::common::tiny;
+
+const POINTER: &str = "version https://git-lfs.github.com/spec/v1\noid sha256:5af571cb\nsize 269060552\n";
+
+/// Opens `opened` in a directory with these files, of which `None` are the tiny model's.
+fn refusal(files: &[(&str, Option<&str>)], opened: &str) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    for (name, text) in files {
+        let bytes = text.map_or_else(|| std::fs::read(tiny().join(name)).unwrap(), |text| text.into());
+        std::fs::write(dir.path().join(name), bytes).unwrap();
+    }
+    Checkpoint::open(&dir.path().join(opened)).err().expect("refused").to_string()
+}
+
+#[test]
+fn a_git_lfs_pointer_is_recognised_in_any_file() {
+    for name in ["model.safetensors", "tokenizer.json", "model.gguf"] {
+        let files = [("config.json", None), ("model.safetensors", None), (name, Some(POINTER))];
+        let error = refusal(&files, if name == "model.gguf" { name } else { "" });
+        assert!([name, "Git LFS pointer", "git lfs pull"].iter().all(|word| error.contains(word)), "{error}");
+    }
+}
+
+#[test]
+fn weights_in_another_format_are_named() {
+    let cases: [(&[_], _); 4] = [
+        (&[("config.json", None), ("pytorch_model.bin", Some(""))], "pytorch_model.bin, which is not read; convert it"),
+        (&[("config.json", None), ("pytorch_model-00001-of-00002.bin", Some(""))], "00002.bin, which is not read"),
+        (&[("q4.gguf", Some(""))], "the GGUF file q4.gguf; give the local path of that file"),
+        (&[("config.json", None), ("q4.gguf", Some("")), ("q8.gguf", Some(""))], "GGUF files (q4.gguf, q8.gguf)"),
+    ];
+    for (files, words) in cases {
+        let error = refusal(files, "");
+        assert!(error.contains(words), "{error}");
+    }
+}
