@@ -31,7 +31,7 @@ impl Products {
         let count = hidden.len() / columns;
         let blocks = self.isa == Isa::Amx || count >= LANES_ROWS_MIN;
         let forms = |matrix, count| forms(self.isa, matrix, count, self.precision, false);
-        if blocks && [gate_up, down].iter().all(|matrix| forms(matrix, count) == Forms::HALVES) {
+        if blocks && down.order.is_none() && [gate_up, down].iter().all(|matrix| forms(matrix, count) == Forms::HALVES) {
             for hidden in hidden.chunks_mut(ROWS_MAX * columns) {
                 self.gate(hidden, norm, gate_up, width);
                 self.add_halves(down, hidden);
@@ -51,7 +51,7 @@ impl Products {
     /// Fills what is between the products.
     fn gate(&mut self, hidden: &[f32], norm: Norm<'_>, gate_up: &Matrix, width: usize) {
         let Self { team, isa, rows, between, .. } = self;
-        rows.fill(team, *isa, hidden, gate_up.columns(), Some(norm), Forms::HALVES);
+        rows.fill(team, *isa, hidden, gate_up, Some(norm), Forms::HALVES);
         let out = &Parts::new(between.room(rows.count(), width));
         let [gate, up] = gate_up.parts.as_slice() else { panic!("a gate of {} sources", gate_up.parts.len()) };
         assert_eq!(gate.rows, up.rows);

@@ -33,7 +33,7 @@ pub use attention::{AttentionError, DecodeShape, RowPart, context_of, merge_part
 pub use chunk::{Chunk, ChunkAttention};
 pub use element::Element;
 pub use isa::Isa;
-pub use matrix::{Format, Matrix, MatrixError, Packer, Source};
+pub use matrix::{Format, GroupedSource, Matrix, MatrixError, Packer, Source};
 pub use product::{Into, Precision, Products};
 pub use rows::Norm;
 pub use slab::{CellRef, KvSlab, Place, SlabError};

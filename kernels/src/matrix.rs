@@ -4,10 +4,13 @@
 //! load serves sixteen outputs. For bfloat16 this is also the order that AMX wants. Quantised weights stay quantised, bit for bit, and take the
 //! bytes they take in a GGUF file; block formats: `ggml-common.h`.
 
+pub(crate) mod grouped;
 mod pack;
 
 use half::f16;
 
+pub use self::grouped::GroupedSource;
+use self::grouped::{FP4, FP8, Groups, INT4, Panel};
 pub use self::pack::{MatrixError, Packer};
 use crate::buffer::{Buffer, Line};
 use crate::int16::GROUP_STEPS;
@@ -100,11 +103,16 @@ pub struct Matrix {
     pub(crate) parts: Vec<Part>,
     rows: usize,
     columns: usize,
+    /// The input that each stored column multiplies, where that is not its own.
+    pub(crate) order: Option<Vec<u32>>,
 }
 
 /// The rows of one source.
 pub(crate) struct Part {
+    /// With `groups`: the format whose codes take as many lines.
     pub(crate) format: Format,
+    /// Set where the weights are group-quantised; `scales` then is theirs.
+    pub(crate) groups: Option<Groups>,
     /// Index of its first row in the matrix.
     pub(crate) first: usize,
     pub(crate) rows: usize,
@@ -132,7 +140,30 @@ impl Matrix {
     /// Bytes that a product reads at least.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.parts.iter().map(|part| 64 * (part.lines.len() + part.scales.len())).sum()
+        let groups = |part: &Part| part.groups.as_ref().map_or(0, |groups| size_of_val(&*groups.of_column));
+        self.parts.iter().map(|part| 64 * (part.lines.len() + part.scales.len()) + groups(part)).sum()
+    }
+
+    /// Puts the rows of `other` after its own.
+    ///
+    /// # Panics
+    /// When their columns differ in number or order.
+    pub fn append(&mut self, other: Self) {
+        assert!(self.columns == other.columns && self.order == other.order);
+        self.parts.extend(other.parts.into_iter().map(|part| Part { first: self.rows + part.first, ..part }));
+        self.rows += other.rows;
+    }
+
+    /// Declares that column `i` as it was packed belongs to input `order[i]`. Matmuls then gather their activations, so weights in
+    /// GPTQ's activation order can be packed group by group.
+    ///
+    /// # Panics
+    /// When `order` is not a permutation of the columns.
+    pub fn set_column_order(&mut self, order: Vec<u32>) {
+        let mut sorted = order.clone();
+        sorted.sort_unstable();
+        assert!(sorted.into_iter().eq(0..self.columns as u32));
+        self.order = Some(order);
     }
 
     /// One row in f32: what `d (q - zero) + m` rounds to.
@@ -146,10 +177,20 @@ impl Matrix {
         for (step, out) in out.chunks_mut(BLOCK).enumerate() {
             part.block(panel, step, lane, out);
         }
+        if let Some(order) = &self.order {
+            let stored = out.to_vec();
+            order.iter().zip(stored).for_each(|(&input, weight)| out[input as usize] = weight);
+        }
     }
 }
 
 impl Part {
+    /// Whether the same kernel multiplies both.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        let kind = |part: &Self| (part.format, part.groups.as_ref().map(|groups| (groups.code, groups.has_integer_blocks())));
+        kind(self) == kind(other)
+    }
+
     /// Panels of 16 rows; the last may hold fewer, with zeroes behind them.
     pub(crate) fn panels(&self) -> usize {
         self.rows.div_ceil(LANES)
@@ -178,6 +219,12 @@ impl Part {
 
     /// Up to 32 numbers of one row.
     fn block(&self, panel: usize, step: usize, lane: usize, out: &mut [f32]) {
+        match self.groups.as_ref().map(|groups| groups.code) {
+            Some(FP8) => return Panel::<FP8>::new(self, panel).block(step, lane, out),
+            Some(INT4) => return Panel::<INT4>::new(self, panel).block(step, lane, out),
+            Some(_) => return Panel::<FP4>::new(self, panel).block(step, lane, out),
+            None => (),
+        }
         let lines = &self.panel(panel)[step * self.format.lines()..][..self.format.lines()];
         let bytes = |i: usize| lines[i / 4].0[lane].to_le_bytes()[i % 4];
         let set = |i: usize| f16::from_bits(self.panel_scales(panel)[step * self.format.scales() + i][lane]).to_f32();
@@ -202,6 +249,12 @@ impl Part {
     /// One panel as `out` takes it, column pair by column pair; those of the later half of a block come between those of the first.
     #[inline(always)]
     pub(crate) fn unpack<S: Simd>(&self, s: S, panel: usize, out: &mut impl Unpacked) {
+        match self.groups.as_ref().map(|groups| groups.code) {
+            Some(FP8) => return Panel::<FP8>::new(self, panel).unpack(s, out),
+            Some(INT4) => return Panel::<INT4>::new(self, panel).unpack(s, out),
+            Some(_) => return Panel::<FP4>::new(self, panel).unpack(s, out),
+            None => (),
+        }
         let lines = self.panel(panel);
         match self.format {
             Format::F32 => {

@@ -9,20 +9,24 @@
 //! | bf16 | f32 | bf16: AMX tiles or `vdpbf16ps` |
 //! | int16 | f32 | int16 |
 //! | quantised | f32 on dequantised panels | up to `bytes_rows_max` rows 8-bit dot products; above, dequantised panels in bf16 |
+//! | FP8, or groups that are not whole blocks | f32 | bf16; with AMX f32 up to `bytes_rows_max` rows |
 //!
 //! Where no instruction multiplies pairs of bfloat16, f32 stands for it, and int16 is the faster format ([`Format::for_bf16`]).
 
 mod bytes;
+mod grouped;
 mod int16;
 
 use std::cell::RefCell;
 use std::ops::Range;
 
 use self::bytes::Bytes;
+use self::grouped::Grouped;
 use self::int16::Int16;
 use crate::buffer::Line;
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, Simd, claim, run, silu};
+use crate::matrix::grouped::Groups;
 use crate::matrix::{BLOCK, Format, InF32, InHalves, Matrix, Part};
 use crate::multiply::{Fetch, LATER_LINES, Later, Multiply, NO_BLOCK, load, rows_by_lanes};
 use crate::rows::{Forms, Norm, Rows, TILE_ROWS};
@@ -102,9 +106,9 @@ impl Products {
             Into::SwiGlu(data) => (Kind::SwiGlu, data),
         };
         let pairs = kind.pairs(matrix);
-        let mixed = kind == Kind::SwiGlu && matrix.parts[0].format != matrix.parts[1].format;
+        let mixed = kind == Kind::SwiGlu && !matrix.parts[0].is_like(&matrix.parts[1]);
         let forms = forms(self.isa, matrix, count, self.precision, mixed);
-        self.rows.fill(&self.team, self.isa, x, matrix.columns(), norm, forms);
+        self.rows.fill(&self.team, self.isa, x, matrix, norm, forms);
         let width = if kind == Kind::SwiGlu { matrix.rows() / 2 } else { matrix.rows() };
         assert_eq!(data.len(), count * width, "{count} rows of {width} outputs");
         let Self { team, isa, rows, precision, .. } = self;
@@ -134,22 +138,24 @@ enum Path {
 }
 
 /// `mixed`: two formats meet in one pair of panels and must be multiplied alike.
-fn path(isa: Isa, format: Format, count: usize, precision: Precision, mixed: bool) -> Path {
+fn path(isa: Isa, part: &Part, count: usize, precision: Precision, mixed: bool) -> Path {
     let halves = if isa.has_bf16() { Path::Halves } else { Path::Plain };
-    match format {
+    match part.format {
         _ if precision.exact => Path::Plain,
         _ if mixed => halves,
         Format::F32 => Path::Plain,
         Format::Bf16 => halves,
         Format::Int16 => Path::Int16,
-        _ if count <= precision.bytes_rows_max => Path::Bytes,
+        _ if count > precision.bytes_rows_max => halves,
+        _ if part.groups.as_ref().is_none_or(Groups::has_integer_blocks) => Path::Bytes,
+        _ if isa == Isa::Amx => Path::Plain,
         _ => halves,
     }
 }
 
 /// The forms that the parts of a matrix read.
 pub(crate) fn forms(isa: Isa, matrix: &Matrix, count: usize, precision: Precision, mixed: bool) -> Forms {
-    let any = |wanted| matrix.parts.iter().any(|part| path(isa, part.format, count, precision, mixed) == wanted);
+    let any = |wanted| matrix.parts.iter().any(|part| path(isa, part, count, precision, mixed) == wanted);
     Forms { plain: any(Path::Plain), halves: any(Path::Halves), int16: any(Path::Int16), bytes: any(Path::Bytes) }
 }
 
@@ -217,7 +223,10 @@ impl Call<'_> {
         let outputs = part.first + panel * LANES..part.first + part.rows.min(panel * LANES + width);
         let far = next.map(|(part, panel)| Far::new(part.panel(panel), last - first));
         let item = Item { call: self, pair, next, far, first, last, outputs };
-        PANELS.with_borrow_mut(|scratch| run(self.isa, (item, scratch)));
+        match Grouped::of(&item, path(self.isa, part, self.rows.count(), self.precision, self.mixed)) {
+            Some(grouped) => run(self.isa, grouped),
+            None => PANELS.with_borrow_mut(|scratch| run(self.isa, (item, scratch))),
+        }
     }
 }
 
@@ -260,7 +269,7 @@ impl Kernel for (Item<'_>, &mut [Vec<Line>; 2]) {
     fn run<S: Simd>(self, s: S) {
         let (item, [first, second]) = self;
         let (call, pair, format) = (item.call, item.pair, item.pair[0].0.format);
-        match path(call.isa, format, call.rows.count(), call.precision, call.mixed) {
+        match path(call.isa, pair[0].0, call.rows.count(), call.precision, call.mixed) {
             Path::Plain
                 if item.last - item.first <= WIDENED_ROWS_MAX && pair.iter().all(|(part, _)| part.format == Format::Bf16) =>
             {

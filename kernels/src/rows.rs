@@ -8,7 +8,7 @@ use crate::buffer::Line;
 use crate::int16::{GROUP_STEPS, round_row};
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, ROUND, Simd, claim, run};
-use crate::matrix::BLOCK;
+use crate::matrix::{BLOCK, Matrix};
 use crate::team::{Parts, Team};
 
 /// Elements that one thread prepares alone before it is worth waking another.
@@ -91,11 +91,12 @@ impl Rows {
         self.steps
     }
 
-    /// Takes `x`, `[rows, columns]`, through `norm` if there is one, in `forms`.
+    /// Takes `x`, `[rows, columns]`, through `norm` if there is one, in `forms` and in the column order of `matrix`.
     ///
     /// # Panics
     /// When the lengths do not fit.
-    pub(crate) fn fill(&mut self, team: &Team, isa: Isa, x: &[f32], columns: usize, norm: Option<Norm<'_>>, forms: Forms) {
+    pub(crate) fn fill(&mut self, team: &Team, isa: Isa, x: &[f32], matrix: &Matrix, norm: Option<Norm<'_>>, forms: Forms) {
+        let (columns, order) = (matrix.columns(), matrix.order.as_deref());
         assert!(columns > 0 && x.len().is_multiple_of(columns) && norm.is_none_or(|norm| norm.fits(columns)));
         let (count, steps) = (x.len() / columns, columns.div_ceil(BLOCK));
         (self.count, self.steps) = (count, steps);
@@ -111,7 +112,7 @@ impl Rows {
         team.each(count, ALONE_MAX / columns, |row| {
             let place = Place { row, steps, forms, plain, halves, int16, group_scales, bytes, scales };
             SCRATCH.with_borrow_mut(|scratch| {
-                run(isa, Prepare { x: &x[row * columns..][..columns], norm, place, scratch });
+                run(isa, Prepare { x: &x[row * columns..][..columns], norm, order, place, scratch });
             });
         });
     }
@@ -188,6 +189,7 @@ struct Place<'a> {
 struct Prepare<'a> {
     x: &'a [f32],
     norm: Option<Norm<'a>>,
+    order: Option<&'a [u32]>,
     place: Place<'a>,
     scratch: &'a mut Vec<f32>,
 }
@@ -196,7 +198,7 @@ impl Kernel for Prepare<'_> {
     #[inline(always)]
     #[allow(unsafe_code)]
     fn run<S: Simd>(self, s: S) {
-        let Self { x, norm, place, scratch } = self;
+        let Self { x, norm, order, place, scratch } = self;
         let Place { row, steps, forms, .. } = place;
         let own = if forms.bytes { row * steps..(row + 1) * steps } else { 0..0 };
         // SAFETY: this row's own ranges, and each row comes once.
@@ -209,6 +211,12 @@ impl Kernel for Prepare<'_> {
         scratch.resize(steps * BLOCK, 0.0);
         if let Some(norm) = norm {
             apply_norm(s, norm, &mut scratch[..x.len()]);
+        }
+        if let Some(order) = order {
+            scratch.extend_from_within(..x.len());
+            let (ordered, given) = scratch.split_at_mut(steps * BLOCK);
+            ordered.iter_mut().zip(order).for_each(|(x, &input)| *x = given[input as usize]);
+            scratch.truncate(steps * BLOCK);
         }
         let blocks = scratch.as_chunks::<LANES>().0.as_chunks::<2>().0;
         if forms.plain {

@@ -1,6 +1,6 @@
 //! The lanes in two registers of AVX2.
 
-use super::{LANES, Simd};
+use super::{FP8_BITS, LANES, Simd};
 use crate::isa::Isa;
 use std::arch::x86_64::*;
 
@@ -118,6 +118,7 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
         low_nibbles(x: Self::I) -> Self::I = _mm256_and_si256(x, _mm256_set1_epi8(15));
         high_nibbles(x: Self::I) -> Self::I = _mm256_and_si256(_mm256_srli_epi16::<4>(x), _mm256_set1_epi8(15));
         floats(x: Self::I) -> Self::V = _mm256_cvtepi32_ps(x);
+        cast_floats(x: Self::I) -> Self::V = _mm256_castsi256_ps(x);
         low_halves(x: Self::I) -> Self::V = _mm256_castsi256_ps(_mm256_slli_epi32::<16>(x));
         high_halves(x: Self::I) -> Self::V = _mm256_castsi256_ps(_mm256_and_si256(x, _mm256_set1_epi32(0xffff_0000u32 as i32)));
         halves(low: Self::V, high: Self::V) -> Self::I = joined(low, high);
@@ -201,6 +202,31 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
         unsafe {
             let (low, high) = (_mm_loadu_si128(from.as_ptr().cast()), _mm_loadu_si128(from[8..].as_ptr().cast()));
             [_mm256_cvtph_ps(low), _mm256_cvtph_ps(high)]
+        }
+    }
+
+    #[inline(always)]
+    fn load_fp8(self, from: &[u8; LANES]) -> Self::V {
+        // SAFETY: `self` proves AVX2 and F16C; 16 bytes are read from an array of 16.
+        unsafe {
+            let shifted = _mm256_slli_epi16::<7>(_mm256_cvtepi8_epi16(_mm_loadu_si128(from.as_ptr().cast())));
+            let halves = _mm256_and_si256(shifted, _mm256_set1_epi16(FP8_BITS as i16));
+            [_mm256_cvtph_ps(_mm256_castsi256_si128(halves)), _mm256_cvtph_ps(_mm256_extracti128_si256::<1>(halves))]
+        }
+    }
+
+    #[inline(always)]
+    fn masked(self, x: Self::I, mask: u32) -> Self::I {
+        // SAFETY: `self` proves AVX2.
+        unsafe { both!(x => _mm256_and_si256(x, _mm256_set1_epi32(mask as i32))) }
+    }
+
+    #[inline(always)]
+    fn lookup(self, x: Self::I, table: &[u8; 16]) -> Self::I {
+        // SAFETY: `self` proves AVX2; 16 bytes are read from an array of 16.
+        unsafe {
+            let table = _mm256_broadcastsi128_si256(_mm_loadu_si128(table.as_ptr().cast()));
+            both!(x => _mm256_shuffle_epi8(table, x))
         }
     }
 

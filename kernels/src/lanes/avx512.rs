@@ -1,6 +1,6 @@
 //! The lanes in a register of AVX-512.
 
-use super::{LANES, Simd};
+use super::{FP8_BITS, LANES, Simd};
 use crate::buffer::Line;
 use crate::isa::Isa;
 use std::arch::x86_64::*;
@@ -57,6 +57,8 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
         high_nibbles(x: __m512i) -> __m512i = _mm512_and_si512(_mm512_srli_epi16::<4>(x), _mm512_set1_epi8(15));
         dot_int16(sum: __m512i, w: __m512i, x: u32) -> __m512i = _mm512_add_epi32(sum, _mm512_madd_epi16(w, _mm512_set1_epi32(x as i32)));
         floats(x: __m512i) -> __m512 = _mm512_cvtepi32_ps(x);
+        masked(x: __m512i, mask: u32) -> __m512i = _mm512_and_si512(x, _mm512_set1_epi32(mask as i32));
+        cast_floats(x: __m512i) -> __m512 = _mm512_castsi512_ps(x);
         low_halves(x: __m512i) -> __m512 = _mm512_castsi512_ps(_mm512_slli_epi32::<16>(x));
         high_halves(x: __m512i) -> __m512 = _mm512_castsi512_ps(_mm512_and_si512(x, _mm512_set1_epi32(0xffff_0000u32 as i32)));
         // Places 0 to 3 of each eight, then 4 to 7.
@@ -167,6 +169,21 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
     fn load_f16(self, from: &[u16; LANES]) -> __m512 {
         // SAFETY: `self` proves AVX-512; 32 bytes are read from an array of 16 halves.
         unsafe { _mm512_cvtph_ps(_mm256_loadu_si256(from.as_ptr().cast())) }
+    }
+
+    #[inline(always)]
+    fn load_fp8(self, from: &[u8; LANES]) -> __m512 {
+        // SAFETY: `self` proves AVX-512; 16 bytes are read from an array of 16.
+        unsafe {
+            let shifted = _mm256_slli_epi16::<7>(_mm256_cvtepi8_epi16(_mm_loadu_si128(from.as_ptr().cast())));
+            _mm512_cvtph_ps(_mm256_and_si256(shifted, _mm256_set1_epi16(FP8_BITS as i16)))
+        }
+    }
+
+    #[inline(always)]
+    fn lookup(self, x: __m512i, table: &[u8; 16]) -> __m512i {
+        // SAFETY: `self` proves AVX-512; 16 bytes are read from an array of 16.
+        unsafe { _mm512_shuffle_epi8(_mm512_broadcast_i32x4(_mm_loadu_si128(table.as_ptr().cast())), x) }
     }
 
     #[inline(always)]

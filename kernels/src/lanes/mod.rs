@@ -112,6 +112,14 @@ pub(crate) trait Simd: Copy {
     }
     /// IEEE half precision from memory, widened.
     fn load_f16(self, from: &[u16; LANES]) -> Self::V;
+    /// FP8 (E4M3) from memory, as [`fp8_over_256`] widens it.
+    fn load_fp8(self, from: &[u8; LANES]) -> Self::V;
+    /// The bits of each word that `mask` has.
+    fn masked(self, x: Self::I, mask: u32) -> Self::I;
+    /// The floats that have these bits.
+    fn cast_floats(self, x: Self::I) -> Self::V;
+    /// The entry of `table` for each byte of `x`, none of which is above 15.
+    fn lookup(self, x: Self::I, table: &[u8; 16]) -> Self::I;
     /// Words from memory.
     fn words(self, from: &[u32; LANES]) -> Self::I;
     /// The same word in each lane.
@@ -216,6 +224,15 @@ pub(crate) trait Simd: Copy {
         [self.load(&to[0]), self.load(&to[1])]
     }
 }
+
+/// An FP8 (E4M3) value divided by 256: its bits moved into an f16, whose conversion has no penalty for subnormals. NaN is not kept.
+#[inline(always)]
+pub(crate) fn fp8_over_256(byte: u8) -> f32 {
+    half::f16::from_bits((i16::from(byte as i8) << 7) as u16 & FP8_BITS).to_f32()
+}
+
+/// Of a sign-extended FP8 byte shifted left by 7: all but the second copy of the sign.
+const FP8_BITS: u16 = 0xbfff;
 
 /// The lanes folded in halves.
 #[inline(always)]

@@ -2,7 +2,7 @@
 
 use half::f16;
 
-use super::{LANES, Simd};
+use super::{LANES, Simd, fp8_over_256};
 use crate::convert::round;
 
 #[derive(Clone, Copy)]
@@ -83,6 +83,26 @@ impl Simd for Portable {
     #[inline(always)]
     fn load_f16(self, from: &[u16; LANES]) -> Self::V {
         from.map(|bits| f16::from_bits(bits).to_f32())
+    }
+
+    #[inline(always)]
+    fn load_fp8(self, from: &[u8; LANES]) -> Self::V {
+        from.map(fp8_over_256)
+    }
+
+    #[inline(always)]
+    fn masked(self, x: Self::I, mask: u32) -> Self::I {
+        x.map(|x| x & mask)
+    }
+
+    #[inline(always)]
+    fn cast_floats(self, x: Self::I) -> Self::V {
+        x.map(f32::from_bits)
+    }
+
+    #[inline(always)]
+    fn lookup(self, x: Self::I, table: &[u8; 16]) -> Self::I {
+        x.map(|x| u32::from_le_bytes(x.to_le_bytes().map(|byte| table[usize::from(byte & 15)])))
     }
 
     #[inline(always)]

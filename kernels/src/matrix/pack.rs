@@ -4,8 +4,9 @@ use std::io::ErrorKind;
 
 use parking_lot::Mutex;
 
+use super::grouped::{FP8, GroupedSource, Groups, INT4};
 use super::{BLOCK, Format, Matrix, Part, Source};
-use crate::buffer::{Arena, Line};
+use crate::buffer::{Arena, Buffer, Line};
 use crate::int16::{GROUP_STEPS, round_panel};
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, Simd, run};
@@ -69,7 +70,43 @@ impl Packer {
         if rows == 0 {
             return Err(MatrixError::Rows { got: 0, row: columns });
         }
-        Ok(Matrix { parts, rows, columns })
+        Ok(Matrix { parts, rows, columns, order: None })
+    }
+
+    /// Copies group-quantised rows into order.
+    ///
+    /// # Errors
+    /// [`MatrixError`] when the codes are not whole rows, or none, or there is no memory for them.
+    ///
+    /// # Panics
+    /// When a row lacks the scale or the zero point of a group.
+    pub fn pack_grouped(&self, source: &GroupedSource<'_>) -> Result<Matrix, MatrixError> {
+        let (columns, row, got) = (source.groups.len(), source.row_bytes(), source.codes.len());
+        if got == 0 || !got.is_multiple_of(row) {
+            return Err(MatrixError::Rows { got, row });
+        }
+        let (rows, steps) = (got / row, columns.div_ceil(BLOCK));
+        let groups = Groups::new(source, source.scales.len() / rows);
+        assert!(source.scales.len() == rows * groups.count && source.groups.iter().all(|&group| usize::from(group) < groups.count));
+        assert!(source.code != INT4 || source.zeros.len() == source.scales.len());
+        let format = if source.code == FP8 { Format::Q8_0 } else { Format::Q4_0 };
+        let mut lines = self.zeroed(rows.div_ceil(LANES) * steps * format.lines())?;
+        let mut scales = self.zeroed(rows.div_ceil(LANES) * groups.scale_lines())?;
+        let mut panels: Vec<_> = lines.chunks_mut(steps * format.lines()).zip(scales.chunks_mut(groups.scale_lines())).collect();
+        self.team.chunks(&mut panels, 1, 1, |index, panel| {
+            source.copy_codes(index * LANES, panel[0].0);
+            source.copy_scales(index * LANES, groups.count, panel[0].1);
+        });
+        Ok(Matrix {
+            parts: vec![Part { format, groups: Some(groups), first: 0, rows, steps, lines, scales }],
+            rows,
+            columns,
+            order: None,
+        })
+    }
+
+    fn zeroed(&self, lines: usize) -> Result<Buffer, MatrixError> {
+        self.arena.lock().zeroed(lines).map_err(|error| MatrixError::Memory(error.kind()))
     }
 
     fn empty_part(&self, columns: usize, source: &Source<'_>, first: usize) -> Result<Part, MatrixError> {
@@ -82,10 +119,9 @@ impl Packer {
             return Err(MatrixError::Rows { got: bytes.len(), row });
         }
         let (rows, steps) = (bytes.len() / row, columns.div_ceil(BLOCK));
-        let zeroed = |lines| self.arena.lock().zeroed(lines).map_err(|error| MatrixError::Memory(error.kind()));
-        let lines = zeroed(rows.div_ceil(LANES) * steps * format.lines())?;
-        let scales = zeroed((rows.div_ceil(LANES) * panel_sets(format, steps)).div_ceil(2))?;
-        Ok(Part { format, first, rows, steps, lines, scales })
+        let lines = self.zeroed(rows.div_ceil(LANES) * steps * format.lines())?;
+        let scales = self.zeroed((rows.div_ceil(LANES) * panel_sets(format, steps)).div_ceil(2))?;
+        Ok(Part { format, groups: None, first, rows, steps, lines, scales })
     }
 
     fn fill(&self, part: &mut Part, bytes: &[u8]) {

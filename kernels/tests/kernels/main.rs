@@ -5,6 +5,7 @@
 mod attention;
 mod chunk;
 mod cuda;
+mod grouped;
 mod isa;
 mod product;
 mod support;
