@@ -27,7 +27,7 @@ pub enum Model {
     Show(ShowArgs),
     /// Download a safetensors model from the Hugging Face Hub
     ///
-    /// Run it again to resume. A directory stays at the commit of its first pull.
+    /// Run it again to resume. A --dir stays at the commit of its first pull.
     #[command(after_help = "Example:\n  millctl model pull HuggingFaceTB/SmolLM2-135M-Instruct --dir smollm2")]
     Pull(pull::PullArgs),
     /// Check that models answer a short completion through the API
