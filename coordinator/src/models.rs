@@ -81,7 +81,7 @@ impl ModelSpec {
             return Ok((Served::new(declared, Weights::Local).with_alias(alias), checkpoint));
         }
         info!(model, "no weights here; their digest comes from the nodes");
-        declared.weights = checkpoint.config.weightless_digest();
+        declared.weights = checkpoint.weightless_digest();
         Ok((Served::new(declared, Weights::Nodes).with_alias(alias), checkpoint))
     }
 }

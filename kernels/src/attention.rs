@@ -77,6 +77,12 @@ impl DecodeShape {
         parts * self.kv_heads * self.block_tokens * self.vector_bytes()
     }
 
+    /// Refuses sinks that are not one for each head.
+    pub(crate) fn check_sinks(&self, sinks: Option<&[f32]>) -> Result<(), AttentionError> {
+        let wrong = sinks.map(<[f32]>::len).filter(|&got| got != self.heads);
+        wrong.map_or(Ok(()), |got| Err(AttentionError::Query { got, expected: self.heads }))
+    }
+
     /// Refuses sizes that do not fit one another.
     pub(crate) fn check(&self) -> Result<(), AttentionError> {
         let Self { heads, kv_heads, head_dim, block_tokens, .. } = *self;
@@ -179,6 +185,21 @@ thread_local! {
 /// # Errors
 /// [`AttentionError`] when there is no part, or the lengths do not fit.
 pub fn merge_parts(isa: Isa, shape: &DecodeShape, parts: &[f32], out: &mut [f32]) -> Result<(), AttentionError> {
+    merge_with_sinks(isa, shape, parts, None, out)
+}
+
+/// As [`merge_parts`]. `sinks`, `[heads]`, are scores that join each head's softmax and have no value.
+///
+/// # Errors
+/// As [`merge_parts`].
+pub fn merge_with_sinks(
+    isa: Isa,
+    shape: &DecodeShape,
+    parts: &[f32],
+    sinks: Option<&[f32]>,
+    out: &mut [f32],
+) -> Result<(), AttentionError> {
+    shape.check_sinks(sinks)?;
     let expected = shape.heads * shape.value_dim();
     if out.len() != expected {
         return Err(AttentionError::Query { got: out.len(), expected });
@@ -186,13 +207,14 @@ pub fn merge_parts(isa: Isa, shape: &DecodeShape, parts: &[f32], out: &mut [f32]
     if parts.is_empty() || !parts.len().is_multiple_of(shape.part_numbers()) {
         return Err(AttentionError::Query { got: parts.len(), expected: shape.part_numbers() });
     }
-    run(isa, Merge { shape, parts, out });
+    run(isa, Merge { shape, parts, sinks, out });
     Ok(())
 }
 
 struct Merge<'a> {
     shape: &'a DecodeShape,
     parts: &'a [f32],
+    sinks: Option<&'a [f32]>,
     out: &'a mut [f32],
 }
 
@@ -205,7 +227,7 @@ impl Kernel for Merge<'_> {
         for (head, out) in self.out.chunks_exact_mut(value_dim).enumerate() {
             let of = |part: &[f32]| [part[heads * value_dim + 2 * head], part[heads * value_dim + 2 * head + 1]];
             let largest = parts.clone().map(|part| of(part)[0]).fold(f32::NEG_INFINITY, |a, b| if b > a { b } else { a });
-            let mut total = 0.0;
+            let mut total = self.sinks.map_or(0.0, |sinks| (sinks[head] - largest).exp());
             out.fill(0.0);
             for part in parts.clone() {
                 let [score, sum] = of(part);

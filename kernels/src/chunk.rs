@@ -117,13 +117,26 @@ impl ChunkAttention {
     /// When a cell has another size than the shape's, or the shape's element is f32.
     pub fn attend<'a>(
         &mut self,
-        (team, isa): (&Team, Isa),
+        compute: (&Team, Isa),
         shape: &DecodeShape,
         chunk: &Chunk<'_>,
         cell: &(dyn Fn(usize) -> CellRef<'a> + Sync),
         out: &mut [f32],
     ) -> Result<(), AttentionError> {
+        self.attend_with_sinks(compute, shape, (chunk, None), cell, out)
+    }
+
+    /// As [`Self::attend`], with its errors and panics. `sinks`, `[heads]`, are scores that join each head's softmax and have no value.
+    pub fn attend_with_sinks<'a>(
+        &mut self,
+        (team, isa): (&Team, Isa),
+        shape: &DecodeShape,
+        (chunk, sinks): (&Chunk<'_>, Option<&[f32]>),
+        cell: &(dyn Fn(usize) -> CellRef<'a> + Sync),
+        out: &mut [f32],
+    ) -> Result<(), AttentionError> {
         check(shape, chunk, out)?;
+        shape.check_sinks(sinks)?;
         let (packed, context) = (Packed::new(shape), chunk.context());
         let from = context.start / SPAN;
         let (lines, spans) = (packed.lines(), context.end.div_ceil(SPAN) - from);
@@ -143,7 +156,7 @@ impl ChunkAttention {
             let heads = kv_head * group + share * own..kv_head * group + group.min((share + 1) * own);
             let keys_values = &all[kv_head * spans * lines..(kv_head + 1) * spans * lines];
             SCRATCH.with_borrow_mut(|scratch| {
-                run(isa, Item { isa, shape, chunk, packed, keys_values, from, heads, first, scratch, out });
+                run(isa, Item { isa, shape, chunk, sinks, packed, keys_values, from, heads, first, scratch, out });
             });
         });
         Ok(())
@@ -290,6 +303,7 @@ struct Item<'a> {
     isa: Isa,
     shape: &'a DecodeShape,
     chunk: &'a Chunk<'a>,
+    sinks: Option<&'a [f32]>,
     packed: Packed,
     /// The spans of the KV head.
     keys_values: &'a [Line],
@@ -400,7 +414,10 @@ impl Item<'_> {
     #[inline(always)]
     fn finish<S: Simd>(&self, s: S, head: usize, count: usize) {
         let (heads, value_dim) = (self.shape.heads, self.shape.value_dim());
-        let (tiles, totals) = (self.packed.dim_tiles, &self.scratch.running[head].total);
+        let (tiles, Running { base, total: mut totals }) = (self.packed.dim_tiles, self.scratch.running[head]);
+        if let Some(sink) = self.sinks.map(|sinks| sinks[self.heads.start + head] * LOG2_E) {
+            totals.as_flattened_mut().iter_mut().zip(base.as_flattened()).for_each(|(total, base)| *total += (sink - base).exp2());
+        }
         let mut inverse = [[0.0; LANES]; 2];
         for half in 0..2 {
             s.store(s.div(s.splat(1.0), s.load(&totals[half])), &mut inverse[half]);

@@ -22,6 +22,11 @@ pub fn gelu(isa: Isa, x: &mut [f32]) {
     run(isa, Gelu { x });
 }
 
+/// `x = x * sigmoid(slope * x)`: SiLU with a slope of 1.
+pub fn swish(isa: Isa, slope: f32, x: &mut [f32]) {
+    run(isa, Swish { slope, x });
+}
+
 /// `out = silu(gate) * up`, token by token.
 ///
 /// `gate_up`: `[tokens, 2 (gate, up), width]`; `out`: `[tokens, width]`.
@@ -72,6 +77,24 @@ impl Kernel for Gelu<'_> {
             let inner = s.fma(cube, s.splat(0.044715), value);
             // (1 + tanh(u)) / 2 is the sigmoid of 2 u.
             s.store(s.mul(value, sigmoid(s, s.mul(inner, s.splat(twice)))), &mut lanes);
+            x.copy_from_slice(&lanes[..x.len()]);
+        }
+    }
+}
+
+struct Swish<'a> {
+    slope: f32,
+    x: &'a mut [f32],
+}
+
+impl Kernel for Swish<'_> {
+    #[inline(always)]
+    fn run<S: Simd>(self, s: S) {
+        for x in self.x.chunks_mut(LANES) {
+            let mut lanes = [0.0; LANES];
+            lanes[..x.len()].copy_from_slice(x);
+            let value = s.load(&lanes);
+            s.store(s.mul(value, sigmoid(s, s.mul(value, s.splat(self.slope)))), &mut lanes);
             x.copy_from_slice(&lanes[..x.len()]);
         }
     }
@@ -137,6 +160,18 @@ mod tests {
             for (x, out) in x.iter().zip(out) {
                 let x = f64::from(*x);
                 let want = 0.5 * x * (1.0 + ((2.0 / std::f64::consts::PI).sqrt() * (x + 0.044_715 * x.powi(3))).tanh());
+                assert!((f64::from(out) - want).abs() <= 2e-6 * want.abs().max(0.5), "{isa:?} {x}: {out} {want}");
+            }
+        }
+    }
+
+    #[test]
+    fn swish_is_the_formula() {
+        for isa in Isa::available() {
+            let (x, mut out) = (wave(37, 30.0), wave(37, 30.0));
+            swish(isa, 1.702, &mut out);
+            for (x, out) in x.into_iter().map(f64::from).zip(out) {
+                let want = x / (1.0 + (-1.702 * x).exp());
                 assert!((f64::from(out) - want).abs() <= 2e-6 * want.abs().max(0.5), "{isa:?} {x}: {out} {want}");
             }
         }

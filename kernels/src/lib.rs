@@ -10,6 +10,7 @@ mod buffer;
 pub mod chunk;
 pub mod convert;
 pub mod cuda;
+pub mod delta;
 pub mod element;
 pub mod elementwise;
 mod gated;

@@ -59,7 +59,9 @@ pub enum SlabError {
 pub struct KvSlab {
     cells: Vec<Arc<RwLock<Part>>>,
     /// Of each slot how often one of its cells was borrowed for writing.
-    writes: Vec<AtomicU64>,
+    writes: Arc<[AtomicU64]>,
+    /// Slots that share one of those counts: more than one in a view made by [`KvSlab::halved`].
+    slots_per_count: usize,
     cell_bytes: usize,
     layers: usize,
     piece: Arc<Piece>,
@@ -77,7 +79,19 @@ impl KvSlab {
             .map_err(|error| SlabError::NoMemory { bytes: cell_bytes * layers * slots, error: error.to_string() })?;
         let cells = parts.map(|part| Arc::new(RwLock::new(part))).collect();
         let writes = (0..slots).map(|_| AtomicU64::new(0)).collect();
-        Ok(Arc::new(Self { cells, writes, cell_bytes, layers, piece }))
+        Ok(Arc::new(Self { cells, writes, slots_per_count: 1, cell_bytes, layers, piece }))
+    }
+
+    /// The same cells and locks as twice the slots of half the layers: slot `s` is slots `2 s` and `2 s + 1` there.
+    ///
+    /// # Panics
+    /// When the number of layers is odd.
+    #[must_use]
+    pub fn halved(&self) -> Arc<Self> {
+        assert!(self.layers.is_multiple_of(2), "{} layers have no halves", self.layers);
+        let (cells, writes, piece) = (self.cells.clone(), self.writes.clone(), self.piece.clone());
+        let (slots_per_count, layers) = (2 * self.slots_per_count, self.layers / 2);
+        Arc::new(Self { cells, writes, slots_per_count, cell_bytes: self.cell_bytes, layers, piece })
     }
 
     /// Takes all of its memory now, so that nobody who writes a cell later waits for a page.
@@ -126,7 +140,7 @@ impl KvSlab {
     /// When `slot` or `layer` is out of range.
     pub fn write(&self, slot: usize, layer: usize) -> CellMut<'_> {
         let guard = self.cell(slot, layer).write();
-        self.writes[slot].fetch_add(1, Ordering::Release);
+        self.writes[slot / self.slots_per_count].fetch_add(1, Ordering::Release);
         RwLockWriteGuard::map(guard, |part| &mut **part)
     }
 
@@ -165,7 +179,7 @@ impl KvSlab {
     /// When `slot` is out of range.
     #[must_use]
     pub fn writes(&self, slot: usize) -> u64 {
-        self.writes[slot].load(Ordering::Acquire)
+        self.writes[slot / self.slots_per_count].load(Ordering::Acquire)
     }
 
     /// Where a cell stands, whoever holds it.

@@ -2,8 +2,9 @@
 
 usage: make_tiny.py [NAME...]        (needs transformers and torch; the tests do not)
 
-They are for what the other golden models do not have: YaRN, routing by groups of experts, windows that differ by layer. A model whose
-greedy answer hangs on a near tie is made again from the next seed, and so is one that rounding to bf16 sends to other experts.
+They are for what the other golden models do not have: YaRN, routing by groups of experts, windows that differ by layer, LongRoPE,
+multimodal checkpoints, and options that are off by default. A model whose greedy answer hangs on a near tie is made again
+from the next seed, and so is one that rounding to bf16 sends to other experts.
 """
 
 import copy
@@ -13,7 +14,7 @@ import sys
 
 import torch
 import transformers
-from transformers import AutoConfig, AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
 VOCAB, LAYERS, ANSWER = 300, 3, 24
 LENGTHS = [1, 5, 16, 33, 100, 200]
@@ -46,25 +47,97 @@ MODELS = {
         "num_key_value_heads": 2, "use_sliding_window": True, "sliding_window": 24,
         "layer_types": ["full_attention", "sliding_attention", "sliding_attention"],
     }),
+    # Kimi K2's YaRN.
+    "tiny-deepseek-v3-equal-betas": ("deepseek_v3", LATENT | {
+        "n_group": 1, "topk_group": 1, "norm_topk_prob": True,
+        "rope_parameters": YARN | {"beta_fast": 1.0, "beta_slow": 1.0, "mscale": 1.0, "mscale_all_dim": 1.0},
+    }),
+    # The answer to the prompt of 33 tokens crosses from the short factors to the long ones.
+    "tiny-phi3-longrope": ("phi3", {
+        "num_attention_heads": 3, "num_key_value_heads": 1, "tie_word_embeddings": True, "original_max_position_embeddings": 44,
+        "rope_parameters": {
+            "rope_type": "longrope", "rope_theta": 10000.0, "partial_rotary_factor": 0.75,
+            "short_factor": [1.0, 1.05, 1.1, 1.3, 1.6, 2.0], "long_factor": [1.1, 1.8, 3.0, 6.0, 12.0, 20.0],
+        },
+    }),
+    "tiny-gemma3-softcap": ("gemma3_text", {
+        "num_key_value_heads": 1, "head_dim": 16, "query_pre_attn_scalar": 16, "sliding_window": 8, "sliding_window_pattern": 3,
+        "final_logit_softcapping": 4.0, "attention_bias": True,
+    }),
+    "tiny-gemma3-multimodal": ("gemma3", {
+        "num_key_value_heads": 2, "head_dim": 16, "sliding_window": 20, "sliding_window_pattern": 2, "tie_word_embeddings": True,
+        "rope_scaling": {"rope_type": "linear", "factor": 8.0},
+    }),
+    "tiny-mistral-multimodal": ("mistral3", {"model_type": "mistral", "num_key_value_heads": 2, "head_dim": 16, "sliding_window": None}),
+    # Its state needs blocks of 48 tokens in f32.
+    "tiny-qwen3-5-moe-multimodal": ("qwen3_5_moe", {
+        "num_key_value_heads": 1, "head_dim": 16, "full_attention_interval": 3, "linear_num_key_heads": 2, "linear_num_value_heads": 6,
+        "linear_key_head_dim": 16, "linear_value_head_dim": 10, "linear_conv_kernel_dim": 3, "num_experts": 5, "num_experts_per_tok": 2,
+        "moe_intermediate_size": 24, "shared_expert_intermediate_size": 40,
+        "rope_parameters": {"rope_type": "default", "rope_theta": 1e7, "partial_rotary_factor": 0.5, "mrope_section": [2, 1, 1]},
+    }),
 }
+# The multimodal families, each with the smallest vision model that it takes.
+TOWER = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "image_size": 8, "patch_size": 2}
+VISION = {
+    "gemma3": TOWER,
+    "mistral3": TOWER | {"model_type": "pixtral", "head_dim": 8},
+    "qwen3_5_moe": {
+        "depth": 1, "hidden_size": 8, "intermediate_size": 8, "num_heads": 1, "patch_size": 2, "out_hidden_size": 48,
+        "num_position_embeddings": 4,
+    },
+}
+
+
+def build(kind, settings):
+    """A model of this family, with its initial weights."""
+    if kind not in VISION:
+        return AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **settings), attn_implementation="eager")
+    tied = settings["tie_word_embeddings"]
+    config = AutoConfig.for_model(kind, text_config=settings, vision_config=dict(VISION[kind]), tie_word_embeddings=tied)
+    return AutoModelForImageTextToText.from_config(config, attn_implementation="eager")
+
+
+def as_published(name, folder):
+    """Rewrites what today's transformers saves differently from the published checkpoints."""
+    kind, settings = MODELS[name]
+    path = folder / "config.json"
+    config = json.loads(path.read_text())
+    if kind == "gemma3":
+        # Only what differs from the defaults, with the older names of the RoPE fields.
+        config["text_config"] = COMMON | settings | {"model_type": "gemma3_text"}
+        del config["text_config"]["tie_word_embeddings"], config["tie_word_embeddings"]
+    if kind == "phi3":
+        rope = config.pop("rope_parameters")
+        config |= {field: rope[field] for field in ["rope_theta", "partial_rotary_factor"]}
+        config["rope_scaling"] = {"type": "longrope", "short_factor": rope["short_factor"], "long_factor": rope["long_factor"]}
+    path.write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
 
 
 def make(name, seed):
     """A model, and its rows; `None` where a near tie decides."""
     kind, config = MODELS[name]
     torch.manual_seed(seed)
-    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **COMMON, **config), attn_implementation="eager")
-    model = model.to(torch.float32).eval()
+    model = build(kind, copy.deepcopy(COMMON | config)).to(torch.float32).eval()
     with torch.no_grad():
         for key, weights in sorted(model.state_dict().items()):
             if weights.dim() > 1:
-                weights.normal_(0, SCALE)
-            elif key.endswith("bias"):
+                # Recurrent layers normalise small outputs, which amplifies rounding; a wide head keeps ties rare.
+                factor = 1 if not kind.startswith("qwen3_5") else 4 if "lm_head" in key else 0.5
+                weights.normal_(0, SCALE * factor)
+            elif key.endswith("bias") or (kind.startswith(("gemma3", "qwen3_5")) and zero_centred(key)):
                 weights.normal_(0, 0.1)
+            elif key.endswith("A_log"):
+                weights.uniform_(-5, 0)  # Slow decay, so that old tokens still count.
             else:
                 weights.uniform_(0.7, 1.3)
     rows = [answer(model, length, seed) for length in LENGTHS]
     return (model, rows) if all(rows) and all(sturdy(model, row) for row in rows) else None
+
+
+def zero_centred(key):
+    """Whether Gemma 3 and Qwen3.5 add one to this weight."""
+    return key.endswith("norm.weight") and "linear_attn" not in key
 
 
 def sturdy(model, row):
@@ -100,7 +173,9 @@ def main():
     for name in sys.argv[1:] or MODELS:
         made = next(filter(None, (make(name, seed) for seed in range(1, 1000))))
         folder = pathlib.Path(__file__).parent / name
-        made[0].save_pretrained(folder)
+        # The published Qwen3.5 has all experts of a layer in one tensor.
+        made[0].save_pretrained(folder, save_original_format=MODELS[name][0] != "qwen3_5_moe")
+        as_published(name, folder)
         (folder / "generation_config.json").unlink(missing_ok=True)
         (folder / "golden.jsonl").write_text("".join(json.dumps(row) + "\n" for row in made[1]))
         print(name, sum(weights.numel() for weights in made[0].parameters()), "weights")

@@ -3,7 +3,7 @@
 //! Both readers (Hugging Face and GGUF) end here, so a limit or a rule is written down once. Says nothing of how a file spells a field.
 
 use crate::parts::count;
-use crate::{Attention, CheckpointError, Experts, Mlp, Norm, Positions};
+use crate::{Attention, CheckpointError, Experts, Extras, Mlp, Norm, Positions};
 use std::fmt;
 use std::path::Path;
 
@@ -36,10 +36,37 @@ pub enum Architecture {
     Gpt2,
     DeepseekV2,
     DeepseekV3,
+    Mixtral,
+    Qwen3Moe,
+    Glm4Moe,
+    Phi3,
+    Gemma3,
+    GptOss,
+    Qwen35,
+    Qwen35Moe,
 }
 
 impl Architecture {
     /// Every one that is served.
+    pub const SUPPORTED: &[Self] = &[
+        Self::Llama,
+        Self::Mistral,
+        Self::Qwen2,
+        Self::Qwen3,
+        Self::Gpt2,
+        Self::DeepseekV2,
+        Self::DeepseekV3,
+        Self::Mixtral,
+        Self::Qwen3Moe,
+        Self::Glm4Moe,
+        Self::Phi3,
+        Self::Gemma3,
+        Self::GptOss,
+        Self::Qwen35,
+        Self::Qwen35Moe,
+    ];
+
+    /// The first seven of [`Self::SUPPORTED`]; its length is part of its type.
     pub const ALL: [Self; 7] =
         [Self::Llama, Self::Mistral, Self::Qwen2, Self::Qwen3, Self::Gpt2, Self::DeepseekV2, Self::DeepseekV3];
 
@@ -53,6 +80,14 @@ impl Architecture {
             Self::Gpt2 => "gpt2",
             Self::DeepseekV2 => "deepseek_v2",
             Self::DeepseekV3 => "deepseek_v3",
+            Self::Mixtral => "mixtral",
+            Self::Qwen3Moe => "qwen3_moe",
+            Self::Glm4Moe => "glm4_moe",
+            Self::Phi3 => "phi3",
+            Self::Gemma3 => "gemma3_text",
+            Self::GptOss => "gpt_oss",
+            Self::Qwen35 => "qwen3_5_text",
+            Self::Qwen35Moe => "qwen3_5_moe_text",
         }
     }
 }
@@ -63,7 +98,7 @@ impl fmt::Display for Architecture {
     }
 }
 
-/// A model's description. Valid by construction: every count is at least 1 and at most its limit, heads divide evenly.
+/// A model's description, which [`Extras`] completes. Valid by construction: every count is at least 1 and at most its limit, heads divide evenly.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ModelConfig {
     /// The name of the file or directory, without its ending. Not part of the fingerprint.
@@ -98,7 +133,7 @@ pub struct ModelConfig {
 
 impl ModelConfig {
     /// Refuses zero, absurd and contradicting numbers by the name of their field.
-    pub(crate) fn validate(self, file: &Path) -> Result<Self, CheckpointError> {
+    pub(crate) fn validate(self, file: &Path, extras: &Extras) -> Result<Self, CheckpointError> {
         count(file, "vocab_size", self.vocab_size, VOCAB_MAX)?;
         count(file, "hidden_size", self.hidden_size, HIDDEN_MAX)?;
         count(file, "intermediate_size", self.mlp.width, INTERMEDIATE_MAX)?;
@@ -110,10 +145,11 @@ impl ModelConfig {
         }
         self.attention.validate(file, self.layers, self.positions != Positions::Learned)?;
         if let Positions::Rotary(rope) = &self.positions {
-            rope.validate(file, self.attention.turned_dim())?;
+            rope.validate(file, extras.rotated(&self))?;
         }
         self.experts.as_ref().map_or(Ok(()), |experts| experts.validate(file, self.layers))?;
         self.validate_tokens(file)?;
+        extras.validate(file, &self)?;
         Ok(self)
     }
 
@@ -191,7 +227,7 @@ mod tests {
     fn refuse(sound: ModelConfig, field: &str, change: impl FnOnce(&mut ModelConfig)) {
         let mut config = sound;
         change(&mut config);
-        let message = config.validate(Path::new("dir/config.json")).unwrap_err().to_string();
+        let message = config.validate(Path::new("dir/config.json"), &Extras::default()).unwrap_err().to_string();
         assert!(message.contains(field) && message.contains("config.json"), "{message}");
     }
 
@@ -209,7 +245,7 @@ mod tests {
         refuse(sound(), "bos_token_id", |c| c.bos = Some(32));
         refuse(sound(), "eos_token_id", |c| c.eos = vec![2, 32]);
         refuse(sound(), "eos_token_id count", |c| c.eos = vec![2; EOS_MAX + 1]);
-        assert!(sound().validate(Path::new("x")).is_ok());
+        assert!(sound().validate(Path::new("x"), &Extras::default()).is_ok());
     }
 
     #[test]
@@ -229,7 +265,7 @@ mod tests {
         refuse(latent(), "n_group", |c| experts(c).router.groups = Some(Groups { count: 0, chosen: 1, best: 2 }));
         refuse(latent(), "n_group", |c| experts(c).router.groups = Some(Groups { count: 8, chosen: 8, best: 2 }));
         refuse(latent(), "topk_group", |c| experts(c).router.groups = Some(Groups { count: 4, chosen: 5, best: 2 }));
-        assert!(latent().validate(Path::new("x")).is_ok());
+        assert!(latent().validate(Path::new("x"), &Extras::default()).is_ok());
     }
 
     #[test]

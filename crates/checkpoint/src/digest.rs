@@ -2,8 +2,8 @@
 //! compile before it is in here.
 
 use crate::{
-    Attention, AttentionKind, Experts, Grouped, Groups, Latent, Mlp, MlpKind, ModelConfig, Norm, NormKind, Positions, Rope, Router,
-    Scaling, Score,
+    Activation, Attention, AttentionKind, DeltaNet, Experts, Extras, Grouped, Groups, Latent, LongRope, Mlp, MlpKind, ModelConfig,
+    Norm, NormKind, Positions, Rope, Router, Scaling, Score,
 };
 
 impl ModelConfig {
@@ -47,6 +47,55 @@ impl ModelConfig {
     }
 }
 
+impl Extras {
+    /// Extends the digest of a [`ModelConfig`]. A model without extras keeps it, and with it its fingerprint.
+    pub(crate) fn digest(&self, config: [u8; 32]) -> [u8; 32] {
+        if *self == Self::default() {
+            return config;
+        }
+        let Self {
+            embedding_scale,
+            logit_softcap,
+            sandwich_norms,
+            rotary_dim,
+            rope_scale,
+            window_rope,
+            long_rope,
+            attention_sinks,
+            attention_gate,
+            activation,
+            gate_up,
+            mlp_bias,
+            shared_expert_gate,
+            dense_layers,
+            delta_net,
+        } = self;
+        let mut digest = Digest(blake3::Hasher::new_derive_key("millrace 2026 model extras v1"));
+        digest.0.update(&config);
+        digest.counts(&[sandwich_norms, attention_sinks, attention_gate, mlp_bias, shared_expert_gate].map(|&on| usize::from(on)));
+        digest.counts(&[*gate_up as usize, rotary_dim.unwrap_or(0), dense_layers.len()]);
+        digest.counts(dense_layers);
+        // None of these is ever zero.
+        [embedding_scale, logit_softcap, rope_scale].into_iter().for_each(|x| digest.number(x.unwrap_or(0.0)));
+        match *activation {
+            Activation::Silu => digest.counts(&[0]),
+            Activation::Gelu => digest.counts(&[1]),
+            Activation::Clamped { alpha, limit } => {
+                digest.counts(&[2]);
+                [alpha, limit].into_iter().for_each(|x| digest.number(x));
+            }
+        }
+        digest.rope(window_rope.as_ref());
+        digest.optional(long_rope.as_ref().map(|long| long.short_tokens));
+        digest.rope(long_rope.as_ref().map(|LongRope { short_tokens: _, rope }| rope));
+        if let Some(DeltaNet { layers, key_heads, value_heads, key_dim, value_dim, conv_taps }) = delta_net {
+            digest.counts(&[*key_heads, *value_heads, *key_dim, *value_dim, *conv_taps, layers.len()]);
+            digest.counts(layers);
+        }
+        *digest.0.finalize().as_bytes()
+    }
+}
+
 struct Digest(blake3::Hasher);
 
 impl Digest {
@@ -65,7 +114,14 @@ impl Digest {
     }
 
     fn positions(&mut self, positions: &Positions) {
-        let Positions::Rotary(Rope { theta, scaling }) = positions else { return self.counts(&[0]) };
+        match positions {
+            Positions::Rotary(rope) => self.rope(Some(rope)),
+            Positions::Learned => self.rope(None),
+        }
+    }
+
+    fn rope(&mut self, rope: Option<&Rope>) {
+        let Some(Rope { theta, scaling }) = rope else { return self.counts(&[0]) };
         self.counts(&[1]);
         self.number(*theta);
         match scaling {

@@ -4,7 +4,7 @@ use crate::directory_config;
 use crate::json_file::JsonFile;
 use crate::mapping::MappedFile;
 use crate::weights::Weights;
-use crate::{CheckpointError, GenerationDefaults, ModelConfig, Parts, directory_text, names, safetensors};
+use crate::{CheckpointError, Extras, GenerationDefaults, ModelConfig, Parts, directory_text, names, safetensors};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
@@ -17,16 +17,17 @@ const SHARDS_MAX: usize = 4096;
 type Result<T> = std::result::Result<T, CheckpointError>;
 
 /// Reads all but the weights' numbers.
-pub(crate) fn open(directory: &Path) -> Result<Parts> {
-    let mut config = directory_config::read(directory, crate::model_name(directory))?;
+pub(crate) fn open(directory: &Path) -> Result<(Parts, Extras)> {
+    let (mut config, extras) = directory_config::read(directory, crate::model_name(directory))?;
     let weights = open_weights(directory, &config)?;
     config.tie_word_embeddings = config.tie_word_embeddings && !has_own_head(&weights);
-    with_text(directory, config, weights)
+    Ok((with_text(directory, config, weights)?, extras))
 }
 
 /// Reads the config and the tokenizer only.
-pub(crate) fn open_without_weights(directory: &Path) -> Result<Parts> {
-    with_text(directory, directory_config::read(directory, crate::model_name(directory))?, Weights::default())
+pub(crate) fn open_without_weights(directory: &Path) -> Result<(Parts, Extras)> {
+    let (config, extras) = directory_config::read(directory, crate::model_name(directory))?;
+    Ok((with_text(directory, config, Weights::default())?, extras))
 }
 
 /// Whether this is a directory without any safetensors file. A shard index alone is metadata, which downloads often include.
@@ -78,8 +79,9 @@ fn add_shard(weights: &mut Weights, config: &ModelConfig, path: &Path, promised:
     let mut missing = promised.unwrap_or_default();
     for (name, slot) in safetensors::read_header(&file, weights.files.len())? {
         missing.remove(name.as_str());
-        let (name, slot) = names::in_directory(config, name, slot);
-        weights.insert(path, name, slot)?;
+        for (name, slot) in names::in_directory(config, name, slot) {
+            weights.insert(path, name, slot)?;
+        }
     }
     if let Some(tensor) = missing.first() {
         return Err(CheckpointError::malformed(path, format!("tensor {tensor}"), "is not in the file that the index names"));

@@ -1,11 +1,16 @@
 //! What each family of Hugging Face models is made of. Defaults are those of transformers' `configuration_*.py`.
 
-use crate::directory_config::{rope, rope_object};
+pub(crate) mod defaults;
+mod dense;
+mod hybrid;
+mod moe;
+
+use crate::directory_rope::{RopeRules, rope_object};
 use crate::json_file::JsonFile;
 use crate::rope::Yarn;
 use crate::{
-    Architecture, Attention, AttentionKind, CheckpointError, Experts, Grouped, Groups, LAYERS_MAX, Latent, Mlp, MlpKind, Norm,
-    NormKind, Positions, Router, Score,
+    Architecture, Attention, AttentionKind, CheckpointError, Experts, Extras, Grouped, Groups, LAYERS_MAX, Latent, Mlp, MlpKind,
+    Norm, NormKind, Positions, Router, Score,
 };
 use serde_json::Value;
 
@@ -21,6 +26,7 @@ pub(crate) struct Parts {
     pub(crate) attention: Attention,
     pub(crate) mlp: Mlp,
     pub(crate) experts: Option<Experts>,
+    pub(crate) extras: Extras,
 }
 
 /// What the file says of it.
@@ -29,50 +35,80 @@ pub(crate) fn parts(json: &JsonFile, architecture: Architecture) -> Result<Parts
         Architecture::Gpt2 => gpt2(json),
         Architecture::DeepseekV2 | Architecture::DeepseekV3 => deepseek(json, architecture),
         Architecture::Llama | Architecture::Mistral | Architecture::Qwen2 | Architecture::Qwen3 => grouped(json, architecture),
+        Architecture::Mixtral => moe::mixtral(json),
+        Architecture::Qwen3Moe => moe::qwen3(json),
+        Architecture::Glm4Moe => moe::glm4(json),
+        Architecture::GptOss => moe::gpt_oss(json),
+        Architecture::Phi3 => dense::phi3(json),
+        Architecture::Gemma3 => dense::gemma3(json),
+        Architecture::Qwen35 => hybrid::qwen3_5(json),
+        Architecture::Qwen35Moe => hybrid::qwen3_5_moe(json),
+    }
+}
+
+/// What families with grouped-query attention differ in.
+struct Heads {
+    /// Where the file has no `head_dim`; `None`: the hidden state divided among the heads.
+    default_dim: Option<usize>,
+    joined: bool,
+    norms: bool,
+    qkv_bias: bool,
+    output_bias: bool,
+}
+
+impl Heads {
+    const PLAIN: Self = Self { default_dim: None, joined: false, norms: false, qkv_bias: false, output_bias: false };
+
+    /// A dense model with such heads and no windows.
+    fn parts(self, json: &JsonFile, rules: RopeRules) -> Result<Parts> {
+        let Self { default_dim, joined, norms, qkv_bias, output_bias } = self;
+        let (heads, hidden_size) = (json.needed("num_attention_heads")?, json.needed("hidden_size")?);
+        let head_dim = match json.count("head_dim")?.or(default_dim) {
+            Some(head_dim) => head_dim,
+            None if heads > 0 && hidden_size % heads == 0 => hidden_size / heads,
+            None => return json.wrong("num_attention_heads", "does not divide hidden_size, and there is no head_dim"),
+        };
+        let kv_heads = json.count("num_key_value_heads")?.unwrap_or(heads);
+        let attention = Attention {
+            heads,
+            kind: AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined, norms }),
+            qkv_bias,
+            output_bias,
+            scale: (head_dim as f64).powf(-0.5),
+            windows: vec![None; layers(json, "num_hidden_layers")?],
+        };
+        turned(json, hidden_size, attention, rules)
     }
 }
 
 /// Llama and those that differ from it by a bias, a norm, or a window.
 fn grouped(json: &JsonFile, architecture: Architecture) -> Result<Parts> {
-    let (heads, hidden_size) = (json.needed("num_attention_heads")?, json.needed("hidden_size")?);
-    let head_dim = match json.count("head_dim")? {
-        Some(head_dim) => head_dim,
-        None if architecture == Architecture::Qwen3 => 128,
-        None if heads > 0 && hidden_size % heads == 0 => hidden_size / heads,
-        None => return json.wrong("num_attention_heads", "does not divide hidden_size, and there is no head_dim"),
-    };
-    let kv_heads = json.count("num_key_value_heads")?.unwrap_or(heads);
-    let bias = json.is_true("attention_bias")?;
-    let norms = architecture == Architecture::Qwen3;
-    let layers = layers(json, "num_hidden_layers")?;
-    let attention = Attention {
-        heads,
-        kind: AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined: false, norms }),
-        qkv_bias: bias || architecture == Architecture::Qwen2,
-        output_bias: bias,
-        scale: (head_dim as f64).powf(-0.5),
-        windows: windows(json, architecture, layers)?,
-    };
-    turned(json, hidden_size, layers, attention)
+    let (bias, qwen3) = (json.is_true("attention_bias")?, architecture == Architecture::Qwen3);
+    let qkv_bias = bias || architecture == Architecture::Qwen2;
+    let heads = Heads { default_dim: qwen3.then_some(128), joined: false, norms: qwen3, qkv_bias, output_bias: bias };
+    let mut parts = heads.parts(json, RopeRules::LLAMA)?;
+    parts.attention.windows = windows(json, architecture, parts.layers)?;
+    Ok(parts)
 }
 
 /// What the families with RMS norms, turned heads and SwiGLU share.
-fn turned(json: &JsonFile, hidden_size: usize, layers: usize, attention: Attention) -> Result<Parts> {
+fn turned(json: &JsonFile, hidden_size: usize, attention: Attention, rules: RopeRules) -> Result<Parts> {
     if json.is_true("mlp_bias")? {
         return Err(CheckpointError::unsupported(&json.path, "mlp_bias", true));
     }
     json.only("hidden_act", &["silu"])?;
     let max_positions = json.count("max_position_embeddings")?.unwrap_or(2048); // LlamaConfig's default, the smallest
-    let rope = rope(json, max_positions)?;
+    let rotary = rules.read(json, attention.turned_dim(), max_positions)?;
     Ok(Parts {
         hidden_size,
-        layers,
-        max_positions: max_positions.max(rope.stretched_positions()),
+        layers: attention.windows.len(),
+        max_positions: max_positions.max(rotary.positions),
         norm: Norm { kind: NormKind::Rms, eps: json.number("rms_norm_eps")?.unwrap_or(1e-6) },
-        positions: Positions::Rotary(rope),
+        positions: Positions::Rotary(rotary.rope),
         attention,
         mlp: Mlp { width: json.needed("intermediate_size")?, kind: MlpKind::SwiGlu },
         experts: None,
+        extras: Extras { rotary_dim: rotary.dim, rope_scale: rotary.scale, long_rope: rotary.long, ..Extras::default() },
     })
 }
 
@@ -91,13 +127,13 @@ fn windows(json: &JsonFile, architecture: Architecture, layers: usize) -> Result
     };
     match architecture {
         Architecture::Mistral => match (json.get("layer_types"), window) {
-            (Some(Value::Array(types)), Some(window)) => windows_by_type(json, types, layers, window), // Ministral
+            (Some(Value::Array(_)), Some(window)) => windows_by_type(json, layers, window, 1), // Ministral
             _ => Ok(vec![window; layers]),
         },
         Architecture::Qwen2 | Architecture::Qwen3 if json.is_true("use_sliding_window")? => {
             let window = json.need("sliding_window", window)?;
-            if let Some(Value::Array(types)) = json.get("layer_types") {
-                return windows_by_type(json, types, layers, window);
+            if let Some(Value::Array(_)) = json.get("layer_types") {
+                return windows_by_type(json, layers, window, 1);
             }
             let first = json.needed("max_window_layers")?;
             Ok((0..layers).map(|layer| (layer >= first).then_some(window)).collect())
@@ -109,16 +145,42 @@ fn windows(json: &JsonFile, architecture: Architecture, layers: usize) -> Result
     }
 }
 
-fn windows_by_type(json: &JsonFile, types: &[Value], layers: usize, window: usize) -> Result<Vec<Option<usize>>> {
-    if types.len() != layers {
-        return json.wrong("layer_types", "is not a type for each layer");
+/// `window` for the layers that [`layers_of_type`] finds sliding.
+fn windows_by_type(json: &JsonFile, layers: usize, window: usize, period: usize) -> Result<Vec<Option<usize>>> {
+    let sliding = layers_of_type(json, layers, "sliding_attention", period)?;
+    Ok((0..layers).map(|layer| sliding.contains(&layer).then_some(window)).collect())
+}
+
+/// As [`windows_by_type`], with the file's `sliding_window`, which may be `null` where no layer slides.
+fn layer_windows(json: &JsonFile, layers: usize, period: usize) -> Result<Vec<Option<usize>>> {
+    match layers_of_type(json, layers, "sliding_attention", period)?.is_empty() {
+        true => Ok(vec![None; layers]),
+        false => windows_by_type(json, layers, json.needed("sliding_window")?, period),
     }
-    let window_of = |kind: &Value| match kind.as_str() {
-        Some("full_attention") => Ok(None),
-        Some("sliding_attention") => Ok(Some(window)),
-        _ => Err(CheckpointError::unsupported(&json.path, "layer_types", kind)),
+}
+
+/// For families whose layers are all alike: `layer_types` must not say otherwise.
+fn same_window(json: &JsonFile, layers: usize, window: Option<usize>) -> Result<Vec<Option<usize>>> {
+    let sliding = layers_of_type(json, layers, "sliding_attention", 1)?.len();
+    match json.get("layer_types") {
+        Some(types) if sliding != window.map_or(0, |_| layers) => {
+            Err(CheckpointError::unsupported(&json.path, "layer_types", types))
+        }
+        _ => Ok(vec![window; layers]),
+    }
+}
+
+/// The layers that `layer_types` calls `kind`; the others must have full attention. Without that field every `period`-th layer has it.
+fn layers_of_type(json: &JsonFile, layers: usize, kind: &str, period: usize) -> Result<Vec<usize>> {
+    let types = match json.get("layer_types") {
+        None => return Ok((0..layers).filter(|layer| !(layer + 1).is_multiple_of(period)).collect()),
+        Some(Value::Array(types)) if types.len() == layers => types,
+        Some(_) => return json.wrong("layer_types", "is not a type for each layer"),
     };
-    types.iter().map(window_of).collect()
+    match types.iter().find(|&found| found != kind && found != "full_attention") {
+        Some(other) => Err(CheckpointError::unsupported(&json.path, "layer_types", other)),
+        None => Ok((0..layers).filter(|&layer| types[layer] == kind).collect()),
+    }
 }
 
 /// Learned positions, LayerNorm, GELU, biases everywhere.
@@ -126,9 +188,7 @@ fn gpt2(json: &JsonFile) -> Result<Parts> {
     for (field, normal) in
         [("scale_attn_weights", true), ("scale_attn_by_inverse_layer_idx", false), ("add_cross_attention", false)]
     {
-        if json.flag(field, normal)? != normal {
-            return Err(CheckpointError::unsupported(&json.path, field, !normal));
-        }
+        json.only_flag(field, normal)?;
     }
     json.only("activation_function", &["gelu_new", "gelu_pytorch_tanh"])?;
     let (heads, hidden_size, layers) = (json.needed("n_head")?, json.needed("n_embd")?, layers(json, "n_layer")?);
@@ -153,6 +213,7 @@ fn gpt2(json: &JsonFile) -> Result<Parts> {
         attention,
         mlp: Mlp { width: json.count("n_inner")?.unwrap_or(hidden_size.saturating_mul(4)), kind: MlpKind::Gelu },
         experts: None,
+        extras: Extras::default(),
     })
 }
 
@@ -183,7 +244,7 @@ fn deepseek(json: &JsonFile, architecture: Architecture) -> Result<Parts> {
         Some(count) => Some(experts(json, architecture, count)?),
         None => None,
     };
-    Ok(Parts { experts, ..turned(json, hidden_size, layers, attention)? })
+    Ok(Parts { experts, ..turned(json, hidden_size, attention, RopeRules::LLAMA)? })
 }
 
 /// transformers' `yarn_apply_mscale`: scores are sharpened twice where the configuration says for all dimensions.

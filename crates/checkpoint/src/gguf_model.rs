@@ -5,8 +5,8 @@
 use crate::gguf::{Gguf, Info};
 use crate::weights::{Order, Slot, Weights};
 use crate::{
-    Architecture, Attention, AttentionKind, CheckpointError, Grouped, LAYERS_MAX, Mlp, MlpKind, ModelConfig, Norm, NormKind,
-    Positions, Rope, Scaling, TensorType, TensorView, names,
+    Architecture, Attention, AttentionKind, CheckpointError, Experts, Extras, Grouped, LAYERS_MAX, Mlp, MlpKind, ModelConfig, Norm,
+    NormKind, Positions, Rope, Scaling, TensorType, TensorView, Yarn, names,
 };
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,22 +17,23 @@ const ENDS: [&str; 7] = ["<|im_end|>", "<|eot_id|>", "<|eom_id|>", "<|end|>", "<
 pub(crate) const TOKEN_CONTROL: i64 = 3;
 
 /// Reads the configuration. `files` are the bytes of the model's, whole.
-pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<ModelConfig, CheckpointError> {
+pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<(ModelConfig, Extras), CheckpointError> {
     let file = gguf.file;
-    let architecture = gguf.text("general.architecture")?;
-    let architecture = match architecture.ok_or_else(|| missing(file, "general.architecture"))? {
+    let prefix = gguf.text("general.architecture")?.ok_or_else(|| missing(file, "general.architecture"))?;
+    let keys = Keys { gguf, prefix };
+    let architecture = match prefix {
+        "llama" if keys.count("expert_count")?.is_some_and(|experts| experts > 0) => Architecture::Mixtral,
         "llama" => Architecture::Llama, // Mistral too
+        "qwen3moe" => Architecture::Qwen3Moe,
         "qwen2" => Architecture::Qwen2,
         "qwen3" => Architecture::Qwen3,
         "gpt2" => Architecture::Gpt2,
-        "deepseek2" => {
-            let value = "deepseek2 (other than as a directory of safetensors)";
+        "deepseek2" | "glm4moe" | "phi3" | "gemma3" | "gpt-oss" | "qwen35" | "qwen35moe" => {
+            let value = format!("{prefix} (other than as a directory of safetensors)");
             return Err(CheckpointError::unsupported(file, "general.architecture", value));
         }
         other => return Err(CheckpointError::Architecture { file: file.into(), architecture: other.into() }),
     };
-    let keys = Keys { gguf, prefix: architecture.name() };
-    keys.refuse_variants()?;
     let hidden_size = keys.needed("embedding_length")?;
     let layers = keys.needed("block_count")?;
     crate::parts::count(file, "num_hidden_layers", layers, LAYERS_MAX)?;
@@ -42,6 +43,8 @@ pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<M
     };
     let learned = architecture == Architecture::Gpt2;
     let kind = if learned { MlpKind::Gelu } else { MlpKind::SwiGlu };
+    let rope = if learned { None } else { Some(keys.rope(files)?) };
+    let stretched = rope.as_ref().map_or(0, Rope::stretched_positions);
     let config = ModelConfig {
         name,
         architecture,
@@ -49,16 +52,24 @@ pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<M
         hidden_size,
         layers,
         norm: keys.norm(learned)?,
-        positions: if learned { Positions::Learned } else { Positions::Rotary(keys.rope(files)?) },
+        positions: rope.map_or(Positions::Learned, Positions::Rotary),
         attention: keys.attention(architecture, hidden_size, layers)?,
         mlp: Mlp { width: keys.needed("feed_forward_length")?, kind },
-        experts: None,
-        max_positions: keys.needed("context_length")?,
+        experts: keys.experts(architecture)?,
+        max_positions: keys.needed("context_length")?.max(stretched),
         tie_word_embeddings: !gguf.tensors.iter().any(|t| t.name == "output.weight"),
         bos: gguf.token("tokenizer.ggml.bos_token_id")?,
         eos: eos(gguf)?,
     };
-    config.validate(file)
+    let extras = Extras { dense_layers: dense_layers(gguf, &config), ..Extras::default() };
+    Ok((config.validate(file, &extras)?, extras))
+}
+
+/// The layers of a mixture of experts that have a dense MLP. No key says so; their tensors do.
+fn dense_layers(gguf: &Gguf<'_>, config: &ModelConfig) -> Vec<usize> {
+    let layer = |info: &Info| info.name.strip_prefix("blk.")?.strip_suffix(".ffn_down.weight")?.parse().ok();
+    let dense: BTreeSet<usize> = gguf.tensors.iter().filter_map(layer).collect();
+    dense.into_iter().filter(|&layer| layer < config.layers && config.experts.is_some()).collect()
 }
 
 fn missing(file: &Path, key: &str) -> CheckpointError {
@@ -68,7 +79,7 @@ fn missing(file: &Path, key: &str) -> CheckpointError {
 /// The keys of one architecture.
 struct Keys<'a> {
     gguf: &'a Gguf<'a>,
-    prefix: &'static str,
+    prefix: &'a str,
 }
 
 impl Keys<'_> {
@@ -84,12 +95,28 @@ impl Keys<'_> {
         self.count(key)?.ok_or_else(|| missing(self.gguf.file, &self.name(key)))
     }
 
-    /// Models that call themselves so and are something else.
-    fn refuse_variants(&self) -> Result<(), CheckpointError> {
-        match self.count("expert_count")?.filter(|&n| n > 0) {
-            Some(experts) => Err(CheckpointError::unsupported(self.gguf.file, self.name("expert_count"), experts)),
-            None => Ok(()),
+    /// As llama.cpp routes these two architectures: by softmax, with weights that add up to one.
+    fn experts(&self, architecture: Architecture) -> Result<Option<Experts>, CheckpointError> {
+        let unsupported =
+            |key: &str, value: &dyn std::fmt::Display| CheckpointError::unsupported(self.gguf.file, self.name(key), value);
+        if !matches!(architecture, Architecture::Mixtral | Architecture::Qwen3Moe) {
+            return self.count("expert_count")?.filter(|&n| n > 0).map_or(Ok(None), |n| Err(unsupported("expert_count", &n)));
         }
+        for (key, off) in [("expert_shared_count", 0), ("expert_shared_feed_forward_length", 0), ("expert_gating_func", 1)] {
+            if let Some(found) = self.count(key)?.filter(|&found| found != off) {
+                return Err(unsupported(key, &found));
+            }
+        }
+        if let Some(scale) = self.gguf.float(&self.name("expert_weights_scale"))?.filter(|&scale| scale != 0.0 && scale != 1.0) {
+            return Err(unsupported("expert_weights_scale", &scale));
+        }
+        let count = self.needed("expert_count")?;
+        let Some(chosen) = self.count("expert_used_count")? else {
+            let reason = format!("is missing, although {} is {count}", self.name("expert_count"));
+            return Err(CheckpointError::malformed(self.gguf.file, self.name("expert_used_count"), reason));
+        };
+        let width = self.count("expert_feed_forward_length")?.map_or_else(|| self.needed("feed_forward_length"), Ok)?;
+        Ok(Some(Experts::top_k(count, chosen, width)))
     }
 
     fn norm(&self, learned: bool) -> Result<Norm, CheckpointError> {
@@ -122,7 +149,7 @@ impl Keys<'_> {
         }
         let learned = architecture == Architecture::Gpt2;
         let kv_heads = self.count("attention.head_count_kv")?.unwrap_or(heads);
-        let norms = architecture == Architecture::Qwen3;
+        let norms = matches!(architecture, Architecture::Qwen3 | Architecture::Qwen3Moe);
         Ok(Attention {
             heads,
             kind: AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined: learned, norms }),
@@ -144,9 +171,34 @@ impl Keys<'_> {
             ("none", _, None) | ("linear", None, None) => Scaling::Plain,
             ("none", _, Some(info)) | ("linear", None, Some(info)) => Scaling::Factors(self.rope_factors(info, files[info.file])?),
             ("linear", Some(factor), None) => Scaling::Linear(factor),
+            ("yarn", Some(factor), None) => Scaling::Yarn(self.yarn(factor)?),
+            ("yarn", None, None) if factor.is_some() => Scaling::Plain,
+            ("yarn", None, None) => {
+                return Err(CheckpointError::malformed(self.gguf.file, self.name("rope.scaling.factor"), "is missing for yarn"));
+            }
             (other, ..) => return Err(CheckpointError::unsupported(self.gguf.file, kind, other)),
         };
         Ok(Rope { theta, scaling })
+    }
+
+    /// The converter copies `attention_factor` to `yarn_attn_factor`; llama.cpp multiplies the result by `attn_factor`.
+    fn yarn(&self, factor: f64) -> Result<Yarn, CheckpointError> {
+        let name = |key: &str| self.name(&format!("rope.scaling.{key}"));
+        let float = |key: &str| self.gguf.float(&name(key));
+        for (key, off) in [("yarn_ext_factor", 1.0), ("yarn_log_multiplier", 0.0)] {
+            if let Some(found) = float(key)?.filter(|&found| found != off) {
+                return Err(CheckpointError::unsupported(self.gguf.file, name(key), found));
+            }
+        }
+        let original_max = self.count("rope.scaling.original_context_length")?.map_or_else(|| self.needed("context_length"), Ok)?;
+        let scale = float("yarn_attn_factor")?.unwrap_or(Yarn::sharpening(factor, 1.0));
+        Ok(Yarn {
+            factor,
+            fast: float("yarn_beta_fast")?.unwrap_or(32.0),
+            slow: float("yarn_beta_slow")?.unwrap_or(1.0),
+            original_max: original_max as f64,
+            turn_scale: scale * float("attn_factor")?.unwrap_or(1.0),
+        })
     }
 
     fn rope_factors(&self, info: &Info, bytes: &[u8]) -> Result<Vec<f32>, CheckpointError> {
@@ -174,16 +226,17 @@ fn eos(gguf: &Gguf<'_>) -> Result<Vec<u32>, CheckpointError> {
 
 /// Fills the table of weights, whose files are the model's in their order. A bias that the description does not have means that the model is
 /// something else.
-pub(crate) fn fill(gguf: &Gguf<'_>, config: &ModelConfig, weights: &mut Weights) -> Result<(), CheckpointError> {
-    let described: BTreeSet<String> = config.tensors().into_iter().map(|(name, _)| name).collect();
+pub(crate) fn fill(gguf: &Gguf<'_>, config: &ModelConfig, extras: &Extras, weights: &mut Weights) -> Result<(), CheckpointError> {
+    let described: BTreeSet<String> = config.tensors_with(extras).into_iter().map(|(name, _)| name).collect();
     for info in &gguf.tensors {
         let (file, range, shape) = (info.file, info.range.clone(), info.shape.clone());
         let slot = Slot { file, range, dtype: Ok(info.dtype), shape, order: Order::Canonical };
-        let (name, slot) = names::in_gguf(config, &info.name, slot);
-        if info.name.ends_with(".bias") && !described.contains(&name) {
-            return Err(CheckpointError::unsupported(gguf.file, format!("tensor {}", info.name), "a bias"));
+        for (name, slot) in names::in_gguf(config, &info.name, slot) {
+            if info.name.ends_with(".bias") && !described.contains(&name) {
+                return Err(CheckpointError::unsupported(gguf.file, format!("tensor {}", info.name), "a bias"));
+            }
+            weights.insert(gguf.file, name, slot)?;
         }
-        weights.insert(gguf.file, name, slot)?;
     }
     Ok(())
 }

@@ -1,12 +1,20 @@
 //! What this model is to the cluster: the identity that two processes compare before they exchange KV or tokens.
 
+use std::path::Path;
+
 use millrace_core::layout::{KvDtype, KvLayout};
 use millrace_core::message::ModelIdentity;
 
-use crate::Checkpoint;
+use crate::{Checkpoint, CheckpointError, Extras, ModelConfig};
+
+/// Most tokens that a block is raised to. A multiple of every block size that can be asked for.
+const BLOCK_TOKENS_MAX: usize = 1 << 15;
 
 impl Checkpoint {
     /// How KV of this model is cached.
+    ///
+    /// A recurrent layer keeps its state in its page of a block, so `block_tokens` is raised to the first multiple whose pages hold
+    /// one. With LongRoPE a block has two pages for each layer: those of short sequences, then those of long ones.
     ///
     /// # Panics
     /// Never: a configuration's numbers are bounded far below 65,536 when it is read.
@@ -14,8 +22,16 @@ impl Checkpoint {
     pub fn kv_layout(&self, dtype: KvDtype, block_tokens: u16) -> KvLayout {
         let small = |value: usize| u16::try_from(value).expect("bounded when the configuration was read");
         let (parts, kv_heads, head_dim) = self.config.attention.cached();
-        let (layers, kv_heads, head_dim) = (small(self.config.layers), small(kv_heads), small(head_dim));
-        KvLayout { layers, parts, kv_heads, head_dim, block_tokens, dtype }
+        let layers = self.config.layers * if self.extras.long_rope.is_some() { 2 } else { 1 };
+        let (layers, kv_heads, head_dim) = (small(layers), small(kv_heads), small(head_dim));
+        let layout = KvLayout { layers, parts, kv_heads, head_dim, block_tokens, dtype };
+        match &self.extras.delta_net {
+            Some(net) if layout.cell_bytes() < net.state_bytes() => {
+                let tokens = net.state_bytes().div_ceil(layout.token_bytes()).next_multiple_of(block_tokens.max(1).into());
+                KvLayout { block_tokens: small(tokens), ..layout }
+            }
+            _ => layout,
+        }
     }
 
     /// The model's identity under its public `name`. Everything that shapes KV beside the layout (weights, rope, norms) is in the
@@ -42,5 +58,18 @@ impl Checkpoint {
     #[must_use]
     pub fn default_alias(&self) -> Option<String> {
         crate::hub::snapshot_of(self.path()).map(|(_, commit)| commit)
+    }
+}
+
+/// Refuses a recurrent state that no block could hold in some KV dtype.
+pub(crate) fn check_state_fits(file: &Path, config: &ModelConfig, extras: &Extras) -> Result<(), CheckpointError> {
+    let (parts, kv_heads, head_dim) = config.attention.cached();
+    let vector_bytes = KvDtype::Int8.vector_bytes(head_dim).min(KvDtype::Bf16.vector_bytes(head_dim));
+    let bytes_max = BLOCK_TOKENS_MAX * parts.count() * kv_heads * vector_bytes;
+    match extras.delta_net.as_ref().map(|net| net.state_bytes()).filter(|&bytes| bytes > bytes_max) {
+        Some(bytes) => {
+            Err(CheckpointError::limit(file, "bytes of a linear_attention layer's state", bytes as u64, bytes_max as u64))
+        }
+        None => Ok(()),
     }
 }

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 type Result<T> = std::result::Result<T, CheckpointError>;
 
 /// An object of a JSON file, with getters whose errors name file and field. `null` is the same as absent, as it is for transformers.
+#[derive(Clone)]
 pub(crate) struct JsonFile {
     pub(crate) path: PathBuf,
     value: Value,
@@ -47,6 +48,31 @@ impl JsonFile {
         }
     }
 
+    /// Refuses a flag that is not `allowed`; absent is allowed.
+    pub(crate) fn only_flag(&self, field: &str, allowed: bool) -> Result<()> {
+        match self.flag(field, allowed)? == allowed {
+            true => Ok(()),
+            false => Err(CheckpointError::unsupported(&self.path, field, !allowed)),
+        }
+    }
+
+    /// Adds the fields of `defaults` that are not written down.
+    pub(crate) fn with_defaults(mut self, defaults: Value) -> Self {
+        if let (Value::Object(own), Value::Object(defaults)) = (&mut self.value, defaults) {
+            for (field, value) in defaults {
+                own.entry(field).or_insert(value);
+            }
+        }
+        self
+    }
+
+    /// A copy that lacks `field`.
+    pub(crate) fn without(&self, field: &str) -> Self {
+        let mut copy = self.clone();
+        copy.value.as_object_mut().and_then(|own| own.remove(field));
+        copy
+    }
+
     pub(crate) fn wrong<T>(&self, field: &str, reason: &str) -> Result<T> {
         Err(CheckpointError::malformed(&self.path, format!("{}{field}", self.prefix), reason))
     }
@@ -55,7 +81,7 @@ impl JsonFile {
         match self.get(field) {
             None => Ok(None),
             Some(value @ Value::Object(_)) => {
-                Ok(Some(Self { path: self.path.clone(), value: value.clone(), prefix: format!("{field}.") }))
+                Ok(Some(Self { path: self.path.clone(), value: value.clone(), prefix: format!("{}{field}.", self.prefix) }))
             }
             Some(_) => self.wrong(field, "is not an object"),
         }

@@ -14,8 +14,10 @@ mod digest;
 mod directory;
 mod directory_config;
 mod directory_families;
+mod directory_rope;
 mod directory_text;
 mod error;
+mod extras;
 mod generation;
 mod gguf;
 mod gguf_model;
@@ -43,6 +45,7 @@ pub use config::{
     Architecture, EOS_MAX, HEAD_DIM_MAX, HEADS_MAX, HIDDEN_MAX, INTERMEDIATE_MAX, LAYERS_MAX, ModelConfig, POSITIONS_MAX, VOCAB_MAX,
 };
 pub use error::{CheckpointError, TextError};
+pub use extras::{Activation, DeltaNet, Extras, GateUp, LongRope};
 pub use generation::GenerationDefaults;
 pub use gguf::{GGUF_ALIGNMENT_MAX, GGUF_KEYS_MAX, GGUF_NAME_BYTES_MAX, GGUF_TENSORS_MAX};
 pub use grammar::{GRAMMAR_BYTES_MAX, GrammarError, Grammars, Matcher};
@@ -69,6 +72,7 @@ pub struct Checkpoint {
     pub config: ModelConfig,
     /// Text to tokens and back; `None` if the files hold no tokenizer that can be used (see [`Self::text_absent`]).
     pub text: Option<TextCodec>,
+    extras: Extras,
     path: PathBuf,
     text_absent: Option<String>,
     generation: GenerationDefaults,
@@ -94,9 +98,9 @@ impl Checkpoint {
     pub fn open(path: &Path) -> Result<Self, CheckpointError> {
         let metadata = std::fs::metadata(path).map_err(|e| CheckpointError::io(path, e))?;
         misplaced::refuse_other_weights(path)?;
-        let parts = if metadata.is_dir() { directory::open(path)? } else { open_gguf(path)? };
-        parts.weights.check(path, &parts.config)?;
-        Ok(Self::from_parts(path, parts))
+        let (parts, extras) = if metadata.is_dir() { directory::open(path)? } else { open_gguf(path)? };
+        parts.weights.check(path, parts.config.tensors_with(&extras))?;
+        Ok(Self::from_parts(path, parts, extras))
     }
 
     /// As [`Self::open`], but a directory may have no weight files at all. It then has no tensors, and its digests identify no weights.
@@ -111,7 +115,8 @@ impl Checkpoint {
 
     /// Opens only the config and the tokenizer of a directory, whatever weights it has.
     pub fn open_without_weights(directory: &Path) -> Result<Self, CheckpointError> {
-        Ok(Self::from_parts(directory, directory::open_without_weights(directory)?))
+        let (parts, extras) = directory::open_without_weights(directory)?;
+        Ok(Self::from_parts(directory, parts, extras))
     }
 
     /// False when [`Self::open_weights_optional`] found no weights.
@@ -119,7 +124,7 @@ impl Checkpoint {
         !self.weights.files.is_empty()
     }
 
-    fn from_parts(path: &Path, parts: Parts) -> Self {
+    fn from_parts(path: &Path, parts: Parts, extras: Extras) -> Self {
         let (text, text_absent) = match parts.text {
             Ok(codec) => (Some(codec), None),
             Err(reason) => (None, Some(reason)),
@@ -129,12 +134,18 @@ impl Checkpoint {
             generation: parts.generation,
             config: parts.config,
             text,
+            extras,
             path: path.into(),
             text_absent,
             weights: parts.weights,
             tokenizer_digest: parts.tokenizer_digest,
             weights_digest: OnceLock::new(),
         }
+    }
+
+    /// What the model has beyond [`Self::config`].
+    pub fn extras(&self) -> &Extras {
+        &self.extras
     }
 
     /// Where the model was opened.
@@ -169,7 +180,7 @@ impl Checkpoint {
         self.weights.dtype(name)
     }
 
-    /// Names of all tensors in the files, sorted; more than [`ModelConfig::tensors`] if the files hold extra ones.
+    /// Names of all tensors in the files, sorted; more than [`Self::tensors`] if the files hold extra ones.
     pub fn tensor_names(&self) -> impl Iterator<Item = &str> {
         self.weights.names()
     }
@@ -184,9 +195,14 @@ impl Checkpoint {
         self.tokenizer_digest
     }
 
-    /// Digest of the configuration: [`ModelConfig::digest`].
+    /// Digest of the configuration: [`ModelConfig::digest`], extended by the [`Extras`] where there are some.
     pub fn config_digest(&self) -> [u8; 32] {
-        self.config.digest()
+        self.extras.digest(self.config.digest())
+    }
+
+    /// As [`Self::config_digest`], but equal with and without the weight files.
+    pub fn weightless_digest(&self) -> [u8; 32] {
+        self.extras.digest(self.config.weightless_digest())
     }
 
     /// Names the model: equal on two machines exactly if weights, configuration and tokenizer are. The first call reads all weights.
@@ -199,7 +215,7 @@ impl Checkpoint {
     }
 }
 
-fn open_gguf(path: &Path) -> Result<Parts, CheckpointError> {
+fn open_gguf(path: &Path) -> Result<(Parts, Extras), CheckpointError> {
     let mapped = MappedFile::open(path)?;
     if !mapped.bytes().starts_with(b"GGUF") {
         let reason = "neither a directory with config.json nor a file that begins with GGUF".to_owned();
@@ -216,14 +232,14 @@ fn open_gguf(path: &Path) -> Result<Parts, CheckpointError> {
         later.push(file);
     }
     let files: Vec<&[u8]> = std::iter::once(&mapped).chain(&later).map(MappedFile::bytes).collect();
-    let config = gguf_model::config(&gguf, &files, model_name(path))?;
-    gguf_model::fill(&gguf, &config, &mut weights)?;
+    let (config, extras) = gguf_model::config(&gguf, &files, model_name(path))?;
+    gguf_model::fill(&gguf, &config, &extras, &mut weights)?;
     let text = gguf_text::codec(&gguf, config.vocab_size)?;
     let tokenizer_digest = gguf_text::digest(&gguf);
     let generation = GenerationDefaults::of_gguf(&gguf);
     weights.files.push(mapped);
     weights.files.extend(later);
-    Ok(Parts { config, text, generation, weights, tokenizer_digest })
+    Ok((Parts { config, text, generation, weights, tokenizer_digest }, extras))
 }
 
 /// The id of a snapshot in the Hugging Face cache. Else the last part of the path without a `.gguf` ending and the number of the file. Links are not followed: download caches name what they point to by its digest.

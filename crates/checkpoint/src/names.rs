@@ -38,15 +38,77 @@ const GGUF_PARTS: &Parts = &[
     ("ffn_gate", "mlp.gate_proj"),
     ("ffn_up", "mlp.up_proj"),
     ("ffn_down", "mlp.down_proj"),
+    ("ffn_gate_inp", "mlp.gate"),
+    ("ffn_gate_exps", "mlp.experts.gate_proj"),
+    ("ffn_up_exps", "mlp.experts.up_proj"),
+    ("ffn_down_exps", "mlp.experts.down_proj"),
+];
+/// Where multimodal checkpoints keep their text model.
+const TEXT_PREFIXES: [&str; 3] = ["model.language_model.", "language_model.", "model.text_model."];
+/// Modules of a Hugging Face directory that have other canonical names.
+const MODULES: &Parts = &[
+    (".block_sparse_moe.", ".mlp."),
+    (".w1.", ".gate_proj."),
+    (".w2.", ".down_proj."),
+    (".w3.", ".up_proj."),
+    (".mlp.router.", ".mlp.gate."),
+    (".shared_expert.", ".shared_experts."),
 ];
 
-/// Canonical name and order of a tensor of a Hugging Face directory. Only GPT-2's are other than canonical already.
-pub(crate) fn in_directory(config: &ModelConfig, name: String, slot: Slot) -> (String, Slot) {
+/// Canonical names and places of a tensor of a Hugging Face directory: several where it holds all experts of a layer.
+pub(crate) fn in_directory(config: &ModelConfig, name: String, slot: Slot) -> Vec<(String, Slot)> {
+    let mut name = match TEXT_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)) {
+        Some(rest) if rest.starts_with("model.") || rest.starts_with("lm_head.") => rest.to_owned(),
+        Some(rest) => format!("model.{rest}"),
+        None => name,
+    };
+    if config.experts.is_some() {
+        name = MODULES.iter().fold(name, |name, (own, canonical)| name.replace(own, canonical));
+    }
+    unstacked(config, &name, &slot).unwrap_or_else(|| vec![one_in_directory(config, name, slot)])
+}
+
+/// Canonical names and places of a tensor of a GGUF file.
+pub(crate) fn in_gguf(config: &ModelConfig, name: &str, slot: Slot) -> Vec<(String, Slot)> {
+    let (name, slot) = one_in_gguf(config, name, slot);
+    unstacked(config, &name, &slot).unwrap_or_else(|| vec![(name, slot)])
+}
+
+/// The tensors of single experts, if `name` holds those of all. gpt-oss stores their matrices as `[in, out]`.
+fn unstacked(config: &ModelConfig, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
+    let (prefix, part) = name.split_once(".mlp.experts.")?;
+    prefix.strip_prefix("model.layers.")?.parse().ok().filter(|layer: &usize| *layer < config.layers)?;
+    let (projection, kind) = part.strip_suffix("_bias").map_or((part, "weight"), |projection| (projection, "bias"));
+    let projection = projection.strip_suffix(".weight").unwrap_or(projection);
+    let (count, gpt_oss) = (config.experts.as_ref()?.count, config.architecture == Architecture::GptOss);
+    let names: &[&str] = match projection {
+        "gate_up_proj" if !gpt_oss => &["gate_proj", "up_proj"],
+        "gate_up_proj" | "gate_proj" | "up_proj" | "down_proj" => &[projection],
+        _ => return None,
+    };
+    let [experts, rows, rest @ ..] = slot.shape.as_slice() else { return None };
+    if *experts != count || !rows.is_multiple_of(names.len()) {
+        return None;
+    }
+    let (shape, bytes) = ([&[rows / names.len()], rest].concat(), slot.range.len() / (count * names.len()));
+    let piece = |index: usize| {
+        let (start, name) = (slot.range.start + index * bytes, names[index % names.len()]);
+        let slot = Slot { range: start..start + bytes, shape: shape.clone(), ..slot.clone() };
+        (format!("{prefix}.mlp.experts.{}.{name}.{kind}", index / names.len()), if gpt_oss { transposed(slot) } else { slot })
+    };
+    Some((0..count * names.len()).map(piece).collect())
+}
+
+fn one_in_directory(config: &ModelConfig, name: String, slot: Slot) -> (String, Slot) {
     if config.architecture == Architecture::Gpt2 {
         let short = name.strip_prefix("transformer.").unwrap_or(&name);
         let Some(canonical) = translated(short, GPT2_WHOLE, "h.", GPT2_PARTS) else { return (name, slot) };
         let conv1d = short.ends_with(".weight") && short.contains(".c_");
         return (canonical, if conv1d { transposed(slot) } else { slot });
+    }
+    let zero_centred = matches!(config.architecture, Architecture::Gemma3 | Architecture::Qwen35 | Architecture::Qwen35Moe);
+    if zero_centred && name.ends_with("norm.weight") && !name.ends_with(".linear_attn.norm.weight") {
+        return (name, Slot { order: Order::ZeroCentred, ..slot });
     }
     let order = match (&config.attention.kind, name.rsplit('.').nth(1)) {
         (AttentionKind::Latent(latent), Some("q_proj" | "q_b_proj")) if latent.pairs => {
@@ -60,8 +122,8 @@ pub(crate) fn in_directory(config: &ModelConfig, name: String, slot: Slot) -> (S
     (name, Slot { order, ..slot })
 }
 
-/// Canonical name and order of a tensor of a GGUF file. Only Llama's queries and keys lie in another order.
-pub(crate) fn in_gguf(config: &ModelConfig, name: &str, slot: Slot) -> (String, Slot) {
+/// Only Llama's and Mixtral's queries and keys lie in another order.
+fn one_in_gguf(config: &ModelConfig, name: &str, slot: Slot) -> (String, Slot) {
     let canonical = translated(name, GGUF_WHOLE, "blk.", GGUF_PARTS).unwrap_or_else(|| name.to_owned());
     let AttentionKind::Grouped(grouped) = &config.attention.kind else { return (canonical, slot) };
     let heads = match canonical.rsplit('.').nth(1) {
@@ -71,7 +133,7 @@ pub(crate) fn in_gguf(config: &ModelConfig, name: &str, slot: Slot) -> (String, 
     };
     // A shape that is not whole heads fails the check against the configuration; until then it is not taken apart.
     let whole = slot.shape.len() == 2 && slot.shape[0] == heads * grouped.head_dim;
-    match config.architecture == Architecture::Llama && whole {
+    match matches!(config.architecture, Architecture::Llama | Architecture::Mixtral) && whole {
         true => (canonical, Slot { order: Order::Paired { heads, turned: grouped.head_dim }, ..slot }),
         false => (canonical, slot),
     }
@@ -84,6 +146,11 @@ fn translated(name: &str, whole: &Whole, layers: &str, parts: &Parts) -> Option<
     }
     let (layer, part) = stem.strip_prefix(layers)?.split_once('.')?;
     let layer: u16 = layer.parse().ok()?;
+    // Early GGUF files of Mixtral have a tensor for each expert, such as `ffn_gate.3`.
+    if let Some((part, expert)) = part.split_once('.').filter(|(_, expert)| expert.parse::<u16>().is_ok()) {
+        let projection = parts.iter().find(|(own, _)| *own == part)?.1.strip_prefix("mlp.")?;
+        return Some(format!("model.layers.{layer}.mlp.experts.{expert}.{projection}.{kind}"));
+    }
     let (_, canonical) = parts.iter().find(|(own, _)| *own == part)?;
     Some(format!("model.layers.{layer}.{canonical}.{kind}"))
 }

@@ -252,6 +252,12 @@ impl Attention {
 }
 
 impl Experts {
+    /// In every layer `chosen` of `count` experts, by softmax, with weights that add up to one.
+    pub(crate) fn top_k(count: usize, chosen: usize, width: usize) -> Self {
+        let router = Router { score: Score::Softmax, bias: false, groups: None, normalised: true, scale: 1.0 };
+        Self { count, chosen, width, shared_width: 0, first_layer: 0, router }
+    }
+
     /// Refuses zero, absurd and contradicting numbers by the name of their field.
     pub(crate) fn validate(&self, file: &Path, layers: usize) -> Result<(), CheckpointError> {
         count(file, "n_routed_experts", self.count, EXPERTS_MAX)?;

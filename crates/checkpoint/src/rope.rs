@@ -30,6 +30,7 @@ pub enum Scaling {
     /// YaRN (arXiv 2309.00071).
     Yarn(Yarn),
     /// Each is divided by its number of these, `[head_dim / 2]`: how a GGUF file carries Llama 3.1's rule, worked out by its writer.
+    /// LongRoPE and YaRN with `truncate: false` take this form too.
     Factors(Vec<f32>),
 }
 
@@ -128,7 +129,7 @@ impl Rope {
                 all_sound(&[("factor", y.factor), slow, fast, ("original_max_position_embeddings", y.original_max)])?;
                 all_sound(&[("attention_factor", y.turn_scale)])?;
                 above([("rope_theta", self.theta), ("1", 1.0)])?; // its logarithm is a divisor
-                above([fast, slow])
+                if y.fast == y.slow { Ok(()) } else { above([fast, slow]) }
             }
             Scaling::Factors(factors) if factors.len() != head_dim / 2 => {
                 let reason = format!("{} numbers, expected {}", factors.len(), head_dim / 2);
@@ -148,17 +149,33 @@ impl Yarn {
         if factor <= 1.0 { 1.0 } else { 0.1 * mscale * factor.ln() + 1.0 }
     }
 
+    /// What each frequency is divided by when the ends of the blended range are not rounded to whole indices (`truncate: false`).
+    pub(crate) fn untruncated_divisors(&self, head_dim: usize, theta: f64) -> Vec<f32> {
+        let range = bounded(self.crossings(head_dim, theta), head_dim);
+        (0..head_dim / 2).map(|index| self.apply(1.0, index, range).recip() as f32).collect()
+    }
+
     /// The indices between which frequencies are blended.
     fn blended(&self, head_dim: usize, theta: f64) -> [f64; 2] {
-        let index = |turns: f64| head_dim as f64 * (self.original_max / (turns * TAU)).ln() / (2.0 * theta.ln());
-        let (first, last) = (index(self.fast).floor().max(0.0), index(self.slow).ceil().min(head_dim as f64 - 1.0));
-        [first, if first == last { last + 0.001 } else { last }]
+        let [first, last] = self.crossings(head_dim, theta);
+        bounded([first.floor(), last.ceil()], head_dim)
+    }
+
+    /// The fractional indices of the frequencies that turn `fast` and `slow` times.
+    fn crossings(&self, head_dim: usize, theta: f64) -> [f64; 2] {
+        [self.fast, self.slow].map(|turns| head_dim as f64 * (self.original_max / (turns * TAU)).ln() / (2.0 * theta.ln()))
     }
 
     fn apply(&self, frequency: f64, index: usize, [first, last]: [f64; 2]) -> f64 {
         let divided_share = ((index as f64 - first) / (last - first)).clamp(0.0, 1.0);
         frequency / self.factor * divided_share + frequency * (1.0 - divided_share)
     }
+}
+
+/// A range of indices within a head, never empty.
+fn bounded([first, last]: [f64; 2], head_dim: usize) -> [f64; 2] {
+    let (first, last) = (first.max(0.0), last.min(head_dim as f64 - 1.0));
+    [first, if first == last { last + 0.001 } else { last }]
 }
 
 impl Llama3Scaling {
@@ -218,7 +235,7 @@ mod tests {
         named(at(1e4, Scaling::Factors(vec![1.0, f32::NAN, 1.0, 1.0])), "rope_freqs");
         let yarn = Yarn { factor: 40.0, fast: 32.0, slow: 1.0, original_max: 4096.0, turn_scale: 1.0 };
         named(at(1e4, Scaling::Yarn(Yarn { factor: -1.0, ..yarn })), "rope_scaling.factor");
-        named(at(1e4, Scaling::Yarn(Yarn { slow: 32.0, ..yarn })), "beta_fast");
+        named(at(1e4, Scaling::Yarn(Yarn { slow: 33.0, ..yarn })), "beta_fast");
         named(at(1.0, Scaling::Yarn(yarn)), "rope_theta");
     }
 

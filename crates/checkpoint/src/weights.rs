@@ -3,7 +3,8 @@
 //! Both readers fill the table; this module checks it against the configuration, hands out views, and digests the bytes.
 
 use crate::mapping::MappedFile;
-use crate::{CheckpointError, ModelConfig, TensorType, TensorView};
+use crate::shapes::Shapes;
+use crate::{CheckpointError, TensorType, TensorView};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Range;
@@ -13,6 +14,7 @@ use std::path::Path;
 const DIGESTED_BYTES: usize = 8 << 20;
 
 /// Where one tensor lies.
+#[derive(Clone)]
 pub(crate) struct Slot {
     /// Index into the files.
     pub(crate) file: usize,
@@ -34,6 +36,8 @@ pub(crate) enum Order {
     Transposed,
     /// The last `turned` rows of each of `heads` heads lie as rotary pairs (GGUF's Llama, DeepSeek) and not as rotary halves.
     Paired { heads: usize, turned: usize },
+    /// A norm's weights, stored less one (Gemma, Qwen3.5).
+    ZeroCentred,
 }
 
 /// The files of a model's weights and what is in them.
@@ -58,8 +62,8 @@ impl Weights {
     }
 
     /// Whether every tensor of the configuration is there with its shape, in a type that is read. Extra tensors are left alone.
-    pub(crate) fn check(&self, file: &Path, config: &ModelConfig) -> Result<(), CheckpointError> {
-        for (tensor, expected) in config.tensors() {
+    pub(crate) fn check(&self, file: &Path, needed: Shapes) -> Result<(), CheckpointError> {
+        for (tensor, expected) in needed {
             let Some(slot) = self.slots.get(&tensor) else {
                 return Err(CheckpointError::MissingTensor { file: file.into(), tensor, expected });
             };
@@ -79,6 +83,11 @@ impl Weights {
         let slot = self.slots.get(name)?;
         let dtype = *slot.dtype.as_ref().ok()?;
         let raw = self.files[slot.file].lend(slot.range.clone());
+        if slot.order == Order::ZeroCentred {
+            let stored = TensorView { dtype, shape: slot.shape.clone(), bytes: raw };
+            let bytes: Vec<u8> = stored.to_f32().into_iter().flat_map(|x| (1.0 + x).to_le_bytes()).collect();
+            return Some(TensorView { dtype: TensorType::F32, shape: stored.shape, bytes: bytes.into() });
+        }
         let bytes = match (slot.order, slot.shape.as_slice()) {
             (Order::Paired { heads, turned }, &[rows, _]) if heads > 0 && rows.is_multiple_of(heads) && rows / heads >= turned => {
                 rows_in_halves(&raw, rows, heads, turned).into()

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use millrace_checkpoint::hub::{self, Files};
-use millrace_checkpoint::{AttentionKind, Checkpoint, Experts, ModelConfig, Positions};
+use millrace_checkpoint::{AttentionKind, Checkpoint, DeltaNet, Experts, ModelConfig, Positions};
 use millrace_core::layout::KvDtype;
 use millrace_net::telemetry::tell;
 use serde_json::{Value, json};
@@ -66,7 +66,7 @@ fn show(args: ShowArgs) -> Result<()> {
     }
     let found = hub::resolve(&args.model, Files::NoWeights, &tell).with_context(|| args.model.display().to_string())?;
     let checkpoint = if found == args.model { Checkpoint::open(&found)? } else { Checkpoint::open_without_weights(&found)? };
-    let answer = describe(&checkpoint.config, &args);
+    let answer = describe(&checkpoint, &args);
     args.shape.print(&answer, &page(&answer))
 }
 
@@ -80,26 +80,32 @@ const COLUMNS: &[Column] = &[
         .by(|bytes| cell(format_args!("{:.1}", bytes.as_f64().unwrap_or(0.0) / f64::from(1 << 20)))),
 ];
 
-fn describe(config: &ModelConfig, args: &ShowArgs) -> Value {
+fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
+    let (config, extras) = (&checkpoint.config, checkpoint.extras());
     let (attention, dtype) = (&config.attention, args.kv_dtype);
+    let layout = checkpoint.kv_layout(dtype, args.block_tokens);
     let context = args.context.map_or(config.max_positions, |tokens| tokens as usize);
-    let blocks = context.div_ceil(args.block_tokens.into());
+    let blocks = layout.blocks(context);
     let kv = |kind: Kind| {
-        let token_bytes = kind.cached(|numbers| dtype.vector_bytes(numbers)) * config.layers;
-        let block_bytes = token_bytes * usize::from(args.block_tokens);
+        let token_bytes = kind.cached(|numbers| dtype.vector_bytes(numbers)) * usize::from(layout.layers);
+        let block_bytes = token_bytes * usize::from(layout.block_tokens);
         json!({
             "kind": kind.letters, "own": kind.letters == attention.letters(), "numbers": kind.cached(|numbers| numbers),
             "token_bytes": token_bytes, "block_bytes": block_bytes, "context_bytes": block_bytes * blocks,
         })
     };
-    let experts =
-        |experts: &Experts| json!({"experts": experts.count, "chosen": experts.chosen, "first_layer": experts.first_layer});
+    let sparse = || (0..config.layers).filter(|&layer| extras.experts_of(config, layer).is_some());
+    let experts = |experts: &Experts| {
+        let first_layer = sparse().next().unwrap_or(experts.first_layer);
+        json!({"experts": experts.count, "chosen": experts.chosen, "first_layer": first_layer, "layers": sparse().count()})
+    };
+    let recurrent = |net: &DeltaNet| json!({"layers": net.layers.len(), "state_bytes": net.state_bytes()});
     // Tokens that layers with a window see.
     let windows = attention.windows.iter().flatten();
     json!({
         "name": config.name,
         "architecture": config.architecture.to_string(),
-        "parameters": config.tensors().iter().map(|(_, shape)| shape.iter().product::<usize>()).sum::<usize>(),
+        "parameters": checkpoint.tensors().iter().map(|(_, shape)| shape.iter().product::<usize>()).sum::<usize>(),
         "layers": config.layers,
         "hidden_size": config.hidden_size,
         "vocab_size": config.vocab_size,
@@ -110,8 +116,10 @@ fn describe(config: &ModelConfig, args: &ShowArgs) -> Value {
         "window_tokens": windows.clone().min(),
         "windowed_layers": windows.count(),
         "experts": config.experts.as_ref().map(experts),
+        "recurrent": extras.delta_net.as_ref().map(recurrent),
+        "long_rope_after_tokens": extras.long_rope.as_ref().map(|long| long.short_tokens),
         "dtype": dtype.as_str(),
-        "block_tokens": args.block_tokens,
+        "block_tokens": layout.block_tokens,
         "shown_context_tokens": context,
         "kv": kinds(config).into_iter().map(kv).collect::<Vec<_>>(),
     })
@@ -132,7 +140,16 @@ fn page(model: &Value) -> Page {
     let experts = &model["experts"];
     if !experts.is_null() {
         let (chosen, all, first) = (&experts["chosen"], &experts["experts"], &experts["first_layer"]);
-        page = page.line(format_args!("{chosen} of {all} experts for each token, from layer {first} on"));
+        page = page
+            .line(format_args!("{chosen} of {all} experts for each token, in {} layers from layer {first} on", experts["layers"]));
+    }
+    if let Some(recurrent) = model["recurrent"].as_object() {
+        let (layers, bytes) = (&recurrent["layers"], &recurrent["state_bytes"]);
+        page = page
+            .line(format_args!("{layers} layers are recurrent; in place of KV each keeps a state of {bytes} bytes in every block"));
+    }
+    if let Some(tokens) = model["long_rope_after_tokens"].as_u64() {
+        page = page.line(format_args!("LongRoPE changes after {tokens} tokens; blocks hold the KV of both settings"));
     }
     let (dtype, block_tokens, context) = (of("dtype"), of("block_tokens"), of("shown_context_tokens"));
     page.line(format_args!("KV in {dtype}, blocks of {block_tokens} tokens, a context of {context}; * is this model"))
@@ -182,7 +199,7 @@ mod tests {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data").join(name);
         let checkpoint = Checkpoint::open(&path).unwrap();
         let args = ShowArgs { model: path, block_tokens: 16, context: Some(100), kv_dtype, shape: Shape::default() };
-        let shown = describe(&checkpoint.config, &args);
+        let shown = describe(&checkpoint, &args);
         assert_eq!(own(&shown)["block_bytes"], checkpoint.kv_layout(kv_dtype, 16).block_bytes(), "as nodes have it");
         shown
     }
@@ -217,6 +234,17 @@ mod tests {
         assert!(page(&shown).render(false, false).contains("KV in int8"));
         let latent = shown_as("tiny-deepseek-v3", KvDtype::Int8);
         assert_eq!(own(&latent)["token_bytes"], 3 * (40 + 2 * 2), "two groups");
+    }
+
+    #[test]
+    fn bytes_of_recurrent_states_and_of_long_rope() {
+        let hybrid = shown_as("tiny-qwen3-5", KvDtype::Bf16);
+        // 4 heads of 16 by 24, 3 inputs of 160 channels and a count, in f32; a token has 256 bytes in a layer.
+        assert_eq!(hybrid["recurrent"], json!({"layers": 2, "state_bytes": (4 * 16 * 24 + 3 * 160 + 1) * 4}));
+        assert_eq!((&hybrid["block_tokens"], &own(&hybrid)["context_bytes"]), (&json!(32), &json!(128 * 3 * 256)));
+        assert!(page(&hybrid).render(false, false).contains("2 layers are recurrent"));
+        let long = shown("tiny-phi3-longrope");
+        assert_eq!((&long["long_rope_after_tokens"], &own(&long)["token_bytes"]), (&json!(44), &json!(2 * 3 * 2 * 16 * 4)));
     }
 
     #[test]

@@ -13,11 +13,13 @@ use std::sync::OnceLock;
 use millrace_checkpoint::{AttentionKind, ModelConfig};
 use millrace_core::engine::{Row, Step};
 use millrace_core::layout::{KvDtype, KvLayout};
+use millrace_kernels::attention::merge_with_sinks;
 use millrace_kernels::{
-    AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, KvSlab, RowPart, Team, context_of, merge_parts, paged_part,
+    AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, KvSlab, RowPart, Team, context_of, paged_part,
 };
 use tch::{Device, Tensor};
 
+use crate::tensors::Sdpa;
 use crate::{Dtype, ModelError, tensors};
 
 /// Tokens of a step whose keys and values one thread stores alone.
@@ -55,6 +57,8 @@ pub(crate) struct LayerStep<'a> {
     pub(crate) slab: &'a KvSlab,
     pub(crate) layer: usize,
     pub(crate) team: &'a Team,
+    /// `[heads]`, where the layer has attention sinks.
+    pub(crate) sinks: Option<&'a [f32]>,
 }
 
 /// The rows of `width` numbers that have these indices, which ascend.
@@ -228,7 +232,7 @@ impl Attention {
 
     /// Writes keys and values of the step's tokens to their cells.
     pub(crate) fn store(&self, step: &LayerStep<'_>) {
-        let LayerStep { batch, qkv, slab, layer, team } = *step;
+        let LayerStep { batch, qkv, slab, layer, team, .. } = *step;
         let (block, width, cached) = (self.shape.block_tokens, self.qkv_width(), self.shape.heads * self.shape.head_dim);
         let alone = if batch.tokens > STORED_ALONE_MAX { 1 } else { batch.written.len() };
         team.each(batch.written.len(), alone, |index| {
@@ -311,7 +315,7 @@ impl Attention {
             step.team.chunks(singles, 1, MERGED_ALONE_MAX, |_, merged| {
                 let (single, out) = &mut merged[0];
                 let own = (single.parts.start - begin) * numbers..(single.parts.end - begin) * numbers;
-                note(merge_parts(Isa::best(), &self.shape, &parts[own], out));
+                note(merge_with_sinks(Isa::best(), &self.shape, &parts[own], step.sinks, out));
             });
         }
         failed.into_inner().map_or(Ok(()), |error| Err(error.into()))
@@ -347,6 +351,7 @@ impl Attention {
         let kv_head = some.start / (heads / kv_heads);
         let rows = &step.qkv[placed.first * width..][..tokens * width];
         let of_head = |head: usize| rows.chunks_exact(width).flat_map(move |token| &token[head * head_dim..][..head_dim]);
+        let sinks = step.sinks.map(|sinks| Tensor::f_from_slice(&sinks[some.clone()])).transpose()?;
         let query: Vec<f32> = some.flat_map(of_head).copied().collect();
         let query = tensors::from_f32(&query, &[1, group as i64, tokens as i64, head_dim as i64], kind, Device::Cpu)?;
         let kv = self.gather(step, placed, kv_head)?;
@@ -356,8 +361,8 @@ impl Attention {
         };
         let sides = [tokens as i64, (placed.row.end() as usize - placed.from) as i64];
         let mask = placed.mask.as_ref().map(|mask| tensors::from_bytes(mask, &sides, kind, Device::Cpu)).transpose()?;
-        let (causal, grouped, scale) = (mask.is_none(), group > 1, f64::from(self.shape.scale));
-        tensors::to_f32(&Tensor::f_scaled_dot_product_attention(&query, &keys, &values, mask, 0.0, causal, scale, grouped)?)
+        let sdpa = Sdpa { mask: mask.as_ref(), scale: self.shape.scale.into(), grouped: group > 1 };
+        tensors::to_f32(&sdpa.attend([&query, &keys, &values], sinks.as_ref())?)
     }
 
     /// Keys and values of one KV head over what a row sees, in the type of the activations: `[parts, 1, context, head_dim]`.
@@ -393,14 +398,14 @@ fn chunks_by_kernel(
     step: &LayerStep<'_>,
     out: &mut [f32],
 ) -> Result<(), AttentionError> {
-    let LayerStep { batch, qkv, slab, layer, team } = *step;
+    let LayerStep { batch, qkv, slab, layer, team, sinks } = *step;
     let (stride, width) = (qkv.len() / batch.tokens, out.len() / batch.tokens);
     for placed in batch.rows.iter().filter(|placed| !placed.single) {
         let (start, tokens) = (placed.row.start as usize, placed.row.tokens.len());
         let chunk = Chunk { queries: &qkv[placed.first * stride..], stride, start, tokens, window: batch.window };
         let out = &mut out[placed.first * width..][..tokens * width];
         let cell = |block: usize| slab.read(placed.row.table[block].0 as usize, layer);
-        kernel.attend((team, Isa::best()), shape, &chunk, &cell, out)?;
+        kernel.attend_with_sinks((team, Isa::best()), shape, (&chunk, sinks), &cell, out)?;
     }
     Ok(())
 }
@@ -463,7 +468,9 @@ mod tests {
             let step = Step { rows: vec![row] };
             let batch = &Batch::new(&step, &attention, None);
             let (mut room, mut out) = (Vec::new(), vec![0.0; qkv.len() / width * out_width]);
-            attention.singles(&LayerStep { batch, qkv, slab: &slab, layer: 0, team: &team }, &mut room, &mut out).unwrap();
+            attention
+                .singles(&LayerStep { batch, qkv, slab: &slab, layer: 0, team: &team, sinks: None }, &mut room, &mut out)
+                .unwrap();
             (room.len(), out)
         };
         let (together, out) = attend(START, &qkv);

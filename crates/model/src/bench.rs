@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use millrace_checkpoint::ModelConfig;
+use millrace_checkpoint::Checkpoint;
 use millrace_core::engine::{Engine, EngineError, Row, Step};
 use millrace_core::ids::{AttemptId, RequestId, Slot, TokenId};
 use millrace_kernels::{Isa, Team};
@@ -100,7 +100,7 @@ pub fn measure(model: &Path, plan: &Plan, out: &mut Out<'_>) -> Result<(), Model
         }
     }
     tch::set_num_threads(i32::try_from(plan.threads).unwrap_or(i32::MAX));
-    let limits = Limits::new(&checkpoint.config, plan.threads);
+    let limits = Limits::new(&checkpoint, plan.threads);
     for _ in 0..plan.rounds {
         round(&limits, &mut engines, plan, out).map_err(|error| ModelError::Bench(error.to_string()))?;
     }
@@ -124,7 +124,7 @@ fn round(limits: &Limits, engines: &mut [(&str, ModelEngine)], plan: &Plan, out:
             let kv = match decode {
                 (1, SHORT) => 0,
                 (_, SHORT) => continue,
-                _ => batch * (context + plan.steps / 2) * engine.layout().block_bytes() / usize::from(BLOCK_TOKENS),
+                _ => batch * (context + plan.steps / 2) * engine.layout().block_bytes() / usize::from(engine.layout().block_tokens),
             };
             let share = rate / batch as f64 * (engine.weight_bytes() + kv) as f64 / stream;
             out(&decode_figure(decode, name, "of the streaming limit"), share);
@@ -176,9 +176,10 @@ struct Limits {
 }
 
 impl Limits {
-    fn new(config: &ModelConfig, threads: usize) -> Self {
+    fn new(checkpoint: &Checkpoint, threads: usize) -> Self {
+        let config = &checkpoint.config;
         // Matrices that are multiplied with the same activations count as one.
-        let tensors: Vec<_> = config.tensors().into_iter().filter(|(name, _)| name.starts_with("model.layers.")).collect();
+        let tensors: Vec<_> = checkpoint.tensors().into_iter().filter(|(name, _)| name.starts_with("model.layers.")).collect();
         let together = |a: &(String, Vec<usize>), b: &(String, Vec<usize>)| a.1.get(1) == b.1.get(1) && !b.0.contains("o_proj");
         let joined = tensors.chunk_by(together).filter(|parts| parts[0].1.len() == 2);
         let joined = joined.map(|parts| [parts.iter().map(|(_, shape)| shape[0] as i64).sum(), parts[0].1[1] as i64]);

@@ -2,7 +2,7 @@
 //! are is said in `millrace_checkpoint`; nothing here asks for a family's name.
 //!
 //! All rows of a step are one `[tokens, hidden]` batch for the linear layers (no padding); attention goes row by row (`attend`). Queries, keys and
-//! values come from `heads` or `latent`, what follows attention is `feed`. Who multiplies is decided in `compute`; norms, SwiGLU and residual
+//! values come from `heads` or `latent`, a recurrent layer has `delta` instead; what follows attention is `feed`. Who multiplies is decided in `compute`; norms, SwiGLU and residual
 //! sums happen on the way into and out of the products, in f32.
 
 use std::sync::Arc;
@@ -16,8 +16,9 @@ use crate::ModelError;
 use crate::angles::{Angles, Turn};
 use crate::attend::{Attention, Batches, LayerStep};
 use crate::compute::{Between, Compute, Multiplier, sized};
+use crate::delta::{self, DeltaNet, States};
 use crate::engine::{Decodes, Settings};
-use crate::feed::Feed;
+use crate::feed::{Feed, add_normed};
 use crate::heads::Heads;
 use crate::latent::Latent;
 use crate::linear::{Linear, Loader, NormWeights};
@@ -30,23 +31,33 @@ pub(crate) const ALONE_MAX: usize = 8192;
 struct Layer {
     input_norm: NormWeights,
     source: Source,
+    /// Which RoPE it uses.
+    rope: usize,
     output: Linear,
+    /// Of what `output` gives, before the residual sum.
+    output_norm: Option<NormWeights>,
     post_norm: NormWeights,
     feed: Feed,
 }
 
-/// Where queries, keys and values come from.
+/// Where queries, keys and values come from, or what stands in for attention.
 enum Source {
     Heads(Box<Heads>),
     Latent(Box<Latent>),
+    Delta(Box<DeltaNet>),
 }
 
 /// Activations of a step, kept from step to step.
 #[derive(Default)]
 struct Scratch {
     hidden: Vec<f32>,
+    /// Of a recurrent layer: its output.
     qkv: Vec<f32>,
+    /// Output gates of attention; empty where the layer has none.
+    gates: Vec<f32>,
     attended: Vec<f32>,
+    /// The output projection, where it is normalised.
+    mixed: Vec<f32>,
     between: Between,
 }
 
@@ -56,7 +67,11 @@ pub(crate) struct Decoder {
     embedding: Linear,
     /// `[positions, hidden]`, where positions are learned.
     positions: Option<Vec<f32>>,
-    turn: Option<Turn>,
+    embedding_scale: Option<f32>,
+    logit_softcap: Option<f32>,
+    turns: Vec<Turn>,
+    /// Tokens of a block, where the model has recurrent layers.
+    state_block_tokens: Option<usize>,
     layers: Vec<Layer>,
     norm: NormWeights,
     /// `[vocab, hidden]`; `None` where it is the embedding.
@@ -78,18 +93,18 @@ impl Decoder {
         let (config, Settings { dtype, compute, .. }) = (&checkpoint.config, settings);
         let loader = Loader { checkpoint, dtype, weights: compute.weights, packer: Packer::new(compute.threads) };
         let plain = |name: &str| loader.linear(&[name.to_owned()], false);
-        let (positions, turn) = match &config.positions {
-            Positions::Learned => (Some(loader.numbers("model.embed_positions.weight")?), None),
-            Positions::Rotary(rope) => (None, Some(Turn::new(rope, config.attention.turned_dim()))),
-        };
+        let (extras, learned) = (checkpoint.extras(), config.positions == Positions::Learned);
         let mut decoder = Self {
             // The largest first: a tensor is in memory twice while it is packed.
             embedding: plain("model.embed_tokens")?,
             head: if config.tie_word_embeddings { None } else { Some(plain("lm_head")?) },
             layers: (0..config.layers).map(|layer| Layer::load(&loader, layer)).collect::<Result<_, _>>()?,
             norm: loader.norm("model.norm")?,
-            positions,
-            turn,
+            positions: learned.then(|| loader.numbers("model.embed_positions.weight")).transpose()?,
+            embedding_scale: extras.embedding_scale.map(|scale| scale as f32),
+            logit_softcap: extras.logit_softcap.map(|cap| cap as f32),
+            turns: Turn::all(config, extras),
+            state_block_tokens: extras.delta_net.as_ref().map(|_| layout.block_tokens.into()),
             attention: Attention::new(config, dtype, layout, compute.batch_invariant),
             multiplier: Multiplier::new(compute, dtype),
             scratch: Scratch::default(),
@@ -121,10 +136,13 @@ impl Decoder {
         let matrix: &Matrix = &self.embedding.matrix;
         let (width, hidden) = (matrix.columns(), &mut self.scratch.hidden);
         hidden.resize(places.len() * width, 0.0);
-        let positions = self.positions.as_deref();
+        let (positions, scale) = (self.positions.as_deref(), self.embedding_scale);
         self.multiplier.products.team().chunks(hidden, width, ALONE_MAX / width, |index, out| {
             let (token, position) = places[index];
             matrix.row(token, out);
+            if let Some(scale) = scale {
+                out.iter_mut().for_each(|x| *x *= scale);
+            }
             if let Some(positions) = positions {
                 elementwise::add(out, &positions[position * width..][..width]);
             }
@@ -137,6 +155,9 @@ impl Decoder {
         let head = head.as_ref().unwrap_or(embedding);
         let mut logits = vec![0.0; scratch.hidden.len() / head.matrix.columns() * head.matrix.rows()];
         multiplier.multiply(&scratch.hidden, Some(norm.get()), head, Into::Set(&mut logits))?;
+        if let Some(cap) = self.logit_softcap {
+            logits.iter_mut().for_each(|logit| *logit = cap * (*logit / cap).tanh());
+        }
         Ok(logits)
     }
 }
@@ -147,33 +168,42 @@ impl Decodes for Decoder {
         let tail = Tail::of(step);
         let batches = Batches::new(step, &self.attention);
         let tail = tail.as_ref().map(|tail| (tail, Batches::new(&tail.step, &self.attention)));
-        let angles = self.turn.as_ref().map(|turn| turn.angles(step));
+        let angles: Vec<Angles> = self.turns.iter().map(|turn| turn.angles(step)).collect();
+        let segments = self.state_block_tokens.map(|block_tokens| delta::segments(step, block_tokens)).unwrap_or_default();
         self.embed(step);
         let Self { layers, multiplier, attention, scratch, slab, .. } = self;
-        let Scratch { hidden, qkv, attended, between } = scratch;
         for (index, layer) in layers.iter().enumerate() {
-            let mut batch = batches.of(index, attention);
-            layer.project(hidden, multiplier, angles.as_ref(), between, qkv)?;
-            let team = multiplier.products.team();
-            attention.store(&LayerStep { batch, qkv, slab, layer: index, team });
+            let (mut batch, sinks) = (batches.of(index, attention), layer.sinks());
+            layer.project(scratch, multiplier, angles.get(layer.rope), States { segments: &segments, slab, layer: index })?;
+            let (Scratch { hidden, qkv, gates, attended, mixed, between }, team) = (&mut *scratch, multiplier.products.team());
+            if layer.attends() {
+                attention.store(&LayerStep { batch, qkv, slab, layer: index, team, sinks });
+            }
             on_layer(index as u16);
             if index + 1 == layers.len()
                 && let Some((tail, batches)) = &tail
             {
                 let tokens = batch.tokens();
                 batch = batches.of(index, attention);
-                [&mut *hidden, &mut *qkv].into_iter().for_each(|numbers| tail.keep(numbers, numbers.len() / tokens));
+                [&mut *hidden, qkv, gates].into_iter().for_each(|numbers| tail.keep(numbers, numbers.len() / tokens));
                 if tail.tokens.is_empty() {
                     return Ok(Vec::new());
                 }
             }
             let attended = sized(attended, batch.tokens() * attention.out_width());
-            attention.attend(&LayerStep { batch, qkv, slab, layer: index, team }, attended)?;
+            if layer.attends() {
+                attention.attend(&LayerStep { batch, qkv, slab, layer: index, team, sinks }, attended)?;
+                attended.iter_mut().zip(&*gates).for_each(|(x, gate)| *x /= 1.0 + (-gate).exp());
+            }
             let values = match &layer.source {
                 Source::Heads(_) => &*attended,
                 Source::Latent(latent) => latent.values(attended, multiplier, between),
+                Source::Delta(_) => &qkv[..],
             };
-            multiplier.multiply(values, None, &layer.output, Into::Add(hidden))?;
+            match &layer.output_norm {
+                None => multiplier.multiply(values, None, &layer.output, Into::Add(hidden))?,
+                Some(norm) => add_normed(hidden, (values, &layer.output), norm.get(), multiplier, mixed)?,
+            }
             layer.feed.add(hidden, layer.post_norm.get(), multiplier, between)?;
         }
         self.logits()
@@ -192,32 +222,49 @@ impl Decodes for Decoder {
 impl Layer {
     fn load(loader: &Loader<'_>, layer: usize) -> Result<Self, ModelError> {
         let prefix = format!("model.layers.{layer}.");
-        let attention = &loader.config().attention;
-        let source = match &attention.kind {
-            AttentionKind::Grouped(grouped) => Source::Heads(Box::new(Heads::load(loader, &prefix, grouped)?)),
-            AttentionKind::Latent(latent) => Source::Latent(Box::new(Latent::load(loader, &prefix, latent)?)),
+        let (config, extras) = (loader.config(), loader.checkpoint.extras());
+        let (attention, net) = (&config.attention, extras.delta_net_of(layer));
+        let source = match (&attention.kind, net) {
+            (_, Some(net)) => Source::Delta(Box::new(DeltaNet::load(loader, &prefix, net)?)),
+            (AttentionKind::Grouped(grouped), None) => Source::Heads(Box::new(Heads::load(loader, &prefix, grouped)?)),
+            (AttentionKind::Latent(latent), None) => Source::Latent(Box::new(Latent::load(loader, &prefix, latent)?)),
         };
+        let (output, bias) =
+            if net.is_some() { ("linear_attn.out_proj", false) } else { ("self_attn.o_proj", attention.output_bias) };
+        let norm = |name: &str| loader.norm(&format!("{prefix}{name}"));
         Ok(Self {
-            input_norm: loader.norm(&format!("{prefix}input_layernorm"))?,
+            input_norm: norm("input_layernorm")?,
             source,
-            output: loader.linear(&[format!("{prefix}self_attn.o_proj")], attention.output_bias)?,
-            post_norm: loader.norm(&format!("{prefix}post_attention_layernorm"))?,
+            rope: Turn::index(config, extras, layer),
+            output: loader.linear(&[format!("{prefix}{output}")], bias)?,
+            output_norm: extras.sandwich_norms.then(|| norm("post_attention_layernorm")).transpose()?,
+            post_norm: norm(extras.mlp_norm_name())?,
             feed: Feed::load(loader, &prefix, layer)?,
         })
     }
 
-    /// Queries, keys and values of the step's tokens as attention takes them.
+    fn attends(&self) -> bool {
+        !matches!(self.source, Source::Delta(_))
+    }
+
+    fn sinks(&self) -> Option<&[f32]> {
+        if let Source::Heads(heads) = &self.source { heads.sinks.as_deref() } else { None }
+    }
+
+    /// Queries, keys and values of the step's tokens as attention takes them. A recurrent layer advances its states instead.
     fn project(
         &self,
-        hidden: &[f32],
+        scratch: &mut Scratch,
         multiplier: &mut Multiplier,
         angles: Option<&Angles>,
-        between: &mut Between,
-        qkv: &mut Vec<f32>,
+        states: States<'_>,
     ) -> Result<(), ModelError> {
+        let (Scratch { hidden, qkv, gates, between, .. }, norm) = (scratch, self.input_norm.get());
+        gates.clear();
         match &self.source {
-            Source::Heads(heads) => heads.project(hidden, self.input_norm.get(), multiplier, angles, qkv),
-            Source::Latent(latent) => latent.project(hidden, self.input_norm.get(), multiplier, angles, between, qkv),
+            Source::Heads(heads) => heads.project(hidden, norm, multiplier, angles, [qkv, gates]),
+            Source::Latent(latent) => latent.project(hidden, norm, multiplier, angles, between, qkv),
+            Source::Delta(net) => net.mix((hidden, norm), states, multiplier, between, qkv),
         }
     }
 
@@ -226,6 +273,7 @@ impl Layer {
         let mut all = match &mut self.source {
             Source::Heads(heads) => vec![&mut heads.qkv],
             Source::Latent(latent) => latent.linears(),
+            Source::Delta(net) => vec![&mut net.input],
         };
         all.push(&mut self.output);
         all.extend(self.feed.linears());
@@ -236,6 +284,7 @@ impl Layer {
         let source = match &self.source {
             Source::Heads(heads) => heads.qkv.matrix.bytes(),
             Source::Latent(latent) => latent.bytes(),
+            Source::Delta(net) => net.input.matrix.bytes(),
         };
         source + self.output.matrix.bytes() + self.feed.bytes()
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use millrace_checkpoint::{Checkpoint, ModelConfig};
+use millrace_checkpoint::{Checkpoint, Extras, ModelConfig};
 use millrace_core::engine::{Engine, EngineError, Sampled, Step};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::{KvSlab, Team, heap};
@@ -10,6 +10,7 @@ use tch::Device;
 
 use crate::check::{self, Limits};
 use crate::decoder::Decoder;
+use crate::long_rope::BothRopes;
 use crate::tensor::{self, Loader, Source};
 use crate::{Compute, Dtype, ModelError, sampler};
 
@@ -45,7 +46,7 @@ pub struct Settings {
     pub dtype: Dtype,
     /// Blocks of the KV memory.
     pub slots: usize,
-    /// Tokens of one block, a power of two.
+    /// Tokens of one block, a power of two. A model with recurrent layers raises it ([`Checkpoint::kv_layout`]).
     pub block_tokens: u16,
     /// How it computes. The threads are for all of LibTorch in this process too.
     pub compute: Compute,
@@ -73,7 +74,7 @@ impl ModelEngine {
         let layout = settings.layout(checkpoint)?;
         heap::keep_freed();
         tch::set_num_threads(i32::try_from(settings.compute.threads.max(1)).unwrap_or(i32::MAX));
-        Self::new(&checkpoint.config, layout, settings.slots, |slab| {
+        Self::new(&checkpoint.config, Some(checkpoint), layout, settings.slots, |layout, slab| {
             Ok(Box::new(Decoder::load(checkpoint, layout, slab, settings)?))
         })
     }
@@ -96,21 +97,33 @@ impl ModelEngine {
 
     fn of_tensors(config: &ModelConfig, source: Source<'_>, layout: KvLayout, settings: Settings) -> Result<Self, ModelError> {
         tensor::refuse(&settings)?;
-        let loader = Loader { config, source, dtype: settings.dtype, device: settings.device };
-        Self::new(config, layout, settings.slots, |slab| {
+        let checkpoint = if let Source::Checkpoint(checkpoint) = source { Some(checkpoint) } else { None };
+        let none = Extras::default();
+        let extras = checkpoint.map_or(&none, Checkpoint::extras);
+        let loader = Loader { config, extras, source, dtype: settings.dtype, device: settings.device };
+        Self::new(config, checkpoint, layout, settings.slots, |layout, slab| {
             Ok(Box::new(tensor::Decoder::load(&loader, layout, slab, settings.compute.threads)?))
         })
     }
 
     fn new(
         config: &ModelConfig,
+        checkpoint: Option<&Checkpoint>,
         layout: KvLayout,
         slots: usize,
-        decoder: impl FnOnce(&Arc<KvSlab>) -> Result<Box<dyn Decodes>, ModelError>,
+        decoder: impl FnOnce(KvLayout, &Arc<KvSlab>) -> Result<Box<dyn Decodes>, ModelError>,
     ) -> Result<Self, ModelError> {
         let slab = KvSlab::new(layout.cell_bytes(), layout.layers.into(), slots)?;
         let limits = Limits { vocab: config.vocab_size, positions: config.max_positions, slots };
-        Ok(Self { decoder: decoder(&slab)?, slab, layout, limits, config_digest: config.weightless_digest() })
+        let decoder = match checkpoint.and_then(|checkpoint| checkpoint.extras().long_rope.as_ref()) {
+            None => decoder(layout, &slab)?,
+            Some(long) => {
+                let (layers, short_tokens) = (layout.layers / 2, long.short_tokens as u32);
+                Box::new(BothRopes { decoder: decoder(KvLayout { layers, ..layout }, &slab.halved())?, short_tokens, layers })
+            }
+        };
+        let config_digest = checkpoint.map_or_else(|| config.weightless_digest(), Checkpoint::weightless_digest);
+        Ok(Self { decoder, slab, layout, limits, config_digest })
     }
 
     /// Computes a step and gives the logits themselves, `[rows that have `sample`, vocab]`.

@@ -10,7 +10,7 @@ use millrace_kernels::{Into, Matrix, Norm, Team, elementwise};
 use crate::attend::rows_of;
 use crate::compute::{Between, Multiplier, sized};
 use crate::decoder::ALONE_MAX;
-use crate::feed::SwiGlu;
+use crate::feed::GatedMlp;
 use crate::linear::{Linear, Loader};
 use crate::{Dtype, ModelError};
 
@@ -22,10 +22,15 @@ pub(crate) struct Experts {
     shape: Shape,
     /// `[experts, hidden]`, in f32.
     gate: Matrix,
+    /// Added to the router's logits.
+    logit_bias: Option<Vec<f32>>,
+    /// Added to the scores, for the choice only.
     bias: Option<Vec<f32>>,
-    experts: Vec<SwiGlu>,
+    experts: Vec<GatedMlp>,
     /// What all tokens go through.
-    shared: Option<SwiGlu>,
+    shared: Option<GatedMlp>,
+    /// `[1, hidden]`, in f32: its sigmoid weighs the shared expert.
+    shared_gate: Option<Matrix>,
 }
 
 impl Experts {
@@ -34,13 +39,17 @@ impl Experts {
         // Most of a model's weights, one small matrix after another.
         let mut experts: Vec<_> = (0..shape.count).map(|_| None).collect();
         loader.packer.team().chunks(&mut experts, 1, 1, |index, expert| {
-            expert[0] = Some(SwiGlu::load(loader, &name(&format!("experts.{index}."))));
+            expert[0] = Some(GatedMlp::load(loader, &name(&format!("experts.{index}."))));
         });
+        let exact = |part: &str| loader.packed(Dtype::F32, loader.config().hidden_size, &loader.numbers(&name(part))?);
+        let extras = loader.checkpoint.extras();
         Ok(Self {
-            gate: loader.packed(Dtype::F32, loader.config().hidden_size, &loader.numbers(&name("gate.weight"))?)?,
+            gate: exact("gate.weight")?,
+            logit_bias: extras.mlp_bias.then(|| loader.numbers(&name("gate.bias"))).transpose()?,
+            shared_gate: extras.shared_expert_gate.then(|| exact("shared_expert_gate.weight")).transpose()?,
             bias: if shape.router.bias { Some(loader.numbers(&name("gate.e_score_correction_bias"))?) } else { None },
             experts: experts.into_iter().flatten().collect::<Result<_, _>>()?,
-            shared: if shape.shared_width > 0 { Some(SwiGlu::load(loader, &name("shared_experts."))?) } else { None },
+            shared: if shape.shared_width > 0 { Some(GatedMlp::load(loader, &name("shared_experts."))?) } else { None },
             shape: shape.clone(),
         })
     }
@@ -57,10 +66,20 @@ impl Experts {
         let alone = ALONE_MAX / width;
         let mut logits = vec![0.0; hidden.len() / width * self.shape.count];
         multiplier.products.multiply(hidden, Some(norm), &self.gate, Into::Set(&mut logits));
+        if let Some(bias) = &self.logit_bias {
+            logits.chunks_exact_mut(bias.len()).for_each(|logits| elementwise::add(logits, bias));
+        }
         let chosen = tokens_of_experts(&self.shape, self.bias.as_deref(), &logits, multiplier.products.team());
+        // A gated shared expert is one more expert, chosen by every token.
+        let shared_weights = self.shared_gate.as_ref().map(|gate| {
+            let mut logits = vec![0.0; hidden.len() / width];
+            multiplier.products.multiply(hidden, Some(norm), gate, Into::Set(&mut logits));
+            scores(Score::Sigmoid, &logits).into_iter().enumerate().collect::<Vec<_>>()
+        });
+        let weighted = self.experts.iter().zip(&chosen).chain(self.shared.iter().zip(&shared_weights));
         let sum = sized(sum, hidden.len());
         multiplier.products.team().chunks(sum, width, alone, |_, sum| sum.fill(0.0));
-        for (expert, tokens) in self.experts.iter().zip(&chosen).filter(|(_, tokens)| !tokens.is_empty()) {
+        for (expert, tokens) in weighted.filter(|(_, tokens)| !tokens.is_empty()) {
             // What its tokens are, then what it says of them.
             let own = sized(own, tokens.len() * width);
             multiplier.products.team().chunks(own, width, alone, |index, own| {
@@ -74,7 +93,7 @@ impl Experts {
                 sum[0].iter_mut().zip(said).for_each(|(sum, x)| *sum += weight * x);
             });
         }
-        if let Some(shared) = &self.shared {
+        if let (Some(shared), None) = (&self.shared, &self.shared_gate) {
             shared.add(hidden, norm, multiplier, gated)?;
         }
         multiplier.products.team().chunks(hidden, width, alone, |token, hidden| {
@@ -90,8 +109,8 @@ impl Experts {
 
     /// Bytes of weights that a step of one row reads: as many experts as a token has.
     pub(crate) fn bytes(&self) -> usize {
-        let experts: usize = self.experts.iter().take(self.shape.chosen).map(SwiGlu::bytes).sum();
-        experts + self.gate.bytes() + self.shared.as_ref().map_or(0, SwiGlu::bytes)
+        let experts: usize = self.experts.iter().take(self.shape.chosen).map(GatedMlp::bytes).sum();
+        experts + self.gate.bytes() + self.shared.as_ref().map_or(0, GatedMlp::bytes)
     }
 }
 

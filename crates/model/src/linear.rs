@@ -137,7 +137,7 @@ pub(crate) fn resident_bytes(checkpoint: &Checkpoint, compute: Compute, dtype: D
         let copy = if copied && !lookup_only && !name.contains(".experts.") { format(dtype).block_bytes() } else { 0 };
         Some((shape.iter().product::<usize>().div_ceil(BLOCK) * (kept.block_bytes() + copy)) as u64)
     };
-    checkpoint.config.tensors().into_iter().filter_map(bytes).sum()
+    checkpoint.tensors().into_iter().filter_map(bytes).sum()
 }
 
 /// The format in memory of a tensor that the file has as `stored`.

@@ -91,7 +91,7 @@ pub(crate) fn open<E: From<ModelError>>(
             let vocab = checkpoint.config.vocab_size as u32;
             let config = ChecksumConfig { layout: identity.layout, vocab, max_positions: positions, token_delay };
             let (mut engine, slab) = ChecksumEngine::new(config, slots).map_err(ModelError::from)?;
-            engine.config_digest = Some(checkpoint.config.weightless_digest());
+            engine.config_digest = Some(checkpoint.weightless_digest());
             (Box::new(engine), slab)
         }
     };

@@ -63,3 +63,39 @@ pub(crate) fn to_f32(tensor: &Tensor) -> Result<Vec<f32>, ModelError> {
     plain.f_to_kind(Kind::Float)?.f_copy_data(&mut values, count)?;
     Ok(values)
 }
+
+/// Elements that are added to each head for its sink: one would do, but LibTorch's kernels want multiples of eight.
+const SINK_ELEMENTS: i64 = 8;
+
+/// How LibTorch's scaled dot product attention is called. Causal where there is no mask.
+pub(crate) struct Sdpa<'a> {
+    /// `[tokens, context]`: booleans, or scores to add.
+    pub(crate) mask: Option<&'a Tensor>,
+    pub(crate) scale: f64,
+    /// Query heads share keys and values.
+    pub(crate) grouped: bool,
+}
+
+impl Sdpa<'_> {
+    /// All three are `[1, heads, tokens, head_dim]`. `sinks`, `[heads]`, are scores that join each head's softmax and have no value.
+    ///
+    /// LibTorch has no sinks, so they become a token before the first. Its key is 1 in an added element where all other keys are 0, and
+    /// there each query has its head's sink.
+    pub(crate) fn attend(&self, [query, keys, values]: [&Tensor; 3], sinks: Option<&Tensor>) -> Result<Tensor, ModelError> {
+        let Self { mask, scale, grouped } = *self;
+        let Some(sinks) = sinks else {
+            return Ok(Tensor::f_scaled_dot_product_attention(query, keys, values, mask, 0.0, mask.is_none(), scale, grouped)?);
+        };
+        let (key_dim, value_dim, tokens) = (keys.size()[3], values.size()[3], query.size()[2]);
+        // Causal attention wants a query for each key.
+        let added_queries = i64::from(mask.is_none());
+        let padded = |heads: &Tensor, tokens: i64| heads.f_constant_pad_nd([0, SINK_ELEMENTS, tokens, 0]);
+        let (query, keys, values) = (padded(query, added_queries)?, padded(keys, 1)?, padded(values, 1)?);
+        query.f_select(3, key_dim)?.f_copy_(&sinks.f_div_scalar(scale)?.f_reshape([1, -1, 1])?)?;
+        let _ = keys.f_select(3, key_dim)?.f_select(2, 0)?.f_fill_(1.0)?;
+        let seen = |mask: &Tensor| mask.f_pad([1, 0], "constant", if mask.kind() == Kind::Bool { 1.0 } else { 0.0 });
+        let mask = mask.map(seen).transpose()?;
+        let attended = Sdpa { mask: mask.as_ref(), scale, grouped }.attend([&query, &keys, &values], None)?;
+        Ok(attended.f_narrow(2, added_queries, tokens)?.f_narrow(3, 0, value_dim)?)
+    }
+}

@@ -2,6 +2,7 @@
 
 mod common;
 mod directory;
+mod extras;
 mod families;
 mod gguf;
 mod grammar;

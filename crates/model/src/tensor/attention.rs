@@ -5,11 +5,14 @@ use tch::{Kind, Tensor};
 use crate::ModelError;
 use crate::tensor::plan::{Batch, Chunk, Plan};
 use crate::tensor::pool::Pool;
+use crate::tensors::Sdpa;
 
 /// What attention needs beside the cells.
 pub(super) struct Attention {
     /// Of each layer.
     pub(super) windows: Vec<Option<usize>>,
+    /// Of each layer, `[heads]`; empty where the model has no attention sinks. The paged kernel does not know them.
+    pub(super) sinks: Vec<Tensor>,
     /// The engine's type.
     pub(super) kind: Kind,
 }
@@ -63,8 +66,8 @@ impl Attention {
             None => (kv.f_narrow(0, 0, 1)?, kv.f_narrow(0, 1, 1)?),
             Some(rank) => (kv.shallow_clone(), kv.f_narrow(3, 0, rank as i64)?),
         };
-        let (causal, scale) = (mask.is_none(), f64::from(shape.scale));
-        let attended = Tensor::f_scaled_dot_product_attention(&query, &keys, &values, mask, 0.0, causal, scale, grouped)?;
+        let sdpa = Sdpa { mask, scale: shape.scale.into(), grouped };
+        let attended = sdpa.attend([&query, &keys, &values], self.sinks.get(layer))?;
         Ok(attended.f_narrow(2, padding, tokens)?.f_squeeze_dim(0)?.f_transpose(0, 1)?)
     }
 }

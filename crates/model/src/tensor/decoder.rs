@@ -13,6 +13,7 @@ use millrace_kernels::{KvSlab, Team, heap};
 use tch::{Device, Kind, Tensor};
 
 use crate::engine::Decodes;
+use crate::long_rope::is_long;
 use crate::tail::Tail;
 use crate::tensor::attention::Attention;
 use crate::tensor::layer::{Angles, Layer};
@@ -20,7 +21,7 @@ use crate::tensor::plan::{self, Ground, Plan};
 use crate::tensor::pool::Pool;
 use crate::tensor::spills::Spills;
 use crate::tensor::weights::{Linear, Loader, Norm};
-use crate::{ModelError, attend, tensors};
+use crate::{ModelError, angles, attend, delta, tensors};
 
 /// The weights of a model on a device, and its pool.
 pub(crate) struct Decoder {
@@ -28,7 +29,9 @@ pub(crate) struct Decoder {
     embedding: Linear,
     /// `[positions, hidden]` in f32, where positions are learned.
     positions: Option<Tensor>,
-    turn: Option<Turn>,
+    embedding_scale: Option<f64>,
+    logit_softcap: Option<f64>,
+    turns: Vec<Turn>,
     layers: Vec<Layer>,
     norm: Norm,
     /// `[vocab, hidden]`; `None` where it is the embedding.
@@ -46,6 +49,8 @@ pub(crate) struct Decoder {
 struct Turn {
     /// `[turned / 2]`, in f32.
     inverse_frequencies: Tensor,
+    /// Those of rows in their long version (`long_rope`).
+    long: Option<Tensor>,
     scale: f64,
 }
 
@@ -64,27 +69,25 @@ impl Decoder {
         heap::keep_freed();
         let (config, device) = (loader.config, loader.device);
         let plain = |name: &str| loader.linear(&[name.to_owned()], false);
-        let (positions, turn) = match &config.positions {
-            Positions::Learned => (Some(loader.exact("model.embed_positions.weight")?), None),
-            Positions::Rotary(rope) => {
-                let frequencies = rope.inverse_frequencies(config.attention.turned_dim());
-                let inverse_frequencies = Tensor::f_from_slice(&frequencies)?.f_to_device(device)?;
-                (None, Some(Turn { inverse_frequencies, scale: rope.turn_scale().into() }))
-            }
-        };
+        let (extras, learned) = (loader.extras, config.positions == Positions::Learned);
+        let with_sinks = 0..if extras.attention_sinks { config.layers } else { 0 };
+        let sinks =
+            with_sinks.map(|layer| loader.exact(&format!("model.layers.{layer}.self_attn.sinks"))).collect::<Result<_, _>>()?;
         let shape = attend::shape(config, layout);
         Ok(Self {
             // The pool first: where a device is not for us, it says so before all weights are there.
             pool: Pool::new(shape, (layout, loader.kind()), slab, device)?,
             embedding: plain("model.embed_tokens")?,
-            positions,
-            turn,
+            positions: learned.then(|| loader.exact("model.embed_positions.weight")).transpose()?,
+            embedding_scale: extras.embedding_scale,
+            logit_softcap: extras.logit_softcap,
+            turns: angles::Turn::all(config, extras).iter().map(|turn| Turn::new(turn, device)).collect::<Result<_, _>>()?,
             layers: (0..config.layers).map(|layer| Layer::load(loader, layer)).collect::<Result<_, _>>()?,
             norm: loader.norm("model.norm")?,
             head: if config.tie_word_embeddings { None } else { Some(plain("lm_head")?) },
-            attention: Attention { windows: config.attention.windows.clone(), kind: loader.kind() },
+            attention: Attention { windows: config.attention.windows.clone(), sinks, kind: loader.kind() },
             layout,
-            pages: can_attend(&shape),
+            pages: can_attend(&shape) && !extras.attention_sinks,
             device,
             team: Team::new(threads.max(1)),
         })
@@ -92,7 +95,10 @@ impl Decoder {
 
     /// The embeddings of a step's tokens, `[tokens, hidden]` in f32.
     fn embed(&self, plan: &Plan) -> Result<Tensor, ModelError> {
-        let hidden = self.embedding.weight.f_index_select(0, &plan.ids)?.f_to_kind(Kind::Float)?;
+        let mut hidden = self.embedding.weight.f_index_select(0, &plan.ids)?.f_to_kind(Kind::Float)?;
+        if let Some(scale) = self.embedding_scale {
+            hidden = hidden.f_mul_scalar(scale)?;
+        }
         match &self.positions {
             None => Ok(hidden),
             Some(positions) => Ok(hidden.f_add(&positions.f_index_select(0, &plan.positions)?)?),
@@ -103,7 +109,10 @@ impl Decoder {
     /// copies without waiting it converts on the device, and to page-locked memory.
     fn launch_logits(&self, hidden: &Tensor) -> Result<Tensor, ModelError> {
         let last = self.norm.apply(hidden)?.f_to_kind(self.attention.kind)?;
-        let logits = self.head.as_ref().unwrap_or(&self.embedding).apply(&last)?;
+        let mut logits = self.head.as_ref().unwrap_or(&self.embedding).apply(&last)?;
+        if let Some(cap) = self.logit_softcap {
+            logits = logits.f_to_kind(Kind::Float)?.f_div_scalar(cap)?.f_tanh()?.f_mul_scalar(cap)?;
+        }
         Ok(logits.f_to_device_(Device::Cpu, Kind::Float, true, false)?)
     }
 }
@@ -116,25 +125,29 @@ impl Decodes for Decoder {
         let plan = Plan::new(step, ground)?;
         let draws = step.rows.iter().any(|row| row.sample.is_some());
         let end = Tail::of(step).filter(|_| draws).map(|tail| End::new(&tail, ground)).transpose()?;
-        let angles = self.turn.as_ref().map(|turn| turn.angles(&plan.positions)).transpose()?;
+        let angles = self.turns.iter().map(|turn| turn.angles(step, &plan.positions)).collect::<Result<Vec<_>, _>>()?;
+        let (recurs, block_tokens) = (!self.layers.iter().all(Layer::attends), self.layout.block_tokens.into());
+        let segments = if recurs { delta::segments(step, block_tokens) } else { Vec::new() };
+        let states = recurs.then(|| plan.spans.whole(block_tokens)).transpose()?;
         let mut hidden = self.embed(&plan)?;
         let mut spills = Spills::default();
         for (index, layer) in self.layers.iter().enumerate() {
-            let mut queries = layer.project(&hidden, angles.as_ref(), &plan, &self.pool)?;
+            let mut projected = layer.project(&hidden, angles.get(layer.rope), (&plan, &segments), &self.pool)?;
             // Cells that arrive are locked until they are through, and a step may write into one that it reads.
             arriving.drain(..).try_for_each(|landing| landing.wait())?;
-            self.pool.spill(index, &plan, &mut spills, on_layer)?;
+            self.pool.spill(index, states.as_ref().filter(|_| !layer.attends()).unwrap_or(&plan.spans), &mut spills, on_layer)?;
             let mut plan = &plan;
             if index + 1 == self.layers.len() {
                 if !draws {
                     break;
                 }
                 if let Some(End { tokens, plan: of_end }) = &end {
-                    (plan, queries, hidden) = (of_end, queries.f_index_select(0, tokens)?, hidden.f_index_select(0, tokens)?);
+                    (plan, projected, hidden) = (of_end, projected.select(tokens)?, hidden.f_index_select(0, tokens)?);
                 }
             }
-            let attended = self.attention.attend(index, &queries, plan, &self.pool)?;
-            layer.finish(&attended, &mut hidden)?;
+            let attended =
+                layer.attends().then(|| self.attention.attend(index, &projected.queries, plan, &self.pool)).transpose()?;
+            layer.finish(&projected, attended.as_ref(), &mut hidden)?;
             spills.report(on_layer);
         }
         let logits = draws.then(|| self.launch_logits(&hidden)).transpose()?;
@@ -166,9 +179,21 @@ impl End {
 }
 
 impl Turn {
-    /// The angles of tokens at `positions`, computed in f32 as on the processor.
-    fn angles(&self, positions: &Tensor) -> Result<Angles, ModelError> {
-        let angles = positions.f_to_kind(Kind::Float)?.f_outer(&self.inverse_frequencies)?.f_unsqueeze(1)?;
+    fn new(turn: &angles::Turn, device: Device) -> Result<Self, ModelError> {
+        let there = |frequencies: &Vec<f32>| Tensor::f_from_slice(frequencies)?.f_to_device(device);
+        let long = turn.long.as_ref().map(there).transpose()?;
+        Ok(Self { inverse_frequencies: there(&turn.inverse_frequencies)?, long, scale: turn.scale.into() })
+    }
+
+    /// The angles of a step's tokens, which are at `positions`, computed in f32 as on the processor.
+    fn angles(&self, step: &Step, positions: &Tensor) -> Result<Angles, ModelError> {
+        let mut frequencies = self.inverse_frequencies.shallow_clone();
+        if let Some(long) = &self.long {
+            let versions: Vec<i64> = step.rows.iter().flat_map(|row| row.tokens.iter().map(|_| i64::from(is_long(row)))).collect();
+            frequencies =
+                Tensor::f_stack(&[&frequencies, long], 0)?.f_index_select(0, &plan::whole(&versions, positions.device())?)?;
+        }
+        let angles = positions.f_to_kind(Kind::Float)?.f_unsqueeze(1)?.f_mul(&frequencies)?.f_unsqueeze(1)?;
         Ok(Angles { cos: angles.f_cos()?.f_mul_scalar(self.scale)?, sin: angles.f_sin()?.f_mul_scalar(self.scale)? })
     }
 }

@@ -2,10 +2,14 @@
 //!
 //! Hidden states stay in f32, as they do on the processor; products are of the engine's type.
 
-use millrace_checkpoint::{AttentionKind, Grouped, LATENT_NORM_EPS, Latent as LatentShape, MlpKind};
+use millrace_checkpoint::{Activation, AttentionKind, GateUp, Grouped, LATENT_NORM_EPS, Latent as LatentShape, MlpKind};
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
+use crate::angles::Turn;
+use crate::delta::Segment;
+use crate::feed::gate_up_names;
+use crate::tensor::delta::DeltaNet;
 use crate::tensor::experts::Experts;
 use crate::tensor::plan::Plan;
 use crate::tensor::pool::Pool;
@@ -16,7 +20,11 @@ pub(super) struct Layer {
     index: usize,
     input_norm: Norm,
     source: Source,
+    /// Which RoPE it uses.
+    pub(super) rope: usize,
     output: Linear,
+    /// Of the outputs of attention and of the MLP, before the residual sums.
+    output_norms: [Option<Norm>; 2],
     post_norm: Norm,
     feed: Feed,
     kind: Kind,
@@ -28,16 +36,35 @@ pub(super) struct Angles {
     pub(super) sin: Tensor,
 }
 
-/// Where queries, keys and values come from.
+/// Where queries, keys and values come from, or what stands in for attention.
 enum Source {
     Heads(Box<Heads>),
     Latent(Box<Latent>),
+    Delta(Box<DeltaNet>),
+}
+
+/// What a layer makes of a step's tokens before attention, in the engine's type.
+pub(super) struct Projected {
+    /// `[tokens, heads, head_dim]`; of a recurrent layer its output, `[tokens, values]`.
+    pub(super) queries: Tensor,
+    /// `[tokens, heads, head_dim]`: their sigmoid multiplies what attention gives.
+    gates: Option<Tensor>,
+}
+
+impl Projected {
+    /// Of some tokens only.
+    pub(super) fn select(&self, tokens: &Tensor) -> Result<Self, ModelError> {
+        let gates = self.gates.as_ref().map(|gates| gates.f_index_select(0, tokens)).transpose()?;
+        Ok(Self { queries: self.queries.f_index_select(0, tokens)?, gates })
+    }
 }
 
 struct Heads {
     qkv: Linear,
     norms: Option<HeadNorms>,
     head_dim: i64,
+    /// Query heads, where each is followed by its output gate.
+    gated: Option<i64>,
 }
 
 /// RMS norms of each query and each key.
@@ -62,61 +89,86 @@ struct Latent {
 
 /// What follows attention.
 enum Feed {
-    SwiGlu(SwiGlu),
+    Gated(GatedMlp),
     Gelu { up: Linear, down: Linear },
     Experts(Box<Experts>),
 }
 
-/// `down(silu(gate(x)) * up(x))`.
-pub(super) struct SwiGlu {
+/// `down(activation(gate(x), up(x)))`.
+pub(super) struct GatedMlp {
     gate_up: Linear,
     down: Linear,
+    activation: Activation,
+    stored: GateUp,
 }
 
 impl Layer {
     pub(super) fn load(loader: &Loader<'_>, layer: usize) -> Result<Self, ModelError> {
         let prefix = format!("model.layers.{layer}.");
-        let attention = &loader.config.attention;
-        let source = match &attention.kind {
-            AttentionKind::Grouped(grouped) => Source::Heads(Box::new(Heads::load(loader, &prefix, grouped)?)),
-            AttentionKind::Latent(latent) => Source::Latent(Box::new(Latent::load(loader, &prefix, latent)?)),
+        let (attention, extras) = (&loader.config.attention, loader.extras);
+        let net = extras.delta_net_of(layer);
+        let source = match (&attention.kind, net) {
+            (_, Some(net)) => Source::Delta(Box::new(DeltaNet::load(loader, &prefix, net)?)),
+            (AttentionKind::Grouped(grouped), None) => Source::Heads(Box::new(Heads::load(loader, &prefix, grouped)?)),
+            (AttentionKind::Latent(latent), None) => Source::Latent(Box::new(Latent::load(loader, &prefix, latent)?)),
         };
+        let (output, bias) =
+            if net.is_some() { ("linear_attn.out_proj", false) } else { ("self_attn.o_proj", attention.output_bias) };
+        let norm = |name: &str| loader.norm(&format!("{prefix}{name}"));
+        let sandwich = |name: &str| extras.sandwich_norms.then(|| norm(name)).transpose();
         Ok(Self {
             index: layer,
-            input_norm: loader.norm(&format!("{prefix}input_layernorm"))?,
+            input_norm: norm("input_layernorm")?,
             source,
-            output: loader.linear(&[format!("{prefix}self_attn.o_proj")], attention.output_bias)?,
-            post_norm: loader.norm(&format!("{prefix}post_attention_layernorm"))?,
+            rope: Turn::index(loader.config, extras, layer),
+            output: loader.linear(&[format!("{prefix}{output}")], bias)?,
+            output_norms: [sandwich("post_attention_layernorm")?, sandwich("post_feedforward_layernorm")?],
+            post_norm: norm(extras.mlp_norm_name())?,
             feed: Feed::load(loader, &prefix, layer)?,
             kind: loader.kind(),
         })
     }
 
-    /// Queries, `[tokens, heads, head_dim]` in the engine's type, of `hidden`, `[tokens, hidden]` in f32. What is cached goes to the device's cells.
-    pub(super) fn project(&self, hidden: &Tensor, angles: Option<&Angles>, plan: &Plan, pool: &Pool) -> Result<Tensor, ModelError> {
+    pub(super) fn attends(&self) -> bool {
+        !matches!(self.source, Source::Delta(_))
+    }
+
+    /// `hidden`: `[tokens, hidden]` in f32. What is cached, or a recurrent layer's state, goes to the device's cells.
+    pub(super) fn project(
+        &self,
+        hidden: &Tensor,
+        angles: Option<&Angles>,
+        (plan, segments): (&Plan, &[Segment]),
+        pool: &Pool,
+    ) -> Result<Projected, ModelError> {
         let normed = self.input_norm.apply(hidden)?.f_to_kind(self.kind)?;
         match &self.source {
             Source::Heads(heads) => {
-                let product = heads.qkv.apply(&normed)?.f_reshape([plan.tokens(), -1, heads.head_dim])?;
-                pool.split(self.index, &product, heads.norms.as_ref(), angles, plan)
+                let (product, gates) = heads.project(&normed)?;
+                Ok(Projected { queries: pool.split(self.index, &product, heads.norms.as_ref(), angles, plan)?, gates })
             }
             Source::Latent(latent) => {
                 let [queries, cached] = latent.project(&normed, angles)?;
                 pool.store(self.index, &cached, plan)?;
-                Ok(queries)
+                Ok(Projected { queries, gates: None })
             }
+            Source::Delta(net) => Ok(Projected { queries: net.mix(&normed, segments, pool, self.index)?, gates: None }),
         }
     }
 
-    /// `hidden += output(attended)`, then `hidden += feed(norm(hidden))`. `attended`: `[tokens, heads, value_dim]`, or sums of latents.
-    pub(super) fn finish(&self, attended: &Tensor, hidden: &mut Tensor) -> Result<(), ModelError> {
-        let values = match &self.source {
-            Source::Heads(_) => attended.f_reshape([attended.size()[0], -1])?,
-            Source::Latent(latent) => latent.values(attended)?,
+    /// `hidden += output(attended)`, then `hidden += feed(norm(hidden))`. `attended`: `[tokens, heads, value_dim]`, or sums of latents;
+    /// `None` in a recurrent layer.
+    pub(super) fn finish(&self, projected: &Projected, attended: Option<&Tensor>, hidden: &mut Tensor) -> Result<(), ModelError> {
+        let values = match (attended, &self.source, &projected.gates) {
+            (None, ..) => projected.queries.shallow_clone(),
+            (Some(attended), Source::Latent(latent), _) => latent.values(attended)?,
+            (Some(attended), _, Some(gates)) => attended.f_mul(&gates.f_sigmoid()?)?.f_flatten(1, 2)?,
+            (Some(attended), _, None) => attended.f_flatten(1, 2)?,
         };
-        let _ = hidden.f_add_(&self.output.apply(&values)?)?;
+        let normed_if = |norm: &Option<Norm>, out: Tensor| if let Some(norm) = norm { norm.apply(&out) } else { Ok(out) };
+        let _ = hidden.f_add_(&normed_if(&self.output_norms[0], self.output.apply(&values)?)?)?;
         let normed = self.post_norm.apply(hidden)?;
-        let _ = hidden.f_add_(&self.feed.apply(&normed, self.kind)?)?;
+        let _ = hidden.f_add_(&normed_if(&self.output_norms[1], self.feed.apply(&normed, self.kind)?)?)?;
         Ok(())
     }
 
@@ -124,6 +176,7 @@ impl Layer {
     pub(super) fn bytes(&self) -> usize {
         let source = match &self.source {
             Source::Heads(heads) => heads.qkv.bytes(),
+            Source::Delta(net) => net.input.bytes(),
             Source::Latent(latent) => {
                 let query = latent.query.as_ref().map_or(0, |(_, up)| up.bytes());
                 latent.down.bytes() + query + bytes(&latent.to_latent) + bytes(&latent.from_latent)
@@ -134,13 +187,18 @@ impl Layer {
 }
 
 impl Angles {
-    /// Turns heads `[tokens, heads, turned]` in f32: number `i` with number `i + turned / 2`.
+    /// Elements of a head that are rotated.
+    pub(super) fn dim(&self) -> i64 {
+        2 * self.cos.size()[2]
+    }
+
+    /// Turns the first `turned` numbers of heads `[tokens, heads, head_dim]` in f32: number `i` with number `i + turned / 2`.
     pub(super) fn turn(&self, heads: &Tensor) -> Result<Tensor, ModelError> {
         let half = self.cos.size()[2];
         let (low, high) = (heads.f_narrow(2, 0, half)?, heads.f_narrow(2, half, half)?);
         let turned_low = low.f_mul(&self.cos)?.f_sub(&high.f_mul(&self.sin)?)?;
         let turned_high = high.f_mul(&self.cos)?.f_add(&low.f_mul(&self.sin)?)?;
-        Ok(Tensor::f_cat(&[turned_low, turned_high], 2)?)
+        Ok(Tensor::f_cat(&[turned_low, turned_high, heads.f_slice(2, 2 * half, None, 1)?], 2)?)
     }
 }
 
@@ -154,7 +212,16 @@ impl Heads {
             true => Some(HeadNorms { weights: Tensor::f_stack(&[norm("q_norm")?, norm("k_norm")?], 0)?, eps: config.norm.eps }),
             false => None,
         };
-        Ok(Self { qkv: loader.linear(&names, config.attention.qkv_bias)?, norms, head_dim: grouped.head_dim as i64 })
+        let gated = loader.extras.attention_gate.then_some(config.attention.heads as i64);
+        Ok(Self { qkv: loader.linear(&names, config.attention.qkv_bias)?, norms, head_dim: grouped.head_dim as i64, gated })
+    }
+
+    /// `[tokens, heads + 2 * kv_heads, head_dim]`, and the output gates.
+    fn project(&self, normed: &Tensor) -> Result<(Tensor, Option<Tensor>), ModelError> {
+        let all = self.qkv.apply(normed)?.f_reshape([normed.size()[0], -1, self.head_dim])?;
+        let Some(heads) = self.gated else { return Ok((all, None)) };
+        let (queries, gates) = (all.f_slice(1, 0, 2 * heads, 2)?, all.f_slice(1, 1, 2 * heads, 2)?);
+        Ok((Tensor::f_cat(&[queries, all.f_slice(1, 2 * heads, None, 1)?], 1)?, Some(gates)))
     }
 }
 
@@ -215,12 +282,12 @@ impl Latent {
 
 impl Feed {
     fn load(loader: &Loader<'_>, prefix: &str, layer: usize) -> Result<Self, ModelError> {
-        if let Some(experts) = loader.config.experts_of(layer) {
+        if let Some(experts) = loader.extras.experts_of(loader.config, layer) {
             return Ok(Self::Experts(Box::new(Experts::load(loader, prefix, experts)?)));
         }
         let biased = |part: &str| loader.linear(&[format!("{prefix}mlp.{part}")], true);
         match loader.config.mlp.kind {
-            MlpKind::SwiGlu => Ok(Self::SwiGlu(SwiGlu::load(loader, &format!("{prefix}mlp."))?)),
+            MlpKind::SwiGlu => Ok(Self::Gated(GatedMlp::load(loader, &format!("{prefix}mlp."))?)),
             MlpKind::Gelu => Ok(Self::Gelu { up: biased("up_proj")?, down: biased("down_proj")? }),
         }
     }
@@ -228,7 +295,7 @@ impl Feed {
     /// `normed`: in f32.
     fn apply(&self, normed: &Tensor, kind: Kind) -> Result<Tensor, ModelError> {
         match self {
-            Self::SwiGlu(mlp) => mlp.apply(&normed.f_to_kind(kind)?),
+            Self::Gated(mlp) => mlp.apply(&normed.f_to_kind(kind)?),
             Self::Gelu { up, down } => down.apply(&up.apply(&normed.f_to_kind(kind)?)?.f_gelu("tanh")?),
             Self::Experts(experts) => experts.apply(normed, kind),
         }
@@ -236,25 +303,42 @@ impl Feed {
 
     fn bytes(&self) -> usize {
         match self {
-            Self::SwiGlu(mlp) => mlp.bytes(),
+            Self::Gated(mlp) => mlp.bytes(),
             Self::Gelu { up, down } => up.bytes() + down.bytes(),
             Self::Experts(experts) => experts.bytes(),
         }
     }
 }
 
-impl SwiGlu {
-    /// From `gate_proj`, `up_proj` and `down_proj` behind `prefix`.
+impl GatedMlp {
+    /// From the projections behind `prefix`.
     pub(super) fn load(loader: &Loader<'_>, prefix: &str) -> Result<Self, ModelError> {
-        let gate_up = loader.linear(&["gate_proj", "up_proj"].map(|part| format!("{prefix}{part}")), false)?;
-        Ok(Self { gate_up, down: loader.linear(&[format!("{prefix}down_proj")], false)? })
+        let extras = loader.extras;
+        Ok(Self {
+            gate_up: loader.linear(&gate_up_names(extras, prefix), extras.mlp_bias)?,
+            down: loader.linear(&[format!("{prefix}down_proj")], extras.mlp_bias)?,
+            activation: extras.activation,
+            stored: extras.gate_up,
+        })
     }
 
     /// `x` and what it gives are in the engine's type.
     pub(super) fn apply(&self, x: &Tensor) -> Result<Tensor, ModelError> {
         let both = self.gate_up.apply(x)?;
         let width = both.size()[1] / 2;
-        let gated = both.f_narrow(1, 0, width)?.f_silu()?.f_mul(&both.f_narrow(1, width, width)?)?;
+        let (gate, up) = match self.stored {
+            GateUp::Interleaved => (both.f_slice(1, 0, None, 2)?, both.f_slice(1, 1, None, 2)?),
+            _ => (both.f_narrow(1, 0, width)?, both.f_narrow(1, width, width)?),
+        };
+        let gated = match self.activation {
+            Activation::Silu => gate.f_silu()?.f_mul(&up)?,
+            Activation::Gelu => gate.f_gelu("tanh")?.f_mul(&up)?,
+            Activation::Clamped { alpha, limit } => {
+                let gate = gate.f_clamp_max(limit)?;
+                gate.f_mul(&gate.f_mul_scalar(alpha)?.f_sigmoid()?)?.f_mul(&up.f_clamp(-limit, limit)?.f_add_scalar(1.0)?)?
+            }
+            other => unreachable!("no formula for {other:?}"),
+        };
         self.down.apply(&gated)
     }
 

@@ -7,6 +7,7 @@
 
 mod attention;
 mod decoder;
+mod delta;
 mod experts;
 mod layer;
 mod plan;

@@ -24,11 +24,31 @@ pub(super) struct Plan {
     /// Where the KV of each goes: slot times tokens of a block, plus the place in it.
     pub(super) places: Tensor,
     /// What the step writes of each cell.
-    pub(super) written: Vec<Written>,
-    /// The same, three numbers each.
-    pub(super) spans: Tensor,
+    pub(super) spans: Spans,
     /// For each window that layers have.
     batches: Vec<(Option<usize>, Batch)>,
+}
+
+/// What a step writes of a layer's cells.
+pub(super) struct Spans {
+    pub(super) written: Vec<Written>,
+    /// The same on the device, three numbers each.
+    pub(super) numbers: Tensor,
+}
+
+impl Spans {
+    fn new(written: Vec<Written>, device: Device) -> Result<Self, ModelError> {
+        let numbers: Vec<i32> = written.iter().flat_map(|span| [span.slot, span.first, span.count]).map(|n| n as i32).collect();
+        Ok(Self { written, numbers: small(&numbers, device)? })
+    }
+
+    /// The same cells, whole: a recurrent layer rewrites all of its state.
+    pub(super) fn whole(&self, block_tokens: usize) -> Result<Self, ModelError> {
+        let mut written: Vec<_> =
+            self.written.iter().map(|span| Written { slot: span.slot, first: 0, count: block_tokens }).collect();
+        written.dedup();
+        Self::new(written, self.numbers.device())
+    }
 }
 
 /// Tokens of one cell that a step writes.
@@ -90,7 +110,6 @@ impl Plan {
         let place = |(row, _, at): (&Row, u32, usize)| (row.table[at / block].0 as usize * block + at % block) as i32;
         let long = |numbers: Vec<i64>| whole(&numbers, ground.device);
         let written: Vec<Written> = step.rows.iter().flat_map(|row| written(row, block)).collect();
-        let spans = written.iter().flat_map(|span| [span.slot, span.first, span.count]).map(|n| n as i32).collect::<Vec<_>>();
         let mut windows = ground.windows.to_vec();
         windows.sort_unstable();
         windows.dedup();
@@ -99,8 +118,7 @@ impl Plan {
             ids: long(each().map(|(_, id, _)| id.into()).collect())?,
             positions: long(each().map(|(_, _, at)| at as i64).collect())?,
             places: small(&each().map(place).collect::<Vec<_>>(), ground.device)?,
-            spans: small(&spans, ground.device)?,
-            written,
+            spans: Spans::new(written, ground.device)?,
             batches: windows.into_iter().map(batch).collect::<Result<_, ModelError>>()?,
         })
     }

@@ -17,7 +17,7 @@ use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
 use crate::tensor::layer::{Angles, HeadNorms};
-use crate::tensor::plan::{Plan, SingleTokens};
+use crate::tensor::plan::{Plan, SingleTokens, Spans};
 use crate::tensor::reference;
 use crate::tensor::spills::{Landing, Spills};
 
@@ -108,13 +108,10 @@ impl Pool {
         angles: Option<&Angles>,
         plan: &Plan,
     ) -> Result<Tensor, ModelError> {
+        // The CUDA kernel rotates whole heads only.
+        let whole = angles.is_none_or(|angles| angles.dim() == self.shape.head_dim as i64);
         match &self.kernels {
-            Kernels::Reference => {
-                let [queries, cached] = reference::split(product, norms, angles, &self.shape)?;
-                self.store(layer, &cached, plan)?;
-                Ok(queries)
-            }
-            Kernels::Gpu(gpu) => {
+            Kernels::Gpu(gpu) if whole => {
                 let sides = [plan.tokens(), self.shape.heads as i64, self.shape.head_dim as i64];
                 let queries = Tensor::f_empty(sides, (product.kind(), product.device()))?;
                 let launched = Split {
@@ -127,6 +124,11 @@ impl Pool {
                 };
                 gpu.split(layer, &launched)?;
                 Ok(queries)
+            }
+            _ => {
+                let [queries, cached] = reference::split(product, norms, angles, &self.shape)?;
+                self.store(layer, &cached, plan)?;
+                Ok(queries.f_contiguous()?)
             }
         }
     }
@@ -146,36 +148,36 @@ impl Pool {
     pub(super) fn spill(
         &self,
         layer: usize,
-        plan: &Plan,
+        spans: &Spans,
         spills: &mut Spills,
         on_layer: &mut dyn FnMut(u16),
     ) -> Result<(), ModelError> {
-        let slots: BTreeSet<usize> = plan.written.iter().map(|span| span.slot).collect();
+        let slots: BTreeSet<usize> = spans.written.iter().map(|span| span.slot).collect();
         let cells: Option<Seized> = slots.iter().map(|&slot| Some((slot, self.slab.try_seize(slot, layer)?))).collect();
         if let Some(cells) = cells {
-            spills.push(self.copy_out(layer, plan, 0..plan.written.len(), cells)?);
+            spills.push(self.copy_out(layer, spans, 0..spans.written.len(), cells)?);
             return Ok(());
         }
         // Somebody reads one of these cells. Who waits for it holds no other.
         spills.wait(on_layer)?;
-        for (index, span) in plan.written.iter().enumerate() {
+        for (index, span) in spans.written.iter().enumerate() {
             let cell = Seized::from([(span.slot, self.slab.seize(span.slot, layer))]);
-            self.copy_out(layer, plan, index..index + 1, cell)?.wait()?;
+            self.copy_out(layer, spans, index..index + 1, cell)?.wait()?;
         }
         spills.push(Landing::nothing());
         Ok(())
     }
 
     /// Copies some of the spans that a step wrote of a layer to the cells that they are in.
-    fn copy_out(&self, layer: usize, plan: &Plan, spans: Range<usize>, mut cells: Seized) -> Result<Landing, ModelError> {
+    fn copy_out(&self, layer: usize, all: &Spans, spans: Range<usize>, mut cells: Seized) -> Result<Landing, ModelError> {
         match &self.kernels {
             Kernels::Gpu(gpu) => {
-                let at = plan.spans.f_slice(0, (spans.start * SPAN_NUMBERS) as i64, None, 1)?;
+                let at = all.numbers.f_slice(0, (spans.start * SPAN_NUMBERS) as i64, None, 1)?;
                 Ok(Landing::Device(gpu.spill(layer, on_device(&at), spans.len(), cells.into_values().collect())?))
             }
             Kernels::Reference => {
                 let pool = self.layer(layer)?;
-                for span in &plan.written[spans] {
+                for span in &all.written[spans] {
                     let cell = cells.get_mut(&span.slot).expect("the cell of each span is seized");
                     reference::spill(&pool.f_select(0, span.slot as i64)?, span.first, span.count, cell)?;
                 }
@@ -228,6 +230,13 @@ impl Pool {
                 Ok(out)
             }
         }
+    }
+
+    /// A view of the first `bytes` of a cell as f32: a recurrent layer's state.
+    pub(super) fn state(&self, slot: usize, layer: usize, bytes: usize) -> Result<Tensor, ModelError> {
+        let cell = self.layer(layer)?.f_select(0, slot as i64)?.f_view([-1])?;
+        let elements = bytes / cell.kind().elt_size_in_bytes();
+        Ok(cell.f_narrow(0, 0, elements as i64)?.f_view_dtype(Kind::Float)?)
     }
 
     /// `[slots, parts, kv_heads, block_tokens, head_dim]`.

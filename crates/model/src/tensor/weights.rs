@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use millrace_checkpoint::{Checkpoint, ModelConfig, NormKind};
+use millrace_checkpoint::{Checkpoint, Extras, ModelConfig, NormKind};
 use tch::{Device, Kind, Tensor};
 
 use crate::{Dtype, ModelError, tensors};
@@ -27,6 +27,7 @@ impl Source<'_> {
 /// Where weights come from and what they become.
 pub(crate) struct Loader<'a> {
     pub(crate) config: &'a ModelConfig,
+    pub(crate) extras: &'a Extras,
     pub(crate) source: Source<'a>,
     pub(crate) dtype: Dtype,
     pub(crate) device: Device,

@@ -126,6 +126,28 @@ fn other_kinds_of_layers() {
     }
 }
 
+/// Attention sinks, sandwich norms, recurrent layers, both versions of LongRoPE.
+#[test]
+fn layers_with_extras() {
+    let data = repository().join("tests/data");
+    for name in ["tiny-gpt-oss", "tiny-gemma3", "tiny-qwen3-5-moe-multimodal", "tiny-phi3-longrope"] {
+        check(&data.join(name), F32, &[77], &[]);
+        check_chunks(&data.join(name), BF16);
+    }
+}
+
+/// A prompt in chunks of 7 beside another, against the same prompt alone and whole.
+fn check_chunks(model: &Path, types: Types) {
+    let mut engine = engine(model, types, 2);
+    let [tokens, other] = [0, 1].map(|index| prompt(index, 77, engine.vocab()));
+    let (want, mut got) = (engine.logits(&Step { rows: vec![row(0, &tokens, 0)] }, &mut |_| ()).unwrap(), Vec::new());
+    for start in (0..77).step_by(7) {
+        let rows = vec![row(1, &tokens[start..start + 7], start), row(2, &other[start..start + 7], start)];
+        got = engine.logits(&Step { rows }, &mut |_| ()).unwrap();
+    }
+    assert!(bits(&got[..want.len()]) == bits(&want), "{} {types:?}", model.display());
+}
+
 #[test]
 fn a_quantised_model() {
     check(&smollm2(), BF16, &[70], &[31]);

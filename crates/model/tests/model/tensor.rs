@@ -22,6 +22,11 @@ fn cached_prefixes_give_the_same() {
 }
 
 #[test]
+fn rows_of_one_sequence_may_share_a_step() {
+    each(models(), |model| support::token_rows(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
+}
+
+#[test]
 fn bf16_stays_near() {
     each(models(), |model| support::bf16_near(model, &mut in_tensors(model, Device::Cpu, Dtype::Bf16)));
 }

@@ -9,7 +9,7 @@ use millrace_model::bench::row;
 use millrace_model::compute::Weights;
 use millrace_model::{Compute, Dtype, KvDtype, ModelEngine, ModelError, Settings, Switch};
 
-use crate::support::{self, SLOTS, check, each, goldens, load, models, relative_error, run, sequences, settings, small};
+use crate::support::{self, SLOTS, Sequence, check, each, goldens, load, models, relative_error, run, sequences, settings, small};
 
 /// How far, relative to their size, logits with int8 KV may be from the reference in f32.
 const INT8_TOLERANCE: f32 = 0.025;
@@ -34,6 +34,19 @@ fn cached_prefixes_give_the_same() {
 }
 
 #[test]
+fn rows_of_one_sequence_may_share_a_step() {
+    each(models(), |model| support::token_rows(model, &mut load(model, fixed(Dtype::F32))));
+}
+
+#[test]
+fn a_recurrent_state_is_not_rewound() {
+    let mut engine = load(&support::repository().join("tests/data/tiny-qwen3-5"), fixed(Dtype::F32));
+    engine.step(&Step { rows: vec![row(&[5; 9], 0, [0])] }, &mut |_| ()).unwrap();
+    let error = engine.step(&Step { rows: vec![row(&[5], 8, [0])] }, &mut |_| ()).unwrap_err().to_string();
+    assert!(error.contains("starts at position 8, but its recurrent state is that of position 9"), "{error}");
+}
+
+#[test]
 fn bf16_stays_near() {
     each(models(), |model| support::bf16_near(model, &mut load(model, fixed(Dtype::Bf16))));
 }
@@ -49,10 +62,14 @@ fn int8_kv_stays_near_f32() {
             let mut together = sequences(&goldens(model), &engine);
             together.iter_mut().for_each(|sequence| sequence.forced = true);
             run(&mut engine, &mut together, chunk);
+            let error = |sequence: &Sequence| relative_error(&sequence.logits_first, &sequence.golden.logits_first);
+            let mut errors: Vec<f32> = together.iter().map(error).collect();
+            errors.sort_by(f32::total_cmp);
+            // For some prompts a rounded score chooses another expert.
+            let (usual, worst) = (errors[errors.len() / 2], errors[errors.len() - 1]);
+            let room = if support::has_experts(model) { 0.15 } else { INT8_TOLERANCE };
+            assert!(usual < INT8_TOLERANCE && worst < room, "{} in chunks of {chunk}: {errors:?}", model.display());
             for sequence in &together {
-                let error = relative_error(&sequence.logits_first, &sequence.golden.logits_first);
-                println!("{} chunks of {chunk}: relative error {error}", model.display());
-                assert!(error < INT8_TOLERANCE, "{}: {error}", model.display());
                 let pairs = sequence.output.iter().zip(&sequence.golden.output);
                 equal.fetch_add(pairs.filter(|(a, b)| a == b).count(), Relaxed);
                 total.fetch_add(sequence.output.len(), Relaxed);
@@ -75,8 +92,7 @@ fn int8_kv_stays_near_bf16() {
                 run(engine, &mut one, 64);
                 one.remove(0).logits_first
             });
-            let (error, room) =
-                (relative_error(&eight, &plain), if model.to_string_lossy().contains("deepseek") { 0.15 } else { 0.1 });
+            let (error, room) = (relative_error(&eight, &plain), if support::has_experts(model) { 0.15 } else { 0.1 });
             assert!(error < room, "{}: relative error {error}", model.display());
         }
     });

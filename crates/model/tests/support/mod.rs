@@ -249,7 +249,11 @@ pub fn relative_error(got: &[f32], want: &[f32]) -> f32 {
 
 /// Largest square of [`relative_error`] in bf16. A rounded score may choose another expert, which is another answer and no error: mixtures have twice the room.
 pub fn bf16_room(model: &Path) -> f32 {
-    if model.to_string_lossy().contains("deepseek") { 0.02 } else { 0.01 }
+    if has_experts(model) { 0.02 } else { 0.01 }
+}
+
+pub fn has_experts(model: &Path) -> bool {
+    Checkpoint::open(model).unwrap().config.experts.is_some()
 }
 
 /// All golden models: `tests/data/tiny-*`.
@@ -258,7 +262,7 @@ pub fn models() -> Vec<PathBuf> {
     let tiny = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("tiny-"));
     let mut models: Vec<PathBuf> = tiny.map(|entry| entry.path()).collect();
     models.sort();
-    assert!(models.len() >= 14, "golden models are missing from tests/data: found only {models:?}");
+    assert!(models.len() >= 27, "golden models are missing from tests/data: found only {models:?}");
     models
 }
 
@@ -302,7 +306,7 @@ pub fn golden_rows(model: &Path, engine: &mut ModelEngine) {
 pub fn cached_prefixes(model: &Path, engine: &mut ModelEngine, step: usize) {
     let goldens = goldens(model);
     for golden in &goldens {
-        for cached in (1..=(golden.prompt.len() - 1) / 16).rev().step_by(step) {
+        for cached in (1..=(golden.prompt.len() - 1) / usize::from(engine.layout().block_tokens)).rev().step_by(step) {
             let mut slots = Slots::new(SLOTS);
             let mut first = [Sequence::new(golden, engine, &mut slots, &[])];
             run(engine, &mut first, 64);
@@ -311,6 +315,27 @@ pub fn cached_prefixes(model: &Path, engine: &mut ModelEngine, step: usize) {
                 .map(|(golden, prefix)| Sequence::new(golden, engine, &mut slots, prefix));
             run(engine, &mut second, CHUNKS[cached % CHUNKS.len()]);
             second.iter().for_each(|sequence| check(sequence, &format!("{} on {cached} cached blocks", model.display())));
+        }
+    }
+}
+
+/// Prompts as consecutive one-token rows of a single step, each sampling, as prompt logprobs compute them. The reference's answer is
+/// appended, so that its log-probabilities are known. Another sequence's chunk stands in the middle.
+pub fn token_rows(model: &Path, engine: &mut ModelEngine) {
+    let goldens = goldens(model);
+    let (golden, vocab) = (goldens.iter().find(|golden| golden.prompt.len() == 33).unwrap(), engine.vocab());
+    let [own, other] = &sequences([golden, &goldens[1]], engine)[..] else { panic!("two sequences") };
+    let tokens = [&golden.prompt[..], &golden.output[..golden.output.len() - 1]].concat();
+    let row = |at: usize| Row { tokens: vec![tokens[at]], start: at as u32, sample: Some(greedy()), ..own.row(0, 1) };
+    let mut rows: Vec<Row> = [own.row(0, 5)].into_iter().chain((5..tokens.len()).map(row)).collect();
+    rows.insert(10, Row { sample: None, ..other.row(1, 64) });
+    let logits = engine.logits(&Step { rows }, &mut |_| ()).unwrap();
+    assert_eq!(logits.len(), (tokens.len() - 5) * vocab);
+    for (position, (logits, top)) in logits.chunks(vocab).skip(golden.prompt.len() - 6).zip(&golden.top).enumerate() {
+        let total = logits.iter().map(|logit| f64::from(*logit).exp()).sum::<f64>().ln() as f32;
+        for (token, want) in top {
+            let got = logits[*token as usize] - total;
+            assert!((got - want).abs() <= LOGITS_TOLERANCE, "{} at {position}: token {token} {got} {want}", model.display());
         }
     }
 }

@@ -129,7 +129,7 @@ impl NodeArgs {
     #[must_use]
     pub fn config(&self, model: ModelIdentity, positions: usize) -> NodeConfig {
         let batch = BatchConfig {
-            block_tokens: self.block_tokens,
+            block_tokens: model.layout.block_tokens,
             slots: self.kv_blocks,
             step_tokens_max: self.step_tokens,
             prompt_step_us: u64::from(self.prompt_step_ms) * 1_000,

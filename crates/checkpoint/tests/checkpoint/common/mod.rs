@@ -245,13 +245,13 @@ pub fn grouped(config: &ModelConfig) -> &Grouped {
 
 /// Touches everything a process would touch.
 pub fn use_all(model: &Checkpoint) {
-    for (name, _) in model.config.tensors() {
+    for (name, _) in model.tensors() {
         let numbers = TensorView::to_f32(&model.tensor(&name).expect("checked at open"));
         assert!(!numbers.is_empty());
     }
     model.fingerprint();
     if let Positions::Rotary(rope) = &model.config.positions {
-        rope.inverse_frequencies(model.config.attention.turned_dim());
+        rope.inverse_frequencies(model.extras().rotated(&model.config));
     }
     assert!(model.kv_layout(KvDtype::Bf16, 16).cell_bytes() > 0);
     if let Some(text) = &model.text {

@@ -1,0 +1,178 @@
+//! The parts of a model's description that [`ModelConfig`] has no field for. The default is a model that has none of them.
+//!
+//! As in `parts`, these are data: an engine follows them and never asks for a family's name.
+
+use std::path::Path;
+
+use crate::parts::count;
+use crate::{CheckpointError, Experts, HEAD_DIM_MAX, HEADS_MAX, ModelConfig, Rope};
+
+/// Most taps of a recurrent layer's convolution (published models have 4).
+const CONV_TAPS_MAX: usize = 64;
+
+/// What a model has beyond its [`ModelConfig`].
+#[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Extras {
+    /// Embeddings are multiplied by this.
+    pub embedding_scale: Option<f64>,
+    /// Logits become `cap * tanh(logit / cap)`.
+    pub logit_softcap: Option<f64>,
+    /// The outputs of attention and of the MLP are normalised too, before they join the residual stream.
+    pub sandwich_norms: bool,
+    /// RoPE rotates only so many leading elements of a head.
+    pub rotary_dim: Option<usize>,
+    /// Replaces [`Rope::turn_scale`] as the factor of cosines and sines.
+    pub rope_scale: Option<f64>,
+    /// The RoPE of sliding-window layers, where it differs from that of the others.
+    pub window_rope: Option<Rope>,
+    /// The RoPE of long sequences.
+    pub long_rope: Option<LongRope>,
+    /// Each head has a learned score that joins its softmax and has no value.
+    pub attention_sinks: bool,
+    /// In `q_proj` each head's query is followed by a gate, whose sigmoid multiplies the head's output.
+    pub attention_gate: bool,
+    /// The formula of gated MLPs, experts included.
+    pub activation: Activation,
+    /// How their gate and up projections are stored.
+    pub gate_up: GateUp,
+    /// Their projections have biases, and so has the router's.
+    pub mlp_bias: bool,
+    /// The shared expert's output is multiplied by the sigmoid of a projection of its input.
+    pub shared_expert_gate: bool,
+    /// Layers with a dense MLP, beside those before [`Experts::first_layer`]; ascending.
+    pub dense_layers: Vec<usize>,
+    /// Recurrent layers that stand in for attention.
+    pub delta_net: Option<DeltaNet>,
+}
+
+/// LongRoPE (arXiv 2402.13753): once a sequence is longer than `short_tokens`, *all* its positions use `rope`.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct LongRope {
+    /// Tokens of the longest sequence that uses the model's ordinary RoPE.
+    pub short_tokens: usize,
+    /// For longer sequences.
+    pub rope: Rope,
+}
+
+/// How a gated MLP combines its gate and up projections.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[non_exhaustive]
+pub enum Activation {
+    /// `silu(gate) * up`.
+    #[default]
+    Silu,
+    /// `gelu(gate) * up`, GELU by its tanh formula.
+    Gelu,
+    /// `gate * sigmoid(alpha * gate) * (up + 1)`, with `gate` at most `limit` and `up` within `-limit..=limit`.
+    Clamped {
+        /// Slope of the sigmoid.
+        alpha: f64,
+        /// Bound of both inputs.
+        limit: f64,
+    },
+}
+
+/// How the gate and up projections of a gated MLP are stored. Fused ones stay fused, because quantised checkpoints scale them as one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum GateUp {
+    /// `gate_proj` and `up_proj`.
+    #[default]
+    Separate,
+    /// `gate_up_proj`: the gate's rows, then the others.
+    Concatenated,
+    /// `gate_up_proj`: even rows are the gate's.
+    Interleaved,
+}
+
+/// Gated DeltaNet layers (arXiv 2412.06464): a short causal convolution, then a matrix of state for each value head.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeltaNet {
+    /// Which layers; ascending.
+    pub layers: Vec<usize>,
+    /// Query and key heads; divides `value_heads`.
+    pub key_heads: usize,
+    /// Value heads.
+    pub value_heads: usize,
+    /// Elements of a query or key head.
+    pub key_dim: usize,
+    /// Elements of a value head.
+    pub value_dim: usize,
+    /// Taps of the convolution.
+    pub conv_taps: usize,
+}
+
+impl Extras {
+    /// The experts of a layer; `None` where it has a dense MLP.
+    pub fn experts_of<'a>(&self, config: &'a ModelConfig, layer: usize) -> Option<&'a Experts> {
+        config.experts_of(layer).filter(|_| !self.dense_layers.contains(&layer))
+    }
+
+    /// The shape of a recurrent layer; `None` where the layer attends.
+    pub fn delta_net_of(&self, layer: usize) -> Option<&DeltaNet> {
+        self.delta_net.as_ref().filter(|net| net.layers.contains(&layer))
+    }
+
+    /// Elements of a head that RoPE rotates.
+    pub fn rotated(&self, config: &ModelConfig) -> usize {
+        self.rotary_dim.unwrap_or(config.attention.turned_dim())
+    }
+
+    /// The name within a layer of the norm before its MLP.
+    pub fn mlp_norm_name(&self) -> &'static str {
+        if self.sandwich_norms { "pre_feedforward_layernorm" } else { "post_attention_layernorm" }
+    }
+
+    /// Refuses zero, absurd and contradicting numbers by the name of their field. `config` is valid.
+    pub(crate) fn validate(&self, file: &Path, config: &ModelConfig) -> Result<(), CheckpointError> {
+        let positive = |field: &str, value: Option<f64>| match value.filter(|&x| !(x > 0.0 && (x as f32).is_normal())) {
+            Some(x) => Err(CheckpointError::malformed(file, field, format!("{x} is not a number above 0"))),
+            None => Ok(()),
+        };
+        positive("final_logit_softcapping", self.logit_softcap)?;
+        positive("rope_scaling.attention_factor", self.rope_scale)?;
+        if let Activation::Clamped { alpha, limit } = self.activation {
+            positive("swiglu_alpha", Some(alpha))?;
+            positive("swiglu_limit", Some(limit))?;
+        }
+        for rope in self.window_rope.iter().chain(self.long_rope.as_ref().map(|long| &long.rope)) {
+            rope.validate(file, self.rotated(config))?;
+        }
+        self.delta_net.as_ref().map_or(Ok(()), |net| net.validate(file))?;
+        crate::identity::check_state_fits(file, config, self)
+    }
+}
+
+impl DeltaNet {
+    /// Channels of the convolution: queries, keys and values of all heads, in this order.
+    pub fn channels(&self) -> usize {
+        2 * self.key_heads * self.key_dim + self.value_heads * self.value_dim
+    }
+
+    /// Lengths of the three parts of a layer's state, which is f32 whatever the KV dtype: the matrices
+    /// `[value_heads, key_dim, value_dim]`, the convolution's last inputs `[conv_taps - 1, channels]`, and the count of tokens seen.
+    pub fn state_lens(&self) -> [usize; 3] {
+        [self.value_heads * self.key_dim * self.value_dim, (self.conv_taps - 1) * self.channels(), 1]
+    }
+
+    /// Bytes of one layer's state.
+    pub fn state_bytes(&self) -> usize {
+        self.state_lens().iter().sum::<usize>() * size_of::<f32>()
+    }
+
+    fn validate(&self, file: &Path) -> Result<(), CheckpointError> {
+        count(file, "linear_num_key_heads", self.key_heads, HEADS_MAX)?;
+        count(file, "linear_num_value_heads", self.value_heads, HEADS_MAX)?;
+        count(file, "linear_key_head_dim", self.key_dim, HEAD_DIM_MAX)?;
+        count(file, "linear_value_head_dim", self.value_dim, HEAD_DIM_MAX)?;
+        count(file, "linear_conv_kernel_dim", self.conv_taps, CONV_TAPS_MAX)?;
+        if !self.value_heads.is_multiple_of(self.key_heads) {
+            let reason = format!("{} does not divide linear_num_value_heads {}", self.key_heads, self.value_heads);
+            return Err(CheckpointError::malformed(file, "linear_num_key_heads", reason));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,211 @@
+//! A Gated DeltaNet layer on the CPU. Source: transformers' `modeling_qwen3_5.py`.
+//!
+//! The layer's page of a block holds the state after the block's last computed token. A full block is thus a checkpoint for prefix hits,
+//! and the state is transferred, verified and evicted as KV is (`docs/design/kv-cache.md`).
+
+use std::ops::Range;
+
+use millrace_checkpoint::DeltaNet as Shape;
+use millrace_core::engine::Step;
+use millrace_kernels::{Into, Isa, KvSlab, Norm, Team, delta, elementwise};
+
+use crate::ModelError;
+use crate::attend::by_block;
+use crate::compute::{Between, Multiplier, sized};
+use crate::decoder::ALONE_MAX;
+use crate::linear::{Linear, Loader, NormWeights};
+
+/// Added to the sum of squares of a query or key before it is normalised.
+pub(crate) const L2_EPS: f32 = 1e-6;
+
+/// The tokens of one row that fall into one block.
+pub(crate) struct Segment {
+    /// Index of the row in its step.
+    pub(crate) row: usize,
+    /// Indices of the tokens in the step.
+    pub(crate) tokens: Range<usize>,
+    /// Their positions.
+    pub(crate) positions: Range<usize>,
+    /// The physical block that takes the state after them.
+    pub(crate) slot: usize,
+    /// The one that has the state before them; `None` at the start of a sequence.
+    pub(crate) from: Option<usize>,
+}
+
+/// The segments of a step in its order, in which they must be computed: rows of one sequence may follow one another.
+pub(crate) fn segments(step: &Step, block_tokens: usize) -> Vec<Segment> {
+    let (mut all, mut next) = (Vec::new(), 0);
+    for (index, row) in step.rows.iter().enumerate() {
+        let slot_of = |position: usize| row.table[position / block_tokens].0 as usize;
+        for positions in by_block(row, block_tokens) {
+            let (slot, from) = (slot_of(positions.start), positions.start.checked_sub(1).map(slot_of));
+            let tokens = next..next + positions.len();
+            next = tokens.end;
+            all.push(Segment { row: index, tokens, positions, slot, from });
+        }
+    }
+    all
+}
+
+/// The names of the four input projections, which are multiplied as one.
+pub(crate) fn input_names(prefix: &str) -> [String; 4] {
+    ["qkv", "z", "b", "a"].map(|part| format!("{prefix}linear_attn.in_proj_{part}"))
+}
+
+/// The weights, but for the output projection.
+pub(crate) struct DeltaNet {
+    /// The convolution's channels, the output's gate, then `beta` and the decay of each value head: `[.., hidden]`.
+    pub(crate) input: Linear,
+    rule: Rule,
+}
+
+/// What follows the input projection.
+struct Rule {
+    shape: Shape,
+    /// `[taps, channels]`, the oldest input's first.
+    conv: Vec<f32>,
+    /// `exp(A_log)`, `[value_heads]`.
+    rates: Vec<f32>,
+    dt_bias: Vec<f32>,
+    norm: NormWeights,
+}
+
+/// Where a layer's states are.
+#[derive(Clone, Copy)]
+pub(crate) struct States<'a> {
+    pub(crate) segments: &'a [Segment],
+    pub(crate) slab: &'a KvSlab,
+    pub(crate) layer: usize,
+}
+
+impl DeltaNet {
+    pub(crate) fn load(loader: &Loader<'_>, prefix: &str, shape: &Shape) -> Result<Self, ModelError> {
+        let name = |part: &str| format!("{prefix}linear_attn.{part}");
+        let (by_channel, taps) = (loader.numbers(&name("conv1d.weight"))?, shape.conv_taps);
+        let rule = Rule {
+            shape: shape.clone(),
+            conv: (0..taps).flat_map(|tap| by_channel.iter().skip(tap).step_by(taps)).copied().collect(),
+            rates: loader.numbers(&name("A_log"))?.into_iter().map(f32::exp).collect(),
+            dt_bias: loader.numbers(&name("dt_bias"))?,
+            norm: loader.rms_norm(&name("norm"), loader.config().norm.eps)?,
+        };
+        Ok(Self { input: loader.linear(&input_names(prefix), false)?, rule })
+    }
+
+    /// Advances the states by the step's tokens. `out`: `[tokens, value_heads, value_dim]`.
+    pub(crate) fn mix(
+        &self,
+        (hidden, norm): (&[f32], Norm<'_>),
+        states: States<'_>,
+        multiplier: &mut Multiplier,
+        [inputs, convolved, by_head]: &mut Between,
+        out: &mut Vec<f32>,
+    ) -> Result<(), ModelError> {
+        let (rule, shape) = (&self.rule, &self.rule.shape);
+        let (tokens, width) = (hidden.len() / self.input.matrix.columns(), self.input.matrix.rows());
+        let inputs = sized(inputs, tokens * width);
+        multiplier.multiply(hidden, Some(norm), &self.input, Into::Set(inputs))?;
+        let (compute, values) = ((multiplier.products.team(), multiplier.products.isa()), shape.value_heads * shape.value_dim);
+        out.resize(tokens * values, 0.0);
+        for segment in states.segments {
+            let (inputs, count) = (&inputs[segment.tokens.start * width..segment.tokens.end * width], segment.tokens.len());
+            let (convolved, by_head) = (sized(convolved, count * shape.channels()), sized(by_head, count * values));
+            states.advance(segment, shape, |matrices, history| {
+                rule.convolve(compute, inputs, history, convolved);
+                rule.recur(compute, [inputs, convolved], matrices, by_head);
+            })?;
+            for (index, head) in by_head.chunks_exact(shape.value_dim).enumerate() {
+                let at = (segment.tokens.start + index % count) * values + index / count * shape.value_dim;
+                out[at..at + shape.value_dim].copy_from_slice(head);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl States<'_> {
+    /// Has `update` take the matrices and the convolution's history from before a segment to after it, in the segment's page.
+    fn advance(&self, segment: &Segment, shape: &Shape, update: impl FnOnce(&mut [f32], &mut [f32])) -> Result<(), ModelError> {
+        let bytes = shape.state_bytes();
+        let mut page = self.slab.write(segment.slot, self.layer);
+        match segment.from {
+            None => page[..bytes].fill(0),
+            Some(from) if from != segment.slot => page[..bytes].copy_from_slice(&self.slab.read(from, self.layer)[..bytes]),
+            Some(_) => {}
+        }
+        let state: &mut [f32] = bytemuck::cast_slice_mut(&mut page[..bytes]);
+        let (seen, state) = state.split_last_mut().expect("a state ends with its count of tokens");
+        // Unlike KV, a state cannot be rewound: computing a position twice would silently give another result.
+        if *seen != segment.positions.start as f32 {
+            let what =
+                format!("starts at position {}, but its recurrent state is that of position {seen}", segment.positions.start);
+            return Err(ModelError::Row { row: segment.row, what });
+        }
+        let (matrices, history) = state.split_at_mut(shape.state_lens()[0]);
+        update(matrices, history);
+        *seen = segment.positions.end as f32;
+        Ok(())
+    }
+}
+
+impl Rule {
+    /// The causal convolution and its SiLU, with queries and keys normalised: `out`, `[tokens, channels]`. Advances `history`.
+    fn convolve(&self, (team, isa): (&Team, Isa), inputs: &[f32], history: &mut [f32], out: &mut [f32]) {
+        let (channels, past) = (self.shape.channels(), self.shape.conv_taps - 1);
+        let tokens = out.len() / channels;
+        let new = |token: usize| &inputs[token * (inputs.len() / tokens)..][..channels];
+        let before = &*history;
+        let input = |at: usize| if at < past { &before[at * channels..][..channels] } else { new(at - past) };
+        team.chunks(out, channels, ALONE_MAX / channels, |token, out| {
+            out.fill(0.0);
+            for (tap, weights) in self.conv.chunks_exact(channels).enumerate() {
+                out.iter_mut().zip(weights).zip(input(token + tap)).for_each(|((out, weight), x)| *out += weight * x);
+            }
+            elementwise::swish(isa, 1.0, out);
+            self.normalise(out);
+        });
+        let kept = past.saturating_sub(tokens);
+        history.copy_within((past - kept) * channels.., 0);
+        for (to, token) in history[kept * channels..].chunks_exact_mut(channels).zip(tokens - (past - kept)..) {
+            to.copy_from_slice(new(token));
+        }
+    }
+
+    /// Gives the keys of a token length 1, and its queries `1 / sqrt(key_dim)`.
+    fn normalise(&self, channels: &mut [f32]) {
+        let Shape { key_heads, key_dim, .. } = self.shape;
+        for (index, head) in channels.chunks_exact_mut(key_dim).take(2 * key_heads).enumerate() {
+            let length = (head.iter().map(|x| x * x).sum::<f32>() + L2_EPS).sqrt();
+            let scale = if index < key_heads { 1.0 / (length * (key_dim as f32).sqrt()) } else { 1.0 / length };
+            head.iter_mut().for_each(|x| *x *= scale);
+        }
+    }
+
+    /// The delta rule and the gated norm of its output, each head by one thread. `out`: `[value_heads, tokens, value_dim]`.
+    fn recur(&self, (team, isa): (&Team, Isa), [inputs, convolved]: [&[f32]; 2], matrices: &mut [f32], out: &mut [f32]) {
+        let Shape { key_heads, value_heads, key_dim, value_dim, .. } = self.shape;
+        let (channels, values, head_len) = (self.shape.channels(), value_heads * value_dim, out.len() / value_heads);
+        let alone = ALONE_MAX / (head_len * key_dim);
+        let mut heads: Vec<_> = matrices.chunks_exact_mut(key_dim * value_dim).zip(out.chunks_exact_mut(head_len)).collect();
+        team.chunks(&mut heads, 1, alone, |head, own| {
+            let ((state, out), mut scratch) = (&mut own[0], vec![0.0; value_dim]);
+            let tokens = inputs.chunks_exact(channels + values + 2 * value_heads).zip(convolved.chunks_exact(channels));
+            for ((input, convolved), out) in tokens.zip(out.chunks_exact_mut(value_dim)) {
+                let key_head = head / (value_heads / key_heads);
+                let query_key = [key_head, key_heads + key_head].map(|at| &convolved[at * key_dim..][..key_dim]);
+                let [beta, rate] = [head, value_heads + head].map(|at| input[channels + values + at]);
+                let gates = [(-self.rates[head] * softplus(rate + self.dt_bias[head])).exp(), 1.0 / (1.0 + (-beta).exp())];
+                scratch.copy_from_slice(&convolved[channels - values + head * value_dim..][..value_dim]);
+                delta::advance(isa, state, query_key, gates, [&mut scratch, out]);
+                elementwise::norm(isa, self.norm.get(), out);
+                scratch.copy_from_slice(&input[channels + head * value_dim..][..value_dim]);
+                elementwise::swish(isa, 1.0, &mut scratch);
+                out.iter_mut().zip(&scratch).for_each(|(out, gate)| *out *= gate);
+            }
+        });
+    }
+}
+
+fn softplus(x: f32) -> f32 {
+    x.max(0.0) + (-x.abs()).exp().ln_1p()
+}
