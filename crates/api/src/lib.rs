@@ -5,6 +5,8 @@
 pub mod auth;
 #[doc(hidden)]
 pub mod body;
+#[doc(hidden)]
+pub mod chat;
 mod connection;
 #[doc(hidden)]
 pub mod error;

@@ -2,7 +2,7 @@
 
 use crate::json_file::JsonFile;
 use crate::mapping::read_small;
-use crate::template::ChatTemplate;
+use crate::template::ChatTemplates;
 use crate::text::{CONTRADICTION, guarded};
 use crate::{CheckpointError, ModelConfig, TextCodec};
 use serde_json::Value;
@@ -52,10 +52,8 @@ pub(crate) fn open(
     config.eos.extend(id(eos.as_ref()));
     config.eos.sort_unstable();
     config.eos.dedup();
-    let chat = match template {
-        Some(source) => ChatTemplate::compile(&source, bos, eos),
-        None => Err("the directory has no chat template".into()),
-    };
+    let special = [("bos_token", bos), ("eos_token", eos)].into_iter().filter_map(|(k, v)| Some((k.to_owned(), v?))).collect();
+    let chat = ChatTemplates::compile(template.as_deref().ok_or("the directory has no chat template"), None, &special);
     Ok(Ok(TextCodec::new(tokenizer, opening, chat, config.vocab_size)))
 }
 

@@ -6,7 +6,7 @@
 
 use crate::gguf::Gguf;
 use crate::gguf_model::TOKEN_CONTROL;
-use crate::template::ChatTemplate;
+use crate::template::{ChatTemplates, SpecialTokens};
 use crate::{CheckpointError, TextCodec, gguf_pieces};
 use serde_json::{Value, json};
 use std::collections::HashMap;
@@ -119,12 +119,15 @@ pub(crate) fn codec(gguf: &Gguf<'_>, vocab_size: usize) -> Result<Result<TextCod
     let opening = gguf.flag("tokenizer.ggml.add_bos_token")?.unwrap_or(scheme.add_bos).then_some(bos).flatten();
     let tokens = gguf.texts(TOKENS)?.ok_or_else(|| CheckpointError::malformed(gguf.file, TOKENS, "is missing"))?;
     let tokenizer = build(gguf, &tokens, scheme)?;
-    let name_of = |id: Option<u32>| id.and_then(|id| tokens.get(id as usize)).map(|t| (*t).to_owned());
-    let (bos, eos) = (name_of(bos), name_of(gguf.token("tokenizer.ggml.eos_token_id")?));
-    let chat = match gguf.text("tokenizer.chat_template")? {
-        Some(source) => ChatTemplate::compile(source, bos, eos),
-        None => Err("the file has no tokenizer.chat_template".into()),
-    };
+    let mut special = SpecialTokens::new();
+    for (name, key) in
+        [("bos", "bos"), ("eos", "eos"), ("unk", "unknown"), ("pad", "padding"), ("sep", "seperator"), ("mask", "mask")]
+    {
+        let id = gguf.token(&format!("tokenizer.ggml.{key}_token_id")).ok().flatten();
+        special.extend(id.and_then(|id| tokens.get(id as usize)).map(|token| (format!("{name}_token"), (*token).to_owned())));
+    }
+    let source = gguf.text("tokenizer.chat_template")?.ok_or("the file has no tokenizer.chat_template");
+    let chat = ChatTemplates::compile(source, gguf.text("tokenizer.chat_template.tool_use").ok().flatten(), &special);
     Ok(Ok(TextCodec::new(tokenizer, opening, chat, vocab_size)))
 }
 

@@ -37,6 +37,8 @@ mod shapes;
 mod stream;
 mod strftime;
 mod template;
+mod template_messages;
+mod template_python;
 mod tensor;
 mod text;
 mod weights;
@@ -57,7 +59,9 @@ pub use parts::{
 pub use rope::{Llama3Scaling, ROPE_THETA_MAX, Rope, Scaling, Yarn};
 pub use safetensors::SAFETENSORS_HEADER_BYTES_MAX;
 pub use stream::{DecodeStream, Special};
-pub use template::{CHAT_FUEL, CHAT_TEXT_BYTES_MAX, MESSAGES_MAX};
+pub use template::{CHAT_FUEL, CHAT_TEXT_BYTES_MAX, ChatOptions, TemplateTraits};
+pub use template_messages::{MESSAGES_MAX, call_arguments, normalize_messages};
+pub use template_python::python_json;
 pub use tensor::{QUANT_BLOCK, TensorType, TensorView};
 pub use text::{TEXT_BYTES_MAX, TextCodec};
 

@@ -1,156 +1,196 @@
 //! Chat templates: OpenAI messages in, one prompt out, as transformers' `apply_chat_template` renders it.
 //!
-//! A template is a program that came with the model, so it runs with a budget of steps and of output. It sees the messages, the two special
+//! A template is a program that came with the model, so it runs with a budget of steps and of output. It sees the request, the special
 //! tokens and the date; no files, no environment. Memory between steps has no budget (the engine offers none): a template written to
 //! double a string for ever ends the process, so a template is trusted as far as that. Settings: transformers `chat_template_utils.py`.
 
-use crate::{TextError, strftime};
-use minijinja::value::{Kwargs, ValueKind};
-use minijinja::{Environment, Error, ErrorKind, Output, State, Value, context};
-use serde::Serialize;
-use serde_json::Value as Json;
+use crate::template_python::{self, value_of};
+use crate::{TextError, call_arguments, normalize_messages, python_json, strftime};
+use minijinja::{Environment, Error, ErrorKind, Value};
+use serde_json::{Map, Value as Json, json};
+use std::collections::BTreeMap;
 use std::io;
+use std::sync::OnceLock;
 
 /// Steps that one rendering may take; a message takes some 30.
 pub const CHAT_FUEL: u64 = 4_000_000;
 /// Longest rendered prompt, in bytes.
 pub const CHAT_TEXT_BYTES_MAX: usize = crate::TEXT_BYTES_MAX;
-/// Most messages of one chat.
-pub const MESSAGES_MAX: usize = 1 << 14;
-/// Widest indentation that `tojson` gives.
-const INDENT_MAX: usize = 16;
 const NAME: &str = "chat_template";
+/// Appended to a message that is to be continued, to find its end in the prompt.
+const CONTINUE_TAG: &str = "CONTINUE_FINAL_MESSAGE_TAG ";
+
+/// Special tokens by the name of their template variable, such as `bos_token`. One that the model lacks stays undefined.
+pub(crate) type SpecialTokens = BTreeMap<String, String>;
+
+/// What a template gets beside the messages.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct ChatOptions<'a> {
+    /// In OpenAI's shape. With none, the template's `tools` is `None`.
+    pub tools: &'a [Json],
+    /// For templates that do retrieval-augmented generation.
+    pub documents: Option<&'a Json>,
+    /// End with the opening of the assistant's turn. The default.
+    pub add_generation_prompt: bool,
+    /// End where the last message's content ends.
+    pub continue_final_message: bool,
+    /// More variables, such as `enable_thinking`.
+    pub kwargs: Option<&'a Map<String, Json>>,
+}
+
+impl Default for ChatOptions<'_> {
+    fn default() -> Self {
+        Self { tools: &[], documents: None, add_generation_prompt: true, continue_final_message: false, kwargs: None }
+    }
+}
+
+/// What a template does with tools, found by rendering small chats.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct TemplateTraits {
+    /// The template's text.
+    pub source: String,
+    /// `tools` changes the prompt.
+    pub renders_tools: bool,
+    /// The tool calls of earlier turns appear in the prompt.
+    pub renders_calls: bool,
+    calls: CallShape,
+}
+
+/// How a template wants an assistant's message with tool calls. The default is what vLLM gives.
+#[derive(Clone, Copy, Debug, Default)]
+struct CallShape {
+    /// Arguments as JSON text (DeepSeek-V3 concatenates them), not as an object.
+    text_arguments: bool,
+    /// `None` in place of empty content (DeepSeek-R1 shows calls only then).
+    null_content: bool,
+}
+
+/// A model's templates: the default one and, by transformers' rule, the one named `tool_use` for requests with tools.
+pub(crate) struct ChatTemplates {
+    default: Result<ChatTemplate, String>,
+    tool_use: Option<Result<ChatTemplate, String>>,
+}
+
+impl ChatTemplates {
+    /// `default` is the source, or why there is none.
+    pub(crate) fn compile(default: Result<&str, &str>, tool_use: Option<&str>, tokens: &SpecialTokens) -> Self {
+        let compile = |source| ChatTemplate::compile(source, tokens.clone());
+        Self { default: default.map_err(str::to_owned).and_then(compile), tool_use: tool_use.map(compile) }
+    }
+
+    pub(crate) fn get(&self, with_tools: bool) -> Result<&ChatTemplate, &str> {
+        self.tool_use.as_ref().filter(|_| with_tools).unwrap_or(&self.default).as_ref().map_err(String::as_str)
+    }
+}
 
 /// A compiled template with the special tokens it may name.
 pub(crate) struct ChatTemplate {
     environment: Environment<'static>,
-    bos: Option<String>,
-    eos: Option<String>,
+    tokens: SpecialTokens,
+    traits: OnceLock<TemplateTraits>,
 }
 
 impl ChatTemplate {
     /// Compiles `source`, or says why it cannot be.
-    pub(crate) fn compile(source: &str, bos: Option<String>, eos: Option<String>) -> Result<Self, String> {
+    fn compile(source: &str, tokens: SpecialTokens) -> Result<Self, String> {
         let mut environment = Environment::new();
         environment.set_trim_blocks(true);
         environment.set_lstrip_blocks(true);
         environment.set_fuel(Some(CHAT_FUEL));
         environment.set_auto_escape_callback(|_| minijinja::AutoEscape::None);
-        environment.set_formatter(write_as_python);
-        environment.set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
-        environment.add_filter("tojson", to_json);
+        template_python::install(&mut environment);
         environment.add_function("strftime_now", |format: &str| strftime::now(format));
         environment.add_function("raise_exception", |message: &str| -> Result<Value, Error> {
             Err(Error::new(ErrorKind::InvalidOperation, message.to_owned()))
         });
-        environment.add_template_owned(NAME, without_generation_tags(source)).map_err(|e| describe(&e))?;
-        Ok(Self { environment, bos, eos })
+        // Jinja's lexer turns every line end into a line feed.
+        let source = source.replace("\r\n", "\n").replace('\r', "\n");
+        environment.add_template_owned(NAME, without_generation_tags(&source)).map_err(|e| describe(&e))?;
+        Ok(Self { environment, tokens, traits: OnceLock::new() })
     }
 
-    /// The prompt, with the opening of the assistant's turn at its end.
-    pub(crate) fn render(&self, messages: &Json) -> Result<String, TextError> {
-        let messages = checked_messages(messages)?;
+    pub(crate) fn render(&self, messages: &Json, options: &ChatOptions<'_>) -> Result<String, TextError> {
+        let mut messages = normalize_messages(messages)?;
+        if let Some(Json::String(content)) = messages.last_mut().and_then(|last| last.get_mut("content"))
+            && options.continue_final_message
+        {
+            content.push_str(CONTINUE_TAG);
+        }
+        let has_calls = messages.iter().any(|message| message.get("tool_calls").is_some());
+        let prompt = self.run(messages, if has_calls { self.traits().calls } else { CallShape::default() }, options)?;
+        if options.continue_final_message { cut_at_tag(prompt) } else { Ok(prompt) }
+    }
+
+    pub(crate) fn traits(&self) -> &TemplateTraits {
+        self.traits.get_or_init(|| self.probe())
+    }
+
+    fn probe(&self) -> TemplateTraits {
+        let parameters = json!({"type": "object", "properties": {"a": {"type": "string", "description": "A"}}, "required": ["a"]});
+        let tools = [json!({"type": "function", "function": {"name": "offered", "description": "B", "parameters": parameters}})];
+        let with_tools = ChatOptions { tools: &tools, ..ChatOptions::default() };
+        let user = json!({"role": "user", "content": "Hi"});
+        let plain = |options: &ChatOptions<'_>| self.run(vec![user.clone()], CallShape::default(), options).ok();
+        let call = json!({"id": "a1b2c3d4e", "type": "function", "function": {"name": "probe_call", "arguments": {"a": "b"}}});
+        let history = vec![
+            user.clone(),
+            json!({"role": "assistant", "content": "", "tool_calls": [call]}),
+            json!({"role": "tool", "content": "1", "tool_call_id": "a1b2c3d4e"}),
+        ];
+        let shapes = [(false, false), (false, true), (true, false), (true, true)];
+        let working = shapes.into_iter().filter_map(|(text_arguments, null_content)| {
+            let shape = CallShape { text_arguments, null_content };
+            Some((shape, self.run(history.clone(), shape, &with_tools).ok()?.contains("probe_call")))
+        });
+        let (calls, renders_calls) = working.min_by_key(|&(_, shown)| !shown).unwrap_or_default();
+        let source = self.environment.get_template(NAME).map(|template| template.source().to_owned()).unwrap_or_default();
+        TemplateTraits { source, renders_tools: plain(&with_tools) != plain(&ChatOptions::default()), renders_calls, calls }
+    }
+
+    fn run(&self, mut messages: Vec<Json>, shape: CallShape, options: &ChatOptions<'_>) -> Result<String, TextError> {
+        messages.iter_mut().for_each(|message| shape.apply(message));
+        let none = Value::from(());
+        let mut values = BTreeMap::from([("tools", none.clone()), ("documents", none)]);
+        values.extend(self.tokens.iter().map(|(name, token)| (name.as_str(), Value::from(token))));
+        values.extend(options.kwargs.into_iter().flatten().map(|(name, value)| (name.as_str(), value_of(value))));
+        values.extend(options.documents.map(|documents| ("documents", value_of(documents))));
+        if !options.tools.is_empty() {
+            values.insert("tools", value_of(&options.tools.into()));
+        }
+        values.insert("messages", value_of(&messages.into()));
+        values.insert("add_generation_prompt", options.add_generation_prompt.into());
         let failed = |e: &Error| TextError::Template { reason: describe(e) };
         let template = self.environment.get_template(NAME).map_err(|e| failed(&e))?;
-        // A token that the model lacks stays undefined, as templates test for it.
-        let token = |name: &Option<String>| name.as_ref().map_or(Value::UNDEFINED, Value::from);
-        let values = context! {
-            messages => messages,
-            add_generation_prompt => true,
-            tools => Value::from(()),
-            documents => Value::from(()),
-            bos_token => token(&self.bos),
-            eos_token => token(&self.eos),
-        };
         let mut out = Bounded(Vec::new());
-        template.render_captured_to(values, &mut out).map_err(|e| failed(&e))?;
+        template.render_captured_to(Value::from_iter(values), &mut out).map_err(|e| failed(&e))?;
         String::from_utf8(out.0).map_err(|e| TextError::Template { reason: e.to_string() })
     }
 }
 
-/// Checks the shape that every template relies on, and gives it to what OpenAI's clients write: joins lists of text parts, names roles as
-/// models know them, and leaves out empty fields, as templates ask only whether a field is there. An assistant message with neither text nor
-/// tool calls gets the empty text: templates fail on none, or write `None`.
-fn checked_messages(messages: &Json) -> Result<Vec<Json>, TextError> {
-    let wrong = |field: String, reason: &str| Err(TextError::Messages { field, reason: reason.into() });
-    let Json::Array(list) = messages else { return wrong("messages".into(), "is not an array") };
-    if list.is_empty() || list.len() > MESSAGES_MAX {
-        return wrong("messages".into(), &format!("has {} elements, expected 1 to {MESSAGES_MAX}", list.len()));
-    }
-    let mut checked = list.clone();
-    for (index, message) in checked.iter_mut().enumerate() {
-        let Some(Json::String(role)) = message.get_mut("role") else {
-            return wrong(format!("messages[{index}].role"), "is not a string");
-        };
-        if *role == "developer" {
-            *role = "system".into();
+impl CallShape {
+    fn apply(self, message: &mut Json) {
+        let Some(Json::Array(calls)) = message.get_mut("tool_calls") else { return };
+        for call in calls {
+            if !self.text_arguments {
+                call["function"]["arguments"] = call_arguments(call).into();
+            } else if let arguments @ Json::Object(_) = &mut call["function"]["arguments"] {
+                *arguments = python_json(arguments).into();
+            }
         }
-        // OpenAI's schema makes content optional for these two roles only.
-        if !matches!(role.as_str(), "assistant" | "function") && message.get("content").is_none_or(Json::is_null) {
-            return wrong(format!("messages[{index}].content"), "is required");
+        if self.null_content && message["content"] == "" {
+            message["content"] = Json::Null;
         }
-        if let Some(fields) = message.as_object_mut() {
-            fields.retain(|name, value| name == "content" || !(value.is_null() || value.as_array().is_some_and(Vec::is_empty)));
-        }
-        if message.get("tool_calls").is_none() && message.get("content").is_none_or(Json::is_null) {
-            message["content"] = "".into();
-        }
-        match message.get_mut("content") {
-            Some(content @ Json::Array(_)) => *content = Json::String(joined_parts(index, content)?),
-            None | Some(Json::String(_) | Json::Null) => {}
-            Some(_) => return wrong(format!("messages[{index}].content"), "is neither a string nor a list of parts"),
-        }
-    }
-    Ok(checked)
-}
-
-fn joined_parts(message: usize, parts: &Json) -> Result<String, TextError> {
-    let texts = parts.as_array().into_iter().flatten().enumerate().map(|(index, part)| {
-        let text = part.get("text").and_then(Json::as_str).filter(|_| part.get("type").and_then(Json::as_str) == Some("text"));
-        let field = format!("messages[{message}].content[{index}]");
-        text.ok_or(TextError::Messages { field, reason: "is not a part of type text".into() })
-    });
-    Ok(texts.collect::<Result<Vec<_>, _>>()?.join("\n"))
-}
-
-/// Jinja writes Python's `True`, `False` and `None`.
-fn write_as_python(out: &mut Output<'_>, state: &State<'_, '_>, value: &Value) -> Result<(), Error> {
-    match value.kind() {
-        ValueKind::Bool => Ok(out.write_str(if value.is_true() { "True" } else { "False" })?),
-        ValueKind::None => Ok(out.write_str("None")?),
-        _ => minijinja::escape_formatter(out, state, value),
     }
 }
 
-/// `json.dumps(value, ensure_ascii=False, indent=indent)`: spaces after `,` and `:`, nothing escaped for HTML.
-fn to_json(value: &Value, indent: Option<usize>, options: Kwargs) -> Result<Value, Error> {
-    let indent = indent.or(options.get("indent")?);
-    let failed = |e: serde_json::Error| Error::new(ErrorKind::InvalidOperation, "cannot be written as JSON").with_source(e);
-    let mut out = Vec::new();
-    match indent {
-        Some(width) => {
-            let spaces = " ".repeat(width.min(INDENT_MAX));
-            let pretty = serde_json::ser::PrettyFormatter::with_indent(spaces.as_bytes());
-            value.serialize(&mut serde_json::Serializer::with_formatter(&mut out, pretty)).map_err(failed)?;
-        }
-        None => value.serialize(&mut serde_json::Serializer::with_formatter(&mut out, PythonJson)).map_err(failed)?,
-    }
-    Ok(Value::from(String::from_utf8_lossy(&out).into_owned()))
-}
-
-/// JSON with Python's separators.
-struct PythonJson;
-
-impl serde_json::ser::Formatter for PythonJson {
-    fn begin_array_value<W: ?Sized + io::Write>(&mut self, out: &mut W, first: bool) -> io::Result<()> {
-        if first { Ok(()) } else { out.write_all(b", ") }
-    }
-    fn begin_object_key<W: ?Sized + io::Write>(&mut self, out: &mut W, first: bool) -> io::Result<()> {
-        if first { Ok(()) } else { out.write_all(b", ") }
-    }
-    fn begin_object_value<W: ?Sized + io::Write>(&mut self, out: &mut W) -> io::Result<()> {
-        out.write_all(b": ")
-    }
+/// A template that trims content has taken the tag's last space, and would have trimmed the content's end too.
+fn cut_at_tag(mut prompt: String) -> Result<String, TextError> {
+    let reason = || "continue_final_message is set, but the template leaves out the final message".into();
+    let at = prompt.rfind(CONTINUE_TAG.trim_end()).ok_or_else(|| TextError::Template { reason: reason() })?;
+    prompt.truncate(if prompt[at..].starts_with(CONTINUE_TAG) { at } else { prompt[..at].trim_end().len() });
+    Ok(prompt)
 }
 
 /// `{% generation %}` marks the assistant's text for training and writes nothing; the engine here does not know it.
@@ -202,10 +242,13 @@ impl io::Write for Bounded {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     fn render(source: &str, messages: &Json) -> Result<String, TextError> {
-        ChatTemplate::compile(source, Some("<s>".into()), None).expect("compiles").render(messages)
+        compile(source).expect("compiles").render(messages, &ChatOptions::default())
+    }
+
+    fn compile(source: &str) -> Result<ChatTemplate, String> {
+        ChatTemplate::compile(source, [("bos_token".into(), "<s>".into())].into())
     }
 
     fn hello() -> Json {
@@ -235,8 +278,8 @@ mod tests {
         assert!(reason("{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}").contains("line"));
         assert!(reason("{% for i in range(9999) %}{{ 'x' * 99999 }}{% endfor %}").len() > 3);
         assert!(reason("{{ messages[0].content + 1 }}").contains("line 1"));
-        assert!(ChatTemplate::compile("{% for %}", None, None).is_err());
-        assert!(ChatTemplate::compile(&"{% if a %}".repeat(100_000), None, None).is_err());
+        assert!(compile("{% for %}").is_err());
+        assert!(compile(&"{% if a %}".repeat(100_000)).is_err());
     }
 
     #[test]
@@ -265,14 +308,65 @@ mod tests {
             {"role": "developer", "content": "a"},
             {"role": "assistant", "content": null, "tool_calls": [], "function_call": null, "name": "b"},
             {"role": "assistant"},
-            {"role": "assistant", "content": null, "tool_calls": [7]},
+            {"role": "assistant", "content": [{"type": "refusal", "refusal": "No."}]},
+            {"role": "assistant", "content": null, "function_call": {"name": "f", "arguments": "{\"a\":1}"}},
+            {"role": "function", "name": "f", "content": "2"},
         ]);
+        let call = r#"{"id": "call_4", "type": "function", "function": {"name": "f", "arguments": {"a": 1}}}"#;
         let want = [
             r#"{"role": "system", "content": "a"}"#,
             r#"{"role": "assistant", "content": "", "name": "b"}"#,
             r#"{"role": "assistant", "content": ""}"#,
-            r#"{"role": "assistant", "content": null, "tool_calls": [7]}"#,
+            r#"{"role": "assistant", "content": "No."}"#,
+            &format!(r#"{{"role": "assistant", "content": "", "tool_calls": [{call}]}}"#),
+            r#"{"role": "tool", "name": "f", "content": "2", "tool_call_id": "call_4"}"#,
         ];
         assert_eq!(render("{{ messages | tojson }}", &messages).unwrap(), format!("[{}]", want.join(", ")));
+    }
+
+    /// The right values are those of Jinja 3.1 as transformers sets it up.
+    #[test]
+    fn values_print_and_test_as_in_python() {
+        let messages = json!([{"role": "user", "content": "", "x": {"z": [1e-5, 2.0, null, true], "items": "é'\n", "e": {}}}]);
+        let repr = r#"{'z': [1e-05, 2.0, None, True], 'items': "é'\n", 'e': {}}"#;
+        for (source, want) in [
+            ("{{ x }}", repr),
+            ("{{ '' ~ x }}", repr),
+            ("{{ x | string }}", repr),
+            ("{{ x | tojson }}", r#"{"z": [1e-05, 2.0, null, true], "items": "é'\n", "e": {}}"#),
+            (
+                "{{ x | tojson(true, separators=(',', ':'), sort_keys=true) }}",
+                r#"{"e":{},"items":"\u00e9'\n","z":[1e-05,2.0,null,true]}"#,
+            ),
+            ("{% for k, v in x.items() %}{{ k }}{% endfor %}", "zitemse"),
+            ("{{ tools is iterable }} {{ x is sequence }} {{ 'a' is sequence }} {{ nothing | length }}", "False True True 0"),
+            ("{{ 'a.b.c'.rsplit('.', 1) }} {{ 'ab'.removeprefix('a') }}", "['a.b', 'c'] b"),
+            ("a\r\n{% if true %}\r\nb{% endif %}\r\n", "a\nb"),
+        ] {
+            assert_eq!(render(&format!("{{% set x = messages[0].x %}}{source}"), &messages).unwrap(), want, "{source}");
+        }
+    }
+
+    #[test]
+    fn calls_reach_a_template_in_the_shape_that_it_takes() {
+        let chat = |arguments: Json| json!([{"role": "assistant", "content": null, "tool_calls": [{"function": {"name": "f", "arguments": arguments}}]}]);
+        let each = |test: &str, body: &str| {
+            format!("{{% for m in messages if {test} %}}{{% for c in m.tool_calls %}}{{{{ {body} }}}}{{% endfor %}}{{% endfor %}}")
+        };
+        let (object, text) = ("c.function.name + c.function.arguments | tojson", "c.function.name + c.function.arguments");
+        assert_eq!(render(&each("true", object), &chat(json!(r#"{"a":1}"#))).unwrap(), r#"f{"a": 1}"#);
+        assert_eq!(render(&each("true", object), &chat(json!(r#"{"a":"#))).unwrap(), "f{}");
+        assert_eq!(render(&each("true", text), &chat(json!(r#"{"a":1}"#))).unwrap(), r#"f{"a":1}"#);
+        assert_eq!(render(&each("m.content is none", text), &chat(json!({"a": 1}))).unwrap(), r#"f{"a": 1}"#);
+    }
+
+    #[test]
+    fn options_reach_the_template() {
+        let kwargs = json!({"enable_thinking": false, "messages": 1});
+        let options = ChatOptions { continue_final_message: true, kwargs: kwargs.as_object(), ..ChatOptions::default() };
+        let render = |source: &str| compile(source).unwrap().render(&json!([{"role": "assistant", "content": "It is "}]), &options);
+        assert_eq!(render("{{ enable_thinking }} {{ messages[0].content }}<end>").unwrap(), "False It is ");
+        assert_eq!(render("{{ messages[0].content | trim }}<end>").unwrap(), "It is");
+        assert!(render("nothing").is_err());
     }
 }

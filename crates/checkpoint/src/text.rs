@@ -2,8 +2,8 @@
 //!
 //! Follows transformers: `tokenizer(text)` for a raw prompt, `apply_chat_template` and then `add_special_tokens=False` for a chat.
 
-use crate::template::ChatTemplate;
-use crate::{DecodeStream, Special, TextError, stream};
+use crate::template::{ChatTemplate, ChatTemplates};
+use crate::{ChatOptions, DecodeStream, Special, TemplateTraits, TextError, stream};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use tokenizers::Tokenizer;
@@ -33,13 +33,13 @@ pub struct TextCodec {
     tokenizer: Arc<Tokenizer>,
     /// Put before a raw prompt by this codec; `None` where the tokenizer does it itself or nothing is put there.
     opening: Option<u32>,
-    chat: Arc<Result<ChatTemplate, String>>,
+    chat: Arc<ChatTemplates>,
     /// Token ids of the model; some tokenizers have more.
     vocab_size: usize,
 }
 
 impl TextCodec {
-    pub(crate) fn new(tokenizer: Tokenizer, opening: Option<u32>, chat: Result<ChatTemplate, String>, vocab_size: usize) -> Self {
+    pub(crate) fn new(tokenizer: Tokenizer, opening: Option<u32>, chat: ChatTemplates, vocab_size: usize) -> Self {
         Self { tokenizer: Arc::new(tokenizer), opening, chat: Arc::new(chat), vocab_size }
     }
 
@@ -66,8 +66,21 @@ impl TextCodec {
 
     /// The prompt of [`Self::encode_chat`], not yet tokenized.
     pub fn render_chat(&self, messages: &serde_json::Value) -> Result<String, TextError> {
-        let template = self.chat.as_ref().as_ref().map_err(|reason| TextError::NoTemplate { reason: reason.clone() })?;
-        template.render(messages)
+        self.render_chat_with(messages, &ChatOptions::default())
+    }
+
+    /// As [`Self::render_chat`], with tools and the other inputs of a template.
+    pub fn render_chat_with(&self, messages: &serde_json::Value, options: &ChatOptions<'_>) -> Result<String, TextError> {
+        self.template(!options.tools.is_empty())?.render(messages, options)
+    }
+
+    /// Describes the template that renders requests with tools, or without.
+    pub fn template_traits(&self, with_tools: bool) -> Result<&TemplateTraits, TextError> {
+        self.template(with_tools).map(ChatTemplate::traits)
+    }
+
+    fn template(&self, with_tools: bool) -> Result<&ChatTemplate, TextError> {
+        self.chat.get(with_tools).map_err(|reason| TextError::NoTemplate { reason: reason.into() })
     }
 
     /// A cheap check for text far beyond `tokens_max`: counts in chunks and stops at the limit. `false` does not mean that it fits.
@@ -86,7 +99,7 @@ impl TextCodec {
 
     /// Why chats cannot be rendered, or `None` if they can.
     pub fn chat_problem(&self) -> Option<&str> {
-        self.chat.as_ref().as_ref().err().map(String::as_str)
+        self.chat.get(false).err()
     }
 
     /// Text of tokens. Ids that the tokenizer does not know give nothing; bytes that are not UTF-8 give U+FFFD.

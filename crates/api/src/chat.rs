@@ -1,0 +1,136 @@
+//! A chat request as the model sees it: the prompt, the grammar that its answer must follow, and the parser of that answer.
+//!
+//! Every API adapter converts its request to a [`Chat`]. Planning is a pure function of the request and the model's tokenizer, and the
+//! parser's output a pure function of the text, so another gateway rebuilds both after a failover. docs/tools.md is the manual.
+//!
+//! Code map: `format` describes each model family's syntax once; `prompt` writes it, `grammar` enforces it, `parser` reads it.
+
+mod calls;
+mod constraint;
+mod format;
+mod gbnf;
+mod grammar;
+mod harmony;
+mod parameters;
+mod parser;
+mod prompt;
+mod scan;
+mod schema;
+mod tools;
+
+pub use constraint::Constraint;
+pub use format::{ReasoningFormat, ToolFormat};
+pub use parser::{Delta, Parser};
+
+use crate::error::ApiError;
+use calls::Calls;
+use format::Dialect;
+use millrace_checkpoint::{TextCodec, normalize_messages};
+use serde_json::{Map, Value};
+use std::sync::Arc;
+use tools::Tool;
+
+/// Whether the model must call a tool.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum ToolChoice {
+    /// The model decides.
+    #[default]
+    Auto,
+    /// Nothing is parsed as a call.
+    None,
+    /// At least one call.
+    Required,
+    /// Exactly one call, of this function.
+    Named(String),
+}
+
+/// The operator's choice of formats, in place of those found in the template.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Overrides {
+    pub tool_parser: Option<ToolFormat>,
+    pub reasoning_parser: Option<ReasoningFormat>,
+}
+
+/// The part of a request that shapes the prompt and the answer's form.
+#[derive(Clone, Debug)]
+pub struct Chat {
+    /// In the shape of OpenAI's chat API.
+    pub messages: Value,
+    /// In the shape of OpenAI's chat API; checked by [`Self::plan`].
+    pub tools: Vec<Value>,
+    pub tool_choice: ToolChoice,
+    pub parallel_tool_calls: bool,
+    /// With the request field that its errors name.
+    pub constraint: Option<(Constraint, &'static str)>,
+    pub add_generation_prompt: bool,
+    pub continue_final_message: bool,
+    pub template_kwargs: Map<String, Value>,
+    pub documents: Option<Value>,
+}
+
+impl Default for Chat {
+    fn default() -> Self {
+        Self {
+            messages: Value::Null,
+            tools: Vec::new(),
+            tool_choice: ToolChoice::Auto,
+            parallel_tool_calls: true,
+            constraint: None,
+            add_generation_prompt: true,
+            continue_final_message: false,
+            template_kwargs: Map::new(),
+            documents: None,
+        }
+    }
+}
+
+/// What to run for a [`Chat`].
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// Holds all its special tokens.
+    pub prompt: String,
+    /// In Lark; not compiled yet, which may still refuse it.
+    pub grammar: Option<String>,
+    pub parser: Parser,
+    /// Special tokens that the parser must see as text.
+    pub markers: Vec<u32>,
+}
+
+impl Chat {
+    /// Checks the request and renders its prompt. Every error is a 400.
+    pub fn plan(&self, text: &TextCodec, overrides: Overrides) -> Result<Plan, ApiError> {
+        self.check_options()?;
+        let tools: Arc<[Tool]> = tools::callable(&self.tools, &self.tool_choice)?.into();
+        let answer = self.constraint.as_ref().map(|(constraint, param)| constraint.expression(param)).transpose()?;
+        let messages = normalize_messages(&self.messages)?;
+        let traits = text.template_traits(!self.tools.is_empty())?;
+        let dialect = Dialect::of(&traits.source, text, overrides);
+        let continued = messages.last().and_then(|last| last["content"].as_str()).filter(|_| self.continue_final_message);
+        let continued = continued.map(str::to_owned);
+        let prompt = prompt::render(self, messages, text, &dialect)?;
+        let thinking = dialect.thinking(&prompt, continued.as_deref());
+        let markers = dialect.markers(text, !tools.is_empty());
+        let grammar = grammar::Builder::new(&dialect, &markers).build(self, &tools, thinking, answer);
+        let calls_max = if self.allows_several_calls() { usize::MAX } else { 1 };
+        let calls = Calls::new(dialect.syntaxes, tools, calls_max, self.constraint.is_some());
+        let parser = Parser::new(calls, thinking);
+        Ok(Plan { prompt, grammar, parser, markers: markers.into_iter().map(|(_, id)| id).collect() })
+    }
+
+    fn allows_several_calls(&self) -> bool {
+        self.parallel_tool_calls && !matches!(self.tool_choice, ToolChoice::Named(_))
+    }
+
+    fn check_options(&self) -> Result<(), ApiError> {
+        if self.continue_final_message && self.add_generation_prompt {
+            let message = "continue_final_message and add_generation_prompt cannot both be true";
+            return Err(ApiError::invalid("continue_final_message", message));
+        }
+        match &self.documents {
+            Some(documents) if !documents.as_array().is_some_and(|list| list.iter().all(Value::is_object)) => {
+                Err(ApiError::invalid("documents", "documents must be an array of objects"))
+            }
+            _ => Ok(()),
+        }
+    }
+}

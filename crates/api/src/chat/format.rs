@@ -1,0 +1,355 @@
+//! How each model family writes tool calls and reasoning, and which family a chat template belongs to.
+//!
+//! A syntax is data: the prompt's writer, the grammar and the parser all read the same table, so they cannot disagree.
+
+use super::Overrides;
+use millrace_checkpoint::{TextCodec, python_json};
+use serde_json::{Map, Value};
+use std::fmt;
+use std::str::FromStr;
+
+/// A tool call format. Its names are those of vLLM's `--tool-call-parser`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ToolFormat {
+    Hermes,
+    Qwen3Coder,
+    Llama3Json,
+    Mistral,
+    DeepSeekV3,
+    DeepSeekV31,
+    Glm45,
+    Harmony,
+    Phi4Mini,
+    KimiK2,
+}
+
+/// A reasoning format. Its names are those of vLLM's `--reasoning-parser`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReasoningFormat {
+    /// Reasoning stays in the content.
+    None,
+    /// `<think>` to `</think>`.
+    Think,
+    /// `[THINK]` to `[/THINK]`.
+    Mistral,
+    /// gpt-oss's channels.
+    Harmony,
+}
+
+/// The first name of a format is the one that is displayed.
+const TOOL_NAMES: &[(&str, ToolFormat)] = &[
+    ("hermes", ToolFormat::Hermes),
+    ("qwen3_coder", ToolFormat::Qwen3Coder),
+    ("qwen3_xml", ToolFormat::Qwen3Coder),
+    ("llama3_json", ToolFormat::Llama3Json),
+    ("llama4_json", ToolFormat::Llama3Json),
+    ("mistral", ToolFormat::Mistral),
+    ("deepseek_v3", ToolFormat::DeepSeekV3),
+    ("deepseek_v31", ToolFormat::DeepSeekV31),
+    ("glm45", ToolFormat::Glm45),
+    ("glm47", ToolFormat::Glm45),
+    ("openai", ToolFormat::Harmony),
+    ("phi4_mini_json", ToolFormat::Phi4Mini),
+    ("kimi_k2", ToolFormat::KimiK2),
+];
+const REASONING_NAMES: &[(&str, ReasoningFormat)] = &[
+    ("none", ReasoningFormat::None),
+    ("deepseek_r1", ReasoningFormat::Think),
+    ("deepseek_v3", ReasoningFormat::Think),
+    ("qwen3", ReasoningFormat::Think),
+    ("glm45", ReasoningFormat::Think),
+    ("glm47", ReasoningFormat::Think),
+    ("kimi_k2", ReasoningFormat::Think),
+    ("mistral", ReasoningFormat::Mistral),
+    ("openai_gptoss", ReasoningFormat::Harmony),
+];
+
+fn named<T: Copy>(names: &[(&str, T)], name: &str) -> Result<T, String> {
+    let known = || names.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
+    let found = names.iter().find(|(known, _)| *known == name);
+    found.map(|(_, format)| *format).ok_or_else(|| format!("unknown parser {name:?}; the parsers are {}", known()))
+}
+
+fn name_of<T: PartialEq>(names: &[(&'static str, T)], format: &T) -> &'static str {
+    names.iter().find(|(_, known)| known == format).map_or("", |(name, _)| name)
+}
+
+impl FromStr for ToolFormat {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        named(TOOL_NAMES, name)
+    }
+}
+
+impl FromStr for ReasoningFormat {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        named(REASONING_NAMES, name)
+    }
+}
+
+impl fmt::Display for ToolFormat {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(name_of(TOOL_NAMES, self))
+    }
+}
+
+impl fmt::Display for ReasoningFormat {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(name_of(REASONING_NAMES, self))
+    }
+}
+
+/// Literal text, cut wherever a special token may begin or end. The parser allows any whitespace between pieces.
+pub(super) type Pieces = &'static [&'static str];
+
+/// A piece that stands for an id that the model makes up for its call.
+pub(super) const CALL_ID: &str = "\0";
+
+/// Calls are written `open (head NAME middle ARGUMENTS tail) (separator ...)* close`.
+#[derive(Debug)]
+pub(super) struct Syntax {
+    pub open: Pieces,
+    pub head: Pieces,
+    pub middle: Pieces,
+    pub body: Body,
+    pub tail: Pieces,
+    pub separator: Pieces,
+    pub close: Pieces,
+}
+
+#[derive(Debug)]
+pub(super) enum Body {
+    /// The arguments are a JSON object.
+    Json,
+    /// The name and the arguments are members of one JSON object, the arguments under this quoted key.
+    Envelope(&'static str),
+    /// Each argument has tags of its own.
+    Tags(Tags),
+}
+
+/// An argument is written `key_open KEY key_close padding VALUE padding value_close "\n"`.
+#[derive(Debug)]
+pub(super) struct Tags {
+    pub key_open: &'static str,
+    pub key_close: Pieces,
+    pub padding: &'static str,
+    pub value_close: &'static str,
+}
+
+const BARE: Syntax = Syntax { open: &[], head: &[], middle: &[], body: Body::Json, tail: &[], separator: &[], close: &[] };
+const JSON_LIST: Syntax = Syntax { body: Body::Envelope("\"arguments\""), separator: &[", "], close: &["]"], ..BARE };
+const HERMES: Syntax =
+    Syntax { head: &["<tool_call>", "\n"], tail: &["\n", "</tool_call>"], separator: &["\n"], close: &[], ..JSON_LIST };
+const QWEN3_CODER: Syntax = Syntax {
+    head: &["<tool_call>", "\n", "<function="],
+    middle: &[">", "\n"],
+    body: Body::Tags(Tags { key_open: "<parameter=", key_close: &[">"], padding: "\n", value_close: "</parameter>" }),
+    tail: &["</function>", "\n", "</tool_call>"],
+    separator: &["\n"],
+    ..BARE
+};
+/// Qwen3-Coder often leaves out the outer tag.
+const QWEN3_CODER_SHORT: Syntax = Syntax { head: &["<function="], ..QWEN3_CODER };
+const GLM: Syntax = Syntax {
+    head: &["<tool_call>"],
+    middle: &["\n"],
+    body: Body::Tags(Tags {
+        key_open: "<arg_key>",
+        key_close: &["</arg_key>", "\n", "<arg_value>"],
+        padding: "",
+        value_close: "</arg_value>",
+    }),
+    tail: &["</tool_call>"],
+    separator: &["\n"],
+    ..BARE
+};
+const LLAMA: Syntax = Syntax { body: Body::Envelope("\"parameters\""), separator: &["; "], ..BARE };
+const LLAMA_TAGGED: Syntax = Syntax { open: &["<|python_tag|>"], ..LLAMA };
+const MISTRAL_LIST: Syntax = Syntax { open: &["[TOOL_CALLS]", "["], ..JSON_LIST };
+const MISTRAL_ARGS: Syntax = Syntax { head: &["[TOOL_CALLS]"], middle: &["[ARGS]"], ..BARE };
+const MISTRAL_ID_ARGS: Syntax = Syntax { middle: &["[CALL_ID]", CALL_ID, "[ARGS]"], ..MISTRAL_ARGS };
+const DEEPSEEK_V31: Syntax = Syntax {
+    open: &["<｜tool▁calls▁begin｜>"],
+    head: &["<｜tool▁call▁begin｜>"],
+    middle: &["<｜tool▁sep｜>"],
+    tail: &["<｜tool▁call▁end｜>"],
+    close: &["<｜tool▁calls▁end｜>"],
+    ..BARE
+};
+const DEEPSEEK_V3: Syntax = Syntax {
+    head: &["<｜tool▁call▁begin｜>", "function", "<｜tool▁sep｜>"],
+    middle: &["\n", "```json", "\n"],
+    tail: &["\n", "```", "<｜tool▁call▁end｜>"],
+    separator: &["\n"],
+    ..DEEPSEEK_V31
+};
+const PHI: Syntax = Syntax { open: &["<|tool_call|>", "["], close: &["]", "<|/tool_call|>"], ..JSON_LIST };
+const PHI_FUNCTOOLS: Syntax = Syntax { open: &["functools", "["], ..JSON_LIST };
+const KIMI: Syntax = Syntax {
+    open: &["<|tool_calls_section_begin|>"],
+    head: &["<|tool_call_begin|>", "functions."],
+    middle: &[":", CALL_ID, "<|tool_call_argument_begin|>"],
+    tail: &["<|tool_call_end|>"],
+    close: &["<|tool_calls_section_end|>"],
+    ..BARE
+};
+/// A call is the last message of a turn, and its `<|call|>` is an end token. `harmony.rs` reads the other forms of the header.
+const HARMONY: Syntax =
+    Syntax { head: &["<|channel|>", "commentary to=functions."], middle: &[" ", "<|constrain|>", "json", "<|message|>"], ..BARE };
+const HARMONY_MARKERS: Pieces = &["<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>"];
+
+impl Syntax {
+    /// Calls, each a name with its arguments, as the model would write them.
+    pub fn write(&self, calls: &[(&str, Map<String, Value>)]) -> String {
+        let written = calls.iter().enumerate().map(|(index, (name, arguments))| {
+            let middle = self.middle.concat().replace(CALL_ID, &index.to_string());
+            let json = || python_json(&arguments.clone().into());
+            let call = match &self.body {
+                Body::Json => format!("{name}{middle}{}", json()),
+                Body::Envelope(key) => format!("{{\"name\": {}, {key}: {}}}", Value::from(*name), json()),
+                Body::Tags(tags) => format!("{name}{middle}{}", arguments.iter().map(|each| tags.write(each)).collect::<String>()),
+            };
+            [self.head.concat(), call, self.tail.concat()].concat()
+        });
+        [self.open.concat(), written.collect::<Vec<_>>().join(&self.separator.concat()), self.close.concat()].concat()
+    }
+
+    /// The piece that announces a call in the middle of text, if there is one.
+    pub fn trigger(&self) -> Option<&'static str> {
+        self.open.first().or(self.head.first()).copied()
+    }
+
+    fn pieces(&self) -> impl Iterator<Item = &'static str> {
+        let tags = match &self.body {
+            Body::Tags(tags) => [tags.key_close, &[tags.key_open, tags.value_close]].concat(),
+            _ => Vec::new(),
+        };
+        [self.open, self.head, self.middle, self.tail, self.close, &tags].concat().into_iter()
+    }
+}
+
+impl Tags {
+    fn write(&self, (key, value): (&String, &Value)) -> String {
+        let Self { key_open, padding, value_close, .. } = self;
+        let value = value.as_str().map_or_else(|| python_json(value), str::to_owned);
+        format!("{key_open}{key}{}{padding}{value}{padding}{value_close}\n", self.key_close.concat())
+    }
+}
+
+/// Where an answer begins with respect to reasoning.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Thinking {
+    /// The model does not reason, or the prompt has closed the reasoning.
+    Off,
+    Optional {
+        open: &'static str,
+        close: &'static str,
+    },
+    /// The prompt has opened it.
+    Open {
+        close: &'static str,
+    },
+    /// `in_message`: the prompt ends inside the final message, not before a header.
+    Harmony {
+        in_message: bool,
+    },
+}
+
+/// The formats of one model.
+pub(super) struct Dialect {
+    pub tools: ToolFormat,
+    /// The first is written and enforced; all are parsed.
+    pub syntaxes: &'static [Syntax],
+    reasoning: ReasoningFormat,
+}
+
+impl Dialect {
+    pub fn of(template: &str, text: &TextCodec, overrides: Overrides) -> Self {
+        let tools = overrides.tool_parser.unwrap_or_else(|| detect_tools(template));
+        let reasoning = match overrides.reasoning_parser {
+            // Channels carry calls and reasoning alike, so neither can be parsed without the other.
+            _ if tools == ToolFormat::Harmony => ReasoningFormat::Harmony,
+            Some(chosen) => chosen,
+            None if template.contains("<think>") || template.contains("</think>") => ReasoningFormat::Think,
+            None if template.contains("[THINK]") || text.special_id("[THINK]").is_some() => ReasoningFormat::Mistral,
+            None => ReasoningFormat::None,
+        };
+        let tools = if reasoning == ReasoningFormat::Harmony { ToolFormat::Harmony } else { tools };
+        Self { tools, syntaxes: tools.syntaxes(template), reasoning }
+    }
+
+    /// `continued` is the content of the message that the answer continues.
+    pub fn thinking(&self, prompt: &str, continued: Option<&str>) -> Thinking {
+        let (open, close) = match self.reasoning {
+            ReasoningFormat::None => return Thinking::Off,
+            ReasoningFormat::Harmony => return Thinking::Harmony { in_message: continued.is_some() },
+            ReasoningFormat::Think => ("<think>", "</think>"),
+            ReasoningFormat::Mistral => ("[THINK]", "[/THINK]"),
+        };
+        match continued {
+            Some(content) if content.rfind(open) > content.rfind(close) => Thinking::Open { close },
+            Some(content) if !content.trim().is_empty() => Thinking::Off,
+            _ if prompt.trim_end().ends_with(open) => Thinking::Open { close },
+            _ if prompt.trim_end().ends_with(close) => Thinking::Off,
+            _ => Thinking::Optional { open, close },
+        }
+    }
+
+    /// The pieces that are special tokens of this model, with their ids.
+    pub fn markers(&self, text: &TextCodec, with_calls: bool) -> Vec<(&'static str, u32)> {
+        let mut pieces: Vec<&str> = match self.reasoning {
+            ReasoningFormat::None => Vec::new(),
+            ReasoningFormat::Think => vec!["<think>", "</think>"],
+            ReasoningFormat::Mistral => vec!["[THINK]", "[/THINK]"],
+            ReasoningFormat::Harmony => HARMONY_MARKERS.to_vec(),
+        };
+        pieces.extend(self.syntaxes.iter().filter(|_| with_calls).flat_map(Syntax::pieces));
+        pieces.sort_unstable();
+        pieces.dedup();
+        pieces.into_iter().filter_map(|piece| Some((piece, text.special_id(piece)?))).collect()
+    }
+}
+
+impl ToolFormat {
+    pub(super) fn syntaxes(self, template: &str) -> &'static [Syntax] {
+        match self {
+            Self::Hermes => &[HERMES],
+            Self::Qwen3Coder => &[QWEN3_CODER, QWEN3_CODER_SHORT],
+            Self::Llama3Json => &[LLAMA, LLAMA_TAGGED],
+            Self::Mistral if template.contains("[CALL_ID]") => &[MISTRAL_ID_ARGS, MISTRAL_ARGS, MISTRAL_LIST],
+            Self::Mistral if template.contains("[ARGS]") => &[MISTRAL_ARGS, MISTRAL_ID_ARGS, MISTRAL_LIST],
+            Self::Mistral => &[MISTRAL_LIST, MISTRAL_ARGS, MISTRAL_ID_ARGS],
+            Self::DeepSeekV3 => &[DEEPSEEK_V3],
+            Self::DeepSeekV31 => &[DEEPSEEK_V31],
+            Self::Glm45 => &[GLM],
+            Self::Harmony => &[HARMONY],
+            Self::Phi4Mini if template.contains("functools") => &[PHI_FUNCTOOLS, PHI],
+            Self::Phi4Mini => &[PHI, PHI_FUNCTOOLS],
+            Self::KimiK2 => &[KIMI],
+        }
+    }
+}
+
+/// By the markers that the template writes; the more specific come first.
+fn detect_tools(template: &str) -> ToolFormat {
+    let signs: [(&[&str], ToolFormat); 13] = [
+        (&["<|channel|>", "<|message|>"], ToolFormat::Harmony),
+        (&["<arg_key>"], ToolFormat::Glm45),
+        (&["<function=", "<parameter="], ToolFormat::Qwen3Coder),
+        (&["<tool_call>"], ToolFormat::Hermes),
+        (&["[TOOL_CALLS]"], ToolFormat::Mistral),
+        (&["<｜tool▁sep｜>", "```json"], ToolFormat::DeepSeekV3),
+        (&["<｜tool▁sep｜>"], ToolFormat::DeepSeekV31),
+        (&["<|tool_call_begin|>"], ToolFormat::KimiK2),
+        (&["tool_declare<|im_middle|>"], ToolFormat::KimiK2),
+        (&["<|/tool|>"], ToolFormat::Phi4Mini),
+        (&["functools["], ToolFormat::Phi4Mini),
+        (&["<|start_header_id|>", "ipython"], ToolFormat::Llama3Json),
+        (&["<|header_start|>", "\"parameters\""], ToolFormat::Llama3Json),
+    ];
+    let found = signs.into_iter().find(|(signs, _)| signs.iter().all(|sign| template.contains(sign)));
+    found.map_or(ToolFormat::Hermes, |(_, format)| format)
+}

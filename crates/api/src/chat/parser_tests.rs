@@ -1,0 +1,186 @@
+//! Tests of the parsers on text as each model family writes it.
+
+use super::super::format::ToolFormat::{self, *};
+use super::super::{ToolChoice, tools};
+use super::*;
+use proptest::prelude::*;
+use serde_json::json;
+
+const THINK: Thinking = Thinking::Optional { open: "<think>", close: "</think>" };
+
+fn parser(format: ToolFormat, calls_max: usize) -> Parser {
+    let properties =
+        json!({"s": {"type": "string"}, "n": {"type": "integer"}, "o": {"anyOf": [{"type": "string"}, {"type": "null"}]}});
+    let tools = [json!({"function": {"name": "f", "parameters": {"properties": properties}}}), json!({"function": {"name": "g"}})];
+    let calls = Calls::new(format.syntaxes(""), tools::callable(&tools, &ToolChoice::Auto).unwrap().into(), calls_max, false);
+    Parser::new(calls, if format == ToolFormat::Harmony { Thinking::Harmony { in_message: false } } else { THINK })
+}
+
+/// The merged deltas, as `R(reasoning) C(content) name arguments`.
+fn parse<'a>(mut parser: Parser, pieces: impl IntoIterator<Item = &'a str>) -> String {
+    let mut deltas: Vec<Delta> = pieces.into_iter().flat_map(|piece| parser.push(piece)).collect();
+    deltas.extend(parser.finish());
+    let (mut merged, mut calls) = (Vec::new(), 0);
+    deltas.into_iter().for_each(|delta| emit(&mut merged, delta));
+    let shown = merged.into_iter().map(|delta| match delta {
+        Delta::Reasoning(text) => format!("R({text})"),
+        Delta::Content(text) => format!("C({text})"),
+        Delta::ToolCall { index, name } => {
+            assert_eq!(index, calls);
+            calls += 1;
+            name
+        }
+        Delta::Arguments { index, json } => {
+            assert_eq!(index + 1, calls);
+            json
+        }
+    });
+    shown.collect::<Vec<_>>().join(" ")
+}
+
+fn characters(text: &str) -> impl Iterator<Item = &str> {
+    text.split_inclusive(|_| true)
+}
+
+const SAMPLES: &[(ToolFormat, &str, &str)] = &[
+    (Hermes, " a < b \n", "C( a < b \n)"),
+    (Hermes, "\n<think>\nhm <tool_call> é\n</think>\n\nYes", "R(hm <tool_call> é) C(Yes)"),
+    (Hermes, "<think>cut </thi", "R(cut </thi)"),
+    (Hermes, "a <think>b</think>", "C(a <think>b</think>)"),
+    (
+        Hermes,
+        "Sure.\n<tool_call>\n{\"name\": \"f\", \"arguments\": {\"s\": \"}\\\"</tool_call>\"}}\n</tool_call>\n\
+         <tool_call>{\"name\":\"g\"}</tool_call>\n",
+        r#"C(Sure.) f {"s": "}\"</tool_call>"} g {}"#,
+    ),
+    (Hermes, r#"<tool_call>{"arguments": {"n": 1}, "name": "f"}</tool_call> Done"#, r#"f {"n":1} C(Done)"#),
+    (Hermes, r#"<tool_call>{"name": "f", "arguments": "{\"n\": 1}"}</tool_"#, r#"f {"n": 1}"#),
+    (Hermes, r#"<tool_call>{"name": "f", "arguments": {"s": "cu"#, r#"f {"s": "cu"#),
+    (Hermes, r#"Use <tool_call> or <tool_call>{"name": "h"}"#, r#"C(Use <tool_call> or <tool_call>{"name": "h"})"#),
+    (Hermes, r#"<tool_call>{"id": 1}</tool_call>"#, r#"C(<tool_call>{"id": 1}</tool_call>)"#),
+    (
+        Qwen3Coder,
+        "<tool_call>\n<function=f>\n<parameter=s>\n 1\"\n\n</parameter>\n<parameter=n>\n1\n</parameter>\n<parameter=o>\n1\n</parameter>\n\
+         </function>\n</tool_call>\n<function=g>\n</function>",
+        r#"f {"s": " 1\"\n", "n": 1, "o": "1"} g {}"#,
+    ),
+    (Qwen3Coder, "<function=f><parameter=o>None</parameter><parameter=n>x</parameter></function>", r#"f {"o": null, "n": "x"}"#),
+    (Qwen3Coder, "<function=f> is the tag", "C(<function=f> is the tag)"),
+    (
+        Glm45,
+        "\n<think>a</think>\n<tool_call>f\n<arg_key>s</arg_key>\n<arg_value>2</arg_value>\n<arg_key>x</arg_key>\n\
+         <arg_value>[2]</arg_value>\n</tool_call><tool_call>g</tool_call>",
+        r#"R(a) f {"s": "2", "x": [2]} g {}"#,
+    ),
+    (Llama3Json, r#"{"name": "f", "parameters": {"n": 1}}; {"name": "g", "parameters": {}}"#, r#"f {"n": 1} g {}"#),
+    (Llama3Json, r#"Ok<|python_tag|>{"type": "function", "name": "g", "parameters": {}}"#, "C(Ok) g {}"),
+    (Llama3Json, r#"{"name": "f", "age": 3}"#, r#"C({"name": "f", "age": 3})"#),
+    (Llama3Json, r#"Say {"name": "g", "parameters": {}}"#, r#"C(Say {"name": "g", "parameters": {}})"#),
+    (
+        Mistral,
+        r#"[TOOL_CALLS] [{"name": "f", "arguments": {"n": 1}, "id": "abcdefghi"}, {"name": "g", "arguments": {}}]"#,
+        r#"f {"n": 1} g {}"#,
+    ),
+    (Mistral, r#"[1][TOOL_CALLS]f[ARGS]{"n": 1}[TOOL_CALLS]g[CALL_ID]abcdefghi[ARGS]{}"#, r#"C([1]) f {"n": 1} g {}"#),
+    (
+        DeepSeekV3,
+        "<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>function<｜tool▁sep｜>f\n```json\n{\"n\": 1}\n```<｜tool▁call▁end｜>\n\
+         <｜tool▁call▁begin｜>function<｜tool▁sep｜>g\n```json\n{}\n```<｜tool▁call▁end｜><｜tool▁calls▁end｜>",
+        r#"f {"n": 1} g {}"#,
+    ),
+    (
+        DeepSeekV31,
+        "a<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>g<｜tool▁sep｜>{}<｜tool▁call▁end｜><｜tool▁calls▁end｜>",
+        "C(a) g {}",
+    ),
+    (Phi4Mini, r#"<|tool_call|>[{"name": "g", "arguments": {}}]<|/tool_call|>"#, "g {}"),
+    (Phi4Mini, r#"fine functools[{"name": "f", "arguments": {"x": [1]}}]"#, r#"C(fine) f {"x": [1]}"#),
+    (
+        KimiK2,
+        "<|tool_calls_section_begin|><|tool_call_begin|>functions.g:12<|tool_call_argument_begin|>{}<|tool_call_end|>\
+         <|tool_calls_section_end|>",
+        "g {}",
+    ),
+    (
+        ToolFormat::Harmony,
+        "<|channel|>analysis<|message|>a<|end|><|start|>assistant<|channel|>final<|message|>b<|return|>",
+        "R(a) C(b)",
+    ),
+    (
+        ToolFormat::Harmony,
+        "<|channel|>commentary<|message|>a<|end|><|start|>assistant<|channel|>commentary to=functions.f <|constrain|>json<|message|>{}",
+        "C(a) f {}",
+    ),
+    (ToolFormat::Harmony, " to=functions.g<|channel|>commentary json<|message|>{}<|call|>", "g {}"),
+    (ToolFormat::Harmony, "to be plain", "C(to be plain)"),
+];
+
+#[test]
+fn each_format_is_parsed_whole_and_by_character() {
+    for &(format, text, want) in SAMPLES {
+        assert_eq!(parse(parser(format, 9), [text]), want, "{text}");
+        assert_eq!(parse(parser(format, 9), characters(text)), want, "{text}");
+    }
+}
+
+#[test]
+fn arguments_stream_before_the_call_ends() {
+    for (format, text) in
+        [(Hermes, r#"<tool_call>{"name": "f", "arguments": {"s": "a"#), (Qwen3Coder, "<function=f><parameter=s>a")]
+    {
+        let want = [Delta::ToolCall { index: 0, name: "f".into() }, Delta::Arguments { index: 0, json: r#"{"s": "a"#.into() }];
+        assert_eq!(parser(format, 9).push(text), want);
+    }
+}
+
+#[test]
+fn calls_beyond_the_limit_are_dropped_and_plain_text_is_untouched() {
+    let text = r#"[TOOL_CALLS]g[ARGS]{}[TOOL_CALLS]f[ARGS]{"n": 1}"#;
+    assert_eq!(parse(parser(Mistral, 1), [text]), "g {}");
+    assert_eq!(Parser::plain().push(" <think> "), [Delta::Content(" <think> ".into())]);
+}
+
+/// What is pending is scanned again by every push.
+#[test]
+fn pending_text_is_bounded() {
+    for (opening, filler) in
+        [("<tool_call>", " "), ("<tool_call>{\"", "a"), ("<tool_call>{\"id\": \"", "a"), ("", "\n"), ("<think>", " ")]
+    {
+        let mut parser = parser(Hermes, 9);
+        parser.push(opening);
+        for _ in 0..100 {
+            parser.push(&filler.repeat(50));
+            assert!(parser.pending.len() < super::super::scan::LOOKAHEAD_BYTES_MAX);
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 3000, failure_persistence: None, ..ProptestConfig::default() })]
+
+    /// A sample with slices of others spliced in, so that markers break off and appear where they should not.
+    #[test]
+    fn the_result_is_the_same_wherever_the_text_is_cut(
+        sample in prop::sample::select(SAMPLES),
+        splices in prop::collection::vec((prop::sample::select(SAMPLES), 0..200usize, 0..200usize, 0..60usize), 0..4),
+        lengths in prop::collection::vec(1..12usize, 1..20),
+    ) {
+        let mut text = sample.1.to_owned();
+        for ((_, other, _), at, from, length) in splices {
+            let slice = &other[other.floor_char_boundary(from % other.len())..];
+            text.insert_str(text.floor_char_boundary(at), &slice[..slice.floor_char_boundary(length)]);
+        }
+        let mut rest = text.as_str();
+        let pieces = lengths.iter().cycle().map_while(|&length| {
+            let piece;
+            (piece, rest) = rest.split_at(rest.ceil_char_boundary(length));
+            (!piece.is_empty()).then_some(piece)
+        });
+        let whole = parse(parser(sample.0, 9), [text.as_str()]);
+        prop_assert_eq!(parse(parser(sample.0, 9), pieces), whole.clone());
+        // Nothing is lost: without a call or reasoning, the content is the text.
+        if sample.0 != ToolFormat::Harmony && !text.contains("<think>") && parser(sample.0, 9).push(&text).iter().all(|d| matches!(d, Delta::Content(_))) {
+            prop_assert_eq!(whole, format!("C({text})"));
+        }
+    }
+}

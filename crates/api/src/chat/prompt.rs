@@ -1,0 +1,206 @@
+//! Renders a chat's prompt, and adapts its tools and history where the model's template cannot take them as OpenAI's clients send them.
+
+use super::format::{Dialect, Syntax, ToolFormat};
+use super::{Chat, ToolChoice};
+use millrace_checkpoint::{ChatOptions, TextCodec, TextError, call_arguments, python_json};
+use serde_json::{Map, Value, json};
+use std::collections::HashMap;
+
+/// `messages` are normalized.
+pub(super) fn render(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, dialect: &Dialect) -> Result<String, TextError> {
+    let traits = text.template_traits(!chat.tools.is_empty())?;
+    let syntax = &dialect.syntaxes[0];
+    let render = |messages: &[Value], tools: &[Value]| {
+        let mut options = ChatOptions::default();
+        options.tools = tools;
+        options.documents = chat.documents.as_ref();
+        options.add_generation_prompt = chat.add_generation_prompt;
+        options.continue_final_message = chat.continue_final_message;
+        options.kwargs = Some(&chat.template_kwargs);
+        text.render_chat_with(&messages.into(), &options)
+    };
+    if traits.renders_calls {
+        messages = adapt_history(messages, dialect.tools);
+    }
+    if chat.tools.is_empty() {
+        // Templates that insist on alternating roles (Gemma's) refuse tool results.
+        let retry = |error| if traits.renders_calls { Err(error) } else { render(&calls_as_text(&messages, syntax, false), &[]) };
+        return render(&messages, &[]).or_else(retry);
+    }
+    if traits.renders_tools {
+        return render(&messages, &chat.tools).or_else(|error| render(&messages, &completed(&chat.tools)).map_err(|_| error));
+    }
+    let phi = traits.source.contains("<|/tool|>");
+    if !traits.renders_calls {
+        messages = calls_as_text(&messages, syntax, phi);
+    }
+    if chat.tool_choice == ToolChoice::None {
+        return render(&messages, &chat.tools);
+    }
+    if phi {
+        return render(&with_phi_tools(messages, &chat.tools), &chat.tools);
+    }
+    // Some templates refuse a system message, and some drop it.
+    let instructions = instructions(&chat.tools, syntax);
+    match render(&with_instructions(messages.clone(), &instructions, "system"), &chat.tools) {
+        Ok(prompt) if prompt.contains(&instructions) => Ok(prompt),
+        _ => render(&with_instructions(messages, &instructions, "user"), &chat.tools),
+    }
+}
+
+/// The generic prompt, for templates that know no tools.
+fn instructions(tools: &[Value], syntax: &Syntax) -> String {
+    let list: Vec<String> = tools.iter().map(python_json).collect();
+    let example = syntax.write(&[("FUNCTION_NAME", Map::from_iter([("ARGUMENT_NAME".into(), "VALUE".into())]))]);
+    format!(
+        "You can call these functions:\n<tools>\n{}\n</tools>\n\nTo call a function, reply in exactly this form:\n{example}\n\
+         You will then be given its result. If no function is needed, answer in plain text.",
+        list.join("\n")
+    )
+}
+
+/// Puts the instructions after the system message, or with `role` "user" before the first user message.
+fn with_instructions(mut messages: Vec<Value>, instructions: &str, role: &str) -> Vec<Value> {
+    match messages.iter_mut().find(|message| message["role"] == role || role == "system") {
+        Some(first) if first["role"] == "user" && role == "user" => first["content"] = joined(instructions, content(first), "\n\n"),
+        Some(first) if first["role"] == role => first["content"] = joined(content(first), instructions, "\n\n"),
+        _ => messages.insert(0, json!({"role": role, "content": instructions})),
+    }
+    messages
+}
+
+/// Phi-4-mini's template takes the functions as JSON text in a field of the system message.
+fn with_phi_tools(mut messages: Vec<Value>, tools: &[Value]) -> Vec<Value> {
+    if messages[0]["role"] != "system" {
+        messages.insert(0, json!({"role": "system", "content": "You are a helpful assistant with some tools."}));
+    }
+    messages[0]["tools"] = python_json(&tools.iter().map(|tool| tool["function"].clone()).collect()).into();
+    messages
+}
+
+/// Earlier calls as the assistant's text. Unless the template has a role for them, results become user messages, merged with their
+/// neighbours so that roles alternate.
+fn calls_as_text(messages: &[Value], syntax: &Syntax, keep_tool_role: bool) -> Vec<Value> {
+    let mut out: Vec<Value> = Vec::new();
+    let mut after_result = false;
+    for message in messages {
+        let is_result = message["role"] == "tool" && !keep_tool_role;
+        let mut message = message.clone();
+        if is_result {
+            message = json!({"role": "user", "content": format!("<tool_response>\n{}\n</tool_response>", content(&message))});
+        } else if let Some(Value::Array(calls)) = message.as_object_mut().and_then(|fields| fields.shift_remove("tool_calls")) {
+            let calls: Vec<_> = calls.iter().map(|call| (name(call), call_arguments(call))).collect();
+            message["content"] = joined(content(&message), &syntax.write(&calls), "\n");
+        }
+        match out.last_mut() {
+            Some(last) if last["role"] == "user" && message["role"] == "user" && (is_result || after_result) => {
+                if let Value::String(text) = &mut last["content"] {
+                    text.extend(["\n", content(&message)]);
+                }
+            }
+            _ => out.push(message),
+        }
+        after_result = is_result;
+    }
+    out
+}
+
+/// Tools with the fields that OpenAI makes optional and some templates cannot do without.
+fn completed(tools: &[Value]) -> Vec<Value> {
+    let mut tools = tools.to_vec();
+    for function in tools.iter_mut().map(|tool| &mut tool["function"]) {
+        let fill = |object: &mut Value, key: &str, value: Value| {
+            if object[key].is_null() {
+                object[key] = value;
+            }
+        };
+        fill(function, "description", json!(""));
+        fill(function, "parameters", json!({"type": "object"}));
+        fill(&mut function["parameters"], "properties", json!({}));
+    }
+    tools
+}
+
+fn adapt_history(mut messages: Vec<Value>, format: ToolFormat) -> Vec<Value> {
+    match format {
+        // Mistral's templates refuse other ids.
+        ToolFormat::Mistral => rename_ids(&mut messages, |number, id, _| {
+            let valid = id.len() == 9 && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
+            if valid { id.to_owned() } else { format!("call{number:05}") }
+        }),
+        // Kimi writes a call's id in place of its name.
+        ToolFormat::KimiK2 => rename_ids(&mut messages, |number, _, name| format!("functions.{name}:{number}")),
+        ToolFormat::Llama3Json => return one_call_each(messages),
+        ToolFormat::Harmony => {
+            // The template takes one text before a call, and refuses two.
+            for message in messages.iter_mut().filter(|message| message.get("tool_calls").is_some()) {
+                if let Some(thinking) = message["thinking"].as_str() {
+                    message["content"] = joined(thinking, content(message), "\n\n");
+                    if let Some(fields) = message.as_object_mut() {
+                        fields.retain(|key, _| key != "thinking" && !key.starts_with("reasoning"));
+                    }
+                }
+            }
+            return one_call_each(messages);
+        }
+        _ => {}
+    }
+    messages
+}
+
+/// Gives each call the id that `new_id` makes of its number, id and name; results follow. Numbers count from the chat's start, so a
+/// longer chat keeps the prefix of a shorter one.
+fn rename_ids(messages: &mut [Value], new_id: impl Fn(usize, &str, &str) -> String) {
+    let (mut renamed, mut number) = (HashMap::<String, String>::new(), 0);
+    for message in messages {
+        for call in message.get_mut("tool_calls").and_then(Value::as_array_mut).into_iter().flatten() {
+            let old = call["id"].as_str().unwrap_or_default().to_owned();
+            let new = new_id(number, &old, name(call));
+            call["id"] = new.clone().into();
+            renamed.insert(old, new);
+            number += 1;
+        }
+        if message["role"] == "tool" {
+            let old = message["tool_call_id"].as_str().unwrap_or_default();
+            let new = renamed.get(old).cloned().unwrap_or_else(|| new_id(number, old, ""));
+            message["tool_call_id"] = new.into();
+        }
+    }
+}
+
+/// For templates that take one call a message: parallel calls become a sequence of calls, each followed by its result.
+fn one_call_each(messages: Vec<Value>) -> Vec<Value> {
+    let (mut out, mut messages) = (Vec::new(), messages.into_iter().peekable());
+    while let Some(mut message) = messages.next() {
+        let Some(calls) = message.get_mut("tool_calls").and_then(Value::as_array_mut).filter(|calls| calls.len() > 1) else {
+            out.push(message);
+            continue;
+        };
+        let calls = std::mem::take(calls);
+        let places: HashMap<&str, usize> =
+            calls.iter().enumerate().filter_map(|(at, call)| Some((call["id"].as_str()?, at))).collect();
+        let mut results = vec![Vec::new(); calls.len()];
+        for (at, result) in std::iter::from_fn(|| messages.next_if(|next| next["role"] == "tool")).enumerate() {
+            let place = result["tool_call_id"].as_str().and_then(|id| places.get(id).copied());
+            results[place.unwrap_or(at.min(calls.len() - 1))].push(result);
+        }
+        for (call, results) in calls.into_iter().zip(results) {
+            message["tool_calls"] = json!([call]);
+            out.push(std::mem::replace(&mut message, json!({"role": "assistant", "content": ""})));
+            out.extend(results);
+        }
+    }
+    out
+}
+
+fn content(message: &Value) -> &str {
+    message["content"].as_str().unwrap_or_default()
+}
+
+fn name(call: &Value) -> &str {
+    call["function"]["name"].as_str().unwrap_or_default()
+}
+
+fn joined(first: &str, second: &str, between: &str) -> Value {
+    [first, if first.is_empty() || second.is_empty() { "" } else { between }, second].concat().into()
+}

@@ -1,0 +1,161 @@
+//! The parsers' tools for text that is still arriving. Each decides the same wherever the text was cut, or asks for more.
+
+/// Furthest that a parser looks ahead. What is not decided within it is no marker, which keeps parsing linear.
+pub(super) const LOOKAHEAD_BYTES_MAX: usize = 1024;
+
+/// Why something did not match.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Miss {
+    No,
+    /// The text so far could still become it.
+    More,
+}
+
+/// A place in the lookahead.
+#[derive(Clone, Copy)]
+pub(super) struct Cursor<'a> {
+    rest: &'a str,
+    /// Bytes that were taken.
+    pub taken: usize,
+    /// Nothing follows `rest`.
+    last: bool,
+}
+
+impl<'a> Cursor<'a> {
+    pub fn new(text: &'a str, ended: bool) -> Self {
+        let rest = &text[..text.floor_char_boundary(LOOKAHEAD_BYTES_MAX)];
+        Self { rest, taken: 0, last: ended || text.len() >= LOOKAHEAD_BYTES_MAX }
+    }
+
+    /// Takes the pieces in order, each after any whitespace.
+    pub fn expect(&mut self, pieces: &[&str]) -> Result<(), Miss> {
+        for piece in pieces.iter().map(|piece| piece.trim()).filter(|piece| !piece.is_empty()) {
+            self.skip_space();
+            if !self.rest.starts_with(piece) {
+                return Err(if !self.last && piece.starts_with(self.rest) { Miss::More } else { Miss::No });
+            }
+            self.take(piece.len());
+        }
+        Ok(())
+    }
+
+    /// Takes all of the pieces or none, and says which.
+    pub fn accept(&mut self, pieces: &[&str]) -> Result<bool, Miss> {
+        Ok(self.attempt(|cursor| cursor.expect(pieces))?.is_some())
+    }
+
+    /// Whether the piece comes next.
+    pub fn sees(mut self, piece: &str) -> Result<bool, Miss> {
+        self.accept(&[piece])
+    }
+
+    /// Moves on only if `read` succeeds.
+    pub fn attempt<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T, Miss>) -> Result<Option<T>, Miss> {
+        let mut copy = *self;
+        match read(&mut copy) {
+            Ok(value) => {
+                *self = copy;
+                Ok(Some(value))
+            }
+            Err(Miss::No) => Ok(None),
+            Err(Miss::More) => Err(Miss::More),
+        }
+    }
+
+    /// Takes a run of such characters, after any whitespace.
+    pub fn word(&mut self, belongs: impl Fn(char) -> bool) -> Result<&'a str, Miss> {
+        self.skip_space();
+        match self.rest.find(|c| !belongs(c)) {
+            Some(length) => Ok(self.take(length)),
+            None if self.last => Ok(self.take(self.rest.len())),
+            None => Err(Miss::More),
+        }
+    }
+
+    /// Takes the text up to `marker`, and the marker.
+    pub fn until(&mut self, marker: &str) -> Result<&'a str, Miss> {
+        let length = self.rest.find(marker).ok_or(if self.last { Miss::No } else { Miss::More })?;
+        Ok(&self.take(length + marker.len())[..length])
+    }
+
+    /// Takes a string in double quotes; escapes are not read.
+    pub fn quoted(&mut self) -> Result<&'a str, Miss> {
+        self.expect(&["\""])?;
+        self.until("\"")
+    }
+
+    pub fn skip_space(&mut self) {
+        self.take(self.rest.len() - self.rest.trim_start().len());
+    }
+
+    fn take(&mut self, bytes: usize) -> &'a str {
+        let (taken, rest) = self.rest.split_at(bytes);
+        (self.rest, self.taken) = (rest, self.taken + bytes);
+        taken
+    }
+}
+
+/// The text before the first of the markers, and that marker. Without one, the text that cannot be the start of one.
+pub(super) fn before<'a, 'm>(text: &'a str, markers: &[&'m str], ended: bool) -> (&'a str, Option<&'m str>) {
+    for (at, _) in text.char_indices() {
+        for &marker in markers {
+            if text[at..].starts_with(marker) {
+                return (&text[..at], Some(marker));
+            }
+            if !ended && marker.starts_with(&text[at..]) {
+                return (&text[..at], None);
+            }
+        }
+    }
+    (text, None)
+}
+
+/// Finds the end of a JSON object without checking it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct JsonEnd {
+    depth: usize,
+    in_string: bool,
+    escaped: bool,
+}
+
+impl JsonEnd {
+    /// The part of `text` that belongs to the object, and whether it ends there. An object that lacks a brace ends where a closing tag or
+    /// code fence begins.
+    pub fn scan<'a>(&mut self, text: &'a str) -> (&'a str, bool) {
+        for (at, byte) in text.bytes().enumerate() {
+            match byte {
+                _ if self.escaped => self.escaped = false,
+                b'"' => self.in_string = !self.in_string,
+                _ if self.in_string => self.escaped = byte == b'\\',
+                b'{' | b'[' => self.depth += 1,
+                b'}' | b']' if self.depth <= 1 => return (&text[..=at], true),
+                b'}' | b']' => self.depth -= 1,
+                b'<' | b'`' => return (&text[..at], true),
+                _ => {}
+            }
+        }
+        (text, false)
+    }
+}
+
+/// Holds whitespace back until it is known not to end the text.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Trimmer {
+    pub held: String,
+    /// Other text has passed.
+    pub started: bool,
+}
+
+impl Trimmer {
+    /// What can be given out. With `trim_start`, whitespace before the first other text is dropped.
+    pub fn pass(&mut self, text: &str, trim_start: bool) -> String {
+        let (body, space) = text.split_at(text.trim_end().len());
+        if body.is_empty() {
+            self.held.push_str(space);
+            return String::new();
+        }
+        let out = std::mem::replace(&mut self.held, space.to_owned()) + body;
+        let first = !std::mem::replace(&mut self.started, true);
+        if first && trim_start { out.trim_start().to_owned() } else { out }
+    }
+}

@@ -1,0 +1,73 @@
+//! JSON schemas as llguidance's `%json` expressions.
+
+use serde_json::{Value, json};
+
+/// Deepest nesting of a schema, counted in JSON objects and arrays.
+pub(super) const SCHEMA_DEPTH_MAX: usize = 64;
+
+pub(super) fn depth(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
+        Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
+        _ => 0,
+    }
+}
+
+/// The Lark expression for the instances of a schema. They are written on one line, with at most one space after `,` and `:`, so that a
+/// model cannot go on writing whitespace. `lenient` ignores the keywords that llguidance cannot enforce, in place of failing to compile.
+pub(super) fn expression(schema: &Value, lenient: bool) -> String {
+    let mut schema = match schema {
+        Value::Object(_) => schema.clone(),
+        Value::Bool(true) => json!({}),
+        other => json!({"allOf": [other]}),
+    };
+    let mut composite = false;
+    visit(&mut schema, &mut |node| composite |= combines_objects(node));
+    visit(&mut schema, &mut |node| {
+        // They only lengthen the grammar, which is sent to the nodes.
+        if let Some(fields) = node.as_object_mut() {
+            fields.retain(|key, _| !matches!(key.as_str(), "description" | "title" | "examples" | "$comment"));
+        }
+        if !composite && lists_all_properties(node) {
+            node["additionalProperties"] = false.into();
+        }
+    });
+    schema["x-guidance"] = json!({
+        "whitespace_flexible": false, "item_separator": ", ?", "key_separator": ": ?", "lenient": lenient, "coerce_one_of": lenient,
+    });
+    format!("%json {schema}")
+}
+
+/// Whether an object schema names its properties and is silent about others. It then gets no others: that is still valid for the schema,
+/// and a small model would invent keys without end.
+fn lists_all_properties(node: &Value) -> bool {
+    let Some(properties) = node["properties"].as_object().filter(|properties| !properties.is_empty()) else { return false };
+    let mut required = node["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let silent = ["additionalProperties", "patternProperties", "minProperties"].iter().all(|key| node.get(key).is_none());
+    silent && required.all(|name| properties.contains_key(name))
+}
+
+/// Whether one object may be described by several schemas, so that closing one of them would change what the others mean.
+fn combines_objects(node: &Value) -> bool {
+    let any = |keys: &[&str]| keys.iter().any(|key| node.get(key).is_some());
+    any(&["oneOf"])
+        || node["allOf"].get(1).is_some()
+        || any(&["allOf", "anyOf", "$ref"]) && any(&["properties", "required", "minProperties"])
+}
+
+/// Calls `each` on a schema and on the schemas inside it.
+fn visit(node: &mut Value, each: &mut dyn FnMut(&mut Value)) {
+    each(node);
+    for (key, value) in node.as_object_mut().into_iter().flatten() {
+        match (key.as_str(), value) {
+            ("properties" | "patternProperties" | "$defs" | "definitions", Value::Object(named)) => {
+                named.values_mut().for_each(|inner| visit(inner, each));
+            }
+            ("anyOf" | "oneOf" | "allOf" | "prefixItems" | "items", Value::Array(list)) => {
+                list.iter_mut().for_each(|inner| visit(inner, each));
+            }
+            ("items" | "additionalItems" | "additionalProperties", inner) => visit(inner, each),
+            _ => {}
+        }
+    }
+}

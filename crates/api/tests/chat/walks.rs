@@ -1,0 +1,241 @@
+//! Random walks under the grammars: whatever a model could write must parse, and be valid.
+
+use crate::{DEMO, model_with, question, tool};
+use millrace_api::chat::{Chat, Constraint, Delta, Overrides, Plan, ReasoningFormat, ToolChoice, ToolFormat};
+use millrace_checkpoint::{Checkpoint, Special};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use serde_json::{Value, json};
+
+const FORMATS: [&str; 10] = [
+    "hermes",
+    "qwen3_coder",
+    "llama3_json",
+    "mistral",
+    "deepseek_v3",
+    "deepseek_v31",
+    "glm45",
+    "openai",
+    "phi4_mini_json",
+    "kimi_k2",
+];
+const MARKERS: &str = "<think> </think> <tool_call> </tool_call> <arg_key> </arg_key> <arg_value> </arg_value> [TOOL_CALLS] [ARGS] \
+    <｜tool▁calls▁begin｜> <｜tool▁call▁begin｜> <｜tool▁sep｜> <｜tool▁call▁end｜> <｜tool▁calls▁end｜> <|start|> <|channel|> <|constrain|> \
+    <|message|> <|end|> <|tool_call|> <|/tool_call|> <|tool_call_begin|> <|tool_call_argument_begin|> <|tool_call_end|>";
+const STEPS_MAX: usize = 2000;
+
+#[derive(Debug, Default)]
+struct Answer {
+    content: String,
+    reasoning: String,
+    calls: Vec<(String, String)>,
+}
+
+fn parse(model: &Checkpoint, plan: &Plan, tokens: &[u32]) -> Answer {
+    let mut stream = model.text.as_ref().unwrap().decode_stream_with(&[], Special::KeepOnly(plan.markers.clone()));
+    let (mut parser, mut answer) = (plan.parser.clone(), Answer::default());
+    let mut deltas: Vec<Delta> = tokens.iter().filter_map(|&id| stream.push(id)).flat_map(|text| parser.push(&text)).collect();
+    deltas.extend(parser.finish());
+    for delta in deltas {
+        match delta {
+            Delta::Content(text) => answer.content += &text,
+            Delta::Reasoning(text) => answer.reasoning += &text,
+            Delta::ToolCall { name, .. } => answer.calls.push((name, String::new())),
+            Delta::Arguments { index, json } => answer.calls[index].1 += &json,
+        }
+    }
+    answer
+}
+
+/// Samples among the allowed tokens, and often takes a way out of free text, so that walks end.
+fn walk(model: &Checkpoint, plan: &Plan, random: &mut StdRng) -> Answer {
+    let (text, grammar) = (model.text.as_ref().unwrap(), plan.grammar.as_ref().unwrap());
+    let mut matcher = model.grammars().unwrap().compile(grammar).unwrap_or_else(|error| panic!("{error}\n{grammar}"));
+    let exits =
+        ["\"", "}", "]", ",", "\n</parameter>", "</arg_value>", "</think>", "<|end|>"].map(|exit| text.encode_bare(exit).unwrap());
+    let (mut tokens, mut exit) = (Vec::new(), &[][..]);
+    for _ in 0..STEPS_MAX {
+        let mut logits = vec![0.0; model.config.vocab_size];
+        matcher.mask(&mut logits).unwrap_or_else(|error| panic!("{error} after {:?}\n{grammar}", text.decode(&tokens, false)));
+        let allowed = |id: u32| logits[id as usize] == 0.0;
+        if exit.is_empty() && random.random_bool(0.7) {
+            exit = &exits[random.random_range(0..exits.len())];
+        }
+        let start = random.random_range(0..logits.len());
+        let any =
+            || (logits[start..].iter().position(|&x| x == 0.0).map(|at| start + at)).or(logits.iter().position(|&x| x == 0.0));
+        let token = match exit.split_first() {
+            _ if allowed(model.config.eos[0]) && random.random_bool(0.6) => model.config.eos[0],
+            Some((&next, _)) if allowed(next) => next,
+            _ => any().unwrap() as u32,
+        };
+        exit = exit.strip_prefix(&[token]).unwrap_or_default();
+        matcher.advance(token).unwrap();
+        if model.config.eos.contains(&token) {
+            return parse(model, plan, &tokens);
+        }
+        tokens.push(token);
+    }
+    panic!("no end: {:?}", text.decode(&tokens, false));
+}
+
+/// A validator for the keywords that these tests use.
+fn valid(root: &Value, schema: &Value, value: &Value) -> bool {
+    let fields = || value.as_object().into_iter().flatten();
+    let is = |name: &Value| match name.as_str().unwrap() {
+        "object" => value.is_object(),
+        "array" => value.is_array(),
+        "string" => value.is_string(),
+        "integer" => value.as_f64().is_some_and(|x| x.fract() == 0.0),
+        "number" => value.is_number(),
+        "boolean" => value.is_boolean(),
+        _ => value.is_null(),
+    };
+    let size = value.as_str().map(|text| text.chars().count()).or(value.as_array().map(Vec::len)).map(|size| size as u64);
+    schema.as_object().unwrap().iter().all(|(keyword, rule)| match keyword.as_str() {
+        "type" => rule.as_array().map_or_else(|| is(rule), |names| names.iter().any(is)),
+        "enum" => rule.as_array().unwrap().contains(value),
+        "anyOf" => rule.as_array().unwrap().iter().any(|branch| valid(root, branch, value)),
+        "$ref" => valid(root, root.pointer(&rule.as_str().unwrap()[1..]).unwrap(), value),
+        "required" => rule.as_array().unwrap().iter().all(|key| value.get(key.as_str().unwrap()).is_some()),
+        "properties" => fields().all(|(key, field)| rule.get(key).is_some_and(|inner| valid(root, inner, field))),
+        "items" => value.as_array().unwrap().iter().all(|item| valid(root, rule, item)),
+        "minimum" => value.as_f64() >= rule.as_f64(),
+        "maximum" => value.as_f64() <= rule.as_f64(),
+        "minLength" | "minItems" => size >= rule.as_u64(),
+        "maxLength" | "maxItems" => size <= rule.as_u64(),
+        "$defs" | "description" => true,
+        other => panic!("{other}"),
+    })
+}
+
+fn schemas() -> [Value; 4] {
+    let digit = json!({"type": "integer", "minimum": -3, "maximum": 40});
+    [
+        json!({"type": "object", "properties": {"name": {"type": "string"}, "age": digit}, "required": ["name", "age"]}),
+        json!({"type": "object", "required": ["unit", "description"], "properties": {
+            "unit": {"enum": ["m", "mm", "1"]}, "description": {"type": "string", "minLength": 2, "maxLength": 5, "description": "A"},
+            "on": {"type": "boolean"}, "note": {"anyOf": [{"type": "string"}, {"type": "null"}]},
+        }}),
+        json!({"type": "object", "required": ["tree"], "properties": {"tree": {"$ref": "#/$defs/node"}}, "$defs": {"node": {
+            "type": "object", "properties": {"id": digit, "kids": {"type": "array", "items": {"$ref": "#/$defs/node"}, "maxItems": 1}},
+        }}}),
+        json!({"type": "object", "required": ["xs", "any"], "properties": {
+            "xs": {"type": "array", "items": {"type": "number", "minimum": 0, "maximum": 1}, "minItems": 1, "maxItems": 3},
+            "any": {"type": ["string", "boolean"]},
+        }}),
+    ]
+}
+
+fn assert_valid(schema: &Value, json: &str) {
+    assert!(serde_json::from_str(json).is_ok_and(|value| valid(schema, schema, &value)), "{json} under {schema}");
+}
+
+fn tools() -> Vec<Value> {
+    let with_parameters = ["get", "get_all", "a.b", "put-x"].into_iter().zip(schemas()).map(|(name, schema)| tool(name, schema));
+    with_parameters.chain([tool("now", Value::Null)]).collect()
+}
+
+fn constrained(constraint: Constraint) -> Chat {
+    Chat { constraint: Some((constraint, "response_format")), ..question() }
+}
+
+fn plan(model: &Checkpoint, chat: &Chat, format: &str, think: bool) -> Plan {
+    let tool_parser = Some(format.parse::<ToolFormat>().unwrap());
+    chat.plan(model.text.as_ref().unwrap(), Overrides { tool_parser, reasoning_parser: think.then_some(ReasoningFormat::Think) })
+        .unwrap()
+}
+
+fn marked() -> Checkpoint {
+    model_with("{{ messages[0].content }}", &MARKERS.split_whitespace().collect::<Vec<_>>())
+}
+
+#[test]
+fn structured_answers_are_valid() {
+    let mut random = StdRng::seed_from_u64(1);
+    for (round, schema) in schemas().iter().cycle().take(200).enumerate() {
+        let plan = plan(&DEMO, &constrained(Constraint::JsonSchema(schema.clone())), "hermes", round % 5 == 0);
+        assert_valid(schema, &walk(&DEMO, &plan, &mut random).content);
+    }
+}
+
+/// With markers that are spelled out, and with markers that are special tokens.
+#[test]
+fn forced_calls_are_valid_in_every_format() {
+    let (mut random, marked) = (StdRng::seed_from_u64(2), marked());
+    for (model, rounds) in [(&*DEMO, 6), (&marked, 24)] {
+        for (format, round) in FORMATS.iter().flat_map(|format| (0..rounds).map(move |round| (format, round))) {
+            let named = tools()[round / 3 % 5]["function"]["name"].as_str().unwrap().to_owned();
+            let tool_choice = if round % 3 == 0 { ToolChoice::Named(named.clone()) } else { ToolChoice::Required };
+            let chat = Chat { tools: tools(), tool_choice, parallel_tool_calls: round % 3 != 1, ..question() };
+            let answer = walk(model, &plan(model, &chat, format, round % 2 == 0), &mut random);
+            assert!(answer.content.is_empty() && !answer.calls.is_empty(), "{format}: {answer:?}");
+            assert!(round % 3 == 2 || answer.calls.len() == 1, "{format}: {answer:?}");
+            assert!(round % 3 != 0 || answer.calls[0].0 == named, "{format}: {answer:?}");
+            for (name, arguments) in &answer.calls {
+                match &chat.tools.iter().find(|tool| tool["function"]["name"] == *name).unwrap()["function"]["parameters"] {
+                    Value::Null => assert_eq!(arguments, "{}"),
+                    schema => assert_valid(schema, arguments),
+                }
+            }
+        }
+    }
+}
+
+/// The answer, if the plan's grammar allows `output` and may end there.
+fn accepted(model: &Checkpoint, plan: &Plan, output: &str) -> Option<Answer> {
+    let mut matcher = model.grammars().unwrap().compile(plan.grammar.as_ref().unwrap()).unwrap();
+    let tokens = model.text.as_ref().unwrap().encode_bare(output).unwrap();
+    let allowed = tokens.iter().chain(&model.config.eos[..1]).all(|&token| {
+        let mut logits = vec![0.0; model.config.vocab_size];
+        matcher.mask(&mut logits).unwrap();
+        logits[token as usize] == 0.0 && matcher.advance(token).is_ok()
+    });
+    allowed.then(|| parse(model, plan, &tokens))
+}
+
+#[test]
+fn constraints_allow_exactly_their_language() {
+    let arithmetic =
+        "# sums\nroot ::= term (\n \"+\" term )*\nterm ::= num | \"(\" root \")\"\nnum ::= [1-9] [0-9]{0,2} | \"\\x30\"";
+    let cases: [(Constraint, &[&str], &[&str]); 8] = [
+        (Constraint::JsonObject, &["{}", r#"{"a": [1,{"b":null}]}"#], &["[]", "{ }", " {}", "{}\n"]),
+        (Constraint::JsonSchema(json!(true)), &["1", "\"a\""], &["a"]),
+        (Constraint::Regex(r"^\d{2}/[\w.]+?\n?$".into()), &["12/a.b", "12/a\n"], &["1/a", "12/", "١٢/a"]),
+        (Constraint::Choice(vec!["a.b".into(), "a".into(), "é/\"\n".into()]), &["a.b", "a", "é/\"\n"], &["axb", ""]),
+        (Constraint::Choice(vec![String::new(), "a".into()]), &["", "a"], &["b"]),
+        (Constraint::Grammar("start: \"a\" B+ // b\nB: \"b\"\n%ignore \" \"".into()), &["ab", "a b b"], &["a"]),
+        (Constraint::Grammar(arithmetic.into()), &["0", "(1+20)+300"], &["01", "(1", "1000"]),
+        (Constraint::Grammar("root ::= (\"a\" | \"ab\" |) [^\\]a]? \"bc\"".into()), &["abc", "abbc", "bc"], &["]bc"]),
+    ];
+    for (constraint, good, bad) in cases {
+        let plan = plan(&DEMO, &constrained(constraint), "hermes", false);
+        good.iter().for_each(|text| assert_eq!(accepted(&DEMO, &plan, text).expect(text).content, *text));
+        bad.iter().for_each(|text| assert!(accepted(&DEMO, &plan, text).is_none(), "{text}"));
+    }
+}
+
+#[test]
+fn auto_allows_an_answer_or_a_valid_call() {
+    let mut strict = tool("get", schemas()[0].clone());
+    strict["function"]["strict"] = true.into();
+    let (person, wrong) = (r#"{"name": "Al", "age": 3}"#, r#"{"name": "Al", "age": 99}"#);
+    for model in [&*DEMO, &marked()] {
+        let hermes = |arguments| format!("<tool_call>\n{{\"name\": \"get\", \"arguments\": {arguments}}}\n</tool_call>");
+        let free = plan(model, &Chat { tools: vec![strict.clone()], ..question() }, "hermes", true);
+        assert_eq!(accepted(model, &free, "1 < 2").unwrap().content, "1 < 2");
+        let answer = accepted(model, &free, &format!("<think>\nhm\n</think>\n\nWait.\n{}", hermes(person))).unwrap();
+        assert_eq!((&*answer.reasoning, &*answer.content, &*answer.calls[0].1), ("hm", "Wait.", person));
+        assert!(accepted(model, &free, &hermes(wrong)).is_none());
+        let either = Chat { tools: vec![strict.clone()], ..constrained(Constraint::JsonSchema(schemas()[0].clone())) };
+        let llama = format!("{{\"name\": \"get\", \"parameters\": {person}}}");
+        let harmony = format!("<|channel|>commentary to=functions.get <|constrain|>json<|message|>{person}");
+        let last = "<|channel|>analysis<|message|>hm<|end|><|start|>assistant<|channel|>final<|message|>";
+        for (format, call, before) in [("hermes", hermes(person), ""), ("llama3_json", llama, ""), ("openai", harmony, last)] {
+            let plan = plan(model, &either, format, false);
+            assert_eq!(accepted(model, &plan, &format!("{before}{person}")).expect(format).content, person);
+            assert_eq!(accepted(model, &plan, &call).expect(format).calls, [("get".to_owned(), person.to_owned())]);
+            assert!(accepted(model, &plan, &format!("{before}Hello")).is_none());
+        }
+    }
+}
