@@ -1,59 +1,77 @@
-//! The tokenizer and chat template of a Hugging Face directory.
+//! The tokenizer and chat templates of a Hugging Face directory, put together from its files as transformers does.
+//!
+//! The tokenizer's digest covers tokenizer.json, the default template, and the opening and end tokens of tokenizer_config.json. It must stay
+//! the same from release to release, so the other files that are read here are not in it.
 
-use crate::json_file::JsonFile;
 use crate::mapping::read_small;
-use crate::template::ChatTemplates;
+use crate::template::{ChatTemplates, SpecialTokens};
 use crate::text::{CONTRADICTION, guarded};
-use crate::{CheckpointError, ModelConfig, TextCodec};
+use crate::{CheckpointError, ModelConfig, TextCodec, directory_vocabulary};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::path::Path;
-use tokenizers::Tokenizer;
+use tokenizers::{AddedToken, Tokenizer};
 
 /// Largest tokenizer.json (the largest in use have 33 MB).
-const TOKENIZER_BYTES_MAX: u64 = 256 << 20;
+pub(crate) const TOKENIZER_BYTES_MAX: u64 = 256 << 20;
 /// Largest chat template and tokenizer_config.json.
 const TEMPLATE_BYTES_MAX: u64 = 16 << 20;
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
-/// The codec, or why there is none. Every file that has a say goes into the digest. As with vLLM the tokenizer's own end token ends answers too:
-/// fine-tunes often have a new one, and the generation settings of the model that they were made of.
+/// The codec, or why there is none. As with vLLM the tokenizer's own end token ends answers too: fine-tunes often have a new one, and the
+/// generation settings of the model that they were made of.
 pub(crate) fn open(
     directory: &Path,
     config: &mut ModelConfig,
     hasher: &mut blake3::Hasher,
 ) -> Result<std::result::Result<TextCodec, String>> {
     let path = directory.join("tokenizer.json");
-    let Some(bytes) = read_small(&path, TOKENIZER_BYTES_MAX)? else {
-        return Ok(Err("the directory has no tokenizer.json".into()));
+    let bytes = read_small(&path, TOKENIZER_BYTES_MAX)?;
+    let files = Files::read(directory, bytes.is_some())?;
+    let mut tokenizer = match &bytes {
+        Some(bytes) => read_tokenizer(&path, bytes)?,
+        None => match directory_vocabulary::read(directory, files.class(config), &files.settings)? {
+            Ok(tokenizer) => tokenizer,
+            Err(reason) => return Ok(Err(reason)),
+        },
     };
-    let mut digest = |bytes: &[u8]| {
-        hasher.update(&(bytes.len() as u64).to_le_bytes());
-        hasher.update(bytes);
+    let template = files.template("default", "chat_template.jinja")?;
+    let id = |tokenizer: &Tokenizer, token: Option<&String>| {
+        tokenizer.token_to_id(token?).filter(|&id| (id as usize) < config.vocab_size)
     };
-    digest(&bytes);
-    let tokenizer = read_tokenizer(&path, &bytes)?;
-    let settings = JsonFile::open(directory.join("tokenizer_config.json"), TEMPLATE_BYTES_MAX)?;
-    let special = |field: &str, id: Option<u32>| match settings.as_ref().filter(|settings| settings.has(field)) {
-        // `null`: the tokenizer has none, whatever config.json says.
-        Some(settings) => settings.get(field).and_then(|v| v.as_str().or_else(|| v.get("content")?.as_str())).map(str::to_owned),
-        None => tokenizer.id_to_token(id?),
-    };
-    let (bos, eos) = (special("bos_token", config.bos), special("eos_token", config.eos.first().copied()));
-    let template = template_source(directory, settings.as_ref())?;
-    for part in [template.as_ref(), bos.as_ref(), eos.as_ref()] {
-        digest(part.map_or(b"", |text| text.as_bytes()));
+    let (bos, eos) = (
+        files.configured("bos_token", &tokenizer, config.bos),
+        files.configured("eos_token", &tokenizer, config.eos.first().copied()),
+    );
+    if let Some(bytes) = &bytes {
+        let texts = [&template, &bos, &eos].map(|text| text.as_deref().unwrap_or_default().as_bytes());
+        let opening = id(&tokenizer, bos.as_ref()).filter(|&bos| files.lacks_opening(&tokenizer, bos)).map(u32::to_le_bytes);
+        for part in [bytes.as_slice()].into_iter().chain(texts).chain(opening.as_ref().map(|id| id.as_slice())) {
+            hasher.update(&(part.len() as u64).to_le_bytes()).update(part);
+        }
     }
-    let id = |token: Option<&String>| tokenizer.token_to_id(token?).filter(|&id| (id as usize) < config.vocab_size);
-    let opening = id(bos.as_ref()).filter(|&bos| lacks_opening(&tokenizer, settings.as_ref(), bos));
-    if let Some(opening) = opening {
-        digest(&opening.to_le_bytes());
-    }
-    config.eos.extend(id(eos.as_ref()));
+    let mut special: SpecialTokens = [("bos_token", bos), ("eos_token", eos.clone())]
+        .into_iter()
+        .filter_map(|(name, token)| Some((name.into(), token?)))
+        .collect();
+    let named = files.special_tokens();
+    special.extend(named.clone());
+    // Without tokenizer.json nothing else marks the tokens that only config.json names.
+    files.add_tokens(&mut tokenizer, if bytes.is_some() { &named } else { &special })?;
+    let wants_opening = |bos: &u32| match &bytes {
+        Some(_) => files.lacks_opening(&tokenizer, *bos),
+        None => files.settings["add_bos_token"].as_bool().unwrap_or(!directory.join("vocab.json").exists()),
+    };
+    let opening = id(&tokenizer, special.get("bos_token")).filter(wants_opening);
+    let ends = [eos.as_ref(), special.get("eos_token")].map(|token| id(&tokenizer, token));
+    config.eos.extend(ends.into_iter().flatten());
     config.eos.sort_unstable();
     config.eos.dedup();
-    let special = [("bos_token", bos), ("eos_token", eos)].into_iter().filter_map(|(k, v)| Some((k.to_owned(), v?))).collect();
-    let chat = ChatTemplates::compile(template.as_deref().ok_or("the directory has no chat template"), None, &special);
+    let template = template.or_else(|| named_template(&files.processor["chat_template"], "default"));
+    let tool_use = files.template("tool_use", "additional_chat_templates/tool_use.jinja")?;
+    let chat =
+        ChatTemplates::compile(template.as_deref().ok_or("the directory has no chat template"), tool_use.as_deref(), &special);
     Ok(Ok(TextCodec::new(tokenizer, opening, chat, config.vocab_size)))
 }
 
@@ -72,30 +90,120 @@ fn read_tokenizer(path: &Path, bytes: &[u8]) -> Result<Tokenizer> {
     Ok(tokenizer)
 }
 
-/// Whether the opening token is still to be put before a text: `LlamaTokenizer` of transformers 4 does that itself, and DeepSeek's tokenizer.json
-/// does not. Version 5, which writes `backend`, leaves it to tokenizer.json alone.
-fn lacks_opening(tokenizer: &Tokenizer, settings: Option<&JsonFile>, bos: u32) -> bool {
-    let get = |field: &str| settings.and_then(|settings| settings.get(field));
-    let llama = matches!(get("tokenizer_class").and_then(Value::as_str), Some("LlamaTokenizer" | "LlamaTokenizerFast"));
-    let own = || guarded(|| tokenizer.encode_fast("a", true)).is_ok_and(|text| text.get_ids().first() == Some(&bos));
-    llama && get("backend").is_none() && get("add_bos_token") != Some(&Value::Bool(false)) && !own()
+/// The JSON files beside the tokenizer; `null` for one that is not there.
+struct Files<'a> {
+    directory: &'a Path,
+    /// tokenizer_config.json
+    settings: Value,
+    /// special_tokens_map.json
+    special: Value,
+    /// added_tokens.json
+    added: Value,
+    /// chat_template.json, which multimodal processors write.
+    processor: Value,
 }
 
-/// `chat_template.jinja`, else `chat_template` of tokenizer_config.json: a string, or a list of which `default` is taken.
-fn template_source(directory: &Path, settings: Option<&JsonFile>) -> Result<Option<String>> {
-    let path = directory.join("chat_template.jinja");
-    if let Some(bytes) = read_small(&path, TEMPLATE_BYTES_MAX)? {
-        let text = String::from_utf8(bytes).map_err(|_| CheckpointError::malformed(&path, "template", "is not UTF-8"))?;
-        return Ok(Some(text));
+impl<'a> Files<'a> {
+    /// Only the settings of a tokenizer.json are needed for certain, so only they keep a model from loading when they are damaged.
+    fn read(directory: &'a Path, needed: bool) -> Result<Self> {
+        let read = |name: &str| read_object(&directory.join(name));
+        let settings = read("tokenizer_config.json").or_else(|error| if needed { Err(error) } else { Ok(Value::Null) })?;
+        let [special, added, processor] =
+            ["special_tokens_map.json", "added_tokens.json", "chat_template.json"].map(|name| read(name).unwrap_or_default());
+        Ok(Self { directory, settings, special, added, processor })
     }
-    let Some(settings) = settings else { return Ok(None) };
-    match settings.get("chat_template") {
-        None => Ok(None),
-        Some(Value::String(source)) => Ok(Some(source.clone())),
-        Some(Value::Array(list)) => {
-            let default = list.iter().find(|t| t.get("name").and_then(Value::as_str) == Some("default"));
-            Ok(default.and_then(|t| t.get("template")).and_then(Value::as_str).map(str::to_owned))
+
+    fn class(&self, config: &ModelConfig) -> &str {
+        self.settings["tokenizer_class"].as_str().unwrap_or(config.architecture.name())
+    }
+
+    /// A token as tokenizer_config.json has it, or else config.json. `null` says that there is none, whatever config.json says.
+    fn configured(&self, field: &str, tokenizer: &Tokenizer, id: Option<u32>) -> Option<String> {
+        self.settings.get(field).map_or_else(|| tokenizer.id_to_token(id?), content)
+    }
+
+    /// The tokens that the files name. special_tokens_map.json wins only over settings from before `added_tokens_decoder`.
+    fn special_tokens(&self) -> SpecialTokens {
+        let mut sources = [&self.special, &self.settings, &self.settings["extra_special_tokens"]];
+        if self.settings.get("added_tokens_decoder").is_none() {
+            sources.swap(0, 1);
         }
-        Some(_) => settings.wrong("chat_template", "is neither a string nor a list of templates"),
+        let fields = sources.into_iter().filter_map(Value::as_object).flatten().filter(|(name, _)| name.ends_with("_token"));
+        fields.filter_map(|(name, token)| Some((name.clone(), content(token)?))).collect()
     }
+
+    /// Adds the tokens that the files list and the tokenizer lacks, in the order of their ids, which gives new ones those ids.
+    fn add_tokens(&self, tokenizer: &mut Tokenizer, named: &SpecialTokens) -> Result<()> {
+        let lists = [&self.settings, &self.special].map(|file| [&file["additional_special_tokens"], &file["extra_special_tokens"]]);
+        let listed = lists.into_iter().flatten().filter_map(Value::as_array).flatten().filter_map(content);
+        let special: BTreeSet<String> = named.values().cloned().chain(listed).collect();
+        let mut tokens: Vec<(u64, AddedToken)> = match self.settings["added_tokens_decoder"].as_object() {
+            Some(by_id) => by_id.iter().filter_map(|(id, token)| Some((id.parse().ok()?, added_token(token)?))).collect(),
+            None => {
+                let by_text = self.added.as_object().into_iter().flatten();
+                by_text.filter_map(|(text, id)| Some((id.as_u64()?, AddedToken::from(text, special.contains(text))))).collect()
+            }
+        };
+        tokens.sort_by_key(|(id, _)| *id);
+        let in_vocabulary =
+            special.iter().filter(|text| tokenizer.token_to_id(text).is_some()).map(|text| AddedToken::from(text, true));
+        let mut seen: BTreeSet<String> = tokenizer.get_added_vocabulary().get_vocab().keys().cloned().collect();
+        let all = tokens.into_iter().map(|(_, token)| token).chain(in_vocabulary);
+        let missing: Vec<AddedToken> = all.filter(|token| seen.insert(token.content.clone())).collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let broken = |reason| CheckpointError::malformed(&self.directory.join("tokenizer_config.json"), "added tokens", reason);
+        guarded(|| tokenizer.add_tokens(missing)).map(drop).map_err(broken)
+    }
+
+    /// Whether the opening token is still to be put before a text: `LlamaTokenizer` of transformers 4 does that itself, and DeepSeek's
+    /// tokenizer.json does not. Version 5, which writes `backend`, leaves it to tokenizer.json alone.
+    fn lacks_opening(&self, tokenizer: &Tokenizer, bos: u32) -> bool {
+        let llama = matches!(self.settings["tokenizer_class"].as_str(), Some("LlamaTokenizer" | "LlamaTokenizerFast"));
+        let own = || guarded(|| tokenizer.encode_fast("a", true)).is_ok_and(|text| text.get_ids().first() == Some(&bos));
+        llama && self.settings["backend"].is_null() && self.settings["add_bos_token"] != false && !own()
+    }
+
+    /// The template of this name: its own file, else the one in tokenizer_config.json.
+    fn template(&self, name: &str, file: &str) -> Result<Option<String>> {
+        let path = self.directory.join(file);
+        if let Some(bytes) = read_small(&path, TEMPLATE_BYTES_MAX)? {
+            return String::from_utf8(bytes).map(Some).map_err(|_| CheckpointError::malformed(&path, "template", "is not UTF-8"));
+        }
+        match &self.settings["chat_template"] {
+            _ if self.directory.join("chat_template.jinja").exists() => Ok(None),
+            templates @ (Value::Null | Value::String(_) | Value::Array(_)) => Ok(named_template(templates, name)),
+            _ => {
+                let path = self.directory.join("tokenizer_config.json");
+                Err(CheckpointError::malformed(&path, "chat_template", "is neither a string nor a list of templates"))
+            }
+        }
+    }
+}
+
+fn read_object(path: &Path) -> Result<Value> {
+    let Some(bytes) = read_small(path, TEMPLATE_BYTES_MAX)? else { return Ok(Value::Null) };
+    serde_json::from_slice(&bytes).map(Value::Object).map_err(|e| CheckpointError::malformed(path, "JSON", e.to_string()))
+}
+
+/// `templates` is the default one, or a list of named ones.
+fn named_template(templates: &Value, name: &str) -> Option<String> {
+    let source = match templates {
+        Value::Array(list) => list.iter().find(|template| template["name"] == name)?["template"].as_str(),
+        one => one.as_str().filter(|_| name == "default"),
+    };
+    source.map(str::to_owned)
+}
+
+/// A token is its text, or an object with its text and options.
+fn content(token: &Value) -> Option<String> {
+    token.as_str().or_else(|| token["content"].as_str()).map(str::to_owned)
+}
+
+fn added_token(token: &Value) -> Option<AddedToken> {
+    let is = |option: &str| token[option] == true;
+    let added =
+        AddedToken::from(content(token)?, is("special")).single_word(is("single_word")).lstrip(is("lstrip")).rstrip(is("rstrip"));
+    Some(added.normalized(token["normalized"].as_bool().unwrap_or(!is("special"))))
 }

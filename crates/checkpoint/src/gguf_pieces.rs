@@ -7,10 +7,11 @@ use crate::CheckpointError;
 use crate::gguf::Gguf;
 use crate::gguf_text::TOKENS;
 use std::collections::HashSet;
+use std::path::Path;
 
 const SCORES: &str = "tokenizer.ggml.scores";
 /// `tokenizer.ggml.token_type` of a token that text is made of.
-const TOKEN_NORMAL: i64 = 1;
+pub(crate) const TOKEN_NORMAL: i64 = 1;
 /// Longest piece in bytes, because all of its splits are looked up. SentencePiece learns pieces of up to 16 characters if not told otherwise.
 const PIECE_BYTES_MAX: usize = 256;
 /// Most merges for each token, on average: real vocabularies have up to two, and a hostile one would have hundreds.
@@ -23,21 +24,30 @@ pub(crate) fn merges(gguf: &Gguf<'_>, tokens: &[&str]) -> Result<Vec<(String, St
         let reason = format!("{} scores of {} tokens", scores.len(), tokens.len());
         return Err(CheckpointError::malformed(gguf.file, SCORES, reason));
     }
-    let kinds = gguf.integers("tokenizer.ggml.token_type")?.unwrap_or_default();
+    merges_of(gguf.file, tokens, &scores, &gguf.integers("tokenizer.ggml.token_type")?.unwrap_or_default())
+}
+
+/// The merges of pieces with these scores and token types.
+pub(crate) fn merges_of(
+    file: &Path,
+    tokens: &[&str],
+    scores: &[f64],
+    kinds: &[i64],
+) -> Result<Vec<(String, String)>, CheckpointError> {
     let normal = |id: usize| kinds.get(id).is_none_or(|&kind| kind == TOKEN_NORMAL);
     let pieces: HashSet<&str> = tokens.iter().enumerate().filter(|(id, _)| normal(*id)).map(|(_, piece)| *piece).collect();
     let mut merges = Vec::new();
     for (&piece, score) in tokens.iter().zip(scores).filter(|(piece, _)| pieces.contains(*piece)) {
         if piece.len() > PIECE_BYTES_MAX {
             let field = format!("{TOKENS}: bytes of a piece");
-            return Err(CheckpointError::limit(gguf.file, field, piece.len() as u64, PIECE_BYTES_MAX as u64));
+            return Err(CheckpointError::limit(file, field, piece.len() as u64, PIECE_BYTES_MAX as u64));
         }
         let splits = piece.char_indices().skip(1).map(|(at, _)| piece.split_at(at));
         let both = splits.filter(|(left, right)| pieces.contains(left) && pieces.contains(right));
         merges.extend(both.map(|(left, right)| (score, left, right)));
         let merges_max = MERGES_EACH_MAX * tokens.len();
         if merges.len() > merges_max {
-            return Err(CheckpointError::limit(gguf.file, format!("{TOKENS}: merges"), merges.len() as u64, merges_max as u64));
+            return Err(CheckpointError::limit(file, format!("{TOKENS}: merges"), merges.len() as u64, merges_max as u64));
         }
     }
     // SentencePiece takes the first of equals, so in a run of one character the pieces on the left are the longer ones.

@@ -16,7 +16,7 @@ use tokenizers::{AddedToken, DecoderWrapper, NormalizerWrapper, PreTokenizerWrap
 pub(crate) const TOKENS: &str = "tokenizer.ggml.tokens";
 const MERGES: &str = "tokenizer.ggml.merges";
 /// `tokenizer.ggml.token_type` of the token for what has no other.
-const TOKEN_UNKNOWN: i64 = 2;
+pub(crate) const TOKEN_UNKNOWN: i64 = 2;
 /// `tokenizer.ggml.token_type` of a token that is matched as plain text before anything else.
 const TOKEN_USER_DEFINED: i64 = 4;
 
@@ -41,10 +41,10 @@ const DEFAULT_WORDS: [&str; 4] = [
 ];
 
 /// What a tokenizer does beside its tokens and merges, in the words of tokenizer.json.
-struct Scheme {
-    normalizer: Value,
+pub(crate) struct Scheme {
+    pub(crate) normalizer: Value,
     /// How text is cut into words before BPE.
-    pre_tokenizer: Value,
+    pub(crate) pre_tokenizer: Value,
     decoder: Value,
     /// The vocabulary is SentencePiece's.
     pieces: bool,
@@ -54,8 +54,21 @@ struct Scheme {
     add_bos: bool,
 }
 
+impl Scheme {
+    pub(crate) fn tokenizer(self, bpe: BPE) -> Result<Tokenizer, String> {
+        let unsound = |e: serde_json::Error| e.to_string();
+        let normalizer: Option<NormalizerWrapper> = serde_json::from_value(self.normalizer).map_err(unsound)?;
+        let pre_tokenizer: Option<PreTokenizerWrapper> = serde_json::from_value(self.pre_tokenizer).map_err(unsound)?;
+        let decoder: Option<DecoderWrapper> = serde_json::from_value(self.decoder).map_err(unsound)?;
+        let mut tokenizer = Tokenizer::new(bpe);
+        tokenizer.with_normalizer(normalizer).map_err(|e| e.to_string())?;
+        tokenizer.with_pre_tokenizer(pre_tokenizer).with_decoder(decoder);
+        Ok(tokenizer)
+    }
+}
+
 /// Byte-level BPE with the pre-tokenizer of that name.
-fn byte_level_scheme(pre: &str) -> Option<Scheme> {
+pub(crate) fn byte_level_scheme(pre: &str) -> Option<Scheme> {
     let byte_level =
         |use_regex: bool| json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": use_regex});
     let plain = |pre_tokenizer| Scheme {
@@ -84,7 +97,7 @@ fn byte_level_scheme(pre: &str) -> Option<Scheme> {
 }
 
 /// SentencePiece as Llama 2's tokenizer.json has it: spaces become `▁`, and with `space_first` each text gets one more in front.
-fn pieces_scheme(space_first: bool) -> Scheme {
+pub(crate) fn pieces_scheme(space_first: bool) -> Scheme {
     let replace = |from: &str, to: &str| json!({"type": "Replace", "pattern": {"String": from}, "content": to});
     let mut normalizers = Vec::new();
     let mut decoders = vec![replace("▁", " "), json!({"type": "ByteFallback"}), json!({"type": "Fuse"})];
@@ -154,21 +167,21 @@ fn build(gguf: &Gguf<'_>, tokens: &[&str], scheme: Scheme) -> Result<Tokenizer, 
         let unknown = tokens.get(gguf.token("tokenizer.ggml.unknown_token_id")?.unwrap_or(0) as usize);
         bpe = bpe.byte_fallback(true).fuse_unk(true).unk_token(unknown.copied().unwrap_or_default().to_owned());
     }
-    let mut tokenizer = Tokenizer::new(bpe.build().map_err(|e| broken(MERGES, e.to_string()))?);
-    let unsound = |e: serde_json::Error| broken("tokenizer.ggml.pre", e.to_string());
-    let normalizer: Option<NormalizerWrapper> = serde_json::from_value(scheme.normalizer).map_err(unsound)?;
-    let pre_tokenizer: Option<PreTokenizerWrapper> = serde_json::from_value(scheme.pre_tokenizer).map_err(unsound)?;
-    let decoder: Option<DecoderWrapper> = serde_json::from_value(scheme.decoder).map_err(unsound)?;
-    tokenizer.with_normalizer(normalizer).map_err(|e| broken("tokenizer.ggml.pre", e.to_string()))?;
-    tokenizer.with_pre_tokenizer(pre_tokenizer).with_decoder(decoder);
+    let bpe = bpe.build().map_err(|e| broken(MERGES, e.to_string()))?;
+    let mut tokenizer = scheme.tokenizer(bpe).map_err(|reason| broken("tokenizer.ggml.pre", reason))?;
     let kinds = gguf.integers("tokenizer.ggml.token_type")?.unwrap_or_default();
+    add_marked_tokens(&mut tokenizer, tokens, &kinds).map_err(|reason| broken(TOKENS, reason))?;
+    Ok(tokenizer)
+}
+
+/// Makes added tokens of those whose token type says that they are matched whole.
+pub(crate) fn add_marked_tokens(tokenizer: &mut Tokenizer, tokens: &[&str], kinds: &[i64]) -> Result<(), String> {
     let of_kinds = |wanted: &[i64], special: bool| {
-        let matching = tokens.iter().zip(&kinds).filter(|(token, kind)| wanted.contains(kind) && !token.is_empty());
+        let matching = tokens.iter().zip(kinds).filter(|(token, kind)| wanted.contains(kind) && !token.is_empty());
         matching.map(|(token, _)| AddedToken::from(*token, special).normalized(false)).collect::<Vec<_>>()
     };
     let added = tokenizer.add_special_tokens(of_kinds(&[TOKEN_UNKNOWN, TOKEN_CONTROL], true));
-    added.and_then(|_| tokenizer.add_tokens(of_kinds(&[TOKEN_USER_DEFINED], false))).map_err(|e| broken(TOKENS, e.to_string()))?;
-    Ok(tokenizer)
+    added.and_then(|_| tokenizer.add_tokens(of_kinds(&[TOKEN_USER_DEFINED], false))).map(drop).map_err(|e| e.to_string())
 }
 
 fn vocabulary<'t>(gguf: &Gguf<'_>, tokens: &[&'t str]) -> Result<HashMap<&'t str, u32>, CheckpointError> {

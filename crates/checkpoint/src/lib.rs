@@ -16,6 +16,7 @@ mod directory_config;
 mod directory_families;
 mod directory_rope;
 mod directory_text;
+mod directory_vocabulary;
 mod error;
 mod extras;
 mod generation;

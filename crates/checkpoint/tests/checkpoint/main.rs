@@ -8,3 +8,4 @@ mod gguf;
 mod grammar;
 mod misplaced;
 mod smollm;
+mod tokenizer_files;
