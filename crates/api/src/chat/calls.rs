@@ -18,7 +18,7 @@ pub(super) struct Calls {
     /// Calls after so many are dropped.
     calls_max: usize,
     /// The answer is either calls or structured output, whose strings may hold anything.
-    only_at_start: bool,
+    pub structured: bool,
     /// Calls that have begun.
     count: usize,
     content: Trimmer,
@@ -65,8 +65,8 @@ struct Tagged {
 }
 
 impl Calls {
-    pub fn new(syntaxes: &'static [Syntax], tools: Arc<[Tool]>, calls_max: usize, only_at_start: bool) -> Self {
-        Self { syntaxes, tools, calls_max, only_at_start, count: 0, content: Trimmer::default(), state: State::Text(Place::Start) }
+    pub fn new(syntaxes: &'static [Syntax], tools: Arc<[Tool]>, calls_max: usize, structured: bool) -> Self {
+        Self { syntaxes, tools, calls_max, structured, count: 0, content: Trimmer::default(), state: State::Text(Place::Start) }
     }
 
     /// The place of a declared tool.
@@ -141,7 +141,7 @@ impl Calls {
 
     fn text(&mut self, place: Place, text: &str, ended: bool, out: &mut Vec<Delta>) -> (State, Option<usize>) {
         let may_begin = |c: char| match place {
-            Place::Middle if self.only_at_start => false,
+            Place::Middle if self.structured => false,
             Place::Middle => self.syntaxes.iter().filter_map(Syntax::trigger).any(|trigger| trigger.starts_with(c)),
             _ => !c.is_whitespace(),
         };

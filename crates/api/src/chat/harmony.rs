@@ -5,7 +5,7 @@
 
 use super::calls::Calls;
 use super::parser::{Delta, emit};
-use super::scan::{Cursor, Miss, before};
+use super::scan::{Cursor, JsonEnd, Miss, before};
 use super::tools::is_name_char;
 
 /// What ends a message's text. `<|start|>` belongs to the next one.
@@ -19,6 +19,8 @@ pub(super) struct Harmony {
     last: Option<Kind>,
     /// The present message has had text.
     begun: bool,
+    /// In a call's arguments, whose strings may spell out any marker.
+    json: Option<JsonEnd>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,13 +32,20 @@ enum Kind {
 
 impl Harmony {
     pub fn new(in_message: bool) -> Self {
-        Self { message: in_message.then_some(Kind::Content), last: None, begun: false }
+        Self { message: in_message.then_some(Kind::Content), last: None, begun: false, json: None }
     }
 
     /// As `Parser::step`.
     pub fn step(&mut self, text: &str, ended: bool, calls: &mut Calls, out: &mut Vec<Delta>) -> Option<usize> {
         let Some(kind) = self.message else { return self.open(text, ended, calls, out) };
-        let (body, end) = before(text, &ENDS, ended);
+        if let Some((json, done)) = self.json.as_mut().map(|end| end.scan(text)) {
+            calls.arguments(json, out);
+            self.json.take_if(|_| done);
+            return Some(json.len());
+        }
+        // So may structured output, which is the last message.
+        let ends: &[&str] = if kind == Kind::Content && calls.structured { &[] } else { &ENDS };
+        let (body, end) = before(text, ends, ended);
         if !body.is_empty() {
             let gap = if !self.begun && self.last == Some(kind) { "\n" } else { "" };
             match kind {
@@ -67,6 +76,7 @@ impl Harmony {
         self.message = Some(match (tool, after("<|channel|>")) {
             (Some(tool), _) => {
                 calls.begin(tool, out);
+                self.json = Some(JsonEnd::default());
                 Kind::Call
             }
             (None, Some("analysis")) => Kind::Reasoning,

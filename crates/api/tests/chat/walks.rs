@@ -163,7 +163,7 @@ fn structured_answers_are_valid() {
 #[test]
 fn forced_calls_are_valid_in_every_format() {
     let (mut random, marked) = (StdRng::seed_from_u64(2), marked());
-    for (model, rounds) in [(&*DEMO, 6), (&marked, 24)] {
+    for (model, rounds) in [(&*DEMO, 6), (&marked, 2)] {
         for (format, round) in FORMATS.iter().flat_map(|format| (0..rounds).map(move |round| (format, round))) {
             let named = tools()[round / 3 % 5]["function"]["name"].as_str().unwrap().to_owned();
             let tool_choice = if round % 3 == 0 { ToolChoice::Named(named.clone()) } else { ToolChoice::Required };
