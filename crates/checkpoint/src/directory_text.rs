@@ -61,7 +61,7 @@ pub(crate) fn open(
     files.add_tokens(&mut tokenizer, if bytes.is_some() { &named } else { &special })?;
     let wants_opening = |bos: &u32| match &bytes {
         Some(_) => files.lacks_opening(&tokenizer, *bos),
-        None => files.settings["add_bos_token"].as_bool().unwrap_or(!directory.join("vocab.json").exists()),
+        None => files.settings["add_bos_token"] == true,
     };
     let opening = id(&tokenizer, special.get("bos_token")).filter(wants_opening);
     let ends = [eos.as_ref(), special.get("eos_token")].map(|token| id(&tokenizer, token));

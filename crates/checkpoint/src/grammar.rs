@@ -8,11 +8,15 @@ use crate::TextCodec;
 use llguidance::ParserFactory;
 use llguidance::api::TopLevelGrammar;
 use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
+use serde_json::Value;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 /// Longest grammar, in bytes.
 pub const GRAMMAR_BYTES_MAX: usize = 1 << 20;
+/// Most properties of a JSON schema. llguidance's time grows with their square and takes no fuel, so the schemas of one grammar together
+/// may cost as much as one of this size.
+const SCHEMA_PROPERTIES_MAX: usize = 1500;
 /// Compiled grammars that are kept, the most recently used.
 const CACHED_MAX: usize = 16;
 /// Lexer states of one matcher, 1 to 2 KiB each.
@@ -31,9 +35,13 @@ pub struct GrammarError(String);
 impl GrammarError {
     fn new(error: impl std::fmt::Display) -> Self {
         let text = error.to_string();
-        let text = ["\n<backtrace>", "\n<non-verbose", "\n<state>"]
-            .iter()
-            .fold(text.as_str(), |text, tail| text.split_once(tail).map_or(text, |(message, _)| message));
+        // After the cause come a backtrace, the parser's state, or numbered lines of the grammar.
+        let is_extra = |line: &str| {
+            line.starts_with('<') || line.split_once(" | ").is_some_and(|(left, _)| left.trim().parse::<u32>().is_ok())
+        };
+        let text = text.lines().take_while(|line| !is_extra(line)).collect::<Vec<_>>().join("\n");
+        // A schema's place in the grammar that was made of it tells its author nothing.
+        let text = &text[text.find("failed to compile JSON schema").unwrap_or(0)..];
         Self(text[..text.floor_char_boundary(MESSAGE_BYTES_MAX)].trim_end().to_owned())
     }
 }
@@ -82,6 +90,7 @@ impl Shared {
     }
 
     fn compile_and_cache(&self, lark: &str) -> Result<llguidance::Matcher, GrammarError> {
+        check_schemas(lark)?;
         let factory = self.factory.get_or_init(|| self.build_factory()).as_ref().map_err(GrammarError::clone)?;
         let matcher = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().name("grammar".into()).stack_size(COMPILE_STACK_BYTES);
@@ -127,11 +136,33 @@ impl Shared {
     }
 }
 
+fn check_schemas(lark: &str) -> Result<(), GrammarError> {
+    let starts = lark.match_indices("%json").map(|(at, keyword)| lark[at + keyword.len()..].trim_start());
+    let schemas = starts.filter(|rest| rest.starts_with('{'));
+    let schemas = schemas.filter_map(|rest| serde_json::Deserializer::from_str(rest).into_iter::<Value>().next()?.ok());
+    if schemas.map(|schema| properties(&schema).pow(2)).sum::<usize>() > SCHEMA_PROPERTIES_MAX.pow(2) {
+        return Err(GrammarError(format!(
+            "too many properties: one JSON schema may have {SCHEMA_PROPERTIES_MAX}, and several fewer each"
+        )));
+    }
+    Ok(())
+}
+
+/// The properties that a schema names, at any depth.
+fn properties(schema: &Value) -> usize {
+    let declared = schema["properties"].as_object().map_or(0, serde_json::Map::len);
+    let inner = schema.as_object().into_iter().flat_map(serde_json::Map::values).chain(schema.as_array().into_iter().flatten());
+    declared.max(schema["required"].as_array().map_or(0, Vec::len)) + inner.map(properties).sum::<usize>()
+}
+
 fn start(factory: &ParserFactory, lark: &str) -> Result<llguidance::Matcher, GrammarError> {
     let parser =
         factory.create_parser(TopLevelGrammar::from_lark(lark.to_owned())).map_err(|e| GrammarError::new(format!("{e:#}")))?;
     let mut matcher = llguidance::Matcher::new(Ok(parser));
-    matcher.compute_mask_or_eos().map_err(|e| GrammarError::new(format!("no output can begin under the grammar: {e}")))?;
+    matcher.compute_mask_or_eos().map_err(|error| match error.to_string() {
+        cause if cause.starts_with("NoExtension") => GrammarError::new("no output satisfies the grammar"),
+        cause => GrammarError::new(cause),
+    })?;
     Ok(matcher)
 }
 

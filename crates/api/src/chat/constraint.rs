@@ -56,7 +56,7 @@ impl Constraint {
             Self::Grammar(source) => {
                 within("grammar", source.len(), SOURCE_BYTES_MAX)?;
                 let lark = if gbnf::is_gbnf(source) { gbnf::to_lark(source)? } else { source.clone() };
-                Ok(format!("%lark {{\n{lark}\n}}"))
+                Ok(format!("%lark {{ {lark}\n}}"))
             }
         }
     }

@@ -27,6 +27,10 @@ pub(super) fn expression(schema: &Value, lenient: bool) -> String {
         // They only lengthen the grammar, which is sent to the nodes.
         if let Some(fields) = node.as_object_mut() {
             fields.retain(|key, _| !matches!(key.as_str(), "description" | "title" | "examples" | "$comment"));
+            // llguidance refuses these keywords even where they demand nothing, as in the records of Zod.
+            fields.retain(|key, rule| {
+                !(key == "propertyNames" && *rule == json!({"type": "string"}) || key == "uniqueItems" && *rule == false)
+            });
         }
         if !composite && lists_all_properties(node) {
             node["additionalProperties"] = false.into();

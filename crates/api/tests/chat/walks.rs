@@ -4,6 +4,7 @@ use crate::{DEMO, model_with, question, tool};
 use millrace_api::chat::{Chat, Constraint, Delta, Overrides, Plan, ReasoningFormat, ToolChoice, ToolFormat};
 use millrace_checkpoint::{Checkpoint, Special};
 use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
@@ -61,13 +62,10 @@ fn walk(model: &Checkpoint, plan: &Plan, random: &mut StdRng) -> Answer {
         if exit.is_empty() && random.random_bool(0.7) {
             exit = &exits[random.random_range(0..exits.len())];
         }
-        let start = random.random_range(0..logits.len());
-        let any =
-            || (logits[start..].iter().position(|&x| x == 0.0).map(|at| start + at)).or(logits.iter().position(|&x| x == 0.0));
         let token = match exit.split_first() {
             _ if allowed(model.config.eos[0]) && random.random_bool(0.6) => model.config.eos[0],
             Some((&next, _)) if allowed(next) => next,
-            _ => any().unwrap() as u32,
+            _ => (0..).zip(&logits).filter(|(_, logit)| **logit == 0.0).choose(random).unwrap().0,
         };
         exit = exit.strip_prefix(&[token]).unwrap_or_default();
         matcher.advance(token).unwrap();
@@ -163,7 +161,7 @@ fn structured_answers_are_valid() {
 #[test]
 fn forced_calls_are_valid_in_every_format() {
     let (mut random, marked) = (StdRng::seed_from_u64(2), marked());
-    for (model, rounds) in [(&*DEMO, 6), (&marked, 2)] {
+    for (model, rounds) in [(&*DEMO, 6), (&marked, 24)] {
         for (format, round) in FORMATS.iter().flat_map(|format| (0..rounds).map(move |round| (format, round))) {
             let named = tools()[round / 3 % 5]["function"]["name"].as_str().unwrap().to_owned();
             let tool_choice = if round % 3 == 0 { ToolChoice::Named(named.clone()) } else { ToolChoice::Required };
@@ -198,8 +196,9 @@ fn accepted(model: &Checkpoint, plan: &Plan, output: &str) -> Option<Answer> {
 fn constraints_allow_exactly_their_language() {
     let arithmetic =
         "# sums\nroot ::= term (\n \"+\" term )*\nterm ::= num | \"(\" root \")\"\nnum ::= [1-9] [0-9]{0,2} | \"\\x30\"";
-    let cases: [(Constraint, &[&str], &[&str]); 8] = [
+    let cases: [(Constraint, &[&str], &[&str]); 9] = [
         (Constraint::JsonObject, &["{}", r#"{"a": [1,{"b":null}]}"#], &["[]", "{ }", " {}", "{}\n"]),
+        (Constraint::JsonSchema(json!({"type": "object", "propertyNames": {"type": "string"}})), &[r#"{"a": 1}"#], &["1"]),
         (Constraint::JsonSchema(json!(true)), &["1", "\"a\""], &["a"]),
         (Constraint::Regex(r"^\d{2}/[\w.]+?\n?$".into()), &["12/a.b", "12/a\n"], &["1/a", "12/", "١٢/a"]),
         (Constraint::Choice(vec!["a.b".into(), "a".into(), "é/\"\n".into()]), &["a.b", "a", "é/\"\n"], &["axb", ""]),

@@ -62,6 +62,11 @@ fn bad_grammars_are_refused_briefly() {
         let message = grammars.compile(lark).unwrap_err().to_string();
         assert!((1..=600).contains(&message.len()), "{message}");
     }
+    let refusal = |lark: &str| grammars.compile(lark).unwrap_err().to_string();
+    let wide = serde_json::json!({"required": (0..1100).map(|key| key.to_string()).collect::<Vec<_>>()});
+    assert!(refusal(&format!("start: %json {wide} | %json {wide}")).contains("1500"));
+    assert_eq!(refusal(r##"start: %json {"$ref": "#"}"##), "no output satisfies the grammar");
+    assert_eq!(refusal(r#"start: %json {"format": "path"}"#), "failed to compile JSON schema: Unknown format: path");
     let chain: String = (0..20_000).map(|rule| format!("r{rule}: r{}\n", rule + 1)).collect();
     grammars.compile(&format!("start: r0\n{chain}r20000: \"a\"")).unwrap();
 }

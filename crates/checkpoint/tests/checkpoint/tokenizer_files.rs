@@ -90,12 +90,12 @@ fn sentencepiece(model_type: u8) -> (&'static str, Vec<u8>) {
 
 #[test]
 fn a_sentencepiece_model_is_read() {
-    let model = open(&[sentencepiece(2)]);
+    let model = open(&[sentencepiece(2), file("tokenizer_config.json", json!({"add_bos_token": true}))]);
     assert_eq!(encode(&model, "ab b!</s>ab"), [1, 5, 6, 8, 3, 2, 4]);
     let text = model.text.unwrap();
     assert_eq!(text.decode(&[1, 5, 6, 8, 3], true).unwrap(), "ab b!");
     assert_eq!([5, 3, 2].map(|id| text.token_bytes(id)), [&b" ab"[..], b"!", b"</s>"]);
-    let legacy = open(&[sentencepiece(2), file("tokenizer_config.json", json!({"legacy": true, "add_bos_token": false}))]);
+    let legacy = open(&[sentencepiece(2), file("tokenizer_config.json", json!({"legacy": true}))]);
     assert_eq!(encode(&legacy, "</s>ab"), [2, 5]);
 }
 
