@@ -7,7 +7,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-q4 setup-test demo test test-vocabs test-upgrade test-openssl test-isa test-nvrtc check check-rust check-python
+.PHONY: help setup setup-q4 setup-test demo test test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
 .PHONY: programs dist install images test-kubernetes
 .PHONY: sim matrix fuzz bench bench-engines bench-load bench-routing cached gpu-check clean clean-cache
 
@@ -103,6 +103,11 @@ test-openssl: setup ## test certificate chains, bundles and CA rotation with fil
 	@command -v openssl >/dev/null || { echo "test-openssl: openssl is missing" >&2; exit 1; }
 	cargo build --release
 	cargo test --release --workspace --test e2e identity::certificates -- --ignored
+
+test-clients: setup ## run real API clients and schemathesis against a cluster (installs 1.4 GB once; PYTEST_ARGS=...)
+	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
+	cargo build --release
+	MILLRACE_BIN="$(target_dir)/release" tests/clients/run $(PYTEST_ARGS)
 
 test-isa: setup-test ## run the kernel tests, and fail unless this CPU has every supported instruction set
 	cargo test --release --workspace --test kernels -- --include-ignored

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgMatches, Args as _, Command, FromArgMatches, Parser};
+use millrace_api::options::ApiArgs;
 use millrace_api::server::ServerArgs;
 use millrace_net::address::HostPort;
 use millrace_net::args::{literal_replicas, parse_replica_host};
@@ -20,6 +21,9 @@ pub struct Options {
     /// Probes, HTTPS and the shutdown delay.
     #[command(flatten)]
     pub server: ServerArgs,
+    /// CORS, and the tool call and reasoning parsers.
+    #[command(flatten)]
+    pub api: ApiArgs,
     /// Require an API key, and accept this file's keys (one per line) for the default tenant; reloaded when it changes
     #[arg(long, value_name = "FILE")]
     pub api_key_file: Option<PathBuf>,

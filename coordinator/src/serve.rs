@@ -75,7 +75,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
     // What keeps a replica going goes on while its last requests end.
     let over = Shutdown::new();
     let (app, endpoint, listener) = start(config, opened, (Shutdown::new(), over.clone()))?;
-    let port = http::Port { listener, server: server.clone(), keys };
+    let port = http::Port { listener, server: server.clone(), keys, api: app.config.options.api.clone() };
     let mut gateway = tokio::spawn(http::serve(app.clone(), checkpoints, port, &health));
     let name = &app.config.args.name;
     let ready = json!({"name": name, "http": http.to_string(), "quic": quic.to_string(), "health": health.address(), "pid": std::process::id()});

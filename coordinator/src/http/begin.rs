@@ -1,24 +1,31 @@
-//! Starts the choices of a request, or goes on with those that another gateway began.
+//! Starts the choices of a request, or resumes those that another gateway began.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use millrace_api::adapters::{Api, Head, Writer};
+use millrace_api::generation::{Accepted, Generation};
+use millrace_api::transcript::{Counts, Transcript};
 use millrace_checkpoint::Checkpoint;
-use millrace_core::ids::TokenId;
+use millrace_core::message::Scores;
 
-use super::answer::{Choice, Transcript};
+use super::answer::Choice;
 use super::error::ApiError;
 use super::front::{Given, Order, Resume};
-use super::request::Wanted;
-use super::respond::{Choices, Count, Envelope, add};
-use crate::dispatch::{Delivered, Dispatcher, Prompt, Usage};
+use super::metrics::Watch;
+use super::respond::{Count, Reply};
+use crate::dispatch::{Delivered, Dispatcher, Prompt};
 
 /// A request that is about to run.
 pub(super) struct Begin {
-    wanted: Wanted,
-    order: Option<Order>,
+    api: Api,
+    generation: Generation,
+    writer: Box<dyn Writer>,
+    head: Head,
+    /// A failover proxy carries the request and has chosen its id.
+    carried: bool,
     resumed: bool,
-    /// One for each prompt: its transcript so far, and what the client has of it.
+    /// One for each choice: its transcript so far, and what the client has of it.
     parts: Vec<(Transcript, Given)>,
 }
 
@@ -44,102 +51,99 @@ pub(super) fn resume(order: Option<Order>, body: &mut Bytes) -> Result<Option<Re
 }
 
 impl Begin {
-    /// Goes over what the client has already. O(its tokens).
+    /// Replays the tokens that the client has through the transcripts and the writer. O(those tokens).
     pub(super) fn new(
-        checkpoint: &Checkpoint,
-        mut wanted: Wanted,
+        (checkpoint, model): (&Checkpoint, &str),
+        (api, (mut generation, mut writer)): (Api, Accepted),
         order: Option<Order>,
         resume: Option<Resume>,
     ) -> Result<Self, ApiError> {
-        if let Some(order) = order.filter(|_| !wanted.seeded) {
-            wanted.sampling.seed = order.seed;
+        if let Some(order) = order.filter(|_| !generation.seeded) {
+            generation.sampling.seed = order.seed;
         }
         let resumed = resume.is_some();
         let mut given = resume.unwrap_or_default().choices;
-        check(checkpoint.config.vocab_size, &wanted, resumed, &given)?;
-        given.resize_with(wanted.prompts.len(), Given::default);
-        let part = |(prompt, given): (&Vec<TokenId>, Given)| {
-            let mut transcript = Transcript::new(checkpoint, &wanted.shape, prompt, &wanted.sampling);
-            if !given.tokens.is_empty() {
-                transcript.replay(&given);
+        check(checkpoint.config.vocab_size, &generation, resumed, &given)?;
+        given.resize_with(generation.choices(), Given::default);
+        let (id, created) = order.map_or_else(|| (0, super::respond::unix_seconds()), |order| (order.id, order.created_s));
+        let head = Head { id, created, model: model.to_owned() };
+        let part = |(choice, given): (usize, Given)| {
+            let mut transcript = Transcript::new(checkpoint, &generation, choice);
+            transcript.prefilled(given.cached_tokens);
+            for &token in &given.tokens {
+                writer.token(&head, choice, transcript.token(token, Scores::default()));
             }
             (transcript, given)
         };
-        let parts = wanted.prompts.iter().zip(given).map(part).collect();
-        Ok(Self { wanted, order, resumed, parts })
+        let parts = given.into_iter().enumerate().map(part).collect();
+        Ok(Self { api, generation, writer, head, carried: order.is_some(), resumed, parts })
     }
 
     /// Requests, and the tokens that they cost a tenant who has `per_minute`: those of the prompts, and those that the client has already, as
     /// they are computed too. But never more than a minute has: an answer may have grown past that, and no gateway could take it.
     pub(super) fn size(&self, per_minute: u64) -> (u32, u64) {
-        let prompts = &self.wanted.prompts;
-        let prompt_tokens = prompts.iter().map(Vec::len).sum::<usize>() as u64;
+        let prompt_tokens = self.generation.prompts.iter().map(Vec::len).sum::<usize>() as u64;
         let given_tokens = self.parts.iter().map(|(_, given)| given.tokens.len()).sum::<usize>() as u64;
-        (prompts.len() as u32, prompt_tokens.max(per_minute.min(prompt_tokens + given_tokens)))
+        (self.parts.len() as u32, prompt_tokens.max(per_minute.min(prompt_tokens + given_tokens)))
     }
 
     /// Submits what is not over yet.
-    pub(super) fn start(self, dispatcher: &Dispatcher, context: Context) -> Result<(Envelope, Choices), ApiError> {
-        let Wanted { prompts, sampling, seeded, cache_salt, shape } = self.wanted;
+    pub(super) fn start(self, dispatcher: &Dispatcher, context: Context) -> Result<(Reply, Vec<(usize, Choice)>), ApiError> {
+        let Self { api, generation, writer, mut head, carried, resumed, parts } = self;
         let Context { tenant, ttft_max, trace, mut count } = context;
         // The first token of what is resumed came long ago.
-        let ttft_max = ttft_max.filter(|_| !self.resumed);
-        let mut choices = Choices { resumed: self.resumed, ..Choices::default() };
-        let answer = self.order.as_ref().map(|order| order.id);
-        let mut first = None;
-        for (index, (tokens, (transcript, given))) in prompts.into_iter().zip(self.parts).enumerate() {
+        let ttft_max = ttft_max.filter(|_| !resumed);
+        let (mut open, mut total, mut beside) = (Vec::new(), Counts::default(), Vec::new());
+        let mut answer = carried.then_some(head.id);
+        for (index, (mut transcript, given)) in parts.into_iter().enumerate() {
+            let first = index % generation.n == 0;
+            if first {
+                beside.clear();
+            }
             if given.ended {
-                add(&mut choices.ended, &took(&tokens, &given));
+                total.add(transcript.end().counts, first);
                 continue;
             }
             let mut running = None;
             if !transcript.is_over() {
-                let (mut sampling, tenant, cache_salt) = (sampling.clone(), tenant.to_owned(), cache_salt.clone());
-                if !seeded {
-                    // The same prompt twice is to have two answers.
-                    sampling.seed = sampling.seed.wrapping_add(index as u64);
-                }
+                let (tokens, sampling) = (generation.prompts[index / generation.n].clone(), generation.sampling_of(index));
+                let (tenant, cache_salt) = (tenant.to_owned(), generation.cache_salt.clone());
                 let prompt = Prompt { tokens, sampling, tenant, cache_salt, ttft_max, answer, trace };
-                let delivered = Delivered { tokens: given.tokens, cached_tokens: given.cached_tokens };
-                let submitted = dispatcher.resume(prompt, delivered)?;
-                first.get_or_insert(submitted.id().0);
-                running = Some(submitted);
+                let mut extras = generation.extras.clone();
+                extras.beside = beside;
+                let started =
+                    dispatcher.start(prompt, extras, Delivered { tokens: given.tokens, cached_tokens: given.cached_tokens })?;
+                head.id = *answer.get_or_insert(started.id().0);
+                beside = started.nodes.clone();
+                running = Some(started);
             }
-            choices.open.push((index, Choice { running, transcript }));
+            open.push((index, running, transcript));
         }
         count.permit.spend();
-        let model = &dispatcher.model().name;
-        let envelope = match &self.order {
-            Some(order) => Envelope::carried(order, model, shape, count),
-            None => Envelope::new(first.unwrap_or_default(), model, shape, count),
-        };
-        Ok((envelope, choices))
+        let choice = |(index, running, transcript)| (index, Choice::new(running, transcript, Watch::start(&count.meter)));
+        let open = open.into_iter().map(choice).collect();
+        let Generation { n, stream, timings, .. } = generation;
+        Ok((Reply { api, head, writer, count, total, n, stream, timings, noted: carried, resumed }, open))
     }
-}
-
-/// What a choice took that is over.
-fn took(prompt: &[TokenId], given: &Given) -> Usage {
-    let (prompt_tokens, completion_tokens) = (prompt.len() as u32, given.tokens.len() as u32);
-    Usage { prompt_tokens, completion_tokens, cached_tokens: given.cached_tokens, ..Usage::default() }
 }
 
 /// A sender can only spoil its own answer; what is checked here is what the code behind relies on.
-fn check(vocab: usize, wanted: &Wanted, resumed: bool, given: &[Given]) -> Result<(), ApiError> {
+fn check(vocab: usize, generation: &Generation, resumed: bool, given: &[Given]) -> Result<(), ApiError> {
     let refuse = |why: &str| Err(ApiError::invalid(None, format!("what is to be resumed: {why}")));
-    if resumed && !wanted.shape.stream {
+    if resumed && !generation.stream {
         return refuse("only a stream can be");
     }
-    if given.len() > wanted.prompts.len() {
+    if given.len() > generation.choices() {
         return refuse("more choices than prompts");
     }
-    if given.iter().any(|given| given.tokens.len() > wanted.sampling.max_new as usize) {
+    if given.iter().any(|given| given.tokens.len() > generation.sampling.max_new as usize) {
         return refuse("more tokens than were asked for");
     }
     if given.iter().flat_map(|given| &given.tokens).any(|token| *token as usize >= vocab) {
         return refuse("no token ids");
     }
-    let cached = |(prompt, given): (&Vec<TokenId>, &Given)| given.cached_tokens as usize > prompt.len();
-    if wanted.prompts.iter().zip(given).any(cached) {
+    let cached = |(choice, given): (usize, &Given)| given.cached_tokens as usize > generation.prompts[choice / generation.n].len();
+    if given.iter().enumerate().any(cached) {
         return refuse("more cached tokens than the prompt has");
     }
     Ok(())
@@ -149,31 +153,26 @@ fn check(vocab: usize, wanted: &Wanted, resumed: bool, given: &[Given]) -> Resul
 mod tests {
     use std::path::Path;
 
-    use millrace_core::sampling::Sampling;
+    use millrace_core::ids::TokenId;
+    use serde_json::{Value, json};
 
     use super::*;
-    use crate::http::request::Shape;
-
-    /// A model of 300 tokens without a tokenizer; 2 ends an answer.
-    fn checkpoint() -> Checkpoint {
-        Checkpoint::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/tiny-llama-gqa-tied")).unwrap()
-    }
-
-    /// Two prompts of three and two tokens, answers of up to four.
-    fn wanted() -> Wanted {
-        let sampling = Sampling { temperature: 1.0, top_p: 1.0, top_k: 0, seed: 5, max_new: 4, eos: vec![2], ignore_eos: false };
-        let shape =
-            Shape { chat: false, stream: true, include_usage: true, return_token_ids: true, timings: false, stops: Vec::new() };
-        Wanted { prompts: vec![vec![7, 8, 9], vec![7, 8]], sampling, seeded: false, cache_salt: Vec::new(), shape }
-    }
+    use crate::http::request::Rules;
 
     fn given(tokens: &[TokenId]) -> Given {
         Given { tokens: tokens.to_vec(), cached_tokens: 2, ended: false }
     }
 
-    fn begun(wanted: Wanted, order: Option<Order>, choices: Option<Vec<Given>>) -> Result<Begin, String> {
+    /// Two prompts of three and two tokens with answers of up to four, for a model of 300 tokens whose end token is 2.
+    fn begun(more: Value, order: Option<Order>, choices: Option<Vec<Given>>) -> Result<Begin, String> {
+        let checkpoint =
+            Checkpoint::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/tiny-llama-gqa-tied")).unwrap();
+        let rules = Rules { checkpoint: &checkpoint, model: "tiny", answer_max: 0, tokens_max: 1 << 20 };
+        let mut body = json!({"prompt": [[7, 8, 9], [7, 8]], "max_tokens": 4, "stream": true}).as_object().unwrap().clone();
+        body.extend(more.as_object().unwrap().clone());
+        let accepted = Api::Completions.accept(&rules.into(), &body).unwrap();
         let resume = choices.map(|choices| Resume { choices });
-        Begin::new(&checkpoint(), wanted, order, resume).map_err(|error| error.message)
+        Begin::new((&checkpoint, "tiny"), (Api::Completions, accepted), order, resume).map_err(|error| error.message)
     }
 
     #[test]
@@ -195,29 +194,32 @@ mod tests {
     #[test]
     fn the_fronts_seed_counts_where_the_client_named_none() {
         let order = Some(Order { seed: 99, ..Order::default() });
-        let seed = |wanted, order| begun(wanted, order, None).unwrap().wanted.sampling.seed;
-        assert_eq!(seed(wanted(), order), 99);
-        assert_eq!(seed(Wanted { seeded: true, ..wanted() }, order), 5);
-        assert_eq!(seed(wanted(), None), 5);
+        let seeds = |more| {
+            let generation = begun(more, order, None).unwrap().generation;
+            (0..generation.choices()).map(|choice| generation.sampling_of(choice).seed).collect::<Vec<_>>()
+        };
+        assert_eq!(seeds(json!({"n": 2})), [99, 100, 101, 102]);
+        assert_eq!(seeds(json!({"n": 2, "seed": 5})), [5, 6, 5, 6]);
     }
 
     #[test]
-    fn a_fresh_request_has_a_part_for_each_prompt_and_nothing_in_it() {
-        let begin = begun(wanted(), None, None).unwrap();
-        assert_eq!((begin.size(100), begin.resumed), ((2, 5), false));
+    fn a_fresh_request_has_a_part_for_each_choice_and_pays_for_each_prompt_once() {
+        let begin = begun(json!({"n": 3}), None, None).unwrap();
+        assert_eq!((begin.size(100), begin.resumed), ((6, 5), false));
         assert!(begin.parts.iter().all(|(transcript, given)| !transcript.is_over() && *given == Given::default()));
     }
 
     #[test]
     fn what_is_resumed_costs_its_tokens_too_but_never_more_than_a_minute_has() {
-        let begin = begun(wanted(), None, Some(vec![given(&[5, 6, 7])])).unwrap();
+        let begin = begun(json!({}), None, Some(vec![given(&[5, 6, 7])])).unwrap();
         assert_eq!([100, 6, 4].map(|per_minute| begin.size(per_minute).1), [8, 6, 5], "a prompt is never cheaper");
+        assert_eq!(begin.parts[0].0.counts(), Counts { prompt: 3, cached: 2, output: 3, reasoning: 0 });
     }
 
     #[test]
     fn a_choice_that_has_all_its_tokens_is_over_and_one_behind_the_last_named_has_none() {
         let over = |tokens: &[TokenId]| {
-            let begin = begun(wanted(), None, Some(vec![given(tokens)])).unwrap();
+            let begin = begun(json!({}), None, Some(vec![given(tokens)])).unwrap();
             assert!(begin.resumed && !begin.parts[1].0.is_over() && begin.parts[1].1 == Given::default());
             begin.parts[0].0.is_over()
         };
@@ -228,23 +230,15 @@ mod tests {
 
     #[test]
     fn what_a_client_cannot_have_is_refused() {
-        let refused = |wanted: Wanted, choices: Vec<Given>, word: &str| {
-            let reason = begun(wanted, None, Some(choices)).err().expect("refused");
+        let refused = |more: Value, choices: Vec<Given>, word: &str| {
+            let reason = begun(more, None, Some(choices)).err().expect("refused");
             assert!(reason.contains(word), "{word:?} not in {reason:?}");
         };
-        let mut whole = wanted();
-        whole.shape.stream = false;
-        refused(whole, vec![], "only a stream");
-        refused(wanted(), vec![Given::default(); 3], "more choices");
-        refused(wanted(), vec![given(&[5; 5])], "more tokens");
-        refused(wanted(), vec![given(&[300])], "no token ids");
-        refused(wanted(), vec![Given { cached_tokens: 4, ..Given::default() }], "more cached tokens");
-        begun(wanted(), None, Some(vec![Given { cached_tokens: 3, ..Given::default() }])).expect("all of it was cached");
-    }
-
-    #[test]
-    fn what_is_over_is_counted_as_it_was() {
-        let usage = took(&[7, 8, 9], &given(&[5, 6]));
-        assert_eq!((usage.prompt_tokens, usage.completion_tokens, usage.cached_tokens), (3, 2, 2));
+        refused(json!({"stream": false}), vec![], "only a stream");
+        refused(json!({}), vec![Given::default(); 3], "more choices");
+        refused(json!({}), vec![given(&[5; 5])], "more tokens");
+        refused(json!({}), vec![given(&[300])], "no token ids");
+        refused(json!({}), vec![Given { cached_tokens: 4, ..Given::default() }], "more cached tokens");
+        begun(json!({}), None, Some(vec![Given { cached_tokens: 3, ..Given::default() }])).expect("all of it was cached");
     }
 }

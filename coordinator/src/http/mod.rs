@@ -1,9 +1,8 @@
-//! The OpenAI gateway: HTTP in, checked requests to the dispatcher, answers out.
+//! The gateway: HTTP in, validated requests to the dispatcher, responses out.
 //!
-//! `listen` takes connections and `body` reads bodies, for a front too. `auth` says who asks, `limits` how much they may have at a time,
-//! `request` what may be asked, `answer` turns tokens to text, `stop` finds stop strings, `respond` writes JSON and events, `front` is what
-//! a front adds to a request and reads beside its answer, `begin` starts or resumes the choices of a request, `error` shapes errors, `clock`
-//! times, `metrics` counts. Where a request goes is the dispatcher's business.
+//! `millrace_api` has what needs no cluster: authentication, each API's adapter, errors. Here `limits` bounds what a tenant runs,
+//! `parsing` bounds what is tokenized at a time, `begin` starts or resumes the choices of a request, `answer` waits for their tokens,
+//! `respond` sends them, `clock` times and `metrics` counts. Where a request runs is the dispatcher's decision.
 
 mod answer;
 mod begin;
@@ -11,28 +10,31 @@ mod clock;
 mod limits;
 mod metrics;
 mod models;
+mod parsing;
 mod respond;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{MethodRouter, get, post};
+use axum::{Json, Router};
 use data_encoding::HEXLOWER;
+use millrace_api::adapters::{self, Api};
+use millrace_api::chat::Overrides;
+use millrace_api::fields::{self, Object};
 use millrace_api::key_file::KeyFile;
+use millrace_api::options::{ApiArgs, openapi};
 use millrace_api::probes::{HealthServer, Probe, STALE_HEADER, metrics_response, ready_response};
 use millrace_api::server::Server;
 pub use millrace_api::{auth, front, request, stop};
-use millrace_api::{body, error, listen};
+use millrace_api::{body, error, generation, listen};
 use millrace_control::models::Served;
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tracing::debug;
 
 use self::auth::{Caller, authenticate_with};
@@ -42,7 +44,8 @@ use self::error::ApiError;
 use self::front::{FINGERPRINT_HEADER, Order};
 use self::limits::Limiter;
 use self::metrics::Metrics;
-use self::request::{ChatBody, CompletionBody, Rules, Wanted};
+use self::parsing::{Parsing, off_thread};
+use self::request::Rules;
 use self::respond::Count;
 use crate::App;
 use crate::dispatch::REQUEST_BUDGET;
@@ -52,8 +55,6 @@ use crate::models::Checkpoints;
 pub const TTFT_HEADER: &str = "x-millrace-ttft-ms";
 /// The answer's id, which an error has nowhere else; OpenAI's clients show it.
 const ID_HEADER: &str = "x-request-id";
-/// Bytes of a body that does not wait for larger ones to be parsed.
-const SMALL_BODY_BYTES_MAX: usize = 64 << 10;
 
 /// What handlers share.
 #[derive(Clone)]
@@ -63,6 +64,7 @@ struct Gateway {
     metrics: Arc<Metrics>,
     limiter: Arc<Limiter>,
     parsing: Parsing,
+    overrides: Overrides,
     keys: Option<KeyFile>,
 }
 
@@ -71,25 +73,7 @@ pub(crate) struct Port {
     pub(crate) listener: TcpListener,
     pub(crate) server: Server,
     pub(crate) keys: Option<KeyFile>,
-}
-
-/// Turns to parse a body, one for each processor: a body takes many times its length in memory, and the log is to have its share.
-/// Small bodies have turns of their own: to tokenize megabytes takes seconds, also when they are refused after it.
-#[derive(Clone)]
-struct Parsing {
-    small: Arc<Semaphore>,
-    large: Arc<Semaphore>,
-}
-
-impl Parsing {
-    fn new(processors: usize) -> Self {
-        let turns = || Arc::new(Semaphore::new(processors));
-        Self { small: turns(), large: turns() }
-    }
-
-    fn turns(&self, body_bytes: usize) -> &Arc<Semaphore> {
-        if body_bytes <= SMALL_BODY_BYTES_MAX { &self.small } else { &self.large }
-    }
+    pub(crate) api: ApiArgs,
 }
 
 /// Serves until `app.shutdown` begins, then ends the open connections.
@@ -101,40 +85,69 @@ pub(crate) fn serve(
 ) -> impl Future<Output = ()> + use<> {
     let (shutdown, metrics) = (app.shutdown.clone(), Metrics::new(&app));
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let gateway =
-        Gateway { app, checkpoints, metrics, limiter: Arc::default(), parsing: Parsing::new(processors), keys: port.keys };
+    let gateway = Gateway {
+        app,
+        checkpoints,
+        metrics,
+        limiter: Arc::default(),
+        parsing: Parsing::new(processors),
+        overrides: port.api.overrides(),
+        keys: port.keys,
+    };
     health.attach(Arc::new(gateway.clone()));
-    listen::serve_as(port.server, port.listener, router(gateway), async move { drop(shutdown.wait().await) })
+    let router = port.api.cors().into_iter().fold(router(gateway), Router::layer);
+    listen::serve_as(port.server, port.listener, router, async move { drop(shutdown.wait().await) })
 }
 
 fn router(gateway: Gateway) -> Router {
     Router::new()
-        .route("/v1/completions", post(completions))
-        .route("/v1/chat/completions", post(chat))
+        .route("/v1/completions", generates(Api::Completions))
+        .route("/v1/chat/completions", generates(Api::Chat))
+        .route("/v1/responses", generates(Api::Responses))
+        .route("/v1/messages", generates(Api::Messages))
+        .route("/v1/messages/count_tokens", tokenizes(Api::Messages, adapters::count_tokens))
+        .route("/tokenize", tokenizes(Api::Chat, adapters::tokenize))
+        .route("/detokenize", tokenizes(Api::Chat, adapters::detokenize))
+        .route("/tokenizer_info", get(models::tokenizer))
+        .route("/openapi.json", get(async || Json(openapi())))
         .route("/v1/models", get(models::list))
         .route("/v1/models/{*id}", get(models::get))
         .route("/livez", get(|| async { "ok" }))
         .route("/health", get(ready))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics_text))
-        .method_not_allowed_fallback(|| async {
-            ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "this path takes another method")
+        .method_not_allowed_fallback(|request: Request| async move {
+            let error = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "this path takes another method");
+            Api::of_path(request.uri().path()).error_response(error)
         })
         .fallback(|request: Request| async move {
             let message = format!("Unknown request URL: {} {}", request.method(), request.uri().path());
-            ApiError::new(StatusCode::NOT_FOUND, "unknown_url", message)
+            Api::of_path(request.uri().path()).error_response(ApiError::new(StatusCode::NOT_FOUND, "unknown_url", message))
         })
         .with_state(gateway)
 }
 
-async fn completions(State(gateway): State<Gateway>, headers: HeaderMap, body: Body) -> Response {
-    let answered = gateway.answer(&headers, body, CompletionBody::model, |rules, body: CompletionBody| body.check(rules)).await;
-    gateway.count(answered)
+fn generates(api: Api) -> MethodRouter<Gateway> {
+    post(async move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| {
+        gateway.count(api, gateway.generate(api, &headers, body).await)
+    })
 }
 
-async fn chat(State(gateway): State<Gateway>, headers: HeaderMap, body: Body) -> Response {
-    let answered = gateway.answer(&headers, body, ChatBody::model, |rules, body: ChatBody| body.check(rules)).await;
-    gateway.count(answered)
+/// A route that needs only the tokenizer. Its errors have the format of `api`.
+fn tokenizes(api: Api, answer: fn(&generation::Context, &Object) -> Result<Value, ApiError>) -> MethodRouter<Gateway> {
+    post(async move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| {
+        let answered = async {
+            let (caller, bytes, shared) = (gateway.caller(&headers)?, body::read(&headers, body, 0).await?, gateway.clone());
+            let size = bytes.len();
+            let work = move || {
+                let body = shared.parse(&bytes)?;
+                let served = adapters::model(&body)?.map_or(Ok(shared.models().first()), |name| shared.served(name))?;
+                Ok(Json(answer(&shared.context(&caller, served), &body)?).into_response())
+            };
+            gateway.parsing.run(size, work).await?
+        };
+        gateway.count(api, answered.await)
+    })
 }
 
 impl Gateway {
@@ -143,46 +156,50 @@ impl Gateway {
     }
 
     /// Counts a request that never ran.
-    fn count(&self, answered: Result<Response, ApiError>) -> Response {
+    fn count(&self, api: Api, answered: Result<Response, ApiError>) -> Response {
         answered.unwrap_or_else(|error| {
             self.metrics.refused(error.code);
             // Not louder: clients try again and again.
             debug!(status = error.status.as_u16(), code = error.code, reason = error.message, "request refused");
-            error.into_response()
+            api.error_response(error)
         })
     }
 
-    async fn answer<T: DeserializeOwned + Send + 'static>(
-        &self,
-        headers: &HeaderMap,
-        body: Body,
-        model: fn(&T) -> Option<&str>,
-        check: impl FnOnce(&Rules, T) -> Result<Wanted, ApiError> + Send + 'static,
-    ) -> Result<Response, ApiError> {
+    fn parse(&self, bytes: &[u8]) -> Result<Object, ApiError> {
+        fields::parse(bytes, self.checkpoints.values().map(|checkpoint| checkpoint.config.max_positions).max().unwrap_or(0))
+    }
+
+    fn context<'a>(&'a self, caller: &Caller, served: &'a Arc<Served>) -> generation::Context<'a> {
+        let (dispatcher, model) = (&self.app.dispatcher, served.name());
+        let (checkpoint, answer_max) = (&self.checkpoints[model], caller.limits.answer_tokens_max);
+        generation::Context {
+            rules: Rules { checkpoint, model, answer_max, tokens_max: dispatcher.tokens_max() },
+            overrides: self.overrides,
+            block_tokens: served.declared.layout.block_tokens.into(),
+            takes_options: dispatcher.gateway().bind(served, None).map_or(true, |bound| bound.takes_options()),
+        }
+    }
+
+    async fn generate(&self, api: Api, headers: &HeaderMap, body: Body) -> Result<Response, ApiError> {
         let mut clock = Clock::start();
         let (caller, order) = (self.caller(headers)?, Order::of(headers)?);
         let mut bytes = body::read(headers, body, order.map_or(0, |order| order.resume_bytes)).await?;
         clock.read();
-        let (gateway, required) = (self.clone(), models::required_fingerprint(headers)?);
-        // Parsing and tokenizing megabytes takes tens of milliseconds: not on a thread that carries everybody's tokens.
-        let answer_max = caller.limits.answer_tokens_max;
-        let turns = self.parsing.turns(bytes.len());
+        let (gateway, asker, required, size) = (self.clone(), caller.clone(), models::required_fingerprint(headers)?, bytes.len());
         let parse = move || {
             let resume = begin::resume(order, &mut bytes)?;
-            let (body, dispatcher) = (from_json(&bytes)?, &gateway.app.dispatcher);
-            // `check` reports a missing name.
-            let served = model(&body).map_or(Ok(gateway.models().first()), |name| gateway.served(name))?;
+            let body = gateway.parse(&bytes)?;
+            drop(bytes);
+            let served = gateway.served(adapters::model(&body)?.ok_or_else(|| ApiError::invalid("model", "model is required"))?)?;
             if required.is_some() {
                 // Another model's vocabulary and context length must not fail a stream that the next gateway can resume.
-                dispatcher.bind(served, required)?;
+                gateway.app.dispatcher.bind(served, required)?;
             }
-            let checkpoint = &gateway.checkpoints[served.name()];
-            // The request may use an alias.
-            let asked = model(&body).unwrap_or(served.name()).to_owned();
-            let rules = Rules { checkpoint, model: &asked, answer_max, tokens_max: dispatcher.tokens_max() };
-            Begin::new(checkpoint, check(&rules, body)?, order, resume).map(|begin| (served.clone(), begin))
+            let context = gateway.context(&asker, served);
+            let accepted = (api, api.accept(&context, &body)?);
+            Begin::new((context.rules.checkpoint, served.name()), accepted, order, resume).map(|begin| (served.clone(), begin))
         };
-        let (served, begin) = in_turn(turns, parse).await??;
+        let (served, begin) = self.parsing.run(size, parse).await??;
         clock.parsed();
         let submitted = self.submit(&caller, &served, begin, headers, clock).await;
         submitted.inspect_err(|error| self.metrics.of_tenant(&caller.tenant, served.name()).refused(error.code))
@@ -205,45 +222,17 @@ impl Gateway {
         let tokens_left = permit.tokens;
         let count = Count { meter: self.metrics.of_tenant(&caller.tenant, served.name()), permit, clock };
         let context = Context { tenant: &caller.tenant, ttft_max, trace, count };
-        let (envelope, choices) = begin.start(&dispatcher, context)?;
-        let id = envelope.id.clone();
-        let answered = match envelope.shape.stream {
-            true => respond::streamed(envelope, choices).await,
-            false => respond::whole(envelope, choices).await,
-        };
+        let (reply, choices) = begin.start(&dispatcher, context)?;
+        let (api, id) = (reply.api, reply.api.response_id(reply.head.id));
         // What has run is counted, also where it failed.
-        let mut response = ([(ID_HEADER, id), (FINGERPRINT_HEADER, fingerprint)], answered).into_response();
+        let answered = reply.send(choices).await.unwrap_or_else(|error| api.error_response(error));
+        let anthropic = (api == Api::Messages).then(|| [("request-id", id.clone())]);
+        let mut response = ([(ID_HEADER, id), (FINGERPRINT_HEADER, fingerprint)], anthropic, answered).into_response();
         if let Some(left) = tokens_left {
             left.write(response.headers_mut());
         }
         Ok(response)
     }
-}
-
-/// Does long work on a thread of its own when a turn is free. The work itself has the turn: it goes on when its client has left.
-async fn in_turn<T: Send + 'static>(turns: &Arc<Semaphore>, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
-    let turn = turns.clone().acquire_owned().await;
-    let work = move || {
-        let _turn = turn;
-        work()
-    };
-    let crashed = |_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "the request could not be read");
-    tokio::task::spawn_blocking(work).await.map_err(crashed)
-}
-
-/// Reads JSON of the API's shape. No field has to be there, so one that is to blame does not fit by itself either.
-fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
-    // RFC 8259, section 8.1: JSON is UTF-8, and a parser may ignore a byte order mark.
-    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-    serde_json::from_slice(bytes).map_err(|error| {
-        let what = if error.is_data() { "the body does not fit the API" } else { "the body is not valid JSON" };
-        let utf8 = str::from_utf8(bytes).is_ok() && !matches!(bytes, [0, ..] | [_, 0, ..]);
-        let what = if utf8 { what } else { "the body is not valid JSON (its encoding must be UTF-8)" };
-        let fields: serde_json::Map<String, Value> = serde_json::from_slice(bytes).unwrap_or_default();
-        let misfit = fields.into_iter().find(|(name, value)| serde_json::from_value::<T>(json!({name: value})).is_err());
-        let param = misfit.map(|(name, _)| name);
-        ApiError { code: "invalid_json", param, ..ApiError::invalid(None, format!("{what}: {error}")) }
-    })
 }
 
 /// What [`TTFT_HEADER`] says.
@@ -290,55 +279,5 @@ impl Probe for Gateway {
 
     fn metrics(&self) -> Result<String, String> {
         self.metrics.text()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_byte_order_mark_is_ignored_and_other_encodings_are_named() {
-        let clean = from_json::<Value>(include_bytes!("../../../tests/data/files/body.clean.json")).unwrap();
-        assert_eq!(from_json::<Value>(include_bytes!("../../../tests/data/files/body.bom.json")).unwrap(), clean);
-        for body in [&b"\xff\xfe{\0}\0"[..], b"{\0}\0", b"{\"prompt\":\"\xe9\"}"] {
-            assert!(from_json::<CompletionBody>(body).unwrap_err().message.contains("UTF-8"));
-        }
-    }
-
-    #[test]
-    fn a_field_of_the_wrong_type_is_named() {
-        let param = |body: &str| from_json::<CompletionBody>(body.as_bytes()).unwrap_err().param;
-        assert_eq!(param(r#"{"model": "m", "max_tokens": "100"}"#).as_deref(), Some("max_tokens"));
-        assert_eq!(param(r#"{"model": "m", "echo": 1}"#).as_deref(), Some("echo"));
-        assert_eq!(param("[1, 2]"), None);
-        let stop = from_json::<CompletionBody>(br#"{"stop": 5}"#).unwrap_err();
-        assert!(stop.message.contains("stop must be a string or a list of strings"), "{}", stop.message);
-    }
-
-    #[test]
-    fn a_small_body_does_not_wait_for_large_ones() {
-        let parsing = Parsing::new(1);
-        let _large = parsing.turns(body::BODY_BYTES_MAX).try_acquire().unwrap();
-        assert!(parsing.turns(SMALL_BODY_BYTES_MAX + 1).try_acquire().is_err());
-        assert!(parsing.turns(SMALL_BODY_BYTES_MAX).try_acquire().is_ok());
-    }
-
-    #[tokio::test]
-    async fn work_keeps_its_turn_when_nobody_waits_for_it_any_more() {
-        let turns = Arc::new(Semaphore::new(1));
-        let (begin, begun) = tokio::sync::oneshot::channel();
-        let (end, ended) = std::sync::mpsc::channel::<()>();
-        let work = move || {
-            begin.send(()).unwrap();
-            ended.recv().is_err()
-        };
-        tokio::select! {
-            _ = in_turn(&turns, work) => panic!("it cannot have ended"),
-            begun = begun => begun.unwrap(),
-        }
-        assert_eq!(turns.available_permits(), 0);
-        drop(end);
-        drop(turns.acquire().await.unwrap());
     }
 }

@@ -17,7 +17,8 @@ use super::front::FINGERPRINT_HEADER;
 pub(super) async fn list(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
     gateway.caller(&headers)?;
     let data: Vec<Value> = gateway.models().iter().map(|served| gateway.model_json(served)).collect();
-    Ok(Json(json!({"object": "list", "data": data})))
+    let (first, last) = (data.first().map(|model| model["id"].clone()), data.last().map(|model| model["id"].clone()));
+    Ok(Json(json!({"object": "list", "data": data, "has_more": false, "first_id": first, "last_id": last})))
 }
 
 pub(super) async fn get(
@@ -27,6 +28,12 @@ pub(super) async fn get(
 ) -> Result<Json<Value>, ApiError> {
     gateway.caller(&headers)?;
     Ok(Json(gateway.model_json(gateway.served(&id)?)))
+}
+
+/// The first model's tokenizer.
+pub(super) async fn tokenizer(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
+    gateway.caller(&headers)?;
+    millrace_api::adapters::tokenizer_info(&gateway.checkpoints[gateway.models().first().name()]).map(Json)
 }
 
 /// The value of [`FINGERPRINT_HEADER`] in a request.
@@ -50,6 +57,8 @@ impl Gateway {
         json!({
             "id": served.name(), "object": "model", "created": 0, "owned_by": "millrace",
             "max_model_len": self.checkpoints[served.name()].config.max_positions,
+            // Anthropic's clients read these.
+            "type": "model", "display_name": served.name(), "created_at": "1970-01-01T00:00:00Z", "lifecycle": "active",
         })
     }
 }

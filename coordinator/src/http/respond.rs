@@ -1,9 +1,8 @@
-//! Writes answers the way the OpenAI API shapes them: one JSON body, or server-sent events with one token in each chunk. For a front
-//! each event is led by a note (`front`), which clients never see.
+//! Sends a response: one JSON body, or server-sent events. The API's adapter decides what they contain. For a failover proxy, the
+//! events of each token follow a note (`front`), which clients never see.
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::Json;
@@ -12,34 +11,40 @@ use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream::{self, Peekable, Stream, StreamExt};
-use millrace_core::ids::TokenId;
+use millrace_api::adapters::{Answer, Api, Event, Head, Writer};
+use millrace_api::transcript::{Counts, End};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::answer::{Choice, Piece};
 use super::clock::Clock;
 use super::error::ApiError;
-use super::front::{HEADER, NOTED, Note, Order};
+use super::front::{HEADER, JOINT, NO_EVENT, NOTED, Note, OVER};
 use super::limits::Permit;
-use super::metrics::{TenantMeter, Watch};
-use super::request::Shape;
-use crate::dispatch::Usage;
+use super::metrics::TenantMeter;
+use crate::dispatch::{FailureKind, Usage};
 
 /// A stream says something at least so often, from the request on: balancers end a connection that is silent, many after a minute.
 pub const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// What it says for want of an event: a comment, which clients skip.
 const PING: &str = ": ping\n\n";
 
-/// What all chunks of one response share.
-pub struct Envelope {
-    /// `cmpl-…` or `chatcmpl-…`.
-    pub id: String,
-    pub model: String,
-    pub created: u64,
-    pub shape: Shape,
+/// A response that is being written.
+pub struct Reply {
+    pub api: Api,
+    pub head: Head,
+    pub writer: Box<dyn Writer>,
     pub count: Count,
-    /// A front carries the answer and reads notes.
+    /// Of the choices that have ended.
+    pub total: Counts,
+    /// Samples of each prompt.
+    pub n: usize,
+    pub stream: bool,
+    pub timings: bool,
+    /// A failover proxy carries it and reads notes.
     pub noted: bool,
+    /// The client has its beginning.
+    pub resumed: bool,
 }
 
 /// Where a response is counted, for as long as it lasts.
@@ -50,134 +55,128 @@ pub struct Count {
     pub clock: Clock,
 }
 
-#[derive(Default)]
-pub struct Choices {
-    /// Those on their way, by their index.
-    pub open: Vec<(usize, Choice)>,
-    /// What those took that the client has whole already.
-    pub ended: Usage,
-    /// The client has the beginning of the answer.
-    pub resumed: bool,
+/// For the `created` field.
+pub fn unix_seconds() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-impl Envelope {
-    /// For a request that was just accepted.
-    pub fn new(request: u128, model: &str, shape: Shape, count: Count) -> Self {
-        let prefix = if shape.chat { "chatcmpl" } else { "cmpl" };
-        let created = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        Self { id: format!("{prefix}-{request:032x}"), model: model.to_owned(), created, shape, count, noted: false }
+impl Reply {
+    /// Runs the choices to their end, or starts to stream them. Dropping the response cancels them.
+    pub async fn send(self, choices: Vec<(usize, Choice)>) -> Result<Response, ApiError> {
+        if self.stream { self.streamed(choices).await } else { self.whole(choices).await }
     }
 
-    /// For an answer that a front carries.
-    pub fn carried(order: &Order, model: &str, shape: Shape, count: Count) -> Self {
-        Self { created: order.created_s, noted: true, ..Self::new(order.id, model, shape, count) }
+    async fn whole(mut self, choices: Vec<(usize, Choice)>) -> Result<Response, ApiError> {
+        let collected = futures_util::future::try_join_all(choices.into_iter().map(|(_, choice)| collect(choice))).await?;
+        let answer = |(index, (answer, usage)): (usize, (Answer, Box<Usage>))| Answer {
+            end: self.ended(index, answer.end, &usage),
+            ..answer
+        };
+        let answers: Vec<Answer> = collected.into_iter().enumerate().map(answer).collect();
+        let scored = answers.iter().flat_map(|answer| answer.tokens.first()).any(|first| first.scores != Default::default());
+        let write = move || Json(self.writer.whole(&self.head, answers, self.total)).into_response();
+        // Log probabilities can make megabytes of JSON: not on a thread that carries everybody's tokens.
+        if scored { super::off_thread(write).await } else { Ok(write()) }
     }
 
-    fn object(&self) -> &'static str {
-        match (self.shape.chat, self.shape.stream) {
-            (true, true) => "chat.completion.chunk",
-            (true, false) => "chat.completion",
-            (false, _) => "text_completion",
-        }
+    async fn streamed(mut self, choices: Vec<(usize, Choice)>) -> Result<Response, ApiError> {
+        let noted = self.noted.then_some((HEADER, NOTED));
+        let each = |(index, choice): (usize, Choice)| {
+            stream::unfold(choice, move |mut choice| async move { Some(((index, choice.next().await?), choice)) }).boxed()
+        };
+        let pieces = stream::select_all(choices.into_iter().map(each));
+        let pieces = if self.resumed { pieces.peekable() } else { begun(pieces, SILENCE_MAX).await? };
+        let opening = if self.resumed { Vec::new() } else { self.writer.open(&self.head) };
+        let opening = self.group(None::<Note>, opening);
+        let body = stream::unfold(Some((pieces, self)), |state| async move {
+            let (mut pieces, mut reply) = state?;
+            Some(match pieces.next().await {
+                Some((index, piece @ (Piece::Token(_) | Piece::End(..)))) => (reply.piece(index, piece), Some((pieces, reply))),
+                Some((index, failed)) => (reply.piece(index, failed), None),
+                None => (reply.closing(), None),
+            })
+        });
+        let events = stream::iter([opening]).chain(body).filter(|events| std::future::ready(!events.is_empty())).map(Bytes::from);
+        let headers = [
+            (header::CONTENT_TYPE, "text/event-stream; charset=utf-8"),
+            (header::CACHE_CONTROL, "no-cache"),
+            // nginx would collect events before it passes them on.
+            (HeaderName::from_static("x-accel-buffering"), "no"),
+        ];
+        let mut response = (headers, Body::from_stream(never_silent(events, SILENCE_MAX).map(Ok::<_, Infallible>))).into_response();
+        response.headers_mut().extend(noted);
+        Ok(response)
     }
 
-    fn wrap(&self, choices: Value) -> Value {
-        json!({"id": self.id, "object": self.object(), "created": self.created, "model": self.model, "choices": choices})
+    fn ended(&mut self, choice: usize, end: End, usage: &Usage) -> End {
+        self.total.add(end.counts, choice.is_multiple_of(self.n));
+        End { timings: self.timings.then(|| timings_json(usage, &self.count.clock)), ..end }
     }
-}
 
-/// One body with everything.
-pub async fn whole(envelope: Envelope, choices: Choices) -> Result<Response, ApiError> {
-    let collected = choices.open.into_iter().map(|(index, choice)| collect(&envelope, index, choice));
-    let (mut written, mut total, mut last) = (Vec::new(), Usage::default(), None);
-    for (choice, usage) in futures_util::future::try_join_all(collected).await? {
-        add(&mut total, &usage);
-        written.push(choice);
-        last = Some(usage);
-    }
-    let mut body = envelope.wrap(Value::Array(written));
-    body["usage"] = usage_json(&total);
-    if let (true, Some(usage)) = (envelope.shape.timings, last) {
-        body["millrace"] = timings_json(&usage, &envelope.count.clock);
-    }
-    Ok(Json(body).into_response())
-}
-
-async fn collect(envelope: &Envelope, index: usize, mut choice: Choice) -> Result<(Value, Usage), ApiError> {
-    let (mut content, mut ids): (String, Vec<TokenId>) = Default::default();
-    let mut watch = Watch::start(&envelope.count.meter);
-    while let Some(piece) = choice.next().await {
-        match piece {
-            Piece::Token { token, text } => {
-                watch.token(choice.usage());
-                content.push_str(&text);
-                ids.push(token);
+    fn piece(&mut self, choice: usize, piece: Piece) -> String {
+        let (note, events) = match piece {
+            Piece::Token(token) => {
+                // The first token of what is resumed was another gateway's.
+                if !self.resumed {
+                    self.count.clock.token();
+                }
+                let note = Note::Token { choice, token: token.id, cached_tokens: token.counts.cached };
+                (note, self.writer.token(&self.head, choice, token))
             }
-            Piece::End { text, reason, usage } => {
-                watch.end(&usage);
-                content.push_str(&text);
-                let mut value = json!({"index": index, "finish_reason": reason, "logprobs": null});
-                match envelope.shape.chat {
-                    true => value["message"] = json!({"role": "assistant", "content": content, "refusal": null}),
-                    false => value["text"] = json!(content),
-                }
-                if envelope.shape.return_token_ids {
-                    value["token_ids"] = json!(ids);
-                }
-                return Ok((value, *usage));
+            Piece::End(end, usage) => {
+                let end = self.ended(choice, end, &usage);
+                (Note::End { choice, timed: self.timings }, self.writer.end(&self.head, choice, end))
             }
             Piece::Failed(error) => {
-                watch.failed(error.code);
-                return Err(error);
+                let event = vec![self.api.error_event(self.api.error_body(&error), self.writer.events())];
+                if error.status != StatusCode::SERVICE_UNAVAILABLE {
+                    return self.group(Some(OVER), event);
+                }
+                // This gateway cannot go on; the cluster may.
+                (Note::Elsewhere, event)
             }
+        };
+        self.group(Some(note), events)
+    }
+
+    fn closing(&mut self) -> String {
+        let (usage, end_mark) = self.writer.close(&self.head, self.total);
+        let usage = usage.map(|usage| self.group(Some(Note::Close), vec![usage])).unwrap_or_default();
+        usage + &self.group(end_mark.is_none().then_some(OVER), Vec::from_iter(end_mark))
+    }
+
+    /// Events that a proxy passes on together, after the note that says what they mean.
+    fn group(&self, note: Option<impl std::fmt::Display>, events: Vec<Event>) -> String {
+        let events: Vec<String> = events.into_iter().map(|event| event.0).collect();
+        let events = events.join(if self.noted { JOINT } else { "\n\n" });
+        match (note.filter(|_| self.noted), events.is_empty()) {
+            (Some(note), true) => format!("{note}\n{NO_EVENT}\n\n"),
+            (Some(note), false) => format!("{note}\n{events}\n\n"),
+            (None, true) => events,
+            (None, false) => events + "\n\n",
         }
     }
-    Err(ApiError::failed(crate::dispatch::FailureKind::Stopping, "the request ended without a word"))
 }
 
-/// Server-sent events. Dropping the response cancels the requests behind it.
-pub async fn streamed(envelope: Envelope, choices: Choices) -> Result<Response, ApiError> {
-    let noted = envelope.noted.then_some((HEADER, NOTED));
-    let envelope = Arc::new(envelope);
-    let opening = if choices.resumed { Vec::new() } else { opening(&envelope, choices.open.len()) };
-    let each = choices.open.into_iter().map(|(index, choice)| chunks(envelope.clone(), index, choice).boxed());
-    let tokens = stream::select_all(each);
-    let tokens = if choices.resumed { tokens.peekable() } else { begun(tokens, SILENCE_MAX).await? };
-    let (state, resumed) = ((tokens, choices.ended, false, envelope), choices.resumed);
-    let body = stream::unfold(Some(state), move |state| async move {
-        let (mut tokens, mut total, mut failed, envelope) = state?;
-        let Some(chunk) = tokens.next().await else { return Some((closing(&envelope, &total, failed), None)) };
-        match chunk.end {
-            Some(Ok(usage)) => add(&mut total, &usage),
-            Some(Err(_)) => failed = true,
-            None => {}
+async fn collect(mut choice: Choice) -> Result<(Answer, Box<Usage>), ApiError> {
+    let mut tokens = Vec::new();
+    loop {
+        match choice.next().await {
+            Some(Piece::Token(token)) => tokens.push(token),
+            Some(Piece::End(end, usage)) => return Ok((Answer { tokens, end }, usage)),
+            Some(Piece::Failed(error)) => return Err(error),
+            None => return Err(ApiError::failed(FailureKind::Stopping, "generation ended without a finish reason")),
         }
-        let event = noted_event(chunk.note.filter(|_| envelope.noted), &chunk.value);
-        // The first token of what is resumed was another gateway's.
-        if !resumed && matches!(chunk.note, Some(Note::Token { .. })) {
-            envelope.count.clock.token();
-        }
-        Some((event, Some((tokens, total, failed, envelope))))
-    });
-    let body = never_silent(stream::iter(opening).chain(body), SILENCE_MAX).map(Ok::<_, Infallible>);
-    let headers = [
-        (header::CONTENT_TYPE, "text/event-stream; charset=utf-8"),
-        (header::CACHE_CONTROL, "no-cache"),
-        // nginx would collect events before it passes them on.
-        (HeaderName::from_static("x-accel-buffering"), "no"),
-    ];
-    let mut response = (headers, Body::from_stream(body)).into_response();
-    response.headers_mut().extend(noted);
-    Ok(response)
+    }
 }
 
 /// Waits a while for the first piece: clients try again by the status, and an error after it is too late for that.
-async fn begun<S: Stream<Item = Chunk> + Unpin>(chunks: S, wait_max: Duration) -> Result<Peekable<S>, ApiError> {
-    let mut chunks = chunks.peekable();
-    if let Ok(Some(Chunk { end: Some(Err(error)), .. })) = timeout(wait_max, Pin::new(&mut chunks).peek()).await {
+async fn begun<S: Stream<Item = (usize, Piece)> + Unpin>(pieces: S, wait_max: Duration) -> Result<Peekable<S>, ApiError> {
+    let mut pieces = pieces.peekable();
+    if let Ok(Some((_, Piece::Failed(error)))) = timeout(wait_max, Pin::new(&mut pieces).peek()).await {
         return Err(error.clone());
     }
-    Ok(chunks)
+    Ok(pieces)
 }
 
 /// The same events, and a [`PING`] whenever none has come for `silence_max`.
@@ -188,123 +187,6 @@ fn never_silent(events: impl Stream<Item = Bytes> + Send, silence_max: Duration)
             Err(_) => PING.into(),
         };
         Some((event, events))
-    })
-}
-
-/// One event, and what it means for the answer.
-struct Chunk {
-    value: Value,
-    note: Option<Note>,
-    /// With a choice's last event: what it took, or why it failed.
-    end: Option<Result<Box<Usage>, ApiError>>,
-}
-
-fn chunks(envelope: Arc<Envelope>, index: usize, choice: Choice) -> impl Stream<Item = Chunk> + Send {
-    let watch = Watch::start(&envelope.count.meter);
-    stream::unfold((choice, watch, envelope), move |(mut choice, mut watch, envelope)| async move {
-        let chunk = match choice.next().await? {
-            Piece::Token { token, text } => {
-                watch.token(choice.usage());
-                let note = Note::Token { choice: index, token, cached_tokens: choice.usage().cached_tokens };
-                Chunk { value: token_chunk(&envelope, index, token, &text), note: Some(note), end: None }
-            }
-            Piece::End { text, reason, usage } => {
-                watch.end(&usage);
-                let value = end_chunk(&envelope, index, &text, reason, &usage);
-                let note = Note::End { choice: index, timed: envelope.shape.timings };
-                Chunk { value, note: Some(note), end: Some(Ok(usage)) }
-            }
-            Piece::Failed(error) => {
-                watch.failed(error.code);
-                // This gateway cannot go on; the cluster may.
-                let elsewhere = (error.status == StatusCode::SERVICE_UNAVAILABLE).then_some(Note::Elsewhere);
-                Chunk { value: error.body(), note: elsewhere, end: Some(Err(error)) }
-            }
-        };
-        Some((chunk, (choice, watch, envelope)))
-    })
-}
-
-/// A chat says first who speaks.
-fn opening(envelope: &Envelope, choices: usize) -> Vec<Bytes> {
-    if !envelope.shape.chat {
-        return Vec::new();
-    }
-    let delta =
-        |index| json!({"index": index, "delta": {"role": "assistant", "content": ""}, "logprobs": null, "finish_reason": null});
-    (0..choices).map(|index| noted_event(None, &with_usage_field(envelope, json!([delta(index)])))).collect()
-}
-
-fn token_chunk(envelope: &Envelope, index: usize, token: TokenId, text: &str) -> Value {
-    let mut choice = json!({"index": index, "logprobs": null, "finish_reason": null});
-    match envelope.shape.chat {
-        true => choice["delta"] = json!({"content": text}),
-        false => choice["text"] = json!(text),
-    }
-    if envelope.shape.return_token_ids {
-        choice["token_ids"] = json!([token]);
-    }
-    with_usage_field(envelope, json!([choice]))
-}
-
-fn end_chunk(envelope: &Envelope, index: usize, text: &str, reason: &str, usage: &Usage) -> Value {
-    let mut choice = json!({"index": index, "logprobs": null, "finish_reason": reason});
-    match (envelope.shape.chat, text.is_empty()) {
-        (true, true) => choice["delta"] = json!({}),
-        (true, false) => choice["delta"] = json!({"content": text}),
-        (false, _) => choice["text"] = json!(text),
-    }
-    let mut chunk = with_usage_field(envelope, json!([choice]));
-    if envelope.shape.timings {
-        chunk["millrace"] = timings_json(usage, &envelope.count.clock);
-    }
-    chunk
-}
-
-/// With `include_usage` every chunk but the last has `"usage": null`.
-fn with_usage_field(envelope: &Envelope, choices: Value) -> Value {
-    let mut chunk = envelope.wrap(choices);
-    if envelope.shape.include_usage {
-        chunk["usage"] = Value::Null;
-    }
-    chunk
-}
-
-/// The usage chunk, if asked for, and the end mark. After an error there is neither: the answer is not whole.
-fn closing(envelope: &Envelope, total: &Usage, failed: bool) -> Bytes {
-    if failed {
-        return Bytes::new();
-    }
-    let mut out = Vec::new();
-    if envelope.shape.include_usage {
-        let mut chunk = envelope.wrap(json!([]));
-        chunk["usage"] = usage_json(total);
-        out.extend_from_slice(&noted_event(envelope.noted.then_some(Note::Close), &chunk));
-    }
-    out.extend_from_slice(b"data: [DONE]\n\n");
-    out.into()
-}
-
-fn noted_event(note: Option<Note>, value: &Value) -> Bytes {
-    match note {
-        Some(note) => format!("{note}\ndata: {value}\n\n").into(),
-        None => format!("data: {value}\n\n").into(),
-    }
-}
-
-/// Adds what one choice took.
-pub fn add(total: &mut Usage, one: &Usage) {
-    total.prompt_tokens += one.prompt_tokens;
-    total.completion_tokens += one.completion_tokens;
-    total.cached_tokens += one.cached_tokens;
-}
-
-fn usage_json(usage: &Usage) -> Value {
-    json!({
-        "prompt_tokens": usage.prompt_tokens,
-        "completion_tokens": usage.completion_tokens,
-        "total_tokens": usage.prompt_tokens + usage.completion_tokens,
-        "prompt_tokens_details": {"cached_tokens": usage.cached_tokens},
     })
 }
 
@@ -330,16 +212,17 @@ fn timings_json(usage: &Usage, clock: &Clock) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use millrace_api::transcript::Token;
+
     use super::*;
-    use crate::dispatch::FailureKind;
 
     #[tokio::test]
     async fn an_answer_that_never_begins_has_the_status_of_its_error() {
-        let chunk = |end| Chunk { value: Value::Null, note: None, end };
-        let full = || chunk(Some(Err(ApiError::failed(FailureKind::NoCapacity, "every pool is full"))));
+        let full = || (0, Piece::Failed(ApiError::failed(FailureKind::NoCapacity, "every pool is full")));
         let refused = begun(stream::iter([full()]), SILENCE_MAX).await.err().unwrap();
         assert_eq!((refused.status, refused.retry_after_s), (StatusCode::TOO_MANY_REQUESTS, Some(1)));
-        let broken = begun(stream::iter([chunk(None), full()]), SILENCE_MAX).await.unwrap();
+        let token = Token { id: 1, deltas: Vec::new(), offset: 0, counts: Counts::default(), scores: Default::default() };
+        let broken = begun(stream::iter([(0, Piece::Token(token)), full()]), SILENCE_MAX).await.unwrap();
         assert_eq!(broken.count().await, 2, "what has begun fails in its events");
         assert!(begun(stream::pending(), Duration::ZERO).await.is_ok(), "what takes long begins without its first piece");
     }

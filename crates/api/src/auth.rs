@@ -1,4 +1,4 @@
-//! Who asks: `Authorization: Bearer KEY` names the tenant. Nothing in a body does.
+//! Who asks: `Authorization: Bearer KEY` or `x-api-key: KEY` names the tenant. Nothing in a body does.
 
 use axum::http::{HeaderMap, StatusCode, header};
 use millrace_core::cluster::{ApiKeyDigest, Limits, Policy};
@@ -35,13 +35,17 @@ pub fn authenticate(policy: &Policy, headers: &HeaderMap) -> Result<Caller, ApiE
 /// As [`authenticate`].
 #[doc(hidden)]
 pub fn authenticate_with(policy: &Policy, file: Option<&KeyFile>, headers: &HeaderMap) -> Result<Caller, ApiError> {
-    let key = headers.get(header::AUTHORIZATION).and_then(|value| bearer(value.to_str().ok()?));
+    let bearer = headers.get(header::AUTHORIZATION).and_then(|value| bearer(value.to_str().ok()?));
+    // Anthropic's clients use this header. A proxy in between may set it for its own purposes, so a bearer token comes first.
+    let anthropic = headers.get("x-api-key").and_then(|value| value.to_str().ok()).map(str::trim).filter(|key| !key.is_empty());
+    let ours = |key: &&str| key.starts_with(API_KEY_PREFIX);
+    let key = bearer.filter(ours).or(anthropic.filter(ours)).or(bearer).or(anthropic);
     // OpenAI's clients always send a key, "EMPTY" for want of one, and browsers what a proxy asked for. What looks like a key of ours is
     // looked up, so that an old one ends.
     if file.is_none() && !policy.config().auth_required() && key.is_none_or(|key| !key.starts_with(API_KEY_PREFIX)) {
         return Ok(default_caller(policy));
     }
-    let key = key.ok_or_else(|| refused("You didn't provide an API key: send `Authorization: Bearer KEY`"))?;
+    let key = key.ok_or_else(|| refused("You didn't provide an API key: send `Authorization: Bearer KEY` or `x-api-key: KEY`"))?;
     // The key itself is not repeated: answers end up in logs.
     let digest = (key.len() <= API_KEY_BYTES_MAX).then(|| ApiKeyDigest::of(key));
     match digest.and_then(|digest| policy.tenant_of(&digest)) {

@@ -114,7 +114,14 @@ impl From<TextError> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let mut response = (self.status, Json(self.body())).into_response();
+        self.response_with(self.body())
+    }
+}
+
+impl ApiError {
+    /// The response with this error's status and headers, and a body in some API's format.
+    pub(crate) fn response_with(&self, body: Value) -> Response {
+        let mut response = (self.status, Json(body)).into_response();
         if let Some(seconds) = self.retry_after_s {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         } else if self.status == StatusCode::TOO_MANY_REQUESTS {

@@ -20,6 +20,16 @@ pub const HEADER: HeaderName = HeaderName::from_static("x-millrace-front");
 pub const NOTED: HeaderValue = HeaderValue::from_static("noted");
 /// In a response, the fingerprint of the model that produced it, in hexadecimal. In a request, the only fingerprint that may serve it.
 pub const FINGERPRINT_HEADER: &str = "x-millrace-fingerprint";
+/// Ends each but the last of the events that one note covers. It is an empty line to any reader of server-sent events, but a front
+/// splits only at `\n\n`, so it passes on all of a token's events or none.
+#[doc(hidden)]
+pub const JOINT: &str = "\n\r\n";
+/// What a note covers when its token has no event: an empty comment.
+#[doc(hidden)]
+pub const NO_EVENT: &str = ":";
+/// The comment line before the events that end a stream, well or with an error. Nothing is resumed after them.
+#[doc(hidden)]
+pub const OVER: &str = ": over";
 /// Tokens of all choices that a front keeps of one answer; an answer that grows longer cannot be resumed.
 pub const KEPT_TOKENS_MAX: usize = 1 << 17;
 /// Bytes of what a front hands over, as JSON: [`KEPT_TOKENS_MAX`] numbers of ten digits, with room.

@@ -2,6 +2,8 @@
 //!
 //! Handlers live in the coordinator. Hidden modules are shared within the workspace and are not a stable API.
 
+#[doc(hidden)]
+pub mod adapters;
 pub mod auth;
 #[doc(hidden)]
 pub mod body;
@@ -10,11 +12,17 @@ pub mod chat;
 mod connection;
 #[doc(hidden)]
 pub mod error;
+#[doc(hidden)]
+pub mod fields;
 pub mod front;
+#[doc(hidden)]
+pub mod generation;
 #[doc(hidden)]
 pub mod key_file;
 #[doc(hidden)]
 pub mod listen;
+#[doc(hidden)]
+pub mod options;
 #[doc(hidden)]
 pub mod probes;
 mod reload;
@@ -25,3 +33,5 @@ pub mod stop;
 mod tls;
 #[doc(hidden)]
 pub mod traffic;
+#[doc(hidden)]
+pub mod transcript;

@@ -5,6 +5,7 @@
 pub struct StopFilter {
     stops: Vec<String>,
     held: String,
+    matched: Option<usize>,
 }
 
 /// What may go out.
@@ -20,14 +21,21 @@ impl StopFilter {
     /// A filter for some strings, none of them empty.
     #[must_use]
     pub fn new(stops: Vec<String>) -> Self {
-        Self { stops, held: String::new() }
+        Self { stops, held: String::new(), matched: None }
+    }
+
+    /// The stop string that was found.
+    #[must_use]
+    pub fn matched(&self) -> Option<&str> {
+        self.matched.map(|index| self.stops[index].as_str())
     }
 
     /// Takes the next piece. O(held x stops): both are bounded by the request's limits.
     pub fn push(&mut self, piece: &str) -> Passed {
         self.held.push_str(piece);
-        let found = self.stops.iter().filter_map(|stop| self.held.find(stop.as_str())).min();
-        if let Some(at) = found {
+        let found = self.stops.iter().enumerate().filter_map(|(index, stop)| Some((self.held.find(stop.as_str())?, index))).min();
+        if let Some((at, index)) = found {
+            self.matched = Some(index);
             let text = self.held[..at].to_owned();
             self.held.clear();
             return Passed { text, stopped: true };

@@ -359,3 +359,14 @@ fn a_request_that_another_gateway_began_goes_on_after_what_its_client_has() {
     let fresh = Request::resumed(now, RequestId(9), prompt(), Delivered::default());
     assert_eq!((fresh.delivered(), fresh.next_attempt().attempt), (0, 0));
 }
+
+#[test]
+fn a_level_of_priority_counts_as_a_minute_of_waiting() {
+    let now = Instant::now();
+    let left = |priority| Request::new(now, RequestId(9), prompt()).with(Extras { priority, ..Extras::default() }).time_left(now);
+    assert_eq!(
+        [left(-1), left(0), left(2)],
+        [ANSWER_WAIT_MAX - PRIORITY_STEP, ANSWER_WAIT_MAX, ANSWER_WAIT_MAX + 2 * PRIORITY_STEP]
+    );
+    assert!(left(i32::MIN) > Duration::from_secs(7 * 3600), "the most urgent request still has hours");
+}

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use millrace_checkpoint::{Checkpoint, Extras, ModelConfig};
-use millrace_core::engine::{Engine, EngineError, Sampled, Step};
+use millrace_core::engine::{Engine, EngineError, RowOptions, RowResult, Sampled, Step};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::{KvSlab, Team, heap};
 use tch::Device;
@@ -11,6 +11,8 @@ use tch::Device;
 use crate::check::{self, Limits};
 use crate::decoder::Decoder;
 use crate::long_rope::BothRopes;
+use crate::options::{Sampler, score_prompt};
+use crate::processors::{Processors, Vocabulary};
 use crate::tensor::{self, Loader, Source};
 use crate::{Compute, Dtype, ModelError, sampler};
 
@@ -21,6 +23,7 @@ pub struct ModelEngine {
     layout: KvLayout,
     limits: Limits,
     config_digest: [u8; 32],
+    sampler: Sampler,
 }
 
 /// What computes a model: `decoder` on processors, `tensor` on CUDA devices.
@@ -123,7 +126,9 @@ impl ModelEngine {
             }
         };
         let config_digest = checkpoint.map_or_else(|| config.weightless_digest(), Checkpoint::weightless_digest);
-        Ok(Self { decoder, slab, layout, limits, config_digest })
+        let vocabulary = Vocabulary { grammars: checkpoint.and_then(Checkpoint::grammars), eos: config.eos.clone() };
+        let sampler = Sampler { vocabulary, processors: Processors::default() };
+        Ok(Self { decoder, slab, layout, limits, config_digest, sampler })
     }
 
     /// Computes a step and gives the logits themselves, `[rows that have `sample`, vocab]`.
@@ -167,6 +172,33 @@ impl Engine for ModelEngine {
     fn step(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
         let logits = self.logits(step, on_layer)?;
         Ok(sampler::draw_rows(step, &logits, self.limits.vocab, self.decoder.team()))
+    }
+
+    fn step_with(
+        &mut self,
+        step: &Step,
+        options: &[RowOptions],
+        on_layer: &mut dyn FnMut(u16),
+    ) -> Result<(Vec<Sampled>, Vec<RowResult>), EngineError> {
+        self.sampler.processors.prune();
+        if options.is_empty() {
+            return Ok((self.step(step, on_layer)?, Vec::new()));
+        }
+        let mut results: Vec<RowResult> = options.iter().map(|row| RowResult::new(row.attempt)).collect();
+        // Scored positions are computed first, so that `on_layer` below holds for them too.
+        let mut rest = Step::default();
+        for row in &step.rows {
+            let Some(at) = options.iter().position(|options| options.attempt == row.attempt && !options.targets.is_empty()) else {
+                rest.rows.push(row.clone());
+                continue;
+            };
+            let (scores, left) = score_prompt(row, &options[at], |step| self.logits(step, &mut |_| ()))?;
+            results[at].scores.prompt = scores;
+            rest.rows.extend(left);
+        }
+        let mut logits = self.logits(&rest, on_layer)?;
+        let sampled = self.sampler.sample((&rest, &mut logits), (options, &mut results), self.limits.vocab, self.decoder.team());
+        Ok((sampled, results))
     }
 
     fn is_lost(&self) -> bool {

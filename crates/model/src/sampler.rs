@@ -138,6 +138,12 @@ fn pick(kept: &[Candidate], at: f64, weight: impl Fn(&Candidate) -> f64) -> Toke
     kept.iter().max_by(|a, b| a.logit.total_cmp(&b.logit)).map_or(0, |candidate| candidate.token)
 }
 
+/// The `k` likeliest tokens with their logits, in order.
+pub(crate) fn top_tokens(logits: &[f32], k: usize) -> impl Iterator<Item = (TokenId, f32)> {
+    let kept = if k == 0 { Vec::new() } else { likeliest(logits, k) };
+    kept.into_iter().map(|candidate| (candidate.token, candidate.logit))
+}
+
 /// The `k` likeliest tokens, likelier first; of equal ones the lower id.
 fn likeliest(logits: &[f32], k: usize) -> Vec<Candidate> {
     let mut largest: Vec<f32> = logits.chunks(RUN).map(|run| run.iter().copied().fold(f32::NEG_INFINITY, f32::max)).collect();

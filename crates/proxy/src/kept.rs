@@ -11,8 +11,8 @@ use bytes::{Bytes, BytesMut};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use millrace_api::front::{Note, Resume};
-use millrace_api::request::PROMPTS_MAX;
+use millrace_api::front::{JOINT, NO_EVENT, Note, OVER, Resume};
+use millrace_api::generation::CHOICES_MAX;
 
 /// Bytes that are kept for all answers on their way.
 pub const KEPT_BYTES_MAX: usize = 256 << 20;
@@ -95,34 +95,41 @@ impl Kept {
             let first = lines.next().unwrap_or_default();
             let note = std::str::from_utf8(first).ok().and_then(Note::parse);
             self.stage = self.stage.max(Stage::after(note, event));
+            let noted = note.is_some() || first == OVER.as_bytes();
+            let data = if noted { event.get(first.len() + 1..).unwrap_or_default() } else { event };
             match note {
-                None => out.extend_from_slice(event),
                 Some(Note::Elsewhere) => return Taken::Elsewhere(out.freeze()),
-                Some(note) => {
-                    self.write(note, &event[first.len() + 1..], &mut out);
-                    kept &= self.note(note);
-                }
+                Some(note) => kept &= self.note(note),
+                None => {}
             }
-            out.extend_from_slice(b"\n\n");
+            if data != NO_EVENT.as_bytes() {
+                self.write(note, data, &mut out);
+            }
         }
         if kept { Taken::Pass(out.freeze()) } else { Taken::PassAndForget(out.freeze()) }
     }
 
-    /// The event's data, and what the front took until the first token.
-    fn write(&mut self, note: Note, data: &[u8], out: &mut BytesMut) {
-        let first_us = *self.first_us.get_or_insert_with(|| self.arrived.elapsed().as_micros());
-        match (note, data.strip_suffix(b"}")) {
-            (Note::End { timed: true, .. }, Some(open)) => {
+    /// The events that one note covers, and what the front took until the first token.
+    fn write(&self, note: Option<Note>, mut data: &[u8], out: &mut BytesMut) {
+        while let Some(at) = data.windows(JOINT.len()).position(|window| window == JOINT.as_bytes()) {
+            out.extend_from_slice(&data[..at]);
+            out.extend_from_slice(b"\n\n");
+            data = &data[at + JOINT.len()..];
+        }
+        match (note, data.strip_suffix(b"}"), self.first_us) {
+            (Some(Note::End { timed: true, .. }), Some(open), Some(first_us)) => {
                 out.extend_from_slice(open);
                 // Writing to memory cannot fail.
                 let _ = write!(out, r#","millrace_front":{{"ttft_us":{first_us}}}}}"#);
             }
             _ => out.extend_from_slice(data),
         }
+        out.extend_from_slice(b"\n\n");
     }
 
     fn note(&mut self, note: Note) -> bool {
-        self.given.note(note, PROMPTS_MAX) && (self.given.tokens() <= self.tokens_max || self.grow())
+        self.first_us.get_or_insert_with(|| self.arrived.elapsed().as_micros());
+        self.given.note(note, CHOICES_MAX) && (self.given.tokens() <= self.tokens_max || self.grow())
     }
 
     fn grow(&mut self) -> bool {
@@ -137,7 +144,8 @@ impl Kept {
 impl Stage {
     /// How far a client is after this event.
     fn after(note: Option<Note>, event: &[u8]) -> Self {
-        let last = event == b"data: [DONE]" || event.starts_with(b"data: {\"error\":");
+        // Gateways of the first release do not mark an error as the end.
+        let last = event.starts_with(OVER.as_bytes()) || event == b"data: [DONE]" || event.starts_with(b"data: {\"error\":");
         match note {
             Some(Note::Elsewhere) => Self::Nothing,
             Some(Note::Close) => Self::Closed,
@@ -201,6 +209,18 @@ mod tests {
         assert_eq!(kept.take(events), Taken::Pass("data: a\n\ndata: b\n\ndata: c\n\ndata: [DONE]\n\n".into()));
         let given = kept.given().unwrap();
         assert_eq!((given.choices[0].tokens.as_slice(), given.choices[0].ended), (&[7, 8][..], true));
+        assert_eq!(kept.stage(), Stage::Over);
+    }
+
+    #[test]
+    fn a_note_covers_any_number_of_events() {
+        let mut kept = kept();
+        let group = b": t 0 7 0\nevent: a\ndata: 1\n\r\nevent: b\ndata: 2\n\n";
+        assert!(Boundary::default().push(&group[..group.len() - 1]).is_empty(), "no event passes before the last");
+        assert_eq!(kept.take(group), Taken::Pass("event: a\ndata: 1\n\nevent: b\ndata: 2\n\n".into()));
+        assert_eq!(kept.take(b": t 0 8 0\n:\n\n"), Taken::Pass(Bytes::new()));
+        assert_eq!((kept.given().unwrap().choices[0].tokens.as_slice(), kept.stage()), (&[7, 8][..], Stage::Begun));
+        assert_eq!(kept.take(b": over\nevent: error\ndata: {}\n\n"), Taken::Pass("event: error\ndata: {}\n\n".into()));
         assert_eq!(kept.stage(), Stage::Over);
     }
 

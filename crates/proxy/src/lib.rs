@@ -22,7 +22,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use axum::http::{Method, StatusCode, Uri, Version};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -41,6 +41,7 @@ pub use self::kept::{Boundary, whole_events};
 use self::kept::{Kept, Room};
 use self::metrics::Metrics;
 use self::stream::{Live, MOVE_WAIT_MAX};
+use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
 use millrace_api::front::{FINGERPRINT_HEADER, HEADER, NOTED, Order};
 use millrace_api::{body, listen};
@@ -118,7 +119,7 @@ async fn carry(front: &Front, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let body = match body::read(&parts.headers, body, 0).await {
         Ok(body) => body,
-        Err(error) => return error.into_response(),
+        Err(error) => return Api::of_path(parts.uri.path()).error_response(error),
     };
     let mut headers = parts.headers;
     keep_end_to_end(&mut headers);
@@ -181,7 +182,7 @@ impl Front {
                         until.get_or_insert_with(|| Instant::now() + MOVE_WAIT_MAX);
                     }
                     if until.is_none_or(|until| Instant::now() >= until) {
-                        return busy.map_or_else(|| nobody(&failed).into_response(), pass);
+                        return busy.map_or_else(|| wanted.api().error_response(nobody(&failed)), pass);
                     }
                     sleep(PAUSE).await;
                     continue;
@@ -196,7 +197,9 @@ impl Front {
             moves += 1;
             match self.collect(gateway.address, response).await {
                 Ok(response) => return response,
-                Err(reason) if moves >= MOVES_MAX => return nobody(&[format!("{}: {reason}", gateway.name)]).into_response(),
+                Err(reason) if moves >= MOVES_MAX => {
+                    return wanted.api().error_response(nobody(&[format!("{}: {reason}", gateway.name)]));
+                }
                 Err(_) => {}
             }
         }
@@ -288,6 +291,10 @@ fn nobody(failed: &[String]) -> ApiError {
 }
 
 impl Wanted {
+    fn api(&self) -> Api {
+        Api::of_path(self.uri.path())
+    }
+
     async fn ask(&self, client: &HttpClient, gateway: &Gateway, resume: Option<&[u8]>) -> Result<Response<Incoming>, String> {
         let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
         let body = resume.map_or_else(|| self.body.clone(), |resume| [resume, &self.body].concat().into());

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::kept::{Boundary, EVENT_BYTES_MAX, Kept, Stage, Taken};
 use super::{Front, Gateway, MOVES_MAX, PAUSE, Wanted, chain, end_to_end, is_stream};
+use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
 use millrace_api::front::{HEADER, NOTED};
 
@@ -36,6 +37,8 @@ pub(super) struct Live {
     /// Its gateway will bring nothing more, and why.
     lost: Option<String>,
     moves: u32,
+    /// Named events that the client has, which the Responses API numbers.
+    events: u64,
 }
 
 /// What a client gets next.
@@ -47,7 +50,7 @@ enum Step {
 impl Live {
     pub(super) fn new(front: Front, wanted: Wanted, kept: Option<Kept>, (gateway, body): (Gateway, Incoming)) -> Self {
         let (boundary, heard) = (Boundary::default(), Instant::now());
-        Self { front, wanted, kept, gateway, body, boundary, heard, lost: None, moves: 0 }
+        Self { front, wanted, kept, gateway, body, boundary, heard, lost: None, moves: 0, events: 0 }
     }
 
     /// The events for the client, whole ones only.
@@ -76,6 +79,7 @@ impl Live {
                     let whole = self.boundary.push(&data);
                     let out = self.take(whole);
                     if !out.is_empty() {
+                        self.events += out.split(|byte| *byte == b'\n').filter(|line| line.starts_with(b"event: ")).count() as u64;
                         return Step::More(out);
                     }
                 }
@@ -114,6 +118,10 @@ impl Live {
         }
     }
 
+    fn error(&self, body: Value) -> Bytes {
+        (self.wanted.api().error_event(body, self.events).0 + "\n\n").into()
+    }
+
     fn forget(&mut self) {
         self.kept = None;
         self.wanted.body = Bytes::new();
@@ -124,9 +132,10 @@ impl Live {
         // Half an event is the next gateway's to write.
         self.boundary = Boundary::default();
         self.moves += 1;
+        let api = self.wanted.api();
         let kept = match &self.kept {
             Some(kept) if self.moves <= MOVES_MAX => kept,
-            _ => return Some(lost(&self.gateway.name, why)),
+            _ => return Some(self.error(lost(api, &self.gateway.name, why))),
         };
         let resume = match kept.stage() {
             Stage::Over => return Some(Bytes::new()),
@@ -142,29 +151,26 @@ impl Live {
                     self.front.0.metrics.streams_resumed.inc();
                     return None;
                 }
-                Ok((_, response)) => return Some(refused(response).await),
-                Err(_) if Instant::now() >= until => return Some(lost(&self.gateway.name, why)),
+                Ok((_, response)) => {
+                    let error = refused(api, response).await;
+                    return Some(self.error(error));
+                }
+                Err(_) if Instant::now() >= until => return Some(self.error(lost(api, &self.gateway.name, why))),
                 Err(_) => sleep(PAUSE).await,
             }
         }
     }
 }
 
-/// The event that ends a stream whose gateway is lost.
-fn lost(gateway: &str, why: &str) -> Bytes {
+/// The error that ends a stream whose gateway is lost, in the format of `api`.
+fn lost(api: Api, gateway: &str, why: &str) -> Value {
     let message = format!("{gateway}, which carried this answer, was lost ({why}), and nobody goes on with it; ask again");
-    event(&ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "gateway_lost", message).body())
+    api.error_body(&ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "gateway_lost", message))
 }
 
-/// The event that ends a stream which another gateway refuses, with that gateway's reason.
-async fn refused(response: Response<Incoming>) -> Bytes {
+/// The error that ends a stream which another gateway refuses, with that gateway's reason.
+async fn refused(api: Api, response: Response<Incoming>) -> Value {
     let body = Limited::new(response.into_body(), EVENT_BYTES_MAX).collect().await;
     let error = body.ok().and_then(|body| serde_json::from_slice::<Value>(&body.to_bytes()).ok());
-    error
-        .filter(|error| error["error"].is_object())
-        .map_or_else(|| lost("the gateway", "the next one refuses"), |error| event(&error))
-}
-
-fn event(value: &Value) -> Bytes {
-    format!("data: {value}\n\n").into()
+    error.filter(|error| error["error"].is_object()).unwrap_or_else(|| lost(api, "the gateway", "the next one refuses"))
 }

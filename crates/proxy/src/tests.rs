@@ -159,7 +159,7 @@ async fn a_stream_goes_on_at_another_gateway_and_the_client_sees_no_seam() {
         let (first, second) = (carried(&dying.requests.lock()[0]), carried(&healthy.requests.lock()[0]));
         assert_eq!(first.0, second.0, "one name, one seed");
         assert_eq!(first.1, "");
-        assert_eq!(second.1, "{\"choices\":[{\"cached_tokens\":16,\"ended\":false,\"tokens\":[7]}]}");
+        assert_eq!(second.1, "{\"choices\":[{\"tokens\":[7],\"cached_tokens\":16,\"ended\":false}]}");
     }
 }
 

@@ -4,6 +4,7 @@
 mod batch_common;
 mod batch_mixed;
 mod batch_model;
+mod batch_options;
 mod batch_pins;
 mod batch_scenarios;
 mod cluster_log;

@@ -4,6 +4,7 @@
 //! take that lock themselves; any other such test must take it. It is not reentrant.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod agents;
 mod api;
 mod bad_input;
 mod families;

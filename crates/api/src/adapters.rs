@@ -1,0 +1,174 @@
+//! One thin adapter for each API. It translates a request body into a [`Generation`](crate::generation::Generation), and the
+//! events of [`crate::transcript`] into its own response, stream and error formats.
+
+mod chat;
+mod choices;
+mod completions;
+mod logprobs;
+mod messages;
+mod parts;
+mod responses;
+mod tokenize;
+
+use axum::response::Response;
+use serde_json::Value;
+
+use crate::error::ApiError;
+use crate::fields::{Fields, Object};
+use crate::generation::{Accepted, Context};
+use crate::transcript::{Counts, End, Token};
+
+pub use messages::count_tokens;
+pub use tokenize::{detokenize, tokenize, tokenizer_info};
+
+/// The APIs that generate text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Api {
+    /// OpenAI's `/v1/completions`.
+    Completions,
+    /// OpenAI's `/v1/chat/completions`.
+    Chat,
+    /// OpenAI's `/v1/responses`.
+    Responses,
+    /// Anthropic's `/v1/messages`.
+    Messages,
+}
+
+impl Api {
+    /// The API whose error format applies under `path`.
+    #[must_use]
+    pub fn of_path(path: &str) -> Self {
+        match path {
+            "/v1/completions" => Self::Completions,
+            _ if path.starts_with("/v1/responses") => Self::Responses,
+            _ if path.starts_with("/v1/messages") => Self::Messages,
+            _ => Self::Chat,
+        }
+    }
+
+    /// Validates and tokenizes a request whose `model` the caller has resolved.
+    ///
+    /// # Errors
+    /// Names the field.
+    pub fn accept(self, context: &Context, body: &Object) -> Result<Accepted, ApiError> {
+        let fields = Fields::new(body);
+        match self {
+            Self::Completions => completions::accept(context, fields),
+            Self::Chat => chat::accept(context, fields),
+            Self::Responses => responses::accept(context, fields),
+            Self::Messages => messages::accept(context, fields),
+        }
+    }
+
+    /// The id of a response, with this API's prefix.
+    #[must_use]
+    pub fn response_id(self, id: u128) -> String {
+        let prefix = match self {
+            Self::Completions => "cmpl-",
+            Self::Chat => "chatcmpl-",
+            Self::Responses => "resp_",
+            Self::Messages => "msg_",
+        };
+        format!("{prefix}{id:032x}")
+    }
+
+    /// An error in this API's format.
+    #[must_use]
+    pub fn error_body(self, error: &ApiError) -> Value {
+        if self == Self::Messages { messages::error(error) } else { error.body() }
+    }
+
+    /// An error as an HTTP response.
+    #[must_use]
+    pub fn error_response(self, error: ApiError) -> Response {
+        error.response_with(self.error_body(&error))
+    }
+
+    /// An [error body](Self::error_body) as the last event of a stream that has had `events` events.
+    #[must_use]
+    pub fn error_event(self, body: Value, events: u64) -> Event {
+        match self {
+            Self::Completions | Self::Chat => Event::data(&body),
+            Self::Responses => responses::error_event(body, events),
+            Self::Messages => Event::typed(&body),
+        }
+    }
+}
+
+/// The `model` of a request.
+///
+/// # Errors
+/// It is not a string.
+pub fn model(body: &Object) -> Result<Option<&str>, ApiError> {
+    Fields::new(body).string("model")
+}
+
+/// One server-sent event, without the empty line that ends it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event(pub String);
+
+impl Event {
+    fn data(value: &Value) -> Self {
+        Self(format!("data: {value}"))
+    }
+
+    /// An event that is named after its `type`.
+    fn typed(value: &Value) -> Self {
+        Self(format!("event: {}\ndata: {value}", value["type"].as_str().unwrap_or_default()))
+    }
+}
+
+/// What names a response. It is the same on every gateway that writes a part of it, and so are the ids derived from it.
+#[derive(Clone, Debug)]
+pub struct Head {
+    /// The request's number.
+    pub id: u128,
+    /// Seconds since 1970.
+    pub created: u64,
+    /// The served name.
+    pub model: String,
+}
+
+impl Head {
+    /// The id of a tool call or another item of a choice.
+    fn item_id(&self, prefix: &str, choice: usize, item: usize) -> String {
+        let low = millrace_core::sampling::mix(self.id as u64 ^ ((choice as u64) << 32 | item as u64));
+        format!("{prefix}_{:08x}{low:016x}", (self.id >> 96) as u32)
+    }
+}
+
+/// A whole choice.
+#[derive(Clone, Debug)]
+pub struct Answer {
+    /// Its tokens.
+    pub tokens: Vec<Token>,
+    /// Its end.
+    pub end: End,
+}
+
+/// Writes one response. A stream's events depend only on the calls so far, so a resumed stream repeats those and drops their result.
+pub trait Writer: Send {
+    /// The body of a response that is not streamed.
+    fn whole(&mut self, head: &Head, answers: Vec<Answer>, total: Counts) -> Value;
+
+    /// The events that precede the first token.
+    fn open(&mut self, _head: &Head) -> Vec<Event> {
+        Vec::new()
+    }
+
+    /// The events of one token; there may be none.
+    fn token(&mut self, head: &Head, choice: usize, token: Token) -> Vec<Event>;
+
+    /// The events that end a choice.
+    fn end(&mut self, head: &Head, choice: usize, end: End) -> Vec<Event>;
+
+    /// Events written so far, for a format that numbers them.
+    fn events(&self) -> u64 {
+        0
+    }
+
+    /// After the last choice: the usage event if any, and the end mark if any.
+    fn close(&mut self, _head: &Head, _total: Counts) -> (Option<Event>, Option<Event>) {
+        (None, None)
+    }
+}

@@ -1,0 +1,227 @@
+//! OpenAI's `POST /v1/chat/completions`. Its messages and tools are also the form that the other chat APIs are translated into.
+
+use serde_json::{Value, json};
+
+use super::choices::Choices;
+use super::parts::content;
+use super::{Answer, Api, Event, Head, Writer, logprobs};
+use crate::chat::{Chat, Delta, ToolChoice};
+use crate::error::ApiError;
+use crate::fields::Fields;
+use crate::generation::prompt::{Encoding, Prompts};
+use crate::generation::sampling::{Dialect, constraint};
+use crate::generation::{Accepted, Context, Generation};
+use crate::transcript::{Counts, End, Token};
+
+pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
+    fields.refuse(&["functions", "moderation", "web_search_options", "audio"])?;
+    if fields.strings("modalities")?.is_some_and(|kinds| kinds.iter().any(|kind| kind != "text")) {
+        return Err(ApiError::unsupported("modalities"));
+    }
+    let chat = read(fields)?;
+    let echo = if fields.flag("echo")? { last_text(&chat) } else { String::new() };
+    let top = match (fields.flag("logprobs")?, logprobs::top(fields, "top_logprobs")?) {
+        (false, Some(1..)) => return Err(fields.invalid("top_logprobs", "needs logprobs: true")),
+        (on, top) => on.then_some(top.unwrap_or(0)),
+    };
+    let prompt_top = logprobs::prompt_top(fields)?;
+    let limit = |name| fields.integer(name).map(|tokens| tokens.map(|tokens| (tokens, name)));
+    let max_tokens = limit("max_completion_tokens")?.or(limit("max_tokens")?);
+    let dialect = Dialect { max_tokens, has_choices: true, logprobs: top, prompt_logprobs: prompt_top, ..Dialect::default() };
+    let prompts = Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?, chat)?;
+    let generation = Generation::read(context, fields, prompts, dialect)?;
+    let writer = ChatWriter {
+        choices: Choices::read(Api::Chat, context, fields, &generation)?,
+        n: generation.n,
+        prompt_tokens: generation.prompts[0].len() as u32,
+        echo,
+        reasoning: fields.boolean("include_reasoning")?.unwrap_or(true),
+        logprobs: top.is_some(),
+        prompt_top,
+    };
+    Ok((generation, Box::new(writer)))
+}
+
+/// The chat of a request in this API's format.
+pub(super) fn read(fields: Fields) -> Result<Chat, ApiError> {
+    let mut chat = with_template_fields(fields, fields.required("messages", Fields::value)?.clone())?;
+    chat.tools = fields.list("tools")?.to_vec();
+    choose_tools(fields, &mut chat)?;
+    chat.constraint = constraint(fields, fields.object("response_format")?.map(|format| (format, "response_format")))?;
+    set_effort(&mut chat, fields.string("reasoning_effort")?);
+    Ok(chat)
+}
+
+/// A chat with vLLM's template fields, which every chat API takes.
+pub(super) fn with_template_fields(fields: Fields, messages: Value) -> Result<Chat, ApiError> {
+    fields.refuse(&["chat_template"])?;
+    let continue_final_message = fields.flag("continue_final_message")?;
+    let add_generation_prompt = fields.boolean("add_generation_prompt")?.unwrap_or(!continue_final_message);
+    if add_generation_prompt && continue_final_message {
+        return Err(fields.invalid("continue_final_message", "needs add_generation_prompt: false"));
+    }
+    let template_kwargs = fields.object("chat_template_kwargs")?.map(|kwargs| kwargs.all().clone()).unwrap_or_default();
+    let documents = fields.get("documents").cloned();
+    Ok(Chat { messages, add_generation_prompt, continue_final_message, template_kwargs, documents, ..Chat::default() })
+}
+
+/// Passes a reasoning effort to the template. `chat_template_kwargs` takes precedence.
+pub(super) fn set_effort(chat: &mut Chat, effort: Option<&str>) {
+    if let Some(effort) = effort {
+        chat.template_kwargs.entry("reasoning_effort").or_insert(effort.into());
+        chat.template_kwargs.entry("enable_thinking").or_insert((effort != "none").into());
+    }
+}
+
+/// Reads `tool_choice` and `parallel_tool_calls`, in the form of this API or the flatter one of Responses.
+pub(super) fn choose_tools(fields: Fields, chat: &mut Chat) -> Result<(), ApiError> {
+    chat.parallel_tool_calls = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
+    let mode = |word: &str| match word {
+        "auto" => Ok(ToolChoice::Auto),
+        "none" => Ok(ToolChoice::None),
+        "required" => Ok(ToolChoice::Required),
+        _ => Err(fields.invalid("tool_choice", "must be auto, none, required or name a function")),
+    };
+    if let Some(word) = fields.get("tool_choice").and_then(Value::as_str) {
+        chat.tool_choice = mode(word)?;
+        return Ok(());
+    }
+    let Some(choice) = fields.object("tool_choice")? else { return Ok(()) };
+    let name =
+        |tool: Fields| Ok::<_, ApiError>(tool.object("function")?.unwrap_or(tool).required("name", Fields::string)?.to_owned());
+    chat.tool_choice = match choice.string("type")?.unwrap_or("function") {
+        "function" => ToolChoice::Named(name(choice)?),
+        "allowed_tools" => {
+            let allowed = choice.object("allowed_tools")?.unwrap_or(choice);
+            let names = allowed.list("tools")?.iter().map(|tool| name(Fields::within("tool_choice", tool)?));
+            let names = names.collect::<Result<std::collections::HashSet<_>, _>>()?;
+            chat.tools.retain(|tool| tool["function"]["name"].as_str().is_some_and(|name| names.contains(name)));
+            mode(allowed.string("mode")?.unwrap_or("auto"))?
+        }
+        other => return Err(choice.unsupported("type", format!("{other:.40}"))),
+    };
+    Ok(())
+}
+
+/// The text of the last message, if the output continues it or has the same role.
+fn last_text(chat: &Chat) -> String {
+    let last = chat.messages.as_array().and_then(|messages| messages.last());
+    match last.filter(|last| last["role"] == "assistant" || !chat.add_generation_prompt).map(|last| &last["content"]) {
+        Some(Value::String(text)) => text.clone(),
+        Some(Value::Array(parts)) => parts.iter().filter_map(|part| part["text"].as_str()).collect::<Vec<_>>().join("\n"),
+        _ => String::new(),
+    }
+}
+
+struct ChatWriter {
+    choices: Choices,
+    n: usize,
+    prompt_tokens: u32,
+    echo: String,
+    reasoning: bool,
+    logprobs: bool,
+    prompt_top: Option<u8>,
+}
+
+impl ChatWriter {
+    /// The fields of a message or a delta that `deltas` fill.
+    fn fields<'a>(&self, head: &Head, choice: usize, deltas: impl Iterator<Item = &'a Delta> + Clone) -> Value {
+        let (mut reasoning, mut calls) = (String::new(), Vec::<Value>::new());
+        for delta in deltas.clone() {
+            match delta {
+                Delta::Reasoning(text) => reasoning.push_str(text),
+                Delta::ToolCall { index, name } => {
+                    let id = head.item_id("call", choice, *index);
+                    calls.push(json!({"index": index, "id": id, "type": "function", "function": {"name": name, "arguments": ""}}));
+                }
+                Delta::Arguments { index, json } => {
+                    match calls.last_mut().filter(|call| call["index"] == *index).map(|call| &mut call["function"]["arguments"]) {
+                        Some(Value::String(arguments)) => arguments.push_str(json),
+                        _ => calls.push(json!({"index": index, "function": {"arguments": json}})),
+                    }
+                }
+                Delta::Content(_) => {}
+            }
+        }
+        let (mut fields, text) = (json!({}), content(deltas));
+        if !text.is_empty() {
+            fields["content"] = text.into();
+        }
+        if self.reasoning && !reasoning.is_empty() {
+            // Clients are split between vLLM's name and DeepSeek's.
+            (fields["reasoning"], fields["reasoning_content"]) = (reasoning.clone().into(), reasoning.into());
+        }
+        if !calls.is_empty() {
+            fields["tool_calls"] = calls.into();
+        }
+        fields
+    }
+
+    fn choice(&self, index: usize, tokens: &[Token], end: Option<&End>) -> Value {
+        let mut choice = self.choices.choice(index, tokens, end);
+        if self.logprobs && !tokens.is_empty() {
+            choice["logprobs"] = self.choices.names.chat(tokens);
+        }
+        choice
+    }
+
+    fn message(&self, head: &Head, index: usize, answer: &Answer) -> Value {
+        let mut message = self.fields(head, index, answer.deltas());
+        let text = self.echo.clone() + message["content"].as_str().unwrap_or_default();
+        let calls = message.get_mut("tool_calls").and_then(Value::as_array_mut);
+        let only_calls = calls.is_some() && text.is_empty();
+        calls.into_iter().flatten().filter_map(Value::as_object_mut).for_each(|call| _ = call.shift_remove("index"));
+        (message["role"], message["refusal"]) = ("assistant".into(), Value::Null);
+        message["content"] = if only_calls { Value::Null } else { text.into() };
+        message
+    }
+}
+
+impl Writer for ChatWriter {
+    fn whole(&mut self, head: &Head, answers: Vec<Answer>, total: Counts) -> Value {
+        let choice = |(index, answer): (usize, &Answer)| {
+            let mut choice = self.choice(index, &answer.tokens, Some(&answer.end));
+            choice["message"] = self.message(head, index, answer);
+            choice
+        };
+        let mut body = self.choices.body(head, answers.iter().enumerate().map(choice).collect(), &answers, total);
+        if let Some((first, top)) = answers.first().and_then(|answer| answer.tokens.first()).zip(self.prompt_top) {
+            body["prompt_logprobs"] = self.choices.names.prompt(self.choices.prompt(0), &first.scores.prompt, top);
+        }
+        if self.choices.return_token_ids {
+            body["prompt_token_ids"] = self.choices.prompt(0).into();
+        }
+        body
+    }
+
+    fn open(&mut self, head: &Head) -> Vec<Event> {
+        let opening = |index| {
+            let mut choice = self.choice(index, &[], None);
+            choice["delta"] = json!({"role": "assistant", "content": self.echo});
+            let mut chunk = self.choices.chunk(head, choice, Counts { prompt: self.prompt_tokens, ..Counts::default() });
+            if self.choices.return_token_ids {
+                chunk["prompt_token_ids"] = self.choices.prompt(0).into();
+            }
+            Event::data(&chunk)
+        };
+        (0..self.n).map(opening).collect()
+    }
+
+    fn token(&mut self, head: &Head, index: usize, token: Token) -> Vec<Event> {
+        let mut choice = self.choice(index, std::slice::from_ref(&token), None);
+        let delta = self.fields(head, index, token.deltas.iter());
+        // Every token has a chunk, so that clients can time them.
+        choice["delta"] = if delta == json!({}) { json!({"content": ""}) } else { delta };
+        vec![Event::data(&self.choices.chunk(head, choice, token.counts))]
+    }
+
+    fn end(&mut self, head: &Head, index: usize, end: End) -> Vec<Event> {
+        let mut choice = self.choice(index, &[], Some(&end));
+        choice["delta"] = self.fields(head, index, end.deltas.iter());
+        self.choices.last_chunk(head, choice, end)
+    }
+
+    fn close(&mut self, head: &Head, total: Counts) -> (Option<Event>, Option<Event>) {
+        self.choices.close(head, total)
+    }
+}

@@ -1,0 +1,115 @@
+//! OpenAI's `POST /v1/completions`.
+
+use serde_json::Value;
+
+use super::choices::Choices;
+use super::logprobs::{self, Position};
+use super::parts::content;
+use super::{Answer, Api, Event, Head, Writer};
+use crate::error::ApiError;
+use crate::fields::Fields;
+use crate::generation::prompt::{self, Encoding, Prompts};
+use crate::generation::sampling::{Dialect, constraint};
+use crate::generation::{Accepted, Context, Generation};
+use crate::request::COMPLETION_TOKENS_DEFAULT;
+use crate::transcript::{Counts, End, Finish, Token};
+
+pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
+    fields.refuse(&["suffix"])?;
+    let items = prompt::items(fields.required("prompt", Fields::value)?)?;
+    let format = fields.object("response_format")?.map(|format| (format, "response_format"));
+    let grammar = constraint(fields, format)?.map(|(constraint, param)| constraint.lark(param)).transpose()?;
+    let (echo, max_tokens) = (fields.flag("echo")?, fields.integer("max_tokens")?);
+    // To score a prompt without continuing it, one token is sampled and left out.
+    let prompt_only = echo && max_tokens == Some(0);
+    let top = match fields.get("logprobs") {
+        Some(Value::Bool(on)) => on.then_some(1),
+        _ => logprobs::top(fields, "logprobs")?,
+    };
+    let prompt_top = logprobs::prompt_top(fields)?;
+    let dialect = Dialect {
+        max_tokens: max_tokens.map(|tokens| (if prompt_only { 1 } else { tokens }, "max_tokens")),
+        max_tokens_default: Some(COMPLETION_TOKENS_DEFAULT),
+        has_choices: true,
+        logprobs: top,
+        prompt_logprobs: prompt_top.max(top.filter(|_| echo)),
+        ..Dialect::default()
+    };
+    let encoding = Encoding::read(context.checkpoint(), fields, "prompt")?;
+    let generation = Generation::read(context, fields, Prompts::raw(encoding, items, grammar)?, dialect)?;
+    let text = |(item, tokens): (&Value, &Vec<u32>)| match (item.as_str(), &context.checkpoint().text) {
+        (Some(text), _) if !encoding.truncates() => Ok(text.to_owned()),
+        (_, Some(codec)) => codec.decode(tokens, false),
+        (_, None) => Ok(String::new()),
+    };
+    let echo = if echo { items.iter().zip(&generation.prompts).map(text).collect::<Result<_, _>>()? } else { Vec::new() };
+    let choices = Choices::read(Api::Completions, context, fields, &generation)?;
+    Ok((generation, Box::new(CompletionWriter { choices, echo, prompt_only, top, prompt_top })))
+}
+
+struct CompletionWriter {
+    choices: Choices,
+    /// The text of each prompt, if it is to be repeated.
+    echo: Vec<String>,
+    prompt_only: bool,
+    top: Option<u8>,
+    prompt_top: Option<u8>,
+}
+
+impl CompletionWriter {
+    /// A choice, or the part of it that these tokens and this end make. What repeats the prompt goes with the first token.
+    fn choice(&self, index: usize, tokens: &[Token], end: Option<&End>) -> Value {
+        let first = tokens.first().filter(|token| token.counts.output == 1);
+        let cut = end.filter(|_| self.prompt_only).map(|end| End { deltas: Vec::new(), finish: Finish::Length, ..end.clone() });
+        let (tokens, end) = if self.prompt_only { (&[][..], cut.as_ref()) } else { (tokens, end) };
+        let (prompt, echo) = (self.choices.prompt(index), self.echo.get(self.choices.prompt_index(index)));
+        let mut choice = self.choices.choice(index, tokens, end);
+        let deltas = tokens.iter().flat_map(|token| &token.deltas).chain(end.into_iter().flat_map(|end| &end.deltas));
+        choice["text"] = (first.and(echo).cloned().unwrap_or_default() + &content(deltas)).into();
+        if let Some(top) = self.top.filter(|_| first.is_some() || !tokens.is_empty()) {
+            let mut positions =
+                first.filter(|_| echo.is_some()).map(|first| self.prompt_positions(prompt, first)).unwrap_or_default();
+            let before = echo.map_or(0, |text| text.chars().count());
+            for token in tokens {
+                positions.push(Position { token: token.id, logprobs: token.scores.token.as_ref(), offset: before + token.offset });
+            }
+            choice["logprobs"] = self.choices.names.completion(&positions, top);
+        }
+        if let Some((first, top)) = first.zip(self.prompt_top) {
+            choice["prompt_logprobs"] = self.choices.names.prompt(prompt, &first.scores.prompt, top);
+        }
+        if first.is_some() && self.choices.return_token_ids {
+            choice["prompt_token_ids"] = prompt.into();
+        }
+        choice
+    }
+
+    fn prompt_positions<'a>(&self, prompt: &[u32], first: &'a Token) -> Vec<Position<'a>> {
+        let (mut positions, mut offset) = (Vec::new(), 0);
+        for (at, &token) in prompt.iter().enumerate() {
+            positions.push(Position { token, logprobs: at.checked_sub(1).and_then(|at| first.scores.prompt.get(at)), offset });
+            offset += self.choices.names.text(token).chars().count();
+        }
+        positions
+    }
+}
+
+impl Writer for CompletionWriter {
+    fn whole(&mut self, head: &Head, answers: Vec<Answer>, total: Counts) -> Value {
+        let choices = answers.iter().enumerate().map(|(index, answer)| self.choice(index, &answer.tokens, Some(&answer.end)));
+        self.choices.body(head, choices.collect(), &answers, total)
+    }
+
+    fn token(&mut self, head: &Head, choice: usize, token: Token) -> Vec<Event> {
+        let counts = token.counts;
+        vec![Event::data(&self.choices.chunk(head, self.choice(choice, &[token], None), counts))]
+    }
+
+    fn end(&mut self, head: &Head, choice: usize, end: End) -> Vec<Event> {
+        self.choices.last_chunk(head, self.choice(choice, &[], Some(&end)), end)
+    }
+
+    fn close(&mut self, head: &Head, total: Counts) -> (Option<Event>, Option<Event>) {
+        self.choices.close(head, total)
+    }
+}

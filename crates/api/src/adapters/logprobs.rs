@@ -1,0 +1,105 @@
+//! Log probabilities in the formats of chat, completions and vLLM's `prompt_logprobs`.
+
+use millrace_checkpoint::TextCodec;
+use millrace_core::ids::TokenId;
+use millrace_core::message::{Logprobs, TOP_LOGPROBS_MAX};
+use serde_json::{Map, Value, json};
+
+use crate::error::ApiError;
+use crate::fields::Fields;
+use crate::generation::Context;
+use crate::transcript::Token;
+
+/// Stands for minus infinity, which JSON lacks.
+const FLOOR: f32 = -9999.0;
+
+/// A field that counts alternatives.
+pub(super) fn top(fields: Fields, name: &'static str) -> Result<Option<u8>, ApiError> {
+    Ok(fields.integer_in(name, 0..=TOP_LOGPROBS_MAX.into())?.map(|top| top as u8))
+}
+
+/// vLLM's `prompt_logprobs` field.
+pub(super) fn prompt_top(fields: Fields) -> Result<Option<u8>, ApiError> {
+    match (top(fields, "prompt_logprobs")?, fields.flag("stream")?) {
+        (Some(1..), true) => Err(fields.unsupported("prompt_logprobs", "in a stream")),
+        (top, stream) => Ok(top.filter(|_| !stream)),
+    }
+}
+
+/// Names tokens in log probabilities.
+pub(super) struct Names {
+    codec: Option<TextCodec>,
+    as_ids: bool,
+}
+
+/// A position of a completion. The first of a prompt has no log probability.
+pub(super) struct Position<'a> {
+    pub token: TokenId,
+    pub logprobs: Option<&'a Logprobs>,
+    pub offset: usize,
+}
+
+impl Names {
+    pub(super) fn read(context: &Context, fields: Fields) -> Result<Self, ApiError> {
+        let codec = context.checkpoint().text.clone();
+        Ok(Self { as_ids: fields.flag("return_tokens_as_token_ids")? || codec.is_none(), codec })
+    }
+
+    fn bytes(&self, token: TokenId) -> Vec<u8> {
+        self.codec.as_ref().map(|codec| codec.token_bytes(token)).unwrap_or_default()
+    }
+
+    /// A token's text; U+FFFD stands for part of a character.
+    pub(super) fn text(&self, token: TokenId) -> String {
+        String::from_utf8_lossy(&self.bytes(token)).into_owned()
+    }
+
+    fn name(&self, token: TokenId) -> String {
+        if self.as_ids { format!("token_id:{token}") } else { self.text(token) }
+    }
+
+    pub(super) fn chat(&self, tokens: &[Token]) -> Value {
+        let entry = |token, logprob| json!({"token": self.name(token), "logprob": number(logprob), "bytes": self.bytes(token)});
+        let content = tokens.iter().filter_map(|token| {
+            let logprobs = token.scores.token.as_ref()?;
+            let mut own = entry(token.id, logprobs.logprob);
+            own["top_logprobs"] = logprobs.top.iter().map(|&(token, logprob)| entry(token, logprob)).collect();
+            Some(own)
+        });
+        json!({"content": content.collect::<Value>(), "refusal": null})
+    }
+
+    /// Each position lists its `top` likeliest tokens, and its own token if that is not among them.
+    pub(super) fn completion(&self, positions: &[Position], top: u8) -> Value {
+        let alternatives = |position: &Position| {
+            let logprobs = position.logprobs?;
+            let mut all = Map::new();
+            for &(token, logprob) in logprobs.top.iter().take(top.into()).chain([&(position.token, logprobs.logprob)]) {
+                all.entry(self.name(token)).or_insert(number(logprob));
+            }
+            Some(all)
+        };
+        json!({
+            "tokens": positions.iter().map(|position| self.name(position.token)).collect::<Value>(),
+            "token_logprobs": positions.iter().map(|position| position.logprobs.map(|own| number(own.logprob))).collect::<Value>(),
+            "top_logprobs": positions.iter().map(alternatives).collect::<Value>(),
+            "text_offset": positions.iter().map(|position| position.offset).collect::<Value>(),
+        })
+    }
+
+    pub(super) fn prompt(&self, prompt: &[TokenId], scores: &[Logprobs], top: u8) -> Value {
+        let position = |(&own, logprobs): (&TokenId, &Logprobs)| {
+            let likeliest = logprobs.top.iter().take(top.into()).zip(1..).map(|(&(token, logprob), rank)| (token, logprob, rank));
+            let entry = |(token, logprob, rank): (TokenId, f32, u32)| {
+                (token.to_string(), json!({"logprob": number(logprob), "rank": rank, "decoded_token": self.text(token)}))
+            };
+            // The prompt's own token comes first, as in vLLM.
+            [(own, logprobs.logprob, logprobs.rank)].into_iter().chain(likeliest).map(entry).collect::<Value>()
+        };
+        [Value::Null].into_iter().chain(prompt.iter().skip(1).zip(scores).map(position)).collect()
+    }
+}
+
+fn number(logprob: f32) -> Value {
+    logprob.max(FLOOR).into()
+}

@@ -1,0 +1,190 @@
+//! Anthropic's `POST /v1/messages` and `POST /v1/messages/count_tokens`: requests and errors. `output` writes the response.
+
+mod output;
+
+use axum::http::StatusCode;
+use serde_json::{Value, json};
+
+use super::chat::{set_effort, with_template_fields};
+use crate::chat::{Chat, ToolChoice};
+use crate::error::ApiError;
+use crate::fields::{Fields, Object};
+use crate::generation::prompt::{Encoding, Prompts};
+use crate::generation::sampling::{Dialect, constraint};
+use crate::generation::{Accepted, Context, Generation};
+
+/// Claude Code starts its system prompt with this block. It differs in every request, so it would defeat the prefix cache.
+const BILLING_BLOCK: &str = "x-anthropic-billing-header";
+
+pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
+    let max_tokens = Some((fields.required("max_tokens", Fields::integer)?, "max_tokens"));
+    // Agents send a large fixed `max_tokens`, whatever the model.
+    let dialect = Dialect { max_tokens, max_tokens_clamped: true, stop_field: Some("stop_sequences"), ..Dialect::default() };
+    let prompts = Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?, chat(fields)?)?;
+    let generation = Generation::read(context, fields, prompts, dialect)?;
+    let writer = output::MessageWriter::new(context, &generation);
+    Ok((generation, Box::new(writer)))
+}
+
+/// The prompt tokens of a request.
+///
+/// # Errors
+/// Names the field.
+pub fn count_tokens(context: &Context, body: &Object) -> Result<Value, ApiError> {
+    let fields = Fields::new(body);
+    let prompts = Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?.for_counting(), chat(fields)?)?;
+    Ok(json!({"input_tokens": prompts.tokens[0].len()}))
+}
+
+pub(super) fn error(error: &ApiError) -> Value {
+    let kind = match error.status {
+        StatusCode::UNAUTHORIZED => "authentication_error",
+        StatusCode::NOT_FOUND => "not_found_error",
+        StatusCode::PAYLOAD_TOO_LARGE => "request_too_large",
+        StatusCode::TOO_MANY_REQUESTS => "rate_limit_error",
+        StatusCode::SERVICE_UNAVAILABLE => "overloaded_error",
+        StatusCode::GATEWAY_TIMEOUT => "timeout_error",
+        status if status.is_server_error() => "api_error",
+        _ => "invalid_request_error",
+    };
+    // Agents compact their history when they read these words.
+    let lead = if error.code == "context_length_exceeded" { "prompt is too long: " } else { "" };
+    json!({"type": "error", "error": {"type": kind, "message": format!("{lead}{}", error.message), "code": error.code}})
+}
+
+fn chat(fields: Fields) -> Result<Chat, ApiError> {
+    fields.refuse(&["mcp_servers", "container"])?;
+    fields.required("messages", Fields::value)?;
+    if fields.list("messages")?.is_empty() {
+        return Err(fields.invalid("messages", "must not be empty"));
+    }
+    let mut messages = Vec::new();
+    if let Some(system) = fields.get("system") {
+        let mut parts = text_parts("system", system)?;
+        parts.retain(|part| !part["text"].as_str().is_some_and(|text| text.is_empty() || text.starts_with(BILLING_BLOCK)));
+        messages.extend((!parts.is_empty()).then(|| json!({"role": "system", "content": parts})));
+    }
+    for message in fields.list("messages")? {
+        convert(Fields::within("messages", message)?, &mut messages)?;
+    }
+    // A final assistant message is the beginning of the output.
+    let last = messages.last().filter(|last| last["role"] == "assistant" && last.get("tool_calls").is_none());
+    let prefilled = last.map(|last| last["content"].as_array().into_iter().flatten().any(|part| part["text"] != ""));
+    if prefilled == Some(false) {
+        messages.pop();
+    }
+    let mut chat = with_template_fields(fields, messages.into())?;
+    if prefilled == Some(true) {
+        (chat.continue_final_message, chat.add_generation_prompt) = (true, false);
+    }
+    chat.tools = fields.list("tools")?.iter().map(tool).collect::<Result<_, _>>()?;
+    choose_tools(fields, &mut chat)?;
+    if let Some(thinking) = fields.object("thinking")? {
+        chat.template_kwargs.entry("enable_thinking").or_insert((thinking.required("type", Fields::string)? != "disabled").into());
+    }
+    let mut format = fields.object("output_format")?.map(|format| (format, "output_format"));
+    if let Some(config) = fields.object("output_config")? {
+        format = config.object("format")?.map(|format| (format, "output_config")).or(format);
+        set_effort(&mut chat, config.string("effort")?);
+    }
+    chat.constraint = constraint(fields, format)?;
+    Ok(chat)
+}
+
+/// Appends a message in chat form. Each tool result becomes a message of its own, before the text beside it.
+fn convert(message: Fields, messages: &mut Vec<Value>) -> Result<(), ApiError> {
+    let role = message.required("role", Fields::string)?;
+    if !matches!(role, "user" | "assistant" | "system") {
+        return Err(message.invalid("role", "must be user or assistant"));
+    }
+    let content = message.required("content", Fields::value)?;
+    let mut own = json!({"role": role});
+    let (mut parts, mut calls, mut reasoning, before) = (Vec::new(), Vec::new(), String::new(), messages.len());
+    if !content.is_array() {
+        parts = text_parts("messages", content)?;
+    }
+    for block in content.as_array().into_iter().flatten() {
+        let block = Fields::within("messages", block)?;
+        match block.required("type", Fields::string)? {
+            "tool_use" => {
+                let arguments = block.get("input").map_or_else(|| "{}".into(), Value::to_string);
+                let function = json!({"name": block.required("name", Fields::string)?, "arguments": arguments});
+                calls.push(json!({"id": block.required("id", Fields::string)?, "type": "function", "function": function}));
+                own = with_cache_control(own, block);
+            }
+            "tool_result" => messages.push(tool_result(block)?),
+            "thinking" => reasoning.push_str(block.string("thinking")?.unwrap_or_default()),
+            "redacted_thinking" => {}
+            _ => parts.push(text_part(block)?),
+        }
+    }
+    if parts.is_empty() && calls.is_empty() && messages.len() > before {
+        return Ok(());
+    }
+    own["content"] = if parts.is_empty() { "".into() } else { parts.into() };
+    if !calls.is_empty() {
+        own["tool_calls"] = calls.into();
+    }
+    if !reasoning.is_empty() {
+        own["reasoning_content"] = reasoning.into();
+    }
+    messages.push(own);
+    Ok(())
+}
+
+fn tool_result(block: Fields) -> Result<Value, ApiError> {
+    let parts = block.get("content").map(|content| text_parts("messages", content)).transpose()?.filter(|parts| !parts.is_empty());
+    let (id, content) = (block.required("tool_use_id", Fields::string)?, parts.map_or("".into(), Value::Array));
+    Ok(with_cache_control(json!({"role": "tool", "tool_call_id": id, "content": content}), block))
+}
+
+fn text_parts(param: &'static str, content: &Value) -> Result<Vec<Value>, ApiError> {
+    match content {
+        Value::String(text) => Ok(vec![json!({"type": "text", "text": text})]),
+        Value::Array(blocks) => blocks.iter().map(|block| text_part(Fields::within(param, block)?)).collect(),
+        _ => Err(ApiError::invalid(param, format!("{param}: content must be a string or a list of blocks"))),
+    }
+}
+
+fn text_part(block: Fields) -> Result<Value, ApiError> {
+    let text = match (block.required("type", Fields::string)?, block.get("source")) {
+        ("text", _) => block.required("text", Fields::string)?,
+        ("document", Some(source)) if source["type"] == "text" => {
+            block.required("source", Fields::object)?.required("data", Fields::string)?
+        }
+        (other, _) => return Err(block.unsupported("type", format!("{other:.40} (only text is served)"))),
+    };
+    Ok(with_cache_control(json!({"type": "text", "text": text}), block))
+}
+
+fn with_cache_control(mut item: Value, block: Fields) -> Value {
+    if let Some(control) = block.get("cache_control") {
+        item["cache_control"] = control.clone();
+    }
+    item
+}
+
+fn tool(tool: &Value) -> Result<Value, ApiError> {
+    let tool = Fields::within("tools", tool)?;
+    if let Some(kind) = tool.string("type")?.filter(|kind| *kind != "custom") {
+        return Err(tool.unsupported("type", format!("{kind:.40}")));
+    }
+    let mut function = json!({"name": tool.required("name", Fields::string)?});
+    for (from, to) in [("description", "description"), ("input_schema", "parameters"), ("strict", "strict")] {
+        tool.get(from).into_iter().for_each(|value| function[to] = value.clone());
+    }
+    Ok(with_cache_control(json!({"type": "function", "function": function}), tool))
+}
+
+fn choose_tools(fields: Fields, chat: &mut Chat) -> Result<(), ApiError> {
+    let Some(choice) = fields.object("tool_choice")? else { return Ok(()) };
+    chat.parallel_tool_calls = !choice.flag("disable_parallel_tool_use")?;
+    chat.tool_choice = match choice.required("type", Fields::string)? {
+        "auto" => ToolChoice::Auto,
+        "none" => ToolChoice::None,
+        "any" => ToolChoice::Required,
+        "tool" => ToolChoice::Named(choice.required("name", Fields::string)?.into()),
+        _ => return Err(choice.invalid("type", "must be auto, any, tool or none")),
+    };
+    Ok(())
+}

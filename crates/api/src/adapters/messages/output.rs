@@ -1,0 +1,145 @@
+//! Writes an Anthropic message, whole or as a stream of content blocks.
+
+use serde_json::{Value, json};
+
+use crate::adapters::parts::{Kind, Part, classify};
+use crate::adapters::{Answer, Api, Event, Head, Writer};
+use crate::chat::Delta;
+use crate::generation::{Context, Generation};
+use crate::transcript::{Counts, End, Finish, Token};
+
+/// The lifetime from which a cache write counts as a long one.
+const LONG_S: u32 = 3600;
+
+pub(super) struct MessageWriter {
+    /// Prompt tokens in whole blocks up to the last breakpoint.
+    marked: u32,
+    /// The same for breakpoints with a long lifetime.
+    marked_long: u32,
+    /// The stream's open block, without its text.
+    open: Option<Part>,
+    /// Blocks that the stream has begun.
+    blocks: usize,
+}
+
+impl MessageWriter {
+    pub(super) fn new(context: &Context, generation: &Generation) -> Self {
+        let [marked, marked_long] = [0, LONG_S].map(|seconds| generation.retained_tokens(context, seconds));
+        Self { marked, marked_long, open: None, blocks: 0 }
+    }
+
+    /// The three input counts add up to the prompt. Cache creation is what was computed up to the last breakpoint.
+    fn usage(&self, counts: Counts) -> Value {
+        let (created, long) = (self.marked.saturating_sub(counts.cached), self.marked_long.saturating_sub(counts.cached));
+        json!({
+            "input_tokens": counts.prompt.saturating_sub(counts.cached + created),
+            "cache_creation_input_tokens": created,
+            "cache_read_input_tokens": counts.cached,
+            "cache_creation": {"ephemeral_5m_input_tokens": created - long, "ephemeral_1h_input_tokens": long},
+            "output_tokens": counts.output,
+        })
+    }
+
+    fn message(&self, head: &Head, content: Vec<Value>, finish: Option<&Finish>, counts: Counts) -> Value {
+        let (reason, sequence) = finish.map_or((Value::Null, Value::Null), stop_reason);
+        json!({
+            "id": Api::Messages.response_id(head.id), "type": "message", "role": "assistant", "model": head.model,
+            "content": content, "stop_reason": reason, "stop_sequence": sequence, "usage": self.usage(counts),
+        })
+    }
+
+    fn deltas(&mut self, head: &Head, deltas: Vec<Delta>, events: &mut Vec<Value>) {
+        for delta in deltas {
+            let Some((begins, text)) = classify(self.open.as_ref(), delta) else { continue };
+            if let Some(kind) = begins {
+                self.begin_block(head, kind, events);
+            }
+            let delta = match self.open.as_ref().map(|part| &part.kind) {
+                _ if text.is_empty() => continue,
+                Some(Kind::Call(_)) => json!({"type": "input_json_delta", "partial_json": text}),
+                Some(Kind::Reasoning) => json!({"type": "thinking_delta", "thinking": text}),
+                _ => json!({"type": "text_delta", "text": text}),
+            };
+            events.push(json!({"type": "content_block_delta", "index": self.blocks - 1, "delta": delta}));
+        }
+    }
+
+    fn begin_block(&mut self, head: &Head, kind: Kind, events: &mut Vec<Value>) {
+        self.end_block(head, events);
+        let part = Part { kind, text: String::new() };
+        let mut block = block(head, self.blocks, &part);
+        block.get_mut("signature").into_iter().for_each(|signature| *signature = "".into());
+        events.push(json!({"type": "content_block_start", "index": self.blocks, "content_block": block}));
+        (self.open, self.blocks) = (Some(part), self.blocks + 1);
+    }
+
+    fn end_block(&mut self, head: &Head, events: &mut Vec<Value>) {
+        let Some(part) = self.open.take() else { return };
+        let index = self.blocks - 1;
+        if let Some(signature) = block(head, index, &part).get("signature") {
+            events.push(json!({"type": "content_block_delta", "index": index, "delta": {"type": "signature_delta", "signature": signature}}));
+        }
+        events.push(json!({"type": "content_block_stop", "index": index}));
+    }
+}
+
+impl Writer for MessageWriter {
+    fn whole(&mut self, head: &Head, mut answers: Vec<Answer>, total: Counts) -> Value {
+        let answer = answers.remove(0);
+        let mut parts = answer.parts();
+        if parts.is_empty() {
+            parts.push(Part { kind: Kind::Text, text: String::new() });
+        }
+        let content = parts.iter().enumerate().map(|(index, part)| block(head, index, part)).collect();
+        let mut message = self.message(head, content, Some(&answer.end.finish), total);
+        answer.end.timings.into_iter().for_each(|timings| message["millrace"] = timings);
+        message
+    }
+
+    fn token(&mut self, head: &Head, _: usize, token: Token) -> Vec<Event> {
+        let mut events = Vec::new();
+        // The start waits for the first token, because only then are the cache counts known.
+        if token.counts.output == 1 {
+            events.push(json!({"type": "message_start", "message": self.message(head, Vec::new(), None, token.counts)}));
+        }
+        self.deltas(head, token.deltas, &mut events);
+        events.iter().map(Event::typed).collect()
+    }
+
+    fn end(&mut self, head: &Head, _: usize, end: End) -> Vec<Event> {
+        let mut events = Vec::new();
+        self.deltas(head, end.deltas, &mut events);
+        if self.blocks == 0 {
+            self.begin_block(head, Kind::Text, &mut events);
+        }
+        self.end_block(head, &mut events);
+        let (reason, sequence) = stop_reason(&end.finish);
+        let delta = json!({"stop_reason": reason, "stop_sequence": sequence});
+        let mut last = json!({"type": "message_delta", "delta": delta, "usage": self.usage(end.counts)});
+        end.timings.into_iter().for_each(|timings| last["millrace"] = timings);
+        events.extend([last, json!({"type": "message_stop"})]);
+        events.iter().map(Event::typed).collect()
+    }
+}
+
+fn block(head: &Head, index: usize, part: &Part) -> Value {
+    match &part.kind {
+        Kind::Text => json!({"type": "text", "text": part.text}),
+        // Clients need a signature to send the block back. Nothing verifies it.
+        Kind::Reasoning => json!({"type": "thinking", "thinking": part.text, "signature": head.item_id("sig", 0, index)}),
+        Kind::Call(name) => {
+            // `input` must be an object, also when `max_tokens` cut the arguments off.
+            let input = serde_json::from_str::<Value>(&part.text).ok().filter(Value::is_object).unwrap_or_else(|| json!({}));
+            json!({"type": "tool_use", "id": head.item_id("toolu", 0, index), "name": name, "input": input})
+        }
+    }
+}
+
+fn stop_reason(finish: &Finish) -> (Value, Value) {
+    match finish {
+        Finish::Stop | Finish::StopToken(_) => ("end_turn".into(), Value::Null),
+        Finish::ToolCalls => ("tool_use".into(), Value::Null),
+        Finish::Length => ("max_tokens".into(), Value::Null),
+        Finish::StopString(stop) => ("stop_sequence".into(), stop.as_str().into()),
+    }
+}

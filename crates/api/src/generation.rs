@@ -1,0 +1,110 @@
+//! The one internal request that every API is translated into.
+//!
+//! `prompt` makes its tokens, `sampling` reads the fields that all APIs share, and `caching` finds the prefixes to retain.
+//! [`crate::transcript`] turns the sampled tokens into events, and an adapter's [`Writer`] puts those in its API's format.
+
+mod caching;
+pub(crate) mod prompt;
+pub(crate) mod sampling;
+
+use millrace_checkpoint::{Checkpoint, Special};
+use millrace_control::types::Extras;
+use millrace_core::ids::TokenId;
+use millrace_core::sampling::Sampling;
+
+use crate::adapters::Writer;
+use crate::chat::{Overrides, Parser};
+use crate::request::Rules;
+use crate::transcript::Finish;
+
+/// Choices of one request: prompts times `n`.
+pub const CHOICES_MAX: usize = 128;
+
+/// What a request is checked against.
+#[derive(Clone, Copy)]
+pub struct Context<'a> {
+    /// The model and the caller's limits.
+    pub rules: Rules<'a>,
+    /// The operator's choice of tool and reasoning parsers.
+    pub overrides: Overrides,
+    /// Tokens of a KV block: the prefix cache stores only whole ones.
+    pub block_tokens: u32,
+    /// False during an upgrade from protocol 2, when the model's default penalties cannot be applied.
+    pub takes_options: bool,
+}
+
+impl<'a> From<Rules<'a>> for Context<'a> {
+    fn from(rules: Rules<'a>) -> Self {
+        Self { rules, overrides: Overrides::default(), block_tokens: 16, takes_options: false }
+    }
+}
+
+impl<'a> Context<'a> {
+    pub(crate) fn checkpoint(&self) -> &'a Checkpoint {
+        self.rules.checkpoint
+    }
+}
+
+/// A validated request. Choice `i` is sample `i % n` of prompt `i / n`.
+pub struct Generation {
+    /// None is empty.
+    pub prompts: Vec<Vec<TokenId>>,
+    /// Samples of each prompt.
+    pub n: usize,
+    /// With the seed of the first choice.
+    pub sampling: Sampling,
+    /// The client chose the seed.
+    pub seeded: bool,
+    /// Narrows the sharing of cached blocks.
+    pub cache_salt: Vec<u8>,
+    /// Logits processors, cache hints and priority.
+    pub extras: Extras,
+    /// How tokens become text.
+    pub decoding: Decoding,
+    /// Server-sent events, or one body.
+    pub stream: bool,
+    /// Add the latency breakdown.
+    pub timings: bool,
+}
+
+impl Generation {
+    /// Choices in all.
+    #[must_use]
+    pub fn choices(&self) -> usize {
+        self.prompts.len() * self.n
+    }
+
+    /// Prompt tokens in whole blocks up to the last breakpoint that lives for at least `seconds`. Those not read from the cache
+    /// are reported as written to it.
+    pub(crate) fn retained_tokens(&self, context: &Context, seconds: u32) -> u32 {
+        let retained = self.extras.options.retain.iter().filter(|retain| retain.seconds >= seconds);
+        retained.map(|retain| retain.tokens).max().unwrap_or(0) / context.block_tokens * context.block_tokens
+    }
+
+    /// The sampling parameters of one choice. With a seed, equal prompts get equal samples; without one, all choices differ.
+    #[must_use]
+    pub fn sampling_of(&self, choice: usize) -> Sampling {
+        let offset = if self.seeded { choice % self.n } else { choice };
+        Sampling { seed: self.sampling.seed.wrapping_add(offset as u64), ..self.sampling.clone() }
+    }
+}
+
+/// How tokens become text.
+#[derive(Clone, Debug)]
+pub struct Decoding {
+    /// The text continues the prompt's, so its first word may begin with a space.
+    pub continues_prompt: bool,
+    /// Strings that end the output.
+    pub stops: Vec<String>,
+    /// End tokens that the client chose, and how to report each.
+    pub stop_tokens: Vec<(TokenId, Finish)>,
+    /// Keep the stop string or token in the text.
+    pub include_stop: bool,
+    /// Which special tokens are text.
+    pub special: Special,
+    /// Separates reasoning and tool calls from content.
+    pub parser: Parser,
+}
+
+/// A request, and the writer of its response.
+pub type Accepted = (Generation, Box<dyn Writer>);

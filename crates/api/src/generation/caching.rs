@@ -1,0 +1,123 @@
+//! Prompt caching hints: Anthropic's and OpenAI's breakpoints, `prompt_cache_options`, `prompt_cache_retention` and `prompt_cache_key`.
+//!
+//! Every prompt is cached anyway. Hints only say how long a prefix should outlive others.
+
+use millrace_checkpoint::TextCodec;
+use millrace_core::ids::TokenId;
+use millrace_core::message::{Options, Retain};
+use millrace_core::sampling::mix;
+use serde_json::{Value, json};
+
+use super::Context;
+use crate::chat::Chat;
+use crate::error::ApiError;
+use crate::fields::Fields;
+
+/// Breakpoints that count; of more, the last ones. Each costs a rendering of the template.
+const BREAKPOINTS_MAX: usize = 4;
+const SHORT_S: u32 = 5 * 60;
+
+/// The prefix of a chat that ends with a marked tool, message or part.
+pub(super) struct Breakpoint {
+    messages: usize,
+    /// Parts of the last of those messages.
+    parts: usize,
+    seconds: u32,
+}
+
+/// Removes every breakpoint from a chat, because templates would print it, and gives the last breakpoints in order.
+pub(super) fn take_breakpoints(chat: &mut Chat) -> Result<Vec<Breakpoint>, ApiError> {
+    let mut found = Vec::new();
+    let mut take = |item: &mut Value, messages, parts| -> Result<(), ApiError> {
+        let mut remove = |name| item.as_object_mut()?.shift_remove(name).filter(|marker: &Value| !marker.is_null());
+        let anthropic = remove("cache_control").as_ref().map(lifetime).transpose()?;
+        let openai =
+            remove("prompt_cache_breakpoint").map(|marker| openai_lifetime(&marker, "prompt_cache_breakpoint")).transpose()?;
+        found.extend(anthropic.max(openai).map(|seconds| Breakpoint { messages, parts, seconds }));
+        Ok(())
+    };
+    // Templates put tools into the system message.
+    let system = usize::from(matches!(chat.messages[0]["role"].as_str(), Some("system" | "developer")));
+    for tool in &mut chat.tools {
+        take(tool, system, usize::MAX)?;
+        tool.get_mut("function").map_or(Ok(()), |function| take(function, system, usize::MAX))?;
+    }
+    for (index, message) in chat.messages.as_array_mut().into_iter().flatten().enumerate() {
+        for (at, part) in message.get_mut("content").and_then(Value::as_array_mut).into_iter().flatten().enumerate() {
+            take(part, index + 1, at + 1)?;
+        }
+        take(message, index + 1, usize::MAX)?;
+    }
+    Ok(found.split_off(found.len().saturating_sub(BREAKPOINTS_MAX)))
+}
+
+fn lifetime(control: &Value) -> Result<u32, ApiError> {
+    match (control["type"].as_str(), &control["ttl"]) {
+        (Some("ephemeral"), ttl) if ttl.is_null() || ttl == "5m" => Ok(SHORT_S),
+        (Some("ephemeral"), ttl) if ttl == "1h" => Ok(3600),
+        _ => Err(ApiError::invalid("cache_control", r#"cache_control must be {"type": "ephemeral"}, with a ttl of "5m" or "1h""#)),
+    }
+}
+
+fn openai_lifetime(marker: &Value, param: &'static str) -> Result<u32, ApiError> {
+    match &marker["ttl"] {
+        ttl if ttl.is_null() || ttl == "30m" => Ok(30 * 60),
+        ttl if ttl == "12h" => Ok(12 * 3600),
+        _ => Err(ApiError::invalid(param, format!("{param}: ttl must be 30m or 12h"))),
+    }
+}
+
+/// The length of each breakpoint in the prompt: the chat is cut there and rendered again, and the common beginning counts.
+pub(super) fn prefixes(
+    context: &Context,
+    codec: &TextCodec,
+    (mut chat, breakpoints): (Chat, Vec<Breakpoint>),
+    (prompt, tokens): (&str, &[TokenId]),
+) -> Vec<Retain> {
+    (chat.add_generation_prompt, chat.continue_final_message, chat.constraint) = (false, false, None);
+    let mut retain = Vec::new();
+    for Breakpoint { messages: count, parts, seconds } in breakpoints.into_iter().rev() {
+        let Some(messages) = chat.messages.as_array_mut() else { break };
+        messages.truncate(count);
+        if let Some(content) = messages.last_mut().and_then(|last| last.get_mut("content")?.as_array_mut()) {
+            content.truncate(parts);
+        }
+        // Some templates insist on a user's message.
+        if !messages.iter().any(|message| message["role"] == "user") {
+            messages.push(json!({"role": "user", "content": "\u{e000}"}));
+        }
+        let Ok(cut) = chat.plan(codec, context.overrides) else { continue };
+        let common = cut.prompt.bytes().zip(prompt.bytes()).take_while(|(a, b)| a == b).count();
+        retain.push(Retain::new(tokens_before(codec, tokens, prompt.len() - common), seconds));
+    }
+    retain.reverse();
+    retain
+}
+
+/// How many of `tokens` end before the last `tail_bytes` of their text.
+fn tokens_before(codec: &TextCodec, tokens: &[TokenId], tail_bytes: usize) -> u32 {
+    let (mut count, mut bytes) = (tokens.len(), 0);
+    while count > 0 && bytes < tail_bytes {
+        count -= 1;
+        bytes += codec.token_bytes(tokens[count]).len();
+    }
+    count as u32
+}
+
+/// Adds the hints that cover the whole prompt of `tokens`.
+pub(super) fn read(fields: Fields, tokens: usize, options: &mut Options) -> Result<(), ApiError> {
+    let retention = match fields.string("prompt_cache_retention")? {
+        None => None,
+        Some("in_memory" | "in-memory") => Some(SHORT_S),
+        Some("24h") => Some(24 * 3600),
+        Some(_) => return Err(fields.invalid("prompt_cache_retention", "must be in_memory or 24h")),
+    };
+    let control = fields.get("cache_control").map(lifetime).transpose()?;
+    let implicit = fields.get("prompt_cache_options").filter(|options| options["mode"] != "explicit");
+    let implicit = implicit.map(|options| openai_lifetime(options, "prompt_cache_options")).transpose()?;
+    options.retain.extend(retention.max(control).max(implicit).map(|seconds| Retain::new(tokens as u32, seconds)));
+    if let Some(key) = fields.string("prompt_cache_key")?.filter(|key| !key.is_empty()) {
+        options.cache_key = key.bytes().fold(1, |hash, byte| mix(hash ^ u64::from(byte))).max(1);
+    }
+    Ok(())
+}

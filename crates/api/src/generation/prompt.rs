@@ -1,0 +1,186 @@
+//! Turns text, token ids or a chat into prompt tokens. Text far beyond the context is refused before it is tokenized whole.
+
+use millrace_checkpoint::{Checkpoint, Special, TextCodec};
+use millrace_core::ids::TokenId;
+use millrace_core::message::Retain;
+use serde_json::Value;
+
+use super::{Context, caching};
+use crate::chat::{Chat, Parser};
+use crate::error::ApiError;
+use crate::fields::{Fields, integer};
+use crate::request::PROMPTS_MAX;
+
+/// Tokens that can be counted however small the context is.
+const COUNTED_TOKENS_MAX: usize = 1 << 16;
+
+/// The prompts of a request, and what they imply for its output.
+pub(crate) struct Prompts {
+    /// The request field that they came from.
+    pub field: &'static str,
+    pub tokens: Vec<Vec<TokenId>>,
+    pub continues_prompt: bool,
+    pub grammar: Option<String>,
+    pub parser: Parser,
+    pub special: Special,
+    pub retain: Vec<Retain>,
+}
+
+/// The fields that change how a prompt is tokenized.
+#[derive(Clone, Copy)]
+pub(crate) struct Encoding<'a> {
+    checkpoint: &'a Checkpoint,
+    field: &'static str,
+    add_special_tokens: bool,
+    /// Tokens to keep, and whether they are the last ones.
+    truncate: Option<(usize, bool)>,
+    /// Text with clearly more tokens is refused.
+    tokens_max: usize,
+}
+
+impl<'a> Encoding<'a> {
+    /// For the prompt in `field`. Only a raw prompt gets the tokenizer's special tokens by default: a template writes its own.
+    pub(crate) fn read(checkpoint: &'a Checkpoint, fields: Fields, field: &'static str) -> Result<Self, ApiError> {
+        let context = checkpoint.config.max_positions as i64;
+        let keep = match fields.integer_in("truncate_prompt_tokens", -1..=context)? {
+            Some(0) => return Err(fields.invalid("truncate_prompt_tokens", "must be -1 or at least 1")),
+            Some(-1) => {
+                let output = fields.integer("max_completion_tokens")?.or(fields.integer("max_tokens")?);
+                Some((context - output.unwrap_or(1).clamp(1, context)).max(1))
+            }
+            keep => keep,
+        };
+        let last = match fields.string("truncation_side")? {
+            None | Some("left") => true,
+            Some("right") => false,
+            Some(_) => return Err(fields.invalid("truncation_side", "must be left or right")),
+        };
+        let add_special_tokens = fields.boolean("add_special_tokens")?.unwrap_or(field == "prompt");
+        Ok(Self {
+            checkpoint,
+            field,
+            add_special_tokens,
+            truncate: keep.map(|keep| (keep as usize, last)),
+            tokens_max: context as usize,
+        })
+    }
+
+    /// Also takes text beyond a small context: clients count tokens to learn how much to cut.
+    pub(crate) fn for_counting(self) -> Self {
+        Self { tokens_max: self.tokens_max.max(COUNTED_TOKENS_MAX), ..self }
+    }
+
+    pub(crate) fn codec(self) -> Result<&'a TextCodec, ApiError> {
+        codec(self.checkpoint, self.field)
+    }
+
+    pub(crate) fn truncates(self) -> bool {
+        self.truncate.is_some()
+    }
+
+    pub(crate) fn text(self, mut text: &str) -> Result<Vec<TokenId>, ApiError> {
+        let (codec, context) = (self.codec()?, self.checkpoint.config.max_positions);
+        if let Some((keep, last)) = self.truncate {
+            // Halve the text while the half that is kept has more than enough tokens.
+            loop {
+                let (first, second) = text.split_at(text.floor_char_boundary(text.len() / 2));
+                let half = if last { second } else { first };
+                if !codec.clearly_exceeds(half, keep)? {
+                    break;
+                }
+                text = half;
+            }
+        } else if codec.clearly_exceeds(text, self.tokens_max)? {
+            let message =
+                format!("This model's maximum context length is {context} tokens; the prompt of {} bytes has more", text.len());
+            return Err(ApiError { code: "context_length_exceeded", ..ApiError::invalid(self.field, message) });
+        }
+        Ok(self.truncated(if self.add_special_tokens { codec.encode(text)? } else { codec.encode_bare(text)? }))
+    }
+
+    fn truncated(self, mut tokens: Vec<TokenId>) -> Vec<TokenId> {
+        match self.truncate {
+            Some((keep, true)) => drop(tokens.drain(..tokens.len().saturating_sub(keep))),
+            Some((keep, false)) => tokens.truncate(keep),
+            None => {}
+        }
+        tokens
+    }
+
+    fn one(self, prompt: &Value) -> Result<Vec<TokenId>, ApiError> {
+        let tokens = match prompt {
+            Value::String(text) => self.text(text)?,
+            Value::Array(ids) => self.truncated(token_ids(self.checkpoint, self.field, ids)?),
+            _ => return Err(ApiError::invalid("prompt", "prompt must be a string, a list of token ids, or a list of either")),
+        };
+        if tokens.is_empty() { Err(ApiError::invalid(self.field, "the prompt is empty")) } else { Ok(tokens) }
+    }
+}
+
+/// The items of `prompt`, which is text, token ids, or a list of either.
+pub(crate) fn items(prompt: &Value) -> Result<&[Value], ApiError> {
+    let items = match prompt {
+        Value::Array(items) if items.iter().any(|item| item.is_string() || item.is_array()) => items,
+        one => std::slice::from_ref(one),
+    };
+    if items.len() > PROMPTS_MAX {
+        return Err(ApiError::invalid("prompt", format!("{} prompts in one request, the limit is {PROMPTS_MAX}", items.len())));
+    }
+    Ok(items)
+}
+
+impl Prompts {
+    /// The prompts of a completion.
+    pub(crate) fn raw(encoding: Encoding, items: &[Value], grammar: Option<String>) -> Result<Self, ApiError> {
+        let mut tokens = Vec::new();
+        for item in items {
+            tokens.push(encoding.one(item)?);
+            // One prompt that is too long fails the request, so the others need not be tokenized.
+            if tokens.last().is_some_and(|last| last.len() >= encoding.checkpoint.config.max_positions) {
+                break;
+            }
+        }
+        let (parser, special) = (Parser::plain(), Special::Skip);
+        Ok(Self { field: encoding.field, tokens, continues_prompt: true, grammar, parser, special, retain: Vec::new() })
+    }
+
+    /// The prompt of a chat. Its tools, messages and parts may carry `cache_control`.
+    pub(crate) fn chat(context: &Context, encoding: Encoding, mut chat: Chat) -> Result<Self, ApiError> {
+        let codec = encoding.codec()?;
+        let breakpoints = caching::take_breakpoints(&mut chat)?;
+        let blame = |error: ApiError| match error.param.as_deref() {
+            Some("messages") => ApiError { param: Some(encoding.field.into()), ..error },
+            _ => error,
+        };
+        let plan = chat.plan(codec, context.overrides).map_err(blame)?;
+        let tokens = encoding.text(&plan.prompt)?;
+        if tokens.is_empty() {
+            return Err(ApiError::invalid(encoding.field, "the prompt is empty"));
+        }
+        let continues_prompt = chat.continue_final_message;
+        let retain = caching::prefixes(context, codec, (chat, breakpoints), (&plan.prompt, &tokens));
+        let special = if plan.markers.is_empty() { Special::Skip } else { Special::KeepOnly(plan.markers) };
+        let (grammar, parser) = (plan.grammar, plan.parser);
+        Ok(Self { field: encoding.field, tokens: vec![tokens], continues_prompt, grammar, parser, special, retain })
+    }
+}
+
+/// The tokenizer, which `param` needs.
+pub(crate) fn codec<'a>(checkpoint: &'a Checkpoint, param: &'static str) -> Result<&'a TextCodec, ApiError> {
+    checkpoint.text.as_ref().ok_or_else(|| {
+        let reason = checkpoint.text_absent().unwrap_or("none was found");
+        let message = format!("this model has no tokenizer ({reason}): send `prompt` as a list of token ids to /v1/completions");
+        ApiError { code: "no_tokenizer", ..ApiError::invalid(param, message) }
+    })
+}
+
+pub(crate) fn token_ids(checkpoint: &Checkpoint, param: &'static str, ids: &[Value]) -> Result<Vec<TokenId>, ApiError> {
+    let vocab = checkpoint.config.vocab_size;
+    let one = |id: &Value| {
+        let valid = integer(id).filter(|id| (0..vocab as i64).contains(id));
+        valid
+            .map(|id| id as TokenId)
+            .ok_or_else(|| ApiError::invalid(param, format!("{:.40} is not a token id below {vocab}", id.to_string())))
+    };
+    ids.iter().map(one).collect()
+}

@@ -1,0 +1,561 @@
+openapi: 3.1.0
+info:
+  title: Millrace
+  version: 0.1.0
+  description: OpenAI- and Anthropic-compatible text generation. A null field counts as absent, and unknown fields are ignored.
+security: [{}, {bearer: []}, {apiKey: []}]
+paths:
+  /v1/completions:
+    post:
+      operationId: createCompletion
+      summary: Continue one or more prompts
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/CompletionRequest"}}}}
+      responses:
+        "200":
+          description: A completion, or with `stream` its chunks and then `[DONE]`
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Completion"}}
+            text/event-stream: {}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/chat/completions:
+    post:
+      operationId: createChatCompletion
+      summary: Answer a chat
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/ChatRequest"}}}}
+      responses:
+        "200":
+          description: A chat completion, or with `stream` its chunks and then `[DONE]`
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/ChatCompletion"}}
+            text/event-stream: {}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/responses:
+    post:
+      operationId: createResponse
+      summary: OpenAI's Responses API, without stored state
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/ResponseRequest"}}}}
+      responses:
+        "200":
+          description: A response, or with `stream` its `response.*` events
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Response"}}
+            text/event-stream: {}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/messages:
+    post:
+      operationId: createMessage
+      summary: Anthropic's Messages API
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/MessageRequest"}}}}
+      responses:
+        "200":
+          description: A message, or with `stream` its events from `message_start` to `message_stop`
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Message"}}
+            text/event-stream: {}
+        default: {$ref: "#/components/responses/AnthropicError"}
+  /v1/messages/count_tokens:
+    post:
+      operationId: countTokens
+      summary: Count the prompt tokens of a Messages request
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/MessagePrompt"}}}}
+      responses:
+        "200":
+          description: The count
+          content:
+            application/json:
+              schema: {type: object, required: [input_tokens], properties: {input_tokens: {$ref: "#/components/schemas/Count"}}}
+        default: {$ref: "#/components/responses/AnthropicError"}
+  /tokenize:
+    post:
+      operationId: tokenize
+      summary: Tokenize a prompt, or a chat as its template renders it
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              properties:
+                model: {type: string}
+                add_special_tokens: {type: boolean}
+                return_token_strs: {type: boolean}
+              anyOf:
+                - {required: [prompt], properties: {prompt: {type: string}}}
+                - $ref: "#/components/schemas/ChatPrompt"
+      responses:
+        "200":
+          description: The tokens
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [count, max_model_len, tokens]
+                properties:
+                  count: {$ref: "#/components/schemas/Count"}
+                  max_model_len: {$ref: "#/components/schemas/Count"}
+                  tokens: {$ref: "#/components/schemas/TokenIds"}
+                  token_strs: {type: [array, "null"], items: {type: string}}
+        default: {$ref: "#/components/responses/Error"}
+  /detokenize:
+    post:
+      operationId: detokenize
+      summary: The text of token ids
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {type: object, required: [tokens], properties: {model: {type: string}, tokens: {$ref: "#/components/schemas/TokenIds"}}}
+      responses:
+        "200":
+          description: The text
+          content: {application/json: {schema: {type: object, required: [prompt], properties: {prompt: {type: string}}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /tokenizer_info:
+    get:
+      operationId: getTokenizerInfo
+      summary: Special tokens and chat template of the first model
+      responses:
+        "200":
+          description: The tokenizer
+          content:
+            application/json:
+              schema: {type: object, required: [eos_token, bos_token, chat_template], additionalProperties: {type: [string, "null"]}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/models:
+    get:
+      operationId: listModels
+      summary: The served models
+      responses:
+        "200":
+          description: The list
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [object, data]
+                properties: {object: {const: list}, data: {type: array, items: {$ref: "#/components/schemas/Model"}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/models/{id}:
+    get:
+      operationId: getModel
+      summary: One served model
+      parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
+      responses:
+        "200": {description: The model, content: {application/json: {schema: {$ref: "#/components/schemas/Model"}}}}
+        default: {$ref: "#/components/responses/Error"}
+components:
+  securitySchemes:
+    bearer: {type: http, scheme: bearer}
+    apiKey: {type: apiKey, in: header, name: x-api-key}
+  responses:
+    Error:
+      description: An error in OpenAI's format
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [error]
+            properties:
+              error:
+                type: object
+                required: [message, type, param, code]
+                properties: {message: {type: string}, type: {type: string}, param: {type: [string, "null"]}, code: {type: string}}
+    AnthropicError:
+      description: An error in Anthropic's format
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [type, error]
+            properties:
+              type: {const: error}
+              error: {type: object, required: [type, message], properties: {type: {type: string}, message: {type: string}, code: {type: string}}}
+  schemas:
+    Count: {type: integer, minimum: 0}
+    TokenIds: {type: array, items: {$ref: "#/components/schemas/Count"}}
+    Top: {type: integer, minimum: 0, maximum: 20}
+    Limit: {type: integer, minimum: 1}
+    Name: {type: string, pattern: "^[A-Za-z0-9_.-]{1,64}$"}
+    CacheControl: {type: object, required: [type], properties: {type: {const: ephemeral}, ttl: {enum: [5m, 1h]}}}
+    Model:
+      type: object
+      required: [id, object, created, owned_by, max_model_len]
+      properties: {id: {type: string}, object: {const: model}, created: {type: integer}, owned_by: {type: string}, max_model_len: {type: integer}}
+
+    Shared:
+      description: Fields of every generation request
+      type: object
+      required: [model]
+      properties:
+        model: {type: string}
+        stream: {type: boolean}
+        temperature: {type: number, minimum: 0, maximum: 2}
+        top_p: {type: number, minimum: 0, maximum: 1}
+        top_k: {type: integer, minimum: -1, maximum: 1000000}
+        min_p: {type: number, minimum: 0, maximum: 1}
+        seed: {type: integer, format: int64}
+        presence_penalty: {type: number, minimum: -2, maximum: 2}
+        frequency_penalty: {type: number, minimum: -2, maximum: 2}
+        repetition_penalty: {type: number, minimum: 0.001, maximum: 1000}
+        logit_bias: {type: object, maxProperties: 1024, propertyNames: {pattern: "^[0-9]+$"}, additionalProperties: {type: number}}
+        allowed_token_ids: {type: array, minItems: 1, items: {$ref: "#/components/schemas/Count"}}
+        bad_words: {type: array, maxItems: 1024, items: {type: string, minLength: 1}}
+        min_tokens: {$ref: "#/components/schemas/Count"}
+        stop_token_ids: {$ref: "#/components/schemas/TokenIds"}
+        ignore_eos: {type: boolean}
+        include_stop_str_in_output: {type: boolean}
+        skip_special_tokens: {type: boolean}
+        add_special_tokens: {type: boolean}
+        truncate_prompt_tokens: {type: integer, minimum: -1}
+        truncation_side: {enum: [left, right]}
+        structured_outputs:
+          type: object
+          maxProperties: 1
+          properties:
+            json: {type: [object, string]}
+            json_object: {type: boolean}
+            regex: {type: string}
+            choice: {type: array, minItems: 1, items: {type: string}}
+            grammar: {type: string}
+        priority: {type: integer, minimum: -1000, maximum: 1000}
+        cache_salt: {type: string, maxLength: 256}
+        cache_control: {$ref: "#/components/schemas/CacheControl"}
+        prompt_cache_key: {type: string}
+        prompt_cache_retention: {enum: [in_memory, in-memory, 24h]}
+        millrace_timings: {type: boolean}
+    ChoiceFields:
+      description: Fields of completions and chat completions
+      type: object
+      properties:
+        n: {type: integer, minimum: 1, maximum: 128}
+        stop: {anyOf: [{type: string, minLength: 1}, {type: array, maxItems: 4, items: {type: string, minLength: 1}}]}
+        echo: {type: boolean}
+        prompt_logprobs: {$ref: "#/components/schemas/Top"}
+        return_token_ids: {type: boolean}
+        return_tokens_as_token_ids: {type: boolean}
+        stream_options: {type: object, properties: {include_usage: {type: boolean}, continuous_usage_stats: {type: boolean}}}
+        response_format:
+          type: object
+          required: [type]
+          properties:
+            type: {enum: [text, json_object, json_schema]}
+            json_schema: {type: object, required: [schema], properties: {name: {type: string}, schema: {type: object}}}
+    Usage:
+      type: object
+      required: [prompt_tokens, completion_tokens, total_tokens, prompt_tokens_details]
+      properties:
+        prompt_tokens: {$ref: "#/components/schemas/Count"}
+        completion_tokens: {$ref: "#/components/schemas/Count"}
+        total_tokens: {$ref: "#/components/schemas/Count"}
+        prompt_tokens_details: {type: object, required: [cached_tokens], properties: {cached_tokens: {$ref: "#/components/schemas/Count"}}}
+        completion_tokens_details: {type: object, properties: {reasoning_tokens: {$ref: "#/components/schemas/Count"}}}
+    Choices:
+      type: object
+      required: [id, object, created, model, choices, usage]
+      properties:
+        id: {type: string}
+        created: {type: integer}
+        model: {type: string}
+        usage: {$ref: "#/components/schemas/Usage"}
+        millrace: {type: object, description: The latency breakdown}
+        choices:
+          type: array
+          minItems: 1
+          items:
+            type: object
+            required: [index, finish_reason, logprobs]
+            properties:
+              index: {$ref: "#/components/schemas/Count"}
+              finish_reason: {enum: [stop, length, tool_calls]}
+              stop_reason: {type: [string, integer, "null"]}
+              token_ids: {$ref: "#/components/schemas/TokenIds"}
+    PromptLogprobs:
+      type: array
+      items:
+        type: [object, "null"]
+        additionalProperties:
+          type: object
+          required: [logprob, rank, decoded_token]
+          properties: {logprob: {type: number}, rank: {type: integer, minimum: 1}, decoded_token: {type: string}}
+
+    CompletionRequest:
+      allOf:
+        - $ref: "#/components/schemas/Shared"
+        - $ref: "#/components/schemas/ChoiceFields"
+        - type: object
+          required: [prompt]
+          properties:
+            prompt:
+              anyOf:
+                - {type: string, minLength: 1}
+                - $ref: "#/components/schemas/TokenIds"
+                - {type: array, maxItems: 32, items: {anyOf: [{type: string, minLength: 1}, {$ref: "#/components/schemas/TokenIds"}]}}
+            max_tokens: {type: integer, minimum: 0, default: 16, description: 0 only with `echo`}
+            logprobs: {$ref: "#/components/schemas/Top"}
+    Completion:
+      allOf:
+        - $ref: "#/components/schemas/Choices"
+        - properties:
+            object: {const: text_completion}
+            choices:
+              items:
+                required: [text]
+                properties:
+                  text: {type: string}
+                  prompt_token_ids: {$ref: "#/components/schemas/TokenIds"}
+                  prompt_logprobs: {$ref: "#/components/schemas/PromptLogprobs"}
+                  logprobs:
+                    type: [object, "null"]
+                    required: [tokens, token_logprobs, top_logprobs, text_offset]
+                    properties:
+                      tokens: {type: array, items: {type: string}}
+                      token_logprobs: {type: array, items: {type: [number, "null"]}}
+                      top_logprobs: {type: array, items: {type: [object, "null"], additionalProperties: {type: number}}}
+                      text_offset: {type: array, items: {$ref: "#/components/schemas/Count"}}
+
+    TextPart:
+      type: object
+      required: [type, text]
+      properties: {type: {const: text}, text: {type: string}, cache_control: {$ref: "#/components/schemas/CacheControl"}}
+    Text: {anyOf: [{type: string}, {type: array, items: {$ref: "#/components/schemas/TextPart"}}]}
+    Function:
+      type: object
+      required: [name]
+      properties: {name: {$ref: "#/components/schemas/Name"}, description: {type: string}, parameters: {type: object}, strict: {type: boolean}}
+    ToolCall:
+      type: object
+      required: [id, type, function]
+      properties:
+        id: {type: string}
+        type: {const: function}
+        function: {type: object, required: [name, arguments], properties: {name: {type: string}, arguments: {type: string}}}
+    ChatPrompt:
+      type: object
+      required: [messages]
+      properties:
+        messages:
+          type: array
+          minItems: 1
+          items:
+            type: object
+            required: [role]
+            properties:
+              role: {enum: [system, developer, user, assistant, tool, function]}
+              content: {anyOf: [{$ref: "#/components/schemas/Text"}, {type: "null"}]}
+              reasoning_content: {type: string}
+              tool_calls: {type: array, items: {$ref: "#/components/schemas/ToolCall"}}
+              tool_call_id: {type: string}
+        tools:
+          type: array
+          items: {type: object, required: [type, function], properties: {type: {const: function}, function: {$ref: "#/components/schemas/Function"}}}
+        tool_choice:
+          anyOf:
+            - enum: [auto, none, required]
+            - {type: object, required: [type, function], properties: {type: {const: function}, function: {$ref: "#/components/schemas/Function"}}}
+            - {type: object, required: [type, allowed_tools], properties: {type: {const: allowed_tools}, allowed_tools: {type: object}}}
+        parallel_tool_calls: {type: boolean}
+        add_generation_prompt: {type: boolean}
+        continue_final_message: {type: boolean}
+        chat_template_kwargs: {type: object}
+        documents: {type: array, items: {type: object}}
+        reasoning_effort: {type: string}
+    ChatRequest:
+      allOf:
+        - $ref: "#/components/schemas/Shared"
+        - $ref: "#/components/schemas/ChoiceFields"
+        - $ref: "#/components/schemas/ChatPrompt"
+        - type: object
+          properties:
+            max_tokens: {$ref: "#/components/schemas/Limit"}
+            max_completion_tokens: {$ref: "#/components/schemas/Limit"}
+            logprobs: {type: boolean}
+            top_logprobs: {$ref: "#/components/schemas/Top"}
+            include_reasoning: {type: boolean}
+    TokenLogprob:
+      type: object
+      required: [token, logprob, bytes]
+      properties:
+        token: {type: string}
+        logprob: {type: number}
+        bytes: {type: array, items: {type: integer}}
+        top_logprobs: {type: array, items: {type: object, required: [token, logprob, bytes]}}
+    ChatCompletion:
+      allOf:
+        - $ref: "#/components/schemas/Choices"
+        - properties:
+            object: {const: chat.completion}
+            prompt_token_ids: {$ref: "#/components/schemas/TokenIds"}
+            prompt_logprobs: {$ref: "#/components/schemas/PromptLogprobs"}
+            choices:
+              items:
+                required: [message]
+                properties:
+                  logprobs: {type: [object, "null"], properties: {content: {type: array, items: {$ref: "#/components/schemas/TokenLogprob"}}}}
+                  message:
+                    type: object
+                    required: [role, content]
+                    properties:
+                      role: {const: assistant}
+                      content: {type: [string, "null"]}
+                      reasoning: {type: string}
+                      reasoning_content: {type: string}
+                      tool_calls: {type: array, items: {$ref: "#/components/schemas/ToolCall"}}
+
+    InputText:
+      anyOf:
+        - type: string
+        - {type: array, items: {type: object, required: [type, text], properties: {type: {enum: [input_text, output_text]}, text: {type: string}}}}
+    FunctionCall:
+      type: object
+      required: [type, call_id, name, arguments]
+      properties: {type: {const: function_call}, call_id: {type: string}, name: {type: string}, arguments: {type: string}}
+    Reasoning:
+      type: object
+      required: [type]
+      properties:
+        type: {const: reasoning}
+        content: {type: array, items: {type: object, required: [type, text], properties: {type: {const: reasoning_text}, text: {type: string}}}}
+    ResponseRequest:
+      allOf:
+        - $ref: "#/components/schemas/Shared"
+        - type: object
+          required: [input]
+          properties:
+            input:
+              anyOf:
+                - type: string
+                - type: array
+                  items:
+                    anyOf:
+                      - type: object
+                        required: [role, content]
+                        properties: {role: {enum: [system, developer, user, assistant]}, content: {$ref: "#/components/schemas/InputText"}}
+                      - $ref: "#/components/schemas/FunctionCall"
+                      - type: object
+                        required: [type, call_id, output]
+                        properties: {type: {const: function_call_output}, call_id: {type: string}, output: {$ref: "#/components/schemas/InputText"}}
+                      - $ref: "#/components/schemas/Reasoning"
+            instructions: {type: string}
+            max_output_tokens: {$ref: "#/components/schemas/Limit"}
+            tools: {type: array, items: {allOf: [{$ref: "#/components/schemas/Function"}, {required: [type], properties: {type: {const: function}}}]}}
+            tool_choice:
+              anyOf:
+                - enum: [auto, none, required]
+                - {type: object, required: [type], properties: {type: {enum: [function, allowed_tools]}, name: {type: string}}}
+            parallel_tool_calls: {type: boolean}
+            reasoning: {type: object, properties: {effort: {type: string}}}
+            text:
+              type: object
+              properties:
+                format: {type: object, required: [type], properties: {type: {enum: [text, json_object, json_schema]}, schema: {type: object}}}
+            metadata: {type: object}
+            chat_template_kwargs: {type: object}
+    Response:
+      type: object
+      required: [id, object, created_at, model, status, output, usage]
+      properties:
+        id: {type: string}
+        object: {const: response}
+        created_at: {type: integer}
+        model: {type: string}
+        status: {enum: [completed, incomplete]}
+        incomplete_details: {type: [object, "null"], properties: {reason: {const: max_output_tokens}}}
+        output:
+          type: array
+          items:
+            anyOf:
+              - type: object
+                required: [id, type, role, content]
+                properties: {type: {const: message}, role: {const: assistant}, content: {$ref: "#/components/schemas/InputText"}}
+              - $ref: "#/components/schemas/FunctionCall"
+              - $ref: "#/components/schemas/Reasoning"
+        usage:
+          type: object
+          required: [input_tokens, input_tokens_details, output_tokens, output_tokens_details, total_tokens]
+          properties:
+            input_tokens: {$ref: "#/components/schemas/Count"}
+            input_tokens_details: {type: object, required: [cached_tokens], properties: {cached_tokens: {$ref: "#/components/schemas/Count"}}}
+            output_tokens: {$ref: "#/components/schemas/Count"}
+            output_tokens_details: {type: object, required: [reasoning_tokens]}
+            total_tokens: {$ref: "#/components/schemas/Count"}
+
+    Block:
+      anyOf:
+        - $ref: "#/components/schemas/TextPart"
+        - {type: object, required: [type, thinking], properties: {type: {const: thinking}, thinking: {type: string}, signature: {type: string}}}
+        - type: object
+          required: [type, id, name, input]
+          properties: {type: {const: tool_use}, id: {type: string}, name: {type: string}, input: {type: object}}
+    MessagePrompt:
+      type: object
+      required: [model, messages]
+      properties:
+        model: {type: string}
+        system: {$ref: "#/components/schemas/Text"}
+        messages:
+          type: array
+          minItems: 1
+          items:
+            type: object
+            required: [role, content]
+            properties:
+              role: {enum: [user, assistant]}
+              content:
+                anyOf:
+                  - type: string
+                  - type: array
+                    items:
+                      anyOf:
+                        - $ref: "#/components/schemas/Block"
+                        - type: object
+                          required: [type, tool_use_id]
+                          properties: {type: {const: tool_result}, tool_use_id: {type: string}, content: {$ref: "#/components/schemas/Text"}}
+        tools:
+          type: array
+          items:
+            type: object
+            required: [name]
+            properties:
+              name: {$ref: "#/components/schemas/Name"}
+              description: {type: string}
+              input_schema: {type: object}
+              cache_control: {$ref: "#/components/schemas/CacheControl"}
+        tool_choice:
+          type: object
+          required: [type]
+          properties: {type: {enum: [auto, any, tool, none]}, name: {type: string}, disable_parallel_tool_use: {type: boolean}}
+        thinking: {type: object, required: [type], properties: {type: {enum: [enabled, adaptive, disabled]}}}
+        output_config:
+          type: object
+          properties:
+            effort: {type: string}
+            format: {type: object, required: [type, schema], properties: {type: {const: json_schema}, schema: {type: object}}}
+        chat_template_kwargs: {type: object}
+    MessageRequest:
+      allOf:
+        - $ref: "#/components/schemas/Shared"
+        - $ref: "#/components/schemas/MessagePrompt"
+        - type: object
+          required: [max_tokens]
+          properties:
+            max_tokens: {$ref: "#/components/schemas/Limit"}
+            stop_sequences: {type: array, maxItems: 32, items: {type: string, minLength: 1}}
+    Message:
+      type: object
+      required: [id, type, role, model, content, stop_reason, stop_sequence, usage]
+      properties:
+        id: {type: string}
+        type: {const: message}
+        role: {const: assistant}
+        model: {type: string}
+        content: {type: array, items: {$ref: "#/components/schemas/Block"}}
+        stop_reason: {enum: [end_turn, max_tokens, stop_sequence, tool_use]}
+        stop_sequence: {type: [string, "null"]}
+        usage:
+          type: object
+          required: [input_tokens, cache_creation_input_tokens, cache_read_input_tokens, output_tokens]
+          properties:
+            input_tokens: {$ref: "#/components/schemas/Count"}
+            cache_creation_input_tokens: {$ref: "#/components/schemas/Count"}
+            cache_read_input_tokens: {$ref: "#/components/schemas/Count"}
+            output_tokens: {$ref: "#/components/schemas/Count"}

@@ -1,0 +1,88 @@
+//! The gateway's flags for the API itself, CORS, and the OpenAPI document.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use axum::http::{HeaderValue, Method};
+use serde_json::Value;
+use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer, ExposeHeaders};
+
+use crate::chat::{Overrides, ReasoningFormat, ToolFormat};
+
+/// How long a browser may remember a preflight.
+const PREFLIGHT_LIFETIME: Duration = Duration::from_secs(600);
+
+/// Options of the API.
+#[derive(clap::Args, Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ApiArgs {
+    /// Let web pages of these origins call the API, e.g. https://chat.example.com; * allows all
+    #[arg(long, value_name = "ORIGIN", env = "MILLRACE_CORS_ORIGINS", value_delimiter = ',', value_parser = parse_origin)]
+    pub cors_origins: Vec<HeaderValue>,
+    /// The format of the model's tool calls [default: detected from its chat template]
+    #[arg(long, value_name = "FORMAT", env = "MILLRACE_TOOL_CALL_PARSER", value_parser = parse::<ToolFormat>)]
+    pub tool_call_parser: Option<ToolFormat>,
+    /// The format of the model's reasoning [default: detected from its chat template]
+    #[arg(long, value_name = "FORMAT", env = "MILLRACE_REASONING_PARSER", value_parser = parse::<ReasoningFormat>)]
+    pub reasoning_parser: Option<ReasoningFormat>,
+}
+
+impl ApiArgs {
+    /// The parsers that the operator chose.
+    #[must_use]
+    pub fn overrides(&self) -> Overrides {
+        Overrides { tool_parser: self.tool_call_parser, reasoning_parser: self.reasoning_parser }
+    }
+
+    /// `None` if no origin is allowed.
+    #[must_use]
+    pub fn cors(&self) -> Option<CorsLayer> {
+        let origins = match self.cors_origins.as_slice() {
+            [] => return None,
+            origins if origins.iter().any(|origin| origin == "*") => AllowOrigin::any(),
+            origins => AllowOrigin::list(origins.to_vec()),
+        };
+        let layer = CorsLayer::new().allow_origin(origins).allow_methods([Method::GET, Method::POST]).max_age(PREFLIGHT_LIFETIME);
+        Some(layer.allow_headers(AllowHeaders::mirror_request()).expose_headers(ExposeHeaders::any()))
+    }
+}
+
+fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|error: T::Err| error.to_string())
+}
+
+/// Browsers send an origin in lower case and without a path.
+fn parse_origin(text: &str) -> Result<HeaderValue, String> {
+    let origin = text.trim().trim_end_matches('/').to_lowercase();
+    let valid = origin == "*" || origin.split_once("://").is_some_and(|(_, host)| !host.is_empty() && !host.contains(['/', '*']));
+    origin.parse().ok().filter(|_| valid).ok_or_else(|| "expected SCHEME://HOST[:PORT] or *".into())
+}
+
+/// The OpenAPI document of the gateway.
+#[must_use]
+pub fn openapi() -> &'static Value {
+    static DOCUMENT: LazyLock<Value> =
+        LazyLock::new(|| yaml_serde::from_str(include_str!("openapi.yaml")).expect("a test parses it"));
+    &DOCUMENT
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn origins_are_normalized_and_others_refused() {
+        assert_eq!(parse_origin(" https://Chat.example.com/").unwrap(), "https://chat.example.com");
+        for wrong in ["", "example.com", "https://example.com/app", "https://*.example.com"] {
+            assert!(parse_origin(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn every_reference_in_the_openapi_document_resolves() {
+        let text = openapi().to_string();
+        let references: Vec<&str> = text.split("\"$ref\":\"#").skip(1).map(|rest| rest.split('"').next().unwrap()).collect();
+        assert!(references.len() > 20);
+        references.iter().for_each(|pointer| assert!(openapi().pointer(pointer).is_some(), "{pointer}"));
+    }
+}

@@ -1,0 +1,114 @@
+//! Steps whose rows have options: scores prompts, runs logits processors before sampling, and reports log probabilities.
+
+use millrace_core::engine::{EngineError, Row, RowOptions, RowResult, Sampled, Step};
+use millrace_core::ids::TokenId;
+use millrace_core::message::{Logprobs, TOP_LOGPROBS_MAX};
+use millrace_core::sampling::Sampling;
+use millrace_kernels::{Isa, Team, logits};
+
+use crate::processors::{Processor, Processors, Vocabulary};
+use crate::sampler;
+
+/// Prompt positions whose logits are held at a time.
+const SCORED_TOKENS_MAX: usize = 64;
+
+/// Computes the prompt positions that `row` is to score, with `forward` giving a step's logits. Returns their scores and the rest
+/// of the row, if any.
+///
+/// Each position becomes a one-token row that samples, so the decoders need no mode for it.
+pub(crate) fn score_prompt(
+    row: &Row,
+    options: &RowOptions,
+    mut forward: impl FnMut(&Step) -> Result<Vec<f32>, EngineError>,
+) -> Result<(Vec<Logprobs>, Option<Row>), EngineError> {
+    let top = options.options.logits.prompt_logprobs.unwrap_or(0);
+    let targets = &options.targets[..options.targets.len().min(row.tokens.len())];
+    let part = |from: usize, to: usize, sample| Row {
+        attempt: row.attempt,
+        tokens: row.tokens[from..to].to_vec(),
+        start: row.start + from as u32,
+        table: row.table.clone(),
+        sample,
+    };
+    let mut scores = Vec::with_capacity(targets.len());
+    for targets in targets.chunks(SCORED_TOKENS_MAX) {
+        let rows = (scores.len()..scores.len() + targets.len()).map(|at| part(at, at + 1, Some(sampler::greedy()))).collect();
+        let logits = forward(&Step { rows })?;
+        for (logits, &target) in logits.chunks(logits.len() / targets.len()).zip(targets) {
+            scores.push(logprobs(logits, target, top).ok_or_else(|| EngineError("a prompt's logits are not numbers".into()))?);
+        }
+    }
+    let rest = (targets.len() < row.tokens.len()).then(|| part(targets.len(), row.tokens.len(), row.sample.clone()));
+    Ok((scores, rest))
+}
+
+/// One row that samples, and what comes of it.
+struct Job<'a> {
+    row: &'a Row,
+    sampling: &'a Sampling,
+    logits: &'a mut [f32],
+    options: Option<(&'a RowOptions, Processor, &'a mut RowResult)>,
+    sampled: Option<Sampled>,
+}
+
+/// The logits processors of an engine.
+pub(crate) struct Sampler {
+    pub vocabulary: Vocabulary,
+    pub processors: Processors,
+}
+
+impl Sampler {
+    /// Samples each row of `step` that asks for it. `logits` is `[rows that sample, vocab]`; `options` and `results` are parallel.
+    pub(crate) fn sample(
+        &mut self,
+        (step, logits): (&Step, &mut [f32]),
+        (options, results): (&[RowOptions], &mut [RowResult]),
+        vocab: usize,
+        team: &Team,
+    ) -> Vec<Sampled> {
+        let rows = step.rows.iter().filter_map(|row| Some((row, row.sample.as_ref()?)));
+        let job = |((row, sampling), logits)| Job { row, sampling, logits, options: None, sampled: None };
+        let mut jobs: Vec<Job> = rows.zip(logits.chunks_mut(vocab)).map(job).collect();
+        for (options, result) in options.iter().zip(results) {
+            if let Some(job) = jobs.iter_mut().find(|job| job.row.attempt == options.attempt) {
+                job.options = Some((options, self.processors.take(options), result));
+            }
+        }
+        team.chunks(&mut jobs, 1, 1, |_, job| job[0].sampled = job[0].run(&self.vocabulary));
+        let finish = |job: Job| {
+            job.options.into_iter().for_each(|(options, processor, _)| self.processors.put_back(options.attempt, processor));
+            job.sampled
+        };
+        jobs.into_iter().filter_map(finish).collect()
+    }
+}
+
+impl Job<'_> {
+    fn run(&mut self, vocabulary: &Vocabulary) -> Option<Sampled> {
+        let mut raw = None;
+        if let Some((options, processor, result)) = &mut self.options {
+            // Logits that are not numbers are the engine's fault, not the request's.
+            logits::summary(Isa::best(), self.logits)?;
+            raw = options.options.logits.logprobs.map(|top| (self.logits.to_vec(), top));
+            if let Err(error) = processor.apply(options, self.sampling, vocabulary, self.logits) {
+                result.error = Some(error);
+                return None;
+            }
+        }
+        let sampler::Draw { token, logprob } = sampler::draw(self.logits, self.sampling, self.row.draw_position())?;
+        if let (Some((_, _, result)), Some((raw, top))) = (&mut self.options, raw) {
+            result.scores.token = logprobs(&raw, token, top);
+        }
+        Some(Sampled { attempt: self.row.attempt, token, logprob })
+    }
+}
+
+/// The log probability and rank of `token`, and the `top` likeliest tokens. `None` if the logits are not numbers.
+fn logprobs(logits: &[f32], token: TokenId, top: u8) -> Option<Logprobs> {
+    let summary = logits::summary(Isa::best(), logits)?;
+    let logprob = |logit: f32| (f64::from(logit - summary.largest) - summary.total.ln()) as f32;
+    let own = *logits.get(token as usize)?;
+    let rank = 1 + logits.iter().filter(|logit| **logit > own).count();
+    let top = sampler::top_tokens(logits, top.min(TOP_LOGPROBS_MAX).into()).map(|(token, logit)| (token, logprob(logit)));
+    Some(Logprobs::new(logprob(own), rank as u32, top.collect()))
+}

@@ -1,0 +1,154 @@
+//! Logits processors: penalties, biases, token masks and grammars, in vLLM's order and with its meaning.
+//!
+//! The state of a sequence is a function of its tokens, so a node that takes it over builds the same state from the ticket.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, Weak};
+
+use millrace_checkpoint::{Grammars, Matcher};
+use millrace_core::engine::RowOptions;
+use millrace_core::ids::{AttemptId, TokenId};
+use millrace_core::message::{LogitsOptions, Options};
+use millrace_core::sampling::Sampling;
+
+const MASKED: f32 = f32::NEG_INFINITY;
+
+/// What processors need to know of the model.
+pub(crate) struct Vocabulary {
+    /// `None` without a tokenizer.
+    pub grammars: Option<Grammars>,
+    /// The model's own end tokens.
+    pub eos: Vec<TokenId>,
+}
+
+/// The processors of all sequences that have any.
+#[derive(Default)]
+pub(crate) struct Processors(HashMap<AttemptId, Processor>);
+
+impl Processors {
+    /// Takes out the processor of a row; a new one if its sequence has not sampled here yet.
+    pub(crate) fn take(&mut self, row: &RowOptions) -> Processor {
+        let options = Arc::downgrade(&row.options);
+        let known = self.0.remove(&row.attempt).filter(|known| known.options.ptr_eq(&options));
+        known.unwrap_or_else(|| Processor { options, ..Processor::default() })
+    }
+
+    pub(crate) fn put_back(&mut self, attempt: AttemptId, processor: Processor) {
+        self.0.insert(attempt, processor);
+    }
+
+    /// Drops the state of sequences that the scheduler has forgotten.
+    pub(crate) fn prune(&mut self) {
+        self.0.retain(|_, processor| processor.options.strong_count() > 0);
+    }
+}
+
+/// The state of one sequence.
+#[derive(Default)]
+pub(crate) struct Processor {
+    options: Weak<Options>,
+    started: bool,
+    output: Vec<TokenId>,
+    /// Occurrences in the output.
+    counts: BTreeMap<TokenId, u32>,
+    /// Tokens of the prompt and the output, for the repetition penalty.
+    seen: BTreeSet<TokenId>,
+    grammar: Option<Matcher>,
+}
+
+impl Processor {
+    /// Catches up with the row's new tokens and changes `logits` for the next one. The error is for the client.
+    pub(crate) fn apply(
+        &mut self,
+        row: &RowOptions,
+        sampling: &Sampling,
+        vocab: &Vocabulary,
+        logits: &mut [f32],
+    ) -> Result<(), String> {
+        let options = &row.options.logits;
+        self.advance(row, vocab)?;
+        if let Some(grammar) = &mut self.grammar {
+            grammar.mask(logits).map_err(|error| format!("structured output: {error}"))?;
+        }
+        self.mask(options, logits);
+        options.logit_bias.iter().for_each(|&(token, bias)| change(logits, token, |logit| logit + bias));
+        self.penalize(options, logits);
+        if self.output.len() < options.min_tokens as usize {
+            mask_unless_last(logits, sampling.eos.iter().chain(&vocab.eos));
+        }
+        if !logits.iter().any(|logit| *logit > MASKED) {
+            return Err("the request's token masks and grammar together allow no next token".into());
+        }
+        if options.min_p > 0.0 && sampling.temperature > 0.0 {
+            let floor = logits.iter().copied().fold(MASKED, f32::max) + sampling.temperature * options.min_p.ln();
+            logits.iter_mut().filter(|logit| **logit < floor).for_each(|logit| *logit = MASKED);
+        }
+        Ok(())
+    }
+
+    fn advance(&mut self, row: &RowOptions, vocab: &Vocabulary) -> Result<(), String> {
+        let (options, mut output) = (&row.options.logits, row.new_tokens.as_slice());
+        if options.repetition_penalty.is_some() {
+            self.seen.extend(output);
+        }
+        if !std::mem::replace(&mut self.started, true) {
+            output = output.get(row.prompt_tokens..).unwrap_or_default();
+            if let Some(lark) = &options.grammar {
+                let grammars = vocab.grammars.as_ref().ok_or("structured output needs a tokenizer")?;
+                self.grammar = Some(grammars.compile(lark).map_err(|error| format!("structured output: {error}"))?);
+            }
+        }
+        for &token in output {
+            self.output.push(token);
+            *self.counts.entry(token).or_default() += 1;
+            // With `ignore_eos` the output goes on past the grammar's end, unconstrained.
+            self.grammar.take_if(|_| vocab.eos.contains(&token));
+            if let Some(grammar) = &mut self.grammar {
+                grammar.advance(token).map_err(|error| format!("structured output: {error}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn mask(&self, options: &LogitsOptions, logits: &mut [f32]) {
+        if !options.allowed_tokens.is_empty() {
+            let kept: Vec<_> =
+                options.allowed_tokens.iter().filter_map(|&token| Some((token, *logits.get(token as usize)?))).collect();
+            logits.fill(MASKED);
+            kept.into_iter().for_each(|(token, logit)| logits[token as usize] = logit);
+        }
+        for (last, before) in options.bad_words.iter().filter_map(|word| word.split_last()) {
+            if self.output.ends_with(before) {
+                change(logits, *last, |_| MASKED);
+            }
+        }
+    }
+
+    fn penalize(&self, options: &LogitsOptions, logits: &mut [f32]) {
+        if let Some(penalty) = options.repetition_penalty {
+            let penalized = |logit: f32| if logit > 0.0 { logit / penalty } else { logit * penalty };
+            self.seen.iter().for_each(|&token| change(logits, token, penalized));
+        }
+        if options.frequency_penalty != 0.0 || options.presence_penalty != 0.0 {
+            for (&token, &count) in &self.counts {
+                change(logits, token, |logit| logit - options.frequency_penalty * count as f32 - options.presence_penalty);
+            }
+        }
+    }
+}
+
+/// Changes one logit unless it is masked. An extreme penalty must not overflow it.
+fn change(logits: &mut [f32], token: TokenId, new: impl Fn(f32) -> f32) {
+    if let Some(logit) = logits.get_mut(token as usize).filter(|logit| **logit > MASKED) {
+        *logit = new(*logit).min(f32::MAX);
+    }
+}
+
+/// Masks `tokens`, unless nothing else is allowed: a complete grammar ends the output even before `min_tokens`.
+fn mask_unless_last<'a>(logits: &mut [f32], tokens: impl Iterator<Item = &'a TokenId>) {
+    let before: Vec<_> = tokens.filter_map(|&token| Some((token as usize, *logits.get(token as usize)?))).collect();
+    before.iter().for_each(|&(token, _)| logits[token] = MASKED);
+    if !logits.iter().any(|logit| *logit > MASKED) {
+        before.into_iter().for_each(|(token, logit)| logits[token] = logit);
+    }
+}
