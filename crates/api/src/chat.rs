@@ -110,11 +110,18 @@ impl Chat {
         let prompt = prompt::render(self, messages, text, &dialect)?;
         let thinking = dialect.thinking(&prompt, continued.as_deref());
         let markers = dialect.markers(text, !tools.is_empty());
+        if self.forces_a_call() || answer.is_some() || tools.iter().any(|tool| tool.strict) {
+            grammar::check_expansion(&dialect, &tools)?;
+        }
         let grammar = grammar::Builder::new(&dialect, &markers).build(self, &tools, thinking, answer);
         let calls_max = if self.allows_several_calls() { usize::MAX } else { 1 };
         let calls = Calls::new(dialect.syntaxes, tools, calls_max, self.constraint.is_some());
         let parser = Parser::new(calls, thinking);
         Ok(Plan { prompt, grammar, parser, markers: markers.into_iter().map(|(_, id)| id).collect() })
+    }
+
+    fn forces_a_call(&self) -> bool {
+        matches!(self.tool_choice, ToolChoice::Required | ToolChoice::Named(_))
     }
 
     fn allows_several_calls(&self) -> bool {

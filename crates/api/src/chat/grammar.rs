@@ -7,13 +7,31 @@ use super::constraint::{escaped, literal};
 use super::format::{Body, CALL_ID, Dialect, Syntax, Tags, Thinking, ToolFormat};
 use super::parameters::{self, Form};
 use super::tools::Tool;
-use super::{Chat, ToolChoice, schema};
+use super::{Chat, schema};
+use crate::error::ApiError;
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 /// Any text, the empty one too.
 const TEXT: &str = "/(?s:.*)/";
 /// What models write around reasoning.
 const BREAK: &str = r"/\n{1,2}/?";
+
+/// Where each argument has a grammar of its own, every `$ref` may copy its tool's schema. Most bytes that this may come to.
+const EXPANDED_BYTES_MAX: usize = 8 << 20;
+
+/// Refuses tools whose grammar would take too long to build.
+pub(super) fn check_expansion(dialect: &Dialect, tools: &[Tool]) -> Result<(), ApiError> {
+    let texts = tools.iter().map(|tool| tool.parameters.to_string());
+    let expanded = || texts.map(|text| text.matches("\"$ref\"").count() * text.len()).sum::<usize>();
+    if matches!(dialect.syntaxes[0].body, Body::Tags(_)) && expanded() > EXPANDED_BYTES_MAX {
+        return Err(ApiError::invalid(
+            "tools",
+            format!("the tools' references expand to more than {EXPANDED_BYTES_MAX} bytes, which is the limit"),
+        ));
+    }
+    Ok(())
+}
 
 pub(super) struct Builder<'a> {
     dialect: &'a Dialect,
@@ -30,7 +48,7 @@ impl<'a> Builder<'a> {
 
     /// `tools` are those that may be called, and `answer` is the expression of the request's constraint. `None` if the answer is free.
     pub fn build(mut self, chat: &Chat, tools: &[Tool], thinking: Thinking, answer: Option<String>) -> Option<String> {
-        let forced = matches!(chat.tool_choice, ToolChoice::Required | ToolChoice::Named(_));
+        let forced = chat.forces_a_call();
         let several = chat.allows_several_calls() && self.dialect.tools != ToolFormat::Harmony;
         let strict = tools.iter().any(|tool| tool.strict);
         let answer = answer.map(|answer| self.rule(&answer));
@@ -100,14 +118,15 @@ impl<'a> Builder<'a> {
 
     /// The declared arguments in their order, each at most once.
     fn tagged_arguments(&mut self, tool: &Tool, tags: &Tags) -> String {
-        let required: Vec<&str> = tool.parameters["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+        let required: BTreeSet<&str> =
+            tool.parameters["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         let declared = tool.parameters["properties"].as_object().into_iter().flatten().map(|(key, _)| key.as_str());
         let undeclared = required.iter().copied().filter(|key| tool.parameters["properties"].get(key).is_none());
         let mut arguments = String::new();
         for key in declared.chain(undeclared) {
             let opening = self.pieces(&[&[tags.key_open, key], tags.key_close, &[tags.padding]].concat());
             let value = self.tagged_value(tool, key, tags);
-            arguments += &format!("({opening} {value} \"\\n\"){} ", if required.contains(&key) { "" } else { "?" });
+            arguments += &format!("({opening} {value} \"\\n\"){} ", if required.contains(key) { "" } else { "?" });
         }
         arguments
     }
@@ -185,7 +204,7 @@ fn without(marker: &str) -> String {
 /// One argument's schema, standing alone: if it has references, the tool's schema goes with it.
 fn property(tool: &Tool, key: &str) -> Value {
     let mut schema = tool.parameters["properties"].get(key).cloned().unwrap_or(true.into());
-    if rebase_references(&mut schema) {
+    if schema.is_object() && rebase_references(&mut schema) {
         let mut root = tool.parameters.clone();
         rebase_references(&mut root);
         schema["$defs"] = serde_json::json!({"tool": root});

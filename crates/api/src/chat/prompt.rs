@@ -10,13 +10,19 @@ use std::collections::HashMap;
 pub(super) fn render(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, dialect: &Dialect) -> Result<String, TextError> {
     let traits = text.template_traits(!chat.tools.is_empty())?;
     let syntax = &dialect.syntaxes[0];
+    let mut options = ChatOptions::default();
+    options.documents = chat.documents.as_ref();
+    options.add_generation_prompt = chat.add_generation_prompt;
+    options.continue_final_message = chat.continue_final_message;
+    options.kwargs = Some(&chat.template_kwargs);
+    if chat.tools.is_empty() && !messages.iter().any(|message| message["role"] == "tool" || message.get("tool_calls").is_some()) {
+        // Nothing to adapt, so an oversized prompt is not held in two more copies before it is refused.
+        drop(messages);
+        return text.render_chat_with(&chat.messages, &options);
+    }
     let render = |messages: &[Value], tools: &[Value]| {
-        let mut options = ChatOptions::default();
+        let mut options = options;
         options.tools = tools;
-        options.documents = chat.documents.as_ref();
-        options.add_generation_prompt = chat.add_generation_prompt;
-        options.continue_final_message = chat.continue_final_message;
-        options.kwargs = Some(&chat.template_kwargs);
         text.render_chat_with(&messages.into(), &options)
     };
     if traits.renders_calls {

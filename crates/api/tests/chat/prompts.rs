@@ -145,3 +145,17 @@ fn refusals_name_the_field_and_the_cause() {
         assert!(error.status == 400 && error.param.as_deref() == Some(param) && error.message.contains(words), "{error:?}");
     }
 }
+
+#[test]
+fn odd_schemas_do_not_derail_the_grammar_of_tagged_arguments() {
+    let overrides = Overrides { tool_parser: Some(ToolFormat::Qwen3Coder), reasoning_parser: None };
+    let plan = |properties: Value| {
+        let chat =
+            Chat { tools: vec![tool("a", json!({"properties": properties}))], tool_choice: ToolChoice::Required, ..question() };
+        chat.plan(DEMO.text.as_ref().unwrap(), overrides)
+    };
+    let grammar = plan(json!({"a": [{"$ref": "#"}]})).unwrap().grammar.unwrap();
+    assert!(DEMO.grammars().unwrap().compile(&grammar).is_err());
+    let many = (0..1000).map(|key| (key.to_string(), json!({"$ref": "#"}))).collect();
+    assert!(plan(many).unwrap_err().message.contains("references"));
+}
