@@ -8,6 +8,7 @@ mod config;
 mod health;
 mod members;
 mod models;
+pub(crate) mod requests;
 mod route;
 mod snapshot;
 mod tenants;
@@ -64,6 +65,7 @@ enum Query {
     },
     RouteExplain(Text),
     RouteDecisions(route::Which),
+    Requests(requests::Which),
     /// Cordon, drain or readmit a node.
     SetState {
         node: String,
@@ -168,6 +170,7 @@ impl Admin {
             Query::AcceptsModel { offer } => json!(self.models().accepting(&offer).is_some()),
             Query::RouteExplain(text) => self.route_explain(&text)?,
             Query::RouteDecisions(which) => self.route_decisions(&which).await?,
+            Query::Requests(which) => self.requests(&which).await?,
             Query::SetState { node, state } => self.set_state(&node, &state).await?,
             Query::Forget { node } => self.change_node(&node, "forgotten", |node| Command::Forget { node }).await?,
             Query::Tenants(query) => self.tenants(query).await?,
@@ -187,7 +190,7 @@ impl Admin {
         join_all(self.proposer.roster.others().into_keys().map(ask)).await
     }
 
-    async fn status(&self) -> Value {
+    pub(crate) async fn status(&self) -> Value {
         let mut members = vec![self.member()];
         for (id, answer) in self.ask_others(json!({"q": "member"})).await {
             members.push(answer.unwrap_or_else(|| self.absent_member(id)));

@@ -27,6 +27,9 @@ pub struct Options {
     /// Require an API key, and accept this file's keys (one per line) for the default tenant; reloaded when it changes
     #[arg(long, value_name = "FILE")]
     pub api_key_file: Option<PathBuf>,
+    /// Keys (one per line) that open the live page at /ui from any address; reloaded when it changes
+    #[arg(long, value_name = "FILE", env = "MILLRACE_ADMIN_KEY_FILE")]
+    pub admin_key_file: Option<PathBuf>,
     /// Log format
     #[arg(long, default_value = "text", value_enum)]
     pub log: LogFormat,

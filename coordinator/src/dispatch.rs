@@ -24,7 +24,9 @@ use millrace_core::ids::{BlockHash, NodeId, ReplicaId, RequestId, TokenId};
 use millrace_core::message::{AttemptFailed, HandoverStats, ModelIdentity, Scores, TokenOut};
 use millrace_core::route::policy::Policy;
 use tokio::sync::{mpsc, oneshot, watch};
+use tracing::Instrument;
 
+use crate::journal::{Call, Journal};
 use crate::lifecycle::Lifecycle;
 use crate::nodes::Nodes;
 use crate::state::SharedCluster;
@@ -63,6 +65,9 @@ struct Inner {
     scores: Arc<Mailboxes>,
     traffic: Arc<Traffic>,
     lifecycle: Arc<Lifecycle>,
+    journal: Arc<Journal>,
+    /// The HTTP request whose choices this clone starts.
+    call: Option<Arc<Call>>,
 }
 
 /// A running request. Dropping it cancels the request.
@@ -72,6 +77,7 @@ pub struct Running {
     events: mpsc::Receiver<Event>,
     usage: oneshot::Receiver<Usage>,
     scores: Option<Arc<Mailbox>>,
+    call: Option<Arc<Call>>,
     /// Where the first attempt was placed, if at once.
     pub(crate) nodes: Vec<NodeId>,
 }
@@ -95,6 +101,7 @@ impl Running {
 
     /// Ends the request, of which nothing more is wanted; gives what it took. Cancel-safe.
     pub async fn stop(&mut self) -> Usage {
+        self.call.iter().for_each(|call| call.stopped(self.id));
         self.events.close();
         (&mut self.usage).await.unwrap_or_default()
     }
@@ -132,12 +139,23 @@ impl Dispatcher {
             scores: Arc::default(),
             traffic: Arc::default(),
             lifecycle: Arc::default(),
+            journal: Arc::default(),
+            call: None,
         }))
     }
 
     /// A clone whose requests run on one fingerprint of `served`; see [`Gateway::bind`].
     pub(crate) fn bind(&self, served: &Arc<Served>, required: Option<Fingerprint>) -> Result<Self, Unbound> {
         Ok(Self(Arc::new(Inner { gateway: self.0.gateway.bind(served, required)?, ..Inner::clone(&self.0) })))
+    }
+
+    /// A clone whose requests are recorded as the choices of `call`.
+    pub(crate) fn recording(self, call: &Arc<Call>) -> Self {
+        Self(Arc::new(Inner { call: Some(call.clone()), ..Arc::unwrap_or_clone(self.0) }))
+    }
+
+    pub(crate) fn journal(&self) -> &Arc<Journal> {
+        &self.0.journal
     }
 
     /// Says how requests are placed, before the first.
@@ -166,7 +184,9 @@ impl Dispatcher {
         let (inner, (events, receiver)) = (self.0.clone(), mpsc::channel(EVENTS_MAX));
         let inputs = self.0.registry.open(id)?;
         let scores = logits.logprobs.or(logits.prompt_logprobs).map(|_| self.0.scores.open(id));
+        let cached_tokens = if delivered.tokens.is_empty() { 0 } else { delivered.cached_tokens };
         let mut request = Request::resumed(now, id, prompt, delivered).with(extras);
+        self.0.record(|call| call.submitted(now, &request, cached_tokens));
         let placed = self.0.place(now, &mut request);
         if let Err(error) = self.0.gateway.admit(now, &mut request, placed) {
             self.0.close(id);
@@ -174,11 +194,12 @@ impl Dispatcher {
         }
         let nodes = request.running().into_iter().flat_map(request::Running::needs).map(|peer| peer.node).collect();
         let (took, usage) = oneshot::channel();
-        tokio::spawn(async move {
+        let task = async move {
             // Nobody may want to know any more.
             let _ = took.send(run::run(inner, request, inputs, events).await);
-        });
-        Ok(Running { id, events: receiver, usage, scores, nodes })
+        };
+        tokio::spawn(task.in_current_span());
+        Ok(Running { id, events: receiver, usage, scores, call: self.0.call.clone(), nodes })
     }
 
     /// Where a prompt would go now. Starts nothing. O(tokens).

@@ -15,6 +15,7 @@ pub mod dispatch;
 mod duties;
 pub mod http;
 mod join;
+mod journal;
 mod lifecycle;
 mod links;
 mod models;
@@ -26,6 +27,7 @@ mod replicas;
 mod roster;
 pub mod serve;
 pub mod state;
+mod ui;
 mod upgrade;
 
 use std::sync::Arc;

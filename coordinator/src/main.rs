@@ -6,7 +6,7 @@ use coordinator::cli::Cli;
 use coordinator::config::Config;
 use coordinator::serve;
 use millrace_net::shutdown::Shutdown;
-use millrace_net::telemetry::{self, LogFormat};
+use millrace_net::telemetry::{self, LogFormat, otlp};
 
 fn main() -> ExitCode {
     let cli = Cli::from_matches(Cli::command().get_matches()).unwrap_or_else(|error| error.exit());
@@ -23,6 +23,7 @@ fn main() -> ExitCode {
 
 fn run(config: Config) -> anyhow::Result<()> {
     telemetry::init(config.options.log)?;
+    otlp::start("millrace-coordinator", &config.args.name);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let result = runtime.block_on(async {
         let shutdown = Shutdown::new();
@@ -34,6 +35,7 @@ fn run(config: Config) -> anyhow::Result<()> {
     });
     // A DNS lookup cannot be cancelled and must not delay the exit.
     runtime.shutdown_background();
+    otlp::flush();
     result
 }
 

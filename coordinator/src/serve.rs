@@ -39,6 +39,7 @@ use crate::propose::Proposer;
 use crate::replicas::Replicas;
 use crate::roster::Roster;
 use crate::state::{Replicated, SharedCluster};
+use crate::ui::Ui;
 use crate::upgrade;
 use millrace_log::{self as raft, RaftConfig, RaftHandle};
 
@@ -66,6 +67,8 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
     let health = HealthServer::bind(config.options.server.health).await?;
     let server = Server::new(&config.options.server, config.args.exit_with_parent).await?;
     let keys = OptionFuture::from(config.options.api_key_file.as_deref().map(KeyFile::load)).await.transpose()?;
+    let admin_keys = config.options.admin_key_file.as_deref().map(|path| KeyFile::load_as("--admin-key-file", path));
+    let admin_keys = OptionFuture::from(admin_keys).await.transpose()?;
     let opened = open(&config).await?;
     let (http, quic) = (opened.http, opened.endpoint.local_addr()?);
     let checkpoints = opened.checkpoints.clone();
@@ -74,8 +77,9 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
     config.args.listen = quic;
     // What keeps a replica going goes on while its last requests end.
     let over = Shutdown::new();
-    let (app, endpoint, listener) = start(config, opened, (Shutdown::new(), over.clone()))?;
-    let port = http::Port { listener, server: server.clone(), keys, api: app.config.options.api.clone() };
+    let (app, admin, endpoint, listener) = start(config, opened, (Shutdown::new(), over.clone()))?;
+    let ui = Ui { admin, cluster: app.cluster.clone(), admin_keys, api_keys: keys.clone() };
+    let port = http::Port { ui, listener, server: server.clone(), keys, api: app.config.options.api.clone() };
     let mut gateway = tokio::spawn(http::serve(app.clone(), checkpoints, port, &health));
     let name = &app.config.args.name;
     let ready = json!({"name": name, "http": http.to_string(), "quic": quic.to_string(), "health": health.address(), "pid": std::process::id()});
@@ -133,7 +137,11 @@ async fn open(config: &Config) -> Result<Opened> {
 }
 
 /// Starts the log and every task.
-fn start(config: Config, opened: Opened, (shutdown, over): (Shutdown, Shutdown)) -> Result<(Arc<App>, Endpoint, TcpListener)> {
+fn start(
+    config: Config,
+    opened: Opened,
+    (shutdown, over): (Shutdown, Shutdown),
+) -> Result<(Arc<App>, Arc<Admin>, Endpoint, TcpListener)> {
     let Opened { checkpoints, models, endpoint, listener, http } = opened;
     let http = if config.options.server.tls_cert.is_some() { format!("https://{http}") } else { http.to_string() };
     let (cluster, nodes, replicas) = (SharedCluster::default(), Arc::new(Nodes::default()), Arc::new(Replicas::default()));
@@ -144,6 +152,7 @@ fn start(config: Config, opened: Opened, (shutdown, over): (Shutdown, Shutdown))
     let dispatcher = Dispatcher::serving(config.me, models, cluster.clone(), nodes.clone(), raft.watch_status());
     dispatcher.place_by(config.args.route);
     let admin = Admin::serving(config.clone(), proposer.clone(), dispatcher.clone(), checkpoints.clone(), http.to_string());
+    let admin = Arc::new(admin);
     let (reports, inbox) = mpsc::channel(REPORTS_MAX);
     dispatcher.lifecycle().catch_up(raft.clone(), config.options.auto_join);
     let instance = rand::random();
@@ -152,7 +161,7 @@ fn start(config: Config, opened: Opened, (shutdown, over): (Shutdown, Shutdown))
         instance,
         proposer: proposer.clone(),
         dispatcher: dispatcher.clone(),
-        admin: Arc::new(admin),
+        admin: admin.clone(),
         reports,
         joins: Arc::new(Semaphore::new(JOINS_MAX)),
         answering: Arc::new(Semaphore::new(ANSWERING_MAX)),
@@ -172,7 +181,7 @@ fn start(config: Config, opened: Opened, (shutdown, over): (Shutdown, Shutdown))
     tokio::spawn(links.accept(endpoint.clone()));
     let (model, checkpoint) = (dispatcher.model().clone(), checkpoints[&dispatcher.model().name].clone());
     let app = App { config, model, checkpoint, dispatcher, cluster, nodes, raft, shutdown };
-    Ok((Arc::new(app), endpoint, listener))
+    Ok((Arc::new(app), admin, endpoint, listener))
 }
 
 /// Frames for other replicas, by raft id.

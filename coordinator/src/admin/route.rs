@@ -87,14 +87,14 @@ impl Admin {
     }
 }
 
-/// The id in `chatcmpl-…`, `cmpl-…` or by itself.
-fn request_id(text: &str) -> Result<RequestId, String> {
-    let digits = text.rsplit('-').next().unwrap_or(text);
+/// The id in `chatcmpl-…`, `cmpl-…`, `resp_…`, `msg_…` or by itself.
+pub(super) fn request_id(text: &str) -> Result<RequestId, String> {
+    let digits = text.rsplit(['-', '_']).next().unwrap_or(text);
     let id = u128::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 32);
     id.map(RequestId).ok_or_else(|| format!("usage: {text:?} is not a request's id: 32 hexadecimal digits"))
 }
 
-fn decided(decision: &Decision, name: &impl Fn(NodeId) -> String) -> Value {
+pub(super) fn decided(decision: &Decision, name: &impl Fn(NodeId) -> String) -> Value {
     let alternative = |other: &millrace_core::route::Alternative| {
         let (prefill, decode) = (name(other.prefill), other.decode.map(name));
         json!({"prefill": prefill, "decode": decode, "total_us": other.cost.total_us(), "cost": cost(&other.cost)})

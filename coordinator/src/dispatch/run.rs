@@ -13,6 +13,7 @@ use super::registry::Input;
 use super::request::{Effect, Request};
 use super::types::{Event, FailureKind, Usage};
 use super::{CLIENT_WAIT_MAX, Inner};
+use crate::journal::Call;
 
 /// How often a request looks whether its nodes still live, when nothing wakes it.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
@@ -46,18 +47,23 @@ pub(super) async fn run(
         }
         let wake = request.deadline().min(Instant::now() + LOOK_INTERVAL);
         tokio::select! {
-            input = inputs.recv() => match input {
-                Some(input) => migrate::take(Instant::now(), &mut request, input),
-                None if inner.registry.stopping() => request.cancel(FailureKind::Stopping, "the replica is stopping"),
-                None => request.cancel(FailureKind::SlowClient, "the client does not read"),
-            },
-            () = events.closed() => request.cancel(FailureKind::SlowClient, "the client is gone"),
-            _ = changed.changed() => {}
-            () = tokio::time::sleep_until(wake.into()) => {}
+                   input = inputs.recv() => match input {
+                       Some(input) => {
+        let now = Instant::now();
+        inner.record(|call| call.heard(now, &request, &input));
+        migrate::take(now, &mut request, input);
         }
+                       None if inner.registry.stopping() => request.cancel(FailureKind::Stopping, "the replica is stopping"),
+                       None => request.cancel(FailureKind::SlowClient, "the client does not read"),
+                   },
+                   () = events.closed() => request.cancel(FailureKind::SlowClient, "the client is gone"),
+                   _ = changed.changed() => {}
+                   () = tokio::time::sleep_until(wake.into()) => {}
+               }
         let now = Instant::now();
         inner.gateway.look_after(now, &mut request);
         request.on_time(now);
+        inner.record(|call| call.follow(now, &request));
         let decodes = request.running().is_some_and(|running| running.handed_over());
         if decodes && !decoding {
             inner.registry.decoding(request.id());
@@ -67,6 +73,10 @@ pub(super) async fn run(
 }
 
 impl Inner {
+    pub(super) fn record(&self, write: impl FnMut(&Call)) {
+        self.call.as_deref().into_iter().for_each(write);
+    }
+
     /// Does all that the request wants done.
     async fn act(&self, request: &mut Request, events: &mpsc::Sender<Event>) {
         while let Some(effect) = request.poll() {
@@ -80,6 +90,7 @@ impl Inner {
     }
 
     async fn deliver(&self, request: &mut Request, events: &mpsc::Sender<Event>, event: Event) {
+        self.record(|call| call.delivered(Instant::now(), request.id(), &event));
         // A client that leaves is no trouble of the cluster's.
         if let Event::Failed { kind, detail } = &event
             && *kind != FailureKind::SlowClient
@@ -99,8 +110,10 @@ impl Inner {
 
     /// Finds nodes for the next attempt and sends the ticket.
     pub(super) fn place(&self, now: Instant, request: &mut Request) -> Result<(), NotPlaced> {
-        let assignment = self.gateway.place(now, request, &[])?;
-        self.gateway.send(Instant::now(), request, assignment)
+        let mut assignment = self.gateway.place(now, request, &[])?;
+        let (attempt, block_tokens) = (assignment.ticket.attempt, self.gateway.model.layout.block_tokens);
+        self.record(|call| call.placed(&mut assignment, self.gateway.routing.decisions.of(attempt), block_tokens));
+        self.gateway.send(Instant::now(), request, assignment).inspect_err(|_| self.record(|call| call.unsent(attempt)))
     }
 
     /// Forgets a request that has ended or was refused.

@@ -7,7 +7,10 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use millrace_core::cluster::{Cluster, Node};
+use millrace_core::holders::BLOCKS_MAX;
 use millrace_core::message::{self, Load};
+use millrace_net::telemetry::otlp;
+use millrace_net::telemetry::vllm::Pool;
 use opentelemetry::KeyValue;
 use opentelemetry::metrics::{AsyncInstrument, Counter, Histogram, Meter, MeterProvider};
 use opentelemetry_sdk::metrics::SdkMeterProvider;
@@ -17,7 +20,7 @@ use prometheus::{Registry, TextEncoder};
 use crate::App;
 use crate::dispatch::{BeliefCounts, Usage};
 use crate::traffic::Traffic;
-use millrace_log::Role;
+use millrace_log::{RaftStatus, Role};
 
 /// A metric: its name, and what `/metrics` says that it is.
 type Metric = (&'static str, &'static str);
@@ -37,12 +40,22 @@ const KV_EXPOSED: Metric = ("millrace.kv.exposed_time", "Time of hand-overs that
 const RAFT_APPLIED: Metric = ("millrace.raft.applied", "Entry of the log that this replica has applied");
 const RAFT_TERM: Metric = ("millrace.raft.term", "This replica's raft term");
 const RAFT_LEADER: Metric = ("millrace.raft.is_leader", "1 on the leader");
+const RAFT_HAS_LEADER: Metric = ("millrace.raft.has_leader", "1 while this replica knows a leader");
+const RAFT_COMMITTED: Metric = ("millrace.raft.committed", "Last entry that this replica knows to be committed");
+const RAFT_LOG_ENTRIES: Metric = ("millrace.raft.log_entries", "Entries that this replica's log holds");
+const RAFT_SNAPSHOT: Metric = ("millrace.raft.snapshot_index", "Last entry in this replica's snapshot");
+const RAFT_VOTERS: Metric = ("millrace.raft.voters", "Voting members");
+const RAFT_PEERS_DOWN: Metric = ("millrace.raft.peers_down", "Members that the leader does not hear; 0 on other replicas");
+const RAFT_DISK_FULL: Metric = ("millrace.raft.disk_full", "1 while the log's disk is full");
+const RAFT_DROPPED: Metric = ("millrace.raft.sends_dropped", "Raft messages dropped because a queue was full");
+const INDEX_CAPACITY: Metric = ("millrace.index.capacity", "Locations that the index can hold");
 const INDEX_LOCATIONS: Metric = ("millrace.index.locations", "Pairs of a block and a node that holds it, in the index");
 const INDEX_REFUSED: Metric = ("millrace.index.refused", "Blocks that the index had no room for, of nodes that are members");
 const DRIFT_FOUND: Metric = ("millrace.index.drift_found", "Caches that the index was found to disagree with");
 const DRIFT_REPAIRED: Metric = ("millrace.index.drift_repaired", "Those of them that were mended");
 const REPLICAS_DIFFERING: Metric = ("millrace.replicas.differing", "Replicas whose state was not that of the majority");
 
+const NODE_USABLE: Metric = ("millrace.node.usable", "1 while this gateway can send a node new requests");
 const NODE_QUEUED: Metric = ("millrace.node.queued_tokens", "Prompt tokens that wait or are being computed");
 const NODE_WAITING: Metric = ("millrace.node.waiting", "Sequences that wait for a place");
 const NODE_RUNNING: Metric = ("millrace.node.running", "Sequences that are decoding");
@@ -100,7 +113,7 @@ impl Metrics {
         let registry = Registry::new();
         let exporter = opentelemetry_prometheus::exporter().with_registry(registry.clone()).scope_info_enabled(false);
         let exporter = exporter.build().expect("a new registry has no metric of that name");
-        let provider = SdkMeterProvider::builder().with_reader(exporter).build();
+        let provider = otlp::meter_provider(SdkMeterProvider::builder().with_reader(exporter));
         let meter = provider.meter("millrace");
         let seconds = |(name, what): Metric| {
             let histogram = meter.f64_histogram(name).with_description(what).with_unit("s");
@@ -128,12 +141,21 @@ impl Metrics {
             registry,
             _provider: provider.clone(),
         };
+        // A series that begins at 1 shows no increase.
+        [&metrics.migrations, &metrics.recomputed, &metrics.kv_moved].iter().for_each(|counter| counter.add(0, &[]));
         readings(&meter, app);
         Arc::new(metrics)
     }
 
     pub fn text(&self) -> Result<String, String> {
         TextEncoder::new().encode_to_string(&self.registry.gather()).map_err(|e| e.to_string())
+    }
+
+    /// [`Self::text`], and vLLM's metrics for each model as if its nodes were one server. This is for the API port, where endpoint
+    /// pickers look. The health port leaves them out, or a sum over all processes would count the nodes twice.
+    pub fn text_with_vllm(&self) -> Result<String, String> {
+        let vllm = self.app.upgrade().map(|app| vllm(&app)).transpose().map_err(|error| error.to_string())?;
+        Ok(self.text()? + &vllm.unwrap_or_default())
     }
 
     /// Where to count the requests of a tenant.
@@ -178,12 +200,22 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     gauge(RAFT_APPLIED, |app| one(app.raft.status().applied));
     gauge(RAFT_TERM, |app| one(app.raft.status().term));
     gauge(RAFT_LEADER, |app| one(u64::from(app.raft.status().role == Role::Leader)));
+    gauge(RAFT_HAS_LEADER, |app| one(app.raft.status().leader.is_some().into()));
+    gauge(RAFT_COMMITTED, |app| one(app.raft.status().committed));
+    gauge(RAFT_LOG_ENTRIES, |app| one(log_entries(&app.raft.status())));
+    gauge(RAFT_SNAPSHOT, |app| one(app.raft.status().snapshot_index));
+    gauge(RAFT_VOTERS, |app| one(app.raft.status().members.voters.len() as u64));
+    gauge(RAFT_PEERS_DOWN, |app| one(app.raft.status().peers.iter().filter(|peer| !peer.alive).count() as u64));
+    gauge(RAFT_DISK_FULL, |app| one(app.raft.status().disk_full.into()));
+    counter(RAFT_DROPPED, |app| one(app.raft.status().sends_dropped));
+    gauge(INDEX_CAPACITY, |_| one(BLOCKS_MAX as u64));
     gauge(INDEX_LOCATIONS, |app| one(app.cluster.read().holders().locations() as u64));
     gauge(INDEX_REFUSED, |app| one(refused(&app.cluster.read())));
     counter(DRIFT_FOUND, |app| one(app.cluster.read().holders().drift().found));
     counter(DRIFT_REPAIRED, |app| one(app.cluster.read().holders().drift().repaired));
     gauge(REPLICAS_DIFFERING, |app| one(app.cluster.read().audit().differing().count() as u64));
     gauge(MODEL_NODES, model_nodes);
+    gauge(NODE_USABLE, usable);
     gauge(NODE_QUEUED, |app| of_nodes(app, |load| load.queued_tokens));
     gauge(NODE_WAITING, |app| of_nodes(app, |load| load.waiting.into()));
     gauge(NODE_RUNNING, |app| of_nodes(app, |load| load.running.into()));
@@ -203,6 +235,27 @@ fn one(value: u64) -> Values {
 /// What each node says of itself.
 fn of_nodes(app: &App, read: fn(&Load) -> u64) -> Values {
     loads(app).into_iter().map(|(name, load)| (read(&load), vec![KeyValue::new("node", name)])).collect()
+}
+
+fn log_entries(status: &RaftStatus) -> u64 {
+    (status.last_index + 1).saturating_sub(status.first_index)
+}
+
+fn usable(app: &App) -> Values {
+    let (now, cluster) = (Instant::now(), app.cluster.read());
+    let usable = |node: &Node| node.state.usable() && app.nodes.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.usable());
+    let labels = |node: &Node| vec![KeyValue::new("node", node.name.clone()), KeyValue::new("kind", node.role.as_str())];
+    cluster.nodes().filter(|node| node.state.alive()).map(|node| (usable(node).into(), labels(node))).collect()
+}
+
+fn vllm(app: &App) -> prometheus::Result<String> {
+    let (gateway, registry, loads) = (app.dispatcher.gateway(), Registry::new(), loads(app));
+    for served in gateway.models.iter() {
+        let (nodes, mut pool) = (gateway.usable_nodes(Instant::now(), served), Pool::default());
+        loads.iter().filter(|(name, _)| nodes.iter().any(|node| node.name == *name)).for_each(|(_, load)| pool.add(load));
+        app.dispatcher.journal().vllm(served.name(), served.declared.layout.block_tokens).register(&registry, &pool)?;
+    }
+    TextEncoder::new().encode_to_string(&registry.gather())
 }
 
 fn model_nodes(app: &App) -> Values {

@@ -14,7 +14,7 @@ mod parsing;
 mod respond;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -33,9 +33,10 @@ use millrace_api::server::Server;
 pub use millrace_api::{auth, front, request, stop};
 use millrace_api::{body, error, generation, listen};
 use millrace_control::models::Served;
+use millrace_net::telemetry::trace;
 use serde_json::Value;
 use tokio::net::TcpListener;
-use tracing::debug;
+use tracing::{Instrument, debug};
 
 use self::auth::{Caller, authenticate_with};
 use self::begin::{Begin, Context};
@@ -49,7 +50,9 @@ use self::request::Rules;
 use self::respond::Count;
 use crate::App;
 use crate::dispatch::REQUEST_BUDGET;
+use crate::journal::Call;
 use crate::models::Checkpoints;
+use crate::ui::Ui;
 
 /// A client's own objective for the time to the first token, milliseconds: 429 when it is predicted to be missed.
 pub const TTFT_HEADER: &str = "x-millrace-ttft-ms";
@@ -74,6 +77,7 @@ pub(crate) struct Port {
     pub(crate) server: Server,
     pub(crate) keys: Option<KeyFile>,
     pub(crate) api: ApiArgs,
+    pub(crate) ui: Ui,
 }
 
 /// Serves until `app.shutdown` begins, then ends the open connections.
@@ -95,7 +99,7 @@ pub(crate) fn serve(
         keys: port.keys,
     };
     health.attach(Arc::new(gateway.clone()));
-    let router = port.api.cors().into_iter().fold(router(gateway), Router::layer);
+    let router = port.api.cors().into_iter().fold(router(gateway), Router::layer).merge(port.ui.router());
     listen::serve_as(port.server, port.listener, router, async move { drop(shutdown.wait().await) })
 }
 
@@ -129,7 +133,14 @@ fn router(gateway: Gateway) -> Router {
 
 fn generates(api: Api) -> MethodRouter<Gateway> {
     post(async move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| {
-        gateway.count(api, gateway.generate(api, &headers, body).await)
+        let parent = headers.get(trace::HEADER).and_then(|header| trace::Context::parse(header.to_str().ok()?));
+        let call = Call::begin(gateway.app.dispatcher.journal().clone(), api, parent);
+        let respond = async {
+            let answered = gateway.generate(api, &headers, body, &call).await;
+            call.responded(answered.as_ref().err().map(|error| error.code));
+            gateway.count(api, answered)
+        };
+        respond.instrument(call.trace.log_scope()).await
     })
 }
 
@@ -180,9 +191,10 @@ impl Gateway {
         }
     }
 
-    async fn generate(&self, api: Api, headers: &HeaderMap, body: Body) -> Result<Response, ApiError> {
+    async fn generate(&self, api: Api, headers: &HeaderMap, body: Body, call: &Arc<Call>) -> Result<Response, ApiError> {
         let mut clock = Clock::start();
         let (caller, order) = (self.caller(headers)?, Order::of(headers)?);
+        call.authenticated(&caller.tenant);
         let mut bytes = body::read(headers, body, order.map_or(0, |order| order.resume_bytes)).await?;
         clock.read();
         let (gateway, asker, required, size) = (self.clone(), caller.clone(), models::required_fingerprint(headers)?, bytes.len());
@@ -199,9 +211,11 @@ impl Gateway {
             let accepted = (api, api.accept(&context, &body)?);
             Begin::new((context.rules.checkpoint, served.name()), accepted, order, resume).map(|begin| (served.clone(), begin))
         };
+        let read = Instant::now();
         let (served, begin) = self.parsing.run(size, parse).await??;
         clock.parsed();
-        let submitted = self.submit(&caller, &served, begin, headers, clock).await;
+        call.tokenized(read, &served);
+        let submitted = self.submit(&caller, &served, begin, headers, (clock, call)).await;
         submitted.inspect_err(|error| self.metrics.of_tenant(&caller.tenant, served.name()).refused(error.code))
     }
 
@@ -211,10 +225,10 @@ impl Gateway {
         served: &Arc<Served>,
         begin: Begin,
         headers: &HeaderMap,
-        clock: Clock,
+        (clock, call): (Clock, &Arc<Call>),
     ) -> Result<Response, ApiError> {
-        let (ttft_max, trace) = (ttft_max(headers)?, trace(headers));
-        let dispatcher = self.app.dispatcher.bind(served, models::required_fingerprint(headers)?)?;
+        let (ttft_max, trace) = (ttft_max(headers)?, call.trace.to_bytes());
+        let dispatcher = self.app.dispatcher.bind(served, models::required_fingerprint(headers)?)?.recording(call);
         let fingerprint = HEXLOWER.encode(&dispatcher.gateway().fingerprint().0);
         // What is resumed counts like anything else: a front's word is anybody's.
         let (requests, tokens) = begin.size(caller.limits.prompt_tokens_per_minute);
@@ -244,32 +258,13 @@ fn ttft_max(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     ms.filter(|ms| (Duration::from_millis(1)..=REQUEST_BUDGET).contains(ms)).map(Some).ok_or_else(wrong)
 }
 
-/// W3C `traceparent`: version, trace id, span id, flags; zeros when there is none or it is malformed.
-fn trace(headers: &HeaderMap) -> [u8; 25] {
-    let parse = || {
-        let text = headers.get("traceparent")?.to_str().ok()?;
-        let parts: Vec<&str> = text.split('-').collect();
-        let [version, trace, span, flags] = parts[..] else { return None };
-        let digits = format!("{trace}{span}{flags}");
-        if version.len() != 2 || trace.len() != 32 || digits.len() != 50 || !digits.is_ascii() {
-            return None;
-        }
-        let mut bytes = [0; 25];
-        for (i, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&digits[2 * i..2 * i + 2], 16).ok()?;
-        }
-        Some(bytes)
-    };
-    parse().unwrap_or_default()
-}
-
 async fn ready(State(gateway): State<Gateway>) -> Response {
     let stale = gateway.app.raft.status().leader.is_none().then_some([(STALE_HEADER, "true")]);
     (stale, ready_response(gateway.ready())).into_response()
 }
 
 async fn metrics_text(State(gateway): State<Gateway>) -> Response {
-    metrics_response(gateway.metrics())
+    metrics_response(gateway.metrics.text_with_vllm())
 }
 
 impl Probe for Gateway {

@@ -55,6 +55,13 @@ pub fn authenticate_with(policy: &Policy, file: Option<&KeyFile>, headers: &Head
     }
 }
 
+/// Whether the request's bearer token is one of the file's keys.
+#[must_use]
+pub fn is_listed(file: &KeyFile, headers: &HeaderMap) -> bool {
+    let key = headers.get(header::AUTHORIZATION).and_then(|value| bearer(value.to_str().ok()?));
+    key.is_some_and(|key| key.len() <= API_KEY_BYTES_MAX && file.contains(&ApiKeyDigest::of(key)))
+}
+
 fn default_caller(policy: &Policy) -> Caller {
     let limits = policy.tenant(DEFAULT_TENANT).map(|tenant| tenant.limits).unwrap_or_default();
     Caller { tenant: DEFAULT_TENANT.into(), limits }

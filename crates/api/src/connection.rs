@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::error::ApiError;
+use crate::listen::Peer;
 use crate::server::Server;
 use crate::tls::Accepted;
 
@@ -31,20 +32,26 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) async fn serve(self, stream: TcpStream) {
-        let Some(tls) = &self.server.tls else { return self.serve_http(stream).await };
+        let peer = stream.peer_addr().ok().map(|address| Peer(address.ip()));
+        let Some(tls) = &self.server.tls else { return self.serve_http(stream, peer).await };
         match tls.accept(stream).await {
-            Ok(Accepted::Tls(stream)) => self.serve_http(stream).await,
-            Ok(Accepted::Plain(stream)) => Self { router: Router::new().fallback(https_required), ..self }.serve_http(stream).await,
+            Ok(Accepted::Tls(stream)) => self.serve_http(stream, peer).await,
+            Ok(Accepted::Plain(stream)) => {
+                Self { router: Router::new().fallback(https_required), ..self }.serve_http(stream, peer).await
+            }
             Err(error) => tracing::debug!(%error, "TLS handshake failed"),
         }
     }
 
-    async fn serve_http(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+    async fn serve_http(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, peer: Option<Peer>) {
         let Self { http, router, server, mut stopped } = self;
         let router = TowerToHyperService::new(router);
         // Each request holds a receiver until its response body is dropped.
         let in_flight = watch::Sender::new(());
-        let service = service_fn(|request: Request<Incoming>| {
+        let service = service_fn(|mut request: Request<Incoming>| {
+            if let Some(peer) = peer {
+                request.extensions_mut().insert(peer);
+            }
             let (guard, server, response) = (in_flight.subscribe(), server.clone(), router.call(request));
             async move {
                 let Ok(mut response) = response.await;

@@ -20,7 +20,15 @@ impl KeyFile {
     /// # Errors
     /// The file is unreadable, has no key, or has a line that cannot be a bearer token. No error repeats a key.
     pub async fn load(path: &Path) -> Result<Self> {
-        reload::watch(format!("--api-key-file {}", path.display()), [path.into()], |[bytes]| parse(bytes)).await.map(Self)
+        Self::load_as("--api-key-file", path).await
+    }
+
+    /// [`Self::load`] for the file of another flag.
+    ///
+    /// # Errors
+    /// As [`Self::load`].
+    pub async fn load_as(flag: &str, path: &Path) -> Result<Self> {
+        reload::watch(format!("{flag} {}", path.display()), [path.into()], |[bytes]| parse(bytes)).await.map(Self)
     }
 
     /// Compares digests, so the time taken reveals nothing about a key.

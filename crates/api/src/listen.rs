@@ -1,6 +1,7 @@
 //! Takes connections for a gateway or a front: a bounded number, and none that says nothing for long. `axum::serve` bounds neither, and each
 //! connection is an open file, which the log needs too.
 
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,18 @@ const CONNECTIONS_MAX: u64 = 8192;
 const HEAD_WAIT_MAX: Duration = Duration::from_secs(620);
 /// A client that acknowledges nothing for so long, or reads nothing of what waits for it, has lost its connection.
 const GONE_AFTER: Duration = Duration::from_secs(30);
+
+/// The other end of a request's connection, in the request's extensions.
+#[derive(Clone, Copy, Debug)]
+pub struct Peer(pub(crate) IpAddr);
+
+impl Peer {
+    /// Its address.
+    #[must_use]
+    pub fn ip(self) -> IpAddr {
+        self.0.to_canonical()
+    }
+}
 
 /// Serves until `stop` ends, then finishes what runs. A connection too many waits in the listener's queue.
 pub async fn serve(listener: TcpListener, router: Router, stop: impl Future<Output = ()>) {

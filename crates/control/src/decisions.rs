@@ -144,6 +144,13 @@ impl Decisions {
         }
     }
 
+    /// The newest decision for `attempt`, if it found a place. O(decisions made since).
+    #[must_use]
+    pub fn of(&self, attempt: AttemptId) -> Option<Decision> {
+        let ring = self.ring.lock();
+        ring.records.iter().rev().find(|(_, record)| record.attempt == attempt).and_then(|(_, record)| record.placed.clone().ok())
+    }
+
     /// The newest `limit` of those that changed after `since_ms` and are of `request`, if one is named, or of the answer with its id; oldest first.
     #[must_use]
     pub fn list(&self, since_ms: u64, limit: usize, request: Option<RequestId>) -> Vec<Record> {

@@ -25,6 +25,7 @@ mod model;
 pub mod nodes;
 mod output;
 mod prompt;
+mod requests;
 mod route;
 mod running;
 pub mod saved;
@@ -76,6 +77,9 @@ enum Command {
     /// Ask where a prompt would go, where others went, and why
     #[command(subcommand)]
     Route(route::Route),
+    /// List recent requests, and show where the time of one went
+    #[command(subcommand)]
+    Requests(requests::Requests),
     /// Whose requests there are: keys and limits
     #[command(subcommand)]
     Tenants(tenants::Tenants),
@@ -139,6 +143,7 @@ fn run(cli: Cli) -> Result<()> {
             Command::Nodes(command) => nodes::run(command).await,
             Command::Cache(command) => cache::run(command).await,
             Command::Route(command) => route::run(command).await,
+            Command::Requests(command) => requests::run(command).await,
             Command::Tenants(command) => tenants::run(command).await,
             Command::Config(command) => config::run(command).await,
             Command::Snapshot(command) => snapshot::run(command).await,

@@ -43,12 +43,12 @@ pub async fn run(command: Route) -> Result<()> {
 }
 
 /// A column of microseconds, shown as milliseconds with one digit.
-const fn ms(title: &'static str, field: &'static str) -> Column {
+pub(super) const fn ms(title: &'static str, field: &'static str) -> Column {
     column(title, field).by(|us| cell(us.as_f64().map_or("-".into(), |us| format!("{:.1}", us / 1e3))))
 }
 
 /// The plan that was chosen, and others.
-const PLANS: &[Column] = &[
+pub(super) const PLANS: &[Column] = &[
     column("PREFILL", "prefill"),
     column("DECODE", "decode"),
     ms("TOTAL MS", "cost.total_us"),
@@ -114,7 +114,7 @@ fn outcome(decision: &Value) -> Cell {
 }
 
 /// Milliseconds since 1970 as the time of the day, UTC.
-fn clock(at_ms: u64) -> String {
+pub(super) fn clock(at_ms: u64) -> String {
     let seconds = at_ms / 1000;
     format!("{:02}:{:02}:{:02}.{:03}", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60, at_ms % 1000)
 }

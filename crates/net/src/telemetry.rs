@@ -1,9 +1,15 @@
 //! Logs: to standard error, as text or JSON lines, filtered by `MILLRACE_LOG`. Standard output stays the program's.
+//! [`trace`] describes spans, [`otlp`] exports them and metrics, and [`vllm`] keeps metrics under vLLM's names.
+
+pub mod otlp;
+pub mod trace;
+pub mod vllm;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
 
+use millrace_core::message::FailKind;
 use tracing_subscriber::EnvFilter;
 
 /// The environment variable with the filter, in the syntax of `tracing_subscriber::EnvFilter`; `info` without it.
@@ -59,6 +65,24 @@ pub fn fatal(format: LogFormat, message: &str) {
         LogFormat::Text => tell(message),
         LogFormat::Json => unfiltered_json(|| tracing::error!("{message}")),
     }
+}
+
+/// Why an attempt can fail on a node, as spans and metrics name it.
+pub const CAUSES: [(FailKind, &str); 8] = [
+    (FailKind::NoRoom, "no_capacity"),
+    (FailKind::PeerLost, "peer_lost"),
+    (FailKind::Integrity, "integrity"),
+    (FailKind::Deadline, "deadline"),
+    (FailKind::Engine, "engine"),
+    (FailKind::BadTicket, "rejected"),
+    (FailKind::Stopping, "stopping"),
+    (FailKind::TooLarge, "too_large"),
+];
+
+/// The name of `kind` in [`CAUSES`].
+#[must_use]
+pub fn cause(kind: FailKind) -> &'static str {
+    CAUSES.iter().find(|(known, _)| *known == kind).map_or("other", |(_, name)| name)
 }
 
 fn log_panic(panic: &PanicHookInfo<'_>) {

@@ -8,11 +8,12 @@
 mod health;
 mod kept;
 mod metrics;
+mod span;
 #[doc(hidden)]
 pub mod standalone;
 mod stream;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -40,6 +41,7 @@ pub use self::health::is_ready;
 pub use self::kept::{Boundary, whole_events};
 use self::kept::{Kept, Room};
 use self::metrics::Metrics;
+use self::span::ProxySpan;
 use self::stream::{Live, MOVE_WAIT_MAX};
 use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
@@ -117,15 +119,30 @@ async fn carry_and_count(State(front): State<Front>, request: Request) -> Respon
 async fn carry(front: &Front, request: Request) -> Response {
     let arrived = Instant::now();
     let (parts, body) = request.into_parts();
+    let span = Arc::new(ProxySpan::begin(&parts));
     let body = match body::read(&parts.headers, body, 0).await {
         Ok(body) => body,
         Err(error) => return Api::of_path(parts.uri.path()).error_response(error),
     };
     let mut headers = parts.headers;
     keep_end_to_end(&mut headers);
+    span.propagate(&mut headers);
+    name_client(&mut headers, parts.extensions.get::<listen::Peer>().map(|peer| peer.ip()));
     let created_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let order = Order { id: rand::random(), created_s, seed: rand::random(), resume_bytes: 0 };
-    front.answer(Wanted { arrived, method: parts.method, uri: parts.uri, headers, body, order, fingerprint: None }).await
+    let wanted =
+        Wanted { arrived, method: parts.method, uri: parts.uri, headers, body, order, fingerprint: None, span: span.clone() };
+    let response = front.answer(wanted).await;
+    span.responded(response.status());
+    response
+}
+
+/// A gateway on this host would take every client for a local one, and show it the live page.
+fn name_client(headers: &mut HeaderMap, client: Option<IpAddr>) {
+    if client.is_none_or(|client| !client.is_loopback()) {
+        let name = client.and_then(|client| HeaderValue::try_from(client.to_string()).ok());
+        headers.append("x-forwarded-for", name.unwrap_or(HeaderValue::from_static("unknown")));
+    }
 }
 
 /// A request that can be sent again.
@@ -138,6 +155,7 @@ struct Wanted {
     order: Order,
     /// The fingerprint of the model that began the stream; no other may resume it.
     fingerprint: Option<HeaderValue>,
+    span: Arc<ProxySpan>,
 }
 
 /// No gateway takes a request.
@@ -200,7 +218,7 @@ impl Front {
                 Err(reason) if moves >= MOVES_MAX => {
                     return wanted.api().error_response(nobody(&[format!("{}: {reason}", gateway.name)]));
                 }
-                Err(_) => {}
+                Err(_) => wanted.span.lost(&gateway.name),
             }
         }
     }
@@ -234,6 +252,7 @@ impl Front {
                 Ok(response) => return Ok((gateway, response)),
                 Err(reason) => {
                     self.0.metrics.gateway_errors.inc();
+                    wanted.span.lost(&gateway.name);
                     failed.push(format!("{}: {reason}", gateway.name));
                 }
             }

@@ -1,6 +1,7 @@
 //! All metrics of the failover proxy.
 
 use prometheus::core::Collector;
+use prometheus::proto::MetricFamily;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry, TextEncoder};
 
 use crate::Gateway;
@@ -33,9 +34,13 @@ impl Metrics {
     }
 
     pub(crate) fn text(&self, gateways: &[Gateway]) -> Result<String, String> {
+        TextEncoder::new().encode_to_string(&self.gather(gateways)).map_err(|error| error.to_string())
+    }
+
+    pub(crate) fn gather(&self, gateways: &[Gateway]) -> Vec<MetricFamily> {
         self.gateways.set(gateways.len() as i64);
         self.gateways_ready.set(gateways.iter().filter(|gateway| gateway.ready).count() as i64);
-        TextEncoder::new().encode_to_string(&self.registry.gather()).map_err(|error| error.to_string())
+        self.registry.gather()
     }
 }
 

@@ -6,6 +6,7 @@ use axum::routing::get;
 use millrace_api::listen;
 use millrace_api::probes::{HealthServer, Probe, ready_response};
 use millrace_api::server::Server;
+use millrace_net::telemetry::otlp;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -24,6 +25,8 @@ impl Proxy {
     pub fn start(gateways: watch::Receiver<Vec<Gateway>>, server: Server, health: &HealthServer) -> Self {
         let proxy = Self { front: Front::new(gateways), server };
         health.attach(Arc::new(proxy.clone()));
+        let front = proxy.front.clone();
+        otlp::export_prometheus(move || front.0.metrics.gather(&front.gateways()));
         proxy
     }
 

@@ -71,6 +71,7 @@ impl Live {
             {
                 if !last.is_empty() && last != DONE {
                     self.front.0.metrics.streams_failed.inc();
+                    self.wanted.span.failed("gateway_lost");
                 }
                 return Step::Last(last);
             }
@@ -132,6 +133,7 @@ impl Live {
         // Half an event is the next gateway's to write.
         self.boundary = Boundary::default();
         self.moves += 1;
+        self.wanted.span.lost(&self.gateway.name);
         let api = self.wanted.api();
         let kept = match &self.kept {
             Some(kept) if self.moves <= MOVES_MAX => kept,

@@ -302,3 +302,13 @@ async fn a_model_is_unknown_only_when_no_gateway_may_know_it() {
         }
     }
 }
+
+#[test]
+fn a_client_beyond_loopback_is_named_to_the_gateway() {
+    let named = |client: &str| {
+        let mut headers = HeaderMap::new();
+        name_client(&mut headers, client.parse().ok());
+        headers.get("x-forwarded-for").map(|name| name.to_str().unwrap().to_owned())
+    };
+    assert_eq!(["127.0.0.1", "::1", "192.0.2.1", ""].map(named), [None, None, Some("192.0.2.1".into()), Some("unknown".into())]);
+}

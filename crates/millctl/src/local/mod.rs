@@ -10,7 +10,7 @@ mod place;
 mod process;
 mod watcher;
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ use millrace_checkpoint::hub::{self, Files};
 use millrace_core::layout::{Dtype, KvDtype};
 use millrace_core::message::Role;
 use millrace_net::shutdown::Shutdown;
-use millrace_net::telemetry::tell;
+use millrace_net::telemetry::{otlp, tell};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -111,18 +111,26 @@ pub async fn up(args: UpArgs) -> Result<()> {
     if args.exit_with_parent {
         shutdown.on_stdin_end().context("watching standard input")?;
     }
+    otlp::start("millrace-proxy", "local");
     let mut local = Local::launch(&args, Arc::new(tell)).await?;
     let result = tokio::select! {
         ready = local.ready(Duration::from_secs(args.wait)) => ready,
         _ = shutdown.wait() => Ok(()),
     };
     if result.is_ok() && !shutdown.has_begun() {
+        tell(&format!("live page: http://{}/ui", browsable(local.http)));
         announce(local.http);
         let reason = shutdown.wait().await;
         tell(&format!("{reason}: stopping"));
     }
     local.stop().await;
+    otlp::flush();
     result
+}
+
+/// Only a visit over loopback needs no admin key.
+fn browsable(http: SocketAddr) -> SocketAddr {
+    if http.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, http.port()).into() } else { http }
 }
 
 /// Downloads a model that is named by its id, once for all processes. Call it before handling signals, so that they end a download.

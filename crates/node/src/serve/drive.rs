@@ -50,6 +50,7 @@ pub(super) struct Drive {
     pub(super) status: watch::Sender<Status>,
     /// Everything is finished.
     pub(super) over: bool,
+    pub(super) observer: super::observe::Observer,
 }
 
 impl Drive {
@@ -61,6 +62,7 @@ impl Drive {
             self.tell(Input::Turn)?;
             if self.now() >= status_due {
                 status_due = self.now().after(STATUS_INTERVAL_US);
+                self.observer.sweep(self.node.batch());
                 self.publish_status();
             }
             if self.over {
@@ -86,7 +88,7 @@ impl Drive {
         let phase = if self.node.joined().is_some() { Phase::Joined } else { Phase::Joining };
         let counts = self.node.counts();
         let load = Load { stale_frames: counts.stale_frames, resumes: counts.resumes, ..self.node.batch().load() };
-        self.status.send_replace(Status { phase, load });
+        self.status.send_replace(Status { metrics: Some(self.observer.metrics.clone()), phase, load });
     }
 
     /// The process's monotonic clock, in the units of `core`.
@@ -132,6 +134,7 @@ impl Drive {
             // What it had to do moves when its links end, and whoever started the process starts another.
             Event::EngineLost(error) => bail!("nothing can be computed here any more: {error}"),
             Event::Frame(no, frame) => {
+                self.observer.received(&frame);
                 self.node.receive(self.now(), no, *frame);
                 return self.act_on_all();
             }
@@ -146,12 +149,14 @@ impl Drive {
 
     /// Tells the machine, and does what it wants done, in its order.
     fn tell(&mut self, input: Input) -> Result<()> {
+        self.observer.input(&input);
         self.node.handle(self.now(), input);
         self.act_on_all()
     }
 
     fn act_on_all(&mut self) -> Result<()> {
         while let Some(action) = self.node.poll_action() {
+            let _scope = self.observer.action(&action).map(tracing::Span::entered);
             match action {
                 Action::Effect(effect) => self.act(effect)?,
                 // A closed link is told by its own event.

@@ -3,12 +3,15 @@
 //! A node that has joined stays ready when it loses its coordinators: their outage must not make an orchestrator replace nodes.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use millrace_api::probes::Probe;
 use millrace_core::message::Load;
+use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, IntCounter, IntGaugeVec, Opts, Registry, TextEncoder};
 use tokio::sync::watch;
 
+use super::metrics::Metrics;
 use super::process::resident_bytes_max;
 use crate::shutdown::Shutdown;
 
@@ -20,8 +23,10 @@ pub(super) enum Phase {
     Joined,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Status {
+    /// `None` until the model has loaded.
+    pub(super) metrics: Option<Arc<Metrics>>,
     pub(super) phase: Phase,
     pub(super) load: Load,
 }
@@ -48,11 +53,18 @@ impl Probe for NodeProbe {
 }
 
 impl NodeProbe {
-    /// A metric that gateways also export for each node has the same name and labels here.
     fn encode(&self) -> prometheus::Result<String> {
+        let (status, vllm) = (self.status.borrow().clone(), Registry::new());
+        status.metrics.iter().try_for_each(|metrics| metrics.register_vllm(&vllm, &status.load))?;
+        TextEncoder::new().encode_to_string(&[self.gather()?, vllm.gather()].concat())
+    }
+
+    /// A metric that gateways also export for each node has the same name and labels here.
+    pub(super) fn gather(&self) -> prometheus::Result<Vec<MetricFamily>> {
         let load = self.status.borrow().load;
         let labels = HashMap::from([("node".to_owned(), self.name.clone())]);
         let registry = Registry::new_custom(Some("millrace_node".into()), Some(labels))?;
+        self.status.borrow().metrics.iter().try_for_each(|metrics| metrics.register(&registry))?;
         for (name, help, value) in gauges(&load, self.ready().is_ok()) {
             let gauge = Gauge::new(name, help)?;
             gauge.set(value);
@@ -71,7 +83,7 @@ impl NodeProbe {
             blocks.with_label_values(&[state]).set(count.into());
         }
         registry.register(Box::new(blocks))?;
-        TextEncoder::new().encode_to_string(&registry.gather())
+        Ok(registry.gather())
     }
 }
 

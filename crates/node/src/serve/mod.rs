@@ -11,6 +11,8 @@ mod drive;
 mod event;
 mod health;
 mod links;
+mod metrics;
+mod observe;
 mod priority;
 pub mod process;
 mod receiving;
@@ -97,6 +99,7 @@ impl NodeConfig {
             replicas,
             status,
             over: false,
+            observer: observe::Observer::new(&self.model),
         };
         let result = drive.run(shutdown).await;
         endpoint.close("the node has stopped").await;

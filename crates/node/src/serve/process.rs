@@ -18,7 +18,7 @@ use super::priority;
 use crate::pki::Identity;
 use crate::renew;
 use crate::shutdown::Shutdown;
-use crate::telemetry::{self, fatal};
+use crate::telemetry::{self, fatal, otlp};
 
 /// What the binary brings: an engine and what it serves.
 pub struct Opened {
@@ -53,7 +53,10 @@ pub fn run_cli(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> 
         fatal(args.log, &error.to_string());
         return ExitCode::FAILURE;
     }
-    match run_to_end(role, cli, open) {
+    otlp::start(&format!("millrace-{}", role.as_str()), &args.name);
+    let result = run_to_end(role, cli, open);
+    otlp::flush();
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             fatal(args.log, &format!("{}-node {}: {error:#}", role.as_str(), args.name));
@@ -71,7 +74,9 @@ fn run_to_end(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> +
     let (shutdown, status) = (Shutdown::new(), watch::Sender::new(Status::default()));
     runtime.block_on(async { shutdown.on_signals() }).context("signal handlers")?;
     let health = runtime.block_on(HealthServer::bind(cli.options.health))?;
-    health.attach(Arc::new(NodeProbe { name: args.name.clone(), status: status.subscribe(), shutdown: shutdown.clone() }));
+    let probe = Arc::new(NodeProbe { name: args.name.clone(), status: status.subscribe(), shutdown: shutdown.clone() });
+    health.attach(probe.clone());
+    otlp::export_prometheus(move || probe.gather().unwrap_or_default());
     let loading = runtime.spawn(exit_on_signal(shutdown.clone()));
     let opened = priority::lowered(role, open).context("a thread for the engine")?;
     let opened = opened.with_context(|| format!("model {}", args.model.display()))?;

@@ -187,6 +187,7 @@ const WALL_CLOCKS: &[(&str, &str)] = &[
     ("crates/checkpoint/src/strftime.rs", "the date that a chat template asks for"),
     ("crates/net/src/pki.rs", "the validity of certificates"),
     ("crates/net/src/renew.rs", "the same"),
+    ("crates/net/src/telemetry/trace.rs", "the timestamps of spans"),
 ];
 
 #[test]

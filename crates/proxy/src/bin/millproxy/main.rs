@@ -12,7 +12,7 @@ use clap::Parser;
 use millrace_api::probes::HealthServer;
 use millrace_api::server::{Server, ServerArgs};
 use millrace_net::shutdown::Shutdown;
-use millrace_net::telemetry::{self, LogFormat};
+use millrace_net::telemetry::{self, LogFormat, otlp};
 use millrace_proxy::standalone::Proxy;
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -44,7 +44,9 @@ struct Args {
 async fn main() -> ExitCode {
     let args = Args::parse();
     let log = args.log;
-    match run(args).await {
+    let result = run(args).await;
+    otlp::flush();
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             telemetry::fatal(log, &format!("millproxy: {error:#}"));
@@ -64,6 +66,7 @@ async fn run(args: Args) -> Result<()> {
     let health = HealthServer::bind(args.server.health).await?;
     let listener = TcpListener::bind(args.listen).await.with_context(|| format!("--listen {}", args.listen))?;
     let http = listener.local_addr()?;
+    otlp::start("millrace-proxy", &std::env::var("HOSTNAME").unwrap_or_else(|_| http.to_string()));
     let proxy = Proxy::start(discovery::watch(args.gateways).await, server.clone(), &health);
     // A closed standard output is no reason to stop serving.
     let _ = writeln!(std::io::stdout(), "ready {}", json!({"http": http, "health": health.address(), "pid": std::process::id()}));

@@ -1,0 +1,79 @@
+//! Questions about recent requests. Each gateway knows its own, so the one that is asked collects the others' answers.
+
+use millrace_core::ids::NodeId;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::Admin;
+use super::route::{decided, request_id};
+use super::view::with;
+use crate::journal::{RECORDS_MAX, Record};
+
+/// Requests when a query names no limit.
+const LISTED: usize = 20;
+/// Requests in one answer with details, which are about 3 KiB each.
+const DETAILED_MAX: usize = 32;
+
+/// Which requests.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Which {
+    /// A response id or a trace id. The answer then has phases and attempts.
+    pub(crate) id: Option<String>,
+    pub(crate) tenant: Option<String>,
+    pub(crate) model: Option<String>,
+    pub(crate) limit: Option<usize>,
+    /// Only those that failed or were retried.
+    pub(crate) troubled: bool,
+    /// Only those that took at least so long.
+    pub(crate) slower_than_us: u64,
+    /// Only of the gateway that is asked.
+    pub(crate) here: bool,
+}
+
+impl Admin {
+    /// The newest requests of every gateway that answers, oldest first; `missing` names the others.
+    pub(crate) async fn requests(&self, which: &Which) -> Result<Value, String> {
+        let limit = if which.id.is_some() { DETAILED_MAX } else { which.limit.unwrap_or(LISTED).min(RECORDS_MAX) };
+        let (mut requests, mut missing) = (self.own_requests(which, limit)?, Vec::new());
+        if !which.here {
+            self.check_filter(which.model.as_deref())?;
+            for (id, answer) in self.ask_others(with(json!(which), json!({"q": "requests", "here": true}))).await {
+                match answer.as_ref().and_then(|answer| answer["requests"].as_array()) {
+                    Some(theirs) => requests.extend_from_slice(theirs),
+                    None => missing.push(self.config.replica_name(id)),
+                }
+            }
+        }
+        if let Some(id) = which.id.as_ref().filter(|_| requests.is_empty() && !which.here) {
+            let unasked = if missing.is_empty() { String::new() } else { format!("; no answer from {}", missing.join(", ")) };
+            return Err(format!("not found: request {id:?}; each gateway keeps its last {RECORDS_MAX}{unasked}"));
+        }
+        requests.sort_by_key(|request| request["at_ms"].as_u64());
+        requests.drain(..requests.len().saturating_sub(limit));
+        Ok(json!({"missing": missing, "requests": requests}))
+    }
+
+    fn own_requests(&self, which: &Which, limit: usize) -> Result<Vec<Value>, String> {
+        let id = which.id.as_deref().map(request_id).transpose()?;
+        let wanted = |record: &Record| {
+            id.is_none_or(|id| record.has_id(id.0))
+                && which.tenant.as_ref().is_none_or(|tenant| *tenant == record.tenant)
+                && (which.model.is_none() || which.model == record.model)
+                && (!which.troubled || record.is_troubled())
+                && record.total_us() >= which.slower_than_us
+        };
+        let names: Vec<_> = self.proposer.cluster.read().nodes().map(|node| (node.node, node.name.clone())).collect();
+        let name =
+            |node: NodeId| names.iter().find(|(id, _)| *id == node).map_or_else(|| node.to_string(), |(_, name)| name.clone());
+        let view = |record: &Record| {
+            let summary = with(record.summary(), json!({"gateway": self.config.args.name}));
+            let details =
+                id.map(|_| json!({"phases": record.phases(), "attempts": record.attempts(|decision| decided(decision, &name))}));
+            with(summary, details.unwrap_or_default())
+        };
+        let mut requests = self.dispatcher.journal().newest(limit, wanted, view);
+        requests.reverse();
+        Ok(requests)
+    }
+}

@@ -1,0 +1,184 @@
+//! The recent requests of this gateway: where each ran and where its time went. `millctl requests`, the live page and the gateway's spans
+//! all come from these records. They hold no text of a prompt or an answer, and are not replicated.
+//!
+//! `call` writes a record while its request runs, `spans` exports it at the end, and `view` turns it into JSON.
+
+mod call;
+mod spans;
+#[cfg(test)]
+mod tests;
+mod view;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+use millrace_api::adapters::Api;
+use millrace_core::ids::{AttemptId, RequestId};
+use millrace_core::message::{HandoverStats, PrefillStats};
+use millrace_core::route::Decision;
+use millrace_net::telemetry::trace::Context;
+use millrace_net::telemetry::vllm::Vllm;
+use parking_lot::Mutex;
+
+pub(crate) use self::call::Call;
+
+/// Records that are kept. At the bound the oldest finished one is forgotten; running requests have their own bounds.
+pub(crate) const RECORDS_MAX: usize = 2048;
+/// Attempts that the record of a finished request keeps. Its totals and its trace cover all of them.
+const ATTEMPTS_KEPT_MAX: usize = 16;
+
+#[derive(Debug, Default)]
+pub(crate) struct Journal {
+    records: Mutex<VecDeque<Arc<Mutex<Record>>>>,
+    /// By served model.
+    vllm: Mutex<BTreeMap<String, Arc<Vllm>>>,
+}
+
+/// One HTTP request.
+#[derive(Debug)]
+pub(crate) struct Record {
+    id: RequestId,
+    api: Api,
+    trace: Context,
+    parent: Option<Context>,
+    pub(crate) tenant: String,
+    pub(crate) model: Option<String>,
+    vllm: Option<Arc<Vllm>>,
+    arrived: Instant,
+    /// Includes validation, the chat template, and waiting for a thread.
+    tokenize: Option<Range<Instant>>,
+    asked: Option<Asked>,
+    /// Another gateway began the answer.
+    resumed: bool,
+    /// Emptied at the end.
+    choices: Vec<Choice>,
+    attempts: Vec<Attempt>,
+    totals: Totals,
+    first_token: Option<Instant>,
+    finish_reasons: Vec<&'static str>,
+    /// A response other than an error has begun.
+    answered: bool,
+    /// The API's error code. Messages are not kept, because they may quote the request.
+    error: Option<&'static str>,
+    ended: Option<(Instant, &'static str)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Asked {
+    max_tokens: u32,
+    temperature: f32,
+    top_p: f32,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Totals {
+    choices: u32,
+    prompt_tokens: u32,
+    cached_tokens: u32,
+    output_tokens: u32,
+    kv_bytes: u64,
+    retries: u32,
+    /// The number of gaps between two tokens, their sum and the longest.
+    gaps: u32,
+    gaps_us: u64,
+    gap_max_us: u64,
+}
+
+#[derive(Debug)]
+struct Choice {
+    id: RequestId,
+    /// Its prompt counts; further samples of a prompt do not.
+    counted: bool,
+    prompt_tokens: u32,
+    output_tokens: u32,
+    /// Since when it has been looking for nodes.
+    unplaced: Instant,
+    /// When its first and its latest token came.
+    tokens: Option<Range<Instant>>,
+    /// Its running attempt, in [`Record::attempts`].
+    attempt: Option<usize>,
+    over: bool,
+}
+
+/// One assignment to nodes. Instants are this gateway's; durations that nodes report are placed before the arrival of the report.
+#[derive(Debug)]
+struct Attempt {
+    id: AttemptId,
+    choice: usize,
+    trace: Context,
+    /// Includes waiting for a node with free capacity.
+    route: Range<Instant>,
+    prefill: String,
+    decode: Option<String>,
+    decision: Option<Decision>,
+    /// The prompt, and the tokens of earlier attempts.
+    tokens: u32,
+    block_tokens: u32,
+    prefilled: Option<(Instant, PrefillStats)>,
+    /// Cached tokens on the prefill node by tier, if any were loaded.
+    tiers: Vec<(&'static str, u64)>,
+    transferred: Option<(Instant, HandoverStats)>,
+    /// The first sign that it decodes.
+    decoding: Option<Instant>,
+    output_tokens: u32,
+    /// A failure that a node has reported, and that node.
+    reported: Option<(&'static str, String)>,
+    ended: Option<End>,
+}
+
+#[derive(Debug)]
+struct End {
+    at: Instant,
+    /// `ok`, `cancelled`, `drained`, or the cause of a failure.
+    outcome: &'static str,
+    node: Option<String>,
+}
+
+impl Journal {
+    /// Maps the newest `limit` records that `wanted` accepts, newest first.
+    pub(crate) fn newest<T>(&self, limit: usize, wanted: impl Fn(&Record) -> bool, map: impl Fn(&Record) -> T) -> Vec<T> {
+        let records: Vec<_> = self.records.lock().iter().rev().cloned().collect();
+        records.iter().map(|record| record.lock()).filter(|record| wanted(record)).take(limit).map(|record| map(&record)).collect()
+    }
+
+    pub(crate) fn vllm(&self, model: &str, block_tokens: u16) -> Arc<Vllm> {
+        self.vllm.lock().entry(model.to_owned()).or_insert_with(|| Arc::new(Vllm::new(model, block_tokens))).clone()
+    }
+
+    fn add(&self, record: Arc<Mutex<Record>>) {
+        let mut records = self.records.lock();
+        while records.len() >= RECORDS_MAX {
+            let Some(finished) = records.iter().position(|record| record.lock().ended.is_some()) else { break };
+            records.remove(finished);
+        }
+        records.push_back(record);
+    }
+}
+
+impl Record {
+    /// Whether `id` is its answer's id or its trace id.
+    pub(crate) fn has_id(&self, id: u128) -> bool {
+        self.id.0 == id || self.trace.trace_id() == id.into()
+    }
+
+    /// `running`, `ok`, `cancelled`, or an error code.
+    pub(crate) fn outcome(&self) -> &'static str {
+        self.ended.map_or("running", |(_, outcome)| outcome)
+    }
+
+    /// Whether it failed or was retried, here or after losing another gateway.
+    pub(crate) fn is_troubled(&self) -> bool {
+        self.error.is_some() || self.totals.retries > 0 || self.resumed
+    }
+
+    /// Its duration so far, in microseconds.
+    pub(crate) fn total_us(&self) -> u64 {
+        self.offset_us(self.ended.map_or_else(Instant::now, |(at, _)| at))
+    }
+
+    fn offset_us(&self, at: Instant) -> u64 {
+        at.saturating_duration_since(self.arrived).as_micros() as u64
+    }
+}

@@ -1,0 +1,276 @@
+//! Writes the record of one HTTP request. Its handler and the tasks of its choices share a [`Call`]; the last to drop it ends the record.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use millrace_api::adapters::Api;
+use millrace_api::error::ApiError;
+use millrace_control::models::Served;
+use millrace_control::place::Assignment;
+use millrace_core::ids::{AttemptId, NodeId, RequestId};
+use millrace_core::message::Finish;
+use millrace_core::route::Decision;
+use millrace_net::telemetry::{self, trace::Context};
+use parking_lot::Mutex;
+
+use super::{ATTEMPTS_KEPT_MAX, Asked, Attempt, Choice, End, Journal, Record, Totals};
+use crate::dispatch::registry::Input;
+use crate::dispatch::request::Request;
+use crate::dispatch::{Event, FailureKind};
+
+#[derive(Debug)]
+pub(crate) struct Call {
+    journal: Arc<Journal>,
+    record: Arc<Mutex<Record>>,
+    pub(crate) trace: Context,
+}
+
+impl Call {
+    /// A request whose headers have just arrived.
+    pub(crate) fn begin(journal: Arc<Journal>, api: Api, parent: Option<Context>) -> Arc<Self> {
+        let trace = Context::begin(parent);
+        let record = Record {
+            id: RequestId(rand::random()),
+            api,
+            trace,
+            parent,
+            tenant: String::new(),
+            model: None,
+            vllm: None,
+            arrived: Instant::now(),
+            tokenize: None,
+            asked: None,
+            resumed: false,
+            choices: Vec::new(),
+            attempts: Vec::new(),
+            totals: Totals::default(),
+            first_token: None,
+            finish_reasons: Vec::new(),
+            answered: false,
+            error: None,
+            ended: None,
+        };
+        Arc::new(Self { journal, record: Arc::new(Mutex::new(record)), trace })
+    }
+
+    /// Only authenticated requests are listed, so strangers cannot push others out of the journal.
+    pub(crate) fn authenticated(&self, tenant: &str) {
+        tenant.clone_into(&mut self.record.lock().tenant);
+        self.journal.add(self.record.clone());
+    }
+
+    pub(crate) fn tokenized(&self, since: Instant, model: &Served) {
+        let vllm = self.journal.vllm(model.name(), model.declared.layout.block_tokens);
+        let mut record = self.record.lock();
+        (record.tokenize, record.model, record.vllm) = (Some(since..Instant::now()), Some(model.name().to_owned()), Some(vllm));
+    }
+
+    /// The handler returns a response, or an error with this code.
+    pub(crate) fn responded(&self, error: Option<&'static str>) {
+        let mut record = self.record.lock();
+        (record.answered, record.error) = (error.is_none(), record.error.or(error));
+    }
+
+    /// A choice is about to be placed.
+    pub(crate) fn submitted(&self, now: Instant, request: &Request, cached_tokens: u32) {
+        let (record, prompt) = (&mut *self.record.lock(), request.prompt());
+        if record.choices.is_empty() {
+            let sampling = &prompt.sampling;
+            record.asked = Some(Asked { max_tokens: sampling.max_new, temperature: sampling.temperature, top_p: sampling.top_p });
+            record.id = request.answer_id();
+        }
+        let (counted, prompt_tokens) = (request.extras().beside.is_empty(), prompt.tokens.len() as u32);
+        let (id, output_tokens) = (request.id(), request.delivered());
+        record.resumed |= output_tokens > 0;
+        record.totals.choices += 1;
+        record.totals.output_tokens += output_tokens;
+        if counted {
+            record.totals.prompt_tokens += prompt_tokens;
+            record.totals.cached_tokens += cached_tokens;
+        }
+        record.choices.push(Choice {
+            id,
+            counted,
+            prompt_tokens,
+            output_tokens,
+            unplaced: now,
+            tokens: None,
+            attempt: None,
+            over: false,
+        });
+    }
+
+    /// An attempt is about to be sent. Its nodes' spans become children of the attempt's.
+    pub(crate) fn placed(&self, assignment: &mut Assignment, decision: Option<Decision>, block_tokens: u16) {
+        let (record, ticket, trace) = (&mut *self.record.lock(), &mut assignment.ticket, self.trace.child());
+        ticket.trace = trace.to_bytes();
+        let Some(choice) = record.choice(ticket.attempt.request) else { return };
+        record.totals.retries += u32::from(ticket.attempt.attempt > 0);
+        record.choices[choice].attempt = Some(record.attempts.len());
+        record.attempts.push(Attempt {
+            id: ticket.attempt,
+            choice,
+            trace,
+            route: record.choices[choice].unplaced..Instant::now(),
+            prefill: assignment.prefill.name.clone(),
+            decode: ticket.decode.as_ref().map(|peer| peer.name.clone()),
+            decision,
+            tokens: ticket.tokens.len() as u32,
+            block_tokens: block_tokens.into(),
+            prefilled: None,
+            tiers: Vec::new(),
+            transferred: None,
+            decoding: None,
+            output_tokens: 0,
+            reported: None,
+            ended: None,
+        });
+    }
+
+    /// The attempt that was just placed could not be sent.
+    pub(crate) fn unsent(&self, id: AttemptId) {
+        let record = &mut *self.record.lock();
+        if record.running(id).is_some() {
+            record.attempts.retain(|attempt| attempt.id != id);
+            record.totals.retries -= u32::from(id.attempt > 0);
+            for (index, choice) in record.choices.iter_mut().enumerate() {
+                choice.attempt = record.attempts.iter().position(|attempt| attempt.choice == index && attempt.ended.is_none());
+            }
+        }
+    }
+
+    /// What a node says, before the request hears it.
+    pub(crate) fn heard(&self, now: Instant, request: &Request, input: &Input) {
+        let record = &mut *self.record.lock();
+        match input {
+            Input::Token(_, token) => {
+                let Some(attempt) = record.running(token.attempt) else { return };
+                attempt.output_tokens += 1;
+                if token.prefill.is_none() || attempt.decode.is_none() {
+                    attempt.decoding.get_or_insert(now);
+                }
+                let Some(stats) = &token.prefill else { return };
+                attempt.prefilled = Some((now, stats.clone()));
+                if let Some(vllm) = record.vllm.as_ref().filter(|_| token.index == 0) {
+                    vllm.prefilled(request.prompt().tokens.len() as u32, stats);
+                }
+            }
+            Input::Handover(_, stats) => {
+                let Some(attempt) = record.running(stats.attempt).filter(|attempt| attempt.transferred.is_none()) else { return };
+                attempt.transferred = Some((now, stats.clone()));
+                attempt.decoding.get_or_insert(now);
+                record.totals.kv_bytes += stats.bytes;
+            }
+            Input::Failed(from, failed) => {
+                let Some(attempt) = record.running(failed.attempt) else { return };
+                attempt.reported = attempt.name_of(*from).map(|node| (telemetry::cause(failed.kind), node));
+            }
+        }
+    }
+
+    /// Ends the attempt that the request has given up in order to try elsewhere, if there is one.
+    pub(crate) fn follow(&self, now: Instant, request: &Request) {
+        if request.running().is_some() || request.ended() {
+            return;
+        }
+        let record = &mut *self.record.lock();
+        let Some(choice) = record.choice(request.id()).map(|choice| &mut record.choices[choice]) else { return };
+        let Some(attempt) = choice.attempt.take().map(|attempt| &mut record.attempts[attempt]) else { return };
+        let (outcome, node) = match (attempt.reported.take(), request.holder()) {
+            (Some((cause, node)), _) => (cause, Some(node)),
+            (None, Some(holder)) => ("drained", attempt.name_of(holder)),
+            (None, None) => ("node_lost", request.avoid().iter().find_map(|node| attempt.name_of(*node))),
+        };
+        (choice.unplaced, attempt.ended) = (now, Some(End { at: now, outcome, node }));
+    }
+
+    /// What the client is told.
+    pub(crate) fn delivered(&self, now: Instant, id: RequestId, event: &Event) {
+        let record = &mut *self.record.lock();
+        let Some(choice) = record.choice(id).filter(|choice| !record.choices[*choice].over) else { return };
+        match event {
+            Event::Prefilled { cached_tokens } => {
+                let Choice { counted, prompt_tokens, output_tokens, .. } = record.choices[choice];
+                record.totals.cached_tokens += if counted && output_tokens == 0 { prompt_tokens.min(*cached_tokens) } else { 0 };
+            }
+            Event::Token { index, .. } => record.token(now, choice, *index),
+            Event::Finished { finish, .. } => record.finish(now, choice, if *finish == Finish::Stop { "stop" } else { "length" }),
+            Event::Failed { kind: FailureKind::SlowClient, .. } => record.end_choice(now, choice, "cancelled"),
+            Event::Failed { kind, .. } => {
+                let code = ApiError::failed(*kind, "").code;
+                record.error.get_or_insert(code);
+                record.end_choice(now, choice, code);
+            }
+        }
+    }
+
+    /// A choice has produced a stop string.
+    pub(crate) fn stopped(&self, id: RequestId) {
+        let record = &mut *self.record.lock();
+        if let Some(choice) = record.choice(id).filter(|choice| !record.choices[*choice].over) {
+            record.finish(Instant::now(), choice, "stop");
+        }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        let (record, now) = (&mut *self.record.lock(), Instant::now());
+        let complete = record.answered && record.finish_reasons.len() == record.choices.len();
+        record.ended = Some((now, record.error.unwrap_or(if complete { "ok" } else { "cancelled" })));
+        (0..record.choices.len()).for_each(|choice| record.end_choice(now, choice, "cancelled"));
+        record.export();
+        record.attempts.truncate(ATTEMPTS_KEPT_MAX);
+        record.attempts.shrink_to_fit();
+        record.choices = Vec::new();
+    }
+}
+
+impl Record {
+    fn choice(&self, id: RequestId) -> Option<usize> {
+        self.choices.iter().position(|choice| choice.id == id)
+    }
+
+    fn running(&mut self, id: AttemptId) -> Option<&mut Attempt> {
+        let attempt = self.choices[self.choice(id.request)?].attempt?;
+        Some(&mut self.attempts[attempt]).filter(|attempt| attempt.id == id)
+    }
+
+    fn token(&mut self, now: Instant, choice: usize, index: u32) {
+        let (choice, totals) = (&mut self.choices[choice], &mut self.totals);
+        let after = now.saturating_duration_since(choice.tokens.as_ref().map_or(self.arrived, |tokens| tokens.end));
+        if choice.tokens.is_some() {
+            let gap_us = after.as_micros() as u64;
+            (totals.gaps, totals.gaps_us, totals.gap_max_us) =
+                (totals.gaps + 1, totals.gaps_us + gap_us, totals.gap_max_us.max(gap_us));
+        }
+        choice.tokens.get_or_insert(now..now).end = now;
+        choice.output_tokens += 1;
+        totals.output_tokens += 1;
+        self.first_token.get_or_insert(now);
+        self.vllm.iter().for_each(|vllm| vllm.token(index, after));
+    }
+
+    fn finish(&mut self, now: Instant, choice: usize, reason: &'static str) {
+        let Choice { tokens, output_tokens, .. } = &self.choices[choice];
+        let times = (now - self.arrived, tokens.as_ref().map(|tokens| tokens.end - tokens.start).unwrap_or_default());
+        self.vllm.iter().for_each(|vllm| vllm.finished(reason, *output_tokens, times));
+        self.finish_reasons.push(reason);
+        self.end_choice(now, choice, "ok");
+    }
+
+    fn end_choice(&mut self, at: Instant, choice: usize, outcome: &'static str) {
+        self.choices[choice].over = true;
+        if let Some(attempt) = self.choices[choice].attempt.take().map(|attempt| &mut self.attempts[attempt]) {
+            let (outcome, node) = attempt.reported.take().map_or((outcome, None), |(cause, node)| (cause, Some(node)));
+            attempt.ended = Some(End { at, outcome, node });
+        }
+    }
+}
+
+impl Attempt {
+    fn name_of(&self, node: NodeId) -> Option<String> {
+        let decision = self.decision.as_ref()?;
+        if decision.decode == Some(node) { self.decode.clone() } else { (decision.prefill == node).then(|| self.prefill.clone()) }
+    }
+}

@@ -1,0 +1,121 @@
+//! Records as JSON. Times are microseconds from the request's arrival.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use millrace_core::route::Decision;
+use millrace_net::telemetry::trace::unix_ms;
+use serde_json::{Value, json};
+
+use super::{Attempt, Record};
+
+impl Record {
+    /// One row of a list.
+    pub(crate) fn summary(&self) -> Value {
+        let (totals, last) = (&self.totals, self.attempts.last());
+        let transfers = self.attempts.iter().filter_map(|attempt| {
+            let (at, stats) = attempt.transferred.as_ref()?;
+            Some(json!({"from": attempt.prefill, "to": stats.node, "bytes": stats.bytes, "at_us": self.offset_us(*at)}))
+        });
+        json!({
+            "id": self.api.response_id(self.id.0),
+            "trace_id": self.trace.trace_id().to_string(),
+            "at_ms": unix_ms(self.arrived),
+            "tenant": self.tenant,
+            "model": self.model,
+            "outcome": self.outcome(),
+            "resumed": self.resumed,
+            "prefill": last.map(|attempt| &attempt.prefill),
+            "decode": last.map(Attempt::decoder),
+            "choices": totals.choices,
+            "prompt_tokens": totals.prompt_tokens,
+            "cached_tokens": totals.cached_tokens,
+            "output_tokens": totals.output_tokens,
+            "kv_bytes": totals.kv_bytes,
+            "transfers": transfers.collect::<Vec<_>>(),
+            "retries": totals.retries,
+            "ttft_us": self.first_token.map(|at| self.offset_us(at)),
+            "itl_us": totals.gaps_us.checked_div(totals.gaps.into()),
+            "itl_max_us": (totals.gaps > 0).then_some(totals.gap_max_us),
+            "total_us": self.total_us(),
+        })
+    }
+
+    /// The waterfall. The gateway's own phases have no `node`.
+    pub(crate) fn phases(&self) -> Vec<Value> {
+        let phase = |name: &str, times: Range<Instant>, node: Option<&str>, attempt: Option<&Attempt>| {
+            let start_us = self.offset_us(times.start);
+            json!({
+                "name": name, "node": node, "start_us": start_us, "duration_us": self.offset_us(times.end).saturating_sub(start_us),
+                "choice": attempt.map(|attempt| attempt.choice), "attempt": attempt.map(|attempt| attempt.id.attempt),
+            })
+        };
+        let mut phases = Vec::new();
+        if let Some(tokenize) = &self.tokenize {
+            phases.push(phase("read", self.arrived..tokenize.start, None, None));
+            phases.push(phase("tokenize", tokenize.clone(), None, None));
+        }
+        for attempt in &self.attempts {
+            phases.push(phase("route", attempt.route.clone(), None, Some(attempt)));
+            phases.extend(attempt.phases().into_iter().map(|(name, times, node)| phase(name, times, Some(node), Some(attempt))));
+        }
+        phases
+    }
+
+    /// `routing` describes a decision.
+    pub(crate) fn attempts(&self, routing: impl Fn(&Decision) -> Value) -> Vec<Value> {
+        let view = |attempt: &Attempt| {
+            let transfer = attempt.transferred.as_ref().map(|(_, stats)| {
+                json!({"bytes": stats.bytes, "blocks": stats.blocks_sent, "transfer_us": stats.transfer_us, "exposed_us": stats.exposed_us})
+            });
+            json!({
+                "choice": attempt.choice,
+                "attempt": attempt.id.attempt,
+                "prefill": attempt.prefill,
+                "decode": attempt.decoder(),
+                "input_tokens": attempt.tokens,
+                "output_tokens": attempt.output_tokens,
+                "cached": attempt.cached(),
+                "transfer": transfer,
+                "outcome": attempt.ended.as_ref().map_or("running", |end| end.outcome),
+                "outcome_node": attempt.ended.as_ref().and_then(|end| end.node.as_ref()),
+                "routing": attempt.decision.as_ref().map(&routing),
+            })
+        };
+        self.attempts.iter().map(view).collect()
+    }
+}
+
+impl Attempt {
+    fn decoder(&self) -> &str {
+        self.decode.as_ref().unwrap_or(&self.prefill)
+    }
+
+    fn phases(&self) -> Vec<(&'static str, Range<Instant>, &str)> {
+        let (sent, end) = (self.route.end, self.ended.as_ref().map_or_else(Instant::now, |end| end.at));
+        let before = |at: Instant, us| at.checked_sub(Duration::from_micros(us)).map_or(sent, |start| start.max(sent));
+        // Until its first token, a node does not say whether the prompt waits or is computed.
+        let Some((first_token, stats)) = &self.prefilled else { return vec![("queue+prefill", sent..end, &self.prefill)] };
+        let computing = before(*first_token, stats.compute_us);
+        let queue = if self.tiers.is_empty() { "queue" } else { "queue+cache.load" };
+        let mut phases = vec![(queue, sent..computing, &*self.prefill), ("prefill", computing..*first_token, &self.prefill)];
+        if self.decode.is_some() {
+            let unreported = *first_token..self.decoding.unwrap_or(end);
+            let times = self.transferred.as_ref().map_or(unreported, |(at, stats)| before(*at, stats.transfer_us)..*at);
+            phases.push(("kv.transfer", times, self.decoder()));
+        }
+        phases.extend(self.decoding.map(|since| ("decode", since..end, self.decoder())));
+        phases
+    }
+
+    /// Tokens that were not computed on the prefill node, and not sent to the decode node.
+    fn cached(&self) -> Vec<Value> {
+        let in_memory =
+            self.prefilled.as_ref().filter(|_| self.tiers.is_empty()).map(|(_, stats)| ("memory", stats.cached_tokens.into()));
+        let prefill = self.tiers.iter().copied().chain(in_memory).map(|(tier, tokens)| (&self.prefill, tier, tokens));
+        let decode =
+            self.transferred.iter().map(|(_, stats)| (&stats.node, "memory", u64::from(stats.blocks_had * self.block_tokens)));
+        let found = prefill.chain(decode).filter(|(_, _, tokens)| *tokens > 0);
+        found.map(|(node, tier, tokens)| json!({"node": node, "tier": tier, "tokens": tokens})).collect()
+    }
+}

@@ -1,0 +1,110 @@
+//! The live page at `/ui`: three embedded files, and the JSON that the page polls. It changes nothing; its chat box uses the public API.
+
+mod access;
+
+use std::sync::Arc;
+
+use axum::extract::{Path, Request, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use millrace_api::error::ApiError;
+use millrace_api::key_file::KeyFile;
+use millrace_api::listen::Peer;
+use millrace_net::telemetry::trace::unix_ms;
+use serde_json::{Value, json};
+
+use self::access::{Keys, Viewer};
+use crate::admin::{Admin, requests::Which};
+use crate::state::SharedCluster;
+
+/// Requests that the page lists and computes its figures from.
+const REQUESTS_SHOWN: usize = 200;
+/// No inline script runs, so text that reached the page as markup would still do nothing.
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; frame-ancestors 'none'";
+
+const MEMBER_FIELDS: &[&str] = &["name", "role", "reachable", "term"];
+const NODE_FIELDS: &[&str] =
+    &["name", "kind", "state", "usable", "serves", "blocks", "running", "waiting", "queued_tokens", "tiers"];
+
+#[derive(Clone)]
+pub(crate) struct Ui {
+    pub(crate) admin: Arc<Admin>,
+    pub(crate) cluster: SharedCluster,
+    pub(crate) admin_keys: Option<KeyFile>,
+    pub(crate) api_keys: Option<KeyFile>,
+}
+
+impl Ui {
+    pub(crate) fn router(self) -> Router {
+        Router::new()
+            .route("/ui", get(page))
+            .route("/ui/", get(page))
+            .route("/ui/page.js", get(async || typed("text/javascript; charset=utf-8", include_str!("ui/page.js"))))
+            .route("/ui/page.css", get(async || typed("text/css; charset=utf-8", include_str!("ui/page.css"))))
+            .route("/ui/state", get(state))
+            .route("/ui/requests/{id}", get(request))
+            .with_state(self)
+    }
+
+    fn viewer(&self, request: Request) -> Result<Viewer, ApiError> {
+        let keys = Keys { admin: self.admin_keys.as_ref(), api: self.api_keys.as_ref() };
+        let peer = request.extensions().get::<Peer>().map(|peer| peer.ip());
+        access::viewer(self.cluster.read().policy(), keys, peer, request.headers())
+    }
+}
+
+/// The page has no data of its own. It is the body of a refusal too, so that it can ask for a key.
+async fn page(State(ui): State<Ui>, request: Request) -> Response {
+    let status = ui.viewer(request).map_or_else(|error| error.status, |_| StatusCode::OK);
+    (status, typed("text/html; charset=utf-8", include_str!("ui/page.html"))).into_response()
+}
+
+async fn state(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
+    let tenant = ui.viewer(request)?.tenant();
+    let which = Which { tenant: tenant.clone(), limit: Some(REQUESTS_SHOWN), ..Which::default() };
+    let (status, requests) = tokio::join!(ui.admin.status(), ui.admin.requests(&which));
+    let requests = requests.map_err(refusal)?;
+    let member_fields = [MEMBER_FIELDS, if tenant.is_none() { &["traffic"] } else { &[] }].concat();
+    let state = json!({
+        "now_ms": unix_ms(std::time::Instant::now()),
+        "tenant": tenant,
+        "cluster": status["cluster"],
+        "quorum": status["quorum"],
+        "leader": status["leader"],
+        "models": pick(&status["models"], &["name"]),
+        "members": pick(&status["members"], &member_fields),
+        "nodes": pick(&status["nodes"], NODE_FIELDS),
+        "requests": requests["requests"],
+    });
+    Ok(typed("application/json", Json(state)))
+}
+
+async fn request(State(ui): State<Ui>, Path(id): Path<String>, request: Request) -> Result<Response, ApiError> {
+    let which = Which { tenant: ui.viewer(request)?.tenant(), id: Some(id), ..Which::default() };
+    Ok(typed("application/json", Json(ui.admin.requests(&which).await.map_err(refusal)?)))
+}
+
+fn refusal(reason: String) -> ApiError {
+    match reason.strip_prefix("not found: ") {
+        Some(what) => ApiError::new(StatusCode::NOT_FOUND, "request_not_found", format!("unknown {what}")),
+        None => ApiError::invalid(None, reason.trim_start_matches("usage: ")),
+    }
+}
+
+fn typed(content_type: &'static str, body: impl IntoResponse) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, content_type),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::CACHE_CONTROL, "no-store"),
+    ];
+    (headers, body).into_response()
+}
+
+/// A list of objects with only these fields.
+fn pick(objects: &Value, fields: &[&str]) -> Vec<Value> {
+    let of = |object: &Value| fields.iter().map(|field| (*field, object[field].clone())).collect();
+    objects.as_array().into_iter().flatten().map(of).collect()
+}

@@ -1,0 +1,178 @@
+//! `millctl requests`: recent requests, and where the time of one went.
+
+use anyhow::Result;
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::output::{Ask, seconds};
+use super::prompt::OfModel;
+use super::route::{PLANS, clock, ms};
+use super::table::{Cell, Column, Page, cell, column, list, text, warning, wide, word};
+
+/// Characters of a waterfall's time axis.
+const AXIS_CHARS: u64 = 40;
+
+#[derive(Subcommand, Debug)]
+pub enum Requests {
+    /// The newest requests of all gateways
+    #[command(after_help = "Examples:\n  millctl requests list -w\n  millctl requests list --tenant acme --slower-than 2.5")]
+    List {
+        #[command(flatten)]
+        model: OfModel,
+        /// Only of this tenant
+        #[arg(long)]
+        tenant: Option<String>,
+        /// Only those that failed or were retried
+        #[arg(long)]
+        troubled: bool,
+        /// Only those that took at least this long
+        #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+        slower_than: Option<f64>,
+        /// How many to list
+        #[arg(long, default_value_t = 20)]
+        limit: usize,
+        #[command(flatten)]
+        ask: Ask,
+    },
+    /// One request's phases, routing costs, cache hits, KV transfers and retries
+    #[command(after_help = "Example:\n  millctl requests show chatcmpl-…")]
+    Show {
+        /// The response's id, or its trace id
+        id: String,
+        #[command(flatten)]
+        ask: Ask,
+    },
+}
+
+pub async fn run(command: Requests) -> Result<()> {
+    match command {
+        Requests::List { model, tenant, troubled, slower_than, limit, ask } => {
+            let slower_than_us = (slower_than.unwrap_or(0.0) * 1e6) as u64;
+            let query =
+                json!({"q": "requests", "tenant": tenant, "troubled": troubled, "slower_than_us": slower_than_us, "limit": limit});
+            ask.show(model.select(query), listed).await
+        }
+        Requests::Show { id, ask } => ask.show(json!({"q": "requests", "id": id.trim_start_matches("request/")}), shown).await,
+    }
+}
+
+const REQUESTS: &[Column] = &[
+    column("AT", "at_ms").by(|ms| cell(clock(ms.as_u64().unwrap_or(0)))),
+    column("ID", "id"),
+    column("TENANT", "tenant"),
+    wide("MODEL", "model"),
+    wide("GATEWAY", "gateway"),
+    wide("PREFILL", "prefill"),
+    wide("DECODE", "decode"),
+    column("PROMPT", "prompt_tokens"),
+    column("CACHED", "cached_tokens"),
+    column("OUTPUT", "output_tokens"),
+    ms("TTFT MS", "ttft_us"),
+    ms("ITL MS", "itl_us"),
+    ms("TOTAL MS", "total_us"),
+    column("KV MOVED", "kv_bytes").by(size).wide(),
+    column("RETRIES", "retries").by(warning),
+    column("OUTCOME", "outcome").by(outcome),
+    wide("TRACE", "trace_id"),
+];
+
+const PHASES: &[Column] = &[
+    column("PHASE", "name"),
+    column("ATTEMPT", "attempt"),
+    wide("CHOICE", "choice"),
+    column("NODE", "node"),
+    ms("START MS", "start_us"),
+    ms("MS", "duration_us"),
+    column("", "bar"),
+];
+
+fn outcome(value: &Value) -> Cell {
+    word(text(value), value == "ok" || value == "running")
+}
+
+fn size(bytes: &Value) -> Cell {
+    cell(bytesize::ByteSize(bytes.as_u64().unwrap_or(0)))
+}
+
+fn millis(us: &Value) -> String {
+    us.as_f64().map_or("-".into(), |us| format!("{:.1} ms", us / 1e3))
+}
+
+fn listed(answer: &Value) -> Page {
+    with_missing(Page::new().objects("request", "id", REQUESTS, &answer["requests"]), answer)
+}
+
+fn with_missing(page: Page, answer: &Value) -> Page {
+    if list(&answer["missing"]).is_empty() { page } else { page.line(format_args!("no answer from {}", text(&answer["missing"]))) }
+}
+
+/// A request that failed over has a record on each gateway that is still up.
+fn shown(answer: &Value) -> Page {
+    let requests = list(&answer["requests"]);
+    let page =
+        requests.iter().enumerate().fold(Page::new(), |page, (at, one)| request(if at > 0 { page.line("") } else { page }, one));
+    with_missing(page.named("request", "id", requests), answer)
+}
+
+fn request(page: Page, request: &Value) -> Page {
+    let [id, tenant, model, gateway, trace] = ["id", "tenant", "model", "gateway", "trace_id"].map(|field| text(&request[field]));
+    let [prompt, cached, output] = ["prompt_tokens", "cached_tokens", "output_tokens"].map(|field| text(&request[field]));
+    let [total, ttft, itl, itl_max] = ["total_us", "ttft_us", "itl_us", "itl_max_us"].map(|field| millis(&request[field]));
+    let resumed = if request["resumed"] == true { " (resumed from another gateway)" } else { "" };
+    let phases: Vec<Value> = list(&request["phases"]).iter().map(|phase| with_bar(phase, &request["total_us"])).collect();
+    let page = page
+        .cells([cell(id), outcome(&request["outcome"]), cell(format_args!("trace {trace}"))])
+        .line(format_args!("tenant {tenant}, model {model}, gateway {gateway}{resumed}"))
+        .line(format_args!("{prompt} prompt tokens ({cached} cached), {output} output tokens, {} retries", request["retries"]))
+        .line(format_args!("{total} in all, TTFT {ttft}, inter-token latency {itl} (longest {itl_max})"))
+        .table(PHASES, &phases);
+    list(&request["attempts"]).iter().fold(page, |page, one| attempt(page, one, request["choices"] != 1))
+}
+
+fn attempt(page: Page, attempt: &Value, several_choices: bool) -> Page {
+    let [number, prefill, decode, outcome] = ["attempt", "prefill", "decode", "outcome"].map(|field| text(&attempt[field]));
+    let choice = if several_choices { format!(" of choice {}", attempt["choice"]) } else { String::new() };
+    let blamed = attempt["outcome_node"].as_str().map(|node| format!(" ({node})")).unwrap_or_default();
+    let hit = |hit: &Value| format!("{} tokens on {} ({})", hit["tokens"], text(&hit["node"]), text(&hit["tier"]));
+    let cached: Vec<String> = list(&attempt["cached"]).iter().map(hit).collect();
+    let mut page = page
+        .line("")
+        .line(format_args!("attempt {number}{choice}: prefill on {prefill}, decode on {decode}: {outcome}{blamed}"))
+        .line(format_args!("cached: {}", if cached.is_empty() { "nothing".into() } else { cached.join(", ") }));
+    let (transfer, routing) = (&attempt["transfer"], &attempt["routing"]);
+    if let Some(bytes) = transfer["bytes"].as_u64().map(bytesize::ByteSize) {
+        let (took, exposed) = (millis(&transfer["transfer_us"]), millis(&transfer["exposed_us"]));
+        page = page.line(format_args!("KV moved: {bytes} in {took}, of which {exposed} after prefill"));
+    }
+    if routing.is_null() {
+        return page;
+    }
+    page.line(format_args!("routing: {}", text(&routing["reason"])))
+        .table(PLANS, std::iter::once(routing).chain(list(&routing["alternatives"])))
+}
+
+fn with_bar(phase: &Value, total_us: &Value) -> Value {
+    let [start, duration, total] = [&phase["start_us"], &phase["duration_us"], total_us].map(|us| us.as_u64().unwrap_or(0));
+    let column = |us: u64| (us.saturating_mul(AXIS_CHARS) / total.max(1)).min(AXIS_CHARS) as usize;
+    let first = column(start).min(AXIS_CHARS as usize - 1);
+    let width = column(start.saturating_add(duration)).saturating_sub(first).max(1);
+    let mut phase = phase.clone();
+    phase["bar"] =
+        format!("|{}{}{}|", " ".repeat(first), "#".repeat(width), " ".repeat(AXIS_CHARS as usize - first - width)).into();
+    phase
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bar_stays_on_its_axis_and_is_never_empty() {
+        let bar = |start_us: u64, duration_us: u64| {
+            let bar = text(&with_bar(&json!({"start_us": start_us, "duration_us": duration_us}), &json!(4000))["bar"]);
+            assert_eq!(bar.len(), 42, "{bar}");
+            (bar.find('#').unwrap() - 1, bar.matches('#').count())
+        };
+        assert_eq!([bar(0, 0), bar(1000, 2000), bar(4000, 0), bar(3000, 9000)], [(0, 1), (10, 20), (39, 1), (30, 10)]);
+    }
+}

@@ -1,0 +1,66 @@
+//! What a node counts as it works. `health` adds what it reads from the scheduler, and serves both.
+
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+use millrace_core::message::{Load, ModelIdentity};
+use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, Opts, Registry, exponential_buckets};
+
+use crate::telemetry::vllm::{Pool, Vllm};
+
+#[derive(Debug)]
+pub(super) struct Metrics {
+    pub(super) vllm: Vllm,
+    pub(super) step_seconds: Histogram,
+    pub(super) step_tokens: Histogram,
+    pub(super) transfer_seconds: Histogram,
+    pub(super) sent_bytes: IntCounter,
+    pub(super) received_bytes: IntCounter,
+    pub(super) failures: IntCounterVec,
+    /// Unlike [`Load::running`], this includes sequences in prefill.
+    running: AtomicU32,
+}
+
+impl Metrics {
+    pub(super) fn new(model: &ModelIdentity) -> Self {
+        Self::build(model).expect("the names are valid")
+    }
+
+    fn build(model: &ModelIdentity) -> prometheus::Result<Self> {
+        let histogram =
+            |name, help, least| Histogram::with_opts(HistogramOpts::new(name, help).buckets(exponential_buckets(least, 2.0, 16)?));
+        let failures =
+            IntCounterVec::new(Opts::new("attempts_failed_total", "Attempts that failed or were declined here"), &["cause"])?;
+        // A series that begins at 1 shows no increase.
+        crate::telemetry::CAUSES.iter().for_each(|(_, cause)| failures.with_label_values(&[cause]).reset());
+        Ok(Self {
+            vllm: Vllm::new(&model.name, model.layout.block_tokens),
+            step_seconds: histogram("step_seconds", "Duration of an engine step", 0.001)?,
+            step_tokens: histogram("step_tokens", "Tokens computed in an engine step", 1.0)?,
+            transfer_seconds: histogram("kv_transfer_seconds", "Duration of a KV transfer from this node", 0.001)?,
+            sent_bytes: IntCounter::new("kv_sent_bytes_total", "KV sent in completed transfers")?,
+            received_bytes: IntCounter::new("kv_received_bytes_total", "KV received in completed transfers")?,
+            failures,
+            running: AtomicU32::new(0),
+        })
+    }
+
+    pub(super) fn set_running(&self, sequences: u32) {
+        self.running.store(sequences, Relaxed);
+    }
+
+    /// `registry` gives the prefix and the node's label.
+    pub(super) fn register(&self, registry: &Registry) -> prometheus::Result<()> {
+        for histogram in [&self.step_seconds, &self.step_tokens, &self.transfer_seconds] {
+            registry.register(Box::new(histogram.clone()))?;
+        }
+        registry.register(Box::new(self.sent_bytes.clone()))?;
+        registry.register(Box::new(self.received_bytes.clone()))?;
+        registry.register(Box::new(self.failures.clone()))
+    }
+
+    pub(super) fn register_vllm(&self, registry: &Registry, load: &Load) -> prometheus::Result<()> {
+        let mut pool = Pool::default();
+        pool.add(&Load { running: self.running.load(Relaxed), ..*load });
+        self.vllm.register(registry, &pool)
+    }
+}

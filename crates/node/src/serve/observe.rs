@@ -1,0 +1,225 @@
+//! Follows each attempt through this node by the frames and steps that the drive loop handles, for spans, metrics and the trace id in logs.
+//! It only watches: nothing here changes what the node does.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use millrace_core::batch::Batch;
+use millrace_core::engine::Step;
+use millrace_core::ids::AttemptId;
+use millrace_core::message::{FailKind, Finish, Frame, HandoverStats, Message, ModelIdentity, Ticket, TokenOut};
+use millrace_core::node::{Action, Effect, Input, Note};
+
+use super::metrics::Metrics;
+use crate::telemetry::trace::{Context, Span};
+
+pub(super) struct Observer {
+    pub(super) metrics: Arc<Metrics>,
+    block_bytes: u64,
+    block_tokens: u32,
+    /// The attempts that the scheduler knows, and those that it has forgotten since the last [`Self::sweep`].
+    attempts: HashMap<AttemptId, Attempt>,
+}
+
+struct Attempt {
+    trace: Option<Context>,
+    arrived: Instant,
+    tokens: u32,
+    /// Another node decodes.
+    leaves: bool,
+    /// The phases that have begun and not ended: one of the scheduler's, and a KV transfer beside it.
+    phase: Option<(&'static str, Instant)>,
+    transfer: Option<Instant>,
+    received_blocks: u32,
+    last_token: Instant,
+    decoded: u32,
+    longest_gap: Duration,
+}
+
+impl Observer {
+    pub(super) fn new(model: &ModelIdentity) -> Self {
+        let (block_bytes, block_tokens) = (model.layout.block_bytes() as u64, model.layout.block_tokens.into());
+        Self { metrics: Arc::new(Metrics::new(model)), block_bytes, block_tokens, attempts: HashMap::new() }
+    }
+
+    pub(super) fn input(&mut self, input: &Input) {
+        match input {
+            Input::Message(_, message) => self.received_message(message),
+            Input::Stepped { elapsed_us, .. } => self.metrics.step_seconds.observe(*elapsed_us as f64 / 1e6),
+            _ => {}
+        }
+    }
+
+    pub(super) fn received(&mut self, frame: &Frame) {
+        match frame {
+            Frame::Message(message) => self.received_message(message),
+            Frame::Assign(ticket, _) => self.begin(ticket, false),
+            Frame::Open(ticket, _) => self.begin(ticket, true),
+            _ => {}
+        }
+    }
+
+    /// Gives the scope for what is logged while the action is carried out.
+    pub(super) fn action(&mut self, action: &Action) -> Option<tracing::Span> {
+        let logged = match action {
+            Action::Effect(Effect::Send(_, message)) | Action::Send(_, Frame::Message(message)) => self.sent(message),
+            Action::Send(_, Frame::Token(token, _)) => self.token(token),
+            Action::Effect(Effect::Step(step)) | Action::Step(step, _) => self.step(step),
+            Action::Effect(Effect::Note(Note::Failed(id, kind, _))) => self.failed(*id, *kind),
+            Action::Effect(Effect::Note(Note::Begun(id, _) | Note::Freed(id))) => Some(*id),
+            _ => None,
+        };
+        Some(self.attempts.get(&logged?)?.trace?.log_scope())
+    }
+
+    /// Forgets the attempts that have left the scheduler. What was still open was cancelled.
+    pub(super) fn sweep(&mut self, batch: &Batch) {
+        let stats = batch.stats();
+        self.metrics.set_running(stats.running + stats.receiving);
+        self.attempts.retain(|id, attempt| {
+            let known = batch.knows(*id);
+            if !known {
+                attempt.abort(|span| span.set("millrace.cancelled", true));
+            }
+            known
+        });
+    }
+
+    fn received_message(&mut self, message: &Message) {
+        match message {
+            Message::Assign(ticket) => self.begin(ticket, false),
+            Message::Open(open) => self.begin(&open.ticket, true),
+            Message::Granted(granted) => {
+                if let Some(attempt) = self.attempts.get_mut(&granted.attempt) {
+                    attempt.transfer.get_or_insert_with(Instant::now);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn begin(&mut self, ticket: &Ticket, receives: bool) {
+        let now = Instant::now();
+        self.attempts.entry(ticket.attempt).or_insert(Attempt {
+            trace: Context::from_bytes(&ticket.trace),
+            arrived: now,
+            tokens: ticket.tokens.len() as u32,
+            leaves: !receives && ticket.decode.is_some(),
+            phase: Some((if receives { "kv.reserve" } else { "queue" }, now)),
+            transfer: None,
+            received_blocks: 0,
+            last_token: now,
+            decoded: 0,
+            longest_gap: Duration::ZERO,
+        });
+    }
+
+    fn sent(&mut self, message: &Message) -> Option<AttemptId> {
+        match message {
+            Message::Token(token) => self.token(token),
+            Message::Handover(stats) => self.transferred(stats),
+            Message::Declined { attempt, kind, .. } => self.failed(*attempt, *kind),
+            Message::Granted(granted) => {
+                let attempt = self.attempts.get_mut(&granted.attempt)?;
+                attempt.received_blocks = attempt.tokens.div_ceil(self.block_tokens).saturating_sub(granted.have_blocks);
+                attempt
+                    .advance("kv.reserve", Some("kv.receive"), |span| span.count("millrace.kv.cached_blocks", granted.have_blocks));
+                Some(granted.attempt)
+            }
+            Message::Received { attempt: id } => {
+                let attempt = self.attempts.get_mut(id)?;
+                let bytes = u64::from(attempt.received_blocks) * self.block_bytes;
+                if attempt.advance("kv.receive", Some("decode"), |span| span.count("millrace.kv.bytes", bytes)) {
+                    attempt.last_token = Instant::now();
+                    self.metrics.received_bytes.inc_by(bytes);
+                }
+                Some(*id)
+            }
+            Message::Open(open) => Some(open.ticket.attempt),
+            Message::Fin(fin) => Some(fin.attempt),
+            Message::Resumed(resumed) => Some(resumed.attempt),
+            Message::Resume { attempt, .. } => Some(*attempt),
+            _ => None,
+        }
+    }
+
+    fn step(&mut self, step: &Step) -> Option<AttemptId> {
+        for row in &step.rows {
+            self.attempts.entry(row.attempt).and_modify(|attempt| _ = attempt.advance("queue", Some("prefill"), |_| {}));
+        }
+        self.metrics.step_tokens.observe(step.rows.iter().map(|row| row.tokens.len()).sum::<usize>() as f64);
+        None
+    }
+
+    fn token(&mut self, token: &TokenOut) -> Option<AttemptId> {
+        let (attempt, vllm, now) = (self.attempts.get_mut(&token.attempt)?, &self.metrics.vllm, Instant::now());
+        let gap = now - std::mem::replace(&mut attempt.last_token, now);
+        vllm.token(token.index, gap);
+        if let Some(stats) = &token.prefill {
+            let tokens = attempt.tokens;
+            vllm.prefilled(tokens, stats);
+            attempt.advance("prefill", (!attempt.leaves && token.finish.is_none()).then_some("decode"), |span| {
+                span.count("gen_ai.usage.input_tokens", tokens);
+                span.count("gen_ai.usage.cache_read.input_tokens", stats.cached_tokens);
+            });
+        } else {
+            (attempt.decoded, attempt.longest_gap) = (attempt.decoded + 1, attempt.longest_gap.max(gap));
+        }
+        let reason = if token.finish? == Finish::Stop { "stop" } else { "length" };
+        let decode = attempt.phase.map_or(Duration::ZERO, |(_, since)| now.saturating_duration_since(since));
+        vllm.finished(reason, token.index + 1, (now - attempt.arrived, decode));
+        attempt.advance("decode", None, |_| {});
+        None
+    }
+
+    fn transferred(&mut self, stats: &HandoverStats) -> Option<AttemptId> {
+        self.metrics.sent_bytes.inc_by(stats.bytes);
+        self.metrics.transfer_seconds.observe(stats.transfer_us as f64 / 1e6);
+        let attempt = self.attempts.get_mut(&stats.attempt)?;
+        let (since, mut span) = (attempt.transfer.take()?, Span::leaf("kv.send", attempt.trace?));
+        span.set("millrace.kv.peer", stats.node.clone());
+        span.count("millrace.kv.bytes", stats.bytes);
+        span.count("millrace.kv.blocks", stats.blocks_sent);
+        span.count("millrace.kv.exposed_us", stats.exposed_us);
+        span.end(since, Instant::now());
+        None
+    }
+
+    fn failed(&mut self, id: AttemptId, kind: FailKind) -> Option<AttemptId> {
+        let cause = crate::telemetry::cause(kind);
+        self.metrics.failures.with_label_values(&[cause]).inc();
+        self.attempts.get_mut(&id)?.abort(|span| span.fail(cause));
+        Some(id)
+    }
+}
+
+impl Attempt {
+    /// If it is in phase `from`, exports that and begins `to`.
+    fn advance(&mut self, from: &'static str, to: Option<&'static str>, describe: impl FnOnce(&mut Span)) -> bool {
+        let Some((_, since)) = self.phase.filter(|(phase, _)| *phase == from) else { return false };
+        let now = Instant::now();
+        self.phase = to.map(|phase| (phase, now));
+        if let Some(trace) = self.trace.filter(|trace| trace.is_exported()) {
+            let mut span = Span::leaf(from, trace);
+            if from == "decode" {
+                span.count("gen_ai.usage.output_tokens", self.decoded);
+                span.count("millrace.inter_token_max_us", self.longest_gap.as_micros() as u64);
+            }
+            describe(&mut span);
+            span.end(since, now);
+        }
+        true
+    }
+
+    fn abort(&mut self, describe: impl Fn(&mut Span)) {
+        if let Some((phase, _)) = self.phase {
+            self.advance(phase, None, &describe);
+        }
+        if let Some((since, trace)) = self.transfer.take().zip(self.trace) {
+            let mut span = Span::leaf("kv.send", trace);
+            describe(&mut span);
+            span.end(since, Instant::now());
+        }
+    }
+}
