@@ -8,7 +8,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-q4 setup-test demo test test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
-.PHONY: programs dist install images test-kubernetes
+.PHONY: programs dist install images test-kubernetes test-observability bench-tracing
 .PHONY: sim matrix fuzz bench bench-engines bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
@@ -89,6 +89,16 @@ test: setup-test ## build the programs and run every test that is not marked as 
 test-kubernetes: programs ## test the images and the chart on a private Kubernetes; needs root (SCENARIOS=, KUBERNETES_ARGS=)
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2 gpt2
 	python3 -B tests/kubernetes/run.py --bin "$(bin)" $(KUBERNETES_ARGS) $(SCENARIOS)
+
+observability = MILLRACE_BIN="$(bin)" '$(cache)/observability/bin/python' -B
+
+test-observability: setup-q4 programs ## test traces, metrics, alerts and /ui with a collector, Prometheus and Chromium; installs them (TESTS=)
+	tests/observability/install-tools
+	$(observability) -m unittest discover -s tests/observability $(addprefix -k ,$(TESTS))
+
+bench-tracing: setup-q4 programs ## measure the throughput that tracing every request costs (TRACING_ARGS=...)
+	tests/observability/install-tools
+	$(observability) tests/observability/overhead.py $(TRACING_ARGS)
 
 test-vocabs: setup ## test GGUF tokenizers against llama.cpp's vocabularies (VOCABS=path/to/llama.cpp/models)
 	$(if $(VOCABS),,$(error set VOCABS to the models directory of a llama.cpp checkout))

@@ -109,6 +109,8 @@ api:
   keySecret: ""
   # A kubernetes.io/tls Secret. With it, the Service speaks HTTPS.
   tlsSecret: ""
+  # A Secret with the key "admin-key", which opens the live page at /ui.
+  adminKeySecret: ""
 
 # Mutual TLS inside the cluster, with one certificate per role.
 certificates:
@@ -146,6 +148,19 @@ podSecurityContext:
 log:
   format: json
   filter: info
+
+monitoring:
+  # podMonitor and alerts need the Prometheus Operator.
+  podMonitor: false
+  interval: 30s
+  alerts: false
+  # A ConfigMap for Grafana's dashboard sidecar.
+  dashboard: false
+  # Added to all three, for example the release label that your Prometheus selects by.
+  labels: {}
+  # OTEL_* variables for every server.
+  otel: {}
+  #  OTEL_EXPORTER_OTLP_ENDPOINT: http://otel-collector.monitoring:4318
 
 clusterDomain: cluster.local
 fullnameOverride: ""

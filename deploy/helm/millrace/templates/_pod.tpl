@@ -93,6 +93,9 @@ readinessProbe:
 
 {{- define "millrace.env" -}}
 - {name: MILLRACE_LOG, value: {{ quote .root.Values.log.filter }}}
+{{- range $name, $value := (.root.Values.monitoring | default dict).otel }}
+- {name: {{ $name }}, value: {{ quote $value }}}
+{{- end }}
 {{- with .values.extraEnv }}
 {{ toYaml . }}
 {{- end }}

@@ -80,6 +80,9 @@ spec:
             {{- if .Values.api.keySecret }}
             - --api-key-file=/api-key/api-key
             {{- end }}
+            {{- if .Values.api.adminKeySecret }}
+            - --admin-key-file=/admin-key/admin-key
+            {{- end }}
             {{- include "millrace.args" $this | nindent 12 }}
           env:
             {{- include "millrace.memberEnv" . | nindent 12 }}
@@ -105,6 +108,9 @@ spec:
             {{- if .Values.api.keySecret }}
             - {name: api-key, mountPath: /api-key, readOnly: true}
             {{- end }}
+            {{- if .Values.api.adminKeySecret }}
+            - {name: admin-key, mountPath: /admin-key, readOnly: true}
+            {{- end }}
       volumes:
         - name: certs
           secret: {secretName: {{ $this.name }}-tls}
@@ -114,6 +120,10 @@ spec:
         {{- end }}
         {{- with .Values.api.keySecret }}
         - name: api-key
+          secret: {secretName: {{ quote . }}}
+        {{- end }}
+        {{- with .Values.api.adminKeySecret }}
+        - name: admin-key
           secret: {secretName: {{ quote . }}}
         {{- end }}
         {{- if .Values.backup.restore }}

@@ -1,0 +1,95 @@
+# For a Prometheus whose job "millrace" scrapes every --health port. docs/observability.md says what to do about each alert.
+groups:
+  - name: millrace
+    rules:
+      - alert: MillraceTargetDown
+        expr: up{job="millrace"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+      - alert: MillraceNoLeader
+        expr: max by (job) (millrace_raft_has_leader{job="millrace"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The coordinators have no Raft leader."
+      - alert: MillraceReplicaDown
+        expr: max by (job) (millrace_raft_peers_down{job="millrace"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The Raft leader does not hear every coordinator."
+      - alert: MillraceFrequentElections
+        expr: max by (job) (delta(millrace_raft_term{job="millrace"}[15m])) > 5
+        labels: {severity: warning}
+        annotations:
+          summary: "More than five Raft elections in 15 minutes."
+      - alert: MillraceRaftDiskFull
+        expr: millrace_raft_disk_full{job="millrace"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of the Raft log on {{ $labels.instance }} is full."
+      - alert: MillraceReplicasDiverged
+        expr: max by (job) (millrace_replicas_differing{job="millrace"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A coordinator's state differs from the majority's."
+      - alert: MillraceIndexNearlyFull
+        expr: max by (job) (millrace_index_locations{job="millrace"} / millrace_index_capacity{job="millrace"}) > 0.9
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The KV index is over 90 % full."
+      - alert: MillraceModelUnavailable
+        expr: max by (job, model) (millrace_model_usable_nodes{job="millrace", kind="decode"}) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Model {{ $labels.model }} has no usable decode node."
+      - alert: MillraceRequestsFailing
+        expr: |-
+          sum by (job) (rate(millrace_requests_total{job="millrace", outcome=~"no_nodes|not_ready|attempts_failed|deadline_exceeded"}[5m]))
+          / sum by (job) (rate(millrace_requests_total{job="millrace"}[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Over 5 % of requests fail in the cluster."
+      - alert: MillraceRequestsShed
+        expr: |-
+          sum by (job) (rate(millrace_requests_total{job="millrace", outcome=~"capacity|objective"}[5m]))
+          / sum by (job) (rate(millrace_requests_total{job="millrace"}[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over 5 % of requests are refused for lack of capacity."
+      - alert: MillraceSlowFirstToken
+        expr: histogram_quantile(0.95, sum by (job, model, le) (rate(millrace_model_time_to_first_token_seconds_bucket{job="millrace"}[5m]))) > 10
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The p95 TTFT of model {{ $labels.model }} is over 10 s."
+      - alert: MillraceKvCacheFull
+        expr: max by (job, node) (millrace_node_kv_cache_usage_ratio{job="millrace"}) > 0.95
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Running and pinned sequences fill the KV pool of {{ $labels.node }}."
+      - alert: MillracePreemptions
+        expr: max by (job, node) (rate(millrace_node_preemptions_total{job="millrace"}[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} keeps preempting sequences."
+      - alert: MillraceKvCorruption
+        expr: sum by (job, node) (increase(millrace_node_attempts_failed_total{job="millrace", cause="integrity"}[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A KV transfer of {{ $labels.node }} failed verification."
+      - alert: MillraceStreamsLost
+        expr: sum by (job) (increase(millrace_proxy_streams_failed_total{job="millrace"}[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The proxy could not resume a stream after losing its gateway."

@@ -1,0 +1,246 @@
+# promtool test rules: each alert fires on the first set of series, and stays silent on a near miss.
+rule_files: [../../deploy/helm/millrace/files/alerts.yaml]
+tests:
+  - name: MillraceTargetDown fires
+    interval: 1m
+    input_series:
+      - {series: 'up{job="millrace", instance="a"}', values: 0x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceTargetDown
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, instance: a}
+            exp_annotations: {summary: "Prometheus cannot scrape a."}
+  - name: MillraceTargetDown is silent
+    interval: 1m
+    input_series:
+      - {series: 'up{job="millrace", instance="a"}', values: 1x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceTargetDown}]
+  - name: MillraceNoLeader fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_raft_has_leader{job="millrace", instance="a"}', values: 0x40}
+      - {series: 'millrace_raft_has_leader{job="millrace", instance="b"}', values: 0x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceNoLeader
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: critical}
+            exp_annotations: {summary: "The coordinators have no Raft leader."}
+  - name: MillraceNoLeader is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_raft_has_leader{job="millrace", instance="a"}', values: 0x40}
+      - {series: 'millrace_raft_has_leader{job="millrace", instance="b"}', values: 1x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceNoLeader}]
+  - name: MillraceReplicaDown fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_raft_peers_down{job="millrace", instance="a"}', values: 1x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceReplicaDown
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning}
+            exp_annotations: {summary: "The Raft leader does not hear every coordinator."}
+  - name: MillraceReplicaDown is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_raft_peers_down{job="millrace", instance="a"}', values: 0x26 1x2 0x10}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceReplicaDown}]
+  - name: MillraceFrequentElections fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_raft_term{job="millrace", instance="a"}', values: 1+1x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceFrequentElections
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning}
+            exp_annotations: {summary: "More than five Raft elections in 15 minutes."}
+  - name: MillraceFrequentElections is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_raft_term{job="millrace", instance="a"}', values: 1x24 4x16}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceFrequentElections}]
+  - name: MillraceRaftDiskFull fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_raft_disk_full{job="millrace", instance="a"}', values: 1x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceRaftDiskFull
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: critical, instance: a}
+            exp_annotations: {summary: "The disk of the Raft log on a is full."}
+  - name: MillraceRaftDiskFull is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_raft_disk_full{job="millrace", instance="a"}', values: 0x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceRaftDiskFull}]
+  - name: MillraceReplicasDiverged fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_replicas_differing{job="millrace", instance="a"}', values: 1x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceReplicasDiverged
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: critical}
+            exp_annotations: {summary: "A coordinator's state differs from the majority's."}
+  - name: MillraceReplicasDiverged is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_replicas_differing{job="millrace", instance="a"}', values: 0x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceReplicasDiverged}]
+  - name: MillraceIndexNearlyFull fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_index_locations{job="millrace", instance="a"}', values: 95x40}
+      - {series: 'millrace_index_capacity{job="millrace", instance="a"}', values: 100x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceIndexNearlyFull
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning}
+            exp_annotations: {summary: "The KV index is over 90 % full."}
+  - name: MillraceIndexNearlyFull is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_index_locations{job="millrace", instance="a"}', values: 80x40}
+      - {series: 'millrace_index_capacity{job="millrace", instance="a"}', values: 100x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceIndexNearlyFull}]
+  - name: MillraceModelUnavailable fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_model_usable_nodes{job="millrace", model="m", kind="decode"}', values: 0x40}
+      - {series: 'millrace_model_usable_nodes{job="millrace", model="m", kind="prefill"}', values: 1x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceModelUnavailable
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: critical, model: m}
+            exp_annotations: {summary: "Model m has no usable decode node."}
+  - name: MillraceModelUnavailable is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_model_usable_nodes{job="millrace", model="m", kind="decode"}', values: 2x40}
+      - {series: 'millrace_model_usable_nodes{job="millrace", model="m", kind="prefill"}', values: 0x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceModelUnavailable}]
+  - name: MillraceRequestsFailing fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_requests_total{job="millrace", outcome="ok"}', values: 0+90x40}
+      - {series: 'millrace_requests_total{job="millrace", outcome="no_nodes"}', values: 0+30x40}
+      - {series: 'millrace_requests_total{job="millrace", outcome="invalid_api_key"}', values: 0+50x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceRequestsFailing
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: critical}
+            exp_annotations: {summary: "Over 5 % of requests fail in the cluster."}
+  - name: MillraceRequestsFailing is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_requests_total{job="millrace", outcome="ok"}', values: 0+90x40}
+      - {series: 'millrace_requests_total{job="millrace", outcome="no_nodes"}', values: 0+1x40}
+      - {series: 'millrace_requests_total{job="millrace", outcome="invalid_api_key"}', values: 0+50x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceRequestsFailing}]
+  - name: MillraceRequestsShed fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_requests_total{job="millrace", outcome="ok"}', values: 0+90x40}
+      - {series: 'millrace_requests_total{job="millrace", outcome="capacity"}', values: 0+30x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceRequestsShed
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning}
+            exp_annotations: {summary: "Over 5 % of requests are refused for lack of capacity."}
+  - name: MillraceRequestsShed is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_requests_total{job="millrace", outcome="ok"}', values: 0+90x40}
+      - {series: 'millrace_requests_total{job="millrace", outcome="capacity"}', values: 0+1x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceRequestsShed}]
+  - name: MillraceSlowFirstToken fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_model_time_to_first_token_seconds_bucket{job="millrace", model="m", le="10"}', values: 0+50x40}
+      - {series: 'millrace_model_time_to_first_token_seconds_bucket{job="millrace", model="m", le="30"}', values: 0+100x40}
+      - {series: 'millrace_model_time_to_first_token_seconds_bucket{job="millrace", model="m", le="+Inf"}', values: 0+100x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceSlowFirstToken
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, model: m}
+            exp_annotations: {summary: "The p95 TTFT of model m is over 10 s."}
+  - name: MillraceSlowFirstToken is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_model_time_to_first_token_seconds_bucket{job="millrace", model="m", le="10"}', values: 0+99x40}
+      - {series: 'millrace_model_time_to_first_token_seconds_bucket{job="millrace", model="m", le="30"}', values: 0+100x40}
+      - {series: 'millrace_model_time_to_first_token_seconds_bucket{job="millrace", model="m", le="+Inf"}', values: 0+100x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceSlowFirstToken}]
+  - name: MillraceKvCacheFull fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_kv_cache_usage_ratio{job="millrace", node="decode-1"}', values: 0.99x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceKvCacheFull
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, node: decode-1}
+            exp_annotations: {summary: "Running and pinned sequences fill the KV pool of decode-1."}
+  - name: MillraceKvCacheFull is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_kv_cache_usage_ratio{job="millrace", node="decode-1"}', values: 0.9x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceKvCacheFull}]
+  - name: MillracePreemptions fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_preemptions_total{job="millrace", node="decode-1"}', values: 0+30x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillracePreemptions
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, node: decode-1}
+            exp_annotations: {summary: "decode-1 keeps preempting sequences."}
+  - name: MillracePreemptions is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_preemptions_total{job="millrace", node="decode-1"}', values: 0+1x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillracePreemptions}]
+  - name: MillraceKvCorruption fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_attempts_failed_total{job="millrace", node="decode-1", cause="integrity"}', values: 0x25 1x15}
+      - {series: 'millrace_node_attempts_failed_total{job="millrace", node="decode-1", cause="no_capacity"}', values: 0+5x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceKvCorruption
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, node: decode-1}
+            exp_annotations: {summary: "A KV transfer of decode-1 failed verification."}
+  - name: MillraceKvCorruption is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_attempts_failed_total{job="millrace", node="decode-1", cause="integrity"}', values: 1x40}
+      - {series: 'millrace_node_attempts_failed_total{job="millrace", node="decode-1", cause="no_capacity"}', values: 0+5x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceKvCorruption}]
+  - name: MillraceStreamsLost fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_proxy_streams_failed_total{job="millrace", instance="a"}', values: 0x25 1x15}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceStreamsLost
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning}
+            exp_annotations: {summary: "The proxy could not resume a stream after losing its gateway."}
+  - name: MillraceStreamsLost is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_proxy_streams_failed_total{job="millrace", instance="a"}', values: 1x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceStreamsLost}]
