@@ -88,8 +88,8 @@ impl Extras {
         digest.rope(window_rope.as_ref());
         digest.optional(long_rope.as_ref().map(|long| long.short_tokens));
         digest.rope(long_rope.as_ref().map(|LongRope { short_tokens: _, rope }| rope));
-        if let Some(DeltaNet { layers, key_heads, value_heads, key_dim, value_dim, conv_taps }) = delta_net {
-            digest.counts(&[*key_heads, *value_heads, *key_dim, *value_dim, *conv_taps, layers.len()]);
+        if let Some(DeltaNet { layers, key_heads, value_heads, key_dim, value_dim, conv_taps, tiled }) = delta_net {
+            digest.counts(&[*key_heads, *value_heads, *key_dim, *value_dim, *conv_taps, usize::from(*tiled), layers.len()]);
             digest.counts(layers);
         }
         *digest.0.finalize().as_bytes()

@@ -103,6 +103,8 @@ pub struct DeltaNet {
     pub value_dim: usize,
     /// Taps of the convolution.
     pub conv_taps: usize,
+    /// Value head `h` reads key head `h % key_heads`, as in GGUF files. Otherwise neighbouring value heads share a key head.
+    pub tiled: bool,
 }
 
 impl Extras {

@@ -5,8 +5,8 @@
 use crate::gguf::{Gguf, Info};
 use crate::weights::{Order, Slot, Weights};
 use crate::{
-    Architecture, Attention, AttentionKind, CheckpointError, Experts, Extras, Grouped, LAYERS_MAX, Mlp, MlpKind, ModelConfig, Norm,
-    NormKind, Positions, Rope, Scaling, TensorType, TensorView, Yarn, names,
+    Architecture, Attention, AttentionKind, CheckpointError, Extras, Grouped, LAYERS_MAX, Mlp, MlpKind, ModelConfig, Norm,
+    NormKind, Positions, Rope, Scaling, TensorType, TensorView, Yarn, gguf_families, names,
 };
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,17 +25,22 @@ pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<(
         "llama" if keys.count("expert_count")?.is_some_and(|experts| experts > 0) => Architecture::Mixtral,
         "llama" => Architecture::Llama, // Mistral too
         "qwen3moe" => Architecture::Qwen3Moe,
+        "qwen35" => Architecture::Qwen35,
+        "qwen35moe" => Architecture::Qwen35Moe,
+        "glm4moe" => Architecture::Glm4Moe,
+        "gemma3" => Architecture::Gemma3,
         "qwen2" => Architecture::Qwen2,
         "qwen3" => Architecture::Qwen3,
         "gpt2" => Architecture::Gpt2,
-        "deepseek2" | "glm4moe" | "phi3" | "gemma3" | "gpt-oss" | "qwen35" | "qwen35moe" => {
+        "deepseek2" | "phi3" | "gpt-oss" => {
             let value = format!("{prefix} (other than as a directory of safetensors)");
             return Err(CheckpointError::unsupported(file, "general.architecture", value));
         }
         other => return Err(CheckpointError::Architecture { file: file.into(), architecture: other.into() }),
     };
     let hidden_size = keys.needed("embedding_length")?;
-    let layers = keys.needed("block_count")?;
+    // Multi-token prediction layers come last, and are not used.
+    let layers = keys.needed("block_count")?.saturating_sub(keys.count("nextn_predict_layers")?.unwrap_or(0));
     crate::parts::count(file, "num_hidden_layers", layers, LAYERS_MAX)?;
     let vocab_size = match keys.count("vocab_size")? {
         Some(size) => size,
@@ -45,7 +50,8 @@ pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<(
     let kind = if learned { MlpKind::Gelu } else { MlpKind::SwiGlu };
     let rope = if learned { None } else { Some(keys.rope(files)?) };
     let stretched = rope.as_ref().map_or(0, Rope::stretched_positions);
-    let config = ModelConfig {
+    let width = keys.count("feed_forward_length")?.filter(|&width| width > 0).or(keys.count("expert_feed_forward_length")?);
+    let mut config = ModelConfig {
         name,
         architecture,
         vocab_size,
@@ -54,22 +60,15 @@ pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<(
         norm: keys.norm(learned)?,
         positions: rope.map_or(Positions::Learned, Positions::Rotary),
         attention: keys.attention(architecture, hidden_size, layers)?,
-        mlp: Mlp { width: keys.needed("feed_forward_length")?, kind },
-        experts: keys.experts(architecture)?,
+        mlp: Mlp { width: width.map_or_else(|| keys.needed("feed_forward_length"), Ok)?, kind },
+        experts: None,
         max_positions: keys.needed("context_length")?.max(stretched),
         tie_word_embeddings: !gguf.tensors.iter().any(|t| t.name == "output.weight"),
         bos: gguf.token("tokenizer.ggml.bos_token_id")?,
         eos: eos(gguf)?,
     };
-    let extras = Extras { dense_layers: dense_layers(gguf, &config), ..Extras::default() };
+    let extras = gguf_families::complete(&keys, &mut config)?;
     Ok((config.validate(file, &extras)?, extras))
-}
-
-/// The layers of a mixture of experts that have a dense MLP. No key says so; their tensors do.
-fn dense_layers(gguf: &Gguf<'_>, config: &ModelConfig) -> Vec<usize> {
-    let layer = |info: &Info| info.name.strip_prefix("blk.")?.strip_suffix(".ffn_down.weight")?.parse().ok();
-    let dense: BTreeSet<usize> = gguf.tensors.iter().filter_map(layer).collect();
-    dense.into_iter().filter(|&layer| layer < config.layers && config.experts.is_some()).collect()
 }
 
 fn missing(file: &Path, key: &str) -> CheckpointError {
@@ -77,46 +76,35 @@ fn missing(file: &Path, key: &str) -> CheckpointError {
 }
 
 /// The keys of one architecture.
-struct Keys<'a> {
-    gguf: &'a Gguf<'a>,
+pub(crate) struct Keys<'a> {
+    pub(crate) gguf: &'a Gguf<'a>,
     prefix: &'a str,
 }
 
 impl Keys<'_> {
-    fn name(&self, key: &str) -> String {
+    pub(crate) fn name(&self, key: &str) -> String {
         format!("{}.{key}", self.prefix)
     }
 
-    fn count(&self, key: &str) -> Result<Option<usize>, CheckpointError> {
+    pub(crate) fn count(&self, key: &str) -> Result<Option<usize>, CheckpointError> {
         self.gguf.count(&self.name(key))
     }
 
-    fn needed(&self, key: &str) -> Result<usize, CheckpointError> {
+    pub(crate) fn needed(&self, key: &str) -> Result<usize, CheckpointError> {
         self.count(key)?.ok_or_else(|| missing(self.gguf.file, &self.name(key)))
     }
 
-    /// As llama.cpp routes these two architectures: by softmax, with weights that add up to one.
-    fn experts(&self, architecture: Architecture) -> Result<Option<Experts>, CheckpointError> {
-        let unsupported =
-            |key: &str, value: &dyn std::fmt::Display| CheckpointError::unsupported(self.gguf.file, self.name(key), value);
-        if !matches!(architecture, Architecture::Mixtral | Architecture::Qwen3Moe) {
-            return self.count("expert_count")?.filter(|&n| n > 0).map_or(Ok(None), |n| Err(unsupported("expert_count", &n)));
-        }
-        for (key, off) in [("expert_shared_count", 0), ("expert_shared_feed_forward_length", 0), ("expert_gating_func", 1)] {
-            if let Some(found) = self.count(key)?.filter(|&found| found != off) {
-                return Err(unsupported(key, &found));
-            }
-        }
-        if let Some(scale) = self.gguf.float(&self.name("expert_weights_scale"))?.filter(|&scale| scale != 0.0 && scale != 1.0) {
-            return Err(unsupported("expert_weights_scale", &scale));
-        }
-        let count = self.needed("expert_count")?;
-        let Some(chosen) = self.count("expert_used_count")? else {
-            let reason = format!("is missing, although {} is {count}", self.name("expert_count"));
-            return Err(CheckpointError::malformed(self.gguf.file, self.name("expert_used_count"), reason));
-        };
-        let width = self.count("expert_feed_forward_length")?.map_or_else(|| self.needed("feed_forward_length"), Ok)?;
-        Ok(Some(Experts::top_k(count, chosen, width)))
+    pub(crate) fn float(&self, key: &str) -> Result<Option<f64>, CheckpointError> {
+        self.gguf.float(&self.name(key))
+    }
+
+    /// Refuses any count but `allowed`; absent is allowed.
+    pub(crate) fn only(&self, key: &str, allowed: usize) -> Result<(), CheckpointError> {
+        self.count(key)?.filter(|&found| found != allowed).map_or(Ok(()), |found| Err(self.unsupported(key, found)))
+    }
+
+    pub(crate) fn unsupported(&self, key: &str, value: impl ToString) -> CheckpointError {
+        CheckpointError::unsupported(self.gguf.file, self.name(key), value)
     }
 
     fn norm(&self, learned: bool) -> Result<Norm, CheckpointError> {
@@ -138,18 +126,15 @@ impl Keys<'_> {
                 return Err(CheckpointError::malformed(self.gguf.file, key, "does not divide embedding_length"));
             }
         };
-        for key in ["rope.dimension_count", "attention.value_length"] {
-            if let Some(found) = self.count(key)?.filter(|&found| found != head_dim) {
-                return Err(CheckpointError::unsupported(
-                    self.gguf.file,
-                    self.name(key),
-                    format!("{found} (with heads of {head_dim})"),
-                ));
-            }
+        if let Some(found) = self.count("attention.value_length")?.filter(|&found| found != head_dim) {
+            return Err(self.unsupported("attention.value_length", format!("{found} (with heads of {head_dim})")));
         }
         let learned = architecture == Architecture::Gpt2;
         let kv_heads = self.count("attention.head_count_kv")?.unwrap_or(heads);
-        let norms = matches!(architecture, Architecture::Qwen3 | Architecture::Qwen3Moe);
+        let norms = matches!(
+            architecture,
+            Architecture::Qwen3 | Architecture::Qwen3Moe | Architecture::Qwen35 | Architecture::Qwen35Moe | Architecture::Gemma3
+        );
         Ok(Attention {
             heads,
             kind: AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined: learned, norms }),
@@ -231,8 +216,10 @@ pub(crate) fn fill(gguf: &Gguf<'_>, config: &ModelConfig, extras: &Extras, weigh
     for info in &gguf.tensors {
         let (file, range, shape) = (info.file, info.range.clone(), info.shape.clone());
         let slot = Slot { file, range, dtype: Ok(info.dtype), shape, order: Order::Canonical };
+        let layer = info.name.strip_prefix("blk.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
+        let unused_layer = layer.is_some_and(|layer| layer >= config.layers);
         for (name, slot) in names::in_gguf(config, &info.name, slot) {
-            if info.name.ends_with(".bias") && !described.contains(&name) {
+            if info.name.ends_with(".bias") && !described.contains(&name) && !unused_layer {
                 return Err(CheckpointError::unsupported(gguf.file, format!("tensor {}", info.name), "a bias"));
             }
             weights.insert(gguf.file, name, slot)?;

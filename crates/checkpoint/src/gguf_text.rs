@@ -24,6 +24,8 @@ const LLAMA3_WORDS: &str =
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 const QWEN2_WORDS: &str =
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
+const QWEN35_WORDS: &str =
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 const TEKKEN_WORDS: &str = concat!(
     r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+|",
     r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*|",
@@ -91,6 +93,8 @@ pub(crate) fn byte_level_scheme(pre: &str) -> Option<Scheme> {
         "llama-bpe" | "llama3" | "llama-v3" => Scheme { whole_words: true, add_bos: true, ..splits(&[LLAMA3_WORDS]) },
         "tekken" => Scheme { whole_words: true, add_bos: true, ..splits(&[TEKKEN_WORDS]) },
         "qwen2" | "deepseek-r1-qwen" => Scheme { normalizer: json!({"type": "NFC"}), ..splits(&[QWEN2_WORDS]) },
+        "qwen35" => Scheme { normalizer: json!({"type": "NFC"}), ..splits(&[QWEN35_WORDS]) },
+        "glm4" => Scheme { whole_words: true, ..splits(&[LLAMA3_WORDS]) },
         "deepseek-coder" => splits(&DEEPSEEK_CODER_WORDS),
         _ => return None,
     })

@@ -21,6 +21,7 @@ mod error;
 mod extras;
 mod generation;
 mod gguf;
+mod gguf_families;
 mod gguf_model;
 mod gguf_pieces;
 mod gguf_text;

@@ -42,6 +42,19 @@ const GGUF_PARTS: &Parts = &[
     ("ffn_gate_exps", "mlp.experts.gate_proj"),
     ("ffn_up_exps", "mlp.experts.up_proj"),
     ("ffn_down_exps", "mlp.experts.down_proj"),
+    ("ffn_gate_up_exps", "mlp.experts.gate_up_proj"),
+    ("ffn_gate_shexp", "mlp.shared_experts.gate_proj"),
+    ("ffn_up_shexp", "mlp.shared_experts.up_proj"),
+    ("ffn_down_shexp", "mlp.shared_experts.down_proj"),
+    ("ffn_gate_inp_shexp", "mlp.shared_expert_gate"),
+    ("post_attention_norm", "post_attention_layernorm"),
+    ("post_ffw_norm", "post_feedforward_layernorm"),
+    ("attn_gate", "linear_attn.in_proj_z"),
+    ("ssm_beta", "linear_attn.in_proj_b"),
+    ("ssm_alpha", "linear_attn.in_proj_a"),
+    ("ssm_conv1d", "linear_attn.conv1d"),
+    ("ssm_norm", "linear_attn.norm"),
+    ("ssm_out", "linear_attn.out_proj"),
 ];
 /// Where multimodal checkpoints keep their text model.
 const TEXT_PREFIXES: [&str; 3] = ["model.language_model.", "language_model.", "model.text_model."];
@@ -123,8 +136,16 @@ fn one_in_directory(config: &ModelConfig, name: String, slot: Slot) -> (String, 
 }
 
 /// Only Llama's and Mixtral's queries and keys lie in another order.
-fn one_in_gguf(config: &ModelConfig, name: &str, slot: Slot) -> (String, Slot) {
-    let canonical = translated(name, GGUF_WHOLE, "blk.", GGUF_PARTS).unwrap_or_else(|| name.to_owned());
+fn one_in_gguf(config: &ModelConfig, name: &str, mut slot: Slot) -> (String, Slot) {
+    let canonical = gguf_exception(config.architecture, name).or_else(|| translated(name, GGUF_WHOLE, "blk.", GGUF_PARTS));
+    let canonical = canonical.unwrap_or_else(|| name.to_owned());
+    // The converter drops sides of length one.
+    match (canonical.rsplit('.').nth(1), slot.shape.len()) {
+        (Some("conv1d"), 2) => slot.shape.insert(1, 1),
+        (Some("shared_expert_gate"), 1) => slot.shape.insert(0, 1),
+        _ if canonical.ends_with(".A_log") => slot.order = Order::NegatedExp,
+        _ => {}
+    }
     let AttentionKind::Grouped(grouped) = &config.attention.kind else { return (canonical, slot) };
     let heads = match canonical.rsplit('.').nth(1) {
         Some("q_proj") => config.attention.heads,
@@ -137,6 +158,20 @@ fn one_in_gguf(config: &ModelConfig, name: &str, slot: Slot) -> (String, Slot) {
         true => (canonical, Slot { order: Order::Paired { heads, turned: grouped.head_dim }, ..slot }),
         false => (canonical, slot),
     }
+}
+
+/// Tensors of a layer that `GGUF_PARTS` cannot name: their ending changes, or their meaning depends on the family.
+fn gguf_exception(architecture: Architecture, name: &str) -> Option<String> {
+    let (layer, tensor) = name.strip_prefix("blk.")?.split_once('.')?;
+    let canonical = match (tensor, architecture) {
+        ("exp_probs_b.bias", _) => "mlp.gate.e_score_correction_bias",
+        ("ssm_a", _) => "linear_attn.A_log",
+        ("ssm_dt.bias", _) => "linear_attn.dt_bias",
+        ("attn_qkv.weight", Architecture::Qwen35 | Architecture::Qwen35Moe) => "linear_attn.in_proj_qkv.weight",
+        ("ffn_norm.weight", Architecture::Gemma3) => "pre_feedforward_layernorm.weight",
+        _ => return None,
+    };
+    Some(format!("model.layers.{layer}.{canonical}"))
 }
 
 fn translated(name: &str, whole: &Whole, layers: &str, parts: &Parts) -> Option<String> {

@@ -38,6 +38,8 @@ pub(crate) enum Order {
     Paired { heads: usize, turned: usize },
     /// A norm's weights, stored less one (Gemma, Qwen3.5).
     ZeroCentred,
+    /// `x` is stored as `-exp(x)`: GGUF's `A_log`.
+    NegatedExp,
 }
 
 /// The files of a model's weights and what is in them.
@@ -83,9 +85,10 @@ impl Weights {
         let slot = self.slots.get(name)?;
         let dtype = *slot.dtype.as_ref().ok()?;
         let raw = self.files[slot.file].lend(slot.range.clone());
-        if slot.order == Order::ZeroCentred {
+        if let Order::ZeroCentred | Order::NegatedExp = slot.order {
+            let number = |x: f32| if slot.order == Order::ZeroCentred { 1.0 + x } else { (-x).ln() };
             let stored = TensorView { dtype, shape: slot.shape.clone(), bytes: raw };
-            let bytes: Vec<u8> = stored.to_f32().into_iter().flat_map(|x| (1.0 + x).to_le_bytes()).collect();
+            let bytes: Vec<u8> = stored.to_f32().into_iter().flat_map(|x| number(x).to_le_bytes()).collect();
             return Some(TensorView { dtype: TensorType::F32, shape: stored.shape, bytes: bytes.into() });
         }
         let bytes = match (slot.order, slot.shape.as_slice()) {

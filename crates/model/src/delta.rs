@@ -191,7 +191,7 @@ impl Rule {
             let ((state, out), mut scratch) = (&mut own[0], vec![0.0; value_dim]);
             let tokens = inputs.chunks_exact(channels + values + 2 * value_heads).zip(convolved.chunks_exact(channels));
             for ((input, convolved), out) in tokens.zip(out.chunks_exact_mut(value_dim)) {
-                let key_head = head / (value_heads / key_heads);
+                let key_head = if self.shape.tiled { head % key_heads } else { head / (value_heads / key_heads) };
                 let query_key = [key_head, key_heads + key_head].map(|at| &convolved[at * key_dim..][..key_dim]);
                 let [beta, rate] = [head, value_heads + head].map(|at| input[channels + values + at]);
                 let gates = [(-self.rates[head] * softplus(rate + self.dt_bias[head])).exp(), 1.0 / (1.0 + (-beta).exp())];

@@ -24,6 +24,7 @@ pub(super) fn qwen3_5(json: &JsonFile) -> Result<Parts> {
         key_dim: or("linear_key_head_dim", 128)?,
         value_dim: or("linear_value_head_dim", 128)?,
         conv_taps: or("linear_conv_kernel_dim", 4)?,
+        tiled: false,
     };
     parts.extras.delta_net = Some(net).filter(|net| !net.layers.is_empty());
     parts.extras.attention_gate = true;

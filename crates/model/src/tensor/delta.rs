@@ -98,7 +98,10 @@ impl DeltaNet {
             let heads = part.f_reshape([-1, key_heads, key_dim])?.f_transpose(0, 1)?;
             let squares = heads.f_square()?.f_sum_dim_intlist(2, true, Kind::Float)?;
             let unit = heads.f_mul(&squares.f_add_scalar(f64::from(L2_EPS))?.f_rsqrt()?)?;
-            unit.f_repeat_interleave_self_int(value_heads / key_heads, 0, None)
+            match self.shape.tiled {
+                true => unit.f_repeat([value_heads / key_heads, 1, 1]),
+                false => unit.f_repeat_interleave_self_int(value_heads / key_heads, 0, None),
+            }
         };
         let gates = gates.f_transpose(0, 1)?;
         Ok(Tokens {

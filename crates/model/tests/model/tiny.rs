@@ -38,6 +38,21 @@ fn rows_of_one_sequence_may_share_a_step() {
     each(models(), |model| support::token_rows(model, &mut load(model, fixed(Dtype::F32))));
 }
 
+/// Files of `tests/data/make_gguf.py`, in both decoders.
+#[test]
+fn gguf_files_give_the_answers_of_their_directories() {
+    let data = support::repository().join("tests/data");
+    let names = ["tiny-gemma3-multimodal", "tiny-glm4-moe", "tiny-qwen3-5-moe-multimodal"];
+    each(names.map(|name| data.join(name)).into(), |model| {
+        let file = data.join("converted").join(model.file_name().unwrap()).with_extension("gguf");
+        for mut engine in [load(&file, fixed(Dtype::F32)), support::in_tensors(&file, tch::Device::Cpu, Dtype::F32)] {
+            let mut together = sequences(&goldens(model), &engine);
+            run(&mut engine, &mut together, 64);
+            together.iter().for_each(|sequence| check(sequence, "from GGUF"));
+        }
+    });
+}
+
 #[test]
 fn a_recurrent_state_is_not_rewound() {
     let mut engine = load(&support::repository().join("tests/data/tiny-qwen3-5"), fixed(Dtype::F32));
