@@ -77,7 +77,8 @@ pub(crate) fn open<E: From<ModelError>>(
         EngineKind::Model => (!device.is_cuda()).then(|| linear::resident_bytes(&checkpoint, compute, dtype)),
         EngineKind::Checksum { .. } => Some(0),
     };
-    let slots = slots(Budget::of_process(checkpoint.kv_layout(compute.cached_as(dtype), block_tokens), weight_bytes))?;
+    let slots =
+        slots(Budget::of_process(checkpoint.kv_layout(compute.cached_as(dtype), block_tokens), block_tokens, weight_bytes))?;
     let name = name.map_or_else(|| checkpoint.default_name(), str::to_owned);
     let identity = checkpoint.identity(&name, compute.cached_as(dtype), block_tokens);
     let positions = checkpoint.config.max_positions;

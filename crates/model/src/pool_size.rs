@@ -89,19 +89,24 @@ pub(crate) struct Budget {
     limit_bytes: u64,
     /// Whether the limit is a cgroup's, not the machine's.
     contained: bool,
+    /// How many times larger a block is than `--block-tokens` asked for.
+    block_growth: u64,
 }
 
 impl Budget {
-    pub(crate) fn of_process(layout: KvLayout, weight_bytes: Option<u64>) -> Self {
+    pub(crate) fn of_process(layout: KvLayout, asked_block_tokens: u16, weight_bytes: Option<u64>) -> Self {
         let machine = room::total_bytes().unwrap_or(u64::MAX);
         let cgroup = Cgroup::own().map(|group| group.limit_bytes).filter(|limit| *limit <= machine);
-        Self { layout, weight_bytes, limit_bytes: cgroup.unwrap_or(machine), contained: cgroup.is_some() }
+        let block_growth = (layout.block_tokens / asked_block_tokens.max(1)).max(1).into();
+        Self { layout, weight_bytes, limit_bytes: cgroup.unwrap_or(machine), contained: cgroup.is_some(), block_growth }
     }
 
     /// Blocks of the pool. `flag_blocks` is the value of `--kv-blocks`, or its default.
     pub(crate) fn blocks(&self, size: PoolSize, flag_blocks: u64) -> Result<u64, PoolError> {
         let blocks_fit = self.blocks_fit();
         let auto = (blocks_fit * AUTO_PERCENT / 100).min(self.blocks_max()).max(BLOCKS_MIN);
+        // The default pool holds as many tokens when recurrent layers enlarge its blocks.
+        let default_blocks = (flag_blocks / self.block_growth).max(BLOCKS_MIN);
         let blocks = match size {
             PoolSize::Blocks => flag_blocks,
             PoolSize::Bytes(bytes) => self.blocks_in(bytes)?,
@@ -110,13 +115,9 @@ impl Budget {
                 tracing::warn!("--kv-cache-size auto needs a cgroup memory limit and --device cpu; using the default size");
                 return self.blocks(PoolSize::Unstated, flag_blocks);
             }
-            PoolSize::Unstated if flag_blocks <= blocks_fit => flag_blocks,
+            PoolSize::Unstated if default_blocks <= blocks_fit => default_blocks,
             PoolSize::Unstated => {
-                tracing::warn!(
-                    default_blocks = flag_blocks,
-                    blocks_fit,
-                    "the default KV pool does not fit in memory; shrinking it"
-                );
+                tracing::warn!(default_blocks, blocks_fit, "the default KV pool does not fit in memory; shrinking it");
                 auto
             }
         };
@@ -197,7 +198,7 @@ mod tests {
     fn budget(limit_mib: u64) -> Budget {
         let layout =
             KvLayout { layers: 16, parts: KvParts::KeysValues, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
-        Budget { layout, weight_bytes: Some(300 * MIB), limit_bytes: limit_mib * MIB, contained: true }
+        Budget { layout, weight_bytes: Some(300 * MIB), limit_bytes: limit_mib * MIB, contained: true, block_growth: 1 }
     }
 
     #[test]
@@ -217,6 +218,12 @@ mod tests {
         for size in [PoolSize::Blocks, PoolSize::Bytes(1001 * MIB), PoolSize::Bytes(u64::MAX)] {
             assert!(matches!(budget(1502).blocks(size, 2048), Err(PoolError::Memory { blocks_fit: 1000, .. })));
         }
+    }
+
+    #[test]
+    fn larger_blocks_make_the_default_pool_no_larger() {
+        let grown = Budget { block_growth: 34, ..budget(10_520) };
+        assert_eq!([PoolSize::Unstated, PoolSize::Blocks].map(|size| grown.blocks(size, 2048).unwrap()), [60, 2048]);
     }
 
     #[test]
