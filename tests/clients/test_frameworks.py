@@ -49,8 +49,8 @@ def test_pydantic_ai(url, api):
         kind = OpenAIChatModel if api == "chat" else OpenAIResponsesModel
         model = kind(MODEL, provider=OpenAIProvider(base_url=f"{url}/v1"))
     settings = {"temperature": 0, "max_tokens": 80, "parallel_tool_calls": False}
-    # The Anthropic model drops `temperature` otherwise.
-    settings["extra_body"] = {"temperature": 0}
+    # With a later version, the Anthropic model does not send `temperature`.
+    settings["extra_headers"] = {"anthropic-version": "2023-06-01"}
 
     async def run():
         assert (await Agent(model, model_settings=settings).run(PROMPT)).output == ANSWER

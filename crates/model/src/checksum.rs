@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use millrace_core::engine::{Engine, EngineError, Row, Sampled, Step};
+use millrace_core::engine::{Engine, EngineError, Row, RowOptions, RowResult, Sampled, Step};
 use millrace_core::ids::TokenId;
 use millrace_core::layout::KvLayout;
 use millrace_core::sampling::mix;
@@ -102,6 +102,16 @@ impl ChecksumEngine {
 }
 
 impl Engine for ChecksumEngine {
+    /// It has no logits, so it ignores what a request or a model's defaults want done to them.
+    fn step_with(
+        &mut self,
+        step: &Step,
+        _: &[RowOptions],
+        on_layer: &mut dyn FnMut(u16),
+    ) -> Result<(Vec<Sampled>, Vec<RowResult>), EngineError> {
+        Ok((self.step(step, on_layer)?, Vec::new()))
+    }
+
     fn config_digest(&self) -> Option<[u8; 32]> {
         self.config_digest
     }

@@ -5,6 +5,12 @@ use serde_json::{Value, json};
 /// Deepest nesting of a schema, counted in JSON objects and arrays.
 pub(super) const SCHEMA_DEPTH_MAX: usize = 64;
 
+/// What llguidance's date formats allow and validators refuse: the year 0, February 29 outside leap years, and second 60.
+const REAL_DATE: &str = concat!(
+    "^(([1-9][0-9]{3}|0[1-9][0-9]{2}|00[1-9][0-9]|000[1-9])-((0[13-9]|1[0-2])-[0-9]{2}|02-([01][0-9]|2[0-8]))",
+    "|([0-9]{2}(0[48]|[2468][048]|[13579][26])|(0[48]|[2468][048]|[13579][26])00)-02-29)([Tt][0-9]{2}:[0-9]{2}:[0-5].*)?$",
+);
+
 pub(super) fn depth(value: &Value) -> usize {
     match value {
         Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
@@ -31,6 +37,9 @@ pub(super) fn expression(schema: &Value, lenient: bool) -> String {
             fields.retain(|key, rule| {
                 !(key == "propertyNames" && *rule == json!({"type": "string"}) || key == "uniqueItems" && *rule == false)
             });
+        }
+        if matches!(node["format"].as_str(), Some("date" | "date-time")) && node.get("pattern").is_none() {
+            node["pattern"] = REAL_DATE.into();
         }
         if !composite && lists_all_properties(node) {
             node["additionalProperties"] = false.into();

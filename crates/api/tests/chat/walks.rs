@@ -238,3 +238,14 @@ fn auto_allows_an_answer_or_a_valid_call() {
         }
     }
 }
+
+#[test]
+fn dates_are_those_of_the_calendar() {
+    let dates = ["2024-02-29", "2000-02-29", "0001-12-31", "1999-02-28"].map(|date| ("date", date, true));
+    let wrong = ["2023-02-29", "1900-02-29", "0000-01-01", "2024-04-31"].map(|date| ("date", date, false));
+    let times = [("date-time", "2024-02-29T23:59:59.5+01:00", true), ("date-time", "2024-01-01T10:00:60Z", false)];
+    for (format, text, valid) in dates.into_iter().chain(wrong).chain(times) {
+        let plan = plan(&DEMO, &constrained(Constraint::JsonSchema(json!({"type": "string", "format": format}))), "hermes", false);
+        assert_eq!(accepted(&DEMO, &plan, &format!("\"{text}\"")).is_some(), valid, "{text}");
+    }
+}

@@ -345,11 +345,26 @@ fn requests() -> Vec<Vec<u8>> {
     let carried = format!("x-millrace-front: id=7 created=3 seed=9 resume={}\r\n", resume.len());
     let chunked = "POST /v1/completions HTTP/1.1\r\nhost: x\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n5\r\n{\"mod\r\n0\r\n\r\n";
     let traced = "authorization: Bearer sk-1\r\ntraceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\r\n";
+    let (question, model) = (json!({"role": "user", "content": "the 12"}), http::MODEL);
+    let responses = json!({
+        "model": model, "instructions": "be brief", "tools": [{"type": "function", "name": "f"}], "tool_choice": "none",
+        "input": [question, {"type": "function_call", "call_id": "c", "name": "f", "arguments": "{}"},
+            {"type": "function_call_output", "call_id": "c", "output": "3"}],
+    });
+    let messages = json!({
+        "model": model, "max_tokens": 4, "system": [{"type": "text", "text": "be brief", "cache_control": {"type": "ephemeral"}}],
+        "messages": [question, {"role": "assistant", "content": [{"type": "tool_use", "id": "c", "name": "f", "input": {}}]},
+            {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c", "content": "3"}]}],
+    });
     let mut all = vec![
         post("/v1/chat/completions", &http::chat().to_string(), ""),
         post("/v1/chat/completions", &format!("{resume}{}", http::chat()), &carried),
         post("/v1/completions", &http::completions()[1].to_string(), "x-millrace-ttft-ms: 500\r\n"),
         post("/v1/completions", &http::completions()[3].to_string(), traced),
+        post("/v1/responses", &responses.to_string(), ""),
+        post("/v1/messages", &messages.to_string(), "x-api-key: sk-1\r\n"),
+        post("/v1/messages/count_tokens", &messages.to_string(), ""),
+        post("/tokenize", &http::chat().to_string(), ""),
         chunked.as_bytes().to_vec(),
     ];
     let paths = ["/v1/models", "/v1/models/fuzz", "/livez", "/readyz", "/health", "/metrics", "/nothing", "/v1/models/%2e%2e"];
