@@ -12,7 +12,7 @@ mod scores;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use millrace_control::gateway::Gateway;
@@ -21,7 +21,7 @@ use millrace_control::{asked, routing, types};
 pub use millrace_control::{decisions, request};
 use millrace_core::identity::Fingerprint;
 use millrace_core::ids::{BlockHash, NodeId, ReplicaId, RequestId, TokenId};
-use millrace_core::message::{AttemptFailed, HandoverStats, ModelIdentity, Scores, TokenOut};
+use millrace_core::message::{AttemptFailed, HandoverStats, Hits, ModelIdentity, Scores, TokenOut};
 use millrace_core::route::policy::Policy;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::Instrument;
@@ -80,6 +80,8 @@ pub struct Running {
     call: Option<Arc<Call>>,
     /// Where the first attempt was placed, if at once.
     pub(crate) nodes: Vec<NodeId>,
+    /// Set before the first token, if any of the prompt came from storage or from another node.
+    pub(crate) hits: Arc<OnceLock<Hits>>,
 }
 
 impl Running {
@@ -183,6 +185,7 @@ impl Dispatcher {
         let (now, id) = (Instant::now(), RequestId(rand::random()));
         let (inner, (events, receiver)) = (self.0.clone(), mpsc::channel(EVENTS_MAX));
         let inputs = self.0.registry.open(id)?;
+        let hits = self.0.registry.hits(id);
         let scores = logits.logprobs.or(logits.prompt_logprobs).map(|_| self.0.scores.open(id));
         let cached_tokens = if delivered.tokens.is_empty() { 0 } else { delivered.cached_tokens };
         let mut request = Request::resumed(now, id, prompt, delivered).with(extras);
@@ -199,7 +202,7 @@ impl Dispatcher {
             let _ = took.send(run::run(inner, request, inputs, events).await);
         };
         tokio::spawn(task.in_current_span());
-        Ok(Running { id, events: receiver, usage, scores, call: self.0.call.clone(), nodes })
+        Ok(Running { id, events: receiver, usage, scores, call: self.0.call.clone(), nodes, hits })
     }
 
     /// Where a prompt would go now. Starts nothing. O(tokens).
@@ -303,6 +306,11 @@ impl Dispatcher {
     /// Keeps a token's log probabilities for its client. Call it before [`Self::token`].
     pub(crate) fn scores(&self, token: &TokenOut, scores: Scores) {
         self.0.scores.put(token, scores);
+    }
+
+    /// A node says where a prompt's cached tokens came from.
+    pub(crate) fn loaded(&self, id: RequestId, hits: Hits) {
+        self.0.registry.loaded(id, hits);
     }
 
     /// A node gave up on an attempt.

@@ -1,12 +1,15 @@
 //! Questions about routing: where a prompt would go and why, and what the last decisions were and became.
 
+use std::time::Instant;
+
+use millrace_control::reads::ReadPlan;
 use millrace_core::ids::{NodeId, RequestId};
 use millrace_core::route::{Breakdown, Decision};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::view::with;
-use super::{Admin, Text};
+use super::{Admin, EXPLAIN_MAX_NEW, Text};
 use crate::dispatch::decisions::Record;
 
 /// Decisions that one answer may hold.
@@ -32,14 +35,16 @@ pub(super) struct Which {
 
 impl Admin {
     pub(super) fn route_explain(&self, text: &Text) -> Result<Value, String> {
-        let explained = self.explain(text)?;
+        let ((tenant, tokens), max_new) = (self.prompt(text)?, text.max_new.unwrap_or(EXPLAIN_MAX_NEW));
+        let explained = self.bound(text.model.as_deref())?.gateway().explain_reads(Instant::now(), tenant, &tokens, max_new);
+        let (explained, plan) = explained.map_err(|error| error.to_string())?;
         let decision = explained.decision.as_ref().map_err(ToString::to_string)?;
         let name = |node: NodeId| {
             let known = explained.nodes.iter().find(|n| n.node == node).map(|n| n.name.clone());
             known.unwrap_or_else(|| node.to_string())
         };
         let gateway = &self.config.args.name;
-        let about = json!({"prompt_tokens": explained.prompt_tokens, "hot": hot(explained.hot), "gateway": gateway});
+        let about = json!({"prompt_tokens": explained.prompt_tokens, "hot": hot(explained.hot), "gateway": gateway, "reads": reads(&plan, &name)});
         Ok(with(decided(decision, &name), about))
     }
 
@@ -112,6 +117,22 @@ pub(super) fn decided(decision: &Decision, name: &impl Fn(NodeId) -> String) -> 
             "step": factor(decision.decode_speed.correction.step),
         },
         "alternatives": decision.alternatives.iter().map(alternative).collect::<Vec<_>>(),
+    })
+}
+
+/// Where the prefill node would get cached blocks; null if it reports no tiers.
+fn reads(plan: &ReadPlan, name: &impl Fn(NodeId) -> String) -> Value {
+    let Some(reach) = plan.reach else { return Value::Null };
+    let path = plan.decode_percent.map(|percent| match percent {
+        0 => "prefill",
+        100 => "decode",
+        _ => "both",
+    });
+    json!({
+        "memory_blocks": reach.memory_blocks, "disk_blocks": reach.disk_blocks, "peer_blocks": reach.peer_blocks,
+        "peer": reach.holder.map(name), "load_us": reach.load_us, "recompute_us": reach.recompute_us,
+        "shared_path": path, "decode_percent": plan.decode_percent,
+        "prefill_queued_bytes": plan.queued_bytes[0], "decode_queued_bytes": plan.queued_bytes[1],
     })
 }
 

@@ -5,6 +5,7 @@ use std::time::Instant;
 use millrace_core::cluster::Node;
 use millrace_core::holders::BLOCKS_MAX;
 use millrace_core::ids::ReplicaId;
+use millrace_core::message::{Hits, StoreLoad};
 use serde_json::{Value, json};
 
 use super::{Admin, health};
@@ -29,6 +30,20 @@ pub(super) fn with(mut object: Value, more: Value) -> Value {
         object.extend(more);
     }
     object
+}
+
+/// Prompt tokens by tier, since the nodes started.
+fn hits_json(hits: &Hits) -> Value {
+    json!({"memory": hits.memory, "disk": hits.disk, "shared": hits.shared, "peer": hits.peer, "forwarded": hits.forwarded})
+}
+
+fn store_json(store: &StoreLoad) -> Value {
+    json!({
+        "up": store.up, "error": (!store.error.is_empty()).then_some(&store.error), "blocks": store.blocks, "bytes": store.bytes,
+        "bytes_max": store.bytes_max, "retained_blocks": store.retained_blocks, "queued_read_bytes": store.queued_read_bytes,
+        "read_bytes_per_s": store.read_bytes_per_s, "read_bytes": store.read_bytes, "written_bytes": store.written_bytes,
+        "dropped_blocks": store.dropped_blocks, "damaged_blocks": store.damaged_blocks, "errors": store.errors,
+    })
 }
 
 impl Admin {
@@ -154,15 +169,20 @@ impl Admin {
         self.check_filter(model)?;
         let cluster = self.proposer.cluster.read();
         let holders = cluster.holders();
+        let mut hits = Hits::default();
         let per_node: Vec<Value> = cluster
             .nodes()
             .filter(|node| self.is_of(node, model))
             .filter_map(|node| holders.tally(node.node).map(|tally| (node, tally)))
             .map(|(node, tally)| {
                 let digest = format!("{:032x}", tally.digest);
+                let tiers = self.proposer.nodes.tiers(&node.name, node.epoch).unwrap_or_default();
+                hits.add(&tiers.hits);
                 json!({
                     "name": node.name, "model": self.model_of(node), "blocks": tally.blocks, "seq": tally.seq, "digest": digest,
-                    "refused": tally.refused,
+                    "refused": tally.refused, "hits": hits_json(&tiers.hits), "retained_blocks": tiers.retained_blocks,
+                    "served_blocks": tiers.served_blocks, "disk": tiers.disk.as_ref().map(store_json),
+                    "shared": tiers.shared.as_ref().map(store_json),
                 })
             })
             .collect();
@@ -175,6 +195,7 @@ impl Admin {
             "applied": cluster.applied(),
             "drift": {"found": drift.found, "repaired": drift.repaired},
             "replicas": {"agreed": audit.agreed(), "differing": differing},
+            "hits": hits_json(&hits),
             "nodes": per_node,
         }))
     }

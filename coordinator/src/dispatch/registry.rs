@@ -1,12 +1,13 @@
 //! Leads what nodes send to the task of its request. The table of running requests is in `millrace_control::registry`.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 pub use millrace_control::registry::Input;
 use millrace_control::registry::Registry as Table;
 use millrace_core::ids::{NodeId, RequestId};
+use millrace_core::message::Hits;
 use millrace_core::route::NodeView;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -21,11 +22,12 @@ pub const INPUTS_MAX: usize = 8192;
 pub struct Registry {
     table: Arc<Table>,
     inputs: Mutex<HashMap<RequestId, mpsc::Sender<Input>>>,
+    hits: Mutex<HashMap<RequestId, Arc<OnceLock<Hits>>>>,
 }
 
 impl Registry {
     pub(super) fn new(table: Arc<Table>) -> Self {
-        Self { table, inputs: Mutex::default() }
+        Self { table, inputs: Mutex::default(), hits: Mutex::default() }
     }
 
     /// A new request and what nodes will say about it.
@@ -44,6 +46,17 @@ impl Registry {
     /// Drops the queue of a request that has ended.
     pub(super) fn close(&self, id: RequestId) {
         self.inputs.lock().remove(&id);
+        self.hits.lock().remove(&id);
+    }
+
+    /// Where [`Self::loaded`] leaves the sources of a request's cached tokens, until it is closed.
+    pub(super) fn hits(&self, id: RequestId) -> Arc<OnceLock<Hits>> {
+        self.hits.lock().entry(id).or_default().clone()
+    }
+
+    /// A node has loaded some of a request's prompt.
+    pub(super) fn loaded(&self, id: RequestId, hits: Hits) {
+        self.hits.lock().get(&id).into_iter().for_each(|known| _ = known.set(hits));
     }
 
     /// Leads an input to its request. Dropped when that has ended; ends that when its queue is full.

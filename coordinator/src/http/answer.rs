@@ -1,6 +1,7 @@
 //! One running choice: waits for the dispatcher's events and passes them through its transcript. Knows nothing of HTTP.
 
 use millrace_api::transcript::{End, Token, Transcript};
+use millrace_core::message::Hits;
 
 use super::error::ApiError;
 use super::metrics::Watch;
@@ -10,7 +11,7 @@ use crate::dispatch::{Event, FailureKind, Running, Usage};
 #[derive(Debug)]
 pub enum Piece {
     Token(Token),
-    End(End, Box<Usage>),
+    End(End, Box<Usage>, Hits),
     Failed(ApiError),
 }
 
@@ -36,7 +37,10 @@ impl Choice {
         let piece = self.wait().await;
         match &piece {
             Piece::Token(_) => self.watch.token(&self.usage(Usage::default())),
-            Piece::End(_, usage) => self.watch.end(usage),
+            Piece::End(_, usage, hits) => {
+                self.watch.hits(hits);
+                self.watch.end(usage);
+            }
             Piece::Failed(error) => self.watch.failed(error.code),
         }
         self.ended = !matches!(piece, Piece::Token(_));
@@ -67,7 +71,10 @@ impl Choice {
     }
 
     fn end(&mut self, usage: Usage) -> Piece {
-        Piece::End(self.transcript.end(), Box::new(self.usage(usage)))
+        let (end, usage) = (self.transcript.end(), self.usage(usage));
+        let loaded = self.running.as_ref().and_then(|running| running.hits.get().copied()).unwrap_or_default();
+        let hits = loaded.within(usage.cached_tokens.into());
+        Piece::End(end, Box::new(usage), hits)
     }
 
     /// `usage` with the transcript's counts: after a stop string, nodes may have sampled tokens that the client does not get.

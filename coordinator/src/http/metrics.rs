@@ -34,6 +34,7 @@ const REQUESTS: Metric = ("millrace.requests", "Requests that ended: ok, or with
 const RUNNING: Metric = ("millrace.requests.running", "Requests running on this gateway");
 const MIGRATIONS: Metric = ("millrace.migrations", "Requests that a second ticket was made for");
 const TOKENS_RECOMPUTED: Metric = ("millrace.tokens.recomputed", "Tokens that tickets after the first computed again");
+const CACHE_HITS: Metric = ("millrace.cache.hit_tokens", "Cached prompt tokens by source: memory, disk, shared, peer");
 const KV_MOVED: Metric = ("millrace.kv.moved", "KV that went from node to node for requests of this gateway");
 const KV_EXPOSED: Metric = ("millrace.kv.exposed_time", "Time of hand-overs that compute did not hide");
 
@@ -94,6 +95,7 @@ pub struct Metrics {
     requests: Counter<u64>,
     migrations: Counter<u64>,
     recomputed: Counter<u64>,
+    cache_hits: Counter<u64>,
     kv_moved: Counter<u64>,
     tenant_requests: Counter<u64>,
     tenant_tokens: Counter<u64>,
@@ -130,6 +132,7 @@ impl Metrics {
             requests: count(REQUESTS),
             migrations: count(MIGRATIONS),
             recomputed: count(TOKENS_RECOMPUTED),
+            cache_hits: count(CACHE_HITS),
             kv_moved: meter.u64_counter(KV_MOVED.0).with_description(KV_MOVED.1).with_unit("By").build(),
             tenant_requests: count(TENANT_REQUESTS),
             tenant_tokens: count(TENANT_TOKENS),
@@ -364,6 +367,10 @@ impl Watch {
             }
             Some(last) => self.metrics.next_token.record((now - last).as_secs_f64(), &[]),
         }
+    }
+
+    pub fn hits(&self, hits: &millrace_core::message::Hits) {
+        hits.by_tier().into_iter().for_each(|(tier, tokens)| self.metrics.cache_hits.add(tokens, &[KeyValue::new("tier", tier)]));
     }
 
     pub fn end(&mut self, usage: &Usage) {

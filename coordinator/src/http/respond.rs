@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, Peekable, Stream, StreamExt};
 use millrace_api::adapters::{Answer, Api, Event, Head, Writer};
 use millrace_api::transcript::{Counts, End};
+use millrace_core::message::Hits;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -68,8 +69,8 @@ impl Reply {
 
     async fn whole(mut self, choices: Vec<(usize, Choice)>) -> Result<Response, ApiError> {
         let collected = futures_util::future::try_join_all(choices.into_iter().map(|(_, choice)| collect(choice))).await?;
-        let answer = |(index, (answer, usage)): (usize, (Answer, Box<Usage>))| Answer {
-            end: self.ended(index, answer.end, &usage),
+        let answer = |(index, (answer, usage, hits)): (usize, (Answer, Box<Usage>, Hits))| Answer {
+            end: self.ended(index, answer.end, &usage, &hits),
             ..answer
         };
         let answers: Vec<Answer> = collected.into_iter().enumerate().map(answer).collect();
@@ -108,9 +109,9 @@ impl Reply {
         Ok(response)
     }
 
-    fn ended(&mut self, choice: usize, end: End, usage: &Usage) -> End {
+    fn ended(&mut self, choice: usize, end: End, usage: &Usage, hits: &Hits) -> End {
         self.total.add(end.counts, choice.is_multiple_of(self.n));
-        End { timings: self.timings.then(|| timings_json(usage, &self.count.clock)), ..end }
+        End { timings: self.timings.then(|| timings_json(usage, hits, &self.count.clock)), ..end }
     }
 
     fn piece(&mut self, choice: usize, piece: Piece) -> String {
@@ -123,8 +124,8 @@ impl Reply {
                 let note = Note::Token { choice, token: token.id, cached_tokens: token.counts.cached };
                 (note, self.writer.token(&self.head, choice, token))
             }
-            Piece::End(end, usage) => {
-                let end = self.ended(choice, end, &usage);
+            Piece::End(end, usage, hits) => {
+                let end = self.ended(choice, end, &usage, &hits);
                 (Note::End { choice, timed: self.timings }, self.writer.end(&self.head, choice, end))
             }
             Piece::Failed(error) => {
@@ -158,12 +159,12 @@ impl Reply {
     }
 }
 
-async fn collect(mut choice: Choice) -> Result<(Answer, Box<Usage>), ApiError> {
+async fn collect(mut choice: Choice) -> Result<(Answer, Box<Usage>, Hits), ApiError> {
     let mut tokens = Vec::new();
     loop {
         match choice.next().await {
             Some(Piece::Token(token)) => tokens.push(token),
-            Some(Piece::End(end, usage)) => return Ok((Answer { tokens, end }, usage)),
+            Some(Piece::End(end, usage, hits)) => return Ok((Answer { tokens, end }, usage, hits)),
             Some(Piece::Failed(error)) => return Err(error),
             None => return Err(ApiError::failed(FailureKind::Stopping, "generation ended without a finish reason")),
         }
@@ -191,7 +192,7 @@ fn never_silent(events: impl Stream<Item = Bytes> + Send, silence_max: Duration)
 }
 
 /// Where the time of a request went; all times in microseconds.
-fn timings_json(usage: &Usage, clock: &Clock) -> Value {
+fn timings_json(usage: &Usage, hits: &Hits, clock: &Clock) -> Value {
     let timings = &usage.timings;
     let prefill = timings
         .prefill
@@ -203,10 +204,14 @@ fn timings_json(usage: &Usage, clock: &Clock) -> Value {
             "transfer_us": h.transfer_us, "exposed_us": h.exposed_us,
         })
     });
+    let cache = json!({
+        "memory_tokens": hits.memory, "disk_tokens": hits.disk, "shared_tokens": hits.shared, "peer_tokens": hits.peer,
+        "forwarded_tokens": hits.forwarded,
+    });
     json!({
         "prefill": prefill, "handover": handover, "decode_node": timings.decode_node, "attempts": timings.attempts,
         "recomputed_tokens": timings.recomputed_tokens, "gateway": clock.json(timings),
-        "ttft_us": timings.ttft_us, "total_us": timings.total_us,
+        "ttft_us": timings.ttft_us, "total_us": timings.total_us, "cache": cache,
     })
 }
 

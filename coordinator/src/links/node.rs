@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use millrace_core::cluster::{Command, NodeState};
 use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{Frame, Join, Load, Message};
+use millrace_core::message::{Frame, Join, Load, Message, Source};
 use millrace_core::version::Version;
 use millrace_net::link::{Link, LinkReceiver};
 use tokio::time::MissedTickBehavior;
@@ -25,6 +25,13 @@ struct Served {
     link: Link,
     id: LinkId,
     outbox: Outbox,
+}
+
+/// What a node has been told for its tiers.
+#[derive(Default)]
+struct Told {
+    tenants: bool,
+    successor: (Option<Source>, bool),
 }
 
 impl Links {
@@ -51,6 +58,7 @@ impl Links {
         }
         info!(node = served.who.name, "node linked");
         let (mut ping, mut acknowledged) = (tokio::time::interval(PING_INTERVAL), 0);
+        let mut told = Told::default();
         ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -58,7 +66,10 @@ impl Links {
                     Some(frame) => self.on_node_frame(&served, frame),
                     None => break,
                 },
-                _ = ping.tick() => self.ping(&served, &mut acknowledged),
+                _ = ping.tick() => {
+                    self.ping(&served, &mut acknowledged);
+                    self.advise(&served, &mut told);
+                }
             }
         }
         nodes.detach(&served.who.name, id);
@@ -74,6 +85,21 @@ impl Links {
         (served.outbox)(Message::Ping);
     }
 
+    /// Tells a member which tenants exist, once, and its successor whenever that changes. A link that takes no more ends by itself.
+    fn advise(&self, served: &Served, told: &mut Told) {
+        let who = self.proposer.nodes.who(&served.who.name, served.id);
+        let Some((node, epoch)) = who.filter(|_| served.link.version() >= Version::V3) else { return };
+        let gateway = self.dispatcher.gateway();
+        if let Some(owners) = (!told.tenants).then(|| gateway.tenants_for(node, epoch)).flatten() {
+            told.tenants = served.link.send_frame(&Frame::Tenants(owners)).is_ok();
+        }
+        let successor = gateway.successor(Instant::now(), node);
+        if successor != told.successor {
+            let _ = served.link.send_frame(&Frame::Successor(successor.0.clone(), successor.1));
+            told.successor = successor;
+        }
+    }
+
     fn on_node_frame(&self, served: &Served, frame: Frame) {
         match frame {
             Frame::Message(message) => self.on_node_message(served, message),
@@ -81,6 +107,8 @@ impl Links {
                 self.dispatcher.scores(&token, scores);
                 self.on_node_message(served, Message::Token(token));
             }
+            Frame::Hits(attempt, hits) => self.dispatcher.loaded(attempt.request, hits),
+            Frame::Tiers(tiers) => self.proposer.nodes.reported_tiers(&served.who.name, served.id, tiers),
             _ => debug!(node = served.who.name, "a frame without meaning from a node"),
         }
     }

@@ -28,6 +28,8 @@ pub mod observe;
 #[doc(hidden)]
 pub mod place;
 #[doc(hidden)]
+pub mod reads;
+#[doc(hidden)]
 pub mod registry;
 pub mod request;
 #[doc(hidden)]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::{AttemptId, Epoch, NodeId};
-use millrace_core::message::{Frame, Load, Message};
+use millrace_core::message::{Frame, Load, Message, TierLoad};
 use parking_lot::RwLock;
 
 /// A node that was not heard from for longer gets no new work.
@@ -89,6 +89,7 @@ struct Process {
     frames: Option<FrameOutbox>,
     linked: Instant,
     load: Load,
+    tiers: Option<TierLoad>,
     loaded: Instant,
     heard: Instant,
     answered: Instant,
@@ -147,6 +148,7 @@ impl Nodes {
                     config: None,
                     link,
                     frames: None,
+                    tiers: None,
                     linked,
                     load,
                     loaded,
@@ -209,6 +211,17 @@ impl Nodes {
             (process.node, process.epoch) = who;
             (process.load, process.loaded, process.heard) = (load, now, now);
         });
+    }
+
+    /// The process on this link reported its tiers.
+    pub fn reported_tiers(&self, name: &str, link: LinkId, tiers: TierLoad) {
+        self.with_link(name, link, |process| process.tiers = Some(tiers));
+    }
+
+    /// What incarnation `epoch` of `name` last reported of its tiers. A node of protocol 2 has none.
+    #[must_use]
+    pub fn tiers(&self, name: &str, epoch: Epoch) -> Option<TierLoad> {
+        self.table.read().by_name.get(name)?.iter().find(|process| process.epoch == epoch)?.tiers.clone()
     }
 
     /// The process on this link is a member from now on.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use millrace_core::cluster::{Cluster, Config as Settings};
 use millrace_core::identity::{Chain, TenantKey, block_names};
 use millrace_core::ids::{AttemptId, BlockHash, NodeId, TokenId};
-use millrace_core::message::{Frame, Peer, Ticket};
+use millrace_core::message::{Frame, Peer, Reads, Ticket};
 use millrace_core::route::correct::Correction;
 use millrace_core::route::policy::{self, Policy};
 use millrace_core::route::{Ask, CostModel, Decision, NoPlace, NodeView, Slo, View, read_at};
@@ -14,6 +14,7 @@ use millrace_core::route::{Ask, CostModel, Decision, NoPlace, NodeView, Slo, Vie
 use super::decisions::{DecisionNo, Question};
 use super::gateway::Gateway;
 use super::observe::{Plan, Watch};
+use super::reads::ReadPlan;
 use super::request::{Expected, Request};
 use super::routing::HotNow;
 use super::types::{CachedAt, Explanation, SubmitError};
@@ -28,6 +29,7 @@ pub struct Assignment {
     pub prefill: Peer,
     /// The ticket, which names the decode node.
     pub ticket: Ticket,
+    reads: Reads,
 }
 
 /// Why there is no place.
@@ -61,7 +63,7 @@ impl Gateway {
         let answer = request.answer_id().0;
         let question =
             Question { model: self.model.name.clone(), attempt, answer, tokens: tokens.len() as u32, max_new, hot: hot.hot };
-        let (decision, peers, held) = {
+        let (decision, peers, held, reads) = {
             let cluster = self.cluster.read();
             let mut views = self.views(now, &cluster, &names);
             if !request.extras().options.logits.is_plain() {
@@ -71,14 +73,16 @@ impl Gateway {
             let forced = if new { beside(&mut views, &request.extras().beside, names.len()) } else { None };
             // The first token is what the objective is about: a request that moved is not refused for it.
             let slo = objective(cluster.config(), prompt.ttft_max).filter(|_| attempt.attempt == 0);
-            let ask = Ask { seed: seed(attempt), exclude: &avoid, slo, ..self.ask(tokens.len(), max_new, &hot) };
-            let decision = self.decide(cluster.config(), &views, &ask, (request.holder(), forced));
+            // Requests with one cache key break ties the same way.
+            let seed = Some(request.extras().options.cache_key).filter(|key| *key != 0 && new).unwrap_or(seed(attempt));
+            let ask = Ask { seed, exclude: &avoid, slo, ..self.ask(tokens.len(), max_new, &hot) };
+            let (decision, reads) = self.decide(now, (&cluster, &names), &views, &ask, (request.holder(), forced));
             let placed = decision.as_ref().ok();
             // Not the decision's word: that counts what is still being computed, for which the request has to wait.
             let held = placed.and_then(|decision| views.iter().find(|view| view.node == decision.prefill));
-            let held = held.map_or(0, |view| view.prefix_blocks);
+            let held = held.map_or(0, |view| view.prefix_blocks).max(reads.reach.map_or(0, |reach| reach.blocks()));
             let peers = placed.and_then(|decision| peers(&cluster, decision));
-            (decision, peers, held)
+            (decision, peers, held, reads.advice(&cluster))
         };
         let no = self.routing.decisions.add(&question, decision.clone());
         let decision = decision.map_err(NotPlaced::NoPlace)?;
@@ -95,14 +99,15 @@ impl Gateway {
             ..Expected::default()
         });
         self.watch(now, no, &question, decision, (&prefill, decode.as_ref().unwrap_or(&prefill)));
-        Ok(Assignment { prefill, ticket })
+        Ok(Assignment { prefill, ticket, reads })
     }
 
     /// Sends the ticket. Read the clock again for `leaves`: hashing takes time, and a link younger than its attempt counts as lost.
     pub fn send(&self, leaves: Instant, request: &mut Request, assignment: Assignment) -> Result<(), NotPlaced> {
-        let Assignment { prefill, ticket } = assignment;
-        let decode = ticket.decode.clone();
-        if !self.nodes.send_frame(&prefill.name, prefill.epoch, Frame::assign(ticket, request.extras().options.clone())) {
+        let Assignment { prefill, ticket, reads } = assignment;
+        let (decode, mut options) = (ticket.decode.clone(), request.extras().options.clone());
+        options.reads = reads;
+        if !self.nodes.send_frame(&prefill.name, prefill.epoch, Frame::assign(ticket, options)) {
             return Err(NotPlaced::Unsent);
         }
         request.placed(leaves, prefill, decode);
@@ -170,16 +175,21 @@ impl Gateway {
     /// Where it goes; from `holder`, if one is named, the KV is taken.
     fn decide(
         &self,
-        config: &Settings,
+        now: Instant,
+        (cluster, names): (&Cluster, &[BlockHash]),
         nodes: &[NodeView],
         ask: &Ask,
         (holder, forced): (Option<NodeId>, Option<Policy>),
-    ) -> Result<Decision, NoPlace> {
+    ) -> (Result<Decision, NoPlace>, ReadPlan) {
         let read = holder.map(|holder| read_at(nodes, holder));
-        let view = View { nodes: read.as_deref().unwrap_or(nodes), costs: config.costs(CostModel::default()) };
+        let view = View { nodes: read.as_deref().unwrap_or(nodes), costs: cluster.config().costs(CostModel::default()) };
         let (policy, turn) = (self.routing.policy(), self.served.turns.fetch_add(1, Ordering::Relaxed));
         let policy = if read.is_some() { Policy::Split } else { forced.unwrap_or(policy) };
-        policy::place(policy, turn, &view, ask)
+        let mut tiers = self.tiers(now, cluster, nodes, names);
+        let reaches = tiers.reaches(&view, ask);
+        let decision = policy::place_with(policy, turn, &view, ask, &reaches);
+        let reads = decision.as_ref().map(|decision| tiers.plan(&reaches, ask, decision)).unwrap_or_default();
+        (decision, reads)
     }
 
     /// The names of the full blocks of `tokens`. O(tokens): not to be done under the state's lock.
@@ -220,6 +230,17 @@ impl Gateway {
     }
 
     pub fn explain(&self, now: Instant, tenant: &str, tokens: &[TokenId], max_new: u32) -> Result<Explanation, SubmitError> {
+        Ok(self.explain_reads(now, tenant, tokens, max_new)?.0)
+    }
+
+    /// [`Self::explain`], and where that placement would read cached blocks.
+    pub fn explain_reads(
+        &self,
+        now: Instant,
+        tenant: &str,
+        tokens: &[TokenId],
+        max_new: u32,
+    ) -> Result<(Explanation, ReadPlan), SubmitError> {
         let names = self.names_of(tenant, tokens)?;
         let hot = self.routing.hot(now, &names, false);
         let cluster = self.cluster.read();
@@ -230,14 +251,16 @@ impl Gateway {
             cached_blocks: view.prefix_blocks,
         };
         let ask = Ask { slo: objective(cluster.config(), None), ..self.ask(tokens.len(), max_new, &hot) };
-        Ok(Explanation {
+        let (decision, reads) = self.decide(now, (&cluster, &names), &views, &ask, (None, None));
+        let explanation = Explanation {
             prompt_tokens: tokens.len(),
             block_tokens: self.block_tokens(),
             blocks: tokens.len() / self.block_tokens(),
             nodes: views.iter().map(cached).collect(),
             hot: hot.hot,
-            decision: self.decide(cluster.config(), &views, &ask, (None, None)),
-        })
+            decision,
+        };
+        Ok((explanation, reads))
     }
 }
 

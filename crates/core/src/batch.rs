@@ -6,6 +6,7 @@
 //! shortest first for the other half. The machine holds block tables, never KV bytes; it does not compute, send or wait.
 //! Ideas: vLLM v1's scheduler (one token budget, no phases), Sarathi-Serve (chunks beside decodes, OSDI '24).
 
+mod loading;
 mod options;
 mod schedule;
 mod sequence;
@@ -25,6 +26,7 @@ use crate::message::{AttemptFailed, BlockOp, FailKind, Load, Options, Scores, Ti
 use crate::planted::{Bug, planted};
 use crate::pool::{Pool, PoolStats};
 use crate::route::pairs;
+pub(crate) use loading::Chain;
 use sequence::{Phase, Sequence};
 
 /// Who is to be received and found no room for so long is refused: there may be some elsewhere by now.
@@ -170,6 +172,10 @@ pub struct Batch {
     arrivals: u64,
     /// The head of the queue, when it was found not to fit and no room has been made since.
     blocked: Option<Rank>,
+    /// Whether sequences load the blocks that the pool lacks, those that are about to, and the slots held for no sequence.
+    loads: bool,
+    misses: VecDeque<Rank>,
+    holds: BTreeMap<AttemptId, Vec<SlotRef>>,
     outputs: VecDeque<Output>,
     /// Scores of the tokens in `outputs`, by attempt and index.
     scores: VecDeque<(AttemptId, u32, Scores)>,
@@ -194,6 +200,9 @@ impl Batch {
             by_rank_us: 0,
             arrivals: 0,
             blocked: None,
+            loads: false,
+            misses: VecDeque::new(),
+            holds: BTreeMap::new(),
             outputs: VecDeque::new(),
             scores: VecDeque::new(),
             preemptions: 0,
@@ -261,7 +270,7 @@ impl Batch {
         for sequence in self.sequences.values() {
             let count = match sequence.phase {
                 Phase::Waiting => &mut stats.waiting,
-                Phase::Running => &mut stats.running,
+                Phase::Running | Phase::Loading => &mut stats.running,
                 Phase::Receiving => &mut stats.receiving,
                 Phase::Held | Phase::Retired => &mut stats.held,
                 Phase::Doomed => continue,
@@ -277,7 +286,7 @@ impl Batch {
         let (pool, stats) = (self.pool.stats(), self.stats());
         let decoding = self.in_phase(Phase::Running).filter(|(_, s)| s.pending() == 1).count() as u32;
         let (mut queued_tokens, mut queued_pairs) = (0, 0u64);
-        let known = self.in_phase(Phase::Running).chain(self.in_phase(Phase::Waiting));
+        let known = self.seated().chain(self.in_phase(Phase::Waiting));
         // By the block that is next: who waits for its twin computes only what differs.
         let mut first = HashMap::new();
         for (_, sequence) in known.filter(|(_, s)| s.pending() > 1 && !s.receives) {
@@ -544,13 +553,14 @@ impl Batch {
             assert!(over || due.is_some_and(|due| due <= rank.0), "the deadline of {attempt}");
             assert!(phase != Phase::Doomed || self.flight.is_some(), "{attempt} waits for no step");
         }
+        self.holds.values().flatten().for_each(|at| refs[at.slot.0 as usize] += 1);
         for (slot, &count) in refs.iter().enumerate() {
             assert_eq!(count, self.pool.refs(Slot(slot as u32)), "references on slot {slot}");
         }
         let stats = self.stats();
         assert_eq!(self.ranks.len(), self.sequences.len());
         assert!(stats.running + stats.receiving <= self.config.rows_max, "more rows than a step has");
-        let alone = self.sequences.len() == stats.waiting as usize;
+        let alone = self.sequences.len() == stats.waiting as usize && self.holds.is_empty();
         assert!(!alone || stats.waiting == 0, "sequences wait while nothing holds room");
     }
 }

@@ -33,7 +33,7 @@ impl TenantKey {
 
 /// Whose a cached block is, without saying who that is. Two tenants may have one by accident, once in 2^64: then evicting the blocks of one
 /// evicts the other's too, which costs time only.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Owner(pub u64);
 
 /// Digest of everything that two nodes must share for their KV to be interchangeable: weights, tokenizer, KV layout and dtype.

@@ -12,6 +12,7 @@ mod member;
 mod options;
 mod request;
 mod tags;
+mod tiers;
 mod upkeep;
 
 pub use cached::*;
@@ -19,6 +20,7 @@ pub use frame::*;
 pub use member::*;
 pub use options::*;
 pub use request::*;
+pub use tiers::*;
 pub use upkeep::*;
 
 use alloc::string::String;

@@ -14,9 +14,13 @@ mod asked;
 mod batching;
 mod doubts;
 mod leaving;
+mod loads;
 mod note;
 mod peers;
 mod rates;
+mod serving;
+mod succession;
+mod tiers;
 mod upkeep;
 mod uplinks;
 
@@ -42,6 +46,7 @@ use arriving::{Arriving, Asking};
 use leaving::Leaving;
 use peers::Peers;
 use rates::Rates;
+use tiers::Tiers;
 use upkeep::Upkeep;
 use uplinks::Uplinks;
 
@@ -203,6 +208,7 @@ pub struct Node {
     /// The last hand-overs that arrived whole, in the order of their ends, and who sent them.
     received: VecDeque<(AttemptId, (String, Epoch))>,
     upkeep: Upkeep,
+    tiers: Tiers,
     rates: Rates,
     /// Hand-overs that leave and are computed further by the step in flight: how many of their blocks stand in a layer that is told of.
     in_flight: Vec<(AttemptId, u32)>,
@@ -254,6 +260,7 @@ impl Node {
             arriving: BTreeMap::new(),
             received: VecDeque::new(),
             upkeep: Upkeep::default(),
+            tiers: Tiers::default(),
             rates: Rates::default(),
             in_flight: Vec::new(),
             gateways: BTreeMap::new(),
@@ -271,7 +278,10 @@ impl Node {
     pub fn handle(&mut self, now: Time, input: Input) {
         self.now = now;
         match input {
-            Input::UplinkUp(replica, link) => self.uplinks.up(now, replica, link),
+            Input::UplinkUp(replica, link) => {
+                self.uplinks.up(now, replica, link);
+                self.report_tiers_anew();
+            }
             Input::Dialed(link, name, epoch) => self.on_dialed(link, name, epoch),
             Input::PeerUp(link, name, epoch) => _ = self.peers.by_link.insert(link, (name, epoch)),
             Input::Down(link) => self.on_down(link),
@@ -280,9 +290,14 @@ impl Node {
             Input::Layer(layer) => self.on_layer(layer),
             Input::Stepped { result, elapsed_us } => self.on_stepped(result, elapsed_us),
             Input::SpanSent { attempt, span, digest_sum } => self.send_input(attempt, send::Input::Sent { span, digest_sum }),
+            Input::SpanDrained { attempt, span, elapsed_us, error, .. } if self.tiers.serving.has(attempt) => {
+                self.on_served(attempt, span, error.is_none().then_some(elapsed_us));
+            }
             Input::SpanDrained { attempt, link, span, elapsed_us, error } => {
                 self.on_drained(attempt, link, span, elapsed_us, error);
             }
+            Input::Standing(gate, standing) if self.tiers.loads.has_gate(gate) => self.on_fetched_pages(gate, &standing),
+            Input::Stands(gate, stands) if self.tiers.loads.has_gate(gate) => self.on_part_stands(gate, &stands),
             Input::Standing(attempt, standing) => self.recv_input(attempt, recv::Input::Standing(standing)),
             Input::Stands(attempt, stands) => self.on_stands(attempt, &stands),
             Input::StreamRefused => self.counts.stale_frames += 1,
@@ -299,8 +314,8 @@ impl Node {
     pub fn deadline(&self) -> Time {
         let leaving = self.leaving.values().filter_map(|leaving| leaving.machine.deadline()).min();
         let arriving = self.arriving.values().filter_map(|arriving| arriving.machine.deadline()).min();
-        let stop = self.stopping.as_ref().map(|stopping| stopping.deadline(self.is_empty()));
-        let parts = [self.batch.deadline(), self.peers.doubts.deadline(), self.upkeep.deadline(self.now)];
+        let stop = self.stopping.as_ref().map(|stopping| stopping.deadline(self.may_leave()));
+        let parts = [self.batch.deadline(), self.peers.doubts.deadline(), self.upkeep.deadline(self.now), self.tiers_deadline()];
         let all = [Some(self.uplinks.deadline()), leaving, arriving, stop].into_iter().chain(parts);
         all.flatten().min().unwrap_or(self.now)
     }
@@ -308,6 +323,7 @@ impl Node {
     /// Asserts every invariant of the node and of the machines in it. O(sequences + slots), for tests and the simulator.
     pub fn check(&self) {
         self.batch.check();
+        self.check_tiers();
         for (attempt, leaving) in &self.leaving {
             leaving.machine.check();
             assert!(!self.arriving.contains_key(attempt), "{attempt} leaves and arrives");
@@ -424,11 +440,13 @@ impl Node {
         self.tick();
         self.dial_again();
         self.drain_batch();
+        self.turn_tiers();
         self.begin_step();
         self.look_on();
         self.drain_batch();
         let (now, batch, rates, counts) = (self.now, &self.batch, &self.rates, self.counts);
-        self.uplinks.advance(now, || rates.load(now, batch, counts), || batch.cached_names().collect(), &mut self.effects);
+        let held = || (self.tiers.held(batch), batch.pool_stats().cached as usize);
+        self.uplinks.advance(now, || rates.load(now, batch, counts), held, &mut self.effects);
         self.note_freed();
         if self.stopped() {
             self.uplinks.tell_all(&mut self.effects, |node, epoch| Message::Leave { node, epoch });
@@ -460,7 +478,8 @@ impl Node {
     fn stop(&mut self) {
         if self.stopping.is_none() {
             self.stopping = Some(Stopping { last: self.now.after(DRAIN_MAX_US), quiet: self.now });
-            if !self.is_empty() {
+            self.pass_on();
+            if !self.is_empty() || self.tiers.succession.is_under_way() {
                 self.uplinks.tell_all(&mut self.effects, |node, epoch| Message::Drain { node, epoch });
             }
         }
@@ -470,12 +489,16 @@ impl Node {
         self.batch.is_idle() && self.leaving.is_empty()
     }
 
+    fn may_leave(&self) -> bool {
+        self.is_empty() && self.tiers_are_done()
+    }
+
     fn stopped(&mut self) -> bool {
-        let (now, empty) = (self.now, self.is_empty());
+        let (now, empty, may_leave) = (self.now, self.is_empty(), self.may_leave());
         let Some(stopping) = &mut self.stopping else { return false };
         if !empty {
             stopping.quiet = now.after(DRAINED_QUIET_US);
         }
-        now >= stopping.deadline(empty)
+        now >= stopping.deadline(may_leave)
     }
 }

@@ -6,14 +6,14 @@
 
 /// Lists the bugs once.
 macro_rules! bugs {
-    ($($(#[doc = $what:literal])+ $bug:ident,)+) => {
-        /// A bug. One is planted at a time.
+    ($(#[$attribute:meta])+ $name:ident: $($(#[doc = $what:literal])+ $bug:ident,)+) => {
+        $(#[$attribute])+
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Bug {
+        pub enum $name {
             $($(#[doc = $what])+ $bug,)+
         }
 
-        impl Bug {
+        impl $name {
             /// All of them.
             pub const ALL: &[Self] = &[$(Self::$bug,)+];
 
@@ -29,6 +29,8 @@ macro_rules! bugs {
 }
 
 bugs! {
+    /// A bug. One is planted at a time.
+    Bug:
     // The hand-over, receiving.
     /// A cell whose digest is wrong counts as arrived.
     SkipDigest,
@@ -157,6 +159,36 @@ bugs! {
     EarlyAck,
 }
 
+bugs! {
+    /// A bug in storage tiers or fetches, for the simulator's tier worlds.
+    #[non_exhaustive]
+    TierBug:
+    /// A record is used without comparing its checksums.
+    RecordUnverified,
+    /// A load counts a block of which only the first layer has arrived.
+    HalfBlockLoaded,
+    /// A load counts a part although the part before it fell short.
+    GapSkipped,
+    /// A cancelled load keeps its gate open.
+    LoadGateLeftOpen,
+    /// A fetched chain is released while streams still read it.
+    ServedFreedEarly,
+    /// A block that leaves the disk stays in the KV index.
+    DiskLossUnsaid,
+    /// An operator's eviction leaves the disk alone.
+    EvictionMissesDisk,
+    /// A tenant may exceed its quota.
+    QuotaIgnored,
+}
+
+/// Whether `bug` is planted: never in the product.
+#[cfg(not(millrace_planted))]
+#[inline(always)]
+#[must_use]
+pub const fn planted_tier(_: TierBug) -> bool {
+    false
+}
+
 /// Whether `bug` is planted: never in the product.
 #[cfg(not(millrace_planted))]
 #[inline(always)]
@@ -169,7 +201,7 @@ pub const fn planted(_: Bug) -> bool {
 mod chosen {
     use core::sync::atomic::{AtomicUsize, Ordering};
 
-    use super::Bug;
+    use super::{Bug, TierBug};
 
     /// Number of the bug and 1; 0 for none.
     static CHOSEN: AtomicUsize = AtomicUsize::new(0);
@@ -184,7 +216,18 @@ mod chosen {
     pub fn plant(bug: Option<Bug>) {
         CHOSEN.store(bug.map_or(0, |bug| bug as usize + 1), Ordering::Relaxed);
     }
+
+    /// As [`planted`]. These bugs are numbered after the others.
+    #[must_use]
+    pub fn planted_tier(bug: TierBug) -> bool {
+        CHOSEN.load(Ordering::Relaxed) == Bug::ALL.len() + bug as usize + 1
+    }
+
+    /// As [`plant`].
+    pub fn plant_tier(bug: Option<TierBug>) {
+        CHOSEN.store(bug.map_or(0, |bug| Bug::ALL.len() + bug as usize + 1), Ordering::Relaxed);
+    }
 }
 
 #[cfg(millrace_planted)]
-pub use chosen::{plant, planted};
+pub use chosen::{plant, plant_tier, planted, planted_tier};

@@ -5,6 +5,7 @@
 //! so eviction takes leaves first, the least recently used of them. A [`SlotRef`] whose generation has passed has no effect.
 //! The pool knows nothing of tokens, sequences or bytes. Idea: vLLM's block pool and SGLang's radix cache, one table for both.
 
+mod tiers;
 mod upkeep;
 
 pub use upkeep::{PIN_PERCENT_MAX, Resident, pins_max};
@@ -107,6 +108,8 @@ pub struct Pool {
     pinned: u32,
     /// Those of them that nobody references.
     pinned_idle: u32,
+    /// Names to be evicted last, cached or not.
+    retained: HashSet<BlockHash>,
     clock: u64,
     stale_refs: u64,
     ops: VecDeque<BlockOp>,
@@ -125,6 +128,7 @@ impl Pool {
             pins: HashSet::new(),
             pinned: 0,
             pinned_idle: 0,
+            retained: HashSet::new(),
             clock: 0,
             stale_refs: 0,
             ops: VecDeque::new(),
@@ -240,9 +244,10 @@ impl Pool {
         }
         let slot = at.slot.0;
         self.clock += 1;
+        let used = self.stamp(slot, self.clock);
         let entry = &mut self.entries[slot as usize];
         entry.refs -= 1;
-        entry.used = self.clock;
+        entry.used = used;
         if entry.refs > 0 {
             return;
         }

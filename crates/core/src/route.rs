@@ -11,6 +11,7 @@ pub mod correct;
 mod cost;
 pub mod hot;
 pub mod policy;
+pub mod reads;
 mod speed;
 
 pub use cost::{Breakdown, cost};
@@ -25,6 +26,7 @@ use crate::planted::{Bug, planted};
 use crate::sampling::mix;
 use correct::Correction;
 use hot::Hot;
+use reads::Reach;
 
 /// Nodes of each role that are tried in pairs; of more, those with the best partial cost. A node that can do the request whole is
 /// always tried.
@@ -193,9 +195,14 @@ struct Plan {
 /// # Errors
 /// [`NoPlace`] when it can go nowhere.
 pub fn place(view: &View, ask: &Ask) -> Result<Decision, NoPlace> {
-    match attempt(view, ask, ask.exclude) {
+    place_with(view, ask, &[])
+}
+
+/// [`place`] for nodes that can also load blocks. `reaches` is sorted by node.
+fn place_with(view: &View, ask: &Ask, reaches: &[Reach]) -> Result<Decision, NoPlace> {
+    match attempt(view, ask, ask.exclude, reaches) {
         Err(NoPlace::NoNodes | NoPlace::TooBig { .. }) if !ask.exclude.is_empty() => {
-            attempt(view, ask, &[]).map(|decision| Decision { exclusion_ignored: true, ..decision })
+            attempt(view, ask, &[], reaches).map(|decision| Decision { exclusion_ignored: true, ..decision })
         }
         outcome => outcome,
     }
@@ -213,16 +220,17 @@ pub fn read_at(views: &[NodeView], holder: NodeId) -> Vec<NodeView> {
 }
 
 /// What each node that may be chosen would contribute.
-fn candidates(view: &View, ask: &Ask, exclude: &[NodeId]) -> Vec<Terms> {
+fn candidates(view: &View, ask: &Ask, exclude: &[NodeId], reaches: &[Reach]) -> Vec<Terms> {
     let usable = |n: &NodeView| n.usable || planted(Bug::DeadRoutable);
     let excluded = |n: &NodeView| exclude.contains(&n.node) && !planted(Bug::ExcludedChosen);
     let chosen = |n: &&NodeView| usable(n) && n.serves() && !excluded(n);
     let costs = view.costs.informed(view.nodes);
-    view.nodes.iter().filter(chosen).map(|n| Terms::new(n, ask, &costs)).collect()
+    let reach = |n: &NodeView| reaches.binary_search_by_key(&n.node, |reach| reach.node).ok().map(|at| &reaches[at]);
+    view.nodes.iter().filter(chosen).map(|n| Terms::new(n, ask, &costs, reach(n))).collect()
 }
 
-fn attempt(view: &View, ask: &Ask, exclude: &[NodeId]) -> Result<Decision, NoPlace> {
-    let terms = candidates(view, ask, exclude);
+fn attempt(view: &View, ask: &Ask, exclude: &[NodeId], reaches: &[Reach]) -> Result<Decision, NoPlace> {
+    let terms = candidates(view, ask, exclude, reaches);
     if terms.is_empty() {
         return Err(NoPlace::NoNodes);
     }
@@ -338,8 +346,8 @@ fn decide(terms: &[Terms], ask: &Ask, (spread, tie_percent): (&Spread, u32), pla
     Decision {
         prefill: prefill.node,
         decode: decode.map(|d| d.node),
-        prefill_cached_blocks: prefill.cached_blocks,
-        decode_cached_blocks: decode.map_or(0, |d| d.cached_blocks),
+        prefill_cached_blocks: prefill.reused_blocks,
+        decode_cached_blocks: decode.map_or(0, |d| d.memory_blocks),
         cost: predict(prefill, decode, ask, spread),
         prefill_speed: prefill.speed,
         decode_speed: decode.unwrap_or(prefill).speed,

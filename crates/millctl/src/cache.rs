@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::exit::Exit;
 use super::output::{Ask, Change, Line};
 use super::prompt::{OfModel, Prompt, PromptForm};
-use super::table::{Column, Page, Tone, cell, column, failure, list, text, warning, wide};
+use super::table::{Cell, Column, Page, Tone, cell, column, failure, list, text, warning, wide, word};
 
 #[derive(Subcommand, Debug)]
 pub enum Cache {
@@ -163,7 +163,42 @@ const INDEXED: &[Column] = &[
 fn stat(index: &Value) -> Page {
     let head = [("blocks", "blocks"), ("copies", "holders"), ("log index", "applied")];
     let head = head.map(|(what, field)| cell(format_args!("{what} {}", text(&index[field]))));
-    Page::new().cells(head).objects("node", "name", INDEXED, &index["nodes"])
+    let mut page = Page::new().cells(head).objects("node", "name", INDEXED, &index["nodes"]);
+    if index["hits"].is_object() {
+        let hits = ["memory", "disk", "shared", "peer"].map(|tier| format!("{tier} {}", text(&index["hits"][tier])));
+        page = page.line(format_args!("hit tokens:   {}", hits.join("   ")));
+    }
+    let tiers: Vec<Value> = list(&index["nodes"]).iter().flat_map(tiers).collect();
+    if tiers.is_empty() { page } else { page.table(TIERS, &tiers) }
+}
+
+const TIERS: &[Column] = &[
+    column("NODE", "name"),
+    column("TIER", "tier"),
+    column("STATE", "up").by(|up| word(if *up == true { "up" } else { "down" }, *up == true)),
+    column("BLOCKS", "blocks"),
+    column("USED", "bytes").by(size),
+    column("SIZE", "bytes_max").by(size),
+    column("RETAINED", "retained_blocks"),
+    column("HIT TOKENS", "hit_tokens"),
+    column("DROPPED", "dropped_blocks").by(warning),
+    column("DAMAGED", "damaged_blocks").by(warning),
+    wide("READ", "read_bytes").by(size),
+    wide("WRITTEN", "written_bytes").by(size),
+    column("ERROR", "error"),
+];
+
+/// A row for each of a node's storage tiers.
+fn tiers(node: &Value) -> impl Iterator<Item = Value> {
+    ["disk", "shared"].into_iter().filter(|tier| node[tier].is_object()).map(|tier| {
+        let mut row = node[tier].clone();
+        (row["name"], row["tier"], row["hit_tokens"]) = (node["name"].clone(), json!(tier), node["hits"][tier].clone());
+        row
+    })
+}
+
+fn size(bytes: &Value) -> Cell {
+    cell(bytesize::ByteSize(bytes.as_u64().unwrap_or(0)))
 }
 
 const SHARES: &[Column] =

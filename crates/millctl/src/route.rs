@@ -77,8 +77,27 @@ fn explained(decision: &Value) -> Page {
         let (blocks, requests) = (text(&hot["blocks"]), text(&hot["requests"]));
         page = page.line(format_args!("hot: its first {blocks} blocks were asked for {requests} times lately"));
     }
+    let page = reads(&decision["reads"]).into_iter().fold(page, Page::line);
     let page = page.table(PLANS, std::iter::once(decision).chain(list(&decision["alternatives"])));
     page.named("node", "prefill", [decision]).named("node", "decode", [decision])
+}
+
+/// What the prefill node would load, and over which path it would read shared storage.
+fn reads(reads: &Value) -> Vec<String> {
+    let number = |field: &str| reads[field].as_u64().unwrap_or(0);
+    let (mut lines, mut sources) = (Vec::new(), Vec::new());
+    sources.extend((number("disk_blocks") > 0).then(|| format!("{} blocks from its disk", number("disk_blocks"))));
+    sources.extend(reads["peer"].as_str().map(|peer| format!("{} blocks from {peer}", number("peer_blocks"))));
+    if !sources.is_empty() {
+        let [load, recompute] = ["load_us", "recompute_us"].map(|field| number(field) as f64 / 1e3);
+        lines.push(format!("loads {} in {load:.1} ms; computing them would take {recompute:.1} ms", sources.join(" and ")));
+    }
+    if reads["shared_path"].is_string() {
+        let [prefill, decode] = ["prefill_queued_bytes", "decode_queued_bytes"].map(|field| bytesize::ByteSize(number(field)));
+        let percent = number("decode_percent");
+        lines.push(format!("shared storage: the decode node reads {percent} % (read queues: prefill {prefill}, decode {decode})"));
+    }
+    lines
 }
 
 const DECISIONS: &[Column] = &[

@@ -306,6 +306,9 @@ fn check_frame_bounds(frame: &Frame) -> Result<(), FrameError> {
     match frame {
         Frame::Message(message) => check_bounds(message),
         Frame::Assign(ticket, _) | Frame::Open(ticket, _) => check_ticket(ticket),
+        Frame::Fetch(fetch) => bound("blocks", fetch.names.len(), TOKENS_MAX),
+        Frame::Offer(offer) => bound("blocks", offer.names.len(), TOKENS_MAX),
+        Frame::Tiers(load) => load.stores().try_for_each(|(_, store)| bound("bytes of an error", store.error.len(), 2 * TEXT_MAX)),
         _ => Ok(()),
     }
 }

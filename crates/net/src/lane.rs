@@ -178,7 +178,7 @@ pub(crate) struct Lanes {
     peer: Arc<PeerIdentity>,
     control: quinn::Connection,
     secret: Secret,
-    /// Whether we dialed the link, and so opened them: only then KV leaves on them.
+    /// Whether we dialed the link, and so opened them.
     pub(crate) ours: bool,
     up: Mutex<Vec<Lane>>,
     /// Whose turn it is.
@@ -242,10 +242,10 @@ impl Lanes {
             let added = dialed.map_err(|e| e.to_string()).flatten();
             added.map_err(|reason| LinkError::Lanes { peer: Arc::clone(&self.peer), addr, reason })?;
         }
-        // A dialer that sends no KV back is sent none: nobody takes streams here.
+        // Fetched blocks come back on the lanes that we opened.
         for lane in self.up.lock().iter().cloned() {
             let lanes = Arc::clone(self);
-            tokio::spawn(async move { lanes.watch(&lane.quic).await });
+            lane.thread.spawn(async move { lanes.take_streams(lane.quic).await });
         }
         Ok(())
     }
@@ -255,7 +255,7 @@ impl Lanes {
         let up = self.up.lock();
         let turn = self.next.fetch_add(1, Relaxed) % up.len().max(1);
         // The lanes close a moment after their link.
-        up.get(turn).filter(|_| self.ours && self.control.close_reason().is_none()).cloned()
+        up.get(turn).filter(|_| self.control.close_reason().is_none()).cloned()
     }
 
     /// The next KV stream of the peer; `None` when the link has ended. Cancel-safe.

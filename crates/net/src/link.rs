@@ -315,8 +315,8 @@ impl Link {
         self.0.lanes.ours
     }
 
-    /// A connection beside the link for [`crate::cells::send_cells`], of those that there are by turns. `None` when the link has ended, when
-    /// the peer dialed it, and when the two are not both nodes. Drop it before waiting for the cells to come back.
+    /// A connection beside the link for [`crate::cells::send_cells`], of those that there are by turns. `None` when the link has ended,
+    /// and when the two are not both nodes. Drop it before waiting for the cells to come back.
     #[must_use]
     pub fn lane(&self) -> Option<Lane> {
         self.0.lanes.lane()

@@ -70,6 +70,8 @@ prefill:
   gpu: false
   # A size such as 8GiB, or auto: derived from the memory limit.
   kvCacheSize: auto
+  # With a size such as 100GiB, each pod also keeps KV on a volume of its own: any volume source, emptyDir by default.
+  kvDisk: {size: "", volume: {}}
   # A node runs one compute thread per requested CPU, rounded up.
   resources:
     requests: {cpu: 1, memory: 2Gi}
@@ -88,6 +90,7 @@ decode:
   replicas: 2
   gpu: false
   kvCacheSize: auto
+  kvDisk: {size: "", volume: {}}
   resources:
     requests: {cpu: 1, memory: 2Gi}
     limits: {memory: 2Gi}
@@ -98,6 +101,12 @@ decode:
     maxReplicas: 8
     # Mean of millrace_node_kv_cache_usage_ratio per pod.
     target: 700m
+
+# KV storage that all prefill and decode pods mount. It outlives the pods.
+kvShared:
+  # A volume source, such as a ReadWriteMany persistentVolumeClaim.
+  volume: {}
+  size: 100GiB
 
 service:
   type: ClusterIP

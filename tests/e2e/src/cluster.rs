@@ -124,6 +124,7 @@ pub struct Cluster {
     /// The public name of what it serves.
     pub model: String,
     plan: Plan,
+    more: Vec<String>,
     child: Child,
     folder: TempDir,
     _turn: MutexGuard<'static, ()>,
@@ -135,26 +136,50 @@ impl Cluster {
     /// # Panics
     /// When it does not serve in time.
     pub async fn start(plan: Plan) -> Self {
+        Self::start_with(plan, &[]).await
+    }
+
+    /// [`Self::start`] with more flags for `millctl local up`.
+    pub async fn start_with(plan: Plan, more: &[&str]) -> Self {
         let turn = crate::turn().await;
         let folder = tempfile::tempdir().expect("a scratch directory");
+        let more: Vec<String> = more.iter().map(ToString::to_string).collect();
+        let (child, http) = (Self::spawn(&plan, &more, &folder), SocketAddr::from(([127, 0, 0, 1], 0)));
+        let mut cluster = Self { http, model: String::new(), plan, more, child, folder, _turn: turn };
+        cluster.serves().await;
+        cluster
+    }
+
+    /// Stops every process and starts the cluster again in its folder.
+    ///
+    /// # Panics
+    /// When it does not stop or serve in time.
+    pub async fn restart(&mut self) {
+        assert!(self.child.id().is_some_and(|pid| process::signal("TERM", pid)), "millctl is running");
+        tokio::time::timeout(WAIT_MAX, self.child.wait()).await.expect("it stops in time").expect("an exit status");
+        self.child = Self::spawn(&self.plan, &self.more, &self.folder);
+        self.serves().await;
+    }
+
+    fn spawn(plan: &Plan, more: &[String], folder: &TempDir) -> Child {
         let log = File::create(folder.path().join("millctl.log")).expect("a log file");
         let mut command = Command::new(binary("millctl"));
-        command.args(plan.args(&folder.path().join("cluster"))).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
+        command.args(plan.args(&folder.path().join("cluster"))).args(more).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
         // A cluster notes that it runs: keep that away from the user's own.
         command.env("XDG_STATE_HOME", folder.path().join("state"));
         command.envs(plan.env.iter().map(|(name, value)| (name, value)));
-        let mut child = command.spawn().expect("millctl runs");
-        let stdout = child.stdout.take().expect("it is piped");
-        let http = SocketAddr::from(([127, 0, 0, 1], 0));
-        let mut cluster = Self { http, model: String::new(), plan, child, folder, _turn: turn };
+        command.spawn().expect("millctl runs")
+    }
+
+    async fn serves(&mut self) {
+        let stdout = self.child.stdout.take().expect("it is piped");
         let mut lines = BufReader::new(stdout).lines();
         let line = tokio::time::timeout(WAIT_MAX, lines.next_line()).await.expect("a line in time").expect("a line of text");
-        let Some(line) = line else { panic!("millctl ended before it served: {:?}", cluster.child.wait().await) };
+        let Some(line) = line else { panic!("millctl ended before it served: {:?}", self.child.wait().await) };
         let address = line.strip_prefix("ready http://").unwrap_or_else(|| panic!("{line:?} is not the line that was promised"));
-        cluster.http = address.trim_end_matches('/').parse().unwrap_or_else(|e| panic!("{line:?}: {e}"));
-        let models = crate::http::send(cluster.http, "GET", "/v1/models", "").await.expect("it serves").ok();
-        cluster.model = models["data"][0]["id"].as_str().expect("a model has a name").to_owned();
-        cluster
+        self.http = address.trim_end_matches('/').parse().unwrap_or_else(|e| panic!("{line:?}: {e}"));
+        let models = crate::http::send(self.http, "GET", "/v1/models", "").await.expect("it serves").ok();
+        self.model = models["data"][0]["id"].as_str().expect("a model has a name").to_owned();
     }
 
     /// The cluster's folder.

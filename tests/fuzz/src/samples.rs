@@ -202,7 +202,34 @@ pub fn frames() -> Vec<Frame> {
     let mut scores = Scores::default();
     (scores.token, scores.prompt) = (Some(Logprobs::new(-0.5, 2, vec![(6, -0.25)])), vec![Logprobs::new(-1.0, 1, Vec::new())]);
     let token = TokenOut { attempt: attempt(), index: 0, token: 5, logprob: -0.5, prefill: None, finish: None };
-    vec![Frame::Assign(ticket(), options.clone()), Frame::Token(token, scores), Frame::Open(ticket(), options)]
+    let source = Source::new(ticket().decode.expect("the sample names a decode node"), Role::Decode);
+    (options.reads.holder, options.reads.decode_percent) = (Some((source.clone(), 3)), 50);
+    let frames = [Frame::Assign(ticket(), options.clone()), Frame::Token(token, scores), Frame::Open(ticket(), options)];
+    frames.into_iter().chain(tier_frames(source)).collect()
+}
+
+fn tier_frames(source: Source) -> [Frame; 9] {
+    let (mut hits, mut store, mut load) = (Hits::default(), StoreLoad::default(), TierLoad::default());
+    (hits.memory, hits.disk, hits.shared, hits.peer, hits.forwarded) = (1, 2, 3, 4, 5);
+    (store.id, store.up, store.error, store.blocks, store.bytes, store.bytes_max) = (1, true, "full".into(), 2, 3, 4);
+    (store.retained_blocks, store.queued_read_bytes, store.read_bytes_per_s, store.read_bytes) = (5, 6, 7, 8);
+    (store.written_bytes, store.dropped_blocks, store.damaged_blocks, store.errors) = (9, 10, 11, 12);
+    (load.disk, load.forwards, load.retained_blocks, load.hits, load.served_blocks) = (Some(store), true, 6, hits, 7);
+    let (mut fetch, mut offer) = (Fetch::default(), Offer::default());
+    (fetch.id, fetch.generation, fetch.owner, fetch.from, fetch.shared) = (attempt(), Generation(2), Owner(3), 1, true);
+    (offer.owner, offer.keep_us) = (Owner(3), 4);
+    (fetch.names, offer.names) = (vec![BlockHash([5; 16]), BlockHash([6; 16])], vec![BlockHash([7; 16])]);
+    [
+        Frame::Tiers(load),
+        Frame::Hits(attempt(), hits),
+        Frame::Tenants(vec![Owner(3)]),
+        Frame::Successor(Some(source), true),
+        Frame::Fetch(fetch),
+        Frame::Fetching(attempt(), Some(2)),
+        Frame::FetchEnd(attempt()),
+        Frame::Offer(offer),
+        Frame::OfferDone,
+    ]
 }
 
 /// The state after all of [`commands`].

@@ -1,7 +1,7 @@
 //! One prefill and one decode node for the time of a measurement, asked as the load harness asks.
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
@@ -68,6 +68,23 @@ impl Cluster {
     /// As [`Self::ask`].
     pub async fn times(&self, tokens: usize, max_tokens: u32) -> Result<ServerTimes> {
         self.ask(&unique_prompt(tokens), max_tokens).await?.server.context("an answer without its times")
+    }
+
+    /// Its folder.
+    #[must_use]
+    pub fn dir(&self) -> PathBuf {
+        self.local.dir()
+    }
+
+    /// Runs `millctl` on it, and returns the standard output.
+    ///
+    /// # Errors
+    /// The command fails.
+    pub async fn millctl(&self, arguments: &[&str]) -> Result<Vec<u8>> {
+        let mut command = tokio::process::Command::new(std::env::current_exe()?.with_file_name("millctl"));
+        let output = command.args(arguments).arg("--dir").arg(self.dir()).output().await?;
+        ensure!(output.status.success(), "millctl {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(output.stdout)
     }
 
     /// Stops it and waits until nothing of it is left.

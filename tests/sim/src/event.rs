@@ -4,8 +4,9 @@ use std::fmt;
 
 use millrace_core::cluster::NodeState;
 use millrace_core::ids::{AttemptId, NodeId, ReplicaId};
-use millrace_core::message::{Hello, Message, Peer, Role};
+use millrace_core::message::{Frame, Hello, Message, Peer, Role};
 pub use millrace_core::node::{LinkNo, SpanJob};
+use millrace_core::tier::{Job, Medium};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::quic::QuicEvent;
@@ -163,4 +164,18 @@ pub enum Act {
     Look,
     /// What an operator gets.
     Operated(u64, Outcome),
+    /// Only in the worlds of [`crate::tiers`].
+    Tier(TierAct),
+}
+
+/// What a node with tiers wants done.
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "a few live at a time")]
+pub enum TierAct {
+    /// Send a frame of protocol 3.
+    Send(LinkNo, Frame),
+    /// Do a storage job; a write has its block's pages.
+    Storage(Medium, Job, Vec<Vec<u64>>),
+    /// A tier has gone down.
+    Down,
 }

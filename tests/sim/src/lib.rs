@@ -37,6 +37,7 @@ mod quic;
 mod random;
 mod reception;
 mod replica;
+pub mod tiers;
 mod world;
 
 pub use placements::Coverage;

@@ -21,6 +21,9 @@ struct Arguments {
     /// Print every event.
     #[arg(long)]
     trace: bool,
+    /// Run the worlds with storage tiers and fetches.
+    #[arg(long)]
+    tiers: bool,
     /// Damage so many hand-overs and see that none is decoded, hand ten times as many blocks over undamaged, and abort a tenth as many.
     #[arg(long)]
     corruptions: Option<u64>,
@@ -45,9 +48,13 @@ fn main() -> ExitCode {
     if let Some(corruptions) = arguments.corruptions {
         return corrupt(arguments.seed, corruptions);
     }
-    let Arguments { seed, steps, seeds, trace, .. } = arguments;
+    let Arguments { seed, steps, seeds, trace, tiers, .. } = arguments;
     for seed in seed..seed.saturating_add(seeds) {
-        match catch_unwind(|| run(Options { seed, steps, trace })) {
+        let world = || match tiers {
+            true => format!("seed {seed}: {:?}", millrace_sim::tiers::run(seed, steps)),
+            false => run(Options { seed, steps, trace }).to_string(),
+        };
+        match catch_unwind(world) {
             Ok(outcome) => println!("{outcome}"),
             Err(_) => return ExitCode::FAILURE,
         }

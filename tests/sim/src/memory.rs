@@ -66,6 +66,11 @@ impl Memory {
         self.cells.values().filter(|cell| cell.lent > 0).count()
     }
 
+    /// A copy of a block's cells.
+    pub fn pages(&mut self, slot: Slot, layers: u16) -> Vec<Vec<u64>> {
+        (0..layers).map(|layer| self.cell(slot, layer).words.clone()).collect()
+    }
+
     /// Puts what arrived in its place.
     pub fn place(&mut self, slot: Slot, layer: u16, words: &[u64]) {
         self.cell_to_write(slot, layer).words.copy_from_slice(words);

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::panic::{self, PanicHookInfo, catch_unwind};
 
-use millrace_core::planted::{Bug, plant};
+use millrace_core::planted::{Bug, TierBug, plant, plant_tier};
 
 use crate::{Options, run};
 
@@ -71,13 +71,61 @@ const fn breaks(bug: Bug) -> &'static [&'static str] {
     }
 }
 
+/// A planted bug, and with it the kind of world that shows it.
+#[derive(Clone, Copy)]
+enum Mutant {
+    Cluster(Bug),
+    Tier(TierBug),
+}
+
+impl Mutant {
+    fn all() -> impl Iterator<Item = Self> {
+        Bug::ALL.iter().copied().map(Self::Cluster).chain(TierBug::ALL.iter().copied().map(Self::Tier))
+    }
+
+    /// Its name, and what is done wrong.
+    fn describe(self) -> (String, &'static str) {
+        match self {
+            Self::Cluster(bug) => (format!("{bug:?}"), bug.what()),
+            Self::Tier(bug) => (format!("{bug:?}"), bug.what()),
+        }
+    }
+
+    const fn breaks(self) -> &'static [&'static str] {
+        match self {
+            Self::Cluster(bug) => breaks(bug),
+            Self::Tier(TierBug::LoadGateLeftOpen) => &["I1", "I2", "I5"],
+            Self::Tier(TierBug::ServedFreedEarly) => &["I5"],
+            Self::Tier(TierBug::DiskLossUnsaid) => &["I6"],
+            Self::Tier(TierBug::EvictionMissesDisk) => &["I8"],
+            Self::Tier(TierBug::QuotaIgnored) => &["index.rs"],
+            Self::Tier(_) => &["I2"],
+        }
+    }
+
+    /// Why a world goes wrong, with the bug or without; `None` when it does not.
+    fn wrong(self, planted: bool, seed: u64, steps: u64) -> Option<String> {
+        let outcome = catch_unwind(|| match self {
+            Self::Cluster(bug) => {
+                plant(planted.then_some(bug));
+                run(Options { seed, steps, trace: false });
+            }
+            Self::Tier(bug) => {
+                plant_tier(planted.then_some(bug));
+                _ = crate::tiers::run(seed, steps);
+            }
+        });
+        outcome.err().map(|_| LAST.with(RefCell::take))
+    }
+}
+
 /// Plants each bug (those of which the name has `only` in it), and prints what was found. True when there are some and all were found.
 pub fn search(what: &Search, only: &str) -> bool {
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|info| LAST.with(|last| *last.borrow_mut() = reason(info))));
     println!("{:<20} {:<75} {:<22} {:>9}  first seed", "bug", "what is done wrong", "found by", "of seeds");
     let mut clean = BTreeMap::new();
-    let chosen: Vec<Bug> = Bug::ALL.iter().copied().filter(|bug| format!("{bug:?}").contains(only)).collect();
+    let chosen: Vec<Mutant> = Mutant::all().filter(|bug| bug.describe().0.contains(only)).collect();
     let missed = chosen.iter().filter(|bug| !report(**bug, &find(**bug, what, &mut clean))).count();
     panic::set_hook(hook);
     plant(None);
@@ -85,15 +133,16 @@ pub fn search(what: &Search, only: &str) -> bool {
     missed == 0 && !chosen.is_empty()
 }
 
-fn find(bug: Bug, what: &Search, clean: &mut BTreeMap<u64, bool>) -> Finding {
+fn find(bug: Mutant, what: &Search, clean: &mut BTreeMap<(bool, u64), bool>) -> Finding {
     let mut finding = Finding::default();
     let enough = |finding: &Finding| finding.seeds >= if finding.first.is_some() { what.seeds } else { what.seeds_max };
     while !enough(&finding) {
         let seed = what.seed + finding.seeds;
         finding.seeds += 1;
-        let Some(reason) = wrong(Some(bug), seed, what.steps) else { continue };
-        let right = breaks(bug).iter().any(|wanted| reason.starts_with(wanted));
-        let shown = *clean.entry(seed).or_insert_with(|| wrong(None, seed, what.steps).is_none());
+        let Some(reason) = bug.wrong(true, seed, what.steps) else { continue };
+        let right = bug.breaks().iter().any(|wanted| reason.starts_with(wanted));
+        let shown =
+            *clean.entry((matches!(bug, Mutant::Tier(_)), seed)).or_insert_with(|| bug.wrong(false, seed, what.steps).is_none());
         if right && shown {
             finding.first.get_or_insert(seed);
             *finding.by.entry(reason.split([':', ' ']).next().unwrap_or_default().to_owned()).or_default() += 1;
@@ -104,13 +153,6 @@ fn find(bug: Bug, what: &Search, clean: &mut BTreeMap<u64, bool>) -> Finding {
         }
     }
     finding
-}
-
-/// Why a world goes wrong; `None` when it does not.
-fn wrong(bug: Option<Bug>, seed: u64, steps: u64) -> Option<String> {
-    plant(bug);
-    let outcome = catch_unwind(|| run(Options { seed, steps, trace: false }));
-    outcome.err().map(|_| LAST.with(RefCell::take))
 }
 
 /// The invariant's name and what it says, or the machine that stopped.
@@ -127,12 +169,12 @@ fn reason(info: &PanicHookInfo) -> String {
     if named { text } else { format!("{file}: {text}") }
 }
 
-fn report(bug: Bug, finding: &Finding) -> bool {
+fn report(bug: Mutant, finding: &Finding) -> bool {
     let found: u64 = finding.by.values().sum();
     let by: Vec<_> = finding.by.iter().map(|(by, seeds)| format!("{by} ({seeds})")).collect();
     let first = finding.first.map_or("NOT FOUND".to_owned(), |seed| seed.to_string());
-    let name = format!("{bug:?}");
-    println!("{name:<20} {:<75} {:<22} {:>9}  {first}", bug.what(), by.join(", "), format!("{found}/{}", finding.seeds));
+    let (name, what) = bug.describe();
+    println!("{name:<20} {:<75} {:<22} {:>9}  {first}", what, by.join(", "), format!("{found}/{}", finding.seeds));
     for (reason, seeds) in &finding.otherwise {
         println!("{:20} went wrong otherwise in {seeds}: {reason}", "");
     }

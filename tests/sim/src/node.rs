@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use millrace_core::engine::Step;
 use millrace_core::ids::{AttemptId, Time};
-use millrace_core::message::{Join, Message};
-use millrace_core::node::{self, Effect, Input, Note};
+use millrace_core::message::{Frame, Join, Message};
+use millrace_core::node::{self, Action, Effect, Input, Note};
+use millrace_core::tier::{Done, Job, Medium};
 use millrace_core::transfer::gate::Gate;
 
 pub use beside::Cell;
 
-use crate::event::{Act, LinkNo};
+use crate::event::{Act, LinkNo, TierAct};
 use crate::memory::Memory;
 use crate::plan::Plan;
 
@@ -25,6 +26,8 @@ enum Waiting {
     Input(Input),
     /// A stream wrote, or was refused: what stands behind the gate is looked at when it is told.
     Arrived(AttemptId),
+    Frame(LinkNo, Box<Frame>),
+    Done(Medium, Done),
 }
 
 /// A process of a node.
@@ -89,14 +92,28 @@ impl Node {
         self.inbox.push_back(Waiting::Input(input));
     }
 
+    /// As [`Self::push`], for any frame.
+    pub fn push_frame(&mut self, link: LinkNo, frame: Frame) {
+        match frame {
+            Frame::Message(message) => self.push(Input::Message(link, Box::new(message))),
+            frame => self.inbox.push_back(Waiting::Frame(link, Box::new(frame))),
+        }
+    }
+
+    /// As [`Self::push`], for the result of a storage job.
+    pub fn push_done(&mut self, medium: Medium, done: Done) {
+        self.inbox.push_back(Waiting::Done(medium, done));
+    }
+
     /// One turn of the drive loop: some events, then everything that is due. Gives what is to be done.
     pub fn turn(&mut self, now: Time) -> Vec<Act> {
         self.now = now;
         for _ in 0..EVENTS_PER_TURN {
             let Some(waiting) = self.inbox.pop_front() else { break };
             if let Some(input) = self.input(waiting) {
-                self.tell(input);
+                self.machine.handle(now, input);
             }
+            self.act_on_all();
         }
         for _ in 0..std::mem::take(&mut self.refused) {
             self.tell(Input::StreamRefused);
@@ -114,6 +131,9 @@ impl Node {
     fn check_last_words(&mut self) {
         let aborted = std::mem::take(&mut self.aborted);
         for (link, attempt) in std::mem::take(&mut self.closed) {
+            if attempt.attempt == u16::MAX {
+                continue; // a load, not a KV transfer
+            }
             let last = |act: &Act| {
                 let of = |message: &Message| matches!(message, Message::Received { attempt: a } | Message::Abort { attempt: a, .. } if *a == attempt);
                 matches!(act, Act::Send(to, message) if *to == link && of(message))
@@ -176,6 +196,14 @@ impl Node {
         let mut input = match waiting {
             Waiting::Input(input) => input,
             Waiting::Arrived(attempt) => Input::Standing(attempt, self.gates.get(&attempt)?.1.standing().clone()),
+            Waiting::Frame(link, frame) => {
+                self.machine.receive(self.now, link, *frame);
+                return None;
+            }
+            Waiting::Done(medium, done) => {
+                self.machine.storage_done(self.now, medium, done);
+                return None;
+            }
         };
         match &mut input {
             Input::Down(link) => _ = self.downs.insert(*link),
@@ -199,8 +227,22 @@ impl Node {
 
     fn tell(&mut self, input: Input) {
         self.machine.handle(self.now, input);
-        while let Some(effect) = self.machine.poll() {
-            self.act(effect);
+        self.act_on_all();
+    }
+
+    fn act_on_all(&mut self) {
+        while let Some(action) = self.machine.poll_action() {
+            match action {
+                Action::Effect(effect) => self.act(effect),
+                Action::Dial(source) => self.acts.push(Act::Dial(source.peer)),
+                Action::Send(link, frame) => self.acts.push(Act::Tier(TierAct::Send(link, frame))),
+                Action::Storage(medium, job) => {
+                    let pages = if let Job::Write { slot, .. } = job { self.memory.pages(slot, self.layers) } else { Vec::new() };
+                    self.acts.push(Act::Tier(TierAct::Storage(medium, job, pages)));
+                }
+                Action::StorageHealth(_, health) => self.acts.extend(health.err().map(|_| Act::Tier(TierAct::Down))),
+                other => panic!("{other:?} is not simulated"),
+            }
         }
     }
 

@@ -316,6 +316,7 @@ impl World {
             Act::Step => self.next_layer(host, life, 0),
             Act::Exit => self.crash(host),
             Act::Gateway(from, message) => self.tell_gateway(host, from, message),
+            Act::Tier(act) => panic!("{act:?} in a world without tiers"),
             Act::Look => self.sweep(host),
             Act::Operated(no, outcome) => self.operators.answered_with(no, outcome),
         }

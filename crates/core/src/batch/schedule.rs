@@ -65,7 +65,7 @@ impl Batch {
 
     /// Whose turn it is to be admitted: the first that does not wait for its twin.
     fn head(&self) -> Option<Rank> {
-        let running: Vec<&Sequence> = self.in_phase(Phase::Running).map(|(_, sequence)| sequence).collect();
+        let running: Vec<&Sequence> = self.seated().map(|(_, sequence)| sequence).collect();
         self.in_phase(Phase::Waiting).find(|(_, waits)| !self.twin_computes(waits, &running)).map(|(rank, _)| rank)
     }
 
@@ -82,9 +82,9 @@ impl Batch {
     }
 
     /// Blocks kept free for the growth of those that decode here.
-    fn kept(&self) -> usize {
+    pub(super) fn kept(&self) -> usize {
         let (headroom, context_max) = (self.config.headroom_blocks as usize, self.config.context_max as usize);
-        self.in_phase(Phase::Running).filter(|(_, s)| !s.split).map(|(_, s)| s.headroom(headroom, context_max)).sum()
+        self.seated().filter(|(_, s)| !s.split).map(|(_, s)| s.headroom(headroom, context_max)).sum()
     }
 
     /// Leading blocks that may be taken from the cache. The last token is always computed, where one computes: its logits are what is wanted.
@@ -98,6 +98,7 @@ impl Batch {
     pub(super) fn done_tokens(&self, sequence: &Sequence) -> usize {
         match sequence.phase {
             Phase::Waiting => self.pool.prefix(&sequence.names[..self.hits_max(sequence)]) * usize::from(self.config.block_tokens),
+            Phase::Loading => sequence.computed.max(sequence.expected),
             _ => sequence.computed,
         }
     }
@@ -127,6 +128,7 @@ impl Batch {
         let (blocks, kept) = (sequence.blocks() + self.growth(sequence), self.kept());
         let mut table = self.pool.acquire(&sequence.names[..self.hits_max(sequence)]);
         let (cached, pool) = (table.len(), self.pool.stats());
+        let loads = self.loads && cached < self.hits_max(sequence);
         let need = blocks - cached;
         if need + kept > (pool.free + pool.evictable) as usize {
             table.into_iter().rev().for_each(|at| self.pool.release(at));
@@ -136,7 +138,8 @@ impl Batch {
         let sequence = self.sequences.get_mut(&rank).expect("ranks in use name sequences");
         sequence.seat(table, cached);
         if !sequence.receives {
-            self.set_phase(rank, Phase::Running);
+            self.misses.extend(loads.then_some(rank));
+            self.set_phase(rank, if loads { Phase::Loading } else { Phase::Running });
             return true;
         }
         if planted(Bug::PublishUnverified) {

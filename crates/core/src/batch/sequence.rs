@@ -19,6 +19,8 @@ pub(super) enum Phase {
     Waiting,
     /// Has slots for every known token but perhaps the newest; computes.
     Running,
+    /// Has slots for every known token, and waits while storage or another node fills some.
+    Loading,
     /// Has slots that the hand-over writes.
     Receiving,
     /// Has slots that the hand-over reads.
@@ -45,11 +47,13 @@ pub(super) struct Sequence {
     pub tokens: Vec<TokenId>,
     /// How many of `tokens` have their KV in the table.
     pub computed: usize,
+    /// How many will, if its load succeeds.
+    pub expected: usize,
     pub table: Vec<SlotRef>,
     /// Names of the full blocks of `tokens`.
     pub names: Vec<BlockHash>,
     chain: Chain,
-    owner: Owner,
+    pub owner: Owner,
     /// Leading full blocks that were offered to the cache.
     published: usize,
     block_tokens: usize,
@@ -79,6 +83,7 @@ impl Sequence {
             prompt_tokens: if planted(Bug::ResumeIndex) { ticket.tokens.len() } else { ticket.prompt_tokens as usize },
             tokens: ticket.tokens,
             computed: 0,
+            expected: 0,
             table: Vec::new(),
             names,
             chain,
@@ -177,6 +182,13 @@ impl Sequence {
         self.cached_tokens += found.saturating_sub(self.reached) as u32;
     }
 
+    /// Its first `blocks` blocks are in place now. They count as cached, unless it had them before a preemption.
+    pub fn found(&mut self, blocks: usize) {
+        let tokens = blocks * self.block_tokens;
+        self.cached_tokens += tokens.saturating_sub(self.computed.max(self.reached)) as u32;
+        (self.computed, self.expected) = (tokens, 0);
+    }
+
     /// Has no table any more: everything is to be computed again.
     pub fn unseat(&mut self) {
         self.reached = self.reached.max(self.computed);
@@ -211,7 +223,7 @@ impl Sequence {
         assert!(self.computed <= self.tokens.len() && self.published * block_tokens <= self.computed, "{id}: computed past known");
         match self.phase {
             Phase::Waiting => assert!(self.table.is_empty() && self.computed == 0, "{id} waits with slots"),
-            Phase::Running => {
+            Phase::Running | Phase::Loading => {
                 assert!(self.pending() > 0, "{id} has nothing to compute");
                 assert!(self.table.len() * block_tokens >= self.tokens.len() - 1, "the table of {id} is short");
             }

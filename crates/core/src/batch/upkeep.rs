@@ -38,7 +38,7 @@ impl Batch {
         self.pool.resident(name)
     }
 
-    fn make_room(&mut self) {
+    pub(super) fn make_room(&mut self) {
         self.blocked = None;
         self.admit();
     }

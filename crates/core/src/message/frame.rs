@@ -1,6 +1,10 @@
 //! Everything that a link carries: the frozen [`Message`], and the kinds that protocol version 3 adds.
 
-use super::{Message, Open, Options, Role, Scores, Ticket, TokenOut};
+use alloc::vec::Vec;
+
+use super::{Fetch, Hits, Message, Offer, Open, Options, Role, Scores, Source, Ticket, TierLoad, TokenOut};
+use crate::identity::Owner;
+use crate::ids::AttemptId;
 
 /// A control frame of any supported protocol version.
 #[derive(Clone, Debug, PartialEq)]
@@ -14,6 +18,24 @@ pub enum Frame {
     Open(Ticket, Options),
     /// [`Message::Token`] with log probabilities.
     Token(TokenOut, Scores),
+    /// From a node to every coordinator, each second and when it changes.
+    Tiers(TierLoad),
+    /// Before a request's first token, if any of its prompt was loaded.
+    Hits(AttemptId, Hits),
+    /// From a coordinator, once after a node has joined: the tenants that exist.
+    Tenants(Vec<Owner>),
+    /// From a coordinator: who takes over this node's prefixes, and whether it is being drained now.
+    Successor(Option<Source>, bool),
+    /// Asks a node for cached blocks.
+    Fetch(Fetch),
+    /// The holder sends the blocks before this one; `None` while it is still loading them.
+    Fetching(AttemptId, Option<u32>),
+    /// The asker wants no more of a fetch.
+    FetchEnd(AttemptId),
+    /// From a draining node to its successor.
+    Offer(Offer),
+    /// The successor has what it will take of the last offer.
+    OfferDone,
 }
 
 crate::kinds! {
@@ -21,6 +43,15 @@ crate::kinds! {
     14 rev 2 since 3: (ticket, options) => { Self::Assign(ticket, options) }
     16 rev 2 since 3: (token, scores) => { Self::Token(token, scores) }
     19 rev 2 since 3: (ticket, options) => { Self::Open(ticket, options) }
+    50 rev 1 since 3: (load) => { Self::Tiers(load) }
+    51 rev 1 since 3: (attempt, hits) => { Self::Hits(attempt, hits) }
+    52 rev 1 since 3: (owners) => { Self::Tenants(owners) }
+    53 rev 1 since 3: (successor, draining) => { Self::Successor(successor, draining) }
+    54 rev 1 since 3: (fetch) => { Self::Fetch(fetch) }
+    55 rev 1 since 3: (id, end) => { Self::Fetching(id, end) }
+    56 rev 1 since 3: (id) => { Self::FetchEnd(id) }
+    57 rev 1 since 3: (offer) => { Self::Offer(offer) }
+    58 rev 1 since 3: () => { Self::OfferDone }
 }
 
 impl Frame {
@@ -37,8 +68,18 @@ impl Frame {
             Self::Message(message) => Some(message),
             Self::Assign(ticket, options) => options.logits.is_plain().then_some(Message::Assign(ticket)),
             Self::Open(ticket, options) => options.logits.is_plain().then_some(Message::Open(Open { ticket })),
-            Self::Token(..) => None,
+            _ => None,
         }
+    }
+
+    /// Whether it only concerns caching, so that a peer of protocol 2 can do without it.
+    #[must_use]
+    pub const fn is_about_tiers(&self) -> bool {
+        use Frame::{Fetch, FetchEnd, Fetching, Hits, Offer, OfferDone, Successor, Tenants, Tiers};
+        matches!(
+            self,
+            Tiers(_) | Hits(..) | Tenants(_) | Successor(..) | Fetch(_) | Fetching(..) | FetchEnd(_) | Offer(_) | OfferDone
+        )
     }
 
     /// As [`Message::may_send`].
@@ -46,8 +87,16 @@ impl Frame {
     pub const fn may_send(&self, role: Role) -> bool {
         match self {
             Self::Message(message) => message.may_send(role),
-            Self::Assign(..) => matches!(role, Role::Coordinator),
-            Self::Open(..) | Self::Token(..) => matches!(role, Role::Prefill | Role::Decode),
+            Self::Assign(..) | Self::Tenants(_) | Self::Successor(..) => matches!(role, Role::Coordinator),
+            Self::Open(..)
+            | Self::Token(..)
+            | Self::Tiers(_)
+            | Self::Hits(..)
+            | Self::Fetch(_)
+            | Self::Fetching(..)
+            | Self::FetchEnd(_)
+            | Self::Offer(_)
+            | Self::OfferDone => matches!(role, Role::Prefill | Role::Decode),
         }
     }
 }

@@ -19,6 +19,8 @@ pub struct Options {
     pub retain: Vec<Retain>,
     /// Hash of the client's cache key, or 0. A hint, too.
     pub cache_key: u64,
+    /// Where the prefill node finds cached blocks. A hint, too.
+    pub reads: super::Reads,
 }
 
 /// Logits processors, with vLLM's meaning. Their state is a function of the tokens so far, so any node can continue a sequence.

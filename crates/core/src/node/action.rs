@@ -1,12 +1,14 @@
 //! What a node asks of its driver: the frozen [`Effect`], and what later features add.
 
 use alloc::collections::VecDeque;
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::{Effect, LinkNo, Node};
 use crate::engine::{RowOptions, RowResult, Step};
 use crate::ids::Time;
-use crate::message::Frame;
+use crate::message::{Frame, Source};
+use crate::tier::{Job, Medium};
 
 /// Something to do, in order. A node that only gets [`Input`](super::Input)s asks only for [`Self::Effect`].
 #[derive(Debug)]
@@ -19,6 +21,12 @@ pub enum Action {
     Send(LinkNo, Frame),
     /// [`Effect::Step`] with row options. Pass their results to [`Node::row_results`] before the step's own.
     Step(Step, Vec<RowOptions>),
+    /// [`Effect::Dial`] for a node of any role.
+    Dial(Source),
+    /// Do this on a storage tier, and pass the result to [`Node::storage_done`].
+    Storage(Medium, Job),
+    /// For the log: a tier came up, or went down for this reason.
+    StorageHealth(Medium, Result<(), String>),
 }
 
 impl From<Effect> for Action {
@@ -49,6 +57,7 @@ impl Node {
             (Frame::Message(message), _) => self.on_message(link, message),
             (Frame::Assign(ticket, options), Some(replica)) => self.on_assign(replica, ticket, options),
             (Frame::Open(ticket, options), None) if self.peers.by_link.contains_key(&link) => self.on_open(link, ticket, options),
+            (frame, _) if frame.is_about_tiers() => self.on_tier_frame(link, frame),
             _ => self.counts.stale_frames += 1,
         }
         self.drain_batch();

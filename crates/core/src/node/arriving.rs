@@ -55,6 +55,7 @@ impl Node {
         self.gateways.insert(attempt, ticket.gateway);
         self.asking.insert(attempt, Asking { link, until: self.now.after(ticket.budget_us) });
         self.batch.reserve(self.now, ticket, options);
+        self.note_use(attempt);
     }
 
     /// Whoever asks for slots gets none.

@@ -32,7 +32,7 @@ impl Node {
 
     /// A new incarnation greets with itself; links made under the old one end.
     fn on_joined(&mut self, node: NodeId, epoch: Epoch) {
-        let pool_is_empty = self.batch.cached_names().next().is_none();
+        let pool_is_empty = self.held_blocks().is_empty();
         if !self.uplinks.on_joined(node, epoch, pool_is_empty) {
             return;
         }
@@ -73,6 +73,7 @@ impl Node {
             self.splitting.insert(attempt, ticket.clone());
         }
         self.batch.add(self.now, ticket, options);
+        self.note_use(attempt);
     }
 
     /// The gateway's process or the way to it is gone: its clients are too, or it has made new tickets.
@@ -96,6 +97,7 @@ impl Node {
 
     /// Ends the hand-overs of an attempt and frees its slots, at once or when nothing reads them any more.
     pub(super) fn end(&mut self, attempt: AttemptId, kind: FailKind, detail: &str) {
+        self.drop_load(attempt);
         self.recv_input(attempt, recv::Input::Cancel(kind, detail.into()));
         if self.leaving.contains_key(&attempt) {
             self.send_input(attempt, send::Input::Cancel(kind, detail.into()));

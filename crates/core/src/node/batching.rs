@@ -14,8 +14,13 @@ impl Node {
     }
 
     pub(super) fn drain_batch(&mut self) {
-        while let Some(output) = self.batch.poll() {
-            self.on_batch(output);
+        loop {
+            while let Some(output) = self.batch.poll() {
+                self.on_batch(output);
+            }
+            // Only now, so that the gates of sequences that have ended close before another opens on their slots.
+            let Some((attempt, chain)) = self.batch.poll_miss() else { return };
+            self.on_miss(attempt, chain);
         }
     }
 
@@ -36,7 +41,7 @@ impl Node {
                 self.fail(failed.attempt, failed.kind, failed.detail.clone());
                 self.end(failed.attempt, failed.kind, &failed.detail);
             }
-            Output::Block(op) => self.uplinks.publisher.iter_mut().for_each(|p| p.push(self.now, op)),
+            Output::Block(op) => self.on_block(op),
         }
     }
 
@@ -44,6 +49,7 @@ impl Node {
         if let Some(stats) = &mut token.prefill {
             stats.node.clone_from(&self.name);
         }
+        self.count_hits(&token);
         let (attempt, first_token, finished) = (token.attempt, token.token, token.finish.is_some());
         match self.batch.take_scores(&token) {
             Some(scores) => {
@@ -62,6 +68,7 @@ impl Node {
     /// Begins the next step, if there is none and something to compute. What begins with it is heard of first, so that the layers of
     /// this very step find their hand-over.
     pub(super) fn begin_step(&mut self) {
+        self.tiers.step_due = false;
         let Some(step) = self.batch.next_step(self.now) else { return };
         self.drain_batch();
         let block_tokens = self.layout.block_tokens;

@@ -79,6 +79,10 @@ impl Doubts {
         self.by_name.values().filter_map(|doubt| doubt.again).min()
     }
 
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.by_name.contains_key(name)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.by_name.len()
     }

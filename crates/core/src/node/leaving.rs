@@ -25,7 +25,7 @@ pub(super) struct Leaving {
     names: Vec<BlockHash>,
     pub(super) link: Option<LinkNo>,
     /// Streams whose cells are still read.
-    undrained: u32,
+    pub(super) undrained: u32,
 }
 
 impl Leaving {

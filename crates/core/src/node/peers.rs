@@ -1,15 +1,15 @@
 //! Links to other nodes: the ones that this node dialled to hand over KV, and the ones on which others hand over to it; and who may say what
 //! on them.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::doubts::Doubts;
-use super::{Effect, LinkNo, Node, Note};
+use super::{Action, Effect, LinkNo, Node, Note};
 use crate::ids::{AttemptId, Epoch};
-use crate::message::{FailKind, Fin, Granted, Message, Options, Peer, Resumed};
+use crate::message::{FailKind, Fin, Granted, Message, Options, Peer, Resumed, Role, Source};
 use crate::planted::{Bug, planted};
 use crate::transfer::{recv, send};
 
@@ -18,9 +18,11 @@ use crate::transfer::{recv, send};
 pub(super) struct Peers {
     /// Name and incarnation of the node at the other end.
     pub(super) by_link: BTreeMap<LinkNo, (String, Epoch)>,
-    /// Links that we made, by name: only on these KV of ours leaves.
+    /// Links that we made, by name: KV transfers leave on these, and fetches are asked for on them.
     dialed: BTreeMap<String, (LinkNo, Epoch)>,
     dialing: BTreeMap<String, Peer>,
+    /// Which of the nodes that are being dialed, or are in doubt, are prefill nodes.
+    prefills: BTreeSet<String>,
     /// Those that did not answer.
     pub(super) doubts: Doubts,
 }
@@ -33,7 +35,9 @@ impl Node {
         self.peers.doubts.dispel(&name);
         self.peers.dialed.insert(name.clone(), (link, epoch));
         let waiting = self.waiting_for(&name);
-        self.peers.by_link.insert(link, (name, epoch));
+        self.peers.by_link.insert(link, (name.clone(), epoch));
+        self.on_holder_dialed(&name, Some(link));
+        self.on_successor_dialed(&name, Some(link));
         for (attempt, meant) in waiting {
             if meant > epoch && dialed.is_some_and(|dialed| dialed < meant) {
                 self.reach(attempt);
@@ -48,6 +52,8 @@ impl Node {
         self.peers.by_link.remove(&link);
         self.peers.dialed.retain(|_, (dialed, _)| *dialed != link);
         self.paces.remove(&link);
+        self.on_holder_down(link);
+        self.end_fetches(link, None);
         let is_lost = |over: &mut LinkNo| *over == link && !planted(Bug::LossUnheard);
         let leaving = self.leaving.iter_mut().filter_map(|(attempt, leaving)| leaving.link.take_if(is_lost).map(|_| *attempt));
         for attempt in leaving.collect::<Vec<_>>() {
@@ -69,6 +75,8 @@ impl Node {
         let Some(failed) = self.peers.dialing.remove(name) else { return };
         let dialed = failed.epoch;
         self.peers.doubts.failed(self.now, &self.name, failed, reason);
+        self.on_holder_dialed(name, None);
+        self.on_successor_dialed(name, None);
         for (attempt, meant) in self.waiting_for(name) {
             if meant > dialed {
                 self.reach(attempt);
@@ -97,17 +105,42 @@ impl Node {
         }
     }
 
+    /// The link to a node to fetch from; `Some(None)` while it is being dialed, `None` if it is in doubt.
+    pub(super) fn link_to(&mut self, source: &Source) -> Option<Option<LinkNo>> {
+        let peer = &source.peer;
+        match self.peers.dialed.get(&peer.name).copied() {
+            Some((link, epoch)) if epoch >= peer.epoch => return Some(Some(link)),
+            Some((link, _)) => {
+                self.peers.dialed.remove(&peer.name);
+                self.effects.push_back(Effect::Close(link, "a newer incarnation is meant"));
+            }
+            None => {}
+        }
+        if self.peers.doubts.about(self.now, peer).is_some() {
+            return None;
+        }
+        self.peers.prefills.extend((source.role == Role::Prefill).then(|| peer.name.clone()));
+        self.dial(peer.clone());
+        Some(None)
+    }
+
     /// Dials a node, unless that is being done.
     fn dial(&mut self, peer: Peer) {
         if !self.peers.dialing.contains_key(&peer.name) {
             self.peers.dialing.insert(peer.name.clone(), peer.clone());
-            self.effects.push_back(Effect::Dial(peer));
+            let is_prefill = self.peers.prefills.contains(&peer.name);
+            self.effects.push_back(if is_prefill {
+                Action::Dial(Source::new(peer, Role::Prefill))
+            } else {
+                Effect::Dial(peer).into()
+            });
         }
     }
 
     /// Dials those again that did not answer.
     pub(super) fn dial_again(&mut self) {
         self.peers.doubts.due(self.now).into_iter().for_each(|peer| self.dial(peer));
+        self.peers.prefills.retain(|name| self.peers.dialing.contains_key(name) || self.peers.doubts.has(name));
     }
 
     pub(super) fn on_peer_message(&mut self, link: LinkNo, message: Message) {

@@ -5,7 +5,7 @@ use crate::batch::Batch;
 use crate::engine::Step;
 use crate::ids::Time;
 use crate::message::Load;
-use crate::route::pairs;
+use crate::route::{CostModel, pairs};
 
 /// Weight of a new sample: the last ten or so count.
 const WEIGHT: f64 = 0.2;
@@ -100,6 +100,11 @@ impl Rates {
         let pairs = prompts().map(|row| pairs(row.start.into(), row.end().into())).fold(0, u64::saturating_add);
         let decoding = step.rows.iter().filter(|row| row.tokens.len() == 1).count();
         self.step = (tokens, pairs, decoding);
+    }
+
+    /// Mean time of a prompt token lately; the router's default before the first measurement.
+    pub(super) fn prompt_ns_per_token(&self) -> u64 {
+        if self.prompts.tokens == 0.0 { CostModel::default().prefill_ns_per_token } else { self.prompts.mean_ns as u64 }
     }
 
     pub(super) fn stepped(&mut self, elapsed_us: u64) {

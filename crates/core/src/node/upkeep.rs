@@ -99,7 +99,7 @@ impl Node {
                 CacheResult::Pinned { version, pins }
             }
             CacheTask::Evict { what, dry_run } if !matches!(&what, Evict::Prompt(names) if names.len() > ORDER_NAMES_MAX) => {
-                let count = self.batch.drop_cached(&what, dry_run);
+                let count = self.evict(&what, dry_run);
                 self.note(Note::Evicted(count, dry_run));
                 CacheResult::Evicted(count)
             }
@@ -127,9 +127,9 @@ impl Node {
         let (now, settled) = (self.now, self.uplinks.publisher.as_ref().and_then(Publisher::settled));
         let through = |look: &mut Look| look.read.is_some_and(|until| settled.is_some() || now >= until);
         let Some(mut look) = self.upkeep.look.take_if(through) else { return };
-        for block in self.batch.residents() {
+        for name in self.held_blocks() {
             look.found.blocks += 1;
-            look.found.names_digest = toggle(look.found.names_digest, &block.name);
+            look.found.names_digest = toggle(look.found.names_digest, &name);
         }
         look.found.settled_seq = settled;
         self.report(look.from, look.id, CacheResult::Verified(look.found));

@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 
 use super::{Actions, Effect, LinkNo};
 use crate::ids::{BlockHash, Epoch, NodeId, ReplicaId, Time};
-use crate::message::{Join, Load, Message};
-use crate::publish::{Output, Publisher};
+use crate::message::{BlockOp, Join, Load, Message};
+use crate::publish::{Output, PENDING_MAX, Publisher};
 
 /// Microseconds between heartbeats.
 const HEARTBEAT_US: u64 = 200_000;
@@ -73,6 +73,14 @@ impl Uplinks {
         self.links.get(&replica).copied()
     }
 
+    pub(super) fn all(&self) -> impl Iterator<Item = LinkNo> + '_ {
+        self.links.values().copied()
+    }
+
+    pub(super) const fn instance(&self) -> u128 {
+        self.join.instance
+    }
+
     pub(super) fn on_joined(&mut self, node: NodeId, epoch: Epoch, pool_is_empty: bool) -> bool {
         self.refused = None;
         if self.joined == Some((node, epoch)) {
@@ -101,12 +109,12 @@ impl Uplinks {
         }
     }
 
-    /// Sends whatever is due.
+    /// Sends whatever is due. `cached` gives all blocks, and how many at their front are in the pool and not only on disk.
     pub(super) fn advance(
         &mut self,
         now: Time,
         load: impl FnOnce() -> Load,
-        cached: impl Fn() -> Vec<BlockHash>,
+        cached: impl Fn() -> (Vec<BlockHash>, usize),
         effects: &mut Actions,
     ) {
         if self.joined.is_none() && now >= self.next_join {
@@ -147,7 +155,7 @@ impl Uplinks {
         effects.extend(link.map(|link| Effect::Send(link, Message::Join(self.join.clone()))));
     }
 
-    fn publish_due(&mut self, now: Time, cached: impl Fn() -> Vec<BlockHash>, effects: &mut Actions) {
+    fn publish_due(&mut self, now: Time, cached: impl Fn() -> (Vec<BlockHash>, usize), effects: &mut Actions) {
         if self.publisher.as_ref().is_some_and(|publisher| publisher.is_overdue(now)) {
             self.move_home();
         }
@@ -157,9 +165,12 @@ impl Uplinks {
         while let Some(output) = publisher.poll(now) {
             match output {
                 Output::Delta(delta) => send(Message::Delta(delta)),
-                Output::NeedDigest => send(Message::CacheDigest(publisher.digest(&cached()))),
+                Output::NeedDigest => send(Message::CacheDigest(publisher.digest(&cached().0))),
                 Output::NeedSnapshot => {
-                    publisher.snapshot(now, &cached()).into_iter().for_each(|page| send(Message::Snapshot(page)))
+                    let (blocks, in_pool) = cached();
+                    publisher.snapshot(now, &blocks).into_iter().for_each(|page| send(Message::Snapshot(page)));
+                    // A snapshot has no tiers. Too many operations would ask for the next one; the rest only look faster than they are.
+                    blocks[in_pool..].iter().take(PENDING_MAX / 2).for_each(|block| publisher.push(now, BlockOp::ToDisk(*block)));
                 }
             }
         }

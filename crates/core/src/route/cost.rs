@@ -34,7 +34,7 @@
 //! queues call for, and idle holders keep it to themselves.
 //!
 //! With `max_new = 1` there is nothing to decode: `decode`, `join` and the blocks of the answer are 0. This is 3.8 of the reference page
-//! reduced to what nodes report: no fetches between nodes, no disk tier, no price of evictions. One more cached block at a node
+//! reduced to what nodes report: no price of evictions. Loads ([`super::reads`]) raise `h_x` and add to `queue`. One more cached block at a node
 //! never makes a plan with it dearer: what it saves in `prefill` is never less than what it uncovers of `tail`, and `spread` shrinks by no
 //! more than the plan does.
 
@@ -43,6 +43,7 @@ use alloc::vec::Vec;
 use crate::ids::NodeId;
 use crate::message::{Load, Role};
 
+use super::reads::Reach;
 use super::speed::{CostModel, Speed, percent, term};
 use super::{Ask, NodeView, View};
 
@@ -147,6 +148,12 @@ pub(super) struct Terms {
     pub role: Role,
     /// Leading full blocks of the prompt that it has, or will have when it comes to this prompt.
     pub cached_blocks: u32,
+    /// Those of them that are in its pool: a KV transfer to it leaves them out.
+    pub memory_blocks: u32,
+    /// The leading blocks that it would not compute, loaded ones included, the time to load those, and the charge for copying them.
+    pub reused_blocks: u32,
+    load_us: u64,
+    copy_us: u64,
     /// The hot prefix is among them, and is still being computed.
     copies: bool,
     /// Slots of its pool that pins leave for the request; 0 when not known.
@@ -185,13 +192,17 @@ struct Compute {
 }
 
 impl Terms {
-    pub(super) fn new(view: &NodeView, ask: &Ask, costs: &CostModel) -> Self {
+    pub(super) fn new(view: &NodeView, ask: &Ask, costs: &CostModel, reach: Option<&Reach>) -> Self {
         let (load, block_tokens) = (&view.load, u64::from(ask.block_tokens.max(1)));
         let (tokens, answer) = (u64::from(ask.tokens), u64::from(ask.max_new.clamp(1, costs.answer_tokens.max(1))));
         let held_blocks = u64::from(view.prefix_blocks).min(tokens / block_tokens);
         let hot_blocks = held_blocks.max(ask.hot.map_or(0, |hot| u64::from(hot.blocks)).min(tokens / block_tokens));
         let copies = hot_blocks > held_blocks && ask.copying.contains(&view.node);
         let cached_blocks = if copies { hot_blocks } else { held_blocks };
+        let reach = reach.filter(|_| !copies);
+        let [memory_blocks, reused_blocks] = reach.map_or([cached_blocks; 2], |r| {
+            [r.memory_blocks, r.blocks()].map(|blocks| u64::from(blocks).min(tokens / block_tokens))
+        });
         let speed = Speed::of(view, costs);
         let step_us = speed.step_us();
         let growth_us = percent(step_us, costs.step_growth_percent);
@@ -206,21 +217,25 @@ impl Terms {
             0 if view.role == Role::Prefill => 0,
             _ => step_us.saturating_mul(u64::from(costs.answer_tokens)) / running.max(1),
         };
-        let lacks = (tokens + steps).div_ceil(block_tokens) - cached_blocks;
+        let lacks = (tokens + steps).div_ceil(block_tokens) - memory_blocks;
         let tpot_excess_us = ask.slo.map_or(0, |slo| (step_us + growth_us).saturating_sub(slo.tpot_us));
         let queued =
             (load.queued_tokens.saturating_add(view.inflight_tokens), load.queued_pairs.saturating_add(view.inflight_pairs));
-        let compute_now = compute(cached_blocks);
+        let compute_now = compute(reused_blocks);
         Self {
             node: view.node,
             role: view.role,
             cached_blocks: cached_blocks as u32, // at most the prompt's, a u32
+            memory_blocks: memory_blocks as u32,
+            reused_blocks: reused_blocks as u32,
+            load_us: reach.map_or(0, |reach| reach.load_us),
+            copy_us: reach.map_or(0, |reach| reach.copy_us),
             copies,
             total_blocks: reach_blocks(load, cached_blocks),
             speed,
             queue_us: speed.curve_us(queued.0, queued.1),
             compute: compute_now,
-            compute_hot: if hot_blocks == cached_blocks { compute_now } else { compute(hot_blocks) },
+            compute_hot: if hot_blocks <= reused_blocks { compute_now } else { compute(hot_blocks) },
             wait_us: term(one_ends_us.saturating_mul(ended_first(view, lacks))),
             decode_us: percent((step_us + growth_us).saturating_mul(steps), costs.tbt_percent),
             join_us: percent(growth_us.saturating_mul(steps).saturating_mul(running), costs.tbt_percent),
@@ -228,7 +243,7 @@ impl Terms {
             tpot_excess_us: term(tpot_excess_us.saturating_mul(steps)),
             idle: running == 0,
             one_ends_us: term(one_ends_us),
-            missing_bytes: (ask.blocks(1) - cached_blocks).saturating_mul(ask.block_bytes),
+            missing_bytes: (ask.blocks(1) - memory_blocks).saturating_mul(ask.block_bytes),
             slo_percent: costs.slo_percent,
         }
     }
@@ -240,7 +255,7 @@ impl Terms {
 
     /// The part of a pair's cost that is this prefill node's alone, at its least.
     pub(super) const fn as_prefill_us(&self) -> u64 {
-        self.queue_us + self.compute_hot.prefill_us + self.compute_hot.stall_us
+        self.queue_us + self.load_us + self.copy_us + self.compute_hot.prefill_us + self.compute_hot.stall_us
     }
 
     /// The part of a pair's cost that is this decode node's alone, with its transfer at its own speed and nothing hidden.
@@ -258,7 +273,7 @@ impl Terms {
 
     /// How long the prompt would take here if nothing were before it.
     pub(super) const fn alone_us(&self) -> u64 {
-        self.compute.prefill_us
+        self.load_us + self.compute.prefill_us
     }
 
     fn slo_us(&self, ttft_us: u64, ask: &Ask) -> u64 {
@@ -270,10 +285,10 @@ impl Terms {
 /// The cost of one plan, whether or not [`super::place`] would consider it; `None` when a node is not in the view. For explanations.
 #[must_use]
 pub fn cost(view: &View, ask: &Ask, prefill: NodeId, decode: Option<NodeId>) -> Option<Breakdown> {
-    let terms = super::candidates(view, ask, &[]);
+    let terms = super::candidates(view, ask, &[], &[]);
     let spread = Spread::of(&terms, ask, &view.costs);
     let costs = view.costs.informed(view.nodes);
-    let terms = |id| view.nodes.iter().find(|n| n.node == id).map(|n| Terms::new(n, ask, &costs));
+    let terms = |id| view.nodes.iter().find(|n| n.node == id).map(|n| Terms::new(n, ask, &costs, None));
     let decode = match decode {
         Some(decode) => Some(terms(decode)?),
         None => None,
@@ -290,15 +305,16 @@ pub(super) fn predict(prefill: &Terms, decode: Option<&Terms>, ask: &Ask, spread
     let side = spread.side(prefill.role);
     let saved_us = if side.percent == 0 { 0 } else { all_us(now).saturating_sub(all_us(hot)) };
     // The first token goes out before the hand-over is done, and so without waiting for room at `decode`.
-    let ttft_us = prefill.queue_us + now.prefill_us + if decode.is_none() { prefill.wait_us } else { 0 };
+    let queue_us = prefill.queue_us + prefill.load_us;
+    let ttft_us = queue_us + now.prefill_us + if decode.is_none() { prefill.wait_us } else { 0 };
     let last = decode.unwrap_or(prefill);
     Breakdown {
-        queue_us: prefill.queue_us,
+        queue_us,
         prefill_us: now.prefill_us,
         tail_us: tail_us(now),
         wait_us: last.wait_us,
         decode_us: last.decode_us,
-        harm_us: now.stall_us + last.join_us,
+        harm_us: now.stall_us + last.join_us + prefill.copy_us,
         slo_us: last.slo_us(ttft_us, ask),
         spread_us: side.worth_us(saved_us),
         ttft_us,

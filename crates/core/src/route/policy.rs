@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 
 use super::cost::{Spread, Terms};
+use super::reads::Reach;
 use super::{Ask, Decision, NoPlace, NodeView, Options, Plan, View, candidates, decide};
 use crate::ids::NodeId;
 use crate::message::Role;
@@ -53,15 +54,23 @@ impl Policy {
 /// [`NoPlace`] when it can go nowhere. Only [`Policy::Auto`] refuses for the objective: the others take what comes, so that a comparison
 /// compares places.
 pub fn place(policy: Policy, turn: u64, view: &View, ask: &Ask) -> Result<Decision, NoPlace> {
-    let terms = candidates(view, ask, ask.exclude);
+    place_with(policy, turn, view, ask, &[])
+}
+
+/// [`place`] for nodes that can also load blocks ([`super::reads::reaches`]).
+///
+/// # Errors
+/// As [`place`].
+pub fn place_with(policy: Policy, turn: u64, view: &View, ask: &Ask, reaches: &[Reach]) -> Result<Decision, NoPlace> {
+    let terms = candidates(view, ask, ask.exclude, reaches);
     if policy == Policy::Auto || terms.is_empty() {
-        return super::place(view, ask);
+        return super::place_with(view, ask, reaches);
     }
     let spread = Spread::of(&terms, ask, &view.costs);
     let mut plans = Options::of(&terms, ask, &spread).plans;
     policy.keep(&mut plans, view.nodes, &terms, turn);
     if plans.is_empty() {
-        return super::place(view, ask);
+        return super::place_with(view, ask, reaches);
     }
     Ok(decide(&terms, ask, (&spread, view.costs.tie_percent), &mut plans))
 }

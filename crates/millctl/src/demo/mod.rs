@@ -1,5 +1,5 @@
-//! `millctl demo`: runs a cluster, holds a conversation with it, kills the leader of its coordinator in the middle of an answer, and
-//! stops everything. Every step is checked and has a deadline; the first that fails ends the show with a message and exit code 1.
+//! `millctl demo`: runs a cluster, holds a conversation with it, kills the leader of its coordinator in the middle of an answer,
+//! restarts the nodes, and stops everything. Every step is checked and has a deadline; the first that fails ends the show with a message and exit code 1.
 
 mod screen;
 mod script;
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser};
 use millrace_core::layout::{Dtype, KvDtype};
+use millrace_core::message::Role;
 use millrace_net::shutdown::Shutdown;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -62,8 +63,8 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     screen.title(&args.model, args.dtype);
     let progress = screen.clone();
     let say: Say = Arc::new(move |line| progress.dim(line));
-    // What `local up` starts when nothing else is said, at any free port.
-    let usual = UpArgs::parse_from(["up", "--http", "127.0.0.1:0", "--model", "."]);
+    // What `local up` starts by default, at any free port and with a disk tier.
+    let usual = UpArgs::parse_from(["up", "--http", "127.0.0.1:0", "--model", ".", "--kv-disk-size", "1GiB"]);
     let DemoArgs { dtype, kv_dtype, threads, .. } = args;
     let up = UpArgs { model, dtype, kv_dtype, threads, ..usual };
     let mut local = Local::launch(&up, say).await?;
@@ -91,6 +92,7 @@ struct Seen {
     leader: String,
     election: Duration,
     survived_tokens: u64,
+    restored_tokens: u64,
 }
 
 async fn show(local: &mut Local, screen: &Screen) -> Result<Seen> {
@@ -99,13 +101,14 @@ async fn show(local: &mut Local, screen: &Screen) -> Result<Seen> {
     let leader = local.view.borrow().leader.clone().unwrap_or_default();
     screen.picture(&local.states(), &leader, local.http);
     let mut seen = Seen::default();
-    converse(&talk, screen, &mut seen).await?;
+    let messages = converse(&talk, screen, &mut seen).await?;
     survive(local, &talk, screen, &mut seen).await?;
+    seen.restored_tokens = restart_nodes(local, &talk, screen, messages).await?;
     Ok(seen)
 }
 
-/// Three turns over one system prompt; each carries the conversation so far.
-async fn converse(talk: &Talk, screen: &Screen, seen: &mut Seen) -> Result<()> {
+/// Three turns over one system prompt; each carries the conversation so far. Returns all messages.
+async fn converse(talk: &Talk, screen: &Screen, seen: &mut Seen) -> Result<Vec<Value>> {
     let mut messages = vec![json!({"role": "system", "content": script::SYSTEM})];
     for (i, question) in script::QUESTIONS.iter().enumerate() {
         screen.section(&format!("Turn {} of {}", i + 1, script::QUESTIONS.len()));
@@ -124,7 +127,29 @@ async fn converse(talk: &Talk, screen: &Screen, seen: &mut Seen) -> Result<()> {
     }
     // One turn may go where nothing is cached, when that is predicted to be sooner; not all of them.
     ensure!(seen.cached_tokens > 0, "nothing of the conversation was ever cached");
-    Ok(())
+    Ok(messages)
+}
+
+/// Kills every node, and continues the conversation when they are back. Returns the tokens that were still cached.
+async fn restart_nodes(local: &mut Local, talk: &Talk, screen: &Screen, mut messages: Vec<Value>) -> Result<u64> {
+    screen.section("The nodes restart");
+    let before: Vec<State> = local.states().into_iter().filter(|state| state.kind != Role::Coordinator).collect();
+    for node in &before {
+        local.kill(&node.name).await?;
+    }
+    screen.aside(&format!("kill -9: all {} nodes are dead, and their memory is gone", before.len()));
+    let mut view = local.view.clone();
+    let back = view.wait_for(|view| before.iter().all(|node| view.nodes.get(&node.name).is_some_and(|pid| Some(*pid) != node.pid)));
+    drop(timeout(START_WAIT_MAX, back).await.context("the nodes did not come back")?.context("nobody watches the cluster")?);
+    local.ready(START_WAIT_MAX).await.context("restarting the nodes")?;
+    screen.question(script::LAST_QUESTION);
+    messages.push(json!({"role": "user", "content": script::LAST_QUESTION}));
+    let answer = spoken(talk, screen, json!({"messages": messages, "max_tokens": TURN_TOKENS})).await?;
+    screen.figures(&answer);
+    let cached = answer.usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap_or_default();
+    ensure!(cached > 0, "the conversation was not cached after the restart");
+    screen.note("The conversation came back from disk.");
+    Ok(cached)
 }
 
 /// That neither the folder nor a process is there any more.

@@ -150,6 +150,7 @@ impl Screen {
                 seen.killed, seen.survived_tokens
             ),
             format!("{} was seen to lead {:.1} s after the kill", seen.leader, seen.election.as_secs_f64()),
+            format!("after all nodes were killed, {} tokens of the conversation were still cached", seen.restored_tokens),
             "every process has stopped and nothing is left behind".to_owned(),
         ];
         for line in lines {

@@ -33,6 +33,9 @@ Yes. All messages are encrypted, and every computer proves with a certificate wh
 /// The user's side of the conversation.
 pub const QUESTIONS: [&str; 3] = ["What is Millrace?", "What happens when the leader dies?", "Is Millrace safe?"];
 
+/// Continues the conversation after the nodes have restarted.
+pub const LAST_QUESTION: &str = "What is the KV cache?";
+
 /// The question whose answer is disturbed.
 pub const LONG_QUESTION: &str = "Write a short story about a miller's daughter who saves the mill in a storm.";
 

@@ -8,6 +8,7 @@ mod control;
 mod crew;
 mod place;
 mod process;
+mod tiers;
 mod watcher;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -80,6 +81,8 @@ pub struct UpArgs {
     /// Take the memory of each node's KV pool at the start, not as it is first used
     #[arg(long)]
     pub kv_populate: bool,
+    #[command(flatten)]
+    pub tiers: tiers::TierArgs,
     /// Threads of each node's engine; 0 shares the processors among the nodes
     #[arg(long, default_value_t = 0)]
     pub threads: u16,

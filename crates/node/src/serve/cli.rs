@@ -8,6 +8,7 @@ use millrace_net::address::HostPort;
 use millrace_net::args::{literal_replicas, parse_replica_host};
 
 use super::args::NodeArgs;
+pub use super::storage::options::TierOptions;
 
 /// Flags beyond [`NodeArgs`]. Each is optional.
 #[derive(Parser, Clone, Debug)]
@@ -16,6 +17,9 @@ pub struct NodeOptions {
     /// Serve /livez, /readyz and /metrics on this address, over plain HTTP
     #[arg(long, value_name = "IP:PORT")]
     pub health: Option<SocketAddr>,
+    /// Storage tiers.
+    #[command(flatten)]
+    pub tiers: TierOptions,
 }
 
 impl Default for NodeOptions {

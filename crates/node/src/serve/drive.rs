@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::Time;
-use millrace_core::message::{Load, Message};
+use millrace_core::message::{Load, Message, Role};
 use millrace_core::node::{Action, Effect, Input, LinkNo, Node, Note};
 use millrace_core::pool::Resident;
+use millrace_core::version::Version;
 use millrace_kernels::slab::KvSlab;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -20,6 +21,7 @@ use super::links::{Links, ReplicasTold};
 use super::process::resident_bytes_max;
 use super::receiving::StreamContext;
 use super::sending::Spans;
+use super::storage::Storage;
 use crate::link::Link;
 use crate::shutdown::Shutdown;
 
@@ -29,6 +31,8 @@ const EVENTS_PER_TURN: usize = 256;
 const WAIT_MIN_US: u64 = 1_000;
 /// Time for the last messages to arrive, the goodbye to the coordinator among them.
 const LAST_WORD_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Time for storage to open before the node joins without it. Requests that came earlier would compute what the disk has.
+const OPEN_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The shortest time between two updates of the status that probes read.
 const STATUS_INTERVAL_US: u64 = 50_000;
 
@@ -44,6 +48,7 @@ pub(super) struct Drive {
     pub(super) dialer: Links,
     pub(super) compute: Compute,
     pub(super) spans: Spans,
+    pub(super) storage: Storage,
     pub(super) streams: StreamContext,
     /// Where lists of the coordinator's replicas go.
     pub(super) replicas: mpsc::Sender<ReplicasTold>,
@@ -58,6 +63,7 @@ impl Drive {
     pub(super) async fn run(mut self, shutdown: Shutdown) -> Result<()> {
         let mut stopping = false;
         let mut status_due = Time(0);
+        self.open_storage(&shutdown).await?;
         loop {
             self.tell(Input::Turn)?;
             if self.now() >= status_due {
@@ -84,11 +90,30 @@ impl Drive {
         }
     }
 
+    /// Handles events without giving the machine a turn, so it does not join yet.
+    async fn open_storage(&mut self, shutdown: &Shutdown) -> Result<()> {
+        self.act_on_all()?;
+        let until = tokio::time::Instant::now() + OPEN_WAIT_MAX;
+        while self.node.is_opening() {
+            tokio::select! {
+                event = self.events.recv() => self.on_event(event.context("every source of events is gone")?)?,
+                () = tokio::time::sleep_until(until) => break,
+                _ = shutdown.wait() => break,
+            }
+        }
+        Ok(())
+    }
+
     fn publish_status(&self) {
         let phase = if self.node.joined().is_some() { Phase::Joined } else { Phase::Joining };
         let counts = self.node.counts();
         let load = Load { stale_frames: counts.stale_frames, resumes: counts.resumes, ..self.node.batch().load() };
-        self.status.send_replace(Status { metrics: Some(self.observer.metrics.clone()), phase, load });
+        self.status.send_replace(Status {
+            metrics: Some(self.observer.metrics.clone()),
+            phase,
+            load,
+            tiers: self.node.tier_load(),
+        });
     }
 
     /// The process's monotonic clock, in the units of `core`.
@@ -138,6 +163,10 @@ impl Drive {
                 self.node.receive(self.now(), no, *frame);
                 return self.act_on_all();
             }
+            Event::Storage(medium, done) => {
+                self.node.storage_done(self.now(), medium, done);
+                return self.act_on_all();
+            }
             Event::RowResults(results) => {
                 self.node.row_results(results);
                 return Ok(());
@@ -159,9 +188,15 @@ impl Drive {
             let _scope = self.observer.action(&action).map(tracing::Span::entered);
             match action {
                 Action::Effect(effect) => self.act(effect)?,
+                Action::Send(no, frame)
+                    if frame.is_about_tiers() && self.links.get(&no).is_some_and(|l| l.version() < Version::V3) => {}
                 // A closed link is told by its own event.
                 Action::Send(no, frame) => drop(self.links.get(&no).map(|link| link.send_frame(&frame))),
                 Action::Step(step, options) => ensure!(self.compute.begin(step, options), "the engine's thread is gone"),
+                Action::Dial(source) => self.dialer.dial(source.peer, source.role),
+                Action::Storage(medium, job) => self.storage.submit(medium, job),
+                Action::StorageHealth(medium, Ok(())) => tracing::info!(tier = medium.as_str(), "KV storage is up"),
+                Action::StorageHealth(medium, Err(error)) => tracing::warn!(tier = medium.as_str(), error, "KV storage is down"),
                 other => bail!("this driver cannot do {other:?}"),
             }
         }
@@ -181,7 +216,7 @@ impl Drive {
                     let _ = link.send(&message);
                 }
             }
-            Effect::Dial(peer) => self.dialer.dial(peer),
+            Effect::Dial(peer) => self.dialer.dial(peer, Role::Decode),
             Effect::Close(no, why) => self.links.get(&no).into_iter().for_each(|link| link.close(why)),
             Effect::Greet(node, epoch) => self.dialer.greet(node, epoch),
             // One that finds no room is told again with the next link.

@@ -4,6 +4,7 @@ use millrace_core::engine::{EngineError, RowResult};
 use millrace_core::ids::{AttemptId, ReplicaId};
 use millrace_core::message::Frame;
 use millrace_core::node::{Input, LinkNo};
+use millrace_core::tier::{Done, Medium};
 
 use crate::link::{Link, LinkClosed};
 
@@ -22,6 +23,8 @@ pub(super) enum Event {
     RowResults(Vec<RowResult>),
     /// A stream has written behind the gate of this attempt, or was refused there.
     Arrived(AttemptId),
+    /// A storage job has ended.
+    Storage(Medium, Done),
     /// The engine can compute no more, and why.
     EngineLost(EngineError),
     /// Anything else, as the machine wants to hear it.

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use millrace_api::probes::Probe;
-use millrace_core::message::Load;
+use millrace_core::message::{Load, TierLoad};
 use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, IntCounter, IntGaugeVec, Opts, Registry, TextEncoder};
 use tokio::sync::watch;
@@ -29,6 +29,7 @@ pub(super) struct Status {
     pub(super) metrics: Option<Arc<Metrics>>,
     pub(super) phase: Phase,
     pub(super) load: Load,
+    pub(super) tiers: TierLoad,
 }
 
 pub(super) struct NodeProbe {
@@ -83,6 +84,8 @@ impl NodeProbe {
             blocks.with_label_values(&[state]).set(count.into());
         }
         registry.register(Box::new(blocks))?;
+        let tiers = self.status.borrow().tiers.clone();
+        super::storage::metrics::register(&registry, &tiers)?;
         Ok(registry.gather())
     }
 }

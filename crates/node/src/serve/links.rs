@@ -60,7 +60,7 @@ impl Links {
     /// Turns everything that happens on a link into events, its end included.
     async fn read(&self, link: Link, mut receiver: LinkReceiver, replica: Option<ReplicaId>) {
         let (no, events) = (LinkNo(self.next.fetch_add(1, Ordering::Relaxed)), &self.streams.events);
-        if !link.is_ours() {
+        if replica.is_none() {
             tokio::spawn(read_cells(self.streams.clone(), no, link.clone()));
         }
         if events.send(Event::Up(no, link.clone(), replica)).await.is_err() {
@@ -96,11 +96,11 @@ impl Links {
         }
     }
 
-    /// Makes a link to a node that decodes, and reads it; the result is an event.
-    pub(super) fn dial(&self, peer: Peer) {
+    /// Makes a link to a node, and reads it; the result is an event.
+    pub(super) fn dial(&self, peer: Peer, role: Role) {
         let links = self.clone();
         tokio::spawn(async move {
-            match links.reach(&peer).await {
+            match links.reach(&peer, role).await {
                 Ok((link, receiver)) => links.read(link, receiver, None).await,
                 Err(reason) => {
                     let _ = links.streams.events.send(Event::Node(Input::DialFailed { name: peer.name, reason })).await;
@@ -109,9 +109,9 @@ impl Links {
         });
     }
 
-    async fn reach(&self, peer: &Peer) -> Result<(Link, LinkReceiver), String> {
+    async fn reach(&self, peer: &Peer, role: Role) -> Result<(Link, LinkReceiver), String> {
         let addr = peer.address.parse().map_err(|e| format!("{} is not HOST:PORT: {e}", peer.address))?;
-        let dialer = Dialer::new(addr, Role::Decode, Some(peer.name.clone()));
+        let dialer = Dialer::new(addr, role, Some(peer.name.clone()));
         let hello = self.hello.borrow().clone();
         dialer.dial(&self.endpoint, &hello).await.map_err(|error| error.to_string())
     }

@@ -18,6 +18,7 @@ pub mod process;
 mod receiving;
 mod replicas;
 mod sending;
+mod storage;
 #[cfg(test)]
 mod testing;
 
@@ -63,7 +64,7 @@ impl NodeConfig {
     /// The cluster refuses the node, or the engine's device or a thread that it cannot do without is gone.
     pub async fn serve(self, endpoint: Endpoint, engine: Box<dyn Engine>, slab: Arc<KvSlab>, shutdown: Shutdown) -> Result<()> {
         let addresses = Addresses::literal(self.advertise, self.coordinators.iter().copied());
-        self.serve_with(addresses, endpoint, engine, slab, shutdown, watch::Sender::default()).await
+        self.serve_with(addresses, endpoint, engine, (slab, storage::Setup::default()), shutdown, watch::Sender::default()).await
     }
 
     async fn serve_with(
@@ -71,7 +72,7 @@ impl NodeConfig {
         addresses: Addresses,
         endpoint: Endpoint,
         engine: Box<dyn Engine>,
-        slab: Arc<KvSlab>,
+        (slab, storage): (Arc<KvSlab>, storage::Setup),
         shutdown: Shutdown,
         status: watch::Sender<health::Status>,
     ) -> Result<()> {
@@ -86,10 +87,13 @@ impl NodeConfig {
         tokio::spawn(dialer.clone().keep_uplinks(addresses.coordinators, told));
         tokio::spawn(dialer.clone().accept());
         let compute = Compute::start(engine, events_tx, join.role, self.by_layer).context("starting the engine's thread")?;
+        let (name, mut node) = (join.name.clone(), node::Node::new(join, self.batch));
+        node.enable_tiers(storage.config);
         let drive = drive::Drive {
-            name: join.name.clone(),
+            name,
             began: Instant::now(),
-            node: node::Node::new(join, self.batch),
+            node,
+            storage: storage.start(&streams)?,
             events,
             links: HashMap::new(),
             dialer,

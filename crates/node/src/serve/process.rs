@@ -84,6 +84,7 @@ fn run_to_end(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> +
         opened.slab.populate().context("taking the KV pool's memory (--kv-populate)")?;
     }
     loading.abort();
+    let storage = super::storage::Setup::new(&cli.options.tiers, &opened.identity)?;
     let mut config = args.config(opened.identity, opened.positions);
     config.batch.slots = opened.slab.slots().try_into().context("the KV pool has too many blocks")?;
     let result = runtime.block_on(async {
@@ -95,7 +96,7 @@ fn run_to_end(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> +
         // Whoever starts a node without reading what it says gets one that serves all the same.
         let _ = writeln!(std::io::stdout(), "ready {{\"name\":\"{name}\",\"quic\":\"{quic}\",\"pid\":{pid}{health}}}");
         tokio::spawn(renew::keep_renewed(endpoint.clone(), args.certs.clone(), renew::LOOK_INTERVAL, shutdown.clone()));
-        config.serve_with(cli.addresses.clone(), endpoint, opened.engine, opened.slab, shutdown, status).await
+        config.serve_with(cli.addresses.clone(), endpoint, opened.engine, (opened.slab, storage), shutdown, status).await
     });
     runtime.shutdown_background();
     result

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
 use millrace_core::node::{Input, LinkNo};
+use millrace_core::tier::record::Format;
 use millrace_core::transfer::gate::{Gate, Place, Standing};
 use millrace_core::transfer::{Cells, Span};
 use millrace_kernels::slab::KvSlab;
@@ -63,6 +64,21 @@ pub(super) struct StreamContext {
     pub(super) gates: Gates,
     pub(super) slab: Arc<KvSlab>,
     pub(super) events: mpsc::Sender<Event>,
+}
+
+impl StreamContext {
+    /// Copies a verified record through a gate, as block `block`. The gate checks what then stands in the pool.
+    pub(super) fn place_record(&self, (gate, generation, block): (AttemptId, Generation, u32), format: &Format, record: &[u8]) {
+        let Some(entry) = self.gates.get(gate) else { return };
+        for layer in 0..format.layers() {
+            let (_, gate) = &mut *entry.lock();
+            if let Place::Write(slot, name) = gate.place(generation, layer, block) {
+                let mut page = self.slab.write(slot.0 as usize, layer.into());
+                page.copy_from_slice(&record[format.page(layer)]);
+                gate.placed(layer, block, cell_digest(&name, layer, &page), format.checksum(record, layer));
+            }
+        }
+    }
 }
 
 /// Reads one KV stream to its end, or to the first reason not to. A stream that may not write is dropped, which stops its

@@ -52,6 +52,14 @@ spec:
             - --kv-dtype={{ $model.kvDtype }}
             - --block-tokens={{ $model.blockTokens }}
             - --kv-cache-size={{ $values.kvCacheSize }}
+            {{- with $values.kvDisk.size }}
+            - --kv-disk=/kv-disk
+            - --kv-disk-size={{ . }}
+            {{- end }}
+            {{- if $.Values.kvShared.volume }}
+            - --kv-shared=/kv-shared
+            - --kv-shared-size={{ required "kvShared.size is required with kvShared.volume" $.Values.kvShared.size }}
+            {{- end }}
             - --threads=$(CPU_REQUEST)
             {{- include "millrace.args" $this | nindent 12 }}
           env:
@@ -69,7 +77,21 @@ spec:
           volumeMounts:
             - {name: certs, mountPath: /certs, readOnly: true}
             - {name: model-{{ $model.key }}, mountPath: /models/{{ $model.key }}, readOnly: true}
+            {{- if $values.kvDisk.size }}
+            - {name: kv-disk, mountPath: /kv-disk}
+            {{- end }}
+            {{- if $.Values.kvShared.volume }}
+            - {name: kv-shared, mountPath: /kv-shared}
+            {{- end }}
       volumes:
+        {{- if $values.kvDisk.size }}
+        - name: kv-disk
+          {{- $values.kvDisk.volume | default (dict "emptyDir" dict) | toYaml | nindent 10 }}
+        {{- end }}
+        {{- with $.Values.kvShared.volume }}
+        - name: kv-shared
+          {{- toYaml . | nindent 10 }}
+        {{- end }}
         - name: certs
           secret: {secretName: {{ $cluster }}-{{ $role }}-tls}
         {{- include "millrace.modelVolume" $model | nindent 8 }}

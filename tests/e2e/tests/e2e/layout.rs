@@ -185,6 +185,7 @@ const WALL_CLOCKS: &[(&str, &str)] = &[
     ("crates/millctl/src/running.rs", "which cluster of this user is the newest"),
     ("crates/millload/src/command/execute.rs", "the start time of a load test"),
     ("crates/checkpoint/src/strftime.rs", "the date that a chat template asks for"),
+    ("crates/node/src/serve/storage/directory.rs", "the age of KV records, which must outlive the process"),
     ("crates/net/src/pki.rs", "the validity of certificates"),
     ("crates/net/src/renew.rs", "the same"),
     ("crates/net/src/telemetry/trace.rs", "the timestamps of spans"),

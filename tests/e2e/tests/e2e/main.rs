@@ -29,4 +29,5 @@ mod relay;
 mod replicas;
 mod route;
 mod soak;
+mod tiers;
 mod upgrade;

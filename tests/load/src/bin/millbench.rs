@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
 use millrace_load::millload::network;
 use millrace_load::report::{HEAD, Row};
-use millrace_load::{beside, engine, events, exposed, faults, handover, index, machine, raft, route, wire};
+use millrace_load::{beside, engine, events, exposed, faults, handover, index, machine, raft, route, tiers, wire};
 
 /// Measures this machine and prints medians.
 #[derive(Parser)]
@@ -29,6 +29,7 @@ struct Arguments {
 enum Section {
     Engine,
     Handover,
+    Tiers,
     Wire,
     Route,
     Raft,
@@ -82,6 +83,7 @@ fn run(section: Section, arguments: &Arguments) -> Result<()> {
             runtime.block_on(engine::measure(&model, "f32", (runs, quick), &print))?;
         }
         Section::Handover => runtime.block_on(handover::measure(&model(arguments)?, "bf16", runs, &print))?,
+        Section::Tiers => runtime.block_on(tiers::measure(&model(arguments)?, (runs, quick), &print))?,
         Section::Wire => wire::measure(runs, if quick { 128 } else { 1024 }, &print)?,
         Section::Route => route::measure(runs).into_iter().for_each(print),
         Section::Raft => raft::measure(runs.min(3), quick)?.into_iter().for_each(print),

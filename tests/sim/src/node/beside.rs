@@ -56,6 +56,13 @@ impl Node {
         admitted
     }
 
+    /// A reader thread copies a record through a gate.
+    pub fn record_arrives(&mut self, gate: AttemptId, generation: Generation, cells: &[Cell]) {
+        let waiting = self.inbox.len();
+        cells.iter().for_each(|cell| _ = self.cell_arrives(gate, generation, cell));
+        self.inbox.truncate(waiting); // only streams report on their gate
+    }
+
     /// A cell of a stream is there: copied to its place if it may be written; false when the stream is to be dropped.
     pub fn cell_arrives(&mut self, attempt: AttemptId, generation: Generation, cell: &Cell) -> bool {
         let Cell { layer, block, ref words, digest: expected } = *cell;

@@ -2,3 +2,4 @@
 
 mod corruption;
 mod seeds;
+mod tiers;

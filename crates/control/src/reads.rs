@@ -1,0 +1,106 @@
+//! The gateway's part in storage tiers: what it tells the router of them, what it advises the prefill node, and who succeeds a node.
+
+use std::time::Instant;
+
+use millrace_core::cluster::{Cluster, Node, NodeState};
+use millrace_core::identity::Owner;
+use millrace_core::ids::{BlockHash, Epoch, NodeId};
+use millrace_core::message::{Reads, Source, Tier, TierLoad};
+use millrace_core::route::reads::{Reach, TierView, decode_percent, reaches};
+use millrace_core::route::{Ask, Decision, NodeView, View};
+
+use crate::gateway::Gateway;
+
+/// Where a placed prompt's cached blocks would be read.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ReadPlan {
+    /// The prefill node's own tiers and its fetch; `None` for a node that reports no tiers.
+    pub reach: Option<Reach>,
+    /// The decode node's share of whatever shared storage has of the rest; `None` without shared storage.
+    pub decode_percent: Option<u8>,
+    /// Bytes that wait to be read from shared storage at the prefill node and at the decode node.
+    pub queued_bytes: [u64; 2],
+}
+
+/// The tiers of a model's nodes, with a view to one prompt.
+pub(crate) struct Tiers(Vec<TierView>);
+
+impl Gateway {
+    /// O(nodes x log blocks), and only one look-up for a node whose whole prefix is in its pool.
+    pub(crate) fn tiers(&self, now: Instant, cluster: &Cluster, views: &[NodeView], names: &[BlockHash]) -> Tiers {
+        let of = |view: &NodeView| {
+            let node = cluster.node(view.node)?;
+            let load = self.nodes.tiers(&node.name, node.epoch)?;
+            let held = &names[..names.len().min(view.prefix_blocks as usize)];
+            let in_pool = |name: &BlockHash| !cluster.holders().tiers_of(name).contains(&(view.node, Tier::Disk));
+            let memory_blocks =
+                if load.disk.is_none() || held.last().is_none_or(in_pool) { held.len() } else { held.partition_point(in_pool) };
+            let serves = self.nodes.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.usable());
+            Some(TierView::new(view.node, memory_blocks as u32, serves, load))
+        };
+        Tiers(views.iter().filter_map(of).collect())
+    }
+
+    /// The tenants that exist, once this replica has applied the join of an incarnation. It then knows all that are older.
+    #[must_use]
+    pub fn tenants_for(&self, node: NodeId, epoch: Epoch) -> Option<Vec<Owner>> {
+        let cluster = self.cluster.read();
+        cluster.current(node, epoch).map(|_| cluster.policy().tenants().map(|(_, tenant)| tenant.key.owner()).collect())
+    }
+
+    /// The node that takes over `node`'s prefixes, and whether `node` is draining now. It is the next usable one of the same model,
+    /// and of the same role if there is one.
+    #[must_use]
+    pub fn successor(&self, now: Instant, node: NodeId) -> (Option<Source>, bool) {
+        let cluster = self.cluster.read();
+        let Some(own) = cluster.node(node) else { return (None, false) };
+        let heard = |other: &Node| self.nodes.seen(now, &other.name, other.epoch).is_some_and(|seen| seen.usable());
+        let fits = |other: &&Node| other.state.usable() && other.model == own.model && heard(other);
+        let ring = || cluster.nodes().filter(|other| other.node > node).chain(cluster.nodes().filter(|other| other.node < node));
+        let next = ring().filter(|other| other.role == own.role).find(fits).or_else(|| ring().find(fits));
+        (next.and_then(|next| source(&cluster, next.node)), own.state == NodeState::Draining)
+    }
+}
+
+impl Tiers {
+    /// A node that failed the request is no source.
+    pub(crate) fn reaches(&mut self, view: &View, ask: &Ask) -> Vec<Reach> {
+        self.0.iter_mut().for_each(|tiers| tiers.serves &= !ask.exclude.contains(&tiers.node));
+        reaches(view, ask, &self.0)
+    }
+
+    pub(crate) fn plan(&self, reaches: &[Reach], ask: &Ask, decision: &Decision) -> ReadPlan {
+        let reach = |node| reaches.iter().find(|reach| reach.node == node).copied();
+        let (Some(own), Some(prefill)) = (reach(decision.prefill), self.load(decision.prefill)) else { return ReadPlan::default() };
+        let decode = decision.decode.and_then(|node| self.load(node));
+        let at_decode = decision.decode.and_then(reach).map_or(0, |reach| reach.memory_blocks + reach.disk_blocks);
+        let rest = (ask.tokens / ask.block_tokens.max(1)).saturating_sub(own.blocks()).max(1);
+        let bytes = [rest, own.blocks().saturating_sub(at_decode)].map(|blocks| u64::from(blocks) * ask.block_bytes);
+        let queued =
+            |load: Option<&TierLoad>| load.and_then(|load| load.shared.as_ref()).map_or(0, |store| store.queued_read_bytes);
+        ReadPlan {
+            reach: Some(own),
+            decode_percent: decode_percent(prefill, decode, decision.decode_speed.send_bytes_per_s, bytes.into()),
+            queued_bytes: [queued(Some(prefill)), queued(decode)],
+        }
+    }
+
+    fn load(&self, node: NodeId) -> Option<&TierLoad> {
+        self.0.iter().find(|tiers| tiers.node == node).map(|tiers| &tiers.load)
+    }
+}
+
+impl ReadPlan {
+    /// What the prefill node is told.
+    pub(crate) fn advice(&self, cluster: &Cluster) -> Reads {
+        let mut reads = Reads::default();
+        reads.holder = self.reach.and_then(|reach| Some((source(cluster, reach.holder?)?, reach.blocks())));
+        reads.decode_percent = self.decode_percent.unwrap_or(0);
+        reads
+    }
+}
+
+fn source(cluster: &Cluster, node: NodeId) -> Option<Source> {
+    Some(Source::new(cluster.peer(node)?, cluster.node(node)?.role))
+}

@@ -1,0 +1,106 @@
+//! Slots that are filled from storage or from another node: those of a sequence before it computes, and those held for no sequence.
+
+use alloc::vec::Vec;
+
+use super::sequence::Phase;
+use super::{Batch, Rank};
+use crate::identity::Owner;
+use crate::ids::{AttemptId, BlockHash, SlotRef};
+use crate::pool::Pool;
+
+/// The slots of a chain whose first `cached` blocks are in place.
+#[derive(Clone, Debug)]
+pub(crate) struct Chain {
+    pub owner: Owner,
+    pub names: Vec<BlockHash>,
+    pub table: Vec<SlotRef>,
+    pub cached: usize,
+}
+
+impl Batch {
+    pub(crate) const fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
+    /// From now on a sequence that lacks full blocks waits for [`Self::loaded`] before it computes.
+    pub(crate) const fn load_misses(&mut self) {
+        self.loads = true;
+    }
+
+    /// A sequence's tenant and the hashes of its full blocks.
+    pub(crate) fn chain(&self, attempt: AttemptId) -> Option<(Owner, &[BlockHash])> {
+        let sequence = &self.sequences[self.ranks.get(&attempt)?];
+        Some((sequence.owner, &sequence.names))
+    }
+
+    /// The next sequence that has its slots and could use more blocks than the pool had.
+    pub(crate) fn poll_miss(&mut self) -> Option<(AttemptId, Chain)> {
+        let rank = core::iter::from_fn(|| self.misses.pop_front()).find(|rank| self.sequences.contains_key(rank))?;
+        let sequence = &self.sequences[&rank];
+        let (blocks, cached) = (self.hits_max(sequence), sequence.computed / usize::from(self.config.block_tokens));
+        let (names, table) = (sequence.names[..blocks].to_vec(), sequence.table[..blocks].to_vec());
+        Some((sequence.attempt, Chain { owner: sequence.owner, names, table, cached }))
+    }
+
+    /// A sequence is loading up to block `blocks`. Those tokens no longer count as queued for compute.
+    pub(crate) fn expect(&mut self, attempt: AttemptId, blocks: usize) {
+        if let Some(rank) = self.loading(attempt) {
+            self.sequence(rank).expected = blocks * usize::from(self.config.block_tokens);
+        }
+    }
+
+    /// The first `blocks` blocks of a loading sequence are in place and verified, and nothing writes its slots any more.
+    pub(crate) fn loaded(&mut self, attempt: AttemptId, blocks: usize) {
+        let Some(rank) = self.loading(attempt) else { return };
+        self.sequence(rank).found(blocks);
+        self.publish(rank);
+        self.set_phase(rank, Phase::Running);
+        self.admit();
+    }
+
+    /// Holds as much of a chain as is cached or fits beside the sequences, unless that is no more than `least` blocks.
+    pub(crate) fn hold(&mut self, id: AttemptId, owner: Owner, names: &[BlockHash], least: usize) -> Option<Chain> {
+        let own = |(at, name): &(usize, &BlockHash)| {
+            self.pool.record(name).is_none_or(|(key, _)| key == crate::tier::Key::of(owner, names, *at))
+        };
+        let names = &names[..names.iter().enumerate().take_while(own).count()];
+        let mut table = self.pool.acquire(names);
+        let (cached, pool) = (table.len(), self.pool.stats());
+        let room = if self.blocked.is_some() { 0 } else { ((pool.free + pool.evictable) as usize).saturating_sub(self.kept()) };
+        let blocks = names.len().min(cached + room);
+        if blocks <= least {
+            table.into_iter().rev().for_each(|at| self.pool.release(at));
+            return None;
+        }
+        table.extend(self.pool.alloc((blocks - cached) as u32).expect("the room was just counted"));
+        self.holds.insert(id, table.clone());
+        Some(Chain { owner, names: names[..blocks].to_vec(), table, cached })
+    }
+
+    /// Caches the first `blocks` blocks of a held chain, which are in place and verified.
+    pub(crate) fn publish_held(&mut self, chain: &Chain, blocks: usize) {
+        for at in chain.cached..blocks {
+            let parent = at.checked_sub(1).map(|before| chain.names[before]);
+            self.pool.publish(chain.table[at], parent, chain.names[at], chain.owner);
+        }
+    }
+
+    /// Ends a hold that nothing reads or writes any more.
+    pub(crate) fn release(&mut self, id: AttemptId) {
+        self.holds.remove(&id).into_iter().flatten().rev().for_each(|at| self.pool.release(at));
+        self.make_room();
+    }
+
+    pub(crate) fn set_retained(&mut self, name: BlockHash, retained: bool) {
+        self.pool.set_retained(name, retained);
+    }
+
+    /// The sequences that compute or are about to.
+    pub(super) fn seated(&self) -> impl Iterator<Item = (Rank, &super::Sequence)> {
+        self.in_phase(Phase::Running).chain(self.in_phase(Phase::Loading))
+    }
+
+    fn loading(&self, attempt: AttemptId) -> Option<Rank> {
+        self.ranks.get(&attempt).copied().filter(|rank| self.sequences[rank].phase == Phase::Loading)
+    }
+}

@@ -1,0 +1,170 @@
+//! What nodes and coordinators say about storage tiers and about fetching blocks by hash.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::{Peer, Role};
+use crate::identity::Owner;
+use crate::ids::{AttemptId, BlockHash, Generation};
+
+/// Prompt tokens that were not computed, by where their KV came from.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Hits {
+    /// The node's own pool.
+    pub memory: u64,
+    /// Its disk.
+    pub disk: u64,
+    /// Shared storage, by either path.
+    pub shared: u64,
+    /// Another node's pool or disk.
+    pub peer: u64,
+    /// The part of `shared` that the decode node read and forwarded.
+    pub forwarded: u64,
+}
+
+impl Hits {
+    /// Tokens by tier name. They add up to the cached tokens.
+    #[must_use]
+    pub const fn by_tier(&self) -> [(&'static str, u64); 4] {
+        [("memory", self.memory), ("disk", self.disk), ("shared", self.shared), ("peer", self.peer)]
+    }
+
+    /// The same loads as part of `cached` tokens; the rest were in memory. A preempted sequence may have loaded more than it reused.
+    #[must_use]
+    pub fn within(mut self, cached: u64) -> Self {
+        self.memory = cached;
+        for loaded in [&mut self.disk, &mut self.shared, &mut self.peer] {
+            *loaded = self.memory.min(*loaded);
+            self.memory -= *loaded;
+        }
+        Self { forwarded: self.forwarded.min(self.shared), ..self }
+    }
+
+    /// Adds `other`.
+    pub const fn add(&mut self, other: &Self) {
+        self.memory = self.memory.saturating_add(other.memory);
+        self.disk = self.disk.saturating_add(other.disk);
+        self.shared = self.shared.saturating_add(other.shared);
+        self.peer = self.peer.saturating_add(other.peer);
+        self.forwarded = self.forwarded.saturating_add(other.forwarded);
+    }
+}
+
+/// The state of one storage tier. Counters run from the start of the process.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoreLoad {
+    /// Equal on all nodes that mount the same storage.
+    pub id: u64,
+    /// Whether it is in use.
+    pub up: bool,
+    /// Why it is down.
+    pub error: String,
+    /// Records. For shared storage: at the last sweep, plus this node's writes since.
+    pub blocks: u64,
+    /// Their size.
+    pub bytes: u64,
+    /// The configured size.
+    pub bytes_max: u64,
+    /// Blocks that clients asked this node to retain there.
+    pub retained_blocks: u64,
+    /// Bytes that loads wait for.
+    pub queued_read_bytes: u64,
+    /// Measured; 0 if unknown.
+    pub read_bytes_per_s: u64,
+    /// Counter.
+    pub read_bytes: u64,
+    /// Counter.
+    pub written_bytes: u64,
+    /// Counter: blocks that were not stored for lack of time or space.
+    pub dropped_blocks: u64,
+    /// Counter: records that failed verification.
+    pub damaged_blocks: u64,
+    /// Counter: I/O errors.
+    pub errors: u64,
+}
+
+/// A node's tiers. A node that reports them can also fetch and serve blocks.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TierLoad {
+    /// Its disk.
+    pub disk: Option<StoreLoad>,
+    /// Its shared storage.
+    pub shared: Option<StoreLoad>,
+    /// Whether it reads shared storage for prefill nodes.
+    pub forwards: bool,
+    /// Blocks that clients asked to retain in its pool.
+    pub retained_blocks: u64,
+    /// Counter: hits of the prompts that it computed.
+    pub hits: Hits,
+    /// Counter: blocks that it sent to nodes that fetched them.
+    pub served_blocks: u64,
+}
+
+impl TierLoad {
+    /// Its storage tiers by name.
+    pub fn stores(&self) -> impl Iterator<Item = (&'static str, &StoreLoad)> {
+        [("disk", &self.disk), ("shared", &self.shared)].into_iter().filter_map(|(name, store)| Some((name, store.as_ref()?)))
+    }
+}
+
+/// A node that another one may dial.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Source {
+    /// Who and where.
+    pub peer: Peer,
+    /// The role in its certificate.
+    pub role: Role,
+}
+
+impl Source {
+    /// A node and its role.
+    #[must_use]
+    pub const fn new(peer: Peer, role: Role) -> Self {
+        Self { peer, role }
+    }
+}
+
+/// The router's advice on where the prefill node gets the blocks that it lacks.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Reads {
+    /// A node that holds this many leading blocks.
+    pub holder: Option<(Source, u32)>,
+    /// The share of the blocks on shared storage that the decode node reads and forwards.
+    pub decode_percent: u8,
+}
+
+/// Asks a node for blocks `from..` of a chain. They arrive as KV streams that name `id` and `generation`.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Fetch {
+    /// Never used twice.
+    pub id: AttemptId,
+    /// Of the asker's gate.
+    pub generation: Generation,
+    /// The chain's tenant.
+    pub owner: Owner,
+    /// The chain, from its first block.
+    pub names: Vec<BlockHash>,
+    /// The first block that is wanted.
+    pub from: u32,
+    /// The asker found the chain on shared storage: read it there.
+    pub shared: bool,
+}
+
+/// A draining node invites its successor to fetch a chain.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Offer {
+    /// The chain's tenant.
+    pub owner: Owner,
+    /// The chain, from its first block.
+    pub names: Vec<BlockHash>,
+    /// How much longer it is retained.
+    pub keep_us: u64,
+}

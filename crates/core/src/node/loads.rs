@@ -1,0 +1,478 @@
+//! Fills slots with blocks that exist elsewhere: on the disk, on shared storage, or on another node.
+//!
+//! A load runs in rounds. A round divides the missing blocks into parts, one for each source, which are read at the same time. Each part
+//! has a gate of its own, and only what that gate verified counts. A source that falls short is left out of the next round, and
+//! whatever no source delivers is computed.
+
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::ops::Range;
+
+use super::{Action, Effect, LinkNo, Node};
+use crate::batch::Chain;
+use crate::ids::{AttemptId, BlockHash, Generation, RequestId, Time};
+use crate::message::{Fetch, Frame, Hits, Role, Source};
+use crate::planted::{TierBug, planted_tier};
+use crate::route::reads::LOAD_SLACK_US;
+use crate::tier::{Done, Job, Key, Medium, Read};
+use crate::transfer::Cells;
+use crate::transfer::gate::{Gate, Standing};
+
+/// The attempt number in the id of a gate that belongs to no request.
+pub(super) const FETCH: u16 = u16::MAX;
+/// A node that says nothing about a fetch for this long is given up.
+pub(super) const SILENCE_US: u64 = 2_000_000;
+/// A load may take this long, plus three times what computing would.
+const LOAD_US: u64 = 5_000_000;
+/// The link of a gate that no stream may write through.
+const NO_LINK: LinkNo = LinkNo(u64::MAX);
+
+/// Who waits for a load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The sequence with the load's id.
+    Sequence,
+    /// The node that fetches under the load's id.
+    Serve,
+    /// The draining node on this link, which offered the chain.
+    Offer(LinkNo),
+}
+
+/// A node to fetch from.
+#[derive(Clone, Debug)]
+pub(super) enum Holder {
+    Unlinked(Source),
+    Linked(LinkNo),
+}
+
+/// What a load knows of shared storage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Shared {
+    #[default]
+    Unknown,
+    Probing,
+    /// It holds this many leading blocks.
+    Holds(usize),
+}
+
+/// The sources that a load has not given up.
+#[derive(Debug, Default)]
+pub(super) struct Sources {
+    pub no_disk: bool,
+    pub shared: Shared,
+    /// With the number of its leading blocks.
+    pub holder: Option<(Holder, usize)>,
+    /// With its share of the reads from shared storage, in percent.
+    pub decode: Option<(Holder, usize)>,
+}
+
+/// How a part's blocks arrive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Path {
+    Storage(Medium),
+    Peer,
+    /// From shared storage, through the decode node.
+    Forwarded,
+}
+
+#[derive(Debug)]
+struct Load {
+    purpose: Purpose,
+    chain: Chain,
+    /// Leading blocks that are in place.
+    have: usize,
+    sources: Sources,
+    /// The finished parts of this round: what was asked, and up to where it arrived.
+    finished: Vec<(Path, Range<usize>, usize)>,
+    hits: Hits,
+    until: Time,
+}
+
+#[derive(Debug)]
+struct Part {
+    load: AttemptId,
+    path: Path,
+    asked: Range<usize>,
+    /// The end of what may still arrive.
+    end: usize,
+    generation: Generation,
+    /// For storage: the next block to read, and the reads in flight.
+    next: usize,
+    reading: usize,
+    /// For a node: who, the pages that it has delivered, and when it was last heard.
+    holder: Option<Holder>,
+    pages: u64,
+    heard: Time,
+    /// The gate has been asked what it holds.
+    closing: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Loads {
+    loads: BTreeMap<AttemptId, Load>,
+    /// By gate, oldest first.
+    parts: BTreeMap<AttemptId, Part>,
+    ids: u64,
+    /// Blocks that were just read from shared storage and need not be written there.
+    pub(super) from_shared: BTreeSet<BlockHash>,
+}
+
+impl Loads {
+    pub(super) fn has_gate(&self, gate: AttemptId) -> bool {
+        self.parts.contains_key(&gate)
+    }
+
+    /// Blocks that loads still have to read from a tier.
+    pub(super) fn queued_blocks(&self, medium: Medium) -> u64 {
+        let parts = self.parts.values().filter(|part| part.path == Path::Storage(medium));
+        parts.map(|part| (part.end.saturating_sub(part.next) + part.reading) as u64).sum()
+    }
+
+    fn gates(&self, of: impl Fn(&Part) -> bool) -> Vec<AttemptId> {
+        self.parts.iter().filter(|(_, part)| of(part)).map(|(gate, _)| *gate).collect()
+    }
+}
+
+impl Node {
+    /// An id that no other node, and no earlier process, uses.
+    pub(super) fn fresh_id(&mut self) -> AttemptId {
+        self.tiers.loads.ids += 1;
+        AttemptId { request: RequestId(self.uplinks.instance() << 64 | u128::from(self.tiers.loads.ids)), attempt: FETCH }
+    }
+
+    /// A sequence lacks blocks.
+    pub(super) fn on_miss(&mut self, attempt: AttemptId, chain: Chain) {
+        let reads = self.batch.options(attempt).map(|options| options.reads.clone()).unwrap_or_default();
+        let holder = reads.holder.filter(|(source, _)| source.peer.name != self.name);
+        let decode = self.splitting.get(&attempt).and_then(|ticket| ticket.decode.clone());
+        let sources = Sources {
+            holder: holder.map(|(source, blocks)| (Holder::Unlinked(source), blocks as usize)),
+            decode: decode.map(|peer| (Holder::Unlinked(Source::new(peer, Role::Decode)), reads.decode_percent.min(100).into())),
+            ..Sources::default()
+        };
+        self.begin_load(attempt, Purpose::Sequence, chain, sources);
+    }
+
+    pub(super) fn begin_load(&mut self, id: AttemptId, purpose: Purpose, chain: Chain, sources: Sources) {
+        let until = self.now.after(LOAD_US + 3 * self.compute_us(chain.names.len() - chain.cached));
+        let load = Load { purpose, have: chain.cached, chain, sources, finished: Vec::new(), hits: Hits::default(), until };
+        self.tiers.loads.loads.insert(id, load);
+        self.next_round(id);
+    }
+
+    /// Gives a load up. Nothing writes its slots after the effects that this queues.
+    pub(super) fn drop_load(&mut self, id: AttemptId) {
+        if self.tiers.loads.loads.remove(&id).is_none() {
+            return;
+        }
+        for gate in self.tiers.loads.gates(|part| part.load == id) {
+            if planted_tier(TierBug::LoadGateLeftOpen) {
+                self.tiers.loads.parts.remove(&gate);
+            }
+            self.close_part(gate);
+        }
+    }
+
+    /// The result of a read or a probe.
+    pub(super) fn on_read(&mut self, done: Done) {
+        match done {
+            Done::Probed(id, blocks) => self.on_probed(id, blocks as usize),
+            Done::Read(_, gate, block, read) => {
+                if let Some(part) = self.tiers.loads.parts.get_mut(&gate) {
+                    part.reading -= 1;
+                    part.end = if read == Read::Hit { part.end } else { part.end.min(block as usize) };
+                    self.settle(gate);
+                }
+            }
+            _ => {}
+        }
+        self.read_more();
+    }
+
+    /// A holder is still working on a fetch, or says up to which block it sends.
+    pub(super) fn on_fetching(&mut self, link: LinkNo, gate: AttemptId, end: Option<u32>) {
+        let part = self.tiers.loads.parts.get_mut(&gate);
+        let Some(part) = part.filter(|part| matches!(part.holder, Some(Holder::Linked(own)) if own == link)) else { return };
+        part.heard = self.now;
+        part.end = end.map_or(part.end, |end| part.end.min(end as usize).max(part.asked.start));
+        self.settle(gate);
+    }
+
+    /// A stream has written through a part's gate.
+    pub(super) fn on_fetched_pages(&mut self, gate: AttemptId, standing: &Standing) {
+        let Some(part) = self.tiers.loads.parts.get_mut(&gate) else { return };
+        (part.heard, part.pages) = (self.now, standing.cells);
+        if standing.fault.is_some() { self.finish_part(gate) } else { self.settle(gate) }
+    }
+
+    /// What a finished part's gate holds.
+    pub(super) fn on_part_stands(&mut self, gate: AttemptId, stands: &Cells) {
+        let Some(part) = self.close_part(gate) else { return };
+        let layers = if planted_tier(TierBug::HalfBlockLoaded) { 1 } else { self.layout.layers };
+        let whole = |block: &usize| (0..layers).all(|layer| stands.has(layer, *block as u32));
+        let reached = part.asked.start + part.asked.clone().take_while(whole).count();
+        let Some(load) = self.tiers.loads.loads.get_mut(&part.load) else { return };
+        load.finished.push((part.path, part.asked, reached));
+        if self.tiers.loads.parts.values().all(|other| other.load != part.load) {
+            self.end_round(part.load);
+        }
+    }
+
+    /// A dial has ended, with a link or without.
+    pub(super) fn on_holder_dialed(&mut self, name: &str, link: Option<LinkNo>) {
+        let waits = |part: &Part| matches!(&part.holder, Some(Holder::Unlinked(source)) if source.peer.name == name);
+        for gate in self.tiers.loads.gates(waits) {
+            match link {
+                Some(link) => self.send_fetch(gate, link),
+                None => self.finish_part(gate),
+            }
+        }
+    }
+
+    pub(super) fn on_holder_down(&mut self, link: LinkNo) {
+        let lost = self.tiers.loads.gates(|part| matches!(part.holder, Some(Holder::Linked(own)) if own == link));
+        lost.into_iter().for_each(|gate| self.finish_part(gate));
+    }
+
+    /// Ends what has run out of time or lost its storage.
+    pub(super) fn turn_loads(&mut self) {
+        let (now, tiers) = (self.now, &self.tiers);
+        let over = tiers.loads.gates(|part| {
+            let lost = match part.path {
+                Path::Storage(medium) => tiers.readable(medium).is_none(),
+                _ => now.since(part.heard) > SILENCE_US,
+            };
+            lost || now >= tiers.loads.loads[&part.load].until
+        });
+        let is_late = |load: &Load| now >= load.until || tiers.readable(Medium::Shared).is_none();
+        let probing = tiers.loads.loads.iter().filter(|(_, load)| load.sources.shared == Shared::Probing && is_late(load));
+        probing.map(|(id, _)| *id).collect::<Vec<_>>().into_iter().for_each(|id| self.on_probed(id, 0));
+        over.into_iter().for_each(|gate| self.finish_part(gate));
+        self.tiers.loads.from_shared.clear();
+        self.read_more();
+    }
+
+    pub(super) fn check_loads(&self) {
+        let loads = &self.tiers.loads;
+        for (id, load) in &loads.loads {
+            let busy = load.sources.shared == Shared::Probing || loads.parts.values().any(|part| part.load == *id);
+            assert!(busy, "the load of {id} waits for nothing");
+            assert!(load.purpose != Purpose::Sequence || self.batch.knows(*id), "the load of {id} outlived its sequence");
+        }
+    }
+
+    /// Time to compute so many blocks here.
+    fn compute_us(&self, blocks: usize) -> u64 {
+        (blocks as u64 * u64::from(self.layout.block_tokens)).saturating_mul(self.rates.prompt_ns_per_token()) / 1_000
+    }
+
+    /// Whether reading so many blocks, behind the reads that wait, is better than computing them.
+    fn is_worth_reading(&self, medium: Medium, blocks: usize) -> bool {
+        let Some(store) = self.tiers.readable(medium) else { return false };
+        let bytes = (self.tiers.loads.queued_blocks(medium) + blocks as u64) * self.tiers.config.record_bytes;
+        let read_us = bytes.saturating_mul(1_000_000).checked_div(store.read_rate(self.now)).unwrap_or(0);
+        read_us <= 2 * self.compute_us(blocks) + LOAD_SLACK_US
+    }
+
+    fn next_round(&mut self, id: AttemptId) {
+        let load = &self.tiers.loads.loads[&id];
+        let (chain, in_time) = (&load.chain, self.now < load.until);
+        let parts = if in_time { self.plan(load) } else { Vec::new() };
+        let end = parts.last().map_or(load.have, |(_, range, _)| range.end);
+        let probes = load.sources.shared == Shared::Unknown && end < chain.names.len() && in_time;
+        // Shared storage is asked for the rest only after the other sources have delivered.
+        if parts.is_empty() && probes && self.tiers.readable(Medium::Shared).is_some() {
+            let job = Job::Probe(id, (0..chain.names.len()).map(|at| Key::of(chain.owner, &chain.names, at)).collect());
+            self.tiers.loads.loads.entry(id).and_modify(|load| load.sources.shared = Shared::Probing);
+            self.tiers.store_mut(Medium::Shared).expect("it is readable").read(self.now, job);
+            return self.drain_stores();
+        }
+        if parts.is_empty() {
+            return self.finish_load(id);
+        }
+        self.batch.expect(id, end);
+        parts.into_iter().for_each(|(path, range, holder)| self.begin_part(id, path, range, holder));
+        self.read_more();
+    }
+
+    /// Divides the missing blocks among the sources. The decode node takes the front of what is on shared storage, because its pool
+    /// caches only whole prefixes; those blocks then need no KV transfer later.
+    fn plan(&self, load: &Load) -> Vec<(Path, Range<usize>, Option<Holder>)> {
+        let (names, sources) = (&load.chain.names, &load.sources);
+        let (mut parts, mut at) = (Vec::new(), load.have);
+        let mut add = |path, end: usize, holder: Option<&Holder>| {
+            let blocks = end.min(names.len()).saturating_sub(at);
+            let worth = |medium| load.purpose != Purpose::Sequence || self.is_worth_reading(medium, blocks);
+            let usable =
+                if let Path::Storage(medium) = path { self.tiers.readable(medium).is_some() && worth(medium) } else { true };
+            if blocks > 0 && usable {
+                parts.push((path, at..at + blocks, holder.cloned()));
+                at += blocks;
+            }
+            at
+        };
+        let on_disk = self.tiers.disk().filter(|_| !sources.no_disk).map_or(0, |disk| disk.prefix(names));
+        let mut start = add(Path::Storage(Medium::Disk), on_disk, None);
+        if let Some((holder, blocks)) = &sources.holder {
+            start = add(Path::Peer, *blocks, Some(holder));
+        }
+        if let Shared::Holds(end) = sources.shared {
+            if let Some((decode, percent)) = &sources.decode {
+                add(Path::Forwarded, start + end.saturating_sub(start) * percent / 100, Some(decode));
+            }
+            add(Path::Storage(Medium::Shared), end, None);
+        }
+        parts
+    }
+
+    fn on_probed(&mut self, id: AttemptId, blocks: usize) {
+        let Some(load) = self.tiers.loads.loads.get_mut(&id).filter(|load| load.sources.shared == Shared::Probing) else { return };
+        let (owner, names) = (load.chain.owner, load.chain.names.clone());
+        let (blocks, cached) = (blocks.min(names.len()), load.chain.cached);
+        load.sources.shared = Shared::Holds(blocks);
+        if let Some(store) = self.tiers.store_mut(Medium::Shared) {
+            store.touch(self.now, owner, &names[..blocks]);
+            names[..cached].iter().skip(blocks).for_each(|name| store.offer(*name));
+        }
+        self.drain_stores();
+        self.next_round(id);
+    }
+
+    fn begin_part(&mut self, id: AttemptId, path: Path, asked: Range<usize>, holder: Option<Holder>) {
+        let gate = self.fresh_id();
+        self.generation = Generation(self.generation.0.wrapping_add(1));
+        let (generation, next, end) = (self.generation, asked.start, asked.end);
+        let chain = &self.tiers.loads.loads[&id].chain;
+        let open = Gate::new(self.grid(end), next as u32, generation, chain.table[..end].to_vec(), chain.names[..end].to_vec());
+        self.effects.push_back(Effect::OpenGate(gate, NO_LINK, Box::new(open)));
+        let (heard, closing) = (self.now, false);
+        let part =
+            Part { load: id, path, asked, end, generation, next, reading: 0, holder: holder.clone(), pages: 0, heard, closing };
+        self.tiers.loads.parts.insert(gate, part);
+        let link = match holder {
+            None => return,
+            Some(Holder::Linked(link)) => self.peers.by_link.contains_key(&link).then_some(Some(link)),
+            Some(Holder::Unlinked(source)) => self.link_to(&source),
+        };
+        match link {
+            Some(Some(link)) => self.send_fetch(gate, link),
+            Some(None) => {}
+            None => self.finish_part(gate),
+        }
+    }
+
+    fn send_fetch(&mut self, gate: AttemptId, link: LinkNo) {
+        let Loads { parts, loads, .. } = &mut self.tiers.loads;
+        let Some(part) = parts.get_mut(&gate).filter(|part| !part.closing) else { return };
+        (part.holder, part.heard) = (Some(Holder::Linked(link)), self.now);
+        let chain = &loads[&part.load].chain;
+        let (names, from) = (chain.names[..part.end].to_vec(), part.asked.start as u32);
+        let shared = part.path == Path::Forwarded;
+        let fetch = Fetch { id: gate, generation: part.generation, owner: chain.owner, names, from, shared };
+        self.effects.push_back(Effect::MoveGate(gate, link));
+        self.effects.push_back(Action::Send(link, Frame::Fetch(fetch)));
+    }
+
+    /// Starts as many reads as each tier takes, for the oldest part first.
+    fn read_more(&mut self) {
+        let Loads { parts, loads, .. } = &mut self.tiers.loads;
+        for (gate, part) in parts.iter_mut().filter(|(_, part)| !part.closing) {
+            let Some(store) = self.tiers.stores.iter_mut().find(|store| part.path == Path::Storage(store.medium())) else {
+                continue;
+            };
+            let chain = &loads[&part.load].chain;
+            while part.next < part.end && store.may_read() {
+                let key = Key::of(chain.owner, &chain.names, part.next);
+                store.read(self.now, Job::Read { key, gate: *gate, generation: part.generation, block: part.next as u32 });
+                (part.next, part.reading) = (part.next + 1, part.reading + 1);
+            }
+        }
+        self.drain_stores();
+    }
+
+    /// Finishes a part of which nothing more will arrive.
+    fn settle(&mut self, gate: AttemptId) {
+        let part = &self.tiers.loads.parts[&gate];
+        let complete = match part.path {
+            Path::Storage(_) => part.next >= part.end && part.reading == 0,
+            _ => part.pages >= (part.end - part.asked.start) as u64 * u64::from(self.layout.layers),
+        };
+        if complete {
+            self.finish_part(gate);
+        }
+    }
+
+    fn finish_part(&mut self, gate: AttemptId) {
+        if let Some(part) = self.tiers.loads.parts.get_mut(&gate).filter(|part| !part.closing) {
+            part.closing = true;
+            self.effects.push_back(Effect::ReadGate(gate));
+        }
+    }
+
+    fn close_part(&mut self, gate: AttemptId) -> Option<Part> {
+        let part = self.tiers.loads.parts.remove(&gate)?;
+        self.effects.push_back(Effect::CloseGate(gate));
+        if let Some(Holder::Linked(link)) = part.holder {
+            self.effects.push_back(Action::Send(link, Frame::FetchEnd(gate)));
+        }
+        Some(part)
+    }
+
+    fn end_round(&mut self, id: AttemptId) {
+        let Loads { loads, from_shared, .. } = &mut self.tiers.loads;
+        let load = loads.get_mut(&id).expect("parts belong to loads");
+        load.finished.sort_by_key(|(_, asked, _)| asked.start);
+        for (path, asked, reached) in core::mem::take(&mut load.finished) {
+            if asked.start == load.have || planted_tier(TierBug::GapSkipped) {
+                load.have = reached;
+                load.count(path, (reached - asked.start) as u64 * u64::from(self.layout.block_tokens));
+                if matches!(path, Path::Forwarded | Path::Storage(Medium::Shared)) {
+                    from_shared.extend(&load.chain.names[asked.start..reached]);
+                }
+            }
+            if reached < asked.end {
+                load.sources.give_up(path);
+            }
+        }
+        self.next_round(id);
+    }
+
+    fn finish_load(&mut self, id: AttemptId) {
+        let load = self.tiers.loads.loads.remove(&id).expect("it is finished once");
+        self.tiers.step_due = true;
+        if load.purpose == Purpose::Sequence {
+            self.tiers.loaded.entry(id).or_default().add(&load.hits);
+            return self.batch.loaded(id, load.have);
+        }
+        self.batch.publish_held(&load.chain, load.have);
+        if let Purpose::Offer(link) = load.purpose {
+            self.batch.release(id);
+            self.effects.push_back(Action::Send(link, Frame::OfferDone));
+        } else {
+            self.send_blocks(id, load.have);
+        }
+    }
+}
+
+impl Load {
+    const fn count(&mut self, path: Path, tokens: u64) {
+        match path {
+            Path::Storage(Medium::Disk) => self.hits.disk += tokens,
+            Path::Storage(Medium::Shared) => self.hits.shared += tokens,
+            Path::Peer => self.hits.peer += tokens,
+            Path::Forwarded => (self.hits.shared, self.hits.forwarded) = (self.hits.shared + tokens, self.hits.forwarded + tokens),
+        }
+    }
+}
+
+impl Sources {
+    fn give_up(&mut self, path: Path) {
+        match path {
+            Path::Storage(Medium::Disk) => self.no_disk = true,
+            Path::Storage(Medium::Shared) => self.shared = Shared::Holds(0),
+            Path::Peer => self.holder = None,
+            Path::Forwarded => self.decode = None,
+        }
+    }
+}

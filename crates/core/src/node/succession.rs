@@ -1,0 +1,127 @@
+//! A draining node passes its pinned, retained and hot prefixes on: it offers them to a successor, which fetches those it lacks.
+
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+
+use super::loads::{Holder, Purpose, Shared, Sources};
+use super::{Action, LinkNo, Node};
+use crate::ids::{BlockHash, Time};
+use crate::message::{Frame, Offer, Source};
+
+/// Recently hit prefixes that are counted.
+const HITS_MAX: usize = 64;
+/// A prefix is hot from this many hits on. A conversation hits a longer prefix in each turn, so it never is.
+const HOT_HITS: u32 = 2;
+/// Chains that are offered.
+const OFFERS_MAX: usize = 256;
+/// A successor that neither fetches nor answers for this long is given up.
+const WAIT_US: u64 = 1_000_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Succession {
+    successor: Option<Source>,
+    /// The ends of recently hit prefixes and their counts, the latest first.
+    hits: VecDeque<(BlockHash, u32)>,
+    /// Whether this drain has been acted on.
+    begun: bool,
+    /// The ends of the chains that are still to be offered, the most valuable last.
+    left: Vec<BlockHash>,
+    link: Option<LinkNo>,
+    /// While an offer or a dial is unanswered: when the successor is given up.
+    until: Option<Time>,
+}
+
+impl Succession {
+    /// A request found this prefix cached.
+    pub(super) fn hit(&mut self, prefix: &[BlockHash]) {
+        let Some(last) = prefix.last() else { return };
+        let known = self.hits.iter().position(|(end, _)| end == last).and_then(|at| self.hits.remove(at));
+        self.hits.push_front((*last, known.map_or(1, |(_, hits)| hits.saturating_add(1))));
+        self.hits.truncate(HITS_MAX);
+    }
+
+    pub(super) const fn is_under_way(&self) -> bool {
+        self.until.is_some()
+    }
+}
+
+impl Node {
+    /// A coordinator names the successor, and says whether an operator is draining this node.
+    pub(super) fn on_successor(&mut self, successor: Option<Source>, draining: bool) {
+        let succession = &mut self.tiers.succession;
+        if succession.is_under_way() {
+            return;
+        }
+        succession.successor = successor;
+        if draining {
+            self.pass_on();
+        } else if self.stopping.is_none() {
+            succession.begun = false;
+        }
+    }
+
+    /// Starts to pass prefixes on, once for each drain.
+    pub(super) fn pass_on(&mut self) {
+        let (succession, pool) = (&mut self.tiers.succession, self.batch.pool());
+        let Some(successor) = succession.successor.clone().filter(|_| self.tiers.enabled && !succession.begun) else { return };
+        let hot = succession.hits.iter().filter(|(end, hits)| *hits >= HOT_HITS && pool.resident(end).is_some());
+        succession.left = pool.kept_ends().into_iter().chain(hot.map(|(end, _)| *end)).take(OFFERS_MAX).collect();
+        succession.left.reverse();
+        (succession.begun, succession.link) = (true, None);
+        if succession.left.is_empty() {
+            return;
+        }
+        succession.until = Some(self.now.after(WAIT_US));
+        match self.link_to(&successor) {
+            Some(None) => {}
+            link => self.on_successor_dialed(&successor.peer.name, link.flatten()),
+        }
+    }
+
+    pub(super) fn on_successor_dialed(&mut self, name: &str, link: Option<LinkNo>) {
+        let succession = &mut self.tiers.succession;
+        let meant = succession.successor.as_ref().is_some_and(|successor| successor.peer.name == name);
+        if meant && succession.is_under_way() && succession.link.is_none() {
+            (succession.link, succession.until) = (link, None);
+            link.into_iter().for_each(|link| self.offer_next(link));
+        }
+    }
+
+    /// Offers one chain at a time, so that a prefix which several share moves once.
+    pub(super) fn offer_next(&mut self, link: LinkNo) {
+        let (succession, pool) = (&mut self.tiers.succession, self.batch.pool());
+        if succession.link != Some(link) {
+            return;
+        }
+        let next = core::iter::from_fn(|| succession.left.pop()).find_map(|end| pool.record(&end));
+        succession.until = next.map(|_| self.now.after(WAIT_US));
+        if let Some((key, _)) = next {
+            let offer =
+                Offer { owner: key.owner, names: pool.chain(key.name), keep_us: self.tiers.retention.left_us(self.now, &key.name) };
+            self.effects.push_back(Action::Send(link, Frame::Offer(offer)));
+        }
+    }
+
+    pub(super) fn turn_succession(&mut self) {
+        let succession = &mut self.tiers.succession;
+        if self.tiers.serving.len() > 0 {
+            succession.until = succession.until.map(|_| self.now.after(WAIT_US));
+        } else if succession.until.take_if(|until| *until <= self.now).is_some() {
+            succession.left.clear();
+        }
+    }
+
+    pub(super) fn on_offer(&mut self, link: LinkNo, offer: Offer) {
+        let Offer { owner, names, keep_us } = offer;
+        if self.stopping.is_some() || !self.tiers.enabled {
+            return self.effects.push_back(Action::Send(link, Frame::OfferDone));
+        }
+        self.retain(owner, &names, &[(names.len(), keep_us)]);
+        let id = self.fresh_id();
+        let Some(chain) = self.batch.hold(id, owner, &names, 0) else {
+            return self.effects.push_back(Action::Send(link, Frame::OfferDone));
+        };
+        let holder = Some((Holder::Linked(link), names.len()));
+        self.begin_load(id, Purpose::Offer(link), chain, Sources { holder, shared: Shared::Holds(0), ..Sources::default() });
+    }
+}

@@ -1,0 +1,273 @@
+//! A node's storage tiers and retention, and how they appear to the cluster: the KV index sees the pool and the disk as one cache.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+use super::loads::Loads;
+use super::serving::Serving;
+use super::succession::Succession;
+use super::{Action, LinkNo, Node};
+use crate::batch::Batch;
+use crate::identity::Owner;
+use crate::ids::{AttemptId, BlockHash, Time};
+use crate::message::{BlockOp, Evict, EvictCount, Frame, Hits, StoreLoad, TierLoad, TokenOut};
+use crate::planted::{TierBug, planted_tier};
+use crate::tier::{Done, Event, Index, Medium, Retention, Store, TierConfig};
+
+/// The shortest time between two reports of changed tiers, and the longest between any two.
+const REPORT_US: (u64, u64) = (50_000, 1_000_000);
+
+#[derive(Debug, Default)]
+pub(super) struct Tiers {
+    /// Set by a driver that handles every [`Action`].
+    pub(super) enabled: bool,
+    pub(super) config: TierConfig,
+    pub(super) stores: Vec<Store>,
+    /// Of the pool.
+    pub(super) retention: Retention,
+    pub(super) loads: Loads,
+    pub(super) serving: Serving,
+    pub(super) succession: Succession,
+    /// What each attempt has loaded, until its first token.
+    pub(super) loaded: BTreeMap<AttemptId, Hits>,
+    /// A load has ended since the last step was planned.
+    pub(super) step_due: bool,
+    hits: Hits,
+    reported: (Time, TierLoad),
+}
+
+impl Tiers {
+    pub(super) fn store(&self, medium: Medium) -> Option<&Store> {
+        self.stores.iter().find(|store| store.medium() == medium)
+    }
+
+    pub(super) fn store_mut(&mut self, medium: Medium) -> Option<&mut Store> {
+        self.stores.iter_mut().find(|store| store.medium() == medium)
+    }
+
+    pub(super) fn readable(&self, medium: Medium) -> Option<&Store> {
+        self.store(medium).filter(|store| store.is_readable())
+    }
+
+    pub(super) fn disk(&self) -> Option<&Index> {
+        self.store(Medium::Disk).map(Store::index)
+    }
+
+    /// Every block that the KV index should list for this node, those of the pool first.
+    pub(super) fn held(&self, batch: &Batch) -> Vec<BlockHash> {
+        let on_disk = self.disk().into_iter().flat_map(Index::names);
+        batch.cached_names().chain(on_disk.filter(|name| batch.resident(name).is_none())).collect()
+    }
+}
+
+impl Node {
+    /// Turns on storage tiers, retention and fetching, before the first input. The driver must then handle every [`Action`].
+    pub fn enable_tiers(&mut self, config: TierConfig) {
+        let media = [(Medium::Disk, config.disk), (Medium::Shared, config.shared)];
+        let stores = media.into_iter().filter_map(|(medium, limits)| Some(Store::new(medium, limits?, config.record_bytes)));
+        let slots = self.batch.pool_stats().total as usize;
+        let retention = Retention::new(slots, slots / 2);
+        self.tiers = Tiers { enabled: true, config, stores: stores.collect(), retention, ..Tiers::default() };
+        self.batch.load_misses();
+        self.drain_stores();
+    }
+
+    /// Takes the result of an [`Action::Storage`].
+    pub fn storage_done(&mut self, now: Time, medium: Medium, done: Done) {
+        self.now = now;
+        let read = matches!(done, Done::Read(..) | Done::Probed(..)).then(|| done.clone());
+        self.tiers.store_mut(medium).into_iter().zip([done]).for_each(|(store, done)| store.done(now, done));
+        self.drain_stores();
+        read.into_iter().for_each(|done| self.on_read(done));
+        self.drain_batch();
+    }
+
+    /// Whether a tier is still being opened.
+    #[must_use]
+    pub fn is_opening(&self) -> bool {
+        self.tiers.stores.iter().any(Store::is_opening)
+    }
+
+    /// Every block in the pool or on the disk. O(blocks).
+    #[must_use]
+    pub fn held_blocks(&self) -> Vec<BlockHash> {
+        self.tiers.held(&self.batch)
+    }
+
+    /// The state of the tiers.
+    #[must_use]
+    pub fn tier_load(&self) -> TierLoad {
+        let tiers = &self.tiers;
+        let load = |medium| {
+            let queued_read_bytes = tiers.loads.queued_blocks(medium) * tiers.config.record_bytes;
+            tiers.store(medium).map(|store| StoreLoad { queued_read_bytes, ..store.load(self.now) })
+        };
+        TierLoad {
+            disk: load(Medium::Disk),
+            shared: load(Medium::Shared),
+            forwards: tiers.config.forwards,
+            retained_blocks: tiers.retention.len() as u64,
+            hits: tiers.hits,
+            served_blocks: tiers.serving.served_blocks,
+        }
+    }
+
+    /// The pool gained or lost a block.
+    pub(super) fn on_block(&mut self, op: BlockOp) {
+        let name = *op.block();
+        let on_disk = self.tiers.disk().is_some_and(|disk| disk.has(&name));
+        match op {
+            // The index has no operation for a move into the pool.
+            BlockOp::Stored(_) if on_disk => self.announce(&[BlockOp::Evicted(name), op]),
+            BlockOp::Evicted(_) if on_disk => self.announce(&[BlockOp::ToDisk(name)]),
+            _ => self.announce(&[op]),
+        }
+        if matches!(op, BlockOp::Stored(_)) {
+            let from_shared = self.tiers.loads.from_shared.remove(&name);
+            let stores = self.tiers.stores.iter_mut().filter(|store| !from_shared || store.medium() != Medium::Shared);
+            stores.for_each(|store| store.offer(name));
+        }
+    }
+
+    /// A request has arrived: its chain counts as used, and is retained as it asks.
+    pub(super) fn note_use(&mut self, attempt: AttemptId) {
+        let Some((owner, chain)) = self.batch.chain(attempt).filter(|_| self.tiers.enabled) else { return };
+        let block_tokens = usize::from(self.layout.block_tokens);
+        let retain = self.batch.options(attempt).into_iter().flat_map(|options| &options.retain);
+        let asked: Vec<_> = retain.map(|r| (r.tokens as usize / block_tokens, u64::from(r.seconds) * 1_000_000)).collect();
+        let chain = chain.to_vec();
+        self.tiers.succession.hit(&chain[..self.batch.pool().prefix(&chain)]);
+        self.retain(owner, &chain, &asked);
+    }
+
+    /// Renews the lifetimes of a chain in every tier; `asked` lists new ones as blocks and microseconds.
+    pub(super) fn retain(&mut self, owner: Owner, chain: &[BlockHash], asked: &[(usize, u64)]) {
+        self.tiers.retention.used(self.now, owner, chain, asked);
+        self.apply_retention();
+        for store in &mut self.tiers.stores {
+            store.retain(self.now, owner, chain, asked);
+            let (stored, cached) = (store.index().prefix(chain), self.batch.pool().prefix(chain));
+            if store.medium() == Medium::Shared {
+                store.touch(self.now, owner, &chain[..cached]);
+                continue;
+            }
+            store.touch(self.now, owner, &chain[..stored]);
+            chain[..cached].last().into_iter().for_each(|last| store.offer(*last));
+        }
+        self.drain_stores();
+    }
+
+    /// Counts the hits of a prompt, and tells its gateway where they came from.
+    pub(super) fn count_hits(&mut self, token: &TokenOut) {
+        let Some(stats) = &token.prefill else { return };
+        let hits = self.tiers.loaded.remove(&token.attempt).unwrap_or_default().within(stats.cached_tokens.into());
+        self.tiers.hits.add(&hits);
+        let link = self.gateways.get(&token.attempt).and_then(|replica| self.uplinks.link(*replica));
+        let loaded = hits.memory < stats.cached_tokens.into() && token.index == 0;
+        self.effects.extend(link.filter(|_| loaded).map(|link| Action::Send(link, Frame::Hits(token.attempt, hits))));
+    }
+
+    /// Evicts from the pool and from storage. A block in both counts once.
+    pub(super) fn evict(&mut self, what: &Evict, dry_run: bool) -> EvictCount {
+        let mut on_disk = 0;
+        for store in &mut self.tiers.stores {
+            on_disk += store.evict(self.now, what, dry_run).iter().filter(|name| self.batch.resident(name).is_none()).count();
+        }
+        self.drain_stores();
+        let count = self.batch.drop_cached(what, dry_run);
+        EvictCount { dropped: count.dropped + on_disk as u32, ..count }
+    }
+
+    /// Lets the tiers do what is due. The batch must have been drained.
+    pub(super) fn turn_tiers(&mut self) {
+        if !self.tiers.enabled {
+            return;
+        }
+        self.tiers.retention.expire(self.now);
+        self.apply_retention();
+        self.tiers.stores.iter_mut().for_each(|store| store.turn(self.now, self.batch.pool()));
+        self.drain_stores();
+        self.tiers.loaded.retain(|attempt, _| self.gateways.contains_key(attempt));
+        self.turn_loads();
+        self.turn_serving();
+        self.turn_succession();
+        self.drain_batch();
+        self.report_tiers();
+    }
+
+    /// Timeouts of a second or more are left to the turns that heartbeats cause.
+    pub(super) fn tiers_deadline(&self) -> Option<Time> {
+        (self.tiers.step_due || self.tiers.stores.iter().any(Store::is_due)).then_some(self.now)
+    }
+
+    /// Whether a stopping node has written, served and passed on all that it should.
+    pub(super) fn tiers_are_done(&self) -> bool {
+        self.tiers.stores.iter().all(Store::is_flushed) && self.tiers.serving.len() == 0 && !self.tiers.succession.is_under_way()
+    }
+
+    /// Frames about tiers, from a coordinator or from a node.
+    pub(super) fn on_tier_frame(&mut self, link: LinkNo, frame: Frame) {
+        let (from_replica, from_node) = (self.uplinks.replica(link).is_some(), self.peers.by_link.contains_key(&link));
+        match frame {
+            Frame::Successor(successor, draining) if from_replica => self.on_successor(successor, draining),
+            Frame::Tenants(owners) if from_replica => {
+                self.tiers.store_mut(Medium::Disk).into_iter().for_each(|disk| disk.keep_tenants(self.now, &owners));
+                self.drain_stores();
+            }
+            Frame::Fetch(fetch) if from_node => self.on_fetch(link, fetch),
+            Frame::Fetching(id, end) => self.on_fetching(link, id, end),
+            Frame::FetchEnd(id) => self.end_fetches(link, Some(id)),
+            Frame::Offer(offer) if from_node => self.on_offer(link, offer),
+            Frame::OfferDone => self.offer_next(link),
+            _ => self.counts.stale_frames += 1,
+        }
+    }
+
+    pub(super) fn check_tiers(&self) {
+        self.tiers.stores.iter().for_each(Store::check);
+        self.check_loads();
+    }
+
+    pub(super) fn drain_stores(&mut self) {
+        for at in 0..self.tiers.stores.len() {
+            let medium = self.tiers.stores[at].medium();
+            while let Some(event) = self.tiers.stores[at].poll() {
+                match event {
+                    Event::Job(job) => self.effects.push_back(Action::Storage(medium, job)),
+                    Event::Health(health) => self.effects.push_back(Action::StorageHealth(medium, health)),
+                    Event::Gained(name) | Event::Lost(name) if self.batch.resident(&name).is_some() => {}
+                    Event::Gained(name) => self.announce(&[BlockOp::Stored(name), BlockOp::ToDisk(name)]),
+                    Event::Lost(_) if planted_tier(TierBug::DiskLossUnsaid) => {}
+                    Event::Lost(name) => self.announce(&[BlockOp::Evicted(name)]),
+                }
+            }
+        }
+    }
+
+    fn announce(&mut self, ops: &[BlockOp]) {
+        if let Some(publisher) = &mut self.uplinks.publisher {
+            ops.iter().for_each(|op| publisher.push(self.now, *op));
+        }
+    }
+
+    fn apply_retention(&mut self) {
+        self.tiers.retention.take_changes().into_iter().for_each(|(name, retained)| self.batch.set_retained(name, retained));
+    }
+
+    /// The next turn reports, to a replica that has just been linked as well.
+    pub(super) fn report_tiers_anew(&mut self) {
+        self.tiers.reported.0 = Time(0);
+    }
+
+    fn report_tiers(&mut self) {
+        let age_us = if self.tiers.reported.0 == Time(0) { u64::MAX } else { self.now.since(self.tiers.reported.0) };
+        if age_us < REPORT_US.0 {
+            return;
+        }
+        let load = self.tier_load();
+        if age_us >= REPORT_US.1 || load != self.tiers.reported.1 {
+            self.effects.extend(self.uplinks.all().map(|link| Action::Send(link, Frame::Tiers(load.clone()))));
+            self.tiers.reported = (self.now, load);
+        }
+    }
+}

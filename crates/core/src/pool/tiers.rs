@@ -1,0 +1,56 @@
+//! What storage tiers and prompt caching need of the pool: a block's chain, and an eviction order that spares retained blocks.
+
+use alloc::vec::Vec;
+use core::iter::successors;
+
+use super::Pool;
+use crate::ids::{BlockHash, Slot};
+use crate::tier::Key;
+
+/// Set in a retained block's `used`, so that it sorts after all others.
+const RETAINED: u64 = 1 << 63;
+
+impl Pool {
+    /// A cached block's key and slot.
+    pub(crate) fn record(&self, name: &BlockHash) -> Option<(Key, Slot)> {
+        let slot = *self.by_name.get(name)?;
+        let block = self.entries[slot as usize].block?;
+        let parent = block.parent.and_then(|parent| self.entries[parent as usize].block);
+        Some((Key::new(block.owner, parent.map(|parent| parent.name), *name), Slot(slot)))
+    }
+
+    /// The chain that ends with a cached block.
+    pub(crate) fn chain(&self, last: BlockHash) -> Vec<BlockHash> {
+        let mut chain: Vec<BlockHash> = successors(Some(last), |name| self.record(name)?.0.parent).collect();
+        chain.reverse();
+        chain
+    }
+
+    /// A retained block is evicted only when no other can be. It need not be cached yet.
+    pub(crate) fn set_retained(&mut self, name: BlockHash, retained: bool) {
+        _ = if retained { self.retained.insert(name) } else { self.retained.remove(&name) };
+        let Some(&slot) = self.by_name.get(&name) else { return };
+        let before = self.entries[slot as usize].used;
+        let used = self.stamp(slot, before & !RETAINED);
+        self.entries[slot as usize].used = used;
+        if self.leaves.remove(&(before, slot)) {
+            self.leaves.insert((used, slot));
+        }
+    }
+
+    /// A slot's place in the eviction order if it was last used at `clock`.
+    pub(super) fn stamp(&self, slot: u32, clock: u64) -> u64 {
+        let block = self.entries[slot as usize].block;
+        if block.is_some_and(|block| self.retained.contains(&block.name)) { clock | RETAINED } else { clock }
+    }
+
+    /// The last block of each pinned chain, then of each retained one. O(slots).
+    pub(crate) fn kept_ends(&self) -> Vec<BlockHash> {
+        let kept = || self.entries.iter().map(|e| e.block.filter(|block| block.pinned || self.retained.contains(&block.name)));
+        let mut continued = alloc::vec![false; self.entries.len()];
+        kept().flatten().filter_map(|block| block.parent).for_each(|parent| continued[parent as usize] = true);
+        let mut ends: Vec<_> = kept().zip(continued).filter_map(|(block, continued)| block.filter(|_| !continued)).collect();
+        ends.sort_by_key(|block| !block.pinned);
+        ends.into_iter().map(|block| block.name).collect()
+    }
+}

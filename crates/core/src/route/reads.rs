@@ -1,0 +1,188 @@
+//! Where a prompt's cached blocks are read: from a node's disk, from another node, or from shared storage by one path or both.
+//!
+//! ```text
+//! disk(x)    = (queued reads + blocks only on x's disk) / read rate(x)
+//! fetch(x)   = disk(q) for those blocks + bytes / send rate(q) + round trip      q holds the longest prefix
+//! ```
+//! Each is used unless computing the same blocks is clearly faster. Shared storage is not in the index and is the same from every node, so it
+//! does not change a placement; [`decode_percent`] divides its reads between the two nodes (DualPath, arXiv 2602.21548, section 6).
+
+use alloc::vec::Vec;
+
+use super::speed::{Speed, pairs, term};
+use super::{Ask, NodeView, View};
+use crate::ids::NodeId;
+use crate::message::{StoreLoad, TierLoad};
+
+/// Bytes a second of storage that has not been measured.
+const READ_BYTES_PER_S: u64 = 1_000_000_000;
+/// Nodes load unless that takes this much longer than computing twice.
+pub const LOAD_SLACK_US: u64 = 500_000;
+/// A fetch may take this much longer than computing, which would also delay other requests.
+const FETCH_SLACK_US: u64 = 10_000;
+/// A path's share below this is not worth its round trip, in percent.
+const SHARE_MIN: u64 = 10;
+
+/// What the gateway knows of a node's tiers.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct TierView {
+    /// The node.
+    pub node: NodeId,
+    /// Leading blocks of the prompt in its pool. [`NodeView::prefix_blocks`] also counts its disk.
+    pub memory_blocks: u32,
+    /// Whether other nodes can fetch from it. A draining node still serves.
+    pub serves: bool,
+    /// Its last report.
+    pub load: TierLoad,
+}
+
+impl TierView {
+    /// A node's report, and how much of the prompt is in its pool.
+    #[must_use]
+    pub const fn new(node: NodeId, memory_blocks: u32, serves: bool, load: TierLoad) -> Self {
+        Self { node, memory_blocks, serves, load }
+    }
+}
+
+/// How much of a prompt a node would not have to compute, and at what price.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Reach {
+    /// The node.
+    pub node: NodeId,
+    /// Leading blocks in its pool.
+    pub memory_blocks: u32,
+    /// The blocks after those that it reads from its disk.
+    pub disk_blocks: u32,
+    /// The blocks after those that it fetches.
+    pub peer_blocks: u32,
+    /// From whom.
+    pub holder: Option<NodeId>,
+    /// Predicted time of both.
+    pub load_us: u64,
+    /// Predicted time to compute them instead.
+    pub recompute_us: u64,
+    /// Charged on top for the second copy that a fetch makes, so that a conversation stays on its node until that one is busy.
+    pub copy_us: u64,
+}
+
+impl Reach {
+    /// All leading blocks that it would not compute.
+    #[must_use]
+    pub const fn blocks(&self) -> u32 {
+        self.memory_blocks + self.disk_blocks + self.peer_blocks
+    }
+}
+
+/// The reach of each node that reports its tiers. O(nodes log nodes); both lists are sorted by node.
+#[must_use]
+pub fn reaches(view: &View, ask: &Ask, tiers: &[TierView]) -> Vec<Reach> {
+    let costs = view.costs.informed(view.nodes);
+    let of = |node: &'_ NodeView| tiers.binary_search_by_key(&node.node, |tier| tier.node).ok().map(|at| &tiers[at]);
+    let known = || view.nodes.iter().filter_map(|node| Some(Candidate { node, tiers: of(node)?, speed: Speed::of(node, &costs) }));
+    let holder = known().filter(|c| c.tiers.serves).max_by_key(|c| (c.node.prefix_blocks, c.tiers.memory_blocks));
+    known().map(|candidate| candidate.reach(ask, holder.as_ref())).collect()
+}
+
+struct Candidate<'a> {
+    node: &'a NodeView,
+    tiers: &'a TierView,
+    speed: Speed,
+}
+
+impl Candidate<'_> {
+    fn reach(&self, ask: &Ask, holder: Option<&Self>) -> Reach {
+        // The last token is always computed.
+        let blocks_max = ask.tokens.saturating_sub(1) / ask.block_tokens.max(1);
+        let memory_blocks = self.tiers.memory_blocks.min(self.node.prefix_blocks);
+        let mut reach = Reach { node: self.node.node, memory_blocks, ..Reach::default() };
+        let own = self.node.prefix_blocks.min(blocks_max).max(memory_blocks);
+        let (load_us, recompute_us) = (self.disk_us(ask, own), self.compute_us(ask, memory_blocks, own));
+        if load_us <= 2 * recompute_us + LOAD_SLACK_US {
+            (reach.disk_blocks, reach.load_us, reach.recompute_us) = (own - memory_blocks, load_us, recompute_us);
+        }
+        let Some(holder) = holder.filter(|holder| holder.node.node != self.node.node) else { return reach };
+        let (from, to) = (reach.blocks(), holder.node.prefix_blocks.min(blocks_max));
+        let bytes = u64::from(to.saturating_sub(from)).saturating_mul(ask.block_bytes);
+        let fetch_us = term(holder.disk_us(ask, to) + holder.speed.transfer_us(bytes).saturating_add(holder.speed.handover_us));
+        let recompute_us = self.compute_us(ask, from, to);
+        if to > from && fetch_us <= recompute_us + FETCH_SLACK_US {
+            (reach.peer_blocks, reach.holder) = (to - from, Some(holder.node.node));
+            (reach.load_us, reach.recompute_us) = (term(reach.load_us + fetch_us), term(reach.recompute_us + recompute_us));
+            reach.copy_us = (recompute_us / 2).saturating_sub(fetch_us);
+        }
+        reach
+    }
+
+    /// Time to have the first `blocks` blocks in the pool.
+    fn disk_us(&self, ask: &Ask, blocks: u32) -> u64 {
+        let bytes = u64::from(blocks.saturating_sub(self.tiers.memory_blocks)).saturating_mul(ask.block_bytes);
+        let disk = self.tiers.load.disk.as_ref().filter(|_| bytes > 0);
+        disk.map_or(0, |disk| time_us(disk.queued_read_bytes.saturating_add(bytes), rate(disk)))
+    }
+
+    fn compute_us(&self, ask: &Ask, from: u32, to: u32) -> u64 {
+        let [from, to] = [from, to].map(|blocks| u64::from(blocks) * u64::from(ask.block_tokens));
+        self.speed.curve_us(to.saturating_sub(from), pairs(from, to))
+    }
+}
+
+/// The decode node's share of reading `bytes` from shared storage, such that both paths end together. Its path also includes the link
+/// to the prefill node, and `lacks` bytes that come before the shared part. `None` unless the prefill node has shared storage.
+#[must_use]
+pub fn decode_percent(
+    prefill: &TierLoad,
+    decode: Option<&TierLoad>,
+    link_bytes_per_s: u64,
+    (bytes, lacks): (u64, u64),
+) -> Option<u8> {
+    let own = prefill.shared.as_ref().filter(|own| own.up)?;
+    let other = decode.filter(|decode| decode.forwards).and_then(|decode| decode.shared.as_ref());
+    let Some(other) = other.filter(|other| other.up && other.id == own.id) else { return Some(0) };
+    // A path that has not been measured is taken to be as fast as the other, or it would never be tried.
+    let [own_rate, other_rate] = [(own, other), (other, own)].map(|(a, b)| if a.read_bytes_per_s > 0 { rate(a) } else { rate(b) });
+    let own_us = time_us(bytes, own_rate);
+    let other_us = time_us(bytes, other_rate) + time_us(bytes, link_bytes_per_s);
+    let wait_us = time_us(other.queued_read_bytes.saturating_add(lacks), other_rate);
+    let alone_us = time_us(own.queued_read_bytes, own_rate) + own_us;
+    Some(match alone_us.saturating_sub(wait_us) * 100 / (own_us + other_us).max(1) {
+        ..SHARE_MIN => 0,
+        percent if percent > 100 - SHARE_MIN => 100,
+        percent => percent as u8,
+    })
+}
+
+const fn rate(store: &StoreLoad) -> u64 {
+    if store.read_bytes_per_s == 0 { READ_BYTES_PER_S } else { store.read_bytes_per_s }
+}
+
+fn time_us(bytes: u64, bytes_per_s: u64) -> u64 {
+    term(bytes.saturating_mul(1_000_000) / bytes_per_s.max(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MB: u64 = 1_000_000;
+
+    fn shared(id: u64, queued_mb: u64) -> TierLoad {
+        let store =
+            StoreLoad { id, up: true, queued_read_bytes: queued_mb * MB, read_bytes_per_s: 100 * MB, ..StoreLoad::default() };
+        TierLoad { shared: Some(store), forwards: true, ..TierLoad::default() }
+    }
+
+    #[test]
+    fn reads_are_divided_so_that_both_paths_end_together() {
+        let share =
+            |prefill: &TierLoad, decode: &TierLoad, link_mb| decode_percent(prefill, Some(decode), link_mb * MB, (100 * MB, 0));
+        assert_eq!(share(&shared(1, 0), &shared(1, 0), 1_000_000), Some(49));
+        assert_eq!(share(&shared(1, 0), &shared(1, 0), 100), Some(33), "the link counts");
+        assert_eq!(share(&shared(1, 200), &shared(1, 0), 1_000), Some(100));
+        assert_eq!(share(&shared(1, 0), &shared(1, 200), 1_000), Some(0));
+        assert_eq!(share(&shared(1, 200), &shared(2, 0), 1_000), Some(0), "other storage");
+        assert_eq!(share(&shared(1, 200), &TierLoad { forwards: false, ..shared(1, 0) }, 1_000), Some(0));
+        assert_eq!(share(&TierLoad::default(), &shared(1, 0), 1_000), None);
+    }
+}

@@ -1,0 +1,201 @@
+//! KV storage below the pool: a node's own disk, and storage that several nodes mount (`docs/design/kv-tiers.md`).
+//!
+//! A [`Store`] decides what is written, kept and dropped. It asks its driver for [`Job`]s and learns their results as [`Done`].
+
+mod index;
+pub mod record;
+mod retention;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+pub use index::{Index, trim};
+pub(crate) use retention::Retention;
+pub(crate) use store::{Event, Store};
+
+use crate::identity::Owner;
+use crate::ids::{AttemptId, BlockHash, Generation, Slot};
+use crate::message::Evict;
+
+/// A kind of storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Medium {
+    /// Only this node uses it, so the node knows its contents.
+    Disk,
+    /// Other nodes write and delete there, too.
+    Shared,
+}
+
+impl Medium {
+    /// Its name in logs and metrics.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Disk => "disk",
+            Self::Shared => "shared",
+        }
+    }
+}
+
+/// How much a tier may hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Limits {
+    /// All records together.
+    pub bytes: u64,
+    /// The records of one tenant.
+    pub tenant_bytes: u64,
+}
+
+impl Limits {
+    /// Without a quota, one tenant may fill the tier.
+    #[must_use]
+    pub fn new(bytes: u64, tenant_bytes: Option<u64>) -> Self {
+        Self { bytes, tenant_bytes: tenant_bytes.unwrap_or(bytes).min(bytes) }
+    }
+}
+
+/// A node's storage tiers. The default has none.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct TierConfig {
+    /// Its disk.
+    pub disk: Option<Limits>,
+    /// Its shared storage.
+    pub shared: Option<Limits>,
+    /// Whether it reads shared storage for a prefill node (DualPath).
+    pub forwards: bool,
+    /// Bytes of one record ([`record::Format::bytes`]).
+    pub record_bytes: u64,
+}
+
+/// Identifies a record, and places it in its chain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct Key {
+    /// The block's hash.
+    pub name: BlockHash,
+    /// The hash of the block before it.
+    pub parent: Option<BlockHash>,
+    /// Its tenant.
+    pub owner: Owner,
+}
+
+impl Key {
+    /// A block of a tenant, after `parent`.
+    #[must_use]
+    pub const fn new(owner: Owner, parent: Option<BlockHash>, name: BlockHash) -> Self {
+        Self { name, parent, owner }
+    }
+
+    /// Block `at` of a chain.
+    pub(crate) fn of(owner: Owner, chain: &[BlockHash], at: usize) -> Self {
+        Self::new(owner, at.checked_sub(1).map(|before| chain[before]), chain[at])
+    }
+}
+
+/// A record that a listing found.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Found {
+    /// Which.
+    pub key: Key,
+    /// Its size.
+    pub bytes: u64,
+    /// Its time stamp, from now. Negative: when it was last used. Positive: until when it is retained.
+    pub stamp_us: i64,
+}
+
+impl Found {
+    /// A record, its size and its stamp.
+    #[must_use]
+    pub const fn new(key: Key, bytes: u64, stamp_us: i64) -> Self {
+        Self { key, bytes, stamp_us }
+    }
+}
+
+/// Work for the driver of a tier. Each job gets exactly one [`Done`]. All but reads and probes take effect in order.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Job {
+    /// Check that the storage can be written, and list a disk's records: [`Done::Opened`].
+    Open,
+    /// Copy the block in `slot` before the next action, then store it in the background: [`Done::Written`].
+    Write {
+        /// The block.
+        key: Key,
+        /// Where the pool has it.
+        slot: Slot,
+        /// Its stamp, from now.
+        keep_us: u64,
+    },
+    /// Move a record's stamp forward to this long from now, if it exists: [`Done::Touched`].
+    Touch(Key, u64),
+    /// Delete these records: [`Done::Removed`].
+    Remove(Vec<Key>),
+    /// Verify a record and copy it through a gate; delete it if it is damaged: [`Done::Read`].
+    Read {
+        /// The record.
+        key: Key,
+        /// The gate.
+        gate: AttemptId,
+        /// The gate's generation.
+        generation: Generation,
+        /// The block's position in its sequence.
+        block: u32,
+    },
+    /// Count the leading blocks of a chain that have a record: [`Done::Probed`].
+    Probe(AttemptId, Vec<Key>),
+    /// List shared storage and delete what [`trim`] returns for these limits and evictions: [`Done::Swept`].
+    Sweep(Limits, Vec<Evict>),
+}
+
+/// The result of a [`Job`]. An error is the system's message.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Done {
+    /// A number that tells this storage from others, and a disk's records.
+    Opened(Result<(u64, Vec<Found>), String>),
+    /// Whether the record is new.
+    Written(Key, Result<bool, String>),
+    /// Of a touch.
+    Touched(Result<(), String>),
+    /// The records that were to be deleted.
+    Removed(Vec<Key>, Result<(), String>),
+    /// The record, its gate and its position.
+    Read(Key, AttemptId, u32, Read),
+    /// Leading blocks found.
+    Probed(AttemptId, u32),
+    /// What is left.
+    Swept(Result<Usage, String>),
+}
+
+/// How a read ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Read {
+    /// The record was intact.
+    Hit,
+    /// There is no such record.
+    Missing,
+    /// It failed verification.
+    Damaged,
+    /// The storage failed.
+    Failed(String),
+}
+
+/// What shared storage holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usage {
+    /// Records.
+    pub blocks: u64,
+    /// Their size.
+    pub bytes: u64,
+    /// Nodes that have written there lately.
+    pub writers: u32,
+}

@@ -1,0 +1,512 @@
+//! One storage tier: what is written when, and whether the storage is healthy.
+//!
+//! Every block that the pool caches is queued for writing. The queue holds no reference, so storage never keeps a slot from a
+//! request: a block that is evicted before its turn is dropped. Storage that fails or stalls is taken down and tried again later.
+
+use alloc::collections::{BTreeSet, VecDeque};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::iter::successors;
+
+use super::{Done, Found, Index, Job, Key, Limits, Medium, Read, Retention, Usage};
+use crate::identity::Owner;
+use crate::ids::{BlockHash, Time};
+use crate::message::{Evict, StoreLoad};
+use crate::planted::{TierBug, planted_tier};
+use crate::pool::Pool;
+
+/// Copies that wait to be written; two records at least.
+const WRITE_BUFFER_BYTES: u64 = 64 << 20;
+/// Bytes copied in one turn of the event loop, about a millisecond; one record at least.
+const COPY_BYTES_PER_TURN: u64 = 4 << 20;
+/// Writes, touches and removals in flight. Further writes wait and further touches are dropped.
+const UPDATES_MAX: u32 = 4096;
+/// Blocks that wait for a write; a further one is dropped.
+const QUEUE_MAX: usize = 1 << 18;
+/// Reads in flight.
+const READS_MAX: u32 = 32;
+/// Storage that finishes no job for this long is taken down.
+const STALL_US: u64 = 10_000_000;
+/// So is storage whose writes, or whose reads, fail this often in a row.
+const FAILURES_MAX: u32 = 3;
+/// The first and the longest wait before it is tried again.
+const RETRY_US: (u64, u64) = (5_000_000, 300_000_000);
+/// Evictions remembered while they cannot be carried out; more become one eviction of everything.
+const EVICTIONS_MAX: usize = 64;
+/// The longest time between two sweeps of shared storage.
+const SWEEP_US: u64 = 300_000_000;
+/// A sweep leaves one part in this many free, for all writers together to fill before their next sweeps.
+const HEADROOM_PARTS: u64 = 8;
+/// A read rate is measured over this much reading, and forgotten after this much idling.
+const RATE_US: (u64, u64) = (20_000, 60_000_000);
+
+/// What the node has to do or to know.
+#[derive(Debug)]
+pub(crate) enum Event {
+    Job(Job),
+    /// Opening found this block.
+    Gained(BlockHash),
+    /// The tier no longer holds this block.
+    Lost(BlockHash),
+    /// The tier came up, or went down for this reason.
+    Health(Result<(), String>),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum State {
+    Opening,
+    Up,
+    Down { retry: Time },
+}
+
+/// Jobs of one direction that are in flight.
+#[derive(Debug, Default)]
+struct Flow {
+    jobs: u32,
+    /// When the last one ended, or the first one began.
+    progress: Time,
+    failures: u32,
+}
+
+impl Flow {
+    fn begin(&mut self, now: Time) {
+        if self.jobs == 0 {
+            self.progress = now;
+        }
+        self.jobs += 1;
+    }
+
+    /// Returns the time since the last progress.
+    fn end(&mut self, now: Time) -> u64 {
+        self.jobs -= 1;
+        now.since(core::mem::replace(&mut self.progress, now))
+    }
+
+    fn is_stalled(&self, now: Time) -> bool {
+        self.jobs > 0 && now.since(self.progress) > STALL_US
+    }
+}
+
+/// This writer's part in keeping shared storage within its size.
+#[derive(Debug, Default)]
+struct Sweeps {
+    /// Bytes that it may write from the start of one sweep to the end of the next.
+    allowance: u64,
+    written: u64,
+    /// The sweep in flight: `written` at its start, and its evictions.
+    running: Option<(u64, Vec<Evict>)>,
+    due: Time,
+}
+
+#[derive(Debug)]
+pub(crate) struct Store {
+    medium: Medium,
+    limits: Limits,
+    record_bytes: u64,
+    state: State,
+    retry_us: u64,
+    /// Empty for shared storage.
+    index: Index,
+    retention: Retention,
+    queue: VecDeque<BlockHash>,
+    /// The last block that found no room. Its children will not find any either.
+    refused: Option<BlockHash>,
+    buffered_bytes: u64,
+    updates: Flow,
+    reads: Flow,
+    /// Bytes and microseconds towards the next sample of the read rate.
+    sample: (u64, u64),
+    evictions: Vec<Evict>,
+    undeleted: BTreeSet<Key>,
+    /// The tenants that earlier processes left on the disk, and those that exist, until both are known.
+    inherited: Option<Vec<Owner>>,
+    existing: Option<Vec<Owner>>,
+    sweeps: Sweeps,
+    load: StoreLoad,
+    events: VecDeque<Event>,
+}
+
+impl Store {
+    /// A tier that is about to open.
+    pub fn new(medium: Medium, limits: Limits, record_bytes: u64) -> Self {
+        let retained_bytes = if limits.tenant_bytes < limits.bytes { limits.tenant_bytes } else { limits.bytes / 2 };
+        Self {
+            medium,
+            limits,
+            record_bytes,
+            state: State::Opening,
+            retry_us: RETRY_US.0,
+            index: Index::new(limits),
+            retention: Retention::new((limits.bytes / record_bytes) as usize, (retained_bytes / record_bytes) as usize),
+            queue: VecDeque::new(),
+            refused: None,
+            buffered_bytes: 0,
+            updates: Flow::default(),
+            reads: Flow::default(),
+            sample: (0, 0),
+            evictions: Vec::new(),
+            undeleted: BTreeSet::new(),
+            inherited: None,
+            existing: None,
+            sweeps: Sweeps::default(),
+            load: StoreLoad { bytes_max: limits.bytes, ..StoreLoad::default() },
+            events: VecDeque::from([Event::Job(Job::Open)]),
+        }
+    }
+
+    pub fn poll(&mut self) -> Option<Event> {
+        self.events.pop_front()
+    }
+
+    pub const fn medium(&self) -> Medium {
+        self.medium
+    }
+
+    pub const fn index(&self) -> &Index {
+        &self.index
+    }
+
+    pub fn is_opening(&self) -> bool {
+        self.state == State::Opening
+    }
+
+    /// Whether loads may use it. What an operator evicted must not be found, so not while an eviction is under way.
+    pub fn is_readable(&self) -> bool {
+        self.state == State::Up
+            && self.evictions.is_empty()
+            && self.sweeps.running.as_ref().is_none_or(|(_, evicts)| evicts.is_empty())
+    }
+
+    /// Whether nothing waits to be written or deleted.
+    pub fn is_flushed(&self) -> bool {
+        self.state != State::Up || self.is_readable() && self.queue.is_empty() && self.updates.jobs == 0
+    }
+
+    /// Whether [`Self::turn`] would start a write now.
+    pub fn is_due(&self) -> bool {
+        !self.queue.is_empty() && self.may_write()
+    }
+
+    pub fn load(&self, now: Time) -> StoreLoad {
+        let mut load = StoreLoad { up: self.state == State::Up, read_bytes_per_s: self.read_rate(now), ..self.load.clone() };
+        if self.medium == Medium::Disk {
+            (load.blocks, load.bytes) = (self.index.len() as u64, self.index.bytes());
+        }
+        load.retained_blocks = self.retention.len() as u64;
+        load
+    }
+
+    /// Measured bytes a second; 0 if unknown. An old measurement is forgotten, or storage that was slow once would never be read again.
+    pub const fn read_rate(&self, now: Time) -> u64 {
+        if now.since(self.reads.progress) > RATE_US.1 { 0 } else { self.load.read_bytes_per_s }
+    }
+
+    /// Queues a block of the pool for writing.
+    pub fn offer(&mut self, name: BlockHash) {
+        match self.state {
+            State::Down { .. } => {}
+            _ if self.index.has(&name) => {}
+            _ if self.queue.len() < QUEUE_MAX => self.queue.push_back(name),
+            _ => self.load.dropped_blocks += 1,
+        }
+    }
+
+    /// A request uses `chain`, and asks to retain some of it.
+    pub fn retain(&mut self, now: Time, owner: Owner, chain: &[BlockHash], asked: &[(usize, u64)]) {
+        self.retention.used(now, owner, chain, asked);
+        self.apply_retention();
+        self.refused = None;
+    }
+
+    /// Stamps stored blocks as used: the last one, and the end of each retained prefix.
+    pub fn touch(&mut self, now: Time, owner: Owner, chain: &[BlockHash]) {
+        let mut later_us = None;
+        for at in (0..chain.len()).rev() {
+            let keep_us = self.retention.left_us(now, &chain[at]);
+            if later_us.replace(keep_us) != Some(keep_us) && self.state == State::Up {
+                self.index.touch(&chain[at]);
+                if self.updates.jobs < UPDATES_MAX {
+                    self.update(now, Job::Touch(Key::of(owner, chain, at), keep_us));
+                }
+            }
+        }
+    }
+
+    pub fn may_read(&self) -> bool {
+        self.state == State::Up && self.reads.jobs < READS_MAX
+    }
+
+    /// Starts a [`Job::Read`] or a [`Job::Probe`].
+    pub fn read(&mut self, now: Time, job: Job) {
+        self.reads.begin(now);
+        self.events.push_back(Event::Job(job));
+    }
+
+    /// Carries out an operator's eviction, now or as soon as possible. Returns the blocks that are known to go.
+    pub fn evict(&mut self, now: Time, what: &Evict, dry_run: bool) -> Vec<BlockHash> {
+        if self.medium == Medium::Disk && self.state == State::Up {
+            let names = self.index.evict(what, dry_run || planted_tier(TierBug::EvictionMissesDisk));
+            self.delete_removed(now);
+            return names;
+        }
+        if !dry_run {
+            self.evictions.push(what.clone());
+        }
+        if self.evictions.len() > EVICTIONS_MAX {
+            self.evictions = alloc::vec![Evict::All];
+        }
+        Vec::new()
+    }
+
+    /// Deletes the records of tenants that were deleted while this node was not running.
+    pub fn keep_tenants(&mut self, now: Time, existing: &[Owner]) {
+        let Some(inherited) = self.inherited.as_mut().map(core::mem::take) else {
+            self.existing = Some(existing.to_vec());
+            return;
+        };
+        for owner in inherited.into_iter().filter(|owner| !existing.contains(owner)) {
+            self.evict(now, &Evict::Owner(owner), false);
+        }
+    }
+
+    /// Does what is due. The pool must have no unpolled changes.
+    pub fn turn(&mut self, now: Time, pool: &Pool) {
+        self.retention.expire(now);
+        self.apply_retention();
+        match self.state {
+            State::Up if self.updates.is_stalled(now) || self.reads.is_stalled(now) => {
+                self.go_down(now, format!("no answer within {} s", STALL_US / 1_000_000));
+            }
+            State::Up => {
+                self.write_some(now, pool);
+                self.sweep(now);
+            }
+            State::Down { retry } if now >= retry && self.updates.jobs + self.reads.jobs == 0 && self.sweeps.running.is_none() => {
+                self.state = State::Opening;
+                self.events.push_back(Event::Job(Job::Open));
+            }
+            _ => {}
+        }
+    }
+
+    pub fn done(&mut self, now: Time, done: Done) {
+        match done {
+            Done::Opened(Ok((id, found))) => self.opened(now, id, found),
+            Done::Opened(Err(error)) => self.go_down(now, error),
+            Done::Written(key, result) => self.written(now, &key, result),
+            Done::Removed(keys, result) => {
+                self.updates.end(now);
+                if let Err(error) = result {
+                    // They would exceed the size, and come back at the next opening.
+                    self.undeleted.extend(keys);
+                    self.load.errors += 1;
+                    self.go_down(now, error);
+                }
+            }
+            Done::Touched(result) => {
+                self.updates.end(now);
+                result.unwrap_or_else(|error| self.failed(now, error, |store| &mut store.updates));
+            }
+            Done::Read(key, _, _, read) => self.was_read(now, &key, read),
+            Done::Probed(..) => self.sample.1 += self.reads.end(now),
+            Done::Swept(result) => self.swept(now, result),
+        }
+        self.delete_removed(now);
+    }
+
+    pub fn check(&self) {
+        self.index.check();
+        assert!(self.buffered_bytes <= WRITE_BUFFER_BYTES.max(2 * self.record_bytes), "the write buffer is over its bound");
+    }
+
+    fn may_write(&self) -> bool {
+        let buffer = self.buffered_bytes + self.record_bytes <= WRITE_BUFFER_BYTES.max(2 * self.record_bytes);
+        let allowed = self.medium == Medium::Disk || self.sweeps.written + self.record_bytes <= self.sweeps.allowance;
+        self.state == State::Up && buffer && allowed && self.updates.jobs < UPDATES_MAX
+    }
+
+    fn write_some(&mut self, now: Time, pool: &Pool) {
+        let mut budget = (COPY_BYTES_PER_TURN / self.record_bytes).max(1);
+        while budget > 0
+            && self.may_write()
+            && let Some(name) = self.queue.pop_front()
+        {
+            match pool.record(&name) {
+                _ if self.index.has(&name) => {}
+                Some((key, _)) if key.parent.is_some() && key.parent == self.refused => self.refuse(name),
+                Some((key, _)) if self.medium == Medium::Disk && key.parent.is_some_and(|parent| !self.index.has(&parent)) => {
+                    // The pool has the whole chain: what the disk lacks of it goes first.
+                    let chain = successors(Some(name), |name| pool.record(name)?.0.parent.filter(|p| !self.index.has(p)));
+                    chain.for_each(|name| self.queue.push_front(name));
+                }
+                Some((key, slot)) => {
+                    budget -= 1;
+                    let keep_us = self.retention.left_us(now, &name);
+                    self.write(now, key, Job::Write { key, slot, keep_us }, keep_us > 0);
+                }
+                None => self.load.dropped_blocks += 1,
+            }
+        }
+    }
+
+    fn write(&mut self, now: Time, key: Key, job: Job, retained: bool) {
+        let admitted = self.medium == Medium::Shared || self.index.admit(key, self.record_bytes, retained);
+        self.delete_removed(now);
+        if !admitted {
+            return self.refuse(key.name);
+        }
+        self.buffered_bytes += self.record_bytes;
+        self.sweeps.written += self.record_bytes;
+        self.update(now, job);
+    }
+
+    fn refuse(&mut self, name: BlockHash) {
+        self.refused = Some(name);
+        self.load.dropped_blocks += 1;
+    }
+
+    fn update(&mut self, now: Time, job: Job) {
+        self.updates.begin(now);
+        self.events.push_back(Event::Job(job));
+    }
+
+    fn delete_removed(&mut self, now: Time) {
+        let keys = self.index.take_removed();
+        if !keys.is_empty() {
+            self.events.extend(keys.iter().map(|key| Event::Lost(key.name)));
+            self.delete(now, &keys);
+        }
+    }
+
+    /// In small jobs, so that a long deletion does not look like a stall.
+    fn delete(&mut self, now: Time, keys: &[Key]) {
+        keys.chunks(256).for_each(|keys| self.update(now, Job::Remove(keys.to_vec())));
+    }
+
+    fn apply_retention(&mut self) {
+        self.retention.take_changes().iter().for_each(|(name, retained)| self.index.set_retained(name, *retained));
+    }
+
+    fn opened(&mut self, now: Time, id: u64, mut found: Vec<Found>) {
+        found.retain(|record| !self.undeleted.contains(&record.key));
+        let undeleted: Vec<Key> = core::mem::take(&mut self.undeleted).into_iter().collect();
+        self.delete(now, &undeleted);
+        let (mut index, kept) = Index::open(found, self.limits);
+        if self.medium == Medium::Disk {
+            self.evictions.drain(..).for_each(|what| _ = index.evict(&what, false));
+        }
+        if self.inherited.is_none() {
+            let existing = self.existing.take();
+            let unknown = index.owners().filter(|owner| existing.as_ref().is_none_or(|existing| !existing.contains(owner)));
+            let mut unknown: Vec<Owner> = unknown.collect();
+            if existing.is_some() {
+                unknown.drain(..).for_each(|owner| _ = index.evict(&Evict::Owner(owner), false));
+            }
+            self.inherited = Some(unknown);
+        }
+        self.delete(now, &index.take_removed());
+        self.events.extend(index.names().map(Event::Gained));
+        for block in kept {
+            let left_us = block.left_us.max(self.retention.left_us(now, &block.key.name));
+            self.retention.keep(now, block.key.owner, (block.key.name, block.depth), left_us);
+        }
+        (self.index, self.state, self.sweeps) = (index, State::Up, Sweeps::default());
+        (self.updates.failures, self.reads.failures, self.load.id, self.load.error) = (0, 0, id, String::new());
+        self.apply_retention();
+        self.events.push_back(Event::Health(Ok(())));
+    }
+
+    fn written(&mut self, now: Time, key: &Key, result: Result<bool, String>) {
+        self.updates.end(now);
+        self.buffered_bytes -= self.record_bytes;
+        match result {
+            Ok(new) => {
+                let added = u64::from(new) * self.record_bytes;
+                self.load.written_bytes += added;
+                (self.load.blocks, self.load.bytes) = (self.load.blocks + u64::from(new), self.load.bytes + added);
+                (self.updates.failures, self.retry_us) = (0, RETRY_US.0);
+            }
+            Err(error) => {
+                self.index.remove(&key.name);
+                self.delete_removed(now);
+                self.failed(now, error, |store| &mut store.updates);
+            }
+        }
+    }
+
+    fn was_read(&mut self, now: Time, key: &Key, read: Read) {
+        self.sample.1 += self.reads.end(now);
+        if read != Read::Hit {
+            self.index.remove(&key.name);
+            self.delete_removed(now);
+        }
+        match read {
+            Read::Hit => {
+                self.reads.failures = 0;
+                self.load.read_bytes += self.record_bytes;
+                self.sample.0 += self.record_bytes;
+                self.measure();
+            }
+            Read::Missing => {}
+            Read::Damaged => self.load.damaged_blocks += 1,
+            Read::Failed(error) => self.failed(now, error, |store| &mut store.reads),
+        }
+    }
+
+    fn measure(&mut self) {
+        let (bytes, busy_us) = self.sample;
+        if busy_us >= RATE_US.0 {
+            let (old, new) = (self.load.read_bytes_per_s, (bytes.saturating_mul(1_000_000) / busy_us).max(1));
+            self.load.read_bytes_per_s = if old == 0 { new } else { (3 * old + new) / 4 };
+            self.sample = (0, 0);
+        }
+    }
+
+    fn sweep(&mut self, now: Time) {
+        let sweeps = &mut self.sweeps;
+        let due = now >= sweeps.due || sweeps.written > sweeps.allowance / 2 || !self.evictions.is_empty();
+        if self.medium == Medium::Shared && due && sweeps.running.is_none() {
+            (sweeps.running, sweeps.due) = (Some((sweeps.written, self.evictions.clone())), now.after(SWEEP_US));
+            let bytes = self.limits.bytes - self.limits.bytes / HEADROOM_PARTS;
+            let limits = Limits::new(bytes, Some(self.limits.tenant_bytes));
+            self.events.push_back(Event::Job(Job::Sweep(limits, core::mem::take(&mut self.evictions))));
+        }
+    }
+
+    fn swept(&mut self, now: Time, result: Result<Usage, String>) {
+        let Some((written, evictions)) = self.sweeps.running.take() else { return };
+        match result {
+            Ok(Usage { blocks, bytes, writers }) => {
+                (self.load.blocks, self.load.bytes) = (blocks, bytes);
+                self.sweeps.written -= written;
+                self.sweeps.allowance = (self.limits.bytes / HEADROOM_PARTS / u64::from(writers.max(1))).max(self.record_bytes);
+            }
+            Err(error) => {
+                self.evictions.extend(evictions);
+                self.go_down(now, error);
+            }
+        }
+    }
+
+    fn failed(&mut self, now: Time, error: String, flow: fn(&mut Self) -> &mut Flow) {
+        self.load.errors += 1;
+        flow(self).failures += 1;
+        if flow(self).failures >= FAILURES_MAX {
+            self.go_down(now, error);
+        }
+    }
+
+    fn go_down(&mut self, now: Time, error: String) {
+        if matches!(self.state, State::Down { .. }) {
+            return;
+        }
+        let index = core::mem::replace(&mut self.index, Index::new(self.limits));
+        self.events.extend(index.names().map(Event::Lost));
+        self.load.dropped_blocks += self.queue.drain(..).len() as u64;
+        self.state = State::Down { retry: now.after(self.retry_us) };
+        self.retry_us = (2 * self.retry_us).min(RETRY_US.1);
+        self.load.error.clone_from(&error);
+        self.events.push_back(Event::Health(Err(error)));
+    }
+}

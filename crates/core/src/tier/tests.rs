@@ -1,0 +1,104 @@
+//! The record format, the eviction order and retention.
+
+use alloc::vec;
+
+use super::record::Format;
+use super::*;
+use crate::identity::Fingerprint;
+use crate::ids::Time;
+
+fn chain(first: u8, blocks: u8) -> Vec<BlockHash> {
+    (0..blocks).map(|at| BlockHash(u128::from(u16::from_le_bytes([first, at])).to_le_bytes())).collect()
+}
+
+/// Admits a chain of one-byte records and returns how much of it is held.
+fn admit(index: &mut Index, owner: u64, chain: &[BlockHash], retained: bool) -> usize {
+    for at in index.prefix(chain)..chain.len() {
+        if !index.admit(Key::of(Owner(owner), chain, at), 1, retained) {
+            break;
+        }
+        index.check();
+    }
+    index.prefix(chain)
+}
+
+#[test]
+fn a_record_is_valid_only_unchanged_and_under_its_own_key() {
+    let (format, names) = (Format::new(Fingerprint([1; 32]), 3, 100), chain(1, 3));
+    let (key, mut record) = (Key::of(Owner(7), &names, 1), vec![5; format.bytes()]);
+    format.seal(&key, &mut record);
+    assert!(format.verify(&key, &record));
+    assert_eq!(
+        blake3::hash(&record).to_hex().as_str(),
+        "aadbef7f3b4108f3694693ccb4cf6e20cd72bcb5d7a7f6c34ab13523c31e565a",
+        "version 1 of the format is fixed"
+    );
+    for at in (0..96 + 3 * 8).chain(format.page(0).start..format.page(2).end) {
+        record[at] ^= 1;
+        assert!(!format.verify(&key, &record), "byte {at}");
+        record[at] ^= 1;
+    }
+    for other in [Key { owner: Owner(8), ..key }, Key { name: names[2], ..key }, Key { parent: None, ..key }] {
+        assert!(!format.verify(&other, &record), "{other:?}");
+    }
+    assert!(!Format::new(Fingerprint([2; 32]), 3, 100).verify(&key, &record));
+    assert!(!format.verify(&key, &record[..50]));
+}
+
+#[test]
+fn the_least_recently_used_chain_shrinks_from_its_end() {
+    let (mut index, [a, b, c]) = (Index::new(Limits::new(8, None)), [1, 2, 3].map(|first| chain(first, 4)));
+    admit(&mut index, 1, &a, false);
+    admit(&mut index, 1, &b, false);
+    index.touch(&a[3]);
+    admit(&mut index, 1, &c[..3], false);
+    assert_eq!([&a, &b, &c].map(|chain| index.prefix(chain)), [4, 1, 3]);
+    assert_eq!(admit(&mut index, 1, &chain(4, 20), false), 8, "a chain does not evict itself");
+}
+
+#[test]
+fn a_flood_takes_neither_retained_records_nor_more_than_the_quota() {
+    let (mut index, [kept, other]) = (Index::new(Limits::new(10, Some(6))), [1, 2].map(|first| chain(first, 4)));
+    admit(&mut index, 1, &kept, true);
+    admit(&mut index, 2, &other, false);
+    assert!((3..30).all(|first| admit(&mut index, 1, &chain(first, 5), false) == 2));
+    assert_eq!((index.prefix(&kept), index.prefix(&other)), (4, 4));
+}
+
+#[test]
+fn evicting_a_prompt_takes_its_continuations_and_spares_what_others_share() {
+    let (mut index, long) = (Index::new(Limits::new(99, None)), chain(1, 6));
+    let branch = [&long[..2], &chain(2, 2)].concat();
+    admit(&mut index, 1, &long, false);
+    admit(&mut index, 1, &branch, false);
+    let prompt = Evict::Prompt(long[..4].to_vec());
+    assert_eq!((index.evict(&prompt, true).len(), index.len()), (4, 8));
+    assert_eq!(index.evict(&prompt, false), long[2..]);
+    assert_eq!((index.prefix(&long), index.prefix(&branch)), (2, 4));
+    assert_eq!((index.evict(&Evict::Owner(Owner(2)), false).len(), index.evict(&Evict::Owner(Owner(1)), false).len()), (0, 4));
+}
+
+#[test]
+fn opening_drops_orphans_and_restores_retention_from_the_last_block() {
+    let [kept, recent, broken] = [1, 2, 3].map(|first| chain(first, 3));
+    let found = |chain: &[BlockHash], at, stamp_us| Found::new(Key::of(Owner(1), chain, at), 1, stamp_us);
+    let mut listing = vec![found(&kept, 0, -900), found(&kept, 1, -900), found(&kept, 2, 50), found(&broken, 2, -1)];
+    listing.extend((0..3).map(|at| found(&recent, at, -5)));
+    let (mut index, retained) = Index::open(listing, Limits::new(5, None));
+    index.check();
+    assert_eq!(index.take_removed().iter().map(|key| key.name).collect::<Vec<_>>(), [broken[2], recent[2]]);
+    assert_eq!(retained.iter().map(|block| (block.depth, block.left_us)).collect::<Vec<_>>(), [(0, 50), (1, 50), (2, 50)]);
+}
+
+#[test]
+fn use_renews_a_lifetime_and_the_quota_keeps_the_longer_one() {
+    let (mut retention, [a, b]) = (Retention::new(100, 6), [1, 2].map(|first| chain(first, 4)));
+    retention.used(Time(0), Owner(1), &a, &[(2, 3600), (4, 300)]);
+    retention.used(Time(200), Owner(1), &a[..3], &[]);
+    retention.expire(Time(400));
+    assert_eq!(a.iter().map(|name| retention.left_us(Time(400), name)).collect::<Vec<_>>(), [3400, 3400, 100, 0]);
+    retention.used(Time(400), Owner(1), &b, &[(4, 300)]);
+    assert_eq!((retention.len(), retention.left_us(Time(400), &a[2]), retention.left_us(Time(400), &a[1])), (6, 0, 3400));
+    retention.expire(Time(4000));
+    assert_eq!(retention.len(), 0);
+}

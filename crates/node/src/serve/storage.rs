@@ -1,0 +1,241 @@
+//! The threads that carry out a storage tier's jobs: one writes and deletes in order, one sweeps, several read.
+//!
+//! The event loop only copies a block out of the pool. It never waits for storage, so storage that hangs cannot stop the node.
+//! The queues here are bounded by the jobs that `millrace_core::tier` keeps in flight.
+
+mod directory;
+pub(super) mod metrics;
+pub(super) mod options;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use millrace_core::ids::BlockHash;
+use millrace_core::message::ModelIdentity;
+use millrace_core::tier::record::Format;
+use millrace_core::tier::{Done, Job, Key, Medium, Read, TierConfig};
+use parking_lot::{Condvar, Mutex};
+
+use self::directory::{Buffer, Directory};
+use self::options::TierOptions;
+use super::event::Event;
+use super::receiving::StreamContext;
+
+/// Reads at a time, for each tier.
+const READERS: usize = 8;
+
+/// A node's tiers before their threads start.
+#[derive(Default)]
+pub(super) struct Setup {
+    pub(super) config: TierConfig,
+    directories: Vec<(Medium, Directory)>,
+    read_bytes_per_s: Option<u64>,
+}
+
+impl Setup {
+    /// Checks the flags and locks the disk. Any other trouble with storage only takes its tier down.
+    pub(super) fn new(options: &TierOptions, model: &ModelIdentity) -> Result<Self> {
+        let format = Format::new(model.fingerprint(), model.layout.layers, model.layout.cell_bytes());
+        let config = options.config(format.bytes() as u64)?;
+        let paths = [(Medium::Disk, &options.kv_disk), (Medium::Shared, &options.kv_shared)];
+        let directory = |(medium, path): (Medium, &Option<_>)| Some((medium, Directory::new(medium, path.as_deref()?, format)));
+        let directories: Vec<_> = paths.into_iter().filter_map(directory).collect();
+        if let Some((Medium::Disk, disk)) = directories.first()
+            && let Some(error) = disk.claim().err().filter(|error| error.kind() == ErrorKind::WouldBlock)
+        {
+            bail!("--kv-disk {}; give each node its own directory, or use --kv-shared", disk.explain(&error));
+        }
+        Ok(Self { config, directories, read_bytes_per_s: options.kv_read_rate.map(|rate| rate.as_u64()) })
+    }
+
+    /// Starts the threads. They end when the result is dropped.
+    pub(super) fn start(self, context: &StreamContext) -> Result<Storage> {
+        let throttle =
+            self.read_bytes_per_s.map(|bytes_per_s| Arc::new(Throttle { bytes_per_s, free: Mutex::new(Instant::now()) }));
+        let mut tiers = Vec::new();
+        for (medium, directory) in self.directories {
+            let (context, throttle) = (context.clone(), throttle.clone());
+            let tier = Tier {
+                medium,
+                directory,
+                context,
+                throttle,
+                writing: Mutex::default(),
+                written: Condvar::new(),
+                spare: Mutex::default(),
+            };
+            tiers.push(Queues::start(Arc::new(tier)).context("starting the storage threads")?);
+        }
+        Ok(Storage(tiers))
+    }
+}
+
+/// The running tiers.
+pub(super) struct Storage(Vec<Queues>);
+
+impl Storage {
+    /// Hands a job to its thread. A block to be written is copied first, while the pool still has it.
+    pub(super) fn submit(&self, medium: Medium, job: Job) {
+        let Some(Queues { tier, reads, updates }) = self.0.iter().find(|queues| queues.tier.medium == medium) else { return };
+        // The threads outlive their queues.
+        match job {
+            Job::Read { .. } | Job::Probe(..) => drop(reads.send(job)),
+            Job::Write { key, slot, .. } => drop(updates.send((job, Some(tier.copy(&key, slot.0 as usize))))),
+            _ => drop(updates.send((job, None))),
+        }
+    }
+}
+
+struct Queues {
+    tier: Arc<Tier>,
+    reads: Sender<Job>,
+    updates: Sender<(Job, Option<Buffer>)>,
+}
+
+impl Queues {
+    fn start(tier: Arc<Tier>) -> io::Result<Self> {
+        let ((reads, read_jobs), (updates, update_jobs), (sweeps, sweep_jobs)) = (channel(), channel(), channel());
+        let read_jobs = Arc::new(Mutex::new(read_jobs));
+        let spawn = |name: &str, run: Box<dyn FnOnce(&Tier) + Send>| {
+            let tier = tier.clone();
+            std::thread::Builder::new().name(format!("kv-{name}")).spawn(move || run(&tier))
+        };
+        for _ in 0..READERS {
+            let jobs = read_jobs.clone();
+            spawn("read", Box::new(move |tier| tier.run_reads(&jobs)))?;
+        }
+        spawn("write", Box::new(move |tier| tier.run_updates(update_jobs, &sweeps)))?;
+        spawn("sweep", Box::new(move |tier| sweep_jobs.into_iter().for_each(|job| tier.report(tier.update(job, None)))))?;
+        Ok(Self { tier, reads, updates })
+    }
+}
+
+/// Holds a node's reads to a rate.
+struct Throttle {
+    bytes_per_s: u64,
+    /// When the reads so far are paid for.
+    free: Mutex<Instant>,
+}
+
+impl Throttle {
+    fn wait(&self, bytes: usize) {
+        let (now, mut free) = (Instant::now(), self.free.lock());
+        *free = now.max(*free) + Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64);
+        let pause = *free - now;
+        drop(free);
+        std::thread::sleep(pause);
+    }
+}
+
+/// What the threads of one tier share.
+struct Tier {
+    medium: Medium,
+    directory: Directory,
+    context: StreamContext,
+    throttle: Option<Arc<Throttle>>,
+    /// Writes that have been submitted and have not ended, by block. A read waits for them.
+    writing: Mutex<HashMap<BlockHash, u32>>,
+    written: Condvar,
+    spare: Mutex<Vec<Buffer>>,
+}
+
+impl Tier {
+    fn copy(&self, key: &Key, slot: usize) -> Buffer {
+        let format = self.directory.format();
+        let mut record = self.spare.lock().pop().unwrap_or_else(|| Buffer::new(format.bytes()));
+        for layer in 0..format.layers() {
+            record[format.page(layer)].copy_from_slice(&self.context.slab.read(slot, layer.into()));
+        }
+        *self.writing.lock().entry(key.name).or_default() += 1;
+        record
+    }
+
+    fn report(&self, done: Option<Done>) {
+        // Fails only when the node has stopped.
+        let _ = done.map(|done| self.context.events.blocking_send(Event::Storage(self.medium, done)));
+    }
+
+    /// A sweep starts after the writes before it, and does not hold up those after it.
+    fn run_updates(&self, jobs: Receiver<(Job, Option<Buffer>)>, sweeps: &Sender<Job>) {
+        for (job, record) in jobs {
+            match job {
+                Job::Sweep(..) => drop(sweeps.send(job)),
+                _ => self.report(self.update(job, record)),
+            }
+        }
+    }
+
+    fn update(&self, job: Job, record: Option<Buffer>) -> Option<Done> {
+        let (directory, explain) = (&self.directory, |error| self.directory.explain(&error));
+        Some(match job {
+            Job::Open => Done::Opened(directory.open().map_err(explain)),
+            Job::Write { key, keep_us, .. } => Done::Written(key, self.write(&key, record?, keep_us).map_err(explain)),
+            Job::Touch(key, keep_us) => Done::Touched(directory.touch(&key, keep_us).map_err(explain)),
+            Job::Remove(keys) => {
+                let result = directory.remove(&keys).map_err(explain);
+                Done::Removed(keys, result)
+            }
+            Job::Sweep(limits, evictions) => Done::Swept(directory.sweep(limits, &evictions).map_err(explain)),
+            _ => return None,
+        })
+    }
+
+    fn write(&self, key: &Key, mut record: Buffer, keep_us: u64) -> io::Result<bool> {
+        let result = if self.medium == Medium::Shared && self.directory.has(key) {
+            self.directory.touch(key, keep_us).map(|()| false)
+        } else {
+            self.directory.format().seal(key, &mut record);
+            self.directory.write(key, &record, keep_us).map(|()| true)
+        };
+        self.spare.lock().push(record);
+        let mut writing = self.writing.lock();
+        if let Some(more) = writing.remove(&key.name).filter(|writes| *writes > 1) {
+            writing.insert(key.name, more - 1);
+        }
+        self.written.notify_all();
+        result
+    }
+
+    fn run_reads(&self, jobs: &Mutex<Receiver<Job>>) {
+        let mut record = Buffer::new(self.directory.format().bytes());
+        for job in std::iter::from_fn(|| jobs.lock().recv().ok()) {
+            self.report(match job {
+                Job::Read { key, gate, generation, block } => {
+                    let read = self.read(&key, &mut record);
+                    if read == Read::Hit {
+                        self.context.place_record((gate, generation, block), self.directory.format(), &record);
+                    }
+                    Some(Done::Read(key, gate, block, read))
+                }
+                Job::Probe(load, keys) => {
+                    let stored = |key: &Key| {
+                        let writing = self.writing.lock().contains_key(&key.name);
+                        writing || self.directory.has(key)
+                    };
+                    Some(Done::Probed(load, keys.partition_point(stored) as u32))
+                }
+                _ => None,
+            });
+        }
+    }
+
+    fn read(&self, key: &Key, record: &mut Buffer) -> Read {
+        self.written.wait_while(&mut self.writing.lock(), |writing| writing.contains_key(&key.name));
+        self.throttle.iter().for_each(|throttle| throttle.wait(record.len()));
+        match self.directory.read(key, record) {
+            Ok(true) if self.directory.format().verify(key, record) => Read::Hit,
+            Ok(_) => {
+                tracing::warn!(tier = self.medium.as_str(), block = %key.name, "deleting a damaged KV record");
+                self.directory.remove(&[*key]).map_or_else(|error| Read::Failed(self.directory.explain(&error)), |()| Read::Damaged)
+            }
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle) => Read::Missing,
+            Err(error) => Read::Failed(self.directory.explain(&error)),
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! A node's metrics of its tiers.
+
+use millrace_core::message::{StoreLoad, TierLoad};
+use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
+
+type Series = (&'static str, &'static str, fn(&StoreLoad) -> u64);
+
+const GAUGES: [Series; 5] = [
+    ("tier_up", "1 while a storage tier is in use", |store| store.up.into()),
+    ("tier_used_bytes", "Size of a tier's records", |store| store.bytes),
+    ("tier_capacity_bytes", "Configured size of a tier", |store| store.bytes_max),
+    ("tier_retained_blocks", "Blocks that clients asked to retain in a tier", |store| store.retained_blocks),
+    ("tier_queued_read_bytes", "Bytes that loads wait for", |store| store.queued_read_bytes),
+];
+
+const COUNTERS: [Series; 5] = [
+    ("tier_read_bytes_total", "Bytes read from a tier", |store| store.read_bytes),
+    ("tier_written_bytes_total", "Bytes written to a tier", |store| store.written_bytes),
+    ("tier_dropped_blocks_total", "Blocks not stored for lack of time or space", |store| store.dropped_blocks),
+    ("tier_damaged_blocks_total", "Records that failed verification", |store| store.damaged_blocks),
+    ("tier_errors_total", "I/O errors of a tier", |store| store.errors),
+];
+
+pub(in crate::serve) fn register(registry: &Registry, tiers: &TierLoad) -> prometheus::Result<()> {
+    for (name, help, value) in GAUGES {
+        let gauge = IntGaugeVec::new(Opts::new(name, help), &["tier"])?;
+        tiers.stores().for_each(|(tier, store)| gauge.with_label_values(&[tier]).set(value(store) as i64));
+        registry.register(Box::new(gauge))?;
+    }
+    for (name, help, value) in COUNTERS {
+        let counter = IntCounterVec::new(Opts::new(name, help), &["tier"])?;
+        tiers.stores().for_each(|(tier, store)| counter.with_label_values(&[tier]).inc_by(value(store)));
+        registry.register(Box::new(counter))?;
+    }
+    let hits = IntCounterVec::new(Opts::new("cache_hit_tokens_total", "Prompt tokens not computed, by source"), &["tier"])?;
+    tiers.hits.by_tier().into_iter().for_each(|(tier, tokens)| hits.with_label_values(&[tier]).inc_by(tokens));
+    registry.register(Box::new(hits))?;
+    let served = IntCounter::new("fetch_served_blocks_total", "Blocks sent to nodes that fetched them")?;
+    served.inc_by(tiers.served_blocks);
+    registry.register(Box::new(served))
+}

@@ -1,0 +1,309 @@
+//! KV beyond the pool, with real processes: disks, shared storage, fetches from other nodes, and retention.
+//!
+//! The mock engine's tokens depend on every byte of KV, so an answer equal to an uncached one shows that the right bytes were loaded.
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use millrace_e2e::cluster::{Cluster, Plan};
+use millrace_e2e::stream::{Answer, End, Events, complete};
+use millrace_e2e::{WAIT_MAX, eventually, http, process, prompt};
+use serde_json::{Value, json};
+
+const SESSIONS: usize = 12;
+const FIRST_TOKENS: usize = 400;
+const ANSWER_TOKENS: usize = 16;
+const DISK: [&str; 2] = ["--kv-disk-size", "64MiB"];
+
+fn plan(kv_blocks: u32, route: &'static str) -> Plan {
+    Plan { coordinators: 1, prefill: 1, decode: 1, kv_blocks, route, ..Plan::checksum(200) }
+}
+
+fn body(cluster: &Cluster, tokens: &[u32]) -> Value {
+    json!({
+        "model": cluster.model, "prompt": tokens, "max_tokens": ANSWER_TOKENS, "ignore_eos": true, "temperature": 0,
+        "return_token_ids": true, "stream": true, "millrace_timings": true, "stream_options": {"include_usage": true},
+    })
+}
+
+async fn ask_with(cluster: &Cluster, tokens: &[u32], more: Value) -> Answer {
+    let mut body = body(cluster, tokens);
+    body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    let answer = complete(cluster.http, "/v1/completions", &body).await;
+    assert_eq!(answer.end, End::Whole);
+    answer
+}
+
+async fn ask(cluster: &Cluster, tokens: &[u32]) -> Answer {
+    ask_with(cluster, tokens, json!({})).await
+}
+
+fn cached(answer: &Answer) -> u64 {
+    answer.usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
+}
+
+fn hits(answer: &Answer, tier: &str) -> u64 {
+    answer.timings["cache"][format!("{tier}_tokens")].as_u64().unwrap()
+}
+
+/// Fills the pools with other prompts.
+async fn flood(cluster: &Cluster) {
+    for number in 100..108 {
+        ask(cluster, &prompt(number, FIRST_TOKENS)).await;
+    }
+}
+
+fn records(path: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+    let files = entries.flat_map(|path| if path.is_dir() { records(&path) } else { vec![path] });
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "kv")).collect()
+}
+
+/// Waits until the index shows this many blocks of a prompt on a node.
+async fn indexed(cluster: &Cluster, tokens: &[u32], node: &str, blocks: usize) {
+    let tokens = tokens.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    eventually("the index shows the prompt", WAIT_MAX, async || {
+        let found = cluster.ctl(&format!("cache lookup --tokens {tokens}")).await;
+        let holds = |n: &Value| n["name"] == node && n["cached_blocks"].as_u64() >= Some(blocks as u64);
+        if found["nodes"].as_array().unwrap().iter().any(holds) { Ok(()) } else { Err(found.to_string()) }
+    })
+    .await;
+}
+
+/// Conversations that take turns.
+#[derive(Default)]
+struct Sessions {
+    histories: Vec<Vec<u32>>,
+    /// Every prompt and its answer.
+    turns: Vec<(Vec<u32>, Vec<u32>)>,
+}
+
+impl Sessions {
+    async fn begin(cluster: &Cluster) -> Self {
+        let mut sessions = Self { histories: (0..SESSIONS).map(|n| prompt(n, FIRST_TOKENS)).collect(), ..Self::default() };
+        sessions.round(cluster).await;
+        sessions
+    }
+
+    /// One turn of each. Returns the share of the histories that was reused.
+    async fn round(&mut self, cluster: &Cluster) -> f64 {
+        let (mut reused, mut all) = (0, 0);
+        for (number, history) in self.histories.iter_mut().enumerate() {
+            all += history.len();
+            history.extend(prompt(number + 50, 20));
+            let answer = ask(cluster, history).await;
+            assert_eq!(["memory", "disk", "shared", "peer"].map(|tier| hits(&answer, tier)).iter().sum::<u64>(), cached(&answer));
+            reused += cached(&answer);
+            self.turns.push((history.clone(), answer.ids.clone()));
+            history.extend(answer.ids);
+        }
+        reused as f64 / all as f64
+    }
+
+    /// Asks the latest turns again, each under a salt of its own.
+    async fn equal_uncached_answers(&self, cluster: &Cluster) {
+        for (number, (tokens, ids)) in self.turns.iter().rev().take(2 * SESSIONS).enumerate() {
+            let uncached = ask_with(cluster, tokens, json!({"cache_salt": number.to_string()})).await;
+            assert_eq!((cached(&uncached), &uncached.ids), (0, ids));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn twelve_sessions_reuse_their_history_from_disk_across_a_restart() {
+    // Four pools of 36 blocks hold about a third of the 12 x 33 blocks.
+    let plan = Plan { prefill: 2, decode: 2, ..plan(36, "auto") };
+    let mut cluster = Cluster::start_with(plan, &DISK).await;
+    let mut sessions = Sessions::begin(&cluster).await;
+    let before = sessions.round(&cluster).await;
+    cluster.restart().await;
+    cluster.rests().await;
+    let after = sessions.round(&cluster).await;
+    println!("reused {before:.3} of the histories, and {after:.3} after the restart");
+    assert!(before >= 0.95 && after >= 0.95);
+    assert!(http::metric(cluster.http, "millrace_cache_hit_tokens_total", "tier=\"disk\"").await.unwrap() > 0.0);
+    assert_eq!(cluster.ctl("cache verify").await["clean"], true);
+    let stat = cluster.ctl("cache stat").await;
+    assert!(stat["hits"]["disk"].as_u64() > Some(0) && stat["drift"]["found"] == 0, "{stat}");
+    sessions.equal_uncached_answers(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_records_and_killed_nodes_change_no_answer() {
+    let cluster = Cluster::start_with(plan(48, "split"), &DISK).await;
+    let mut sessions = Sessions::begin(&cluster).await;
+    for node in cluster.rests().await.nodes {
+        assert!(process::signal("KILL", node.pid));
+        cluster.pid(&node.name, Some(node.pid)).await;
+    }
+    cluster.rests().await;
+    let files = records(&cluster.dir());
+    for (number, pair) in files.chunks_exact(16).enumerate() {
+        let mut bytes = fs::read(&pair[0]).unwrap();
+        match number % 3 {
+            0 => bytes[1000] ^= 1,
+            1 => bytes.truncate(5000),
+            _ => bytes = fs::read(&pair[1]).unwrap(),
+        }
+        fs::write(&pair[0], bytes).unwrap();
+    }
+    let damaged = sessions.round(&cluster).await;
+    assert!(damaged > 0.0 && damaged < 0.9, "{damaged}");
+    // The last block of a history may still be behind a damaged record of the decode node.
+    assert!(sessions.round(&cluster).await > 0.9, "what was recomputed is stored again");
+    sessions.equal_uncached_answers(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failing_disk_takes_only_its_tier_down() {
+    let cluster = Cluster::start_with(Plan { prefill: 0, ..plan(48, "auto") }, &DISK).await;
+    let (tokens, disk, node) = (prompt(1, FIRST_TOKENS), cluster.dir().join("kv/decode-1"), cluster.rests().await.nodes.remove(0));
+    let first = ask(&cluster, &tokens).await;
+    let is_up = async |up: bool| {
+        eventually("the disk's state changes", WAIT_MAX, async || {
+            let disk = cluster.ctl("cache stat").await["nodes"][0]["disk"].clone();
+            if disk["up"] == up { Ok(disk) } else { Err(disk.to_string()) }
+        })
+        .await
+    };
+    fs::rename(&disk, cluster.scratch().join("disk")).unwrap();
+    fs::write(&disk, "not a directory").unwrap();
+    flood(&cluster).await;
+    assert!(is_up(false).await["error"].as_str().unwrap().contains("kv/decode-1"));
+    let again = ask(&cluster, &tokens).await;
+    assert_eq!((cached(&again), again.ids), (0, first.ids));
+    fs::remove_file(&disk).unwrap();
+    is_up(true).await;
+    assert_eq!(cluster.rests().await.nodes[0].pid, node.pid);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tenants_share_no_tier_and_deletion_reaches_all() {
+    let shared = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start_with(plan(48, "split"), &[DISK, ["--kv-shared", shared.path().to_str().unwrap()]].concat()).await;
+    let (tokens, key) = (prompt(1, FIRST_TOKENS), cluster.ctl("tenants create acme").await["key"].clone());
+    let as_acme = async || {
+        let header = ("authorization", format!("Bearer {}", key.as_str().unwrap()));
+        Events::ask(cluster.http, "/v1/completions", &body(&cluster, &tokens), Some(header)).collect(Answer::default()).await
+    };
+    let stored = async |blocks: usize| {
+        eventually("both disks and shared storage hold the blocks", WAIT_MAX, async || {
+            let counts = [cluster.dir().join("kv/prefill-1"), cluster.dir().join("kv/decode-1"), shared.path().into()];
+            let counts = counts.map(|path| records(&path).len());
+            if counts == [blocks; 3] { Ok(()) } else { Err(format!("{counts:?}")) }
+        })
+        .await;
+    };
+    assert_eq!(cached(&as_acme().await), 0);
+    stored(25).await;
+    assert_eq!(cached(&ask(&cluster, &tokens).await), 0, "another tenant");
+    stored(50).await;
+    assert_eq!(cached(&as_acme().await), 384);
+    cluster.rests().await;
+    cluster.ctl("tenants delete acme --yes").await;
+    stored(25).await;
+    cluster.ctl(&format!("cache evict --tokens {}", tokens.iter().map(u32::to_string).collect::<Vec<_>>().join(","))).await;
+    assert_eq!(cached(&ask(&cluster, &tokens[..96]).await), 0);
+    stored(6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_prefill_node_fetches_what_the_decode_node_wrote() {
+    let cluster = Cluster::start(plan(128, "split")).await;
+    let mut history = prompt(1, 64);
+    history.extend(ask_with(&cluster, &history, json!({"max_tokens": 200})).await.ids);
+    indexed(&cluster, &history, "decode-1", 16).await;
+    let next = ask(&cluster, &history).await;
+    assert_eq!((hits(&next, "memory"), hits(&next, "peer")), (64, 192));
+    assert_eq!(next.ids, ask_with(&cluster, &history, json!({"cache_salt": "uncached"})).await.ids);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shared_storage_is_read_by_both_paths_and_stays_within_its_size() {
+    let shared = tempfile::tempdir().unwrap();
+    let args = ["--kv-shared", shared.path().to_str().unwrap(), "--kv-shared-size", "8MiB", "--kv-read-rate", "4MB"];
+    let mut cluster = Cluster::start_with(plan(48, "split"), &args).await;
+    let mut sessions = Sessions::begin(&cluster).await;
+    cluster.restart().await;
+    cluster.rests().await;
+    let tokens = sessions.histories[0].iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+    eventually("the router plans both paths", WAIT_MAX, async || {
+        let reads = cluster.ctl(&format!("route explain --tokens {tokens}")).await["reads"].clone();
+        if reads["shared_path"] == "both" { Ok(()) } else { Err(reads.to_string()) }
+    })
+    .await;
+    assert!(sessions.round(&cluster).await >= 0.95);
+    eventually("both nodes have read", WAIT_MAX, async || {
+        let stat = cluster.ctl("cache stat").await;
+        let read = stat["nodes"].as_array().unwrap().iter().all(|node| node["shared"]["read_bytes"].as_u64() > Some(1 << 20));
+        if read && stat["hits"]["forwarded"].as_u64() > Some(0) { Ok(()) } else { Err(stat.to_string()) }
+    })
+    .await;
+    sessions.equal_uncached_answers(&cluster).await;
+    cluster.restart().await;
+    let bytes: u64 = records(shared.path()).iter().filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum();
+    assert!((4 << 20..=8 << 20).contains(&bytes), "{bytes}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drained_node_passes_its_hot_prefix_on() {
+    let cluster = Cluster::start(Plan { prefill: 0, decode: 2, ..plan(128, "cache") }).await;
+    let tokens = prompt(1, FIRST_TOKENS + 1);
+    let holder = ask(&cluster, &tokens).await.timings["prefill"]["node"].as_str().unwrap().to_owned();
+    indexed(&cluster, &tokens, &holder, 25).await;
+    for _ in 0..2 {
+        assert_eq!(hits(&ask(&cluster, &tokens).await, "memory"), 400);
+    }
+    cluster.ctl(&format!("nodes drain {holder}")).await;
+    indexed(&cluster, &tokens, if holder == "decode-1" { "decode-2" } else { "decode-1" }, 25).await;
+    assert_eq!(hits(&ask(&cluster, &tokens).await, "memory"), 400);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retained_prefix_outlives_a_flood_and_the_leader() {
+    let cluster = Cluster::start(Plan { coordinators: 3, ..plan(64, "split") }).await;
+    let [retained, plain] = [1, 2].map(|number| prompt(number, FIRST_TOKENS + 1));
+    ask_with(&cluster, &retained, json!({"prompt_cache_retention": "24h"})).await;
+    ask(&cluster, &plain).await;
+    let leader = cluster.rests().await.leader.unwrap();
+    let pid = cluster.pid(&leader, None).await;
+    assert!(process::signal("KILL", pid));
+    cluster.pid(&leader, Some(pid)).await;
+    cluster.rests().await;
+    flood(&cluster).await;
+    assert_eq!((cached(&ask(&cluster, &plain).await), hits(&ask(&cluster, &retained).await, "memory")), (0, 400));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retention_on_disk_outlives_a_restart() {
+    // The disk holds 64 records of 16 KiB.
+    let mut cluster = Cluster::start_with(Plan { prefill: 0, ..plan(32, "auto") }, &["--kv-disk-size", "1MiB"]).await;
+    let [retained, plain] = [1, 2].map(|number| prompt(number, FIRST_TOKENS + 1));
+    ask_with(&cluster, &retained, json!({"cache_control": {"type": "ephemeral", "ttl": "1h"}})).await;
+    ask(&cluster, &plain).await;
+    cluster.restart().await;
+    flood(&cluster).await;
+    assert_eq!((cached(&ask(&cluster, &plain).await), hits(&ask(&cluster, &retained).await, "disk")), (0, 400));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_deleted_while_a_node_was_down_leaves_its_disk() {
+    let plan = Plan { prefill: 0, restart: false, ..plan(64, "auto") };
+    let mut cluster = Cluster::start_with(plan, &DISK).await;
+    let (tokens, key) = (prompt(1, FIRST_TOKENS), cluster.ctl("tenants create acme").await["key"].clone());
+    let header = ("authorization", format!("Bearer {}", key.as_str().unwrap()));
+    Events::ask(cluster.http, "/v1/completions", &body(&cluster, &tokens), Some(header)).collect(Answer::default()).await;
+    ask(&cluster, &tokens[..96]).await;
+    let (disk, node) = (cluster.dir().join("kv"), cluster.rests().await.nodes.remove(0));
+    let stored = async |blocks: usize| {
+        let count = async || Some(records(&disk).len()).filter(|count| *count == blocks).ok_or("another count".to_owned());
+        eventually("the disk holds the blocks", WAIT_MAX, count).await;
+    };
+    stored(25 + 6).await;
+    assert!(process::signal("KILL", node.pid));
+    cluster.ctl("tenants delete acme --yes").await;
+    stored(25 + 6).await;
+    cluster.restart().await;
+    stored(6).await;
+}

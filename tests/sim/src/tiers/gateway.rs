@@ -1,0 +1,176 @@
+//! The coordinator of the tier world: conversations that take turns, placed anywhere, with advice that is often right.
+
+use std::collections::BTreeMap;
+
+use millrace_core::cluster::{DeltaVerdict, DigestVerdict};
+use millrace_core::holders::Holders;
+use millrace_core::identity::{Chain, block_names};
+use millrace_core::ids::{AttemptId, BlockHash, Epoch, NodeId, ReplicaId, TokenId};
+use millrace_core::message::{CacheOrder, CacheTask, Evict, Frame, Message, Options, Peer, Retain, Source, Ticket, TokenOut};
+use millrace_core::node::Input;
+use millrace_core::sampling::Sampling;
+
+use super::{Event, HOSTS, World};
+use crate::callers::{Caller, TENANTS, tenant_key};
+use crate::event::Host;
+use crate::gateway::{client, name};
+use crate::memory::{RESERVED_TOKENS, undisturbed};
+use crate::plan::Plan;
+
+/// A multiple of the tenants, so that a conversation stays with its tenant.
+const SESSIONS: usize = 2 * TENANTS.len();
+
+#[derive(Default)]
+pub(super) struct Gateway {
+    holders: Holders,
+    epochs: u64,
+    requests: u64,
+    histories: [Vec<TokenId>; SESSIONS],
+    /// The right answer of each attempt.
+    answers: BTreeMap<AttemptId, Vec<TokenId>>,
+}
+
+const fn number(host: Host) -> NodeId {
+    NodeId(host as u32 + 1)
+}
+
+impl Gateway {
+    pub(super) fn indexed(&self, host: Host) -> Vec<BlockHash> {
+        self.holders.blocks_of(number(host))
+    }
+
+    /// About the time that a request takes.
+    pub(super) fn gap_us(&self, plan: &Plan) -> u64 {
+        4 * (plan.layer_us.1 * u64::from(plan.model.layout.layers) + plan.turn_us.1 + plan.delay_us.1)
+    }
+}
+
+impl World {
+    fn say(&mut self, host: Host, frame: Frame) {
+        self.send(self.hosts[host].uplink, None, frame);
+    }
+
+    fn source(&self, host: Host) -> Option<Source> {
+        let (name, role) = HOSTS[host];
+        Some(Source::new(Peer { node: number(host), epoch: self.epoch(host)?, name: name.into(), address: name.into() }, role))
+    }
+
+    pub(super) fn hear(&mut self, host: Host, frame: Frame) {
+        let (node, joined, holders) = (number(host), self.epoch(host).is_some(), &mut self.gateway.holders);
+        let answer = match frame {
+            Frame::Message(Message::Join(_)) if !joined => {
+                self.gateway.epochs += 1;
+                self.gateway.holders.begin(node);
+                Message::Joined { node, epoch: Epoch(self.gateway.epochs) }
+            }
+            Frame::Message(Message::Delta(delta)) => match holders.apply(&delta) {
+                DeltaVerdict::Applied { seq } | DeltaVerdict::AlreadyApplied { seq } => {
+                    Message::DeltaApplied { epoch: delta.epoch, seq }
+                }
+                _ => Message::WantSnapshot { epoch: delta.epoch },
+            },
+            Frame::Message(Message::Snapshot(page)) => {
+                holders.replace_node(node, page.seq, &page.blocks);
+                Message::DeltaApplied { epoch: page.epoch, seq: page.seq }
+            }
+            Frame::Message(Message::CacheDigest(digest)) => {
+                return assert!(
+                    holders.compare(&digest) != DigestVerdict::Drifted,
+                    "I6: the index of {} has drifted",
+                    HOSTS[host].0
+                );
+            }
+            Frame::Message(Message::Token(token)) => return self.check_token(&token),
+            Frame::Message(Message::Failed(failed)) => return self.cancel(failed.attempt),
+            Frame::Hits(_, hits) => return self.reached.hits.add(&hits),
+            _ => return,
+        };
+        self.say(host, Frame::Message(answer));
+    }
+
+    fn check_token(&mut self, token: &TokenOut) {
+        let right = self.gateway.answers[&token.attempt].get(token.index as usize);
+        assert_eq!(right, Some(&token.token), "I2: token {} of request {}", token.index, client(token.attempt.request));
+        self.reached.answers += u64::from(token.finish.is_some());
+    }
+
+    fn cancel(&mut self, attempt: AttemptId) {
+        (0..HOSTS.len()).for_each(|host| self.say(host, Frame::Message(Message::Cancel(attempt))));
+    }
+
+    pub(super) fn request(&mut self) {
+        let after_us = self.random.below(2 * self.gateway.gap_us(&self.plan));
+        self.after(after_us, Event::Request);
+        if let Some((&latest, _)) = self.gateway.answers.last_key_value().filter(|_| self.random.chance(150)) {
+            self.cancel(latest);
+        }
+        let host = self.random.pick(&[0, 0, 0, 1, 2]);
+        let decode = Some(self.random.pick(&[1, 2])).filter(|_| host == 0).and_then(|decode| self.source(decode));
+        let ticket = self.next_turn(decode.map(|decode| decode.peer));
+        let mut options = Options::default();
+        options.retain.extend(self.random.chance(200).then(|| Retain::new(ticket.tokens.len() as u32 / 2, 1)));
+        options.reads.decode_percent = self.random.pick(&[0, 50, 100]);
+        let holder = self.random.below(HOSTS.len() as u64) as Host;
+        let indexed =
+            self.gateway.holders.prefix_lengths(&self.names(&ticket)).into_iter().find(|(node, _)| *node == number(holder));
+        let blocks = if self.random.chance(200) { self.random.below(30) as u32 } else { indexed.map_or(0, |(_, blocks)| blocks) };
+        options.reads.holder = self.source(holder).map(|source| (source, blocks));
+        self.say(host, Frame::Assign(ticket, options));
+    }
+
+    /// Conversations begin alike across tenants, and start again when they outgrow the pool.
+    fn next_turn(&mut self, decode: Option<Peer>) -> Ticket {
+        self.gateway.requests += 1;
+        let (request, layout) = (self.gateway.requests, self.plan.model.layout);
+        let (attempt, caller) = (AttemptId { request: name(request, 0), attempt: 0 }, Caller::of_client(request));
+        let (history, block_tokens) = (&mut self.gateway.histories[request as usize % SESSIONS], u32::from(layout.block_tokens));
+        if history.is_empty()
+            || history.len() as u32 + 3 * block_tokens > self.plan.batch.context_max.min(self.plan.slots * block_tokens)
+        {
+            *history = vec![RESERVED_TOKENS; block_tokens as usize];
+        }
+        history.extend((0..=self.random.below(block_tokens.into())).map(|_| self.random.below(self.plan.vocab.into()) as TokenId));
+        let max_new = 1 + self.random.below(block_tokens.into()) as u32;
+        let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 1, max_new, eos: Vec::new(), ignore_eos: false };
+        let (tokens, answer) =
+            (history.clone(), undisturbed(attempt.request, history, &sampling, (layout.layers, self.plan.vocab)));
+        history.extend(&answer);
+        self.gateway.answers.insert(attempt, answer);
+        Ticket {
+            attempt,
+            gateway: ReplicaId(1),
+            decode,
+            prompt_tokens: tokens.len() as u32,
+            tokens,
+            sampling,
+            tenant_key: tenant_key(caller.tenant),
+            cache_salt: caller.salt.to_vec(),
+            budget_us: self.random.pick(&[1, 20, 20, 20]) * self.gateway.gap_us(&self.plan),
+            trace: [0; 25],
+        }
+    }
+
+    fn names(&self, ticket: &Ticket) -> Vec<BlockHash> {
+        let block_tokens = usize::from(self.plan.model.layout.block_tokens);
+        let chain = Chain::new(ticket.tenant_key, &self.plan.batch.fingerprint, &ticket.cache_salt);
+        block_names(&chain, &ticket.tokens[..ticket.tokens.len() / block_tokens * block_tokens], block_tokens)
+    }
+
+    pub(super) fn order(&mut self, host: Host, what: Evict) {
+        let order =
+            CacheOrder { id: 0, epoch: self.epoch(host).unwrap_or_default(), task: CacheTask::Evict { what, dry_run: false } };
+        self.say(host, Frame::Message(Message::CacheOrder(order)));
+    }
+
+    pub(super) fn evict_some(&mut self, host: Host) {
+        let tenant = self.random.below(TENANTS.len() as u64) as usize;
+        self.order(host, Evict::Owner(tenant_key(tenant).owner()));
+    }
+
+    /// An operator drains a node, or stops it.
+    pub(super) fn drain(&mut self, host: Host) {
+        let (successor, stops) = (self.source((host + 1) % HOSTS.len()), self.random.chance(300));
+        self.say(host, Frame::Successor(successor.clone(), false));
+        if stops { self.tell(host, Input::Stop) } else { self.say(host, Frame::Successor(successor, true)) }
+    }
+}

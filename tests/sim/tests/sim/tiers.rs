@@ -1,0 +1,24 @@
+//! Worlds with storage tiers and fetches.
+
+use millrace_sim::tiers::{Reached, run};
+
+#[test]
+fn sixty_worlds_with_tiers_hold_every_invariant() {
+    let runs: Vec<Reached> = (1..=60).map(|seed| run(seed, 10_000)).collect();
+    let sum = |of: fn(&Reached) -> u64| runs.iter().map(of).sum::<u64>();
+    let reached = [
+        ("answers", sum(|r| r.answers), 1_000),
+        ("tokens from disk", sum(|r| r.hits.disk), 1_000),
+        ("tokens from shared storage", sum(|r| r.hits.shared), 1_000),
+        ("tokens forwarded by a decode node", sum(|r| r.hits.forwarded), 200),
+        ("tokens from a peer", sum(|r| r.hits.peer), 500),
+        ("damaged records", sum(|r| r.damaged), 50),
+        ("outages of a tier", sum(|r| r.outages), 5),
+        ("offers of a draining node", sum(|r| r.offers), 50),
+    ];
+    println!("{reached:?}");
+    for (what, count, least) in reached {
+        assert!(count >= least, "{count} {what}, expected at least {least}");
+    }
+    assert_eq!(run(7, 10_000), runs[6], "a seed is one history");
+}
