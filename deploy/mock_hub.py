@@ -58,7 +58,9 @@ class Handler(BaseHTTPRequestHandler):
         """As the Hub does for large files, describes the file and redirects to another host."""
         repository, name = self.path[1:].split(f"/resolve/{Hub.COMMIT}/")
         etag = hashlib.sha256(self.server.repositories[repository][name]).hexdigest()
-        self.reply(302, b"", Location=f"http://localhost:{self.server.server_port}/cdn", **{"X-Linked-Etag": f'"{etag}"'})
+        self.reply(
+            302, b"", Location=f"http://localhost:{self.server.server_port}/cdn", **{"X-Linked-Etag": f'"{etag}"'}
+        )
 
     def list_files(self, repository: str, revision: str) -> None:
         if repository not in self.server.repositories:

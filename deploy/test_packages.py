@@ -205,7 +205,9 @@ class HubIds(Case):
         self.assertCountEqual(self.hub.downloads, self.FILES)
 
     def test_show_downloads_no_weights_and_a_local_path_wins(self):
-        self.assertEqual(json.loads(self.model("show", "org/tiny", "-o", "json").split("downloading")[0])["name"], "org/tiny")
+        self.assertEqual(
+            json.loads(self.model("show", "org/tiny", "-o", "json").split("downloading")[0])["name"], "org/tiny"
+        )
         self.assertEqual(self.hub.downloads, ["config.json"])
         (self.dir / "org").mkdir()
         (self.dir / "org/tiny").symlink_to(TINY)
@@ -228,20 +230,26 @@ class HubIds(Case):
         self.model("pull", "org/tiny")
         self.hub.close()
         for source in ("org/tiny", f"org/tiny@{Hub.COMMIT}"):
-            self.assertEqual(self.model("pull", source, HF_HUB_OFFLINE="true"), f"{self.snapshot}: org/tiny@{Hub.COMMIT}\n")
+            self.assertEqual(
+                self.model("pull", source, HF_HUB_OFFLINE="true"), f"{self.snapshot}: org/tiny@{Hub.COMMIT}\n"
+            )
         self.assertIn("using the cached copy", self.model("pull", "org/tiny"))
         self.assertIn("Connection refused", self.model("pull", "org/tiny@v2", code=1))
 
     def test_processes_share_one_download_and_continue_a_partial_file(self):
         for folder in (".locks/models--org--tiny", "models--org--tiny/blobs"):
             (self.cache / folder).mkdir(parents=True)
-        (self.cache / f"models--org--tiny/blobs/{self.etag}.incomplete").write_bytes(self.files["model.safetensors"][:-99])
+        (self.cache / f"models--org--tiny/blobs/{self.etag}.incomplete").write_bytes(
+            self.files["model.safetensors"][:-99]
+        )
         sizes = []
         self.hub.send = lambda body: sizes.append(len(body)) or body
         pull = [BIN / "millctl", "model", "pull", "org/tiny"]
         with (self.cache / f".locks/models--org--tiny/{self.etag}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            pulls = [subprocess.Popen(pull, env=self.env, stdout=subprocess.PIPE, stderr=subprocess.PIPE) for _ in range(3)]
+            pulls = [
+                subprocess.Popen(pull, env=self.env, stdout=subprocess.PIPE, stderr=subprocess.PIPE) for _ in range(3)
+            ]
             for waiting in pulls:
                 self.assertIn(b"waiting for another process", waiting.stderr.readline())
         for waiting in pulls:
@@ -258,6 +266,14 @@ class HubIds(Case):
         self.model("pull", "org/tiny")
         self.assert_cached()
 
+    def test_every_form_of_tokenizer_and_template_is_downloaded(self):
+        names = ("vocab.json", "merges.txt", "chat_template.json", "additional_chat_templates/tool_use.jinja")
+        self.files.update({name: name.encode() for name in names})
+        self.model("pull", "org/tiny")
+        self.model("pull", "org/tiny", "--dir", "own")
+        for folder in (self.snapshot, self.dir / "own"):
+            self.assertEqual(tuple((folder / name).read_text() for name in names), names)
+
     def test_errors_name_the_cause_and_the_cure(self):
         self.hub.gated.add("org/tiny")
         self.hub.repositories["org/old"] = {"config.json": b"{}", "pytorch_model.bin": b""}
@@ -268,4 +284,6 @@ class HubIds(Case):
             ("org/tiny@v9", "secret", "Revision not found"),
             ("org/old", "secret", "pytorch_model.bin.*save_pretrained"),
         ]:
-            self.assertRegex(self.command(BIN / "millctl", "local", "up", "--model", model, HF_TOKEN=token, code=2), words)
+            self.assertRegex(
+                self.command(BIN / "millctl", "local", "up", "--model", model, HF_TOKEN=token, code=2), words
+            )

@@ -3,7 +3,8 @@
 use crate::directory_config;
 use crate::json_file::JsonFile;
 use crate::mapping::MappedFile;
-use crate::weights::Weights;
+use crate::quantized::{self, Method};
+use crate::weights::{Slot, Weights};
 use crate::{CheckpointError, Extras, GenerationDefaults, ModelConfig, Parts, directory_text, names, safetensors};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,15 +19,15 @@ type Result<T> = std::result::Result<T, CheckpointError>;
 
 /// Reads all but the weights' numbers.
 pub(crate) fn open(directory: &Path) -> Result<(Parts, Extras)> {
-    let (mut config, extras) = directory_config::read(directory, crate::model_name(directory))?;
-    let weights = open_weights(directory, &config)?;
+    let (mut config, extras, quantization) = directory_config::read(directory, crate::model_name(directory))?;
+    let weights = open_weights(directory, &config, quantization.as_ref())?;
     config.tie_word_embeddings = config.tie_word_embeddings && !has_own_head(&weights);
     Ok((with_text(directory, config, weights)?, extras))
 }
 
 /// Reads the config and the tokenizer only.
 pub(crate) fn open_without_weights(directory: &Path) -> Result<(Parts, Extras)> {
-    let (config, extras) = directory_config::read(directory, crate::model_name(directory))?;
+    let (config, extras, _) = directory_config::read(directory, crate::model_name(directory))?;
     Ok((with_text(directory, config, Weights::default())?, extras))
 }
 
@@ -43,14 +44,26 @@ fn with_text(directory: &Path, mut config: ModelConfig, weights: Weights) -> Res
     Ok(Parts { config, text, generation, weights, tokenizer_digest: *hasher.finalize().as_bytes() })
 }
 
-/// One file goes before shards, as in transformers, which leaves their index behind when it saves a model again as one file.
-fn open_weights(directory: &Path, config: &ModelConfig) -> Result<Weights> {
+/// The parts of a quantised weight may be in different shards, so names are translated only when all headers are read.
+fn open_weights(directory: &Path, config: &ModelConfig, quantization: Option<&Method>) -> Result<Weights> {
     let mut weights = Weights::default();
+    let mut slots = add_files(&mut weights, directory)?;
+    if let Some(method) = quantization {
+        slots = quantized::assemble(method, &weights.files, slots)?;
+    }
+    for (name, slot) in slots.into_iter().flat_map(|(name, slot)| names::in_directory(config, name, slot)) {
+        let path = weights.files[slot.file].path().to_owned();
+        weights.insert(&path, name, slot)?;
+    }
+    Ok(weights)
+}
+
+/// One file goes before shards, as in transformers, which leaves their index behind when it saves a model again as one file.
+fn add_files(weights: &mut Weights, directory: &Path) -> Result<Vec<(String, Slot)>> {
     let (whole, index_path) = (directory.join("model.safetensors"), directory.join("model.safetensors.index.json"));
     let index = if whole.exists() { None } else { JsonFile::open(index_path, INDEX_BYTES_MAX)? };
     let Some(index) = index else {
-        add_shard(&mut weights, config, &whole, None)?;
-        return Ok(weights);
+        return add_shard(weights, &whole, None);
     };
     let Some(Value::Object(map)) = index.get("weight_map") else {
         return index.wrong("weight_map", "is not an object");
@@ -67,28 +80,27 @@ fn open_weights(directory: &Path, config: &ModelConfig) -> Result<Weights> {
     if shards.len() > SHARDS_MAX {
         return Err(CheckpointError::limit(&index.path, "weight_map: shards", shards.len() as u64, SHARDS_MAX as u64));
     }
+    let mut slots = Vec::new();
     for (shard, tensors) in shards {
-        add_shard(&mut weights, config, &directory.join(shard), Some(tensors))?;
+        slots.extend(add_shard(weights, &directory.join(shard), Some(tensors))?);
     }
-    Ok(weights)
+    Ok(slots)
 }
 
-/// Adds the tensors of one file. The index, if there is one, must not promise tensors that are not in it.
-fn add_shard(weights: &mut Weights, config: &ModelConfig, path: &Path, promised: Option<BTreeSet<&str>>) -> Result<()> {
+/// Adds one file and returns its tensors. The index, if there is one, must not promise tensors that are not in it.
+fn add_shard(weights: &mut Weights, path: &Path, promised: Option<BTreeSet<&str>>) -> Result<Vec<(String, Slot)>> {
     let file = MappedFile::open(path)?;
     let mut missing = promised.unwrap_or_default();
-    for (name, slot) in safetensors::read_header(&file, weights.files.len())? {
+    let slots = safetensors::read_header(&file, weights.files.len())?;
+    for (name, _) in &slots {
         missing.remove(name.as_str());
-        for (name, slot) in names::in_directory(config, name, slot) {
-            weights.insert(path, name, slot)?;
-        }
     }
     if let Some(tensor) = missing.first() {
         return Err(CheckpointError::malformed(path, format!("tensor {tensor}"), "is not in the file that the index names"));
     }
     weights.digested.push(0..file.bytes().len());
     weights.files.push(file);
-    Ok(())
+    Ok(slots)
 }
 
 /// Whether the files hold a head that differs from the embedding. As in transformers they win over the configuration: a fine-tune may have

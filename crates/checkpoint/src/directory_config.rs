@@ -3,6 +3,7 @@
 
 use crate::directory_families::{self, Parts, defaults};
 use crate::json_file::JsonFile;
+use crate::quantized::Method;
 use crate::{Architecture, CheckpointError, Extras, ModelConfig};
 use serde_json::Value;
 use std::path::Path;
@@ -12,14 +13,14 @@ const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
-/// The configuration of the model in `directory`, checked.
-pub(crate) fn read(directory: &Path, name: String) -> Result<(ModelConfig, Extras)> {
+/// The configuration of the model in `directory`, checked, and how its weights are quantised.
+pub(crate) fn read(directory: &Path, name: String) -> Result<(ModelConfig, Extras, Option<Method>)> {
     let path = directory.join("config.json");
     let Some(json) = JsonFile::open(path.clone(), CONFIG_BYTES_MAX)? else {
         return Err(CheckpointError::NotAModel { file: directory.into(), reason: "there is no config.json".into() });
     };
     let (architecture, text) = text_model(&json)?;
-    refuse_variants(&json)?;
+    let quantization = Method::read(&json)?;
     if text.object("per_layer_config")?.is_some_and(|layers| !layers.is_empty()) {
         return Err(CheckpointError::unsupported(&json.path, "per_layer_config", "settings of single layers"));
     }
@@ -42,16 +43,7 @@ pub(crate) fn read(directory: &Path, name: String) -> Result<(ModelConfig, Extra
         bos: bos.first().copied(),
         eos: eos(directory, &json, &text)?,
     };
-    Ok((config.validate(&path, &extras)?, extras))
-}
-
-/// Models that call themselves so and are something else.
-fn refuse_variants(json: &JsonFile) -> Result<()> {
-    if let Some(value) = json.get("quantization_config") {
-        let shown = value.get("quant_method").unwrap_or(value);
-        return Err(CheckpointError::unsupported(&json.path, "quantization_config", shown));
-    }
-    Ok(())
+    Ok((config.validate(&path, &extras)?, extras, quantization))
 }
 
 /// The family and the settings of the text model, which a multimodal checkpoint has under `text_config`.

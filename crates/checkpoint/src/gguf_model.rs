@@ -215,7 +215,7 @@ pub(crate) fn fill(gguf: &Gguf<'_>, config: &ModelConfig, extras: &Extras, weigh
     let described: BTreeSet<String> = config.tensors_with(extras).into_iter().map(|(name, _)| name).collect();
     for info in &gguf.tensors {
         let (file, range, shape) = (info.file, info.range.clone(), info.shape.clone());
-        let slot = Slot { file, range, dtype: Ok(info.dtype), shape, order: Order::Canonical };
+        let slot = Slot { file, range, dtype: Ok(info.dtype), shape, order: Order::Canonical, quantized: None };
         let layer = info.name.strip_prefix("blk.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
         let unused_layer = layer.is_some_and(|layer| layer >= config.layers);
         for (name, slot) in names::in_gguf(config, &info.name, slot) {

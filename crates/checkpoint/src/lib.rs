@@ -33,6 +33,7 @@ mod mapping;
 mod misplaced;
 mod names;
 mod parts;
+mod quantized;
 mod rope;
 mod safetensors;
 mod shapes;
@@ -58,6 +59,7 @@ pub use parts::{
     Attention, AttentionKind, EXPERTS_MAX, EXPERTS_TOTAL_MAX, Experts, Grouped, Groups, LATENT_MAX, LATENT_NORM_EPS, Latent, Mlp,
     MlpKind, Norm, NormKind, Positions, Router, Score,
 };
+pub use quantized::{Code, QuantizedMatrix};
 pub use rope::{Llama3Scaling, ROPE_THETA_MAX, Rope, Scaling, Yarn};
 pub use safetensors::SAFETENSORS_HEADER_BYTES_MAX;
 pub use stream::{DecodeStream, Special};
@@ -178,7 +180,24 @@ impl Checkpoint {
     /// numbers have to be put in order (a copy): GPT-2's linear layers, and what is turned in GGUF's Llama and in DeepSeek.
     pub fn tensor(&self, name: &str) -> Result<TensorView<'_>, CheckpointError> {
         let missing = || CheckpointError::MissingTensor { file: self.path.clone(), tensor: name.into(), expected: Vec::new() };
-        self.weights.view(name).ok_or_else(missing)
+        match self.quantized(name)? {
+            Some(matrix) => {
+                let shape = vec![matrix.rows, matrix.groups.len()];
+                Ok(TensorView { dtype: TensorType::F32, shape, bytes: matrix.to_f32_bytes().into() })
+            }
+            None => self.weights.view(name).ok_or_else(missing),
+        }
+    }
+
+    /// The codes and scales of a weight that a safetensors checkpoint stores quantised; `None` for any other tensor.
+    /// [`Self::tensor`] gives such a weight dequantised, as [`TensorType::F32`].
+    pub fn quantized(&self, name: &str) -> Result<Option<QuantizedMatrix>, CheckpointError> {
+        self.weights.quantized(name).transpose()
+    }
+
+    /// The memory that such a weight needs without being dequantised. Reads nothing.
+    pub fn quantized_bytes(&self, name: &str) -> Option<usize> {
+        self.weights.quantized_bytes(name)
     }
 
     /// How a tensor is stored, without reading it.

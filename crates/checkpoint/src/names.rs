@@ -190,8 +190,9 @@ fn translated(name: &str, whole: &Whole, layers: &str, parts: &Parts) -> Option<
     Some(format!("model.layers.{layer}.{canonical}.{kind}"))
 }
 
+/// Quantisers store `[out, in]` even where the plain checkpoint does not.
 fn transposed(mut slot: Slot) -> Slot {
-    if let [rows, columns] = slot.shape.as_mut_slice() {
+    if let ([rows, columns], None) = (slot.shape.as_mut_slice(), &slot.quantized) {
         std::mem::swap(rows, columns);
         slot.order = Order::Transposed;
     }

@@ -57,7 +57,14 @@ impl Info {
             let reason = format!("shape {:?} of {} does not take {} bytes", self.shape, self.dtype, end - start);
             return Err(CheckpointError::malformed(path, format!("tensor {name}"), reason));
         }
-        Ok(Slot { file, range: data_start + start..data_start + end, dtype, shape: self.shape, order: Order::Canonical })
+        Ok(Slot {
+            file,
+            range: data_start + start..data_start + end,
+            dtype,
+            shape: self.shape,
+            order: Order::Canonical,
+            quantized: None,
+        })
     }
 }
 

@@ -3,12 +3,14 @@
 //! Both readers fill the table; this module checks it against the configuration, hands out views, and digests the bytes.
 
 use crate::mapping::MappedFile;
+use crate::quantized::{Layout, QuantizedMatrix};
 use crate::shapes::Shapes;
 use crate::{CheckpointError, TensorType, TensorView};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 
 /// How much of a file is resident at a time for its digest.
 const DIGESTED_BYTES: usize = 8 << 20;
@@ -25,6 +27,8 @@ pub(crate) struct Slot {
     pub(crate) shape: Vec<usize>,
     /// In which order its numbers lie.
     pub(crate) order: Order,
+    /// Set where several tensors make up a quantised weight. `dtype` and `range` then describe it as if it were dequantised.
+    pub(crate) quantized: Option<Arc<Layout>>,
 }
 
 /// In which order a tensor's numbers lie in the file. `Slot::shape` is the canonical one in any case.
@@ -80,9 +84,26 @@ impl Weights {
         Ok(())
     }
 
-    /// The tensor of that canonical name.
-    pub(crate) fn view(&self, name: &str) -> Option<TensorView<'_>> {
+    /// The quantised weight of that canonical name.
+    pub(crate) fn quantized(&self, name: &str) -> Option<Result<QuantizedMatrix, CheckpointError>> {
         let slot = self.slots.get(name)?;
+        let ordered = |matrix: QuantizedMatrix| match slot.order {
+            Order::Paired { heads, turned } if heads > 0 && matrix.rows.is_multiple_of(heads) && matrix.rows / heads >= turned => {
+                matrix.select_rows(&rows_in_halves(&(0..matrix.rows).collect::<Vec<_>>(), matrix.rows, heads, turned))
+            }
+            _ => matrix,
+        };
+        Some(slot.quantized.as_ref()?.read(&self.files, &slot.range).map(ordered))
+    }
+
+    pub(crate) fn quantized_bytes(&self, name: &str) -> Option<usize> {
+        let slot = self.slots.get(name)?;
+        Some(slot.quantized.as_ref()?.bytes(&slot.range))
+    }
+
+    /// The tensor of that canonical name, unless it is one for [`Self::quantized`].
+    pub(crate) fn view(&self, name: &str) -> Option<TensorView<'_>> {
+        let slot = self.slots.get(name).filter(|slot| slot.quantized.is_none())?;
         let dtype = *slot.dtype.as_ref().ok()?;
         let raw = self.files[slot.file].lend(slot.range.clone());
         if let Order::ZeroCentred | Order::NegatedExp = slot.order {
@@ -118,13 +139,16 @@ impl Weights {
                 hasher.update(&file.lend(start..range.end.min(start + DIGESTED_BYTES)));
             }
         }
+        for setting in self.slots.values().filter_map(|slot| slot.quantized.as_ref()).flat_map(|layout| layout.settings()) {
+            hasher.update(&setting.to_le_bytes());
+        }
         *hasher.finalize().as_bytes()
     }
 }
 
 /// Undoes `LlamaModel.permute` of llama.cpp's converter, which turns a head's rotary halves into neighbouring pairs. Rows are moved
 /// whole, so it works on quantised rows too.
-fn rows_in_halves(raw: &[u8], rows: usize, heads: usize, turned: usize) -> Vec<u8> {
+fn rows_in_halves<T: Copy>(raw: &[T], rows: usize, heads: usize, turned: usize) -> Vec<T> {
     let (row_bytes, head_rows) = (raw.len() / rows, rows / heads);
     let plain = head_rows - turned;
     let mut out = Vec::with_capacity(raw.len());

@@ -151,6 +151,8 @@ impl Multiplier {
         let (of_layers, of_head) = match compute.switch {
             _ if compute.batch_invariant => return Ok(false),
             Switch::Never => return Ok(false),
+            // LibTorch's copy would take two to eight times the file.
+            Switch::Measured if loader.keeps_quantized() => return Ok(false),
             Switch::Measured if self.kind == Kind::BFloat16 && libtorch_lacks_bf16(self.products.isa()) => return Ok(false),
             Switch::Above(rows) => (vec![Choice::Above(rows); first.len()], Choice::Above(rows)),
             Switch::Measured => {

@@ -27,6 +27,7 @@ pub mod open;
 mod options;
 pub mod pool_size;
 mod processors;
+mod quantized;
 mod room;
 pub mod sampler;
 mod tail;

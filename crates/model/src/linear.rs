@@ -9,7 +9,7 @@ use millrace_kernels::{Format, Isa, Matrix, Norm, Packer, Source, convert};
 use tch::{Device, Tensor};
 
 use crate::compute::{Choice, Compute, Switch, Weights};
-use crate::{Dtype, ModelError, tensors};
+use crate::{Dtype, ModelError, quantized, tensors};
 
 /// `[out, in]`.
 pub(crate) struct Linear {
@@ -80,15 +80,36 @@ impl Loader<'_> {
     /// Several weights as one, rows after rows, with their biases where `bias` is set. Names without an ending.
     pub(crate) fn linear(&self, names: &[String], bias: bool) -> Result<Linear, ModelError> {
         let weights: Vec<String> = names.iter().map(|name| format!("{name}.weight")).collect();
-        let views = self.views(&weights)?;
-        let columns = views.first().and_then(|view| view.shape.last().copied()).unwrap_or(0);
-        let kept: Vec<(Format, Cow<'_, [u8]>)> = views.iter().map(|view| self.kept(view)).collect();
-        let sources: Vec<Source<'_>> = kept.iter().map(|(format, bytes)| Source { format: *format, bytes }).collect();
-        let matrix = self.packer.pack(columns, &sources)?;
+        let matrix = self.matrix(&weights)?;
         let biases = || names.iter().map(|name| self.numbers(&format!("{name}.bias"))).collect::<Result<Vec<_>, _>>();
         let bias = if bias { Some(biases()?.concat()) } else { None };
-        drop(kept);
         Ok(Linear { matrix, torch: None, bias, names: weights })
+    }
+
+    /// Packs these tensors, rows after rows.
+    fn matrix(&self, names: &[String]) -> Result<Matrix, ModelError> {
+        let read = |name: &String| if self.weights == Weights::Kept { self.checkpoint.quantized(name) } else { Ok(None) };
+        let parts = names.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+        let order = quantized::shared_order(&parts);
+        let mut matrices = names.iter().zip(parts).map(|(name, part)| match part {
+            Some(part) => quantized::pack(&self.packer, part, order.as_deref()),
+            None => {
+                let view = self.checkpoint.tensor(name)?;
+                let (format, bytes) = self.kept(&view);
+                Ok(self.packer.pack(view.shape.last().copied().unwrap_or(0), &[Source { format, bytes: &bytes }])?)
+            }
+        });
+        let mut matrix = matrices.next().expect("a linear layer has weights")?;
+        matrices.try_for_each(|part| part.map(|part| matrix.append(part)))?;
+        if let Some(order) = order {
+            matrix.set_column_order(order);
+        }
+        Ok(matrix)
+    }
+
+    /// Whether the kernels keep any weights in the form of a quantised safetensors checkpoint.
+    pub(crate) fn keeps_quantized(&self) -> bool {
+        self.weights == Weights::Kept && self.checkpoint.tensor_names().any(|name| self.checkpoint.quantized_bytes(name).is_some())
     }
 
     fn views(&self, names: &[String]) -> Result<Vec<TensorView<'_>>, ModelError> {
@@ -135,7 +156,9 @@ pub(crate) fn resident_bytes(checkpoint: &Checkpoint, compute: Compute, dtype: D
         let kept = kept_format(checkpoint.tensor_type(&name)?, &shape, compute.weights, dtype);
         let lookup_only = name.contains(".embed_") && !checkpoint.config.tie_word_embeddings;
         let copy = if copied && !lookup_only && !name.contains(".experts.") { format(dtype).block_bytes() } else { 0 };
-        Some((shape.iter().product::<usize>().div_ceil(BLOCK) * (kept.block_bytes() + copy)) as u64)
+        let blocks = shape.iter().product::<usize>().div_ceil(BLOCK);
+        let quantized = checkpoint.quantized_bytes(&name).filter(|_| compute.weights == Weights::Kept);
+        Some((quantized.unwrap_or(blocks * kept.block_bytes()) + blocks * copy) as u64)
     };
     checkpoint.tensors().into_iter().filter_map(bytes).sum()
 }

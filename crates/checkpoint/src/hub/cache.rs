@@ -82,7 +82,7 @@ impl<'a> Store<'a> {
 
     /// Downloads a file's blob unless it is there, and links it into the snapshot.
     fn fetch(&self, mut download: Download<'_>, commit: &str) -> Result<()> {
-        let etag = blob_name(&mut download).unwrap_or_else(|| format!("{commit}-{}", download.file.name));
+        let etag = blob_name(&mut download).unwrap_or_else(|| format!("{commit}-{}", download.file.name.replace('/', "-")));
         let (blob, link) = (self.repo.blob_path(&etag), self.repo.pointer_path(commit).join(&download.file.name));
         for dir in [Some(self.locks.as_path()), blob.parent(), link.parent()].into_iter().flatten() {
             fs::create_dir_all(dir).map_err(HubError::io(dir))?;
@@ -97,7 +97,8 @@ impl<'a> Store<'a> {
         }
         // A dangling link or a damaged copy may be in the way.
         let _ = fs::remove_file(&link);
-        std::os::unix::fs::symlink(Path::new("../../blobs").join(&etag), &link).map_err(HubError::io(&link))
+        let up = "../".repeat(1 + download.file.name.split('/').count());
+        std::os::unix::fs::symlink(format!("{up}blobs/{etag}"), &link).map_err(HubError::io(&link))
     }
 }
 

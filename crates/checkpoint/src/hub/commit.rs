@@ -18,7 +18,7 @@ pub(super) const CONFIG: &str = "config.json";
 const WEIGHTS: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
 const TOKENIZER: &str = "tokenizer.json";
-const OPTIONAL: [&str; 7] = [
+const OPTIONAL: [&str; 8] = [
     "generation_config.json",
     TOKENIZER,
     "tokenizer_config.json",
@@ -26,6 +26,7 @@ const OPTIONAL: [&str; 7] = [
     "added_tokens.json",
     "chat_template.jinja",
     "chat_template.json",
+    "additional_chat_templates/tool_use.jinja",
 ];
 /// Read only where there is no `tokenizer.json`.
 const VOCABULARIES: [&str; 3] = ["vocab.json", "merges.txt", "tokenizer.model"];
@@ -113,7 +114,9 @@ impl Commit {
     /// When a download fails or does not match its size or digest.
     pub fn download_into(&self, dir: &Path, files: Files, progress: Progress<'_>) -> Result<()> {
         self.each_missing(dir, files, progress, |download| {
-            download.save(&dir.join(format!(".{}.part", download.file.name)), &dir.join(&download.file.name))
+            let complete = dir.join(&download.file.name);
+            complete.parent().map_or(Ok(()), fs::create_dir_all).map_err(HubError::io(&complete))?;
+            download.save(&dir.join(format!(".{}.part", download.file.name.replace('/', "-"))), &complete)
         })
     }
 

@@ -135,7 +135,7 @@ fn configurations_are_refused_by_field() {
         ("mlp_bias", json!(true), "mlp_bias = true"),
         ("hidden_act", json!("gelu"), "gelu"),
         ("sliding_window", json!(4096), "sliding_window = 4096"),
-        ("quantization_config", json!({"quant_method": "gptq"}), "gptq"),
+        ("quantization_config", json!({"quant_method": "hqq"}), "quant_method = hqq"),
         ("per_layer_config", json!({"1": {"sliding_window": 32}}), "per_layer_config"),
         ("rms_norm_eps", json!(0), "rms_norm_eps"),
         ("eos_token_id", json!([2, 300]), "eos_token_id: 300"),

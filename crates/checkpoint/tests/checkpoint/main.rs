@@ -7,5 +7,6 @@ mod families;
 mod gguf;
 mod grammar;
 mod misplaced;
+mod quantized;
 mod smollm;
 mod tokenizer_files;

@@ -1,5 +1,7 @@
 //! Directories that hold something else than a readable model: the error says what, and what to do.
 
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+
 use millrace_checkpoint::Checkpoint;
 
 use crate::common::tiny;

@@ -3,6 +3,7 @@
 mod checksum;
 mod invariant;
 mod published;
+mod quantized;
 mod smollm2;
 #[path = "../support/mod.rs"]
 mod support;

@@ -45,7 +45,7 @@ pub struct NodeArgs {
     /// Folder of the certificates
     #[arg(long)]
     pub certs: PathBuf,
-    /// Model directory or GGUF file
+    /// Model directory, GGUF file or Hugging Face id
     #[arg(long)]
     pub model: PathBuf,
     /// The model's public name; from the path if absent

@@ -1,0 +1,101 @@
+//! Quantised safetensors checkpoints: FP8, MXFP4, AWQ, GPTQ and compressed-tensors.
+//!
+//! `method` reads `quantization_config`, `layout` finds the tensors that make up each weight, and `read` turns all formats into one
+//! [`QuantizedMatrix`]. Only weights are quantised here: activation scales in the files are not used.
+
+mod layout;
+mod method;
+mod read;
+
+pub(crate) use self::layout::{Layout, assemble};
+pub(crate) use self::method::Method;
+
+/// The values of FP4 (E2M1) codes. OCP Microscaling Formats 1.0, section 5.3.3.
+const FP4_VALUES: [f32; 16] = [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, -0.0, -0.5, -1.0, -1.5, -2.0, -3.0, -4.0, -6.0];
+
+/// What the bits of a quantised weight mean.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Code {
+    /// One byte: E4M3 without infinities.
+    Fp8,
+    /// An unsigned nibble, less the group's zero point.
+    Int4,
+    /// One nibble: E2M1. Scales are powers of two.
+    Fp4,
+}
+
+impl Code {
+    /// Bytes of a row of so many weights.
+    fn row_bytes(self, columns: usize) -> usize {
+        if self == Self::Fp8 { columns } else { columns.div_ceil(2) }
+    }
+}
+
+/// A linear layer's quantised weights, `[out, in]`: `(value(code) - zero) * scale`, with the scale and zero point of the column's group.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct QuantizedMatrix {
+    /// How to read `codes`.
+    pub code: Code,
+    /// Outputs.
+    pub rows: usize,
+    /// Row after row; of two codes in a byte the low nibble comes first. None is NaN.
+    pub codes: Vec<u8>,
+    /// `[rows, groups]`, all finite.
+    pub scales: Vec<f32>,
+    /// `[rows, groups]` for [`Code::Int4`], else empty.
+    pub zeros: Vec<u8>,
+    /// The group of each column.
+    pub groups: Vec<u16>,
+}
+
+impl QuantizedMatrix {
+    /// A copy of these rows, in this order.
+    ///
+    /// # Panics
+    /// When there is no such row.
+    #[must_use]
+    pub fn select_rows(&self, rows: &[usize]) -> Self {
+        fn select<T: Copy>(all: &[T], count: usize, rows: &[usize]) -> Vec<T> {
+            let each = all.len() / count;
+            rows.iter().map(|row| &all[row * each..][..each]).collect::<Vec<_>>().concat()
+        }
+        Self {
+            code: self.code,
+            rows: rows.len(),
+            codes: select(&self.codes, self.rows, rows),
+            scales: select(&self.scales, self.rows, rows),
+            zeros: select(&self.zeros, self.rows, rows),
+            groups: self.groups.clone(),
+        }
+    }
+
+    /// The dequantised weights as little-endian f32.
+    pub(crate) fn to_f32_bytes(&self) -> Vec<u8> {
+        let values: [f32; 256] = std::array::from_fn(|code| match self.code {
+            Code::Fp8 => fp8_value(code as u8),
+            Code::Int4 => (code & 15) as f32,
+            Code::Fp4 => FP4_VALUES[code & 15],
+        });
+        let (columns, count) = (self.groups.len(), self.scales.len() / self.rows);
+        let mut out = vec![[0; 4]; self.rows * columns];
+        for (row, (out, codes)) in out.chunks_mut(columns).zip(self.codes.chunks(self.code.row_bytes(columns))).enumerate() {
+            for (column, (out, group)) in out.iter_mut().zip(&self.groups).enumerate() {
+                let code = if self.code == Code::Fp8 { codes[column] } else { codes[column / 2] >> (4 * (column % 2)) };
+                let at = row * count + usize::from(*group);
+                let zero = self.zeros.get(at).copied().map_or(0.0, f32::from);
+                *out = ((values[usize::from(code)] - zero) * self.scales[at]).to_le_bytes();
+            }
+        }
+        out.into_flattened()
+    }
+}
+
+/// OCP 8-bit Floating Point 1.0: the exponent's bias is 7.
+fn fp8_value(code: u8) -> f32 {
+    let (exponent, fraction) = (code >> 3 & 15, code & 7);
+    let size =
+        if exponent == 0 { f32::from(fraction) / 512.0 } else { f32::from(8 + fraction) * f32::from(1u16 << exponent) / 1024.0 };
+    if code < 128 { size } else { -size }
+}

@@ -1,0 +1,278 @@
+//! Finds the tensors that make up each quantised weight, and checks that their types and shapes fit. Reads no tensor data.
+//!
+//! | Format | Codes | Scales | Zero points | Groups |
+//! |---|---|---|---|---|
+//! | FP8 | `weight` `[out, in]` | `weight_scale_inv` or `weight_scale` | | |
+//! | MXFP4 | `X_blocks` `[.., out, in / 32, 16]` | `X_scales` `[.., out, in / 32]` | | |
+//! | AWQ | `qweight` `[in, out / 8]` | `scales` `[groups, out]` | `qzeros` `[groups, out / 8]` | |
+//! | GPTQ | `qweight` `[in / 8, out]` | as AWQ | as AWQ | `g_idx` |
+//! | compressed-tensors | `weight_packed` `[out, in / 8]` | `weight_scale` `[out, groups]` | `weight_zero_point` `[out / 8, groups]` | `weight_g_idx` |
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::Code;
+use super::method::{Kind, Method};
+use crate::mapping::MappedFile;
+use crate::weights::{Order, Slot};
+use crate::{CheckpointError, TensorType};
+
+type Result<T> = std::result::Result<T, CheckpointError>;
+
+/// Groups of a row are numbered in 16 bits.
+const GROUPS_MAX: usize = 1 << 16;
+const FLOATS: &[&str] = &["F32", "F16", "BF16"];
+/// Also bare exponents.
+const FP8_SCALES: &[&str] = &["F32", "F16", "BF16", "F8_E8M0", "U8"];
+
+/// One tensor of a file, whose bytes fit its shape.
+#[derive(Clone)]
+pub(super) struct Stored {
+    pub(super) name: String,
+    pub(super) slot: Slot,
+}
+
+/// Where the parts of a quantised weight are. Its slot describes the f32 tensor that it stands for: a range of that is a range of rows.
+pub(crate) struct Layout {
+    pub(super) kind: Kind,
+    pub(super) code: Code,
+    /// Of all experts together, where the tensor stacks them.
+    pub(super) rows: usize,
+    pub(super) columns: usize,
+    /// Rows of one expert; blocks start again at each.
+    pub(super) matrix_rows: usize,
+    /// Rows and columns that share a scale.
+    pub(super) block: [usize; 2],
+    /// Whether the column order in `g_idx` is needed, and not merely allowed.
+    pub(super) act_order: bool,
+    pub(super) codes: Stored,
+    pub(super) scales: Stored,
+    pub(super) zeros: Option<Stored>,
+    pub(super) g_idx: Option<Stored>,
+}
+
+impl Layout {
+    /// Scales of a row.
+    pub(super) fn groups(&self) -> usize {
+        self.columns.div_ceil(self.block[1])
+    }
+
+    /// The rows that a range of the f32 tensor covers.
+    pub(super) fn rows_of(&self, range: &Range<usize>) -> Range<usize> {
+        range.start / (4 * self.columns)..range.end / (4 * self.columns)
+    }
+
+    /// Bytes of those rows' codes, and of their scales at up to four bytes each.
+    pub(crate) fn bytes(&self, range: &Range<usize>) -> usize {
+        let scale_bytes = if self.code == Code::Fp4 { 1 } else { 4 };
+        self.rows_of(range).len() * (self.code.row_bytes(self.columns) + self.groups() * scale_bytes)
+    }
+
+    /// What the config says about reading the tensors, for the digest of the weights.
+    pub(crate) fn settings(&self) -> [u64; 4] {
+        let zero_offset = if let Kind::Gptq { zero_offset } = self.kind { zero_offset } else { 0 };
+        [self.block[0] as u64, self.block[1] as u64, zero_offset.into(), self.act_order.into()]
+    }
+}
+
+/// Replaces the parts of each quantised weight by one slot under the weight's own name.
+pub(crate) fn assemble(method: &Method, files: &[MappedFile], slots: Vec<(String, Slot)>) -> Result<Vec<(String, Slot)>> {
+    let tensors = Tensors { method, files, slots: slots.iter().map(|(name, slot)| (name.as_str(), slot)).collect() };
+    let one = |(name, slot): &(String, Slot)| {
+        let found = match method.kind {
+            Kind::Awq | Kind::Gptq { .. } if name.ends_with(".qweight") => tensors.qweight(name)?,
+            Kind::Mxfp4 if name.ends_with("_blocks") => tensors.blocks(name)?,
+            Kind::CompressedTensors if name.ends_with(".weight_packed") => tensors.packed(name)?,
+            Kind::Fp8 | Kind::CompressedTensors if type_name(slot) == "F8_E4M3" && !name.ends_with("_zero_point") => {
+                tensors.fp8(name)?
+            }
+            _ => (name.clone(), slot.clone()),
+        };
+        Ok(found)
+    };
+    slots.iter().map(one).collect()
+}
+
+pub(super) fn type_name(slot: &Slot) -> &str {
+    match &slot.dtype {
+        Ok(TensorType::F16) => "F16",
+        Ok(TensorType::BF16) => "BF16",
+        Ok(_) => "F32",
+        Err(name) => name,
+    }
+}
+
+/// All tensors of a checkpoint, by their names in the files.
+struct Tensors<'a> {
+    method: &'a Method,
+    files: &'a [MappedFile],
+    slots: BTreeMap<&'a str, &'a Slot>,
+}
+
+impl Tensors<'_> {
+    fn fp8(&self, name: &str) -> Result<(String, Slot)> {
+        let codes = self.get(name, &["F8_E4M3"])?;
+        let scales = match self.find(&format!("{name}_scale"), FP8_SCALES)? {
+            Some(scales) => scales,
+            None => self.beside(&codes, &format!("{name}_scale_inv"), FP8_SCALES)?,
+        };
+        let shape = codes.slot.shape.clone();
+        let ([rows, columns] | [_, rows, columns]) = shape[..] else { return self.misfit(&codes, "a matrix") };
+        let grid = match scales.slot.shape.strip_prefix(&shape[..shape.len() - 2]) {
+            Some([]) => [1, 1],
+            Some(&[rows]) => [rows, 1],
+            Some(&[rows, columns]) => [rows, columns],
+            _ => return self.misfit(&scales, "a grid of scales"),
+        };
+        let block = self.block(&scales, [rows, columns], grid)?;
+        self.finish(name, shape, self.layout(Code::Fp8, block, codes, scales))
+    }
+
+    fn blocks(&self, name: &str) -> Result<(String, Slot)> {
+        let stem = name.strip_suffix("_blocks").unwrap_or(name);
+        let codes = self.get(name, &["U8"])?;
+        let scales = self.beside(&codes, &format!("{stem}_scales"), &["U8", "F8_E8M0"])?;
+        let (outer @ ([_] | [_, _]), &[groups, 16]) = codes.slot.shape.split_at(codes.slot.shape.len().saturating_sub(2)) else {
+            return self.misfit(&codes, "[experts, out, in / 32, 16]");
+        };
+        self.shaped(&scales, &[outer, &[groups]].concat())?;
+        let shape = [outer, &[32 * groups]].concat();
+        self.finish(stem, shape, self.layout(Code::Fp4, [1, 32], codes, scales))
+    }
+
+    /// AWQ and GPTQ.
+    fn qweight(&self, name: &str) -> Result<(String, Slot)> {
+        let part = |part: &str| format!("{}{part}", name.strip_suffix("qweight").unwrap_or(name));
+        let codes = self.get(name, &["I32"])?;
+        let scales = self.beside(&codes, &part("scales"), FLOATS)?;
+        let [rows, columns] = match (self.method.kind, &codes.slot.shape[..]) {
+            (Kind::Awq, &[columns, words]) => [8 * words, columns],
+            (_, &[words, rows]) => [rows, 8 * words],
+            _ => return self.misfit(&codes, "a matrix"),
+        };
+        let groups = scales.slot.shape[..].first().copied().unwrap_or(1);
+        self.shaped(&scales, &[groups, rows])?;
+        let zeros = self.optional(&codes, &part("qzeros"), &["I32"], self.method.asymmetric)?;
+        zeros.iter().try_for_each(|zeros| self.shaped(zeros, &[groups, rows.div_ceil(8)]))?;
+        let g_idx = self.g_idx(&codes, &part("g_idx"), columns)?;
+        let block = self.block(&scales, [rows, columns], [rows, groups])?;
+        self.finish(&part("weight"), vec![rows, columns], Layout { zeros, g_idx, ..self.layout(Code::Int4, block, codes, scales) })
+    }
+
+    /// compressed-tensors' 4-bit formats.
+    fn packed(&self, name: &str) -> Result<(String, Slot)> {
+        let weight = name.strip_suffix("_packed").unwrap_or(name);
+        let codes = self.get(name, &["I32", "U8"])?;
+        let (code, per_word, types) =
+            if type_name(&codes.slot) == "U8" { (Code::Fp4, 2, &["U8"][..]) } else { (Code::Int4, 8, FLOATS) };
+        let scales = self.beside(&codes, &format!("{weight}_scale"), types)?;
+        let [rows, words] = codes.slot.shape[..] else { return self.misfit(&codes, "a matrix") };
+        let grid = match scales.slot.shape[..] {
+            [] | [1] => [1, 1],
+            [rows, groups] => [rows, groups],
+            _ => return self.misfit(&scales, "[out, groups]"),
+        };
+        let shape = [rows, words * per_word];
+        let layout = self.layout(code, self.block(&scales, shape, grid)?, codes, scales);
+        if code == Code::Fp4 {
+            return self.finish(weight, shape.into(), layout);
+        }
+        let zeros = self.optional(&layout.codes, &format!("{weight}_zero_point"), &["I32", "I8"], self.method.asymmetric)?;
+        if let Some(zeros) = &zeros {
+            let packed = [grid[0].div_ceil(8), grid[1]];
+            self.shaped(zeros, if type_name(&zeros.slot) == "I8" { &layout.scales.slot.shape } else { &packed })?;
+        }
+        let g_idx = self.g_idx(&layout.codes, &format!("{weight}_g_idx"), shape[1])?;
+        self.finish(weight, shape.into(), Layout { zeros, g_idx, ..layout })
+    }
+
+    fn g_idx(&self, codes: &Stored, name: &str, columns: usize) -> Result<Option<Stored>> {
+        let g_idx = self.optional(codes, name, &["I32"], self.method.act_order)?;
+        g_idx.iter().try_for_each(|g_idx| self.shaped(g_idx, &[columns]))?;
+        Ok(g_idx)
+    }
+
+    /// The block of which `grid` many cover `shape`. Blocks at the edges may be partial, so only the config can tell their size.
+    fn block(&self, scales: &Stored, shape: [usize; 2], grid: [usize; 2]) -> Result<[usize; 2]> {
+        let fits = |block: &[usize; 2]| [0, 1].map(|side| shape[side].div_ceil(block[side])) == grid;
+        if let Some(whole) = [shape, [1, shape[1]]].into_iter().find(fits) {
+            return Ok(whole);
+        }
+        let mut fitting = self.method.blocks.iter().copied().filter(fits);
+        match fitting.next() {
+            Some(block) if fitting.all(|other| other == block) && grid[1] <= GROUPS_MAX => Ok(block),
+            _ => self.misfit(
+                scales,
+                &format!("the scales of {shape:?} weights in quantization_config's blocks {:?}", self.method.blocks),
+            ),
+        }
+    }
+
+    /// Its sizes are set by [`Self::finish`].
+    fn layout(&self, code: Code, block: [usize; 2], codes: Stored, scales: Stored) -> Layout {
+        let Method { kind, act_order, .. } = *self.method;
+        Layout { kind, code, rows: 0, columns: 0, matrix_rows: 0, block, act_order, codes, scales, zeros: None, g_idx: None }
+    }
+
+    fn finish(&self, name: &str, shape: Vec<usize>, layout: Layout) -> Result<(String, Slot)> {
+        let [.., matrix_rows, columns] = shape[..] else { unreachable!("callers give matrices") };
+        let layout = Layout { rows: shape.iter().product::<usize>() / columns, columns, matrix_rows, ..layout };
+        if layout.groups() > GROUPS_MAX {
+            return self.misfit(&layout.scales, &format!("at most {GROUPS_MAX} groups"));
+        }
+        let (file, range) = (layout.codes.slot.file, 0..4 * layout.rows * columns);
+        let slot =
+            Slot { file, range, dtype: Ok(TensorType::F32), shape, order: Order::Canonical, quantized: Some(Arc::new(layout)) };
+        Ok((name.into(), slot))
+    }
+
+    /// The tensor `name`, if there is one. It must have one of `types`, and not be empty: its size then bounds every side.
+    fn find(&self, name: &str, types: &[&str]) -> Result<Option<Stored>> {
+        let Some(&slot) = self.slots.get(name) else { return Ok(None) };
+        let (found, stored) = (type_name(slot), Stored { name: name.into(), slot: slot.clone() });
+        let element_bytes: usize = match found {
+            _ if !types.contains(&found) => {
+                return stored.wrong(self.files, format!("has type {found}, expected {}", types.join(" or ")));
+            }
+            "F32" | "I32" => 4,
+            "F16" | "BF16" => 2,
+            _ => 1,
+        };
+        let bytes = slot.shape.iter().try_fold(element_bytes, |product, &side| product.checked_mul(side));
+        if bytes != Some(slot.range.len()) || slot.range.is_empty() {
+            return stored.wrong(
+                self.files,
+                format!("shape {:?} of {found} is empty or does not take {} bytes", slot.shape, slot.range.len()),
+            );
+        }
+        Ok(Some(stored))
+    }
+
+    fn get(&self, name: &str, types: &[&str]) -> Result<Stored> {
+        Ok(self.find(name, types)?.expect("the name is one of the checkpoint's"))
+    }
+
+    /// A tensor that `codes` cannot be read without.
+    fn beside(&self, codes: &Stored, name: &str, types: &[&str]) -> Result<Stored> {
+        self.find(name, types)?.map_or_else(|| codes.wrong(self.files, format!("needs tensor {name}, which is missing")), Ok)
+    }
+
+    fn optional(&self, codes: &Stored, name: &str, types: &[&str], needed: bool) -> Result<Option<Stored>> {
+        if needed { self.beside(codes, name, types).map(Some) } else { self.find(name, types) }
+    }
+
+    fn shaped(&self, stored: &Stored, shape: &[usize]) -> Result<()> {
+        if stored.slot.shape == shape { Ok(()) } else { self.misfit(stored, &format!("{shape:?}")) }
+    }
+
+    fn misfit<T>(&self, stored: &Stored, expected: &str) -> Result<T> {
+        stored.wrong(self.files, format!("has shape {:?}, expected {expected}", stored.slot.shape))
+    }
+}
+
+impl Stored {
+    pub(super) fn wrong<T>(&self, files: &[MappedFile], reason: String) -> Result<T> {
+        Err(CheckpointError::malformed(files[self.slot.file].path(), format!("tensor {}", self.name), reason))
+    }
+}

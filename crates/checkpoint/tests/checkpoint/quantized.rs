@@ -1,0 +1,225 @@
+//! Quantised safetensors checkpoints: agreement with each format's makers, and what is refused.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use data_encoding::HEXLOWER;
+use millrace_checkpoint::{Checkpoint, CheckpointError};
+use ring::digest::{SHA256, digest};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::common::{Seeded, tiny};
+
+const DOWN: &str = "model.layers.0.mlp.down_proj";
+
+fn fixtures() -> Vec<PathBuf> {
+    let all: Vec<_> = std::fs::read_dir(tiny().join("../quantized")).unwrap().map(|entry| entry.unwrap().path()).collect();
+    assert!(all.len() >= 14, "fixtures are missing: found only {all:?}");
+    all
+}
+
+fn read_json(path: &Path) -> Value {
+    serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
+}
+
+#[derive(Clone)]
+struct Tensor {
+    dtype: Value,
+    shape: Value,
+    bytes: Vec<u8>,
+}
+
+/// A fixture in memory, to be changed.
+#[derive(Clone)]
+struct Model {
+    config: Value,
+    tensors: BTreeMap<String, Tensor>,
+}
+
+impl Model {
+    fn read(fixture: impl AsRef<Path>) -> Self {
+        let dir = tiny().join("../quantized").join(fixture);
+        let bytes = std::fs::read(dir.join("model.safetensors")).unwrap();
+        let (header, data) = bytes[8..].split_at(u64::from_le_bytes(bytes[..8].try_into().unwrap()) as usize);
+        let tensor = |(name, info): (String, Value)| {
+            let [start, end] = [0, 1].map(|end| info["data_offsets"][end].as_u64().unwrap() as usize);
+            (name, Tensor { dtype: info["dtype"].clone(), shape: info["shape"].clone(), bytes: data[start..end].into() })
+        };
+        let tensors = serde_json::from_slice::<BTreeMap<_, _>>(header).unwrap().into_iter().map(tensor).collect();
+        Self { config: read_json(&dir.join("config.json")), tensors }
+    }
+
+    /// Sets a field of `quantization_config`, by its dotted path.
+    fn set(mut self, path: &str, value: Value) -> Self {
+        *path.split('.').fold(&mut self.config["quantization_config"], |object, field| &mut object[field]) = value;
+        self
+    }
+
+    /// Changes a part of the first down projection.
+    fn with(mut self, part: &str, change: impl FnOnce(&mut Tensor)) -> Self {
+        change(self.tensors.get_mut(&format!("{DOWN}.{part}")).unwrap());
+        self
+    }
+
+    fn without(mut self, part: &str) -> Self {
+        self.tensors.remove(&format!("{DOWN}.{part}")).unwrap();
+        self
+    }
+
+    /// In two shards that take turns, so that the parts of each weight are in different files.
+    fn write(&self) -> TempDir {
+        let (dir, mut index) = (tempfile::tempdir().unwrap(), json!({}));
+        for (first, file) in ["1.safetensors", "2.safetensors"].into_iter().enumerate() {
+            let (mut header, mut data) = (json!({}), Vec::new());
+            for (name, Tensor { dtype, shape, bytes }) in self.tensors.iter().skip(first).step_by(2) {
+                header[name] = json!({"dtype": dtype, "shape": shape, "data_offsets": [data.len(), data.len() + bytes.len()]});
+                data.extend_from_slice(bytes);
+                index["weight_map"][name] = json!(file);
+            }
+            let header = header.to_string().into_bytes();
+            std::fs::write(dir.path().join(file), [&(header.len() as u64).to_le_bytes()[..], &header, &data].concat()).unwrap();
+        }
+        std::fs::write(dir.path().join("model.safetensors.index.json"), index.to_string()).unwrap();
+        std::fs::write(dir.path().join("config.json"), self.config.to_string()).unwrap();
+        dir
+    }
+
+    /// Reads every tensor, and gives the first down projection where there is one.
+    fn load(&self) -> Result<Vec<f32>, CheckpointError> {
+        let checkpoint = Checkpoint::open(self.write().path())?;
+        checkpoint.tensors().iter().try_for_each(|(name, _)| checkpoint.tensor(name).map(drop))?;
+        Ok(checkpoint.tensor(&format!("{DOWN}.weight")).map(|view| view.to_f32()).unwrap_or_default())
+    }
+
+    fn refused(&self, words: &str) {
+        let error = self.load().map(drop).expect_err(words).to_string();
+        assert!(error.contains(words), "{words:?} not in: {error}");
+    }
+}
+
+#[test]
+fn every_format_dequantises_to_the_same_bits_as_its_makers_code() {
+    for fixture in fixtures() {
+        let digests = read_json(&fixture.join("dequantized.json"));
+        assert!(digests.as_object().unwrap().len() >= 4);
+        for dir in [&fixture, Model::read(&fixture).write().path()] {
+            let checkpoint = Checkpoint::open(dir).unwrap();
+            for (name, want) in digests.as_object().unwrap() {
+                let weights = checkpoint.tensor(name).unwrap().to_f32();
+                let bytes: Vec<u8> = weights.iter().flat_map(|weight| (weight + 0.0).to_le_bytes()).collect();
+                assert_eq!(HEXLOWER.encode(digest(&SHA256, &bytes).as_ref()), *want, "{}: {name}", fixture.display());
+            }
+        }
+    }
+}
+
+#[test]
+fn options_that_are_not_implemented_are_refused_by_name() {
+    let cases = [
+        ("awq", "quant_method", json!("bitsandbytes")),
+        ("awq", "bits", json!(8)),
+        ("awq", "version", json!("gemv")),
+        ("awq", "zero_point", json!(false)),
+        ("awq", "backend", json!("llm-awq")),
+        ("gptq-v2", "bits", json!(3)),
+        ("gptq-v2", "checkpoint_format", json!("marlin")),
+        ("gptq-v2", "is_marlin_format", json!(true)),
+        ("gptq-v2", "pack_dtype", json!("int16")),
+        ("gptq-v2", "rotation", json!("hadamard")),
+        ("gptq-v2", "dynamic.+:mlp.bits", json!(8)),
+        ("fp8-tensor", "fmt", json!("e5m2")),
+        ("fp8-tensor", "expert_dtype", json!("fp4")),
+        ("fp8-tensor", "kv_cache_scheme", json!("static")),
+        ("compressed-int4", "format", json!("nvfp4-pack-quantized")),
+        ("compressed-int4", "sparsity_config.format", json!("sparse-24-bitmask")),
+        ("compressed-int4", "transform_config", json!({"config_groups": {"R1": {}}})),
+        ("compressed-int4", "config_groups.group_0.weights.num_bits", json!(8)),
+        ("compressed-int4", "config_groups.group_0.weights.strategy", json!("tensor_group")),
+        ("compressed-fp8-block", "config_groups.group_0.weights.symmetric", json!(false)),
+    ];
+    for (fixture, field, value) in cases {
+        let model = Model::read(fixture).set(field, value);
+        model.refused(&format!("quantization_config.{field} = "));
+        assert!(Checkpoint::open_without_weights(model.write().path()).is_err(), "a coordinator refuses {field} too");
+    }
+}
+
+#[test]
+fn other_forms_of_the_same_weights_load() {
+    let same = |fixture: &str, change: fn(Model) -> Model| {
+        assert_eq!(change(Model::read(fixture)).load().unwrap(), Model::read(fixture).load().unwrap(), "{fixture}");
+    };
+    same("awq", |model| model.set("version", json!("GEMM")).set("modules_to_not_convert", json!(["lm_head"])));
+    same("gptq-v2", |model| model.without("g_idx"));
+    same("gptq-v2", |model| model.with("g_idx", |g_idx| g_idx.bytes.fill(0)));
+    same("gptq-v2", |model| model.set("checkpoint_format", Value::Null).set("format", json!("gptq_v2")));
+    same("gptq-v2", |model| model.set("dynamic.-:lm_head", json!({})));
+    same("gptq-channel", |model| model.without("qzeros"));
+    same("fp8-tensor", |model| model.with("weight_scale", |scale| scale.shape = json!([1])));
+    same("compressed-fp8-channel", |model| model.with("weight_scale", |scale| scale.shape = json!([64])));
+    same("compressed-fp8-block", |model| model.set("config_groups.group_0.weights.block_structure", json!("16x32")));
+    same("compressed-int4", |model| model.set("sparsity_config", json!({})).set("transform_config", json!({})));
+    // Early releases of compressed-tensors left zero points unpacked and signed.
+    same("compressed-int4-act-order", |model| {
+        model.with("weight_zero_point", |zeros| {
+            let nibble = |row: usize, group: usize| zeros.bytes[4 * (row / 8 * 3 + group) + row % 8 / 2] >> (4 * (row % 2)) & 15;
+            let bytes = (0..64 * 3).map(|at| nibble(at / 3, at % 3).wrapping_sub(8)).collect();
+            *zeros = Tensor { dtype: json!("I8"), shape: json!([64, 3]), bytes };
+        })
+    });
+}
+
+#[test]
+fn gptq_v1_zero_points_are_one_less_and_wrap_and_the_format_is_in_the_fingerprint() {
+    let [v1, v2] = [("gptq", 0xf7), ("gptq_v2", 0x08)].map(|(format, zeros)| {
+        Model::read("gptq-v2").set("checkpoint_format", json!(format)).with("qzeros", |tensor| tensor.bytes.fill(zeros))
+    });
+    assert_eq!(v1.load().unwrap(), v2.load().unwrap());
+    let fingerprint = |model: &Model| Checkpoint::open(model.write().path()).unwrap().fingerprint();
+    assert_ne!(fingerprint(&v1), fingerprint(&v1.clone().set("checkpoint_format", json!("gptq_v2"))));
+}
+
+#[test]
+fn missing_and_damaged_parts_are_named() {
+    Model::read("fp8-tensor").without("weight_scale").refused("needs tensor model.layers.0.mlp.down_proj.weight_scale_inv");
+    Model::read("fp8-tensor").with("weight", |codes| codes.bytes[70] = 0xff).refused("down_proj.weight: holds NaN");
+    Model::read("fp8-tensor").with("weight_scale", |scale| scale.bytes.fill(0xff)).refused("weight_scale: holds a scale that");
+    Model::read("fp8-tensor").with("weight", |codes| codes.dtype = json!("F8_E5M2")).refused("has type F8_E5M2");
+    Model::read("fp8-block-deepseek").set("weight_block_size", json!([128, 128])).refused("blocks [[128, 128]]");
+    Model::read("fp8-block-deepseek").set("weight_block_size", json!([0, 128])).refused("weight_block_size: is not two");
+    Model::read("awq").without("qzeros").refused("needs tensor model.layers.0.mlp.down_proj.qzeros");
+    Model::read("awq").with("qweight", |codes| codes.dtype = json!("I16")).refused("has type I16, expected I32");
+    Model::read("awq").with("qweight", |codes| codes.bytes.truncate(8)).refused("does not take 8 bytes");
+    Model::read("awq").set("group_size", json!(0)).refused("group_size: is 0");
+    Model::read("gptq-act-order").without("g_idx").refused("needs tensor model.layers.0.mlp.down_proj.g_idx");
+    Model::read("gptq-act-order").with("g_idx", |g_idx| g_idx.bytes[4] = 3).refused("names group 3, but there are 3");
+    Model::read("compressed-int4-act-order").without("weight_zero_point").refused("weight_zero_point, which is missing");
+    Model::read("compressed-int4-act-order").without("weight_g_idx").refused("weight_g_idx, which is missing");
+}
+
+/// The bytes stay, so that the shapes are checked against one another and not only against the file.
+#[test]
+fn no_shape_of_a_part_makes_the_reader_panic() {
+    let (mut random, mut refused) = (Seeded(7), 0);
+    for model in fixtures().iter().map(Model::read) {
+        for _ in 0..40 {
+            let mut model = model.clone();
+            let parts = model.tensors.iter_mut().filter(|(name, _)| name.contains("_proj"));
+            let mut parts: Vec<_> = parts.map(|(_, tensor)| tensor).collect();
+            let tensor = parts.swap_remove(random.below(parts.len()));
+            let mut rest: usize = serde_json::from_value::<Vec<usize>>(tensor.shape.take()).unwrap().iter().product();
+            let mut shape = Vec::new();
+            for _ in 0..random.below(4) {
+                shape.push(Some(1 << random.below(6)).filter(|side| rest.is_multiple_of(*side)).unwrap_or(1));
+                rest /= shape.last().unwrap();
+            }
+            shape.insert(random.below(shape.len() + 1), rest);
+            tensor.shape = json!(shape);
+            refused += usize::from(model.load().is_err());
+        }
+    }
+    assert!(refused > 400, "{refused}");
+}
