@@ -74,8 +74,8 @@ fn architecture(json: &JsonFile) -> Result<Architecture> {
     match name {
         "LlamaForCausalLM" | "llama" => Ok(Architecture::Llama),
         "MistralForCausalLM" | "mistral" | "MinistralForCausalLM" | "ministral" => Ok(Architecture::Mistral),
-        "Qwen2ForCausalLM" | "qwen2" => Ok(Architecture::Qwen2),
-        "Qwen3ForCausalLM" | "qwen3" => Ok(Architecture::Qwen3),
+        "Qwen2ForCausalLM" | "qwen2" | "qwen2_vl_text" | "qwen2_5_vl_text" => Ok(Architecture::Qwen2),
+        "Qwen3ForCausalLM" | "qwen3" | "qwen3_vl_text" => Ok(Architecture::Qwen3),
         "GPT2LMHeadModel" | "gpt2" => Ok(Architecture::Gpt2),
         "DeepseekV2ForCausalLM" | "deepseek_v2" => Ok(Architecture::DeepseekV2),
         "DeepseekV3ForCausalLM" | "deepseek_v3" => Ok(Architecture::DeepseekV3),

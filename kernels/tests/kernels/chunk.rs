@@ -3,7 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use half::bf16;
-use millrace_kernels::{AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, RowPart, Team, merge_parts, paged_part};
+use millrace_kernels::attention::merge_with_sinks;
+use millrace_kernels::{AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, RowPart, Team, paged_part};
 
 use crate::support::{Noise, shape, slab};
 
@@ -11,7 +12,7 @@ use crate::support::{Noise, shape, slab};
 type Tokens = (usize, usize, Option<usize>);
 
 /// The largest difference between the attention of a chunk and that of its tokens one by one.
-fn difference(isa: Isa, shape: &DecodeShape, (start, tokens, window): Tokens, noise: &mut Noise) -> f32 {
+fn difference(isa: Isa, shape: &DecodeShape, (start, tokens, window): Tokens, sinks: Option<&[f32]>, noise: &mut Noise) -> f32 {
     let seen = |position: usize| window.map_or(0, |window| (position + 1).saturating_sub(window))..position + 1;
     let slab = slab(shape, seen(start).start..start + tokens, noise);
     let (width, out_width) = (shape.heads * shape.head_dim, shape.heads * shape.value_dim());
@@ -22,7 +23,7 @@ fn difference(isa: Isa, shape: &DecodeShape, (start, tokens, window): Tokens, no
     let mut out = vec![f32::NAN; tokens * out_width];
     let mut attention = ChunkAttention::default();
     for _ in 0..2 {
-        attention.attend((&Team::new(2), isa), shape, &chunk, &|block| slab.read(block, 0), &mut out).unwrap();
+        attention.attend_with_sinks((&Team::new(2), isa), shape, (&chunk, sinks), &|block| slab.read(block, 0), &mut out).unwrap();
     }
     let cells: Vec<_> = (0..slab.slots()).map(|slot| slab.read(slot, 0)).collect();
     let (mut part, mut want) = (vec![0.0; shape.part_numbers()], vec![0.0; out_width]);
@@ -30,7 +31,7 @@ fn difference(isa: Isa, shape: &DecodeShape, (start, tokens, window): Tokens, no
     for token in 0..tokens {
         let row = RowPart { query: &queries[token * stride..][..width], cells: &cells, context: seen(start + token), ahead: &[] };
         paged_part(Isa::Portable, shape, &row, &mut part).unwrap();
-        merge_parts(Isa::Portable, shape, &part, &mut want).unwrap();
+        merge_with_sinks(Isa::Portable, shape, &part, sinks, &mut want).unwrap();
         for (got, want) in out[token * out_width..].iter().zip(&want) {
             let difference = (got - want).abs();
             assert!(difference.is_finite(), "{isa:?} {shape:?} {start} {token} {window:?}: {got} {want}");
@@ -43,7 +44,7 @@ fn difference(isa: Isa, shape: &DecodeShape, (start, tokens, window): Tokens, no
 /// The weights of the softmax are rounded to 8 bits; what is weighed is below 2, and is rounded to 8 bits too where it has a scale.
 fn agree(shape: &DecodeShape, tokens: Tokens, noise: &mut Noise) {
     for isa in Isa::available() {
-        let largest = difference(isa, shape, tokens, noise);
+        let largest = difference(isa, shape, tokens, None, noise);
         let most = if shape.element == Element::Int8 { 2.5e-2 } else { 1.5e-2 };
         assert!(largest < most, "{isa:?} {shape:?} {tokens:?}: {largest}");
     }
@@ -69,6 +70,19 @@ fn what_has_left_the_window_is_not_seen_or_read() {
     for window in [1, 2, 31, 32, 33, 100, 128, 200] {
         for (start, tokens) in [(0, 1), (0, 150), (5, 40), (127, 2), (300, 17), (261, 140)] {
             agree(&shape, (start, tokens, Some(window)), &mut noise);
+        }
+    }
+}
+
+/// From a sink that changes nothing to one whose weight overflows.
+#[test]
+fn sinks_take_the_same_share_as_with_single_tokens() {
+    let (shape, mut noise) = (shape(6, 2, 32, 16, Element::Bf16), Noise(7));
+    let sinks = [-200.0, 0.0, 3.0, 5.0, 8.0, 200.0];
+    for isa in Isa::available() {
+        for tokens in [(0, 33, None), (96, 70, None), (130, 40, Some(24))] {
+            let largest = difference(isa, &shape, tokens, Some(&sinks), &mut noise);
+            assert!(largest < 1.5e-2, "{isa:?} {tokens:?}: {largest}");
         }
     }
 }

@@ -13,16 +13,19 @@ pub(crate) fn of(architecture: Architecture) -> Value {
     match architecture {
         Architecture::Llama => {
             json!({"vocab_size": 32000, "hidden_size": 4096, "intermediate_size": 11008, "num_hidden_layers": 32,
-            "num_attention_heads": 32})
+            "num_attention_heads": 32,
+            "bos_token_id": 1, "eos_token_id": 2})
         }
         Architecture::Mistral => json!({"vocab_size": 32000, "hidden_size": 4096, "intermediate_size": 14336,
-            "num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_heads": 8, "max_position_embeddings": 131_072}),
+            "num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_heads": 8, "max_position_embeddings": 131_072,
+            "bos_token_id": 1, "eos_token_id": 2}),
         Architecture::Qwen2 | Architecture::Qwen3 => json!({"vocab_size": 151_936, "hidden_size": 4096, "intermediate_size": 22016,
             "num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_heads": 32, "max_position_embeddings": 32768}),
         Architecture::Gpt2 | Architecture::DeepseekV2 | Architecture::DeepseekV3 => json!({}),
         Architecture::Mixtral => json!({"vocab_size": 32000, "hidden_size": 4096, "intermediate_size": 14336,
             "num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_heads": 8, "max_position_embeddings": 131_072,
-            "rms_norm_eps": 1e-5, "num_experts_per_tok": 2}),
+            "rms_norm_eps": 1e-5, "num_experts_per_tok": 2,
+            "bos_token_id": 1, "eos_token_id": 2}),
         Architecture::Qwen3Moe => json!({"vocab_size": 151_936, "hidden_size": 2048, "intermediate_size": 6144,
             "num_hidden_layers": 24, "num_attention_heads": 32, "num_key_value_heads": 4, "max_position_embeddings": 32768,
             "sliding_window": 4096, "moe_intermediate_size": 768, "num_experts_per_tok": 8}),

@@ -41,6 +41,18 @@ fn a_sparse_text_config_takes_the_defaults_of_its_family() {
     assert_eq!((global.theta, &global.scaling, local.theta, &local.scaling), (1e6, &Scaling::Linear(8.0), 1e4, &Scaling::Plain));
 }
 
+/// In text, all sections of multimodal RoPE have the same position.
+#[test]
+fn the_text_models_of_qwen_vl_are_qwen() {
+    for (name, model_type) in [("tiny-qwen2", "qwen2_5_vl_text"), ("tiny-qwen3", "qwen3_vl_text")] {
+        let (plain, mut text) = (open(&config_of(name)).unwrap(), config_of(name));
+        (text["architectures"], text["model_type"]) = (Value::Null, json!(model_type));
+        text["rope_scaling"] = json!({"type": "mrope", "mrope_section": [4, 2, 2]});
+        let wrapped = open(&json!({"architectures": ["QwenVLForConditionalGeneration"], "text_config": text})).unwrap();
+        assert_eq!(wrapped.config_digest(), plain.config_digest(), "{name}");
+    }
+}
+
 #[test]
 fn published_shapes_have_their_parameter_counts() {
     let oss = json!({"model_type": "gpt_oss", "num_hidden_layers": 24, "num_local_experts": 32});
