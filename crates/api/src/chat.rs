@@ -23,7 +23,7 @@ pub use format::{ReasoningFormat, ToolFormat};
 pub use parser::{Delta, Parser};
 
 use crate::error::ApiError;
-use calls::Calls;
+use calls::{Calls, Expected};
 use format::Dialect;
 use millrace_checkpoint::{TextCodec, normalize_messages};
 use serde_json::{Map, Value};
@@ -104,7 +104,7 @@ impl Chat {
         let answer = self.constraint.as_ref().map(|(constraint, param)| constraint.expression(param)).transpose()?;
         let messages = normalize_messages(&self.messages)?;
         let traits = text.template_traits(!self.tools.is_empty())?;
-        let dialect = Dialect::of(&traits.source, text, overrides);
+        let dialect = Dialect::of(traits, text, overrides);
         let continued = messages.last().and_then(|last| last["content"].as_str()).filter(|_| self.continue_final_message);
         let continued = continued.map(str::to_owned);
         let prompt = prompt::render(self, messages, text, &dialect)?;
@@ -115,9 +115,17 @@ impl Chat {
         }
         let grammar = grammar::Builder::new(&dialect, &markers).build(self, &tools, thinking, answer);
         let calls_max = if self.allows_several_calls() { usize::MAX } else { 1 };
-        let calls = Calls::new(dialect.syntaxes, tools, calls_max, self.constraint.is_some());
+        let calls = Calls::new(dialect.syntaxes, tools, calls_max, self.expected());
         let parser = Parser::new(calls, thinking);
         Ok(Plan { prompt, grammar, parser, markers: markers.into_iter().map(|(_, id)| id).collect() })
+    }
+
+    fn expected(&self) -> Expected {
+        match self.constraint {
+            _ if self.forces_a_call() => Expected::Calls,
+            Some(_) => Expected::Structured,
+            None => Expected::TextAndCalls,
+        }
     }
 
     fn forces_a_call(&self) -> bool {

@@ -17,12 +17,21 @@ pub(super) struct Calls {
     tools: Arc<[Tool]>,
     /// Calls after so many are dropped.
     calls_max: usize,
-    /// The answer is either calls or structured output, whose strings may hold anything.
-    pub structured: bool,
+    pub expected: Expected,
     /// Calls that have begun.
     count: usize,
     content: Trimmer,
     state: State,
+}
+
+/// What the request lets the answer be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Expected {
+    TextAndCalls,
+    /// Structured output, whose strings may hold anything, or else calls.
+    Structured,
+    /// Other text can only be a call's header that was cut off.
+    Calls,
 }
 
 #[derive(Clone, Debug)]
@@ -65,8 +74,8 @@ struct Tagged {
 }
 
 impl Calls {
-    pub fn new(syntaxes: &'static [Syntax], tools: Arc<[Tool]>, calls_max: usize, structured: bool) -> Self {
-        Self { syntaxes, tools, calls_max, structured, count: 0, content: Trimmer::default(), state: State::Text(Place::Start) }
+    pub fn new(syntaxes: &'static [Syntax], tools: Arc<[Tool]>, calls_max: usize, expected: Expected) -> Self {
+        Self { syntaxes, tools, calls_max, expected, count: 0, content: Trimmer::default(), state: State::Text(Place::Start) }
     }
 
     /// The place of a declared tool.
@@ -136,12 +145,14 @@ impl Calls {
     }
 
     fn say(&mut self, text: &str, out: &mut Vec<Delta>) {
-        emit(out, Delta::Content(self.content.pass(text, self.count > 0)));
+        if self.expected != Expected::Calls {
+            emit(out, Delta::Content(self.content.pass(text, self.count > 0)));
+        }
     }
 
     fn text(&mut self, place: Place, text: &str, ended: bool, out: &mut Vec<Delta>) -> (State, Option<usize>) {
         let may_begin = |c: char| match place {
-            Place::Middle if self.structured => false,
+            Place::Middle if self.expected == Expected::Structured => false,
             Place::Middle => self.syntaxes.iter().filter_map(Syntax::trigger).any(|trigger| trigger.starts_with(c)),
             _ => !c.is_whitespace(),
         };

@@ -3,7 +3,7 @@
 //! A syntax is data: the prompt's writer, the grammar and the parser all read the same table, so they cannot disagree.
 
 use super::Overrides;
-use millrace_checkpoint::{TextCodec, python_json};
+use millrace_checkpoint::{TemplateTraits, TextCodec, python_json};
 use serde_json::{Map, Value};
 use std::fmt;
 use std::str::FromStr;
@@ -263,11 +263,14 @@ pub(super) struct Dialect {
     pub tools: ToolFormat,
     /// The first is written and enforced; all are parsed.
     pub syntaxes: &'static [Syntax],
+    /// The template renders tools, so the model was trained on them.
+    pub native: bool,
     reasoning: ReasoningFormat,
 }
 
 impl Dialect {
-    pub fn of(template: &str, text: &TextCodec, overrides: Overrides) -> Self {
+    pub fn of(traits: &TemplateTraits, text: &TextCodec, overrides: Overrides) -> Self {
+        let template = traits.source.as_str();
         let tools = overrides.tool_parser.unwrap_or_else(|| detect_tools(template));
         let reasoning = match overrides.reasoning_parser {
             // Channels carry calls and reasoning alike, so neither can be parsed without the other.
@@ -278,7 +281,7 @@ impl Dialect {
             None => ReasoningFormat::None,
         };
         let tools = if reasoning == ReasoningFormat::Harmony { ToolFormat::Harmony } else { tools };
-        Self { tools, syntaxes: tools.syntaxes(template), reasoning }
+        Self { tools, syntaxes: tools.syntaxes(template), native: traits.renders_tools, reasoning }
     }
 
     /// `continued` is the content of the message that the answer continues.

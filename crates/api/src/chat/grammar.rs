@@ -17,6 +17,8 @@ const TEXT: &str = "/(?s:.*)/";
 /// What models write around reasoning.
 const BREAK: &str = r"/\n{1,2}/?";
 
+/// Most forced calls of a model whose template knows no tools; such a model may repeat itself without end.
+const GENERIC_CALLS_MAX: usize = 8;
 /// Where each argument has a grammar of its own, every `$ref` may copy its tool's schema. Most bytes that this may come to.
 const EXPANDED_BYTES_MAX: usize = 8 << 20;
 
@@ -100,7 +102,13 @@ impl<'a> Builder<'a> {
         let each: Vec<String> = tools.iter().map(|tool| self.call(tool)).collect();
         let call = self.rule(&format!("({}) {}", each.join(" | "), self.pieces(tail)));
         let first = self.pieces(&[*open, *head].concat()[skipped..]);
-        let more = if several { format!("({} {} {call})*", self.pieces(separator), self.pieces(head)) } else { String::new() };
+        let mut more = String::new();
+        if several {
+            let times = if self.dialect.native { "*".into() } else { format!("{{0,{}}}", GENERIC_CALLS_MAX - 1) };
+            // A model that only meant to end its line must not be forced into another call, again and again.
+            let line_ends = if *separator == ["\n"] && close.is_empty() { r#""\n"{0,2}"# } else { "" };
+            more = format!("({} {} {call}){times} {line_ends}", self.pieces(separator), self.pieces(head));
+        }
         format!("{first} {call} {more} {}", self.pieces(close))
     }
 

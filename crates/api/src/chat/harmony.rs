@@ -3,7 +3,7 @@
 //! Each is `<|start|>assistant HEADER <|message|> TEXT <|end|>`; the prompt has written the first `<|start|>assistant`. The header names a
 //! channel and, for a call, a recipient, in either order. `analysis` is reasoning; `final` and `commentary` without a recipient are content.
 
-use super::calls::Calls;
+use super::calls::{Calls, Expected};
 use super::parser::{Delta, emit};
 use super::scan::{Cursor, JsonEnd, Miss, before};
 use super::tools::is_name_char;
@@ -44,7 +44,7 @@ impl Harmony {
             return Some(json.len());
         }
         // So may structured output, which is the last message.
-        let ends: &[&str] = if kind == Kind::Content && calls.structured { &[] } else { &ENDS };
+        let ends: &[&str] = if kind == Kind::Content && calls.expected == Expected::Structured { &[] } else { &ENDS };
         let (body, end) = before(text, ends, ended);
         if !body.is_empty() {
             let gap = if !self.begun && self.last == Some(kind) { "\n" } else { "" };

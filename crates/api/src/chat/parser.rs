@@ -4,7 +4,7 @@
 //! `tool-parser` are maintained crates for this job. They are not used because each brings a Python parser and its own OpenAI types,
 //! and because the grammars of forced calls must be made from the same description of a syntax as its parser (`format.rs`).
 
-use super::calls::Calls;
+use super::calls::{Calls, Expected};
 use super::format::Thinking;
 use super::harmony::Harmony;
 use super::scan::{Cursor, Trimmer, before};
@@ -57,7 +57,7 @@ enum Stage {
 impl Parser {
     /// Everything is content.
     pub fn plain() -> Self {
-        Self::new(Calls::new(&[], [].into(), 0, false), Thinking::Off)
+        Self::new(Calls::new(&[], [].into(), 0, Expected::TextAndCalls), Thinking::Off)
     }
 
     pub(super) fn new(calls: Calls, thinking: Thinking) -> Self {

@@ -12,7 +12,12 @@ fn parser(format: ToolFormat, calls_max: usize) -> Parser {
     let properties =
         json!({"s": {"type": "string"}, "n": {"type": "integer"}, "o": {"anyOf": [{"type": "string"}, {"type": "null"}]}});
     let tools = [json!({"function": {"name": "f", "parameters": {"properties": properties}}}), json!({"function": {"name": "g"}})];
-    let calls = Calls::new(format.syntaxes(""), tools::callable(&tools, &ToolChoice::Auto).unwrap().into(), calls_max, false);
+    let calls = Calls::new(
+        format.syntaxes(""),
+        tools::callable(&tools, &ToolChoice::Auto).unwrap().into(),
+        calls_max,
+        Expected::TextAndCalls,
+    );
     Parser::new(calls, if format == ToolFormat::Harmony { Thinking::Harmony { in_message: false } } else { THINK })
 }
 

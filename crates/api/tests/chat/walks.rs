@@ -166,7 +166,10 @@ fn forced_calls_are_valid_in_every_format() {
             let named = tools()[round / 3 % 5]["function"]["name"].as_str().unwrap().to_owned();
             let tool_choice = if round % 3 == 0 { ToolChoice::Named(named.clone()) } else { ToolChoice::Required };
             let chat = Chat { tools: tools(), tool_choice, parallel_tool_calls: round % 3 != 1, ..question() };
-            let answer = walk(model, &plan(model, &chat, format, round % 2 == 0), &mut random);
+            // The parser of `auto` would show any text that is not part of a call.
+            let auto = Chat { tool_choice: ToolChoice::Auto, parallel_tool_calls: true, ..chat.clone() };
+            let [forced, auto] = [&chat, &auto].map(|chat| plan(model, chat, format, round % 2 == 0));
+            let answer = walk(model, &Plan { parser: auto.parser, ..forced }, &mut random);
             assert!(answer.content.is_empty() && !answer.calls.is_empty(), "{format}: {answer:?}");
             assert!(round % 3 == 2 || answer.calls.len() == 1, "{format}: {answer:?}");
             assert!(round % 3 != 0 || answer.calls[0].0 == named, "{format}: {answer:?}");
@@ -248,4 +251,14 @@ fn dates_are_those_of_the_calendar() {
         let plan = plan(&DEMO, &constrained(Constraint::JsonSchema(json!({"type": "string", "format": format}))), "hermes", false);
         assert_eq!(accepted(&DEMO, &plan, &format!("\"{text}\"")).is_some(), valid, "{text}");
     }
+}
+
+#[test]
+fn required_calls_have_a_way_to_end_and_leave_no_content() {
+    let chat = Chat { tools: vec![tool("now", Value::Null)], tool_choice: ToolChoice::Required, ..question() };
+    let (plan, call) = (plan(&DEMO, &chat, "hermes", false), "<tool_call>\n{\"name\": \"now\", \"arguments\": {}}\n</tool_call>\n");
+    let count = |output: String| accepted(&DEMO, &plan, &output).map(|answer| answer.calls.len());
+    assert_eq!([call.into(), format!("{call}\n"), call.repeat(8), call.repeat(9)].map(count), [Some(1), Some(1), Some(8), None]);
+    let cut = parse(&DEMO, &plan, &DEMO.text.as_ref().unwrap().encode_bare(&format!("{call}{}", &call[..20])).unwrap());
+    assert_eq!((cut.content.as_str(), cut.calls.len()), ("", 1));
 }
