@@ -19,8 +19,8 @@ pub const GRAMMAR_BYTES_MAX: usize = 1 << 20;
 const SCHEMA_PROPERTIES_MAX: usize = 1500;
 /// Compiled grammars that are kept, the most recently used.
 const CACHED_MAX: usize = 16;
-/// Lexer states of one matcher, 1 to 2 KiB each.
-const LEXER_STATES_MAX: usize = 50_000;
+/// Lexer states of one matcher, up to 2 KiB each. A string with `maxLength` takes about four for each character that is written.
+const LEXER_STATES_MAX: usize = 250_000;
 /// llguidance recurses once for each rule of a chain, so it compiles on a stack that the longest grammar cannot fill. Only the pages
 /// that it touches take memory.
 const COMPILE_STACK_BYTES: usize = 512 << 20;
