@@ -244,3 +244,18 @@ tests:
     input_series:
       - {series: 'millrace_proxy_streams_failed_total{job="millrace", instance="a"}', values: 1x40}
     alert_rule_test: [{eval_time: 29m, alertname: MillraceStreamsLost}]
+  - name: MillraceTierDown fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_tier_up{job="millrace", node="decode-1", tier="disk"}', values: 0x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceTierDown
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, node: decode-1, tier: disk}
+            exp_annotations: {summary: "The disk tier of decode-1 is down."}
+  - name: MillraceTierDown is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_tier_up{job="millrace", node="decode-1", tier="disk"}', values: 1x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceTierDown}]

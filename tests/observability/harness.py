@@ -186,6 +186,7 @@ class Cluster(Processes):
         super().__init__()
         self.bin, self.otel, self.node_flags = Path(os.environ["MILLRACE_BIN"]), otel, node_flags
         self.health: dict[str, str] = {}
+        self.commands: dict[str, list[str]] = {}
         self.millctl("certs", "init", f"--dir={self.dir}/certs", "--cluster=test")
         for role in ["coordinator", "prefill", "decode", "admin"]:
             self.millctl("certs", "issue", f"--dir={self.dir}/certs", f"--role={role}", "--shared")
@@ -206,9 +207,14 @@ class Cluster(Processes):
         self.millctl("context", "add", "test", f"--certs={self.dir}/certs/admin", f"--coordinators={doors}", "--use")
 
     def server(self, program: str, name: str, flags: list[str]) -> None:
-        health = self.health.setdefault(name, free_address())
-        command = [str(self.bin / program), *flags, f"--health={health}", "--exit-with-parent", "--log=json"]
-        self.start(name, command, self.otel(name.split("-")[0]))
+        self.health[name] = free_address()
+        common = [f"--health={self.health[name]}", "--exit-with-parent", "--log=json"]
+        self.commands[name] = [str(self.bin / program), *flags, *common]
+        self.start_missing()
+
+    def start_missing(self) -> None:
+        for name in self.commands.keys() - self.children.keys():
+            self.start(name, self.commands[name], self.otel(name.split("-")[0]))
 
     def member(self, program: str, name: str, flags: list[str]) -> None:
         identity = [f"--name={name}", "--cluster=test", f"--certs={self.dir}/certs/{name.split('-')[0]}"]

@@ -94,25 +94,24 @@ class Running(unittest.TestCase):
                 "OTEL_METRIC_EXPORT_INTERVAL": "2000",
             }
 
-        flags = []
+        flags = ["--kv-disk={dir}", "--kv-disk-size=256MiB"]
         cls.cluster = Cluster(otel, flags, ["prefill-1", "prefill-2", "decode-1", "decode-2"])
         cls.addClassCleanup(cls.cluster.close)
 
     def setUp(self):
-        for name in {"decode-1", "decode-2"} - set(self.cluster.children):
-            self.cluster.node(name)
+        self.cluster.start_missing()
         self.cluster.wait_ready()
 
     def load(self, requests, **fields):
         with ThreadPoolExecutor(3) as pool:
             list(pool.map(lambda n: self.cluster.chat(f"{SYSTEM} What is part {n}?", **fields), range(requests)))
 
-    def migrate(self, text, headers=None):
-        """Kills the decode node of a stream. Gives the response's id and that node."""
+    def migrate(self, text, headers=None, role="decode"):
+        """Kills the decode node or the gateway of a stream. Gives the response's id and that process."""
         stream = self.cluster.stream(text, headers, max_tokens=120)
         request_id = list(itertools.islice(stream, 5)).pop()["id"]
         running = json.loads(fetch(f"{self.cluster.url}/ui/requests/{request_id}", None, bearer(ADMIN_KEY))[1])
-        victim = running["requests"][0]["decode"]
+        victim = running["requests"][0][role]
         self.cluster.kill(victim)
         self.assertEqual(list(stream)[-1]["choices"][0]["finish_reason"], "length")
         return request_id, victim
@@ -128,7 +127,7 @@ class Running(unittest.TestCase):
 
         until("the spans", lambda: all(len(named(name)) == count for name, count in counts.items()))
         spans = {span.id: span for span in self.collector.trace(trace)}
-        self.assertEqual({span.name for span in spans.values()}, {*counts, "kv.reserve", "kv.receive"})
+        self.assertEqual({span.name for span in spans.values()} - {"cache.load"}, {*counts, "kv.reserve", "kv.receive"})
         self.assertEqual([(s.name, s.parent) for s in spans.values() if s.parent not in spans], [("POST", CALLER_SPAN)])
         services = {f"millrace-{role}" for role in ("proxy", "coordinator", "prefill", "decode")}
         self.assertEqual({span.service for span in spans.values()}, services)
@@ -153,6 +152,43 @@ class Running(unittest.TestCase):
         self.assertNotIn(request_id, self.cluster.millctl("requests", "list", "--slower-than=1000"))
         self.cluster.millctl("requests", "show", "0" * 32, code=5)
         self.cluster.millctl("requests", "show", "nonsense", code=2)
+
+    def test_a_stream_that_loses_its_gateway_stays_in_its_trace(self):
+        trace, headers = new_trace()
+        request_id, victim = self.migrate("fail over", headers, "gateway")
+
+        def servers():
+            return {s.name: s for s in self.collector.trace(trace) if s.name in ("POST", f"chat {MODEL}")}
+
+        until("the spans", lambda: len(servers()) == 2)
+        proxy, gateway = servers()["POST"], servers()[f"chat {MODEL}"]
+        self.assertEqual(
+            (gateway.parent, gateway.attributes["millrace.resumed"], proxy.failed), (proxy.id, True, False)
+        )
+        self.assertEqual(self.cluster.record(request_id)["output_tokens"], 120)
+        self.assertIn(f"no answer from {victim}", self.cluster.millctl("requests", "list"))
+
+    def test_kv_from_disk_shows_as_a_cache_load(self):
+        cluster, (trace, headers) = self.cluster, new_trace()
+        text = f"{trace} {SYSTEM * 3}"
+        first = cluster.record(cluster.chat(text)["id"])
+        # A node writes what it caches before it exits, and comes back with an empty pool.
+        nodes = [name for name in cluster.children if name.startswith(("prefill", "decode"))]
+        for name in nodes:
+            cluster.children[name].terminate()
+        for name in nodes:
+            cluster.children[name].wait(WAIT_MAX_S)
+            cluster.kill(name)
+        self.setUp()
+        record = cluster.record(cluster.chat(text, headers)["id"])
+        loaded = {hit["tier"]: hit["tokens"] for hit in record["attempts"][0]["cached"] if hit["tier"] != "memory"}
+        self.assertEqual(sum(loaded.values()), (first["prompt_tokens"] - 1) // 16 * 16, record)
+        self.assertIn("queue+cache.load", [phase["name"] for phase in record["phases"]])
+        until("the spans", lambda: {"cache.load", "attempt"} <= {span.name for span in self.collector.trace(trace)})
+        spans = {span.name: span for span in self.collector.trace(trace)}
+        self.assertEqual(spans["cache.load"].parent, spans["attempt"].id)
+        for tier, tokens in loaded.items():
+            self.assertEqual(spans["attempt"].attributes[f"millrace.cached_tokens.{tier}"], tokens)
 
     def test_the_callers_sampling_decision_holds_and_a_refusal_is_traced(self):
         (skipped, skip), (refused, keep) = new_trace("00"), new_trace()
@@ -263,6 +299,7 @@ class Running(unittest.TestCase):
             page.get_by_label("Admin key").fill(ADMIN_KEY)
             page.get_by_role("button", name="Use in this tab").click()
             expect(page.locator(".node[data-state=up]")).to_have_count(4)
+            expect(page.locator(".node .tier")).to_have_count(4)
             expect(page.locator(".member.leader")).to_have_count(1)
             self.load(9, max_tokens=24)
 

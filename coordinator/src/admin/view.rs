@@ -136,6 +136,7 @@ impl Admin {
         let known = load.total_blocks != 0;
         let idle = load.free_blocks.saturating_add(load.evictable_blocks).saturating_add(load.pinned_blocks);
         let in_use = total.saturating_sub(idle);
+        let tiers = self.proposer.nodes.tiers(&node.name, node.epoch).unwrap_or_default();
         json!({
             "id": node.node.0,
             "name": node.name,
@@ -155,6 +156,7 @@ impl Admin {
                 "in_use": known.then_some(in_use),
                 "cached": cached,
             },
+            "tiers": tiers.stores().map(|(tier, store)| (tier, store_json(store))).collect::<Value>(),
             "running": load.running,
             "waiting": load.waiting,
             "queued_tokens": load.queued_tokens,

@@ -36,7 +36,7 @@ pub(super) async fn run(
 ) -> Usage {
     let _closing = Closing(inner.clone(), request.id());
     let mut changed = inner.nodes.changed();
-    let mut decoding = false;
+    let (mut decoding, hits) = (false, inner.registry.hits(request.id()));
     loop {
         inner.act(&mut request, &events).await;
         if request.ended() {
@@ -50,7 +50,7 @@ pub(super) async fn run(
                    input = inputs.recv() => match input {
                        Some(input) => {
         let now = Instant::now();
-        inner.record(|call| call.heard(now, &request, &input));
+        inner.record(|call| call.heard(now, &request, &input, hits.get()));
         migrate::take(now, &mut request, input);
         }
                        None if inner.registry.stopping() => request.cancel(FailureKind::Stopping, "the replica is stopping"),
@@ -112,7 +112,8 @@ impl Inner {
     pub(super) fn place(&self, now: Instant, request: &mut Request) -> Result<(), NotPlaced> {
         let mut assignment = self.gateway.place(now, request, &[])?;
         let (attempt, block_tokens) = (assignment.ticket.attempt, self.gateway.model.layout.block_tokens);
-        self.record(|call| call.placed(&mut assignment, self.gateway.routing.decisions.of(attempt), block_tokens));
+        let (ticket, prefill) = (&mut assignment.ticket, &assignment.prefill.name);
+        self.record(|call| call.placed(ticket, prefill, self.gateway.routing.decisions.of(attempt), block_tokens));
         self.gateway.send(Instant::now(), request, assignment).inspect_err(|_| self.record(|call| call.unsent(attempt)))
     }
 

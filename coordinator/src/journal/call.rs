@@ -6,9 +6,8 @@ use std::time::Instant;
 use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
 use millrace_control::models::Served;
-use millrace_control::place::Assignment;
 use millrace_core::ids::{AttemptId, NodeId, RequestId};
-use millrace_core::message::Finish;
+use millrace_core::message::{Finish, Hits, Ticket};
 use millrace_core::route::Decision;
 use millrace_net::telemetry::{self, trace::Context};
 use parking_lot::Mutex;
@@ -101,8 +100,8 @@ impl Call {
     }
 
     /// An attempt is about to be sent. Its nodes' spans become children of the attempt's.
-    pub(crate) fn placed(&self, assignment: &mut Assignment, decision: Option<Decision>, block_tokens: u16) {
-        let (record, ticket, trace) = (&mut *self.record.lock(), &mut assignment.ticket, self.trace.child());
+    pub(crate) fn placed(&self, ticket: &mut Ticket, prefill: &str, decision: Option<Decision>, block_tokens: u16) {
+        let (record, trace) = (&mut *self.record.lock(), self.trace.child());
         ticket.trace = trace.to_bytes();
         let Some(choice) = record.choice(ticket.attempt.request) else { return };
         record.totals.retries += u32::from(ticket.attempt.attempt > 0);
@@ -112,7 +111,7 @@ impl Call {
             choice,
             trace,
             route: record.choices[choice].unplaced..Instant::now(),
-            prefill: assignment.prefill.name.clone(),
+            prefill: prefill.to_owned(),
             decode: ticket.decode.as_ref().map(|peer| peer.name.clone()),
             decision,
             tokens: ticket.tokens.len() as u32,
@@ -139,8 +138,8 @@ impl Call {
         }
     }
 
-    /// What a node says, before the request hears it.
-    pub(crate) fn heard(&self, now: Instant, request: &Request, input: &Input) {
+    /// What a node says, before the request hears it. `hits` are the sources of the first token's cached blocks, if any were loaded.
+    pub(crate) fn heard(&self, now: Instant, request: &Request, input: &Input, hits: Option<&Hits>) {
         let record = &mut *self.record.lock();
         match input {
             Input::Token(_, token) => {
@@ -151,6 +150,7 @@ impl Call {
                 }
                 let Some(stats) = &token.prefill else { return };
                 attempt.prefilled = Some((now, stats.clone()));
+                attempt.tiers = hits.filter(|_| token.index == 0).map(|hits| hits.by_tier().to_vec()).unwrap_or_default();
                 if let Some(vllm) = record.vllm.as_ref().filter(|_| token.index == 0) {
                     vllm.prefilled(request.prompt().tokens.len() as u32, stats);
                 }

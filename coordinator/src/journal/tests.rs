@@ -1,9 +1,8 @@
 //! Records of requests whose nodes are the test.
 
-use millrace_control::place::Assignment;
 use millrace_core::identity::TenantKey;
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{Finish, Peer, Ticket, TokenOut};
+use millrace_core::ids::NodeId;
+use millrace_core::message::{Finish, Ticket, TokenOut};
 use millrace_core::sampling::Sampling;
 use serde_json::{Value, json};
 
@@ -25,7 +24,7 @@ fn placed(call: &Call, id: u128) -> Request {
     let prompt = Prompt { tokens, sampling, tenant, cache_salt: vec![], answer: None, ttft_max: None, trace: [0; 25] };
     let request = Request::new(Instant::now(), RequestId(id), prompt.clone());
     call.submitted(Instant::now(), &request, 0);
-    let ticket = Ticket {
+    let mut ticket = Ticket {
         attempt: request.next_attempt(),
         gateway: Default::default(),
         decode: None,
@@ -37,10 +36,8 @@ fn placed(call: &Call, id: u128) -> Request {
         budget_us: 1,
         trace: [0; 25],
     };
-    let prefill = Peer { node: NodeId(1), epoch: Epoch(1), name: "decode-1".into(), address: String::new() };
-    let mut assignment = Assignment { prefill, ticket };
-    call.placed(&mut assignment, None, 16);
-    assert_eq!(Context::from_bytes(&assignment.ticket.trace).unwrap().trace_id(), call.trace.trace_id());
+    call.placed(&mut ticket, "decode-1", None, 16);
+    assert_eq!(Context::from_bytes(&ticket.trace).unwrap().trace_id(), call.trace.trace_id());
     request
 }
 
@@ -79,7 +76,7 @@ fn a_nodes_durations_stay_inside_the_attempt() {
     assert_eq!(names(), ["route", "queue+prefill"]);
     let prefill = Some(PrefillStats { node: "decode-1".into(), cached_tokens: 32, queue_us: 0, compute_us: u64::MAX });
     let token = TokenOut { attempt: request.next_attempt(), index: 0, token: 1, logprob: 0.0, prefill, finish: None };
-    call.heard(Instant::now(), &request, &Input::Token(NodeId(1), token));
+    call.heard(Instant::now(), &request, &Input::Token(NodeId(1), token), None);
     assert_eq!(names(), ["route", "queue", "prefill", "decode"]);
     let phases = newest(&journal, Record::phases);
     assert_eq!((&phases[1]["duration_us"], &phases[1]["start_us"]), (&json!(0), &phases[2]["start_us"]));

@@ -114,7 +114,7 @@ function nodeCard(node, severalModels) {
     severalModels && html("div", { class: "muted" }, node.serves),
     meter(down ? [] : ["in_use", "pinned", "evictable"].map((kind) => [kind, blocks[kind]]), blocks.total),
     html("div", { class: "muted" }, down ? "takes no requests" : `${node.running} decoding, ${node.waiting} waiting, ${blocks.total} blocks`),
-    !down && Object.entries(node.tiers ?? {}).filter(([, store]) => store?.bytes_max != null).map(tier),
+    !down && Object.entries(node.tiers ?? {}).map(tier),
   );
 }
 

@@ -154,6 +154,11 @@ impl Node {
         self.begin_load(attempt, Purpose::Sequence, chain, sources);
     }
 
+    /// The attempts whose cached blocks are being loaded from storage or from another node.
+    pub fn loading(&self) -> impl Iterator<Item = AttemptId> + '_ {
+        self.tiers.loads.loads.iter().filter(|(_, load)| load.purpose == Purpose::Sequence).map(|(id, _)| *id)
+    }
+
     pub(super) fn begin_load(&mut self, id: AttemptId, purpose: Purpose, chain: Chain, sources: Sources) {
         let until = self.now.after(LOAD_US + 3 * self.compute_us(chain.names.len() - chain.cached));
         let load = Load { purpose, have: chain.cached, chain, sources, finished: Vec::new(), hits: Hits::default(), until };

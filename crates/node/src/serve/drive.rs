@@ -200,6 +200,7 @@ impl Drive {
                 other => bail!("this driver cannot do {other:?}"),
             }
         }
+        self.observer.loading(self.node.loading().collect());
         Ok(())
     }
 

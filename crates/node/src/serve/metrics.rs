@@ -13,6 +13,7 @@ pub(super) struct Metrics {
     pub(super) step_seconds: Histogram,
     pub(super) step_tokens: Histogram,
     pub(super) transfer_seconds: Histogram,
+    pub(super) load_seconds: Histogram,
     pub(super) sent_bytes: IntCounter,
     pub(super) received_bytes: IntCounter,
     pub(super) failures: IntCounterVec,
@@ -37,6 +38,7 @@ impl Metrics {
             step_seconds: histogram("step_seconds", "Duration of an engine step", 0.001)?,
             step_tokens: histogram("step_tokens", "Tokens computed in an engine step", 1.0)?,
             transfer_seconds: histogram("kv_transfer_seconds", "Duration of a KV transfer from this node", 0.001)?,
+            load_seconds: histogram("cache_load_seconds", "Time that a prompt waited for KV from storage or another node", 0.001)?,
             sent_bytes: IntCounter::new("kv_sent_bytes_total", "KV sent in completed transfers")?,
             received_bytes: IntCounter::new("kv_received_bytes_total", "KV received in completed transfers")?,
             failures,
@@ -50,7 +52,7 @@ impl Metrics {
 
     /// `registry` gives the prefix and the node's label.
     pub(super) fn register(&self, registry: &Registry) -> prometheus::Result<()> {
-        for histogram in [&self.step_seconds, &self.step_tokens, &self.transfer_seconds] {
+        for histogram in [&self.step_seconds, &self.step_tokens, &self.transfer_seconds, &self.load_seconds] {
             registry.register(Box::new(histogram.clone()))?;
         }
         registry.register(Box::new(self.sent_bytes.clone()))?;

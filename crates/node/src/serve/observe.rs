@@ -1,7 +1,7 @@
 //! Follows each attempt through this node by the frames and steps that the drive loop handles, for spans, metrics and the trace id in logs.
 //! It only watches: nothing here changes what the node does.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,8 @@ pub(super) struct Observer {
     block_tokens: u32,
     /// The attempts that the scheduler knows, and those that it has forgotten since the last [`Self::sweep`].
     attempts: HashMap<AttemptId, Attempt>,
+    /// When each cache load began.
+    loads: BTreeMap<AttemptId, Instant>,
 }
 
 struct Attempt {
@@ -40,7 +42,7 @@ struct Attempt {
 impl Observer {
     pub(super) fn new(model: &ModelIdentity) -> Self {
         let (block_bytes, block_tokens) = (model.layout.block_bytes() as u64, model.layout.block_tokens.into());
-        Self { metrics: Arc::new(Metrics::new(model)), block_bytes, block_tokens, attempts: HashMap::new() }
+        Self { metrics: Arc::new(Metrics::new(model)), block_bytes, block_tokens, attempts: HashMap::new(), loads: BTreeMap::new() }
     }
 
     pub(super) fn input(&mut self, input: &Input) {
@@ -71,6 +73,17 @@ impl Observer {
             _ => None,
         };
         Some(self.attempts.get(&logged?)?.trace?.log_scope())
+    }
+
+    /// Takes the attempts whose cached blocks are being loaded now.
+    pub(super) fn loading(&mut self, loading: BTreeSet<AttemptId>) {
+        for (id, since) in self.loads.extract_if(.., |id, _| !loading.contains(id)) {
+            self.metrics.load_seconds.observe(since.elapsed().as_secs_f64());
+            if let Some(trace) = self.attempts.get(&id).and_then(|attempt| attempt.trace) {
+                Span::leaf("cache.load", trace).end(since, Instant::now());
+            }
+        }
+        loading.into_iter().for_each(|id| _ = self.loads.entry(id).or_insert_with(Instant::now));
     }
 
     /// Forgets the attempts that have left the scheduler. What was still open was cancelled.

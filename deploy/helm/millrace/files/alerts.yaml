@@ -93,3 +93,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The proxy could not resume a stream after losing its gateway."
+      - alert: MillraceTierDown
+        expr: min by (job, node, tier) (millrace_node_tier_up{job="millrace"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.tier }} tier of {{ $labels.node }} is down."
