@@ -9,7 +9,8 @@ use millrace_core::route::{Ask, CostModel, NodeView, Slo, View, cost, place};
 use millrace_core::transfer::gate::{Gate, Place};
 use millrace_core::transfer::recv::{Input, Receiver};
 use millrace_core::transfer::{Grid, Span};
-use millrace_node::frame::{Assembler, FrameKind, PREAMBLE_BYTES, encode, encode_at, encode_cells_header};
+use millrace_core::version::Version;
+use millrace_node::frame::{Assembler, FrameKind, PREAMBLE_BYTES, encode_at, encode_cells_header, encode_frame};
 use millrace_node::pki::{Authority, Leaf, PeerIdentity};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -22,9 +23,11 @@ pub(super) const MESSAGE: Target = Target {
     name: "message",
     what: "a frame on a link, from any peer",
     examples: || {
-        samples::at_all_versions(&samples::messages(), |at, message| {
+        let mut all = samples::at_all_versions(&samples::messages(), |at, message| {
             encode_at(at.version(), message).expect("a valid message").to_vec()
-        })
+        });
+        all.extend(samples::frames().iter().map(|frame| encode_frame(Version::MAX, frame).expect("a valid frame").to_vec()));
+        all
     },
     spoil: frame,
     open: || Box::new(message),
@@ -89,16 +92,17 @@ fn assemble(kind: FrameKind, bytes: &[u8]) -> Option<Assembler> {
 }
 
 fn message(bytes: &[u8]) -> Result<bool, String> {
-    let taken = assemble(FrameKind::Message, bytes).and_then(|mut assembler| assembler.take_message().ok());
+    let taken = assemble(FrameKind::Message, bytes).and_then(|mut assembler| assembler.take_frame().ok());
     let Some(message) = taken else { return Ok(false) };
     for role in [Role::Coordinator, Role::Prefill, Role::Decode, Role::Admin] {
         let _ = message.may_send(role);
     }
     // Compared as bytes: a number that is none differs from itself.
-    let frame = encode(&message).map_err(|error| format!("a message that was taken cannot be sent: {error}"))?;
-    let again = assemble(FrameKind::Message, &frame).and_then(|mut assembler| assembler.take_message().ok());
+    let frame =
+        encode_frame(Version::MAX, &message).map_err(|error| format!("a message that was taken cannot be sent: {error}"))?;
+    let again = assemble(FrameKind::Message, &frame).and_then(|mut assembler| assembler.take_frame().ok());
     let again = again.ok_or("a message that was sent is not taken")?;
-    super::same("a message", &encode(&again).ok(), &Some(frame))?;
+    super::same("a message", &encode_frame(Version::MAX, &again).ok(), &Some(frame))?;
     Ok(true)
 }
 
