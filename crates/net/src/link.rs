@@ -366,13 +366,17 @@ impl LinkReceiver {
     }
 
     /// The next message; `None` when the link has ended ([`Link::closed`] says why). What the peer's role may not send,
-    /// a second `Hello`, and bytes that are no frame end it. Cancel-safe.
+    /// a second `Hello`, and bytes that are no frame end it. Frames and hints that only concern caching are dropped. Cancel-safe.
     pub async fn recv(&mut self) -> Option<Message> {
-        let Frame::Message(message) = self.recv_frame().await? else {
+        let mut frame = self.recv_frame().await?;
+        while frame.is_about_tiers() {
+            frame = self.recv_frame().await?;
+        }
+        let message = frame.into_message();
+        if message.is_none() {
             self.link.end(ClosedKind::Protocol, CloseCode::Violation, "this link takes only the kinds of protocol 2".into());
-            return None;
-        };
-        Some(message)
+        }
+        message
     }
 
     /// As [`Self::recv`], for every kind that this build knows.
