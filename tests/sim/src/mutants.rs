@@ -108,7 +108,7 @@ impl Mutant {
         let outcome = catch_unwind(|| match self {
             Self::Cluster(bug) => {
                 plant(planted.then_some(bug));
-                run(Options { seed, steps, trace: false });
+                _ = run(Options { seed, steps, trace: false });
             }
             Self::Tier(bug) => {
                 plant_tier(planted.then_some(bug));
