@@ -14,9 +14,9 @@ use crate::report::Row;
 const BLOCK_TOKENS: usize = 16;
 /// Each node's storage reads in the DualPath comparison.
 const READ_RATE: &str = "40MB";
-/// Requests at a time there, and the histories that they take turns with. The pools hold only those in flight.
-const CLIENTS: usize = 4;
-const HISTORIES: usize = 12;
+/// Requests at a time there, and the histories that they take turns with. The pools hold little more than those in flight.
+const CLIENTS: usize = 6;
+const HISTORIES: usize = 18;
 
 /// Measures with one prefill and one decode node; gives each row to `out` when it is known.
 ///
@@ -90,9 +90,9 @@ async fn from_peer(model: &Path, tokens: usize, runs: usize, out: &dyn Fn(Row)) 
     cluster.stop().await
 }
 
-/// Requests a second whose histories are only on shared storage.
+/// Requests a second whose histories are only on shared storage. Behind a long read queue, nodes compute instead.
 async fn shared(model: &Path, more: &[&str], tokens: usize, runs: usize) -> Result<Vec<f64>> {
-    let (storage, blocks) = (tempfile::tempdir()?, (CLIENTS * (tokens / BLOCK_TOKENS + 2)).to_string());
+    let (storage, blocks) = (tempfile::tempdir()?, ((CLIENTS + 1) * (tokens / BLOCK_TOKENS + 2)).to_string());
     let path = storage.path().to_str().context("a temporary directory's name")?;
     let flags = ["--route", "split", "--kv-blocks", &blocks, "--kv-shared", path, "--kv-read-rate", READ_RATE];
     let cluster = Cluster::start_with(model, "bf16", 1, &[&flags, more].concat()).await?;
@@ -102,7 +102,7 @@ async fn shared(model: &Path, more: &[&str], tokens: usize, runs: usize) -> Resu
     }
     let client = async |first: usize| {
         for history in histories.iter().skip(first).step_by(CLIENTS).cycle().take(2 * HISTORIES / CLIENTS) {
-            reused(&cluster, history).await?;
+            cluster.ask(history, 2).await?;
         }
         anyhow::Ok(())
     };

@@ -83,7 +83,7 @@ struct Load {
     /// Leading blocks that are in place.
     have: usize,
     sources: Sources,
-    /// The finished parts of this round: what was asked, and up to where it arrived.
+    /// Finished parts that are not counted in `have` yet: what was asked, and up to where it arrived.
     finished: Vec<(Path, Range<usize>, usize)>,
     hits: Hits,
     until: Time,
@@ -304,7 +304,8 @@ impl Node {
     /// Divides the missing blocks among the sources. The decode node takes the front of what is on shared storage, because its pool
     /// caches only whole prefixes; those blocks then need no KV transfer later.
     fn plan(&self, load: &Load) -> Vec<(Path, Range<usize>, Option<Holder>)> {
-        let (names, sources) = (&load.chain.names, &load.sources);
+        let gap_end = load.finished.first().map_or(load.chain.names.len(), |(_, ahead, _)| ahead.start);
+        let (names, sources) = (&load.chain.names[..gap_end], &load.sources);
         let (mut parts, mut at) = (Vec::new(), load.have);
         let mut add = |path, end: usize, holder: Option<&Holder>| {
             let blocks = end.min(names.len()).saturating_sub(at);
@@ -324,7 +325,7 @@ impl Node {
         }
         if let Shared::Holds(end) = sources.shared {
             if let Some((decode, percent)) = &sources.decode {
-                add(Path::Forwarded, start + end.saturating_sub(start) * percent / 100, Some(decode));
+                add(Path::Forwarded, start + (end.min(names.len()).saturating_sub(start) * percent + 50) / 100, Some(decode));
             }
             add(Path::Storage(Medium::Shared), end, None);
         }
@@ -435,6 +436,9 @@ impl Node {
                 if matches!(path, Path::Forwarded | Path::Storage(Medium::Shared)) {
                     from_shared.extend(&load.chain.names[asked.start..reached]);
                 }
+            } else if reached > asked.start {
+                // It counts once another source has filled the gap before it.
+                load.finished.push((path, asked.start..reached, reached));
             }
             if reached < asked.end {
                 load.sources.give_up(path);
