@@ -49,7 +49,8 @@ pub fn start(service: &str, instance: &str) {
         return;
     }
     match traces() {
-        Ok(traces) => drop(traces.map(|traces| TRACES.set(traces))),
+        Ok(Some(traces)) => drop(TRACES.set(traces)),
+        Ok(None) => {}
         Err(error) => tracing::error!(%error, "traces are not exported"),
     }
 }
