@@ -31,7 +31,20 @@ def url(tmp_path_factory):
     model = Path.home() / ".cache/millrace/models" / MODEL
     assert model.exists(), f"{model} is missing; `make setup-test` fetches it"
     command = [Path(os.environ["MILLRACE_BIN"]) / "millctl", "local", "up", "--model", model, "--dir", folder / "dir"]
-    command += "--http 127.0.0.1:0 --dtype f32 --coordinators 1 --prefill 1 --decode 1 --route split".split()
+    command += [
+        "--http",
+        "127.0.0.1:0",
+        "--dtype",
+        "f32",
+        "--coordinators",
+        "1",
+        "--prefill",
+        "1",
+        "--decode",
+        "1",
+        "--route",
+        "split",
+    ]
     environment = {**os.environ, "XDG_STATE_HOME": str(folder / "state")}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as cluster:
         try:

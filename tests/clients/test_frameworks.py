@@ -26,7 +26,13 @@ def test_litellm(url, provider, path):
     import litellm
 
     litellm.telemetry = False
-    ask = dict(model=f"{provider}/{MODEL}", api_base=url + path, api_key="EMPTY", temperature=0, max_tokens=80)
+    ask = {
+        "model": f"{provider}/{MODEL}",
+        "api_base": url + path,
+        "api_key": "EMPTY",
+        "temperature": 0,
+        "max_tokens": 80,
+    }
     assert litellm.completion(**ask, messages=QUESTION).choices[0].message.content == ANSWER
     chunks = litellm.completion(**ask, messages=QUESTION, stream=True)
     assert "".join(chunk.choices[0].delta.content or "" for chunk in chunks) == ANSWER

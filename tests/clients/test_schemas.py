@@ -53,6 +53,17 @@ def test_schemathesis_finds_no_server_error_and_no_schema_violation(url, tmp_pat
     (tmp_path / "schemathesis.toml").write_text(f"hooks = {json.dumps(str(hooks))}\n")
     checks = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
     command = [Path(sys.executable).with_name("schemathesis"), "run", f"{url}/openapi.json", "--checks", checks]
-    command += "--phases fuzzing --max-examples 40 --seed 1 --suppress-health-check all --request-timeout 60".split()
-    run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    command += [
+        "--phases",
+        "fuzzing",
+        "--max-examples",
+        "40",
+        "--seed",
+        "1",
+        "--suppress-health-check",
+        "all",
+        "--request-timeout",
+        "60",
+    ]
+    run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stdout + run.stderr

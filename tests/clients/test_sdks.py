@@ -33,7 +33,7 @@ def claude(url):
 
 def test_chat(gpt):
     assert [model.id for model in gpt.models.list()] == [MODEL]
-    ask = dict(model=MODEL, messages=QUESTION, temperature=0)
+    ask = {"model": MODEL, "messages": QUESTION, "temperature": 0}
     answer = gpt.chat.completions.create(**ask, n=2, logprobs=True, top_logprobs=3)
     assert [choice.message.content for choice in answer.choices] == [ANSWER, ANSWER]
     assert len(answer.choices[1].logprobs.content[0].top_logprobs) == 3
@@ -45,8 +45,13 @@ def test_chat(gpt):
 
 
 def test_chat_tool_loop(gpt):
-    ask = dict(model=MODEL, temperature=0, max_tokens=80, tools=[openai.pydantic_function_tool(Town, name="weather")])
-    force = dict(messages=WEATHER, tool_choice="required", parallel_tool_calls=False)
+    ask = {
+        "model": MODEL,
+        "temperature": 0,
+        "max_tokens": 80,
+        "tools": [openai.pydantic_function_tool(Town, name="weather")],
+    }
+    force = {"messages": WEATHER, "tool_choice": "required", "parallel_tool_calls": False}
     first = gpt.chat.completions.create(**ask, **force).choices[0]
     (call,) = first.message.tool_calls
     assert (first.finish_reason, first.message.content, call.function.name) == ("tool_calls", None, "weather")
@@ -59,7 +64,7 @@ def test_chat_tool_loop(gpt):
 
 
 def test_responses(gpt):
-    ask = dict(model=MODEL, input=QUESTION[0]["content"], temperature=0)
+    ask = {"model": MODEL, "input": QUESTION[0]["content"], "temperature": 0}
     assert gpt.responses.create(**ask).output_text == ANSWER
     with gpt.responses.stream(**ask) as stream:
         deltas = [event.delta for event in stream if event.type == "response.output_text.delta"]
@@ -70,7 +75,7 @@ def test_responses(gpt):
 
 
 def test_responses_tool_loop(gpt):
-    ask = dict(model=MODEL, temperature=0, max_output_tokens=80, tools=[{"type": "function", **TOOL}])
+    ask = {"model": MODEL, "temperature": 0, "max_output_tokens": 80, "tools": [{"type": "function", **TOOL}]}
     with gpt.responses.stream(**ask, input=WEATHER, tool_choice={"type": "function", "name": "weather"}) as stream:
         (call,) = stream.get_final_response().output
     Town.model_validate_json(call.arguments)
@@ -80,7 +85,7 @@ def test_responses_tool_loop(gpt):
 
 def test_messages(claude):
     assert [model.id for model in claude.models.list()] == [MODEL]
-    ask = dict(model=MODEL, messages=QUESTION, max_tokens=64, extra_body={"temperature": 0})
+    ask = {"model": MODEL, "messages": QUESTION, "max_tokens": 64, "extra_body": {"temperature": 0}}
     message = claude.messages.create(**ask)
     assert (message.content[0].text, message.stop_reason) == (ANSWER, "end_turn")
     with claude.messages.stream(**ask) as stream:
@@ -97,7 +102,7 @@ def test_messages(claude):
 
 def test_messages_tool_loop(claude):
     tools = [{"name": "weather", "input_schema": TOOL["parameters"]}]
-    ask = dict(model=MODEL, max_tokens=80, tools=tools, extra_body={"temperature": 0})
+    ask = {"model": MODEL, "max_tokens": 80, "tools": tools, "extra_body": {"temperature": 0}}
     with claude.messages.stream(**ask, messages=WEATHER, tool_choice={"type": "tool", "name": "weather"}) as stream:
         first = stream.get_final_message()
     (call,) = first.content

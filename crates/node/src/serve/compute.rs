@@ -40,7 +40,7 @@ impl Compute {
 
 fn run(mut engine: Box<dyn Engine>, inbox: &Receiver<(Step, Vec<RowOptions>)>, events: &mpsc::Sender<Event>, by_layer: bool) {
     // One that is not told, because the queue is full or closed or on purpose, only delays its hand-over: `Computed` makes every layer ready.
-    let tell = |layer| drop(by_layer.then(|| events.try_send(Event::Node(Input::Layer(layer)))));
+    let tell = |layer| _ = by_layer && events.try_send(Event::Node(Input::Layer(layer))).is_ok();
     let mut fruitless = 0;
     while let Ok((step, options)) = inbox.recv() {
         let started = Instant::now();

@@ -158,7 +158,7 @@ impl Tier {
 
     fn report(&self, done: Option<Done>) {
         // Fails only when the node has stopped.
-        let _ = done.map(|done| self.context.events.blocking_send(Event::Storage(self.medium, done)));
+        let _ = done.map(|done| self.context.events.blocking_send(Event::Storage(self.medium, done)).is_ok());
     }
 
     /// A sweep starts after the writes before it, and does not hold up those after it.
