@@ -256,7 +256,10 @@ impl Printer {
     }
 
     fn text(&self, answer: &Value, page: &Page) -> Result<String> {
-        let versioned = Versioned { version: API_VERSION, fields: answer };
+        // Scripts may rely on the sorted keys of the first release.
+        let mut sorted = answer.clone();
+        sorted.sort_all_objects();
+        let versioned = Versioned { version: API_VERSION, fields: &sorted };
         Ok(match self.format {
             Format::Table => page.render(false, self.colour),
             Format::Wide => page.render(true, self.colour),
