@@ -14,6 +14,9 @@ use crate::request::PROMPTS_MAX;
 /// Tokens that can be counted however small the context is.
 const COUNTED_TOKENS_MAX: usize = 1 << 16;
 
+/// A chat with more text than this is counted before it is rendered.
+const RENDERED_BYTES_MAX: usize = 1 << 20;
+
 /// The prompts of a request, and what they imply for its output.
 pub(crate) struct Prompts {
     /// The request field that they came from.
@@ -79,7 +82,7 @@ impl<'a> Encoding<'a> {
     }
 
     pub(crate) fn text(self, mut text: &str) -> Result<Vec<TokenId>, ApiError> {
-        let (codec, context) = (self.codec()?, self.checkpoint.config.max_positions);
+        let codec = self.codec()?;
         if let Some((keep, last)) = self.truncate {
             // Halve the text while the half that is kept has more than enough tokens.
             loop {
@@ -90,12 +93,31 @@ impl<'a> Encoding<'a> {
                 }
                 text = half;
             }
-        } else if codec.clearly_exceeds(text, self.tokens_max)? {
-            let message =
-                format!("This model's maximum context length is {context} tokens; the prompt of {} bytes has more", text.len());
-            return Err(ApiError { code: "context_length_exceeded", ..ApiError::invalid(self.field, message) });
+        } else {
+            self.refuse_oversized(text)?;
         }
         Ok(self.truncated(if self.add_special_tokens { codec.encode(text)? } else { codec.encode_bare(text)? }))
+    }
+
+    fn refuse_oversized(self, text: &str) -> Result<(), ApiError> {
+        if !self.codec()?.clearly_exceeds(text, self.tokens_max)? {
+            return Ok(());
+        }
+        let (context, bytes) = (self.checkpoint.config.max_positions, text.len());
+        let message = format!("This model's maximum context length is {context} tokens; the prompt of {bytes} bytes has more");
+        Err(ApiError { code: "context_length_exceeded", ..ApiError::invalid(self.field, message) })
+    }
+
+    /// Refuses a huge chat before its template makes several copies of it. Only user messages count, which no template drops.
+    fn refuse_oversized_chat(self, chat: &Chat) -> Result<(), ApiError> {
+        let users = chat.messages.as_array().into_iter().flatten().filter(|message| message["role"] == "user");
+        let texts = users.flat_map(|message| {
+            let parts = message["content"].as_array().into_iter().flatten().map(|part| &part["text"]);
+            parts.chain([&message["content"]]).filter_map(Value::as_str).map(str::trim)
+        });
+        let texts: Vec<&str> = texts.collect();
+        let huge = texts.iter().map(|text| text.len()).sum::<usize>() > RENDERED_BYTES_MAX;
+        if huge && !self.truncates() { self.refuse_oversized(&texts.join("\n")) } else { Ok(()) }
     }
 
     fn truncated(self, mut tokens: Vec<TokenId>) -> Vec<TokenId> {
@@ -147,6 +169,7 @@ impl Prompts {
     /// The prompt of a chat. Its tools, messages and parts may carry `cache_control`.
     pub(crate) fn chat(context: &Context, encoding: Encoding, mut chat: Chat) -> Result<Self, ApiError> {
         let codec = encoding.codec()?;
+        encoding.refuse_oversized_chat(&chat)?;
         let breakpoints = caching::take_breakpoints(&mut chat)?;
         let blame = |error: ApiError| match error.param.as_deref() {
             Some("messages") => ApiError { param: Some(encoding.field.into()), ..error },

@@ -84,6 +84,7 @@ async fn refusals(cluster: &Cluster) {
         (CHAT, with(&chat, json!({"structured_outputs": {"regex": "("}})), "structured_outputs"),
         (CHAT, with(&chat, json!({"structured_outputs": {"json": deep.to_string()}})), "structured_outputs"),
         (COMPLETIONS, json!({"prompt": "1234567890".repeat(838_000)}), "prompt"),
+        (RESPONSES, json!({"input": "1234567890".repeat(838_000)}), "input"),
         ("/tokenize", json!({"prompt": "1234567890".repeat(838_000)}), "prompt"),
         ("/detokenize", json!({"tokens": [1 << 30]}), "tokens"),
     ];
