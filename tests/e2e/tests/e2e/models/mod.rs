@@ -101,7 +101,10 @@ async fn a_model_is_replaced_under_load_while_coordinators_restart() {
     // Only the gateway that the proxy asks last knows the new model.
     fleet.coordinator(3, &[&old, &new]).await;
     fleet.usable(3, "old", 1).await;
-    assert_error(&ask(proxy, "new").await, 503, "no_nodes", "`new`");
+    // The proxy may need a moment to reach the restarted gateway, and until then only the others answer.
+    let known = async || Some(ask(proxy, "new").await).filter(|reply| reply.status != 404).ok_or("404".to_owned());
+    let reply = millrace_e2e::eventually("the proxy reaches gateway 3", millrace_e2e::WAIT_MAX, known).await;
+    assert_error(&reply, 503, "no_nodes", "`new`");
     fleet.node("prefill-new", ("new", NEW), &[]);
     fleet.node("decode-new", ("new", NEW), &[]);
     fleet.usable(3, "new", 2).await;
