@@ -9,7 +9,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-q4 setup-test demo test test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
 .PHONY: programs dist install images test-kubernetes test-observability bench-tracing
-.PHONY: sim matrix fuzz bench bench-engines bench-load bench-routing cached gpu-check clean clean-cache
+.PHONY: sim matrix fuzz bench bench-engines bench-speculation bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
 named_model := $(or $(MODEL),$(MILLRACE_MODEL))
@@ -167,6 +167,9 @@ $(peers_python):
 	python3 -m venv '$(cache)/peers'
 	'$(cache)/peers/bin/pip' install --quiet mooncake-transfer-engine-non-cuda==0.3.13.post1
 	ln -s python3 '$@'
+
+bench-speculation: programs ## measure speculative decoding against plain decoding with SmolLM2-1.7B (SPECULATION_ARGS=...; fetches 3.4 GB once)
+	python3 -B tests/load/speculation.py --bin "$(bin)" $(SPECULATION_ARGS)
 
 bench-load: ## the load harness itself: its figures against known delays, and its own ceiling; PEERS=1: against AIPerf, vLLM's client and hey, too (a quiet machine; no cluster)
 	cargo build --release --bin millload

@@ -10,6 +10,7 @@ mod loading;
 mod options;
 mod schedule;
 mod sequence;
+mod speculate;
 mod upkeep;
 
 use alloc::collections::{BTreeMap, VecDeque};
@@ -147,12 +148,15 @@ pub struct BatchStats {
 type Rank = (Time, u64);
 
 /// One row of the step in flight.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Flight {
     rank: Rank,
     attempt: AttemptId,
     tokens: usize,
     sample: bool,
+    /// Draft tokens that follow it as rows of their own, and how many the draft model is asked for.
+    draft: Vec<TokenId>,
+    wanted_draft: usize,
 }
 
 /// All sequences of one node and its pool.
@@ -180,6 +184,7 @@ pub struct Batch {
     /// Scores of the tokens in `outputs`, by attempt and index.
     scores: VecDeque<(AttemptId, u32, Scores)>,
     preemptions: u64,
+    speculator: speculate::Speculator,
 }
 
 impl Batch {
@@ -206,6 +211,7 @@ impl Batch {
             outputs: VecDeque::new(),
             scores: VecDeque::new(),
             preemptions: 0,
+            speculator: speculate::Speculator::default(),
         }
     }
 
@@ -481,7 +487,7 @@ impl Batch {
 
     fn stepped(&mut self, now: Time, result: Result<Vec<Sampled>, EngineError>) {
         let Some((began, rows)) = self.flight.take() else { return };
-        let mut asked = rows.iter().filter(|row| row.sample).map(|row| row.attempt);
+        let mut asked = rows.iter().filter(|row| row.sample).flat_map(|row| core::iter::repeat_n(row.attempt, 1 + row.draft.len()));
         let mut right = |sampled: &[Sampled]| sampled.iter().all(|drawn| asked.any(|attempt| attempt == drawn.attempt));
         let (sampled, error) = match result {
             Ok(sampled) if right(&sampled) => (sampled, None),
@@ -489,15 +495,24 @@ impl Batch {
             Err(error) => (Vec::new(), Some(error.to_string())),
         };
         self.timed(now.since(began), &rows, error.is_none());
-        let mut sampled = sampled.iter().peekable();
+        self.time_drafts(now.since(began), error.is_none());
+        let mut sampled = sampled.chunk_by(|a, b| a.attempt == b.attempt).peekable();
         for row in rows {
-            let drawn = sampled.next_if(|drawn| row.sample && drawn.attempt == row.attempt);
+            let drawn = sampled.next_if(|drawn| row.sample && drawn[0].attempt == row.attempt);
             let lacks = (row.sample && drawn.is_none()).then_some("no token can be drawn: its logits are not numbers");
             let rejected = self.sequence(row.rank).extras.as_mut().and_then(|extras| extras.error.take());
             let kind = if rejected.is_some() { FailKind::BadTicket } else { FailKind::Engine };
             match (self.sequence(row.rank).phase, rejected.as_deref().or(error.as_deref()).or(lacks)) {
                 (Phase::Retired, _) => {} // what it computed belongs to nobody
                 (Phase::Doomed, Some(_)) => self.free(row.rank),
+                // The options failed after a draft token, so the tokens up to there stand.
+                (Phase::Running, Some(detail)) if rejected.is_some() && !row.draft.is_empty() && drawn.is_some() => {
+                    self.sequence(row.rank).computed += row.tokens;
+                    self.accept(now, &row, drawn.unwrap_or_default());
+                    if self.knows(row.attempt) {
+                        self.fail(row.rank, kind, detail.into());
+                    }
+                }
                 // What stands in its cells is not to be found by others.
                 (_, Some(detail)) => self.fail(row.rank, kind, detail.into()),
                 (phase, None) => {
@@ -506,7 +521,7 @@ impl Batch {
                     if phase == Phase::Doomed {
                         self.free(row.rank); // whoever tries again finds what it computed
                     } else if let Some(drawn) = drawn {
-                        self.deliver(now, row.rank, drawn);
+                        self.accept(now, &row, drawn);
                     }
                 }
             }

@@ -5,9 +5,10 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::ids::{AttemptId, Slot, TokenId};
-use crate::message::{Options, Scores};
+use crate::message::{Logprobs, Options, Scores};
 use crate::planted::{Bug, planted};
 use crate::sampling::Sampling;
+use crate::speculate::Speculation;
 
 /// One sequence's share of a step: compute `tokens` at positions `start..`, reading the KV of all earlier positions
 /// through `table` and writing its own.
@@ -71,6 +72,18 @@ pub struct RowOptions {
     pub new_tokens: Vec<TokenId>,
     /// Prompt tokens to score: `targets[i]` follows `Row::tokens[i]`.
     pub targets: Vec<TokenId>,
+    /// Asks the draft model for the next step's draft.
+    pub draft: Option<DraftRequest>,
+}
+
+/// What a draft model is asked.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct DraftRequest {
+    /// The last tokens of the sequence. Those that this step adds follow them, and then the draft.
+    pub context: Vec<TokenId>,
+    /// Most tokens to draft.
+    pub tokens: usize,
 }
 
 /// What came of a row's [`RowOptions`].
@@ -83,6 +96,10 @@ pub struct RowResult {
     pub scores: Scores,
     /// Why the options allow no token. This is the request's fault, so no other node is tried.
     pub error: Option<String>,
+    /// Of the token after each accepted draft token.
+    pub draft_scores: Vec<Logprobs>,
+    /// The answer to [`RowOptions::draft`].
+    pub draft: Vec<TokenId>,
 }
 
 impl RowResult {
@@ -115,6 +132,13 @@ pub trait Engine: Send {
         let error = || Some("this engine has no logits processors or log probabilities".into());
         let refused = options.iter().map(|row| RowResult { error: error(), ..RowResult::new(row.attempt) });
         Ok((self.step(step, on_layer)?, refused.collect()))
+    }
+
+    /// How far it may be asked to speculate. A sequence's draft tokens then follow its row as one-token rows that sample, and a later
+    /// step may compute their positions again. The engine must answer a leading run of one sequence's rows, with no gap, and its
+    /// logits processors must see a draft token only if the row before sampled it.
+    fn speculation(&self) -> Speculation {
+        Speculation::default()
     }
 
     /// After a step that failed: whether every later one will, too, until another process computes.

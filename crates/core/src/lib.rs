@@ -24,6 +24,7 @@ pub mod publish;
 pub mod quota;
 pub mod route;
 pub mod sampling;
+pub mod speculate;
 pub mod tier;
 pub mod top;
 pub mod transfer;

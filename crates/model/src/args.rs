@@ -1,5 +1,6 @@
 //! The arguments by which an operator chooses how a node computes. Both kinds of node share them.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -8,6 +9,7 @@ use millrace_core::layout::KvDtype;
 use crate::ModelError;
 use crate::compute::{Compute, Switch, Weights};
 use crate::device::DeviceChoice;
+use crate::draft::DRAFT_TOKENS_MAX;
 use crate::open::{EngineKind, ModelOptions, Opened, open};
 use crate::pool_size::{Budget, PoolError, PoolSize};
 
@@ -29,6 +31,13 @@ pub struct ComputeArgs {
     /// What computes: `cpu`, or `cuda:N`, which wants the lib folder of Python's torch for CUDA on LD_LIBRARY_PATH
     #[arg(long, env = "MILLRACE_DEVICE", default_value_t)]
     device: DeviceChoice,
+    /// Most draft tokens that speculative decoding verifies for a sequence in one step; 0 turns it off
+    #[arg(long, env = "MILLRACE_SPECULATIVE_TOKENS", default_value_t = 15, value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u8).range(..=DRAFT_TOKENS_MAX as i64))]
+    speculative_tokens: u8,
+    /// A small model with the same tokenizer that drafts tokens, beside the lookup in the request's context: directory, GGUF file or Hugging Face id
+    #[arg(long, env = "MILLRACE_DRAFT_MODEL", value_name = "MODEL")]
+    draft_model: Option<PathBuf>,
     /// Compute checksums of the KV instead of the model, with this delay for each token: for tests of the cluster
     #[arg(long, hide = true, value_name = "MICROSECONDS")]
     checksum_engine: Option<u64>,
@@ -57,10 +66,11 @@ impl ComputeArgs {
         threads: usize,
         slots: impl FnOnce(Budget) -> Result<usize, E>,
     ) -> Result<Opened, E> {
-        let Self { libtorch_above: switch, batch_invariant, weights, kv_dtype, device, checksum_engine } = *self;
+        let Self { libtorch_above: switch, batch_invariant, weights, kv_dtype, device, checksum_engine, .. } = *self;
         let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype };
         let checksum = |us| EngineKind::Checksum { token_delay: Duration::from_micros(us) };
-        open(model, compute, device, checksum_engine.map_or(EngineKind::Model, checksum), slots)
+        let real = EngineKind::Model { draft_tokens: self.speculative_tokens.into(), draft_model: self.draft_model.as_deref() };
+        open(model, compute, device, checksum_engine.map_or(real, checksum), slots)
     }
 }
 

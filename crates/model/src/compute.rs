@@ -128,6 +128,8 @@ pub(crate) struct Multiplier {
     pub(crate) products: Products,
     precision: Precision,
     kind: Kind,
+    /// Up to this many rows, each has the bits that it has alone.
+    pub(crate) same_bits_rows: usize,
 }
 
 impl Multiplier {
@@ -135,7 +137,8 @@ impl Multiplier {
         let isa = Isa::best();
         let bytes_rows_max = if isa == Isa::Amx && !compute.batch_invariant { AMX_BYTES_ROWS_MAX } else { usize::MAX };
         let precision = Precision { exact: dtype == Dtype::F32, bytes_rows_max };
-        Self { products: Products::new(compute.threads.max(1), isa, precision), precision, kind: tensors::kind(dtype) }
+        let products = Products::new(compute.threads.max(1), isa, precision);
+        Self { products, precision, kind: tensors::kind(dtype), same_bits_rows: AMX_BYTES_ROWS_MAX }
     }
 
     /// Decides who multiplies in the layers, which are alike, and in the head, and makes LibTorch's copies of the weights. Gives whether it made any.
@@ -174,6 +177,7 @@ impl Multiplier {
         let any = !copied.is_empty();
         for (linear, choice) in copied {
             linear.torch = Some((loader.torch(&linear.names)?, *choice));
+            self.same_bits_rows = (1..=self.same_bits_rows).take_while(|rows| !choice.libtorch(*rows)).count();
         }
         Ok(any)
     }

@@ -214,6 +214,10 @@ impl Decodes for Decoder {
         self.layers.iter().map(Layer::bytes).sum::<usize>() + head.matrix.bytes()
     }
 
+    fn draft_rows_max(&self) -> usize {
+        self.multiplier.same_bits_rows
+    }
+
     fn team(&self) -> &Team {
         self.multiplier.products.team()
     }

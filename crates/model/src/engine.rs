@@ -5,11 +5,13 @@ use std::sync::Arc;
 use millrace_checkpoint::{Checkpoint, Extras, ModelConfig};
 use millrace_core::engine::{Engine, EngineError, RowOptions, RowResult, Sampled, Step};
 use millrace_core::layout::KvLayout;
+use millrace_core::speculate::Speculation;
 use millrace_kernels::{KvSlab, Team, heap};
 use tch::Device;
 
 use crate::check::{self, Limits};
 use crate::decoder::Decoder;
+use crate::draft::DraftModel;
 use crate::long_rope::BothRopes;
 use crate::options::{Sampler, score_prompt};
 use crate::processors::{Processors, Vocabulary};
@@ -24,7 +26,12 @@ pub struct ModelEngine {
     limits: Limits,
     config_digest: [u8; 32],
     sampler: Sampler,
+    speculation: Speculation,
+    draft_model: Option<Box<DraftModel>>,
 }
+
+/// Rows of a step with drafts on a GPU, where a step is bound by memory up to about this many.
+const DEVICE_DRAFT_ROWS: usize = 64;
 
 /// What computes a model: `decoder` on processors, `tensor` on CUDA devices.
 pub(crate) trait Decodes: Send {
@@ -34,6 +41,10 @@ pub(crate) trait Decodes: Send {
     fn weight_bytes(&self) -> usize;
     /// The threads.
     fn team(&self) -> &Team;
+    /// Most rows that a step with drafts may have.
+    fn draft_rows_max(&self) -> usize {
+        DEVICE_DRAFT_ROWS
+    }
     /// As [`Engine::is_lost`].
     fn is_lost(&self) -> bool {
         false
@@ -128,7 +139,31 @@ impl ModelEngine {
         let config_digest = checkpoint.map_or_else(|| config.weightless_digest(), Checkpoint::weightless_digest);
         let vocabulary = Vocabulary { grammars: checkpoint.and_then(Checkpoint::grammars), eos: config.eos.clone() };
         let sampler = Sampler { vocabulary, processors: Processors::default() };
-        Ok(Self { decoder, slab, layout, limits, config_digest, sampler })
+        let is_recurrent = checkpoint.is_some_and(|checkpoint| checkpoint.extras().delta_net.is_some());
+        let speculation = Speculation::new(0, if is_recurrent { 0 } else { decoder.draft_rows_max() });
+        Ok(Self { decoder, slab, layout, limits, config_digest, sampler, speculation, draft_model: None })
+    }
+
+    /// Allows drafts of up to `tokens_max` tokens.
+    pub(crate) fn speculate(&mut self, tokens_max: usize, draft_model: Option<DraftModel>) {
+        (self.speculation.tokens_max, self.speculation.draft_model) = (tokens_max, draft_model.is_some());
+        self.draft_model = draft_model.map(Box::new);
+    }
+
+    /// Adds the drafts that `options` ask for to `results`. A draft model that fails costs speed, not the step.
+    fn draft(&mut self, step: &Step, sampled: &[Sampled], options: &[RowOptions], results: &mut [RowResult]) {
+        for (options, result) in options.iter().zip(results) {
+            let (Some(model), Some(request)) = (&mut self.draft_model, &options.draft) else { continue };
+            let rows: Vec<_> = step.rows.iter().filter(|row| row.attempt == options.attempt).collect();
+            let sampled: Vec<_> = sampled.iter().filter(|sampled| sampled.attempt == options.attempt).collect();
+            match model.draft(request, &rows, &sampled) {
+                Ok(draft) => result.draft = draft,
+                Err(error) => {
+                    tracing::error!(%error, "the draft model failed and is not used any more");
+                    self.draft_model = None;
+                }
+            }
+        }
     }
 
     /// Computes a step and gives the logits themselves, `[rows that have `sample`, vocab]`.
@@ -198,7 +233,12 @@ impl Engine for ModelEngine {
         }
         let mut logits = self.logits(&rest, on_layer)?;
         let sampled = self.sampler.sample((&rest, &mut logits), (options, &mut results), self.limits.vocab, self.decoder.team());
+        self.draft(step, &sampled, options, &mut results);
         Ok((sampled, results))
+    }
+
+    fn speculation(&self) -> Speculation {
+        self.speculation
     }
 
     fn is_lost(&self) -> bool {

@@ -15,6 +15,7 @@ pub mod compute;
 mod decoder;
 mod delta;
 pub mod device;
+mod draft;
 mod engine;
 mod error;
 mod experts;

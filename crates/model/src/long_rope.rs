@@ -61,6 +61,10 @@ impl Decodes for BothRopes {
         self.decoder.team()
     }
 
+    fn draft_rows_max(&self) -> usize {
+        self.decoder.draft_rows_max() / 2
+    }
+
     fn is_lost(&self) -> bool {
         self.decoder.is_lost()
     }

@@ -11,14 +11,15 @@ use millrace_core::message::ModelIdentity;
 use millrace_kernels::KvSlab;
 
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
+use crate::draft::DraftModel;
 use crate::pool_size::Budget;
 use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings, linear};
 
 /// Which engine computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum EngineKind {
-    /// The model.
-    Model,
+pub(crate) enum EngineKind<'a> {
+    /// The model, with drafts of at most so many tokens.
+    Model { draft_tokens: usize, draft_model: Option<&'a Path> },
     /// Arithmetic over the KV bytes actually read; for tests of everything around the engine.
     Checksum {
         /// Time spent on each computed token.
@@ -67,14 +68,23 @@ pub(crate) fn open<E: From<ModelError>>(
     model: &ModelOptions<'_>,
     compute: Compute,
     device: DeviceChoice,
-    engine: EngineKind,
+    engine: EngineKind<'_>,
     slots: impl FnOnce(Budget) -> Result<usize, E>,
 ) -> Result<Opened, E> {
     let ModelOptions { path, name, dtype, block_tokens, .. } = *model;
     let device = device.open().map_err(ModelError::from)?;
     let checkpoint = checkpoint(path)?;
+    // First, so that the KV pool is sized from the memory that it leaves.
+    let draft_model = match engine {
+        EngineKind::Model { draft_tokens: 1.., draft_model: Some(draft) } => {
+            let settings = Settings { device, dtype, slots: 0, block_tokens, compute };
+            Some(DraftModel::load(&self::checkpoint(draft)?, &checkpoint, settings)?)
+        }
+        _ => None,
+    };
+    let draft_bytes = draft_model.as_ref().map_or(0, |model| model.bytes);
     let weight_bytes = match engine {
-        EngineKind::Model => (!device.is_cuda()).then(|| linear::resident_bytes(&checkpoint, compute, dtype)),
+        EngineKind::Model { .. } => (!device.is_cuda()).then(|| linear::resident_bytes(&checkpoint, compute, dtype) + draft_bytes),
         EngineKind::Checksum { .. } => Some(0),
     };
     let slots =
@@ -83,8 +93,9 @@ pub(crate) fn open<E: From<ModelError>>(
     let identity = checkpoint.identity(&name, compute.cached_as(dtype), block_tokens);
     let positions = checkpoint.config.max_positions;
     let (engine, slab): (Box<dyn Engine>, _) = match engine {
-        EngineKind::Model => {
-            let engine = ModelEngine::load(&checkpoint, Settings { device, dtype, slots, block_tokens, compute })?;
+        EngineKind::Model { draft_tokens, .. } => {
+            let mut engine = ModelEngine::load(&checkpoint, Settings { device, dtype, slots, block_tokens, compute })?;
+            engine.speculate(draft_tokens, draft_model);
             let slab = engine.slab().clone();
             (Box::new(engine), slab)
         }

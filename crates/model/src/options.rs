@@ -3,7 +3,6 @@
 use millrace_core::engine::{EngineError, Row, RowOptions, RowResult, Sampled, Step};
 use millrace_core::ids::TokenId;
 use millrace_core::message::{Logprobs, TOP_LOGPROBS_MAX};
-use millrace_core::sampling::Sampling;
 use millrace_kernels::{Isa, Team, logits};
 
 use crate::processors::{Processor, Processors, Vocabulary};
@@ -42,13 +41,13 @@ pub(crate) fn score_prompt(
     Ok((scores, rest))
 }
 
-/// One row that samples, and what comes of it.
+/// The rows of one sequence that sample: its own and those of its draft.
 struct Job<'a> {
-    row: &'a Row,
-    sampling: &'a Sampling,
+    rows: &'a [&'a Row],
+    /// `[rows, vocab]`.
     logits: &'a mut [f32],
     options: Option<(&'a RowOptions, Processor, &'a mut RowResult)>,
-    sampled: Option<Sampled>,
+    sampled: Vec<Sampled>,
 }
 
 /// The logits processors of an engine.
@@ -66,40 +65,58 @@ impl Sampler {
         vocab: usize,
         team: &Team,
     ) -> Vec<Sampled> {
-        let rows = step.rows.iter().filter_map(|row| Some((row, row.sample.as_ref()?)));
-        let job = |((row, sampling), logits)| Job { row, sampling, logits, options: None, sampled: None };
-        let mut jobs: Vec<Job> = rows.zip(logits.chunks_mut(vocab)).map(job).collect();
-        for (options, result) in options.iter().zip(results) {
-            if let Some(job) = jobs.iter_mut().find(|job| job.row.attempt == options.attempt) {
+        let rows: Vec<&Row> = step.rows.iter().filter(|row| row.sample.is_some()).collect();
+        let (mut jobs, mut rest) = (Vec::new(), logits);
+        for rows in rows.chunk_by(|a, b| a.attempt == b.attempt) {
+            let logits = rest.split_off_mut(..rows.len() * vocab).expect("logits for each row that samples");
+            jobs.push(Job { rows, logits, options: None, sampled: Vec::new() });
+        }
+        for (options, result) in options.iter().zip(results).filter(|(options, _)| !options.options.logits.is_plain()) {
+            if let Some(job) = jobs.iter_mut().find(|job| job.rows[0].attempt == options.attempt) {
                 job.options = Some((options, self.processors.take(options), result));
             }
         }
-        team.chunks(&mut jobs, 1, 1, |_, job| job[0].sampled = job[0].run(&self.vocabulary));
+        team.chunks(&mut jobs, 1, 1, |_, job| job[0].run(&self.vocabulary));
         let finish = |job: Job| {
             job.options.into_iter().for_each(|(options, processor, _)| self.processors.put_back(options.attempt, processor));
             job.sampled
         };
-        jobs.into_iter().filter_map(finish).collect()
+        jobs.into_iter().flat_map(finish).collect()
     }
 }
 
 impl Job<'_> {
-    fn run(&mut self, vocabulary: &Vocabulary) -> Option<Sampled> {
-        let mut raw = None;
-        if let Some((options, processor, result)) = &mut self.options {
-            // Logits that are not numbers are the engine's fault, not the request's.
-            logits::summary(Isa::best(), self.logits)?;
-            raw = options.options.logits.logprobs.map(|top| (self.logits.to_vec(), top));
-            if let Err(error) = processor.apply(options, self.sampling, vocabulary, self.logits) {
-                result.error = Some(error);
-                return None;
+    /// Samples up to the first draft token that is rejected, so that the processor never has to be rolled back.
+    fn run(&mut self, vocabulary: &Vocabulary) {
+        for (index, row) in self.rows.iter().enumerate() {
+            if self.sampled.last().is_some_and(|before| row.tokens != [before.token]) {
+                return;
             }
+            let Some(sampler::Draw { token, logprob }) = self.sample(index, vocabulary) else { return };
+            self.sampled.push(Sampled { attempt: row.attempt, token, logprob });
         }
-        let sampler::Draw { token, logprob } = sampler::draw(self.logits, self.sampling, self.row.draw_position())?;
-        if let (Some((_, _, result)), Some((raw, top))) = (&mut self.options, raw) {
-            result.scores.token = logprobs(&raw, token, top);
+    }
+
+    fn sample(&mut self, index: usize, vocabulary: &Vocabulary) -> Option<sampler::Draw> {
+        let (row, vocab) = (self.rows[index], self.logits.len() / self.rows.len());
+        let (logits, sampling) = (&mut self.logits[index * vocab..][..vocab], row.sample.as_ref()?);
+        let Some((options, processor, result)) = &mut self.options else {
+            return sampler::draw(logits, sampling, row.draw_position());
+        };
+        // Logits that are not numbers are the engine's fault, not the request's.
+        logits::summary(Isa::best(), logits)?;
+        let raw = options.options.logits.logprobs.map(|top| (logits.to_vec(), top));
+        let new_tokens = if index == 0 { &options.new_tokens } else { &row.tokens };
+        if let Err(error) = processor.apply((options, new_tokens), sampling, vocabulary, logits) {
+            result.error = Some(error);
+            return None;
         }
-        Some(Sampled { attempt: self.row.attempt, token, logprob })
+        let draw = sampler::draw(logits, sampling, row.draw_position())?;
+        match (raw.and_then(|(raw, top)| logprobs(&raw, draw.token, top)), index) {
+            (scores, 0) => result.scores.token = scores,
+            (scores, _) => result.draft_scores.extend(scores),
+        }
+        Some(draw)
     }
 }
 

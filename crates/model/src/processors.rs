@@ -57,16 +57,16 @@ pub(crate) struct Processor {
 }
 
 impl Processor {
-    /// Catches up with the row's new tokens and changes `logits` for the next one. The error is for the client.
+    /// Catches up with `new_tokens` and changes `logits` for the next one. The error is for the client.
     pub(crate) fn apply(
         &mut self,
-        row: &RowOptions,
+        (row, new_tokens): (&RowOptions, &[TokenId]),
         sampling: &Sampling,
         vocab: &Vocabulary,
         logits: &mut [f32],
     ) -> Result<(), String> {
         let options = &row.options.logits;
-        self.advance(row, vocab)?;
+        self.advance(row, new_tokens, vocab)?;
         if let Some(grammar) = &mut self.grammar {
             grammar.mask(logits).map_err(|error| format!("structured output: {error}"))?;
         }
@@ -86,8 +86,8 @@ impl Processor {
         Ok(())
     }
 
-    fn advance(&mut self, row: &RowOptions, vocab: &Vocabulary) -> Result<(), String> {
-        let (options, mut output) = (&row.options.logits, row.new_tokens.as_slice());
+    fn advance(&mut self, row: &RowOptions, new_tokens: &[TokenId], vocab: &Vocabulary) -> Result<(), String> {
+        let (options, mut output) = (&row.options.logits, new_tokens);
         if options.repetition_penalty.is_some() {
             self.seen.extend(output);
         }

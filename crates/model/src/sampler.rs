@@ -42,10 +42,18 @@ pub(crate) fn draw_rows(step: &Step, logits: &[f32], vocab: usize, team: &Team) 
         let (row, sampling) = rows[index];
         drawn[0] = draw(&logits[index * vocab..][..vocab], sampling, row.draw_position());
     });
-    let sampled = |((row, _), draw): (&(&Row, &Sampling), Option<Draw>)| {
+    answers(rows.iter().map(|(row, _)| *row).zip(drawn))
+}
+
+/// The answer to a step, from each row that samples and its token. A row without a token ends the answers of its sequence.
+pub(crate) fn answers<'a>(rows: impl Iterator<Item = (&'a Row, Option<Draw>)>) -> Vec<Sampled> {
+    let mut failed = None;
+    let answer = |(row, draw): (&Row, Option<Draw>)| {
+        let draw = draw.filter(|_| failed != Some(row.attempt));
+        failed = draw.is_none().then_some(row.attempt);
         draw.map(|draw| Sampled { attempt: row.attempt, token: draw.token, logprob: draw.logprob })
     };
-    rows.iter().zip(drawn).filter_map(sampled).collect()
+    rows.filter_map(answer).collect()
 }
 
 /// Draws the token for `position`. `None` when a logit is NaN or none is finite.

@@ -9,6 +9,7 @@ use millrace_core::engine::Step;
 use millrace_core::ids::{AttemptId, Time};
 use millrace_core::message::{Frame, Join, Message};
 use millrace_core::node::{self, Action, Effect, Input, Note};
+use millrace_core::speculate::Speculation;
 use millrace_core::tier::{Done, Job, Medium};
 use millrace_core::transfer::gate::Gate;
 
@@ -66,12 +67,14 @@ pub struct Node {
 impl Node {
     /// A process that has just started.
     pub fn new(plan: &Plan, join: Join) -> Self {
+        let (name, mut machine) = (join.name.clone(), node::Node::new(join, plan.batch.clone()));
+        machine.enable_speculation(Speculation::new(3, 8));
         Self {
-            name: join.name.clone(),
+            name,
             layers: plan.model.layout.layers,
             vocab: plan.vocab,
             now: Time(0),
-            machine: node::Node::new(join, plan.batch.clone()),
+            machine,
             memory: Memory::new(plan.model.layout.block_tokens),
             gates: BTreeMap::new(),
             refused: 0,

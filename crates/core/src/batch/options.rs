@@ -1,5 +1,6 @@
 //! Sequences with [`Options`]: what the engine is told about them, and the log probabilities that it returns.
 
+use alloc::collections::VecDeque;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -8,7 +9,7 @@ use super::sequence::Sequence;
 use super::{Batch, Flight};
 use crate::engine::{RowOptions, RowResult};
 use crate::ids::Time;
-use crate::message::{Options, Scores, Ticket, TokenOut};
+use crate::message::{Logprobs, Options, Scores, Ticket, TokenOut};
 
 /// A sequence's options, and its exchange with the engine about them.
 #[derive(Debug)]
@@ -19,6 +20,8 @@ pub(super) struct Extras {
     /// Prompt tokens to score, until the scores leave with the first token.
     to_score: usize,
     scores: Scores,
+    /// Of the tokens after accepted draft tokens.
+    draft_scores: VecDeque<Logprobs>,
     /// Why the options allow no next token.
     pub error: Option<String>,
 }
@@ -33,8 +36,15 @@ impl Extras {
             synced: 0,
             to_score,
             scores: Scores::default(),
+            draft_scores: VecDeque::new(),
             error: None,
         })
+    }
+
+    /// Moves on to the token after an accepted draft token.
+    pub fn confirm_draft_token(&mut self) {
+        self.synced += 1;
+        self.scores.token = self.draft_scores.pop_front();
     }
 
     /// Leading tokens whose logits are not needed, so that the prefix cache may supply their KV.
@@ -70,7 +80,9 @@ impl Batch {
     pub fn row_results(&mut self, results: Vec<RowResult>) {
         for result in results {
             let Some(sequence) = self.ranks.get(&result.attempt).and_then(|rank| self.sequences.get_mut(rank)) else { continue };
+            sequence.model_draft = result.draft;
             let Some(extras) = &mut sequence.extras else { continue };
+            extras.draft_scores = result.draft_scores.into();
             if !result.scores.prompt.is_empty() {
                 extras.scores.prompt.truncate(sequence.computed);
                 extras.scores.prompt.extend(result.scores.prompt);
@@ -99,17 +111,23 @@ impl Batch {
 }
 
 fn row_options(sequence: &mut Sequence, row: &Flight) -> Option<RowOptions> {
-    let extras = sequence.extras.as_mut().filter(|extras| !extras.options.logits.is_plain())?;
+    let (attempt, prompt_tokens) = (row.attempt, sequence.prompt_tokens);
+    let draft = (row.wanted_draft > 0).then(|| sequence.draft_request(row.wanted_draft));
+    let Some(extras) = sequence.extras.as_mut().filter(|extras| !extras.options.logits.is_plain()) else {
+        let (new_tokens, targets) = (Vec::new(), Vec::new());
+        return draft.is_some().then(|| RowOptions { attempt, options: Arc::default(), prompt_tokens, new_tokens, targets, draft });
+    };
     let (start, synced) = (sequence.computed, extras.synced);
     let scored_end = (start + row.tokens).min(extras.to_score).max(start);
     if row.sample {
         extras.synced = sequence.tokens.len();
     }
     Some(RowOptions {
-        attempt: row.attempt,
+        attempt,
         options: extras.options.clone(),
-        prompt_tokens: sequence.prompt_tokens,
+        prompt_tokens,
         new_tokens: sequence.tokens[synced..extras.synced].to_vec(),
         targets: sequence.tokens[start + 1..scored_end + 1].to_vec(),
+        draft,
     })
 }

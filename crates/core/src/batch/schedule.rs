@@ -29,7 +29,8 @@ impl Batch {
         if plan.is_empty() {
             return None;
         }
-        let (flight, rows) = plan.into_iter().map(|(rank, tokens)| self.row(now, rank, tokens)).unzip();
+        let (mut flight, rows): (Vec<_>, _) = plan.into_iter().map(|(rank, tokens)| self.row(now, rank, tokens)).unzip();
+        let rows = self.add_drafts(&mut flight, rows);
         self.flight = Some((now, flight));
         Some(Step { rows })
     }
@@ -222,7 +223,7 @@ impl Batch {
             table: sequence.table[..end.div_ceil(block_tokens)].iter().map(|at| at.slot).collect(),
             sample: sample.then(|| sequence.sampling.clone()),
         };
-        let flight = Flight { rank, attempt: sequence.attempt, tokens, sample };
+        let flight = Flight { rank, attempt: sequence.attempt, tokens, sample, draft: Vec::new(), wanted_draft: 0 };
         if begins && sequence.split {
             let (attempt, table, names) = (sequence.attempt, sequence.table.clone(), sequence.all_names());
             let (cached_blocks, deadline) = ((start / block_tokens) as u32, sequence.deadline);

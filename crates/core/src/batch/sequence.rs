@@ -11,6 +11,7 @@ use crate::message::{Finish, Options, PrefillStats, Ticket};
 use crate::planted::{Bug, planted};
 use crate::pool::{Pool, Published};
 use crate::sampling::Sampling;
+use crate::speculate::Drafts;
 
 /// Where a sequence stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +43,9 @@ pub(super) struct Sequence {
     pub split: bool,
     pub sampling: Sampling,
     pub extras: Option<Extras>,
+    pub drafts: Drafts,
+    /// The draft model's answer, until the tokens of its step are delivered.
+    pub model_draft: Vec<TokenId>,
     pub prompt_tokens: usize,
     /// All known tokens: the prompt, what was delivered, what was drawn.
     pub tokens: Vec<TokenId>,
@@ -80,6 +84,8 @@ impl Sequence {
             split: ticket.decode.is_some() && !receives,
             extras: Extras::of(options, &ticket, receives),
             sampling: ticket.sampling,
+            drafts: Drafts::default(),
+            model_draft: Vec::new(),
             prompt_tokens: if planted(Bug::ResumeIndex) { ticket.tokens.len() } else { ticket.prompt_tokens as usize },
             tokens: ticket.tokens,
             computed: 0,

@@ -8,6 +8,7 @@ use super::{Effect, LinkNo, Node};
 use crate::engine::{RowOptions, RowResult, Step};
 use crate::ids::Time;
 use crate::message::{Frame, Source};
+use crate::speculate::Speculation;
 use crate::tier::{Job, Medium};
 
 /// Something to do, in order. A node that only gets [`Input`](super::Input)s asks only for [`Self::Effect`].
@@ -66,6 +67,11 @@ impl Node {
     /// Takes the results for the options of an [`Action::Step`].
     pub fn row_results(&mut self, results: Vec<RowResult>) {
         self.batch.row_results(results);
+    }
+
+    /// Lets steps carry drafts, as far as the engine [allows](crate::engine::Engine::speculation).
+    pub fn enable_speculation(&mut self, limits: Speculation) {
+        self.batch.enable_speculation(limits);
     }
 
     /// The next action; to be drained after each input.

@@ -7,6 +7,7 @@ mod batch_model;
 mod batch_options;
 mod batch_pins;
 mod batch_scenarios;
+mod batch_speculation;
 mod cluster_log;
 mod cluster_members;
 mod cluster_membership;

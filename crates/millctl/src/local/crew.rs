@@ -112,6 +112,8 @@ impl Crew {
         let mut own = vec![("--coordinators", addresses(&place.file, |entry| !entry.removed)), ("--threads", threads.to_string())];
         own.extend(self.args.kv_blocks.map(|blocks| ("--kv-blocks", blocks.to_string())));
         own.extend(self.args.checksum_engine.map(|us| ("--checksum-engine", us.to_string())));
+        own.extend(self.args.speculative_tokens.map(|tokens| ("--speculative-tokens", tokens.to_string())));
+        own.extend(self.args.draft_model.iter().filter(|_| kind == Role::Decode).map(|model| ("--draft-model", text(model))));
         let mut spec = self.spec(place, &node.name, kind, own);
         spec.args.extend(self.args.tiers.flags(&place.dir, &node.name));
         spec.args.extend(self.args.kv_populate.then(|| "--kv-populate".to_owned()));

@@ -83,6 +83,12 @@ pub struct UpArgs {
     pub kv_populate: bool,
     #[command(flatten)]
     pub tiers: tiers::TierArgs,
+    /// Most draft tokens that speculative decoding verifies for a sequence in one step (default: 15); 0 turns it off
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=63))]
+    pub speculative_tokens: Option<u8>,
+    /// A small model with the same tokenizer that drafts tokens on decode nodes
+    #[arg(long, value_name = "MODEL")]
+    pub draft_model: Option<PathBuf>,
     /// Threads of each node's engine; 0 shares the processors among the nodes
     #[arg(long, default_value_t = 0)]
     pub threads: u16,
@@ -108,7 +114,8 @@ pub struct UpArgs {
 
 /// Runs a cluster until a signal.
 pub async fn up(args: UpArgs) -> Result<()> {
-    let args = UpArgs { model: fetch_model(&args.model)?, ..args };
+    let draft_model = args.draft_model.as_deref().map(|model| fetch("--draft-model", model)).transpose()?;
+    let args = UpArgs { model: fetch_model(&args.model)?, draft_model, ..args };
     let shutdown = Shutdown::new();
     shutdown.on_signals().context("signal handlers")?;
     if args.exit_with_parent {
@@ -138,7 +145,11 @@ fn browsable(http: SocketAddr) -> SocketAddr {
 
 /// Downloads a model that is named by its id, once for all processes. Call it before handling signals, so that they end a download.
 pub fn fetch_model(model: &Path) -> Result<PathBuf> {
-    hub::resolve(model, Files::All, &tell).map_err(|error| Exit::Usage.error(format!("--model {}: {error}", model.display())))
+    fetch("--model", model)
+}
+
+fn fetch(flag: &str, model: &Path) -> Result<PathBuf> {
+    hub::resolve(model, Files::All, &tell).map_err(|error| Exit::Usage.error(format!("{flag} {}: {error}", model.display())))
 }
 
 /// The one line on standard output. Nobody may be reading it.

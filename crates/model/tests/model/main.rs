@@ -5,6 +5,7 @@ mod invariant;
 mod published;
 mod quantized;
 mod smollm2;
+mod speculation;
 #[path = "../support/mod.rs"]
 mod support;
 mod tensor;

@@ -113,6 +113,7 @@ impl Drive {
             phase,
             load,
             tiers: self.node.tier_load(),
+            speculation: self.node.batch().speculation_stats(),
         });
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use millrace_api::probes::Probe;
 use millrace_core::message::{Load, TierLoad};
+use millrace_core::speculate::SpeculationStats;
 use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, IntCounter, IntGaugeVec, Opts, Registry, TextEncoder};
 use tokio::sync::watch;
@@ -30,6 +31,7 @@ pub(super) struct Status {
     pub(super) phase: Phase,
     pub(super) load: Load,
     pub(super) tiers: TierLoad,
+    pub(super) speculation: SpeculationStats,
 }
 
 pub(super) struct NodeProbe {
@@ -71,7 +73,7 @@ impl NodeProbe {
             gauge.set(value);
             registry.register(Box::new(gauge))?;
         }
-        for (name, help, value) in counters(&load) {
+        for (name, help, value) in counters(&load, self.status.borrow().speculation) {
             let counter = IntCounter::new(name, help)?;
             counter.inc_by(value);
             registry.register(Box::new(counter))?;
@@ -102,8 +104,11 @@ fn gauges(load: &Load, ready: bool) -> [(&'static str, &'static str, f64); 6] {
     ]
 }
 
-fn counters(load: &Load) -> [(&'static str, &'static str, u64); 3] {
+fn counters(load: &Load, speculation: SpeculationStats) -> [(&'static str, &'static str, u64); 6] {
     [
+        ("spec_decode_drafts_total", "Drafts verified by speculative decoding", speculation.drafts),
+        ("spec_decode_draft_tokens_total", "Draft tokens verified", speculation.draft_tokens),
+        ("spec_decode_accepted_tokens_total", "Draft tokens accepted", speculation.accepted_tokens),
         ("preemptions_total", "Sequences preempted and recomputed", load.preemptions),
         ("handovers_resumed_total", "KV transfers resumed after a lost link", load.resumes),
         ("stale_frames_total", "Frames ignored because their KV transfer had ended", load.stale_frames),

@@ -10,9 +10,13 @@ use millrace_core::engine::Step;
 use millrace_core::ids::AttemptId;
 use millrace_core::message::{FailKind, Finish, Frame, HandoverStats, Message, ModelIdentity, Ticket, TokenOut};
 use millrace_core::node::{Action, Effect, Input, Note};
+use millrace_core::speculate::SpeculationStats;
 
 use super::metrics::Metrics;
 use crate::telemetry::trace::{Context, Span};
+
+/// The shortest time between two log lines about speculative decoding.
+const SPECULATION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct Observer {
     pub(super) metrics: Arc<Metrics>,
@@ -22,6 +26,8 @@ pub(super) struct Observer {
     attempts: HashMap<AttemptId, Attempt>,
     /// When each cache load began.
     loads: BTreeMap<AttemptId, Instant>,
+    /// When speculation was last logged, and its counts then.
+    speculation: Option<(Instant, SpeculationStats)>,
 }
 
 struct Attempt {
@@ -42,7 +48,14 @@ struct Attempt {
 impl Observer {
     pub(super) fn new(model: &ModelIdentity) -> Self {
         let (block_bytes, block_tokens) = (model.layout.block_bytes() as u64, model.layout.block_tokens.into());
-        Self { metrics: Arc::new(Metrics::new(model)), block_bytes, block_tokens, attempts: HashMap::new(), loads: BTreeMap::new() }
+        Self {
+            metrics: Arc::new(Metrics::new(model)),
+            block_bytes,
+            block_tokens,
+            attempts: HashMap::new(),
+            loads: BTreeMap::new(),
+            speculation: None,
+        }
     }
 
     pub(super) fn input(&mut self, input: &Input) {
@@ -88,6 +101,7 @@ impl Observer {
 
     /// Forgets the attempts that have left the scheduler. What was still open was cancelled.
     pub(super) fn sweep(&mut self, batch: &Batch) {
+        self.log_speculation(batch.speculation_stats());
         let stats = batch.stats();
         self.metrics.set_running(stats.running + stats.receiving);
         self.attempts.retain(|id, attempt| {
@@ -97,6 +111,17 @@ impl Observer {
             }
             known
         });
+    }
+
+    fn log_speculation(&mut self, stats: SpeculationStats) {
+        let is_due = self.speculation.is_none_or(|(at, _)| at.elapsed() >= SPECULATION_LOG_INTERVAL);
+        let before = self.speculation.map(|(_, stats)| stats).unwrap_or_default();
+        if is_due && stats != before {
+            let (draft_tokens, accepted_tokens) =
+                (stats.draft_tokens - before.draft_tokens, stats.accepted_tokens - before.accepted_tokens);
+            tracing::info!(draft_tokens, accepted_tokens, "speculative decoding");
+            self.speculation = Some((Instant::now(), stats));
+        }
     }
 
     fn received_message(&mut self, message: &Message) {

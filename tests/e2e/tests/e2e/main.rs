@@ -29,5 +29,6 @@ mod relay;
 mod replicas;
 mod route;
 mod soak;
+mod speculation;
 mod tiers;
 mod upgrade;

@@ -1,0 +1,149 @@
+//! Adds draft tokens to a step in which every row decodes, and keeps those that the engine confirms.
+
+use alloc::vec::Vec;
+
+use super::sequence::{Phase, Sequence};
+use super::{Batch, Flight, Rank};
+use crate::engine::{DraftRequest, Row, Sampled};
+use crate::ids::{Time, TokenId};
+use crate::speculate::{Budget, DRAFT_CONTEXT_MAX, DRAFT_MODEL_SEQUENCES_MAX, Speculation, SpeculationStats, StepCost};
+
+/// What a batch keeps for speculation.
+#[derive(Debug, Default)]
+pub(super) struct Speculator {
+    limits: Speculation,
+    budget: Budget,
+    stats: SpeculationStats,
+    /// The step in flight, if it could have had drafts.
+    step: Option<StepCost>,
+}
+
+impl Batch {
+    /// Lets later steps carry drafts.
+    pub fn enable_speculation(&mut self, limits: Speculation) {
+        self.speculator.limits = limits;
+    }
+
+    /// What has been drafted and accepted.
+    #[must_use]
+    pub fn speculation_stats(&self) -> SpeculationStats {
+        self.speculator.stats
+    }
+
+    /// Returns the rows of a step, each followed by the rows of its sequence's draft.
+    pub(super) fn add_drafts(&mut self, flight: &mut [Flight], rows: Vec<Row>) -> Vec<Row> {
+        let limits = self.speculator.limits;
+        let spare_rows = limits.rows_max.min(self.config.rows_max as usize).saturating_sub(rows.len());
+        let decodes = |row: &Flight| row.tokens == 1 && row.sample && self.sequences[&row.rank].may_draft();
+        if limits.tokens_max == 0 || spare_rows == 0 || !flight.iter().all(decodes) {
+            return rows;
+        }
+        let drafts: Vec<_> = flight.iter().map(|row| self.propose(row.rank)).collect();
+        let chances: Vec<Vec<f32>> = drafts.iter().map(|draft| draft.iter().map(|(_, chance)| *chance).collect()).collect();
+        let counts = self.speculator.budget.share(&chances, spare_rows);
+        for ((row, draft), count) in flight.iter_mut().zip(drafts).zip(counts) {
+            let count = self.room_for_draft(row.rank, count);
+            row.draft = draft[..count].iter().map(|(token, _)| *token).collect();
+        }
+        if limits.draft_model && flight.len() <= DRAFT_MODEL_SEQUENCES_MAX {
+            let chances = |row: &Flight| self.sequences[&row.rank].drafts.model_chances(limits.tokens_max);
+            let counts = self.speculator.budget.share(&flight.iter().map(chances).collect::<Vec<_>>(), spare_rows);
+            flight.iter_mut().zip(counts).for_each(|(row, count)| row.wanted_draft = count);
+        }
+        self.speculator.step = Some(StepCost {
+            members: flight.iter().fold(0, |members, row| crate::sampling::mix(members ^ (row.rank.1 + 1))),
+            sequences: flight.len(),
+            verified: flight.iter().map(|row| row.draft.len()).sum(),
+            drafted: flight.iter().any(|row| row.wanted_draft > 0),
+        });
+        flight.iter().zip(rows).flat_map(|(flight, row)| self.with_draft(flight, row)).collect()
+    }
+
+    /// A draft that ends before the answer or the context would.
+    fn propose(&mut self, rank: Rank) -> Vec<(TokenId, f32)> {
+        let (tokens_max, context_max) = (self.speculator.limits.tokens_max, self.config.context_max as usize);
+        let sequence = self.sequence(rank);
+        let answer_left = sequence.sampling.max_new.saturating_sub(sequence.answered() + 1) as usize;
+        let most = tokens_max.min(answer_left).min(context_max.saturating_sub(sequence.tokens.len()));
+        let draft = sequence.drafts.propose(&sequence.tokens, most);
+        draft.into_iter().take_while(|(token, _)| !sequence.sampling.is_end(*token)).collect()
+    }
+
+    /// Extends a sequence's table for `count` draft tokens, with blocks that nobody else needs. Returns how many tokens fit.
+    fn room_for_draft(&mut self, rank: Rank, count: usize) -> usize {
+        let (sequence, block_tokens) = (&self.sequences[&rank], usize::from(self.config.block_tokens));
+        let lacking = (sequence.tokens.len() + count).div_ceil(block_tokens).saturating_sub(sequence.table.len());
+        let pool = self.pool.stats();
+        let is_spare =
+            || self.in_phase(Phase::Waiting).next().is_none() && lacking + self.kept() <= (pool.free + pool.evictable) as usize;
+        if lacking > 0 && is_spare() {
+            let slots = self.pool.alloc(lacking as u32).unwrap_or_default();
+            self.sequence(rank).table.extend(slots);
+        }
+        let sequence = &self.sequences[&rank];
+        count.min((sequence.table.len() * block_tokens).saturating_sub(sequence.tokens.len()))
+    }
+
+    fn with_draft(&self, flight: &Flight, row: Row) -> Vec<Row> {
+        let (table, block_tokens) = (&self.sequences[&flight.rank].table, usize::from(self.config.block_tokens));
+        let draft_row = |(&token, start): (&TokenId, u32)| Row {
+            attempt: row.attempt,
+            tokens: alloc::vec![token],
+            start,
+            table: table[..=start as usize / block_tokens].iter().map(|at| at.slot).collect(),
+            sample: row.sample.clone(),
+        };
+        let mut rows: Vec<Row> = flight.draft.iter().zip(row.end()..).map(draft_row).collect();
+        rows.insert(0, row);
+        rows
+    }
+
+    /// Notes the time of the step that has ended.
+    pub(super) fn time_drafts(&mut self, took_us: u64, well: bool) {
+        if let Some(step) = self.speculator.step.take().filter(|_| well) {
+            self.speculator.budget.measure(step, took_us);
+        }
+    }
+
+    /// Delivers a row's token, and the token after each draft token that it confirms. Only those draft tokens count as computed: the
+    /// KV of the others lies past the end of the sequence, where nothing reads or caches it, until it is overwritten.
+    pub(super) fn accept(&mut self, now: Time, row: &Flight, sampled: &[Sampled]) {
+        let accepted = row.draft.iter().zip(sampled.windows(2)).take_while(|(draft, pair)| **draft == pair[0].token).count();
+        let stats = &mut self.speculator.stats;
+        stats.drafts += u64::from(!row.draft.is_empty());
+        stats.draft_tokens += row.draft.len() as u64;
+        stats.accepted_tokens += accepted as u64;
+        // A draft ends before the answer does, so only the last of these tokens can end the sequence.
+        for (index, token) in sampled.iter().enumerate().take(accepted + 1) {
+            self.sequence(row.rank).drafts.observe(token.token);
+            if index > 0 {
+                self.sequence(row.rank).confirm_draft_token();
+                self.publish(row.rank);
+            }
+            self.deliver(now, row.rank, token);
+        }
+        if let Some(sequence) = self.sequences.get_mut(&row.rank).filter(|_| row.wanted_draft > 0) {
+            sequence.drafts.set_model_draft(core::mem::take(&mut sequence.model_draft));
+        }
+    }
+}
+
+impl Sequence {
+    /// Whether its next token is neither its first nor the last on this node.
+    fn may_draft(&self) -> bool {
+        !self.split && self.answered() > 0
+    }
+
+    /// The newest token was computed as a draft, and the engine's logits processors have seen it.
+    fn confirm_draft_token(&mut self) {
+        self.computed += 1;
+        self.extras.iter_mut().for_each(super::options::Extras::confirm_draft_token);
+    }
+
+    /// The end of the context. Its start moves seldom, because the draft model then computes all of it again.
+    pub(super) fn draft_request(&self, tokens: usize) -> DraftRequest {
+        let half = DRAFT_CONTEXT_MAX / 2;
+        let start = self.tokens.len().saturating_sub(half) / half * half;
+        DraftRequest { context: self.tokens[start..].to_vec(), tokens }
+    }
+}

@@ -1,0 +1,140 @@
+//! A draft model: a small model with the same vocabulary, which guesses the next tokens of a few sequences.
+//!
+//! Its KV is private and never transferred or cached. A sequence that is new to it, such as one that has migrated, is computed
+//! again from the end of its context, a chunk in each step.
+
+use std::ops::Range;
+
+use millrace_checkpoint::{Checkpoint, CheckpointError};
+use millrace_core::engine::{DraftRequest, EngineError, Row, Sampled, Step};
+use millrace_core::ids::{AttemptId, Slot, TokenId};
+use millrace_core::speculate::{DRAFT_CONTEXT_MAX, DRAFT_MODEL_SEQUENCES_MAX};
+
+use crate::{Compute, ModelEngine, ModelError, Settings, Switch, linear, sampler};
+
+/// Most draft tokens of a sequence in one step.
+pub(crate) const DRAFT_TOKENS_MAX: usize = 63;
+/// Tokens of context that are computed in one step, which bounds the pause between two tokens of a stream.
+const CHUNK_TOKENS: usize = 128;
+/// Drafting stops when the draft model's own probability of the whole draft falls below this.
+const CONFIDENCE_MIN: f32 = 0.25;
+const BLOCK_TOKENS: u16 = 16;
+/// Blocks for one sequence: its context, the tokens of the current step, and a draft.
+const SEQUENCE_BLOCKS: usize = (DRAFT_CONTEXT_MAX + 2 * (DRAFT_TOKENS_MAX + 1)) / BLOCK_TOKENS as usize;
+
+/// The KV of one sequence.
+struct Cached {
+    attempt: Option<AttemptId>,
+    /// The tokens whose KV is in `slots`.
+    tokens: Vec<TokenId>,
+    slots: Range<u32>,
+}
+
+pub(crate) struct DraftModel {
+    engine: ModelEngine,
+    /// The least recently used first.
+    sequences: Vec<Cached>,
+    positions: usize,
+    /// Token ids that both models know are below this.
+    vocab: usize,
+    /// Memory of the weights and of the KV.
+    pub bytes: u64,
+}
+
+impl DraftModel {
+    /// Loads `draft` to serve `target`, which runs with `settings`.
+    pub(crate) fn load(draft: &Checkpoint, target: &Checkpoint, settings: Settings) -> Result<Self, ModelError> {
+        let vocab = draft.config.vocab_size.min(target.config.vocab_size);
+        if let Some(reason) = mismatch(draft, target, vocab) {
+            return Err(CheckpointError::Malformed { file: draft.path().into(), field: "--draft-model".into(), reason }.into());
+        }
+        let compute = Compute { switch: Switch::Never, batch_invariant: false, ..settings.compute };
+        let slots = DRAFT_MODEL_SEQUENCES_MAX * SEQUENCE_BLOCKS;
+        let engine = ModelEngine::load(draft, Settings { slots, block_tokens: BLOCK_TOKENS, compute, ..settings })?;
+        let bytes = linear::resident_bytes(draft, compute, settings.dtype) + (slots * engine.layout().block_bytes()) as u64;
+        let cached =
+            |first: usize| Cached { attempt: None, tokens: Vec::new(), slots: first as u32..(first + SEQUENCE_BLOCKS) as u32 };
+        let sequences = (0..slots).step_by(SEQUENCE_BLOCKS).map(cached).collect();
+        Ok(Self { engine, sequences, positions: draft.config.max_positions, vocab, bytes })
+    }
+
+    /// The draft for what follows a step. `rows` are the sequence's rows in it, and `sampled` their tokens.
+    pub(crate) fn draft(
+        &mut self,
+        request: &DraftRequest,
+        rows: &[&Row],
+        sampled: &[&Sampled],
+    ) -> Result<Vec<TokenId>, EngineError> {
+        let accepted = rows.iter().skip(1).zip(sampled).take_while(|(row, before)| row.tokens == [before.token]).count();
+        let (Some(last), Some(_)) = (rows.get(accepted), sampled.get(accepted)) else { return Ok(Vec::new()) };
+        let mut tokens = request.context.clone();
+        tokens.extend(sampled[..=accepted].iter().map(|sampled| sampled.token));
+        let (known, room) = (tokens.len(), self.positions.min(SEQUENCE_BLOCKS * usize::from(BLOCK_TOKENS)));
+        let Some(sampling) = last.sample.as_ref().filter(|_| tokens.iter().all(|token| (*token as usize) < self.vocab)) else {
+            return Ok(Vec::new());
+        };
+        let mut cached = self.take(last.attempt);
+        let mut confidence = 1.0;
+        let mut extend = || {
+            while tokens.len() < room.min(known + request.tokens) && confidence >= CONFIDENCE_MIN {
+                let Some(logits) = cached.catch_up(&mut self.engine, &tokens)? else { break };
+                // With the request's own seed and position, similar distributions tend to give the same token.
+                let position = last.end() + 1 + (tokens.len() - known) as u32;
+                let Some(draw) = sampler::draw(&logits[..self.vocab], sampling, position) else { break };
+                confidence *= draw.logprob.exp();
+                tokens.push(draw.token);
+            }
+            Ok(())
+        };
+        let result = extend();
+        self.sequences.push(cached);
+        result.map(|()| tokens.split_off(known))
+    }
+
+    /// A sequence's KV, or the memory of the least recently used.
+    fn take(&mut self, attempt: AttemptId) -> Cached {
+        let own = self.sequences.iter().position(|cached| cached.attempt == Some(attempt));
+        let cached = self.sequences.remove(own.unwrap_or(0));
+        // Reusing another request's prefix would show in the timing, across tenants.
+        if own.is_some() { cached } else { Cached { attempt: Some(attempt), tokens: Vec::new(), ..cached } }
+    }
+}
+
+impl Cached {
+    /// Computes one chunk of what it lacks of `tokens`. Returns the logits after them, if that was all.
+    fn catch_up(&mut self, engine: &mut ModelEngine, tokens: &[TokenId]) -> Result<Option<Vec<f32>>, EngineError> {
+        let start = self.tokens.iter().zip(tokens).take_while(|(own, token)| own == token).count().min(tokens.len() - 1);
+        let end = tokens.len().min(start + CHUNK_TOKENS);
+        self.tokens.truncate(start);
+        let row = Row {
+            attempt: self.attempt.unwrap_or_default(),
+            tokens: tokens[start..end].to_vec(),
+            start: start as u32,
+            table: self.slots.clone().take(engine.layout().blocks(end)).map(Slot).collect(),
+            sample: (end == tokens.len()).then(sampler::greedy),
+        };
+        let logits = engine.logits(&Step { rows: vec![row] }, &mut |_| ())?;
+        self.tokens.extend(&tokens[start..end]);
+        Ok((end == tokens.len()).then_some(logits))
+    }
+}
+
+/// Why one model cannot draft for the other.
+fn mismatch(draft: &Checkpoint, target: &Checkpoint, vocab: usize) -> Option<String> {
+    if let Some((_, which)) =
+        [(draft, "it"), (target, "the served model")].iter().find(|(model, _)| model.extras().delta_net.is_some())
+    {
+        return Some(format!("{which} has recurrent layers, whose state cannot be rolled back after a rejected token"));
+    }
+    let (Some(own), Some(other)) = (&draft.text, &target.text) else {
+        let (own, other) = (draft.config.vocab_size, target.config.vocab_size);
+        return (own != other).then(|| format!("its vocabulary has {own} tokens, the served model's {other}"));
+    };
+    // Models of one family often differ in their special tokens and in the padding of the vocabulary.
+    let differs = |id: &u32| {
+        let (bytes, others) = (own.token_bytes(*id), other.token_bytes(*id));
+        bytes != others && !(bytes.is_empty() || others.is_empty() || own.is_special(*id) || other.is_special(*id))
+    };
+    let differing = (0..vocab as u32).filter(differs).count();
+    (differing > vocab / 100).then(|| format!("its tokenizer is not the served model's: {differing} of {vocab} tokens differ"))
+}

@@ -1,0 +1,151 @@
+//! Speculative decoding with real engines under the real scheduler: the tokens and log probabilities are those of plain decoding.
+
+use std::path::Path;
+
+use clap::Parser;
+use millrace_checkpoint::Checkpoint;
+use millrace_core::batch::{Batch, BatchConfig, Input, Output};
+use millrace_core::identity::TenantKey;
+use millrace_core::ids::{AttemptId, ReplicaId, RequestId, Time, TokenId};
+use millrace_core::message::{Options, Scores, Ticket};
+use millrace_core::sampling::Sampling;
+use millrace_core::speculate::SpeculationStats;
+use millrace_model::args::ComputeArgs;
+use millrace_model::open::{ModelOptions, Opened};
+use millrace_model::sampler::greedy;
+use millrace_model::{Dtype, ModelError};
+
+use crate::support::{each, goldens, models, published, repository, small};
+
+const SLOTS: usize = 64;
+const OFF: [&str; 2] = ["--speculative-tokens", "0"];
+
+#[derive(Parser)]
+struct Flags {
+    #[command(flatten)]
+    compute: ComputeArgs,
+}
+
+fn open(model: &Path, dtype: Dtype, flags: &[&str]) -> Result<Opened, ModelError> {
+    let flags = Flags::parse_from(["node", "--libtorch-above", "never"].iter().chain(flags));
+    flags.compute.open(&ModelOptions { path: model, name: None, dtype, block_tokens: 16, slots: SLOTS }, 1)
+}
+
+struct Request {
+    prompt: Vec<TokenId>,
+    sampling: Sampling,
+    options: Options,
+}
+
+type Answer = Vec<(TokenId, f32, Option<Scores>)>;
+
+/// Runs one request on an empty pool. Every step takes the same time, so drafts are as long as their chances allow.
+fn run(opened: &mut Opened, request: &Request) -> (Answer, SpeculationStats) {
+    let mut batch = Batch::new(BatchConfig {
+        block_tokens: opened.identity.layout.block_tokens,
+        slots: SLOTS as u32,
+        step_tokens_max: 256,
+        prompt_step_us: 0,
+        rows_max: 64,
+        context_max: opened.positions as u32,
+        headroom_blocks: 1,
+        waiting_max: 1,
+        fingerprint: opened.identity.fingerprint(),
+    });
+    batch.enable_speculation(opened.engine.speculation());
+    let ticket = Ticket {
+        attempt: AttemptId { request: RequestId(1), attempt: 0 },
+        gateway: ReplicaId(1),
+        decode: None,
+        prompt_tokens: request.prompt.len() as u32,
+        tokens: request.prompt.clone(),
+        sampling: request.sampling.clone(),
+        tenant_key: TenantKey([1; 32]),
+        cache_salt: Vec::new(),
+        budget_us: u64::from(u32::MAX),
+        trace: [0; 25],
+    };
+    let (mut now, mut answer) = (Time(0), Vec::new());
+    batch.add(now, ticket, request.options.clone());
+    while let Some(step) = batch.next_step(now) {
+        let (sampled, results) = opened.engine.step_with(&step, &batch.row_options(), &mut |_| ()).unwrap();
+        batch.row_results(results);
+        now = now.after(1_000);
+        batch.handle(now, Input::Stepped(Ok(sampled)));
+        while let Some(output) = batch.poll() {
+            match output {
+                Output::Token(out) => answer.push((out.token, out.logprob, batch.take_scores(&out))),
+                other => assert!(matches!(other, Output::Block(_)), "{other:?}"),
+            }
+        }
+    }
+    (answer, batch.speculation_stats())
+}
+
+/// Greedy, seeded, and seeded with logits processors that depend on the output so far.
+fn requests(prompt: &[TokenId], max_new: u32) -> [Request; 3] {
+    let (greedy, mut options) = (Sampling { max_new, ..greedy() }, Options::default());
+    let seeded = Sampling { temperature: 0.6, top_p: 0.9, top_k: 3, seed: 7, ..greedy.clone() };
+    (options.logits.frequency_penalty, options.logits.logprobs) = (0.02, Some(2));
+    [(greedy, Options::default()), (seeded.clone(), Options::default()), (seeded, options)].map(|(sampling, options)| Request {
+        prompt: prompt.to_vec(),
+        sampling,
+        options,
+    })
+}
+
+/// The model drafts for itself, so that most drafts are accepted; the lookup supplies wrong ones.
+#[test]
+fn every_family_gives_the_same_bits_with_drafts() {
+    let rewinds = |model: &std::path::PathBuf| Checkpoint::open(model).unwrap().extras().delta_net.is_none();
+    each(models().into_iter().filter(rewinds).collect(), |model| {
+        let mut plain = open(model, Dtype::F32, &OFF).unwrap();
+        let mut fast = open(model, Dtype::F32, &["--draft-model", model.to_str().unwrap()]).unwrap();
+        let golden = goldens(model).into_iter().find(|golden| golden.prompt.len() == 33).unwrap();
+        for request in requests(&golden.prompt, 60) {
+            let ((want, none), (got, stats)) = (run(&mut plain, &request), run(&mut fast, &request));
+            assert_eq!(got, want);
+            assert!(want.len() == 60 && none.drafts == 0 && stats.accepted_tokens > 0, "{stats:?}");
+        }
+    });
+}
+
+#[test]
+fn a_model_that_repeats_its_prompt_takes_few_steps_also_under_a_grammar() {
+    let model = published("smollm2-135m-instruct");
+    let text = Checkpoint::open(&model).unwrap().text.unwrap();
+    let line = |n: u32| format!("{{\"id\": {n}, \"tool\": \"read_file\", \"status\": \"ok\"}}\n");
+    let prompt = text.encode(&(1..10).map(line).collect::<String>()).unwrap();
+    let (mut plain, mut fast) = (open(&model, Dtype::Bf16, &OFF).unwrap(), open(&model, Dtype::Bf16, &[]).unwrap());
+    let [greedy, _, mut constrained] = requests(&prompt, 48);
+    let grammar = r#"start: line+
+line: "{\"id\": " /[0-9]{1,2}/ ", \"tool\": \"read_file\", \"status\": \"" /failed|lost/ "\"}\n""#;
+    constrained.options.logits.grammar = Some(grammar.into());
+    for request in [greedy, constrained] {
+        let ((want, _), (got, stats)) = (run(&mut plain, &request), run(&mut fast, &request));
+        assert_eq!(got, want);
+        assert!(stats.accepted_tokens >= 20 && stats.draft_tokens > stats.accepted_tokens, "{stats:?}");
+    }
+}
+
+#[test]
+fn recurrent_models_do_not_speculate() {
+    let model = repository().join("tests/data/tiny-qwen3-5");
+    let [request, ..] = requests(&[5; 40], 30);
+    let (answer, stats) = run(&mut open(&model, Dtype::F32, &[]).unwrap(), &request);
+    assert_eq!((answer.len(), stats.drafts), (30, 0));
+}
+
+#[test]
+fn a_draft_model_that_does_not_fit_is_refused() {
+    let (recurrent, gpt2) = (repository().join("tests/data/tiny-qwen3-5"), published("gpt2"));
+    for (model, draft, reason) in [
+        (&small(), &recurrent, "it has recurrent layers"),
+        (&recurrent, &small(), "the served model has recurrent layers"),
+        (&small(), &gpt2, "its vocabulary has 50257 tokens"),
+        (&published("smollm2-135m-instruct"), &gpt2, "its tokenizer is not the served model's"),
+    ] {
+        let error = open(model, Dtype::F32, &["--draft-model", draft.to_str().unwrap()]).err().unwrap().to_string();
+        assert!(error.contains("--draft-model") && error.contains(reason), "{error}");
+    }
+}
