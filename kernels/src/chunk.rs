@@ -8,13 +8,16 @@
 
 #![allow(unsafe_code)]
 
+mod pack;
+
 use std::cell::RefCell;
 use std::f32::consts::LOG2_E;
 use std::ops::Range;
 
+use self::pack::{Ahead, Context, Packed};
 use crate::attention::{AttentionError, DecodeShape, context_of};
 use crate::buffer::Line;
-use crate::element::{Element, int8_halves};
+use crate::element::Element;
 use crate::int16::{self, Operand};
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, Simd, exp2_rough, run};
@@ -25,7 +28,7 @@ use crate::team::{Parts, Team};
 
 /// Tokens of context between two steps of the softmax.
 const SPAN: usize = 96;
-/// Query tokens of one item of work: two tiles.
+/// Query tokens of one block: two tiles.
 const QUERIES: usize = 2 * LANES;
 /// By how much, in powers of two, a score may exceed what weights are relative to, before all sums are made relative to it: most spans change no sum, and a
 /// weight of 256 is as good as one of 1.
@@ -39,6 +42,8 @@ const NO_SCORE: f32 = -1e30;
 const STEP: usize = 2 * LANES;
 /// Lines of 16 elements of V over a span.
 const VALUE_TILE_LINES: usize = SPAN / STEP * LANES;
+/// Lines of the next span that the softmax prefetches with each tile of scores.
+const AHEAD_LINES: usize = 16;
 const NOTHING: Line = Line([0; LANES]);
 
 /// Consecutive tokens of a sequence.
@@ -68,42 +73,6 @@ impl Chunk<'_> {
 pub struct ChunkAttention {
     /// `[kv_heads, spans]` of [`Packed`].
     packed: Vec<Line>,
-}
-
-/// Where things are in the lines of one span of one KV head.
-#[derive(Clone, Copy)]
-struct Packed {
-    /// Steps of a product over a head's elements.
-    dim_steps: usize,
-    /// Tiles of the elements of a head of V.
-    dim_tiles: usize,
-}
-
-impl Packed {
-    fn new(shape: &DecodeShape) -> Self {
-        Self { dim_steps: shape.head_dim.div_ceil(STEP), dim_tiles: shape.value_dim().div_ceil(LANES) }
-    }
-
-    /// Lines of the keys: `[SPAN / 16 tiles, dim_steps, 16 tokens]` of 32 elements.
-    fn keys(self) -> usize {
-        SPAN * self.dim_steps
-    }
-
-    /// Lines of the values: `[dim_tiles, SPAN / 32 steps, 16 elements]` of 32 tokens.
-    fn values(self) -> usize {
-        self.dim_tiles * VALUE_TILE_LINES
-    }
-
-    /// Lines of keys, then of values, then one for each tile of both, with its scales if it is int16.
-    fn lines(self) -> usize {
-        self.keys() + self.values() + SPAN / LANES + self.dim_tiles
-    }
-
-    /// Query heads that one item may have, of `group` that share a KV head.
-    fn heads(self, group: usize) -> usize {
-        let lines = 2 * LANES * (self.dim_steps + self.dim_tiles);
-        (ITEM_LINES / lines).clamp(1, group)
-    }
 }
 
 impl ChunkAttention {
@@ -137,30 +106,52 @@ impl ChunkAttention {
     ) -> Result<(), AttentionError> {
         check(shape, chunk, out)?;
         shape.check_sinks(sinks)?;
-        let (packed, context) = (Packed::new(shape), chunk.context());
-        let from = context.start / SPAN;
-        let (lines, spans) = (packed.lines(), context.end.div_ceil(SPAN) - from);
-        self.packed.resize(shape.kv_heads * spans * lines, NOTHING);
-        team.chunks(&mut self.packed, lines, 1, |index, lines| {
-            pack((shape, isa), packed, (index / spans, from + index % spans), &context, cell, lines);
-            run(isa, ToInt16 { packed, lines });
-        });
-        let (group, blocks) = (shape.heads / shape.kv_heads, chunk.tokens.div_ceil(QUERIES));
-        // Where there would be fewer items than threads, heads that share a KV head go apart.
-        let own = packed.heads(group).min(group.div_ceil(team.threads().div_ceil(blocks * shape.kv_heads)));
-        let shares = group.div_ceil(own);
-        let (out, all) = (&Parts::new(out), &self.packed);
-        team.each(blocks * shape.kv_heads * shares, 1, |index| {
-            let first = index / (shape.kv_heads * shares) * QUERIES;
-            let (kv_head, share) = (index / shares % shape.kv_heads, index % shares);
-            let heads = kv_head * group + share * own..kv_head * group + group.min((share + 1) * own);
-            let keys_values = &all[kv_head * spans * lines..(kv_head + 1) * spans * lines];
+        let (packed, context) = (Packed::new(shape), &Context { isa, shape, tokens: chunk.context(), cell });
+        let (group, out) = (shape.heads / shape.kv_heads, &Parts::new(out));
+        let attend = |kv_head, units, keys_values| {
             SCRATCH.with_borrow_mut(|scratch| {
-                run(isa, Item { isa, shape, chunk, sinks, packed, keys_values, from, heads, first, scratch, out });
+                run(isa, Item { context, chunk, sinks, packed, keys_values, kv_head, units, scratch, out });
             });
+        };
+        let (blocks, units_max) = (chunk.tokens.div_ceil(QUERIES), units_max(packed));
+        if let Some(shares) = streaming_shares(chunk, (shape.kv_heads, blocks * group), units_max, team.threads()) {
+            let first_unit = |share: usize| share * blocks * group / shares;
+            team.each(shape.kv_heads * shares, 1, |index| {
+                attend(index / shares, first_unit(index % shares)..first_unit(index % shares + 1), None);
+            });
+            return Ok(());
+        }
+        let from = context.tokens.start / SPAN;
+        let (lines, spans) = (packed.lines(), context.tokens.end.div_ceil(SPAN) - from);
+        self.packed.resize(shape.kv_heads * spans * lines, NOTHING);
+        team.chunks(&mut self.packed, lines, 1, |index, lines| context.pack(index / spans, from + index % spans, lines));
+        // Where there would be fewer items than threads, heads that share a KV head go apart.
+        let own = units_max.min(group.div_ceil(team.threads().div_ceil(blocks * shape.kv_heads)));
+        let (shares, all) = (group.div_ceil(own), &self.packed);
+        team.each(blocks * shape.kv_heads * shares, 1, |index| {
+            let first = index / (shape.kv_heads * shares) * group;
+            let (kv_head, share) = (index / shares % shape.kv_heads, index % shares);
+            let units = first + share * own..first + group.min((share + 1) * own);
+            attend(kv_head, units, Some(&all[kv_head * spans * lines..][..spans * lines]));
         });
         Ok(())
     }
+}
+
+/// Units that one item may have.
+fn units_max(packed: Packed) -> usize {
+    (ITEM_LINES / (2 * LANES * (packed.dim_steps + packed.dim_tiles))).max(1)
+}
+
+/// For a short chunk after a long context: among how many items the `units` of each KV head are divided, each of which packs every span for itself.
+/// That saves writing all keys and values to memory and reading them again. Nothing where a span would be packed more than twice, or threads would idle.
+fn streaming_shares(chunk: &Chunk<'_>, (kv_heads, units): (usize, usize), units_max: usize, threads: usize) -> Option<usize> {
+    // With less context, later queries have much more to do than earlier ones.
+    if chunk.start < chunk.tokens {
+        return None;
+    }
+    let balanced = |items: usize| 8 * items >= 7 * items.next_multiple_of(threads);
+    (units.div_ceil(units_max)..=units.min(2)).find(|shares| balanced(kv_heads * shares))
 }
 
 fn check(shape: &DecodeShape, chunk: &Chunk<'_>, out: &[f32]) -> Result<(), AttentionError> {
@@ -178,97 +169,23 @@ fn check(shape: &DecodeShape, chunk: &Chunk<'_>, out: &[f32]) -> Result<(), Atte
     Ok(())
 }
 
-/// Copies keys and values of one span of one KV head into order, rounded to bfloat16 where they are more; zeroes stand for what is outside of the context.
-fn pack<'a>(
-    (shape, isa): (&DecodeShape, Isa),
-    packed: Packed,
-    (kv_head, span): (usize, usize),
-    context: &Range<usize>,
-    cell: &dyn Fn(usize) -> CellRef<'a>,
-    lines: &mut [Line],
-) {
-    let (DecodeShape { head_dim: dim, block_tokens: block, .. }, value_dim) = (*shape, shape.value_dim());
-    let mut halves = [Vec::new(), Vec::new()];
-    let begin = span * SPAN;
-    let (first, last) = (begin.max(context.start), context.end.min(begin + SPAN));
-    if last - first < SPAN || !dim.is_multiple_of(STEP) || !value_dim.is_multiple_of(LANES) {
-        lines.fill(NOTHING);
-    }
-    let (keys, values) = lines.split_at_mut(packed.keys());
-    let keys: &mut [[u16; STEP]] = bytemuck::cast_slice_mut(keys);
-    let values: &mut [[u16; STEP]] = bytemuck::cast_slice_mut(values);
-    for index in first / block..last.div_ceil(block) {
-        let cell = cell(index);
-        assert_eq!(cell.len(), shape.cell_bytes(), "a cell is as large as its shape says");
-        let [cell_keys, cell_values] = halves_of((shape, isa), &cell, kv_head, &mut halves);
-        for position in first.max(index * block)..last.min((index + 1) * block) {
-            let (token, at) = (position - begin, position % block * dim);
-            for (step, key) in cell_keys[at..at + dim].chunks(STEP).enumerate() {
-                let place = &mut keys[(token / LANES * packed.dim_steps + step) * LANES + token % LANES];
-                match key.as_array() {
-                    Some(key) => *place = *key,
-                    None => place[..key.len()].copy_from_slice(key),
-                }
-            }
-            let place = token / STEP * LANES;
-            for (tile, value) in cell_values[at..at + value_dim].chunks(LANES).enumerate() {
-                let lines = &mut values[tile * VALUE_TILE_LINES + place..][..value.len()];
-                lines.iter_mut().zip(value).for_each(|(line, value)| line[token % STEP] = *value);
-            }
-        }
-    }
-}
-
-/// Makes a packed span int16, for sets that do not multiply bfloat16.
-struct ToInt16<'a> {
-    packed: Packed,
-    lines: &'a mut [Line],
-}
-
-impl Kernel for ToInt16<'_> {
-    #[inline(always)]
-    fn run<S: Simd>(self, s: S) {
-        if S::PAIRS {
-            return;
-        }
-        let (keys, rest) = self.lines.split_at_mut(self.packed.keys());
-        let (values, scales) = rest.split_at_mut(self.packed.values());
-        for (tile, scales) in keys.chunks_mut(self.packed.dim_steps * LANES).chain(values.chunks_mut(VALUE_TILE_LINES)).zip(scales)
-        {
-            *scales = int16::round_tile(s, tile);
-        }
-    }
-}
-
-/// Keys and values of one KV head of a cell, `[block_tokens, head_dim]` of bfloat16, of a latent both times the same; `room` is for those that do not stand so.
-fn halves_of<'a>((shape, isa): (&DecodeShape, Isa), cell: &'a [u8], kv_head: usize, room: &'a mut [Vec<u16>; 2]) -> [&'a [u16]; 2] {
-    let bytes = shape.block_tokens * shape.vector_bytes();
-    let parts = if shape.latent.is_some() { [0, 0] } else { [0, 1] };
-    let vectors = parts.map(|part| &cell[(part * shape.kv_heads + kv_head) * bytes..][..bytes]);
-    if shape.element == Element::Bf16 {
-        return vectors.map(bytemuck::cast_slice);
-    }
-    for (room, vectors) in room.iter_mut().zip(vectors).take(1 + parts[1]) {
-        room.resize(shape.block_tokens * shape.head_dim, 0);
-        int8_halves(isa, vectors, shape.head_dim, room);
-    }
-    parts.map(|part| room[part].as_slice())
-}
-
 /// What one item of work keeps; each thread has its own.
 struct Scratch {
-    /// `[heads, 2 halves of the queries, dim_steps, 16 pairs of elements]` of 16 queries.
+    /// `[units, 2 halves of the queries, dim_steps, 16 pairs of elements]` of 16 queries.
     queries: Vec<Line>,
-    /// `[heads, 2 halves]`, where queries are int16.
+    /// `[units, 2 halves]`, where queries are int16.
     query_scales: Vec<Line>,
-    /// Weighted sums of V, `[heads, pairs of dim_tiles]`.
+    /// Weighted sums of V, `[units, pairs of dim_tiles]`.
     sums: Vec<Block>,
-    /// `[heads]`.
+    /// `[units]`.
     running: Vec<Running>,
     /// Of one head and span, `K Q^T`.
     scores: Box<[Block; SPAN / STEP]>,
     /// The softmax of those, for each half of the queries.
     weights: Box<[Weights; 2]>,
+    /// The span that an item has packed for itself.
+    span: Vec<Line>,
+    ahead: Ahead,
 }
 
 /// What the tokens of a span weigh for 16 queries.
@@ -295,79 +212,91 @@ thread_local! {
         running: Vec::new(),
         scores: Box::new([NO_BLOCK; SPAN / STEP]),
         weights: Box::new([Weights { lines: [NOTHING; SPAN / 2], scales: NOTHING }; 2]),
+        span: Vec::new(),
+        ahead: Ahead::default(),
     });
 }
 
-/// Up to [`QUERIES`] tokens for some of the query heads of one KV head.
-struct Item<'a> {
-    isa: Isa,
-    shape: &'a DecodeShape,
+/// Some units of one KV head. A unit is a block of up to [`QUERIES`] tokens for one query head; they are counted head by head, then block by block.
+struct Item<'a, 'cell> {
+    context: &'a Context<'a, 'cell>,
     chunk: &'a Chunk<'a>,
     sinks: Option<&'a [f32]>,
     packed: Packed,
-    /// The spans of the KV head.
-    keys_values: &'a [Line],
-    /// Which span is the first of those.
-    from: usize,
-    /// The query heads.
-    heads: Range<usize>,
-    /// The first token, counted in the chunk.
-    first: usize,
+    /// The spans of the KV head from the first of the context on, unless the item packs them.
+    keys_values: Option<&'a [Line]>,
+    kv_head: usize,
+    units: Range<usize>,
     scratch: &'a mut Scratch,
     out: &'a Parts<'a, f32>,
 }
 
-/// The part of a span that an item looks at.
+/// The part of a span that a unit looks at.
 #[derive(Clone, Copy)]
 struct Span {
     /// Its first token, counted in the sequence.
     first: usize,
-    /// Steps of tokens of which any query of the item sees one.
+    /// Steps of tokens of which any query of the unit sees one.
     steps: usize,
-    /// The item's first query token, counted in the sequence: no query is hidden from what stands before it, but by the window.
+    /// The unit's first query token, counted in the sequence: no query is hidden from what stands before it, but by the window.
     begin: usize,
     window: Option<usize>,
 }
 
-impl Kernel for Item<'_> {
+impl Kernel for Item<'_, '_> {
     #[inline(always)]
     fn run<S: Simd>(mut self, s: S) {
-        let heads = self.heads.len();
-        let count = (self.chunk.tokens - self.first).min(QUERIES);
-        self.place_queries(s, count);
+        let (units, Chunk { start, window, .. }) = (self.units.len(), *self.chunk);
+        self.place_queries(s);
         self.scratch.sums.clear();
-        self.scratch.sums.resize(heads * self.packed.dim_tiles.div_ceil(2), NO_BLOCK);
+        self.scratch.sums.resize(units * self.packed.dim_tiles.div_ceil(2), NO_BLOCK);
         self.scratch.running.clear();
-        self.scratch.running.resize(heads, Running { base: [[NO_SCORE; LANES]; 2], total: [[0.0; LANES]; 2] });
-        let multiply = Multiply::new(self.isa);
-        let begin = self.chunk.start + self.first;
-        for first in (context_of(begin, self.chunk.window).start / SPAN * SPAN..begin + count).step_by(SPAN) {
-            let steps = (begin + count - first).min(SPAN).div_ceil(STEP);
-            for head in 0..heads {
-                self.span(s, &multiply, head, Span { first, steps, begin, window: self.chunk.window });
+        self.scratch.running.resize(units, Running { base: [[NO_SCORE; LANES]; 2], total: [[0.0; LANES]; 2] });
+        self.scratch.span.resize(self.packed.lines(), NOTHING);
+        let multiply = Multiply::new(self.context.isa);
+        let spans =
+            |tokens: Range<usize>| context_of(start + tokens.start, window).start / SPAN..(start + tokens.end).div_ceil(SPAN);
+        for index in spans(self.unit(0).1.start..self.unit(units - 1).1.end) {
+            if self.keys_values.is_none() {
+                self.context.pack(self.kv_head, index, &mut self.scratch.span);
+                self.context.locate(self.kv_head, index + 1, &mut self.scratch.ahead);
+            }
+            for unit in 0..units {
+                let (first, tokens) = (index * SPAN, self.unit(unit).1);
+                if spans(tokens.clone()).contains(&index) {
+                    let steps = (start + tokens.end - first).min(SPAN).div_ceil(STEP);
+                    self.span(s, &multiply, unit, Span { first, steps, begin: start + tokens.start, window });
+                }
             }
         }
-        for head in 0..heads {
-            self.finish(s, head, count);
+        for unit in 0..units {
+            self.finish(s, unit);
         }
     }
 }
 
-impl Item<'_> {
+impl Item<'_, '_> {
+    /// The query head of one of its units, and the tokens, counted in the chunk.
+    #[inline(always)]
+    fn unit(&self, unit: usize) -> (usize, Range<usize>) {
+        let (unit, group) = (self.units.start + unit, self.context.shape.heads / self.context.shape.kv_heads);
+        let first = unit / group * QUERIES;
+        (self.kv_head * group + unit % group, first..self.chunk.tokens.min(first + QUERIES))
+    }
+
     /// Rounds the queries and puts them in order; missing ones are zero.
     #[inline(always)]
-    fn place_queries<S: Simd>(&mut self, s: S, count: usize) {
-        let (dim, steps) = (self.shape.head_dim, self.packed.dim_steps);
-        self.scratch.queries.resize(self.heads.len() * 2 * steps * LANES, NOTHING);
+    fn place_queries<S: Simd>(&mut self, s: S) {
+        let (dim, size) = (self.context.shape.head_dim, self.packed.dim_steps * LANES);
+        self.scratch.queries.resize(self.units.len() * 2 * size, NOTHING);
         self.scratch.query_scales.clear();
-        let places = self.heads.clone().flat_map(|head| (0..2).map(move |half| (head, half)));
-        for ((head, half), lines) in places.zip(self.scratch.queries.chunks_mut(steps * LANES)) {
-            let first = self.first + half * LANES;
+        for half in 0..2 * self.units.len() {
+            let ((head, tokens), lines) = (self.unit(half / 2), &mut self.scratch.queries[half * size..][..size]);
             for (step, lines) in lines.as_chunks_mut().0.iter_mut().enumerate() {
                 let elements = step * STEP..dim.min((step + 1) * STEP);
                 let mut by_query = [NOTHING; LANES];
-                for (lane, line) in by_query.iter_mut().enumerate().take(count.saturating_sub(half * LANES)) {
-                    let query = &self.chunk.queries[(first + lane) * self.chunk.stride + head * dim..];
+                for (line, token) in by_query.iter_mut().zip(tokens.start + half % 2 * LANES..tokens.end) {
+                    let query = &self.chunk.queries[token * self.chunk.stride + head * dim..];
                     round(s, &query[elements.clone()], line);
                 }
                 s.transpose(&by_query, lines);
@@ -376,26 +305,28 @@ impl Item<'_> {
         }
     }
 
-    /// One head over one span.
+    /// One unit over one span.
     #[inline(always)]
-    fn span<S: Simd>(&mut self, s: S, multiply: &Multiply, head: usize, span: Span) {
+    fn span<S: Simd>(&mut self, s: S, multiply: &Multiply, unit: usize, span: Span) {
         let Span { first, steps, .. } = span;
         let Packed { dim_steps, dim_tiles } = self.packed;
-        let lines = &self.keys_values[(first / SPAN - self.from) * self.packed.lines()..][..self.packed.lines()];
+        let Scratch { queries, query_scales, sums, running, scores, weights, span: own, ahead } = &mut *self.scratch;
+        let at = (first / SPAN - self.context.tokens.start / SPAN) * self.packed.lines();
+        let lines = self.keys_values.map_or(&own[..], |all| &all[at..][..self.packed.lines()]);
         let (keys, rest) = lines.split_at(self.packed.keys());
         let (values, scales) = rest.split_at(self.packed.values());
         let (key_scales, value_scales) = scales.split_at(SPAN / LANES);
-        let Scratch { queries, query_scales, sums, running, scores, weights } = &mut *self.scratch;
         let size = dim_steps * LANES;
         let panel = |at: usize| Operand { lines: &queries[at * size..][..size], scales: &query_scales[at] };
         let tile = |at: usize| Operand { lines: &keys[at * size..][..size], scales: &key_scales[at] };
         for (step, scores) in scores.iter_mut().enumerate().take(steps) {
-            product::<S, false>(s, multiply, [tile(2 * step), tile(2 * step + 1)], [panel(2 * head), panel(2 * head + 1)], scores);
+            product::<S, false>(s, multiply, [tile(2 * step), tile(2 * step + 1)], [panel(2 * unit), panel(2 * unit + 1)], scores);
+            ahead.prefetch(AHEAD_LINES);
         }
-        let (scale, running, scores) = (self.shape.scale * LOG2_E, &mut running[head], &mut scores[..steps]);
-        let sums = &mut sums[head * dim_tiles.div_ceil(2)..][..dim_tiles.div_ceil(2)];
+        let (scale, running, scores) = (self.context.shape.scale * LOG2_E, &mut running[unit], &mut scores[..steps]);
+        let sums = &mut sums[unit * dim_tiles.div_ceil(2)..][..dim_tiles.div_ceil(2)];
         for (half, weights) in weights.iter_mut().enumerate() {
-            if let Some(shrink) = softmax(s, (scale, half), scores, span, running, weights) {
+            if let Some(shrink) = softmax(s, (scale, half), scores, span, running, (weights, &mut *ahead)) {
                 for tile in sums.as_flattened_mut() {
                     for line in &mut tile[half] {
                         store(s, s.mul(load(s, line), shrink), line);
@@ -407,30 +338,32 @@ impl Item<'_> {
         let tile = |at: usize| Operand { lines: &values[at * VALUE_TILE_LINES..][..steps * LANES], scales: &value_scales[at] };
         for (pair, sums) in sums.iter_mut().enumerate() {
             product::<S, true>(s, multiply, [tile(2 * pair), tile((2 * pair + 1).min(dim_tiles - 1))], [panel(0), panel(1)], sums);
+            ahead.prefetch(AHEAD_LINES);
         }
     }
 
     /// Divides by the sums of exponentials.
     #[inline(always)]
-    fn finish<S: Simd>(&self, s: S, head: usize, count: usize) {
-        let (heads, value_dim) = (self.shape.heads, self.shape.value_dim());
-        let (tiles, Running { base, total: mut totals }) = (self.packed.dim_tiles, self.scratch.running[head]);
-        if let Some(sink) = self.sinks.map(|sinks| sinks[self.heads.start + head] * LOG2_E) {
+    fn finish<S: Simd>(&self, s: S, unit: usize) {
+        let (heads, value_dim, (head, tokens)) = (self.context.shape.heads, self.context.shape.value_dim(), self.unit(unit));
+        let count = tokens.len();
+        let (tiles, Running { base, total: mut totals }) = (self.packed.dim_tiles, self.scratch.running[unit]);
+        if let Some(sink) = self.sinks.map(|sinks| sinks[head] * LOG2_E) {
             totals.as_flattened_mut().iter_mut().zip(base.as_flattened()).for_each(|(total, base)| *total += (sink - base).exp2());
         }
         let mut inverse = [[0.0; LANES]; 2];
         for half in 0..2 {
             s.store(s.div(s.splat(1.0), s.load(&totals[half])), &mut inverse[half]);
         }
-        let sums = self.scratch.sums[head * tiles.div_ceil(2)..][..tiles.div_ceil(2)].as_flattened();
+        let sums = self.scratch.sums[unit * tiles.div_ceil(2)..][..tiles.div_ceil(2)].as_flattened();
         let mut by_query = [NOTHING; LANES];
         for half in 0..count.div_ceil(LANES) {
             for (tile, sums) in sums.iter().enumerate().take(tiles) {
                 s.transpose(&sums[half], &mut by_query);
                 let (first, numbers) = (half * LANES, LANES.min(value_dim - tile * LANES));
                 for lane in 0..LANES.min(count - first) {
-                    let token = self.first + first + lane;
-                    let at = (token * heads + self.heads.start + head) * value_dim + tile * LANES;
+                    let token = tokens.start + first + lane;
+                    let at = (token * heads + head) * value_dim + tile * LANES;
                     // SAFETY: some of one head of one token, which belongs to this item alone, and each item comes once.
                     let out = unsafe { self.out.part(at..at + numbers) };
                     let values = s.mul(load(s, &by_query[lane]), s.splat(inverse[half][lane]));
@@ -468,8 +401,8 @@ fn round<S: Simd>(s: S, numbers: &[f32], line: &mut Line) {
     s.store_words(s.narrow(s.load(low), s.load(high)), &mut line.0);
 }
 
-/// What is added to scores: minus infinity for 32 queries, nothing for 32 more, minus infinity for the last 32. Of a token that the first `n` queries of an
-/// item do not see yet, it is what stands from `32 - n` on; of one that only the first `n` see still, what stands from `64 - n` on.
+/// What is added to scores: minus infinity for 32 queries, nothing for 32 more, minus infinity for the last 32. Of a token that the first `n` queries of a
+/// unit do not see yet, it is what stands from `32 - n` on; of one that only the first `n` see still, what stands from `64 - n` on.
 static MASK: [f32; 3 * QUERIES] = {
     let mut mask = [f32::NEG_INFINITY; 3 * QUERIES];
     let mut i = QUERIES;
@@ -489,7 +422,7 @@ fn softmax<S: Simd>(
     scores: &mut [Block],
     span: Span,
     running: &mut Running,
-    weights: &mut Weights,
+    (weights, ahead): (&mut Weights, &mut Ahead),
 ) -> Option<S::V> {
     let scores = scores.as_flattened_mut();
     if span.first + scores.len() * LANES > span.begin {
@@ -520,6 +453,7 @@ fn softmax<S: Simd>(
     let (less, mut squares) = (s.sub(s.splat(0.0), base), s.splat(f32::MIN_POSITIVE));
     let tiles = weights.lines.as_chunks_mut::<{ LANES / 2 }>().0;
     for (scores, lines) in scores.iter_mut().zip(&mut *tiles) {
+        ahead.prefetch(AHEAD_LINES);
         for ([first, second], line) in scores[half].as_chunks_mut().0.iter_mut().zip(lines) {
             let low = exp2_rough(s, s.fma(load(s, first), scale, less));
             let high = exp2_rough(s, s.fma(load(s, second), scale, less));

@@ -25,9 +25,11 @@ const SHORT: usize = 128;
 const DECODES: [(usize, usize); 4] = [(1, SHORT), (8, SHORT), (32, SHORT), (4, 1_792)];
 /// Tokens of prompts.
 const PROMPTS: [usize; 2] = [512, 2048];
+/// A turn of a chat: tokens that are cached, and new ones.
+const TURN: (usize, usize) = (6_000, 64);
 /// Tokens of one block.
 const BLOCK_TOKENS: u16 = 16;
-/// Slots: for the largest of [`DECODES`], or the longest of [`PROMPTS`].
+/// Slots: for the largest of [`DECODES`], the longest of [`PROMPTS`], or [`TURN`].
 const SLOTS: usize = 512;
 /// Turns that prompts and LibTorch's products of as many tokens take in a round.
 const TURNS: usize = 4;
@@ -77,6 +79,11 @@ fn prefill_figure(tokens: usize, engine: &str) -> String {
     format!("prefill, {tokens} tokens, weights {engine}, tokens/s")
 }
 
+/// Only the bf16 engine has one: the history takes long to compute, and attention is the same for all weights.
+fn turn_figure(engine: &str) -> Option<String> {
+    (engine == "bf16").then(|| format!("turn, {} tokens after {}, weights {engine}, ms", TURN.1, TURN.0))
+}
+
 fn products_figure(tokens: usize) -> String {
     let dtype = if libtorch_lacks_bf16(Isa::best()) { "f32" } else { "bf16" };
     format!("limit: LibTorch's {dtype} products of {tokens} tokens, tokens/s")
@@ -92,7 +99,7 @@ pub fn measure(model: &Path, plan: &Plan, out: &mut Out<'_>) -> Result<(), Model
     let possible = |switch| switch != Switch::Above(0) || !libtorch_lacks_bf16(Isa::best());
     for (name, weights, batch_invariant, switch) in ENGINES.into_iter().filter(|engine| possible(engine.3)) {
         let decodes = DECODES.map(|decode| decode_figure(decode, name, "tokens/s"));
-        let mut figures = decodes.into_iter().chain(PROMPTS.map(|tokens| prefill_figure(tokens, name)));
+        let mut figures = decodes.into_iter().chain(PROMPTS.map(|tokens| prefill_figure(tokens, name))).chain(turn_figure(name));
         if figures.any(|figure| plan.wants(&figure)) {
             let compute = Compute { threads: plan.threads, switch, batch_invariant, weights, kv_dtype: None };
             let settings = Settings { device: Device::Cpu, dtype: Dtype::Bf16, slots: SLOTS, block_tokens: BLOCK_TOKENS, compute };
@@ -135,6 +142,11 @@ fn round(limits: &Limits, engines: &mut [(&str, ModelEngine)], plan: &Plan, out:
         if plan.wants(&figure) {
             let rates = (0..TURNS).map(|_| limits.gemm_tokens_per_s(batch)).collect::<Result<Vec<_>, _>>()?;
             out(&figure, rates.into_iter().fold(0.0, f64::max));
+        }
+    }
+    for (name, engine) in engines.iter_mut() {
+        if let Some(figure) = turn_figure(name).filter(|figure| plan.wants(figure)) {
+            out(&figure, turn_ms(engine)?);
         }
     }
     PROMPTS.into_iter().try_for_each(|tokens| prefill(limits, engines, tokens, plan, out))
@@ -228,6 +240,21 @@ fn prefill_tokens_per_s(engine: &mut ModelEngine, tokens: usize) -> Result<f64, 
     let begin = Instant::now();
     engine.step(&step, &mut |_| ())?;
     Ok(tokens as f64 / begin.elapsed().as_secs_f64())
+}
+
+/// Milliseconds of the step that computes the new tokens of [`TURN`].
+fn turn_ms(engine: &mut ModelEngine) -> Result<f64, EngineError> {
+    let (cached, new) = TURN;
+    let whole = prompt(engine, 0, cached + new, 0);
+    let mut timed = |start: usize, tokens: &[TokenId]| {
+        let step = Step { rows: vec![Row { start: start as u32, tokens: tokens.to_vec(), ..whole.clone() }] };
+        let begin = Instant::now();
+        engine.step(&step, &mut |_| ()).map(|_| begin.elapsed().as_secs_f64() * 1e3)
+    };
+    for (index, tokens) in whole.tokens[..cached].chunks(PROMPTS[0]).enumerate() {
+        timed(index * PROMPTS[0], tokens)?;
+    }
+    (0..2 * TURNS).try_fold(f64::INFINITY, |best, _| Ok(best.min(timed(cached, &whole.tokens[cached..])?)))
 }
 
 /// Tokens a second of `batch` sequences together, each `context` tokens long at the start, over `steps` steps.

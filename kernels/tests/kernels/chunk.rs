@@ -120,24 +120,25 @@ fn a_new_chunk_sees_nothing_of_the_last() {
     }
 }
 
-/// With more threads than blocks of queries and KV heads, heads go apart: here by twos, then one by one.
+/// With more threads than blocks of queries and KV heads, heads go apart: here by twos, then one by one. On up to four threads items pack
+/// spans for themselves, and on four an item ends in the middle of a block.
 #[test]
 fn a_chunk_has_the_same_bits_on_any_number_of_threads() {
     let mut noise = Noise(6);
     let shape = shape(12, 2, 32, 16, Element::Bf16);
     let slab = slab(&shape, 0..150, &mut noise);
     let queries = noise.vector(70 * 384, 2.0);
-    let chunk = Chunk { queries: &queries, stride: 384, start: 80, tokens: 70, window: None };
-    for isa in Isa::available() {
+    for (isa, window) in Isa::available().into_iter().flat_map(|isa| [(isa, None), (isa, Some(10))]) {
+        let chunk = Chunk { queries: &queries, stride: 384, start: 80, tokens: 70, window };
         let attended = |threads| {
             let (mut attention, mut out) = (ChunkAttention::default(), vec![f32::NAN; 70 * 384]);
             attention.attend((&Team::new(threads), isa), &shape, &chunk, &|block| slab.read(block, 0), &mut out).unwrap();
             out
         };
         let alone = attended(1);
-        for threads in [6, 13, 31] {
+        for threads in [4, 6, 13, 31] {
             let same = attended(threads).iter().zip(&alone).all(|(a, b)| a.to_bits() == b.to_bits());
-            assert!(same, "{isa:?} on {threads} threads");
+            assert!(same, "{isa:?} on {threads} threads, window {window:?}");
         }
     }
 }
