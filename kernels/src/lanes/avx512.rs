@@ -217,11 +217,17 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
         }
     }
 
+    #[inline(always)]
+    fn dot_bytes_in_order(self, sum: __m512i, w: __m512i, x: u32) -> __m512i {
+        // SAFETY: `self` proves AVX-512, and VNNI where `DOT` is set.
+        if DOT { unsafe { vpdpbusd(sum, w, self.splat_word(x)) } } else { self.dot_bytes(sum, w, x) }
+    }
+
     /// As in `Avx2`.
     #[inline(always)]
     fn dot_nibbles(self, sum: __m512i, w: __m512i, x: u32) -> __m512i {
         if DOT {
-            return self.dot_bytes(sum, w, x);
+            return self.dot_bytes_in_order(sum, w, x);
         }
         // SAFETY: `self` proves AVX-512.
         unsafe { _mm512_add_epi16(sum, _mm512_maddubs_epi16(w, _mm512_set1_epi32(x as i32))) }
@@ -331,6 +337,17 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
         // SAFETY: `self` proves AVX-512 and, with `DOT`, its BF16 part; both vector types are 64 plain bytes.
         unsafe { _mm512_dpbf16_ps(sum, std::mem::transmute::<__m512i, __m512bh>(a), std::mem::transmute::<__m512i, __m512bh>(b)) }
     }
+}
+
+/// Assembly, which the compiler does not reorder.
+#[inline]
+#[target_feature(enable = "avx512f,avx512vnni")]
+fn vpdpbusd(mut sum: __m512i, w: __m512i, x: __m512i) -> __m512i {
+    // SAFETY: an instruction between registers, of a feature that this function has.
+    unsafe {
+        std::arch::asm!("vpdpbusd {}, {}, {}", inout(zmm_reg) sum, in(zmm_reg) w, in(zmm_reg) x, options(nomem, nostack, preserves_flags));
+    }
+    sum
 }
 
 /// Aligned as a vector is.

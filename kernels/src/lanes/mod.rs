@@ -132,6 +132,11 @@ pub(crate) trait Simd: Copy {
     fn byte<const J: i32>(self, x: Self::I) -> Self::V;
     /// `sum + w . x` in each lane: four unsigned bytes of `w` with the four signed bytes of `x`. Exact.
     fn dot_bytes(self, sum: Self::I, w: Self::I, x: u32) -> Self::I;
+    /// The same, issued in the order of the source. The compiler may otherwise put those of one sum together, where each waits for the last.
+    #[inline(always)]
+    fn dot_bytes_in_order(self, sum: Self::I, w: Self::I, x: u32) -> Self::I {
+        self.dot_bytes(sum, w, x)
+    }
     /// As [`Self::dot_bytes`] for bytes of `w` below 16 and none of `x` that is -128, in a form of the set's own: after eight of them at most
     /// [`Self::dots`] gives the words.
     #[inline(always)]

@@ -230,6 +230,31 @@ fn a_row_has_the_same_bits_in_any_company_on_any_threads() {
     }
 }
 
+type Out = fn(&mut [f32]) -> Into<'_>;
+
+/// Many rows have a kernel of their own, whose last tile overlaps the one before it: no row may be added twice.
+#[test]
+fn a_row_of_a_long_prompt_has_the_bits_that_it_has_alone() {
+    let (mut noise, half, columns) = (Noise(8), 21, 96);
+    let outs: [(usize, Out); 2] = [(2 * half, |out| Into::Add(out)), (half, |out| Into::SwiGlu(out))];
+    for format in [Format::Q8_0, Format::Q4_0, Format::Q4_1] {
+        let sources = [noise.weights(format, half, columns), noise.weights(format, half, columns)];
+        let matrix = Packer::new(1).pack(columns, &sources.each_ref().map(|bytes| Source { format, bytes })).unwrap();
+        for isa in Isa::available() {
+            let mut products = Products::new(2, isa, BYTES);
+            for (count, (width, into)) in [128, 131, 132, 391].into_iter().flat_map(|count| outs.map(|out| (count, out))) {
+                let x = noise.vector(count * columns);
+                let (mut together, mut alone) = (vec![1.5; count * width], vec![1.5; count * width]);
+                products.multiply(&x, None, &matrix, into(&mut together));
+                for (x, out) in x.chunks(columns).zip(alone.chunks_mut(width)) {
+                    products.multiply(x, None, &matrix, into(out));
+                }
+                assert!(together.iter().zip(&alone).all(|(a, b)| a.to_bits() == b.to_bits()), "{format:?} {isa:?}, {count} rows");
+            }
+        }
+    }
+}
+
 #[test]
 fn norm_sum_and_swiglu_on_the_way() {
     let mut noise = Noise(5);
