@@ -9,7 +9,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-q4 setup-test demo test test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
 .PHONY: programs dist install images test-kubernetes test-observability bench-tracing
-.PHONY: sim matrix fuzz bench bench-engines bench-speculation bench-load bench-routing cached gpu-check clean clean-cache
+.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
 named_model := $(or $(MODEL),$(MILLRACE_MODEL))
@@ -158,10 +158,20 @@ bench: setup-q4 $(if $(PEERS),$(peers_python)) ## measure a local cluster under 
 	$(if $(PEERS),MILLRACE_PEERS_PYTHON='$(peers_python)') "$(target_dir)/release/millbench" $(BENCH_ARGS)
 	$(if $(PEERS),$(if $(BENCH_ARGS),,$(MAKE) bench-engines))
 
-bench-engines: setup-q4 ## our engines beside vLLM, llama.cpp and transformers, in one run (ENGINES_ARGS=...; installs 8 GB once)
-	cargo build --release
-	python3 -B tests/load/peers/install.py --model '$(model)' --cache '$(cache)/peers'
-	python3 -B tests/load/peers/engines.py --bin "$(target_dir)/release" --model '$(model)' --cache '$(cache)/peers' $(ENGINES_ARGS)
+# A model's path for other engines; a Hugging Face id is downloaded first.
+model_path = $$(if test -e '$(1)'; then echo '$(1)'; else "$(bin)/millctl" model pull '$(1)' -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["dir"])'; fi)
+
+bench-engines: programs ## our engine beside vLLM, llama.cpp and OpenVINO on SmolLM2-1.7B (MODEL=, ENGINES_ARGS=...; installs 28 GB once)
+	model="$(call model_path,$(or $(own_model),HuggingFaceTB/SmolLM2-1.7B-Instruct))" && \
+	python3 -B tests/load/peers/install.py --model "$$model" --cache '$(cache)/peers' && \
+	python3 -B tests/load/peers/engines.py --bin "$(bin)" --model "$$model" --cache '$(cache)/peers' $(ENGINES_ARGS)
+
+bench-goodput: setup programs ## requests/s within an SLO beside vLLM, on the traces in the folder TRACES=; writes a table and a plot (GOODPUT_ARGS=...)
+	$(if $(TRACES),,$(error set TRACES to the folder of the traces; see docs/load.md))
+	model="$(call model_path,$(demo_model))" && \
+	python3 -B tests/load/peers/install.py --model "$$model" --cache '$(cache)/peers' --peers vllm && \
+	python3 -B tests/load/peers/goodput.py --bin "$(bin)" --model "$$model" --cache '$(cache)/peers' --traces '$(TRACES)' \
+		--out "$(target_dir)/goodput" $(GOODPUT_ARGS)
 
 $(peers_python):
 	python3 -m venv '$(cache)/peers'

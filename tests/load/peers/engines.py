@@ -1,23 +1,27 @@
 """Our engines and other systems', each behind its own server, asked by the same client with the same plans, in turn and in one run.
 
-usage: engines.py --bin target/release --model MODEL --cache FOLDER [--rounds 3] [--together] [--servers A,B] [--cases C,D] [--beside A] [--kv-gib 2]
+usage: engines.py --bin target/release --model MODEL --cache FOLDER [--rounds 3] [--short] [--together] [--servers A,B] [--cases C,D] [--beside A] [--kv-gib 2]
 
 Servers are installed by `install.py` into FOLDER; those that are not there are left out, and that is said. Every round starts each
 server once, asks it everything, and stops it; the figure is the median over rounds, beside the least and the most. All run
 on all processors of this machine; ours is one prefill and one decode node, or (`whole`) one decode node that does all; `split` always hands over. `file`: weights
 as quantised in the file. With `--together` all run from the beginning to the end and take turns at every case, so that a machine whose speed
 changes by the minute is as fast for one as for the other; those that wait have to leave the processors alone. `--beside` adds each figure's ratio
-to that server's in the same round. llama.cpp needs a GGUF file; transformers is called as a library, for prefill and decode only.
+to that server's in the same round. `llama.cpp-file` needs a GGUF file; transformers is called as a library, for prefill and decode only.
+The last table compares Millrace with the best peer in each weight format. Speculative decoding is off: answers to random prompts loop.
+`--short` makes prefill 2 requests, and decode 32 tokens in and 24 out.
 
 prefill   one request at a time with one token of answer: tokens of the prompt over the mean time to the first token
 decode    N users at once, 128 tokens in and 96 out: N over the median time between two tokens
 serving   N users at once, 256 tokens in and 64 out: all tokens of answers over the time of the run, and the time to the first token
 cold      1,500 new tokens and two of answer, one request: the time to the first token, and to the second, which waits for a hand-over
 warm      1,500 tokens that were asked before and 32 that were not: the median time to the first token
+turn      the same with 6,000 and 64
 """
 
 import argparse
 import contextlib
+import ctypes.util
 import itertools
 import json
 import os
@@ -33,7 +37,7 @@ import typing
 import urllib.error
 import urllib.request
 
-from install import as_bf16_file, as_directory
+from install import GGUF_TYPES, OFFLINE, OPENVINO_FORMATS, as_directory, as_gguf, as_openvino
 
 # The first start of some compiles for many minutes.
 READY_S = 1800
@@ -53,15 +57,15 @@ def random_plan(prompt, output, users, requests):
     return [*lengths, "--arrivals", "closed", "--users", users]
 
 
-def prefill_case(tokens):
+def prefill_case(tokens, requests=6):
     rows = lambda result: {f"prefill, {tokens} tokens, tokens/s": tokens * 1e3 / mean(result, "ttft_sent")}
-    batch = (tokens, 1, 1, 6)
+    batch = (tokens, 1, 1, requests)
     return Case(random_plan(*batch), rows, batch)
 
 
-def decode_case(users):
+def decode_case(users, prompt=128, output=96, requests_min=2):
     rows = lambda result: {f"decode, {users} at once, tokens/s": users * 1e3 / p50(result, "itl")}
-    batch = (128, 96, users, max(2, users))
+    batch = (prompt, output, users, max(requests_min, users))
     return Case(random_plan(*batch), rows, batch)
 
 
@@ -82,9 +86,9 @@ def cold_case():
     return Case(random_plan(1500, 2, 1, 1), rows)
 
 
-def warm_case():
-    shared = ["prefix", "--groups", 1, "--prefix", 1500, "--prompt", 32, "--output", 1, "--requests", 24]
-    rows = lambda result: {"warm, 1500 tokens shared, TTFT p50 ms": p50(result, "ttft_sent")}
+def warm_case(name, cached, new):
+    shared = ["prefix", "--groups", 1, "--prefix", cached, "--prompt", new, "--output", 1, "--requests", 24]
+    rows = lambda result: {f"{name}, {cached} tokens shared, TTFT p50 ms": p50(result, "ttft_sent")}
     return Case([*shared, "--arrivals", "closed", "--users", 1], rows)
 
 
@@ -97,8 +101,16 @@ CASES = {
     "serving-8": serving_case(8),
     "serving-32": serving_case(32),
     "cold": cold_case(),
-    "warm": warm_case(),
+    "warm": warm_case("warm", 1500, 32),
+    "turn": warm_case("turn", 6000, 64),
 }
+SHORT_CASES = {
+    **CASES,
+    **{f"prefill-{tokens}": prefill_case(tokens, 2) for tokens in (512, 2048)},
+    **{f"decode-{users}": decode_case(users, 32, 24, 1) for users in (1, 8, 32)},
+}
+# For whatever is done at the first long prompt and at the first batch.
+WARM_UP = [Case(random_plan(*batch), lambda _: {}) for batch in [(128, 2, 1, 1), (4, 4, 8, 8)]]
 
 
 def mean(result, name):
@@ -113,42 +125,60 @@ def p50(result, name):
 
 
 def kv_blocks(args):
+    """Blocks of 16 tokens that --kv-gib holds."""
     kinds = json.loads(run([args.bin / "millctl", "model", "show", args.model, "-o", "json"]))["kv"]
     return (args.kv_gib << 30) // next(kind["block_bytes"] for kind in kinds if kind["own"])
 
 
-def ours(weights, *nodes):
+def ours(weights, *nodes, sharing=1):
+    """`sharing` nodes divide the processors and the KV memory among them."""
+
     def command(args, port):
-        up = [args.bin / "millctl", "local", "up", "--model", args.model, "--coordinators", 1, *nodes]
-        threads = ["--threads", os.cpu_count(), "--http", f"127.0.0.1:{port}", "--kv-blocks", kv_blocks(args)]
+        model, kept = (as_gguf(args.cache, args.model, weights), "file") if weights in QUANTISED else (args.model, weights)
+        up = [args.bin / "millctl", "local", "up", "--model", model, "--coordinators", 1, *nodes, "--http", f"127.0.0.1:{port}"]
         # the others take the memory of their caches before they listen, too
-        threads.append("--kv-populate")
-        return [*up, *threads], {"MILLRACE_WEIGHTS": weights}
+        size = ["--threads", max(1, os.cpu_count() // sharing), "--kv-blocks", kv_blocks(args) // sharing, "--kv-populate"]
+        return [*up, *size], {"MILLRACE_WEIGHTS": kept, "MILLRACE_SPECULATIVE_TOKENS": "0"}
 
     return command
 
 
 PAIR = ("--prefill", 1, "--decode", 1)
+WHOLE = ("--prefill", 0, "--decode", 1)
+QUANTISED = ("q8_0", "q4_k_m")
 
 
-def vllm(dtype):
+def vllm(dtype, *more):
     def command(args, port):
         model = as_directory(args.cache, args.model)
-        serve = [args.cache / "vllm" / "bin" / "vllm", "serve", model, "--dtype", dtype, "--max-model-len", 4096]
+        context = min(8192, json.loads((model / "config.json").read_text()).get("max_position_embeddings", 1024))
+        serve = [args.cache / "vllm" / "bin" / "vllm", "serve", model, "--dtype", dtype, "--max-model-len", context, *more]
         # left alone it keeps one processor for itself
         threads = {"VLLM_CPU_OMP_THREADS_BIND": f"0-{os.cpu_count() - 1}", "VLLM_CPU_KVCACHE_SPACE": str(args.kv_gib)}
-        env = threads | {"HF_HUB_OFFLINE": "1", "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1"}
-        return [*serve, "--host", "127.0.0.1", "--port", port], env
+        # as its guide for CPUs recommends
+        allocator = {"LD_PRELOAD": ctypes.util.find_library("tcmalloc_minimal") or ""}
+        return [*serve, "--host", "127.0.0.1", "--port", port], threads | allocator | OFFLINE
 
     return command
 
 
 def llama(weights):
     def command(args, port):
-        # 32 slots share the context; `--repack 0`: the repacked Q4_1 path dies at an AMX instruction on some virtual machines
-        size = ["-c", 32 * 2304, "-np", 32, "-t", os.cpu_count(), "-tb", os.cpu_count(), "--no-repack"]
-        path = as_bf16_file(args.cache, args.model) if weights == "bf16" else args.model
-        return [args.cache / "llama" / "llama-server", "-m", path, *size, "--port", port], {}
+        # Its defaults, but for as many slots as there are users. They share one cache, as its own four do.
+        users = max(4, *(case.plan[-1] for case in args.cases))
+        size = ["-c", 16 * kv_blocks(args), "-np", users, "--kv-unified", "-t", os.cpu_count()]
+        path = args.model if weights == "file" else as_gguf(args.cache, args.model, weights)
+        # the repacked Q4_1 path dies at an AMX instruction on some virtual machines
+        repack = ["--no-repack"] if weights == "file" else []
+        return [args.cache / "llama" / "llama-server", "-m", path, *size, *repack, "--port", port], {}
+
+    return command
+
+
+def openvino(weights, *more):
+    def command(args, port):
+        script = [args.cache / "openvino" / "bin" / "python", pathlib.Path(__file__).with_name("openvino_server.py")]
+        return [*script, as_openvino(args.cache, args.model, weights), "--port", port, "--kv-gib", args.kv_gib, *more], OFFLINE
 
     return command
 
@@ -157,13 +187,21 @@ SERVERS = {
     "ours-bf16": ours("bf16", *PAIR),
     "ours-file": ours("file", *PAIR),
     "ours-bf16-split": ours("bf16", *PAIR, "--route", "split"),
-    "ours-bf16-whole": ours("bf16", "--prefill", 0, "--decode", 1),
+    **{f"ours-{weights}-whole": ours(weights, *WHOLE) for weights in GGUF_TYPES},
     "vllm-bf16": vllm("bfloat16"),
     "vllm-f32": vllm("float32"),  # the faster one where no instruction multiplies bfloat16
-    "llama.cpp-bf16": llama("bf16"),
-    "llama.cpp-file": llama("file"),
+    **{f"llama.cpp-{weights}": llama(weights) for weights in (*GGUF_TYPES, "file")},
+    **{f"openvino-{weights}": openvino(weights) for weights in OPENVINO_FORMATS},
+    # Where it would compute in bfloat16, this has it quantise activations instead.
+    **{f"openvino-{weights}-f32": openvino(weights, "--precision", "f32") for weights in ("int8", "int4")},
 }
 LIBRARIES = {"transformers-bf16": "bfloat16", "transformers-f32": "float32"}
+# Ours, then the peers whose weights have as many bits, or are not quantised either.
+FORMATS = {
+    "bf16": ["ours-bf16-whole", "vllm-bf16", "vllm-f32", "llama.cpp-bf16", "openvino-fp16"],
+    "Q8_0": ["ours-q8_0-whole", "llama.cpp-q8_0", "openvino-int8", "openvino-int8-f32"],
+    "Q4_K_M": ["ours-q4_k_m-whole", "llama.cpp-q4_k_m", "openvino-int4", "openvino-int4-f32"],
+}
 
 
 def free_port():
@@ -175,9 +213,9 @@ def free_port():
 class Server:
     """A server that runs, in a process group of its own."""
 
-    def __init__(self, args, name, scratch):
+    def __init__(self, args, start, scratch):
         port = free_port()
-        command, env = SERVERS[name](args, port)
+        command, env = start(args, port)
         self.args, self.scratch = args, scratch
         self.url, self.log = f"http://127.0.0.1:{port}", scratch / "server.log"
         with open(self.log, "wb") as log:
@@ -191,7 +229,8 @@ class Server:
                 if self.process.poll() is not None or time.monotonic() > deadline:
                     raise RuntimeError(f"does not serve:\n{self.log.read_text(errors='replace')[-2000:]}")
                 time.sleep(0.25)
-            self.ask(CASES["decode-1"], 0)  # whatever is done at the first request
+            for case in WARM_UP:
+                self.ask(case, 0)
         except BaseException:
             self.__exit__()
             raise
@@ -256,14 +295,15 @@ def run_servers(args, names, rounds, figures, left_out):
         for name in names:
             scratch = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
             try:
-                servers.append((name, Library(args, name) if name in LIBRARIES else stack.enter_context(Server(args, name, scratch))))
+                server = Library(args, name) if name in LIBRARIES else stack.enter_context(Server(args, SERVERS[name], scratch))
+                servers.append((name, server))
             except FAILURES as error:
                 leave_out(name, error, left_out)
         for number, (index, case), (name, server) in itertools.product(rounds, enumerate(args.cases), servers):
             if name in left_out:
                 continue
             try:
-                rows = server.ask(CASES[case], 100 * number + index + 1)
+                rows = server.ask(case, 100 * number + index + 1)
             except FAILURES as error:
                 leave_out(name, error, left_out)
                 continue
@@ -279,8 +319,10 @@ def arguments():
     parser.add_argument("--cache", type=pathlib.Path, required=True)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--together", action="store_true")
-    parser.add_argument("--servers", default=",".join([*SERVERS, *LIBRARIES]))
-    parser.add_argument("--cases", default=",".join(CASES))
+    parser.add_argument("--short", action="store_true")
+    servers = ",".join(itertools.chain(*FORMATS.values()))
+    parser.add_argument("--servers", default=servers, help=f"of {', '.join([*SERVERS, *LIBRARIES])}")
+    parser.add_argument("--cases", default="prefill-512,decode-1,decode-8,turn", help=f"of {', '.join(CASES)}")
     parser.add_argument("--beside")
     parser.add_argument("--kv-gib", type=int, default=2)
     args = parser.parse_args()
@@ -288,6 +330,7 @@ def arguments():
     unknown = {*args.servers} - {*SERVERS, *LIBRARIES} | {*args.cases} - {*CASES} | {args.beside} - {None, *args.servers}
     if unknown:
         parser.error(f"not among the servers or cases: {', '.join(sorted(unknown))}")
+    args.cases = [(SHORT_CASES if args.short else CASES)[case] for case in args.cases]
     return args
 
 
@@ -303,6 +346,17 @@ def print_table(figures, beside):
             print(f"| {what} | {name} | {spread(values)} | {len(values)} | {spread(ratios)} |")
 
 
+def print_speedups(figures):
+    print("\n| format | what | Millrace | best peer | its figure | speedup |\n|---|---|---:|---|---:|---:|")
+    for (weights, (own, *peers)), (what, by_server) in itertools.product(FORMATS.items(), figures.items()):
+        peers = [name for name in peers if name in by_server]
+        if own in by_server and peers:
+            power = -1 if what.endswith("ms") else 1
+            best = max(peers, key=lambda name: statistics.median(by_server[name]) ** power)
+            ratios = [(ours / theirs) ** power for ours, theirs in zip(by_server[own], by_server[best])]
+            print(f"| {weights} | {what} | {spread(by_server[own])} | {best} | {spread(by_server[best])} | {spread(ratios)} |")
+
+
 def main():
     # Else the servers would go on by themselves.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
@@ -314,6 +368,7 @@ def main():
         print(f"round {rounds[0] + 1} of {args.rounds}: {', '.join(names)}", file=sys.stderr, flush=True)
         run_servers(args, names, rounds, figures, left_out)
     print_table(figures, args.beside)
+    print_speedups(figures)
     for name, why in left_out.items():
         print(f"\n{name} was left out: {why.splitlines()[0]}")
 

@@ -1,0 +1,229 @@
+"""Goodput of Millrace and vLLM: the highest request rate at which 90% of a trace's requests meet their SLO.
+
+Every server gets all processors and the same KV memory in total. A point sends the first rows of a trace with Poisson
+arrivals, starting from a cache without them; at one rate all servers get the same requests at the same times. Rates
+double or halve until the limit is bracketed, and are then bisected down to a factor of 2^(1/4).
+
+OUT gets millload's results of each point. points.json, goodput.md and goodput.svg are written there too.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import pathlib
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from typing import Any, NamedTuple
+
+from engines import FAILURES, PAIR, WHOLE, Server, ours, run, vllm
+from install import plotting_python
+
+# The SLO of routing.sh, which replays the same traces.
+SLO = "ttft=2s,tpot=200ms"
+ATTAINMENT = 0.9
+# Rate number n is 2 ** (n / RATES_PER_DOUBLING) requests a second.
+RATES_PER_DOUBLING = 4
+POINTS_MAX = 10
+OUTPUT_TOKENS_MAX = 64
+# No answer of OUTPUT_TOKENS_MAX that takes longer meets the default SLO. It bounds the time of an overloaded point.
+TIMEOUT_S = 15
+
+
+class Trace(NamedTuple):
+    file: str
+    # Tokens sent for each 512 of the trace: the most with which its longest prompt has under 4,096.
+    block_tokens: int
+    # Every server is measured at this rate first, so stalls are compared there.
+    first_rate: int
+    # Of --seconds: a trace with high rates has enough requests sooner.
+    duration: float
+
+
+TRACES = {
+    "agent": Trace("generated_agent_sessions.jsonl", 32, 3 * RATES_PER_DOUBLING, 0.5),
+    "conversation": Trace("mooncake_conversation_head.jsonl", 16, RATES_PER_DOUBLING, 1.0),
+}
+
+
+def vllm_with(step_tokens: int, dtype: str) -> Any:
+    """Its default block of 128 tokens would lose prefix hits. Its KV offloading refuses to start on a CPU."""
+    quiet = ["--disable-log-stats", "--disable-uvicorn-access-log"]
+    return vllm(dtype, "--block-size", 32, "--max-num-batched-tokens", step_tokens, "--max-num-seqs", 64, *quiet)
+
+
+def servers(dtype: str) -> dict[str, Any]:
+    return {
+        "disaggregated": ours("bf16", *PAIR, sharing=2),
+        "always-split": ours("bf16", *PAIR, "--route", "split", sharing=2),
+        "aggregated": ours("bf16", *WHOLE),
+        **{f"vllm-{tokens}": vllm_with(tokens, dtype) for tokens in (128, 256, 512, 2048)},
+    }
+
+
+class Point(NamedTuple):
+    server: str
+    trace: str
+    number: int
+    rate: float
+    requests: int
+    good: int
+    errors: int
+    stall_ms: float
+
+    def passed(self) -> bool:
+        return self.good >= ATTAINMENT * self.requests
+
+
+class Curve(NamedTuple):
+    """The points of one server on one trace, in the order in which they were measured."""
+
+    first_rate: int
+    points: list[Point]
+
+    def best(self) -> Point | None:
+        return max((point for point in self.points if point.passed()), key=lambda point: point.rate, default=None)
+
+    def failed(self) -> Point | None:
+        return min((point for point in self.points if not point.passed()), key=lambda point: point.rate, default=None)
+
+    def next_rate(self) -> int | None:
+        best, failed = self.best(), self.failed()
+        if len(self.points) == POINTS_MAX:
+            return None
+        if best and failed:
+            return (best.number + failed.number) // 2 if failed.number - best.number > 1 else None
+        if failed:
+            return failed.number - RATES_PER_DOUBLING
+        return best.number + RATES_PER_DOUBLING if best else self.first_rate
+
+
+def longest_gap_ms(record: dict[str, Any]) -> float:
+    """A stream that was cut off counts with its last silence too."""
+    cut_off = record["outcome"] != "ok" and record["chunks"] > 0
+    return max(record["gap_max_us"] / 1e3, (record["end_ns"] - record["last_ns"]) / 1e6 if cut_off else 0.0)
+
+
+def measure(args: argparse.Namespace, url: str, server: str, name: str, number: int) -> Point:
+    trace, rate = TRACES[name], 2 ** (number / RATES_PER_DOUBLING)
+    out = args.out / f"{server}-{name}-{rate:.2f}"
+    out.mkdir(parents=True, exist_ok=True)
+    millload, plan = args.bin / "millload", out / "plan.jsonl"
+    rows = ["--requests", max(2, round(rate * args.seconds * trace.duration)), "--arrivals", "poisson"]
+    sizes = ["--block-tokens", trace.block_tokens, "--output-max", OUTPUT_TOKENS_MAX]
+    # Another vocabulary gives other tokens and the same arrivals.
+    tokens = ["--vocabulary", f"{1000 + number}..30000"]
+    run([millload, "plan", "-o", plan, "trace", args.traces / trace.file, *rows, *sizes, *tokens])
+    # The rate of a few random arrivals is far from their mean rate, so their span is set exactly.
+    due_s = [json.loads(line)["due_ns"] / 1e9 for line in plan.read_text().splitlines()[1:]]
+    speed = (due_s[-1] - due_s[0]) * rate / (len(due_s) - 1)
+    limits = ["--slo", args.slo, "--timeout", args.timeout, "--allow-lag", "--fresh-connections"]
+    run([millload, "run", plan, "--url", url, "--speed", speed, *limits, "--quiet", "-o", out])
+    result = json.loads((out / "result.json").read_text())
+    good = sum(goodput["good"] for goodput in result["goodput"])
+    stall_ms = max(longest_gap_ms(json.loads(line)) for line in (out / "requests.jsonl").read_text().splitlines())
+    return Point(server, name, number, rate, result["counted"], good, result["counted"] - result["ok"], stall_ms)
+
+
+def summary(curves: dict[tuple[str, str], Curve]) -> list[dict[str, Any]]:
+    rows = []
+    for (trace, server), curve in sorted(curves.items(), key=lambda item: item[0][0]):
+        if curve.points:
+            best, failed = curve.best(), curve.failed()
+            limit = {"best": best and best._asdict(), "failed": failed and failed._asdict()}
+            rows.append({"trace": trace, "server": server, **limit, "points": [p._asdict() for p in curve.points]})
+    return rows
+
+
+def table(rows: list[dict[str, Any]]) -> str:
+    def rate(point: dict[str, Any] | None) -> str:
+        return f"{point['rate']:.2f} ({point['good']} of {point['requests']})" if point else "–"
+
+    lines = [
+        "| Trace | Server | Goodput/s (within SLO) | Next rate | Longest stall at goodput, ms | At the first rate |",
+        "|---|---|---:|---:|---:|---:|",
+    ]
+    for row in rows:
+        best, first = row["best"], row["points"][0]
+        stalls = [f"{best['stall_ms']:.0f}" if best else "–", f"{first['stall_ms']:.0f} ({first['rate']:g}/s)"]
+        lines.append(f"| {' | '.join([row['trace'], row['server'], rate(best), rate(row['failed']), *stalls])} |")
+    return "\n".join(lines) + "\n"
+
+
+def save(args: argparse.Namespace, curves: dict[tuple[str, str], Curve]) -> None:
+    rows = summary(curves)
+    about = {"slo": args.slo, "attainment": ATTAINMENT, "curves": rows}
+    (args.out / "points.json").write_text(json.dumps(about, indent=1) + "\n")
+    (args.out / "goodput.md").write_text(table(rows))
+
+
+def search(args: argparse.Namespace, curves: dict[tuple[str, str], Curve], server: Any, name: str, end: float) -> None:
+    """Measures one server until `end`, which its traces share. A curve's first point is measured in any case."""
+    for index, trace in enumerate(TRACES):
+        durations = [later.duration for later in list(TRACES.values())[index:]]
+        curve_end = time.monotonic() + (end - time.monotonic()) * durations[0] / sum(durations)
+        curve = curves.setdefault((trace, name), Curve(TRACES[trace].first_rate, []))
+        while (number := curve.next_rate()) is not None:
+            if curve.points and time.monotonic() + args.seconds * durations[0] > curve_end:
+                break
+            point = measure(args, server.url, name, trace, number)
+            curve.points.append(point)
+            save(args, curves)
+            print(f"  {point}", file=sys.stderr, flush=True)
+            # The answer waits behind what is left of an overloaded point.
+            if not server.ready():
+                raise RuntimeError(f"stopped answering:\n{server.log.read_text(errors='replace')[-2000:]}")
+
+
+def arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for name in ("bin", "model", "cache", "traces", "out"):
+        parser.add_argument(f"--{name}", type=pathlib.Path, required=True)
+    default = "vllm-128,vllm-256,vllm-2048,disaggregated,always-split,aggregated"
+    parser.add_argument("--servers", default=default, help="vllm-N computes at most N tokens in a step")
+    parser.add_argument("--vllm-dtype", default="bfloat16", help="float32 is faster on AVX2")
+    parser.add_argument("--slo", default=SLO)
+    parser.add_argument("--timeout", type=int, default=TIMEOUT_S, help="seconds for a request; raise it with the SLO")
+    parser.add_argument("--seconds", type=float, default=120, help="of a point; half of it on the agent trace")
+    parser.add_argument("--minutes", type=float, default=180, help="for all servers; searches end early to keep it")
+    parser.add_argument("--kv-gib", type=int, default=2)
+    args = parser.parse_args()
+    args.servers = args.servers.split(",")
+    if unknown := {*args.servers} - {*servers(args.vllm_dtype)}:
+        parser.error(f"no server {', '.join(sorted(unknown))}; there are {', '.join(servers(args.vllm_dtype))}")
+    for trace in TRACES.values():
+        if not (args.traces / trace.file).is_file():
+            parser.error(f"no {trace.file} in {args.traces}")
+    return args
+
+
+def main() -> None:
+    # Without this the servers would outlive it.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    args = arguments()
+    plot = [plotting_python(args.cache), pathlib.Path(__file__).with_name("goodput_plot.py")]
+    end = time.monotonic() + 60 * args.minutes
+    curves: dict[tuple[str, str], Curve] = {}
+    failed = []
+    for index, name in enumerate(args.servers):
+        print(f"starting {name}", file=sys.stderr, flush=True)
+        start = servers(args.vllm_dtype)[name]
+        try:
+            with tempfile.TemporaryDirectory() as scratch, Server(args, start, pathlib.Path(scratch)) as server:
+                share = (end - time.monotonic()) / (len(args.servers) - index)
+                search(args, curves, server, name, time.monotonic() + share)
+        except FAILURES as error:
+            failed.append(name)
+            print(f"{name} failed: {error}", file=sys.stderr, flush=True)
+        if summary(curves):
+            subprocess.run([*plot, args.out / "points.json", args.out / "goodput.svg"], check=True)
+    print(f"SLO {args.slo}, met by {ATTAINMENT:.0%} of requests; results are in {args.out}\n\n{table(summary(curves))}")
+    if failed:
+        sys.exit(f"failed: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()
