@@ -7,7 +7,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-q4 setup-test demo test test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
+.PHONY: help setup setup-cuda setup-q4 setup-test demo test test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
 .PHONY: programs dist install images test-kubernetes test-observability bench-tracing
 .PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-load bench-routing cached gpu-check clean clean-cache
 
@@ -48,6 +48,9 @@ help: ## list the verbs
 
 setup: ## fetch LibTorch and the demo's model (once; 820 MB)
 	@$(fetch)
+
+setup-cuda: ## as setup, and LibTorch's CUDA libraries for --device cuda:N (2.5 GB more; needs NVIDIA driver 580 or newer)
+	@$(fetch) --cuda
 
 setup-q4: ## fetch LibTorch and the same model in 4 bits, for tests and benchmarks (90 MB more)
 	@$(fetch) --models smollm2-q4_1
@@ -203,12 +206,14 @@ gpu-check: setup ## check and measure a CUDA device, where there is one; else pu
 	mkdir -p .gpu-check/bin .gpu-check/tiny
 	strip -o .gpu-check/bin/gpu-check "$(target_dir)/release/examples/gpu-check"
 	cp deploy/gpu-check .gpu-check/run
+	cp deploy/fetch.py deploy/download.py .gpu-check
 	cp -r $(tiny_models) .gpu-check/tiny
 ifdef DEVICE
+	$(if $(filter cpu,$(DEVICE)),,python3 deploy/fetch.py cuda)
 	.gpu-check/bin/gpu-check --models .gpu-check/tiny --device '$(DEVICE)' $(GPU_ARGS)
 else
 	@if command -v nvidia-smi >/dev/null && nvidia-smi -L >/dev/null 2>&1; then .gpu-check/run $(GPU_ARGS); else \
-		echo; echo "gpu-check: built, NOT run: this machine has no CUDA device. Carry the folder .gpu-check to one whose Python has torch 2.11,"; \
+		echo; echo "gpu-check: built, NOT run: this machine has no CUDA device. Carry the folder .gpu-check to one that has,"; \
 		echo "and run .gpu-check/run there. DEVICE=cpu runs the checks here, on the processor."; fi
 endif
 

@@ -43,7 +43,7 @@ def stage(binaries: Path, package: Path) -> None:
 
 
 def fill(binaries: Path, package: Path) -> None:
-    for folder in ("bin", "lib", "licenses/millrace"):
+    for folder in ("bin", "lib", "licenses/millrace", "setup"):
         (package / folder).mkdir(parents=True)
     for name in PROGRAMS:
         shutil.copy(binaries / name, package / "bin")
@@ -58,6 +58,9 @@ def fill(binaries: Path, package: Path) -> None:
     if (libraries.parent / "licenses").is_dir():
         shutil.copytree(libraries.parent / "licenses", package / "licenses", dirs_exist_ok=True)
     shutil.copy(CHECKOUT / "LICENSE", package / "licenses/millrace")
+    # `setup/fetch.py cuda` fetches LibTorch's CUDA libraries, which are too large to package.
+    for script in ("fetch.py", "download.py"):
+        shutil.copy(CHECKOUT / "deploy" / script, package / "setup")
     # Containers run as another user, whatever the builder's umask was.
     for path in (package, *package.rglob("*")):
         path.chmod(0o755 if path.is_dir() or path.parent.name == "bin" else 0o644)

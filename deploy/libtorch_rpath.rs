@@ -18,6 +18,8 @@ fn main() {
     let lib = lib_folder(Path::new(&root));
     // The relative entry is for packages, where `deploy/dist.py` removes the absolute one.
     println!("cargo:rustc-link-arg=-Wl,-rpath,{}:$ORIGIN/../lib", lib.display());
+    // With another version of LibTorch on LD_LIBRARY_PATH, eager binding ends the process with `undefined symbol` before it can say so.
+    println!("cargo:rustc-link-arg=-Wl,-z,lazy");
 }
 
 /// The real path of `root/lib`; stops the build when LibTorch is not there.

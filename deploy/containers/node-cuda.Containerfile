@@ -7,15 +7,15 @@ ARG PYTHON=docker.io/library/python:3.11-slim
 ARG TORCH=wheels
 
 FROM ${PYTHON} AS wheels
-RUN pip install --no-cache-dir --target /wheels torch==2.11.0
+COPY setup /setup
+RUN python3 /setup/fetch.py cuda --cache /cache && mv /cache/libtorch-2.11.0-cuda /wheels
 
 FROM ${TORCH} AS torch
 
 FROM ${BASE}
 LABEL org.opencontainers.image.title="Millrace CUDA node" org.opencontainers.image.licenses="Apache-2.0"
 # LibTorch finds the CUDA libraries relative to itself, so the wheels' layout stays.
-COPY --from=torch /wheels/nvidia /opt/wheels/nvidia
-COPY --from=torch /wheels/torch/lib /opt/wheels/torch/lib
+COPY --from=torch /wheels /opt/wheels
 COPY licenses /opt/millrace/licenses
 COPY bin/prefill-node bin/decode-node /opt/millrace/bin/
 ENV PATH=/opt/millrace/bin:${PATH} \
