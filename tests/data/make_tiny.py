@@ -18,6 +18,8 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageText
 
 VOCAB, LAYERS, ANSWER = 300, 3, 24
 LENGTHS = [1, 5, 16, 33, 100, 200]
+# The last prompt of a model with a longer context.
+LONG = {"tiny-llama-heads-128": 600}
 # Twice what the tests take for a tie.
 MARGIN_MIN = 0.004
 # How far weights rounded to bf16 may move the logits, relative to their size.
@@ -69,6 +71,11 @@ MODELS = {
         "rope_scaling": {"rope_type": "linear", "factor": 8.0},
     }),
     "tiny-mistral-multimodal": ("mistral3", {"model_type": "mistral", "num_key_value_heads": 2, "head_dim": 16, "sliding_window": None}),
+    # The heads of most large models, four for each KV head, and a context that the CUDA attention kernel splits into parts.
+    "tiny-llama-heads-128": ("llama", {
+        "num_hidden_layers": 2, "hidden_size": 32, "intermediate_size": 48, "num_attention_heads": 8, "num_key_value_heads": 2,
+        "head_dim": 128, "max_position_embeddings": 1024,
+    }),
     # Its state needs blocks of 48 tokens in f32.
     "tiny-qwen3-5-moe-multimodal": ("qwen3_5_moe", {
         "num_key_value_heads": 1, "head_dim": 16, "full_attention_interval": 3, "linear_num_key_heads": 2, "linear_num_value_heads": 6,
@@ -131,7 +138,7 @@ def make(name, seed):
                 weights.uniform_(-5, 0)  # Slow decay, so that old tokens still count.
             else:
                 weights.uniform_(0.7, 1.3)
-    rows = [answer(model, length, seed) for length in LENGTHS]
+    rows = [answer(model, length, seed) for length in [*LENGTHS[:-1], LONG.get(name, LENGTHS[-1])]]
     return (model, rows) if all(rows) and all(sturdy(model, row) for row in rows) else None
 
 
