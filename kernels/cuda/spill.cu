@@ -1,16 +1,17 @@
 // What a step has written, from the device's pool into the node's memory: cells to cells, only the tokens that are new.
 //
-// `host` is page-locked memory of the node, mapped for the device, with the pool's shape. Runs on a stream of its own beside the next
+// `host` is page-locked memory of the node, mapped for the device, with slots like the pool's; `homes` has the host
+// slot of each of the pool's. Runs on a stream of its own beside the next
 // layers, on few multiprocessors: the bus is the limit. `spans`: slot, first token in the block, number of tokens. One block of threads
 // takes a span at a time, so that one write to the bus is as long as it can be.
 
-extern "C" __global__ void spill(const u8 *cells, u8 *host, u64 slot_bytes, const u32 *spans, u32 count) {
+extern "C" __global__ void spill(const u8 *cells, u8 *host, u64 slot_bytes, const u32 *spans, u32 count, const u32 *homes) {
     for (u32 span = blockIdx.x; span < count; span += gridDim.x) {
         u32 slot = spans[3 * span], first = spans[3 * span + 1], tokens = spans[3 * span + 2];
-        u32 units = tokens * RUN_UNITS;
+        u32 units = tokens * RUN_UNITS, home = homes[slot];
         for (u32 at = threadIdx.x; at < RUNS * units; at += blockDim.x) {
-            u64 begin = run_at(slot_bytes, slot, at / units, first);
-            ((Unit *)(host + begin))[at % units] = ((const Unit *)(cells + begin))[at % units];
+            u64 from = run_at(slot_bytes, slot, at / units, first), to = run_at(slot_bytes, home, at / units, first);
+            ((Unit *)(host + to))[at % units] = ((const Unit *)(cells + from))[at % units];
         }
     }
 }

@@ -4,9 +4,11 @@
 
 #[path = "cuda/compile.rs"]
 mod compile;
+#[path = "cuda/uploads.rs"]
+mod uploads;
 
 use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW};
-use millrace_kernels::cuda::{Gpu, GpuError, OnDevice, Pool, Singles, Split, device_name};
+use millrace_kernels::cuda::{Gpu, GpuError, OnDevice, Pool, Singles, Split, device_memory, device_name, driver_version};
 use millrace_kernels::{DecodeShape, Element, KvSlab};
 
 const SHAPE: DecodeShape =
@@ -14,16 +16,18 @@ const SHAPE: DecodeShape =
 const LAYERS: usize = 2;
 const SLOTS: usize = 4;
 
-/// Opens the driver under the names by which NVIDIA's libraries are looked for.
+/// Opens the driver under the names by which NVIDIA's libraries are looked for. `libnvrtc.so` stands for a system toolkit's, and must not be used.
 fn open_driver(folder: &std::path::Path) {
     let beside = compile::beside();
-    for name in ["libcuda.so", "libnvrtc.so"] {
+    for (name, part) in [("libcuda.so", "-DDRIVER"), ("libnvrtc.so", "-DDECOY"), ("libnvrtc.so.13", "-DNVRTC")] {
         let quoted = |name: &str, text: &str| format!("-D{name}=\"{text}\"");
         let flags = [
             quoted("BESIDE", &beside.display().to_string()),
             quoted("FOLDER", &folder.display().to_string()),
             quoted("FLAGS", &compile::FLAGS.join(" ")),
             format!("-Wl,-soname,{name}"),
+            part.to_owned(),
+            "-O0".to_owned(),
         ];
         compile::compile(&beside.join("driver.cpp"), &folder.join(name), &flags);
         std::mem::forget(unsafe { Library::open(Some(folder.join(name)), RTLD_NOW | RTLD_GLOBAL) }.unwrap());
@@ -53,6 +57,7 @@ fn cells_go_to_the_device_and_back_and_are_attended() {
     let folder = tempfile::tempdir().unwrap();
     open_driver(folder.path());
     assert_eq!(device_name(0).unwrap(), "processor");
+    assert_eq!((driver_version(), device_memory(0).unwrap()), (Some(13_000), (23 << 30, 24 << 30)));
     let slab = KvSlab::new(SHAPE.cell_bytes(), LAYERS, SLOTS).unwrap();
     // Vectors of 16 bytes are loaded, so memory begins at such a boundary.
     let mut memory = vec![0u128; LAYERS * SLOTS * SHAPE.cell_bytes() / 16];
@@ -119,4 +124,6 @@ fn cells_go_to_the_device_and_back_and_are_attended() {
     gpu.wait().unwrap();
     let short = gpu.split(0, &Split { places: on(&places[..2]), ..split });
     assert!(matches!(short, Err(GpuError::Shape { what: "places", got: 2, expected: 3 })));
+
+    uploads::check();
 }

@@ -1,59 +1,89 @@
 //! From the kernels' text to machine code, by NVRTC. Not to PTX, as is usual: a driver that is older than NVRTC refuses to translate that, while
 //! machine code runs with every driver of its major version, as LibTorch's does.
+//!
+//! NVRTC is called without `cudarc`, which would prefer a system toolkit's `libnvrtc.so` to the one that matches LibTorch and the driver.
 
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, CString};
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::ptr::{null, null_mut};
+use std::sync::OnceLock;
 
-use cudarc::nvrtc::result::{self, NvrtcError};
-use cudarc::nvrtc::sys;
+use libloading::os::unix::{Library, RTLD_NOW, Symbol};
 
 use super::GpuError;
 
-/// A program of NVRTC's, with the text that it refers to.
-struct Program {
-    program: sys::nvrtcProgram,
-    _text: CString,
+/// Names of NVRTC, best first.
+const NAMES: [&str; 3] = ["libnvrtc.so.13", "libnvrtc.so.12", "libnvrtc.so"];
+/// Linux's flag for `dlopen` that finds only a library that is open already.
+const RTLD_NOLOAD: c_int = 4;
+const MISSING: GpuError = GpuError::Library("libnvrtc.so.13, which `make setup-cuda` fetches,");
+
+type Handle = *mut c_void;
+type Texts = *const *const c_char;
+
+/// A program of NVRTC's.
+struct Program(Handle);
+
+/// A function of the NVRTC that is open already ([`super::open_nvrtc`]), or else of one on the loader's path.
+fn function<F>(name: &str) -> Result<Symbol<F>, GpuError> {
+    static NVRTC: OnceLock<Library> = OnceLock::new();
+    // SAFETY: opening runs NVRTC's own initialisers.
+    let open = |flags| NAMES.iter().find_map(|name| unsafe { Library::open(Some(*name), RTLD_NOW | flags) }.ok());
+    let library = match NVRTC.get() {
+        Some(library) => library,
+        None => open(RTLD_NOLOAD).or_else(|| open(0)).map(|library| NVRTC.get_or_init(|| library)).ok_or(MISSING)?,
+    };
+    // SAFETY: the callers give the types of nvrtc.h, and the library stays open.
+    unsafe { library.get(name.as_bytes()) }.map_err(|_| MISSING)
+}
+
+fn checked(doing: &str, result: c_int) -> Result<(), GpuError> {
+    if result == 0 { Ok(()) } else { Err(GpuError::Compile(format!("{doing} failed with NVRTC error {result}"))) }
 }
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // SAFETY: made by `new`, and not used any more.
-        let _ = unsafe { result::destroy_program(self.program) };
-    }
-}
-
-impl Program {
-    fn new(text: &str) -> Result<Self, GpuError> {
-        let text = CString::new(text).map_err(|error| GpuError::Compile(error.to_string()))?;
-        let program = result::create_program(&text, None).map_err(refused)?;
-        Ok(Self { program, _text: text })
-    }
-
-    /// What NVRTC has to say of the text after it refused it.
-    fn log(&self) -> Option<String> {
-        // SAFETY: the program lives.
-        let log = unsafe { result::get_program_log(self.program) }.ok()?;
-        let log: Vec<u8> = log.into_iter().map(|byte| byte as u8).collect();
-        Some(CStr::from_bytes_until_nul(&log).ok()?.to_string_lossy().into_owned())
-    }
-
-    fn compile(&self, options: &[String]) -> Result<Vec<u8>, GpuError> {
-        // SAFETY: the program lives; the buffer is as long as NVRTC says.
-        unsafe {
-            result::compile_program(self.program, options)
-                .map_err(|error| self.log().map_or_else(|| refused(error), GpuError::Compile))?;
-            let mut bytes = 0;
-            sys::nvrtcGetCUBINSize(self.program, &raw mut bytes).result().map_err(refused)?;
-            let mut code = vec![0; bytes];
-            sys::nvrtcGetCUBIN(self.program, code.as_mut_ptr().cast()).result().map_err(refused)?;
-            Ok(code)
+        if let Ok(destroy) = function::<unsafe extern "C" fn(*mut Handle) -> c_int>("nvrtcDestroyProgram") {
+            // SAFETY: made by `new`, and not used any more.
+            unsafe { destroy(&raw mut self.0) };
         }
     }
 }
 
-fn refused(error: NvrtcError) -> GpuError {
-    GpuError::Compile(format!("{error:?}"))
+impl Program {
+    fn new(text: &CStr) -> Result<Self, GpuError> {
+        type Create = unsafe extern "C" fn(*mut Handle, *const c_char, *const c_char, c_int, Texts, Texts) -> c_int;
+        let (create, mut handle) = (function::<Create>("nvrtcCreateProgram")?, null_mut());
+        // SAFETY: the text ends in a zero; a program may have no name and no headers.
+        checked("nvrtcCreateProgram", unsafe { create(&raw mut handle, text.as_ptr(), null(), 0, null(), null()) })?;
+        Ok(Self(handle))
+    }
+
+    /// What the function `get` gives, whose size the function of that name with `Size` tells.
+    fn output(&self, get: &str) -> Result<Vec<u8>, GpuError> {
+        let size = function::<unsafe extern "C" fn(Handle, *mut usize) -> c_int>(&format!("{get}Size"))?;
+        let (read, mut bytes) = (function::<unsafe extern "C" fn(Handle, *mut u8) -> c_int>(get)?, 0);
+        // SAFETY: the program lives.
+        checked(get, unsafe { size(self.0, &raw mut bytes) })?;
+        let mut output = vec![0; bytes];
+        // SAFETY: the buffer is as long as NVRTC says.
+        checked(get, unsafe { read(self.0, output.as_mut_ptr()) })?;
+        Ok(output)
+    }
+
+    fn compile(&self, options: &[&CStr]) -> Result<Vec<u8>, GpuError> {
+        let compile = function::<unsafe extern "C" fn(Handle, c_int, Texts) -> c_int>("nvrtcCompileProgram")?;
+        let options: Vec<*const c_char> = options.iter().map(|option| option.as_ptr()).collect();
+        // SAFETY: the program lives, and each option ends in a zero.
+        match unsafe { compile(self.0, options.len() as c_int, options.as_ptr()) } {
+            0 => self.output("nvrtcGetCUBIN"),
+            error => {
+                let log = self.output("nvrtcGetProgramLog")?;
+                Err(GpuError::Compile(format!("NVRTC error {error}: {}", String::from_utf8_lossy(&log).trim_end_matches('\0'))))
+            }
+        }
+    }
 }
 
 /// The machine code (an ELF image) of CUDA C++ for devices of one compute capability.
@@ -61,8 +91,8 @@ fn refused(error: NvrtcError) -> GpuError {
 /// # Errors
 /// [`GpuError::Library`] without NVRTC, [`GpuError::Compile`] when it refuses the text or does not know such devices.
 pub fn machine_code(text: &str, (major, minor): (i32, i32)) -> Result<Vec<u8>, GpuError> {
-    let options = [format!("--gpu-architecture=sm_{major}{minor}"), "--std=c++17".to_owned()];
-    // `cudarc` panics where there is no NVRTC, or one that lacks a function.
-    let compiled = std::panic::catch_unwind(|| Program::new(text)?.compile(&options));
-    compiled.map_err(|_| GpuError::Library("libnvrtc.so, which comes with Python's torch 2.11 for CUDA,"))?
+    let terminated = |text: &str| CString::new(text).map_err(|error| GpuError::Compile(error.to_string()));
+    let (text, architecture) = (terminated(text)?, terminated(&format!("--gpu-architecture=sm_{major}{minor}"))?);
+    let program = Program::new(&text)?;
+    program.compile(&[&architecture, c"--std=c++17"])
 }

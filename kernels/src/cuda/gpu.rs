@@ -3,9 +3,11 @@
 //! Streams and their order. LibTorch computes on the device's legacy default stream (nothing in this process makes it use another), in the primary
 //! context, which is the one that is opened here. The kernels that LibTorch's work depends on are launched on that very stream, so
 //! the order of calls is the order of work. Spilling has a stream of its own that does not wait for the default one; an event makes it wait for the
-//! layer that it spills, and its [`Landing`] says when the cells stand.
+//! layer that it spills, and its [`Landing`] says when the cells stand. Prefetches have a third (`upload`).
 
 #![allow(unsafe_code)]
+
+mod upload;
 
 use std::ffi::{c_uint, c_void};
 use std::marker::PhantomData;
@@ -17,6 +19,7 @@ use cudarc::driver::{
 };
 use cudarc::nvrtc::Ptx;
 
+use self::upload::{Homes, Prefetches};
 use super::compile::machine_code;
 use super::text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, can_attend, text};
 use crate::attention::DecodeShape;
@@ -96,7 +99,7 @@ impl<T> OnDevice<T> {
     }
 }
 
-/// The device's pool: a cell for each slot and layer, slot by slot, as in the node's memory.
+/// The device's pool: a cell for each slot and layer, slot by slot, as in the node's memory, which may have more slots.
 #[derive(Clone, Copy, Debug)]
 pub struct Pool {
     /// Its bytes.
@@ -171,6 +174,8 @@ pub struct Gpu {
     copies: Arc<CudaStream>,
     functions: Functions,
     mapped: Mapped,
+    homes: Homes,
+    prefetches: Prefetches,
 }
 
 /// Cells on their way, locked until they have landed.
@@ -214,7 +219,7 @@ impl Gpu {
         let sizes = [
             ("bytes of a cell", slab.cell_bytes(), shape.cell_bytes()),
             ("layers", slab.layers(), pool.layers),
-            ("slots", slab.slots(), pool.slots),
+            ("slots", slab.slots().min(pool.slots), pool.slots),
         ];
         if let Some((what, got, expected)) = sizes.into_iter().find(|(_, got, expected)| got != expected) {
             return Err(GpuError::Shape { what, got, expected });
@@ -228,7 +233,8 @@ impl Gpu {
         let copies = doing("making a stream", context.new_stream())?;
         let piece = slab.piece();
         let mapped = Mapped::new(piece, &context)?;
-        Ok(Self { shape, pool, compute, copies, functions, mapped })
+        let (homes, prefetches) = (Homes::new(pool.slots, slab.slots(), &context)?, Prefetches::new(pool.slots, &context)?);
+        Ok(Self { shape, pool, compute, copies, functions, mapped, homes, prefetches })
     }
 
     /// Waits for all that was launched, by LibTorch too.
@@ -337,7 +343,7 @@ impl Gpu {
     }
 
     /// Copies what a step wrote of a layer to the node's memory, beside what the device computes next: `spans` has `count` spans, `cells` are the cells
-    /// that they are in.
+    /// that they go to ([`Gpu::assign`]).
     ///
     /// # Errors
     /// As [`Gpu::scatter`].
@@ -348,16 +354,16 @@ impl Gpu {
         doing("ordering streams", self.copies.join(&self.compute))?;
         let count = count as u32;
         let mut launch = self.copies.launch_builder(&self.functions.spill);
-        launch.arg(&from).arg(&to).arg(&slot_bytes).arg(&spans).arg(&count);
+        launch.arg(&from).arg(&to).arg(&slot_bytes).arg(&spans).arg(&count).arg(&self.homes.mapped.address);
         let grid = config([SPILL_BLOCKS.min(count.max(1) as usize), 1, 1]);
-        // SAFETY: the arguments are those of `spill` in spill.cu; pool and mapped memory have one shape (`open`). The cells that are written are locked
+        // SAFETY: the arguments are those of `spill` in spill.cu; slots of pool and mapped memory have one shape (`open`). The cells that are written are locked
         // by `cells`, which the landing holds until the device is through; were it leaked, so would be the memory.
         doing("spill", unsafe { launch.launch(grid) })?;
         let event = doing("recording an event", self.copies.record_event(None))?;
         Ok(Landing { event, _written: cells, _read: Vec::new() })
     }
 
-    /// Copies a slot's cells, all layers in order, from the node's memory to the pool, before anything that is launched later.
+    /// Copies a slot's cells, all layers in order, from its host slot ([`Gpu::assign`]) to the pool, before anything that is launched later.
     ///
     /// # Errors
     /// As [`Gpu::scatter`].
@@ -367,13 +373,9 @@ impl Gpu {
             return Err(GpuError::Shape { what: "cells of a slot", got: cells.len(), expected: layers });
         }
         // SAFETY: offset within the piece, whose shape is that of the pool (`open`).
-        let from = unsafe { self.mapped.piece.start().add(slot * layers * bytes) };
+        let from = unsafe { self.mapped.piece.start().add(self.homes.of(slot) * layers * bytes) };
         assert!(cells.first().is_none_or(|cell| cell.as_ref().as_ptr() == from.as_ptr()), "cells of another slot");
-        let to = self.pool.cells.address + (slot * layers * bytes) as u64;
-        doing("choosing the device", self.compute.context().bind_to_thread())?;
-        // SAFETY: the slot's cells lie one after the other, and are locked against writing by `cells` until the copy is through.
-        let copy = unsafe { sys::cuMemcpyHtoDAsync_v2(to, from.as_ptr().cast(), layers * bytes, self.compute.cu_stream()) };
-        doing("copying a block to the device", copy.result())?;
+        self.upload(slot, 1, &self.compute)?;
         let event = doing("recording an event", self.compute.record_event(None))?;
         Ok(Landing { event, _written: Vec::new(), _read: cells })
     }
@@ -445,6 +447,17 @@ pub fn device_name(ordinal: usize) -> Result<String, GpuError> {
         result::device::get_name(result::device::get(ordinal as i32)?)
     });
     doing("asking for the device's name", name?)
+}
+
+/// The free and the total bytes of a device's memory, once this process has a context there. The context stays, for LibTorch.
+///
+/// # Errors
+/// [`GpuError`] when there is no driver, or no such device.
+pub fn device_memory(ordinal: usize) -> Result<(u64, u64), GpuError> {
+    let context = open_context(ordinal)?;
+    let memory = context.bind_to_thread().and_then(|()| result::mem_get_info());
+    std::mem::forget(context);
+    doing("asking for the device's memory", memory).map(|(free, total)| (free as u64, total as u64))
 }
 
 /// The primary context of a device: LibTorch's own.

@@ -4,7 +4,7 @@
 #![allow(unsafe_code)]
 
 use std::error::Error;
-use std::ffi::c_void;
+use std::ffi::{c_int, c_void};
 use std::path::{Path, PathBuf};
 
 use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW};
@@ -49,6 +49,36 @@ pub fn leave_cudnn_attention() -> bool {
     true
 }
 
+/// Major and minor version of the LibTorch in this process; `None` if there is none, or one that is too old to tell.
+#[must_use]
+pub fn libtorch_version() -> Option<(u8, u8)> {
+    let process = Library::this();
+    // SAFETY: this is `uint64_t aoti_torch_abi_version()` of LibTorch's stable C interface.
+    let version = unsafe { process.get::<unsafe extern "C" fn() -> u64>(b"aoti_torch_abi_version").ok()?() };
+    let [major, minor, ..] = version.to_be_bytes();
+    Some((major, minor))
+}
+
+/// The newest CUDA that NVIDIA's driver supports, as 1000 times the major plus 10 times the minor version; `None` without a driver.
+#[must_use]
+pub fn driver_version() -> Option<u32> {
+    let ask = || cuda_version(b"cuDriverGetVersion");
+    ask().or_else(|| open_library(Path::new("libcuda.so.1")).ok().and_then(|()| ask()))
+}
+
+/// The version of the CUDA runtime in this process, as in [`driver_version`].
+#[must_use]
+pub fn runtime_version() -> Option<u32> {
+    cuda_version(b"cudaRuntimeGetVersion")
+}
+
+fn cuda_version(function: &[u8]) -> Option<u32> {
+    let (process, mut version) = (Library::this(), 0);
+    // SAFETY: both functions are `int (int *)`, and need no initialisation.
+    let result = unsafe { process.get::<unsafe extern "C" fn(*mut c_int) -> c_int>(function).ok()?(&raw mut version) };
+    u32::try_from(version).ok().filter(|version| result == 0 && *version > 0)
+}
+
 /// Opens NVRTC where Python's packages put it, seen from the `lib` folder of their LibTorch. Where there is none, it has to be on the loader's own path:
 /// LibTorch's zip has it under a name that nothing asks for.
 pub fn open_nvrtc(libtorch: &Path) {
@@ -78,6 +108,7 @@ mod tests {
         assert_eq!(error.path, Path::new("/nowhere/libtorch_cuda.so"));
         open_nvrtc(Path::new("/nowhere"));
         assert!(!leave_cudnn_attention(), "there is no LibTorch here");
+        assert_eq!((libtorch_version(), runtime_version()), (None, None));
         let named = ["libnvrtc.so.13", "libnvrtc-builtins.so.13.0", "libnvrtc.alt.so.13", "libnvrtc_static.a"];
         assert_eq!(named.map(|name| is_nvrtc(Path::new(name))), [true, true, false, false]);
     }

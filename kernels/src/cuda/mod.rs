@@ -10,6 +10,8 @@ mod library;
 mod text;
 
 pub use compile::machine_code;
-pub use gpu::{Gpu, GpuError, Landing, OnDevice, Pool, Singles, Split, device_name};
-pub use library::{LibraryError, leave_cudnn_attention, open_library, open_nvrtc};
+pub use gpu::{Gpu, GpuError, Landing, OnDevice, Pool, Singles, Split, device_memory, device_name};
+pub use library::{
+    LibraryError, driver_version, leave_cudnn_attention, libtorch_version, open_library, open_nvrtc, runtime_version,
+};
 pub use text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, can_attend, part_tokens, parts, text};

@@ -1,16 +1,19 @@
 // As much of NVIDIA's driver and of NVRTC as `cuda::Gpu` calls. The device is the processor: its memory is this process's, what is launched has run
 // when the call returns, and machine code is the path of a shared library. Compiled with BESIDE, the folder of this file, and FOLDER, one to write to.
+// After `mock_defer`, work stays in its stream until somebody waits for it. With DECOY, NVRTC refuses everything.
 
 #include <dlfcn.h>
 
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
+#include <deque>
+#include <functional>
 #include <string>
 
 typedef int Result;
 typedef unsigned long long Address;
-static const Result OK = 0, INVALID_VALUE = 1, INVALID_CONTEXT = 201, NOT_FOUND = 500, COMPILATION = 6;
+static const Result OK = 0, INVALID_VALUE = 1, INVALID_CONTEXT = 201, NOT_FOUND = 500, NOT_READY = 600, COMPILATION = 6;
 
 struct Launch {
     unsigned x, y, z, threads, backwards;
@@ -29,6 +32,42 @@ static char context;
 static thread_local void *current;
 static Result chosen() { return current == &context ? OK : INVALID_CONTEXT; }
 
+struct Stream {
+    std::deque<std::function<void()>> work;
+    size_t done = 0;
+};
+// The point of a stream after `count` pieces of work.
+struct Event {
+    Stream *stream;
+    size_t count;
+    void wait() const {
+        while (stream->done < count) {
+            stream->work.front()();
+            stream->work.pop_front();
+            stream->done++;
+        }
+    }
+};
+
+// The first is the default stream.
+static std::deque<Stream> streams(1);
+static bool deferred;
+static size_t pending_copies;
+static Stream *launching;
+
+static Event end_of(Stream *stream) {
+    stream = stream ? stream : &streams[0];
+    return {stream, stream->done + stream->work.size()};
+}
+static void submit(Stream *stream, std::function<void()> work) {
+    end_of(stream).stream->work.push_back(work);
+    if (!deferred) end_of(stream).wait();
+}
+// The default stream comes last, so that a side stream that should have waited for it is found out.
+static void run_all() {
+    for (size_t index = streams.size(); index-- > 0;) end_of(&streams[index]).wait();
+}
+
 extern "C" {
 Result cuInit(unsigned) { return OK; }
 Result cuGetErrorName(Result, const char **name) { return *name = "an error", OK; }
@@ -41,26 +80,42 @@ Result cuDevicePrimaryCtxRetain(void **to, int) { return *to = &context, OK; }
 Result cuDevicePrimaryCtxRelease_v2(int) { return OK; }
 Result cuCtxGetCurrent(void **to) { return *to = current, OK; }
 Result cuCtxSetCurrent(void *which) { return current = which, OK; }
-Result cuCtxSynchronize() { return chosen(); }
+Result cuCtxSynchronize() { return run_all(), chosen(); }
+Result cuDriverGetVersion(int *version) { return *version = 13000, OK; }
+Result cuMemGetInfo_v2(size_t *free, size_t *total) { return *free = 23ull << 30, *total = 24ull << 30, chosen(); }
 
-Result cuStreamCreate(void **stream, unsigned) { return *stream = &context, chosen(); }
-Result cuStreamDestroy_v2(void *) { return OK; }
-Result cuStreamSynchronize(void *) { return chosen(); }
-Result cuStreamWaitEvent(void *, void *, unsigned) { return chosen(); }
-Result cuEventCreate(void **event, unsigned) { return *event = &context, chosen(); }
-Result cuEventDestroy_v2(void *) { return OK; }
-Result cuEventRecord(void *, void *) { return chosen(); }
-Result cuEventQuery(void *) { return OK; }
-Result cuEventSynchronize(void *) { return chosen(); }
+// 1 is CU_STREAM_NON_BLOCKING: any other stream would wait for the default one, and the default one for it.
+Result cuStreamCreate(Stream **stream, unsigned flags) {
+    *stream = &streams.emplace_back();
+    return flags == 1 ? chosen() : INVALID_VALUE;
+}
+Result cuStreamDestroy_v2(Stream *) { return OK; }
+Result cuStreamSynchronize(Stream *stream) { return end_of(stream).wait(), chosen(); }
+Result cuStreamWaitEvent(Stream *stream, Event *event, unsigned) { return submit(stream, [at = *event] { at.wait(); }), chosen(); }
+Result cuEventCreate(Event **event, unsigned) { return *event = new Event{&streams[0], 0}, chosen(); }
+Result cuEventDestroy_v2(Event *event) { return delete event, OK; }
+Result cuEventRecord(Event *event, Stream *stream) { return *event = end_of(stream), chosen(); }
+Result cuEventQuery(Event *event) { return event->stream->done >= event->count ? OK : NOT_READY; }
+Result cuEventSynchronize(Event *event) { return event->wait(), chosen(); }
+
+// For the tests.
+size_t mock_defer() { return deferred = true; }
+size_t mock_run_all() { return run_all(), 0; }
+size_t mock_pending_copies() { return pending_copies; }
 
 Result cuMemHostRegister_v2(void *, size_t, unsigned) { return chosen(); }
 Result cuMemHostUnregister(void *) { return chosen(); }
 Result cuMemHostGetDevicePointer_v2(Address *to, void *memory, unsigned) { return *to = (Address)memory, chosen(); }
-Result cuMemcpyHtoDAsync_v2(Address to, const void *from, size_t bytes, void *) { return memcpy((void *)to, from, bytes), chosen(); }
+Result cuMemcpyHtoDAsync_v2(Address to, const void *from, size_t bytes, Stream *stream) {
+    pending_copies++;
+    submit(stream, [=] { memcpy((void *)to, from, bytes), pending_copies--; });
+    return chosen();
+}
 
 Result cuModuleLoadData(Module **module, const char *path) {
     void *library = dlopen(path, RTLD_NOW);
     if (!library) return INVALID_VALUE;
+    *(void (**)(std::function<void()>))dlsym(library, "enqueue") = [](std::function<void()> work) { submit(launching, work); };
     *module = new Module{library, (bool (*)(const char *, Launch, void **))dlsym(library, "run")};
     return chosen();
 }
@@ -69,9 +124,10 @@ Result cuModuleGetFunction(Function **function, Module *module, const char *name
     *function = new Function{module, name};
     return dlsym(module->library, name) ? OK : NOT_FOUND;
 }
-Result cuLaunchKernel(Function *function, unsigned x, unsigned y, unsigned z, unsigned threads, unsigned, unsigned, unsigned, void *,
-                      void **args, void **) {
+Result cuLaunchKernel(Function *function, unsigned x, unsigned y, unsigned z, unsigned threads, unsigned, unsigned, unsigned,
+                      Stream *stream, void **args, void **) {
     if (x == 0 || y == 0 || z == 0 || y > 65535 || z > 65535) return INVALID_VALUE;
+    launching = stream;
     bool known = function->module->run(function->name.c_str(), {x, y, z, threads, 0}, args);
     return known ? chosen() : NOT_FOUND;
 }
@@ -81,7 +137,16 @@ Result nvrtcCreateProgram(std::string **program, const char *text, const char *,
 }
 Result nvrtcDestroyProgram(std::string **program) { return delete *program, OK; }
 Result nvrtcCompileProgram(std::string *program, int, const char **) {
-    std::string path = FOLDER "/kernels.so", source = path + ".cpp";
+#ifdef DECOY
+    return COMPILATION;
+#endif
+    // The loader knows a library by its path, so a second text needs another.
+    static std::string last;
+    static int texts;
+    bool known = *program == last;
+    last = *program;
+    std::string path = FOLDER "/kernels" + std::to_string(known ? texts : ++texts) + ".so", source = path + ".cpp";
+    if (known) return *program = path, OK;
     FILE *file = fopen(source.c_str(), "w");
     fprintf(file, "#define ATTENDS\n#include \"" BESIDE "/processor.h\"\n%s\n#include \"" BESIDE "/launches.h\"\n", program->c_str());
     fclose(file);

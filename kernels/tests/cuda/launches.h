@@ -1,18 +1,26 @@
 // Calls a kernel by its name, with pointers to its arguments, as a driver does. Compiled after the text.
 
+#include <tuple>
 #include <utility>
 
 struct Launch {
     unsigned x, y, z, threads, backwards;
 };
 
-template <class... Args, size_t... I> static void call(void (*kernel)(Args...), void **args, std::index_sequence<I...>) {
-    kernel(*(Args *)args[I]...);
+// A driver with streams sets this, to run launches later.
+extern "C" {
+void (*enqueue)(std::function<void()>);
+}
+
+// The arguments are copied, as a driver does.
+template <class... Args, size_t... I> static auto call(void (*kernel)(Args...), void **args, std::index_sequence<I...>) {
+    return [kernel, values = std::make_tuple(*(Args *)args[I]...)] { std::apply(kernel, values); };
 }
 
 template <class... Args> static bool launch(const Launch &how, void (*kernel)(Args...), void **args) {
-    auto body = [=] { call(kernel, args, std::index_sequence_for<Args...>()); };
-    processor::launch({how.x, how.y, how.z}, how.threads, how.backwards != 0, body);
+    auto body = call(kernel, args, std::index_sequence_for<Args...>());
+    auto work = [=] { processor::launch({how.x, how.y, how.z}, how.threads, how.backwards != 0, body); };
+    enqueue ? enqueue(work) : work();
     return true;
 }
 

@@ -305,18 +305,19 @@ fn a_spill_changes_its_spans_and_nothing_else() {
         let block = shape.block_tokens;
         let spans = [(8, 0, block), (3, 2, 1), (0, block - 3, 3), (5, 1, block - 2)];
         let flat: Vec<u32> = spans.iter().flat_map(|(slot, first, count)| [*slot, *first as u32, *count as u32]).collect();
+        let homes: Vec<u32> = (0..9).map(|slot| (slot + 4) % 9).collect();
         for backwards in [false, true] {
             let mut host = Cells::new(shape, 2, 9, &mut noise);
             let mut want = host.bytes.clone();
             for &(slot, first, count) in &spans {
                 for (run, offset) in (0..cells.parts() * shape.kv_heads).flat_map(|r| (first..first + count).map(move |o| (r, o))) {
-                    let at = cells.at(1, slot as usize, run, offset);
-                    want[at.clone()].copy_from_slice(&cells.bytes[at]);
+                    let [from, to] = [slot, homes[slot as usize]].map(|slot| cells.at(1, slot as usize, run, offset));
+                    want[to].copy_from_slice(&cells.bytes[from]);
                 }
             }
             let (how, count) = (launch([3, 1, 1], backwards), spans.len() as u32);
             let (from, to, slot_bytes) = (cells.layer(1), host.layer_mut(1), cells.slot_bytes());
-            kernels.run("spill", how, &[&from, &to, &slot_bytes, &flat.as_ptr(), &count]);
+            kernels.run("spill", how, &[&from, &to, &slot_bytes, &flat.as_ptr(), &count, &homes.as_ptr()]);
             assert!(host.bytes == want, "{shape:?}");
         }
     }

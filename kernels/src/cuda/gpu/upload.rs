@@ -1,0 +1,136 @@
+//! Which block of the host pool each slot of the device's pool holds, and uploads that run beside a step.
+//!
+//! A prefetch has its own stream, so a step waits only for the prefetches of slots that it names ([`Gpu::order_after_prefetch`]). It holds
+//! no locks: nobody polls an idle engine to release them. If a block is written meanwhile, its write count tells that the copy is stale.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use cudarc::driver::{CudaContext, CudaEvent, CudaStream, sys};
+
+use super::{Gpu, GpuError, Mapped, doing};
+use crate::piece::{Part, Piece};
+
+/// The host slot of each device slot, in page-locked memory that the spill kernel reads: a change needs no upload.
+pub(super) struct Homes {
+    pub(super) mapped: Mapped,
+    table: Part,
+    host_slots: usize,
+}
+
+/// Prefetches, numbered from 1 in the order of their stream.
+pub(super) struct Prefetches {
+    stream: Arc<CudaStream>,
+    /// How many are known to have ended.
+    ended: u64,
+    /// The ends of the later ones.
+    events: VecDeque<CudaEvent>,
+    /// The last one that wrote each device slot.
+    last: Vec<u64>,
+}
+
+impl Homes {
+    /// Each device slot starts with the host slot of its own number.
+    pub(super) fn new(slots: usize, host_slots: usize, context: &Arc<CudaContext>) -> Result<Self, GpuError> {
+        let bytes = slots.max(1) * size_of::<u32>();
+        let no_memory = |_| GpuError::Shape { what: "bytes for the slot map", got: 0, expected: bytes };
+        let (piece, mut parts) = Piece::zeroed(bytes, bytes, 1).map_err(no_memory)?;
+        let mut table = parts.next().expect("one part was asked for");
+        bytemuck::cast_slice_mut::<u8, u32>(&mut table).iter_mut().zip(0..).for_each(|(home, slot)| *home = slot);
+        Ok(Self { mapped: Mapped::new(&piece, context)?, table, host_slots })
+    }
+
+    pub(super) fn of(&self, slot: usize) -> usize {
+        bytemuck::cast_slice::<u8, u32>(&self.table)[slot] as usize
+    }
+}
+
+impl Prefetches {
+    pub(super) fn new(slots: usize, context: &Arc<CudaContext>) -> Result<Self, GpuError> {
+        let stream = doing("making a stream", context.new_stream())?;
+        Ok(Self { stream, ended: 0, events: VecDeque::new(), last: vec![0; slots] })
+    }
+
+    /// The end of the last prefetch that may still write one of `slots`.
+    fn pending(&mut self, slots: impl IntoIterator<Item = usize>) -> Option<&CudaEvent> {
+        while self.events.front().is_some_and(CudaEvent::is_complete) {
+            self.events.pop_front();
+            self.ended += 1;
+        }
+        if self.events.is_empty() {
+            return None;
+        }
+        let last = slots.into_iter().map(|slot| self.last[slot]).max()?;
+        self.events.get(last.checked_sub(self.ended + 1)? as usize)
+    }
+}
+
+impl Gpu {
+    /// From now on `slot` of the device's pool is loaded from `host_slot`, and spills to it. No spill of `slot` may be under way.
+    ///
+    /// # Errors
+    /// [`GpuError::Shape`] when either is out of range.
+    pub fn assign(&mut self, slot: usize, host_slot: usize) -> Result<(), GpuError> {
+        below("slot of the device", slot, self.pool.slots)?;
+        below("slot of the host", host_slot, self.homes.host_slots)?;
+        bytemuck::cast_slice_mut::<u8, u32>(&mut self.homes.table)[slot] = host_slot as u32;
+        Ok(())
+    }
+
+    /// Starts to upload `slots` after all that was launched so far, and beside what is launched later. The caller reads their
+    /// [`crate::KvSlab::writes`] before this, and does not use a copy whose count has changed since.
+    ///
+    /// # Errors
+    /// [`GpuError`] when a slot is out of range or the driver refuses.
+    pub fn prefetch(&mut self, slots: &[usize]) -> Result<(), GpuError> {
+        slots.iter().try_for_each(|&slot| below("slot of the device", slot, self.pool.slots))?;
+        if slots.is_empty() {
+            return Ok(());
+        }
+        let stream = &self.prefetches.stream;
+        doing("ordering streams", stream.join(&self.compute))?;
+        let mut runs = slots.chunk_by(|&slot, &next| next == slot + 1 && self.homes.of(next) == self.homes.of(slot) + 1);
+        let copied = runs.try_for_each(|run| self.upload(run[0], run.len(), stream));
+        // Also after a failure: the copies before it are under way.
+        let event = doing("recording an event", stream.record_event(None))?;
+        let Prefetches { ended, events, last, .. } = &mut self.prefetches;
+        events.push_back(event);
+        slots.iter().for_each(|&slot| last[slot] = *ended + events.len() as u64);
+        copied
+    }
+
+    /// Whether no prefetch still writes one of `slots`.
+    ///
+    /// # Panics
+    /// When a slot is out of range.
+    pub fn is_prefetched(&mut self, slots: impl IntoIterator<Item = usize>) -> bool {
+        self.prefetches.pending(slots).is_none()
+    }
+
+    /// Makes what is launched from now on wait for the prefetches of `slots`, and for no later one. The host does not wait.
+    ///
+    /// # Errors
+    /// [`GpuError`] when the driver refuses.
+    ///
+    /// # Panics
+    /// When a slot is out of range.
+    pub fn order_after_prefetch(&mut self, slots: impl IntoIterator<Item = usize>) -> Result<(), GpuError> {
+        self.prefetches.pending(slots).map_or(Ok(()), |event| doing("ordering streams", self.compute.wait(event)))
+    }
+
+    /// Copies `count` slots from `slot` on, whose host slots follow one another too.
+    pub(super) fn upload(&self, slot: usize, count: usize, stream: &CudaStream) -> Result<(), GpuError> {
+        let slot_bytes = self.pool.layers * self.shape.cell_bytes();
+        // SAFETY: `assign` keeps host slots within the piece, whose slots are as large as the pool's (`open`).
+        let from = unsafe { self.mapped.piece.start().add(self.homes.of(slot) * slot_bytes) };
+        let to = self.pool.cells.address + (slot * slot_bytes) as u64;
+        doing("choosing the device", stream.context().bind_to_thread())?;
+        // SAFETY: both ranges are within their pools, and the host's stays page-locked until the device is idle (`Mapped`).
+        let copy = unsafe { sys::cuMemcpyHtoDAsync_v2(to, from.as_ptr().cast(), count * slot_bytes, stream.cu_stream()) };
+        doing("copying a block to the device", copy.result())
+    }
+}
+
+fn below(what: &'static str, got: usize, end: usize) -> Result<(), GpuError> {
+    if got < end { Ok(()) } else { Err(GpuError::Shape { what, got, expected: end.saturating_sub(1) }) }
+}
