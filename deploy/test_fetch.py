@@ -371,6 +371,17 @@ class Script(FetchTest):
         self.assertEqual(done.returncode, 1)
         self.assertIn("does not exist", done.stderr)
 
+    def test_cuda_is_fetched_only_when_asked_for_and_not_brought(self) -> None:
+        done = self.script("cuda", MILLRACE_LIBTORCH_CUDA=str(self.cache))
+        self.assertEqual(done.returncode, 1)
+        self.assertIn("there is no libtorch_cuda.so", done.stderr)
+        (self.cache / "libtorch_cuda.so").touch()
+        done = self.script("cuda", MILLRACE_LIBTORCH_CUDA=str(self.cache), PIP_INDEX_URL=CLOSED_PORT)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertIn("nothing to fetch", done.stdout)
+        # Nodes load the CPU half from one product and the CUDA half from the other.
+        self.assertLessEqual(set(fetch.LIBTORCH.sources), set(fetch.LIBTORCH_CUDA.sources))
+
     def test_two_runs_take_turns(self) -> None:
         command = [sys.executable, str(HERE / "fetch.py"), "--cache", str(self.cache), "verify"]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}

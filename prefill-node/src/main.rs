@@ -7,7 +7,7 @@ use clap::Parser;
 use millrace_core::message::Role;
 use millrace_model::args::ComputeArgs;
 use millrace_model::open::{self as model, ModelOptions};
-use millrace_model::pool_size::PoolSize;
+use millrace_model::pool_size::{PoolSize, StepLimits};
 use millrace_node::serve::cli::NodeCli;
 use millrace_node::serve::process::{Opened, run_cli};
 
@@ -34,7 +34,8 @@ fn main() -> ExitCode {
             block_tokens: node.block_tokens,
             slots: node.kv_blocks as usize,
         };
-        let model::Opened { engine, slab, identity, positions } = compute.open_sized(&model, node.threads(), pool_size)?;
+        let steps = StepLimits::new(node.step_tokens, node.rows);
+        let model::Opened { engine, slab, identity, positions } = compute.open_sized(&model, node.threads(), pool_size, steps)?;
         Ok(Opened { engine, slab, identity, positions })
     })
 }

@@ -18,7 +18,8 @@ WRONG_VALUES = {
     "decode.replica=2": "decode.*replica",
     "decode.kvCacheSize=lots": "decode.kvCacheSize",
     "decode.resources.limits.memory=4GB": "decode.resources.limits.memory",
-    "decode.gpu=true": "models.a.decode.kvCacheSize must be a size",
+    "decode.kvHostSize=8GiB": "models.a.decode.kvHostSize needs gpu",
+    "decode.gpuMemoryUtilization=90": "decode.gpuMemoryUtilization",
     "prefill.autoscaling.minReplicas=9": "minReplicas exceeds maxReplicas",
     "models.a.dtype=fp8": "models.a.dtype",
     "models.a.volume.nfs.path=/": "models.a needs exactly one of",
@@ -32,7 +33,7 @@ OPTIONS = (
     "coordinator.replicas=5,coordinator.protocolMax=2,coordinator.nodeSelector.disk=ssd",
     "models.a.prefill.autoscaling.enabled=true,models.a.decode.autoscaling.enabled=true",
     "models.b.volume.persistentVolumeClaim.claimName=models,models.b.prefill.replicas=0",
-    "models.b.decode.gpu=true,models.b.decode.kvCacheSize=8GiB",
+    "models.b.decode.gpu=true,models.b.decode.kvHostSize=8GiB,models.b.decode.gpuMemoryUtilization=0.8",
     "backup.volume.persistentVolumeClaim.claimName=backup,backup.restore=state.mr",
     "networkPolicy.apiFrom[0].ipBlock.cidr=10.0.0.0/8",
 )
@@ -53,6 +54,7 @@ def chart(release: Release) -> None:
     specs = admit(release, render(*OPTIONS, namespace=release.namespace))
     gpu = specs["Deployment/b-decode"]["template"]["spec"]["containers"][0]
     check(gpu["image"].endswith("/node-cuda:20260101") and gpu["resources"]["limits"]["nvidia.com/gpu"] == "1", gpu)
+    check({"--kv-cache-size=auto", "--kv-host-size=8GiB", "--gpu-memory-utilization=0.8"} <= set(gpu["args"]), gpu)
     check("nvidia" not in str(specs["Deployment/a-decode"]), "one pool's settings reached another")
     check(specs["Deployment/b-prefill"]["replicas"] == 0, "0 replicas did not override the default")
     check(specs["PodDisruptionBudget/coordinator"]["minAvailable"] == 3, "the budget is not the quorum")

@@ -6,6 +6,7 @@
 //! shortest first for the other half. The machine holds block tables, never KV bytes; it does not compute, send or wait.
 //! Ideas: vLLM v1's scheduler (one token budget, no phases), Sarathi-Serve (chunks beside decodes, OSDI '24).
 
+mod device;
 mod loading;
 mod options;
 mod schedule;
@@ -164,6 +165,7 @@ struct Flight {
 pub struct Batch {
     config: BatchConfig,
     pool: Pool,
+    device: Option<device::Device>,
     /// Some tens, and in a crowd those that wait: few enough to go through all for whatever is asked of them.
     sequences: BTreeMap<Rank, Sequence>,
     ranks: HashMap<AttemptId, Rank>,
@@ -197,6 +199,7 @@ impl Batch {
         config.context_max = config.context_max.min(config.slots.saturating_mul(config.block_tokens.into()));
         Self {
             pool: Pool::new(config.slots),
+            device: None,
             config,
             sequences: BTreeMap::new(),
             ranks: HashMap::new(),

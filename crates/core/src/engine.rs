@@ -4,6 +4,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use crate::device::{DeviceReport, Prefetch};
 use crate::ids::{AttemptId, Slot, TokenId};
 use crate::message::{Logprobs, Options, Scores};
 use crate::planted::{Bug, planted};
@@ -139,6 +140,14 @@ pub trait Engine: Send {
     /// logits processors must see a draft token only if the row before sampled it.
     fn speculation(&self) -> Speculation {
         Speculation::default()
+    }
+
+    /// Before a step: blocks to upload to the device beside it.
+    fn prefetch(&mut self, _prefetches: Vec<Prefetch>) {}
+
+    /// Before the first step and after each: the state of the device's pool. `None` for an engine that computes in the host's.
+    fn device_report(&mut self) -> Option<DeviceReport> {
+        None
     }
 
     /// After a step that failed: whether every later one will, too, until another process computes.

@@ -10,6 +10,7 @@ extern crate alloc;
 
 pub mod batch;
 pub mod cluster;
+pub mod device;
 pub mod engine;
 pub mod holders;
 pub mod identity;

@@ -10,8 +10,8 @@ use crate::ModelError;
 use crate::compute::{Compute, Switch, Weights};
 use crate::device::DeviceChoice;
 use crate::draft::DRAFT_TOKENS_MAX;
-use crate::open::{EngineKind, ModelOptions, Opened, open};
-use crate::pool_size::{Budget, PoolError, PoolSize};
+use crate::open::{EngineKind, ModelOptions, Opened, Placement, open};
+use crate::pool_size::{DeviceSize, PoolError, PoolSize, StepLimits};
 
 /// How the engine multiplies.
 #[derive(Args, Clone, Debug)]
@@ -28,9 +28,14 @@ pub struct ComputeArgs {
     /// What keys and values are cached as, the same on every node: `bf16`, `int8` or `f32`; as --dtype says if absent
     #[arg(long, env = "MILLRACE_KV_DTYPE", value_name = "TYPE")]
     kv_dtype: Option<KvDtype>,
-    /// What computes: `cpu`, or `cuda:N`, which wants the lib folder of Python's torch for CUDA on LD_LIBRARY_PATH
+    /// What computes: `cpu`, or `cuda:N`, which needs the libraries from `make setup-cuda`
     #[arg(long, env = "MILLRACE_DEVICE", default_value_t)]
     device: DeviceChoice,
+    #[command(flatten)]
+    device_size: DeviceSize,
+    /// Run the CUDA decoder, with its device and host pools, on the CPU: for tests
+    #[arg(long, hide = true)]
+    libtorch_decoder: bool,
     /// Most draft tokens that speculative decoding verifies for a sequence in one step; 0 turns it off
     #[arg(long, env = "MILLRACE_SPECULATIVE_TOKENS", default_value_t = 15, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u8).range(..=DRAFT_TOKENS_MAX as i64))]
@@ -49,28 +54,38 @@ impl ComputeArgs {
     /// # Errors
     /// [`ModelError`]: the file is unsound or unsupported, memory is over its limits, or the device cannot be used.
     pub fn open(&self, model: &ModelOptions<'_>, threads: usize) -> Result<Opened, ModelError> {
-        self.open_with(model, threads, |_| Ok(model.slots))
+        self.open_with(model, threads, None).map_err(|error| match error {
+            PoolError::Model(error) => error,
+            other => unreachable!("nothing is sized or warmed up: {other}"),
+        })
     }
 
-    /// As [`Self::open`], with a KV pool of `size` that is checked against the memory limit first.
+    /// As [`Self::open`], with a KV pool of `size` that is checked against the memory limit first. A GPU is warmed up with `steps`.
     ///
     /// # Errors
     /// [`PoolError`].
-    pub fn open_sized(&self, model: &ModelOptions<'_>, threads: usize, size: PoolSize) -> Result<Opened, PoolError> {
-        self.open_with(model, threads, |budget| Ok(budget.blocks(size, model.slots as u64)? as usize))
-    }
-
-    fn open_with<E: From<ModelError>>(
+    pub fn open_sized(
         &self,
         model: &ModelOptions<'_>,
         threads: usize,
-        slots: impl FnOnce(Budget) -> Result<usize, E>,
-    ) -> Result<Opened, E> {
+        size: PoolSize,
+        steps: StepLimits,
+    ) -> Result<Opened, PoolError> {
+        self.open_with(model, threads, Some((size, self.device_size, steps)))
+    }
+
+    fn open_with(
+        &self,
+        model: &ModelOptions<'_>,
+        threads: usize,
+        sizing: Option<(PoolSize, DeviceSize, StepLimits)>,
+    ) -> Result<Opened, PoolError> {
         let Self { libtorch_above: switch, batch_invariant, weights, kv_dtype, device, checksum_engine, .. } = *self;
         let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype };
         let checksum = |us| EngineKind::Checksum { token_delay: Duration::from_micros(us) };
         let real = EngineKind::Model { draft_tokens: self.speculative_tokens.into(), draft_model: self.draft_model.as_deref() };
-        open(model, compute, device, checksum_engine.map_or(real, checksum), slots)
+        let placement = Placement { device, libtorch_decoder: self.libtorch_decoder, sizing };
+        open(model, compute, placement, checksum_engine.map_or(real, checksum))
     }
 }
 

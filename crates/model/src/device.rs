@@ -3,11 +3,19 @@
 
 use std::path::{Path, PathBuf};
 
-use millrace_kernels::cuda::{LibraryError, leave_cudnn_attention, open_library, open_nvrtc};
+use millrace_kernels::cuda::{self, LibraryError, leave_cudnn_attention, open_library, open_nvrtc};
 use tch::{Cuda, Device};
 
-/// LibTorch's CUDA half, beside the half in use.
+/// LibTorch's CUDA half.
 const CUDA_LIBRARY: &str = "libtorch_cuda.so";
+/// Its solvers, which LibTorch opens later by name.
+const LINALG_LIBRARY: &str = "libtorch_cuda_linalg.so";
+/// Names the folder of both.
+const CUDA_VARIABLE: &str = "MILLRACE_LIBTORCH_CUDA";
+/// Where `deploy/fetch.py` puts them in its cache.
+const FETCHED_CUDA: &str = "libtorch-2.11.0-cuda/torch/lib";
+/// The LibTorch that `tch` is built for.
+const LIBTORCH_VERSION: (u8, u8) = (2, 11);
 /// What of LibTorch every node has loaded.
 const CPU_LIBRARY: &str = "libtorch_cpu.so";
 
@@ -27,10 +35,8 @@ pub enum DeviceError {
     /// LibTorch is not loaded from a file that can be found.
     #[error("where LibTorch was loaded from cannot be told")]
     Unplaced,
-    /// LibTorch's CUDA half is not there, or lacks something.
-    #[error(
-        "the LibTorch in use has no CUDA half that can be opened ({0}); set LD_LIBRARY_PATH to the lib folder of Python's torch 2.11 for CUDA"
-    )]
+    /// LibTorch, its CUDA half or the driver is missing or of a wrong version.
+    #[error(transparent)]
     Half(#[from] LibraryError),
     /// No device, or a driver that is too old for this LibTorch.
     #[error("LibTorch finds no CUDA device: is there one, and a driver for it?")]
@@ -51,11 +57,14 @@ impl DeviceChoice {
     /// # Errors
     /// [`DeviceError`] for a CUDA device that cannot be used.
     pub fn open(self) -> Result<Device, DeviceError> {
+        let loaded = libtorch_folder(&std::fs::read_to_string("/proc/self/maps").unwrap_or_default());
+        // `tch` has the same switch for its check at build time.
+        if std::env::var_os("LIBTORCH_BYPASS_VERSION_CHECK").is_none() {
+            check_libtorch(cuda::libtorch_version(), loaded.as_deref().unwrap_or(Path::new("this process")))?;
+        }
         let Self::Cuda(ordinal) = self else { return Ok(Device::Cpu) };
-        let folder =
-            libtorch_folder(&std::fs::read_to_string("/proc/self/maps").unwrap_or_default()).ok_or(DeviceError::Unplaced)?;
-        open_library(&folder.join(CUDA_LIBRARY))?;
-        open_nvrtc(&folder);
+        open_cuda_half(&loaded.ok_or(DeviceError::Unplaced)?)?;
+        check_driver(cuda::driver_version(), cuda::runtime_version())?;
         if !leave_cudnn_attention() {
             tracing::warn!("this LibTorch cannot do without cuDNN's attention; prompts of new lengths may take longer");
         }
@@ -88,6 +97,76 @@ impl std::fmt::Display for DeviceChoice {
     }
 }
 
+fn check_libtorch(version: Option<(u8, u8)>, folder: &Path) -> Result<(), LibraryError> {
+    if version == Some(LIBTORCH_VERSION) {
+        return Ok(());
+    }
+    let (major, minor) = LIBTORCH_VERSION;
+    let found = version.map_or_else(|| "an older version".into(), |(major, minor)| format!("version {major}.{minor}"));
+    let reason = format!(
+        "this program needs LibTorch {major}.{minor}, but {} has {found}; take that folder off LD_LIBRARY_PATH, or install torch {major}.{minor} there",
+        folder.display()
+    );
+    Err(LibraryError { path: folder.join(CPU_LIBRARY), reason })
+}
+
+/// Versions are CUDA's. A driver runs every runtime of its own major version, and older ones.
+fn check_driver(driver: Option<u32>, runtime: Option<u32>) -> Result<(), LibraryError> {
+    let refuse = |reason: String| Err(LibraryError { path: "libcuda.so.1".into(), reason });
+    let name = |version: u32| format!("CUDA {}.{}", version / 1000, version % 1000 / 10);
+    match (driver, runtime) {
+        (None, _) => {
+            refuse("no CUDA device: NVIDIA's driver (libcuda.so.1) is not installed, or not mounted into this container".into())
+        }
+        (Some(driver), Some(runtime)) if driver / 1000 < runtime / 1000 => refuse(format!(
+            "NVIDIA's driver is too old: it supports {}, and this LibTorch needs {}{}",
+            name(driver),
+            name(runtime),
+            if runtime / 1000 == 13 { " (driver 580 or newer)" } else { "" }
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Folders that may have the CUDA half, best first. `loaded` has the half in use.
+fn cuda_folders(loaded: &Path, named: Option<PathBuf>, home: Option<PathBuf>) -> Vec<PathBuf> {
+    if let Some(named) = named {
+        return vec![named];
+    }
+    let caches = [loaded.parent().and_then(Path::parent).map(Path::to_owned), home.map(|home| home.join(".cache/millrace"))];
+    let mut folders = vec![loaded.to_owned()];
+    folders.extend(caches.into_iter().flatten().map(|cache| cache.join(FETCHED_CUDA)));
+    folders.dedup();
+    folders
+}
+
+fn open_cuda_half(loaded: &Path) -> Result<(), LibraryError> {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let folders = cuda_folders(loaded, variable(CUDA_VARIABLE), variable("HOME"));
+    let Some(folder) = folders.iter().find(|folder| folder.join(CUDA_LIBRARY).exists()) else {
+        let places = folders.iter().map(|folder| folder.display().to_string()).collect::<Vec<_>>().join(", ");
+        let reason = format!(
+            "there is no {CUDA_LIBRARY} in {places}; run `make setup-cuda` (in a package, `python3 setup/fetch.py cuda`), \
+             or set {CUDA_VARIABLE} to the lib folder of torch 2.11 for CUDA"
+        );
+        return Err(LibraryError { path: CUDA_LIBRARY.into(), reason });
+    };
+    // First, so that nothing opens a system toolkit's under the same name.
+    open_nvrtc(folder);
+    open_library(&folder.join(CUDA_LIBRARY)).map_err(|LibraryError { path, reason }| {
+        let reason = match reason.contains("undefined symbol") {
+            true => format!("{} is of another build of LibTorch than the 2.11 in {}", path.display(), loaded.display()),
+            false => format!("{} cannot be opened: {reason}", path.display()),
+        };
+        LibraryError { path, reason: reason + "; `make setup-cuda` fetches the matching libraries" }
+    })?;
+    // LibTorch would look for it beside the half in use. Only models with recurrent layers need it, and they report its absence.
+    if folder != loaded {
+        drop(open_library(&folder.join(LINALG_LIBRARY)));
+    }
+    Ok(())
+}
+
 /// The folder that LibTorch was loaded from, as the system's list of this process's mappings says.
 fn libtorch_folder(mappings: &str) -> Option<PathBuf> {
     let paths = mappings.lines().filter_map(|line| Some(Path::new(&line[line.find('/')?..])));
@@ -118,6 +197,28 @@ mod tests {
     }
 
     #[test]
+    fn wrong_versions_are_named() {
+        assert_eq!(cuda::libtorch_version(), Some(LIBTORCH_VERSION));
+        let torch = check_libtorch(Some((2, 13)), Path::new("/py/torch/lib")).unwrap_err().to_string();
+        assert!(torch.contains("needs LibTorch 2.11, but /py/torch/lib has version 2.13"), "{torch}");
+        let driver = |driver, runtime| check_driver(driver, Some(runtime)).map_err(|error| error.to_string());
+        assert!(driver(None, 13_000).unwrap_err().contains("no CUDA device"));
+        assert!(
+            driver(Some(12_080), 13_000).unwrap_err().contains("supports CUDA 12.8, and this LibTorch needs CUDA 13.0 (driver 580")
+        );
+        assert_eq!([driver(Some(13_000), 13_010), driver(Some(13_000), 12_080)], [Ok(()), Ok(())]);
+    }
+
+    #[test]
+    fn the_cuda_half_is_looked_for_beside_libtorch_and_in_the_cache() {
+        let folders = |loaded: &str, named: Option<&str>| cuda_folders(Path::new(loaded), named.map(Into::into), Some("/h".into()));
+        let (cpu, cuda) = ("/h/.cache/millrace/libtorch-2.11.0-cpu/lib", "/h/.cache/millrace/libtorch-2.11.0-cuda/torch/lib");
+        assert_eq!(folders(cpu, None), [cpu, cuda].map(PathBuf::from));
+        assert_eq!(folders("/opt/millrace/lib", None).last(), Some(&cuda.into()));
+        assert_eq!(folders(cpu, Some("/own")), [PathBuf::from("/own")]);
+    }
+
+    #[test]
     fn this_libtorch_can_do_without_cudnn() {
         assert!(leave_cudnn_attention());
     }
@@ -127,6 +228,6 @@ mod tests {
     fn a_device_that_cannot_be_used_is_an_error_that_says_why() {
         assert_eq!(DeviceChoice::Cpu.open().expect("there is always a processor"), Device::Cpu);
         let error = DeviceChoice::Cuda(4096).open().expect_err("no machine has so many").to_string();
-        assert!(["libtorch_cuda.so", "no CUDA device", "cuda:4096"].iter().any(|part| error.contains(part)), "{error}");
+        assert!(["libtorch_cuda.so", "no CUDA device", "too old", "cuda:4096"].iter().any(|part| error.contains(part)), "{error}");
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use millrace_checkpoint::{Checkpoint, Extras, ModelConfig};
+use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::{Engine, EngineError, RowOptions, RowResult, Sampled, Step};
 use millrace_core::layout::KvLayout;
 use millrace_core::speculate::Speculation;
@@ -44,6 +45,10 @@ pub(crate) trait Decodes: Send {
     /// Most rows that a step with drafts may have.
     fn draft_rows_max(&self) -> usize {
         DEVICE_DRAFT_ROWS
+    }
+    /// The pool on the device, if it has its own.
+    fn device_pool(&mut self) -> Option<&mut tensor::Pool> {
+        None
     }
     /// As [`Engine::is_lost`].
     fn is_lost(&self) -> bool {
@@ -98,7 +103,16 @@ impl ModelEngine {
     /// # Errors
     /// As [`Self::load`].
     pub fn in_tensors(checkpoint: &Checkpoint, settings: Settings) -> Result<Self, ModelError> {
-        Self::of_tensors(&checkpoint.config, Source::Checkpoint(checkpoint), settings.layout(checkpoint)?, settings)
+        Self::with_device_blocks(checkpoint, settings, settings.slots)
+    }
+
+    /// As [`Self::in_tensors`], where the device holds only `blocks` of the `settings.slots` blocks in host memory. No step may need more.
+    ///
+    /// # Errors
+    /// As [`Self::load`].
+    pub fn with_device_blocks(checkpoint: &Checkpoint, settings: Settings, blocks: usize) -> Result<Self, ModelError> {
+        let pool = (settings.layout(checkpoint)?, blocks.clamp(1, settings.slots.max(1)));
+        Self::of_tensors(&checkpoint.config, Source::Checkpoint(checkpoint), pool, settings)
     }
 
     /// As [`Self::in_tensors`], of random weights that are made on the device: for measurements.
@@ -106,17 +120,22 @@ impl ModelEngine {
     /// # Errors
     /// As [`Self::load`].
     pub fn random(config: &ModelConfig, layout: KvLayout, settings: Settings) -> Result<Self, ModelError> {
-        Self::of_tensors(config, Source::random(config), layout, settings)
+        Self::of_tensors(config, Source::random(config), (layout, settings.slots), settings)
     }
 
-    fn of_tensors(config: &ModelConfig, source: Source<'_>, layout: KvLayout, settings: Settings) -> Result<Self, ModelError> {
+    fn of_tensors(
+        config: &ModelConfig,
+        source: Source<'_>,
+        (layout, blocks): (KvLayout, usize),
+        settings: Settings,
+    ) -> Result<Self, ModelError> {
         tensor::refuse(&settings)?;
         let checkpoint = if let Source::Checkpoint(checkpoint) = source { Some(checkpoint) } else { None };
         let none = Extras::default();
         let extras = checkpoint.map_or(&none, Checkpoint::extras);
         let loader = Loader { config, extras, source, dtype: settings.dtype, device: settings.device };
         Self::new(config, checkpoint, layout, settings.slots, |layout, slab| {
-            Ok(Box::new(tensor::Decoder::load(&loader, layout, slab, settings.compute.threads)?))
+            Ok(Box::new(tensor::Decoder::load(&loader, layout, (slab, blocks), settings.compute.threads)?))
         })
     }
 
@@ -239,6 +258,16 @@ impl Engine for ModelEngine {
 
     fn speculation(&self) -> Speculation {
         self.speculation
+    }
+
+    fn prefetch(&mut self, prefetches: Vec<Prefetch>) {
+        if let Some(pool) = self.decoder.device_pool() {
+            pool.prefetch(prefetches);
+        }
+    }
+
+    fn device_report(&mut self) -> Option<DeviceReport> {
+        self.decoder.device_pool().map(tensor::Pool::report)
     }
 
     fn is_lost(&self) -> bool {

@@ -34,6 +34,7 @@ pub mod sampler;
 mod tail;
 mod tensor;
 mod tensors;
+mod warm_up;
 
 pub use compute::{Compute, Switch};
 pub use device::DeviceChoice;

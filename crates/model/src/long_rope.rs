@@ -65,6 +65,10 @@ impl Decodes for BothRopes {
         self.decoder.draft_rows_max() / 2
     }
 
+    fn device_pool(&mut self) -> Option<&mut crate::tensor::Pool> {
+        self.decoder.device_pool()
+    }
+
     fn is_lost(&self) -> bool {
         self.decoder.is_lost()
     }

@@ -8,12 +8,13 @@ use millrace_checkpoint::hub::{self, Files};
 use millrace_checkpoint::{Checkpoint, CheckpointError};
 use millrace_core::engine::Engine;
 use millrace_core::message::ModelIdentity;
-use millrace_kernels::KvSlab;
+use millrace_kernels::{KvSlab, cuda};
 
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
 use crate::draft::DraftModel;
-use crate::pool_size::Budget;
-use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings, linear};
+use crate::pool_size::{self, Budget, DeviceBudget, DeviceSize, Needs, PoolError, PoolSize, Pools, StepLimits};
+use crate::warm_up::warm_up;
+use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings, Switch, linear};
 
 /// Which engine computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +26,16 @@ pub(crate) enum EngineKind<'a> {
         /// Time spent on each computed token.
         token_delay: Duration,
     },
+}
+
+/// Where it computes, and how its pools are sized.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Placement {
+    pub(crate) device: DeviceChoice,
+    /// Use the CUDA decoder and its two pools on a CPU too.
+    pub(crate) libtorch_decoder: bool,
+    /// `None`: [`ModelOptions::slots`] blocks, unchecked, and no warm-up.
+    pub(crate) sizing: Option<(PoolSize, DeviceSize, StepLimits)>,
 }
 
 /// What to open.
@@ -60,25 +71,35 @@ pub(crate) fn checkpoint(model: &Path) -> Result<Checkpoint, ModelError> {
     Ok(Checkpoint::open(&path)?)
 }
 
-/// Opens a model, with as many blocks as `slots` chooses for the memory there is.
+/// Opens a model, with as many blocks as `placement` chooses for the memory there is.
 ///
 /// # Errors
-/// [`ModelError`]: the file is unsound or unsupported, memory is over its limits, or the device cannot be used.
-pub(crate) fn open<E: From<ModelError>>(
+/// The file is unsound or unsupported, memory is over its limits, or the device cannot be used.
+pub(crate) fn open(
     model: &ModelOptions<'_>,
     compute: Compute,
-    device: DeviceChoice,
+    placement: Placement,
     engine: EngineKind<'_>,
-    slots: impl FnOnce(Budget) -> Result<usize, E>,
-) -> Result<Opened, E> {
+) -> Result<Opened, PoolError> {
     let ModelOptions { path, name, dtype, block_tokens, .. } = *model;
-    let device = device.open().map_err(ModelError::from)?;
+    let device = placement.device.open().map_err(ModelError::from)?;
     let checkpoint = checkpoint(path)?;
+    let has_device_pool = (device.is_cuda() || placement.libtorch_decoder) && matches!(engine, EngineKind::Model { .. });
+    let device_memory = match device {
+        tch::Device::Cuda(ordinal) if has_device_pool => Some(cuda::device_memory(ordinal).map_err(ModelError::from)?),
+        _ => None,
+    };
     // First, so that the KV pool is sized from the memory that it leaves.
     let draft_model = match engine {
         EngineKind::Model { draft_tokens: 1.., draft_model: Some(draft) } => {
             let settings = Settings { device, dtype, slots: 0, block_tokens, compute };
-            Some(DraftModel::load(&self::checkpoint(draft)?, &checkpoint, settings)?)
+            let draft = self::checkpoint(draft)?;
+            let mut model = DraftModel::load(&draft, &checkpoint, settings)?;
+            if device.is_cuda() {
+                let on_cpu = linear::resident_bytes(&draft, Compute { switch: Switch::Never, ..compute }, dtype);
+                model.bytes = model.bytes.saturating_sub(on_cpu) + pool_size::weight_bytes(&draft, dtype);
+            }
+            Some(model)
         }
         _ => None,
     };
@@ -87,14 +108,32 @@ pub(crate) fn open<E: From<ModelError>>(
         EngineKind::Model { .. } => (!device.is_cuda()).then(|| linear::resident_bytes(&checkpoint, compute, dtype) + draft_bytes),
         EngineKind::Checksum { .. } => Some(0),
     };
-    let slots =
-        slots(Budget::of_process(checkpoint.kv_layout(compute.cached_as(dtype), block_tokens), block_tokens, weight_bytes))?;
+    let layout = checkpoint.kv_layout(compute.cached_as(dtype), block_tokens);
+    let host = Budget::of_process(layout, block_tokens, weight_bytes);
+    let Pools { host: slots, device: device_blocks } = match placement.sizing {
+        None => Pools { host: model.slots, device: model.slots },
+        Some((size, device_size, steps)) if has_device_pool => {
+            let needs = Needs::of(&checkpoint, layout, dtype, steps).beside(draft_bytes);
+            let devices = tch::Cuda::device_count().unsigned_abs();
+            let device = device_memory.map(|(free_bytes, total_bytes)| DeviceBudget { free_bytes, total_bytes, devices, needs });
+            device_size.pools(&host, device.as_ref(), size, model.slots as u64)?
+        }
+        Some((size, device_size, _)) => device_size.one_pool(&host, size, model.slots as u64)?,
+    };
     let name = name.map_or_else(|| checkpoint.default_name(), str::to_owned);
     let identity = checkpoint.identity(&name, compute.cached_as(dtype), block_tokens);
     let positions = checkpoint.config.max_positions;
     let (engine, slab): (Box<dyn Engine>, _) = match engine {
         EngineKind::Model { draft_tokens, .. } => {
-            let mut engine = ModelEngine::load(&checkpoint, Settings { device, dtype, slots, block_tokens, compute })?;
+            let settings = Settings { device, dtype, slots, block_tokens, compute };
+            tch::set_num_threads(i32::try_from(compute.threads.max(1)).unwrap_or(i32::MAX));
+            let mut engine = match has_device_pool {
+                true => ModelEngine::with_device_blocks(&checkpoint, settings, device_blocks)?,
+                false => ModelEngine::load(&checkpoint, settings)?,
+            };
+            if let Some((_, _, steps)) = placement.sizing.filter(|_| has_device_pool) {
+                warm_up(&mut engine, steps, device_blocks, positions).map_err(PoolError::WarmUp)?;
+            }
             engine.speculate(draft_tokens, draft_model);
             let slab = engine.slab().clone();
             (Box::new(engine), slab)

@@ -2,12 +2,17 @@
 //!
 //! The pool's pages are committed on first use. Without this check an oversized pool starts normally and is OOM-killed under load.
 
+mod device;
+
 use bytesize::{ByteSize, MIB};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
+use millrace_core::engine::EngineError;
 use millrace_core::layout::KvLayout;
 use millrace_kernels::slab::{CELL_ALIGN, SLAB_CELLS_MAX};
 
+pub use self::device::StepLimits;
+pub(crate) use self::device::{DeviceBudget, DeviceSize, Needs, Pools, weight_bytes};
 use crate::cgroup::Cgroup;
 use crate::{ModelError, room};
 
@@ -25,7 +30,7 @@ const BLOCKS_MAX: u64 = 1 << 22;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PoolSize {
-    /// No flag: the default of `--kv-blocks`, or less if that does not fit.
+    /// No flag: the default of `--kv-blocks`, or less if that does not fit. On a GPU, what its memory allows.
     Unstated,
     /// `--kv-blocks N`.
     Blocks,
@@ -71,6 +76,67 @@ pub enum PoolError {
         /// Where the limit comes from.
         limit_name: &'static str,
     },
+    /// Other processes hold part of the node's share of the GPU.
+    #[error(
+        "only {free} of the GPU's {total} are free, less than --gpu-memory-utilization {utilization} asks for; \
+         give this node another --device, or lower the flag for all nodes on this one"
+    )]
+    DeviceTaken {
+        /// Free memory.
+        free: ByteSize,
+        /// All of it.
+        total: ByteSize,
+        /// The node's share.
+        utilization: f64,
+    },
+    /// The node's share of the GPU leaves no room for a pool.
+    #[error(
+        "not enough GPU memory: weights ({weights}) and activations and runtime ({runtime}) leave no KV pool in {share} \
+         (--gpu-memory-utilization {utilization}); use a GPU for each node, a higher share, lower --step-tokens or a smaller model"
+    )]
+    DeviceShare {
+        /// The weights on the device.
+        weights: ByteSize,
+        /// The largest step, and CUDA's own.
+        runtime: ByteSize,
+        /// What the node may use.
+        share: ByteSize,
+        /// That as a fraction of the device.
+        utilization: f64,
+    },
+    /// Weights and a pool of a stated size exceed the GPU.
+    #[error(
+        "not enough GPU memory: weights ({weights}) and KV pool ({pool}) exceed the free {free}; lower --kv-cache-size or --kv-blocks"
+    )]
+    DevicePool {
+        /// The weights on the device.
+        weights: ByteSize,
+        /// The pool.
+        pool: ByteSize,
+        /// Free memory of the device.
+        free: ByteSize,
+    },
+    /// The host pool is smaller than the device's, or exceeds the host's memory.
+    #[error(
+        "a host KV pool of {size} (--kv-host-size) is out of range: it holds a copy of the GPU's pool, so it needs at least {least}, \
+         and the host's memory limit allows at most {most}"
+    )]
+    HostPool {
+        /// Its size.
+        size: ByteSize,
+        /// The smallest size.
+        least: ByteSize,
+        /// The largest.
+        most: ByteSize,
+    },
+    /// A flag for GPUs on a CPU node.
+    #[error("{0} needs --device cuda:N; on a CPU, --kv-cache-size sizes the one KV pool")]
+    NeedsDevice(&'static str),
+    /// The largest step failed.
+    #[error(
+        "the warm-up step failed; if the GPU is out of memory, lower --step-tokens, --gpu-memory-utilization or the KV pool's size"
+    )]
+    WarmUp(#[source] EngineError),
 }
 
 fn advice(blocks_fit: u64) -> String {
@@ -84,7 +150,7 @@ fn advice(blocks_fit: u64) -> String {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
     layout: KvLayout,
-    /// `None` when the weights are on a GPU, which also holds a copy of the pool.
+    /// `None` when the weights are on a GPU.
     weight_bytes: Option<u64>,
     limit_bytes: u64,
     /// Whether the limit is a cgroup's, not the machine's.
@@ -110,9 +176,9 @@ impl Budget {
         let blocks = match size {
             PoolSize::Blocks => flag_blocks,
             PoolSize::Bytes(bytes) => self.blocks_in(bytes)?,
-            PoolSize::Auto if self.contained && self.weight_bytes.is_some() => auto,
+            PoolSize::Auto if self.contained => auto,
             PoolSize::Auto => {
-                tracing::warn!("--kv-cache-size auto needs a cgroup memory limit and --device cpu; using the default size");
+                tracing::warn!("--kv-cache-size auto needs a cgroup memory limit; using the default size");
                 return self.blocks(PoolSize::Unstated, flag_blocks);
             }
             PoolSize::Unstated if default_blocks <= blocks_fit => default_blocks,
@@ -157,7 +223,8 @@ impl Budget {
 // Not derived, because a derived struct cannot tell `--kv-blocks 2048` from the default.
 impl clap::Args for PoolSize {
     fn augment_args(command: Command) -> Command {
-        let help = "Size of the KV pool, such as 512MiB or 4GB; `auto` derives it from the cgroup memory limit";
+        let help =
+            "Size of the KV pool, such as 512MiB or 4GB; `auto` derives it from the cgroup memory limit, or from the GPU's memory";
         let arg = Arg::new("kv_cache_size").long("kv-cache-size").value_name("SIZE|auto").help(help);
         command.arg(arg.value_parser(parse).conflicts_with("kv_blocks"))
     }
@@ -227,11 +294,10 @@ mod tests {
     }
 
     #[test]
-    fn auto_fills_a_container_but_not_a_machine_or_a_gpu() {
+    fn auto_fills_a_container_but_not_a_machine() {
         let auto = |budget: Budget| budget.blocks(PoolSize::Auto, 2048).unwrap();
         assert_eq!(auto(budget(10_520)), 8000);
         assert_eq!(auto(Budget { contained: false, ..budget(10_520) }), 2048);
-        assert_eq!(auto(Budget { weight_bytes: None, ..budget(10_520) }), 2048);
     }
 
     #[test]

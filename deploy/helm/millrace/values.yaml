@@ -68,8 +68,12 @@ prefill:
   replicas: 1
   # Uses the CUDA image and one nvidia.com/gpu per pod.
   gpu: false
-  # A size such as 8GiB, or auto: derived from the memory limit.
+  # A size such as 8GiB, or auto: derived from the memory limit, or on a GPU from gpuMemoryUtilization.
   kvCacheSize: auto
+  # Share of the GPU's memory for weights, activations and the KV pool.
+  gpuMemoryUtilization: 0.9
+  # Host memory for KV on a GPU, such as 200GiB, including a copy of the GPU's pool. Empty: twice that pool, within the memory limit.
+  kvHostSize: ""
   # With a size such as 100GiB, each pod also keeps KV on a volume of its own: any volume source, emptyDir by default.
   kvDisk: {size: "", volume: {}}
   # A node runs one compute thread per requested CPU, rounded up.
@@ -90,6 +94,8 @@ decode:
   replicas: 2
   gpu: false
   kvCacheSize: auto
+  gpuMemoryUtilization: 0.9
+  kvHostSize: ""
   kvDisk: {size: "", volume: {}}
   resources:
     requests: {cpu: 1, memory: 2Gi}

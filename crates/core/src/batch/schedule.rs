@@ -25,6 +25,7 @@ impl Batch {
         }
         self.grow();
         self.admit();
+        self.share_device();
         let plan = self.plan();
         if plan.is_empty() {
             return None;
@@ -131,7 +132,7 @@ impl Batch {
         let (cached, pool) = (table.len(), self.pool.stats());
         let loads = self.loads && cached < self.hits_max(sequence);
         let need = blocks - cached;
-        if need + kept > (pool.free + pool.evictable) as usize {
+        if need + kept > (pool.free + pool.evictable) as usize || !self.fits_device(&table, need + kept) {
             table.into_iter().rev().for_each(|at| self.pool.release(at));
             return false;
         }
@@ -180,7 +181,8 @@ impl Batch {
     /// the other: a short one does not wait for a long one's end, and a long one takes twice its time at most, however many short ones come.
     fn plan(&self) -> Vec<(Rank, usize)> {
         let block_tokens = usize::from(self.config.block_tokens);
-        let pending = self.in_phase(Phase::Running).map(|(rank, sequence)| (rank, sequence.pending()));
+        let running = self.in_phase(Phase::Running).filter(|(rank, _)| self.is_on_device(*rank));
+        let pending = running.map(|(rank, sequence)| (rank, sequence.pending()));
         let (mut plan, mut prompts): (Vec<_>, Vec<_>) = pending.partition(|&(_, pending)| pending == 1);
         if self.by_rank_us > 0 {
             prompts.sort_by_key(|&(_, pending)| pending);

@@ -76,7 +76,7 @@ impl Batch {
         let pool = self.pool.stats();
         let is_spare =
             || self.in_phase(Phase::Waiting).next().is_none() && lacking + self.kept() <= (pool.free + pool.evictable) as usize;
-        if lacking > 0 && is_spare() {
+        if lacking > 0 && is_spare() && self.fits_device(&[], lacking) {
             let slots = self.pool.alloc(lacking as u32).unwrap_or_default();
             self.sequence(rank).table.extend(slots);
         }

@@ -5,6 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::{Effect, LinkNo, Node};
+use crate::device::DeviceReport;
 use crate::engine::{RowOptions, RowResult, Step};
 use crate::ids::Time;
 use crate::message::{Frame, Source};
@@ -72,6 +73,11 @@ impl Node {
     /// Lets steps carry drafts, as far as the engine [allows](crate::engine::Engine::speculation).
     pub fn enable_speculation(&mut self, limits: Speculation) {
         self.batch.enable_speculation(limits);
+    }
+
+    /// See [`Batch::device_reported`](crate::batch::Batch::device_reported).
+    pub fn device_reported(&mut self, report: DeviceReport) {
+        self.batch.device_reported(report);
     }
 
     /// The next action; to be drained after each input.

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod batch_common;
+mod batch_device;
 mod batch_mixed;
 mod batch_model;
 mod batch_options;

@@ -45,7 +45,11 @@ impl Crew {
         let file = &place.file;
         file.coordinators.iter().filter(|entry| !entry.removed).for_each(|entry| self.start_replica(place, entry));
         let threads = engine_threads(self.args.threads, file.nodes.len());
-        file.nodes.iter().for_each(|node| self.start(self.node(place, node, threads)));
+        for (index, node) in file.nodes.iter().enumerate() {
+            let mut spec = self.node(place, node, threads);
+            spec.args.extend(self.args.devices.flags(index, file.nodes.len()));
+            self.start(spec);
+        }
     }
 
     pub fn start_replica(&self, place: &Place, entry: &CoordinatorEntry) {

@@ -6,6 +6,7 @@
 
 mod control;
 mod crew;
+mod devices;
 mod place;
 mod process;
 mod tiers;
@@ -75,12 +76,14 @@ pub struct UpArgs {
     /// Folder for certificates, logs and state, kept afterwards; a temporary one, removed afterwards, if absent
     #[arg(long)]
     pub dir: Option<PathBuf>,
-    /// Blocks of each node's KV pool
+    /// Blocks of each node's KV pool; on a GPU those on the device
     #[arg(long)]
     pub kv_blocks: Option<u32>,
     /// Take the memory of each node's KV pool at the start, not as it is first used
     #[arg(long)]
     pub kv_populate: bool,
+    #[command(flatten)]
+    pub devices: devices::DeviceArgs,
     #[command(flatten)]
     pub tiers: tiers::TierArgs,
     /// Most draft tokens that speculative decoding verifies for a sequence in one step (default: 15); 0 turns it off

@@ -1,7 +1,7 @@
 //! Checks and measures a CUDA device: the tiny models against their golden rows, hand-overs between the processor and the device, then prefill
 //! and decode of a random model of Llama-8B's shape beside what the device could do.
 //!
-//! `make gpu-check` builds it; `deploy/gpu-check` runs it with the LibTorch of the machine's Python. With `--device cpu` the first half
+//! `make gpu-check` builds it; `deploy/gpu-check` runs it with a LibTorch for CUDA. With `--device cpu` the first half
 //! runs anywhere, with the reference set of kernels.
 
 mod speed;
@@ -13,18 +13,25 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Parser;
-use millrace_model::{DeviceChoice, Dtype, ModelEngine};
+use millrace_model::{DeviceChoice, Dtype};
 use tch::Device;
 
-/// Panics where the model in this folder is computed wrongly.
-type Check = fn(&Path, &mut ModelEngine);
+use self::support::in_tensors;
 
-/// What is checked of each model, in which type, and how.
-const CHECKS: [(&str, Dtype, Check); 4] = [
-    ("golden rows in f32, chunks of 1, 7, 16, 64, batched and alone", Dtype::F32, support::golden_rows),
-    ("cached prefixes", Dtype::F32, |model, engine| support::cached_prefixes(model, engine, 5)),
-    ("bf16 near the golden logits", Dtype::Bf16, support::bf16_near),
-    ("processor to device and back, token by token", Dtype::F32, support::handed_over),
+/// Panics where the model in this folder is computed wrongly.
+type Check = fn(&Path, Device);
+
+/// What is checked of each model, and how.
+const CHECKS: [(&str, Check); 5] = [
+    ("golden rows in f32, chunks of 1, 7, 16, 64, batched and alone", |model, device| {
+        support::golden_rows(model, &mut in_tensors(model, device, Dtype::F32));
+    }),
+    ("cached prefixes", |model, device| support::cached_prefixes(model, &mut in_tensors(model, device, Dtype::F32), 5)),
+    ("bf16 near the golden logits", |model, device| support::bf16_near(model, &mut in_tensors(model, device, Dtype::Bf16))),
+    ("processor to device and back, token by token", |model, device| {
+        support::handed_over(model, &mut in_tensors(model, device, Dtype::F32));
+    }),
+    ("blocks evicted to host memory and prefetched", support::host_tier),
 ];
 
 /// Checks and measures a CUDA device.
@@ -42,9 +49,9 @@ struct Args {
     /// Do not check
     #[arg(long)]
     no_check: bool,
-    /// Layers of the measured model; fewer take less memory, and less time to make
-    #[arg(long, default_value_t = 32)]
-    layers: usize,
+    /// Layers of the measured model; by default 32, or as many as fit in the device's free memory
+    #[arg(long, value_parser = clap::value_parser!(u16).range(2..))]
+    layers: Option<u16>,
 }
 
 fn main() -> ExitCode {
@@ -65,7 +72,9 @@ fn run(args: &Args) -> Result<(), String> {
         check(device, args.models.as_deref())?;
     }
     match device {
-        Device::Cuda(ordinal) if !args.no_speed => speed::measure(ordinal, args.layers).map_err(|error| error.to_string()),
+        Device::Cuda(ordinal) if !args.no_speed => {
+            speed::measure(ordinal, args.layers.map(usize::from)).map_err(|error| error.to_string())
+        }
         _ => Ok(()),
     }
 }
@@ -74,8 +83,8 @@ fn run(args: &Args) -> Result<(), String> {
 fn check(device: Device, folder: Option<&Path>) -> Result<(), String> {
     let mut wrong = 0;
     for model in folder.map_or_else(|| Ok(support::models()), found)? {
-        for (what, dtype, check) in CHECKS {
-            let run = || check(&model, &mut support::in_tensors(&model, device, dtype));
+        for (what, check) in CHECKS {
+            let run = || check(&model, device);
             let right = catch_unwind(AssertUnwindSafe(run)).is_ok();
             wrong += usize::from(!right);
             let name = model.file_name().unwrap_or_default().to_string_lossy();

@@ -1,7 +1,7 @@
 //! How fast the device computes: prefill and decode of a random model of Llama-3-8B's shape, beside what the device could do.
 //!
 //! Prefill is measured by its arithmetic (model FLOP utilisation: products of the layers and of attention below the diagonal, nothing else), decode
-//! by its bytes (memory-bandwidth utilisation: weights once, KV of all contexts once). The times are of whole steps, from tokens to logits here,
+//! by its bytes (memory-bandwidth utilisation: weights once, KV of all contexts once). The times are of whole steps, from tokens to sampled tokens,
 //! with the cells copied to this side.
 
 use std::time::Instant;
@@ -9,15 +9,29 @@ use std::time::Instant;
 use millrace_checkpoint::{
     Architecture, Attention, AttentionKind, Grouped, Mlp, MlpKind, ModelConfig, Norm, NormKind, Positions, Rope, Scaling,
 };
-use millrace_core::engine::{EngineError, Row, Step};
+use millrace_core::device::Prefetch;
+use millrace_core::engine::{Engine, EngineError, Row, Step};
 use millrace_core::ids::TokenId;
 use millrace_core::layout::{KvDtype, KvLayout};
 use millrace_model::{Compute, Dtype, ModelEngine, Settings, bench};
 use tch::{Cuda, Device, Kind, Tensor};
 
 const PROMPTS: [usize; 3] = [512, 2048, 8192];
-const BATCHES: [usize; 3] = [1, 8, 32];
-const CONTEXTS: [usize; 2] = [512, 4096];
+/// Cached and new tokens of a turn.
+const TURNS: [(usize, usize); 3] = [(6144, 64), (6144, 512), (15_360, 512)];
+const BATCHES: [usize; 5] = [1, 8, 32, 64, 128];
+const CONTEXTS: [usize; 3] = [128, 512, 4096];
+const POSITIONS: usize = 16_384;
+const LAYERS: usize = 32;
+/// Device memory for the activations of [`STEP_TOKENS`] tokens, and for CUDA itself.
+const RESERVE_BYTES: u64 = 3 << 30;
+/// Blocks of the pool, which is also page-locked on the host: enough for the longest turn, and for 32 contexts of 4,096 tokens.
+const SLOTS_MIN: usize = POSITIONS / BLOCK_TOKENS;
+const SLOTS_MAX: usize = 32 * (4096 / BLOCK_TOKENS + SPARE_BLOCKS);
+/// Blocks of each sequence for the tokens that are decoded.
+const SPARE_BLOCKS: usize = 1;
+/// Tokens that arrive from another node beside a decode step.
+const ARRIVAL_TOKENS: usize = 8192;
 const BLOCK_TOKENS: usize = 16;
 /// Tokens of one step while contexts are made.
 const STEP_TOKENS: usize = 8192;
@@ -27,7 +41,7 @@ const WARM_UPS: usize = 3;
 /// Side of the product that is measured as a limit.
 const PRODUCT_SIDE: i64 = 8192;
 /// Bytes that are copied to measure memory.
-const COPY_BYTES: i64 = 2 << 30;
+const COPY_BYTES: i64 = 512 << 20;
 
 /// Dense bf16 TFLOP/s and TB/s by the vendor's datasheets, and a part of the driver's name; the first that fits.
 const PEAKS: [(&str, f64, f64); 10] = [
@@ -50,7 +64,7 @@ struct Peak {
 }
 
 /// Measures all and prints it.
-pub fn measure(ordinal: usize, layers: usize) -> Result<(), Box<dyn std::error::Error>> {
+pub fn measure(ordinal: usize, layers: Option<usize>) -> Result<(), Box<dyn std::error::Error>> {
     let _no_grad = tch::no_grad_guard();
     let (device, name) = (Device::Cuda(ordinal), millrace_kernels::cuda::device_name(ordinal)?);
     let measured = Peak { flops: product_flops(device), bytes: copied_bytes(device) };
@@ -61,8 +75,12 @@ pub fn measure(ordinal: usize, layers: usize) -> Result<(), Box<dyn std::error::
         None => measured,
     };
     println!("taken as the peak: {:.0} TFLOP/s, {:.2} TB/s", peak.flops / 1e12, peak.bytes / 1e12);
-    let (config, layout) = llama_8b(layers);
-    let slots = (BATCHES[2] * (CONTEXTS[1] / BLOCK_TOKENS + 4)).max(PROMPTS[2] / BLOCK_TOKENS);
+    let (free_bytes, _) = millrace_kernels::cuda::device_memory(ordinal)?;
+    let fitting = || (2..=LAYERS).rev().find(|&layers| slots(layers, free_bytes).is_some());
+    let too_small = || format!("{:.1} GB of device memory are free: too little for the measured model", free_bytes as f64 / 1e9);
+    let layers = layers.or_else(fitting).ok_or_else(too_small)?;
+    let ((config, layout), slots) = (llama_8b(layers), slots(layers, free_bytes).ok_or_else(too_small)?);
+    println!("{layers} layers, and a KV pool of {slots} blocks ({:.1} GB)", (slots * layout.block_bytes()) as f64 / 1e9);
     let compute = Compute { threads: std::thread::available_parallelism()?.get(), ..Compute::default() };
     let settings = Settings { device, dtype: Dtype::Bf16, slots, block_tokens: BLOCK_TOKENS as u16, compute };
     let begin = Instant::now();
@@ -74,16 +92,34 @@ pub fn measure(ordinal: usize, layers: usize) -> Result<(), Box<dyn std::error::
         let share = flops / time / peak.flops;
         println!("prefill {tokens:5} tokens: {:8.0} tokens/s, {:5.1} % of the FLOP/s", tokens as f64 / time, 100.0 * share);
     }
+    for (cached, new) in TURNS {
+        let time = turn(&mut engine, cached, new)?;
+        println!("prefill {new:5} tokens on {cached:5} cached: {:7.1} ms", time * 1e3);
+    }
     for context in CONTEXTS {
         for batch in BATCHES {
+            if batch * (context / BLOCK_TOKENS + SPARE_BLOCKS) > slots {
+                println!("decode batch {batch:3}, context {context:4}: not measured, the pool is too small");
+                continue;
+            }
             let time = decode(&mut engine, batch, context)?;
             let bytes = engine.weight_bytes() + batch * context * layout.token_bytes() * usize::from(layout.layers);
             let share = bytes as f64 / time / peak.bytes;
             let rate = batch as f64 / time;
-            println!("decode batch {batch:2}, context {context:4}: {rate:8.0} tokens/s, {:5.1} % of the bytes/s", 100.0 * share);
+            println!("decode batch {batch:3}, context {context:4}: {rate:8.0} tokens/s, {:5.1} % of the bytes/s", 100.0 * share);
         }
     }
+    let (alone, beside) = (decode(&mut engine, 8, 512)? * 1e3, beside_an_arrival(&mut engine, 8, 512)? * 1e3);
+    println!("decode batch   8, context  512: {alone:.1} ms a step, {beside:.1} ms while {ARRIVAL_TOKENS} tokens are uploaded");
     Ok(())
+}
+
+/// Blocks of the pool beside a model of `layers` layers; `None` where too few fit.
+fn slots(layers: usize, free_bytes: u64) -> Option<usize> {
+    let (config, layout) = llama_8b(layers);
+    let weights: usize = config.tensors().iter().map(|(_, shape)| shape.iter().product::<usize>()).sum();
+    let rest = free_bytes.checked_sub((weights * size_of::<half::bf16>()) as u64 + RESERVE_BYTES)?;
+    Some((rest as usize / layout.block_bytes()).min(SLOTS_MAX)).filter(|slots| *slots >= SLOTS_MIN)
 }
 
 /// Llama-3-8B's shape.
@@ -108,7 +144,7 @@ fn llama_8b(layers: usize) -> (ModelConfig, KvLayout) {
         attention,
         mlp: Mlp { width: 14_336, kind: MlpKind::SwiGlu },
         experts: None,
-        max_positions: 16_384,
+        max_positions: POSITIONS,
         tie_word_embeddings: false,
         bos: None,
         eos: vec![],
@@ -127,7 +163,7 @@ fn row(index: usize, start: usize, tokens: usize, blocks: usize) -> Row {
 /// Seconds of one step.
 fn timed(engine: &mut ModelEngine, rows: Vec<Row>) -> Result<f64, EngineError> {
     let begin = Instant::now();
-    engine.logits(&Step { rows }, &mut |_| ())?;
+    engine.step(&Step { rows }, &mut |_| ())?;
     Ok(begin.elapsed().as_secs_f64())
 }
 
@@ -135,9 +171,34 @@ fn prefill(engine: &mut ModelEngine, tokens: usize) -> Result<f64, EngineError> 
     timed(engine, vec![row(0, 0, tokens, tokens / BLOCK_TOKENS)])
 }
 
+/// Seconds for `new` tokens after `cached` that are on the device.
+fn turn(engine: &mut ModelEngine, cached: usize, new: usize) -> Result<f64, EngineError> {
+    let blocks = (cached + new).div_ceil(BLOCK_TOKENS);
+    for start in (0..cached).step_by(STEP_TOKENS) {
+        timed(engine, vec![row(0, start, STEP_TOKENS.min(cached - start), blocks)])?;
+    }
+    median(|| timed(engine, vec![row(0, cached, new, blocks)]))
+}
+
+/// Seconds of the slowest step of the sequences that [`decode`] left, while KV from another node is prefetched into the slots after theirs.
+fn beside_an_arrival(engine: &mut ModelEngine, batch: usize, context: usize) -> Result<f64, EngineError> {
+    let blocks = context / BLOCK_TOKENS + SPARE_BLOCKS;
+    let arrival = bench::row(&[], 0, batch * blocks..batch * blocks + ARRIVAL_TOKENS / BLOCK_TOKENS);
+    let rows = || (0..batch).map(|index| row(index, context, 1, blocks)).collect();
+    median(|| {
+        arrival.table.iter().for_each(|slot| drop(engine.slab().write(slot.0 as usize, 0)));
+        let mut times = Vec::new();
+        while times.is_empty() || engine.device_report().is_some_and(|report| report.prefetched.is_empty()) {
+            engine.prefetch(vec![Prefetch::new(arrival.attempt, arrival.table.clone())]);
+            times.push(timed(engine, rows())?);
+        }
+        Ok(times.into_iter().fold(0.0, f64::max))
+    })
+}
+
 /// Seconds of a decode step of `batch` sequences with `context` tokens behind them.
 fn decode(engine: &mut ModelEngine, batch: usize, context: usize) -> Result<f64, EngineError> {
-    let blocks = context / BLOCK_TOKENS + 4;
+    let blocks = context / BLOCK_TOKENS + SPARE_BLOCKS;
     let sequences: Vec<usize> = (0..batch).collect();
     for together in sequences.chunks(STEP_TOKENS / context) {
         timed(engine, together.iter().map(|&index| row(index, 0, context, blocks)).collect())?;

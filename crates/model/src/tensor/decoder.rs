@@ -62,8 +62,13 @@ struct End {
 }
 
 impl Decoder {
-    /// Loads the weights onto a device, and makes a pool there that is as large as `slab`.
-    pub(crate) fn load(loader: &Loader<'_>, layout: KvLayout, slab: &Arc<KvSlab>, threads: usize) -> Result<Self, ModelError> {
+    /// Loads the weights onto a device, and makes a pool there for `blocks` of the blocks of `slab`.
+    pub(crate) fn load(
+        loader: &Loader<'_>,
+        layout: KvLayout,
+        (slab, blocks): (&Arc<KvSlab>, usize),
+        threads: usize,
+    ) -> Result<Self, ModelError> {
         let _no_grad = tch::no_grad_guard();
         // Logits of each step, some megabytes.
         heap::keep_freed();
@@ -76,7 +81,7 @@ impl Decoder {
         let shape = attend::shape(config, layout);
         Ok(Self {
             // The pool first: where a device is not for us, it says so before all weights are there.
-            pool: Pool::new(shape, (layout, loader.kind()), slab, device)?,
+            pool: Pool::new(shape, (layout, loader.kind()), slab, (blocks, 1 + usize::from(extras.long_rope.is_some())), device)?,
             embedding: plain("model.embed_tokens")?,
             positions: learned.then(|| loader.exact("model.embed_positions.weight")).transpose()?,
             embedding_scale: extras.embedding_scale,
@@ -120,12 +125,14 @@ impl Decoder {
 impl Decodes for Decoder {
     fn forward(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, ModelError> {
         let _no_grad = tch::no_grad_guard();
-        let mut arriving = self.pool.arrive(step)?;
+        let (placed, mut arriving) = self.pool.arrive(step)?;
+        // The host's slots tell which rows are LongRoPE's long version; all else works on the device's.
+        let (in_host, step) = (step, &placed);
         let ground = Ground { layout: &self.layout, windows: &self.attention.windows, pages: self.pages, device: self.device };
         let plan = Plan::new(step, ground)?;
         let draws = step.rows.iter().any(|row| row.sample.is_some());
         let end = Tail::of(step).filter(|_| draws).map(|tail| End::new(&tail, ground)).transpose()?;
-        let angles = self.turns.iter().map(|turn| turn.angles(step, &plan.positions)).collect::<Result<Vec<_>, _>>()?;
+        let angles = self.turns.iter().map(|turn| turn.angles(in_host, &plan.positions)).collect::<Result<Vec<_>, _>>()?;
         let (recurs, block_tokens) = (!self.layers.iter().all(Layer::attends), self.layout.block_tokens.into());
         let segments = if recurs { delta::segments(step, block_tokens) } else { Vec::new() };
         let states = recurs.then(|| plan.spans.whole(block_tokens)).transpose()?;
@@ -162,6 +169,10 @@ impl Decodes for Decoder {
 
     fn team(&self) -> &Team {
         &self.team
+    }
+
+    fn device_pool(&mut self) -> Option<&mut Pool> {
+        Some(&mut self.pool)
     }
 
     /// After some errors a CUDA context refuses everything, for as long as the process lives: whether a number cannot be brought there and back.

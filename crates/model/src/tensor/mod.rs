@@ -1,7 +1,7 @@
 //! The decoder for CUDA devices: weights, activations and the KV pool are LibTorch's tensors on one device.
 //!
 //! It follows the same description as `decoder` does for the processor, and keeps the same promise: the KV of a layer stands in the node's cells
-//! before the layer is reported. `pool` keeps the two copies of a cell in step, `plan` says what a step reads and writes, `layer` and `attention`
+//! before the layer is reported. `pool` keeps the device's cells in step with the host's, `plan` says what a step reads and writes, `layer` and `attention`
 //! compute, `weights` loads. All but the CUDA kernels also runs on LibTorch's processor device, with a reference set of kernels
 //! (`reference`), which is how it is tested on a machine without a device.
 
@@ -13,6 +13,7 @@ mod layer;
 mod plan;
 mod pool;
 mod reference;
+mod slot_map;
 mod spills;
 mod weights;
 
@@ -21,6 +22,7 @@ use crate::compute::Weights;
 use crate::engine::Settings;
 
 pub(crate) use decoder::Decoder;
+pub(crate) use pool::Pool;
 pub(crate) use weights::{Loader, Source};
 
 /// What a device does not do is refused, not ignored.

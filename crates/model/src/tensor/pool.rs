@@ -1,17 +1,19 @@
-//! The KV pool on the device, and its agreement with the node's memory.
+//! The KV pool on the device: a write-through cache of the slab, which may be much larger.
 //!
-//! Every cell is kept twice: here, where kernels read it, and in the slab, where hand-overs do. What a step computes goes to both, layer by layer.
-//! What came from another node stands in the slab alone: the slab counts others' writes slot by slot, and a slot whose count is not the one
-//! that was last copied is copied before the step that reads it. So nobody has to tell the engine what arrived.
+//! Steps name slots of the slab, where KV transfers and storage work. `upload` gives their blocks slots here (`slot_map`), and from then
+//! on the step knows only those. What it computes goes to both pools, layer by layer. The slab counts others' writes slot by slot, and a block
+//! whose count has changed is uploaded again, so nobody has to tell the engine what arrived.
+
+mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use millrace_core::engine::Step;
+use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::cuda::{Gpu, OnDevice, Pool as GpuPool, SPAN_NUMBERS, Singles, Split};
-use millrace_kernels::slab::{SeizedCell, SharedCell};
+use millrace_kernels::slab::SeizedCell;
 use millrace_kernels::{DecodeShape, KvSlab};
 use tch::{Device, Kind, Tensor};
 
@@ -19,21 +21,26 @@ use crate::ModelError;
 use crate::tensor::layer::{Angles, HeadNorms};
 use crate::tensor::plan::{Plan, SingleTokens, Spans};
 use crate::tensor::reference;
+use crate::tensor::slot_map::SlotMap;
 use crate::tensor::spills::{Landing, Spills};
 
 /// The two places of a cell. See the module text.
-pub(super) struct Pool {
+pub(crate) struct Pool {
     kernels: Kernels,
     slab: Arc<KvSlab>,
     layout: KvLayout,
     shape: DecodeShape,
     /// `[slots, layers, parts, kv_heads, block_tokens, head_dim]`.
     cells: Tensor,
-    /// Of each slot how often it had been written by others when the two places last agreed.
-    agreed: Vec<u64>,
+    map: SlotMap,
+    /// Slots for each of the scheduler's blocks: two with LongRoPE (`long_rope`).
+    halves: usize,
+    /// What is uploaded beside the next step.
+    prefetches: Vec<Prefetch>,
+    report: DeviceReport,
 }
 
-/// Cells of one layer, by slot.
+/// The slab's cells of one layer, by the device's slot.
 type Seized = BTreeMap<usize, SeizedCell>;
 
 /// Who copies and attends.
@@ -45,57 +52,32 @@ enum Kernels {
 }
 
 impl Pool {
-    /// A pool as large as the slab, of numbers of `kind`.
+    /// A pool of `blocks` blocks with `halves` slots each, of numbers of `kind`.
     pub(super) fn new(
         shape: DecodeShape,
         (layout, kind): (KvLayout, Kind),
         slab: &Arc<KvSlab>,
+        (blocks, halves): (usize, usize),
         device: Device,
     ) -> Result<Self, ModelError> {
-        let sides = [slab.slots(), slab.layers(), layout.parts.count(), shape.kv_heads, shape.block_tokens, shape.head_dim];
+        let slots = blocks * halves;
+        let sides = [slots, slab.layers(), layout.parts.count(), shape.kv_heads, shape.block_tokens, shape.head_dim];
         let cells = Tensor::f_zeros(sides.map(|side| side as i64), (kind, device))?;
         let kernels = match device {
             Device::Cuda(ordinal) => {
-                let pool = GpuPool { cells: on_device(&cells), layers: slab.layers(), slots: slab.slots() };
+                let pool = GpuPool { cells: on_device(&cells), layers: slab.layers(), slots };
                 Kernels::Gpu(Box::new(Gpu::open(ordinal, shape, pool, slab)?))
             }
             _ => Kernels::Reference,
         };
-        Ok(Self { kernels, slab: slab.clone(), layout, shape, cells, agreed: vec![0; slab.slots()] })
+        let (map, mut report) = (SlotMap::new(slots, slab.slots()), DeviceReport::default());
+        report.blocks = blocks as u32;
+        Ok(Self { kernels, slab: slab.clone(), layout, shape, cells, map, halves, prefetches: Vec::new(), report })
     }
 
     /// The shape of attention.
     pub(super) fn shape(&self) -> &DecodeShape {
         &self.shape
-    }
-
-    /// Brings to the device what a step reads and others wrote. The landings hold the cells until they are through.
-    pub(super) fn arrive(&mut self, step: &Step) -> Result<Vec<Landing>, ModelError> {
-        let mut landings = Vec::new();
-        for row in &step.rows {
-            let (read, end) = (self.layout.blocks(row.start as usize), self.layout.blocks(row.end() as usize));
-            for slot in row.table[..read].iter().map(|slot| slot.0 as usize) {
-                let writes = self.slab.writes(slot);
-                if self.agreed[slot] != writes {
-                    landings.push(self.load(slot)?);
-                    self.agreed[slot] = writes;
-                }
-            }
-            // Nothing is read of the others before it is written here.
-            row.table[read..end].iter().for_each(|slot| self.agreed[slot.0 as usize] = self.slab.writes(slot.0 as usize));
-        }
-        Ok(landings)
-    }
-
-    fn load(&self, slot: usize) -> Result<Landing, ModelError> {
-        let cells: Vec<SharedCell> = (0..self.slab.layers()).map(|layer| self.slab.share(slot, layer)).collect();
-        match &self.kernels {
-            Kernels::Gpu(gpu) => Ok(Landing::Device(gpu.load(slot, cells)?)),
-            Kernels::Reference => {
-                reference::load(&self.cells.f_select(0, slot as i64)?, &cells)?;
-                Ok(Landing::Here { written: Vec::new(), _read: cells })
-            }
-        }
     }
 
     /// Queries, `[tokens, heads, head_dim]`, of a layer's product, `[tokens, heads + 2 * kv_heads, head_dim]`, both in the engine's type. Its keys and
@@ -153,7 +135,8 @@ impl Pool {
         on_layer: &mut dyn FnMut(u16),
     ) -> Result<(), ModelError> {
         let slots: BTreeSet<usize> = spans.written.iter().map(|span| span.slot).collect();
-        let cells: Option<Seized> = slots.iter().map(|&slot| Some((slot, self.slab.try_seize(slot, layer)?))).collect();
+        let host = |slot: usize| self.map.host_of(slot).expect("the step's blocks are placed");
+        let cells: Option<Seized> = slots.iter().map(|&slot| Some((slot, self.slab.try_seize(host(slot), layer)?))).collect();
         if let Some(cells) = cells {
             spills.push(self.copy_out(layer, spans, 0..spans.written.len(), cells)?);
             return Ok(());
@@ -161,7 +144,7 @@ impl Pool {
         // Somebody reads one of these cells. Who waits for it holds no other.
         spills.wait(on_layer)?;
         for (index, span) in spans.written.iter().enumerate() {
-            let cell = Seized::from([(span.slot, self.slab.seize(span.slot, layer))]);
+            let cell = Seized::from([(span.slot, self.slab.seize(host(span.slot), layer))]);
             self.copy_out(layer, spans, index..index + 1, cell)?.wait()?;
         }
         spills.push(Landing::nothing());

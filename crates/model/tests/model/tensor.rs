@@ -3,7 +3,9 @@
 #![allow(clippy::unwrap_used)]
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::Step;
+use millrace_core::device::Prefetch;
+use millrace_core::engine::{Engine, Step};
+use millrace_core::ids::{AttemptId, Slot};
 use millrace_model::bench::row;
 use millrace_model::compute::Weights;
 use millrace_model::{Compute, Dtype, ModelEngine, Settings};
@@ -34,6 +36,30 @@ fn bf16_stays_near() {
 #[test]
 fn sequences_go_between_the_two_decoders() {
     each(models(), |model| support::handed_over(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
+}
+
+#[test]
+fn host_memory_holds_what_the_device_does_not() {
+    each(models(), |model| support::host_tier(model, Device::Cpu));
+}
+
+#[test]
+fn a_prefetch_spares_the_step_its_upload_unless_the_block_changes() {
+    let checkpoint = Checkpoint::open(&support::small()).unwrap();
+    let mut engine = ModelEngine::with_device_blocks(&checkpoint, settings(Dtype::F32, Compute::fixed(1)), 4).unwrap();
+    let (slab, block_bytes) = (engine.slab().clone(), engine.layout().block_bytes() as u64);
+    let uploads = |engine: &mut ModelEngine, step: Step| {
+        engine.logits(&step, &mut |_| ()).unwrap();
+        let report = engine.device_report().unwrap();
+        (report.uploaded_bytes / block_bytes, report.prefetched.len())
+    };
+    engine.prefetch(vec![Prefetch::new(AttemptId::default(), vec![Slot(200), Slot(100)])]);
+    assert_eq!(uploads(&mut engine, one_row(vec![1], 0, &[9])), (2, 1));
+    assert_eq!(uploads(&mut engine, one_row(vec![1], 20, &[200, 100])), (2, 0));
+    drop(slab.write(200, 0));
+    assert_eq!(uploads(&mut engine, one_row(vec![1], 21, &[200, 100])), (3, 0));
+    let error = engine.logits(&one_row(vec![1; 80], 0, &[1, 2, 3, 4, 5]), &mut |_| ()).unwrap_err().to_string();
+    assert!(error.contains("needs 5 blocks at once, the device holds 4"), "{error}");
 }
 
 fn small() -> ModelEngine {

@@ -5,7 +5,8 @@
 use std::path::{Path, PathBuf};
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{Row, Step};
+use millrace_core::device::Prefetch;
+use millrace_core::engine::{Engine, Row, Step};
 use millrace_core::ids::{AttemptId, RequestId, Slot, TokenId};
 use millrace_model::sampler::{draw, greedy};
 use millrace_model::{Compute, Dtype, ModelEngine, Settings};
@@ -317,6 +318,30 @@ pub fn cached_prefixes(model: &Path, engine: &mut ModelEngine, step: usize) {
             second.iter().for_each(|sequence| check(sequence, &format!("{} on {cached} cached blocks", model.display())));
         }
     }
+}
+
+/// Sequences take turns on a device that holds only the longest of them, so each turn takes its blocks back from host memory. Every
+/// other turn's are prefetched, as far as there is room.
+pub fn host_tier(model: &Path, device: Device) {
+    tch::set_num_threads(1);
+    let (checkpoint, goldens) = (Checkpoint::open(model).unwrap(), goldens(model));
+    let layout = checkpoint.kv_layout(Dtype::F32.into(), 16);
+    let blocks = goldens.iter().map(|golden| layout.blocks(golden.prompt.len() + golden.output.len())).max().unwrap();
+    let settings = Settings { device, ..settings(Dtype::F32, Compute::fixed(2)) };
+    let mut engine = ModelEngine::with_device_blocks(&checkpoint, settings, blocks).unwrap();
+    let mut all = sequences(&goldens, &engine);
+    for turn in 0.. {
+        let (now, next) = (turn % all.len(), &all[(turn + 1) % all.len()]);
+        let prefetch = Prefetch::new(AttemptId::default(), next.table[..layout.blocks(next.done)].to_vec());
+        engine.prefetch((turn / all.len()).is_multiple_of(2).then_some(prefetch).into_iter().collect());
+        if !all[now].finished() {
+            advance(&mut engine, &mut all[now..=now], 40);
+        } else if all.iter().all(Sequence::finished) {
+            break;
+        }
+    }
+    all.iter().for_each(|sequence| check(sequence, &format!("{} on a device of {blocks} blocks", model.display())));
+    assert!(engine.device_report().unwrap().host_hit_tokens > 0, "{}: nothing was evicted", model.display());
 }
 
 /// Prompts as consecutive one-token rows of a single step, each sampling, as prompt logprobs compute them. The reference's answer is

@@ -57,7 +57,7 @@ pub struct NodeArgs {
     /// Tokens of one block, a power of two from 16 to 128, the same on every node
     #[arg(long, default_value_t = 16, value_parser = parse_block_tokens)]
     pub block_tokens: u16,
-    /// Blocks that the KV pool can hold
+    /// Blocks that the KV pool can hold; on a GPU those on the device, where the default follows from its memory
     #[arg(long, default_value_t = 2048, value_parser = clap::value_parser!(u32).range(2..=4_194_304))]
     pub kv_blocks: u32,
     /// Take the memory of the KV pool at the start, not as it is first used: the first requests are faster, and memory that is not there is missed at once

@@ -4,6 +4,7 @@
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Instant;
 
+use millrace_core::device::Prefetch;
 use millrace_core::engine::{Engine, EngineError, RowOptions, RowResult, Sampled, Step};
 use millrace_core::message::Role;
 use millrace_core::node::Input;
@@ -16,9 +17,12 @@ use super::priority;
 /// would draw all requests.
 const FRUITLESS_MAX: u32 = 32;
 
+/// A step, and what goes with it.
+type Work = (Step, Vec<RowOptions>, Vec<Prefetch>);
+
 /// Hands steps to the engine; at most one is ever in flight.
 pub(super) struct Compute {
-    steps: SyncSender<(Step, Vec<RowOptions>)>,
+    steps: SyncSender<Work>,
 }
 
 impl Compute {
@@ -33,16 +37,17 @@ impl Compute {
     }
 
     /// Begins a step. False when the engine's thread is gone.
-    pub(super) fn begin(&self, step: Step, options: Vec<RowOptions>) -> bool {
-        self.steps.try_send((step, options)).is_ok()
+    pub(super) fn begin(&self, step: Step, options: Vec<RowOptions>, prefetches: Vec<Prefetch>) -> bool {
+        self.steps.try_send((step, options, prefetches)).is_ok()
     }
 }
 
-fn run(mut engine: Box<dyn Engine>, inbox: &Receiver<(Step, Vec<RowOptions>)>, events: &mpsc::Sender<Event>, by_layer: bool) {
+fn run(mut engine: Box<dyn Engine>, inbox: &Receiver<Work>, events: &mpsc::Sender<Event>, by_layer: bool) {
     // One that is not told, because the queue is full or closed or on purpose, only delays its hand-over: `Computed` makes every layer ready.
     let tell = |layer| _ = by_layer && events.try_send(Event::Node(Input::Layer(layer))).is_ok();
     let mut fruitless = 0;
-    while let Ok((step, options)) = inbox.recv() {
+    while let Ok((step, options, prefetches)) = inbox.recv() {
+        engine.prefetch(prefetches);
         let started = Instant::now();
         let (result, results) = match guarded(engine.as_mut(), &step, &options, &tell) {
             Ok((sampled, results)) => (Ok(sampled), results),
@@ -61,6 +66,9 @@ fn run(mut engine: Box<dyn Engine>, inbox: &Receiver<(Step, Vec<RowOptions>)>, e
             return drop(events.blocking_send(Event::EngineLost(error)));
         }
         if !results.is_empty() && events.blocking_send(Event::RowResults(results)).is_err() {
+            return;
+        }
+        if engine.device_report().is_some_and(|report| events.blocking_send(Event::Device(report)).is_err()) {
             return;
         }
         if events.blocking_send(Event::Node(Input::Stepped { result, elapsed_us })).is_err() {
@@ -108,7 +116,7 @@ mod tests {
         let count = 2 * FRUITLESS_MAX as usize;
         let (steps, inbox) = sync_channel(count);
         // Every other step asks for nothing, and says nothing of the engine.
-        (0..count).for_each(|no| steps.send((step(no % 2 == 1), Vec::new())).unwrap());
+        (0..count).for_each(|no| steps.send((step(no % 2 == 1), Vec::new(), Vec::new())).unwrap());
         drop(steps);
         let (events_tx, mut events) = mpsc::channel(count);
         run(Box::new(Spoilt), &inbox, &events_tx, true);

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use millrace_core::engine::{RowOptions, Step};
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::Time;
 use millrace_core::message::{Load, Message, Role};
@@ -113,6 +114,7 @@ impl Drive {
             phase,
             load,
             tiers: self.node.tier_load(),
+            device: self.node.batch().device_stats().map(|(report, active_blocks)| (report.clone(), active_blocks)),
             speculation: self.node.batch().speculation_stats(),
         });
     }
@@ -168,6 +170,10 @@ impl Drive {
                 self.node.storage_done(self.now(), medium, done);
                 return self.act_on_all();
             }
+            Event::Device(report) => {
+                self.node.device_reported(report);
+                return Ok(());
+            }
             Event::RowResults(results) => {
                 self.node.row_results(results);
                 return Ok(());
@@ -193,7 +199,7 @@ impl Drive {
                     if frame.is_about_tiers() && self.links.get(&no).is_some_and(|l| l.version() < Version::V3) => {}
                 // A closed link is told by its own event.
                 Action::Send(no, frame) => drop(self.links.get(&no).map(|link| link.send_frame(&frame))),
-                Action::Step(step, options) => ensure!(self.compute.begin(step, options), "the engine's thread is gone"),
+                Action::Step(step, options) => self.begin_step(step, options)?,
                 Action::Dial(source) => self.dialer.dial(source.peer, source.role),
                 Action::Storage(medium, job) => self.storage.submit(medium, job),
                 Action::StorageHealth(medium, Ok(())) => tracing::info!(tier = medium.as_str(), "KV storage is up"),
@@ -202,6 +208,11 @@ impl Drive {
             }
         }
         self.observer.loading(self.node.loading().collect());
+        Ok(())
+    }
+
+    fn begin_step(&self, step: Step, options: Vec<RowOptions>) -> Result<()> {
+        ensure!(self.compute.begin(step, options, self.node.batch().prefetches()), "the engine's thread is gone");
         Ok(())
     }
 
@@ -223,7 +234,7 @@ impl Drive {
             Effect::Greet(node, epoch) => self.dialer.greet(node, epoch),
             // One that finds no room is told again with the next link.
             Effect::Replicas(from, list) => drop(self.replicas.try_send((from, list))),
-            Effect::Step(step) => ensure!(self.compute.begin(step, Vec::new()), "the engine's thread is gone"),
+            Effect::Step(step) => self.begin_step(step, Vec::new())?,
             Effect::Span(job) => {
                 tracing::debug!(attempt = %job.attempt, cells = job.span.cells(), "hand-over: cells leave");
                 self.spans.start(self.links.get(&job.link), job);

@@ -1,5 +1,6 @@
 //! What can happen to a node: everything the drive loop waits for, in one queue.
 
+use millrace_core::device::DeviceReport;
 use millrace_core::engine::{EngineError, RowResult};
 use millrace_core::ids::{AttemptId, ReplicaId};
 use millrace_core::message::Frame;
@@ -21,6 +22,8 @@ pub(super) enum Event {
     Frame(LinkNo, Box<Frame>),
     /// Results for the row options of the step in flight; its own result follows.
     RowResults(Vec<RowResult>),
+    /// The device's pool after the step in flight; the step's result follows.
+    Device(DeviceReport),
     /// A stream has written behind the gate of this attempt, or was refused there.
     Arrived(AttemptId),
     /// A storage job has ended.

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use millrace_api::probes::Probe;
+use millrace_core::device::DeviceReport;
 use millrace_core::message::{Load, TierLoad};
 use millrace_core::speculate::SpeculationStats;
 use prometheus::proto::MetricFamily;
@@ -31,7 +32,19 @@ pub(super) struct Status {
     pub(super) phase: Phase,
     pub(super) load: Load,
     pub(super) tiers: TierLoad,
+    /// On a GPU: its pool, and the blocks that admitted sequences need there.
+    pub(super) device: Option<(DeviceReport, u32)>,
     pub(super) speculation: SpeculationStats,
+}
+
+impl Status {
+    /// The load with the blocks of whichever pool is fuller, the host's or the GPU's: that one limits admission.
+    fn limiting_load(&self) -> Load {
+        let Some((device, active_blocks)) = &self.device else { return self.load };
+        let free_blocks = device.blocks.saturating_sub(*active_blocks);
+        let on_device = Load { total_blocks: device.blocks, free_blocks, evictable_blocks: 0, ..self.load };
+        if usage(&on_device) > usage(&self.load) { on_device } else { self.load }
+    }
 }
 
 pub(super) struct NodeProbe {
@@ -58,7 +71,7 @@ impl Probe for NodeProbe {
 impl NodeProbe {
     fn encode(&self) -> prometheus::Result<String> {
         let (status, vllm) = (self.status.borrow().clone(), Registry::new());
-        status.metrics.iter().try_for_each(|metrics| metrics.register_vllm(&vllm, &status.load))?;
+        status.metrics.iter().try_for_each(|metrics| metrics.register_vllm(&vllm, &status.limiting_load()))?;
         TextEncoder::new().encode_to_string(&[self.gather()?, vllm.gather()].concat())
     }
 
@@ -68,7 +81,9 @@ impl NodeProbe {
         let labels = HashMap::from([("node".to_owned(), self.name.clone())]);
         let registry = Registry::new_custom(Some("millrace_node".into()), Some(labels))?;
         self.status.borrow().metrics.iter().try_for_each(|metrics| metrics.register(&registry))?;
-        for (name, help, value) in gauges(&load, self.ready().is_ok()) {
+        let (limiting, device) = (self.status.borrow().limiting_load(), self.status.borrow().device.clone());
+        device.iter().try_for_each(|(report, active_blocks)| register_device(&registry, report, *active_blocks))?;
+        for (name, help, value) in gauges(&limiting, self.ready().is_ok()) {
             let gauge = Gauge::new(name, help)?;
             gauge.set(value);
             registry.register(Box::new(gauge))?;
@@ -93,13 +108,12 @@ impl NodeProbe {
 }
 
 fn gauges(load: &Load, ready: bool) -> [(&'static str, &'static str, f64); 6] {
-    let usage = f64::from(held_blocks(load)) / f64::from(load.total_blocks.max(1));
     [
         ("ready", "1 when the node has joined and is not draining", ready.into()),
         ("queued_tokens", "Prompt tokens waiting for or in prefill", load.queued_tokens as f64),
         ("waiting", "Sequences waiting to be scheduled", load.waiting.into()),
         ("running", "Sequences in decode", load.running.into()),
-        ("kv_cache_usage_ratio", "Share of the KV pool that is in use or pinned", usage),
+        ("kv_cache_usage_ratio", "Share of the KV pool that is in use or pinned", usage(load)),
         ("resident_bytes_max", "Peak resident memory of the process", resident_bytes_max() as f64),
     ]
 }
@@ -113,6 +127,30 @@ fn counters(load: &Load, speculation: SpeculationStats) -> [(&'static str, &'sta
         ("handovers_resumed_total", "KV transfers resumed after a lost link", load.resumes),
         ("stale_frames_total", "Frames ignored because their KV transfer had ended", load.stale_frames),
     ]
+}
+
+fn register_device(registry: &Registry, report: &DeviceReport, active_blocks: u32) -> prometheus::Result<()> {
+    for (name, help, value) in [
+        ("device_blocks", "Blocks of the GPU's KV pool", report.blocks),
+        ("device_active_blocks", "Blocks that admitted sequences need on the GPU", active_blocks),
+    ] {
+        let gauge = Gauge::new(name, help)?;
+        gauge.set(value.into());
+        registry.register(Box::new(gauge))?;
+    }
+    for (name, help, value) in [
+        ("host_hit_tokens_total", "Tokens that the GPU had evicted and took back from host memory", report.host_hit_tokens),
+        ("device_uploaded_bytes_total", "KV copied from host memory to the GPU", report.uploaded_bytes),
+    ] {
+        let counter = IntCounter::new(name, help)?;
+        counter.inc_by(value);
+        registry.register(Box::new(counter))?;
+    }
+    Ok(())
+}
+
+fn usage(load: &Load) -> f64 {
+    f64::from(held_blocks(load)) / f64::from(load.total_blocks.max(1))
 }
 
 /// Evictable blocks do not count: a warm prefix cache fills the pool of an idle node, and an autoscaler would never scale down.

@@ -71,7 +71,7 @@ impl NodeConfig {
         self,
         addresses: Addresses,
         endpoint: Endpoint,
-        engine: Box<dyn Engine>,
+        mut engine: Box<dyn Engine>,
         (slab, storage): (Arc<KvSlab>, storage::Setup),
         shutdown: Shutdown,
         status: watch::Sender<health::Status>,
@@ -87,10 +87,12 @@ impl NodeConfig {
         tokio::spawn(dialer.clone().keep_uplinks(addresses.coordinators, told));
         tokio::spawn(dialer.clone().accept());
         let speculation = engine.speculation();
+        let device = engine.device_report();
         let compute = Compute::start(engine, events_tx, join.role, self.by_layer).context("starting the engine's thread")?;
         let (name, mut node) = (join.name.clone(), node::Node::new(join, self.batch));
         node.enable_tiers(storage.config);
         node.enable_speculation(speculation);
+        device.into_iter().for_each(|report| node.device_reported(report));
         let drive = drive::Drive {
             name,
             began: Instant::now(),

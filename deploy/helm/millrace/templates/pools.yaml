@@ -52,6 +52,12 @@ spec:
             - --kv-dtype={{ $model.kvDtype }}
             - --block-tokens={{ $model.blockTokens }}
             - --kv-cache-size={{ $values.kvCacheSize }}
+            {{- if $values.gpu }}
+            - --gpu-memory-utilization={{ $values.gpuMemoryUtilization }}
+            {{- end }}
+            {{- with $values.kvHostSize }}
+            - --kv-host-size={{ . }}
+            {{- end }}
             {{- with $values.kvDisk.size }}
             - --kv-disk=/kv-disk
             - --kv-disk-size={{ . }}

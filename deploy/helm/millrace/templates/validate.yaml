@@ -30,8 +30,11 @@
   {{- end -}}
   {{- $_ := set $served .servedName $at -}}
   {{- range $role, $pool := pick $model "prefill" "decode" -}}
-    {{- if and (eq .kvCacheSize "auto") (or .gpu (not (dig "resources" "limits" "memory" "" $pool))) -}}
-      {{- fail (printf "%s.%s.kvCacheSize must be a size, such as 8GiB, on a GPU or without a memory limit" $at $role) -}}
+    {{- if and (eq .kvCacheSize "auto") (not .gpu) (not (dig "resources" "limits" "memory" "" $pool)) -}}
+      {{- fail (printf "%s.%s.kvCacheSize must be a size, such as 8GiB, without a memory limit" $at $role) -}}
+    {{- end -}}
+    {{- if and .kvHostSize (not .gpu) -}}
+      {{- fail (printf "%s.%s.kvHostSize needs gpu: true; on a CPU, kvCacheSize sizes the one KV pool" $at $role) -}}
     {{- end -}}
     {{- if and .gpu (ne $model.dtype $model.kvDtype) -}}
       {{- fail (printf "%s.kvDtype must equal dtype on a GPU" $at) -}}

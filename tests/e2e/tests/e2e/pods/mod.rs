@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod harness;
+mod host_tier;
 mod probes;
 mod secrets;
 mod shutdown;

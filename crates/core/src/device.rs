@@ -1,0 +1,40 @@
+//! What the scheduler and an engine on a GPU tell each other.
+//!
+//! The scheduler's pool is host memory, and every block table names host slots. The engine keeps a subset of those blocks on the
+//! device and chooses which. The scheduler only has to keep each step within the device's size (`batch::device`).
+
+use alloc::vec::Vec;
+
+use crate::ids::{AttemptId, Slot};
+
+/// Blocks that a sequence will read in a later step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Prefetch {
+    /// Whose they are.
+    pub attempt: AttemptId,
+    /// The blocks of its computed tokens.
+    pub table: Vec<Slot>,
+}
+
+impl Prefetch {
+    /// Of the blocks in `table`.
+    #[must_use]
+    pub const fn new(attempt: AttemptId, table: Vec<Slot>) -> Self {
+        Self { attempt, table }
+    }
+}
+
+/// The state of an engine's device pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeviceReport {
+    /// Blocks that the device holds at most.
+    pub blocks: u32,
+    /// Tokens of blocks that the device had evicted and took back from host memory, since the start.
+    pub host_hit_tokens: u64,
+    /// Bytes of all uploads since the start, including KV that arrived from other nodes and from storage.
+    pub uploaded_bytes: u64,
+    /// The sequences of the last [`Prefetch`] list that have no upload under way.
+    pub prefetched: Vec<AttemptId>,
+}

@@ -1,0 +1,115 @@
+//! A batch whose engine holds fewer blocks on its device than the pool has.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+
+use std::collections::BTreeSet;
+
+use millrace_core::batch::{Input, Output};
+use millrace_core::device::DeviceReport;
+use millrace_core::engine::Step;
+use millrace_core::ids::AttemptId;
+use millrace_core::message::FailKind;
+use millrace_core::speculate::Speculation;
+
+use crate::batch_common::{BLOCK, Dice, Rig, answer, attempt, config, expected, split, steady};
+
+fn report(blocks: u32, prefetched: Vec<AttemptId>) -> DeviceReport {
+    let mut report = DeviceReport::default();
+    (report.blocks, report.prefetched) = (blocks, prefetched);
+    report
+}
+
+fn rig(host_blocks: u32, device_blocks: u32) -> Rig {
+    let mut rig = Rig::new(config(host_blocks));
+    rig.batch.device_reported(report(device_blocks, Vec::new()));
+    rig
+}
+
+fn attempts(step: &Step) -> Vec<u128> {
+    step.rows.iter().map(|row| row.attempt.request.0).collect()
+}
+
+#[test]
+fn the_device_bounds_admission_and_context_but_counts_a_shared_prefix_once() {
+    let mut rig = rig(64, 10);
+    let refused = rig.give(Input::Add(steady(1, vec![1; 10 * BLOCK + 1], 1)));
+    assert!(matches!(refused[..], [Output::Refused { kind: FailKind::TooLarge, .. }]), "{refused:?}");
+    rig.give(Input::Add(steady(2, vec![1; 5 * BLOCK + 1], 8)));
+    (0..2).for_each(|_| drop(rig.step()));
+    rig.give(Input::Add(steady(3, vec![1; 5 * BLOCK + 1], 8)));
+    rig.give(Input::Add(steady(4, vec![2; 5 * BLOCK + 1], 8)));
+    let stats = rig.batch.stats();
+    assert_eq!((stats.running, stats.waiting, rig.batch.device_stats().unwrap().1), (2, 1, 7));
+}
+
+#[test]
+fn sequences_that_outgrow_the_device_pause_and_are_not_recomputed() {
+    let mut rig = rig(64, 8);
+    let tickets = [steady(1, vec![1; 3], 24), steady(2, vec![2; 3], 24)];
+    tickets.iter().for_each(|ticket| drop(rig.give(Input::Add(ticket.clone()))));
+    let steps: Vec<_> = std::iter::from_fn(|| rig.step()).collect();
+    let mut rows: Vec<_> = steps.iter().map(|(step, _)| attempts(step)).collect();
+    rows.dedup();
+    assert_eq!(rows, [vec![1, 2], vec![1], vec![2]]);
+    let computed: usize = steps.iter().flat_map(|(step, _)| &step.rows).map(|row| row.tokens.len()).sum();
+    assert_eq!((computed, rig.batch.stats().preemptions), (2 * (3 + 23), 0));
+    let outputs: Vec<_> = steps.into_iter().flat_map(|(_, outputs)| outputs).collect();
+    tickets.iter().for_each(|ticket| assert_eq!(answer(&outputs, ticket.attempt, 0).0, expected(ticket, 1000)));
+}
+
+#[test]
+fn an_arrival_joins_the_decoding_rows_when_its_upload_has_ended() {
+    let mut rig = rig(64, 16);
+    rig.give(Input::Add(steady(1, vec![1; 3], 20)));
+    rig.step();
+    let ticket = split(steady(2, vec![2; 2 * BLOCK + 1], 20));
+    let outputs = rig.give(Input::Reserve(ticket.clone()));
+    let [Output::Reserved { table, .. }] = &outputs[..] else { panic!("{outputs:?}") };
+    rig.engine.receive(&ticket.tokens, table, 0);
+    rig.give(Input::Arrived { attempt: attempt(2), first_token: expected(&ticket, 1000)[0], finished: false });
+    for _ in 0..3 {
+        assert_eq!(attempts(&rig.step().unwrap().0), [1]);
+        let [prefetch] = &rig.batch.prefetches()[..] else { panic!("one sequence waits") };
+        assert_eq!((prefetch.attempt, &prefetch.table), (attempt(2), &table.iter().map(|at| at.slot).collect()));
+    }
+    rig.batch.device_reported(report(16, vec![attempt(2)]));
+    assert_eq!(attempts(&rig.step().unwrap().0), [1, 2]);
+    assert_eq!(rig.batch.prefetches(), []);
+}
+
+#[test]
+fn no_step_exceeds_the_device_and_every_answer_is_right() {
+    let (mut prefetched, mut paused) = (0, 0);
+    for seed in 0..60 {
+        let mut dice = Dice(seed);
+        let device_blocks = 6 + dice.roll(12) as u32;
+        let mut rig = rig(device_blocks + dice.roll(40) as u32, device_blocks);
+        rig.batch.enable_speculation(Speculation::new(dice.roll(6) as usize, 64));
+        let (mut tickets, mut outputs) = (Vec::new(), Vec::new());
+        while tickets.len() < 30 || !rig.batch.is_idle() {
+            if tickets.len() < 30 && dice.one_in(4) {
+                let stem = 1 + dice.roll(3) as u32;
+                let tokens = (0..1 + dice.roll(20) as u32).map(|i| stem + i % 3).collect();
+                tickets.push(steady(tickets.len() as u128, tokens, 1 + dice.roll(40) as u32));
+                outputs.extend(rig.give(Input::Add(tickets.last().unwrap().clone())));
+            }
+            let Some((step, more)) = rig.step() else {
+                assert!(rig.batch.is_idle(), "seed {seed}: stuck");
+                continue;
+            };
+            outputs.extend(more);
+            let prefetches = rig.batch.prefetches();
+            let tables = step.rows.iter().map(|row| &row.table).chain(prefetches.iter().map(|prefetch| &prefetch.table));
+            let blocks = tables.flatten().collect::<BTreeSet<_>>().len();
+            assert!(blocks <= device_blocks as usize, "seed {seed}: {blocks} blocks");
+            prefetched += prefetches.len();
+            paused += usize::from(rig.batch.device_stats().unwrap().1 > device_blocks);
+            let ended = prefetches.iter().map(|prefetch| prefetch.attempt).filter(|_| dice.one_in(2)).collect();
+            rig.batch.device_reported(report(device_blocks, ended));
+        }
+        for ticket in &tickets {
+            assert_eq!(answer(&outputs, ticket.attempt, 0).0, expected(ticket, device_blocks as usize * BLOCK), "seed {seed}");
+        }
+    }
+    assert!(prefetched > 200 && paused > 200, "{prefetched} prefetches, {paused} pauses: the walk is too tame");
+}

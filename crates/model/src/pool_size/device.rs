@@ -1,0 +1,295 @@
+//! Sizes the two KV pools of a GPU node before anything is allocated: the device's from its memory, and the host's from the device's.
+//!
+//! vLLM measures a step's memory, but here the host pool must exist before the first step. So it is estimated from the model's
+//! description, and the warm-up checks the estimate.
+
+use bytesize::{ByteSize, GIB};
+use clap::Args;
+use millrace_checkpoint::Checkpoint;
+use millrace_core::layout::KvLayout;
+
+use super::{AUTO_PERCENT, BLOCKS_MIN, Budget, PoolError, PoolSize};
+use crate::Dtype;
+
+/// What CUDA takes of the device and of the host: the context, loaded kernels and cuBLAS's workspaces.
+const CUDA_BYTES: u64 = GIB;
+/// The default host pool, in device pools. SGLang's hierarchical cache has the same.
+const HOST_RATIO: u64 = 2;
+const UTILIZATION: f64 = 0.9;
+/// The scheduler gives a lone prompt up to so many tokens beyond `--step-tokens`.
+const LONE_PROMPT_TOKENS: usize = 2048;
+/// Prompt scoring and speculation have up to so many rows of logits, whatever `--rows` says.
+const LOGIT_ROWS_MIN: usize = 64;
+
+/// The flags that size a GPU node's pools, besides [`PoolSize`].
+#[derive(Args, Clone, Copy, Debug, Default)]
+pub(crate) struct DeviceSize {
+    /// Share of the GPU's memory for weights, activations and the KV pool, unless --kv-blocks or --kv-cache-size is given [default: 0.9]
+    #[arg(long, value_name = "FRACTION", value_parser = parse_fraction)]
+    gpu_memory_utilization: Option<f64>,
+    /// Host memory for the KV of a GPU node, such as 200GiB, including a copy of the GPU's pool [default: twice that pool, if it fits]
+    #[arg(long, value_name = "SIZE")]
+    kv_host_size: Option<ByteSize>,
+}
+
+/// The largest step of a node.
+#[derive(Clone, Copy, Debug)]
+pub struct StepLimits {
+    pub(crate) tokens: usize,
+    pub(crate) rows: usize,
+}
+
+impl StepLimits {
+    /// From `--step-tokens` and `--rows`.
+    #[must_use]
+    pub fn new(step_tokens: u32, rows: u32) -> Self {
+        Self { tokens: step_tokens.max(rows) as usize + LONE_PROMPT_TOKENS, rows: rows as usize }
+    }
+}
+
+/// Blocks of the scheduler's pool, and how many of them the device holds. On a CPU they are one pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Pools {
+    pub(crate) host: usize,
+    pub(crate) device: usize,
+}
+
+/// A GPU's memory, and what has to fit in it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DeviceBudget {
+    pub(crate) free_bytes: u64,
+    pub(crate) total_bytes: u64,
+    /// GPUs of this machine.
+    pub(crate) devices: u64,
+    pub(crate) needs: Needs,
+}
+
+/// Device memory of a model besides its KV pool.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Needs {
+    weight_bytes: u64,
+    /// Activations and logits of the largest step.
+    step_bytes: u64,
+    /// What prefill attention takes for each token of context.
+    context_token_bytes: u64,
+    positions: u64,
+}
+
+impl Needs {
+    pub(crate) fn of(checkpoint: &Checkpoint, layout: KvLayout, dtype: Dtype, steps: StepLimits) -> Self {
+        let (config, extras) = (&checkpoint.config, checkpoint.extras());
+        let experts = config.experts.as_ref().map_or(0, |moe| moe.chosen * (moe.width + config.hidden_size) + moe.shared_width);
+        let queries = config.attention.heads * config.attention.query_dim().max(layout.head_dim.into());
+        // Temporaries of one layer that can be alive together, counted in f32. LongRoPE computes each token twice.
+        let token_numbers = 4 * config.hidden_size + 2 * queries + 3 * config.mlp.width.max(experts);
+        let tokens = steps.tokens * if extras.long_rope.is_some() { 2 } else { 1 };
+        let logits = 3 * steps.rows.max(LOGIT_ROWS_MIN) * config.vocab_size;
+        // A layer's KV is gathered. Without flash attention there is also a mask, as booleans and as numbers.
+        let has_mask = dtype == Dtype::F32 || layout.parts.count() == 1 || extras.attention_sinks;
+        let mask_bytes = if has_mask { steps.tokens * (1 + number_bytes(dtype)) } else { 0 };
+        Self {
+            weight_bytes: weight_bytes(checkpoint, dtype),
+            step_bytes: ((tokens * token_numbers + logits) * size_of::<f32>()) as u64,
+            context_token_bytes: (2 * layout.token_bytes() + mask_bytes) as u64,
+            positions: config.max_positions as u64,
+        }
+    }
+
+    /// With a draft model that takes so much.
+    pub(crate) fn beside(self, draft_bytes: u64) -> Self {
+        Self { weight_bytes: self.weight_bytes + draft_bytes, ..self }
+    }
+}
+
+/// The weights on a device, where quantised ones are dequantised.
+pub(crate) fn weight_bytes(checkpoint: &Checkpoint, dtype: Dtype) -> u64 {
+    checkpoint.tensors().iter().map(|(_, shape)| (shape.iter().product::<usize>() * number_bytes(dtype)) as u64).sum()
+}
+
+fn number_bytes(dtype: Dtype) -> usize {
+    if dtype == Dtype::F32 { 4 } else { 2 }
+}
+
+impl DeviceSize {
+    /// The pool of a CPU node, which refuses these flags.
+    pub(crate) fn one_pool(&self, host: &Budget, size: PoolSize, flag_blocks: u64) -> Result<Pools, PoolError> {
+        match self {
+            Self { kv_host_size: Some(_), .. } => Err(PoolError::NeedsDevice("--kv-host-size")),
+            Self { gpu_memory_utilization: Some(_), .. } => Err(PoolError::NeedsDevice("--gpu-memory-utilization")),
+            _ => host.blocks(size, flag_blocks).map(|blocks| Pools { host: blocks as usize, device: blocks as usize }),
+        }
+    }
+
+    /// Both pools. `flag_blocks` is the value of `--kv-blocks`, or its default. `device` is `None` for the CUDA decoder on a CPU.
+    pub(crate) fn pools(
+        &self,
+        host: &Budget,
+        device: Option<&DeviceBudget>,
+        size: PoolSize,
+        flag_blocks: u64,
+    ) -> Result<Pools, PoolError> {
+        let (utilization, layout) = (self.gpu_memory_utilization.unwrap_or(UTILIZATION), &host.layout);
+        let stated = match size {
+            PoolSize::Blocks => Some(flag_blocks),
+            PoolSize::Bytes(bytes) => Some(host.blocks_in(bytes)?),
+            PoolSize::Auto | PoolSize::Unstated => None,
+        };
+        let wanted = match (device, stated) {
+            (Some(device), Some(blocks)) => device.check(layout, blocks)?,
+            (Some(device), None) => device.blocks(layout, utilization)?,
+            (None, _) => stated.unwrap_or(flag_blocks),
+        };
+        let least = stated.unwrap_or(BLOCKS_MIN);
+        let host_blocks = match self.kv_host_size {
+            Some(size) => size.0 / layout.block_bytes() as u64,
+            None => {
+                let share = device.map_or(1.0, |device| utilization / device.devices.max(1) as f64);
+                (HOST_RATIO * wanted).min(host.pinned_blocks_max(share)).max(least)
+            }
+        };
+        let blocks_fit = host.blocks_fit().min(host.blocks_max());
+        if !(least..=blocks_fit).contains(&host_blocks) {
+            let bytes = |blocks: u64| ByteSize(blocks.saturating_mul(layout.block_bytes() as u64));
+            return Err(PoolError::HostPool { size: bytes(host_blocks), least: bytes(least), most: bytes(blocks_fit) });
+        }
+        if host_blocks < wanted {
+            tracing::warn!(wanted, host_blocks, "host memory limits the GPU's KV pool; raise --kv-host-size or the memory limit");
+        }
+        let pools = Pools { host: host_blocks as usize, device: wanted.min(host_blocks) as usize };
+        tracing::info!(device_blocks = pools.device, host_blocks, block_bytes = layout.block_bytes(), "KV pools sized");
+        Ok(pools)
+    }
+}
+
+impl Budget {
+    /// The most that a default host pool takes. Page-locked memory cannot be reclaimed, so the nodes of a machine share half of it
+    /// as they share its GPUs.
+    fn pinned_blocks_max(&self, share: f64) -> u64 {
+        let bytes = match self.contained {
+            true => self.limit_bytes.saturating_sub(CUDA_BYTES) / 100 * AUTO_PERCENT,
+            false => (self.limit_bytes as f64 * share / 2.0) as u64,
+        };
+        (bytes / self.block_cost_bytes()).min(self.blocks_max())
+    }
+}
+
+impl DeviceBudget {
+    /// The blocks that fit in a share of the device.
+    fn blocks(&self, layout: &KvLayout, utilization: f64) -> Result<u64, PoolError> {
+        let Needs { weight_bytes, step_bytes, context_token_bytes, positions } = self.needs;
+        let share = (self.total_bytes as f64 * utilization) as u64;
+        let usable = share.saturating_sub(CUDA_BYTES);
+        if usable > self.free_bytes {
+            return Err(PoolError::DeviceTaken { free: ByteSize(self.free_bytes), total: ByteSize(self.total_bytes), utilization });
+        }
+        let (rest, block_bytes) = (usable.saturating_sub(weight_bytes + step_bytes), layout.block_bytes() as u64);
+        // The longest context is the model's or the pool's, whichever is shorter.
+        let beside_longest = rest.saturating_sub(positions.saturating_mul(context_token_bytes)) / block_bytes;
+        let blocks = beside_longest.max(rest / (block_bytes + u64::from(layout.block_tokens) * context_token_bytes));
+        if blocks < BLOCKS_MIN {
+            let [weights, runtime, share] = [weight_bytes, step_bytes + CUDA_BYTES, share].map(ByteSize);
+            return Err(PoolError::DeviceShare { weights, runtime, share, utilization });
+        }
+        Ok(blocks)
+    }
+
+    /// A stated size only has to fit beside the weights. The warm-up finds out whether a step does too.
+    fn check(&self, layout: &KvLayout, blocks: u64) -> Result<u64, PoolError> {
+        let pool_bytes = blocks.saturating_mul(layout.block_bytes() as u64);
+        if pool_bytes.saturating_add(self.needs.weight_bytes) > self.free_bytes {
+            let [weights, pool, free] = [self.needs.weight_bytes, pool_bytes, self.free_bytes].map(ByteSize);
+            return Err(PoolError::DevicePool { weights, pool, free });
+        }
+        Ok(blocks)
+    }
+}
+
+fn parse_fraction(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|fraction| *fraction > 0.0 && *fraction <= 1.0).ok_or("expected a number above 0 and at most 1")
+}
+
+#[cfg(test)]
+mod tests {
+    use bytesize::MIB;
+    use millrace_core::layout::{KvDtype, KvParts};
+
+    use super::*;
+
+    /// Llama-3.1-8B: blocks of 2 MiB.
+    const LAYOUT: KvLayout =
+        KvLayout { layers: 32, parts: KvParts::KeysValues, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
+    const NEEDS: Needs = Needs { weight_bytes: 15 * GIB, step_bytes: GIB, context_token_bytes: 8192, positions: 131_072 };
+
+    fn gpu(total_gib: u64) -> DeviceBudget {
+        DeviceBudget { free_bytes: total_gib * GIB - 500 * MIB, total_bytes: total_gib * GIB, devices: 1, needs: NEEDS }
+    }
+
+    fn host(limit_gib: u64, contained: bool) -> Budget {
+        Budget { layout: LAYOUT, weight_bytes: None, limit_bytes: limit_gib * GIB, contained, block_growth: 1 }
+    }
+
+    fn flags(gpu_memory_utilization: Option<f64>, host_gib: Option<u64>) -> DeviceSize {
+        DeviceSize { gpu_memory_utilization, kv_host_size: host_gib.map(ByteSize::gib) }
+    }
+
+    /// Device and host blocks on a large machine.
+    fn pools(flags: DeviceSize, gpu: DeviceBudget, size: PoolSize) -> Result<(usize, usize), String> {
+        let pools = flags.pools(&host(1024, false), Some(&gpu), size, 2048);
+        pools.map(|pools| (pools.device, pools.host)).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_device_pool_takes_what_its_share_leaves() {
+        // 72 GiB, less 15 of weights and one each for CUDA, a step and the longest context.
+        for size in [PoolSize::Unstated, PoolSize::Auto] {
+            assert_eq!(pools(flags(None, None), gpu(80), size), Ok((54 * 512, 108 * 512)));
+        }
+        assert_eq!(pools(flags(Some(0.5), Some(300)), gpu(80), PoolSize::Unstated), Ok((22 * 512, 300 * 512)));
+        // 4.6 GiB are left. The pool bounds the context here, so attention needs a sixteenth of it, not 1 GiB.
+        assert_eq!(pools(flags(None, None), gpu(24), PoolSize::Unstated), Ok((2216, 4432)));
+    }
+
+    #[test]
+    fn a_stated_size_wins() {
+        assert_eq!(pools(flags(Some(0.1), None), gpu(80), PoolSize::Blocks), Ok((2048, 4096)));
+        assert_eq!(pools(flags(None, Some(60)), gpu(80), PoolSize::Bytes(60 * GIB)), Ok((60 * 512, 60 * 512)));
+    }
+
+    #[test]
+    fn host_memory_bounds_both_pools() {
+        let sized = |host: Budget, devices| {
+            let pools =
+                flags(None, None).pools(&host, Some(&DeviceBudget { devices, ..gpu(80) }), PoolSize::Unstated, 2048).unwrap();
+            (pools.device / 512, pools.host / 512)
+        };
+        assert_eq!([sized(host(102, true), 8), sized(host(52, true), 8)], [(54, 80), (40, 40)]);
+        assert_eq!([sized(host(1024, false), 1), sized(host(1024, false), 8)], [(54, 108), (54, 57)]);
+        assert_eq!(pools(flags(None, Some(10)), gpu(80), PoolSize::Unstated), Ok((5120, 5120)));
+    }
+
+    #[test]
+    fn what_does_not_fit_is_refused_with_the_figures() {
+        let taken = DeviceBudget { free_bytes: 30 * GIB, ..gpu(80) };
+        for (flags, gpu, size, words) in [
+            (flags(None, None), taken, PoolSize::Unstated, "only 30.0 GiB of the GPU's 80.0 GiB"),
+            (flags(Some(0.5), None), gpu(24), PoolSize::Unstated, "weights (15.0 GiB)"),
+            (flags(None, None), gpu(24), PoolSize::Bytes(10 * GIB), "KV pool (10.0 GiB)"),
+            (flags(None, Some(1)), gpu(80), PoolSize::Blocks, "at least 4.0 GiB"),
+            (flags(None, Some(2000)), gpu(80), PoolSize::Unstated, "--kv-host-size"),
+        ] {
+            let error = pools(flags, gpu, size).unwrap_err();
+            assert!(error.contains(words), "{error}");
+        }
+        assert!(["0", "-0.5", "1.01", "90", "NaN", "half"].iter().all(|text| parse_fraction(text).is_err()));
+    }
+
+    #[test]
+    fn a_model_needs_its_weights_and_more_for_larger_steps() {
+        let checkpoint =
+            Checkpoint::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-llama-heads-128").as_ref()).unwrap();
+        let layout = checkpoint.kv_layout(KvDtype::Bf16, 16);
+        let [small, large] = [256, 8192].map(|tokens| Needs::of(&checkpoint, layout, Dtype::Bf16, StepLimits::new(tokens, 64)));
+        assert_eq!((small.weight_bytes, small.positions), (2 * 192_416, 1024));
+        assert!(large.step_bytes > 4 * small.step_bytes);
+    }
+}

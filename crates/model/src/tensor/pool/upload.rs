@@ -1,0 +1,119 @@
+//! Brings blocks from host memory to the device: those that a step reads before it, and those of later steps beside it.
+
+use millrace_core::device::{DeviceReport, Prefetch};
+use millrace_core::engine::{Row, Step};
+use millrace_core::ids::Slot;
+use millrace_kernels::slab::SharedCell;
+
+use super::{Kernels, Pool};
+use crate::ModelError;
+use crate::tensor::reference;
+use crate::tensor::slot_map::{Fill, Full, Need, Placed};
+use crate::tensor::spills::Landing;
+
+impl Pool {
+    /// Returns the step with the device's slots in its tables, and starts the uploads. The landings hold the cells until they are through.
+    pub(in crate::tensor) fn arrive(&mut self, step: &Step) -> Result<(Step, Vec<Landing>), ModelError> {
+        let layout = self.layout;
+        let needs = step.rows.iter().flat_map(|row| {
+            let (read, end) = (layout.blocks(row.start as usize), layout.blocks(row.end() as usize));
+            row.table[..end].iter().enumerate().map(move |(block, slot)| Need { host: slot.0 as usize, read: block < read })
+        });
+        self.map.begin_step();
+        let placed = self.map.place(needs, |host| self.slab.writes(host)).map_err(|Full { needed }| ModelError::Row {
+            row: 0,
+            what: format!(
+                "the step needs {} blocks at once, the device holds {}",
+                needed.div_ceil(self.halves),
+                self.report.blocks
+            ),
+        })?;
+        let step = Step { rows: step.rows.iter().map(|row| self.on_device(row)).collect() };
+        let landings = self.upload(&step, &placed).inspect_err(|_| self.map.clear())?;
+        Ok((step, landings))
+    }
+
+    /// Has the next step start to upload these blocks.
+    pub(crate) fn prefetch(&mut self, prefetches: Vec<Prefetch>) {
+        self.prefetches = prefetches;
+    }
+
+    /// See [`millrace_core::engine::Engine::device_report`].
+    pub(crate) fn report(&mut self) -> DeviceReport {
+        let mut report = self.report.clone();
+        for prefetch in std::mem::take(&mut self.prefetches) {
+            let slots: Vec<usize> = self.host_slots(&prefetch).filter_map(|host| self.map.slot_of(host)).collect();
+            let has_ended = match &mut self.kernels {
+                Kernels::Gpu(gpu) => gpu.is_prefetched(slots),
+                Kernels::Reference => true,
+            };
+            report.prefetched.extend(has_ended.then_some(prefetch.attempt));
+        }
+        report
+    }
+
+    fn on_device(&self, row: &Row) -> Row {
+        let slot = |host: &Slot| Slot(self.map.slot_of(host.0 as usize).expect("the step's blocks are placed") as u32);
+        let table = row.table[..self.layout.blocks(row.end() as usize)].iter().map(slot).collect();
+        Row { attempt: row.attempt, tokens: row.tokens.clone(), start: row.start, table, sample: row.sample.clone() }
+    }
+
+    /// The step's own uploads use the compute stream, where they do not queue behind prefetches.
+    fn upload(&mut self, step: &Step, placed: &[Placed]) -> Result<Vec<Landing>, ModelError> {
+        let uploads = self.assign(placed)?;
+        if let Kernels::Gpu(gpu) = &mut self.kernels {
+            gpu.order_after_prefetch(step.rows.iter().flat_map(|row| &row.table).map(|slot| slot.0 as usize))?;
+        }
+        let landings = uploads.iter().map(|upload| self.load(upload)).collect::<Result<_, _>>()?;
+        self.start_prefetches()?;
+        Ok(landings)
+    }
+
+    fn start_prefetches(&mut self) -> Result<(), ModelError> {
+        for index in 0..self.prefetches.len() {
+            let needs: Vec<Need> = self.host_slots(&self.prefetches[index]).map(|host| Need { host, read: true }).collect();
+            // What has no room now is uploaded by the step that reads it.
+            let placed = self.map.place(needs.into_iter(), |host| self.slab.writes(host)).unwrap_or_default();
+            let uploads = self.assign(&placed)?;
+            match &mut self.kernels {
+                Kernels::Gpu(gpu) => {
+                    // The write counts are read. This waits for a writer that they include; a later one makes the copy stale.
+                    let layers = self.slab.layers();
+                    uploads.iter().for_each(|upload| (0..layers).for_each(|layer| drop(self.slab.read(upload.host, layer))));
+                    gpu.prefetch(&uploads.iter().map(|upload| upload.slot).collect::<Vec<_>>())?;
+                }
+                Kernels::Reference => uploads.iter().try_for_each(|upload| self.load(upload).map(drop))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// The slots of the slab that a prefetch names.
+    fn host_slots<'a>(&self, prefetch: &'a Prefetch) -> impl Iterator<Item = usize> + use<'a> {
+        let halves = self.halves;
+        prefetch.table.iter().flat_map(move |slot| slot.0 as usize * halves..(slot.0 as usize + 1) * halves)
+    }
+
+    /// Tells the kernels of the new places. Counts and returns those that need an upload.
+    fn assign(&mut self, placed: &[Placed]) -> Result<Vec<Placed>, ModelError> {
+        if let Kernels::Gpu(gpu) = &mut self.kernels {
+            placed.iter().try_for_each(|placed| gpu.assign(placed.slot, placed.host))?;
+        }
+        let uploads: Vec<Placed> = placed.iter().filter(|placed| placed.fill != Fill::Nothing).copied().collect();
+        let hits = uploads.iter().filter(|upload| upload.fill == Fill::HostHit && (upload.host + 1).is_multiple_of(self.halves));
+        self.report.host_hit_tokens += hits.count() as u64 * u64::from(self.layout.block_tokens);
+        self.report.uploaded_bytes += (uploads.len() * self.layout.block_bytes()) as u64;
+        Ok(uploads)
+    }
+
+    fn load(&self, &Placed { slot, host, .. }: &Placed) -> Result<Landing, ModelError> {
+        let cells: Vec<SharedCell> = (0..self.slab.layers()).map(|layer| self.slab.share(host, layer)).collect();
+        match &self.kernels {
+            Kernels::Gpu(gpu) => Ok(Landing::Device(gpu.load(slot, cells)?)),
+            Kernels::Reference => {
+                reference::load(&self.cells.f_select(0, slot as i64)?, &cells)?;
+                Ok(Landing::Here { written: Vec::new(), _read: cells })
+            }
+        }
+    }
+}

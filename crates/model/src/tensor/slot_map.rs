@@ -1,0 +1,232 @@
+//! Which blocks of the host pool the device holds, and in which slots. It copies nothing.
+//!
+//! Every computed token is written through to the host, so eviction is free: the least recently used block goes, and of one sequence
+//! the last block first, as in vLLM. A copy is stale when its host block's write count has changed.
+
+/// A block that is needed on the device.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Need {
+    pub(super) host: usize,
+    /// Whether its content is read; otherwise it is written from its first token on.
+    pub(super) read: bool,
+}
+
+/// What a device slot is to be filled with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fill {
+    /// The step writes it.
+    Nothing,
+    /// KV that came from another node or from storage.
+    Arrival,
+    /// KV that the device had before.
+    HostHit,
+}
+
+/// A slot that holds another block from now on, or a newer version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Placed {
+    pub(super) slot: usize,
+    pub(super) host: usize,
+    pub(super) fill: Fill,
+}
+
+/// More blocks are needed at once than the device has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Full {
+    pub(super) needed: usize,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Block {
+    slot: Option<u32>,
+    /// Its write count when the device last had it.
+    version: Option<u64>,
+    /// The last step that needed it.
+    step: u64,
+}
+
+/// A device slot in the LRU list.
+#[derive(Clone, Copy)]
+struct Link {
+    host: Option<u32>,
+    older: u32,
+    newer: u32,
+}
+
+pub(super) struct SlotMap {
+    /// By host slot.
+    blocks: Vec<Block>,
+    /// A ring of the device slots. Its last entry is no slot: it follows the newest and precedes the oldest.
+    links: Vec<Link>,
+    step: u64,
+    /// Slots that this step holds.
+    held: usize,
+}
+
+impl SlotMap {
+    pub(super) fn new(slots: usize, host_slots: usize) -> Self {
+        let ring = slots as u32 + 1;
+        let links = (0..ring).map(|at| Link { host: None, older: (at + ring - 1) % ring, newer: (at + 1) % ring }).collect();
+        Self { blocks: vec![Block::default(); host_slots], links, step: 1, held: 0 }
+    }
+
+    /// Slots of the device.
+    pub(super) fn slots(&self) -> usize {
+        self.links.len() - 1
+    }
+
+    /// The blocks of the last step may be evicted again.
+    pub(super) fn begin_step(&mut self) {
+        (self.step, self.held) = (self.step + 1, 0);
+    }
+
+    /// Gives each block a slot until the next step, and says which slots changed. A block's first mention in a step decides whether it is
+    /// read. `version` gives a host block's write count. O(needs).
+    pub(super) fn place(&mut self, needs: impl Iterator<Item = Need>, version: impl Fn(usize) -> u64) -> Result<Vec<Placed>, Full> {
+        let step = self.step;
+        let needs: Vec<Need> = needs.filter(|need| std::mem::replace(&mut self.blocks[need.host].step, step) != step).collect();
+        if self.held + needs.len() > self.slots() {
+            needs.iter().for_each(|need| self.blocks[need.host].step = 0);
+            return Err(Full { needed: self.held + needs.len() });
+        }
+        self.held += needs.len();
+        // Those that are there come first, so that none of them is the oldest.
+        needs.iter().for_each(|need| self.touch(need.host));
+        let placed = needs.iter().filter_map(|need| self.place_one(*need, version(need.host))).collect();
+        needs.iter().rev().for_each(|need| self.touch(need.host));
+        Ok(placed)
+    }
+
+    /// The slot that holds a host block.
+    pub(super) fn slot_of(&self, host: usize) -> Option<usize> {
+        self.blocks[host].slot.map(|slot| slot as usize)
+    }
+
+    /// The host block in a slot.
+    pub(super) fn host_of(&self, slot: usize) -> Option<usize> {
+        self.links[slot].host.map(|host| host as usize)
+    }
+
+    /// Forgets all copies, when it is not known which uploads failed.
+    pub(super) fn clear(&mut self) {
+        *self = Self::new(self.slots(), self.blocks.len());
+    }
+
+    fn place_one(&mut self, Need { host, read }: Need, version: u64) -> Option<Placed> {
+        let is_unchanged = self.blocks[host].version.replace(version) == Some(version);
+        let slot = match self.slot_of(host) {
+            Some(_) if is_unchanged || !read => return None,
+            Some(slot) => slot,
+            None => self.take_oldest(host),
+        };
+        let fill = match (read, is_unchanged) {
+            (false, _) => Fill::Nothing,
+            (true, true) => Fill::HostHit,
+            (true, false) => Fill::Arrival,
+        };
+        Some(Placed { slot, host, fill })
+    }
+
+    fn take_oldest(&mut self, host: usize) -> usize {
+        let slot = self.links[self.slots()].newer;
+        if let Some(evicted) = self.links[slot as usize].host.replace(host as u32) {
+            self.blocks[evicted as usize].slot = None;
+        }
+        self.blocks[host].slot = Some(slot);
+        self.touch(host);
+        slot as usize
+    }
+
+    /// Makes a block the newest, if the device has it.
+    fn touch(&mut self, host: usize) {
+        let (Some(slot), end) = (self.blocks[host].slot, self.slots()) else { return };
+        let Link { older, newer, .. } = self.links[slot as usize];
+        self.links[older as usize].newer = newer;
+        self.links[newer as usize].older = older;
+        let newest = std::mem::replace(&mut self.links[end].older, slot);
+        self.links[newest as usize].newer = slot;
+        let link = &mut self.links[slot as usize];
+        (link.older, link.newer) = (newest, end as u32);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use millrace_core::sampling::mix;
+
+    use super::*;
+
+    fn step(map: &mut SlotMap, hosts: &[usize], read: bool) -> Result<Vec<(usize, Fill)>, Full> {
+        map.begin_step();
+        let placed = map.place(hosts.iter().map(|&host| Need { host, read }), |_| 0)?;
+        Ok(placed.iter().map(|placed| (placed.host, placed.fill)).collect())
+    }
+
+    #[test]
+    fn the_end_of_the_oldest_sequence_is_evicted_and_comes_back_as_a_hit() {
+        let mut map = SlotMap::new(4, 10);
+        step(&mut map, &[1, 2, 3], false).unwrap();
+        assert_eq!(step(&mut map, &[7, 8], true), Ok(vec![(7, Fill::Arrival), (8, Fill::Arrival)]));
+        assert_eq!(step(&mut map, &[1, 2, 3, 1], true), Ok(vec![(3, Fill::HostHit)]));
+        assert_eq!([7, 8].map(|host| map.slot_of(host).is_some()), [true, false]);
+        assert_eq!(step(&mut map, &[0, 1, 2, 3, 4], true), Err(Full { needed: 5 }));
+        map.clear();
+        assert_eq!(step(&mut map, &[1], true), Ok(vec![(1, Fill::Arrival)]));
+    }
+
+    /// Blocks are numbers. Others write to the host, steps read and write on the device, and a list is the reference for the LRU order.
+    #[test]
+    fn random_steps_read_what_the_host_has_and_upload_only_what_lru_must() {
+        let (mut dice, mut uploads, mut refusals) = (0u64, 0, 0);
+        let mut roll = |below: usize| {
+            dice += 1;
+            mix(dice) as usize % below
+        };
+        for _ in 0..100 {
+            let slots = 1 + roll(10);
+            let hosts = slots + roll(20);
+            let (mut map, mut device) = (SlotMap::new(slots, hosts), vec![usize::MAX; slots]);
+            let (mut content, mut versions) = ((0..hosts).collect::<Vec<_>>(), vec![0; hosts]);
+            let mut lru: Vec<usize> = Vec::new();
+            for _ in 0..100 {
+                let written = roll(hosts);
+                (content[written], versions[written]) = (roll(1 << 40), versions[written] + 1);
+                map.begin_step();
+                let mut held: Vec<Need> = Vec::new();
+                // The step's own blocks, then a prefetch.
+                for _ in 0..2 {
+                    let needs: Vec<Need> = (0..roll(slots + 2)).map(|_| Need { host: roll(hosts), read: roll(4) > 0 }).collect();
+                    let mut new: Vec<Need> = Vec::new();
+                    for need in &needs {
+                        if !held.iter().chain(&new).any(|known| known.host == need.host) {
+                            new.push(*need);
+                        }
+                    }
+                    let result = map.place(needs.iter().copied(), |host| versions[host]);
+                    assert_eq!(result.is_err(), held.len() + new.len() > slots);
+                    let Ok(placed) = result else {
+                        refusals += 1;
+                        continue;
+                    };
+                    for Placed { slot, host, fill } in placed {
+                        assert!(!lru.contains(&host) || fill == Fill::Arrival && device[slot] != content[host]);
+                        device[slot] = if fill == Fill::Nothing { usize::MAX } else { content[host] };
+                        uploads += usize::from(fill != Fill::Nothing);
+                    }
+                    for need in new.iter().filter(|need| !need.read) {
+                        content[need.host] = roll(1 << 40);
+                        device[map.slot_of(need.host).unwrap()] = content[need.host];
+                    }
+                    lru.retain(|host| !new.iter().any(|need| need.host == *host));
+                    lru.extend(new.iter().rev().map(|need| need.host));
+                    lru.drain(..lru.len().saturating_sub(slots));
+                    held.extend(new);
+                }
+                assert!(held.iter().all(|need| device[map.slot_of(need.host).unwrap()] == content[need.host]));
+                let is_mapped = |host: usize| map.slot_of(host).is_some_and(|slot| map.host_of(slot) == Some(host));
+                assert!((0..hosts).all(|host| is_mapped(host) == lru.contains(&host)));
+            }
+        }
+        assert!(uploads > 5_000 && refusals > 500, "{uploads} uploads, {refusals} refusals");
+    }
+}
