@@ -14,7 +14,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
-use raft::{Config, INVALID_ID, RawNode, ReadOnlyOption, Ready, SnapshotStatus, StateRole};
+use raft::{Config, INVALID_ID, Raft, RawNode, ReadOnlyOption, Ready, SnapshotStatus, StateRole};
 use tokio::sync::{mpsc, watch};
 
 use super::background::{Background, Received, Spawn};
@@ -452,7 +452,8 @@ impl<M: StateMachine> Driver<M> {
     }
 
     fn send(&mut self, messages: Vec<Message>) {
-        for message in messages.into_iter().flat_map(message::split) {
+        let raft = &self.node.raft;
+        for message in messages.into_iter().filter_map(|message| anchored(raft, message)).flat_map(message::split) {
             let (to, is_snapshot) = (message.to, message.get_msg_type() == MessageType::MsgSnapshot);
             let sent = match is_snapshot {
                 true => self.ship.try_send(ShipInput::Send(message)).is_ok(),
@@ -528,6 +529,18 @@ fn raft_config(config: &RaftConfig, applied: u64) -> Config {
         read_only_option: ReadOnlyOption::Safe,
         ..Config::default()
     }
+}
+
+/// Makes an append name the entry before its first. With `batch_append`, raft-rs adds entries to a queued empty append without
+/// comparing positions; the follower would refuse that frame and wait for the next heartbeat.
+fn anchored(raft: &Raft<Store>, mut message: Message) -> Option<Message> {
+    let first = message.entries.first().filter(|_| message.get_msg_type() == MessageType::MsgAppend);
+    if let Some(before) = first.map(|first| first.index - 1).filter(|before| *before != message.index) {
+        // In a later term, another leader may have replaced that entry.
+        message.log_term = raft.raft_log.term(before).ok().filter(|_| raft.term == message.term)?;
+        message.index = before;
+    }
+    Some(message)
 }
 
 fn next_due(due: Instant, now: Instant, tick: Duration) -> Instant {

@@ -1,6 +1,7 @@
 //! Scenarios over three replicas in one process, wired by a network that can cut and drop. Times here are deadlines,
 //! generous ones; nothing asserts how long a thing takes.
 
+mod batching;
 mod cluster;
 mod disk;
 mod full;
