@@ -134,7 +134,8 @@ fn router(gateway: Gateway) -> Router {
 fn generates(api: Api) -> MethodRouter<Gateway> {
     post(async move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| {
         let parent = headers.get(trace::HEADER).and_then(|header| trace::Context::parse(header.to_str().ok()?));
-        let call = Call::begin(gateway.app.dispatcher.journal().clone(), api, parent);
+        let proxy_id = Order::of(&headers).ok().flatten().map(|order| order.id).filter(|id| *id != 0);
+        let call = Call::begin(gateway.app.dispatcher.journal().clone(), api, parent, proxy_id);
         let respond = async {
             let answered = gateway.generate(api, &headers, body, &call).await;
             call.responded(answered.as_ref().err().map(|error| error.code));

@@ -25,9 +25,9 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// A request whose headers have just arrived.
-    pub(crate) fn begin(journal: Arc<Journal>, api: Api, parent: Option<Context>) -> Arc<Self> {
-        let trace = Context::begin(parent);
+    /// A request whose headers have just arrived. `proxy_id` is its id at the failover proxy.
+    pub(crate) fn begin(journal: Arc<Journal>, api: Api, parent: Option<Context>, proxy_id: Option<u128>) -> Arc<Self> {
+        let trace = Context::begin_or(parent, proxy_id.unwrap_or_else(rand::random));
         let record = Record {
             id: RequestId(rand::random()),
             api,

@@ -12,7 +12,7 @@ use crate::dispatch::request::Request;
 use crate::dispatch::{Event, FailureKind, Prompt};
 
 fn begin(journal: &Arc<Journal>) -> Arc<Call> {
-    let call = Call::begin(journal.clone(), Api::Chat, None);
+    let call = Call::begin(journal.clone(), Api::Chat, None, None);
     call.authenticated("acme");
     call
 }

@@ -119,7 +119,8 @@ async fn carry_and_count(State(front): State<Front>, request: Request) -> Respon
 async fn carry(front: &Front, request: Request) -> Response {
     let arrived = Instant::now();
     let (parts, body) = request.into_parts();
-    let span = Arc::new(ProxySpan::begin(&parts));
+    let id = rand::random();
+    let span = Arc::new(ProxySpan::begin(&parts, id));
     let body = match body::read(&parts.headers, body, 0).await {
         Ok(body) => body,
         Err(error) => return Api::of_path(parts.uri.path()).error_response(error),
@@ -129,7 +130,7 @@ async fn carry(front: &Front, request: Request) -> Response {
     span.propagate(&mut headers);
     name_client(&mut headers, parts.extensions.get::<listen::Peer>().map(|peer| peer.ip()));
     let created_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let order = Order { id: rand::random(), created_s, seed: rand::random(), resume_bytes: 0 };
+    let order = Order { id, created_s, seed: rand::random(), resume_bytes: 0 };
     let wanted =
         Wanted { arrived, method: parts.method, uri: parts.uri, headers, body, order, fingerprint: None, span: span.clone() };
     let response = front.answer(wanted).await;
@@ -200,7 +201,7 @@ impl Front {
                         until.get_or_insert_with(|| Instant::now() + MOVE_WAIT_MAX);
                     }
                     if until.is_none_or(|until| Instant::now() >= until) {
-                        return busy.map_or_else(|| wanted.api().error_response(nobody(&failed)), pass);
+                        return busy.map_or_else(|| wanted.give_up(&failed), pass);
                     }
                     sleep(PAUSE).await;
                     continue;
@@ -216,9 +217,9 @@ impl Front {
             match self.collect(gateway.address, response).await {
                 Ok(response) => return response,
                 Err(reason) if moves >= MOVES_MAX => {
-                    return wanted.api().error_response(nobody(&[format!("{}: {reason}", gateway.name)]));
+                    return wanted.give_up(&[format!("{}: {reason}", gateway.name)]);
                 }
-                Err(_) => wanted.span.lost(&gateway.name),
+                Err(reason) => wanted.span.lost(&gateway.name, &reason),
             }
         }
     }
@@ -252,7 +253,7 @@ impl Front {
                 Ok(response) => return Ok((gateway, response)),
                 Err(reason) => {
                     self.0.metrics.gateway_errors.inc();
-                    wanted.span.lost(&gateway.name);
+                    wanted.span.unanswered(&gateway.name, &reason);
                     failed.push(format!("{}: {reason}", gateway.name));
                 }
             }
@@ -312,6 +313,11 @@ fn nobody(failed: &[String]) -> ApiError {
 impl Wanted {
     fn api(&self) -> Api {
         Api::of_path(self.uri.path())
+    }
+
+    fn give_up(&self, failed: &[String]) -> Response {
+        self.span.log(|| tracing::warn!(reasons = failed.join("; "), "no gateway answered"));
+        self.api().error_response(nobody(failed))
     }
 
     async fn ask(&self, client: &HttpClient, gateway: &Gateway, resume: Option<&[u8]>) -> Result<Response<Incoming>, String> {

@@ -13,17 +13,17 @@ const PATH_CHARS_MAX: usize = 128;
 /// Ends when it is dropped.
 pub(crate) struct ProxySpan {
     arrived: Instant,
+    context: Context,
     /// `None` for what is not traced: probes, scrapes and the live page.
-    context: Option<Context>,
     span: Option<Mutex<Span>>,
 }
 
 impl ProxySpan {
-    pub(crate) fn begin(request: &Parts) -> Self {
+    pub(crate) fn begin(request: &Parts, request_id: u128) -> Self {
         let parent = request.headers.get(trace::HEADER).and_then(|header| Context::parse(header.to_str().ok()?));
+        let context = Context::begin_or(parent, request_id);
         // A proxy that exports nothing leaves the caller's context, and the decision to sample, to the gateway.
-        let context = (request.method == Method::POST && trace::is_enabled()).then(|| Context::begin(parent));
-        let span = context.map(|context| {
+        let span = (request.method == Method::POST && trace::is_enabled()).then(|| {
             let mut span = Span::new("POST", SpanKind::Server, context, parent);
             span.set("http.request.method", "POST");
             span.set("url.path", request.uri.path().chars().take(PATH_CHARS_MAX).collect::<String>());
@@ -33,7 +33,7 @@ impl ProxySpan {
     }
 
     pub(crate) fn propagate(&self, headers: &mut HeaderMap) {
-        if let Some(value) = self.context.and_then(|context| HeaderValue::try_from(context.header()).ok()) {
+        if let Some(value) = self.span.as_ref().and_then(|_| HeaderValue::try_from(self.context.header()).ok()) {
             headers.insert(trace::HEADER, value);
         }
     }
@@ -45,8 +45,24 @@ impl ProxySpan {
         }
     }
 
-    /// A gateway did not answer, or was lost during its answer.
-    pub(crate) fn lost(&self, gateway: &str) {
+    /// A gateway did not answer. Logged at debug level, because all gateways are tried ten times a second during an outage.
+    pub(crate) fn unanswered(&self, gateway: &str, reason: &str) {
+        self.log(|| tracing::debug!(gateway, reason, "gateway did not answer"));
+        self.record_loss(gateway);
+    }
+
+    /// A gateway was lost during its answer.
+    pub(crate) fn lost(&self, gateway: &str, reason: &str) {
+        self.log(|| tracing::warn!(gateway, reason, "gateway lost during a response"));
+        self.record_loss(gateway);
+    }
+
+    /// Gives the lines that `log` writes the request's trace id.
+    pub(crate) fn log(&self, log: impl FnOnce()) {
+        self.context.log_scope().in_scope(log);
+    }
+
+    fn record_loss(&self, gateway: &str) {
         self.edit(|span| span.event("gateway lost", Instant::now(), ("millrace.gateway", gateway)));
     }
 

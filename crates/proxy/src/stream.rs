@@ -72,6 +72,7 @@ impl Live {
                 if !last.is_empty() && last != DONE {
                     self.front.0.metrics.streams_failed.inc();
                     self.wanted.span.failed("gateway_lost");
+                    self.wanted.span.log(|| tracing::warn!("the stream could not be resumed"));
                 }
                 return Step::Last(last);
             }
@@ -133,7 +134,7 @@ impl Live {
         // Half an event is the next gateway's to write.
         self.boundary = Boundary::default();
         self.moves += 1;
-        self.wanted.span.lost(&self.gateway.name);
+        self.wanted.span.lost(&self.gateway.name, why);
         let api = self.wanted.api();
         let kept = match &self.kept {
             Some(kept) if self.moves <= MOVES_MAX => kept,
@@ -151,6 +152,7 @@ impl Live {
                 Ok((gateway, response)) if is_stream(&response) && response.headers().get(&HEADER) == Some(&NOTED) => {
                     (self.gateway, self.body, self.heard) = (gateway, end_to_end(response).1, Instant::now());
                     self.front.0.metrics.streams_resumed.inc();
+                    self.wanted.span.log(|| tracing::info!(gateway = self.gateway.name, "stream resumed"));
                     return None;
                 }
                 Ok((_, response)) => {

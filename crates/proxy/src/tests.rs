@@ -312,3 +312,40 @@ fn a_client_beyond_loopback_is_named_to_the_gateway() {
     };
     assert_eq!(["127.0.0.1", "::1", "192.0.2.1", ""].map(named), [None, None, Some("192.0.2.1".into()), Some("unknown".into())]);
 }
+
+/// The log of all tests in this process.
+static LOG: parking_lot::Mutex<Vec<u8>> = parking_lot::Mutex::new(Vec::new());
+
+struct LogWriter;
+
+impl std::io::Write for LogWriter {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        LOG.lock().extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn log_lines_about_a_failover_carry_the_callers_trace_id_or_the_request_id() {
+    const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+    tracing_subscriber::fmt().with_ansi(false).with_writer(|| LogWriter).init();
+    for parent in [String::new(), format!("00-{TRACE}-00f067aa0ba902b7-01")] {
+        let (dying, healthy) = (upstream("c-1", DIES_WITH_NOTES).await, upstream("c-2", GOES_ON).await);
+        let (front, _keep) = front(vec![dying.gateway.clone(), Gateway { leader: true, ..healthy.gateway.clone() }]).await;
+        let request = hyper::Request::post(format!("http://{front}/v1/chat/completions")).header("traceparent", &parent);
+        let response = http_client().request(request.body(Full::from("{}")).unwrap()).await.unwrap();
+        response.into_body().collect().await.unwrap();
+        let order = carried(&healthy.requests.lock()[0]).0;
+        let id = if parent.is_empty() { &order["id=".len()..][..32] } else { TRACE };
+        let log = String::from_utf8(LOG.lock().clone()).unwrap();
+        let lines: Vec<_> = log.lines().filter(|line| line.contains(&format!("trace_id={id}"))).collect();
+        assert!(
+            matches!(lines[..], [lost, resumed] if lost.contains("gateway lost") && resumed.contains("stream resumed")),
+            "{log}"
+        );
+    }
+}

@@ -30,7 +30,14 @@ impl Context {
     /// The context of a process's first span for a request. `OTEL_TRACES_SAMPLER` decides whether it is exported.
     #[must_use]
     pub fn begin(parent: Option<Self>) -> Self {
-        let trace = parent.map_or_else(|| rand::random::<u128>().max(1), |parent| parent.trace);
+        Self::begin_or(parent, rand::random())
+    }
+
+    /// As [`Self::begin`], with `trace` as the trace id if there is no parent. The proxy and its gateways use the proxy's request id,
+    /// so their logs agree without a `traceparent`, which would also decide the sampling.
+    #[must_use]
+    pub fn begin_or(parent: Option<Self>, trace: u128) -> Self {
+        let trace = parent.map_or(trace.max(1), |parent| parent.trace);
         let sampled = TRACES.get().is_some_and(|traces| {
             let parent = parent.map(|parent| opentelemetry::Context::new().with_remote_span_context(parent.to_otel(true)));
             let result = traces.sampler.should_sample(parent.as_ref(), trace.into(), "", &SpanKind::Server, &[], &[]);
