@@ -8,6 +8,7 @@ pub mod end;
 mod ours;
 mod quic;
 mod tcp;
+pub mod veth;
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -45,6 +46,7 @@ struct Pair {
 struct Round {
     gb_per_s: f64,
     cpu_s_per_gb: f64,
+    sender_cpu_s_per_gb: f64,
     /// Seconds in digests over seconds in all, of the end where that is more.
     digest_share: f64,
 }
@@ -101,7 +103,7 @@ impl Pair {
     }
 
     fn round(&mut self) -> Result<()> {
-        let before = self.cpu_s();
+        let (before, sender_before) = (self.cpu_s(), cpu_s_of(self.sender.child.id()));
         self.sender.say("go")?;
         let numbers = |words: Vec<String>| words.iter().map(|word| Ok(word.parse::<f64>()?)).collect::<Result<Vec<f64>>>();
         let sent = numbers(self.sender.hear("done").with_context(|| self.name.clone())?)?;
@@ -114,6 +116,7 @@ impl Pair {
         self.rounds.push(Round {
             gb_per_s: gigabytes / elapsed_s,
             cpu_s_per_gb: (self.cpu_s() - before) / gigabytes,
+            sender_cpu_s_per_gb: (cpu_s_of(self.sender.child.id()) - sender_before) / gigabytes,
             digest_share: sender_digest_s.max(*receiver_digest_s) / elapsed_s,
         });
         Ok(())
@@ -142,11 +145,7 @@ impl Pair {
 /// # Errors
 /// An end could not be started, a path failed, or bytes arrived that were not sent.
 pub fn measure(runs: usize, mib: usize, out: &dyn Fn(Row)) -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let authority = Authority::create(dir.path(), "bench")?;
-    for role in [Role::Prefill, Role::Decode] {
-        authority.issue(role, "x", &dir.path().join(role.as_str()))?;
-    }
+    let dir = certificates()?;
     let bytes = mib << 20;
     let ours = Setup { kind: Kind::Ours, cell_bytes: CELL_BYTES, bytes, datagram_max: JUMBO, digests: true };
     let mut pairs = vec![
@@ -184,14 +183,25 @@ fn report(pairs: &[Pair], out: &dyn Fn(Row)) {
     out(Row::new("wire, ours, CPU s a GB that digests add", vec![median_of(ours) - median_of(bare)]));
 }
 
+/// A directory with the certificates of both ends.
+fn certificates() -> Result<tempfile::TempDir> {
+    let dir = tempfile::tempdir()?;
+    let authority = Authority::create(dir.path(), "bench")?;
+    for role in [Role::Prefill, Role::Decode] {
+        authority.issue(role, "x", &dir.path().join(role.as_str()))?;
+    }
+    Ok(dir)
+}
+
 fn own(dir: &Path, name: &str, setup: Setup) -> Result<Pair> {
-    let program = std::env::current_exe()?;
-    Pair::start(name, |role, address| {
-        let mut command = Command::new(&program);
-        command.arg("--wire-end").arg(serde_json::to_string(&setup)?).arg(dir.join(role.as_str()));
-        command.args((!address.is_empty()).then_some(address));
-        Ok(command)
-    })
+    Pair::start(name, |role, address| end_command(dir, setup, role, address))
+}
+
+fn end_command(dir: &Path, setup: Setup, role: Role, address: &str) -> Result<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg("--wire-end").arg(serde_json::to_string(&setup)?).arg(dir.join(role.as_str()));
+    command.args((!address.is_empty()).then_some(address));
+    Ok(command)
 }
 
 fn mooncake(python: &Path, bytes: usize) -> Result<Pair> {

@@ -11,7 +11,7 @@ use millrace_load::{beside, engine, events, exposed, faults, handover, index, ma
 /// Measures this machine and prints medians.
 #[derive(Parser)]
 struct Arguments {
-    /// Sections to run; may be repeated. `exposed`, `beside` and `faults` (an hour) want a network namespace: each runs only when named, and alone
+    /// Sections to run; may be repeated. `veth`, `exposed`, `beside` and `faults` (an hour) want a network namespace: each runs only when named, and alone
     #[arg(long, value_enum)]
     only: Vec<Section>,
     /// Fewer and shorter runs: to see that it works, not to quote.
@@ -31,6 +31,7 @@ enum Section {
     Handover,
     Tiers,
     Wire,
+    Veth,
     Route,
     Raft,
     Index,
@@ -41,9 +42,9 @@ enum Section {
 }
 
 impl Section {
-    /// It slows loopback down or cuts it, so it wants a network namespace of its own.
+    /// It adds links, slows loopback down or cuts it, so it wants a network namespace of its own.
     const fn changes_network(&self) -> bool {
-        matches!(self, Self::Exposed | Self::Beside | Self::Faults)
+        matches!(self, Self::Veth | Self::Exposed | Self::Beside | Self::Faults)
     }
 }
 
@@ -53,7 +54,7 @@ fn main() -> Result<()> {
         return wire::end::run(&arguments.wire_end);
     }
     if arguments.only.iter().any(Section::changes_network) && !network::inside() {
-        ensure!(arguments.only.len() == 1, "exposed, beside and faults change the network that they run in: name one alone");
+        ensure!(arguments.only.len() == 1, "veth, exposed, beside and faults change the network that they run in: name one alone");
         let words: Vec<_> = std::env::args().skip(1).collect();
         if let Some(went_well) = network::run_inside(&words)? {
             ensure!(went_well, "the run in the namespace failed");
@@ -85,6 +86,7 @@ fn run(section: Section, arguments: &Arguments) -> Result<()> {
         Section::Handover => runtime.block_on(handover::measure(&model(arguments)?, "bf16", runs, &print))?,
         Section::Tiers => runtime.block_on(tiers::measure(&model(arguments)?, (runs, quick), &print))?,
         Section::Wire => wire::measure(runs, if quick { 128 } else { 1024 }, &print)?,
+        Section::Veth => wire::veth::measure(runs, if quick { 128 } else { 1024 }, &print)?,
         Section::Route => route::measure(runs).into_iter().for_each(print),
         Section::Raft => raft::measure(runs.min(3), quick)?.into_iter().for_each(print),
         Section::Events => events::measure(runs.min(3), quick)?.into_iter().for_each(print),

@@ -24,6 +24,16 @@ use super::{ours, quic, tcp};
 /// Bytes of each end's KV memory: more than a processor's own caches hold.
 pub(super) const MEMORY_BYTES: usize = 128 << 20;
 
+/// The IP address that an end binds; loopback if unset.
+pub(super) const ADDRESS_VARIABLE: &str = "MILLBENCH_ADDRESS";
+/// The number of data connections, as for a node.
+pub(super) const CONNECTIONS_VARIABLE: &str = "MILLRACE_DATA_CONNECTIONS";
+
+/// Where this end listens.
+pub(super) fn local_address() -> Result<SocketAddr> {
+    Ok(SocketAddr::new(std::env::var(ADDRESS_VARIABLE).as_deref().unwrap_or("127.0.0.1").parse()?, 0))
+}
+
 /// How bytes move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
@@ -103,8 +113,11 @@ impl Bench {
 
     /// An endpoint as nodes have it. Must be called on a tokio runtime.
     pub(super) fn endpoint(&self) -> Result<Endpoint> {
-        let config = EndpointConfig { datagram_max: self.setup.datagram_max, ..EndpointConfig::default() };
-        Ok(Endpoint::bind(([127, 0, 0, 1], 0).into(), self.identity()?, config)?)
+        let mut config = EndpointConfig { datagram_max: self.setup.datagram_max, ..EndpointConfig::default() };
+        if let Ok(lanes) = std::env::var(CONNECTIONS_VARIABLE) {
+            config.lanes = lanes.parse()?;
+        }
+        Ok(Endpoint::bind(local_address()?, self.identity()?, config)?)
     }
 
     fn digest_s(&self) -> f64 {

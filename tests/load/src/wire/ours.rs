@@ -20,7 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::end::{Bench, RoundFn};
 
-/// Streams on their way at a time: as many as a node gives to one link.
+/// Streams on their way at a time: as many as a node gives to one data connection.
 const STREAMS: usize = (ON_THE_WAY_MAX / SPAN_BYTES_MAX) as usize;
 
 /// The dialing end of a link, on a runtime of its own.
@@ -100,7 +100,7 @@ fn hello(endpoint: &Endpoint) -> Hello {
 }
 
 async fn send(bench: &Arc<Bench>, link: &Link) -> Result<()> {
-    let credit = Arc::new(Semaphore::new(STREAMS));
+    let credit = Arc::new(Semaphore::new(STREAMS * link.lane_count()));
     let span_cells = SPAN_BYTES_MAX as usize / bench.setup.cell_bytes;
     let slots: Vec<_> = bench.round().collect();
     let mut streams = Vec::new();
@@ -116,10 +116,10 @@ async fn send(bench: &Arc<Bench>, link: &Link) -> Result<()> {
     Ok(())
 }
 
-/// A cell on its way; the span's permit returns with its last one.
+/// A cell on its way; the span's permit and its lane return with its last one.
 struct Lent {
     cell: SharedCell,
-    _span: Arc<OwnedSemaphorePermit>,
+    _span: Arc<(OwnedSemaphorePermit, Lane)>,
 }
 
 impl AsRef<[u8]> for Lent {
@@ -129,7 +129,7 @@ impl AsRef<[u8]> for Lent {
 }
 
 async fn send_span(bench: Arc<Bench>, lane: Lane, slots: Vec<usize>, permit: OwnedSemaphorePermit) -> Result<()> {
-    let permit = Arc::new(permit);
+    let permit = Arc::new((permit, lane.clone()));
     let (block, blocks) = (slots[0] as u32, slots.len() as u32);
     let lend = |slot| {
         let cell = bench.slab.share(slot, 0);

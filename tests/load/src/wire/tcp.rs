@@ -9,7 +9,7 @@ use millrace_node::pki::{ALPN, TLS_NAME};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection, StreamOwned};
 
-use super::end::{Bench, RoundFn};
+use super::end::{Bench, RoundFn, local_address};
 
 /// Plaintext that waits to be encrypted, at most: several records of 16 KiB go out in one call.
 const TLS_BUFFER: usize = 256 << 10;
@@ -34,7 +34,7 @@ pub(super) fn tls_receiver(bench: &Arc<Bench>, announce: &dyn Fn(SocketAddr)) ->
 }
 
 fn accept(announce: &dyn Fn(SocketAddr)) -> Result<TcpStream> {
-    let listener = TcpListener::bind(("127.0.0.1", 0))?;
+    let listener = TcpListener::bind(local_address()?)?;
     announce(listener.local_addr()?);
     Ok(listener.accept()?.0)
 }
