@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::address::HostPort;
+use crate::lane::LANES_MAX;
 
 /// A replica's number and address, `ID=IP:PORT`.
 ///
@@ -38,5 +39,16 @@ pub fn parse_block_tokens(text: &str) -> Result<u16, String> {
     match text.parse() {
         Ok(tokens @ (16 | 32 | 64 | 128)) => Ok(tokens),
         _ => Err("expected 16, 32, 64 or 128".into()),
+    }
+}
+
+/// The number of data connections to each peer.
+///
+/// # Errors
+/// It is not a number from 1 to [`LANES_MAX`].
+pub fn parse_data_connections(text: &str) -> Result<usize, String> {
+    match text.trim().parse() {
+        Ok(count @ 1..=LANES_MAX) => Ok(count),
+        _ => Err(format!("expected 1 to {LANES_MAX} data connections")),
     }
 }

@@ -14,10 +14,10 @@ use parking_lot::{Mutex, RwLock};
 use quinn::VarInt;
 use rustls::pki_types::CertificateDer;
 
-use crate::lane::LanePort;
+use crate::lane::{LanePort, fragmenting};
 use crate::negotiate;
 use crate::pki::{Identity, Leaf, PeerIdentity, PkiError, TLS_NAME};
-use crate::socket::CappedSocket;
+use crate::socket::{self, CappedSocket};
 use crate::transport::{Both, DATAGRAM_MAX, Traffic};
 
 /// Connections of one endpoint; more are refused. Of the second half each must first show that it hears at its address.
@@ -41,7 +41,7 @@ pub struct EndpointConfig {
     pub connect_timeout: Duration,
     /// UDP payload of the largest datagram sent or taken. The path's own limit is searched for below it.
     pub datagram_max: u16,
-    /// Connections for KV beside each link that this side dials; one is as fast as one core.
+    /// Connections for KV beside each link that this side dials; one is as fast as one core. If there are several, each has its own socket.
     pub lanes: usize,
     /// UDP port for KV, at a node; 0 takes any free one.
     pub lanes_port: u16,
@@ -190,12 +190,26 @@ impl Port {
         traffic: Traffic,
     ) -> Result<Self, BindError> {
         let both = Both::new(identity, config, traffic)?;
-        let socket = CappedSocket::bind(addr, config.datagram_max).map_err(BindError::at(addr))?;
-        let mut udp = quinn::EndpointConfig::default();
-        udp.max_udp_payload_size(config.datagram_max).map_err(|e| PkiError::Tls(e.to_string()))?;
-        let runtime = Arc::new(quinn::TokioRuntime);
-        let quic = quinn::Endpoint::new_with_abstract_socket(udp, Some(both.server()), socket, runtime);
-        Ok(Self { quic: quic.map_err(BindError::at(addr))?, config: config.clone(), traffic, settings: RwLock::new(both) })
+        let socket = socket::listen(addr).map_err(BindError::at(addr))?;
+        if traffic == Traffic::Kv {
+            // Set only after `bind`, so that a second node on this port still fails. Without it, all data connections share the socket.
+            let _ = socket.set_reuse_port(true);
+        }
+        let quic = quic_on(socket, Some(both.server()), config, traffic).map_err(BindError::at(addr))?;
+        Ok(Self { quic, config: config.clone(), traffic, settings: RwLock::new(both) })
+    }
+
+    /// QUIC with this port's settings on another socket. Must be called on a tokio runtime.
+    pub(crate) fn beside(&self, socket: socket2::Socket, server: Option<quinn::ServerConfig>) -> io::Result<quinn::Endpoint> {
+        quic_on(socket, server, &self.config, self.traffic)
+    }
+
+    pub(crate) fn client(&self, addr: SocketAddr) -> quinn::ClientConfig {
+        self.settings.read().of(addr).client.clone()
+    }
+
+    pub(crate) fn server(&self) -> quinn::ServerConfig {
+        self.settings.read().server()
     }
 
     /// Uses other certificates for every connection from now on; nothing has changed if they do not serve.
@@ -207,8 +221,7 @@ impl Port {
     }
 
     pub(crate) fn dial(&self, addr: SocketAddr) -> Result<quinn::Connecting, quinn::ConnectError> {
-        let client = self.settings.read().of(addr).client.clone();
-        self.quic.connect_with(client, addr, TLS_NAME)
+        self.quic.connect_with(self.client(addr), addr, TLS_NAME)
     }
 
     /// The next connection of at most `max`, for [`Self::answer`]; `None` when the port is closed. At more it is refused. Of the second half each
@@ -234,6 +247,21 @@ impl Port {
         let server = Arc::clone(&self.settings.read().of(incoming.remote_address()).server);
         incoming.accept_with(server)
     }
+}
+
+fn quic_on(
+    socket: socket2::Socket,
+    server: Option<quinn::ServerConfig>,
+    config: &EndpointConfig,
+    traffic: Traffic,
+) -> io::Result<quinn::Endpoint> {
+    let mut udp = quinn::EndpointConfig::default();
+    udp.max_udp_payload_size(config.datagram_max).map_err(|e| io::Error::other(format!("datagram_max: {e}")))?;
+    let socket = CappedSocket::wrap(socket, config.datagram_max)?;
+    // Fragments are part of protocol 3.
+    let fragments = traffic == Traffic::Kv && negotiate::version_max().is_ok_and(|max| max >= Version::V3);
+    let socket: Arc<dyn quinn::AsyncUdpSocket> = if fragments { fragmenting(socket, &mut udp) } else { socket };
+    quinn::Endpoint::new_with_abstract_socket(udp, server, socket, Arc::new(quinn::TokioRuntime))
 }
 
 /// The endpoint. Clones share it.

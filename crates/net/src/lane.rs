@@ -6,6 +6,10 @@
 //! A link between nodes is up when its lanes are, and ends with the first of them that is lost: so there is one way to go on after a loss,
 //! a new link, and a closed port reads as a node that cannot be reached (`docs/design/kv-transfer.md`). What goes over a lane is [`crate::cells`]'s.
 
+mod dedicated;
+mod fragment;
+mod socket;
+
 use std::collections::HashMap;
 use std::fmt;
 use std::future::Future;
@@ -21,6 +25,8 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
+use self::dedicated::{Lease, Sockets};
+pub(crate) use self::socket::fragmenting;
 use crate::endpoint::{BindError, CloseCode, Connection, EndpointConfig, Port, explain, who};
 use crate::link::LinkError;
 use crate::pki::{Identity, PeerIdentity, PkiError};
@@ -51,6 +57,7 @@ pub(crate) struct LanePort {
     told: u16,
     lanes: usize,
     threads: LaneThreads,
+    sockets: Sockets,
     /// Links that we accepted, by what their lanes must know.
     accepted: Mutex<HashMap<Secret, Weak<Lanes>>>,
 }
@@ -74,7 +81,8 @@ impl LanePort {
         };
         let bound = port.quic.local_addr().map_err(BindError::at(addr))?.port();
         let told = config.lanes_advertise.unwrap_or(bound);
-        let this = Arc::new(Self { port: Arc::clone(&port), told, lanes, threads, accepted: Mutex::default() });
+        let sockets = Sockets::new(Arc::clone(&port));
+        let this = Arc::new(Self { port: Arc::clone(&port), told, lanes, threads, sockets, accepted: Mutex::default() });
         on.spawn(take_lanes(port, Arc::downgrade(&this)));
         Ok(this)
     }
@@ -88,17 +96,35 @@ impl LanePort {
     }
 
     /// One lane to `addr`, where the peer takes those of the link.
-    async fn dial(&self, addr: SocketAddr, lanes: &Lanes) -> Result<quinn::Connection, String> {
-        let connecting = self.port.dial(addr).map_err(|e| e.to_string())?;
+    async fn dial(&self, addr: SocketAddr, lanes: &Lanes) -> Result<(quinn::Connection, Option<Lease>), String> {
         let silent = || format!("no answer within {:?}", self.port.config.answer_wait());
         let dialed = async {
-            let quic = connecting.await.map_err(|e| if e == ConnectionError::TimedOut { silent() } else { explain(&e) })?;
+            let (quic, lease) = if let Some((quic, lease)) = self.dial_dedicated(addr).await {
+                (quic, Some(lease))
+            } else {
+                let connecting = self.port.dial(addr).map_err(|e| e.to_string())?;
+                (connecting.await.map_err(|e| if e == ConnectionError::TimedOut { silent() } else { explain(&e) })?, None)
+            };
             lanes.check(&quic)?;
             let mut proof = quic.open_uni().await.map_err(|e| e.to_string())?;
             proof.write_all(&lanes.secret).await.map_err(|e| e.to_string())?;
-            Ok(quic)
+            Ok((quic, lease))
         };
         timeout(self.port.config.connect_timeout, dialed).await.unwrap_or_else(|_| Err(silent()))
+    }
+
+    /// A connection from a socket of its own, if a link has several. A stateless firewall may admit only the data port as a source,
+    /// so this gives up in time for a dial from there.
+    async fn dial_dedicated(&self, addr: SocketAddr) -> Option<(quinn::Connection, Lease)> {
+        if self.lanes == 1 {
+            return None;
+        }
+        let dialed = async {
+            let (connecting, lease) = self.sockets.dial(addr).map_err(|e| e.to_string())?;
+            Ok((connecting.await.map_err(|e| explain(&e))?, lease))
+        };
+        let dialed = timeout(self.port.config.answer_wait() / 3, dialed).await.unwrap_or_else(|_| Err("no answer".to_owned()));
+        dialed.inspect_err(|reason| tracing::warn!(%addr, reason, "dialing a data connection from the shared socket")).ok()
     }
 
     /// Does the handshake of a lane, and finds its link.
@@ -110,7 +136,7 @@ impl LanePort {
         let lanes = self.accepted.lock().get(&secret).and_then(Weak::upgrade);
         let Some(lanes) = lanes else { return Err(refuse(&quic, "no link of this secret".into())) };
         lanes.check(&quic)?;
-        lanes.add(&quic)?;
+        lanes.add(&quic, None)?;
         Ok((quic, lanes))
     }
 }
@@ -127,6 +153,7 @@ async fn take_lanes(port: Arc<Port>, lane_port: Weak<LanePort>) {
         let Some(lane_port) = lane_port.upgrade() else { return };
         lane_port.threads.next().spawn(async move {
             let peer = incoming.remote_address();
+            let Ok(Some((incoming, _lease))) = timeout(LANE_TIMEOUT, lane_port.sockets.adopt(incoming)).await else { return };
             let proven = timeout(LANE_TIMEOUT, lane_port.accept(incoming)).await;
             match proven.unwrap_or_else(|_| Err("no proof in time".into())) {
                 Ok((quic, lanes)) => lanes.take_streams(quic).await,
@@ -144,6 +171,8 @@ pub struct Lane {
     pub quic: quinn::Connection,
     /// The runtime of the thread that drives the connection.
     pub thread: Handle,
+    /// Shared by the clones, of which each stream in flight holds one: their count is the lane's load.
+    shared: Arc<Option<Lease>>,
 }
 
 impl Lane {
@@ -232,10 +261,12 @@ impl Lanes {
         let mut addr = self.control.remote_address();
         addr.set_port(at);
         let mut dialing = JoinSet::new();
-        for _ in 0..port.lanes {
+        for thread in port.threads.each() {
             let (lanes, port) = (Arc::clone(self), Arc::clone(port));
-            let thread = port.threads.next();
-            let dial = async move { lanes.add(&port.dial(addr, &lanes).await?) };
+            let dial = async move {
+                let (quic, lease) = port.dial(addr, &lanes).await?;
+                lanes.add(&quic, lease)
+            };
             dialing.spawn_on(dial, &thread);
         }
         while let Some(dialed) = dialing.join_next().await {
@@ -245,17 +276,24 @@ impl Lanes {
         // Fetched blocks come back on the lanes that we opened.
         for lane in self.up.lock().iter().cloned() {
             let lanes = Arc::clone(self);
-            lane.thread.spawn(async move { lanes.take_streams(lane.quic).await });
+            let Lane { quic, thread, .. } = lane;
+            thread.spawn(async move { lanes.take_streams(quic).await });
         }
         Ok(())
     }
 
-    /// The lane whose turn it is; `None` when there is none to send on.
+    /// How many there are.
+    pub(crate) fn count(&self) -> usize {
+        self.up.lock().len()
+    }
+
+    /// The least loaded lane, by turns among equals; `None` when there is none to send on.
     pub(crate) fn lane(&self) -> Option<Lane> {
         let up = self.up.lock();
         let turn = self.next.fetch_add(1, Relaxed) % up.len().max(1);
+        let idlest = up[turn..].iter().chain(&up[..turn]).min_by_key(|lane| Arc::strong_count(&lane.shared));
         // The lanes close a moment after their link.
-        up.get(turn).filter(|_| self.control.close_reason().is_none()).cloned()
+        idlest.filter(|_| self.control.close_reason().is_none()).cloned()
     }
 
     /// The next KV stream of the peer; `None` when the link has ended. Cancel-safe.
@@ -284,12 +322,12 @@ impl Lanes {
     }
 
     /// Adds a lane that lives on the thread that this is called on.
-    fn add(&self, quic: &quinn::Connection) -> Result<(), String> {
+    fn add(&self, quic: &quinn::Connection, lease: Option<Lease>) -> Result<(), String> {
         let mut up = self.up.lock();
         if up.len() >= LANES_MAX {
             return Err(refuse(quic, format!("more than {LANES_MAX} lanes")));
         }
-        up.push(Lane { quic: quic.clone(), thread: Handle::current() });
+        up.push(Lane { quic: quic.clone(), thread: Handle::current(), shared: Arc::new(lease) });
         drop(up);
         // The link may have ended since it was looked up, and its lanes with it.
         if self.control.close_reason().is_some() {

@@ -315,11 +315,17 @@ impl Link {
         self.0.lanes.ours
     }
 
-    /// A connection beside the link for [`crate::cells::send_cells`], of those that there are by turns. `None` when the link has ended,
+    /// A connection beside the link for [`crate::cells::send_cells`], the one of which the fewest [`Lane`]s are held. `None` when the link has ended,
     /// and when the two are not both nodes. Drop it before waiting for the cells to come back.
     #[must_use]
     pub fn lane(&self) -> Option<Lane> {
         self.0.lanes.lane()
+    }
+
+    /// The number of its data connections. It is final on the side that dialed.
+    #[must_use]
+    pub fn lane_count(&self) -> usize {
+        self.0.lanes.count()
     }
 
     /// The next KV stream of the peer, to be read by a [`crate::cells::CellsReader`] in its own task; `None` when the link has ended.

@@ -20,13 +20,15 @@ pub const SUPER_PACKET_MAX: usize = 65_000;
 pub const SOCKET_BUFFER: usize = 4 << 20;
 /// Super-packets that are taken from the kernel at a time. quinn asks for 32, 2 MiB: the first have left a core's cache by the time the last is
 /// copied out (`docs/design/kv-transfer.md`).
-const RECEIVE_BATCH: usize = 4;
+pub(crate) const RECEIVE_BATCH: usize = 4;
 
 /// A UDP socket of the tokio runtime with at most `segments_max` datagrams in one super-packet.
 #[derive(Debug)]
 pub struct CappedSocket {
     inner: Arc<dyn AsyncUdpSocket>,
     segments_max: usize,
+    /// Datagrams of the largest size that a receive buffer needs room for.
+    receive_segments: usize,
 }
 
 impl CappedSocket {
@@ -35,22 +37,17 @@ impl CappedSocket {
     /// # Errors
     /// What the system says; `AddrInUse` when the port is taken.
     pub fn bind(addr: SocketAddr, mtu_max: u16) -> io::Result<Arc<Self>> {
-        let socket = socket2::Socket::new(socket2::Domain::for_address(addr), socket2::Type::DGRAM, None)?;
-        socket.set_recv_buffer_size(SOCKET_BUFFER)?;
-        socket.set_send_buffer_size(SOCKET_BUFFER)?;
-        let granted = granted_bytes(&socket)?;
-        if granted < SOCKET_BUFFER {
-            tracing::warn!(granted_bytes = granted, asked_bytes = SOCKET_BUFFER, "small UDP buffer: raise net.core.rmem_max");
-        }
-        if addr.is_ipv6() {
-            // Whatever the system's default: `[::]` is for IPv4 too.
-            socket.set_only_v6(false)?;
-        }
-        socket.bind(&addr.into())?;
+        Self::wrap(listen(addr)?, mtu_max)
+    }
+
+    /// Registers a bound socket with the current runtime.
+    pub(crate) fn wrap(socket: socket2::Socket, mtu_max: u16) -> io::Result<Arc<Self>> {
         let inner = TokioRuntime.wrap_udp_socket(UdpSocket::from(socket))?;
         let segments_max = (SUPER_PACKET_MAX / usize::from(mtu_max)).max(1);
         tracing::debug!(segments = inner.max_transmit_segments().min(segments_max), "UDP segmentation offload");
-        Ok(Arc::new(Self { inner, segments_max }))
+        // quinn would allocate 18 MB for each socket, though a GRO batch never exceeds 64 KiB.
+        let receive_segments = inner.max_receive_segments().min((64_usize << 10).div_ceil(mtu_max.into()));
+        Ok(Arc::new(Self { inner, segments_max, receive_segments }))
     }
 }
 
@@ -77,12 +74,38 @@ impl AsyncUdpSocket for CappedSocket {
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.inner.max_receive_segments()
+        self.receive_segments
     }
 
     fn may_fragment(&self) -> bool {
         self.inner.may_fragment()
     }
+}
+
+/// Binds a port that nobody else has, and warns if its buffer is small.
+pub(crate) fn listen(addr: SocketAddr) -> io::Result<socket2::Socket> {
+    let socket = open(addr, false)?;
+    let granted = granted_bytes(&socket)?;
+    if granted < SOCKET_BUFFER {
+        tracing::warn!(granted_bytes = granted, asked_bytes = SOCKET_BUFFER, "small UDP buffer: raise net.core.rmem_max");
+    }
+    Ok(socket)
+}
+
+/// Binds a socket with large buffers. With `reuse_port` it joins the sockets that have `SO_REUSEPORT` set at `addr`.
+pub(crate) fn open(addr: SocketAddr, reuse_port: bool) -> io::Result<socket2::Socket> {
+    let socket = socket2::Socket::new(socket2::Domain::for_address(addr), socket2::Type::DGRAM, None)?;
+    socket.set_recv_buffer_size(SOCKET_BUFFER)?;
+    socket.set_send_buffer_size(SOCKET_BUFFER)?;
+    if reuse_port {
+        socket.set_reuse_port(true)?;
+    }
+    if addr.is_ipv6() {
+        // Whatever the system's default: `[::]` is for IPv4 too.
+        socket.set_only_v6(false)?;
+    }
+    socket.bind(&addr.into())?;
+    Ok(socket)
 }
 
 /// What the kernel grants of a receive buffer. Linux says twice as much: it adds room for its own records.

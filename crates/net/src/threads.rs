@@ -35,6 +35,11 @@ impl LaneThreads {
         self.runtimes[0].handle().clone()
     }
 
+    /// Every thread once, for the lanes of one link.
+    pub(crate) fn each(&self) -> impl Iterator<Item = Handle> {
+        self.runtimes.iter().map(|runtime| runtime.handle().clone())
+    }
+
     /// The thread for the next lane, by turns.
     pub(crate) fn next(&self) -> Handle {
         let turn = self.next.fetch_add(1, Relaxed) % self.runtimes.len();

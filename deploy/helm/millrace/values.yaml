@@ -74,6 +74,8 @@ prefill:
   gpuMemoryUtilization: 0.9
   # Host memory for KV on a GPU, such as 200GiB, including a copy of the GPU's pool. Empty: twice that pool, within the memory limit.
   kvHostSize: ""
+  # QUIC connections that carry KV to each peer, 1 to 8; 0 takes one per four cores, at most 4.
+  dataConnections: 0
   # With a size such as 100GiB, each pod also keeps KV on a volume of its own: any volume source, emptyDir by default.
   kvDisk: {size: "", volume: {}}
   # A node runs one compute thread per requested CPU, rounded up.
@@ -96,6 +98,7 @@ decode:
   kvCacheSize: auto
   gpuMemoryUtilization: 0.9
   kvHostSize: ""
+  dataConnections: 0
   kvDisk: {size: "", volume: {}}
   resources:
     requests: {cpu: 1, memory: 2Gi}

@@ -193,6 +193,8 @@ impl Parts {
             kind => format!("{}-node", kind.as_str()),
         };
         let mut command = (self.launcher)(&program);
+        // A relay knows a sender by its port, and several data connections would each take another.
+        command.env("MILLRACE_DATA_CONNECTIONS", "1");
         command.args(&spawned.args).env("MILLRACE_LOG", LOG).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::from(out)).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(|e| format!("{}: {e}", spawned.name))?;

@@ -28,6 +28,11 @@ pub(super) struct Peers {
 }
 
 impl Node {
+    /// Sizes a link's KV window for its number of data connections. Call it before [`Input::Dialed`](super::Input::Dialed).
+    pub fn set_data_connections(&mut self, link: LinkNo, count: usize) {
+        self.paces.entry(link).or_default().widen(count);
+    }
+
     /// Those who wait for the node ask it; but who means a newer incarnation than answered has it dialed once more, unless that one was
     /// dialed already: a dial that began earlier may find a process that has not joined yet.
     pub(super) fn on_dialed(&mut self, link: LinkNo, name: String, epoch: Epoch) {

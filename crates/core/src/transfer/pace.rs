@@ -1,7 +1,7 @@
 //! Whose turn it is on a link, and how much may be on its way on it.
 //!
 //! Spans that may leave wait here, one queue for each hand-over, and not in the transport, where nothing could overtake them any more: of one link
-//! at most [`ON_THE_WAY_MAX`] bytes are on their way at a time, and whenever there is room again the span goes that is [`due`] first. Within
+//! at most [`ON_THE_WAY_MAX`] bytes for each data connection are on their way at a time, and whenever there is room again the span goes that is [`due`] first. Within
 //! a hand-over the order stays the sender's: lower layers first.
 //!
 //! A hand-over is due when it has waited, since its last turn, as long as it has patience: longer if more of it is left, and if it still hides
@@ -16,7 +16,7 @@ use super::Span;
 use crate::ids::{AttemptId, Generation, Time};
 use crate::planted::{Bug, planted};
 
-/// Bytes on their way over one link at a time, unless one span is larger: given to the transport and not known to have arrived. 100 Gb/s at
+/// Bytes on their way over one data connection at a time, unless one span is larger: given to the transport and not known to have arrived. 100 Gb/s at
 /// 0.6 ms, 10 Gb/s at 6 ms; and what waits for a link of 1 Gb/s at most 70 ms, within which the transport still goes by [`priority`].
 pub const ON_THE_WAY_MAX: u64 = 8 << 20;
 
@@ -80,9 +80,16 @@ pub struct Pace {
     lines: BTreeMap<AttemptId, Line>,
     on_the_way_bytes: u64,
     on_the_way_spans: u64,
+    /// Data connections of the link beyond the first.
+    further_lanes: u64,
 }
 
 impl Pace {
+    /// Gives each of the link's `lanes` data connections a window of its own. There is one unless this is called.
+    pub fn widen(&mut self, lanes: usize) {
+        self.further_lanes = self.further_lanes.max(lanes.saturating_sub(1) as u64);
+    }
+
     /// A span of a hand-over waits from now on, behind those that it has here.
     pub fn wait(&mut self, attempt: AttemptId, waiting: Waiting) {
         self.lines.entry(attempt).or_default().spans.push_back(waiting);
@@ -95,9 +102,10 @@ impl Pace {
             (due(line.spans[0].since.max(line.turn), claim.unissued_bytes + waiting_bytes, &claim), *attempt)
         };
         let (due, attempt) = self.lines.iter().map(first).min()?;
+        let window_bytes = self.window_bytes();
         let line = self.lines.get_mut(&attempt)?;
         let waiting = *line.spans.front()?;
-        let room = self.on_the_way_bytes == 0 || self.on_the_way_bytes + waiting.bytes <= ON_THE_WAY_MAX;
+        let room = self.on_the_way_bytes == 0 || self.on_the_way_bytes + waiting.bytes <= window_bytes;
         if !room && !planted(Bug::TurnAlways) {
             return None;
         }
@@ -133,8 +141,12 @@ impl Pace {
 
     /// Asserts what must always hold: something is on its way whenever something waits, and no more than may be.
     pub fn check(&self) {
-        let bounded = self.on_the_way_bytes <= ON_THE_WAY_MAX || self.on_the_way_spans == 1;
+        let bounded = self.on_the_way_bytes <= self.window_bytes() || self.on_the_way_spans == 1;
         assert!(bounded, "{} bytes are on their way in {} spans", self.on_the_way_bytes, self.on_the_way_spans);
         assert!(self.lines.is_empty() || self.on_the_way_bytes > 0, "spans wait for a link on which nothing is on its way");
+    }
+
+    fn window_bytes(&self) -> u64 {
+        ON_THE_WAY_MAX * (1 + self.further_lanes)
     }
 }

@@ -138,3 +138,15 @@ fn as_much_is_on_its_way_as_may_be_and_what_is_over_waits_no_more() {
     pace.wait(attempt(3), Waiting { bytes: 3 * ON_THE_WAY_MAX, ..span(0, Time(9)) });
     assert!(pace.next(Time(9), claim).is_some());
 }
+
+#[test]
+fn each_data_connection_adds_a_window() {
+    let claim = |_| Claim { awaited: true, unissued_bytes: 0, deadline: Time(1_000_000) };
+    for (lanes, windows) in [(0, 1), (1, 1), (3, 3)] {
+        let mut pace = Pace::default();
+        pace.widen(lanes);
+        (0..8).for_each(|block| pace.wait(attempt(1), span(block, Time(0))));
+        assert_eq!(std::iter::from_fn(|| pace.next(Time(0), claim)).count(), windows);
+        pace.check();
+    }
+}

@@ -114,6 +114,7 @@ impl Crew {
     fn node(&self, place: &Place, node: &NodeEntry, threads: usize) -> Spec {
         let kind = if node.kind == Role::Prefill.as_str() { Role::Prefill } else { Role::Decode };
         let mut own = vec![("--coordinators", addresses(&place.file, |entry| !entry.removed)), ("--threads", threads.to_string())];
+        own.extend(self.args.data_connections.map(|count| ("--data-connections", count.to_string())));
         own.extend(self.args.kv_blocks.map(|blocks| ("--kv-blocks", blocks.to_string())));
         own.extend(self.args.checksum_engine.map(|us| ("--checksum-engine", us.to_string())));
         own.extend(self.args.speculative_tokens.map(|tokens| ("--speculative-tokens", tokens.to_string())));

@@ -98,6 +98,9 @@ pub struct UpArgs {
     /// How requests are placed: auto, or a rule to compare it with: cache, round-robin, least-loaded, split, whole
     #[arg(long, default_value = "auto")]
     pub route: String,
+    /// QUIC connections that carry KV from each node to each peer, 1 to 8 [default: one per 4 cores, at most 4]
+    #[arg(long, env = "MILLRACE_DATA_CONNECTIONS", value_name = "N", value_parser = millrace_net::args::parse_data_connections)]
+    pub data_connections: Option<usize>,
     /// Leave a process that dies dead
     #[arg(long)]
     pub no_restart: bool,

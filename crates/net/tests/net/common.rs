@@ -58,6 +58,10 @@ pub fn patient() -> EndpointConfig {
     EndpointConfig { idle_timeout: Duration::from_secs(30), ..EndpointConfig::default() }
 }
 
+pub fn with_lanes(lanes: usize) -> EndpointConfig {
+    EndpointConfig { lanes, ..patient() }
+}
+
 pub fn model() -> ModelIdentity {
     let layout =
         KvLayout { layers: 4, parts: KvParts::KeysValues, kv_heads: 2, head_dim: 64, block_tokens: 16, dtype: KvDtype::F32 };

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{Nodes, World, hello, meet, pair, patient};
+use crate::common::{Nodes, World, hello, meet, pair, patient, with_lanes};
 use bytes::Bytes;
 use millrace_core::ids::{AttemptId, Generation, RequestId};
 use millrace_core::message::{CellsHeader, Message, Role};
@@ -28,7 +28,7 @@ fn abort(n: u16) -> Message {
 }
 
 /// Sends a stream of cells and reads it at the other end.
-async fn move_cells(sender: &Link, receiver: &Link, blocks: u32) {
+pub async fn move_cells(sender: &Link, receiver: &Link, blocks: u32) {
     let lane = sender.lane().unwrap().quic;
     let cells = std::iter::repeat_n(Bytes::from(vec![7; CELL_BYTES]), blocks as usize);
     let read = async {
@@ -85,7 +85,7 @@ async fn lanes_are_dialed_where_the_peer_says_and_one_that_is_lost_in_silence_en
     let quiet = || SocketAddr::from(([127, 0, 0, 1], rand::random_range(16_384..32_768)));
     let home = std::iter::repeat_with(quiet).find(|home| std::net::UdpSocket::bind(home).is_ok()).unwrap();
     // Silence of the lane alone must end the link, not a pause of this thread, on which the link lives.
-    let quick = EndpointConfig { idle_timeout: Duration::from_secs(3), ..EndpointConfig::default() };
+    let quick = EndpointConfig { idle_timeout: Duration::from_secs(3), lanes: 1, ..EndpointConfig::default() };
     let behind = EndpointConfig { lanes_port: home.port(), lanes_advertise: Some(told), ..quick.clone() };
     let (prefill, decode) = (world.endpoint_with(Role::Prefill, "p1", quick), world.endpoint_with(Role::Decode, "d1", behind));
     out.connect(home).unwrap();
@@ -216,7 +216,7 @@ async fn raw_lane(world: &World, name: &str, at: SocketAddr, proof: &[u8]) -> qu
 #[tokio::test]
 async fn a_lane_must_prove_whose_it_is_and_too_many_are_refused() {
     let world = World::new();
-    let (prefill, decode) = (world.endpoint(Role::Prefill, "p1"), world.endpoint(Role::Decode, "d1"));
+    let (prefill, decode) = (world.endpoint_with(Role::Prefill, "p1", with_lanes(1)), world.endpoint(Role::Decode, "d1"));
     let (dialed, accepted) = meet(&prefill, &decode, &hello(&prefill), &hello(&decode)).await;
     let ((sender, mut sender_in), (receiver, _receiver_in)) = (dialed.unwrap(), accepted.unwrap());
     tokio::spawn(async move { while sender_in.recv().await.is_some() {} });

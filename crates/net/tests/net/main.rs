@@ -3,6 +3,7 @@
 
 mod cells;
 mod common;
+mod data_sockets;
 mod frames;
 mod lanes;
 mod links;

@@ -104,14 +104,20 @@ impl NodeArgs {
     /// # Errors
     /// A port is taken, the certificate is not this node's, or an argument is wrong.
     pub fn bind(&self, role: Role, identity: Identity) -> Result<Endpoint> {
-        self.bind_with(&self.addresses(), role, identity)
+        self.bind_with(&self.addresses(), None, role, identity)
     }
 
     pub(super) fn addresses(&self) -> Addresses {
         Addresses::literal(self.advertise, self.coordinators.iter().map(|&(id, addr)| (ReplicaId(id), addr)))
     }
 
-    pub(super) fn bind_with(&self, addresses: &Addresses, role: Role, identity: Identity) -> Result<Endpoint> {
+    pub(super) fn bind_with(
+        &self,
+        addresses: &Addresses,
+        lanes: Option<usize>,
+        role: Role,
+        identity: Identity,
+    ) -> Result<Endpoint> {
         let identity = identity.named(&self.name)?;
         let (me, cluster, name) = (&identity.me, &self.cluster, &self.name);
         let fits = (me.role, &me.cluster, &me.name) == (role, cluster, name);
@@ -121,7 +127,8 @@ impl NodeArgs {
         let dialed = addresses.advertise.clone().unwrap_or(self.listen.into());
         ensure!(!dialed.is_unspecified(), "{dialed} is no address that other nodes can dial; say --advertise");
         let (lanes_port, lanes_advertise) = (self.lanes_port, self.advertise_lanes_port);
-        let config = EndpointConfig { lanes_port, lanes_advertise, ..EndpointConfig::default() };
+        let default = EndpointConfig::default();
+        let config = EndpointConfig { lanes: lanes.unwrap_or(default.lanes), lanes_port, lanes_advertise, ..default };
         Ok(Endpoint::bind(self.listen, identity, config)?)
     }
 

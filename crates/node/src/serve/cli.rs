@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use clap::{ArgMatches, Args, Command, FromArgMatches, Parser, value_parser};
 use millrace_core::ids::ReplicaId;
 use millrace_net::address::HostPort;
-use millrace_net::args::{literal_replicas, parse_replica_host};
+use millrace_net::args::{literal_replicas, parse_data_connections, parse_replica_host};
 
 use super::args::NodeArgs;
 pub use super::storage::options::TierOptions;
@@ -17,6 +17,9 @@ pub struct NodeOptions {
     /// Serve /livez, /readyz and /metrics on this address, over plain HTTP
     #[arg(long, value_name = "IP:PORT")]
     pub health: Option<SocketAddr>,
+    /// QUIC connections that carry KV to each peer, 1 to 8; each has its own thread, socket and window [default: one per 4 cores, at most 4]
+    #[arg(long, env = "MILLRACE_DATA_CONNECTIONS", value_name = "N", value_parser = parse_data_connections)]
+    pub data_connections: Option<usize>,
     /// Storage tiers.
     #[command(flatten)]
     pub tiers: TierOptions,

@@ -143,7 +143,10 @@ impl Drive {
                         tracing::info!(%replica, "coordinator link up");
                         Input::UplinkUp(replica, no)
                     }
-                    None if ours => Input::Dialed(no, name, epoch),
+                    None if ours => {
+                        self.node.set_data_connections(no, self.links[&no].lane_count());
+                        Input::Dialed(no, name, epoch)
+                    }
                     None => Input::PeerUp(no, name, epoch),
                 }
             }

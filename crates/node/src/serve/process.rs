@@ -70,7 +70,7 @@ fn run_to_end(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> +
     let identity = Identity::load(&args.certs).with_context(|| format!("certificates of {}", args.certs.display()))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     // A model takes minutes to load: what else is wrong is said before.
-    let endpoint = runtime.block_on(async { args.bind_with(&cli.addresses, role, identity) })?;
+    let endpoint = runtime.block_on(async { args.bind_with(&cli.addresses, cli.options.data_connections, role, identity) })?;
     let (shutdown, status) = (Shutdown::new(), watch::Sender::new(Status::default()));
     runtime.block_on(async { shutdown.on_signals() }).context("signal handlers")?;
     let health = runtime.block_on(HealthServer::bind(cli.options.health))?;

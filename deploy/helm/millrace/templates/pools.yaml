@@ -45,6 +45,9 @@ spec:
             - --coordinators=$(COORDINATORS)
             - --listen=$(POD_IP):7000
             - --lanes-port=7001
+            {{- with $values.dataConnections }}
+            - --data-connections={{ . }}
+            {{- end }}
             - --certs=/certs
             - {{ printf "--model=%s" $model.location | quote }}
             - {{ printf "--model-name=%s" $model.servedName | quote }}

@@ -7,6 +7,7 @@
 mod agents;
 mod api;
 mod bad_input;
+mod data_connections;
 mod families;
 mod faults;
 mod gateway;

@@ -1,0 +1,263 @@
+//! Carries one large QUIC packet in up to six UDP datagrams, so that QUIC's work per packet at MTU 1500 is that of jumbo frames.
+//!
+//! A fragment's size follows from its packet's size alone and never falls as that grows. QUIC's own MTU discovery therefore finds
+//! the largest packet whose fragments pass, and its black hole detection falls back to unfragmented packets. A lost fragment is a
+//! lost packet, which QUIC retransmits. Packets are authenticated after reassembly, so a forged fragment can only cause a loss.
+//!
+//! A receiver that reassembles says so in its connection IDs. `docs/protocol.md` has the format. No I/O happens here.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use quinn::{ConnectionId, ConnectionIdGenerator};
+
+/// The largest packet that is fragmented: its fragments fill a 1,500-byte IPv4 frame. A larger one needs jumbo frames.
+pub(super) const PACKET_BYTES_MAX: usize = FRAGMENTS_MAX * (1472 - HEADER_BYTES);
+/// Fragments of one packet. Seven packets, the most that quinn is allowed to send at a time, then fill one GSO send.
+const FRAGMENTS_MAX: usize = 6;
+/// Every path that carries QUIC carries datagrams of this size (RFC 9000, section 14).
+const SAFE_DATAGRAM_BYTES: usize = 1200;
+const HEADER_BYTES: usize = 18;
+/// Begins a fragment. It reads as a short header, with a connection ID that no receiver of fragments issues.
+const FRAGMENT_PREFIX: [u8; 5] = *b"\x40MRfr";
+/// Begins the connection IDs of a receiver that reassembles.
+const ID_PREFIX: [u8; 4] = *b"MRid";
+const ID_BYTES: usize = ID_PREFIX.len() + 8;
+/// Set in the first byte of a handshake packet.
+const LONG_HEADER: u8 = 0x80;
+/// Incomplete packets kept for one sender, and for all. The oldest is dropped to make space.
+const PARTIALS_OF_SENDER_MAX: usize = 8;
+const PARTIALS_MAX: usize = 256;
+
+/// Issues connection IDs that invite fragments.
+pub(super) struct ReassemblingIds;
+
+impl ConnectionIdGenerator for ReassemblingIds {
+    fn generate_cid(&mut self) -> ConnectionId {
+        ConnectionId::new(&[&ID_PREFIX[..], &rand::random::<[u8; ID_BYTES - ID_PREFIX.len()]>()].concat())
+    }
+
+    fn cid_len(&self) -> usize {
+        ID_BYTES
+    }
+
+    fn cid_lifetime(&self) -> Option<Duration> {
+        None
+    }
+}
+
+/// The size of the datagrams that carry `packet`, or `None` if it is sent whole.
+pub(super) fn datagram_bytes(packet: &[u8]) -> Option<usize> {
+    let fits = (SAFE_DATAGRAM_BYTES + 1..=PACKET_BYTES_MAX).contains(&packet.len());
+    let invited = fits && packet[0] & LONG_HEADER == 0 && packet[1..].starts_with(&ID_PREFIX);
+    let count = packet.len().div_ceil(SAFE_DATAGRAM_BYTES - HEADER_BYTES).min(FRAGMENTS_MAX);
+    invited.then(|| HEADER_BYTES + packet.len().div_ceil(count))
+}
+
+/// Appends the fragments of `packet` to `out`, each at a multiple of `datagram_bytes`, as GSO requires. That size comes from
+/// [`datagram_bytes`] for this packet or a larger one.
+pub(super) fn split(packet: &[u8], datagram_bytes: usize, out: &mut Vec<u8>) {
+    let stride = datagram_bytes - HEADER_BYTES;
+    let mut header = [0; HEADER_BYTES];
+    header[..5].copy_from_slice(&FRAGMENT_PREFIX);
+    // The end of the AEAD tag differs for each packet, and cannot be guessed from off the path.
+    header[5..13].copy_from_slice(packet.last_chunk::<8>().expect("a QUIC packet ends in a 16-byte tag"));
+    header[13..15].copy_from_slice(&(packet.len() as u16).to_le_bytes());
+    header[15..17].copy_from_slice(&(stride as u16).to_le_bytes());
+    for (index, payload) in packet.chunks(stride).enumerate() {
+        header[17] = index as u8;
+        out.resize(out.len().next_multiple_of(datagram_bytes), 0);
+        out.extend_from_slice(&header);
+        out.extend_from_slice(payload);
+    }
+}
+
+/// Whether a received datagram is for [`Reassembler::push`] rather than for QUIC.
+pub(super) fn is_fragment(datagram: &[u8]) -> bool {
+    datagram.starts_with(&FRAGMENT_PREFIX)
+}
+
+/// What all fragments of a packet have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Key {
+    id: u64,
+    packet_bytes: usize,
+    stride: usize,
+    from: SocketAddr,
+}
+
+struct Fragment<'a> {
+    key: Key,
+    index: usize,
+    /// Without padding.
+    payload: &'a [u8],
+}
+
+impl<'a> Fragment<'a> {
+    fn parse(from: SocketAddr, datagram: &'a [u8]) -> Option<Self> {
+        let (header, rest) = datagram.split_first_chunk::<HEADER_BYTES>()?;
+        let number = |at: usize| usize::from(u16::from_le_bytes([header[at], header[at + 1]]));
+        let (packet_bytes, stride, index) = (number(13), number(15), usize::from(header[17]));
+        if packet_bytes > PACKET_BYTES_MAX.min(stride * FRAGMENTS_MAX) || index * stride >= packet_bytes {
+            return None;
+        }
+        let key = Key { id: u64::from_le_bytes(*header[5..].first_chunk()?), packet_bytes, stride, from };
+        Some(Self { key, index, payload: rest.get(..stride.min(packet_bytes - index * stride))? })
+    }
+}
+
+/// A reassembled packet, or one in the making.
+#[derive(Debug, Default)]
+pub(super) struct Packet {
+    pub(super) bytes: Vec<u8>,
+    /// A router marked one of its fragments (ECN CE).
+    pub(super) congested: bool,
+}
+
+#[derive(Debug)]
+struct Partial {
+    key: Key,
+    /// One bit for each fragment that has not arrived.
+    missing: u8,
+    packet: Packet,
+}
+
+/// Joins the fragments that arrive at one socket, in any order.
+#[derive(Debug, Default)]
+pub(super) struct Reassembler {
+    /// Oldest first.
+    partials: VecDeque<Partial>,
+    /// The last complete packet. The next one reuses its buffer, which is still in the cache.
+    complete: Packet,
+}
+
+impl Reassembler {
+    /// Takes a fragment, and returns the packet that it completes. A malformed fragment is dropped.
+    pub(super) fn push(&mut self, from: SocketAddr, datagram: &[u8], congested: bool) -> Option<&Packet> {
+        let Fragment { key, index, payload } = Fragment::parse(from, datagram)?;
+        let at = self.partials.iter().rposition(|partial| partial.key == key).unwrap_or_else(|| self.begin(key));
+        let partial = &mut self.partials[at];
+        partial.packet.bytes[index * key.stride..][..payload.len()].copy_from_slice(payload);
+        partial.packet.congested |= congested;
+        partial.missing &= !(1 << index);
+        if partial.missing != 0 {
+            return None;
+        }
+        self.complete = self.partials.remove(at)?.packet;
+        Some(&self.complete)
+    }
+
+    /// Adds an empty packet, and returns its position.
+    fn begin(&mut self, key: Key) -> usize {
+        let of_sender = |partial: &Partial| partial.key.from == key.from;
+        if self.partials.iter().filter(|partial| of_sender(partial)).count() == PARTIALS_OF_SENDER_MAX {
+            self.partials.iter().position(of_sender).and_then(|oldest| self.partials.remove(oldest));
+        } else if self.partials.len() == PARTIALS_MAX {
+            self.partials.pop_front();
+        }
+        let mut bytes = std::mem::take(&mut self.complete.bytes);
+        bytes.resize(key.packet_bytes, 0);
+        let missing = (1 << key.packet_bytes.div_ceil(key.stride)) - 1;
+        self.partials.push_back(Partial { key, missing, packet: Packet { bytes, congested: false } });
+        self.partials.len() - 1
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// A short-header packet for a receiver that reassembles.
+    pub(in crate::lane) fn packet(seed: u64, bytes: usize) -> Vec<u8> {
+        let noise = (0..).flat_map(|i| millrace_core::sampling::mix((seed << 32) | i).to_le_bytes());
+        [0x41].into_iter().chain(ID_PREFIX).chain(noise).take(bytes).collect()
+    }
+
+    fn fragments(packet: &[u8]) -> Vec<Vec<u8>> {
+        let (size, mut out) = (datagram_bytes(packet).unwrap(), Vec::new());
+        split(packet, size, &mut out);
+        out.chunks(size).map(<[u8]>::to_vec).collect()
+    }
+
+    fn sender(port: u16) -> SocketAddr {
+        ([127, 0, 0, 1], port).into()
+    }
+
+    #[test]
+    fn a_path_that_carries_a_packet_carries_every_smaller_one() {
+        let (packet, mut needed) = (packet(1, 9000), SAFE_DATAGRAM_BYTES);
+        for bytes in 21..=packet.len() {
+            let size = datagram_bytes(&packet[..bytes]).unwrap_or(bytes).max(SAFE_DATAGRAM_BYTES);
+            assert!(size >= needed && (size <= 1472) == (bytes <= PACKET_BYTES_MAX), "{bytes} bytes in datagrams of {size}");
+            needed = size;
+        }
+    }
+
+    #[test]
+    fn handshakes_and_packets_for_other_receivers_stay_whole() {
+        let mut ours = packet(1, 5000);
+        ours[1..=ID_BYTES].copy_from_slice(&ReassemblingIds.generate_cid());
+        assert!(datagram_bytes(&ours).is_some() && !is_fragment(&ours));
+        for (at, byte) in [(0, 0xc1), (4, 0)] {
+            let mut other = ours.clone();
+            other[at] = byte;
+            assert_eq!(datagram_bytes(&other), None);
+        }
+    }
+
+    #[test]
+    fn the_header_is_as_the_protocol_says() {
+        let mut packet = packet(1, 8709);
+        packet[8701..].copy_from_slice(b"12345678");
+        assert_eq!(fragments(&packet)[5][..HEADER_BYTES], *b"\x40MRfr12345678\x05\x22\xac\x05\x05");
+    }
+
+    #[test]
+    fn fragments_may_be_reordered_repeated_and_mixed_with_another_senders() {
+        let mut reassembler = Reassembler::default();
+        for bytes in (1201..PACKET_BYTES_MAX).step_by(97).chain([PACKET_BYTES_MAX]) {
+            let packet = packet(bytes as u64, bytes);
+            let fragments = fragments(&packet);
+            for fragment in fragments[1..].iter().rev().chain(&fragments[1..]) {
+                assert!(reassembler.push(sender(1), fragment, true).is_none());
+                assert!(reassembler.push(sender(2), fragment, false).is_none());
+            }
+            for (port, congested) in [(1, true), (2, false)] {
+                let whole = reassembler.push(sender(port), &fragments[0], false).unwrap();
+                assert_eq!((&whole.bytes, whole.congested), (&packet, congested));
+            }
+        }
+        assert!(reassembler.partials.is_empty());
+    }
+
+    #[test]
+    fn lost_fragments_take_bounded_memory_and_spare_other_senders() {
+        let (mut reassembler, waiting) = (Reassembler::default(), fragments(&packet(0, 2000)));
+        reassembler.push(sender(1), &waiting[0], false);
+        for seed in 1..300 {
+            reassembler.push(sender(2), &fragments(&packet(seed, 2000))[0], false);
+        }
+        assert_eq!(reassembler.partials.len(), 1 + PARTIALS_OF_SENDER_MAX);
+        assert!(reassembler.push(sender(1), &waiting[1], false).is_some());
+        for port in 0..1000 {
+            reassembler.push(sender(port), &waiting[0], false);
+        }
+        assert_eq!(reassembler.partials.len(), PARTIALS_MAX);
+    }
+
+    #[test]
+    fn malformed_fragments_are_dropped() {
+        let (mut reassembler, good) = (Reassembler::default(), fragments(&packet(1, 8000)).remove(0));
+        for bytes in 0..good.len() {
+            assert!(reassembler.push(sender(1), &good[..bytes], false).is_none());
+        }
+        for (packet_bytes, stride, index) in
+            [(0u16, 0u16, 0), (0, 9, 0), (9, 0, 0), (70, 10, 0), (60, 10, 6), (65_535, 65_535, 255)]
+        {
+            let bad = [&good[..13], &packet_bytes.to_le_bytes(), &stride.to_le_bytes(), &[index], &good[18..]].concat();
+            assert!(reassembler.push(sender(1), &bad, false).is_none());
+        }
+        assert!(reassembler.partials.is_empty());
+    }
+}
