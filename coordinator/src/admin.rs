@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use millrace_checkpoint::Checkpoint;
 use millrace_control::models::Offer;
-use millrace_core::cluster::{Answer, Command, NodeState, PolicyAnswer, PolicyCommand, PolicyError};
+use millrace_core::cluster::{Answer, Command, Entry, NodeState, PolicyAnswer, PolicyCommand, PolicyError};
 use millrace_core::ids::{NodeId, ReplicaId, TokenId};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -219,7 +219,11 @@ impl Admin {
 
     /// Puts a change of policy into the log.
     async fn change(&self, command: PolicyCommand) -> Result<PolicyAnswer, String> {
-        match self.proposer.propose(&Command::Policy(command)).await {
+        self.change_by(&Entry::Command(Command::Policy(command))).await
+    }
+
+    async fn change_by(&self, entry: &Entry) -> Result<PolicyAnswer, String> {
+        match self.proposer.propose_entry(entry).await {
             Ok(Answer::Policy(PolicyAnswer::Refused(error))) => Err(refusal(&error)),
             Ok(Answer::Policy(answer)) => Ok(answer),
             Ok(other) => Err(format!("unexpected answer {other:?}")),

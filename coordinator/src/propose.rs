@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millrace_control::join;
-use millrace_core::cluster::{self, Answer, Command};
+use millrace_core::cluster::{self, Answer, Command, Entry};
 use millrace_core::ids::ReplicaId;
+use millrace_core::kinds::Kinds;
 
 use crate::nodes::Nodes;
 use crate::replicas::{CallError, Replicas};
@@ -55,12 +56,22 @@ impl Proposer {
     /// Puts a command into the log and gives the state machine's answer.
     pub async fn propose(&self, command: &Command) -> Result<Answer, NoAnswer> {
         let bytes = self.cluster.read().encode_command(command);
+        self.submit(bytes).await
+    }
+
+    /// [`Self::propose`] for an entry that may need a newer cluster version.
+    pub(crate) async fn propose_entry(&self, entry: &Entry) -> Result<Answer, NoAnswer> {
+        let bytes = self.cluster.read().encode_entry(entry).map_err(|error| NoAnswer::NotNow(error.to_string()))?;
+        self.submit(bytes).await
+    }
+
+    async fn submit(&self, bytes: Vec<u8>) -> Result<Answer, NoAnswer> {
         let answer = match self.raft.status().leader {
             Some(leader) if leader != self.me.0 => self.replicas.forward(ReplicaId(leader), bytes, FORWARD_WAIT_MAX).await?,
             Some(_) => {
                 // One that no replica can read would stop them all, and again at each start.
-                cluster::decode(&bytes).map_err(|error| NoAnswer::NotNow(error.to_string()))?;
-                self.propose_here(command, bytes).await?
+                let entry = Entry::decode(&bytes).map_err(|error| NoAnswer::NotNow(error.to_string()))?;
+                self.propose_here(&entry, bytes).await?
             }
             None => return Err(NoAnswer::NoLeader),
         };
@@ -69,18 +80,23 @@ impl Proposer {
 
     /// Answers a command that the replica `from` passed on. A replica speaks of itself only for itself.
     pub async fn forwarded(&self, from: ReplicaId, bytes: Vec<u8>) -> Result<Vec<u8>, String> {
-        let command = cluster::decode(&bytes).map_err(|e| e.to_string())?;
-        let speaker = match &command {
-            Command::Enroll { replica, .. } | Command::Announce { replica, .. } | Command::Checksum { replica, .. } => *replica,
+        let entry = Entry::decode(&bytes).map_err(|e| e.to_string())?;
+        entry.allowed_at(self.cluster.read().version()).map_err(|e| e.to_string())?;
+        let speaker = match &entry {
+            Entry::Command(
+                Command::Enroll { replica, .. } | Command::Announce { replica, .. } | Command::Checksum { replica, .. },
+            ) => *replica,
+            Entry::RaiseVersion { .. } => return Err("only the leader raises the cluster version".into()),
             _ => from,
         };
         if speaker != from {
             return Err(format!("replica {from} speaks for another"));
         }
-        self.propose_here(&command, bytes).await.map_err(|e| e.to_string())
+        self.propose_here(&entry, bytes).await.map_err(|e| e.to_string())
     }
 
-    async fn propose_here(&self, command: &Command, bytes: Vec<u8>) -> Result<Vec<u8>, NoAnswer> {
+    async fn propose_here(&self, entry: &Entry, bytes: Vec<u8>) -> Result<Vec<u8>, NoAnswer> {
+        let Entry::Command(command) = entry else { return self.commit(bytes).await };
         if let Some(answer) = join::veto(&self.nodes, &self.cluster, Instant::now(), command) {
             return Ok(cluster::encode_answer(&answer));
         }
@@ -92,6 +108,10 @@ impl Proposer {
             }
             _ => {}
         }
+        self.commit(bytes).await
+    }
+
+    async fn commit(&self, bytes: Vec<u8>) -> Result<Vec<u8>, NoAnswer> {
         match tokio::time::timeout(COMMIT_WAIT_MAX, self.raft.propose(bytes)).await {
             Ok(answer) => Ok(answer?),
             Err(_) => Err(NoAnswer::Timeout),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use millrace_control::models::Served;
-use millrace_core::cluster::{PolicyAnswer, PolicyCommand};
+use millrace_core::cluster::{Entry, Eviction, PolicyAnswer, PolicyCommand};
 use millrace_core::ids::{BlockHash, Epoch, NodeId};
 use millrace_core::message::{CacheResult, CacheTask, Evict, EvictCount, Verified};
 use serde::Deserialize;
@@ -78,9 +78,9 @@ impl Admin {
             CacheQuery::Pins { model } => self.pins(model.as_deref()),
             CacheQuery::Evict { text, all, node, dry_run } => {
                 let what = self.evicted(&text, all)?;
-                let (nodes, dropped) =
-                    self.evict_on(node.as_deref(), text.model.as_deref(), CacheTask::Evict { what, dry_run }).await?;
-                Ok(json!({"dry_run": dry_run, "dropped": dropped, "nodes": nodes}))
+                let mut answer = self.evict_on(node.as_deref(), text.model.as_deref(), what, dry_run).await?;
+                answer["dry_run"] = json!(dry_run);
+                Ok(answer)
             }
             CacheQuery::Verify { node, model } => self.verify(node.as_deref(), model.as_deref()).await,
             CacheQuery::TopPrefixes { model, limit, own } => self.top_prefixes(model.as_deref(), limit.unwrap_or(20), own).await,
@@ -170,28 +170,38 @@ impl Admin {
         nodes.orders.give(nodes, to, task, wait).await
     }
 
-    /// Has blocks dropped; what each node says, and how many went in all.
+    /// Has blocks dropped; what each node says, and how many went in all. Unless one node is named, the log then keeps the
+    /// eviction for those that missed it; `not_recorded` says why it could not.
     pub(super) async fn evict_on(
         &self,
         only: Option<&str>,
         model: Option<&str>,
-        task: CacheTask,
-    ) -> Result<(Vec<Value>, u64), String> {
+        what: Evict,
+        dry_run: bool,
+    ) -> Result<Value, String> {
         let orders = self.targets(only, model)?.into_iter().map(|(name, who)| {
-            let task = task.clone();
-            async move { (name, self.order(who, task, EVICT_WAIT_MAX).await) }
+            let task = CacheTask::Evict { what: what.clone(), dry_run };
+            async move { (name, who.1, self.order(who, task, EVICT_WAIT_MAX).await) }
         });
-        let mut dropped = 0;
-        let said = join_all(orders).await.into_iter().map(|(name, result)| match result {
+        let (mut dropped, mut obeyed) = (0, Vec::new());
+        let said = join_all(orders).await.into_iter().map(|(name, epoch, result)| match result {
             Ok(CacheResult::Evicted(EvictCount { dropped: here, kept, pinned })) => {
                 dropped += u64::from(here);
+                obeyed.push(epoch);
                 json!({"name": name, "dropped": here, "kept": kept, "pinned": pinned})
             }
             Ok(other) => json!({"name": name, "error": format!("unexpected report {other:?}")}),
             Err(error) => json!({"name": name, "error": error.to_string()}),
         });
-        let nodes = said.collect();
-        Ok((nodes, dropped))
+        let nodes: Vec<Value> = said.collect();
+        let mut answer = json!({"dropped": dropped, "nodes": nodes});
+        if only.is_none()
+            && !dry_run
+            && let Err(reason) = self.change_by(&Entry::Evicted(Eviction::new(what, model.map(str::to_owned), obeyed))).await
+        {
+            answer["not_recorded"] = json!(reason);
+        }
+        Ok(answer)
     }
 
     async fn verify(&self, only: Option<&str>, model: Option<&str>) -> Result<Value, String> {

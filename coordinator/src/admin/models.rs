@@ -37,7 +37,7 @@ impl Admin {
     }
 
     /// Whether a node passes a query's `model` filter.
-    pub(super) fn is_of(&self, node: &Node, model: Option<&str>) -> bool {
+    pub(crate) fn is_of(&self, node: &Node, model: Option<&str>) -> bool {
         model.is_none_or(|model| self.model_of(node) == model)
     }
 

@@ -1,9 +1,10 @@
 //! Tenants, for operators. API keys are made by the operator's tool: only their digests come here.
 
 use data_encoding::HEXLOWER_PERMISSIVE;
-use millrace_core::cluster::{ApiKeyDigest, Limits, LimitsChange, PolicyAnswer, PolicyCommand, Tenant};
+use millrace_core::cluster::{ApiKeyDigest, Entry, Limits, LimitsChange, PolicyAnswer, PolicyCommand, Tenant};
 use millrace_core::identity::TenantKey;
-use millrace_core::message::{CacheTask, Evict};
+use millrace_core::kinds::Kinds;
+use millrace_core::message::Evict;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -46,11 +47,13 @@ pub(super) struct Wanted {
     running_max: Option<u32>,
     prompt_tokens_per_minute: Option<u64>,
     answer_tokens_max: Option<u32>,
+    /// 0 is the nodes' default.
+    kv_quota_bytes: Option<u64>,
 }
 
 impl Wanted {
     const fn change(&self) -> LimitsChange {
-        let Self { running_max, prompt_tokens_per_minute, answer_tokens_max } = *self;
+        let Self { running_max, prompt_tokens_per_minute, answer_tokens_max, .. } = *self;
         LimitsChange { running_max, prompt_tokens_per_minute, answer_tokens_max }
     }
 }
@@ -60,22 +63,24 @@ impl Admin {
         match query {
             TenantQuery::List => {
                 let cluster = self.proposer.cluster.read();
-                let tenants: Vec<Value> = cluster.policy().tenants().map(|(name, tenant)| tenant_json(name, tenant)).collect();
+                let shown = |(name, tenant): (&str, &Tenant)| tenant_json(name, tenant, cluster.storage_quota(tenant.key.owner()));
+                let tenants: Vec<Value> = cluster.policy().tenants().map(shown).collect();
                 let auth_required = cluster.config().auth_required() || self.config.options.api_key_file.is_some();
                 Ok(json!({"tenants": tenants, "auth_required": auth_required}))
             }
-            TenantQuery::Show { name } => Ok(tenant_json(&name, &self.known_tenant(&name)?)),
+            TenantQuery::Show { name } => self.with_quota(&name, &self.known_tenant(&name)?, None).await,
             TenantQuery::Create { name, api_key, limits } => {
                 let api_key = api_key.as_deref().map(digest).transpose()?;
+                let quota = self.quota_entry(&name, &limits)?;
                 let (key, limits) = (TenantKey(rand::random()), limits.change().over(Limits::default()));
                 self.change(PolicyCommand::CreateTenant { name: name.clone(), key, api_key, limits }).await?;
-                Ok(tenant_json(&name, &Tenant { key, api_keys: api_key.into_iter().collect(), limits }))
+                self.with_quota(&name, &Tenant { key, api_keys: api_key.into_iter().collect(), limits }, quota).await
             }
             TenantQuery::Set { name, limits } => {
-                let tenant = self.known_tenant(&name)?;
+                let (tenant, quota) = (self.known_tenant(&name)?, self.quota_entry(&name, &limits)?);
                 let change = PolicyCommand::ChangeLimits { name: name.clone(), limits: limits.change() };
                 match self.change(change).await? {
-                    PolicyAnswer::Limits(limits) => Ok(tenant_json(&name, &Tenant { limits, ..tenant })),
+                    PolicyAnswer::Limits(limits) => self.with_quota(&name, &Tenant { limits, ..tenant }, quota).await,
                     other => Err(format!("unexpected answer {other:?}")),
                 }
             }
@@ -92,9 +97,26 @@ impl Admin {
     async fn delete_tenant(&self, name: String) -> Result<Value, String> {
         let owner = self.known_tenant(&name)?.key.owner();
         self.change(PolicyCommand::DeleteTenant { name: name.clone() }).await?;
-        let task = CacheTask::Evict { what: Evict::Owner(owner), dry_run: false };
-        let (nodes, dropped) = self.evict_on(None, None, task).await?;
-        Ok(json!({"name": name, "deleted": true, "dropped": dropped, "nodes": nodes}))
+        let mut answer = self.evict_on(None, None, Evict::Owner(owner), false).await?;
+        (answer["name"], answer["deleted"]) = (json!(name), json!(true));
+        Ok(answer)
+    }
+
+    /// The entry that sets the wanted quota. It is checked first, so that a refusal changes nothing else.
+    fn quota_entry(&self, name: &str, wanted: &Wanted) -> Result<Option<Entry>, String> {
+        let Some(bytes) = wanted.kv_quota_bytes else { return Ok(None) };
+        let entry = Entry::SetStorageQuota { tenant: name.to_owned(), bytes };
+        entry.allowed_at(self.proposer.cluster.read().version()).map_err(|error| format!("conflict: a KV quota: {error}"))?;
+        Ok(Some(entry))
+    }
+
+    /// Shows a tenant, after setting its quota if there is an entry for that.
+    async fn with_quota(&self, name: &str, tenant: &Tenant, entry: Option<Entry>) -> Result<Value, String> {
+        let quota = match &entry {
+            Some(entry @ Entry::SetStorageQuota { bytes, .. }) => self.change_by(entry).await.map(|_| Some(*bytes))?,
+            _ => self.proposer.cluster.read().storage_quota(tenant.key.owner()),
+        };
+        Ok(tenant_json(name, tenant, quota))
     }
 
     fn known_tenant(&self, name: &str) -> Result<Tenant, String> {
@@ -103,7 +125,7 @@ impl Admin {
     }
 }
 
-fn tenant_json(name: &str, tenant: &Tenant) -> Value {
+fn tenant_json(name: &str, tenant: &Tenant, quota: Option<u64>) -> Value {
     let keys: Vec<String> = tenant.api_keys.iter().map(ApiKeyDigest::short).collect();
     let Limits { running_max, prompt_tokens_per_minute, answer_tokens_max } = tenant.limits;
     json!({
@@ -112,6 +134,7 @@ fn tenant_json(name: &str, tenant: &Tenant) -> Value {
         "running_max": running_max,
         "prompt_tokens_per_minute": prompt_tokens_per_minute,
         "answer_tokens_max": answer_tokens_max,
+        "kv_quota_bytes": quota.unwrap_or(0),
     })
 }
 

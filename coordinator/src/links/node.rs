@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Command, NodeState};
+use millrace_core::cluster::{Command, Eviction, NodeState};
 use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::{Frame, Join, Load, Message, Source};
 use millrace_core::version::Version;
@@ -12,12 +12,16 @@ use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
 use super::{Links, outbox};
+use crate::admin::Admin;
 use crate::deltas::{Report, Reported};
 use crate::join::{self, Identity};
 use crate::nodes::{LinkId, Outbox};
+use crate::state::SharedCluster;
 
 /// How often a node is sent a ping, and looked whether it acknowledged what it was sent before.
 const PING_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the answer to a join waits for this replica to apply it, and how often it looks.
+const APPLY_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(2));
 
 /// A node's link, while it is served.
 struct Served {
@@ -31,6 +35,8 @@ struct Served {
 #[derive(Default)]
 struct Told {
     tenants: bool,
+    /// Log index of the storage policy.
+    policy: Option<u64>,
     successor: (Option<Source>, bool),
 }
 
@@ -85,7 +91,8 @@ impl Links {
         (served.outbox)(Message::Ping);
     }
 
-    /// Tells a member which tenants exist, once, and its successor whenever that changes. A link that takes no more ends by itself.
+    /// Tells a member which tenants exist, once, and the storage policy and its successor whenever they change. A link that takes
+    /// no more ends by itself.
     fn advise(&self, served: &Served, told: &mut Told) {
         let who = self.proposer.nodes.who(&served.who.name, served.id);
         let Some((node, epoch)) = who.filter(|_| served.link.version() >= Version::V3) else { return };
@@ -93,6 +100,7 @@ impl Links {
         if let Some(owners) = (!told.tenants).then(|| gateway.tenants_for(node, epoch)).flatten() {
             told.tenants = served.link.send_frame(&Frame::Tenants(owners)).is_ok();
         }
+        told.policy = tell_policy(&self.proposer.cluster, &self.admin, &served.link, (node, epoch), told.policy).or(told.policy);
         let successor = gateway.successor(Instant::now(), node);
         if successor != told.successor {
             let _ = served.link.send_frame(&Frame::Successor(successor.0.clone(), successor.1));
@@ -179,11 +187,19 @@ impl Links {
         };
         let (proposer, dispatcher) = (self.proposer.clone(), self.dispatcher.clone());
         let (who, id, outbox) = (served.who.clone(), served.id, served.outbox.clone());
-        let admin = self.admin.clone();
+        let (admin, link) = (self.admin.clone(), served.link.clone());
         tokio::spawn(async move {
             let answer = join::join(&proposer, &admin, &who, join, dispatcher.gateway()).await;
             match &answer {
                 Message::Joined { node, epoch } => {
+                    // Before the node takes requests, or it could serve what was evicted while it was down.
+                    let until = Instant::now() + APPLY_WAIT.0;
+                    while link.version() >= Version::V3
+                        && tell_policy(&proposer.cluster, &admin, &link, (*node, *epoch), None).is_none()
+                        && Instant::now() < until
+                    {
+                        tokio::time::sleep(APPLY_WAIT.1).await;
+                    }
                     proposer.nodes.joined(&who.name, id, (*node, *epoch));
                     info!(node = who.name, number = %node, %epoch, "node joined");
                 }
@@ -219,4 +235,24 @@ impl Links {
             drop(permit);
         });
     }
+}
+
+/// Sends the storage policy if it is newer than `told`, and returns its log index then. This replica must have applied the
+/// incarnation's join, so that it knows every older eviction.
+fn tell_policy(
+    cluster: &SharedCluster,
+    admin: &Admin,
+    link: &Link,
+    (node, epoch): (NodeId, Epoch),
+    told: Option<u64>,
+) -> Option<u64> {
+    let policy = {
+        let cluster = cluster.read();
+        let node = cluster.current(node, epoch)?;
+        cluster.storage_policy(told, |eviction: &Eviction| {
+            !eviction.obeyed.contains(&epoch) && admin.is_of(node, eviction.model.as_deref())
+        })?
+    };
+    let index = policy.index;
+    link.send_frame(&Frame::StoragePolicy(policy)).ok().map(|()| index)
 }

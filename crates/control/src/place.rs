@@ -82,6 +82,9 @@ impl Gateway {
             let held = placed.and_then(|decision| views.iter().find(|view| view.node == decision.prefill));
             let held = held.map_or(0, |view| view.prefix_blocks).max(reads.reach.map_or(0, |reach| reach.blocks()));
             let peers = placed.and_then(|decision| peers(&cluster, decision));
+            if reads.decode_percent.is_some() {
+                self.routing.stored.lock().add(&names);
+            }
             (decision, peers, held, reads.advice(&cluster))
         };
         let no = self.routing.decisions.add(&question, decision.clone());
@@ -187,7 +190,14 @@ impl Gateway {
         let policy = if read.is_some() { Policy::Split } else { forced.unwrap_or(policy) };
         let mut tiers = self.tiers(now, cluster, nodes, names);
         let reaches = tiers.reaches(&view, ask);
-        let decision = policy::place_with(policy, turn, &view, ask, &reaches);
+        let mut decision = policy::place_with(policy, turn, &view, ask, &reaches);
+        if matches!(decision, Err(NoPlace::Overloaded { .. })) {
+            // Only a guess, so it changes no placement that is possible without it.
+            let blocks = self.routing.stored.lock().prefix(names);
+            if blocks > 0 {
+                decision = policy::place_with(policy, turn, &view, ask, &tiers.with_shared(&reaches, ask, blocks));
+            }
+        }
         let reads = decision.as_ref().map(|decision| tiers.plan(&reaches, ask, decision)).unwrap_or_default();
         (decision, reads)
     }

@@ -1,5 +1,6 @@
 //! The gateway's part in storage tiers: what it tells the router of them, what it advises the prefill node, and who succeeds a node.
 
+use std::collections::HashSet;
 use std::time::Instant;
 
 use millrace_core::cluster::{Cluster, Node, NodeState};
@@ -21,6 +22,30 @@ pub struct ReadPlan {
     pub decode_percent: Option<u8>,
     /// Bytes that wait to be read from shared storage at the prefill node and at the decode node.
     pub queued_bytes: [u64; 2],
+}
+
+/// Prompts in each of the two generations of [`StoredPrompts`].
+const STORED_PROMPTS_MAX: usize = 1 << 16;
+
+/// The last blocks of the prompts that this gateway lately sent to nodes with shared storage, which no index lists.
+#[derive(Default)]
+pub(crate) struct StoredPrompts {
+    newer: HashSet<BlockHash>,
+    older: HashSet<BlockHash>,
+}
+
+impl StoredPrompts {
+    pub(crate) fn add(&mut self, names: &[BlockHash]) {
+        if self.newer.len() >= STORED_PROMPTS_MAX {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        self.newer.extend(names.last());
+    }
+
+    /// Blocks of the longest such prompt that `names` begins with.
+    pub(crate) fn prefix(&self, names: &[BlockHash]) -> u32 {
+        names.iter().rposition(|name| self.newer.contains(name) || self.older.contains(name)).map_or(0, |at| at as u32 + 1)
+    }
 }
 
 /// The tiers of a model's nodes, with a view to one prompt.
@@ -68,6 +93,11 @@ impl Tiers {
     pub(crate) fn reaches(&mut self, view: &View, ask: &Ask) -> Vec<Reach> {
         self.0.iter_mut().for_each(|tiers| tiers.serves &= !ask.exclude.contains(&tiers.node));
         reaches(view, ask, &self.0)
+    }
+
+    /// The reaches if shared storage holds the first `blocks` blocks.
+    pub(crate) fn with_shared(&self, reaches: &[Reach], ask: &Ask, blocks: u32) -> Vec<Reach> {
+        reaches.iter().map(|reach| self.load(reach.node).map_or(*reach, |load| reach.with_shared(load, ask, blocks))).collect()
     }
 
     pub(crate) fn plan(&self, reaches: &[Reach], ask: &Ask, decision: &Decision) -> ReadPlan {

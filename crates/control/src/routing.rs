@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 
 use super::decisions::Decisions;
 use super::observe::Learned;
+use super::reads::StoredPrompts;
 
 /// Added to the predicted time of a copy: until the index shows it.
 const COPY_SHOWS_AFTER: Duration = Duration::from_secs(1);
@@ -40,6 +41,7 @@ pub struct Routing {
     pub decisions: Decisions,
     beliefs: Mutex<BeliefCounts>,
     policy: OnceLock<Policy>,
+    pub(crate) stored: Mutex<StoredPrompts>,
 }
 
 /// The hot prefix of a prompt, and where it is being computed.
@@ -58,6 +60,7 @@ impl Routing {
             hot: Mutex::default(),
             decisions,
             beliefs: Mutex::default(),
+            stored: Mutex::default(),
             policy: OnceLock::new(),
         }
     }

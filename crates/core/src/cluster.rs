@@ -13,6 +13,7 @@ mod entry;
 mod members;
 mod policy;
 mod refound;
+mod storage;
 mod tags;
 
 pub use audit::{Audit, Checksum};
@@ -24,6 +25,7 @@ pub use policy::{
     API_KEYS_MAX, ApiKeyDigest, Change, Config, Kind, Limits, LimitsChange, PIN_BLOCKS_MAX, PINNED_BLOCKS_MAX, PINS_MAX, Pin,
     Policy, PolicyAnswer, PolicyCommand, PolicyError, SETTINGS, Setting, Spec, Tenant, ValueError,
 };
+pub use storage::Eviction;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -73,6 +75,7 @@ pub struct Cluster {
     model: Option<ModelIdentity>,
     nodes: BTreeMap<NodeId, Node>,
     policy: Policy,
+    storage: storage::Storage,
     replicas: BTreeMap<ReplicaId, ReplicaInfo>,
     members: BTreeMap<ReplicaId, Member>,
     removed: BTreeSet<ReplicaId>,
@@ -225,6 +228,7 @@ impl Cluster {
         if self.policy.counted() > self.applied {
             return Err("the policy has changed more often than the log has entries");
         }
+        self.storage.validate(self.applied)?;
         self.policy.validate()
     }
 

@@ -150,6 +150,12 @@ pub trait Engine: Send {
         None
     }
 
+    /// Whether a step touches the pages of layer `l + 1` only after `on_layer(l)` has returned, and the engine survives unwinding from
+    /// there. A step can then wait in `on_layer` for KV that is still arriving.
+    fn reads_by_layer(&self) -> bool {
+        false
+    }
+
     /// After a step that failed: whether every later one will, too, until another process computes.
     fn is_lost(&self) -> bool {
         false

@@ -16,6 +16,7 @@ mod doubts;
 mod leaving;
 mod loads;
 mod note;
+mod overlap;
 mod peers;
 mod rates;
 mod serving;

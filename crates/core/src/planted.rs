@@ -179,6 +179,12 @@ bugs! {
     EvictionMissesDisk,
     /// A tenant may exceed its quota.
     QuotaIgnored,
+    /// A node that starts does not carry out the evictions that it missed.
+    MissedEvictionIgnored,
+    /// A step beside a load may begin a layer that has not arrived.
+    LayerAheadOfLoad,
+    /// A step beside a load goes on although the load fell short.
+    FailedLoadComputed,
 }
 
 /// Whether `bug` is planted: never in the product.

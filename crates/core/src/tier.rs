@@ -3,6 +3,7 @@
 //! A [`Store`] decides what is written, kept and dropped. It asks its driver for [`Job`]s and learns their results as [`Done`].
 
 mod index;
+mod quotas;
 pub mod record;
 mod retention;
 mod store;
@@ -13,6 +14,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 pub use index::{Index, trim};
+pub use quotas::Quotas;
 pub(crate) use retention::Retention;
 pub(crate) use store::{Event, Store};
 
@@ -47,7 +49,7 @@ impl Medium {
 pub struct Limits {
     /// All records together.
     pub bytes: u64,
-    /// The records of one tenant.
+    /// The records of a tenant that has no quota of its own.
     pub tenant_bytes: u64,
 }
 
@@ -118,6 +120,18 @@ impl Found {
     }
 }
 
+/// What opening a tier found.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Opened {
+    /// Tells this storage from others.
+    pub id: u64,
+    /// Of the last [`Job::Mark`]; 0 for none.
+    pub mark: u64,
+    /// A disk's records.
+    pub found: Vec<Found>,
+}
+
 /// Work for the driver of a tier. Each job gets exactly one [`Done`]. All but reads and probes take effect in order.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -150,19 +164,21 @@ pub enum Job {
     },
     /// Count the leading blocks of a chain that have a record: [`Done::Probed`].
     Probe(AttemptId, Vec<Key>),
-    /// List shared storage and delete what [`trim`] returns for these limits and evictions: [`Done::Swept`].
-    Sweep(Limits, Vec<Evict>),
+    /// List shared storage and delete what [`trim`] returns for this size, these quotas and these evictions: [`Done::Swept`].
+    Sweep(u64, Quotas, Vec<Evict>),
+    /// Store the log index up to which all evictions have been carried out: [`Done::Touched`].
+    Mark(u64),
 }
 
 /// The result of a [`Job`]. An error is the system's message.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Done {
-    /// A number that tells this storage from others, and a disk's records.
-    Opened(Result<(u64, Vec<Found>), String>),
+    /// Of an opening.
+    Opened(Result<Opened, String>),
     /// Whether the record is new.
     Written(Key, Result<bool, String>),
-    /// Of a touch.
+    /// Of a touch or a mark.
     Touched(Result<(), String>),
     /// The records that were to be deleted.
     Removed(Vec<Key>, Result<(), String>),

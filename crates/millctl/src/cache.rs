@@ -258,7 +258,11 @@ const EVICTED: &[Column] = &[
 fn evicted(answer: &Value) -> Page {
     let verb = if answer["dry_run"] == true { "would drop" } else { "dropped" };
     let head = format!("{verb} {} blocks", text(&answer["dropped"]));
-    Page::new().line(head).objects("node", "name", EVICTED, &answer["nodes"])
+    let page = Page::new().line(head).objects("node", "name", EVICTED, &answer["nodes"]);
+    match answer["not_recorded"].as_str() {
+        Some(reason) => page.line(format_args!("nodes that are down will miss this eviction: {reason}")),
+        None => page,
+    }
 }
 
 const VERIFIED: &[Column] = &[

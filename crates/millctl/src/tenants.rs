@@ -3,6 +3,7 @@
 //! API keys are made here, from the system's randomness, and shown once: only a digest leaves this process.
 
 use anyhow::Result;
+use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use data_encoding::HEXLOWER;
 use millrace_core::cluster::ApiKeyDigest;
@@ -73,7 +74,7 @@ pub enum Tenants {
     },
 }
 
-/// Limits that each gateway holds.
+/// Limits that each gateway or node holds.
 #[derive(Args, Clone, Debug)]
 pub struct Limits {
     /// Requests running at a time on each gateway; 0 for no limit
@@ -85,13 +86,17 @@ pub struct Limits {
     /// Tokens of one answer; 0 for no limit
     #[arg(long)]
     answer_tokens_max: Option<u32>,
+    /// KV on each node's disk and on shared storage, such as 20GiB; 0 for the nodes' --kv-tenant-quota
+    #[arg(long, value_name = "SIZE")]
+    kv_quota: Option<ByteSize>,
 }
 
 pub async fn run(command: Tenants) -> Result<()> {
     let limited = |op: &str, name: &str, limits: Limits| {
-        let Limits { running_max, prompt_tokens_per_minute, answer_tokens_max } = limits;
+        let Limits { running_max, prompt_tokens_per_minute, answer_tokens_max, kv_quota } = limits;
         json!({"q": "tenants", "op": op, "name": name, "running_max": running_max,
-            "prompt_tokens_per_minute": prompt_tokens_per_minute, "answer_tokens_max": answer_tokens_max})
+            "prompt_tokens_per_minute": prompt_tokens_per_minute, "answer_tokens_max": answer_tokens_max,
+            "kv_quota_bytes": kv_quota.map(|size| size.as_u64())})
     };
     match command {
         Tenants::List(ask) => ask.show(json!({"q": "tenants", "op": "list"}), tenants).await,
@@ -145,6 +150,8 @@ const COLUMNS: &[Column] = &[
     column("RUNNING MAX", "running_max").by(limit),
     column("PROMPT TOKENS/MIN", "prompt_tokens_per_minute").by(limit),
     column("ANSWER MAX", "answer_tokens_max").by(limit),
+    column("KV QUOTA", "kv_quota_bytes")
+        .by(|bytes| bytes.as_u64().filter(|bytes| *bytes > 0).map_or(cell("-"), |b| cell(ByteSize(b)))),
 ];
 
 fn limit(value: &Value) -> Cell {

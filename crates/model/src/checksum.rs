@@ -102,6 +102,10 @@ impl ChecksumEngine {
 }
 
 impl Engine for ChecksumEngine {
+    fn reads_by_layer(&self) -> bool {
+        true
+    }
+
     /// It has no logits, so it ignores what a request or a model's defaults want done to them.
     fn step_with(
         &mut self,

@@ -209,6 +209,10 @@ impl Decodes for Decoder {
         self.logits()
     }
 
+    fn reads_by_layer(&self) -> bool {
+        true
+    }
+
     fn weight_bytes(&self) -> usize {
         let head = self.head.as_ref().unwrap_or(&self.embedding);
         self.layers.iter().map(Layer::bytes).sum::<usize>() + head.matrix.bytes()

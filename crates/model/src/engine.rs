@@ -50,6 +50,11 @@ pub(crate) trait Decodes: Send {
     fn device_pool(&mut self) -> Option<&mut tensor::Pool> {
         None
     }
+
+    /// As [`Engine::reads_by_layer`].
+    fn reads_by_layer(&self) -> bool {
+        false
+    }
     /// As [`Engine::is_lost`].
     fn is_lost(&self) -> bool {
         false
@@ -272,6 +277,10 @@ impl Engine for ModelEngine {
 
     fn is_lost(&self) -> bool {
         self.decoder.is_lost()
+    }
+
+    fn reads_by_layer(&self) -> bool {
+        self.decoder.reads_by_layer()
     }
 
     fn config_digest(&self) -> Option<[u8; 32]> {

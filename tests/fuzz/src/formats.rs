@@ -86,7 +86,7 @@ fn protocol_2_drops_hints_and_refuses_options_that_change_the_answer() {
 
 #[test]
 fn log_entries_match_their_golden_bytes() {
-    let entries: Vec<_> = samples::commands().into_iter().map(Entry::Command).chain([Entry::RaiseVersion { to: 3 }]).collect();
+    let entries: Vec<_> = samples::commands().into_iter().map(Entry::Command).chain(samples::entries()).collect();
     let tags = [Command::TAGS, Entry::TAGS].concat();
     check_kinds("entry", (&entries, &tags), |at, entry| at.encode_entry(entry).unwrap(), |bytes| Entry::decode(bytes).unwrap());
 }
@@ -104,6 +104,13 @@ fn snapshots_match_their_golden_bytes() {
         let restored = Cluster::restore(&golden(&format!("snapshot v{version}"))).unwrap();
         assert_eq!((restored.version(), restored.snapshot()), (version, snapshot(version).1));
     }
+}
+
+#[test]
+fn a_snapshot_with_quotas_and_evictions_matches_its_golden_bytes() {
+    let snapshot = samples::cluster_with_storage().snapshot();
+    assert_eq!(Cluster::restore(&snapshot).unwrap().snapshot(), snapshot);
+    assert_golden("storage-snapshot", [("v3 -".into(), snapshot)]);
 }
 
 #[test]

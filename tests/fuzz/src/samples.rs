@@ -1,7 +1,7 @@
 //! One valid example of each message, command and answer. A test reads the enums' source and names what is missing here.
 
 use millrace_core::cluster::{
-    Answer, ApiKeyDigest, Checksum, Cluster, Command, DeltaVerdict, DigestVerdict, Entry, Limits, LimitsChange, Member,
+    Answer, ApiKeyDigest, Checksum, Cluster, Command, DeltaVerdict, DigestVerdict, Entry, Eviction, Limits, LimitsChange, Member,
     MemberChange, NodeState, PolicyCommand, ReplicaInfo, SnapshotVerdict,
 };
 use millrace_core::identity::{Owner, TenantKey};
@@ -208,7 +208,7 @@ pub fn frames() -> Vec<Frame> {
     frames.into_iter().chain(tier_frames(source)).collect()
 }
 
-fn tier_frames(source: Source) -> [Frame; 9] {
+fn tier_frames(source: Source) -> [Frame; 11] {
     let (mut hits, mut store, mut load) = (Hits::default(), StoreLoad::default(), TierLoad::default());
     (hits.memory, hits.disk, hits.shared, hits.peer, hits.forwarded) = (1, 2, 3, 4, 5);
     (store.id, store.up, store.error, store.blocks, store.bytes, store.bytes_max) = (1, true, "full".into(), 2, 3, 4);
@@ -219,16 +219,20 @@ fn tier_frames(source: Source) -> [Frame; 9] {
     (fetch.id, fetch.generation, fetch.owner, fetch.from, fetch.shared) = (attempt(), Generation(2), Owner(3), 1, true);
     (offer.owner, offer.keep_us) = (Owner(3), 4);
     (fetch.names, offer.names) = (vec![BlockHash([5; 16]), BlockHash([6; 16])], vec![BlockHash([7; 16])]);
+    let mut policy = StoragePolicy::default();
+    (policy.index, policy.quotas, policy.evictions) = (9, vec![(Owner(3), 4096)], vec![(8, Evict::Owner(Owner(3)))]);
     [
         Frame::Tiers(load),
         Frame::Hits(attempt(), hits),
         Frame::Tenants(vec![Owner(3)]),
         Frame::Successor(Some(source), true),
-        Frame::Fetch(fetch),
+        Frame::Fetch(fetch.clone()),
         Frame::Fetching(attempt(), Some(2)),
         Frame::FetchEnd(attempt()),
         Frame::Offer(offer),
         Frame::OfferDone,
+        Frame::StoragePolicy(policy),
+        Frame::FetchByLayer(fetch),
     ]
 }
 
@@ -245,6 +249,22 @@ pub fn cluster() -> Cluster {
 pub fn cluster_at(version: Version) -> Cluster {
     let mut cluster = cluster();
     cluster.apply_entry(cluster.applied() + 1, &Entry::RaiseVersion { to: version.number() });
+    cluster
+}
+
+/// One of each kind that [`Entry`] adds to [`Command`].
+pub fn entries() -> [Entry; 3] {
+    [
+        Entry::RaiseVersion { to: 3 },
+        Entry::SetStorageQuota { tenant: "acme".into(), bytes: 4096 },
+        Entry::Evicted(Eviction::new(Evict::Prompt(vec![BlockHash([5; 16])]), Some("m".into()), vec![Epoch(2)])),
+    ]
+}
+
+/// [`cluster`] after all of [`entries`].
+pub fn cluster_with_storage() -> Cluster {
+    let mut cluster = cluster();
+    entries().iter().for_each(|entry| _ = cluster.apply_entry(cluster.applied() + 1, entry));
     cluster
 }
 

@@ -48,6 +48,8 @@ pub struct Node {
     refused: u32,
     /// The step that the engine computes, the hashes of its rows' layers so far, and when it began.
     step: Option<(Step, Vec<Vec<u64>>, Time)>,
+    /// The layers that the engine may begin; `None` stops its step.
+    pub layer_limit: Option<u16>,
     /// Tokens of each ticket that was assigned: the last block of a sequence may be unfinished.
     pub tokens: BTreeMap<AttemptId, u32>,
     inbox: VecDeque<Waiting>,
@@ -79,6 +81,7 @@ impl Node {
             gates: BTreeMap::new(),
             refused: 0,
             step: None,
+            layer_limit: Some(u16::MAX),
             tokens: BTreeMap::new(),
             inbox: VecDeque::new(),
             acts: Vec::new(),
@@ -244,6 +247,8 @@ impl Node {
                     self.acts.push(Act::Tier(TierAct::Storage(medium, job, pages)));
                 }
                 Action::StorageHealth(_, health) => self.acts.extend(health.err().map(|_| Act::Tier(TierAct::Down))),
+                Action::LimitLayers(layers) => self.layer_limit = Some(layers),
+                Action::StopStep => self.layer_limit = None,
                 other => panic!("{other:?} is not simulated"),
             }
         }

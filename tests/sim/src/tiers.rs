@@ -9,6 +9,7 @@ mod storage;
 
 use std::collections::BTreeMap;
 
+use millrace_core::engine::EngineError;
 use millrace_core::ids::{Epoch, ReplicaId, Time};
 use millrace_core::message::{Evict, Frame, Hits, Join, Role};
 use millrace_core::node::{Input, LinkNo, SpanJob};
@@ -40,6 +41,10 @@ pub struct Reached {
     pub outages: u64,
     /// Chains that draining nodes offered.
     pub offers: u64,
+    /// Layers that were computed beside a load.
+    pub overlapped_layers: u64,
+    /// Steps beside a load that were stopped.
+    pub stopped_steps: u64,
 }
 
 enum Event {
@@ -62,6 +67,8 @@ struct Place {
     life: Life,
     turn: Option<Time>,
     uplink: LinkNo,
+    /// The layer that its engine waits for.
+    awaited: Option<u16>,
 }
 
 struct Link {
@@ -99,8 +106,11 @@ pub fn run(seed: u64, steps: u64) -> Reached {
     (0..steps).for_each(|_| world.step());
     world.calm = true;
     world.rest();
-    for host in 0..HOSTS.len() {
-        world.order(host, Evict::All);
+    if seed.is_multiple_of(2) {
+        (0..HOSTS.len()).for_each(|host| world.order(host, Evict::All));
+    } else {
+        (0..HOSTS.len()).for_each(|host| world.crash(host));
+        world.log_eviction(Evict::All);
     }
     world.rest();
     assert!(world.storage.is_empty(), "I8: records are left after everything was evicted");
@@ -176,8 +186,11 @@ impl World {
         let mut node =
             Node::new(&self.plan, Join { name: name.into(), role, address: name.into(), instance, pid: 0, model, slots });
         node.machine.enable_tiers(self.config);
+        if self.random.chance(750) {
+            node.machine.overlap_loads();
+        }
         let uplink = self.link([Some(host), None]);
-        self.hosts[host] = Place { node: Some(node), life: self.hosts[host].life + 1, turn: None, uplink };
+        self.hosts[host] = Place { node: Some(node), life: self.hosts[host].life + 1, turn: None, uplink, awaited: None };
         self.tell(host, Input::UplinkUp(ReplicaId(1), uplink));
     }
 
@@ -200,6 +213,7 @@ impl World {
                 peers.get(self.random.below(4) as usize).into_iter().for_each(|link| self.cut(*link));
             }
             3 => self.evict_some(host),
+            5 if self.random.chance(300) => self.set_quota(),
             4 if self.random.chance(100) => self.storage.break_for_a_while(self.now, host, &mut self.random),
             _ => self.storage.rot(host, &mut self.random),
         }
@@ -217,6 +231,7 @@ impl World {
         self.hosts[host].turn = None;
         self.wake(host, deadline.since(now).max(100));
         acts.into_iter().for_each(|act| self.act(host, life, act));
+        self.hosts[host].awaited.take().into_iter().for_each(|layer| self.next_layer(host, life, layer));
     }
 
     fn act(&mut self, host: Host, life: Life, act: Act) {
@@ -243,6 +258,18 @@ impl World {
     }
 
     fn compute(&mut self, host: Host, life: Life, layer: u16) {
+        match self.node(host, life).map(|node| node.layer_limit) {
+            Some(None) if layer > 0 => {
+                self.reached.stopped_steps += 1;
+                return self.tell(host, Input::Stepped { result: Err(EngineError("stopped".into())), elapsed_us: 0 });
+            }
+            Some(Some(limit)) if layer >= limit => {
+                self.hosts[host].awaited = Some(layer);
+                return;
+            }
+            Some(Some(limit)) => self.reached.overlapped_layers += u64::from(limit < u16::MAX),
+            _ => {}
+        }
         let Some(sampled) = self.node(host, life).map(|node| node.compute(layer)) else { return };
         self.tell(host, Input::Layer(layer));
         match sampled {
@@ -324,7 +351,9 @@ impl World {
         });
         other.into_iter().for_each(|other| self.wake(other, 0));
         if arrives && end < cells.len() {
-            let after_us = self.random.between(self.plan.task_us);
+            // Some fetches are slower than the engine.
+            let slow = job.attempt.attempt == u16::MAX && job.generation.0.is_multiple_of(2);
+            let after_us = self.random.between(self.plan.task_us) + if slow { self.gateway.gap_us(&self.plan) / 4 } else { 0 };
             return self.after(after_us, Event::Stream(host, life, job, cells, end));
         }
         let Some(node) = self.node(host, life) else { return };

@@ -12,7 +12,7 @@ use crate::decisions::Decisions;
 use crate::join;
 use crate::request::Request;
 use crate::routing::Routing;
-use crate::types::{DEFAULT_TENANT, Prompt, SubmitError};
+use crate::types::{DEFAULT_TENANT, Extras, Prompt, SubmitError};
 
 const CONFIG: u8 = 100;
 
@@ -206,4 +206,20 @@ fn an_alias_finds_a_model_and_its_nodes_unless_it_is_another_models_name() {
     assert_eq!(replica.bind("c0ffee", None).unwrap().model.name, "org/m");
     assert_eq!(replica.gateway.models.named("b").unwrap().name(), "b");
     assert_eq!(replica.gateway.models.names(), ["org/m", "org/n", "b"]);
+}
+
+#[test]
+fn requests_with_one_prompt_cache_key_break_ties_alike() {
+    let node_of = |id: u128, cache_key: u64| {
+        let replica = Replica::new(3, vec![local("m", 1)]);
+        ["a", "b", "c", "d"].into_iter().for_each(|name| _ = replica.member(name, model("m", 1), CONFIG));
+        let mut extras = Extras::default();
+        extras.options.cache_key = cache_key;
+        let mut request = Request::new(replica.now, RequestId(id), replica.request().prompt().clone()).with(extras);
+        replica.bind("m", None).unwrap().place(replica.now, &mut request, &[]).unwrap().prefill.node
+    };
+    let spread = |node: &dyn Fn(u64) -> NodeId| (1..=16).map(node).collect::<std::collections::BTreeSet<_>>().len();
+    assert_eq!(spread(&|id| node_of(id.into(), 7)), 1);
+    assert!(spread(&|id| node_of(id.into(), 0)) > 1, "requests without a key");
+    assert!(spread(&|key| node_of(1, key)) > 1, "different keys");
 }

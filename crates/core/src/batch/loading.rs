@@ -2,10 +2,12 @@
 
 use alloc::vec::Vec;
 
+use super::schedule::chunk;
 use super::sequence::Phase;
-use super::{Batch, Rank};
+use super::{Batch, Flight, Output, Rank};
+use crate::engine::{Row, Step};
 use crate::identity::Owner;
-use crate::ids::{AttemptId, BlockHash, SlotRef};
+use crate::ids::{AttemptId, BlockHash, SlotRef, Time};
 use crate::pool::Pool;
 
 /// The slots of a chain whose first `cached` blocks are in place.
@@ -55,6 +57,64 @@ impl Batch {
         self.sequence(rank).found(blocks);
         self.publish(rank);
         self.set_phase(rank, Phase::Running);
+        self.admit();
+    }
+
+    /// Whether a step is in flight.
+    pub(crate) const fn is_computing(&self) -> bool {
+        self.flight.is_some()
+    }
+
+    /// Whether any sequence could be in the next step.
+    pub(crate) fn has_runnable(&self) -> bool {
+        self.in_phase(Phase::Running).next().is_some()
+    }
+
+    /// A step of a loading sequence alone, for the tokens after its first `blocks` blocks. It counts only after [`Self::adopt_step`].
+    /// The engine gets no options with it, so it samples only if it needs none.
+    pub(crate) fn step_beside_load(&mut self, now: Time, attempt: AttemptId, blocks: usize) -> Option<Step> {
+        let rank = self.loading(attempt).filter(|_| self.flight.is_none())?;
+        let (sequence, block_tokens) = (&self.sequences[&rank], usize::from(self.config.block_tokens));
+        let extras = sequence.extras.as_ref();
+        let plain = extras.is_none_or(|extras| extras.options.logits.is_plain());
+        let start = blocks * block_tokens;
+        let most = self.tokens_alone().max(self.config.step_tokens_max as usize).max(block_tokens);
+        let tokens = chunk(start, sequence.tokens.len() - start - usize::from(!plain), most, block_tokens);
+        if tokens == 0 || extras.is_some_and(|extras| extras.cacheable_tokens() < usize::MAX) {
+            return None;
+        }
+        let (end, sample) = (start + tokens, start + tokens == sequence.tokens.len());
+        let row = Row {
+            attempt,
+            tokens: sequence.tokens[start..end].to_vec(),
+            start: start as u32,
+            table: sequence.table[..end.div_ceil(block_tokens)].iter().map(|at| at.slot).collect(),
+            sample: sample.then(|| sequence.sampling.clone()),
+        };
+        self.flight = Some((now, alloc::vec![Flight { rank, attempt, tokens, sample, draft: Vec::new(), wanted_draft: 0 }]));
+        Some(Step { rows: alloc::vec![row] })
+    }
+
+    /// The load has delivered what the step beside it assumed. That step is an ordinary one from now on.
+    pub(crate) fn adopt_step(&mut self, now: Time, attempt: AttemptId) {
+        let (rank, block_tokens) = (self.ranks[&attempt], usize::from(self.config.block_tokens));
+        let sequence = self.sequence(rank);
+        let begins = sequence.first_step.is_none();
+        sequence.first_step.get_or_insert(now);
+        if begins && sequence.split {
+            let (table, names, deadline) = (sequence.table.clone(), sequence.all_names(), sequence.deadline);
+            let cached_blocks = (sequence.computed / block_tokens) as u32;
+            self.outputs.push_back(Output::Begun { attempt, table, names, cached_blocks, deadline });
+        }
+    }
+
+    /// A step that was not adopted has ended. Nothing that it computed counts.
+    pub(crate) fn discard_step(&mut self) {
+        for row in self.flight.take().into_iter().flat_map(|(_, rows)| rows) {
+            if self.sequences[&row.rank].phase == Phase::Doomed {
+                self.free(row.rank);
+            }
+        }
         self.admit();
     }
 

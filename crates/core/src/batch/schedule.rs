@@ -189,9 +189,7 @@ impl Batch {
         }
         // Large steps are faster. So the first prompt may take longer where nobody waits for a next token, and no other is nearer to its first.
         let is_nearest = prompts.first() == prompts.iter().min_by_key(|(_, pending)| pending);
-        let (tokens, took_us) = self.speed;
-        let lately = (tokens.saturating_mul(self.config.prompt_step_us) / took_us).min(ROW_TOKENS_MAX) as usize;
-        let mut alone = if plan.is_empty() && is_nearest { lately } else { 0 };
+        let mut alone = if plan.is_empty() && is_nearest { self.tokens_alone() } else { 0 };
         // However many decode, a prompt gets on by a block in each step.
         let step_tokens = self.config.step_tokens_max as usize;
         let mut left = step_tokens.saturating_sub(plan.len()).max(block_tokens);
@@ -208,6 +206,12 @@ impl Batch {
             }
         }
         plan
+    }
+
+    /// Tokens of a prompt that has a step to itself.
+    pub(super) fn tokens_alone(&self) -> usize {
+        let (tokens, took_us) = self.speed;
+        (tokens.saturating_mul(self.config.prompt_step_us) / took_us).min(ROW_TOKENS_MAX) as usize
     }
 
     fn row(&mut self, now: Time, rank: Rank, tokens: usize) -> (Flight, Row) {
@@ -236,7 +240,7 @@ impl Batch {
 }
 
 /// Tokens of the next chunk of a prompt of which `start` are computed and `pending` are not: all, if `left` allows; else up to a block boundary.
-fn chunk(start: usize, pending: usize, left: usize, block_tokens: usize) -> usize {
+pub(super) fn chunk(start: usize, pending: usize, left: usize, block_tokens: usize) -> usize {
     if pending <= left {
         return pending;
     }

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use super::{
     ASSEMBLED_BLOCKS_MAX, Answer, Assembly, Cluster, Command, DeltaVerdict, DigestVerdict, LEASE_US, NAME_BYTES_MAX, NODES_MAX,
-    Node, NodeState, RENEW_STEP_MAX_US, REPLICAS_MAX, ReplicaInfo, SnapshotVerdict,
+    Node, NodeState, PolicyAnswer, PolicyCommand, RENEW_STEP_MAX_US, REPLICAS_MAX, ReplicaInfo, SnapshotVerdict,
 };
 use crate::ids::{Epoch, NodeId, ReplicaId};
 use crate::message::{CacheDigest, Delta, Join, Role, SnapshotPage};
@@ -57,7 +57,7 @@ impl Cluster {
             Command::Snapshot(page) => Answer::Snapshot(self.page(page)),
             Command::PutTenant { name, key } => self.policy.put_tenant(name, key),
             Command::Announce { replica, info } => self.announce(*replica, info),
-            Command::Policy(command) => self.policy.apply(self.now_us, self.smallest_pool(), command),
+            Command::Policy(command) => self.change_policy(command),
             Command::Digests(digests) => Answer::Digests(digests.iter().map(|digest| self.compare(digest)).collect()),
             Command::Checksum { replica, checksum } => {
                 // One that was taken out may have said it before.
@@ -69,6 +69,15 @@ impl Cluster {
             Command::Members(change) => self.change_members(change),
             Command::Enroll { replica, member } => self.enroll(*replica, member),
         }
+    }
+
+    fn change_policy(&mut self, command: &PolicyCommand) -> Answer {
+        let deleted = if let PolicyCommand::DeleteTenant { name } = command { self.tenant(name).copied() } else { None };
+        let answer = self.policy.apply(self.now_us, self.smallest_pool(), command);
+        if let (Some(key), Answer::Policy(PolicyAnswer::Done)) = (deleted, &answer) {
+            self.storage.set_quota(key.owner(), 0);
+        }
+        answer
     }
 
     fn join(&mut self, join: &Join) -> Answer {

@@ -121,6 +121,9 @@ impl Cluster {
             put(u128::from(held.refused) << 64 | u128::from(held.drifted));
         }
         bytes.extend_from_slice(&codec::archive(&self.policy.image()));
+        if self.storage.is_used() {
+            bytes.extend_from_slice(&codec::archive(&self.storage));
+        }
         Checksum { method: METHOD, index: self.applied, sum: xxhash_rust::xxh3::xxh3_128(&bytes) }
     }
 

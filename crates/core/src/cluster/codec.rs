@@ -11,11 +11,12 @@ use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::policy::PolicyImage;
-use super::{Answer, Assembly, Audit, Cluster, Command, Member, NODES_MAX, Node, Policy, ReplicaInfo};
+use super::storage::Storage;
+use super::{Answer, Assembly, Audit, Cluster, Command, Eviction, Member, NAME_BYTES_MAX, NODES_MAX, Node, Policy, ReplicaInfo};
 use crate::holders::{Drift, Held, Holders, HoldersError};
 use crate::ids::{Epoch, NodeId, ReplicaId};
 use crate::kinds::{Kinds, Tag};
-use crate::message::{DELTA_OPS_MAX, ModelIdentity, SNAPSHOT_PAGE_MAX};
+use crate::message::{DELTA_OPS_MAX, ModelIdentity, ORDER_NAMES_MAX, SNAPSHOT_PAGE_MAX};
 use crate::version::Version;
 
 /// Format of commands and answers at cluster version 2: an archive of the whole enum.
@@ -24,6 +25,8 @@ const VERSION: u8 = 4;
 pub(super) const TAGGED_VERSION: u8 = 5;
 /// A snapshot's format is its cluster version plus this, so a release refuses the state of a version that it does not support.
 const SNAPSHOT_OFFSET: u8 = 3;
+/// Set in the length of a snapshot's archive when that of [`Storage`] follows it, with its own length.
+const WITH_STORAGE: u32 = 1 << 31;
 /// Bytes of one encoded command; a longer one is refused unread.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 /// Block operations in all deltas of one command: what a leader may fold into one entry.
@@ -91,6 +94,12 @@ pub(super) fn check_bounds(command: &Command) -> Result<(), CodecError> {
         _ => {}
     }
     Ok(())
+}
+
+pub(super) fn check_eviction(eviction: &Eviction) -> Result<(), CodecError> {
+    within("blocks in a prompt", eviction.names(), ORDER_NAMES_MAX)?;
+    within("bytes in a model's name", eviction.model.as_ref().map_or(0, |model| model.len()), NAME_BYTES_MAX)?;
+    within("nodes", eviction.obeyed.len(), NODES_MAX)
 }
 
 /// The bytes of an answer at cluster version 2, for the replica that forwarded the command.
@@ -208,8 +217,13 @@ impl Cluster {
         let head = archive(&self.image());
         let mut first = Vec::with_capacity(5 + head.len());
         first.push(snapshot_format(self.version));
-        first.extend_from_slice(&(head.len() as u32).to_le_bytes());
+        let storage = self.storage.is_used().then(|| archive(&self.storage));
+        first.extend_from_slice(&(head.len() as u32 | storage.as_ref().map_or(0, |_| WITH_STORAGE)).to_le_bytes());
         first.extend_from_slice(&head);
+        if let Some(storage) = storage {
+            first.extend_from_slice(&(storage.len() as u32).to_le_bytes());
+            first.extend_from_slice(&storage);
+        }
         core::iter::once(first).chain(self.holders.pieces())
     }
 
@@ -236,8 +250,13 @@ impl Cluster {
     /// # Errors
     /// When the bytes are not a snapshot, or of a state that no log leads to.
     pub fn restore(bytes: &[u8]) -> Result<Self, CodecError> {
-        let (version, head, blocks) = split_snapshot(bytes)?;
-        let image: Image = from_archive(head)?;
+        let version = snapshot_version(bytes)?;
+        let (head, with_storage, mut blocks) = split_archive(&bytes[1..])?;
+        let (image, mut storage): (Image, _) = (from_archive(head)?, Storage::default());
+        if with_storage {
+            let (archive, _, rest) = split_archive(blocks)?;
+            (storage, blocks) = (from_archive(archive)?, rest);
+        }
         let listed = [image.nodes.len(), image.replicas.len(), image.assemblies.len()];
         let listed_members = (image.members.len(), image.removed.len());
         let mut holders = Holders::default();
@@ -251,6 +270,7 @@ impl Cluster {
             model: image.model,
             nodes: image.nodes.into_iter().map(|node| (node.node, node)).collect(),
             policy: Policy::restore(image.policy).map_err(CodecError::Inconsistent)?,
+            storage,
             replicas: image.replicas.into_iter().collect(),
             members: image.members.into_iter().collect(),
             removed: image.removed.into_iter().collect(),
@@ -268,13 +288,17 @@ impl Cluster {
     }
 }
 
-/// The cluster version of a snapshot, its archive and the blocks after it.
-fn split_snapshot(bytes: &[u8]) -> Result<(Version, &[u8], &[u8]), CodecError> {
+fn snapshot_version(bytes: &[u8]) -> Result<Version, CodecError> {
     let got = bytes.first().copied();
-    let version = got.and_then(|format| Version::new(format.checked_sub(SNAPSHOT_OFFSET)?)).ok_or(CodecError::Version { got })?;
-    let (len, rest) = bytes[1..].split_first_chunk().ok_or(CodecError::Malformed)?;
-    let (head, blocks) = rest.split_at_checked(u32::from_le_bytes(*len) as usize).ok_or(CodecError::Malformed)?;
-    Ok((version, head, blocks))
+    got.and_then(|format| Version::new(format.checked_sub(SNAPSHOT_OFFSET)?)).ok_or(CodecError::Version { got })
+}
+
+/// An archive that has its length before it, whether that has [`WITH_STORAGE`], and the bytes after it.
+fn split_archive(bytes: &[u8]) -> Result<(&[u8], bool, &[u8]), CodecError> {
+    let (len, rest) = bytes.split_first_chunk().ok_or(CodecError::Malformed)?;
+    let len = u32::from_le_bytes(*len);
+    let (archive, rest) = rest.split_at_checked((len & !WITH_STORAGE) as usize).ok_or(CodecError::Malformed)?;
+    Ok((archive, len & WITH_STORAGE != 0, rest))
 }
 
 #[cfg(test)]

@@ -3,10 +3,11 @@
 //! The version only rises, and only when every coordinator supports the new one. Until then the log and its snapshots stay
 //! readable by the older release.
 
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::codec::{self, TAGGED_VERSION};
-use super::{Answer, Cluster, CodecError, Command};
+use super::{Answer, Cluster, CodecError, Command, Eviction};
 use crate::kinds::{KindError, Kinds, TooNew};
 use crate::version::Version;
 
@@ -21,6 +22,15 @@ pub enum Entry {
         /// The new version's number.
         to: u8,
     },
+    /// Sets how much a tenant may use of each storage tier.
+    SetStorageQuota {
+        /// Its name.
+        tenant: String,
+        /// 0 for the nodes' default.
+        bytes: u64,
+    },
+    /// Records an eviction for the nodes that missed it.
+    Evicted(Eviction),
 }
 
 /// Why an entry cannot be read. A replica stops at a committed entry that it cannot read.
@@ -52,6 +62,8 @@ impl Entry {
         match &entry {
             Self::Command(command) => codec::check_bounds(command)?,
             Self::RaiseVersion { to } => _ = Version::new(*to).ok_or(UnreadableEntry::Version(*to))?,
+            Self::SetStorageQuota { .. } => {}
+            Self::Evicted(eviction) => codec::check_eviction(eviction)?,
         }
         Ok(entry)
     }
@@ -102,6 +114,8 @@ impl Cluster {
         match entry {
             Entry::Command(command) => self.apply(index, command),
             Entry::RaiseVersion { to } => self.apply_once(index, |cluster| cluster.raise_version(*to)),
+            Entry::SetStorageQuota { tenant, bytes } => self.apply_once(index, |cluster| cluster.set_storage_quota(tenant, *bytes)),
+            Entry::Evicted(eviction) => self.apply_once(index, |cluster| cluster.record_eviction(eviction)),
         }
     }
 

@@ -33,6 +33,8 @@ crate::kinds! {
     Entry extends Command;
     // This kind cannot wait for the version that it sets. `Cluster::next_version` guards it instead.
     24 rev 1 since 2: (to) => { Self::RaiseVersion { to } }
+    25 rev 1 since 3: (tenant, bytes) => { Self::SetStorageQuota { tenant, bytes } }
+    26 rev 1 since 3: (eviction) => { Self::Evicted(eviction) }
 }
 
 crate::kinds! {

@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use super::{Fetch, Hits, Message, Offer, Open, Options, Role, Scores, Source, Ticket, TierLoad, TokenOut};
+use super::{Fetch, Hits, Message, Offer, Open, Options, Role, Scores, Source, StoragePolicy, Ticket, TierLoad, TokenOut};
 use crate::identity::Owner;
 use crate::ids::AttemptId;
 
@@ -36,6 +36,10 @@ pub enum Frame {
     Offer(Offer),
     /// The successor has what it will take of the last offer.
     OfferDone,
+    /// From a coordinator, before `Joined` and after each change.
+    StoragePolicy(StoragePolicy),
+    /// [`Self::Fetch`], to be sent layer after layer.
+    FetchByLayer(Fetch),
 }
 
 crate::kinds! {
@@ -52,6 +56,8 @@ crate::kinds! {
     56 rev 1 since 3: (id) => { Self::FetchEnd(id) }
     57 rev 1 since 3: (offer) => { Self::Offer(offer) }
     58 rev 1 since 3: () => { Self::OfferDone }
+    65 rev 1 since 3: (policy) => { Self::StoragePolicy(policy) }
+    66 rev 1 since 3: (fetch) => { Self::FetchByLayer(fetch) }
 }
 
 impl Frame {
@@ -79,7 +85,7 @@ impl Frame {
         matches!(
             self,
             Tiers(_) | Hits(..) | Tenants(_) | Successor(..) | Fetch(_) | Fetching(..) | FetchEnd(_) | Offer(_) | OfferDone
-        )
+        ) || matches!(self, Self::StoragePolicy(_) | Self::FetchByLayer(_))
     }
 
     /// As [`Message::may_send`].
@@ -87,12 +93,13 @@ impl Frame {
     pub const fn may_send(&self, role: Role) -> bool {
         match self {
             Self::Message(message) => message.may_send(role),
-            Self::Assign(..) | Self::Tenants(_) | Self::Successor(..) => matches!(role, Role::Coordinator),
+            Self::Assign(..) | Self::Tenants(_) | Self::Successor(..) | Self::StoragePolicy(_) => matches!(role, Role::Coordinator),
             Self::Open(..)
             | Self::Token(..)
             | Self::Tiers(_)
             | Self::Hits(..)
             | Self::Fetch(_)
+            | Self::FetchByLayer(_)
             | Self::Fetching(..)
             | Self::FetchEnd(_)
             | Self::Offer(_)

@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{Peer, Role};
+use super::{Evict, Peer, Role};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Generation};
 
@@ -167,4 +167,16 @@ pub struct Offer {
     pub names: Vec<BlockHash>,
     /// How much longer it is retained.
     pub keep_us: u64,
+}
+
+/// What the log says about storage tiers.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoragePolicy {
+    /// Log index of its last change.
+    pub index: u64,
+    /// Bytes of each tier, for the tenants that do not have the node's default.
+    pub quotas: Vec<(Owner, u64)>,
+    /// The evictions that this incarnation has not carried out, by log index. The link's earlier frames are not repeated.
+    pub evictions: Vec<(u64, Evict)>,
 }

@@ -23,6 +23,11 @@ pub enum Action {
     Send(LinkNo, Frame),
     /// [`Effect::Step`] with row options. Pass their results to [`Node::row_results`] before the step's own.
     Step(Step, Vec<RowOptions>),
+    /// Steps may begin only the layers before this one, and wait for the others; `u16::MAX` lifts the limit. Only after
+    /// [`Node::overlap_loads`].
+    LimitLayers(u16),
+    /// End the step in flight with an error before its next layer. The next [`Self::LimitLayers`] withdraws this.
+    StopStep,
     /// [`Effect::Dial`] for a node of any role.
     Dial(Source),
     /// Do this on a storage tier, and pass the result to [`Node::storage_done`].

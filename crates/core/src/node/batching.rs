@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use super::{Action, Effect, Node};
 use crate::batch::{Input, Output};
-use crate::engine::{EngineError, Row, Sampled};
+use crate::engine::{EngineError, Row, Sampled, Step};
 use crate::message::{Frame, Message, TokenOut};
 use crate::transfer::{Grid, send};
 
@@ -69,23 +69,32 @@ impl Node {
     /// this very step find their hand-over.
     pub(super) fn begin_step(&mut self) {
         self.tiers.step_due = false;
-        let Some(step) = self.batch.next_step(self.now) else { return };
-        self.drain_batch();
-        let block_tokens = self.layout.block_tokens;
-        let ready = |row: &Row| Some((row.attempt, self.leaving.get(&row.attempt)?.blocks(row.end(), block_tokens)));
-        self.in_flight = step.rows.iter().filter_map(ready).collect();
+        let Some(step) = self.batch.next_step(self.now) else { return self.turn_overlap() };
+        self.follow_layers(&step);
         self.rates.begun(self.now, &step);
         let options = self.batch.row_options();
         self.effects.push_back(if options.is_empty() { Effect::Step(step).into() } else { Action::Step(step, options) });
     }
 
+    /// From now on the layers of the step in flight go to the KV transfers of its rows.
+    pub(super) fn follow_layers(&mut self, step: &Step) {
+        self.drain_batch();
+        let block_tokens = self.layout.block_tokens;
+        let ready = |row: &Row| Some((row.attempt, self.leaving.get(&row.attempt)?.blocks(row.end(), block_tokens)));
+        self.in_flight = step.rows.iter().filter_map(ready).collect();
+    }
+
     pub(super) fn on_layer(&mut self, layer: u16) {
+        self.tiers.overlap.iter_mut().for_each(|overlap| overlap.computed_layers = layer + 1);
         let rows = core::mem::take(&mut self.in_flight);
         rows.iter().for_each(|&(attempt, blocks)| self.send_input(attempt, send::Input::Ready { layer, blocks }));
         self.in_flight = rows;
     }
 
     pub(super) fn on_stepped(&mut self, result: Result<Vec<Sampled>, EngineError>, elapsed_us: u64) {
+        if self.tiers.overlap.is_some() {
+            return self.discard_overlap();
+        }
         self.in_flight.clear();
         // A step that fails at once is no fast one: the node would look like the best of all.
         if result.is_ok() {

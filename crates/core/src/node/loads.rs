@@ -87,6 +87,10 @@ struct Load {
     finished: Vec<(Path, Range<usize>, usize)>,
     hits: Hits,
     until: Time,
+    /// A step has run beside it. One that was stopped is not tried again.
+    overlapped: bool,
+    /// Its next round waits for that step to end.
+    paused: bool,
 }
 
 #[derive(Debug)]
@@ -104,7 +108,9 @@ struct Part {
     holder: Option<Holder>,
     pages: u64,
     heard: Time,
-    /// The gate has been asked what it holds.
+    /// For a fetch by layer: the leading layers that are verified in all its blocks.
+    layers: Option<u16>,
+    /// The gate has been asked what it holds in the end.
     closing: bool,
 }
 
@@ -127,6 +133,29 @@ impl Loads {
     pub(super) fn queued_blocks(&self, medium: Medium) -> u64 {
         let parts = self.parts.values().filter(|part| part.path == Path::Storage(medium));
         parts.map(|part| (part.end.saturating_sub(part.next) + part.reading) as u64).sum()
+    }
+
+    /// The blocks that a load has once its round succeeds, and how many of their layers are verified. `None` if a part falls short.
+    pub(super) fn verified(&self, id: AttemptId, all_layers: u16) -> Option<(usize, u16)> {
+        let load = self.loads.get(&id)?;
+        let ended = load.finished.iter().map(|(_, asked, reached)| (asked.start, *reached, all_layers));
+        let running = self.parts.values().filter(|part| part.load == id);
+        let mut parts: Vec<_> = ended.chain(running.map(|part| (part.asked.start, part.end, part.layers.unwrap_or(0)))).collect();
+        parts.sort_unstable();
+        let extend = |(have, least): (usize, u16), (start, end, layers): (usize, usize, u16)| {
+            (start == have).then_some((end, least.min(layers)))
+        };
+        parts.into_iter().try_fold((load.have, all_layers), extend)
+    }
+
+    /// A load whose first layer is verified and which has had no step yet, with what [`Self::verified`] says of it.
+    pub(super) fn take_overlappable(&mut self, all_layers: u16) -> Option<(AttemptId, usize, u16)> {
+        let by_layer = self.parts.values().filter(|part| part.layers > Some(0) && !self.loads[&part.load].overlapped);
+        let mut ready =
+            by_layer.filter_map(|part| self.verified(part.load, all_layers).map(|(end, layers)| (part.load, end, layers)));
+        let found = ready.find(|(.., layers)| *layers > 0)?;
+        self.loads.get_mut(&found.0)?.overlapped = true;
+        Some(found)
     }
 
     fn gates(&self, of: impl Fn(&Part) -> bool) -> Vec<AttemptId> {
@@ -161,7 +190,8 @@ impl Node {
 
     pub(super) fn begin_load(&mut self, id: AttemptId, purpose: Purpose, chain: Chain, sources: Sources) {
         let until = self.now.after(LOAD_US + 3 * self.compute_us(chain.names.len() - chain.cached));
-        let load = Load { purpose, have: chain.cached, chain, sources, finished: Vec::new(), hits: Hits::default(), until };
+        let (finished, hits, overlapped, paused) = Default::default();
+        let load = Load { purpose, have: chain.cached, chain, sources, finished, hits, until, overlapped, paused };
         self.tiers.loads.loads.insert(id, load);
         self.next_round(id);
     }
@@ -171,11 +201,19 @@ impl Node {
         if self.tiers.loads.loads.remove(&id).is_none() {
             return;
         }
+        self.stop_overlap(id);
         for gate in self.tiers.loads.gates(|part| part.load == id) {
             if planted_tier(TierBug::LoadGateLeftOpen) {
                 self.tiers.loads.parts.remove(&gate);
             }
             self.close_part(gate);
+        }
+    }
+
+    /// The step beside a load has ended.
+    pub(super) fn resume_load(&mut self, id: AttemptId) {
+        if self.tiers.loads.loads.get_mut(&id).is_some_and(|load| core::mem::take(&mut load.paused)) {
+            self.next_round(id);
         }
     }
 
@@ -208,11 +246,25 @@ impl Node {
     pub(super) fn on_fetched_pages(&mut self, gate: AttemptId, standing: &Standing) {
         let Some(part) = self.tiers.loads.parts.get_mut(&gate) else { return };
         (part.heard, part.pages) = (self.now, standing.cells);
-        if standing.fault.is_some() { self.finish_part(gate) } else { self.settle(gate) }
+        if standing.fault.is_some() {
+            self.finish_part(gate)
+        } else {
+            self.settle(gate)
+        }
+        let part = &self.tiers.loads.parts[&gate];
+        let may_have_a_layer_more = |layers: u16| part.pages >= (u64::from(layers) + 1) * (part.end - part.asked.start) as u64;
+        if !part.closing && part.layers.is_some_and(may_have_a_layer_more) {
+            self.effects.push_back(Effect::ReadGate(gate));
+        }
     }
 
-    /// What a finished part's gate holds.
+    /// What a part's gate holds.
     pub(super) fn on_part_stands(&mut self, gate: AttemptId, stands: &Cells) {
+        if let Some(part) = self.tiers.loads.parts.get_mut(&gate).filter(|part| !part.closing) {
+            let whole = |layer: &u16| (part.asked.start..part.end).all(|block| stands.has(*layer, block as u32));
+            part.layers = part.layers.map(|known| known + (known..self.layout.layers).take_while(whole).count() as u16);
+            return;
+        }
         let Some(part) = self.close_part(gate) else { return };
         let layers = if planted_tier(TierBug::HalfBlockLoaded) { 1 } else { self.layout.layers };
         let whole = |block: &usize| (0..layers).all(|layer| stands.has(layer, *block as u32));
@@ -262,7 +314,7 @@ impl Node {
         let loads = &self.tiers.loads;
         for (id, load) in &loads.loads {
             let busy = load.sources.shared == Shared::Probing || loads.parts.values().any(|part| part.load == *id);
-            assert!(busy, "the load of {id} waits for nothing");
+            assert!(busy || load.paused && self.overlaps(*id), "the load of {id} waits for nothing");
             assert!(load.purpose != Purpose::Sequence || self.batch.knows(*id), "the load of {id} outlived its sequence");
         }
     }
@@ -296,8 +348,18 @@ impl Node {
         if parts.is_empty() {
             return self.finish_load(id);
         }
+        if self.overlaps(id) {
+            // These parts would write where the step reads or writes.
+            self.tiers.loads.loads.entry(id).and_modify(|load| load.paused = true);
+            return self.stop_overlap(id);
+        }
+        let overlaps = self.tiers.overlaps && load.purpose == Purpose::Sequence && !load.overlapped;
         self.batch.expect(id, end);
-        parts.into_iter().for_each(|(path, range, holder)| self.begin_part(id, path, range, holder));
+        for (path, range, holder) in parts {
+            // Storage delivers whole blocks, so nothing is gained while a part of it follows.
+            let by_layer = overlaps && holder.is_some() && range.end == end;
+            self.begin_part(id, (path, by_layer), range, holder);
+        }
         self.read_more();
     }
 
@@ -345,16 +407,16 @@ impl Node {
         self.next_round(id);
     }
 
-    fn begin_part(&mut self, id: AttemptId, path: Path, asked: Range<usize>, holder: Option<Holder>) {
+    fn begin_part(&mut self, id: AttemptId, (path, by_layer): (Path, bool), asked: Range<usize>, holder: Option<Holder>) {
         let gate = self.fresh_id();
         self.generation = Generation(self.generation.0.wrapping_add(1));
         let (generation, next, end) = (self.generation, asked.start, asked.end);
         let chain = &self.tiers.loads.loads[&id].chain;
         let open = Gate::new(self.grid(end), next as u32, generation, chain.table[..end].to_vec(), chain.names[..end].to_vec());
         self.effects.push_back(Effect::OpenGate(gate, NO_LINK, Box::new(open)));
-        let (heard, closing) = (self.now, false);
+        let (heard, layers, closing, reading, pages) = (self.now, by_layer.then_some(0), false, 0, 0);
         let part =
-            Part { load: id, path, asked, end, generation, next, reading: 0, holder: holder.clone(), pages: 0, heard, closing };
+            Part { load: id, path, asked, end, generation, next, reading, holder: holder.clone(), pages, heard, layers, closing };
         self.tiers.loads.parts.insert(gate, part);
         let link = match holder {
             None => return,
@@ -377,7 +439,8 @@ impl Node {
         let shared = part.path == Path::Forwarded;
         let fetch = Fetch { id: gate, generation: part.generation, owner: chain.owner, names, from, shared };
         self.effects.push_back(Effect::MoveGate(gate, link));
-        self.effects.push_back(Action::Send(link, Frame::Fetch(fetch)));
+        self.effects
+            .push_back(Action::Send(link, if part.layers.is_some() { Frame::FetchByLayer(fetch) } else { Frame::Fetch(fetch) }));
     }
 
     /// Starts as many reads as each tier takes, for the oldest part first.
@@ -452,7 +515,7 @@ impl Node {
         self.tiers.step_due = true;
         if load.purpose == Purpose::Sequence {
             self.tiers.loaded.entry(id).or_default().add(&load.hits);
-            return self.batch.loaded(id, load.have);
+            return self.end_overlap(id, load.have);
         }
         self.batch.publish_held(&load.chain, load.have);
         if let Purpose::Offer(link) = load.purpose {

@@ -1,12 +1,14 @@
 //! Answers another node's fetch: holds the chain in the pool, loads what only storage has, and sends it as KV streams.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
+use core::ops::Range;
 
 use super::loads::{FETCH, Purpose, SILENCE_US, Shared, Sources};
 use super::{Action, Effect, LinkNo, Node, SpanJob};
 use crate::batch::Chain;
 use crate::ids::{AttemptId, Generation, Time};
+use crate::layout::KvLayout;
 use crate::message::{Fetch, Frame, STREAM_CELLS_MAX};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::Medium;
@@ -16,15 +18,19 @@ use crate::transfer::{SPAN_BYTES_MAX, Span};
 const SERVED_MAX: usize = 256;
 /// Streams of one fetch in flight. While a request's own KV transfer is sending, there is one.
 const STREAMS_MAX: u32 = 4;
+/// A fetch by layer sends small layers together, in streams of about this size.
+const LAYERS_BYTES: usize = 256 << 10;
 
 #[derive(Debug)]
 struct Served {
     link: LinkNo,
     generation: Generation,
     chain: Chain,
-    /// The blocks still to send are `next..end`; `end` is unknown while they are being loaded.
-    next: usize,
-    end: Option<usize>,
+    from: usize,
+    by_layer: bool,
+    /// What is still to send; `None` while the blocks are being loaded.
+    spans: Option<VecDeque<Span>>,
+    failed: bool,
     /// Streams that still read the slots.
     undrained: u32,
     told: Time,
@@ -46,8 +52,16 @@ impl Serving {
     }
 }
 
+impl Served {
+    /// Sends nothing more. True the first time.
+    fn give_up(&mut self) -> bool {
+        self.spans = Some(VecDeque::new());
+        !core::mem::replace(&mut self.failed, true)
+    }
+}
+
 impl Node {
-    pub(super) fn on_fetch(&mut self, link: LinkNo, fetch: Fetch) {
+    pub(super) fn on_fetch(&mut self, link: LinkNo, fetch: Fetch, by_layer: bool) {
         let Fetch { id, generation, owner, names, from, shared } = fetch;
         if id.attempt != FETCH || self.tiers.serving.has(id) {
             self.counts.stale_frames += 1;
@@ -61,8 +75,9 @@ impl Node {
             return self.effects.push_back(Action::Send(link, Frame::Fetching(id, Some(0))));
         };
         self.retain(owner, &chain.names, &[]);
+        let (from, told) = (from as usize, self.now);
         let served =
-            Served { link, generation, chain: chain.clone(), next: from as usize, end: None, undrained: 0, told: self.now };
+            Served { link, generation, chain: chain.clone(), from, by_layer, spans: None, failed: false, undrained: 0, told };
         self.tiers.serving.fetches.insert(id, served);
         let sources = Sources { shared: Shared::Holds(if shared { held } else { 0 }), ..Sources::default() };
         self.begin_load(id, Purpose::Serve, chain, sources);
@@ -71,7 +86,7 @@ impl Node {
     /// The first `blocks` blocks of a fetched chain are in the pool.
     pub(super) fn send_blocks(&mut self, id: AttemptId, blocks: usize) {
         let Some(served) = self.tiers.serving.fetches.get_mut(&id) else { return };
-        served.end = Some(blocks);
+        served.spans = Some(spans(&self.layout, served.from..blocks, served.by_layer));
         self.effects.push_back(Action::Send(served.link, Frame::Fetching(id, Some(blocks as u32))));
         self.send_more(id);
     }
@@ -82,9 +97,11 @@ impl Node {
         served.undrained -= 1;
         if let Some(elapsed_us) = elapsed_us {
             self.rates.sent(span.cells() * self.layout.cell_bytes() as u64, elapsed_us);
-            self.tiers.serving.served_blocks += u64::from(span.blocks);
-        } else if served.end.replace(0) != Some(0) {
-            self.effects.push_back(Action::Send(served.link, Frame::Fetching(id, Some(span.block))));
+            let completes = span.layer + span.layers == self.layout.layers;
+            self.tiers.serving.served_blocks += if completes { u64::from(span.blocks) } else { 0 };
+        } else if served.give_up() {
+            let whole = if served.by_layer { 0 } else { span.block };
+            self.effects.push_back(Action::Send(served.link, Frame::Fetching(id, Some(whole))));
         }
         self.send_more(id);
     }
@@ -93,7 +110,7 @@ impl Node {
     pub(super) fn end_fetches(&mut self, link: LinkNo, only: Option<AttemptId>) {
         let fetches = self.tiers.serving.fetches.iter_mut();
         let over = fetches.filter(|(id, served)| served.link == link && only.is_none_or(|only| only == **id));
-        for id in over.map(|(id, served)| (served.end = Some(0), *id).1).collect::<Vec<_>>() {
+        for id in over.map(|(id, served)| (served.give_up(), *id).1).collect::<Vec<_>>() {
             self.drop_load(id);
             self.effects.push_back(Effect::StopSpans(id));
             self.send_more(id);
@@ -103,32 +120,64 @@ impl Node {
     /// Tells those who wait for a load that this node is alive.
     pub(super) fn turn_serving(&mut self) {
         for (id, served) in &mut self.tiers.serving.fetches {
-            if served.end.is_none() && self.now.since(served.told) >= SILENCE_US / 4 {
+            if served.spans.is_none() && self.now.since(served.told) >= SILENCE_US / 4 {
                 served.told = self.now;
                 self.effects.push_back(Action::Send(served.link, Frame::Fetching(*id, None)));
             }
         }
     }
 
-    /// Sends whole blocks in chain order, so that a fetch that breaks off leaves a usable prefix.
     fn send_more(&mut self, id: AttemptId) {
-        let layers = self.layout.layers;
         let streams_max = if self.leaving.values().any(|leaving| leaving.undrained > 0) { 1 } else { STREAMS_MAX };
-        let span_blocks = (SPAN_BYTES_MAX as usize / self.layout.block_bytes()).min(STREAM_CELLS_MAX / usize::from(layers)).max(1);
         let served = self.tiers.serving.fetches.get_mut(&id).expect("it is being served");
-        let end = served.end.unwrap_or(0);
-        while served.next < end && served.undrained < streams_max {
-            let blocks = span_blocks.min(end - served.next);
-            let span = Span { layer: 0, layers, block: served.next as u32, blocks: blocks as u32 };
+        let spans = served.spans.get_or_insert_default();
+        while served.undrained < streams_max
+            && let Some(span) = spans.pop_front()
+        {
             let Chain { table, names, .. } = &served.chain;
             let cells = span.iter().map(|(layer, block)| (layer, block, table[block as usize], names[block as usize])).collect();
             let (link, generation) = (served.link, served.generation);
             self.effects.push_back(Effect::Span(SpanJob { attempt: id, link, span, generation, priority: i32::MIN, cells }));
-            (served.next, served.undrained) = (served.next + blocks, served.undrained + 1);
+            served.undrained += 1;
         }
-        if served.undrained == 0 || served.next >= end && planted_tier(TierBug::ServedFreedEarly) {
+        if served.undrained == 0 || spans.is_empty() && planted_tier(TierBug::ServedFreedEarly) {
             self.tiers.serving.fetches.remove(&id);
             self.batch.release(id);
+        }
+    }
+}
+
+/// The streams of a fetch. Whole blocks in chain order leave a usable prefix if it breaks off; by layer, the asker can compute meanwhile.
+fn spans(layout: &KvLayout, blocks: Range<usize>, by_layer: bool) -> VecDeque<Span> {
+    let (all, page_bytes) = (usize::from(layout.layers), layout.cell_bytes());
+    let layers = if by_layer { (LAYERS_BYTES / (blocks.len().max(1) * page_bytes)).clamp(1, all) } else { all };
+    let width = ((SPAN_BYTES_MAX as usize / page_bytes).min(STREAM_CELLS_MAX) / layers).max(1);
+    let span = |layer: usize, block: usize| Span {
+        layer: layer as u16,
+        layers: layers.min(all - layer) as u16,
+        block: block as u32,
+        blocks: width.min(blocks.end - block) as u32,
+    };
+    (0..all).step_by(layers).flat_map(|layer| blocks.clone().step_by(width).map(move |block| span(layer, block))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layout::{KvDtype, KvParts};
+
+    #[test]
+    fn streams_cover_each_page_once_in_the_order_that_was_asked() {
+        let layout =
+            KvLayout { layers: 30, parts: KvParts::KeysValues, kv_heads: 3, head_dim: 64, block_tokens: 16, dtype: KvDtype::F32 };
+        for (blocks, by_layer) in [2..3, 5..9, 1..400].into_iter().flat_map(|blocks| [(blocks.clone(), true), (blocks, false)]) {
+            let spans = spans(&layout, blocks.clone(), by_layer);
+            assert!(spans.iter().all(|span| span.cells() * layout.cell_bytes() as u64 <= SPAN_BYTES_MAX));
+            assert!(spans.iter().is_sorted_by_key(|span| if by_layer { span.layer.into() } else { span.block }));
+            assert!(!by_layer || spans[0].layers < 30);
+            let mut pages: Vec<_> = spans.iter().flat_map(|span| span.iter()).collect();
+            pages.sort_unstable();
+            assert!(pages.into_iter().eq((0..30).flat_map(|layer| blocks.clone().map(move |block| (layer, block as u32)))));
         }
     }
 }

@@ -1,12 +1,14 @@
 //! A draining node passes its pinned, retained and hot prefixes on: it offers them to a successor, which fetches those it lacks.
 
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
 use super::loads::{Holder, Purpose, Shared, Sources};
 use super::{Action, LinkNo, Node};
+use crate::identity::Owner;
 use crate::ids::{BlockHash, Time};
 use crate::message::{Frame, Offer, Source};
+use crate::tier::Medium;
 
 /// Recently hit prefixes that are counted.
 const HITS_MAX: usize = 64;
@@ -22,6 +24,8 @@ pub(super) struct Succession {
     successor: Option<Source>,
     /// The ends of recently hit prefixes and their counts, the latest first.
     hits: VecDeque<(BlockHash, u32)>,
+    /// Pinned blocks, wherever they are.
+    pub(super) pins: BTreeSet<BlockHash>,
     /// Whether this drain has been acted on.
     begun: bool,
     /// The ends of the chains that are still to be offered, the most valuable last.
@@ -62,11 +66,11 @@ impl Node {
 
     /// Starts to pass prefixes on, once for each drain.
     pub(super) fn pass_on(&mut self) {
-        let (succession, pool) = (&mut self.tiers.succession, self.batch.pool());
-        let Some(successor) = succession.successor.clone().filter(|_| self.tiers.enabled && !succession.begun) else { return };
-        let hot = succession.hits.iter().filter(|(end, hits)| *hits >= HOT_HITS && pool.resident(end).is_some());
-        succession.left = pool.kept_ends().into_iter().chain(hot.map(|(end, _)| *end)).take(OFFERS_MAX).collect();
-        succession.left.reverse();
+        let Succession { successor, begun, .. } = &self.tiers.succession;
+        let Some(successor) = successor.clone().filter(|_| self.tiers.enabled && !begun) else { return };
+        let ends = self.ends_to_offer();
+        let succession = &mut self.tiers.succession;
+        succession.left = ends.into_iter().rev().collect();
         (succession.begun, succession.link) = (true, None);
         if succession.left.is_empty() {
             return;
@@ -76,6 +80,22 @@ impl Node {
             Some(None) => {}
             link => self.on_successor_dialed(&successor.peer.name, link.flatten()),
         }
+    }
+
+    /// The last blocks of the pinned, then the retained, then the hot chains in the pool or on the disk.
+    fn ends_to_offer(&self) -> Vec<BlockHash> {
+        let Succession { pins, hits, .. } = &self.tiers.succession;
+        let mut ends = self.batch.pool().kept_ends();
+        ends.extend(self.tiers.disk().into_iter().flat_map(|disk| disk.kept_ends(pins)));
+        ends.sort_by_key(|end| !pins.contains(end));
+        ends.extend(hits.iter().filter(|(end, hits)| *hits >= HOT_HITS && self.held_chain(*end).is_some()).map(|(end, _)| *end));
+        let mut listed = BTreeSet::new();
+        ends.into_iter().filter(|end| listed.insert(*end)).take(OFFERS_MAX).collect()
+    }
+
+    fn held_chain(&self, end: BlockHash) -> Option<(Owner, Vec<BlockHash>)> {
+        let pool = self.batch.pool();
+        pool.record(&end).map(|(key, _)| (key.owner, pool.chain(end))).or_else(|| self.tiers.disk()?.chain(end))
     }
 
     pub(super) fn on_successor_dialed(&mut self, name: &str, link: Option<LinkNo>) {
@@ -89,16 +109,16 @@ impl Node {
 
     /// Offers one chain at a time, so that a prefix which several share moves once.
     pub(super) fn offer_next(&mut self, link: LinkNo) {
-        let (succession, pool) = (&mut self.tiers.succession, self.batch.pool());
-        if succession.link != Some(link) {
+        if self.tiers.succession.link != Some(link) {
             return;
         }
-        let next = core::iter::from_fn(|| succession.left.pop()).find_map(|end| pool.record(&end));
-        succession.until = next.map(|_| self.now.after(WAIT_US));
-        if let Some((key, _)) = next {
-            let offer =
-                Offer { owner: key.owner, names: pool.chain(key.name), keep_us: self.tiers.retention.left_us(self.now, &key.name) };
-            self.effects.push_back(Action::Send(link, Frame::Offer(offer)));
+        self.tiers.succession.until = None;
+        while let Some(end) = self.tiers.succession.left.pop() {
+            let Some((owner, names)) = self.held_chain(end) else { continue };
+            let on_disk_us = self.tiers.store(Medium::Disk).map_or(0, |disk| disk.retained_us(self.now, &end));
+            let keep_us = self.tiers.retention.left_us(self.now, &end).max(on_disk_us);
+            self.tiers.succession.until = Some(self.now.after(WAIT_US));
+            return self.effects.push_back(Action::Send(link, Frame::Offer(Offer { owner, names, keep_us })));
         }
     }
 

@@ -4,13 +4,14 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use super::loads::Loads;
+use super::overlap::Overlap;
 use super::serving::Serving;
 use super::succession::Succession;
 use super::{Action, LinkNo, Node};
 use crate::batch::Batch;
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Time};
-use crate::message::{BlockOp, Evict, EvictCount, Frame, Hits, StoreLoad, TierLoad, TokenOut};
+use crate::message::{BlockOp, Evict, EvictCount, Frame, Hits, StoragePolicy, StoreLoad, TierLoad, TokenOut};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::{Done, Event, Index, Medium, Retention, Store, TierConfig};
 
@@ -26,12 +27,17 @@ pub(super) struct Tiers {
     /// Of the pool.
     pub(super) retention: Retention,
     pub(super) loads: Loads,
+    /// Whether the engine can compute beside a load, and the step that does.
+    pub(super) overlaps: bool,
+    pub(super) overlap: Option<Overlap>,
     pub(super) serving: Serving,
     pub(super) succession: Succession,
     /// What each attempt has loaded, until its first token.
     pub(super) loaded: BTreeMap<AttemptId, Hits>,
     /// A load has ended since the last step was planned.
     pub(super) step_due: bool,
+    /// Log index of the newest storage policy that was heard.
+    policy_index: Option<u64>,
     hits: Hits,
     reported: (Time, TierLoad),
 }
@@ -178,6 +184,24 @@ impl Node {
         EvictCount { dropped: count.dropped + on_disk as u32, ..count }
     }
 
+    /// The first policy lists evictions from before this process, which only storage can have missed.
+    fn on_storage_policy(&mut self, policy: &StoragePolicy) {
+        match self.tiers.policy_index {
+            // A node that joins may find another log than the one it knew.
+            Some(known) if known >= policy.index && self.joined().is_some() => return,
+            Some(known) => {
+                policy.evictions.iter().filter(|(index, _)| *index > known).for_each(|(_, what)| _ = self.evict(what, false));
+            }
+            None => self.tiers.stores.iter_mut().for_each(|store| store.catch_up(self.now, &policy.evictions)),
+        }
+        self.tiers.policy_index = Some(policy.index);
+        for store in &mut self.tiers.stores {
+            store.heard(policy.index);
+            store.set_quotas(self.now, &policy.quotas);
+        }
+        self.drain_stores();
+    }
+
     /// Lets the tiers do what is due. The batch must have been drained.
     pub(super) fn turn_tiers(&mut self) {
         if !self.tiers.enabled {
@@ -185,6 +209,10 @@ impl Node {
         }
         self.tiers.retention.expire(self.now);
         self.apply_retention();
+        if self.joined().is_some() {
+            // Coordinators of protocol 2 send no policy.
+            self.tiers.stores.iter_mut().filter(|store| !store.knows_quotas()).for_each(|store| store.set_quotas(self.now, &[]));
+        }
         self.tiers.stores.iter_mut().for_each(|store| store.turn(self.now, self.batch.pool()));
         self.drain_stores();
         self.tiers.loaded.retain(|attempt, _| self.gateways.contains_key(attempt));
@@ -214,7 +242,9 @@ impl Node {
                 self.tiers.store_mut(Medium::Disk).into_iter().for_each(|disk| disk.keep_tenants(self.now, &owners));
                 self.drain_stores();
             }
-            Frame::Fetch(fetch) if from_node => self.on_fetch(link, fetch),
+            Frame::StoragePolicy(policy) if from_replica => self.on_storage_policy(&policy),
+            Frame::Fetch(fetch) if from_node => self.on_fetch(link, fetch, false),
+            Frame::FetchByLayer(fetch) if from_node => self.on_fetch(link, fetch, true),
             Frame::Fetching(id, end) => self.on_fetching(link, id, end),
             Frame::FetchEnd(id) => self.end_fetches(link, Some(id)),
             Frame::Offer(offer) if from_node => self.on_offer(link, offer),

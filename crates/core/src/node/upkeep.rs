@@ -95,6 +95,7 @@ impl Node {
             CacheTask::Pin { version, names } if version >= self.upkeep.pins_version && names.len() <= ORDER_NAMES_MAX => {
                 self.upkeep.pins_version = version;
                 let pins = self.batch.set_pins(&names);
+                self.tiers.succession.pins = names.into_iter().collect();
                 self.note(Note::Pins(version, pins));
                 CacheResult::Pinned { version, pins }
             }

@@ -57,7 +57,9 @@ pub struct Reach {
     pub disk_blocks: u32,
     /// The blocks after those that it fetches.
     pub peer_blocks: u32,
-    /// From whom.
+    /// The blocks after those that are probably on shared storage; see [`Self::with_shared`].
+    pub shared_blocks: u32,
+    /// The node that it fetches from.
     pub holder: Option<NodeId>,
     /// Predicted time of both.
     pub load_us: u64,
@@ -71,7 +73,18 @@ impl Reach {
     /// All leading blocks that it would not compute.
     #[must_use]
     pub const fn blocks(&self) -> u32 {
-        self.memory_blocks + self.disk_blocks + self.peer_blocks
+        self.memory_blocks + self.disk_blocks + self.peer_blocks + self.shared_blocks
+    }
+
+    /// The same if the first `blocks` blocks are on the node's shared storage.
+    #[must_use]
+    pub fn with_shared(mut self, load: &TierLoad, ask: &Ask, blocks: u32) -> Self {
+        let blocks = blocks.min(ask.tokens.saturating_sub(1) / ask.block_tokens.max(1)).saturating_sub(self.blocks());
+        if let Some(shared) = load.shared.as_ref().filter(|shared| shared.up && blocks > 0) {
+            let bytes = shared.queued_read_bytes.saturating_add(u64::from(blocks).saturating_mul(ask.block_bytes));
+            (self.shared_blocks, self.load_us) = (blocks, term(self.load_us + time_us(bytes, rate(shared))));
+        }
+        self
     }
 }
 

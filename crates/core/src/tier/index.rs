@@ -4,7 +4,7 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-use super::{Found, Key, Limits, Usage};
+use super::{Found, Key, Quotas, Usage};
 use crate::identity::Owner;
 use crate::ids::BlockHash;
 use crate::message::Evict;
@@ -40,7 +40,8 @@ pub(crate) struct Kept {
 /// The records of a tier.
 #[derive(Debug)]
 pub struct Index {
-    limits: Limits,
+    bytes_max: u64,
+    quotas: Quotas,
     entries: BTreeMap<BlockHash, Entry>,
     all: Share,
     tenants: BTreeMap<Owner, Share>,
@@ -48,24 +49,26 @@ pub struct Index {
     removed: Vec<Key>,
 }
 
-/// Which of the listed records to delete so that the rest fits `limits` and is not meant by `evictions`. O(n log n).
+/// Which of the listed records to delete so that the rest fits `bytes_max` and `quotas` and is not meant by `evictions`. O(n log n).
 #[must_use]
-pub fn trim(found: Vec<Found>, limits: Limits, evictions: &[Evict]) -> (Vec<Key>, Usage) {
-    let (mut index, _) = Index::open(found, Limits::new(u64::MAX, None));
+pub fn trim(found: Vec<Found>, bytes_max: u64, quotas: Quotas, evictions: &[Evict]) -> (Vec<Key>, Usage) {
+    let (mut index, _) = Index::open(found, u64::MAX, Quotas::default());
     evictions.iter().for_each(|what| _ = index.evict(what, false));
-    index.shrink(limits);
+    index.bytes_max = bytes_max;
+    index.set_quotas(quotas);
     (index.take_removed(), Usage { blocks: index.len() as u64, bytes: index.bytes(), writers: 0 })
 }
 
 impl Index {
-    pub(crate) fn new(limits: Limits) -> Self {
-        Self { limits, entries: BTreeMap::new(), all: Share::default(), tenants: BTreeMap::new(), clock: 0, removed: Vec::new() }
+    pub(crate) fn new(bytes_max: u64, quotas: Quotas) -> Self {
+        let (entries, all, tenants, removed) = Default::default();
+        Self { bytes_max, quotas, entries, all, tenants, clock: 0, removed }
     }
 
     /// The index of a listing. Orphans and whatever exceeds the limits count as removed.
-    pub(crate) fn open(mut found: Vec<Found>, limits: Limits) -> (Self, Vec<Kept>) {
+    pub(crate) fn open(mut found: Vec<Found>, bytes_max: u64, quotas: Quotas) -> (Self, Vec<Kept>) {
         found.sort_unstable_by_key(|record| (record.stamp_us, record.key));
-        let mut index = Self { clock: found.len() as u64, ..Self::new(limits) };
+        let mut index = Self { clock: found.len() as u64, ..Self::new(bytes_max, quotas) };
         let mut waiting: BTreeMap<Option<BlockHash>, Vec<usize>> = BTreeMap::new();
         found.iter().enumerate().for_each(|(age, record)| waiting.entry(record.key.parent).or_default().push(age));
         let mut next: Vec<(usize, u32)> = waiting.remove(&None).into_iter().flatten().map(|age| (age, 0)).collect();
@@ -82,7 +85,7 @@ impl Index {
         index.removed.extend(waiting.into_values().flatten().map(|age| found[age].key));
         let mut kept = inherit(order);
         kept.iter().for_each(|block| index.set_retained(&block.key.name, true));
-        index.shrink(limits);
+        index.shrink();
         kept.retain(|block| index.has(&block.key.name));
         (index, kept)
     }
@@ -120,10 +123,10 @@ impl Index {
     pub(crate) fn admit(&mut self, key: Key, bytes: u64, retained: bool) -> bool {
         loop {
             let own = self.tenants.get(&key.owner);
-            let over_quota = own.map_or(0, |own| own.bytes) + bytes > self.limits.tenant_bytes;
+            let over_quota = own.map_or(0, |own| own.bytes) + bytes > self.quotas.of(key.owner);
             let share = if over_quota && !planted_tier(TierBug::QuotaIgnored) {
                 own
-            } else if self.all.bytes + bytes > self.limits.bytes {
+            } else if self.all.bytes + bytes > self.bytes_max {
                 Some(&self.all)
             } else {
                 break;
@@ -136,6 +139,26 @@ impl Index {
         self.clock += 1;
         self.link(Entry { key, bytes, children: Vec::new(), used: self.clock, retained });
         true
+    }
+
+    /// Removes what exceeds the new quotas.
+    pub(crate) fn set_quotas(&mut self, quotas: Quotas) {
+        self.quotas = quotas;
+        self.shrink();
+    }
+
+    /// The last block of each chain of records that are retained or `pinned`. O(n log n).
+    pub(crate) fn kept_ends(&self, pinned: &BTreeSet<BlockHash>) -> impl Iterator<Item = BlockHash> {
+        let kept = move |name: &BlockHash| self.entries[name].retained || pinned.contains(name);
+        self.names().filter(move |name| kept(name) && !self.entries[name].children.iter().any(kept))
+    }
+
+    /// The tenant and the chain that ends with a record.
+    pub(crate) fn chain(&self, last: BlockHash) -> Option<(Owner, Vec<BlockHash>)> {
+        let owner = self.entries.get(&last)?.key.owner;
+        let mut chain: Vec<BlockHash> = core::iter::successors(Some(last), |name| self.entries[name].key.parent).collect();
+        chain.reverse();
+        Some((owner, chain))
     }
 
     /// Marks a block as just used. That also protects the blocks before it.
@@ -193,14 +216,14 @@ impl Index {
         names
     }
 
-    fn shrink(&mut self, limits: Limits) {
+    fn shrink(&mut self) {
         let victim = |share: &Share, bytes_max| share.leaves.first().filter(|_| share.bytes > bytes_max).map(|rank| rank.2);
         for tenant in self.tenants.keys().copied().collect::<Vec<_>>() {
-            while let Some(name) = self.tenants.get(&tenant).and_then(|own| victim(own, limits.tenant_bytes)) {
+            while let Some(name) = self.tenants.get(&tenant).and_then(|own| victim(own, self.quotas.of(tenant))) {
                 self.unlink(&name);
             }
         }
-        while let Some(name) = victim(&self.all, limits.bytes) {
+        while let Some(name) = victim(&self.all, self.bytes_max) {
             self.unlink(&name);
         }
     }
@@ -257,8 +280,8 @@ impl Index {
         }
         assert_eq!(self.all.bytes, self.entries.values().map(|entry| entry.bytes).sum::<u64>());
         assert_eq!(self.all.leaves.len(), self.tenants.values().map(|own| own.leaves.len()).sum::<usize>());
-        assert!(self.all.bytes <= self.limits.bytes, "the tier holds {} bytes", self.all.bytes);
-        assert!(self.tenants.values().all(|own| own.bytes <= self.limits.tenant_bytes), "a tenant exceeds its quota");
+        assert!(self.all.bytes <= self.bytes_max, "the tier holds {} bytes", self.all.bytes);
+        assert!(self.tenants.iter().all(|(owner, own)| own.bytes <= self.quotas.of(*owner)), "a tenant exceeds its quota");
     }
 }
 

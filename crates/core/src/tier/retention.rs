@@ -6,6 +6,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
+use super::Quotas;
 use crate::identity::Owner;
 use crate::ids::{BlockHash, Time};
 
@@ -21,7 +22,8 @@ struct Lease {
 #[derive(Debug, Default)]
 pub(crate) struct Retention {
     blocks_max: usize,
-    tenant_blocks_max: usize,
+    /// In blocks.
+    quotas: Quotas,
     leases: BTreeMap<BlockHash, Lease>,
     /// Each tenant's blocks by expiry, the end of a chain before its start.
     tenants: BTreeMap<Owner, BTreeSet<(Time, Reverse<u32>, BlockHash)>>,
@@ -30,12 +32,20 @@ pub(crate) struct Retention {
 
 impl Retention {
     pub fn new(blocks_max: usize, tenant_blocks_max: usize) -> Self {
-        Self { blocks_max, tenant_blocks_max, ..Self::default() }
+        Self { blocks_max, quotas: Quotas::new(&[], tenant_blocks_max as u64), ..Self::default() }
+    }
+
+    /// Takes quotas in blocks, and ends the leases that exceed them.
+    pub fn set_quotas(&mut self, quotas: Quotas) {
+        let excess = |owner: &Owner, blocks: usize| blocks.saturating_sub(quotas.of(*owner) as usize);
+        let over = self.tenants.iter().flat_map(|(owner, blocks)| blocks.iter().take(excess(owner, blocks.len())));
+        over.map(|(.., name)| *name).collect::<Vec<_>>().iter().for_each(|name| self.forget(name));
+        self.quotas = quotas;
     }
 
     /// A request uses `chain`, and asks to keep some prefixes of it: their blocks and lifetimes. O(retained blocks of the chain).
     pub fn used(&mut self, now: Time, owner: Owner, chain: &[BlockHash], asked: &[(usize, u64)]) {
-        for (depth, name) in chain.iter().enumerate().take(self.tenant_blocks_max) {
+        for (depth, name) in chain.iter().enumerate().take(self.quotas.of(owner) as usize) {
             let asked_us = asked.iter().filter(|(blocks, _)| depth < *blocks).map(|(_, lifetime_us)| *lifetime_us).max();
             let lifetime_us = asked_us.max(self.leases.get(name).map(|lease| lease.lifetime_us)).unwrap_or(0);
             if lifetime_us == 0 {
@@ -54,7 +64,7 @@ impl Retention {
         self.leases.insert(name, lease);
         let own = self.tenants.entry(owner).or_default();
         own.insert((lease.until, Reverse(depth), name));
-        let loser = if own.len() > self.tenant_blocks_max {
+        let loser = if own.len() as u64 > self.quotas.of(owner) {
             Some(&*own)
         } else if self.leases.len() > self.blocks_max {
             self.tenants.values().max_by_key(|blocks| blocks.len())

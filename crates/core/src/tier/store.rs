@@ -3,17 +3,18 @@
 //! Every block that the pool caches is queued for writing. The queue holds no reference, so storage never keeps a slot from a
 //! request: a block that is evicted before its turn is dropped. Storage that fails or stalls is taken down and tried again later.
 
+mod policy;
+
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::iter::successors;
 
-use super::{Done, Found, Index, Job, Key, Limits, Medium, Read, Retention, Usage};
+use super::{Done, Index, Job, Key, Limits, Medium, Opened, Quotas, Read, Retention, Usage};
 use crate::identity::Owner;
 use crate::ids::{BlockHash, Time};
 use crate::message::{Evict, StoreLoad};
-use crate::planted::{TierBug, planted_tier};
 use crate::pool::Pool;
 
 /// Copies that wait to be written; two records at least.
@@ -32,8 +33,6 @@ const STALL_US: u64 = 10_000_000;
 const FAILURES_MAX: u32 = 3;
 /// The first and the longest wait before it is tried again.
 const RETRY_US: (u64, u64) = (5_000_000, 300_000_000);
-/// Evictions remembered while they cannot be carried out; more become one eviction of everything.
-const EVICTIONS_MAX: usize = 64;
 /// The longest time between two sweeps of shared storage.
 const SWEEP_US: u64 = 300_000_000;
 /// A sweep leaves one part in this many free, for all writers together to fill before their next sweeps.
@@ -103,6 +102,7 @@ struct Sweeps {
 pub(crate) struct Store {
     medium: Medium,
     limits: Limits,
+    quotas: Quotas,
     record_bytes: u64,
     state: State,
     retry_us: u64,
@@ -118,6 +118,9 @@ pub(crate) struct Store {
     /// Bytes and microseconds towards the next sample of the read rate.
     sample: (u64, u64),
     evictions: Vec<Evict>,
+    mark: policy::Mark,
+    /// Removals in flight.
+    removals: u32,
     undeleted: BTreeSet<Key>,
     /// The tenants that earlier processes left on the disk, and those that exist, until both are known.
     inherited: Option<Vec<Owner>>,
@@ -130,15 +133,16 @@ pub(crate) struct Store {
 impl Store {
     /// A tier that is about to open.
     pub fn new(medium: Medium, limits: Limits, record_bytes: u64) -> Self {
-        let retained_bytes = if limits.tenant_bytes < limits.bytes { limits.tenant_bytes } else { limits.bytes / 2 };
+        let blocks = (limits.bytes / record_bytes) as usize;
         Self {
             medium,
             limits,
+            quotas: Quotas::default(),
             record_bytes,
             state: State::Opening,
             retry_us: RETRY_US.0,
-            index: Index::new(limits),
-            retention: Retention::new((limits.bytes / record_bytes) as usize, (retained_bytes / record_bytes) as usize),
+            index: Index::new(limits.bytes, Quotas::default()),
+            retention: Retention::new(blocks, blocks),
             queue: VecDeque::new(),
             refused: None,
             buffered_bytes: 0,
@@ -146,6 +150,8 @@ impl Store {
             reads: Flow::default(),
             sample: (0, 0),
             evictions: Vec::new(),
+            mark: policy::Mark::default(),
+            removals: 0,
             undeleted: BTreeSet::new(),
             inherited: None,
             existing: None,
@@ -219,6 +225,11 @@ impl Store {
         self.refused = None;
     }
 
+    /// How much longer a block is retained here; 0 if it is not.
+    pub fn retained_us(&self, now: Time, name: &BlockHash) -> u64 {
+        self.retention.left_us(now, name)
+    }
+
     /// Stamps stored blocks as used: the last one, and the end of each retained prefix.
     pub fn touch(&mut self, now: Time, owner: Owner, chain: &[BlockHash]) {
         let mut later_us = None;
@@ -243,33 +254,6 @@ impl Store {
         self.events.push_back(Event::Job(job));
     }
 
-    /// Carries out an operator's eviction, now or as soon as possible. Returns the blocks that are known to go.
-    pub fn evict(&mut self, now: Time, what: &Evict, dry_run: bool) -> Vec<BlockHash> {
-        if self.medium == Medium::Disk && self.state == State::Up {
-            let names = self.index.evict(what, dry_run || planted_tier(TierBug::EvictionMissesDisk));
-            self.delete_removed(now);
-            return names;
-        }
-        if !dry_run {
-            self.evictions.push(what.clone());
-        }
-        if self.evictions.len() > EVICTIONS_MAX {
-            self.evictions = alloc::vec![Evict::All];
-        }
-        Vec::new()
-    }
-
-    /// Deletes the records of tenants that were deleted while this node was not running.
-    pub fn keep_tenants(&mut self, now: Time, existing: &[Owner]) {
-        let Some(inherited) = self.inherited.as_mut().map(core::mem::take) else {
-            self.existing = Some(existing.to_vec());
-            return;
-        };
-        for owner in inherited.into_iter().filter(|owner| !existing.contains(owner)) {
-            self.evict(now, &Evict::Owner(owner), false);
-        }
-    }
-
     /// Does what is due. The pool must have no unpolled changes.
     pub fn turn(&mut self, now: Time, pool: &Pool) {
         self.retention.expire(now);
@@ -279,6 +263,7 @@ impl Store {
                 self.go_down(now, format!("no answer within {} s", STALL_US / 1_000_000));
             }
             State::Up => {
+                self.write_mark(now);
                 self.write_some(now, pool);
                 self.sweep(now);
             }
@@ -292,10 +277,11 @@ impl Store {
 
     pub fn done(&mut self, now: Time, done: Done) {
         match done {
-            Done::Opened(Ok((id, found))) => self.opened(now, id, found),
+            Done::Opened(Ok(opened)) => self.opened(now, opened),
             Done::Opened(Err(error)) => self.go_down(now, error),
             Done::Written(key, result) => self.written(now, &key, result),
             Done::Removed(keys, result) => {
+                self.removals -= 1;
                 self.updates.end(now);
                 if let Err(error) = result {
                     // They would exceed the size, and come back at the next opening.
@@ -381,18 +367,23 @@ impl Store {
 
     /// In small jobs, so that a long deletion does not look like a stall.
     fn delete(&mut self, now: Time, keys: &[Key]) {
-        keys.chunks(256).for_each(|keys| self.update(now, Job::Remove(keys.to_vec())));
+        for keys in keys.chunks(256) {
+            self.removals += 1;
+            self.update(now, Job::Remove(keys.to_vec()));
+        }
     }
 
     fn apply_retention(&mut self) {
         self.retention.take_changes().iter().for_each(|(name, retained)| self.index.set_retained(name, *retained));
     }
 
-    fn opened(&mut self, now: Time, id: u64, mut found: Vec<Found>) {
+    fn opened(&mut self, now: Time, Opened { id, mark, mut found }: Opened) {
+        self.mark.stored = Some(mark);
+        self.evictions.extend(self.mark.take_missed());
         found.retain(|record| !self.undeleted.contains(&record.key));
         let undeleted: Vec<Key> = core::mem::take(&mut self.undeleted).into_iter().collect();
         self.delete(now, &undeleted);
-        let (mut index, kept) = Index::open(found, self.limits);
+        let (mut index, kept) = Index::open(found, self.limits.bytes, self.quotas.clone());
         if self.medium == Medium::Disk {
             self.evictions.drain(..).for_each(|what| _ = index.evict(&what, false));
         }
@@ -469,8 +460,7 @@ impl Store {
         if self.medium == Medium::Shared && due && sweeps.running.is_none() {
             (sweeps.running, sweeps.due) = (Some((sweeps.written, self.evictions.clone())), now.after(SWEEP_US));
             let bytes = self.limits.bytes - self.limits.bytes / HEADROOM_PARTS;
-            let limits = Limits::new(bytes, Some(self.limits.tenant_bytes));
-            self.events.push_back(Event::Job(Job::Sweep(limits, core::mem::take(&mut self.evictions))));
+            self.events.push_back(Event::Job(Job::Sweep(bytes, self.quotas.clone(), core::mem::take(&mut self.evictions))));
         }
     }
 
@@ -501,7 +491,7 @@ impl Store {
         if matches!(self.state, State::Down { .. }) {
             return;
         }
-        let index = core::mem::replace(&mut self.index, Index::new(self.limits));
+        let index = core::mem::replace(&mut self.index, Index::new(self.limits.bytes, self.quotas.clone()));
         self.events.extend(index.names().map(Event::Lost));
         self.load.dropped_blocks += self.queue.drain(..).len() as u64;
         self.state = State::Down { retry: now.after(self.retry_us) };

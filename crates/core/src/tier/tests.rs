@@ -47,7 +47,7 @@ fn a_record_is_valid_only_unchanged_and_under_its_own_key() {
 
 #[test]
 fn the_least_recently_used_chain_shrinks_from_its_end() {
-    let (mut index, [a, b, c]) = (Index::new(Limits::new(8, None)), [1, 2, 3].map(|first| chain(first, 4)));
+    let (mut index, [a, b, c]) = (Index::new(8, Quotas::default()), [1, 2, 3].map(|first| chain(first, 4)));
     admit(&mut index, 1, &a, false);
     admit(&mut index, 1, &b, false);
     index.touch(&a[3]);
@@ -58,7 +58,7 @@ fn the_least_recently_used_chain_shrinks_from_its_end() {
 
 #[test]
 fn a_flood_takes_neither_retained_records_nor_more_than_the_quota() {
-    let (mut index, [kept, other]) = (Index::new(Limits::new(10, Some(6))), [1, 2].map(|first| chain(first, 4)));
+    let (mut index, [kept, other]) = (Index::new(10, Quotas::new(&[], 6)), [1, 2].map(|first| chain(first, 4)));
     admit(&mut index, 1, &kept, true);
     admit(&mut index, 2, &other, false);
     assert!((3..30).all(|first| admit(&mut index, 1, &chain(first, 5), false) == 2));
@@ -67,7 +67,7 @@ fn a_flood_takes_neither_retained_records_nor_more_than_the_quota() {
 
 #[test]
 fn evicting_a_prompt_takes_its_continuations_and_spares_what_others_share() {
-    let (mut index, long) = (Index::new(Limits::new(99, None)), chain(1, 6));
+    let (mut index, long) = (Index::new(99, Quotas::default()), chain(1, 6));
     let branch = [&long[..2], &chain(2, 2)].concat();
     admit(&mut index, 1, &long, false);
     admit(&mut index, 1, &branch, false);
@@ -84,7 +84,7 @@ fn opening_drops_orphans_and_restores_retention_from_the_last_block() {
     let found = |chain: &[BlockHash], at, stamp_us| Found::new(Key::of(Owner(1), chain, at), 1, stamp_us);
     let mut listing = vec![found(&kept, 0, -900), found(&kept, 1, -900), found(&kept, 2, 50), found(&broken, 2, -1)];
     listing.extend((0..3).map(|at| found(&recent, at, -5)));
-    let (mut index, retained) = Index::open(listing, Limits::new(5, None));
+    let (mut index, retained) = Index::open(listing, 5, Quotas::default());
     index.check();
     assert_eq!(index.take_removed().iter().map(|key| key.name).collect::<Vec<_>>(), [broken[2], recent[2]]);
     assert_eq!(retained.iter().map(|block| (block.depth, block.left_us)).collect::<Vec<_>>(), [(0, 50), (1, 50), (2, 50)]);
@@ -101,4 +101,13 @@ fn use_renews_a_lifetime_and_the_quota_keeps_the_longer_one() {
     assert_eq!((retention.len(), retention.left_us(Time(400), &a[2]), retention.left_us(Time(400), &a[1])), (6, 0, 3400));
     retention.expire(Time(4000));
     assert_eq!(retention.len(), 0);
+}
+
+#[test]
+fn a_tenants_own_quota_replaces_the_default_and_a_lower_one_trims() {
+    let (mut index, [a, b]) = (Index::new(20, Quotas::new(&[(Owner(1), 6)], 2)), [1, 2].map(|first| chain(first, 8)));
+    assert_eq!((admit(&mut index, 1, &a, false), admit(&mut index, 2, &b, false)), (6, 2));
+    index.set_quotas(Quotas::new(&[(Owner(2), 1)], 2));
+    index.check();
+    assert_eq!((index.prefix(&a), index.prefix(&b)), (2, 1));
 }

@@ -203,6 +203,8 @@ impl Drive {
                 // A closed link is told by its own event.
                 Action::Send(no, frame) => drop(self.links.get(&no).map(|link| link.send_frame(&frame))),
                 Action::Step(step, options) => self.begin_step(step, options)?,
+                Action::LimitLayers(layers) => self.compute.limit_layers(Some(layers)),
+                Action::StopStep => self.compute.limit_layers(None),
                 Action::Dial(source) => self.dialer.dial(source.peer, source.role),
                 Action::Storage(medium, job) => self.storage.submit(medium, job),
                 Action::StorageHealth(medium, Ok(())) => tracing::info!(tier = medium.as_str(), "KV storage is up"),

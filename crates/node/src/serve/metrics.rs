@@ -16,6 +16,8 @@ pub(super) struct Metrics {
     pub(super) load_seconds: Histogram,
     pub(super) sent_bytes: IntCounter,
     pub(super) received_bytes: IntCounter,
+    pub(super) overlapped_steps: IntCounter,
+    pub(super) stopped_steps: IntCounter,
     pub(super) failures: IntCounterVec,
     /// Unlike [`Load::running`], this includes sequences in prefill.
     running: AtomicU32,
@@ -41,6 +43,11 @@ impl Metrics {
             load_seconds: histogram("cache_load_seconds", "Time that a prompt waited for KV from storage or another node", 0.001)?,
             sent_bytes: IntCounter::new("kv_sent_bytes_total", "KV sent in completed transfers")?,
             received_bytes: IntCounter::new("kv_received_bytes_total", "KV received in completed transfers")?,
+            overlapped_steps: IntCounter::new(
+                "fetch_overlapped_steps_total",
+                "Steps that began while their history was being fetched",
+            )?,
+            stopped_steps: IntCounter::new("fetch_stopped_steps_total", "Those of them that were discarded")?,
             failures,
             running: AtomicU32::new(0),
         })
@@ -55,8 +62,9 @@ impl Metrics {
         for histogram in [&self.step_seconds, &self.step_tokens, &self.transfer_seconds, &self.load_seconds] {
             registry.register(Box::new(histogram.clone()))?;
         }
-        registry.register(Box::new(self.sent_bytes.clone()))?;
-        registry.register(Box::new(self.received_bytes.clone()))?;
+        for counter in [&self.sent_bytes, &self.received_bytes, &self.overlapped_steps, &self.stopped_steps] {
+            registry.register(Box::new(counter.clone()))?;
+        }
         registry.register(Box::new(self.failures.clone()))
     }
 

@@ -86,13 +86,16 @@ impl NodeConfig {
         let (replicas, told) = mpsc::channel(links::LISTS_MAX);
         tokio::spawn(dialer.clone().keep_uplinks(addresses.coordinators, told));
         tokio::spawn(dialer.clone().accept());
-        let speculation = engine.speculation();
+        let (speculation, reads_by_layer) = (engine.speculation(), engine.reads_by_layer());
         let device = engine.device_report();
         let compute = Compute::start(engine, events_tx, join.role, self.by_layer).context("starting the engine's thread")?;
         let (name, mut node) = (join.name.clone(), node::Node::new(join, self.batch));
         node.enable_tiers(storage.config);
         node.enable_speculation(speculation);
         device.into_iter().for_each(|report| node.device_reported(report));
+        if reads_by_layer {
+            node.overlap_loads();
+        }
         let drive = drive::Drive {
             name,
             began: Instant::now(),

@@ -81,6 +81,10 @@ impl Observer {
             Action::Effect(Effect::Send(_, message)) | Action::Send(_, Frame::Message(message)) => self.sent(message),
             Action::Send(_, Frame::Token(token, _)) => self.token(token),
             Action::Effect(Effect::Step(step)) | Action::Step(step, _) => self.step(step),
+            Action::StopStep => {
+                self.metrics.stopped_steps.inc();
+                None
+            }
             Action::Effect(Effect::Note(Note::Failed(id, kind, _))) => self.failed(*id, *kind),
             Action::Effect(Effect::Note(Note::Begun(id, _) | Note::Freed(id))) => Some(*id),
             _ => None,
@@ -185,6 +189,9 @@ impl Observer {
     fn step(&mut self, step: &Step) -> Option<AttemptId> {
         for row in &step.rows {
             self.attempts.entry(row.attempt).and_modify(|attempt| _ = attempt.advance("queue", Some("prefill"), |_| {}));
+        }
+        if step.rows.iter().any(|row| self.loads.contains_key(&row.attempt)) {
+            self.metrics.overlapped_steps.inc();
         }
         self.metrics.step_tokens.observe(step.rows.iter().map(|row| row.tokens.len()).sum::<usize>() as f64);
         None

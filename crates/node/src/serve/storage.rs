@@ -181,7 +181,8 @@ impl Tier {
                 let result = directory.remove(&keys).map_err(explain);
                 Done::Removed(keys, result)
             }
-            Job::Sweep(limits, evictions) => Done::Swept(directory.sweep(limits, &evictions).map_err(explain)),
+            Job::Sweep(bytes, quotas, evictions) => Done::Swept(directory.sweep(bytes, quotas, &evictions).map_err(explain)),
+            Job::Mark(index) => Done::Touched(directory.mark(index).map_err(explain)),
             _ => return None,
         })
     }

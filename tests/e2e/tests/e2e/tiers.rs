@@ -60,9 +60,24 @@ fn records(path: &Path) -> Vec<PathBuf> {
     files.filter(|path| path.extension().is_some_and(|extension| extension == "kv")).collect()
 }
 
+/// Waits until there are this many records.
+async fn stored(path: &Path, blocks: usize) {
+    let count = async || Some(records(path).len()).filter(|count| *count != blocks).map_or(Ok(()), |count| Err(count.to_string()));
+    eventually("storage holds the blocks", WAIT_MAX, count).await;
+}
+
+fn listed(tokens: &[u32]) -> String {
+    tokens.iter().map(u32::to_string).collect::<Vec<_>>().join(",")
+}
+
+async fn ask_as(cluster: &Cluster, key: &Value, tokens: &[u32]) -> Answer {
+    let header = ("authorization", format!("Bearer {}", key.as_str().unwrap()));
+    Events::ask(cluster.http, "/v1/completions", &body(cluster, tokens), Some(header)).collect(Answer::default()).await
+}
+
 /// Waits until the index shows this many blocks of a prompt on a node.
 async fn indexed(cluster: &Cluster, tokens: &[u32], node: &str, blocks: usize) {
-    let tokens = tokens.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    let tokens = listed(tokens);
     eventually("the index shows the prompt", WAIT_MAX, async || {
         let found = cluster.ctl(&format!("cache lookup --tokens {tokens}")).await;
         let holds = |n: &Value| n["name"] == node && n["cached_blocks"].as_u64() >= Some(blocks as u64);
@@ -77,6 +92,8 @@ struct Sessions {
     histories: Vec<Vec<u32>>,
     /// Every prompt and its answer.
     turns: Vec<(Vec<u32>, Vec<u32>)>,
+    /// The cached tokens of each.
+    cached: Vec<usize>,
 }
 
 impl Sessions {
@@ -95,6 +112,7 @@ impl Sessions {
             let answer = ask(cluster, history).await;
             assert_eq!(["memory", "disk", "shared", "peer"].map(|tier| hits(&answer, tier)).iter().sum::<u64>(), cached(&answer));
             reused += cached(&answer);
+            self.cached.push(cached(&answer) as usize);
             self.turns.push((history.clone(), answer.ids.clone()));
             history.extend(answer.ids);
         }
@@ -150,8 +168,11 @@ async fn damaged_records_and_killed_nodes_change_no_answer() {
     }
     let damaged = sessions.round(&cluster).await;
     assert!(damaged > 0.0 && damaged < 0.9, "{damaged}");
-    // The last block of a history may still be behind a damaged record of the decode node.
-    assert!(sessions.round(&cluster).await > 0.9, "what was recomputed is stored again");
+    sessions.round(&cluster).await;
+    // A block that an answer completed is only on the decode node, perhaps behind a damaged record that it has never read.
+    for ((prompt, _), cached) in sessions.turns[SESSIONS..].iter().zip(&sessions.cached[2 * SESSIONS..]) {
+        assert!(*cached >= prompt.len() / 16 * 16, "{cached} of {}: every recomputed block is stored again", prompt.len());
+    }
     sessions.equal_uncached_answers(&cluster).await;
 }
 
@@ -183,10 +204,7 @@ async fn tenants_share_no_tier_and_deletion_reaches_all() {
     let shared = tempfile::tempdir().unwrap();
     let cluster = Cluster::start_with(plan(48, "split"), &[DISK, ["--kv-shared", shared.path().to_str().unwrap()]].concat()).await;
     let (tokens, key) = (prompt(1, FIRST_TOKENS), cluster.ctl("tenants create acme").await["key"].clone());
-    let as_acme = async || {
-        let header = ("authorization", format!("Bearer {}", key.as_str().unwrap()));
-        Events::ask(cluster.http, "/v1/completions", &body(&cluster, &tokens), Some(header)).collect(Answer::default()).await
-    };
+    let as_acme = async || ask_as(&cluster, &key, &tokens).await;
     let stored = async |blocks: usize| {
         eventually("both disks and shared storage hold the blocks", WAIT_MAX, async || {
             let counts = [cluster.dir().join("kv/prefill-1"), cluster.dir().join("kv/decode-1"), shared.path().into()];
@@ -203,7 +221,7 @@ async fn tenants_share_no_tier_and_deletion_reaches_all() {
     cluster.rests().await;
     cluster.ctl("tenants delete acme --yes").await;
     stored(25).await;
-    cluster.ctl(&format!("cache evict --tokens {}", tokens.iter().map(u32::to_string).collect::<Vec<_>>().join(","))).await;
+    cluster.ctl(&format!("cache evict --tokens {}", listed(&tokens))).await;
     assert_eq!(cached(&ask(&cluster, &tokens[..96]).await), 0);
     stored(6).await;
 }
@@ -227,7 +245,7 @@ async fn shared_storage_is_read_by_both_paths_and_stays_within_its_size() {
     let mut sessions = Sessions::begin(&cluster).await;
     cluster.restart().await;
     cluster.rests().await;
-    let tokens = sessions.histories[0].iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+    let tokens = listed(&sessions.histories[0]);
     eventually("the router plans both paths", WAIT_MAX, async || {
         let reads = cluster.ctl(&format!("route explain --tokens {tokens}")).await["reads"].clone();
         if reads["shared_path"] == "both" { Ok(()) } else { Err(reads.to_string()) }
@@ -288,22 +306,77 @@ async fn retention_on_disk_outlives_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tenant_deleted_while_a_node_was_down_leaves_its_disk() {
+async fn what_was_deleted_while_a_node_was_down_leaves_its_storage_once() {
+    let shared = tempfile::tempdir().unwrap();
     let plan = Plan { prefill: 0, restart: false, ..plan(64, "auto") };
-    let mut cluster = Cluster::start_with(plan, &DISK).await;
-    let (tokens, key) = (prompt(1, FIRST_TOKENS), cluster.ctl("tenants create acme").await["key"].clone());
-    let header = ("authorization", format!("Bearer {}", key.as_str().unwrap()));
-    Events::ask(cluster.http, "/v1/completions", &body(&cluster, &tokens), Some(header)).collect(Answer::default()).await;
-    ask(&cluster, &tokens[..96]).await;
-    let (disk, node) = (cluster.dir().join("kv"), cluster.rests().await.nodes.remove(0));
-    let stored = async |blocks: usize| {
-        let count = async || Some(records(&disk).len()).filter(|count| *count == blocks).ok_or("another count".to_owned());
-        eventually("the disk holds the blocks", WAIT_MAX, count).await;
-    };
-    stored(25 + 6).await;
-    assert!(process::signal("KILL", node.pid));
+    let mut cluster = Cluster::start_with(plan, &[DISK, ["--kv-shared", shared.path().to_str().unwrap()]].concat()).await;
+    let ([evicted, kept], key) = ([1, 2].map(|number| prompt(number, 97)), cluster.ctl("tenants create acme").await["key"].clone());
+    let disk = cluster.dir().join("kv");
+    let both_hold = async |blocks: usize| _ = tokio::join!(stored(&disk, blocks), stored(shared.path(), blocks));
+    ask_as(&cluster, &key, &kept).await;
+    ask(&cluster, &evicted).await;
+    ask(&cluster, &kept).await;
+    both_hold(21).await;
+    assert!(process::signal("KILL", cluster.rests().await.nodes[0].pid));
     cluster.ctl("tenants delete acme --yes").await;
-    stored(25 + 6).await;
+    // Exit code 3 while the node's lease lasts.
+    let ended = cluster.millctl(&["cache", "evict", "--tokens", &listed(&evicted)]).await;
+    assert!(matches!(ended.code, Some(0 | 3)), "{ended:?}");
+    both_hold(21).await;
     cluster.restart().await;
-    stored(6).await;
+    assert_eq!((cached(&ask(&cluster, &evicted).await), cached(&ask(&cluster, &kept).await)), (0, 96));
+    both_hold(14).await;
+    cluster.restart().await;
+    assert_eq!(hits(&ask(&cluster, &evicted).await, "disk"), 96, "an eviction is not repeated");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenants_quota_replaces_the_default_and_outlives_a_restart() {
+    // Records take 16 KiB.
+    let plan = Plan { prefill: 0, coordinators: 3, ..plan(64, "auto") };
+    let mut cluster = Cluster::start_with(plan, &[DISK, ["--kv-tenant-quota", "64KiB"]].concat()).await;
+    let (tokens, disk) = (prompt(1, FIRST_TOKENS), cluster.dir().join("kv"));
+    let key = cluster.ctl("tenants create acme --kv-quota 320KiB").await["key"].clone();
+    ask(&cluster, &tokens).await;
+    eventually("the node has the quota", WAIT_MAX, async || {
+        ask_as(&cluster, &key, &tokens).await;
+        Some(records(&disk).len()).filter(|count| *count != 4 + 20).map_or(Ok(()), |count| Err(count.to_string()))
+    })
+    .await;
+    cluster.restart().await;
+    assert_eq!(cluster.ctl("tenants show acme").await["kv_quota_bytes"], 320 << 10);
+    assert_eq!((cached(&ask_as(&cluster, &key, &tokens).await), cached(&ask(&cluster, &tokens).await)), (320, 64));
+    cluster.ctl("tenants set acme --kv-quota 0").await;
+    stored(&disk, 4 + 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drained_node_passes_on_pinned_and_retained_prefixes_from_its_disk() {
+    let cluster = Cluster::start_with(Plan { prefill: 0, decode: 2, ..plan(128, "auto") }, &DISK).await;
+    let [pinned, retained, plain] = [1, 2, 3].map(|number| prompt(number, 161));
+    cluster.ctl("nodes cordon decode-2").await;
+    ask(&cluster, &plain).await;
+    ask(&cluster, &pinned).await;
+    ask_with(&cluster, &retained, json!({"prompt_cache_retention": "24h"})).await;
+    cluster.ctl(&format!("cache pin --tokens {}", listed(&pinned))).await;
+    stored(&cluster.dir().join("kv/decode-1"), 33).await;
+    let pid = cluster.pid("decode-1", None).await;
+    assert!(process::signal("KILL", pid));
+    cluster.pid("decode-1", Some(pid)).await;
+    cluster.ctl("nodes uncordon decode-2").await;
+    cluster.rests().await;
+    // The leader sends pins in the background, and again after a join.
+    eventually("the successor has the pinned prefix", WAIT_MAX, async || {
+        cluster.ctl("nodes uncordon decode-1").await;
+        cluster.rests().await;
+        cluster.ctl("nodes drain decode-1").await;
+        indexed(&cluster, &retained, "decode-2", 10).await;
+        Some(records(&cluster.dir().join("kv/decode-2")).len())
+            .filter(|count| *count != 20)
+            .map_or(Ok(()), |count| Err(count.to_string()))
+    })
+    .await;
+    for tokens in [&pinned, &retained] {
+        assert_eq!(hits(&ask(&cluster, tokens).await, "memory"), 160);
+    }
 }

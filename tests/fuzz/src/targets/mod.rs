@@ -1,12 +1,13 @@
 //! The parsers, and what each promises. One file for each kind: `wire` between processes, `state` the replicated state and its files,
 //! `model` model files, `log` the replicated log, `http` what clients send, `gateway` a whole replica at its doors, `files` what
-//! operators write.
+//! operators write, `record` stored KV.
 
 mod files;
 mod gateway;
 mod http;
 mod log;
 mod model;
+mod record;
 mod state;
 mod wire;
 
@@ -48,6 +49,7 @@ pub const TARGETS: &[Target] = &[
     state::ANSWER,
     state::SNAPSHOT,
     state::SAVED,
+    record::RECORD,
     log::FRAME,
     log::SEGMENT,
     log::STATE,

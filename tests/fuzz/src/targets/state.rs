@@ -15,7 +15,11 @@ use crate::samples;
 pub(super) const COMMAND: Target = Target {
     name: "command",
     what: "a command, forwarded by any replica, and what it does to the state",
-    examples: || samples::at_all_versions(&samples::commands(), Cluster::encode_command),
+    examples: || {
+        let cluster = samples::cluster_at(Version::MAX);
+        let entries = samples::entries().map(|entry| cluster.encode_entry(&entry).expect("the newest version has every kind"));
+        [samples::at_all_versions(&samples::commands(), Cluster::encode_command), entries.into()].concat()
+    },
     spoil: mutate::bytes,
     open: || {
         let base = samples::cluster_at(Version::MAX);
@@ -47,7 +51,7 @@ pub(super) const ANSWER: Target = Target {
 pub(super) const SNAPSHOT: Target = Target {
     name: "snapshot",
     what: "a whole state, from the leader of the term",
-    examples: || vec![samples::cluster().snapshot(), Cluster::new().snapshot()],
+    examples: || vec![samples::cluster().snapshot(), samples::cluster_with_storage().snapshot(), Cluster::new().snapshot()],
     spoil: mutate::bytes,
     open: || Box::new(snapshot),
     memory_max: |len| (4 << 20) + 64 * len,

@@ -6,7 +6,9 @@ use millrace_core::cluster::{DeltaVerdict, DigestVerdict};
 use millrace_core::holders::Holders;
 use millrace_core::identity::{Chain, block_names};
 use millrace_core::ids::{AttemptId, BlockHash, Epoch, NodeId, ReplicaId, TokenId};
-use millrace_core::message::{CacheOrder, CacheTask, Evict, Frame, Message, Options, Peer, Retain, Source, Ticket, TokenOut};
+use millrace_core::message::{
+    CacheOrder, CacheTask, Evict, Frame, Message, Options, Peer, Retain, Source, StoragePolicy, Ticket, TokenOut,
+};
 use millrace_core::node::Input;
 use millrace_core::sampling::Sampling;
 
@@ -25,6 +27,7 @@ pub(super) struct Gateway {
     holders: Holders,
     epochs: u64,
     requests: u64,
+    policy: StoragePolicy,
     histories: [Vec<TokenId>; SESSIONS],
     /// The right answer of each attempt.
     answers: BTreeMap<AttemptId, Vec<TokenId>>,
@@ -61,6 +64,7 @@ impl World {
             Frame::Message(Message::Join(_)) if !joined => {
                 self.gateway.epochs += 1;
                 self.gateway.holders.begin(node);
+                self.say(host, Frame::StoragePolicy(self.gateway.policy.clone()));
                 Message::Joined { node, epoch: Epoch(self.gateway.epochs) }
             }
             Frame::Message(Message::Delta(delta)) => match holders.apply(&delta) {
@@ -164,7 +168,26 @@ impl World {
 
     pub(super) fn evict_some(&mut self, host: Host) {
         let tenant = self.random.below(TENANTS.len() as u64) as usize;
-        self.order(host, Evict::Owner(tenant_key(tenant).owner()));
+        let what = Evict::Owner(tenant_key(tenant).owner());
+        if self.random.chance(200) { self.log_eviction(what) } else { self.order(host, what) }
+    }
+
+    /// An eviction that every node learns of from the log, now or when it joins.
+    pub(super) fn log_eviction(&mut self, what: Evict) {
+        let policy = &mut self.gateway.policy;
+        policy.evictions.push((policy.index + 1, what));
+        self.publish_policy();
+    }
+
+    pub(super) fn set_quota(&mut self) {
+        let tenant = self.random.below(TENANTS.len() as u64) as usize;
+        self.gateway.policy.quotas = vec![(tenant_key(tenant).owner(), self.random.pick(&[3, 100]) * self.config.record_bytes)];
+        self.publish_policy();
+    }
+
+    fn publish_policy(&mut self) {
+        self.gateway.policy.index += 1;
+        (0..HOSTS.len()).for_each(|host| self.say(host, Frame::StoragePolicy(self.gateway.policy.clone())));
     }
 
     /// An operator drains a node, or stops it.

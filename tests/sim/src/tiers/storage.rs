@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use millrace_core::ids::Time;
 use millrace_core::tier::record::Format;
-use millrace_core::tier::{Done, Found, Job, Key, Medium, Read, trim};
+use millrace_core::tier::{Done, Found, Job, Key, Medium, Opened, Read, trim};
 
 use super::{Event, HOSTS, World};
 use crate::event::{Host, Life};
@@ -29,6 +29,8 @@ pub(super) struct Storage {
     format: Format,
     disks: [Records; 3],
     shared: Records,
+    /// Each disk's, then that of shared storage.
+    marks: [u64; 4],
     health: [Health; 3],
 }
 
@@ -36,7 +38,7 @@ impl Storage {
     pub(super) fn new(plan: &Plan) -> Self {
         let layout = &plan.model.layout;
         let format = Format::new(plan.model.fingerprint(), layout.layers, usize::from(layout.block_tokens) * size_of::<u64>());
-        Self { format, disks: Default::default(), shared: Records::new(), health: Default::default() }
+        Self { format, disks: Default::default(), shared: Records::new(), marks: [0; 4], health: Default::default() }
     }
 
     pub(super) fn record_bytes(&self) -> u64 {
@@ -71,6 +73,19 @@ impl Storage {
 
     fn of(&mut self, host: Host, medium: Medium) -> &mut Records {
         if medium == Medium::Disk { &mut self.disks[host] } else { &mut self.shared }
+    }
+
+    fn mark(&mut self, host: Host, medium: Medium) -> &mut u64 {
+        &mut self.marks[if medium == Medium::Disk { host } else { HOSTS.len() }]
+    }
+
+    fn open(&mut self, now: Time, host: Host, medium: Medium) -> Opened {
+        let mut opened = Opened::default();
+        (opened.id, opened.mark) = (u64::from(medium == Medium::Shared), *self.mark(host, medium));
+        if medium == Medium::Disk {
+            opened.found = self.list(now, host, medium);
+        }
+        opened
     }
 
     fn list(&mut self, now: Time, host: Host, medium: Medium) -> Vec<Found> {
@@ -113,8 +128,8 @@ impl World {
         let (now, failing) = (self.now, self.now < self.storage.health[host].failing_until || self.fault(3));
         let result = if failing { Err("I/O error".to_owned()) } else { Ok(()) };
         let done = match job {
-            Job::Open if medium == Medium::Shared => Done::Opened(result.map(|()| (1, Vec::new()))),
-            Job::Open => Done::Opened(result.map(|()| (0, self.storage.list(now, host, medium)))),
+            Job::Open => Done::Opened(result.map(|()| self.storage.open(now, host, medium))),
+            Job::Mark(index) => Done::Touched(result.map(|()| *self.storage.mark(host, medium) = index)),
             Job::Write { key, keep_us, .. } => Done::Written(key, result.map(|()| self.write((host, medium), key, pages, keep_us))),
             Job::Touch(key, keep_us) => {
                 self.storage.of(host, medium).entry(key).and_modify(|(_, stamp)| *stamp = now.after(keep_us).max(*stamp));
@@ -144,8 +159,8 @@ impl World {
                 Done::Read(key, gate, block, read)
             }
             Job::Probe(load, keys) => Done::Probed(load, keys.partition_point(|key| self.storage.shared.contains_key(key)) as u32),
-            Job::Sweep(limits, evictions) => Done::Swept(result.map(|()| {
-                let (keys, mut usage) = trim(self.storage.list(now, host, medium), limits, &evictions);
+            Job::Sweep(bytes, quotas, evictions) => Done::Swept(result.map(|()| {
+                let (keys, mut usage) = trim(self.storage.list(now, host, medium), bytes, quotas, &evictions);
                 self.storage.shared.retain(|key, _| !keys.contains(key));
                 usage.writers = HOSTS.len() as u32;
                 usage

@@ -17,12 +17,15 @@ use millrace_core::identity::Owner;
 use millrace_core::ids::BlockHash;
 use millrace_core::message::Evict;
 use millrace_core::tier::record::{ALIGN, Format, VERSION};
-use millrace_core::tier::{Found, Key, Limits, Medium, Usage, trim};
+use millrace_core::tier::{Found, Key, Medium, Opened, Quotas, Usage, trim};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
 /// A writer's mark, or a temporary file, on shared storage belongs to a dead process once it is this old.
 const ABANDONED: Duration = Duration::from_secs(900);
+
+/// The file in a model's directory that says which evictions its records have seen.
+const MARK: &str = "evicted";
 
 /// Memory that is aligned for direct I/O.
 pub(super) struct Buffer {
@@ -97,25 +100,40 @@ impl Directory {
         Ok(())
     }
 
-    /// Checks that records can be written. Returns the storage's id and a disk's records; those of other models are deleted.
-    pub(super) fn open(&self) -> io::Result<(u64, Vec<Found>)> {
+    /// Checks that records can be written. A disk's records of other models are deleted.
+    pub(super) fn open(&self) -> io::Result<Opened> {
         self.claim()?;
         let trial = Buffer::new(ALIGN);
         self.direct.store(true, Relaxed);
-        if self.write_temporary(&trial, 0).is_err() {
+        if unless_full(self.write_temporary(&trial, 0)).is_err() {
             self.direct.store(false, Relaxed);
-            self.write_temporary(&trial, 0)?;
+            unless_full(self.write_temporary(&trial, 0))?;
         }
         remove(&self.temporary())?;
+        let mut opened = Opened::default();
+        // A mark that cannot be read only repeats evictions.
+        opened.mark = fs::read_to_string(self.model().join(MARK)).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
         if self.medium == Medium::Shared {
-            return Ok((self.id()?, Vec::new()));
+            opened.id = self.id()?;
+            return Ok(opened);
         }
         entries(&self.root.join("tmp"))?.iter().try_for_each(|path| remove(path))?;
         let own = self.model();
         self.models()?.iter().filter(|model| **model != own).try_for_each(fs::remove_dir_all)?;
         let (whole, torn): (Vec<_>, Vec<_>) = list(&own)?.into_iter().partition(|found| found.bytes == self.format.bytes() as u64);
         self.remove(&torn.iter().map(|found| found.key).collect::<Vec<_>>())?;
-        Ok((0, whole))
+        opened.found = whole;
+        Ok(opened)
+    }
+
+    /// Notes that all evictions up to a log index have been carried out. Their deletions are synced first.
+    pub(super) fn mark(&self, index: u64) -> io::Result<()> {
+        let model = self.model();
+        make_directory(&model)?;
+        entries(&model)?.iter().filter(|path| path.is_dir()).try_for_each(|tenant| File::open(tenant)?.sync_all())?;
+        let mut file = File::options().write(true).create(true).truncate(true).mode(0o660).open(self.temporary())?;
+        writeln!(file, "{index}")?;
+        fs::rename(self.temporary(), model.join(MARK))
     }
 
     pub(super) fn has(&self, key: &Key) -> bool {
@@ -161,17 +179,17 @@ impl Directory {
     }
 
     /// Trims shared storage, whichever model wrote there, and marks this process as one of its writers.
-    pub(super) fn sweep(&self, limits: Limits, evictions: &[Evict]) -> io::Result<Usage> {
+    pub(super) fn sweep(&self, bytes_max: u64, quotas: Quotas, evictions: &[Evict]) -> io::Result<Usage> {
         let writers = self.root.join("writers");
         make_directory(&writers)?;
-        fs::write(writers.join(&self.writer), "\n")?;
+        unless_full(fs::write(writers.join(&self.writer), "\n"))?;
         let (models, mut found, mut model_of) = (self.models()?, Vec::new(), HashMap::new());
         for model in &models {
             let records = list(model)?;
             model_of.extend(records.iter().map(|record| (record.key.name, model)));
             found.extend(records);
         }
-        let (keys, mut usage) = trim(found, limits, evictions);
+        let (keys, mut usage) = trim(found, bytes_max, quotas, evictions);
         keys.iter().try_for_each(|key| remove(&path(model_of[&key.name], key)))?;
         remove_abandoned(&self.root.join("tmp"))?;
         usage.writers = remove_abandoned(&writers)?;
@@ -224,6 +242,13 @@ impl Drop for Directory {
             let _ = fs::remove_file(self.root.join("writers").join(&self.writer));
         }
     }
+}
+
+/// Full storage must still open and be swept: deleting its records may be what makes room.
+fn unless_full(written: io::Result<()>) -> io::Result<()> {
+    written.or_else(
+        |error| if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) { Ok(()) } else { Err(error) },
+    )
 }
 
 fn tenant(model: &Path, owner: Owner) -> PathBuf {

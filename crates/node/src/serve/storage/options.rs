@@ -23,7 +23,7 @@ pub struct TierOptions {
     /// Size of --kv-shared for all nodes together; give each the same [default: 100GiB]
     #[arg(long, value_name = "SIZE", requires = "kv_shared")]
     pub kv_shared_size: Option<ByteSize>,
-    /// Most that one tenant may use of --kv-disk, and of --kv-shared [default: all]
+    /// Most that one tenant may use of --kv-disk, and of --kv-shared, unless it has its own quota [default: all]
     #[arg(long, value_name = "SIZE")]
     pub kv_tenant_quota: Option<ByteSize>,
     /// Limit this node's reads from --kv-disk and --kv-shared to this many bytes a second

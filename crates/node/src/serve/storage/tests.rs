@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use millrace_core::identity::{Fingerprint, Owner};
 use millrace_core::message::Evict;
-use millrace_core::tier::Limits;
+use millrace_core::tier::Quotas;
 
 use super::*;
 
@@ -38,18 +38,20 @@ fn a_disk_reopens_with_its_whole_records_of_this_model() {
     first.open().unwrap();
     let keys = write(&first, 1, 3, 60_000_000);
     assert_eq!(directory(Medium::Disk, scratch.path(), 1).claim().unwrap_err().kind(), ErrorKind::WouldBlock);
+    first.mark(7).unwrap();
     drop(first);
     let torn = records(scratch.path()).into_iter().find(|path| path.to_string_lossy().contains("/0102")).unwrap();
     fs::write(&torn, b"MILLRKV").unwrap();
     let again = directory(Medium::Disk, scratch.path(), 1);
-    let mut found = again.open().unwrap().1;
+    assert_eq!(again.open().unwrap().mark, 7);
+    let mut found = again.open().unwrap().found;
     found.sort_by_key(|found| found.key);
     assert_eq!(found.iter().map(|found| found.key).collect::<Vec<_>>(), keys[..2]);
     assert!(found.iter().all(|found| found.stamp_us > 0), "retention is in the stamp");
     let mut record = Buffer::new(again.format().bytes());
     assert!(again.read(&keys[1], &mut record).unwrap() && again.format().verify(&keys[1], &record));
     drop(again);
-    assert!(directory(Medium::Disk, scratch.path(), 2).open().unwrap().1.is_empty());
+    assert!(directory(Medium::Disk, scratch.path(), 2).open().unwrap().found.is_empty());
     assert!(records(scratch.path()).is_empty(), "another model's records would exceed the size");
 }
 
@@ -57,13 +59,12 @@ fn a_disk_reopens_with_its_whole_records_of_this_model() {
 fn shared_storage_is_trimmed_across_writers_and_models() {
     let scratch = tempfile::tempdir().unwrap();
     let [one, other] = [1, 2].map(|model| directory(Medium::Shared, scratch.path(), model));
-    assert_eq!(one.open().unwrap().0, other.open().unwrap().0, "both see one id");
+    assert_eq!(one.open().unwrap().id, other.open().unwrap().id, "both see one id");
     let (retained, plain) = (write(&one, 1, 4, 60_000_000), write(&other, 2, 4, 0));
-    let limits = Limits::new(6 * 4096, None);
-    assert_eq!(one.sweep(limits, &[]).unwrap().blocks, 6);
+    assert_eq!(one.sweep(6 * 4096, Quotas::default(), &[]).unwrap().blocks, 6);
     assert!(retained.iter().all(|key| one.has(key)));
     assert_eq!(plain.iter().map(|key| other.has(key)).collect::<Vec<_>>(), [true, true, false, false]);
-    let usage = other.sweep(limits, &[Evict::Owner(Owner(1))]).unwrap();
+    let usage = other.sweep(6 * 4096, Quotas::default(), &[Evict::Owner(Owner(1))]).unwrap();
     assert_eq!((usage.blocks, usage.writers, records(scratch.path()).len()), (2, 2, 2));
 }
 

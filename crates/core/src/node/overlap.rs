@@ -1,0 +1,96 @@
+//! Computes the new tokens of a prompt beside the fetch of its history: each layer as soon as the history's is verified.
+//!
+//! Such a step has the engine to itself, so it begins only when nothing else can compute, and is stopped as soon as something can.
+//! Its last layer waits for the end of the load. Until then it has sampled, cached and sent nothing, and can be discarded.
+
+use super::{Action, Effect, Node};
+use crate::engine::Step;
+use crate::ids::AttemptId;
+use crate::planted::{TierBug, planted_tier};
+
+/// The step in flight, while its load has not ended.
+#[derive(Debug)]
+pub(super) struct Overlap {
+    load: AttemptId,
+    /// The blocks that it assumes.
+    blocks: usize,
+    step: Step,
+    allowed_layers: u16,
+    pub(super) computed_layers: u16,
+    stopped: bool,
+}
+
+impl Node {
+    /// Lets steps run beside loads, after [`Self::enable_tiers`]. The engine must
+    /// [read by layer](crate::engine::Engine::reads_by_layer).
+    pub const fn overlap_loads(&mut self) {
+        self.tiers.overlaps = self.layout.layers > 1;
+    }
+
+    /// Called in each turn in which no ordinary step begins.
+    pub(super) fn turn_overlap(&mut self) {
+        let Some(overlap) = &mut self.tiers.overlap else { return self.begin_overlap() };
+        let load = overlap.load;
+        match self.tiers.loads.verified(load, self.layout.layers) {
+            _ if overlap.stopped => {}
+            _ if self.batch.has_runnable() => self.stop_overlap(load),
+            Some((blocks, layers)) if blocks == overlap.blocks => {
+                let layers = (layers + u16::from(planted_tier(TierBug::LayerAheadOfLoad))).min(self.layout.layers - 1);
+                if layers > overlap.allowed_layers {
+                    overlap.allowed_layers = layers;
+                    self.effects.push_back(Action::LimitLayers(layers));
+                }
+            }
+            _ if planted_tier(TierBug::FailedLoadComputed) => {}
+            _ => self.stop_overlap(load),
+        }
+    }
+
+    /// Whether a step beside this load may still read or write its slots.
+    pub(super) fn overlaps(&self, load: AttemptId) -> bool {
+        self.tiers.overlap.as_ref().is_some_and(|overlap| overlap.load == load)
+    }
+
+    pub(super) fn stop_overlap(&mut self, load: AttemptId) {
+        if let Some(overlap) = self.tiers.overlap.as_mut().filter(|overlap| overlap.load == load && !overlap.stopped) {
+            overlap.stopped = true;
+            self.effects.push_back(Action::StopStep);
+        }
+    }
+
+    /// A sequence's load has ended with `blocks` blocks in place.
+    pub(super) fn end_overlap(&mut self, load: AttemptId, blocks: usize) {
+        let holds = |overlap: &mut Overlap| {
+            overlap.load == load && !overlap.stopped && (overlap.blocks == blocks || planted_tier(TierBug::FailedLoadComputed))
+        };
+        let Some(overlap) = self.tiers.overlap.take_if(holds) else {
+            self.stop_overlap(load);
+            return self.batch.loaded(load, blocks);
+        };
+        self.batch.loaded(load, overlap.blocks);
+        self.batch.adopt_step(self.now, load);
+        self.effects.push_back(Action::LimitLayers(u16::MAX));
+        self.follow_layers(&overlap.step);
+        (0..overlap.computed_layers).for_each(|layer| self.on_layer(layer));
+    }
+
+    /// The step has ended before its load: it was stopped, or it failed.
+    pub(super) fn discard_overlap(&mut self) {
+        let Some(overlap) = self.tiers.overlap.take() else { return };
+        self.effects.push_back(Action::LimitLayers(u16::MAX));
+        self.batch.discard_step();
+        self.resume_load(overlap.load);
+    }
+
+    fn begin_overlap(&mut self) {
+        if !self.tiers.overlaps || self.batch.is_computing() {
+            return;
+        }
+        let Some((load, blocks, layers)) = self.tiers.loads.take_overlappable(self.layout.layers) else { return };
+        let Some(step) = self.batch.step_beside_load(self.now, load, blocks) else { return };
+        let allowed_layers = layers.min(self.layout.layers - 1);
+        self.rates.begun(self.now, &step);
+        self.effects.extend([Action::LimitLayers(allowed_layers), Effect::Step(step.clone()).into()]);
+        self.tiers.overlap = Some(Overlap { load, blocks, step, allowed_layers, computed_layers: 0, stopped: false });
+    }
+}

@@ -1,0 +1,105 @@
+//! What operators decide for a tier: quotas and evictions, including those from before this process.
+//!
+//! The storage keeps the log index up to which it has seen every eviction. That mark is written only after the deletions, so a crash
+//! repeats an eviction and never loses one.
+
+use alloc::vec::Vec;
+
+use super::{State, Store};
+use crate::identity::Owner;
+use crate::ids::{BlockHash, Time};
+use crate::message::Evict;
+use crate::planted::{TierBug, planted_tier};
+use crate::tier::{Job, Medium, Quotas};
+
+/// Evictions remembered while they cannot be carried out; more become one eviction of everything.
+const EVICTIONS_MAX: usize = 512;
+
+/// How far the storage has followed the log's evictions.
+#[derive(Debug, Default)]
+pub(super) struct Mark {
+    /// On the storage, once it has been opened.
+    pub stored: Option<u64>,
+    /// What this process has heard of.
+    heard: Option<u64>,
+    /// Evictions from before this process, until `stored` is known.
+    earlier: Vec<(u64, Evict)>,
+}
+
+impl Mark {
+    /// The earlier evictions that the storage has not seen, as soon as that can be told.
+    pub(super) fn take_missed(&mut self) -> Vec<Evict> {
+        let Some(stored) = self.stored else { return Vec::new() };
+        let missed = |(index, _): &(u64, Evict)| *index > stored && !planted_tier(TierBug::MissedEvictionIgnored);
+        self.earlier.drain(..).filter(missed).map(|(_, what)| what).collect()
+    }
+}
+
+impl Store {
+    /// Carries out an operator's eviction, now or as soon as possible. Returns the blocks that are known to go.
+    pub fn evict(&mut self, now: Time, what: &Evict, dry_run: bool) -> Vec<BlockHash> {
+        if self.medium == Medium::Disk && self.state == State::Up {
+            let names = self.index.evict(what, dry_run || planted_tier(TierBug::EvictionMissesDisk));
+            self.delete_removed(now);
+            return names;
+        }
+        if !dry_run {
+            self.evictions.push(what.clone());
+        }
+        if self.evictions.len() > EVICTIONS_MAX {
+            self.evictions = alloc::vec![Evict::All];
+        }
+        Vec::new()
+    }
+
+    /// Takes the log's evictions from before this process, and carries out those that the storage has not seen.
+    pub fn catch_up(&mut self, now: Time, earlier: &[(u64, Evict)]) {
+        self.mark.earlier = earlier.to_vec();
+        self.mark.take_missed().iter().for_each(|what| _ = self.evict(now, what, false));
+    }
+
+    /// Every eviction up to this log index has been passed to this store.
+    pub const fn heard(&mut self, index: u64) {
+        self.mark.heard = Some(index);
+    }
+
+    /// Deletes the records of tenants that were deleted while this node was not running.
+    pub fn keep_tenants(&mut self, now: Time, existing: &[Owner]) {
+        let Some(inherited) = self.inherited.as_mut().map(core::mem::take) else {
+            self.existing = Some(existing.to_vec());
+            return;
+        };
+        for owner in inherited.into_iter().filter(|owner| !existing.contains(owner)) {
+            self.evict(now, &Evict::Owner(owner), false);
+        }
+    }
+
+    /// Until the first call no quota applies, because the default could cut a tenant that has a larger one.
+    pub fn set_quotas(&mut self, now: Time, own: &[(Owner, u64)]) {
+        let quotas = Quotas::new(own, self.limits.tenant_bytes);
+        if quotas == self.quotas {
+            return;
+        }
+        let (bytes, record_bytes) = (self.limits.bytes, self.record_bytes);
+        let blocks = |quota: u64| (if quota < bytes { quota } else { bytes / 2 }) / record_bytes;
+        let retained: Vec<_> = own.iter().map(|(owner, quota)| (*owner, blocks(*quota))).collect();
+        self.retention.set_quotas(Quotas::new(&retained, blocks(self.limits.tenant_bytes)));
+        self.apply_retention();
+        self.index.set_quotas(quotas.clone());
+        self.delete_removed(now);
+        (self.quotas, self.refused, self.sweeps.due) = (quotas, None, now);
+    }
+
+    pub const fn knows_quotas(&self) -> bool {
+        self.quotas.are_known()
+    }
+
+    /// Moves the mark once nothing is left to delete.
+    pub(super) fn write_mark(&mut self, now: Time) {
+        let due = self.mark.heard.filter(|heard| self.mark.stored != Some(*heard));
+        if let Some(index) = due.filter(|_| self.is_readable() && self.removals == 0) {
+            self.mark.stored = Some(index);
+            self.update(now, Job::Mark(index));
+        }
+    }
+}
