@@ -307,7 +307,7 @@ impl Batch {
             let (start, end) = (done.max(shared) as u64, sequence.tokens.len() as u64);
             (queued_tokens, queued_pairs) = (queued_tokens + end - start, queued_pairs.saturating_add(pairs(start, end)));
         }
-        Load {
+        self.within_device(Load {
             queued_tokens,
             queued_pairs,
             running: decoding + stats.receiving,
@@ -318,7 +318,7 @@ impl Batch {
             total_blocks: pool.total,
             preemptions: self.preemptions,
             ..Load::default()
-        }
+        })
     }
 
     /// Leading tokens of a sequence that it will find cached when `twin`, another, has been computed.

@@ -11,6 +11,7 @@ use super::sequence::{Phase, Sequence};
 use super::{Batch, Rank};
 use crate::device::{DeviceReport, Prefetch};
 use crate::ids::SlotRef;
+use crate::message::Load;
 
 /// What a batch keeps about the device.
 #[derive(Debug, Default)]
@@ -70,6 +71,16 @@ impl Batch {
             Prefetch { attempt: sequence.attempt, table: computed.map(|at| at.slot).collect() }
         };
         ranks.filter_map(|rank| self.sequences.get(rank)).map(prefetch).collect()
+    }
+
+    /// Restates the blocks of `host` as the device's, because the router asks what can be admitted. The host pool still bounds the room, and
+    /// its pins count as far as they leave less than the device holds.
+    pub(super) fn within_device(&self, host: Load) -> Load {
+        let Some((report, active_blocks)) = self.device_stats() else { return host };
+        let room = report.blocks.saturating_sub(active_blocks).min(host.free_blocks + host.evictable_blocks);
+        let free_blocks = room.min(host.free_blocks);
+        let pinned_blocks = report.blocks.saturating_sub(host.total_blocks.saturating_sub(host.pinned_blocks));
+        Load { total_blocks: report.blocks, free_blocks, evictable_blocks: room - free_blocks, pinned_blocks, ..host }
     }
 
     /// Whether the device has room for the blocks `cached` and `more` others, beside those of the admitted sequences.

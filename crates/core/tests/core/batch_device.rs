@@ -40,6 +40,12 @@ fn the_device_bounds_admission_and_context_but_counts_a_shared_prefix_once() {
     rig.give(Input::Add(steady(4, vec![2; 5 * BLOCK + 1], 8)));
     let stats = rig.batch.stats();
     assert_eq!((stats.running, stats.waiting, rig.batch.device_stats().unwrap().1), (2, 1, 7));
+    let load = rig.batch.load();
+    assert_eq!(
+        (load.total_blocks, load.free_blocks, load.evictable_blocks, load.pinned_blocks),
+        (10, 3, 0, 0),
+        "what the router sees"
+    );
 }
 
 #[test]

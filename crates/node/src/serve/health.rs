@@ -8,6 +8,7 @@ use std::sync::Arc;
 use millrace_api::probes::Probe;
 use millrace_core::device::DeviceReport;
 use millrace_core::message::{Load, TierLoad};
+use millrace_core::pool::PoolStats;
 use millrace_core::speculate::SpeculationStats;
 use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, IntCounter, IntGaugeVec, Opts, Registry, TextEncoder};
@@ -34,17 +35,9 @@ pub(super) struct Status {
     pub(super) tiers: TierLoad,
     /// On a GPU: its pool, and the blocks that admitted sequences need there.
     pub(super) device: Option<(DeviceReport, u32)>,
+    /// The host pool. On a GPU, `load` describes the device's.
+    pub(super) pool: PoolStats,
     pub(super) speculation: SpeculationStats,
-}
-
-impl Status {
-    /// The load with the blocks of whichever pool is fuller, the host's or the GPU's: that one limits admission.
-    fn limiting_load(&self) -> Load {
-        let Some((device, active_blocks)) = &self.device else { return self.load };
-        let free_blocks = device.blocks.saturating_sub(*active_blocks);
-        let on_device = Load { total_blocks: device.blocks, free_blocks, evictable_blocks: 0, ..self.load };
-        if usage(&on_device) > usage(&self.load) { on_device } else { self.load }
-    }
 }
 
 pub(super) struct NodeProbe {
@@ -71,7 +64,7 @@ impl Probe for NodeProbe {
 impl NodeProbe {
     fn encode(&self) -> prometheus::Result<String> {
         let (status, vllm) = (self.status.borrow().clone(), Registry::new());
-        status.metrics.iter().try_for_each(|metrics| metrics.register_vllm(&vllm, &status.limiting_load()))?;
+        status.metrics.iter().try_for_each(|metrics| metrics.register_vllm(&vllm, &status.load))?;
         TextEncoder::new().encode_to_string(&[self.gather()?, vllm.gather()].concat())
     }
 
@@ -81,9 +74,9 @@ impl NodeProbe {
         let labels = HashMap::from([("node".to_owned(), self.name.clone())]);
         let registry = Registry::new_custom(Some("millrace_node".into()), Some(labels))?;
         self.status.borrow().metrics.iter().try_for_each(|metrics| metrics.register(&registry))?;
-        let (limiting, device) = (self.status.borrow().limiting_load(), self.status.borrow().device.clone());
-        device.iter().try_for_each(|(report, active_blocks)| register_device(&registry, report, *active_blocks))?;
-        for (name, help, value) in gauges(&limiting, self.ready().is_ok()) {
+        let Status { device, pool, .. } = self.status.borrow().clone();
+        device.iter().try_for_each(|(report, active_blocks)| register_device(&registry, report, *active_blocks, &pool))?;
+        for (name, help, value) in gauges(&load, self.ready().is_ok()) {
             let gauge = Gauge::new(name, help)?;
             gauge.set(value);
             registry.register(Box::new(gauge))?;
@@ -108,12 +101,13 @@ impl NodeProbe {
 }
 
 fn gauges(load: &Load, ready: bool) -> [(&'static str, &'static str, f64); 6] {
+    let usage = f64::from(held_blocks(load)) / f64::from(load.total_blocks.max(1));
     [
         ("ready", "1 when the node has joined and is not draining", ready.into()),
         ("queued_tokens", "Prompt tokens waiting for or in prefill", load.queued_tokens as f64),
         ("waiting", "Sequences waiting to be scheduled", load.waiting.into()),
         ("running", "Sequences in decode", load.running.into()),
-        ("kv_cache_usage_ratio", "Share of the KV pool that is in use or pinned", usage(load)),
+        ("kv_cache_usage_ratio", "Share of the KV pool that is in use or pinned", usage),
         ("resident_bytes_max", "Peak resident memory of the process", resident_bytes_max() as f64),
     ]
 }
@@ -129,7 +123,12 @@ fn counters(load: &Load, speculation: SpeculationStats) -> [(&'static str, &'sta
     ]
 }
 
-fn register_device(registry: &Registry, report: &DeviceReport, active_blocks: u32) -> prometheus::Result<()> {
+fn register_device(registry: &Registry, report: &DeviceReport, active_blocks: u32, host: &PoolStats) -> prometheus::Result<()> {
+    let blocks = IntGaugeVec::new(Opts::new("host_blocks", "Blocks of a GPU node's KV pool in host memory, by state"), &["state"])?;
+    for (state, count) in [("free", host.free), ("evictable", host.evictable), ("pinned", host.pinned), ("in_use", host.in_use)] {
+        blocks.with_label_values(&[state]).set(count.into());
+    }
+    registry.register(Box::new(blocks))?;
     for (name, help, value) in [
         ("device_blocks", "Blocks of the GPU's KV pool", report.blocks),
         ("device_active_blocks", "Blocks that admitted sequences need on the GPU", active_blocks),
@@ -147,10 +146,6 @@ fn register_device(registry: &Registry, report: &DeviceReport, active_blocks: u3
         registry.register(Box::new(counter))?;
     }
     Ok(())
-}
-
-fn usage(load: &Load) -> f64 {
-    f64::from(held_blocks(load)) / f64::from(load.total_blocks.max(1))
 }
 
 /// Evictable blocks do not count: a warm prefix cache fills the pool of an idle node, and an autoscaler would never scale down.

@@ -27,6 +27,8 @@ async fn host_memory_caches_what_the_device_has_no_room_for() {
     gateway.ready().await;
     node.logged("warmed up").await;
     node.metric("millrace_node_device_blocks", |value| value == blocks as f64).await;
+    node.metric("millrace_node_blocks", |value| value == blocks as f64).await;
+    node.metric("millrace_node_host_blocks", |value| value > 4.0 * blocks as f64).await;
     join_all(rows.iter().map(|row| ask(&gateway, row))).await;
     let cached = join_all(rows.iter().map(|row| ask(&gateway, row))).await;
     let whole_blocks: Vec<u64> = rows.iter().map(|row| (row.prompt_ids.len() as u64 - 1) / 16 * 16).collect();
