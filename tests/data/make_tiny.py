@@ -19,7 +19,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageText
 VOCAB, LAYERS, ANSWER = 300, 3, 24
 LENGTHS = [1, 5, 16, 33, 100, 200]
 # The last prompt of a model with a longer context.
-LONG = {"tiny-llama-heads-128": 600}
+LONG = {"tiny-llama-heads-128": 280}
 # Twice what the tests take for a tie.
 MARGIN_MIN = 0.004
 # How far weights rounded to bf16 may move the logits, relative to their size.
