@@ -4,7 +4,7 @@ use millrace_core::cluster::{Answer, Command, Entry, NodeState};
 use millrace_core::identity::TenantKey;
 use millrace_core::ids::{NodeId, ReplicaId, RequestId};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Join, Load, Message, Role};
+use millrace_core::message::{Join, Load, Message, Role, StoreLoad, TierLoad};
 use millrace_core::sampling::Sampling;
 
 use super::*;
@@ -222,4 +222,26 @@ fn requests_with_one_prompt_cache_key_break_ties_alike() {
     assert_eq!(spread(&|id| node_of(id.into(), 7)), 1);
     assert!(spread(&|id| node_of(id.into(), 0)) > 1, "requests without a key");
     assert!(spread(&|key| node_of(1, key)) > 1, "different keys");
+}
+
+#[test]
+fn history_on_shared_storage_counts_for_slo_admission() {
+    let replica = Replica::new(3, vec![local("m", 1)]);
+    let Answer::Joined { node, epoch } = replica.apply(&Command::Join(joining("a", model("m", 1)))) else { panic!("refused") };
+    let (link, mut shared, mut tiers) = (replica.link("a", CONFIG), StoreLoad::default(), TierLoad::default());
+    shared.up = true;
+    tiers.shared = Some(shared);
+    // A prompt waits for 300 ms, and takes 400 ms more if it is not cached.
+    let load = Load { prefill_ns_per_token: 1_000_000, queued_tokens: 300, free_blocks: 64, total_blocks: 64, ..Load::default() };
+    replica.gateway.nodes.heartbeat(replica.now, "a", link, (node, epoch), load);
+    replica.gateway.nodes.reported_tiers("a", link, tiers);
+    let place = |token: u32, ttft_ms: Option<u64>| {
+        let ttft_max = ttft_ms.map(std::time::Duration::from_millis);
+        let prompt = Prompt { tokens: vec![token; 401], ttft_max, ..replica.request().prompt().clone() };
+        let mut request = Request::new(replica.now, RequestId(1), prompt);
+        replica.bind("m", None).unwrap().place(replica.now, &mut request, &[]).map(drop).map_err(|error| format!("{error:?}"))
+    };
+    place(7, None).unwrap();
+    assert!(place(8, Some(600)).unwrap_err().contains("Overloaded"));
+    place(7, Some(600)).unwrap();
 }
