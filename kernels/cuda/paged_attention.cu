@@ -8,25 +8,30 @@
 // or V is read from memory once for those. Its threads are teams: a team takes every TEAMS-th token of the part, a lane of it 16
 // bytes of the head (or EACH times that). So a key is read by one instruction of its team, queries and sums stay in registers, teams know
 // nothing of one another until the end, and there is nothing to wait for in the loop.
+//
+// With a latent (MLA), a value is the start of its key, so one load serves both. The macro ATTEND names the kernel, and GROUP_MAX
+// bounds the heads whose queries and sums fit registers.
 
 constexpr int THREADS = 128;
 // Query heads that share a KV head, and how many of them a block takes.
 constexpr int SHARING = HEADS / KV_HEADS;
-constexpr int GROUP = SHARING < 8 ? SHARING : 8;
+constexpr int GROUP = SHARING < GROUP_MAX ? SHARING : GROUP_MAX;
 constexpr int GROUPS = (SHARING + GROUP - 1) / GROUP;
 // Vectors of a head, lanes of a team (a power of two, one warp at most), and vectors of a lane.
 constexpr int VECTORS = HEAD_DIM / NUMBERS;
 __device__ constexpr int lanes(int least) { return least >= VECTORS || least == 32 ? least : lanes(2 * least); }
 constexpr int LANES = lanes(1);
 constexpr int EACH = (VECTORS + LANES - 1) / LANES;
+// Vectors of a lane that belong to the value.
+constexpr int VALUE_EACH = (VALUE_DIM / NUMBERS + LANES - 1) / LANES;
 constexpr int TEAMS = THREADS / LANES;
 // Tokens that a team has in flight.
-constexpr int AHEAD = 4;
+constexpr int AHEAD = PARTS == 1 ? 2 : 4;
 // Largest score of nothing: finite, so that a difference of two is a number.
 constexpr float NOTHING = -1e30f;
 
 // Numbers that a part leaves for each head: the weighted sum of values, the largest score, the sum of weights.
-constexpr int LEFT = HEAD_DIM + 2;
+constexpr int LEFT = VALUE_DIM + 2;
 
 // A team's keys or values of AHEAD tokens; nothing where a token or a vector is not there.
 struct Ahead {
@@ -51,7 +56,7 @@ __device__ __forceinline__ Ahead load(const u8 *cells, u64 slot_bytes, const u32
 // `queries`: [tokens][HEADS][HEAD_DIM]. `tables`: each token's slots, `table_len` of them. `contexts`: the first position that a token
 // sees, the end of what it sees, and how many positions a part has. `parts`: [tokens][gridDim.y][HEADS][LEFT].
 // The grid is (KV_HEADS * GROUPS, parts of the longest context, tokens).
-extern "C" __global__ void __launch_bounds__(THREADS) attend(const ELEMENT *queries, const u8 *cells, u64 slot_bytes, const u32 *tables,
+extern "C" __global__ void __launch_bounds__(THREADS) ATTEND(const ELEMENT *queries, const u8 *cells, u64 slot_bytes, const u32 *tables,
                                                              u32 table_len, const u32 *contexts, float scale, float *parts) {
     int kv_head = blockIdx.x / GROUPS, head = kv_head * SHARING + blockIdx.x % GROUPS * GROUP;
     int heads = min(GROUP, (kv_head + 1) * SHARING - head);
@@ -62,7 +67,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const ELEMENT *quer
     const u32 *table = tables + (u64)single * table_len;
     int lane = threadIdx.x % LANES, team = threadIdx.x / LANES;
 
-    float query[GROUP][EACH][NUMBERS], sum[GROUP][EACH][NUMBERS] = {}, largest[GROUP], weight[GROUP] = {};
+    float query[GROUP][EACH][NUMBERS], sum[GROUP][VALUE_EACH][NUMBERS] = {}, largest[GROUP], weight[GROUP] = {};
 #pragma unroll
     for (int h = 0; h < GROUP; h++) {
         largest[h] = NOTHING;
@@ -79,7 +84,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const ELEMENT *quer
     for (u32 first = begin; first < end; first += TEAMS * AHEAD) {
         u32 token = first + team;
         Ahead keys = load(cells, slot_bytes, table, kv_head, token, end, lane);
-        Ahead values = load(cells, slot_bytes, table, KV_HEADS + kv_head, token, end, lane);
+        Ahead values = PARTS == 1 ? keys : load(cells, slot_bytes, table, KV_HEADS + kv_head, token, end, lane);
         float score[GROUP][AHEAD] = {};
 #pragma unroll
         for (int i = 0; i < AHEAD; i++) {
@@ -111,7 +116,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const ELEMENT *quer
                 weight[h] += score[h][i];
             }
 #pragma unroll
-            for (int j = 0; j < EACH; j++) {
+            for (int j = 0; j < VALUE_EACH; j++) {
 #pragma unroll
                 for (int n = 0; n < NUMBERS; n++) sum[h][j][n] *= shrink;
             }
@@ -119,7 +124,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const ELEMENT *quer
 #pragma unroll
         for (int i = 0; i < AHEAD; i++) {
 #pragma unroll
-            for (int j = 0; j < EACH; j++) {
+            for (int j = 0; j < VALUE_EACH; j++) {
                 float value[NUMBERS];
                 numbers(values.vector[i][j], value);
 #pragma unroll
@@ -132,7 +137,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const ELEMENT *quer
     }
 
     // The teams' sums, one head after the other.
-    __shared__ float shared_sum[TEAMS][HEAD_DIM], shared_largest[TEAMS], shared_weight[TEAMS];
+    __shared__ float shared_sum[TEAMS][VALUE_DIM], shared_largest[TEAMS], shared_weight[TEAMS];
 #pragma unroll
     for (int h = 0; h < GROUP; h++) {
         if (h >= heads) break;
@@ -142,11 +147,11 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const ELEMENT *quer
             shared_weight[team] = weight[h];
         }
 #pragma unroll
-        for (int j = 0; j < EACH; j++) {
+        for (int j = 0; j < VALUE_EACH; j++) {
             int at = (lane + j * LANES) * NUMBERS;
 #pragma unroll
             for (int n = 0; n < NUMBERS; n++) {
-                if (at < HEAD_DIM) shared_sum[team][at + n] = sum[h][j][n];
+                if (at < VALUE_DIM) shared_sum[team][at + n] = sum[h][j][n];
             }
         }
         __syncthreads();
@@ -154,30 +159,30 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const ELEMENT *quer
         for (int t = 0; t < TEAMS; t++) most = fmaxf(most, shared_largest[t]);
         for (int t = 0; t < TEAMS; t++) total += shared_weight[t] * __expf(shared_largest[t] - most);
         float *left = parts + (((u64)single * gridDim.y + blockIdx.y) * HEADS + head + h) * LEFT;
-        for (int at = threadIdx.x; at < HEAD_DIM; at += THREADS) {
+        for (int at = threadIdx.x; at < VALUE_DIM; at += THREADS) {
             float x = 0.0f;
             for (int t = 0; t < TEAMS; t++) x += shared_sum[t][at] * __expf(shared_largest[t] - most);
             left[at] = x;
         }
         if (threadIdx.x == 0) {
-            left[HEAD_DIM] = most;
-            left[HEAD_DIM + 1] = total;
+            left[VALUE_DIM] = most;
+            left[VALUE_DIM + 1] = total;
         }
     }
 }
 
-// `out`: [tokens][HEADS][HEAD_DIM]. The grid is (HEADS, tokens); `parts_max` was gridDim.y of `attend`.
+// `out`: [tokens][HEADS][VALUE_DIM]. The grid is (HEADS, tokens); `parts_max` was gridDim.y of `attend`.
 extern "C" __global__ void merge(const float *parts, u32 parts_max, const u32 *contexts, ELEMENT *out) {
     u32 head = blockIdx.x, single = blockIdx.y;
     u32 length = contexts[3 * single + 2], count = (contexts[3 * single + 1] - contexts[3 * single] + length - 1) / length;
     const float *part = parts + ((u64)single * parts_max * HEADS + head) * LEFT;
     constexpr u64 STRIDE = (u64)HEADS * LEFT;
     float most = NOTHING, total = 0.0f;
-    for (u32 p = 0; p < count; p++) most = fmaxf(most, part[p * STRIDE + HEAD_DIM]);
-    for (u32 p = 0; p < count; p++) total += part[p * STRIDE + HEAD_DIM + 1] * __expf(part[p * STRIDE + HEAD_DIM] - most);
-    for (int at = threadIdx.x; at < HEAD_DIM; at += blockDim.x) {
+    for (u32 p = 0; p < count; p++) most = fmaxf(most, part[p * STRIDE + VALUE_DIM]);
+    for (u32 p = 0; p < count; p++) total += part[p * STRIDE + VALUE_DIM + 1] * __expf(part[p * STRIDE + VALUE_DIM] - most);
+    for (int at = threadIdx.x; at < VALUE_DIM; at += blockDim.x) {
         float x = 0.0f;
-        for (u32 p = 0; p < count; p++) x += part[p * STRIDE + at] * __expf(part[p * STRIDE + HEAD_DIM] - most);
-        put(out + ((u64)single * HEADS + head) * HEAD_DIM + at, x / total);
+        for (u32 p = 0; p < count; p++) x += part[p * STRIDE + at] * __expf(part[p * STRIDE + VALUE_DIM] - most);
+        put(out + ((u64)single * HEADS + head) * VALUE_DIM + at, x / total);
     }
 }

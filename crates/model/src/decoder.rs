@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use millrace_checkpoint::{AttentionKind, Checkpoint, Positions};
-use millrace_core::engine::Step;
+use millrace_core::engine::{Row, Step};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::{Into, KvSlab, Matrix, Packer, Team, elementwise};
 
@@ -22,6 +22,7 @@ use crate::feed::{Feed, add_normed};
 use crate::heads::Heads;
 use crate::latent::Latent;
 use crate::linear::{Linear, Loader, NormWeights};
+use crate::sampler::Output;
 use crate::tail::Tail;
 
 /// Elements of a step that are not worth waking a second thread for.
@@ -163,7 +164,7 @@ impl Decoder {
 }
 
 impl Decodes for Decoder {
-    fn forward(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, ModelError> {
+    fn forward(&mut self, step: &Step, _: &dyn Fn(&Row) -> bool, on_layer: &mut dyn FnMut(u16)) -> Result<Output, ModelError> {
         let _no_grad = tch::no_grad_guard();
         let tail = Tail::of(step);
         let batches = Batches::new(step, &self.attention);
@@ -187,7 +188,7 @@ impl Decodes for Decoder {
                 batch = batches.of(index, attention);
                 [&mut *hidden, qkv, gates].into_iter().for_each(|numbers| tail.keep(numbers, numbers.len() / tokens));
                 if tail.tokens.is_empty() {
-                    return Ok(Vec::new());
+                    return Ok(Output::default());
                 }
             }
             let attended = sized(attended, batch.tokens() * attention.out_width());
@@ -206,7 +207,7 @@ impl Decodes for Decoder {
             }
             layer.feed.add(hidden, layer.post_norm.get(), multiplier, between)?;
         }
-        self.logits()
+        Ok(Output::of_logits(step, self.logits()?))
     }
 
     fn reads_by_layer(&self) -> bool {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use millrace_checkpoint::{Checkpoint, Extras, ModelConfig};
 use millrace_core::device::{DeviceReport, Prefetch};
-use millrace_core::engine::{Engine, EngineError, RowOptions, RowResult, Sampled, Step};
+use millrace_core::engine::{Engine, EngineError, Row, RowOptions, RowResult, Sampled, Step};
 use millrace_core::layout::KvLayout;
 use millrace_core::speculate::Speculation;
 use millrace_kernels::{KvSlab, Team, heap};
@@ -16,6 +16,7 @@ use crate::draft::DraftModel;
 use crate::long_rope::BothRopes;
 use crate::options::{Sampler, score_prompt};
 use crate::processors::{Processors, Vocabulary};
+use crate::sampler::Output;
 use crate::tensor::{self, Loader, Source};
 use crate::{Compute, Dtype, ModelError, sampler};
 
@@ -36,8 +37,13 @@ const DEVICE_DRAFT_ROWS: usize = 64;
 
 /// What computes a model: `decoder` on processors, `tensor` on CUDA devices.
 pub(crate) trait Decodes: Send {
-    /// Computes a step that has been checked. Logits of the last token of each row with `sample`, `[rows, vocab]` in f32, row order.
-    fn forward(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, ModelError>;
+    /// Computes a step that has been checked. The decoder may itself sample the rows whose logits the host does not need: all of them or none.
+    fn forward(
+        &mut self,
+        step: &Step,
+        needs_logits: &dyn Fn(&Row) -> bool,
+        on_layer: &mut dyn FnMut(u16),
+    ) -> Result<Output, ModelError>;
     /// Bytes of weights that a decode step of one row reads.
     fn weight_bytes(&self) -> usize;
     /// The threads.
@@ -195,11 +201,20 @@ impl ModelEngine {
     /// # Errors
     /// As [`Engine::step`].
     pub fn logits(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, EngineError> {
+        Ok(self.forward(step, &|_| true, on_layer)?.logits)
+    }
+
+    fn forward(
+        &mut self,
+        step: &Step,
+        needs_logits: &dyn Fn(&Row) -> bool,
+        on_layer: &mut dyn FnMut(u16),
+    ) -> Result<Output, EngineError> {
         check::step(step, &self.layout, self.limits)?;
         if step.rows.is_empty() {
-            return Ok(Vec::new());
+            return Ok(Output::default());
         }
-        Ok(self.decoder.forward(step, on_layer)?)
+        Ok(self.decoder.forward(step, needs_logits, on_layer)?)
     }
 
     /// Bytes of weights that a decode step of one row reads.
@@ -229,8 +244,8 @@ impl ModelEngine {
 
 impl Engine for ModelEngine {
     fn step(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
-        let logits = self.logits(step, on_layer)?;
-        Ok(sampler::draw_rows(step, &logits, self.limits.vocab, self.decoder.team()))
+        let output = self.forward(step, &|_| false, on_layer)?;
+        Ok(sampler::draw_rows(step, &output, self.limits.vocab, self.decoder.team()))
     }
 
     fn step_with(
@@ -255,8 +270,9 @@ impl Engine for ModelEngine {
             results[at].scores.prompt = scores;
             rest.rows.extend(left);
         }
-        let mut logits = self.logits(&rest, on_layer)?;
-        let sampled = self.sampler.sample((&rest, &mut logits), (options, &mut results), self.limits.vocab, self.decoder.team());
+        let needs_logits = |row: &Row| options.iter().any(|own| own.attempt == row.attempt && !own.options.logits.is_plain());
+        let mut output = self.forward(&rest, &needs_logits, on_layer)?;
+        let sampled = self.sampler.sample((&rest, &mut output), (options, &mut results), self.limits.vocab, self.decoder.team());
         self.draft(step, &sampled, options, &mut results);
         Ok((sampled, results))
     }

@@ -15,7 +15,7 @@ use crate::linear::{Linear, Loader};
 use crate::{Dtype, ModelError};
 
 /// Added to a sum of weights before they are divided by it.
-const SUM_EPS: f32 = 1e-20;
+pub(crate) const SUM_EPS: f32 = 1e-20;
 
 /// The weights.
 pub(crate) struct Experts {

@@ -10,6 +10,7 @@ use millrace_kernels::Team;
 
 use crate::ModelError;
 use crate::engine::Decodes;
+use crate::sampler::Output;
 
 /// A decoder over a slab whose blocks are halved.
 pub(crate) struct BothRopes {
@@ -42,10 +43,15 @@ impl BothRopes {
 }
 
 impl Decodes for BothRopes {
-    fn forward(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, ModelError> {
+    fn forward(
+        &mut self,
+        step: &Step,
+        needs_logits: &dyn Fn(&Row) -> bool,
+        on_layer: &mut dyn FnMut(u16),
+    ) -> Result<Output, ModelError> {
         let both = Step { rows: step.rows.iter().flat_map(|row| self.versions(row)).collect() };
         let layers = self.layers;
-        self.decoder.forward(&both, &mut |layer| {
+        self.decoder.forward(&both, needs_logits, &mut |layer| {
             on_layer(layer);
             if layer + 1 == layers {
                 (layers..2 * layers).for_each(&mut *on_layer);

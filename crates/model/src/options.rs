@@ -6,7 +6,7 @@ use millrace_core::message::{Logprobs, TOP_LOGPROBS_MAX};
 use millrace_kernels::{Isa, Team, logits};
 
 use crate::processors::{Processor, Processors, Vocabulary};
-use crate::sampler;
+use crate::sampler::{self, Output, RowOutput};
 
 /// Prompt positions whose logits are held at a time.
 const SCORED_TOKENS_MAX: usize = 64;
@@ -44,7 +44,8 @@ pub(crate) fn score_prompt(
 /// The rows of one sequence that sample: its own and those of its draft.
 struct Job<'a> {
     rows: &'a [&'a Row],
-    /// `[rows, vocab]`.
+    outputs: &'a [RowOutput],
+    /// `[rows, vocab]`; empty if the device sampled them.
     logits: &'a mut [f32],
     options: Option<(&'a RowOptions, Processor, &'a mut RowResult)>,
     sampled: Vec<Sampled>,
@@ -57,19 +58,21 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    /// Samples each row of `step` that asks for it. `logits` is `[rows that sample, vocab]`; `options` and `results` are parallel.
+    /// Samples each row of `step` that asks for it. `options` and `results` are parallel.
     pub(crate) fn sample(
         &mut self,
-        (step, logits): (&Step, &mut [f32]),
+        (step, output): (&Step, &mut Output),
         (options, results): (&[RowOptions], &mut [RowResult]),
         vocab: usize,
         team: &Team,
     ) -> Vec<Sampled> {
         let rows: Vec<&Row> = step.rows.iter().filter(|row| row.sample.is_some()).collect();
-        let (mut jobs, mut rest) = (Vec::new(), logits);
+        let (mut jobs, mut outputs, mut logits) = (Vec::new(), &output.rows[..], &mut output.logits[..]);
         for rows in rows.chunk_by(|a, b| a.attempt == b.attempt) {
-            let logits = rest.split_off_mut(..rows.len() * vocab).expect("logits for each row that samples");
-            jobs.push(Job { rows, logits, options: None, sampled: Vec::new() });
+            let outputs = outputs.split_off(..rows.len()).expect("an output for each row that samples");
+            let on_host = outputs.iter().filter(|output| **output == RowOutput::Logits).count();
+            let logits = logits.split_off_mut(..on_host * vocab).expect("logits for each row that the host samples");
+            jobs.push(Job { rows, outputs, logits, options: None, sampled: Vec::new() });
         }
         for (options, result) in options.iter().zip(results).filter(|(options, _)| !options.options.logits.is_plain()) {
             if let Some(job) = jobs.iter_mut().find(|job| job.rows[0].attempt == options.attempt) {
@@ -98,6 +101,9 @@ impl Job<'_> {
     }
 
     fn sample(&mut self, index: usize, vocabulary: &Vocabulary) -> Option<sampler::Draw> {
+        if let RowOutput::Sampled(draw) = self.outputs[index] {
+            return draw;
+        }
         let (row, vocab) = (self.rows[index], self.logits.len() / self.rows.len());
         let (logits, sampling) = (&mut self.logits[index * vocab..][..vocab], row.sample.as_ref()?);
         let Some((options, processor, result)) = &mut self.options else {

@@ -18,6 +18,31 @@ pub struct Draw {
     pub logprob: f32,
 }
 
+/// What a decoder gives for the rows of a step that sample.
+#[derive(Debug, Default)]
+pub(crate) struct Output {
+    /// For each of them, in order.
+    pub(crate) rows: Vec<RowOutput>,
+    /// `[rows that are RowOutput::Logits, vocab]`.
+    pub(crate) logits: Vec<f32>,
+}
+
+impl Output {
+    /// Of a decoder that leaves all sampling to the host.
+    pub(crate) fn of_logits(step: &Step, logits: Vec<f32>) -> Self {
+        Self { rows: step.rows.iter().filter(|row| row.sample.is_some()).map(|_| RowOutput::Logits).collect(), logits }
+    }
+}
+
+/// Who samples a row.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum RowOutput {
+    /// The host, from [`Output::logits`].
+    Logits,
+    /// The device did, with the result of [`draw`].
+    Sampled(Option<Draw>),
+}
+
 /// Parameters that choose the likeliest token.
 #[must_use]
 pub fn greedy() -> Sampling {
@@ -34,13 +59,16 @@ struct Candidate {
     token: TokenId,
 }
 
-/// Draws for each row of a step that samples, but for those whose logits are not numbers; `logits`: `[rows that sample, vocab]`.
-pub(crate) fn draw_rows(step: &Step, logits: &[f32], vocab: usize, team: &Team) -> Vec<Sampled> {
+/// Draws for each row of a step that samples, but for those whose logits are not numbers. The device sampled all rows or none.
+pub(crate) fn draw_rows(step: &Step, output: &Output, vocab: usize, team: &Team) -> Vec<Sampled> {
     let rows: Vec<(&Row, &Sampling)> = step.rows.iter().filter_map(|row| Some((row, row.sample.as_ref()?))).collect();
     let mut drawn = vec![None; rows.len()];
     team.chunks(&mut drawn, 1, 1, |index, drawn| {
         let (row, sampling) = rows[index];
-        drawn[0] = draw(&logits[index * vocab..][..vocab], sampling, row.draw_position());
+        drawn[0] = match output.rows[index] {
+            RowOutput::Logits => draw(&output.logits[index * vocab..][..vocab], sampling, row.draw_position()),
+            RowOutput::Sampled(draw) => draw,
+        };
     });
     answers(rows.iter().map(|(row, _)| *row).zip(drawn))
 }

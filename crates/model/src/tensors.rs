@@ -3,6 +3,7 @@
 use half::bf16;
 use millrace_checkpoint::TensorView;
 use millrace_kernels::convert;
+use millrace_kernels::cuda::OnDevice;
 use tch::{Device, Kind, Tensor};
 
 use crate::{Dtype, ModelError};
@@ -64,6 +65,13 @@ pub(crate) fn to_f32(tensor: &Tensor) -> Result<Vec<f32>, ModelError> {
     Ok(values)
 }
 
+/// A contiguous tensor as the kernels take it, in numbers of `T`.
+pub(crate) fn on_device<T>(tensor: &Tensor) -> OnDevice<T> {
+    assert!(tensor.is_contiguous(), "a kernel does not know strides: {tensor:?}");
+    let bytes = tensor.numel() * tensor.kind().elt_size_in_bytes();
+    OnDevice::new(tensor.data_ptr() as u64, bytes / size_of::<T>())
+}
+
 /// Elements that are added to each head for its sink: one would do, but LibTorch's kernels want multiples of eight.
 const SINK_ELEMENTS: i64 = 8;
 
@@ -77,7 +85,7 @@ pub(crate) struct Sdpa<'a> {
 }
 
 impl Sdpa<'_> {
-    /// All three are `[1, heads, tokens, head_dim]`. `sinks`, `[heads]`, are scores that join each head's softmax and have no value.
+    /// All three are `[batch, heads, tokens, head_dim]`. `sinks`, `[batch * heads]`, are scores that join each head's softmax and have no value.
     ///
     /// LibTorch has no sinks, so they become a token before the first. Its key is 1 in an added element where all other keys are 0, and
     /// there each query has its head's sink.
@@ -91,7 +99,7 @@ impl Sdpa<'_> {
         let added_queries = i64::from(mask.is_none());
         let padded = |heads: &Tensor, tokens: i64| heads.f_constant_pad_nd([0, SINK_ELEMENTS, tokens, 0]);
         let (query, keys, values) = (padded(query, added_queries)?, padded(keys, 1)?, padded(values, 1)?);
-        query.f_select(3, key_dim)?.f_copy_(&sinks.f_div_scalar(scale)?.f_reshape([1, -1, 1])?)?;
+        query.f_select(3, key_dim)?.f_copy_(&sinks.f_div_scalar(scale)?.f_reshape([query.size()[0], -1, 1])?)?;
         let _ = keys.f_select(3, key_dim)?.f_select(2, 0)?.f_fill_(1.0)?;
         let seen = |mask: &Tensor| mask.f_pad([1, 0], "constant", if mask.kind() == Kind::Bool { 1.0 } else { 0.0 });
         let mask = mask.map(seen).transpose()?;

@@ -21,7 +21,7 @@ use cudarc::nvrtc::Ptx;
 
 use self::upload::{Homes, Prefetches};
 use super::compile::machine_code;
-use super::text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, can_attend, text};
+use super::text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel, text};
 use crate::attention::DecodeShape;
 use crate::piece::Piece;
 use crate::slab::{CELL_ALIGN, KvSlab, SeizedCell, SharedCell};
@@ -66,7 +66,7 @@ pub enum GpuError {
 }
 
 /// Gives a refusal of the driver the name of what was asked.
-fn doing<T>(doing: &'static str, result: Result<T, DriverError>) -> Result<T, GpuError> {
+pub(super) fn doing<T>(doing: &'static str, result: Result<T, DriverError>) -> Result<T, GpuError> {
     result.map_err(|error| GpuError::Driver { doing, error })
 }
 
@@ -94,7 +94,7 @@ impl<T> OnDevice<T> {
         Self { address, len, numbers: PhantomData }
     }
 
-    fn at_least(self, what: &'static str, expected: usize) -> Result<u64, GpuError> {
+    pub(super) fn at_least(self, what: &'static str, expected: usize) -> Result<u64, GpuError> {
         if self.len < expected { Err(GpuError::Shape { what, got: self.len, expected }) } else { Ok(self.address) }
     }
 }
@@ -142,9 +142,9 @@ pub struct Singles {
     pub contexts: OnDevice<i32>,
     /// Parts of the longest context.
     pub parts_max: usize,
-    /// Room for `[count, parts_max, heads, head_dim + 2]`.
+    /// Room for `[count, parts_max, heads, value_dim + 2]`.
     pub parts: OnDevice<f32>,
-    /// `[count, heads, head_dim]` in the cells' type, as bytes.
+    /// `[count, heads, value_dim]` in the cells' type, as bytes.
     pub out: OnDevice<u8>,
 }
 
@@ -327,9 +327,10 @@ impl Gpu {
         let queries = singles.queries.at_least("bytes of queries", shape.element.vector_bytes(width))?;
         let tables = singles.tables.at_least("slots", count * table_len)?;
         let contexts = singles.contexts.at_least("numbers of contexts", count * CONTEXT_NUMBERS)?;
-        let left = count * parts_max * shape.heads * (shape.head_dim + 2);
+        let left = count * parts_max * shape.part_numbers();
         let parts = singles.parts.at_least("numbers for parts", left)?;
-        let out = singles.out.at_least("bytes for what was attended", shape.element.vector_bytes(width))?;
+        let attended = shape.element.vector_bytes(count * shape.heads * shape.value_dim());
+        let out = singles.out.at_least("bytes for what was attended", attended)?;
         let (cells, slot_bytes) = self.cells(layer)?;
         let (table_len, parts_of, scale) = (table_len as u32, parts_max as u32, shape.scale);
         let mut launch = self.compute.launch_builder(attend);
@@ -401,7 +402,7 @@ impl Functions {
         let code = machine_code(&text(shape).ok_or(GpuError::Element)?, capability)?;
         let module = doing("loading the kernels", context.load_module(Ptx::from_binary(code)))?;
         let function = |module: &Arc<CudaModule>, name| doing("finding a kernel", module.load_function(name));
-        let attention = can_attend(shape).then(|| Ok((function(&module, "attend")?, function(&module, "merge")?)));
+        let attention = attention_kernel(shape).map(|name| Ok((function(&module, name)?, function(&module, "merge")?)));
         Ok(Self {
             scatter: function(&module, "scatter")?,
             split: function(&module, "split")?,
@@ -461,7 +462,7 @@ pub fn device_memory(ordinal: usize) -> Result<(u64, u64), GpuError> {
 }
 
 /// The primary context of a device: LibTorch's own.
-fn open_context(ordinal: usize) -> Result<Arc<CudaContext>, GpuError> {
+pub(super) fn open_context(ordinal: usize) -> Result<Arc<CudaContext>, GpuError> {
     doing("opening the device", with_driver(|| CudaContext::new(ordinal))?)
 }
 

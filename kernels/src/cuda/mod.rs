@@ -1,17 +1,23 @@
 //! Kernels for CUDA devices: their text, and what compiles and launches it. No toolkit is needed to build: the driver and NVRTC are
 //! opened when a device is, and everything else in this crate works without either.
 //!
-//! The text (`kernels/cuda/*.cu`) is compiled by NVRTC for the shape of one model ([`text`]), launched by [`Gpu`]. LibTorch is not known here: its
-//! tensors come as addresses ([`OnDevice`]). Which cells are read and written is decided by the engine.
+//! The text (`kernels/cuda/*.cu`) is compiled by NVRTC for the shape of one model ([`text`]), launched by [`Gpu`] and [`Ops`]. LibTorch is not linked here: its
+//! tensors come as addresses ([`OnDevice`], [`TorchTensor`]). Which cells are read and written is decided by the engine.
 
 mod compile;
+mod flash;
 mod gpu;
 mod library;
+mod ops;
 mod text;
 
 pub use compile::machine_code;
+pub use flash::{Flash, FlashCall, FlashError, TorchTensor};
 pub use gpu::{Gpu, GpuError, Landing, OnDevice, Pool, Singles, Split, device_memory, device_name};
 pub use library::{
     LibraryError, driver_version, leave_cudnn_attention, libtorch_version, open_library, open_nvrtc, runtime_version,
 };
-pub use text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, can_attend, part_tokens, parts, text};
+pub use ops::{ExpertMatvec, Ops, SampleRow};
+pub use text::{
+    CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel, can_attend, ops_text, part_tokens, parts, text,
+};

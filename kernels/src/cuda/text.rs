@@ -3,50 +3,69 @@
 use crate::attention::DecodeShape;
 use crate::element::Element;
 
-/// Threads of a block, in every kernel.
+/// Threads of a block, in every kernel but the sampler.
 pub const THREADS: usize = 128;
+/// Threads of a block of the sampler, which has one block for each row.
+pub(super) const SAMPLE_THREADS: usize = 512;
 /// Numbers that say what a token sees: its first position, the end, and the positions of one part.
 pub const CONTEXT_NUMBERS: usize = 3;
 /// Numbers of a span that is spilled: slot, first token in the block, tokens.
 pub const SPAN_NUMBERS: usize = 3;
 /// Query heads that one block of `attend` takes, at most.
 const GROUP_MAX: usize = 8;
+/// The same for a latent, which is wider.
+const LATENT_GROUP_MAX: usize = 4;
 /// Positions of a part, while a context has few.
 const PART_TOKENS: usize = 128;
 /// Parts of a context; longer ones have longer parts.
 const PARTS_MAX: usize = 64;
 /// Widest head that `attend` keeps in registers.
 const HEAD_DIM_MAX: usize = 256;
+/// Widest latent that `attend_latent` keeps in registers: that of DeepSeek-V3.
+const LATENT_DIM_MAX: usize = 576;
 /// Bytes that a lane loads at a time.
-const VECTOR_BYTES: usize = 16;
+pub(super) const VECTOR_BYTES: usize = 16;
 
 /// The kernels of one shape, as NVRTC takes them; none for 8-bit cells, which devices do not keep.
 #[must_use]
 pub fn text(shape: &DecodeShape) -> Option<String> {
-    let element = match shape.element {
-        Element::F32 => "float",
-        Element::Bf16 => "Bf16",
-        Element::Int8 => return None,
-    };
     let parts = if shape.latent.is_some() { 1 } else { 2 };
     let numbers = [
         ("HEADS", shape.heads),
         ("KV_HEADS", shape.kv_heads),
         ("PARTS", parts),
         ("HEAD_DIM", shape.head_dim),
+        ("VALUE_DIM", shape.value_dim()),
         ("BLOCK_TOKENS", shape.block_tokens),
+        ("GROUP_MAX", group_max(shape)),
     ];
-    let mut text = format!("#define ELEMENT {element}\n");
+    let mut text = common(shape.element)?;
     numbers.iter().for_each(|(name, number)| text += &format!("#define {name} {number}\n"));
-    text += include_str!("../../cuda/common.cuh");
+    text += include_str!("../../cuda/cells.cuh");
     text += include_str!("../../cuda/scatter.cu");
     text += include_str!("../../cuda/split.cu");
     text += include_str!("../../cuda/gather.cu");
     text += include_str!("../../cuda/spill.cu");
-    if can_attend(shape) {
+    if let Some(name) = attention_kernel(shape) {
+        text += &format!("#define ATTEND {name}\n");
         text += include_str!("../../cuda/paged_attention.cu");
     }
     Some(text)
+}
+
+/// The kernels that do not touch the KV pool: sampling, and expert matmuls in `element`. None for int8.
+#[must_use]
+pub fn ops_text(element: Element) -> Option<String> {
+    let kernels = [include_str!("../../cuda/sample.cu"), include_str!("../../cuda/expert_matvec.cu")].concat();
+    Some(format!("#define SAMPLE_THREADS {SAMPLE_THREADS}\n{}{kernels}", common(element)?))
+}
+
+/// The name of the paged decode attention kernel for a shape, if there is one. `merge` comes with it.
+#[must_use]
+pub fn attention_kernel(shape: &DecodeShape) -> Option<&'static str> {
+    let Some(rank) = shape.latent else { return can_attend(shape).then_some("attend") };
+    let whole = [shape.head_dim, rank].iter().all(|&dim| shape.element.vector_bytes(dim).is_multiple_of(VECTOR_BYTES));
+    (shape.element != Element::Int8 && whole && shape.head_dim <= LATENT_DIM_MAX).then_some("attend_latent")
 }
 
 /// Whether `attend` and `merge` are there for a shape: keys and values of their own, of whole vectors, that fit registers.
@@ -73,7 +92,21 @@ pub const fn parts(tokens: usize) -> usize {
 #[must_use]
 pub fn attend_grid(shape: &DecodeShape, parts: usize, singles: usize) -> [usize; 3] {
     let sharing = shape.heads / shape.kv_heads;
-    [shape.kv_heads * sharing.div_ceil(sharing.min(GROUP_MAX)), parts, singles]
+    [shape.kv_heads * sharing.div_ceil(sharing.min(group_max(shape))), parts, singles]
+}
+
+const fn group_max(shape: &DecodeShape) -> usize {
+    if shape.latent.is_some() { LATENT_GROUP_MAX } else { GROUP_MAX }
+}
+
+/// The start of every text.
+fn common(element: Element) -> Option<String> {
+    let element = match element {
+        Element::F32 => "float",
+        Element::Bf16 => "Bf16",
+        Element::Int8 => return None,
+    };
+    Some(format!("#define ELEMENT {element}\n{}", include_str!("../../cuda/common.cuh")))
 }
 
 #[cfg(test)]

@@ -132,6 +132,12 @@ Result cuLaunchKernel(Function *function, unsigned x, unsigned y, unsigned z, un
     return known ? chosen() : NOT_FOUND;
 }
 
+// Waits for the default stream.
+Result cuMemcpyDtoH_v2(void *to, Address from, size_t bytes) {
+    Result waited = cuStreamSynchronize(nullptr);
+    return memcpy(to, (void *)from, bytes), waited;
+}
+
 Result nvrtcCreateProgram(std::string **program, const char *text, const char *, int, const char **, const char **) {
     return *program = new std::string(text), OK;
 }
@@ -148,7 +154,7 @@ Result nvrtcCompileProgram(std::string *program, int, const char **) {
     std::string path = FOLDER "/kernels" + std::to_string(known ? texts : ++texts) + ".so", source = path + ".cpp";
     if (known) return *program = path, OK;
     FILE *file = fopen(source.c_str(), "w");
-    fprintf(file, "#define ATTENDS\n#include \"" BESIDE "/processor.h\"\n%s\n#include \"" BESIDE "/launches.h\"\n", program->c_str());
+    fprintf(file, "#include \"" BESIDE "/processor.h\"\n%s\n#include \"" BESIDE "/launches.h\"\n", program->c_str());
     fclose(file);
     const char *compiler = getenv("CXX");
     std::string command = std::string(compiler ? compiler : "c++") + " " FLAGS " -o '" + path + "' '" + source + "'";

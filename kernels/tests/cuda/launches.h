@@ -28,12 +28,17 @@ template <class... Args> static bool launch(const Launch &how, void (*kernel)(Ar
 extern "C" bool run(const char *name, Launch how, void **args) {
 #define KERNEL(kernel) \
     if (strcmp(name, #kernel) == 0) return launch(how, kernel, args);
+#ifdef SAMPLE_THREADS
+    KERNEL(sample)
+    KERNEL(expert_matvec)
+#else
     KERNEL(scatter)
     KERNEL(split)
     KERNEL(gather)
     KERNEL(spill)
-#ifdef ATTENDS
-    KERNEL(attend)
+#endif
+#ifdef ATTEND
+    if (strncmp(name, "attend", 6) == 0) return launch(how, ATTEND, args);
     KERNEL(merge)
 #endif
     return false;

@@ -20,6 +20,7 @@
 #define __align__(bytes) alignas(bytes)
 #define __shared__ static
 
+using std::max;
 using std::min;
 
 struct Dim {
@@ -104,7 +105,6 @@ struct Barrier {
     }
 };
 static Barrier block_barrier, warp_barriers[THREADS_MAX / WARP];
-static float exchanged[THREADS_MAX];
 
 static void warp_barrier() { warp_barriers[threadIdx.x / WARP].wait(min(WARP, blockDim.x - threadIdx.x / WARP * WARP)); }
 
@@ -123,10 +123,11 @@ static void launch(Dim grid, unsigned threads, bool backwards, std::function<voi
 
 static inline void __syncthreads() { processor::block_barrier.wait(blockDim.x); }
 
-static inline float __shfl_xor_sync(unsigned, float x, int step) {
-    processor::exchanged[threadIdx.x] = x;
+template <class T> static inline T __shfl_xor_sync(unsigned, T x, int step) {
+    static T exchanged[processor::THREADS_MAX];
+    exchanged[threadIdx.x] = x;
     processor::warp_barrier();
-    float other = processor::exchanged[threadIdx.x ^ step];
+    T other = exchanged[threadIdx.x ^ step];
     processor::warp_barrier();
     return other;
 }

@@ -13,7 +13,9 @@ use std::path::PathBuf;
 
 use half::bf16;
 use libloading::Library;
-use millrace_kernels::cuda::{THREADS, attend_grid, can_attend, machine_code, open_library, part_tokens, parts, text};
+use millrace_kernels::cuda::{
+    THREADS, attend_grid, attention_kernel, can_attend, machine_code, open_library, ops_text, part_tokens, parts, text,
+};
 use millrace_kernels::{DecodeShape, Element};
 
 /// Numbers in [-1, 1) from a counter.
@@ -57,9 +59,8 @@ impl Kernels {
     fn new(shape: DecodeShape) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let (source, library) = (folder.path().join("kernels.cpp"), folder.path().join("kernels.so"));
-        let attends = if can_attend(&shape) { "#define ATTENDS\n" } else { "" };
         let include = |file: &str| format!("#include \"{}\"\n", compile::beside().join(file).display());
-        let whole = [attends, &include("processor.h"), &text(&shape).unwrap(), &include("launches.h")].concat();
+        let whole = [include("processor.h"), text(&shape).unwrap(), include("launches.h")].concat();
         std::fs::write(&source, whole).unwrap();
         compile::compile(&source, &library, &[]);
         Self { compiled: unsafe { Library::new(&library) }.unwrap(), shape, _folder: folder }
@@ -150,8 +151,9 @@ impl Cells {
         let largest = scores.iter().copied().fold(f64::NEG_INFINITY, f64::max);
         let weights: Vec<f64> = scores.iter().map(|score| (score - largest).exp()).collect();
         let total: f64 = weights.iter().sum();
-        let value = |i| weights.iter().zip(context.clone()).map(|(w, token)| w * of(1, token, i)).sum::<f64>() / total;
-        (0..query.len()).map(value).collect()
+        let value =
+            |i| weights.iter().zip(context.clone()).map(|(w, token)| w * of(self.parts() - 1, token, i)).sum::<f64>() / total;
+        (0..self.shape.value_dim()).map(value).collect()
     }
 }
 
@@ -338,13 +340,17 @@ fn check_attention(kernels: &Kernels, contexts: &[Range<usize>], part_of: Option
     let mut bits: Vec<Vec<u8>> = Vec::new();
     for backwards in [false, true] {
         // What no block writes is not read either.
-        let mut left = vec![f32::NAN; contexts.len() * parts_max * shape.heads * (shape.head_dim + 2)];
-        let mut out = vec![0u8; contexts.len() * shape.element.vector_bytes(width)];
+        let mut left = vec![f32::NAN; contexts.len() * parts_max * shape.part_numbers()];
+        let mut out = vec![0u8; contexts.len() * shape.element.vector_bytes(shape.heads * shape.value_dim())];
         let how = launch(attend_grid(&shape, parts_max, contexts.len()), backwards);
         let (layer, slot_bytes, table_len) = (cells.layer(1), cells.slot_bytes(), blocks as u32);
         let (from, seen, parts, to) = (queries.as_ptr(), numbers.as_ptr(), left.as_mut_ptr(), out.as_mut_ptr());
         let table = tables.as_ptr();
-        kernels.run("attend", how, &[&from, &layer, &slot_bytes, &table, &table_len, &seen, &shape.scale, &parts]);
+        kernels.run(
+            attention_kernel(&shape).unwrap(),
+            how,
+            &[&from, &layer, &slot_bytes, &table, &table_len, &seen, &shape.scale, &parts],
+        );
         let how = launch([shape.heads, contexts.len(), 1], backwards);
         kernels.run("merge", how, &[&parts, &(parts_max as u32), &seen, &to]);
         bits.push(out);
@@ -358,7 +364,7 @@ fn check_attention(kernels: &Kernels, contexts: &[Range<usize>], part_of: Option
             let kv_head = head / (shape.heads / shape.kv_heads);
             let want = cells.attend(1, &tables[single * blocks..][..blocks], &query, kv_head, context.clone());
             for (i, want) in want.iter().enumerate() {
-                let got = number(shape.element, &bits[0], first + i);
+                let got = number(shape.element, &bits[0], (single * shape.heads + head) * shape.value_dim() + i);
                 assert!((got - want).abs() < room, "{shape:?} {context:?} head {head} [{i}]: {got} {want}");
             }
         }
@@ -382,10 +388,23 @@ fn paged_attention_agrees_with_the_naive_one() {
 }
 
 #[test]
+fn latent_attention_agrees_with_the_naive_one() {
+    let mut noise = Noise(5);
+    // DeepSeek's latent with a last group of one head, and a latent that leaves lanes idle.
+    for (heads, dim, rank, element) in [(5, 576, 512, Element::Bf16), (4, 576, 512, Element::F32), (3, 40, 16, Element::Bf16)] {
+        let kernels = Kernels::new(DecodeShape { latent: Some(rank), ..shape(heads, 1, dim, 16, element) });
+        check_attention(&kernels, &[0..1, 0..17, 0..150], None, &mut noise);
+        check_attention(&kernels, &[0..61, 0..30], Some(30), &mut noise);
+    }
+}
+
+#[test]
 fn what_attend_is_not_for_is_said() {
     assert!(!can_attend(&shape(4, 2, 6, 16, Element::Bf16)));
     assert!(!can_attend(&shape(4, 2, 512, 16, Element::Bf16)));
     assert!(!can_attend(&DecodeShape { latent: Some(64), ..shape(4, 1, 80, 16, Element::Bf16) }));
+    let latent = |dim, rank| attention_kernel(&DecodeShape { latent: Some(rank), ..shape(4, 1, dim, 16, Element::Bf16) });
+    assert_eq!([latent(576, 512), latent(1088, 1024), latent(24, 12)], [Some("attend_latent"), None, None]);
     assert!(can_attend(&shape(32, 8, 128, 16, Element::Bf16)));
     assert_eq!((text(&shape(4, 2, 64, 16, Element::Int8)), can_attend(&shape(4, 2, 64, 16, Element::Int8))), (None, false));
     assert!(!text(&shape(4, 2, 6, 16, Element::F32)).unwrap().contains("attend("));
@@ -398,6 +417,12 @@ fn load_nvrtc() {
     for name in ["libnvrtc-builtins.so.13.0", "libnvrtc.so.13"] {
         open_library(&directory.join(name)).unwrap_or_else(|error| panic!("{error}; `make setup-test` fetches NVRTC"));
     }
+}
+
+/// Each kernel has a section of its own.
+fn has_kernel(code: &[u8], kernel: &str) -> bool {
+    let section = format!(".text.{kernel}\0");
+    code.windows(section.len()).any(|window| window == section.as_bytes())
 }
 
 /// NVRTC needs no device.
@@ -413,16 +438,14 @@ fn nvrtc_compiles_the_text() {
             let code = machine_code(&text(&shape).unwrap(), capability);
             let code = code.unwrap_or_else(|error| panic!("{shape:?} for {capability:?}: {error}"));
             assert!(code.starts_with(b"\x7fELF"), "{shape:?} for {capability:?}");
-            // Each kernel has a section of its own.
-            let has = |kernel: &str| {
-                let section = format!(".text.{kernel}\0");
-                code.windows(section.len()).any(|window| window == section.as_bytes())
-            };
-            for name in ["scatter", "split", "gather", "spill"] {
-                assert!(has(name), "{name} of {shape:?} for {capability:?}");
+            for name in ["scatter", "split", "gather", "spill", "merge", attention_kernel(&shape).unwrap()] {
+                assert!(has_kernel(&code, name), "{name} of {shape:?} for {capability:?}");
             }
-            assert_eq!(has("attend"), can_attend(&shape));
         }
+    }
+    for (element, capability) in [(Element::Bf16, (8, 9)), (Element::F32, (9, 0))] {
+        let code = machine_code(&ops_text(element).unwrap(), capability).unwrap_or_else(|error| panic!("{element:?}: {error}"));
+        assert!(has_kernel(&code, "sample") && has_kernel(&code, "expert_matvec"), "{element:?}");
     }
     let refused = machine_code("__global__ void broken() { no_such_function(); }", (8, 0)).unwrap_err();
     assert!(refused.to_string().contains("no_such_function"), "{refused}");

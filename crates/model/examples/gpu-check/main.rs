@@ -22,7 +22,7 @@ use self::support::in_tensors;
 type Check = fn(&Path, Device);
 
 /// What is checked of each model, and how.
-const CHECKS: [(&str, Check); 5] = [
+const CHECKS: [(&str, Check); 6] = [
     ("golden rows in f32, chunks of 1, 7, 16, 64, batched and alone", |model, device| {
         support::golden_rows(model, &mut in_tensors(model, device, Dtype::F32));
     }),
@@ -31,6 +31,7 @@ const CHECKS: [(&str, Check); 5] = [
     ("processor to device and back, token by token", |model, device| {
         support::handed_over(model, &mut in_tensors(model, device, Dtype::F32));
     }),
+    ("sampling on the device", |model, device| support::sampling(model, &mut in_tensors(model, device, Dtype::F32))),
     ("blocks evicted to host memory and prefetched", support::host_tier),
 ];
 

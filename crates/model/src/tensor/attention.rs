@@ -1,6 +1,9 @@
-//! Attention of a step over the device's pool: rows of one token by the paged kernel, longer rows by LibTorch over what they gathered.
+//! Attention of a step over the device's pool: rows of one token by the paged kernel, longer rows by LibTorch over their gathered
+//! context, with its flash operator where that takes the shape and with a mask otherwise.
 
-use tch::{Kind, Tensor};
+use millrace_kernels::cuda::{Flash, FlashCall, TorchTensor};
+use millrace_kernels::{DecodeShape, Element};
+use tch::{Kind, TchError, Tensor};
 
 use crate::ModelError;
 use crate::tensor::plan::{Batch, Chunk, Plan};
@@ -15,6 +18,8 @@ pub(super) struct Attention {
     pub(super) sinks: Vec<Tensor>,
     /// The engine's type.
     pub(super) kind: Kind,
+    /// See [`flash`].
+    pub(super) flash: Option<Flash>,
 }
 
 impl Attention {
@@ -47,32 +52,147 @@ impl Attention {
         }
     }
 
-    /// One row of several tokens: `[tokens, heads, value_dim]`.
-    ///
-    /// LibTorch's flash attention has no masks and no values shorter than keys, and only it knows heads that share keys: with a mask, in f32, and where
-    /// a latent is cached, each head gets its own copy. Causal, it wants as many queries as keys: a row that does not begin its sequence gets
-    /// queries of zeros for what is before it, until they would cost more than a mask.
+    /// One row over its gathered context: `[tokens, heads, value_dim]`.
     fn chunk(&self, layer: usize, queries: &Tensor, chunk: &Chunk, pool: &Pool) -> Result<Tensor, ModelError> {
-        let (shape, mask) = (pool.shape(), chunk.mask.as_ref());
         let own = queries.f_narrow(0, chunk.tokens.start, chunk.tokens.end - chunk.tokens.start)?;
-        let (own, tokens) = (own.f_transpose(0, 1)?.f_unsqueeze(0)?, own.size()[0]);
-        let padding = if mask.is_some() { 0 } else { chunk.gathered - tokens };
-        let query = if padding == 0 { own } else { own.f_constant_pad_nd([0, 0, padding, 0])? };
         let kv = pool.gather(layer, &chunk.table, chunk.gathered)?;
-        let flash = mask.is_none() && self.kind == Kind::BFloat16 && shape.latent.is_none();
-        let grouped = flash && shape.heads > shape.kv_heads;
-        let kv = if grouped { kv } else { shared(&kv, (shape.heads / shape.kv_heads) as i64)? };
-        let (keys, values) = match shape.latent {
-            None => (kv.f_narrow(0, 0, 1)?, kv.f_narrow(0, 1, 1)?),
-            Some(rank) => (kv.shallow_clone(), kv.f_narrow(3, 0, rank as i64)?),
-        };
-        let sdpa = Sdpa { mask, scale: shape.scale.into(), grouped };
-        let attended = sdpa.attend([&query, &keys, &values], self.sinks.get(layer))?;
-        Ok(attended.f_narrow(2, padding, tokens)?.f_squeeze_dim(0)?.f_transpose(0, 1)?)
+        let row = Gathered { queries: &own, kv: &kv, sinks: self.sinks.get(layer), shape: pool.shape() };
+        match &self.flash {
+            Some(flash) => row.by_flash(flash, self.windows[layer]),
+            None => row.by_sdpa(chunk.mask.as_ref()),
+        }
     }
 }
 
-/// `[parts, kv_heads, ..]` with each head as often as query heads share it.
-fn shared(kv: &Tensor, times: i64) -> Result<Tensor, ModelError> {
-    if times == 1 { Ok(kv.shallow_clone()) } else { Ok(kv.f_repeat_interleave_self_int(times, 1, None)?) }
+/// The flash operator of a device, if there is one and it takes this shape. `capability` is `None` for the CPU, where only tests have one.
+pub(super) fn flash(shape: &DecodeShape, capability: Option<(i32, i32)>) -> Option<Flash> {
+    let device_type = if capability.is_some() { "cuda" } else { "cpu" };
+    Flash::find(device_type).filter(|_| flash_takes(shape, capability))
+}
+
+/// The limits of `mha_fwd` in LibTorch's `flash_api.cpp`. Values must be as wide as keys, which rules out a latent.
+fn flash_takes(shape: &DecodeShape, capability: Option<(i32, i32)>) -> bool {
+    let heads = shape.latent.is_none() && shape.head_dim.is_multiple_of(8) && shape.head_dim <= 256;
+    heads && shape.element == Element::Bf16 && capability.is_none_or(|(major, _)| major >= 8)
+}
+
+/// A row and its context, which ends with the row's own tokens.
+struct Gathered<'a> {
+    /// `[tokens, heads, head_dim]`.
+    queries: &'a Tensor,
+    /// `[parts, kv_heads, context, head_dim]`.
+    kv: &'a Tensor,
+    sinks: Option<&'a Tensor>,
+    shape: &'a DecodeShape,
+}
+
+impl Gathered<'_> {
+    fn by_flash(&self, flash: &Flash, window: Option<usize>) -> Result<Tensor, ModelError> {
+        let (queries, kv) = (self.queries.f_unsqueeze(0)?, self.kv.f_transpose(1, 2)?);
+        let (keys, values) = (kv.f_narrow(0, 0, 1)?, kv.f_narrow(0, 1, 1)?);
+        let (mut out, mut log_sum_exp) = (Tensor::new(), Tensor::new());
+        let call = FlashCall {
+            queries: TorchTensor::new(queries.as_ptr()),
+            keys: TorchTensor::new(keys.as_ptr()),
+            values: TorchTensor::new(values.as_ptr()),
+            tokens: queries.size()[1],
+            context: keys.size()[1],
+            scale: self.shape.scale.into(),
+            window,
+            out: TorchTensor::new(out.as_mut_ptr()),
+            log_sum_exp: TorchTensor::new(log_sum_exp.as_mut_ptr()),
+        };
+        flash.attend(&call).map_err(|error| TchError::Torch(error.to_string()))?;
+        let mut out = out.f_squeeze_dim(0)?;
+        let Some(sinks) = self.sinks else { return Ok(out) };
+        // A sink adds e^sink to the softmax's denominator.
+        let share = log_sum_exp.f_squeeze_dim(0)?.f_transpose(0, 1)?.f_sub(sinks)?.f_sigmoid()?;
+        Ok(out.f_mul_(&share.f_unsqueeze(2)?)?)
+    }
+
+    /// Causal without a mask. Each KV head is a batch entry, which its query heads read through a stride of 0 instead of a copy.
+    fn by_sdpa(&self, mask: Option<&Tensor>) -> Result<Tensor, ModelError> {
+        let (kv_heads, group) = (self.shape.kv_heads as i64, (self.shape.heads / self.shape.kv_heads) as i64);
+        let queries = self.queries.f_reshape([self.queries.size()[0], kv_heads, group, -1])?.f_permute([1, 2, 0, 3])?;
+        let part = |part| self.kv.f_select(0, part)?.f_unsqueeze(1)?.f_expand([-1, group, -1, -1], false);
+        let values = match self.shape.latent {
+            None => part(1)?,
+            Some(rank) => part(0)?.f_narrow(3, 0, rank as i64)?,
+        };
+        let sdpa = Sdpa { mask, scale: self.shape.scale.into(), grouped: false };
+        Ok(sdpa.attend([&queries, &part(0)?, &values], self.sinks)?.f_permute([2, 0, 1, 3])?.f_flatten(1, 2)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use millrace_checkpoint::Checkpoint;
+    use millrace_core::engine::Step;
+    use tch::Device;
+
+    use super::*;
+    use crate::tensor::{mocks, plan};
+    use crate::{Compute, Dtype, ModelEngine, Settings, bench};
+
+    const SHAPE: DecodeShape =
+        DecodeShape { heads: 6, kv_heads: 2, head_dim: 16, latent: None, block_tokens: 16, element: Element::Bf16, scale: 0.9 };
+
+    #[test]
+    fn flash_is_used_only_for_what_it_takes() {
+        let wide = |head_dim| flash_takes(&DecodeShape { head_dim, ..SHAPE }, Some((8, 0)));
+        assert_eq!([20, 80, 256, 264].map(wide), [false, true, true, false]);
+        assert!(!flash_takes(&SHAPE, Some((7, 5))) && !flash_takes(&DecodeShape { element: Element::F32, ..SHAPE }, Some((9, 0))));
+        assert!(!flash_takes(&DecodeShape { latent: Some(8), ..SHAPE }, Some((9, 0))));
+    }
+
+    /// One test, because the operator is loaded once and its calls are counted.
+    #[test]
+    fn flash_agrees_with_masked_attention() {
+        let folder = tempfile::tempdir().unwrap();
+        let calls = folder.path().join("calls");
+        assert!(flash(&SHAPE, None).is_none());
+        mocks::load_flash(&calls);
+        let flash = flash(&SHAPE, None).unwrap();
+        for (tokens, context) in [(1, 1), (1, 40), (9, 9), (3, 200), (30, 50)] {
+            for window in [None, Some(1), Some(4), Some(39), Some(40), Some(1 << 32)] {
+                compare_row(&flash, (tokens, context), window);
+            }
+        }
+        let (queries, kv) = (mocks::noise(&[2, 6, 16], 1).to_kind(Kind::Float), mocks::noise(&[2, 2, 2, 16], 2));
+        let refused = Gathered { queries: &queries, kv: &kv, sinks: None, shape: &SHAPE }.by_flash(&flash, None);
+        assert!(refused.unwrap_err().to_string().contains("flash attention failed"));
+        for model in ["tiny-llama-gqa-tied", "tiny-gemma3-softcap", "tiny-mistral", "tiny-gpt-oss"] {
+            std::fs::write(&calls, "").unwrap();
+            let (exact, layers) = chunked_logits(model, Dtype::F32);
+            assert_eq!(std::fs::read(&calls).unwrap().len(), 0, "{model}");
+            let error = mocks::relative_error(&chunked_logits(model, Dtype::Bf16).0, &exact);
+            assert!(error < 0.1, "{model}: {error}");
+            // The last layer attends for one token only.
+            assert!(std::fs::read(&calls).unwrap().len() >= 3 * (layers - 1), "{model}");
+        }
+    }
+
+    fn compare_row(flash: &Flash, (tokens, context): (usize, usize), window: Option<usize>) {
+        let (queries, kv) = (mocks::noise(&[tokens as i64, 6, 16], 1), mocks::noise(&[2, 2, context as i64, 16], 2));
+        let exact = [&queries, &kv].map(|tensor| tensor.to_kind(Kind::Float));
+        let mask = plan::mask(context - tokens..context, 0, window, Device::Cpu).unwrap();
+        for sinks in [None, Some(&(mocks::noise(&[6], 3).to_kind(Kind::Float) * 3.0))] {
+            let got = Gathered { queries: &queries, kv: &kv, sinks, shape: &SHAPE }.by_flash(flash, window).unwrap();
+            let want = Gathered { queries: &exact[0], kv: &exact[1], sinks, shape: &SHAPE }.by_sdpa(Some(&mask)).unwrap();
+            let error = mocks::relative_error(&got, &want);
+            assert!(got.kind() == Kind::BFloat16 && error < 0.005, "{tokens} of {context}, window {window:?}: {error}");
+        }
+    }
+
+    /// The logits after each of three chunks, the last a short one on a long prefix, and the number of layers.
+    fn chunked_logits(model: &str, dtype: Dtype) -> (Tensor, usize) {
+        let settings = Settings { device: Device::Cpu, dtype, slots: 8, block_tokens: 16, compute: Compute::fixed(1) };
+        let mut engine = ModelEngine::in_tensors(&Checkpoint::open(&mocks::tiny(model)).unwrap(), settings).unwrap();
+        let tokens: Vec<u32> = (0..100).map(|i| i * 37 % 290).collect();
+        let logits = [0..50, 50..97, 97..100].map(|chunk| {
+            let row = bench::row(&tokens[chunk.clone()], chunk.start, (0..7).rev());
+            engine.logits(&Step { rows: vec![row] }, &mut |_| ()).unwrap()
+        });
+        (Tensor::from_slice(&logits.concat()), engine.layout().layers.into())
+    }
 }

@@ -1,27 +1,29 @@
 //! The decoder in tensors: follows a model's description, layer by layer, over the device's pool.
 //!
 //! The processor only launches: it runs ahead of the device by as many layers as it can, and reports each layer when its cells stand in the
-//! node's memory. What it waits for is the logits.
+//! node's memory. What it waits for is the sampled tokens.
 
 use std::sync::Arc;
 
 use millrace_checkpoint::Positions;
-use millrace_core::engine::Step;
+use millrace_core::engine::{Row, Step};
 use millrace_core::layout::KvLayout;
-use millrace_kernels::cuda::can_attend;
+use millrace_kernels::cuda::{Ops, attention_kernel};
 use millrace_kernels::{KvSlab, Team, heap};
 use tch::{Device, Kind, Tensor};
 
 use crate::engine::Decodes;
 use crate::long_rope::is_long;
+use crate::sampler::Output;
 use crate::tail::Tail;
-use crate::tensor::attention::Attention;
+use crate::tensor::attention::{self, Attention};
 use crate::tensor::layer::{Angles, Layer};
 use crate::tensor::plan::{self, Ground, Plan};
 use crate::tensor::pool::Pool;
+use crate::tensor::sample::SamplePlan;
 use crate::tensor::spills::Spills;
 use crate::tensor::weights::{Linear, Loader, Norm};
-use crate::{ModelError, angles, attend, delta, tensors};
+use crate::{ModelError, angles, attend, delta};
 
 /// The weights of a model on a device, and its pool.
 pub(crate) struct Decoder {
@@ -38,6 +40,8 @@ pub(crate) struct Decoder {
     head: Option<Linear>,
     attention: Attention,
     pool: Pool,
+    /// The kernels for sampling and experts; `None` on the CPU device.
+    ops: Option<Ops>,
     layout: KvLayout,
     /// Whether the paged kernel is for this model.
     pages: bool,
@@ -79,9 +83,13 @@ impl Decoder {
         let sinks =
             with_sinks.map(|layer| loader.exact(&format!("model.layers.{layer}.self_attn.sinks"))).collect::<Result<_, _>>()?;
         let shape = attend::shape(config, layout);
+        // The pool first: where a device is not for us, it says so before all weights are there.
+        let pool = Pool::new(shape, (layout, loader.kind()), slab, (blocks, 1 + usize::from(extras.long_rope.is_some())), device)?;
+        let ops = if let Device::Cuda(ordinal) = device { Some(Ops::open(ordinal, shape.element)?) } else { None };
+        let flash = attention::flash(&shape, ops.as_ref().map(Ops::capability));
         Ok(Self {
-            // The pool first: where a device is not for us, it says so before all weights are there.
-            pool: Pool::new(shape, (layout, loader.kind()), slab, (blocks, 1 + usize::from(extras.long_rope.is_some())), device)?,
+            pool,
+            ops,
             embedding: plain("model.embed_tokens")?,
             positions: learned.then(|| loader.exact("model.embed_positions.weight")).transpose()?,
             embedding_scale: extras.embedding_scale,
@@ -90,9 +98,9 @@ impl Decoder {
             layers: (0..config.layers).map(|layer| Layer::load(loader, layer)).collect::<Result<_, _>>()?,
             norm: loader.norm("model.norm")?,
             head: if config.tie_word_embeddings { None } else { Some(plain("lm_head")?) },
-            attention: Attention { windows: config.attention.windows.clone(), sinks, kind: loader.kind() },
+            attention: Attention { windows: config.attention.windows.clone(), sinks, kind: loader.kind(), flash },
             layout,
-            pages: can_attend(&shape) && !extras.attention_sinks,
+            pages: attention_kernel(&shape).is_some() && !extras.attention_sinks,
             device,
             team: Team::new(threads.max(1)),
         })
@@ -110,27 +118,32 @@ impl Decoder {
         }
     }
 
-    /// The head, for what the last layer has left: `[tokens, vocab]` in f32, on their way to the processor. What LibTorch
-    /// copies without waiting it converts on the device, and to page-locked memory.
-    fn launch_logits(&self, hidden: &Tensor) -> Result<Tensor, ModelError> {
+    /// The head, for what the last layer has left: `[tokens, vocab]` in f32.
+    fn logits(&self, hidden: &Tensor) -> Result<Tensor, ModelError> {
         let last = self.norm.apply(hidden)?.f_to_kind(self.attention.kind)?;
-        let mut logits = self.head.as_ref().unwrap_or(&self.embedding).apply(&last)?;
-        if let Some(cap) = self.logit_softcap {
-            logits = logits.f_to_kind(Kind::Float)?.f_div_scalar(cap)?.f_tanh()?.f_mul_scalar(cap)?;
-        }
-        Ok(logits.f_to_device_(Device::Cpu, Kind::Float, true, false)?)
+        let logits = self.head.as_ref().unwrap_or(&self.embedding).apply(&last)?.f_to_kind(Kind::Float)?;
+        let Some(cap) = self.logit_softcap else { return Ok(logits) };
+        Ok(logits.f_div_scalar(cap)?.f_tanh()?.f_mul_scalar(cap)?)
     }
 }
 
 impl Decodes for Decoder {
-    fn forward(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, ModelError> {
+    fn forward(
+        &mut self,
+        step: &Step,
+        needs_logits: &dyn Fn(&Row) -> bool,
+        on_layer: &mut dyn FnMut(u16),
+    ) -> Result<Output, ModelError> {
         let _no_grad = tch::no_grad_guard();
         let (placed, mut arriving) = self.pool.arrive(step)?;
         // The host's slots tell which rows are LongRoPE's long version; all else works on the device's.
         let (in_host, step) = (step, &placed);
-        let ground = Ground { layout: &self.layout, windows: &self.attention.windows, pages: self.pages, device: self.device };
+        let (ops, flash) = (self.ops.as_ref(), self.attention.flash.is_some());
+        let ground =
+            Ground { layout: &self.layout, windows: &self.attention.windows, pages: self.pages, flash, device: self.device };
         let plan = Plan::new(step, ground)?;
-        let draws = step.rows.iter().any(|row| row.sample.is_some());
+        let sampling = SamplePlan::new(step, needs_logits, self.device)?;
+        let draws = !sampling.is_empty();
         let end = Tail::of(step).filter(|_| draws).map(|tail| End::new(&tail, ground)).transpose()?;
         let angles = self.turns.iter().map(|turn| turn.angles(in_host, &plan.positions)).collect::<Result<Vec<_>, _>>()?;
         let (recurs, block_tokens) = (!self.layers.iter().all(Layer::attends), self.layout.block_tokens.into());
@@ -154,13 +167,13 @@ impl Decodes for Decoder {
             }
             let attended =
                 layer.attends().then(|| self.attention.attend(index, &projected.queries, plan, &self.pool)).transpose()?;
-            layer.finish(&projected, attended.as_ref(), &mut hidden)?;
+            layer.finish(&projected, attended.as_ref(), &mut hidden, ops)?;
             spills.report(on_layer);
         }
-        let logits = draws.then(|| self.launch_logits(&hidden)).transpose()?;
+        let launched = draws.then(|| sampling.launch(self.logits(&hidden)?, ops)).transpose()?;
         spills.wait(on_layer)?;
         self.pool.wait()?;
-        logits.as_ref().map_or_else(|| Ok(Vec::new()), tensors::to_f32)
+        launched.map_or_else(|| Ok(Output::default()), |launched| sampling.finish(&launched, ops))
     }
 
     fn weight_bytes(&self) -> usize {

@@ -1,64 +1,87 @@
-//! A mixture of experts in tensors. Which experts compute a token is decided on the processor, in f32, by the rule of `crate::experts`: one
-//! small copy from the device for each layer that has experts.
+//! A mixture of experts in tensors. Routing follows `crate::experts`, in f32, on the device. The (token, expert) pairs are then sorted by
+//! expert, so that each projection is one grouped matmul over stacked weights.
 
-use millrace_checkpoint::Experts as Shape;
-use millrace_kernels::Team;
+use millrace_checkpoint::{Experts as Shape, Groups, Score};
+use millrace_kernels::cuda::{ExpertMatvec, Ops};
 use tch::{Kind, Tensor};
 
-use crate::experts::tokens_of_experts;
-use crate::tensor::layer::GatedMlp;
-use crate::tensor::weights::{Loader, bytes};
-use crate::{ModelError, tensors};
+use crate::ModelError;
+use crate::experts::SUM_EPS;
+use crate::feed::gate_up_names;
+use crate::tensor::layer::{Gate, GatedMlp};
+use crate::tensor::weights::{Linear, Loader, bytes};
+use crate::tensors::on_device;
+
+/// Groups that `_grouped_mm` takes on a GPU.
+const GROUPS_MAX: usize = 1023;
+/// `_grouped_mm` and `expert_matvec` need rows of a multiple of this many bytes.
+const ROW_ALIGN_BYTES: usize = 16;
+/// Mean rows per expert up to which `expert_matvec` is used, which reads the weights once per row. An estimate.
+const MATVEC_ROWS_PER_EXPERT_MAX: usize = 2;
 
 /// The weights.
 pub(super) struct Experts {
     shape: Shape,
     /// `[experts, hidden]`, in f32.
-    gate: Tensor,
+    router: Tensor,
     /// Added to the router's logits.
     logit_bias: Option<Tensor>,
     /// Added to the scores, for the choice only.
-    bias: Option<Vec<f32>>,
-    experts: Vec<GatedMlp>,
+    bias: Option<Tensor>,
+    /// `0..experts`.
+    indices: Tensor,
+    gate_up: Stacked,
+    gate: Gate,
+    down: Stacked,
     /// What all tokens go through.
     shared: Option<GatedMlp>,
     /// `[1, hidden]`, in f32: its sigmoid weighs the shared expert.
     shared_gate: Option<Tensor>,
 }
 
+/// One projection of all experts, in the engine's type.
+struct Stacked {
+    /// `[experts, out, in]`.
+    weight: Tensor,
+    /// `[experts, out]`.
+    bias: Option<Tensor>,
+}
+
+/// How rows that are sorted by expert are multiplied.
+enum Matmul<'a> {
+    /// By `_grouped_mm`, with the end of each expert's rows on the device.
+    Grouped(Tensor),
+    /// By our kernel for few rows.
+    Matvec(&'a Ops),
+    /// By one matmul for each expert that has rows, with the ends downloaded. This alone waits for the device.
+    Each(Vec<i32>),
+}
+
 impl Experts {
     pub(super) fn load(loader: &Loader<'_>, prefix: &str, shape: &Shape) -> Result<Self, ModelError> {
-        let name = |part: &str| format!("{prefix}mlp.{part}");
-        let expert = |index: usize| GatedMlp::load(loader, &name(&format!("experts.{index}.")));
-        let bias = || tensors::to_f32(&loader.exact(&name("gate.e_score_correction_bias"))?);
+        let (name, extras) = (|part: &str| format!("{prefix}mlp.{part}"), loader.extras);
+        let exact_if = |present: bool, part: &str| present.then(|| loader.exact(&name(part))).transpose();
+        let gate_up = |expert| loader.linear(&gate_up_names(extras, &name(&format!("experts.{expert}."))), extras.mlp_bias);
+        let down = |expert| loader.linear(&[name(&format!("experts.{expert}.down_proj"))], extras.mlp_bias);
         Ok(Self {
-            gate: loader.exact(&name("gate.weight"))?,
-            logit_bias: loader.extras.mlp_bias.then(|| loader.exact(&name("gate.bias"))).transpose()?,
-            shared_gate: loader.extras.shared_expert_gate.then(|| loader.exact(&name("shared_expert_gate.weight"))).transpose()?,
-            bias: if shape.router.bias { Some(bias()?) } else { None },
-            experts: (0..shape.count).map(expert).collect::<Result<_, _>>()?,
+            router: loader.exact(&name("gate.weight"))?,
+            logit_bias: exact_if(extras.mlp_bias, "gate.bias")?,
+            shared_gate: exact_if(extras.shared_expert_gate, "shared_expert_gate.weight")?,
+            bias: exact_if(shape.router.bias, "gate.e_score_correction_bias")?,
+            indices: Tensor::f_arange(shape.count as i64, (Kind::Int64, loader.device))?,
+            gate_up: Stacked::load(shape.count, gate_up)?,
+            gate: Gate::of(extras),
+            down: Stacked::load(shape.count, down)?,
             shared: if shape.shared_width > 0 { Some(GatedMlp::load(loader, &name("shared_experts."))?) } else { None },
             shape: shape.clone(),
         })
     }
 
     /// `shared(x) + sum over a token's experts of weight * expert(x)`, in f32; `normed`: `[tokens, hidden]` in f32.
-    pub(super) fn apply(&self, normed: &Tensor, kind: Kind) -> Result<Tensor, ModelError> {
-        let (no_bias, device): (Option<&Tensor>, _) = (None, normed.device());
-        let logits = tensors::to_f32(&normed.f_linear(&self.gate, self.logit_bias.as_ref())?)?;
-        let x = normed.f_to_kind(kind)?;
-        let mut sum = normed.f_zeros_like()?;
-        let tokens = tokens_of_experts(&self.shape, self.bias.as_deref(), &logits, &Team::new(1));
-        for (expert, tokens) in self.experts.iter().zip(tokens) {
-            if tokens.is_empty() {
-                continue;
-            }
-            let (indices, weights): (Vec<i64>, Vec<f32>) = tokens.into_iter().map(|(token, weight)| (token as i64, weight)).unzip();
-            let index = Tensor::f_from_slice(&indices)?.f_to_device(device)?;
-            let weights = Tensor::f_from_slice(&weights)?.f_to_device(device)?.f_unsqueeze(1)?;
-            let out = expert.apply(&x.f_index_select(0, &index)?)?.f_to_kind(Kind::Float)?.f_mul(&weights)?;
-            let _ = sum.f_index_add_(0, &index, &out)?;
-        }
+    pub(super) fn apply(&self, normed: &Tensor, kind: Kind, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
+        let (no_bias, x): (Option<&Tensor>, _) = (None, normed.f_to_kind(kind)?);
+        let routed = route(&self.shape, self.bias.as_ref(), &normed.f_linear(&self.router, self.logit_bias.as_ref())?)?;
+        let sum = self.mix(&x, &routed, |experts| self.matmul(experts, ops))?;
         match (&self.shared, &self.shared_gate) {
             (Some(shared), Some(gate)) => Ok(sum.f_add(&shared.apply(&x)?.f_mul(&normed.f_linear(gate, no_bias)?.f_sigmoid()?)?)?),
             (Some(shared), None) => Ok(sum.f_add(&shared.apply(&x)?)?),
@@ -68,7 +91,215 @@ impl Experts {
 
     /// Bytes of weights that a step of one row reads: as many experts as a token has.
     pub(super) fn bytes(&self) -> usize {
-        let experts: usize = self.experts.iter().take(self.shape.chosen).map(GatedMlp::bytes).sum();
-        experts + bytes(&self.gate) + self.shared.as_ref().map_or(0, GatedMlp::bytes)
+        let experts = (self.gate_up.bytes() + self.down.bytes()) / self.shape.count * self.shape.chosen;
+        experts + bytes(&self.router) + self.shared.as_ref().map_or(0, GatedMlp::bytes)
+    }
+
+    /// The weighted sum of each token's experts. It uses no atomic additions, so it is the same on every run.
+    fn mix<'a>(
+        &self,
+        x: &Tensor,
+        [chosen, weights]: &[Tensor; 2],
+        matmul: impl FnOnce(&Tensor) -> Result<Matmul<'a>, ModelError>,
+    ) -> Result<Tensor, ModelError> {
+        let per_token = self.shape.chosen as i64;
+        let (experts, pairs) = chosen.f_reshape([-1])?.f_sort_stable(true, 0, false)?;
+        let rows = x.f_index_select(0, &pairs.f_divide_scalar_mode(per_token, "floor")?)?;
+        let matmul = matmul(&experts)?;
+        let gated = self.gate.apply(&self.gate_up.apply(&rows, &experts, &matmul)?)?;
+        let sorted = self.down.apply(&gated, &experts, &matmul)?;
+        let by_token = sorted.f_empty_like()?.f_index_copy_(0, &pairs, &sorted)?.f_reshape([x.size()[0], per_token, -1])?;
+        Ok(by_token.f_mul(&weights.f_unsqueeze(2)?)?.f_sum_dim_intlist(1, false, Kind::Float)?)
+    }
+
+    /// Chooses the matmul for rows with these sorted experts.
+    fn matmul<'a>(&self, experts: &Tensor, ops: Option<&'a Ops>) -> Result<Matmul<'a>, ModelError> {
+        let (count, aligned) = (self.shape.count, self.gate_up.is_aligned() && self.down.is_aligned());
+        let grouped = ops.is_none_or(|ops| has_grouped_kernel(ops.capability(), self.down.weight.kind(), count));
+        match ops {
+            _ if aligned && grouped => Ok(Matmul::Grouped(self.ends(experts)?)),
+            Some(ops) if aligned && experts.numel() <= MATVEC_ROWS_PER_EXPERT_MAX * count => Ok(Matmul::Matvec(ops)),
+            _ => Ok(Matmul::Each(Vec::try_from(self.ends(experts)?)?)),
+        }
+    }
+
+    /// Where the rows of each expert end, in i32. `bincount` would wait for the device.
+    fn ends(&self, experts: &Tensor) -> Result<Tensor, ModelError> {
+        Ok(self.indices.f_searchsorted(experts, true, true, "right", None::<&Tensor>)?)
+    }
+}
+
+impl Stacked {
+    /// Copies the experts in one at a time, so that only one is in memory twice.
+    fn load(count: usize, expert: impl Fn(usize) -> Result<Linear, ModelError>) -> Result<Self, ModelError> {
+        let stack = |one: &Tensor| Tensor::f_empty([vec![count as i64], one.size()].concat(), (one.kind(), one.device()));
+        let mut linear = expert(0)?;
+        let stacked = Self { weight: stack(&linear.weight)?, bias: linear.bias.as_ref().map(stack).transpose()? };
+        for index in 0..count {
+            if index > 0 {
+                linear = expert(index)?;
+            }
+            for (all, one) in [(&stacked.weight, &linear.weight)].into_iter().chain(stacked.bias.iter().zip(&linear.bias)) {
+                all.f_select(0, index as i64)?.f_copy_(one)?;
+            }
+        }
+        Ok(stacked)
+    }
+
+    /// `[rows, in]` to `[rows, out]`; `experts` names the expert of each row and is sorted.
+    fn apply(&self, x: &Tensor, experts: &Tensor, matmul: &Matmul<'_>) -> Result<Tensor, ModelError> {
+        let out = match matmul {
+            Matmul::Grouped(ends) => x.f_internal_grouped_mm(&self.weight.f_transpose(1, 2)?, Some(ends), None, None)?,
+            Matmul::Matvec(ops) => self.matvec(x, experts, ops)?,
+            Matmul::Each(ends) => self.each(x, ends)?,
+        };
+        let Some(bias) = &self.bias else { return Ok(out) };
+        Ok(out.f_add(&bias.f_index_select(0, experts)?)?)
+    }
+
+    fn matvec(&self, x: &Tensor, experts: &Tensor, ops: &Ops) -> Result<Tensor, ModelError> {
+        let ((_, outputs, inputs), rows) = (self.weight.size3()?, x.size()[0]);
+        let out = Tensor::f_empty([rows, outputs], (x.kind(), x.device()))?;
+        ops.expert_matvec(&ExpertMatvec {
+            x: on_device(x),
+            experts: on_device(experts),
+            weights: on_device(&self.weight),
+            out: on_device(&out),
+            rows: rows as usize,
+            inputs: inputs as usize,
+            outputs: outputs as usize,
+        })?;
+        Ok(out)
+    }
+
+    fn each(&self, x: &Tensor, ends: &[i32]) -> Result<Tensor, ModelError> {
+        let (mut parts, mut begin) = (Vec::new(), 0);
+        for (expert, end) in (0..).zip(ends.iter().copied().map(i64::from)) {
+            if end > begin {
+                parts.push(x.f_narrow(0, begin, end - begin)?.f_linear(&self.weight.f_select(0, expert)?, None::<&Tensor>)?);
+            }
+            begin = end;
+        }
+        Ok(Tensor::f_cat(&parts, 0)?)
+    }
+
+    fn is_aligned(&self) -> bool {
+        (self.weight.size()[2] as usize * self.weight.kind().elt_size_in_bytes()).is_multiple_of(ROW_ALIGN_BYTES)
+    }
+
+    fn bytes(&self) -> usize {
+        bytes(&self.weight) + self.bias.as_ref().map_or(0, bytes)
+    }
+}
+
+/// Whether `_grouped_mm` has a kernel on such a GPU. Otherwise it downloads the ends on every call and loops over all experts.
+fn has_grouped_kernel((major, _): (i32, i32), kind: Kind, experts: usize) -> bool {
+    matches!(major, 9 | 10) && kind == Kind::BFloat16 && experts <= GROUPS_MAX
+}
+
+/// Each token's experts and their weights, `[tokens, chosen]` each, from the router's `[tokens, experts]`.
+fn route(shape: &Shape, bias: Option<&Tensor>, logits: &Tensor) -> Result<[Tensor; 2], ModelError> {
+    let router = &shape.router;
+    let scores = match router.score {
+        Score::Sigmoid => logits.f_sigmoid()?,
+        Score::Softmax => logits.f_softmax(1, Kind::Float)?,
+    };
+    let mut wanted = bias.map_or_else(|| Ok(scores.shallow_clone()), |bias| scores.f_add(bias))?;
+    if let Some(groups) = router.groups {
+        wanted = mask_other_groups(groups, &wanted)?;
+    }
+    let chosen = ranked(&wanted)?.f_narrow(1, 0, shape.chosen as i64)?;
+    let mut weights = scores.f_gather(1, &chosen, false)?;
+    if router.normalised {
+        weights = weights.f_div(&weights.f_sum_dim_intlist(1, true, Kind::Float)?.f_add_scalar(f64::from(SUM_EPS))?)?;
+    }
+    Ok([chosen, if router.scale == 1.0 { weights } else { weights.f_mul_scalar(router.scale)? }])
+}
+
+/// Sets the scores outside each token's best groups to minus infinity.
+fn mask_other_groups(groups: Groups, wanted: &Tensor) -> Result<Tensor, ModelError> {
+    let grouped = wanted.f_reshape([wanted.size()[0], groups.count as i64, -1])?;
+    let scores = grouped.f_topk(groups.best as i64, 2, true, true)?.0.f_sum_dim_intlist(2, false, Kind::Float)?;
+    let others = ranked(&scores)?.f_slice(1, groups.chosen as i64, None, 1)?;
+    let members = others.f_unsqueeze(2)?.f_expand([-1, -1, grouped.size()[2]], false)?;
+    Ok(grouped.f_scatter_value(1, &members, f64::NEG_INFINITY)?.f_flatten(1, 2)?)
+}
+
+/// Indices by falling score. Ties go to the lower index, which `topk` does not promise.
+fn ranked(scores: &Tensor) -> Result<Tensor, ModelError> {
+    Ok(scores.f_argsort_stable(true, 1, true)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use millrace_checkpoint::{Checkpoint, Router};
+    use millrace_kernels::Team;
+    use tch::Device;
+
+    use super::*;
+    use crate::experts::tokens_of_experts;
+    use crate::tensor::{Source, mocks};
+    use crate::{Dtype, tensors};
+
+    #[test]
+    fn routing_equals_that_of_the_cpu_decoder_also_on_ties() {
+        let plain = Router { score: Score::Softmax, bias: false, groups: None, normalised: false, scale: 1.0 };
+        let grouped = |chosen, best| Some(Groups { count: 4, chosen, best });
+        let v3 = Router { score: Score::Sigmoid, bias: true, groups: grouped(2, 2), normalised: true, scale: 2.5 };
+        // Few distinct values, so that experts and groups tie.
+        let logits: Vec<f32> = (0..50 * 16u64).map(|i| (millrace_core::sampling::mix(i) % 4) as f32 - 2.0).collect();
+        let bias: Vec<f32> = (0..16).map(|i| (i % 3) as f32 * -0.7).collect();
+        for router in [plain, Router { groups: grouped(1, 1), ..plain }, Router { groups: grouped(4, 1), ..plain }, v3] {
+            let bias = router.bias.then_some(&bias[..]);
+            let shape = Shape { count: 16, chosen: 3, width: 8, shared_width: 0, first_layer: 0, router };
+            let on_device = Tensor::from_slice(&logits).reshape([-1, 16]);
+            let [chosen, weights] = route(&shape, bias.map(Tensor::from_slice).as_ref(), &on_device).unwrap();
+            let got = tensors::to_f32(&on_device.zeros_like().scatter(1, &chosen, &weights)).unwrap();
+            let mut want = vec![0.0; logits.len()];
+            for (expert, tokens) in tokens_of_experts(&shape, bias, &logits, &Team::new(1)).iter().enumerate() {
+                tokens.iter().for_each(|(token, weight)| want[token * 16 + expert] = *weight);
+            }
+            assert!(got.iter().zip(&want).all(|(a, b)| (a - b).abs() < 1e-6), "{router:?}");
+            let [chosen, _] = route(&shape, None, &on_device.full_like(f64::NAN)).unwrap();
+            assert!(chosen.max().int64_value(&[]) < 16);
+        }
+    }
+
+    #[test]
+    fn the_three_matmuls_agree() {
+        let ops = mocks::ops();
+        for model in ["tiny-gpt-oss", "tiny-qwen3-moe"] {
+            let checkpoint = Checkpoint::open(&mocks::tiny(model)).unwrap();
+            let (config, extras, source) = (&checkpoint.config, checkpoint.extras(), Source::Checkpoint(&checkpoint));
+            let loader = Loader { config, extras, source, dtype: Dtype::Bf16, device: Device::Cpu };
+            let experts = Experts::load(&loader, "model.layers.1.", config.experts.as_ref().unwrap()).unwrap();
+            // One token leaves most experts without rows.
+            for tokens in [1, 5] {
+                let x = mocks::noise(&[tokens, config.hidden_size as i64], 1);
+                let routed = route(&experts.shape, None, &x.to_kind(Kind::Float).matmul(&experts.router.tr())).unwrap();
+                let grouped = experts.mix(&x, &routed, |sorted| Ok(Matmul::Grouped(experts.ends(sorted)?))).unwrap();
+                let each = experts.mix(&x, &routed, |sorted| Ok(Matmul::Each(Vec::try_from(experts.ends(sorted)?)?))).unwrap();
+                let matvec = experts.mix(&x, &routed, |_| Ok(Matmul::Matvec(&ops))).unwrap();
+                for got in [each, matvec] {
+                    assert!(mocks::relative_error(&got, &grouped) < 0.01, "{model}, {tokens} tokens");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn rows_that_grouped_mm_refuses_are_multiplied_expert_by_expert() {
+        let stacked = Stacked { weight: mocks::noise(&[3, 8, 12], 1), bias: None };
+        let (x, experts, ends) = (mocks::noise(&[3, 12], 2), Tensor::from_slice(&[0i64, 2, 2]), [1, 1, 3]);
+        assert!(!stacked.is_aligned() && stacked.apply(&x, &experts, &Matmul::Grouped(Tensor::from_slice(&ends))).is_err());
+        let want = stacked.weight.index_select(0, &experts).matmul(&x.unsqueeze(2)).squeeze_dim(2);
+        assert!(mocks::relative_error(&stacked.apply(&x, &experts, &Matmul::Each(ends.into())).unwrap(), &want) < 0.01);
+    }
+
+    #[test]
+    fn the_grouped_kernel_needs_hopper_or_data_centre_blackwell_and_bf16() {
+        let gpus = [(8, 0), (8, 9), (9, 0), (10, 0), (12, 0)];
+        assert_eq!(gpus.map(|gpu| has_grouped_kernel(gpu, Kind::BFloat16, 256)), [false, false, true, true, false]);
+        assert!(!has_grouped_kernel((9, 0), Kind::Float, 8) && !has_grouped_kernel((9, 0), Kind::BFloat16, 1024));
     }
 }

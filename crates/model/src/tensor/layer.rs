@@ -2,7 +2,8 @@
 //!
 //! Hidden states stay in f32, as they do on the processor; products are of the engine's type.
 
-use millrace_checkpoint::{Activation, AttentionKind, GateUp, Grouped, LATENT_NORM_EPS, Latent as LatentShape, MlpKind};
+use millrace_checkpoint::{Activation, AttentionKind, Extras, GateUp, Grouped, LATENT_NORM_EPS, Latent as LatentShape, MlpKind};
+use millrace_kernels::cuda::Ops;
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
@@ -97,7 +98,12 @@ enum Feed {
 /// `down(activation(gate(x), up(x)))`.
 pub(super) struct GatedMlp {
     gate_up: Linear,
+    gate: Gate,
     down: Linear,
+}
+
+/// The activation between the two projections of a gated MLP.
+pub(super) struct Gate {
     activation: Activation,
     stored: GateUp,
 }
@@ -158,7 +164,13 @@ impl Layer {
 
     /// `hidden += output(attended)`, then `hidden += feed(norm(hidden))`. `attended`: `[tokens, heads, value_dim]`, or sums of latents;
     /// `None` in a recurrent layer.
-    pub(super) fn finish(&self, projected: &Projected, attended: Option<&Tensor>, hidden: &mut Tensor) -> Result<(), ModelError> {
+    pub(super) fn finish(
+        &self,
+        projected: &Projected,
+        attended: Option<&Tensor>,
+        hidden: &mut Tensor,
+        ops: Option<&Ops>,
+    ) -> Result<(), ModelError> {
         let values = match (attended, &self.source, &projected.gates) {
             (None, ..) => projected.queries.shallow_clone(),
             (Some(attended), Source::Latent(latent), _) => latent.values(attended)?,
@@ -168,7 +180,7 @@ impl Layer {
         let normed_if = |norm: &Option<Norm>, out: Tensor| if let Some(norm) = norm { norm.apply(&out) } else { Ok(out) };
         let _ = hidden.f_add_(&normed_if(&self.output_norms[0], self.output.apply(&values)?)?)?;
         let normed = self.post_norm.apply(hidden)?;
-        let _ = hidden.f_add_(&normed_if(&self.output_norms[1], self.feed.apply(&normed, self.kind)?)?)?;
+        let _ = hidden.f_add_(&normed_if(&self.output_norms[1], self.feed.apply(&normed, self.kind, ops)?)?)?;
         Ok(())
     }
 
@@ -293,11 +305,11 @@ impl Feed {
     }
 
     /// `normed`: in f32.
-    fn apply(&self, normed: &Tensor, kind: Kind) -> Result<Tensor, ModelError> {
+    fn apply(&self, normed: &Tensor, kind: Kind, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
         match self {
             Self::Gated(mlp) => mlp.apply(&normed.f_to_kind(kind)?),
             Self::Gelu { up, down } => down.apply(&up.apply(&normed.f_to_kind(kind)?)?.f_gelu("tanh")?),
-            Self::Experts(experts) => experts.apply(normed, kind),
+            Self::Experts(experts) => experts.apply(normed, kind, ops),
         }
     }
 
@@ -317,20 +329,33 @@ impl GatedMlp {
         Ok(Self {
             gate_up: loader.linear(&gate_up_names(extras, prefix), extras.mlp_bias)?,
             down: loader.linear(&[format!("{prefix}down_proj")], extras.mlp_bias)?,
-            activation: extras.activation,
-            stored: extras.gate_up,
+            gate: Gate::of(extras),
         })
     }
 
     /// `x` and what it gives are in the engine's type.
     pub(super) fn apply(&self, x: &Tensor) -> Result<Tensor, ModelError> {
-        let both = self.gate_up.apply(x)?;
+        self.down.apply(&self.gate.apply(&self.gate_up.apply(x)?)?)
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.gate_up.bytes() + self.down.bytes()
+    }
+}
+
+impl Gate {
+    pub(super) fn of(extras: &Extras) -> Self {
+        Self { activation: extras.activation, stored: extras.gate_up }
+    }
+
+    /// `[tokens, 2 * width]` to `[tokens, width]`.
+    pub(super) fn apply(&self, both: &Tensor) -> Result<Tensor, ModelError> {
         let width = both.size()[1] / 2;
         let (gate, up) = match self.stored {
             GateUp::Interleaved => (both.f_slice(1, 0, None, 2)?, both.f_slice(1, 1, None, 2)?),
             _ => (both.f_narrow(1, 0, width)?, both.f_narrow(1, width, width)?),
         };
-        let gated = match self.activation {
+        Ok(match self.activation {
             Activation::Silu => gate.f_silu()?.f_mul(&up)?,
             Activation::Gelu => gate.f_gelu("tanh")?.f_mul(&up)?,
             Activation::Clamped { alpha, limit } => {
@@ -338,11 +363,6 @@ impl GatedMlp {
                 gate.f_mul(&gate.f_mul_scalar(alpha)?.f_sigmoid()?)?.f_mul(&up.f_clamp(-limit, limit)?.f_add_scalar(1.0)?)?
             }
             other => unreachable!("no formula for {other:?}"),
-        };
-        self.down.apply(&gated)
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        self.gate_up.bytes() + self.down.bytes()
+        })
     }
 }

@@ -10,9 +10,12 @@ mod decoder;
 mod delta;
 mod experts;
 mod layer;
+#[cfg(test)]
+mod mocks;
 mod plan;
 mod pool;
 mod reference;
+mod sample;
 mod slot_map;
 mod spills;
 mod weights;

@@ -11,10 +11,6 @@ use tch::{Device, Tensor};
 use crate::attend::by_block;
 use crate::{ModelError, tensors};
 
-/// A row is padded in place of a mask while its context is at most so many times as long as itself (see `attention`). An estimate: padded, half the
-/// square of the context is computed; with a mask the row times the context, half as fast.
-const PADDED_MAX: usize = 4;
-
 /// A step, planned.
 pub(super) struct Plan {
     /// Tokens of the step, row by row: `[tokens]`.
@@ -75,7 +71,7 @@ pub(super) struct Chunk {
     pub(super) table: Tensor,
     /// Positions that are gathered.
     pub(super) gathered: i64,
-    /// `[tokens, gathered]`, whether a token sees a position; `None` where each sees all up to its own, and is padded.
+    /// `[tokens, gathered]`, whether a token sees a position; `None` where attention is plainly causal, or flash.
     pub(super) mask: Option<Tensor>,
 }
 
@@ -99,6 +95,8 @@ pub(super) struct Ground<'a> {
     pub(super) windows: &'a [Option<usize>],
     /// Whether the paged kernel is for this model.
     pub(super) pages: bool,
+    /// Whether flash attention is, which needs no masks.
+    pub(super) flash: bool,
     pub(super) device: Device,
 }
 
@@ -157,9 +155,7 @@ impl Chunk {
         let block = usize::from(ground.layout.block_tokens);
         let from = context_of(start, window).start / block * block;
         let table: Vec<i32> = row.table[from / block..ground.layout.blocks(end)].iter().map(|slot| slot.0 as i32).collect();
-        // A latent is not for flash attention, which alone makes up for more padding.
-        let padded_max = if ground.pages { PADDED_MAX } else { 2 };
-        let masked = end > padded_max * tokens || window.is_some_and(|window| end > window);
+        let masked = !ground.flash && (start > 0 || window.is_some_and(|window| end > window));
         let mask = if masked { Some(mask(start..end, from, window, ground.device)?) } else { None };
         Ok(Self { tokens: first..first + tokens as i64, table: small(&table, ground.device)?, gathered: (end - from) as i64, mask })
     }
@@ -187,7 +183,7 @@ impl SingleTokens {
 }
 
 /// Whether each token at `positions` sees each position from `from` on.
-fn mask(positions: Range<usize>, from: usize, window: Option<usize>, device: Device) -> Result<Tensor, ModelError> {
+pub(super) fn mask(positions: Range<usize>, from: usize, window: Option<usize>, device: Device) -> Result<Tensor, ModelError> {
     let long = (tch::Kind::Int64, device);
     let token = Tensor::f_arange_start(positions.start as i64, positions.end as i64, long)?.f_unsqueeze(1)?;
     let seen = Tensor::f_arange_start(from as i64, positions.end as i64, long)?.f_unsqueeze(0)?;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::layout::KvLayout;
-use millrace_kernels::cuda::{Gpu, OnDevice, Pool as GpuPool, SPAN_NUMBERS, Singles, Split};
+use millrace_kernels::cuda::{Gpu, Pool as GpuPool, SPAN_NUMBERS, Singles, Split};
 use millrace_kernels::slab::SeizedCell;
 use millrace_kernels::{DecodeShape, KvSlab};
 use tch::{Device, Kind, Tensor};
@@ -23,6 +23,7 @@ use crate::tensor::plan::{Plan, SingleTokens, Spans};
 use crate::tensor::reference;
 use crate::tensor::slot_map::SlotMap;
 use crate::tensor::spills::{Landing, Spills};
+use crate::tensors::on_device;
 
 /// The two places of a cell. See the module text.
 pub(crate) struct Pool {
@@ -190,13 +191,14 @@ impl Pool {
         }
     }
 
-    /// Attention of single tokens: `[singles, heads, head_dim]` in the engine's type, as `queries` are.
+    /// Attention of single tokens: `[singles, heads, value_dim]` in the engine's type, as `queries` are.
     pub(super) fn attend(&self, layer: usize, queries: &Tensor, singles: &SingleTokens) -> Result<Tensor, ModelError> {
         match &self.kernels {
             Kernels::Reference => reference::attend(&self.layer(layer)?, queries, singles, &self.shape),
             Kernels::Gpu(gpu) => {
                 let count = queries.size()[0];
-                let out = Tensor::f_empty(queries.size(), (self.cells.kind(), self.cells.device()))?;
+                let sides = [count, self.shape.heads as i64, self.shape.value_dim() as i64];
+                let out = Tensor::f_empty(sides, (self.cells.kind(), self.cells.device()))?;
                 let numbers = count * (singles.parts_max * self.shape.part_numbers()) as i64;
                 let parts = Tensor::f_empty([numbers], (Kind::Float, self.cells.device()))?;
                 let launched = Singles {
@@ -226,11 +228,4 @@ impl Pool {
     fn layer(&self, layer: usize) -> Result<Tensor, ModelError> {
         Ok(self.cells.f_select(1, layer as i64)?)
     }
-}
-
-/// A contiguous tensor as the kernels take it, in numbers of `T`.
-fn on_device<T>(tensor: &Tensor) -> OnDevice<T> {
-    assert!(tensor.is_contiguous(), "a kernel does not know strides: {tensor:?}");
-    let bytes = tensor.numel() * tensor.kind().elt_size_in_bytes();
-    OnDevice::new(tensor.data_ptr() as u64, bytes / size_of::<T>())
 }

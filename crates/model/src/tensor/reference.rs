@@ -87,7 +87,7 @@ pub(super) fn attend(cells: &Tensor, queries: &Tensor, singles: &SingleTokens, s
         let table = singles.tables.f_select(0, index)?.f_narrow(0, 0, blocks)?;
         let seen = gather(cells, &table, end)?.f_narrow(2, begin, end - begin)?.f_to_kind(Kind::Float)?;
         let query = queries.f_narrow(0, index, 1)?.f_unsqueeze(2)?.f_to_kind(Kind::Float)?;
-        let (keys, values) = (seen.f_narrow(0, 0, 1)?, seen.f_narrow(0, 1, 1)?);
+        let (keys, values) = (seen.f_narrow(0, 0, 1)?, seen.f_narrow(0, -1, 1)?.f_narrow(3, 0, shape.value_dim() as i64)?);
         let (scale, grouped) = (f64::from(shape.scale), shape.heads > shape.kv_heads);
         let out = Tensor::f_scaled_dot_product_attention(&query, &keys, &values, no_mask, 0.0, false, scale, grouped)?;
         attended.push(out.f_squeeze_dim(2)?);

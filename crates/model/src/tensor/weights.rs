@@ -36,7 +36,7 @@ pub(crate) struct Loader<'a> {
 /// `[out, in]`, in the engine's type.
 pub(super) struct Linear {
     pub(super) weight: Tensor,
-    bias: Option<Tensor>,
+    pub(super) bias: Option<Tensor>,
 }
 
 /// A norm's weights, in f32.

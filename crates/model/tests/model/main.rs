@@ -4,6 +4,7 @@ mod checksum;
 mod invariant;
 mod published;
 mod quantized;
+mod sampling;
 mod smollm2;
 mod speculation;
 #[path = "../support/mod.rs"]

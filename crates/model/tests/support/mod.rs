@@ -8,6 +8,7 @@ use millrace_checkpoint::Checkpoint;
 use millrace_core::device::Prefetch;
 use millrace_core::engine::{Engine, Row, Step};
 use millrace_core::ids::{AttemptId, RequestId, Slot, TokenId};
+use millrace_core::sampling::Sampling;
 use millrace_model::sampler::{draw, greedy};
 use millrace_model::{Compute, Dtype, ModelEngine, Settings};
 use serde_json::Value;
@@ -363,6 +364,34 @@ pub fn token_rows(model: &Path, engine: &mut ModelEngine) {
             assert!((got - want).abs() <= LOGITS_TOLERANCE, "{} at {position}: token {token} {got} {want}", model.display());
         }
     }
+}
+
+/// The engine's own tokens are those that the CPU sampler picks from its logits, and a sequence with NaN in its KV fails alone.
+pub fn sampling(model: &Path, engine: &mut ModelEngine) {
+    let settings = [(0.0, 0, 1.0), (1.0, 0, 1.0), (0.8, 0, 0.7), (1.3, 20, 1.0), (0.9, 50, 0.8)];
+    let mut sequences = sequences([&goldens(model)[1]; 5], engine);
+    let rows = |sequences: &[Sequence]| {
+        let row = |(index, (sequence, (temperature, top_k, top_p))): (usize, (&Sequence, _))| Row {
+            sample: Some(Sampling { temperature, top_k, top_p, seed: index as u64, ..greedy() }),
+            ..sequence.row(index, usize::MAX)
+        };
+        Step { rows: sequences.iter().zip(settings).enumerate().map(row).collect() }
+    };
+    let step = rows(&sequences);
+    let (logits, vocab) = (engine.logits(&step, &mut |_| ()).unwrap(), engine.vocab());
+    let sampled = engine.step(&step, &mut |_| ()).unwrap();
+    assert_eq!(sampled.len(), settings.len());
+    for (index, (row, got)) in step.rows.iter().zip(sampled).enumerate() {
+        let want = draw(&logits[index * vocab..][..vocab], row.sample.as_ref().unwrap(), row.end()).unwrap();
+        assert!(got.token == want.token && (got.logprob - want.logprob).abs() < 1e-4, "{got:?} {want:?}");
+        (sequences[index].done, sequences[index].output) = (row.end() as usize, vec![got.token]);
+    }
+    let step = rows(&sequences);
+    for slot in &step.rows[2].table {
+        (0..engine.layout().layers.into()).for_each(|layer| engine.slab().write(slot.0 as usize, layer).fill(0xff));
+    }
+    let answered = engine.step(&step, &mut |_| ()).unwrap();
+    assert_eq!(answered.iter().map(|sampled| sampled.attempt.request.0).collect::<Vec<_>>(), [0, 1, 3, 4]);
 }
 
 /// An engine in bf16.

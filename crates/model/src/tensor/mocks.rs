@@ -1,0 +1,61 @@
+//! For tests: loads the stand-ins for the CUDA driver and the flash operator from `kernels/tests/cuda`, which work on CPU tensors.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+
+use millrace_core::sampling::uniform;
+use millrace_kernels::Element;
+use millrace_kernels::cuda::{Ops, open_library};
+use tch::{Kind, Tensor};
+
+const FLAGS: &str = "-std=c++17 -O1 -U_FORTIFY_SOURCE -Wno-unknown-pragmas -shared -fPIC";
+
+/// The real kernels and launch code in bf16, on emulated threads. The emulator runs one launch at a time.
+pub(super) fn ops() -> MutexGuard<'static, Ops> {
+    static OPS: LazyLock<Mutex<Ops>> = LazyLock::new(|| {
+        let folder = tempfile::tempdir().unwrap();
+        let (beside, to) = (sources().display().to_string(), folder.path().display().to_string());
+        for name in ["libcuda.so", "libnvrtc.so"] {
+            load("driver.cpp", &folder.path().join(name), &[("BESIDE", &beside), ("FOLDER", &to), ("FLAGS", FLAGS)]);
+        }
+        Mutex::new(Ops::open(0, Element::Bf16).unwrap())
+    });
+    OPS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Gives the CPU device a flash operator, for the rest of the process. It appends a byte to `calls` for each call.
+pub(super) fn load_flash(calls: &Path) {
+    load("flash.cpp", &calls.with_file_name("libflash.so"), &[("CALLS", &calls.display().to_string())]);
+}
+
+pub(super) fn tiny(model: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data").join(model)
+}
+
+/// Numbers in [-1, 1), in bf16.
+pub(super) fn noise(sizes: &[i64], seed: u64) -> Tensor {
+    let numbers: Vec<f64> = (0..sizes.iter().product::<i64>()).map(|i| 2.0 * uniform(seed, i as u64) - 1.0).collect();
+    Tensor::from_slice(&numbers).reshape(sizes).to_kind(Kind::BFloat16)
+}
+
+pub(super) fn relative_error(got: &Tensor, want: &Tensor) -> f64 {
+    assert_eq!(got.size(), want.size());
+    let (got, want) = (got.to_kind(Kind::Float), want.to_kind(Kind::Float));
+    ((got - &want).norm() / want.norm()).double_value(&[])
+}
+
+fn sources() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../kernels/tests/cuda")
+}
+
+fn load(source: &str, library: &Path, strings: &[(&str, &str)]) {
+    let mut compiler = Command::new(std::env::var("CXX").unwrap_or_else(|_| "c++".to_owned()));
+    compiler.args(FLAGS.split(' ')).args(strings.iter().map(|(name, text)| format!("-D{name}=\"{text}\"")));
+    compiler
+        .arg(concat!("-I", env!("LIBTORCH"), "/include"))
+        .arg(format!("-Wl,-soname,{}", library.file_name().unwrap().display()));
+    let output = compiler.arg("-o").arg(library).arg(sources().join(source)).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    open_library(library).unwrap();
+}

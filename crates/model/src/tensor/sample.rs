@@ -1,0 +1,208 @@
+//! Samples a step's rows where their logits are. Only the tokens and their log probabilities come back, and the logits of the rows that
+//! need them on the host. The kernel is `kernels/cuda/sample.cu`; without a GPU, the CPU sampler stands in for it.
+
+use millrace_core::engine::{Row, Step};
+use millrace_kernels::cuda::{Ops, SampleRow};
+use tch::{Device, Kind, Tensor};
+
+use crate::ModelError;
+use crate::sampler::{self, Draw, Output, RowOutput};
+use crate::tensors::{self, on_device};
+
+/// Which rows of a step are sampled on the device, and how.
+pub(super) struct SamplePlan<'a> {
+    /// The rows that sample, and whether the host needs their logits.
+    rows: Vec<(&'a Row, bool)>,
+    /// [`SampleRow::words`] of the others, if there are any.
+    parameters: Option<Tensor>,
+}
+
+/// What the device is computing.
+pub(super) struct Launched {
+    /// `[rows that sample, vocab]` in f32.
+    logits: Tensor,
+    /// What the kernel gives, if it was launched.
+    tokens: Option<Tensor>,
+}
+
+impl<'a> SamplePlan<'a> {
+    /// An upload waits for the device, so this is made before the first layer is launched.
+    pub(super) fn new(step: &'a Step, needs_logits: &dyn Fn(&Row) -> bool, device: Device) -> Result<Self, ModelError> {
+        let rows: Vec<_> = step.rows.iter().filter(|row| row.sample.is_some()).map(|row| (row, needs_logits(row))).collect();
+        let words = |(index, (row, on_host)): (u32, &(&Row, bool))| {
+            let how = row.sample.as_ref().filter(|_| !on_host)?;
+            let (seed, temperature, top_k, top_p) = (how.seed, how.temperature, how.top_k, how.top_p);
+            Some(SampleRow { row: index, seed, position: row.draw_position(), temperature, top_k, top_p }.words())
+        };
+        let words: Vec<_> = (0..).zip(&rows).filter_map(words).collect();
+        let sizes = [words.len() as i64, SampleRow::WORDS as i64];
+        let upload = || tensors::from_bytes(bytemuck::cast_slice(&words), &sizes, Kind::Int, device);
+        Ok(Self { rows, parameters: (!words.is_empty()).then(upload).transpose()? })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// Does not wait for the device.
+    pub(super) fn launch(&self, logits: Tensor, ops: Option<&Ops>) -> Result<Launched, ModelError> {
+        let (Some(ops), Some(parameters)) = (ops, &self.parameters) else { return Ok(Launched { logits, tokens: None }) };
+        let (count, vocab) = (parameters.size()[0], logits.size()[1] as usize);
+        let tokens = Tensor::f_empty([count, 2], (Kind::Int, logits.device()))?;
+        ops.sample((on_device(&logits), vocab), (on_device(parameters), count as usize), on_device(&tokens))?;
+        Ok(Launched { logits, tokens: Some(tokens) })
+    }
+
+    /// Waits for the device.
+    pub(super) fn finish(&self, launched: &Launched, ops: Option<&Ops>) -> Result<Output, ModelError> {
+        let draws = match (ops, &launched.tokens) {
+            (Some(ops), Some(tokens)) => download_draws(tokens, ops)?,
+            _ => self.sample_on_cpu(&launched.logits)?,
+        };
+        let mut draws = draws.into_iter();
+        let output =
+            |(_, on_host): &(&Row, bool)| if *on_host { RowOutput::Logits } else { RowOutput::Sampled(draws.next().flatten()) };
+        Ok(Output { rows: self.rows.iter().map(output).collect(), logits: self.download_logits(&launched.logits, ops)? })
+    }
+
+    fn sample_on_cpu(&self, logits: &Tensor) -> Result<Vec<Option<Draw>>, ModelError> {
+        let draw = |(index, (row, _)): (i64, &(&Row, bool))| {
+            let logits = tensors::to_f32(&logits.f_select(0, index)?)?;
+            Ok(row.sample.as_ref().and_then(|how| sampler::draw(&logits, how, row.draw_position())))
+        };
+        (0..).zip(&self.rows).filter(|(_, (_, on_host))| !on_host).map(draw).collect()
+    }
+
+    /// Copies each run of rows that the host needs straight to its place.
+    fn download_logits(&self, logits: &Tensor, ops: Option<&Ops>) -> Result<Vec<f32>, ModelError> {
+        let vocab = logits.size()[1] as usize;
+        let mut all = vec![0.0; self.rows.iter().filter(|(_, on_host)| *on_host).count() * vocab];
+        let (mut first, mut filled) = (0, 0);
+        for run in self.rows.chunk_by(|a, b| a.1 == b.1) {
+            if run[0].1 {
+                let (from, count) = (logits.f_narrow(0, first, run.len() as i64)?, run.len() * vocab);
+                let to = &mut all[filled..][..count];
+                match ops {
+                    Some(ops) => ops.download(on_device(&from), to)?,
+                    None => from.f_copy_data(to, count)?,
+                }
+                filled += count;
+            }
+            first += run.len() as i64;
+        }
+        Ok(all)
+    }
+}
+
+fn download_draws(tokens: &Tensor, ops: &Ops) -> Result<Vec<Option<Draw>>, ModelError> {
+    let mut pairs = vec![[0u32; 2]; tokens.size()[0] as usize];
+    ops.download(on_device(tokens), &mut pairs)?;
+    let draw = |[token, logprob]: [u32; 2]| (token != u32::MAX).then(|| Draw { token, logprob: f32::from_bits(logprob) });
+    Ok(pairs.into_iter().map(draw).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use millrace_core::ids::AttemptId;
+    use millrace_core::sampling::{Sampling, mix};
+
+    use super::*;
+    use crate::tensor::mocks;
+
+    /// Temperature, top-k and top-p.
+    const SETTINGS: [(f32, u32, f32); 12] = [
+        (0.0, 0, 1.0),
+        (1.0, 0, 1.0),
+        (0.7, 0, 0.9),
+        (2.0, 0, 0.1),
+        (1.0, 0, 0.0),
+        (1e-40, 0, 1.0),
+        (1.0, 1, 1.0),
+        (1.5, 40, 1.0),
+        (0.8, 4, 0.5),
+        (3.0, 700, 0.95),
+        (1.0, 20, 0.0),
+        (1.0, u32::MAX, 0.8),
+    ];
+
+    /// One row for each setting, `rounds` times, each with a seed and position of its own.
+    fn step(rounds: usize) -> Step {
+        let row = |(index, &(temperature, top_k, top_p)): (u32, &(f32, u32, f32))| {
+            let sample = Some(Sampling { temperature, top_k, top_p, seed: mix(index.into()), ..sampler::greedy() });
+            Row { attempt: AttemptId::default(), tokens: vec![1], start: index, table: Vec::new(), sample }
+        };
+        Step { rows: (0..).zip(SETTINGS.iter().cycle().take(rounds * SETTINGS.len())).map(row).collect() }
+    }
+
+    fn sample(step: &Step, logits: &Tensor, needs_logits: &dyn Fn(&Row) -> bool, ops: Option<&Ops>) -> Output {
+        let plan = SamplePlan::new(step, needs_logits, Device::Cpu).unwrap();
+        plan.finish(&plan.launch(logits.to_kind(Kind::Float).contiguous(), ops).unwrap(), ops).unwrap()
+    }
+
+    /// The kernel's draws, after comparing them with the CPU sampler's.
+    fn compared(step: &Step, logits: &Tensor) -> Vec<Option<Draw>> {
+        let got = sample(step, logits, &|_| false, Some(&mocks::ops()));
+        assert!(got.logits.is_empty() && got.rows.len() == step.rows.len());
+        let compare = |(index, (row, got)): (i64, (&Row, RowOutput))| {
+            let RowOutput::Sampled(got) = got else { panic!("row {index} was not sampled") };
+            let how = row.sample.as_ref().unwrap();
+            let want = sampler::draw(&tensors::to_f32(&logits.get(index)).unwrap(), how, row.end());
+            assert_eq!(got.map(|draw| draw.token), want.map(|draw| draw.token), "{how:?} of {:?}", logits.size());
+            assert!(got.zip(want).is_none_or(|(got, want)| (got.logprob - want.logprob).abs() < 1e-4), "{got:?} {want:?}");
+            got
+        };
+        (0..).zip(step.rows.iter().zip(got.rows)).map(compare).collect()
+    }
+
+    #[test]
+    fn the_kernel_picks_the_cpu_samplers_tokens() {
+        // Rounded to bf16, as a model's are, so many logits tie.
+        for (vocab, rounds) in [(1, 1), (5, 3), (1031, 6), (50_257, 2)] {
+            let step = step(rounds);
+            let logits = mocks::noise(&[step.rows.len() as i64, vocab], 3).pow_tensor_scalar(3) * 12.0;
+            assert!(compared(&step, &logits).iter().all(Option::is_some));
+        }
+    }
+
+    #[test]
+    fn the_kernel_breaks_ties_and_skips_masked_tokens_as_the_cpu_sampler_does() {
+        let step = step(2);
+        let rows = |logits: Vec<f32>| Tensor::from_slice(&logits).repeat([step.rows.len() as i64, 1]);
+        compared(&step, &rows(vec![-3.0; 900]));
+        compared(&step, &rows((0..900).map(|i| [-1.0, -0.0, 0.0][i % 3]).collect()));
+        let masked = compared(&step, &rows((0..900).map(|i| if i % 400 == 7 { 1.0 } else { f32::NEG_INFINITY }).collect()));
+        assert!(masked.iter().all(|draw| draw.unwrap().token % 400 == 7));
+    }
+
+    #[test]
+    fn non_finite_logits_fail_only_their_row() {
+        let step = step(1);
+        let logits = mocks::noise(&[12, 600], 4).to_kind(Kind::Float);
+        for (row, token, logit) in [(0, 599, f32::NAN), (2, 0, -f32::NAN), (7, 30, f32::INFINITY)] {
+            logits.get(row).narrow(0, token, 1).copy_(&Tensor::from_slice(&[logit]));
+        }
+        let _ = logits.get(9).fill_(f64::NEG_INFINITY);
+        let failed: Vec<usize> =
+            (0..).zip(compared(&step, &logits)).filter(|(_, draw)| draw.is_none()).map(|(row, _)| row).collect();
+        assert_eq!(failed, [0, 2, 7, 9]);
+    }
+
+    #[test]
+    fn only_the_rows_that_need_logits_are_downloaded() {
+        let (mut step, logits) = (step(1), mocks::noise(&[11, 64], 5));
+        step.rows[1].sample = None;
+        let want = sample(&step, &logits, &|_| false, None).rows;
+        let ops = mocks::ops();
+        for ops in [Some(&*ops), None] {
+            let got = sample(&step, &logits, &|row| [0, 4, 5, 11].contains(&row.start), ops);
+            assert_eq!(got.logits, tensors::to_f32(&logits.index_select(0, &Tensor::from_slice(&[0i64, 3, 4, 10]))).unwrap());
+            for (index, rows) in got.rows.iter().zip(&want).enumerate() {
+                match rows {
+                    (RowOutput::Sampled(got), RowOutput::Sampled(want)) => assert_eq!(got.unwrap().token, want.unwrap().token),
+                    _ => assert!([0, 3, 4, 10].contains(&index)),
+                }
+            }
+            assert_eq!(sample(&step, &logits, &|_| true, ops).logits, tensors::to_f32(&logits).unwrap());
+        }
+    }
+}
