@@ -86,7 +86,7 @@ fn run(section: Section, arguments: &Arguments) -> Result<()> {
         Section::Handover => runtime.block_on(handover::measure(&model(arguments)?, "bf16", runs, &print))?,
         Section::Tiers => runtime.block_on(tiers::measure(&model(arguments)?, (runs, quick), &print))?,
         Section::Wire => wire::measure(runs, if quick { 128 } else { 1024 }, &print)?,
-        Section::Veth => wire::veth::measure(runs, if quick { 128 } else { 1024 }, &print)?,
+        Section::Veth => wire::veth::measure(runs, if quick { 128 } else { 512 }, &print)?,
         Section::Route => route::measure(runs).into_iter().for_each(print),
         Section::Raft => raft::measure(runs.min(3), quick)?.into_iter().for_each(print),
         Section::Events => events::measure(runs.min(3), quick)?.into_iter().for_each(print),
