@@ -4,6 +4,11 @@
 //! half. Which slot belongs to which sequence is decided by `core::pool`; the slab only refuses what would tear bytes.
 //! Its memory is one piece, slot by slot, in huge pages where the system has them, so that a cell's place is known without its lock and may be
 //! prefetched. It is taken as it is first touched: a large pool costs nothing until it is used.
+//!
+//! A *paged* slab has more cells than memory. A cell then has bytes only while it is mapped to one of the slab's pages, which lets
+//! sliding-window layers do without most of theirs.
+
+mod table;
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -12,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::lock_api::{ArcRwLockReadGuard, ArcRwLockWriteGuard};
 use parking_lot::{MappedRwLockReadGuard, MappedRwLockWriteGuard, RawRwLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use self::table::PageTable;
 use crate::lanes::prefetch_line;
 use crate::piece::{Part, Piece};
 
@@ -57,7 +63,8 @@ pub enum SlabError {
 
 /// The cells of a node. See the module text.
 pub struct KvSlab {
-    cells: Vec<Arc<RwLock<Part>>>,
+    pages: Vec<Arc<RwLock<Part>>>,
+    table: Arc<PageTable>,
     /// Of each slot how often one of its cells was borrowed for writing.
     writes: Arc<[AtomicU64]>,
     /// Slots that share one of those counts: more than one in a view made by [`KvSlab::halved`].
@@ -75,11 +82,24 @@ impl KvSlab {
     /// [`SlabError`] when a size is zero, the whole is over the limits, or the system has no room for it.
     pub fn new(cell_bytes: usize, layers: usize, slots: usize) -> Result<Arc<Self>, SlabError> {
         check(cell_bytes, layers, slots)?;
-        let (piece, parts) = Piece::zeroed(cell_bytes, cell_bytes.next_multiple_of(CELL_ALIGN), layers * slots)
-            .map_err(|error| SlabError::NoMemory { bytes: cell_bytes * layers * slots, error: error.to_string() })?;
-        let cells = parts.map(|part| Arc::new(RwLock::new(part))).collect();
-        let writes = (0..slots).map(|_| AtomicU64::new(0)).collect();
-        Ok(Arc::new(Self { cells, writes, slots_per_count: 1, cell_bytes, layers, piece }))
+        Self::with_table(cell_bytes, layers, PageTable::fixed(layers * slots))
+    }
+
+    /// A slab of `slots x layers` cells, none of them [mapped](Self::set_mapped), with memory for `whole_slots x layers`.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn paged(cell_bytes: usize, layers: usize, whole_slots: usize, slots: usize) -> Result<Arc<Self>, SlabError> {
+        check(cell_bytes, layers, whole_slots)?;
+        Self::with_table(cell_bytes, layers, PageTable::paged(layers * slots, layers * whole_slots))
+    }
+
+    fn with_table(cell_bytes: usize, layers: usize, table: PageTable) -> Result<Arc<Self>, SlabError> {
+        let (piece, parts) = Piece::zeroed(cell_bytes, cell_bytes.next_multiple_of(CELL_ALIGN), table.pages_with_spares())
+            .map_err(|error| SlabError::NoMemory { bytes: cell_bytes * table.pages(), error: error.to_string() })?;
+        let pages = parts.map(|part| Arc::new(RwLock::new(part))).collect();
+        let writes = (0..table.cells() / layers).map(|_| AtomicU64::new(0)).collect();
+        Ok(Arc::new(Self { pages, table: Arc::new(table), writes, slots_per_count: 1, cell_bytes, layers, piece }))
     }
 
     /// The same cells and locks as twice the slots of half the layers: slot `s` is slots `2 s` and `2 s + 1` there.
@@ -89,9 +109,9 @@ impl KvSlab {
     #[must_use]
     pub fn halved(&self) -> Arc<Self> {
         assert!(self.layers.is_multiple_of(2), "{} layers have no halves", self.layers);
-        let (cells, writes, piece) = (self.cells.clone(), self.writes.clone(), self.piece.clone());
+        let (pages, table, writes, piece) = (self.pages.clone(), self.table.clone(), self.writes.clone(), self.piece.clone());
         let (slots_per_count, layers) = (2 * self.slots_per_count, self.layers / 2);
-        Arc::new(Self { cells, writes, slots_per_count, cell_bytes: self.cell_bytes, layers, piece })
+        Arc::new(Self { pages, table, writes, slots_per_count, cell_bytes: self.cell_bytes, layers, piece })
     }
 
     /// Takes all of its memory now, so that nobody who writes a cell later waits for a page.
@@ -122,7 +142,42 @@ impl KvSlab {
     /// Slots, numbered from 0.
     #[must_use]
     pub fn slots(&self) -> usize {
-        self.cells.len() / self.layers
+        self.table.cells() / self.layers
+    }
+
+    /// The slots that it has memory for with all their cells. Only a paged slab has fewer than [`Self::slots`].
+    #[must_use]
+    pub fn whole_slots(&self) -> usize {
+        self.table.pages() / self.layers
+    }
+
+    /// Whether a cell holds anything. Reading an unmapped cell gives bytes without meaning, and what is written to it is lost.
+    ///
+    /// # Panics
+    /// When `slot` or `layer` is out of range.
+    #[must_use]
+    pub fn is_mapped(&self, slot: usize, layer: usize) -> bool {
+        self.table.is_mapped(self.index(slot, layer))
+    }
+
+    /// Gives a cell a page if it has none, with whatever stands there, or takes its page away. Only one thread may change the mapping.
+    ///
+    /// # Panics
+    /// When `slot` or `layer` is out of range, or no page is free.
+    pub fn set_mapped(&self, slot: usize, layer: usize, mapped: bool) {
+        self.table.set_mapped(self.index(slot, layer), mapped);
+    }
+
+    /// Moves the bytes of a layer's cell to the unmapped cell of another slot, and unmaps the first. A paged slab copies nothing.
+    ///
+    /// # Panics
+    /// When a slot or `layer` is out of range.
+    pub fn move_cell(&self, from: usize, to: usize, layer: usize) {
+        if self.table.transfer(self.index(from, layer), self.index(to, layer)) {
+            self.writes[to / self.slots_per_count].fetch_add(1, Ordering::Release);
+        } else {
+            self.write(to, layer).copy_from_slice(&self.read(from, layer));
+        }
     }
 
     /// Borrows a cell for reading. Waits only for a writer that holds it, never for one that waits, so one thread may hold
@@ -139,7 +194,7 @@ impl KvSlab {
     /// # Panics
     /// When `slot` or `layer` is out of range.
     pub fn write(&self, slot: usize, layer: usize) -> CellMut<'_> {
-        let guard = self.cell(slot, layer).write();
+        let guard = self.cell_to_write(slot, layer).write();
         self.writes[slot / self.slots_per_count].fetch_add(1, Ordering::Release);
         RwLockWriteGuard::map(guard, |part| &mut **part)
     }
@@ -160,7 +215,7 @@ impl KvSlab {
     /// When `slot` or `layer` is out of range.
     #[must_use]
     pub fn seize(&self, slot: usize, layer: usize) -> SeizedCell {
-        SeizedCell(self.cell(slot, layer).write_arc())
+        SeizedCell(self.cell_to_write(slot, layer).write_arc())
     }
 
     /// As [`KvSlab::seize`], but `None` instead of waiting.
@@ -169,7 +224,7 @@ impl KvSlab {
     /// When `slot` or `layer` is out of range.
     #[must_use]
     pub fn try_seize(&self, slot: usize, layer: usize) -> Option<SeizedCell> {
-        self.cell(slot, layer).try_write_arc().map(SeizedCell)
+        self.cell_to_write(slot, layer).try_write_arc().map(SeizedCell)
     }
 
     /// How often a cell of this slot was borrowed by [`KvSlab::write`]. An engine that keeps a copy of its own reads this before it copies, and
@@ -188,12 +243,17 @@ impl KvSlab {
     /// When `slot` or `layer` is out of range.
     #[must_use]
     pub fn place(&self, slot: usize, layer: usize) -> Place {
-        Place(self.piece.start().as_ptr().wrapping_add(self.index(slot, layer) * self.cell_bytes.next_multiple_of(CELL_ALIGN)))
+        let page = self.table.to_read(self.index(slot, layer));
+        Place(self.piece.start().as_ptr().wrapping_add(page * self.cell_bytes.next_multiple_of(CELL_ALIGN)))
     }
 
     /// The cell's lock.
     fn cell(&self, slot: usize, layer: usize) -> &Arc<RwLock<Part>> {
-        &self.cells[self.index(slot, layer)]
+        &self.pages[self.table.to_read(self.index(slot, layer))]
+    }
+
+    fn cell_to_write(&self, slot: usize, layer: usize) -> &Arc<RwLock<Part>> {
+        &self.pages[self.table.to_write(self.index(slot, layer))]
     }
 
     fn index(&self, slot: usize, layer: usize) -> usize {
@@ -368,6 +428,34 @@ mod tests {
         let held = slab.seize(0, 0);
         assert!(slab.try_seize(0, 0).is_none() && slab.writes(0) == 0);
         drop(held);
+    }
+
+    #[test]
+    fn a_paged_slab_lends_its_pages_to_any_cell() {
+        let slab = KvSlab::paged(64, 2, 1, 4).unwrap();
+        assert_eq!((slab.slots(), slab.whole_slots()), (4, 1));
+        for slot in 0..4 {
+            slab.write(slot, 1).fill(9);
+            assert!(!slab.is_mapped(slot, 1) && slab.read(slot, 1)[0] == 0, "a late write lands nowhere");
+            slab.set_mapped(slot, 1, true);
+            slab.write(slot, 1).fill(slot as u8 + 1);
+            if slot > 0 {
+                assert_eq!(slab.read(slot - 1, 1)[0], slot as u8);
+                slab.set_mapped(slot - 1, 1, false);
+            }
+        }
+        assert_eq!(slab.halved().read(7, 0)[0], 4);
+    }
+
+    #[test]
+    fn a_cell_moves_with_its_bytes() {
+        for slab in [KvSlab::new(64, 1, 3).unwrap(), KvSlab::paged(64, 1, 1, 3).unwrap()] {
+            slab.set_mapped(0, 0, false);
+            slab.set_mapped(2, 0, true);
+            slab.write(2, 0).fill(7);
+            slab.move_cell(2, 0, 0);
+            assert_eq!((slab.is_mapped(0, 0), slab.is_mapped(2, 0), slab.read(0, 0)[63], slab.writes(0)), (true, false, 7, 1));
+        }
     }
 
     #[test]

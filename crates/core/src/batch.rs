@@ -13,6 +13,7 @@ mod schedule;
 mod sequence;
 mod speculate;
 mod upkeep;
+mod windows;
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::format;
@@ -181,7 +182,7 @@ pub struct Batch {
     /// Whether sequences load the blocks that the pool lacks, those that are about to, and the slots held for no sequence.
     loads: bool,
     misses: VecDeque<Rank>,
-    holds: BTreeMap<AttemptId, Vec<SlotRef>>,
+    holds: BTreeMap<AttemptId, windows::Claim>,
     outputs: VecDeque<Output>,
     /// Scores of the tokens in `outputs`, by attempt and index.
     scores: VecDeque<(AttemptId, u32, Scores)>,
@@ -269,7 +270,7 @@ impl Batch {
     /// How full the pool is.
     #[must_use]
     pub fn pool_stats(&self) -> PoolStats {
-        self.pool.stats()
+        self.pool.reported_stats()
     }
 
     /// How many sequences are where. O(sequences).
@@ -292,7 +293,7 @@ impl Batch {
     /// The load that the batch knows of; measured speeds are 0. `running` counts sequences that are being received too: they have their place.
     #[must_use]
     pub fn load(&self) -> Load {
-        let (pool, stats) = (self.pool.stats(), self.stats());
+        let (pool, stats) = (self.pool_stats(), self.stats());
         let decoding = self.in_phase(Phase::Running).filter(|(_, s)| s.pending() == 1).count() as u32;
         let (mut queued_tokens, mut queued_pairs) = (0, 0u64);
         let known = self.seated().chain(self.in_phase(Phase::Waiting));
@@ -358,12 +359,13 @@ impl Batch {
         self.outputs.push_back(Output::Refused { attempt, kind, detail });
     }
 
-    fn take(&mut self, now: Time, ticket: Ticket, options: Options, receives: bool) {
+    fn take(&mut self, now: Time, ticket: Ticket, options: Options, receives: bool, fixed_from: Option<usize>) {
         let attempt = ticket.attempt;
         if let Err((kind, detail)) = self.judge(&ticket) {
             return self.refuse(attempt, kind, detail);
         }
-        let sequence = Sequence::new(now, ticket, options, &self.config, receives);
+        let mut sequence = Sequence::new(now, ticket, options, &self.config, receives);
+        sequence.held.fixed_from = fixed_from;
         let rank = (sequence.deadline, self.arrivals);
         self.arrivals += 1;
         self.ranks.insert(attempt, rank);
@@ -393,6 +395,7 @@ impl Batch {
 
     /// Gives back all slots of a sequence; full published blocks stay cached.
     fn release_table(&mut self, rank: Rank) {
+        self.end_windows(rank);
         for at in core::mem::take(&mut self.sequence(rank).table).into_iter().rev() {
             self.pool.release(at);
             if planted(Bug::FreeTwice) {
@@ -474,7 +477,7 @@ impl Batch {
             return;
         }
         sequence.computed = sequence.tokens.len();
-        sequence.receives = false;
+        (sequence.receives, sequence.held.fixed_from) = (false, None);
         self.publish(rank);
         if finished {
             return self.free(rank);
@@ -546,6 +549,7 @@ impl Batch {
         self.outputs.push_back(Output::Token(token));
         if split {
             self.set_phase(rank, Phase::Held);
+            self.slide(rank);
         } else if finish.is_some() {
             self.free(rank);
         }
@@ -559,8 +563,9 @@ impl Batch {
     /// Asserts every invariant of the batch and its pool. O(sequences + slots), for tests and the simulator.
     pub fn check(&self) {
         self.pool.check();
+        self.check_windows();
         assert_eq!(self.pool.stats().stale_refs, 0, "a table held a reference that had passed");
-        let mut refs = alloc::vec![0u32; self.config.slots as usize];
+        let mut refs = alloc::vec![0u32; self.pool.stats().total as usize];
         let due = self.deadline();
         for (rank, sequence) in &self.sequences {
             let (attempt, phase) = (sequence.attempt, sequence.phase);
@@ -571,7 +576,7 @@ impl Batch {
             assert!(over || due.is_some_and(|due| due <= rank.0), "the deadline of {attempt}");
             assert!(phase != Phase::Doomed || self.flight.is_some(), "{attempt} waits for no step");
         }
-        self.holds.values().flatten().for_each(|at| refs[at.slot.0 as usize] += 1);
+        self.holds.values().flat_map(|hold| &hold.table).for_each(|at| refs[at.slot.0 as usize] += 1);
         for (slot, &count) in refs.iter().enumerate() {
             assert_eq!(count, self.pool.refs(Slot(slot as u32)), "references on slot {slot}");
         }

@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 
 use crate::device::{DeviceReport, Prefetch};
 use crate::ids::{AttemptId, Slot, TokenId};
+use crate::layout::Windows;
 use crate::message::{Logprobs, Options, Scores};
 use crate::planted::{Bug, planted};
 use crate::sampling::Sampling;
@@ -159,6 +160,11 @@ pub trait Engine: Send {
     /// After a step that failed: whether every later one will, too, until another process computes.
     fn is_lost(&self) -> bool {
         false
+    }
+
+    /// The layers that read only a sliding window. Their cells before it may hold anything.
+    fn windows(&self) -> Option<Windows> {
+        None
     }
 
     /// The digest of the model's config alone. A coordinator without the weights admits only nodes that report its own.

@@ -1,8 +1,11 @@
 //! The shape of cached KV, which two nodes compare before they exchange a byte of it.
 
+mod windows;
+
 use core::str::FromStr;
 
 use rkyv::{Archive, Deserialize, Serialize};
+pub use windows::Windows;
 
 /// Element type of weights and activations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

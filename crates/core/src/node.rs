@@ -24,6 +24,7 @@ mod succession;
 mod tiers;
 mod upkeep;
 mod uplinks;
+mod windows;
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -202,6 +203,7 @@ pub struct Node {
     /// Why it is no member, as it was noted last.
     not_yet: String,
     peers: Peers,
+    negotiation: windows::Negotiation,
     leaving: BTreeMap<AttemptId, Leaving>,
     /// What waits for each link that KV leaves on.
     paces: BTreeMap<LinkNo, Pace>,
@@ -256,6 +258,7 @@ impl Node {
             uplinks: Uplinks::new(join),
             not_yet: String::new(),
             peers: Peers::default(),
+            negotiation: windows::Negotiation::default(),
             leaving: BTreeMap::new(),
             paces: BTreeMap::new(),
             arriving: BTreeMap::new(),
@@ -487,7 +490,7 @@ impl Node {
     }
 
     fn is_empty(&self) -> bool {
-        self.batch.is_idle() && self.leaving.is_empty()
+        self.batch.is_idle() && self.leaving.is_empty() && self.negotiation.waiting.is_empty()
     }
 
     fn may_leave(&self) -> bool {

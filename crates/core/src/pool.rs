@@ -7,8 +7,11 @@
 
 mod tiers;
 mod upkeep;
+mod windows;
 
 pub use upkeep::{PIN_PERCENT_MAX, Resident, pins_max};
+pub use windows::PageOp;
+pub(crate) use windows::largest;
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
@@ -113,6 +116,8 @@ pub struct Pool {
     clock: u64,
     stale_refs: u64,
     ops: VecDeque<BlockOp>,
+    /// Where the model has sliding-window layers.
+    pages: Option<windows::WindowPages>,
 }
 
 impl Pool {
@@ -132,14 +137,14 @@ impl Pool {
             clock: 0,
             stale_refs: 0,
             ops: VecDeque::new(),
+            pages: None,
         }
     }
 
     /// Gives out `n` slots with one reference each, evicting cached blocks when free slots do not suffice; `None`, and nothing is evicted, when
     /// those do not either. Each giving-out raises the slot's generation. O(n log slots).
     pub fn alloc(&mut self, n: u32) -> Option<Vec<SlotRef>> {
-        let room = self.free.len() as u32 + self.evictable;
-        (n <= room).then(|| (0..n).map(|_| self.give()).collect())
+        self.has_room(n as usize, 0).then(|| (0..n).map(|_| self.give()).collect())
     }
 
     fn give(&mut self) -> SlotRef {
@@ -149,7 +154,9 @@ impl Pool {
         // After 2^32 giving-outs of one slot a generation returns; no reference lives that long.
         entry.generation = entry.generation.wrapping_add(u32::from(!planted(Bug::GenerationKept)));
         entry.refs = 1;
-        SlotRef { slot: Slot(slot), generation: Generation(entry.generation) }
+        let at = SlotRef { slot: Slot(slot), generation: Generation(entry.generation) };
+        self.back(slot);
+        at
     }
 
     /// Takes the least recently used leaf out of the cache and returns its slot.
@@ -166,6 +173,7 @@ impl Pool {
         self.leaves.remove(&(entry.used, slot));
         self.by_name.remove(&block.name);
         self.evictable -= 1;
+        self.vacate(slot);
         if !planted(Bug::EvictionUnsaid) {
             self.ops.push_back(BlockOp::Evicted(block.name));
         }
@@ -210,6 +218,7 @@ impl Pool {
             return Published::Stale;
         }
         if self.by_name.contains_key(&name) {
+            self.note_duplicate(slot, name);
             return Published::Duplicate;
         }
         let parent = match parent.map(|p| self.by_name.get(&p).copied()) {
@@ -224,6 +233,7 @@ impl Pool {
         entry.block = Some(Cached { name, owner, pinned, parent, children: 0, busy_children: 0 });
         self.by_name.insert(name, slot);
         self.ops.push_back(BlockOp::Stored(name));
+        self.requeue_window(slot);
         if let Some(parent) = parent {
             let entry = &mut self.entries[parent as usize];
             entry.block.as_mut().expect("parents are cached").children += 1;
@@ -254,6 +264,7 @@ impl Pool {
         self.pinned_idle += u32::from(entry.block.is_some_and(|b| b.pinned));
         if entry.block.is_none() {
             self.free.push(slot);
+            self.vacate(slot);
         } else if !entry.busy() {
             self.leave_use(slot);
         }

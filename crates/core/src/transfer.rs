@@ -6,7 +6,8 @@
 //! loss of the peer, and time; `docs/design/kv-transfer.md` has them in a table. A lost link is not the loss of the peer: on a new one both go on with what
 //! does not stand yet. A frame that names another generation than the reservation's has no effect and is counted.
 //!
-//! A sequence is a grid of cells, `layers` x `blocks`. Blocks below `have_blocks` are the receiver's already and never move.
+//! A sequence is a grid of cells, `layers` x `blocks`. Blocks below `have_blocks` are the receiver's already and never move, nor do
+//! the cells that a [`Skip`] names.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -15,6 +16,9 @@ pub mod gate;
 pub mod pace;
 pub mod recv;
 pub mod send;
+mod skip;
+
+pub use skip::Skip;
 
 /// Bytes that a receiver lets a sender have on the way before it has placed any.
 pub const CREDIT_MAX: u64 = 64 << 20;

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use millrace_checkpoint::hub::{self, Files};
 use millrace_checkpoint::{AttentionKind, Checkpoint, DeltaNet, Experts, ModelConfig, Positions};
-use millrace_core::layout::KvDtype;
+use millrace_core::layout::{KvDtype, Windows};
 use millrace_net::telemetry::tell;
 use serde_json::{Value, json};
 
@@ -85,13 +85,15 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
     let (attention, dtype) = (&config.attention, args.kv_dtype);
     let layout = checkpoint.kv_layout(dtype, args.block_tokens);
     let context = args.context.map_or(config.max_positions, |tokens| tokens as usize);
-    let blocks = layout.blocks(context);
+    let sliding = Windows::new(&layout, &attention.windows, config.max_positions);
+    let (blocks, layers) = (layout.blocks(context), usize::from(layout.layers));
+    let pages = sliding.as_ref().map_or(blocks * layers, |sliding| sliding.sequence_pages(context));
     let kv = |kind: Kind| {
-        let token_bytes = kind.cached(|numbers| dtype.vector_bytes(numbers)) * usize::from(layout.layers);
+        let token_bytes = kind.cached(|numbers| dtype.vector_bytes(numbers)) * layers;
         let block_bytes = token_bytes * usize::from(layout.block_tokens);
         json!({
             "kind": kind.letters, "own": kind.letters == attention.letters(), "numbers": kind.cached(|numbers| numbers),
-            "token_bytes": token_bytes, "block_bytes": block_bytes, "context_bytes": block_bytes * blocks,
+            "token_bytes": token_bytes, "block_bytes": block_bytes, "context_bytes": block_bytes / layers * pages,
         })
     };
     let sparse = || (0..config.layers).filter(|&layer| extras.experts_of(config, layer).is_some());
@@ -115,6 +117,7 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
         "positions": if config.positions == Positions::Learned { "learned" } else { "rotary" },
         "window_tokens": windows.clone().min(),
         "windowed_layers": windows.count(),
+        "window_kept_tokens": sliding.as_ref().map(|sliding| sliding.kept_blocks_max() * usize::from(layout.block_tokens)),
         "experts": config.experts.as_ref().map(experts),
         "recurrent": extras.delta_net.as_ref().map(recurrent),
         "long_rope_after_tokens": extras.long_rope.as_ref().map(|long| long.short_tokens),
@@ -135,7 +138,9 @@ fn page(model: &Value) -> Page {
         .line(format_args!("attention {}   heads {}   positions {}", of("attention"), of("heads"), of("positions")));
     if let Some(window) = model["window_tokens"].as_u64() {
         let layers = of("windowed_layers");
-        page = page.line(format_args!("{layers} layers see the last {window} tokens only; the KV of all is kept"));
+        let kept =
+            model["window_kept_tokens"].as_u64().map(|kept| format!(", and keep the KV of {kept} at most")).unwrap_or_default();
+        page = page.line(format_args!("{layers} layers see the last {window} tokens only{kept}"));
     }
     let experts = &model["experts"];
     if !experts.is_null() {
@@ -245,6 +250,17 @@ mod tests {
         assert!(page(&hybrid).render(false, false).contains("2 layers are recurrent"));
         let long = shown("tiny-phi3-longrope");
         assert_eq!((&long["long_rope_after_tokens"], &own(&long)["token_bytes"]), (&json!(44), &json!(2 * 3 * 2 * 16 * 4)));
+    }
+
+    #[test]
+    fn windowed_layers_count_with_their_window() {
+        // 100 tokens are 7 blocks. A window of 24 tokens keeps 3 of them, and one of 32 keeps 4.
+        for (name, blocks_by_layer) in [("tiny-qwen2-windows", [7, 3, 3]), ("tiny-mistral", [4, 4, 4])] {
+            let shown = shown(name);
+            let page_bytes = own(&shown)["block_bytes"].as_u64().unwrap() / 3;
+            assert_eq!(own(&shown)["context_bytes"], page_bytes * blocks_by_layer.iter().sum::<u64>(), "{name}");
+        }
+        assert!(page(&shown("tiny-mistral")).render(false, false).contains("last 32 tokens only, and keep the KV of 64 at most"));
     }
 
     #[test]

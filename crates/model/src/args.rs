@@ -34,7 +34,7 @@ pub struct ComputeArgs {
     #[command(flatten)]
     device_size: DeviceSize,
     /// Run the CUDA decoder, with its device and host pools, on the CPU: for tests
-    #[arg(long, hide = true)]
+    #[arg(long, hide = true, env = "MILLRACE_LIBTORCH_DECODER")]
     libtorch_decoder: bool,
     /// Most draft tokens that speculative decoding verifies for a sequence in one step; 0 turns it off
     #[arg(long, env = "MILLRACE_SPECULATIVE_TOKENS", default_value_t = 15, value_name = "N")]
@@ -61,6 +61,7 @@ impl ComputeArgs {
     }
 
     /// As [`Self::open`], with a KV pool of `size` that is checked against the memory limit first. A GPU is warmed up with `steps`.
+    /// On a CPU, the slab of a model with sliding windows is [paged](millrace_kernels::KvSlab::paged).
     ///
     /// # Errors
     /// [`PoolError`].

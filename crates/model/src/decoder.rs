@@ -118,7 +118,7 @@ impl Decoder {
     /// Decides who multiplies, and makes LibTorch's copy of the weights where it does.
     fn choose(&mut self, loader: &Loader<'_>, compute: Compute) -> Result<(), ModelError> {
         let bytes = self.weight_bytes();
-        let pool_bytes = (self.slab.cell_bytes() * self.slab.layers() * self.slab.slots()) as u64;
+        let pool_bytes = (self.slab.cell_bytes() * self.slab.layers() * self.slab.whole_slots()) as u64;
         let Self { layers, head, embedding, multiplier, attention, .. } = self;
         let alike = layers.iter_mut().map(Layer::linears).collect();
         attention.libtorch_threads = multiplier.choose(loader, compute, alike, head.as_mut().unwrap_or(embedding), pool_bytes)?;

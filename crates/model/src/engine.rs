@@ -5,7 +5,7 @@ use std::sync::Arc;
 use millrace_checkpoint::{Checkpoint, Extras, ModelConfig};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::{Engine, EngineError, Row, RowOptions, RowResult, Sampled, Step};
-use millrace_core::layout::KvLayout;
+use millrace_core::layout::{KvLayout, Windows};
 use millrace_core::speculate::Speculation;
 use millrace_kernels::{KvSlab, Team, heap};
 use tch::Device;
@@ -25,6 +25,7 @@ pub struct ModelEngine {
     decoder: Box<dyn Decodes>,
     slab: Arc<KvSlab>,
     layout: KvLayout,
+    windows: Option<Windows>,
     limits: Limits,
     config_digest: [u8; 32],
     sampler: Sampler,
@@ -97,6 +98,12 @@ impl ModelEngine {
     /// # Errors
     /// [`ModelError`] when the model file is unsound, settings do not fit one another, the layout or the device, or memory is over its limits.
     pub fn load(checkpoint: &Checkpoint, settings: Settings) -> Result<Self, ModelError> {
+        Self::load_with(checkpoint, settings, false)
+    }
+
+    /// With `paged`, a model with sliding windows gets a [paged](KvSlab::paged) slab, whose cells its caller must map. A CUDA device
+    /// computes the addresses of cells, so it never does.
+    pub(crate) fn load_with(checkpoint: &Checkpoint, settings: Settings, paged: bool) -> Result<Self, ModelError> {
         if settings.device.is_cuda() {
             return Self::in_tensors(checkpoint, settings);
         }
@@ -104,7 +111,7 @@ impl ModelEngine {
         let layout = settings.layout(checkpoint)?;
         heap::keep_freed();
         tch::set_num_threads(i32::try_from(settings.compute.threads.max(1)).unwrap_or(i32::MAX));
-        Self::new(&checkpoint.config, Some(checkpoint), layout, settings.slots, |layout, slab| {
+        Self::new(&checkpoint.config, Some(checkpoint), layout, (settings.slots, paged), |layout, slab| {
             Ok(Box::new(Decoder::load(checkpoint, layout, slab, settings)?))
         })
     }
@@ -145,7 +152,7 @@ impl ModelEngine {
         let none = Extras::default();
         let extras = checkpoint.map_or(&none, Checkpoint::extras);
         let loader = Loader { config, extras, source, dtype: settings.dtype, device: settings.device };
-        Self::new(config, checkpoint, layout, settings.slots, |layout, slab| {
+        Self::new(config, checkpoint, layout, (settings.slots, false), |layout, slab| {
             Ok(Box::new(tensor::Decoder::load(&loader, layout, (slab, blocks), settings.compute.threads)?))
         })
     }
@@ -154,11 +161,15 @@ impl ModelEngine {
         config: &ModelConfig,
         checkpoint: Option<&Checkpoint>,
         layout: KvLayout,
-        slots: usize,
+        (slots, paged): (usize, bool),
         decoder: impl FnOnce(KvLayout, &Arc<KvSlab>) -> Result<Box<dyn Decodes>, ModelError>,
     ) -> Result<Self, ModelError> {
-        let slab = KvSlab::new(layout.cell_bytes(), layout.layers.into(), slots)?;
-        let limits = Limits { vocab: config.vocab_size, positions: config.max_positions, slots };
+        let windows = Windows::new(&layout, &config.attention.windows, config.max_positions);
+        let slab = match windows.as_ref().filter(|_| paged) {
+            Some(windows) => KvSlab::paged(layout.cell_bytes(), layout.layers.into(), slots, windows.slots(slots))?,
+            None => KvSlab::new(layout.cell_bytes(), layout.layers.into(), slots)?,
+        };
+        let limits = Limits { vocab: config.vocab_size, positions: config.max_positions, slots: slab.slots() };
         let decoder = match checkpoint.and_then(|checkpoint| checkpoint.extras().long_rope.as_ref()) {
             None => decoder(layout, &slab)?,
             Some(long) => {
@@ -171,7 +182,7 @@ impl ModelEngine {
         let sampler = Sampler { vocabulary, processors: Processors::default() };
         let is_recurrent = checkpoint.is_some_and(|checkpoint| checkpoint.extras().delta_net.is_some());
         let speculation = Speculation::new(0, if is_recurrent { 0 } else { decoder.draft_rows_max() });
-        Ok(Self { decoder, slab, layout, limits, config_digest, sampler, speculation, draft_model: None })
+        Ok(Self { decoder, slab, layout, windows, limits, config_digest, sampler, speculation, draft_model: None })
     }
 
     /// Allows drafts of up to `tokens_max` tokens.
@@ -293,6 +304,10 @@ impl Engine for ModelEngine {
 
     fn is_lost(&self) -> bool {
         self.decoder.is_lost()
+    }
+
+    fn windows(&self) -> Option<Windows> {
+        self.windows.clone()
     }
 
     fn reads_by_layer(&self) -> bool {

@@ -129,7 +129,7 @@ pub(crate) fn open(
             tch::set_num_threads(i32::try_from(compute.threads.max(1)).unwrap_or(i32::MAX));
             let mut engine = match has_device_pool {
                 true => ModelEngine::with_device_blocks(&checkpoint, settings, device_blocks)?,
-                false => ModelEngine::load(&checkpoint, settings)?,
+                false => ModelEngine::load_with(&checkpoint, settings, placement.sizing.is_some())?,
             };
             if let Some((_, _, steps)) = placement.sizing.filter(|_| has_device_pool) {
                 warm_up(&mut engine, steps, device_blocks, positions).map_err(PoolError::WarmUp)?;

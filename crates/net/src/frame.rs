@@ -305,8 +305,10 @@ fn check_ticket(ticket: &Ticket) -> Result<(), FrameError> {
 fn check_frame_bounds(frame: &Frame) -> Result<(), FrameError> {
     match frame {
         Frame::Message(message) => check_bounds(message),
-        Frame::Assign(ticket, _) | Frame::Open(ticket, _) => check_ticket(ticket),
-        Frame::Fetch(fetch) => bound("blocks", fetch.names.len(), TOKENS_MAX),
+        Frame::Assign(ticket, _) | Frame::Open(ticket, _) | Frame::OpenWindow(ticket, ..) => check_ticket(ticket),
+        Frame::Fetch(fetch) | Frame::FetchByLayer(fetch) | Frame::FetchWindow(fetch, _) => {
+            bound("blocks", fetch.names.len(), TOKENS_MAX)
+        }
         Frame::Offer(offer) => bound("blocks", offer.names.len(), TOKENS_MAX),
         Frame::Tiers(load) => load.stores().try_for_each(|(_, store)| bound("bytes of an error", store.error.len(), 2 * TEXT_MAX)),
         _ => Ok(()),

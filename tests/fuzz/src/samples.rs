@@ -204,8 +204,9 @@ pub fn frames() -> Vec<Frame> {
     let token = TokenOut { attempt: attempt(), index: 0, token: 5, logprob: -0.5, prefill: None, finish: None };
     let source = Source::new(ticket().decode.expect("the sample names a decode node"), Role::Decode);
     (options.reads.holder, options.reads.decode_percent) = (Some((source.clone(), 3)), 50);
+    let windows = [Frame::OpenWindow(ticket(), Options::default(), 1), Frame::FetchWindow(Fetch::default(), 2)];
     let frames = [Frame::Assign(ticket(), options.clone()), Frame::Token(token, scores), Frame::Open(ticket(), options)];
-    frames.into_iter().chain(tier_frames(source)).collect()
+    frames.into_iter().chain(tier_frames(source)).chain(windows).collect()
 }
 
 fn tier_frames(source: Source) -> [Frame; 11] {

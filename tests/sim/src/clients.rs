@@ -49,7 +49,7 @@ impl World {
             ignore_eos: self.random.chance(100),
         };
         let id = self.gateway.requests.len() as Client + 1;
-        let expected = undisturbed(name(id, 0), &tokens, &sampling, (self.plan.model.layout.layers, self.plan.vocab));
+        let expected = undisturbed(name(id, 0), &tokens, &sampling, &self.plan);
         let Caller { tenant, salt } = Caller::of_client(id);
         let (tenant, cache_salt) = (TENANTS[tenant].to_owned(), salt.to_vec());
         let ttft_max = self.random.chance(self.plan.own_slo).then(|| Duration::from_millis(self.random.pick(&OWN_SLOS_MS)));

@@ -3,16 +3,18 @@
 //! The word of a token is a hash over the token, its position, the layer, and all earlier words of that layer as they stand in the
 //! cells, and begins with the caller's taint; the next token is a hash over the words of all layers and, for a sampled answer, the draw.
 //! A slot keeps its old words when it is given out again, so whoever reads a cell that was never written for it gets another answer.
+//! With a sliding window, a word of an even layer depends only on the words in its window, and a cell that is unmapped loses its words.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use millrace_core::engine::Row;
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::{AttemptId, BlockHash, RequestId, Slot, TokenId};
-use millrace_core::pool::Resident;
+use millrace_core::pool::{PageOp, Resident};
 use millrace_core::sampling::{Sampling, mix, uniform};
 
 use crate::callers::Caller;
+use crate::plan::Plan;
 
 /// Ids below this are never drawn.
 pub const RESERVED_TOKENS: u32 = 3;
@@ -29,12 +31,50 @@ struct Cell {
 pub struct Memory {
     block_tokens: usize,
     cells: BTreeMap<(Slot, u16), Cell>,
+    window: Option<usize>,
+    /// With a window: the cells that have a page.
+    mapped: BTreeSet<(Slot, u16)>,
 }
 
 impl Memory {
     /// Cells of `block_tokens` words.
     pub fn new(block_tokens: u16) -> Self {
-        Self { block_tokens: block_tokens.into(), cells: BTreeMap::new() }
+        Self { block_tokens: block_tokens.into(), cells: BTreeMap::new(), window: None, mapped: BTreeSet::new() }
+    }
+
+    /// The same, for a model whose even layers have this sliding window.
+    pub fn with_window(self, window: Option<usize>) -> Self {
+        Self { window, ..self }
+    }
+
+    /// The window of a layer.
+    pub fn window(&self, layer: u16) -> Option<usize> {
+        self.window.filter(|_| layer.is_multiple_of(2))
+    }
+
+    /// Changes which cells have a page, and returns how many do.
+    pub fn apply(&mut self, op: PageOp, layers: u16) -> usize {
+        for layer in 0..layers {
+            match (op, self.window(layer)) {
+                (PageOp::Set { slot, full, .. }, None) => self.set_mapped(slot, layer, full),
+                (PageOp::Set { slot, window, .. }, Some(_)) => self.set_mapped(slot, layer, window),
+                (PageOp::MoveWindow { from, to }, Some(_)) => {
+                    let words = self.cell(from, layer).words.clone();
+                    self.set_mapped(from, layer, false);
+                    self.set_mapped(to, layer, true);
+                    self.place(to, layer, &words);
+                }
+                _ => {}
+            }
+        }
+        self.mapped.len()
+    }
+
+    fn set_mapped(&mut self, slot: Slot, layer: u16, mapped: bool) {
+        let changed = if mapped { self.mapped.insert((slot, layer)) } else { self.mapped.remove(&(slot, layer)) };
+        if changed {
+            self.cell_to_write(slot, layer).words.fill(0);
+        }
     }
 
     fn cell(&mut self, slot: Slot, layer: u16) -> &mut Cell {
@@ -66,9 +106,13 @@ impl Memory {
         self.cells.values().filter(|cell| cell.lent > 0).count()
     }
 
-    /// A copy of a block's cells.
+    /// A copy of a block's cells; an unmapped one is empty.
     pub fn pages(&mut self, slot: Slot, layers: u16) -> Vec<Vec<u64>> {
-        (0..layers).map(|layer| self.cell(slot, layer).words.clone()).collect()
+        let page = |layer| match self.window.is_none() || self.mapped.contains(&(slot, layer)) {
+            true => self.cell(slot, layer).words.clone(),
+            false => Vec::new(),
+        };
+        (0..layers).map(page).collect()
     }
 
     /// Puts what arrived in its place.
@@ -83,8 +127,15 @@ impl Memory {
 
     /// Computes one layer of a row: reads what is earlier, writes what is new, and gives the hash of all of it.
     pub fn compute(&mut self, row: &Row, layer: u16) -> u64 {
+        let Some(window) = self.window(layer) else { return self.hash(row, layer, 0..row.end()) };
+        let seen = |position: u32| (position + 1).saturating_sub(window as u32)..position + 1;
+        let token_row = |(&token, start): (&TokenId, u32)| Row { tokens: vec![token], start, ..row.clone() };
+        row.tokens.iter().zip(row.start..).map(token_row).fold(0, |_, row| self.hash(&row, layer, seen(row.start)))
+    }
+
+    fn hash(&mut self, row: &Row, layer: u16, positions: std::ops::Range<u32>) -> u64 {
         let mut hash = mix(u64::from(layer) + 1 + (Caller::of(row.attempt.request).taint() << 16));
-        for position in 0..row.end() {
+        for position in positions {
             let slot = row.table[position as usize / self.block_tokens];
             let offset = position as usize % self.block_tokens;
             if position >= row.start {
@@ -112,9 +163,10 @@ pub fn digest(name: &BlockHash, layer: u16, words: &[u64]) -> u64 {
 }
 
 /// The answer of request `id` to `prompt` where nothing goes wrong and nobody else computes.
-pub fn undisturbed(id: RequestId, prompt: &[TokenId], sampling: &Sampling, (layers, vocab): (u16, u32)) -> Vec<TokenId> {
+pub fn undisturbed(id: RequestId, prompt: &[TokenId], sampling: &Sampling, plan: &Plan) -> Vec<TokenId> {
+    let (layers, vocab) = (plan.model.layout.layers, plan.vocab);
     let length = prompt.len() + sampling.max_new as usize;
-    let mut memory = Memory::new(length as u16);
+    let mut memory = Memory::new(length as u16).with_window(plan.window);
     let (mut answer, mut start, mut tokens) = (Vec::new(), 0, prompt.to_vec());
     while answer.len() < sampling.max_new as usize {
         let attempt = AttemptId { request: id, attempt: 0 };

@@ -7,11 +7,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use millrace_core::engine::Step;
 use millrace_core::ids::{AttemptId, Time};
+use millrace_core::layout::Windows;
 use millrace_core::message::{Frame, Join, Message};
 use millrace_core::node::{self, Action, Effect, Input, Note};
 use millrace_core::speculate::Speculation;
 use millrace_core::tier::{Done, Job, Medium};
 use millrace_core::transfer::gate::Gate;
+use millrace_core::version::Version;
 
 pub use beside::Cell;
 
@@ -36,6 +38,8 @@ pub struct Node {
     name: String,
     layers: u16,
     vocab: u32,
+    /// The pages that its memory has.
+    pages: usize,
     /// The node's own time: no two nodes' clocks agree.
     now: Time,
     /// What decides.
@@ -69,15 +73,25 @@ pub struct Node {
 impl Node {
     /// A process that has just started.
     pub fn new(plan: &Plan, join: Join) -> Self {
-        let (name, mut machine) = (join.name.clone(), node::Node::new(join, plan.batch.clone()));
+        let (name, layout) = (join.name.clone(), plan.model.layout);
+        let memory = Memory::new(layout.block_tokens).with_window(plan.window);
+        let by_layer: Vec<_> = (0..layout.layers).map(|layer| memory.window(layer)).collect();
+        let mut machine = match Windows::new(&layout, &by_layer, usize::MAX) {
+            Some(windows) => {
+                let slots = windows.slots(plan.slots as usize) as u32;
+                node::Node::with_windows(join, plan.batch.clone(), windows, slots)
+            }
+            None => node::Node::new(join, plan.batch.clone()),
+        };
         machine.enable_speculation(Speculation::new(3, 8));
         Self {
             name,
             layers: plan.model.layout.layers,
             vocab: plan.vocab,
+            pages: plan.slots as usize * usize::from(layout.layers),
             now: Time(0),
             machine,
-            memory: Memory::new(plan.model.layout.block_tokens),
+            memory,
             gates: BTreeMap::new(),
             refused: 0,
             step: None,
@@ -226,6 +240,10 @@ impl Node {
                 *elapsed_us = self.step.take().map_or(0, |(_, _, began)| self.now.since(began));
             }
             Input::Stop => self.stops = true,
+            // Some peers need every page of a windowed layer.
+            Input::Dialed(link, ..) => {
+                self.machine.link_version(*link, if link.0.is_multiple_of(7) { Version::V2 } else { Version::V3 })
+            }
             _ => {}
         }
         Some(input)
@@ -240,6 +258,10 @@ impl Node {
         while let Some(action) = self.machine.poll_action() {
             match action {
                 Action::Effect(effect) => self.act(effect),
+                Action::Pages(ops) => {
+                    let mapped = ops.into_iter().map(|op| self.memory.apply(op, self.layers)).max();
+                    assert!(mapped <= Some(self.pages), "I7: {} maps {mapped:?} of {} pages", self.name, self.pages);
+                }
                 Action::Dial(source) => self.acts.push(Act::Dial(source.peer)),
                 Action::Send(link, frame) => self.acts.push(Act::Tier(TierAct::Send(link, frame))),
                 Action::Storage(medium, job) => {

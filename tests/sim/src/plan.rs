@@ -77,6 +77,8 @@ pub struct Plan {
     pub model: ModelIdentity,
     /// Slots of each node's pool.
     pub slots: u32,
+    /// The sliding window of the even layers, if they have one.
+    pub window: Option<usize>,
     /// Bounds of each node's batch.
     pub batch: BatchConfig,
     /// One way over a link, microseconds.
@@ -161,6 +163,7 @@ impl Plan {
         let mut plan = Self {
             model,
             slots,
+            window: None,
             batch,
             delay_us: (20 * slow, random.pick(&[50, 500]) * slow),
             task_us: (0, random.pick(&[100, 100, 30_000])),

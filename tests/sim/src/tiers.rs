@@ -99,7 +99,21 @@ struct World {
 /// When an invariant breaks.
 #[must_use]
 pub fn run(seed: u64, steps: u64) -> Reached {
+    run_world(World::new(seed), seed, steps)
+}
+
+/// [`run`] for a model whose even layers have a sliding window.
+///
+/// # Panics
+/// When an invariant breaks.
+#[must_use]
+pub fn run_with_windows(seed: u64, steps: u64) -> Reached {
     let mut world = World::new(seed);
+    world.plan.window = Some(world.random.pick(&[1, 3, 4, 7, 12]));
+    run_world(world, seed, steps)
+}
+
+fn run_world(mut world: World, seed: u64, steps: u64) -> Reached {
     (0..HOSTS.len()).for_each(|host| world.after(0, Event::Start(host)));
     world.after(400_000, Event::Request);
     world.after(500_000, Event::Fault);

@@ -4,11 +4,12 @@ use alloc::vec::Vec;
 
 use super::schedule::chunk;
 use super::sequence::Phase;
+use super::windows::{Claim, Hit};
 use super::{Batch, Flight, Output, Rank};
 use crate::engine::{Row, Step};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time};
-use crate::pool::Pool;
+use crate::pool::{Pool, largest};
 
 /// The slots of a chain whose first `cached` blocks are in place.
 #[derive(Clone, Debug)]
@@ -54,9 +55,11 @@ impl Batch {
     /// The first `blocks` blocks of a loading sequence are in place and verified, and nothing writes its slots any more.
     pub(crate) fn loaded(&mut self, attempt: AttemptId, blocks: usize) {
         let Some(rank) = self.loading(attempt) else { return };
-        self.sequence(rank).found(blocks);
-        self.publish(rank);
-        self.set_phase(rank, Phase::Running);
+        if !self.seat_again(rank, blocks) {
+            self.sequence(rank).found(blocks);
+            self.publish(rank);
+            self.set_phase(rank, Phase::Running);
+        }
         self.admit();
     }
 
@@ -119,21 +122,34 @@ impl Batch {
     }
 
     /// Holds as much of a chain as is cached or fits beside the sequences, unless that is no more than `least` blocks.
-    pub(crate) fn hold(&mut self, id: AttemptId, owner: Owner, names: &[BlockHash], least: usize) -> Option<Chain> {
+    /// Sliding-window layers have their pages from block `window_from` on.
+    pub(crate) fn hold(
+        &mut self,
+        id: AttemptId,
+        owner: Owner,
+        names: &[BlockHash],
+        least: usize,
+        window_from: usize,
+    ) -> Option<Chain> {
         let own = |(at, name): &(usize, &BlockHash)| {
             self.pool.record(name).is_none_or(|(key, _)| key == crate::tier::Key::of(owner, names, *at))
         };
         let names = &names[..names.iter().enumerate().take_while(own).count()];
-        let mut table = self.pool.acquire(names);
-        let (cached, pool) = (table.len(), self.pool.stats());
-        let room = if self.blocked.is_some() { 0 } else { ((pool.free + pool.evictable) as usize).saturating_sub(self.kept()) };
-        let blocks = names.len().min(cached + room);
+        let from = if self.pool.windows().is_some() { window_from.max(least).min(names.len()) } else { names.len() };
+        let cached = self.pool.hit_from(names, from);
+        let mut claim = Claim::of_hit(&mut self.pool, names, &Hit { blocks: cached, windows: from..cached.max(from) });
+        let (kept, kept_windows) = (self.kept(), self.kept_windows());
+        let windows = |more: usize| (cached + more).saturating_sub(cached.max(from));
+        let most = if self.blocked.is_some() { 0 } else { names.len() - cached };
+        let more = largest(most, |more| self.pool.has_room(more + kept, windows(more) + kept_windows));
+        let blocks = cached + more;
         if blocks <= least {
-            table.into_iter().rev().for_each(|at| self.pool.release(at));
+            claim.release(&mut self.pool);
             return None;
         }
-        table.extend(self.pool.alloc((blocks - cached) as u32).expect("the room was just counted"));
-        self.holds.insert(id, table.clone());
+        claim.extend(&mut self.pool, more, windows(more));
+        let table = claim.table.clone();
+        self.holds.insert(id, claim);
         Some(Chain { owner, names: names[..blocks].to_vec(), table, cached })
     }
 
@@ -147,7 +163,7 @@ impl Batch {
 
     /// Ends a hold that nothing reads or writes any more.
     pub(crate) fn release(&mut self, id: AttemptId) {
-        self.holds.remove(&id).into_iter().flatten().rev().for_each(|at| self.pool.release(at));
+        self.holds.remove(&id).into_iter().for_each(|hold| hold.release(&mut self.pool));
         self.make_room();
     }
 

@@ -56,12 +56,12 @@ impl Extras {
 impl Batch {
     /// [`Input::Add`](super::Input::Add) with options.
     pub fn add(&mut self, now: Time, ticket: Ticket, options: Options) {
-        self.take(now, ticket, options, false);
+        self.take(now, ticket, options, false, None);
     }
 
     /// [`Input::Reserve`](super::Input::Reserve) with options.
     pub fn reserve(&mut self, now: Time, ticket: Ticket, options: Options) {
-        self.take(now, ticket, options, true);
+        self.reserve_window(now, ticket, options, 0);
     }
 
     /// The options of an attempt, unless they are the default.

@@ -4,6 +4,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use crate::batch::sequence::{Phase, Sequence};
+use crate::batch::windows::Claim;
 use crate::batch::{Batch, Flight, Output, Rank};
 use crate::engine::{Row, Step};
 use crate::ids::Time;
@@ -26,10 +27,12 @@ impl Batch {
         self.grow();
         self.admit();
         self.share_device();
-        let plan = self.plan();
+        let mut plan = self.plan();
         if plan.is_empty() {
+            self.end_deadlock();
             return None;
         }
+        plan.iter_mut().for_each(|(rank, tokens)| *tokens = self.fit_windows(*rank, *tokens));
         let (mut flight, rows): (Vec<_>, _) = plan.into_iter().map(|(rank, tokens)| self.row(now, rank, tokens)).unzip();
         let rows = self.add_drafts(&mut flight, rows);
         self.flight = Some((now, flight));
@@ -51,7 +54,7 @@ impl Batch {
     /// it would wait to its deadline, and everyone behind it.
     pub(super) fn admit(&mut self) {
         while let Some(rank) = self.head().filter(|rank| self.blocked != Some(*rank)) {
-            if self.seat(rank) {
+            if self.seat(rank, false) {
                 continue;
             }
             let sequence = &self.sequences[&rank];
@@ -99,15 +102,10 @@ impl Batch {
     /// Leading tokens of a sequence that need not be computed; of one that waits, those that it would find cached now.
     pub(super) fn done_tokens(&self, sequence: &Sequence) -> usize {
         match sequence.phase {
-            Phase::Waiting => self.pool.prefix(&sequence.names[..self.hits_max(sequence)]) * usize::from(self.config.block_tokens),
+            Phase::Waiting => self.pool.hit(&sequence.names[..self.hits_max(sequence)]) * usize::from(self.config.block_tokens),
             Phase::Loading => sequence.computed.max(sequence.expected),
             _ => sequence.computed,
         }
-    }
-
-    /// The most blocks that a sequence could ever have here, beside what is pinned.
-    fn reach(&self, sequence: &Sequence) -> usize {
-        self.pool.reach(&sequence.names[..self.hits_max(sequence)])
     }
 
     /// Headroom that a sequence gets at once: one that is received cannot be preempted before it has arrived. None that can never be.
@@ -121,24 +119,30 @@ impl Batch {
 
     /// Gives a waiting sequence slots for all its known tokens, all in one step: half-seated sequences would wait for one another. Leading blocks
     /// that are cached are taken as they are. `false` when it must wait for a row, or for more room than is kept for others.
-    fn seat(&mut self, rank: Rank) -> bool {
+    /// One that comes `again` after its load had its room a moment ago, and loads nothing more.
+    pub(super) fn seat(&mut self, rank: Rank, again: bool) -> bool {
         let stats = self.stats();
         if stats.running + stats.receiving >= self.config.rows_max {
             return false;
         }
         let sequence = &self.sequences[&rank];
-        let (blocks, kept) = (sequence.blocks() + self.growth(sequence), self.kept());
-        let mut table = self.pool.acquire(&sequence.names[..self.hits_max(sequence)]);
-        let (cached, pool) = (table.len(), self.pool.stats());
-        let loads = self.loads && cached < self.hits_max(sequence);
-        let need = blocks - cached;
-        if need + kept > (pool.free + pool.evictable) as usize || !self.fits_device(&table, need + kept) {
-            table.into_iter().rev().for_each(|at| self.pool.release(at));
+        let (blocks, hit) = (sequence.blocks() + self.growth(sequence), self.hit(sequence));
+        let (cached, names) = (hit.blocks, &sequence.names[..self.hits_max(sequence)]);
+        let (loads, branch) = (self.loads && !again && cached < names.len(), self.pool.prefix(names));
+        let (windows, kept) = match again {
+            true => (self.windows_min(sequence, &hit, blocks), (0, 0)),
+            false => (self.windows_wanted(sequence, &hit, blocks), (self.kept(), self.kept_windows())),
+        };
+        let mut claim = Claim::of_hit(&mut self.pool, names, &hit);
+        let need = blocks - cached + kept.0;
+        if !self.pool.has_room(need, windows + kept.1) || !self.fits_device(&claim.table, need) {
+            claim.release(&mut self.pool);
             return false;
         }
-        table.extend(self.pool.alloc(need as u32).expect("the room was just counted"));
+        claim.extend(&mut self.pool, blocks - cached, windows);
         let sequence = self.sequences.get_mut(&rank).expect("ranks in use name sequences");
-        sequence.seat(table, cached);
+        (sequence.held.blocks, sequence.held.branch) = (claim.windows, branch);
+        sequence.seat(claim.table, cached);
         if !sequence.receives {
             self.misses.extend(loads.then_some(rank));
             self.set_phase(rank, if loads { Phase::Loading } else { Phase::Running });
@@ -157,12 +161,16 @@ impl Batch {
     /// Gives each running sequence the block that its newest token needs, by rank, at the cost of the last.
     fn grow(&mut self) {
         let by_rank: Vec<Rank> = self.in_phase(Phase::Running).map(|(rank, _)| rank).collect();
+        by_rank.iter().for_each(|rank| self.slide(*rank));
         for rank in by_rank {
             while self.sequences[&rank].lacks_a_block() {
                 match self.pool.alloc(1) {
                     Some(slots) => self.sequence(rank).table.extend(slots),
                     None => self.preempt(),
                 }
+            }
+            while self.lacks_a_window(&self.sequences[&rank]) && !self.grow_window(rank) && !self.sequences[&rank].split {
+                self.preempt();
             }
         }
     }
@@ -181,7 +189,7 @@ impl Batch {
     /// the other: a short one does not wait for a long one's end, and a long one takes twice its time at most, however many short ones come.
     fn plan(&self) -> Vec<(Rank, usize)> {
         let block_tokens = usize::from(self.config.block_tokens);
-        let running = self.in_phase(Phase::Running).filter(|(rank, _)| self.is_on_device(*rank));
+        let running = self.in_phase(Phase::Running).filter(|(rank, s)| self.is_on_device(*rank) && !self.lacks_a_window(s));
         let pending = running.map(|(rank, sequence)| (rank, sequence.pending()));
         let (mut plan, mut prompts): (Vec<_>, Vec<_>) = pending.partition(|&(_, pending)| pending == 1);
         if self.by_rank_us > 0 {

@@ -4,6 +4,7 @@
 use alloc::vec::Vec;
 
 use crate::batch::options::Extras;
+use crate::batch::windows::Held;
 use crate::batch::{BatchConfig, ROOM_WAIT_MAX_US};
 use crate::identity::{Chain, Owner};
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time, TokenId};
@@ -54,6 +55,7 @@ pub(super) struct Sequence {
     /// How many will, if its load succeeds.
     pub expected: usize,
     pub table: Vec<SlotRef>,
+    pub held: Held,
     /// Names of the full blocks of `tokens`.
     pub names: Vec<BlockHash>,
     chain: Chain,
@@ -91,6 +93,7 @@ impl Sequence {
             computed: 0,
             expected: 0,
             table: Vec::new(),
+            held: Held::default(),
             names,
             chain,
             owner: ticket.tenant_key.owner(),

@@ -73,15 +73,15 @@ impl Batch {
     fn room_for_draft(&mut self, rank: Rank, count: usize) -> usize {
         let (sequence, block_tokens) = (&self.sequences[&rank], usize::from(self.config.block_tokens));
         let lacking = (sequence.tokens.len() + count).div_ceil(block_tokens).saturating_sub(sequence.table.len());
-        let pool = self.pool.stats();
         let is_spare =
-            || self.in_phase(Phase::Waiting).next().is_none() && lacking + self.kept() <= (pool.free + pool.evictable) as usize;
+            || self.in_phase(Phase::Waiting).next().is_none() && self.pool.has_room(lacking + self.kept(), self.kept_windows());
         if lacking > 0 && is_spare() && self.fits_device(&[], lacking) {
             let slots = self.pool.alloc(lacking as u32).unwrap_or_default();
             self.sequence(rank).table.extend(slots);
         }
         let sequence = &self.sequences[&rank];
-        count.min((sequence.table.len() * block_tokens).saturating_sub(sequence.tokens.len()))
+        let count = count.min((sequence.table.len() * block_tokens).saturating_sub(sequence.tokens.len()));
+        self.fit_windows(rank, 1 + count) - 1
     }
 
     fn with_draft(&self, flight: &Flight, row: Row) -> Vec<Row> {

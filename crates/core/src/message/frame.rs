@@ -16,6 +16,10 @@ pub enum Frame {
     Assign(Ticket, Options),
     /// [`Message::Open`] with options.
     Open(Ticket, Options),
+    /// [`Self::Open`] for a transfer that has the pages of sliding-window layers only from this block on.
+    OpenWindow(Ticket, Options, u32),
+    /// [`Self::Fetch`] that wants the pages of sliding-window layers only from this block on.
+    FetchWindow(Fetch, u32),
     /// [`Message::Token`] with log probabilities.
     Token(TokenOut, Scores),
     /// From a node to every coordinator, each second and when it changes.
@@ -56,6 +60,8 @@ crate::kinds! {
     56 rev 1 since 3: (id) => { Self::FetchEnd(id) }
     57 rev 1 since 3: (offer) => { Self::Offer(offer) }
     58 rev 1 since 3: () => { Self::OfferDone }
+    60 rev 1 since 3: (ticket, options, from) => { Self::OpenWindow(ticket, options, from) }
+    61 rev 1 since 3: (fetch, from) => { Self::FetchWindow(fetch, from) }
     65 rev 1 since 3: (policy) => { Self::StoragePolicy(policy) }
     66 rev 1 since 3: (fetch) => { Self::FetchByLayer(fetch) }
 }
@@ -85,7 +91,7 @@ impl Frame {
         matches!(
             self,
             Tiers(_) | Hits(..) | Tenants(_) | Successor(..) | Fetch(_) | Fetching(..) | FetchEnd(_) | Offer(_) | OfferDone
-        ) || matches!(self, Self::StoragePolicy(_) | Self::FetchByLayer(_))
+        ) || matches!(self, Self::StoragePolicy(_) | Self::FetchByLayer(_) | Self::FetchWindow(..))
     }
 
     /// As [`Message::may_send`].
@@ -95,6 +101,8 @@ impl Frame {
             Self::Message(message) => message.may_send(role),
             Self::Assign(..) | Self::Tenants(_) | Self::Successor(..) | Self::StoragePolicy(_) => matches!(role, Role::Coordinator),
             Self::Open(..)
+            | Self::OpenWindow(..)
+            | Self::FetchWindow(..)
             | Self::Token(..)
             | Self::Tiers(_)
             | Self::Hits(..)

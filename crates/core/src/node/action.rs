@@ -9,6 +9,7 @@ use crate::device::DeviceReport;
 use crate::engine::{RowOptions, RowResult, Step};
 use crate::ids::Time;
 use crate::message::{Frame, Source};
+use crate::pool::PageOp;
 use crate::speculate::Speculation;
 use crate::tier::{Job, Medium};
 
@@ -32,6 +33,8 @@ pub enum Action {
     Dial(Source),
     /// Do this on a storage tier, and pass the result to [`Node::storage_done`].
     Storage(Medium, Job),
+    /// Change which pages these blocks have. Only a node made by [`Node::with_windows`] asks for it.
+    Pages(Vec<PageOp>),
     /// For the log: a tier came up, or went down for this reason.
     StorageHealth(Medium, Result<(), String>),
 }
@@ -63,7 +66,12 @@ impl Node {
         match (frame, self.uplinks.replica(link)) {
             (Frame::Message(message), _) => self.on_message(link, message),
             (Frame::Assign(ticket, options), Some(replica)) => self.on_assign(replica, ticket, options),
-            (Frame::Open(ticket, options), None) if self.peers.by_link.contains_key(&link) => self.on_open(link, ticket, options),
+            (Frame::Open(ticket, options), None) if self.peers.by_link.contains_key(&link) => {
+                self.on_open(link, ticket, options, 0)
+            }
+            (Frame::OpenWindow(ticket, options, from), None) if self.peers.by_link.contains_key(&link) => {
+                self.on_open(link, ticket, options, from);
+            }
             (frame, _) if frame.is_about_tiers() => self.on_tier_frame(link, frame),
             _ => self.counts.stale_frames += 1,
         }

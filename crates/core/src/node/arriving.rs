@@ -38,8 +38,8 @@ pub(super) struct Arriving {
 }
 
 impl Node {
-    /// A sender asks for slots.
-    pub(super) fn on_open(&mut self, link: LinkNo, ticket: Ticket, options: Options) {
+    /// A sender asks for slots. It has the pages of sliding-window layers from block `window_from` on.
+    pub(super) fn on_open(&mut self, link: LinkNo, ticket: Ticket, options: Options, window_from: u32) {
         let attempt = ticket.attempt;
         let meant = ticket.decode.as_ref().map(|peer| (peer.node, peer.epoch));
         let here = meant.is_some() && meant == self.joined() && self.stopping.is_none();
@@ -54,7 +54,7 @@ impl Node {
         }
         self.gateways.insert(attempt, ticket.gateway);
         self.asking.insert(attempt, Asking { link, until: self.now.after(ticket.budget_us) });
-        self.batch.reserve(self.now, ticket, options);
+        self.batch.reserve_window(self.now, ticket, options, window_from as usize);
         self.note_use(attempt);
     }
 
@@ -71,9 +71,10 @@ impl Node {
         let sender = self.peers.by_link.get(&link).cloned().expect("a link that is gone takes its questions with it");
         self.generation = Generation(self.generation.0.wrapping_add(1));
         let (generation, grid) = (self.generation, self.grid(table.len()));
-        let machine = Receiver::new(grid, have_blocks, generation, until);
+        let skip = self.skip(self.batch.window_from(attempt));
+        let machine = Receiver::skipping(grid, &skip, have_blocks, generation, until);
         self.arriving.insert(attempt, Arriving { link, sender, machine });
-        let gate = Box::new(Gate::new(grid, have_blocks, generation, table, names));
+        let gate = Box::new(Gate::new(grid, have_blocks, generation, table, names).skipping(skip));
         self.effects.push_back(Effect::OpenGate(attempt, link, gate));
         self.tell_grant(attempt);
     }

@@ -72,8 +72,7 @@ impl Node {
         if ticket.decode.is_some() {
             self.splitting.insert(attempt, ticket.clone());
         }
-        self.batch.add(self.now, ticket, options);
-        self.note_use(attempt);
+        self.enqueue(ticket, options);
     }
 
     /// The gateway's process or the way to it is gone: its clients are too, or it has made new tickets.
@@ -86,7 +85,8 @@ impl Node {
     pub(super) fn cancel(&mut self, attempt: AttemptId, kind: FailKind, detail: &str) {
         self.gateways.remove(&attempt);
         self.splitting.remove(&attempt);
-        if self.batch.knows(attempt) || self.leaving.contains_key(&attempt) {
+        let waited = self.negotiation.waiting.remove(&attempt).is_some();
+        if waited || self.batch.knows(attempt) || self.leaving.contains_key(&attempt) {
             self.ending.insert(attempt);
         }
         if !planted(Bug::AskKept) {

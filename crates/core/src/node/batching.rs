@@ -15,8 +15,10 @@ impl Node {
 
     pub(super) fn drain_batch(&mut self) {
         loop {
+            self.map_pages();
             while let Some(output) = self.batch.poll() {
                 self.on_batch(output);
+                self.map_pages();
             }
             // Only now, so that the gates of sequences that have ended close before another opens on their slots.
             let Some((attempt, chain)) = self.batch.poll_miss() else { return };

@@ -56,7 +56,8 @@ impl Node {
         self.note(Note::Begun(attempt, cached_blocks));
         // It may have waited long: the receiver ranks by what is left.
         ticket.budget_us = deadline.since(self.now);
-        let machine = Sender::new(self.grid(table.len()), cached_blocks, deadline);
+        let skip = self.skip(self.batch.window_from(attempt));
+        let machine = Sender::new(self.grid(table.len()), cached_blocks, deadline).skipping(skip);
         self.leaving.insert(attempt, Leaving { machine, ticket, peer, table, names, link: None, undrained: 0 });
         self.reach(attempt);
     }
@@ -73,6 +74,10 @@ impl Node {
         let Some(leaving) = self.leaving.get_mut(&attempt) else { return };
         if leaving.peer.epoch != epoch {
             let detail = format!("the receiver is incarnation {epoch}, another than the ticket's");
+            return self.send_input(attempt, Input::Aborted(FailKind::PeerLost, detail));
+        }
+        if leaving.machine.skip().window_from() > 0 && !self.negotiation.links.contains(&link) {
+            let detail = "the receiver speaks protocol 2, and needs KV from before the sliding window".into();
             return self.send_input(attempt, Input::Aborted(FailKind::PeerLost, detail));
         }
         leaving.link = Some(link);
@@ -94,6 +99,11 @@ impl Node {
     fn on_send_output(&mut self, attempt: AttemptId, output: Output) {
         let leaving = &self.leaving[&attempt];
         let message = match output {
+            Output::Open if leaving.machine.skip().window_from() > 0 => {
+                let options = self.batch.options(attempt).cloned().unwrap_or_default();
+                let open = Frame::OpenWindow(leaving.ticket.clone(), options, leaving.machine.skip().window_from());
+                return self.effects.extend(leaving.link.map(|link| Action::Send(link, open)));
+            }
             Output::Open => match self.batch.options(attempt) {
                 Some(options) => {
                     let open = Frame::Open(leaving.ticket.clone(), options.clone());

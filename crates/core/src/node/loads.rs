@@ -267,7 +267,8 @@ impl Node {
         }
         let Some(part) = self.close_part(gate) else { return };
         let layers = if planted_tier(TierBug::HalfBlockLoaded) { 1 } else { self.layout.layers };
-        let whole = |block: &usize| (0..layers).all(|layer| stands.has(layer, *block as u32));
+        let skip = self.load_skip(part.load);
+        let whole = |&block: &usize| (0..layers).all(|layer| stands.has(layer, block as u32) || skip.has(layer, block as u32));
         let reached = part.asked.start + part.asked.clone().take_while(whole).count();
         let Some(load) = self.tiers.loads.loads.get_mut(&part.load) else { return };
         load.finished.push((part.path, part.asked, reached));
@@ -345,7 +346,7 @@ impl Node {
             self.tiers.store_mut(Medium::Shared).expect("it is readable").read(self.now, job);
             return self.drain_stores();
         }
-        if parts.is_empty() {
+        if parts.is_empty() || !self.batch.aim_windows(id, end) {
             return self.finish_load(id);
         }
         if self.overlaps(id) {
@@ -354,6 +355,7 @@ impl Node {
             return self.stop_overlap(id);
         }
         let overlaps = self.tiers.overlaps && load.purpose == Purpose::Sequence && !load.overlapped;
+        self.map_pages();
         self.batch.expect(id, end);
         for (path, range, holder) in parts {
             // Storage delivers whole blocks, so nothing is gained while a part of it follows.
@@ -413,7 +415,7 @@ impl Node {
         let (generation, next, end) = (self.generation, asked.start, asked.end);
         let chain = &self.tiers.loads.loads[&id].chain;
         let open = Gate::new(self.grid(end), next as u32, generation, chain.table[..end].to_vec(), chain.names[..end].to_vec());
-        self.effects.push_back(Effect::OpenGate(gate, NO_LINK, Box::new(open)));
+        self.effects.push_back(Effect::OpenGate(gate, NO_LINK, Box::new(open.skipping(self.load_skip(id)))));
         let (heard, layers, closing, reading, pages) = (self.now, by_layer.then_some(0), false, 0, 0);
         let part =
             Part { load: id, path, asked, end, generation, next, reading, holder: holder.clone(), pages, heard, layers, closing };
@@ -439,8 +441,12 @@ impl Node {
         let shared = part.path == Path::Forwarded;
         let fetch = Fetch { id: gate, generation: part.generation, owner: chain.owner, names, from, shared };
         self.effects.push_back(Effect::MoveGate(gate, link));
-        self.effects
-            .push_back(Action::Send(link, if part.layers.is_some() { Frame::FetchByLayer(fetch) } else { Frame::Fetch(fetch) }));
+        let frame = match self.batch.load_window_from(part.load) as u32 {
+            0 if part.layers.is_some() => Frame::FetchByLayer(fetch),
+            0 => Frame::Fetch(fetch),
+            window_from => Frame::FetchWindow(fetch, window_from),
+        };
+        self.effects.push_back(Action::Send(link, frame));
     }
 
     /// Starts as many reads as each tier takes, for the oldest part first.
@@ -465,7 +471,7 @@ impl Node {
         let part = &self.tiers.loads.parts[&gate];
         let complete = match part.path {
             Path::Storage(_) => part.next >= part.end && part.reading == 0,
-            _ => part.pages >= (part.end - part.asked.start) as u64 * u64::from(self.layout.layers),
+            _ => part.pages >= self.load_skip(part.load).moved(self.grid(part.end), part.asked.start as u32),
         };
         if complete {
             self.finish_part(gate);

@@ -22,9 +22,10 @@ pub(super) struct Overlap {
 
 impl Node {
     /// Lets steps run beside loads, after [`Self::enable_tiers`]. The engine must
-    /// [read by layer](crate::engine::Engine::reads_by_layer).
-    pub const fn overlap_loads(&mut self) {
-        self.tiers.overlaps = self.layout.layers > 1;
+    /// [read by layer](crate::engine::Engine::reads_by_layer). With sliding windows this has no effect, because a sequence
+    /// gets the windows of its new tokens only after its load.
+    pub fn overlap_loads(&mut self) {
+        self.tiers.overlaps = self.layout.layers > 1 && self.batch.pool().windows().is_none();
     }
 
     /// Called in each turn in which no ordinary step begins.

@@ -43,6 +43,7 @@ impl Node {
         self.peers.by_link.insert(link, (name.clone(), epoch));
         self.on_holder_dialed(&name, Some(link));
         self.on_successor_dialed(&name, Some(link));
+        self.on_receiver_dialed(&name, Some(link));
         for (attempt, meant) in waiting {
             if meant > epoch && dialed.is_some_and(|dialed| dialed < meant) {
                 self.reach(attempt);
@@ -57,6 +58,7 @@ impl Node {
         self.peers.by_link.remove(&link);
         self.peers.dialed.retain(|_, (dialed, _)| *dialed != link);
         self.paces.remove(&link);
+        self.negotiation.links.remove(&link);
         self.on_holder_down(link);
         self.end_fetches(link, None);
         let is_lost = |over: &mut LinkNo| *over == link && !planted(Bug::LossUnheard);
@@ -82,6 +84,7 @@ impl Node {
         self.peers.doubts.failed(self.now, &self.name, failed, reason);
         self.on_holder_dialed(name, None);
         self.on_successor_dialed(name, None);
+        self.on_receiver_dialed(name, None);
         for (attempt, meant) in self.waiting_for(name) {
             if meant > dialed {
                 self.reach(attempt);
@@ -150,7 +153,7 @@ impl Node {
 
     pub(super) fn on_peer_message(&mut self, link: LinkNo, message: Message) {
         match message {
-            Message::Open(open) => self.on_open(link, open.ticket, Options::default()),
+            Message::Open(open) => self.on_open(link, open.ticket, Options::default(), 0),
             Message::Granted(Granted { attempt, have_blocks, generation, credit_bytes }) => {
                 self.answer(link, attempt, send::Input::Granted { have_blocks, generation, credit_bytes });
             }

@@ -61,7 +61,7 @@ impl Served {
 }
 
 impl Node {
-    pub(super) fn on_fetch(&mut self, link: LinkNo, fetch: Fetch, by_layer: bool) {
+    pub(super) fn on_fetch(&mut self, link: LinkNo, fetch: Fetch, by_layer: bool, window_from: u32) {
         let Fetch { id, generation, owner, names, from, shared } = fetch;
         if id.attempt != FETCH || self.tiers.serving.has(id) {
             self.counts.stale_frames += 1;
@@ -71,7 +71,8 @@ impl Node {
         let on_disk = self.tiers.disk().map_or(0, |disk| disk.prefix(&names));
         let held = if shared { names.len() } else { on_disk.max(self.batch.pool().prefix(&names)) };
         let takes = self.tiers.enabled && self.tiers.serving.len() < SERVED_MAX;
-        let Some(chain) = takes.then(|| self.batch.hold(id, owner, &names[..held], from as usize)).flatten() else {
+        let Some(chain) = takes.then(|| self.batch.hold(id, owner, &names[..held], from as usize, window_from as usize)).flatten()
+        else {
             return self.effects.push_back(Action::Send(link, Frame::Fetching(id, Some(0))));
         };
         self.retain(owner, &chain.names, &[]);
@@ -85,8 +86,10 @@ impl Node {
 
     /// The first `blocks` blocks of a fetched chain are in the pool.
     pub(super) fn send_blocks(&mut self, id: AttemptId, blocks: usize) {
+        let skip = self.load_skip(id);
         let Some(served) = self.tiers.serving.fetches.get_mut(&id) else { return };
-        served.spans = Some(spans(&self.layout, served.from..blocks, served.by_layer));
+        served.spans =
+            Some(spans(&self.layout, served.from..blocks, served.by_layer).into_iter().flat_map(|span| skip.cut(span)).collect());
         self.effects.push_back(Action::Send(served.link, Frame::Fetching(id, Some(blocks as u32))));
         self.send_more(id);
     }

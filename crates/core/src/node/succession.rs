@@ -138,7 +138,7 @@ impl Node {
         }
         self.retain(owner, &names, &[(names.len(), keep_us)]);
         let id = self.fresh_id();
-        let Some(chain) = self.batch.hold(id, owner, &names, 0) else {
+        let Some(chain) = self.batch.hold(id, owner, &names, 0, self.window_before(names.len())) else {
             return self.effects.push_back(Action::Send(link, Frame::OfferDone));
         };
         let holder = Some((Holder::Linked(link), names.len()));

@@ -243,8 +243,9 @@ impl Node {
                 self.drain_stores();
             }
             Frame::StoragePolicy(policy) if from_replica => self.on_storage_policy(&policy),
-            Frame::Fetch(fetch) if from_node => self.on_fetch(link, fetch, false),
-            Frame::FetchByLayer(fetch) if from_node => self.on_fetch(link, fetch, true),
+            Frame::Fetch(fetch) if from_node => self.on_fetch(link, fetch, false, 0),
+            Frame::FetchByLayer(fetch) if from_node => self.on_fetch(link, fetch, true, 0),
+            Frame::FetchWindow(fetch, from) if from_node => self.on_fetch(link, fetch, false, from),
             Frame::Fetching(id, end) => self.on_fetching(link, id, end),
             Frame::FetchEnd(id) => self.end_fetches(link, Some(id)),
             Frame::Offer(offer) if from_node => self.on_offer(link, offer),

@@ -46,6 +46,11 @@ impl Upkeep {
         self.look.as_ref().map(|look| look.read.unwrap_or(now))
     }
 
+    /// A block has gained or lost pages, so its digest starts anew.
+    pub(super) fn forget(&mut self, slot: Slot) {
+        self.digests.remove(&slot);
+    }
+
     /// Some of the blocks that are left, idle ones only, to be digested.
     fn next_blocks(&mut self, now: Time, batch: &Batch, block_bytes: usize) -> Vec<Resident> {
         let mut blocks = Vec::new();
@@ -121,6 +126,7 @@ impl Node {
 
     /// Goes on with a look, and reports when it is through and the log has all that the pool did.
     pub(super) fn look_on(&mut self) {
+        self.map_pages();
         let blocks = self.upkeep.next_blocks(self.now, &self.batch, self.layout.block_bytes());
         if !blocks.is_empty() {
             return self.effects.push_back(Effect::Digest(blocks));

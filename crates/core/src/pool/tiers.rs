@@ -36,6 +36,7 @@ impl Pool {
         if self.leaves.remove(&(before, slot)) {
             self.leaves.insert((used, slot));
         }
+        self.requeue_window(slot);
     }
 
     /// A slot's place in the eviction order if it was last used at `clock`.

@@ -42,7 +42,7 @@ impl Pool {
                 continue;
             };
             let parent = self.entries[slot as usize].block.and_then(|block| block.parent);
-            if parent.is_none_or(|parent| keep.contains(&parent)) && keep.len() < pins_max(self.entries.len() as u32) as usize {
+            if parent.is_none_or(|parent| keep.contains(&parent)) && keep.len() < pins_max(self.whole_blocks()) as usize {
                 keep.insert(slot);
             }
         }
@@ -72,7 +72,7 @@ impl Pool {
     /// Whether a block that is about to be cached behind `parent` is pinned from the start.
     pub(super) fn born_pinned(&self, parent: Option<u32>, name: &BlockHash) -> bool {
         let behind = parent.is_none_or(|parent| self.entries[parent as usize].block.is_some_and(|block| block.pinned));
-        self.pins.contains(name) && behind && self.pinned < pins_max(self.entries.len() as u32)
+        self.pins.contains(name) && behind && self.pinned < pins_max(self.whole_blocks())
     }
 
     fn pin(&mut self, slot: u32) {
@@ -84,6 +84,7 @@ impl Pool {
         if !was_busy {
             self.enter_use(slot);
         }
+        self.requeue_window(slot);
     }
 
     fn unpin(&mut self, slot: u32) {
@@ -94,6 +95,7 @@ impl Pool {
         if !entry.busy() {
             self.leave_use(slot);
         }
+        self.requeue_window(slot);
     }
 
     /// Drops cached blocks that nobody uses, or counts what it would drop. A block goes only after all that continue it. O(slots).
@@ -196,6 +198,6 @@ impl Pool {
             assert!(before.is_none_or(|before| before.pinned), "slot {slot} is pinned and the block before it is not");
         }
         assert_eq!((pinned, idle), (self.pinned, self.pinned_idle), "pins");
-        assert!(pinned <= pins_max(self.entries.len() as u32), "{pinned} blocks are pinned");
+        assert!(pinned <= pins_max(self.whole_blocks()), "{pinned} blocks are pinned");
     }
 }

@@ -4,6 +4,7 @@ use core::ops::Range;
 
 use super::Key;
 use crate::identity::{Fingerprint, cell_digest};
+use crate::ids::BlockHash;
 use crate::planted::{TierBug, planted_tier};
 
 /// The format's version. Records of another version are misses.
@@ -61,24 +62,49 @@ impl Format {
         u64::from_le_bytes(*record[self.checksum_at(layer)..].first_chunk().expect("a record holds its checksums"))
     }
 
+    /// Puts a layer's page into a record. A sliding-window layer may have none; zeros then take its place.
+    pub fn set_page(&self, name: &BlockHash, record: &mut [u8], layer: u16, page: Option<&[u8]>) {
+        match page {
+            Some(page) => record[self.page(layer)].copy_from_slice(page),
+            None => record[self.page(layer)].fill(0),
+        }
+        let absent = absent_checksum(name, layer);
+        self.set_checksum(record, layer, if page.is_some() { !absent } else { absent });
+    }
+
+    /// Whether a record has a page for a layer.
+    #[must_use]
+    pub fn has_page(&self, name: &BlockHash, record: &[u8], layer: u16) -> bool {
+        self.checksum(record, layer) != absent_checksum(name, layer)
+    }
+
     /// Completes a record whose pages are in place.
     pub fn seal(&self, key: &Key, record: &mut [u8]) {
         record[..HEADER_BYTES].copy_from_slice(&self.header(key));
-        record[HEADER_BYTES..self.page(0).start].fill(0);
+        record[self.checksum_at(self.layers)..self.page(0).start].fill(0);
         record[self.page(self.layers).start..].fill(0);
         for layer in 0..self.layers {
-            let checksum = cell_digest(&key.name, layer, &record[self.page(layer)]);
-            record[self.checksum_at(layer)..][..CHECKSUM_BYTES].copy_from_slice(&checksum.to_le_bytes());
+            if self.has_page(&key.name, record, layer) {
+                let checksum = cell_digest(&key.name, layer, &record[self.page(layer)]);
+                self.set_checksum(record, layer, checksum);
+            }
         }
     }
 
     /// Whether these bytes are the intact record of `key`.
     #[must_use]
     pub fn verify(&self, key: &Key, record: &[u8]) -> bool {
-        let intact = |layer| cell_digest(&key.name, layer, &record[self.page(layer)]) == self.checksum(record, layer);
+        let intact = |layer| {
+            !self.has_page(&key.name, record, layer)
+                || cell_digest(&key.name, layer, &record[self.page(layer)]) == self.checksum(record, layer)
+        };
         record.len() == self.bytes()
             && record[..HEADER_BYTES] == self.header(key)
             && (planted_tier(TierBug::RecordUnverified) || (0..self.layers).all(intact))
+    }
+
+    fn set_checksum(&self, record: &mut [u8], layer: u16, checksum: u64) {
+        record[self.checksum_at(layer)..][..CHECKSUM_BYTES].copy_from_slice(&checksum.to_le_bytes());
     }
 
     const fn checksum_at(&self, layer: u16) -> usize {
@@ -98,4 +124,9 @@ impl Format {
         ];
         fields.concat().try_into().expect("the fields fill the header")
     }
+}
+
+/// What a record states for a page that it lacks: the checksum of no bytes.
+fn absent_checksum(name: &BlockHash, layer: u16) -> u64 {
+    cell_digest(name, layer, &[])
 }

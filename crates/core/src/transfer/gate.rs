@@ -8,7 +8,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::{Cells, Grid, Span};
+use super::{Cells, Grid, Skip, Span};
 use crate::ids::{BlockHash, Generation, Slot, SlotRef};
 use crate::planted::{Bug, planted};
 
@@ -30,7 +30,7 @@ pub struct Standing {
 pub enum Place {
     /// Copy it here and report [`Gate::placed`], under the same lock. Its digest is bound to this name.
     Write(Slot, BlockHash),
-    /// It stands already: pass over its bytes.
+    /// It stands already, or is not wanted: pass over its bytes.
     Stands,
     /// Nothing may be written: give the stream up.
     Closed,
@@ -41,6 +41,7 @@ pub enum Place {
 pub struct Gate {
     table: Vec<SlotRef>,
     names: Vec<BlockHash>,
+    skip: Skip,
     stands: Cells,
     standing: Standing,
     open: bool,
@@ -52,7 +53,13 @@ impl Gate {
     pub fn new(grid: Grid, have_blocks: u32, generation: Generation, table: Vec<SlotRef>, names: Vec<BlockHash>) -> Self {
         assert!(table.len() == grid.blocks as usize && names.len() == table.len(), "a slot and a name for each block");
         let standing = Standing { generation, cells: 0, digest_sum: 0, fault: None };
-        Self { table, names, stands: Cells::none(grid, have_blocks), standing, open: true }
+        Self { table, names, skip: Skip::default(), stands: Cells::none(grid, have_blocks), standing, open: true }
+    }
+
+    /// The same gate, which lets none of these cells through.
+    #[must_use]
+    pub fn skipping(self, skip: Skip) -> Self {
+        Self { skip, ..self }
     }
 
     /// Whether a stream may write `span` under `generation`. Ask before the first byte is placed. A stream that is only late is refused and
@@ -73,7 +80,7 @@ impl Gate {
         if !self.open || generation != self.standing.generation || !self.stands.covers(layer, block) {
             return Place::Closed;
         }
-        if self.stands.has(layer, block) {
+        if self.stands.has(layer, block) || self.skip.has(layer, block) {
             return Place::Stands;
         }
         Place::Write(self.table[block as usize].slot, self.names[block as usize])

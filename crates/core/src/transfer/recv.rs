@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::String;
 
 use super::gate::Standing;
-use super::{CREDIT_MAX, Grid, RESUME_KEEP_US};
+use super::{CREDIT_MAX, Grid, RESUME_KEEP_US, Skip};
 use crate::ids::{Generation, Time, TokenId};
 use crate::message::FailKind;
 use crate::planted::{Bug, planted};
@@ -70,6 +70,8 @@ pub enum Output {
 pub struct Receiver {
     grid: Grid,
     have_blocks: u32,
+    /// The cells that move.
+    expected_cells: u64,
     deadline: Time,
     /// As the gate said last.
     standing: Standing,
@@ -86,11 +88,18 @@ impl Receiver {
     /// A receiver that holds `have_blocks` leading blocks and has reserved slots for all others under `generation`.
     #[must_use]
     pub fn new(grid: Grid, have_blocks: u32, generation: Generation, deadline: Time) -> Self {
+        Self::skipping(grid, &Skip::default(), have_blocks, generation, deadline)
+    }
+
+    /// As [`Self::new`], for a transfer that leaves some cells out.
+    #[must_use]
+    pub fn skipping(grid: Grid, skip: &Skip, have_blocks: u32, generation: Generation, deadline: Time) -> Self {
         assert!(have_blocks <= grid.blocks, "no more blocks than the sequence has");
-        let cells = grid.cells_from(have_blocks);
+        let cells = skip.moved(grid, have_blocks);
         Self {
             grid,
             have_blocks,
+            expected_cells: cells,
             deadline,
             standing: Standing { generation, cells: 0, digest_sum: 0, fault: None },
             credit_bytes: (cells * grid.cell_bytes).min(CREDIT_MAX.max(grid.cell_bytes)),
@@ -174,11 +183,7 @@ impl Receiver {
 
     /// Asserts what must always hold.
     pub fn check(&self) {
-        assert!(self.standing.cells <= self.expected_cells());
-    }
-
-    fn expected_cells(&self) -> u64 {
-        self.grid.cells_from(self.have_blocks)
+        assert!(self.standing.cells <= self.expected_cells);
     }
 
     fn fin(&mut self, generation: Generation, manifest: (u64, u64, TokenId, bool)) {
@@ -216,7 +221,7 @@ impl Receiver {
 
     /// Keeps about [`CREDIT_MAX`] on the way; told in steps of a quarter, not cell by cell.
     fn extend_credit(&mut self) {
-        let all = self.expected_cells() * self.grid.cell_bytes;
+        let all = self.expected_cells * self.grid.cell_bytes;
         let wanted = (self.standing.cells * self.grid.cell_bytes + CREDIT_MAX).min(all);
         let withheld = planted(Bug::CreditWithheld);
         if !withheld && wanted > self.credit_bytes && (wanted - self.credit_bytes >= CREDIT_MAX / 4 || wanted == all) {
@@ -227,7 +232,7 @@ impl Receiver {
 
     fn conclude(&mut self) {
         let Some((cells, digest_sum, first_token, finished)) = self.manifest.filter(|_| !self.over) else { return };
-        let (expected, early) = (self.expected_cells(), planted(Bug::DecodeEarly));
+        let (expected, early) = (self.expected_cells, planted(Bug::DecodeEarly));
         if cells != expected {
             return self.fail(true, FailKind::Integrity, format!("manifest names {cells} cells, {expected} were reserved"));
         }

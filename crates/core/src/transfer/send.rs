@@ -9,7 +9,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use super::pace::Claim;
-use super::{Cells, GROUP_BYTES_MIN, Grid, RESUME_WAIT_US, SPAN_BYTES_MAX, Span};
+use super::{Cells, GROUP_BYTES_MIN, Grid, RESUME_WAIT_US, SPAN_BYTES_MAX, Skip, Span};
 use crate::ids::{Generation, Time, TokenId};
 use crate::message::{FailKind, STREAM_CELLS_MAX};
 use crate::planted::{Bug, planted};
@@ -145,6 +145,9 @@ struct Issued {
 #[derive(Debug)]
 pub struct Sender {
     grid: Grid,
+    skip: Skip,
+    /// The cells that move.
+    cells: u64,
     state: State,
     linked: bool,
     /// Something was lost, and the receiver has not answered since: until when it may, and what to say if it does not.
@@ -178,6 +181,8 @@ impl Sender {
         let layers = usize::from(grid.layers);
         Self {
             grid,
+            skip: Skip::default(),
+            cells: grid.cells_from(0),
             state: State::Asking,
             linked: false,
             lost: None,
@@ -196,6 +201,19 @@ impl Sender {
             stale: 0,
             outputs: VecDeque::new(),
         }
+    }
+
+    /// The same new sender, which leaves these cells out.
+    #[must_use]
+    pub fn skipping(self, skip: Skip) -> Self {
+        assert!(skip.window_from() <= self.grid.blocks, "the window begins inside the sequence");
+        Self { cells: skip.moved(self.grid, 0), skip, ..self }
+    }
+
+    /// What it leaves out.
+    #[must_use]
+    pub fn skip(&self) -> &Skip {
+        &self.skip
     }
 
     /// The only mutator.
@@ -258,7 +276,7 @@ impl Sender {
     /// What it says for itself among those that share its link.
     #[must_use]
     pub fn claim(&self) -> Claim {
-        let all = self.grid.cells_from(self.have_blocks) * self.grid.cell_bytes;
+        let all = self.cells * self.grid.cell_bytes;
         Claim { awaited: self.computed.is_some(), unissued_bytes: all - self.issued_bytes, deadline: self.deadline }
     }
 
@@ -272,7 +290,8 @@ impl Sender {
         let bytes: u64 = self.issued.values().map(|issued| issued.span.cells() * self.grid.cell_bytes).sum();
         assert_eq!(bytes, self.issued_bytes, "every issued span is counted once");
         let again: u64 = self.again.iter().map(Span::cells).sum();
-        let reached: u64 = self.reached.iter().map(|&reached| u64::from(reached.max(self.have_blocks) - self.have_blocks)).sum();
+        let moved = |(layer, reached): (u16, &u32)| reached.saturating_sub(self.have_blocks.max(self.skip.first_block(layer)));
+        let reached: u64 = (0..self.grid.layers).zip(&self.reached).map(moved).map(u64::from).sum();
         assert_eq!(bytes, (reached - again) * self.grid.cell_bytes, "what was reached is issued or waits to be issued again");
     }
 
@@ -295,9 +314,11 @@ impl Sender {
             return self.fail(true, FailKind::Integrity, String::from("the receiver claims more blocks than the sequence has"));
         }
         (self.have_blocks, self.generation, self.credit_bytes) = (have_blocks, generation, credit_bytes);
-        for (reached, ready) in self.reached.iter_mut().zip(&mut self.ready) {
-            *reached = have_blocks + u32::from(planted(Bug::SkipOneBlock));
-            *ready = (*ready).max(if planted(Bug::SendUncomputed) { self.grid.blocks } else { have_blocks });
+        self.cells = self.skip.moved(self.grid, have_blocks);
+        for (layer, (reached, ready)) in (0..self.grid.layers).zip(self.reached.iter_mut().zip(&mut self.ready)) {
+            let first = have_blocks.max(self.skip.first_block(layer));
+            *reached = first + u32::from(planted(Bug::SkipOneBlock));
+            *ready = (*ready).max(if planted(Bug::SendUncomputed) { self.grid.blocks } else { first });
         }
         (self.state, self.lost) = (State::Streaming, None);
     }
@@ -373,7 +394,7 @@ impl Sender {
         let sums = self.issued.values().try_fold(0u64, |sum, issued| Some(sum.wrapping_add(sum_of(issued)?)));
         let Some(digest_sum) = sums else { return };
         (self.state, self.told) = (State::Finishing, true);
-        let (generation, cells) = (self.generation, self.grid.cells_from(self.have_blocks));
+        let (generation, cells) = (self.generation, self.cells);
         self.outputs.push_back(Output::Fin { generation, cells, digest_sum, first_token, finished });
     }
 
@@ -418,7 +439,7 @@ impl Sender {
         self.state = State::Over;
         let started = self.first_sent_at.unwrap_or(now);
         self.outputs.push_back(Output::Done {
-            bytes: self.grid.cells_from(self.have_blocks) * self.grid.cell_bytes,
+            bytes: self.cells * self.grid.cell_bytes,
             blocks_sent: self.grid.blocks - self.have_blocks,
             blocks_had: self.have_blocks,
             transfer_us: now.since(started),

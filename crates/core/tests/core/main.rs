@@ -9,6 +9,7 @@ mod batch_options;
 mod batch_pins;
 mod batch_scenarios;
 mod batch_speculation;
+mod batch_windows;
 mod cluster_log;
 mod cluster_members;
 mod cluster_membership;

@@ -11,3 +11,4 @@ mod speculation;
 mod support;
 mod tensor;
 mod tiny;
+mod windows;

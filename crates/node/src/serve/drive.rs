@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use millrace_core::engine::{RowOptions, Step};
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::Time;
+use millrace_core::layout::Windows;
 use millrace_core::message::{Load, Message, Role};
 use millrace_core::node::{Action, Effect, Input, LinkNo, Node, Note};
 use millrace_core::pool::Resident;
@@ -51,6 +52,7 @@ pub(super) struct Drive {
     pub(super) spans: Spans,
     pub(super) storage: Storage,
     pub(super) streams: StreamContext,
+    pub(super) windows: Option<Windows>,
     /// Where lists of the coordinator's replicas go.
     pub(super) replicas: mpsc::Sender<ReplicasTold>,
     pub(super) status: watch::Sender<Status>,
@@ -138,6 +140,9 @@ impl Drive {
         let input = match event {
             Event::Up(no, link, replica) => {
                 let (name, epoch, ours) = (link.peer().name.clone(), link.hello().epoch, link.is_ours());
+                if ours && replica.is_none() {
+                    self.node.link_version(no, link.version());
+                }
                 self.links.insert(no, link);
                 match replica {
                     Some(replica) => {
@@ -207,6 +212,9 @@ impl Drive {
                 Action::LimitLayers(layers) => self.compute.limit_layers(Some(layers)),
                 Action::StopStep => self.compute.limit_layers(None),
                 Action::Dial(source) => self.dialer.dial(source.peer, source.role),
+                Action::Pages(ops) => {
+                    self.windows.iter().for_each(|windows| ops.iter().for_each(|op| self.streams.apply(windows, *op)))
+                }
                 Action::Storage(medium, job) => self.storage.submit(medium, job),
                 Action::StorageHealth(medium, Ok(())) => tracing::info!(tier = medium.as_str(), "KV storage is up"),
                 Action::StorageHealth(medium, Err(error)) => tracing::warn!(tier = medium.as_str(), error, "KV storage is down"),

@@ -88,8 +88,14 @@ impl NodeConfig {
         tokio::spawn(dialer.clone().accept());
         let (speculation, reads_by_layer) = (engine.speculation(), engine.reads_by_layer());
         let device = engine.device_report();
+        let windows = engine.windows();
         let compute = Compute::start(engine, events_tx, join.role, self.by_layer).context("starting the engine's thread")?;
-        let (name, mut node) = (join.name.clone(), node::Node::new(join, self.batch));
+        let (name, slab) = (join.name.clone(), &streams.slab);
+        let slots = if slab.whole_slots() < slab.slots() { slab.slots() as u32 } else { self.batch.slots };
+        let mut node = match windows.clone() {
+            Some(windows) => node::Node::with_windows(join, self.batch, windows, slots),
+            None => node::Node::new(join, self.batch),
+        };
         node.enable_tiers(storage.config);
         node.enable_speculation(speculation);
         device.into_iter().for_each(|report| node.device_reported(report));
@@ -107,6 +113,7 @@ impl NodeConfig {
             compute,
             spans: sending::Spans::new(streams.clone()),
             streams,
+            windows,
             replicas,
             status,
             over: false,

@@ -20,8 +20,7 @@ const SPECULATION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct Observer {
     pub(super) metrics: Arc<Metrics>,
-    block_bytes: u64,
-    block_tokens: u32,
+    page_bytes: u64,
     /// The attempts that the scheduler knows, and those that it has forgotten since the last [`Self::sweep`].
     attempts: HashMap<AttemptId, Attempt>,
     /// When each cache load began.
@@ -39,7 +38,7 @@ struct Attempt {
     /// The phases that have begun and not ended: one of the scheduler's, and a KV transfer beside it.
     phase: Option<(&'static str, Instant)>,
     transfer: Option<Instant>,
-    received_blocks: u32,
+    received_pages: u64,
     last_token: Instant,
     decoded: u32,
     longest_gap: Duration,
@@ -47,11 +46,9 @@ struct Attempt {
 
 impl Observer {
     pub(super) fn new(model: &ModelIdentity) -> Self {
-        let (block_bytes, block_tokens) = (model.layout.block_bytes() as u64, model.layout.block_tokens.into());
         Self {
             metrics: Arc::new(Metrics::new(model)),
-            block_bytes,
-            block_tokens,
+            page_bytes: model.layout.cell_bytes() as u64,
             attempts: HashMap::new(),
             loads: BTreeMap::new(),
             speculation: None,
@@ -70,7 +67,7 @@ impl Observer {
         match frame {
             Frame::Message(message) => self.received_message(message),
             Frame::Assign(ticket, _) => self.begin(ticket, false),
-            Frame::Open(ticket, _) => self.begin(ticket, true),
+            Frame::Open(ticket, _) | Frame::OpenWindow(ticket, ..) => self.begin(ticket, true),
             _ => {}
         }
     }
@@ -132,6 +129,7 @@ impl Observer {
         match message {
             Message::Assign(ticket) => self.begin(ticket, false),
             Message::Open(open) => self.begin(&open.ticket, true),
+            Message::Fin(fin) => _ = self.attempts.entry(fin.attempt).and_modify(|attempt| attempt.received_pages = fin.cells),
             Message::Granted(granted) => {
                 if let Some(attempt) = self.attempts.get_mut(&granted.attempt) {
                     attempt.transfer.get_or_insert_with(Instant::now);
@@ -150,7 +148,7 @@ impl Observer {
             leaves: !receives && ticket.decode.is_some(),
             phase: Some((if receives { "kv.reserve" } else { "queue" }, now)),
             transfer: None,
-            received_blocks: 0,
+            received_pages: 0,
             last_token: now,
             decoded: 0,
             longest_gap: Duration::ZERO,
@@ -164,14 +162,13 @@ impl Observer {
             Message::Declined { attempt, kind, .. } => self.failed(*attempt, *kind),
             Message::Granted(granted) => {
                 let attempt = self.attempts.get_mut(&granted.attempt)?;
-                attempt.received_blocks = attempt.tokens.div_ceil(self.block_tokens).saturating_sub(granted.have_blocks);
                 attempt
                     .advance("kv.reserve", Some("kv.receive"), |span| span.count("millrace.kv.cached_blocks", granted.have_blocks));
                 Some(granted.attempt)
             }
             Message::Received { attempt: id } => {
                 let attempt = self.attempts.get_mut(id)?;
-                let bytes = u64::from(attempt.received_blocks) * self.block_bytes;
+                let bytes = attempt.received_pages.saturating_mul(self.page_bytes);
                 if attempt.advance("kv.receive", Some("decode"), |span| span.count("millrace.kv.bytes", bytes)) {
                     attempt.last_token = Instant::now();
                     self.metrics.received_bytes.inc_by(bytes);

@@ -86,7 +86,7 @@ fn run_to_end(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> +
     loading.abort();
     let storage = super::storage::Setup::new(&cli.options.tiers, &opened.identity)?;
     let mut config = args.config(opened.identity, opened.positions);
-    config.batch.slots = opened.slab.slots().try_into().context("the KV pool has too many blocks")?;
+    config.batch.slots = opened.slab.whole_slots().try_into().context("the KV pool has too many blocks")?;
     let result = runtime.block_on(async {
         if args.exit_with_parent {
             shutdown.on_stdin_end().context("watching standard input")?;

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
+use millrace_core::layout::Windows;
 use millrace_core::node::{Input, LinkNo};
+use millrace_core::pool::PageOp;
 use millrace_core::tier::record::Format;
 use millrace_core::transfer::gate::{Gate, Place, Standing};
 use millrace_core::transfer::{Cells, Span};
@@ -67,12 +69,35 @@ pub(super) struct StreamContext {
 }
 
 impl StreamContext {
+    /// Changes which pages a block has.
+    pub(super) fn apply(&self, windows: &Windows, op: PageOp) {
+        for (layer, &windowed) in windows.layers().iter().enumerate() {
+            match op {
+                PageOp::Set { slot, full, window } => {
+                    self.slab.set_mapped(slot.0 as usize, layer, if windowed { window } else { full })
+                }
+                PageOp::MoveWindow { from, to } if windowed => self.slab.move_cell(from.0 as usize, to.0 as usize, layer),
+                _ => {}
+            }
+        }
+    }
+
+    /// Copies the pages that the block in `slot` has into a record.
+    pub(super) fn fill_record(&self, (name, slot): (&BlockHash, usize), format: &Format, record: &mut [u8]) {
+        for layer in 0..format.layers() {
+            let page = self.slab.is_mapped(slot, layer.into()).then(|| self.slab.read(slot, layer.into()));
+            format.set_page(name, record, layer, page.as_deref());
+        }
+    }
+
     /// Copies a verified record through a gate, as block `block`. The gate checks what then stands in the pool.
     pub(super) fn place_record(&self, (gate, generation, block): (AttemptId, Generation, u32), format: &Format, record: &[u8]) {
         let Some(entry) = self.gates.get(gate) else { return };
         for layer in 0..format.layers() {
             let (_, gate) = &mut *entry.lock();
-            if let Place::Write(slot, name) = gate.place(generation, layer, block) {
+            if let Place::Write(slot, name) = gate.place(generation, layer, block)
+                && format.has_page(&name, record, layer)
+            {
                 let mut page = self.slab.write(slot.0 as usize, layer.into());
                 page.copy_from_slice(&record[format.page(layer)]);
                 gate.placed(layer, block, cell_digest(&name, layer, &page), format.checksum(record, layer));

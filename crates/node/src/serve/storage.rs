@@ -149,9 +149,7 @@ impl Tier {
     fn copy(&self, key: &Key, slot: usize) -> Buffer {
         let format = self.directory.format();
         let mut record = self.spare.lock().pop().unwrap_or_else(|| Buffer::new(format.bytes()));
-        for layer in 0..format.layers() {
-            record[format.page(layer)].copy_from_slice(&self.context.slab.read(slot, layer.into()));
-        }
+        self.context.fill_record((&key.name, slot), format, &mut record);
         *self.writing.lock().entry(key.name).or_default() += 1;
         record
     }

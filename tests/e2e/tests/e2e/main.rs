@@ -33,3 +33,4 @@ mod soak;
 mod speculation;
 mod tiers;
 mod upgrade;
+mod windows;

@@ -136,8 +136,7 @@ impl World {
         history.extend((0..=self.random.below(block_tokens.into())).map(|_| self.random.below(self.plan.vocab.into()) as TokenId));
         let max_new = 1 + self.random.below(block_tokens.into()) as u32;
         let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 1, max_new, eos: Vec::new(), ignore_eos: false };
-        let (tokens, answer) =
-            (history.clone(), undisturbed(attempt.request, history, &sampling, (layout.layers, self.plan.vocab)));
+        let (tokens, answer) = (history.clone(), undisturbed(attempt.request, history, &sampling, &self.plan));
         history.extend(&answer);
         self.gateway.answers.insert(attempt, answer);
         Ticket {

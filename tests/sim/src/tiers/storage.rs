@@ -97,16 +97,17 @@ impl Storage {
     fn seal(&self, key: &Key, pages: &[Vec<u64>]) -> Vec<u8> {
         let mut record = vec![0; self.format.bytes()];
         for (layer, words) in pages.iter().enumerate() {
-            record[self.format.page(layer as u16)].copy_from_slice(&words.iter().flat_map(|w| w.to_le_bytes()).collect::<Vec<_>>());
+            let page: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
+            self.format.set_page(&key.name, &mut record, layer as u16, Some(&page[..]).filter(|page| !page.is_empty()));
         }
         self.format.seal(key, &mut record);
         record
     }
 
-    fn cells(&self, record: &[u8], block: u32) -> Vec<Cell> {
+    fn cells(&self, key: &Key, record: &[u8], block: u32) -> Vec<Cell> {
         let words = |layer| record[self.format.page(layer)].as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
         let cell = |layer| Cell { layer, block, words: words(layer), digest: self.format.checksum(record, layer) };
-        (0..self.format.layers()).map(cell).collect()
+        (0..self.format.layers()).filter(|layer| self.format.has_page(&key.name, record, *layer)).map(cell).collect()
     }
 }
 
@@ -144,7 +145,7 @@ impl World {
                 let read = match record {
                     None => Read::Missing,
                     Some(record) if self.storage.format.verify(&key, &record) => {
-                        let cells = self.storage.cells(&record, block);
+                        let cells = self.storage.cells(&key, &record, block);
                         let intact = cells.iter().all(|cell| digest(&key.name, cell.layer, &cell.words) == cell.digest);
                         assert!(intact, "I2: a damaged record is copied into the pool");
                         self.node(host, life).into_iter().for_each(|node| node.record_arrives(gate, generation, &cells));

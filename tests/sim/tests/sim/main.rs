@@ -3,3 +3,4 @@
 mod corruption;
 mod seeds;
 mod tiers;
+mod windows;

@@ -1,0 +1,314 @@
+//! The memory of a model with sliding-window layers, counted in pages.
+//!
+//! Every block has its pages of the other layers. Its *window*, the pages of the windowed layers, is optional and has references of
+//! its own. Both come out of one budget, so neither kind can run out while the other has room. An idle window stays cached. One that
+//! a sequence only passed through is evicted before anything else; one that ends a likely prefix ages like a block.
+//! Idea: vLLM's hybrid KV cache manager.
+
+use alloc::collections::{BTreeSet, VecDeque};
+use alloc::vec::Vec;
+use core::ops::Range;
+
+use super::{Pool, PoolStats};
+use crate::ids::{BlockHash, Slot, SlotRef};
+use crate::layout::Windows;
+
+/// A change of which pages a physical block has. The driver applies these to its KV memory, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PageOp {
+    /// From now on the block has these pages and no others. Those that it had before keep their bytes.
+    Set {
+        /// The block.
+        slot: Slot,
+        /// Whether it has the pages of layers without a window.
+        full: bool,
+        /// Whether it has those of windowed layers.
+        window: bool,
+    },
+    /// The pages of windowed layers go, with their bytes, to a block that has none.
+    MoveWindow {
+        /// Loses them.
+        from: Slot,
+        /// Gets them.
+        to: Slot,
+    },
+}
+
+/// An idle window's place in the eviction order: whether it is valuable, its last use, its slot.
+type Turn = (bool, u64, u32);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Window {
+    refs: u32,
+    /// It ends a prefix that later prompts are likely to share.
+    valuable: bool,
+    used: u64,
+    turn: Option<Turn>,
+    /// Its block is complete, but another slot is cached under this hash.
+    duplicate: Option<BlockHash>,
+}
+
+/// The windows of a pool's blocks.
+#[derive(Debug)]
+pub(super) struct WindowPages {
+    windows: Windows,
+    /// Pages of the pool, of a block without its window, and of a window.
+    total: usize,
+    per_block: usize,
+    per_window: usize,
+    /// What the pool's size is reported as.
+    reported_blocks: usize,
+    by_slot: Vec<Option<Window>>,
+    present: usize,
+    /// Windows of pinned blocks, referenced or not, and those of them that are not.
+    pinned: BTreeSet<u32>,
+    pinned_idle: BTreeSet<u32>,
+    evictable: BTreeSet<Turn>,
+    ops: VecDeque<PageOp>,
+}
+
+impl WindowPages {
+    const fn of(&self, blocks: usize, windows: usize) -> usize {
+        blocks * self.per_block + windows * self.per_window
+    }
+
+    fn window(&mut self, slot: u32) -> &mut Window {
+        self.by_slot[slot as usize].as_mut().expect("the block has its window")
+    }
+
+    fn dequeue(&mut self, slot: u32) {
+        if let Some(turn) = self.by_slot[slot as usize].as_mut().and_then(|window| window.turn.take()) {
+            self.evictable.remove(&turn);
+        }
+        self.pinned.remove(&slot);
+        self.pinned_idle.remove(&slot);
+    }
+
+    fn remove(&mut self, slot: u32) {
+        self.dequeue(slot);
+        self.present -= usize::from(self.by_slot[slot as usize].take().is_some());
+    }
+
+    fn tell(&mut self, slot: u32, full: bool) {
+        self.ops.push_back(PageOp::Set { slot: Slot(slot), full, window: self.by_slot[slot as usize].is_some() });
+    }
+}
+
+/// The largest number up to `most` that `fits`, or 0. Whatever is smaller than a number that fits must fit.
+pub(crate) fn largest(most: usize, fits: impl Fn(usize) -> bool) -> usize {
+    let (mut low, mut high) = (0, most);
+    while low < high {
+        let middle = (low + high).div_ceil(2);
+        if fits(middle) { low = middle } else { high = middle - 1 }
+    }
+    low
+}
+
+impl Pool {
+    /// A pool of `slots` physical blocks, with the memory of `whole_blocks` that have all their pages. Also returns the blocks of
+    /// the longest sequence that fits, up to `context_blocks`.
+    pub(crate) fn with_windows(windows: Windows, whole_blocks: u32, slots: u32, context_blocks: usize) -> (Self, usize) {
+        let (per_block, per_window, kept) = (windows.full_pages(), windows.window_pages(), windows.kept_blocks_max());
+        let total = whole_blocks as usize * (per_block + per_window);
+        let fits = |blocks: usize| blocks * per_block + blocks.min(kept) * per_window <= total;
+        let longest = largest(context_blocks.min(slots as usize), fits);
+        let pages = WindowPages {
+            windows,
+            total,
+            per_block,
+            per_window,
+            reported_blocks: longest.max(whole_blocks as usize),
+            by_slot: alloc::vec![None; slots as usize],
+            present: 0,
+            pinned: BTreeSet::new(),
+            pinned_idle: BTreeSet::new(),
+            evictable: BTreeSet::new(),
+            ops: VecDeque::new(),
+        };
+        (Self { pages: Some(pages), ..Self::new(slots) }, longest)
+    }
+
+    pub(crate) fn windows(&self) -> Option<&Windows> {
+        self.pages.as_ref().map(|pages| &pages.windows)
+    }
+
+    pub(crate) fn poll_page_op(&mut self) -> Option<PageOp> {
+        self.pages.as_mut()?.ops.pop_front()
+    }
+
+    /// Whether so many blocks and windows can be given out.
+    pub(crate) fn has_room(&self, blocks: usize, windows: usize) -> bool {
+        let idle = self.free.len() + self.evictable as usize;
+        let fits = |pages: &WindowPages| {
+            pages.of(self.entries.len() - idle + blocks, pages.present - pages.evictable.len() + windows) <= pages.total
+        };
+        blocks <= idle && self.pages.as_ref().is_none_or(fits)
+    }
+
+    /// Whether they could be, if the only user were a sequence that holds the cached blocks `hit` and their windows `held`.
+    pub(crate) fn fits_alone(&self, hit: &[BlockHash], held: Range<usize>) -> impl Fn(usize, usize) -> bool {
+        let slots = self.reach(hit) - hit.len();
+        let pinned = self.reach(hit) - self.reach(&[]);
+        let own = (hit.len() - pinned, held.end.min(hit.len()).saturating_sub(held.start.max(pinned)));
+        move |blocks, windows| {
+            let fits = |pages: &WindowPages| {
+                pages.of(self.pinned as usize + own.0 + blocks, pages.pinned.len() + own.1 + windows) <= pages.total
+            };
+            blocks <= slots && self.pages.as_ref().is_none_or(fits)
+        }
+    }
+
+    /// The longest cached prefix of a chain that has the windows which the token after it reads.
+    pub(crate) fn hit(&self, names: &[BlockHash]) -> usize {
+        let mut blocks = self.prefix(names);
+        let Some(windows) = self.windows() else { return blocks };
+        let needed = |blocks: usize| windows.first_needed(blocks * windows.block_tokens())..blocks;
+        // A prefix that ends after a missing window, and no later than this one, needs it too.
+        while let Some(missing) = needed(blocks).find(|block| !self.has_window(&names[*block])) {
+            blocks = missing;
+        }
+        blocks
+    }
+
+    /// The longest cached prefix of a chain that has all its windows from block `from` on.
+    pub(crate) fn hit_from(&self, names: &[BlockHash], from: usize) -> usize {
+        let blocks = self.prefix(names);
+        if self.pages.is_none() { blocks } else { (from..blocks).find(|block| !self.has_window(&names[*block])).unwrap_or(blocks) }
+    }
+
+    /// Whether a block is cached with its window.
+    pub(crate) fn has_window(&self, name: &BlockHash) -> bool {
+        self.pages.as_ref().zip(self.by_name.get(name)).is_some_and(|(pages, slot)| pages.by_slot[*slot as usize].is_some())
+    }
+
+    /// Takes a reference on the window of a block that the caller holds. One that is not there yet needs [room](Self::has_room),
+    /// and must be filled before the block is published.
+    pub(crate) fn take_window(&mut self, at: SlotRef) {
+        let (Some(pages), slot) = (&mut self.pages, at.slot.0) else { return };
+        let is_new = pages.by_slot[slot as usize].is_none();
+        pages.by_slot[slot as usize].get_or_insert_default().refs += 1;
+        pages.present += usize::from(is_new);
+        self.requeue_window(slot);
+        if is_new {
+            assert!(self.entries[slot as usize].block.is_none(), "a cached block gets only a complete window");
+            self.back(slot);
+        }
+    }
+
+    /// Drops a reference on a window, before that on its block. At none, the window of a cached block stays cached. That of a
+    /// duplicate goes to the cached block if that has none, so that a prefix which was recomputed for its windows can be hit again.
+    pub(crate) fn release_window(&mut self, at: SlotRef, valuable: bool) {
+        let (Some(pages), mut slot) = (&mut self.pages, at.slot.0) else { return };
+        self.clock += 1;
+        let window = pages.window(slot);
+        (window.refs, window.used) = (window.refs - 1, self.clock);
+        if self.entries[slot as usize].block.is_none() {
+            let cached = window.duplicate.and_then(|name| self.by_name.get(&name).copied());
+            pages.remove(slot);
+            match cached {
+                Some(to) if pages.by_slot[to as usize].is_none() => {
+                    pages.by_slot[to as usize] = Some(Window::default());
+                    pages.present += 1;
+                    pages.ops.push_back(PageOp::MoveWindow { from: Slot(slot), to: Slot(to) });
+                }
+                _ => pages.tell(slot, true),
+            }
+            let Some(cached) = cached else { return };
+            slot = cached;
+        }
+        let window = pages.window(slot);
+        (window.valuable, window.used) = (window.valuable || valuable, self.clock);
+        self.requeue_window(slot);
+    }
+
+    /// How full the pool is. With windows the unit is a share of its pages, chosen so that the total is the longest sequence that
+    /// fits, if that is more than the whole blocks that its memory holds.
+    pub(crate) fn reported_stats(&self) -> PoolStats {
+        let stats = self.stats();
+        let Some(pages) = &self.pages else { return stats };
+        let referenced = pages.present - pages.evictable.len() - pages.pinned_idle.len();
+        let mut left = pages.reported_blocks;
+        let mut share = |blocks: u32, windows: usize| {
+            let share = (pages.of(blocks as usize, windows) * pages.reported_blocks).div_ceil(pages.total).min(left);
+            left -= share;
+            share as u32
+        };
+        let (in_use, pinned) = (share(stats.in_use, referenced), share(stats.pinned, pages.pinned_idle.len()));
+        let evictable = share(stats.evictable, pages.evictable.len());
+        PoolStats { total: pages.reported_blocks as u32, free: left as u32, evictable, pinned, in_use, ..stats }
+    }
+
+    /// The blocks that the pool's memory holds with all their pages.
+    pub(super) fn whole_blocks(&self) -> u32 {
+        self.pages.as_ref().map_or(self.entries.len(), |pages| pages.total / pages.of(1, 1)) as u32
+    }
+
+    /// Evicts until the pages that `slot` has just been given exist.
+    pub(super) fn back(&mut self, slot: u32) {
+        while let Some(pages) = &mut self.pages {
+            if pages.of(self.entries.len() - self.free.len(), pages.present) <= pages.total {
+                return pages.tell(slot, true);
+            }
+            let leaf = self.leaves.first();
+            let is_first = |(valuable, used, _): &&Turn| !*valuable || leaf.is_none_or(|(leaf_used, _)| used < leaf_used);
+            if let Some(&(.., victim)) = pages.evictable.first().filter(is_first) {
+                pages.remove(victim);
+                pages.tell(victim, true);
+            } else {
+                let victim = self.evict();
+                self.free.push(victim);
+            }
+        }
+    }
+
+    /// A slot holds nothing any more.
+    pub(super) fn vacate(&mut self, slot: u32) {
+        if let Some(pages) = &mut self.pages {
+            pages.remove(slot);
+            pages.tell(slot, false);
+        }
+    }
+
+    /// The complete block in `slot` is cached elsewhere already.
+    pub(super) fn note_duplicate(&mut self, slot: u32, name: BlockHash) {
+        if let Some(window) = self.pages.as_mut().and_then(|pages| pages.by_slot[slot as usize].as_mut()) {
+            window.duplicate = Some(name);
+        }
+    }
+
+    /// Puts a block's window where its references, its pin and its retention say.
+    pub(super) fn requeue_window(&mut self, slot: u32) {
+        let Some(window) = self.pages.as_ref().and_then(|pages| pages.by_slot[slot as usize]) else { return };
+        let (block, used) = (self.entries[slot as usize].block, self.stamp(slot, window.used));
+        let Some(pages) = &mut self.pages else { return };
+        pages.dequeue(slot);
+        if block.is_some_and(|block| block.pinned) {
+            pages.pinned.insert(slot);
+            pages.pinned_idle.extend((window.refs == 0).then_some(slot));
+        } else if window.refs == 0 {
+            let is_retained = used != window.used;
+            let turn = (window.valuable || is_retained, used, slot);
+            pages.window(slot).turn = Some(turn);
+            pages.evictable.insert(turn);
+        }
+    }
+
+    /// Asserts what must hold of windows, given the references that their users hold on each slot's.
+    pub(crate) fn check_windows(&self, refs: &[u32]) {
+        let Some(pages) = &self.pages else { return };
+        assert!(pages.of(self.entries.len() - self.free.len(), pages.present) <= pages.total, "more pages than the pool has");
+        assert_eq!(pages.by_slot.iter().flatten().count(), pages.present);
+        let (mut evictable, mut pinned) = (0, 0);
+        for (slot, (window, entry)) in pages.by_slot.iter().zip(&self.entries).enumerate() {
+            assert_eq!(window.map_or(0, |window| window.refs), refs[slot], "references on the window of slot {slot}");
+            let Some(window) = window else { continue };
+            let is_pinned = entry.block.is_some_and(|block| block.pinned);
+            assert!(window.refs <= entry.refs && (window.refs > 0 || entry.block.is_some()), "slot {slot} has a stray window");
+            assert_eq!(window.turn.is_some_and(|turn| pages.evictable.contains(&turn)), window.refs == 0 && !is_pinned);
+            assert_eq!(pages.pinned_idle.contains(&(slot as u32)), window.refs == 0 && is_pinned);
+            (evictable, pinned) = (evictable + usize::from(window.turn.is_some()), pinned + usize::from(is_pinned));
+        }
+        assert_eq!((evictable, pinned), (pages.evictable.len(), pages.pinned.len()));
+    }
+}

@@ -1,0 +1,83 @@
+//! Which page of a slab's memory each cell has.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use parking_lot::Mutex;
+
+const UNMAPPED: u32 = u32::MAX;
+
+/// A page for each cell, or none.
+pub(super) struct PageTable {
+    of_cell: Vec<AtomicU32>,
+    pages: usize,
+    /// The last one is used first, so that memory is touched only when it is needed. `None` where page `i` belongs to cell `i`,
+    /// mapped or not.
+    free: Option<Mutex<Vec<u32>>>,
+}
+
+impl PageTable {
+    /// Every cell has its own page, and is mapped.
+    pub(super) fn fixed(cells: usize) -> Self {
+        Self { of_cell: (0..cells as u32).map(AtomicU32::new).collect(), pages: cells, free: None }
+    }
+
+    /// No cell is mapped.
+    pub(super) fn paged(cells: usize, pages: usize) -> Self {
+        let free = Some(Mutex::new((0..pages as u32).rev().collect()));
+        Self { of_cell: (0..cells).map(|_| AtomicU32::new(UNMAPPED)).collect(), pages, free }
+    }
+
+    pub(super) fn cells(&self) -> usize {
+        self.of_cell.len()
+    }
+
+    pub(super) fn pages(&self) -> usize {
+        self.pages
+    }
+
+    /// Unmapped cells share two more pages: one that is read and stays zero, and one that is written.
+    pub(super) fn pages_with_spares(&self) -> usize {
+        self.pages + if self.free.is_some() { 2 } else { 0 }
+    }
+
+    pub(super) fn to_read(&self, cell: usize) -> usize {
+        self.page(cell).unwrap_or(self.pages)
+    }
+
+    pub(super) fn to_write(&self, cell: usize) -> usize {
+        self.page(cell).unwrap_or(self.pages + 1)
+    }
+
+    pub(super) fn is_mapped(&self, cell: usize) -> bool {
+        self.of_cell[cell].load(Ordering::Acquire) != UNMAPPED
+    }
+
+    pub(super) fn set_mapped(&self, cell: usize, mapped: bool) {
+        if mapped == self.is_mapped(cell) {
+            return;
+        }
+        if mapped {
+            let free = |free: &Mutex<Vec<u32>>| free.lock().pop().expect("the pool maps no more cells than there are pages");
+            self.of_cell[cell].store(self.free.as_ref().map_or(cell as u32, free), Ordering::Release);
+        } else {
+            let page = self.of_cell[cell].swap(UNMAPPED, Ordering::AcqRel);
+            self.free.iter().for_each(|free| free.lock().push(page));
+        }
+    }
+
+    /// Unmaps one cell and maps another. Returns whether the page went along.
+    pub(super) fn transfer(&self, from: usize, to: usize) -> bool {
+        assert!(self.is_mapped(from) && !self.is_mapped(to), "a page moves from a mapped cell to an unmapped one");
+        // The page that is freed last is the one that is taken next.
+        self.set_mapped(from, false);
+        self.set_mapped(to, true);
+        self.free.is_some()
+    }
+
+    fn page(&self, cell: usize) -> Option<usize> {
+        if self.free.is_none() {
+            return Some(cell);
+        }
+        Some(self.of_cell[cell].load(Ordering::Acquire)).filter(|page| *page != UNMAPPED).map(|page| page as usize)
+    }
+}

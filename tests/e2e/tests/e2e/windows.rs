@@ -1,0 +1,164 @@
+//! Sliding-window models in real clusters: what is held and sent, and that answers keep their ids when pages are left out.
+#![allow(clippy::unwrap_used)]
+
+use std::path::PathBuf;
+
+use futures_util::future::join_all;
+use millrace_e2e::cluster::{Cluster, Plan};
+use millrace_e2e::golden::{Row, read};
+use millrace_e2e::stream::{Answer, End, complete};
+use millrace_e2e::{WAIT_MAX, eventually, http, repository};
+use serde_json::json;
+
+/// Every tiny model has three layers, and pages of 16 tokens.
+const LAYERS: u64 = 3;
+
+fn model(name: &str) -> PathBuf {
+    repository().join("tests/data").join(name)
+}
+
+fn plan(name: &str, kv_blocks: u32) -> Plan {
+    Plan { coordinators: 1, prefill: 1, decode: 1, kv_blocks, route: "split", ..Plan::of(model(name)) }
+}
+
+/// The reference row with a prompt of so many tokens.
+fn row(name: &str, tokens: usize) -> Row {
+    read(&model(name).join("golden.jsonl")).into_iter().find(|row| row.prompt_ids.len() == tokens).unwrap()
+}
+
+fn other_prompt(number: u32, tokens: u32) -> Vec<u32> {
+    (0..tokens).map(|at| 3 + (at * at * 7 + at * number + number) % 290).collect()
+}
+
+async fn ask(cluster: &Cluster, prompt: &[u32], max_tokens: usize, salt: &str) -> Answer {
+    let body = json!({
+        "model": cluster.model, "prompt": prompt, "max_tokens": max_tokens, "ignore_eos": true, "temperature": 0, "cache_salt": salt,
+        "return_token_ids": true, "stream": true, "millrace_timings": true, "stream_options": {"include_usage": true},
+    });
+    let answer = complete(cluster.http, "/v1/completions", &body).await;
+    assert_eq!(answer.end, End::Whole);
+    answer
+}
+
+async fn check(cluster: &Cluster, row: &Row, salt: &str) -> Answer {
+    let answer = ask(cluster, &row.prompt_ids, row.output_ids.len(), salt).await;
+    row.check(&answer.ids).unwrap();
+    answer
+}
+
+/// Asks a reference row with `said` tokens of its answer as the prompt, so that the reference says how it goes on.
+async fn next_turn(cluster: &Cluster, row: &Row, said: usize) -> Answer {
+    let (said, rest) = row.output_ids.split_at(said);
+    let answer = ask(cluster, &[&row.prompt_ids[..], said].concat(), rest.len(), "turns").await;
+    row.check(&[said, &answer.ids[..]].concat()).unwrap();
+    answer
+}
+
+fn cached(answer: &Answer) -> u64 {
+    answer.usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
+}
+
+fn hits(answer: &Answer, tier: &str) -> u64 {
+    answer.timings["cache"][format!("{tier}_tokens")].as_u64().unwrap()
+}
+
+/// The pages that all KV transfers so far have moved, once that is more than `before`.
+async fn moved_pages(cluster: &Cluster, name: &str, before: u64) -> u64 {
+    let path = model(name).display().to_string();
+    let shown = millrace_e2e::process::run("millctl", &["model", "show", &path, "--kv-dtype", "f32", "-o", "json"], WAIT_MAX).await;
+    let shown: serde_json::Value = serde_json::from_str(&shown.stdout).unwrap();
+    let own = shown["kv"].as_array().unwrap().iter().find(|kv| kv["own"] == true).unwrap();
+    let page_bytes = own["block_bytes"].as_u64().unwrap() / LAYERS;
+    eventually("the transfer is counted", WAIT_MAX, async || {
+        let pages = http::metric(cluster.http, "millrace_kv_moved_bytes", "").await? as u64 / page_bytes;
+        if pages > before { Ok(pages) } else { Err(format!("{pages} pages")) }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn at_eight_windows_a_quarter_is_held_and_sent() {
+    for (name, window, full_layers) in [("tiny-gemma3", 24, 1), ("tiny-mistral", 32, 0)] {
+        // Each pool has the full layers' pages of the whole sequence and a quarter of the others, rounded up to whole blocks.
+        let (tokens, blocks) = (8 * window, u64::from(8 * window / 16));
+        let allowed = blocks * full_layers + blocks / 4 * (LAYERS - full_layers);
+        let cluster = Cluster::start(plan(name, (allowed + full_layers).div_ceil(LAYERS) as u32)).await;
+        let answer = ask(&cluster, &other_prompt(1, tokens), 8, "eight").await;
+        let pages = moved_pages(&cluster, name, 0).await;
+        assert!(pages <= allowed && pages > blocks * full_layers, "{name}: {pages} pages moved, {allowed} are allowed");
+        assert_eq!((answer.ids.len(), http::metric(cluster.http, "millrace_migrations", "").await.unwrap_or(0.0)), (8, 0.0));
+        check(&cluster, &row(name, 100), "reference").await;
+        cluster.rests().await;
+    }
+}
+
+/// `tiny-gemma3-softcap` has a window of half a block.
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_keep_their_ids_in_pools_that_whole_blocks_would_not_fit() {
+    for name in ["tiny-mixtral", "tiny-gemma3-softcap"] {
+        // The longest row takes 14 blocks.
+        let cluster = Cluster::start(Plan { route: "auto", ..plan(name, 9) }).await;
+        let rows = read(&model(name).join("golden.jsonl"));
+        for _cold_then_cached in 0..2 {
+            join_all(rows.iter().map(|row| check(&cluster, row, "all"))).await;
+        }
+        cluster.rests().await;
+        let first = row(name, 200);
+        check(&cluster, &first, "turns").await;
+        cluster.rests().await;
+        assert!(cached(&next_turn(&cluster, &first, 4).await) >= 192, "{name}");
+        cluster.rests().await;
+        assert_eq!(cluster.ctl("cache verify").await["clean"], true);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_history_comes_back_from_a_peer_and_from_disk() {
+    for name in ["tiny-gemma3", "tiny-mistral"] {
+        let mut cluster = Cluster::start_with(plan(name, 10), &["--kv-disk-size", "16MiB"]).await;
+        let mut history = other_prompt(2, 40);
+        history.extend(ask(&cluster, &history, 180, "").await.ids);
+        let lookup = format!("cache lookup --tokens {}", json!(history).to_string().trim_matches(['[', ']']));
+        eventually("the index shows the history", WAIT_MAX, async || {
+            let found = cluster.ctl(&lookup).await;
+            found["nodes"].as_array().unwrap().iter().find(|node| node["cached_blocks"] == 13).map(drop).ok_or(found.to_string())
+        })
+        .await;
+        let fetched = ask(&cluster, &history, 8, "").await;
+        assert_eq!((cached(&fetched), hits(&fetched, "peer")), (208, 176), "{name}");
+        assert_eq!(fetched.ids, ask(&cluster, &history, 8, "uncached").await.ids);
+
+        let first = row(name, 200);
+        check(&cluster, &first, "turns").await;
+        cluster.restart().await;
+        cluster.rests().await;
+        let second = next_turn(&cluster, &first, 4).await;
+        assert_eq!((cached(&second), hits(&second, "disk")), (192, 192), "{name}");
+        // The prefill node's records of this history have no windowed pages between the first prompt and the end.
+        let early = [&history[..130], &other_prompt(3, 20)].concat();
+        assert_eq!(ask(&cluster, &early, 8, "").await.ids, ask(&cluster, &early, 8, "fresh").await.ids);
+        assert_eq!(ask(&cluster, &history, 8, "").await.ids, fetched.ids);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_of_protocol_2_gets_every_page() {
+    let name = "tiny-gemma3";
+    let cluster = Cluster::start(Plan { env: vec![("MILLRACE_PROTOCOL_MAX".into(), "2".into())], ..plan(name, 32) }).await;
+    let first = row(name, 200);
+    check(&cluster, &first, "turns").await;
+    assert_eq!(moved_pages(&cluster, name, 0).await, 13 * LAYERS);
+    assert_eq!(cached(&next_turn(&cluster, &first, 12).await), 192);
+}
+
+/// The CUDA decoder, on the CPU: its blocks keep all their memory, but it sends and receives only windows.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_a_device_pool_transfers_only_windows() {
+    let name = "tiny-gemma3";
+    let cluster = Cluster::start(Plan { env: vec![("MILLRACE_LIBTORCH_DECODER".into(), "true".into())], ..plan(name, 32) }).await;
+    let first = row(name, 200);
+    check(&cluster, &first, "turns").await;
+    assert_eq!(moved_pages(&cluster, name, 0).await, 13 + 2 * 3);
+    assert!(cached(&next_turn(&cluster, &first, 12).await) >= 192);
+    check(&cluster, &row(name, 100), "turns").await;
+}

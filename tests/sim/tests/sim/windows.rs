@@ -1,0 +1,19 @@
+//! Worlds with tiers in which layers have sliding windows, so that transfers, fetches and records lack pages.
+
+use millrace_sim::tiers::{Reached, run_with_windows};
+
+#[test]
+fn twenty_worlds_with_sliding_windows_hold_every_invariant() {
+    let runs: Vec<Reached> = (1..=20).map(|seed| run_with_windows(seed, 10_000)).collect();
+    let sum = |of: fn(&Reached) -> u64| runs.iter().map(of).sum::<u64>();
+    let reached = [
+        ("answers", sum(|r| r.answers), 1_000),
+        ("tokens from disk", sum(|r| r.hits.disk), 2_000),
+        ("tokens from shared storage", sum(|r| r.hits.shared), 500),
+        ("tokens from a peer", sum(|r| r.hits.peer), 1_000),
+    ];
+    println!("{reached:?}");
+    for (what, count, least) in reached {
+        assert!(count >= least, "{count} {what}, expected at least {least}");
+    }
+}
