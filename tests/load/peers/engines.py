@@ -64,7 +64,9 @@ def prefill_case(tokens, requests=6):
 
 
 def decode_case(users, prompt=128, output=96, requests_min=2):
-    rows = lambda result: {f"decode, {users} at once, tokens/s": users * 1e3 / p50(result, "itl")}
+    # A server that holds back parts of characters may send too few chunks for a median.
+    itl = lambda result: result["times"]["itl"]["percentiles"][0] or mean(result, "tpot")
+    rows = lambda result: {f"decode, {users} at once, tokens/s": users * 1e3 / itl(result)}
     batch = (prompt, output, users, max(requests_min, users))
     return Case(random_plan(*batch), rows, batch)
 
