@@ -106,7 +106,7 @@ async fn answers_keep_their_ids_in_pools_that_whole_blocks_would_not_fit() {
         let first = row(name, 200);
         check(&cluster, &first, "turns").await;
         cluster.rests().await;
-        assert!(cached(&next_turn(&cluster, &first, 4).await) >= 192, "{name}");
+        assert!(cached(&next_turn(&cluster, &first, 12).await) >= 192, "{name}");
         cluster.rests().await;
         assert_eq!(cluster.ctl("cache verify").await["clean"], true);
     }
