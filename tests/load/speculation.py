@@ -1,6 +1,7 @@
 """Decode speed with speculative decoding, relative to a node without it.
 
-Starts two aggregated clusters and sends each request to both in turn. The time counts from a stream's first token to its last.
+Starts two aggregated clusters and sends each request to both in turn.
+The time counts from a stream's first token to its last.
 """
 
 from __future__ import annotations
@@ -40,12 +41,12 @@ CONFIG = """{
 }
 """
 PROSE = (
-    "The mill stands where the river narrows below the bridge. A channel takes water from above the weir and leads it to the "
-    "wheel, which turns two pairs of stones. In dry summers the miller worked only at night, when the pond had filled again. "
-    "The building was restored in 1987 and now grinds flour on the first Sunday of each month."
+    "The mill stands where the river narrows below the bridge. A channel takes water from above the weir and leads it "
+    "to the wheel, which turns two pairs of stones. In dry summers the miller worked only at night, when the pond had "
+    "filled again. The building was restored in 1987 and now grinds flour on the first Sunday of each month."
 )
 EDITS = [
-    f"Rename the variable `totals` to `sums`. Reply with the whole function and nothing else.\n\n```python\n{PYTHON}```",
+    f"Rename `totals` to `sums`. Reply with the whole function and nothing else.\n\n```python\n{PYTHON}```",
     f"Set replicas to 4 and log_level to debug. Reply with the whole file and nothing else.\n\n```json\n{CONFIG}```",
     f"Repeat this text exactly, but change 1987 to 1992 and Sunday to Saturday.\n\n{PROSE}",
     f"Add type annotations to this function. Reply with the whole function and nothing else.\n\n```python\n{PYTHON}```",
@@ -90,7 +91,12 @@ def cluster(binaries: Path, model: str, flags: list[str]) -> Iterator[str]:
 
 def stream(url: str, prompt: str, case: Case) -> list[tuple[float, int]]:
     """When each token came, and its id."""
-    body = {"model": "model", "messages": [{"role": "user", "content": prompt}], "stream": True, "return_token_ids": True}
+    body = {
+        "model": "model",
+        "messages": [{"role": "user", "content": prompt}],
+        "stream": True,
+        "return_token_ids": True,
+    }
     body |= {"max_tokens": case.tokens, "temperature": case.temperature, "seed": 1}
     with urllib.request.urlopen(f"{url}/v1/chat/completions", json.dumps(body).encode()) as response:
         events = ((time.monotonic(), json.loads(line[5:])) for line in response if b'"token_ids"' in line)
@@ -115,7 +121,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
     drafts = ["--draft-model", args.draft_model] if args.draft_model else []
-    with cluster(args.bin, args.model, ["--speculative-tokens", "0"]) as plain, cluster(args.bin, args.model, drafts) as fast:
+    with cluster(args.bin, args.model, ["--speculative-tokens", "0"]) as plain, cluster(
+        args.bin, args.model, drafts
+    ) as fast:
         for url in (plain, fast):
             stream(url, CHATS[0], Case([], 4, 0.0))
         for name in args.cases:
@@ -124,8 +132,14 @@ def main() -> None:
                 results = {url: measure(url, prompts, case) for url in ((plain, fast) if number % 2 else (fast, plain))}
                 (before, expected), (after, answers) = results[plain], results[fast]
                 ratios.append(after / before)
-                print(f"{name}: {before:.1f} -> {after:.1f} tokens/s, {'same' if answers == expected else 'other'} tokens", flush=True)
-            print(f"{name}: median ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})", flush=True)
+                print(
+                    f"{name}: {before:.1f} -> {after:.1f} tokens/s, same tokens: {answers == expected}",
+                    flush=True,
+                )
+            print(
+                f"{name}: median ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

@@ -125,6 +125,8 @@ struct Single<'a> {
     context: Range<usize>,
     /// Its parts.
     parts: Range<usize>,
+    /// The first of the consecutive singles of its sequence, such as a token and its draft.
+    leader: usize,
 }
 
 impl<'a> Batch<'a> {
@@ -161,7 +163,8 @@ impl<'a> Batch<'a> {
         let (single, blocks) = (self.singles.len(), attention.shape.part_blocks());
         let first = context.start / (blocks * attention.shape.block_tokens) * blocks;
         self.parts.extend((first..attention.layout.blocks(context.end)).step_by(blocks).map(|block| (single, block)));
-        self.singles.push(Single { row, token: self.tokens + index, context, parts: begin..self.parts.len() });
+        let leader = self.singles.last().filter(|before| before.row.attempt == row.attempt).map_or(single, |before| before.leader);
+        self.singles.push(Single { row, token: self.tokens + index, context, parts: begin..self.parts.len(), leader });
     }
 
     /// The scores of what the tokens of a chunk see and do not see.
@@ -311,7 +314,11 @@ impl Attention {
             let (begin, end) = (singles[0].0.parts.start, singles[singles.len() - 1].0.parts.end);
             room.resize(room.len().max((end - begin) * numbers), 0.0);
             let parts = &mut room[..(end - begin) * numbers];
-            step.team.chunks(parts, numbers, 1, |index, part| note(self.part(step, begin + index, part)));
+            // Tokens of one sequence read a partition one after the other, while it is in the cache.
+            let mut jobs: Vec<_> = (begin..).zip(parts.chunks_exact_mut(numbers)).collect();
+            jobs.sort_by_key(|(index, _)| (step.batch.singles[step.batch.parts[*index].0].leader, step.batch.parts[*index].1));
+            let order: Vec<usize> = jobs.iter().map(|(index, _)| *index).collect();
+            step.team.chunks(&mut jobs, 1, 1, |at, job| note(self.part(step, job[0].0, order.get(at + 1).copied(), job[0].1)));
             step.team.chunks(singles, 1, MERGED_ALONE_MAX, |_, merged| {
                 let (single, out) = &mut merged[0];
                 let own = (single.parts.start - begin) * numbers..(single.parts.end - begin) * numbers;
@@ -321,8 +328,8 @@ impl Attention {
         failed.into_inner().map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Part `index` of the batch, as [`paged_part`] gives it.
-    fn part(&self, step: &LayerStep<'_>, index: usize, sums: &mut [f32]) -> Result<(), AttentionError> {
+    /// Part `index` of the batch, as [`paged_part`] gives it. Part `next` is prefetched.
+    fn part(&self, step: &LayerStep<'_>, index: usize, next: Option<usize>, sums: &mut [f32]) -> Result<(), AttentionError> {
         let LayerStep { batch, qkv, slab, layer, .. } = *step;
         let shape = &self.shape;
         let slots = |index: usize| {
@@ -334,7 +341,7 @@ impl Attention {
         let (single, first, own) = slots(index);
         let cells: Vec<_> = own.map(|slot| slab.read(slot, layer)).collect();
         // This thread's next, but for the last of its share.
-        let more = (index + 1 < batch.parts.len()).then(|| slots(index + 1).2);
+        let more = next.map(|next| slots(next).2);
         let ahead: Vec<_> = more.into_iter().flatten().map(|slot| slab.place(slot, layer)).collect();
         let of_part = |position: usize| position.saturating_sub(first * shape.block_tokens).min(cells.len() * shape.block_tokens);
         let context = of_part(single.context.start)..of_part(single.context.end);
