@@ -183,10 +183,10 @@ impl Rig {
             let (start, end) = (row.start as usize, row.end() as usize);
             let kv = kv(&self.tokens[&row.attempt][..end]);
             for (layer, window) in self.by_layer.iter().enumerate() {
-                for at in window.map_or(0, |window| (start + 1).saturating_sub(window))..end {
+                for (at, &right) in kv.iter().enumerate().skip(window.map_or(0, |window| (start + 1).saturating_sub(window))) {
                     let cell = &mut self.memory.get_mut(&(row.table[at / BLOCK].0, layer)).expect("it is mapped")[at % BLOCK];
-                    assert!(at >= start || *cell == kv[at], "{} reads wrong KV at {at} in layer {layer}", row.attempt);
-                    *cell = kv[at];
+                    assert!(at >= start || *cell == right, "{} reads wrong KV at {at} in layer {layer}", row.attempt);
+                    *cell = right;
                 }
             }
             let token = (kv[end - 1] % VOCAB) as TokenId;

@@ -50,12 +50,14 @@ impl View {
             let address = member.address.as_ref()?.replace("localhost:", "127.0.0.1:").parse().ok()?;
             Some(CoordinatorEntry::new(member.id, member.name.clone(), address))
         };
+        // A cordon outlasts a restart of the cluster, and the node has joined all the same.
+        let joined = status.nodes.iter().filter(|node| node.usable || node.state == "cordoned");
         let vouched = status.members.iter().filter(|_| status.quorum && !status.stale);
         Self {
             leader: status.leader.clone().filter(|_| status.quorum),
             term: status.members.iter().filter_map(|member| member.term).max().unwrap_or_default(),
             gateways: ready.filter_map(|member| Some((member.name.clone(), member.pid?))).collect(),
-            nodes: status.nodes.iter().filter(|node| node.usable).map(|node| (node.name.clone(), node.pid)).collect(),
+            nodes: joined.map(|node| (node.name.clone(), node.pid)).collect(),
             // One that cannot be read makes the others no fewer: nobody is taken for gone then.
             members: vouched.map(seen).collect::<Option<_>>().unwrap_or_default(),
         }
@@ -211,6 +213,8 @@ mod tests {
         let let_go = [states[0].clone(), State { pid: None, dismissed: true, ..states[1].clone() }];
         assert!(missing(&let_go, &seen).is_empty(), "one that is needed no more is not missed");
         assert_eq!(missing(&states, &View { leader: None, ..seen }), ["leader"]);
+        let cordoned = view(json!({"nodes": [{"name": "decode-1", "pid": 2, "usable": false, "state": "cordoned"}]}));
+        assert!(cordoned.has(&states[1]));
         let unled = view(json!({"leader": "x", "quorum": false}));
         assert_eq!(unled.leader, None, "a leader that nobody follows is none");
     }

@@ -1,4 +1,5 @@
 //! The CUDA decoder samples some rows itself and leaves others to the host. On LibTorch's CPU device, it must answer as the CPU decoder.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
 use millrace_core::batch::{Batch, BatchConfig, Input, Output};
 use millrace_core::engine::Engine;

@@ -1,4 +1,5 @@
 //! Speculative decoding with real engines under the real scheduler: the tokens and log probabilities are those of plain decoding.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::path::Path;
 

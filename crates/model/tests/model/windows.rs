@@ -1,4 +1,5 @@
 //! Neither decoder reads the pages of a sliding-window layer that lie before its window.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
 use millrace_core::engine::{Engine, Row, Step};
 use millrace_core::ids::{AttemptId, Slot, TokenId};
