@@ -7,7 +7,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-cuda setup-q4 setup-test demo test test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
+.PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
 .PHONY: programs dist install images test-kubernetes test-observability bench-tracing
 .PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-load bench-routing cached gpu-check clean clean-cache
 
@@ -88,6 +88,10 @@ test: setup-test ## build the programs and run every test that is not marked as 
 	cargo build --release --workspace --bins --tests
 	cargo test --release --workspace --tests --no-fail-fast
 	MILLRACE_BIN="$(target_dir)/release" python3 -B -m unittest discover -s deploy -p test_packages.py
+
+test-long: setup-q4 ## run the long end-to-end tests that `make test` leaves out (3 minutes)
+	cargo build --release --workspace --bins --tests
+	cargo test --release --workspace --test e2e -- --ignored --skip identity::certificates --skip previous_release
 
 test-kubernetes: programs ## test the images and the chart on a private Kubernetes; needs root (SCENARIOS=, KUBERNETES_ARGS=)
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2 gpt2
