@@ -10,7 +10,7 @@ use millrace_core::engine::{DraftRequest, EngineError, Row, Sampled, Step};
 use millrace_core::ids::{AttemptId, Slot, TokenId};
 use millrace_core::speculate::{DRAFT_CONTEXT_MAX, DRAFT_MODEL_SEQUENCES_MAX};
 
-use crate::{Compute, ModelEngine, ModelError, Settings, Switch, linear, sampler};
+use crate::{Compute, ModelEngine, ModelError, Settings, Switch, linear, pool_size, sampler};
 
 /// Most draft tokens of a sequence in one step.
 pub(crate) const DRAFT_TOKENS_MAX: usize = 63;
@@ -51,7 +51,11 @@ impl DraftModel {
         let compute = Compute { switch: Switch::Never, batch_invariant: false, ..settings.compute };
         let slots = DRAFT_MODEL_SEQUENCES_MAX * SEQUENCE_BLOCKS;
         let engine = ModelEngine::load(draft, Settings { slots, block_tokens: BLOCK_TOKENS, compute, ..settings })?;
-        let bytes = linear::resident_bytes(draft, compute, settings.dtype) + (slots * engine.layout().block_bytes()) as u64;
+        let weight_bytes = match settings.device.is_cuda() {
+            true => pool_size::weight_bytes(draft, settings.dtype),
+            false => linear::resident_bytes(draft, compute, settings.dtype),
+        };
+        let bytes = weight_bytes + (slots * engine.layout().block_bytes()) as u64;
         let cached =
             |first: usize| Cached { attempt: None, tokens: Vec::new(), slots: first as u32..(first + SEQUENCE_BLOCKS) as u32 };
         let sequences = (0..slots).step_by(SEQUENCE_BLOCKS).map(cached).collect();

@@ -12,9 +12,9 @@ use millrace_kernels::{KvSlab, cuda};
 
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
 use crate::draft::DraftModel;
-use crate::pool_size::{self, Budget, DeviceBudget, DeviceSize, Needs, PoolError, PoolSize, Pools, StepLimits};
+use crate::pool_size::{Budget, DeviceBudget, DeviceSize, Needs, PoolError, PoolSize, Pools, StepLimits};
 use crate::warm_up::warm_up;
-use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings, Switch, linear};
+use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings, linear};
 
 /// Which engine computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,13 +93,7 @@ pub(crate) fn open(
     let draft_model = match engine {
         EngineKind::Model { draft_tokens: 1.., draft_model: Some(draft) } => {
             let settings = Settings { device, dtype, slots: 0, block_tokens, compute };
-            let draft = self::checkpoint(draft)?;
-            let mut model = DraftModel::load(&draft, &checkpoint, settings)?;
-            if device.is_cuda() {
-                let on_cpu = linear::resident_bytes(&draft, Compute { switch: Switch::Never, ..compute }, dtype);
-                model.bytes = model.bytes.saturating_sub(on_cpu) + pool_size::weight_bytes(&draft, dtype);
-            }
-            Some(model)
+            Some(DraftModel::load(&self::checkpoint(draft)?, &checkpoint, settings)?)
         }
         _ => None,
     };

@@ -50,6 +50,7 @@ impl TorchTensor {
 
 /// Causal attention of the last tokens of one sequence. Only the last dimension of each input must be contiguous.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub struct FlashCall {
     /// `[1, tokens, heads, head_dim]`.
     pub queries: TorchTensor,
@@ -69,6 +70,19 @@ pub struct FlashCall {
     pub out: TorchTensor,
     /// Is replaced by the logarithm of each softmax's denominator: `[1, heads, tokens]` in f32.
     pub log_sum_exp: TorchTensor,
+}
+
+impl FlashCall {
+    /// A call without a window.
+    #[must_use]
+    pub fn new(
+        [queries, keys, values]: [TorchTensor; 3],
+        [tokens, context]: [i64; 2],
+        scale: f64,
+        [out, log_sum_exp]: [TorchTensor; 2],
+    ) -> Self {
+        Self { queries, keys, values, tokens, context, scale, window: None, out, log_sum_exp }
+    }
 }
 
 /// The operator threw an exception. The C interface does not return its text.

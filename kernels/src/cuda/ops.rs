@@ -26,6 +26,7 @@ pub struct Ops {
 
 /// How one row of logits is sampled.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub struct SampleRow {
     /// Its index in the logits.
     pub row: u32,
@@ -45,6 +46,12 @@ impl SampleRow {
     /// Length of [`Self::words`].
     pub const WORDS: usize = 8;
 
+    /// A row that is sampled greedily.
+    #[must_use]
+    pub fn greedy(row: u32, seed: u64, position: u32) -> Self {
+        Self { row, seed, position, temperature: 0.0, top_k: 0, top_p: 1.0 }
+    }
+
     /// The row as the kernel reads it.
     #[must_use]
     pub fn words(&self) -> [u32; Self::WORDS] {
@@ -55,6 +62,7 @@ impl SampleRow {
 
 /// Rows that are each multiplied by one expert's matrix. Activations and weights are of the element type of [`Ops`], as bytes.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub struct ExpertMatvec {
     /// `[rows, inputs]`.
     pub x: OnDevice<u8>,
@@ -70,6 +78,15 @@ pub struct ExpertMatvec {
     pub inputs: usize,
     /// Rows of one expert's matrix.
     pub outputs: usize,
+}
+
+impl ExpertMatvec {
+    /// `shape` is `[rows, inputs, outputs]`.
+    #[must_use]
+    pub fn new(x: OnDevice<u8>, experts: OnDevice<i64>, weights: OnDevice<u8>, out: OnDevice<u8>, shape: [usize; 3]) -> Self {
+        let [rows, inputs, outputs] = shape;
+        Self { x, experts, weights, out, rows, inputs, outputs }
+    }
 }
 
 impl Ops {

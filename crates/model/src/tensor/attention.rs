@@ -91,17 +91,10 @@ impl Gathered<'_> {
         let (queries, kv) = (self.queries.f_unsqueeze(0)?, self.kv.f_transpose(1, 2)?);
         let (keys, values) = (kv.f_narrow(0, 0, 1)?, kv.f_narrow(0, 1, 1)?);
         let (mut out, mut log_sum_exp) = (Tensor::new(), Tensor::new());
-        let call = FlashCall {
-            queries: TorchTensor::new(queries.as_ptr()),
-            keys: TorchTensor::new(keys.as_ptr()),
-            values: TorchTensor::new(values.as_ptr()),
-            tokens: queries.size()[1],
-            context: keys.size()[1],
-            scale: self.shape.scale.into(),
-            window,
-            out: TorchTensor::new(out.as_mut_ptr()),
-            log_sum_exp: TorchTensor::new(log_sum_exp.as_mut_ptr()),
-        };
+        let inputs = [queries.as_ptr(), keys.as_ptr(), values.as_ptr()].map(TorchTensor::new);
+        let results = [out.as_mut_ptr(), log_sum_exp.as_mut_ptr()].map(|tensor| TorchTensor::new(tensor));
+        let mut call = FlashCall::new(inputs, [queries.size()[1], keys.size()[1]], self.shape.scale.into(), results);
+        call.window = window;
         flash.attend(&call).map_err(|error| TchError::Torch(error.to_string()))?;
         let mut out = out.f_squeeze_dim(0)?;
         let Some(sinks) = self.sinks else { return Ok(out) };

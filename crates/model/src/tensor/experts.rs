@@ -160,15 +160,8 @@ impl Stacked {
     fn matvec(&self, x: &Tensor, experts: &Tensor, ops: &Ops) -> Result<Tensor, ModelError> {
         let ((_, outputs, inputs), rows) = (self.weight.size3()?, x.size()[0]);
         let out = Tensor::f_empty([rows, outputs], (x.kind(), x.device()))?;
-        ops.expert_matvec(&ExpertMatvec {
-            x: on_device(x),
-            experts: on_device(experts),
-            weights: on_device(&self.weight),
-            out: on_device(&out),
-            rows: rows as usize,
-            inputs: inputs as usize,
-            outputs: outputs as usize,
-        })?;
+        let shape = [rows, inputs, outputs].map(|side| side as usize);
+        ops.expert_matvec(&ExpertMatvec::new(on_device(x), on_device(experts), on_device(&self.weight), on_device(&out), shape))?;
         Ok(out)
     }
 

@@ -31,8 +31,9 @@ impl<'a> SamplePlan<'a> {
         let rows: Vec<_> = step.rows.iter().filter(|row| row.sample.is_some()).map(|row| (row, needs_logits(row))).collect();
         let words = |(index, (row, on_host)): (u32, &(&Row, bool))| {
             let how = row.sample.as_ref().filter(|_| !on_host)?;
-            let (seed, temperature, top_k, top_p) = (how.seed, how.temperature, how.top_k, how.top_p);
-            Some(SampleRow { row: index, seed, position: row.draw_position(), temperature, top_k, top_p }.words())
+            let mut sample = SampleRow::greedy(index, how.seed, row.draw_position());
+            (sample.temperature, sample.top_k, sample.top_p) = (how.temperature, how.top_k, how.top_p);
+            Some(sample.words())
         };
         let words: Vec<_> = (0..).zip(&rows).filter_map(words).collect();
         let sizes = [words.len() as i64, SampleRow::WORDS as i64];
