@@ -288,10 +288,9 @@ impl Kernel for (Item<'_>, &mut [Vec<Line>; 2]) {
                 }
             }
             Path::Int16 => item.sweep(s, Int16::new(&item)),
-            Path::Bytes if S::PAIRS && item.last - item.first >= wide::ROWS_MIN => match format {
-                Format::Q8_0 => wide::sweep::<S, 8, false>(s, &item, first),
-                Format::Q4_0 => wide::sweep::<S, 4, false>(s, &item, first),
-                _ => wide::sweep::<S, 4, true>(s, &item, first),
+            Path::Bytes if S::PAIRS && format != Format::Q8_0 && item.last - item.first >= wide::ROWS_MIN => match format {
+                Format::Q4_0 => wide::sweep::<S, false>(s, &item, first),
+                _ => wide::sweep::<S, true>(s, &item, first),
             },
             Path::Bytes => match format {
                 Format::Q8_0 => item.sweep(s, Bytes::<8, false>::new(&item)),

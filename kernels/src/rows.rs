@@ -8,7 +8,7 @@ use crate::buffer::Line;
 use crate::int16::{GROUP_STEPS, round_row};
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, ROUND, Simd, claim, run};
-use crate::matrix::{BLOCK, Format, Matrix};
+use crate::matrix::{BLOCK, Matrix};
 use crate::team::{Parts, Team};
 
 /// Elements that one thread prepares alone before it is worth waking another.
@@ -78,8 +78,6 @@ pub(crate) struct Scale {
     pub(crate) scale: f32,
     /// The same times their sum.
     pub(crate) shift: f32,
-    /// That times minus the zero point of Q8_0, which saves its inner loop a multiplication.
-    pub(crate) offset: f32,
 }
 
 impl Rows {
@@ -295,6 +293,5 @@ fn quantise<S: Simd>(s: S, block: &[[f32; LANES]; 2], bytes: &mut [u32; BLOCK / 
     // A number that is not finite is none here either: infinity by an inverse of zero.
     let sum = s.sum(s.add(s.sub(shifted[0], round), s.sub(shifted[1], round)));
     let scale = largest / 127.0 + 0.0 * sum;
-    let shift = scale * sum;
-    Scale { scale, shift, offset: -Format::Q8_0.zero() * shift }
+    Scale { scale, shift: scale * sum }
 }

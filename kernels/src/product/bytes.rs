@@ -74,7 +74,7 @@ impl<const LINES: usize, const MIN: bool> Inner for Bytes<'_, LINES, MIN> {
                         sums[r][p] = s.fma(min, s.splat(x.shift), sums[r][p]);
                         s.mul(dot, s.splat(x.scale))
                     } else {
-                        s.fma(dot, s.splat(x.scale), s.splat(if LINES == 8 { x.offset } else { zero * x.shift }))
+                        s.fma(dot, s.splat(x.scale), s.splat(zero * x.shift))
                     };
                     sums[r][p] = s.fma(scale, product, sums[r][p]);
                 }
