@@ -56,7 +56,7 @@ impl Duties {
     async fn look(&mut self, now: Instant) -> Result<(), NoAnswer> {
         let status = self.proposer.raft.status();
         if status.role == Role::Leader {
-            self.put_tenant().await?;
+            ensure_default_tenant(&self.proposer).await?;
             self.renew(now).await?;
         } else {
             self.leases.follow();
@@ -89,19 +89,6 @@ impl Duties {
         let Some(checksum) = newest.filter(|newest| newest.index > self.told && replicas > 1) else { return Ok(()) };
         self.told = checksum.index;
         self.proposer.propose(&Command::Checksum { replica: self.proposer.me, checksum }).await.map(drop)
-    }
-
-    async fn put_tenant(&self) -> Result<(), NoAnswer> {
-        if self.proposer.cluster.read().tenant(DEFAULT_TENANT).is_some() {
-            return Ok(());
-        }
-        let key = TenantKey(rand::random());
-        let answer = self.proposer.propose(&Command::PutTenant { name: DEFAULT_TENANT.into(), key }).await?;
-        match answer {
-            Answer::Tenant(_) => info!(tenant = DEFAULT_TENANT, "tenant exists"),
-            other => warn!(?other, "the default tenant cannot be made"),
-        }
-        Ok(())
     }
 
     async fn renew(&mut self, now: Instant) -> Result<(), NoAnswer> {
@@ -143,4 +130,17 @@ impl Duties {
         }
         Ok(())
     }
+}
+
+/// Creates the default tenant unless this replica knows it. Any replica may: the log keeps the first key.
+pub(crate) async fn ensure_default_tenant(proposer: &Proposer) -> Result<(), NoAnswer> {
+    if proposer.cluster.read().tenant(DEFAULT_TENANT).is_some() {
+        return Ok(());
+    }
+    let key = TenantKey(rand::random());
+    match proposer.propose(&Command::PutTenant { name: DEFAULT_TENANT.into(), key }).await? {
+        Answer::Tenant(_) => info!(tenant = DEFAULT_TENANT, "tenant exists"),
+        other => warn!(?other, "the default tenant cannot be made"),
+    }
+    Ok(())
 }

@@ -9,6 +9,7 @@ use millrace_core::cluster::Command;
 use millrace_core::message::{Join, Message};
 
 use crate::admin::Admin;
+use crate::duties::ensure_default_tenant;
 use crate::propose::Proposer;
 
 /// Joins that one replica handles at a time; one more is told to come again.
@@ -21,6 +22,13 @@ pub async fn join(proposer: &Proposer, admin: &Admin, who: &Identity, join: Join
             Some(offer) => defer(refused, &admin.others_accept(&offer).await),
             None => refused,
         },
-        None => told(proposer.propose(&Command::Join(join)).await.map_err(|error| error.to_string())),
+        None => {
+            let answer = async {
+                // In this order, a gateway that has a usable node can also accept a request.
+                ensure_default_tenant(proposer).await?;
+                proposer.propose(&Command::Join(join)).await
+            };
+            told(answer.await.map_err(|error| error.to_string()))
+        }
     }
 }

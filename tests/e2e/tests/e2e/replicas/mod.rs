@@ -111,6 +111,18 @@ async fn nodes_join_and_the_leader_is_lost() {
 }
 
 #[test]
+fn the_default_tenant_exists_before_the_first_node_joins() {
+    unless_links_are_lost(async || {
+        let cluster = Cluster::start();
+        let mut operator = operator(&cluster, 0).await;
+        let endpoint = cluster.endpoint(Role::Decode, "decode-0");
+        let mut node = Peer::dial(&endpoint, cluster.addresses[0], 1, Some(model())).await;
+        node.join(&join("decode-0", Role::Decode, 1, model())).await.unwrap();
+        assert_eq!(operator.query(json!({"q": "tenants", "op": "list"})).await["tenants"][0]["name"], "default");
+    });
+}
+
+#[test]
 fn a_former_incarnation_at_the_same_address_is_not_listened_to() {
     unless_links_are_lost(an_incarnation_is_followed_by_the_next);
 }
