@@ -28,6 +28,7 @@ ATTAINMENT = 0.9
 # Rate number n is 2 ** (n / RATES_PER_DOUBLING) requests a second.
 RATES_PER_DOUBLING = 4
 POINTS_MAX = 10
+STEP_TOKENS = (64, 128, 256, 512, 2048)
 OUTPUT_TOKENS_MAX = 64
 # No answer of OUTPUT_TOKENS_MAX that takes longer meets the default SLO. It bounds the time of an overloaded point.
 TIMEOUT_S = 15
@@ -56,12 +57,18 @@ def vllm_with(step_tokens: int, dtype: str) -> Any:
 
 
 def servers(dtype: str) -> dict[str, Any]:
-    return {
-        "disaggregated": ours("bf16", *PAIR, sharing=2),
-        "always-split": ours("bf16", *PAIR, "--route", "split", sharing=2),
-        "aggregated": ours("bf16", *WHOLE),
-        **{f"vllm-{tokens}": vllm_with(tokens, dtype) for tokens in (128, 256, 512, 2048)},
-    }
+    """Each kind of server with each step size, as KIND-TOKENS."""
+
+    def kinds(tokens: int) -> dict[str, Any]:
+        step = ("--step-tokens", tokens)
+        return {
+            "disaggregated": ours("bf16", *PAIR, *step, sharing=2),
+            "always-split": ours("bf16", *PAIR, *step, "--route", "split", sharing=2),
+            "aggregated": ours("bf16", *WHOLE, *step),
+            "vllm": vllm_with(tokens, dtype),
+        }
+
+    return {f"{kind}-{tokens}": start for tokens in STEP_TOKENS for kind, start in kinds(tokens).items()}
 
 
 class Point(NamedTuple):
@@ -182,8 +189,8 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name in ("bin", "model", "cache", "traces", "out"):
         parser.add_argument(f"--{name}", type=pathlib.Path, required=True)
-    default = "vllm-128,vllm-256,vllm-2048,disaggregated,always-split,aggregated"
-    parser.add_argument("--servers", default=default, help="vllm-N computes at most N tokens in a step")
+    default = "vllm-64,vllm-128,vllm-256,disaggregated-128,always-split-256,aggregated-128"
+    parser.add_argument("--servers", default=default, help="KIND-N computes at most N tokens in a step")
     parser.add_argument("--vllm-dtype", default="bfloat16", help="float32 is faster on AVX2")
     parser.add_argument("--slo", default=SLO)
     parser.add_argument("--timeout", type=int, default=TIMEOUT_S, help="seconds for a request; raise it with the SLO")

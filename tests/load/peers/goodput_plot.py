@@ -1,4 +1,4 @@
-"""Draws the points.json of goodput.py. Of several vLLM settings, each trace shows the one with the highest goodput.
+"""Draws the points.json of goodput.py. Of a server's step sizes, each trace shows the one with the highest goodput.
 
 usage: goodput_plot.py POINTS.json OUT.svg
 """
@@ -33,7 +33,7 @@ def goodput_label(curve: dict[str, Any]) -> str:
 
 def shown(curves: list[dict[str, Any]], trace: str) -> dict[str, dict[str, Any]]:
     ranked = sorted((curve for curve in curves if curve["trace"] == trace), key=goodput)
-    best = {"vllm" if curve["server"].startswith("vllm") else curve["server"]: curve for curve in ranked}
+    best = {curve["server"].rpartition("-")[0]: curve for curve in ranked}
     return {name: best[name] for name in STYLES if name in best}
 
 

@@ -1,6 +1,7 @@
 //! KV tiers in a running cluster: the first token from disk and from a peer, DualPath, the cost of offloading, and reopening a disk.
 
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -65,15 +66,38 @@ async fn from_disk(model: &Path, tokens: usize, runs: usize, out: &dyn Fn(Row)) 
     for history in &histories {
         computed.push(ttft_ms(&cluster.ask(history, 2).await?));
     }
+    let bytes = (tokens / BLOCK_TOKENS - 1) as u64 * fs::metadata(first_record(&cluster.dir())?)?.len();
+    let mut fio_rates = Vec::new();
     for history in histories.iter().cycle().take(runs) {
         loaded.push(reused(&cluster, history).await?);
+        fio_rates.extend(fio_read(&cluster.dir().join("fio"), bytes).await?);
     }
-    let bytes = (tokens / BLOCK_TOKENS - 1) as f64 * fs::metadata(first_record(&cluster.dir())?)?.len() as f64;
     out(Row::new(format!("history of {tokens} tokens, recomputed, TTFT, ms"), computed));
     out(Row::new(format!("history of {tokens} tokens, from disk, TTFT, ms"), loaded.iter().map(ttft_ms).collect()));
-    let rates = loaded.iter().filter_map(|record| Some(bytes / record.server.as_ref()?.queue_us as f64));
-    out(Row::new(format!("history of {tokens} tokens, from disk into the pool, MB/s"), rates.collect()));
+    let rate = |record: &Record| Some(bytes as f64 / record.server.as_ref()?.queue_us as f64);
+    let rates: Vec<f64> = loaded.iter().map(rate).collect::<Option<_>>().context("an answer without its times")?;
+    let ratios: Vec<f64> = rates.iter().zip(&fio_rates).map(|(ours, fio)| ours / fio).collect();
+    out(Row::new(format!("history of {tokens} tokens, from disk into the pool, MB/s"), rates));
+    if ratios.is_empty() {
+        eprintln!("fio is not installed, so disk loads are not compared with it");
+    } else {
+        out(Row::new("fio, the same bytes from one file, MB/s".to_owned(), fio_rates));
+        out(Row::new("from disk into the pool / fio".to_owned(), ratios));
+    }
     cluster.stop().await
+}
+
+/// fio's rate in MB/s for one pass over `file`, with 32 direct reads of 1 MiB in flight. `None` if fio is not installed.
+async fn fio_read(file: &Path, bytes: u64) -> Result<Option<f64>> {
+    let mut fio = tokio::process::Command::new("fio");
+    fio.args(["--name=read", "--rw=read", "--direct=1", "--ioengine=libaio", "--iodepth=32", "--bs=1M", "--output-format=json"]);
+    let output = match fio.arg(format!("--size={bytes}")).arg("--filename").arg(file).output().await {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        output => output?,
+    };
+    ensure!(output.status.success(), "fio: {}", String::from_utf8_lossy(&output.stderr));
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).context("fio's report")?;
+    Ok(Some(report["jobs"][0]["read"]["bw_bytes"].as_f64().context("fio's read bandwidth")? / 1e6))
 }
 
 /// The prefill node forgets a history that the decode node still has.

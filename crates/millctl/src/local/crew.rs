@@ -117,6 +117,7 @@ impl Crew {
         own.extend(self.args.data_connections.map(|count| ("--data-connections", count.to_string())));
         own.extend(self.args.kv_blocks.map(|blocks| ("--kv-blocks", blocks.to_string())));
         own.extend(self.args.checksum_engine.map(|us| ("--checksum-engine", us.to_string())));
+        own.extend(self.args.step_tokens.map(|tokens| ("--step-tokens", tokens.to_string())));
         own.extend(self.args.speculative_tokens.map(|tokens| ("--speculative-tokens", tokens.to_string())));
         own.extend(self.args.draft_model.iter().filter(|_| kind == Role::Decode).map(|model| ("--draft-model", text(model))));
         let mut spec = self.spec(place, &node.name, kind, own);

@@ -86,6 +86,9 @@ pub struct UpArgs {
     pub devices: devices::DeviceArgs,
     #[command(flatten)]
     pub tiers: tiers::TierArgs,
+    /// Most prompt tokens in a step while sequences decode (default: 256); lower values reduce inter-token latency
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    pub step_tokens: Option<u32>,
     /// Most draft tokens that speculative decoding verifies for a sequence in one step (default: 15); 0 turns it off
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=63))]
     pub speculative_tokens: Option<u8>,

@@ -70,7 +70,12 @@ async fn roll_from(previous: fn(&str) -> Command) {
     for name in ["prefill-2", "decode-2", "coordinator-1"] {
         restart(&mut parts, name, &asked).await;
     }
-    assert_eq!(millctl(&parts, "tenants list --fresh").await["tenants"], tenants);
+    let mut upgraded = millctl(&parts, "tenants list --fresh").await["tenants"].take();
+    for tenant in upgraded.as_array_mut().unwrap() {
+        // A release may add fields.
+        tenant.as_object_mut().unwrap().retain(|field, _| tenants[0].get(field).is_some());
+    }
+    assert_eq!(upgraded, tenants);
     assert_eq!(millctl(&parts, "config diff --fresh").await["changes"].as_array().unwrap().len(), 2);
 }
 
