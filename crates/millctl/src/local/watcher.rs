@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::crew::Crew;
-use super::{Place, State};
+use super::{Place, State, tiers};
 use crate::ask::Asker;
 use crate::cluster::{Member, Status};
 use crate::cluster_file::CoordinatorEntry;
@@ -40,6 +40,8 @@ pub struct View {
     pub nodes: BTreeMap<String, u32>,
     /// The replicas that are members; nobody where no quorum says so.
     pub members: Vec<CoordinatorEntry>,
+    /// Requests will find the KV that the nodes have in storage.
+    pub storage_indexed: bool,
 }
 
 impl View {
@@ -60,6 +62,7 @@ impl View {
             nodes: joined.map(|node| (node.name.clone(), node.pid)).collect(),
             // One that cannot be read makes the others no fewer: nobody is taken for gone then.
             members: vouched.map(seen).collect::<Option<_>>().unwrap_or_default(),
+            storage_indexed: false,
         }
     }
 
@@ -178,8 +181,8 @@ async fn look(asker: &mut Asker, states: &[State]) -> View {
         return View::default();
     }
     let status = timeout(ANSWER_WAIT_MAX, asker.ask(&json!({"q": "status"}))).await;
-    let status = status.ok().and_then(Result::ok).and_then(|status| serde_json::from_value(status).ok());
-    View::of(&status.unwrap_or_default())
+    let status = status.ok().and_then(Result::ok).unwrap_or_default();
+    View { storage_indexed: tiers::indexed(&status), ..View::of(&serde_json::from_value(status).unwrap_or_default()) }
 }
 
 #[cfg(test)]
