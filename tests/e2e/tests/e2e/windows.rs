@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::golden::{Row, read};
 use millrace_e2e::stream::{Answer, End, complete};
-use millrace_e2e::{WAIT_MAX, eventually, http, repository};
+use millrace_e2e::{WAIT_MAX, eventually, http, in_tries, repository};
 use serde_json::json;
 
 /// Every tiny model has three layers, and pages of 16 tokens.
@@ -62,16 +62,18 @@ fn hits(answer: &Answer, tier: &str) -> u64 {
     answer.timings["cache"][format!("{tier}_tokens")].as_u64().unwrap()
 }
 
-/// The pages that all KV transfers so far have moved, once that is more than `before`.
-async fn moved_pages(cluster: &Cluster, name: &str, before: u64) -> u64 {
+/// The pages that the KV transfer of an uncached prompt moves.
+async fn moved_pages(cluster: &Cluster, name: &str, prompt: &[u32]) -> u64 {
     let path = model(name).display().to_string();
     let shown = millrace_e2e::process::run("millctl", &["model", "show", &path, "--kv-dtype", "f32", "-o", "json"], WAIT_MAX).await;
     let shown: serde_json::Value = serde_json::from_str(&shown.stdout).unwrap();
     let own = shown["kv"].as_array().unwrap().iter().find(|kv| kv["own"] == true).unwrap();
     let page_bytes = own["block_bytes"].as_u64().unwrap() / LAYERS;
-    eventually("the transfer is counted", WAIT_MAX, async || {
-        let pages = http::metric(cluster.http, "millrace_kv_moved_bytes", "").await? as u64 / page_bytes;
-        if pages > before { Ok(pages) } else { Err(format!("{pages} pages")) }
+    // A short answer can end before the prefill node has reported its transfer.
+    in_tries("the transfer is reported", 20, async |number| {
+        let answer = ask(cluster, prompt, 8, &format!("transfer {number}")).await;
+        assert_eq!(answer.ids.len(), 8);
+        answer.timings["handover"]["bytes"].as_u64().map(|bytes| bytes / page_bytes).ok_or(answer.timings.to_string())
     })
     .await
 }
@@ -83,10 +85,9 @@ async fn at_eight_windows_a_quarter_is_held_and_sent() {
         let (tokens, blocks) = (8 * window, u64::from(8 * window / 16));
         let allowed = blocks * full_layers + blocks / 4 * (LAYERS - full_layers);
         let cluster = Cluster::start(plan(name, (allowed + full_layers).div_ceil(LAYERS) as u32)).await;
-        let answer = ask(&cluster, &other_prompt(1, tokens), 8, "eight").await;
-        let pages = moved_pages(&cluster, name, 0).await;
+        let pages = moved_pages(&cluster, name, &other_prompt(1, tokens)).await;
         assert!(pages <= allowed && pages > blocks * full_layers, "{name}: {pages} pages moved, {allowed} are allowed");
-        assert_eq!((answer.ids.len(), http::metric(cluster.http, "millrace_migrations", "").await.unwrap_or(0.0)), (8, 0.0));
+        assert_eq!(http::metric(cluster.http, "millrace_migrations", "").await, Ok(0.0));
         check(&cluster, &row(name, 100), "reference").await;
         cluster.rests().await;
     }
@@ -146,8 +147,8 @@ async fn a_peer_of_protocol_2_gets_every_page() {
     let name = "tiny-gemma3";
     let cluster = Cluster::start(Plan { env: vec![("MILLRACE_PROTOCOL_MAX".into(), "2".into())], ..plan(name, 32) }).await;
     let first = row(name, 200);
+    assert_eq!(moved_pages(&cluster, name, &first.prompt_ids).await, 13 * LAYERS);
     check(&cluster, &first, "turns").await;
-    assert_eq!(moved_pages(&cluster, name, 0).await, 13 * LAYERS);
     assert_eq!(cached(&next_turn(&cluster, &first, 12).await), 192);
 }
 
@@ -157,8 +158,8 @@ async fn a_node_with_a_device_pool_transfers_only_windows() {
     let name = "tiny-gemma3";
     let cluster = Cluster::start(Plan { env: vec![("MILLRACE_LIBTORCH_DECODER".into(), "true".into())], ..plan(name, 32) }).await;
     let first = row(name, 200);
+    assert_eq!(moved_pages(&cluster, name, &first.prompt_ids).await, 13 + 2 * 3);
     check(&cluster, &first, "turns").await;
-    assert_eq!(moved_pages(&cluster, name, 0).await, 13 + 2 * 3);
     assert!(cached(&next_turn(&cluster, &first, 12).await) >= 192);
     check(&cluster, &row(name, 100), "turns").await;
 }
