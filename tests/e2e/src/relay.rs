@@ -287,7 +287,9 @@ async fn carry(hub: &Hub, ends: Ends, mut packets: mpsc::Receiver<Packet>, out: 
     let mut late = None;
     while let Some((come, packet)) = packets.recv().await {
         let number = hub.carried.fetch_add(1, Relaxed);
-        let (delay, swaps) = (weather.borrow().delay(hub, ends), weather.borrow().swaps(number));
+        // One borrow at a time: a second one would wait for a writer that waits for the first.
+        let delay = weather.borrow().delay(hub, ends);
+        let swaps = weather.borrow().swaps(number);
         if late.is_none() && swaps && !delay.is_zero() {
             late = Some(packet);
             continue;
