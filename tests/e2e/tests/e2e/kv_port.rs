@@ -82,11 +82,16 @@ async fn where_no_port_for_kv_can_be_reached_the_log_says_so_and_no_request_hang
     matrix.parts.relays.set(|weather| weather.lanes_lost = true);
     let mut lines = matrix.parts.follow();
     let body = matrix.body(1, PROMPT_TOKENS, ANSWER_TOKENS);
-    let mut client = matrix.ask(&body).await.unwrap();
-    let failed = next(&mut lines, &["attempt failed"]).await.text;
+    // A gateway that does not hear every node yet may run the request on one node, without a KV transfer.
+    let (client, failed) = in_tries("a KV transfer fails", TRIES_MAX, async |_| {
+        let mut client = matrix.ask(&body).await.unwrap();
+        let end = timeout(WALLED_MAX, end_of(&mut client)).await.expect("it hangs");
+        assert!(!end["whole"].is_null() || end["error"].is_object(), "{end}");
+        let failed = std::iter::from_fn(|| lines.try_recv().ok()).find(|line| line.text.contains("attempt failed"));
+        failed.map(|line| (client, line.text)).ok_or(end.to_string())
+    })
+    .await;
     assert!(failed.contains("no connection for KV at UDP 127.0.0.1:"), "{failed}");
-    let end = timeout(WALLED_MAX, end_of(&mut client)).await.expect("it hangs");
-    assert!(!end["whole"].is_null() || end["error"].is_object(), "{end}");
     // It is remembered: whoever asks next for the same pair of nodes is refused by name, not made to wait.
     let pair = |line: &Line| Some((line.part, line.text.split_once("detail=")?.1.split_whitespace().next()?.to_owned()));
     let (mut waited, mut refused) = (Vec::new(), 0);
