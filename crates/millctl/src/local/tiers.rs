@@ -61,7 +61,8 @@ pub fn indexed(status: &Value) -> bool {
     };
     let members = || list(&status["members"]).iter().filter(|member| member["reachable"] == true);
     let applied = members().find(|member| member["name"] == status["answered_by"]).and_then(|member| member["applied"].as_u64());
-    list(&status["nodes"]).iter().filter(|node| node["usable"] == true).all(is_indexed)
+    applied.is_some()
+        && list(&status["nodes"]).iter().filter(|node| node["usable"] == true).all(is_indexed)
         && members().all(|member| member["applied"].as_u64() >= applied)
 }
 
@@ -80,6 +81,7 @@ mod tests {
         };
         let disk = || json!({"disk": {"up": true, "error": null, "blocks": 5}});
         assert!(indexed(&status(disk(), 5, 9)));
+        assert!(!indexed(&Value::Null), "no coordinator answered");
         assert!(!indexed(&status(disk(), 4, 9)) && !indexed(&status(disk(), 5, 8)));
         assert!(!indexed(&status(json!({}), 0, 9)), "the node has not reported its tiers");
         assert!(!indexed(&status(json!({"shared": {"up": false, "error": null}}), 0, 9)), "it is opening");
