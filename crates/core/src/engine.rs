@@ -1,64 +1,19 @@
-//! What an engine is asked and what it answers. Two exist: the LibTorch one (`millrace-model`) and the `checksum` one for tests.
+//! What an engine is asked and what it answers. `millrace-model` has the model engine, and the `checksum` one for tests.
+
+mod released;
+mod step;
 
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::device::{DeviceReport, Prefetch};
-use crate::ids::{AttemptId, Slot, TokenId};
+use crate::ids::{AttemptId, TokenId};
 use crate::layout::Windows;
-use crate::message::{Logprobs, Options, Scores};
-use crate::planted::{Bug, planted};
-use crate::sampling::Sampling;
+use crate::message::Options;
 use crate::speculate::Speculation;
-
-/// One sequence's share of a step: compute `tokens` at positions `start..`, reading the KV of all earlier positions
-/// through `table` and writing its own.
-#[derive(Clone, Debug)]
-pub struct Row {
-    /// Whose row it is.
-    pub attempt: AttemptId,
-    /// The tokens to compute; not empty. One for a decoding sequence, a chunk for a prompt.
-    pub tokens: Vec<TokenId>,
-    /// Position of the first of them.
-    pub start: u32,
-    /// The block table: slot of block `i` of the sequence, long enough for `start + tokens.len()`.
-    pub table: Vec<Slot>,
-    /// Draw a token after the last row token; `None` while a prompt is unfinished.
-    pub sample: Option<Sampling>,
-}
-
-impl Row {
-    /// Position after the last token of this row: the position that a sampled token would take.
-    #[must_use]
-    pub fn end(&self) -> u32 {
-        self.start + self.tokens.len() as u32
-    }
-
-    /// What counts a seeded draw ([`crate::sampling::uniform`]): the position that the token takes, however the sequence came to be here.
-    #[must_use]
-    pub fn draw_position(&self) -> u32 {
-        if planted(Bug::DrawByStep) { self.tokens.len() as u32 } else { self.end() }
-    }
-}
-
-/// One step over many sequences.
-#[derive(Clone, Debug, Default)]
-pub struct Step {
-    /// The rows, in the order of the batch.
-    pub rows: Vec<Row>,
-}
-
-/// A token that a step drew.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Sampled {
-    /// For whom.
-    pub attempt: AttemptId,
-    /// The token, which takes position `Row::end`.
-    pub token: TokenId,
-    /// Natural log of its probability under the unmodified distribution.
-    pub logprob: f32,
-}
+pub use released::{Row, RowResult, Sampled, Step, step_by_execute};
+pub use step::{OnLayer, RowOutput, SampledToken, StepInput, StepOutput, StepRow};
 
 /// What a row needs beyond plain sampling.
 #[derive(Clone, Debug)]
@@ -72,7 +27,7 @@ pub struct RowOptions {
     pub prompt_tokens: usize,
     /// The sequence's tokens since it last sampled on this node; all of them the first time. Empty if the row does not sample.
     pub new_tokens: Vec<TokenId>,
-    /// Prompt tokens to score: `targets[i]` follows `Row::tokens[i]`.
+    /// Prompt tokens to score: `targets[i]` follows `StepRow::tokens[i]`.
     pub targets: Vec<TokenId>,
     /// Asks the draft model for the next step's draft.
     pub draft: Option<DraftRequest>,
@@ -88,38 +43,35 @@ pub struct DraftRequest {
     pub tokens: usize,
 }
 
-/// What came of a row's [`RowOptions`].
-#[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
-pub struct RowResult {
-    /// Whose row it is.
-    pub attempt: AttemptId,
-    /// Of the sampled token, and of [`RowOptions::targets`].
-    pub scores: Scores,
-    /// Why the options allow no token. This is the request's fault, so no other node is tried.
-    pub error: Option<String>,
-    /// Of the token after each accepted draft token.
-    pub draft_scores: Vec<Logprobs>,
-    /// The answer to [`RowOptions::draft`].
-    pub draft: Vec<TokenId>,
-}
-
-impl RowResult {
-    /// A result without scores or error.
-    #[must_use]
-    pub fn new(attempt: AttemptId) -> Self {
-        Self { attempt, ..Self::default() }
-    }
-}
-
 /// A step could not be computed. The sequences of the step are lost; the engine lives on.
 #[derive(Debug, thiserror::Error)]
 #[error("engine: {0}")]
 pub struct EngineError(pub String);
 
-/// Computes steps. `on_layer(l)` is called when the KV of layer `l` of every row stands in its cells, before layer `l + 1` begins,
-/// so that the hand-over of one layer runs beside the computing of the next.
+impl EngineError {
+    /// The error of a step whose `on_layer` returned `Break`.
+    #[must_use]
+    pub fn cancelled() -> Self {
+        Self("the step was cancelled".into())
+    }
+
+    pub(crate) fn other_rows() -> Self {
+        Self("answered for other rows than asked".into())
+    }
+}
+
+/// Computes steps. A node calls only [`Self::execute`] for that. An engine that implements it gets [`Self::step`] and
+/// [`Self::step_with`] from [`step_by_execute`].
 pub trait Engine: Send {
+    /// Computes one step. `on_layer` lets the KV transfer of one layer overlap the next layer's compute.
+    ///
+    /// After a `Break` the engine calls `on_layer` no more, returns [`EngineError::cancelled`] as soon as it can, and remains
+    /// usable. Until it returns it may still write the KV of the rows' own tokens. By default this calls [`Self::prefetch`],
+    /// [`Self::step_with`] and [`Self::device_report`], and a cancelled step runs to its end.
+    fn execute(&mut self, step: StepInput, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
+        released::execute_by_step(self, step, on_layer)
+    }
+
     /// Computes one step; one answer for each row that has `sample`, in row order. A row whose logits are not numbers has none: only its
     /// sequence is lost.
     fn step(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError>;
@@ -146,13 +98,13 @@ pub trait Engine: Send {
     /// Before a step: blocks to upload to the device beside it.
     fn prefetch(&mut self, _prefetches: Vec<Prefetch>) {}
 
-    /// Before the first step and after each: the state of the device's pool. `None` for an engine that computes in the host's.
+    /// Before the first step: the state of the device's pool. `None` for an engine that computes in the host's.
     fn device_report(&mut self) -> Option<DeviceReport> {
         None
     }
 
-    /// Whether a step touches the pages of layer `l + 1` only after `on_layer(l)` has returned, and the engine survives unwinding from
-    /// there. A step can then wait in `on_layer` for KV that is still arriving.
+    /// Whether a step touches the pages of layer `l + 1` only after `on_layer(l)` has returned. A step can then wait in `on_layer` for KV
+    /// that is still arriving. If it is cancelled there and runs on, those pages may hold anything; its results are dropped.
     fn reads_by_layer(&self) -> bool {
         false
     }
