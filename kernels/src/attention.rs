@@ -14,6 +14,8 @@ use std::ops::Range;
 
 use self::numbers::{Pairs, Round};
 use self::row::Row;
+#[allow(deprecated)]
+pub use crate::compat::merge_parts;
 use crate::element::Element;
 use crate::isa::Isa;
 use crate::lanes::{Kernel, Simd, run};
@@ -152,7 +154,7 @@ pub struct RowPart<'a> {
 }
 
 /// Attention of one token over a part of its context, with the instruction set `isa` (the portable one where the machine lacks it), for
-/// [`merge_parts`]. `sums` is [`DecodeShape::part_numbers`] long.
+/// [`merge_with_sinks`]. `sums` is [`DecodeShape::part_numbers`] long.
 ///
 /// # Errors
 /// [`AttentionError`] when the arguments do not fit; `sums` is then untouched.
@@ -180,18 +182,11 @@ thread_local! {
     static ROUNDED: RefCell<Vec<u32>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The attention of one token from the parts of its context, one after the other. `out`: `[heads, value_dim]`.
+/// The attention of one token from the parts of its context, one after the other. `out`: `[heads, value_dim]`. `sinks`, `[heads]`, are
+/// scores that join each head's softmax and have no value.
 ///
 /// # Errors
 /// [`AttentionError`] when there is no part, or the lengths do not fit.
-pub fn merge_parts(isa: Isa, shape: &DecodeShape, parts: &[f32], out: &mut [f32]) -> Result<(), AttentionError> {
-    merge_with_sinks(isa, shape, parts, None, out)
-}
-
-/// As [`merge_parts`]. `sinks`, `[heads]`, are scores that join each head's softmax and have no value.
-///
-/// # Errors
-/// As [`merge_parts`].
 pub fn merge_with_sinks(
     isa: Isa,
     shape: &DecodeShape,

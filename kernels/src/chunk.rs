@@ -77,25 +77,13 @@ pub struct ChunkAttention {
 
 impl ChunkAttention {
     /// Attention of each token of `chunk` over the tokens before it and itself. `cell(i)` is the sequence's block `i`; its own keys and values stand
-    /// there already. `out`: `[tokens, heads * value_dim]`.
+    /// there already. `out`: `[tokens, heads * value_dim]`. `sinks`, `[heads]`, are scores that join each head's softmax and have no value.
     ///
     /// # Errors
     /// [`AttentionError`] when the arguments do not fit.
     ///
     /// # Panics
     /// When a cell has another size than the shape's, or the shape's element is f32.
-    pub fn attend<'a>(
-        &mut self,
-        compute: (&Team, Isa),
-        shape: &DecodeShape,
-        chunk: &Chunk<'_>,
-        cell: &(dyn Fn(usize) -> CellRef<'a> + Sync),
-        out: &mut [f32],
-    ) -> Result<(), AttentionError> {
-        self.attend_with_sinks(compute, shape, (chunk, None), cell, out)
-    }
-
-    /// As [`Self::attend`], with its errors and panics. `sinks`, `[heads]`, are scores that join each head's softmax and have no value.
     pub fn attend_with_sinks<'a>(
         &mut self,
         (team, isa): (&Team, Isa),

@@ -8,6 +8,8 @@
 pub mod attention;
 mod buffer;
 pub mod chunk;
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 pub mod convert;
 pub mod cuda;
 pub mod delta;
@@ -30,8 +32,10 @@ pub mod team;
 #[cfg(target_arch = "x86_64")]
 mod tiles;
 
-pub use attention::{AttentionError, DecodeShape, RowPart, context_of, merge_parts, paged_part};
+pub use attention::{AttentionError, DecodeShape, RowPart, context_of, paged_part};
 pub use chunk::{Chunk, ChunkAttention};
+#[allow(deprecated)]
+pub use compat::merge_parts;
 pub use element::Element;
 pub use isa::Isa;
 pub use matrix::{Format, GroupedSource, Matrix, MatrixError, Packer, Source};

@@ -8,7 +8,9 @@ mod compile;
 mod uploads;
 
 use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW};
-use millrace_kernels::cuda::{Gpu, GpuError, OnDevice, Pool, Singles, Split, device_memory, device_name, driver_version};
+use millrace_kernels::cuda::{
+    Gpu, GpuError, OnDevice, Pool, Singles, Split, device_capability, device_memory, device_name, driver_version,
+};
 use millrace_kernels::{DecodeShape, Element, KvSlab};
 
 const SHAPE: DecodeShape =
@@ -58,6 +60,7 @@ fn cells_go_to_the_device_and_back_and_are_attended() {
     open_driver(folder.path());
     assert_eq!(device_name(0).unwrap(), "processor");
     assert_eq!((driver_version(), device_memory(0).unwrap()), (Some(13_000), (23 << 30, 24 << 30)));
+    assert_eq!(device_capability(0).unwrap(), (9, 0));
     let slab = KvSlab::new(SHAPE.cell_bytes(), LAYERS, SLOTS).unwrap();
     // Vectors of 16 bytes are loaded, so memory begins at such a boundary.
     let mut memory = vec![0u128; LAYERS * SLOTS * SHAPE.cell_bytes() / 16];

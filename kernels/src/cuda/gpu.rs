@@ -461,6 +461,14 @@ pub fn device_memory(ordinal: usize) -> Result<(u64, u64), GpuError> {
     doing("asking for the device's memory", memory).map(|(free, total)| (free as u64, total as u64))
 }
 
+/// A device's compute capability, major and minor.
+///
+/// # Errors
+/// [`GpuError`] when there is no driver, or no such device.
+pub fn device_capability(ordinal: usize) -> Result<(i32, i32), GpuError> {
+    doing("asking for the compute capability", open_context(ordinal)?.compute_capability())
+}
+
 /// The primary context of a device: LibTorch's own.
 pub(super) fn open_context(ordinal: usize) -> Result<Arc<CudaContext>, GpuError> {
     doing("opening the device", with_driver(|| CudaContext::new(ordinal))?)
