@@ -129,7 +129,7 @@ pub struct KvLayout {
     pub kv_heads: u16,
     /// Elements of one cached vector.
     pub head_dim: u16,
-    /// Tokens of one block: a power of two.
+    /// Tokens of one block. A model with recurrent layers may need a size that is no power of two.
     pub block_tokens: u16,
     /// Element type.
     pub dtype: KvDtype,

@@ -1,10 +1,11 @@
 //! `millrace-core` decides. It holds every rule of the cluster as pure state machines and pure functions:
 //! no clock, no socket, no file, no thread; the compiler refuses them (`no_std`), and time and randomness come in as inputs.
 //!
-//! The one shape of a machine: `handle(now, input)` is the only mutator, `poll()` is drained to `None` after it,
-//! `deadline()` says when to come back, `check()` asserts every invariant. The idea is quinn-proto's and str0m's.
+//! A machine takes inputs (`feed` or `handle`), its outputs are drained after each (`poll_output` or `poll`), `deadline()` says when
+//! to come back, and `check()` asserts every invariant. The idea is quinn-proto's and str0m's.
 #![no_std]
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(deprecated))]
 
 extern crate alloc;
 

@@ -22,13 +22,15 @@ pub struct StepInput {
     pub rows: Vec<StepRow>,
     /// Blocks to upload to the device during the step.
     pub prefetches: Vec<Prefetch>,
+    /// The step may be cancelled and its rows computed again. Otherwise the sequences of a cancelled step are lost.
+    pub repeatable: bool,
 }
 
 impl StepInput {
     /// A step without prefetches.
     #[must_use]
     pub const fn new(rows: Vec<StepRow>) -> Self {
-        Self { rows, prefetches: Vec::new() }
+        Self { rows, prefetches: Vec::new(), repeatable: false }
     }
 }
 
