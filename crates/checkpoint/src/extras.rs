@@ -110,7 +110,7 @@ pub struct DeltaNet {
 impl Extras {
     /// The experts of a layer; `None` where it has a dense MLP.
     pub fn experts_of<'a>(&self, config: &'a ModelConfig, layer: usize) -> Option<&'a Experts> {
-        config.experts_of(layer).filter(|_| !self.dense_layers.contains(&layer))
+        config.experts.as_ref().filter(|experts| layer >= experts.first_layer && !self.dense_layers.contains(&layer))
     }
 
     /// The shape of a recurrent layer; `None` where the layer attends.
@@ -121,11 +121,6 @@ impl Extras {
     /// Elements of a head that RoPE rotates.
     pub fn rotated(&self, config: &ModelConfig) -> usize {
         self.rotary_dim.unwrap_or(config.attention.turned_dim())
-    }
-
-    /// The name within a layer of the norm before its MLP.
-    pub fn mlp_norm_name(&self) -> &'static str {
-        if self.sandwich_norms { "pre_feedforward_layernorm" } else { "post_attention_layernorm" }
     }
 
     /// Refuses zero, absurd and contradicting numbers by the name of their field. `config` is valid.

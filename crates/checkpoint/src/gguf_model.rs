@@ -5,8 +5,8 @@
 use crate::gguf::{Gguf, Info};
 use crate::weights::{Order, Slot, Weights};
 use crate::{
-    Architecture, Attention, AttentionKind, CheckpointError, Extras, Grouped, LAYERS_MAX, Mlp, MlpKind, ModelConfig, Norm,
-    NormKind, Positions, Rope, Scaling, TensorType, TensorView, Yarn, gguf_families, names,
+    Architecture, Attention, AttentionKind, CheckpointError, Extras, Grouped, LAYERS_MAX, Mlp, MlpKind, ModelConfig, ModelSpec,
+    Norm, NormKind, Positions, Rope, Scaling, TensorType, TensorView, Yarn, gguf_families, names,
 };
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -212,7 +212,8 @@ fn eos(gguf: &Gguf<'_>) -> Result<Vec<u32>, CheckpointError> {
 /// Fills the table of weights, whose files are the model's in their order. A bias that the description does not have means that the model is
 /// something else.
 pub(crate) fn fill(gguf: &Gguf<'_>, config: &ModelConfig, extras: &Extras, weights: &mut Weights) -> Result<(), CheckpointError> {
-    let described: BTreeSet<String> = config.tensors_with(extras).into_iter().map(|(name, _)| name).collect();
+    let spec = ModelSpec::new(config, extras);
+    let described: BTreeSet<&String> = spec.weights().into_iter().map(|weight| &weight.name).collect();
     for info in &gguf.tensors {
         let (file, range, shape) = (info.file, info.range.clone(), info.shape.clone());
         let slot = Slot { file, range, dtype: Ok(info.dtype), shape, order: Order::Canonical, quantized: None };

@@ -7,8 +7,11 @@
 //! Replace a model's files by new ones; never edit them in place while a process serves them, because they are mapped.
 //!
 //! Code map: `gguf` and `safetensors` read containers; `gguf_model`, `gguf_text`, `gguf_pieces`, `directory`, `directory_families`, `names` give
-//! them meaning; all end in [`ModelConfig`] (a description made of `parts`, from which `shapes` and `digest` follow), `weights` and [`TextCodec`].
+//! them meaning; all end in [`ModelConfig`] (a description made of `parts`, from which [`spec`] and `digest` follow), `weights` and [`TextCodec`].
+#![cfg_attr(test, allow(deprecated))]
 
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 mod config;
 mod digest;
 mod directory;
@@ -36,7 +39,7 @@ mod parts;
 mod quantized;
 mod rope;
 mod safetensors;
-mod shapes;
+pub mod spec;
 mod stream;
 mod strftime;
 mod template;
@@ -62,6 +65,7 @@ pub use parts::{
 pub use quantized::{Code, QuantizedMatrix};
 pub use rope::{Llama3Scaling, ROPE_THETA_MAX, Rope, Scaling, Yarn};
 pub use safetensors::SAFETENSORS_HEADER_BYTES_MAX;
+pub use spec::ModelSpec;
 pub use stream::{DecodeStream, Special};
 pub use template::{CHAT_FUEL, CHAT_TEXT_BYTES_MAX, ChatOptions, TemplateTraits};
 pub use template_messages::{MESSAGES_MAX, call_arguments, normalize_messages};
@@ -107,7 +111,7 @@ impl Checkpoint {
         let metadata = std::fs::metadata(path).map_err(|e| CheckpointError::io(path, e))?;
         misplaced::refuse_other_weights(path)?;
         let (parts, extras) = if metadata.is_dir() { directory::open(path)? } else { open_gguf(path)? };
-        parts.weights.check(path, parts.config.tensors_with(&extras))?;
+        parts.weights.check(path, &ModelSpec::new(&parts.config, &extras))?;
         Ok(Self::from_parts(path, parts, extras))
     }
 

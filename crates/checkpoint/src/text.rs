@@ -59,17 +59,12 @@ impl TextCodec {
     /// Renders the OpenAI `messages` array with the model's template, the start of the assistant's turn appended, and tokenizes the result.
     /// Content given as a list of text parts is joined by line feeds. Returns the rendered prompt too.
     pub fn encode_chat(&self, messages: &serde_json::Value) -> Result<(String, Vec<u32>), TextError> {
-        let prompt = self.render_chat(messages)?;
+        let prompt = self.render_chat_with(messages, &ChatOptions::default())?;
         let ids = self.run(&prompt, false)?;
         Ok((prompt, ids))
     }
 
-    /// The prompt of [`Self::encode_chat`], not yet tokenized.
-    pub fn render_chat(&self, messages: &serde_json::Value) -> Result<String, TextError> {
-        self.render_chat_with(messages, &ChatOptions::default())
-    }
-
-    /// As [`Self::render_chat`], with tools and the other inputs of a template.
+    /// Renders `messages` with the model's template, tools and other inputs. Does not tokenize.
     pub fn render_chat_with(&self, messages: &serde_json::Value, options: &ChatOptions<'_>) -> Result<String, TextError> {
         self.template(!options.tools.is_empty())?.render(messages, options)
     }
@@ -107,12 +102,7 @@ impl TextCodec {
         guarded(|| self.tokenizer.decode(ids, skip_special)).map_err(|reason| TextError::Tokenizer { reason })
     }
 
-    /// A decoder for tokens that come one at a time after `before`. It leaves out special tokens. Owns what it needs.
-    pub fn decode_stream(&self, before: &[u32]) -> DecodeStream {
-        self.decode_stream_with(before, Special::Skip)
-    }
-
-    /// As [`Self::decode_stream`], with a choice of the special tokens that appear as text.
+    /// A decoder for tokens that come one at a time after `before`. `special` says which special tokens appear as text.
     pub fn decode_stream_with(&self, before: &[u32], special: Special) -> DecodeStream {
         DecodeStream::new(Arc::clone(&self.tokenizer), before, special)
     }

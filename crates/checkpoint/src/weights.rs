@@ -4,8 +4,8 @@
 
 use crate::mapping::MappedFile;
 use crate::quantized::{Layout, QuantizedMatrix};
-use crate::shapes::Shapes;
-use crate::{CheckpointError, TensorType, TensorView};
+use crate::spec::Weight;
+use crate::{CheckpointError, ModelSpec, TensorType, TensorView};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Range;
@@ -67,9 +67,10 @@ impl Weights {
         }
     }
 
-    /// Whether every tensor of the configuration is there with its shape, in a type that is read. Extra tensors are left alone.
-    pub(crate) fn check(&self, file: &Path, needed: Shapes) -> Result<(), CheckpointError> {
-        for (tensor, expected) in needed {
+    /// Whether every weight of the spec is there with its shape, in a type that is read. Extra tensors are left alone.
+    pub(crate) fn check(&self, file: &Path, spec: &ModelSpec) -> Result<(), CheckpointError> {
+        for Weight { name, shape, .. } in spec.weights() {
+            let (tensor, expected) = (name.clone(), shape.clone());
             let Some(slot) = self.slots.get(&tensor) else {
                 return Err(CheckpointError::MissingTensor { file: file.into(), tensor, expected });
             };

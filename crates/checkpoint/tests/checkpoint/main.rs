@@ -1,4 +1,5 @@
 //! Integration tests of `millrace-checkpoint`.
+#![allow(deprecated)]
 
 mod common;
 mod directory;
@@ -9,4 +10,5 @@ mod grammar;
 mod misplaced;
 mod quantized;
 mod smollm;
+mod spec;
 mod tokenizer_files;

@@ -1,0 +1,35 @@
+//! Released items that product code has replaced by more general ones.
+#![allow(deprecated)]
+
+use crate::{ChatOptions, DecodeStream, Experts, Extras, ModelConfig, ModelSpec, Special, TextCodec, TextError};
+
+impl ModelConfig {
+    /// As [`Checkpoint::tensors`](crate::Checkpoint::tensors), for a model without [`Extras`].
+    pub fn tensors(&self) -> Vec<(String, Vec<usize>)> {
+        ModelSpec::new(self, &Extras::default()).shapes()
+    }
+
+    /// As [`Extras::experts_of`], for a model without [`Extras`].
+    pub fn experts_of(&self, layer: usize) -> Option<&Experts> {
+        Extras::default().experts_of(self, layer)
+    }
+}
+
+impl Extras {
+    /// The name within a layer of [`Layer::mlp_norm`](crate::spec::Layer::mlp_norm).
+    pub fn mlp_norm_name(&self) -> &'static str {
+        if self.sandwich_norms { "pre_feedforward_layernorm" } else { "post_attention_layernorm" }
+    }
+}
+
+impl TextCodec {
+    /// As [`Self::render_chat_with`], with the default options.
+    pub fn render_chat(&self, messages: &serde_json::Value) -> Result<String, TextError> {
+        self.render_chat_with(messages, &ChatOptions::default())
+    }
+
+    /// As [`Self::decode_stream_with`], leaving out special tokens.
+    pub fn decode_stream(&self, before: &[u32]) -> DecodeStream {
+        self.decode_stream_with(before, Special::Skip)
+    }
+}

@@ -1,0 +1,260 @@
+//! What a forward pass needs to know of a model: each layer's parts, and each weight's name, shape and shard axis.
+//!
+//! A [`ModelSpec`] follows from a [`ModelConfig`] and its [`Extras`] alone, so it exists without a checkpoint too. The check of a
+//! checkpoint's tensors, memory estimates and loading all read it. It is not part of any digest.
+
+mod build;
+mod list;
+mod weight;
+
+pub use weight::{Linear, Norm, Part, Shard, Unit, Weight};
+
+use crate::{Activation, Checkpoint, DeltaNet, Experts, Extras, GateUp, Latent, ModelConfig};
+
+/// A decoder-only transformer, from the embedding to the LM head.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct ModelSpec {
+    /// Token ids are below this.
+    pub vocab_size: usize,
+    /// Width of the hidden state.
+    pub hidden_size: usize,
+    /// Context length, in tokens.
+    pub max_positions: usize,
+    /// `[vocab, hidden]`.
+    pub embedding: Linear,
+    /// Embeddings are multiplied by this.
+    pub embedding_scale: Option<f64>,
+    /// `[max_positions, hidden]`, added to the embeddings where positions are learned.
+    pub positions: Option<Weight>,
+    /// The RoPEs that [`Layer::rope`] refers to; empty where positions are learned.
+    pub ropes: Vec<Rotary>,
+    /// What all attention layers have in common.
+    pub attention: AttentionShape,
+    /// In the order of computation.
+    pub layers: Vec<Layer>,
+    /// Before the LM head.
+    pub norm: Norm,
+    /// `[vocab, hidden]`; `None` where it is the embedding.
+    pub head: Option<Linear>,
+    /// Logits become `cap * tanh(logit / cap)`.
+    pub logit_softcap: Option<f64>,
+}
+
+/// A RoPE with its frequencies worked out.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct Rotary {
+    /// Radians per position, `[rotated elements of a head / 2]`.
+    pub inverse_frequencies: Vec<f32>,
+    /// LongRoPE: the frequencies of long sequences.
+    pub long: Option<LongRotary>,
+    /// Cosines and sines are multiplied by this.
+    pub scale: f32,
+}
+
+/// The frequencies of all positions of a sequence that is longer than `short_tokens`.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct LongRotary {
+    /// Tokens of the longest sequence that uses the ordinary frequencies.
+    pub short_tokens: usize,
+    /// As [`Rotary::inverse_frequencies`].
+    pub inverse_frequencies: Vec<f32>,
+}
+
+/// What the attention kernels need beside the KV layout.
+#[derive(Debug, Clone, Copy, PartialEq)]
+#[non_exhaustive]
+pub struct AttentionShape {
+    /// Query heads.
+    pub heads: usize,
+    /// Elements of a query head as it is projected.
+    pub query_dim: usize,
+    /// With MLA, the width of the cached latent.
+    pub latent_rank: Option<usize>,
+    /// Scores are multiplied by this before the softmax.
+    pub scale: f64,
+}
+
+/// `hidden += output_norm(output(mixer(input_norm(hidden))))`, then `hidden += mlp_output_norm(mlp(mlp_norm(hidden)))`.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct Layer {
+    /// Before the mixer.
+    pub input_norm: Norm,
+    /// What mixes tokens.
+    pub mixer: Mixer,
+    /// Index into [`ModelSpec::ropes`]; `None` in a recurrent layer and where positions are learned.
+    pub rope: Option<usize>,
+    /// How many positions a token sees, its own included; `None`: all.
+    pub window: Option<usize>,
+    /// From the mixer's heads to the hidden state.
+    pub output: Linear,
+    /// Sandwich norm of `output`.
+    pub output_norm: Option<Norm>,
+    /// Before the MLP.
+    pub mlp_norm: Norm,
+    /// What transforms each token by itself.
+    pub mlp: Mlp,
+    /// Sandwich norm of the MLP.
+    pub mlp_output_norm: Option<Norm>,
+}
+
+/// The part of a layer that mixes tokens.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub enum Mixer {
+    /// MHA, GQA or MQA.
+    Attention(Box<Attention>),
+    /// Multi-head latent attention.
+    Mla(Box<Mla>),
+    /// Gated DeltaNet.
+    DeltaNet(Box<GatedDeltaNet>),
+}
+
+/// Attention in which each KV head has keys and values of its own.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct Attention {
+    /// Query heads.
+    pub heads: usize,
+    /// Key and value heads.
+    pub kv_heads: usize,
+    /// Elements of a head.
+    pub head_dim: usize,
+    /// All queries, then all keys, then all values.
+    pub qkv: Linear,
+    /// In `qkv` each head's query is followed by a gate, whose sigmoid multiplies the head's output.
+    pub gated: bool,
+    /// RMS norms of each query head and of each key head, before RoPE.
+    pub qk_norms: Option<[Norm; 2]>,
+    /// `[heads]`: a score that joins each head's softmax and has no value.
+    pub sinks: Option<Weight>,
+}
+
+/// Multi-head latent attention (DeepSeek-V2, arXiv 2405.04434, section 2.1).
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct Mla {
+    /// Query heads.
+    pub heads: usize,
+    /// Ranks and head sizes.
+    pub shape: Latent,
+    /// The queries or their latent, then the KV latent, then the rotary key.
+    pub down: Linear,
+    /// From the queries' own latent to queries.
+    pub query_up: Option<(Norm, Linear)>,
+    /// Of the KV latent.
+    pub kv_norm: Norm,
+    /// From the KV latent to each head's key and value: `[heads * (plain_dim + value_dim), rank]`.
+    pub kv_up: Weight,
+}
+
+/// A Gated DeltaNet layer (arXiv 2412.06464).
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct GatedDeltaNet {
+    /// Heads and their sizes.
+    pub shape: DeltaNet,
+    /// The convolution's channels, the output's gate, then `beta` and the decay of each value head.
+    pub input: Linear,
+    /// `[channels, 1, conv_taps]`.
+    pub conv: Weight,
+    /// `[value_heads]`: logarithms of the decay rates.
+    pub a_log: Weight,
+    /// `[value_heads]`.
+    pub dt_bias: Weight,
+    /// Of each head's output.
+    pub norm: Norm,
+}
+
+/// The part of a layer that transforms each token by itself.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub enum Mlp {
+    /// SwiGLU and its relatives.
+    Gated(GatedMlp),
+    /// Without a gate.
+    Gelu(GeluMlp),
+    /// A mixture of experts.
+    Moe(Box<Moe>),
+}
+
+/// `down(activation(gate(x), up(x)))`.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct GatedMlp {
+    /// `[2 * width, hidden]`.
+    pub gate_up: Linear,
+    /// Which rows of `gate_up` are the gate's.
+    pub stored: GateUp,
+    /// How the two are combined.
+    pub activation: Activation,
+    /// `[hidden, width]`.
+    pub down: Linear,
+}
+
+/// `down(gelu(up(x)))`, GELU by its tanh formula.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct GeluMlp {
+    /// `[width, hidden]`.
+    pub up: Linear,
+    /// `[hidden, width]`.
+    pub down: Linear,
+}
+
+/// A mixture of experts.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct Moe {
+    /// Counts, and how a token's experts are chosen.
+    pub shape: Experts,
+    /// `[experts, hidden]`.
+    pub router: Weight,
+    /// `[experts]`, added to the router's logits.
+    pub router_bias: Option<Weight>,
+    /// `[experts]`, added to the scores for the choice only.
+    pub score_bias: Option<Weight>,
+    /// The routed experts, all of one shape.
+    pub experts: Vec<GatedMlp>,
+    /// What all tokens go through.
+    pub shared: Option<GatedMlp>,
+    /// `[1, hidden]`: its sigmoid weighs the shared expert.
+    pub shared_gate: Option<Weight>,
+}
+
+impl ModelSpec {
+    /// The spec of a valid configuration. Takes time and memory in proportion to the number of tensors.
+    pub fn new(config: &ModelConfig, extras: &Extras) -> Self {
+        build::model(config, extras)
+    }
+
+    /// Parameters of all weights together.
+    pub fn parameters(&self) -> usize {
+        self.weights().into_iter().map(Weight::elements).sum()
+    }
+
+    /// [`Layer::window`] of each layer.
+    pub fn windows(&self) -> Vec<Option<usize>> {
+        self.layers.iter().map(|layer| layer.window).collect()
+    }
+
+    /// The LongRoPE frequencies, if the model has them.
+    pub fn long_rope(&self) -> Option<&LongRotary> {
+        self.ropes.iter().find_map(|rope| rope.long.as_ref())
+    }
+}
+
+impl Checkpoint {
+    /// The model's spec, built anew from [`Self::config`] on each call.
+    pub fn spec(&self) -> ModelSpec {
+        ModelSpec::new(&self.config, self.extras())
+    }
+
+    /// Canonical name and shape of each of [`ModelSpec::weights`].
+    pub fn tensors(&self) -> Vec<(String, Vec<usize>)> {
+        self.spec().shapes()
+    }
+}

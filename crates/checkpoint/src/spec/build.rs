@@ -1,0 +1,261 @@
+//! From a configuration to its spec: the one place that gives weights their canonical names, shapes and shard axes.
+//!
+//! Canonical names are those of Hugging Face's Llama, and its siblings' where Llama has no such part. `names` maps a file's own to them.
+
+use super::{
+    Attention, AttentionShape, GatedDeltaNet, GatedMlp, GeluMlp, Layer, Linear, LongRotary, Mixer, Mla, Mlp, ModelSpec, Moe, Norm,
+    Part, Rotary, Shard, Unit, Weight,
+};
+use crate::{
+    AttentionKind, DeltaNet, Experts, Extras, GateUp, Grouped, LATENT_NORM_EPS, Latent, LongRope, MlpKind, ModelConfig, NormKind,
+    Positions, Rope,
+};
+
+pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
+    let root = Module { config, extras, prefix: String::new() };
+    let (model, table) = (root.child("model"), [config.vocab_size, config.hidden_size]);
+    let learned = config.positions == Positions::Learned;
+    ModelSpec {
+        vocab_size: config.vocab_size,
+        hidden_size: config.hidden_size,
+        max_positions: config.max_positions,
+        embedding: linear([model.replicated("embed_tokens.weight", &table)], false),
+        embedding_scale: extras.embedding_scale,
+        positions: learned.then(|| model.replicated("embed_positions.weight", &[config.max_positions, config.hidden_size])),
+        ropes: ropes(config, extras),
+        attention: attention_shape(&config.attention),
+        layers: (0..config.layers).map(|index| model.child(&format!("layers.{index}")).layer(index)).collect(),
+        norm: model.norm("norm"),
+        head: (!config.tie_word_embeddings).then(|| linear([root.replicated("lm_head.weight", &table)], false)),
+        logit_softcap: extras.logit_softcap,
+    }
+}
+
+/// The model's RoPE, then that of its sliding-window layers if they have their own.
+fn ropes(config: &ModelConfig, extras: &Extras) -> Vec<Rotary> {
+    let Positions::Rotary(rope) = &config.positions else { return Vec::new() };
+    let dim = extras.rotated(config);
+    let plain = |rope: &Rope| Rotary { inverse_frequencies: rope.inverse_frequencies(dim), long: None, scale: rope.turn_scale() };
+    let long =
+        |long: &LongRope| LongRotary { short_tokens: long.short_tokens, inverse_frequencies: long.rope.inverse_frequencies(dim) };
+    let scale = extras.rope_scale.map_or(rope.turn_scale(), |scale| scale as f32);
+    let own = Rotary { long: extras.long_rope.as_ref().map(long), scale, ..plain(rope) };
+    [own].into_iter().chain(extras.window_rope.as_ref().map(plain)).collect()
+}
+
+fn attention_shape(attention: &crate::Attention) -> AttentionShape {
+    let latent_rank = match &attention.kind {
+        AttentionKind::Grouped(_) => None,
+        AttentionKind::Latent(latent) => Some(latent.rank),
+    };
+    AttentionShape { heads: attention.heads, query_dim: attention.query_dim(), latent_rank, scale: attention.scale }
+}
+
+/// A place in the tree of names, such as `model.layers.3.mlp.`.
+struct Module<'a> {
+    config: &'a ModelConfig,
+    extras: &'a Extras,
+    prefix: String,
+}
+
+impl Module<'_> {
+    fn layer(&self, index: usize) -> Layer {
+        let Self { config, extras, .. } = self;
+        let (net, window) = (extras.delta_net_of(index), config.attention.windows.get(index).copied().flatten());
+        let (mixer, output) = match net {
+            Some(net) => self.child("linear_attn").delta_net(net),
+            None => self.child("self_attn").attention(),
+        };
+        let rotary = net.is_none() && config.positions != Positions::Learned;
+        let sandwich = |name: &str| extras.sandwich_norms.then(|| self.norm(name));
+        Layer {
+            input_norm: self.norm("input_layernorm"),
+            mixer,
+            rope: rotary.then_some(usize::from(extras.window_rope.is_some() && window.is_some())),
+            window,
+            output,
+            output_norm: sandwich("post_attention_layernorm"),
+            mlp_norm: sandwich("pre_feedforward_layernorm").unwrap_or_else(|| self.norm("post_attention_layernorm")),
+            mlp: self.child("mlp").mlp(index),
+            mlp_output_norm: sandwich("post_feedforward_layernorm"),
+        }
+    }
+
+    /// The mixer and its output projection.
+    fn attention(&self) -> (Mixer, Linear) {
+        let attention = &self.config.attention;
+        let mixer = match &attention.kind {
+            AttentionKind::Grouped(grouped) => Mixer::Attention(Box::new(self.grouped(grouped))),
+            AttentionKind::Latent(latent) => Mixer::Mla(Box::new(self.mla(latent))),
+        };
+        (mixer, linear([self.output("o_proj.weight", &[self.query_heads(attention.value_dim())])], attention.output_bias))
+    }
+
+    fn grouped(&self, grouped: &Grouped) -> Attention {
+        let Grouped { kv_heads, head_dim, .. } = *grouped;
+        let (attention, gated) = (&self.config.attention, self.extras.attention_gate);
+        let q = self.query_heads(if gated { 2 * head_dim } else { head_dim });
+        let kv = Part { unit: Unit::KvHead, count: kv_heads, len: head_dim };
+        let qkv = match grouped.joined {
+            true => vec![self.input("qkv_proj.weight", &[q, kv, kv])],
+            false => {
+                vec![self.input("q_proj.weight", &[q]), self.input("k_proj.weight", &[kv]), self.input("v_proj.weight", &[kv])]
+            }
+        };
+        Attention {
+            heads: attention.heads,
+            kv_heads,
+            head_dim,
+            qkv: linear(qkv, attention.qkv_bias),
+            gated,
+            qk_norms: grouped.norms.then(|| ["q_norm", "k_norm"].map(|name| self.rms_norm(name, head_dim, self.config.norm.eps))),
+            sinks: self.extras.attention_sinks.then(|| self.rows("sinks", &[self.query_heads(1)], &[])),
+        }
+    }
+
+    fn mla(&self, latent: &Latent) -> Mla {
+        let (hidden, queries) = (self.config.hidden_size, [self.query_heads(latent.plain_dim + latent.turned_dim)]);
+        let query = match latent.query_rank {
+            None => self.input("q_proj.weight", &queries),
+            Some(rank) => self.replicated("q_a_proj.weight", &[rank, hidden]),
+        };
+        let query_up = |rank| {
+            (
+                self.rms_norm("q_a_layernorm", rank, LATENT_NORM_EPS),
+                linear([self.rows("q_b_proj.weight", &queries, &[rank])], false),
+            )
+        };
+        Mla {
+            heads: self.config.attention.heads,
+            shape: latent.clone(),
+            down: linear([query, self.replicated("kv_a_proj_with_mqa.weight", &[latent.rank + latent.turned_dim, hidden])], false),
+            query_up: latent.query_rank.map(query_up),
+            kv_norm: self.rms_norm("kv_a_layernorm", latent.rank, LATENT_NORM_EPS),
+            kv_up: self.rows("kv_b_proj.weight", &[self.query_heads(latent.plain_dim + latent.value_dim)], &[latent.rank]),
+        }
+    }
+
+    /// The mixer and its output projection.
+    fn delta_net(&self, net: &DeltaNet) -> (Mixer, Linear) {
+        let keys = Part { unit: Unit::DeltaHead, count: net.key_heads, len: net.key_dim };
+        let (values, scalars) = (value_heads(net, net.value_dim), value_heads(net, 1));
+        let channels = [&[keys, keys], &values[..]].concat();
+        let inputs = [("qkv", &channels), ("z", &values), ("b", &scalars), ("a", &scalars)];
+        let mixer = GatedDeltaNet {
+            shape: net.clone(),
+            input: linear(inputs.map(|(name, parts)| self.input(&format!("in_proj_{name}.weight"), parts)), false),
+            conv: self.rows("conv1d.weight", &channels, &[1, net.conv_taps]),
+            a_log: self.rows("A_log", &scalars, &[]),
+            dt_bias: self.rows("dt_bias", &scalars, &[]),
+            norm: self.rms_norm("norm", net.value_dim, self.config.norm.eps),
+        };
+        (Mixer::DeltaNet(Box::new(mixer)), linear([self.output("out_proj.weight", &values)], false))
+    }
+
+    fn mlp(&self, layer: usize) -> Mlp {
+        let width = self.config.mlp.width;
+        match (self.extras.experts_of(self.config, layer), self.config.mlp.kind) {
+            (Some(experts), _) => Mlp::Moe(Box::new(self.moe(experts))),
+            (None, MlpKind::SwiGlu) => Mlp::Gated(self.gated(width)),
+            (None, MlpKind::Gelu) => Mlp::Gelu(GeluMlp {
+                up: linear([self.input("up_proj.weight", &[channels(width, 1)])], true),
+                down: linear([self.output("down_proj.weight", &[channels(width, 1)])], true),
+            }),
+        }
+    }
+
+    fn gated(&self, width: usize) -> GatedMlp {
+        let (Extras { gate_up: stored, activation, mlp_bias, .. }, one) = (self.extras, channels(width, 1));
+        let gate_up = match stored {
+            GateUp::Separate => vec![self.input("gate_proj.weight", &[one]), self.input("up_proj.weight", &[one])],
+            GateUp::Concatenated => vec![self.input("gate_up_proj.weight", &[one, one])],
+            GateUp::Interleaved => vec![self.input("gate_up_proj.weight", &[channels(width, 2)])],
+        };
+        let down = linear([self.output("down_proj.weight", &[one])], *mlp_bias);
+        GatedMlp { gate_up: linear(gate_up, *mlp_bias), stored: *stored, activation: *activation, down }
+    }
+
+    fn moe(&self, experts: &Experts) -> Moe {
+        let (count, hidden) = (experts.count, self.config.hidden_size);
+        Moe {
+            shape: experts.clone(),
+            router: self.replicated("gate.weight", &[count, hidden]),
+            router_bias: self.extras.mlp_bias.then(|| self.replicated("gate.bias", &[count])),
+            score_bias: experts.router.bias.then(|| self.replicated("gate.e_score_correction_bias", &[count])),
+            experts: (0..count).map(|index| self.expert(index, experts.width)).collect(),
+            shared: (experts.shared_width > 0).then(|| self.child("shared_experts").gated(experts.shared_width)),
+            shared_gate: self.extras.shared_expert_gate.then(|| self.replicated("shared_expert_gate.weight", &[1, hidden])),
+        }
+    }
+
+    fn expert(&self, index: usize, width: usize) -> GatedMlp {
+        let mut expert = self.child(&format!("experts.{index}")).gated(width);
+        for Linear { weights, biases } in [&mut expert.gate_up, &mut expert.down] {
+            weights.iter_mut().chain(biases).for_each(|weight| weight.shard = Shard::Expert(index));
+        }
+        expert
+    }
+
+    /// A norm of hidden states, of the kind that the model has.
+    fn norm(&self, name: &str) -> Norm {
+        let ModelConfig { norm, hidden_size, .. } = *self.config;
+        let bias = (norm.kind == NormKind::Layer).then(|| self.replicated(&format!("{name}.bias"), &[hidden_size]));
+        Norm { bias, ..self.rms_norm(name, hidden_size, norm.eps) }
+    }
+
+    fn rms_norm(&self, name: &str, width: usize, eps: f64) -> Norm {
+        Norm { weight: self.replicated(&format!("{name}.weight"), &[width]), bias: None, eps }
+    }
+
+    /// A projection from the hidden state, split by its output.
+    fn input(&self, name: &str, parts: &[Part]) -> Weight {
+        self.rows(name, parts, &[self.config.hidden_size])
+    }
+
+    /// A projection back to the hidden state, split by its input.
+    fn output(&self, name: &str, parts: &[Part]) -> Weight {
+        Weight { shard: Shard::Columns(parts.to_vec()), ..self.replicated(name, &[self.config.hidden_size, total_len(parts)]) }
+    }
+
+    /// A tensor whose first side is `parts`.
+    fn rows(&self, name: &str, parts: &[Part], other_sides: &[usize]) -> Weight {
+        Weight { shard: Shard::Rows(parts.to_vec()), ..self.replicated(name, &[&[total_len(parts)], other_sides].concat()) }
+    }
+
+    fn replicated(&self, name: &str, shape: &[usize]) -> Weight {
+        Weight { name: format!("{}{name}", self.prefix), shape: shape.to_vec(), shard: Shard::Replicated }
+    }
+
+    fn query_heads(&self, len: usize) -> Part {
+        Part { unit: Unit::QueryHead, count: self.config.attention.heads, len }
+    }
+
+    fn child(&self, name: &str) -> Self {
+        Self { prefix: format!("{}{name}.", self.prefix), ..*self }
+    }
+}
+
+fn linear(weights: impl Into<Vec<Weight>>, biased: bool) -> Linear {
+    let weights = weights.into();
+    Linear { biases: weights.iter().filter(|_| biased).map(bias_of).collect(), weights }
+}
+
+fn bias_of(weight: &Weight) -> Weight {
+    let shard = if matches!(weight.shard, Shard::Columns(_)) { Shard::Replicated } else { weight.shard.clone() };
+    let module = weight.name.strip_suffix("weight").expect("a linear layer's weight is named so");
+    Weight { name: format!("{module}bias"), shape: vec![weight.shape[0]], shard }
+}
+
+fn channels(count: usize, len: usize) -> Part {
+    Part { unit: Unit::Channel, count, len }
+}
+
+/// `len` elements for each value head, grouped by the key head that it reads.
+fn value_heads(net: &DeltaNet, len: usize) -> Vec<Part> {
+    let (per_key_head, part) = (net.value_heads / net.key_heads, Part { unit: Unit::DeltaHead, count: net.key_heads, len });
+    if net.tiled { vec![part; per_key_head] } else { vec![Part { len: per_key_head * len, ..part }] }
+}
+
+fn total_len(parts: &[Part]) -> usize {
+    parts.iter().map(|part| part.count * part.len).sum()
+}

@@ -1,0 +1,81 @@
+//! The weights of a spec as one list.
+
+use super::{GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Norm, Weight};
+
+impl ModelSpec {
+    /// Every tensor that the model needs, once, layer by layer.
+    pub fn weights(&self) -> Vec<&Weight> {
+        let mut all: Vec<&Weight> = self.embedding.tensors().chain(&self.positions).collect();
+        all.extend(self.layers.iter().flat_map(Layer::weights));
+        all.extend(self.norm.tensors().chain(self.head.iter().flat_map(Linear::tensors)));
+        all
+    }
+
+    pub(crate) fn shapes(&self) -> Vec<(String, Vec<usize>)> {
+        self.weights().into_iter().map(|weight| (weight.name.clone(), weight.shape.clone())).collect()
+    }
+}
+
+impl Layer {
+    /// Every tensor of this layer.
+    pub fn weights(&self) -> Vec<&Weight> {
+        let mut all: Vec<&Weight> = self.input_norm.tensors().collect();
+        self.mixer.list(&mut all);
+        all.extend(self.output.tensors());
+        all.extend(self.output_norm.iter().chain([&self.mlp_norm]).chain(&self.mlp_output_norm).flat_map(Norm::tensors));
+        self.mlp.list(&mut all);
+        all
+    }
+}
+
+impl Mixer {
+    fn list<'a>(&'a self, all: &mut Vec<&'a Weight>) {
+        match self {
+            Self::Attention(attention) => {
+                all.extend(attention.qkv.tensors());
+                all.extend(attention.qk_norms.iter().flatten().flat_map(Norm::tensors).chain(&attention.sinks));
+            }
+            Self::Mla(mla) => {
+                // All of the query's tensors come before those of the KV latent.
+                let mut down = mla.down.tensors();
+                all.extend(down.next());
+                all.extend(mla.query_up.iter().flat_map(|(norm, up)| norm.tensors().chain(up.tensors())));
+                all.extend(down.chain(mla.kv_norm.tensors()).chain([&mla.kv_up]));
+            }
+            Self::DeltaNet(net) => {
+                all.extend(net.input.tensors().chain([&net.conv, &net.a_log, &net.dt_bias]).chain(net.norm.tensors()));
+            }
+        }
+    }
+}
+
+impl Mlp {
+    fn list<'a>(&'a self, all: &mut Vec<&'a Weight>) {
+        match self {
+            Self::Gated(mlp) => all.extend(mlp.tensors()),
+            Self::Gelu(mlp) => all.extend(mlp.up.tensors().chain(mlp.down.tensors())),
+            Self::Moe(moe) => {
+                all.extend([&moe.router].into_iter().chain(&moe.router_bias).chain(&moe.score_bias));
+                all.extend(moe.experts.iter().chain(&moe.shared).flat_map(GatedMlp::tensors).chain(&moe.shared_gate));
+            }
+        }
+    }
+}
+
+impl GatedMlp {
+    fn tensors(&self) -> impl Iterator<Item = &Weight> {
+        self.gate_up.tensors().chain(self.down.tensors())
+    }
+}
+
+impl Linear {
+    fn tensors(&self) -> impl Iterator<Item = &Weight> {
+        self.weights.iter().enumerate().flat_map(|(index, weight)| [weight].into_iter().chain(self.biases.get(index)))
+    }
+}
+
+impl Norm {
+    fn tensors(&self) -> impl Iterator<Item = &Weight> {
+        [&self.weight].into_iter().chain(&self.bias)
+    }
+}

@@ -1,0 +1,96 @@
+//! A weight of the spec, and how tensor parallelism may split it (Megatron-LM, arXiv 1909.08053, section 3).
+//!
+//! Says where a weight can be cut, not which rank gets which piece.
+
+/// One tensor of a checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Weight {
+    /// The canonical name, as [`Checkpoint::tensor`](crate::Checkpoint::tensor) takes it.
+    pub name: String,
+    /// Outermost side first; a matrix is `[out, in]`.
+    pub shape: Vec<usize>,
+    /// How it is split between ranks.
+    pub shard: Shard,
+}
+
+/// How a weight is split between ranks. The parts of an axis lie one after another and cover it; each is split by itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Shard {
+    /// Not split.
+    Replicated,
+    /// By output rows, the first axis (vLLM's `ColumnParallelLinear`).
+    Rows(Vec<Part>),
+    /// By input columns, the last axis (vLLM's `RowParallelLinear`). The ranks' outputs are summed, and a bias is added once.
+    Columns(Vec<Part>),
+    /// Whole, on the rank that holds the routed expert of this index.
+    Expert(usize),
+}
+
+/// A run of `count * len` rows or columns, which may be cut only between its units.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Part {
+    /// What a unit is. Within a mixer or an MLP, a rank must hold the same units of every part of that kind.
+    pub unit: Unit,
+    /// How many units.
+    pub count: usize,
+    /// Rows or columns of each.
+    pub len: usize,
+}
+
+/// What must stay on one rank.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Unit {
+    /// A query head.
+    QueryHead,
+    /// A KV head, which every rank with one of its query heads needs.
+    KvHead,
+    /// A key head of a Gated DeltaNet layer, with the value heads that read it.
+    DeltaHead,
+    /// One element of an MLP's intermediate state.
+    Channel,
+}
+
+/// One matmul, `x W^T + bias`, whose `W` is one or more weights, rows after rows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Linear {
+    /// At least one; all have the same columns.
+    pub weights: Vec<Weight>,
+    /// One for each weight, or none at all.
+    pub biases: Vec<Weight>,
+}
+
+/// An RMS norm, or a LayerNorm where it has a bias.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct Norm {
+    /// `[width]`.
+    pub weight: Weight,
+    /// `[width]`.
+    pub bias: Option<Weight>,
+    /// Added to the mean square before its root.
+    pub eps: f64,
+}
+
+impl Weight {
+    /// The product of its sides.
+    pub fn elements(&self) -> usize {
+        self.shape.iter().product()
+    }
+}
+
+impl Linear {
+    /// Width of the output.
+    pub fn rows(&self) -> usize {
+        self.weights.iter().map(|weight| weight.shape[0]).sum()
+    }
+
+    /// Width of the input.
+    pub fn columns(&self) -> usize {
+        self.weights[0].shape[1]
+    }
+}
