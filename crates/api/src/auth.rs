@@ -7,6 +7,9 @@ use super::error::ApiError;
 use super::key_file::KeyFile;
 use millrace_control::types::DEFAULT_TENANT;
 
+#[allow(deprecated)]
+pub use crate::compat::authenticate;
+
 /// What all keys of this cluster begin with.
 pub const API_KEY_PREFIX: &str = "mlr-";
 /// Bytes of an API key; a longer one is not looked up.
@@ -21,18 +24,10 @@ pub struct Caller {
     pub limits: Limits,
 }
 
-/// The tenant that a request's headers name.
+/// The tenant that a request's headers name. With a key file every request needs a key, and the file's keys belong to the default tenant.
 ///
 /// # Errors
 /// 401: an unknown key, or none where one is needed.
-pub fn authenticate(policy: &Policy, headers: &HeaderMap) -> Result<Caller, ApiError> {
-    authenticate_with(policy, None, headers)
-}
-
-/// As [`authenticate`]. With a key file every request needs a key, and the file's keys belong to the default tenant.
-///
-/// # Errors
-/// As [`authenticate`].
 #[doc(hidden)]
 pub fn authenticate_with(policy: &Policy, file: Option<&KeyFile>, headers: &HeaderMap) -> Result<Caller, ApiError> {
     let bearer = headers.get(header::AUTHORIZATION).and_then(|value| bearer(value.to_str().ok()?));

@@ -15,18 +15,10 @@ use crate::reload;
 pub struct KeyFile(watch::Receiver<BTreeSet<ApiKeyDigest>>);
 
 impl KeyFile {
-    /// Reads one key per line, and keeps following the file. Several keys allow a rotation without downtime.
+    /// Reads one key per line from the file of `flag`, and keeps following the file. Several keys allow a rotation without downtime.
     ///
     /// # Errors
     /// The file is unreadable, has no key, or has a line that cannot be a bearer token. No error repeats a key.
-    pub async fn load(path: &Path) -> Result<Self> {
-        Self::load_as("--api-key-file", path).await
-    }
-
-    /// [`Self::load`] for the file of another flag.
-    ///
-    /// # Errors
-    /// As [`Self::load`].
     pub async fn load_as(flag: &str, path: &Path) -> Result<Self> {
         reload::watch(format!("{flag} {}", path.display()), [path.into()], |[bytes]| parse(bytes)).await.map(Self)
     }

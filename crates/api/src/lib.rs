@@ -1,6 +1,7 @@
 //! The HTTP API's request types, validation, errors and listener, shared by the gateway and the failover proxy.
 //!
 //! Handlers live in the coordinator. Hidden modules are shared within the workspace and are not a stable API.
+#![cfg_attr(test, allow(deprecated))]
 
 #[doc(hidden)]
 pub mod adapters;
@@ -9,6 +10,8 @@ pub mod auth;
 pub mod body;
 #[doc(hidden)]
 pub mod chat;
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 mod connection;
 #[doc(hidden)]
 pub mod error;

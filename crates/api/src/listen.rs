@@ -18,6 +18,9 @@ use tokio::sync::{Semaphore, watch};
 use crate::connection::Connection;
 use crate::server::Server;
 
+#[allow(deprecated)]
+pub use crate::compat::serve;
+
 /// Connections at a time, where the process may have files enough.
 const CONNECTIONS_MAX: u64 = 8192;
 /// Time in which the head of a request must have come, also of the next one on an open connection: longer than fronts and balancers keep
@@ -39,11 +42,7 @@ impl Peer {
 }
 
 /// Serves until `stop` ends, then finishes what runs. A connection too many waits in the listener's queue.
-pub async fn serve(listener: TcpListener, router: Router, stop: impl Future<Output = ()>) {
-    serve_as(Server::default(), listener, router, stop).await;
-}
-
-/// As [`serve`], with the TLS and shutdown behaviour of `server`.
+/// TLS and shutdown are as `server` says.
 pub async fn serve_as(server: Server, listener: TcpListener, router: Router, stop: impl Future<Output = ()>) {
     serve_within((connections_max(), HEAD_WAIT_MAX), server, listener, router, stop).await;
 }

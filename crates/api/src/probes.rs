@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 
 use crate::error::ApiError;
 use crate::listen;
+use crate::server::Server;
 
 /// Set on `/readyz` by a gateway that knows no Raft leader. It can serve, but its keys and settings may be out of date.
 pub const STALE_HEADER: HeaderName = HeaderName::from_static("x-millrace-stale");
@@ -60,7 +61,7 @@ impl HealthServer {
             .route("/readyz", get(ready))
             .route("/metrics", get(metrics))
             .with_state(server.probe.clone());
-        server.task.spawn(listen::serve(listener, router, std::future::pending()));
+        server.task.spawn(listen::serve_as(Server::default(), listener, router, std::future::pending()));
         Ok(server)
     }
 

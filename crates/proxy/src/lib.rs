@@ -46,6 +46,7 @@ use self::stream::{Live, MOVE_WAIT_MAX};
 use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
 use millrace_api::front::{FINGERPRINT_HEADER, HEADER, NOTED, Order};
+use millrace_api::server::Server;
 use millrace_api::{body, listen};
 
 /// Time to connect to a gateway.
@@ -99,7 +100,7 @@ struct Inner {
 
 /// Serves until `stop` ends, then finishes what runs. `gateways` are those whose process lives.
 pub async fn serve(listener: TcpListener, gateways: watch::Receiver<Vec<Gateway>>, stop: impl Future<Output = ()>) {
-    listen::serve(listener, Front::new(gateways).router(), stop).await;
+    listen::serve_as(Server::default(), listener, Front::new(gateways).router(), stop).await;
 }
 
 /// In which order `gateways` are tried: ready before not, followers before the leader, in turn among equals.
