@@ -1,7 +1,13 @@
 //! Released items that product code has replaced by more general ones.
 #![allow(deprecated)]
 
-use crate::{ChatOptions, DecodeStream, Experts, Extras, ModelConfig, ModelSpec, Special, TextCodec, TextError};
+use crate::{Architecture, ChatOptions, DecodeStream, Experts, Extras, ModelConfig, ModelSpec, Special, TextCodec, TextError};
+
+impl Architecture {
+    /// The first seven of [`Self::SUPPORTED`]; its length is part of its type.
+    pub const ALL: [Self; 7] =
+        [Self::Llama, Self::Mistral, Self::Qwen2, Self::Qwen3, Self::Gpt2, Self::DeepseekV2, Self::DeepseekV3];
+}
 
 impl ModelConfig {
     /// As [`Checkpoint::tensors`](crate::Checkpoint::tensors), for a model without [`Extras`].

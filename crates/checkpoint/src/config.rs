@@ -3,8 +3,7 @@
 //! Both readers (Hugging Face and GGUF) end here, so a limit or a rule is written down once. Says nothing of how a file spells a field.
 
 use crate::parts::count;
-use crate::{Attention, CheckpointError, Experts, Extras, Mlp, Norm, Positions};
-use std::fmt;
+use crate::{Architecture, Attention, CheckpointError, Experts, Extras, Mlp, Norm, Positions};
 use std::path::Path;
 
 /// Most decoder layers (the largest models in use have 126).
@@ -23,80 +22,6 @@ pub const VOCAB_MAX: usize = 1 << 22;
 pub const POSITIONS_MAX: usize = 1 << 24;
 /// Most token ids that end an answer.
 pub const EOS_MAX: usize = 64;
-
-/// The family that a model's files name. For readers and for display: what the layers are is in the other fields.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-#[allow(missing_docs, reason = "the names say it")]
-pub enum Architecture {
-    Llama,
-    Mistral,
-    Qwen2,
-    Qwen3,
-    Gpt2,
-    DeepseekV2,
-    DeepseekV3,
-    Mixtral,
-    Qwen3Moe,
-    Glm4Moe,
-    Phi3,
-    Gemma3,
-    GptOss,
-    Qwen35,
-    Qwen35Moe,
-}
-
-impl Architecture {
-    /// Every one that is served.
-    pub const SUPPORTED: &[Self] = &[
-        Self::Llama,
-        Self::Mistral,
-        Self::Qwen2,
-        Self::Qwen3,
-        Self::Gpt2,
-        Self::DeepseekV2,
-        Self::DeepseekV3,
-        Self::Mixtral,
-        Self::Qwen3Moe,
-        Self::Glm4Moe,
-        Self::Phi3,
-        Self::Gemma3,
-        Self::GptOss,
-        Self::Qwen35,
-        Self::Qwen35Moe,
-    ];
-
-    /// The first seven of [`Self::SUPPORTED`]; its length is part of its type.
-    pub const ALL: [Self; 7] =
-        [Self::Llama, Self::Mistral, Self::Qwen2, Self::Qwen3, Self::Gpt2, Self::DeepseekV2, Self::DeepseekV3];
-
-    /// `model_type` in a Hugging Face configuration.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Llama => "llama",
-            Self::Mistral => "mistral",
-            Self::Qwen2 => "qwen2",
-            Self::Qwen3 => "qwen3",
-            Self::Gpt2 => "gpt2",
-            Self::DeepseekV2 => "deepseek_v2",
-            Self::DeepseekV3 => "deepseek_v3",
-            Self::Mixtral => "mixtral",
-            Self::Qwen3Moe => "qwen3_moe",
-            Self::Glm4Moe => "glm4_moe",
-            Self::Phi3 => "phi3",
-            Self::Gemma3 => "gemma3_text",
-            Self::GptOss => "gpt_oss",
-            Self::Qwen35 => "qwen3_5_text",
-            Self::Qwen35Moe => "qwen3_5_moe_text",
-        }
-    }
-}
-
-impl fmt::Display for Architecture {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
 
 /// A model's description, which [`Extras`] completes. Valid by construction: every count is at least 1 and at most its limit, heads divide evenly.
 #[derive(Debug, Clone, PartialEq)]

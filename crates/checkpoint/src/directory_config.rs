@@ -1,7 +1,7 @@
 //! `config.json` and `generation_config.json` of a Hugging Face directory, in the forms of transformers 4 and 5: what all families share.
-//! What is a family's own is in `directory_families`.
+//! What is a family's own is in `families`.
 
-use crate::directory_families::{self, Parts, defaults};
+use crate::directory_parts::Parts;
 use crate::json_file::JsonFile;
 use crate::quantized::Method;
 use crate::{Architecture, CheckpointError, Extras, ModelConfig};
@@ -25,7 +25,7 @@ pub(crate) fn read(directory: &Path, name: String) -> Result<(ModelConfig, Extra
         return Err(CheckpointError::unsupported(&json.path, "per_layer_config", "settings of single layers"));
     }
     let Parts { hidden_size, layers, max_positions, norm, positions, attention, mlp, experts, extras } =
-        directory_families::parts(&text, architecture)?;
+        (architecture.family().read)(&text)?;
     let bos = json.tokens("bos_token_id")?.or(text.tokens("bos_token_id")?).unwrap_or_default();
     let config = ModelConfig {
         name,
@@ -49,21 +49,20 @@ pub(crate) fn read(directory: &Path, name: String) -> Result<(ModelConfig, Extra
 /// The family and the settings of the text model, which a multimodal checkpoint has under `text_config`.
 fn text_model(json: &JsonFile) -> Result<(Architecture, JsonFile)> {
     let (architecture, text) = match (architecture(json), json.object("text_config")?) {
-        // Of these an incomplete file is refused: their defaults describe no published model.
-        (Ok(family), _) if Architecture::ALL.contains(&family) => return Ok((family, json.clone())),
-        (Ok(family), text) => (family, text.unwrap_or_else(|| json.clone())),
+        (Ok(own), _) if own.family().needs_complete_config => return Ok((own, json.clone())),
+        (Ok(own), text) => (own, text.unwrap_or_else(|| json.clone())),
         (Err(unknown), Some(text)) if text.get("model_type").or(text.get("architectures")).is_none() => return Err(unknown),
         (Err(_), Some(text)) => (architecture(&text)?, text),
         (Err(unknown), None) => return Err(unknown),
     };
-    Ok((architecture, text.with_defaults(defaults::of(architecture))))
+    Ok((architecture, text.with_defaults((architecture.family().defaults)())))
 }
 
 /// Whether the head is the embedding, unless the files hold another. Multimodal checkpoints say so at either level or rely on their
 /// class's default, which is mostly yes.
 fn is_tied(json: &JsonFile, text: &JsonFile, architecture: Architecture) -> Result<bool> {
     let field = "tie_word_embeddings";
-    let default = architecture == Architecture::Gpt2 || !text.prefix.is_empty() && json.get(field).is_none();
+    let default = architecture.family().tied_by_default || !text.prefix.is_empty() && json.get(field).is_none();
     Ok(json.is_true(field)? || text.flag(field, default)?)
 }
 
@@ -71,26 +70,9 @@ fn is_tied(json: &JsonFile, text: &JsonFile, architecture: Architecture) -> Resu
 fn architecture(json: &JsonFile) -> Result<Architecture> {
     let named = json.get("architectures").and_then(|list| list.get(0)).and_then(Value::as_str);
     let name = json.need("architectures", named.map_or_else(|| json.text("model_type"), |name| Ok(Some(name)))?)?;
-    match name {
-        "LlamaForCausalLM" | "llama" => Ok(Architecture::Llama),
-        "MistralForCausalLM" | "mistral" | "MinistralForCausalLM" | "ministral" => Ok(Architecture::Mistral),
-        "Qwen2ForCausalLM" | "qwen2" | "qwen2_vl_text" | "qwen2_5_vl_text" => Ok(Architecture::Qwen2),
-        "Qwen3ForCausalLM" | "qwen3" | "qwen3_vl_text" => Ok(Architecture::Qwen3),
-        "GPT2LMHeadModel" | "gpt2" => Ok(Architecture::Gpt2),
-        "DeepseekV2ForCausalLM" | "deepseek_v2" => Ok(Architecture::DeepseekV2),
-        "DeepseekV3ForCausalLM" | "deepseek_v3" => Ok(Architecture::DeepseekV3),
-        "MixtralForCausalLM" | "mixtral" => Ok(Architecture::Mixtral),
-        "Qwen3MoeForCausalLM" | "qwen3_moe" => Ok(Architecture::Qwen3Moe),
-        "Glm4MoeForCausalLM" | "glm4_moe" => Ok(Architecture::Glm4Moe),
-        "Phi3ForCausalLM" | "phi3" => Ok(Architecture::Phi3),
-        "Gemma3ForCausalLM" | "Gemma3ForConditionalGeneration" | "gemma3_text" | "gemma3" => Ok(Architecture::Gemma3),
-        "GptOssForCausalLM" | "gpt_oss" => Ok(Architecture::GptOss),
-        "Qwen3_5ForCausalLM" | "Qwen3_5ForConditionalGeneration" | "qwen3_5_text" | "qwen3_5" => Ok(Architecture::Qwen35),
-        "Qwen3_5MoeForCausalLM" | "Qwen3_5MoeForConditionalGeneration" | "qwen3_5_moe_text" | "qwen3_5_moe" => {
-            Ok(Architecture::Qwen35Moe)
-        }
-        other => Err(CheckpointError::Architecture { file: json.path.clone(), architecture: other.into() }),
-    }
+    let found =
+        Architecture::SUPPORTED.iter().copied().find(|known| known.name() == name || known.family().aliases.contains(&name));
+    found.ok_or_else(|| CheckpointError::Architecture { file: json.path.clone(), architecture: name.into() })
 }
 
 /// The generation settings win over the model's where they are there.

@@ -2,11 +2,13 @@
 //!
 //! The converter's conventions come from llama.cpp (`convert_hf_to_gguf.py`, `gguf-py/gguf/constants.py`).
 
+use crate::directory_parts::Heads;
+use crate::families::{GgufFamily, InGguf, RopeExtent};
 use crate::gguf::{Gguf, Info};
 use crate::weights::{Order, Slot, Weights};
 use crate::{
-    Architecture, Attention, AttentionKind, CheckpointError, Extras, Grouped, LAYERS_MAX, Mlp, MlpKind, ModelConfig, ModelSpec,
-    Norm, NormKind, Positions, Rope, Scaling, TensorType, TensorView, Yarn, gguf_families, names,
+    Architecture, Attention, AttentionKind, CheckpointError, Extras, Grouped, LAYERS_MAX, Mlp, ModelConfig, ModelSpec, Norm,
+    NormKind, Positions, Rope, Scaling, TensorType, TensorView, Yarn, gguf_parts, names,
 };
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,23 +23,7 @@ pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<(
     let file = gguf.file;
     let prefix = gguf.text("general.architecture")?.ok_or_else(|| missing(file, "general.architecture"))?;
     let keys = Keys { gguf, prefix };
-    let architecture = match prefix {
-        "llama" if keys.count("expert_count")?.is_some_and(|experts| experts > 0) => Architecture::Mixtral,
-        "llama" => Architecture::Llama, // Mistral too
-        "qwen3moe" => Architecture::Qwen3Moe,
-        "qwen35" => Architecture::Qwen35,
-        "qwen35moe" => Architecture::Qwen35Moe,
-        "glm4moe" => Architecture::Glm4Moe,
-        "gemma3" => Architecture::Gemma3,
-        "qwen2" => Architecture::Qwen2,
-        "qwen3" => Architecture::Qwen3,
-        "gpt2" => Architecture::Gpt2,
-        "deepseek2" | "phi3" | "gpt-oss" => {
-            let value = format!("{prefix} (other than as a directory of safetensors)");
-            return Err(CheckpointError::unsupported(file, "general.architecture", value));
-        }
-        other => return Err(CheckpointError::Architecture { file: file.into(), architecture: other.into() }),
-    };
+    let (architecture, family) = keys.family()?;
     let hidden_size = keys.needed("embedding_length")?;
     // Multi-token prediction layers come last, and are not used.
     let layers = keys.needed("block_count")?.saturating_sub(keys.count("nextn_predict_layers")?.unwrap_or(0));
@@ -46,9 +32,7 @@ pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<(
         Some(size) => size,
         None => gguf.texts("tokenizer.ggml.tokens")?.ok_or_else(|| missing(file, &keys.name("vocab_size")))?.len(),
     };
-    let learned = architecture == Architecture::Gpt2;
-    let kind = if learned { MlpKind::Gelu } else { MlpKind::SwiGlu };
-    let rope = if learned { None } else { Some(keys.rope(files)?) };
+    let rope = (family.rope != RopeExtent::None).then(|| keys.rope(files)).transpose()?;
     let stretched = rope.as_ref().map_or(0, Rope::stretched_positions);
     let width = keys.count("feed_forward_length")?.filter(|&width| width > 0).or(keys.count("expert_feed_forward_length")?);
     let mut config = ModelConfig {
@@ -57,17 +41,17 @@ pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<(
         vocab_size,
         hidden_size,
         layers,
-        norm: keys.norm(learned)?,
+        norm: keys.norm(family.norm)?,
         positions: rope.map_or(Positions::Learned, Positions::Rotary),
-        attention: keys.attention(architecture, hidden_size, layers)?,
-        mlp: Mlp { width: width.map_or_else(|| keys.needed("feed_forward_length"), Ok)?, kind },
+        attention: keys.attention(family.heads, hidden_size, layers)?,
+        mlp: Mlp { width: width.map_or_else(|| keys.needed("feed_forward_length"), Ok)?, kind: family.mlp },
         experts: None,
         max_positions: keys.needed("context_length")?.max(stretched),
         tie_word_embeddings: !gguf.tensors.iter().any(|t| t.name == "output.weight"),
         bos: gguf.token("tokenizer.ggml.bos_token_id")?,
         eos: eos(gguf)?,
     };
-    let extras = gguf_families::complete(&keys, &mut config)?;
+    let extras = gguf_parts::complete(&keys, family, &mut config)?;
     Ok((config.validate(file, &extras)?, extras))
 }
 
@@ -107,16 +91,34 @@ impl Keys<'_> {
         CheckpointError::unsupported(self.gguf.file, self.name(key), value)
     }
 
-    fn norm(&self, learned: bool) -> Result<Norm, CheckpointError> {
-        let (kind, key) = match learned {
-            true => (NormKind::Layer, "attention.layer_norm_epsilon"),
-            false => (NormKind::Rms, "attention.layer_norm_rms_epsilon"),
+    /// Where two families share a name, as Llama and Mixtral do, the file's experts decide.
+    fn family(&self) -> Result<(Architecture, &'static GgufFamily), CheckpointError> {
+        let (file, mut named) = (self.gguf.file, Vec::new());
+        for &architecture in Architecture::SUPPORTED {
+            match &architecture.family().gguf {
+                InGguf::Read(family) if family.name == self.prefix => named.push((architecture, family)),
+                InGguf::Refused(name) if *name == self.prefix => {
+                    let value = format!("{name} (other than as a directory of safetensors)");
+                    return Err(CheckpointError::unsupported(file, "general.architecture", value));
+                }
+                _ => {}
+            }
+        }
+        let has_experts = self.count("expert_count")?.is_some_and(|experts| experts > 0);
+        let found = named.into_iter().min_by_key(|(_, family)| family.experts.is_some() != has_experts);
+        found.ok_or_else(|| CheckpointError::Architecture { file: file.into(), architecture: self.prefix.into() })
+    }
+
+    fn norm(&self, kind: NormKind) -> Result<Norm, CheckpointError> {
+        let key = match kind {
+            NormKind::Layer => "attention.layer_norm_epsilon",
+            NormKind::Rms => "attention.layer_norm_rms_epsilon",
         };
         let eps = self.gguf.float(&self.name(key))?.ok_or_else(|| missing(self.gguf.file, &self.name(key)))?;
         Ok(Norm { kind, eps })
     }
 
-    fn attention(&self, architecture: Architecture, hidden_size: usize, layers: usize) -> Result<Attention, CheckpointError> {
+    fn attention(&self, kind: Heads, hidden_size: usize, layers: usize) -> Result<Attention, CheckpointError> {
         let heads = self.needed("attention.head_count")?;
         let head_dim = match self.count("attention.key_length")? {
             Some(length) => length,
@@ -129,17 +131,13 @@ impl Keys<'_> {
         if let Some(found) = self.count("attention.value_length")?.filter(|&found| found != head_dim) {
             return Err(self.unsupported("attention.value_length", format!("{found} (with heads of {head_dim})")));
         }
-        let learned = architecture == Architecture::Gpt2;
         let kv_heads = self.count("attention.head_count_kv")?.unwrap_or(heads);
-        let norms = matches!(
-            architecture,
-            Architecture::Qwen3 | Architecture::Qwen3Moe | Architecture::Qwen35 | Architecture::Qwen35Moe | Architecture::Gemma3
-        );
+        let Heads { joined, norms, qkv_bias, output_bias } = kind;
         Ok(Attention {
             heads,
-            kind: AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined: learned, norms }),
-            qkv_bias: learned || architecture == Architecture::Qwen2,
-            output_bias: learned,
+            kind: AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined, norms }),
+            qkv_bias,
+            output_bias,
             scale: (head_dim as f64).powf(-0.5),
             windows: vec![self.count("attention.sliding_window")?.filter(|&window| window > 0); layers],
         })
@@ -212,6 +210,7 @@ fn eos(gguf: &Gguf<'_>) -> Result<Vec<u32>, CheckpointError> {
 /// Fills the table of weights, whose files are the model's in their order. A bias that the description does not have means that the model is
 /// something else.
 pub(crate) fn fill(gguf: &Gguf<'_>, config: &ModelConfig, extras: &Extras, weights: &mut Weights) -> Result<(), CheckpointError> {
+    let InGguf::Read(family) = &config.architecture.family().gguf else { unreachable!("`config` was read from this file") };
     let spec = ModelSpec::new(config, extras);
     let described: BTreeSet<&String> = spec.weights().into_iter().map(|weight| &weight.name).collect();
     for info in &gguf.tensors {
@@ -219,7 +218,7 @@ pub(crate) fn fill(gguf: &Gguf<'_>, config: &ModelConfig, extras: &Extras, weigh
         let slot = Slot { file, range, dtype: Ok(info.dtype), shape, order: Order::Canonical, quantized: None };
         let layer = info.name.strip_prefix("blk.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
         let unused_layer = layer.is_some_and(|layer| layer >= config.layers);
-        for (name, slot) in names::in_gguf(config, &info.name, slot) {
+        for (name, slot) in names::in_gguf(config, family, &info.name, slot) {
             if info.name.ends_with(".bias") && !described.contains(&name) && !unused_layer {
                 return Err(CheckpointError::unsupported(gguf.file, format!("tensor {}", info.name), "a bias"));
             }

@@ -6,7 +6,7 @@
 //!
 //! Replace a model's files by new ones; never edit them in place while a process serves them, because they are mapped.
 //!
-//! Code map: `gguf` and `safetensors` read containers; `gguf_model`, `gguf_text`, `gguf_pieces`, `directory`, `directory_families`, `names` give
+//! Code map: `gguf` and `safetensors` read containers; `gguf_model`, `gguf_text`, `gguf_pieces`, `directory`, `families`, `names` give
 //! them meaning; all end in [`ModelConfig`] (a description made of `parts`, from which [`spec`] and `digest` follow), `weights` and [`TextCodec`].
 #![cfg_attr(test, allow(deprecated))]
 
@@ -16,16 +16,17 @@ mod config;
 mod digest;
 mod directory;
 mod directory_config;
-mod directory_families;
+mod directory_parts;
 mod directory_rope;
 mod directory_text;
 mod directory_vocabulary;
 mod error;
 mod extras;
+mod families;
 mod generation;
 mod gguf;
-mod gguf_families;
 mod gguf_model;
+mod gguf_parts;
 mod gguf_pieces;
 mod gguf_text;
 mod grammar;
@@ -50,10 +51,11 @@ mod text;
 mod weights;
 
 pub use config::{
-    Architecture, EOS_MAX, HEAD_DIM_MAX, HEADS_MAX, HIDDEN_MAX, INTERMEDIATE_MAX, LAYERS_MAX, ModelConfig, POSITIONS_MAX, VOCAB_MAX,
+    EOS_MAX, HEAD_DIM_MAX, HEADS_MAX, HIDDEN_MAX, INTERMEDIATE_MAX, LAYERS_MAX, ModelConfig, POSITIONS_MAX, VOCAB_MAX,
 };
 pub use error::{CheckpointError, TextError};
 pub use extras::{Activation, DeltaNet, Extras, GateUp, LongRope};
+pub use families::Architecture;
 pub use generation::GenerationDefaults;
 pub use gguf::{GGUF_ALIGNMENT_MAX, GGUF_KEYS_MAX, GGUF_NAME_BYTES_MAX, GGUF_TENSORS_MAX};
 pub use grammar::{GRAMMAR_BYTES_MAX, GrammarError, Grammars, Matcher};

@@ -2,30 +2,20 @@
 //!
 //! Conventions: transformers' `modeling_*.py`; llama.cpp's `gguf-py/gguf/constants.py` and `convert_hf_to_gguf.py`.
 
+use crate::families::GgufFamily;
 use crate::weights::{Order, Slot};
-use crate::{Architecture, AttentionKind, ModelConfig};
+use crate::{AttentionKind, ModelConfig};
 
-/// Names outside of layers: in the file, canonical.
-type Whole = [(&'static str, &'static str)];
-/// Parts of a layer: in the file, canonical; `.weight` and `.bias` follow.
-type Parts = [(&'static str, &'static str)];
+/// Pairs of a name in the file and the canonical one.
+pub(crate) type Renames = [(&'static str, &'static str)];
 
-const GPT2_WHOLE: &Whole = &[("wte", "model.embed_tokens"), ("wpe", "model.embed_positions"), ("ln_f", "model.norm")];
-const GPT2_PARTS: &Parts = &[
-    ("ln_1", "input_layernorm"),
-    ("attn.c_attn", "self_attn.qkv_proj"),
-    ("attn.c_proj", "self_attn.o_proj"),
-    ("ln_2", "post_attention_layernorm"),
-    ("mlp.c_fc", "mlp.up_proj"),
-    ("mlp.c_proj", "mlp.down_proj"),
-];
-const GGUF_WHOLE: &Whole = &[
+const GGUF_WHOLE: &Renames = &[
     ("token_embd", "model.embed_tokens"),
     ("position_embd", "model.embed_positions"),
     ("output_norm", "model.norm"),
     ("output", "lm_head"),
 ];
-const GGUF_PARTS: &Parts = &[
+const GGUF_PARTS: &Renames = &[
     ("attn_norm", "input_layernorm"),
     ("attn_q", "self_attn.q_proj"),
     ("attn_k", "self_attn.k_proj"),
@@ -56,10 +46,16 @@ const GGUF_PARTS: &Parts = &[
     ("ssm_norm", "linear_attn.norm"),
     ("ssm_out", "linear_attn.out_proj"),
 ];
+/// Tensors of a layer whose ending changes too.
+const GGUF_TENSORS: &Renames = &[
+    ("exp_probs_b.bias", "mlp.gate.e_score_correction_bias"),
+    ("ssm_a", "linear_attn.A_log"),
+    ("ssm_dt.bias", "linear_attn.dt_bias"),
+];
 /// Where multimodal checkpoints keep their text model.
 const TEXT_PREFIXES: [&str; 3] = ["model.language_model.", "language_model.", "model.text_model."];
 /// Modules of a Hugging Face directory that have other canonical names.
-const MODULES: &Parts = &[
+const MODULES: &Renames = &[
     (".block_sparse_moe.", ".mlp."),
     (".w1.", ".gate_proj."),
     (".w2.", ".down_proj."),
@@ -82,20 +78,20 @@ pub(crate) fn in_directory(config: &ModelConfig, name: String, slot: Slot) -> Ve
 }
 
 /// Canonical names and places of a tensor of a GGUF file.
-pub(crate) fn in_gguf(config: &ModelConfig, name: &str, slot: Slot) -> Vec<(String, Slot)> {
-    let (name, slot) = one_in_gguf(config, name, slot);
+pub(crate) fn in_gguf(config: &ModelConfig, family: &GgufFamily, name: &str, slot: Slot) -> Vec<(String, Slot)> {
+    let (name, slot) = one_in_gguf(config, family, name, slot);
     unstacked(config, &name, &slot).unwrap_or_else(|| vec![(name, slot)])
 }
 
-/// The tensors of single experts, if `name` holds those of all. gpt-oss stores their matrices as `[in, out]`.
+/// The tensors of single experts, if `name` holds those of all.
 fn unstacked(config: &ModelConfig, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
     let (prefix, part) = name.split_once(".mlp.experts.")?;
     prefix.strip_prefix("model.layers.")?.parse().ok().filter(|layer: &usize| *layer < config.layers)?;
     let (projection, kind) = part.strip_suffix("_bias").map_or((part, "weight"), |projection| (projection, "bias"));
     let projection = projection.strip_suffix(".weight").unwrap_or(projection);
-    let (count, gpt_oss) = (config.experts.as_ref()?.count, config.architecture == Architecture::GptOss);
+    let (count, transpose) = (config.experts.as_ref()?.count, config.architecture.family().transposed_experts);
     let names: &[&str] = match projection {
-        "gate_up_proj" if !gpt_oss => &["gate_proj", "up_proj"],
+        "gate_up_proj" if !transpose => &["gate_proj", "up_proj"],
         "gate_up_proj" | "gate_proj" | "up_proj" | "down_proj" => &[projection],
         _ => return None,
     };
@@ -107,22 +103,19 @@ fn unstacked(config: &ModelConfig, name: &str, slot: &Slot) -> Option<Vec<(Strin
     let piece = |index: usize| {
         let (start, name) = (slot.range.start + index * bytes, names[index % names.len()]);
         let slot = Slot { range: start..start + bytes, shape: shape.clone(), ..slot.clone() };
-        (format!("{prefix}.mlp.experts.{}.{name}.{kind}", index / names.len()), if gpt_oss { transposed(slot) } else { slot })
+        (format!("{prefix}.mlp.experts.{}.{name}.{kind}", index / names.len()), if transpose { transposed(slot) } else { slot })
     };
     Some((0..count * names.len()).map(piece).collect())
 }
 
+/// For a family whose checkpoints store the weights of norms less one. The gated norm of a recurrent layer is stored as it is.
+pub(crate) fn zero_centred_norms(name: String, slot: Slot) -> (String, Slot) {
+    let zero_centred = name.ends_with("norm.weight") && !name.ends_with(".linear_attn.norm.weight");
+    (name, if zero_centred { Slot { order: Order::ZeroCentred, ..slot } } else { slot })
+}
+
 fn one_in_directory(config: &ModelConfig, name: String, slot: Slot) -> (String, Slot) {
-    if config.architecture == Architecture::Gpt2 {
-        let short = name.strip_prefix("transformer.").unwrap_or(&name);
-        let Some(canonical) = translated(short, GPT2_WHOLE, "h.", GPT2_PARTS) else { return (name, slot) };
-        let conv1d = short.ends_with(".weight") && short.contains(".c_");
-        return (canonical, if conv1d { transposed(slot) } else { slot });
-    }
-    let zero_centred = matches!(config.architecture, Architecture::Gemma3 | Architecture::Qwen35 | Architecture::Qwen35Moe);
-    if zero_centred && name.ends_with("norm.weight") && !name.ends_with(".linear_attn.norm.weight") {
-        return (name, Slot { order: Order::ZeroCentred, ..slot });
-    }
+    let (name, slot) = (config.architecture.family().canonical)(name, slot);
     let order = match (&config.attention.kind, name.rsplit('.').nth(1)) {
         (AttentionKind::Latent(latent), Some("q_proj" | "q_b_proj")) if latent.pairs => {
             Order::Paired { heads: config.attention.heads, turned: latent.turned_dim }
@@ -135,9 +128,8 @@ fn one_in_directory(config: &ModelConfig, name: String, slot: Slot) -> (String, 
     (name, Slot { order, ..slot })
 }
 
-/// Only Llama's and Mixtral's queries and keys lie in another order.
-fn one_in_gguf(config: &ModelConfig, name: &str, mut slot: Slot) -> (String, Slot) {
-    let canonical = gguf_exception(config.architecture, name).or_else(|| translated(name, GGUF_WHOLE, "blk.", GGUF_PARTS));
+fn one_in_gguf(config: &ModelConfig, family: &GgufFamily, name: &str, mut slot: Slot) -> (String, Slot) {
+    let canonical = gguf_exception(family, name).or_else(|| translated(name, GGUF_WHOLE, "blk.", GGUF_PARTS));
     let canonical = canonical.unwrap_or_else(|| name.to_owned());
     // The converter drops sides of length one.
     match (canonical.rsplit('.').nth(1), slot.shape.len()) {
@@ -154,27 +146,21 @@ fn one_in_gguf(config: &ModelConfig, name: &str, mut slot: Slot) -> (String, Slo
     };
     // A shape that is not whole heads fails the check against the configuration; until then it is not taken apart.
     let whole = slot.shape.len() == 2 && slot.shape[0] == heads * grouped.head_dim;
-    match matches!(config.architecture, Architecture::Llama | Architecture::Mixtral) && whole {
+    match family.paired_rope && whole {
         true => (canonical, Slot { order: Order::Paired { heads, turned: grouped.head_dim }, ..slot }),
         false => (canonical, slot),
     }
 }
 
 /// Tensors of a layer that `GGUF_PARTS` cannot name: their ending changes, or their meaning depends on the family.
-fn gguf_exception(architecture: Architecture, name: &str) -> Option<String> {
+fn gguf_exception(family: &GgufFamily, name: &str) -> Option<String> {
     let (layer, tensor) = name.strip_prefix("blk.")?.split_once('.')?;
-    let canonical = match (tensor, architecture) {
-        ("exp_probs_b.bias", _) => "mlp.gate.e_score_correction_bias",
-        ("ssm_a", _) => "linear_attn.A_log",
-        ("ssm_dt.bias", _) => "linear_attn.dt_bias",
-        ("attn_qkv.weight", Architecture::Qwen35 | Architecture::Qwen35Moe) => "linear_attn.in_proj_qkv.weight",
-        ("ffn_norm.weight", Architecture::Gemma3) => "pre_feedforward_layernorm.weight",
-        _ => return None,
-    };
+    let (_, canonical) = family.renames.iter().chain(GGUF_TENSORS).find(|(own, _)| *own == tensor)?;
     Some(format!("model.layers.{layer}.{canonical}"))
 }
 
-fn translated(name: &str, whole: &Whole, layers: &str, parts: &Parts) -> Option<String> {
+/// The canonical name of a `.weight` or `.bias`: one of `whole`, or one of `parts` after the prefix `layers` and a number.
+pub(crate) fn translated(name: &str, whole: &Renames, layers: &str, parts: &Renames) -> Option<String> {
     let (stem, kind) = name.rsplit_once('.').filter(|(_, kind)| matches!(*kind, "weight" | "bias"))?;
     if let Some((_, canonical)) = whole.iter().find(|(own, _)| *own == stem) {
         return Some(format!("{canonical}.{kind}"));
@@ -191,7 +177,7 @@ fn translated(name: &str, whole: &Whole, layers: &str, parts: &Parts) -> Option<
 }
 
 /// Quantisers store `[out, in]` even where the plain checkpoint does not.
-fn transposed(mut slot: Slot) -> Slot {
+pub(crate) fn transposed(mut slot: Slot) -> Slot {
     if let ([rows, columns], None) = (slot.shape.as_mut_slice(), &slot.quantized) {
         std::mem::swap(rows, columns);
         slot.order = Order::Transposed;
@@ -205,14 +191,6 @@ mod tests {
 
     #[test]
     fn names_are_translated_whole_or_not_at_all() {
-        let gpt2 = |name| translated(name, GPT2_WHOLE, "h.", GPT2_PARTS);
-        assert_eq!(gpt2("h.11.attn.c_attn.bias").as_deref(), Some("model.layers.11.self_attn.qkv_proj.bias"));
-        assert_eq!(gpt2("ln_f.weight").as_deref(), Some("model.norm.weight"));
-        for other in
-            ["h.0.attn.bias", "h.0.attn.masked_bias", "h.x.ln_1.weight", "h.0.ln_1", "lm_head.weight", "h.99999.ln_1.weight"]
-        {
-            assert_eq!(gpt2(other), None, "{other}");
-        }
         let gguf = |name| translated(name, GGUF_WHOLE, "blk.", GGUF_PARTS);
         assert_eq!(gguf("blk.3.attn_q_norm.weight").as_deref(), Some("model.layers.3.self_attn.q_norm.weight"));
         assert_eq!(gguf("rope_freqs.weight"), None);

@@ -1,7 +1,7 @@
 //! What a decoder is made of, as data: the kinds of norm, position, attention and feed-forward layer that checkpoints have, with their numbers.
 //!
-//! An engine follows this description and never asks for a family's name. Which family has which parts is said in `directory_config`,
-//! `directory_families` and `gguf_model`; what is not said here is not built and refused there.
+//! An engine follows this description and never asks for a family's name. Which family has which parts is said in `families`;
+//! what is not said here is not built and refused there.
 
 use std::path::Path;
 

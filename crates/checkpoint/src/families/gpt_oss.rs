@@ -1,0 +1,46 @@
+//! gpt-oss: attention sinks, alternating windows, biases everywhere, and a clamped SwiGLU.
+
+use serde_json::{Value, json};
+
+use super::{Family, InGguf, Result};
+use crate::directory_parts::{Heads, Parts, layer_windows, refuse_options, top_k};
+use crate::directory_rope::{RopeRules, rope_object};
+use crate::json_file::JsonFile;
+use crate::{Activation, GateUp};
+
+pub(super) const FAMILY: Family = Family {
+    name: "gpt_oss",
+    aliases: &["GptOssForCausalLM"],
+    defaults,
+    read,
+    transposed_experts: true,
+    gguf: InGguf::Refused("gpt-oss"),
+    ..Family::BASE
+};
+
+fn defaults() -> Value {
+    json!({
+        "vocab_size": 201_088, "hidden_size": 2880, "intermediate_size": 2880, "num_hidden_layers": 36,
+        "num_attention_heads": 64, "num_key_value_heads": 8, "head_dim": 64, "sliding_window": 128,
+        "max_position_embeddings": 131_072, "rms_norm_eps": 1e-5, "num_experts_per_tok": 4, "attention_bias": true,
+    })
+}
+
+fn read(json: &JsonFile) -> Result<Parts> {
+    refuse_options(json, &["attention_bias", "sliding_window", "swiglu_limit"])?;
+    let yarn = json!({"rope_type": "yarn", "factor": 32.0, "truncate": false, "original_max_position_embeddings": 4096});
+    let json = &match rope_object(json)? {
+        Some(_) => json.clone(),
+        None => json.without("rope_parameters").with_defaults(json!({"rope_parameters": yarn})),
+    };
+    let heads = Heads::with_attention_bias(json)?;
+    let mut parts = heads.parts(json, RopeRules { theta: 150_000.0, ..RopeRules::LLAMA })?;
+    parts.attention.windows = layer_windows(json, parts.layers, 2)?;
+    // A softmax over the chosen logits equals the renormalised softmax over all.
+    parts.experts = Some(top_k(json, 128, "intermediate_size")?);
+    let (alpha, limit) = (json.number("swiglu_alpha")?.unwrap_or(1.702), json.number("swiglu_limit")?.unwrap_or(7.0));
+    let extras = &mut parts.extras;
+    (extras.activation, extras.gate_up) = (Activation::Clamped { alpha, limit }, GateUp::Interleaved);
+    (extras.attention_sinks, extras.mlp_bias) = (true, true);
+    Ok(parts)
+}

@@ -1,0 +1,77 @@
+//! Qwen3.5: gated attention in some layers, Gated DeltaNet in the others.
+
+use serde_json::{Value, json};
+
+use super::{Family, GgufFamily, InGguf, Result, RopeExtent};
+use crate::directory_parts::{Heads, Parts, layers_of_type, refuse_options};
+use crate::directory_rope::RopeRules;
+use crate::gguf_model::Keys;
+use crate::gguf_parts::layers_with;
+use crate::json_file::JsonFile;
+use crate::names::zero_centred_norms;
+use crate::parts::count;
+use crate::{DeltaNet, Extras, ModelConfig};
+
+pub(super) const FAMILY: Family = Family {
+    name: "qwen3_5_text",
+    aliases: &["Qwen3_5ForCausalLM", "Qwen3_5ForConditionalGeneration", "qwen3_5"],
+    defaults,
+    read,
+    canonical: zero_centred_norms,
+    gguf: InGguf::Read(GGUF),
+    ..Family::BASE
+};
+
+pub(super) const GGUF: GgufFamily = GgufFamily {
+    name: "qwen35",
+    heads: Heads { norms: true, ..Heads::PLAIN },
+    rope: RopeExtent::Partial,
+    complete: complete_gguf,
+    renames: &[("attn_qkv.weight", "linear_attn.in_proj_qkv.weight")],
+    ..GgufFamily::BASE
+};
+
+fn defaults() -> Value {
+    json!({
+        "vocab_size": 248_320, "hidden_size": 4096, "intermediate_size": 12288, "num_hidden_layers": 32,
+        "num_attention_heads": 16, "num_key_value_heads": 4, "head_dim": 256, "max_position_embeddings": 32768,
+    })
+}
+
+pub(super) fn read(json: &JsonFile) -> Result<Parts> {
+    refuse_options(json, &["attention_bias", "attn_output_gate", "shared_expert_intermediate_size"])?;
+    json.only_flag("attn_output_gate", true)?;
+    json.only("output_gate_type", &["silu", "swish"])?;
+    let heads = Heads { norms: true, ..Heads::with_attention_bias(json)? };
+    let mut parts = heads.parts(json, RopeRules { partial: Some(0.25), ..RopeRules::LLAMA })?;
+    let period = json.count("full_attention_interval")?.unwrap_or(4);
+    count(&json.path, "full_attention_interval", period, usize::MAX)?;
+    let or = |field: &str, default: usize| json.count(field).map(|found| found.unwrap_or(default));
+    let net = DeltaNet {
+        layers: layers_of_type(json, parts.layers, "linear_attention", period)?,
+        key_heads: or("linear_num_key_heads", 16)?,
+        value_heads: or("linear_num_value_heads", 32)?,
+        key_dim: or("linear_key_head_dim", 128)?,
+        value_dim: or("linear_value_head_dim", 128)?,
+        conv_taps: or("linear_conv_kernel_dim", 4)?,
+        tiled: false,
+    };
+    parts.extras.delta_net = Some(net).filter(|net| !net.layers.is_empty());
+    parts.extras.attention_gate = true;
+    Ok(parts)
+}
+
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+    let value_heads = keys.needed("ssm.time_step_rank")?;
+    let net = DeltaNet {
+        layers: layers_with(keys, "ssm_a", config.layers),
+        key_heads: keys.needed("ssm.group_count")?,
+        value_heads,
+        key_dim: keys.needed("ssm.state_size")?,
+        value_dim: keys.needed("ssm.inner_size")? / value_heads.max(1),
+        conv_taps: keys.needed("ssm.conv_kernel")?,
+        tiled: true,
+    };
+    let (delta_net, shared_expert_gate) = (Some(net).filter(|net| !net.layers.is_empty()), config.experts.is_some());
+    Ok(Extras { attention_gate: true, shared_expert_gate, delta_net, ..Extras::default() })
+}
