@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::fmt::Display;
+use std::mem::discriminant;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +35,8 @@ pub enum State {
     Stale,
     /// It answers, and says that it cannot serve, since then.
     Unready(Instant),
-    Lost,
+    /// It did not answer the probe that began then, or has not been listed since. It may be back by now.
+    Lost(Instant),
 }
 
 /// What is known of all gateways.
@@ -59,6 +61,20 @@ impl Health {
     /// The state of the gateways that get new requests: stale ones only when no other is ready.
     pub fn best(&self) -> State {
         if self.0.borrow().values().any(|state| *state == State::Ready) { State::Ready } else { State::Stale }
+    }
+
+    /// Whether the last probe of the gateway at `address` failed.
+    pub fn is_lost(&self, address: SocketAddr) -> bool {
+        matches!(self.of(address), Some(State::Lost(_)))
+    }
+
+    /// As [`Self::is_lost`], but only a probe that began after this call counts. Waits for one if it must.
+    pub async fn is_still_lost(&self, address: SocketAddr) -> bool {
+        let (now, mut states) = (Instant::now(), self.0.clone());
+        let probed = states.wait_for(|states| !matches!(states.get(&address), Some(State::Lost(began)) if *began < now));
+        // One probe may have just begun. A gateway that is no longer listed gets none.
+        drop(timeout(PROBE_INTERVAL + 2 * PROBE_WAIT_MAX, probed).await);
+        self.is_lost(address)
     }
 
     /// Waits until the gateway at `address` must not be waited for any longer, and says why. `heard` is when it last brought
@@ -98,7 +114,7 @@ enum Verdict {
 fn judge(states: &HashMap<SocketAddr, State>, address: SocketAddr, heard: Instant) -> Verdict {
     let other = states.iter().any(|(at, state)| *at != address && matches!(state, State::Ready | State::Stale));
     match states.get(&address) {
-        Some(State::Lost) => Verdict::Lost,
+        Some(State::Lost(_)) => Verdict::Lost,
         // Where nobody else can do better, it stays.
         Some(State::Unready(since)) if other => Verdict::Until((*since + UNREADY_MAX).max(heard + STILL_MAX)),
         _ => Verdict::Wait,
@@ -114,8 +130,11 @@ async fn follow(client: HttpClient, mut gateways: watch::Receiver<Vec<Gateway>>,
         // One that is not listed any more has no process: whoever still waits for it need not.
         states.send_modify(|states| {
             let states = Arc::make_mut(states);
-            states.retain(|_, state| *state != State::Lost);
-            states.iter_mut().filter(|(address, _)| !listed.contains(address)).for_each(|(_, state)| *state = State::Lost);
+            states.retain(|_, state| !matches!(state, State::Lost(_)));
+            states
+                .iter_mut()
+                .filter(|(address, _)| !listed.contains(address))
+                .for_each(|(_, state)| *state = State::Lost(Instant::now()));
         });
         for address in listed {
             let (client, states) = (client.clone(), states.clone());
@@ -133,6 +152,7 @@ async fn follow(client: HttpClient, mut gateways: watch::Receiver<Vec<Gateway>>,
 
 async fn ask(client: HttpClient, address: SocketAddr, states: Sender) {
     loop {
+        let began = Instant::now();
         let ready = probe(&client, address, PROBE_WAIT_MAX).await;
         states.send_if_modified(|states| {
             let former = states.get(&address).copied();
@@ -140,12 +160,14 @@ async fn ask(client: HttpClient, address: SocketAddr, states: Sender) {
                 (Ok(Ok(state)), _) => state,
                 (Ok(Err(_)), Some(State::Unready(since))) => State::Unready(since),
                 (Ok(Err(_)), _) => State::Unready(Instant::now()),
-                (Err(_), _) => State::Lost,
+                (Err(_), _) => State::Lost(began),
             };
-            let changed = former != Some(state);
-            if changed {
+            if former.as_ref().map(discriminant) != Some(discriminant(&state)) {
                 let error = ready.flatten().err();
                 tracing::info!(gateway = %address, ready = error.is_none(), stale = state == State::Stale, error, "gateway probed");
+            }
+            let changed = former != Some(state);
+            if changed {
                 Arc::make_mut(states).insert(address, state);
             }
             changed
@@ -187,7 +209,7 @@ mod tests {
         let unready = Some(State::Unready(now));
         assert_eq!(judged(None, Some(State::Ready)), Verdict::Wait, "nothing is known of it yet");
         assert_eq!(judged(Some(State::Ready), Some(State::Ready)), Verdict::Wait);
-        assert_eq!(judged(Some(State::Lost), None), Verdict::Lost);
+        assert_eq!(judged(Some(State::Lost(now)), None), Verdict::Lost);
         assert_eq!(judged(unready, unready), Verdict::Wait, "nobody could do better");
         assert_eq!(judged(unready, Some(State::Ready)), Verdict::Until(now + STILL_MAX));
         assert_eq!(judged(unready, Some(State::Stale)), Verdict::Until(now + STILL_MAX), "failover needs no quorum");

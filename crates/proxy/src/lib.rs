@@ -25,6 +25,7 @@ use axum::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use axum::http::{Method, StatusCode, Uri, Version};
 use axum::response::Response;
 use bytes::{Bytes, BytesMut};
+use futures_util::future::join_all;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
@@ -161,11 +162,21 @@ struct Wanted {
 }
 
 /// No gateway takes a request.
+#[derive(Default)]
 struct Refusal {
-    /// Why, for each that does not answer.
-    failed: Vec<String>,
+    /// The gateways that do not answer.
+    failed: Vec<(Gateway, Unanswered)>,
     /// One of the answers that say "not now".
     busy: Option<Response<Incoming>>,
+    /// One of the answers that say 404. Gateways serve different models during a rolling update.
+    unknown: Option<Response<Incoming>>,
+}
+
+/// Why a gateway gave no answer.
+struct Unanswered {
+    reason: String,
+    /// It may have begun to work on the request.
+    reached: bool,
 }
 
 impl Front {
@@ -188,13 +199,23 @@ impl Front {
 
     async fn answer(&self, wanted: Wanted) -> Response {
         let (mut moves, mut until) = (0, None);
+        // A gateway that was lost with the request knows its model, or it would have said 404 at once.
+        let (mut taken, mut probed) = (false, false);
         loop {
             let asked = Instant::now();
             let (gateway, response) = match self.open(&wanted, None, None).await {
                 Ok(opened) => opened,
-                Err(Refusal { failed, busy }) => {
+                Err(refusal) => {
+                    taken |= refusal.failed.iter().any(|(_, why)| why.reached);
+                    if refusal.unknown.is_some() && refusal.busy.is_none() && !taken {
+                        // Clients do not retry a 404, so it must not rest on a probe from before a restart.
+                        if std::mem::replace(&mut probed, true) || !self.any_is_back(&refusal).await {
+                            return wanted.refuse(Refusal { failed: Vec::new(), ..refusal });
+                        }
+                        continue;
+                    }
                     // From now: a gateway may be lost long after it has taken the request, and the next may need a moment to take it.
-                    if !failed.is_empty() {
+                    if taken || !refusal.failed.is_empty() {
                         if asked.elapsed() >= MOVE_WAIT_MAX && moves < MOVES_MAX {
                             // Who had it for so long had taken it: that is another trouble than the last.
                             (moves, until) = (moves + 1, None);
@@ -202,7 +223,7 @@ impl Front {
                         until.get_or_insert_with(|| Instant::now() + MOVE_WAIT_MAX);
                     }
                     if until.is_none_or(|until| Instant::now() >= until) {
-                        return busy.map_or_else(|| wanted.give_up(&failed), pass);
+                        return wanted.refuse(refusal);
                     }
                     sleep(PAUSE).await;
                     continue;
@@ -214,7 +235,7 @@ impl Front {
             if length(&response).is_none_or(|length| length > WHOLE_BYTES_MAX) {
                 return pass(response);
             }
-            moves += 1;
+            (moves, taken) = (moves + 1, true);
             match self.collect(gateway.address, response).await {
                 Ok(response) => return response,
                 Err(reason) if moves >= MOVES_MAX => {
@@ -225,6 +246,11 @@ impl Front {
         }
     }
 
+    /// Whether a gateway that did not answer is worth asking again.
+    async fn any_is_back(&self, refusal: &Refusal) -> bool {
+        join_all(refusal.failed.iter().map(|(gateway, _)| self.0.health.is_still_lost(gateway.address))).await.contains(&false)
+    }
+
     /// Sends a request to the first gateway that takes it. `after` has just lost its answer, so it is asked last.
     async fn open(
         &self,
@@ -232,7 +258,7 @@ impl Front {
         resume: Option<&[u8]>,
         after: Option<SocketAddr>,
     ) -> Result<(Gateway, Response<Incoming>), Refusal> {
-        let (mut failed, mut busy, mut unknown) = (Vec::new(), None, None);
+        let mut refusal = Refusal::default();
         let mut gateways = order(self.gateways(), self.0.turn.fetch_add(1, Relaxed));
         gateways.sort_by_key(|gateway| Some(gateway.address) == after);
         let not_now = |status: StatusCode| match status {
@@ -242,25 +268,24 @@ impl Front {
             _ => false,
         };
         for gateway in gateways {
+            let was_lost = self.0.health.is_lost(gateway.address);
             let asked = tokio::select! {
                 asked = wanted.ask(&self.0.client, &gateway, resume) => asked,
-                why = self.0.health.forsaken(gateway.address, Instant::now()) => Err(why.to_owned()),
+                why = self.0.health.forsaken(gateway.address, Instant::now()) => Err(Unanswered { reason: why.into(), reached: true }),
             };
             match asked {
                 // It takes no requests now and has done nothing; another may.
-                Ok(response) if not_now(response.status()) => busy = Some(response),
-                // Gateways serve different models during a rolling update.
-                Ok(response) if response.status() == StatusCode::NOT_FOUND => unknown = Some((gateway, response)),
+                Ok(response) if not_now(response.status()) => refusal.busy = Some(response),
+                Ok(response) if response.status() == StatusCode::NOT_FOUND => refusal.unknown = Some(response),
                 Ok(response) => return Ok((gateway, response)),
-                Err(reason) => {
+                Err(why) => {
                     self.0.metrics.gateway_errors.inc();
-                    wanted.span.unanswered(&gateway.name, &reason);
-                    failed.push(format!("{}: {reason}", gateway.name));
+                    wanted.span.unanswered(&gateway.name, &why.reason);
+                    refusal.failed.push((gateway, Unanswered { reached: why.reached && !was_lost, ..why }));
                 }
             }
         }
-        // A busy gateway may know the model, and a stream's gateway did: those are worth waiting for.
-        unknown.filter(|_| busy.is_none() && after.is_none()).ok_or(Refusal { failed, busy })
+        Err(refusal)
     }
 
     /// The gateways, with what the front knows of them itself.
@@ -316,17 +341,24 @@ impl Wanted {
         Api::of_path(self.uri.path())
     }
 
+    /// A 404 comes last: a gateway that is busy or does not answer may know the model.
+    fn refuse(&self, Refusal { failed, busy, unknown }: Refusal) -> Response {
+        let reasons: Vec<String> = failed.iter().map(|(gateway, why)| format!("{}: {}", gateway.name, why.reason)).collect();
+        busy.or(unknown.filter(|_| failed.is_empty())).map_or_else(|| self.give_up(&reasons), pass)
+    }
+
     fn give_up(&self, failed: &[String]) -> Response {
         self.span.log(|| tracing::warn!(reasons = failed.join("; "), "no gateway answered"));
         self.api().error_response(nobody(failed))
     }
 
-    async fn ask(&self, client: &HttpClient, gateway: &Gateway, resume: Option<&[u8]>) -> Result<Response<Incoming>, String> {
+    async fn ask(&self, client: &HttpClient, gateway: &Gateway, resume: Option<&[u8]>) -> Result<Response<Incoming>, Unanswered> {
         let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
         let body = resume.map_or_else(|| self.body.clone(), |resume| [resume, &self.body].concat().into());
         let mut request = hyper::Request::new(Full::new(body));
         *request.method_mut() = self.method.clone();
-        *request.uri_mut() = format!("http://{}{path}", gateway.address).parse().map_err(|e| format!("{e}"))?;
+        let uri = format!("http://{}{path}", gateway.address).parse::<Uri>();
+        *request.uri_mut() = uri.map_err(|error| Unanswered { reason: error.to_string(), reached: false })?;
         *request.headers_mut() = self.headers.clone();
         // Its length may have been unknown; now it is not, and hyper writes it.
         request.headers_mut().remove(header::CONTENT_LENGTH);
@@ -336,7 +368,7 @@ impl Wanted {
         if let Some(fingerprint) = &self.fingerprint {
             request.headers_mut().insert(FINGERPRINT_HEADER, fingerprint.clone());
         }
-        client.request(request).await.map_err(chain)
+        client.request(request).await.map_err(|error| Unanswered { reached: !error.is_connect(), reason: chain(error) })
     }
 }
 

@@ -23,6 +23,10 @@ const STALE: Script = Script { say: "HTTP/1.1 200 OK\r\nx-millrace-stale: true\r
 const SILENT: Script = Script { say: "", stay: false, ready: true };
 const BUSY: Script = Script { say: "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 4\r\n\r\nbusy", stay: true, ready: true };
 const FULL: Script = Script { say: "HTTP/1.1 429 Too Many Requests\r\ncontent-length: 4\r\n\r\nfull", ..BUSY };
+const UNKNOWN: Script = Script { say: "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n", ..WHOLE };
+/// Closes every connection without an answer, those of probes too.
+const DOWN: Script = Script { ready: false, ..SILENT };
+const DIES_IN_BODY: Script = Script { say: "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\no", ..SILENT };
 const DIES_IN_STREAM: Script = Script {
     say: "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n\
           f\r\ndata: {\"a\":1}\n\n\r\n9\r\ndata: {\"b\r\n",
@@ -53,6 +57,8 @@ const GOES_ON: Script = Script {
 
 struct Upstream {
     gateway: Gateway,
+    /// What it does with the next request.
+    script: watch::Sender<Script>,
     /// Requests seen, each with its body.
     requests: Arc<parking_lot::Mutex<Vec<String>>>,
     /// Connections that their client has left.
@@ -65,13 +71,18 @@ async fn upstream(name: &str, script: Script) -> Upstream {
     let requests: Arc<parking_lot::Mutex<Vec<String>>> = Arc::default();
     let (leaving, left) = watch::channel(0);
     let seen = requests.clone();
+    let (script, scripts) = watch::channel(script);
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let (script, seen, leaving) = (script.clone(), seen.clone(), leaving.clone());
+            let (scripts, seen, leaving) = (scripts.clone(), seen.clone(), leaving.clone());
             tokio::spawn(async move {
                 let mut asked = false;
                 while let Some(request) = read_request(&mut stream).await {
+                    let script = scripts.borrow().clone();
                     if request.starts_with("GET /readyz") {
+                        if !script.ready && !script.stay {
+                            break;
+                        }
                         let say: &[u8] = if script.ready { b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n" } else { b"" };
                         let say = if script.say == STALE.say { STALE.say.as_bytes() } else { say };
                         stream.write_all(say).await.unwrap();
@@ -88,7 +99,7 @@ async fn upstream(name: &str, script: Script) -> Upstream {
             });
         }
     });
-    Upstream { gateway, requests, left }
+    Upstream { gateway, script, requests, left }
 }
 
 /// A request with a declared length; `None` when the client has left.
@@ -113,6 +124,24 @@ async fn front(gateways: Vec<Gateway>) -> (SocketAddr, watch::Sender<Vec<Gateway
     let (sender, receiver) = watch::channel(gateways);
     tokio::spawn(serve(listener, receiver, std::future::pending()));
     (address, sender)
+}
+
+/// As [`front`], with a view of its state.
+async fn observed_front(gateways: Vec<Gateway>) -> (SocketAddr, watch::Sender<Vec<Gateway>>, Front) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let (sender, receiver) = watch::channel(gateways);
+    let front = Front::new(receiver);
+    tokio::spawn(listen::serve_as(Server::default(), listener, front.clone().router(), std::future::pending()));
+    (address, sender, front)
+}
+
+async fn until(what: &str, holds: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !holds() {
+        assert!(Instant::now() < deadline, "never: {what}");
+        sleep(PAUSE / 100).await;
+    }
 }
 
 async fn post(front: SocketAddr, body: &str) -> (StatusCode, String) {
@@ -217,11 +246,12 @@ async fn a_gateway_that_refuses_for_now_is_replaced_and_the_last_refusal_is_pass
 #[tokio::test]
 async fn a_request_that_its_gateway_lost_waits_for_one_that_takes_it() {
     let (mut dying, busy, healthy) = (upstream("c-1", SILENT).await, upstream("c-1", BUSY).await, upstream("c-1", WHOLE).await);
-    let (front, gateways) = front(vec![dying.gateway.clone()]).await;
+    let (front, gateways, state) = observed_front(vec![dying.gateway.clone()]).await;
     let answer = tokio::spawn(async move { post(front, "{}").await });
     dying.left.changed().await.unwrap();
     gateways.send_replace(Vec::new());
-    sleep(PAUSE * 2).await;
+    let rounds = state.0.turn.load(Relaxed);
+    until("the request has found no gateway and looked again", || state.0.turn.load(Relaxed) >= rounds + 2).await;
     gateways.send_replace(vec![busy.gateway.clone()]);
     while busy.requests.lock().is_empty() {
         sleep(PAUSE / 10).await;
@@ -293,13 +323,41 @@ fn followers_take_turns_and_the_leader_and_the_unready_come_last() {
 
 #[tokio::test]
 async fn a_model_is_unknown_only_when_no_gateway_may_know_it() {
-    let unknown = Script { say: "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n", ..WHOLE };
-    for (other, status) in [(WHOLE, 200), (BUSY, 503), (unknown.clone(), 404), (SILENT, 404)] {
-        let (first, second) = (upstream("c-1", unknown.clone()).await, upstream("c-2", other).await);
+    for (other, status) in [(WHOLE, 200), (BUSY, 503), (UNKNOWN, 404)] {
+        let (first, second) = (upstream("c-1", UNKNOWN).await, upstream("c-2", other).await);
         let (front, _keep) = front(vec![first.gateway, second.gateway]).await;
         for _turn in 0..2 {
             assert_eq!(post(front, "{}").await.0, status);
         }
+    }
+}
+
+#[tokio::test]
+async fn a_gateway_that_is_back_is_asked_before_a_model_is_unknown() {
+    for (back, status) in [(WHOLE, 200), (GOES_ON, 200), (UNKNOWN, 404), (DOWN, 404)] {
+        let (other, restarted) = (upstream("c-1", UNKNOWN).await, upstream("c-2", DOWN).await);
+        let (front, _keep, state) = observed_front(vec![other.gateway, restarted.gateway.clone()]).await;
+        until("the probe fails", || state.0.health.is_lost(restarted.gateway.address)).await;
+        // The next probe is an interval away, so the request meets the old result.
+        restarted.script.send_replace(back);
+        let (got, text) = post(front, "{}").await;
+        assert!(got == status && !text.contains("gateway_lost"), "{got} {text}");
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_was_lost_with_the_only_gateway_of_its_model_waits_for_it() {
+    for dies in [SILENT, DIES_IN_BODY] {
+        let (other, mut only) = (upstream("c-1", UNKNOWN).await, upstream("c-2", dies).await);
+        let (front, gateways, state) = observed_front(vec![only.gateway.clone(), other.gateway.clone()]).await;
+        let answer = tokio::spawn(async move { post(front, "{}").await });
+        only.left.changed().await.unwrap();
+        gateways.send_replace(vec![other.gateway.clone()]);
+        let rounds = state.0.turn.load(Relaxed);
+        until("the other gateway alone was asked", || answer.is_finished() || state.0.turn.load(Relaxed) >= rounds + 2).await;
+        only.script.send_replace(WHOLE);
+        gateways.send_replace(vec![only.gateway.clone(), other.gateway.clone()]);
+        assert_eq!(answer.await.unwrap(), (StatusCode::OK, "ok".into()));
     }
 }
 
