@@ -9,6 +9,8 @@ mod apply;
 mod audit;
 mod codec;
 mod command;
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 mod entry;
 mod members;
 mod policy;
@@ -17,8 +19,10 @@ mod storage;
 mod tags;
 
 pub use audit::{Audit, Checksum};
-pub use codec::{COMMAND_BYTES_MAX, CodecError, DELTAS_OPS_MAX, decode, decode_answer, encode, encode_answer};
+pub use codec::{COMMAND_BYTES_MAX, CodecError, DELTAS_OPS_MAX, decode_answer};
 pub use command::{Answer, Command, DeltaVerdict, DigestVerdict, Node, NodeState, ReplicaInfo, SnapshotVerdict};
+#[allow(deprecated)]
+pub use compat::{decode, encode, encode_answer};
 pub use entry::{Entry, UnreadableEntry};
 pub use members::{Estranged, Member, MemberChange, REPLICA_NUMBERS_MAX};
 pub use policy::{

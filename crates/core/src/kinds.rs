@@ -98,19 +98,25 @@ pub trait Kinds: Sized {
 /// `KIND rev REVISION since VERSION: (archived fields, in order) => { variant }`.
 ///
 /// `Outer extends Variant` passes all other tags on to the enum inside `Outer::Variant`.
+/// After `by Codec;`, a row names a variant with one field, which the functions `Codec::write` and `Codec::read` archive.
 #[macro_export]
 macro_rules! kinds {
     (
         $name:ident $(extends $base:ident)?;
         $($kind:literal rev $revision:literal since $since:literal: ($($field:ident),*) => { $($variant:tt)+ })+
+        $(by $codec:ident; $($own_kind:literal rev $own_revision:literal since $own_since:literal: $own:ident)+)?
     ) => {
         impl $crate::kinds::Kinds for $name {
-            const TAGS: &[$crate::kinds::Tag] = &[$($crate::kinds::Tag::new($kind, $revision)),+];
+            const TAGS: &[$crate::kinds::Tag] = &[
+                $($crate::kinds::Tag::new($kind, $revision),)+
+                $($($crate::kinds::Tag::new($own_kind, $own_revision),)+)?
+            ];
 
             #[allow(unused_variables, reason = "each pattern binds its fields")]
             fn since(&self) -> u8 {
                 match self {
                     $($($variant)+ => $since,)+
+                    $($(Self::$own(_) => $own_since,)+)?
                     $(Self::$base(base) => $crate::kinds::Kinds::since(base),)?
                 }
             }
@@ -121,6 +127,10 @@ macro_rules! kinds {
                         $crate::kinds::write_fields(&($($crate::kinds::Field($field),)*), out);
                         $crate::kinds::Tag::new($kind, $revision)
                     })+
+                    $($(Self::$own(value) => {
+                        $codec::write(value, out);
+                        $crate::kinds::Tag::new($own_kind, $own_revision)
+                    })+)?
                     $(Self::$base(base) => $crate::kinds::Kinds::write(base, out),)?
                 }
             }
@@ -129,6 +139,7 @@ macro_rules! kinds {
             fn read(tag: $crate::kinds::Tag, archive: &$crate::kinds::AlignedVec) -> Result<Self, $crate::kinds::KindError> {
                 match (tag.kind, tag.revision) {
                     $(($kind, $revision) => $crate::kinds::read_fields(tag, archive).map(|($($field,)*)| $($variant)+),)+
+                    $($(($own_kind, $own_revision) => $codec::read(tag, archive).map(Self::$own),)+)?
                     _ => Err($crate::kinds::KindError::Unknown(tag))
                         $(.or_else(|_| $crate::kinds::Kinds::read(tag, archive).map(Self::$base)))?,
                 }

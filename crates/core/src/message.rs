@@ -6,15 +6,23 @@
 
 #![allow(missing_docs, reason = "rkyv's derive makes undocumented fields for the larger enum; every item here has its text")]
 
+mod assignment;
 mod cached;
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
+mod convert;
 mod frame;
 mod member;
 mod options;
 mod request;
+mod tagged;
 mod tags;
+#[cfg(test)]
+mod tests;
 mod tiers;
 mod upkeep;
 
+pub use assignment::*;
 pub use cached::*;
 pub use frame::*;
 pub use member::*;

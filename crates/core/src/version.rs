@@ -14,10 +14,12 @@ impl Version {
     pub const V2: Self = Self(2);
     /// Each kind is archived separately ([`crate::kinds`]).
     pub const V3: Self = Self(3);
+    /// Options are tagged entries. The log and its snapshots are those of version 3.
+    pub const V4: Self = Self(4);
     /// The oldest version this build supports.
     pub const MIN: Self = Self::V2;
     /// The newest version this build supports.
-    pub const MAX: Self = Self::V3;
+    pub const MAX: Self = Self::V4;
 
     /// The version with this number, if this build supports it.
     #[must_use]
@@ -29,6 +31,13 @@ impl Version {
     #[must_use]
     pub const fn number(self) -> u8 {
         self.0
+    }
+
+    /// The newest version up to this one that changed the log or its snapshots. The cluster version rises no further, so a
+    /// release that only changes frames can be rolled back at any time.
+    #[must_use]
+    pub fn for_log(self) -> Self {
+        self.min(Self::V3)
     }
 
     /// This version and all older supported ones, newest first.

@@ -2,6 +2,12 @@
 //!
 //! Host names are resolved for every attempt, so a peer that moves, or whose name does not resolve yet, is found later.
 
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
+
+#[allow(deprecated)]
+pub use compat::keep_connected;
+
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -71,18 +77,6 @@ pub struct Dialer {
     pub claims: Claims,
 }
 
-/// Runs until `shutdown` begins or the receiver of `up` is dropped. Each link made goes to `up`; the next is dialed
-/// when it has ended. `hello` is read anew for every attempt: after a join it says more.
-pub async fn keep_connected(
-    endpoint: Endpoint,
-    target: Target,
-    hello: watch::Receiver<Hello>,
-    up: mpsc::Sender<(Link, LinkReceiver)>,
-    shutdown: Shutdown,
-) {
-    Dialer::new(target.addr.into(), target.role, target.name).keep_connected(endpoint, hello, up, shutdown).await;
-}
-
 impl Dialer {
     /// A dialer without a fallback that shares no claims.
     #[must_use]
@@ -106,7 +100,8 @@ impl Dialer {
         Ok(self.try_each(endpoint, |target| async move { Ok(endpoint.connect(&target).await?) }).await?.0)
     }
 
-    /// [`keep_connected`] for this peer.
+    /// Runs until `shutdown` begins or the receiver of `up` is dropped. Each link made goes to `up`; the next is dialed
+    /// when it has ended. `hello` is read anew for every attempt: after a join it says more.
     pub async fn keep_connected(
         self,
         endpoint: Endpoint,

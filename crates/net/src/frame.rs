@@ -3,16 +3,22 @@
 //! ```text
 //! 0  magic u32   4  version u8   5  kind u8   6  zero u16   8  archive_len u32   12  tag u32   16  archive ...
 //! ```
-//! The tag names the kind of a message in frame version 3, and is zero in version 2.
+//! The tag names the kind of a message in frame version 3 (protocols 3 and 4), and is zero in version 2.
 //! All little-endian; 16 bytes, so that an archive written behind it stays aligned. The decoder is pure, believes nothing
 //! (checked access only) and keeps at most what has arrived, up to a named bound. QUIC's encryption guards the bytes on the wire,
 //! so there is no checksum. What a message means, and who may send it, is not decided here.
 
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
+
+#[allow(deprecated)]
+pub use compat::{encode, encode_at};
+
 use bytes::{Buf, Bytes};
 use millrace_core::kinds::{Kinds, Tag};
 use millrace_core::message::{
-    AttemptFailed, CellsHeader, DELTA_OPS_MAX, Frame, Message, ModelIdentity, REPLICAS_TOLD_MAX, SNAPSHOT_PAGE_MAX, TEXT_MAX,
-    TOKENS_MAX, Ticket,
+    AttemptFailed, CellsHeader, DELTA_OPS_MAX, FetchRequest, Frame, Message, ModelIdentity, REPLICAS_TOLD_MAX, SNAPSHOT_PAGE_MAX,
+    TEXT_MAX, TOKENS_MAX, Ticket,
 };
 use millrace_core::version::Version;
 use quinn::RecvStream;
@@ -81,42 +87,27 @@ pub enum FrameError {
     Read(#[from] quinn::ReadError),
 }
 
-/// One message as a frame of protocol version 2; see [`encode_at`].
+/// Encodes a frame for a link that negotiated `version`, in the form that this version has for it.
 ///
 /// # Errors
-/// [`FrameError::Bound`] when the message breaks the protocol's bounds: the peer would close the link.
-pub fn encode(message: &Message) -> Result<Bytes, FrameError> {
-    check_bounds(message)?;
-    let frame = rkyv::api::high::to_bytes_in::<_, rancor::Error>(message, blank()).map_err(archive)?;
-    sealed(frame, FrameKind::Message)
-}
-
-/// Encodes a message for a link that negotiated `version`.
-///
-/// # Errors
-/// As [`encode`].
-pub fn encode_at(version: Version, message: &Message) -> Result<Bytes, FrameError> {
-    if version < Version::V3 {
-        return encode(message);
-    }
-    check_bounds(message)?;
-    encode_kind(version, message)
-}
-
-/// Encodes any frame for a link that negotiated `version`. At version 2 hints are left out ([`Frame::into_message`]).
-///
-/// # Errors
-/// As [`encode_kind`].
+/// `version` is older than [`Frame::min_version`], or the frame breaks the protocol's bounds.
 pub fn encode_frame(version: Version, frame: &Frame) -> Result<Bytes, FrameError> {
+    check_frame_bounds(frame)?;
     match frame {
-        Frame::Message(message) => encode_at(version, message),
+        Frame::Message(message) if version < Version::V3 => encode_untagged(message),
+        _ if frame.allowed_at(version).is_ok() => encode_kind(version, frame),
         _ if version < Version::V3
             && let Some(message) = frame.clone().into_message() =>
         {
-            encode(&message)
+            encode_untagged(&message)
         }
-        _ => check_frame_bounds(frame).and_then(|()| encode_kind(version, frame)),
+        _ => encode_kind(version, &frame.clone().into_released()),
     }
+}
+
+fn encode_untagged(message: &Message) -> Result<Bytes, FrameError> {
+    let frame = rkyv::api::high::to_bytes_in::<_, rancor::Error>(message, blank()).map_err(archive)?;
+    sealed(frame, FrameKind::Message)
 }
 
 /// Encodes a tagged frame for a link that negotiated `version`, which is 3 or later.
@@ -231,31 +222,22 @@ impl Assembler {
         self.archive.capacity()
     }
 
-    /// The whole frame as a message; readies the assembler for the next.
+    /// The complete frame in its current form ([`Frame::into_current`]); resets the assembler. Check [`Frame::refusal`] before
+    /// acting on it.
     ///
     /// # Errors
     /// [`FrameError::Archive`] and [`FrameError::Bound`].
-    pub fn take_message(&mut self) -> Result<Message, FrameError> {
-        let message = match self.head[4] {
-            TAGGED_VERSION => self.take_kind(),
-            _ => rkyv::from_bytes::<Message, rancor::Error>(&self.archive).map_err(archive),
-        };
-        self.reset();
-        let mut message = message?;
-        check_bounds(&message)?;
-        cut_text(&mut message);
-        Ok(message)
+    pub fn decode(&mut self) -> Result<Frame, FrameError> {
+        self.decode_as_sent().map(Frame::into_current)
     }
 
-    /// As [`Self::take_message`], for every kind that this build knows.
-    ///
-    /// # Errors
-    /// [`FrameError::Archive`] and [`FrameError::Bound`].
-    pub fn take_frame(&mut self) -> Result<Frame, FrameError> {
-        if self.head[4] != TAGGED_VERSION {
-            return self.take_message().map(Frame::Message);
-        }
-        let mut frame = self.take_kind()?;
+    fn decode_as_sent(&mut self) -> Result<Frame, FrameError> {
+        let frame = match self.head[4] {
+            TAGGED_VERSION => self.take_kind(),
+            _ => rkyv::from_bytes::<Message, rancor::Error>(&self.archive).map(Frame::Message).map_err(archive),
+        };
+        self.reset();
+        let mut frame = frame?;
         check_frame_bounds(&frame)?;
         if let Frame::Message(message) = &mut frame {
             cut_text(message);
@@ -305,10 +287,13 @@ fn check_ticket(ticket: &Ticket) -> Result<(), FrameError> {
 fn check_frame_bounds(frame: &Frame) -> Result<(), FrameError> {
     match frame {
         Frame::Message(message) => check_bounds(message),
+        Frame::Assignment(assignment) => check_ticket(&assignment.ticket),
+        Frame::OpenTransfer(open) => check_ticket(&open.assignment.ticket),
         Frame::Assign(ticket, _) | Frame::Open(ticket, _) | Frame::OpenWindow(ticket, ..) => check_ticket(ticket),
-        Frame::Fetch(fetch) | Frame::FetchByLayer(fetch) | Frame::FetchWindow(fetch, _) => {
-            bound("blocks", fetch.names.len(), TOKENS_MAX)
-        }
+        Frame::FetchRequest(FetchRequest { fetch, .. })
+        | Frame::Fetch(fetch)
+        | Frame::FetchByLayer(fetch)
+        | Frame::FetchWindow(fetch, _) => bound("blocks", fetch.names.len(), TOKENS_MAX),
         Frame::Offer(offer) => bound("blocks", offer.names.len(), TOKENS_MAX),
         Frame::Tiers(load) => load.stores().try_for_each(|(_, store)| bound("bytes of an error", store.error.len(), 2 * TEXT_MAX)),
         _ => Ok(()),
@@ -360,23 +345,12 @@ impl FrameReader {
         Self { stream, assembler: Assembler::new(FrameKind::Message), rest: Bytes::new() }
     }
 
-    /// The next message; `None` at the end of the stream. Cancel-safe: what has arrived stays.
-    ///
-    /// # Errors
-    /// [`FrameError`]; nothing can be read after one.
-    pub async fn next(&mut self) -> Result<Option<Message>, FrameError> {
-        self.read(Assembler::take_message).await
-    }
-
-    /// As [`Self::next`], for every kind that this build knows.
+    /// The next frame in the form in which it was sent; `None` at the end of the stream. Cancel-safe: what has arrived stays.
+    /// Nothing can be read after an error.
     pub(crate) async fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
-        self.read(Assembler::take_frame).await
-    }
-
-    async fn read<T>(&mut self, take: fn(&mut Assembler) -> Result<T, FrameError>) -> Result<Option<T>, FrameError> {
         loop {
             if self.assembler.feed(&mut self.rest)? {
-                return take(&mut self.assembler).map(Some);
+                return self.assembler.decode_as_sent().map(Some);
             }
             match self.stream.read_chunk(usize::MAX, true).await? {
                 Some(chunk) => self.rest = chunk.bytes,

@@ -5,6 +5,7 @@
 //! [`frame`] (bytes to messages), [`link`] (one peer's control messages; [`dial`] keeps one up), [`lane`] (connections for KV
 //! beside it), [`cells`] (KV on them).
 //! [`shutdown`] and [`telemetry`] serve every binary. What a message means is decided in `millrace-core`, never here.
+#![cfg_attr(test, allow(deprecated))]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect"))]
 
 pub mod address;

@@ -3,6 +3,9 @@
 //! Decides when a link must end: first words that do not fit, a message that the peer's role may not send, bytes that are no frame,
 //! a peer that does not read, a [lane](crate::lane) that is lost. Each is told to the peer. What messages mean is the caller's.
 
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
+
 use std::fmt;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -11,14 +14,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use millrace_core::message::{Frame, Hello, Message, Role};
+use millrace_core::message::{Frame, Hello, Message, Refusal, Role};
 use millrace_core::version::Version;
 use quinn::{ConnectionError, RecvStream, SendStream};
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio::time::timeout;
 
 use crate::endpoint::{CloseCode, ConnectError, Connection, Endpoint, Target, explain};
-use crate::frame::{FrameError, FrameReader, encode_at, encode_frame};
+use crate::frame::{FrameError, FrameReader, encode_frame};
 use crate::lane::{Arriving, Lane, Lanes};
 use crate::pki::{Leaf, PeerIdentity, checked_name};
 use crate::shutdown::Shutdown;
@@ -195,7 +198,7 @@ impl Link {
     pub async fn accept(connection: Connection, hello: &Hello) -> Result<(Self, LinkReceiver), LinkError> {
         let (link, receiver) = Self::begin(connection, hello, false).await?;
         // One that cannot be told of lanes is ending, and says so itself.
-        let _ = link.0.lanes.offer().map(|port| link.send(&Message::Lanes { port }));
+        let _ = link.0.lanes.offer().map(|port| link.send_frame(&Message::Lanes { port }.into()));
         Ok((link, receiver))
     }
 
@@ -214,27 +217,16 @@ impl Link {
         Ok((link.clone(), LinkReceiver { frames, link }))
     }
 
-    /// Queues a message; never waits. A message that breaks the protocol's bounds, or a queue that is full, ends the link.
+    /// Queues a frame; never waits. The link ends if the queue is full, the frame breaks the protocol's bounds, or
+    /// [`Frame::min_version`] is newer than [`Self::version`].
     ///
     /// # Errors
     /// [`LinkClosed`] when the link has ended, or ends by this.
-    pub fn send(&self, message: &Message) -> Result<(), LinkClosed> {
-        self.enqueue(encode_at(self.version(), message))
-    }
-
-    /// As [`Self::send`], for any frame. One that [`Self::version`] cannot carry ends the link.
-    ///
-    /// # Errors
-    /// [`LinkClosed`].
     pub fn send_frame(&self, frame: &Frame) -> Result<(), LinkClosed> {
-        self.enqueue(encode_frame(self.version(), frame))
-    }
-
-    fn enqueue(&self, encoded: Result<Bytes, FrameError>) -> Result<(), LinkClosed> {
         if let Some(closed) = self.is_closed() {
             return Err(closed);
         }
-        let frame = match encoded {
+        let frame = match encode_frame(self.version(), frame) {
             Ok(frame) => frame,
             Err(e) => return Err(self.end(ClosedKind::Protocol, CloseCode::BadFrame, format!("cannot send: {e}"))),
         };
@@ -360,8 +352,8 @@ impl LinkReceiver {
 
     /// Opens the lanes of a link that we dialed, where the peer says.
     async fn open_lanes(&mut self) -> Result<(), LinkError> {
-        let port = match timeout(HELLO_TIMEOUT, self.recv()).await {
-            Ok(Some(Message::Lanes { port })) => port,
+        let port = match timeout(HELLO_TIMEOUT, self.receive()).await {
+            Ok(Some(Frame::Message(Message::Lanes { port }))) => port,
             Ok(None) => {
                 let (peer, closed) = (self.link.0.connection.peer.clone(), self.link.closed().await);
                 return Err(LinkError::Closed { peer, closed });
@@ -371,30 +363,33 @@ impl LinkReceiver {
         self.link.0.lanes.dial(port).await
     }
 
-    /// The next message; `None` when the link has ended ([`Link::closed`] says why). What the peer's role may not send,
-    /// a second `Hello`, and bytes that are no frame end it. Frames and hints that only concern caching are dropped. Cancel-safe.
-    pub async fn recv(&mut self) -> Option<Message> {
-        let mut frame = self.recv_frame().await?;
-        while frame.is_about_tiers() {
-            frame = self.recv_frame().await?;
-        }
-        let message = frame.into_message();
-        if message.is_none() {
-            self.link.end(ClosedKind::Protocol, CloseCode::Violation, "this link takes only the kinds of protocol 2".into());
-        }
-        message
+    /// The next frame in its current form ([`Frame::into_current`]); `None` when the link has ended ([`Link::closed`] says why).
+    /// What the peer's role may not send, a second `Hello`, and bytes that are no frame end it. A frame with an unknown required
+    /// option ends only its request. Cancel-safe.
+    pub async fn receive(&mut self) -> Option<Frame> {
+        self.next_supported().await.map(Frame::into_current)
     }
 
-    /// As [`Self::recv`], for every kind that this build knows.
-    pub async fn recv_frame(&mut self) -> Option<Frame> {
+    async fn next_supported(&mut self) -> Option<Frame> {
+        loop {
+            let frame = self.next_allowed().await?;
+            let Some(Refusal { frame: refusal, is_reply, .. }) = frame.refusal() else { return Some(frame) };
+            if !is_reply {
+                return Some(refusal);
+            }
+            tracing::warn!(peer = %self.link.peer(), frame = frame_name(&frame), "refused a frame with an unknown required option");
+            self.link.send_frame(&refusal).ok();
+        }
+    }
+
+    async fn next_allowed(&mut self) -> Option<Frame> {
         let (kind, code, reason) = match self.frames.next_frame().await {
             Ok(Some(Frame::Message(Message::Refuse(reason)))) => (ClosedKind::Refused, CloseCode::Done, reason),
             Ok(Some(frame)) if frame.may_send(self.link.peer().role) && !matches!(frame, Frame::Message(Message::Hello(_))) => {
                 return Some(frame);
             }
             Ok(Some(frame)) => {
-                let name = if let Frame::Message(message) = &frame { message_name(message) } else { message_name(&frame) };
-                let reason = format!("{} may not send {name}", self.link.peer());
+                let reason = format!("{} may not send {}", self.link.peer(), frame_name(&frame));
                 (ClosedKind::Protocol, CloseCode::Violation, reason)
             }
             Ok(None) => (ClosedKind::Peer, CloseCode::Done, "the peer has finished".into()),
@@ -454,18 +449,18 @@ async fn greet(connection: &Connection, ours: &Hello, dialed: bool) -> Result<(S
     let stream = if dialed { connection.quic.open_bi().await } else { connection.quic.accept_bi().await };
     let (mut send, recv) = stream.map_err(|e| lost(connection, &e))?;
     if dialed {
-        say(connection, &mut send, &Message::Hello(ours.clone())).await?;
+        say(connection, &mut send, Message::Hello(ours.clone())).await?;
     }
     let (frames, theirs) = hear(connection, recv).await?;
     agree(connection, ours, &theirs, &mut send).await?;
     if !dialed {
-        say(connection, &mut send, &Message::Hello(ours.clone())).await?;
+        say(connection, &mut send, Message::Hello(ours.clone())).await?;
     }
     Ok((send, frames, theirs))
 }
 
-async fn say(connection: &Connection, stream: &mut SendStream, message: &Message) -> Result<(), LinkError> {
-    let frame = encode_at(connection.version, message).map_err(|e| protocol(connection, &e.to_string()))?;
+async fn say(connection: &Connection, stream: &mut SendStream, message: Message) -> Result<(), LinkError> {
+    let frame = encode_frame(connection.version, &message.into()).map_err(|e| protocol(connection, &e.to_string()))?;
     stream.write_chunk(frame).await.map_err(|e| match e {
         quinn::WriteError::ConnectionLost(error) => lost(connection, &error),
         other => protocol(connection, &other.to_string()),
@@ -476,10 +471,10 @@ async fn say(connection: &Connection, stream: &mut SendStream, message: &Message
 async fn hear(connection: &Connection, stream: RecvStream) -> Result<(FrameReader, Hello), LinkError> {
     let peer = connection.peer.clone();
     let mut frames = FrameReader::new(stream);
-    match frames.next().await {
-        Ok(Some(Message::Hello(hello))) => Ok((frames, hello)),
-        Ok(Some(Message::Refuse(reason))) => Err(LinkError::Refused { peer, reason }),
-        Ok(Some(other)) => Err(protocol(connection, &format!("{} before Hello", message_name(&other)))),
+    match frames.next_frame().await {
+        Ok(Some(Frame::Message(Message::Hello(hello)))) => Ok((frames, hello)),
+        Ok(Some(Frame::Message(Message::Refuse(reason)))) => Err(LinkError::Refused { peer, reason }),
+        Ok(Some(other)) => Err(protocol(connection, &format!("{} before Hello", frame_name(&other)))),
         Ok(None) => Err(protocol(connection, "no Hello")),
         Err(FrameError::Read(quinn::ReadError::ConnectionLost(error))) => Err(lost(connection, &error)),
         Err(error) => Err(protocol(connection, &error.to_string())),
@@ -489,7 +484,7 @@ async fn hear(connection: &Connection, stream: RecvStream) -> Result<(FrameReade
 /// Judges the peer's first words; when they do not fit, says so and waits until that has arrived.
 async fn agree(connection: &Connection, ours: &Hello, theirs: &Hello, stream: &mut SendStream) -> Result<(), LinkError> {
     let Err(reason) = judge(ours, theirs, &connection.peer) else { return Ok(()) };
-    if say(connection, stream, &Message::Refuse(reason.clone())).await.is_ok() {
+    if say(connection, stream, Message::Refuse(reason.clone())).await.is_ok() {
         let _ = stream.finish();
         let _ = timeout(Duration::from_secs(1), stream.stopped()).await;
     }
@@ -507,7 +502,8 @@ fn protocol(connection: &Connection, reason: &str) -> LinkError {
 }
 
 /// The variant's name, out of the beginning of its `Debug` text: a message may be megabytes long.
-fn message_name(message: &impl fmt::Debug) -> String {
+fn frame_name(frame: &Frame) -> String {
+    let message: &dyn fmt::Debug = if let Frame::Message(message) = frame { message } else { frame };
     let mut text = [0; 32];
     let _ = write!(&mut text[..], "{message:?}");
     text.into_iter().map(char::from).take_while(char::is_ascii_alphanumeric).collect()

@@ -43,6 +43,8 @@ fn check_kinds<T: Kinds + Debug + PartialEq>(
         for value in values.iter().filter(|value| value.allowed_at(version).is_ok()) {
             let (bytes, tag) = (encode(&cluster, value), tag(value));
             assert_eq!(&decode(&bytes), value);
+            // Kinds of version 3 keep their bytes in later versions, and so their lines.
+            let version = version.number().min(value.since().max(3));
             encoded.push((format!("v{version} {:02}.{}", tag.kind, tag.revision), bytes));
         }
     }
@@ -69,7 +71,24 @@ fn messages_match_their_golden_bytes() {
 #[test]
 fn frames_match_their_golden_bytes() {
     let encode = |at: &Cluster, frame: &Frame| encode_frame(at.version(), frame).unwrap().to_vec();
-    check_kinds("frame", (&samples::frames(), Frame::TAGS), encode, |frame| received(frame).take_frame().unwrap());
+    let decode = |frame: &[u8]| received(frame).take_kind().unwrap();
+    check_kinds("frame", (&[samples::frames(), samples::current_frames()].concat(), Frame::TAGS), encode, decode);
+}
+
+#[test]
+fn peers_of_older_protocols_get_the_bytes_that_their_release_wrote() {
+    let released = samples::messages().into_iter().map(Frame::Message).chain(samples::frames());
+    for (frame, version) in released.flat_map(|frame| [Version::V2, Version::V3].map(|version| (frame.clone(), version))) {
+        let current = frame.clone().into_current();
+        let Ok(bytes) = encode_frame(version, &frame) else {
+            assert!(current.min_version() > version && encode_frame(version, &current).is_err(), "{current:?}");
+            continue;
+        };
+        assert!(current.min_version() <= version, "{current:?}");
+        assert_eq!(encode_frame(version, &current).unwrap(), bytes, "{current:?}");
+        assert_eq!(received(&bytes).decode().unwrap(), current);
+        assert_eq!(received(&encode_frame(Version::V4, &current).unwrap()).take_frame().unwrap(), frame);
+    }
 }
 
 #[test]
@@ -99,8 +118,8 @@ fn answers_match_their_golden_bytes() {
 #[test]
 fn snapshots_match_their_golden_bytes() {
     let snapshot = |version| (format!("v{version} -"), samples::cluster_at(version).snapshot());
-    assert_golden("snapshot", Version::MAX.and_older().map(snapshot));
-    for version in Version::MAX.and_older() {
+    assert_golden("snapshot", Version::MAX.for_log().and_older().map(snapshot));
+    for version in Version::MAX.for_log().and_older() {
         let restored = Cluster::restore(&golden(&format!("snapshot v{version}"))).unwrap();
         assert_eq!((restored.version(), restored.snapshot()), (version, snapshot(version).1));
     }
@@ -148,7 +167,7 @@ fn adding_a_larger_kind_changes_no_old_bytes() {
     }
     let large = encode_kind(Version::V3, &Later::Large([7; 1024])).unwrap();
     assert_eq!(received(&large).take_kind::<Later>().unwrap(), Later::Large([7; 1024]));
-    let error = received(&large).take_message().unwrap_err().to_string();
+    let error = received(&large).decode().unwrap_err().to_string();
     assert!(error.contains("unknown kind 900 revision 1"), "{error}");
 }
 
@@ -167,6 +186,13 @@ fn the_cluster_version_rises_only_when_every_member_supports_it() {
     cluster.apply_entry(1, &cluster.next_version([new; 3]).unwrap());
     cluster.apply_entry(2, &Entry::RaiseVersion { to: 2 });
     assert_eq!((cluster.version(), cluster.next_version([new; 3])), (Version::V3, None));
+}
+
+#[test]
+fn protocol_4_leaves_the_log_readable_for_protocol_3() {
+    let members = [Some(Version::V4); 3];
+    assert_eq!(Cluster::new().next_version(members), Some(Entry::RaiseVersion { to: 3 }));
+    assert_eq!(samples::cluster_at(Version::V3).next_version(members), None);
 }
 
 #[test]

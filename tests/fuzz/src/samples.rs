@@ -190,7 +190,20 @@ pub fn commands() -> Vec<Command> {
     ]
 }
 
-/// One of each kind that [`Frame`] adds to [`Message`].
+/// One of each kind that protocol 4 adds, with every option set.
+pub fn current_frames() -> Vec<Frame> {
+    let released = frames();
+    let [Frame::Assign(ticket, options), token, ..] = &released[..] else { panic!("the order of the samples") };
+    let mut assignment = Assignment::new(ticket.clone());
+    (assignment.options, assignment.priority) = (options.clone(), -3);
+    let (mut open, mut fetch) = (OpenTransfer::new(assignment.clone()), FetchRequest::new(Fetch::default()));
+    (open.window_from, fetch.window_from, fetch.by_layer) = (1, 2, true);
+    let tagged =
+        [Frame::Assignment(assignment), Frame::OpenTransfer(open), Frame::FetchRequest(fetch), token.clone().into_current()];
+    tagged.into_iter().chain([Frame::Indexing, Frame::Indexed(Epoch(3), 9)]).collect()
+}
+
+/// One of each kind that protocol 3 adds to [`Message`].
 pub fn frames() -> Vec<Frame> {
     let mut options = Options::default();
     (options.retain, options.cache_key) = (vec![Retain::new(32, 300)], 7);

@@ -31,12 +31,6 @@ impl Cluster {
         self.version >= Version::V3
     }
 
-    /// Applies the entry at `index` of the log. One command an entry, indexes strictly growing (gaps are fine: the consensus
-    /// layer has entries of its own). An index that was applied before changes nothing, so a log may be replayed over a snapshot.
-    pub fn apply(&mut self, index: u64, command: &Command) -> Answer {
-        self.apply_once(index, |cluster| cluster.execute(command))
-    }
-
     pub(super) fn apply_once(&mut self, index: u64, change: impl FnOnce(&mut Self) -> Answer) -> Answer {
         if index <= self.applied {
             return Answer::Refused(format!("entry {index} is applied already"));
@@ -46,7 +40,7 @@ impl Cluster {
         change(self)
     }
 
-    fn execute(&mut self, command: &Command) -> Answer {
+    pub(super) fn execute(&mut self, command: &Command) -> Answer {
         match command {
             Command::Join(join) => self.join(join),
             Command::Leave { node, epoch } => self.leave(*node, *epoch),

@@ -65,17 +65,7 @@ pub enum CodecError {
     Inconsistent(&'static str),
 }
 
-/// The bytes of a command at cluster version 2; see [`Cluster::encode_command`].
-#[must_use]
-pub fn encode(command: &Command) -> Vec<u8> {
-    to_bytes(command)
-}
-
-/// A command from bytes that anyone may have sent.
-///
-/// # Errors
-/// When the bytes are not a command, or it exceeds a bound.
-pub fn decode(bytes: &[u8]) -> Result<Command, CodecError> {
+pub(super) fn decode_command(bytes: &[u8]) -> Result<Command, CodecError> {
     within("bytes", bytes.len(), COMMAND_BYTES_MAX)?;
     let command = from_bytes(bytes)?;
     check_bounds(&command)?;
@@ -102,12 +92,6 @@ pub(super) fn check_eviction(eviction: &Eviction) -> Result<(), CodecError> {
     within("nodes", eviction.obeyed.len(), NODES_MAX)
 }
 
-/// The bytes of an answer at cluster version 2, for the replica that forwarded the command.
-#[must_use]
-pub fn encode_answer(answer: &Answer) -> Vec<u8> {
-    to_bytes(answer)
-}
-
 /// An answer from a peer's bytes.
 ///
 /// # Errors
@@ -121,7 +105,8 @@ fn within(what: &'static str, got: usize, max: usize) -> Result<(), CodecError> 
     if got > max { Err(CodecError::TooMany { what, got, max }) } else { Ok(()) }
 }
 
-fn to_bytes<T>(value: &T) -> Vec<u8>
+/// A command or an answer at cluster version 2.
+pub(super) fn untagged<T>(value: &T) -> Vec<u8>
 where
     T: for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>,
 {

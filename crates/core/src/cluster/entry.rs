@@ -55,7 +55,7 @@ impl Entry {
     /// [`UnreadableEntry`].
     pub fn decode(bytes: &[u8]) -> Result<Self, UnreadableEntry> {
         if bytes.first() != Some(&TAGGED_VERSION) {
-            return Ok(Self::Command(codec::decode(bytes)?));
+            return Ok(Self::Command(codec::decode_command(bytes)?));
         }
         let (tag, archive) = codec::split_tagged(bytes)?;
         let entry = Self::read(tag, &archive)?;
@@ -81,20 +81,20 @@ impl Cluster {
     /// `members` gives the newest version of each voter and learner. `None` stands for an unreachable one, which blocks the
     /// upgrade because it may still run the older release.
     pub fn next_version(&self, members: impl IntoIterator<Item = Option<Version>>) -> Option<Entry> {
-        let common = members.into_iter().min().flatten()?;
+        let common = members.into_iter().min().flatten()?.for_log();
         (common > self.version).then_some(Entry::RaiseVersion { to: common.number() })
     }
 
     /// Encodes a command in the format of the cluster version.
     #[must_use]
     pub fn encode_command(&self, command: &Command) -> Vec<u8> {
-        if self.version < Version::V3 { codec::encode(command) } else { codec::tagged(command) }
+        if self.version < Version::V3 { codec::untagged(command) } else { codec::tagged(command) }
     }
 
     /// Encodes an answer in the format of the cluster version.
     #[must_use]
     pub fn encode_answer(&self, answer: &Answer) -> Vec<u8> {
-        if self.version < Version::V3 { codec::encode_answer(answer) } else { codec::tagged(answer) }
+        if self.version < Version::V3 { codec::untagged(answer) } else { codec::tagged(answer) }
     }
 
     /// Encodes an entry for proposal.
@@ -109,10 +109,11 @@ impl Cluster {
         })
     }
 
-    /// Applies the entry at `index`, under the rules of [`Self::apply`].
+    /// Applies the entry at `index` of the log. Indexes grow strictly, with gaps where the consensus layer has entries of its own.
+    /// An index that was applied before changes nothing, so a log may be replayed over a snapshot.
     pub fn apply_entry(&mut self, index: u64, entry: &Entry) -> Answer {
         match entry {
-            Entry::Command(command) => self.apply(index, command),
+            Entry::Command(command) => self.apply_once(index, |cluster| cluster.execute(command)),
             Entry::RaiseVersion { to } => self.apply_once(index, |cluster| cluster.raise_version(*to)),
             Entry::SetStorageQuota { tenant, bytes } => self.apply_once(index, |cluster| cluster.set_storage_quota(tenant, *bytes)),
             Entry::Evicted(eviction) => self.apply_once(index, |cluster| cluster.record_eviction(eviction)),

@@ -1,12 +1,21 @@
-//! Everything that a link carries: the frozen [`Message`], and the kinds that protocol version 3 adds.
+//! Everything that a link carries: the frozen [`Message`], and the kinds that later protocol versions add.
 
+use alloc::format;
 use alloc::vec::Vec;
 
-use super::{Fetch, Hits, Message, Offer, Open, Options, Role, Scores, Source, StoragePolicy, Ticket, TierLoad, TokenOut};
+use super::tagged::{Table, Tagged};
+use super::{
+    Assignment, AttemptFailed, FailKind, Fetch, FetchRequest, Hits, Message, Offer, OpenTransfer, Options, Role, ScoredToken,
+    Scores, Source, StoragePolicy, Ticket, TierLoad, TokenOut,
+};
 use crate::identity::Owner;
-use crate::ids::AttemptId;
+use crate::ids::{AttemptId, Epoch};
+use crate::version::Version;
 
 /// A control frame of any supported protocol version.
+///
+/// Product code uses [`Self::Assignment`], [`Self::OpenTransfer`], [`Self::FetchRequest`] and [`Self::ScoredToken`] on every link.
+/// Only the codec sees their older forms ([`Self::into_current`], [`Self::into_released`]).
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Frame {
@@ -30,7 +39,7 @@ pub enum Frame {
     Tenants(Vec<Owner>),
     /// From a coordinator: who takes over this node's prefixes, and whether it is being drained now.
     Successor(Option<Source>, bool),
-    /// Asks a node for cached blocks.
+    /// [`Self::FetchRequest`] in protocol 3, without options.
     Fetch(Fetch),
     /// The holder sends the blocks before this one; `None` while it is still loading them.
     Fetching(AttemptId, Option<u32>),
@@ -44,6 +53,18 @@ pub enum Frame {
     StoragePolicy(StoragePolicy),
     /// [`Self::Fetch`], to be sent layer after layer.
     FetchByLayer(Fetch),
+    /// From a gateway: do this attempt.
+    Assignment(Assignment),
+    /// Begins a KV transfer.
+    OpenTransfer(OpenTransfer),
+    /// Asks a node for cached blocks.
+    FetchRequest(FetchRequest),
+    /// A generated token.
+    ScoredToken(ScoredToken),
+    /// From a restarted node, first on each link: its stored blocks are not in the KV index yet, so it takes no requests.
+    Indexing,
+    /// Ends [`Self::Indexing`]: the log has applied this incarnation's block changes up to this sequence number.
+    Indexed(Epoch, u64),
 }
 
 crate::kinds! {
@@ -64,34 +85,76 @@ crate::kinds! {
     61 rev 1 since 3: (fetch, from) => { Self::FetchWindow(fetch, from) }
     65 rev 1 since 3: (policy) => { Self::StoragePolicy(policy) }
     66 rev 1 since 3: (fetch) => { Self::FetchByLayer(fetch) }
+    67 rev 1 since 4: () => { Self::Indexing }
+    68 rev 1 since 4: (epoch, seq) => { Self::Indexed(epoch, seq) }
+    by Tagged;
+    70 rev 1 since 4: Assignment
+    71 rev 1 since 4: OpenTransfer
+    72 rev 1 since 4: FetchRequest
+    73 rev 1 since 4: ScoredToken
+}
+
+/// What takes the place of a frame that has a required option which this build does not know.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Refusal {
+    /// Ends the request.
+    pub frame: Frame,
+    /// Whether `frame` goes back to the sender. Otherwise the receiver handles it as the sender's.
+    pub is_reply: bool,
+}
+
+impl From<Message> for Frame {
+    fn from(message: Message) -> Self {
+        Self::Message(message)
+    }
 }
 
 impl Frame {
-    /// An assignment, in the oldest form that can hold it.
+    /// The oldest protocol version that can carry this frame. Older forms drop hints, but never a required option.
     #[must_use]
-    pub fn assign(ticket: Ticket, options: Options) -> Self {
-        if options == Options::default() { Self::Message(Message::Assign(ticket)) } else { Self::Assign(ticket, options) }
-    }
-
-    /// The same frame for a peer of protocol 2, without its hints. `None` if that would change the answer.
-    #[must_use]
-    pub fn into_message(self) -> Option<Message> {
+    pub fn min_version(&self) -> Version {
         match self {
-            Self::Message(message) => Some(message),
-            Self::Assign(ticket, options) => options.logits.is_plain().then_some(Message::Assign(ticket)),
-            Self::Open(ticket, options) => options.logits.is_plain().then_some(Message::Open(Open { ticket })),
-            _ => None,
+            Self::Message(_) => Version::V2,
+            Self::Assignment(assignment) => assignment.required_version(),
+            Self::OpenTransfer(open) => open.required_version(),
+            Self::FetchRequest(request) => request.required_version().max(Version::V3),
+            Self::ScoredToken(scored) => scored.required_version(),
+            Self::Assign(_, options) | Self::Open(_, options) => options.required_version(),
+            _ => Version::new(crate::kinds::Kinds::since(self)).unwrap_or(Version::MAX),
         }
     }
 
-    /// Whether it only concerns caching, so that a peer of protocol 2 can do without it.
+    /// `Some` if this frame arrived with a required option that this build does not know. It must then not be acted on.
+    #[must_use]
+    pub fn refusal(&self) -> Option<Refusal> {
+        let kind = FailKind::BadTicket;
+        let detail = |tag: u16| {
+            format!("required option {tag} is unknown to release {}; finish the upgrade first", env!("CARGO_PKG_VERSION"))
+        };
+        let failed = |attempt, tag| Message::Failed(AttemptFailed { attempt, kind, detail: detail(tag) }).into();
+        let (frame, is_reply) = match self {
+            Self::Assignment(assignment) => (failed(assignment.ticket.attempt, assignment.unsupported?), true),
+            Self::OpenTransfer(open) => {
+                let (attempt, detail) = (open.assignment.ticket.attempt, detail(open.unsupported?));
+                (Message::Declined { attempt, kind, detail }.into(), true)
+            }
+            Self::FetchRequest(request) => (request.unsupported.map(|_| Self::Fetching(request.fetch.id, Some(0)))?, true),
+            Self::ScoredToken(scored) => (failed(scored.token.attempt, scored.unsupported?), false),
+            _ => return None,
+        };
+        Some(Refusal { frame, is_reply })
+    }
+
+    /// Whether it only concerns caching, so that a peer whose protocol cannot carry it can do without it.
     #[must_use]
     pub const fn is_about_tiers(&self) -> bool {
         use Frame::{Fetch, FetchEnd, Fetching, Hits, Offer, OfferDone, Successor, Tenants, Tiers};
         matches!(
             self,
             Tiers(_) | Hits(..) | Tenants(_) | Successor(..) | Fetch(_) | Fetching(..) | FetchEnd(_) | Offer(_) | OfferDone
-        ) || matches!(self, Self::StoragePolicy(_) | Self::FetchByLayer(_) | Self::FetchWindow(..))
+        ) || matches!(self, Self::StoragePolicy(_) | Self::FetchRequest(_) | Self::FetchByLayer(_) | Self::FetchWindow(..))
+            || matches!(self, Self::Indexing | Self::Indexed(..))
     }
 
     /// As [`Message::may_send`].
@@ -99,8 +162,15 @@ impl Frame {
     pub const fn may_send(&self, role: Role) -> bool {
         match self {
             Self::Message(message) => message.may_send(role),
-            Self::Assign(..) | Self::Tenants(_) | Self::Successor(..) | Self::StoragePolicy(_) => matches!(role, Role::Coordinator),
-            Self::Open(..)
+            Self::Assignment(_) | Self::Assign(..) | Self::Tenants(_) | Self::Successor(..) | Self::StoragePolicy(_) => {
+                matches!(role, Role::Coordinator)
+            }
+            Self::OpenTransfer(_)
+            | Self::FetchRequest(_)
+            | Self::ScoredToken(_)
+            | Self::Indexing
+            | Self::Indexed(..)
+            | Self::Open(..)
             | Self::OpenWindow(..)
             | Self::FetchWindow(..)
             | Self::Token(..)

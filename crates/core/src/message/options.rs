@@ -4,7 +4,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::tagged::Table;
 use crate::ids::TokenId;
+use crate::version::Version;
 
 /// Most alternatives that are reported for one position.
 pub const TOP_LOGPROBS_MAX: u8 = 20;
@@ -21,6 +23,14 @@ pub struct Options {
     pub cache_key: u64,
     /// Where the prefill node finds cached blocks. A hint, too.
     pub reads: super::Reads,
+}
+
+impl Options {
+    /// The oldest protocol version that carries every option that changes the answer.
+    #[must_use]
+    pub fn min_version(&self) -> Version {
+        self.required_version()
+    }
 }
 
 /// Logits processors, with vLLM's meaning. Their state is a function of the tokens so far, so any node can continue a sequence.
@@ -105,4 +115,12 @@ pub struct Scores {
     pub token: Option<Logprobs>,
     /// With the first token: of each prompt token after the first.
     pub prompt: Vec<Logprobs>,
+}
+
+impl Scores {
+    /// Whether there are none.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.token.is_none() && self.prompt.is_empty()
+    }
 }

@@ -1,4 +1,5 @@
 //! Transport tests over loopback QUIC.
+#![allow(deprecated)]
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod cells;
@@ -7,4 +8,5 @@ mod data_sockets;
 mod frames;
 mod lanes;
 mod links;
+mod options;
 mod renew;

@@ -26,7 +26,8 @@ pub(super) const MESSAGE: Target = Target {
         let mut all = samples::at_all_versions(&samples::messages(), |at, message| {
             encode_at(at.version(), message).expect("a valid message").to_vec()
         });
-        all.extend(samples::frames().iter().map(|frame| encode_frame(Version::MAX, frame).expect("a valid frame").to_vec()));
+        let frames = [samples::frames(), samples::current_frames()].concat();
+        all.extend(frames.iter().map(|frame| encode_frame(Version::MAX, frame).expect("a valid frame").to_vec()));
         all
     },
     spoil: frame,
@@ -92,15 +93,20 @@ fn assemble(kind: FrameKind, bytes: &[u8]) -> Option<Assembler> {
 }
 
 fn message(bytes: &[u8]) -> Result<bool, String> {
-    let taken = assemble(FrameKind::Message, bytes).and_then(|mut assembler| assembler.take_frame().ok());
+    let taken = assemble(FrameKind::Message, bytes).and_then(|mut assembler| assembler.decode().ok());
     let Some(message) = taken else { return Ok(false) };
     for role in [Role::Coordinator, Role::Prefill, Role::Decode, Role::Admin] {
         let _ = message.may_send(role);
     }
+    for version in Version::MAX.and_older() {
+        let (carried, needed) = (encode_frame(version, &message).is_ok(), message.min_version());
+        super::same("whether a version carries a frame", &carried, &(needed <= version))?;
+    }
+    let _ = message.refusal();
     // Compared as bytes: a number that is none differs from itself.
     let frame =
         encode_frame(Version::MAX, &message).map_err(|error| format!("a message that was taken cannot be sent: {error}"))?;
-    let again = assemble(FrameKind::Message, &frame).and_then(|mut assembler| assembler.take_frame().ok());
+    let again = assemble(FrameKind::Message, &frame).and_then(|mut assembler| assembler.decode().ok());
     let again = again.ok_or("a message that was sent is not taken")?;
     super::same("a message", &encode_frame(Version::MAX, &again).ok(), &Some(frame))?;
     Ok(true)

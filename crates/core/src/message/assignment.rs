@@ -1,0 +1,102 @@
+//! The one in-memory form of a request, a KV transfer, a fetch and a token, whatever the peer's protocol version.
+//!
+//! These types can grow. A field reaches the wire through its row in [`super::tagged`].
+
+use super::tagged::Table;
+use super::{Fetch, Options, Scores, Ticket, TokenOut};
+use crate::version::Version;
+
+/// How far one level of priority moves a request in the queue. Peers of protocol 2 and 3 depend on this value.
+pub const PRIORITY_STEP_US: u64 = 60_000_000;
+
+/// One attempt at a request, as it travels from the gateway to the prefill node and on to the decode node.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Assignment {
+    /// The prompt, its sampling parameters, and the nodes that serve it.
+    pub ticket: Ticket,
+    /// Logits processors and cache hints.
+    pub options: Options,
+    /// Lower runs first. From a peer of protocol 2 or 3 it is 0, and `ticket.budget_us` is already shifted.
+    pub priority: i32,
+    pub(super) unsupported: Option<u16>,
+}
+
+impl Assignment {
+    /// An assignment without options, at priority 0.
+    #[must_use]
+    pub fn new(ticket: Ticket) -> Self {
+        Self { ticket, options: Options::default(), priority: 0, unsupported: None }
+    }
+
+    /// The time left, shifted by priority. Schedulers order requests by it, and peers of protocol 2 and 3 get it as `budget_us`.
+    #[must_use]
+    pub fn shifted_budget_us(&self) -> u64 {
+        self.ticket.budget_us.saturating_add_signed(i64::from(self.priority) * PRIORITY_STEP_US as i64)
+    }
+
+    /// The oldest protocol version that carries its required options.
+    #[must_use]
+    pub fn min_version(&self) -> Version {
+        self.required_version()
+    }
+}
+
+/// A prefill node asks a decode node to take over a sequence.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct OpenTransfer {
+    /// As the prefill node got it, with the time that is left now. Its ticket's `decode` names the receiver.
+    pub assignment: Assignment,
+    /// The first block for which sliding-window layers are sent.
+    pub window_from: u32,
+    pub(super) unsupported: Option<u16>,
+}
+
+impl OpenTransfer {
+    /// A transfer of every page.
+    #[must_use]
+    pub const fn new(assignment: Assignment) -> Self {
+        Self { assignment, window_from: 0, unsupported: None }
+    }
+}
+
+/// A node asks another for cached blocks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FetchRequest {
+    /// Which blocks.
+    pub fetch: Fetch,
+    /// The first block for which sliding-window layers are wanted.
+    pub window_from: u32,
+    /// Send layer after layer, not block after block. A hint: protocol 3 cannot combine it with a window.
+    pub by_layer: bool,
+    pub(super) unsupported: Option<u16>,
+}
+
+impl FetchRequest {
+    /// A fetch of every page, block after block.
+    #[must_use]
+    pub const fn new(fetch: Fetch) -> Self {
+        Self { fetch, window_from: 0, by_layer: false, unsupported: None }
+    }
+}
+
+/// A generated token on its way to the gateway, with the log probabilities that its request asked for.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct ScoredToken {
+    /// The token and its place in the answer.
+    pub token: TokenOut,
+    /// Empty unless the request asked for log probabilities.
+    pub scores: Scores,
+    pub(super) unsupported: Option<u16>,
+}
+
+impl ScoredToken {
+    /// A token without log probabilities.
+    #[must_use]
+    pub fn new(token: TokenOut) -> Self {
+        Self { token, scores: Scores::default(), unsupported: None }
+    }
+}

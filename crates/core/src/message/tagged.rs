@@ -1,0 +1,173 @@
+//! Protocol 4's options: a frame is a fixed part and a list of tagged entries, so a new option is one row of the table below.
+//!
+//! A field that has its default value is not sent. A receiver drops an optional entry that it does not know, and does not forward
+//! it. An unknown required entry fails its request ([`Frame::refusal`](super::Frame::refusal)) and leaves the link open.
+
+use alloc::vec::Vec;
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::{Assignment, Fetch, FetchRequest, OpenTransfer, Options, ScoredToken, Ticket, TokenOut};
+use crate::kinds::{AlignedVec, Field, KindError, Tag, read_fields, write_fields};
+use crate::version::Version;
+
+/// Entries in one frame. The frame's own limit bounds their sizes.
+pub(super) const ENTRIES_MAX: usize = 256;
+
+/// Implements [`Table`] from rows of `TAG required since VERSION: field` and `TAG optional: field`.
+/// `includes` adds the rows of a field's own table, and `unsupported` names where an unknown required tag is kept.
+macro_rules! tables {
+    ($($name:ident $(includes $inner:ident)? $(, $unsupported:ident)? {
+        $($tag:literal $need:ident $(since $since:ident)?: $($field:ident).+,)+
+    })+) => {$(
+        impl Table for $name {
+            fn write_entries(&self, entries: &mut Vec<Entry>) {
+                $(self.$inner.write_entries(entries);)?
+                $(if is_set(&self.$($field).+) {
+                    let mut value = AlignedVec::new();
+                    write_fields(&Field(&self.$($field).+), &mut value);
+                    entries.push(Entry { tag: $tag, required: tables!(@$need $($since)?).is_some(), value: value.into_vec() });
+                })+
+                $(entries.extend(self.$unsupported.map(|tag| Entry { tag, required: true, value: Vec::new() }));)?
+            }
+
+            fn read_entry(&mut self, kind: Tag, entry: &Entry) -> Result<bool, KindError> {
+                match entry.tag {
+                    $($tag => self.$($field).+ = read_fields(kind, &entry.aligned())?,)+
+                    _ => return Ok(false $(|| self.$inner.read_entry(kind, entry)?)?),
+                }
+                Ok(true)
+            }
+
+            fn required_version(&self) -> Version {
+                let versions = [
+                    $(Some(self.$inner.required_version()),)?
+                    $(tables!(@$need $($since)?).filter(|_| is_set(&self.$($field).+)),)+
+                    $(self.$unsupported.map(|_| Version::V4),)?
+                ];
+                versions.into_iter().flatten().max().unwrap_or(Version::MIN)
+            }
+        }
+    )+};
+    (@required $since:ident) => { Some(Version::$since) };
+    (@optional) => { None::<Version> };
+}
+
+// All tables share one space of tags. A released row never changes, nor does the type of its field: take a new tag.
+tables! {
+    Options {
+        1 required since V3: logits.min_p,
+        2 required since V3: logits.presence_penalty,
+        3 required since V3: logits.frequency_penalty,
+        4 required since V3: logits.repetition_penalty,
+        5 required since V3: logits.min_tokens,
+        6 required since V3: logits.logit_bias,
+        7 required since V3: logits.allowed_tokens,
+        8 required since V3: logits.bad_words,
+        9 required since V3: logits.grammar,
+        10 required since V3: logits.logprobs,
+        11 required since V3: logits.prompt_logprobs,
+        12 optional: retain,
+        13 optional: cache_key,
+        14 optional: reads.holder,
+        15 optional: reads.decode_percent,
+    }
+    Assignment includes options, unsupported {
+        16 optional: priority,
+    }
+    OpenTransfer includes assignment, unsupported {
+        17 required since V3: window_from,
+    }
+    FetchRequest, unsupported {
+        18 required since V3: window_from,
+        19 optional: by_layer,
+    }
+    ScoredToken, unsupported {
+        20 required since V3: scores.token,
+        21 required since V3: scores.prompt,
+    }
+}
+
+/// One option on the wire.
+#[derive(Archive, Serialize, Deserialize)]
+pub(super) struct Entry {
+    tag: u16,
+    required: bool,
+    /// An archive of the field.
+    value: Vec<u8>,
+}
+
+impl Entry {
+    fn aligned(&self) -> AlignedVec {
+        let mut aligned = AlignedVec::with_capacity(self.value.len());
+        aligned.extend_from_slice(&self.value);
+        aligned
+    }
+}
+
+/// A struct whose fields travel as entries.
+pub(super) trait Table {
+    fn write_entries(&self, entries: &mut Vec<Entry>);
+
+    /// Sets the field that `entry` names. `false` if there is none.
+    fn read_entry(&mut self, kind: Tag, entry: &Entry) -> Result<bool, KindError>;
+
+    /// The oldest protocol version that carries every required field that is set.
+    fn required_version(&self) -> Version;
+}
+
+/// The payload of a frame: an archive of its fixed part and its entries, in the order of their tags.
+pub(super) trait Tagged: Sized {
+    fn write(&self, out: &mut AlignedVec);
+
+    fn read(kind: Tag, archive: &AlignedVec) -> Result<Self, KindError>;
+}
+
+/// Implements [`Tagged`] from the type of the fixed part, its field, and a constructor that takes it.
+macro_rules! payloads {
+    ($($name:ident: $fixed:ty = $($field:ident).+, $new:expr;)+) => {$(
+        impl Tagged for $name {
+            fn write(&self, out: &mut AlignedVec) {
+                write_fields(&(Field(&self.$($field).+), sorted_entries(self)), out);
+            }
+
+            fn read(kind: Tag, archive: &AlignedVec) -> Result<Self, KindError> {
+                let (fixed, entries): ($fixed, Vec<Entry>) = read_fields(kind, archive)?;
+                let mut payload: Self = $new(fixed);
+                payload.unsupported = read_entries(&mut payload, kind, &entries)?;
+                Ok(payload)
+            }
+        }
+    )+};
+}
+
+payloads! {
+    Assignment: Ticket = ticket, Assignment::new;
+    OpenTransfer: Ticket = assignment.ticket, |ticket| OpenTransfer::new(Assignment::new(ticket));
+    FetchRequest: Fetch = fetch, FetchRequest::new;
+    ScoredToken: TokenOut = token, ScoredToken::new;
+}
+
+fn is_set<T: Default + PartialEq>(value: &T) -> bool {
+    *value != T::default()
+}
+
+fn sorted_entries(table: &impl Table) -> Vec<Entry> {
+    let mut entries = Vec::new();
+    table.write_entries(&mut entries);
+    entries.sort_by_key(|entry| entry.tag);
+    entries
+}
+
+/// Returns the first required tag that `table` does not know.
+fn read_entries(table: &mut impl Table, kind: Tag, entries: &[Entry]) -> Result<Option<u16>, KindError> {
+    if entries.len() > ENTRIES_MAX || !entries.is_sorted_by(|a, b| a.tag < b.tag) {
+        return Err(KindError::Malformed(kind));
+    }
+    let mut unsupported = None;
+    for entry in entries {
+        if !table.read_entry(kind, entry)? && entry.required {
+            unsupported.get_or_insert(entry.tag);
+        }
+    }
+    Ok(unsupported)
+}
