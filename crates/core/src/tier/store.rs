@@ -4,6 +4,7 @@
 //! request: a block that is evicted before its turn is dropped. Storage that fails or stalls is taken down and tried again later.
 
 mod policy;
+mod rate;
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::format;
@@ -37,8 +38,8 @@ const RETRY_US: (u64, u64) = (5_000_000, 300_000_000);
 const SWEEP_US: u64 = 300_000_000;
 /// A sweep leaves one part in this many free, for all writers together to fill before their next sweeps.
 const HEADROOM_PARTS: u64 = 8;
-/// A read rate is measured over this much reading, and forgotten after this much idling.
-const RATE_US: (u64, u64) = (20_000, 60_000_000);
+/// A read rate is forgotten after this long without a read.
+const RATE_IDLE_US: u64 = 60_000_000;
 
 /// What the node has to do or to know.
 #[derive(Debug)]
@@ -115,8 +116,7 @@ pub(crate) struct Store {
     buffered_bytes: u64,
     updates: Flow,
     reads: Flow,
-    /// Bytes and microseconds towards the next sample of the read rate.
-    sample: (u64, u64),
+    rate: rate::ReadRate,
     evictions: Vec<Evict>,
     mark: policy::Mark,
     /// Removals in flight.
@@ -148,7 +148,7 @@ impl Store {
             buffered_bytes: 0,
             updates: Flow::default(),
             reads: Flow::default(),
-            sample: (0, 0),
+            rate: rate::ReadRate::default(),
             evictions: Vec::new(),
             mark: policy::Mark::default(),
             removals: 0,
@@ -205,7 +205,7 @@ impl Store {
 
     /// Measured bytes a second; 0 if unknown. An old measurement is forgotten, or storage that was slow once would never be read again.
     pub const fn read_rate(&self, now: Time) -> u64 {
-        if now.since(self.reads.progress) > RATE_US.1 { 0 } else { self.load.read_bytes_per_s }
+        if now.since(self.reads.progress) > RATE_IDLE_US { 0 } else { self.rate.bytes_per_s() }
     }
 
     /// Queues a block of the pool for writing.
@@ -250,6 +250,9 @@ impl Store {
 
     /// Starts a [`Job::Read`] or a [`Job::Probe`].
     pub fn read(&mut self, now: Time, job: Job) {
+        if now.since(self.reads.progress) > RATE_IDLE_US {
+            self.rate = rate::ReadRate::default();
+        }
         self.reads.begin(now);
         self.events.push_back(Event::Job(job));
     }
@@ -295,7 +298,7 @@ impl Store {
                 result.unwrap_or_else(|error| self.failed(now, error, |store| &mut store.updates));
             }
             Done::Read(key, _, _, read) => self.was_read(now, &key, read),
-            Done::Probed(..) => self.sample.1 += self.reads.end(now),
+            Done::Probed(..) => self.rate.add(0, self.reads.end(now)),
             Done::Swept(result) => self.swept(now, result),
         }
         self.delete_removed(now);
@@ -427,7 +430,7 @@ impl Store {
     }
 
     fn was_read(&mut self, now: Time, key: &Key, read: Read) {
-        self.sample.1 += self.reads.end(now);
+        self.rate.add(if read == Read::Hit { self.record_bytes } else { 0 }, self.reads.end(now));
         if read != Read::Hit {
             self.index.remove(&key.name);
             self.delete_removed(now);
@@ -436,21 +439,10 @@ impl Store {
             Read::Hit => {
                 self.reads.failures = 0;
                 self.load.read_bytes += self.record_bytes;
-                self.sample.0 += self.record_bytes;
-                self.measure();
             }
             Read::Missing => {}
             Read::Damaged => self.load.damaged_blocks += 1,
             Read::Failed(error) => self.failed(now, error, |store| &mut store.reads),
-        }
-    }
-
-    fn measure(&mut self) {
-        let (bytes, busy_us) = self.sample;
-        if busy_us >= RATE_US.0 {
-            let (old, new) = (self.load.read_bytes_per_s, (bytes.saturating_mul(1_000_000) / busy_us).max(1));
-            self.load.read_bytes_per_s = if old == 0 { new } else { (3 * old + new) / 4 };
-            self.sample = (0, 0);
         }
     }
 
