@@ -8,15 +8,15 @@ use millrace_core::message::Role;
 use millrace_model::args::ComputeArgs;
 use millrace_model::open::{self as model, ModelOptions};
 use millrace_model::pool_size::{PoolSize, StepLimits};
-use millrace_node::serve::cli::NodeCli;
-use millrace_node::serve::process::{Opened, run_cli};
+use millrace_node::serve::args::NodeFlags;
+use millrace_node::serve::process::{Opened, run_node};
 
 /// A Millrace prefill node: computes prompts and streams their KV to decode nodes.
 #[derive(Parser, Clone, Debug)]
 #[command(name = "prefill-node", version)]
 struct Args {
     #[command(flatten)]
-    cli: NodeCli,
+    node: NodeFlags,
     #[command(flatten)]
     pool_size: PoolSize,
     #[command(flatten)]
@@ -24,9 +24,8 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    let Args { cli, pool_size, compute } = Args::parse();
-    let node = &cli.args;
-    run_cli(Role::Prefill, &cli, || {
+    let Args { node, pool_size, compute } = Args::parse();
+    run_node(Role::Prefill, &node, || {
         let model = ModelOptions {
             path: &node.model,
             name: node.model_name.as_deref(),

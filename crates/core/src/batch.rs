@@ -6,9 +6,13 @@
 //! shortest first for the other half. The machine holds block tables, never KV bytes; it does not compute, send or wait.
 //! Ideas: vLLM v1's scheduler (one token budget, no phases), Sarathi-Serve (chunks beside decodes, OSDI '24).
 
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 mod device;
+mod io;
 mod loading;
 mod options;
+mod results;
 mod schedule;
 mod sequence;
 mod speculate;
@@ -22,13 +26,16 @@ use alloc::vec::Vec;
 
 use hashbrown::HashMap;
 
-use crate::engine::{EngineError, Sampled};
+use crate::engine::{RowOptions, RowResult, StepInput};
 use crate::identity::Fingerprint;
-use crate::ids::{AttemptId, BlockHash, Slot, SlotRef, Time, TokenId};
-use crate::message::{AttemptFailed, BlockOp, FailKind, Load, Options, Scores, Ticket, TokenOut};
+use crate::ids::{AttemptId, BlockHash, Slot, Time, TokenId};
+use crate::message::{Assignment, AttemptFailed, FailKind, Load, Scores, Ticket};
 use crate::planted::{Bug, planted};
 use crate::pool::{Pool, PoolStats};
 use crate::route::pairs;
+#[allow(deprecated)]
+pub use compat::{Input, Output};
+pub use io::{SchedulerInput, SchedulerOutput};
 pub(crate) use loading::Chain;
 use sequence::{Phase, Sequence};
 
@@ -59,77 +66,6 @@ pub struct BatchConfig {
     pub fingerprint: Fingerprint,
 }
 
-/// What can happen to a batch.
-#[derive(Debug)]
-pub enum Input {
-    /// Compute the prompt here; then decode here, or, if the ticket names a decode node, hold the blocks after the first token until [`Input::Cancel`].
-    Add(Ticket),
-    /// The prompt's KV will arrive from elsewhere: reserve every slot of it, and headroom, in one step. It waits for that room in its rank, for
-    /// [`ROOM_WAIT_MAX_US`] at most: meanwhile its sender keeps its slots.
-    Reserve(Ticket),
-    /// All KV of a reserved sequence is in and verified.
-    Arrived {
-        /// Which attempt.
-        attempt: AttemptId,
-        /// The answer's next token, already delivered by the node that computed the prompt.
-        first_token: TokenId,
-        /// Whether the answer ended with it: keep the blocks, decode nothing.
-        finished: bool,
-    },
-    /// The answer to the step in flight, as [`Engine::step`](crate::engine::Engine::step) gives it.
-    Stepped(Result<Vec<Sampled>, EngineError>),
-    /// Forget it: nobody wants it any more, or the sender is through with its blocks. Slots that the step in flight uses are freed after it.
-    Cancel(AttemptId),
-    /// Time has passed: see [`Batch::deadline`].
-    Tick,
-}
-
-/// What a batch wants done or known.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Output {
-    /// The first step of a prompt whose answer is decoded elsewhere begins: now it needs room there. Asked for earlier, that room would
-    /// stand empty while the prompt queues. Its cached blocks may be sent at once. Said once an attempt.
-    Begun {
-        /// Which attempt.
-        attempt: AttemptId,
-        /// Slot of each block of the ticket's tokens.
-        table: Vec<SlotRef>,
-        /// Name of each, the unfinished last one's included.
-        names: Vec<BlockHash>,
-        /// Leading blocks whose KV is in place.
-        cached_blocks: u32,
-        /// When its time is over.
-        deadline: Time,
-    },
-    /// A sequence to be received has its slots.
-    Reserved {
-        /// Which attempt.
-        attempt: AttemptId,
-        /// Slot of each block of the ticket's tokens (the headroom is not shown).
-        table: Vec<SlotRef>,
-        /// Name of each, the unfinished last one's included.
-        names: Vec<BlockHash>,
-        /// Leading blocks whose KV is in place: not to be sent, not to be written.
-        have_blocks: u32,
-    },
-    /// An [`Input::Add`] or [`Input::Reserve`] that is not taken; nothing is kept of it.
-    Refused {
-        /// Which attempt.
-        attempt: AttemptId,
-        /// Why.
-        kind: FailKind,
-        /// For the log.
-        detail: String,
-    },
-    /// A token of an answer. The node's name in its prefill statistics is left empty.
-    Token(TokenOut),
-    /// A sequence ended without its last token. One whose decode node is elsewhere keeps its slots, which a sender may be reading,
-    /// until [`Input::Cancel`].
-    Failed(AttemptFailed),
-    /// A change of what the pool caches.
-    Block(BlockOp),
-}
-
 /// How many sequences are where.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BatchStats {
@@ -145,7 +81,7 @@ pub struct BatchStats {
     pub preemptions: u64,
 }
 
-/// Whose turn it is: its deadline, then its arrival. With equal budgets that is first come, first served, and a request that lost its node
+/// Whose turn it is: its deadline shifted by its priority, then its arrival. With equal budgets that is first come, first served, and a request that lost its node
 /// keeps its place. Nobody starves: what comes later has, in the end, the later deadline.
 type Rank = (Time, u64);
 
@@ -159,6 +95,22 @@ struct Flight {
     /// Draft tokens that follow it as rows of their own, and how many the draft model is asked for.
     draft: Vec<TokenId>,
     wanted_draft: usize,
+}
+
+impl Flight {
+    /// Its row and those of its draft: whose they are, and whether they sample.
+    fn rows(&self) -> impl Iterator<Item = (AttemptId, bool)> {
+        core::iter::repeat_n((self.attempt, self.sample), 1 + self.draft.len())
+    }
+}
+
+/// What waits between two calls of the released interface, which passes these apart from their rows and tokens.
+#[derive(Debug, Default)]
+struct Released {
+    options: Vec<RowOptions>,
+    results: Vec<RowResult>,
+    /// By attempt and token index.
+    scores: VecDeque<(AttemptId, u32, Scores)>,
 }
 
 /// All sequences of one node and its pool.
@@ -183,9 +135,10 @@ pub struct Batch {
     loads: bool,
     misses: VecDeque<Rank>,
     holds: BTreeMap<AttemptId, windows::Claim>,
-    outputs: VecDeque<Output>,
-    /// Scores of the tokens in `outputs`, by attempt and index.
-    scores: VecDeque<(AttemptId, u32, Scores)>,
+    outputs: VecDeque<SchedulerOutput>,
+    /// A step that has not been polled. It comes after all other outputs.
+    planned: Option<StepInput>,
+    released: Released,
     preemptions: u64,
     speculator: speculate::Speculator,
 }
@@ -213,36 +166,46 @@ impl Batch {
             misses: VecDeque::new(),
             holds: BTreeMap::new(),
             outputs: VecDeque::new(),
-            scores: VecDeque::new(),
+            planned: None,
+            released: Released::default(),
             preemptions: 0,
             speculator: speculate::Speculator::default(),
         }
     }
 
     /// Takes one input. What names an unknown attempt, or one that is past it, has no effect: messages may come late or twice.
-    pub fn handle(&mut self, now: Time, input: Input) {
+    pub fn feed(&mut self, now: Time, input: SchedulerInput) {
         match input {
-            Input::Add(ticket) => self.add(now, ticket, Options::default()),
-            Input::Reserve(ticket) => self.reserve(now, ticket, Options::default()),
-            Input::Arrived { attempt, first_token, finished } => self.arrived(attempt, first_token, finished),
-            Input::Stepped(result) => self.stepped(now, result),
-            Input::Cancel(attempt) => {
+            SchedulerInput::Add { assignment, keep_windows } => {
+                let fixed_from = (keep_windows && assignment.ticket.decode.is_some()).then_some(0);
+                self.take(now, assignment, false, fixed_from);
+            }
+            SchedulerInput::Reserve(open) => self.take_transfer(now, open),
+            SchedulerInput::Schedule => return self.schedule(now).into_iter().for_each(|step| self.planned = Some(step)),
+            SchedulerInput::Arrived { attempt, first_token, finished } => self.arrived(attempt, first_token, finished),
+            SchedulerInput::Stepped(result) => self.stepped(now, result),
+            SchedulerInput::Cancel(attempt) => {
                 let ignored = planted(Bug::CancelIgnored) && self.flight.is_some();
                 if let Some(&rank) = self.ranks.get(&attempt).filter(|_| !ignored) {
                     self.end(rank);
                 }
             }
-            Input::Tick => self.expire(now),
+            SchedulerInput::Tick => self.expire(now),
         }
         self.admit();
     }
 
-    /// The next output; to be drained after each [`Self::handle`] and [`Self::next_step`].
-    pub fn poll(&mut self) -> Option<Output> {
-        self.outputs.pop_front().or_else(|| self.pool.poll().map(Output::Block))
+    /// The next output; to be drained after each [`Self::feed`].
+    pub fn poll_output(&mut self) -> Option<SchedulerOutput> {
+        let pages = self.take_page_ops().map(SchedulerOutput::Pages);
+        pages.or_else(|| self.poll_queued()).or_else(|| self.planned.take().map(SchedulerOutput::Step))
     }
 
-    /// When the next [`Input::Tick`] is due. O(sequences).
+    fn poll_queued(&mut self) -> Option<SchedulerOutput> {
+        self.outputs.pop_front().or_else(|| self.pool.poll().map(SchedulerOutput::Block))
+    }
+
+    /// When the next [`SchedulerInput::Tick`] is due. O(sequences).
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         self.sequences.values().filter_map(Sequence::until).min()
@@ -328,7 +291,7 @@ impl Batch {
         names.iter().zip(&twin.names).take_while(|(name, other)| name == other).count() * usize::from(self.config.block_tokens)
     }
 
-    /// All cached blocks, for a snapshot: equals the sum of all [`Output::Block`] once they are drained.
+    /// All cached blocks, for a snapshot: equals the sum of all [`SchedulerOutput::Block`] once they are drained.
     pub fn cached_names(&self) -> impl Iterator<Item = BlockHash> + '_ {
         self.pool.cached_names()
     }
@@ -356,17 +319,17 @@ impl Batch {
     }
 
     fn refuse(&mut self, attempt: AttemptId, kind: FailKind, detail: String) {
-        self.outputs.push_back(Output::Refused { attempt, kind, detail });
+        self.outputs.push_back(SchedulerOutput::Refused { attempt, kind, detail });
     }
 
-    fn take(&mut self, now: Time, ticket: Ticket, options: Options, receives: bool, fixed_from: Option<usize>) {
-        let attempt = ticket.attempt;
-        if let Err((kind, detail)) = self.judge(&ticket) {
+    fn take(&mut self, now: Time, assignment: Assignment, receives: bool, fixed_from: Option<usize>) {
+        let attempt = assignment.ticket.attempt;
+        if let Err((kind, detail)) = self.judge(&assignment.ticket) {
             return self.refuse(attempt, kind, detail);
         }
-        let mut sequence = Sequence::new(now, ticket, options, &self.config, receives);
+        let rank = (now.after(assignment.shifted_budget_us()), self.arrivals);
+        let mut sequence = Sequence::new(now, assignment, &self.config, receives);
         sequence.held.fixed_from = fixed_from;
-        let rank = (sequence.deadline, self.arrivals);
         self.arrivals += 1;
         self.ranks.insert(attempt, rank);
         self.sequences.insert(rank, sequence);
@@ -435,7 +398,7 @@ impl Batch {
             }
             return;
         }
-        self.outputs.push_back(Output::Failed(AttemptFailed { attempt, kind, detail }));
+        self.outputs.push_back(SchedulerOutput::Failed(AttemptFailed { attempt, kind, detail }));
         self.retire(rank);
     }
 
@@ -455,12 +418,12 @@ impl Batch {
         let due: Vec<Rank> = self.sequences.iter().filter(|(_, s)| is_due(s)).map(|(rank, _)| *rank).collect();
         for rank in due {
             let sequence = &self.sequences[&rank];
-            let phase = sequence.phase;
+            let (phase, deadline) = (sequence.phase, sequence.deadline);
             if phase == Phase::Held && sequence.finish(self.config.context_max).is_some() {
                 // Its answer is complete; only the hand-over of its blocks ran out of time.
                 self.retire(rank);
-            } else if rank.0 <= now {
-                self.fail(rank, FailKind::Deadline, format!("{} us past the deadline, {phase:?}", now.since(rank.0)));
+            } else if deadline <= now {
+                self.fail(rank, FailKind::Deadline, format!("{} us past the deadline, {phase:?}", now.since(deadline)));
             } else {
                 let BatchStats { waiting, running, receiving, .. } = self.stats();
                 let crowd = format!("{waiting} waiting, {running} running, {receiving} receiving");
@@ -491,70 +454,6 @@ impl Batch {
         self.set_phase(rank, Phase::Running);
     }
 
-    fn stepped(&mut self, now: Time, result: Result<Vec<Sampled>, EngineError>) {
-        let Some((began, rows)) = self.flight.take() else { return };
-        let mut asked = rows.iter().filter(|row| row.sample).flat_map(|row| core::iter::repeat_n(row.attempt, 1 + row.draft.len()));
-        let mut right = |sampled: &[Sampled]| sampled.iter().all(|drawn| asked.any(|attempt| attempt == drawn.attempt));
-        let (sampled, error) = match result {
-            Ok(sampled) if right(&sampled) => (sampled, None),
-            Ok(_) => (Vec::new(), Some("engine: answered for other rows than asked".to_string())),
-            Err(error) => (Vec::new(), Some(error.to_string())),
-        };
-        self.timed(now.since(began), &rows, error.is_none());
-        self.time_drafts(now.since(began), error.is_none());
-        let mut sampled = sampled.chunk_by(|a, b| a.attempt == b.attempt).peekable();
-        for row in rows {
-            let drawn = sampled.next_if(|drawn| row.sample && drawn[0].attempt == row.attempt);
-            let lacks = (row.sample && drawn.is_none()).then_some("no token can be drawn: its logits are not numbers");
-            let rejected = self.sequence(row.rank).extras.as_mut().and_then(|extras| extras.error.take());
-            let kind = if rejected.is_some() { FailKind::BadTicket } else { FailKind::Engine };
-            match (self.sequence(row.rank).phase, rejected.as_deref().or(error.as_deref()).or(lacks)) {
-                (Phase::Retired, _) => {} // what it computed belongs to nobody
-                (Phase::Doomed, Some(_)) => self.free(row.rank),
-                // The options failed after a draft token, so the tokens up to there stand.
-                (Phase::Running, Some(detail)) if rejected.is_some() && !row.draft.is_empty() && drawn.is_some() => {
-                    self.sequence(row.rank).computed += row.tokens;
-                    self.accept(now, &row, drawn.unwrap_or_default());
-                    if self.knows(row.attempt) {
-                        self.fail(row.rank, kind, detail.into());
-                    }
-                }
-                // What stands in its cells is not to be found by others.
-                (_, Some(detail)) => self.fail(row.rank, kind, detail.into()),
-                (phase, None) => {
-                    self.sequence(row.rank).computed += row.tokens;
-                    self.publish(row.rank);
-                    if phase == Phase::Doomed {
-                        self.free(row.rank); // whoever tries again finds what it computed
-                    } else if let Some(drawn) = drawn {
-                        self.accept(now, &row, drawn);
-                    }
-                }
-            }
-        }
-    }
-
-    fn deliver(&mut self, now: Time, rank: Rank, drawn: &Sampled) {
-        let context_max = self.config.context_max;
-        let sequence = self.sequence(rank);
-        let index = sequence.answered();
-        sequence.push(drawn.token);
-        let finish = sequence.finish(context_max);
-        let (attempt, split, prefill) = (sequence.attempt, sequence.split, sequence.take_prefill_stats(now));
-        let token = TokenOut { attempt, index, token: drawn.token, logprob: drawn.logprob, prefill, finish };
-        self.queue_scores(rank, index);
-        if planted(Bug::IndexTwice) {
-            self.outputs.push_back(Output::Token(token.clone()));
-        }
-        self.outputs.push_back(Output::Token(token));
-        if split {
-            self.set_phase(rank, Phase::Held);
-            self.slide(rank);
-        } else if finish.is_some() {
-            self.free(rank);
-        }
-    }
-
     /// Makes newly completed full blocks of a sequence findable.
     fn publish(&mut self, rank: Rank) {
         self.sequences.get_mut(&rank).expect("ranks in use name sequences").publish(&mut self.pool);
@@ -573,7 +472,7 @@ impl Batch {
             sequence.table.iter().for_each(|at| refs[at.slot.0 as usize] += 1);
             assert_eq!(self.ranks.get(&attempt), Some(rank));
             let over = matches!(phase, Phase::Retired | Phase::Doomed);
-            assert!(over || due.is_some_and(|due| due <= rank.0), "the deadline of {attempt}");
+            assert!(over || due.is_some_and(|due| due <= sequence.deadline), "the deadline of {attempt}");
             assert!(phase != Phase::Doomed || self.flight.is_some(), "{attempt} waits for no step");
         }
         self.holds.values().flat_map(|hold| &hold.table).for_each(|at| refs[at.slot.0 as usize] += 1);

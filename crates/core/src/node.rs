@@ -3,16 +3,18 @@
 //! calls for every shell: processes and the simulator.
 //!
 //! It decides what is sent, written, computed, freed and told. It holds no KV byte, no socket and no clock: streams ask the
-//! [`Gate`] of their hand-over, which the shell keeps for them, and digests of bytes are the shell's to take.
+//! [`Gate`](crate::transfer::gate::Gate) of their hand-over, which the shell keeps for them, and digests of bytes are the shell's to take.
 //!
-//! Effects are to be carried out in the order in which they are polled, since they lean on it: a gate is closed before a step or another gate
+//! Outputs are to be carried out in the order in which they are polled, since they lean on it: a gate is closed before a step or another gate
 //! may use its slots.
 
-mod action;
 mod arriving;
 mod asked;
 mod batching;
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 mod doubts;
+mod io;
 mod leaving;
 mod loads;
 mod note;
@@ -20,34 +22,35 @@ mod overlap;
 mod peers;
 mod rates;
 mod serving;
+mod setup;
+mod startup;
 mod succession;
 mod tiers;
 mod upkeep;
 mod uplinks;
 mod windows;
 
-use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-pub use action::Action;
+#[allow(deprecated)]
+pub use compat::{Action, Effect, Input};
+pub use io::{NodeInput, NodeOutput, PeerLink};
 pub use note::Note;
+pub use setup::NodeSetup;
 
-use crate::batch::{self, Batch, BatchConfig};
-use crate::engine::{EngineError, Sampled, Step};
+use crate::batch::{Batch, SchedulerInput};
 use crate::ids::{AttemptId, BlockHash, Epoch, Generation, NodeId, ReplicaId, SlotRef, Time};
 use crate::layout::KvLayout;
-use crate::message::{Join, Message, Peer, ReplicaAddress, Ticket};
-use crate::pool::Resident;
-use crate::transfer::gate::{Gate, Standing};
+use crate::message::{Assignment, Frame, Message};
 use crate::transfer::pace::Pace;
-use crate::transfer::{Cells, Span, recv, send};
-use action::Actions;
+use crate::transfer::{Span, recv, send};
 use arriving::{Arriving, Asking};
-use leaving::Leaving;
+use leaving::{Leaving, Unconfirmed};
 use peers::Peers;
 use rates::Rates;
+use startup::Startup;
 use tiers::Tiers;
 use upkeep::Upkeep;
 use uplinks::Uplinks;
@@ -61,110 +64,6 @@ const DRAINED_QUIET_US: u64 = 300_000;
 /// Tells two links to the same peer apart; never given twice in a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LinkNo(pub u64);
-
-/// What can happen to a node.
-#[derive(Debug)]
-pub enum Input {
-    /// The link to a replica of the coordinator is there.
-    UplinkUp(ReplicaId, LinkNo),
-    /// The link to another node that [`Effect::Dial`] asked for is there: its name, and the incarnation that it greeted with.
-    Dialed(LinkNo, String, Epoch),
-    /// Another node has made a link to this one, to hand over KV: its name and incarnation.
-    PeerUp(LinkNo, String, Epoch),
-    /// A link is gone. Nothing comes from it after this.
-    Down(LinkNo),
-    /// Somebody says something.
-    Message(LinkNo, Box<Message>),
-    /// A node that was dialled cannot be reached.
-    DialFailed {
-        /// Its name.
-        name: String,
-        /// Why.
-        reason: String,
-    },
-    /// The step in flight has this layer's KV in its cells. One that is not told only delays the hand-over of its layer.
-    Layer(u16),
-    /// The step in flight is over.
-    Stepped {
-        /// Tokens drawn, or why there are none.
-        result: Result<Vec<Sampled>, EngineError>,
-        /// How long it took.
-        elapsed_us: u64,
-    },
-    /// A span is in the transport's hands.
-    SpanSent {
-        /// Of which attempt.
-        attempt: AttemptId,
-        /// The span.
-        span: Span,
-        /// Wrapping sum of its digests.
-        digest_sum: u64,
-    },
-    /// Nothing reads the cells of a span any more: acknowledged, reset or lost.
-    SpanDrained {
-        /// Of which attempt.
-        attempt: AttemptId,
-        /// On which link.
-        link: LinkNo,
-        /// The span.
-        span: Span,
-        /// From the stream's opening to this moment.
-        elapsed_us: u64,
-        /// Why it did not arrive, if it did not.
-        error: Option<String>,
-    },
-    /// What stands behind the gate of an attempt, after a stream has written there or was refused.
-    Standing(AttemptId, Standing),
-    /// The answer to [`Effect::ReadGate`]: [`Gate::stands`].
-    Stands(AttemptId, Cells),
-    /// A stream was refused: it named no open gate, or another generation than the gate's.
-    StreamRefused,
-    /// The answer to [`Effect::Digest`]: the wrapping sum of the digests of each block's cells.
-    Digested(Vec<(Resident, u64)>),
-    /// An operator stops the process.
-    Stop,
-    /// All that has happened is told, and time has passed: see to what is due, begin the next step. After each batch of other inputs,
-    /// and at [`Node::deadline`].
-    Turn,
-}
-
-/// What a node wants done.
-#[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "a few live at a time")]
-pub enum Effect {
-    /// Say this on a link. One that is gone is told by its own input.
-    Send(LinkNo, Message),
-    /// Reach this node: [`Input::Dialed`] or [`Input::DialFailed`] follows.
-    Dial(Peer),
-    /// Give a link up; [`Input::Down`] follows.
-    Close(LinkNo, &'static str),
-    /// Greet with this incarnation from now on.
-    Greet(NodeId, Epoch),
-    /// A replica tells where all of them are.
-    Replicas(ReplicaId, Vec<ReplicaAddress>),
-    /// Compute this step: layers and a result follow.
-    Step(Step),
-    /// Send these cells: [`Input::SpanSent`], unless it fails, and always [`Input::SpanDrained`] follow.
-    Span(SpanJob),
-    /// Give up the streams of an attempt that are not sent yet.
-    StopSpans(AttemptId),
-    /// Let the streams of this link write through the gate.
-    OpenGate(AttemptId, LinkNo, Box<Gate>),
-    /// Let the streams of this link write through the gate of an attempt, in place of those of an earlier one.
-    MoveGate(AttemptId, LinkNo),
-    /// Answer with [`Input::Stands`].
-    ReadGate(AttemptId),
-    /// Close the gate of an attempt, and forget it.
-    CloseGate(AttemptId),
-    /// Digest these blocks before anything else is done, and answer with [`Input::Digested`]: nobody writes them now.
-    Digest(Vec<Resident>),
-    /// For the log.
-    Note(Note),
-    /// The cluster does not want this process: end with this reason.
-    Refused(String),
-    /// Everything is finished: end.
-    Exit,
-}
 
 /// A span to be sent on a stream of its own.
 #[derive(Clone, Debug)]
@@ -210,6 +109,9 @@ pub struct Node {
     arriving: BTreeMap<AttemptId, Arriving>,
     /// The last hand-overs that arrived whole, in the order of their ends, and who sent them.
     received: VecDeque<(AttemptId, (String, Epoch))>,
+    /// The last KV transfers that were cancelled after their manifest had left, oldest first.
+    unconfirmed: VecDeque<Unconfirmed>,
+    startup: Startup,
     upkeep: Upkeep,
     tiers: Tiers,
     rates: Rates,
@@ -219,15 +121,15 @@ pub struct Node {
     gateways: BTreeMap<AttemptId, ReplicaId>,
     /// Tickets whose slots are asked for on behalf of a sender, and the link it speaks on.
     asking: BTreeMap<AttemptId, Asking>,
-    /// Tickets that are computed here and decoded elsewhere, until their hand-over begins.
-    splitting: BTreeMap<AttemptId, Ticket>,
+    /// Requests that are computed here and decoded elsewhere, until their hand-over begins.
+    splitting: BTreeMap<AttemptId, Assignment>,
     /// Attempts whose gateway has cancelled them and of which something is still here.
     ending: BTreeSet<AttemptId>,
     counts: Counts,
     /// The last that a reservation was given.
     generation: Generation,
     stopping: Option<Stopping>,
-    effects: Actions,
+    effects: VecDeque<NodeOutput>,
 }
 
 /// An operator has stopped the process.
@@ -247,73 +149,49 @@ impl Stopping {
 }
 
 impl Node {
-    /// A node that is not a member yet and asks to be with `join`.
-    #[must_use]
-    pub fn new(join: Join, batch: BatchConfig) -> Self {
-        Self {
-            name: join.name.clone(),
-            layout: join.model.layout,
-            now: Time(0),
-            batch: Batch::new(batch),
-            uplinks: Uplinks::new(join),
-            not_yet: String::new(),
-            peers: Peers::default(),
-            negotiation: windows::Negotiation::default(),
-            leaving: BTreeMap::new(),
-            paces: BTreeMap::new(),
-            arriving: BTreeMap::new(),
-            received: VecDeque::new(),
-            upkeep: Upkeep::default(),
-            tiers: Tiers::default(),
-            rates: Rates::default(),
-            in_flight: Vec::new(),
-            gateways: BTreeMap::new(),
-            asking: BTreeMap::new(),
-            splitting: BTreeMap::new(),
-            ending: BTreeSet::new(),
-            counts: Counts::default(),
-            generation: Generation(0),
-            stopping: None,
-            effects: Actions::default(),
-        }
-    }
-
     /// Takes one input. What comes late, twice, or from nobody known has no effect.
-    pub fn handle(&mut self, now: Time, input: Input) {
+    pub fn feed(&mut self, now: Time, input: NodeInput) {
         self.now = now;
         match input {
-            Input::UplinkUp(replica, link) => {
+            NodeInput::UplinkUp(replica, link) => {
                 self.uplinks.up(now, replica, link);
+                self.announce_startup(link);
                 self.report_tiers_anew();
             }
-            Input::Dialed(link, name, epoch) => self.on_dialed(link, name, epoch),
-            Input::PeerUp(link, name, epoch) => _ = self.peers.by_link.insert(link, (name, epoch)),
-            Input::Down(link) => self.on_down(link),
-            Input::Message(link, message) => self.on_message(link, *message),
-            Input::DialFailed { name, reason } => self.on_dial_failed(&name, &reason),
-            Input::Layer(layer) => self.on_layer(layer),
-            Input::Stepped { result, elapsed_us } => self.on_stepped(result, elapsed_us),
-            Input::SpanSent { attempt, span, digest_sum } => self.send_input(attempt, send::Input::Sent { span, digest_sum }),
-            Input::SpanDrained { attempt, span, elapsed_us, error, .. } if self.tiers.serving.has(attempt) => {
+            NodeInput::Dialed(link) => self.on_dialed(link),
+            NodeInput::PeerUp(link, name, epoch) => _ = self.peers.by_link.insert(link, (name, epoch)),
+            NodeInput::Down(link) => self.on_down(link),
+            NodeInput::Frame(link, frame) => self.on_frame(link, *frame),
+            NodeInput::DialFailed { name, reason } => self.on_dial_failed(&name, &reason),
+            NodeInput::Layer(layer) => self.on_layer(layer),
+            NodeInput::Stepped { result, elapsed_us } => self.on_stepped(result, elapsed_us),
+            NodeInput::SpanSent { attempt, span, digest_sum } => self.send_input(attempt, send::Input::Sent { span, digest_sum }),
+            NodeInput::SpanDrained { attempt, span, elapsed_us, error, .. } if self.tiers.serving.has(attempt) => {
                 self.on_served(attempt, span, error.is_none().then_some(elapsed_us));
             }
-            Input::SpanDrained { attempt, link, span, elapsed_us, error } => {
+            NodeInput::SpanDrained { attempt, link, span, elapsed_us, error } => {
                 self.on_drained(attempt, link, span, elapsed_us, error);
             }
-            Input::Standing(gate, standing) if self.tiers.loads.has_gate(gate) => self.on_fetched_pages(gate, &standing),
-            Input::Stands(gate, stands) if self.tiers.loads.has_gate(gate) => self.on_part_stands(gate, &stands),
-            Input::Standing(attempt, standing) => self.recv_input(attempt, recv::Input::Standing(standing)),
-            Input::Stands(attempt, stands) => self.on_stands(attempt, &stands),
-            Input::StreamRefused => self.counts.stale_frames += 1,
-            Input::Digested(blocks) => self.on_digested(blocks),
-            Input::Stop => self.stop(),
-            Input::Turn => self.turn(),
+            NodeInput::Standing(gate, standing) if self.tiers.loads.has_gate(gate) => self.on_fetched_pages(gate, &standing),
+            NodeInput::Stands(gate, stands) if self.tiers.loads.has_gate(gate) => self.on_part_stands(gate, &stands),
+            NodeInput::Standing(attempt, standing) => self.recv_input(attempt, recv::Input::Standing(standing)),
+            NodeInput::Stands(attempt, stands) => self.on_stands(attempt, &stands),
+            NodeInput::StreamRefused => self.counts.stale_frames += 1,
+            NodeInput::Digested(blocks) => self.on_digested(blocks),
+            NodeInput::StorageDone(medium, done) => self.on_storage_done(medium, done),
+            NodeInput::Stop => self.stop(),
+            NodeInput::Turn => self.turn(),
         }
         // Heard before the next input: an attempt that ends and is asked for anew must not get the slots that it had before.
         self.drain_batch();
     }
 
-    /// When the next [`Input::Turn`] is due, if nothing happens before. O(hand-overs).
+    /// The next output; to be drained after each input.
+    pub fn poll_output(&mut self) -> Option<NodeOutput> {
+        self.effects.pop_front()
+    }
+
+    /// When the next [`NodeInput::Turn`] is due, if nothing happens before. O(hand-overs).
     #[must_use]
     pub fn deadline(&self) -> Time {
         let leaving = self.leaving.values().filter_map(|leaving| leaving.machine.deadline()).min();
@@ -410,32 +288,37 @@ impl Node {
         }
     }
 
-    fn on_message(&mut self, link: LinkNo, message: Message) {
-        if let Some(replica) = self.uplinks.replica(link) {
-            self.on_coordinator(replica, message);
-        } else if self.peers.by_link.contains_key(&link) {
-            self.on_peer_message(link, message);
+    fn on_frame(&mut self, link: LinkNo, frame: Frame) {
+        let from_node = self.peers.by_link.contains_key(&link);
+        match (frame, self.uplinks.replica(link)) {
+            (Frame::Message(message), Some(replica)) => self.on_coordinator(replica, message),
+            (Frame::Message(message), None) if from_node => self.on_peer_message(link, message),
+            (Frame::Message(_), None) => {}
+            (Frame::Assignment(assignment), Some(replica)) => self.on_assign(replica, assignment),
+            (Frame::OpenTransfer(open), None) if from_node => self.on_open(link, open),
+            (frame, _) if frame.is_about_tiers() => self.on_tier_frame(link, frame),
+            _ => self.counts.stale_frames += 1,
         }
     }
 
-    fn send(&mut self, link: LinkNo, message: Message) {
-        self.effects.push_back(Effect::Send(link, message));
+    fn send(&mut self, link: LinkNo, message: impl Into<Frame>) {
+        self.effects.push_back(NodeOutput::Send(link, message.into()));
     }
 
     /// To a replica, if there is a link to it.
-    fn tell(&mut self, replica: ReplicaId, message: Message) {
-        self.effects.extend(self.uplinks.link(replica).map(|link| Effect::Send(link, message)));
+    fn tell(&mut self, replica: ReplicaId, message: impl Into<Frame>) {
+        self.effects.extend(self.uplinks.link(replica).map(|link| NodeOutput::Send(link, message.into())));
     }
 
     /// To the gateway of an attempt, if there is a link to it.
-    fn tell_gateway(&mut self, attempt: AttemptId, message: Message) {
+    fn tell_gateway(&mut self, attempt: AttemptId, message: impl Into<Frame>) {
         if let Some(replica) = self.gateways.get(&attempt) {
             self.tell(*replica, message);
         }
     }
 
     fn note(&mut self, note: Note) {
-        self.effects.push_back(Effect::Note(note));
+        self.effects.push_back(NodeOutput::Note(note));
     }
 
     // --- time and the end ------------------------------------------------------------------------------------------
@@ -445,6 +328,7 @@ impl Node {
         self.dial_again();
         self.drain_batch();
         self.turn_tiers();
+        self.turn_startup();
         self.begin_step();
         self.look_on();
         self.drain_batch();
@@ -454,7 +338,7 @@ impl Node {
         self.note_freed();
         if self.stopped() {
             self.uplinks.tell_all(&mut self.effects, |node, epoch| Message::Leave { node, epoch });
-            self.effects.push_back(Effect::Exit);
+            self.effects.push_back(NodeOutput::Exit);
         }
     }
 
@@ -462,7 +346,7 @@ impl Node {
     fn note_freed(&mut self) {
         let is_over = |attempt: &AttemptId| !self.batch.knows(*attempt) && !self.leaving.contains_key(attempt);
         let over = self.ending.extract_if(.., is_over);
-        self.effects.extend(over.map(|attempt| Effect::Note(Note::Freed(attempt))));
+        self.effects.extend(over.map(|attempt| NodeOutput::Note(Note::Freed(attempt))));
     }
 
     /// Tells every machine whose time has come.
@@ -470,7 +354,7 @@ impl Node {
         let now = self.now;
         let due = |deadline: Option<Time>| deadline.is_some_and(|deadline| deadline <= now);
         if due(self.batch.deadline()) {
-            self.batch.handle(now, batch::Input::Tick);
+            self.batch.feed(now, SchedulerInput::Tick);
         }
         let leaving: Vec<_> = self.leaving.iter().filter(|(_, l)| due(l.machine.deadline())).map(|(a, _)| *a).collect();
         leaving.into_iter().for_each(|attempt| self.send_input(attempt, send::Input::Tick));

@@ -1,4 +1,5 @@
 //! The process that prefill and decode nodes share ([`serve`]). The transport modules are re-exports of `millrace-net`.
+#![cfg_attr(test, allow(deprecated))]
 
 pub mod serve;
 

@@ -1,5 +1,6 @@
 //! A whole node, which is stopped or loses its device, and a replica that the test plays.
 #![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
+#![allow(deprecated)]
 
 #[path = "../../net/tests/net/common.rs"]
 mod common;

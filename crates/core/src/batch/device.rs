@@ -46,7 +46,7 @@ impl Distinct {
 }
 
 impl Batch {
-    /// Takes the engine's report: before the first input, which bounds steps and contexts by the device, and before each step's result.
+    /// Bounds steps and contexts by the engine's device. Call it before the first input; later reports come with each step's result.
     pub fn device_reported(&mut self, report: DeviceReport) {
         assert!(report.blocks > 0, "a device without blocks");
         self.config.context_max = self.config.context_max.min(report.blocks.saturating_mul(self.config.block_tokens.into()));

@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 use super::schedule::chunk;
 use super::sequence::Phase;
 use super::windows::{Claim, Hit};
-use super::{Batch, Flight, Output, Rank};
-use crate::engine::{Row, Step};
+use super::{Batch, Flight, Rank, SchedulerOutput};
+use crate::engine::{StepInput, StepRow};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time};
 use crate::pool::{Pool, largest};
@@ -75,7 +75,7 @@ impl Batch {
 
     /// A step of a loading sequence alone, for the tokens after its first `blocks` blocks. It counts only after [`Self::adopt_step`].
     /// The engine gets no options with it, so it samples only if it needs none.
-    pub(crate) fn step_beside_load(&mut self, now: Time, attempt: AttemptId, blocks: usize) -> Option<Step> {
+    pub(crate) fn step_beside_load(&mut self, now: Time, attempt: AttemptId, blocks: usize) -> Option<StepInput> {
         let rank = self.loading(attempt).filter(|_| self.flight.is_none())?;
         let (sequence, block_tokens) = (&self.sequences[&rank], usize::from(self.config.block_tokens));
         let extras = sequence.extras.as_ref();
@@ -87,15 +87,16 @@ impl Batch {
             return None;
         }
         let (end, sample) = (start + tokens, start + tokens == sequence.tokens.len());
-        let row = Row {
+        let row = StepRow {
             attempt,
             tokens: sequence.tokens[start..end].to_vec(),
             start: start as u32,
             table: sequence.table[..end.div_ceil(block_tokens)].iter().map(|at| at.slot).collect(),
             sample: sample.then(|| sequence.sampling.clone()),
+            options: None,
         };
         self.flight = Some((now, alloc::vec![Flight { rank, attempt, tokens, sample, draft: Vec::new(), wanted_draft: 0 }]));
-        Some(Step { rows: alloc::vec![row] })
+        Some(StepInput { rows: alloc::vec![row], prefetches: self.prefetches(), repeatable: true })
     }
 
     /// The load has delivered what the step beside it assumed. That step is an ordinary one from now on.
@@ -107,7 +108,7 @@ impl Batch {
         if begins && sequence.split {
             let (table, names, deadline) = (sequence.table.clone(), sequence.all_names(), sequence.deadline);
             let cached_blocks = (sequence.computed / block_tokens) as u32;
-            self.outputs.push_back(Output::Begun { attempt, table, names, cached_blocks, deadline });
+            self.outputs.push_back(SchedulerOutput::Begun { attempt, table, names, cached_blocks, deadline });
         }
     }
 

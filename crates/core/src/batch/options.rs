@@ -1,15 +1,12 @@
 //! Sequences with [`Options`]: what the engine is told about them, and the log probabilities that it returns.
 
-use alloc::collections::VecDeque;
-use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::sequence::Sequence;
 use super::{Batch, Flight};
-use crate::engine::{RowOptions, RowResult};
-use crate::ids::Time;
-use crate::message::{Logprobs, Options, Scores, Ticket, TokenOut};
+use crate::engine::RowOptions;
+use crate::message::{Logprobs, Options, Scores, Ticket};
 
 /// A sequence's options, and its exchange with the engine about them.
 #[derive(Debug)]
@@ -19,11 +16,7 @@ pub(super) struct Extras {
     synced: usize,
     /// Prompt tokens to score, until the scores leave with the first token.
     to_score: usize,
-    scores: Scores,
-    /// Of the tokens after accepted draft tokens.
-    draft_scores: VecDeque<Logprobs>,
-    /// Why the options allow no next token.
-    pub error: Option<String>,
+    prompt_logprobs: Vec<Logprobs>,
 }
 
 impl Extras {
@@ -35,82 +28,45 @@ impl Extras {
             options: Arc::new(options),
             synced: 0,
             to_score,
-            scores: Scores::default(),
-            draft_scores: VecDeque::new(),
-            error: None,
+            prompt_logprobs: Vec::new(),
         })
     }
 
     /// Moves on to the token after an accepted draft token.
     pub fn confirm_draft_token(&mut self) {
         self.synced += 1;
-        self.scores.token = self.draft_scores.pop_front();
+    }
+
+    /// Takes the scores of a chunk that starts at position `start`. After a preemption they replace earlier ones.
+    pub fn add_prompt_logprobs(&mut self, start: usize, logprobs: Vec<Logprobs>) {
+        if !logprobs.is_empty() {
+            self.prompt_logprobs.truncate(start);
+            self.prompt_logprobs.extend(logprobs);
+        }
+    }
+
+    /// What goes with a token: its own scores and, with the first, the prompt's.
+    pub fn scores(&mut self, token: Option<Logprobs>) -> Scores {
+        self.to_score = 0;
+        Scores { token, prompt: core::mem::take(&mut self.prompt_logprobs) }
     }
 
     /// Leading tokens whose logits are not needed, so that the prefix cache may supply their KV.
     pub fn cacheable_tokens(&self) -> usize {
-        if self.scores.prompt.len() < self.to_score { self.scores.prompt.len() } else { usize::MAX }
+        if self.prompt_logprobs.len() < self.to_score { self.prompt_logprobs.len() } else { usize::MAX }
     }
 }
 
 impl Batch {
-    /// [`Input::Add`](super::Input::Add) with options.
-    pub fn add(&mut self, now: Time, ticket: Ticket, options: Options) {
-        self.take(now, ticket, options, false, None);
-    }
-
-    /// [`Input::Reserve`](super::Input::Reserve) with options.
-    pub fn reserve(&mut self, now: Time, ticket: Ticket, options: Options) {
-        self.reserve_window(now, ticket, options, 0);
-    }
-
     /// The options of an attempt, unless they are the default.
     #[must_use]
     pub fn options(&self, attempt: crate::ids::AttemptId) -> Option<&Options> {
         Some(&self.sequences[self.ranks.get(&attempt)?].extras.as_ref()?.options)
     }
-
-    /// The options of the step in flight, in row order. Call it once for each step: it hands over each token only once.
-    pub fn row_options(&mut self) -> Vec<RowOptions> {
-        let rows = self.flight.iter().flat_map(|(_, rows)| rows);
-        rows.filter_map(|row| row_options(self.sequences.get_mut(&row.rank)?, row)).collect()
-    }
-
-    /// Takes the engine's results for those options, before the step's [`Input::Stepped`](super::Input::Stepped).
-    pub fn row_results(&mut self, results: Vec<RowResult>) {
-        for result in results {
-            let Some(sequence) = self.ranks.get(&result.attempt).and_then(|rank| self.sequences.get_mut(rank)) else { continue };
-            sequence.model_draft = result.draft;
-            let Some(extras) = &mut sequence.extras else { continue };
-            extras.draft_scores = result.draft_scores.into();
-            if !result.scores.prompt.is_empty() {
-                extras.scores.prompt.truncate(sequence.computed);
-                extras.scores.prompt.extend(result.scores.prompt);
-            }
-            (extras.scores.token, extras.error) = (result.scores.token, result.error);
-        }
-    }
-
-    /// The scores that go with an [`Output::Token`](super::Output::Token) that was just polled.
-    pub fn take_scores(&mut self, token: &TokenOut) -> Option<Scores> {
-        self.scores
-            .pop_front_if(|(attempt, index, _)| (*attempt, *index) == (token.attempt, token.index))
-            .map(|(.., scores)| scores)
-    }
-
-    /// Queues the scores of the token that a sequence has just sampled.
-    pub(super) fn queue_scores(&mut self, rank: super::Rank, index: u32) {
-        let sequence = self.sequence(rank);
-        let (attempt, Some(extras)) = (sequence.attempt, &mut sequence.extras) else { return };
-        extras.to_score = 0;
-        let scores = core::mem::take(&mut extras.scores);
-        if scores != Scores::default() {
-            self.scores.push_back((attempt, index, scores));
-        }
-    }
 }
 
-fn row_options(sequence: &mut Sequence, row: &Flight) -> Option<RowOptions> {
+/// Hands each token to the engine only once, so it is called once for each step.
+pub(super) fn row_options(sequence: &mut Sequence, row: &Flight) -> Option<RowOptions> {
     let (attempt, prompt_tokens) = (row.attempt, sequence.prompt_tokens);
     let draft = (row.wanted_draft > 0).then(|| sequence.draft_request(row.wanted_draft));
     let Some(extras) = sequence.extras.as_mut().filter(|extras| !extras.options.logits.is_plain()) else {

@@ -3,10 +3,11 @@
 use alloc::format;
 use alloc::vec::Vec;
 
+use crate::batch::options::row_options;
 use crate::batch::sequence::{Phase, Sequence};
 use crate::batch::windows::Claim;
-use crate::batch::{Batch, Flight, Output, Rank};
-use crate::engine::{Row, Step};
+use crate::batch::{Batch, Flight, Rank, SchedulerOutput};
+use crate::engine::{StepInput, StepRow};
 use crate::ids::Time;
 use crate::message::FailKind;
 use crate::planted::{Bug, planted};
@@ -18,9 +19,8 @@ const ROW_TOKENS_MAX: u64 = 2_048;
 const TURN_US_MAX: u64 = 5_000_000;
 
 impl Batch {
-    /// The next step to compute; `None` while one is in flight or when there is nothing to do. Answered by [`super::Input::Stepped`].
-    /// May preempt; so [`Self::poll`] is to be drained after it.
-    pub fn next_step(&mut self, now: Time) -> Option<Step> {
+    /// The next step to compute; `None` while one is in flight or when there is nothing to do.
+    pub(super) fn schedule(&mut self, now: Time) -> Option<StepInput> {
         if self.flight.is_some() {
             return None;
         }
@@ -34,9 +34,12 @@ impl Batch {
         }
         plan.iter_mut().for_each(|(rank, tokens)| *tokens = self.fit_windows(*rank, *tokens));
         let (mut flight, rows): (Vec<_>, _) = plan.into_iter().map(|(rank, tokens)| self.row(now, rank, tokens)).unzip();
-        let rows = self.add_drafts(&mut flight, rows);
+        let mut rows = self.add_drafts(&mut flight, rows);
+        for (row, own) in flight.iter().zip(rows.chunk_by_mut(|a, b| a.attempt == b.attempt)) {
+            own[0].options = row_options(self.sequence(row.rank), row);
+        }
         self.flight = Some((now, flight));
-        Some(Step { rows })
+        Some(StepInput { prefetches: self.prefetches(), ..StepInput::new(rows) })
     }
 
     /// Notes how long a step took, and whether it ended well.
@@ -153,7 +156,7 @@ impl Batch {
         }
         let (attempt, names) = (sequence.attempt, sequence.all_names());
         let table = sequence.table[..names.len()].to_vec();
-        self.outputs.push_back(Output::Reserved { attempt, table, names, have_blocks: cached as u32 });
+        self.outputs.push_back(SchedulerOutput::Reserved { attempt, table, names, have_blocks: cached as u32 });
         self.set_phase(rank, Phase::Receiving);
         true
     }
@@ -222,7 +225,7 @@ impl Batch {
         (tokens.saturating_mul(self.config.prompt_step_us) / took_us).min(ROW_TOKENS_MAX) as usize
     }
 
-    fn row(&mut self, now: Time, rank: Rank, tokens: usize) -> (Flight, Row) {
+    fn row(&mut self, now: Time, rank: Rank, tokens: usize) -> (Flight, StepRow) {
         let block_tokens = usize::from(self.config.block_tokens);
         let sequence = self.sequence(rank);
         let begins = sequence.first_step.is_none();
@@ -230,18 +233,19 @@ impl Batch {
         let (start, end) = (sequence.computed, sequence.computed + tokens);
         let sample = end == sequence.tokens.len();
         let back = usize::from(planted(Bug::TokenOffByOne) && start > 0);
-        let row = Row {
+        let row = StepRow {
             attempt: sequence.attempt,
             tokens: sequence.tokens[start - back..end - back].to_vec(),
             start: start as u32,
             table: sequence.table[..end.div_ceil(block_tokens)].iter().map(|at| at.slot).collect(),
             sample: sample.then(|| sequence.sampling.clone()),
+            options: None,
         };
         let flight = Flight { rank, attempt: sequence.attempt, tokens, sample, draft: Vec::new(), wanted_draft: 0 };
         if begins && sequence.split {
             let (attempt, table, names) = (sequence.attempt, sequence.table.clone(), sequence.all_names());
             let (cached_blocks, deadline) = ((start / block_tokens) as u32, sequence.deadline);
-            self.outputs.push_back(Output::Begun { attempt, table, names, cached_blocks, deadline });
+            self.outputs.push_back(SchedulerOutput::Begun { attempt, table, names, cached_blocks, deadline });
         }
         (flight, row)
     }

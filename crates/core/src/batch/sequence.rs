@@ -8,7 +8,7 @@ use crate::batch::windows::Held;
 use crate::batch::{BatchConfig, ROOM_WAIT_MAX_US};
 use crate::identity::{Chain, Owner};
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time, TokenId};
-use crate::message::{Finish, Options, PrefillStats, Ticket};
+use crate::message::{Assignment, Finish, PrefillStats};
 use crate::planted::{Bug, planted};
 use crate::pool::{Pool, Published};
 use crate::sampling::Sampling;
@@ -45,8 +45,6 @@ pub(super) struct Sequence {
     pub sampling: Sampling,
     pub extras: Option<Extras>,
     pub drafts: Drafts,
-    /// The draft model's answer, until the tokens of its step are delivered.
-    pub model_draft: Vec<TokenId>,
     pub prompt_tokens: usize,
     /// All known tokens: the prompt, what was delivered, what was drawn.
     pub tokens: Vec<TokenId>,
@@ -74,7 +72,8 @@ pub(super) struct Sequence {
 
 impl Sequence {
     /// One that waits. O(tokens): names all full blocks.
-    pub fn new(now: Time, ticket: Ticket, options: Options, config: &BatchConfig, receives: bool) -> Self {
+    pub fn new(now: Time, assignment: Assignment, config: &BatchConfig, receives: bool) -> Self {
+        let Assignment { ticket, options, .. } = assignment;
         let block_tokens = usize::from(config.block_tokens);
         let mut chain = Chain::new(ticket.tenant_key, &config.fingerprint, &ticket.cache_salt);
         let names = ticket.tokens.chunks_exact(block_tokens).map(|block| chain.push(block)).collect();
@@ -87,7 +86,6 @@ impl Sequence {
             extras: Extras::of(options, &ticket, receives),
             sampling: ticket.sampling,
             drafts: Drafts::default(),
-            model_draft: Vec::new(),
             prompt_tokens: if planted(Bug::ResumeIndex) { ticket.tokens.len() } else { ticket.prompt_tokens as usize },
             tokens: ticket.tokens,
             computed: 0,

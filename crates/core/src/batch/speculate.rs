@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use super::sequence::{Phase, Sequence};
 use super::{Batch, Flight, Rank};
-use crate::engine::{DraftRequest, Row, Sampled};
+use crate::engine::{DraftRequest, RowOutput, StepRow};
 use crate::ids::{Time, TokenId};
 use crate::speculate::{Budget, DRAFT_CONTEXT_MAX, DRAFT_MODEL_SEQUENCES_MAX, Speculation, SpeculationStats, StepCost};
 
@@ -31,7 +31,7 @@ impl Batch {
     }
 
     /// Returns the rows of a step, each followed by the rows of its sequence's draft.
-    pub(super) fn add_drafts(&mut self, flight: &mut [Flight], rows: Vec<Row>) -> Vec<Row> {
+    pub(super) fn add_drafts(&mut self, flight: &mut [Flight], rows: Vec<StepRow>) -> Vec<StepRow> {
         let limits = self.speculator.limits;
         let spare_rows = limits.rows_max.min(self.config.rows_max as usize).saturating_sub(rows.len());
         let decodes = |row: &Flight| row.tokens == 1 && row.sample && self.sequences[&row.rank].may_draft();
@@ -84,16 +84,17 @@ impl Batch {
         self.fit_windows(rank, 1 + count) - 1
     }
 
-    fn with_draft(&self, flight: &Flight, row: Row) -> Vec<Row> {
+    fn with_draft(&self, flight: &Flight, row: StepRow) -> Vec<StepRow> {
         let (table, block_tokens) = (&self.sequences[&flight.rank].table, usize::from(self.config.block_tokens));
-        let draft_row = |(&token, start): (&TokenId, u32)| Row {
+        let draft_row = |(&token, start): (&TokenId, u32)| StepRow {
             attempt: row.attempt,
             tokens: alloc::vec![token],
             start,
             table: table[..=start as usize / block_tokens].iter().map(|at| at.slot).collect(),
             sample: row.sample.clone(),
+            options: None,
         };
-        let mut rows: Vec<Row> = flight.draft.iter().zip(row.end()..).map(draft_row).collect();
+        let mut rows: Vec<StepRow> = flight.draft.iter().zip(row.end()..).map(draft_row).collect();
         rows.insert(0, row);
         rows
     }
@@ -107,15 +108,18 @@ impl Batch {
 
     /// Delivers a row's token, and the token after each draft token that it confirms. Only those draft tokens count as computed: the
     /// KV of the others lies past the end of the sequence, where nothing reads or caches it, until it is overwritten.
-    pub(super) fn accept(&mut self, now: Time, row: &Flight, sampled: &[Sampled]) {
-        let accepted = row.draft.iter().zip(sampled.windows(2)).take_while(|(draft, pair)| **draft == pair[0].token).count();
+    pub(super) fn accept(&mut self, now: Time, row: &Flight, outputs: &mut [RowOutput]) {
+        let confirms = |draft: TokenId, pair: &[RowOutput]| {
+            pair[0].token.as_ref().is_some_and(|token| token.id == draft) && pair[1].token.is_some()
+        };
+        let accepted = row.draft.iter().zip(outputs.windows(2)).take_while(|(draft, pair)| confirms(**draft, pair)).count();
         let stats = &mut self.speculator.stats;
         stats.drafts += u64::from(!row.draft.is_empty());
         stats.draft_tokens += row.draft.len() as u64;
         stats.accepted_tokens += accepted as u64;
         // A draft ends before the answer does, so only the last of these tokens can end the sequence.
-        for (index, token) in sampled.iter().enumerate().take(accepted + 1) {
-            self.sequence(row.rank).drafts.observe(token.token);
+        for (index, token) in outputs[..=accepted].iter_mut().filter_map(|output| output.token.take()).enumerate() {
+            self.sequence(row.rank).drafts.observe(token.id);
             if index > 0 {
                 self.sequence(row.rank).confirm_draft_token();
                 self.publish(row.rank);
@@ -123,7 +127,7 @@ impl Batch {
             self.deliver(now, row.rank, token);
         }
         if let Some(sequence) = self.sequences.get_mut(&row.rank).filter(|_| row.wanted_draft > 0) {
-            sequence.drafts.set_model_draft(core::mem::take(&mut sequence.model_draft));
+            sequence.drafts.set_model_draft(core::mem::take(&mut outputs[0].draft));
         }
     }
 }

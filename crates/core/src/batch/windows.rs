@@ -13,7 +13,7 @@ use super::sequence::{Phase, Sequence};
 use super::{Batch, BatchConfig, Rank};
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time};
 use crate::layout::Windows;
-use crate::message::{FailKind, Options, Ticket};
+use crate::message::{FailKind, OpenTransfer};
 use crate::pool::{PageOp, Pool, largest};
 
 /// A prompt is admitted with windows for a step's tokens, but for no more than one part in this many of the pool.
@@ -39,8 +39,7 @@ pub(super) struct Hit {
 }
 
 impl Batch {
-    /// A batch whose pool has `slots` physical blocks and the memory of `config.slots` with all their pages. Its driver must apply
-    /// each [`Self::poll_page_op`] before it acts on an output or a step.
+    /// A batch whose pool has `slots` physical blocks and the memory of `config.slots` with all their pages.
     #[must_use]
     pub fn with_windows(config: BatchConfig, windows: Windows, slots: u32) -> Self {
         let (block_tokens, context_max) = (u32::from(config.block_tokens), config.context_max);
@@ -50,25 +49,21 @@ impl Batch {
         batch
     }
 
-    /// The next change of which pages a physical block has.
-    pub fn poll_page_op(&mut self) -> Option<PageOp> {
-        self.pool.poll_page_op()
+    /// The changes of which pages physical blocks have, if there are any.
+    pub(crate) fn take_page_ops(&mut self) -> Option<Vec<PageOp>> {
+        let ops: Vec<PageOp> = core::iter::from_fn(|| self.pool.poll_page_op()).collect();
+        (!ops.is_empty()).then_some(ops)
     }
 
-    /// [`Self::add`] for a prompt whose receiver needs every page: it keeps all its windows.
-    pub fn add_whole(&mut self, now: Time, ticket: Ticket, options: Options) {
-        let fixed_from = ticket.decode.is_some().then_some(0);
-        self.take(now, ticket, options, false, fixed_from);
-    }
-
-    /// [`Self::reserve`] for a transfer that has the pages of windowed layers from block `from` on.
-    pub fn reserve_window(&mut self, now: Time, ticket: Ticket, options: Options, from: usize) {
+    /// Takes a sequence whose KV will arrive, unless the sender lacks pages that its windows need.
+    pub(super) fn take_transfer(&mut self, now: Time, open: OpenTransfer) {
+        let (ticket, from) = (&open.assignment.ticket, open.window_from as usize);
         let needed = self.pool.windows().map_or(0, |windows| windows.first_needed(ticket.tokens.len()));
         if from > needed {
             let detail = format!("the sender has the KV of windowed layers from block {from} on, but it is needed from {needed}");
             return self.refuse(ticket.attempt, FailKind::BadTicket, detail);
         }
-        self.take(now, ticket, options, true, Some(from));
+        self.take(now, open.assignment, true, Some(from));
     }
 
     /// The first block whose windowed pages move in the KV transfer of an attempt that has just begun, or was just reserved.

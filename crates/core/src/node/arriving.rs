@@ -5,10 +5,10 @@ use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::{Effect, LinkNo, Node};
-use crate::batch;
+use super::{LinkNo, Node, NodeOutput};
+use crate::batch::SchedulerInput;
 use crate::ids::{AttemptId, BlockHash, Epoch, Generation, SlotRef, Time};
-use crate::message::{FailKind, Granted, Message, Options, Resumed, Ticket};
+use crate::message::{FailKind, Granted, Message, OpenTransfer, Resumed};
 use crate::planted::{Bug, planted};
 use crate::transfer::Cells;
 use crate::transfer::gate::Gate;
@@ -38,8 +38,9 @@ pub(super) struct Arriving {
 }
 
 impl Node {
-    /// A sender asks for slots. It has the pages of sliding-window layers from block `window_from` on.
-    pub(super) fn on_open(&mut self, link: LinkNo, ticket: Ticket, options: Options, window_from: u32) {
+    /// A sender asks for slots.
+    pub(super) fn on_open(&mut self, link: LinkNo, open: OpenTransfer) {
+        let ticket = &open.assignment.ticket;
         let attempt = ticket.attempt;
         let meant = ticket.decode.as_ref().map(|peer| (peer.node, peer.epoch));
         let here = meant.is_some() && meant == self.joined() && self.stopping.is_none();
@@ -54,7 +55,7 @@ impl Node {
         }
         self.gateways.insert(attempt, ticket.gateway);
         self.asking.insert(attempt, Asking { link, until: self.now.after(ticket.budget_us) });
-        self.batch.reserve_window(self.now, ticket, options, window_from as usize);
+        self.batch.feed(self.now, SchedulerInput::Reserve(open));
         self.note_use(attempt);
     }
 
@@ -75,7 +76,7 @@ impl Node {
         let machine = Receiver::skipping(grid, &skip, have_blocks, generation, until);
         self.arriving.insert(attempt, Arriving { link, sender, machine });
         let gate = Box::new(Gate::new(grid, have_blocks, generation, table, names).skipping(skip));
-        self.effects.push_back(Effect::OpenGate(attempt, link, gate));
+        self.effects.push_back(NodeOutput::OpenGate(attempt, link, gate));
         self.tell_grant(attempt);
     }
 
@@ -103,7 +104,7 @@ impl Node {
     fn on_recv_output(&mut self, attempt: AttemptId, link: LinkNo, output: Output) {
         match output {
             Output::Granted => self.tell_grant(attempt),
-            Output::Resumed => self.effects.push_back(Effect::ReadGate(attempt)),
+            Output::Resumed => self.effects.push_back(NodeOutput::ReadGate(attempt)),
             Output::Credit(bytes) => self.send(link, Message::Credit { attempt, bytes }),
             Output::Abort(kind, detail) => self.send(link, Message::Abort { attempt, kind, detail }),
             Output::Complete { first_token, finished } => {
@@ -113,14 +114,14 @@ impl Node {
                     self.received.pop_front();
                 }
                 self.send(link, Message::Received { attempt });
-                self.batch.handle(self.now, batch::Input::Arrived { attempt, first_token, finished });
+                self.batch.feed(self.now, SchedulerInput::Arrived { attempt, first_token, finished });
                 if finished {
                     self.gateways.remove(&attempt);
                 }
             }
             Output::Failed(kind, detail) => {
                 self.close_gate(attempt);
-                self.batch.handle(self.now, batch::Input::Cancel(attempt));
+                self.batch.feed(self.now, SchedulerInput::Cancel(attempt));
                 self.fail(attempt, kind, detail);
             }
         }
@@ -128,7 +129,7 @@ impl Node {
 
     fn close_gate(&mut self, attempt: AttemptId) -> Option<Arriving> {
         if !planted(Bug::GateLeftOpen) {
-            self.effects.push_back(Effect::CloseGate(attempt));
+            self.effects.push_back(NodeOutput::CloseGate(attempt));
         }
         let arriving = self.arriving.remove(&attempt)?;
         self.counts.stale_frames += arriving.machine.stale_frames();
@@ -170,7 +171,7 @@ impl Node {
         };
         if arriving.link != link {
             arriving.link = link;
-            self.effects.push_back(Effect::MoveGate(attempt, link));
+            self.effects.push_back(NodeOutput::MoveGate(attempt, link));
         }
         true
     }

@@ -3,17 +3,16 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::{Effect, Node, Note};
-use crate::batch;
+use super::{Node, NodeOutput, Note, Startup};
+use crate::batch::SchedulerInput;
 use crate::ids::{AttemptId, Epoch, NodeId, ReplicaId};
-use crate::message::{AttemptFailed, FailKind, Message, Options, Ticket};
+use crate::message::{Assignment, AttemptFailed, FailKind, Message};
 use crate::planted::{Bug, planted};
 use crate::transfer::{recv, send};
 
 impl Node {
     pub(super) fn on_coordinator(&mut self, replica: ReplicaId, message: Message) {
         match message {
-            Message::Assign(ticket) => self.on_assign(replica, ticket, Options::default()),
             Message::Cancel(attempt) => self.cancel(attempt, FailKind::Stopping, "cancelled by the gateway"),
             Message::CacheOrder(order) => self.on_order(replica, order),
             Message::Joined { node, epoch } => self.on_joined(node, epoch),
@@ -25,7 +24,7 @@ impl Node {
             Message::DeltaApplied { epoch, seq } => self.uplinks.publisher.iter_mut().for_each(|p| p.applied(epoch, seq)),
             Message::WantSnapshot { epoch } => self.uplinks.publisher.iter_mut().for_each(|p| p.want_snapshot(epoch)),
             Message::Ping => {}
-            Message::Replicas(list) => self.effects.push_back(Effect::Replicas(replica, list)),
+            Message::Replicas(list) => self.effects.push_back(NodeOutput::Replicas(replica, list)),
             other => self.note(Note::Meaningless(other.into())),
         }
     }
@@ -38,13 +37,13 @@ impl Node {
         }
         self.not_yet.clear();
         self.note(Note::Joined(node, epoch));
-        self.effects.push_back(Effect::Greet(node, epoch));
-        self.effects.extend(self.peers.by_link.keys().map(|link| Effect::Close(*link, "this node has joined anew")));
+        self.effects.push_back(NodeOutput::Greet(node, epoch));
+        self.effects.extend(self.peers.by_link.keys().map(|link| NodeOutput::Close(*link, "this node has joined anew")));
     }
 
     fn on_refused(&mut self, reason: String, retry: bool) {
         if self.uplinks.on_refused(self.now, retry, &mut self.effects) {
-            self.effects.push_back(Effect::Refused(reason));
+            self.effects.push_back(NodeOutput::Refused(reason));
         } else {
             self.note_not_yet(reason);
         }
@@ -58,21 +57,25 @@ impl Node {
         }
     }
 
-    pub(super) fn on_assign(&mut self, replica: ReplicaId, ticket: Ticket, options: Options) {
-        let attempt = ticket.attempt;
+    pub(super) fn on_assign(&mut self, replica: ReplicaId, assignment: Assignment) {
+        let (attempt, split) = (assignment.ticket.attempt, assignment.ticket.decode.is_some());
         // Of a node that is drained gateways ask the KV of what they move.
-        if self.stopping.is_some() && ticket.decode.is_none() {
+        if self.stopping.is_some() && !split {
             let detail = "the node is stopping".into();
             return self.tell(replica, Message::Failed(AttemptFailed { attempt, kind: FailKind::Stopping, detail }));
+        }
+        if self.startup != Startup::Ready {
+            let detail = "the node is still indexing its stored KV".into();
+            return self.tell(replica, Message::Failed(AttemptFailed { attempt, kind: FailKind::NoRoom, detail }));
         }
         if self.gateways.contains_key(&attempt) {
             return;
         }
         self.gateways.insert(attempt, replica);
-        if ticket.decode.is_some() {
-            self.splitting.insert(attempt, ticket.clone());
+        if split {
+            self.splitting.insert(attempt, assignment.clone());
         }
-        self.enqueue(ticket, options);
+        self.enqueue(assignment);
     }
 
     /// The gateway's process or the way to it is gone: its clients are too, or it has made new tickets.
@@ -83,6 +86,7 @@ impl Node {
 
     /// Ends an attempt on this node, whatever it is doing. The other node of it is told why.
     pub(super) fn cancel(&mut self, attempt: AttemptId, kind: FailKind, detail: &str) {
+        self.keep_report(attempt);
         self.gateways.remove(&attempt);
         self.splitting.remove(&attempt);
         let waited = self.negotiation.waiting.remove(&attempt).is_some();
@@ -102,7 +106,7 @@ impl Node {
         if self.leaving.contains_key(&attempt) {
             self.send_input(attempt, send::Input::Cancel(kind, detail.into()));
         } else {
-            self.batch.handle(self.now, batch::Input::Cancel(attempt));
+            self.batch.feed(self.now, SchedulerInput::Cancel(attempt));
         }
     }
 

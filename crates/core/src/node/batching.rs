@@ -1,11 +1,9 @@
 //! What the batch wants done, and the step in flight.
 
-use alloc::vec::Vec;
-
-use super::{Action, Effect, Node};
-use crate::batch::{Input, Output};
-use crate::engine::{EngineError, Row, Sampled, Step};
-use crate::message::{Frame, Message, TokenOut};
+use super::{Node, NodeOutput};
+use crate::batch::{SchedulerInput, SchedulerOutput};
+use crate::engine::{EngineError, StepInput, StepOutput, StepRow};
+use crate::message::{Frame, ScoredToken};
 use crate::transfer::{Grid, send};
 
 impl Node {
@@ -15,10 +13,8 @@ impl Node {
 
     pub(super) fn drain_batch(&mut self) {
         loop {
-            self.map_pages();
-            while let Some(output) = self.batch.poll() {
+            while let Some(output) = self.batch.poll_output() {
                 self.on_batch(output);
-                self.map_pages();
             }
             // Only now, so that the gates of sequences that have ended close before another opens on their slots.
             let Some((attempt, chain)) = self.batch.poll_miss() else { return };
@@ -26,40 +22,39 @@ impl Node {
         }
     }
 
-    fn on_batch(&mut self, output: Output) {
+    fn on_batch(&mut self, output: SchedulerOutput) {
         match output {
-            Output::Begun { attempt, table, names, cached_blocks, deadline } => {
+            SchedulerOutput::Pages(ops) => self.on_pages(ops),
+            SchedulerOutput::Step(step) => self.on_step(step),
+            SchedulerOutput::Begun { attempt, table, names, cached_blocks, deadline } => {
                 self.on_begun(attempt, (table, names), cached_blocks, deadline);
             }
-            Output::Reserved { attempt, table, names, have_blocks } => self.on_reserved(attempt, table, names, have_blocks),
-            Output::Refused { attempt, kind, detail } if self.asking.contains_key(&attempt) => {
+            SchedulerOutput::Reserved { attempt, table, names, have_blocks } => {
+                self.on_reserved(attempt, table, names, have_blocks)
+            }
+            SchedulerOutput::Refused { attempt, kind, detail } if self.asking.contains_key(&attempt) => {
                 self.gateways.remove(&attempt);
                 self.decline(attempt, kind, detail);
             }
-            Output::Refused { attempt, kind, detail } => self.fail(attempt, kind, detail),
-            Output::Token(token) => self.on_token(token),
-            Output::Failed(failed) => {
+            SchedulerOutput::Refused { attempt, kind, detail } => self.fail(attempt, kind, detail),
+            SchedulerOutput::Token(token) => self.on_token(token),
+            SchedulerOutput::Failed(failed) => {
                 // the gateway is told why first: to end the hand-over may say less
                 self.fail(failed.attempt, failed.kind, failed.detail.clone());
                 self.end(failed.attempt, failed.kind, &failed.detail);
             }
-            Output::Block(op) => self.on_block(op),
+            SchedulerOutput::Block(op) => self.on_block(op),
         }
     }
 
-    fn on_token(&mut self, mut token: TokenOut) {
+    fn on_token(&mut self, mut scored: ScoredToken) {
+        let token = &mut scored.token;
         if let Some(stats) = &mut token.prefill {
             stats.node.clone_from(&self.name);
         }
-        self.count_hits(&token);
+        self.count_hits(token);
         let (attempt, first_token, finished) = (token.attempt, token.token, token.finish.is_some());
-        match self.batch.take_scores(&token) {
-            Some(scores) => {
-                let link = self.gateways.get(&attempt).and_then(|replica| self.uplinks.link(*replica));
-                self.effects.extend(link.map(|link| Action::Send(link, Frame::Token(token, scores))));
-            }
-            None => self.tell_gateway(attempt, Message::Token(token)),
-        }
+        self.tell_gateway(attempt, Frame::ScoredToken(scored));
         if self.leaving.contains_key(&attempt) {
             self.send_input(attempt, send::Input::Computed { first_token, finished });
         } else if finished {
@@ -71,18 +66,25 @@ impl Node {
     /// this very step find their hand-over.
     pub(super) fn begin_step(&mut self) {
         self.tiers.step_due = false;
-        let Some(step) = self.batch.next_step(self.now) else { return self.turn_overlap() };
+        let was_computing = self.batch.is_computing();
+        self.batch.feed(self.now, SchedulerInput::Schedule);
+        if was_computing || !self.batch.is_computing() {
+            self.turn_overlap();
+        }
+        self.drain_batch();
+    }
+
+    fn on_step(&mut self, step: StepInput) {
         self.follow_layers(&step);
         self.rates.begun(self.now, &step);
-        let options = self.batch.row_options();
-        self.effects.push_back(if options.is_empty() { Effect::Step(step).into() } else { Action::Step(step, options) });
+        self.effects.push_back(NodeOutput::Step(step));
     }
 
     /// From now on the layers of the step in flight go to the KV transfers of its rows.
-    pub(super) fn follow_layers(&mut self, step: &Step) {
+    pub(super) fn follow_layers(&mut self, step: &StepInput) {
         self.drain_batch();
         let block_tokens = self.layout.block_tokens;
-        let ready = |row: &Row| Some((row.attempt, self.leaving.get(&row.attempt)?.blocks(row.end(), block_tokens)));
+        let ready = |row: &StepRow| Some((row.attempt, self.leaving.get(&row.attempt)?.blocks(row.end(), block_tokens)));
         self.in_flight = step.rows.iter().filter_map(ready).collect();
     }
 
@@ -93,8 +95,9 @@ impl Node {
         self.in_flight = rows;
     }
 
-    pub(super) fn on_stepped(&mut self, result: Result<Vec<Sampled>, EngineError>, elapsed_us: u64) {
+    pub(super) fn on_stepped(&mut self, result: Result<StepOutput, EngineError>, elapsed_us: u64) {
         if self.tiers.overlap.is_some() {
+            result.into_iter().filter_map(|output| output.device).for_each(|report| self.batch.device_reported(report));
             return self.discard_overlap();
         }
         self.in_flight.clear();
@@ -102,6 +105,6 @@ impl Node {
         if result.is_ok() {
             self.rates.stepped(elapsed_us);
         }
-        self.batch.handle(self.now, Input::Stepped(result));
+        self.batch.feed(self.now, SchedulerInput::Stepped(result));
     }
 }

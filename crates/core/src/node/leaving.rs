@@ -5,20 +5,33 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::{Action, Effect, LinkNo, Node, Note, SpanJob};
-use crate::batch;
-use crate::ids::{AttemptId, BlockHash, Epoch, SlotRef, Time};
-use crate::message::{FailKind, Fin, Frame, HandoverStats, Message, Open, Peer, Ticket};
+use super::{LinkNo, Node, NodeOutput, Note, SpanJob};
+use crate::batch::SchedulerInput;
+use crate::ids::{AttemptId, BlockHash, Epoch, ReplicaId, SlotRef, Time};
+use crate::message::{Assignment, FailKind, Fin, Frame, HandoverStats, Message, OpenTransfer, Peer};
 use crate::planted::{Bug, planted};
 use crate::transfer::Span;
-use crate::transfer::pace::{self, Waiting};
+use crate::transfer::pace::{self, Claim, Waiting};
 use crate::transfer::send::{Input, Output, Sender};
+
+/// Reports that are kept for cancelled KV transfers. At the bound the oldest is forgotten.
+const UNCONFIRMED_MAX: usize = 1024;
+
+/// The report of a cancelled KV transfer that its receiver may still confirm.
+#[derive(Debug)]
+pub(super) struct Unconfirmed {
+    link: LinkNo,
+    gateway: ReplicaId,
+    stats: HandoverStats,
+}
 
 /// One hand-over that leaves.
 #[derive(Debug)]
 pub(super) struct Leaving {
     pub(super) machine: Sender,
-    ticket: Ticket,
+    assignment: Assignment,
+    /// Its deadline, shifted by its priority.
+    due: Time,
     /// The receiver that the ticket means.
     pub(super) peer: Peer,
     table: Vec<SlotRef>,
@@ -31,14 +44,32 @@ pub(super) struct Leaving {
 impl Leaving {
     /// Leading blocks that stand when the first `end` tokens are computed; after the last one, the unfinished block too.
     pub(super) fn blocks(&self, end: u32, block_tokens: u16) -> u32 {
-        let whole = end as usize == self.ticket.tokens.len();
+        let whole = end as usize == self.assignment.ticket.tokens.len();
         if whole { self.table.len() as u32 } else { end / u32::from(block_tokens) }
+    }
+
+    fn claim(&self) -> Claim {
+        Claim { deadline: self.due, ..self.machine.claim() }
+    }
+
+    /// The gateway's report, of an [`Output::Done`].
+    fn stats(&self, done: Output) -> Option<HandoverStats> {
+        let Output::Done { bytes, blocks_sent, blocks_had, transfer_us, exposed_us } = done else { return None };
+        let (attempt, node) = (self.assignment.ticket.attempt, self.peer.name.clone());
+        Some(HandoverStats { attempt, node, bytes, blocks_sent, blocks_had, transfer_us, exposed_us })
     }
 
     fn job(&self, link: LinkNo, waiting: &Waiting, due: Time) -> SpanJob {
         let place = |(layer, block): (u16, u32)| (layer, block, self.table[block as usize], self.names[block as usize]);
         let (span, generation, priority) = (waiting.span, waiting.generation, pace::priority(due));
-        SpanJob { attempt: self.ticket.attempt, link, span, generation, priority, cells: span.iter().map(place).collect() }
+        SpanJob {
+            attempt: self.assignment.ticket.attempt,
+            link,
+            span,
+            generation,
+            priority,
+            cells: span.iter().map(place).collect(),
+        }
     }
 }
 
@@ -51,14 +82,15 @@ impl Node {
         cached_blocks: u32,
         deadline: Time,
     ) {
-        let Some(mut ticket) = self.splitting.remove(&attempt) else { return };
-        let Some(peer) = ticket.decode.clone() else { return };
+        let Some(mut assignment) = self.splitting.remove(&attempt) else { return };
+        let Some(peer) = assignment.ticket.decode.clone() else { return };
         self.note(Note::Begun(attempt, cached_blocks));
         // It may have waited long: the receiver ranks by what is left.
-        ticket.budget_us = deadline.since(self.now);
+        assignment.ticket.budget_us = deadline.since(self.now);
+        let due = self.now.after(assignment.shifted_budget_us());
         let skip = self.skip(self.batch.window_from(attempt));
         let machine = Sender::new(self.grid(table.len()), cached_blocks, deadline).skipping(skip);
-        self.leaving.insert(attempt, Leaving { machine, ticket, peer, table, names, link: None, undrained: 0 });
+        self.leaving.insert(attempt, Leaving { machine, assignment, due, peer, table, names, link: None, undrained: 0 });
         self.reach(attempt);
     }
 
@@ -99,18 +131,11 @@ impl Node {
     fn on_send_output(&mut self, attempt: AttemptId, output: Output) {
         let leaving = &self.leaving[&attempt];
         let message = match output {
-            Output::Open if leaving.machine.skip().window_from() > 0 => {
-                let options = self.batch.options(attempt).cloned().unwrap_or_default();
-                let open = Frame::OpenWindow(leaving.ticket.clone(), options, leaving.machine.skip().window_from());
-                return self.effects.extend(leaving.link.map(|link| Action::Send(link, open)));
+            Output::Open => {
+                let mut open = OpenTransfer::new(leaving.assignment.clone());
+                open.window_from = leaving.machine.skip().window_from();
+                return self.effects.extend(leaving.link.map(|link| NodeOutput::Send(link, Frame::OpenTransfer(open))));
             }
-            Output::Open => match self.batch.options(attempt) {
-                Some(options) => {
-                    let open = Frame::Open(leaving.ticket.clone(), options.clone());
-                    return self.effects.extend(leaving.link.map(|link| Action::Send(link, open)));
-                }
-                None => Message::Open(Open { ticket: leaving.ticket.clone() }),
-            },
             Output::Resume(generation) => Message::Resume { attempt, generation },
             Output::Fin { generation, cells, digest_sum, first_token, finished } => {
                 Message::Fin(Fin { attempt, generation, cells, digest_sum, first_token, finished })
@@ -121,26 +146,47 @@ impl Node {
                 let waiting = Waiting { span, generation, bytes: self.span_bytes(span), since: self.now };
                 return self.paces.entry(link).or_default().wait(attempt, waiting);
             }
-            Output::Done { bytes, blocks_sent, blocks_had, transfer_us, exposed_us } => {
-                let node = leaving.peer.name.clone();
-                let stats = HandoverStats { attempt, node, bytes, blocks_sent, blocks_had, transfer_us, exposed_us };
+            done @ Output::Done { .. } => {
+                let Some(stats) = leaving.stats(done) else { return };
                 return self.tell_gateway(attempt, Message::Handover(stats));
             }
             Output::Failed(kind, detail) => {
-                self.effects.push_back(Effect::StopSpans(attempt));
+                self.effects.push_back(NodeOutput::StopSpans(attempt));
                 return self.fail(attempt, kind, detail);
             }
         };
-        self.effects.extend(leaving.link.map(|link| Effect::Send(link, message)));
+        self.effects.extend(leaving.link.map(|link| NodeOutput::Send(link, message.into())));
+    }
+
+    /// An attempt is being cancelled. The decode node may have all its KV already, and may even have finished the answer.
+    pub(super) fn keep_report(&mut self, attempt: AttemptId) {
+        let unconfirmed = || {
+            let leaving = self.leaving.get(&attempt)?;
+            let stats = leaving.stats(leaving.machine.done(self.now)?)?;
+            Some(Unconfirmed { link: leaving.link?, gateway: *self.gateways.get(&attempt)?, stats })
+        };
+        self.unconfirmed.extend(unconfirmed());
+        if self.unconfirmed.len() > UNCONFIRMED_MAX {
+            self.unconfirmed.pop_front();
+        }
+    }
+
+    /// The receiver has verified all KV of an attempt.
+    pub(super) fn on_received(&mut self, link: LinkNo, attempt: AttemptId) {
+        let at = self.unconfirmed.iter().rposition(|kept| (kept.link, kept.stats.attempt) == (link, attempt));
+        match at.and_then(|at| self.unconfirmed.remove(at)) {
+            Some(kept) => self.tell(kept.gateway, Message::Handover(kept.stats)),
+            None => self.answer(link, attempt, Input::Received),
+        }
     }
 
     /// Sends what waits for a link, as far as there is room on it.
     fn take_turns(&mut self, link: LinkNo) {
         let Some(pace) = self.paces.get_mut(&link) else { return };
-        while let Some((attempt, waiting, due)) = pace.next(self.now, |attempt| self.leaving[&attempt].machine.claim()) {
+        while let Some((attempt, waiting, due)) = pace.next(self.now, |attempt| self.leaving[&attempt].claim()) {
             let leaving = self.leaving.get_mut(&attempt).expect("what is over waits no more");
             leaving.undrained += 1;
-            self.effects.push_back(Effect::Span(leaving.job(link, &waiting, due)));
+            self.effects.push_back(NodeOutput::Span(leaving.job(link, &waiting, due)));
         }
     }
 
@@ -180,6 +226,6 @@ impl Node {
         self.counts.stale_frames += leaving.machine.stale_frames();
         self.leaving.remove(&attempt);
         self.gateways.remove(&attempt);
-        self.batch.handle(self.now, batch::Input::Cancel(attempt));
+        self.batch.feed(self.now, SchedulerInput::Cancel(attempt));
     }
 }

@@ -9,10 +9,10 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::{Action, Effect, LinkNo, Node};
+use super::{LinkNo, Node, NodeOutput};
 use crate::batch::Chain;
 use crate::ids::{AttemptId, BlockHash, Generation, RequestId, Time};
-use crate::message::{Fetch, Frame, Hits, Role, Source};
+use crate::message::{Fetch, FetchRequest, Frame, Hits, Role, Source};
 use crate::planted::{TierBug, planted_tier};
 use crate::route::reads::LOAD_SLACK_US;
 use crate::tier::{Done, Job, Key, Medium, Read};
@@ -174,7 +174,7 @@ impl Node {
     pub(super) fn on_miss(&mut self, attempt: AttemptId, chain: Chain) {
         let reads = self.batch.options(attempt).map(|options| options.reads.clone()).unwrap_or_default();
         let holder = reads.holder.filter(|(source, _)| source.peer.name != self.name);
-        let decode = self.splitting.get(&attempt).and_then(|ticket| ticket.decode.clone());
+        let decode = self.splitting.get(&attempt).and_then(|assignment| assignment.ticket.decode.clone());
         let sources = Sources {
             holder: holder.map(|(source, blocks)| (Holder::Unlinked(source), blocks as usize)),
             decode: decode.map(|peer| (Holder::Unlinked(Source::new(peer, Role::Decode)), reads.decode_percent.min(100).into())),
@@ -254,7 +254,7 @@ impl Node {
         let part = &self.tiers.loads.parts[&gate];
         let may_have_a_layer_more = |layers: u16| part.pages >= (u64::from(layers) + 1) * (part.end - part.asked.start) as u64;
         if !part.closing && part.layers.is_some_and(may_have_a_layer_more) {
-            self.effects.push_back(Effect::ReadGate(gate));
+            self.effects.push_back(NodeOutput::ReadGate(gate));
         }
     }
 
@@ -415,7 +415,7 @@ impl Node {
         let (generation, next, end) = (self.generation, asked.start, asked.end);
         let chain = &self.tiers.loads.loads[&id].chain;
         let open = Gate::new(self.grid(end), next as u32, generation, chain.table[..end].to_vec(), chain.names[..end].to_vec());
-        self.effects.push_back(Effect::OpenGate(gate, NO_LINK, Box::new(open.skipping(self.load_skip(id)))));
+        self.effects.push_back(NodeOutput::OpenGate(gate, NO_LINK, Box::new(open.skipping(self.load_skip(id)))));
         let (heard, layers, closing, reading, pages) = (self.now, by_layer.then_some(0), false, 0, 0);
         let part =
             Part { load: id, path, asked, end, generation, next, reading, holder: holder.clone(), pages, heard, layers, closing };
@@ -440,13 +440,10 @@ impl Node {
         let (names, from) = (chain.names[..part.end].to_vec(), part.asked.start as u32);
         let shared = part.path == Path::Forwarded;
         let fetch = Fetch { id: gate, generation: part.generation, owner: chain.owner, names, from, shared };
-        self.effects.push_back(Effect::MoveGate(gate, link));
-        let frame = match self.batch.load_window_from(part.load) as u32 {
-            0 if part.layers.is_some() => Frame::FetchByLayer(fetch),
-            0 => Frame::Fetch(fetch),
-            window_from => Frame::FetchWindow(fetch, window_from),
-        };
-        self.effects.push_back(Action::Send(link, frame));
+        self.effects.push_back(NodeOutput::MoveGate(gate, link));
+        let mut request = FetchRequest::new(fetch);
+        (request.window_from, request.by_layer) = (self.batch.load_window_from(part.load) as u32, part.layers.is_some());
+        self.send(link, Frame::FetchRequest(request));
     }
 
     /// Starts as many reads as each tier takes, for the oldest part first.
@@ -481,15 +478,15 @@ impl Node {
     fn finish_part(&mut self, gate: AttemptId) {
         if let Some(part) = self.tiers.loads.parts.get_mut(&gate).filter(|part| !part.closing) {
             part.closing = true;
-            self.effects.push_back(Effect::ReadGate(gate));
+            self.effects.push_back(NodeOutput::ReadGate(gate));
         }
     }
 
     fn close_part(&mut self, gate: AttemptId) -> Option<Part> {
         let part = self.tiers.loads.parts.remove(&gate)?;
-        self.effects.push_back(Effect::CloseGate(gate));
+        self.effects.push_back(NodeOutput::CloseGate(gate));
         if let Some(Holder::Linked(link)) = part.holder {
-            self.effects.push_back(Action::Send(link, Frame::FetchEnd(gate)));
+            self.effects.push_back(NodeOutput::Send(link, Frame::FetchEnd(gate)));
         }
         Some(part)
     }
@@ -526,7 +523,7 @@ impl Node {
         self.batch.publish_held(&load.chain, load.have);
         if let Purpose::Offer(link) = load.purpose {
             self.batch.release(id);
-            self.effects.push_back(Action::Send(link, Frame::OfferDone));
+            self.effects.push_back(NodeOutput::Send(link, Frame::OfferDone));
         } else {
             self.send_blocks(id, load.have);
         }

@@ -3,8 +3,8 @@
 //! Such a step has the engine to itself, so it begins only when nothing else can compute, and is stopped as soon as something can.
 //! Its last layer waits for the end of the load. Until then it has sampled, cached and sent nothing, and can be discarded.
 
-use super::{Action, Effect, Node};
-use crate::engine::Step;
+use super::{Node, NodeOutput};
+use crate::engine::StepInput;
 use crate::ids::AttemptId;
 use crate::planted::{TierBug, planted_tier};
 
@@ -14,17 +14,16 @@ pub(super) struct Overlap {
     load: AttemptId,
     /// The blocks that it assumes.
     blocks: usize,
-    step: Step,
+    step: StepInput,
     allowed_layers: u16,
     pub(super) computed_layers: u16,
     stopped: bool,
 }
 
 impl Node {
-    /// Lets steps run beside loads, after [`Self::enable_tiers`]. The engine must
-    /// [read by layer](crate::engine::Engine::reads_by_layer). With sliding windows this has no effect, because a sequence
-    /// gets the windows of its new tokens only after its load.
-    pub fn overlap_loads(&mut self) {
+    /// Lets steps run beside loads. With sliding windows this has no effect, because a sequence gets the windows of its new tokens only
+    /// after its load.
+    pub(super) fn allow_overlap(&mut self) {
         self.tiers.overlaps = self.layout.layers > 1 && self.batch.pool().windows().is_none();
     }
 
@@ -39,7 +38,7 @@ impl Node {
                 let layers = (layers + u16::from(planted_tier(TierBug::LayerAheadOfLoad))).min(self.layout.layers - 1);
                 if layers > overlap.allowed_layers {
                     overlap.allowed_layers = layers;
-                    self.effects.push_back(Action::LimitLayers(layers));
+                    self.effects.push_back(NodeOutput::LimitLayers(layers));
                 }
             }
             _ if planted_tier(TierBug::FailedLoadComputed) => {}
@@ -55,7 +54,7 @@ impl Node {
     pub(super) fn stop_overlap(&mut self, load: AttemptId) {
         if let Some(overlap) = self.tiers.overlap.as_mut().filter(|overlap| overlap.load == load && !overlap.stopped) {
             overlap.stopped = true;
-            self.effects.push_back(Action::StopStep);
+            self.effects.push_back(NodeOutput::StopStep);
         }
     }
 
@@ -70,7 +69,7 @@ impl Node {
         };
         self.batch.loaded(load, overlap.blocks);
         self.batch.adopt_step(self.now, load);
-        self.effects.push_back(Action::LimitLayers(u16::MAX));
+        self.effects.push_back(NodeOutput::LimitLayers(u16::MAX));
         self.follow_layers(&overlap.step);
         (0..overlap.computed_layers).for_each(|layer| self.on_layer(layer));
     }
@@ -78,7 +77,7 @@ impl Node {
     /// The step has ended before its load: it was stopped, or it failed.
     pub(super) fn discard_overlap(&mut self) {
         let Some(overlap) = self.tiers.overlap.take() else { return };
-        self.effects.push_back(Action::LimitLayers(u16::MAX));
+        self.effects.push_back(NodeOutput::LimitLayers(u16::MAX));
         self.batch.discard_step();
         self.resume_load(overlap.load);
     }
@@ -91,7 +90,7 @@ impl Node {
         let Some(step) = self.batch.step_beside_load(self.now, load, blocks) else { return };
         let allowed_layers = layers.min(self.layout.layers - 1);
         self.rates.begun(self.now, &step);
-        self.effects.extend([Action::LimitLayers(allowed_layers), Effect::Step(step.clone()).into()]);
+        self.effects.extend([NodeOutput::LimitLayers(allowed_layers), NodeOutput::Step(step.clone())]);
         self.tiers.overlap = Some(Overlap { load, blocks, step, allowed_layers, computed_layers: 0, stopped: false });
     }
 }

@@ -7,9 +7,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::doubts::Doubts;
-use super::{Action, Effect, LinkNo, Node, Note};
+use super::{LinkNo, Node, NodeOutput, Note, PeerLink};
 use crate::ids::{AttemptId, Epoch};
-use crate::message::{FailKind, Fin, Granted, Message, Options, Peer, Resumed, Role, Source};
+use crate::message::{FailKind, Fin, Granted, Message, Peer, Resumed, Role, Source};
 use crate::planted::{Bug, planted};
 use crate::transfer::{recv, send};
 
@@ -28,14 +28,11 @@ pub(super) struct Peers {
 }
 
 impl Node {
-    /// Sizes a link's KV window for its number of data connections. Call it before [`Input::Dialed`](super::Input::Dialed).
-    pub fn set_data_connections(&mut self, link: LinkNo, count: usize) {
-        self.paces.entry(link).or_default().widen(count);
-    }
-
     /// Those who wait for the node ask it; but who means a newer incarnation than answered has it dialed once more, unless that one was
     /// dialed already: a dial that began earlier may find a process that has not joined yet.
-    pub(super) fn on_dialed(&mut self, link: LinkNo, name: String, epoch: Epoch) {
+    pub(super) fn on_dialed(&mut self, PeerLink { link, name, epoch, version, data_connections }: PeerLink) {
+        self.negotiation.add_link(link, version);
+        self.paces.entry(link).or_default().widen(data_connections);
         let dialed = self.peers.dialing.remove(&name).map(|peer| peer.epoch);
         self.peers.doubts.dispel(&name);
         self.peers.dialed.insert(name.clone(), (link, epoch));
@@ -103,7 +100,7 @@ impl Node {
             Some((link, epoch)) if epoch >= peer.epoch => return self.ask(attempt, link, epoch),
             Some((link, _)) => {
                 self.peers.dialed.remove(&peer.name);
-                self.effects.push_back(Effect::Close(link, "a newer incarnation is meant"));
+                self.effects.push_back(NodeOutput::Close(link, "a newer incarnation is meant"));
             }
             None => {}
         }
@@ -120,7 +117,7 @@ impl Node {
             Some((link, epoch)) if epoch >= peer.epoch => return Some(Some(link)),
             Some((link, _)) => {
                 self.peers.dialed.remove(&peer.name);
-                self.effects.push_back(Effect::Close(link, "a newer incarnation is meant"));
+                self.effects.push_back(NodeOutput::Close(link, "a newer incarnation is meant"));
             }
             None => {}
         }
@@ -137,11 +134,7 @@ impl Node {
         if !self.peers.dialing.contains_key(&peer.name) {
             self.peers.dialing.insert(peer.name.clone(), peer.clone());
             let is_prefill = self.peers.prefills.contains(&peer.name);
-            self.effects.push_back(if is_prefill {
-                Action::Dial(Source::new(peer, Role::Prefill))
-            } else {
-                Effect::Dial(peer).into()
-            });
+            self.effects.push_back(NodeOutput::Dial(Source::new(peer, if is_prefill { Role::Prefill } else { Role::Decode })));
         }
     }
 
@@ -153,7 +146,6 @@ impl Node {
 
     pub(super) fn on_peer_message(&mut self, link: LinkNo, message: Message) {
         match message {
-            Message::Open(open) => self.on_open(link, open.ticket, Options::default(), 0),
             Message::Granted(Granted { attempt, have_blocks, generation, credit_bytes }) => {
                 self.answer(link, attempt, send::Input::Granted { have_blocks, generation, credit_bytes });
             }
@@ -165,7 +157,7 @@ impl Node {
                 self.counts.resumes += 1;
                 self.answer(link, attempt, send::Input::Resumed { generation, credit_bytes, stands });
             }
-            Message::Received { attempt } => self.answer(link, attempt, send::Input::Received),
+            Message::Received { attempt } => self.on_received(link, attempt),
             Message::Fin(Fin { attempt, generation, cells, digest_sum, first_token, finished })
                 if self.arrives_on(attempt, link) =>
             {
@@ -190,7 +182,7 @@ impl Node {
     }
 
     /// A receiver's word counts only on the link that the hand-over uses.
-    fn answer(&mut self, link: LinkNo, attempt: AttemptId, input: send::Input) {
+    pub(super) fn answer(&mut self, link: LinkNo, attempt: AttemptId, input: send::Input) {
         if self.leaving.get(&attempt).is_some_and(|leaving| leaving.link == Some(link)) {
             self.send_input(attempt, input);
         } else {

@@ -2,7 +2,7 @@
 
 use super::Counts;
 use crate::batch::Batch;
-use crate::engine::Step;
+use crate::engine::StepInput;
 use crate::ids::Time;
 use crate::message::Load;
 use crate::route::{CostModel, pairs};
@@ -90,7 +90,7 @@ pub(super) struct Rates {
 }
 
 impl Rates {
-    pub(super) fn begun(&mut self, now: Time, step: &Step) {
+    pub(super) fn begun(&mut self, now: Time, step: &StepInput) {
         if self.are_old(now) {
             *self = Self::default();
         }
@@ -148,12 +148,12 @@ mod tests {
     use alloc::vec;
 
     use super::*;
-    use crate::engine::Row;
+    use crate::engine::StepRow;
     use crate::ids::{AttemptId, RequestId};
 
-    fn step(start: u32, tokens: usize) -> Step {
+    fn step(start: u32, tokens: usize) -> StepInput {
         let attempt = AttemptId { request: RequestId(1), attempt: 0 };
-        Step { rows: vec![Row { attempt, tokens: vec![1; tokens], start, table: vec![], sample: None }] }
+        StepInput::new(vec![StepRow::new(attempt, vec![1; tokens], start, vec![])])
     }
 
     /// Chunks of prompts that take 700 us a token and 1.2 us a pair, give or take a tenth.

@@ -5,11 +5,11 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 use super::loads::{FETCH, Purpose, SILENCE_US, Shared, Sources};
-use super::{Action, Effect, LinkNo, Node, SpanJob};
+use super::{LinkNo, Node, NodeOutput, SpanJob};
 use crate::batch::Chain;
 use crate::ids::{AttemptId, Generation, Time};
 use crate::layout::KvLayout;
-use crate::message::{Fetch, Frame, STREAM_CELLS_MAX};
+use crate::message::{Fetch, FetchRequest, Frame, STREAM_CELLS_MAX};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::Medium;
 use crate::transfer::{SPAN_BYTES_MAX, Span};
@@ -61,7 +61,8 @@ impl Served {
 }
 
 impl Node {
-    pub(super) fn on_fetch(&mut self, link: LinkNo, fetch: Fetch, by_layer: bool, window_from: u32) {
+    pub(super) fn on_fetch(&mut self, link: LinkNo, request: FetchRequest) {
+        let FetchRequest { fetch, window_from, by_layer, .. } = request;
         let Fetch { id, generation, owner, names, from, shared } = fetch;
         if id.attempt != FETCH || self.tiers.serving.has(id) {
             self.counts.stale_frames += 1;
@@ -73,7 +74,7 @@ impl Node {
         let takes = self.tiers.enabled && self.tiers.serving.len() < SERVED_MAX;
         let Some(chain) = takes.then(|| self.batch.hold(id, owner, &names[..held], from as usize, window_from as usize)).flatten()
         else {
-            return self.effects.push_back(Action::Send(link, Frame::Fetching(id, Some(0))));
+            return self.effects.push_back(NodeOutput::Send(link, Frame::Fetching(id, Some(0))));
         };
         self.retain(owner, &chain.names, &[]);
         let (from, told) = (from as usize, self.now);
@@ -90,7 +91,7 @@ impl Node {
         let Some(served) = self.tiers.serving.fetches.get_mut(&id) else { return };
         served.spans =
             Some(spans(&self.layout, served.from..blocks, served.by_layer).into_iter().flat_map(|span| skip.cut(span)).collect());
-        self.effects.push_back(Action::Send(served.link, Frame::Fetching(id, Some(blocks as u32))));
+        self.effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(id, Some(blocks as u32))));
         self.send_more(id);
     }
 
@@ -104,7 +105,7 @@ impl Node {
             self.tiers.serving.served_blocks += if completes { u64::from(span.blocks) } else { 0 };
         } else if served.give_up() {
             let whole = if served.by_layer { 0 } else { span.block };
-            self.effects.push_back(Action::Send(served.link, Frame::Fetching(id, Some(whole))));
+            self.effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(id, Some(whole))));
         }
         self.send_more(id);
     }
@@ -115,7 +116,7 @@ impl Node {
         let over = fetches.filter(|(id, served)| served.link == link && only.is_none_or(|only| only == **id));
         for id in over.map(|(id, served)| (served.give_up(), *id).1).collect::<Vec<_>>() {
             self.drop_load(id);
-            self.effects.push_back(Effect::StopSpans(id));
+            self.effects.push_back(NodeOutput::StopSpans(id));
             self.send_more(id);
         }
     }
@@ -125,7 +126,7 @@ impl Node {
         for (id, served) in &mut self.tiers.serving.fetches {
             if served.spans.is_none() && self.now.since(served.told) >= SILENCE_US / 4 {
                 served.told = self.now;
-                self.effects.push_back(Action::Send(served.link, Frame::Fetching(*id, None)));
+                self.effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(*id, None)));
             }
         }
     }
@@ -140,7 +141,7 @@ impl Node {
             let Chain { table, names, .. } = &served.chain;
             let cells = span.iter().map(|(layer, block)| (layer, block, table[block as usize], names[block as usize])).collect();
             let (link, generation) = (served.link, served.generation);
-            self.effects.push_back(Effect::Span(SpanJob { attempt: id, link, span, generation, priority: i32::MIN, cells }));
+            self.effects.push_back(NodeOutput::Span(SpanJob { attempt: id, link, span, generation, priority: i32::MIN, cells }));
             served.undrained += 1;
         }
         if served.undrained == 0 || spans.is_empty() && planted_tier(TierBug::ServedFreedEarly) {

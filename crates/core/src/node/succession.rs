@@ -4,7 +4,7 @@ use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
 use super::loads::{Holder, Purpose, Shared, Sources};
-use super::{Action, LinkNo, Node};
+use super::{LinkNo, Node, NodeOutput};
 use crate::identity::Owner;
 use crate::ids::{BlockHash, Time};
 use crate::message::{Frame, Offer, Source};
@@ -118,7 +118,7 @@ impl Node {
             let on_disk_us = self.tiers.store(Medium::Disk).map_or(0, |disk| disk.retained_us(self.now, &end));
             let keep_us = self.tiers.retention.left_us(self.now, &end).max(on_disk_us);
             self.tiers.succession.until = Some(self.now.after(WAIT_US));
-            return self.effects.push_back(Action::Send(link, Frame::Offer(Offer { owner, names, keep_us })));
+            return self.effects.push_back(NodeOutput::Send(link, Frame::Offer(Offer { owner, names, keep_us })));
         }
     }
 
@@ -134,12 +134,12 @@ impl Node {
     pub(super) fn on_offer(&mut self, link: LinkNo, offer: Offer) {
         let Offer { owner, names, keep_us } = offer;
         if self.stopping.is_some() || !self.tiers.enabled {
-            return self.effects.push_back(Action::Send(link, Frame::OfferDone));
+            return self.effects.push_back(NodeOutput::Send(link, Frame::OfferDone));
         }
         self.retain(owner, &names, &[(names.len(), keep_us)]);
         let id = self.fresh_id();
         let Some(chain) = self.batch.hold(id, owner, &names, 0, self.window_before(names.len())) else {
-            return self.effects.push_back(Action::Send(link, Frame::OfferDone));
+            return self.effects.push_back(NodeOutput::Send(link, Frame::OfferDone));
         };
         let holder = Some((Holder::Linked(link), names.len()));
         self.begin_load(id, Purpose::Offer(link), chain, Sources { holder, shared: Shared::Holds(0), ..Sources::default() });

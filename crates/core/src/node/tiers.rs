@@ -7,7 +7,7 @@ use super::loads::Loads;
 use super::overlap::Overlap;
 use super::serving::Serving;
 use super::succession::Succession;
-use super::{Action, LinkNo, Node};
+use super::{LinkNo, Node, NodeOutput};
 use crate::batch::Batch;
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Time};
@@ -20,7 +20,7 @@ const REPORT_US: (u64, u64) = (50_000, 1_000_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Tiers {
-    /// Set by a driver that handles every [`Action`].
+    /// Whether the node stores, retains and fetches blocks.
     pub(super) enabled: bool,
     pub(super) config: TierConfig,
     pub(super) stores: Vec<Store>,
@@ -55,6 +55,10 @@ impl Tiers {
         self.store(medium).filter(|store| store.is_readable())
     }
 
+    pub(super) fn is_opening(&self) -> bool {
+        self.stores.iter().any(Store::is_opening)
+    }
+
     pub(super) fn disk(&self) -> Option<&Index> {
         self.store(Medium::Disk).map(Store::index)
     }
@@ -67,8 +71,8 @@ impl Tiers {
 }
 
 impl Node {
-    /// Turns on storage tiers, retention and fetching, before the first input. The driver must then handle every [`Action`].
-    pub fn enable_tiers(&mut self, config: TierConfig) {
+    /// Turns on storage tiers, retention and fetching.
+    pub(super) fn open_tiers(&mut self, config: TierConfig) {
         let media = [(Medium::Disk, config.disk), (Medium::Shared, config.shared)];
         let stores = media.into_iter().filter_map(|(medium, limits)| Some(Store::new(medium, limits?, config.record_bytes)));
         let slots = self.batch.pool_stats().total as usize;
@@ -78,20 +82,12 @@ impl Node {
         self.drain_stores();
     }
 
-    /// Takes the result of an [`Action::Storage`].
-    pub fn storage_done(&mut self, now: Time, medium: Medium, done: Done) {
-        self.now = now;
+    pub(super) fn on_storage_done(&mut self, medium: Medium, done: Done) {
+        let now = self.now;
         let read = matches!(done, Done::Read(..) | Done::Probed(..)).then(|| done.clone());
         self.tiers.store_mut(medium).into_iter().zip([done]).for_each(|(store, done)| store.done(now, done));
         self.drain_stores();
         read.into_iter().for_each(|done| self.on_read(done));
-        self.drain_batch();
-    }
-
-    /// Whether a tier is still being opened.
-    #[must_use]
-    pub fn is_opening(&self) -> bool {
-        self.tiers.stores.iter().any(Store::is_opening)
     }
 
     /// Every block in the pool or on the disk. O(blocks).
@@ -170,7 +166,7 @@ impl Node {
         self.tiers.hits.add(&hits);
         let link = self.gateways.get(&token.attempt).and_then(|replica| self.uplinks.link(*replica));
         let loaded = hits.memory < stats.cached_tokens.into() && token.index == 0;
-        self.effects.extend(link.filter(|_| loaded).map(|link| Action::Send(link, Frame::Hits(token.attempt, hits))));
+        self.effects.extend(link.filter(|_| loaded).map(|link| NodeOutput::Send(link, Frame::Hits(token.attempt, hits))));
     }
 
     /// Evicts from the pool and from storage. A block in both counts once.
@@ -243,9 +239,7 @@ impl Node {
                 self.drain_stores();
             }
             Frame::StoragePolicy(policy) if from_replica => self.on_storage_policy(&policy),
-            Frame::Fetch(fetch) if from_node => self.on_fetch(link, fetch, false, 0),
-            Frame::FetchByLayer(fetch) if from_node => self.on_fetch(link, fetch, true, 0),
-            Frame::FetchWindow(fetch, from) if from_node => self.on_fetch(link, fetch, false, from),
+            Frame::FetchRequest(request) if from_node => self.on_fetch(link, request),
             Frame::Fetching(id, end) => self.on_fetching(link, id, end),
             Frame::FetchEnd(id) => self.end_fetches(link, Some(id)),
             Frame::Offer(offer) if from_node => self.on_offer(link, offer),
@@ -264,8 +258,8 @@ impl Node {
             let medium = self.tiers.stores[at].medium();
             while let Some(event) = self.tiers.stores[at].poll() {
                 match event {
-                    Event::Job(job) => self.effects.push_back(Action::Storage(medium, job)),
-                    Event::Health(health) => self.effects.push_back(Action::StorageHealth(medium, health)),
+                    Event::Job(job) => self.effects.push_back(NodeOutput::Storage(medium, job)),
+                    Event::Health(health) => self.effects.push_back(NodeOutput::StorageHealth(medium, health)),
                     Event::Gained(name) | Event::Lost(name) if self.batch.resident(&name).is_some() => {}
                     Event::Gained(name) => self.announce(&[BlockOp::Stored(name), BlockOp::ToDisk(name)]),
                     Event::Lost(_) if planted_tier(TierBug::DiskLossUnsaid) => {}
@@ -290,14 +284,14 @@ impl Node {
         self.tiers.reported.0 = Time(0);
     }
 
-    fn report_tiers(&mut self) {
+    pub(super) fn report_tiers(&mut self) {
         let age_us = if self.tiers.reported.0 == Time(0) { u64::MAX } else { self.now.since(self.tiers.reported.0) };
         if age_us < REPORT_US.0 {
             return;
         }
         let load = self.tier_load();
         if age_us >= REPORT_US.1 || load != self.tiers.reported.1 {
-            self.effects.extend(self.uplinks.all().map(|link| Action::Send(link, Frame::Tiers(load.clone()))));
+            self.effects.extend(self.uplinks.all().map(|link| NodeOutput::Send(link, Frame::Tiers(load.clone()))));
             self.tiers.reported = (self.now, load);
         }
     }

@@ -7,7 +7,7 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use super::{Effect, Node, Note};
+use super::{Node, NodeOutput, Note};
 use crate::batch::Batch;
 use crate::holders::toggle;
 use crate::ids::{Generation, ReplicaId, Slot, Time};
@@ -129,7 +129,7 @@ impl Node {
         self.map_pages();
         let blocks = self.upkeep.next_blocks(self.now, &self.batch, self.layout.block_bytes());
         if !blocks.is_empty() {
-            return self.effects.push_back(Effect::Digest(blocks));
+            return self.effects.push_back(NodeOutput::Digest(blocks));
         }
         let (now, settled) = (self.now, self.uplinks.publisher.as_ref().and_then(Publisher::settled));
         let through = |look: &mut Look| look.read.is_some_and(|until| settled.is_some() || now >= until);
@@ -165,7 +165,7 @@ mod tests {
     use crate::ids::{AttemptId, Epoch, NodeId, RequestId};
     use crate::layout::{KvDtype, KvLayout, KvParts};
     use crate::message::{Join, ModelIdentity, Role, Ticket};
-    use crate::node;
+    use crate::node::{self, Effect};
     use crate::sampling::Sampling;
 
     /// A member of eight slots that has cached two blocks.

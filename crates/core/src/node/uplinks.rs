@@ -1,9 +1,9 @@
 //! A node's standing with the coordinator: joining, heartbeats, block deltas, and the way of tokens to their gateway.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
-use super::{Actions, Effect, LinkNo};
+use super::{LinkNo, NodeOutput};
 use crate::ids::{BlockHash, Epoch, NodeId, ReplicaId, Time};
 use crate::message::{BlockOp, Join, Load, Message};
 use crate::publish::{Output, PENDING_MAX, Publisher};
@@ -91,8 +91,13 @@ impl Uplinks {
         true
     }
 
+    /// Sets when it next asks to join.
+    pub(super) const fn join_at(&mut self, at: Time) {
+        self.next_join = at;
+    }
+
     /// A refusal; true when the node should give up.
-    pub(super) fn on_refused(&mut self, now: Time, retry: bool, effects: &mut Actions) -> bool {
+    pub(super) fn on_refused(&mut self, now: Time, retry: bool, effects: &mut VecDeque<NodeOutput>) -> bool {
         let since = self.refused.filter(|(_, last)| now.since(*last) <= JOIN_REFUSED_GAP_US).map_or(now, |(first, _)| first);
         self.refused = Some((since, now));
         if !retry || now.since(since) > JOIN_REFUSED_MAX_US {
@@ -103,7 +108,7 @@ impl Uplinks {
     }
 
     /// There is no membership now. Who hears that after joining counts as dead there, and joins again.
-    pub(super) fn join_again(&mut self, now: Time, effects: &mut Actions) {
+    pub(super) fn join_again(&mut self, now: Time, effects: &mut VecDeque<NodeOutput>) {
         if self.joined.is_some() && self.next_join <= now {
             self.ask_to_join(now, effects);
         }
@@ -115,7 +120,7 @@ impl Uplinks {
         now: Time,
         load: impl FnOnce() -> Load,
         cached: impl Fn() -> (Vec<BlockHash>, usize),
-        effects: &mut Actions,
+        effects: &mut VecDeque<NodeOutput>,
     ) {
         if self.joined.is_none() && now >= self.next_join {
             self.ask_to_join(now, effects);
@@ -124,7 +129,8 @@ impl Uplinks {
         if now >= self.next_heartbeat {
             self.next_heartbeat = now.after(HEARTBEAT_US);
             let load = load();
-            effects.extend(self.links.values().map(|link| Effect::Send(*link, Message::Heartbeat { node, epoch, load })));
+            effects
+                .extend(self.links.values().map(|link| NodeOutput::Send(*link, Message::Heartbeat { node, epoch, load }.into())));
         }
         self.publish_due(now, cached, effects);
     }
@@ -136,9 +142,9 @@ impl Uplinks {
     }
 
     /// To every replica: one may be cut off from the others, and this is said once. The log takes a repeat for what it is.
-    pub(super) fn tell_all(&self, effects: &mut Actions, message: impl Fn(NodeId, Epoch) -> Message) {
+    pub(super) fn tell_all(&self, effects: &mut VecDeque<NodeOutput>, message: impl Fn(NodeId, Epoch) -> Message) {
         if let Some((node, epoch)) = self.joined {
-            effects.extend(self.links.values().map(|link| Effect::Send(*link, message(node, epoch))));
+            effects.extend(self.links.values().map(|link| NodeOutput::Send(*link, message(node, epoch).into())));
         }
     }
 
@@ -148,20 +154,20 @@ impl Uplinks {
         self.home = self.home.and_then(after).or_else(|| self.links.keys().next().copied());
     }
 
-    fn ask_to_join(&mut self, now: Time, effects: &mut Actions) {
+    fn ask_to_join(&mut self, now: Time, effects: &mut VecDeque<NodeOutput>) {
         self.next_join = now.after(JOIN_RETRY_US);
         self.move_home();
         let link = self.home.and_then(|home| self.link(home));
-        effects.extend(link.map(|link| Effect::Send(link, Message::Join(self.join.clone()))));
+        effects.extend(link.map(|link| NodeOutput::Send(link, Message::Join(self.join.clone()).into())));
     }
 
-    fn publish_due(&mut self, now: Time, cached: impl Fn() -> (Vec<BlockHash>, usize), effects: &mut Actions) {
+    fn publish_due(&mut self, now: Time, cached: impl Fn() -> (Vec<BlockHash>, usize), effects: &mut VecDeque<NodeOutput>) {
         if self.publisher.as_ref().is_some_and(|publisher| publisher.is_overdue(now)) {
             self.move_home();
         }
         let link = self.home.and_then(|home| self.link(home));
         let (Some(publisher), Some(link)) = (&mut self.publisher, link) else { return };
-        let mut send = |message| effects.push_back(Effect::Send(link, message));
+        let mut send = |message: Message| effects.push_back(NodeOutput::Send(link, message.into()));
         while let Some(output) = publisher.poll(now) {
             match output {
                 Output::Delta(delta) => send(Message::Delta(delta)),

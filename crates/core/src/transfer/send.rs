@@ -435,16 +435,22 @@ impl Sender {
     }
 
     fn received(&mut self, now: Time) {
-        let Some((computed_at, ..)) = self.computed.filter(|_| self.told) else { return };
+        let Some(done) = self.done(now) else { return };
         self.state = State::Over;
+        self.outputs.push_back(done);
+    }
+
+    /// The [`Output::Done`] if the receiver confirmed now; `None` before the manifest has left.
+    pub(crate) fn done(&self, now: Time) -> Option<Output> {
+        let (computed_at, ..) = self.computed.filter(|_| self.told)?;
         let started = self.first_sent_at.unwrap_or(now);
-        self.outputs.push_back(Output::Done {
+        Some(Output::Done {
             bytes: self.cells * self.grid.cell_bytes,
             blocks_sent: self.grid.blocks - self.have_blocks,
             blocks_had: self.have_blocks,
             transfer_us: now.since(started),
             exposed_us: now.since(computed_at.max(started)),
-        });
+        })
     }
 
     fn fail(&mut self, tell_peer: bool, kind: FailKind, detail: String) {

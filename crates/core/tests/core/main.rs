@@ -1,8 +1,10 @@
 //! Integration tests of `millrace-core`.
 #![allow(clippy::unwrap_used, reason = "tests")]
+#![allow(deprecated)]
 
 mod batch_common;
 mod batch_device;
+mod batch_io;
 mod batch_mixed;
 mod batch_model;
 mod batch_options;
@@ -14,8 +16,10 @@ mod cluster_log;
 mod cluster_members;
 mod cluster_membership;
 mod cluster_policy;
+mod engine_execute;
 mod identity_binds;
 mod node_alone;
+mod node_io;
 mod node_pair;
 mod pool_model;
 mod route_correct;

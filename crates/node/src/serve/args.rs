@@ -10,17 +10,22 @@ use millrace_core::batch::BatchConfig;
 use millrace_core::ids::ReplicaId;
 use millrace_core::layout::Dtype;
 use millrace_core::message::{ModelIdentity, Role};
+use millrace_net::address::HostPort;
 pub use millrace_net::args::{parse_block_tokens, parse_replica};
+use millrace_net::args::{parse_data_connections, parse_replica_host};
 
-use super::NodeConfig;
-use super::cli::Addresses;
+use super::Config;
+#[allow(deprecated)]
+pub use super::compat::NodeArgs;
+pub use super::storage::options::TierOptions;
 use crate::endpoint::{Endpoint, EndpointConfig};
 use crate::pki::Identity;
 use crate::telemetry::LogFormat;
 
-/// Options of a node.
+/// All flags of a node, for `#[command(flatten)]`.
 #[derive(Args, Clone, Debug)]
-pub struct NodeArgs {
+#[non_exhaustive]
+pub struct NodeFlags {
     /// This node's name, unique in the cluster; its certificate says the same, unless it is a role certificate
     #[arg(long)]
     pub name: String,
@@ -31,8 +36,8 @@ pub struct NodeArgs {
     #[arg(long, default_value = "127.0.0.1:0")]
     pub listen: SocketAddr,
     /// Where other nodes reach it, if not at --listen: behind a translated or relayed address
-    #[arg(long)]
-    pub advertise: Option<SocketAddr>,
+    #[arg(long, value_name = "HOST:PORT")]
+    pub advertise: Option<HostPort>,
     /// UDP port for KV beside --listen, to be open between nodes; 0 takes a free one
     #[arg(long, default_value_t = 0)]
     pub lanes_port: u16,
@@ -40,8 +45,8 @@ pub struct NodeArgs {
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub advertise_lanes_port: Option<u16>,
     /// All coordinator replicas: 1=127.0.0.1:7001,2=127.0.0.1:7002
-    #[arg(long, value_delimiter = ',', value_parser = parse_replica, required = true)]
-    pub coordinators: Vec<(u64, SocketAddr)>,
+    #[arg(long, value_delimiter = ',', value_name = "ID=HOST:PORT", value_parser = parse_replica_host, required = true)]
+    pub coordinators: Vec<(u64, HostPort)>,
     /// Folder of the certificates
     #[arg(long)]
     pub certs: PathBuf,
@@ -87,9 +92,18 @@ pub struct NodeArgs {
     /// How log lines look
     #[arg(long, default_value = "text", value_enum)]
     pub log: LogFormat,
+    /// Serve /livez, /readyz and /metrics on this address, over plain HTTP
+    #[arg(long, value_name = "IP:PORT")]
+    pub health: Option<SocketAddr>,
+    /// QUIC connections that carry KV to each peer, 1 to 8; each has its own thread, socket and window [default: one per 4 cores, at most 4]
+    #[arg(long, env = "MILLRACE_DATA_CONNECTIONS", value_name = "N", value_parser = parse_data_connections)]
+    pub data_connections: Option<usize>,
+    /// Storage tiers.
+    #[command(flatten)]
+    pub tiers: TierOptions,
 }
 
-impl NodeArgs {
+impl NodeFlags {
     /// Threads of the engine.
     #[must_use]
     pub fn threads(&self) -> usize {
@@ -100,41 +114,24 @@ impl NodeArgs {
     }
 
     /// Binds the node's ports. Must be called on a tokio runtime.
-    ///
-    /// # Errors
-    /// A port is taken, the certificate is not this node's, or an argument is wrong.
-    pub fn bind(&self, role: Role, identity: Identity) -> Result<Endpoint> {
-        self.bind_with(&self.addresses(), None, role, identity)
-    }
-
-    pub(super) fn addresses(&self) -> Addresses {
-        Addresses::literal(self.advertise, self.coordinators.iter().map(|&(id, addr)| (ReplicaId(id), addr)))
-    }
-
-    pub(super) fn bind_with(
-        &self,
-        addresses: &Addresses,
-        lanes: Option<usize>,
-        role: Role,
-        identity: Identity,
-    ) -> Result<Endpoint> {
+    pub(super) fn bind(&self, role: Role, identity: Identity) -> Result<Endpoint> {
         let identity = identity.named(&self.name)?;
         let (me, cluster, name) = (&identity.me, &self.cluster, &self.name);
         let fits = (me.role, &me.cluster, &me.name) == (role, cluster, name);
         ensure!(fits, "the certificate is for {}/{me}, not for {cluster}/{} {name}", me.cluster, role.as_str());
-        let replicas: BTreeSet<ReplicaId> = addresses.coordinators.iter().map(|(id, _)| *id).collect();
-        ensure!(replicas.len() == addresses.coordinators.len(), "--coordinators names a replica twice");
-        let dialed = addresses.advertise.clone().unwrap_or(self.listen.into());
+        let replicas: BTreeSet<u64> = self.coordinators.iter().map(|(id, _)| *id).collect();
+        ensure!(replicas.len() == self.coordinators.len(), "--coordinators names a replica twice");
+        let dialed = self.advertise.clone().unwrap_or(self.listen.into());
         ensure!(!dialed.is_unspecified(), "{dialed} is no address that other nodes can dial; say --advertise");
         let (lanes_port, lanes_advertise) = (self.lanes_port, self.advertise_lanes_port);
         let default = EndpointConfig::default();
-        let config = EndpointConfig { lanes: lanes.unwrap_or(default.lanes), lanes_port, lanes_advertise, ..default };
+        let config =
+            EndpointConfig { lanes: self.data_connections.unwrap_or(default.lanes), lanes_port, lanes_advertise, ..default };
         Ok(Endpoint::bind(self.listen, identity, config)?)
     }
 
     /// The node's configuration for a model of `positions` tokens of context.
-    #[must_use]
-    pub fn config(&self, model: ModelIdentity, positions: usize) -> NodeConfig {
+    pub(super) fn config(&self, model: ModelIdentity, positions: usize) -> Config {
         let batch = BatchConfig {
             block_tokens: model.layout.block_tokens,
             slots: self.kv_blocks,
@@ -146,7 +143,7 @@ impl NodeArgs {
             waiting_max: self.waiting,
             fingerprint: model.fingerprint(),
         };
-        let coordinators = self.coordinators.iter().map(|&(id, addr)| (ReplicaId(id), addr)).collect();
-        NodeConfig { advertise: self.advertise, coordinators, model, batch, by_layer: !self.hand_over_after_prefill }
+        let coordinators = self.coordinators.iter().map(|(id, address)| (ReplicaId(*id), address.clone())).collect();
+        Config { advertise: self.advertise.clone(), coordinators, model, batch, by_layer: !self.hand_over_after_prefill }
     }
 }

@@ -4,14 +4,12 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use millrace_core::engine::{RowOptions, Step};
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::Time;
 use millrace_core::layout::Windows;
-use millrace_core::message::{Load, Message, Role};
-use millrace_core::node::{Action, Effect, Input, LinkNo, Node, Note};
+use millrace_core::message::{Frame, Load, Message};
+use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, Note, PeerLink};
 use millrace_core::pool::Resident;
-use millrace_core::version::Version;
 use millrace_kernels::slab::KvSlab;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -33,8 +31,6 @@ const EVENTS_PER_TURN: usize = 256;
 const WAIT_MIN_US: u64 = 1_000;
 /// Time for the last messages to arrive, the goodbye to the coordinator among them.
 const LAST_WORD_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Time for storage to open before the node joins without it. Requests that came earlier would compute what the disk has.
-const OPEN_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The shortest time between two updates of the status that probes read.
 const STATUS_INTERVAL_US: u64 = 50_000;
 
@@ -66,9 +62,8 @@ impl Drive {
     pub(super) async fn run(mut self, shutdown: Shutdown) -> Result<()> {
         let mut stopping = false;
         let mut status_due = Time(0);
-        self.open_storage(&shutdown).await?;
         loop {
-            self.tell(Input::Turn)?;
+            self.tell(NodeInput::Turn)?;
             if self.now() >= status_due {
                 status_due = self.now().after(STATUS_INTERVAL_US);
                 self.observer.sweep(self.node.batch());
@@ -87,28 +82,18 @@ impl Drive {
                 _ = shutdown.wait(), if !stopping => {
                     tracing::info!("stopping: no new work, finishing what is here");
                     stopping = true;
-                    self.tell(Input::Stop)?;
+                    self.tell(NodeInput::Stop)?;
                 }
             }
         }
     }
 
-    /// Handles events without giving the machine a turn, so it does not join yet.
-    async fn open_storage(&mut self, shutdown: &Shutdown) -> Result<()> {
-        self.act_on_all()?;
-        let until = tokio::time::Instant::now() + OPEN_WAIT_MAX;
-        while self.node.is_opening() {
-            tokio::select! {
-                event = self.events.recv() => self.on_event(event.context("every source of events is gone")?)?,
-                () = tokio::time::sleep_until(until) => break,
-                _ = shutdown.wait() => break,
-            }
-        }
-        Ok(())
-    }
-
     fn publish_status(&self) {
-        let phase = if self.node.joined().is_some() { Phase::Joined } else { Phase::Joining };
+        let phase = match self.node.joined() {
+            None => Phase::Joining,
+            Some(_) if self.node.is_ready() => Phase::Ready,
+            Some(_) => Phase::Indexing,
+        };
         let counts = self.node.counts();
         let load = Load { stale_frames: counts.stale_frames, resumes: counts.resumes, ..self.node.batch().load() };
         self.status.send_replace(Status {
@@ -140,20 +125,19 @@ impl Drive {
         let input = match event {
             Event::Up(no, link, replica) => {
                 let (name, epoch, ours) = (link.peer().name.clone(), link.hello().epoch, link.is_ours());
-                if ours && replica.is_none() {
-                    self.node.link_version(no, link.version());
-                }
+                let (version, data_connections) = (link.version(), link.lane_count());
                 self.links.insert(no, link);
                 match replica {
                     Some(replica) => {
                         tracing::info!(%replica, "coordinator link up");
-                        Input::UplinkUp(replica, no)
+                        NodeInput::UplinkUp(replica, no)
                     }
                     None if ours => {
-                        self.node.set_data_connections(no, self.links[&no].lane_count());
-                        Input::Dialed(no, name, epoch)
+                        let mut dialed = PeerLink::new(no, name, epoch, version);
+                        dialed.data_connections = data_connections;
+                        NodeInput::Dialed(dialed)
                     }
-                    None => Input::PeerUp(no, name, epoch),
+                    None => NodeInput::PeerUp(no, name, epoch),
                 }
             }
             Event::Down(no, replica, reason) => {
@@ -162,113 +146,84 @@ impl Drive {
                     Some(replica) => tracing::warn!(%replica, %reason, "coordinator link down"),
                     None => tracing::info!(?peer, %reason, "link to a node down"),
                 }
-                Input::Down(no)
+                NodeInput::Down(no)
             }
             Event::Arrived(attempt) => match self.streams.gates.standing(attempt) {
-                Some(standing) => Input::Standing(attempt, standing),
+                Some(standing) => NodeInput::Standing(attempt, standing),
                 None => return Ok(()), // closed meanwhile
             },
             // What it had to do moves when its links end, and whoever started the process starts another.
             Event::EngineLost(error) => bail!("nothing can be computed here any more: {error}"),
-            Event::Frame(no, frame) => {
-                self.observer.received(&frame);
-                self.node.receive(self.now(), no, *frame);
-                return self.act_on_all();
-            }
-            Event::Storage(medium, done) => {
-                self.node.storage_done(self.now(), medium, done);
-                return self.act_on_all();
-            }
-            Event::Device(report) => {
-                self.node.device_reported(report);
-                return Ok(());
-            }
-            Event::RowResults(results) => {
-                self.node.row_results(results);
-                return Ok(());
-            }
             Event::Node(input) => input,
         };
         self.tell(input)
     }
 
     /// Tells the machine, and does what it wants done, in its order.
-    fn tell(&mut self, input: Input) -> Result<()> {
+    fn tell(&mut self, input: NodeInput) -> Result<()> {
         self.observer.input(&input);
-        self.node.handle(self.now(), input);
+        self.node.feed(self.now(), input);
         self.act_on_all()
     }
 
     fn act_on_all(&mut self) -> Result<()> {
-        while let Some(action) = self.node.poll_action() {
-            let _scope = self.observer.action(&action).map(tracing::Span::entered);
-            match action {
-                Action::Effect(effect) => self.act(effect)?,
-                Action::Send(no, frame)
-                    if frame.is_about_tiers() && self.links.get(&no).is_some_and(|l| l.version() < Version::V3) => {}
-                // A closed link is told by its own event.
-                Action::Send(no, frame) => drop(self.links.get(&no).map(|link| link.send_frame(&frame))),
-                Action::Step(step, options) => self.begin_step(step, options)?,
-                Action::LimitLayers(layers) => self.compute.limit_layers(Some(layers)),
-                Action::StopStep => self.compute.limit_layers(None),
-                Action::Dial(source) => self.dialer.dial(source.peer, source.role),
-                Action::Pages(ops) => {
-                    self.windows.iter().for_each(|windows| ops.iter().for_each(|op| self.streams.apply(windows, *op)))
-                }
-                Action::Storage(medium, job) => self.storage.submit(medium, job),
-                Action::StorageHealth(medium, Ok(())) => tracing::info!(tier = medium.as_str(), "KV storage is up"),
-                Action::StorageHealth(medium, Err(error)) => tracing::warn!(tier = medium.as_str(), error, "KV storage is down"),
-                other => bail!("this driver cannot do {other:?}"),
-            }
+        while let Some(output) = self.node.poll_output() {
+            let _scope = self.observer.output(&output).map(tracing::Span::entered);
+            self.act(output)?;
         }
         self.observer.loading(self.node.loading().collect());
         Ok(())
     }
 
-    fn begin_step(&self, step: Step, options: Vec<RowOptions>) -> Result<()> {
-        ensure!(self.compute.begin(step, options, self.node.batch().prefetches()), "the engine's thread is gone");
-        Ok(())
+    fn send(&self, no: LinkNo, mut frame: Frame) {
+        log_step(&frame);
+        if let Frame::Message(Message::Heartbeat { load, .. }) = &mut frame {
+            // Only the process knows.
+            load.resident_bytes_max = resident_bytes_max();
+        }
+        let is_needed = |link: &&Link| !frame.is_about_tiers() || frame.min_version() <= link.version();
+        // A closed link is told by its own event.
+        let _ = self.links.get(&no).filter(is_needed).map(|link| link.send_frame(&frame));
     }
 
-    fn act(&mut self, effect: Effect) -> Result<()> {
-        match effect {
-            Effect::Send(no, mut message) => {
-                log_step(&message);
-                if let Message::Heartbeat { load, .. } = &mut message {
-                    // Only the process knows.
-                    load.resident_bytes_max = resident_bytes_max();
-                }
-                if let Some(link) = self.links.get(&no) {
-                    // A closed link is told by its own event.
-                    let _ = link.send(&message);
-                }
-            }
-            Effect::Dial(peer) => self.dialer.dial(peer, Role::Decode),
-            Effect::Close(no, why) => self.links.get(&no).into_iter().for_each(|link| link.close(why)),
-            Effect::Greet(node, epoch) => self.dialer.greet(node, epoch),
+    fn act(&mut self, output: NodeOutput) -> Result<()> {
+        match output {
+            NodeOutput::Send(no, frame) => self.send(no, frame),
+            NodeOutput::Dial(source) => self.dialer.dial(source.peer, source.role),
+            NodeOutput::Close(no, why) => self.links.get(&no).into_iter().for_each(|link| link.close(why)),
+            NodeOutput::Greet(node, epoch) => self.dialer.greet(node, epoch),
             // One that finds no room is told again with the next link.
-            Effect::Replicas(from, list) => drop(self.replicas.try_send((from, list))),
-            Effect::Step(step) => self.begin_step(step, Vec::new())?,
-            Effect::Span(job) => {
+            NodeOutput::Replicas(from, list) => drop(self.replicas.try_send((from, list))),
+            NodeOutput::Step(step) => ensure!(self.compute.begin(step), "the engine's thread is gone"),
+            NodeOutput::LimitLayers(layers) => self.compute.limit_layers(Some(layers)),
+            NodeOutput::StopStep => self.compute.limit_layers(None),
+            NodeOutput::Pages(ops) => {
+                self.windows.iter().for_each(|windows| ops.iter().for_each(|op| self.streams.apply(windows, *op)))
+            }
+            NodeOutput::Storage(medium, job) => self.storage.submit(medium, job),
+            NodeOutput::StorageHealth(medium, Ok(())) => tracing::info!(tier = medium.as_str(), "KV storage is up"),
+            NodeOutput::StorageHealth(medium, Err(error)) => tracing::warn!(tier = medium.as_str(), error, "KV storage is down"),
+            NodeOutput::Span(job) => {
                 tracing::debug!(attempt = %job.attempt, cells = job.span.cells(), "hand-over: cells leave");
                 self.spans.start(self.links.get(&job.link), job);
             }
-            Effect::StopSpans(attempt) => self.spans.stop(attempt),
-            Effect::OpenGate(attempt, link, gate) => self.streams.gates.open(attempt, link, *gate),
-            Effect::MoveGate(attempt, link) => self.streams.gates.relink(attempt, link),
-            Effect::ReadGate(attempt) => {
+            NodeOutput::StopSpans(attempt) => self.spans.stop(attempt),
+            NodeOutput::OpenGate(attempt, link, gate) => self.streams.gates.open(attempt, link, *gate),
+            NodeOutput::MoveGate(attempt, link) => self.streams.gates.relink(attempt, link),
+            NodeOutput::ReadGate(attempt) => {
                 if let Some(stands) = self.streams.gates.stands(attempt) {
-                    self.node.handle(self.now(), Input::Stands(attempt, stands));
+                    self.node.feed(self.now(), NodeInput::Stands(attempt, stands));
                 }
             }
-            Effect::CloseGate(attempt) => self.streams.gates.close(attempt),
-            Effect::Digest(blocks) => {
+            NodeOutput::CloseGate(attempt) => self.streams.gates.close(attempt),
+            NodeOutput::Digest(blocks) => {
                 let digested = blocks.into_iter().map(|block| (block, digest(&self.streams.slab, &block))).collect();
-                self.node.handle(self.now(), Input::Digested(digested));
+                self.node.feed(self.now(), NodeInput::Digested(digested));
             }
-            Effect::Note(note) => log(note),
-            Effect::Refused(reason) => bail!("the cluster refuses {}: {reason}", self.name),
-            Effect::Exit => self.over = true,
+            NodeOutput::Note(note) => log(note),
+            NodeOutput::Refused(reason) => bail!("the cluster refuses {}: {reason}", self.name),
+            NodeOutput::Exit => self.over = true,
+            other => bail!("this driver cannot do {other:?}"),
         }
         Ok(())
     }
@@ -302,9 +257,12 @@ fn log(note: Note) {
 }
 
 /// The steps of a hand-over, for whoever follows one request.
-fn log_step(message: &Message) {
+fn log_step(frame: &Frame) {
+    if let Frame::OpenTransfer(open) = frame {
+        tracing::debug!(attempt = %open.assignment.ticket.attempt, "hand-over: asked for slots");
+    }
+    let Frame::Message(message) = frame else { return };
     match message {
-        Message::Open(open) => tracing::debug!(attempt = %open.ticket.attempt, "hand-over: asked for slots"),
         Message::Granted(granted) => {
             tracing::debug!(attempt = %granted.attempt, have_blocks = granted.have_blocks, "hand-over: slots reserved");
         }

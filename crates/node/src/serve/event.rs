@@ -1,11 +1,8 @@
 //! What can happen to a node: everything the drive loop waits for, in one queue.
 
-use millrace_core::device::DeviceReport;
-use millrace_core::engine::{EngineError, RowResult};
+use millrace_core::engine::EngineError;
 use millrace_core::ids::{AttemptId, ReplicaId};
-use millrace_core::message::Frame;
-use millrace_core::node::{Input, LinkNo};
-use millrace_core::tier::{Done, Medium};
+use millrace_core::node::{LinkNo, NodeInput};
 
 use crate::link::{Link, LinkClosed};
 
@@ -18,18 +15,10 @@ pub(super) enum Event {
     Up(LinkNo, Link, Option<ReplicaId>),
     /// It is gone, and why.
     Down(LinkNo, Option<ReplicaId>, LinkClosed),
-    /// A peer sent a frame.
-    Frame(LinkNo, Box<Frame>),
-    /// Results for the row options of the step in flight; its own result follows.
-    RowResults(Vec<RowResult>),
-    /// The device's pool after the step in flight; the step's result follows.
-    Device(DeviceReport),
     /// A stream has written behind the gate of this attempt, or was refused there.
     Arrived(AttemptId),
-    /// A storage job has ended.
-    Storage(Medium, Done),
     /// The engine can compute no more, and why.
     EngineLost(EngineError),
     /// Anything else, as the machine wants to hear it.
-    Node(Input),
+    Node(NodeInput),
 }

@@ -1,6 +1,6 @@
 //! A node's readiness and metrics. The drive loop publishes a [`Status`], so a probe never waits for it.
 //!
-//! A node that has joined stays ready when it loses its coordinators: their outage must not make an orchestrator replace nodes.
+//! A node that has become ready stays ready when it loses its coordinators: their outage must not make an orchestrator replace nodes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,7 +23,9 @@ pub(super) enum Phase {
     #[default]
     Loading,
     Joining,
-    Joined,
+    /// It has joined, and the KV index does not list its stored blocks yet.
+    Indexing,
+    Ready,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -52,7 +54,8 @@ impl Probe for NodeProbe {
             _ if self.shutdown.has_begun() => Err("draining".into()),
             Phase::Loading => Err("loading the model".into()),
             Phase::Joining => Err("not joined to the cluster yet".into()),
-            Phase::Joined => Ok(()),
+            Phase::Indexing => Err("indexing the stored KV".into()),
+            Phase::Ready => Ok(()),
         }
     }
 
@@ -103,7 +106,7 @@ impl NodeProbe {
 fn gauges(load: &Load, ready: bool) -> [(&'static str, &'static str, f64); 6] {
     let usage = f64::from(held_blocks(load)) / f64::from(load.total_blocks.max(1));
     [
-        ("ready", "1 when the node has joined and is not draining", ready.into()),
+        ("ready", "1 when the node has joined, its stored KV is indexed and it is not draining", ready.into()),
         ("queued_tokens", "Prompt tokens waiting for or in prefill", load.queued_tokens as f64),
         ("waiting", "Sequences waiting to be scheduled", load.waiting.into()),
         ("running", "Sequences in decode", load.running.into()),

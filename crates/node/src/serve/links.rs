@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use millrace_core::ids::{Epoch, NodeId, ReplicaId};
 use millrace_core::message::{Hello, Peer, ReplicaAddress, Role};
-use millrace_core::node::{Input, LinkNo};
+use millrace_core::node::{LinkNo, NodeInput};
 use millrace_net::address::HostPort;
 use tokio::sync::{mpsc, watch};
 
@@ -66,8 +66,8 @@ impl Links {
         if events.send(Event::Up(no, link.clone(), replica)).await.is_err() {
             return;
         }
-        while let Some(frame) = receiver.recv_frame().await {
-            if events.send(Event::Frame(no, Box::new(frame))).await.is_err() {
+        while let Some(frame) = receiver.receive().await {
+            if events.send(Event::Node(NodeInput::Frame(no, Box::new(frame)))).await.is_err() {
                 return;
             }
         }
@@ -103,7 +103,7 @@ impl Links {
             match links.reach(&peer, role).await {
                 Ok((link, receiver)) => links.read(link, receiver, None).await,
                 Err(reason) => {
-                    let _ = links.streams.events.send(Event::Node(Input::DialFailed { name: peer.name, reason })).await;
+                    let _ = links.streams.events.send(Event::Node(NodeInput::DialFailed { name: peer.name, reason })).await;
                 }
             }
         });
@@ -216,7 +216,7 @@ mod tests {
             match tokio::time::timeout(PATIENCE, events.recv()).await.expect("in time").unwrap() {
                 Event::Up(_, _, Some(replica)) => return (replica.0, true),
                 Event::Down(_, Some(replica), _) => return (replica.0, false),
-                Event::Frame(_, frame) => assert_eq!(*frame, Frame::Message(Message::Ping)),
+                Event::Node(NodeInput::Frame(_, frame)) => assert_eq!(*frame, Frame::Message(Message::Ping)),
                 _ => panic!("an event of something else"),
             }
         }

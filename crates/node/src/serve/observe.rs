@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millrace_core::batch::Batch;
-use millrace_core::engine::Step;
+use millrace_core::engine::StepInput;
 use millrace_core::ids::AttemptId;
 use millrace_core::message::{FailKind, Finish, Frame, HandoverStats, Message, ModelIdentity, Ticket, TokenOut};
-use millrace_core::node::{Action, Effect, Input, Note};
+use millrace_core::node::{NodeInput, NodeOutput, Note};
 use millrace_core::speculate::SpeculationStats;
 
 use super::metrics::Metrics;
@@ -55,35 +55,36 @@ impl Observer {
         }
     }
 
-    pub(super) fn input(&mut self, input: &Input) {
+    pub(super) fn input(&mut self, input: &NodeInput) {
         match input {
-            Input::Message(_, message) => self.received_message(message),
-            Input::Stepped { elapsed_us, .. } => self.metrics.step_seconds.observe(*elapsed_us as f64 / 1e6),
+            NodeInput::Frame(_, frame) => self.received(frame),
+            NodeInput::Stepped { elapsed_us, .. } => self.metrics.step_seconds.observe(*elapsed_us as f64 / 1e6),
             _ => {}
         }
     }
 
-    pub(super) fn received(&mut self, frame: &Frame) {
+    fn received(&mut self, frame: &Frame) {
         match frame {
             Frame::Message(message) => self.received_message(message),
-            Frame::Assign(ticket, _) => self.begin(ticket, false),
-            Frame::Open(ticket, _) | Frame::OpenWindow(ticket, ..) => self.begin(ticket, true),
+            Frame::Assignment(assignment) => self.begin(&assignment.ticket, false),
+            Frame::OpenTransfer(open) => self.begin(&open.assignment.ticket, true),
             _ => {}
         }
     }
 
-    /// Gives the scope for what is logged while the action is carried out.
-    pub(super) fn action(&mut self, action: &Action) -> Option<tracing::Span> {
-        let logged = match action {
-            Action::Effect(Effect::Send(_, message)) | Action::Send(_, Frame::Message(message)) => self.sent(message),
-            Action::Send(_, Frame::Token(token, _)) => self.token(token),
-            Action::Effect(Effect::Step(step)) | Action::Step(step, _) => self.step(step),
-            Action::StopStep => {
+    /// Gives the scope for what is logged while the output is carried out.
+    pub(super) fn output(&mut self, output: &NodeOutput) -> Option<tracing::Span> {
+        let logged = match output {
+            NodeOutput::Send(_, Frame::Message(message)) => self.sent(message),
+            NodeOutput::Send(_, Frame::ScoredToken(scored)) => self.token(&scored.token),
+            NodeOutput::Send(_, Frame::OpenTransfer(open)) => Some(open.assignment.ticket.attempt),
+            NodeOutput::Step(step) => self.step(step),
+            NodeOutput::StopStep => {
                 self.metrics.stopped_steps.inc();
                 None
             }
-            Action::Effect(Effect::Note(Note::Failed(id, kind, _))) => self.failed(*id, *kind),
-            Action::Effect(Effect::Note(Note::Begun(id, _) | Note::Freed(id))) => Some(*id),
+            NodeOutput::Note(Note::Failed(id, kind, _)) => self.failed(*id, *kind),
+            NodeOutput::Note(Note::Begun(id, _) | Note::Freed(id)) => Some(*id),
             _ => None,
         };
         Some(self.attempts.get(&logged?)?.trace?.log_scope())
@@ -127,8 +128,6 @@ impl Observer {
 
     fn received_message(&mut self, message: &Message) {
         match message {
-            Message::Assign(ticket) => self.begin(ticket, false),
-            Message::Open(open) => self.begin(&open.ticket, true),
             Message::Fin(fin) => _ = self.attempts.entry(fin.attempt).and_modify(|attempt| attempt.received_pages = fin.cells),
             Message::Granted(granted) => {
                 if let Some(attempt) = self.attempts.get_mut(&granted.attempt) {
@@ -157,7 +156,6 @@ impl Observer {
 
     fn sent(&mut self, message: &Message) -> Option<AttemptId> {
         match message {
-            Message::Token(token) => self.token(token),
             Message::Handover(stats) => self.transferred(stats),
             Message::Declined { attempt, kind, .. } => self.failed(*attempt, *kind),
             Message::Granted(granted) => {
@@ -175,7 +173,6 @@ impl Observer {
                 }
                 Some(*id)
             }
-            Message::Open(open) => Some(open.ticket.attempt),
             Message::Fin(fin) => Some(fin.attempt),
             Message::Resumed(resumed) => Some(resumed.attempt),
             Message::Resume { attempt, .. } => Some(*attempt),
@@ -183,7 +180,7 @@ impl Observer {
         }
     }
 
-    fn step(&mut self, step: &Step) -> Option<AttemptId> {
+    fn step(&mut self, step: &StepInput) -> Option<AttemptId> {
         for row in &step.rows {
             self.attempts.entry(row.attempt).and_modify(|attempt| _ = attempt.advance("queue", Some("prefill"), |_| {}));
         }

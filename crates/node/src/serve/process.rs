@@ -11,10 +11,11 @@ use millrace_core::message::{ModelIdentity, Role};
 use millrace_kernels::slab::KvSlab;
 use tokio::sync::watch;
 
-use super::args::NodeArgs;
-use super::cli::NodeCli;
+use super::args::NodeFlags;
+#[allow(deprecated)]
+pub use super::compat::{run, run_cli};
 use super::health::{NodeProbe, Status};
-use super::priority;
+use super::{Parts, priority};
 use crate::pki::Identity;
 use crate::renew;
 use crate::shutdown::Shutdown;
@@ -42,19 +43,13 @@ pub(super) fn resident_bytes_max() -> u64 {
 
 /// Runs a node until it is told to stop. When it serves, it prints `ready {…}` on standard output; everything else is log.
 /// The exit code is 0 after a shutdown, 1 after an error, which is printed.
-pub fn run(role: Role, args: &NodeArgs, open: impl FnOnce() -> Result<Opened> + Send) -> ExitCode {
-    run_cli(role, &args.clone().into(), open)
-}
-
-/// [`run`] for the full command line.
-pub fn run_cli(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> + Send) -> ExitCode {
-    let args = &cli.args;
+pub fn run_node(role: Role, args: &NodeFlags, open: impl FnOnce() -> Result<Opened> + Send) -> ExitCode {
     if let Err(error) = telemetry::init(args.log) {
         fatal(args.log, &error.to_string());
         return ExitCode::FAILURE;
     }
     otlp::start(&format!("millrace-{}", role.as_str()), &args.name);
-    let result = run_to_end(role, cli, open);
+    let result = run_to_end(role, args, open);
     otlp::flush();
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -65,15 +60,14 @@ pub fn run_cli(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> 
     }
 }
 
-fn run_to_end(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> + Send) -> Result<()> {
-    let args = &cli.args;
+fn run_to_end(role: Role, args: &NodeFlags, open: impl FnOnce() -> Result<Opened> + Send) -> Result<()> {
     let identity = Identity::load(&args.certs).with_context(|| format!("certificates of {}", args.certs.display()))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     // A model takes minutes to load: what else is wrong is said before.
-    let endpoint = runtime.block_on(async { args.bind_with(&cli.addresses, cli.options.data_connections, role, identity) })?;
+    let endpoint = runtime.block_on(async { args.bind(role, identity) })?;
     let (shutdown, status) = (Shutdown::new(), watch::Sender::new(Status::default()));
     runtime.block_on(async { shutdown.on_signals() }).context("signal handlers")?;
-    let health = runtime.block_on(HealthServer::bind(cli.options.health))?;
+    let health = runtime.block_on(HealthServer::bind(args.health))?;
     let probe = Arc::new(NodeProbe { name: args.name.clone(), status: status.subscribe(), shutdown: shutdown.clone() });
     health.attach(probe.clone());
     otlp::export_prometheus(move || probe.gather().unwrap_or_default());
@@ -84,7 +78,7 @@ fn run_to_end(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> +
         opened.slab.populate().context("taking the KV pool's memory (--kv-populate)")?;
     }
     loading.abort();
-    let storage = super::storage::Setup::new(&cli.options.tiers, &opened.identity)?;
+    let storage = super::storage::Setup::new(&args.tiers, &opened.identity)?;
     let mut config = args.config(opened.identity, opened.positions);
     config.batch.slots = opened.slab.whole_slots().try_into().context("the KV pool has too many blocks")?;
     let result = runtime.block_on(async {
@@ -96,7 +90,7 @@ fn run_to_end(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> +
         // Whoever starts a node without reading what it says gets one that serves all the same.
         let _ = writeln!(std::io::stdout(), "ready {{\"name\":\"{name}\",\"quic\":\"{quic}\",\"pid\":{pid}{health}}}");
         tokio::spawn(renew::keep_renewed(endpoint.clone(), args.certs.clone(), renew::LOOK_INTERVAL, shutdown.clone()));
-        config.serve_with(cli.addresses.clone(), endpoint, opened.engine, (opened.slab, storage), shutdown, status).await
+        config.serve(Parts { endpoint, engine: opened.engine, slab: opened.slab, storage, shutdown, status }).await
     });
     runtime.shutdown_background();
     result

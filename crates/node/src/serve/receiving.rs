@@ -6,7 +6,7 @@ use std::sync::Arc;
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
 use millrace_core::layout::Windows;
-use millrace_core::node::{Input, LinkNo};
+use millrace_core::node::{LinkNo, NodeInput};
 use millrace_core::pool::PageOp;
 use millrace_core::tier::record::Format;
 use millrace_core::transfer::gate::{Gate, Place, Standing};
@@ -130,7 +130,7 @@ async fn copy_cells(context: &StreamContext, link: LinkNo, stream: quinn::RecvSt
             copy_admitted(context, &mut reader, gate, generation).await
         }
         None => {
-            let _ = context.events.send(Event::Node(Input::StreamRefused)).await;
+            let _ = context.events.send(Event::Node(NodeInput::StreamRefused)).await;
             Err("not a hand-over that this stream may write to".into())
         }
     };

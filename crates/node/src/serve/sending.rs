@@ -12,7 +12,7 @@ use bytes::Bytes;
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::{AttemptId, BlockHash, SlotRef};
 use millrace_core::message::CellsHeader;
-use millrace_core::node::{Input, SpanJob};
+use millrace_core::node::{NodeInput, SpanJob};
 use millrace_core::transfer::Span;
 use millrace_kernels::slab::{KvSlab, SharedCell};
 use quinn::VarInt;
@@ -56,7 +56,7 @@ impl Spans {
                 None => Some("the link has ended".into()),
             };
             let elapsed_us = started.elapsed().as_micros() as u64;
-            let _ = context.events.send(Event::Node(Input::SpanDrained { attempt, link, span, elapsed_us, error })).await;
+            let _ = context.events.send(Event::Node(NodeInput::SpanDrained { attempt, link, span, elapsed_us, error })).await;
         });
     }
 
@@ -79,7 +79,7 @@ async fn send_span(job: &SpanJob, lane: Lane, mut stop: watch::Receiver<()>, con
         _ = stop.changed() => Err("the hand-over is over".to_owned()),
     };
     if sent.is_ok() {
-        let _ = context.events.send(Event::Node(Input::SpanSent { attempt, span, digest_sum })).await;
+        let _ = context.events.send(Event::Node(NodeInput::SpanSent { attempt, span, digest_sum })).await;
     }
     returned(lender, lane.quic, ACKNOWLEDGE_MAX).await;
     sent

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use millrace_core::ids::BlockHash;
 use millrace_core::message::ModelIdentity;
+use millrace_core::node::NodeInput;
 use millrace_core::tier::record::Format;
 use millrace_core::tier::{Done, Job, Key, Medium, Read, TierConfig};
 use parking_lot::{Condvar, Mutex};
@@ -156,7 +157,7 @@ impl Tier {
 
     fn report(&self, done: Option<Done>) {
         // Fails only when the node has stopped.
-        let _ = done.map(|done| self.context.events.blocking_send(Event::Storage(self.medium, done)).is_ok());
+        let _ = done.map(|done| self.context.events.blocking_send(Event::Node(NodeInput::StorageDone(self.medium, done))).is_ok());
     }
 
     /// A sweep starts after the writes before it, and does not hold up those after it.

@@ -1,0 +1,94 @@
+//! The inputs and outputs of the scheduler.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use crate::engine::{EngineError, StepInput, StepOutput};
+use crate::ids::{AttemptId, BlockHash, SlotRef, Time, TokenId};
+use crate::message::{Assignment, AttemptFailed, BlockOp, FailKind, OpenTransfer, ScoredToken};
+use crate::pool::PageOp;
+
+/// What can happen to the scheduler.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum SchedulerInput {
+    /// Compute the prompt here, then decode. If the ticket names a decode node, hold the blocks after the first token until
+    /// [`Self::Cancel`] instead.
+    Add {
+        /// The request.
+        assignment: Assignment,
+        /// Its decode node needs every page, so none is dropped when the sliding window passes it.
+        keep_windows: bool,
+    },
+    /// The prompt's KV will arrive from another node: reserve all its blocks at once, with headroom. It waits for them in queue order,
+    /// for [`ROOM_WAIT_MAX_US`](super::ROOM_WAIT_MAX_US) at most.
+    Reserve(OpenTransfer),
+    /// All KV of a reserved sequence is in and verified.
+    Arrived {
+        /// Which attempt.
+        attempt: AttemptId,
+        /// The answer's next token, already delivered by the node that computed the prompt.
+        first_token: TokenId,
+        /// Whether the answer ended with it: keep the blocks, decode nothing.
+        finished: bool,
+    },
+    /// Plan a [`SchedulerOutput::Step`], unless one is in flight or nothing can be computed. May preempt.
+    Schedule,
+    /// The result of the step in flight.
+    Stepped(Result<StepOutput, EngineError>),
+    /// Forget it: nobody wants it any more, or the sender is through with its blocks. Slots that the step in flight uses are freed after it.
+    Cancel(AttemptId),
+    /// Time has passed: see [`Batch::deadline`](super::Batch::deadline).
+    Tick,
+}
+
+/// What the scheduler wants done or known, in order.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum SchedulerOutput {
+    /// Change which pages these blocks have. Only after [`Batch::with_windows`](super::Batch::with_windows).
+    Pages(Vec<PageOp>),
+    /// Compute this step, and answer with [`SchedulerInput::Stepped`].
+    Step(StepInput),
+    /// The first step of a prompt whose answer is decoded elsewhere begins: now it needs room there. Asked for earlier, that room would
+    /// stand empty while the prompt queues. Its cached blocks may be sent at once. Said once an attempt.
+    Begun {
+        /// Which attempt.
+        attempt: AttemptId,
+        /// Slot of each block of the ticket's tokens.
+        table: Vec<SlotRef>,
+        /// Name of each, the unfinished last one's included.
+        names: Vec<BlockHash>,
+        /// Leading blocks whose KV is in place.
+        cached_blocks: u32,
+        /// When its time is over.
+        deadline: Time,
+    },
+    /// A sequence to be received has its slots.
+    Reserved {
+        /// Which attempt.
+        attempt: AttemptId,
+        /// Slot of each block of the ticket's tokens (the headroom is not shown).
+        table: Vec<SlotRef>,
+        /// Name of each, the unfinished last one's included.
+        names: Vec<BlockHash>,
+        /// Leading blocks whose KV is in place: not to be sent, not to be written.
+        have_blocks: u32,
+    },
+    /// An [`SchedulerInput::Add`] or [`SchedulerInput::Reserve`] that is not taken; nothing is kept of it.
+    Refused {
+        /// Which attempt.
+        attempt: AttemptId,
+        /// Why.
+        kind: FailKind,
+        /// For the log.
+        detail: String,
+    },
+    /// A token of an answer. The node's name in its prefill statistics is left empty.
+    Token(ScoredToken),
+    /// A sequence ended without its last token. One whose decode node is elsewhere keeps its slots, which a sender may be reading,
+    /// until [`SchedulerInput::Cancel`].
+    Failed(AttemptFailed),
+    /// A change of what the pool caches.
+    Block(BlockOp),
+}

@@ -1,0 +1,97 @@
+//! Applies a step's results to its sequences, and delivers their tokens.
+
+use alloc::string::ToString;
+use alloc::vec::Vec;
+
+use super::sequence::Phase;
+use super::{Batch, Flight, Rank, SchedulerOutput};
+use crate::engine::{EngineError, RowOutput, SampledToken, StepOutput};
+use crate::ids::Time;
+use crate::message::{FailKind, ScoredToken, TokenOut};
+use crate::planted::{Bug, planted};
+
+impl Batch {
+    pub(super) fn stepped(&mut self, now: Time, result: Result<StepOutput, EngineError>) {
+        let Some((began, rows)) = self.flight.take() else { return };
+        let (mut outputs, error) = match result.and_then(|output| self.checked(&rows, output)) {
+            Ok(outputs) => (outputs, None),
+            Err(error) => (Vec::new(), Some(error.to_string())),
+        };
+        self.timed(now.since(began), &rows, error.is_none());
+        self.time_drafts(now.since(began), error.is_none());
+        let mut outputs = &mut outputs[..];
+        for row in rows {
+            let own = outputs.split_off_mut(..1 + row.draft.len()).unwrap_or_default();
+            self.apply(now, &row, own, error.as_deref());
+        }
+    }
+
+    /// Takes the device report, and returns the outputs if they answer `rows`.
+    fn checked(&mut self, rows: &[Flight], output: StepOutput) -> Result<Vec<RowOutput>, EngineError> {
+        output.device.into_iter().for_each(|report| self.device_reported(report));
+        let mut outputs = output.rows.iter();
+        let answers =
+            |(attempt, samples)| outputs.next().is_some_and(|row| row.attempt == attempt && (samples || row.token.is_none()));
+        if rows.iter().flat_map(Flight::rows).all(answers) && outputs.next().is_none() {
+            Ok(output.rows)
+        } else {
+            Err(EngineError::other_rows())
+        }
+    }
+
+    /// `outputs` are those of one sequence's row and draft; none if the step failed with `error`.
+    fn apply(&mut self, now: Time, row: &Flight, outputs: &mut [RowOutput], error: Option<&str>) {
+        let sampled = outputs.first().is_some_and(|output| output.token.is_some());
+        let lacks = (row.sample && !sampled).then_some("no token can be drawn: its logits are not numbers");
+        let rejected = outputs.iter_mut().find_map(|output| output.error.take());
+        let kind = if rejected.is_some() { FailKind::BadTicket } else { FailKind::Engine };
+        let sequence = self.sequence(row.rank);
+        if let Some((extras, output)) = sequence.extras.as_mut().zip(outputs.first_mut()) {
+            extras.add_prompt_logprobs(sequence.computed, core::mem::take(&mut output.prompt_logprobs));
+        }
+        match (sequence.phase, rejected.as_deref().or(error).or(lacks)) {
+            (Phase::Retired, _) => {} // what it computed belongs to nobody
+            (Phase::Doomed, Some(_)) => self.free(row.rank),
+            // The options failed after a draft token, so the tokens up to there stand.
+            (Phase::Running, Some(detail)) if rejected.is_some() && !row.draft.is_empty() && sampled => {
+                sequence.computed += row.tokens;
+                self.accept(now, row, outputs);
+                if self.knows(row.attempt) {
+                    self.fail(row.rank, kind, detail.into());
+                }
+            }
+            // What stands in its cells is not to be found by others.
+            (_, Some(detail)) => self.fail(row.rank, kind, detail.into()),
+            (phase, None) => {
+                sequence.computed += row.tokens;
+                self.publish(row.rank);
+                if phase == Phase::Doomed {
+                    self.free(row.rank); // whoever tries again finds what it computed
+                } else if sampled {
+                    self.accept(now, row, outputs);
+                }
+            }
+        }
+    }
+
+    pub(super) fn deliver(&mut self, now: Time, rank: Rank, sampled: SampledToken) {
+        let context_max = self.config.context_max;
+        let sequence = self.sequence(rank);
+        let index = sequence.answered();
+        sequence.push(sampled.id);
+        let finish = sequence.finish(context_max);
+        let (attempt, split, prefill) = (sequence.attempt, sequence.split, sequence.take_prefill_stats(now));
+        let mut token = ScoredToken::new(TokenOut { attempt, index, token: sampled.id, logprob: sampled.logprob, prefill, finish });
+        token.scores = sequence.extras.as_mut().map(|extras| extras.scores(sampled.logprobs)).unwrap_or_default();
+        if planted(Bug::IndexTwice) {
+            self.outputs.push_back(SchedulerOutput::Token(token.clone()));
+        }
+        self.outputs.push_back(SchedulerOutput::Token(token));
+        if split {
+            self.set_phase(rank, Phase::Held);
+            self.slide(rank);
+        } else if finish.is_some() {
+            self.free(rank);
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! The inputs and outputs of a node.
+
+use alloc::boxed::Box;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use super::{LinkNo, Note, SpanJob};
+use crate::engine::{EngineError, StepInput, StepOutput};
+use crate::ids::{AttemptId, Epoch, NodeId, ReplicaId};
+use crate::message::{Frame, ReplicaAddress, Source};
+use crate::pool::{PageOp, Resident};
+use crate::tier::{Done, Job, Medium};
+use crate::transfer::gate::{Gate, Standing};
+use crate::transfer::{Cells, Span};
+use crate::version::Version;
+
+/// What can happen to a node.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum NodeInput {
+    /// The link to a replica of the coordinator is there.
+    UplinkUp(ReplicaId, LinkNo),
+    /// The link to another node that [`NodeOutput::Dial`] asked for is there.
+    Dialed(PeerLink),
+    /// Another node has made a link to this one, to hand over KV: its name and incarnation.
+    PeerUp(LinkNo, String, Epoch),
+    /// A link is gone. Nothing comes from it after this.
+    Down(LinkNo),
+    /// A frame has arrived, in its [current form](Frame::into_current).
+    Frame(LinkNo, Box<Frame>),
+    /// A node that was dialled cannot be reached.
+    DialFailed {
+        /// Its name.
+        name: String,
+        /// Why.
+        reason: String,
+    },
+    /// The step in flight has this layer's KV in its cells. One that is not told only delays the hand-over of its layer.
+    Layer(u16),
+    /// The step in flight is over.
+    Stepped {
+        /// All its results, or why there are none.
+        result: Result<StepOutput, EngineError>,
+        /// How long it took.
+        elapsed_us: u64,
+    },
+    /// A span is in the transport's hands.
+    SpanSent {
+        /// Of which attempt.
+        attempt: AttemptId,
+        /// The span.
+        span: Span,
+        /// Wrapping sum of its digests.
+        digest_sum: u64,
+    },
+    /// Nothing reads the cells of a span any more: acknowledged, reset or lost.
+    SpanDrained {
+        /// Of which attempt.
+        attempt: AttemptId,
+        /// On which link.
+        link: LinkNo,
+        /// The span.
+        span: Span,
+        /// From the stream's opening to this moment.
+        elapsed_us: u64,
+        /// Why it did not arrive, if it did not.
+        error: Option<String>,
+    },
+    /// What stands behind the gate of an attempt, after a stream has written there or was refused.
+    Standing(AttemptId, Standing),
+    /// The answer to [`NodeOutput::ReadGate`]: [`Gate::stands`].
+    Stands(AttemptId, Cells),
+    /// A stream was refused: it named no open gate, or another generation than the gate's.
+    StreamRefused,
+    /// The answer to [`NodeOutput::Digest`]: the wrapping sum of the digests of each block's cells.
+    Digested(Vec<(Resident, u64)>),
+    /// The result of a [`NodeOutput::Storage`].
+    StorageDone(Medium, Done),
+    /// An operator stops the process.
+    Stop,
+    /// All that has happened is told, and time has passed: see to what is due, begin the next step. After each batch of other inputs,
+    /// and at [`Node::deadline`](super::Node::deadline).
+    Turn,
+}
+
+/// A link that this node has dialed.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PeerLink {
+    /// Its number.
+    pub link: LinkNo,
+    /// The other node's name.
+    pub name: String,
+    /// The incarnation that it greeted with.
+    pub epoch: Epoch,
+    /// The protocol of the link.
+    pub version: Version,
+    /// Each has a window of KV in flight.
+    pub data_connections: usize,
+}
+
+impl PeerLink {
+    /// A link with one data connection.
+    #[must_use]
+    pub const fn new(link: LinkNo, name: String, epoch: Epoch, version: Version) -> Self {
+        Self { link, name, epoch, version, data_connections: 1 }
+    }
+}
+
+/// What a node wants done, in order.
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "a few live at a time")]
+#[non_exhaustive]
+pub enum NodeOutput {
+    /// Send a frame. Drop one that [is about tiers](Frame::is_about_tiers) if the link's protocol is too old for it. A link that is
+    /// gone is told by its own input.
+    Send(LinkNo, Frame),
+    /// Reach this node: [`NodeInput::Dialed`] or [`NodeInput::DialFailed`] follows.
+    Dial(Source),
+    /// Give a link up; [`NodeInput::Down`] follows.
+    Close(LinkNo, &'static str),
+    /// Greet with this incarnation from now on.
+    Greet(NodeId, Epoch),
+    /// A replica tells where all of them are.
+    Replicas(ReplicaId, Vec<ReplicaAddress>),
+    /// Compute this step: layers and a result follow.
+    Step(StepInput),
+    /// Steps may begin only the layers before this one, and wait for the others; `u16::MAX` lifts the limit.
+    LimitLayers(u16),
+    /// Cancel the step in flight before its next layer. The next [`Self::LimitLayers`] withdraws this.
+    StopStep,
+    /// Change which pages these blocks have.
+    Pages(Vec<PageOp>),
+    /// Do this on a storage tier: [`NodeInput::StorageDone`] follows.
+    Storage(Medium, Job),
+    /// For the log: a tier came up, or went down for this reason.
+    StorageHealth(Medium, Result<(), String>),
+    /// Send these cells: [`NodeInput::SpanSent`], unless it fails, and always [`NodeInput::SpanDrained`] follow.
+    Span(SpanJob),
+    /// Give up the streams of an attempt that are not sent yet.
+    StopSpans(AttemptId),
+    /// Let the streams of this link write through the gate.
+    OpenGate(AttemptId, LinkNo, Box<Gate>),
+    /// Let the streams of this link write through the gate of an attempt, in place of those of an earlier one.
+    MoveGate(AttemptId, LinkNo),
+    /// Answer with [`NodeInput::Stands`].
+    ReadGate(AttemptId),
+    /// Close the gate of an attempt, and forget it.
+    CloseGate(AttemptId),
+    /// Digest these blocks before anything else is done, and answer with [`NodeInput::Digested`]: nobody writes them now.
+    Digest(Vec<Resident>),
+    /// For the log.
+    Note(Note),
+    /// The cluster does not want this process: end with this reason.
+    Refused(String),
+    /// Everything is finished: end.
+    Exit,
+}

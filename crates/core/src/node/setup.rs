@@ -1,0 +1,93 @@
+//! How a node is made.
+
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use super::windows::Negotiation;
+use super::{Counts, Node, Peers, Rates, Startup, Tiers, Upkeep, Uplinks};
+use crate::batch::{Batch, BatchConfig};
+use crate::device::DeviceReport;
+use crate::ids::{Generation, Time};
+use crate::layout::Windows;
+use crate::message::Join;
+use crate::speculate::Speculation;
+use crate::tier::TierConfig;
+
+/// What a node is, and what its engine and its driver can do.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct NodeSetup {
+    /// How it asks to be a member.
+    pub join: Join,
+    /// The scheduler's limits.
+    pub batch: BatchConfig,
+    /// The sliding-window layers, and the physical blocks of a pool that keeps only their windows ([`Batch::with_windows`]).
+    pub windows: Option<(Windows, u32)>,
+    /// Turns on storage tiers, retention and fetching.
+    pub tiers: Option<TierConfig>,
+    /// [`Engine::speculation`](crate::engine::Engine::speculation).
+    pub speculation: Speculation,
+    /// [`Engine::device_report`](crate::engine::Engine::device_report).
+    pub device: Option<DeviceReport>,
+    /// [`Engine::reads_by_layer`](crate::engine::Engine::reads_by_layer): steps may then run beside the loads of `tiers`.
+    pub reads_by_layer: bool,
+}
+
+impl NodeSetup {
+    /// A node with a KV pool in host memory and nothing else.
+    #[must_use]
+    pub fn new(join: Join, batch: BatchConfig) -> Self {
+        Self { join, batch, windows: None, tiers: None, speculation: Speculation::default(), device: None, reads_by_layer: false }
+    }
+}
+
+impl Node {
+    /// A node that is not a member yet. Its first outputs open its storage.
+    #[must_use]
+    pub fn from_setup(setup: NodeSetup) -> Self {
+        let NodeSetup { join, batch, windows, tiers, speculation, device, reads_by_layer } = setup;
+        let mut scheduler = match windows {
+            Some((windows, slots)) => Batch::with_windows(batch, windows, slots),
+            None => Batch::new(batch),
+        };
+        scheduler.enable_speculation(speculation);
+        device.into_iter().for_each(|report| scheduler.device_reported(report));
+        let mut node = Self {
+            name: join.name.clone(),
+            layout: join.model.layout,
+            now: Time(0),
+            batch: scheduler,
+            uplinks: Uplinks::new(join),
+            not_yet: String::new(),
+            peers: Peers::default(),
+            negotiation: Negotiation::default(),
+            leaving: BTreeMap::new(),
+            paces: BTreeMap::new(),
+            arriving: BTreeMap::new(),
+            received: VecDeque::new(),
+            unconfirmed: VecDeque::new(),
+            startup: Startup::Ready,
+            upkeep: Upkeep::default(),
+            tiers: Tiers::default(),
+            rates: Rates::default(),
+            in_flight: Vec::new(),
+            gateways: BTreeMap::new(),
+            asking: BTreeMap::new(),
+            splitting: BTreeMap::new(),
+            ending: BTreeSet::new(),
+            counts: Counts::default(),
+            generation: Generation(0),
+            stopping: None,
+            effects: VecDeque::new(),
+        };
+        tiers.into_iter().for_each(|config| node.open_tiers(config));
+        if reads_by_layer {
+            node.allow_overlap();
+        }
+        if node.tiers.is_opening() {
+            node.startup = Startup::Scanning { until: None };
+        }
+        node
+    }
+}
