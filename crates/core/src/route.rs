@@ -7,6 +7,8 @@
 //! Not decided here: what a node holds ([`crate::holders`]), whether it is alive ([`crate::cluster`]), and what to do when the place
 //! turns out to be bad (the gateway asks again and names the node in [`Ask::exclude`]).
 
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 pub mod correct;
 mod cost;
 pub mod hot;
@@ -14,7 +16,9 @@ pub mod policy;
 pub mod reads;
 mod speed;
 
-pub use cost::{Breakdown, cost};
+#[allow(deprecated)]
+pub use compat::{View, cost, place, read_at};
+pub use cost::Breakdown;
 use cost::{Spread, Terms, predict};
 pub use speed::{CostModel, Speed, pairs};
 
@@ -26,7 +30,8 @@ use crate::planted::{Bug, planted};
 use crate::sampling::mix;
 use correct::Correction;
 use hot::Hot;
-use reads::Reach;
+use policy::Policy;
+use reads::{Reach, TierView};
 
 /// Nodes of each role that are tried in pairs; of more, those with the best partial cost. A node that can do the request whole is
 /// always tried.
@@ -70,13 +75,49 @@ impl NodeView {
     }
 }
 
-/// What the gateway knows.
+/// A node that a request may go to.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Candidate {
+    /// Its role, its load and its part of the prompt.
+    pub view: NodeView,
+    /// Its storage tiers, if it reports any.
+    pub tiers: Option<TierView>,
+    /// What it would load of the prompt ([`reads::plan`]).
+    pub reach: Option<Reach>,
+}
+
+impl Candidate {
+    /// A node without storage tiers.
+    #[must_use]
+    pub const fn new(view: NodeView) -> Self {
+        Self { view, tiers: None, reach: None }
+    }
+
+    /// Changes the node for a request that leaves `holder`: its KV is read there, whatever that node's state and role, and nowhere else.
+    pub fn leave(&mut self, holder: NodeId) {
+        if self.view.node == holder {
+            (self.view.role, self.view.usable) = (Role::Prefill, true);
+        } else if self.view.role == Role::Prefill {
+            self.view.usable = false;
+        }
+    }
+}
+
+/// One request, and all that its placement depends on.
 #[derive(Clone, Copy, Debug)]
-pub struct View<'a> {
+#[non_exhaustive]
+pub struct Query<'a> {
     /// The nodes, each once, in any order: it does not change the decision.
-    pub nodes: &'a [NodeView],
-    /// How to turn it into time.
+    pub nodes: &'a [Candidate],
+    /// How to turn loads into time.
     pub costs: CostModel,
+    /// What is to be placed.
+    pub ask: Ask<'a>,
+    /// Which plans may be chosen.
+    pub policy: Policy,
+    /// Placements before this one, for [`Policy::RoundRobin`].
+    pub turn: u64,
 }
 
 /// How long an answer may take.
@@ -190,64 +231,64 @@ struct Plan {
     decode: Option<NodeId>,
 }
 
-/// The best place for a request. Pure, and total: any input has an answer. O(nodes^2), at most [`SIDE_MAX`]^2 pairs.
-///
-/// # Errors
-/// [`NoPlace`] when it can go nowhere.
-pub fn place(view: &View, ask: &Ask) -> Result<Decision, NoPlace> {
-    place_with(view, ask, &[])
-}
+impl<'a> Query<'a> {
+    /// A query under [`Policy::Auto`].
+    #[must_use]
+    pub const fn new(nodes: &'a [Candidate], costs: CostModel, ask: Ask<'a>) -> Self {
+        Self { nodes, costs, ask, policy: Policy::Auto, turn: 0 }
+    }
 
-/// [`place`] for nodes that can also load blocks. `reaches` is sorted by node.
-fn place_with(view: &View, ask: &Ask, reaches: &[Reach]) -> Result<Decision, NoPlace> {
-    match attempt(view, ask, ask.exclude, reaches) {
-        Err(NoPlace::NoNodes | NoPlace::TooBig { .. }) if !ask.exclude.is_empty() => {
-            attempt(view, ask, &[], reaches).map(|decision| Decision { exclusion_ignored: true, ..decision })
+    /// The best place that the policy allows; where it allows none, the best place ([`policy::Fallback`]). Pure, and total: any input
+    /// has an answer. O(nodes^2), at most [`SIDE_MAX`]^2 pairs.
+    ///
+    /// # Errors
+    /// [`NoPlace`] when it can go nowhere. A place that another policy than [`Policy::Auto`] allows is not refused for the SLO, so that
+    /// a comparison compares places.
+    pub fn place(&self) -> Result<Decision, NoPlace> {
+        if let Some(decision) = self.by_policy() {
+            return Ok(decision);
         }
-        outcome => outcome,
+        match attempt(self, self.ask.exclude) {
+            Err(NoPlace::NoNodes | NoPlace::TooBig { .. }) if !self.ask.exclude.is_empty() => {
+                attempt(self, &[]).map(|decision| Decision { exclusion_ignored: true, ..decision })
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// What each node that may be chosen would contribute.
+    fn terms(&self, exclude: &[NodeId]) -> Vec<Terms> {
+        let usable = |n: &NodeView| n.usable || planted(Bug::DeadRoutable);
+        let excluded = |n: &NodeView| exclude.contains(&n.node) && !planted(Bug::ExcludedChosen);
+        let chosen = |n: &&Candidate| usable(&n.view) && n.view.serves() && !excluded(&n.view);
+        let costs = self.costs.informed(self.nodes);
+        self.nodes.iter().filter(chosen).map(|n| Terms::new(n, &self.ask, &costs)).collect()
+    }
+
+    fn views(&self) -> impl Iterator<Item = &'a NodeView> + Clone + use<'a> {
+        self.nodes.iter().map(|node| &node.view)
     }
 }
 
-/// The nodes as a request sees them that leaves `holder`: its KV is read there, whatever the node's state and role, and nowhere else.
-#[must_use]
-pub fn read_at(views: &[NodeView], holder: NodeId) -> Vec<NodeView> {
-    let seen = |view: &NodeView| match view.role {
-        _ if view.node == holder => NodeView { role: Role::Prefill, usable: true, ..*view },
-        Role::Prefill => NodeView { usable: false, ..*view },
-        _ => *view,
-    };
-    views.iter().map(seen).collect()
-}
-
-/// What each node that may be chosen would contribute.
-fn candidates(view: &View, ask: &Ask, exclude: &[NodeId], reaches: &[Reach]) -> Vec<Terms> {
-    let usable = |n: &NodeView| n.usable || planted(Bug::DeadRoutable);
-    let excluded = |n: &NodeView| exclude.contains(&n.node) && !planted(Bug::ExcludedChosen);
-    let chosen = |n: &&NodeView| usable(n) && n.serves() && !excluded(n);
-    let costs = view.costs.informed(view.nodes);
-    let reach = |n: &NodeView| reaches.binary_search_by_key(&n.node, |reach| reach.node).ok().map(|at| &reaches[at]);
-    view.nodes.iter().filter(chosen).map(|n| Terms::new(n, ask, &costs, reach(n))).collect()
-}
-
-fn attempt(view: &View, ask: &Ask, exclude: &[NodeId], reaches: &[Reach]) -> Result<Decision, NoPlace> {
-    let terms = candidates(view, ask, exclude, reaches);
+fn attempt(query: &Query, exclude: &[NodeId]) -> Result<Decision, NoPlace> {
+    let (terms, ask) = (query.terms(exclude), &query.ask);
     if terms.is_empty() {
         return Err(NoPlace::NoNodes);
     }
-    let spread = Spread::of(&terms, ask, &view.costs);
+    let spread = Spread::of(&terms, ask, &query.costs);
     let mut options = Options::of(&terms, ask, &spread);
     if options.plans.is_empty() {
         let largest_blocks = terms.iter().map(|t| t.total_blocks).max().unwrap_or(0);
         return Err(NoPlace::TooBig { need_blocks: ask.blocks(ask.max_new.min(2)), largest_blocks });
     }
     // A prediction from nothing measured refuses nobody.
-    let measured = view.nodes.iter().any(|n| n.usable && n.serves() && n.load.prefill_ns_per_token > 0);
+    let measured = query.views().any(|n| n.usable && n.serves() && n.load.prefill_ns_per_token > 0);
     match options.first_to_meet {
         Some(late) if measured && !options.met => {
             let (ttft_us, tpot_us, retry_after_us) = (late.ttft_us, late.tpot_us, late.retry_after_us);
             Err(NoPlace::Overloaded { ttft_us, tpot_us, retry_after_us })
         }
-        _ => Ok(decide(&terms, ask, (&spread, view.costs.tie_percent), &mut options.plans)),
+        _ => Ok(decide(&terms, ask, (&spread, query.costs.tie_percent), &mut options.plans)),
     }
 }
 

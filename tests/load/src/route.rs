@@ -7,7 +7,7 @@ use millrace_core::holders::Holders;
 use millrace_core::identity::{Chain, Fingerprint, TenantKey, block_names};
 use millrace_core::ids::{BlockHash, Epoch, NodeId, TokenId};
 use millrace_core::message::{Load, Role};
-use millrace_core::route::{Ask, CostModel, NodeView, View, place};
+use millrace_core::route::{Ask, Candidate, CostModel, NodeView, Query};
 
 use crate::report::{Row, median};
 
@@ -73,7 +73,7 @@ fn decide(holders: &Holders, names: &[BlockHash], tokens: usize) {
     choose(&views(holders, names), tokens);
 }
 
-fn views(holders: &Holders, names: &[BlockHash]) -> Vec<NodeView> {
+fn views(holders: &Holders, names: &[BlockHash]) -> Vec<Candidate> {
     let prefixes = holders.prefix_lengths(names);
     let view = |node: u16| NodeView {
         node: NodeId(node.into()),
@@ -87,10 +87,10 @@ fn views(holders: &Holders, names: &[BlockHash]) -> Vec<NodeView> {
         inflight_sequences: 0,
         correction: Default::default(),
     };
-    (1..=NODES).map(view).collect()
+    (1..=NODES).map(view).map(Candidate::new).collect()
 }
 
-fn choose(nodes: &[NodeView], tokens: usize) {
+fn choose(nodes: &[Candidate], tokens: usize) {
     let ask = Ask {
         tokens: tokens as u32,
         max_new: 256,
@@ -103,5 +103,5 @@ fn choose(nodes: &[NodeView], tokens: usize) {
         hot: None,
         copying: &[],
     };
-    black_box(place(&View { nodes, costs: CostModel::default() }, &ask)).expect("every node has room");
+    black_box(Query::new(nodes, CostModel::default(), ask).place()).expect("every node has room");
 }

@@ -43,9 +43,8 @@ use alloc::vec::Vec;
 use crate::ids::NodeId;
 use crate::message::{Load, Role};
 
-use super::reads::Reach;
 use super::speed::{CostModel, Speed, percent, term};
-use super::{Ask, NodeView, View};
+use super::{Ask, Candidate, NodeView};
 
 /// A plan's predicted cost, term by term, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -192,7 +191,7 @@ struct Compute {
 }
 
 impl Terms {
-    pub(super) fn new(view: &NodeView, ask: &Ask, costs: &CostModel, reach: Option<&Reach>) -> Self {
+    pub(super) fn new(Candidate { view, reach, .. }: &Candidate, ask: &Ask, costs: &CostModel) -> Self {
         let (load, block_tokens) = (&view.load, u64::from(ask.block_tokens.max(1)));
         let (tokens, answer) = (u64::from(ask.tokens), u64::from(ask.max_new.clamp(1, costs.answer_tokens.max(1))));
         let held_blocks = u64::from(view.prefix_blocks).min(tokens / block_tokens);
@@ -280,20 +279,6 @@ impl Terms {
         let Some(slo) = ask.slo else { return 0 };
         percent(ttft_us.saturating_sub(slo.ttft_us).saturating_add(self.tpot_excess_us), self.slo_percent)
     }
-}
-
-/// The cost of one plan, whether or not [`super::place`] would consider it; `None` when a node is not in the view. For explanations.
-#[must_use]
-pub fn cost(view: &View, ask: &Ask, prefill: NodeId, decode: Option<NodeId>) -> Option<Breakdown> {
-    let terms = super::candidates(view, ask, &[], &[]);
-    let spread = Spread::of(&terms, ask, &view.costs);
-    let costs = view.costs.informed(view.nodes);
-    let terms = |id| view.nodes.iter().find(|n| n.node == id).map(|n| Terms::new(n, ask, &costs, None));
-    let decode = match decode {
-        Some(decode) => Some(terms(decode)?),
-        None => None,
-    };
-    Some(predict(&terms(prefill)?, decode.as_ref(), ask, &spread))
 }
 
 /// `prefill` computes the prompt and hands its KV to `decode`, if there is one; else it does everything.

@@ -1,21 +1,22 @@
 //! Simpler rules beside the router's own, to compare it with: which of the possible plans are left to choose from. Everything else (which
-//! nodes can be used, what fits, what is refused) is as in [`super::place`].
+//! nodes can be used, what fits, what is refused) is as under [`Policy::Auto`].
 //!
 //! Not decided here: who wants which rule (the gateway's command line), and the turn, which the gateway counts.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
+#[allow(deprecated)]
+pub use super::compat::policy::{place, place_with};
 use super::cost::{Spread, Terms};
-use super::reads::Reach;
-use super::{Ask, Decision, NoPlace, NodeView, Options, Plan, View, candidates, decide};
+use super::{Decision, NodeView, Options, Plan, Query, decide};
 use crate::ids::NodeId;
 use crate::message::Role;
 
 /// How requests are placed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Policy {
-    /// By predicted cost: [`super::place`].
+    /// By predicted cost.
     #[default]
     Auto,
     /// Where most of the prompt is cached, whatever else is going on; of those by predicted cost.
@@ -24,7 +25,7 @@ pub enum Policy {
     RoundRobin,
     /// The fewest tokens waiting, then the fewest sequences, whatever is cached where.
     LeastLoaded,
-    /// Always on two nodes, by predicted cost; what nobody need decode, at a prefill node.
+    /// On two nodes, by predicted cost; what nobody need decode, at a prefill node. On one where that is impossible ([`Fallback`]).
     Split,
     /// Always on one node, by predicted cost.
     Whole,
@@ -41,6 +42,12 @@ impl Policy {
         ("whole", Self::Whole),
     ];
 
+    /// Its word.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        Self::WORDS.iter().find(|(_, policy)| *policy == self).map_or("", |(word, _)| word)
+    }
+
     /// The policy of a word.
     #[must_use]
     pub fn from_word(word: &str) -> Option<Self> {
@@ -48,54 +55,88 @@ impl Policy {
     }
 }
 
-/// The best place that `policy` allows; where it allows none, the best place. `turn` counts requests. Pure and total, as [`super::place`].
-///
-/// # Errors
-/// [`NoPlace`] when it can go nowhere. Only [`Policy::Auto`] refuses for the objective: the others take what comes, so that a comparison
-/// compares places.
-pub fn place(policy: Policy, turn: u64, view: &View, ask: &Ask) -> Result<Decision, NoPlace> {
-    place_with(policy, turn, view, ask, &[])
+/// Why a request ran aggregated under [`Policy::Split`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[non_exhaustive]
+pub enum Fallback {
+    /// A decode node computes the prompt.
+    #[error("no prefill node is usable")]
+    NoPrefillNode,
+    /// A prefill node decodes.
+    #[error("no decode node is usable")]
+    NoDecodeNode,
+    /// Every usable node of one role is in [`Ask::exclude`](super::Ask::exclude).
+    #[error("all prefill nodes or all decode nodes have failed this request")]
+    NodesFailed,
+    /// Every KV pool of one role is too small.
+    #[error("the request fits no prefill node's KV pool, or no decode node's")]
+    KvCapacity,
 }
 
-/// [`place`] for nodes that can also load blocks ([`super::reads::reaches`]).
-///
-/// # Errors
-/// As [`place`].
-pub fn place_with(policy: Policy, turn: u64, view: &View, ask: &Ask, reaches: &[Reach]) -> Result<Decision, NoPlace> {
-    let terms = candidates(view, ask, ask.exclude, reaches);
-    if policy == Policy::Auto || terms.is_empty() {
-        return super::place_with(view, ask, reaches);
-    }
-    let spread = Spread::of(&terms, ask, &view.costs);
-    let mut plans = Options::of(&terms, ask, &spread).plans;
-    policy.keep(&mut plans, view.nodes, &terms, turn);
-    if plans.is_empty() {
-        return super::place_with(view, ask, reaches);
-    }
-    Ok(decide(&terms, ask, (&spread, view.costs.tie_percent), &mut plans))
-}
+impl Fallback {
+    /// All reasons.
+    pub const ALL: &[Self] = &[Self::NoPrefillNode, Self::NoDecodeNode, Self::NodesFailed, Self::KvCapacity];
 
-impl Policy {
-    fn keep(self, plans: &mut Vec<Plan>, nodes: &[NodeView], terms: &[Terms], turn: u64) {
-        let cached = |node: NodeId| terms.iter().find(|t| t.node == node).map_or(0, |t| t.cached_blocks);
-        let load = |node: NodeId| nodes.iter().find(|n| n.node == node).map_or((0, 0), busy);
-        let prefill = |node: NodeId| nodes.iter().any(|n| n.node == node && n.role == Role::Prefill);
+    /// Why the answer to `query` is not what [`Policy::Split`] asks for; `None` if it is. O(nodes).
+    #[must_use]
+    pub fn of(query: &Query, decision: &Decision) -> Option<Self> {
+        let on_prefill_node = query.views().any(|n| n.node == decision.prefill && n.role == Role::Prefill);
+        if decision.decode.is_some() || on_prefill_node && query.ask.max_new <= 1 {
+            return None;
+        }
+        let (role, none) = if on_prefill_node { (Role::Decode, Self::NoDecodeNode) } else { (Role::Prefill, Self::NoPrefillNode) };
+        let mut usable = query.views().filter(|n| n.usable && n.role == role);
+        if usable.clone().next().is_none() {
+            return Some(none);
+        }
+        Some(if usable.all(|n| query.ask.exclude.contains(&n.node)) { Self::NodesFailed } else { Self::KvCapacity })
+    }
+
+    /// Its name in JSON and in metric labels.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Auto => {}
-            Self::Whole => plans.retain(|plan| plan.decode.is_none()),
-            Self::Split => {
+            Self::NoPrefillNode => "no_prefill_node",
+            Self::NoDecodeNode => "no_decode_node",
+            Self::NodesFailed => "nodes_failed",
+            Self::KvCapacity => "kv_capacity",
+        }
+    }
+}
+
+impl Query<'_> {
+    /// The best of the plans that a simpler policy allows, if there is any.
+    pub(super) fn by_policy(&self) -> Option<Decision> {
+        if self.policy == Policy::Auto {
+            return None;
+        }
+        let (terms, ask) = (self.terms(self.ask.exclude), &self.ask);
+        let spread = Spread::of(&terms, ask, &self.costs);
+        let mut plans = Options::of(&terms, ask, &spread).plans;
+        self.keep(&mut plans, &terms);
+        (!plans.is_empty()).then(|| decide(&terms, ask, (&spread, self.costs.tie_percent), &mut plans))
+    }
+
+    fn keep(&self, plans: &mut Vec<Plan>, terms: &[Terms]) {
+        let cached = |node: NodeId| terms.iter().find(|t| t.node == node).map_or(0, |t| t.cached_blocks);
+        let load = |node: NodeId| self.views().find(|n| n.node == node).map_or((0, 0), busy);
+        let prefill = |node: NodeId| self.views().any(|n| n.node == node && n.role == Role::Prefill);
+        match self.policy {
+            Policy::Auto => {}
+            Policy::Whole => plans.retain(|plan| plan.decode.is_none()),
+            Policy::Split => {
                 split_where_possible(plans);
                 plans.retain(|plan| prefill(plan.prefill));
             }
-            Self::Cache => best(plans, |plan| Reverse(cached(plan.prefill))),
-            Self::LeastLoaded => {
+            Policy::Cache => best(plans, |plan| Reverse(cached(plan.prefill))),
+            Policy::LeastLoaded => {
                 split_where_possible(plans);
                 best(plans, |plan| (load(plan.prefill), plan.decode.map(load)));
             }
-            Self::RoundRobin => {
+            Policy::RoundRobin => {
                 split_where_possible(plans);
                 plans.sort_unstable_by_key(|plan| (plan.prefill, plan.decode));
-                in_turn(plans, turn);
+                in_turn(plans, self.turn);
             }
         }
     }

@@ -9,8 +9,10 @@
 
 use alloc::vec::Vec;
 
+#[allow(deprecated)]
+pub use super::compat::reaches;
 use super::speed::{Speed, pairs, term};
-use super::{Ask, NodeView, View};
+use super::{Ask, Candidate, CostModel, NodeView};
 use crate::ids::NodeId;
 use crate::message::{StoreLoad, TierLoad};
 
@@ -88,23 +90,28 @@ impl Reach {
     }
 }
 
-/// The reach of each node that reports its tiers. O(nodes log nodes); both lists are sorted by node.
-#[must_use]
-pub fn reaches(view: &View, ask: &Ask, tiers: &[TierView]) -> Vec<Reach> {
-    let costs = view.costs.informed(view.nodes);
-    let of = |node: &'_ NodeView| tiers.binary_search_by_key(&node.node, |tier| tier.node).ok().map(|at| &tiers[at]);
-    let known = || view.nodes.iter().filter_map(|node| Some(Candidate { node, tiers: of(node)?, speed: Speed::of(node, &costs) }));
-    let holder = known().filter(|c| c.tiers.serves).max_by_key(|c| (c.node.prefix_blocks, c.tiers.memory_blocks));
-    known().map(|candidate| candidate.reach(ask, holder.as_ref())).collect()
+/// Sets the reach of each node that reports its tiers. A node that failed the request is no source. O(nodes).
+pub fn plan(nodes: &mut [Candidate], costs: &CostModel, ask: &Ask) {
+    let costs = costs.informed(nodes);
+    let serves = |store: &Store| store.tiers.serves && !ask.exclude.contains(&store.node.node);
+    let stores = nodes.iter().filter_map(|node| Store::of(node, &costs));
+    let holder = stores.filter(serves).max_by_key(|store| (store.node.prefix_blocks, store.tiers.memory_blocks));
+    let reaches: Vec<_> = nodes.iter().map(|node| Some(Store::of(node, &costs)?.reach(ask, holder.as_ref()))).collect();
+    nodes.iter_mut().zip(reaches).for_each(|(node, reach)| node.reach = reach);
 }
 
-struct Candidate<'a> {
+/// A node that reports its tiers.
+struct Store<'a> {
     node: &'a NodeView,
     tiers: &'a TierView,
     speed: Speed,
 }
 
-impl Candidate<'_> {
+impl<'a> Store<'a> {
+    fn of(node: &'a Candidate, costs: &CostModel) -> Option<Self> {
+        Some(Self { node: &node.view, tiers: node.tiers.as_ref()?, speed: Speed::of(&node.view, costs) })
+    }
+
     fn reach(&self, ask: &Ask, holder: Option<&Self>) -> Reach {
         // The last token is always computed.
         let blocks_max = ask.tokens.saturating_sub(1) / ask.block_tokens.max(1);

@@ -3,8 +3,8 @@
 
 use crate::message::Load;
 
-use super::NodeView;
 use super::correct::Correction;
+use super::{Candidate, NodeView};
 
 /// Values for what is not measured yet, and the weights between terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,10 +57,10 @@ impl Default for CostModel {
 
 impl CostModel {
     /// The same, with the mean of what the usable nodes of a view have measured as the value for those that have not.
-    pub(super) fn informed(&self, nodes: &[NodeView]) -> Self {
+    pub(super) fn informed(&self, nodes: &[Candidate]) -> Self {
         let mean = |known: fn(&Load) -> bool, of: fn(&Load) -> u64, default| {
             let (mut sum, mut count) = (0u64, 0u64);
-            for node in nodes.iter().filter(|n| n.usable && n.serves() && known(&n.load)) {
+            for node in nodes.iter().map(|n| &n.view).filter(|n| n.usable && n.serves() && known(&n.load)) {
                 (sum, count) = (sum.saturating_add(of(&node.load)), count + 1);
             }
             sum.checked_div(count).unwrap_or(default)

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::{Load, Role};
 use millrace_core::route::correct::Correction;
-use millrace_core::route::policy::{Policy, place};
-use millrace_core::route::{Ask, CostModel, NoPlace, NodeView, View};
+use millrace_core::route::policy::{Fallback, Policy, place};
+use millrace_core::route::{Ask, Candidate, CostModel, NoPlace, NodeView, Query, View};
 
 fn node(id: u32, role: Role, queued_tokens: u64, running: u32, prefix_blocks: u32) -> NodeView {
     NodeView {
@@ -95,4 +95,22 @@ fn rules_leave_out_who_may_not_be_chosen_and_fall_back_where_they_allow_nobody()
         assert_eq!(chosen(policy, 0, only_decode, &ask).unwrap(), (3, None), "{word}: nobody to split with");
     }
     assert_eq!(Policy::from_word("best"), None);
+}
+
+#[test]
+fn split_names_the_reason_when_it_falls_back() {
+    let fallback = |change: fn(&mut NodeView), ask: Ask| {
+        let mut nodes = nodes().map(Candidate::new);
+        nodes.iter_mut().for_each(|node| change(&mut node.view));
+        let mut query = Query::new(&nodes, CostModel::default(), ask);
+        query.policy = Policy::Split;
+        Fallback::of(&query, &query.place().unwrap())
+    };
+    assert_eq!(fallback(|_| {}, ASK), None);
+    assert_eq!(fallback(|_| {}, Ask { max_new: 1, ..ASK }), None, "there is nothing to decode");
+    assert_eq!(fallback(|node| node.usable = node.role == Role::Decode, ASK), Some(Fallback::NoPrefillNode));
+    assert_eq!(fallback(|node| node.usable = node.role == Role::Prefill, ASK), Some(Fallback::NoDecodeNode));
+    assert_eq!(fallback(|_| {}, Ask { exclude: &[NodeId(1), NodeId(2)], ..ASK }), Some(Fallback::NodesFailed));
+    let small = |node: &mut NodeView| node.load.total_blocks = if node.role == Role::Prefill { 8 } else { 1000 };
+    assert_eq!(fallback(small, ASK), Some(Fallback::KvCapacity));
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use millrace_core::ids::{AttemptId, Epoch, Generation, NodeId};
-use millrace_core::message::{CellsHeader, Hello, Message, Role};
+use millrace_core::message::{CellsHeader, Frame, Hello, Message, Role};
 use millrace_core::transfer::SPAN_BYTES_MAX;
 use millrace_core::transfer::pace::ON_THE_WAY_MAX;
 use millrace_kernels::slab::SharedCell;
@@ -75,7 +75,7 @@ impl Accepted {
     }
 
     pub(super) fn say_received(&self) -> Result<()> {
-        Ok(self.link.send(&Message::Received { attempt: AttemptId::default() })?)
+        Ok(self.link.send_frame(&Message::Received { attempt: AttemptId::default() }.into())?)
     }
 }
 
@@ -89,7 +89,7 @@ pub(super) fn sender(bench: &Arc<Bench>, addr: SocketAddr) -> Result<RoundFn> {
 
 /// A link is read all the time, as nodes do.
 async fn hear(mut receiver: LinkReceiver, heard: mpsc::UnboundedSender<Message>) {
-    while let Some(message) = receiver.recv().await {
+    while let Some(Frame::Message(message)) = receiver.receive().await {
         let _ = heard.send(message);
     }
 }
