@@ -14,20 +14,20 @@ mod snapshot;
 mod tenants;
 mod view;
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use millrace_checkpoint::Checkpoint;
 use millrace_control::models::Offer;
+use millrace_control::place::Preview;
 use millrace_core::cluster::{Answer, Command, Entry, NodeState, PolicyAnswer, PolicyCommand, PolicyError};
 use millrace_core::ids::{NodeId, ReplicaId, TokenId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::health::Refusals;
-use crate::config::Config;
-use crate::dispatch::{DEFAULT_TENANT, Dispatcher, Explanation};
+use crate::config::ReplicaConfig;
+use crate::dispatch::{DEFAULT_TENANT, Dispatcher};
 use crate::models::Checkpoints;
 use crate::propose::{NoAnswer, Proposer};
 
@@ -103,7 +103,7 @@ struct Text {
 
 /// Answers queries.
 pub struct Admin {
-    config: Config,
+    config: ReplicaConfig,
     proposer: Proposer,
     dispatcher: Dispatcher,
     checkpoints: Checkpoints,
@@ -130,15 +130,8 @@ fn refusal(error: &PolicyError) -> String {
 
 impl Admin {
     /// An admin interface over one replica; `http` is where its gateway listens.
-    #[must_use]
-    pub fn new(config: Config, proposer: Proposer, dispatcher: Dispatcher, checkpoint: Arc<Checkpoint>, http: String) -> Self {
-        let checkpoints = Arc::new([(dispatcher.model().name.clone(), checkpoint)].into());
-        Self::serving(config, proposer, dispatcher, checkpoints, http)
-    }
-
-    /// As [`Self::new`], with the files of each of the dispatcher's models.
     pub(crate) fn serving(
-        config: Config,
+        config: ReplicaConfig,
         proposer: Proposer,
         dispatcher: Dispatcher,
         checkpoints: Checkpoints,
@@ -209,7 +202,7 @@ impl Admin {
     async fn change_node(&self, name: &str, state: &str, command: impl FnOnce(NodeId) -> Command) -> Result<Value, String> {
         let node = self.proposer.cluster.read().node_named(name).map(|n| n.node);
         let node = node.ok_or_else(|| format!("not found: node {name:?}"))?;
-        match self.proposer.propose(&command(node)).await {
+        match self.proposer.change(&Entry::Command(command(node))).await {
             Ok(Answer::Done) => Ok(json!({"node": name, "state": state})),
             Ok(Answer::Refused(reason)) => Err(format!("conflict: {reason}")),
             Ok(other) => Err(format!("unexpected answer {other:?}")),
@@ -223,7 +216,7 @@ impl Admin {
     }
 
     async fn change_by(&self, entry: &Entry) -> Result<PolicyAnswer, String> {
-        match self.proposer.propose_entry(entry).await {
+        match self.proposer.change(entry).await {
             Ok(Answer::Policy(PolicyAnswer::Refused(error))) => Err(refusal(&error)),
             Ok(Answer::Policy(answer)) => Ok(answer),
             Ok(other) => Err(format!("unexpected answer {other:?}")),
@@ -256,14 +249,14 @@ impl Admin {
         Ok((tenant, Self::tokens(checkpoint, text).map_err(|reason| format!("usage: {reason}"))?))
     }
 
-    fn explain(&self, text: &Text) -> Result<Explanation, String> {
+    fn preview(&self, text: &Text) -> Result<Preview, String> {
         let (tenant, tokens) = self.prompt(text)?;
         let max_new = text.max_new.unwrap_or(EXPLAIN_MAX_NEW);
-        self.bound(text.model.as_deref())?.explain(tenant, &tokens, max_new).map_err(|e| e.to_string())
+        self.bound(text.model.as_deref())?.gateway().preview(Instant::now(), tenant, &tokens, max_new).map_err(|e| e.to_string())
     }
 
     fn cache_lookup(&self, text: &Text) -> Result<Value, String> {
-        let explained = self.explain(text)?;
+        let explained = self.preview(text)?;
         let nodes: Vec<Value> = explained
             .nodes
             .iter()
@@ -275,7 +268,7 @@ impl Admin {
         Ok(json!({
             "prompt_tokens": explained.prompt_tokens,
             "block_tokens": explained.block_tokens,
-            "blocks": explained.blocks,
+            "blocks": explained.prompt_tokens / explained.block_tokens,
             "nodes": nodes,
         }))
     }

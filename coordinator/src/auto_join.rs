@@ -19,7 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::config::Config;
+use crate::config::ReplicaConfig;
+use crate::links::next_message;
 use crate::propose::{COMMIT_WAIT_MAX, Proposer};
 
 /// The query of a probe. The answer is a [`PeerState`].
@@ -31,11 +32,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Sets the Raft id and the first voters of `config`, from the stored log or from the peers. Gives `None` on shutdown.
-pub async fn identify(mut config: Config, endpoint: &Endpoint, shutdown: &Shutdown) -> Result<Option<Config>> {
-    if !config.options.auto_join {
+pub async fn identify(mut config: ReplicaConfig, endpoint: &Endpoint, shutdown: &Shutdown) -> Result<Option<ReplicaConfig>> {
+    if !config.flags.auto_join {
         return Ok(Some(config));
     }
-    let dir = &config.args.dir;
+    let dir = &config.flags.dir;
     if let Some(id) = millrace_log::stored_id(dir).with_context(|| format!("--dir {}", dir.display()))?.map(ReplicaId) {
         // The log of another ordinal is refused when it is opened.
         if id.ordinal() == config.me {
@@ -43,7 +44,7 @@ pub async fn identify(mut config: Config, endpoint: &Endpoint, shutdown: &Shutdo
         }
         return Ok(Some(config));
     }
-    let (cluster, name) = (config.args.cluster.clone(), config.args.name.clone());
+    let (cluster, name) = (config.flags.cluster.clone(), config.flags.name.clone());
     let hello = Hello { cluster, name, instance: rand::random(), node: NodeId(0), epoch: Epoch(0), model: None };
     let ordinals: Vec<u64> = config.peers.keys().map(|id| id.0).collect();
     let empty = PeerState::Empty { instance: rand::random(), ordinals: ordinals.clone() };
@@ -51,7 +52,7 @@ pub async fn identify(mut config: Config, endpoint: &Endpoint, shutdown: &Shutdo
     let offer = tokio::select! {
         offer = discover(Discovery::new(config.me.0, ordinals), &config, endpoint, &hello) => offer,
         () = accept_probes(endpoint, &hello, &empty, &mut answering) => bail!("the QUIC endpoint closed"),
-        () = renew::keep_renewed(endpoint.clone(), config.args.certs.clone(), renew::LOOK_INTERVAL, shutdown.clone()) => return Ok(None),
+        () = renew::keep_renewed(endpoint.clone(), config.flags.certs.clone(), renew::LOOK_INTERVAL, shutdown.clone()) => return Ok(None),
     };
     // No task may answer `Empty` once the log exists.
     answering.shutdown().await;
@@ -61,9 +62,9 @@ pub async fn identify(mut config: Config, endpoint: &Endpoint, shutdown: &Shutdo
 }
 
 /// Asks for one membership change after another until this replica is a voter, or until shutdown.
-pub async fn become_voter(config: Config, proposer: Proposer, shutdown: Shutdown) {
+pub async fn become_voter(config: ReplicaConfig, proposer: Proposer, shutdown: Shutdown) {
     let address = config.address(&proposer.cluster.read());
-    let applicant = Applicant { id: config.me.0, name: config.args.name, address };
+    let applicant = Applicant { id: config.me.0, name: config.flags.name, address };
     let query = json!({"q": "members", "op": "admit", "applicant": applicant}).to_string();
     let mut waiting = Waiting::new("not a voter yet");
     for turn in 0_usize.. {
@@ -95,13 +96,13 @@ pub async fn offer(proposer: &Proposer, ordinal: ReplicaId) -> PeerState {
 
 /// Answers probe `id` and waits for the prober to close the link.
 pub async fn answer(link: &Link, id: u64, state: &PeerState) {
-    if link.send(&Message::Answer { id, result: Ok(json!(state).to_string()) }).is_ok() {
+    if link.send_frame(&Message::Answer { id, result: Ok(json!(state).to_string()) }.into()).is_ok() {
         let _ = timeout(HELLO_TIMEOUT, link.closed()).await;
     }
 }
 
 /// The id to join under, or `None` to bootstrap.
-async fn discover(mut discovery: Discovery, config: &Config, endpoint: &Endpoint, hello: &Hello) -> Option<ReplicaId> {
+async fn discover(mut discovery: Discovery, config: &ReplicaConfig, endpoint: &Endpoint, hello: &Hello) -> Option<ReplicaId> {
     let mut waiting = Waiting::new("this replica has no log and waits for its peers");
     loop {
         let mut probes = Vec::new();
@@ -120,8 +121,8 @@ async fn discover(mut discovery: Discovery, config: &Config, endpoint: &Endpoint
 
 async fn probe(dialer: &Dialer, endpoint: &Endpoint, hello: &Hello) -> Result<PeerState> {
     let (link, mut receiver) = dialer.dial(endpoint, hello).await?;
-    link.send(&Message::Query { id: 0, json: PROBE.into() })?;
-    while let Some(message) = timeout(ANSWER_TIMEOUT, receiver.recv()).await.context("the probe timed out")? {
+    link.send_frame(&Message::Query { id: 0, json: PROBE.into() }.into())?;
+    while let Some(message) = timeout(ANSWER_TIMEOUT, next_message(&mut receiver)).await.context("the probe timed out")? {
         if let Message::Answer { result, .. } = message {
             return Ok(serde_json::from_str(&result.map_err(anyhow::Error::msg)?)?);
         }
@@ -145,7 +146,7 @@ async fn accept_probe(accepting: Accepting, hello: Hello, state: PeerState) -> R
         return Ok(());
     }
     let (link, mut receiver) = Link::accept(connection, &hello).await?;
-    match timeout(HELLO_TIMEOUT, receiver.recv()).await? {
+    match timeout(HELLO_TIMEOUT, next_message(&mut receiver)).await? {
         Some(Message::Query { id, json }) if json == PROBE => answer(&link, id, &state).await,
         _ => link.close(NO_LOG),
     }

@@ -1,21 +1,80 @@
-//! The coordinator's full command line: the frozen [`Args`], host names in `--peers`, and the flags in [`Options`].
+//! The coordinator's command line. A new flag is a field of [`Flags`].
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::{ArgMatches, Args as _, Command, FromArgMatches, Parser};
+use clap::Parser;
 use millrace_api::options::ApiArgs;
 use millrace_api::server::ServerArgs;
+use millrace_core::layout::{Dtype, KvDtype};
+use millrace_core::route::policy::Policy;
 use millrace_net::address::HostPort;
-use millrace_net::args::{literal_replicas, parse_replica_host};
+use millrace_net::args::{parse_block_tokens, parse_replica_host};
 use millrace_net::telemetry::LogFormat;
 
-use crate::config::Args;
-use crate::models::{self, ModelArgs};
+#[allow(deprecated)]
+pub use crate::compat::cli::{Cli, Options};
+use crate::models::ModelArgs;
 
-/// Flags beyond [`Args`]. Each is optional.
+/// A replica of the Millrace coordinator: keeps the cluster's state with its peers and serves the OpenAI API.
 #[derive(Parser, Clone, Debug)]
+#[command(name = "coordinator", version, long_about = None)]
 #[non_exhaustive]
-pub struct Options {
+pub struct Flags {
+    /// This replica's number, one of --peers unless it joins
+    #[arg(long)]
+    pub id: u64,
+    /// This replica's name, as its certificate says unless that is a role certificate; must end in "-" and the number, so that replicas know each other
+    #[arg(long)]
+    pub name: String,
+    /// The first replicas and where their QUIC endpoints listen: 1=127.0.0.1:7001,2=127.0.0.1:7002; for one that joins, some
+    /// that there are, and itself when its address is another than the operator said. Once the log exists, it knows better; without a
+    /// leader these are tried too
+    #[arg(long, value_delimiter = ',', value_parser = parse_replica_host, value_name = "ID=HOST:PORT", required = true)]
+    pub peers: Vec<(u64, HostPort)>,
+    /// Join a cluster that there is, as a member that an operator has added, and learn everything from its leader
+    #[arg(long)]
+    pub join: bool,
+    /// Where this replica's QUIC endpoint listens
+    #[arg(long)]
+    pub listen: SocketAddr,
+    /// Where the OpenAI API listens; port 0 takes a free one
+    #[arg(long, default_value = "127.0.0.1:0")]
+    pub http: SocketAddr,
+    /// Folder of the replicated log; created if absent
+    #[arg(long)]
+    pub dir: PathBuf,
+    /// Folder of the certificates
+    #[arg(long)]
+    pub certs: PathBuf,
+    /// The cluster's name
+    #[arg(long)]
+    pub cluster: String,
+    /// Model directory, GGUF file or Hugging Face id. Its weights are read once, to be compared with the nodes'; a directory may lack them
+    #[arg(long, required_unless_present = "serve")]
+    pub model: Option<PathBuf>,
+    /// The model's public name; from the path if absent
+    #[arg(long)]
+    pub model_name: Option<String>,
+    /// Element type of the nodes' weights and activations, bf16 or f32; and of cached KV where --kv-dtype does not say another
+    #[arg(long, default_value = "bf16")]
+    pub dtype: Dtype,
+    /// What keys and values are cached as, the same on every node: bf16, int8 or f32; as --dtype says if absent
+    #[arg(long, env = "MILLRACE_KV_DTYPE", value_name = "TYPE")]
+    pub kv_dtype: Option<KvDtype>,
+    /// Tokens of one block, a power of two from 16 to 128, the same on every node
+    #[arg(long, default_value_t = 16, value_parser = parse_block_tokens)]
+    pub block_tokens: u16,
+    /// How requests are placed: auto; or a simpler rule, to compare with: cache, round-robin, least-loaded, split, whole. Under split, a request
+    /// that has no usable pair of nodes runs aggregated and is reported as a fallback
+    #[arg(long, default_value = "auto", value_parser = parse_policy)]
+    pub route: Policy,
+    /// Seconds that running requests have to end when this replica is stopped; those that are left are a front's to take elsewhere
+    #[arg(long, default_value_t = 4)]
+    pub drain_seconds: u64,
+    /// Stop when the parent process ends
+    #[arg(long)]
+    pub exit_with_parent: bool,
     #[command(flatten)]
     pub(crate) models: ModelArgs,
     /// Probes, HTTPS and the shutdown delay.
@@ -38,52 +97,6 @@ pub struct Options {
     pub auto_join: bool,
 }
 
-impl Default for Options {
-    fn default() -> Self {
-        Self::parse_from(["coordinator"])
-    }
-}
-
-/// A parsed command line, for [`crate::config::Config::from_cli`].
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Cli {
-    /// Its `peers` holds only the entries with an IP address.
-    pub args: Args,
-    /// All entries of `--peers`.
-    pub peers: Vec<(u64, HostPort)>,
-    /// The other flags.
-    pub options: Options,
-}
-
-impl Cli {
-    /// The definition of the command line.
-    #[must_use]
-    pub fn command() -> Command {
-        let command = Args::augment_args(Command::new("coordinator"));
-        let about = command.get_about().cloned().unwrap_or_default();
-        Options::augment_args(command)
-            .about(about)
-            .long_about(None)
-            .mut_arg("model", models::optional_with_serve)
-            .mut_arg("peers", |arg| arg.value_parser(parse_replica_host).value_name("ID=HOST:PORT"))
-    }
-
-    /// Reads the matches of [`Self::command`].
-    ///
-    /// # Errors
-    /// A required flag is missing.
-    pub fn from_matches(mut matches: ArgMatches) -> Result<Self, clap::Error> {
-        // Removed first, because `Args` would read them as socket addresses.
-        let peers: Vec<(u64, HostPort)> = matches.remove_many("peers").into_iter().flatten().collect();
-        let args = Args { peers: literal_replicas(&peers), ..Args::from_arg_matches_mut(&mut matches)? };
-        Ok(Self { args, peers, options: Options::from_arg_matches_mut(&mut matches)? })
-    }
-}
-
-impl From<Args> for Cli {
-    fn from(args: Args) -> Self {
-        let peers = args.peers.iter().map(|&(id, addr)| (id, addr.into())).collect();
-        Self { args, peers, options: Options::default() }
-    }
+pub(crate) fn parse_policy(text: &str) -> Result<Policy, String> {
+    Policy::from_word(text).ok_or_else(|| format!("expected one of {}", Policy::WORDS.map(|(word, _)| word).join(", ")))
 }

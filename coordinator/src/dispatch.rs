@@ -2,11 +2,10 @@
 //! when a node fails.
 //!
 //! The rules are in `millrace-control`; here is what joins them to the clock and the client. One task drives one request;
-//! [`registry`] leads what nodes send to the right task.
+//! `inboxes` leads what nodes send to the right task.
 
-pub mod registry;
+mod inboxes;
 mod run;
-mod scores;
 
 #[cfg(test)]
 mod tests;
@@ -17,15 +16,18 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use millrace_control::gateway::Gateway;
 use millrace_control::models::{Models, Served, Unbound};
+use millrace_control::types::{NodeEvent, Output, RequestSpec, RequestStats};
 use millrace_control::{asked, routing, types};
 pub use millrace_control::{decisions, request};
 use millrace_core::identity::Fingerprint;
 use millrace_core::ids::{BlockHash, NodeId, ReplicaId, RequestId, TokenId};
-use millrace_core::message::{AttemptFailed, HandoverStats, Hits, ModelIdentity, Scores, TokenOut};
+use millrace_core::message::{HandoverStats, ModelIdentity};
 use millrace_core::route::policy::Policy;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::Instrument;
 
+#[allow(deprecated)]
+pub use crate::compat::dispatch::{Running, registry};
 use crate::journal::{Call, Journal};
 use crate::lifecycle::Lifecycle;
 use crate::nodes::Nodes;
@@ -35,16 +37,17 @@ use millrace_log::RaftStatus;
 
 pub use asked::{Asked, AskedPrefixes};
 use decisions::Decisions;
-use registry::{Input, Registry};
-use request::Request;
+pub(crate) use inboxes::INPUTS_MAX;
+use inboxes::Inboxes;
+use request::RequestState;
 pub use routing::BeliefCounts;
 use routing::Routing;
-use scores::{Mailbox, Mailboxes};
-use types::Extras;
 pub use types::{
-    ATTEMPTS_MAX, CACHE_SALT_BYTES_MAX, CachedAt, DEFAULT_TENANT, Delivered, Event, Explanation, FailureKind, Prompt,
-    REQUEST_BUDGET, REQUESTS_MAX, SubmitError, Timings, Usage,
+    ATTEMPTS_MAX, CACHE_SALT_BYTES_MAX, CachedAt, DEFAULT_TENANT, FailureKind, REQUEST_BUDGET, REQUESTS_MAX, SubmitError, Timings,
+    Usage,
 };
+#[allow(deprecated)]
+pub use types::{Delivered, Event, Explanation, Prompt};
 
 /// Events that wait for a client; a client that leaves them unread for [`CLIENT_WAIT_MAX`] loses its request.
 pub const EVENTS_MAX: usize = 1024;
@@ -61,8 +64,8 @@ struct Inner {
     gateway: Gateway,
     nodes: Arc<Nodes>,
     raft: watch::Receiver<RaftStatus>,
-    registry: Arc<Registry>,
-    scores: Arc<Mailboxes>,
+    inboxes: Arc<Inboxes>,
+    transfers: Arc<OnceLock<TransferCounter>>,
     traffic: Arc<Traffic>,
     lifecycle: Arc<Lifecycle>,
     journal: Arc<Journal>,
@@ -70,59 +73,35 @@ struct Inner {
     call: Option<Arc<Call>>,
 }
 
+type TransferCounter = Box<dyn Fn(&HandoverStats) + Send + Sync>;
+
 /// A running request. Dropping it cancels the request.
 #[derive(Debug)]
-pub struct Running {
-    id: RequestId,
-    events: mpsc::Receiver<Event>,
-    usage: oneshot::Receiver<Usage>,
-    scores: Option<Arc<Mailbox>>,
-    call: Option<Arc<Call>>,
+pub(crate) struct RequestHandle {
+    pub(crate) id: RequestId,
     /// Where the first attempt was placed, if at once.
     pub(crate) nodes: Vec<NodeId>,
-    /// Set before the first token, if any of the prompt came from storage or from another node.
-    pub(crate) hits: Arc<OnceLock<Hits>>,
+    outputs: mpsc::Receiver<Output>,
+    stats: oneshot::Receiver<RequestStats>,
+    call: Option<Arc<Call>>,
 }
 
-impl Running {
-    /// Its name.
-    #[must_use]
-    pub fn id(&self) -> RequestId {
-        self.id
+impl RequestHandle {
+    /// What happens next; `None` after the last output. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> Option<Output> {
+        self.outputs.recv().await
     }
 
-    /// What happens next; `None` after the last event. Cancel-safe.
-    pub async fn next(&mut self) -> Option<Event> {
-        self.events.recv().await
-    }
-
-    /// The log probabilities of an [`Event::Token`], if the request asked for any.
-    pub(crate) fn scores(&self, index: u32, token: TokenId) -> Scores {
-        self.scores.as_ref().map(|mailbox| mailbox.take(index, token)).unwrap_or_default()
-    }
-
-    /// Ends the request, of which nothing more is wanted; gives what it took. Cancel-safe.
-    pub async fn stop(&mut self) -> Usage {
+    /// Ends the request if it still runs, and returns its final statistics. Cancel-safe; to be completed once.
+    pub(crate) async fn finish(&mut self) -> RequestStats {
         self.call.iter().for_each(|call| call.stopped(self.id));
-        self.events.close();
-        (&mut self.usage).await.unwrap_or_default()
+        self.outputs.close();
+        (&mut self.stats).await.unwrap_or_default()
     }
 }
 
 impl Dispatcher {
-    /// A dispatcher over the applied state and the nodes that this replica hears.
-    #[must_use]
-    pub fn new(
-        me: ReplicaId,
-        model: ModelIdentity,
-        cluster: SharedCluster,
-        nodes: Arc<Nodes>,
-        raft: watch::Receiver<RaftStatus>,
-    ) -> Self {
-        Self::serving(me, Models::single(model), cluster, nodes, raft)
-    }
-
-    /// As [`Self::new`], for several models. Submit requests through [`Self::bind`].
+    /// A dispatcher over the applied state and the nodes that this replica hears. Submit requests through [`Self::bind`].
     pub(crate) fn serving(
         me: ReplicaId,
         models: Models,
@@ -132,13 +111,12 @@ impl Dispatcher {
     ) -> Self {
         let routing = Routing::new(Instant::now(), Decisions::with_clock(unix_ms));
         let gateway = Gateway::serving(me, models, cluster, nodes.table.clone(), routing);
-        let registry = Arc::new(Registry::new(gateway.registry.clone()));
         Self(Arc::new(Inner {
             gateway,
             nodes,
             raft,
-            registry,
-            scores: Arc::default(),
+            inboxes: Arc::default(),
+            transfers: Arc::default(),
             traffic: Arc::default(),
             lifecycle: Arc::default(),
             journal: Arc::default(),
@@ -165,52 +143,34 @@ impl Dispatcher {
         self.0.gateway.routing.place_by(policy);
     }
 
-    /// Starts a request, or goes on with one that another gateway began, after the tokens that its client has: as if an attempt had been
-    /// lost. Must be called on a tokio runtime.
-    ///
-    /// # Errors
-    /// See [`SubmitError`]; nothing was started then.
-    pub fn resume(&self, prompt: Prompt, delivered: Delivered) -> Result<Running, SubmitError> {
-        self.start(prompt, Extras::default(), delivered)
+    /// Sets what counts each KV transfer of this gateway, before the first request.
+    pub(crate) fn count_transfers(&self, count: impl Fn(&HandoverStats) + Send + Sync + 'static) {
+        let _ = self.0.transfers.set(Box::new(count));
     }
 
-    /// [`Self::resume`] with extras.
-    pub(crate) fn start(&self, prompt: Prompt, extras: Extras, delivered: Delivered) -> Result<Running, SubmitError> {
-        self.0.gateway.check(&prompt, &delivered)?;
-        let logits = &extras.options.logits;
-        if !logits.is_plain() && !self.0.gateway.takes_options() {
-            let reason = "logprobs, penalties, token masks and structured output need protocol 3; finish the upgrade first";
-            return Err(SubmitError::NotReady(reason.into()));
-        }
+    /// Starts a request, or goes on with one that another gateway began, as if an attempt had been lost. Must be called on a tokio
+    /// runtime. After an error nothing runs.
+    pub(crate) fn submit(&self, spec: RequestSpec) -> Result<RequestHandle, SubmitError> {
+        self.0.gateway.validate(&spec)?;
         let (now, id) = (Instant::now(), RequestId(rand::random()));
-        let (inner, (events, receiver)) = (self.0.clone(), mpsc::channel(EVENTS_MAX));
-        let inputs = self.0.registry.open(id)?;
-        let hits = self.0.registry.hits(id);
-        let scores = logits.logprobs.or(logits.prompt_logprobs).map(|_| self.0.scores.open(id));
-        let cached_tokens = if delivered.tokens.is_empty() { 0 } else { delivered.cached_tokens };
-        let mut request = Request::resumed(now, id, prompt, delivered).with(extras);
-        self.0.record(|call| call.submitted(now, &request, cached_tokens));
+        let inbox = self.0.inboxes.open(id, &self.0.gateway.registry)?;
+        let mut request = RequestState::new(now, id, spec);
+        self.0.record(|call| call.submitted(now, &request));
         let placed = self.0.place(now, &mut request);
         if let Err(error) = self.0.gateway.admit(now, &mut request, placed) {
             self.0.close(id);
             return Err(error);
         }
         let nodes = request.running().into_iter().flat_map(request::Running::needs).map(|peer| peer.node).collect();
-        let (took, usage) = oneshot::channel();
+        let ((sender, outputs), (mut took, stats)) = (mpsc::channel(EVENTS_MAX), oneshot::channel());
+        let task = run::Task::new(self.0.clone(), request, inbox, sender);
         let task = async move {
+            let stats = task.run(took.closed()).await;
             // Nobody may want to know any more.
-            let _ = took.send(run::run(inner, request, inputs, events).await);
+            let _ = took.send(stats);
         };
         tokio::spawn(task.in_current_span());
-        Ok(Running { id, events: receiver, usage, scores, call: self.0.call.clone(), nodes, hits })
-    }
-
-    /// Where a prompt would go now. Starts nothing. O(tokens).
-    ///
-    /// # Errors
-    /// When the tenant is unknown.
-    pub fn explain(&self, tenant: &str, tokens: &[TokenId], max_new: u32) -> Result<Explanation, SubmitError> {
-        self.0.gateway.explain(Instant::now(), tenant, tokens, max_new)
+        Ok(RequestHandle { id, nodes, outputs, stats, call: self.0.call.clone() })
     }
 
     /// The names of the full blocks of a prompt of this tenant. O(tokens).
@@ -247,7 +207,7 @@ impl Dispatcher {
     /// # Errors
     /// What is missing.
     pub fn ready(&self) -> Result<(), String> {
-        if self.0.registry.stopping() {
+        if self.0.gateway.registry.stopping() {
             return Err("this replica is stopping".into());
         }
         self.0.lifecycle.ready()?;
@@ -271,7 +231,7 @@ impl Dispatcher {
     /// Requests that run on this replica.
     #[must_use]
     pub fn running(&self) -> usize {
-        self.0.registry.running()
+        self.0.gateway.registry.running()
     }
 
     /// The last decisions.
@@ -295,47 +255,30 @@ impl Dispatcher {
     /// How many requests of this replica still need each node.
     #[must_use]
     pub fn needed(&self) -> BTreeMap<NodeId, u32> {
-        self.0.registry.needed()
+        self.0.gateway.registry.needed()
     }
 
-    /// A token came from a node.
-    pub fn token(&self, from: NodeId, token: TokenOut) {
-        self.heard(token.attempt.request, Input::Token(from, token));
-    }
-
-    /// Keeps a token's log probabilities for its client. Call it before [`Self::token`].
-    pub(crate) fn scores(&self, token: &TokenOut, scores: Scores) {
-        self.0.scores.put(token, scores);
-    }
-
-    /// A node says where a prompt's cached tokens came from.
-    pub(crate) fn loaded(&self, id: RequestId, hits: Hits) {
-        self.0.registry.loaded(id, hits);
-    }
-
-    /// A node gave up on an attempt.
-    pub fn failed(&self, from: NodeId, failed: AttemptFailed) {
-        self.heard(failed.attempt.request, Input::Failed(from, failed));
-    }
-
-    /// A hand-over ended well.
-    pub fn handover(&self, from: NodeId, stats: HandoverStats) {
-        self.heard(stats.attempt.request, Input::Handover(from, stats));
-    }
-
-    fn heard(&self, id: RequestId, input: Input) {
-        self.0.gateway.observe(Instant::now(), id, &input);
-        self.0.registry.input(id, input);
+    /// Takes what a node says. A KV transfer is counted here and not by its request, which may have ended.
+    pub(crate) fn hear(&self, from: NodeId, event: NodeEvent) {
+        let now = Instant::now();
+        if self.0.gateway.hear(now, from, &event)
+            && let NodeEvent::Transferred(stats) = &event
+        {
+            self.0.journal.transferred(now, stats);
+            self.0.transfers.get().into_iter().for_each(|count| count(stats));
+        }
+        self.0.inboxes.deliver(from, event);
     }
 
     /// Takes no new requests; those that run go on.
     pub fn drain(&self) {
-        self.0.registry.drain();
+        self.0.gateway.registry.drain();
     }
 
     /// Ends every request: the replica stops.
     pub fn stop(&self) {
-        self.0.registry.stop();
+        self.drain();
+        self.0.inboxes.close_all();
     }
 }
 

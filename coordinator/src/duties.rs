@@ -11,7 +11,7 @@ use millrace_net::shutdown::Shutdown;
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, error, info, warn};
 
-use crate::config::Config;
+use crate::config::ReplicaConfig;
 use crate::dispatch::DEFAULT_TENANT;
 use crate::propose::{NoAnswer, Proposer};
 use millrace_log::Role;
@@ -22,7 +22,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// One replica's duties.
 pub struct Duties {
     proposer: Proposer,
-    config: Config,
+    config: ReplicaConfig,
     /// Where this replica can be reached.
     info: ReplicaInfo,
     leases: Leases,
@@ -33,7 +33,7 @@ pub struct Duties {
 impl Duties {
     /// Duties of the replica that proposes through `proposer`.
     #[must_use]
-    pub fn new(proposer: Proposer, config: Config, info: ReplicaInfo) -> Self {
+    pub fn new(proposer: Proposer, config: ReplicaConfig, info: ReplicaInfo) -> Self {
         let leases = Leases::new(proposer.cluster.clone(), proposer.nodes.table.clone());
         Self { proposer, config, info, leases, told: 0 }
     }
@@ -107,7 +107,7 @@ impl Duties {
     async fn enroll(&self) -> Result<(), NoAnswer> {
         let (me, status) = (self.proposer.me, self.proposer.raft.status());
         let address = self.config.address(&self.proposer.cluster.read());
-        let member = Member { name: self.config.args.name.clone(), address, log: Some(status.log) };
+        let member = Member { name: self.config.flags.name.clone(), address, log: Some(status.log) };
         if !status.members.contains(me.0) || self.proposer.cluster.read().member(me) == Some(&member) {
             return Ok(());
         }

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use millrace_api::adapters::Api;
+use millrace_control::place::Route;
 use millrace_core::ids::{AttemptId, RequestId};
 use millrace_core::message::{HandoverStats, PrefillStats};
-use millrace_core::route::Decision;
 use millrace_net::telemetry::trace::Context;
 use millrace_net::telemetry::vllm::Vllm;
 use parking_lot::Mutex;
@@ -55,6 +55,8 @@ pub(crate) struct Record {
     /// Emptied at the end.
     choices: Vec<Choice>,
     attempts: Vec<Attempt>,
+    /// Disaggregated attempts without a KV transfer report, also those that `attempts` no longer has.
+    unreported: Vec<AttemptId>,
     totals: Totals,
     first_token: Option<Instant>,
     finish_reasons: Vec<&'static str>,
@@ -112,7 +114,7 @@ struct Attempt {
     route: Range<Instant>,
     prefill: String,
     decode: Option<String>,
-    decision: Option<Decision>,
+    routed: Route,
     /// The prompt, and the tokens of earlier attempts.
     tokens: u32,
     block_tokens: u32,
@@ -141,6 +143,21 @@ impl Journal {
     pub(crate) fn newest<T>(&self, limit: usize, wanted: impl Fn(&Record) -> bool, map: impl Fn(&Record) -> T) -> Vec<T> {
         let records: Vec<_> = self.records.lock().iter().rev().cloned().collect();
         records.iter().map(|record| record.lock()).filter(|record| wanted(record)).take(limit).map(|record| map(&record)).collect()
+    }
+
+    /// Adds a KV transfer to the record of its request, which may have ended. O(newer records).
+    pub(crate) fn transferred(&self, now: Instant, stats: &HandoverStats) {
+        let records = self.records.lock();
+        let mut newest = records.iter().rev().map(|record| record.lock());
+        let Some(mut record) = newest.find(|record| record.unreported.contains(&stats.attempt)) else { return };
+        record.unreported.retain(|attempt| *attempt != stats.attempt);
+        record.totals.kv_bytes += stats.bytes;
+        let Some(attempt) = record.attempts.iter_mut().find(|attempt| attempt.id == stats.attempt) else { return };
+        // The transfer was over by the decode node's first token, however late the report is.
+        attempt.transferred = Some((attempt.decoding.unwrap_or(now), stats.clone()));
+        if attempt.ended.is_none() {
+            attempt.decoding.get_or_insert(now);
+        }
     }
 
     pub(crate) fn vllm(&self, model: &str, block_tokens: u16) -> Arc<Vllm> {

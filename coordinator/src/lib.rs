@@ -5,10 +5,14 @@
 //! caches say, `orders` tells caches what to do and `pins` what to keep, `duties` is what a replica does unasked; `dispatch` owns running
 //! requests and `traffic` counts what was served, `http` is the OpenAI gateway over it, `admin` answers operators; `serve` puts them
 //! together. What the rules are is decided in `millrace-core`; no KV byte passes through here, and no LibTorch is linked.
+#![cfg_attr(test, allow(deprecated))]
 
 pub mod admin;
+mod app;
 mod auto_join;
 pub mod cli;
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 pub mod config;
 pub mod deltas;
 pub mod dispatch;
@@ -30,30 +34,7 @@ pub mod state;
 mod ui;
 mod upgrade;
 
-use std::sync::Arc;
-
+#[allow(deprecated)]
+pub use compat::App;
 pub use millctl::{self as ctl, saved};
 use millrace_api::traffic;
-use millrace_checkpoint::Checkpoint;
-use millrace_core::message::ModelIdentity;
-use millrace_net::shutdown::Shutdown;
-
-/// What the gateway works with. One for each replica, shared by all of its requests.
-pub struct App {
-    /// The command line.
-    pub config: config::Config,
-    /// The first served model; its `name` is the public one.
-    pub model: ModelIdentity,
-    /// Text to tokens and back (`text`; `text_absent()` says why there is none), context length (`config.max_positions`), end tokens.
-    pub checkpoint: Arc<Checkpoint>,
-    /// Takes requests.
-    pub dispatcher: dispatch::Dispatcher,
-    /// The applied state of the cluster.
-    pub cluster: state::SharedCluster,
-    /// What is heard of the nodes.
-    pub nodes: Arc<nodes::Nodes>,
-    /// The log.
-    pub raft: millrace_log::RaftHandle,
-    /// Begins when the process is to end: take no new connections, end the open ones soon.
-    pub shutdown: Shutdown,
-}

@@ -10,7 +10,7 @@ mod replica;
 use std::sync::Arc;
 
 use millrace_core::ids::{Epoch, NodeId, ReplicaId};
-use millrace_core::message::{Hello, Message, Role};
+use millrace_core::message::{Frame, Hello, Message, Role};
 use millrace_net::endpoint::{Connection, Endpoint};
 use millrace_net::frame::FRAME_MAX;
 use millrace_net::link::{Link, LinkError, LinkReceiver};
@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tracing::{debug, info, warn};
 
 use crate::admin::Admin;
-use crate::config::Config;
+use crate::config::ReplicaConfig;
 use crate::deltas::Reported;
 use crate::dispatch::Dispatcher;
 use crate::nodes::Outbox;
@@ -33,7 +33,7 @@ const RAFT_FRAME_BYTES_MAX: usize = FRAME_MAX - 1024;
 
 /// What the links lead to.
 pub struct Links {
-    pub config: Config,
+    pub config: ReplicaConfig,
     pub instance: u128,
     pub proposer: Proposer,
     pub dispatcher: Dispatcher,
@@ -49,8 +49,8 @@ impl Links {
     /// Our first words. They name no model: replicas may serve different ones, and a node's is compared when it joins.
     fn hello(&self) -> Hello {
         Hello {
-            cluster: self.config.args.cluster.clone(),
-            name: self.config.args.name.clone(),
+            cluster: self.config.flags.cluster.clone(),
+            name: self.config.flags.name.clone(),
             instance: self.instance,
             node: NodeId(0),
             epoch: Epoch(self.config.me.0),
@@ -101,7 +101,7 @@ impl Links {
     }
 
     async fn serve_admin(self: Arc<Self>, link: Link, mut receiver: LinkReceiver) {
-        while let Some(message) = receiver.recv().await {
+        while let Some(message) = next_message(&mut receiver).await {
             if let Message::Query { id, json } = message {
                 self.answer_query(&link, id, json);
             }
@@ -123,18 +123,27 @@ impl Links {
     /// Sends an answer when there is one, or at once that there are too many to be found. Who has left misses it.
     fn answer(&self, link: &Link, busy: Message, answer: impl Future<Output = Message> + Send + 'static) {
         let (link, permit) = (link.clone(), self.answering.clone().try_acquire_owned());
-        let Ok(permit) = permit else { return drop(link.send(&busy)) };
+        let Ok(permit) = permit else { return drop(link.send_frame(&busy.into())) };
         tokio::spawn(async move {
-            let _ = link.send(&answer.await);
+            let _ = link.send_frame(&answer.await.into());
             drop(permit);
         });
+    }
+}
+
+/// The next message from a replica or an operator, to whom no other frame means anything. `None` when the link has ended. Cancel-safe.
+pub(crate) async fn next_message(receiver: &mut LinkReceiver) -> Option<Message> {
+    loop {
+        if let Frame::Message(message) = receiver.receive().await? {
+            return Some(message);
+        }
     }
 }
 
 /// Hands messages to a link; a link that does not take one has ended or ends by it.
 fn outbox(link: &Link) -> Outbox {
     let link = link.clone();
-    Arc::new(move |message| link.send(&message).is_ok())
+    Arc::new(move |message: Message| link.send_frame(&message.into()).is_ok())
 }
 
 /// Carries raft's frames to the links, until raft stops. A frame for a replica without a link is dropped: raft sends again.

@@ -2,16 +2,17 @@
 
 use std::process::ExitCode;
 
-use coordinator::cli::Cli;
-use coordinator::config::Config;
+use clap::Parser;
+use coordinator::cli::Flags;
+use coordinator::config::ReplicaConfig;
 use coordinator::serve;
 use millrace_net::shutdown::Shutdown;
 use millrace_net::telemetry::{self, LogFormat, otlp};
 
 fn main() -> ExitCode {
-    let cli = Cli::from_matches(Cli::command().get_matches()).unwrap_or_else(|error| error.exit());
-    let log = cli.options.log;
-    let config = match Config::from_cli(cli) {
+    let flags = Flags::parse();
+    let log = flags.log;
+    let config = match ReplicaConfig::new(flags) {
         Ok(config) => config,
         Err(error) => return fail(log, &error, 2),
     };
@@ -21,17 +22,17 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(config: Config) -> anyhow::Result<()> {
-    telemetry::init(config.options.log)?;
-    otlp::start("millrace-coordinator", &config.args.name);
+fn run(config: ReplicaConfig) -> anyhow::Result<()> {
+    telemetry::init(config.flags.log)?;
+    otlp::start("millrace-coordinator", &config.flags.name);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let result = runtime.block_on(async {
         let shutdown = Shutdown::new();
         shutdown.on_signals()?;
-        if config.args.exit_with_parent {
+        if config.flags.exit_with_parent {
             shutdown.on_stdin_end()?;
         }
-        serve::run(config, shutdown).await
+        serve::serve(config, shutdown).await
     });
     // A DNS lookup cannot be cancelled and must not delay the exit.
     runtime.shutdown_background();

@@ -6,7 +6,6 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
-use clap::builder::{Arg, ArgPredicate, OsStringValueParser, TypedValueParser};
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::hub::{self, Files};
 use millrace_control::models::{Models, Served, Weights};
@@ -15,7 +14,7 @@ use millrace_core::layout::{Dtype, KvDtype};
 use millrace_net::args::parse_block_tokens;
 use tracing::{info, warn};
 
-use crate::config::Args;
+use crate::cli::Flags;
 
 /// The config and tokenizer of each model, by name.
 pub(crate) type Checkpoints = Arc<BTreeMap<String, Arc<Checkpoint>>>;
@@ -29,16 +28,6 @@ pub(crate) struct ModelArgs {
     serve: Vec<ModelSpec>,
 }
 
-/// Lets `--serve` stand in for `--model`, whose frozen field is then an empty path.
-pub(crate) fn optional_with_serve(model: Arg) -> Arg {
-    model
-        .required(false)
-        .required_unless_present("serve")
-        .default_value_if("serve", ArgPredicate::IsPresent, "")
-        .value_parser(OsStringValueParser::new().map(PathBuf::from))
-        .help("Model directory, GGUF file or Hugging Face id. Its weights are read once, to be compared with the nodes'; a directory may lack them")
-}
-
 #[derive(Clone, Debug, Default)]
 struct ModelSpec {
     name: Option<String>,
@@ -50,14 +39,14 @@ struct ModelSpec {
 
 impl ModelArgs {
     /// Opens `--model`, if given, and then each `--serve`. Reads all weights that are present.
-    pub(crate) fn open(&self, args: &Args) -> Result<(Models, Checkpoints)> {
-        let has_model = self.serve.is_empty() || !args.model.as_os_str().is_empty();
-        ensure!(has_model || args.model_name.is_none(), "--model-name needs --model; --serve names its own model");
-        let first = ModelSpec { name: args.model_name.clone(), path: args.model.clone(), ..ModelSpec::default() };
-        let specs = has_model.then_some(("--model", &first)).into_iter().chain(self.serve.iter().map(|spec| ("--serve", spec)));
+    pub(crate) fn open(&self, flags: &Flags) -> Result<(Models, Checkpoints)> {
+        ensure!(flags.model.is_some() || flags.model_name.is_none(), "--model-name needs --model; --serve names its own model");
+        let first = flags.model.clone().map(|path| ModelSpec { name: flags.model_name.clone(), path, ..ModelSpec::default() });
+        ensure!(first.is_some() || !self.serve.is_empty(), "give --model or --serve");
+        let specs = first.iter().map(|spec| ("--model", spec)).chain(self.serve.iter().map(|spec| ("--serve", spec)));
         let (mut models, mut checkpoints) = (Vec::new(), BTreeMap::new());
         for (flag, spec) in specs {
-            let (served, checkpoint) = spec.open(args).with_context(|| format!("{flag} {}", spec.path.display()))?;
+            let (served, checkpoint) = spec.open(flags).with_context(|| format!("{flag} {}", spec.path.display()))?;
             let name = served.name();
             ensure!(checkpoints.insert(name.to_owned(), Arc::new(checkpoint)).is_none(), "--serve: two models are named {name:?}");
             models.push(served);
@@ -67,7 +56,7 @@ impl ModelArgs {
 }
 
 impl ModelSpec {
-    fn open(&self, defaults: &Args) -> Result<(Served, Checkpoint)> {
+    fn open(&self, defaults: &Flags) -> Result<(Served, Checkpoint)> {
         let path = hub::resolve(&self.path, Files::All, &|line| info!("{line}"))?;
         let checkpoint = Checkpoint::open_weights_optional(&path)?;
         let model = self.name.clone().unwrap_or_else(|| checkpoint.default_name());

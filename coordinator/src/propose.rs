@@ -18,6 +18,9 @@ use millrace_log::{ProposeError, RaftHandle};
 pub const COMMIT_WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long a follower waits for the leader's answer: a little longer.
 pub const FORWARD_WAIT_MAX: Duration = Duration::from_secs(4);
+/// How long an operator's change waits for a leader, and how often it tries meanwhile.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
+const LEADER_PAUSE: Duration = Duration::from_millis(20);
 
 /// Why a command has no answer of the state machine. It may be tried again; it may also have taken effect unless said otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,6 +44,21 @@ pub enum NoAnswer {
     Answer(String),
 }
 
+impl NoAnswer {
+    /// Whether leadership is changing and certainly nothing was proposed, so that the command may be submitted again.
+    fn is_leaderless(&self) -> bool {
+        match self {
+            Self::NoLeader | Self::Raft(ProposeError::NotLeader { .. } | ProposeError::Dropped) => true,
+            Self::Forward(CallError::Unsent(_)) => true,
+            // A forwarded command's error travels as text, in every protocol version.
+            Self::Forward(CallError::Refused(text)) => {
+                text.starts_with("not the leader") || *text == ProposeError::Dropped.to_string()
+            }
+            _ => false,
+        }
+    }
+}
+
 #[derive(Clone)]
 pub struct Proposer {
     pub me: ReplicaId,
@@ -59,10 +77,10 @@ impl Proposer {
         self.submit(bytes).await
     }
 
-    /// [`Self::propose`] for an entry that may need a newer cluster version.
-    pub(crate) async fn propose_entry(&self, entry: &Entry) -> Result<Answer, NoAnswer> {
+    /// Puts an operator's change into the log. It waits out an election, so that the operator need not try again.
+    pub(crate) async fn change(&self, entry: &Entry) -> Result<Answer, NoAnswer> {
         let bytes = self.cluster.read().encode_entry(entry).map_err(|error| NoAnswer::NotNow(error.to_string()))?;
-        self.submit(bytes).await
+        until_led(LEADER_WAIT_MAX, || self.submit(bytes.clone())).await
     }
 
     async fn submit(&self, bytes: Vec<u8>) -> Result<Answer, NoAnswer> {
@@ -98,7 +116,7 @@ impl Proposer {
     async fn propose_here(&self, entry: &Entry, bytes: Vec<u8>) -> Result<Vec<u8>, NoAnswer> {
         let Entry::Command(command) = entry else { return self.commit(bytes).await };
         if let Some(answer) = join::veto(&self.nodes, &self.cluster, Instant::now(), command) {
-            return Ok(cluster::encode_answer(&answer));
+            return Ok(self.cluster.read().encode_answer(&answer));
         }
         match command {
             // What changes the members goes with a change of raft's, in one entry.
@@ -116,5 +134,48 @@ impl Proposer {
             Ok(answer) => Ok(answer?),
             Err(_) => Err(NoAnswer::Timeout),
         }
+    }
+}
+
+/// Submits again while there is no leader to take the command, for at most `wait_max`.
+async fn until_led<F>(wait_max: Duration, mut submit: impl FnMut() -> F) -> Result<Answer, NoAnswer>
+where
+    F: Future<Output = Result<Answer, NoAnswer>>,
+{
+    let until = Instant::now() + wait_max;
+    loop {
+        match submit().await {
+            Err(error) if error.is_leaderless() && Instant::now() < until => tokio::time::sleep(LEADER_PAUSE).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The outcome of a change whose submissions fail in these ways and then succeed.
+    async fn after(errors: Vec<NoAnswer>, wait_max: Duration) -> Result<Answer, NoAnswer> {
+        let mut errors = errors.into_iter();
+        until_led(wait_max, || std::future::ready(errors.next().map_or(Ok(Answer::Done), Err))).await
+    }
+
+    #[tokio::test]
+    async fn a_change_waits_out_an_election_and_is_never_proposed_twice() {
+        let (hour, leader) = (Duration::from_secs(3600), ReplicaId(2));
+        let remote = |error: ProposeError| NoAnswer::from(CallError::Refused(NoAnswer::from(error).to_string()));
+        let mut election = vec![CallError::Unsent(leader).into(), NoAnswer::NoLeader];
+        for error in [ProposeError::NotLeader { leader: Some(3) }, ProposeError::Dropped] {
+            election.extend([remote(error.clone()), error.into()]);
+        }
+        assert_eq!(after(election, hour).await, Ok(Answer::Done));
+        let lost = [ProposeError::Lost.into(), remote(ProposeError::Lost)];
+        for unknown in
+            lost.into_iter().chain([NoAnswer::Timeout, CallError::Unreachable(leader).into(), CallError::Timeout(leader).into()])
+        {
+            assert_eq!(after(vec![unknown.clone()], hour).await, Err(unknown));
+        }
+        assert_eq!(after(vec![NoAnswer::NoLeader], Duration::ZERO).await, Err(NoAnswer::NoLeader), "the wait is bounded");
     }
 }

@@ -22,7 +22,10 @@ pub const LINKS_MAX: usize = 4;
 /// Why a question has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// There is no link to that replica, or it broke.
+    /// There is no link to that replica: nothing was sent.
+    #[error("replica {0} cannot be reached")]
+    Unsent(ReplicaId),
+    /// The link broke before the answer came.
     #[error("replica {0} cannot be reached")]
     Unreachable(ReplicaId),
     #[error("replica {0} did not answer in time")]
@@ -120,7 +123,7 @@ impl Replicas {
         let (id, receiver) = self.open_call(to)?;
         let reply = match self.send(to, message(id)) {
             true => tokio::time::timeout(wait, receiver).await,
-            false => return Err(self.close_call(id, CallError::Unreachable(to))),
+            false => return Err(self.close_call(id, CallError::Unsent(to))),
         };
         match reply {
             Ok(Ok(reply)) => reply.map_err(CallError::Refused),

@@ -11,7 +11,7 @@ use millrace_core::message::{Hello, REPLICAS_TOLD_MAX, ReplicaAddress};
 use millrace_net::address::HostPort;
 use parking_lot::Mutex;
 
-use crate::config::Config;
+use crate::config::ReplicaConfig;
 use crate::state::SharedCluster;
 use millrace_log::RaftHandle;
 
@@ -25,7 +25,7 @@ pub struct Place {
 
 /// All that this replica knows of the others.
 pub struct Roster {
-    config: Config,
+    config: ReplicaConfig,
     raft: RaftHandle,
     cluster: SharedCluster,
     /// Logs of members that were met and are not enrolled yet: the first one counts.
@@ -36,7 +36,7 @@ pub struct Roster {
 
 impl Roster {
     /// What the command line and the applied state say.
-    pub fn new(config: Config, raft: RaftHandle, cluster: SharedCluster) -> Self {
+    pub fn new(config: ReplicaConfig, raft: RaftHandle, cluster: SharedCluster) -> Self {
         Self { config, raft, cluster, met: Mutex::default(), changing: tokio::sync::Mutex::default() }
     }
 
@@ -49,7 +49,7 @@ impl Roster {
             false => members.ids().into_iter().map(ReplicaId).collect(),
         };
         let others = ids.into_iter().filter(|id| *id != self.config.me && !cluster.was_removed(*id));
-        others.map(|id| (id, self.place(&cluster, id))).filter(|(_, place)| place.name != self.config.args.name).collect()
+        others.map(|id| (id, self.place(&cluster, id))).filter(|(_, place)| place.name != self.config.flags.name).collect()
     }
 
     fn place(&self, cluster: &Cluster, id: ReplicaId) -> Place {
@@ -88,7 +88,7 @@ impl Roster {
         let member = self.raft.status().members.contains(id.0);
         let met = member.then(|| *self.met.lock().entry(id).or_insert(log));
         match estranged {
-            Some(_) if self.config.options.auto_join => Err(format!(
+            Some(_) if self.config.flags.auto_join => Err(format!(
                 "{name} has the log of a removed member or of another cluster; empty its --dir and start it with --auto-join"
             )),
             Some(Estranged::Removed) => Err(format!(

@@ -22,10 +22,12 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{info, warn};
 
-use crate::App;
 use crate::admin::Admin;
+use crate::app::App;
 use crate::auto_join;
-use crate::config::Config;
+#[allow(deprecated)]
+pub use crate::compat::run;
+use crate::config::ReplicaConfig;
 use crate::deltas::{self, REPORTS_MAX};
 use crate::dispatch::Dispatcher;
 use crate::duties::Duties;
@@ -63,25 +65,27 @@ struct Opened {
 ///
 /// # Errors
 /// What keeps it from starting, or why its log stopped.
-pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
-    let health = HealthServer::bind(config.options.server.health).await?;
-    let server = Server::new(&config.options.server, config.args.exit_with_parent).await?;
-    let keys = OptionFuture::from(config.options.api_key_file.as_deref().map(KeyFile::load)).await.transpose()?;
-    let admin_keys = config.options.admin_key_file.as_deref().map(|path| KeyFile::load_as("--admin-key-file", path));
+pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
+    let health = HealthServer::bind(config.flags.server.health).await?;
+    let server = Server::new(&config.flags.server, config.flags.exit_with_parent).await?;
+    let keys = OptionFuture::from(config.flags.api_key_file.as_deref().map(|path| KeyFile::load_as("--api-key-file", path)))
+        .await
+        .transpose()?;
+    let admin_keys = config.flags.admin_key_file.as_deref().map(|path| KeyFile::load_as("--admin-key-file", path));
     let admin_keys = OptionFuture::from(admin_keys).await.transpose()?;
     let opened = open(&config).await?;
     let (http, quic) = (opened.http, opened.endpoint.local_addr()?);
     let checkpoints = opened.checkpoints.clone();
     let Some(mut config) = auto_join::identify(config, &opened.endpoint, &shutdown).await? else { return Ok(()) };
     // Port 0 has become a real one.
-    config.args.listen = quic;
+    config.flags.listen = quic;
     // What keeps a replica going goes on while its last requests end.
     let over = Shutdown::new();
     let (app, admin, endpoint, listener) = start(config, opened, (Shutdown::new(), over.clone()))?;
     let ui = Ui { admin, cluster: app.cluster.clone(), admin_keys, api_keys: keys.clone() };
-    let port = http::Port { ui, listener, server: server.clone(), keys, api: app.config.options.api.clone() };
+    let port = http::Port { ui, listener, server: server.clone(), keys, api: app.config.flags.api.clone() };
     let mut gateway = tokio::spawn(http::serve(app.clone(), checkpoints, port, &health));
-    let name = &app.config.args.name;
+    let name = &app.config.flags.name;
     let ready = json!({"name": name, "http": http.to_string(), "quic": quic.to_string(), "health": health.address(), "pid": std::process::id()});
     // Whoever starts a replica without reading what it says gets one that serves all the same.
     let _ = writeln!(std::io::stdout(), "ready {ready}");
@@ -94,7 +98,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
             app.shutdown.begin(&reason);
             app.dispatcher.drain();
             hand_leadership_over(&app.raft).await;
-            drained(&app.dispatcher, Duration::from_secs(app.config.args.drain_seconds)).await;
+            drained(&app.dispatcher, Duration::from_secs(app.config.flags.drain_seconds)).await;
             None
         }
         () = app.raft.stopped() => {
@@ -120,8 +124,8 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<()> {
 }
 
 /// Opens everything that can be refused.
-async fn open(config: &Config) -> Result<Opened> {
-    let args = &config.args;
+async fn open(config: &ReplicaConfig) -> Result<Opened> {
+    let args = &config.flags;
     let identity = Identity::load(&args.certs).with_context(|| format!("certificates in {}", args.certs.display()))?;
     let identity = identity.named(&args.name)?;
     let me = &identity.me;
@@ -131,30 +135,30 @@ async fn open(config: &Config) -> Result<Opened> {
     let endpoint = Endpoint::bind(args.listen, identity, EndpointConfig::default()).context("--listen")?;
     let listener = TcpListener::bind(args.http).await.with_context(|| format!("--http {}", args.http))?;
     let http = listener.local_addr()?;
-    let (wanted, args) = (config.options.models.clone(), args.clone());
-    let (models, checkpoints) = tokio::task::spawn_blocking(move || wanted.open(&args)).await??;
+    let flags = args.clone();
+    let (models, checkpoints) = tokio::task::spawn_blocking(move || flags.models.open(&flags)).await??;
     Ok(Opened { checkpoints, models, endpoint, listener, http })
 }
 
 /// Starts the log and every task.
 fn start(
-    config: Config,
+    config: ReplicaConfig,
     opened: Opened,
     (shutdown, over): (Shutdown, Shutdown),
 ) -> Result<(Arc<App>, Arc<Admin>, Endpoint, TcpListener)> {
     let Opened { checkpoints, models, endpoint, listener, http } = opened;
-    let http = if config.options.server.tls_cert.is_some() { format!("https://{http}") } else { http.to_string() };
+    let http = if config.flags.server.tls_cert.is_some() { format!("https://{http}") } else { http.to_string() };
     let (cluster, nodes, replicas) = (SharedCluster::default(), Arc::new(Nodes::default()), Arc::new(Replicas::default()));
     let (raft, frames) = start_raft(&config, cluster.clone())?;
     let roster = Arc::new(Roster::new(config.clone(), raft.clone(), cluster.clone()));
     let me = config.me;
     let proposer = Proposer { me, raft: raft.clone(), replicas, nodes: nodes.clone(), cluster: cluster.clone(), roster };
     let dispatcher = Dispatcher::serving(config.me, models, cluster.clone(), nodes.clone(), raft.watch_status());
-    dispatcher.place_by(config.args.route);
-    let admin = Admin::serving(config.clone(), proposer.clone(), dispatcher.clone(), checkpoints.clone(), http.to_string());
+    dispatcher.place_by(config.flags.route);
+    let admin = Admin::serving(config.clone(), proposer.clone(), dispatcher.clone(), checkpoints, http.to_string());
     let admin = Arc::new(admin);
     let (reports, inbox) = mpsc::channel(REPORTS_MAX);
-    dispatcher.lifecycle().catch_up(raft.clone(), config.options.auto_join);
+    dispatcher.lifecycle().catch_up(raft.clone(), config.flags.auto_join);
     let instance = rand::random();
     let links = Arc::new(Links {
         config: config.clone(),
@@ -174,22 +178,21 @@ fn start(
     tokio::spawn(upgrade::run(proposer.clone(), negotiate::version_max().map_err(anyhow::Error::msg)?, over.clone()));
     tokio::spawn(pins::run(proposer.clone(), over.clone()));
     tokio::spawn(links.clone().keep(endpoint.clone(), over.clone()));
-    tokio::spawn(renew::keep_renewed(endpoint.clone(), config.args.certs.clone(), renew::LOOK_INTERVAL, over));
-    if config.options.auto_join {
+    tokio::spawn(renew::keep_renewed(endpoint.clone(), config.flags.certs.clone(), renew::LOOK_INTERVAL, over));
+    if config.flags.auto_join {
         tokio::spawn(auto_join::become_voter(config.clone(), proposer.clone(), shutdown.clone()));
     }
     tokio::spawn(links.accept(endpoint.clone()));
-    let (model, checkpoint) = (dispatcher.model().clone(), checkpoints[&dispatcher.model().name].clone());
-    let app = App { config, model, checkpoint, dispatcher, cluster, nodes, raft, shutdown };
+    let app = App { config, dispatcher, cluster, nodes, raft, shutdown };
     Ok((Arc::new(app), admin, endpoint, listener))
 }
 
 /// Frames for other replicas, by raft id.
 type RaftFrames = mpsc::Receiver<(u64, Vec<u8>)>;
 
-fn start_raft(config: &Config, cluster: SharedCluster) -> Result<(RaftHandle, RaftFrames)> {
-    let dir = config.args.dir.clone();
-    let raft_config = RaftConfig::new(config.me.0, config.founders(), dir.clone(), config.args.cluster.as_str());
+fn start_raft(config: &ReplicaConfig, cluster: SharedCluster) -> Result<(RaftHandle, RaftFrames)> {
+    let dir = config.flags.dir.clone();
+    let raft_config = RaftConfig::new(config.me.0, config.founders(), dir.clone(), config.flags.cluster.as_str());
     let (outgoing, frames) = mpsc::channel(RAFT_FRAMES_MAX);
     let raft = raft::start(raft_config, Replicated::new(cluster), outgoing).with_context(|| format!("--dir {}", dir.display()))?;
     Ok((raft, frames))

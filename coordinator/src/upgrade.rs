@@ -12,9 +12,9 @@ use crate::propose::{COMMIT_WAIT_MAX, Proposer};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs until the cluster version reaches `own`, the newest that this process offers, or until shutdown.
+/// Runs until the cluster version is the newest that `own`, this process's protocol, defines, or until shutdown.
 pub async fn run(proposer: Proposer, own: Version, shutdown: Shutdown) {
-    while proposer.cluster.read().version() < own && !shutdown.has_begun() {
+    while proposer.cluster.read().version() < own.for_log() && !shutdown.has_begun() {
         if let Some(entry) = next_entry(&proposer, own)
             && let Ok(Ok(_)) = timeout(COMMIT_WAIT_MAX, proposer.raft.propose(entry)).await
         {

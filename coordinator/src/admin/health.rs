@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant, SystemTime};
 
 use data_encoding::HEXLOWER;
+use millrace_core::cluster::Node;
 use millrace_core::message::ModelIdentity;
 use millrace_net::negotiate;
 use parking_lot::Mutex;
@@ -81,8 +82,16 @@ impl Admin {
             "needed": self.needed(),
             "traffic": self.dispatcher.traffic().figures(),
             "refusals": self.refusals.view(Instant::now()),
+            "route": self.config.flags.route.word(),
+            "usable_nodes": self.epochs(|node| self.proposer.nodes.is_usable(Instant::now(), node)),
+            "indexing_nodes": self.epochs(|node| self.proposer.nodes.is_indexing(&node.name, node.epoch)),
             "not_ready": self.dispatcher.ready().err(),
         })
+    }
+
+    /// The epoch of each node that is `wanted`, by name.
+    fn epochs(&self, wanted: impl Fn(&Node) -> bool) -> Value {
+        self.proposer.cluster.read().nodes().filter(|node| wanted(node)).map(|node| (node.name.clone(), node.epoch.0)).collect()
     }
 
     /// How many requests of this gateway still need each node, by name.
@@ -112,6 +121,13 @@ pub(super) fn requests(members: &[Value], name: &Value) -> Value {
         .filter_map(|member| Some((member["name"].as_str()?.to_owned(), member["needed"].get(name)?.clone())))
         .collect();
     json!({"requests": by.values().filter_map(Value::as_u64).sum::<u64>(), "requests_by": by})
+}
+
+/// The gateways that cannot send `node` new requests. One that does not answer, or is too old to say, is not listed.
+pub(super) fn unusable_at(members: &[Value], node: &Value) -> Value {
+    let name = node["name"].as_str().unwrap_or_default();
+    let lacks = |member: &&Value| member["usable_nodes"].as_object().is_some_and(|usable| usable.get(name) != Some(&node["epoch"]));
+    json!({"unusable_at": members.iter().filter(lacks).map(|member| &member["name"]).collect::<Vec<_>>()})
 }
 
 /// What the answers leave unknown, in words.
@@ -151,6 +167,13 @@ mod tests {
         assert_eq!(view.len(), REFUSALS_MAX);
         assert_eq!(view.last().unwrap(), &json!({"name": "p-49", "reason": "weights", "ago_ms": 2000, "times": 2}));
         assert!(!refusals.put(now + NEWS_AFTER, "p-49", "weights") && refusals.put(now + NEWS_AFTER * 3, "p-49", "weights"));
+    }
+
+    #[test]
+    fn a_node_is_unusable_at_the_gateways_that_lack_its_epoch() {
+        let usable = [json!({"p": 4}), json!({"p": 3}), json!({}), Value::Null];
+        let members: Vec<_> = usable.iter().zip(1..).map(|(nodes, id)| json!({"name": id, "usable_nodes": nodes})).collect();
+        assert_eq!(unusable_at(&members, &json!({"name": "p", "epoch": 4})), json!({"unusable_at": [2, 3]}));
     }
 
     #[test]

@@ -23,9 +23,13 @@ impl Admin {
             let fingerprint = gateway.bind(served, None).ok().map(|bound| health::model(&bound.model)["fingerprint"].take());
             let nodes = gateway.usable_nodes(Instant::now(), served);
             let count = |role| nodes.iter().filter(|node| node.role == role).count();
+            let fallbacks = served.fallbacks();
+            let last =
+                fallbacks.last.map(|(at, reason)| json!({"reason": reason.as_str(), "ago_ms": at.elapsed().as_millis() as u64}));
             json!({
                 "name": served.name(), "fingerprint": fingerprint, "weights": served.weights, "ready": !nodes.is_empty(),
                 "prefill": count(Role::Prefill), "decode": count(Role::Decode),
+                "route_fallbacks": fallbacks.counts.values().sum::<u64>(), "last_route_fallback": last,
             })
         };
         self.models().iter().map(view).collect()

@@ -67,9 +67,9 @@ impl Admin {
         let name =
             |node: NodeId| names.iter().find(|(id, _)| *id == node).map_or_else(|| node.to_string(), |(_, name)| name.clone());
         let view = |record: &Record| {
-            let summary = with(record.summary(), json!({"gateway": self.config.args.name}));
+            let summary = with(record.summary(), json!({"gateway": self.config.flags.name}));
             let details =
-                id.map(|_| json!({"phases": record.phases(), "attempts": record.attempts(|decision| decided(decision, &name))}));
+                id.map(|_| json!({"phases": record.phases(), "attempts": record.attempts(|route| decided(&route.decision, route.fallback, &name))}));
             with(summary, details.unwrap_or_default())
         };
         let mut requests = self.dispatcher.journal().newest(limit, wanted, view);

@@ -1,16 +1,15 @@
 //! Questions about routing: where a prompt would go and why, and what the last decisions were and became.
 
-use std::time::Instant;
-
 use millrace_control::reads::ReadPlan;
 use millrace_core::ids::{NodeId, RequestId};
+use millrace_core::route::policy::Fallback;
 use millrace_core::route::{Breakdown, Decision};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::view::with;
-use super::{Admin, EXPLAIN_MAX_NEW, Text};
-use crate::dispatch::decisions::Record;
+use super::{Admin, Text};
+use crate::dispatch::decisions::{Entry, Filter};
 
 /// Decisions that one answer may hold.
 pub const DECISIONS_LISTED_MAX: usize = 1000;
@@ -35,17 +34,15 @@ pub(super) struct Which {
 
 impl Admin {
     pub(super) fn route_explain(&self, text: &Text) -> Result<Value, String> {
-        let ((tenant, tokens), max_new) = (self.prompt(text)?, text.max_new.unwrap_or(EXPLAIN_MAX_NEW));
-        let explained = self.bound(text.model.as_deref())?.gateway().explain_reads(Instant::now(), tenant, &tokens, max_new);
-        let (explained, plan) = explained.map_err(|error| error.to_string())?;
-        let decision = explained.decision.as_ref().map_err(ToString::to_string)?;
+        let explained = self.preview(text)?;
+        let route = explained.route.as_ref().map_err(ToString::to_string)?;
         let name = |node: NodeId| {
             let known = explained.nodes.iter().find(|n| n.node == node).map(|n| n.name.clone());
             known.unwrap_or_else(|| node.to_string())
         };
-        let gateway = &self.config.args.name;
-        let about = json!({"prompt_tokens": explained.prompt_tokens, "hot": hot(explained.hot), "gateway": gateway, "reads": reads(&plan, &name)});
-        Ok(with(decided(decision, &name), about))
+        let gateway = &self.config.flags.name;
+        let about = json!({"prompt_tokens": explained.prompt_tokens, "hot": hot(explained.hot), "gateway": gateway, "reads": reads(&route.reads, &name)});
+        Ok(with(decided(&route.decision, route.fallback, &name), about))
     }
 
     /// The decisions of every gateway that answers, oldest first; `missing` names those that do not.
@@ -71,22 +68,24 @@ impl Admin {
     }
 
     fn own_decisions(&self, which: &Which, limit: usize) -> Result<Vec<Value>, String> {
-        let request = which.request.as_deref().map(request_id).transpose()?;
-        let records = self.dispatcher.decisions().list_of(which.model.as_deref(), which.since.unwrap_or(0), limit, request);
+        let mut filter = Filter::default();
+        filter.request = which.request.as_deref().map(request_id).transpose()?;
+        (filter.model, filter.since_ms) = (which.model.as_deref(), which.since.unwrap_or(0));
+        let entries = self.dispatcher.decisions().find(&filter, limit);
         let cluster = self.proposer.cluster.read();
         let name = |node: NodeId| cluster.node(node).map_or_else(|| node.to_string(), |n| n.name.clone());
-        Ok(records.iter().map(|(model, record)| with(self.recorded(record, &name), json!({"model": model}))).collect())
+        Ok(entries.iter().map(|entry| self.recorded(entry, &name)).collect())
     }
 
-    fn recorded(&self, record: &Record, name: &impl Fn(NodeId) -> String) -> Value {
+    fn recorded(&self, Entry { model, fallback, record, .. }: &Entry, name: &impl Fn(NodeId) -> String) -> Value {
         let placed = match &record.placed {
-            Ok(decision) => decided(decision, name),
+            Ok(decision) => decided(decision, *fallback, name),
             Err(reason) => json!({"refused": reason.to_string()}),
         };
         let about = json!({
-            "no": record.no, "gateway": self.config.args.name, "at_ms": record.at_ms, "changed_ms": record.changed_ms,
+            "no": record.no, "gateway": self.config.flags.name, "at_ms": record.at_ms, "changed_ms": record.changed_ms,
             "request": RequestId(record.answer).to_string(), "attempt": record.attempt.attempt, "prompt_tokens": record.tokens,
-            "max_new": record.max_new, "hot": hot(record.hot), "observed": record.observed,
+            "max_new": record.max_new, "hot": hot(record.hot), "observed": record.observed, "model": model,
         });
         with(placed, about)
     }
@@ -99,18 +98,20 @@ pub(super) fn request_id(text: &str) -> Result<RequestId, String> {
     id.map(RequestId).ok_or_else(|| format!("usage: {text:?} is not a request's id: 32 hexadecimal digits"))
 }
 
-pub(super) fn decided(decision: &Decision, name: &impl Fn(NodeId) -> String) -> Value {
+pub(super) fn decided(decision: &Decision, fallback: Option<Fallback>, name: &impl Fn(NodeId) -> String) -> Value {
     let alternative = |other: &millrace_core::route::Alternative| {
         let (prefill, decode) = (name(other.prefill), other.decode.map(name));
         json!({"prefill": prefill, "decode": decode, "total_us": other.cost.total_us(), "cost": cost(&other.cost)})
     };
+    let reason = reason(decision, name);
     json!({
         "prefill": name(decision.prefill),
         "decode": decision.decode.map(name),
         "prefill_cached_blocks": decision.prefill_cached_blocks,
         "decode_cached_blocks": decision.decode_cached_blocks,
         "cost": cost(&decision.cost),
-        "reason": reason(decision, name),
+        "reason": fallback.map_or(reason.clone(), |fallback| format!("aggregated despite --route split, because {fallback}; {reason}")),
+        "fallback": fallback.map(Fallback::as_str),
         "correction": {
             "prefill": factor(decision.prefill_speed.correction.prefill),
             "handover": factor(decision.prefill_speed.correction.handover),
@@ -230,6 +231,15 @@ mod tests {
         let spread = words(&spread);
         assert!(spread.starts_with("the only possible plan") && spread.contains("12.3 ms are taken off"), "{spread}");
         assert!(spread.ends_with("failed this request before are left"), "{spread}");
+    }
+
+    #[test]
+    fn a_fallback_comes_first_in_the_reason() {
+        let shown = |fallback| decided(&Decision { decode: None, ..decision() }, fallback, &|node| format!("n{node}"));
+        let fallen = shown(Some(Fallback::NoPrefillNode));
+        assert_eq!((&fallen["fallback"], &shown(None)["fallback"]), (&json!("no_prefill_node"), &Value::Null));
+        let reason = fallen["reason"].as_str().unwrap();
+        assert!(reason.starts_with("aggregated despite --route split, because no prefill node is usable; cheapest"), "{reason}");
     }
 
     #[test]

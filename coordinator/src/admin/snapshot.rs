@@ -110,7 +110,7 @@ impl Admin {
                 tokio::time::sleep(IDLE_MAX).await;
             }
         });
-        let (cluster, replica) = (&self.config.args.cluster, &self.config.args.name);
+        let (cluster, replica) = (&self.config.flags.cluster, &self.config.flags.name);
         Ok(json!({"id": id, "cluster": cluster, "replica": replica, "applied": applied, "fresh": fresh, "bytes": bytes}))
     }
 }

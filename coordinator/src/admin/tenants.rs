@@ -65,7 +65,7 @@ impl Admin {
                 let cluster = self.proposer.cluster.read();
                 let shown = |(name, tenant): (&str, &Tenant)| tenant_json(name, tenant, cluster.storage_quota(tenant.key.owner()));
                 let tenants: Vec<Value> = cluster.policy().tenants().map(shown).collect();
-                let auth_required = cluster.config().auth_required() || self.config.options.api_key_file.is_some();
+                let auth_required = cluster.config().auth_required() || self.config.flags.api_key_file.is_some();
                 Ok(json!({"tenants": tenants, "auth_required": auth_required}))
             }
             TenantQuery::Show { name } => self.with_quota(&name, &self.known_tenant(&name)?, None).await,

@@ -52,7 +52,7 @@ impl Admin {
         let status = self.proposer.raft.status();
         let member = json!({
             "id": status.id,
-            "name": self.config.args.name,
+            "name": self.config.flags.name,
             "role": role_word(status.role, !status.members.is_voter(status.id)),
             "address": self.config.address(&self.proposer.cluster.read()),
             "http": self.http,
@@ -108,11 +108,11 @@ impl Admin {
         let nodes = self.nodes(&members, now);
         let unknown = health::unknown(&members, &nodes, quorum);
         json!({
-            "cluster": self.config.args.cluster,
+            "cluster": self.config.flags.cluster,
             "model": self.dispatcher.model().name,
             "models": self.models_view(),
             "cluster_version": self.proposer.cluster.read().version().number(),
-            "answered_by": self.config.args.name,
+            "answered_by": self.config.flags.name,
             "leader": leader.map(|leader| leader["name"].clone()),
             "unknown": unknown,
             "quorum": quorum,
@@ -126,6 +126,7 @@ impl Admin {
         let cluster = self.proposer.cluster.read();
         let cached = |node| cluster.holders().tally(node).map_or(0, |tally| tally.blocks);
         let all = cluster.nodes().map(|node| self.node(node, cached(node.node), now));
+        let all = all.map(|node| with(node.clone(), health::unusable_at(members, &node)));
         all.map(|node| with(node.clone(), health::requests(members, &node["name"]))).collect()
     }
 
@@ -143,7 +144,7 @@ impl Admin {
             "kind": node.role.as_str(),
             "epoch": node.epoch.0,
             "state": node.state.as_str(),
-            "usable": node.state.usable() && seen.is_some_and(|seen| seen.usable()),
+            "usable": self.proposer.nodes.is_usable(now, node),
             "pid": node.pid,
             "address": node.address,
             "model": health::model(&node.model),

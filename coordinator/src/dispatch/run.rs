@@ -1,74 +1,151 @@
-//! The task of one request: waits for what nodes say, for the client and for the time, and does what [`Request`] asks.
+//! The task of one request: waits for what nodes say, for the client and for the time, and does what [`RequestState`] asks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millrace_control::migrate;
 use millrace_control::place::NotPlaced;
-use millrace_core::ids::RequestId;
-use tokio::sync::mpsc;
+use millrace_control::request::{Action, RequestState};
+use millrace_control::types::{FailureKind, NodeEvent, Output, RequestStats};
+use millrace_core::ids::{NodeId, RequestId};
+use tokio::sync::{mpsc, watch};
 use tracing::warn;
 
-use super::registry::Input;
-use super::request::{Effect, Request};
-use super::types::{Event, FailureKind, Usage};
+use super::inboxes::Inbox;
 use super::{CLIENT_WAIT_MAX, Inner};
 use crate::journal::Call;
 
 /// How often a request looks whether its nodes still live, when nothing wakes it.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Takes the request out of the table however its task ends.
-struct Closing(Arc<Inner>, RequestId);
+pub(super) struct Task {
+    inner: Arc<Inner>,
+    request: RequestState,
+    inbox: Inbox,
+    outputs: mpsc::Sender<Output>,
+    links_changed: watch::Receiver<u64>,
+}
 
-impl Drop for Closing {
+/// Takes the request out of the table however its task ends.
+impl Drop for Task {
     fn drop(&mut self) {
-        self.0.close(self.1);
+        self.inner.close(self.request.id());
     }
 }
 
-/// Drives a request to its end; gives what it took.
-pub(super) async fn run(
-    inner: Arc<Inner>,
-    mut request: Request,
-    mut inputs: mpsc::Receiver<Input>,
-    events: mpsc::Sender<Event>,
-) -> Usage {
-    let _closing = Closing(inner.clone(), request.id());
-    let mut changed = inner.nodes.changed();
-    let (mut decoding, hits) = (false, inner.registry.hits(request.id()));
-    loop {
-        inner.act(&mut request, &events).await;
-        if request.ended() {
-            return request.took(Instant::now());
-        }
-        if request.running().is_none() {
-            inner.registry.waits(request.id());
-        }
-        let wake = request.deadline().min(Instant::now() + LOOK_INTERVAL);
+impl Task {
+    pub(super) fn new(inner: Arc<Inner>, request: RequestState, inbox: Inbox, outputs: mpsc::Sender<Output>) -> Self {
+        Self { links_changed: inner.nodes.changed(), inner, request, inbox, outputs }
+    }
+
+    /// Drives the request to its end and returns its statistics. `unwanted` completes when nobody will read them.
+    pub(super) async fn run(mut self, unwanted: impl Future<Output = ()>) -> RequestStats {
+        self.generate().await;
+        let ended = Instant::now();
         tokio::select! {
-                   input = inputs.recv() => match input {
-                       Some(input) => {
-        let now = Instant::now();
-        inner.record(|call| call.heard(now, &request, &input, hits.get()));
-        migrate::take(now, &mut request, input);
+            () = self.await_report() => {}
+            () = unwanted => {}
         }
-                       None if inner.registry.stopping() => request.cancel(FailureKind::Stopping, "the replica is stopping"),
-                       None => request.cancel(FailureKind::SlowClient, "the client does not read"),
-                   },
-                   () = events.closed() => request.cancel(FailureKind::SlowClient, "the client is gone"),
-                   _ = changed.changed() => {}
-                   () = tokio::time::sleep_until(wake.into()) => {}
-               }
-        let now = Instant::now();
-        inner.gateway.look_after(now, &mut request);
-        request.on_time(now);
-        inner.record(|call| call.follow(now, &request));
-        let decodes = request.running().is_some_and(|running| running.handed_over());
-        if decodes && !decoding {
-            inner.registry.decoding(request.id());
+        self.request.stats(ended)
+    }
+
+    async fn generate(&mut self) {
+        let (id, mut decoding) = (self.request.id(), false);
+        loop {
+            self.act().await;
+            if self.request.ended() {
+                return;
+            }
+            if self.request.running().is_none() {
+                self.inner.gateway.registry.waits(id);
+            }
+            let wake = self.wake();
+            tokio::select! {
+                event = self.inbox.recv() => self.hear(event),
+                () = self.outputs.closed() => self.request.cancel(FailureKind::SlowClient, "the client is gone"),
+                _ = self.links_changed.changed() => {}
+                () = wake => {}
+            }
+            self.look();
+            let decodes = self.request.running().is_some_and(|running| running.handed_over());
+            if decodes && !decoding {
+                self.inner.gateway.registry.decoding(id);
+            }
+            decoding = decodes;
         }
-        decoding = decodes;
+    }
+
+    /// Waits while the timings of a request that has ended lack a KV transfer report that may still come.
+    async fn await_report(&mut self) {
+        while self.request.awaited_report().is_some() {
+            let wake = self.wake();
+            tokio::select! {
+                // A report that is here counts, even if its node is gone by now.
+                biased;
+                event = self.inbox.recv() => match event {
+                    Some((from, event)) => self.request.handle(Instant::now(), from, event),
+                    None => return,
+                },
+                _ = self.links_changed.changed() => self.look(),
+                () = wake => self.look(),
+            }
+        }
+    }
+
+    fn wake(&self) -> tokio::time::Sleep {
+        tokio::time::sleep_until(self.request.deadline().min(Instant::now() + LOOK_INTERVAL).into())
+    }
+
+    /// Takes a node's event; `None` when the inbox was closed.
+    fn hear(&mut self, event: Option<(NodeId, NodeEvent)>) {
+        match event {
+            Some((from, event)) => {
+                let now = Instant::now();
+                self.inner.record(|call| call.heard(now, &self.request, from, &event));
+                self.request.handle(now, from, event);
+            }
+            None if self.inner.gateway.registry.stopping() => self.request.cancel(FailureKind::Stopping, "the replica is stopping"),
+            None => self.request.cancel(FailureKind::SlowClient, "the client does not read"),
+        }
+    }
+
+    /// Tells the request the time, and which of its nodes are lost.
+    fn look(&mut self) {
+        let now = Instant::now();
+        self.inner.gateway.look_after(now, &mut self.request);
+        self.request.on_time(now);
+        self.inner.record(|call| call.follow(now, &self.request));
+    }
+
+    /// Does all that the request wants done.
+    async fn act(&mut self) {
+        while let Some(action) = self.request.poll() {
+            match action {
+                Action::Deliver(output) => self.deliver(output).await,
+                // Without a link the node has noticed by itself that this gateway is gone.
+                Action::Cancel(peer, attempt) => self.inner.nodes.cancel(&peer.name, attempt),
+                Action::Place => {
+                    let now = Instant::now();
+                    let placed = self.inner.place(now, &mut self.request);
+                    migrate::retried(now, &mut self.request, placed);
+                }
+                other => unreachable!("the gateway has no handler for {other:?}"),
+            }
+        }
+    }
+
+    async fn deliver(&mut self, output: Output) {
+        let request = &mut self.request;
+        self.inner.record(|call| call.delivered(Instant::now(), request.id(), &output));
+        // A client that leaves is no trouble of the cluster's.
+        if let Output::Failed { kind, detail } = &output
+            && *kind != FailureKind::SlowClient
+        {
+            warn!(request = %request.id(), answer = %request.answer_id(), ?kind, detail, "request failed");
+        }
+        if self.outputs.send_timeout(output, CLIENT_WAIT_MAX).await.is_err() {
+            request.cancel(FailureKind::SlowClient, "the client does not read");
+        }
     }
 }
 
@@ -77,50 +154,17 @@ impl Inner {
         self.call.as_deref().into_iter().for_each(write);
     }
 
-    /// Does all that the request wants done.
-    async fn act(&self, request: &mut Request, events: &mpsc::Sender<Event>) {
-        while let Some(effect) = request.poll() {
-            match effect {
-                Effect::Deliver(event) => self.deliver(request, events, event).await,
-                // Without a link the node has noticed by itself that this gateway is gone.
-                Effect::Cancel(peer, attempt) => self.nodes.cancel(&peer.name, attempt),
-                Effect::Place => self.place_again(request),
-            }
-        }
-    }
-
-    async fn deliver(&self, request: &mut Request, events: &mpsc::Sender<Event>, event: Event) {
-        self.record(|call| call.delivered(Instant::now(), request.id(), &event));
-        // A client that leaves is no trouble of the cluster's.
-        if let Event::Failed { kind, detail } = &event
-            && *kind != FailureKind::SlowClient
-        {
-            warn!(request = %request.id(), answer = %request.answer_id(), ?kind, detail, "request failed");
-        }
-        if events.send_timeout(event, CLIENT_WAIT_MAX).await.is_err() {
-            request.cancel(FailureKind::SlowClient, "the client does not read");
-        }
-    }
-
-    fn place_again(&self, request: &mut Request) {
-        let now = Instant::now();
-        let placed = self.place(now, request);
-        migrate::retried(now, request, placed);
-    }
-
-    /// Finds nodes for the next attempt and sends the ticket.
-    pub(super) fn place(&self, now: Instant, request: &mut Request) -> Result<(), NotPlaced> {
-        let mut assignment = self.gateway.place(now, request, &[])?;
-        let (attempt, block_tokens) = (assignment.ticket.attempt, self.gateway.model.layout.block_tokens);
-        let (ticket, prefill) = (&mut assignment.ticket, &assignment.prefill.name);
-        self.record(|call| call.placed(ticket, prefill, self.gateway.routing.decisions.of(attempt), block_tokens));
-        self.gateway.send(Instant::now(), request, assignment).inspect_err(|_| self.record(|call| call.unsent(attempt)))
+    /// Finds nodes for the next attempt and sends the assignment.
+    pub(super) fn place(&self, now: Instant, request: &mut RequestState) -> Result<(), NotPlaced> {
+        let mut placement = self.gateway.route(now, request, &[])?;
+        let attempt = placement.assignment.ticket.attempt;
+        self.record(|call| call.placed(&mut placement, self.gateway.model.layout.block_tokens));
+        self.gateway.assign(Instant::now(), request, placement).inspect_err(|_| self.record(|call| call.unsent(attempt)))
     }
 
     /// Forgets a request that has ended or was refused.
     pub(super) fn close(&self, id: RequestId) {
-        self.registry.close(id);
-        self.scores.close(id);
+        self.inboxes.close(id);
         self.gateway.close(Instant::now(), id);
     }
 }

@@ -1,12 +1,15 @@
 //! The dispatcher over an applied state and fake nodes at the other end of a channel.
 
+mod fallback;
+mod reports;
+
 use std::time::Duration;
 
 use millrace_core::cluster::{Answer, Command, Limits, NodeState, PolicyCommand};
 use millrace_core::identity::TenantKey;
 use millrace_core::ids::{AttemptId, Epoch};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Finish, Join, Load, Message, PrefillStats, Role, Ticket};
+use millrace_core::message::{Finish, Join, Load, Message, PrefillStats, Role, Ticket, TokenOut};
 use millrace_core::route::NoPlace;
 use millrace_core::sampling::Sampling;
 
@@ -127,6 +130,10 @@ fn prompt(tokens: u32) -> Prompt {
         ttft_max: None,
         trace: [0; 25],
     }
+}
+
+fn spec(tokens: u32) -> RequestSpec {
+    prompt(tokens).into_spec(Delivered::default())
 }
 
 fn out(attempt: AttemptId, index: u32, last: bool) -> TokenOut {

@@ -1,32 +1,34 @@
 //! One running choice: waits for the dispatcher's events and passes them through its transcript. Knows nothing of HTTP.
 
 use millrace_api::transcript::{End, Token, Transcript};
-use millrace_core::message::Hits;
+use millrace_control::types::{Output, RequestStats};
 
 use super::error::ApiError;
 use super::metrics::Watch;
-use crate::dispatch::{Event, FailureKind, Running, Usage};
+use crate::dispatch::{FailureKind, RequestHandle, Usage};
 
 /// What a choice produces next. An end or a failure is the last.
 #[derive(Debug)]
 pub enum Piece {
     Token(Token),
-    End(End, Box<Usage>, Hits),
+    End(End, Box<RequestStats>),
     Failed(ApiError),
 }
 
 /// A choice on its way. Dropping it cancels its request.
 pub struct Choice {
     /// `None` if the client has every token already.
-    running: Option<Running>,
+    request: Option<RequestHandle>,
     transcript: Transcript,
     watch: Watch,
+    /// The request has delivered its last token.
+    finished: bool,
     ended: bool,
 }
 
 impl Choice {
-    pub fn new(running: Option<Running>, transcript: Transcript, watch: Watch) -> Self {
-        Self { running, transcript, watch, ended: false }
+    pub fn new(request: Option<RequestHandle>, transcript: Transcript, watch: Watch) -> Self {
+        Self { request, transcript, watch, finished: false, ended: false }
     }
 
     /// What comes next; `None` after the last piece. Cancel-safe.
@@ -37,9 +39,9 @@ impl Choice {
         let piece = self.wait().await;
         match &piece {
             Piece::Token(_) => self.watch.token(&self.usage(Usage::default())),
-            Piece::End(_, usage, hits) => {
-                self.watch.hits(hits);
-                self.watch.end(usage);
+            Piece::End(_, stats) => {
+                self.watch.hits(&stats.hits);
+                self.watch.end(&stats.usage);
             }
             Piece::Failed(error) => self.watch.failed(error.code),
         }
@@ -48,33 +50,30 @@ impl Choice {
     }
 
     async fn wait(&mut self) -> Piece {
-        let Some(running) = &mut self.running else {
-            let mut usage = Usage::default();
-            usage.timings.attempts = 1;
-            return self.end(usage);
+        let Some(request) = &mut self.request else {
+            let mut stats = RequestStats::default();
+            stats.usage.timings.attempts = 1;
+            return self.end(stats);
         };
-        if self.transcript.found_stop_string() {
-            let usage = running.stop().await;
-            return self.end(usage);
-        }
-        loop {
-            match running.next().await {
-                Some(Event::Prefilled { cached_tokens }) => self.transcript.prefilled(cached_tokens),
-                Some(Event::Token { index, token }) => {
-                    return Piece::Token(self.transcript.token(token, running.scores(index, token)));
-                }
-                Some(Event::Finished { usage, .. }) => return self.end(*usage),
-                Some(Event::Failed { kind, detail }) => return Piece::Failed(ApiError::failed(kind, &detail)),
+        while !self.finished && !self.transcript.found_stop_string() {
+            match request.next().await {
+                Some(Output::Prefilled { cached_tokens }) => self.transcript.prefilled(cached_tokens),
+                Some(Output::Token { token, scores, .. }) => return Piece::Token(self.transcript.token(token, scores)),
+                Some(Output::Finished { .. }) => self.finished = true,
+                Some(Output::Failed { kind, detail }) => return Piece::Failed(ApiError::failed(kind, &detail)),
+                Some(_) => {}
                 None => return Piece::Failed(ApiError::failed(FailureKind::Stopping, "generation ended without a finish reason")),
             }
         }
+        let stats = request.finish().await;
+        self.end(stats)
     }
 
-    fn end(&mut self, usage: Usage) -> Piece {
-        let (end, usage) = (self.transcript.end(), self.usage(usage));
-        let loaded = self.running.as_ref().and_then(|running| running.hits.get().copied()).unwrap_or_default();
-        let hits = loaded.within(usage.cached_tokens.into());
-        Piece::End(end, Box::new(usage), hits)
+    fn end(&mut self, mut stats: RequestStats) -> Piece {
+        let end = self.transcript.end();
+        stats.usage = self.usage(stats.usage);
+        stats.hits = stats.hits.within(stats.usage.cached_tokens.into());
+        Piece::End(end, Box::new(stats))
     }
 
     /// `usage` with the transcript's counts: after a stop string, nodes may have sampled tokens that the client does not get.

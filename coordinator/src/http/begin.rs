@@ -7,6 +7,7 @@ use millrace_api::adapters::{Api, Head, Writer};
 use millrace_api::generation::{Accepted, Generation};
 use millrace_api::transcript::{Counts, Transcript};
 use millrace_checkpoint::Checkpoint;
+use millrace_control::types::RequestSpec;
 use millrace_core::message::Scores;
 
 use super::answer::Choice;
@@ -14,7 +15,7 @@ use super::error::ApiError;
 use super::front::{Given, Order, Resume};
 use super::metrics::Watch;
 use super::respond::{Count, Reply};
-use crate::dispatch::{Delivered, Dispatcher, Prompt};
+use crate::dispatch::Dispatcher;
 
 /// A request that is about to run.
 pub(super) struct Begin {
@@ -106,14 +107,10 @@ impl Begin {
             }
             let mut running = None;
             if !transcript.is_over() {
-                let (tokens, sampling) = (generation.prompts[index / generation.n].clone(), generation.sampling_of(index));
-                let (tenant, cache_salt) = (tenant.to_owned(), generation.cache_salt.clone());
-                let prompt = Prompt { tokens, sampling, tenant, cache_salt, ttft_max, answer, trace };
-                let mut extras = generation.extras.clone();
-                extras.beside = beside;
-                let started =
-                    dispatcher.start(prompt, extras, Delivered { tokens: given.tokens, cached_tokens: given.cached_tokens })?;
-                head.id = *answer.get_or_insert(started.id().0);
+                let mut spec = spec(&generation, index, tenant, given);
+                (spec.ttft_max, spec.answer, spec.trace, spec.beside) = (ttft_max, answer, trace, beside);
+                let started = dispatcher.submit(spec)?;
+                head.id = *answer.get_or_insert(started.id.0);
                 beside = started.nodes.clone();
                 running = Some(started);
             }
@@ -125,6 +122,16 @@ impl Begin {
         let Generation { n, stream, timings, .. } = generation;
         Ok((Reply { api, head, writer, count, total, n, stream, timings, noted: carried, resumed }, open))
     }
+}
+
+/// What the body asks of one choice, and what the client has of it.
+fn spec(generation: &Generation, choice: usize, tenant: &str, given: Given) -> RequestSpec {
+    let mut spec =
+        RequestSpec::new(tenant.to_owned(), generation.prompts[choice / generation.n].clone(), generation.sampling_of(choice));
+    (spec.options, spec.priority) = (generation.extras.options.clone(), generation.extras.priority);
+    (spec.cache_salt, spec.timings, spec.sample) = (generation.cache_salt.clone(), generation.timings, choice % generation.n);
+    (spec.delivered, spec.cached_tokens) = (given.tokens, given.cached_tokens);
+    spec
 }
 
 /// A sender can only spoil its own answer; what is checked here is what the code behind relies on.

@@ -9,6 +9,7 @@ use std::time::Instant;
 use millrace_core::cluster::{Cluster, Node};
 use millrace_core::holders::BLOCKS_MAX;
 use millrace_core::message::{self, Load};
+use millrace_core::route::policy::Fallback;
 use millrace_net::telemetry::otlp;
 use millrace_net::telemetry::vllm::Pool;
 use opentelemetry::KeyValue;
@@ -17,7 +18,7 @@ use opentelemetry_sdk::metrics::SdkMeterProvider;
 use parking_lot::Mutex;
 use prometheus::{Registry, TextEncoder};
 
-use crate::App;
+use crate::app::App;
 use crate::dispatch::{BeliefCounts, Usage};
 use crate::traffic::Traffic;
 use millrace_log::{RaftStatus, Role};
@@ -68,6 +69,7 @@ const NODE_RESIDENT: Metric = ("millrace.node.resident_bytes_max", "Memory that 
 
 const ROUTE_BELIEF: Metric = ("millrace.route.belief_blocks", "Cached blocks that routing believed in");
 const ROUTE_FOUND: Metric = ("millrace.route.found_blocks", "Cached blocks that were found there");
+const ROUTE_FALLBACKS: Metric = ("millrace.route.fallbacks", "Attempts that ran aggregated under --route split, by reason");
 
 const TENANT_REQUESTS: Metric = ("millrace.tenant.requests", "Requests of a tenant that ended: ok, or with an error's code");
 const TENANT_TOKENS: Metric = ("millrace.tenant.tokens", "Tokens of a tenant: input, cached, output");
@@ -90,13 +92,11 @@ pub struct Metrics {
     next_token: Histogram<f64>,
     duration: Histogram<f64>,
     queue_time: Histogram<f64>,
-    exposed: Histogram<f64>,
     tokens: Counter<u64>,
     requests: Counter<u64>,
     migrations: Counter<u64>,
     recomputed: Counter<u64>,
     cache_hits: Counter<u64>,
-    kv_moved: Counter<u64>,
     tenant_requests: Counter<u64>,
     tenant_tokens: Counter<u64>,
     model_requests: Counter<u64>,
@@ -127,13 +127,11 @@ impl Metrics {
             next_token: seconds(TIME_PER_OUTPUT_TOKEN),
             duration: seconds(REQUEST_DURATION),
             queue_time: seconds(QUEUE_TIME),
-            exposed: seconds(KV_EXPOSED),
             tokens: count(TOKENS),
             requests: count(REQUESTS),
             migrations: count(MIGRATIONS),
             recomputed: count(TOKENS_RECOMPUTED),
             cache_hits: count(CACHE_HITS),
-            kv_moved: meter.u64_counter(KV_MOVED.0).with_description(KV_MOVED.1).with_unit("By").build(),
             tenant_requests: count(TENANT_REQUESTS),
             tenant_tokens: count(TENANT_TOKENS),
             model_requests: count(MODEL_REQUESTS),
@@ -144,8 +142,14 @@ impl Metrics {
             registry,
             _provider: provider.clone(),
         };
+        let kv_moved = meter.u64_counter(KV_MOVED.0).with_description(KV_MOVED.1).with_unit("By").build();
         // A series that begins at 1 shows no increase.
-        [&metrics.migrations, &metrics.recomputed, &metrics.kv_moved].iter().for_each(|counter| counter.add(0, &[]));
+        [&metrics.migrations, &metrics.recomputed, &kv_moved].iter().for_each(|counter| counter.add(0, &[]));
+        let exposed = seconds(KV_EXPOSED);
+        app.dispatcher.count_transfers(move |stats| {
+            kv_moved.add(stats.bytes, &[]);
+            exposed.record(stats.exposed_us as f64 / 1e6, &[]);
+        });
         readings(&meter, app);
         Arc::new(metrics)
     }
@@ -229,6 +233,7 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     gauge(NODE_RESIDENT, |app| of_nodes(app, |load| load.resident_bytes_max));
     counter(ROUTE_BELIEF, |app| of_sides(app, |counts| [counts.prefill_belief, counts.decode_belief]));
     counter(ROUTE_FOUND, |app| of_sides(app, |counts| [counts.prefill_found, counts.decode_found]));
+    counter(ROUTE_FALLBACKS, fallbacks);
 }
 
 fn one(value: u64) -> Values {
@@ -246,9 +251,8 @@ fn log_entries(status: &RaftStatus) -> u64 {
 
 fn usable(app: &App) -> Values {
     let (now, cluster) = (Instant::now(), app.cluster.read());
-    let usable = |node: &Node| node.state.usable() && app.nodes.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.usable());
     let labels = |node: &Node| vec![KeyValue::new("node", node.name.clone()), KeyValue::new("kind", node.role.as_str())];
-    cluster.nodes().filter(|node| node.state.alive()).map(|node| (usable(node).into(), labels(node))).collect()
+    cluster.nodes().filter(|node| node.state.alive()).map(|node| (app.nodes.is_usable(now, node).into(), labels(node))).collect()
 }
 
 fn vllm(app: &App) -> prometheus::Result<String> {
@@ -268,6 +272,17 @@ fn model_nodes(app: &App) -> Values {
         [message::Role::Prefill, message::Role::Decode].map(|role| {
             let labels = vec![KeyValue::new("model", served.name().to_owned()), KeyValue::new("kind", role.as_str())];
             (nodes.iter().filter(|node| node.role == role).count() as u64, labels)
+        })
+    });
+    values.collect()
+}
+
+fn fallbacks(app: &App) -> Values {
+    let values = app.dispatcher.gateway().models.iter().flat_map(|served| {
+        let counts = served.fallbacks().counts;
+        Fallback::ALL.iter().map(move |reason| {
+            let labels = vec![KeyValue::new("model", served.name().to_owned()), KeyValue::new("reason", reason.as_str())];
+            (counts.get(reason).copied().unwrap_or(0), labels)
         })
     });
     values.collect()
@@ -383,10 +398,6 @@ impl Watch {
         }
         if let Some(prefill) = &usage.timings.prefill {
             self.metrics.queue_time.record(prefill.queue_us as f64 / 1e6, &[]);
-        }
-        if let Some(handover) = &usage.timings.handover {
-            self.metrics.kv_moved.add(handover.bytes, &[]);
-            self.metrics.exposed.record(handover.exposed_us as f64 / 1e6, &[]);
         }
     }
 

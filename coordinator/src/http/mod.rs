@@ -33,6 +33,7 @@ use millrace_api::server::Server;
 pub use millrace_api::{auth, front, request, stop};
 use millrace_api::{body, error, generation, listen};
 use millrace_control::models::Served;
+use millrace_core::version::Version;
 use millrace_net::telemetry::trace;
 use serde_json::Value;
 use tokio::net::TcpListener;
@@ -48,7 +49,7 @@ use self::metrics::Metrics;
 use self::parsing::{Parsing, off_thread};
 use self::request::Rules;
 use self::respond::Count;
-use crate::App;
+use crate::app::App;
 use crate::dispatch::REQUEST_BUDGET;
 use crate::journal::Call;
 use crate::models::Checkpoints;
@@ -188,7 +189,7 @@ impl Gateway {
             rules: Rules { checkpoint, model, answer_max, tokens_max: dispatcher.tokens_max() },
             overrides: self.overrides,
             block_tokens: served.declared.layout.block_tokens.into(),
-            takes_options: dispatcher.gateway().bind(served, None).map_or(true, |bound| bound.takes_options()),
+            takes_options: dispatcher.gateway().bind(served, None).map_or(true, |bound| bound.speaks(Version::V3)),
         }
     }
 

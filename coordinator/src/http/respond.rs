@@ -13,7 +13,8 @@ use bytes::Bytes;
 use futures_util::stream::{self, Peekable, Stream, StreamExt};
 use millrace_api::adapters::{Answer, Api, Event, Head, Writer};
 use millrace_api::transcript::{Counts, End};
-use millrace_core::message::Hits;
+use millrace_control::types::RequestStats;
+use millrace_core::route::policy::Fallback;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -23,7 +24,7 @@ use super::error::ApiError;
 use super::front::{HEADER, JOINT, NO_EVENT, NOTED, Note, OVER};
 use super::limits::Permit;
 use super::metrics::TenantMeter;
-use crate::dispatch::{FailureKind, Usage};
+use crate::dispatch::FailureKind;
 
 /// A stream says something at least so often, from the request on: balancers end a connection that is silent, many after a minute.
 pub const SILENCE_MAX: Duration = Duration::from_secs(15);
@@ -69,8 +70,8 @@ impl Reply {
 
     async fn whole(mut self, choices: Vec<(usize, Choice)>) -> Result<Response, ApiError> {
         let collected = futures_util::future::try_join_all(choices.into_iter().map(|(_, choice)| collect(choice))).await?;
-        let answer = |(index, (answer, usage, hits)): (usize, (Answer, Box<Usage>, Hits))| Answer {
-            end: self.ended(index, answer.end, &usage, &hits),
+        let answer = |(index, (answer, stats)): (usize, (Answer, Box<RequestStats>))| Answer {
+            end: self.ended(index, answer.end, &stats),
             ..answer
         };
         let answers: Vec<Answer> = collected.into_iter().enumerate().map(answer).collect();
@@ -109,9 +110,9 @@ impl Reply {
         Ok(response)
     }
 
-    fn ended(&mut self, choice: usize, end: End, usage: &Usage, hits: &Hits) -> End {
+    fn ended(&mut self, choice: usize, end: End, stats: &RequestStats) -> End {
         self.total.add(end.counts, choice.is_multiple_of(self.n));
-        End { timings: self.timings.then(|| timings_json(usage, hits, &self.count.clock)), ..end }
+        End { timings: self.timings.then(|| timings_json(stats, &self.count.clock)), ..end }
     }
 
     fn piece(&mut self, choice: usize, piece: Piece) -> String {
@@ -124,8 +125,8 @@ impl Reply {
                 let note = Note::Token { choice, token: token.id, cached_tokens: token.counts.cached };
                 (note, self.writer.token(&self.head, choice, token))
             }
-            Piece::End(end, usage, hits) => {
-                let end = self.ended(choice, end, &usage, &hits);
+            Piece::End(end, stats) => {
+                let end = self.ended(choice, end, &stats);
                 (Note::End { choice, timed: self.timings }, self.writer.end(&self.head, choice, end))
             }
             Piece::Failed(error) => {
@@ -159,12 +160,12 @@ impl Reply {
     }
 }
 
-async fn collect(mut choice: Choice) -> Result<(Answer, Box<Usage>, Hits), ApiError> {
+async fn collect(mut choice: Choice) -> Result<(Answer, Box<RequestStats>), ApiError> {
     let mut tokens = Vec::new();
     loop {
         match choice.next().await {
             Some(Piece::Token(token)) => tokens.push(token),
-            Some(Piece::End(end, usage, hits)) => return Ok((Answer { tokens, end }, usage, hits)),
+            Some(Piece::End(end, stats)) => return Ok((Answer { tokens, end }, stats)),
             Some(Piece::Failed(error)) => return Err(error),
             None => return Err(ApiError::failed(FailureKind::Stopping, "generation ended without a finish reason")),
         }
@@ -192,8 +193,8 @@ fn never_silent(events: impl Stream<Item = Bytes> + Send, silence_max: Duration)
 }
 
 /// Where the time of a request went; all times in microseconds.
-fn timings_json(usage: &Usage, hits: &Hits, clock: &Clock) -> Value {
-    let timings = &usage.timings;
+fn timings_json(stats: &RequestStats, clock: &Clock) -> Value {
+    let (timings, hits) = (&stats.usage.timings, &stats.hits);
     let prefill = timings
         .prefill
         .as_ref()
@@ -212,6 +213,7 @@ fn timings_json(usage: &Usage, hits: &Hits, clock: &Clock) -> Value {
         "prefill": prefill, "handover": handover, "decode_node": timings.decode_node, "attempts": timings.attempts,
         "recomputed_tokens": timings.recomputed_tokens, "gateway": clock.json(timings),
         "ttft_us": timings.ttft_us, "total_us": timings.total_us, "cache": cache,
+        "route_fallback": stats.fallback.map(Fallback::as_str),
     })
 }
 

@@ -6,16 +6,15 @@ use std::time::Instant;
 use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
 use millrace_control::models::Served;
+use millrace_control::place::Placement;
+use millrace_control::request::RequestState;
+use millrace_control::types::{FailureKind, NodeEvent, Output};
 use millrace_core::ids::{AttemptId, NodeId, RequestId};
-use millrace_core::message::{Finish, Hits, Ticket};
-use millrace_core::route::Decision;
+use millrace_core::message::{Finish, ScoredToken};
 use millrace_net::telemetry::{self, trace::Context};
 use parking_lot::Mutex;
 
 use super::{ATTEMPTS_KEPT_MAX, Asked, Attempt, Choice, End, Journal, Record, Totals};
-use crate::dispatch::registry::Input;
-use crate::dispatch::request::Request;
-use crate::dispatch::{Event, FailureKind};
 
 #[derive(Debug)]
 pub(crate) struct Call {
@@ -42,6 +41,7 @@ impl Call {
             resumed: false,
             choices: Vec::new(),
             attempts: Vec::new(),
+            unreported: Vec::new(),
             totals: Totals::default(),
             first_token: None,
             finish_reasons: Vec::new(),
@@ -71,21 +71,21 @@ impl Call {
     }
 
     /// A choice is about to be placed.
-    pub(crate) fn submitted(&self, now: Instant, request: &Request, cached_tokens: u32) {
-        let (record, prompt) = (&mut *self.record.lock(), request.prompt());
+    pub(crate) fn submitted(&self, now: Instant, request: &RequestState) {
+        let (record, spec) = (&mut *self.record.lock(), request.spec());
         if record.choices.is_empty() {
-            let sampling = &prompt.sampling;
+            let sampling = &spec.sampling;
             record.asked = Some(Asked { max_tokens: sampling.max_new, temperature: sampling.temperature, top_p: sampling.top_p });
             record.id = request.answer_id();
         }
-        let (counted, prompt_tokens) = (request.extras().beside.is_empty(), prompt.tokens.len() as u32);
+        let (counted, prompt_tokens) = (spec.sample == 0, spec.tokens.len() as u32);
         let (id, output_tokens) = (request.id(), request.delivered());
         record.resumed |= output_tokens > 0;
         record.totals.choices += 1;
         record.totals.output_tokens += output_tokens;
         if counted {
             record.totals.prompt_tokens += prompt_tokens;
-            record.totals.cached_tokens += cached_tokens;
+            record.totals.cached_tokens += if output_tokens > 0 { spec.cached_tokens } else { 0 };
         }
         record.choices.push(Choice {
             id,
@@ -100,20 +100,22 @@ impl Call {
     }
 
     /// An attempt is about to be sent. Its nodes' spans become children of the attempt's.
-    pub(crate) fn placed(&self, ticket: &mut Ticket, prefill: &str, decision: Option<Decision>, block_tokens: u16) {
+    pub(crate) fn placed(&self, placement: &mut Placement, block_tokens: u16) {
+        let ticket = &mut placement.assignment.ticket;
         let (record, trace) = (&mut *self.record.lock(), self.trace.child());
         ticket.trace = trace.to_bytes();
         let Some(choice) = record.choice(ticket.attempt.request) else { return };
         record.totals.retries += u32::from(ticket.attempt.attempt > 0);
         record.choices[choice].attempt = Some(record.attempts.len());
+        record.unreported.extend(ticket.decode.as_ref().map(|_| ticket.attempt));
         record.attempts.push(Attempt {
             id: ticket.attempt,
             choice,
             trace,
             route: record.choices[choice].unplaced..Instant::now(),
-            prefill: prefill.to_owned(),
+            prefill: placement.prefill.name.clone(),
             decode: ticket.decode.as_ref().map(|peer| peer.name.clone()),
-            decision,
+            routed: placement.route.clone(),
             tokens: ticket.tokens.len() as u32,
             block_tokens: block_tokens.into(),
             prefilled: None,
@@ -131,6 +133,7 @@ impl Call {
         let record = &mut *self.record.lock();
         if record.running(id).is_some() {
             record.attempts.retain(|attempt| attempt.id != id);
+            record.unreported.retain(|attempt| *attempt != id);
             record.totals.retries -= u32::from(id.attempt > 0);
             for (index, choice) in record.choices.iter_mut().enumerate() {
                 choice.attempt = record.attempts.iter().position(|attempt| attempt.choice == index && attempt.ended.is_none());
@@ -138,38 +141,30 @@ impl Call {
         }
     }
 
-    /// What a node says, before the request hears it. `hits` are the sources of the first token's cached blocks, if any were loaded.
-    pub(crate) fn heard(&self, now: Instant, request: &Request, input: &Input, hits: Option<&Hits>) {
+    /// What the node `from` says, before the request hears it. KV transfers come through [`Journal::transferred`].
+    pub(crate) fn heard(&self, now: Instant, request: &RequestState, from: NodeId, event: &NodeEvent) {
         let record = &mut *self.record.lock();
-        match input {
-            Input::Token(_, token) => {
-                let Some(attempt) = record.running(token.attempt) else { return };
+        let Some(attempt) = record.running(event.attempt()) else { return };
+        match event {
+            NodeEvent::Hits(_, hits) => attempt.tiers = hits.by_tier().to_vec(),
+            NodeEvent::Token(ScoredToken { token, .. }) => {
                 attempt.output_tokens += 1;
                 if token.prefill.is_none() || attempt.decode.is_none() {
                     attempt.decoding.get_or_insert(now);
                 }
                 let Some(stats) = &token.prefill else { return };
                 attempt.prefilled = Some((now, stats.clone()));
-                attempt.tiers = hits.filter(|_| token.index == 0).map(|hits| hits.by_tier().to_vec()).unwrap_or_default();
                 if let Some(vllm) = record.vllm.as_ref().filter(|_| token.index == 0) {
-                    vllm.prefilled(request.prompt().tokens.len() as u32, stats);
+                    vllm.prefilled(request.spec().tokens.len() as u32, stats);
                 }
             }
-            Input::Handover(_, stats) => {
-                let Some(attempt) = record.running(stats.attempt).filter(|attempt| attempt.transferred.is_none()) else { return };
-                attempt.transferred = Some((now, stats.clone()));
-                attempt.decoding.get_or_insert(now);
-                record.totals.kv_bytes += stats.bytes;
-            }
-            Input::Failed(from, failed) => {
-                let Some(attempt) = record.running(failed.attempt) else { return };
-                attempt.reported = attempt.name_of(*from).map(|node| (telemetry::cause(failed.kind), node));
-            }
+            NodeEvent::Failed(failed) => attempt.reported = attempt.name_of(from).map(|node| (telemetry::cause(failed.kind), node)),
+            _ => {}
         }
     }
 
     /// Ends the attempt that the request has given up in order to try elsewhere, if there is one.
-    pub(crate) fn follow(&self, now: Instant, request: &Request) {
+    pub(crate) fn follow(&self, now: Instant, request: &RequestState) {
         if request.running().is_some() || request.ended() {
             return;
         }
@@ -185,22 +180,23 @@ impl Call {
     }
 
     /// What the client is told.
-    pub(crate) fn delivered(&self, now: Instant, id: RequestId, event: &Event) {
+    pub(crate) fn delivered(&self, now: Instant, id: RequestId, output: &Output) {
         let record = &mut *self.record.lock();
         let Some(choice) = record.choice(id).filter(|choice| !record.choices[*choice].over) else { return };
-        match event {
-            Event::Prefilled { cached_tokens } => {
+        match output {
+            Output::Prefilled { cached_tokens } => {
                 let Choice { counted, prompt_tokens, output_tokens, .. } = record.choices[choice];
                 record.totals.cached_tokens += if counted && output_tokens == 0 { prompt_tokens.min(*cached_tokens) } else { 0 };
             }
-            Event::Token { index, .. } => record.token(now, choice, *index),
-            Event::Finished { finish, .. } => record.finish(now, choice, if *finish == Finish::Stop { "stop" } else { "length" }),
-            Event::Failed { kind: FailureKind::SlowClient, .. } => record.end_choice(now, choice, "cancelled"),
-            Event::Failed { kind, .. } => {
+            Output::Token { index, .. } => record.token(now, choice, *index),
+            Output::Finished { finish, .. } => record.finish(now, choice, if *finish == Finish::Stop { "stop" } else { "length" }),
+            Output::Failed { kind: FailureKind::SlowClient, .. } => record.end_choice(now, choice, "cancelled"),
+            Output::Failed { kind, .. } => {
                 let code = ApiError::failed(*kind, "").code;
                 record.error.get_or_insert(code);
                 record.end_choice(now, choice, code);
             }
+            _ => {}
         }
     }
 
@@ -270,7 +266,7 @@ impl Record {
 
 impl Attempt {
     fn name_of(&self, node: NodeId) -> Option<String> {
-        let decision = self.decision.as_ref()?;
+        let decision = &self.routed.decision;
         if decision.decode == Some(node) { self.decode.clone() } else { (decision.prefill == node).then(|| self.prefill.clone()) }
     }
 }

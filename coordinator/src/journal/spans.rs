@@ -59,11 +59,11 @@ impl Record {
 
     fn route_span(&self, attempt: &Attempt) -> Span {
         let mut span = Span::leaf("route", self.trace);
-        if let Some(decision) = &attempt.decision {
-            span.count("millrace.route.cached_blocks", decision.prefill_cached_blocks);
-            span.count("millrace.route.predicted_ttft_us", decision.cost.ttft_us);
-            decision.cost.terms().into_iter().for_each(|(term, us)| span.count(format!("millrace.route.cost.{term}_us"), us));
-        }
+        let decision = &attempt.routed.decision;
+        span.count("millrace.route.cached_blocks", decision.prefill_cached_blocks);
+        span.count("millrace.route.predicted_ttft_us", decision.cost.ttft_us);
+        decision.cost.terms().into_iter().for_each(|(term, us)| span.count(format!("millrace.route.cost.{term}_us"), us));
+        attempt.routed.fallback.into_iter().for_each(|fallback| span.set("millrace.route.fallback", fallback.as_str()));
         span
     }
 

@@ -1,15 +1,37 @@
 //! Records of requests whose nodes are the test.
 
+use millrace_control::gateway::Gateway;
+use millrace_control::models::Models;
+use millrace_control::request::RequestState;
+use millrace_control::routing::Routing;
+use millrace_control::types::{FailureKind, NodeEvent, Output, RequestSpec};
+use millrace_core::cluster::{Answer, Command};
 use millrace_core::identity::TenantKey;
-use millrace_core::ids::NodeId;
-use millrace_core::message::{Finish, Ticket, TokenOut};
+use millrace_core::ids::{NodeId, ReplicaId};
+use millrace_core::layout::{KvDtype, KvLayout, KvParts};
+use millrace_core::message::{Finish, Join, Load, ModelIdentity, Role, ScoredToken, TokenOut};
+use millrace_core::route::policy::Policy;
 use millrace_core::sampling::Sampling;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::dispatch::registry::Input;
-use crate::dispatch::request::Request;
-use crate::dispatch::{Event, FailureKind, Prompt};
+
+/// A gateway with `--route split` and one decode node.
+fn gateway(now: Instant) -> Gateway {
+    let layout =
+        KvLayout { layers: 2, parts: KvParts::KeysValues, kv_heads: 1, head_dim: 8, block_tokens: 16, dtype: KvDtype::F32 };
+    let model = ModelIdentity { name: "m".into(), weights: [1; 32], tokenizer: [2; 32], layout };
+    let routing = Routing::new(now, Default::default());
+    routing.place_by(Policy::Split);
+    let gateway = Gateway::serving(ReplicaId(1), Models::single(model.clone()), Arc::default(), Arc::default(), routing);
+    gateway.cluster.write().apply(1, &Command::PutTenant { name: "acme".into(), key: TenantKey([5; 32]) });
+    let join =
+        Join { name: "decode-1".into(), role: Role::Decode, address: "127.0.0.1:9".into(), instance: 1, pid: 1, model, slots: 9 };
+    let Answer::Joined { node, epoch } = gateway.cluster.write().apply(2, &Command::Join(join)) else { panic!("joined") };
+    let link = gateway.nodes.attach(now, "decode-1", 1, Arc::new(|_| true));
+    gateway.nodes.heartbeat(now, "decode-1", link, (node, epoch), Load::default());
+    gateway
+}
 
 fn begin(journal: &Arc<Journal>) -> Arc<Call> {
     let call = Call::begin(journal.clone(), Api::Chat, None, None);
@@ -18,26 +40,14 @@ fn begin(journal: &Arc<Journal>) -> Arc<Call> {
 }
 
 /// A choice with 40 prompt tokens, placed on one node.
-fn placed(call: &Call, id: u128) -> Request {
+fn placed(call: &Call, id: u128) -> RequestState {
     let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 1, max_new: 8, eos: vec![], ignore_eos: false };
-    let (tokens, tenant) = (vec![7; 40], "acme".into());
-    let prompt = Prompt { tokens, sampling, tenant, cache_salt: vec![], answer: None, ttft_max: None, trace: [0; 25] };
-    let request = Request::new(Instant::now(), RequestId(id), prompt.clone());
-    call.submitted(Instant::now(), &request, 0);
-    let mut ticket = Ticket {
-        attempt: request.next_attempt(),
-        gateway: Default::default(),
-        decode: None,
-        tokens: prompt.tokens,
-        prompt_tokens: 40,
-        sampling: prompt.sampling,
-        tenant_key: TenantKey([0; 32]),
-        cache_salt: vec![],
-        budget_us: 1,
-        trace: [0; 25],
-    };
-    call.placed(&mut ticket, "decode-1", None, 16);
-    assert_eq!(Context::from_bytes(&ticket.trace).unwrap().trace_id(), call.trace.trace_id());
+    let now = Instant::now();
+    let mut request = RequestState::new(now, RequestId(id), RequestSpec::new("acme".into(), vec![7; 40], sampling));
+    call.submitted(now, &request);
+    let mut placement = gateway(now).route(now, &mut request, &[]).unwrap();
+    call.placed(&mut placement, 16);
+    assert_eq!(Context::from_bytes(&placement.assignment.ticket.trace).unwrap().trace_id(), call.trace.trace_id());
     request
 }
 
@@ -54,13 +64,13 @@ fn an_outcome_tells_a_stop_string_from_a_client_that_left_and_from_a_failure() {
         call.responded(None);
         end(&call, request.id());
         // The task always sees its client go.
-        call.delivered(Instant::now(), request.id(), &Event::Failed { kind: FailureKind::SlowClient, detail: String::new() });
+        call.delivered(Instant::now(), request.id(), &Output::Failed { kind: FailureKind::SlowClient, detail: String::new() });
         assert_eq!(newest(&journal, Record::outcome), "running");
         drop(call);
         newest(&journal, |record| (record.outcome(), record.attempts(|_| Value::Null)[0]["outcome"].clone()))
     };
-    let finished = Event::Finished { finish: Finish::Length, usage: Box::default() };
-    let failed = Event::Failed { kind: FailureKind::NoNodes, detail: String::new() };
+    let finished = Output::Finished { finish: Finish::Length, stats: Box::default() };
+    let failed = Output::Failed { kind: FailureKind::NoNodes, detail: String::new() };
     assert_eq!(outcome(&|call, id| call.delivered(Instant::now(), id, &finished)), ("ok", json!("ok")));
     assert_eq!(outcome(&|call, id| call.stopped(id)), ("ok", json!("ok")));
     assert_eq!(outcome(&|_, _| {}), ("cancelled", json!("cancelled")));
@@ -76,12 +86,19 @@ fn a_nodes_durations_stay_inside_the_attempt() {
     assert_eq!(names(), ["route", "queue+prefill"]);
     let prefill = Some(PrefillStats { node: "decode-1".into(), cached_tokens: 32, queue_us: 0, compute_us: u64::MAX });
     let token = TokenOut { attempt: request.next_attempt(), index: 0, token: 1, logprob: 0.0, prefill, finish: None };
-    call.heard(Instant::now(), &request, &Input::Token(NodeId(1), token), None);
+    call.heard(Instant::now(), &request, NodeId(1), &NodeEvent::Token(ScoredToken::new(token)));
     assert_eq!(names(), ["route", "queue", "prefill", "decode"]);
     let phases = newest(&journal, Record::phases);
     assert_eq!((&phases[1]["duration_us"], &phases[1]["start_us"]), (&json!(0), &phases[2]["start_us"]));
     let cached = newest(&journal, |record| record.attempts(|_| Value::Null)[0]["cached"].clone());
     assert_eq!(cached, json!([{"node": "decode-1", "tier": "memory", "tokens": 32}]));
+}
+
+#[test]
+fn a_record_names_its_route_fallback() {
+    let journal = Arc::default();
+    placed(&begin(&journal), 9);
+    assert_eq!(newest(&journal, Record::summary)["route_fallback"], "no_prefill_node");
 }
 
 #[test]

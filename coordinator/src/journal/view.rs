@@ -3,7 +3,8 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use millrace_core::route::Decision;
+use millrace_control::place::Route;
+use millrace_core::route::policy::Fallback;
 use millrace_net::telemetry::trace::unix_ms;
 use serde_json::{Value, json};
 
@@ -27,6 +28,7 @@ impl Record {
             "resumed": self.resumed,
             "prefill": last.map(|attempt| &attempt.prefill),
             "decode": last.map(Attempt::decoder),
+            "route_fallback": last.and_then(|attempt| attempt.routed.fallback).map(Fallback::as_str),
             "choices": totals.choices,
             "prompt_tokens": totals.prompt_tokens,
             "cached_tokens": totals.cached_tokens,
@@ -63,7 +65,7 @@ impl Record {
     }
 
     /// `routing` describes a decision.
-    pub(crate) fn attempts(&self, routing: impl Fn(&Decision) -> Value) -> Vec<Value> {
+    pub(crate) fn attempts(&self, routing: impl Fn(&Route) -> Value) -> Vec<Value> {
         let view = |attempt: &Attempt| {
             let transfer = attempt.transferred.as_ref().map(|(_, stats)| {
                 json!({"bytes": stats.bytes, "blocks": stats.blocks_sent, "transfer_us": stats.transfer_us, "exposed_us": stats.exposed_us})
@@ -79,7 +81,7 @@ impl Record {
                 "transfer": transfer,
                 "outcome": attempt.ended.as_ref().map_or("running", |end| end.outcome),
                 "outcome_node": attempt.ended.as_ref().and_then(|end| end.node.as_ref()),
-                "routing": attempt.decision.as_ref().map(&routing),
+                "routing": routing(&attempt.routed),
             })
         };
         self.attempts.iter().map(view).collect()

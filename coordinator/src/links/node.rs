@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millrace_control::types::NodeEvent;
 use millrace_core::cluster::{Command, Eviction, NodeState};
 use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::{Frame, Join, Load, Message, Source};
@@ -40,17 +41,23 @@ struct Told {
     successor: (Option<Source>, bool),
 }
 
+/// A node's word that the log has its stored blocks, up to this delta. A follower applies them a moment later.
+struct Indexed {
+    epoch: Epoch,
+    seq: u64,
+    /// A replica that lags for longer uses the node all the same.
+    until: Instant,
+}
+
 impl Links {
     pub(super) async fn serve_node(self: Arc<Self>, link: Link, mut receiver: LinkReceiver) {
         let (peer, hello) = (link.peer(), link.hello());
         let who = Identity { name: peer.name.clone(), role: peer.role, instance: hello.instance };
         let outbox = outbox(&link);
         let nodes = &self.proposer.nodes;
-        let id = nodes.attach(Instant::now(), &who.name, who.instance, outbox.clone());
-        if link.version() >= Version::V3 {
-            let link = link.clone();
-            nodes.carries_frames(&who.name, id, Arc::new(move |frame| link.send_frame(&frame).is_ok()));
-        }
+        let sender = link.clone();
+        let frames = Arc::new(move |frame| sender.send_frame(&frame).is_ok());
+        let id = nodes.connect(Instant::now(), &who.name, who.instance, link.version(), frames);
         if let Some(model) = &hello.model {
             nodes.reported_config(&who.name, id, model.weights);
         }
@@ -64,11 +71,12 @@ impl Links {
         }
         info!(node = served.who.name, "node linked");
         let (mut ping, mut acknowledged) = (tokio::time::interval(PING_INTERVAL), 0);
-        let mut told = Told::default();
+        let (mut told, mut indexed) = (Told::default(), None);
         ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                frame = receiver.recv_frame() => match frame {
+                frame = receiver.receive() => match frame {
+                    Some(Frame::Indexed(epoch, seq)) => indexed = Some(Indexed { epoch, seq, until: Instant::now() + APPLY_WAIT.0 }),
                     Some(frame) => self.on_node_frame(&served, frame),
                     None => break,
                 },
@@ -76,10 +84,21 @@ impl Links {
                     self.ping(&served, &mut acknowledged);
                     self.advise(&served, &mut told);
                 }
+                () = async { tokio::time::sleep(APPLY_WAIT.1).await }, if indexed.is_some() => {}
+            }
+            if indexed.take_if(|indexed| self.has_applied(&served, indexed)).is_some() {
+                nodes.set_indexing(&served.who.name, id, false);
             }
         }
         nodes.detach(&served.who.name, id);
         info!(node = served.who.name, closed = ?served.link.is_closed(), "node link ended");
+    }
+
+    fn has_applied(&self, served: &Served, indexed: &Indexed) -> bool {
+        let cluster = self.proposer.cluster.read();
+        let node = cluster.node_named(&served.who.name).filter(|node| node.epoch == indexed.epoch);
+        let seq = node.map(|node| cluster.holders().tally(node.node).map_or(0, |tally| tally.seq));
+        seq >= Some(indexed.seq) || Instant::now() >= indexed.until
     }
 
     /// A node that speaks may still not hear us: a network can fail in one direction only.
@@ -111,11 +130,9 @@ impl Links {
     fn on_node_frame(&self, served: &Served, frame: Frame) {
         match frame {
             Frame::Message(message) => self.on_node_message(served, message),
-            Frame::Token(token, scores) => {
-                self.dispatcher.scores(&token, scores);
-                self.on_node_message(served, Message::Token(token));
-            }
-            Frame::Hits(attempt, hits) => self.dispatcher.loaded(attempt.request, hits),
+            Frame::ScoredToken(token) => self.on_event(served, NodeEvent::Token(token)),
+            Frame::Hits(attempt, hits) => self.on_event(served, NodeEvent::Hits(attempt, hits)),
+            Frame::Indexing => self.proposer.nodes.set_indexing(&served.who.name, served.id, true),
             Frame::Tiers(tiers) => self.proposer.nodes.reported_tiers(&served.who.name, served.id, tiers),
             _ => debug!(node = served.who.name, "a frame without meaning from a node"),
         }
@@ -127,9 +144,8 @@ impl Links {
         }
         self.proposer.nodes.heard(Instant::now(), &served.who.name, served.id);
         match message {
-            Message::Token(token) => self.with_number(served, |node| self.dispatcher.token(node, token)),
-            Message::Failed(failed) => self.with_number(served, |node| self.dispatcher.failed(node, failed)),
-            Message::Handover(stats) => self.with_number(served, |node| self.dispatcher.handover(node, stats)),
+            Message::Failed(failed) => self.on_event(served, NodeEvent::Failed(failed)),
+            Message::Handover(stats) => self.on_event(served, NodeEvent::Transferred(stats)),
             Message::Delta(delta) => self.on_report(served, delta.node, Report::Delta(delta)),
             Message::Snapshot(page) => self.on_report(served, page.node, Report::Page(page)),
             Message::CacheReport(report) => self.with_number(served, |node| {
@@ -145,6 +161,11 @@ impl Links {
             }
             _ => debug!(node = served.who.name, "a message without meaning from a node"),
         }
+    }
+
+    fn on_event(&self, served: &Served, event: NodeEvent) {
+        self.proposer.nodes.heard(Instant::now(), &served.who.name, served.id);
+        self.with_number(served, |node| self.dispatcher.hear(node, event));
     }
 
     fn with_number(&self, served: &Served, act: impl FnOnce(NodeId)) {

@@ -18,9 +18,9 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
-use super::{Links, outbox};
+use super::{Links, next_message, outbox};
 use crate::auto_join;
-use crate::config::Config;
+use crate::config::ReplicaConfig;
 use crate::replicas::Replicas;
 use crate::roster::Place;
 
@@ -61,7 +61,7 @@ impl Links {
             }
             alone = if self.proposer.raft.status().leader.is_some() { 0 } else { alone + 1 };
             // With --auto-join, a lagging member can have a higher id than a leader that it has never heard of.
-            let dials_all = self.config.options.auto_join && self.proposer.raft.status().leader == Some(self.config.me.0);
+            let dials_all = self.config.flags.auto_join && self.proposer.raft.status().leader == Some(self.config.me.0);
             let others = to_dial(self.proposer.roster.others(), &self.config, alone, |id| dials_all || dialed.contains_key(id));
             self.redial(&mut dialed, others, &endpoint, &shutdown);
             self.expel_removed();
@@ -115,7 +115,7 @@ impl Links {
     }
 
     pub(super) async fn serve_replica(self: Arc<Self>, link: Link, mut receiver: LinkReceiver) {
-        let Some(id) = self.proposer.roster.id_in(link.hello()).filter(|_| link.peer().name != self.config.args.name) else {
+        let Some(id) = self.proposer.roster.id_in(link.hello()).filter(|_| link.peer().name != self.config.flags.name) else {
             return link.close("no other replica of this cluster has that name");
         };
         let Some(log) = self.meet(&link, &mut receiver).await else {
@@ -124,13 +124,13 @@ impl Links {
         if let Err(why) = self.proposer.roster.judge(id, log) {
             warn!(replica = %id, why, "a replica is not spoken to");
             // If the link has ended, it will be told when it comes again.
-            let _ = link.send(&Message::NoMember(why.clone()));
+            let _ = link.send_frame(&Message::NoMember(why.clone()).into());
             return link.drain(LAST_WORD_WAIT_MAX, &why).await;
         }
         let replicas = self.proposer.replicas.clone();
         let attached = Attached(replicas.attach(id, link.version(), outbox(&link)), id, replicas.clone());
         info!(replica = %id, "replica linked");
-        while let Some(message) = receiver.recv().await {
+        while let Some(message) = next_message(&mut receiver).await {
             // An expelled replica is not heard, whatever it goes on saying.
             if !replicas.holds(id, attached.0) {
                 link.drain(LAST_WORD_WAIT_MAX, "the replica is no member").await;
@@ -144,8 +144,8 @@ impl Links {
 
     /// Says which log is ours and hears which is the peer's. A peer without a log gets the answer to its probe instead.
     async fn meet(&self, link: &Link, receiver: &mut LinkReceiver) -> Option<u128> {
-        link.send(&Message::Log(self.proposer.raft.status().log)).ok()?;
-        match tokio::time::timeout(HELLO_TIMEOUT, receiver.recv()).await {
+        link.send_frame(&Message::Log(self.proposer.raft.status().log).into()).ok()?;
+        match tokio::time::timeout(HELLO_TIMEOUT, next_message(receiver)).await {
             Ok(Some(Message::Log(log))) => Some(log),
             Ok(Some(Message::Query { id, json })) if json == auto_join::PROBE => {
                 let ordinal = self.config.replica_of(&link.peer().name)?;
@@ -173,7 +173,7 @@ impl Links {
 /// Whom to dial, and where, after so many looks without a leader. Who is dialed already stays so: its link may be the only one.
 fn to_dial(
     mut others: BTreeMap<ReplicaId, Place>,
-    config: &Config,
+    config: &ReplicaConfig,
     alone: u32,
     dialed: impl Fn(&ReplicaId) -> bool,
 ) -> BTreeMap<ReplicaId, Place> {
@@ -192,13 +192,13 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::config::Args;
+    use crate::cli::Flags;
 
     #[test]
     fn who_is_alone_dials_everybody_by_the_log_and_by_the_command_line_in_turn() {
         let peers = "1=10.0.0.1:7,2=10.0.0.2:7,3=10.0.0.3:7";
         let fixed = "coordinator --id 2 --name c-2 --listen 10.0.0.2:7 --dir d --certs c --cluster x --model m --peers";
-        let config = Config::new(Args::try_parse_from(fixed.split(' ').chain([peers])).unwrap()).unwrap();
+        let config = ReplicaConfig::new(Flags::try_parse_from(fixed.split(' ').chain([peers])).unwrap()).unwrap();
         let logged = |id: u8| Place { name: format!("c-{id}"), addr: Some(SocketAddr::from(([10, 9, 9, id], 7)).into()) };
         let dials = |alone, dialed: &[u64]| {
             let others = [1_u8, 3].map(|id| (ReplicaId(id.into()), logged(id)));

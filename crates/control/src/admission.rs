@@ -5,12 +5,13 @@ use std::time::Instant;
 use millrace_core::cluster::Node;
 use millrace_core::message::{Role, TOKENS_MAX};
 use millrace_core::route::NoPlace;
+use millrace_core::version::Version;
 
 use crate::gateway::Gateway;
 use crate::models::Unbound;
 use crate::place::NotPlaced;
-use crate::request::{NODES_WAIT_MAX, Request};
-use crate::types::{CACHE_SALT_BYTES_MAX, Delivered, Prompt, SubmitError};
+use crate::request::{NODES_WAIT_MAX, RequestState};
+use crate::types::{CACHE_SALT_BYTES_MAX, RequestSpec, SubmitError};
 
 /// `Retry-After` when the cluster does not say how long, seconds.
 const RETRY_AFTER_S: u32 = 1;
@@ -22,29 +23,42 @@ impl Gateway {
         self.cluster.read().config().tokens_max().min(TOKENS_MAX)
     }
 
-    /// Whether a prompt may be submitted at all, by the cluster's settings.
-    pub fn check(&self, prompt: &Prompt, delivered: &Delivered) -> Result<(), SubmitError> {
-        check(prompt, self.tokens_max())?;
+    /// Whether a request may be submitted at all, by the cluster's settings and its nodes' protocol versions.
+    pub fn validate(&self, spec: &RequestSpec) -> Result<(), SubmitError> {
+        check(spec, self.tokens_max())?;
         if self.registry.running() >= self.cluster.read().config().running_max() {
             return Err(SubmitError::NoCapacity);
         }
-        if delivered.tokens.len() >= prompt.sampling.max_new as usize {
+        if spec.delivered.len() >= spec.sampling.max_new as usize {
             return Err(SubmitError::Invalid("every token is delivered already".into()));
+        }
+        let needed = spec.options.min_version();
+        if needed > Version::MIN && !self.speaks(needed) {
+            let options = if needed == Version::V3 {
+                "logprobs, penalties, token masks and structured output"
+            } else {
+                "the request's options"
+            };
+            return Err(SubmitError::NotReady(format!("{options} need protocol {needed}; finish the upgrade first")));
         }
         Ok(())
     }
 
-    /// False while every decode node of the model is linked at protocol 2, which cannot carry request options.
+    /// False while the model has nodes that are linked at an older protocol than `version`, and no decode node that is not.
     #[must_use]
-    pub fn takes_options(&self) -> bool {
+    pub fn speaks(&self, version: Version) -> bool {
         let cluster = self.cluster.read();
-        let outdated = |node: &&Node| self.nodes.is_outdated(&node.name, node.epoch);
-        let (old, new): (Vec<_>, Vec<_>) = self.pool(&cluster).filter(|node| node.state.usable()).partition(outdated);
+        let usable = self.pool(&cluster).filter(|node| node.state.usable());
+        let (old, new): (Vec<_>, Vec<_>) = usable.partition(|node| self.is_older(node, version));
         old.is_empty() || new.iter().any(|node| node.role == Role::Decode)
     }
 
+    pub(crate) fn is_older(&self, node: &Node, version: Version) -> bool {
+        self.nodes.version(&node.name, node.epoch).is_some_and(|linked| linked < version)
+    }
+
     /// Judges a new request by its first placement; one that only has to wait for a moment is not an error.
-    pub fn admit(&self, now: Instant, request: &mut Request, placed: Result<(), NotPlaced>) -> Result<(), SubmitError> {
+    pub fn admit(&self, now: Instant, request: &mut RequestState, placed: Result<(), NotPlaced>) -> Result<(), SubmitError> {
         // The machine asks for a place first; this is that answer.
         let _ = request.poll();
         match placed {
@@ -59,12 +73,12 @@ impl Gateway {
         }
     }
 
-    fn refusal(&self, request: &Request, error: NoPlace) -> SubmitError {
-        let prompt = request.prompt();
+    fn refusal(&self, request: &RequestState, error: NoPlace) -> SubmitError {
+        let spec = request.spec();
         match error {
             NoPlace::NoNodes => SubmitError::NoNodes { detail: Unbound::NoNodes(self.model.name.clone()).to_string() },
             NoPlace::TooBig { largest_blocks, .. } => SubmitError::TooLong {
-                tokens: prompt.tokens.len() + 1, // the least that an answer has
+                tokens: spec.tokens.len() + 1, // the least that an answer has
                 max: largest_blocks as usize * self.block_tokens(),
             },
             NoPlace::Overloaded { ttft_us, tpot_us, retry_after_us } => {
@@ -82,17 +96,17 @@ impl Gateway {
     }
 }
 
-fn check(prompt: &Prompt, tokens_max: usize) -> Result<(), SubmitError> {
-    if prompt.tokens.is_empty() {
+fn check(spec: &RequestSpec, tokens_max: usize) -> Result<(), SubmitError> {
+    if spec.tokens.is_empty() {
         return Err(SubmitError::Invalid("the prompt is empty".into()));
     }
-    if prompt.sampling.max_new == 0 {
+    if spec.sampling.max_new == 0 {
         return Err(SubmitError::Invalid("no token is asked for".into()));
     }
-    if prompt.cache_salt.len() > CACHE_SALT_BYTES_MAX {
+    if spec.cache_salt.len() > CACHE_SALT_BYTES_MAX {
         return Err(SubmitError::Invalid(format!("cache_salt: at most {CACHE_SALT_BYTES_MAX} bytes")));
     }
-    match prompt.tokens.len().saturating_add(prompt.sampling.max_new as usize) {
+    match spec.tokens.len().saturating_add(spec.sampling.max_new as usize) {
         tokens if tokens > tokens_max => Err(SubmitError::TooLong { tokens, max: tokens_max }),
         _ => Ok(()),
     }

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use millrace_core::ids::{AttemptId, RequestId};
 use millrace_core::route::hot::Hot;
+use millrace_core::route::policy::Fallback;
 use millrace_core::route::{Decision, NoPlace};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -14,6 +15,30 @@ pub const DECISIONS_MAX: usize = 4096;
 
 /// Names a decision of this process, ascending.
 pub type DecisionNo = u64;
+
+/// A decision in the ring.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Entry {
+    /// The served model.
+    pub model: String,
+    /// Why the attempt ran aggregated under `--route split`.
+    pub fallback: Option<Fallback>,
+    /// What was asked, decided and observed.
+    pub record: Record,
+}
+
+/// Selects decisions. The default selects all.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Filter<'a> {
+    /// Of this model.
+    pub model: Option<&'a str>,
+    /// Changed after this time, milliseconds since 1970.
+    pub since_ms: u64,
+    /// Of this request, or of the answer with its id.
+    pub request: Option<RequestId>,
+}
 
 /// One decision.
 #[derive(Clone, Debug)]
@@ -93,8 +118,7 @@ impl Default for Decisions {
 
 #[derive(Debug, Default)]
 struct Ring {
-    /// Each with the name of its model.
-    records: VecDeque<(String, Record)>,
+    records: VecDeque<Entry>,
     made: DecisionNo,
 }
 
@@ -117,7 +141,7 @@ impl Decisions {
     }
 
     /// Keeps a decision. O(1).
-    pub fn add(&self, asked: &Question, placed: Result<Decision, NoPlace>) -> DecisionNo {
+    pub(crate) fn record(&self, asked: &Question, placed: Result<Decision, NoPlace>, fallback: Option<Fallback>) -> DecisionNo {
         let at_ms = (self.unix_ms)();
         let mut ring = self.ring.lock();
         ring.made += 1;
@@ -127,44 +151,29 @@ impl Decisions {
         }
         let &Question { ref model, attempt, answer, tokens, max_new, hot } = asked;
         let observed = Observed::default();
-        ring.records.push_back((
-            model.clone(),
-            Record { no, at_ms, changed_ms: at_ms, attempt, answer, tokens, max_new, hot, placed, observed },
-        ));
+        let record = Record { no, at_ms, changed_ms: at_ms, attempt, answer, tokens, max_new, hot, placed, observed };
+        ring.records.push_back(Entry { model: model.clone(), fallback, record });
         no
     }
 
     /// Something was learned of a decision; without effect when it is forgotten. O(1).
     pub fn learned(&self, no: DecisionNo, observed: Observed) {
         let mut ring = self.ring.lock();
-        let Some(first) = ring.records.front().map(|(_, record)| record.no) else { return };
+        let Some(first) = ring.records.front().map(|entry| entry.record.no) else { return };
         let at = no.checked_sub(first).and_then(|at| usize::try_from(at).ok());
-        if let Some((_, record)) = at.and_then(|at| ring.records.get_mut(at)) {
+        if let Some(Entry { record, .. }) = at.and_then(|at| ring.records.get_mut(at)) {
             (record.observed, record.changed_ms) = (observed, (self.unix_ms)());
         }
     }
 
-    /// The newest decision for `attempt`, if it found a place. O(decisions made since).
+    /// The newest `limit` of those that pass the filter; oldest first.
     #[must_use]
-    pub fn of(&self, attempt: AttemptId) -> Option<Decision> {
+    pub fn find(&self, filter: &Filter, limit: usize) -> Vec<Entry> {
         let ring = self.ring.lock();
-        ring.records.iter().rev().find(|(_, record)| record.attempt == attempt).and_then(|(_, record)| record.placed.clone().ok())
-    }
-
-    /// The newest `limit` of those that changed after `since_ms` and are of `request`, if one is named, or of the answer with its id; oldest first.
-    #[must_use]
-    pub fn list(&self, since_ms: u64, limit: usize, request: Option<RequestId>) -> Vec<Record> {
-        self.list_of(None, since_ms, limit, request).into_iter().map(|(_, record)| record).collect()
-    }
-
-    /// As [`Self::list`], with the name of each decision's model, and optionally for one model only.
-    #[must_use]
-    pub fn list_of(&self, model: Option<&str>, since_ms: u64, limit: usize, request: Option<RequestId>) -> Vec<(String, Record)> {
-        let ring = self.ring.lock();
-        let wanted = |(name, record): &&(String, Record)| {
-            model.is_none_or(|model| model == name)
-                && record.changed_ms > since_ms
-                && request.is_none_or(|id| record.attempt.request == id || record.answer == id.0)
+        let wanted = |Entry { model, record, .. }: &&Entry| {
+            filter.model.is_none_or(|wanted| wanted == model)
+                && record.changed_ms > filter.since_ms
+                && filter.request.is_none_or(|id| record.attempt.request == id || record.answer == id.0)
         };
         let mut newest: Vec<_> = ring.records.iter().rev().filter(wanted).take(limit).cloned().collect();
         newest.reverse();
@@ -218,7 +227,7 @@ mod tests {
     #[test]
     fn a_record_has_the_size_that_the_bound_assumes() {
         use millrace_core::route::{ALTERNATIVES_MAX, Alternative};
-        let bytes = size_of::<Record>() + ALTERNATIVES_MAX * size_of::<Alternative>();
+        let bytes = size_of::<Entry>() + ALTERNATIVES_MAX * size_of::<Alternative>();
         assert!(bytes * DECISIONS_MAX <= 4 << 20, "{bytes} bytes a record");
     }
 }

@@ -1,21 +1,22 @@
 //! The state that one replica's requests share. Its rules are in `admission`, `place` and `migrate`.
 //!
-//! A driver starts a request with `check`, `Registry::open`, `place`, `send` and `admit`. It passes each node message to `observe` and
-//! `migrate::take`, calls `look_after` whenever it wakes, answers `Effect::Place` with `place`, `send` and `migrate::retried`, and ends
-//! with `close`.
+//! A driver starts a request with `validate`, `Registry::open`, `route`, `assign` and `admit`. It passes each node event to `hear` and
+//! `RequestState::handle`, calls `look_after` whenever it wakes, answers `Action::Place` with `route`, `assign` and `migrate::retried`,
+//! and ends with `close`.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use millrace_core::identity::Fingerprint;
-use millrace_core::ids::{ReplicaId, RequestId};
+use millrace_core::ids::{NodeId, ReplicaId, RequestId};
 use millrace_core::message::ModelIdentity;
 
 use crate::SharedCluster;
 use crate::models::{Models, Served};
 use crate::nodes::Nodes;
-use crate::registry::{Input, Registry};
+use crate::registry::Registry;
 use crate::routing::Routing;
+use crate::types::NodeEvent;
 
 /// One replica's gateway. Each part has its own lock, so that requests are hashed and placed in parallel.
 /// Clones share all state, and may be bound to different models ([`Gateway::bind`]).
@@ -39,11 +40,6 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// A gateway without requests.
-    pub fn new(me: ReplicaId, model: ModelIdentity, cluster: SharedCluster, nodes: Arc<Nodes>, routing: Routing) -> Self {
-        Self::serving(me, Models::single(model), cluster, nodes, routing)
-    }
-
     /// A gateway for several models, bound to the first as declared.
     pub fn serving(me: ReplicaId, models: Models, cluster: SharedCluster, nodes: Arc<Nodes>, routing: Routing) -> Self {
         let (served, model) = (models.first().clone(), models.first().declared.clone());
@@ -51,9 +47,12 @@ impl Gateway {
         Self { me, fingerprint, served, models, model, cluster, nodes, registry: Arc::default(), routing: Arc::new(routing) }
     }
 
-    /// Compares a node's message with the prediction for its request, and corrects later predictions.
-    pub fn observe(&self, now: Instant, id: RequestId, input: &Input) {
-        self.routing.learn(now, self.registry.input(now, id, input));
+    /// Compares a node's event with the prediction for its attempt, and corrects later predictions. Returns whether it is the first
+    /// report of a KV transfer of this gateway, whose request may have ended or moved.
+    pub fn hear(&self, now: Instant, from: NodeId, event: &NodeEvent) -> bool {
+        let Some(learned) = self.registry.hear(now, from, event) else { return false };
+        self.routing.learn(now, learned);
+        matches!(event, NodeEvent::Transferred(_))
     }
 
     /// Removes a request that has ended or was refused.

@@ -3,14 +3,19 @@
 //! The coordinator drives them with tasks and the simulator with virtual time. The caller passes in the time, request ids and an outbox
 //! for each link; nothing here waits, reads a clock or depends on hash order. Hidden modules are shared within the workspace and are
 //! not a stable API.
+#![cfg_attr(test, allow(deprecated))]
 
 mod admission;
 pub mod asked;
 #[doc(hidden)]
 pub mod auto_join;
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 pub mod decisions;
 #[doc(hidden)]
 pub mod deltas;
+#[doc(hidden)]
+pub mod fallback;
 #[doc(hidden)]
 pub mod gateway;
 #[doc(hidden)]

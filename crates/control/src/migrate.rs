@@ -7,30 +7,18 @@ use millrace_core::message::{Load, Peer, Role};
 use millrace_core::route::{NoPlace, Speed};
 use tracing::info;
 
+#[allow(deprecated)]
+pub use crate::compat::take;
 use crate::gateway::Gateway;
-use crate::nodes::Seen;
 use crate::place::NotPlaced;
-use crate::registry::Input;
-use crate::request::Request;
+use crate::request::{RequestState, Running};
 use crate::types::FailureKind;
 
 /// The log target that operators filter by.
-const LOG: &str = "coordinator::dispatch::run";
-
-/// Passes a node's message to its request.
-pub fn take(now: Instant, request: &mut Request, input: Input) {
-    match input {
-        Input::Token(from, token) => request.token(now, from, token),
-        Input::Failed(from, failed) => {
-            info!(target: LOG, attempt = %failed.attempt, node = %from, kind = ?failed.kind, detail = failed.detail, "an attempt failed");
-            request.failed(now, from, failed);
-        }
-        Input::Handover(from, stats) => request.handover(now, from, stats),
-    }
-}
+pub(crate) const LOG: &str = "coordinator::dispatch::run";
 
 /// Tells an admitted request how a later placement went.
-pub fn retried(now: Instant, request: &mut Request, placed: Result<(), NotPlaced>) {
+pub fn retried(now: Instant, request: &mut RequestState, placed: Result<(), NotPlaced>) {
     match placed {
         Ok(()) => {
             if let Some(running) = request.running().filter(|r| r.id.attempt > 0) {
@@ -47,8 +35,11 @@ pub fn retried(now: Instant, request: &mut Request, placed: Result<(), NotPlaced
 
 impl Gateway {
     /// Tells the request which of its nodes is lost, or that its tenant is.
-    pub fn look_after(&self, now: Instant, request: &mut Request) {
-        let tenant = &request.prompt().tenant;
+    pub fn look_after(&self, now: Instant, request: &mut RequestState) {
+        if let Some(attempt) = request.awaited_report().filter(|attempt| self.is_lost(now, attempt, &attempt.prefill)) {
+            return request.lost(now, attempt.prefill.node);
+        }
+        let tenant = &request.spec().tenant;
         if self.cluster.read().tenant(tenant).is_none() {
             let detail = tenant_gone(tenant);
             return request.cancel(FailureKind::TenantGone, &detail);
@@ -57,16 +48,8 @@ impl Gateway {
             request.measured(&speed);
         }
         let Some(running) = request.running() else { return };
-        let tokens = request.prompt().tokens.len() + request.delivered() as usize;
-        let lost = {
-            let cluster = self.cluster.read();
-            let lost = |peer: &&Peer| {
-                let placed = now.saturating_duration_since(running.placed());
-                let silent = self.nodes.seen(now, &peer.name, peer.epoch).is_none_or(|seen| seen.lost_since(placed));
-                silent || cluster.current(peer.node, peer.epoch).is_none()
-            };
-            running.needs().find(lost).cloned()
-        };
+        let tokens = request.spec().tokens.len() + request.delivered() as usize;
+        let lost = running.needs().find(|peer| self.is_lost(now, running, peer)).cloned();
         if let Some(peer) = lost {
             info!(target: LOG, attempt = %running.id, node = peer.name, "the node of an attempt is lost");
             request.lost(now, peer.node);
@@ -74,6 +57,12 @@ impl Gateway {
             tracing::debug!(target: LOG, attempt = %running.id, node = peer.name, "decodes on a node that is drained");
             request.drained(now);
         }
+    }
+
+    fn is_lost(&self, now: Instant, attempt: &Running, peer: &Peer) -> bool {
+        let placed = now.saturating_duration_since(attempt.placed());
+        let silent = self.nodes.seen(now, &peer.name, peer.epoch).is_none_or(|seen| seen.lost_since(placed));
+        silent || self.cluster.read().current(peer.node, peer.epoch).is_none()
     }
 
     /// How fast a node computes prompts; `None` where it has not measured it lately.
@@ -92,12 +81,12 @@ impl Gateway {
         let blocks = self.blocks(tokens);
         let room = |load: &Load| load.free_blocks as usize + load.evictable_blocks as usize;
         let takes = |node: &Node| {
-            let Some(seen) = self.nodes.seen(now, &node.name, node.epoch).filter(Seen::usable) else { return false };
+            let Some(seen) = self.nodes.seen(now, &node.name, node.epoch) else { return false };
             let since = now - seen.load_age;
             let left = room(&seen.load).checked_sub(blocks);
             seen.load.total_blocks == 0 || left.is_some_and(|left| left >= self.registry.blocks_sent(node.node, since))
         };
-        self.pool(&cluster).any(|node| node.role == Role::Decode && node.state.usable() && takes(node))
+        self.pool(&cluster).any(|node| node.role == Role::Decode && self.nodes.is_usable(now, node) && takes(node))
     }
 }
 

@@ -10,9 +10,11 @@ use std::time::Instant;
 use millrace_core::cluster::{Cluster, Node};
 use millrace_core::identity::Fingerprint;
 use millrace_core::message::ModelIdentity;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::asked::AskedPrefixes;
+use crate::fallback::Fallbacks;
 use crate::gateway::Gateway;
 
 /// Where a coordinator gets the digest of a model's weights.
@@ -35,19 +37,32 @@ pub struct Served {
     pub asked: AskedPrefixes,
     /// Placements so far, for round-robin routing.
     pub(crate) turns: AtomicU64,
+    pub(crate) fallbacks: Mutex<Fallbacks>,
     alias: Option<String>,
 }
 
 impl Served {
     /// A model that has had no request yet.
     pub fn new(declared: ModelIdentity, weights: Weights) -> Self {
-        Self { declared, weights, asked: AskedPrefixes::default(), turns: AtomicU64::new(0), alias: None }
+        Self {
+            declared,
+            weights,
+            asked: AskedPrefixes::default(),
+            turns: AtomicU64::new(0),
+            fallbacks: Mutex::default(),
+            alias: None,
+        }
     }
 
     /// The same model with a second name, which requests and nodes may use but which is not listed.
     #[must_use]
     pub fn with_alias(self, alias: Option<String>) -> Self {
         Self { alias, ..self }
+    }
+
+    /// Its requests that ran aggregated under `--route split`.
+    pub fn fallbacks(&self) -> Fallbacks {
+        self.fallbacks.lock().clone()
     }
 
     fn is_called(&self, name: &str) -> bool {
@@ -233,8 +248,7 @@ impl Gateway {
     /// The nodes that can take a new request for `served` now. Takes the state's lock.
     pub fn usable_nodes(&self, now: Instant, served: &Arc<Served>) -> Vec<Node> {
         let Ok(bound) = self.bind(served, None) else { return Vec::new() };
-        let heard = |node: &Node| self.nodes.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.usable());
-        bound.pool(&self.cluster.read()).filter(|node| node.state.usable() && heard(node)).cloned().collect()
+        bound.pool(&self.cluster.read()).filter(|node| self.nodes.is_usable(now, node)).cloned().collect()
     }
 
     /// Whether any model has a usable node. Takes the state's lock.

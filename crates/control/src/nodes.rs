@@ -5,12 +5,17 @@
 //! be cut in one direction only); it is *lost* for the attempts that run there when
 //! the link is gone or silent for [`SILENT_MAX`]. Several processes may claim one name; they are told apart by `instance`.
 
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millrace_core::cluster::Node;
 use millrace_core::ids::{AttemptId, Epoch, NodeId};
 use millrace_core::message::{Frame, Load, Message, TierLoad};
+use millrace_core::version::Version;
 use parking_lot::RwLock;
 
 /// A node that was not heard from for longer gets no new work.
@@ -25,7 +30,7 @@ pub const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// Hands a message to a link without waiting; `false` when the link is gone or its queue is full.
 pub type Outbox = Arc<dyn Fn(Message) -> bool + Send + Sync>;
 
-/// As [`Outbox`], for a link of protocol 3 or later.
+/// As [`Outbox`], for any frame that the link's protocol version can carry.
 pub type FrameOutbox = Arc<dyn Fn(Frame) -> bool + Send + Sync>;
 
 /// One link of one process. A later link of the same process replaces it.
@@ -79,14 +84,22 @@ pub struct Holder {
     pub silent: Duration,
 }
 
+#[derive(Clone)]
+struct Link {
+    id: LinkId,
+    version: Version,
+    outbox: FrameOutbox,
+    /// The KV index does not have the node's stored blocks yet.
+    indexing: bool,
+}
+
 struct Process {
     instance: u128,
     node: NodeId,
     /// 0 until the process says that it joined.
     epoch: Epoch,
     config: Option<[u8; 32]>,
-    link: Option<(LinkId, Outbox)>,
-    frames: Option<FrameOutbox>,
+    link: Option<Link>,
     linked: Instant,
     load: Load,
     tiers: Option<TierLoad>,
@@ -120,10 +133,11 @@ impl Nodes {
     }
 
     /// A process's link is up. Replaces its former link.
-    pub fn attach(&self, now: Instant, name: &str, instance: u128, outbox: Outbox) -> LinkId {
+    pub fn connect(&self, now: Instant, name: &str, instance: u128, version: Version, outbox: FrameOutbox) -> LinkId {
         let mut table = self.table.write();
         table.links_made += 1;
         let id = LinkId(table.links_made);
+        let link = Some(Link { id, version, outbox, indexing: false });
         table.by_name.retain(|_, processes| {
             processes.retain(|p| p.link.is_some() || now.saturating_duration_since(p.heard) < FORGET_AFTER);
             !processes.is_empty()
@@ -131,8 +145,7 @@ impl Nodes {
         let processes = table.by_name.entry(name.to_owned()).or_default();
         match processes.iter_mut().find(|p| p.instance == instance) {
             Some(process) => {
-                (process.link, process.linked, process.heard, process.answered) = (Some((id, outbox)), now, now, now);
-                process.frames = None;
+                (process.link, process.linked, process.heard, process.answered) = (link, now, now, now);
             }
             None => {
                 if processes.len() >= INSTANCES_MAX {
@@ -140,14 +153,13 @@ impl Nodes {
                     oldest.map(|i| processes.swap_remove(i));
                 }
                 let (node, epoch, load) = (NodeId(0), Epoch(0), Load::default());
-                let (link, linked, loaded, heard, answered) = (Some((id, outbox)), now, now, now, now);
+                let (linked, loaded, heard, answered) = (now, now, now, now);
                 processes.push(Process {
                     instance,
                     node,
                     epoch,
                     config: None,
                     link,
-                    frames: None,
                     tiers: None,
                     linked,
                     load,
@@ -162,36 +174,48 @@ impl Nodes {
         id
     }
 
-    /// The link carries every kind of [`Frame`].
-    pub fn carries_frames(&self, name: &str, link: LinkId, outbox: FrameOutbox) {
-        self.with_link(name, link, |process| process.frames = Some(outbox));
-    }
-
-    /// Whether incarnation `epoch` of `name` has a link of protocol 2, which cannot carry request options.
+    /// The protocol version of the link of incarnation `epoch` of `name`; `None` without a link.
     #[must_use]
-    pub fn is_outdated(&self, name: &str, epoch: Epoch) -> bool {
-        let table = self.table.read();
-        table.by_name.get(name).into_iter().flatten().any(|p| p.epoch == epoch && p.link.is_some() && p.frames.is_none())
+    pub fn version(&self, name: &str, epoch: Epoch) -> Option<Version> {
+        self.link(name, epoch).map(|link| link.version)
     }
 
-    /// As [`Self::send`], for any frame. A node of protocol 2 gets it without its hints, or not at all.
+    /// Sends to incarnation `epoch` of `name`; `false` when it has no link here, or one that is too old for the frame or takes no more.
+    /// A link that takes no more has ended, though what it brought before may still wait to be read: from now on it is none.
     pub fn send_frame(&self, name: &str, epoch: Epoch, frame: Frame) -> bool {
-        let link = {
-            let table = self.table.read();
-            let process = table.by_name.get(name).into_iter().flatten().find(|p| p.epoch == epoch);
-            process.and_then(|p| Some((p.link.as_ref()?.0, p.frames.clone()?)))
-        };
-        let Some((id, outbox)) = link else { return frame.into_message().is_some_and(|message| self.send(name, epoch, message)) };
-        let sent = outbox(frame);
+        let Some(link) = self.link(name, epoch).filter(|link| frame.min_version() <= link.version) else { return false };
+        let sent = (link.outbox)(frame);
         if !sent {
-            self.detach(name, id);
+            self.detach(name, link.id);
         }
         sent
     }
 
+    /// The process on this link has begun or finished reporting its stored blocks. It gets no new work in between.
+    pub fn set_indexing(&self, name: &str, link: LinkId, indexing: bool) {
+        self.with_link(name, link, |process| process.link.iter_mut().for_each(|link| link.indexing = indexing));
+    }
+
+    /// Whether the KV index does not have the stored blocks of incarnation `epoch` of `name` yet.
+    #[must_use]
+    pub fn is_indexing(&self, name: &str, epoch: Epoch) -> bool {
+        self.link(name, epoch).is_some_and(|link| link.indexing)
+    }
+
+    /// Whether this replica may send a member new work.
+    #[must_use]
+    pub fn is_usable(&self, now: Instant, node: &Node) -> bool {
+        let heard = self.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.usable());
+        node.state.usable() && heard && !self.is_indexing(&node.name, node.epoch)
+    }
+
+    fn link(&self, name: &str, epoch: Epoch) -> Option<Link> {
+        self.table.read().by_name.get(name)?.iter().find(|process| process.epoch == epoch)?.link.clone()
+    }
+
     /// A link is gone.
     pub fn detach(&self, name: &str, link: LinkId) {
-        self.with_link(name, link, |process| (process.link, process.frames) = (None, None));
+        self.with_link(name, link, |process| process.link = None);
         (self.changed)();
     }
 
@@ -243,7 +267,7 @@ impl Nodes {
     fn with_link(&self, name: &str, link: LinkId, change: impl FnOnce(&mut Process)) {
         let mut table = self.table.write();
         let processes = table.by_name.get_mut(name).into_iter().flatten();
-        if let Some(process) = processes.into_iter().find(|p| p.link.as_ref().is_some_and(|(id, _)| *id == link)) {
+        if let Some(process) = processes.into_iter().find(|p| p.link.as_ref().is_some_and(|own| own.id == link)) {
             change(process);
         }
     }
@@ -259,39 +283,23 @@ impl Nodes {
         Some(Seen { load: process.load, load_age, silent, deaf, link_age, linked: process.link.is_some() })
     }
 
-    /// Sends to incarnation `epoch` of `name`; `false` when it has no link here or takes no more. A link that takes no more has ended,
-    /// though what it brought before may still wait to be read: from now on it is none.
-    pub fn send(&self, name: &str, epoch: Epoch, message: Message) -> bool {
-        let link = {
-            let table = self.table.read();
-            let mut processes = table.by_name.get(name).into_iter().flatten();
-            processes.find(|p| p.epoch == epoch).and_then(|p| p.link.clone())
-        };
-        let Some((id, outbox)) = link else { return false };
-        let sent = outbox(message);
-        if !sent {
-            self.detach(name, id);
-        }
-        sent
-    }
-
     /// Who is on this link, once it joined.
     #[must_use]
     pub fn who(&self, name: &str, link: LinkId) -> Option<(NodeId, Epoch)> {
         let table = self.table.read();
         let mut processes = table.by_name.get(name)?.iter();
-        let process = processes.find(|p| p.link.as_ref().is_some_and(|(id, _)| *id == link))?;
+        let process = processes.find(|p| p.link.as_ref().is_some_and(|own| own.id == link))?;
         (process.epoch != Epoch(0)).then_some((process.node, process.epoch))
     }
 
-    /// As [`Nodes::send`], to an incarnation of a node by its number.
+    /// As [`Nodes::send_frame`], to an incarnation of a node by its number.
     pub fn send_to(&self, who: (NodeId, Epoch), message: Message) -> bool {
         let name = {
             let table = self.table.read();
             let mut names = table.by_name.iter();
             names.find(|(_, processes)| processes.iter().any(|p| (p.node, p.epoch) == who)).map(|(name, _)| name.clone())
         };
-        name.is_some_and(|name| self.send(&name, who.1, message))
+        name.is_some_and(|name| self.send_frame(&name, who.1, message.into()))
     }
 
     /// Sends to every process that has a link here.
@@ -305,14 +313,14 @@ impl Nodes {
     }
 
     fn send_where(&self, named: impl Fn(&str) -> bool, message: &Message) {
-        let outboxes: Vec<Outbox> = {
+        let outboxes: Vec<FrameOutbox> = {
             let table = self.table.read();
             let processes = table.by_name.iter().filter(|(name, _)| named(name)).flat_map(|(_, processes)| processes);
-            processes.filter_map(|p| p.link.as_ref()).map(|(_, outbox)| outbox.clone()).collect()
+            processes.filter_map(|p| p.link.as_ref()).map(|link| link.outbox.clone()).collect()
         };
         for outbox in outboxes {
             // A link that does not take it ends, and is told when it comes again.
-            outbox(message.clone());
+            outbox(message.clone().into());
         }
     }
 

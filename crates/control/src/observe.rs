@@ -132,6 +132,11 @@ impl Watch {
         })
     }
 
+    /// Whether the attempt has a KV transfer that has not been reported.
+    pub(crate) fn awaits_report(&self) -> bool {
+        self.plan.prefill != self.plan.decode && self.observed.exposed_us.is_none()
+    }
+
     /// A hand-over ended well.
     pub fn handover(&mut self, stats: &HandoverStats) -> Learned {
         if stats.attempt != self.plan.attempt || self.observed.exposed_us.is_some() {

@@ -1,4 +1,4 @@
-//! From the applied state, the nodes' loads and what was just sent, to a ticket on its way.
+//! From the applied state, the nodes' loads and what was just sent, to an assignment on its way.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -6,30 +6,64 @@ use std::time::{Duration, Instant};
 use millrace_core::cluster::{Cluster, Config as Settings};
 use millrace_core::identity::{Chain, TenantKey, block_names};
 use millrace_core::ids::{AttemptId, BlockHash, NodeId, TokenId};
-use millrace_core::message::{Frame, Peer, Reads, Ticket};
+use millrace_core::message::{self, Frame, Peer, Reads, Ticket};
 use millrace_core::route::correct::Correction;
-use millrace_core::route::policy::{self, Policy};
-use millrace_core::route::{Ask, CostModel, Decision, NoPlace, NodeView, Slo, View, read_at};
+use millrace_core::route::hot::Hot;
+use millrace_core::route::policy::{Fallback, Policy};
+use millrace_core::route::{self, Ask, Candidate, CostModel, Decision, NoPlace, NodeView, Query, Slo};
+use millrace_core::version::Version;
 
 use super::decisions::{DecisionNo, Question};
 use super::gateway::Gateway;
 use super::observe::{Plan, Watch};
-use super::reads::ReadPlan;
-use super::request::{Expected, Request};
+use super::reads::{self, ReadPlan};
+use super::request::{Expected, RequestState};
 use super::routing::HotNow;
-use super::types::{CachedAt, Explanation, SubmitError};
+use super::types::{CachedAt, PRIORITY_MAX, SubmitError};
+#[allow(deprecated)]
+pub use crate::compat::Assignment;
 
 /// The log target that operators filter by.
-const LOG: &str = "coordinator::dispatch::place";
+pub(crate) const LOG: &str = "coordinator::dispatch::place";
 
-/// A placement whose ticket has not been sent yet.
+/// The router's answer for one attempt.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Route {
+    /// The nodes, and the predicted cost.
+    pub decision: Decision,
+    /// Why it is aggregated although this gateway runs with `--route split`.
+    pub fallback: Option<Fallback>,
+    /// Where cached blocks would be read.
+    pub reads: ReadPlan,
+}
+
+/// An attempt that has its nodes and has not been sent yet.
 #[derive(Debug)]
-pub struct Assignment {
-    /// The node that gets the ticket.
+#[non_exhaustive]
+pub struct Placement {
+    /// The node that gets the assignment.
     pub prefill: Peer,
-    /// The ticket, which names the decode node.
-    pub ticket: Ticket,
-    reads: Reads,
+    /// Its ticket names the decode node.
+    pub assignment: message::Assignment,
+    /// Why it goes there.
+    pub route: Route,
+}
+
+/// Where a prompt would go now, and why.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Preview {
+    /// Tokens of the prompt.
+    pub prompt_tokens: usize,
+    /// Tokens of a block.
+    pub block_tokens: usize,
+    /// The live nodes and what they are believed to hold.
+    pub nodes: Vec<CachedAt>,
+    /// The prefix of the prompt that is asked for often.
+    pub hot: Option<Hot>,
+    /// Where it would go.
+    pub route: Result<Route, NoPlace>,
 }
 
 /// Why there is no place.
@@ -48,89 +82,110 @@ pub enum NotPlaced {
 
 impl Gateway {
     /// Finds nodes for the next attempt, if possible none that failed the request or is in `avoid`. O(tokens).
-    pub fn place(&self, now: Instant, request: &mut Request, avoid: &[NodeId]) -> Result<Assignment, NotPlaced> {
-        let prompt = request.prompt();
+    pub fn route(&self, now: Instant, request: &mut RequestState, avoid: &[NodeId]) -> Result<Placement, NotPlaced> {
+        let spec = request.spec();
         let avoid: Vec<NodeId> = request.avoid().iter().chain(avoid).copied().collect();
-        let key = self.cluster.read().tenant(&prompt.tenant).copied();
-        let key = key.ok_or_else(|| NotPlaced::NoTenant(prompt.tenant.clone()))?;
+        let key = self.cluster.read().tenant(&spec.tenant).copied();
+        let key = key.ok_or_else(|| NotPlaced::NoTenant(spec.tenant.clone()))?;
         let (tokens, attempt, new) = (request.tokens(), request.next_attempt(), request.is_new());
-        let names = self.names(&key, &prompt.cache_salt, &tokens);
+        let names = self.names(&key, &spec.cache_salt, &tokens);
         let hot = self.routing.hot(now, &names, new);
         if new {
-            self.served.asked.count(now, &prompt.tenant, &names);
+            self.served.asked.count(now, &spec.tenant, &names);
         }
-        let max_new = prompt.sampling.max_new.saturating_sub(request.delivered()).max(1);
+        let max_new = spec.sampling.max_new.saturating_sub(request.delivered()).max(1);
         let answer = request.answer_id().0;
         let question =
             Question { model: self.model.name.clone(), attempt, answer, tokens: tokens.len() as u32, max_new, hot: hot.hot };
-        let (decision, peers, held, reads) = {
-            let cluster = self.cluster.read();
-            let mut views = self.views(now, &cluster, &names);
-            if !request.extras().options.logits.is_plain() {
-                let outdated = |node| cluster.node(node).is_some_and(|n| self.nodes.is_outdated(&n.name, n.epoch));
-                views.retain(|view| !outdated(view.node));
-            }
-            let forced = if new { beside(&mut views, &request.extras().beside, names.len()) } else { None };
-            // The first token is what the objective is about: a request that moved is not refused for it.
-            let slo = objective(cluster.config(), prompt.ttft_max).filter(|_| attempt.attempt == 0);
-            // Requests with one cache key break ties the same way.
-            let seed = Some(request.extras().options.cache_key).filter(|key| *key != 0 && new).unwrap_or(seed(attempt));
-            let ask = Ask { seed, exclude: &avoid, slo, ..self.ask(tokens.len(), max_new, &hot) };
-            let (decision, reads) = self.decide(now, (&cluster, &names), &views, &ask, (request.holder(), forced));
-            let placed = decision.as_ref().ok();
-            // Not the decision's word: that counts what is still being computed, for which the request has to wait.
-            let held = placed.and_then(|decision| views.iter().find(|view| view.node == decision.prefill));
-            let held = held.map_or(0, |view| view.prefix_blocks).max(reads.reach.map_or(0, |reach| reach.blocks()));
-            let peers = placed.and_then(|decision| peers(&cluster, decision));
-            if reads.decode_percent.is_some() {
-                self.routing.stored.lock().add(&names);
-            }
-            (decision, peers, held, reads.advice(&cluster))
-        };
-        let no = self.routing.decisions.add(&question, decision.clone());
-        let decision = decision.map_err(NotPlaced::NoPlace)?;
-        let (prefill, decode) = peers.ok_or(NotPlaced::NoPlace(NoPlace::NoNodes))?;
-        self.routing.placed(now, &names, hot.hot, &decision);
-        let ticket = self.ticket(now, request, tokens, key, decode.clone());
+        let ask = Ask { exclude: &avoid, ..self.ask(tokens.len(), max_new, &hot) };
+        let chosen = self.choose(now, request, &names, ask);
+        let fallback = chosen.as_ref().ok().and_then(|chosen| chosen.route.fallback);
+        if attempt.attempt == 0 && fallback.is_some_and(|fallback| self.expects_node(now, fallback)) {
+            return Err(NotPlaced::NoPlace(NoPlace::NoNodes));
+        }
+        let decision = chosen.as_ref().map(|chosen| chosen.route.decision.clone()).map_err(|error| *error);
+        let no = self.routing.decisions.record(&question, decision, fallback);
+        let Chosen { route, prefill, decode, held_blocks, advice } = chosen.map_err(NotPlaced::NoPlace)?;
+        let decision = &route.decision;
+        self.routing.placed(now, &names, hot.hot, decision);
         tracing::debug!(
-            target: LOG, attempt = %ticket.attempt, prefill = prefill.name, decode = decode.as_ref().map(|peer| peer.name.as_str()),
+            target: LOG, %attempt, prefill = prefill.name, decode = decode.as_ref().map(|peer| peer.name.as_str()),
             cached_blocks = decision.prefill_cached_blocks, cost_us = decision.cost.total_us(), "placed"
         );
         request.expects(Expected {
-            cached_tokens: held.saturating_mul(self.block_tokens() as u32),
+            cached_tokens: held_blocks.saturating_mul(self.block_tokens() as u32),
             first_token: Duration::from_micros(decision.cost.ttft_us),
             ..Expected::default()
         });
-        self.watch(now, no, &question, decision, (&prefill, decode.as_ref().unwrap_or(&prefill)));
-        Ok(Assignment { prefill, ticket, reads })
+        self.watch(now, no, &question, decision.clone(), (&prefill, decode.as_ref().unwrap_or(&prefill)));
+        let mut assignment = self.assignment(now, request, tokens, key);
+        (assignment.ticket.decode, assignment.options.reads) = (decode, advice);
+        Ok(Placement { prefill, assignment, route })
     }
 
-    /// Sends the ticket. Read the clock again for `leaves`: hashing takes time, and a link younger than its attempt counts as lost.
-    pub fn send(&self, leaves: Instant, request: &mut Request, assignment: Assignment) -> Result<(), NotPlaced> {
-        let Assignment { prefill, ticket, reads } = assignment;
-        let (decode, mut options) = (ticket.decode.clone(), request.extras().options.clone());
-        options.reads = reads;
-        if !self.nodes.send_frame(&prefill.name, prefill.epoch, Frame::assign(ticket, options)) {
+    /// The part of [`Self::route`] that holds the state's lock.
+    fn choose(&self, now: Instant, request: &RequestState, names: &[BlockHash], ask: Ask) -> Result<Chosen, NoPlace> {
+        let (cluster, spec, attempt, new) = (self.cluster.read(), request.spec(), request.next_attempt(), request.is_new());
+        let (mut views, needed) = (self.views(now, &cluster, names), spec.options.min_version());
+        if needed > Version::MIN {
+            views.retain(|view| !cluster.node(view.node).is_some_and(|node| self.is_older(node, needed)));
+        }
+        let mut policy = new.then(|| beside(&mut views, &spec.beside, names.len())).flatten().unwrap_or(self.routing.policy());
+        let mut nodes = self.candidates(now, &cluster, views, names);
+        if let Some(holder) = request.holder() {
+            nodes.iter_mut().for_each(|node| node.leave(holder));
+            policy = Policy::Split;
+        }
+        // The first token is what the objective is about: a request that moved is not refused for it.
+        let slo = objective(cluster.config(), spec.ttft_max).filter(|_| attempt.attempt == 0);
+        // Requests with one cache key break ties the same way.
+        let seed = Some(spec.options.cache_key).filter(|key| *key != 0 && new).unwrap_or(seed(attempt));
+        let route = self.decide(cluster.config(), &mut nodes, names, Ask { seed, slo, ..ask }, policy)?;
+        let Route { decision, reads, .. } = &route;
+        // Not the decision's word: that counts what is still being computed, for which the request has to wait.
+        let held = nodes.iter().find(|node| node.view.node == decision.prefill).map_or(0, |node| node.view.prefix_blocks);
+        let held_blocks = held.max(reads.reach.map_or(0, |reach| reach.blocks()));
+        if reads.decode_percent.is_some() {
+            self.routing.stored.lock().add(names);
+        }
+        let (prefill, decode) = peers(&cluster, decision).ok_or(NoPlace::NoNodes)?;
+        Ok(Chosen { advice: reads.advice(&cluster), route, prefill, decode, held_blocks })
+    }
+
+    /// Sends the assignment. Read the clock again for `leaves`: hashing takes time, and a link younger than its attempt counts as lost.
+    pub fn assign(&self, leaves: Instant, request: &mut RequestState, placement: Placement) -> Result<(), NotPlaced> {
+        let Placement { prefill, assignment, route } = placement;
+        let decode = assignment.ticket.decode.clone();
+        if !self.nodes.send_frame(&prefill.name, prefill.epoch, Frame::Assignment(assignment)) {
             return Err(NotPlaced::Unsent);
         }
+        match route.fallback {
+            Some(reason) => self.fell_back(leaves, reason),
+            None if decode.is_some() => self.served.fallbacks.lock().recovered(),
+            None => {}
+        }
+        request.fallback = route.fallback;
         request.placed(leaves, prefill, decode);
         Ok(())
     }
 
-    fn ticket(&self, now: Instant, request: &Request, tokens: Vec<TokenId>, key: TenantKey, decode: Option<Peer>) -> Ticket {
-        let prompt = request.prompt();
-        Ticket {
+    /// The request's next assignment, without a decode node.
+    fn assignment(&self, now: Instant, request: &RequestState, tokens: Vec<TokenId>, tenant_key: TenantKey) -> message::Assignment {
+        let spec = request.spec();
+        let mut assignment = message::Assignment::new(Ticket {
             attempt: request.next_attempt(),
             gateway: self.me,
-            decode,
+            decode: None,
             tokens,
-            prompt_tokens: prompt.tokens.len() as u32,
-            sampling: prompt.sampling.clone(),
-            tenant_key: key,
-            cache_salt: prompt.cache_salt.clone(),
+            prompt_tokens: spec.tokens.len() as u32,
+            sampling: spec.sampling.clone(),
+            tenant_key,
+            cache_salt: spec.cache_salt.clone(),
             budget_us: request.time_left(now).as_micros() as u64,
-            trace: prompt.trace,
-        }
+            trace: spec.trace,
+        });
+        (assignment.options, assignment.priority) = (spec.options.clone(), spec.priority.clamp(-PRIORITY_MAX, PRIORITY_MAX));
+        assignment
     }
 
     /// From now on what the nodes say of the attempt is compared with what was predicted.
@@ -175,31 +230,31 @@ impl Gateway {
         }
     }
 
-    /// Where it goes; from `holder`, if one is named, the KV is taken.
     fn decide(
         &self,
-        now: Instant,
-        (cluster, names): (&Cluster, &[BlockHash]),
-        nodes: &[NodeView],
-        ask: &Ask,
-        (holder, forced): (Option<NodeId>, Option<Policy>),
-    ) -> (Result<Decision, NoPlace>, ReadPlan) {
-        let read = holder.map(|holder| read_at(nodes, holder));
-        let view = View { nodes: read.as_deref().unwrap_or(nodes), costs: cluster.config().costs(CostModel::default()) };
-        let (policy, turn) = (self.routing.policy(), self.served.turns.fetch_add(1, Ordering::Relaxed));
-        let policy = if read.is_some() { Policy::Split } else { forced.unwrap_or(policy) };
-        let mut tiers = self.tiers(now, cluster, nodes, names);
-        let reaches = tiers.reaches(&view, ask);
-        let mut decision = policy::place_with(policy, turn, &view, ask, &reaches);
+        config: &Settings,
+        nodes: &mut [Candidate],
+        names: &[BlockHash],
+        ask: Ask,
+        policy: Policy,
+    ) -> Result<Route, NoPlace> {
+        let costs = config.costs(CostModel::default());
+        route::reads::plan(nodes, &costs, &ask);
+        let mut query = Query::new(nodes, costs, ask);
+        (query.policy, query.turn) = (policy, self.served.turns.fetch_add(1, Ordering::Relaxed));
+        let mut decision = query.place();
         if matches!(decision, Err(NoPlace::Overloaded { .. })) {
             // Only a guess, so it changes no placement that is possible without it.
             let blocks = self.routing.stored.lock().prefix(names);
             if blocks > 0 {
-                decision = policy::place_with(policy, turn, &view, ask, &tiers.with_shared(&reaches, ask, blocks));
+                let (guessed, mut query) = (reads::with_shared(nodes, &ask, blocks), query);
+                query.nodes = &guessed;
+                decision = query.place();
             }
         }
-        let reads = decision.as_ref().map(|decision| tiers.plan(&reaches, ask, decision)).unwrap_or_default();
-        (decision, reads)
+        let decision = decision?;
+        let fallback = (self.routing.policy() == Policy::Split).then(|| Fallback::of(&query, &decision)).flatten();
+        Ok(Route { reads: ReadPlan::of(nodes, &ask, &decision), decision, fallback })
     }
 
     /// The names of the full blocks of `tokens`. O(tokens): not to be done under the state's lock.
@@ -224,7 +279,7 @@ impl Gateway {
             views.push(NodeView {
                 node: n.node,
                 role: n.role,
-                usable: n.state.usable() && seen.is_some_and(|seen| seen.usable()),
+                usable: self.nodes.is_usable(now, n),
                 epoch: n.epoch,
                 load: seen.map(|seen| seen.load).unwrap_or_default(),
                 prefix_blocks: prefixes.binary_search_by_key(&n.node, |(node, _)| *node).map_or(0, |i| prefixes[i].1),
@@ -239,39 +294,41 @@ impl Gateway {
         views
     }
 
-    pub fn explain(&self, now: Instant, tenant: &str, tokens: &[TokenId], max_new: u32) -> Result<Explanation, SubmitError> {
-        Ok(self.explain_reads(now, tenant, tokens, max_new)?.0)
+    fn candidates(&self, now: Instant, cluster: &Cluster, views: Vec<NodeView>, names: &[BlockHash]) -> Vec<Candidate> {
+        let candidate = |view| {
+            let mut node = Candidate::new(view);
+            node.tiers = self.tiers(now, cluster, &view, names);
+            node
+        };
+        views.into_iter().map(candidate).collect()
     }
 
-    /// [`Self::explain`], and where that placement would read cached blocks.
-    pub fn explain_reads(
-        &self,
-        now: Instant,
-        tenant: &str,
-        tokens: &[TokenId],
-        max_new: u32,
-    ) -> Result<(Explanation, ReadPlan), SubmitError> {
+    /// Where a prompt would go now. Starts nothing. O(tokens).
+    pub fn preview(&self, now: Instant, tenant: &str, tokens: &[TokenId], max_new: u32) -> Result<Preview, SubmitError> {
         let names = self.names_of(tenant, tokens)?;
         let hot = self.routing.hot(now, &names, false);
         let cluster = self.cluster.read();
-        let views = self.views(now, &cluster, &names);
-        let cached = |view: &NodeView| CachedAt {
+        let mut nodes = self.candidates(now, &cluster, self.views(now, &cluster, &names), &names);
+        let ask = Ask { slo: objective(cluster.config(), None), ..self.ask(tokens.len(), max_new, &hot) };
+        let route = self.decide(cluster.config(), &mut nodes, &names, ask, self.routing.policy());
+        let cached = |Candidate { view, .. }: &Candidate| CachedAt {
             node: view.node,
             name: cluster.node(view.node).map(|n| n.name.clone()).unwrap_or_default(),
             cached_blocks: view.prefix_blocks,
         };
-        let ask = Ask { slo: objective(cluster.config(), None), ..self.ask(tokens.len(), max_new, &hot) };
-        let (decision, reads) = self.decide(now, (&cluster, &names), &views, &ask, (None, None));
-        let explanation = Explanation {
-            prompt_tokens: tokens.len(),
-            block_tokens: self.block_tokens(),
-            blocks: tokens.len() / self.block_tokens(),
-            nodes: views.iter().map(cached).collect(),
-            hot: hot.hot,
-            decision,
-        };
-        Ok((explanation, reads))
+        let nodes = nodes.iter().map(cached).collect();
+        Ok(Preview { prompt_tokens: tokens.len(), block_tokens: self.block_tokens(), nodes, hot: hot.hot, route })
     }
+}
+
+/// A route, and what the assignment needs of the applied state.
+struct Chosen {
+    route: Route,
+    prefill: Peer,
+    decode: Option<Peer>,
+    /// Leading blocks that the prefill node has or will load.
+    held_blocks: u32,
+    advice: Reads,
 }
 
 /// Narrows `views` to `nodes`, which are computing the same prompt of `blocks` blocks, and gives the policy that uses them in the

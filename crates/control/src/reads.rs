@@ -7,8 +7,8 @@ use millrace_core::cluster::{Cluster, Node, NodeState};
 use millrace_core::identity::Owner;
 use millrace_core::ids::{BlockHash, Epoch, NodeId};
 use millrace_core::message::{Reads, Source, Tier, TierLoad};
-use millrace_core::route::reads::{Reach, TierView, decode_percent, reaches};
-use millrace_core::route::{Ask, Decision, NodeView, View};
+use millrace_core::route::reads::{Reach, TierView, decode_percent};
+use millrace_core::route::{Ask, Candidate, Decision, NodeView};
 
 use crate::gateway::Gateway;
 
@@ -48,23 +48,17 @@ impl StoredPrompts {
     }
 }
 
-/// The tiers of a model's nodes, with a view to one prompt.
-pub(crate) struct Tiers(Vec<TierView>);
-
 impl Gateway {
-    /// O(nodes x log blocks), and only one look-up for a node whose whole prefix is in its pool.
-    pub(crate) fn tiers(&self, now: Instant, cluster: &Cluster, views: &[NodeView], names: &[BlockHash]) -> Tiers {
-        let of = |view: &NodeView| {
-            let node = cluster.node(view.node)?;
-            let load = self.nodes.tiers(&node.name, node.epoch)?;
-            let held = &names[..names.len().min(view.prefix_blocks as usize)];
-            let in_pool = |name: &BlockHash| !cluster.holders().tiers_of(name).contains(&(view.node, Tier::Disk));
-            let memory_blocks =
-                if load.disk.is_none() || held.last().is_none_or(in_pool) { held.len() } else { held.partition_point(in_pool) };
-            let serves = self.nodes.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.usable());
-            Some(TierView::new(view.node, memory_blocks as u32, serves, load))
-        };
-        Tiers(views.iter().filter_map(of).collect())
+    /// The tiers of a node, with a view to the blocks `names`. O(log blocks), and one look-up if its whole prefix is in its pool.
+    pub(crate) fn tiers(&self, now: Instant, cluster: &Cluster, view: &NodeView, names: &[BlockHash]) -> Option<TierView> {
+        let node = cluster.node(view.node)?;
+        let load = self.nodes.tiers(&node.name, node.epoch)?;
+        let held = &names[..names.len().min(view.prefix_blocks as usize)];
+        let in_pool = |name: &BlockHash| !cluster.holders().tiers_of(name).contains(&(view.node, Tier::Disk));
+        let memory_blocks =
+            if load.disk.is_none() || held.last().is_none_or(in_pool) { held.len() } else { held.partition_point(in_pool) };
+        let serves = self.nodes.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.usable());
+        Some(TierView::new(view.node, memory_blocks as u32, serves, load))
     }
 
     /// The tenants that exist, once this replica has applied the join of an incarnation. It then knows all that are older.
@@ -88,40 +82,33 @@ impl Gateway {
     }
 }
 
-impl Tiers {
-    /// A node that failed the request is no source.
-    pub(crate) fn reaches(&mut self, view: &View, ask: &Ask) -> Vec<Reach> {
-        self.0.iter_mut().for_each(|tiers| tiers.serves &= !ask.exclude.contains(&tiers.node));
-        reaches(view, ask, &self.0)
+/// The nodes if shared storage holds the first `blocks` blocks.
+pub(crate) fn with_shared(nodes: &[Candidate], ask: &Ask, blocks: u32) -> Vec<Candidate> {
+    let mut nodes = nodes.to_vec();
+    for node in &mut nodes {
+        node.reach = node.reach.zip(node.tiers.as_ref()).map(|(reach, tiers)| reach.with_shared(&tiers.load, ask, blocks));
     }
+    nodes
+}
 
-    /// The reaches if shared storage holds the first `blocks` blocks.
-    pub(crate) fn with_shared(&self, reaches: &[Reach], ask: &Ask, blocks: u32) -> Vec<Reach> {
-        reaches.iter().map(|reach| self.load(reach.node).map_or(*reach, |load| reach.with_shared(load, ask, blocks))).collect()
-    }
-
-    pub(crate) fn plan(&self, reaches: &[Reach], ask: &Ask, decision: &Decision) -> ReadPlan {
-        let reach = |node| reaches.iter().find(|reach| reach.node == node).copied();
-        let (Some(own), Some(prefill)) = (reach(decision.prefill), self.load(decision.prefill)) else { return ReadPlan::default() };
-        let decode = decision.decode.and_then(|node| self.load(node));
+impl ReadPlan {
+    pub(crate) fn of(nodes: &[Candidate], ask: &Ask, decision: &Decision) -> Self {
+        let find = |id| nodes.iter().find(|node| node.view.node == id);
+        let (reach, load) = (|id| find(id)?.reach, |id| Some(&find(id)?.tiers.as_ref()?.load));
+        let (Some(own), Some(prefill)) = (reach(decision.prefill), load(decision.prefill)) else { return Self::default() };
+        let decode = decision.decode.and_then(load);
         let at_decode = decision.decode.and_then(reach).map_or(0, |reach| reach.memory_blocks + reach.disk_blocks);
         let rest = (ask.tokens / ask.block_tokens.max(1)).saturating_sub(own.blocks()).max(1);
         let bytes = [rest, own.blocks().saturating_sub(at_decode)].map(|blocks| u64::from(blocks) * ask.block_bytes);
         let queued =
             |load: Option<&TierLoad>| load.and_then(|load| load.shared.as_ref()).map_or(0, |store| store.queued_read_bytes);
-        ReadPlan {
+        Self {
             reach: Some(own),
             decode_percent: decode_percent(prefill, decode, decision.decode_speed.send_bytes_per_s, bytes.into()),
             queued_bytes: [queued(Some(prefill)), queued(decode)],
         }
     }
 
-    fn load(&self, node: NodeId) -> Option<&TierLoad> {
-        self.0.iter().find(|tiers| tiers.node == node).map(|tiers| &tiers.load)
-    }
-}
-
-impl ReadPlan {
     /// What the prefill node is told.
     pub(crate) fn advice(&self, cluster: &Cluster) -> Reads {
         let mut reads = Reads::default();

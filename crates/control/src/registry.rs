@@ -1,28 +1,21 @@
 //! The table of running requests: knows what of them the nodes' own figures cannot show yet.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use millrace_core::ids::{NodeId, RequestId};
-use millrace_core::message::{AttemptFailed, HandoverStats, TokenOut};
 use millrace_core::route::NodeView;
 use parking_lot::Mutex;
 
 use super::decisions::Outcome;
 use super::observe::{Learned, Plan, Watch};
-use super::types::{REQUESTS_MAX, SubmitError};
+use super::types::{NodeEvent, REQUESTS_MAX, SubmitError};
+#[allow(deprecated)]
+pub use crate::compat::Input;
 
-/// What a node said about a request.
-#[derive(Debug)]
-pub enum Input {
-    /// A token.
-    Token(NodeId, TokenOut),
-    /// An attempt's end without its last token.
-    Failed(NodeId, AttemptFailed),
-    /// A hand-over's end.
-    Handover(NodeId, HandoverStats),
-}
+/// Attempts that are over and whose KV transfer report is still accepted; the oldest is forgotten.
+const UNREPORTED_MAX: usize = REQUESTS_MAX;
 
 /// How far the newest attempt of a request is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,6 +46,8 @@ impl Entry {
 #[derive(Default)]
 pub struct Registry {
     entries: Mutex<BTreeMap<RequestId, Entry>>,
+    /// Oldest first. Locked after `entries`.
+    unreported: Mutex<VecDeque<Watch>>,
     stopping: AtomicBool,
 }
 
@@ -75,8 +70,24 @@ impl Registry {
 
     /// The request has ended.
     pub fn close(&self, id: RequestId) -> Learned {
-        let watch = self.entries.lock().remove(&id).and_then(|entry| entry.watch);
-        Learned { observed: watch.map(|mut watch| watch.end(Outcome::Dropped)), ..Learned::default() }
+        let mut entries = self.entries.lock();
+        let watch = entries.remove(&id).and_then(|entry| entry.watch);
+        self.retire(watch, Outcome::Dropped)
+    }
+
+    /// Ends a watch, and keeps it if its KV transfer report may still come. The caller holds `entries`, so that a report finds the
+    /// watch in one place or the other.
+    fn retire(&self, watch: Option<Watch>, outcome: Outcome) -> Learned {
+        let Some(mut watch) = watch else { return Learned::default() };
+        let observed = Some(watch.end(outcome));
+        if watch.awaits_report() {
+            let mut unreported = self.unreported.lock();
+            if unreported.len() >= UNREPORTED_MAX {
+                unreported.pop_front();
+            }
+            unreported.push_back(watch);
+        }
+        Learned { observed, ..Learned::default() }
     }
 
     /// Requests in the table.
@@ -84,17 +95,22 @@ impl Registry {
         self.entries.lock().len()
     }
 
-    /// What an input teaches; nothing when its request has ended.
-    pub fn input(&self, now: Instant, id: RequestId, input: &Input) -> Learned {
-        let mut entries = self.entries.lock();
-        let Some(entry) = entries.get_mut(&id) else { return Learned::default() };
-        let (Input::Token(from, _) | Input::Failed(from, _) | Input::Handover(from, _)) = input;
-        let ours = entry.running().is_some_and(|watch| [watch.plan.prefill.0, watch.plan.decode.0].contains(from));
-        match (entry.watch.as_mut().filter(|_| ours), input) {
-            (Some(watch), Input::Token(_, token)) => watch.token(now, token),
-            (Some(watch), Input::Handover(_, stats)) => watch.handover(stats),
-            (Some(watch), Input::Failed(_, failed)) => watch.failed(failed),
-            (None, _) => Learned::default(),
+    /// What an event teaches; `None` unless its attempt runs on `from`, or it is the first report of an attempt's KV transfer.
+    pub(crate) fn hear(&self, now: Instant, from: NodeId, event: &NodeEvent) -> Option<Learned> {
+        let (mut entries, attempt) = (self.entries.lock(), event.attempt());
+        let ours = |watch: &Watch| watch.plan.attempt == attempt && [watch.plan.prefill.0, watch.plan.decode.0].contains(&from);
+        let entry = entries.get_mut(&attempt.request);
+        let runs = entry.as_ref().is_some_and(|entry| entry.stage != Stage::Waits);
+        match (event, entry.and_then(|entry| entry.watch.as_mut()).filter(|watch| ours(watch))) {
+            (NodeEvent::Token(scored), Some(watch)) if runs => Some(watch.token(now, &scored.token)),
+            (NodeEvent::Failed(failed), Some(watch)) if runs => Some(watch.failed(failed)),
+            (NodeEvent::Transferred(stats), Some(watch)) => watch.awaits_report().then(|| watch.handover(stats)),
+            (NodeEvent::Transferred(stats), None) => {
+                let mut unreported = self.unreported.lock();
+                let at = unreported.iter().rposition(ours)?;
+                Some(unreported.remove(at)?.handover(stats))
+            }
+            _ => None,
         }
     }
 
@@ -103,8 +119,7 @@ impl Registry {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(&id) else { return Learned::default() };
         entry.stage = Stage::Placed;
-        let moved = entry.watch.replace(watch);
-        Learned { observed: moved.map(|mut watch| watch.end(Outcome::Moved)), ..Learned::default() }
+        self.retire(entry.watch.replace(watch), Outcome::Moved)
     }
 
     /// The decoding node has the sequence.

@@ -1,19 +1,29 @@
 //! One running request as a machine: which tokens count, when an attempt is broken, when to try again and when to give up.
 //!
-//! It decides everything that concerns one request alone. Where the next attempt runs is `route::place`'s; the driver
-//! (`run`) places, sends and waits. `handle`-style methods take the time and change the state; [`Request::poll`] is drained
-//! to `None` after each; [`Request::deadline`] says when to call [`Request::on_time`].
+//! It decides everything that concerns one request alone. Where the next attempt runs is the router's; the driver
+//! (`run`) places, sends and waits. `handle`-style methods take the time and change the state; [`RequestState::poll`] is drained
+//! to `None` after each; [`RequestState::deadline`] says when to call [`RequestState::on_time`].
+
+mod attempt;
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
+mod report;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::{AttemptId, NodeId, RequestId, TokenId};
-use millrace_core::message::{AttemptFailed, FailKind, Finish, HandoverStats, Peer, PrefillStats, TokenOut};
+use millrace_core::message::{AttemptFailed, FailKind, Finish, Hits, Peer, PrefillStats, ScoredToken, TokenOut};
 use millrace_core::route::Speed;
+use millrace_core::route::policy::Fallback;
+use tracing::info;
 
-use super::types::{
-    ATTEMPTS_MAX, Delivered, Event, Extras, FailureKind, PRIORITY_MAX, PRIORITY_STEP, Prompt, REQUEST_BUDGET, Usage,
-};
+use super::migrate::LOG;
+use super::types::{ATTEMPTS_MAX, FailureKind, NodeEvent, Output, REQUEST_BUDGET, RequestSpec, RequestStats, Usage};
+pub use attempt::Running;
+#[allow(deprecated)]
+pub use compat::{Effect, Request};
+pub use report::REPORT_WAIT_MAX;
 
 /// An attempt whose first token takes longer is broken, unless it was predicted to take more than a quarter of that: a long prompt may queue,
 /// and machines are slow.
@@ -51,65 +61,14 @@ pub struct Expected {
 
 /// What the driver has to do, in order.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Effect {
+#[non_exhaustive]
+pub enum Action {
     /// Hand this to the client.
-    Deliver(Event),
+    Deliver(Output),
     /// Tell this node to stop.
     Cancel(Peer, AttemptId),
-    /// Find nodes for the next attempt and call [`Request::placed`] or [`Request::unplaced`].
+    /// Find nodes for the next attempt and call [`RequestState::placed`] or [`RequestState::unplaced`].
     Place,
-}
-
-/// An attempt that runs.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Running {
-    /// Its name.
-    pub id: AttemptId,
-    /// Who has the ticket.
-    pub prefill: Peer,
-    /// Who decodes, when that is another node.
-    pub decode: Option<Peer>,
-    /// Index of its first token.
-    first: u32,
-    /// When it was placed.
-    placed: Instant,
-    /// The last moment that it got further.
-    progress: Instant,
-    /// The prefill node has done its part.
-    handed_over: bool,
-}
-
-impl Running {
-    /// The nodes that the attempt still needs.
-    pub fn needs(&self) -> impl Iterator<Item = &Peer> {
-        (!self.handed_over || self.decode.is_none()).then_some(&self.prefill).into_iter().chain(&self.decode)
-    }
-
-    /// Whether the prefill node has done its part, so that the sequence is where it decodes.
-    pub fn handed_over(&self) -> bool {
-        self.handed_over
-    }
-
-    /// When it was placed.
-    pub fn placed(&self) -> Instant {
-        self.placed
-    }
-
-    /// Its node of this number.
-    fn peer(&self, node: NodeId) -> Option<&Peer> {
-        std::iter::once(&self.prefill).chain(&self.decode).find(|peer| peer.node == node)
-    }
-
-    /// Whom to avoid after a failure that `from` reported.
-    fn suspect(&self, from: NodeId, kind: FailKind) -> Option<NodeId> {
-        let other = if from == self.prefill.node { self.decode.as_ref() } else { Some(&self.prefill) };
-        match kind {
-            FailKind::PeerLost => Some(other.map_or(from, |peer| peer.node)),
-            FailKind::Integrity => Some(self.prefill.node),
-            FailKind::Engine | FailKind::Stopping => Some(from),
-            FailKind::NoRoom | FailKind::TooLarge | FailKind::Deadline | FailKind::BadTicket => None,
-        }
-    }
 }
 
 /// Waiting for a place, and since when it is vain.
@@ -123,14 +82,15 @@ struct Pause {
 
 /// A request.
 #[derive(Debug)]
-pub struct Request {
+pub struct RequestState {
     id: RequestId,
-    prompt: Prompt,
-    extras: Extras,
+    spec: RequestSpec,
     started: Instant,
     answer: Vec<TokenId>,
-    early: BTreeMap<u32, TokenOut>,
+    early: BTreeMap<u32, ScoredToken>,
     running: Option<Running>,
+    /// An attempt that is over and whose KV transfer report may still come.
+    unreported: Option<Running>,
     pause: Pause,
     tickets: u16,
     failures: u16,
@@ -140,61 +100,46 @@ pub struct Request {
     /// The node that was left last in this way. One that comes back to it for want of another stays.
     left: Option<Peer>,
     usage: Usage,
+    hits: Option<Hits>,
+    /// Of the newest attempt.
+    pub(crate) fallback: Option<Fallback>,
     /// What was predicted of the running attempt.
     expected: Expected,
     /// Tokens of the prompt that were cached when the first ticket left: later ones find this request's own work, too.
     cached_before: Option<u32>,
-    effects: VecDeque<Effect>,
+    actions: VecDeque<Action>,
     ended: bool,
 }
 
-impl Request {
-    /// A request that asks for its first place at once.
-    pub fn new(now: Instant, id: RequestId, prompt: Prompt) -> Self {
-        let usage = Usage { prompt_tokens: prompt.tokens.len() as u32, ..Usage::default() };
+impl RequestState {
+    /// A request that asks for its first place at once. If another gateway began it, the lost attempt counts as its first.
+    pub fn new(now: Instant, id: RequestId, spec: RequestSpec) -> Self {
+        let cached_before = (!spec.delivered.is_empty()).then_some(spec.cached_tokens);
+        let usage =
+            Usage { prompt_tokens: spec.tokens.len() as u32, cached_tokens: cached_before.unwrap_or(0), ..Usage::default() };
         let pause = Pause { length: PAUSE.0, retry: now, no_nodes_since: None, no_room_since: None };
         Self {
             id,
-            prompt,
-            extras: Extras::default(),
+            answer: spec.delivered.clone(),
+            spec,
             started: now,
-            answer: Vec::new(),
             early: BTreeMap::new(),
             running: None,
+            unreported: None,
             pause,
-            tickets: 0,
+            tickets: cached_before.is_some().into(),
             failures: 0,
             avoid: BTreeSet::new(),
             holder: None,
             left: None,
             usage,
+            hits: None,
+            fallback: None,
             expected: Expected::default(),
-            cached_before: None,
-            effects: VecDeque::from([Effect::Place]),
+            cached_before,
+            actions: VecDeque::from([Action::Place]),
             ended: false,
         }
-    }
-
-    /// A request that another gateway began, if anything of it is delivered. The lost attempt counts as its first.
-    pub fn resumed(now: Instant, id: RequestId, prompt: Prompt, delivered: Delivered) -> Self {
-        let mut request = Self::new(now, id, prompt);
-        if !delivered.tokens.is_empty() {
-            request.answer = delivered.tokens;
-            request.usage.cached_tokens = delivered.cached_tokens;
-            (request.cached_before, request.tickets) = (Some(delivered.cached_tokens), 1);
-        }
-        request
-    }
-
-    /// The same request with extras.
-    #[must_use]
-    pub fn with(self, extras: Extras) -> Self {
-        Self { extras, ..self }
-    }
-
-    /// What it asks beyond its prompt.
-    pub fn extras(&self) -> &Extras {
-        &self.extras
     }
 
     /// Its name.
@@ -204,17 +149,17 @@ impl Request {
 
     /// The id by which the client knows the answer.
     pub fn answer_id(&self) -> RequestId {
-        self.prompt.answer.map_or(self.id, RequestId)
+        self.spec.answer.map_or(self.id, RequestId)
     }
 
     /// What the client asked.
-    pub fn prompt(&self) -> &Prompt {
-        &self.prompt
+    pub fn spec(&self) -> &RequestSpec {
+        &self.spec
     }
 
     /// Everything known so far: the prompt and the tokens delivered.
     pub fn tokens(&self) -> Vec<TokenId> {
-        [self.prompt.tokens.as_slice(), &self.answer].concat()
+        [self.spec.tokens.as_slice(), &self.answer].concat()
     }
 
     /// Tokens delivered.
@@ -261,11 +206,9 @@ impl Request {
         self.ended
     }
 
-    /// Time left for the answer, as nodes are told. They rank by it, so it counts from the beginning for all, shifted by priority.
+    /// Time left for the answer, as nodes are told. They order their queues by it, so it counts from the beginning for all.
     pub fn time_left(&self, now: Instant) -> Duration {
-        let levels = (self.extras.priority.clamp(-PRIORITY_MAX, PRIORITY_MAX) + PRIORITY_MAX).unsigned_abs();
-        let budget = ANSWER_WAIT_MAX + PRIORITY_STEP * levels - PRIORITY_STEP * PRIORITY_MAX.unsigned_abs();
-        (self.started + budget).saturating_duration_since(now)
+        (self.started + ANSWER_WAIT_MAX).saturating_duration_since(now)
     }
 
     /// When its time is used up.
@@ -275,12 +218,15 @@ impl Request {
     }
 
     /// The next thing to do.
-    pub fn poll(&mut self) -> Option<Effect> {
-        self.effects.pop_front()
+    pub fn poll(&mut self) -> Option<Action> {
+        self.actions.pop_front()
     }
 
-    /// When to call [`Request::on_time`].
+    /// When to call [`RequestState::on_time`].
     pub fn deadline(&self) -> Instant {
+        if let Some(deadline) = self.report_deadline() {
+            return deadline;
+        }
         let Some(running) = &self.running else { return self.until().min(self.pause.retry) };
         self.until().min(running.progress + self.patience(running))
     }
@@ -297,6 +243,9 @@ impl Request {
 
     /// Acts on the time.
     pub fn on_time(&mut self, now: Instant) {
+        if self.report_deadline().is_some_and(|deadline| now >= deadline) {
+            self.unreported = None;
+        }
         if self.ended {
             return;
         }
@@ -328,7 +277,7 @@ impl Request {
 
     /// How fast the awaited node has found itself to be. Where it had measured nothing when the attempt was placed, what was predicted is a guess.
     pub fn measured(&mut self, speed: &Speed) {
-        let tokens = (self.prompt.tokens.len() + self.answer.len()) as u64;
+        let tokens = (self.spec.tokens.len() + self.answer.len()) as u64;
         let Expected { cached_tokens, first_token, next_token } = &mut self.expected;
         *first_token = Duration::from_micros(speed.prompt_us((*cached_tokens).into(), tokens)).max(*first_token);
         *next_token = Duration::from_micros(speed.curve_us(STEP_TOKENS, 0)).max(*next_token);
@@ -346,7 +295,8 @@ impl Request {
         if first == 0 {
             self.usage.timings.route_us = self.elapsed_us(now);
         }
-        self.running = Some(Running { id, prefill, decode, first, placed: now, progress: now, handed_over: false });
+        self.running =
+            Some(Running { id, prefill, decode, first, placed: now, progress: now, handed_over: false, reported: false });
     }
 
     /// There is no place now.
@@ -365,19 +315,33 @@ impl Request {
         self.pause.length = (self.pause.length * 2).min(PAUSE.1);
     }
 
-    /// A token came from `from`.
-    pub fn token(&mut self, now: Instant, from: NodeId, token: TokenOut) {
-        let next = self.delivered();
-        let Some(running) = self.running.as_mut().filter(|r| r.id == token.attempt && r.peer(from).is_some()) else {
-            return;
-        };
-        if token.index < next {
+    /// Takes what the node `from` says. What concerns another attempt, or comes from a node that has no part in it, has no effect.
+    pub fn handle(&mut self, now: Instant, from: NodeId, event: NodeEvent) {
+        match event {
+            NodeEvent::Hits(attempt, hits) => {
+                self.hits = self.hits.or(self.running.as_ref().filter(|running| running.is(attempt, from)).map(|_| hits));
+            }
+            NodeEvent::Token(token) => self.token(now, from, token),
+            NodeEvent::Transferred(stats) => self.transferred(now, from, stats),
+            NodeEvent::Failed(failed) => {
+                let attempt = failed.attempt;
+                info!(target: LOG, %attempt, node = %from, kind = ?failed.kind, detail = failed.detail, "an attempt failed");
+                self.failed(now, from, failed);
+                self.unreported.take_if(|unreported| unreported.id == attempt && unreported.prefill.node == from);
+            }
+        }
+    }
+
+    fn token(&mut self, now: Instant, from: NodeId, scored: ScoredToken) {
+        let (next, index) = (self.delivered(), scored.token.index);
+        let Some(running) = self.running.as_mut().filter(|running| running.is(scored.token.attempt, from)) else { return };
+        if index < next {
             return;
         }
         if self.early.is_empty() {
             running.progress = now;
         }
-        self.early.insert(token.index, token);
+        self.early.insert(index, scored);
         while let Some(token) = self.early.remove(&self.delivered()) {
             self.deliver(now, token);
             if self.ended {
@@ -390,7 +354,7 @@ impl Request {
         }
     }
 
-    fn deliver(&mut self, now: Instant, token: TokenOut) {
+    fn deliver(&mut self, now: Instant, ScoredToken { token, scores, .. }: ScoredToken) {
         self.answer.push(token.token);
         if let Some(running) = &mut self.running {
             running.progress = now;
@@ -406,23 +370,25 @@ impl Request {
         self.pause.no_room_since = None;
         self.pause.length = PAUSE.0;
         let TokenOut { index, token, finish, .. } = token;
-        self.effects.push_back(Effect::Deliver(Event::Token { index, token }));
+        self.actions.push_back(Action::Deliver(Output::Token { index, token, scores }));
         if let Some(finish) = finish {
-            self.running = None;
+            if let Some(running) = self.running.take().filter(Running::owes_report) {
+                self.unreported = Some(running);
+            }
             self.finish(now, finish);
         }
     }
 
     fn finish(&mut self, now: Instant, finish: Finish) {
-        self.end(Event::Finished { finish, usage: Box::new(self.took(now)) });
+        self.end(Output::Finished { finish, stats: Box::new(self.stats(now)) });
     }
 
     /// What it took until now.
-    pub fn took(&self, now: Instant) -> Usage {
+    pub fn stats(&self, now: Instant) -> RequestStats {
         let mut usage = self.usage.clone();
         usage.completion_tokens = self.delivered();
         usage.timings.total_us = self.elapsed_us(now);
-        usage
+        RequestStats { usage, hits: self.hits.unwrap_or_default(), fallback: self.fallback }
     }
 
     /// The running attempt has computed its prompt.
@@ -430,7 +396,7 @@ impl Request {
         let later = self.running.as_ref().filter(|running| running.id.attempt > 0);
         if let Some(running) = later {
             // What it found cached need not be computed again.
-            let tokens = self.prompt.tokens.len() as u32 + running.first;
+            let tokens = self.spec.tokens.len() as u32 + running.first;
             self.usage.timings.recomputed_tokens += tokens.saturating_sub(stats.cached_tokens);
         }
         if self.usage.timings.prefill.is_none() {
@@ -438,24 +404,13 @@ impl Request {
             let cached_tokens = cached.min(self.usage.prompt_tokens);
             self.usage.cached_tokens = cached_tokens;
             self.usage.timings.prefill = Some(stats);
-            self.effects.push_back(Effect::Deliver(Event::Prefilled { cached_tokens }));
-        }
-    }
-
-    /// The hand-over of an attempt is done.
-    pub fn handover(&mut self, now: Instant, from: NodeId, stats: HandoverStats) {
-        if let Some(running) = self.running.as_mut().filter(|r| r.id == stats.attempt && r.peer(from).is_some()) {
-            running.handed_over = true;
-            running.progress = now;
-            self.usage.timings.handover = Some(stats);
+            self.actions.push_back(Action::Deliver(Output::Prefilled { cached_tokens }));
         }
     }
 
     /// `from` gave up on an attempt.
-    pub fn failed(&mut self, now: Instant, from: NodeId, failed: AttemptFailed) {
-        let Some(running) = self.running.as_ref().filter(|r| r.id == failed.attempt && r.peer(from).is_some()) else {
-            return;
-        };
+    fn failed(&mut self, now: Instant, from: NodeId, failed: AttemptFailed) {
+        let Some(running) = self.running.as_ref().filter(|running| running.is(failed.attempt, from)) else { return };
         let AttemptFailed { kind, detail, .. } = failed;
         match kind {
             FailKind::Deadline => self.fail(FailureKind::Deadline, detail),
@@ -493,6 +448,7 @@ impl Request {
         if self.running.as_ref().is_some_and(|r| r.needs().any(|peer| peer.node == node)) {
             self.broken(now, Some(node), "the node is lost");
         }
+        self.unreported.take_if(|attempt| attempt.prefill.node == node);
     }
 
     /// The node that decodes is to be emptied: stops there, and goes on elsewhere with the KV that it has. It did not fail.
@@ -525,28 +481,33 @@ impl Request {
     /// Asks once: a second place would run the request twice.
     fn ask_for_place(&mut self, now: Instant) {
         self.pause.retry = now;
-        if !self.effects.contains(&Effect::Place) {
-            self.effects.push_back(Effect::Place);
+        if !self.actions.contains(&Action::Place) {
+            self.actions.push_back(Action::Place);
         }
     }
 
     fn stop_attempt(&mut self) {
         self.early.clear();
-        if let Some(running) = self.running.take() {
-            self.effects.push_back(Effect::Cancel(running.prefill, running.id));
-            self.effects.extend(running.decode.map(|peer| Effect::Cancel(peer, running.id)));
+        let Some(running) = self.running.take() else { return };
+        // The decode node has all KV, so the prefill node has only its report left to send. A cancellation could overtake the
+        // decode node's receipt and suppress it.
+        let report_follows = running.handed_over && running.owes_report();
+        let nodes = (!report_follows).then_some(&running.prefill).into_iter().chain(&running.decode);
+        self.actions.extend(nodes.map(|peer| Action::Cancel(peer.clone(), running.id)));
+        if report_follows {
+            self.unreported = Some(running);
         }
     }
 
     fn fail(&mut self, kind: FailureKind, detail: String) {
         self.stop_attempt();
-        self.end(Event::Failed { kind, detail });
+        self.end(Output::Failed { kind, detail });
     }
 
-    fn end(&mut self, last: Event) {
+    fn end(&mut self, last: Output) {
         self.ended = true;
-        self.effects.retain(|effect| *effect != Effect::Place);
-        self.effects.push_back(Effect::Deliver(last));
+        self.actions.retain(|action| *action != Action::Place);
+        self.actions.push_back(Action::Deliver(last));
     }
 
     fn elapsed_us(&self, now: Instant) -> u64 {

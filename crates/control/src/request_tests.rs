@@ -4,6 +4,7 @@ use millrace_core::ids::Epoch;
 use millrace_core::sampling::Sampling;
 
 use super::*;
+use crate::types::{Delivered, Event, Extras, PRIORITY_STEP, Prompt};
 
 const P: NodeId = NodeId(1);
 const D: NodeId = NodeId(2);
@@ -110,7 +111,7 @@ fn a_lost_node_moves_the_request_with_what_was_delivered() {
     assert_eq!(drain(&mut request), [], "prefill has done its part");
     request.lost(t, D);
     let id = AttemptId { request: RequestId(9), attempt: 0 };
-    assert_eq!(drain(&mut request), [Effect::Cancel(peer(P), id), Effect::Cancel(peer(D), id), Effect::Place]);
+    assert_eq!(drain(&mut request), [Effect::Cancel(peer(D), id), Effect::Place], "prefill has only its report left to send");
     assert_eq!(request.tokens(), [10, 11, 12, 100, 101]);
     assert_eq!(request.avoid().iter().copied().collect::<Vec<_>>(), [D]);
     assert_eq!(request.next_attempt().attempt, 1);
@@ -168,7 +169,7 @@ fn a_drained_node_is_left_with_its_kv_and_did_not_fail() {
     assert_eq!(request.decoding(), Some(&peer(D)));
     request.drained(t);
     let id = AttemptId { request: RequestId(9), attempt: 0 };
-    assert_eq!(drain(&mut request), [Effect::Cancel(peer(P), id), Effect::Cancel(peer(D), id), Effect::Place]);
+    assert_eq!(drain(&mut request), [Effect::Cancel(peer(D), id), Effect::Place]);
     assert_eq!((request.holder(), request.avoid().len()), (Some(D), 0));
     request.placed(t, peer(D), Some(peer(NodeId(3))));
     assert_eq!(request.holder(), None);

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
-use millrace_core::ids::{NodeId, TokenId};
-use millrace_core::message::{Finish, HandoverStats, Options, PrefillStats};
-use millrace_core::route::hot::Hot;
-use millrace_core::route::{Decision, NoPlace};
+use millrace_core::ids::{AttemptId, NodeId, TokenId};
+use millrace_core::message::{
+    AttemptFailed, Finish, HandoverStats, Hits, Options, PRIORITY_STEP_US, PrefillStats, ScoredToken, Scores,
+};
+use millrace_core::route::policy::Fallback;
 use millrace_core::sampling::Sampling;
+
+#[allow(deprecated)]
+pub use crate::compat::{Delivered, Event, Explanation, Prompt};
 
 /// Requests that one replica runs at a time; one more gets [`SubmitError::NoCapacity`].
 pub const REQUESTS_MAX: usize = 4096;
@@ -19,31 +23,69 @@ pub const CACHE_SALT_BYTES_MAX: usize = 256;
 /// The tenant that requests without a key belong to; it exists once a leader was elected.
 pub const DEFAULT_TENANT: &str = "default";
 
-/// A request, tokenised and validated.
+/// A tokenized request: all that the gateway is asked for. It goes unchanged from the HTTP handler to placement.
 #[derive(Clone, Debug)]
-pub struct Prompt {
+#[non_exhaustive]
+pub struct RequestSpec {
+    /// From the authenticated caller; see [`DEFAULT_TENANT`].
+    pub tenant: String,
     /// The prompt; not empty, and with `sampling.max_new` at most [`millrace_core::message::TOKENS_MAX`].
     pub tokens: Vec<TokenId>,
-    /// How to draw.
+    /// How to sample.
     pub sampling: Sampling,
-    /// Whose request, from the authenticated caller; see [`DEFAULT_TENANT`].
-    pub tenant: String,
+    /// Sent to the nodes with each assignment.
+    pub options: Options,
+    /// Lower values are scheduled earlier and preempted later; within [`PRIORITY_MAX`].
+    pub priority: i32,
     /// Narrows sharing of cached blocks; at most [`CACHE_SALT_BYTES_MAX`].
     pub cache_salt: Vec<u8>,
-    /// The client's own objective for the time to the first token: refused when it is predicted to be missed.
+    /// The client's own TTFT SLO: the request is refused if it is predicted to miss it.
     pub ttft_max: Option<Duration>,
-    /// The answer's id, when a front has chosen one; else it is the request's.
+    /// The response's id, if the failover proxy or an earlier choice has set it; else it is the request's.
     pub answer: Option<u128>,
     /// W3C trace context: 16 bytes trace id, 8 bytes span id, flags; zeros for none.
     pub trace: [u8; 25],
+    /// Its index among the samples of one prompt.
+    pub sample: usize,
+    /// The nodes of another sample of the same prompt. The first attempt runs there too, so that the prompt is computed once.
+    pub beside: Vec<NodeId>,
+    /// The output that the client has from another gateway; fewer tokens than are asked for.
+    pub delivered: Vec<TokenId>,
+    /// Prompt tokens that the other gateway's first attempt found cached. Ignored while `delivered` is empty.
+    pub cached_tokens: u32,
+    /// The client reads the timings, so they wait for a late KV transfer report.
+    pub timings: bool,
 }
 
-/// Largest magnitude of [`Extras::priority`].
+impl RequestSpec {
+    /// A new request without options.
+    #[must_use]
+    pub fn new(tenant: String, tokens: Vec<TokenId>, sampling: Sampling) -> Self {
+        Self {
+            tenant,
+            tokens,
+            sampling,
+            options: Options::default(),
+            priority: 0,
+            cache_salt: Vec::new(),
+            ttft_max: None,
+            answer: None,
+            trace: [0; 25],
+            sample: 0,
+            beside: Vec::new(),
+            delivered: Vec::new(),
+            cached_tokens: 0,
+            timings: false,
+        }
+    }
+}
+
+/// Largest magnitude of a priority.
 pub const PRIORITY_MAX: i32 = 1000;
 /// One level of priority counts as this much waiting, so no level starves.
-pub const PRIORITY_STEP: Duration = Duration::from_secs(60);
+pub const PRIORITY_STEP: Duration = Duration::from_micros(PRIORITY_STEP_US);
 
-/// What a request may ask beyond its [`Prompt`].
+/// The part of a [`RequestSpec`] that an API adapter reads from optional fields.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Extras {
@@ -55,44 +97,77 @@ pub struct Extras {
     pub beside: Vec<NodeId>,
 }
 
-/// What a client has of an answer that another gateway began.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Delivered {
-    /// The answer's first tokens; fewer than are asked for.
-    pub tokens: Vec<TokenId>,
-    /// Tokens of the prompt that the first attempt found cached.
-    pub cached_tokens: u32,
+/// What a node says about an attempt.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum NodeEvent {
+    /// Before the first token, if any of the prompt came from storage or from another node.
+    Hits(AttemptId, Hits),
+    /// A token.
+    Token(ScoredToken),
+    /// The prefill node's report of a complete KV transfer. It may arrive after the decode node's last token.
+    Transferred(HandoverStats),
+    /// The node gives up.
+    Failed(AttemptFailed),
 }
 
-/// What happens to a running request, in order. `Finished` or `Failed` is the last.
+impl NodeEvent {
+    /// The attempt that it is about.
+    #[must_use]
+    pub const fn attempt(&self) -> AttemptId {
+        match self {
+            Self::Hits(attempt, _) => *attempt,
+            Self::Token(scored) => scored.token.attempt,
+            Self::Transferred(stats) => stats.attempt,
+            Self::Failed(failed) => failed.attempt,
+        }
+    }
+}
+
+/// What the client of a request gets, in order. `Finished` or `Failed` is the last.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Event {
+#[non_exhaustive]
+pub enum Output {
     /// The prompt is computed; comes once, before the first token.
     Prefilled {
         /// As in [`Usage`].
         cached_tokens: u32,
     },
-    /// The next token of the answer; indices count from 0 without a gap. An end-of-text token is delivered too, as the last.
+    /// The next token. An end-of-text token is delivered too, as the last.
     Token {
-        /// Its place in the answer.
+        /// Counts from 0 without a gap.
         index: u32,
         /// The token.
         token: TokenId,
+        /// The log probabilities that the request asked for.
+        scores: Scores,
     },
-    /// The answer is whole.
+    /// The output is complete.
     Finished {
         /// Why it ends.
         finish: Finish,
-        /// What it took.
-        usage: Box<Usage>,
+        /// What is known of the request at this point.
+        stats: Box<RequestStats>,
     },
-    /// The answer ends unfinished.
+    /// The output ends unfinished.
     Failed {
         /// Why.
         kind: FailureKind,
         /// For the client.
         detail: String,
     },
+}
+
+/// How a request was served.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct RequestStats {
+    /// Token counts and timings.
+    pub usage: Usage,
+    /// The prompt's cached tokens by source, if any were loaded.
+    pub hits: Hits,
+    /// Why the last attempt ran aggregated under `--route split`.
+    pub fallback: Option<Fallback>,
 }
 
 /// Why a request that was accepted has no whole answer.
@@ -136,7 +211,7 @@ pub struct Usage {
 pub struct Timings {
     /// The first attempt's prompt.
     pub prefill: Option<PrefillStats>,
-    /// The last hand-over; `None` when one node did both halves.
+    /// The last KV transfer; `None` when one node did both halves, or when the prefill node has not reported it.
     pub handover: Option<HandoverStats>,
     /// The node that decoded last.
     pub decode_node: Option<String>,
@@ -191,23 +266,6 @@ pub enum SubmitError {
     /// This replica cannot serve yet (503), and why.
     #[error("not ready: {0}")]
     NotReady(String),
-}
-
-/// Where a prompt would go now, and why.
-#[derive(Clone, Debug)]
-pub struct Explanation {
-    /// Tokens of the prompt.
-    pub prompt_tokens: usize,
-    /// Tokens of a block.
-    pub block_tokens: usize,
-    /// Full blocks of the prompt.
-    pub blocks: usize,
-    /// The live nodes and what they are believed to hold.
-    pub nodes: Vec<CachedAt>,
-    /// The prefix of the prompt that is asked for often.
-    pub hot: Option<Hot>,
-    /// Where it would go.
-    pub decision: Result<Decision, NoPlace>,
 }
 
 /// What a node is believed to hold of a prompt.
