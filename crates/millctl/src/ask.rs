@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{Hello, Message};
+use millrace_core::message::{Frame, Hello, Message};
 use millrace_net::dial::{DialError, Dialer};
 use millrace_net::endpoint::{CloseCode, Endpoint, EndpointConfig};
 use millrace_net::link::{Link, LinkError, LinkReceiver};
@@ -90,10 +90,10 @@ impl Asker {
         self.asked += 1;
         let asked = self.asked;
         let (link, receiver) = self.link.as_mut()?;
-        link.send(&Message::Query { id: asked, json: query.to_string() }).ok()?;
+        link.send_frame(&Message::Query { id: asked, json: query.to_string() }.into()).ok()?;
         let answer = async {
             loop {
-                if let Message::Answer { id, result } = receiver.recv().await?
+                if let Frame::Message(Message::Answer { id, result }) = receiver.receive().await?
                     && id == asked
                 {
                     return Some(result);

@@ -24,7 +24,7 @@ use super::context::{Door, Reach, Which};
 use super::exit::Exit;
 use super::front::{HttpClient, http_client, is_ready};
 use super::output::Shape;
-use super::status::Served;
+use super::status::{Routing, Served};
 use super::table::{Page, Tone, cell, list};
 
 /// Time for one answer of one process.
@@ -50,6 +50,7 @@ struct Replica {
     member: Result<Member, String>,
     /// The models that it serves.
     models: Vec<Served>,
+    routing: Routing,
     /// What it says of the cluster.
     status: Option<Status>,
     /// The certificate that it showed.
@@ -167,7 +168,17 @@ fn best(replicas: &[Replica]) -> Option<Status> {
 async fn look_at(reach: &Reach, door: Door, client: &HttpClient) -> Replica {
     let (name, address) = (door.to_string(), door.address.clone());
     let member = Err("does not answer in time".into());
-    let mut replica = Replica { name, address, member, models: Vec::new(), status: None, leaf: None, skew_ms: None, http: None };
+    let mut replica = Replica {
+        name,
+        address,
+        member,
+        models: Vec::new(),
+        routing: Routing::default(),
+        status: None,
+        leaf: None,
+        skew_ms: None,
+        http: None,
+    };
     let only = Reach { doors: vec![door], ..reach.clone() };
     let mut asker = match Asker::to(&only) {
         Ok(asker) => asker,
@@ -210,6 +221,7 @@ async fn ask_all(asker: &mut Asker, replica: &mut Replica) {
     let asked = asked.map_err(|error| reason(error, &replica.name));
     replica.member = asked.and_then(|(value, (began, wall))| {
         replica.models = Served::of_member(&value);
+        replica.routing = serde_json::from_value(value.clone()).unwrap_or_default();
         let member: Member = serde_json::from_value(value).map_err(|e| format!("its answer has another shape: {e}"))?;
         let half_ms = began.elapsed().as_millis() as i64 / 2;
         let ours_ms = wall.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as i64 + half_ms;
@@ -255,6 +267,7 @@ mod tests {
             address: format!("{name}:1"),
             member,
             models: Vec::new(),
+            routing: Routing::default(),
             status: None,
             leaf: None,
             skew_ms: None,

@@ -5,6 +5,7 @@
 //! `doctor`, `top`, and so on.
 //! `local` runs processes behind the `front`; `cluster_file` is what a local cluster writes down about itself and `running` finds it; `demo`
 //! is the show. Standard output carries answers only, everything else goes to standard error. The exit codes are [`Exit`].
+#![cfg_attr(test, allow(deprecated))]
 
 pub mod ask;
 mod cache;

@@ -138,6 +138,28 @@ pub(crate) struct Served {
     pub fingerprint: Option<String>,
     /// Whether it has a usable node; the first release does not say.
     pub ready: Option<bool>,
+    /// Its usable prefill nodes.
+    pub prefill: Option<u64>,
+    /// Attempts that ran aggregated under `--route split`, and the newest of them.
+    pub route_fallbacks: u64,
+    pub last_route_fallback: Option<LastFallback>,
+}
+
+#[derive(Deserialize, Clone, Debug, Default)]
+#[serde(default)]
+pub(crate) struct LastFallback {
+    pub reason: String,
+    pub ago_ms: u64,
+}
+
+/// How one gateway routes. Releases before 0.2.0 do not say.
+#[derive(Deserialize, Clone, Debug, Default)]
+#[serde(default)]
+pub(crate) struct Routing {
+    /// Its `--route`.
+    pub route: String,
+    /// The epochs of the nodes whose stored blocks are not in its KV index yet, by name.
+    pub indexing_nodes: BTreeMap<String, u64>,
 }
 
 impl Served {

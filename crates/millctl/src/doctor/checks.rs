@@ -1,6 +1,7 @@
 //! What findings mean: a verdict for each thing that can be wrong, and its cure. Pure: whoever looks is in [`super`].
 
 mod models;
+mod routing;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -279,6 +280,9 @@ fn nodes(findings: &Findings) -> Vec<Check> {
             _ if is_silent(node) => {
                 topic.bad(format_args!("{name} is silent: {heard}"), "see whether its process runs and reaches the replicas")
             }
+            "up" if findings.replicas.iter().any(|replica| replica.routing.indexing_nodes.contains_key(name)) => {
+                topic.warn(format_args!("{name} is adding its stored KV to the index"), "wait: it takes requests within seconds");
+            }
             "up" if !node.usable => topic.bad(
                 format_args!("{name} is heard, but does not hear: it gets no requests"),
                 "look at the network towards it: UDP has to pass both ways",
@@ -357,6 +361,7 @@ fn gateways(findings: &Findings) -> Vec<Check> {
     if let Some((http, Err(error))) = &findings.front {
         topic.bad(format_args!("the local door http://{http}: {error}"), "`millctl local status` tells whether the cluster runs");
     }
+    routing::check(&mut topic, findings);
     let open = findings.replicas.iter().filter(|replica| matches!(replica.http, Some(Ok(())))).count();
     if open == 0 {
         topic.bad("no gateway takes requests", "a gateway needs a usable node, and a node needs a quorum to join");
@@ -393,6 +398,7 @@ mod tests {
             name: format!("c-{id}"),
             address: "h:1".into(),
             models: crate::status::Served::of_member(&member),
+            routing: Default::default(),
             member: Ok(serde_json::from_value(member).unwrap()),
             status: None,
             leaf: Some(leaf),
@@ -487,6 +493,7 @@ mod tests {
         );
         assert_sick(|f| f.status.as_mut().unwrap().nodes[0].last_heard_ms = Some(5000), "nodes: d-1 is silent");
         assert_sick(|f| f.status.as_mut().unwrap().nodes[0].state = "cordoned".into(), "nodes: d-1 is cordoned");
+        assert_sick(|f| f.replicas[1].routing.indexing_nodes = [("d-1".into(), 1)].into(), "nodes: d-1 is adding its stored KV");
         assert_sick(|f| f.status.as_mut().unwrap().nodes[0].usable = false, "nodes: no node is usable: nothing");
         assert_sick(
             |f| f.status.as_mut().unwrap().nodes[0].kind = "prefill".into(),
@@ -503,6 +510,25 @@ mod tests {
         assert_sick(|f| f.cache.as_mut().unwrap()["holders_max"] = json!(3), "index: 3 of at most 3 places");
         assert_sick(|f| f.replicas[0].http = Some(Err("answers 503".into())), "gateways: c-1 at http://127.0.0.1:1 answers 503");
         assert_sick(|f| f.replicas[0].skew_ms = Some((90_000, 1)), "clocks: replicas are 89998 ms apart");
+    }
+
+    #[test]
+    fn aggregated_serving_is_a_finding_only_under_split_routing() {
+        let found = |route: &str, model: Value| {
+            let mut findings = healthy();
+            for replica in &mut findings.replicas[1..] {
+                (replica.routing.route, replica.models) = (route.into(), vec![serde_json::from_value(model.clone()).unwrap()]);
+            }
+            sick(&findings)
+        };
+        let model = |prefill: u64, reason: &str| {
+            let last = json!({"reason": reason, "ago_ms": 5});
+            json!({"name": "m", "ready": true, "prefill": prefill, "route_fallbacks": 2, "last_route_fallback": last})
+        };
+        let finding = "gateways: --route split runs m aggregated on c-2, c-3: no prefill node is usable (4 fallbacks so far)";
+        assert_eq!(found("split", model(0, "no_prefill_node")), [finding]);
+        assert!(found("auto", model(0, "")).is_empty() && found("split", model(1, "no_prefill_node")).is_empty());
+        assert!(found("split", model(1, "kv_capacity"))[0].contains("do not fit"));
     }
 
     #[test]

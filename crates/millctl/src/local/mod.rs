@@ -40,8 +40,6 @@ use super::front;
 
 /// Time that open answers have when the door closes.
 const FRONT_WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long a cluster that can serve waits for the KV in its storage. Storage that hangs must not keep it from starting.
-const STORAGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Where progress is told, one line at a time.
 pub type Say = Arc<dyn Fn(&str) + Send + Sync>;
@@ -182,7 +180,6 @@ pub struct Local {
     stop_watching: Shutdown,
     front: JoinHandle<()>,
     stop_front: Shutdown,
-    has_storage: bool,
     say: Say,
 }
 
@@ -198,7 +195,6 @@ impl Local {
         let http = listener.local_addr().context("the front's own address")?;
         let place = Place::open(&args, http).await?;
         say(&format!("folder {}", place.dir.display()));
-        let has_storage = args.tiers.any();
         let crew = Arc::new(Crew::new(args, bin, say.clone()));
         crew.start_all(&place);
         let (stop_watching, stop_front) = (Shutdown::new(), Shutdown::new());
@@ -207,7 +203,7 @@ impl Local {
         let watching = tokio::spawn(watcher.run(stop_watching.clone()));
         let stopping = stop_front.clone();
         let front = tokio::spawn(front::serve(listener, gateways, async move { drop(stopping.wait().await) }));
-        Ok(Self { http, dir, crew, view, watching, stop_watching, front, stop_front, has_storage, say })
+        Ok(Self { http, dir, crew, view, watching, stop_watching, front, stop_front, say })
     }
 
     /// How the processes are.
@@ -220,7 +216,7 @@ impl Local {
         self.crew.order(name, Order::Kill).await
     }
 
-    /// Waits until every gateway is ready, a leader is known, every node has joined and their stored KV is indexed; tells of each process.
+    /// Waits until every gateway is ready, a leader is known, and every gateway can use every node; tells of each process.
     pub async fn ready(&mut self, wait: Duration) -> Result<()> {
         let (mut board, mut view) = (self.crew.board.subscribe(), self.view.clone());
         let (mut told, began) = (Vec::new(), Instant::now());
@@ -239,11 +235,6 @@ impl Local {
             }
             let missing = missing(&states, &seen);
             if missing.is_empty() {
-                if self.has_storage
-                    && tokio::time::timeout(STORAGE_TIMEOUT, view.wait_for(|view| view.storage_indexed)).await.is_err()
-                {
-                    (self.say)("the KV in storage is not indexed yet; requests may recompute it");
-                }
                 return Ok(());
             }
             tokio::select! {

@@ -4,9 +4,6 @@ use std::path::{Path, PathBuf};
 
 use bytesize::ByteSize;
 use clap::Args;
-use serde_json::Value;
-
-use crate::table::list;
 
 #[derive(Args, Clone, Debug)]
 pub struct TierArgs {
@@ -31,11 +28,6 @@ pub struct TierArgs {
 }
 
 impl TierArgs {
-    /// Whether nodes have a disk or shared storage.
-    pub const fn any(&self) -> bool {
-        self.kv_disk_size.is_some() || self.kv_shared.is_some()
-    }
-
     /// The flags of the node `name` of the cluster in `dir`.
     pub fn flags(&self, dir: &Path, name: &str) -> Vec<String> {
         let paths = [("--kv-disk", self.kv_disk_size.map(|_| dir.join("kv").join(name))), ("--kv-shared", self.kv_shared.clone())];
@@ -48,43 +40,5 @@ impl TierArgs {
         let paths = paths.into_iter().filter_map(|(flag, path)| Some(format!("{flag}={}", path?.display())));
         let sizes = sizes.into_iter().filter_map(|(flag, size)| Some(format!("{flag}={}", size?.as_u64())));
         paths.chain(sizes).chain(self.no_dual_path.then(|| "--no-dual-path".into())).collect()
-    }
-}
-
-/// Whether a `cluster status` shows that requests will find the stored KV: each usable node's tiers have opened or failed, its disk is in
-/// the KV index, and no replica lags behind the one that answered.
-pub fn indexed(status: &Value) -> bool {
-    let opened = |tier: &Value| tier["up"] == true || tier["error"].is_string();
-    let is_indexed = |node: &Value| {
-        let reported = node["tiers"].as_object().is_some_and(|tiers| !tiers.is_empty() && tiers.values().all(opened));
-        reported && node["blocks"]["cached"].as_u64() >= node["tiers"]["disk"]["blocks"].as_u64()
-    };
-    let members = || list(&status["members"]).iter().filter(|member| member["reachable"] == true);
-    let applied = members().find(|member| member["name"] == status["answered_by"]).and_then(|member| member["applied"].as_u64());
-    applied.is_some()
-        && list(&status["nodes"]).iter().filter(|node| node["usable"] == true).all(is_indexed)
-        && members().all(|member| member["applied"].as_u64() >= applied)
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn stored_kv_is_indexed_once_every_tier_has_opened_and_every_replica_has_applied_it() {
-        let status = |tiers: Value, cached: u64, follower_applied: u64| {
-            let member = |name, applied| json!({"name": name, "reachable": true, "applied": applied});
-            let nodes = json!([{"usable": true, "tiers": tiers, "blocks": {"cached": cached}}, {"usable": false, "tiers": {}}]);
-            json!({"answered_by": "a", "members": [member("a", 9), member("b", follower_applied)], "nodes": nodes})
-        };
-        let disk = || json!({"disk": {"up": true, "error": null, "blocks": 5}});
-        assert!(indexed(&status(disk(), 5, 9)));
-        assert!(!indexed(&Value::Null), "no coordinator answered");
-        assert!(!indexed(&status(disk(), 4, 9)) && !indexed(&status(disk(), 5, 8)));
-        assert!(!indexed(&status(json!({}), 0, 9)), "the node has not reported its tiers");
-        assert!(!indexed(&status(json!({"shared": {"up": false, "error": null}}), 0, 9)), "it is opening");
-        assert!(indexed(&status(json!({"disk": {"up": false, "error": "read-only", "blocks": 0}}), 0, 9)));
     }
 }

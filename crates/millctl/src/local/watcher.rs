@@ -10,16 +10,18 @@ use anyhow::Result;
 use millrace_core::message::Role;
 use millrace_net::shutdown::Shutdown;
 use millrace_net::telemetry::tell;
-use serde_json::json;
+use serde::Deserialize;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::crew::Crew;
-use super::{Place, State, tiers};
+use super::{Place, State};
 use crate::ask::Asker;
 use crate::cluster::{Member, Status};
 use crate::cluster_file::CoordinatorEntry;
 use crate::front::Gateway;
+use crate::table::{list, text};
 
 /// Time between two looks while something is missing.
 const LOOK_SOON: Duration = Duration::from_millis(150);
@@ -40,12 +42,15 @@ pub struct View {
     pub nodes: BTreeMap<String, u32>,
     /// The replicas that are members; nobody where no quorum says so.
     pub members: Vec<CoordinatorEntry>,
-    /// Requests will find the KV that the nodes have in storage.
-    pub storage_indexed: bool,
+    /// Nodes that are up and that some gateway cannot use yet.
+    pub unsettled: Vec<String>,
 }
 
 impl View {
-    fn of(status: &Status) -> Self {
+    fn of(answer: &Value) -> Self {
+        let status = Status::deserialize(answer).unwrap_or_default();
+        let unsettled =
+            list(&answer["nodes"]).iter().filter(|node| node["state"] == "up" && !list(&node["unusable_at"]).is_empty());
         let ready = status.members.iter().filter(|member| member.reachable && member.not_ready.is_none());
         // A member added as `localhost:PORT` is started here like one at a loopback address.
         let seen = |member: &Member| {
@@ -62,7 +67,7 @@ impl View {
             nodes: joined.map(|node| (node.name.clone(), node.pid)).collect(),
             // One that cannot be read makes the others no fewer: nobody is taken for gone then.
             members: vouched.map(seen).collect::<Option<_>>().unwrap_or_default(),
-            storage_indexed: false,
+            unsettled: unsettled.map(|node| text(&node["name"])).collect(),
         }
     }
 
@@ -76,7 +81,8 @@ impl View {
 /// The names of processes that do not do their part yet; `leader` when there is none.
 pub fn missing(states: &[State], view: &View) -> Vec<String> {
     let needed = states.iter().filter(|state| !state.dismissed);
-    let mut names: Vec<String> = needed.filter(|state| !view.has(state)).map(|state| state.name.clone()).collect();
+    let lacking = |state: &&State| !view.has(state) || view.unsettled.contains(&state.name);
+    let mut names: Vec<String> = needed.filter(lacking).map(|state| state.name.clone()).collect();
     if view.leader.is_none() {
         names.push("leader".into());
     }
@@ -181,18 +187,15 @@ async fn look(asker: &mut Asker, states: &[State]) -> View {
         return View::default();
     }
     let status = timeout(ANSWER_WAIT_MAX, asker.ask(&json!({"q": "status"}))).await;
-    let status = status.ok().and_then(Result::ok).unwrap_or_default();
-    View { storage_indexed: tiers::indexed(&status), ..View::of(&serde_json::from_value(status).unwrap_or_default()) }
+    View::of(&status.ok().and_then(Result::ok).unwrap_or_default())
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
-
     use super::*;
 
     fn view(status: Value) -> View {
-        View::of(&serde_json::from_value(status).unwrap())
+        View::of(&status)
     }
 
     #[test]
@@ -220,6 +223,17 @@ mod tests {
         assert!(cordoned.has(&states[1]));
         let unled = view(json!({"leader": "x", "quorum": false}));
         assert_eq!(unled.leader, None, "a leader that nobody follows is none");
+    }
+
+    #[test]
+    fn a_node_is_missing_until_every_gateway_can_use_it() {
+        let states = [State { pid: Some(2), serves: true, ..State::new("prefill-1", Role::Prefill) }];
+        let lacking = |state: &str, unusable_at: Value| {
+            let node = json!({"name": "prefill-1", "pid": 2, "state": state, "usable": state == "up", "unusable_at": unusable_at});
+            missing(&states, &view(json!({"leader": "coordinator-1", "quorum": true, "nodes": [node]})))
+        };
+        assert_eq!(lacking("up", json!(["coordinator-3"])), ["prefill-1"]);
+        assert!(lacking("up", json!([])).is_empty() && lacking("cordoned", json!(["coordinator-3"])).is_empty());
     }
 
     #[test]
