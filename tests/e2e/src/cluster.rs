@@ -14,9 +14,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
-use tokio::sync::MutexGuard;
 
 use crate::process::{self, Ended, binary};
+use crate::turns::{self, Turn};
 use crate::{WAIT_MAX, eventually};
 
 /// Time for a cluster to stop when it is asked to.
@@ -127,7 +127,7 @@ pub struct Cluster {
     more: Vec<String>,
     child: Child,
     folder: TempDir,
-    _turn: MutexGuard<'static, ()>,
+    _turn: Turn,
 }
 
 impl Cluster {
@@ -141,7 +141,8 @@ impl Cluster {
 
     /// [`Self::start`] with more flags for `millctl local up`.
     pub async fn start_with(plan: Plan, more: &[&str]) -> Self {
-        let turn = crate::turn().await;
+        let is_tiny = plan.model.starts_with(crate::repository().join("tests/data"));
+        let turn = if is_tiny { turns::shared().await } else { turns::busy().await };
         let folder = tempfile::tempdir().expect("a scratch directory");
         let more: Vec<String> = more.iter().map(ToString::to_string).collect();
         let (child, http) = (Self::spawn(&plan, &more, &folder), SocketAddr::from(([127, 0, 0, 1], 0)));
@@ -203,13 +204,8 @@ impl Cluster {
         ClusterFile::load(&self.dir()).expect("a cluster writes it")
     }
 
-    /// Runs `millctl` on this cluster, which should have a leader ([`process::led`]); `--dir` is added.
+    /// Runs `millctl` on this cluster; `--dir` is added.
     pub async fn millctl(&self, args: &[&str]) -> Ended {
-        process::led(async || self.millctl_once(args).await).await
-    }
-
-    /// Runs `millctl` once, whether or not there is a leader.
-    pub async fn millctl_once(&self, args: &[&str]) -> Ended {
         let dir = self.dir().display().to_string();
         process::run("millctl", &[args, &["--dir", &dir]].concat(), WAIT_MAX).await
     }
@@ -236,7 +232,7 @@ impl Cluster {
     /// # Errors
     /// Nobody answers.
     pub async fn status(&self) -> Result<Status, String> {
-        let ended = self.millctl_once(&["cluster", "status", "-o", "json"]).await;
+        let ended = self.millctl(&["cluster", "status", "-o", "json"]).await;
         serde_json::from_str(&ended.stdout).map_err(|e| format!("{e}: {ended:?}"))
     }
 

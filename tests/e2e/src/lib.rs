@@ -1,12 +1,13 @@
 //! The harness of the end-to-end tests: starts a whole cluster as real processes, talks to it as clients and operators do, and
 //! breaks it on purpose. The tests are in `tests/`.
 //!
-//! The binaries are those that lie beside the test executable, so build the workspace first: `make test` does. Tests
-//! take turns, because a cluster needs the whole machine. That machine may be busy all the same, and stand still for a second: what is
-//! awaited has time ([`eventually`]), and what such a pause can spoil is tried again ([`in_tries`]).
+//! The binaries are those that lie beside the test executable, so build the workspace first: `make test` does. Tests share the
+//! machine through [`turns`]. They wait for conditions ([`eventually`]) and repeat only a fault that missed its moment ([`in_tries`]).
 
 pub mod asked;
 pub mod cluster;
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 pub mod golden;
 pub mod http;
 pub mod matrix;
@@ -14,21 +15,20 @@ pub mod parts;
 pub mod process;
 pub mod relay;
 pub mod stream;
+pub mod turns;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::sync::{Mutex, MutexGuard};
+#[allow(deprecated)]
+pub use compat::{blocking_turn, turn};
 
 /// Longest wait for anything: a hang is a failure, a slow machine is none.
 pub const WAIT_MAX: Duration = Duration::from_secs(120);
-/// How often something is tried that a busy machine may spoil.
+/// How often a fault is injected that may miss its moment.
 pub const TRIES_MAX: usize = 4;
 /// Pause between two looks at something that is awaited.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
-
-/// Held by the one test that may run a cluster.
-static TURN: Mutex<()> = Mutex::const_new(());
 
 /// Looks again and again until there is what is awaited, and panics with the last reason why not after `wait_max`.
 pub async fn eventually<T>(what: &str, wait_max: Duration, mut look: impl AsyncFnMut() -> Result<T, String>) -> T {
@@ -43,8 +43,8 @@ pub async fn eventually<T>(what: &str, wait_max: Duration, mut look: impl AsyncF
     }
 }
 
-/// Tries again what a busy machine has spoiled, and panics after `tries_max` tries. `try_once` gets the number of the try; its error says what
-/// came too late to show anything. What no machine excuses panics there.
+/// Injects a fault again when it missed its moment, and panics after `tries_max` tries. `try_once` gets the number of the try, and its error
+/// says how the fault missed. A wrong result must panic there, so that it is never tried again.
 pub async fn in_tries<T>(what: &str, tries_max: usize, mut try_once: impl AsyncFnMut(usize) -> Result<T, String>) -> T {
     for number in 0..tries_max {
         match try_once(number).await {
@@ -53,19 +53,6 @@ pub async fn in_tries<T>(what: &str, tries_max: usize, mut try_once: impl AsyncF
         }
     }
     panic!("{what}: not in {tries_max} tries")
-}
-
-/// Waits for this test's turn, which lasts until the guard is dropped.
-pub async fn turn() -> MutexGuard<'static, ()> {
-    TURN.lock().await
-}
-
-/// [`turn`] for synchronous tests.
-///
-/// # Panics
-/// When called inside an async runtime.
-pub fn blocking_turn() -> MutexGuard<'static, ()> {
-    TURN.blocking_lock()
 }
 
 /// The root of the repository.

@@ -17,13 +17,14 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStderr, Command};
-use tokio::sync::{MutexGuard, broadcast, watch};
+use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use crate::cluster::{self, Status};
 use crate::process::{self, binary, home};
 use crate::relay::{Listens, Relays};
+use crate::turns::{self, Turn};
 use crate::{WAIT_MAX, http};
 
 /// Lines that one reader may be behind.
@@ -124,7 +125,7 @@ pub struct Parts {
     asker: Asker,
     front: AbortHandle,
     folder: TempDir,
-    _turn: MutexGuard<'static, ()>,
+    _turn: Turn,
 }
 
 impl Drop for Parts {
@@ -147,7 +148,7 @@ impl Parts {
     /// # Errors
     /// A process does not start.
     pub async fn start_with(plan: &Plan, launcher: fn(&str) -> Command) -> Result<Self, String> {
-        let turn = crate::turn().await;
+        let turn = turns::shared().await;
         let folder = tempfile::tempdir().map_err(|e| e.to_string())?;
         let ports = free_ports(home()).map_err(|e| format!("free ports: {e}"))?;
         let kinds = SHAPE.into_iter().flat_map(|(kind, count)| (1..=count).map(move |number| (kind, number)));

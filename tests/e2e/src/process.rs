@@ -8,8 +8,8 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use coordinator::ctl::exit::Exit;
-
+#[allow(deprecated)]
+pub use crate::compat::led;
 use crate::{WAIT_MAX, eventually};
 
 /// Time for the last words of a program that was killed.
@@ -88,23 +88,6 @@ pub async fn run_as(env: &[(String, String)], name: &str, args: &[&str], wait_ma
     let output = output.unwrap_or_else(|e| panic!("{name}: {e}"));
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
     Ended { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
-}
-
-/// Runs `millctl` again while it fails for want of a leader: when a disk is slow for a moment, the replicas choose another.
-///
-/// # Panics
-/// When there is none for too long.
-pub async fn led(mut run: impl AsyncFnMut() -> Ended) -> Ended {
-    eventually("there is a leader", WAIT_MAX, async || {
-        let ended = run().await;
-        // When the machine pauses, those who ask hear nobody for a moment.
-        let leaderless = ["leader", "quorum", "without effect", "no coordinator of the cluster answers"]
-            .iter()
-            .any(|words| ended.stderr.contains(words));
-        let again = ended.code == Some(Exit::Unavailable as i32) && leaderless;
-        if again { Err(format!("{ended:?}")) } else { Ok(ended) }
-    })
-    .await
 }
 
 /// Sends a signal (`KILL`, `STOP`, `CONT`, `TERM`); whether there was a process to take it. The shell's own `kill`: the program

@@ -2,7 +2,7 @@
 
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
-use millrace_e2e::{http, in_tries, prompt, tiny_model};
+use millrace_e2e::{http, prompt, tiny_model};
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -18,19 +18,14 @@ async fn kv_crosses_several_data_connections_unchanged() {
 
     let cluster = Cluster::start_with(plan("split"), &["--data-connections", "3"]).await;
     asked.at = cluster.http;
-    // A short answer can end before the prefill node has reported its transfer.
-    in_tries("a transfer is reported", 20, async |number| {
-        let salt = format!("split {number}");
-        asked.same(&salt, (0..3).map(|n| asked.start(n, &salt, 0).1).collect()).await;
-        if http::metric(cluster.http, "millrace_kv_moved_bytes", "").await? > 0.0 { Ok(()) } else { Err("no bytes".into()) }
-    })
-    .await;
+    asked.same("split", (0..3).map(|n| asked.start(n, "split", 0).1).collect()).await;
+    assert!(http::metric(cluster.http, "millrace_kv_moved_bytes", "").await.unwrap() > 0.0);
     let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.pid("prefill-1", None).await)).unwrap();
     let names = threads.filter_map(|thread| std::fs::read_to_string(thread.unwrap().path().join("comm")).ok());
     assert_eq!(names.filter(|name| name.starts_with("lane-")).count(), 3);
 
     for count in ["0", "9", "many"] {
-        let refused = cluster.millctl_once(&["local", "up", "--model", "unused", "--data-connections", count]).await;
+        let refused = cluster.millctl(&["local", "up", "--model", "unused", "--data-connections", count]).await;
         assert!(refused.stderr.contains("expected 1 to 8 data connections"), "{refused:?}");
     }
 }

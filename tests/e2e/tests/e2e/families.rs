@@ -3,17 +3,23 @@
 //! decode node killed in the middle of answers.
 #![allow(clippy::unwrap_used)]
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
 use millrace_e2e::asked::Asked;
-use millrace_e2e::cluster::{Cluster, Plan};
+use millrace_e2e::cluster::{Cluster, Plan, Status};
 use millrace_e2e::golden::{Row, read};
-use millrace_e2e::{http, in_tries, process, repository};
+use millrace_e2e::{WAIT_MAX, eventually, http, in_tries, process, repository, turns};
 use serde_json::{Value, json};
+
+use crate::e2e::fleet::Fleet;
 
 /// Blocks of a pool that keeps all prompts and answers of one model.
 const POOL_BLOCKS: u32 = 256;
+
+/// Models whose nodes run at the same time.
+const MODELS_AT_ONCE: usize = 4;
 
 /// One model for each kind of layer and of cached state.
 const KILLED: [&str; 9] = [
@@ -37,47 +43,71 @@ fn models() -> Vec<PathBuf> {
     models
 }
 
-/// Asks with token ids; gives how much of the prompt was found cached.
-async fn ask(cluster: &Cluster, row: &Row) -> Result<u64, String> {
-    let tokens = row.output_ids.len();
-    let body = json!({"model": cluster.model, "prompt": row.prompt_ids, "temperature": 0, "max_tokens": tokens, "ignore_eos": true, "return_token_ids": true});
-    let answer = http::send(cluster.http, "POST", "/v1/completions", body.to_string()).await?.ok();
-    let ids: Vec<u32> = serde_json::from_value(answer["choices"][0]["token_ids"].clone()).map_err(|e| format!("{e}: {answer}"))?;
-    row.check(&ids)?;
-    let cached: &Value = &answer["usage"]["prompt_tokens_details"]["cached_tokens"];
-    cached.as_u64().ok_or_else(|| format!("no cached_tokens: {answer}"))
+fn name(model: &Path) -> &str {
+    model.file_name().unwrap().to_str().unwrap()
 }
 
-async fn check(model: &Path) -> Result<(), String> {
-    let rows = read(&model.join("golden.jsonl"));
-    let plan = Plan { coordinators: 1, prefill: 1, decode: 1, kv_blocks: POOL_BLOCKS, route: "split", ..Plan::of(model.into()) };
-    let cluster = Cluster::start(plan).await;
+/// Asks with token ids, and checks the answer's.
+async fn ask(at: SocketAddr, model: &str, row: &Row) -> Value {
+    let body = json!({"model": model, "prompt": row.prompt_ids, "temperature": 0, "max_tokens": row.output_ids.len(), "ignore_eos": true,
+        "return_token_ids": true, "millrace_timings": true});
+    let answer = http::send(at, "POST", "/v1/completions", body.to_string()).await.unwrap().ok();
+    let ids: Vec<u32> = serde_json::from_value(answer["choices"][0]["token_ids"].clone()).unwrap();
+    assert_eq!(row.check(&ids), Ok(()), "{model}");
+    answer
+}
+
+fn cached(answer: &Value) -> u64 {
+    answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
+}
+
+fn node_names(model: &Path) -> [String; 2] {
+    ["prefill", "decode"].map(|role| format!("{role}-{}", name(model)))
+}
+
+async fn holds_no_block(fleet: &Fleet, model: &Path) {
+    eventually(&format!("{} holds no block", name(model)), WAIT_MAX, async || {
+        let status: Status = serde_json::from_value(fleet.json("cluster status").await).unwrap();
+        let idle = status.nodes.iter().filter(|node| node_names(model).contains(&node.name) && node.blocks.in_use == Some(0));
+        if idle.count() == 2 { Ok(()) } else { Err(format!("{status:?}")) }
+    })
+    .await;
+}
+
+async fn check(fleet: &Fleet, path: &Path) {
+    let (at, model, rows) = (fleet.gateways[0], name(path), read(&path.join("golden.jsonl")));
     for row in &rows {
-        ask(&cluster, row).await?;
+        let answer = ask(at, model, row).await;
+        assert!(answer["millrace"]["handover"]["bytes"].as_u64() > Some(0), "{model}: no KV transfer: {answer}");
     }
-    if http::metric(cluster.http, "millrace_kv_moved_bytes", "").await? == 0.0 {
-        return Err("no KV was handed over".into());
-    }
-    cluster.rests().await;
-    let warm = join_all(rows.iter().map(|row| ask(&cluster, row))).await;
-    let cached = warm.into_iter().collect::<Result<Vec<u64>, String>>()?;
-    let long = rows.iter().zip(&cached).filter(|(row, _)| row.prompt_ids.len() > 64);
-    if long.clone().all(|(_, cached)| *cached == 0) {
-        return Err(format!("nothing was cached: {cached:?}"));
-    }
-    cluster.rests().await;
-    Ok(())
+    holds_no_block(fleet, path).await;
+    let warm = join_all(rows.iter().map(|row| ask(at, model, row))).await;
+    let long = rows.iter().zip(&warm).filter(|(row, _)| row.prompt_ids.len() > 64);
+    let hits: Vec<(usize, u64)> = long.map(|(row, answer)| (row.prompt_ids.len(), cached(answer))).collect();
+    let is_mostly_cached = |&(tokens, cached): &(usize, u64)| 2 * cached >= tokens as u64;
+    assert!(!hits.is_empty() && hits.iter().all(is_mostly_cached), "{model}: prompt and cached tokens: {hits:?}");
+    holds_no_block(fleet, path).await;
 }
 
+/// One coordinator serves all models.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_family_gives_the_reference_ids_through_a_hand_over() {
-    let mut wrong = Vec::new();
-    for model in models() {
-        if let Err(reason) = check(&model).await {
-            wrong.push(format!("{}: {reason}", model.display()));
+    let _turn = turns::busy().await;
+    let (mut fleet, models) = (Fleet::new(1).await, models());
+    let served: Vec<String> = models.iter().map(|path| format!("--serve={}={}", name(path), path.display())).collect();
+    fleet.coordinator(1, &served.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    for group in models.chunks(MODELS_AT_ONCE) {
+        for path in group {
+            node_names(path).iter().for_each(|node| fleet.node(node, (name(path), path.to_str().unwrap()), &[]));
+        }
+        for path in group {
+            fleet.usable(1, name(path), 2).await;
+        }
+        join_all(group.iter().map(|path| check(&fleet, path))).await;
+        for node in group.iter().flat_map(|path| node_names(path)) {
+            fleet.stop(&node, "KILL").await;
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 fn split(name: &str, decode: u32) -> (Plan, Vec<Row>) {
@@ -123,7 +153,7 @@ async fn the_second_turn_of_a_hybrid_model_reuses_the_first() {
         let (plan, rows) = split(name, 1);
         let cluster = Cluster::start(plan).await;
         let first = rows.into_iter().find(|row| row.prompt_ids.len() == 100).unwrap();
-        assert_eq!(ask(&cluster, &first).await, Ok(0));
+        assert_eq!(cached(&ask(cluster.http, &cluster.model, &first).await), 0);
         cluster.rests().await;
         // The second turn is the first with half of its answer, so the reference says how it goes on.
         let (said, rest) = first.output_ids.split_at(12);
@@ -131,6 +161,6 @@ async fn the_second_turn_of_a_hybrid_model_reuses_the_first() {
         let body = json!({"model": cluster.model, "prompt": prompt, "temperature": 0, "max_tokens": 12, "ignore_eos": true, "return_token_ids": true});
         let answer = http::send(cluster.http, "POST", "/v1/completions", body.to_string()).await.unwrap().ok();
         assert_eq!(answer["choices"][0]["token_ids"], json!(rest), "{name}");
-        assert_eq!(answer["usage"]["prompt_tokens_details"]["cached_tokens"], 96, "{name}");
+        assert_eq!(cached(&answer), 96, "{name}");
     }
 }

@@ -89,7 +89,6 @@ async fn back(cluster: &Cluster, before: &Status, name: &str, killed: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: make test-long"]
 async fn whoever_is_killed_in_mid_stream_or_at_rest_no_client_notices_and_the_cluster_is_whole_again() {
     let cluster = Cluster::start(Plan::checksum(TOKEN_US)).await;
     let asked = undisturbed(&cluster).await;

@@ -165,7 +165,6 @@ async fn a_sampled_answer_without_a_seed_of_its_own(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: make test-long"]
 async fn answers_of_a_gateway_that_is_lost_go_on_and_clients_see_no_seam() {
     let cluster = Cluster::start(Plan::checksum(TOKEN_US)).await;
     let asked = streams(&cluster).await;

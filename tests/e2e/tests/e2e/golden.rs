@@ -140,7 +140,6 @@ async fn sampled(cluster: &Cluster, rows: &[Row], n: usize) -> Result<(), String
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: make test-long"]
 async fn two_of_each_give_the_reference_ids_all_at_once_and_for_ids_texts_and_chats() {
     let rows = rows();
     let cluster = Cluster::start(Plan { kv_blocks: POOL_BLOCKS, ..Plan::of(real_model()) }).await;

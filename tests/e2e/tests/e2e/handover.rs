@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use millrace_e2e::parts::{Line, Parts, Plan, next, word};
 use millrace_e2e::relay::HANDOVER_WAYS;
 use millrace_e2e::stream::{Answer, End, Events, complete};
-use millrace_e2e::{TRIES_MAX, WAIT_MAX, full, in_tries, prompt, tiny_model};
+use millrace_e2e::{TRIES_MAX, WAIT_MAX, full, in_tries, prompt, tiny_model, turns};
 use serde_json::{Value, json};
 use tokio::sync::broadcast::Receiver;
 use tokio::time::timeout;
@@ -101,6 +101,7 @@ async fn leave(parts: &mut Parts, round: usize, number: usize) -> Result<Duratio
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hand_over_whose_link_is_lost_goes_on_and_what_stands_is_not_sent_again() {
+    let _turn = turns::alone().await;
     let mut parts = parts((3_000, 2_000), 64).await;
     let right = complete(parts.http, COMPLETIONS, &body(&parts, (420, 40), "undisturbed")).await;
     assert_eq!((&right.end, right.ids.len()), (&End::Whole, 40));
@@ -110,7 +111,7 @@ async fn a_hand_over_whose_link_is_lost_goes_on_and_what_stands_is_not_sent_agai
 }
 
 /// Cuts the way from the prefill to the decode node in the middle of a hand-over, until the decode node has given the link up. The tokens are
-/// right in any case; an error when the machine was too busy to cut while some cells stood and others did not, or to go on in time.
+/// right in any case; an error when the machine was too busy to cut while some cells stood and others did not.
 async fn cut(parts: &mut Parts, right: &Answer, salt: &str) -> Result<(), String> {
     let mut lines = parts.follow();
     let events = Events::ask(parts.http, COMPLETIONS, &body(parts, (420, 40), salt), None);
@@ -136,9 +137,11 @@ async fn cut(parts: &mut Parts, right: &Answer, salt: &str) -> Result<(), String
     let (asks, stands) = ("hand-over: goes on over another link", "hand-over: what stands");
     let mine: Vec<&str> = lines.iter().map(|line| line.text.as_str()).filter(|text| text.contains(&attempt)).collect();
     let count = |what: &str| mine.iter().filter(|text| text.contains(what)).count();
-    if answer.timings["attempts"] != 1 || (count(asks), count(stands)) != (1, 1) {
-        return Err(format!("the sender did not ask, or the receiver did not say, once: {}, {mine:#?}", answer.timings));
+    assert_eq!(answer.timings["attempts"], 1, "{mine:#?}");
+    if count(asks) == 0 {
+        return Err("the transfer was through before the cut".into());
     }
+    assert_eq!((count(asks), count(stands)), (1, 1), "the sender asks and the receiver answers once: {mine:#?}");
     let find = |what: &str| mine.iter().find(|text| text.contains(what)).copied().unwrap_or_else(|| panic!("no {what}: {mine:#?}"));
     let (all, stood) = (number(find("hand-over: manifest leaves"), "cells="), number(find(stands), "cells="));
     // Lines of one process are in order; spans leave after the receiver has said what stands, so after the question.
@@ -152,6 +155,7 @@ async fn cut(parts: &mut Parts, right: &Answer, salt: &str) -> Result<(), String
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_decode_node_that_is_stopped_hands_over_what_it_decodes_and_ends() {
+    let _turn = turns::alone().await;
     let mut parts = parts((200, 10_000), 64).await;
     let right = complete(parts.http, COMPLETIONS, &body(&parts, (200, 200), "undisturbed")).await;
     assert_eq!((&right.end, right.ids.len()), (&End::Whole, 200));
@@ -160,8 +164,8 @@ async fn a_decode_node_that_is_stopped_hands_over_what_it_decodes_and_ends() {
     in_tries(what, TRIES_MAX, async |number| stop(&mut parts, &right, &number.to_string()).await).await;
 }
 
-/// Stops the decode node in the middle of an answer. The tokens are right in any case; an error when the machine was too busy to hand over
-/// what the node had, so that it was computed again.
+/// Stops the decode node in the middle of an answer. The tokens are right in any case; an error when the answer
+/// ended before the signal arrived.
 async fn stop(parts: &mut Parts, right: &Answer, salt: &str) -> Result<(), String> {
     let mut lines = parts.follow();
     let mut events = Events::open(parts.http, COMPLETIONS, &body(parts, (200, 200), salt)).await.unwrap();
@@ -179,7 +183,10 @@ async fn stop(parts: &mut Parts, right: &Answer, salt: &str) -> Result<(), Strin
     let number = |key: &str| answer.timings[key].as_u64().unwrap();
     println!("stopped after {had} tokens: gone after {gone:?}, {} tokens computed again", number("recomputed_tokens"));
     assert_eq!(code, Some(0), "it ends by itself");
+    if number("attempts") == 1 {
+        return Err("the answer was faster".into());
+    }
     // Its last block was not full, and the last token of a prompt is always computed.
-    let handed_over = number("attempts") == 2 && number("recomputed_tokens") <= BLOCK_TOKENS;
-    if handed_over { Ok(()) } else { Err(answer.timings.to_string()) }
+    assert!(number("attempts") == 2 && number("recomputed_tokens") <= BLOCK_TOKENS, "{}", answer.timings);
+    Ok(())
 }

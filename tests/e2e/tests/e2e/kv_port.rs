@@ -7,7 +7,7 @@ use std::time::Duration;
 use millrace_e2e::matrix::client::Client;
 use millrace_e2e::matrix::{Asked, Matrix};
 use millrace_e2e::parts::{Line, Plan, next};
-use millrace_e2e::{TRIES_MAX, WAIT_MAX, in_tries, tiny_model};
+use millrace_e2e::{TRIES_MAX, WAIT_MAX, in_tries, tiny_model, turns};
 use tokio::time::timeout;
 
 const PROMPT_TOKENS: usize = 420;
@@ -33,13 +33,14 @@ async fn end_of(client: &mut Client) -> serde_json::Value {
 
 #[tokio::test]
 async fn kv_that_is_lost_while_its_link_lives_is_sent_again_and_only_that() {
+    let _turn = turns::alone().await;
     let mut matrix = cluster().await;
     let asked = matrix.undisturbed(matrix.body(0, PROMPT_TOKENS, ANSWER_TOKENS)).await.unwrap();
     in_tries("a hand-over goes on over another link", TRIES_MAX, async |_| lose_kv(&mut matrix, &asked).await).await;
 }
 
-/// Loses all KV in the middle of a hand-over, until the link is given up. The tokens are right in any case; an error when the machine was too
-/// busy to lose it before its end, or to go on in time.
+/// Loses all KV in the middle of a hand-over, until the link is given up. The tokens are right in any case; an error when the transfer
+/// was through before the loss began.
 async fn lose_kv(matrix: &mut Matrix, asked: &Asked) -> Result<(), String> {
     let mut lines = matrix.parts.follow();
     let mut client = matrix.ask(&asked.body).await.unwrap();
@@ -68,10 +69,10 @@ async fn lose_kv(matrix: &mut Matrix, asked: &Asked) -> Result<(), String> {
     let later = later.skip_while(|text| !text.contains("hand-over: goes on over another link"));
     let again: Vec<String> = later.filter(|text| text.contains("hand-over: cells arrive")).map(|text| span(&text)).collect();
     let timings = &end["millrace"];
-    if timings["attempts"] != 1 || again.is_empty() {
-        return Err(end.to_string());
+    assert!(timings["attempts"] == 1 && timings["recomputed_tokens"] == 0, "{end}");
+    if again.is_empty() {
+        return Err(format!("no page was left to send: {end}"));
     }
-    assert_eq!(timings["recomputed_tokens"], 0, "{end}");
     assert!(!again.contains(&before), "{before} stood, and came again: {again:?}");
     Ok(())
 }
@@ -82,15 +83,11 @@ async fn where_no_port_for_kv_can_be_reached_the_log_says_so_and_no_request_hang
     matrix.parts.relays.set(|weather| weather.lanes_lost = true);
     let mut lines = matrix.parts.follow();
     let body = matrix.body(1, PROMPT_TOKENS, ANSWER_TOKENS);
-    // A gateway that does not hear every node yet may run the request on one node, without a KV transfer.
-    let (client, failed) = in_tries("a KV transfer fails", TRIES_MAX, async |_| {
-        let mut client = matrix.ask(&body).await.unwrap();
-        let end = timeout(WALLED_MAX, end_of(&mut client)).await.expect("it hangs");
-        assert!(!end["whole"].is_null() || end["error"].is_object(), "{end}");
-        let failed = std::iter::from_fn(|| lines.try_recv().ok()).find(|line| line.text.contains("attempt failed"));
-        failed.map(|line| (client, line.text)).ok_or(end.to_string())
-    })
-    .await;
+    let mut client = matrix.ask(&body).await.unwrap();
+    let end = timeout(WALLED_MAX, end_of(&mut client)).await.expect("it hangs");
+    assert!(!end["whole"].is_null() || end["error"].is_object(), "{end}");
+    let failed = std::iter::from_fn(|| lines.try_recv().ok()).find(|line| line.text.contains("attempt failed"));
+    let failed = failed.unwrap_or_else(|| panic!("no KV transfer was tried: {end}")).text;
     assert!(failed.contains("no connection for KV at UDP 127.0.0.1:"), "{failed}");
     // It is remembered: whoever asks next for the same pair of nodes is refused by name, not made to wait.
     let pair = |line: &Line| Some((line.part, line.text.split_once("detail=")?.1.split_whitespace().next()?.to_owned()));

@@ -43,7 +43,7 @@ const EDGES: &[(&str, &[&str])] = &[
         &["millctl", "millrace-api", "millrace-checkpoint", "millrace-control", "millrace-core", "millrace-log", "millrace-net"],
     ),
     ("millrace-e2e", TESTED),
-    ("millrace-sim", &["millrace-control", "millrace-core", "millrace-kernels", "millrace-log"]),
+    ("millrace-sim", &["millrace-control", "millrace-core", "millrace-kernels", "millrace-log", "millrace-net"]),
     ("millrace-load", TESTED),
     ("millrace-fuzz", &["millrace-core", "millrace-checkpoint", "millrace-node", "millrace-log", "coordinator", "millrace-load"]),
 ];
@@ -147,7 +147,7 @@ fn members_take_every_dependency_from_the_workspace() {
 }
 
 /// All Rust files of the repository, from its root.
-fn sources() -> Vec<(PathBuf, String)> {
+pub fn sources() -> Vec<(PathBuf, String)> {
     let (root, mut open, mut files) = (repository(), vec![repository()], Vec::new());
     while let Some(folder) = open.pop() {
         for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
@@ -166,7 +166,7 @@ fn sources() -> Vec<(PathBuf, String)> {
 }
 
 /// A line without its comment. Good enough for what is looked for here: `//` in a text only hides what follows it.
-fn code(line: &str) -> &str {
+pub fn code(line: &str) -> &str {
     line.split("//").next().unwrap()
 }
 

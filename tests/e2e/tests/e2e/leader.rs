@@ -4,14 +4,14 @@
 
 use std::time::Duration;
 
-use millrace_e2e::{process, turn};
+use millrace_e2e::{process, turns};
 
 /// Longest time for five faults.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
 #[tokio::test]
 async fn nobody_notices_that_the_leader_is_lost() {
-    let _turn = turn().await;
+    let _turn = turns::alone().await;
     let ended = process::run("millbench", &["--only", "faults", "--quick"], WAIT_MAX).await;
     println!("{}", ended.stdout);
     assert_eq!(ended.code, Some(0), "{}\n{}", ended.stdout, ended.stderr);

@@ -8,23 +8,24 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use millrace_e2e::cluster::{Cluster, Member, Plan};
+use millrace_e2e::cluster::{Cluster, Member, Plan, gateway};
 use millrace_e2e::stream::{End, complete};
-use millrace_e2e::{TRIES_MAX, WAIT_MAX, eventually, http, in_tries, process, prompt};
+use millrace_e2e::{WAIT_MAX, eventually, http, process, prompt, turns};
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 /// A node that is not heard from for so long gets no new work.
 const FRESH: Duration = Duration::from_secs(1);
 /// For what was on its way.
 const SLACK: Duration = Duration::from_millis(200);
 const CLIENTS: usize = 4;
+const LATER_REQUESTS: usize = 100;
 
 /// Where a request ran.
 #[derive(Debug)]
 struct Ran {
-    begun: Instant,
     attempts: u64,
     nodes: [Option<String>; 2],
 }
@@ -32,85 +33,81 @@ struct Ran {
 /// Sends requests, each unlike all others, until told to stop.
 struct Clients {
     stop: Arc<AtomicBool>,
-    tasks: Vec<tokio::task::JoinHandle<Vec<Ran>>>,
+    ran: watch::Sender<Vec<Ran>>,
+    tasks: Vec<tokio::task::JoinHandle<()>>,
 }
 
 impl Clients {
     fn start(cluster: &Cluster) -> Self {
-        let (stop, sent) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let client = |_| tokio::spawn(ask(cluster.http, cluster.model.clone(), stop.clone(), sent.clone()));
+        let (stop, ran) = (Arc::new(AtomicBool::new(false)), watch::Sender::default());
+        let client = |_| tokio::spawn(ask(cluster.http, cluster.model.clone(), stop.clone(), ran.clone()));
         let tasks = (0..CLIENTS).map(client).collect();
-        Self { stop, tasks }
+        Self { stop, ran, tasks }
+    }
+
+    async fn until(&self, what: &str, holds: impl Fn(&[Ran]) -> bool) {
+        let mut ran = self.ran.subscribe();
+        tokio::time::timeout(WAIT_MAX, ran.wait_for(|ran| holds(ran))).await.expect(what).unwrap();
     }
 
     async fn stop(self) -> Vec<Ran> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut all = Vec::new();
         for task in self.tasks {
-            all.extend(task.await.unwrap());
+            task.await.unwrap();
         }
-        all
+        self.ran.send_replace(Vec::new())
     }
 }
 
-async fn ask(at: SocketAddr, model: String, stop: Arc<AtomicBool>, sent: Arc<AtomicUsize>) -> Vec<Ran> {
-    let mut all = Vec::new();
+async fn ask(at: SocketAddr, model: String, stop: Arc<AtomicBool>, ran: watch::Sender<Vec<Ran>>) {
+    static SENT: AtomicUsize = AtomicUsize::new(0);
     while !stop.load(Ordering::Relaxed) {
-        let number = sent.fetch_add(1, Ordering::Relaxed);
+        let number = SENT.fetch_add(1, Ordering::Relaxed);
         let body = json!({
             "model": model, "prompt": prompt(number, 48), "max_tokens": 6, "ignore_eos": true, "temperature": 0,
             "millrace_timings": true, "cache_salt": number.to_string(),
         });
-        let begun = Instant::now();
         let answer = http::send(at, "POST", "/v1/completions", body.to_string()).await.unwrap().ok();
         let name = |value: &Value| value.as_str().map(str::to_owned);
         let timings = &answer["millrace"];
         let nodes = [name(&timings["prefill"]["node"]), name(&timings["decode_node"])];
-        all.push(Ran { begun, attempts: timings["attempts"].as_u64().unwrap(), nodes });
+        ran.send_modify(|ran| ran.push(Ran { attempts: timings["attempts"].as_u64().unwrap(), nodes }));
     }
-    all
 }
 
-/// Takes a node away under requests. An error when it had none before, or some that came later than a second after it was gone: its last
-/// heartbeat may have waited for a gateway that stood still.
-async fn take_away(cluster: &Cluster, signal: &str, name: &str) -> Result<(), String> {
-    let pid = cluster.pid(name, None).await;
+/// Takes a node away under requests. None that begins more than [`FRESH`] later may be sent to it.
+async fn take_away(cluster: &Cluster, signal: &str, name: &str) {
+    let (pid, members) = (cluster.pid(name, None).await, cluster.status().await.unwrap().members);
+    let chosen = |ran: &Ran| ran.nodes.iter().flatten().any(|node| node == name);
     let clients = Clients::start(cluster);
-    tokio::time::sleep(FRESH).await;
-    let gone = Instant::now();
+    clients.until("the node gets requests", |ran| ran.iter().any(chosen)).await;
     assert!(process::signal(signal, pid));
+    // A gateway that has answered since the signal has also read the node's last heartbeat.
+    for member in &members {
+        assert_eq!(http::send(gateway(member).unwrap(), "GET", "/v1/models", "").await.unwrap().status, 200);
+    }
+    // The timeout is what is tested here, so this is a fixed wait.
     tokio::time::sleep(FRESH + SLACK).await;
     // The first clients may still wait for answers that were on their way.
     let later = Clients::start(cluster);
-    tokio::time::sleep(FRESH * 2).await;
-    let (later, all) = (later.stop().await, clients.stop().await);
+    later.until("requests are served without the node", |ran| ran.len() >= LATER_REQUESTS).await;
+    let wrong: Vec<Ran> = later.stop().await.into_iter().filter(|ran| chosen(ran) || ran.attempts > 1).collect();
+    assert!(wrong.is_empty(), "{signal} of {name}: {wrong:?}");
+    clients.stop().await;
     if signal == "STOP" {
         assert!(process::signal("CONT", pid));
         cluster.rests().await;
     }
-    let chosen = |ran: &&Ran| ran.nodes.iter().flatten().any(|node| node == name);
-    let before = all.iter().filter(|ran| ran.begun < gone).filter(chosen).count();
-    let wrong: Vec<&Ran> = later.iter().filter(|ran| chosen(ran) || ran.attempts > 1).collect();
-    let found = format!("{signal} of {name}: {before} requests went there before, and of {} later ones {wrong:?}", later.len());
-    println!("{found}");
-    let excused = gone + SLACK + FRESH * 2; // no gateway stands still for longer
-    assert!(!later.iter().any(|ran| chosen(&ran) && ran.begun > excused), "{found}");
-    if before > 0 && later.len() > 5 && wrong.is_empty() { Ok(()) } else { Err(found) }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_gone_is_not_chosen_later_than_a_second() {
-    // From the last to the first: a node that stood still is predicted to be slow for a while, so the others are the ones to kill.
-    let mut left = vec![("KILL", "prefill-2"), ("KILL", "decode-2"), ("STOP", "prefill-1"), ("STOP", "decode-1")];
-    in_tries("nobody goes to who is gone", TRIES_MAX, async |_| {
-        let cluster = Cluster::start(Plan { restart: false, ..Plan::checksum(100) }).await;
-        while let Some(&(signal, name)) = left.last() {
-            take_away(&cluster, signal, name).await?;
-            left.pop();
-        }
-        Ok(())
-    })
-    .await;
+    let _turn = turns::alone().await;
+    let cluster = Cluster::start(Plan { restart: false, ..Plan::checksum(100) }).await;
+    // A node that stood still is predicted to be slow for a while, so the others are the ones to kill.
+    for (signal, name) in [("STOP", "decode-1"), ("STOP", "prefill-1"), ("KILL", "decode-2"), ("KILL", "prefill-2")] {
+        take_away(&cluster, signal, name).await;
+    }
 }
 
 /// The nodes' incarnations.
@@ -195,29 +192,26 @@ fn jumping_clock(dir: &Path) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clocks_that_jump_change_nothing() {
+    let _turn = turns::alone().await;
     let dir = tempfile::tempdir().unwrap();
     let env = vec![("LD_PRELOAD".to_owned(), jumping_clock(dir.path()))];
     let cluster = Cluster::start(Plan { env, ..Plan::checksum(100) }).await;
     let before = epochs(&cluster).await;
-    // A leader whose disk is slow for a moment loses its office too.
-    in_tries("a leader stays while clocks jump", TRIES_MAX, async |_| {
-        let leader = cluster.rests().await.leader;
-        let jumps = jumps(&cluster).await;
-        assert_eq!(epochs(&cluster).await, before);
-        let now = cluster.rests().await.leader;
-        if jumps >= 4 && now == leader { Ok(()) } else { Err(format!("{jumps} jumps, {leader:?} led and {now:?} does")) }
-    })
-    .await;
+    let leader = cluster.rests().await.leader;
+    ask_while_clocks_jump(&cluster).await;
+    assert_eq!(epochs(&cluster).await, before);
+    assert_eq!(cluster.rests().await.leader, leader);
 }
 
-/// Asks for answers, for longer than a lease; gives how often their clock had jumped.
-async fn jumps(cluster: &Cluster) -> usize {
-    let (mut created, began) = (Vec::new(), Instant::now());
-    while began.elapsed() < Duration::from_secs(7) {
+/// Asks until the answers' clock has jumped eight times. It jumps once a second, so that takes longer than a lease.
+async fn ask_while_clocks_jump(cluster: &Cluster) {
+    let mut created = Vec::new();
+    eventually("the clock jumps", WAIT_MAX, async || {
         let body = json!({"model": cluster.model, "prompt": [5, 6, 7], "max_tokens": 20, "ignore_eos": true});
         let answer = http::send(cluster.http, "POST", "/v1/completions", body.to_string()).await.unwrap().ok();
         created.push(answer["created"].as_i64().unwrap());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    created.windows(2).filter(|pair| (pair[1] - pair[0]).abs() > 3600).count()
+        let jumps = created.windows(2).filter(|pair| (pair[1] - pair[0]).abs() > 3600).count();
+        if jumps > 7 { Ok(()) } else { Err(format!("{jumps} jumps")) }
+    })
+    .await;
 }

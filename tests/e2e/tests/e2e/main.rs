@@ -1,36 +1,44 @@
 //! End-to-end tests, and checks of the workspace layout.
 //!
-//! Tests that start servers or depend on timing run serially by holding [`millrace_e2e::turn`]. The harness's `Cluster` and `Parts`
-//! take that lock themselves; any other such test must take it. It is not reentrant.
+//! A test that starts servers holds one of the [`millrace_e2e::turns`]. The harness's `Cluster` and `Parts` take a shared one themselves;
+//! a test that depends on timing calls `turns::alone` first.
 #![allow(clippy::unwrap_used, reason = "tests")]
+#![allow(deprecated, reason = "tests may use the wrappers in compat.rs")]
 
-mod agents;
-mod api;
-mod bad_input;
-mod data_connections;
-mod families;
-mod faults;
-mod gateway;
-mod golden;
-mod handover;
-mod identity;
-mod kv_port;
+mod compat;
 mod layout;
-mod leader;
-mod liveness;
-mod matrix;
-mod millctl;
-mod models;
-mod pods;
-mod policy;
-mod pressure;
-mod proxy;
-mod refusals;
-mod relay;
-mod replicas;
-mod route;
-mod soak;
-mod speculation;
-mod tiers;
-mod upgrade;
-mod windows;
+
+/// Gives the tests that start processes one prefix, by which the Makefile selects them.
+#[path = "."]
+mod e2e {
+    mod agents;
+    mod api;
+    mod bad_input;
+    mod data_connections;
+    mod families;
+    mod faults;
+    mod fleet;
+    mod gateway;
+    mod golden;
+    mod handover;
+    mod identity;
+    mod kv_port;
+    mod leader;
+    mod liveness;
+    mod matrix;
+    mod millctl;
+    mod models;
+    mod pods;
+    mod policy;
+    mod pressure;
+    mod proxy;
+    mod refusals;
+    mod relay;
+    mod replicas;
+    mod route;
+    mod soak;
+    mod speculation;
+    mod tiers;
+    mod upgrade;
+    mod windows;
+}

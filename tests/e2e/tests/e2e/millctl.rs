@@ -35,7 +35,7 @@ async fn json(cluster: &Cluster, args: &[&str]) -> Value {
 async fn until(cluster: &Cluster, args: &[&str], code: i32, fits: impl Fn(&Value) -> bool) -> Value {
     let args = [args, &["-o", "json"]].concat();
     eventually(&args.join(" "), WAIT_MAX, async || {
-        let ended = cluster.millctl_once(&args).await;
+        let ended = cluster.millctl(&args).await;
         let answer = (ended.code == Some(code) && !ended.stdout.is_empty()).then(|| read(&ended, code));
         answer.filter(&fits).ok_or_else(|| format!("{ended:?}"))
     })
@@ -225,7 +225,7 @@ async fn contexts(cluster: &Cluster) {
     let millctl = async |more: &[(&str, &str)], args: &[&str]| {
         let more = more.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let env: Vec<(String, String)> = env.iter().cloned().chain(more).collect();
-        process::led(async || process::run_as(&env, "millctl", args, WAIT_MAX).await).await
+        process::run_as(&env, "millctl", args, WAIT_MAX).await
     };
     let doors: Vec<String> = file.coordinators.iter().map(|c| format!("{}={}", c.name, c.quic)).collect();
     let (doors, certs) = (doors.join(","), file.admin_certs.display().to_string());
@@ -295,19 +295,19 @@ async fn losses(cluster: &Cluster) {
     let said = status["unknown"].to_string();
     assert!(said.contains(&leader) && said.contains(&others[0]) && said.contains("no quorum vouches"), "{said}");
     assert_eq!(names(&status["nodes"]), BTreeSet::from(NODES), "what is known is still told");
-    let doctor = read(&cluster.millctl_once(&["doctor", "-o", "json"]).await, 4);
+    let doctor = read(&cluster.millctl(&["doctor", "-o", "json"]).await, 4);
     assert_eq!((&doctor["verdict"], &doctor["quorum"]), (&json!("no_quorum"), &json!(false)));
     assert!(doctor["unknown"].to_string().contains("no quorum vouches"), "{doctor}");
     let cures = doctor["checks"].to_string();
     assert!(cures.contains("2 of 3 replicas must run, 1 do: start 1 more"), "{cures}");
-    let text = cluster.millctl_once(&["cluster", "status"]).await;
+    let text = cluster.millctl(&["cluster", "status"]).await;
     assert!(text.stdout.contains("NO QUORUM") && text.stdout.contains("unknown: ") && text.stderr.contains("hint: "), "{text:?}");
-    let refused = cluster.millctl_once(&["nodes", "cordon", "decode-1"]).await;
+    let refused = cluster.millctl(&["nodes", "cordon", "decode-1"]).await;
     assert_eq!(refused.code, Some(4), "{refused:?}");
     kill(cluster, &others[1]).await;
-    let nobody = read(&cluster.millctl_once(&["doctor", "-o", "json"]).await, 4);
+    let nobody = read(&cluster.millctl(&["doctor", "-o", "json"]).await, 4);
     assert_eq!(nobody["unknown"][0], "everything about the cluster: no replica answers");
-    let silent = cluster.millctl_once(&["cluster", "status"]).await;
+    let silent = cluster.millctl(&["cluster", "status"]).await;
     assert!(silent.code == Some(4) && silent.stderr.contains("no coordinator of the cluster answers"), "{silent:?}");
 }
 

@@ -20,7 +20,7 @@ async fn streams_survive_a_killed_gateway_and_finish_after_sigterm() {
     let mut proxy = command.stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
     let line = BufReader::new(proxy.stdout.take().unwrap()).lines().next_line().await.unwrap().unwrap();
     let ready: Value = serde_json::from_str(line.strip_prefix("ready ").unwrap()).unwrap();
-    let asked = crate::upgrade::streams(&parts, ready["http"].as_str().unwrap().parse().unwrap()).await;
+    let asked = crate::e2e::upgrade::streams(&parts, ready["http"].as_str().unwrap().parse().unwrap()).await;
 
     // Round robin puts two of the six streams on each gateway.
     let (started, running): (Vec<_>, Vec<_>) = (0..asked.bodies.len()).map(|n| asked.start(n, "killed", 2)).unzip();

@@ -7,16 +7,11 @@ use std::io::Read;
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use millrace_e2e::cluster::{Cluster, Plan, lives};
 use millrace_e2e::process::{self, Ended};
-use millrace_e2e::{TRIES_MAX, WAIT_MAX, in_tries, real_model, tiny_model, turn};
+use millrace_e2e::{WAIT_MAX, real_model, tiny_model, turns};
 use tempfile::TempDir;
-use tokio::time::timeout;
-
-/// A second node of a name gives up after a quarter of this.
-const TWIN_MAX: Duration = Duration::from_secs(60);
 
 /// Certificates of a cluster that does not run, and room for spoiled models.
 struct Scratch(TempDir);
@@ -94,7 +89,7 @@ fn truncate(file: &Path, keep: impl Fn(u64) -> u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_model_that_cannot_be_served_is_refused_by_name() {
-    let _turn = turn().await;
+    let _turn = turns::shared().await;
     let scratch = Scratch::new().await;
     let bloom = scratch.tiny("bloom");
     let config = r#"{"architectures": ["BloomForCausalLM"], "model_type": "bloom", "n_embed": 64, "n_head": 4, "n_layer": 3, "vocab_size": 300}"#;
@@ -131,7 +126,7 @@ async fn a_model_that_cannot_be_served_is_refused_by_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_port_in_use_is_refused_by_its_number() {
-    let _turn = turn().await;
+    let _turn = turns::shared().await;
     let scratch = Scratch::new().await;
     let (udp, tcp) = (UdpSocket::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let (quic, http) = (udp.local_addr().unwrap().to_string(), tcp.local_addr().unwrap().to_string());
@@ -148,7 +143,7 @@ async fn a_port_in_use_is_refused_by_its_number() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn arguments_and_certificates_that_do_not_fit_are_refused() {
-    let _turn = turn().await;
+    let _turn = turns::shared().await;
     let scratch = Scratch::new().await;
     let tiny = tiny_model();
     let node = async |more: &[&str]| scratch.node("prefill", &tiny, &[&["--checksum-engine", "0"], more].concat()).await;
@@ -210,15 +205,7 @@ async fn a_second_node_of_one_name_or_with_another_model_is_refused_and_the_clus
     stranger.assert_refused(&["weights"]);
     halved.assert_refused(&["kv_dtype"]);
     eight.assert_refused(&["kv_dtype"]);
-    let what = "a living node keeps its name";
-    in_tries(what, TRIES_MAX, async |_| {
-        let before = cluster.rests().await;
-        let twin = join(&cluster, "prefill-1", &tiny, &["--dtype", "f32"]);
-        // After a pause of the machine the twin may be heard first. It serves then, until it is dropped here.
-        let twin = timeout(TWIN_MAX, twin).await.map_err(|_| "it was taken for a successor")?;
-        twin.assert_refused(&["prefill-1", "live process"]);
-        assert_eq!(lives(&cluster.rests().await), lives(&before), "the members are the same");
-        Ok(())
-    })
-    .await;
+    let before = cluster.rests().await;
+    join(&cluster, "prefill-1", &tiny, &["--dtype", "f32"]).await.assert_refused(&["prefill-1", "live process"]);
+    assert_eq!(lives(&cluster.rests().await), lives(&before), "the members are the same");
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use millrace_core::message::Role;
 use millrace_e2e::relay::{Listens, Relays, Way};
-use millrace_e2e::{WAIT_MAX, eventually, turn};
+use millrace_e2e::{WAIT_MAX, eventually, turns};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout};
 
@@ -48,7 +48,7 @@ async fn until_lost(relays: &Relays, lost: [u64; 2]) {
 
 #[tokio::test]
 async fn packets_go_both_ways_and_in_order() {
-    let _turn = turn().await;
+    let _turn = turns::shared().await;
     let (from, to, _relays) = pair().await;
     for n in 0..20 {
         from.send(&[n]).await.unwrap();
@@ -65,7 +65,7 @@ async fn packets_go_both_ways_and_in_order() {
 
 #[tokio::test]
 async fn what_is_held_comes_later_and_what_is_cut_off_is_lost_and_counted() {
-    let _turn = turn().await;
+    let _turn = turns::shared().await;
     let (from, to, relays) = pair().await;
     relays.set(|weather| weather.held = vec![WAY]);
     from.send(&[1]).await.unwrap();
@@ -82,7 +82,7 @@ async fn what_is_held_comes_later_and_what_is_cut_off_is_lost_and_counted() {
 
 #[tokio::test]
 async fn packets_take_their_time_and_change_places() {
-    let _turn = turn().await;
+    let _turn = turns::shared().await;
     let (from, to, relays) = pair().await;
     let delay = NOTHING / 4;
     relays.set(|weather| weather.delay = vec![(WAY, delay)]);
@@ -99,7 +99,7 @@ async fn packets_take_their_time_and_change_places() {
 
 #[tokio::test]
 async fn ports_for_kv_have_a_door_of_their_own_and_can_be_lost_alone() {
-    let _turn = turn().await;
+    let _turn = turns::shared().await;
     let bind = || UdpSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     let sockets = [bind().await.unwrap(), bind().await.unwrap(), bind().await.unwrap(), bind().await.unwrap()];
     let [from, from_lane, to, to_lane] = &sockets;

@@ -32,10 +32,11 @@ async fn answers_are_those_of_plain_decoding_across_a_migration() {
         drop(join_all(ready).await);
         process::kill(victim).await;
         asked.same(&salt, running).await;
-        match http::metric(cluster.http, "millrace_migrations", "").await? > 0.0 && speculated(&cluster) {
+        match http::metric(cluster.http, "millrace_migrations", "").await? > 0.0 {
             true => Ok(()),
-            false => Err("no answer migrated, or no draft was verified".into()),
+            false => Err("no answer migrated".into()),
         }
     })
     .await;
+    assert!(speculated(&cluster), "no draft was verified");
 }

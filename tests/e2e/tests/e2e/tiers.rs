@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::stream::{Answer, End, Events, complete};
-use millrace_e2e::{TRIES_MAX, WAIT_MAX, eventually, http, in_tries, process, prompt};
+use millrace_e2e::{WAIT_MAX, eventually, http, process, prompt};
 use serde_json::{Value, json};
 
 const SESSIONS: usize = 12;
@@ -130,21 +130,13 @@ impl Sessions {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn twelve_sessions_reuse_their_history_from_disk_across_a_restart() {
-    // When the machine's disk stalls, the router rightly predicts that recomputing is faster.
-    let (cluster, sessions) = in_tries("95% of the histories are reused", TRIES_MAX, async |_| {
-        // Four pools of 36 blocks hold about a third of the 12 x 33 blocks.
-        let mut cluster = Cluster::start_with(Plan { prefill: 2, decode: 2, ..plan(36, "auto") }, &DISK).await;
-        let mut sessions = Sessions::begin(&cluster).await;
-        let before = sessions.round(&cluster).await;
-        cluster.restart().await;
-        let after = sessions.round(&cluster).await;
-        if before.min(after) >= 0.95 {
-            Ok((cluster, sessions))
-        } else {
-            Err(format!("{before:.3}, and {after:.3} after the restart"))
-        }
-    })
-    .await;
+    // Four pools of 36 blocks hold about a third of the 12 x 33 blocks.
+    let mut cluster = Cluster::start_with(Plan { prefill: 2, decode: 2, ..plan(36, "auto") }, &DISK).await;
+    let mut sessions = Sessions::begin(&cluster).await;
+    let before = sessions.round(&cluster).await;
+    cluster.restart().await;
+    let after = sessions.round(&cluster).await;
+    assert!(before.min(after) >= 0.95, "reused {before:.3}, and {after:.3} after the restart");
     assert!(http::metric(cluster.http, "millrace_cache_hit_tokens_total", "tier=\"disk\"").await.unwrap() > 0.0);
     assert_eq!(cluster.ctl("cache verify").await["clean"], true);
     let stat = cluster.ctl("cache stat").await;

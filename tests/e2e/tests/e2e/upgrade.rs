@@ -1,50 +1,77 @@
-//! Upgrades: the stored state of release f7d2599 opens, and two protocol versions serve together.
+//! Upgrades: what the releases stored opens, and two protocol versions serve together.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
 
+use millrace_core::version::Version;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::parts::{Parts, Plan};
 use millrace_e2e::process::{self, binary};
-use millrace_e2e::{WAIT_MAX, eventually, prompt, repository, tiny_model, turn};
+use millrace_e2e::{WAIT_MAX, eventually, prompt, repository, tiny_model, turns};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-#[tokio::test]
-async fn state_files_and_flags_of_f7d2599_still_work() {
-    let _turn = turn().await;
+/// The newest cluster version. Protocol 4 changed no stored format.
+const CLUSTER_VERSION: u8 = Version::V3.number();
+
+/// Runs the check in `tests/data/released/COMMIT`.
+async fn check_release(commit: &str, args: &[&str]) {
+    let _turn = turns::shared().await;
     let mut check = Command::new("python3");
-    check.current_dir(repository()).args(["-B", "tests/data/released/f7d2599/test_release.py"]);
-    check.env("MILLRACE_BIN", binary("millctl").parent().unwrap()).args(["--host", &process::home().to_string()]);
-    let output = check.output().await.unwrap();
+    check.current_dir(repository()).arg("-B").arg(format!("tests/data/released/{commit}/test_release.py"));
+    let output = check.env("MILLRACE_BIN", binary("millctl").parent().unwrap()).args(args).output().await.unwrap();
     assert!(output.status.success() && output.stdout.starts_with(b"ok:"), "{output:?}");
 }
 
 #[tokio::test]
-async fn a_cluster_rolls_from_protocol_2_to_3() {
-    roll_from(|program| {
-        let mut command = current(program);
-        command.env("MILLRACE_PROTOCOL_MAX", "2");
-        command
-    })
-    .await;
+async fn state_files_and_flags_of_f7d2599_still_work() {
+    check_release("f7d2599", &["--host", &process::home().to_string()]).await;
 }
 
 #[tokio::test]
-#[ignore = "needs the binaries of release f7d2599: make test-upgrade PREVIOUS=directory"]
+async fn state_kv_records_and_names_of_9a27f77_still_work() {
+    check_release("9a27f77", &[]).await;
+}
+
+#[tokio::test]
+async fn a_cluster_rolls_from_protocol_2() {
+    assert_eq!(roll_from(|program| limited(program, "2")).await, 2);
+}
+
+#[tokio::test]
+async fn a_cluster_rolls_from_protocol_3() {
+    assert_eq!(roll_from(|program| limited(program, "3")).await, 3);
+}
+
+#[tokio::test]
+#[ignore = "needs the binaries of a release: make test-upgrade PREVIOUS=directory"]
 async fn a_cluster_rolls_from_the_previous_release() {
     roll_from(|program| Command::new(Path::new(&std::env::var("MILLRACE_PREVIOUS_BIN").unwrap()).join(program))).await;
+}
+
+fn limited(program: &str, protocol_max: &str) -> Command {
+    let mut command = current(program);
+    command.env("MILLRACE_PROTOCOL_MAX", protocol_max);
+    command
 }
 
 fn current(program: &str) -> Command {
     Command::new(binary(program))
 }
 
-/// Upgrades one process at a time under streaming requests, with one coordinator rolled back on the way.
-async fn roll_from(previous: fn(&str) -> Command) {
+/// Upgrades one process at a time under streaming requests, with one coordinator rolled back on the way. Returns the protocol
+/// that it started from.
+async fn roll_from(previous: fn(&str) -> Command) -> u8 {
     let plan = Plan { model: tiny_model(), checksum_us: Some((100, 3000)), kv_blocks: 256, step_tokens: 64 };
     let mut parts = Parts::start_with(&plan, previous).await.unwrap();
-    let asked = streams(&parts, parts.http).await;
+    let from = protocols(&parts).await[0];
+    let first_version = from.min(CLUSTER_VERSION);
+    reaches_version(&parts, first_version).await;
+    let mut bodies = bodies(&parts);
+    if from >= Version::V3.number() {
+        add_options(&mut bodies);
+    }
+    let asked = Asked::undisturbed(parts.http, "/v1/completions", bodies).await;
     millctl(&parts, "tenants create acme").await;
     let tenants = millctl(&parts, "tenants list --fresh").await["tenants"].take();
     assert_eq!(tenants[0]["name"], "acme");
@@ -61,14 +88,21 @@ async fn roll_from(previous: fn(&str) -> Command) {
     restart(&mut parts, "coordinator-2", &asked).await;
     parts.kill(parts.find("coordinator-3").unwrap()).await.unwrap();
     millctl(&parts, "config set slo.ttft_ms=58000").await;
-    assert_eq!(cluster_version(&parts).await, 2, "an older or absent coordinator holds the version back");
+    assert_eq!(cluster_version(&parts).await, first_version, "an older or absent coordinator holds the version back");
 
     parts.spawn(parts.find("coordinator-3").unwrap()).unwrap();
-    let raised = async || (cluster_version(&parts).await == 3).then_some(()).ok_or_else(|| "still 2".to_owned());
-    eventually("the cluster version rises", WAIT_MAX, raised).await;
+    reaches_version(&parts, CLUSTER_VERSION).await;
     // The coordinator replays a log with entries of both formats.
     for name in ["prefill-2", "decode-2", "coordinator-1"] {
         restart(&mut parts, name, &asked).await;
+    }
+    assert_eq!(protocols(&parts).await, [Version::MAX.number(); 3]);
+    if first_version == CLUSTER_VERSION {
+        // Nothing was stored that the previous version cannot read.
+        parts.launcher = previous;
+        for name in ["coordinator-1", "prefill-1"] {
+            restart(&mut parts, name, &asked).await;
+        }
     }
     let mut upgraded = millctl(&parts, "tenants list --fresh").await["tenants"].take();
     for tenant in upgraded.as_array_mut().unwrap() {
@@ -77,15 +111,28 @@ async fn roll_from(previous: fn(&str) -> Command) {
     }
     assert_eq!(upgraded, tenants);
     assert_eq!(millctl(&parts, "config diff --fresh").await["changes"].as_array().unwrap().len(), 2);
+    from
 }
 
 /// Six streaming requests to `at`, with their undisturbed answers.
 pub async fn streams(parts: &Parts, at: std::net::SocketAddr) -> Asked {
+    Asked::undisturbed(at, "/v1/completions", bodies(parts)).await
+}
+
+fn bodies(parts: &Parts) -> Vec<Value> {
     let body = |n| {
         json!({"model": parts.model, "prompt": prompt(n, 80), "max_tokens": 60, "ignore_eos": true, "temperature": 0,
                "return_token_ids": true, "stream": true})
     };
-    Asked::undisturbed(at, "/v1/completions", (0..6).map(body).collect()).await
+    (0..6).map(body).collect()
+}
+
+/// What protocols 3 and 4 encode differently.
+fn add_options(bodies: &mut [Value]) {
+    bodies[0]["logprobs"] = json!(2);
+    bodies[1]["frequency_penalty"] = json!(0.5);
+    bodies[2]["priority"] = json!(-3);
+    bodies[3]["prompt_cache_retention"] = json!("24h");
 }
 
 async fn restart(parts: &mut Parts, name: &str, asked: &Asked) {
@@ -98,13 +145,31 @@ async fn restart(parts: &mut Parts, name: &str, asked: &Asked) {
     parts.whole(WAIT_MAX).await.unwrap();
 }
 
+/// The newest protocol of each coordinator.
+async fn protocols(parts: &Parts) -> Vec<u8> {
+    eventually("every coordinator names its protocol", WAIT_MAX, async || {
+        let list = millctl(parts, "members list").await;
+        let number = |member: &Value| member["protocol"].as_str()?.rsplit('/').next()?.parse().ok();
+        list["members"].as_array().unwrap().iter().map(number).collect::<Option<_>>().ok_or(list.to_string())
+    })
+    .await
+}
+
+async fn reaches_version(parts: &Parts, wanted: u8) {
+    eventually(&format!("the cluster version is {wanted}"), WAIT_MAX, async || {
+        let version = cluster_version(parts).await;
+        if version == wanted { Ok(()) } else { Err(version.to_string()) }
+    })
+    .await;
+}
+
 async fn cluster_version(parts: &Parts) -> Value {
     millctl(parts, "cluster status --fresh").await["cluster_version"].take()
 }
 
 async fn millctl(parts: &Parts, line: &str) -> Value {
     let args: Vec<&str> = line.split(' ').chain(["-o", "json", "--dir", parts.dir().to_str().unwrap()]).collect();
-    let ended = process::led(async || process::run("millctl", &args, WAIT_MAX).await).await;
+    let ended = process::run("millctl", &args, WAIT_MAX).await;
     assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
     serde_json::from_str(&ended.stdout).unwrap()
 }

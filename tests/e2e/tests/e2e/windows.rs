@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::golden::{Row, read};
 use millrace_e2e::stream::{Answer, End, complete};
-use millrace_e2e::{WAIT_MAX, eventually, http, in_tries, repository};
+use millrace_e2e::{WAIT_MAX, eventually, http, repository};
 use serde_json::json;
 
 /// Every tiny model has three layers, and pages of 16 tokens.
@@ -69,13 +69,9 @@ async fn moved_pages(cluster: &Cluster, name: &str, prompt: &[u32]) -> u64 {
     let shown: serde_json::Value = serde_json::from_str(&shown.stdout).unwrap();
     let own = shown["kv"].as_array().unwrap().iter().find(|kv| kv["own"] == true).unwrap();
     let page_bytes = own["block_bytes"].as_u64().unwrap() / LAYERS;
-    // A short answer can end before the prefill node has reported its transfer.
-    in_tries("the transfer is reported", 20, async |number| {
-        let answer = ask(cluster, prompt, 8, &format!("transfer {number}")).await;
-        assert_eq!(answer.ids.len(), 8);
-        answer.timings["handover"]["bytes"].as_u64().map(|bytes| bytes / page_bytes).ok_or(answer.timings.to_string())
-    })
-    .await
+    let answer = ask(cluster, prompt, 8, "transfer").await;
+    assert_eq!(answer.ids.len(), 8);
+    answer.timings["handover"]["bytes"].as_u64().unwrap_or_else(|| panic!("no KV transfer: {}", answer.timings)) / page_bytes
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,5 @@
 //! Host names in flags, in the log and in millctl.
 
-use millrace_e2e::process::led;
 use millrace_e2e::{WAIT_MAX, eventually};
 
 use super::pods::{Pods, address};
@@ -43,8 +42,8 @@ async fn a_dry_run_refuses_what_the_real_run_refuses_and_changes_nothing() {
         ("promote c-7", "c-7"),
         ("transfer-leader c-7", "c-7"),
     ] {
-        let dry = led(async || pods.try_ctl(&format!("members {line} --dry-run")).await).await;
-        let real = led(async || pods.try_ctl(&format!("members {line}")).await).await;
+        let dry = pods.try_ctl(&format!("members {line} --dry-run")).await;
+        let real = pods.try_ctl(&format!("members {line}")).await;
         assert!(dry.code != Some(0) && dry.stderr.contains(cause), "{line}: {dry:?}");
         assert_eq!((dry.code, dry.stderr), (real.code, real.stderr), "{line}");
     }

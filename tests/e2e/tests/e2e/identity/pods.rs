@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use millrace_e2e::process::{self, Ended, binary, home};
-use millrace_e2e::{WAIT_MAX, eventually, http, tiny_model, turn};
+use millrace_e2e::{WAIT_MAX, eventually, http, tiny_model, turns};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
@@ -19,7 +19,7 @@ pub struct Pods {
     pub replicas: u64,
     running: BTreeMap<String, (Child, Ipv4Addr)>,
     dir: TempDir,
-    _turn: tokio::sync::MutexGuard<'static, ()>,
+    _turn: turns::Turn,
 }
 
 pub fn address(name: &str) -> String {
@@ -29,7 +29,7 @@ pub fn address(name: &str) -> String {
 impl Pods {
     /// Role certificates in `certs/` and a millctl context; no process yet.
     pub async fn new(replicas: u64) -> Self {
-        let pods = Self { replicas, running: BTreeMap::new(), dir: tempfile::tempdir().unwrap(), _turn: turn().await };
+        let pods = Self { replicas, running: BTreeMap::new(), dir: tempfile::tempdir().unwrap(), _turn: turns::shared().await };
         fs::write(pods.path("resolver.c"), include_str!("resolver.c")).unwrap();
         pods.shell("mkdir zone; cc -shared -fPIC resolver.c -o resolver.so -ldl");
         pods.ctl("certs init --dir @certs --cluster k").await;
@@ -120,7 +120,7 @@ impl Pods {
     }
 
     pub async fn ctl(&self, line: &str) -> String {
-        let ended = process::led(async || self.try_ctl(line).await).await;
+        let ended = self.try_ctl(line).await;
         assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
         ended.stdout
     }
@@ -130,7 +130,8 @@ impl Pods {
         let name = |id: &u64| format!("c-{}", id % 1000);
         let expected: Vec<_> = ids.iter().map(|id| json!([id, name(id), address(&name(id)), true])).collect();
         eventually("the voters", WAIT_MAX, async || {
-            let list: Value = serde_json::from_str(&self.ctl("members list --fresh -o json").await).unwrap();
+            let ended = self.try_ctl("members list --fresh -o json").await;
+            let list: Value = serde_json::from_str(&ended.stdout).map_err(|_| ended.stderr)?;
             let row = |m: &Value| json!([m["id"], m["name"], m["address"], m["role"] == "leader" || m["role"] == "follower"]);
             let found: Vec<_> = list["members"].as_array().unwrap().iter().map(row).collect();
             if found == expected { Ok(()) } else { Err(json!(found).to_string()) }

@@ -11,20 +11,19 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use millrace_core::message::Role;
 use millrace_e2e::process::{self, binary};
-use millrace_e2e::{WAIT_MAX, eventually, http, prompt, tiny_model, turn};
+use millrace_e2e::{WAIT_MAX, eventually, http, prompt, tiny_model, turns};
 use millrace_node::pki::Authority;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::process::{Child, Command};
-use tokio::sync::MutexGuard;
 
 pub struct Site {
     pub model: PathBuf,
     dir: TempDir,
     ip: Ipv4Addr,
     replicas: u16,
-    _turn: MutexGuard<'static, ()>,
+    _turn: turns::Turn,
 }
 
 pub struct Pod {
@@ -36,7 +35,8 @@ pub struct Pod {
 
 impl Site {
     pub async fn new(replicas: u16) -> Self {
-        let site = Self { _turn: turn().await, model: tiny_model(), dir: TempDir::new().unwrap(), ip: process::home(), replicas };
+        let site =
+            Self { _turn: turns::shared().await, model: tiny_model(), dir: TempDir::new().unwrap(), ip: process::home(), replicas };
         let authority = Authority::create(&site.path("ca"), "k").unwrap();
         for (role, name) in (1..=replicas).map(|id| (Role::Coordinator, format!("c-{id}"))).chain([(Role::Decode, "d".into())]) {
             authority.issue(role, &name, &site.path(&name)).unwrap();

@@ -6,42 +6,22 @@ mod peers;
 
 use std::io::Write;
 use std::net::TcpStream;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::process::{Command, Stdio};
 
 use millrace_core::ids::ReplicaId;
 use millrace_core::message::{CacheDigest, Hello, Message, ModelIdentity, ReplicaAddress, Role};
 use millrace_e2e::process::binary;
-use millrace_e2e::{TRIES_MAX, WAIT_MAX, blocking_turn, eventually, tiny_model};
+use millrace_e2e::{WAIT_MAX, eventually, tiny_model};
 use peers::{CLUSTER, Cluster, Peer, beat, delta, hello, join, model, operator};
 use serde_json::{Value, json};
-
-/// Runs a scenario, and again when links that it held were lost: the machine paused for longer than the second and a half that they
-/// live through.
-fn unless_links_are_lost(scenario: impl AsyncFn()) {
-    let _turn = blocking_turn();
-    for _ in 0..TRIES_MAX {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let Err(panic) = catch_unwind(AssertUnwindSafe(|| runtime.block_on(scenario()))) else { return };
-        let reason = panic.downcast_ref::<String>().map_or("", String::as_str);
-        if !["kind: Lost", "Timeout {"].iter().any(|words| reason.contains(words)) {
-            resume_unwind(panic);
-        }
-    }
-    panic!("links were lost in {TRIES_MAX} tries");
-}
 
 fn leader_of(status: &Value) -> Option<usize> {
     status["members"].as_array()?.iter().position(|m| m["name"] == status["leader"])
 }
 
-#[test]
-fn three_replicas_take_nodes_in_and_survive_the_leader() {
-    unless_links_are_lost(nodes_join_and_the_leader_is_lost);
-}
-
-async fn nodes_join_and_the_leader_is_lost() {
-    let mut cluster = Cluster::start();
+#[tokio::test(flavor = "multi_thread")]
+async fn three_replicas_take_nodes_in_and_survive_the_leader() {
+    let mut cluster = Cluster::start().await;
     let whole = |s: &Value| {
         s["quorum"] == true && s["stale"] == false && s["members"].as_array().unwrap().iter().all(|m| m["reachable"] == true)
     };
@@ -110,25 +90,19 @@ async fn nodes_join_and_the_leader_is_lost() {
     operators[third].until(json!({"q": "status"}), |s| s["nodes"][0]["state"] == "dead").await;
 }
 
-#[test]
-fn the_default_tenant_exists_before_the_first_node_joins() {
-    unless_links_are_lost(async || {
-        let cluster = Cluster::start();
-        let mut operator = operator(&cluster, 0).await;
-        let endpoint = cluster.endpoint(Role::Decode, "decode-0");
-        let mut node = Peer::dial(&endpoint, cluster.addresses[0], 1, Some(model())).await;
-        node.join(&join("decode-0", Role::Decode, 1, model())).await.unwrap();
-        assert_eq!(operator.query(json!({"q": "tenants", "op": "list"})).await["tenants"][0]["name"], "default");
-    });
+#[tokio::test(flavor = "multi_thread")]
+async fn the_default_tenant_exists_before_the_first_node_joins() {
+    let cluster = Cluster::start().await;
+    let mut operator = operator(&cluster, 0).await;
+    let endpoint = cluster.endpoint(Role::Decode, "decode-0");
+    let mut node = Peer::dial(&endpoint, cluster.addresses[0], 1, Some(model())).await;
+    node.join(&join("decode-0", Role::Decode, 1, model())).await.unwrap();
+    assert_eq!(operator.query(json!({"q": "tenants", "op": "list"})).await["tenants"][0]["name"], "default");
 }
 
-#[test]
-fn a_former_incarnation_at_the_same_address_is_not_listened_to() {
-    unless_links_are_lost(an_incarnation_is_followed_by_the_next);
-}
-
-async fn an_incarnation_is_followed_by_the_next() {
-    let cluster = Cluster::start();
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_incarnation_at_the_same_address_is_not_listened_to() {
+    let cluster = Cluster::start().await;
     let (endpoint, address) = (cluster.endpoint(Role::Decode, "decode-0"), cluster.addresses[0]);
     let mut uplink = Peer::dial(&endpoint, address, 1, Some(model())).await;
     let (node, former) = uplink.join(&join("decode-0", Role::Decode, 1, model())).await.unwrap();
@@ -159,10 +133,9 @@ async fn an_incarnation_is_followed_by_the_next() {
     beating.abort();
 }
 
-#[test]
-fn a_replica_that_cannot_start_says_why() {
-    let _turn = blocking_turn();
-    let cluster = Cluster::start();
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_cannot_start_says_why() {
+    let cluster = Cluster::start().await;
     let fails = |command: &mut Command, code: i32, word: &str| {
         let out = command.stderr(Stdio::piped()).output().unwrap();
         let said = String::from_utf8_lossy(&out.stderr).into_owned();
@@ -185,13 +158,9 @@ fn a_replica_that_cannot_start_says_why() {
     fails(&mut elsewhere("coordinator-1", "log-2", "coordinator-1"), 1, "log-2");
 }
 
-#[test]
-fn a_saved_state_begins_another_life_of_the_cluster() {
-    unless_links_are_lost(a_state_is_saved_and_restored);
-}
-
-async fn a_state_is_saved_and_restored() {
-    let mut cluster = Cluster::start();
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saved_state_begins_another_life_of_the_cluster() {
+    let mut cluster = Cluster::start().await;
     cluster.write_cluster_file();
     let mut first = operator(&cluster, 0).await;
     first.until(json!({"q": "status"}), |s| s["quorum"] == true).await;
@@ -284,13 +253,9 @@ async fn lose_the_disk_of(cluster: &mut Cluster, admin: &mut Peer, wiped: usize,
     new
 }
 
-#[test]
-fn members_come_vote_go_and_are_replaced() {
-    unless_links_are_lost(members_change);
-}
-
-async fn members_change() {
-    let mut cluster = Cluster::start();
+#[tokio::test(flavor = "multi_thread")]
+async fn members_come_vote_go_and_are_replaced() {
+    let mut cluster = Cluster::start().await;
     let mut operator_0 = operator(&cluster, 0).await;
     let led = |s: &Value| s["quorum"] == true && s["members"].as_array().unwrap().iter().all(|m| m["reachable"] == true);
     let status = operator_0.until(json!({"q": "status"}), led).await;

@@ -11,7 +11,7 @@ use millrace_core::ids::{BlockHash, Epoch, NodeId};
 use millrace_core::layout::KvDtype;
 use millrace_core::message::{BlockOp, Delta, Hello, Join, Load, Message, ModelIdentity, Role};
 use millrace_e2e::process::{binary, home};
-use millrace_e2e::{WAIT_MAX, eventually, tiny_model};
+use millrace_e2e::{WAIT_MAX, eventually, tiny_model, turns};
 use millrace_node::endpoint::{Endpoint, EndpointConfig, Target};
 use millrace_node::link::{Link, LinkReceiver};
 use millrace_node::pki::{Authority, Identity};
@@ -43,17 +43,19 @@ pub struct Cluster {
     authority: Authority,
     pub addresses: Vec<SocketAddr>,
     pub replicas: Vec<Option<Replica>>,
+    _turn: turns::Turn,
 }
 
 impl Cluster {
-    pub fn start() -> Self {
+    pub async fn start() -> Self {
+        let _turn = turns::shared().await;
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::create(&dir.path().join("ca"), CLUSTER).unwrap();
         let home = home();
         let sockets: Vec<UdpSocket> = (0..FOUNDERS).map(|_| UdpSocket::bind((home, 0)).unwrap()).collect();
         let addresses: Vec<SocketAddr> = sockets.iter().map(|s| s.local_addr().unwrap()).collect();
         drop(sockets);
-        let mut cluster = Self { dir, authority, addresses, replicas: Vec::new() };
+        let mut cluster = Self { dir, authority, addresses, replicas: Vec::new(), _turn };
         for i in 0..FOUNDERS {
             cluster.issue(i);
             let replica = cluster.launch(i);

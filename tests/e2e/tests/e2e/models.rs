@@ -1,8 +1,6 @@
 //! Several models in one cluster, and replacing one: no answer comes from other weights than those asked for.
 #![allow(clippy::unwrap_used)]
 
-mod fleet;
-
 use std::fs;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,7 +11,7 @@ use millrace_e2e::{WAIT_MAX, eventually};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use self::fleet::Fleet;
+use crate::e2e::fleet::Fleet;
 
 const PATH: &str = "/v1/completions";
 const OLD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/tiny-llama-gqa-tied");
@@ -101,10 +99,7 @@ async fn a_model_is_replaced_under_load_while_coordinators_restart() {
     // Only the gateway that the proxy asks last knows the new model.
     fleet.coordinator(3, &[&old, &new]).await;
     fleet.usable(3, "old", 1).await;
-    // The proxy may need a moment to reach the restarted gateway, and until then only the others answer.
-    let known = async || Some(ask(proxy, "new").await).filter(|reply| reply.status != 404).ok_or("404".to_owned());
-    let reply = millrace_e2e::eventually("the proxy reaches gateway 3", millrace_e2e::WAIT_MAX, known).await;
-    assert_error(&reply, 503, "no_nodes", "`new`");
+    assert_error(&ask(proxy, "new").await, 503, "no_nodes", "`new`");
     fleet.node("prefill-new", ("new", NEW), &[]);
     fleet.node("decode-new", ("new", NEW), &[]);
     fleet.usable(3, "new", 2).await;

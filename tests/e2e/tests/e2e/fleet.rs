@@ -9,13 +9,13 @@ use coordinator::ctl::cluster_file::{ClusterFile, CoordinatorEntry, VERSION};
 use coordinator::ctl::front::{self, Gateway};
 use millrace_core::message::Role;
 use millrace_e2e::process::{self, Ended, binary, home};
-use millrace_e2e::{WAIT_MAX, eventually, http};
+use millrace_e2e::{WAIT_MAX, eventually, http, turns};
 use millrace_node::pki::Authority;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::process::{Child, Command};
-use tokio::sync::{MutexGuard, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 pub struct Fleet {
@@ -26,13 +26,13 @@ pub struct Fleet {
     authority: Authority,
     pub dir: TempDir,
     _listed: watch::Sender<Vec<Gateway>>,
-    _turn: MutexGuard<'static, ()>,
+    _turn: turns::Turn,
 }
 
 impl Fleet {
     /// Starts only the proxy.
     pub async fn new(coordinators: usize) -> Self {
-        let (_turn, dir, home) = (millrace_e2e::turn().await, tempfile::tempdir().unwrap(), home());
+        let (_turn, dir, home) = (turns::shared().await, tempfile::tempdir().unwrap(), home());
         let sockets: Vec<_> = (0..coordinators).map(|_| UdpSocket::bind((home, 0)).unwrap()).collect();
         let gateways: Vec<_> = sockets.iter().map(|socket| socket.local_addr().unwrap()).collect();
         let (certs, admin_certs) = (dir.path().join("certs"), dir.path().join("certs/admin"));
@@ -137,7 +137,7 @@ impl Fleet {
 
     pub async fn millctl(&self, line: &str) -> Ended {
         let args: Vec<&str> = line.split(' ').chain(["--dir", self.dir.path().to_str().unwrap()]).collect();
-        process::led(async || process::run("millctl", &args, WAIT_MAX).await).await
+        process::run("millctl", &args, WAIT_MAX).await
     }
 
     pub async fn json(&self, line: &str) -> Value {

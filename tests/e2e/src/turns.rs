@@ -1,0 +1,118 @@
+//! Which tests may run side by side.
+//!
+//! Most clusters wait for elections, timeouts and leases, so several share the machine. A test that depends on timing runs [`alone`].
+//! A turn belongs to the test's thread: while the test holds one, the clusters that it starts use the same.
+
+use std::cell::RefCell;
+use std::sync::{Arc, LazyLock, Weak};
+
+use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit, watch};
+
+/// Clusters with tiny models or the mock engine that run at once.
+const SHARED_MAX: usize = 3;
+
+static SHARED: Semaphore = Semaphore::const_new(SHARED_MAX);
+/// Beside those, one test may keep the cores busy.
+static BUSY: Semaphore = Semaphore::const_new(1);
+/// Held by the test that runs alone.
+static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
+/// Has one receiver for each test that shares the machine or waits to.
+static SHARERS: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
+
+thread_local! {
+    static OWN: RefCell<Weak<Held>> = const { RefCell::new(Weak::new()) };
+}
+
+/// Permission to run servers, until it is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct Turn {
+    _held: Arc<Held>,
+}
+
+#[derive(Debug)]
+enum Held {
+    Shared { _slot: SemaphorePermit<'static>, _counted: watch::Receiver<()> },
+    Alone { _guard: MutexGuard<'static, ()> },
+}
+
+/// Waits for a place beside other tests.
+pub async fn shared() -> Turn {
+    share(&SHARED).await
+}
+
+/// Waits for a place for a test that keeps every core busy.
+pub async fn busy() -> Turn {
+    share(&BUSY).await
+}
+
+/// Waits until no other test runs servers.
+///
+/// # Panics
+/// When this test already has a turn.
+pub async fn alone() -> Turn {
+    assert!(own().is_none(), "call `alone` before starting a cluster");
+    keep(Held::Alone { _guard: exclusive().await })
+}
+
+/// Tests that share go first. Otherwise the machine would empty before each test that runs alone.
+pub(crate) async fn exclusive() -> MutexGuard<'static, ()> {
+    loop {
+        SHARERS.closed().await;
+        let guard = EXCLUSIVE.lock().await;
+        if SHARERS.is_closed() {
+            return guard;
+        }
+    }
+}
+
+async fn share(slots: &'static Semaphore) -> Turn {
+    if let Some(turn) = own() {
+        return turn;
+    }
+    let _counted = SHARERS.subscribe();
+    drop(EXCLUSIVE.lock().await);
+    keep(Held::Shared { _slot: slots.acquire().await.expect("it is never closed"), _counted })
+}
+
+fn own() -> Option<Turn> {
+    OWN.with_borrow(Weak::upgrade).map(|_held| Turn { _held })
+}
+
+fn keep(held: Held) -> Turn {
+    let _held = Arc::new(held);
+    OWN.set(Arc::downgrade(&_held));
+    Turn { _held }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+    use super::*;
+
+    #[test]
+    fn limits_hold_and_a_test_reuses_its_turn() {
+        // Tests that share, that are busy, and that run alone.
+        let running = [0; 3].map(AtomicUsize::new);
+        let test = async |kind: usize| {
+            let _turn = match kind {
+                0 => shared().await,
+                1 => busy().await,
+                _ => alone().await,
+            };
+            running[kind].fetch_add(1, SeqCst);
+            drop(busy().await);
+            std::thread::yield_now();
+            let counts = running.each_ref().map(|count| count.load(SeqCst));
+            assert!(matches!(counts, [0..=SHARED_MAX, 0..=1, 0] | [0, 0, 1]), "{counts:?}");
+            running[kind].fetch_sub(1, SeqCst);
+        };
+        std::thread::scope(|scope| {
+            for kind in [0, 1, 0, 2, 0].repeat(4) {
+                let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+                scope.spawn(move || (0..50).for_each(|_| runtime.block_on(test(kind))));
+            }
+        });
+    }
+}
