@@ -7,8 +7,8 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
-.PHONY: programs dist install images test-kubernetes test-observability bench-tracing
+.PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
+.PHONY: programs test-programs docs dist install images test-kubernetes test-observability bench-tracing
 .PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
@@ -25,6 +25,18 @@ peers_python := $(cache)/peers/bin/python-with-peers
 
 # Where Cargo puts what it builds: its configuration and CARGO_TARGET_DIR decide, so Cargo is asked.
 target_dir = $$(cargo metadata --format-version 1 --no-deps | python3 -c 'import json, sys; print(json.load(sys.stdin)["target_directory"])')
+
+# `make test` runs the in-process tests except long_tests, and the end-to-end tests in quick_e2e. `make test-long` runs the others.
+# Each word is a filter on test names.
+long_tests := a_hundred_worlds sixty_worlds twenty_worlds_with corruption::
+quick_e2e := e2e::api::streams_chats e2e::bad_input e2e::data_connections e2e::families::every_family e2e::faults::sampled_answers \
+	e2e::millctl e2e::proxy e2e::replicas::three_replicas e2e::tiers::twelve_sessions e2e::upgrade
+cargo_test := cargo test --release --workspace --no-fail-fast
+# A thread for each test: tests/e2e/src/turns.rs decides how many clusters run at once.
+e2e := $(cargo_test) --test e2e -- --test-threads 256
+# A clone with the project's history. Its commit chooses the slice of the failure matrix.
+GIT_CLONE ?= .
+MILLRACE_MATRIX_SEED ?= $(shell echo $$((16#$$(git -C '$(GIT_CLONE)' rev-parse HEAD 2>/dev/null | cut -c1-6 | grep . || echo 0))))
 
 # The simulator's first seed, and steps for each; SEEDS=n runs n seeds.
 SEED ?= 1
@@ -44,7 +56,7 @@ IMAGES ?= control node-cpu
 TAG ?= $(shell sed -n 's/^appVersion: //p' deploy/helm/millrace/Chart.yaml)
 
 help: ## list the verbs
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## fetch LibTorch and the demo's model (once; 820 MB)
 	@$(fetch)
@@ -82,16 +94,30 @@ images: dist ## build container images (REPOSITORY=, TAG=, IMAGES=, BASE=, BUILD
 		$(if $(filter 1,$(PUSH)),$(BUILDER) push "$(REPOSITORY)/$$image:$(TAG)";) \
 	done
 
-test: setup-test ## build the programs and run every test that is not marked as ignored
-	cd deploy && python3 -B -m unittest test_fetch
+test-programs: setup-test
 	@# --tests leaves out examples, which `make check` type-checks, and doctests, of which a layout test allows none.
 	cargo build --release --workspace --bins --tests
-	cargo test --release --workspace --tests --no-fail-fast
-	MILLRACE_BIN="$(target_dir)/release" python3 -B -m unittest discover -s deploy -p test_packages.py
 
-test-long: setup-q4 ## run the long end-to-end tests that `make test` leaves out (3 minutes)
-	cargo build --release --workspace --bins --tests
-	cargo test --release --workspace --test e2e -- --ignored --skip identity::certificates --skip previous_release
+test: test-programs ## run the in-process tests and a few real clusters (under 5 minutes once compiled)
+	cd deploy && python3 -B -m unittest test_fetch
+	$(cargo_test) --tests -- $(addprefix --skip ,e2e:: $(long_tests))
+	$(e2e) $(quick_e2e)
+	MILLRACE_BIN="$(target_dir)/release" python3 -B docs/generate_cli.py --check
+
+test-long: test-programs ## run the simulator, fuzzer, cluster and packaging tests that `make test` leaves out
+	status=0; \
+	$(cargo_test) --tests -- $(long_tests) || status=1; \
+	MILLRACE_MATRIX_SEED=$(MILLRACE_MATRIX_SEED) $(e2e) e2e:: $(addprefix --skip ,$(quick_e2e)) || status=1; \
+	MILLRACE_BIN="$(target_dir)/release" python3 -B -m unittest discover -s deploy -p test_packages.py || status=1; \
+	exit $$status
+
+test-all: test test-long test-released-api test-openssl test-clients ## run every suite that needs no root, GPU or older binaries
+
+test-released-api: setup ## type-check the tests, examples and programs of the released commits against today's crates
+	python3 -B tests/released/check_rust_api.py --repository '$(GIT_CLONE)'
+
+docs: programs ## regenerate docs/cli.md from the programs' --help
+	MILLRACE_BIN="$(bin)" python3 -B docs/generate_cli.py
 
 test-kubernetes: programs ## test the images and the chart on a private Kubernetes; needs root (SCENARIOS=, KUBERNETES_ARGS=)
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2 gpt2
@@ -111,7 +137,7 @@ test-vocabs: setup ## test GGUF tokenizers against llama.cpp's vocabularies (VOC
 	$(if $(VOCABS),,$(error set VOCABS to the models directory of a llama.cpp checkout))
 	MILLRACE_VOCABS='$(abspath $(VOCABS))' cargo test --release --workspace --lib whole_vocabularies -- --ignored --nocapture
 
-test-upgrade: setup ## roll a cluster from the previous release's binaries to this checkout's (PREVIOUS=directory)
+test-upgrade: setup ## roll a cluster from a release's binaries to this checkout's (PREVIOUS=directory)
 	$(if $(PREVIOUS),,$(error set PREVIOUS to the directory with the binaries of the previous release))
 	cargo build --release
 	MILLRACE_PREVIOUS_BIN='$(abspath $(PREVIOUS))' cargo test --release --workspace --test e2e previous_release -- --ignored
