@@ -21,6 +21,14 @@ fn models() -> Vec<Checkpoint> {
     all
 }
 
+/// Whether this tensor has the scales, zero points or groups of a quantised weight.
+fn is_part_of_quantized(model: &Checkpoint, name: &str) -> bool {
+    let (module, last) = name.rsplit_once('.').unwrap();
+    // Stacked experts have one tensor of scales for all.
+    let weight = if module.ends_with(".experts") { format!("{module}.0.down_proj.weight") } else { format!("{module}.weight") };
+    ["scale", "zero", "g_idx", "weight_shape"].iter().any(|word| last.contains(word)) && model.quantized_bytes(&weight).is_some()
+}
+
 fn spec_of(name: &str) -> ModelSpec {
     Checkpoint::open(&fixture(name)).unwrap().spec()
 }
@@ -109,8 +117,8 @@ fn the_weights_of_a_spec_are_the_tensors_of_its_files() {
         let (spec, path) = (model.spec(), model.path().display());
         let names: BTreeSet<&str> = spec.weights().into_iter().map(|weight| weight.name.as_str()).collect();
         assert_eq!(names.len(), spec.weights().len(), "{path}: a weight is listed twice");
-        let stored: BTreeSet<&str> =
-            model.tensor_names().filter(|name| !VISION.iter().any(|part| name.starts_with(part))).collect();
+        let own = |name: &&str| !VISION.iter().any(|part| name.starts_with(part)) && !is_part_of_quantized(&model, name);
+        let stored: BTreeSet<&str> = model.tensor_names().filter(own).collect();
         assert_eq!(names.symmetric_difference(&stored).collect::<Vec<_>>(), [&""; 0], "{path}");
         for weight in spec.weights() {
             assert_eq!(model.tensor(&weight.name).unwrap().shape, weight.shape, "{path}: {}", weight.name);
@@ -186,4 +194,32 @@ fn each_layer_names_its_window_and_rope() {
 fn a_spec_needs_no_checkpoint() {
     let model = Checkpoint::open(&fixture("tiny-deepseek-v3")).unwrap();
     assert_eq!(ModelSpec::new(&model.config, &Extras::default()), model.spec());
+}
+
+/// Stored KV is found by the fingerprint, so a reader or a new part must not change what a release made of these files.
+#[test]
+fn every_family_keeps_its_released_config_digest() {
+    let released = [
+        ("tiny-llama-gqa-tied", 0x1988_5a45),
+        ("tiny-mistral", 0xb393_66d2),
+        ("tiny-qwen2", 0x1a15_8ffb),
+        ("tiny-qwen3", 0x9fb6_cfdf),
+        ("tiny-gpt2", 0xb49c_3010),
+        ("tiny-deepseek-v2", 0xfd82_7dd6),
+        ("tiny-deepseek-v3", 0x792f_cf0b),
+        ("tiny-mixtral", 0x36ac_8d8b),
+        ("tiny-qwen3-moe", 0xa78e_653e),
+        ("tiny-glm4-moe", 0x09a0_42eb),
+        ("tiny-phi3-longrope", 0x0d69_1bb0),
+        ("tiny-gemma3", 0x7c49_df1d),
+        ("tiny-gpt-oss", 0x7693_a044),
+        ("tiny-qwen3-5", 0x65cf_d2ac),
+        ("tiny-qwen3-5-moe-multimodal", 0x6208_8e84),
+        ("converted/tiny-gemma3-multimodal.gguf", 0xe543_9ef0),
+        ("converted/tiny-glm4-moe.gguf", 0xba92_f51b),
+        ("converted/tiny-qwen3-5-moe-multimodal.gguf", 0x2831_5f47),
+    ];
+    for (name, start) in released {
+        assert_eq!(Checkpoint::open(&fixture(name)).unwrap().config_digest()[..4], u32::to_be_bytes(start), "{name}");
+    }
 }
