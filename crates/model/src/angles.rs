@@ -4,7 +4,7 @@ use millrace_checkpoint::{Extras, ModelConfig, Positions};
 use millrace_core::engine::Step;
 use millrace_kernels::{Isa, rope};
 
-use crate::long_rope::is_long;
+use crate::forward::long_rope::is_long;
 
 /// How much a position turns.
 pub(crate) struct Turn {

@@ -9,9 +9,9 @@ use millrace_core::layout::KvDtype;
 use crate::ModelError;
 use crate::compute::{Compute, Switch, Weights};
 use crate::device::DeviceChoice;
-use crate::draft::DRAFT_TOKENS_MAX;
 use crate::open::{EngineKind, ModelOptions, Opened, Placement, open};
 use crate::pool_size::{DeviceSize, PoolError, PoolSize, StepLimits};
+use crate::sampling::draft::DRAFT_TOKENS_MAX;
 
 /// How the engine multiplies.
 #[derive(Args, Clone, Debug)]

@@ -15,7 +15,8 @@ use millrace_core::ids::{AttemptId, RequestId, Slot, TokenId};
 use millrace_kernels::{Isa, Team};
 use tch::{Device, Kind, Tensor};
 
-use crate::compute::{Weights, libtorch_lacks_bf16};
+use crate::compute::Weights;
+use crate::cpu::matmul::libtorch_lacks_bf16;
 use crate::sampler::greedy;
 use crate::{Compute, Dtype, ModelEngine, ModelError, Settings, Switch};
 

@@ -11,13 +11,13 @@ use millrace_kernels::{KvSlab, Team, heap};
 use tch::Device;
 
 use crate::check::{self, Limits};
-use crate::decoder::Decoder;
-use crate::draft::DraftModel;
-use crate::long_rope::BothRopes;
-use crate::options::{Sampler, score_prompt};
-use crate::processors::{Processors, Vocabulary};
+use crate::cpu::decoder::Decoder;
+use crate::cuda::{self, Loader, Source};
+use crate::forward::long_rope::BothRopes;
 use crate::sampler::Output;
-use crate::tensor::{self, Loader, Source};
+use crate::sampling::draft::DraftModel;
+use crate::sampling::options::{Sampler, score_prompt};
+use crate::sampling::processors::{Processors, Vocabulary};
 use crate::{Compute, Dtype, ModelError, sampler};
 
 /// A model with its KV memory.
@@ -54,7 +54,7 @@ pub(crate) trait Decodes: Send {
         DEVICE_DRAFT_ROWS
     }
     /// The pool on the device, if it has its own.
-    fn device_pool(&mut self) -> Option<&mut tensor::Pool> {
+    fn device_pool(&mut self) -> Option<&mut cuda::Pool> {
         None
     }
 
@@ -147,13 +147,13 @@ impl ModelEngine {
         (layout, blocks): (KvLayout, usize),
         settings: Settings,
     ) -> Result<Self, ModelError> {
-        tensor::refuse(&settings)?;
+        cuda::refuse(&settings)?;
         let checkpoint = if let Source::Checkpoint(checkpoint) = source { Some(checkpoint) } else { None };
         let none = Extras::default();
         let extras = checkpoint.map_or(&none, Checkpoint::extras);
         let loader = Loader { config, extras, source, dtype: settings.dtype, device: settings.device };
         Self::new(config, checkpoint, layout, (settings.slots, false), |layout, slab| {
-            Ok(Box::new(tensor::Decoder::load(&loader, layout, (slab, blocks), settings.compute.threads)?))
+            Ok(Box::new(cuda::Decoder::load(&loader, layout, (slab, blocks), settings.compute.threads)?))
         })
     }
 
@@ -299,7 +299,7 @@ impl Engine for ModelEngine {
     }
 
     fn device_report(&mut self) -> Option<DeviceReport> {
-        self.decoder.device_pool().map(tensor::Pool::report)
+        self.decoder.device_pool().map(cuda::Pool::report)
     }
 
     fn is_lost(&self) -> bool {

@@ -11,10 +11,11 @@ use millrace_core::message::ModelIdentity;
 use millrace_kernels::{KvSlab, cuda};
 
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
-use crate::draft::DraftModel;
+use crate::cpu::linear;
 use crate::pool_size::{Budget, DeviceBudget, DeviceSize, Needs, PoolError, PoolSize, Pools, StepLimits};
+use crate::sampling::draft::DraftModel;
 use crate::warm_up::warm_up;
-use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings, linear};
+use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings};
 
 /// Which engine computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -71,7 +71,7 @@ impl Decodes for BothRopes {
         self.decoder.draft_rows_max() / 2
     }
 
-    fn device_pool(&mut self) -> Option<&mut crate::tensor::Pool> {
+    fn device_pool(&mut self) -> Option<&mut crate::cuda::Pool> {
         self.decoder.device_pool()
     }
 

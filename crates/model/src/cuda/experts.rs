@@ -1,4 +1,4 @@
-//! A mixture of experts in tensors. Routing follows `crate::experts`, in f32, on the device. The (token, expert) pairs are then sorted by
+//! A mixture of experts in tensors. Routing follows `crate::cpu::experts`, in f32, on the device. The (token, expert) pairs are then sorted by
 //! expert, so that each projection is one grouped matmul over stacked weights.
 
 use millrace_checkpoint::{Experts as Shape, Groups, Score};
@@ -6,10 +6,10 @@ use millrace_kernels::cuda::{ExpertMatvec, Ops};
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
-use crate::experts::SUM_EPS;
-use crate::feed::gate_up_names;
-use crate::tensor::layer::{Gate, GatedMlp};
-use crate::tensor::weights::{Linear, Loader, bytes};
+use crate::cpu::experts::SUM_EPS;
+use crate::cpu::feed::gate_up_names;
+use crate::cuda::layer::{Gate, GatedMlp};
+use crate::cuda::weights::{Linear, Loader, bytes};
 use crate::tensors::on_device;
 
 /// Groups that `_grouped_mm` takes on a GPU.
@@ -230,8 +230,8 @@ mod tests {
     use tch::Device;
 
     use super::*;
-    use crate::experts::tokens_of_experts;
-    use crate::tensor::{Source, mocks};
+    use crate::cpu::experts::tokens_of_experts;
+    use crate::cuda::{Source, mocks};
     use crate::{Dtype, tensors};
 
     #[test]

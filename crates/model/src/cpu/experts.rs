@@ -7,11 +7,11 @@
 use millrace_checkpoint::{Experts as Shape, Groups, Router, Score};
 use millrace_kernels::{Into, Matrix, Norm, Team, elementwise};
 
-use crate::attend::rows_of;
-use crate::compute::{Between, Multiplier, sized};
-use crate::decoder::ALONE_MAX;
-use crate::feed::GatedMlp;
-use crate::linear::{Linear, Loader};
+use crate::cpu::attend::rows_of;
+use crate::cpu::decoder::ALONE_MAX;
+use crate::cpu::feed::GatedMlp;
+use crate::cpu::linear::{Linear, Loader};
+use crate::cpu::matmul::{Between, Multiplier, sized};
 use crate::{Dtype, ModelError};
 
 /// Added to a sum of weights before they are divided by it.

@@ -10,10 +10,10 @@ use millrace_core::engine::Step;
 use millrace_kernels::{Into, Isa, KvSlab, Norm, Team, delta, elementwise};
 
 use crate::ModelError;
-use crate::attend::by_block;
-use crate::compute::{Between, Multiplier, sized};
-use crate::decoder::ALONE_MAX;
-use crate::linear::{Linear, Loader, NormWeights};
+use crate::cpu::attend::by_block;
+use crate::cpu::decoder::ALONE_MAX;
+use crate::cpu::linear::{Linear, Loader, NormWeights};
+use crate::cpu::matmul::{Between, Multiplier, sized};
 
 /// Added to the sum of squares of a query or key before it is normalised.
 pub(crate) const L2_EPS: f32 = 1e-6;

@@ -8,8 +8,10 @@ use millrace_kernels::matrix::BLOCK;
 use millrace_kernels::{Format, Isa, Matrix, Norm, Packer, Source, convert};
 use tch::{Device, Tensor};
 
-use crate::compute::{Choice, Compute, Switch, Weights};
-use crate::{Dtype, ModelError, quantized, tensors};
+use crate::compute::{Compute, Switch, Weights};
+use crate::cpu::matmul::Choice;
+use crate::cpu::quantized;
+use crate::{Dtype, ModelError, tensors};
 
 /// `[out, in]`.
 pub(crate) struct Linear {

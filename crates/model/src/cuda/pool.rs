@@ -18,11 +18,11 @@ use millrace_kernels::{DecodeShape, KvSlab};
 use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
-use crate::tensor::layer::{Angles, HeadNorms};
-use crate::tensor::plan::{Plan, SingleTokens, Spans};
-use crate::tensor::reference;
-use crate::tensor::slot_map::SlotMap;
-use crate::tensor::spills::{Landing, Spills};
+use crate::cuda::layer::{Angles, HeadNorms};
+use crate::cuda::plan::{Plan, SingleTokens, Spans};
+use crate::cuda::reference;
+use crate::cuda::slot_map::SlotMap;
+use crate::cuda::spills::{Landing, Spills};
 use crate::tensors::on_device;
 
 /// The two places of a cell. See the module text.

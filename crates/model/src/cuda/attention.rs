@@ -6,8 +6,8 @@ use millrace_kernels::{DecodeShape, Element};
 use tch::{Kind, TchError, Tensor};
 
 use crate::ModelError;
-use crate::tensor::plan::{Batch, Chunk, Plan};
-use crate::tensor::pool::Pool;
+use crate::cuda::plan::{Batch, Chunk, Plan};
+use crate::cuda::pool::Pool;
 use crate::tensors::Sdpa;
 
 /// What attention needs beside the cells.
@@ -124,7 +124,7 @@ mod tests {
     use tch::Device;
 
     use super::*;
-    use crate::tensor::{mocks, plan};
+    use crate::cuda::{mocks, plan};
     use crate::{Compute, Dtype, ModelEngine, Settings, bench};
 
     const SHAPE: DecodeShape =

@@ -7,13 +7,13 @@ use millrace_kernels::slab::SharedCell;
 
 use super::{Kernels, Pool};
 use crate::ModelError;
-use crate::tensor::reference;
-use crate::tensor::slot_map::{Fill, Full, Need, Placed};
-use crate::tensor::spills::Landing;
+use crate::cuda::reference;
+use crate::cuda::slot_map::{Fill, Full, Need, Placed};
+use crate::cuda::spills::Landing;
 
 impl Pool {
     /// Returns the step with the device's slots in its tables, and starts the uploads. The landings hold the cells until they are through.
-    pub(in crate::tensor) fn arrive(&mut self, step: &Step) -> Result<(Step, Vec<Landing>), ModelError> {
+    pub(in crate::cuda) fn arrive(&mut self, step: &Step) -> Result<(Step, Vec<Landing>), ModelError> {
         let layout = self.layout;
         let needs = step.rows.iter().flat_map(|row| {
             let (read, end) = (layout.blocks(row.start as usize), layout.blocks(row.end() as usize));

@@ -2,7 +2,7 @@
 
 use std::fs::read_to_string;
 
-use crate::cgroup::Cgroup;
+use crate::memory::cgroup::Cgroup;
 
 /// Bytes of it; `None` where the system does not tell. Small files are read. A container also keeps `pool_bytes` for the unused KV pool.
 pub(crate) fn free_bytes(pool_bytes: u64) -> Option<u64> {

@@ -12,18 +12,19 @@ use millrace_kernels::cuda::{Ops, attention_kernel};
 use millrace_kernels::{KvSlab, Team, heap};
 use tch::{Device, Kind, Tensor};
 
+use crate::cpu::{attend, delta};
+use crate::cuda::attention::{self, Attention};
+use crate::cuda::layer::{Angles, Layer};
+use crate::cuda::plan::{self, Ground, Plan};
+use crate::cuda::pool::Pool;
+use crate::cuda::sample::SamplePlan;
+use crate::cuda::spills::Spills;
+use crate::cuda::weights::{Linear, Loader, Norm};
 use crate::engine::Decodes;
-use crate::long_rope::is_long;
+use crate::forward::long_rope::is_long;
+use crate::forward::tail::Tail;
 use crate::sampler::Output;
-use crate::tail::Tail;
-use crate::tensor::attention::{self, Attention};
-use crate::tensor::layer::{Angles, Layer};
-use crate::tensor::plan::{self, Ground, Plan};
-use crate::tensor::pool::Pool;
-use crate::tensor::sample::SamplePlan;
-use crate::tensor::spills::Spills;
-use crate::tensor::weights::{Linear, Loader, Norm};
-use crate::{ModelError, angles, attend, delta};
+use crate::{ModelError, angles};
 
 /// The weights of a model on a device, and its pool.
 pub(crate) struct Decoder {

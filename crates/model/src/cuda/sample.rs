@@ -108,7 +108,7 @@ mod tests {
     use millrace_core::sampling::{Sampling, mix};
 
     use super::*;
-    use crate::tensor::mocks;
+    use crate::cuda::mocks;
 
     /// Temperature, top-k and top-p.
     const SETTINGS: [(f32, u32, f32); 12] = [

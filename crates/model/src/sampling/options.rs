@@ -5,8 +5,8 @@ use millrace_core::ids::TokenId;
 use millrace_core::message::{Logprobs, TOP_LOGPROBS_MAX};
 use millrace_kernels::{Isa, Team, logits};
 
-use crate::processors::{Processor, Processors, Vocabulary};
 use crate::sampler::{self, Output, RowOutput};
+use crate::sampling::processors::{Processor, Processors, Vocabulary};
 
 /// Prompt positions whose logits are held at a time.
 const SCORED_TOKENS_MAX: usize = 64;

@@ -4,10 +4,10 @@ use millrace_checkpoint::{Activation, Extras, GateUp, MlpKind};
 use millrace_kernels::{Into, Isa, Norm, elementwise};
 
 use crate::ModelError;
-use crate::compute::{Between, Multiplier, sized};
-use crate::decoder::ALONE_MAX;
-use crate::experts::Experts;
-use crate::linear::{Linear, Loader, NormWeights};
+use crate::cpu::decoder::ALONE_MAX;
+use crate::cpu::experts::Experts;
+use crate::cpu::linear::{Linear, Loader, NormWeights};
+use crate::cpu::matmul::{Between, Multiplier, sized};
 
 /// The weights.
 pub(crate) enum Feed {

@@ -10,7 +10,8 @@ use millrace_core::engine::{DraftRequest, EngineError, Row, Sampled, Step};
 use millrace_core::ids::{AttemptId, Slot, TokenId};
 use millrace_core::speculate::{DRAFT_CONTEXT_MAX, DRAFT_MODEL_SEQUENCES_MAX};
 
-use crate::{Compute, ModelEngine, ModelError, Settings, Switch, linear, pool_size, sampler};
+use crate::cpu::linear;
+use crate::{Compute, ModelEngine, ModelError, Settings, Switch, pool_size, sampler};
 
 /// Most draft tokens of a sequence in one step.
 pub(crate) const DRAFT_TOKENS_MAX: usize = 63;

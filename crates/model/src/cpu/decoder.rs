@@ -14,16 +14,17 @@ use millrace_kernels::{Into, KvSlab, Matrix, Packer, Team, elementwise};
 
 use crate::ModelError;
 use crate::angles::{Angles, Turn};
-use crate::attend::{Attention, Batches, LayerStep};
-use crate::compute::{Between, Compute, Multiplier, sized};
-use crate::delta::{self, DeltaNet, States};
+use crate::compute::Compute;
+use crate::cpu::attend::{Attention, Batches, LayerStep};
+use crate::cpu::delta::{self, DeltaNet, States};
+use crate::cpu::feed::{Feed, add_normed};
+use crate::cpu::heads::Heads;
+use crate::cpu::latent::Latent;
+use crate::cpu::linear::{Linear, Loader, NormWeights};
+use crate::cpu::matmul::{Between, Multiplier, sized};
 use crate::engine::{Decodes, Settings};
-use crate::feed::{Feed, add_normed};
-use crate::heads::Heads;
-use crate::latent::Latent;
-use crate::linear::{Linear, Loader, NormWeights};
+use crate::forward::tail::Tail;
 use crate::sampler::Output;
-use crate::tail::Tail;
 
 /// Elements of a step that are not worth waking a second thread for.
 pub(crate) const ALONE_MAX: usize = 8192;

@@ -5,9 +5,9 @@ use millrace_kernels::{Into, Norm, elementwise};
 
 use crate::ModelError;
 use crate::angles::Angles;
-use crate::compute::Multiplier;
-use crate::decoder::ALONE_MAX;
-use crate::linear::{Linear, Loader, NormWeights};
+use crate::cpu::decoder::ALONE_MAX;
+use crate::cpu::linear::{Linear, Loader, NormWeights};
+use crate::cpu::matmul::Multiplier;
 
 /// The weights.
 pub(crate) struct Heads {

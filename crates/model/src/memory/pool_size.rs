@@ -13,8 +13,9 @@ use millrace_kernels::slab::{CELL_ALIGN, SLAB_CELLS_MAX};
 
 pub use self::device::StepLimits;
 pub(crate) use self::device::{DeviceBudget, DeviceSize, Needs, Pools, weight_bytes};
-use crate::cgroup::Cgroup;
-use crate::{ModelError, room};
+use crate::ModelError;
+use crate::memory::cgroup::Cgroup;
+use crate::memory::room;
 
 /// Memory of an idle node besides weights and pool (docs/benchmarks.md).
 const RUNTIME_BYTES: u64 = 200 * MIB;

@@ -9,9 +9,9 @@ use millrace_kernels::{Into, Matrix, Norm, elementwise};
 
 use crate::ModelError;
 use crate::angles::Angles;
-use crate::compute::{Between, Multiplier, sized};
-use crate::decoder::ALONE_MAX;
-use crate::linear::{Linear, Loader, NormWeights};
+use crate::cpu::decoder::ALONE_MAX;
+use crate::cpu::linear::{Linear, Loader, NormWeights};
+use crate::cpu::matmul::{Between, Multiplier, sized};
 
 /// The weights.
 pub(crate) struct Latent {

@@ -8,13 +8,13 @@ use tch::{Kind, Tensor};
 
 use crate::ModelError;
 use crate::angles::Turn;
-use crate::delta::Segment;
-use crate::feed::gate_up_names;
-use crate::tensor::delta::DeltaNet;
-use crate::tensor::experts::Experts;
-use crate::tensor::plan::Plan;
-use crate::tensor::pool::Pool;
-use crate::tensor::weights::{Linear, Loader, Norm, bytes};
+use crate::cpu::delta::Segment;
+use crate::cpu::feed::gate_up_names;
+use crate::cuda::delta::DeltaNet;
+use crate::cuda::experts::Experts;
+use crate::cuda::plan::Plan;
+use crate::cuda::pool::Pool;
+use crate::cuda::weights::{Linear, Loader, Norm, bytes};
 
 /// The weights.
 pub(super) struct Layer {
@@ -75,7 +75,7 @@ pub(super) struct HeadNorms {
     pub(super) eps: f64,
 }
 
-/// See `crate::latent` for what is computed and why.
+/// See `crate::cpu::latent` for what is computed and why.
 struct Latent {
     shape: LatentShape,
     heads: i64,

@@ -1,4 +1,4 @@
-//! A Gated DeltaNet layer in tensors. The states lie in the device's pages as `crate::delta` lays them out.
+//! A Gated DeltaNet layer in tensors. The states lie in the device's pages as `crate::cpu::delta` lays them out.
 //!
 //! Tokens go through the delta rule a chunk at a time, by its matrix form (arXiv 2412.06464, section 3.3).
 
@@ -6,9 +6,9 @@ use millrace_checkpoint::DeltaNet as Shape;
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
-use crate::delta::{L2_EPS, Segment, input_names};
-use crate::tensor::pool::Pool;
-use crate::tensor::weights::{Linear, Loader, Norm};
+use crate::cpu::delta::{L2_EPS, Segment, input_names};
+use crate::cuda::pool::Pool;
+use crate::cuda::weights::{Linear, Loader, Norm};
 
 /// Tokens of one triangular system.
 const CHUNK_TOKENS: i64 = 64;

@@ -1,0 +1,4 @@
+//! The parts of the forward pass that no backend owns.
+
+pub(crate) mod long_rope;
+pub(crate) mod tail;

@@ -1,0 +1,5 @@
+//! How much memory the process may use, and how much of it the KV pools get.
+
+mod cgroup;
+pub mod pool_size;
+pub(crate) mod room;

@@ -1,0 +1,6 @@
+//! From logits to tokens: the sampler, logits processors, log probabilities and the draft model.
+
+pub(crate) mod draft;
+pub(crate) mod options;
+pub(crate) mod processors;
+pub mod sampler;
