@@ -19,6 +19,7 @@ mod forward;
 mod memory;
 pub mod open;
 mod sampling;
+mod shape;
 mod tensors;
 mod warm_up;
 

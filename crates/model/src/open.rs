@@ -86,8 +86,12 @@ pub(crate) fn open(
     let device = placement.device.open().map_err(ModelError::from)?;
     let checkpoint = checkpoint(path)?;
     let has_device_pool = (device.is_cuda() || placement.libtorch_decoder) && matches!(engine, EngineKind::Model { .. });
-    let device_memory = match device {
-        tch::Device::Cuda(ordinal) if has_device_pool => Some(cuda::device_memory(ordinal).map_err(ModelError::from)?),
+    let spec = checkpoint.spec();
+    let gpu = match device {
+        tch::Device::Cuda(ordinal) if has_device_pool => Some((
+            cuda::device_memory(ordinal).map_err(ModelError::from)?,
+            cuda::device_capability(ordinal).map_err(ModelError::from)?,
+        )),
         _ => None,
     };
     // First, so that the KV pool is sized from the memory that it leaves.
@@ -100,7 +104,9 @@ pub(crate) fn open(
     };
     let draft_bytes = draft_model.as_ref().map_or(0, |model| model.bytes);
     let weight_bytes = match engine {
-        EngineKind::Model { .. } => (!device.is_cuda()).then(|| linear::resident_bytes(&checkpoint, compute, dtype) + draft_bytes),
+        EngineKind::Model { .. } => {
+            (!device.is_cuda()).then(|| linear::resident_bytes(&checkpoint, &spec, compute, dtype) + draft_bytes)
+        }
         EngineKind::Checksum { .. } => Some(0),
     };
     let layout = checkpoint.kv_layout(compute.cached_as(dtype), block_tokens);
@@ -108,9 +114,11 @@ pub(crate) fn open(
     let Pools { host: slots, device: device_blocks } = match placement.sizing {
         None => Pools { host: model.slots, device: model.slots },
         Some((size, device_size, steps)) if has_device_pool => {
-            let needs = Needs::of(&checkpoint, layout, dtype, steps).beside(draft_bytes);
             let devices = tch::Cuda::device_count().unsigned_abs();
-            let device = device_memory.map(|(free_bytes, total_bytes)| DeviceBudget { free_bytes, total_bytes, devices, needs });
+            let device = gpu.map(|((free_bytes, total_bytes), capability)| {
+                let needs = Needs::of(&spec, layout, steps, capability).beside(draft_bytes);
+                DeviceBudget { free_bytes, total_bytes, devices, needs }
+            });
             device_size.pools(&host, device.as_ref(), size, model.slots as u64)?
         }
         Some((size, device_size, _)) => device_size.one_pool(&host, size, model.slots as u64)?,

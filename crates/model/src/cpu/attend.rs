@@ -10,15 +10,16 @@
 use std::ops::Range;
 use std::sync::OnceLock;
 
-use millrace_checkpoint::{AttentionKind, ModelConfig};
+use millrace_checkpoint::ModelSpec;
 use millrace_core::engine::{Row, Step};
-use millrace_core::layout::{KvDtype, KvLayout};
+use millrace_core::layout::KvLayout;
 use millrace_kernels::attention::merge_with_sinks;
 use millrace_kernels::{
     AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, KvSlab, RowPart, Team, context_of, paged_part,
 };
 use tch::{Device, Tensor};
 
+use crate::shape::attention_shape;
 use crate::tensors::Sdpa;
 use crate::{Dtype, ModelError, tensors};
 
@@ -188,31 +189,11 @@ pub(crate) fn by_block(row: &Row, block: usize) -> impl Iterator<Item = Range<us
     (start / block..end.div_ceil(block)).map(move |index| start.max(index * block)..end.min((index + 1) * block))
 }
 
-/// The shape of a model's attention.
-pub(crate) fn shape(config: &ModelConfig, layout: KvLayout) -> DecodeShape {
-    DecodeShape {
-        heads: config.attention.heads,
-        kv_heads: layout.kv_heads.into(),
-        head_dim: layout.head_dim.into(),
-        latent: match &config.attention.kind {
-            AttentionKind::Grouped(_) => None,
-            AttentionKind::Latent(latent) => Some(latent.rank),
-        },
-        block_tokens: layout.block_tokens.into(),
-        element: match layout.dtype {
-            KvDtype::F32 => Element::F32,
-            KvDtype::Bf16 => Element::Bf16,
-            KvDtype::Int8 => Element::Int8,
-        },
-        scale: config.attention.scale as f32,
-    }
-}
-
 impl Attention {
-    pub(crate) fn new(config: &ModelConfig, dtype: Dtype, layout: KvLayout, batch_invariant: bool) -> Self {
-        let shape = shape(config, layout);
+    pub(crate) fn new(spec: &ModelSpec, dtype: Dtype, layout: KvLayout, batch_invariant: bool) -> Self {
+        let shape = attention_shape(spec, layout);
         assert_eq!(shape.cell_bytes(), layout.cell_bytes(), "kernels and layout mean the same cell");
-        let windows = config.attention.windows.clone();
+        let windows = spec.windows();
         let halves = dtype == Dtype::Bf16 && shape.element != Element::F32;
         let chunk_kernel = (halves && Isa::best() != Isa::Portable).then(ChunkAttention::default);
         Self { shape, layout, windows, dtype, batch_invariant, libtorch_threads: true, chunk_kernel, parts: Vec::new() }
@@ -420,7 +401,7 @@ fn chunks_by_kernel(
 #[cfg(test)]
 mod tests {
     use millrace_core::ids::{AttemptId, Slot};
-    use millrace_core::layout::KvParts;
+    use millrace_core::layout::{KvDtype, KvParts};
 
     use super::*;
 

@@ -107,7 +107,7 @@ impl Decoder {
             logit_softcap: extras.logit_softcap.map(|cap| cap as f32),
             turns: Turn::all(config, extras),
             state_block_tokens: extras.delta_net.as_ref().map(|_| layout.block_tokens.into()),
-            attention: Attention::new(config, dtype, layout, compute.batch_invariant),
+            attention: Attention::new(&checkpoint.spec(), dtype, layout, compute.batch_invariant),
             multiplier: Multiplier::new(compute, dtype),
             scratch: Scratch::default(),
             slab: slab.clone(),

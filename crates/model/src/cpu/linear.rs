@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 
 use half::f16;
-use millrace_checkpoint::{Checkpoint, ModelConfig, NormKind, TensorType, TensorView};
+use millrace_checkpoint::spec::{Shard, Weight};
+use millrace_checkpoint::{Checkpoint, ModelConfig, ModelSpec, NormKind, TensorType, TensorView};
 use millrace_kernels::matrix::BLOCK;
 use millrace_kernels::{Format, Isa, Matrix, Norm, Packer, Source, convert};
 use tch::{Device, Tensor};
@@ -151,18 +152,19 @@ impl Loader<'_> {
 }
 
 /// Estimates the memory that the weights take on a CPU, without reading them.
-pub(crate) fn resident_bytes(checkpoint: &Checkpoint, compute: Compute, dtype: Dtype) -> u64 {
+pub(crate) fn resident_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, compute: Compute, dtype: Dtype) -> u64 {
     // `Switch::Measured` makes LibTorch's copy only if there is memory to spare.
     let copied = matches!(compute.switch, Switch::Above(_)) && !compute.batch_invariant;
-    let bytes = |(name, shape): (String, Vec<usize>)| {
-        let kept = kept_format(checkpoint.tensor_type(&name)?, &shape, compute.weights, dtype);
-        let lookup_only = name.contains(".embed_") && !checkpoint.config.tie_word_embeddings;
-        let copy = if copied && !lookup_only && !name.contains(".experts.") { format(dtype).block_bytes() } else { 0 };
-        let blocks = shape.iter().product::<usize>().div_ceil(BLOCK);
-        let quantized = checkpoint.quantized_bytes(&name).filter(|_| compute.weights == Weights::Kept);
+    let is_table = |weight: &Weight| spec.embedding.weights.iter().chain(&spec.positions).any(|table| table.name == weight.name);
+    let bytes = |weight: &Weight| {
+        let kept = kept_format(checkpoint.tensor_type(&weight.name)?, &weight.shape, compute.weights, dtype);
+        let never_copied = matches!(weight.shard, Shard::Expert(_)) || spec.head.is_some() && is_table(weight);
+        let copy = if copied && !never_copied { format(dtype).block_bytes() } else { 0 };
+        let blocks = weight.elements().div_ceil(BLOCK);
+        let quantized = checkpoint.quantized_bytes(&weight.name).filter(|_| compute.weights == Weights::Kept);
         Some((quantized.unwrap_or(blocks * kept.block_bytes()) + blocks * copy) as u64)
     };
-    checkpoint.tensors().into_iter().filter_map(bytes).sum()
+    spec.weights().into_iter().filter_map(bytes).sum()
 }
 
 /// The format in memory of a tensor that the file has as `stored`.

@@ -65,7 +65,7 @@ impl Attention {
 }
 
 /// The flash operator of a device, if there is one and it takes this shape. `capability` is `None` for the CPU, where only tests have one.
-pub(super) fn flash(shape: &DecodeShape, capability: Option<(i32, i32)>) -> Option<Flash> {
+pub(crate) fn flash(shape: &DecodeShape, capability: Option<(i32, i32)>) -> Option<Flash> {
     let device_type = if capability.is_some() { "cuda" } else { "cpu" };
     Flash::find(device_type).filter(|_| flash_takes(shape, capability))
 }

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use millrace_checkpoint::Positions;
+use millrace_checkpoint::{ModelSpec, Positions};
 use millrace_core::engine::{Row, Step};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::cuda::{Ops, attention_kernel};
 use millrace_kernels::{KvSlab, Team, heap};
 use tch::{Device, Kind, Tensor};
 
-use crate::cpu::{attend, delta};
+use crate::cpu::delta;
 use crate::cuda::attention::{self, Attention};
 use crate::cuda::layer::{Angles, Layer};
 use crate::cuda::plan::{self, Ground, Plan};
@@ -24,6 +24,7 @@ use crate::engine::Decodes;
 use crate::forward::long_rope::is_long;
 use crate::forward::tail::Tail;
 use crate::sampler::Output;
+use crate::shape::attention_shape;
 use crate::{ModelError, angles};
 
 /// The weights of a model on a device, and its pool.
@@ -83,7 +84,7 @@ impl Decoder {
         let with_sinks = 0..if extras.attention_sinks { config.layers } else { 0 };
         let sinks =
             with_sinks.map(|layer| loader.exact(&format!("model.layers.{layer}.self_attn.sinks"))).collect::<Result<_, _>>()?;
-        let shape = attend::shape(config, layout);
+        let shape = attention_shape(&ModelSpec::new(config, extras), layout);
         // The pool first: where a device is not for us, it says so before all weights are there.
         let pool = Pool::new(shape, (layout, loader.kind()), slab, (blocks, 1 + usize::from(extras.long_rope.is_some())), device)?;
         let ops = if let Device::Cuda(ordinal) = device { Some(Ops::open(ordinal, shape.element)?) } else { None };

@@ -24,6 +24,7 @@ use crate::ModelError;
 use crate::compute::Weights;
 use crate::engine::Settings;
 
+pub(crate) use attention::flash;
 pub(crate) use decoder::Decoder;
 pub(crate) use pool::Pool;
 pub(crate) use weights::{Loader, Source};

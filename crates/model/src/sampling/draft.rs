@@ -52,9 +52,10 @@ impl DraftModel {
         let compute = Compute { switch: Switch::Never, batch_invariant: false, ..settings.compute };
         let slots = DRAFT_MODEL_SEQUENCES_MAX * SEQUENCE_BLOCKS;
         let engine = ModelEngine::load(draft, Settings { slots, block_tokens: BLOCK_TOKENS, compute, ..settings })?;
+        let spec = draft.spec();
         let weight_bytes = match settings.device.is_cuda() {
-            true => pool_size::weight_bytes(draft, settings.dtype),
-            false => linear::resident_bytes(draft, compute, settings.dtype),
+            true => pool_size::weight_bytes(&spec, settings.dtype),
+            false => linear::resident_bytes(draft, &spec, compute, settings.dtype),
         };
         let bytes = weight_bytes + (slots * engine.layout().block_bytes()) as u64;
         let cached =

@@ -5,11 +5,13 @@
 
 use bytesize::{ByteSize, GIB};
 use clap::Args;
-use millrace_checkpoint::Checkpoint;
-use millrace_core::layout::KvLayout;
+use millrace_checkpoint::ModelSpec;
+use millrace_checkpoint::spec::Mlp;
+use millrace_core::layout::{KvDtype, KvLayout};
 
 use super::{AUTO_PERCENT, BLOCKS_MIN, Budget, PoolError, PoolSize};
-use crate::Dtype;
+use crate::shape::attention_shape;
+use crate::{Dtype, cuda};
 
 /// What CUDA takes of the device and of the host: the context, loaded kernels and cuBLAS's workspaces.
 const CUDA_BYTES: u64 = GIB;
@@ -76,22 +78,23 @@ pub(crate) struct Needs {
 }
 
 impl Needs {
-    pub(crate) fn of(checkpoint: &Checkpoint, layout: KvLayout, dtype: Dtype, steps: StepLimits) -> Self {
-        let (config, extras) = (&checkpoint.config, checkpoint.extras());
-        let experts = config.experts.as_ref().map_or(0, |moe| moe.chosen * (moe.width + config.hidden_size) + moe.shared_width);
-        let queries = config.attention.heads * config.attention.query_dim().max(layout.head_dim.into());
+    /// On a GPU of this compute capability. Activations have the type of the KV there.
+    pub(crate) fn of(spec: &ModelSpec, layout: KvLayout, steps: StepLimits, capability: (i32, i32)) -> Self {
+        let dtype = if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 };
+        let queries = spec.attention.heads * spec.attention.query_dim.max(layout.head_dim.into());
+        let mlp_width = spec.layers.iter().map(|layer| mlp_width(&layer.mlp, spec.hidden_size)).max().unwrap_or(0);
         // Temporaries of one layer that can be alive together, counted in f32. LongRoPE computes each token twice.
-        let token_numbers = 4 * config.hidden_size + 2 * queries + 3 * config.mlp.width.max(experts);
-        let tokens = steps.tokens * if extras.long_rope.is_some() { 2 } else { 1 };
-        let logits = 3 * steps.rows.max(LOGIT_ROWS_MIN) * config.vocab_size;
+        let token_numbers = 4 * spec.hidden_size + 2 * queries + 3 * mlp_width;
+        let tokens = steps.tokens * if spec.long_rope().is_some() { 2 } else { 1 };
+        let logits = 3 * steps.rows.max(LOGIT_ROWS_MIN) * spec.vocab_size;
         // A layer's KV is gathered. Without flash attention there is also a mask, as booleans and as numbers.
-        let has_mask = dtype == Dtype::F32 || layout.parts.count() == 1 || extras.attention_sinks;
-        let mask_bytes = if has_mask { steps.tokens * (1 + number_bytes(dtype)) } else { 0 };
+        let has_flash = cuda::flash(&attention_shape(spec, layout), Some(capability)).is_some();
+        let mask_bytes = if has_flash { 0 } else { steps.tokens * (1 + number_bytes(dtype)) };
         Self {
-            weight_bytes: weight_bytes(checkpoint, dtype),
+            weight_bytes: weight_bytes(spec, dtype),
             step_bytes: ((tokens * token_numbers + logits) * size_of::<f32>()) as u64,
             context_token_bytes: (2 * layout.token_bytes() + mask_bytes) as u64,
-            positions: config.max_positions as u64,
+            positions: spec.max_positions as u64,
         }
     }
 
@@ -102,8 +105,19 @@ impl Needs {
 }
 
 /// The weights on a device, where quantised ones are dequantised.
-pub(crate) fn weight_bytes(checkpoint: &Checkpoint, dtype: Dtype) -> u64 {
-    checkpoint.tensors().iter().map(|(_, shape)| (shape.iter().product::<usize>() * number_bytes(dtype)) as u64).sum()
+pub(crate) fn weight_bytes(spec: &ModelSpec, dtype: Dtype) -> u64 {
+    (spec.parameters() * number_bytes(dtype)) as u64
+}
+
+/// Elements of one token's intermediate state. Each routed expert also gets a copy of the token.
+fn mlp_width(mlp: &Mlp, hidden_size: usize) -> usize {
+    match mlp {
+        Mlp::Gated(mlp) => mlp.down.columns(),
+        Mlp::Gelu(mlp) => mlp.down.columns(),
+        Mlp::Moe(moe) => moe.shape.chosen * (moe.shape.width + hidden_size) + moe.shape.shared_width,
+        // Loading refuses it.
+        _ => 0,
+    }
 }
 
 fn number_bytes(dtype: Dtype) -> usize {
@@ -211,7 +225,8 @@ fn parse_fraction(text: &str) -> Result<f64, &'static str> {
 #[cfg(test)]
 mod tests {
     use bytesize::MIB;
-    use millrace_core::layout::{KvDtype, KvParts};
+    use millrace_checkpoint::Checkpoint;
+    use millrace_core::layout::KvParts;
 
     use super::*;
 
@@ -288,8 +303,10 @@ mod tests {
         let checkpoint =
             Checkpoint::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-llama-heads-128").as_ref()).unwrap();
         let layout = checkpoint.kv_layout(KvDtype::Bf16, 16);
-        let [small, large] = [256, 8192].map(|tokens| Needs::of(&checkpoint, layout, Dtype::Bf16, StepLimits::new(tokens, 64)));
+        let [small, large] = [256, 8192].map(|tokens| Needs::of(&checkpoint.spec(), layout, StepLimits::new(tokens, 64), (7, 5)));
         assert_eq!((small.weight_bytes, small.positions), (2 * 192_416, 1024));
         assert!(large.step_bytes > 4 * small.step_bytes);
+        // Turing has no flash attention, so each token of context has a mask column.
+        assert_eq!(large.context_token_bytes - small.context_token_bytes, 3 * (8192 - 256));
     }
 }
