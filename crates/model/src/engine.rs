@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use millrace_checkpoint::{Checkpoint, Extras, ModelConfig};
+use millrace_checkpoint::{Checkpoint, Extras, ModelConfig, ModelSpec};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::{Engine, EngineError, Row, RowOptions, RowResult, Sampled, Step};
 use millrace_core::layout::{KvLayout, Windows};
@@ -11,8 +11,8 @@ use millrace_kernels::{KvSlab, Team, heap};
 use tch::Device;
 
 use crate::check::{self, Limits};
-use crate::cpu::decoder::Decoder;
-use crate::cuda::{self, Loader, Source};
+use crate::cpu::Cpu;
+use crate::cuda::{self, Cuda, Loader};
 use crate::forward::long_rope::BothRopes;
 use crate::sampler::Output;
 use crate::sampling::draft::DraftModel;
@@ -112,7 +112,7 @@ impl ModelEngine {
         heap::keep_freed();
         tch::set_num_threads(i32::try_from(settings.compute.threads.max(1)).unwrap_or(i32::MAX));
         Self::new(&checkpoint.config, Some(checkpoint), layout, (settings.slots, paged), |layout, slab| {
-            Ok(Box::new(Decoder::load(checkpoint, layout, slab, settings)?))
+            Ok(Box::new(Cpu::load(checkpoint, &checkpoint.spec(), layout, slab, settings)?))
         })
     }
 
@@ -130,7 +130,7 @@ impl ModelEngine {
     /// As [`Self::load`].
     pub fn with_device_blocks(checkpoint: &Checkpoint, settings: Settings, blocks: usize) -> Result<Self, ModelError> {
         let pool = (settings.layout(checkpoint)?, blocks.clamp(1, settings.slots.max(1)));
-        Self::of_tensors(&checkpoint.config, Source::Checkpoint(checkpoint), pool, settings)
+        Self::of_tensors(&checkpoint.config, Some(checkpoint), pool, settings)
     }
 
     /// As [`Self::in_tensors`], of random weights that are made on the device: for measurements.
@@ -138,22 +138,20 @@ impl ModelEngine {
     /// # Errors
     /// As [`Self::load`].
     pub fn random(config: &ModelConfig, layout: KvLayout, settings: Settings) -> Result<Self, ModelError> {
-        Self::of_tensors(config, Source::random(config), (layout, settings.slots), settings)
+        Self::of_tensors(config, None, (layout, settings.slots), settings)
     }
 
     fn of_tensors(
         config: &ModelConfig,
-        source: Source<'_>,
+        checkpoint: Option<&Checkpoint>,
         (layout, blocks): (KvLayout, usize),
         settings: Settings,
     ) -> Result<Self, ModelError> {
         cuda::refuse(&settings)?;
-        let checkpoint = if let Source::Checkpoint(checkpoint) = source { Some(checkpoint) } else { None };
-        let none = Extras::default();
-        let extras = checkpoint.map_or(&none, Checkpoint::extras);
-        let loader = Loader { config, extras, source, dtype: settings.dtype, device: settings.device };
+        let spec = checkpoint.map_or_else(|| ModelSpec::new(config, &Extras::default()), Checkpoint::spec);
+        let loader = Loader { checkpoint, dtype: settings.dtype, device: settings.device };
         Self::new(config, checkpoint, layout, (settings.slots, false), |layout, slab| {
-            Ok(Box::new(cuda::Decoder::load(&loader, layout, (slab, blocks), settings.compute.threads)?))
+            Ok(Box::new(Cuda::load(&loader, &spec, layout, (slab, blocks), settings.compute.threads)?))
         })
     }
 

@@ -4,8 +4,8 @@
 //! Two engines stand behind `core::engine::Engine`: [`ModelEngine`], with one decoder for processors and one for CUDA devices, and
 //! [`checksum::ChecksumEngine`] for tests.
 
-mod angles;
 pub mod args;
+mod backend;
 pub mod bench;
 mod check;
 pub mod checksum;

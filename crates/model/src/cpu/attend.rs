@@ -19,6 +19,7 @@ use millrace_kernels::{
 };
 use tch::{Device, Tensor};
 
+use crate::backend::recurrent::by_block;
 use crate::shape::attention_shape;
 use crate::tensors::Sdpa;
 use crate::{Dtype, ModelError, tensors};
@@ -181,12 +182,6 @@ impl<'a> Batch<'a> {
             Dtype::Bf16 => scores.flat_map(|x| half::bf16::from_f32(x).to_le_bytes()).collect(),
         }
     }
-}
-
-/// A row's positions, cut where blocks of `block` tokens end.
-pub(crate) fn by_block(row: &Row, block: usize) -> impl Iterator<Item = Range<usize>> {
-    let (start, end) = (row.start as usize, row.end() as usize);
-    (start / block..end.div_ceil(block)).map(move |index| start.max(index * block)..end.min((index + 1) * block))
 }
 
 impl Attention {

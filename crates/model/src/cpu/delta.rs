@@ -1,74 +1,13 @@
 //! A Gated DeltaNet layer on the CPU. Source: transformers' `modeling_qwen3_5.py`.
-//!
-//! The layer's page of a block holds the state after the block's last computed token. A full block is thus a checkpoint for prefix hits,
-//! and the state is transferred, verified and evicted as KV is (`docs/design/kv-cache.md`).
-
-use std::ops::Range;
 
 use millrace_checkpoint::DeltaNet as Shape;
-use millrace_core::engine::Step;
 use millrace_kernels::{Into, Isa, KvSlab, Norm, Team, delta, elementwise};
 
 use crate::ModelError;
-use crate::cpu::attend::by_block;
-use crate::cpu::decoder::ALONE_MAX;
-use crate::cpu::linear::{Linear, Loader, NormWeights};
+use crate::backend::recurrent::{L2_EPS, Segment};
+use crate::backend::weights::{DeltaNet, DeltaRule};
 use crate::cpu::matmul::{Between, Multiplier, sized};
-
-/// Added to the sum of squares of a query or key before it is normalised.
-pub(crate) const L2_EPS: f32 = 1e-6;
-
-/// The tokens of one row that fall into one block.
-pub(crate) struct Segment {
-    /// Index of the row in its step.
-    pub(crate) row: usize,
-    /// Indices of the tokens in the step.
-    pub(crate) tokens: Range<usize>,
-    /// Their positions.
-    pub(crate) positions: Range<usize>,
-    /// The physical block that takes the state after them.
-    pub(crate) slot: usize,
-    /// The one that has the state before them; `None` at the start of a sequence.
-    pub(crate) from: Option<usize>,
-}
-
-/// The segments of a step in its order, in which they must be computed: rows of one sequence may follow one another.
-pub(crate) fn segments(step: &Step, block_tokens: usize) -> Vec<Segment> {
-    let (mut all, mut next) = (Vec::new(), 0);
-    for (index, row) in step.rows.iter().enumerate() {
-        let slot_of = |position: usize| row.table[position / block_tokens].0 as usize;
-        for positions in by_block(row, block_tokens) {
-            let (slot, from) = (slot_of(positions.start), positions.start.checked_sub(1).map(slot_of));
-            let tokens = next..next + positions.len();
-            next = tokens.end;
-            all.push(Segment { row: index, tokens, positions, slot, from });
-        }
-    }
-    all
-}
-
-/// The names of the four input projections, which are multiplied as one.
-pub(crate) fn input_names(prefix: &str) -> [String; 4] {
-    ["qkv", "z", "b", "a"].map(|part| format!("{prefix}linear_attn.in_proj_{part}"))
-}
-
-/// The weights, but for the output projection.
-pub(crate) struct DeltaNet {
-    /// The convolution's channels, the output's gate, then `beta` and the decay of each value head: `[.., hidden]`.
-    pub(crate) input: Linear,
-    rule: Rule,
-}
-
-/// What follows the input projection.
-struct Rule {
-    shape: Shape,
-    /// `[taps, channels]`, the oldest input's first.
-    conv: Vec<f32>,
-    /// `exp(A_log)`, `[value_heads]`.
-    rates: Vec<f32>,
-    dt_bias: Vec<f32>,
-    norm: NormWeights,
-}
+use crate::cpu::{ALONE_MAX, Cpu};
 
 /// Where a layer's states are.
 #[derive(Clone, Copy)]
@@ -78,20 +17,7 @@ pub(crate) struct States<'a> {
     pub(crate) layer: usize,
 }
 
-impl DeltaNet {
-    pub(crate) fn load(loader: &Loader<'_>, prefix: &str, shape: &Shape) -> Result<Self, ModelError> {
-        let name = |part: &str| format!("{prefix}linear_attn.{part}");
-        let (by_channel, taps) = (loader.numbers(&name("conv1d.weight"))?, shape.conv_taps);
-        let rule = Rule {
-            shape: shape.clone(),
-            conv: (0..taps).flat_map(|tap| by_channel.iter().skip(tap).step_by(taps)).copied().collect(),
-            rates: loader.numbers(&name("A_log"))?.into_iter().map(f32::exp).collect(),
-            dt_bias: loader.numbers(&name("dt_bias"))?,
-            norm: loader.rms_norm(&name("norm"), loader.config().norm.eps)?,
-        };
-        Ok(Self { input: loader.linear(&input_names(prefix), false)?, rule })
-    }
-
+impl DeltaNet<Cpu> {
     /// Advances the states by the step's tokens. `out`: `[tokens, value_heads, value_dim]`.
     pub(crate) fn mix(
         &self,
@@ -148,7 +74,7 @@ impl States<'_> {
     }
 }
 
-impl Rule {
+impl DeltaRule<Cpu> {
     /// The causal convolution and its SiLU, with queries and keys normalised: `out`, `[tokens, channels]`. Advances `history`.
     fn convolve(&self, (team, isa): (&Team, Isa), inputs: &[f32], history: &mut [f32], out: &mut [f32]) {
         let (channels, past) = (self.shape.channels(), self.shape.conv_taps - 1);

@@ -5,77 +5,47 @@
 //! the order of their numbers, so its neighbours change nothing.
 
 use millrace_checkpoint::{Experts as Shape, Groups, Router, Score};
-use millrace_kernels::{Into, Matrix, Norm, Team, elementwise};
+use millrace_kernels::{Into, Team, elementwise};
 
+use crate::ModelError;
+use crate::backend::weights::{Bytes, GatedMlp, Moe, ROUTER_SUM_EPS};
 use crate::cpu::attend::rows_of;
-use crate::cpu::decoder::ALONE_MAX;
-use crate::cpu::feed::GatedMlp;
-use crate::cpu::linear::{Linear, Loader};
+use crate::cpu::feed::MlpNorms;
 use crate::cpu::matmul::{Between, Multiplier, sized};
-use crate::{Dtype, ModelError};
+use crate::cpu::{ALONE_MAX, Cpu};
 
-/// Added to a sum of weights before they are divided by it.
-pub(crate) const SUM_EPS: f32 = 1e-20;
-
-/// The weights.
-pub(crate) struct Experts {
-    shape: Shape,
-    /// `[experts, hidden]`, in f32.
-    gate: Matrix,
-    /// Added to the router's logits.
-    logit_bias: Option<Vec<f32>>,
-    /// Added to the scores, for the choice only.
-    bias: Option<Vec<f32>>,
-    experts: Vec<GatedMlp>,
-    /// What all tokens go through.
-    shared: Option<GatedMlp>,
-    /// `[1, hidden]`, in f32: its sigmoid weighs the shared expert.
-    shared_gate: Option<Matrix>,
+impl Bytes for Vec<GatedMlp<Cpu>> {
+    fn bytes(&self) -> usize {
+        self.iter().map(GatedMlp::bytes).sum()
+    }
 }
 
-impl Experts {
-    pub(crate) fn load(loader: &Loader<'_>, prefix: &str, shape: &Shape) -> Result<Self, ModelError> {
-        let name = |part: &str| format!("{prefix}mlp.{part}");
-        // Most of a model's weights, one small matrix after another.
-        let mut experts: Vec<_> = (0..shape.count).map(|_| None).collect();
-        loader.packer.team().chunks(&mut experts, 1, 1, |index, expert| {
-            expert[0] = Some(GatedMlp::load(loader, &name(&format!("experts.{index}."))));
-        });
-        let exact = |part: &str| loader.packed(Dtype::F32, loader.config().hidden_size, &loader.numbers(&name(part))?);
-        let extras = loader.checkpoint.extras();
-        Ok(Self {
-            gate: exact("gate.weight")?,
-            logit_bias: extras.mlp_bias.then(|| loader.numbers(&name("gate.bias"))).transpose()?,
-            shared_gate: extras.shared_expert_gate.then(|| exact("shared_expert_gate.weight")).transpose()?,
-            bias: if shape.router.bias { Some(loader.numbers(&name("gate.e_score_correction_bias"))?) } else { None },
-            experts: experts.into_iter().flatten().collect::<Result<_, _>>()?,
-            shared: if shape.shared_width > 0 { Some(GatedMlp::load(loader, &name("shared_experts."))?) } else { None },
-            shape: shape.clone(),
-        })
-    }
-
-    /// `hidden += shared(norm(hidden)) + sum over a token's experts of weight * expert(norm(hidden))`.
+impl Moe<Cpu> {
+    /// `hidden += shared(norm(hidden)) + sum over a token's experts of weight * expert(norm(hidden))`. An output norm takes that whole sum.
     pub(crate) fn add(
         &self,
         hidden: &mut [f32],
-        norm: Norm<'_>,
+        MlpNorms { input: norm, output: output_norm }: MlpNorms<'_>,
         multiplier: &mut Multiplier,
         [gated, own, sum]: &mut Between,
     ) -> Result<(), ModelError> {
-        let width = self.gate.columns();
+        let width = self.router.columns();
         let alone = ALONE_MAX / width;
         let mut logits = vec![0.0; hidden.len() / width * self.shape.count];
-        multiplier.products.multiply(hidden, Some(norm), &self.gate, Into::Set(&mut logits));
-        if let Some(bias) = &self.logit_bias {
+        multiplier.products.multiply(hidden, Some(norm), &self.router, Into::Set(&mut logits));
+        if let Some(bias) = &self.router_bias {
             logits.chunks_exact_mut(bias.len()).for_each(|logits| elementwise::add(logits, bias));
         }
-        let chosen = tokens_of_experts(&self.shape, self.bias.as_deref(), &logits, multiplier.products.team());
+        let chosen = tokens_of_experts(&self.shape, self.score_bias.as_deref(), &logits, multiplier.products.team());
         // A gated shared expert is one more expert, chosen by every token.
         let shared_weights = self.shared_gate.as_ref().map(|gate| {
             let mut logits = vec![0.0; hidden.len() / width];
             multiplier.products.multiply(hidden, Some(norm), gate, Into::Set(&mut logits));
             scores(Score::Sigmoid, &logits).into_iter().enumerate().collect::<Vec<_>>()
         });
+        // So is one whose output cannot go straight to `hidden`.
+        let shared_weights =
+            shared_weights.or_else(|| output_norm.map(|_| (0..hidden.len() / width).map(|token| (token, 1.0)).collect()));
         let weighted = self.experts.iter().zip(&chosen).chain(self.shared.iter().zip(&shared_weights));
         let sum = sized(sum, hidden.len());
         multiplier.products.team().chunks(sum, width, alone, |_, sum| sum.fill(0.0));
@@ -93,24 +63,17 @@ impl Experts {
                 sum[0].iter_mut().zip(said).for_each(|(sum, x)| *sum += weight * x);
             });
         }
-        if let (Some(shared), None) = (&self.shared, &self.shared_gate) {
+        if let (Some(shared), None) = (&self.shared, &shared_weights) {
             shared.add(hidden, norm, multiplier, gated)?;
+        }
+        if let Some(norm) = output_norm {
+            let isa = multiplier.products.isa();
+            multiplier.products.team().chunks(sum, width, alone, |_, sum| elementwise::norm(isa, norm, sum));
         }
         multiplier.products.team().chunks(hidden, width, alone, |token, hidden| {
             elementwise::add(hidden, &sum[token * width..][..width]);
         });
         Ok(())
-    }
-
-    /// The linear layers that LibTorch may multiply: those that see all tokens.
-    pub(crate) fn linears(&mut self) -> Vec<&mut Linear> {
-        self.shared.iter_mut().flat_map(|shared| [&mut shared.gate_up, &mut shared.down]).collect()
-    }
-
-    /// Bytes of weights that a step of one row reads: as many experts as a token has.
-    pub(crate) fn bytes(&self) -> usize {
-        let experts: usize = self.experts.iter().take(self.shape.chosen).map(GatedMlp::bytes).sum();
-        experts + self.gate.bytes() + self.shared.as_ref().map_or(0, GatedMlp::bytes)
     }
 }
 
@@ -138,7 +101,7 @@ fn choose(router: &Router, chosen: usize, bias: Option<&[f32]>, logits: &[f32]) 
     };
     let experts = best(candidates, chosen, |expert| wanted[expert]);
     let sum: f32 = experts.iter().map(|&expert| scores[expert]).sum();
-    let divisor = if router.normalised { sum + SUM_EPS } else { 1.0 };
+    let divisor = if router.normalised { sum + ROUTER_SUM_EPS } else { 1.0 };
     experts.into_iter().map(|expert| (expert, scores[expert] / divisor * router.scale as f32)).collect()
 }
 

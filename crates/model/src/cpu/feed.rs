@@ -1,109 +1,55 @@
-//! What follows attention in a layer: a feed-forward layer, or a mixture of experts (`experts`).
+//! Dense MLPs, and the projections that end in the residual stream.
 
-use millrace_checkpoint::{Activation, Extras, GateUp, MlpKind};
+use millrace_checkpoint::{Activation, GateUp};
 use millrace_kernels::{Into, Isa, Norm, elementwise};
 
 use crate::ModelError;
-use crate::cpu::decoder::ALONE_MAX;
-use crate::cpu::experts::Experts;
-use crate::cpu::linear::{Linear, Loader, NormWeights};
+use crate::backend::weights::{GatedMlp, Mlp};
+use crate::cpu::linear::Linear;
 use crate::cpu::matmul::{Between, Multiplier, sized};
+use crate::cpu::{ALONE_MAX, Cpu};
 
-/// The weights.
-pub(crate) enum Feed {
-    Gated(GatedMlp),
-    /// With a norm of its output.
-    Sandwich(GatedMlp, NormWeights),
-    Gelu {
-        /// `[width, hidden]`.
-        up: Linear,
-        /// `[hidden, width]`.
-        down: Linear,
-    },
-    Experts(Box<Experts>),
+/// The norms before and, in a sandwich, after an MLP.
+#[derive(Clone, Copy)]
+pub(crate) struct MlpNorms<'a> {
+    pub(crate) input: Norm<'a>,
+    pub(crate) output: Option<Norm<'a>>,
 }
 
-/// `down(activation(gate(x), up(x)))`.
-pub(crate) struct GatedMlp {
-    /// Gate and up: `[2 width, hidden]`.
-    pub(crate) gate_up: Linear,
-    /// `[hidden, width]`.
-    pub(crate) down: Linear,
-    activation: Activation,
-    stored: GateUp,
-}
-
-impl Feed {
-    pub(crate) fn load(loader: &Loader<'_>, prefix: &str, layer: usize) -> Result<Self, ModelError> {
-        let (config, extras) = (loader.config(), loader.checkpoint.extras());
-        if let Some(experts) = extras.experts_of(config, layer) {
-            return Ok(Self::Experts(Box::new(Experts::load(loader, prefix, experts)?)));
-        }
-        let biased = |part: &str| loader.linear(&[format!("{prefix}mlp.{part}")], true);
-        let gated = || GatedMlp::load(loader, &format!("{prefix}mlp."));
-        match config.mlp.kind {
-            MlpKind::SwiGlu if extras.sandwich_norms => {
-                Ok(Self::Sandwich(gated()?, loader.norm(&format!("{prefix}post_feedforward_layernorm"))?))
-            }
-            MlpKind::SwiGlu => Ok(Self::Gated(gated()?)),
-            MlpKind::Gelu => Ok(Self::Gelu { up: biased("up_proj")?, down: biased("down_proj")? }),
-        }
-    }
-
-    /// `hidden += feed(norm(hidden))`.
+impl Mlp<Cpu> {
+    /// `hidden += output_norm(mlp(input_norm(hidden)))`.
     pub(crate) fn add(
         &self,
         hidden: &mut [f32],
-        norm: Norm<'_>,
+        norms: MlpNorms<'_>,
         multiplier: &mut Multiplier,
-        between: &mut Between,
+        [activated, out, _]: &mut Between,
     ) -> Result<(), ModelError> {
-        match self {
-            Self::Gated(mlp) => mlp.add(hidden, norm, multiplier, &mut between[0]),
-            Self::Sandwich(mlp, output_norm) => {
-                let [gated, out, _] = between;
-                let gated = mlp.gate(hidden, norm, multiplier, gated)?;
-                add_normed(hidden, (gated, &mlp.down), output_norm.get(), multiplier, out)
-            }
-            Self::Experts(experts) => experts.add(hidden, norm, multiplier, between),
+        let input = match self {
+            Self::Gated(mlp) if norms.output.is_none() => return mlp.add(hidden, norms.input, multiplier, activated),
+            Self::Gated(mlp) => (mlp.gate(hidden, norms.input, multiplier, activated)?, &mlp.down),
             Self::Gelu { up, down } => {
                 let width = up.matrix.rows();
-                let gated = sized(&mut between[0], hidden.len() / up.matrix.columns() * width);
-                multiplier.multiply(hidden, Some(norm), up, Into::Set(gated))?;
+                let activated = sized(activated, hidden.len() / up.matrix.columns() * width);
+                multiplier.multiply(hidden, Some(norms.input), up, Into::Set(activated))?;
                 let isa = multiplier.products.isa();
-                multiplier.products.team().chunks(gated, width, 1, |_, row| elementwise::gelu(isa, row));
-                multiplier.multiply(gated, None, down, Into::Add(hidden))
+                multiplier.products.team().chunks(activated, width, 1, |_, row| elementwise::gelu(isa, row));
+                (&*activated, down)
             }
-        }
-    }
-
-    /// The linear layers that LibTorch may multiply.
-    pub(crate) fn linears(&mut self) -> Vec<&mut Linear> {
-        match self {
-            Self::Gated(mlp) | Self::Sandwich(mlp, _) => vec![&mut mlp.gate_up, &mut mlp.down],
-            Self::Gelu { up, down } => vec![up, down],
-            Self::Experts(experts) => experts.linears(),
-        }
-    }
-
-    /// Bytes of weights that a step of one row reads.
-    pub(crate) fn bytes(&self) -> usize {
-        match self {
-            Self::Gated(mlp) | Self::Sandwich(mlp, _) => mlp.bytes(),
-            Self::Gelu { up, down } => up.matrix.bytes() + down.matrix.bytes(),
-            Self::Experts(experts) => experts.bytes(),
-        }
+        };
+        project_add(hidden, input, norms.output, multiplier, out)
     }
 }
 
-/// `hidden += norm(linear(x))`; `out` is scratch.
-pub(crate) fn add_normed(
+/// `hidden += norm(linear(x))`. Without a norm the matmul adds to `hidden` itself; with one, `out` is scratch.
+pub(crate) fn project_add(
     hidden: &mut [f32],
     (x, linear): (&[f32], &Linear),
-    norm: Norm<'_>,
+    norm: Option<Norm<'_>>,
     multiplier: &mut Multiplier,
     out: &mut Vec<f32>,
 ) -> Result<(), ModelError> {
+    let Some(norm) = norm else { return multiplier.multiply(x, None, linear, Into::Add(hidden)) };
     let (out, width, isa) = (sized(out, hidden.len()), linear.matrix.rows(), multiplier.products.isa());
     multiplier.multiply(x, None, linear, Into::Set(out))?;
     multiplier.products.team().chunks(out, width, ALONE_MAX / width, |_, out| elementwise::norm(isa, norm, out));
@@ -111,24 +57,7 @@ pub(crate) fn add_normed(
     Ok(())
 }
 
-/// The projections behind `prefix` that make up a gated MLP's first matmul.
-pub(crate) fn gate_up_names(extras: &Extras, prefix: &str) -> Vec<String> {
-    let parts: &[&str] = if extras.gate_up == GateUp::Separate { &["gate_proj", "up_proj"] } else { &["gate_up_proj"] };
-    parts.iter().map(|part| format!("{prefix}{part}")).collect()
-}
-
-impl GatedMlp {
-    /// From the projections behind `prefix`.
-    pub(crate) fn load(loader: &Loader<'_>, prefix: &str) -> Result<Self, ModelError> {
-        let extras = loader.checkpoint.extras();
-        Ok(Self {
-            gate_up: loader.linear(&gate_up_names(extras, prefix), extras.mlp_bias)?,
-            down: loader.linear(&[format!("{prefix}down_proj")], extras.mlp_bias)?,
-            activation: extras.activation,
-            stored: extras.gate_up,
-        })
-    }
-
+impl GatedMlp<Cpu> {
     /// Whether the matmul kernels can apply the activation themselves.
     fn fuses(&self) -> bool {
         self.activation == Activation::Silu && self.stored == GateUp::Separate && self.gate_up.bias.is_none()
@@ -177,10 +106,6 @@ impl GatedMlp {
             }
         });
         Ok(gated)
-    }
-
-    pub(crate) fn bytes(&self) -> usize {
-        self.gate_up.matrix.bytes() + self.down.matrix.bytes()
     }
 }
 

@@ -1,46 +1,14 @@
 //! Queries, keys and values of a layer whose heads have their own: one product, norms of heads where there are some, the rotary turn.
 
-use millrace_checkpoint::Grouped;
 use millrace_kernels::{Into, Norm, elementwise};
 
 use crate::ModelError;
-use crate::angles::Angles;
-use crate::cpu::decoder::ALONE_MAX;
-use crate::cpu::linear::{Linear, Loader, NormWeights};
+use crate::backend::weights::Heads;
+use crate::cpu::angles::Angles;
 use crate::cpu::matmul::Multiplier;
+use crate::cpu::{ALONE_MAX, Cpu};
 
-/// The weights.
-pub(crate) struct Heads {
-    /// Queries, keys and values of all heads, one after the other: `[(heads + 2 kv_heads) head_dim, hidden]`.
-    pub(crate) qkv: Linear,
-    /// Of each query head, of each key head.
-    norms: Option<[NormWeights; 2]>,
-    /// `[heads]`.
-    pub(crate) sinks: Option<Vec<f32>>,
-    /// Each query in `qkv` is followed by its head's output gate.
-    gated: bool,
-    heads: usize,
-    kv_heads: usize,
-    head_dim: usize,
-}
-
-impl Heads {
-    pub(crate) fn load(loader: &Loader<'_>, prefix: &str, grouped: &Grouped) -> Result<Self, ModelError> {
-        let (config, extras) = (loader.config(), loader.checkpoint.extras());
-        let parts: &[&str] = if grouped.joined { &["qkv_proj"] } else { &["q_proj", "k_proj", "v_proj"] };
-        let names: Vec<String> = parts.iter().map(|part| format!("{prefix}self_attn.{part}")).collect();
-        let norm = |part: &str| loader.rms_norm(&format!("{prefix}self_attn.{part}"), config.norm.eps);
-        Ok(Self {
-            qkv: loader.linear(&names, config.attention.qkv_bias)?,
-            norms: if grouped.norms { Some([norm("q_norm")?, norm("k_norm")?]) } else { None },
-            sinks: extras.attention_sinks.then(|| loader.numbers(&format!("{prefix}self_attn.sinks"))).transpose()?,
-            gated: extras.attention_gate,
-            heads: config.attention.heads,
-            kv_heads: grouped.kv_heads,
-            head_dim: grouped.head_dim,
-        })
-    }
-
+impl Heads<Cpu> {
     /// `qkv`: `[tokens, heads + 2 kv_heads, head_dim]`. `gates`: `[tokens, heads, head_dim]`, or empty where there are none.
     pub(crate) fn project(
         &self,

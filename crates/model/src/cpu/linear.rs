@@ -1,18 +1,20 @@
-//! One linear layer's weights, loaded: packed for the own kernels, and for LibTorch where it multiplies too.
+//! Loads weights for the CPU: packed for the own kernels, and for LibTorch where it multiplies too.
 
 use std::borrow::Cow;
 
 use half::f16;
-use millrace_checkpoint::spec::{Shard, Weight};
-use millrace_checkpoint::{Checkpoint, ModelConfig, ModelSpec, NormKind, TensorType, TensorView};
+use millrace_checkpoint::spec::{self, Shard, Weight};
+use millrace_checkpoint::{Checkpoint, ModelSpec, TensorType, TensorView};
 use millrace_kernels::matrix::BLOCK;
 use millrace_kernels::{Format, Isa, Matrix, Norm, Packer, Source, convert};
 use tch::{Device, Tensor};
 
+use crate::backend::weights::{self, Bytes, GatedMlp};
 use crate::compute::{Compute, Switch, Weights};
+use crate::cpu::latent::Absorbed;
 use crate::cpu::matmul::Choice;
-use crate::cpu::quantized;
-use crate::{Dtype, ModelError, tensors};
+use crate::cpu::{Cpu, quantized};
+use crate::{Dtype, ModelError, backend, tensors};
 
 /// `[out, in]`.
 pub(crate) struct Linear {
@@ -32,14 +34,19 @@ impl Linear {
     }
 }
 
-/// A norm's weights.
-pub(crate) struct NormWeights {
-    weight: Vec<f32>,
-    bias: Option<Vec<f32>>,
-    eps: f64,
+impl Bytes for Linear {
+    fn bytes(&self) -> usize {
+        self.matrix.bytes()
+    }
 }
 
-impl NormWeights {
+impl Bytes for Matrix {
+    fn bytes(&self) -> usize {
+        Self::bytes(self)
+    }
+}
+
+impl weights::Norm<Cpu> {
     /// As the kernels take it.
     pub(crate) fn get(&self) -> Norm<'_> {
         Norm { weight: &self.weight, bias: self.bias.as_deref(), eps: self.eps }
@@ -54,41 +61,54 @@ pub(crate) struct Loader<'a> {
     pub(crate) packer: Packer,
 }
 
+impl backend::Loader<Cpu> for Loader<'_> {
+    fn linear(&self, linear: &spec::Linear) -> Result<Linear, ModelError> {
+        let names: Vec<String> = linear.weights.iter().map(|weight| weight.name.clone()).collect();
+        let matrix = self.matrix(&names)?;
+        let biases = linear.biases.iter().map(|bias| self.floats(bias)).collect::<Result<Vec<_>, _>>()?;
+        Ok(Linear { matrix, torch: None, bias: (!biases.is_empty()).then(|| biases.concat()), names })
+    }
+
+    fn floats(&self, weight: &Weight) -> Result<Vec<f32>, ModelError> {
+        Ok(self.checkpoint.tensor(&weight.name)?.to_f32())
+    }
+
+    fn router(&self, weight: &Weight) -> Result<Matrix, ModelError> {
+        self.packed(Dtype::F32, weight.shape[1], &self.floats(weight)?)
+    }
+
+    fn qk_norms(&self, norms: [weights::Norm<Cpu>; 2]) -> Result<[weights::Norm<Cpu>; 2], ModelError> {
+        Ok(norms)
+    }
+
+    fn absorbed(&self, mla: &spec::Mla) -> Result<Absorbed, ModelError> {
+        Absorbed::new(self, &mla.shape, &self.floats(&mla.kv_up)?)
+    }
+
+    /// `[taps, channels]`, the oldest input's first.
+    fn conv(&self, weight: &Weight) -> Result<Vec<f32>, ModelError> {
+        let (by_channel, taps) = (self.floats(weight)?, weight.shape[2]);
+        Ok((0..taps).flat_map(|tap| by_channel.iter().skip(tap).step_by(taps)).copied().collect())
+    }
+
+    /// `exp(A_log)`.
+    fn decay_rates(&self, a_log: &Weight) -> Result<Vec<f32>, ModelError> {
+        Ok(self.floats(a_log)?.into_iter().map(f32::exp).collect())
+    }
+
+    /// Experts are most of a model's weights, in small matrices, so each thread packs whole ones.
+    fn experts(
+        &self,
+        count: usize,
+        expert: impl Fn(usize) -> Result<GatedMlp<Cpu>, ModelError> + Sync,
+    ) -> Result<Vec<GatedMlp<Cpu>>, ModelError> {
+        let mut experts: Vec<_> = (0..count).map(|_| None).collect();
+        self.packer.team().chunks(&mut experts, 1, 1, |index, slot| slot[0] = Some(expert(index)));
+        experts.into_iter().flatten().collect()
+    }
+}
+
 impl Loader<'_> {
-    /// The model's description.
-    pub(crate) fn config(&self) -> &ModelConfig {
-        &self.checkpoint.config
-    }
-
-    /// The numbers of a tensor.
-    pub(crate) fn numbers(&self, name: &str) -> Result<Vec<f32>, ModelError> {
-        Ok(self.checkpoint.tensor(name)?.to_f32())
-    }
-
-    /// A norm of hidden states, of the kind that the model has.
-    pub(crate) fn norm(&self, name: &str) -> Result<NormWeights, ModelError> {
-        let norm = self.config().norm;
-        let bias = match norm.kind {
-            NormKind::Rms => None,
-            NormKind::Layer => Some(self.numbers(&format!("{name}.bias"))?),
-        };
-        Ok(NormWeights { bias, ..self.rms_norm(name, norm.eps)? })
-    }
-
-    /// An RMS norm inside of a layer.
-    pub(crate) fn rms_norm(&self, name: &str, eps: f64) -> Result<NormWeights, ModelError> {
-        Ok(NormWeights { weight: self.numbers(&format!("{name}.weight"))?, bias: None, eps })
-    }
-
-    /// Several weights as one, rows after rows, with their biases where `bias` is set. Names without an ending.
-    pub(crate) fn linear(&self, names: &[String], bias: bool) -> Result<Linear, ModelError> {
-        let weights: Vec<String> = names.iter().map(|name| format!("{name}.weight")).collect();
-        let matrix = self.matrix(&weights)?;
-        let biases = || names.iter().map(|name| self.numbers(&format!("{name}.bias"))).collect::<Result<Vec<_>, _>>();
-        let bias = if bias { Some(biases()?.concat()) } else { None };
-        Ok(Linear { matrix, torch: None, bias, names: weights })
-    }
-
     /// Packs these tensors, rows after rows.
     fn matrix(&self, names: &[String]) -> Result<Matrix, ModelError> {
         let read = |name: &String| if self.weights == Weights::Kept { self.checkpoint.quantized(name) } else { Ok(None) };

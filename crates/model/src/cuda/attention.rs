@@ -14,8 +14,6 @@ use crate::tensors::Sdpa;
 pub(super) struct Attention {
     /// Of each layer.
     pub(super) windows: Vec<Option<usize>>,
-    /// Of each layer, `[heads]`; empty where the model has no attention sinks. The paged kernel does not know them.
-    pub(super) sinks: Vec<Tensor>,
     /// The engine's type.
     pub(super) kind: Kind,
     /// See [`flash`].
@@ -24,7 +22,14 @@ pub(super) struct Attention {
 
 impl Attention {
     /// `queries`: `[tokens, heads, head_dim]`. Gives `[tokens, heads, value_dim]`. Both are in the engine's type.
-    pub(super) fn attend(&self, layer: usize, queries: &Tensor, plan: &Plan, pool: &Pool) -> Result<Tensor, ModelError> {
+    /// With `sinks`, `[heads]`, the plan has no single tokens: the paged kernel does not know them.
+    pub(super) fn attend(
+        &self,
+        (layer, sinks): (usize, Option<&Tensor>),
+        queries: &Tensor,
+        plan: &Plan,
+        pool: &Pool,
+    ) -> Result<Tensor, ModelError> {
         let Batch { chunks, singles } = plan.of(self.windows[layer]);
         let single = match singles {
             None => None,
@@ -36,12 +41,12 @@ impl Attention {
         };
         match (single, chunks.as_slice()) {
             (Some((attended, None)), _) => Ok(attended),
-            (None, [chunk]) => self.chunk(layer, queries, chunk, pool),
+            (None, [chunk]) => self.chunk((layer, sinks), queries, chunk, pool),
             (single, chunks) => {
                 let sides = [plan.tokens(), pool.shape().heads as i64, pool.shape().value_dim() as i64];
                 let mut out = Tensor::f_empty(sides, (self.kind, queries.device()))?;
                 for chunk in chunks {
-                    let attended = self.chunk(layer, queries, chunk, pool)?;
+                    let attended = self.chunk((layer, sinks), queries, chunk, pool)?;
                     out.f_narrow(0, chunk.tokens.start, chunk.tokens.end - chunk.tokens.start)?.f_copy_(&attended)?;
                 }
                 if let Some((attended, Some(index))) = single {
@@ -53,10 +58,16 @@ impl Attention {
     }
 
     /// One row over its gathered context: `[tokens, heads, value_dim]`.
-    fn chunk(&self, layer: usize, queries: &Tensor, chunk: &Chunk, pool: &Pool) -> Result<Tensor, ModelError> {
+    fn chunk(
+        &self,
+        (layer, sinks): (usize, Option<&Tensor>),
+        queries: &Tensor,
+        chunk: &Chunk,
+        pool: &Pool,
+    ) -> Result<Tensor, ModelError> {
         let own = queries.f_narrow(0, chunk.tokens.start, chunk.tokens.end - chunk.tokens.start)?;
         let kv = pool.gather(layer, &chunk.table, chunk.gathered)?;
-        let row = Gathered { queries: &own, kv: &kv, sinks: self.sinks.get(layer), shape: pool.shape() };
+        let row = Gathered { queries: &own, kv: &kv, sinks, shape: pool.shape() };
         match &self.flash {
             Some(flash) => row.by_flash(flash, self.windows[layer]),
             None => row.by_sdpa(chunk.mask.as_ref()),

@@ -5,41 +5,36 @@
 
 use std::sync::Arc;
 
-use millrace_checkpoint::{ModelSpec, Positions};
+use millrace_checkpoint::ModelSpec;
+use millrace_checkpoint::spec::{self, Rotary};
 use millrace_core::engine::{Row, Step};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::cuda::{Ops, attention_kernel};
 use millrace_kernels::{KvSlab, Team, heap};
 use tch::{Device, Kind, Tensor};
 
-use crate::cpu::delta;
+use crate::backend::weights::{Layer, Mixer, Model};
+use crate::backend::{Backend, recurrent};
 use crate::cuda::attention::{self, Attention};
-use crate::cuda::layer::{Angles, Layer};
+use crate::cuda::experts::Experts;
+use crate::cuda::layer::{Absorbed, Angles, HeadNorms};
 use crate::cuda::plan::{self, Ground, Plan};
 use crate::cuda::pool::Pool;
 use crate::cuda::sample::SamplePlan;
 use crate::cuda::spills::Spills;
-use crate::cuda::weights::{Linear, Loader, Norm};
+use crate::cuda::weights::{Linear, Loader};
 use crate::engine::Decodes;
+use crate::forward::load;
 use crate::forward::long_rope::is_long;
 use crate::forward::tail::Tail;
 use crate::sampler::Output;
 use crate::shape::attention_shape;
-use crate::{ModelError, angles};
+use crate::{ModelError, tensors};
 
 /// The weights of a model on a device, and its pool.
-pub(crate) struct Decoder {
-    /// `[vocab, hidden]`.
-    embedding: Linear,
-    /// `[positions, hidden]` in f32, where positions are learned.
-    positions: Option<Tensor>,
-    embedding_scale: Option<f64>,
-    logit_softcap: Option<f64>,
+pub(crate) struct Cuda {
+    model: Model<Self>,
     turns: Vec<Turn>,
-    layers: Vec<Layer>,
-    norm: Norm,
-    /// `[vocab, hidden]`; `None` where it is the embedding.
-    head: Option<Linear>,
     attention: Attention,
     pool: Pool,
     /// The kernels for sampling and experts; `None` on the CPU device.
@@ -67,10 +62,20 @@ struct End {
     plan: Plan,
 }
 
-impl Decoder {
+impl Backend for Cuda {
+    type Linear = Linear;
+    type Floats = Tensor;
+    type Router = Tensor;
+    type QkNorms = HeadNorms;
+    type Absorbed = Absorbed;
+    type Experts = Experts;
+}
+
+impl Cuda {
     /// Loads the weights onto a device, and makes a pool there for `blocks` of the blocks of `slab`.
     pub(crate) fn load(
         loader: &Loader<'_>,
+        spec: &ModelSpec,
         layout: KvLayout,
         (slab, blocks): (&Arc<KvSlab>, usize),
         threads: usize,
@@ -78,31 +83,20 @@ impl Decoder {
         let _no_grad = tch::no_grad_guard();
         // Logits of each step, some megabytes.
         heap::keep_freed();
-        let (config, device) = (loader.config, loader.device);
-        let plain = |name: &str| loader.linear(&[name.to_owned()], false);
-        let (extras, learned) = (loader.extras, config.positions == Positions::Learned);
-        let with_sinks = 0..if extras.attention_sinks { config.layers } else { 0 };
-        let sinks =
-            with_sinks.map(|layer| loader.exact(&format!("model.layers.{layer}.self_attn.sinks"))).collect::<Result<_, _>>()?;
-        let shape = attention_shape(&ModelSpec::new(config, extras), layout);
+        let (device, kind, shape) = (loader.device, tensors::kind(loader.dtype), attention_shape(spec, layout));
+        let has_sinks = |layer: &spec::Layer| matches!(&layer.mixer, spec::Mixer::Attention(heads) if heads.sinks.is_some());
         // The pool first: where a device is not for us, it says so before all weights are there.
-        let pool = Pool::new(shape, (layout, loader.kind()), slab, (blocks, 1 + usize::from(extras.long_rope.is_some())), device)?;
+        let pool = Pool::new(shape, (layout, kind), slab, (blocks, 1 + usize::from(spec.long_rope().is_some())), device)?;
         let ops = if let Device::Cuda(ordinal) = device { Some(Ops::open(ordinal, shape.element)?) } else { None };
         let flash = attention::flash(&shape, ops.as_ref().map(Ops::capability));
         Ok(Self {
             pool,
             ops,
-            embedding: plain("model.embed_tokens")?,
-            positions: learned.then(|| loader.exact("model.embed_positions.weight")).transpose()?,
-            embedding_scale: extras.embedding_scale,
-            logit_softcap: extras.logit_softcap,
-            turns: angles::Turn::all(config, extras).iter().map(|turn| Turn::new(turn, device)).collect::<Result<_, _>>()?,
-            layers: (0..config.layers).map(|layer| Layer::load(loader, layer)).collect::<Result<_, _>>()?,
-            norm: loader.norm("model.norm")?,
-            head: if config.tie_word_embeddings { None } else { Some(plain("lm_head")?) },
-            attention: Attention { windows: config.attention.windows.clone(), sinks, kind: loader.kind(), flash },
+            model: load::model(loader, spec)?,
+            turns: spec.ropes.iter().map(|rope| Turn::new(rope, device)).collect::<Result<_, _>>()?,
+            attention: Attention { windows: spec.windows(), kind, flash },
             layout,
-            pages: attention_kernel(&shape).is_some() && !extras.attention_sinks,
+            pages: attention_kernel(&shape).is_some() && !spec.layers.iter().any(has_sinks),
             device,
             team: Team::new(threads.max(1)),
         })
@@ -110,11 +104,11 @@ impl Decoder {
 
     /// The embeddings of a step's tokens, `[tokens, hidden]` in f32.
     fn embed(&self, plan: &Plan) -> Result<Tensor, ModelError> {
-        let mut hidden = self.embedding.weight.f_index_select(0, &plan.ids)?.f_to_kind(Kind::Float)?;
-        if let Some(scale) = self.embedding_scale {
+        let mut hidden = self.model.embedding.weight.f_index_select(0, &plan.ids)?.f_to_kind(Kind::Float)?;
+        if let Some(scale) = self.model.embedding_scale {
             hidden = hidden.f_mul_scalar(scale)?;
         }
-        match &self.positions {
+        match &self.model.positions {
             None => Ok(hidden),
             Some(positions) => Ok(hidden.f_add(&positions.f_index_select(0, &plan.positions)?)?),
         }
@@ -122,14 +116,14 @@ impl Decoder {
 
     /// The head, for what the last layer has left: `[tokens, vocab]` in f32.
     fn logits(&self, hidden: &Tensor) -> Result<Tensor, ModelError> {
-        let last = self.norm.apply(hidden)?.f_to_kind(self.attention.kind)?;
-        let logits = self.head.as_ref().unwrap_or(&self.embedding).apply(&last)?.f_to_kind(Kind::Float)?;
-        let Some(cap) = self.logit_softcap else { return Ok(logits) };
+        let last = self.model.norm.apply(hidden)?.f_to_kind(self.attention.kind)?;
+        let logits = self.model.head().apply(&last)?.f_to_kind(Kind::Float)?;
+        let Some(cap) = self.model.logit_softcap else { return Ok(logits) };
         Ok(logits.f_div_scalar(cap)?.f_tanh()?.f_mul_scalar(cap)?)
     }
 }
 
-impl Decodes for Decoder {
+impl Decodes for Cuda {
     fn forward(
         &mut self,
         step: &Step,
@@ -148,18 +142,23 @@ impl Decodes for Decoder {
         let draws = !sampling.is_empty();
         let end = Tail::of(step).filter(|_| draws).map(|tail| End::new(&tail, ground)).transpose()?;
         let angles = self.turns.iter().map(|turn| turn.angles(in_host, &plan.positions)).collect::<Result<Vec<_>, _>>()?;
-        let (recurs, block_tokens) = (!self.layers.iter().all(Layer::attends), self.layout.block_tokens.into());
-        let segments = if recurs { delta::segments(step, block_tokens) } else { Vec::new() };
+        let (recurs, block_tokens) = (self.model.layers.iter().any(Layer::is_recurrent), self.layout.block_tokens.into());
+        let segments = if recurs { recurrent::segments(step, block_tokens) } else { Vec::new() };
         let states = recurs.then(|| plan.spans.whole(block_tokens)).transpose()?;
         let mut hidden = self.embed(&plan)?;
         let mut spills = Spills::default();
-        for (index, layer) in self.layers.iter().enumerate() {
-            let mut projected = layer.project(&hidden, angles.get(layer.rope), (&plan, &segments), &self.pool)?;
+        for (index, layer) in self.model.layers.iter().enumerate() {
+            let mut projected = layer.project(&hidden, layer.rope.map(|rope| &angles[rope]), (&plan, &segments), &self.pool)?;
             // Cells that arrive are locked until they are through, and a step may write into one that it reads.
             arriving.drain(..).try_for_each(|landing| landing.wait())?;
-            self.pool.spill(index, states.as_ref().filter(|_| !layer.attends()).unwrap_or(&plan.spans), &mut spills, on_layer)?;
+            self.pool.spill(
+                index,
+                states.as_ref().filter(|_| layer.is_recurrent()).unwrap_or(&plan.spans),
+                &mut spills,
+                on_layer,
+            )?;
             let mut plan = &plan;
-            if index + 1 == self.layers.len() {
+            if index + 1 == self.model.layers.len() {
                 if !draws {
                     break;
                 }
@@ -167,8 +166,10 @@ impl Decodes for Decoder {
                     (plan, projected, hidden) = (of_end, projected.select(tokens)?, hidden.f_index_select(0, tokens)?);
                 }
             }
-            let attended =
-                layer.attends().then(|| self.attention.attend(index, &projected.queries, plan, &self.pool)).transpose()?;
+            let sinks = if let Mixer::Attention(heads) = &layer.mixer { heads.sinks.as_ref() } else { None };
+            let attended = (!layer.is_recurrent())
+                .then(|| self.attention.attend((index, sinks), &projected.queries, plan, &self.pool))
+                .transpose()?;
             layer.finish(&projected, attended.as_ref(), &mut hidden, ops)?;
             spills.report(on_layer);
         }
@@ -179,7 +180,7 @@ impl Decodes for Decoder {
     }
 
     fn weight_bytes(&self) -> usize {
-        self.layers.iter().map(Layer::bytes).sum::<usize>() + self.head.as_ref().unwrap_or(&self.embedding).bytes()
+        self.model.decode_bytes()
     }
 
     fn team(&self) -> &Team {
@@ -205,9 +206,9 @@ impl End {
 }
 
 impl Turn {
-    fn new(turn: &angles::Turn, device: Device) -> Result<Self, ModelError> {
+    fn new(turn: &Rotary, device: Device) -> Result<Self, ModelError> {
         let there = |frequencies: &Vec<f32>| Tensor::f_from_slice(frequencies)?.f_to_device(device);
-        let long = turn.long.as_ref().map(there).transpose()?;
+        let long = turn.long.as_ref().map(|long| there(&long.inverse_frequencies)).transpose()?;
         Ok(Self { inverse_frequencies: there(&turn.inverse_frequencies)?, long, scale: turn.scale.into() })
     }
 

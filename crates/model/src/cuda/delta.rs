@@ -1,4 +1,4 @@
-//! A Gated DeltaNet layer in tensors. The states lie in the device's pages as `crate::cpu::delta` lays them out.
+//! A Gated DeltaNet layer in tensors. The states lie in the device's pages as `backend::recurrent` lays them out.
 //!
 //! Tokens go through the delta rule a chunk at a time, by its matrix form (arXiv 2412.06464, section 3.3).
 
@@ -6,24 +6,13 @@ use millrace_checkpoint::DeltaNet as Shape;
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
-use crate::cpu::delta::{L2_EPS, Segment, input_names};
+use crate::backend::recurrent::{L2_EPS, Segment};
+use crate::backend::weights::{DeltaNet, DeltaRule};
+use crate::cuda::Cuda;
 use crate::cuda::pool::Pool;
-use crate::cuda::weights::{Linear, Loader, Norm};
 
 /// Tokens of one triangular system.
 const CHUNK_TOKENS: i64 = 64;
-
-/// The weights, but for the output projection.
-pub(super) struct DeltaNet {
-    shape: Shape,
-    pub(super) input: Linear,
-    /// `[channels, taps]`. This and the rest are in f32.
-    conv: Tensor,
-    /// `-exp(A_log)`, `[value_heads]`.
-    rates: Tensor,
-    dt_bias: Tensor,
-    norm: Norm,
-}
 
 /// Some tokens as the delta rule takes them, each `[value_heads, tokens, ..]`.
 struct Tokens {
@@ -34,39 +23,30 @@ struct Tokens {
     log_decay: Tensor,
 }
 
-impl DeltaNet {
-    pub(super) fn load(loader: &Loader<'_>, prefix: &str, shape: &Shape) -> Result<Self, ModelError> {
-        let name = |part: &str| format!("{prefix}linear_attn.{part}");
-        Ok(Self {
-            shape: shape.clone(),
-            input: loader.linear(&input_names(prefix), false)?,
-            conv: loader.exact(&name("conv1d.weight"))?.f_squeeze_dim(1)?,
-            rates: loader.exact(&name("A_log"))?.f_exp()?.f_neg()?,
-            dt_bias: loader.exact(&name("dt_bias"))?,
-            norm: loader.rms_norm(&name("norm"), loader.config.norm.eps)?,
-        })
-    }
-
+impl DeltaNet<Cuda> {
     /// Advances the states of `layer` by the step's tokens. Gives `[tokens, value_heads * value_dim]` in the type of `normed`.
     pub(super) fn mix(&self, normed: &Tensor, segments: &[Segment], pool: &Pool, layer: usize) -> Result<Tensor, ModelError> {
-        let [heads, dim, channels] = [self.shape.value_heads, self.shape.value_dim, self.shape.channels()].map(|n| n as i64);
+        let (rule, shape) = (&self.rule, &self.rule.shape);
+        let [heads, dim, channels] = [shape.value_heads, shape.value_dim, shape.channels()].map(|n| n as i64);
         let inputs = self.input.apply(normed)?.f_to_kind(Kind::Float)?;
         let parts = inputs.f_split_with_sizes([channels, heads * dim, heads, heads], 1)?;
-        let log_decay = parts[3].f_add(&self.dt_bias)?.f_softplus()?.f_mul(&self.rates)?;
+        let log_decay = parts[3].f_add(&rule.dt_bias)?.f_softplus()?.f_mul(&rule.rates)?;
         let gates = Tensor::f_stack(&[parts[2].f_sigmoid()?, log_decay], 2)?;
         let mut outputs = Vec::new();
         for segment in segments {
             let own = |all: &Tensor| all.f_narrow(0, segment.tokens.start as i64, segment.tokens.len() as i64);
-            let [matrices, history] = self.state_before(segment, pool, layer)?;
-            let tokens = self.tokens(&self.convolve(&own(&parts[0])?, &history)?, &own(&gates)?)?;
+            let [matrices, history] = rule.state_before(segment, pool, layer)?;
+            let tokens = rule.tokens(&rule.convolve(&own(&parts[0])?, &history)?, &own(&gates)?)?;
             for first in (0..segment.tokens.len() as i64).step_by(CHUNK_TOKENS as usize) {
                 outputs.push(tokens.chunk(first)?.advance(&matrices)?);
             }
         }
-        let normed_out = self.norm.apply(&Tensor::f_cat(&outputs, 1)?.f_transpose(0, 1)?)?;
+        let normed_out = rule.norm.apply(&Tensor::f_cat(&outputs, 1)?.f_transpose(0, 1)?)?;
         Ok(normed_out.f_reshape([-1, heads * dim])?.f_mul(&parts[1].f_silu()?)?.f_to_kind(normed.kind())?)
     }
+}
 
+impl DeltaRule<Cuda> {
     /// Views of the matrices and the convolution's history in a segment's page, set to what they are before it.
     fn state_before(&self, segment: &Segment, pool: &Pool, layer: usize) -> Result<[Tensor; 2], ModelError> {
         let (shape, lens) = (&self.shape, self.shape.state_lens().map(|len| len as i64));

@@ -1,4 +1,4 @@
-//! A mixture of experts in tensors. Routing follows `crate::cpu::experts`, in f32, on the device. The (token, expert) pairs are then sorted by
+//! A mixture of experts in tensors. Routing follows the CPU's, in f32, on the device. The (token, expert) pairs are then sorted by
 //! expert, so that each projection is one grouped matmul over stacked weights.
 
 use millrace_checkpoint::{Experts as Shape, Groups, Score};
@@ -6,10 +6,10 @@ use millrace_kernels::cuda::{ExpertMatvec, Ops};
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
-use crate::cpu::experts::SUM_EPS;
-use crate::cpu::feed::gate_up_names;
-use crate::cuda::layer::{Gate, GatedMlp};
-use crate::cuda::weights::{Linear, Loader, bytes};
+use crate::backend::weights::{Bytes, GatedMlp, Moe, ROUTER_SUM_EPS};
+use crate::cuda::Cuda;
+use crate::cuda::layer::Gate;
+use crate::cuda::weights::Linear;
 use crate::tensors::on_device;
 
 /// Groups that `_grouped_mm` takes on a GPU.
@@ -19,24 +19,13 @@ const ROW_ALIGN_BYTES: usize = 16;
 /// Mean rows per expert up to which `expert_matvec` is used, which reads the weights once per row. An estimate.
 const MATVEC_ROWS_PER_EXPERT_MAX: usize = 2;
 
-/// The weights.
-pub(super) struct Experts {
-    shape: Shape,
-    /// `[experts, hidden]`, in f32.
-    router: Tensor,
-    /// Added to the router's logits.
-    logit_bias: Option<Tensor>,
-    /// Added to the scores, for the choice only.
-    bias: Option<Tensor>,
+/// The routed experts of a layer.
+pub(crate) struct Experts {
     /// `0..experts`.
     indices: Tensor,
     gate_up: Stacked,
     gate: Gate,
     down: Stacked,
-    /// What all tokens go through.
-    shared: Option<GatedMlp>,
-    /// `[1, hidden]`, in f32: its sigmoid weighs the shared expert.
-    shared_gate: Option<Tensor>,
 }
 
 /// One projection of all experts, in the engine's type.
@@ -57,42 +46,42 @@ enum Matmul<'a> {
     Each(Vec<i32>),
 }
 
-impl Experts {
-    pub(super) fn load(loader: &Loader<'_>, prefix: &str, shape: &Shape) -> Result<Self, ModelError> {
-        let (name, extras) = (|part: &str| format!("{prefix}mlp.{part}"), loader.extras);
-        let exact_if = |present: bool, part: &str| present.then(|| loader.exact(&name(part))).transpose();
-        let gate_up = |expert| loader.linear(&gate_up_names(extras, &name(&format!("experts.{expert}."))), extras.mlp_bias);
-        let down = |expert| loader.linear(&[name(&format!("experts.{expert}.down_proj"))], extras.mlp_bias);
-        Ok(Self {
-            router: loader.exact(&name("gate.weight"))?,
-            logit_bias: exact_if(extras.mlp_bias, "gate.bias")?,
-            shared_gate: exact_if(extras.shared_expert_gate, "shared_expert_gate.weight")?,
-            bias: exact_if(shape.router.bias, "gate.e_score_correction_bias")?,
-            indices: Tensor::f_arange(shape.count as i64, (Kind::Int64, loader.device))?,
-            gate_up: Stacked::load(shape.count, gate_up)?,
-            gate: Gate::of(extras),
-            down: Stacked::load(shape.count, down)?,
-            shared: if shape.shared_width > 0 { Some(GatedMlp::load(loader, &name("shared_experts."))?) } else { None },
-            shape: shape.clone(),
-        })
-    }
-
+impl Moe<Cuda> {
     /// `shared(x) + sum over a token's experts of weight * expert(x)`, in f32; `normed`: `[tokens, hidden]` in f32.
     pub(super) fn apply(&self, normed: &Tensor, kind: Kind, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
         let (no_bias, x): (Option<&Tensor>, _) = (None, normed.f_to_kind(kind)?);
-        let routed = route(&self.shape, self.bias.as_ref(), &normed.f_linear(&self.router, self.logit_bias.as_ref())?)?;
-        let sum = self.mix(&x, &routed, |experts| self.matmul(experts, ops))?;
+        let routed = route(&self.shape, self.score_bias.as_ref(), &normed.f_linear(&self.router, self.router_bias.as_ref())?)?;
+        let sum = self.experts.mix(&x, &routed, |sorted| self.experts.matmul(sorted, ops))?;
         match (&self.shared, &self.shared_gate) {
             (Some(shared), Some(gate)) => Ok(sum.f_add(&shared.apply(&x)?.f_mul(&normed.f_linear(gate, no_bias)?.f_sigmoid()?)?)?),
             (Some(shared), None) => Ok(sum.f_add(&shared.apply(&x)?)?),
             (None, _) => Ok(sum),
         }
     }
+}
 
-    /// Bytes of weights that a step of one row reads: as many experts as a token has.
-    pub(super) fn bytes(&self) -> usize {
-        let experts = (self.gate_up.bytes() + self.down.bytes()) / self.shape.count * self.shape.chosen;
-        experts + bytes(&self.router) + self.shared.as_ref().map_or(0, GatedMlp::bytes)
+impl Bytes for Experts {
+    fn bytes(&self) -> usize {
+        self.gate_up.bytes() + self.down.bytes()
+    }
+}
+
+impl Experts {
+    /// Copies the experts in one at a time, so that only one is in memory twice.
+    pub(super) fn stack(count: usize, expert: impl Fn(usize) -> Result<GatedMlp<Cuda>, ModelError>) -> Result<Self, ModelError> {
+        let first = expert(0)?;
+        let experts = Self {
+            indices: Tensor::f_arange(count as i64, (Kind::Int64, first.down.weight.device()))?,
+            gate_up: Stacked::empty(count, &first.gate_up)?,
+            gate: Gate::of(&first),
+            down: Stacked::empty(count, &first.down)?,
+        };
+        for (index, one) in (0..).zip([Ok(first)].into_iter().chain((1..count).map(expert))) {
+            let one = one?;
+            experts.gate_up.set(index, &one.gate_up)?;
+            experts.down.set(index, &one.down)?;
+        }
+        Ok(experts)
     }
 
     /// The weighted sum of each token's experts. It uses no atomic additions, so it is the same on every run.
@@ -102,7 +91,7 @@ impl Experts {
         [chosen, weights]: &[Tensor; 2],
         matmul: impl FnOnce(&Tensor) -> Result<Matmul<'a>, ModelError>,
     ) -> Result<Tensor, ModelError> {
-        let per_token = self.shape.chosen as i64;
+        let per_token = chosen.size()[1];
         let (experts, pairs) = chosen.f_reshape([-1])?.f_sort_stable(true, 0, false)?;
         let rows = x.f_index_select(0, &pairs.f_divide_scalar_mode(per_token, "floor")?)?;
         let matmul = matmul(&experts)?;
@@ -114,7 +103,7 @@ impl Experts {
 
     /// Chooses the matmul for rows with these sorted experts.
     fn matmul<'a>(&self, experts: &Tensor, ops: Option<&'a Ops>) -> Result<Matmul<'a>, ModelError> {
-        let (count, aligned) = (self.shape.count, self.gate_up.is_aligned() && self.down.is_aligned());
+        let (count, aligned) = (self.indices.numel(), self.gate_up.is_aligned() && self.down.is_aligned());
         let grouped = ops.is_none_or(|ops| has_grouped_kernel(ops.capability(), self.down.weight.kind(), count));
         match ops {
             _ if aligned && grouped => Ok(Matmul::Grouped(self.ends(experts)?)),
@@ -130,20 +119,17 @@ impl Experts {
 }
 
 impl Stacked {
-    /// Copies the experts in one at a time, so that only one is in memory twice.
-    fn load(count: usize, expert: impl Fn(usize) -> Result<Linear, ModelError>) -> Result<Self, ModelError> {
+    /// Uninitialised, for `count` projections like `linear`.
+    fn empty(count: usize, linear: &Linear) -> Result<Self, ModelError> {
         let stack = |one: &Tensor| Tensor::f_empty([vec![count as i64], one.size()].concat(), (one.kind(), one.device()));
-        let mut linear = expert(0)?;
-        let stacked = Self { weight: stack(&linear.weight)?, bias: linear.bias.as_ref().map(stack).transpose()? };
-        for index in 0..count {
-            if index > 0 {
-                linear = expert(index)?;
-            }
-            for (all, one) in [(&stacked.weight, &linear.weight)].into_iter().chain(stacked.bias.iter().zip(&linear.bias)) {
-                all.f_select(0, index as i64)?.f_copy_(one)?;
-            }
+        Ok(Self { weight: stack(&linear.weight)?, bias: linear.bias.as_ref().map(stack).transpose()? })
+    }
+
+    fn set(&self, index: i64, linear: &Linear) -> Result<(), ModelError> {
+        for (all, one) in [(&self.weight, &linear.weight)].into_iter().chain(self.bias.iter().zip(&linear.bias)) {
+            all.f_select(0, index)?.f_copy_(one)?;
         }
-        Ok(stacked)
+        Ok(())
     }
 
     /// `[rows, in]` to `[rows, out]`; `experts` names the expert of each row and is sorted.
@@ -181,7 +167,7 @@ impl Stacked {
     }
 
     fn bytes(&self) -> usize {
-        bytes(&self.weight) + self.bias.as_ref().map_or(0, bytes)
+        self.weight.bytes() + self.bias.as_ref().map_or(0, Tensor::bytes)
     }
 }
 
@@ -204,7 +190,7 @@ fn route(shape: &Shape, bias: Option<&Tensor>, logits: &Tensor) -> Result<[Tenso
     let chosen = ranked(&wanted)?.f_narrow(1, 0, shape.chosen as i64)?;
     let mut weights = scores.f_gather(1, &chosen, false)?;
     if router.normalised {
-        weights = weights.f_div(&weights.f_sum_dim_intlist(1, true, Kind::Float)?.f_add_scalar(f64::from(SUM_EPS))?)?;
+        weights = weights.f_div(&weights.f_sum_dim_intlist(1, true, Kind::Float)?.f_add_scalar(f64::from(ROUTER_SUM_EPS))?)?;
     }
     Ok([chosen, if router.scale == 1.0 { weights } else { weights.f_mul_scalar(router.scale)? }])
 }
@@ -230,8 +216,10 @@ mod tests {
     use tch::Device;
 
     use super::*;
+    use crate::backend::weights::FeedForward;
     use crate::cpu::experts::tokens_of_experts;
-    use crate::cuda::{Source, mocks};
+    use crate::cuda::{Loader, mocks};
+    use crate::forward::load;
     use crate::{Dtype, tensors};
 
     #[test]
@@ -263,13 +251,16 @@ mod tests {
         let ops = mocks::ops();
         for model in ["tiny-gpt-oss", "tiny-qwen3-moe"] {
             let checkpoint = Checkpoint::open(&mocks::tiny(model)).unwrap();
-            let (config, extras, source) = (&checkpoint.config, checkpoint.extras(), Source::Checkpoint(&checkpoint));
-            let loader = Loader { config, extras, source, dtype: Dtype::Bf16, device: Device::Cpu };
-            let experts = Experts::load(&loader, "model.layers.1.", config.experts.as_ref().unwrap()).unwrap();
+            let (config, loader) =
+                (&checkpoint.config, Loader { checkpoint: Some(&checkpoint), dtype: Dtype::Bf16, device: Device::Cpu });
+            let FeedForward::Moe(moe) = load::model(&loader, &checkpoint.spec()).unwrap().layers.remove(1).mlp else {
+                panic!("{model} is dense")
+            };
+            let experts = &moe.experts;
             // One token leaves most experts without rows.
             for tokens in [1, 5] {
                 let x = mocks::noise(&[tokens, config.hidden_size as i64], 1);
-                let routed = route(&experts.shape, None, &x.to_kind(Kind::Float).matmul(&experts.router.tr())).unwrap();
+                let routed = route(&moe.shape, None, &x.to_kind(Kind::Float).matmul(&moe.router.tr())).unwrap();
                 let grouped = experts.mix(&x, &routed, |sorted| Ok(Matmul::Grouped(experts.ends(sorted)?))).unwrap();
                 let each = experts.mix(&x, &routed, |sorted| Ok(Matmul::Each(Vec::try_from(experts.ends(sorted)?)?))).unwrap();
                 let matvec = experts.mix(&x, &routed, |_| Ok(Matmul::Matvec(&ops))).unwrap();

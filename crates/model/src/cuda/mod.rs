@@ -25,9 +25,9 @@ use crate::compute::Weights;
 use crate::engine::Settings;
 
 pub(crate) use attention::flash;
-pub(crate) use decoder::Decoder;
+pub(crate) use decoder::Cuda;
 pub(crate) use pool::Pool;
-pub(crate) use weights::{Loader, Source};
+pub(crate) use weights::Loader;
 
 /// What a device does not do is refused, not ignored.
 pub(crate) fn refuse(settings: &Settings) -> Result<(), ModelError> {

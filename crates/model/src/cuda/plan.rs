@@ -8,7 +8,7 @@ use millrace_kernels::context_of;
 use millrace_kernels::cuda::{part_tokens, parts};
 use tch::{Device, Tensor};
 
-use crate::cpu::attend::by_block;
+use crate::backend::recurrent::by_block;
 use crate::{ModelError, tensors};
 
 /// A step, planned.

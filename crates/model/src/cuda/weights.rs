@@ -1,50 +1,30 @@
-//! Weights as tensors on a device: from a model's files, dequantised to the engine's type, or random.
+//! Loads weights as tensors on a device: from a checkpoint, dequantised to the engine's dtype, or random.
 
-use std::collections::HashMap;
-
-use millrace_checkpoint::{Checkpoint, Extras, ModelConfig, NormKind};
+use millrace_checkpoint::Checkpoint;
+use millrace_checkpoint::spec::{self, Weight};
 use tch::{Device, Kind, Tensor};
 
-use crate::{Dtype, ModelError, tensors};
+use crate::backend::weights::{Bytes, GatedMlp, Norm};
+use crate::cuda::Cuda;
+use crate::cuda::experts::Experts;
+use crate::cuda::layer::{Absorbed, HeadNorms};
+use crate::{Dtype, ModelError, backend, tensors};
 
 /// Deviation of random weights: near those of trained ones, so that numbers stay in range through many layers.
 const RANDOM_DEVIATION: f64 = 0.02;
 
-/// Where numbers come from.
-pub(crate) enum Source<'a> {
-    Checkpoint(&'a Checkpoint),
-    /// Drawn, in these shapes.
-    Random(HashMap<String, Vec<i64>>),
-}
-
-impl Source<'_> {
-    pub(crate) fn random(config: &ModelConfig) -> Self {
-        let sides = |shape: Vec<usize>| shape.into_iter().map(|side| side as i64).collect();
-        Self::Random(config.tensors().into_iter().map(|(name, shape)| (name, sides(shape))).collect())
-    }
-}
-
 /// Where weights come from and what they become.
 pub(crate) struct Loader<'a> {
-    pub(crate) config: &'a ModelConfig,
-    pub(crate) extras: &'a Extras,
-    pub(crate) source: Source<'a>,
+    /// `None` for random weights.
+    pub(crate) checkpoint: Option<&'a Checkpoint>,
     pub(crate) dtype: Dtype,
     pub(crate) device: Device,
 }
 
 /// `[out, in]`, in the engine's type.
-pub(super) struct Linear {
+pub(crate) struct Linear {
     pub(super) weight: Tensor,
     pub(super) bias: Option<Tensor>,
-}
-
-/// A norm's weights, in f32.
-pub(super) struct Norm {
-    weight: Tensor,
-    /// Where there is one it is a LayerNorm.
-    bias: Option<Tensor>,
-    eps: f64,
 }
 
 impl Linear {
@@ -52,18 +32,21 @@ impl Linear {
     pub(super) fn apply(&self, x: &Tensor) -> Result<Tensor, ModelError> {
         Ok(x.f_linear(&self.weight, self.bias.as_ref())?)
     }
+}
 
-    pub(super) fn bytes(&self) -> usize {
-        bytes(&self.weight) + self.bias.as_ref().map_or(0, bytes)
+impl Bytes for Linear {
+    fn bytes(&self) -> usize {
+        self.weight.bytes() + self.bias.as_ref().map_or(0, Tensor::bytes)
     }
 }
 
-/// Bytes of a tensor's numbers.
-pub(super) fn bytes(tensor: &Tensor) -> usize {
-    tensor.numel() * tensor.kind().elt_size_in_bytes()
+impl Bytes for Tensor {
+    fn bytes(&self) -> usize {
+        self.numel() * self.kind().elt_size_in_bytes()
+    }
 }
 
-impl Norm {
+impl Norm<Cuda> {
     /// The norm of the last side of `x`, computed in f32.
     pub(super) fn apply(&self, x: &Tensor) -> Result<Tensor, ModelError> {
         let (x, sides) = (x.f_to_kind(Kind::Float)?, self.weight.size());
@@ -74,59 +57,70 @@ impl Norm {
     }
 }
 
+impl backend::Loader<Cuda> for Loader<'_> {
+    fn linear(&self, linear: &spec::Linear) -> Result<Linear, ModelError> {
+        let weight = self.joined(&linear.weights)?;
+        Ok(Linear { weight, bias: (!linear.biases.is_empty()).then(|| self.joined(&linear.biases)).transpose()? })
+    }
+
+    fn floats(&self, weight: &Weight) -> Result<Tensor, ModelError> {
+        self.tensor(weight, Dtype::F32)
+    }
+
+    fn norm_scale(&self, weight: &Weight) -> Result<Tensor, ModelError> {
+        let mut scale = self.floats(weight)?;
+        Ok(if self.checkpoint.is_some() { scale } else { scale.f_fill_(1.0)? })
+    }
+
+    fn router(&self, weight: &Weight) -> Result<Tensor, ModelError> {
+        self.floats(weight)
+    }
+
+    fn qk_norms(&self, [query, key]: [Norm<Cuda>; 2]) -> Result<HeadNorms, ModelError> {
+        assert_eq!(query.eps, key.eps, "the fused kernel has one epsilon");
+        Ok(HeadNorms { weights: Tensor::f_stack(&[query.weight, key.weight], 0)?, eps: query.eps })
+    }
+
+    fn absorbed(&self, mla: &spec::Mla) -> Result<Absorbed, ModelError> {
+        let [heads, plain, value, rank] = [mla.heads, mla.shape.plain_dim, mla.shape.value_dim, mla.shape.rank].map(|n| n as i64);
+        let both = self.tensor(&mla.kv_up, self.dtype)?.f_reshape([heads, plain + value, rank])?;
+        Ok(Absorbed {
+            to_latent: both.f_narrow(1, 0, plain)?.f_contiguous()?,
+            from_latent: both.f_narrow(1, plain, value)?.f_transpose(1, 2)?.f_contiguous()?,
+        })
+    }
+
+    /// `[channels, taps]`.
+    fn conv(&self, weight: &Weight) -> Result<Tensor, ModelError> {
+        Ok(self.floats(weight)?.f_squeeze_dim(1)?)
+    }
+
+    /// `-exp(A_log)`.
+    fn decay_rates(&self, a_log: &Weight) -> Result<Tensor, ModelError> {
+        Ok(self.floats(a_log)?.f_exp()?.f_neg()?)
+    }
+
+    fn experts(
+        &self,
+        count: usize,
+        expert: impl Fn(usize) -> Result<GatedMlp<Cuda>, ModelError> + Sync,
+    ) -> Result<Experts, ModelError> {
+        Experts::stack(count, expert)
+    }
+}
+
 impl Loader<'_> {
-    /// LibTorch's name of the engine's type.
-    pub(super) fn kind(&self) -> Kind {
-        tensors::kind(self.dtype)
+    /// Several weights as one, rows after rows.
+    fn joined(&self, weights: &[Weight]) -> Result<Tensor, ModelError> {
+        let mut parts = weights.iter().map(|weight| self.tensor(weight, self.dtype)).collect::<Result<Vec<_>, _>>()?;
+        Ok(if parts.len() == 1 { parts.remove(0) } else { Tensor::f_cat(&parts, 0)? })
     }
 
-    /// A tensor in the engine's type.
-    pub(super) fn tensor(&self, name: &str) -> Result<Tensor, ModelError> {
-        self.tensor_in(self.dtype, name)
-    }
-
-    /// A tensor in f32, whatever the engine's type.
-    pub(super) fn exact(&self, name: &str) -> Result<Tensor, ModelError> {
-        self.tensor_in(Dtype::F32, name)
-    }
-
-    fn tensor_in(&self, dtype: Dtype, name: &str) -> Result<Tensor, ModelError> {
-        match &self.source {
-            Source::Random(shapes) => self.drawn(name, shapes, tensors::kind(dtype)),
-            Source::Checkpoint(checkpoint) => tensors::from_file(&[checkpoint.tensor(name)?], dtype, self.device),
-        }
-    }
-
-    /// Random numbers; ones where a vector scales.
-    fn drawn(&self, name: &str, shapes: &HashMap<String, Vec<i64>>, kind: Kind) -> Result<Tensor, ModelError> {
-        let shape = shapes.get(name).ok_or_else(|| ModelError::Bench(format!("no tensor {name} in this description")))?;
-        if shape.len() == 1 && name.ends_with(".weight") {
-            return Ok(Tensor::f_ones(shape, (kind, self.device))?);
-        }
-        Ok(Tensor::f_empty(shape, (kind, self.device))?.f_normal_(0.0, RANDOM_DEVIATION)?)
-    }
-
-    /// Several weights as one, rows after rows, with their biases where `bias` is set. Names without an ending.
-    pub(super) fn linear(&self, names: &[String], bias: bool) -> Result<Linear, ModelError> {
-        let joined = |ending: &str| {
-            let mut parts = names.iter().map(|name| self.tensor(&format!("{name}.{ending}"))).collect::<Result<Vec<_>, _>>()?;
-            if parts.len() == 1 { Ok::<_, ModelError>(parts.remove(0)) } else { Ok(Tensor::f_cat(&parts, 0)?) }
+    fn tensor(&self, weight: &Weight, dtype: Dtype) -> Result<Tensor, ModelError> {
+        let Some(checkpoint) = self.checkpoint else {
+            let shape: Vec<i64> = weight.shape.iter().map(|side| *side as i64).collect();
+            return Ok(Tensor::f_empty(shape, (tensors::kind(dtype), self.device))?.f_normal_(0.0, RANDOM_DEVIATION)?);
         };
-        Ok(Linear { weight: joined("weight")?, bias: if bias { Some(joined("bias")?) } else { None } })
-    }
-
-    /// A norm of hidden states, of the kind that the model has.
-    pub(super) fn norm(&self, name: &str) -> Result<Norm, ModelError> {
-        let norm = self.config.norm;
-        let bias = match norm.kind {
-            NormKind::Rms => None,
-            NormKind::Layer => Some(self.exact(&format!("{name}.bias"))?),
-        };
-        Ok(Norm { bias, ..self.rms_norm(name, norm.eps)? })
-    }
-
-    /// An RMS norm inside of a layer.
-    pub(super) fn rms_norm(&self, name: &str, eps: f64) -> Result<Norm, ModelError> {
-        Ok(Norm { weight: self.exact(&format!("{name}.weight"))?, bias: None, eps })
+        tensors::from_file(&[checkpoint.tensor(&weight.name)?], dtype, self.device)
     }
 }

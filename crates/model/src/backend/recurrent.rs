@@ -1,0 +1,46 @@
+//! Where the states of recurrent layers are.
+//!
+//! The layer's page of a block holds the state after the block's last computed token. A full block is thus a checkpoint for prefix hits,
+//! and the state is transferred, verified and evicted as KV is (`docs/design/kv-cache.md`).
+
+use std::ops::Range;
+
+use millrace_core::engine::{Row, Step};
+
+/// Added to the sum of squares of a query or key before it is normalised.
+pub(crate) const L2_EPS: f32 = 1e-6;
+
+/// The tokens of one row that fall into one block.
+pub(crate) struct Segment {
+    /// Index of the row in its step.
+    pub(crate) row: usize,
+    /// Indices of the tokens in the step.
+    pub(crate) tokens: Range<usize>,
+    /// Their positions.
+    pub(crate) positions: Range<usize>,
+    /// The physical block that takes the state after them.
+    pub(crate) slot: usize,
+    /// The one that has the state before them; `None` at the start of a sequence.
+    pub(crate) from: Option<usize>,
+}
+
+/// The segments of a step in its order, in which they must be computed: rows of one sequence may follow one another.
+pub(crate) fn segments(step: &Step, block_tokens: usize) -> Vec<Segment> {
+    let (mut all, mut next) = (Vec::new(), 0);
+    for (index, row) in step.rows.iter().enumerate() {
+        let slot_of = |position: usize| row.table[position / block_tokens].0 as usize;
+        for positions in by_block(row, block_tokens) {
+            let (slot, from) = (slot_of(positions.start), positions.start.checked_sub(1).map(slot_of));
+            let tokens = next..next + positions.len();
+            next = tokens.end;
+            all.push(Segment { row: index, tokens, positions, slot, from });
+        }
+    }
+    all
+}
+
+/// A row's positions, cut where blocks of `block` tokens end.
+pub(crate) fn by_block(row: &Row, block: usize) -> impl Iterator<Item = Range<usize>> {
+    let (start, end) = (row.start as usize, row.end() as usize);
+    (start / block..end.div_ceil(block)).map(move |index| start.max(index * block)..end.min((index + 1) * block))
+}

@@ -1,0 +1,183 @@
+//! A loaded model: the structure of its [`ModelSpec`](millrace_checkpoint::ModelSpec), with a backend's types in place of weight names.
+//! Fields have the meaning of the spec's.
+
+use millrace_checkpoint::{Activation, DeltaNet as DeltaShape, Experts as MoeShape, GateUp, Latent as MlaShape};
+
+use super::Backend;
+
+/// Added to the sum of a token's expert weights before they are divided by it.
+pub(crate) const ROUTER_SUM_EPS: f32 = 1e-20;
+
+/// Weights that know their size in memory.
+pub(crate) trait Bytes {
+    fn bytes(&self) -> usize;
+}
+
+pub(crate) struct Model<B: Backend> {
+    /// `[vocab, hidden]`.
+    pub(crate) embedding: B::Linear,
+    pub(crate) embedding_scale: Option<f64>,
+    /// `[positions, hidden]`, where positions are learned.
+    pub(crate) positions: Option<B::Floats>,
+    pub(crate) layers: Vec<Layer<B>>,
+    pub(crate) norm: Norm<B>,
+    /// `None` where it is the embedding.
+    pub(crate) head: Option<B::Linear>,
+    pub(crate) logit_softcap: Option<f64>,
+}
+
+pub(crate) struct Layer<B: Backend> {
+    pub(crate) index: usize,
+    pub(crate) input_norm: Norm<B>,
+    pub(crate) mixer: Mixer<B>,
+    /// Which of the spec's RoPEs it uses.
+    pub(crate) rope: Option<usize>,
+    pub(crate) output: B::Linear,
+    pub(crate) output_norm: Option<Norm<B>>,
+    pub(crate) mlp_norm: Norm<B>,
+    pub(crate) mlp: FeedForward<B>,
+    pub(crate) mlp_output_norm: Option<Norm<B>>,
+}
+
+/// An RMS norm, or a LayerNorm where it has a bias.
+pub(crate) struct Norm<B: Backend> {
+    pub(crate) weight: B::Floats,
+    pub(crate) bias: Option<B::Floats>,
+    pub(crate) eps: f64,
+}
+
+pub(crate) enum Mixer<B: Backend> {
+    Attention(Box<Heads<B>>),
+    Mla(Box<Latent<B>>),
+    DeltaNet(Box<DeltaNet<B>>),
+}
+
+/// MHA, GQA or MQA.
+pub(crate) struct Heads<B: Backend> {
+    /// `[(heads + 2 kv_heads) head_dim, hidden]`.
+    pub(crate) qkv: B::Linear,
+    pub(crate) norms: Option<B::QkNorms>,
+    /// `[heads]`.
+    pub(crate) sinks: Option<B::Floats>,
+    /// Each query in `qkv` is followed by its head's output gate.
+    pub(crate) gated: bool,
+    pub(crate) heads: usize,
+    pub(crate) kv_heads: usize,
+    pub(crate) head_dim: usize,
+}
+
+/// Multi-head latent attention (DeepSeek-V2, arXiv 2405.04434, section 2.1).
+///
+/// Only the latent and one rotary key are cached. The key's up projection is applied to the query instead (`q (W c) = (q W) c`), and the
+/// value's to the attended latent. Attention thus reads the cache as one KV head of `rank + turned_dim` elements, and never expands it.
+pub(crate) struct Latent<B: Backend> {
+    pub(crate) shape: MlaShape,
+    pub(crate) heads: usize,
+    /// Queries or their latent, then the KV latent, then the rotary key: `[.. + rank + turned_dim, hidden]`.
+    pub(crate) down: B::Linear,
+    /// From the queries' own latent to queries.
+    pub(crate) query: Option<(Norm<B>, B::Linear)>,
+    pub(crate) norm: Norm<B>,
+    pub(crate) up: B::Absorbed,
+}
+
+/// A Gated DeltaNet layer, without its output projection.
+pub(crate) struct DeltaNet<B: Backend> {
+    /// The convolution's channels, the output's gate, then `beta` and the decay of each value head: `[.., hidden]`.
+    pub(crate) input: B::Linear,
+    pub(crate) rule: DeltaRule<B>,
+}
+
+/// What follows the input projection.
+pub(crate) struct DeltaRule<B: Backend> {
+    pub(crate) shape: DeltaShape,
+    /// From [`Loader::conv`](super::Loader::conv).
+    pub(crate) conv: B::Floats,
+    /// From [`Loader::decay_rates`](super::Loader::decay_rates).
+    pub(crate) rates: B::Floats,
+    pub(crate) dt_bias: B::Floats,
+    pub(crate) norm: Norm<B>,
+}
+
+pub(crate) enum FeedForward<B: Backend> {
+    Dense(Mlp<B>),
+    Moe(Box<Moe<B>>),
+}
+
+pub(crate) enum Mlp<B: Backend> {
+    Gated(GatedMlp<B>),
+    Gelu { up: B::Linear, down: B::Linear },
+}
+
+/// `down(activation(gate(x), up(x)))`.
+pub(crate) struct GatedMlp<B: Backend> {
+    /// `[2 width, hidden]`.
+    pub(crate) gate_up: B::Linear,
+    pub(crate) stored: GateUp,
+    pub(crate) activation: Activation,
+    /// `[hidden, width]`.
+    pub(crate) down: B::Linear,
+}
+
+pub(crate) struct Moe<B: Backend> {
+    pub(crate) shape: MoeShape,
+    /// `[experts, hidden]`.
+    pub(crate) router: B::Router,
+    pub(crate) router_bias: Option<B::Floats>,
+    /// Added to the scores, for the choice only.
+    pub(crate) score_bias: Option<B::Floats>,
+    pub(crate) experts: B::Experts,
+    pub(crate) shared: Option<GatedMlp<B>>,
+    /// `[1, hidden]`: its sigmoid weighs the shared expert.
+    pub(crate) shared_gate: Option<B::Router>,
+}
+
+impl<B: Backend> Model<B> {
+    /// The LM head, `[vocab, hidden]`.
+    pub(crate) fn head(&self) -> &B::Linear {
+        self.head.as_ref().unwrap_or(&self.embedding)
+    }
+
+    /// Bytes of weights that a decode step of one row reads.
+    pub(crate) fn decode_bytes(&self) -> usize {
+        let layer = |layer: &Layer<B>| layer.mixer.bytes() + layer.output.bytes() + layer.mlp.decode_bytes();
+        self.layers.iter().map(layer).sum::<usize>() + self.head().bytes()
+    }
+}
+
+impl<B: Backend> Layer<B> {
+    /// Whether its pages hold a state instead of keys and values.
+    pub(crate) fn is_recurrent(&self) -> bool {
+        matches!(self.mixer, Mixer::DeltaNet(_))
+    }
+}
+
+impl<B: Backend> FeedForward<B> {
+    /// Of a mixture, only as many experts count as a token has.
+    fn decode_bytes(&self) -> usize {
+        match self {
+            Self::Dense(Mlp::Gated(mlp)) => mlp.bytes(),
+            Self::Dense(Mlp::Gelu { up, down }) => up.bytes() + down.bytes(),
+            Self::Moe(moe) => {
+                let experts = moe.experts.bytes() / moe.shape.count * moe.shape.chosen;
+                experts + moe.router.bytes() + moe.shared.as_ref().map_or(0, GatedMlp::bytes)
+            }
+        }
+    }
+}
+
+impl<B: Backend> Bytes for Mixer<B> {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Attention(heads) => heads.qkv.bytes(),
+            Self::Mla(mla) => mla.down.bytes() + mla.query.as_ref().map_or(0, |(_, up)| up.bytes()) + mla.up.bytes(),
+            Self::DeltaNet(net) => net.input.bytes(),
+        }
+    }
+}
+
+impl<B: Backend> Bytes for GatedMlp<B> {
+    fn bytes(&self) -> usize {
+        self.gate_up.bytes() + self.down.bytes()
+    }
+}

@@ -1,0 +1,111 @@
+//! Loads a model: walks its spec and hands each weight to a backend's [`Loader`].
+
+use millrace_checkpoint::{ModelSpec, spec};
+
+use crate::ModelError;
+use crate::backend::weights::{DeltaNet, DeltaRule, FeedForward, GatedMlp, Heads, Latent, Layer, Mixer, Mlp, Model, Moe, Norm};
+use crate::backend::{Backend, Loader};
+
+pub(crate) fn model<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Result<Model<B>, ModelError> {
+    let layers = spec.layers.iter().enumerate().map(|(index, spec)| layer(loader, index, spec));
+    Ok(Model {
+        // The largest first: a tensor is in memory twice while it is converted.
+        embedding: loader.linear(&spec.embedding)?,
+        head: spec.head.as_ref().map(|head| loader.linear(head)).transpose()?,
+        layers: layers.collect::<Result<_, _>>()?,
+        norm: norm(loader, &spec.norm)?,
+        positions: floats_if(loader, &spec.positions)?,
+        embedding_scale: spec.embedding_scale,
+        logit_softcap: spec.logit_softcap,
+    })
+}
+
+fn layer<B: Backend>(loader: &impl Loader<B>, index: usize, spec: &spec::Layer) -> Result<Layer<B>, ModelError> {
+    let norm_if = |spec: &Option<spec::Norm>| spec.as_ref().map(|spec| norm(loader, spec)).transpose();
+    Ok(Layer {
+        index,
+        input_norm: norm(loader, &spec.input_norm)?,
+        mixer: match &spec.mixer {
+            spec::Mixer::Attention(spec) => Mixer::Attention(Box::new(heads(loader, spec)?)),
+            spec::Mixer::Mla(spec) => Mixer::Mla(Box::new(latent(loader, spec)?)),
+            spec::Mixer::DeltaNet(spec) => Mixer::DeltaNet(Box::new(delta_net(loader, spec)?)),
+            other => unreachable!("the decoder has no such mixer: {other:?}"),
+        },
+        rope: spec.rope,
+        output: loader.linear(&spec.output)?,
+        output_norm: norm_if(&spec.output_norm)?,
+        mlp_norm: norm(loader, &spec.mlp_norm)?,
+        mlp: match &spec.mlp {
+            spec::Mlp::Gated(spec) => FeedForward::Dense(Mlp::Gated(gated_mlp(loader, spec)?)),
+            spec::Mlp::Gelu(spec) => {
+                FeedForward::Dense(Mlp::Gelu { up: loader.linear(&spec.up)?, down: loader.linear(&spec.down)? })
+            }
+            spec::Mlp::Moe(spec) => FeedForward::Moe(Box::new(moe(loader, spec)?)),
+            other => unreachable!("the decoder has no such MLP: {other:?}"),
+        },
+        mlp_output_norm: norm_if(&spec.mlp_output_norm)?,
+    })
+}
+
+fn heads<B: Backend>(loader: &impl Loader<B>, spec: &spec::Attention) -> Result<Heads<B>, ModelError> {
+    let norms = |[query, key]: &[spec::Norm; 2]| loader.qk_norms([norm(loader, query)?, norm(loader, key)?]);
+    Ok(Heads {
+        qkv: loader.linear(&spec.qkv)?,
+        norms: spec.qk_norms.as_ref().map(norms).transpose()?,
+        sinks: floats_if(loader, &spec.sinks)?,
+        gated: spec.gated,
+        heads: spec.heads,
+        kv_heads: spec.kv_heads,
+        head_dim: spec.head_dim,
+    })
+}
+
+fn latent<B: Backend>(loader: &impl Loader<B>, spec: &spec::Mla) -> Result<Latent<B>, ModelError> {
+    Ok(Latent {
+        shape: spec.shape.clone(),
+        heads: spec.heads,
+        down: loader.linear(&spec.down)?,
+        query: match &spec.query_up {
+            Some((query_norm, up)) => Some((norm(loader, query_norm)?, loader.linear(up)?)),
+            None => None,
+        },
+        norm: norm(loader, &spec.kv_norm)?,
+        up: loader.absorbed(spec)?,
+    })
+}
+
+fn delta_net<B: Backend>(loader: &impl Loader<B>, spec: &spec::GatedDeltaNet) -> Result<DeltaNet<B>, ModelError> {
+    let rule = DeltaRule {
+        shape: spec.shape.clone(),
+        conv: loader.conv(&spec.conv)?,
+        rates: loader.decay_rates(&spec.a_log)?,
+        dt_bias: loader.floats(&spec.dt_bias)?,
+        norm: norm(loader, &spec.norm)?,
+    };
+    Ok(DeltaNet { input: loader.linear(&spec.input)?, rule })
+}
+
+fn moe<B: Backend>(loader: &impl Loader<B>, spec: &spec::Moe) -> Result<Moe<B>, ModelError> {
+    Ok(Moe {
+        shape: spec.shape.clone(),
+        experts: loader.experts(spec.experts.len(), |index| gated_mlp(loader, &spec.experts[index]))?,
+        router: loader.router(&spec.router)?,
+        router_bias: floats_if(loader, &spec.router_bias)?,
+        score_bias: floats_if(loader, &spec.score_bias)?,
+        shared_gate: spec.shared_gate.as_ref().map(|gate| loader.router(gate)).transpose()?,
+        shared: spec.shared.as_ref().map(|shared| gated_mlp(loader, shared)).transpose()?,
+    })
+}
+
+fn gated_mlp<B: Backend>(loader: &impl Loader<B>, spec: &spec::GatedMlp) -> Result<GatedMlp<B>, ModelError> {
+    let (gate_up, down) = (loader.linear(&spec.gate_up)?, loader.linear(&spec.down)?);
+    Ok(GatedMlp { gate_up, stored: spec.stored, activation: spec.activation, down })
+}
+
+fn norm<B: Backend>(loader: &impl Loader<B>, spec: &spec::Norm) -> Result<Norm<B>, ModelError> {
+    Ok(Norm { weight: loader.norm_scale(&spec.weight)?, bias: floats_if(loader, &spec.bias)?, eps: spec.eps })
+}
+
+fn floats_if<B: Backend>(loader: &impl Loader<B>, weight: &Option<spec::Weight>) -> Result<Option<B::Floats>, ModelError> {
+    weight.as_ref().map(|weight| loader.floats(weight)).transpose()
+}
