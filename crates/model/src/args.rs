@@ -1,12 +1,14 @@
 //! The arguments by which an operator chooses how a node computes. Both kinds of node share them.
 
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use millrace_core::layout::KvDtype;
 
-use crate::ModelError;
 use crate::compute::{Compute, Switch, Weights};
 use crate::device::DeviceChoice;
 use crate::open::{EngineKind, ModelOptions, Opened, Placement, open};
@@ -49,18 +51,8 @@ pub struct ComputeArgs {
 }
 
 impl ComputeArgs {
-    /// Opens a model on `threads` threads, to compute as was chosen.
-    ///
-    /// # Errors
-    /// [`ModelError`]: the file is unsound or unsupported, memory is over its limits, or the device cannot be used.
-    pub fn open(&self, model: &ModelOptions<'_>, threads: usize) -> Result<Opened, ModelError> {
-        self.open_with(model, threads, None).map_err(|error| match error {
-            PoolError::Model(error) => error,
-            other => unreachable!("nothing is sized or warmed up: {other}"),
-        })
-    }
-
-    /// As [`Self::open`], with a KV pool of `size` that is checked against the memory limit first. A GPU is warmed up with `steps`.
+    /// Opens a model on `threads` threads, with a KV pool of `size` that is checked against the memory limit first. A GPU is warmed up
+    /// with `steps`.
     /// On a CPU, the slab of a model with sliding windows is [paged](millrace_kernels::KvSlab::paged).
     ///
     /// # Errors
@@ -72,21 +64,23 @@ impl ComputeArgs {
         size: PoolSize,
         steps: StepLimits,
     ) -> Result<Opened, PoolError> {
-        self.open_with(model, threads, Some((size, self.device_size, steps)))
+        open(model, self.compute(threads), self.placement(Some((size, self.device_size, steps))), self.engine())
     }
 
-    fn open_with(
-        &self,
-        model: &ModelOptions<'_>,
-        threads: usize,
-        sizing: Option<(PoolSize, DeviceSize, StepLimits)>,
-    ) -> Result<Opened, PoolError> {
-        let Self { libtorch_above: switch, batch_invariant, weights, kv_dtype, device, checksum_engine, .. } = *self;
-        let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype };
-        let checksum = |us| EngineKind::Checksum { token_delay: Duration::from_micros(us) };
-        let real = EngineKind::Model { draft_tokens: self.speculative_tokens.into(), draft_model: self.draft_model.as_deref() };
-        let placement = Placement { device, libtorch_decoder: self.libtorch_decoder, sizing };
-        open(model, compute, placement, checksum_engine.map_or(real, checksum))
+    fn compute(&self, threads: usize) -> Compute {
+        let Self { libtorch_above: switch, batch_invariant, weights, kv_dtype, .. } = *self;
+        Compute { threads, switch, batch_invariant, weights, kv_dtype }
+    }
+
+    fn placement(&self, sizing: Option<(PoolSize, DeviceSize, StepLimits)>) -> Placement {
+        Placement { device: self.device, libtorch_decoder: self.libtorch_decoder, sizing }
+    }
+
+    fn engine(&self) -> EngineKind<'_> {
+        match self.checksum_engine {
+            Some(us) => EngineKind::Checksum { token_delay: Duration::from_micros(us) },
+            None => EngineKind::Model { draft_tokens: self.speculative_tokens.into(), draft_model: self.draft_model.as_deref() },
+        }
     }
 }
 

@@ -1,14 +1,38 @@
-//! What a backend gives the shared decoder: its own types for weights, and how it loads them.
+//! What the shared decoder asks of a backend, and the types that both backends read.
+//!
+//! Operations are fused and layer-sized. With a general tensor type the CPU could not fuse norm, matmul, SwiGLU and residual.
 
 pub(crate) mod recurrent;
+mod row;
+mod shape;
+mod tail;
 pub(crate) mod weights;
 
 use millrace_checkpoint::spec;
+use millrace_core::device::{DeviceReport, Prefetch};
+use millrace_kernels::Team;
 
-use self::weights::{Bytes, GatedMlp, Norm};
+pub(crate) use self::row::{Row, Sample};
+pub(crate) use self::shape::attention_shape;
+pub(crate) use self::tail::Tail;
+use self::weights::{Bytes, DeltaNet, GatedMlp, Heads, Latent, Layer, Mlp, Model, Moe, Norm};
 use crate::ModelError;
+use crate::sampler::Output;
 
-/// Computes the operations of a forward pass. It knows no weight names, and not in which order a layer uses its weights.
+/// What one forward pass computes.
+#[derive(Clone, Copy)]
+pub(crate) struct PassInput<'a> {
+    pub(crate) rows: &'a [Row<'a>],
+    /// `None` if the last layer needs every token.
+    pub(crate) tail: Option<&'a Tail<'a>>,
+    /// Blocks to upload to a device meanwhile.
+    pub(crate) prefetches: &'a [Prefetch],
+}
+
+/// Computes the operations of a forward pass. It knows no weight names, and not which operation follows which.
+///
+/// A pass has two activations, which stay inside the backend: `hidden`, the residual stream in f32, and `mixed`, which goes from a
+/// layer's mixer to its output projection.
 pub(crate) trait Backend: Send + Sized {
     /// A matmul's weights and bias, in whatever format the backend multiplies.
     type Linear: Bytes + Send;
@@ -22,6 +46,79 @@ pub(crate) trait Backend: Send + Sized {
     type Absorbed: Bytes + Send;
     /// All routed experts of a layer.
     type Experts: Bytes + Send;
+    /// What lives for one pass, such as its attention plan.
+    type Pass<'a>;
+
+    /// Whether it touches the pages of a layer only after the layer before has been reported.
+    const READS_BY_LAYER: bool;
+
+    /// Prepares what all layers share.
+    fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Self::Pass<'a>, ModelError>;
+
+    /// `hidden` = the embeddings of the tokens, scaled and with learned positions.
+    fn embed(&mut self, pass: &mut Self::Pass<'_>, model: &Model<Self>) -> Result<(), ModelError>;
+
+    /// Input norm, QKV projection, QK norms and RoPE. Caches keys and values; `mixed` = the queries.
+    fn qkv(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError>;
+
+    /// As [`Self::qkv`]. Caches the latent and the rotary key; `mixed` = the queries in the latent's space.
+    fn mla_qkv(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, mla: &Latent<Self>) -> Result<(), ModelError>;
+
+    /// Input norm, projection, convolution and delta rule. Advances the cached states; `mixed` = the output.
+    fn delta_net(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, net: &DeltaNet<Self>) -> Result<(), ModelError>;
+
+    /// Starts to bring what the layer has cached to host memory. Each layer goes to `report` once it is there, in order: in this call,
+    /// in [`Self::poll`], or in [`Self::finish`].
+    fn write_back(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, report: &mut dyn FnMut(u16))
+    -> Result<(), ModelError>;
+
+    /// Drops all tokens but those of [`PassInput::tail`], which has some.
+    fn keep_tail(&mut self, pass: &mut Self::Pass<'_>) -> Result<(), ModelError>;
+
+    /// `mixed` = the attention of its queries over the cache, times the output gates if [`Self::qkv`] left any.
+    fn attend(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, sinks: Option<&Self::Floats>) -> Result<(), ModelError>;
+
+    /// Takes `mixed` from the latent's space to values.
+    fn mla_values(&mut self, pass: &mut Self::Pass<'_>, mla: &Latent<Self>) -> Result<(), ModelError>;
+
+    /// `hidden += norm(output(mixed))`.
+    fn project_add(
+        &mut self,
+        pass: &mut Self::Pass<'_>,
+        output: &Self::Linear,
+        norm: Option<&Norm<Self>>,
+    ) -> Result<(), ModelError>;
+
+    /// `hidden += mlp_output_norm(mlp(mlp_norm(hidden)))`.
+    fn mlp_add(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, mlp: &Mlp<Self>) -> Result<(), ModelError>;
+
+    /// As [`Self::mlp_add`], with routing, the routed experts and the shared one.
+    fn moe_add(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError>;
+
+    /// Reports the layers that have reached host memory by now, without waiting.
+    fn poll(&mut self, _pass: &mut Self::Pass<'_>, _report: &mut dyn FnMut(u16)) {}
+
+    /// Final norm, LM head and softcap. A device also samples the rows that need only a token.
+    fn logits(&mut self, pass: &mut Self::Pass<'_>, model: &Model<Self>) -> Result<(), ModelError>;
+
+    /// Waits for all that the pass has started, also if it ended early. The output is empty without [`Self::logits`].
+    fn finish(&mut self, pass: Self::Pass<'_>, report: &mut dyn FnMut(u16)) -> Result<Output, ModelError>;
+
+    /// The thread pool, which also samples.
+    fn team(&self) -> &Team;
+
+    /// Most rows that a pass with drafts may have.
+    fn draft_rows_max(&self) -> usize;
+
+    /// The state of the device's KV pool, with those of `prefetches` that have ended. `None` if it computes in host memory.
+    fn device_report(&mut self, _prefetches: &[Prefetch]) -> Option<DeviceReport> {
+        None
+    }
+
+    /// See [`millrace_core::engine::Engine::is_lost`].
+    fn is_lost(&self) -> bool {
+        false
+    }
 }
 
 /// Converts single weights of the spec to a backend's types.
@@ -54,4 +151,9 @@ pub(crate) trait Loader<B: Backend>: Sync {
         count: usize,
         expert: impl Fn(usize) -> Result<GatedMlp<B>, ModelError> + Sync,
     ) -> Result<B::Experts, ModelError>;
+
+    /// Called once all weights are loaded.
+    fn finish(&self, _backend: &mut B, _model: &mut Model<B>) -> Result<(), ModelError> {
+        Ok(())
+    }
 }

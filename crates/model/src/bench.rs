@@ -5,18 +5,19 @@
 //! guests change their speed within a second, so a prompt and its limit take turns, and each figure is the best of its turns.
 
 use std::hint::black_box;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{Engine, EngineError, Row, Step};
+use millrace_core::engine::{Engine, EngineError, Row, Step, StepOutput};
 use millrace_core::ids::{AttemptId, RequestId, Slot, TokenId};
 use millrace_kernels::{Isa, Team};
 use tch::{Device, Kind, Tensor};
 
 use crate::compute::Weights;
-use crate::cpu::matmul::libtorch_lacks_bf16;
+use crate::cpu::libtorch_lacks_bf16;
 use crate::sampler::greedy;
 use crate::{Compute, Dtype, ModelEngine, ModelError, Settings, Switch};
 
@@ -239,7 +240,7 @@ impl Limits {
 fn prefill_tokens_per_s(engine: &mut ModelEngine, tokens: usize) -> Result<f64, EngineError> {
     let step = Step { rows: vec![prompt(engine, 0, tokens, 0)] };
     let begin = Instant::now();
-    engine.step(&step, &mut |_| ())?;
+    run(engine, step)?;
     Ok(tokens as f64 / begin.elapsed().as_secs_f64())
 }
 
@@ -250,7 +251,7 @@ fn turn_ms(engine: &mut ModelEngine) -> Result<f64, EngineError> {
     let mut timed = |start: usize, tokens: &[TokenId]| {
         let step = Step { rows: vec![Row { start: start as u32, tokens: tokens.to_vec(), ..whole.clone() }] };
         let begin = Instant::now();
-        engine.step(&step, &mut |_| ()).map(|_| begin.elapsed().as_secs_f64() * 1e3)
+        run(engine, step).map(|_| begin.elapsed().as_secs_f64() * 1e3)
     };
     for (index, tokens) in whole.tokens[..cached].chunks(PROMPTS[0]).enumerate() {
         timed(index * PROMPTS[0], tokens)?;
@@ -263,15 +264,20 @@ fn decode_tokens_per_s(engine: &mut ModelEngine, (batch, context): (usize, usize
     let mut rows: Vec<Row> = (0..batch).map(|index| prompt(engine, index, context, steps)).collect();
     let mut begin = Instant::now();
     for count in 0..=steps {
-        let sampled = engine.step(&Step { rows: rows.clone() }, &mut |_| ())?;
-        for (row, sampled) in rows.iter_mut().zip(sampled) {
-            *row = Row { start: row.end(), tokens: vec![sampled.token], ..row.clone() };
+        let output = run(engine, Step { rows: rows.clone() })?;
+        for (row, output) in rows.iter_mut().zip(output.rows) {
+            let token = output.token.ok_or_else(|| EngineError("the logits are not numbers".into()))?;
+            *row = Row { start: row.end(), tokens: vec![token.id], ..row.clone() };
         }
         if count == 0 {
             begin = Instant::now();
         }
     }
     Ok((batch * steps) as f64 / begin.elapsed().as_secs_f64())
+}
+
+fn run(engine: &mut ModelEngine, step: Step) -> Result<StepOutput, EngineError> {
+    engine.execute(step.into(), &mut |_| ControlFlow::Continue(()))
 }
 
 /// Sequence `index` with a prompt of `tokens` tokens and slots of its own, with room for `more`.

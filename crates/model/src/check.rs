@@ -1,9 +1,9 @@
 //! Whether a step can be computed at all. Both engines ask this first, so that a wrong step is an error and not a panic.
 
-use millrace_core::engine::{Row, Step};
 use millrace_core::layout::KvLayout;
 
 use crate::ModelError;
+use crate::backend::Row;
 
 /// What a row must stay within.
 #[derive(Clone, Copy, Debug)]
@@ -17,8 +17,8 @@ pub(crate) struct Limits {
 }
 
 /// Checks every row of a step.
-pub(crate) fn step(step: &Step, layout: &KvLayout, limits: Limits) -> Result<(), ModelError> {
-    for (index, row) in step.rows.iter().enumerate() {
+pub(crate) fn step(rows: &[Row], layout: &KvLayout, limits: Limits) -> Result<(), ModelError> {
+    for (index, row) in rows.iter().enumerate() {
         check_row(row, layout, limits).map_err(|what| ModelError::Row { row: index, what })?;
     }
     Ok(())
@@ -48,7 +48,7 @@ fn check_row(row: &Row, layout: &KvLayout, limits: Limits) -> Result<(), String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use millrace_core::ids::{AttemptId, Slot};
+    use millrace_core::ids::Slot;
     use millrace_core::layout::{KvDtype, KvParts};
 
     #[test]
@@ -56,18 +56,18 @@ mod tests {
         let layout =
             KvLayout { layers: 1, parts: KvParts::KeysValues, kv_heads: 1, head_dim: 2, block_tokens: 4, dtype: KvDtype::F32 };
         let limits = Limits { vocab: 10, positions: 12, slots: 3 };
-        let good = Row { attempt: AttemptId::default(), tokens: vec![1, 9], start: 3, table: vec![Slot(2), Slot(0)], sample: None };
+        let good = Row::of(&[1, 9], 3, &[Slot(2), Slot(0)]);
         let ask = |change: fn(&mut Row)| {
             let mut row = good.clone();
             change(&mut row);
-            step(&Step { rows: vec![good.clone(), row] }, &layout, limits).map_err(|e| e.to_string())
+            step(&[good.clone(), row], &layout, limits).map_err(|e| e.to_string())
         };
         assert_eq!(ask(|_| ()), Ok(()));
-        assert_eq!(ask(|r| r.tokens.clear()), Err("row 1: no tokens".into()));
-        assert!(ask(|r| r.tokens[1] = 10).unwrap_err().contains("token 10"));
+        assert_eq!(ask(|r| r.tokens = &[]), Err("row 1: no tokens".into()));
+        assert!(ask(|r| r.tokens = &[1, 10]).unwrap_err().contains("token 10"));
         assert!(ask(|r| r.start = 11).unwrap_err().contains("position 13"));
         assert!(ask(|r| r.start = u32::MAX).unwrap_err().contains("position"));
-        assert!(ask(|r| r.table.truncate(1)).unwrap_err().contains("table of 1"));
-        assert!(ask(|r| r.table[1] = Slot(3)).unwrap_err().contains("slot 3"));
+        assert!(ask(|r| r.table.to_mut().truncate(1)).unwrap_err().contains("table of 1"));
+        assert!(ask(|r| r.table.to_mut()[1] = Slot(3)).unwrap_err().contains("slot 3"));
     }
 }

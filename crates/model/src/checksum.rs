@@ -7,12 +7,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use millrace_core::engine::{Engine, EngineError, Row, RowOptions, RowResult, Sampled, Step};
+use millrace_core::engine::{
+    Engine, EngineError, OnLayer, RowOptions, RowResult, Sampled, SampledToken, Step, StepInput, StepOutput, step_by_execute,
+};
 use millrace_core::ids::TokenId;
 use millrace_core::layout::KvLayout;
 use millrace_core::sampling::mix;
 use millrace_kernels::{KvSlab, SlabError};
 
+use crate::backend::Row;
 use crate::check::{self, Limits};
 
 /// Ids below this are never drawn: models keep padding, start and end there.
@@ -106,7 +109,6 @@ impl Engine for ChecksumEngine {
         true
     }
 
-    /// It has no logits, so it ignores what a request or a model's defaults want done to them.
     fn step_with(
         &mut self,
         step: &Step,
@@ -121,22 +123,33 @@ impl Engine for ChecksumEngine {
     }
 
     fn step(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
+        Ok(step_by_execute(self, step, &[], on_layer)?.0)
+    }
+
+    /// It has no logits, so it ignores what a request or a model's defaults want done to them.
+    fn execute(&mut self, step: StepInput, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
         let ChecksumConfig { layout, vocab, max_positions, token_delay } = self.config;
         let limits = Limits { vocab: vocab as usize, positions: max_positions, slots: self.slab.slots() };
-        check::step(step, &layout, limits)?;
-        let mut hashes = vec![0u64; step.rows.len()];
+        let rows: Vec<Row> = step.rows.iter().map(|row| Row::new(row, true)).collect();
+        check::step(&rows, &layout, limits)?;
+        let mut hashes = vec![0u64; rows.len()];
         for layer in 0..layout.layers {
-            for (hash, row) in hashes.iter_mut().zip(&step.rows) {
+            for (hash, row) in hashes.iter_mut().zip(&rows) {
                 *hash = mix(*hash ^ self.layer(row, layer.into()));
             }
-            on_layer(layer);
+            if on_layer(layer).is_break() {
+                return Err(EngineError::cancelled());
+            }
         }
-        let tokens: usize = step.rows.iter().map(|row| row.tokens.len()).sum();
+        let tokens: usize = rows.iter().map(|row| row.tokens.len()).sum();
         if !token_delay.is_zero() {
             std::thread::sleep(token_delay.saturating_mul(u32::try_from(tokens).unwrap_or(u32::MAX)));
         }
-        let drawn = step.rows.iter().zip(hashes).filter(|(row, _)| row.sample.is_some());
-        let token = |hash: u64| RESERVED_TOKENS + (hash % u64::from(vocab - RESERVED_TOKENS)) as TokenId;
-        Ok(drawn.map(|(row, hash)| Sampled { attempt: row.attempt, token: token(hash), logprob: 0.0 }).collect())
+        let mut output = StepOutput::for_step(&step);
+        for ((output, row), hash) in output.rows.iter_mut().zip(&rows).zip(hashes) {
+            let token = RESERVED_TOKENS + (hash % u64::from(vocab - RESERVED_TOKENS)) as TokenId;
+            output.token = row.sample.map(|_| SampledToken::new(token, 0.0));
+        }
+        Ok(output)
     }
 }

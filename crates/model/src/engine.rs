@@ -1,28 +1,32 @@
-//! The engine: checks a step, has a decoder compute it, draws the tokens.
+//! The engine: checks a step, has the decoder compute it, and samples the tokens.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use millrace_checkpoint::{Checkpoint, Extras, ModelConfig, ModelSpec};
 use millrace_core::device::{DeviceReport, Prefetch};
-use millrace_core::engine::{Engine, EngineError, Row, RowOptions, RowResult, Sampled, Step};
+use millrace_core::engine::{
+    Engine, EngineError, OnLayer, RowOptions, RowOutput, RowResult, Sampled, Step, StepInput, StepOutput, StepRow, step_by_execute,
+};
 use millrace_core::layout::{KvLayout, Windows};
 use millrace_core::speculate::Speculation;
-use millrace_kernels::{KvSlab, Team, heap};
+use millrace_kernels::{KvSlab, heap};
 use tch::Device;
 
+use crate::backend::Row;
 use crate::check::{self, Limits};
-use crate::cpu::Cpu;
-use crate::cuda::{self, Cuda, Loader};
-use crate::forward::long_rope::BothRopes;
+use crate::cpu::{self, Cpu};
+use crate::cuda::{self, Cuda};
+use crate::forward::{Decoder, Forward, StateBackup, StepState};
 use crate::sampler::Output;
 use crate::sampling::draft::DraftModel;
-use crate::sampling::options::{Sampler, score_prompt};
+use crate::sampling::options::{Sampler, needs_logits, score_prompt, with_options};
 use crate::sampling::processors::{Processors, Vocabulary};
-use crate::{Compute, Dtype, ModelError, sampler};
+use crate::{Compute, Dtype, ModelError};
 
 /// A model with its KV memory.
 pub struct ModelEngine {
-    decoder: Box<dyn Decodes>,
+    decoder: Box<dyn Forward>,
     slab: Arc<KvSlab>,
     layout: KvLayout,
     windows: Option<Windows>,
@@ -31,41 +35,8 @@ pub struct ModelEngine {
     sampler: Sampler,
     speculation: Speculation,
     draft_model: Option<Box<DraftModel>>,
-}
-
-/// Rows of a step with drafts on a GPU, where a step is bound by memory up to about this many.
-const DEVICE_DRAFT_ROWS: usize = 64;
-
-/// What computes a model: `decoder` on processors, `tensor` on CUDA devices.
-pub(crate) trait Decodes: Send {
-    /// Computes a step that has been checked. The decoder may itself sample the rows whose logits the host does not need: all of them or none.
-    fn forward(
-        &mut self,
-        step: &Step,
-        needs_logits: &dyn Fn(&Row) -> bool,
-        on_layer: &mut dyn FnMut(u16),
-    ) -> Result<Output, ModelError>;
-    /// Bytes of weights that a decode step of one row reads.
-    fn weight_bytes(&self) -> usize;
-    /// The threads.
-    fn team(&self) -> &Team;
-    /// Most rows that a step with drafts may have.
-    fn draft_rows_max(&self) -> usize {
-        DEVICE_DRAFT_ROWS
-    }
-    /// The pool on the device, if it has its own.
-    fn device_pool(&mut self) -> Option<&mut cuda::Pool> {
-        None
-    }
-
-    /// As [`Engine::reads_by_layer`].
-    fn reads_by_layer(&self) -> bool {
-        false
-    }
-    /// As [`Engine::is_lost`].
-    fn is_lost(&self) -> bool {
-        false
-    }
+    /// From [`Engine::prefetch`], until [`Engine::device_report`]. A [`StepInput`] carries its own.
+    prefetches: Vec<Prefetch>,
 }
 
 /// How an engine is made.
@@ -83,13 +54,21 @@ pub struct Settings {
     pub compute: Compute,
 }
 
-impl Settings {
-    fn layout(&self, checkpoint: &Checkpoint) -> Result<KvLayout, ModelError> {
-        match self.block_tokens.is_power_of_two() {
-            true => Ok(checkpoint.kv_layout(self.compute.cached_as(self.dtype), self.block_tokens)),
-            false => Err(ModelError::BlockTokens(self.block_tokens)),
-        }
-    }
+/// Where the weights come from.
+#[derive(Clone, Copy)]
+pub(crate) enum Source<'a> {
+    Checkpoint(&'a Checkpoint),
+    /// Only the CUDA backend makes these.
+    Random(&'a ModelConfig, KvLayout),
+}
+
+/// Which backend computes, and over what KV memory.
+#[derive(Clone, Copy)]
+pub(crate) enum BackendChoice {
+    /// With `paged`, a model with sliding windows gets a [paged](KvSlab::paged) slab, whose pages the caller must map.
+    Cpu { paged: bool },
+    /// The device holds so many of the host's blocks. It computes the addresses of host pages, so its slab is never paged.
+    Cuda { device_blocks: usize },
 }
 
 impl ModelEngine {
@@ -98,89 +77,59 @@ impl ModelEngine {
     /// # Errors
     /// [`ModelError`] when the model file is unsound, settings do not fit one another, the layout or the device, or memory is over its limits.
     pub fn load(checkpoint: &Checkpoint, settings: Settings) -> Result<Self, ModelError> {
-        Self::load_with(checkpoint, settings, false)
+        let backend = match settings.device.is_cuda() {
+            true => BackendChoice::Cuda { device_blocks: settings.slots },
+            false => BackendChoice::Cpu { paged: false },
+        };
+        Self::new(Source::Checkpoint(checkpoint), &checkpoint.spec(), settings, backend)
     }
 
-    /// With `paged`, a model with sliding windows gets a [paged](KvSlab::paged) slab, whose cells its caller must map. A CUDA device
-    /// computes the addresses of cells, so it never does.
-    pub(crate) fn load_with(checkpoint: &Checkpoint, settings: Settings, paged: bool) -> Result<Self, ModelError> {
-        if settings.device.is_cuda() {
-            return Self::in_tensors(checkpoint, settings);
-        }
-        settings.compute.check(settings.dtype)?;
-        let layout = settings.layout(checkpoint)?;
-        heap::keep_freed();
-        tch::set_num_threads(i32::try_from(settings.compute.threads.max(1)).unwrap_or(i32::MAX));
-        Self::new(&checkpoint.config, Some(checkpoint), layout, (settings.slots, paged), |layout, slab| {
-            Ok(Box::new(Cpu::load(checkpoint, &checkpoint.spec(), layout, slab, settings)?))
-        })
-    }
-
-    /// As [`Self::load`], with what computes on CUDA devices, wherever it is to: on the processor that is slow, and for tests.
-    ///
-    /// # Errors
-    /// As [`Self::load`].
-    pub fn in_tensors(checkpoint: &Checkpoint, settings: Settings) -> Result<Self, ModelError> {
-        Self::with_device_blocks(checkpoint, settings, settings.slots)
-    }
-
-    /// As [`Self::in_tensors`], where the device holds only `blocks` of the `settings.slots` blocks in host memory. No step may need more.
-    ///
-    /// # Errors
-    /// As [`Self::load`].
-    pub fn with_device_blocks(checkpoint: &Checkpoint, settings: Settings, blocks: usize) -> Result<Self, ModelError> {
-        let pool = (settings.layout(checkpoint)?, blocks.clamp(1, settings.slots.max(1)));
-        Self::of_tensors(&checkpoint.config, Some(checkpoint), pool, settings)
-    }
-
-    /// As [`Self::in_tensors`], of random weights that are made on the device: for measurements.
+    /// The CUDA backend with random weights that are made on the device: for measurements.
     ///
     /// # Errors
     /// As [`Self::load`].
     pub fn random(config: &ModelConfig, layout: KvLayout, settings: Settings) -> Result<Self, ModelError> {
-        Self::of_tensors(config, None, (layout, settings.slots), settings)
+        let (spec, backend) = (ModelSpec::new(config, &Extras::default()), BackendChoice::Cuda { device_blocks: settings.slots });
+        Self::new(Source::Random(config, layout), &spec, settings, backend)
     }
 
-    fn of_tensors(
-        config: &ModelConfig,
-        checkpoint: Option<&Checkpoint>,
-        (layout, blocks): (KvLayout, usize),
+    pub(crate) fn new(
+        source: Source<'_>,
+        spec: &ModelSpec,
         settings: Settings,
+        backend: BackendChoice,
     ) -> Result<Self, ModelError> {
-        cuda::refuse(&settings)?;
-        let spec = checkpoint.map_or_else(|| ModelSpec::new(config, &Extras::default()), Checkpoint::spec);
-        let loader = Loader { checkpoint, dtype: settings.dtype, device: settings.device };
-        Self::new(config, checkpoint, layout, (settings.slots, false), |layout, slab| {
-            Ok(Box::new(Cuda::load(&loader, &spec, layout, (slab, blocks), settings.compute.threads)?))
-        })
-    }
-
-    fn new(
-        config: &ModelConfig,
-        checkpoint: Option<&Checkpoint>,
-        layout: KvLayout,
-        (slots, paged): (usize, bool),
-        decoder: impl FnOnce(KvLayout, &Arc<KvSlab>) -> Result<Box<dyn Decodes>, ModelError>,
-    ) -> Result<Self, ModelError> {
-        let windows = Windows::new(&layout, &config.attention.windows, config.max_positions);
-        let slab = match windows.as_ref().filter(|_| paged) {
-            Some(windows) => KvSlab::paged(layout.cell_bytes(), layout.layers.into(), slots, windows.slots(slots))?,
-            None => KvSlab::new(layout.cell_bytes(), layout.layers.into(), slots)?,
+        match backend {
+            BackendChoice::Cpu { .. } => settings.compute.check(settings.dtype)?,
+            BackendChoice::Cuda { .. } => cuda::refuse(&settings)?,
+        }
+        let (checkpoint, config, layout) = match source {
+            Source::Checkpoint(checkpoint) => (Some(checkpoint), &checkpoint.config, settings.layout(checkpoint)?),
+            Source::Random(config, layout) => (None, config, layout),
         };
-        let limits = Limits { vocab: config.vocab_size, positions: config.max_positions, slots: slab.slots() };
-        let decoder = match checkpoint.and_then(|checkpoint| checkpoint.extras().long_rope.as_ref()) {
-            None => decoder(layout, &slab)?,
-            Some(long) => {
-                let (layers, short_tokens) = (layout.layers / 2, long.short_tokens as u32);
-                Box::new(BothRopes { decoder: decoder(KvLayout { layers, ..layout }, &slab.halved())?, short_tokens, layers })
+        // Logits of each step, some megabytes.
+        heap::keep_freed();
+        let (windows, slots) = (Windows::new(&layout, &spec.windows(), spec.max_positions), settings.slots);
+        let slab = match (&windows, backend) {
+            (Some(windows), BackendChoice::Cpu { paged: true }) => {
+                KvSlab::paged(layout.cell_bytes(), layout.layers.into(), slots, windows.slots(slots))?
             }
+            _ => KvSlab::new(layout.cell_bytes(), layout.layers.into(), slots)?,
         };
-        let config_digest = checkpoint.map_or_else(|| config.weightless_digest(), Checkpoint::weightless_digest);
+        let decoder = backend.load(checkpoint, spec, (layout, &slab), settings)?;
         let vocabulary = Vocabulary { grammars: checkpoint.and_then(Checkpoint::grammars), eos: config.eos.clone() };
-        let sampler = Sampler { vocabulary, processors: Processors::default() };
-        let is_recurrent = checkpoint.is_some_and(|checkpoint| checkpoint.extras().delta_net.is_some());
-        let speculation = Speculation::new(0, if is_recurrent { 0 } else { decoder.draft_rows_max() });
-        Ok(Self { decoder, slab, layout, windows, limits, config_digest, sampler, speculation, draft_model: None })
+        Ok(Self {
+            limits: Limits { vocab: spec.vocab_size, positions: spec.max_positions, slots: slab.slots() },
+            config_digest: checkpoint.map_or_else(|| config.weightless_digest(), Checkpoint::weightless_digest),
+            sampler: Sampler { vocabulary, processors: Processors::default() },
+            speculation: Speculation::new(0, decoder.draft_rows_max()),
+            draft_model: None,
+            prefetches: Vec::new(),
+            decoder,
+            slab,
+            layout,
+            windows,
+        })
     }
 
     /// Allows drafts of up to `tokens_max` tokens.
@@ -189,41 +138,68 @@ impl ModelEngine {
         self.draft_model = draft_model.map(Box::new);
     }
 
-    /// Adds the drafts that `options` ask for to `results`. A draft model that fails costs speed, not the step.
-    fn draft(&mut self, step: &Step, sampled: &[Sampled], options: &[RowOptions], results: &mut [RowResult]) {
-        for (options, result) in options.iter().zip(results) {
-            let (Some(model), Some(request)) = (&mut self.draft_model, &options.draft) else { continue };
-            let rows: Vec<_> = step.rows.iter().filter(|row| row.attempt == options.attempt).collect();
-            let sampled: Vec<_> = sampled.iter().filter(|sampled| sampled.attempt == options.attempt).collect();
-            match model.draft(request, &rows, &sampled) {
-                Ok(draft) => result.draft = draft,
+    /// Computes a step and gives the logits themselves, `[rows that have `sample`, vocab]`.
+    ///
+    /// # Errors
+    /// As [`Engine::step`].
+    pub fn logits(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, EngineError> {
+        let step = StepInput::from(step.clone());
+        let rows: Vec<Row> = step.rows.iter().map(|row| Row::new(row, true)).collect();
+        self.logits_of(&rows, on_layer)
+    }
+
+    /// As [`Self::logits`], for rows whose logits the host needs.
+    pub(crate) fn logits_of(&mut self, rows: &[Row], on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, EngineError> {
+        check::step(rows, &self.layout, self.limits)?;
+        let mut state = StepState { prefetches: self.prefetches.clone(), backup: None };
+        let on_layer = &mut |layer| {
+            on_layer(layer);
+            ControlFlow::Continue(())
+        };
+        Ok(self.forward(rows, &mut state, on_layer)?.logits)
+    }
+
+    /// One forward pass over rows that have been checked.
+    fn forward(&mut self, rows: &[Row], state: &mut StepState, on_layer: &mut OnLayer) -> Result<Output, EngineError> {
+        if rows.is_empty() {
+            return Ok(Output::default());
+        }
+        self.decoder.forward(rows, state, on_layer)?.ok_or_else(EngineError::cancelled)
+    }
+
+    /// All forward passes of a step. They change only the KV memory, so nothing else has to be undone if the step ends here.
+    fn compute(
+        &mut self,
+        rows: &mut [StepRow],
+        outputs: &mut [RowOutput],
+        state: &mut StepState,
+        on_layer: &mut OnLayer,
+    ) -> Result<Output, EngineError> {
+        check::step(&rows.iter().map(|row| Row::new(row, true)).collect::<Vec<_>>(), &self.layout, self.limits)?;
+        // Scored positions are computed first, so that `on_layer` below holds for them too.
+        for (row, output) in rows.iter_mut().zip(outputs) {
+            output.prompt_logprobs =
+                score_prompt(row, |rows| Ok(self.forward(rows, state, &mut |_| ControlFlow::Continue(()))?.logits))?;
+        }
+        let left = with_options(rows).filter(|(row, _)| !row.tokens.is_empty());
+        let rows: Vec<Row> = left.map(|(row, options)| Row::new(row, options.is_some_and(needs_logits))).collect();
+        self.forward(&rows, state, on_layer)
+    }
+
+    /// Adds the drafts that rows ask for to their outputs. A draft model that fails costs speed, not the step.
+    fn draft(&mut self, rows: &[StepRow], outputs: &mut [RowOutput]) {
+        let outputs = outputs.chunk_by_mut(|a, b| a.attempt == b.attempt);
+        for (rows, outputs) in rows.chunk_by(|a, b| a.attempt == b.attempt).zip(outputs) {
+            let request = rows[0].options.as_ref().and_then(|options| options.draft.as_ref());
+            let (Some(model), Some(request)) = (&mut self.draft_model, request) else { continue };
+            match model.draft(request, rows, outputs) {
+                Ok(draft) => outputs[0].draft = draft,
                 Err(error) => {
                     tracing::error!(%error, "the draft model failed and is not used any more");
                     self.draft_model = None;
                 }
             }
         }
-    }
-
-    /// Computes a step and gives the logits themselves, `[rows that have `sample`, vocab]`.
-    ///
-    /// # Errors
-    /// As [`Engine::step`].
-    pub fn logits(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, EngineError> {
-        Ok(self.forward(step, &|_| true, on_layer)?.logits)
-    }
-
-    fn forward(
-        &mut self,
-        step: &Step,
-        needs_logits: &dyn Fn(&Row) -> bool,
-        on_layer: &mut dyn FnMut(u16),
-    ) -> Result<Output, EngineError> {
-        check::step(step, &self.layout, self.limits)?;
-        if step.rows.is_empty() {
-            return Ok(Output::default());
-        }
-        Ok(self.decoder.forward(step, needs_logits, on_layer)?)
     }
 
     /// Bytes of weights that a decode step of one row reads.
@@ -252,9 +228,23 @@ impl ModelEngine {
 }
 
 impl Engine for ModelEngine {
+    fn execute(&mut self, mut step: StepInput, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
+        self.sampler.processors.prune();
+        let mut output = StepOutput::for_step(&step);
+        step.prefetches.extend_from_slice(&self.prefetches);
+        let mut state = StepState { prefetches: step.prefetches, backup: step.repeatable.then(StateBackup::default) };
+        let computed = self.compute(&mut step.rows, &mut output.rows, &mut state, on_layer);
+        if let (Err(_), Some(backup)) = (&computed, state.backup) {
+            self.decoder.restore(backup);
+        }
+        self.sampler.sample(&step.rows, computed?, &mut output.rows, self.decoder.team());
+        self.draft(&step.rows, &mut output.rows);
+        output.device = self.decoder.device_report(&state.prefetches);
+        Ok(output)
+    }
+
     fn step(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
-        let output = self.forward(step, &|_| false, on_layer)?;
-        Ok(sampler::draw_rows(step, &output, self.limits.vocab, self.decoder.team()))
+        Ok(step_by_execute(self, step, &[], on_layer)?.0)
     }
 
     fn step_with(
@@ -263,27 +253,7 @@ impl Engine for ModelEngine {
         options: &[RowOptions],
         on_layer: &mut dyn FnMut(u16),
     ) -> Result<(Vec<Sampled>, Vec<RowResult>), EngineError> {
-        self.sampler.processors.prune();
-        if options.is_empty() {
-            return Ok((self.step(step, on_layer)?, Vec::new()));
-        }
-        let mut results: Vec<RowResult> = options.iter().map(|row| RowResult::new(row.attempt)).collect();
-        // Scored positions are computed first, so that `on_layer` below holds for them too.
-        let mut rest = Step::default();
-        for row in &step.rows {
-            let Some(at) = options.iter().position(|options| options.attempt == row.attempt && !options.targets.is_empty()) else {
-                rest.rows.push(row.clone());
-                continue;
-            };
-            let (scores, left) = score_prompt(row, &options[at], |step| self.logits(step, &mut |_| ()))?;
-            results[at].scores.prompt = scores;
-            rest.rows.extend(left);
-        }
-        let needs_logits = |row: &Row| options.iter().any(|own| own.attempt == row.attempt && !own.options.logits.is_plain());
-        let mut output = self.forward(&rest, &needs_logits, on_layer)?;
-        let sampled = self.sampler.sample((&rest, &mut output), (options, &mut results), self.limits.vocab, self.decoder.team());
-        self.draft(step, &sampled, options, &mut results);
-        Ok((sampled, results))
+        step_by_execute(self, step, options, on_layer)
     }
 
     fn speculation(&self) -> Speculation {
@@ -291,13 +261,11 @@ impl Engine for ModelEngine {
     }
 
     fn prefetch(&mut self, prefetches: Vec<Prefetch>) {
-        if let Some(pool) = self.decoder.device_pool() {
-            pool.prefetch(prefetches);
-        }
+        self.prefetches = prefetches;
     }
 
     fn device_report(&mut self) -> Option<DeviceReport> {
-        self.decoder.device_pool().map(cuda::Pool::report)
+        self.decoder.device_report(&std::mem::take(&mut self.prefetches))
     }
 
     fn is_lost(&self) -> bool {
@@ -314,5 +282,38 @@ impl Engine for ModelEngine {
 
     fn config_digest(&self) -> Option<[u8; 32]> {
         Some(self.config_digest)
+    }
+}
+
+impl Settings {
+    fn layout(&self, checkpoint: &Checkpoint) -> Result<KvLayout, ModelError> {
+        match self.block_tokens.is_power_of_two() {
+            true => Ok(checkpoint.kv_layout(self.compute.cached_as(self.dtype), self.block_tokens)),
+            false => Err(ModelError::BlockTokens(self.block_tokens)),
+        }
+    }
+}
+
+impl BackendChoice {
+    fn load(
+        self,
+        checkpoint: Option<&Checkpoint>,
+        spec: &ModelSpec,
+        kv: (KvLayout, &Arc<KvSlab>),
+        settings: Settings,
+    ) -> Result<Box<dyn Forward>, ModelError> {
+        let Settings { device, dtype, compute, slots, .. } = settings;
+        Ok(match self {
+            Self::Cpu { .. } => {
+                tch::set_num_threads(i32::try_from(compute.threads.max(1)).unwrap_or(i32::MAX));
+                let loader = cpu::Loader::new(checkpoint.expect("the CPU backend loads a checkpoint"), dtype, compute);
+                Box::new(Decoder::load(spec, &loader, kv, |layout, slab| Ok(Cpu::new(spec, layout, slab, settings)))?)
+            }
+            Self::Cuda { device_blocks } => {
+                let _no_grad = tch::no_grad_guard();
+                let (loader, blocks) = (cuda::Loader { checkpoint, dtype, device }, device_blocks.clamp(1, slots.max(1)));
+                Box::new(Decoder::load(spec, &loader, kv, |layout, slab| Cuda::new(spec, (layout, slab), settings, blocks))?)
+            }
+        })
     }
 }

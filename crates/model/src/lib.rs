@@ -1,14 +1,17 @@
 //! `millrace-model` computes: it turns a step of rows into KV cells and sampled tokens. The only crate that reaches LibTorch.
 //!
 //! Which rows make a step and which slots they own is decided by `millrace-core`; how a model file is read by `millrace-checkpoint`.
-//! Two engines stand behind `core::engine::Engine`: [`ModelEngine`], with one decoder for processors and one for CUDA devices, and
+//! Two engines stand behind `core::engine::Engine`: [`ModelEngine`], with one forward pass over a CPU and a CUDA backend, and
 //! [`checksum::ChecksumEngine`] for tests.
+#![cfg_attr(test, allow(deprecated))]
 
 pub mod args;
 mod backend;
 pub mod bench;
 mod check;
 pub mod checksum;
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 pub mod compute;
 mod cpu;
 mod cuda;
@@ -19,7 +22,6 @@ mod forward;
 mod memory;
 pub mod open;
 mod sampling;
-mod shape;
 mod tensors;
 mod warm_up;
 

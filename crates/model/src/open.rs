@@ -11,11 +11,11 @@ use millrace_core::message::ModelIdentity;
 use millrace_kernels::{KvSlab, cuda};
 
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
-use crate::cpu::linear;
+use crate::engine::{BackendChoice, Source};
 use crate::pool_size::{Budget, DeviceBudget, DeviceSize, Needs, PoolError, PoolSize, Pools, StepLimits};
 use crate::sampling::draft::DraftModel;
 use crate::warm_up::warm_up;
-use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings};
+use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings, cpu};
 
 /// Which engine computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(crate) enum EngineKind<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Placement {
     pub(crate) device: DeviceChoice,
-    /// Use the CUDA decoder and its two pools on a CPU too.
+    /// Use the CUDA backend and its two pools on a CPU too.
     pub(crate) libtorch_decoder: bool,
     /// `None`: [`ModelOptions::slots`] blocks, unchecked, and no warm-up.
     pub(crate) sizing: Option<(PoolSize, DeviceSize, StepLimits)>,
@@ -105,7 +105,7 @@ pub(crate) fn open(
     let draft_bytes = draft_model.as_ref().map_or(0, |model| model.bytes);
     let weight_bytes = match engine {
         EngineKind::Model { .. } => {
-            (!device.is_cuda()).then(|| linear::resident_bytes(&checkpoint, &spec, compute, dtype) + draft_bytes)
+            (!device.is_cuda()).then(|| cpu::resident_bytes(&checkpoint, &spec, compute, dtype) + draft_bytes)
         }
         EngineKind::Checksum { .. } => Some(0),
     };
@@ -125,15 +125,16 @@ pub(crate) fn open(
     };
     let name = name.map_or_else(|| checkpoint.default_name(), str::to_owned);
     let identity = checkpoint.identity(&name, compute.cached_as(dtype), block_tokens);
-    let positions = checkpoint.config.max_positions;
+    let positions = spec.max_positions;
     let (engine, slab): (Box<dyn Engine>, _) = match engine {
         EngineKind::Model { draft_tokens, .. } => {
             let settings = Settings { device, dtype, slots, block_tokens, compute };
             tch::set_num_threads(i32::try_from(compute.threads.max(1)).unwrap_or(i32::MAX));
-            let mut engine = match has_device_pool {
-                true => ModelEngine::with_device_blocks(&checkpoint, settings, device_blocks)?,
-                false => ModelEngine::load_with(&checkpoint, settings, placement.sizing.is_some())?,
+            let backend = match has_device_pool {
+                true => BackendChoice::Cuda { device_blocks },
+                false => BackendChoice::Cpu { paged: placement.sizing.is_some() },
             };
+            let mut engine = ModelEngine::new(Source::Checkpoint(&checkpoint), &spec, settings, backend)?;
             if let Some((_, _, steps)) = placement.sizing.filter(|_| has_device_pool) {
                 warm_up(&mut engine, steps, device_blocks, positions).map_err(PoolError::WarmUp)?;
             }
@@ -142,7 +143,7 @@ pub(crate) fn open(
             (Box::new(engine), slab)
         }
         EngineKind::Checksum { token_delay } => {
-            let vocab = checkpoint.config.vocab_size as u32;
+            let vocab = spec.vocab_size as u32;
             let config = ChecksumConfig { layout: identity.layout, vocab, max_positions: positions, token_delay };
             let (mut engine, slab) = ChecksumEngine::new(config, slots).map_err(ModelError::from)?;
             engine.config_digest = Some(checkpoint.weightless_digest());

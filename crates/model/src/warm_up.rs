@@ -1,6 +1,8 @@
 //! Runs the largest steps of a GPU node once before it serves. CUDA loads kernels and workspaces on first use, and a step that does not fit
 //! beside the KV pool must fail now, not under load.
 
+use std::ops::ControlFlow;
+
 use millrace_core::engine::{Engine, EngineError, Row, Step};
 
 use crate::ModelEngine;
@@ -15,7 +17,7 @@ pub(crate) fn warm_up(engine: &mut ModelEngine, limits: StepLimits, blocks: usiz
     let prompt = vec![0; limits.tokens.min(context)];
     let prompt_blocks = layout.blocks(prompt.len());
     let singles = |slots: std::ops::Range<usize>| slots.map(|slot| row(&[0], 0, [slot]));
-    let mut run = |rows: Vec<Row>| engine.step(&Step { rows }, &mut |_| ()).map(drop);
+    let mut run = |rows: Vec<Row>| engine.execute(Step { rows }.into(), &mut |_| ControlFlow::Continue(())).map(drop);
     let beside = singles(prompt_blocks..blocks).take(limits.rows - 1);
     run(beside.chain([row(&prompt, 0, 0..prompt_blocks)]).collect())?;
     run(singles(0..blocks).take(limits.rows).collect())?;

@@ -5,7 +5,9 @@
 
 use std::ops::Range;
 
-use millrace_core::engine::{Row, Step};
+use millrace_checkpoint::{ModelSpec, spec};
+
+use super::Row;
 
 /// Added to the sum of squares of a query or key before it is normalised.
 pub(crate) const L2_EPS: f32 = 1e-6;
@@ -24,12 +26,17 @@ pub(crate) struct Segment {
     pub(crate) from: Option<usize>,
 }
 
+/// Whether any layer is recurrent.
+pub(crate) fn is_recurrent(spec: &ModelSpec) -> bool {
+    spec.layers.iter().any(|layer| matches!(layer.mixer, spec::Mixer::DeltaNet(_)))
+}
+
 /// The segments of a step in its order, in which they must be computed: rows of one sequence may follow one another.
-pub(crate) fn segments(step: &Step, block_tokens: usize) -> Vec<Segment> {
+pub(crate) fn segments(rows: &[Row], block_tokens: usize) -> Vec<Segment> {
     let (mut all, mut next) = (Vec::new(), 0);
-    for (index, row) in step.rows.iter().enumerate() {
+    for (index, row) in rows.iter().enumerate() {
         let slot_of = |position: usize| row.table[position / block_tokens].0 as usize;
-        for positions in by_block(row, block_tokens) {
+        for positions in row.by_block(block_tokens) {
             let (slot, from) = (slot_of(positions.start), positions.start.checked_sub(1).map(slot_of));
             let tokens = next..next + positions.len();
             next = tokens.end;
@@ -37,10 +44,4 @@ pub(crate) fn segments(step: &Step, block_tokens: usize) -> Vec<Segment> {
         }
     }
     all
-}
-
-/// A row's positions, cut where blocks of `block` tokens end.
-pub(crate) fn by_block(row: &Row, block: usize) -> impl Iterator<Item = Range<usize>> {
-    let (start, end) = (row.start as usize, row.end() as usize);
-    (start / block..end.div_ceil(block)).map(move |index| start.max(index * block)..end.min((index + 1) * block))
 }

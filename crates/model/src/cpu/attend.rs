@@ -11,7 +11,6 @@ use std::ops::Range;
 use std::sync::OnceLock;
 
 use millrace_checkpoint::ModelSpec;
-use millrace_core::engine::{Row, Step};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::attention::merge_with_sinks;
 use millrace_kernels::{
@@ -19,8 +18,7 @@ use millrace_kernels::{
 };
 use tch::{Device, Tensor};
 
-use crate::backend::recurrent::by_block;
-use crate::shape::attention_shape;
+use crate::backend::{Row, attention_shape};
 use crate::tensors::Sdpa;
 use crate::{Dtype, ModelError, tensors};
 
@@ -77,11 +75,16 @@ pub(crate) fn rows_of(numbers: &mut [f32], width: usize, indices: impl Iterator<
 pub(crate) struct Batches<'a>(Vec<(Option<usize>, Batch<'a>)>);
 
 impl<'a> Batches<'a> {
-    pub(crate) fn new(step: &'a Step, attention: &Attention) -> Self {
+    pub(crate) fn new(step: &'a [Row<'a>], attention: &Attention) -> Self {
         let mut windows = attention.windows.clone();
         windows.sort_unstable();
         windows.dedup();
         Self(windows.into_iter().map(|window| (window, Batch::new(step, attention, window))).collect())
+    }
+
+    /// Tokens of the step.
+    pub(crate) fn tokens(&self) -> usize {
+        self.0[0].1.tokens
     }
 
     /// For a layer.
@@ -106,7 +109,7 @@ pub(crate) struct Batch<'a> {
 
 /// A row and its place in the batch.
 struct Placed<'a> {
-    row: &'a Row,
+    row: &'a Row<'a>,
     /// Index of its first token in the batch.
     first: usize,
     /// The first position that any of its tokens sees, down to a whole block.
@@ -120,7 +123,7 @@ struct Placed<'a> {
 
 /// One token that attends alone.
 struct Single<'a> {
-    row: &'a Row,
+    row: &'a Row<'a>,
     /// Index in the batch.
     token: usize,
     /// Positions it sees, its own included.
@@ -133,10 +136,10 @@ struct Single<'a> {
 
 impl<'a> Batch<'a> {
     /// Places the rows one after the other, cuts contexts into parts and makes the masks.
-    fn new(step: &'a Step, attention: &Attention, window: Option<usize>) -> Self {
-        let rows = Vec::with_capacity(step.rows.len());
+    fn new(step: &'a [Row<'a>], attention: &Attention, window: Option<usize>) -> Self {
+        let rows = Vec::with_capacity(step.len());
         let mut batch = Self { rows, singles: Vec::new(), parts: Vec::new(), written: Vec::new(), tokens: 0, window };
-        for row in &step.rows {
+        for row in step {
             let (first, single) = (batch.tokens, row.tokens.len() == 1 || attention.batch_invariant);
             let block = attention.shape.block_tokens;
             let from = context_of(row.start as usize, window).start / block * block;
@@ -147,20 +150,15 @@ impl<'a> Batch<'a> {
                 (0..row.tokens.len()).for_each(|index| batch.add_single(row, index, attention));
             }
             let index = batch.rows.len();
-            batch.written.extend(by_block(row, block).map(|positions| (index, positions)));
+            batch.written.extend(row.by_block(block).map(|positions| (index, positions)));
             batch.rows.push(Placed { row, first, from, mask, single });
             batch.tokens += row.tokens.len();
         }
         batch
     }
 
-    /// Tokens of the step.
-    pub(crate) fn tokens(&self) -> usize {
-        self.tokens
-    }
-
     /// The token `index` of `row`, whose first token is the batch's next. Parts lie where they lie without a window.
-    fn add_single(&mut self, row: &'a Row, index: usize, attention: &Attention) {
+    fn add_single(&mut self, row: &'a Row<'a>, index: usize, attention: &Attention) {
         let (context, begin) = (context_of(row.start as usize + index, self.window), self.parts.len());
         let (single, blocks) = (self.singles.len(), attention.shape.part_blocks());
         let first = context.start / (blocks * attention.shape.block_tokens) * blocks;
@@ -395,7 +393,7 @@ fn chunks_by_kernel(
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::{AttemptId, Slot};
+    use millrace_core::ids::Slot;
     use millrace_core::layout::{KvDtype, KvParts};
 
     use super::*;
@@ -447,8 +445,7 @@ mod tests {
         let qkv = numbers(TOKENS * width);
         let attend = |start: usize, qkv: &[f32]| {
             let tokens = vec![0; qkv.len() / width];
-            let row = Row { attempt: AttemptId::default(), tokens, start: start as u32, table: table.clone(), sample: None };
-            let step = Step { rows: vec![row] };
+            let step = [Row::of(&tokens, start as u32, &table)];
             let batch = &Batch::new(&step, &attention, None);
             let (mut room, mut out) = (Vec::new(), vec![0.0; qkv.len() / width * out_width]);
             attention

@@ -4,8 +4,8 @@ use millrace_kernels::{Into, Norm, elementwise};
 
 use crate::ModelError;
 use crate::backend::weights::Heads;
-use crate::cpu::angles::Angles;
 use crate::cpu::matmul::Multiplier;
+use crate::cpu::rope::Angles;
 use crate::cpu::{ALONE_MAX, Cpu};
 
 impl Heads<Cpu> {

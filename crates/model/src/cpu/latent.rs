@@ -5,9 +5,9 @@ use millrace_kernels::{Into, Matrix, Norm, elementwise};
 
 use crate::ModelError;
 use crate::backend::weights::{Bytes, Latent};
-use crate::cpu::angles::Angles;
 use crate::cpu::linear::Loader;
 use crate::cpu::matmul::{Between, Multiplier, sized};
+use crate::cpu::rope::Angles;
 use crate::cpu::{ALONE_MAX, Cpu};
 
 /// The up projection, head by head.
@@ -84,24 +84,24 @@ impl Latent<Cpu> {
         Ok(())
     }
 
-    /// `attended`: sums of latents, `[tokens, heads, rank]`. Gives `[tokens, heads, value_dim]`.
-    pub(crate) fn values<'b>(
+    /// Replaces sums of latents, `[tokens, heads, rank]`, with values, `[tokens, heads, value_dim]`. Returns their length.
+    pub(crate) fn values(
         &self,
-        attended: &[f32],
+        mixed: &mut Vec<f32>,
+        tokens: usize,
         multiplier: &Multiplier,
-        [_, of_heads, values]: &'b mut Between,
-    ) -> &'b [f32] {
+        [_, of_heads, _]: &mut Between,
+    ) -> usize {
         let Shape { rank, value_dim, .. } = self.shape;
-        let heads = self.heads;
-        let (tokens, width) = (attended.len() / (heads * rank), heads * value_dim);
+        let (heads, width) = (self.heads, self.heads * value_dim);
         let of_heads = sized(of_heads, tokens * width);
-        multiplier.side_by_side(&self.up.from_latent, |head, token| &attended[(token * heads + head) * rank..][..rank], of_heads);
-        let values = sized(values, tokens * width);
+        multiplier.side_by_side(&self.up.from_latent, |head, token| &mixed[(token * heads + head) * rank..][..rank], of_heads);
+        let values = sized(mixed, tokens * width);
         multiplier.products.team().chunks(values, width, ALONE_MAX / width, |token, values| {
             for (head, value) in values.chunks_exact_mut(value_dim).enumerate() {
                 value.copy_from_slice(&of_heads[(head * tokens + token) * value_dim..][..value_dim]);
             }
         });
-        values
+        tokens * width
     }
 }

@@ -9,7 +9,7 @@ use millrace_kernels::matrix::BLOCK;
 use millrace_kernels::{Format, Isa, Matrix, Norm, Packer, Source, convert};
 use tch::{Device, Tensor};
 
-use crate::backend::weights::{self, Bytes, GatedMlp};
+use crate::backend::weights::{self, Bytes, GatedMlp, Model};
 use crate::compute::{Compute, Switch, Weights};
 use crate::cpu::latent::Absorbed;
 use crate::cpu::matmul::Choice;
@@ -57,7 +57,7 @@ impl weights::Norm<Cpu> {
 pub(crate) struct Loader<'a> {
     pub(crate) checkpoint: &'a Checkpoint,
     pub(crate) dtype: Dtype,
-    pub(crate) weights: Weights,
+    pub(crate) compute: Compute,
     pub(crate) packer: Packer,
 }
 
@@ -106,12 +106,20 @@ impl backend::Loader<Cpu> for Loader<'_> {
         self.packer.team().chunks(&mut experts, 1, 1, |index, slot| slot[0] = Some(expert(index)));
         experts.into_iter().flatten().collect()
     }
+
+    fn finish(&self, cpu: &mut Cpu, model: &mut Model<Cpu>) -> Result<(), ModelError> {
+        cpu.choose_matmuls(self, model)
+    }
 }
 
-impl Loader<'_> {
+impl<'a> Loader<'a> {
+    pub(crate) fn new(checkpoint: &'a Checkpoint, dtype: Dtype, compute: Compute) -> Self {
+        Self { checkpoint, dtype, compute, packer: Packer::new(compute.threads) }
+    }
+
     /// Packs these tensors, rows after rows.
     fn matrix(&self, names: &[String]) -> Result<Matrix, ModelError> {
-        let read = |name: &String| if self.weights == Weights::Kept { self.checkpoint.quantized(name) } else { Ok(None) };
+        let read = |name: &String| if self.compute.weights == Weights::Kept { self.checkpoint.quantized(name) } else { Ok(None) };
         let parts = names.iter().map(read).collect::<Result<Vec<_>, _>>()?;
         let order = quantized::shared_order(&parts);
         let mut matrices = names.iter().zip(parts).map(|(name, part)| match part {
@@ -132,7 +140,8 @@ impl Loader<'_> {
 
     /// Whether the kernels keep any weights in the form of a quantised safetensors checkpoint.
     pub(crate) fn keeps_quantized(&self) -> bool {
-        self.weights == Weights::Kept && self.checkpoint.tensor_names().any(|name| self.checkpoint.quantized_bytes(name).is_some())
+        self.compute.weights == Weights::Kept
+            && self.checkpoint.tensor_names().any(|name| self.checkpoint.quantized_bytes(name).is_some())
     }
 
     fn views(&self, names: &[String]) -> Result<Vec<TensorView<'_>>, ModelError> {
@@ -141,7 +150,7 @@ impl Loader<'_> {
 
     /// What the own kernels keep: bits of the file where they can multiply them, else the engine's type or eight bits.
     fn kept<'v>(&self, view: &'v TensorView<'_>) -> (Format, Cow<'v, [u8]>) {
-        let format = kept_format(view.dtype, &view.shape, self.weights, self.dtype);
+        let format = kept_format(view.dtype, &view.shape, self.compute.weights, self.dtype);
         let bytes = match (view.dtype, format) {
             (TensorType::F32, Format::F32)
             | (TensorType::BF16, Format::Bf16 | Format::Int16)
@@ -254,7 +263,7 @@ mod tests {
             let numbers = view.to_f32();
             let step = numbers.iter().fold(0.0f32, |largest, x| largest.max(x.abs())) / 127.0;
             for (dtype, format, room) in [(Dtype::F32, Format::F32, 0.0), (Dtype::Bf16, small, step)] {
-                let loader = Loader { checkpoint: &checkpoint, dtype, weights: Weights::Kept, packer: Packer::new(1) };
+                let loader = Loader::new(&checkpoint, dtype, Compute::fixed(1));
                 let (kept, bytes) = loader.kept(&view);
                 assert_eq!(kept, format);
                 let mut row = [0.0; 256];

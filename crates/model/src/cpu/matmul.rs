@@ -83,12 +83,11 @@ impl Multiplier {
     pub(crate) fn choose<'a>(
         &mut self,
         loader: &Loader<'_>,
-        compute: Compute,
         layers: Vec<Vec<&'a mut Linear>>,
         head: &'a mut Linear,
         pool_bytes: u64,
     ) -> Result<bool, ModelError> {
-        let first = layers.first().map(Vec::as_slice).unwrap_or_default();
+        let (compute, first) = (loader.compute, layers.first().map(Vec::as_slice).unwrap_or_default());
         let (of_layers, of_head) = match compute.switch {
             _ if compute.batch_invariant => return Ok(false),
             Switch::Never => return Ok(false),

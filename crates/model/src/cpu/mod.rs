@@ -1,18 +1,24 @@
-//! The CPU backend.
+//! The CPU backend: activations are f32 slices, and KV is computed in the host's pool.
+//!
+//! Norms, SwiGLU and residual sums happen on the way into and out of the matmuls (`matmul`). Attention goes row by row (`attend`).
 
-mod angles;
 mod attend;
-mod decoder;
+mod backend;
 mod delta;
-pub(crate) mod experts;
+mod experts;
 mod feed;
 mod heads;
 mod latent;
-pub(crate) mod linear;
-pub(crate) mod matmul;
+mod linear;
+mod matmul;
 mod quantized;
+mod rope;
 
-pub(crate) use decoder::Cpu;
+pub(crate) use backend::Cpu;
+#[cfg(test)]
+pub(crate) use experts::tokens_of_experts;
+pub(crate) use linear::{Loader, resident_bytes};
+pub(crate) use matmul::libtorch_lacks_bf16;
 
 /// Elements of a step that are not worth waking a second thread for.
 const ALONE_MAX: usize = 8192;

@@ -177,7 +177,7 @@ fn has_grouped_kernel((major, _): (i32, i32), kind: Kind, experts: usize) -> boo
 }
 
 /// Each token's experts and their weights, `[tokens, chosen]` each, from the router's `[tokens, experts]`.
-fn route(shape: &Shape, bias: Option<&Tensor>, logits: &Tensor) -> Result<[Tensor; 2], ModelError> {
+pub(crate) fn route(shape: &Shape, bias: Option<&Tensor>, logits: &Tensor) -> Result<[Tensor; 2], ModelError> {
     let router = &shape.router;
     let scores = match router.score {
         Score::Sigmoid => logits.f_sigmoid()?,
@@ -211,40 +211,14 @@ fn ranked(scores: &Tensor) -> Result<Tensor, ModelError> {
 
 #[cfg(test)]
 mod tests {
-    use millrace_checkpoint::{Checkpoint, Router};
-    use millrace_kernels::Team;
+    use millrace_checkpoint::Checkpoint;
     use tch::Device;
 
     use super::*;
+    use crate::Dtype;
     use crate::backend::weights::FeedForward;
-    use crate::cpu::experts::tokens_of_experts;
     use crate::cuda::{Loader, mocks};
     use crate::forward::load;
-    use crate::{Dtype, tensors};
-
-    #[test]
-    fn routing_equals_that_of_the_cpu_decoder_also_on_ties() {
-        let plain = Router { score: Score::Softmax, bias: false, groups: None, normalised: false, scale: 1.0 };
-        let grouped = |chosen, best| Some(Groups { count: 4, chosen, best });
-        let v3 = Router { score: Score::Sigmoid, bias: true, groups: grouped(2, 2), normalised: true, scale: 2.5 };
-        // Few distinct values, so that experts and groups tie.
-        let logits: Vec<f32> = (0..50 * 16u64).map(|i| (millrace_core::sampling::mix(i) % 4) as f32 - 2.0).collect();
-        let bias: Vec<f32> = (0..16).map(|i| (i % 3) as f32 * -0.7).collect();
-        for router in [plain, Router { groups: grouped(1, 1), ..plain }, Router { groups: grouped(4, 1), ..plain }, v3] {
-            let bias = router.bias.then_some(&bias[..]);
-            let shape = Shape { count: 16, chosen: 3, width: 8, shared_width: 0, first_layer: 0, router };
-            let on_device = Tensor::from_slice(&logits).reshape([-1, 16]);
-            let [chosen, weights] = route(&shape, bias.map(Tensor::from_slice).as_ref(), &on_device).unwrap();
-            let got = tensors::to_f32(&on_device.zeros_like().scatter(1, &chosen, &weights)).unwrap();
-            let mut want = vec![0.0; logits.len()];
-            for (expert, tokens) in tokens_of_experts(&shape, bias, &logits, &Team::new(1)).iter().enumerate() {
-                tokens.iter().for_each(|(token, weight)| want[token * 16 + expert] = *weight);
-            }
-            assert!(got.iter().zip(&want).all(|(a, b)| (a - b).abs() < 1e-6), "{router:?}");
-            let [chosen, _] = route(&shape, None, &on_device.full_like(f64::NAN)).unwrap();
-            assert!(chosen.max().int64_value(&[]) < 16);
-        }
-    }
 
     #[test]
     fn the_three_matmuls_agree() {

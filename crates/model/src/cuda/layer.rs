@@ -1,39 +1,12 @@
-//! One decoder layer in tensors: queries and what is cached of a token before attention, the feed-forward layer after it.
-//!
-//! Hidden states stay in f32, as they do on the processor; products are of the engine's type.
+//! The projections before and after attention, and dense MLPs, in tensors.
 
 use millrace_checkpoint::{Activation, GateUp, Latent as LatentShape};
-use millrace_kernels::cuda::Ops;
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
-use crate::backend::recurrent::Segment;
-use crate::backend::weights::{Bytes, FeedForward, GatedMlp, Heads, Latent, Layer, Mixer, Mlp, Norm};
+use crate::backend::weights::{Bytes, GatedMlp, Heads, Latent, Mlp};
 use crate::cuda::Cuda;
-use crate::cuda::plan::Plan;
-use crate::cuda::pool::Pool;
-
-/// Cosines and sines of a step's tokens: `[tokens, 1, turned / 2]` each.
-pub(super) struct Angles {
-    pub(super) cos: Tensor,
-    pub(super) sin: Tensor,
-}
-
-/// What a layer makes of a step's tokens before attention, in the engine's type.
-pub(super) struct Projected {
-    /// `[tokens, heads, head_dim]`; of a recurrent layer its output, `[tokens, values]`.
-    pub(super) queries: Tensor,
-    /// `[tokens, heads, head_dim]`: their sigmoid multiplies what attention gives.
-    gates: Option<Tensor>,
-}
-
-impl Projected {
-    /// Of some tokens only.
-    pub(super) fn select(&self, tokens: &Tensor) -> Result<Self, ModelError> {
-        let gates = self.gates.as_ref().map(|gates| gates.f_index_select(0, tokens)).transpose()?;
-        Ok(Self { queries: self.queries.f_index_select(0, tokens)?, gates })
-    }
-}
+use crate::cuda::rope::Angles;
 
 /// RMS norms of each query and each key.
 pub(crate) struct HeadNorms {
@@ -62,76 +35,9 @@ pub(super) struct Gate {
     stored: GateUp,
 }
 
-impl Layer<Cuda> {
-    /// `hidden`: `[tokens, hidden]` in f32. What is cached, or a recurrent layer's state, goes to the device's cells.
-    pub(super) fn project(
-        &self,
-        hidden: &Tensor,
-        angles: Option<&Angles>,
-        (plan, segments): (&Plan, &[Segment]),
-        pool: &Pool,
-    ) -> Result<Projected, ModelError> {
-        let normed = self.input_norm.apply(hidden)?.f_to_kind(self.output.weight.kind())?;
-        match &self.mixer {
-            Mixer::Attention(heads) => {
-                let (product, gates) = heads.project(&normed)?;
-                Ok(Projected { queries: pool.split(self.index, &product, heads.norms.as_ref(), angles, plan)?, gates })
-            }
-            Mixer::Mla(latent) => {
-                let [queries, cached] = latent.project(&normed, angles)?;
-                pool.store(self.index, &cached, plan)?;
-                Ok(Projected { queries, gates: None })
-            }
-            Mixer::DeltaNet(net) => Ok(Projected { queries: net.mix(&normed, segments, pool, self.index)?, gates: None }),
-        }
-    }
-
-    /// `hidden += output(attended)`, then `hidden += feed(norm(hidden))`. `attended`: `[tokens, heads, value_dim]`, or sums of latents;
-    /// `None` in a recurrent layer.
-    pub(super) fn finish(
-        &self,
-        projected: &Projected,
-        attended: Option<&Tensor>,
-        hidden: &mut Tensor,
-        ops: Option<&Ops>,
-    ) -> Result<(), ModelError> {
-        let values = match (attended, &self.mixer, &projected.gates) {
-            (None, ..) => projected.queries.shallow_clone(),
-            (Some(attended), Mixer::Mla(latent), _) => latent.values(attended)?,
-            (Some(attended), _, Some(gates)) => attended.f_mul(&gates.f_sigmoid()?)?.f_flatten(1, 2)?,
-            (Some(attended), _, None) => attended.f_flatten(1, 2)?,
-        };
-        let normed_if = |norm: &Option<Norm<Cuda>>, out: Tensor| if let Some(norm) = norm { norm.apply(&out) } else { Ok(out) };
-        let _ = hidden.f_add_(&normed_if(&self.output_norm, self.output.apply(&values)?)?)?;
-        let normed = self.mlp_norm.apply(hidden)?;
-        let out = match &self.mlp {
-            FeedForward::Dense(mlp) => mlp.apply(&normed.f_to_kind(values.kind())?)?,
-            FeedForward::Moe(moe) => moe.apply(&normed, values.kind(), ops)?,
-        };
-        let _ = hidden.f_add_(&normed_if(&self.mlp_output_norm, out)?)?;
-        Ok(())
-    }
-}
-
-impl Angles {
-    /// Elements of a head that are rotated.
-    pub(super) fn dim(&self) -> i64 {
-        2 * self.cos.size()[2]
-    }
-
-    /// Turns the first `turned` numbers of heads `[tokens, heads, head_dim]` in f32: number `i` with number `i + turned / 2`.
-    pub(super) fn turn(&self, heads: &Tensor) -> Result<Tensor, ModelError> {
-        let half = self.cos.size()[2];
-        let (low, high) = (heads.f_narrow(2, 0, half)?, heads.f_narrow(2, half, half)?);
-        let turned_low = low.f_mul(&self.cos)?.f_sub(&high.f_mul(&self.sin)?)?;
-        let turned_high = high.f_mul(&self.cos)?.f_add(&low.f_mul(&self.sin)?)?;
-        Ok(Tensor::f_cat(&[turned_low, turned_high, heads.f_slice(2, 2 * half, None, 1)?], 2)?)
-    }
-}
-
 impl Heads<Cuda> {
     /// `[tokens, heads + 2 * kv_heads, head_dim]`, and the output gates.
-    fn project(&self, normed: &Tensor) -> Result<(Tensor, Option<Tensor>), ModelError> {
+    pub(super) fn project(&self, normed: &Tensor) -> Result<(Tensor, Option<Tensor>), ModelError> {
         let all = self.qkv.apply(normed)?.f_reshape([normed.size()[0], -1, self.head_dim as i64])?;
         if !self.gated {
             return Ok((all, None));
@@ -144,7 +50,7 @@ impl Heads<Cuda> {
 
 impl Latent<Cuda> {
     /// Queries, and what is cached: `[tokens, heads, head_dim]` and `[tokens, 1, head_dim]`.
-    fn project(&self, normed: &Tensor, angles: Option<&Angles>) -> Result<[Tensor; 2], ModelError> {
+    pub(super) fn project(&self, normed: &Tensor, angles: Option<&Angles>) -> Result<[Tensor; 2], ModelError> {
         let LatentShape { rank, plain_dim, turned_dim, .. } = self.shape;
         let (rank, plain_dim, turned_dim, kind) = (rank as i64, plain_dim as i64, turned_dim as i64, normed.kind());
         let down = self.down.apply(normed)?;
@@ -168,7 +74,7 @@ impl Latent<Cuda> {
     }
 
     /// `attended`: sums of latents, `[tokens, heads, rank]`. Gives `[tokens, heads * value_dim]`.
-    fn values(&self, attended: &Tensor) -> Result<Tensor, ModelError> {
+    pub(super) fn values(&self, attended: &Tensor) -> Result<Tensor, ModelError> {
         let values = attended.f_transpose(0, 1)?.f_bmm(&self.up.from_latent)?;
         Ok(values.f_transpose(0, 1)?.f_reshape([attended.size()[0], -1])?)
     }

@@ -1,12 +1,11 @@
-//! The decoder for CUDA devices: weights, activations and the KV pool are LibTorch's tensors on one device.
+//! The CUDA backend: weights, activations and the KV pool are LibTorch's tensors on one device.
 //!
-//! It follows the same description as `decoder` does for the processor, and keeps the same promise: the KV of a layer stands in the node's cells
-//! before the layer is reported. `pool` keeps the device's cells in step with the host's, `plan` says what a step reads and writes, `layer` and `attention`
-//! compute, `weights` loads. All but the CUDA kernels also runs on LibTorch's processor device, with a reference set of kernels
-//! (`reference`), which is how it is tested on a machine without a device.
+//! `pool` keeps the device's pages in step with the host's, `plan` says what a step reads and writes, `layer` and `attention` compute, and
+//! `weights` loads. All but the CUDA kernels also runs on LibTorch's CPU device, with a reference set of kernels (`reference`), which is how
+//! it is tested on a machine without a GPU.
 
 mod attention;
-mod decoder;
+mod backend;
 mod delta;
 mod experts;
 mod layer;
@@ -15,18 +14,19 @@ mod mocks;
 mod plan;
 mod pool;
 mod reference;
+mod rope;
 mod sample;
 mod slot_map;
 mod spills;
 mod weights;
 
-use crate::ModelError;
 use crate::compute::Weights;
-use crate::engine::Settings;
+use crate::{ModelError, Settings};
 
 pub(crate) use attention::flash;
-pub(crate) use decoder::Cuda;
-pub(crate) use pool::Pool;
+pub(crate) use backend::Cuda;
+#[cfg(test)]
+pub(crate) use experts::route;
 pub(crate) use weights::Loader;
 
 /// What a device does not do is refused, not ignored.

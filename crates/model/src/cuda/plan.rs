@@ -2,13 +2,12 @@
 
 use std::ops::Range;
 
-use millrace_core::engine::{Row, Step};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::context_of;
 use millrace_kernels::cuda::{part_tokens, parts};
 use tch::{Device, Tensor};
 
-use crate::backend::recurrent::by_block;
+use crate::backend::Row;
 use crate::{ModelError, tensors};
 
 /// A step, planned.
@@ -101,13 +100,12 @@ pub(super) struct Ground<'a> {
 }
 
 impl Plan {
-    pub(super) fn new(step: &Step, ground: Ground<'_>) -> Result<Self, ModelError> {
+    pub(super) fn new(step: &[Row], ground: Ground<'_>) -> Result<Self, ModelError> {
         let block = usize::from(ground.layout.block_tokens);
-        let each =
-            || step.rows.iter().flat_map(|row| row.tokens.iter().zip(row.start..).map(move |(id, at)| (row, *id, at as usize)));
+        let each = || step.iter().flat_map(|row| row.tokens.iter().zip(row.start..).map(move |(id, at)| (row, *id, at as usize)));
         let place = |(row, _, at): (&Row, u32, usize)| (row.table[at / block].0 as usize * block + at % block) as i32;
         let long = |numbers: Vec<i64>| whole(&numbers, ground.device);
-        let written: Vec<Written> = step.rows.iter().flat_map(|row| written(row, block)).collect();
+        let written: Vec<Written> = step.iter().flat_map(|row| written(row, block)).collect();
         let mut windows = ground.windows.to_vec();
         windows.sort_unstable();
         windows.dedup();
@@ -134,9 +132,9 @@ impl Plan {
 }
 
 impl Batch {
-    fn new(step: &Step, ground: Ground<'_>, window: Option<usize>) -> Result<Self, ModelError> {
+    fn new(step: &[Row], ground: Ground<'_>, window: Option<usize>) -> Result<Self, ModelError> {
         let (mut chunks, mut singles, mut first) = (Vec::new(), Vec::new(), 0);
-        for row in &step.rows {
+        for row in step {
             if row.tokens.len() == 1 && ground.pages {
                 singles.push((row, first));
             } else {
@@ -199,7 +197,7 @@ fn written(row: &Row, block: usize) -> Vec<Written> {
         first: positions.start % block,
         count: positions.len(),
     };
-    by_block(row, block).map(of_block).collect()
+    row.by_block(block).map(of_block).collect()
 }
 
 pub(super) fn whole(numbers: &[i64], device: Device) -> Result<Tensor, ModelError> {
@@ -212,19 +210,13 @@ fn small(numbers: &[i32], device: Device) -> Result<Tensor, ModelError> {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::{AttemptId, Slot};
+    use millrace_core::ids::Slot;
 
     use super::*;
 
     #[test]
     fn a_row_writes_runs_within_its_blocks() {
-        let row = |start, tokens| Row {
-            attempt: AttemptId::default(),
-            tokens: vec![1; tokens],
-            start,
-            table: [7, 3, 9].map(Slot).to_vec(),
-            sample: None,
-        };
+        let row = |start, tokens: usize| Row::of(&[1; 20][..tokens], start, &[Slot(7), Slot(3), Slot(9)]);
         let runs = |row: &Row| written(row, 16).iter().map(|w| (w.slot, w.first, w.count)).collect::<Vec<_>>();
         assert_eq!(runs(&row(0, 1)), [(7, 0, 1)]);
         assert_eq!(runs(&row(14, 20)), [(7, 14, 2), (3, 0, 16), (9, 0, 2)]);

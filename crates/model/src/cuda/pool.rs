@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use millrace_core::device::{DeviceReport, Prefetch};
+use millrace_core::device::DeviceReport;
 use millrace_core::layout::KvLayout;
 use millrace_kernels::cuda::{Gpu, Pool as GpuPool, SPAN_NUMBERS, Singles, Split};
 use millrace_kernels::slab::SeizedCell;
@@ -18,15 +18,16 @@ use millrace_kernels::{DecodeShape, KvSlab};
 use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
-use crate::cuda::layer::{Angles, HeadNorms};
+use crate::cuda::layer::HeadNorms;
 use crate::cuda::plan::{Plan, SingleTokens, Spans};
 use crate::cuda::reference;
+use crate::cuda::rope::Angles;
 use crate::cuda::slot_map::SlotMap;
 use crate::cuda::spills::{Landing, Spills};
 use crate::tensors::on_device;
 
 /// The two places of a cell. See the module text.
-pub(crate) struct Pool {
+pub(super) struct Pool {
     kernels: Kernels,
     slab: Arc<KvSlab>,
     layout: KvLayout,
@@ -36,8 +37,6 @@ pub(crate) struct Pool {
     map: SlotMap,
     /// Slots for each of the scheduler's blocks: two with LongRoPE (`long_rope`).
     halves: usize,
-    /// What is uploaded beside the next step.
-    prefetches: Vec<Prefetch>,
     report: DeviceReport,
 }
 
@@ -73,7 +72,7 @@ impl Pool {
         };
         let (map, mut report) = (SlotMap::new(slots, slab.slots()), DeviceReport::default());
         report.blocks = blocks as u32;
-        Ok(Self { kernels, slab: slab.clone(), layout, shape, cells, map, halves, prefetches: Vec::new(), report })
+        Ok(Self { kernels, slab: slab.clone(), layout, shape, cells, map, halves, report })
     }
 
     /// The shape of attention.

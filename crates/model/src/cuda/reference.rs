@@ -7,8 +7,9 @@ use millrace_kernels::DecodeShape;
 use millrace_kernels::slab::SharedCell;
 use tch::{Kind, Tensor};
 
-use crate::cuda::layer::{Angles, HeadNorms};
+use crate::cuda::layer::HeadNorms;
 use crate::cuda::plan::SingleTokens;
+use crate::cuda::rope::Angles;
 use crate::{ModelError, tensors};
 
 /// Queries, and keys and values in a cell's order, of a layer's product: `[tokens, heads, head_dim]` and `[tokens, 2 * kv_heads, head_dim]`.

@@ -1,19 +1,19 @@
 //! Samples a step's rows where their logits are. Only the tokens and their log probabilities come back, and the logits of the rows that
 //! need them on the host. The kernel is `kernels/cuda/sample.cu`; without a GPU, the CPU sampler stands in for it.
 
-use millrace_core::engine::{Row, Step};
 use millrace_kernels::cuda::{Ops, SampleRow};
 use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
-use crate::sampler::{self, Draw, Output, RowOutput};
+use crate::backend::{Row, Sample};
+use crate::sampler::{self, Draw, Output, RowSample};
 use crate::tensors::{self, on_device};
 
 /// Which rows of a step are sampled on the device, and how.
 pub(super) struct SamplePlan<'a> {
-    /// The rows that sample, and whether the host needs their logits.
-    rows: Vec<(&'a Row, bool)>,
-    /// [`SampleRow::words`] of the others, if there are any.
+    /// Of the rows that sample.
+    rows: Vec<Sample<'a>>,
+    /// [`SampleRow::words`] of those that need only a token, if there are any.
     parameters: Option<Tensor>,
 }
 
@@ -27,22 +27,18 @@ pub(super) struct Launched {
 
 impl<'a> SamplePlan<'a> {
     /// An upload waits for the device, so this is made before the first layer is launched.
-    pub(super) fn new(step: &'a Step, needs_logits: &dyn Fn(&Row) -> bool, device: Device) -> Result<Self, ModelError> {
-        let rows: Vec<_> = step.rows.iter().filter(|row| row.sample.is_some()).map(|row| (row, needs_logits(row))).collect();
-        let words = |(index, (row, on_host)): (u32, &(&Row, bool))| {
-            let how = row.sample.as_ref().filter(|_| !on_host)?;
-            let mut sample = SampleRow::greedy(index, how.seed, row.draw_position());
-            (sample.temperature, sample.top_k, sample.top_p) = (how.temperature, how.top_k, how.top_p);
+    pub(super) fn new(rows: &[Row<'a>], device: Device) -> Result<Self, ModelError> {
+        let rows: Vec<Sample> = rows.iter().filter_map(|row| row.sample).collect();
+        let words = |(index, row): (u32, &Sample)| {
+            let Sample::Token { sampling, position } = *row else { return None };
+            let mut sample = SampleRow::greedy(index, sampling.seed, position);
+            (sample.temperature, sample.top_k, sample.top_p) = (sampling.temperature, sampling.top_k, sampling.top_p);
             Some(sample.words())
         };
         let words: Vec<_> = (0..).zip(&rows).filter_map(words).collect();
         let sizes = [words.len() as i64, SampleRow::WORDS as i64];
         let upload = || tensors::from_bytes(bytemuck::cast_slice(&words), &sizes, Kind::Int, device);
         Ok(Self { rows, parameters: (!words.is_empty()).then(upload).transpose()? })
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.rows.is_empty()
     }
 
     /// Does not wait for the device.
@@ -61,26 +57,27 @@ impl<'a> SamplePlan<'a> {
             _ => self.sample_on_cpu(&launched.logits)?,
         };
         let mut draws = draws.into_iter();
-        let output =
-            |(_, on_host): &(&Row, bool)| if *on_host { RowOutput::Logits } else { RowOutput::Sampled(draws.next().flatten()) };
+        let output = |row: &Sample| if on_host(row) { RowSample::Logits } else { RowSample::Sampled(draws.next().flatten()) };
         Ok(Output { rows: self.rows.iter().map(output).collect(), logits: self.download_logits(&launched.logits, ops)? })
     }
 
     fn sample_on_cpu(&self, logits: &Tensor) -> Result<Vec<Option<Draw>>, ModelError> {
-        let draw = |(index, (row, _)): (i64, &(&Row, bool))| {
-            let logits = tensors::to_f32(&logits.f_select(0, index)?)?;
-            Ok(row.sample.as_ref().and_then(|how| sampler::draw(&logits, how, row.draw_position())))
-        };
-        (0..).zip(&self.rows).filter(|(_, (_, on_host))| !on_host).map(draw).collect()
+        let mut draws = Vec::new();
+        for (index, row) in (0..).zip(&self.rows) {
+            if let Sample::Token { sampling, position } = *row {
+                draws.push(sampler::draw(&tensors::to_f32(&logits.f_select(0, index)?)?, sampling, position));
+            }
+        }
+        Ok(draws)
     }
 
     /// Copies each run of rows that the host needs straight to its place.
     fn download_logits(&self, logits: &Tensor, ops: Option<&Ops>) -> Result<Vec<f32>, ModelError> {
         let vocab = logits.size()[1] as usize;
-        let mut all = vec![0.0; self.rows.iter().filter(|(_, on_host)| *on_host).count() * vocab];
+        let mut all = vec![0.0; self.rows.iter().filter(|row| on_host(row)).count() * vocab];
         let (mut first, mut filled) = (0, 0);
-        for run in self.rows.chunk_by(|a, b| a.1 == b.1) {
-            if run[0].1 {
+        for run in self.rows.chunk_by(|a, b| on_host(a) == on_host(b)) {
+            if on_host(&run[0]) {
                 let (from, count) = (logits.f_narrow(0, first, run.len() as i64)?, run.len() * vocab);
                 let to = &mut all[filled..][..count];
                 match ops {
@@ -95,6 +92,10 @@ impl<'a> SamplePlan<'a> {
     }
 }
 
+fn on_host(row: &Sample) -> bool {
+    matches!(row, Sample::Logits)
+}
+
 fn download_draws(tokens: &Tensor, ops: &Ops) -> Result<Vec<Option<Draw>>, ModelError> {
     let mut pairs = vec![[0u32; 2]; tokens.size()[0] as usize];
     ops.download(on_device(tokens), &mut pairs)?;
@@ -104,6 +105,7 @@ fn download_draws(tokens: &Tensor, ops: &Ops) -> Result<Vec<Option<Draw>>, Model
 
 #[cfg(test)]
 mod tests {
+    use millrace_core::engine::{self, Step, StepInput, StepRow};
     use millrace_core::ids::AttemptId;
     use millrace_core::sampling::{Sampling, mix};
 
@@ -130,13 +132,15 @@ mod tests {
     fn step(rounds: usize) -> Step {
         let row = |(index, &(temperature, top_k, top_p)): (u32, &(f32, u32, f32))| {
             let sample = Some(Sampling { temperature, top_k, top_p, seed: mix(index.into()), ..sampler::greedy() });
-            Row { attempt: AttemptId::default(), tokens: vec![1], start: index, table: Vec::new(), sample }
+            engine::Row { attempt: AttemptId::default(), tokens: vec![1], start: index, table: Vec::new(), sample }
         };
         Step { rows: (0..).zip(SETTINGS.iter().cycle().take(rounds * SETTINGS.len())).map(row).collect() }
     }
 
-    fn sample(step: &Step, logits: &Tensor, needs_logits: &dyn Fn(&Row) -> bool, ops: Option<&Ops>) -> Output {
-        let plan = SamplePlan::new(step, needs_logits, Device::Cpu).unwrap();
+    fn sample(step: &Step, logits: &Tensor, needs_logits: &dyn Fn(&StepRow) -> bool, ops: Option<&Ops>) -> Output {
+        let step = StepInput::from(step.clone());
+        let rows: Vec<Row> = step.rows.iter().map(|row| Row::new(row, needs_logits(row))).collect();
+        let plan = SamplePlan::new(&rows, Device::Cpu).unwrap();
         plan.finish(&plan.launch(logits.to_kind(Kind::Float).contiguous(), ops).unwrap(), ops).unwrap()
     }
 
@@ -144,8 +148,8 @@ mod tests {
     fn compared(step: &Step, logits: &Tensor) -> Vec<Option<Draw>> {
         let got = sample(step, logits, &|_| false, Some(&mocks::ops()));
         assert!(got.logits.is_empty() && got.rows.len() == step.rows.len());
-        let compare = |(index, (row, got)): (i64, (&Row, RowOutput))| {
-            let RowOutput::Sampled(got) = got else { panic!("row {index} was not sampled") };
+        let compare = |(index, (row, got)): (i64, (&engine::Row, RowSample))| {
+            let RowSample::Sampled(got) = got else { panic!("row {index} was not sampled") };
             let how = row.sample.as_ref().unwrap();
             let want = sampler::draw(&tensors::to_f32(&logits.get(index)).unwrap(), how, row.end());
             assert_eq!(got.map(|draw| draw.token), want.map(|draw| draw.token), "{how:?} of {:?}", logits.size());
@@ -199,7 +203,7 @@ mod tests {
             assert_eq!(got.logits, tensors::to_f32(&logits.index_select(0, &Tensor::from_slice(&[0i64, 3, 4, 10]))).unwrap());
             for (index, rows) in got.rows.iter().zip(&want).enumerate() {
                 match rows {
-                    (RowOutput::Sampled(got), RowOutput::Sampled(want)) => assert_eq!(got.unwrap().token, want.unwrap().token),
+                    (RowSample::Sampled(got), RowSample::Sampled(want)) => assert_eq!(got.unwrap().token, want.unwrap().token),
                     _ => assert!([0, 3, 4, 10].contains(&index)),
                 }
             }

@@ -1,5 +1,205 @@
-//! The parts of the forward pass that no backend owns.
+//! The forward pass: one decoder over any [`Backend`]. It loads the model and decides which operation follows which; backends compute.
+//!
+//! All rows of a step form one `[tokens, hidden]` batch without padding. Nothing here asks for a model family's name.
 
 pub(crate) mod load;
-pub(crate) mod long_rope;
-pub(crate) mod tail;
+mod long_rope;
+mod state_backup;
+#[cfg(test)]
+mod tests;
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use millrace_checkpoint::ModelSpec;
+use millrace_core::device::{DeviceReport, Prefetch};
+use millrace_core::engine::OnLayer;
+use millrace_core::layout::KvLayout;
+use millrace_kernels::{KvSlab, Team};
+
+use self::long_rope::LongRope;
+pub(crate) use self::state_backup::StateBackup;
+use crate::ModelError;
+use crate::backend::weights::{FeedForward, Layer, Mixer, Model};
+use crate::backend::{Backend, Loader, PassInput, Row, Tail};
+use crate::sampler::Output;
+
+/// A [`Decoder`] of either backend. The engine calls it a few times a step; everything below is dispatched statically.
+pub(crate) trait Forward: Send {
+    /// Computes checked rows, at least one. `None` if `on_layer` cancelled the step.
+    fn forward(&mut self, rows: &[Row], step: &mut StepState, on_layer: &mut OnLayer) -> Result<Option<Output>, ModelError>;
+
+    /// Undoes what passes did to the recurrent states in `backup`.
+    fn restore(&self, backup: StateBackup);
+
+    /// Bytes of weights that a decode step of one row reads.
+    fn weight_bytes(&self) -> usize;
+
+    /// Most rows that a step with drafts may have.
+    fn draft_rows_max(&self) -> usize;
+
+    /// See [`millrace_core::engine::Engine::reads_by_layer`].
+    fn reads_by_layer(&self) -> bool;
+
+    /// See [`Backend::team`].
+    fn team(&self) -> &Team;
+
+    /// See [`Backend::device_report`].
+    fn device_report(&mut self, prefetches: &[Prefetch]) -> Option<DeviceReport>;
+
+    /// See [`Backend::is_lost`].
+    fn is_lost(&self) -> bool;
+}
+
+/// What the passes of one step share. A step that scores a prompt has several.
+pub(crate) struct StepState {
+    pub(crate) prefetches: Vec<Prefetch>,
+    /// `Some` if the step may be computed again.
+    pub(crate) backup: Option<StateBackup>,
+}
+
+/// A model's weights, and the backend that computes with them.
+pub(crate) struct Decoder<B: Backend> {
+    backend: B,
+    model: Model<B>,
+    long_rope: Option<LongRope>,
+    /// The KV memory as the backend sees it.
+    slab: Arc<KvSlab>,
+    block_tokens: usize,
+}
+
+/// A pass on its way through the layers.
+struct Running<'a, 'r, B: Backend> {
+    pass: B::Pass<'r>,
+    input: PassInput<'r>,
+    backup: Option<&'a mut StateBackup>,
+    /// Takes each layer whose pages are complete in host memory.
+    report: &'a mut dyn FnMut(u16),
+    cancelled: &'a Cell<bool>,
+}
+
+impl<B: Backend> Decoder<B> {
+    /// `open` makes the backend for its view of the KV memory. It comes first, so that an unusable device fails before the weights load.
+    pub(crate) fn load(
+        spec: &ModelSpec,
+        loader: &impl Loader<B>,
+        (layout, slab): (KvLayout, &Arc<KvSlab>),
+        open: impl FnOnce(KvLayout, &Arc<KvSlab>) -> Result<B, ModelError>,
+    ) -> Result<Self, ModelError> {
+        let long_rope = LongRope::of(spec);
+        let (layout, slab) = match long_rope {
+            Some(_) => (KvLayout { layers: layout.layers / 2, ..layout }, slab.halved()),
+            None => (layout, slab.clone()),
+        };
+        let mut backend = open(layout, &slab)?;
+        let mut model = load::model(loader, spec)?;
+        loader.finish(&mut backend, &mut model)?;
+        Ok(Self { backend, model, long_rope, slab, block_tokens: layout.block_tokens.into() })
+    }
+
+    /// Runs the layers. Returns whether hidden states are left for the LM head: not if no row samples, or the step is cancelled.
+    fn layers(&mut self, run: &mut Running<'_, '_, B>) -> Result<bool, ModelError> {
+        let Self { backend, model, slab, block_tokens, .. } = self;
+        for layer in &model.layers {
+            if let (Some(backup), true) = (&mut run.backup, layer.is_recurrent()) {
+                backup.save(run.input.rows, layer.index, slab, *block_tokens);
+            }
+            write_cache(backend, &mut run.pass, layer)?;
+            backend.write_back(&mut run.pass, layer, run.report)?;
+            let tail = run.input.tail.filter(|_| layer.index + 1 == model.layers.len());
+            if run.cancelled.get() || tail.is_some_and(|tail| tail.rows.is_empty()) {
+                return Ok(false);
+            }
+            if tail.is_some() {
+                backend.keep_tail(&mut run.pass)?;
+            }
+            update_hidden(backend, &mut run.pass, layer)?;
+            backend.poll(&mut run.pass, run.report);
+            if run.cancelled.get() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// The first half of a layer, up to its new KV or recurrent state.
+fn write_cache<B: Backend>(backend: &mut B, pass: &mut B::Pass<'_>, layer: &Layer<B>) -> Result<(), ModelError> {
+    match &layer.mixer {
+        Mixer::Attention(heads) => backend.qkv(pass, layer, heads),
+        Mixer::Mla(mla) => backend.mla_qkv(pass, layer, mla),
+        Mixer::DeltaNet(net) => backend.delta_net(pass, layer, net),
+    }
+}
+
+/// The second half: attention and the MLP, each added to the hidden states.
+fn update_hidden<B: Backend>(backend: &mut B, pass: &mut B::Pass<'_>, layer: &Layer<B>) -> Result<(), ModelError> {
+    match &layer.mixer {
+        Mixer::Attention(heads) => backend.attend(pass, layer, heads.sinks.as_ref())?,
+        Mixer::Mla(mla) => {
+            backend.attend(pass, layer, None)?;
+            backend.mla_values(pass, mla)?;
+        }
+        Mixer::DeltaNet(_) => {}
+    }
+    backend.project_add(pass, &layer.output, layer.output_norm.as_ref())?;
+    match &layer.mlp {
+        FeedForward::Dense(mlp) => backend.mlp_add(pass, layer, mlp),
+        FeedForward::Moe(moe) => backend.moe_add(pass, layer, moe),
+    }
+}
+
+impl<B: Backend> Forward for Decoder<B> {
+    fn forward(&mut self, rows: &[Row], step: &mut StepState, on_layer: &mut OnLayer) -> Result<Option<Output>, ModelError> {
+        let (long_rope, cancelled) = (self.long_rope, Cell::new(false));
+        let versions = long_rope.map(|rope| rope.versions(rows));
+        let rows = versions.as_deref().unwrap_or(rows);
+        let tail = Tail::of(rows);
+        let input = PassInput { rows, tail: tail.as_ref(), prefetches: &step.prefetches };
+        let report = &mut |layer: u16| {
+            let mut pages = long_rope.map_or(layer..layer + 1, |rope| rope.pages_complete_after(layer));
+            cancelled.set(cancelled.get() || pages.try_for_each(&mut *on_layer).is_break());
+        };
+        let pass = self.backend.begin(input)?;
+        let mut run = Running { pass, input, backup: step.backup.as_mut(), report, cancelled: &cancelled };
+        self.backend.embed(&mut run.pass, &self.model)?;
+        if self.layers(&mut run)? {
+            self.backend.logits(&mut run.pass, &self.model)?;
+        }
+        let output = self.backend.finish(run.pass, run.report)?;
+        Ok((!cancelled.get()).then_some(output))
+    }
+
+    fn restore(&self, backup: StateBackup) {
+        backup.restore(&self.slab);
+    }
+
+    fn weight_bytes(&self) -> usize {
+        self.model.decode_bytes()
+    }
+
+    /// A recurrent state cannot be rolled back after a rejected draft token, and LongRoPE may compute each row twice.
+    fn draft_rows_max(&self) -> usize {
+        match self.model.layers.iter().any(Layer::is_recurrent) {
+            true => 0,
+            false => self.backend.draft_rows_max() / if self.long_rope.is_some() { 2 } else { 1 },
+        }
+    }
+
+    /// With LongRoPE a layer has two pages, which are far apart in the order of reports.
+    fn reads_by_layer(&self) -> bool {
+        B::READS_BY_LAYER && self.long_rope.is_none()
+    }
+
+    fn team(&self) -> &Team {
+        self.backend.team()
+    }
+
+    fn device_report(&mut self, prefetches: &[Prefetch]) -> Option<DeviceReport> {
+        self.backend.device_report(prefetches)
+    }
+
+    fn is_lost(&self) -> bool {
+        self.backend.is_lost()
+    }
+}

@@ -6,12 +6,12 @@
 use std::ops::Range;
 
 use millrace_checkpoint::{Checkpoint, CheckpointError};
-use millrace_core::engine::{DraftRequest, EngineError, Row, Sampled, Step};
+use millrace_core::engine::{DraftRequest, EngineError, RowOutput, StepRow};
 use millrace_core::ids::{AttemptId, Slot, TokenId};
 use millrace_core::speculate::{DRAFT_CONTEXT_MAX, DRAFT_MODEL_SEQUENCES_MAX};
 
-use crate::cpu::linear;
-use crate::{Compute, ModelEngine, ModelError, Settings, Switch, pool_size, sampler};
+use crate::backend::{Row, Sample};
+use crate::{Compute, ModelEngine, ModelError, Settings, Switch, cpu, pool_size, sampler};
 
 /// Most draft tokens of a sequence in one step.
 pub(crate) const DRAFT_TOKENS_MAX: usize = 63;
@@ -55,7 +55,7 @@ impl DraftModel {
         let spec = draft.spec();
         let weight_bytes = match settings.device.is_cuda() {
             true => pool_size::weight_bytes(&spec, settings.dtype),
-            false => linear::resident_bytes(draft, &spec, compute, settings.dtype),
+            false => cpu::resident_bytes(draft, &spec, compute, settings.dtype),
         };
         let bytes = weight_bytes + (slots * engine.layout().block_bytes()) as u64;
         let cached =
@@ -64,17 +64,18 @@ impl DraftModel {
         Ok(Self { engine, sequences, positions: draft.config.max_positions, vocab, bytes })
     }
 
-    /// The draft for what follows a step. `rows` are the sequence's rows in it, and `sampled` their tokens.
+    /// The draft for what follows a step. `rows` are the sequence's rows in it, and `outputs` their results.
     pub(crate) fn draft(
         &mut self,
         request: &DraftRequest,
-        rows: &[&Row],
-        sampled: &[&Sampled],
+        rows: &[StepRow],
+        outputs: &[RowOutput],
     ) -> Result<Vec<TokenId>, EngineError> {
-        let accepted = rows.iter().skip(1).zip(sampled).take_while(|(row, before)| row.tokens == [before.token]).count();
+        let sampled: Vec<TokenId> = outputs.iter().filter_map(|output| Some(output.token.as_ref()?.id)).collect();
+        let accepted = rows.iter().skip(1).zip(&sampled).take_while(|(row, before)| row.tokens == [**before]).count();
         let (Some(last), Some(_)) = (rows.get(accepted), sampled.get(accepted)) else { return Ok(Vec::new()) };
         let mut tokens = request.context.clone();
-        tokens.extend(sampled[..=accepted].iter().map(|sampled| sampled.token));
+        tokens.extend(&sampled[..=accepted]);
         let (known, room) = (tokens.len(), self.positions.min(SEQUENCE_BLOCKS * usize::from(BLOCK_TOKENS)));
         let Some(sampling) = last.sample.as_ref().filter(|_| tokens.iter().all(|token| (*token as usize) < self.vocab)) else {
             return Ok(Vec::new());
@@ -114,12 +115,13 @@ impl Cached {
         self.tokens.truncate(start);
         let row = Row {
             attempt: self.attempt.unwrap_or_default(),
-            tokens: tokens[start..end].to_vec(),
+            tokens: &tokens[start..end],
             start: start as u32,
             table: self.slots.clone().take(engine.layout().blocks(end)).map(Slot).collect(),
-            sample: (end == tokens.len()).then(sampler::greedy),
+            sample: (end == tokens.len()).then_some(Sample::Logits),
+            long_rope: false,
         };
-        let logits = engine.logits(&Step { rows: vec![row] }, &mut |_| ())?;
+        let logits = engine.logits_of(&[row], &mut |_| ())?;
         self.tokens.extend(&tokens[start..end]);
         Ok((end == tokens.len()).then_some(logits))
     }

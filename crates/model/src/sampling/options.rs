@@ -1,54 +1,50 @@
-//! Steps whose rows have options: scores prompts, runs logits processors before sampling, and reports log probabilities.
+//! Samples a step's rows: runs logits processors before the sampler, and reports log probabilities.
 
-use millrace_core::engine::{EngineError, Row, RowOptions, RowResult, Sampled, Step};
+use millrace_core::engine::{EngineError, RowOptions, RowOutput, SampledToken, StepRow};
 use millrace_core::ids::TokenId;
 use millrace_core::message::{Logprobs, TOP_LOGPROBS_MAX};
 use millrace_kernels::{Isa, Team, logits};
 
-use crate::sampler::{self, Output, RowOutput};
+use crate::backend::Row;
+use crate::sampler::{self, Draw, Output, RowSample};
 use crate::sampling::processors::{Processor, Processors, Vocabulary};
 
 /// Prompt positions whose logits are held at a time.
 const SCORED_TOKENS_MAX: usize = 64;
 
-/// Computes the prompt positions that `row` is to score, with `forward` giving a step's logits. Returns their scores and the rest
-/// of the row, if any.
+/// Each row with the options of its sequence, which are on the sequence's first row.
+pub(crate) fn with_options(rows: &[StepRow]) -> impl Iterator<Item = (&StepRow, Option<&RowOptions>)> {
+    rows.chunk_by(|a, b| a.attempt == b.attempt).flat_map(|rows| rows.iter().map(|row| (row, rows[0].options.as_ref())))
+}
+
+/// Whether logits processors or log probabilities need a row's logits on the host.
+pub(crate) fn needs_logits(options: &RowOptions) -> bool {
+    !options.options.logits.is_plain()
+}
+
+/// Computes the prompt positions that `row` is to score and takes them off the row, which may leave it without tokens. `forward` gives
+/// the logits of rows.
 ///
-/// Each position becomes a one-token row that samples, so the decoders need no mode for it.
+/// Each position becomes a one-token row, so the decoder needs no mode for it.
 pub(crate) fn score_prompt(
-    row: &Row,
-    options: &RowOptions,
-    mut forward: impl FnMut(&Step) -> Result<Vec<f32>, EngineError>,
-) -> Result<(Vec<Logprobs>, Option<Row>), EngineError> {
-    let top = options.options.logits.prompt_logprobs.unwrap_or(0);
+    row: &mut StepRow,
+    mut forward: impl FnMut(&[Row]) -> Result<Vec<f32>, EngineError>,
+) -> Result<Vec<Logprobs>, EngineError> {
+    let Some(options) = &row.options else { return Ok(Vec::new()) };
+    let (top, whole) = (options.options.logits.prompt_logprobs.unwrap_or(0), Row::new(row, true));
     let targets = &options.targets[..options.targets.len().min(row.tokens.len())];
-    let part = |from: usize, to: usize, sample| Row {
-        attempt: row.attempt,
-        tokens: row.tokens[from..to].to_vec(),
-        start: row.start + from as u32,
-        table: row.table.clone(),
-        sample,
-    };
     let mut scores = Vec::with_capacity(targets.len());
     for targets in targets.chunks(SCORED_TOKENS_MAX) {
-        let rows = (scores.len()..scores.len() + targets.len()).map(|at| part(at, at + 1, Some(sampler::greedy()))).collect();
-        let logits = forward(&Step { rows })?;
+        let rows: Vec<Row> = (scores.len()..scores.len() + targets.len()).map(|at| whole.token(at)).collect();
+        let logits = forward(&rows)?;
         for (logits, &target) in logits.chunks(logits.len() / targets.len()).zip(targets) {
             scores.push(logprobs(logits, target, top).ok_or_else(|| EngineError("a prompt's logits are not numbers".into()))?);
         }
     }
-    let rest = (targets.len() < row.tokens.len()).then(|| part(targets.len(), row.tokens.len(), row.sample.clone()));
-    Ok((scores, rest))
-}
-
-/// The rows of one sequence that sample: its own and those of its draft.
-struct Job<'a> {
-    rows: &'a [&'a Row],
-    outputs: &'a [RowOutput],
-    /// `[rows, vocab]`; empty if the device sampled them.
-    logits: &'a mut [f32],
-    options: Option<(&'a RowOptions, Processor, &'a mut RowResult)>,
-    sampled: Vec<Sampled>,
+    row.tokens.drain(..scores.len());
+    row.start += scores.len() as u32;
+    row.sample.take_if(|_| row.tokens.is_empty());
+    Ok(scores)
 }
 
 /// The logits processors of an engine.
@@ -57,72 +53,99 @@ pub(crate) struct Sampler {
     pub processors: Processors,
 }
 
+/// A row that samples.
+struct Pending<'a> {
+    row: &'a StepRow,
+    options: Option<&'a RowOptions>,
+    source: Source<'a>,
+    output: &'a mut RowOutput,
+}
+
+enum Source<'a> {
+    Logits(&'a mut [f32]),
+    /// The device has sampled.
+    Device(Option<Draw>),
+}
+
+/// Rows that one thread samples in order: all of a sequence that has options, otherwise one.
+struct Job<'a, 'r> {
+    rows: &'a mut [Pending<'r>],
+    processor: Option<Processor>,
+}
+
 impl Sampler {
-    /// Samples each row of `step` that asks for it. `options` and `results` are parallel.
-    pub(crate) fn sample(
-        &mut self,
-        (step, output): (&Step, &mut Output),
-        (options, results): (&[RowOptions], &mut [RowResult]),
-        vocab: usize,
-        team: &Team,
-    ) -> Vec<Sampled> {
-        let rows: Vec<&Row> = step.rows.iter().filter(|row| row.sample.is_some()).collect();
-        let (mut jobs, mut outputs, mut logits) = (Vec::new(), &output.rows[..], &mut output.logits[..]);
-        for rows in rows.chunk_by(|a, b| a.attempt == b.attempt) {
-            let outputs = outputs.split_off(..rows.len()).expect("an output for each row that samples");
-            let on_host = outputs.iter().filter(|output| **output == RowOutput::Logits).count();
-            let logits = logits.split_off_mut(..on_host * vocab).expect("logits for each row that the host samples");
-            jobs.push(Job { rows, outputs, logits, options: None, sampled: Vec::new() });
-        }
-        for (options, result) in options.iter().zip(results).filter(|(options, _)| !options.options.logits.is_plain()) {
-            if let Some(job) = jobs.iter_mut().find(|job| job.rows[0].attempt == options.attempt) {
-                job.options = Some((options, self.processors.take(options), result));
-            }
-        }
+    /// Fills in the token or the error of each row that samples. `outputs` is parallel to `rows`.
+    pub(crate) fn sample(&mut self, rows: &[StepRow], mut computed: Output, outputs: &mut [RowOutput], team: &Team) {
+        let mut pending = pending(rows, &mut computed, outputs);
+        let job = |rows| self.job(rows);
+        let mut jobs: Vec<Job> =
+            pending.chunk_by_mut(|a, b| a.options.is_some() && a.row.attempt == b.row.attempt).map(job).collect();
         team.chunks(&mut jobs, 1, 1, |_, job| job[0].run(&self.vocabulary));
-        let finish = |job: Job| {
-            job.options.into_iter().for_each(|(options, processor, _)| self.processors.put_back(options.attempt, processor));
-            job.sampled
-        };
-        jobs.into_iter().flat_map(finish).collect()
+        for Job { rows, processor } in jobs {
+            processor.into_iter().for_each(|processor| self.processors.put_back(rows[0].row.attempt, processor));
+        }
+        // The tokens of a sequence have no gap.
+        for sequence in pending.chunk_by_mut(|a, b| a.row.attempt == b.row.attempt) {
+            sequence.iter_mut().skip_while(|row| row.output.token.is_some()).for_each(|row| row.output.token = None);
+        }
+    }
+
+    fn job<'a, 'r>(&mut self, rows: &'a mut [Pending<'r>]) -> Job<'a, 'r> {
+        let processor = rows[0].options.filter(|options| needs_logits(options)).map(|options| self.processors.take(options));
+        Job { rows, processor }
     }
 }
 
-impl Job<'_> {
+/// The rows that sample, each with its share of `computed`.
+fn pending<'a>(rows: &'a [StepRow], computed: &'a mut Output, outputs: &'a mut [RowOutput]) -> Vec<Pending<'a>> {
+    let on_host = computed.rows.iter().filter(|row| **row == RowSample::Logits).count();
+    let vocab = computed.logits.len().checked_div(on_host).unwrap_or(1);
+    let mut logits = computed.logits.chunks_exact_mut(vocab);
+    let sources = computed.rows.iter().map(|row| match row {
+        RowSample::Logits => Source::Logits(logits.next().expect("logits for each row that the host samples")),
+        RowSample::Sampled(draw) => Source::Device(*draw),
+    });
+    let sampling = with_options(rows).zip(outputs).filter(|((row, _), _)| row.sample.is_some());
+    sampling.zip(sources).map(|(((row, options), output), source)| Pending { row, options, source, output }).collect()
+}
+
+impl Job<'_, '_> {
     /// Samples up to the first draft token that is rejected, so that the processor never has to be rolled back.
     fn run(&mut self, vocabulary: &Vocabulary) {
-        for (index, row) in self.rows.iter().enumerate() {
-            if self.sampled.last().is_some_and(|before| row.tokens != [before.token]) {
+        let mut before = None;
+        for pending in self.rows.iter_mut() {
+            if before.is_some_and(|token| pending.row.tokens != [token]) {
                 return;
             }
-            let Some(sampler::Draw { token, logprob }) = self.sample(index, vocabulary) else { return };
-            self.sampled.push(Sampled { attempt: row.attempt, token, logprob });
+            let Some(token) = pending.sample(self.processor.as_mut(), before.is_none(), vocabulary) else { return };
+            before = Some(token.id);
+            pending.output.token = Some(token);
         }
     }
+}
 
-    fn sample(&mut self, index: usize, vocabulary: &Vocabulary) -> Option<sampler::Draw> {
-        if let RowOutput::Sampled(draw) = self.outputs[index] {
-            return draw;
-        }
-        let (row, vocab) = (self.rows[index], self.logits.len() / self.rows.len());
-        let (logits, sampling) = (&mut self.logits[index * vocab..][..vocab], row.sample.as_ref()?);
-        let Some((options, processor, result)) = &mut self.options else {
-            return sampler::draw(logits, sampling, row.draw_position());
+impl Pending<'_> {
+    fn sample(&mut self, processor: Option<&mut Processor>, is_first: bool, vocabulary: &Vocabulary) -> Option<SampledToken> {
+        let (row, sampling) = (self.row, self.row.sample.as_ref()?);
+        let token = |draw: Draw| SampledToken::new(draw.token, draw.logprob);
+        let logits = match &mut self.source {
+            Source::Device(draw) => return draw.map(token),
+            Source::Logits(logits) => logits,
+        };
+        let (Some(options), Some(processor)) = (self.options, processor) else {
+            return sampler::draw(logits, sampling, row.sample_position()).map(token);
         };
         // Logits that are not numbers are the engine's fault, not the request's.
         logits::summary(Isa::best(), logits)?;
         let raw = options.options.logits.logprobs.map(|top| (logits.to_vec(), top));
-        let new_tokens = if index == 0 { &options.new_tokens } else { &row.tokens };
+        let new_tokens = if is_first { &options.new_tokens } else { &row.tokens };
         if let Err(error) = processor.apply((options, new_tokens), sampling, vocabulary, logits) {
-            result.error = Some(error);
+            self.output.error = Some(error);
             return None;
         }
-        let draw = sampler::draw(logits, sampling, row.draw_position())?;
-        match (raw.and_then(|(raw, top)| logprobs(&raw, draw.token, top)), index) {
-            (scores, 0) => result.scores.token = scores,
-            (scores, _) => result.draft_scores.extend(scores),
-        }
-        Some(draw)
+        let mut token = sampler::draw(logits, sampling, row.sample_position()).map(token)?;
+        token.logprobs = raw.and_then(|(raw, top)| logprobs(&raw, token.id, top));
+        Some(token)
     }
 }
 

@@ -3,11 +3,10 @@
 //!
 //! Order as in transformers: temperature, then top-k, then top-p. No sort of the whole vocabulary.
 
-use millrace_core::engine::{Row, Sampled, Step};
 use millrace_core::ids::TokenId;
 use millrace_core::sampling::{Sampling, mix, uniform};
+use millrace_kernels::Isa;
 use millrace_kernels::logits::{self, Weights};
-use millrace_kernels::{Isa, Team};
 
 /// A chosen token.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -22,21 +21,21 @@ pub struct Draw {
 #[derive(Debug, Default)]
 pub(crate) struct Output {
     /// For each of them, in order.
-    pub(crate) rows: Vec<RowOutput>,
-    /// `[rows that are RowOutput::Logits, vocab]`.
+    pub(crate) rows: Vec<RowSample>,
+    /// `[rows that are RowSample::Logits, vocab]`.
     pub(crate) logits: Vec<f32>,
 }
 
 impl Output {
     /// Of a decoder that leaves all sampling to the host.
-    pub(crate) fn of_logits(step: &Step, logits: Vec<f32>) -> Self {
-        Self { rows: step.rows.iter().filter(|row| row.sample.is_some()).map(|_| RowOutput::Logits).collect(), logits }
+    pub(crate) fn of_logits(rows: usize, logits: Vec<f32>) -> Self {
+        Self { rows: vec![RowSample::Logits; rows], logits }
     }
 }
 
 /// Who samples a row.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum RowOutput {
+pub(crate) enum RowSample {
     /// The host, from [`Output::logits`].
     Logits,
     /// The device did, with the result of [`draw`].
@@ -57,31 +56,6 @@ const RUN: usize = 16;
 struct Candidate {
     logit: f32,
     token: TokenId,
-}
-
-/// Draws for each row of a step that samples, but for those whose logits are not numbers. The device sampled all rows or none.
-pub(crate) fn draw_rows(step: &Step, output: &Output, vocab: usize, team: &Team) -> Vec<Sampled> {
-    let rows: Vec<(&Row, &Sampling)> = step.rows.iter().filter_map(|row| Some((row, row.sample.as_ref()?))).collect();
-    let mut drawn = vec![None; rows.len()];
-    team.chunks(&mut drawn, 1, 1, |index, drawn| {
-        let (row, sampling) = rows[index];
-        drawn[0] = match output.rows[index] {
-            RowOutput::Logits => draw(&output.logits[index * vocab..][..vocab], sampling, row.draw_position()),
-            RowOutput::Sampled(draw) => draw,
-        };
-    });
-    answers(rows.iter().map(|(row, _)| *row).zip(drawn))
-}
-
-/// The answer to a step, from each row that samples and its token. A row without a token ends the answers of its sequence.
-pub(crate) fn answers<'a>(rows: impl Iterator<Item = (&'a Row, Option<Draw>)>) -> Vec<Sampled> {
-    let mut failed = None;
-    let answer = |(row, draw): (&Row, Option<Draw>)| {
-        let draw = draw.filter(|_| failed != Some(row.attempt));
-        failed = draw.is_none().then_some(row.attempt);
-        draw.map(|draw| Sampled { attempt: row.attempt, token: draw.token, logprob: draw.logprob })
-    };
-    rows.filter_map(answer).collect()
 }
 
 /// Draws the token for `position`. `None` when a logit is NaN or none is finite.

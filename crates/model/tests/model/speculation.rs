@@ -16,6 +16,7 @@ use millrace_model::open::{ModelOptions, Opened};
 use millrace_model::sampler::greedy;
 use millrace_model::{Dtype, ModelError};
 
+use crate::cancel::Interrupted;
 use crate::support::{each, goldens, models, published, repository, small};
 
 const SLOTS: usize = 64;
@@ -126,6 +127,23 @@ line: "{\"id\": " /[0-9]{1,2}/ ", \"tool\": \"read_file\", \"status\": \"" /fail
         let ((want, _), (got, stats)) = (run(&mut plain, &request), run(&mut fast, &request));
         assert_eq!(got, want);
         assert!(stats.accepted_tokens >= 20 && stats.draft_tokens > stats.accepted_tokens, "{stats:?}");
+    }
+}
+
+#[test]
+fn cancelled_steps_leave_no_trace_in_drafts_logits_processors_or_prompt_scores() {
+    let (llama, recurrent) = (small(), repository().join("tests/data/tiny-qwen3-5"));
+    for (model, draft) in [(&llama, &["--draft-model", llama.to_str().unwrap()][..]), (&recurrent, &[])] {
+        for backend in [&[][..], &["--libtorch-decoder"]] {
+            let [mut plain, mut interrupted] = [(); 2].map(|()| open(model, Dtype::F32, &[draft, backend].concat()).unwrap());
+            let layers = (0..interrupted.identity.layout.layers).cycle();
+            interrupted.engine = Box::new(Interrupted { engine: interrupted.engine, layers });
+            let [_, _, mut request] = requests(&goldens(model).iter().find(|golden| golden.prompt.len() == 33).unwrap().prompt, 24);
+            request.options.logits.prompt_logprobs = Some(1);
+            let ((want, want_stats), (got, stats)) = (run(&mut plain, &request), run(&mut interrupted, &request));
+            assert_eq!((got, stats.accepted_tokens), (want, want_stats.accepted_tokens));
+            assert_eq!(stats.accepted_tokens > 0, !draft.is_empty());
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! What the golden tests and `gpu-check` share: the reference rows, a small scheduler that drives an engine through them, hand-overs between two
 //! engines, and what every way to compute must pass.
-#![allow(dead_code, missing_docs, clippy::unwrap_used)]
+#![allow(dead_code, deprecated, missing_docs, clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
 

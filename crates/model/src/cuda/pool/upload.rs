@@ -1,21 +1,25 @@
 //! Brings blocks from host memory to the device: those that a step reads before it, and those of later steps beside it.
 
 use millrace_core::device::{DeviceReport, Prefetch};
-use millrace_core::engine::{Row, Step};
 use millrace_core::ids::Slot;
 use millrace_kernels::slab::SharedCell;
 
 use super::{Kernels, Pool};
 use crate::ModelError;
+use crate::backend::Row;
 use crate::cuda::reference;
 use crate::cuda::slot_map::{Fill, Full, Need, Placed};
 use crate::cuda::spills::Landing;
 
 impl Pool {
-    /// Returns the step with the device's slots in its tables, and starts the uploads. The landings hold the cells until they are through.
-    pub(in crate::cuda) fn arrive(&mut self, step: &Step) -> Result<(Step, Vec<Landing>), ModelError> {
+    /// Returns the rows with the device's slots in their tables, and starts the uploads. The landings hold the cells until they are through.
+    pub(in crate::cuda) fn arrive<'a>(
+        &mut self,
+        rows: &[Row<'a>],
+        prefetches: &[Prefetch],
+    ) -> Result<(Vec<Row<'a>>, Vec<Landing>), ModelError> {
         let layout = self.layout;
-        let needs = step.rows.iter().flat_map(|row| {
+        let needs = rows.iter().flat_map(|row| {
             let (read, end) = (layout.blocks(row.start as usize), layout.blocks(row.end() as usize));
             row.table[..end].iter().enumerate().map(move |(block, slot)| Need { host: slot.0 as usize, read: block < read })
         });
@@ -28,21 +32,16 @@ impl Pool {
                 self.report.blocks
             ),
         })?;
-        let step = Step { rows: step.rows.iter().map(|row| self.on_device(row)).collect() };
-        let landings = self.upload(&step, &placed).inspect_err(|_| self.map.clear())?;
-        Ok((step, landings))
+        let rows = self.on_device(rows);
+        let landings = self.upload(&rows, &placed, prefetches).inspect_err(|_| self.map.clear())?;
+        Ok((rows, landings))
     }
 
-    /// Has the next step start to upload these blocks.
-    pub(crate) fn prefetch(&mut self, prefetches: Vec<Prefetch>) {
-        self.prefetches = prefetches;
-    }
-
-    /// See [`millrace_core::engine::Engine::device_report`].
-    pub(crate) fn report(&mut self) -> DeviceReport {
+    /// See [`crate::backend::Backend::device_report`].
+    pub(in crate::cuda) fn report(&mut self, prefetches: &[Prefetch]) -> DeviceReport {
         let mut report = self.report.clone();
-        for prefetch in std::mem::take(&mut self.prefetches) {
-            let slots: Vec<usize> = self.host_slots(&prefetch).filter_map(|host| self.map.slot_of(host)).collect();
+        for prefetch in prefetches {
+            let slots: Vec<usize> = self.host_slots(prefetch).filter_map(|host| self.map.slot_of(host)).collect();
             let has_ended = match &mut self.kernels {
                 Kernels::Gpu(gpu) => gpu.is_prefetched(slots),
                 Kernels::Reference => true,
@@ -52,26 +51,27 @@ impl Pool {
         report
     }
 
-    fn on_device(&self, row: &Row) -> Row {
+    /// Rows that have arrived, with the device's slots in their tables.
+    pub(in crate::cuda) fn on_device<'a>(&self, rows: &[Row<'a>]) -> Vec<Row<'a>> {
         let slot = |host: &Slot| Slot(self.map.slot_of(host.0 as usize).expect("the step's blocks are placed") as u32);
-        let table = row.table[..self.layout.blocks(row.end() as usize)].iter().map(slot).collect();
-        Row { attempt: row.attempt, tokens: row.tokens.clone(), start: row.start, table, sample: row.sample.clone() }
+        let table = |row: &Row| row.table[..self.layout.blocks(row.end() as usize)].iter().map(slot).collect();
+        rows.iter().map(|row| Row { table: table(row), ..*row }).collect()
     }
 
     /// The step's own uploads use the compute stream, where they do not queue behind prefetches.
-    fn upload(&mut self, step: &Step, placed: &[Placed]) -> Result<Vec<Landing>, ModelError> {
+    fn upload(&mut self, rows: &[Row], placed: &[Placed], prefetches: &[Prefetch]) -> Result<Vec<Landing>, ModelError> {
         let uploads = self.assign(placed)?;
         if let Kernels::Gpu(gpu) = &mut self.kernels {
-            gpu.order_after_prefetch(step.rows.iter().flat_map(|row| &row.table).map(|slot| slot.0 as usize))?;
+            gpu.order_after_prefetch(rows.iter().flat_map(|row| row.table.iter()).map(|slot| slot.0 as usize))?;
         }
         let landings = uploads.iter().map(|upload| self.load(upload)).collect::<Result<_, _>>()?;
-        self.start_prefetches()?;
+        self.start_prefetches(prefetches)?;
         Ok(landings)
     }
 
-    fn start_prefetches(&mut self) -> Result<(), ModelError> {
-        for index in 0..self.prefetches.len() {
-            let needs: Vec<Need> = self.host_slots(&self.prefetches[index]).map(|host| Need { host, read: true }).collect();
+    fn start_prefetches(&mut self, prefetches: &[Prefetch]) -> Result<(), ModelError> {
+        for prefetch in prefetches {
+            let needs: Vec<Need> = self.host_slots(prefetch).map(|host| Need { host, read: true }).collect();
             // What has no room now is uploaded by the step that reads it.
             let placed = self.map.place(needs.into_iter(), |host| self.slab.writes(host)).unwrap_or_default();
             let uploads = self.assign(&placed)?;

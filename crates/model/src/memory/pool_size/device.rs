@@ -10,7 +10,7 @@ use millrace_checkpoint::spec::Mlp;
 use millrace_core::layout::{KvDtype, KvLayout};
 
 use super::{AUTO_PERCENT, BLOCKS_MIN, Budget, PoolError, PoolSize};
-use crate::shape::attention_shape;
+use crate::backend::attention_shape;
 use crate::{Dtype, cuda};
 
 /// What CUDA takes of the device and of the host: the context, loaded kernels and cuBLAS's workspaces.

@@ -1,10 +1,9 @@
 //! The turning of queries and keys by their positions: angles of a step, computed once and used in each layer.
 
 use millrace_checkpoint::spec::Rotary;
-use millrace_core::engine::Step;
 use millrace_kernels::{Isa, rope};
 
-use crate::forward::long_rope::is_long;
+use crate::backend::Row;
 
 /// Cosines and sines of every token of a step, `[tokens, turned / 2]` each.
 pub(crate) struct Angles {
@@ -14,9 +13,9 @@ pub(crate) struct Angles {
 }
 
 impl Angles {
-    pub(crate) fn new(rope: &Rotary, step: &Step) -> Self {
-        let angles = step.rows.iter().flat_map(|row| {
-            let long = rope.long.as_ref().filter(|_| is_long(row));
+    pub(crate) fn new(rope: &Rotary, rows: &[Row]) -> Self {
+        let angles = rows.iter().flat_map(|row| {
+            let long = rope.long.as_ref().filter(|_| row.long_rope);
             let frequencies = long.map_or(&rope.inverse_frequencies, |long| &long.inverse_frequencies);
             // The product is rounded to f32 before the cosine, as transformers does.
             (row.start..row.end()).flat_map(move |p| frequencies.iter().map(move |f| p as f32 * f))

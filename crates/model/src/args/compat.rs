@@ -1,0 +1,20 @@
+//! The released way to open a model without sizing its KV pool.
+#![allow(deprecated)]
+
+use super::ComputeArgs;
+use crate::ModelError;
+use crate::open::{ModelOptions, Opened, open};
+use crate::pool_size::PoolError;
+
+impl ComputeArgs {
+    /// As [`Self::open_sized`], with exactly [`ModelOptions::slots`] blocks, no check against the memory limit and no warm-up.
+    ///
+    /// # Errors
+    /// [`ModelError`]: the file is unsound or unsupported, memory is over its limits, or the device cannot be used.
+    pub fn open(&self, model: &ModelOptions<'_>, threads: usize) -> Result<Opened, ModelError> {
+        open(model, self.compute(threads), self.placement(None), self.engine()).map_err(|error| match error {
+            PoolError::Model(error) => error,
+            other => unreachable!("nothing is sized or warmed up: {other}"),
+        })
+    }
+}

@@ -1,0 +1,74 @@
+//! The rows that a forward pass computes. They borrow from a step, and carry what the engine has decided about each.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use millrace_core::engine::StepRow;
+use millrace_core::ids::{AttemptId, Slot, TokenId};
+use millrace_core::sampling::Sampling;
+
+/// Computes `tokens` at positions `start..`, through the block table `table`.
+#[derive(Clone, Debug)]
+pub(crate) struct Row<'a> {
+    pub(crate) attempt: AttemptId,
+    pub(crate) tokens: &'a [TokenId],
+    pub(crate) start: u32,
+    pub(crate) table: Cow<'a, [Slot]>,
+    /// `None` if nothing needs the logits after its last token.
+    pub(crate) sample: Option<Sample<'a>>,
+    /// Rotates with LongRoPE's long frequencies.
+    pub(crate) long_rope: bool,
+}
+
+/// What becomes of a row's logits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Sample<'a> {
+    /// The host needs them.
+    Logits,
+    /// Only a token is needed, so a device may sample it.
+    Token { sampling: &'a Sampling, position: u32 },
+}
+
+impl<'a> Row<'a> {
+    /// If it samples, `needs_logits` says whether the host must do that.
+    pub(crate) fn new(row: &'a StepRow, needs_logits: bool) -> Self {
+        let sample = row.sample.as_ref().map(|sampling| match needs_logits {
+            true => Sample::Logits,
+            false => Sample::Token { sampling, position: row.sample_position() },
+        });
+        Self {
+            attempt: row.attempt,
+            tokens: &row.tokens,
+            start: row.start,
+            table: Cow::Borrowed(&row.table),
+            sample,
+            long_rope: false,
+        }
+    }
+
+    /// The position after its last token.
+    pub(crate) fn end(&self) -> u32 {
+        self.start + self.tokens.len() as u32
+    }
+
+    /// Its token `index` as a row of its own, whose logits the host needs.
+    pub(crate) fn token(&self, index: usize) -> Row<'_> {
+        let (tokens, start) = (&self.tokens[index..=index], self.start + index as u32);
+        Row { tokens, start, table: Cow::Borrowed(&self.table), sample: Some(Sample::Logits), ..*self }
+    }
+
+    /// Its positions, cut where blocks end.
+    pub(crate) fn by_block(&self, block_tokens: usize) -> impl Iterator<Item = Range<usize>> + use<> {
+        let (start, end) = (self.start as usize, self.end() as usize);
+        let blocks = start / block_tokens..end.div_ceil(block_tokens);
+        blocks.map(move |index| start.max(index * block_tokens)..end.min((index + 1) * block_tokens))
+    }
+}
+
+#[cfg(test)]
+impl<'a> Row<'a> {
+    /// A row that does not sample.
+    pub(crate) fn of(tokens: &'a [TokenId], start: u32, table: &'a [Slot]) -> Self {
+        Self { attempt: AttemptId::default(), tokens, start, table: table.into(), sample: None, long_rope: false }
+    }
+}

@@ -1,0 +1,69 @@
+//! What of a step still matters once the last layer has stored its keys and values. No later layer reads what that layer makes of a token, so it is
+//! computed only for tokens that something is drawn after: of a prompt one token at most (`docs/design/engine.md`).
+
+use super::Row;
+
+/// The end of a step.
+pub(crate) struct Tail<'a> {
+    /// The last token of each row that samples, each a row of its own, in order.
+    pub(crate) rows: Vec<Row<'a>>,
+    /// Which tokens of the whole step these are.
+    pub(crate) tokens: Vec<usize>,
+}
+
+impl<'a> Tail<'a> {
+    /// `None` where it is the whole step, as it is of one that only decodes.
+    pub(crate) fn of(rows: &'a [Row]) -> Option<Self> {
+        if rows.iter().all(|row| row.tokens.len() == 1 && row.sample.is_some()) {
+            return None;
+        }
+        let ends = rows.iter().scan(0, |end, row| {
+            *end += row.tokens.len();
+            Some(*end)
+        });
+        let sampled = rows.iter().zip(ends).filter(|(row, _)| row.sample.is_some());
+        let (rows, tokens) = sampled.map(|(row, end)| (row.token(row.tokens.len() - 1), end - 1)).unzip();
+        Some(Self { rows, tokens })
+    }
+
+    /// Leaves of `numbers`, `width` for each token of the whole step, those of this part.
+    pub(crate) fn keep(&self, numbers: &mut Vec<f32>, width: usize) {
+        for (to, from) in self.tokens.iter().enumerate() {
+            numbers.copy_within(from * width..(from + 1) * width, to * width);
+        }
+        numbers.truncate(self.tokens.len() * width);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use millrace_core::ids::Slot;
+
+    use super::*;
+    use crate::backend::Sample;
+
+    fn row(tokens: &[u32], start: u32, samples: bool) -> Row<'_> {
+        Row { sample: samples.then_some(Sample::Logits), ..Row::of(tokens, start, &[Slot(3), Slot(1)]) }
+    }
+
+    #[test]
+    fn only_the_ends_of_rows_that_sample_are_left() {
+        let step = [row(&[1, 2, 3], 4, true), row(&[4, 5], 0, false), row(&[6], 9, true), row(&[7], 0, false)];
+        let tail = Tail::of(&step).unwrap();
+        let rows: Vec<_> = tail.rows.iter().map(|row| (row.tokens.to_vec(), row.start, row.table.len())).collect();
+        assert_eq!((rows, &tail.tokens), (vec![(vec![3], 6, 2), (vec![6], 9, 2)], &vec![2, 5]));
+        let mut numbers: Vec<f32> = (0..14).map(|n| n as f32).collect();
+        tail.keep(&mut numbers, 2);
+        assert_eq!(numbers, [4.0, 5.0, 10.0, 11.0]);
+    }
+
+    #[test]
+    fn a_step_that_only_decodes_is_its_own_and_one_that_draws_nothing_has_none() {
+        assert!(Tail::of(&[row(&[1], 0, true), row(&[2], 5, true)]).is_none());
+        let step = [row(&[1, 2], 0, false)];
+        let nothing = Tail::of(&step).unwrap();
+        let mut numbers = vec![1.0; 2];
+        nothing.keep(&mut numbers, 1);
+        assert!(nothing.tokens.is_empty() && numbers.is_empty());
+    }
+}

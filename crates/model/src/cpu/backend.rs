@@ -1,0 +1,254 @@
+//! The CPU's operations, over scratch buffers that outlive the step.
+
+use std::sync::Arc;
+
+use millrace_checkpoint::ModelSpec;
+use millrace_checkpoint::spec::Rotary;
+use millrace_core::layout::KvLayout;
+use millrace_kernels::{Into, KvSlab, Matrix, Team, elementwise};
+use tch::NoGradGuard;
+
+use crate::backend::recurrent::{self, Segment};
+use crate::backend::weights::{DeltaNet, FeedForward, GatedMlp, Heads, Latent, Layer, Mixer, Mlp, Model, Moe, Norm};
+use crate::backend::{Backend, PassInput};
+use crate::cpu::ALONE_MAX;
+use crate::cpu::attend::{Attention, Batches, LayerStep};
+use crate::cpu::delta::States;
+use crate::cpu::feed::{MlpNorms, project_add};
+use crate::cpu::latent::Absorbed;
+use crate::cpu::linear::{Linear, Loader};
+use crate::cpu::matmul::{Between, Multiplier, sized};
+use crate::cpu::rope::Angles;
+use crate::sampler::Output;
+use crate::{ModelError, Settings};
+
+pub(crate) struct Cpu {
+    ropes: Vec<Rotary>,
+    /// Tokens of a block, where the model has recurrent layers.
+    state_block_tokens: Option<usize>,
+    attention: Attention,
+    multiplier: Multiplier,
+    scratch: Scratch,
+    slab: Arc<KvSlab>,
+}
+
+/// Activations, kept from step to step. Each pass writes them before it reads them.
+#[derive(Default)]
+struct Scratch {
+    hidden: Vec<f32>,
+    /// Of a recurrent layer: its output.
+    qkv: Vec<f32>,
+    /// Output gates of attention; empty where the layer has none.
+    gates: Vec<f32>,
+    attended: Vec<f32>,
+    /// The output projection, where it is normalised.
+    projected: Vec<f32>,
+    between: Between,
+}
+
+pub(crate) struct Pass<'a> {
+    input: PassInput<'a>,
+    /// Of the tokens that are still computed.
+    batches: Batches<'a>,
+    /// For each RoPE.
+    angles: Vec<Angles>,
+    segments: Vec<Segment>,
+    /// How much of [`Scratch::attended`] is `mixed`; `None` while that is [`Scratch::qkv`].
+    attended_len: Option<usize>,
+    output: Output,
+    _no_grad: NoGradGuard,
+}
+
+impl Cpu {
+    pub(crate) fn new(spec: &ModelSpec, layout: KvLayout, slab: &Arc<KvSlab>, Settings { dtype, compute, .. }: Settings) -> Self {
+        Self {
+            ropes: spec.ropes.clone(),
+            state_block_tokens: recurrent::is_recurrent(spec).then(|| layout.block_tokens.into()),
+            attention: Attention::new(spec, dtype, layout, compute.batch_invariant),
+            multiplier: Multiplier::new(compute, dtype),
+            scratch: Scratch::default(),
+            slab: slab.clone(),
+        }
+    }
+
+    /// Decides which matmuls LibTorch runs, and makes its copy of their weights.
+    pub(super) fn choose_matmuls(&mut self, loader: &Loader<'_>, model: &mut Model<Self>) -> Result<(), ModelError> {
+        let (Self { multiplier, attention, slab, .. }, weight_bytes) = (self, model.decode_bytes());
+        let pool_bytes = (slab.cell_bytes() * slab.layers() * slab.whole_slots()) as u64;
+        let layers = model.layers.iter_mut().map(Layer::linears).collect();
+        let head = model.head.as_mut().unwrap_or(&mut model.embedding);
+        attention.libtorch_threads = multiplier.choose(loader, layers, head, pool_bytes)?;
+        if !attention.libtorch_threads {
+            tch::set_num_threads(1);
+        }
+        let (isa, threads, compute) = (multiplier.products.isa(), multiplier.products.team().threads(), loader.compute);
+        tracing::info!(?isa, threads, weight_bytes, compute.batch_invariant, "linear layers ready");
+        Ok(())
+    }
+
+    /// Writes the keys and values in [`Scratch::qkv`] to the layer's pages.
+    fn store(&self, pass: &Pass<'_>, layer: usize) {
+        let (batch, team) = (pass.batches.of(layer, &self.attention), self.team());
+        self.attention.store(&LayerStep { batch, qkv: &self.scratch.qkv, slab: &self.slab, layer, team, sinks: None });
+    }
+}
+
+impl Backend for Cpu {
+    type Linear = Linear;
+    type Floats = Vec<f32>;
+    type Router = Matrix;
+    type QkNorms = [Norm<Self>; 2];
+    type Absorbed = Absorbed;
+    type Experts = Vec<GatedMlp<Self>>;
+    type Pass<'a> = Pass<'a>;
+
+    const READS_BY_LAYER: bool = true;
+
+    fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Pass<'a>, ModelError> {
+        // A cancelled pass may have left some.
+        self.scratch.gates.clear();
+        Ok(Pass {
+            input,
+            batches: Batches::new(input.rows, &self.attention),
+            angles: self.ropes.iter().map(|rope| Angles::new(rope, input.rows)).collect(),
+            segments: self.state_block_tokens.map(|block_tokens| recurrent::segments(input.rows, block_tokens)).unwrap_or_default(),
+            attended_len: None,
+            output: Output::default(),
+            _no_grad: tch::no_grad_guard(),
+        })
+    }
+
+    fn embed(&mut self, pass: &mut Pass<'_>, model: &Model<Self>) -> Result<(), ModelError> {
+        let places = pass.input.rows.iter().flat_map(|row| row.tokens.iter().copied().zip(row.start..));
+        let places: Vec<(usize, usize)> = places.map(|(token, position)| (token as usize, position as usize)).collect();
+        let matrix: &Matrix = &model.embedding.matrix;
+        let (width, hidden) = (matrix.columns(), &mut self.scratch.hidden);
+        hidden.resize(places.len() * width, 0.0);
+        let (positions, scale) = (model.positions.as_deref(), model.embedding_scale.map(|scale| scale as f32));
+        self.multiplier.products.team().chunks(hidden, width, ALONE_MAX / width, |index, out| {
+            let (token, position) = places[index];
+            matrix.row(token, out);
+            if let Some(scale) = scale {
+                out.iter_mut().for_each(|x| *x *= scale);
+            }
+            if let Some(positions) = positions {
+                elementwise::add(out, &positions[position * width..][..width]);
+            }
+        });
+        Ok(())
+    }
+
+    fn qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError> {
+        let Scratch { hidden, qkv, gates, .. } = &mut self.scratch;
+        heads.project(hidden, layer.input_norm.get(), &mut self.multiplier, pass.angles(layer), [qkv, gates])?;
+        self.store(pass, layer.index);
+        Ok(())
+    }
+
+    fn mla_qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, mla: &Latent<Self>) -> Result<(), ModelError> {
+        let Scratch { hidden, qkv, between, .. } = &mut self.scratch;
+        mla.project(hidden, layer.input_norm.get(), &mut self.multiplier, pass.angles(layer), between, qkv)?;
+        self.store(pass, layer.index);
+        Ok(())
+    }
+
+    fn delta_net(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, net: &DeltaNet<Self>) -> Result<(), ModelError> {
+        let Scratch { hidden, qkv, between, .. } = &mut self.scratch;
+        let states = States { segments: &pass.segments, slab: &self.slab, layer: layer.index };
+        net.mix((hidden, layer.input_norm.get()), states, &mut self.multiplier, between, qkv)
+    }
+
+    fn write_back(&mut self, _: &mut Pass<'_>, layer: &Layer<Self>, report: &mut dyn FnMut(u16)) -> Result<(), ModelError> {
+        report(layer.index as u16);
+        Ok(())
+    }
+
+    fn keep_tail(&mut self, pass: &mut Pass<'_>) -> Result<(), ModelError> {
+        let (tail, tokens) = (pass.input.tail.expect("the pass has a tail"), pass.batches.tokens());
+        let Scratch { hidden, qkv, gates, .. } = &mut self.scratch;
+        [hidden, qkv, gates].into_iter().for_each(|numbers| tail.keep(numbers, numbers.len() / tokens));
+        pass.batches = Batches::new(&tail.rows, &self.attention);
+        Ok(())
+    }
+
+    fn attend(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, sinks: Option<&Vec<f32>>) -> Result<(), ModelError> {
+        let Self { attention, multiplier, scratch: Scratch { qkv, gates, attended, .. }, slab, .. } = self;
+        let (batch, team) = (pass.batches.of(layer.index, attention), multiplier.products.team());
+        let attended = sized(attended, pass.batches.tokens() * attention.out_width());
+        attention.attend(&LayerStep { batch, qkv, slab, layer: layer.index, team, sinks: sinks.map(Vec::as_slice) }, attended)?;
+        attended.iter_mut().zip(&*gates).for_each(|(x, gate)| *x /= 1.0 + (-gate).exp());
+        gates.clear();
+        pass.attended_len = Some(attended.len());
+        Ok(())
+    }
+
+    fn mla_values(&mut self, pass: &mut Pass<'_>, mla: &Latent<Self>) -> Result<(), ModelError> {
+        let Scratch { attended, between, .. } = &mut self.scratch;
+        pass.attended_len = Some(mla.values(attended, pass.batches.tokens(), &self.multiplier, between));
+        Ok(())
+    }
+
+    fn project_add(&mut self, pass: &mut Pass<'_>, output: &Linear, norm: Option<&Norm<Self>>) -> Result<(), ModelError> {
+        let Scratch { hidden, qkv, attended, projected, .. } = &mut self.scratch;
+        let mixed = pass.attended_len.take().map_or(&qkv[..], |len| &attended[..len]);
+        project_add(hidden, (mixed, output), norm.map(Norm::get), &mut self.multiplier, projected)
+    }
+
+    fn mlp_add(&mut self, _: &mut Pass<'_>, layer: &Layer<Self>, mlp: &Mlp<Self>) -> Result<(), ModelError> {
+        mlp.add(&mut self.scratch.hidden, layer.mlp_norms(), &mut self.multiplier, &mut self.scratch.between)
+    }
+
+    fn moe_add(&mut self, _: &mut Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError> {
+        moe.add(&mut self.scratch.hidden, layer.mlp_norms(), &mut self.multiplier, &mut self.scratch.between)
+    }
+
+    fn logits(&mut self, pass: &mut Pass<'_>, model: &Model<Self>) -> Result<(), ModelError> {
+        let (head, rows) = (model.head(), pass.batches.tokens());
+        let mut logits = vec![0.0; rows * head.matrix.rows()];
+        self.multiplier.multiply(&self.scratch.hidden, Some(model.norm.get()), head, Into::Set(&mut logits))?;
+        if let Some(cap) = model.logit_softcap.map(|cap| cap as f32) {
+            logits.iter_mut().for_each(|logit| *logit = cap * (*logit / cap).tanh());
+        }
+        pass.output = Output::of_logits(rows, logits);
+        Ok(())
+    }
+
+    fn finish(&mut self, pass: Pass<'_>, _: &mut dyn FnMut(u16)) -> Result<Output, ModelError> {
+        Ok(pass.output)
+    }
+
+    fn team(&self) -> &Team {
+        self.multiplier.products.team()
+    }
+
+    fn draft_rows_max(&self) -> usize {
+        self.multiplier.same_bits_rows
+    }
+}
+
+impl Pass<'_> {
+    fn angles(&self, layer: &Layer<Cpu>) -> Option<&Angles> {
+        layer.rope.map(|rope| &self.angles[rope])
+    }
+}
+
+impl Layer<Cpu> {
+    fn mlp_norms(&self) -> MlpNorms<'_> {
+        MlpNorms { input: self.mlp_norm.get(), output: self.mlp_output_norm.as_ref().map(Norm::get) }
+    }
+
+    /// The linear layers that LibTorch may multiply: those that see all tokens.
+    fn linears(&mut self) -> Vec<&mut Linear> {
+        let mut all = match &mut self.mixer {
+            Mixer::Attention(heads) => vec![&mut heads.qkv],
+            Mixer::Mla(mla) => [&mut mla.down].into_iter().chain(mla.query.as_mut().map(|(_, up)| up)).collect(),
+            Mixer::DeltaNet(net) => vec![&mut net.input],
+        };
+        all.push(&mut self.output);
+        match &mut self.mlp {
+            FeedForward::Dense(Mlp::Gated(GatedMlp { gate_up: up, down, .. }) | Mlp::Gelu { up, down }) => all.extend([up, down]),
+            FeedForward::Moe(moe) => all.extend(moe.shared.iter_mut().flat_map(|shared| [&mut shared.gate_up, &mut shared.down])),
+        }
+        all
+    }
+}

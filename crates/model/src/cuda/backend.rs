@@ -1,0 +1,268 @@
+//! The CUDA backend's operations. Hidden states stay in f32, as on the CPU; matmuls are in the engine's dtype.
+//!
+//! The host only launches: it runs ahead of the device by as many layers as it can, and reports each layer when its pages are in host
+//! memory. What it waits for is the sampled tokens.
+
+use std::sync::Arc;
+
+use millrace_checkpoint::{ModelSpec, spec};
+use millrace_core::device::{DeviceReport, Prefetch};
+use millrace_core::layout::KvLayout;
+use millrace_kernels::cuda::{Ops, attention_kernel};
+use millrace_kernels::{KvSlab, Team};
+use tch::{Device, Kind, NoGradGuard, Tensor};
+
+use crate::backend::recurrent::{self, Segment};
+use crate::backend::weights::{DeltaNet, Heads, Latent, Layer, Mlp, Model, Moe, Norm};
+use crate::backend::{Backend, PassInput, Tail, attention_shape};
+use crate::cuda::attention::{self, Attention};
+use crate::cuda::experts::Experts;
+use crate::cuda::layer::{Absorbed, HeadNorms};
+use crate::cuda::plan::{self, Ground, Plan, Spans};
+use crate::cuda::pool::Pool;
+use crate::cuda::rope::{Angles, Rope};
+use crate::cuda::sample::{Launched, SamplePlan};
+use crate::cuda::spills::{Landing, Spills};
+use crate::cuda::weights::Linear;
+use crate::sampler::Output;
+use crate::{ModelError, Settings, tensors};
+
+/// Rows of a step with drafts. A step on a GPU is bound by memory up to about this many.
+const DRAFT_ROWS_MAX: usize = 64;
+
+pub(crate) struct Cuda {
+    ropes: Vec<Rope>,
+    attention: Attention,
+    pool: Pool,
+    /// The kernels for sampling and experts; `None` on the CPU device.
+    ops: Option<Ops>,
+    layout: KvLayout,
+    /// Whether the paged kernel is for this model.
+    pages: bool,
+    is_recurrent: bool,
+    device: Device,
+    team: Team,
+}
+
+/// Everything that a pass uploads is in here before its first layer is launched, because an upload waits for the device.
+pub(crate) struct Pass<'a> {
+    /// Blocks on their way to the device. This and `spills` wait when dropped, so they come before the tensors that the copies read.
+    arriving: Vec<Landing>,
+    spills: Spills,
+    /// Of the tokens that are still computed.
+    plan: Plan,
+    /// The indices of the tail's tokens, and the plan that [`Backend::keep_tail`] swaps with `plan`.
+    tail: Option<(Tensor, Plan)>,
+    sampling: SamplePlan<'a>,
+    /// For each RoPE.
+    angles: Vec<Angles>,
+    segments: Vec<Segment>,
+    /// What recurrent layers write.
+    state_spans: Option<Spans>,
+    /// `[tokens, hidden]` in f32.
+    hidden: Tensor,
+    /// `[tokens, ..]` in the engine's dtype.
+    mixed: Tensor,
+    /// `[tokens, heads, head_dim]`: their sigmoid multiplies what attention gives.
+    gates: Option<Tensor>,
+    launched: Option<Launched>,
+    _no_grad: NoGradGuard,
+}
+
+impl Cuda {
+    /// Opens the device, and makes a pool there for `blocks` of the scheduler's blocks.
+    pub(crate) fn new(
+        spec: &ModelSpec,
+        (layout, slab): (KvLayout, &Arc<KvSlab>),
+        Settings { device, dtype, compute, .. }: Settings,
+        blocks: usize,
+    ) -> Result<Self, ModelError> {
+        let (kind, shape) = (tensors::kind(dtype), attention_shape(spec, layout));
+        let pool = Pool::new(shape, (layout, kind), slab, (blocks, 1 + usize::from(spec.long_rope().is_some())), device)?;
+        let ops = if let Device::Cuda(ordinal) = device { Some(Ops::open(ordinal, shape.element)?) } else { None };
+        let flash = attention::flash(&shape, ops.as_ref().map(Ops::capability));
+        let has_sinks = |layer: &spec::Layer| matches!(&layer.mixer, spec::Mixer::Attention(heads) if heads.sinks.is_some());
+        Ok(Self {
+            ropes: spec.ropes.iter().map(|rope| Rope::new(rope, device)).collect::<Result<_, _>>()?,
+            attention: Attention { windows: spec.windows(), kind, flash },
+            pool,
+            ops,
+            layout,
+            pages: attention_kernel(&shape).is_some() && !spec.layers.iter().any(has_sinks),
+            is_recurrent: recurrent::is_recurrent(spec),
+            device,
+            team: Team::new(compute.threads.max(1)),
+        })
+    }
+
+    fn ground(&self) -> Ground<'_> {
+        let Self { layout, attention, pages, device, .. } = self;
+        Ground { layout, windows: &attention.windows, pages: *pages, flash: attention.flash.is_some(), device: *device }
+    }
+
+    fn plan_tail(&self, tail: &Tail<'_>) -> Result<(Tensor, Plan), ModelError> {
+        let tokens: Vec<i64> = tail.tokens.iter().map(|token| *token as i64).collect();
+        Ok((plan::whole(&tokens, self.device)?, Plan::new(&self.pool.on_device(&tail.rows), self.ground())?))
+    }
+
+    /// The norm of the hidden states, in the engine's dtype.
+    fn normed(&self, pass: &Pass<'_>, norm: &Norm<Self>) -> Result<Tensor, ModelError> {
+        Ok(norm.apply(&pass.hidden)?.f_to_kind(self.attention.kind)?)
+    }
+}
+
+impl Backend for Cuda {
+    type Linear = Linear;
+    type Floats = Tensor;
+    type Router = Tensor;
+    type QkNorms = HeadNorms;
+    type Absorbed = Absorbed;
+    type Experts = Experts;
+    type Pass<'a> = Pass<'a>;
+
+    /// Whole blocks are uploaded before the first layer.
+    const READS_BY_LAYER: bool = false;
+
+    fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Pass<'a>, ModelError> {
+        let _no_grad = tch::no_grad_guard();
+        let (rows, arriving) = self.pool.arrive(input.rows, input.prefetches)?;
+        let (plan, block_tokens) = (Plan::new(&rows, self.ground())?, self.layout.block_tokens.into());
+        Ok(Pass {
+            arriving,
+            spills: Spills::default(),
+            sampling: SamplePlan::new(input.rows, self.device)?,
+            tail: input.tail.filter(|tail| !tail.rows.is_empty()).map(|tail| self.plan_tail(tail)).transpose()?,
+            angles: self.ropes.iter().map(|rope| rope.angles(&rows, &plan.positions)).collect::<Result<_, _>>()?,
+            segments: if self.is_recurrent { recurrent::segments(&rows, block_tokens) } else { Vec::new() },
+            state_spans: self.is_recurrent.then(|| plan.spans.whole(block_tokens)).transpose()?,
+            plan,
+            hidden: Tensor::new(),
+            mixed: Tensor::new(),
+            gates: None,
+            launched: None,
+            _no_grad,
+        })
+    }
+
+    fn embed(&mut self, pass: &mut Pass<'_>, model: &Model<Self>) -> Result<(), ModelError> {
+        pass.hidden = model.embedding.weight.f_index_select(0, &pass.plan.ids)?.f_to_kind(Kind::Float)?;
+        if let Some(scale) = model.embedding_scale {
+            pass.hidden = pass.hidden.f_mul_scalar(scale)?;
+        }
+        if let Some(positions) = &model.positions {
+            pass.hidden = pass.hidden.f_add(&positions.f_index_select(0, &pass.plan.positions)?)?;
+        }
+        Ok(())
+    }
+
+    fn qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError> {
+        let (qkv, gates) = heads.project(&self.normed(pass, &layer.input_norm)?)?;
+        pass.mixed = self.pool.split(layer.index, &qkv, heads.norms.as_ref(), pass.angles(layer), &pass.plan)?;
+        pass.gates = gates;
+        Ok(())
+    }
+
+    fn mla_qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, mla: &Latent<Self>) -> Result<(), ModelError> {
+        let [queries, cached] = mla.project(&self.normed(pass, &layer.input_norm)?, pass.angles(layer))?;
+        pass.mixed = queries;
+        self.pool.store(layer.index, &cached, &pass.plan)
+    }
+
+    fn delta_net(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, net: &DeltaNet<Self>) -> Result<(), ModelError> {
+        pass.mixed = net.mix(&self.normed(pass, &layer.input_norm)?, &pass.segments, &self.pool, layer.index)?;
+        Ok(())
+    }
+
+    fn write_back(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, report: &mut dyn FnMut(u16)) -> Result<(), ModelError> {
+        // Pages that arrive are locked until they are through, and a step may write into one that it reads.
+        pass.arriving.drain(..).try_for_each(|landing| landing.wait())?;
+        let spans = pass.state_spans.as_ref().filter(|_| layer.is_recurrent()).unwrap_or(&pass.plan.spans);
+        self.pool.spill(layer.index, spans, &mut pass.spills, report)
+    }
+
+    fn keep_tail(&mut self, pass: &mut Pass<'_>) -> Result<(), ModelError> {
+        let (tokens, plan) = pass.tail.as_mut().expect("the pass has a tail");
+        // The old plan stays alive: the side stream still reads its spans.
+        std::mem::swap(&mut pass.plan, plan);
+        for activations in [&mut pass.hidden, &mut pass.mixed].into_iter().chain(&mut pass.gates) {
+            *activations = activations.f_index_select(0, tokens)?;
+        }
+        Ok(())
+    }
+
+    fn attend(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, sinks: Option<&Tensor>) -> Result<(), ModelError> {
+        pass.mixed = self.attention.attend((layer.index, sinks), &pass.mixed, &pass.plan, &self.pool)?;
+        if let Some(gates) = pass.gates.take() {
+            pass.mixed = pass.mixed.f_mul(&gates.f_sigmoid()?)?;
+        }
+        Ok(())
+    }
+
+    fn mla_values(&mut self, pass: &mut Pass<'_>, mla: &Latent<Self>) -> Result<(), ModelError> {
+        pass.mixed = mla.values(&pass.mixed)?;
+        Ok(())
+    }
+
+    fn project_add(&mut self, pass: &mut Pass<'_>, output: &Linear, norm: Option<&Norm<Self>>) -> Result<(), ModelError> {
+        pass.add(output.apply(&pass.mixed.f_flatten(1, -1)?)?, norm)
+    }
+
+    fn mlp_add(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, mlp: &Mlp<Self>) -> Result<(), ModelError> {
+        pass.add(mlp.apply(&self.normed(pass, &layer.mlp_norm)?)?, layer.mlp_output_norm.as_ref())
+    }
+
+    fn moe_add(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError> {
+        let out = moe.apply(&layer.mlp_norm.apply(&pass.hidden)?, self.attention.kind, self.ops.as_ref())?;
+        pass.add(out, layer.mlp_output_norm.as_ref())
+    }
+
+    fn poll(&mut self, pass: &mut Pass<'_>, report: &mut dyn FnMut(u16)) {
+        pass.spills.report(report);
+    }
+
+    fn logits(&mut self, pass: &mut Pass<'_>, model: &Model<Self>) -> Result<(), ModelError> {
+        let mut logits = model.head().apply(&self.normed(pass, &model.norm)?)?.f_to_kind(Kind::Float)?;
+        if let Some(cap) = model.logit_softcap {
+            logits = logits.f_div_scalar(cap)?.f_tanh()?.f_mul_scalar(cap)?;
+        }
+        pass.launched = Some(pass.sampling.launch(logits, self.ops.as_ref())?);
+        Ok(())
+    }
+
+    fn finish(&mut self, mut pass: Pass<'_>, report: &mut dyn FnMut(u16)) -> Result<Output, ModelError> {
+        pass.spills.wait(report)?;
+        self.pool.wait()?;
+        pass.launched.as_ref().map_or_else(|| Ok(Output::default()), |launched| pass.sampling.finish(launched, self.ops.as_ref()))
+    }
+
+    fn team(&self) -> &Team {
+        &self.team
+    }
+
+    fn draft_rows_max(&self) -> usize {
+        DRAFT_ROWS_MAX
+    }
+
+    fn device_report(&mut self, prefetches: &[Prefetch]) -> Option<DeviceReport> {
+        Some(self.pool.report(prefetches))
+    }
+
+    /// After some errors a CUDA context refuses everything, for as long as the process lives: whether a number cannot be brought there and back.
+    fn is_lost(&self) -> bool {
+        let there = Tensor::f_from_slice(&[1.0f32]).and_then(|one| one.f_to_device(self.device));
+        there.and_then(|one| one.f_to_device(Device::Cpu)).is_err()
+    }
+}
+
+impl Pass<'_> {
+    fn angles(&self, layer: &Layer<Cuda>) -> Option<&Angles> {
+        layer.rope.map(|rope| &self.angles[rope])
+    }
+
+    /// `hidden += norm(out)`.
+    fn add(&mut self, out: Tensor, norm: Option<&Norm<Cuda>>) -> Result<(), ModelError> {
+        let out = if let Some(norm) = norm { norm.apply(&out)? } else { out };
+        let _ = self.hidden.f_add_(&out)?;
+        Ok(())
+    }
+}
