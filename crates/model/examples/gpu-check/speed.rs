@@ -7,7 +7,8 @@
 use std::time::Instant;
 
 use millrace_checkpoint::{
-    Architecture, Attention, AttentionKind, Grouped, Mlp, MlpKind, ModelConfig, Norm, NormKind, Positions, Rope, Scaling,
+    Architecture, Attention, AttentionKind, Extras, Grouped, Mlp, MlpKind, ModelConfig, ModelSpec, Norm, NormKind, Positions, Rope,
+    Scaling,
 };
 use millrace_core::device::Prefetch;
 use millrace_core::engine::{Engine, EngineError, Row, Step};
@@ -117,7 +118,7 @@ pub fn measure(ordinal: usize, layers: Option<usize>) -> Result<(), Box<dyn std:
 /// Blocks of the pool beside a model of `layers` layers; `None` where too few fit.
 fn slots(layers: usize, free_bytes: u64) -> Option<usize> {
     let (config, layout) = llama_8b(layers);
-    let weights: usize = config.tensors().iter().map(|(_, shape)| shape.iter().product::<usize>()).sum();
+    let weights = ModelSpec::new(&config, &Extras::default()).parameters();
     let rest = free_bytes.checked_sub((weights * size_of::<half::bf16>()) as u64 + RESERVE_BYTES)?;
     Some((rest as usize / layout.block_bytes()).min(SLOTS_MAX)).filter(|slots| *slots >= SLOTS_MIN)
 }
