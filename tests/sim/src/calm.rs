@@ -3,10 +3,11 @@
 
 use millrace_core::cluster::NodeState;
 use millrace_core::ids::Time;
+use millrace_core::version::Version;
 use millrace_log::Role;
 
 use crate::event::Event;
-use crate::plan::Faults;
+use crate::plan::{Faults, REPLICAS};
 use crate::process::{HostState, Process};
 use crate::world::World;
 
@@ -98,7 +99,9 @@ impl World {
         }
         let first = replicas[0].cluster().snapshot();
         assert!(replicas.iter().all(|replica| replica.cluster().snapshot() == first), "I6: replicas differ after the same entries");
-        None
+        let common = self.hosts[..REPLICAS].iter().fold(Version::MAX, |all, host| all.min(host.version));
+        (replicas[0].cluster().version() != common.for_log())
+            .then(|| format!("I11: the cluster version is not {}", common.for_log()))
     }
 
     fn node_unrest(&self, host: &HostState) -> Option<String> {

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use millrace_control::types::{FailureKind, Prompt};
+use millrace_control::types::{FailureKind, NodeEvent, RequestSpec};
 use millrace_core::ids::{NodeId, TokenId};
-use millrace_core::message::Message;
 use millrace_core::sampling::Sampling;
 
 use crate::callers::{Caller, TENANTS};
 use crate::event::{Client, Event, Host, RequestEvent};
 use crate::gateway::name;
+use crate::logits;
 use crate::memory::{RESERVED_TOKENS, undisturbed};
 use crate::plan::REPLICAS;
 use crate::world::World;
@@ -49,13 +49,20 @@ impl World {
             ignore_eos: self.random.chance(100),
         };
         let id = self.gateway.requests.len() as Client + 1;
-        let expected = undisturbed(name(id, 0), &tokens, &sampling, &self.plan);
         let Caller { tenant, salt } = Caller::of_client(id);
-        let (tenant, cache_salt) = (TENANTS[tenant].to_owned(), salt.to_vec());
-        let ttft_max = self.random.chance(self.plan.own_slo).then(|| Duration::from_millis(self.random.pick(&OWN_SLOS_MS)));
-        let prompt = Prompt { tokens, sampling, tenant, cache_salt, ttft_max, answer: None, trace: [0; 25] };
+        let mut spec = RequestSpec::new(TENANTS[tenant].to_owned(), tokens, sampling);
+        spec.cache_salt = salt.to_vec();
+        spec.ttft_max = self.random.chance(self.plan.own_slo).then(|| Duration::from_millis(self.random.pick(&OWN_SLOS_MS)));
+        if self.random.chance(self.plan.logits) {
+            spec.options.logits = logits::draw(&mut self.random);
+        }
+        if self.random.chance(self.plan.prioritized) {
+            // An older link takes a minute a level off the budget. The product's day allows that, and these clients' seconds do not.
+            spec.priority = self.random.pick(if self.plan.mixed { &[1, 2] } else { &[-1, 1] });
+        }
+        let expected = undisturbed(name(id, 0), &spec.tokens, &spec.sampling, &spec.options.logits, &self.plan);
         let home = self.random.below(REPLICAS as u64) as Host;
-        self.gateway.open(home, prompt, expected, self.now.after(budget_us));
+        self.gateway.open(home, spec, expected, self.now.after(budget_us));
         self.schedule(budget_us, Event::Request(id, RequestEvent::Deadline));
         id
     }
@@ -70,7 +77,7 @@ impl World {
             prompt.extend(system.take(length));
         } else if earlier > 0 && self.random.chance(self.plan.shared) {
             let id = self.random.below(earlier) + 1;
-            let model = self.gateway.requests[&id].prompt();
+            let model = &self.gateway.requests[&id].spec().tokens;
             let take = self.random.below(model.len() as u64 + 1) as usize;
             prompt.extend_from_slice(&model[..take.min(length)]);
         }
@@ -94,15 +101,10 @@ impl World {
     }
 
     /// A node says something to the gateway on a host.
-    pub(crate) fn tell_gateway(&mut self, host: Host, from: NodeId, message: Message) {
+    pub(crate) fn tell_gateway(&mut self, host: Host, from: NodeId, event: NodeEvent) {
         let mut gateway = std::mem::take(&mut self.gateway);
         if let Some(desk) = self.desk(host) {
-            match message {
-                Message::Token(token) => gateway.token(from, token, desk),
-                Message::Failed(failed) => gateway.failed(from, failed, desk),
-                Message::Handover(stats) => gateway.handover(from, stats, desk),
-                other => panic!("a gateway got {other:?}"),
-            }
+            gateway.hear(from, event, desk);
         }
         self.gateway = gateway;
     }

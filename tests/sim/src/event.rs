@@ -2,11 +2,13 @@
 
 use std::fmt;
 
-use millrace_core::cluster::NodeState;
+use millrace_control::types::NodeEvent;
+use millrace_core::cluster::{Entry, NodeState};
 use millrace_core::ids::{AttemptId, NodeId, ReplicaId};
 use millrace_core::message::{Frame, Hello, Message, Peer, Role};
 pub use millrace_core::node::{LinkNo, SpanJob};
 use millrace_core::tier::{Job, Medium};
+use millrace_core::version::Version;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::quic::QuicEvent;
@@ -70,16 +72,19 @@ pub enum Event {
     SetState(Host, NodeState),
     /// A process starts on a host that has none.
     Start(Host),
+    /// A rolling upgrade goes on with another host.
+    Upgrade,
 }
 
-/// A message whose text is short.
-pub struct Said(pub Box<Message>);
+/// A frame whose text is short.
+pub struct Said(pub Box<Frame>);
 
 impl fmt::Debug for Said {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.0 {
-            Message::Raft(frame) => write!(f, "Raft({} bytes, {:016x})", frame.len(), xxh3_64(frame)),
-            message => message.fmt(f),
+            Frame::Message(Message::Raft(frame)) => write!(f, "Raft({} bytes, {:016x})", frame.len(), xxh3_64(frame)),
+            Frame::Message(message) => message.fmt(f),
+            frame => frame.fmt(f),
         }
     }
 }
@@ -97,19 +102,21 @@ impl fmt::Debug for Later {
 #[derive(Debug)]
 pub enum ReplicaEvent {
     /// A link to another replica is up.
-    ReplicaUp(ReplicaId, LinkNo),
+    ReplicaUp(ReplicaId, LinkNo, Version),
     /// A node's link is up, with its first words.
-    NodeUp(LinkNo, Role, Box<Hello>),
+    NodeUp(LinkNo, Version, Role, Box<Hello>),
     /// A node's transport has acknowledged what the replica sent.
     Acknowledged(LinkNo),
     /// A link is gone.
     Down(LinkNo),
-    /// A message on a link.
-    Message(LinkNo, Box<Message>),
+    /// A frame on a link.
+    Frame(LinkNo, Box<Frame>),
     /// An operator's question and its number.
     Operator(u64, Asked),
     /// An operator cordons, drains or readmits a node.
     SetState(NodeId, NodeState),
+    /// An operator has this entry written, if the cluster version allows it.
+    Propose(Entry),
 }
 
 /// How a KV stream gets on.
@@ -145,7 +152,7 @@ pub enum RequestEvent {
 #[allow(clippy::large_enum_variant, reason = "a few live at a time")]
 pub enum Act {
     /// Say this on a link.
-    Send(LinkNo, Message),
+    Send(LinkNo, Frame),
     /// Reach this node.
     Dial(Peer),
     /// Give a link up.
@@ -159,7 +166,7 @@ pub enum Act {
     /// The process is over.
     Exit,
     /// A node says something to the gateway of this replica.
-    Gateway(NodeId, Message),
+    Gateway(NodeId, NodeEvent),
     /// The gateway of this replica looks after its requests.
     Look,
     /// What an operator gets.
@@ -170,10 +177,7 @@ pub enum Act {
 
 /// What a node with tiers wants done.
 #[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "a few live at a time")]
 pub enum TierAct {
-    /// Send a frame of protocol 3.
-    Send(LinkNo, Frame),
     /// Do a storage job; a write has its block's pages.
     Storage(Medium, Job, Vec<Vec<u64>>),
     /// A tier has gone down.

@@ -2,7 +2,7 @@
 
 use millrace_core::cluster::NodeState;
 use millrace_core::ids::Time;
-use millrace_core::node::Input;
+use millrace_core::node::NodeInput;
 
 use crate::event::{Event, Host, LinkNo, ReplicaEvent};
 use crate::plan::REPLICAS;
@@ -46,11 +46,11 @@ impl World {
     }
 
     /// An operator stops a node; a replica has no other end than a crash.
-    fn stop(&mut self, host: Host) {
+    pub(crate) fn stop(&mut self, host: Host) {
         let life = self.hosts[host].life;
         match host < REPLICAS {
             true => self.crash(host),
-            false => self.tell_node(host, life, Input::Stop),
+            false => self.tell_node(host, life, NodeInput::Stop),
         }
     }
 

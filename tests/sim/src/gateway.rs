@@ -7,14 +7,14 @@ use std::time::Instant;
 
 use millrace_control::migrate;
 use millrace_control::place::NotPlaced;
-use millrace_control::registry::Input;
-use millrace_control::request::{Effect, Request as Machine, Running};
-use millrace_control::types::{ATTEMPTS_MAX, Delivered, Event, FailureKind, Prompt, SubmitError, Usage};
+use millrace_control::request::{Action, RequestState as Machine, Running};
+use millrace_control::types::{ATTEMPTS_MAX, FailureKind, NodeEvent, Output, RequestSpec, SubmitError, Usage};
 use millrace_core::ids::{AttemptId, Epoch, NodeId, RequestId, Time, TokenId};
-use millrace_core::message::{AttemptFailed, FailKind, Finish, HandoverStats, Message, Role, TokenOut};
+use millrace_core::message::{AttemptFailed, FailKind, Finish, Frame, Role, ScoredToken, Scores, TokenOut};
 use millrace_core::sampling::mix;
 
 use crate::event::{Client, Host, LinkNo};
+use crate::logits;
 use crate::placements::Placements;
 use crate::plan::{Plan, REPLICAS};
 use crate::replica::Replica;
@@ -46,7 +46,7 @@ pub struct Request {
     pub home: Host,
     /// Gateways that were asked before.
     moves: u16,
-    prompt: Prompt,
+    spec: RequestSpec,
     /// The undisturbed answer.
     expected: Vec<TokenId>,
     /// So many of its tokens the client has.
@@ -66,7 +66,7 @@ pub struct Request {
 #[allow(clippy::large_enum_variant, reason = "a few live at a time")]
 pub enum Act {
     /// Say this on a link.
-    Send(LinkNo, Message),
+    Send(LinkNo, Frame),
     /// The request is due after so many microseconds.
     DueIn(u64, Client),
 }
@@ -126,9 +126,9 @@ impl Gateway {
     }
 
     /// A client's request; its front asks a gateway at once.
-    pub fn open(&mut self, home: Host, prompt: Prompt, expected: Vec<TokenId>, until: Time) {
+    pub fn open(&mut self, home: Host, spec: RequestSpec, expected: Vec<TokenId>, until: Time) {
         let id = self.requests.len() as Client + 1;
-        let request = Request { home, moves: 0, prompt, expected, delivered: 0, until, machine: None, faults: 0, end: None };
+        let request = Request { home, moves: 0, spec, expected, delivered: 0, until, machine: None, faults: 0, end: None };
         self.requests.insert(id, request);
         self.live.insert(id);
         self.acts.push(Act::DueIn(0, id));
@@ -164,11 +164,11 @@ impl Gateway {
     /// Starts a request at a gateway, after the tokens that its client has.
     fn submit(&mut self, id: Client, desk: Desk<'_>) -> Result<Machine, SubmitError> {
         let (request, rules) = (&self.requests[&id], &desk.replica.gateway);
-        let delivered = Delivered { tokens: request.expected[..request.delivered].to_vec(), cached_tokens: 0 };
-        let name = name(id, request.moves);
-        rules.check(&request.prompt, &delivered)?;
+        let (mut spec, name) = (request.spec.clone(), name(id, request.moves));
+        spec.delivered = request.expected[..request.delivered].to_vec();
+        rules.validate(&spec)?;
         rules.registry.open(name)?;
-        let mut machine = Machine::resumed(desk.clock, name, request.prompt.clone(), delivered);
+        let mut machine = Machine::new(desk.clock, name, spec);
         self.placements.submitted(desk, &machine);
         let placed = self.place(id, &mut machine, desk);
         rules.admit(desk.clock, &mut machine, placed).inspect_err(|_| rules.close(desk.clock, name))?;
@@ -197,24 +197,30 @@ impl Gateway {
             self.tell(id, desk, "cancelled", |machine, _| machine.cancel(kind, "the client waits no longer"));
         }
         if self.live.contains(&id) {
-            self.deliver(id, Event::Failed { kind, detail: "no gateway has it".into() });
+            self.deliver(id, Output::Failed { kind, detail: "no gateway has it".into() });
         }
     }
 
-    /// A token from the node `from`. It must be right, whether or not it still counts.
-    pub fn token(&mut self, from: NodeId, token: TokenOut, desk: Desk<'_>) {
-        let id = client(token.attempt.request);
-        self.requests[&id].check(&token);
-        self.input(token.attempt, desk, "a token is missing", Input::Token(from, token));
+    /// The node `from` says something about an attempt. A token must be right, whether or not it still counts.
+    pub fn hear(&mut self, from: NodeId, event: NodeEvent, desk: Desk<'_>) {
+        let id = client(event.attempt().request);
+        let what = match &event {
+            NodeEvent::Token(token) => {
+                self.requests[&id].check(token);
+                "a token is missing".to_owned()
+            }
+            NodeEvent::Failed(failed) => {
+                self.check_failure(failed);
+                format!("{:?}", failed.kind)
+            }
+            _ => "handed over".to_owned(),
+        };
+        desk.replica.gateway.hear(desk.clock, from, &event);
+        self.tell(id, desk, &what, |machine, now| machine.handle(now, from, event));
+        self.look_after(id, desk);
     }
 
-    /// A hand-over is done.
-    pub fn handover(&mut self, from: NodeId, stats: HandoverStats, desk: Desk<'_>) {
-        self.input(stats.attempt, desk, "handed over", Input::Handover(from, stats));
-    }
-
-    /// The node `from` gave up on an attempt.
-    pub fn failed(&mut self, from: NodeId, failed: AttemptFailed, desk: Desk<'_>) {
+    fn check_failure(&self, failed: &AttemptFailed) {
         let (attempt, kind, detail) = (failed.attempt, failed.kind, &failed.detail);
         if self.running(attempt).is_some() {
             assert!(kind != FailKind::BadTicket, "I3: a node does not understand a ticket of this gateway: {detail}");
@@ -222,14 +228,6 @@ impl Gateway {
             let honest = kind != FailKind::Integrity || self.damaged.contains(&attempt);
             assert!(honest, "I2: {attempt}: KV that nobody damaged is refused: {detail}");
         }
-        self.input(attempt, desk, &format!("{kind:?}"), Input::Failed(from, failed));
-    }
-
-    fn input(&mut self, attempt: AttemptId, desk: Desk<'_>, what: &str, input: Input) {
-        let id = client(attempt.request);
-        desk.replica.gateway.observe(desk.clock, attempt.request, &input);
-        self.tell(id, desk, what, |machine, now| migrate::take(now, machine, input));
-        self.look_after(id, desk);
     }
 
     /// An attempt, if it runs.
@@ -279,12 +277,13 @@ impl Gateway {
         let rules = &desk.replica.gateway;
         while let Some(effect) = machine.poll() {
             match effect {
-                Effect::Deliver(event) => self.deliver(id, event),
-                Effect::Cancel(peer, attempt) => rules.nodes.cancel(&peer.name, attempt),
-                Effect::Place => {
+                Action::Deliver(event) => self.deliver(id, event),
+                Action::Cancel(peer, attempt) => rules.nodes.cancel(&peer.name, attempt),
+                Action::Place => {
                     let placed = self.place(id, &mut machine, desk);
                     migrate::retried(desk.clock, &mut machine, placed);
                 }
+                other => panic!("{other:?} is not simulated"),
             }
         }
         self.acts.extend(desk.replica.take_sent().into_iter().map(|(link, message)| Act::Send(link, message)));
@@ -305,21 +304,25 @@ impl Gateway {
     }
 
     /// The client gets something; nothing comes after the last.
-    fn deliver(&mut self, id: Client, event: Event) {
+    fn deliver(&mut self, id: Client, event: Output) {
         let Some(request) = self.requests.get_mut(&id) else { return };
         assert_eq!(request.end, None, "I4: request {id} has ended and gets {event:?}");
         let end = match event {
-            Event::Prefilled { .. } => return,
-            Event::Token { index, token, .. } => {
+            Output::Prefilled { .. } => return,
+            Output::Token { index, token, scores, .. } => {
                 let next = (request.delivered as u32, request.expected.get(request.delivered).copied());
                 assert_eq!((index, Some(token)), next, "I4: request {id}: this is not its next token");
+                request.check_scores(id, index, token, &scores);
                 request.delivered += 1;
+                self.placements.coverage.scored_tokens += u64::from(scores.token.is_some());
+                self.placements.coverage.scored_prompts += u64::from(!scores.prompt.is_empty());
                 return;
             }
-            Event::Finished { usage, .. } => request.finished(id, &usage, self.pins),
+            Output::Finished { stats, .. } => request.finished(id, &stats.usage, self.pins),
             // The front asks another gateway, which may reach some.
-            Event::Failed { kind: FailureKind::NoNodes, .. } => return self.move_on(id),
-            Event::Failed { kind, detail } => request.failed(id, kind, &detail),
+            Output::Failed { kind: FailureKind::NoNodes, .. } => return self.move_on(id),
+            Output::Failed { kind, detail } => request.failed(id, kind, &detail),
+            other => panic!("{other:?} is not simulated"),
         };
         request.end = Some(end);
         self.live.remove(&id);
@@ -332,13 +335,13 @@ impl Gateway {
         if machine.next_attempt().attempt == 0 && mix(id) % 1000 < plan.whole {
             avoid.extend(replica.cluster().nodes().filter(|n| n.role == Role::Decode).map(|n| n.node));
         }
-        let placed = replica.gateway.place(clock, machine, &avoid);
+        let placed = replica.gateway.route(clock, machine, &avoid);
         self.placements.check(desk, machine, &avoid);
-        let mut assignment = placed?;
+        let mut placement = placed?;
         // The product gives a day. Here it is what the client has left, so that nodes see deadlines pass.
-        assignment.ticket.budget_us = self.requests[&id].until.since(desk.now);
-        let (prefill, split) = (assignment.prefill.node, assignment.ticket.decode.is_some());
-        let sent = replica.gateway.send(clock, machine, assignment);
+        placement.assignment.ticket.budget_us = self.requests[&id].until.since(desk.now);
+        let (prefill, split) = (placement.prefill.node, placement.assignment.ticket.decode.is_some());
+        let sent = replica.gateway.assign(clock, machine, placement);
         assert!(sent.is_ok() || machine.holder() == Some(prefill), "usable nodes are linked");
         self.split += u64::from(split && sent.is_ok());
         sent
@@ -351,26 +354,32 @@ impl Request {
         self.machine.as_ref()?.decoding().map(|peer| peer.name.as_str())
     }
 
-    /// The prompt, for other prompts to begin like it.
-    pub fn prompt(&self) -> &[TokenId] {
-        &self.prompt.tokens
+    /// What the client asked for.
+    pub const fn spec(&self) -> &RequestSpec {
+        &self.spec
     }
 
     /// What a node says is a token of the undisturbed answer, and the last one ends it. This is looked at when it comes, because the machine
     /// drops what it has already.
-    fn check(&self, token: &TokenOut) {
+    fn check(&self, ScoredToken { token, scores, .. }: &ScoredToken) {
         let TokenOut { attempt, index, finish, .. } = token;
         let (count, all) = (*index as usize + 1, self.expected.len());
         let right = self.expected.get(count - 1).is_none_or(|expected| *expected == token.token);
         assert!(right, "I2: {attempt}: token {index} is not that of the undisturbed answer");
         assert_eq!(finish.is_some(), count == all, "I4: {attempt}: {finish:?} after {count} tokens of {all}");
-        let stops = self.prompt.sampling.is_end(token.token);
+        let stops = self.spec.sampling.is_end(token.token);
         assert!(finish.is_none_or(|finish| (finish == Finish::Stop) == stops), "I4: {attempt}: why it ends");
+        self.check_scores(client(attempt.request), *index, token.token, scores);
+    }
+
+    fn check_scores(&self, id: Client, index: u32, token: TokenId, scores: &Scores) {
+        let own = logits::scores(id, &self.spec.options.logits, &self.spec.tokens, index, token);
+        assert_eq!(*scores, own, "I12: request {id}: token {index} has other scores than its own");
     }
 
     /// The gateway says that the answer is over.
     fn finished(&self, id: Client, usage: &Usage, pins: bool) -> End {
-        let (prompt, delivered, all) = (self.prompt.tokens.len(), self.delivered, self.expected.len());
+        let (prompt, delivered, all) = (self.spec.tokens.len(), self.delivered, self.expected.len());
         let counted = (usage.prompt_tokens as usize, usage.completion_tokens as usize);
         assert_eq!(counted, (prompt, delivered), "I4: request {id}: usage");
         // An answer that has begun ends where the pools end, and without pins they hold all.

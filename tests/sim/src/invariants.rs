@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use millrace_core::cluster::{Answer, Cluster, Command, DeltaVerdict};
-use millrace_core::engine::Step;
+use millrace_core::cluster::{Answer, Cluster, Command, DeltaVerdict, Entry};
+use millrace_core::engine::StepInput;
 use millrace_core::ids::{AttemptId, BlockHash, Epoch, Generation, NodeId, SlotRef, Time};
-use millrace_core::message::{CacheReport, CacheResult, Delta, Message, PrefillStats, Ticket, TokenOut, Verified};
+use millrace_core::message::{CacheReport, CacheResult, Delta, Frame, Message, PrefillStats, Ticket, TokenOut, Verified};
 use millrace_log::Role;
 
 use crate::event::{Host, Life, LinkNo, SpanJob};
@@ -81,9 +81,13 @@ impl Watch {
     }
 
     /// A process, which is `node` in its incarnation, says something.
-    pub fn says(&mut self, process: Process, node: Option<(NodeId, Epoch)>, preempts: bool, message: &Message) {
+    pub fn says(&mut self, process: Process, node: Option<(NodeId, Epoch)>, preempts: bool, frame: &Frame) {
+        let message = match frame {
+            Frame::ScoredToken(scored) => return self.token(process, node, preempts, &scored.token),
+            Frame::Message(message) => message,
+            _ => return,
+        };
         match message {
-            Message::Token(token) => self.token(process, node, preempts, token),
             Message::Granted(granted) => {
                 let Some(seen) = self.attempts.get_mut(&granted.attempt) else { return };
                 assert_eq!(seen.decode, node, "I5: {} is granted by another incarnation than its ticket's", granted.attempt);
@@ -118,7 +122,7 @@ impl Watch {
     }
 
     /// A step begins.
-    pub fn computes(&mut self, process: Process, step: &Step) {
+    pub fn computes(&mut self, process: Process, step: &StepInput) {
         for row in &step.rows {
             let Some(seen) = self.attempts.get_mut(&row.attempt) else { continue };
             assert!(!seen.cancelled.contains(&process), "I3: {} is cancelled and computes on", row.attempt);
@@ -226,12 +230,12 @@ pub fn applied(cluster: &Cluster) -> BTreeMap<(NodeId, Epoch), u64> {
 }
 
 /// Compares what an entry did to the index with what the reports say of themselves. Gives how many reports did not fit.
-pub fn follows(before: &BTreeMap<(NodeId, Epoch), u64>, cluster: &Cluster, command: &Command, answer: &Answer) -> u64 {
+pub fn follows(before: &BTreeMap<(NodeId, Epoch), u64>, cluster: &Cluster, entry: &Entry, answer: &Answer) -> u64 {
     for ((node, epoch), seq) in &applied(cluster) {
         let old = before.get(&(*node, *epoch)).copied().unwrap_or(0);
         assert!(old <= *seq, "I6: the index has less of node {node} than before: {seq} after {old}");
     }
-    let (Command::Deltas(deltas), Answer::Deltas(verdicts)) = (command, answer) else { return 0 };
+    let (Entry::Command(Command::Deltas(deltas)), Answer::Deltas(verdicts)) = (entry, answer) else { return 0 };
     let mut now = before.clone();
     let expected = deltas.iter().map(|delta| expect(&mut now, cluster, delta));
     let wrong = expected.zip(verdicts).find(|(expected, (_, verdict))| expected != verdict);

@@ -3,10 +3,11 @@
 //!
 //! What is real: `node` with all that is in it (`batch`, `transfer`, `publish`), `cluster`, `holders`, `route`, the replicated log
 //! (`millrace-log`: raft-rs, its files, its snapshots) of three replicas over disks that lose what was not synced, and the coordinator's
-//! rules (`millrace-control`: admission, placement, migration, joins, leases, cache reports).
+//! rules (`millrace-control`: admission, placement, migration, joins, leases, cache reports). Every frame goes through the
+//! real codec at its link's protocol version (`wire`).
 //! What is modelled: the shell of a node (`node`), links and KV streams (`net`;
 //! in some worlds they are real QUIC, `quic`), the tasks of a replica (`replica`) and of its requests (`gateway`), KV memory
-//! and the arithmetic of the `checksum` engine (`memory`), so that a lost, stale or misplaced cell changes an answer.
+//! and the arithmetic of the `checksum` engine (`memory`, `logits`), so that a lost, stale or misplaced cell changes an answer.
 //!
 //! To find the way, follow an event. `plan` has drawn the world. `world` takes the earliest event of its queue (`event`). What concerns a
 //! process waits in its inbox until its loop has a turn (`process`), and the machine there says what it wants done (`event::Act`): that
@@ -22,6 +23,7 @@ mod event;
 mod fault;
 mod gateway;
 mod invariants;
+mod logits;
 mod memory;
 #[cfg(millrace_planted)]
 pub mod mutants;
@@ -38,6 +40,7 @@ mod random;
 mod reception;
 mod replica;
 pub mod tiers;
+mod wire;
 mod world;
 
 pub use placements::Coverage;

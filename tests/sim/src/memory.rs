@@ -7,13 +7,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use millrace_core::engine::Row;
+use millrace_core::engine::StepRow;
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::{AttemptId, BlockHash, RequestId, Slot, TokenId};
+use millrace_core::message::LogitsOptions;
 use millrace_core::pool::{PageOp, Resident};
 use millrace_core::sampling::{Sampling, mix, uniform};
 
 use crate::callers::Caller;
+use crate::logits::penalty;
 use crate::plan::Plan;
 
 /// Ids below this are never drawn.
@@ -126,14 +128,14 @@ impl Memory {
     }
 
     /// Computes one layer of a row: reads what is earlier, writes what is new, and gives the hash of all of it.
-    pub fn compute(&mut self, row: &Row, layer: u16) -> u64 {
+    pub fn compute(&mut self, row: &StepRow, layer: u16) -> u64 {
         let Some(window) = self.window(layer) else { return self.hash(row, layer, 0..row.end()) };
         let seen = |position: u32| (position + 1).saturating_sub(window as u32)..position + 1;
-        let token_row = |(&token, start): (&TokenId, u32)| Row { tokens: vec![token], start, ..row.clone() };
+        let token_row = |(&token, start): (&TokenId, u32)| StepRow::new(row.attempt, vec![token], start, row.table.clone());
         row.tokens.iter().zip(row.start..).map(token_row).fold(0, |_, row| self.hash(&row, layer, seen(row.start)))
     }
 
-    fn hash(&mut self, row: &Row, layer: u16, positions: std::ops::Range<u32>) -> u64 {
+    fn hash(&mut self, row: &StepRow, layer: u16, positions: std::ops::Range<u32>) -> u64 {
         let mut hash = mix(u64::from(layer) + 1 + (Caller::of(row.attempt.request).taint() << 16));
         for position in positions {
             let slot = row.table[position as usize / self.block_tokens];
@@ -163,15 +165,16 @@ pub fn digest(name: &BlockHash, layer: u16, words: &[u64]) -> u64 {
 }
 
 /// The answer of request `id` to `prompt` where nothing goes wrong and nobody else computes.
-pub fn undisturbed(id: RequestId, prompt: &[TokenId], sampling: &Sampling, plan: &Plan) -> Vec<TokenId> {
+pub fn undisturbed(id: RequestId, prompt: &[TokenId], sampling: &Sampling, logits: &LogitsOptions, plan: &Plan) -> Vec<TokenId> {
     let (layers, vocab) = (plan.model.layout.layers, plan.vocab);
     let length = prompt.len() + sampling.max_new as usize;
     let mut memory = Memory::new(length as u16).with_window(plan.window);
     let (mut answer, mut start, mut tokens) = (Vec::new(), 0, prompt.to_vec());
     while answer.len() < sampling.max_new as usize {
         let attempt = AttemptId { request: id, attempt: 0 };
-        let row = Row { attempt, tokens, start, table: vec![Slot(0)], sample: None };
-        let hashes: Vec<u64> = (0..layers).map(|layer| memory.compute(&row, layer)).collect();
+        let row = StepRow::new(attempt, tokens, start, vec![Slot(0)]);
+        let mut hashes: Vec<u64> = (0..layers).map(|layer| memory.compute(&row, layer)).collect();
+        hashes.push(penalty(logits, &[prompt, &answer].concat()));
         let next = token(&hashes, vocab, sampling, row.end());
         (start, tokens) = (row.end(), vec![next]);
         answer.push(next);
@@ -186,9 +189,9 @@ pub fn undisturbed(id: RequestId, prompt: &[TokenId], sampling: &Sampling, plan:
 mod tests {
     use super::*;
 
-    fn row(tokens: &[TokenId], start: u32, table: &[u32]) -> Row {
+    fn row(tokens: &[TokenId], start: u32, table: &[u32]) -> StepRow {
         let table = table.iter().map(|slot| Slot(*slot)).collect();
-        Row { attempt: AttemptId::default(), tokens: tokens.to_vec(), start, table, sample: None }
+        StepRow::new(AttemptId::default(), tokens.to_vec(), start, table)
     }
 
     #[test]

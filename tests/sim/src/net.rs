@@ -3,14 +3,16 @@
 //! live link, as QUIC promises, but for what a plan damages on purpose.
 
 use millrace_core::ids::AttemptId;
-use millrace_core::message::Message;
-use millrace_core::node::Input;
+use millrace_core::message::{Frame, Message};
+use millrace_core::node::NodeInput;
+use millrace_core::version::Version;
 
 use crate::event::{Event, Host, Life, LinkNo, Said, SpanJob, StreamEvent, StreamNo};
 use crate::memory::digest;
 use crate::node::Cell;
 use crate::plan::REPLICAS;
 use crate::process::Process;
+use crate::wire;
 use crate::world::World;
 
 /// Cells of a stream that arrive at a time.
@@ -79,13 +81,16 @@ impl World {
         self.numbers
     }
 
-    /// Puts a message on a link, if it is open.
-    pub(crate) fn send(&mut self, link: LinkNo, from_dialler: bool, message: Message) {
+    /// Puts a frame on a link, if it is open.
+    pub(crate) fn send(&mut self, link: LinkNo, from_dialler: bool, frame: Frame) {
         let (delay_us, again) = (self.delay(), self.random.chance(self.plan.faults.repeated));
+        let (version, coverage) = (self.link_versions[&link], &mut self.gateway.placements.coverage);
+        *if version == Version::MAX { &mut coverage.current_frames } else { &mut coverage.older_frames } += 1;
         if self.quic.is_some() {
-            (again && may_come_twice(&message)).then(|| self.quic_say(link, &message));
-            return self.quic_say(link, &message);
+            (again && may_come_twice(&frame)).then(|| self.quic_say(link, version, &frame));
+            return self.quic_say(link, version, &frame);
         }
+        let Some(message) = wire::carry(version, &frame) else { return };
         let Some(state) = self.links.get_mut(&link).filter(|l| l.open) else { return };
         let last = &mut state.last[usize::from(from_dialler)];
         let at = (self.now.0 + delay_us).max(*last + 1);
@@ -99,7 +104,7 @@ impl World {
         self.schedule(after_us, arrives(message));
     }
 
-    pub(crate) fn arrives(&mut self, link: LinkNo, to_dialler: bool, message: Box<Message>) {
+    pub(crate) fn arrives(&mut self, link: LinkNo, to_dialler: bool, message: Box<Frame>) {
         let Some(state) = self.links.get(&link).filter(|l| l.open) else { return };
         self.end_message(state.end(to_dialler), link, message);
     }
@@ -173,7 +178,7 @@ impl World {
             return self.dial_again(host, life, to);
         }
         let name = self.hosts[to].name.clone();
-        self.tell_node(host, life, Input::DialFailed { name, reason: "nobody answers".into() });
+        self.tell_node(host, life, NodeInput::DialFailed { name, reason: "nobody answers".into() });
     }
 
     /// Cuts all links between two hosts; those of QUIC are closed by the first.
@@ -263,7 +268,7 @@ impl World {
         stream.sent = true;
         let digest_sum = stream.cells.iter().fold(0u64, |sum, cell| sum.wrapping_add(cell.digest));
         let (host, life, attempt, span) = (stream.host, stream.life, stream.job.attempt, stream.job.span);
-        self.tell_node(host, life, Input::SpanSent { attempt, span, digest_sum });
+        self.tell_node(host, life, NodeInput::SpanSent { attempt, span, digest_sum });
     }
 
     /// The process at the other end of an open link that a host has, if it lives.
@@ -320,7 +325,7 @@ impl World {
         }
         let SpanJob { attempt, link, span, .. } = stream.job;
         let error = error.filter(|_| !stream.sent).map(str::to_owned);
-        self.tell_node(host, life, Input::SpanDrained { attempt, link, span, elapsed_us: 0, error });
+        self.tell_node(host, life, NodeInput::SpanDrained { attempt, link, span, elapsed_us: 0, error });
     }
 
     /// All links and streams of a process end with it.
@@ -345,6 +350,10 @@ fn damage_one(cells: &mut [Cell], stream: &[Cell], swap: bool) -> bool {
 }
 
 /// Messages that have no effect the second time, by design: they name what is past.
-fn may_come_twice(message: &Message) -> bool {
-    !matches!(message, Message::Assign(_) | Message::Open(_) | Message::Join(_) | Message::Leave { .. } | Message::Forward { .. })
+fn may_come_twice(frame: &Frame) -> bool {
+    let once = |message: &Message| matches!(message, Message::Join(_) | Message::Leave { .. } | Message::Forward { .. });
+    match frame {
+        Frame::Message(message) => !once(message),
+        _ => !matches!(frame, Frame::Assignment(_) | Frame::OpenTransfer(_)),
+    }
 }

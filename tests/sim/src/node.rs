@@ -5,19 +5,19 @@ mod beside;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use millrace_core::engine::Step;
+use millrace_core::engine::StepInput;
 use millrace_core::ids::{AttemptId, Time};
 use millrace_core::layout::Windows;
-use millrace_core::message::{Frame, Join, Message};
-use millrace_core::node::{self, Action, Effect, Input, Note};
+use millrace_core::message::{Assignment, Frame, Message};
+use millrace_core::node::{self, NodeInput, NodeOutput, NodeSetup, Note};
 use millrace_core::speculate::Speculation;
-use millrace_core::tier::{Done, Job, Medium};
+use millrace_core::tier::Job;
 use millrace_core::transfer::gate::Gate;
-use millrace_core::version::Version;
 
 pub use beside::Cell;
 
 use crate::event::{Act, LinkNo, TierAct};
+use crate::logits::Processors;
 use crate::memory::Memory;
 use crate::plan::Plan;
 
@@ -26,11 +26,9 @@ const EVENTS_PER_TURN: usize = 256;
 
 /// What waits for the drive loop.
 enum Waiting {
-    Input(Input),
+    Input(NodeInput),
     /// A stream wrote, or was refused: what stands behind the gate is looked at when it is told.
     Arrived(AttemptId),
-    Frame(LinkNo, Box<Frame>),
-    Done(Medium, Done),
 }
 
 /// A process of a node.
@@ -51,7 +49,8 @@ pub struct Node {
     /// Streams that were refused and of which the machine has not been told.
     refused: u32,
     /// The step that the engine computes, the hashes of its rows' layers so far, and when it began.
-    step: Option<(Step, Vec<Vec<u64>>, Time)>,
+    step: Option<(StepInput, Vec<Vec<u64>>, Time)>,
+    processors: Processors,
     /// The layers that the engine may begin; `None` stops its step.
     pub layer_limit: Option<u16>,
     /// Tokens of each ticket that was assigned: the last block of a sequence may be unfinished.
@@ -72,29 +71,27 @@ pub struct Node {
 
 impl Node {
     /// A process that has just started.
-    pub fn new(plan: &Plan, join: Join) -> Self {
-        let (name, layout) = (join.name.clone(), plan.model.layout);
+    pub fn new(plan: &Plan, mut setup: NodeSetup) -> Self {
+        let (name, layout) = (setup.join.name.clone(), plan.model.layout);
         let memory = Memory::new(layout.block_tokens).with_window(plan.window);
         let by_layer: Vec<_> = (0..layout.layers).map(|layer| memory.window(layer)).collect();
-        let mut machine = match Windows::new(&layout, &by_layer, usize::MAX) {
-            Some(windows) => {
-                let slots = windows.slots(plan.slots as usize) as u32;
-                node::Node::with_windows(join, plan.batch.clone(), windows, slots)
-            }
-            None => node::Node::new(join, plan.batch.clone()),
-        };
-        machine.enable_speculation(Speculation::new(3, 8));
+        setup.windows = Windows::new(&layout, &by_layer, usize::MAX).map(|windows| {
+            let slots = windows.slots(plan.slots as usize) as u32;
+            (windows, slots)
+        });
+        setup.speculation = Speculation::new(3, 8);
         Self {
             name,
             layers: plan.model.layout.layers,
             vocab: plan.vocab,
             pages: plan.slots as usize * usize::from(layout.layers),
             now: Time(0),
-            machine,
+            machine: node::Node::from_setup(setup),
             memory,
             gates: BTreeMap::new(),
             refused: 0,
             step: None,
+            processors: Processors::default(),
             layer_limit: Some(u16::MAX),
             tokens: BTreeMap::new(),
             inbox: VecDeque::new(),
@@ -108,21 +105,8 @@ impl Node {
     }
 
     /// Puts something in the queue of the drive loop.
-    pub fn push(&mut self, input: Input) {
+    pub fn push(&mut self, input: NodeInput) {
         self.inbox.push_back(Waiting::Input(input));
-    }
-
-    /// As [`Self::push`], for any frame.
-    pub fn push_frame(&mut self, link: LinkNo, frame: Frame) {
-        match frame {
-            Frame::Message(message) => self.push(Input::Message(link, Box::new(message))),
-            frame => self.inbox.push_back(Waiting::Frame(link, Box::new(frame))),
-        }
-    }
-
-    /// As [`Self::push`], for the result of a storage job.
-    pub fn push_done(&mut self, medium: Medium, done: Done) {
-        self.inbox.push_back(Waiting::Done(medium, done));
     }
 
     /// One turn of the drive loop: some events, then everything that is due. Gives what is to be done.
@@ -131,14 +115,14 @@ impl Node {
         for _ in 0..EVENTS_PER_TURN {
             let Some(waiting) = self.inbox.pop_front() else { break };
             if let Some(input) = self.input(waiting) {
-                self.machine.handle(now, input);
+                self.machine.feed(now, input);
             }
             self.act_on_all();
         }
         for _ in 0..std::mem::take(&mut self.refused) {
-            self.tell(Input::StreamRefused);
+            self.tell(NodeInput::StreamRefused);
         }
-        self.tell(Input::Turn);
+        self.tell(NodeInput::Turn);
         self.machine.check();
         // What arrives waits a while for the sender to come back on another link.
         let over_gone = self.machine.sends().find(|(link, _)| self.downs.contains(link));
@@ -156,7 +140,7 @@ impl Node {
             }
             let last = |act: &Act| {
                 let of = |message: &Message| matches!(message, Message::Received { attempt: a } | Message::Abort { attempt: a, .. } if *a == attempt);
-                matches!(act, Act::Send(to, message) if *to == link && of(message))
+                matches!(act, Act::Send(to, Frame::Message(message)) if *to == link && of(message))
             };
             let said = self.downs.contains(&link) || aborted.contains(&(link, attempt)) || self.acts.iter().any(last);
             assert!(said, "I1: {attempt}: {} receives no more and does not say so", self.name);
@@ -174,7 +158,7 @@ impl Node {
     }
 
     /// The step that the engine computes.
-    pub fn step(&self) -> Option<&Step> {
+    pub fn step(&self) -> Option<&StepInput> {
         self.step.as_ref().map(|(step, ..)| step)
     }
 
@@ -212,97 +196,83 @@ impl Node {
     }
 
     /// What the machine is told. Adds what only this shell knows, and keeps what the checks and the watcher ask for.
-    fn input(&mut self, waiting: Waiting) -> Option<Input> {
+    fn input(&mut self, waiting: Waiting) -> Option<NodeInput> {
         let mut input = match waiting {
             Waiting::Input(input) => input,
-            Waiting::Arrived(attempt) => Input::Standing(attempt, self.gates.get(&attempt)?.1.standing().clone()),
-            Waiting::Frame(link, frame) => {
-                self.machine.receive(self.now, link, *frame);
-                return None;
-            }
-            Waiting::Done(medium, done) => {
-                self.machine.storage_done(self.now, medium, done);
-                return None;
-            }
+            Waiting::Arrived(attempt) => NodeInput::Standing(attempt, self.gates.get(&attempt)?.1.standing().clone()),
         };
         match &mut input {
-            Input::Down(link) => _ = self.downs.insert(*link),
-            Input::Message(link, message) => match &**message {
-                Message::Assign(ticket) => _ = self.tokens.insert(ticket.attempt, ticket.tokens.len() as u32),
-                Message::Abort { attempt, .. } => _ = self.aborted.insert((*link, *attempt)),
+            NodeInput::Down(link) => _ = self.downs.insert(*link),
+            NodeInput::Frame(link, frame) => match &**frame {
+                Frame::Assignment(Assignment { ticket, .. }) => _ = self.tokens.insert(ticket.attempt, ticket.tokens.len() as u32),
+                Frame::Message(Message::Abort { attempt, .. }) => _ = self.aborted.insert((*link, *attempt)),
                 // One that is being sent keeps its slots, and computes, until its streams are through.
-                Message::Cancel(attempt) if self.machine.batch().knows(*attempt) && !self.machine.is_leaving(*attempt) => {
+                Frame::Message(Message::Cancel(attempt))
+                    if self.machine.batch().knows(*attempt) && !self.machine.is_leaving(*attempt) =>
+                {
                     self.ended.push(*attempt);
                 }
                 _ => {}
             },
-            Input::Stepped { elapsed_us, .. } => {
+            NodeInput::Stepped { elapsed_us, .. } => {
                 *elapsed_us = self.step.take().map_or(0, |(_, _, began)| self.now.since(began));
             }
-            Input::Stop => self.stops = true,
-            // Some peers need every page of a windowed layer.
-            Input::Dialed(link, ..) => {
-                self.machine.link_version(*link, if link.0.is_multiple_of(7) { Version::V2 } else { Version::V3 })
-            }
+            NodeInput::Stop => self.stops = true,
             _ => {}
         }
         Some(input)
     }
 
-    fn tell(&mut self, input: Input) {
-        self.machine.handle(self.now, input);
+    fn tell(&mut self, input: NodeInput) {
+        self.machine.feed(self.now, input);
         self.act_on_all();
     }
 
     fn act_on_all(&mut self) {
-        while let Some(action) = self.machine.poll_action() {
-            match action {
-                Action::Effect(effect) => self.act(effect),
-                Action::Pages(ops) => {
-                    let mapped = ops.into_iter().map(|op| self.memory.apply(op, self.layers)).max();
-                    assert!(mapped <= Some(self.pages), "I7: {} maps {mapped:?} of {} pages", self.name, self.pages);
-                }
-                Action::Dial(source) => self.acts.push(Act::Dial(source.peer)),
-                Action::Send(link, frame) => self.acts.push(Act::Tier(TierAct::Send(link, frame))),
-                Action::Storage(medium, job) => {
-                    let pages = if let Job::Write { slot, .. } = job { self.memory.pages(slot, self.layers) } else { Vec::new() };
-                    self.acts.push(Act::Tier(TierAct::Storage(medium, job, pages)));
-                }
-                Action::StorageHealth(_, health) => self.acts.extend(health.err().map(|_| Act::Tier(TierAct::Down))),
-                Action::LimitLayers(layers) => self.layer_limit = Some(layers),
-                Action::StopStep => self.layer_limit = None,
-                other => panic!("{other:?} is not simulated"),
-            }
+        while let Some(output) = self.machine.poll_output() {
+            self.act(output);
         }
     }
 
-    fn act(&mut self, effect: Effect) {
-        match effect {
-            Effect::Send(link, message) => self.acts.push(Act::Send(link, message)),
-            Effect::Dial(peer) => self.acts.push(Act::Dial(peer)),
-            Effect::Close(link, _) => self.acts.push(Act::Close(link)),
-            Effect::Step(step) => {
+    fn act(&mut self, output: NodeOutput) {
+        match output {
+            NodeOutput::Send(link, frame) => self.acts.push(Act::Send(link, frame)),
+            NodeOutput::Dial(source) => self.acts.push(Act::Dial(source.peer)),
+            NodeOutput::Pages(ops) => {
+                let mapped = ops.into_iter().map(|op| self.memory.apply(op, self.layers)).max();
+                assert!(mapped <= Some(self.pages), "I7: {} maps {mapped:?} of {} pages", self.name, self.pages);
+            }
+            NodeOutput::Storage(medium, job) => {
+                let pages = if let Job::Write { slot, .. } = job { self.memory.pages(slot, self.layers) } else { Vec::new() };
+                self.acts.push(Act::Tier(TierAct::Storage(medium, job, pages)));
+            }
+            NodeOutput::StorageHealth(_, health) => self.acts.extend(health.err().map(|_| Act::Tier(TierAct::Down))),
+            NodeOutput::LimitLayers(layers) => self.layer_limit = Some(layers),
+            NodeOutput::StopStep => self.layer_limit = None,
+            NodeOutput::Close(link, _) => self.acts.push(Act::Close(link)),
+            NodeOutput::Step(step) => {
                 let hashes = vec![Vec::new(); step.rows.len()];
                 self.step = Some((step, hashes, self.now));
                 self.acts.push(Act::Step);
             }
-            Effect::Span(job) => self.acts.push(Act::Span(job)),
-            Effect::StopSpans(attempt) => self.acts.push(Act::StopSpans(attempt)),
-            Effect::OpenGate(attempt, link, gate) => drop(self.gates.insert(attempt, (link, *gate))),
-            Effect::MoveGate(attempt, link) => self.gates.get_mut(&attempt).expect("an open gate is moved").0 = link,
-            Effect::ReadGate(attempt) => {
+            NodeOutput::Span(job) => self.acts.push(Act::Span(job)),
+            NodeOutput::StopSpans(attempt) => self.acts.push(Act::StopSpans(attempt)),
+            NodeOutput::OpenGate(attempt, link, gate) => drop(self.gates.insert(attempt, (link, *gate))),
+            NodeOutput::MoveGate(attempt, link) => self.gates.get_mut(&attempt).expect("an open gate is moved").0 = link,
+            NodeOutput::ReadGate(attempt) => {
                 let stands = self.gates[&attempt].1.stands().clone();
-                self.machine.handle(self.now, Input::Stands(attempt, stands));
+                self.machine.feed(self.now, NodeInput::Stands(attempt, stands));
             }
-            Effect::CloseGate(attempt) => self.closed.extend(self.gates.remove(&attempt).map(|(link, _)| (link, attempt))),
-            Effect::Digest(blocks) => {
+            NodeOutput::CloseGate(attempt) => self.closed.extend(self.gates.remove(&attempt).map(|(link, _)| (link, attempt))),
+            NodeOutput::Digest(blocks) => {
                 let layers = self.layers;
                 let digested = blocks.into_iter().map(|block| (block, self.memory.digest_block(&block, layers))).collect();
-                self.machine.handle(self.now, Input::Digested(digested));
+                self.machine.feed(self.now, NodeInput::Digested(digested));
             }
-            Effect::Note(Note::Meaningless(message)) => panic!("{} got {message:?}, which means nothing there", self.name),
-            Effect::Note(_) | Effect::Replicas(..) | Effect::Greet(..) => {}
-            Effect::Refused(_) | Effect::Exit => self.acts.push(Act::Exit),
+            NodeOutput::Note(Note::Meaningless(message)) => panic!("{} got {message:?}, which means nothing there", self.name),
+            NodeOutput::Note(_) | NodeOutput::Replicas(..) | NodeOutput::Greet(..) => {}
+            NodeOutput::Refused(_) | NodeOutput::Exit => self.acts.push(Act::Exit),
+            other => panic!("{other:?} is not simulated"),
         }
     }
 }

@@ -1,12 +1,13 @@
 //! What an operator does to the caches of nodes while they work: pins, drops, looks. It changes what is cached, never an answer.
 
+use millrace_core::cluster::{Entry, Eviction};
 use millrace_core::identity::{Chain, block_names};
 use millrace_core::ids::{BlockHash, NodeId};
 use millrace_core::message::{CacheOrder, CacheTask, Evict, Message};
 
-use crate::callers::{Caller, tenant_key};
-use crate::event::Event;
-use crate::plan::NODES_PER_ROLE;
+use crate::callers::{Caller, TENANTS, tenant_key};
+use crate::event::{Event, Host, ReplicaEvent};
+use crate::plan::{NODES_PER_ROLE, REPLICAS};
 use crate::process::HostState;
 use crate::world::World;
 
@@ -30,7 +31,19 @@ impl World {
             7 => CacheTask::Evict { what: Evict::All, dry_run },
             _ => CacheTask::Verify,
         };
+        self.record(&task);
         self.give(node, task);
+    }
+
+    /// An eviction goes into the log too. With each look through a cache, a quota changes.
+    fn record(&mut self, task: &CacheTask) {
+        let entry = match task {
+            CacheTask::Evict { what, dry_run: false } => Entry::Evicted(Eviction::new(what.clone(), None, Vec::new())),
+            CacheTask::Verify => Entry::SetStorageQuota { tenant: self.random.pick(&TENANTS).into(), bytes: self.random.below(3) },
+            _ => return,
+        };
+        let replica = self.random.below(REPLICAS as u64) as Host;
+        self.tell_replica(replica, ReplicaEvent::Propose(entry));
     }
 
     /// Gives an order to a node, if there is a link to it.
@@ -41,7 +54,7 @@ impl World {
             Some((replica.link_of(node, epoch)?, epoch))
         };
         let Some((link, epoch)) = self.hosts.iter().find_map(link) else { return };
-        self.send(link, false, Message::CacheOrder(CacheOrder { id: self.orders, epoch, task }));
+        self.send(link, false, Message::CacheOrder(CacheOrder { id: self.orders, epoch, task }).into());
     }
 
     fn names_of_some_prompt(&mut self) -> Vec<BlockHash> {
@@ -52,7 +65,7 @@ impl World {
         let id = self.random.below(earlier) + 1;
         let (caller, block_tokens) = (Caller::of_client(id), usize::from(self.plan.model.layout.block_tokens));
         let chain = Chain::new(tenant_key(caller.tenant), &self.plan.model.fingerprint(), caller.salt);
-        let prompt = self.gateway.requests[&id].prompt();
+        let prompt = &self.gateway.requests[&id].spec().tokens;
         block_names(&chain, &prompt[..prompt.len() / block_tokens * block_tokens], block_tokens)
     }
 

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use millrace_control::decisions::Record;
+use millrace_control::decisions::{Filter, Record};
 use millrace_control::nodes::FRESH;
-use millrace_control::request::Request;
+use millrace_control::request::RequestState;
 use millrace_core::cluster::{Cluster, NodeState, Setting};
 use millrace_core::identity::{Chain, block_names};
 use millrace_core::ids::{BlockHash, NodeId};
@@ -37,6 +37,26 @@ pub struct Coverage {
     pub hot_replications: u64,
     /// Placements that moved a sequence off a draining node.
     pub drain_migrations: u64,
+    /// Control frames that were sent on links of the newest protocol version.
+    pub current_frames: u64,
+    /// Those on older links.
+    pub older_frames: u64,
+    /// Hosts that a rolling upgrade reached.
+    pub upgraded_hosts: u64,
+    /// Times that the cluster version rose after such an upgrade.
+    pub raises_after_upgrade: u64,
+    /// Applied quotas and evictions, which need cluster version 3.
+    pub storage_entries: u64,
+    /// Assignments and KV transfers that arrived with a priority.
+    pub priorities: u64,
+    /// Those whose priority an older link had moved into their budget.
+    pub folded_priorities: u64,
+    /// KV transfers of requests with logits options.
+    pub transfers_with_options: u64,
+    /// Tokens that reached a client with their log probabilities.
+    pub scored_tokens: u64,
+    /// Prompts that did.
+    pub scored_prompts: u64,
 }
 
 /// Exact request counts of one prefix at one gateway.
@@ -65,7 +85,7 @@ impl Placements {
     }
 
     /// Counts a request that has just arrived at a gateway, unless it continues an answer.
-    pub fn submitted(&mut self, desk: Desk<'_>, request: &Request) {
+    pub fn submitted(&mut self, desk: Desk<'_>, request: &RequestState) {
         let Some(hashes) = block_hashes(desk, request).filter(|_| request.delivered() == 0) else { return };
         let period = period(desk);
         for hash in hashes {
@@ -76,9 +96,10 @@ impl Placements {
     }
 
     /// Checks the decision that the gateway has just made for `request`. Without the tenant's key it makes none.
-    pub fn check(&mut self, desk: Desk<'_>, request: &Request, avoid: &[NodeId]) {
+    pub fn check(&mut self, desk: Desk<'_>, request: &RequestState, avoid: &[NodeId]) {
         let Some(hashes) = block_hashes(desk, request) else { return };
-        let record = desk.replica.gateway.routing.decisions.list(0, 1, None).pop().expect("every decision is recorded");
+        let record =
+            desk.replica.gateway.routing.decisions.find(&Filter::default(), 1).pop().expect("every decision is recorded").record;
         assert_eq!(record.attempt, request.next_attempt(), "the newest decision is this attempt's");
         let tenant = Caller::of(request.id()).tenant;
         for block in &hashes {
@@ -99,8 +120,8 @@ impl Placements {
         self.coverage.drain_migrations += u64::from(request.holder().is_some());
     }
 
-    fn check_slo(&mut self, desk: Desk<'_>, request: &Request, record: &Record) {
-        let (attempt, own) = (record.attempt, request.prompt().ttft_max);
+    fn check_slo(&mut self, desk: Desk<'_>, request: &RequestState, record: &Record) {
+        let (attempt, own) = (record.attempt, request.spec().ttft_max);
         let limit_us = |setting| match desk.replica.cluster().config().get(setting) {
             0 => u64::MAX,
             ms => ms * 1000,
@@ -140,8 +161,8 @@ fn period(desk: Desk<'_>) -> u64 {
 }
 
 /// The hashes of a request's full blocks; `None` while the gateway does not know its tenant.
-fn block_hashes(desk: Desk<'_>, request: &Request) -> Option<Vec<BlockHash>> {
-    let (prompt, tokens, model) = (request.prompt(), request.tokens(), &desk.plan.model);
+fn block_hashes(desk: Desk<'_>, request: &RequestState) -> Option<Vec<BlockHash>> {
+    let (prompt, tokens, model) = (request.spec(), request.tokens(), &desk.plan.model);
     let chain = Chain::new(*desk.replica.cluster().tenant(&prompt.tenant)?, &model.fingerprint(), &prompt.cache_salt);
     let block_tokens = usize::from(model.layout.block_tokens);
     Some(block_names(&chain, &tokens[..tokens.len() / block_tokens * block_tokens], block_tokens))

@@ -6,6 +6,7 @@ use millrace_core::ids::TokenId;
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
 use millrace_core::message::ModelIdentity;
 use millrace_core::transfer::pace::ON_THE_WAY_MAX;
+use millrace_core::version::Version;
 
 use crate::random::Random;
 
@@ -19,6 +20,7 @@ const WORK_MAX_US: u64 = 2_000_000;
 const HANDOVERS_MAX_US: u64 = 6_000_000;
 /// Replicas of the coordinator.
 pub const REPLICAS: usize = 3;
+const HOSTS: usize = REPLICAS + 2 * NODES_PER_ROLE;
 
 /// Chances of faults, in thousandths of the occasions unless the name says otherwise.
 #[derive(Clone, Debug)]
@@ -133,6 +135,16 @@ pub struct Plan {
     pub own_slo: u64,
     /// How many prompts begin with the same system prompt, in thousandths.
     pub system_prompt: u64,
+    /// The newest protocol version of the release that is installed on each host.
+    pub versions: [Version; HOSTS],
+    /// Whether some host begins with an older release.
+    pub mixed: bool,
+    /// Whether those hosts are upgraded, one at a time.
+    pub rolls: bool,
+    /// How many requests have logits options, in thousandths.
+    pub logits: u64,
+    /// How many requests have a priority, in thousandths.
+    pub prioritized: u64,
 }
 
 impl Plan {
@@ -191,10 +203,26 @@ impl Plan {
             slo_ms: random.pick(&[0, 50, 30_000, 30_000, 30_000, 30_000]),
             own_slo: random.pick(&[0, 0, 200]),
             system_prompt: random.pick(&[0, 0, 700]),
+            versions: Self::versions(random),
+            mixed: false,
+            rolls: random.chance(500),
+            logits: random.pick(&[0, 300, 300, 900]),
+            prioritized: random.pick(&[0, 100, 500]),
         };
+        plan.mixed = plan.versions != [Version::MAX; HOSTS];
         let crowd = (WORK_MAX_US / plan.compute_us()).min(HANDOVERS_MAX_US / plan.handover_us().max(1));
         plan.live_max = crowd.clamp(3, 100) as usize;
         plan
+    }
+
+    /// Most worlds run the newest release everywhere; the others one older release, or any on each host.
+    fn versions(random: &mut Random) -> [Version; HOSTS] {
+        let all: Vec<_> = Version::MAX.and_older().collect();
+        match random.below(10) {
+            0 => [random.pick(&all[1..]); HOSTS],
+            1 | 2 => std::array::from_fn(|_| random.pick(&all)),
+            _ => [Version::MAX; HOSTS],
+        }
     }
 
     /// Time of the longest request's steps, with others like it beside it, microseconds.

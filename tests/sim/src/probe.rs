@@ -3,6 +3,7 @@
 
 use millrace_control::leases::HEARING_WAIT_MAX;
 use millrace_core::cluster::{LEASE_US, NodeState};
+use millrace_core::version::Version;
 
 use crate::event::{Client, Host};
 use crate::gateway::End;
@@ -26,6 +27,9 @@ impl World {
     /// Sends the probes.
     pub(crate) fn probe(&mut self) {
         (self.plan.split_bias, self.plan.whole) = (0, 0);
+        if self.oldest_version() < Version::V3 {
+            self.plan.logits = 0; // there may be no node that takes them
+        }
         self.run_for(NOTICE_MAX_US);
         self.probe_once(); // under the world's SLOs, which an idle cluster must not refuse for
         self.clear_slos();

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use millrace_core::engine::EngineError;
 use millrace_core::ids::{ReplicaId, Time};
-use millrace_core::message::{BlockOp, DELTA_OPS_MAX, Delta, Hello, Join, Message, Role};
-use millrace_core::node::Input;
+use millrace_core::message::{BlockOp, DELTA_OPS_MAX, Delta, Frame, Hello, Join, Message, Role};
+use millrace_core::node::{NodeInput, NodeSetup, PeerLink};
+use millrace_core::version::Version;
 use millrace_log::RaftStartError;
 use millrace_log::testing::simdisk::SimDisk;
 
@@ -34,6 +35,8 @@ pub(crate) struct HostState {
     pub name: String,
     pub role: Role,
     pub life: Life,
+    /// The newest protocol version of its last process.
+    pub version: Version,
     instance: u128,
     /// What its clock showed when the world began, and by how many millionths it runs fast.
     offset_us: u64,
@@ -56,6 +59,7 @@ impl HostState {
             name,
             role,
             life: 0,
+            version: Version::MAX,
             instance: 0,
             offset_us: 0,
             skew_ppm: 0,
@@ -140,7 +144,7 @@ impl World {
         state.replica().map(|replica| Desk { host, replica, plan, now, clock })
     }
 
-    pub(crate) fn tell_node(&mut self, host: Host, life: Life, input: Input) {
+    pub(crate) fn tell_node(&mut self, host: Host, life: Life, input: NodeInput) {
         let after_us = self.random.between(self.plan.turn_us);
         if let Some(node) = self.node(host, life) {
             node.push(input);
@@ -162,14 +166,18 @@ impl World {
             return;
         }
         let peer = self.host_named(&hello.name);
-        let replica = ReplicaId(peer as u64 + 1);
+        let (replica, version) = (ReplicaId(peer as u64 + 1), self.common_version(host, peer));
+        self.link_versions.insert(link, version);
         match (host < REPLICAS, peer < REPLICAS) {
-            (true, true) => self.tell_replica(host, ReplicaEvent::ReplicaUp(replica, link)),
-            (true, false) => self.tell_replica(host, ReplicaEvent::NodeUp(link, self.hosts[peer].role, Box::new(hello))),
-            (false, true) => self.tell_node(host, life, Input::UplinkUp(replica, link)),
+            (true, true) => self.tell_replica(host, ReplicaEvent::ReplicaUp(replica, link, version)),
+            (true, false) => self.tell_replica(host, ReplicaEvent::NodeUp(link, version, self.hosts[peer].role, Box::new(hello))),
+            (false, true) => self.tell_node(host, life, NodeInput::UplinkUp(replica, link)),
             (false, false) => {
-                let up = if dialled { Input::Dialed } else { Input::PeerUp };
-                self.tell_node(host, life, up(link, hello.name, hello.epoch));
+                let up = match dialled {
+                    true => NodeInput::Dialed(PeerLink::new(link, hello.name, hello.epoch, version)),
+                    false => NodeInput::PeerUp(link, hello.name, hello.epoch),
+                };
+                self.tell_node(host, life, up);
             }
         }
     }
@@ -179,20 +187,21 @@ impl World {
         match host < REPLICAS {
             true if self.hosts[host].life == life => self.tell_replica(host, ReplicaEvent::Down(link)),
             true => {}
-            false => self.tell_node(host, life, Input::Down(link)),
+            false => self.tell_node(host, life, NodeInput::Down(link)),
         }
     }
 
     /// A message on a link of a process. What nodes report is lost or changed on its way, now and then.
-    pub(crate) fn end_message(&mut self, (host, life): (Host, Life), link: LinkNo, mut message: Box<Message>) {
+    pub(crate) fn end_message(&mut self, (host, life): (Host, Life), link: LinkNo, mut message: Box<Frame>) {
         if host >= REPLICAS {
-            return self.tell_node(host, life, Input::Message(link, message));
+            self.check_arrival(&message);
+            return self.tell_node(host, life, NodeInput::Frame(link, message));
         }
-        let report = matches!(*message, Message::Delta(_) | Message::Snapshot(_));
+        let report = matches!(*message, Frame::Message(Message::Delta(_) | Message::Snapshot(_)));
         if self.hosts[host].life != life || report && self.random.chance(self.plan.faults.report_lost) {
             return;
         }
-        if let Message::Heartbeat { load, .. } = &mut *message
+        if let Frame::Message(Message::Heartbeat { load, .. }) = &mut *message
             && let Some((peer, _)) = self.other_end(link, host)
         {
             load.queued_tokens += if self.hosts[peer].role == Role::Decode { self.plan.split_bias } else { 0 };
@@ -201,14 +210,14 @@ impl World {
                 self.tell_replica(host, ReplicaEvent::Acknowledged(link));
             }
         }
-        if let Message::Delta(delta) = &mut *message {
+        if let Frame::Message(Message::Delta(delta)) = &mut *message {
             if self.random.chance(self.plan.faults.forgotten) {
                 self.watch.forgotten += 1;
-                return self.send(link, false, Message::DeltaApplied { epoch: delta.epoch, seq: delta.seq });
+                return self.send(link, false, Message::DeltaApplied { epoch: delta.epoch, seq: delta.seq }.into());
             }
             self.plant_drift(delta);
         }
-        self.tell_replica(host, ReplicaEvent::Message(link, message));
+        self.tell_replica(host, ReplicaEvent::Frame(link, message));
     }
 
     /// A defect on the way of a report, now and then: an operation is lost, or one is there that nobody sent.
@@ -315,7 +324,7 @@ impl World {
             Act::StopSpans(attempt) => self.stop_streams(host, attempt),
             Act::Step => self.next_layer(host, life, 0),
             Act::Exit => self.crash(host),
-            Act::Gateway(from, message) => self.tell_gateway(host, from, message),
+            Act::Gateway(from, event) => self.tell_gateway(host, from, event),
             Act::Tier(act) => panic!("{act:?} in a world without tiers"),
             Act::Look => self.sweep(host),
             Act::Operated(no, outcome) => self.operators.answered_with(no, outcome),
@@ -333,12 +342,12 @@ impl World {
         let breaks = self.random.chance(self.plan.faults.engine);
         let Some(node) = self.node(host, life) else { return };
         let result = node.compute(layer);
-        node.push(Input::Layer(layer));
+        node.push(NodeInput::Layer(layer));
         match result {
             None => self.next_layer(host, life, layer + 1),
             Some(sampled) => {
                 let result = if breaks { Err(EngineError("it broke".to_owned())) } else { Ok(sampled) };
-                node.push(Input::Stepped { result, elapsed_us: 0 }); // the node's own clock says how long it took
+                node.push(NodeInput::Stepped { result, elapsed_us: 0 }); // the node's own clock says how long it took
             }
         }
         let after_us = self.random.between(self.plan.turn_us);
@@ -353,7 +362,7 @@ impl World {
         if state.process.is_some() {
             return;
         }
-        state.life += 1;
+        (state.life, state.version) = (state.life + 1, self.plan.versions[host]);
         (state.instance, state.offset_us, state.skew_ppm, state.turn) = (instance, offset_us, skew_ppm, None);
         (state.paused, state.busy) = (self.now, self.now);
         let life = state.life;
@@ -377,7 +386,7 @@ impl World {
             model: self.plan.model.clone(),
             slots: self.plan.slots,
         };
-        state.process = Some(Process::Node(Box::new(Node::new(&self.plan, join))));
+        state.process = Some(Process::Node(Box::new(Node::new(&self.plan, NodeSetup::new(join, self.plan.batch.clone())))));
         let life = state.life;
         (0..REPLICAS).for_each(|to| self.schedule(0, Event::Dial(host, life, to)));
         self.wake(host, 0);
@@ -387,6 +396,7 @@ impl World {
         let setup = Setup {
             id: ReplicaId(host as u64 + 1),
             model: self.plan.model.clone(),
+            version: self.hosts[host].version,
             replicas: REPLICAS as u64,
             disk: self.hosts[host].disk.clone(),
             base: self.base,

@@ -15,11 +15,14 @@ use millrace_control::deltas::{Report, Reported};
 use millrace_control::gateway::Gateway;
 use millrace_control::join::{self, Identity};
 use millrace_control::leases::Leases;
-use millrace_control::nodes::{LinkId, Nodes, Outbox};
+use millrace_control::models::Models;
+use millrace_control::nodes::{FrameOutbox, LinkId, Nodes, Outbox};
 use millrace_control::routing::Routing;
+use millrace_control::types::NodeEvent;
 use millrace_core::cluster::{Cluster, Command, NodeState};
 use millrace_core::ids::{Epoch, NodeId, ReplicaId, Time};
-use millrace_core::message::{self, Hello, Message, ModelIdentity};
+use millrace_core::message::{self, Frame, Hello, Message, ModelIdentity};
+use millrace_core::version::Version;
 use millrace_log::testing::simdisk::SimDisk;
 use millrace_log::{LogLimits, RaftConfig, RaftFailure, RaftStartError, RaftStatus, Role, Stepped, Stop};
 use parking_lot::{Mutex, RwLockReadGuard};
@@ -55,6 +58,8 @@ pub struct Setup {
     pub id: ReplicaId,
     /// The served model.
     pub model: ModelIdentity,
+    /// The newest protocol version of its release.
+    pub version: Version,
     /// How many founded the cluster.
     pub replicas: u64,
     /// Outlives the process.
@@ -72,6 +77,7 @@ pub struct Setup {
 /// One process of a replica.
 pub struct Replica {
     id: ReplicaId,
+    version: Version,
     base: Instant,
     raft: Stepped<Applied>,
     /// The product's rules and their state.
@@ -79,11 +85,11 @@ pub struct Replica {
     /// When the process started, on its own clock.
     pub started: Instant,
     /// What the rules have put into the outboxes of nodes.
-    sent: Arc<Mutex<Vec<(LinkNo, Message)>>>,
+    sent: Arc<Mutex<Vec<(LinkNo, Frame)>>>,
     now: Time,
     nodes: BTreeMap<LinkNo, Linked>,
     /// Links to other replicas; the newest is written to.
-    others: BTreeMap<ReplicaId, Vec<LinkNo>>,
+    others: BTreeMap<ReplicaId, Vec<(LinkNo, Version)>>,
     calls: Calls,
     reports: Reports,
     leases: Leases,
@@ -98,9 +104,9 @@ impl Replica {
     /// # Errors
     /// The disk has no room, or holds what it should not.
     pub fn start(setup: Setup, now: Time) -> Result<Self, RaftStartError> {
-        let Setup { id, model, replicas, disk, base, seed, entries_max, ledger } = setup;
+        let Setup { id, model, version, replicas, disk, base, seed, entries_max, ledger } = setup;
         let cluster = SharedCluster::default();
-        let machine = Applied::new(Arc::clone(&cluster), ledger);
+        let machine = Applied::new(Arc::clone(&cluster), version, ledger);
         let founders = (1..=replicas).collect();
         let log = LogLimits { entries_max, entries_kept: 8, ..LogLimits::default() };
         let config = RaftConfig { log, reserve_bytes: 1 << 16, ..RaftConfig::new(id.0, founders, "/raft".into(), "sim") };
@@ -116,9 +122,10 @@ impl Replica {
         let leases = Leases::new(cluster.clone(), nodes.clone());
         Ok(Self {
             id,
+            version,
             base,
             raft,
-            gateway: Gateway::new(id, model, cluster, nodes, Routing::new(started, Decisions::default())),
+            gateway: Gateway::serving(id, Models::single(model), cluster, nodes, Routing::new(started, Decisions::default())),
             started,
             sent: Arc::default(),
             now,
@@ -139,7 +146,7 @@ impl Replica {
     }
 
     /// Takes the messages that wait in the outboxes of nodes, oldest first.
-    pub fn take_sent(&self) -> Vec<(LinkNo, Message)> {
+    pub fn take_sent(&self) -> Vec<(LinkNo, Frame)> {
         std::mem::take(&mut self.sent.lock())
     }
 
@@ -218,31 +225,34 @@ impl Replica {
 
     fn on_event(&mut self, event: ReplicaEvent) {
         match event {
-            ReplicaEvent::ReplicaUp(id, link) => self.others.entry(id).or_default().push(link),
-            ReplicaEvent::NodeUp(link, role, hello) => self.node_up(link, role, &hello),
+            ReplicaEvent::ReplicaUp(id, link, version) => self.others.entry(id).or_default().push((link, version)),
+            ReplicaEvent::NodeUp(link, version, role, hello) => self.node_up(link, version, role, &hello),
             ReplicaEvent::Acknowledged(link) => {
                 if let Some(linked) = self.nodes.get(&link) {
                     self.gateway.nodes.answered(self.clock(), &linked.who.name, linked.id);
                 }
             }
             ReplicaEvent::Down(link) => self.down(link),
-            ReplicaEvent::Message(link, message) => match self.replica_on(link) {
-                Some(id) => self.on_replica(id, link, *message),
-                None => self.on_node(link, *message),
+            ReplicaEvent::Frame(link, frame) => match (self.replica_on(link), *frame) {
+                (Some(id), Frame::Message(message)) => self.on_replica(id, link, message),
+                (Some(_), frame) => panic!("a replica got {frame:?} from another"),
+                (None, frame) => self.on_node(link, frame),
             },
             ReplicaEvent::Operator(no, asked) => self.operate(no, asked),
             ReplicaEvent::SetState(node, state) => self.propose(Command::SetState { node, state }, Asker::Nobody),
+            ReplicaEvent::Propose(entry) => self.propose_entry(&entry, Asker::Nobody),
         }
     }
 
-    fn node_up(&mut self, link: LinkNo, role: message::Role, hello: &Hello) {
+    fn node_up(&mut self, link: LinkNo, version: Version, role: message::Role, hello: &Hello) {
         let sent = self.sent.clone();
-        let outbox: Outbox = Arc::new(move |message| {
-            sent.lock().push((link, message));
+        let frames: FrameOutbox = Arc::new(move |frame| {
+            sent.lock().push((link, frame));
             true
         });
         let who = Identity { name: hello.name.clone(), role, instance: hello.instance };
-        let id = self.gateway.nodes.attach(self.clock(), &who.name, who.instance, outbox.clone());
+        let id = self.gateway.nodes.connect(self.clock(), &who.name, who.instance, version, frames.clone());
+        let outbox: Outbox = Arc::new(move |message| frames(message.into()));
         if hello.epoch != Epoch(0) {
             self.gateway.nodes.joined(&who.name, id, (hello.node, hello.epoch));
         }
@@ -251,7 +261,7 @@ impl Replica {
     }
 
     fn down(&mut self, link: LinkNo) {
-        self.others.values_mut().for_each(|links| links.retain(|other| *other != link));
+        self.others.values_mut().for_each(|links| links.retain(|(other, _)| *other != link));
         self.calls.lose(link);
         if let Some(linked) = self.nodes.remove(&link) {
             self.gateway.nodes.detach(&linked.who.name, linked.id);
@@ -260,12 +270,16 @@ impl Replica {
     }
 
     fn replica_on(&self, link: LinkNo) -> Option<ReplicaId> {
-        self.others.iter().find(|(_, links)| links.contains(&link)).map(|(id, _)| *id)
+        self.others.iter().find(|(_, links)| links.iter().any(|(other, _)| *other == link)).map(|(id, _)| *id)
+    }
+
+    fn link_to(&self, replica: ReplicaId) -> Option<(LinkNo, Version)> {
+        self.others.get(&replica)?.last().copied()
     }
 
     fn tell_replica(&mut self, to: ReplicaId, message: Message) -> bool {
-        let link = self.others.get(&to).and_then(|links| links.last()).copied();
-        self.acts.extend(link.map(|link| Act::Send(link, message)));
+        let link = self.link_to(to);
+        self.acts.extend(link.map(|(link, _)| Act::Send(link, message.into())));
         link.is_some()
     }
 
@@ -278,11 +292,17 @@ impl Replica {
         }
     }
 
-    fn on_node(&mut self, link: LinkNo, message: Message) {
+    fn on_node(&mut self, link: LinkNo, frame: Frame) {
         let Some(Linked { who, id, outbox }) = self.nodes.get(&link) else { return };
         let (now, nodes) = (self.clock(), &self.gateway.nodes);
         let reported = |report| Reported { report, reply: outbox.clone() };
         nodes.heard(now, &who.name, *id);
+        let for_gateway = |event| nodes.who(&who.name, *id).map(|(node, _)| Act::Gateway(node, event));
+        let message = match frame {
+            Frame::ScoredToken(token) => return self.acts.extend(for_gateway(NodeEvent::Token(token))),
+            Frame::Message(message) => message,
+            other => panic!("a replica got {other:?} from a node"),
+        };
         match message {
             Message::Heartbeat { node, epoch, load } => nodes.heartbeat(now, &who.name, *id, (node, epoch), load),
             Message::Join(join) => match join::refusal(&self.gateway, now, who, &join) {
@@ -298,9 +318,8 @@ impl Replica {
                     self.propose(Command::SetState { node, state: NodeState::Draining }, Asker::Nobody);
                 }
             }
-            Message::Token(_) | Message::Failed(_) | Message::Handover(_) => {
-                self.acts.extend(nodes.who(&who.name, *id).map(|(node, _)| Act::Gateway(node, message)));
-            }
+            Message::Failed(failed) => self.acts.extend(for_gateway(NodeEvent::Failed(failed))),
+            Message::Handover(stats) => self.acts.extend(for_gateway(NodeEvent::Transferred(stats))),
             Message::CacheReport(report) => check_report(&report),
             other => panic!("a replica got {other:?} from a node"),
         }
@@ -329,6 +348,7 @@ impl Replica {
         }
         let status = self.status();
         if status.role == Role::Leader {
+            self.raise_version(&status);
             self.put_tenants();
             if let Some(renewal) = self.leases.renew(self.clock()) {
                 return self.propose(renewal.command(), Asker::Renew(renewal));
@@ -342,6 +362,12 @@ impl Replica {
         {
             self.propose(renewal.command(), Asker::Vouch);
         }
+    }
+
+    fn raise_version(&mut self, status: &RaftStatus) {
+        let version = |id: &u64| if *id == self.id.0 { Some(self.version) } else { Some(self.link_to(ReplicaId(*id))?.1) };
+        let raise = self.cluster().next_version(status.members.voters.iter().map(version));
+        raise.into_iter().for_each(|entry| self.propose_entry(&entry, Asker::Nobody));
     }
 
     fn put_tenants(&mut self) {

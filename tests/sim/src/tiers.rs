@@ -12,8 +12,9 @@ use std::collections::BTreeMap;
 use millrace_core::engine::EngineError;
 use millrace_core::ids::{Epoch, ReplicaId, Time};
 use millrace_core::message::{Evict, Frame, Hits, Join, Role};
-use millrace_core::node::{Input, LinkNo, SpanJob};
+use millrace_core::node::{LinkNo, NodeInput, NodeSetup, PeerLink, SpanJob};
 use millrace_core::tier::{Job, Limits, Medium, TierConfig};
+use millrace_core::version::Version;
 
 use self::gateway::Gateway;
 use self::storage::Storage;
@@ -22,6 +23,7 @@ use crate::memory::digest;
 use crate::node::{Cell, Node};
 use crate::plan::Plan;
 use crate::random::Random;
+use crate::wire;
 
 const HOSTS: [(&str, Role); 3] = [("prefill", Role::Prefill), ("decode-1", Role::Decode), ("decode-2", Role::Decode)];
 /// Time for the world to come to rest: more than a request's budget, a hang and the longest wait to reopen a tier.
@@ -73,6 +75,7 @@ struct Place {
 
 struct Link {
     ends: [Option<Host>; 2],
+    version: Version,
     /// When its last frame arrives.
     busy: Time,
 }
@@ -162,7 +165,7 @@ impl World {
         place.node.as_mut().filter(|_| place.life == life)
     }
 
-    fn tell(&mut self, host: Host, input: Input) {
+    fn tell(&mut self, host: Host, input: NodeInput) {
         self.hosts[host].node.as_mut().into_iter().zip([input]).for_each(|(node, input)| node.push(input));
         self.wake(host, 0);
     }
@@ -197,15 +200,13 @@ impl World {
     fn start(&mut self, host: Host) {
         let ((name, role), model) = (HOSTS[host], self.plan.model.clone());
         let (instance, slots) = (self.random.word().into(), self.plan.slots);
-        let mut node =
-            Node::new(&self.plan, Join { name: name.into(), role, address: name.into(), instance, pid: 0, model, slots });
-        node.machine.enable_tiers(self.config);
-        if self.random.chance(750) {
-            node.machine.overlap_loads();
-        }
+        let join = Join { name: name.into(), role, address: name.into(), instance, pid: 0, model, slots };
+        let mut setup = NodeSetup::new(join, self.plan.batch.clone());
+        (setup.tiers, setup.reads_by_layer) = (Some(self.config), self.random.chance(750));
+        let node = Node::new(&self.plan, setup);
         let uplink = self.link([Some(host), None]);
         self.hosts[host] = Place { node: Some(node), life: self.hosts[host].life + 1, turn: None, uplink, awaited: None };
-        self.tell(host, Input::UplinkUp(ReplicaId(1), uplink));
+        self.tell(host, NodeInput::UplinkUp(ReplicaId(1), uplink));
     }
 
     fn crash(&mut self, host: Host) {
@@ -250,8 +251,7 @@ impl World {
 
     fn act(&mut self, host: Host, life: Life, act: Act) {
         match act {
-            Act::Send(link, message) => self.send(link, Some(host), Frame::Message(message)),
-            Act::Tier(TierAct::Send(link, frame)) => self.send(link, Some(host), frame),
+            Act::Send(link, frame) => self.send(link, Some(host), frame),
             Act::Tier(TierAct::Storage(medium, job, pages)) => self.submit((host, life), medium, job, pages),
             Act::Tier(TierAct::Down) => self.reached.outages += 1,
             Act::Dial(peer) => {
@@ -275,7 +275,7 @@ impl World {
         match self.node(host, life).map(|node| node.layer_limit) {
             Some(None) if layer > 0 => {
                 self.reached.stopped_steps += 1;
-                return self.tell(host, Input::Stepped { result: Err(EngineError("stopped".into())), elapsed_us: 0 });
+                return self.tell(host, NodeInput::Stepped { result: Err(EngineError::cancelled()), elapsed_us: 0 });
             }
             Some(Some(limit)) if layer >= limit => {
                 self.hosts[host].awaited = Some(layer);
@@ -285,16 +285,20 @@ impl World {
             _ => {}
         }
         let Some(sampled) = self.node(host, life).map(|node| node.compute(layer)) else { return };
-        self.tell(host, Input::Layer(layer));
+        self.tell(host, NodeInput::Layer(layer));
         match sampled {
-            Some(sampled) => self.tell(host, Input::Stepped { result: Ok(sampled), elapsed_us: 0 }),
+            Some(sampled) => self.tell(host, NodeInput::Stepped { result: Ok(sampled), elapsed_us: 0 }),
             None => self.next_layer(host, life, layer + 1),
         }
     }
 
     fn link(&mut self, ends: [Option<Host>; 2]) -> LinkNo {
         self.serial += 1;
-        self.links.insert(LinkNo(self.serial), Link { ends, busy: self.now });
+        // The gateway's model needs the frames about tiers, so only links between nodes are of protocol 2.
+        let version =
+            ends.map(|end| end.map_or(Version::MAX, |host| self.plan.versions[host])).into_iter().fold(Version::MAX, Ord::min);
+        let version = if ends[1].is_none() { version.max(Version::V3) } else { version };
+        self.links.insert(LinkNo(self.serial), Link { ends, version, busy: self.now });
         LinkNo(self.serial)
     }
 
@@ -307,22 +311,23 @@ impl World {
             return;
         }
         let Some(epoch) = self.epoch(to) else {
-            return self.tell(host, Input::DialFailed { name: HOSTS[to].0.into(), reason: "it is not running".into() });
+            return self.tell(host, NodeInput::DialFailed { name: HOSTS[to].0.into(), reason: "it is not running".into() });
         };
         let link = self.link([Some(host), Some(to)]);
-        self.tell(to, Input::PeerUp(link, HOSTS[host].0.into(), self.epoch(host).unwrap_or_default()));
-        self.tell(host, Input::Dialed(link, HOSTS[to].0.into(), epoch));
+        self.tell(to, NodeInput::PeerUp(link, HOSTS[host].0.into(), self.epoch(host).unwrap_or_default()));
+        self.tell(host, NodeInput::Dialed(PeerLink::new(link, HOSTS[to].0.into(), epoch, self.links[&link].version)));
     }
 
     fn cut(&mut self, link: LinkNo) {
         let ends = self.links.remove(&link).into_iter().flat_map(|link| link.ends).flatten();
-        ends.for_each(|host| self.tell(host, Input::Down(link)));
+        ends.for_each(|host| self.tell(host, NodeInput::Down(link)));
     }
 
     fn send(&mut self, no: LinkNo, from: Option<Host>, frame: Frame) {
         self.reached.offers += u64::from(matches!(frame, Frame::Offer(_)));
         let arrives = self.now.after(self.random.between(self.plan.delay_us));
         let Some(link) = self.links.get_mut(&no) else { return };
+        let Some(frame) = wire::carry(link.version, &frame) else { return };
         link.busy = link.busy.max(arrives);
         let (after_us, to) = (link.busy.since(self.now), link.ends[usize::from(link.ends[0] == from)]);
         self.after(after_us, Event::Frame(no, to, Box::new(frame)));
@@ -333,7 +338,7 @@ impl World {
             (None, _) => {}
             (Some(from), None) => self.hear(from, frame),
             (Some(_), Some(host)) => {
-                self.hosts[host].node.as_mut().expect("a crash ends a node's links").push_frame(link, frame);
+                self.hosts[host].node.as_mut().expect("a crash ends a node's links").push(NodeInput::Frame(link, Box::new(frame)));
                 self.wake(host, 0);
             }
         }
@@ -347,7 +352,7 @@ impl World {
         };
         let mut cells: Vec<Cell> = job.cells.iter().map(&mut lend).collect();
         let digest_sum = cells.iter().map(|cell| cell.digest).fold(0, u64::wrapping_add);
-        self.tell(host, Input::SpanSent { attempt: job.attempt, span: job.span, digest_sum });
+        self.tell(host, NodeInput::SpanSent { attempt: job.attempt, span: job.span, digest_sum });
         if self.fault(30) {
             let at = self.random.below(cells.len() as u64) as usize;
             cells[at].words[0] ^= 1;
@@ -373,7 +378,7 @@ impl World {
         let Some(node) = self.node(host, life) else { return };
         job.cells.iter().for_each(|(layer, _, slot, _)| node.memory.give_back(slot.slot, *layer));
         let error = (!arrives).then(|| "the stream was stopped".into());
-        self.tell(host, Input::SpanDrained { attempt: job.attempt, link: job.link, span: job.span, elapsed_us: 1, error });
+        self.tell(host, NodeInput::SpanDrained { attempt: job.attempt, link: job.link, span: job.span, elapsed_us: 1, error });
     }
 
     /// Runs until every node has been at rest for a second.

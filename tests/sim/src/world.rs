@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use millrace_core::holders::Drift;
 use millrace_core::ids::{BlockHash, Time};
-use millrace_core::message::{Message, Role};
+use millrace_core::message::{Frame, Message, Role};
+use millrace_core::version::Version;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::aborts::Aborts;
@@ -111,6 +112,8 @@ pub struct World {
     pub(crate) events: u64,
     pub(crate) hosts: Vec<HostState>,
     pub(crate) links: BTreeMap<LinkNo, Link>,
+    /// What each link negotiated, in either kind of network.
+    pub(crate) link_versions: BTreeMap<LinkNo, Version>,
     pub(crate) streams: BTreeMap<StreamNo, Stream>,
     /// Until when nothing gets from one host to another.
     pub(crate) outages: BTreeMap<(Host, Host), Time>,
@@ -127,6 +130,8 @@ pub struct World {
     pub(crate) base: Instant,
     /// Digest of every whole block that was ever sent: the same name must always mean the same KV.
     pub(crate) truth: BTreeMap<(BlockHash, u16), u64>,
+    /// The highest cluster version that the first releases of the replicas allowed.
+    began_at: Version,
     pub(crate) calm: bool,
     pub(crate) drift_planted: u64,
     trace: Trace,
@@ -161,7 +166,10 @@ pub fn run_with_coverage(options: Options) -> (Outcome, Coverage) {
     let _repeat = Repeat(format!("--seed {} --steps {} --trace", options.seed, options.steps));
     let mut world = World::new(options);
     world.run_to_rest(options.steps);
-    let coverage = world.gateway.placements.coverage;
+    let mut coverage = world.gateway.placements.coverage;
+    coverage.storage_entries = world.ledger.storage_entries();
+    coverage.raises_after_upgrade =
+        u64::from(world.began_at < world.hosts[0].replica().map_or(Version::MIN, |r| r.cluster().version()));
     (world.outcome(options.seed), coverage)
 }
 
@@ -175,7 +183,9 @@ impl World {
         let hosts: Vec<_> = hosts.collect();
         let quic = plan.quic.map(|window| Quic::new(hosts.len(), window));
         let gateway = Gateway::new(plan.orders_us > 0);
+        let began_at = plan.versions[..REPLICAS].iter().fold(Version::MAX, |all, one| all.min(*one)).for_log();
         let mut world = Self {
+            began_at,
             quic,
             hosts,
             plan,
@@ -186,6 +196,7 @@ impl World {
             numbers: 0,
             events: 0,
             links: BTreeMap::new(),
+            link_versions: BTreeMap::new(),
             streams: BTreeMap::new(),
             outages: BTreeMap::new(),
             gateway,
@@ -205,6 +216,9 @@ impl World {
         world.schedule(700_000, Event::Operator);
         world.schedule(2_000_000, Event::Fault);
         world.schedule(2_000_000, Event::Order);
+        if world.plan.rolls {
+            world.schedule(1_000_000, Event::Upgrade);
+        }
         if options.trace {
             eprintln!("{:#?}", world.plan);
         }
@@ -249,13 +263,14 @@ impl World {
         }
     }
 
-    fn watch_gateway(&mut self, message: &Message) {
-        match message {
-            Message::Assign(ticket) => {
+    fn watch_gateway(&mut self, frame: &Frame) {
+        match frame {
+            Frame::Assignment(assignment) => {
+                let ticket = &assignment.ticket;
                 let prefill = self.gateway.running(ticket.attempt).map(|running| running.prefill.node);
                 prefill.into_iter().for_each(|prefill| self.watch.assigned(prefill, ticket));
             }
-            Message::Cancel(attempt) => self.count_abort(*attempt),
+            Frame::Message(Message::Cancel(attempt)) => self.count_abort(*attempt),
             _ => {}
         }
     }
@@ -298,6 +313,7 @@ impl World {
             Event::Room(host) => self.hosts[host].disk.free(),
             Event::SetState(host, state) => self.set_state(host, state),
             Event::Start(host) => self.start(host),
+            Event::Upgrade => self.upgrade(),
         }
     }
 

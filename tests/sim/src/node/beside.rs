@@ -1,6 +1,6 @@
 //! What happens in a node beside its drive loop: the engine's thread computes, the tasks of arriving streams place cells.
 
-use millrace_core::engine::{Row, Sampled};
+use millrace_core::engine::StepOutput;
 use millrace_core::ids::{AttemptId, Generation};
 use millrace_core::transfer::Span;
 use millrace_core::transfer::gate::Place;
@@ -24,20 +24,12 @@ pub struct Cell {
 
 impl Node {
     /// The engine computes one layer of the step; the result after the last. Called by the engine, not by the drive loop.
-    pub fn compute(&mut self, layer: u16) -> Option<Vec<Sampled>> {
+    pub fn compute(&mut self, layer: u16) -> Option<StepOutput> {
         let (step, hashes, _) = self.step.as_mut().expect("the engine has a step");
         for (row, hashes) in step.rows.iter().zip(hashes.iter_mut()) {
             hashes.push(self.memory.compute(row, layer));
         }
-        if layer + 1 < self.layers {
-            return None;
-        }
-        let drawn = step.rows.iter().zip(&*hashes).filter(|(row, _)| row.sample.is_some());
-        let sampled = |(row, hashes): (&Row, &Vec<u64>)| {
-            let token = memory::token(hashes, self.vocab, row.sample.as_ref()?, row.draw_position());
-            Some(Sampled { attempt: row.attempt, token, logprob: 0.0 })
-        };
-        Some(drawn.filter_map(sampled).collect())
+        (layer + 1 == self.layers).then(|| self.processors.sample(step, hashes, self.vocab))
     }
 
     /// Tokens of the step that the engine computes.

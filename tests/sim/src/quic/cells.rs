@@ -5,12 +5,15 @@ use millrace_core::message::CellsHeader;
 use millrace_core::transfer::Span;
 use quinn_proto::{Dir, StreamId, WriteError};
 use rkyv::rancor;
+use rkyv::util::AlignedVec;
 
 use super::CODE;
-use super::link::{frame, take_frame};
 use crate::event::{Host, LinkNo, StreamNo};
 use crate::node::Cell;
 use crate::world::World;
+
+/// Bytes before a frame's archive: its length.
+const HEAD_BYTES: usize = 4;
 
 /// A span that is being written.
 pub(super) struct Outgoing {
@@ -182,4 +185,19 @@ impl World {
         }
         true
     }
+}
+
+/// A value as a frame.
+fn frame(archive: &[u8]) -> Bytes {
+    [&(archive.len() as u32).to_le_bytes()[..], archive].concat().into()
+}
+
+/// The first whole frame of some bytes, taken off them; its archive is aligned.
+fn take_frame(input: &mut Vec<u8>) -> Option<AlignedVec<16>> {
+    let len = u32::from_le_bytes(input.get(..HEAD_BYTES)?.try_into().ok()?) as usize;
+    let archive = input.get(HEAD_BYTES..HEAD_BYTES + len)?;
+    let mut aligned = AlignedVec::with_capacity(len);
+    aligned.extend_from_slice(archive);
+    input.drain(..HEAD_BYTES + len);
+    Some(aligned)
 }

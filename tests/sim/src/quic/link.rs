@@ -4,19 +4,18 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use millrace_core::ids::Time;
-use millrace_core::message::{Hello, Message};
+use millrace_core::message::{Frame, Hello, Message};
+use millrace_core::version::Version;
+use millrace_net::frame::{Assembler, FrameKind};
 use quinn_proto::{Connection, Dir, Event as Told, ReadError, StreamEvent, StreamId, WriteError};
-use rkyv::rancor;
-use rkyv::util::AlignedVec;
 
 use super::CODE;
 use super::cells::{Incoming, Outgoing};
 use crate::event::{Host, Life, LinkNo, Said, StreamNo};
 use crate::plan::REPLICAS;
+use crate::wire;
 use crate::world::World;
 
-/// Bytes before a frame's archive: its length.
-const HEAD_BYTES: usize = 4;
 /// Control goes before any KV stream of the same connection.
 const CONTROL_PRIORITY: i32 = i32::MAX;
 
@@ -29,7 +28,7 @@ pub struct Conn {
     pub(super) timer: Option<Time>,
     control: Option<StreamId>,
     out: VecDeque<Bytes>,
-    input: Vec<u8>,
+    input: Assembler,
     /// Whose first words have come.
     pub(super) greeted: Option<Host>,
     over: bool,
@@ -37,21 +36,6 @@ pub struct Conn {
     pub(super) waiting: VecDeque<StreamNo>,
     pub(super) sending: BTreeMap<StreamId, Outgoing>,
     pub(super) receiving: BTreeMap<StreamId, Incoming>,
-}
-
-/// A value as a frame.
-pub(super) fn frame(archive: &[u8]) -> Bytes {
-    [&(archive.len() as u32).to_le_bytes()[..], archive].concat().into()
-}
-
-/// The first whole frame of some bytes, taken off them; its archive is aligned.
-pub(super) fn take_frame(input: &mut Vec<u8>) -> Option<AlignedVec<16>> {
-    let len = u32::from_le_bytes(input.get(..HEAD_BYTES)?.try_into().ok()?) as usize;
-    let archive = input.get(HEAD_BYTES..HEAD_BYTES + len)?;
-    let mut aligned = AlignedVec::with_capacity(len);
-    aligned.extend_from_slice(archive);
-    input.drain(..HEAD_BYTES + len);
-    Some(aligned)
 }
 
 impl Conn {
@@ -63,7 +47,7 @@ impl Conn {
             timer: None,
             control: None,
             out: VecDeque::new(),
-            input: Vec::new(),
+            input: Assembler::new(FrameKind::Message),
             greeted: None,
             over: false,
             waiting: VecDeque::new(),
@@ -72,9 +56,8 @@ impl Conn {
         }
     }
 
-    fn say(&mut self, message: &Message) {
-        let archive = rkyv::to_bytes::<rancor::Error>(message).expect("writing to memory below 2 GiB cannot fail");
-        self.out.push_back(frame(&archive));
+    fn say(&mut self, version: Version, frame: &Frame) {
+        self.out.extend(wire::encode(version, frame));
         self.write_control();
     }
 
@@ -126,10 +109,10 @@ impl Conn {
 
 impl World {
     /// Puts a message on a link, if it is there.
-    pub(crate) fn quic_say(&mut self, link: LinkNo, message: &Message) {
+    pub(crate) fn quic_say(&mut self, link: LinkNo, version: Version, frame: &Frame) {
         let Some(&(host, no)) = self.quic().links.get(&link) else { return };
         if let Some(conn) = self.quic().conn(host, no).filter(|conn| !conn.over) {
-            conn.say(message);
+            conn.say(version, frame);
             self.quic_drive(host, no);
         }
     }
@@ -181,27 +164,25 @@ impl World {
         let id = conn.quic.streams().open(Dir::Bi).expect("the peer allows one two-way stream");
         let _ = conn.quic.send_stream(id).set_priority(CONTROL_PRIORITY);
         conn.control = Some(id);
-        conn.say(&Message::Hello(hello));
+        conn.say(Version::MIN, &Message::Hello(hello).into());
     }
 
     /// Bytes have come on the control stream.
     fn quic_heard(&mut self, host: Host, no: usize) {
         let Some(conn) = self.quic().conn(host, no) else { return };
         let Some(id) = conn.control else { return };
-        let (bytes, _) = conn.read(id);
-        conn.input.extend_from_slice(&bytes);
-        while let Some(archive) = self.quic().conn(host, no).and_then(|conn| take_frame(&mut conn.input)) {
-            let message = rkyv::from_bytes::<Message, rancor::Error>(&archive).expect("what a peer wrote can be read");
+        let mut bytes = Bytes::from(conn.read(id).0);
+        while let Some(message) = self.quic().conn(host, no).and_then(|conn| wire::decode(&mut conn.input, &mut bytes)) {
             self.quic_message(host, no, message);
         }
     }
 
-    fn quic_message(&mut self, host: Host, no: usize, message: Message) {
+    fn quic_message(&mut self, host: Host, no: usize, message: Frame) {
         let end = (host, self.hosts[host].life);
         let Some(conn) = self.quic().conn(host, no) else { return };
         let (link, first) = (conn.link, conn.greeted.is_none());
         match message {
-            Message::Hello(hello) if first => self.quic_greeted(end, no, hello),
+            Frame::Message(Message::Hello(hello)) if first => self.quic_greeted(end, no, hello),
             message => {
                 let said = Said(Box::new(message));
                 self.note(&(link, &said));
@@ -217,7 +198,7 @@ impl World {
         conn.greeted = Some(peer);
         let (link, dialled) = (conn.link, conn.dialled.is_some());
         if !dialled {
-            conn.say(&Message::Hello(ours));
+            conn.say(Version::MIN, &Message::Hello(ours).into());
         }
         self.end_up((host, life), (link, dialled), theirs);
     }

@@ -1,11 +1,13 @@
 //! The state machine of the log: the real one, and a ledger that no two replicas may write differently.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use millrace_control::SharedCluster;
-use millrace_core::cluster::{self, Cluster};
+use millrace_core::cluster::{Cluster, Entry};
+use millrace_core::kinds::Kinds;
+use millrace_core::version::Version;
 use millrace_log::{EntryError, RestoreError, StateMachine};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -18,21 +20,31 @@ pub(super) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// What each entry of the log was, as whoever applied it first has seen it. All replicas must see the same (I6).
 #[derive(Clone, Debug, Default)]
-pub struct Ledger(Arc<Mutex<BTreeMap<u64, u64>>>, Arc<AtomicU64>);
+pub struct Ledger {
+    hashes: Arc<Mutex<BTreeMap<u64, u64>>>,
+    gaps: Arc<AtomicU64>,
+    /// Indexes of quotas and evictions.
+    storage: Arc<Mutex<BTreeSet<u64>>>,
+}
 
 impl Ledger {
     /// Reports that did not build on what the index had, on all replicas.
     pub fn gaps(&self) -> u64 {
-        self.1.load(Ordering::Relaxed)
+        self.gaps.load(Ordering::Relaxed)
+    }
+
+    /// Quotas and evictions in the log.
+    pub fn storage_entries(&self) -> u64 {
+        lock(&self.storage).len() as u64
     }
 
     fn gap(&self, count: u64) {
-        self.1.fetch_add(count, Ordering::Relaxed);
+        self.gaps.fetch_add(count, Ordering::Relaxed);
     }
 
     fn note(&self, index: u64, command: &[u8]) {
         let hash = xxh3_64(command);
-        let first = *lock(&self.0).entry(index).or_insert(hash);
+        let first = *lock(&self.hashes).entry(index).or_insert(hash);
         assert_eq!(hash, first, "I6: two replicas applied different commands as entry {index}");
     }
 }
@@ -40,12 +52,14 @@ impl Ledger {
 /// Applies the log.
 pub(super) struct Applied {
     cluster: SharedCluster,
+    /// The newest version of this replica's release.
+    version: Version,
     ledger: Ledger,
 }
 
 impl Applied {
-    pub fn new(cluster: SharedCluster, ledger: Ledger) -> Self {
-        Self { cluster, ledger }
+    pub fn new(cluster: SharedCluster, version: Version, ledger: Ledger) -> Self {
+        Self { cluster, version, ledger }
     }
 }
 
@@ -54,13 +68,16 @@ impl StateMachine for Applied {
 
     fn apply(&mut self, index: u64, command: &[u8]) -> Result<Vec<u8>, EntryError> {
         self.ledger.note(index, command);
-        let command = cluster::decode(command).map_err(|error| EntryError(error.to_string()))?;
+        let entry = Entry::decode(command).map_err(|error| EntryError(error.to_string()))?;
         let mut cluster = self.cluster.write();
         let before = applied(&cluster);
-        let answer = cluster.apply(index, &command);
-        self.ledger.gap(follows(&before, &cluster, &command, &answer));
+        assert!(entry.allowed_at(cluster.version()).is_ok(), "I11: {entry:?} is in a log of version {}", cluster.version());
+        let answer = cluster.apply_entry(index, &entry);
+        assert!(cluster.version() <= self.version, "I11: the cluster version has passed that of a replica");
+        lock(&self.ledger.storage).extend(matches!(entry, Entry::SetStorageQuota { .. } | Entry::Evicted(_)).then_some(index));
+        self.ledger.gap(follows(&before, &cluster, &entry, &answer));
         cluster.check();
-        Ok(cluster::encode_answer(&answer))
+        Ok(cluster.encode_answer(&answer))
     }
 
     fn view(&self) -> Cluster {

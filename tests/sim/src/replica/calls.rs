@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use millrace_control::deltas::Batch;
 use millrace_control::join;
 use millrace_control::leases::Renewal;
-use millrace_core::cluster::{self, Answer, Command, PolicyCommand, Setting, Spec};
+use millrace_core::cluster::{self, Answer, Command, Entry, PolicyCommand, Setting, Spec};
 use millrace_core::ids::{ReplicaId, Time};
 use millrace_core::message::Message;
 use millrace_log::ProposeError;
@@ -151,15 +151,27 @@ fn no_answer(error: ProposeError) -> NoAnswer {
 impl Replica {
     /// Puts a command on its way.
     pub(super) fn propose(&mut self, command: Command, asker: Asker) {
-        self.submit(cluster::encode(&command), asker, true);
+        self.propose_entry(&Entry::Command(command), asker);
+    }
+
+    /// Puts an entry on its way, unless the cluster version does not allow it yet.
+    pub(super) fn propose_entry(&mut self, entry: &Entry, asker: Asker) {
+        let encoded = self.cluster().encode_entry(entry);
+        match encoded {
+            Ok(bytes) => self.submit(bytes, asker, true),
+            Err(error) => self.calls.fail(asker, &error.to_string(), true),
+        }
     }
 
     /// Another replica passes a command on, because it takes this one for the leader.
     pub(super) fn forwarded(&mut self, link: LinkNo, id: u64, bytes: Vec<u8>) {
         let asker = Asker::Replica(link, id);
-        let command = cluster::decode(&bytes).expect("a replica of this program forwards");
-        if let Some(answer) = join::veto(&self.gateway.nodes, &self.gateway.cluster, self.clock(), &command) {
-            return self.calls.done.push((asker, Ok(cluster::encode_answer(&answer))));
+        let entry = Entry::decode(&bytes).expect("a replica of this program forwards");
+        if let Entry::Command(command) = entry
+            && let Some(answer) = join::veto(&self.gateway.nodes, &self.gateway.cluster, self.clock(), &command)
+        {
+            let answer = self.cluster().encode_answer(&answer);
+            return self.calls.done.push((asker, Ok(answer)));
         }
         self.submit(bytes, asker, false);
     }
@@ -169,10 +181,10 @@ impl Replica {
         let id = self.calls.made;
         let (way, wait_us) = match self.status().leader.map(ReplicaId) {
             Some(leader) if leader != self.id && may_forward => {
-                let Some(link) = self.others.get(&leader).and_then(|links| links.last()).copied() else {
+                let Some((link, _)) = self.link_to(leader) else {
                     return self.calls.fail(asker, "the leader cannot be reached", true);
                 };
-                self.acts.push(Act::Send(link, Message::Forward { id, command: bytes }));
+                self.acts.push(Act::Send(link, Message::Forward { id, command: bytes }.into()));
                 (Way::There(link), FORWARD_WAIT_US)
             }
             None if may_forward => return self.calls.fail(asker, "there is no leader", true),
@@ -236,7 +248,7 @@ impl Replica {
     fn on_answer(&mut self, asker: Asker, answered: Answered) {
         if let Asker::Replica(link, id) = asker {
             let result = answered.map_err(|no| no.reason);
-            return self.acts.push(Act::Send(link, Message::Forwarded { id, result }));
+            return self.acts.push(Act::Send(link, Message::Forwarded { id, result }.into()));
         }
         let answer = answered.map(|bytes| cluster::decode_answer(&bytes).expect("a replica of this program answers"));
         match (asker, answer) {

@@ -7,15 +7,18 @@ use millrace_core::holders::Holders;
 use millrace_core::identity::{Chain, block_names};
 use millrace_core::ids::{AttemptId, BlockHash, Epoch, NodeId, ReplicaId, TokenId};
 use millrace_core::message::{
-    CacheOrder, CacheTask, Evict, Frame, Message, Options, Peer, Retain, Source, StoragePolicy, Ticket, TokenOut,
+    Assignment, CacheOrder, CacheTask, Evict, Frame, LogitsOptions, Message, Peer, Retain, ScoredToken, Scores, Source,
+    StoragePolicy, Ticket,
 };
-use millrace_core::node::Input;
+use millrace_core::node::NodeInput;
 use millrace_core::sampling::Sampling;
+use millrace_core::version::Version;
 
 use super::{Event, HOSTS, World};
 use crate::callers::{Caller, TENANTS, tenant_key};
 use crate::event::Host;
 use crate::gateway::{client, name};
+use crate::logits;
 use crate::memory::{RESERVED_TOKENS, undisturbed};
 use crate::plan::Plan;
 
@@ -29,8 +32,8 @@ pub(super) struct Gateway {
     requests: u64,
     policy: StoragePolicy,
     histories: [Vec<TokenId>; SESSIONS],
-    /// The right answer of each attempt.
-    answers: BTreeMap<AttemptId, Vec<TokenId>>,
+    /// The right answer of each attempt, with its scores.
+    answers: BTreeMap<AttemptId, Vec<(TokenId, Scores)>>,
 }
 
 const fn number(host: Host) -> NodeId {
@@ -84,7 +87,7 @@ impl World {
                     HOSTS[host].0
                 );
             }
-            Frame::Message(Message::Token(token)) => return self.check_token(&token),
+            Frame::ScoredToken(token) => return self.check_token(&token),
             Frame::Message(Message::Failed(failed)) => return self.cancel(failed.attempt),
             Frame::Hits(_, hits) => return self.reached.hits.add(&hits),
             _ => return,
@@ -92,9 +95,10 @@ impl World {
         self.say(host, Frame::Message(answer));
     }
 
-    fn check_token(&mut self, token: &TokenOut) {
-        let right = self.gateway.answers[&token.attempt].get(token.index as usize);
-        assert_eq!(right, Some(&token.token), "I2: token {} of request {}", token.index, client(token.attempt.request));
+    fn check_token(&mut self, ScoredToken { token, scores, .. }: &ScoredToken) {
+        let (right, id) = (self.gateway.answers[&token.attempt].get(token.index as usize), client(token.attempt.request));
+        assert_eq!(right.map(|(token, _)| token), Some(&token.token), "I2: token {} of request {id}", token.index);
+        assert_eq!(right.map(|(_, scores)| scores), Some(scores), "I12: scores of token {} of request {id}", token.index);
         self.reached.answers += u64::from(token.finish.is_some());
     }
 
@@ -110,20 +114,24 @@ impl World {
         }
         let host = self.random.pick(&[0, 0, 0, 1, 2]);
         let decode = Some(self.random.pick(&[1, 2])).filter(|_| host == 0).and_then(|decode| self.source(decode));
-        let ticket = self.next_turn(decode.map(|decode| decode.peer));
-        let mut options = Options::default();
+        let carried = self.plan.versions[..HOSTS.len()].iter().all(|version| *version >= Version::V3);
+        let wanted = carried && self.random.chance(self.plan.logits / 3);
+        let logits = if wanted { logits::draw(&mut self.random) } else { LogitsOptions::default() };
+        let mut assignment = Assignment::new(self.next_turn(decode.map(|decode| decode.peer), &logits));
+        let Assignment { ticket, options, .. } = &mut assignment;
+        options.logits = logits;
         options.retain.extend(self.random.chance(200).then(|| Retain::new(ticket.tokens.len() as u32 / 2, 1)));
         options.reads.decode_percent = self.random.pick(&[0, 50, 100]);
         let holder = self.random.below(HOSTS.len() as u64) as Host;
         let indexed =
-            self.gateway.holders.prefix_lengths(&self.names(&ticket)).into_iter().find(|(node, _)| *node == number(holder));
+            self.gateway.holders.prefix_lengths(&self.names(ticket)).into_iter().find(|(node, _)| *node == number(holder));
         let blocks = if self.random.chance(200) { self.random.below(30) as u32 } else { indexed.map_or(0, |(_, blocks)| blocks) };
         options.reads.holder = self.source(holder).map(|source| (source, blocks));
-        self.say(host, Frame::Assign(ticket, options));
+        self.say(host, Frame::Assignment(assignment));
     }
 
     /// Conversations begin alike across tenants, and start again when they outgrow the pool.
-    fn next_turn(&mut self, decode: Option<Peer>) -> Ticket {
+    fn next_turn(&mut self, decode: Option<Peer>, logits: &LogitsOptions) -> Ticket {
         self.gateway.requests += 1;
         let (request, layout) = (self.gateway.requests, self.plan.model.layout);
         let (attempt, caller) = (AttemptId { request: name(request, 0), attempt: 0 }, Caller::of_client(request));
@@ -136,9 +144,10 @@ impl World {
         history.extend((0..=self.random.below(block_tokens.into())).map(|_| self.random.below(self.plan.vocab.into()) as TokenId));
         let max_new = 1 + self.random.below(block_tokens.into()) as u32;
         let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 1, max_new, eos: Vec::new(), ignore_eos: false };
-        let (tokens, answer) = (history.clone(), undisturbed(attempt.request, history, &sampling, &self.plan));
+        let (tokens, answer) = (history.clone(), undisturbed(attempt.request, history, &sampling, logits, &self.plan));
         history.extend(&answer);
-        self.gateway.answers.insert(attempt, answer);
+        let scored = |(index, token)| (token, logits::scores(request, logits, &tokens, index, token));
+        self.gateway.answers.insert(attempt, (0..).zip(answer).map(scored).collect());
         Ticket {
             attempt,
             gateway: ReplicaId(1),
@@ -193,6 +202,6 @@ impl World {
     pub(super) fn drain(&mut self, host: Host) {
         let (successor, stops) = (self.source((host + 1) % HOSTS.len()), self.random.chance(300));
         self.say(host, Frame::Successor(successor.clone(), false));
-        if stops { self.tell(host, Input::Stop) } else { self.say(host, Frame::Successor(successor, true)) }
+        if stops { self.tell(host, NodeInput::Stop) } else { self.say(host, Frame::Successor(successor, true)) }
     }
 }

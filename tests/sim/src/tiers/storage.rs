@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use millrace_core::ids::Time;
+use millrace_core::node::NodeInput;
 use millrace_core::tier::record::Format;
 use millrace_core::tier::{Done, Found, Job, Key, Medium, Opened, Read, trim};
 
@@ -168,7 +169,7 @@ impl World {
             })),
             other => panic!("{other:?} is not simulated"),
         };
-        self.node(host, life).into_iter().zip([done]).for_each(|(node, done)| node.push_done(medium, done));
+        self.node(host, life).into_iter().zip([done]).for_each(|(node, done)| node.push(NodeInput::StorageDone(medium, done)));
         self.wake(host, 0);
     }
 

@@ -13,6 +13,7 @@ fn a_hundred_worlds_hold_every_invariant() {
     let worlds = (1..=100).map(|seed| run_with_coverage(Options { seed, steps: 15_000, trace: false }));
     let (outcomes, coverage): (Vec<_>, Vec<_>) = worlds.unzip();
     assert_gateway_rules_are_reached(&coverage);
+    assert_versions_and_options_are_reached(&coverage);
     let sum = |of: fn(&Outcome) -> u64| outcomes.iter().map(of).sum::<u64>();
     // The worlds must be worth running: answers, hand-overs and faults in numbers.
     let (whole, split, broken) = (sum(|o| o.ends[0]), sum(|o| o.split), sum(|o| o.broken.values().sum()));
@@ -41,6 +42,28 @@ fn assert_gateway_rules_are_reached(coverage: &[Coverage]) {
         ("replications of a hot prefix", sum(|c| c.hot_replications), 20),
         ("migrations off a draining node", sum(|c| c.drain_migrations), 15),
     ];
+    assert_reached(&reached);
+}
+
+/// Most frames are of the newest protocol, and the others, upgrades, options and the entries of version 3 all occur.
+fn assert_versions_and_options_are_reached(coverage: &[Coverage]) {
+    let sum = |of: fn(&Coverage) -> u64| coverage.iter().map(of).sum::<u64>();
+    assert_reached(&[
+        ("frames of the newest protocol", sum(|c| c.current_frames), 2 * sum(|c| c.older_frames)),
+        ("frames of older protocols", sum(|c| c.older_frames), 20_000),
+        ("upgraded hosts", sum(|c| c.upgraded_hosts), 20),
+        ("cluster versions raised after an upgrade", sum(|c| c.raises_after_upgrade), 2),
+        ("quotas and evictions in the log", sum(|c| c.storage_entries), 100),
+        ("priorities", sum(|c| c.priorities), 500),
+        ("priorities folded into a budget", sum(|c| c.folded_priorities), 100),
+        ("KV transfers with logits options", sum(|c| c.transfers_with_options), 200),
+        ("tokens with scores", sum(|c| c.scored_tokens), 1_000),
+        ("prompts with scores", sum(|c| c.scored_prompts), 100),
+    ]);
+}
+
+/// Each row is what was counted, how often, and the least that is expected.
+pub fn assert_reached(reached: &[(&str, u64, u64)]) {
     println!("{reached:?}");
     for (what, count, least) in reached {
         assert!(count >= least, "{count} {what}, expected at least {least}");
