@@ -11,6 +11,8 @@ pub mod client;
 pub mod clock;
 pub mod command;
 pub mod compare;
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 pub mod experiment;
 pub mod faults;
 pub mod figures;

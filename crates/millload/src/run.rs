@@ -20,6 +20,9 @@ use super::live::Live;
 use super::plan::{Plan, Planned};
 use super::record::{Outcome, Record};
 
+#[allow(deprecated)]
+pub use crate::compat::run;
+
 /// Planned tokens of answers above which single gaps are not kept: 256 MB of them.
 pub const GAPS_MAX: u64 = 64 << 20;
 /// Bytes of bodies that each thread writes in advance.
@@ -77,21 +80,7 @@ pub struct Ran {
 }
 
 /// Runs a plan to its end, or until `stop`. Blocks; `started` is set when the clock starts.
-///
-/// # Errors
-/// Threads or sockets cannot be had.
-pub fn run(
-    plan: &Arc<Plan>,
-    options: &Options,
-    live: &Arc<Live>,
-    stop: &watch::Receiver<Stop>,
-    started: &Arc<OnceLock<Instant>>,
-) -> Result<Ran> {
-    run_over(plan, options, None, live, stop, started)
-}
-
-/// [`run`], optionally over TLS.
-pub(crate) fn run_over(
+pub(crate) fn replay(
     plan: &Arc<Plan>,
     options: &Options,
     tls: Option<&Tls>,

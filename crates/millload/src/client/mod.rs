@@ -17,6 +17,9 @@ use self::pool::{Pool, Target};
 use self::sse::{Chunk, Events, Malformed};
 use super::record::{Digest, Outcome, Record};
 
+#[allow(deprecated)]
+pub use crate::compat::first_model;
+
 /// What a session needs of an answer, and its digest.
 #[derive(Debug, Default)]
 pub struct Answer {
@@ -46,15 +49,7 @@ impl Listening {
 }
 
 /// The first model that a server names.
-///
-/// # Errors
-/// It does not answer, or has none.
-pub async fn first_model(writer: &Writer) -> Result<String> {
-    first_model_over(writer, None).await
-}
-
-/// [`first_model`], optionally over TLS.
-pub(crate) async fn first_model_over(writer: &Writer, tls: Option<&tls::Tls>) -> Result<String> {
+pub(crate) async fn default_model(writer: &Writer, tls: Option<&tls::Tls>) -> Result<String> {
     let target = &writer.target;
     let mut sender = Pool::new(target, 0).with_tls(tls).connect().await.with_context(|| target.address.to_string())?;
     let request = writer.begin(Method::GET, "/v1/models").body(Full::default())?;
@@ -69,11 +64,11 @@ pub(crate) async fn first_model_over(writer: &Writer, tls: Option<&tls::Tls>) ->
 /// What writes completions for a server's first model, without a key.
 ///
 /// # Errors
-/// What [`first_model`] says.
+/// The server does not answer, or has no model.
 pub async fn completions(url: &str) -> Result<Writer> {
     let (target, model) = (Target::parse(url)?, String::new());
     let mut writer = Writer { target, api: Api::Completions, model, key: None, headers: vec![], extensions: true };
-    writer.model = first_model(&writer).await?;
+    writer.model = default_model(&writer, None).await?;
     Ok(writer)
 }
 
@@ -228,7 +223,7 @@ mod tests {
             stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 21\r\n\r\n{\"data\":[{\"id\":\"m\"}]}").await.unwrap();
             String::from_utf8(head).unwrap()
         };
-        let (model, head) = tokio::join!(first_model(&writer), serve);
+        let (model, head) = tokio::join!(default_model(&writer, None), serve);
         assert_eq!(model.unwrap(), "m");
         assert!(head.contains("authorization: Bearer secret\r\n"), "{head}");
     }

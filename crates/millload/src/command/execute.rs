@@ -14,16 +14,19 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
 use crate::client::body::{Api, Writer};
-use crate::client::first_model_over;
+use crate::client::default_model;
 use crate::client::pool::{IDLE_MAX, Pool};
 use crate::client::tls::{self, Tls};
 use crate::faults::{self, Site};
 use crate::live::Live;
 use crate::plan::{Plan, Slo};
 use crate::report::Results;
-use crate::run::{Options, Ran, Stop, run_over};
+use crate::run::{Options, Ran, Stop, replay};
 use crate::summary::{About, summarise};
 use crate::{golden, screen};
+
+#[allow(deprecated)]
+pub use crate::compat::execute;
 
 /// Longer than any run.
 const NEVER: Duration = Duration::from_secs(1 << 30);
@@ -116,16 +119,8 @@ impl Once {
     }
 }
 
-/// Runs a plan and makes its figures.
-///
-/// # Errors
-/// The server cannot be found, or the settings make no sense.
-pub fn execute(plan: &Arc<Plan>, send: &SendArgs, once: &Once) -> Result<Results> {
-    execute_trusting(plan, send, once, None)
-}
-
-/// [`execute`], with a file of CA certificates in place of the system's roots.
-pub(super) fn execute_trusting(plan: &Arc<Plan>, send: &SendArgs, once: &Once, cacert: Option<&Path>) -> Result<Results> {
+/// Runs a plan and makes its figures. The CA certificates in `cacert` replace the system's roots.
+pub(crate) fn run_plan(plan: &Arc<Plan>, send: &SendArgs, once: &Once, cacert: Option<&Path>) -> Result<Results> {
     ensure!(once.speed.is_finite() && once.speed > 0.0, "--speed must be above 0");
     ensure!(once.faults.is_empty() || once.site.is_some(), "faults need --cluster DIR");
     let golden = once.golden.as_deref().map(Results::load).transpose()?;
@@ -159,8 +154,7 @@ async fn watched(
         extensions: !send.plain,
     };
     if send.model.is_none() {
-        writer.model =
-            first_model_over(&writer, tls.as_ref()).await.with_context(|| format!("asking {} for its model", send.url))?;
+        writer.model = default_model(&writer, tls.as_ref()).await.with_context(|| format!("asking {} for its model", send.url))?;
     }
     let model = writer.model.clone();
     let options = Options {
@@ -219,7 +213,7 @@ async fn generate(
     };
     let worker = {
         let (plan, live, started) = (plan.clone(), live.clone(), started.clone());
-        std::thread::spawn(move || drop(done.send(run_over(&plan, &options, tls.as_ref(), &live, &stop, &started))))
+        std::thread::spawn(move || drop(done.send(replay(&plan, &options, tls.as_ref(), &live, &stop, &started))))
     };
     while started.get().is_none() && !worker.is_finished() {
         tokio::time::sleep(Duration::from_millis(1)).await;

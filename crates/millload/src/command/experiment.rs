@@ -8,7 +8,7 @@ use clap::Args;
 use millrace_files::escape::terminal;
 
 use super::Verdict;
-use super::execute::{Once, SendArgs, execute};
+use super::execute::{Once, SendArgs, run_plan};
 use crate::experiment::{Ran, against, table, verdict};
 use crate::local::Local;
 use crate::plan::Plan;
@@ -108,7 +108,7 @@ fn run(args: &ExperimentArgs, plan: &Arc<Plan>, rule: &str) -> Result<Results> {
     up.extend(["--route".into(), rule.into(), "--model".into(), args.weights.clone().into()]);
     let local = runtime.block_on(Local::start(up))?;
     let send = SendArgs { url: local.url().to_owned(), quiet: true, ..args.send.clone() };
-    let results = execute(plan, &send, &Once { label: rule.to_owned(), ..Once::at_speed(args.speed) });
+    let results = run_plan(plan, &send, &Once { label: rule.to_owned(), ..Once::at_speed(args.speed) }, None);
     runtime.block_on(local.stop())?;
     let results = results?;
     ensure!(!results.summary.about.partial, "interrupted");

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use super::Verdict;
-use super::execute::{Once, SendArgs, execute_trusting};
+use super::execute::{Once, SendArgs, run_plan};
 use crate::faults::{self, Site, Step};
 use crate::golden::Compared;
 use crate::plan::{Plan, Slo};
@@ -100,7 +100,7 @@ pub fn main(args: &RunArgs) -> Result<Verdict> {
         site: args.cluster.clone().map(|dir| Site { dir, millctl }),
         golden: args.golden.clone(),
     };
-    let results = execute_trusting(&plan, &args.send, &once, args.cacert.as_deref())?;
+    let results = run_plan(&plan, &args.send, &once, args.cacert.as_deref())?;
     results.save(&args.out)?;
     print!("{}", text::report(&results.summary));
     println!("\nwritten {}", args.out.join("report.html").display());

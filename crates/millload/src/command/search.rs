@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use super::Verdict;
-use super::execute::{Once, SendArgs, execute_trusting};
+use super::execute::{Once, SendArgs, run_plan};
 use crate::plan::{Header, Plan};
 use crate::report::html::{card, document_head};
 use crate::report::svg::{Plot, Scale, Series};
@@ -138,7 +138,7 @@ fn measure(plan: &Plan, common: &Common, rate: f64, at: u64) -> Result<Point> {
     let requests = plan.requests.iter().take_while(|request| request.due_ns <= limit_ns).cloned().collect();
     let seed = plan.header.seed.wrapping_add(if common.cold { at + 1 } else { 0 });
     let part = Arc::new(Plan::new(Header { seed, ..plan.header.clone() }, requests)?);
-    let results = execute_trusting(&part, &common.send, &Once::at_speed(speed), common.cacert.as_deref())?;
+    let results = run_plan(&part, &common.send, &Once::at_speed(speed), common.cacert.as_deref())?;
     ensure!(!results.summary.about.partial, "interrupted");
     let point = Point::of(rate, &results.summary);
     let (low, high) = point.interval;
