@@ -206,6 +206,6 @@ mod tests {
         assert!(replicas.holds(TWO, link), "another link's end is no news");
         replicas.detach(TWO, link);
         assert_eq!(answer.await.unwrap(), Err(CallError::Unreachable(TWO)));
-        assert_eq!(replicas.forward(TWO, vec![], Duration::from_secs(60)).await, Err(CallError::Unreachable(TWO)));
+        assert_eq!(replicas.forward(TWO, vec![], Duration::from_secs(60)).await, Err(CallError::Unsent(TWO)));
     }
 }
