@@ -1,13 +1,14 @@
 //! Block events a second through three replicas: deltas are made, encoded, proposed, written to three logs with real syncs,
 //! committed, and applied to three indexes, which must be equal in the end.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use coordinator::deltas::{BATCH_OPS_MAX, FOLD_WAIT};
 use coordinator::state::{Replicated, SharedCluster};
 use futures_util::future::try_join_all;
-use millrace_core::cluster::{self, Answer, Command, DeltaVerdict};
+use millrace_core::cluster::{self, Answer, Cluster, Command, DeltaVerdict};
 use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::{BlockOp, DELTA_OPS_MAX, Delta};
 use millrace_log::RaftHandle;
@@ -173,7 +174,9 @@ impl Pool {
 }
 
 async fn propose(leader: &RaftHandle, command: &Command) -> Result<Answer> {
-    let answer = leader.propose(cluster::encode(command)).await?;
+    // The replicas stay at the cluster version of a new state.
+    static NEW: LazyLock<Cluster> = LazyLock::new(Cluster::new);
+    let answer = leader.propose(NEW.encode_command(command)).await?;
     Ok(cluster::decode_answer(&answer)?)
 }
 

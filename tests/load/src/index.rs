@@ -3,7 +3,7 @@
 use std::hint::black_box;
 use std::time::Instant;
 
-use millrace_core::cluster::{Cluster, Command};
+use millrace_core::cluster::{Cluster, Command, Entry};
 use millrace_core::holders::Holders;
 use millrace_core::ids::{BlockHash, Epoch, NodeId};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
@@ -86,10 +86,10 @@ impl Size {
         let (snapshot_s, bytes) = timed(|| cluster.snapshot());
         let (restore_s, mut restored) = timed(|| Cluster::restore(&bytes).expect("a snapshot can be restored"));
         assert_eq!(restored.holders().locations(), cluster.holders().locations());
-        let end = Command::Leave { node: NodeId(1), epoch: Epoch(1) };
-        let (end_s, _) = timed(|| restored.apply(restored.applied() + 1, &end));
-        let idle = Command::Renew { elapsed_us: 0, nodes: Vec::new() };
-        let sweeps: Vec<_> = (0..256).map(|_| timed(|| restored.apply(restored.applied() + 1, &idle)).0 * 1e6).collect();
+        let end = Entry::Command(Command::Leave { node: NodeId(1), epoch: Epoch(1) });
+        let (end_s, _) = timed(|| restored.apply_entry(restored.applied() + 1, &end));
+        let idle = Entry::Command(Command::Renew { elapsed_us: 0, nodes: Vec::new() });
+        let sweeps: Vec<_> = (0..256).map(|_| timed(|| restored.apply_entry(restored.applied() + 1, &idle)).0 * 1e6).collect();
         vec![
             row("copy at a point in time, us", clone_us),
             row("snapshot, bytes a block", vec![bytes.len() as f64 / self.blocks() as f64]),
@@ -150,7 +150,7 @@ struct Log {
 impl Log {
     fn new() -> Self {
         let mut cluster = Cluster::new();
-        (1..=NODES).for_each(|node| drop(cluster.apply(node, &Command::Join(join(node)))));
+        (1..=NODES).for_each(|node| drop(cluster.apply_entry(node, &Entry::Command(Command::Join(join(node))))));
         Self { cluster, waiting: vec![Vec::new(); NODES as usize] }
     }
 
@@ -165,7 +165,7 @@ impl Log {
     fn send(&mut self, node: u64) {
         let ops = std::mem::take(&mut self.waiting[node as usize - 1]);
         let delta = next_delta(self.cluster.holders(), node, ops);
-        self.cluster.apply(self.cluster.applied() + 1, &Command::Deltas(vec![delta]));
+        self.cluster.apply_entry(self.cluster.applied() + 1, &Entry::Command(Command::Deltas(vec![delta])));
     }
 
     fn flush(&mut self) {
