@@ -141,12 +141,14 @@ impl Node {
     /// The sender asks again, since it lost the link on which it asked: it is answered on this one.
     fn on_reopen(&mut self, link: LinkNo, attempt: AttemptId) {
         let at = |link: LinkNo| self.peers.by_link.get(&link);
-        if let Some(asking) = self.asking.get_mut(&attempt) {
-            if at(asking.link) == at(link) {
-                asking.link = link;
-            }
+        if let Some(asking) = self.asking.get_mut(&attempt).filter(|asking| at(asking.link) == at(link)) {
+            asking.link = link;
         } else if self.move_link(link, attempt) {
             self.recv_input(attempt, Input::Reopened);
+        } else if self.asking.contains_key(&attempt) || self.arriving.contains_key(&attempt) {
+            // The sender has joined since it first asked. Without an answer it would keep its blocks until the deadline.
+            let detail = "this KV transfer was opened by another incarnation".into();
+            self.send(link, Message::Declined { attempt, kind: FailKind::PeerLost, detail });
         }
     }
 

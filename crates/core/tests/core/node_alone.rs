@@ -124,3 +124,17 @@ fn what_one_replica_does_not_pass_on_goes_to_the_next() {
     };
     assert_eq!([2, 4, 6].map(&mut asked), [[UPLINK], [other], [UPLINK]]);
 }
+
+#[test]
+fn a_sender_that_has_joined_since_it_first_asked_is_declined() {
+    let (mut node, rejoined) = (member(), LinkNo(4));
+    tell(&mut node, Time(1), Input::PeerUp(rejoined, "p".into(), Epoch(5)));
+    // The first gets its slots, and the second waits for them.
+    for n in [1, 2] {
+        tell(&mut node, Time(1), open(FIRST, n));
+        let effects = tell(&mut node, Time(1), open(rejoined, n));
+        let declined =
+            matches!(effects[..], [Effect::Send(to, Message::Declined { kind: FailKind::PeerLost, .. })] if to == rejoined);
+        assert!(declined, "{effects:?}");
+    }
+}
