@@ -123,7 +123,8 @@ impl Watch {
 
     /// A step begins.
     pub fn computes(&mut self, process: Process, step: &StepInput) {
-        for row in &step.rows {
+        // The rows after a sequence's first are its draft, which is no part of the prompt.
+        for row in step.rows.chunk_by(|a, b| a.attempt == b.attempt).map(|rows| &rows[0]) {
             let Some(seen) = self.attempts.get_mut(&row.attempt) else { continue };
             assert!(!seen.cancelled.contains(&process), "I3: {} is cancelled and computes on", row.attempt);
             *seen.computed.entry(process).or_default() += row.tokens.len() as u32;
