@@ -109,6 +109,15 @@ pub fn rests(status: &Status, replicas: usize, nodes: usize) -> bool {
     status.quorum && status.leader.is_some() && status.nodes.len() == nodes && (there, idle) == (replicas, nodes)
 }
 
+/// A status in which every gateway can use every node. `Node::usable` is only the view of the replica that answered.
+pub(crate) fn usable_everywhere(status: Value) -> Result<Status, String> {
+    let is_refused = |node: &Value| node["unusable_at"].as_array().is_some_and(|gateways| !gateways.is_empty());
+    if status["nodes"].as_array().is_some_and(|nodes| nodes.iter().any(is_refused)) {
+        return Err(status.to_string());
+    }
+    serde_json::from_value(status).map_err(|e| e.to_string())
+}
+
 /// Who lives: name, process and, of a node, its epoch.
 #[must_use]
 pub fn lives(status: &Status) -> BTreeSet<(String, Option<u32>, Option<u64>)> {
@@ -232,6 +241,10 @@ impl Cluster {
     /// # Errors
     /// Nobody answers.
     pub async fn status(&self) -> Result<Status, String> {
+        serde_json::from_value(self.status_json().await?).map_err(|e| e.to_string())
+    }
+
+    async fn status_json(&self) -> Result<Value, String> {
         let ended = self.millctl(&["cluster", "status", "-o", "json"]).await;
         serde_json::from_str(&ended.stdout).map_err(|e| format!("{e}: {ended:?}"))
     }
@@ -252,7 +265,7 @@ impl Cluster {
     /// Waits until all processes of the plan are there and usable, and no request holds a block.
     pub async fn rests(&self) -> Status {
         eventually("the cluster rests, whole", WAIT_MAX, async || {
-            let status = self.status().await?;
+            let status = usable_everywhere(self.status_json().await?)?;
             let plan = &self.plan;
             if rests(&status, plan.coordinators as usize, (plan.prefill + plan.decode) as usize) {
                 Ok(status)

@@ -266,9 +266,13 @@ impl Parts {
     /// # Errors
     /// Nobody answers.
     pub async fn status(&mut self) -> Result<Status, String> {
+        serde_json::from_value(self.status_json().await?).map_err(|e| e.to_string())
+    }
+
+    async fn status_json(&mut self) -> Result<serde_json::Value, String> {
         let query = json!({"q": "status"});
         match timeout(ANSWER_WAIT_MAX, self.asker.ask(&query)).await {
-            Ok(Ok(status)) => serde_json::from_value(status).map_err(|e| e.to_string()),
+            Ok(Ok(status)) => Ok(status),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => {
                 self.asker.hang_up();
@@ -295,7 +299,7 @@ impl Parts {
                 if !ended.is_empty() {
                     return Err(format!("processes have ended: {ended:?}"));
                 }
-                match self.status().await {
+                match self.status_json().await.and_then(cluster::usable_everywhere) {
                     Ok(status) if cluster::rests(&status, replicas, nodes) => return Ok(status),
                     Ok(status) => last = format!("{status:?}"),
                     Err(reason) => last = reason,

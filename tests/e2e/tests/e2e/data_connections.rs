@@ -11,7 +11,7 @@ async fn kv_crosses_several_data_connections_unchanged() {
     let whole = Cluster::start(plan("whole")).await;
     let body = |n| {
         json!({"model": whole.model, "prompt": prompt(n, 150), "temperature": 0, "max_tokens": 8, "ignore_eos": true,
-            "return_token_ids": true, "stream": true, "stream_options": {"include_usage": true}})
+            "millrace_timings": true, "return_token_ids": true, "stream": true, "stream_options": {"include_usage": true}})
     };
     let mut asked = Asked::undisturbed(whole.http, "/v1/completions", (0..3).map(body).collect()).await;
     drop(whole);
