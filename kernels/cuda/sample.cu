@@ -1,4 +1,4 @@
-// Samples one token from each row of logits, as the CPU sampler does (crates/model/src/sampler.rs): the same random numbers walk the
+// Samples one token from each row of logits, as the CPU sampler does (millrace_model::sampler): the same random numbers walk the
 // tokens in the same order, so the two differ only where rounding moves a boundary.
 //
 // One block takes one row. Nothing is sorted and no scratch memory is needed: each decision is a sum or a maximum over the block. Every
