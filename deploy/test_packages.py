@@ -219,6 +219,8 @@ class HubIds(Case):
         self.model("pull", "org/tiny", HF_HOME="hf", HF_HUB_CACHE="own")
         self.model("pull", "org/tiny", XDG_CACHE_HOME="xdg")
         del self.env["HF_TOKEN"]
+        refused = self.model("pull", "org/tiny", HF_HOME="hf", HF_HUB_DISABLE_IMPLICIT_TOKEN="1", code=8)
+        self.assertIn("or set HF_TOKEN", refused)
         self.model("pull", "org/tiny", HF_HOME="hf", XDG_CACHE_HOME="xdg")
         for cache in ("own", "xdg/huggingface/hub", "hf/hub"):
             self.assertTrue((self.dir / cache / self.snapshot.relative_to(self.cache) / "config.json").exists(), cache)
@@ -226,6 +228,7 @@ class HubIds(Case):
     def test_the_cache_serves_offline_and_when_the_hub_is_down(self):
         self.model("pull", "org/tiny", "--no-weights")
         self.assertIn("HF_HUB_OFFLINE is set", self.model("pull", "org/tiny", HF_HUB_OFFLINE="1", code=5))
+        self.assertIn("TRANSFORMERS_OFFLINE", self.model("pull", "org/tiny", TRANSFORMERS_OFFLINE="1", code=5))
         self.assertEqual(self.hub.downloads, ["config.json"])
         self.model("pull", "org/tiny")
         self.hub.close()

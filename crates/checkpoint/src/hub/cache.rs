@@ -23,7 +23,10 @@ impl Hub {
         let root = self.cache.as_ref().ok_or_else(no_home)?;
         let store = Store::new(std::path::absolute(root).map_err(HubError::io(root))?, id);
         if self.offline {
-            let message = format!("HF_HUB_OFFLINE is set, and the model is missing or incomplete in {}", root.display());
+            let message = format!(
+                "TRANSFORMERS_OFFLINE or HF_HUB_OFFLINE is set, and the model is missing or incomplete in {}",
+                root.display()
+            );
             return store.cached(files).ok_or_else(|| HubError::new(HubErrorKind::NotFound, message));
         }
         let commit = match self.commit(id) {

@@ -4,10 +4,10 @@ use std::error::Error;
 use std::io::Read;
 use std::time::Duration;
 
-use reqwest::StatusCode;
-use reqwest::blocking::{RequestBuilder, Response};
-use reqwest::header::{HeaderValue, RANGE};
+use reqwest::blocking::Response;
+use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, LOCATION, RANGE};
 use reqwest::redirect::Policy;
+use reqwest::{Method, StatusCode, Url};
 use serde_json::Value;
 
 use super::{Hub, HubError, HubErrorKind, ModelId, Result, variable};
@@ -20,8 +20,6 @@ const ERROR_BYTES_MAX: u64 = 16 << 10;
 
 pub(super) struct Client {
     http: reqwest::blocking::Client,
-    /// Stops at a redirect to another host: the Hub's own response describes the file, the CDN's does not.
-    same_host: reqwest::blocking::Client,
     endpoint: String,
     authorization: Option<HeaderValue>,
     repository: String,
@@ -37,18 +35,10 @@ impl Client {
         let token = hub.token.as_deref().map(str::trim).filter(|token| !token.is_empty());
         let authorization = token.map(|token| HeaderValue::try_from(format!("Bearer {token}"))).transpose();
         let timeout = variable("HF_HUB_DOWNLOAD_TIMEOUT").and_then(|seconds| seconds.parse().ok()).unwrap_or(READ_TIMEOUT_SECS);
-        let build = |policy| {
-            let builder = reqwest::blocking::Client::builder().user_agent(concat!("millrace/", env!("CARGO_PKG_VERSION")));
-            let builder = builder.connect_timeout(CONNECT_TIMEOUT).timeout(Duration::from_secs(timeout.into()));
-            builder.redirect(policy).build().map_err(|error| causes(&error))
-        };
-        let same_host = Policy::custom(|attempt| match attempt.previous() {
-            all @ [first, ..] if all.len() < REDIRECTS_MAX && first.origin() == attempt.url().origin() => attempt.follow(),
-            _ => attempt.stop(),
-        });
+        let builder = reqwest::blocking::Client::builder().user_agent(concat!("millrace/", env!("CARGO_PKG_VERSION")));
+        let builder = builder.connect_timeout(CONNECT_TIMEOUT).timeout(Duration::from_secs(timeout.into()));
         Ok(Self {
-            http: build(Policy::limited(REDIRECTS_MAX))?,
-            same_host: build(same_host)?,
+            http: builder.redirect(Policy::none()).build().map_err(|error| causes(&error))?,
             endpoint: hub.endpoint.trim_end_matches('/').into(),
             authorization: authorization.map_err(|_| wrong("HF_TOKEN has characters that no token has".into()))?,
             repository: id.repository.clone(),
@@ -57,25 +47,38 @@ impl Client {
 
     /// Requests `path` from `offset_bytes` on. A server that ignores the offset answers 200 instead of 206.
     pub(super) fn get(&self, path: &str, offset_bytes: u64) -> Result<Response> {
-        let request = self.http.get(format!("{}/{path}", self.endpoint));
-        self.send(if offset_bytes > 0 { request.header(RANGE, format!("bytes={offset_bytes}-")) } else { request })
+        let range = HeaderValue::try_from(format!("bytes={offset_bytes}-")).ok().filter(|_| offset_bytes > 0);
+        self.send(&Method::GET, path, &range.map(|range| (RANGE, range)).into_iter().collect())
     }
 
     /// The ETag of a file, where the server tells it.
     pub(super) fn etag(&self, path: &str) -> Option<String> {
-        let response = self.send(self.same_host.head(format!("{}/{path}", self.endpoint))).ok()?;
+        let response = self.send(&Method::HEAD, path, &HeaderMap::new()).ok()?;
         let etag = ["x-linked-etag", "etag"].into_iter().find_map(|name| response.headers().get(name))?;
         Some(etag.to_str().ok()?.trim_start_matches("W/").trim_matches('"').into())
     }
 
-    fn send(&self, request: RequestBuilder) -> Result<Response> {
-        let request = self.authorization.iter().fold(request, |request, value| request.header("authorization", value));
-        // Without the URL: one of the CDN is long and carries a signature.
-        let response = request.send().map_err(|error| causes(&error.without_url()).within(&self.endpoint))?;
-        if response.status().is_client_error() || response.status().is_server_error() {
-            return Err(self.refusal(response));
+    /// Follows redirects here, because reqwest gives a second host the token when that host redirects to itself. A HEAD request
+    /// stops before another host: the Hub's own response describes the file, the CDN's does not.
+    fn send(&self, method: &Method, path: &str, headers: &HeaderMap) -> Result<Response> {
+        let mut url = Url::parse(&format!("{}/{path}", self.endpoint)).map_err(|error| causes(&error).within(&self.endpoint))?;
+        let hub = url.origin();
+        for _ in 0..=REDIRECTS_MAX {
+            let mut request = self.http.request(method.clone(), url.clone()).headers(headers.clone());
+            if let Some(authorization) = self.authorization.as_ref().filter(|_| url.origin() == hub) {
+                request = request.header(AUTHORIZATION, authorization);
+            }
+            // Without the URL: one of the CDN is long and carries a signature.
+            let response = request.send().map_err(|error| causes(&error.without_url()).within(&self.endpoint))?;
+            match redirect(&url, &response) {
+                Some(next) if method != Method::HEAD || next.origin() == hub => url = next,
+                _ if response.status().is_client_error() || response.status().is_server_error() => {
+                    return Err(self.refusal(response));
+                }
+                _ => return Ok(response),
+            }
         }
-        Ok(response)
+        Err(HubError::failed(format_args!("{}: more than {REDIRECTS_MAX} redirects", self.endpoint)))
     }
 
     fn refusal(&self, response: Response) -> HubError {
@@ -100,8 +103,76 @@ impl Client {
     }
 }
 
+/// Where a response to a request for `url` redirects.
+fn redirect(url: &Url, response: &Response) -> Option<Url> {
+    let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection())?;
+    let mut next = url.join(str::from_utf8(location.as_bytes()).ok()?).ok()?;
+    // A mirror's credentials may be part of its URL.
+    if next.origin() == url.origin() {
+        next.set_username(url.username()).and_then(|()| next.set_password(url.password())).ok()?;
+    }
+    Some(next)
+}
+
 /// An error with all its sources; reqwest's own message does not name the cause.
 pub(super) fn causes(error: &(dyn Error + 'static)) -> HubError {
     let chain = std::iter::successors(Some(error), |&error| error.source());
     HubError::failed(chain.map(ToString::to_string).collect::<Vec<_>>().join(": "))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+    use std::sync::mpsc;
+
+    use super::*;
+
+    /// Answers a request for `/ID/REST` with a redirect to `/REST` on server `ID`, and any other with 200. Reports each request's
+    /// server and whether it had the token and the range.
+    fn servers() -> ([String; 2], mpsc::Receiver<(usize, bool, bool)>) {
+        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let urls = listeners.each_ref().map(|listener| format!("http://{}", listener.local_addr().unwrap()));
+        let (report, requests) = mpsc::channel();
+        for (id, listener) in listeners.into_iter().enumerate() {
+            let (urls, report) = (urls.clone(), report.clone());
+            std::thread::spawn(move || {
+                for mut stream in listener.incoming().map(std::result::Result::unwrap) {
+                    let lines = BufReader::new(&stream).lines().map_while(std::result::Result::ok);
+                    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+                    let has = |header: &str| head.iter().any(|line| line == header);
+                    report.send((id, has("authorization: Bearer secret"), has("range: bytes=7-"))).unwrap();
+                    let status = match head[0].split(' ').nth(1).unwrap()[1..].split_once('/') {
+                        Some((to, rest)) => format!("302 Found\r\nlocation: {}/{rest}", urls[to.parse::<usize>().unwrap()]),
+                        None => "200 OK".into(),
+                    };
+                    let response = format!("HTTP/1.1 {status}\r\netag: \"{id}\"\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+                    stream.write_all(response.as_bytes()).unwrap();
+                }
+            });
+        }
+        (urls, requests)
+    }
+
+    fn client(endpoint: &str) -> Client {
+        let hub = Hub { endpoint: endpoint.into(), token: Some("secret".into()), cache: None, offline: false };
+        Client::new(&hub, &"org/model".parse().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn only_the_hub_gets_the_token_however_redirects_run() {
+        let ([hub, _], requests) = servers();
+        assert_eq!(client(&hub).get("0/1/1/1/0/file", 7).unwrap().status(), 200);
+        let expected = [0, 0, 1, 1, 1, 0].map(|server| (server, server == 0, true));
+        assert_eq!(requests.try_iter().collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn the_etag_is_the_hubs_own_and_redirects_are_bounded() {
+        let ([hub, _], requests) = servers();
+        assert_eq!(client(&hub).etag("0/1/file").as_deref(), Some("0"));
+        assert_eq!(requests.try_iter().collect::<Vec<_>>(), [(0, true, false); 2]);
+        let error = client(&hub).get(&format!("{}file", "1/".repeat(REDIRECTS_MAX + 1)), 0).unwrap_err();
+        assert_eq!(error.to_string(), format!("{hub}: more than 10 redirects"));
+    }
 }

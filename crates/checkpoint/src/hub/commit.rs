@@ -81,7 +81,7 @@ impl Hub {
     /// When the Hub refuses or cannot be reached, or the repository holds no safetensors model.
     pub fn commit(&self, id: &ModelId) -> Result<Commit> {
         if self.offline {
-            return Err(HubError::failed("HF_HUB_OFFLINE is set"));
+            return Err(HubError::failed("TRANSFORMERS_OFFLINE or HF_HUB_OFFLINE is set"));
         }
         let Listing { sha, siblings: files } = outside_runtime(|| {
             let response = Client::new(self, id)?.get(&format!("api/{}?blobs=true", id.repo().api_url()), 0)?;
