@@ -2,6 +2,7 @@
 //!
 //! Without a cache every token computes all tokens before it anew: the time for n tokens grows with the square of n. With one it computes itself
 //! alone, and reads: the time grows with n. `make cached` fetches GPT-2 and runs this.
+#![allow(deprecated)]
 
 use std::fmt::Write as _;
 use std::path::PathBuf;

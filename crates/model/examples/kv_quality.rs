@@ -8,6 +8,7 @@
 //! cargo run --release --example kv_quality -- --model model.gguf README.md docs/*.md
 //! cargo run --release --example kv_quality -- --model model.gguf --speed
 //! ```
+#![allow(deprecated)]
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;

@@ -11,11 +11,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{Engine, EngineError, Row, Step, StepOutput};
+use millrace_core::engine::{Engine, EngineError, StepInput, StepOutput, StepRow};
 use millrace_core::ids::{AttemptId, RequestId, Slot, TokenId};
 use millrace_kernels::{Isa, Team};
 use tch::{Device, Kind, Tensor};
 
+#[allow(deprecated)]
+pub use crate::compat::row;
 use crate::compute::Weights;
 use crate::cpu::libtorch_lacks_bf16;
 use crate::sampler::greedy;
@@ -238,9 +240,9 @@ impl Limits {
 
 /// Tokens a second of one prompt of `tokens` tokens, computed as one chunk.
 fn prefill_tokens_per_s(engine: &mut ModelEngine, tokens: usize) -> Result<f64, EngineError> {
-    let step = Step { rows: vec![prompt(engine, 0, tokens, 0)] };
+    let rows = vec![prompt(engine, 0, tokens, 0)];
     let begin = Instant::now();
-    run(engine, step)?;
+    run(engine, rows)?;
     Ok(tokens as f64 / begin.elapsed().as_secs_f64())
 }
 
@@ -249,9 +251,10 @@ fn turn_ms(engine: &mut ModelEngine) -> Result<f64, EngineError> {
     let (cached, new) = TURN;
     let whole = prompt(engine, 0, cached + new, 0);
     let mut timed = |start: usize, tokens: &[TokenId]| {
-        let step = Step { rows: vec![Row { start: start as u32, tokens: tokens.to_vec(), ..whole.clone() }] };
+        let mut rows = vec![whole.clone()];
+        (rows[0].start, rows[0].tokens) = (start as u32, tokens.to_vec());
         let begin = Instant::now();
-        run(engine, step).map(|_| begin.elapsed().as_secs_f64() * 1e3)
+        run(engine, rows).map(|_| begin.elapsed().as_secs_f64() * 1e3)
     };
     for (index, tokens) in whole.tokens[..cached].chunks(PROMPTS[0]).enumerate() {
         timed(index * PROMPTS[0], tokens)?;
@@ -261,13 +264,13 @@ fn turn_ms(engine: &mut ModelEngine) -> Result<f64, EngineError> {
 
 /// Tokens a second of `batch` sequences together, each `context` tokens long at the start, over `steps` steps.
 fn decode_tokens_per_s(engine: &mut ModelEngine, (batch, context): (usize, usize), steps: usize) -> Result<f64, EngineError> {
-    let mut rows: Vec<Row> = (0..batch).map(|index| prompt(engine, index, context, steps)).collect();
+    let mut rows: Vec<StepRow> = (0..batch).map(|index| prompt(engine, index, context, steps)).collect();
     let mut begin = Instant::now();
     for count in 0..=steps {
-        let output = run(engine, Step { rows: rows.clone() })?;
+        let output = run(engine, rows.clone())?;
         for (row, output) in rows.iter_mut().zip(output.rows) {
             let token = output.token.ok_or_else(|| EngineError("the logits are not numbers".into()))?;
-            *row = Row { start: row.end(), tokens: vec![token.id], ..row.clone() };
+            (row.start, row.tokens) = (row.end(), vec![token.id]);
         }
         if count == 0 {
             begin = Instant::now();
@@ -276,21 +279,22 @@ fn decode_tokens_per_s(engine: &mut ModelEngine, (batch, context): (usize, usize
     Ok((batch * steps) as f64 / begin.elapsed().as_secs_f64())
 }
 
-fn run(engine: &mut ModelEngine, step: Step) -> Result<StepOutput, EngineError> {
-    engine.execute(step.into(), &mut |_| ControlFlow::Continue(()))
+fn run(engine: &mut ModelEngine, rows: Vec<StepRow>) -> Result<StepOutput, EngineError> {
+    engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(()))
 }
 
 /// Sequence `index` with a prompt of `tokens` tokens and slots of its own, with room for `more`.
-fn prompt(engine: &ModelEngine, index: usize, tokens: usize, more: usize) -> Row {
+fn prompt(engine: &ModelEngine, index: usize, tokens: usize, more: usize) -> StepRow {
     let blocks = engine.layout().blocks(tokens + more + 1);
     let token = |i: usize| ((i * 7919 + index * 104_729 + 11) % engine.vocab()) as TokenId;
-    row(&(0..tokens).map(token).collect::<Vec<_>>(), 0, index * blocks..(index + 1) * blocks)
+    greedy_row(&(0..tokens).map(token).collect::<Vec<_>>(), 0, index * blocks..(index + 1) * blocks)
 }
 
 /// `tokens` from position `start` on of a sequence that has these slots. The likeliest token is drawn after them.
-#[must_use]
-pub fn row(tokens: &[TokenId], start: usize, slots: impl IntoIterator<Item = usize>) -> Row {
+pub(crate) fn greedy_row(tokens: &[TokenId], start: usize, slots: impl IntoIterator<Item = usize>) -> StepRow {
     let table: Vec<Slot> = slots.into_iter().map(|slot| Slot(slot as u32)).collect();
     let request = RequestId(table.first().map_or(0, |slot| slot.0.into()));
-    Row { attempt: AttemptId { request, attempt: 0 }, tokens: tokens.to_vec(), start: start as u32, table, sample: Some(greedy()) }
+    let mut row = StepRow::new(AttemptId { request, attempt: 0 }, tokens.to_vec(), start as u32, table);
+    row.sample = Some(greedy());
+    row
 }

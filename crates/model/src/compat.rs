@@ -1,7 +1,9 @@
-//! Released constructors that wrap [`ModelEngine::new`].
+//! Released constructors that wrap [`ModelEngine::new`], and the released form of a benchmark row.
 #![allow(deprecated)]
 
 use millrace_checkpoint::Checkpoint;
+use millrace_core::engine::{Row, StepRow};
+use millrace_core::ids::TokenId;
 
 use crate::engine::{BackendChoice, Source};
 use crate::{ModelEngine, ModelError, Settings};
@@ -22,4 +24,11 @@ impl ModelEngine {
     pub fn with_device_blocks(checkpoint: &Checkpoint, settings: Settings, blocks: usize) -> Result<Self, ModelError> {
         Self::new(Source::Checkpoint(checkpoint), &checkpoint.spec(), settings, BackendChoice::Cuda { device_blocks: blocks })
     }
+}
+
+/// `tokens` from position `start` on, of a sequence that has these physical blocks. It samples greedily.
+#[must_use]
+pub fn row(tokens: &[TokenId], start: usize, slots: impl IntoIterator<Item = usize>) -> Row {
+    let StepRow { attempt, tokens, start, table, sample, .. } = crate::bench::greedy_row(tokens, start, slots);
+    Row { attempt, tokens, start, table, sample }
 }

@@ -3,10 +3,10 @@
 
 use std::ops::ControlFlow;
 
-use millrace_core::engine::{Engine, EngineError, Row, Step};
+use millrace_core::engine::{Engine, EngineError, StepInput, StepRow};
 
 use crate::ModelEngine;
-use crate::bench::row;
+use crate::bench::greedy_row as row;
 use crate::pool_size::StepLimits;
 
 /// `blocks` is the size of the device's pool, and `positions` the model's context. It writes to slots that nothing has cached yet.
@@ -17,7 +17,7 @@ pub(crate) fn warm_up(engine: &mut ModelEngine, limits: StepLimits, blocks: usiz
     let prompt = vec![0; limits.tokens.min(context)];
     let prompt_blocks = layout.blocks(prompt.len());
     let singles = |slots: std::ops::Range<usize>| slots.map(|slot| row(&[0], 0, [slot]));
-    let mut run = |rows: Vec<Row>| engine.execute(Step { rows }.into(), &mut |_| ControlFlow::Continue(())).map(drop);
+    let mut run = |rows: Vec<StepRow>| engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(())).map(drop);
     let beside = singles(prompt_blocks..blocks).take(limits.rows - 1);
     run(beside.chain([row(&prompt, 0, 0..prompt_blocks)]).collect())?;
     run(singles(0..blocks).take(limits.rows).collect())?;

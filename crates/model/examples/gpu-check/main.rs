@@ -3,6 +3,7 @@
 //!
 //! `make gpu-check` builds it; `deploy/gpu-check` runs it with a LibTorch for CUDA. With `--device cpu` the first half
 //! runs anywhere, with the reference set of kernels.
+#![allow(deprecated)]
 
 mod speed;
 #[path = "../../tests/support/mod.rs"]

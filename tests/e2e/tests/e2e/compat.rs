@@ -19,6 +19,11 @@ fn lines(text: &str) -> Vec<&str> {
     text.lines().map(|line| code(line).trim()).filter(|line| !line.is_empty()).collect()
 }
 
+/// The lines before the unit tests.
+fn product_lines(text: &str) -> Vec<&str> {
+    lines(text).into_iter().take_while(|line| *line != "mod tests {").collect()
+}
+
 fn unmarked_modules(text: &str) -> usize {
     let lines = lines(text);
     let is_marked =
@@ -29,14 +34,13 @@ fn unmarked_modules(text: &str) -> usize {
 /// The lines after an `allow(deprecated)` that covers more than a re-export or tests.
 fn silenced(text: &str) -> Vec<&str> {
     let lines = lines(text);
-    let product = &lines[..lines.iter().position(|line| *line == "mod tests {").unwrap_or(lines.len())];
     let allows = |line: &str| line.contains("deprecated") && ["allow(", "expect("].iter().any(|level| line.contains(level));
     let covered = |at: usize| lines[at + 1..].iter().copied().find(|line| !line.starts_with("#[")).unwrap_or_default();
     let is_exempt = |at: usize| {
         let is_re_export_or_test = covered(at).starts_with("pub use ") || covered(at).starts_with("mod tests");
         lines[at].contains("cfg_attr(test,") || lines[at].starts_with("#[") && is_re_export_or_test
     };
-    (0..product.len()).filter(|&at| allows(lines[at]) && !is_exempt(at)).map(covered).collect()
+    (0..product_lines(text).len()).filter(|&at| allows(lines[at]) && !is_exempt(at)).map(covered).collect()
 }
 
 #[test]
@@ -60,4 +64,18 @@ fn product_code_allows_deprecated_items_only_to_re_export_them() {
         wrong.extend(silenced(&text).into_iter().map(|line| format!("{}: {line}", path.display())));
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+/// `Engine::step` names these types, so they cannot be deprecated. Only the engines, which must implement that method, import them.
+#[test]
+fn only_engines_import_the_released_step_types() {
+    let imports = |text: &str| {
+        let text = product_lines(text).concat();
+        let mut imports = text.split(';').filter_map(|statement| Some(statement.split_once("engine::")?.1));
+        imports.any(|names| names.split(['{', ',', ' ', '}']).any(|name| ["Row", "Step", "Sampled"].contains(&name)))
+    };
+    let found = sources().into_iter().filter(|(path, text)| !is_test_or_compat(path) && imports(text));
+    let mut found: Vec<_> = found.map(|(path, _)| path).collect();
+    found.sort();
+    assert_eq!(found, ["crates/model/src/checksum.rs", "crates/model/src/engine.rs"].map(Path::new));
 }
