@@ -1,5 +1,5 @@
 //! `millmatrix`: runs the failure matrix and the migrations, and says for each what became of the request and how the fault was proven.
-//! `make matrix` runs all of it, `make test` a seeded share. The exit code is 0 when every case held.
+//! `make matrix` runs all of it, `make test-long` a seeded share. The exit code is 0 when every case held.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -126,7 +126,7 @@ fn choose(plan: &Plan, round: usize) -> Vec<(usize, Case)> {
     chosen.take(plan.share.unwrap_or(cases.len())).collect()
 }
 
-/// Whether all was at rest soon enough. Of a share that is only told: `make test` runs it, on machines that do other things too.
+/// Whether all was at rest soon enough. Of a share that is only told: CI runs it, on machines that do other things too.
 fn in_time(plan: &Plan, outcome: Outcome) -> Result<Outcome, String> {
     if plan.share.is_none() && outcome.rest > REST_MAX {
         return Err(format!("blocks were in use for {} ms", outcome.rest.as_millis()));
