@@ -28,10 +28,12 @@ target_dir = $$(cargo metadata --format-version 1 --no-deps | python3 -c 'import
 
 # `make test` runs the in-process tests except long_tests, and the end-to-end tests in quick_e2e. `make test-long` runs the others.
 # Each word is a filter on test names.
-long_tests := a_hundred_worlds sixty_worlds twenty_worlds_with corruption:: histories_under_faults half_of_the_parsers \
-	the_other_half paged_attention_agrees tensor::batched tensor::bf16 tensor::cached tensor::sequences_go
+long_tests := a_hundred_worlds sixty_worlds twenty_worlds_with corruption:: half_of_the_parsers the_other_half \
+	tests::history:: tests::members:: what_a_crash_leaves paged_attention_agrees \
+	tensor::batched tensor::bf16 tensor::cached tensor::host_memory tensor::sequences_go tiny::cached \
+	published::bf16 smollm2::bf16 invariant::a_quantised speculation::a_model_that_repeats
 quick_e2e := e2e::api::streams_chats e2e::bad_input e2e::data_connections e2e::families::every_family e2e::faults::sampled_answers \
-	e2e::millctl e2e::proxy e2e::replicas::three_replicas e2e::tiers::twelve_sessions e2e::upgrade
+	e2e::proxy e2e::replicas::three_replicas e2e::tiers::twelve_sessions e2e::upgrade
 cargo_test := cargo test --release --workspace --no-fail-fast
 # A thread for each test: tests/e2e/src/turns.rs decides how many clusters run at once.
 e2e := $(cargo_test) --test e2e -- --test-threads 256
