@@ -1,7 +1,7 @@
 //! Models by their Hugging Face id: finds them in the standard cache, and downloads what is missing.
 //!
-//! `hf-hub` gives the cache layout and the URLs. Its downloader is not used: it has no timeouts, verifies no digest, gives up when another
-//! process holds a file for five seconds, and fails on mirrors that send ETags only for HEAD requests.
+//! The `hf-hub` crate is not used: its downloader has no timeouts, verifies no digest, gives up when another process holds a file for
+//! five seconds, and fails on mirrors that send ETags only for HEAD requests.
 
 mod cache;
 mod client;
@@ -67,8 +67,9 @@ impl ModelId {
         Self { repository: self.repository.clone(), revision: revision.into() }
     }
 
-    fn repo(&self) -> hf_hub::Repo {
-        hf_hub::Repo::with_revision(self.repository.clone(), hf_hub::RepoType::Model, self.revision.clone())
+    /// The path of the revision's file list.
+    fn listing_path(&self) -> String {
+        format!("api/models/{}/revision/{}?blobs=true", self.repository, self.revision.replace('/', "%2F"))
     }
 }
 

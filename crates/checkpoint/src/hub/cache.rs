@@ -5,8 +5,6 @@
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 
-use hf_hub::{Cache, CacheRepo};
-
 use super::commit::{CONFIG, Download, Lfs, has_weights};
 use super::{Files, Hub, HubError, HubErrorKind, ModelId, Progress, Result, is_plain};
 
@@ -36,7 +34,7 @@ impl Hub {
                 return store.cached(files).inspect(|_| progress(&warning)).ok_or(error);
             }
         };
-        let dir = store.repo.pointer_path(commit.hash());
+        let dir = store.snapshot(commit.hash());
         commit.each_missing(&dir, files, progress, |download| store.fetch(download, commit.hash()))?;
         // A read-only cache that already has the snapshot still serves.
         if let Err(error) = store.record(commit.hash()) {
@@ -58,42 +56,55 @@ pub(crate) fn snapshot_of(path: &Path) -> Option<(String, String)> {
 /// One repository's part of the cache.
 struct Store<'a> {
     id: &'a ModelId,
-    repo: CacheRepo,
+    dir: PathBuf,
     ref_path: PathBuf,
     locks: PathBuf,
 }
 
 impl<'a> Store<'a> {
     fn new(root: PathBuf, id: &'a ModelId) -> Self {
-        let folder = id.repo().folder_name();
-        let (ref_path, locks) = (root.join(&folder).join("refs").join(&id.revision), root.join(".locks").join(&folder));
-        Self { id, repo: Cache::new(root).repo(id.repo()), ref_path, locks }
+        let folder = format!("models--{}", id.repository.replace('/', "--"));
+        let dir = root.join(&folder);
+        Self { id, ref_path: dir.join("refs").join(&id.revision), locks: root.join(".locks").join(&folder), dir }
+    }
+
+    fn snapshot(&self, commit: &str) -> PathBuf {
+        self.dir.join("snapshots").join(commit)
+    }
+
+    fn blob(&self, name: &str) -> PathBuf {
+        self.dir.join("blobs").join(name)
     }
 
     /// The snapshot of the revision, if it has the files. A revision without a ref may be a commit.
     fn cached(&self, files: Files) -> Option<PathBuf> {
-        let by_ref = self.repo.get(CONFIG).and_then(|config| Some(config.parent()?.to_owned()));
-        let dir = by_ref.unwrap_or_else(|| self.repo.pointer_path(&self.id.revision));
+        let by_ref = fs::read_to_string(&self.ref_path).ok().map(|commit| self.snapshot(&commit));
+        let dir = by_ref.filter(|dir| dir.join(CONFIG).exists()).unwrap_or_else(|| self.snapshot(&self.id.revision));
         (dir.join(CONFIG).exists() && (files == Files::NoWeights || has_weights(&dir))).then_some(dir)
     }
 
     /// Points the revision's ref at `commit`.
     fn record(&self, commit: &str) -> std::io::Result<()> {
         let known = self.id.revision == commit || fs::read_to_string(&self.ref_path).is_ok_and(|held| held == commit);
-        if known { Ok(()) } else { self.repo.create_ref(commit) }
+        if known {
+            return Ok(());
+        }
+        // A revision such as `refs/pr/1` has directories of its own.
+        self.ref_path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        fs::write(&self.ref_path, commit)
     }
 
     /// Downloads a file's blob unless it is there, and links it into the snapshot.
     fn fetch(&self, mut download: Download<'_>, commit: &str) -> Result<()> {
         let etag = blob_name(&mut download).unwrap_or_else(|| format!("{commit}-{}", download.file.name.replace('/', "-")));
-        let (blob, link) = (self.repo.blob_path(&etag), self.repo.pointer_path(commit).join(&download.file.name));
+        let (blob, link) = (self.blob(&etag), self.snapshot(commit).join(&download.file.name));
         for dir in [Some(self.locks.as_path()), blob.parent(), link.parent()].into_iter().flatten() {
             fs::create_dir_all(dir).map_err(HubError::io(dir))?;
         }
         let path = self.locks.join(format!("{etag}.lock"));
         let _lock = lock(&path, &download).map_err(HubError::io(&path))?;
         if !download.file.is_at(&blob) {
-            download.save(&self.repo.blob_path(&format!("{etag}.incomplete")), &blob)?;
+            download.save(&self.blob(&format!("{etag}.incomplete")), &blob)?;
         }
         if download.file.is_at(&link) {
             return Ok(());

@@ -84,7 +84,7 @@ impl Hub {
             return Err(HubError::failed("TRANSFORMERS_OFFLINE or HF_HUB_OFFLINE is set"));
         }
         let Listing { sha, siblings: files } = outside_runtime(|| {
-            let response = Client::new(self, id)?.get(&format!("api/{}?blobs=true", id.repo().api_url()), 0)?;
+            let response = Client::new(self, id)?.get(&id.listing_path(), 0)?;
             let listing = serde_json::from_reader(BufReader::new(response.take(LISTING_BYTES_MAX)));
             listing.map_err(|error| HubError::failed(format_args!("reading the file list from {}: {error}", self.endpoint)))
         })?;
@@ -135,7 +135,7 @@ impl Commit {
                 if file.is_at(&dir.join(name)) {
                     return Ok(());
                 }
-                let path = format!("{}/resolve/{}/{name}", self.id.repo().url(), self.hash());
+                let path = format!("{}/resolve/{}/{name}", self.id.repository, self.hash());
                 fetch(Download { client, path, file: file.clone(), progress })
             };
             let one = |name: &str| one(name).map_err(|error| error.within(name));
