@@ -34,7 +34,8 @@ const EDGES: &[(&str, &[&str])] = &[
     ("millrace-log", &[]),
     ("millrace-files", &[]),
     ("millload", &["millrace-files"]),
-    ("millrace-model", &["millrace-core", "millrace-checkpoint", "millrace-kernels"]),
+    ("millrace-c10d", &[]),
+    ("millrace-model", &["millrace-c10d", "millrace-core", "millrace-checkpoint", "millrace-kernels"]),
     ("millrace-node", &["millrace-api", "millrace-core", "millrace-kernels", "millrace-net"]),
     ("prefill-node", &["millrace-core", "millrace-model", "millrace-node"]),
     ("decode-node", &["millrace-core", "millrace-model", "millrace-node"]),
@@ -60,7 +61,7 @@ const TESTED: &[&str] = &[
     "millload",
 ];
 /// Members that have LibTorch; all others must build without it.
-const WITH_LIBTORCH: [&str; 3] = ["millrace-model", "prefill-node", "decode-node"];
+const WITH_LIBTORCH: [&str; 4] = ["millrace-c10d", "millrace-model", "prefill-node", "decode-node"];
 
 /// The workspace as Cargo resolves it for this machine.
 fn metadata() -> Metadata {
@@ -278,10 +279,10 @@ fn files_are_short_say_what_they_are_and_finish_what_they_begin() {
 }
 
 #[test]
-fn code_that_the_compiler_does_not_check_is_in_the_kernels_and_where_files_are_mapped() {
+fn code_that_the_compiler_does_not_check_is_in_the_kernels_in_c10d_and_where_files_are_mapped() {
     let mapping = Path::new("crates/checkpoint/src/mapping.rs");
     let mut found = Vec::new();
-    for (path, text) in sources().into_iter().filter(|(path, _)| !path.starts_with("kernels")) {
+    for (path, text) in sources().into_iter().filter(|(path, _)| !path.starts_with("kernels") && !path.starts_with("crates/c10d")) {
         let lines = text.lines().enumerate().filter(|(_, line)| is_unsafe(line));
         found.extend(lines.map(|(number, line)| (path.clone(), format!("{}: {}", number + 1, line.trim()))));
     }
