@@ -6,12 +6,13 @@
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
+use std::fs::File;
 use std::io;
 use std::ops::{Deref, DerefMut};
 use std::ptr::{NonNull, null_mut};
 use std::sync::Arc;
 
-use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
+use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, mmap_anonymous, munmap};
 
 /// A huge page.
 const HUGE_BYTES: usize = 2 << 20;
@@ -52,6 +53,16 @@ impl Piece {
     /// # Panics
     /// When there are none, they overlap, or they are more than the address space.
     pub(crate) fn zeroed(bytes: usize, stride: usize, count: usize) -> io::Result<(Arc<Self>, impl Iterator<Item = Part>)> {
+        Self::map(bytes, stride, count, None)
+    }
+
+    /// As [`Self::zeroed`], or over the content of `file`. Other mappings of that file then reach the same bytes, as a device does.
+    pub(crate) fn map(
+        bytes: usize,
+        stride: usize,
+        count: usize,
+        file: Option<&File>,
+    ) -> io::Result<(Arc<Self>, impl Iterator<Item = Part> + use<>)> {
         assert!(bytes <= stride);
         let whole = stride.checked_mul(count).filter(|&whole| whole > 0).expect("a piece's size is checked");
         let mapped_bytes = whole.checked_add(HUGE_BYTES).expect("a piece is smaller than the address space");
@@ -62,11 +73,19 @@ impl Piece {
         let skipped = mapped.cast::<u8>().align_offset(HUGE_BYTES);
         // SAFETY: less than a huge page is skipped, and so much more than the run was mapped.
         let start = unsafe { mapped.cast::<u8>().add(skipped) };
+        let piece = Arc::new(Self { mapped, mapped_bytes, start, bytes: whole });
+        if let Some(file) = file {
+            if file.metadata()?.len() != whole as u64 {
+                return Err(io::Error::other("the shared memory has another size"));
+            }
+            let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::FIXED);
+            // SAFETY: this replaces part of the mapping above, which nothing uses yet. The file covers it, and is sealed at that size.
+            unsafe { mmap(start.as_ptr().cast(), whole, protection, flags, file, 0) }?;
+        }
         if whole >= HUGE_BYTES {
             // SAFETY: this advice changes how a range of our own memory is backed, never what stands in it. A refusal costs only speed.
             let _ = unsafe { madvise(start.as_ptr().cast(), whole, Advice::LinuxHugepage) };
         }
-        let piece = Arc::new(Self { mapped, mapped_bytes, start, bytes: whole });
         let parts = (0..count).scan(piece.clone(), move |piece, index| {
             // SAFETY: part `index` of `count` lies within the run.
             Some(Part { start: unsafe { piece.start.add(index * stride) }, bytes, piece: piece.clone() })

@@ -8,8 +8,10 @@
 //! A *paged* slab has more cells than memory. A cell then has bytes only while it is mapped to one of the slab's pages, which lets
 //! sliding-window layers do without most of theirs.
 
+mod shared;
 mod table;
 
+use std::fs::File;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::lock_api::{ArcRwLockReadGuard, ArcRwLockWriteGuard};
 use parking_lot::{MappedRwLockReadGuard, MappedRwLockWriteGuard, RawRwLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+pub use self::shared::SharedSlab;
 use self::table::PageTable;
 use crate::lanes::prefetch_line;
 use crate::piece::{Part, Piece};
@@ -82,7 +85,7 @@ impl KvSlab {
     /// [`SlabError`] when a size is zero, the whole is over the limits, or the system has no room for it.
     pub fn new(cell_bytes: usize, layers: usize, slots: usize) -> Result<Arc<Self>, SlabError> {
         check(cell_bytes, layers, slots)?;
-        Self::with_table(cell_bytes, layers, PageTable::fixed(layers * slots))
+        Self::with_table(cell_bytes, layers, PageTable::fixed(layers * slots), None)
     }
 
     /// A slab of `slots x layers` cells, none of them [mapped](Self::set_mapped), with memory for `whole_slots x layers`.
@@ -91,11 +94,11 @@ impl KvSlab {
     /// As [`Self::new`].
     pub fn paged(cell_bytes: usize, layers: usize, whole_slots: usize, slots: usize) -> Result<Arc<Self>, SlabError> {
         check(cell_bytes, layers, whole_slots)?;
-        Self::with_table(cell_bytes, layers, PageTable::paged(layers * slots, layers * whole_slots))
+        Self::with_table(cell_bytes, layers, PageTable::paged(layers * slots, layers * whole_slots), None)
     }
 
-    fn with_table(cell_bytes: usize, layers: usize, table: PageTable) -> Result<Arc<Self>, SlabError> {
-        let (piece, parts) = Piece::zeroed(cell_bytes, cell_bytes.next_multiple_of(CELL_ALIGN), table.pages_with_spares())
+    fn with_table(cell_bytes: usize, layers: usize, table: PageTable, file: Option<&File>) -> Result<Arc<Self>, SlabError> {
+        let (piece, parts) = Piece::map(cell_bytes, cell_bytes.next_multiple_of(CELL_ALIGN), table.pages_with_spares(), file)
             .map_err(|error| SlabError::NoMemory { bytes: cell_bytes * table.pages(), error: error.to_string() })?;
         let pages = parts.map(|part| Arc::new(RwLock::new(part))).collect();
         let writes = (0..table.cells() / layers).map(|_| AtomicU64::new(0)).collect();

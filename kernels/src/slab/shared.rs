@@ -1,0 +1,93 @@
+//! KV memory that the processes of one host share. It is an anonymous file, so it is gone with the last of them however they end.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, memfd_create};
+
+use super::table::PageTable;
+use super::{CELL_ALIGN, KvSlab, SlabError, check};
+
+/// The memory of a [`KvSlab`], without its locks.
+pub struct SharedSlab {
+    file: File,
+    cell_bytes: usize,
+    layers: usize,
+    slots: usize,
+}
+
+impl SharedSlab {
+    /// Memory as for [`KvSlab::new`].
+    ///
+    /// # Errors
+    /// As [`KvSlab::new`].
+    pub fn new(cell_bytes: usize, layers: usize, slots: usize) -> Result<Self, SlabError> {
+        Self::with_file(cell_bytes, layers, slots, |bytes| {
+            let file = File::from(memfd_create("millrace-kv", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
+            file.set_len(bytes as u64)?;
+            fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW)?;
+            Ok(file)
+        })
+    }
+
+    /// Opens the memory at another process's [`Self::path`].
+    ///
+    /// # Errors
+    /// As [`KvSlab::new`], or the path is no such memory.
+    pub fn open(path: &Path, cell_bytes: usize, layers: usize, slots: usize) -> Result<Self, SlabError> {
+        Self::with_file(cell_bytes, layers, slots, |_| {
+            let file = File::options().read(true).write(true).open(path)?;
+            let is_sealed = fcntl_get_seals(&file)?.contains(SealFlags::SHRINK);
+            if is_sealed { Ok(file) } else { Err(io::Error::other("the shared memory is not sealed")) }
+        })
+    }
+
+    /// Where processes of the same user can open it while this value lives.
+    #[must_use]
+    pub fn path(&self) -> PathBuf {
+        // /proc may belong to another PID namespace, where this process has another id.
+        let process = fs::read_link("/proc/self").unwrap_or_else(|_| std::process::id().to_string().into());
+        Path::new("/proc").join(process).join(format!("fd/{}", self.file.as_raw_fd()))
+    }
+
+    /// Maps the memory as a slab with its own locks and write counts. These do not exclude other views: as for a device, the owner of
+    /// one view must hold the locks of the cells that the users of the others write.
+    ///
+    /// # Errors
+    /// [`SlabError::NoMemory`].
+    pub fn view(&self) -> Result<Arc<KvSlab>, SlabError> {
+        KvSlab::with_table(self.cell_bytes, self.layers, PageTable::fixed(self.layers * self.slots), Some(&self.file))
+    }
+
+    fn with_file(
+        cell_bytes: usize,
+        layers: usize,
+        slots: usize,
+        open: impl FnOnce(usize) -> io::Result<File>,
+    ) -> Result<Self, SlabError> {
+        check(cell_bytes, layers, slots)?;
+        let bytes = cell_bytes.next_multiple_of(CELL_ALIGN) * layers * slots;
+        let file = open(bytes).map_err(|error| SlabError::NoMemory { bytes, error: error.to_string() })?;
+        Ok(Self { file, cell_bytes, layers, slots })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn views_share_bytes_but_not_locks_or_counts() {
+        let memory = SharedSlab::new(100, 3, 5).unwrap();
+        let (first, second) = (memory.view().unwrap(), SharedSlab::open(&memory.path(), 100, 3, 5).unwrap().view().unwrap());
+        let held = first.seize(4, 2);
+        second.write(4, 2).fill(7);
+        drop(held);
+        assert_eq!((&*first.read(4, 2), &*first.read(4, 1)), (&[7; 100][..], &[0; 100][..]));
+        assert_eq!((first.writes(4), second.writes(4)), (0, 1));
+        assert!(SharedSlab::open(&memory.path(), 100, 3, 6).unwrap().view().is_err());
+    }
+}
