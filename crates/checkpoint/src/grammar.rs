@@ -17,6 +17,8 @@ pub const GRAMMAR_BYTES_MAX: usize = 1 << 20;
 /// Most properties of a JSON schema. llguidance's time grows with their square and takes no fuel, so the schemas of one grammar together
 /// may cost as much as one of this size.
 const SCHEMA_PROPERTIES_MAX: usize = 1500;
+/// Earley items of one parser row. Before an object's first key there are four for each optional property.
+const ROW_ITEMS_MAX: usize = 2000 + 4 * SCHEMA_PROPERTIES_MAX;
 /// Compiled grammars that are kept, the most recently used.
 const CACHED_MAX: usize = 16;
 /// Lexer states of one matcher, up to 2 KiB each. A string with `maxLength` takes about four for each character that is written.
@@ -56,7 +58,7 @@ struct Shared {
     ends: Arc<[u32]>,
     factory: OnceLock<Result<ParserFactory, GrammarError>>,
     /// Matchers before their first token, the most recently used last.
-    cache: Mutex<VecDeque<(String, llguidance::Matcher)>>,
+    cache: Mutex<VecDeque<(String, Arc<llguidance::Matcher>)>>,
 }
 
 impl Grammars {
@@ -84,9 +86,11 @@ impl Shared {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let place = cache.iter().position(|(source, _)| source == lark)?;
         let entry = cache.remove(place)?;
-        let matcher = entry.1.deep_clone();
+        let matcher = Arc::clone(&entry.1);
         cache.push_back(entry);
-        Some(matcher)
+        // A large one takes milliseconds to copy, for which others must not wait.
+        drop(cache);
+        Some(matcher.deep_clone())
     }
 
     fn compile_and_cache(&self, lark: &str) -> Result<llguidance::Matcher, GrammarError> {
@@ -103,7 +107,7 @@ impl Shared {
         if cache.len() == CACHED_MAX {
             cache.pop_front();
         }
-        cache.push_back((lark.to_owned(), matcher));
+        cache.push_back((lark.to_owned(), Arc::new(matcher)));
         Ok(copy)
     }
 
@@ -120,6 +124,7 @@ impl Shared {
         let mut factory = crate::text::guarded(build).map_err(GrammarError::new)?;
         let limits = factory.quiet().limits_mut();
         limits.max_lexer_states = LEXER_STATES_MAX;
+        limits.max_items_in_row = ROW_ITEMS_MAX;
         limits.verbose_errors = false;
         Ok(factory)
     }
@@ -190,6 +195,11 @@ impl Matcher {
 
     /// Sets the logits of forbidden tokens to minus infinity. End tokens are allowed exactly where the grammar may end.
     pub fn mask(&mut self, logits: &mut [f32]) -> Result<(), GrammarError> {
+        self.allowed().map(|allowed| Self::apply(&allowed, logits))
+    }
+
+    /// The tokens that may come next: bit `t % 32` of word `t / 32` stands for token `t`.
+    pub fn allowed(&mut self) -> Result<Arc<[u32]>, GrammarError> {
         let mut allowed = self.inner.compute_mask_or_eos().map_err(GrammarError::new)?;
         if self.ended {
             allowed.set_all(false);
@@ -201,7 +211,12 @@ impl Matcher {
         if allowed.is_zero() {
             return Err(GrammarError::new("the grammar allows no token here"));
         }
-        let words = allowed.as_slice().iter().copied().chain(std::iter::repeat(0));
+        Ok(allowed.as_slice().into())
+    }
+
+    /// Sets the logits of the tokens that are not [`allowed`](Self::allowed) to minus infinity.
+    pub fn apply(allowed: &[u32], logits: &mut [f32]) {
+        let words = allowed.iter().copied().chain(std::iter::repeat(0));
         for (logits, word) in logits.chunks_mut(32).zip(words) {
             match word {
                 u32::MAX => {}
@@ -213,7 +228,12 @@ impl Matcher {
                 }
             }
         }
-        Ok(())
+    }
+
+    /// A copy to look ahead with. It shares the lexer's tables with this one.
+    #[must_use]
+    pub fn fork(&self) -> Self {
+        Self { inner: self.inner.clone(), ends: Arc::clone(&self.ends), ended: self.ended }
     }
 
     fn may_end(&mut self) -> Result<bool, GrammarError> {

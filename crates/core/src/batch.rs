@@ -11,6 +11,7 @@ mod compat;
 mod device;
 mod io;
 mod loading;
+mod masks;
 mod options;
 mod results;
 mod schedule;
@@ -141,6 +142,7 @@ pub struct Batch {
     released: Released,
     preemptions: u64,
     speculator: speculate::Speculator,
+    masking: masks::Masking,
 }
 
 impl Batch {
@@ -170,6 +172,7 @@ impl Batch {
             released: Released::default(),
             preemptions: 0,
             speculator: speculate::Speculator::default(),
+            masking: masks::Masking::default(),
         }
     }
 
@@ -181,7 +184,11 @@ impl Batch {
                 self.take(now, assignment, false, fixed_from);
             }
             SchedulerInput::Reserve(open) => self.take_transfer(now, open),
-            SchedulerInput::Schedule => return self.schedule(now).into_iter().for_each(|step| self.planned = Some(step)),
+            SchedulerInput::Schedule => {
+                self.schedule(now).into_iter().for_each(|step| self.planned = Some(step));
+                return self.request_masks(now);
+            }
+            SchedulerInput::Masked(job) => self.masked(now, job),
             SchedulerInput::Arrived { attempt, first_token, finished } => self.arrived(attempt, first_token, finished),
             SchedulerInput::Stepped(result) => self.stepped(now, result),
             SchedulerInput::Cancel(attempt) => {
@@ -193,6 +200,7 @@ impl Batch {
             SchedulerInput::Tick => self.expire(now),
         }
         self.admit();
+        self.request_masks(now);
     }
 
     /// The next output; to be drained after each [`Self::feed`].
@@ -205,10 +213,10 @@ impl Batch {
         self.outputs.pop_front().or_else(|| self.pool.poll().map(SchedulerOutput::Block))
     }
 
-    /// When the next [`SchedulerInput::Tick`] is due. O(sequences).
+    /// When the next [`SchedulerInput::Tick`] is due, and a [`SchedulerInput::Schedule`] after it. O(sequences).
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
-        self.sequences.values().filter_map(Sequence::until).min()
+        self.sequences.values().filter_map(Sequence::until).chain(self.masking.wait_until).min()
     }
 
     /// Whether anything is kept for an attempt.
@@ -330,6 +338,7 @@ impl Batch {
         let rank = (now.after(assignment.shifted_budget_us()), self.arrivals);
         let mut sequence = Sequence::new(now, assignment, &self.config, receives);
         sequence.held.fixed_from = fixed_from;
+        self.add_grammar(&mut sequence);
         self.arrivals += 1;
         self.ranks.insert(attempt, rank);
         self.sequences.insert(rank, sequence);

@@ -1,5 +1,6 @@
 //! What an engine is asked and what it answers. `millrace-model` has the model engine, and the `checksum` one for tests.
 
+mod masks;
 mod released;
 mod step;
 
@@ -12,6 +13,7 @@ use crate::ids::{AttemptId, TokenId};
 use crate::layout::Windows;
 use crate::message::Options;
 use crate::speculate::Speculation;
+pub use masks::{MaskJob, Masker, TokenMask};
 pub use released::{Row, RowResult, Sampled, Step, step_by_execute};
 pub use step::{OnLayer, RowOutput, SampledToken, StepInput, StepOutput, StepRow};
 
@@ -31,6 +33,8 @@ pub struct RowOptions {
     pub targets: Vec<TokenId>,
     /// Asks the draft model for the next step's draft.
     pub draft: Option<DraftRequest>,
+    /// What the grammar allows in this row and in each of its draft rows. Empty if the engine is to compute that in the step.
+    pub masks: Vec<TokenMask>,
 }
 
 /// What a draft model is asked.
@@ -93,6 +97,11 @@ pub trait Engine: Send {
     /// logits processors must see a draft token only if the row before sampled it.
     fn speculation(&self) -> Speculation {
         Speculation::default()
+    }
+
+    /// Computes [`RowOptions::masks`] outside the step. `None` for an engine that handles grammars in the step, or not at all.
+    fn masker(&self) -> Option<Masker> {
+        None
     }
 
     /// Before a step: blocks to upload to the device beside it.

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use millrace_checkpoint::{Checkpoint, Extras, ModelConfig, ModelSpec};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::{
-    Engine, EngineError, OnLayer, RowOptions, RowOutput, RowResult, Sampled, Step, StepInput, StepOutput, StepRow, step_by_execute,
+    Engine, EngineError, Masker, OnLayer, RowOptions, RowOutput, RowResult, Sampled, Step, StepInput, StepOutput, StepRow,
+    step_by_execute,
 };
 use millrace_core::layout::{KvLayout, Windows};
 use millrace_core::speculate::Speculation;
@@ -20,6 +21,7 @@ use crate::cuda::{self, Cuda};
 use crate::forward::{Decoder, Forward, StateBackup, StepState};
 use crate::sampler::Output;
 use crate::sampling::draft::DraftModel;
+use crate::sampling::grammar;
 use crate::sampling::options::{Sampler, needs_logits, score_prompt, with_options};
 use crate::sampling::processors::{Processors, Vocabulary};
 use crate::{Compute, Dtype, ModelError};
@@ -117,7 +119,11 @@ impl ModelEngine {
             _ => KvSlab::new(layout.cell_bytes(), layout.layers.into(), slots)?,
         };
         let decoder = backend.load(checkpoint, spec, (layout, &slab), settings)?;
-        let vocabulary = Vocabulary { grammars: checkpoint.and_then(Checkpoint::grammars), eos: config.eos.clone() };
+        let vocabulary = Vocabulary {
+            grammars: checkpoint.and_then(Checkpoint::grammars),
+            text: checkpoint.and_then(|checkpoint| checkpoint.text.clone()),
+            eos: config.eos.clone(),
+        };
         Ok(Self {
             limits: Limits { vocab: spec.vocab_size, positions: spec.max_positions, slots: slab.slots() },
             config_digest: checkpoint.map_or_else(|| config.weightless_digest(), Checkpoint::weightless_digest),
@@ -258,6 +264,10 @@ impl Engine for ModelEngine {
 
     fn speculation(&self) -> Speculation {
         self.speculation
+    }
+
+    fn masker(&self) -> Option<Masker> {
+        Some(grammar::masker(self.sampler.vocabulary.clone()))
     }
 
     fn prefetch(&mut self, prefetches: Vec<Prefetch>) {

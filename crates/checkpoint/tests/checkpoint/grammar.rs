@@ -70,3 +70,24 @@ fn bad_grammars_are_refused_briefly() {
     let chain: String = (0..20_000).map(|rule| format!("r{rule}: r{}\n", rule + 1)).collect();
     grammars.compile(&format!("start: r0\n{chain}r20000: \"a\"")).unwrap();
 }
+
+#[test]
+fn a_schema_may_have_as_many_optional_properties_as_the_limit_says() {
+    let model = model();
+    let (grammars, text) = (model.grammars().unwrap(), model.text.unwrap());
+    let compile = |count: usize| {
+        let properties = (0..count).map(|key| (format!("key{key}"), serde_json::json!({"type": "string"})));
+        let properties: serde_json::Map<_, _> = properties.collect();
+        let schema = serde_json::json!({"type": "object", "properties": properties, "additionalProperties": false});
+        grammars.compile(&format!("start: %json {schema}"))
+    };
+    let mut matcher = compile(1500).unwrap();
+    for token in text.encode_bare(r#"{"key0":"a","key1":"","key10":"b","key999":"c"}"#).unwrap() {
+        let t = std::time::Instant::now();
+        assert!(allowed(&mut matcher).contains(&token));
+        matcher.advance(token).unwrap();
+        eprintln!("TIMING {:?}", t.elapsed());
+    }
+    assert!(allowed(&mut matcher).contains(&0));
+    assert!(compile(1501).unwrap_err().to_string().contains("1500"));
+}

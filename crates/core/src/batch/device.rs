@@ -99,7 +99,9 @@ impl Batch {
         let mut needed = Distinct::new(self.pool.stats().total);
         let fits = |(_, sequence): &(Rank, &Sequence)| needed.add(&sequence.table) <= device.report.blocks as usize;
         let fitting: Vec<_> = self.in_phase(Phase::Running).take_while(fits).collect();
-        let others_decode = fitting.iter().any(|(rank, sequence)| sequence.pending() == 1 && device.present.contains(rank));
+        let others_decode = fitting
+            .iter()
+            .any(|(rank, sequence)| sequence.pending() == 1 && !sequence.lacks_a_mask() && device.present.contains(rank));
         let waits = |(rank, sequence): &(Rank, &Sequence)| others_decode && sequence.computed > 0 && !device.present.contains(rank);
         let uploading = fitting.iter().filter(|entry| waits(entry)).map(|(rank, _)| *rank).collect();
         let present = fitting.iter().filter(|entry| !waits(entry)).map(|(rank, _)| *rank).collect();

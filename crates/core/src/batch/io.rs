@@ -3,7 +3,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use crate::engine::{EngineError, StepInput, StepOutput};
+use crate::engine::{EngineError, MaskJob, StepInput, StepOutput};
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time, TokenId};
 use crate::message::{Assignment, AttemptFailed, BlockOp, FailKind, OpenTransfer, ScoredToken};
 use crate::pool::PageOp;
@@ -36,6 +36,8 @@ pub enum SchedulerInput {
     Schedule,
     /// The result of the step in flight.
     Stepped(Result<StepOutput, EngineError>),
+    /// A [`SchedulerOutput::Mask`] with its results.
+    Masked(MaskJob),
     /// Forget it: nobody wants it any more, or the sender is through with its blocks. Slots that the step in flight uses are freed after it.
     Cancel(AttemptId),
     /// Time has passed: see [`Batch::deadline`](super::Batch::deadline).
@@ -50,6 +52,9 @@ pub enum SchedulerOutput {
     Pages(Vec<PageOp>),
     /// Compute this step, and answer with [`SchedulerInput::Stepped`].
     Step(StepInput),
+    /// Do this beside the steps, and answer with [`SchedulerInput::Masked`]. Only after
+    /// [`Batch::offload_masks`](super::Batch::offload_masks).
+    Mask(MaskJob),
     /// The first step of a prompt whose answer is decoded elsewhere begins: now it needs room there. Asked for earlier, that room would
     /// stand empty while the prompt queues. Its cached blocks may be sent at once. Said once an attempt.
     Begun {

@@ -70,7 +70,7 @@ impl Batch {
 
     /// Whether any sequence could be in the next step.
     pub(crate) fn has_runnable(&self) -> bool {
-        self.in_phase(Phase::Running).next().is_some()
+        self.in_phase(Phase::Running).any(|(_, sequence)| !sequence.lacks_a_mask())
     }
 
     /// A step of a loading sequence alone, for the tokens after its first `blocks` blocks. It counts only after [`Self::adopt_step`].

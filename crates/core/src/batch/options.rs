@@ -3,6 +3,7 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use super::masks::Grammar;
 use super::sequence::Sequence;
 use super::{Batch, Flight};
 use crate::engine::RowOptions;
@@ -12,6 +13,8 @@ use crate::message::{Logprobs, Options, Scores, Ticket};
 #[derive(Debug)]
 pub(super) struct Extras {
     pub options: Arc<Options>,
+    /// Set if its token masks are computed outside the step.
+    pub grammar: Option<Grammar>,
     /// Tokens that the engine's logits processors have been given.
     synced: usize,
     /// Prompt tokens to score, until the scores leave with the first token.
@@ -26,6 +29,7 @@ impl Extras {
         let to_score = if scored { (ticket.prompt_tokens as usize).saturating_sub(1) } else { 0 };
         (options != Options::default()).then(|| Self {
             options: Arc::new(options),
+            grammar: None,
             synced: 0,
             to_score,
             prompt_logprobs: Vec::new(),
@@ -70,8 +74,16 @@ pub(super) fn row_options(sequence: &mut Sequence, row: &Flight) -> Option<RowOp
     let (attempt, prompt_tokens) = (row.attempt, sequence.prompt_tokens);
     let draft = (row.wanted_draft > 0).then(|| sequence.draft_request(row.wanted_draft));
     let Some(extras) = sequence.extras.as_mut().filter(|extras| !extras.options.logits.is_plain()) else {
-        let (new_tokens, targets) = (Vec::new(), Vec::new());
-        return draft.is_some().then(|| RowOptions { attempt, options: Arc::default(), prompt_tokens, new_tokens, targets, draft });
+        let (new_tokens, targets, masks) = (Vec::new(), Vec::new(), Vec::new());
+        return draft.is_some().then(|| RowOptions {
+            attempt,
+            options: Arc::default(),
+            prompt_tokens,
+            new_tokens,
+            targets,
+            draft,
+            masks,
+        });
     };
     let (start, synced) = (sequence.computed, extras.synced);
     let scored_end = (start + row.tokens).min(extras.to_score).max(start);
@@ -85,5 +97,6 @@ pub(super) fn row_options(sequence: &mut Sequence, row: &Flight) -> Option<RowOp
         new_tokens: sequence.tokens[synced..extras.synced].to_vec(),
         targets: sequence.tokens[start + 1..scored_end + 1].to_vec(),
         draft,
+        masks: extras.grammar.as_ref().filter(|_| row.sample).map(|grammar| grammar.masks(row.draft.len())).unwrap_or_default(),
     })
 }

@@ -19,9 +19,9 @@ const ROW_TOKENS_MAX: u64 = 2_048;
 const TURN_US_MAX: u64 = 5_000_000;
 
 impl Batch {
-    /// The next step to compute; `None` while one is in flight or when there is nothing to do.
+    /// The next step to compute; `None` while one is in flight, while it waits for token masks, or when there is nothing to do.
     pub(super) fn schedule(&mut self, now: Time) -> Option<StepInput> {
-        if self.flight.is_some() {
+        if self.waits_for_masks(now) || self.flight.is_some() {
             return None;
         }
         self.grow();
@@ -86,7 +86,9 @@ impl Batch {
             let is_same = next < hits_max && s.names.get(next) == Some(&waits.names[next]);
             is_same && s.pending() <= 2 * (waits.tokens.len() - s.computed) && self.pool.prefix(&waits.names[next..=next]) == 0
         };
-        !waits.receives && running.iter().any(computes)
+        // A twin's grammar may take long, which matters only if this one has not the same.
+        let is_held_up = |s: &Sequence| s.lacks_a_mask() && s.lark() != waits.lark();
+        !waits.receives && running.iter().filter(|s| !is_held_up(s)).any(computes)
     }
 
     /// Blocks kept free for the growth of those that decode here.
@@ -193,6 +195,7 @@ impl Batch {
     fn plan(&self) -> Vec<(Rank, usize)> {
         let block_tokens = usize::from(self.config.block_tokens);
         let running = self.in_phase(Phase::Running).filter(|(rank, s)| self.is_on_device(*rank) && !self.lacks_a_window(s));
+        let running = running.filter(|(_, sequence)| !sequence.lacks_a_mask());
         let pending = running.map(|(rank, sequence)| (rank, sequence.pending()));
         let (mut plan, mut prompts): (Vec<_>, Vec<_>) = pending.partition(|&(_, pending)| pending == 1);
         if self.by_rank_us > 0 {

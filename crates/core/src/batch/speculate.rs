@@ -38,7 +38,7 @@ impl Batch {
         if limits.tokens_max == 0 || spare_rows == 0 || !flight.iter().all(decodes) {
             return rows;
         }
-        let drafts: Vec<_> = flight.iter().map(|row| self.propose(row.rank)).collect();
+        let drafts: Vec<_> = flight.iter().map(|row| self.propose_masked(row.rank)).collect();
         let chances: Vec<Vec<f32>> = drafts.iter().map(|draft| draft.iter().map(|(_, chance)| *chance).collect()).collect();
         let counts = self.speculator.budget.share(&chances, spare_rows);
         for ((row, draft), count) in flight.iter_mut().zip(drafts).zip(counts) {
@@ -57,6 +57,20 @@ impl Batch {
             drafted: flight.iter().any(|row| row.wanted_draft > 0),
         });
         flight.iter().zip(rows).flat_map(|(flight, row)| self.with_draft(flight, row)).collect()
+    }
+
+    /// The draft that the sequence's next step will have, if it has any.
+    pub(super) fn likely_draft(&mut self, rank: Rank) -> Vec<TokenId> {
+        let drafts = self.speculator.limits.tokens_max > 0 && self.sequences[&rank].may_draft();
+        if drafts { self.propose(rank).into_iter().map(|(token, _)| token).collect() } else { Vec::new() }
+    }
+
+    /// As much of a draft as the sequence's grammar has masks for.
+    fn propose_masked(&mut self, rank: Rank) -> Vec<(TokenId, f32)> {
+        let mut draft = self.propose(rank);
+        let is_masked = |(index, (token, _)): &(usize, &(TokenId, f32))| self.sequences[&rank].has_mask_after(*index, *token);
+        draft.truncate(draft.iter().enumerate().take_while(is_masked).count());
+        draft
     }
 
     /// A draft that ends before the answer or the context would.

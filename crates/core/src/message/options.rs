@@ -59,6 +59,34 @@ pub struct LogitsOptions {
     pub logprobs: Option<u8>,
     /// The same for the prompt's tokens, which then bypass the prefix cache.
     pub prompt_logprobs: Option<u8>,
+    /// Closes the reasoning when it has this many tokens. Since protocol 4: protocol 3's archive has no place for it.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub thinking: Option<ThinkingBudget>,
+}
+
+/// How long an answer may reason, and how its model marks reasoning.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ThinkingBudget {
+    /// Most tokens between the markers.
+    pub tokens: u32,
+    /// The text that opens reasoning at the start of the answer. Empty if the prompt has opened it.
+    pub open: String,
+    /// The text that closes it.
+    pub close: String,
+    /// The tokens that are forced when the budget is spent, up to the end of `close`. Those after it lead to the final answer, and
+    /// are forced only if the model has reasoned before.
+    pub closing: Vec<TokenId>,
+    /// `open` counts anywhere in the answer, and all blocks of reasoning share the budget.
+    pub repeats: bool,
+}
+
+impl ThinkingBudget {
+    /// For a model that reasons once, at the start of its answer.
+    #[must_use]
+    pub const fn new(tokens: u32, open: String, close: String, closing: Vec<TokenId>) -> Self {
+        Self { tokens, open, close, closing, repeats: false }
+    }
 }
 
 impl LogitsOptions {

@@ -70,6 +70,7 @@ tables! {
         13 optional: cache_key,
         14 optional: reads.holder,
         15 optional: reads.decode_percent,
+        30 required since V4: logits.thinking,
     }
     Assignment includes options, unsupported {
         16 optional: priority,

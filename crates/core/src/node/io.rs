@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::{LinkNo, Note, SpanJob};
-use crate::engine::{EngineError, StepInput, StepOutput};
+use crate::engine::{EngineError, MaskJob, StepInput, StepOutput};
 use crate::ids::{AttemptId, Epoch, NodeId, ReplicaId};
 use crate::message::{Frame, ReplicaAddress, Source};
 use crate::pool::{PageOp, Resident};
@@ -44,6 +44,8 @@ pub enum NodeInput {
         /// How long it took.
         elapsed_us: u64,
     },
+    /// A [`NodeOutput::Mask`] with its results.
+    Masked(MaskJob),
     /// A span is in the transport's hands.
     SpanSent {
         /// Of which attempt.
@@ -125,6 +127,8 @@ pub enum NodeOutput {
     Replicas(ReplicaId, Vec<ReplicaAddress>),
     /// Compute this step: layers and a result follow.
     Step(StepInput),
+    /// Do this beside the steps: [`NodeInput::Masked`] follows, unless its sequence ends first.
+    Mask(MaskJob),
     /// Steps may begin only the layers before this one, and wait for the others; `u16::MAX` lifts the limit.
     LimitLayers(u16),
     /// Cancel the step in flight before its next layer. The next [`Self::LimitLayers`] withdraws this.

@@ -32,13 +32,24 @@ pub struct NodeSetup {
     pub device: Option<DeviceReport>,
     /// [`Engine::reads_by_layer`](crate::engine::Engine::reads_by_layer): steps may then run beside the loads of `tiers`.
     pub reads_by_layer: bool,
+    /// The driver answers [`NodeOutput::Mask`](super::NodeOutput::Mask) with the engine's [masker](crate::engine::Engine::masker).
+    pub offloads_masks: bool,
 }
 
 impl NodeSetup {
     /// A node with a KV pool in host memory and nothing else.
     #[must_use]
     pub fn new(join: Join, batch: BatchConfig) -> Self {
-        Self { join, batch, windows: None, tiers: None, speculation: Speculation::default(), device: None, reads_by_layer: false }
+        Self {
+            join,
+            batch,
+            windows: None,
+            tiers: None,
+            speculation: Speculation::default(),
+            device: None,
+            reads_by_layer: false,
+            offloads_masks: false,
+        }
     }
 }
 
@@ -46,12 +57,15 @@ impl Node {
     /// A node that is not a member yet. Its first outputs open its storage.
     #[must_use]
     pub fn from_setup(setup: NodeSetup) -> Self {
-        let NodeSetup { join, batch, windows, tiers, speculation, device, reads_by_layer } = setup;
+        let NodeSetup { join, batch, windows, tiers, speculation, device, reads_by_layer, offloads_masks } = setup;
         let mut scheduler = match windows {
             Some((windows, slots)) => Batch::with_windows(batch, windows, slots),
             None => Batch::new(batch),
         };
         scheduler.enable_speculation(speculation);
+        if offloads_masks {
+            scheduler.offload_masks();
+        }
         device.into_iter().for_each(|report| scheduler.device_reported(report));
         let mut node = Self {
             name: join.name.clone(),

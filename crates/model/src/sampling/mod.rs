@@ -1,6 +1,8 @@
 //! From logits to tokens: the sampler, logits processors, log probabilities and the draft model.
 
 pub(crate) mod draft;
+pub(crate) mod grammar;
 pub(crate) mod options;
 pub(crate) mod processors;
 pub mod sampler;
+mod thinking;

@@ -7,7 +7,7 @@ use millrace_kernels::{Isa, Team, logits};
 
 use crate::backend::Row;
 use crate::sampler::{self, Draw, Output, RowSample};
-use crate::sampling::processors::{Processor, Processors, Vocabulary};
+use crate::sampling::processors::{Position, Processor, Processors, Vocabulary};
 
 /// Prompt positions whose logits are held at a time.
 const SCORED_TOKENS_MAX: usize = 64;
@@ -113,11 +113,11 @@ impl Job<'_, '_> {
     /// Samples up to the first draft token that is rejected, so that the processor never has to be rolled back.
     fn run(&mut self, vocabulary: &Vocabulary) {
         let mut before = None;
-        for pending in self.rows.iter_mut() {
+        for (index, pending) in self.rows.iter_mut().enumerate() {
             if before.is_some_and(|token| pending.row.tokens != [token]) {
                 return;
             }
-            let Some(token) = pending.sample(self.processor.as_mut(), before.is_none(), vocabulary) else { return };
+            let Some(token) = pending.sample(self.processor.as_mut(), index, vocabulary) else { return };
             before = Some(token.id);
             pending.output.token = Some(token);
         }
@@ -125,7 +125,8 @@ impl Job<'_, '_> {
 }
 
 impl Pending<'_> {
-    fn sample(&mut self, processor: Option<&mut Processor>, is_first: bool, vocabulary: &Vocabulary) -> Option<SampledToken> {
+    /// `index` counts the rows of its sequence.
+    fn sample(&mut self, processor: Option<&mut Processor>, index: usize, vocabulary: &Vocabulary) -> Option<SampledToken> {
         let (row, sampling) = (self.row, self.row.sample.as_ref()?);
         let token = |draw: Draw| SampledToken::new(draw.token, draw.logprob);
         let logits = match &mut self.source {
@@ -138,8 +139,10 @@ impl Pending<'_> {
         // Logits that are not numbers are the engine's fault, not the request's.
         logits::summary(Isa::best(), logits)?;
         let raw = options.options.logits.logprobs.map(|top| (logits.to_vec(), top));
-        let new_tokens = if is_first { &options.new_tokens } else { &row.tokens };
-        if let Err(error) = processor.apply((options, new_tokens), sampling, vocabulary, logits) {
+        let new_tokens = if index == 0 { &options.new_tokens } else { &row.tokens };
+        if let Err(error) =
+            processor.apply(Position { row: options, new_tokens, mask: options.masks.get(index), sampling }, vocabulary, logits)
+        {
             self.output.error = Some(error);
             return None;
         }

@@ -5,18 +5,23 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 
-use millrace_checkpoint::{Grammars, Matcher};
-use millrace_core::engine::RowOptions;
+use millrace_checkpoint::{Grammars, TextCodec};
+use millrace_core::engine::{RowOptions, TokenMask};
 use millrace_core::ids::{AttemptId, TokenId};
 use millrace_core::message::{LogitsOptions, Options};
 use millrace_core::sampling::Sampling;
 
+use super::grammar::{self, Grammar};
+use super::thinking::Thinking;
+
 const MASKED: f32 = f32::NEG_INFINITY;
 
 /// What processors need to know of the model.
+#[derive(Clone)]
 pub(crate) struct Vocabulary {
     /// `None` without a tokenizer.
     pub grammars: Option<Grammars>,
+    pub text: Option<TextCodec>,
     /// The model's own end tokens.
     pub eos: Vec<TokenId>,
 }
@@ -53,22 +58,41 @@ pub(crate) struct Processor {
     counts: BTreeMap<TokenId, u32>,
     /// Tokens of the prompt and the output, for the repetition penalty.
     seen: BTreeSet<TokenId>,
-    grammar: Option<Matcher>,
+    /// Only if the rows come without masks.
+    grammar: Option<Grammar>,
+    thinking: Thinking,
+}
+
+/// Where a sequence samples.
+pub(crate) struct Position<'a> {
+    pub row: &'a RowOptions,
+    /// The sequence's tokens since it last sampled.
+    pub new_tokens: &'a [TokenId],
+    /// What its grammar allows here, if that was computed outside the step.
+    pub mask: Option<&'a TokenMask>,
+    pub sampling: &'a Sampling,
 }
 
 impl Processor {
-    /// Catches up with `new_tokens` and changes `logits` for the next one. The error is for the client.
-    pub(crate) fn apply(
-        &mut self,
-        (row, new_tokens): (&RowOptions, &[TokenId]),
-        sampling: &Sampling,
-        vocab: &Vocabulary,
-        logits: &mut [f32],
-    ) -> Result<(), String> {
-        let options = &row.options.logits;
-        self.advance(row, new_tokens, vocab)?;
-        if let Some(grammar) = &mut self.grammar {
-            grammar.mask(logits).map_err(|error| format!("structured output: {error}"))?;
+    /// Catches up with the new tokens and changes `logits` for the next one. The error is for the client.
+    pub(crate) fn apply(&mut self, at: Position, vocab: &Vocabulary, logits: &mut [f32]) -> Result<(), String> {
+        let (options, sampling) = (&at.row.options.logits, at.sampling);
+        let output = self.advance(at.row, at.new_tokens, vocab);
+        match (at.mask, &options.grammar) {
+            (Some(mask), _) => grammar::apply(mask, logits),
+            (None, Some(lark)) => {
+                let mask = self.grammar_mask(lark, output, vocab).map_err(|error| format!("structured output: {error}"))?;
+                grammar::apply(&mask, logits);
+            }
+            (None, None) => {}
+        }
+        // A grammar can forbid the closing marker for a few tokens, as in the middle of a character. Nothing else can.
+        let forced = options.thinking.as_ref().and_then(|budget| self.thinking.forced(budget));
+        if let Some((token, logit)) = forced.and_then(|token| Some((token, *logits.get(token as usize).filter(|l| **l > MASKED)?)))
+        {
+            logits.fill(MASKED);
+            logits[token as usize] = logit;
+            return Ok(());
         }
         self.mask(options, logits);
         options.logit_bias.iter().for_each(|&(token, bias)| change(logits, token, |logit| logit + bias));
@@ -86,28 +110,33 @@ impl Processor {
         Ok(())
     }
 
-    fn advance(&mut self, row: &RowOptions, new_tokens: &[TokenId], vocab: &Vocabulary) -> Result<(), String> {
+    /// Returns those of `new_tokens` that are output.
+    fn advance<'a>(&mut self, row: &RowOptions, new_tokens: &'a [TokenId], vocab: &Vocabulary) -> &'a [TokenId] {
         let (options, mut output) = (&row.options.logits, new_tokens);
         if options.repetition_penalty.is_some() {
             self.seen.extend(output);
         }
         if !std::mem::replace(&mut self.started, true) {
             output = output.get(row.prompt_tokens..).unwrap_or_default();
-            if let Some(lark) = &options.grammar {
-                let grammars = vocab.grammars.as_ref().ok_or("structured output needs a tokenizer")?;
-                self.grammar = Some(grammars.compile(lark).map_err(|error| format!("structured output: {error}"))?);
-            }
+            self.thinking = options.thinking.as_ref().map(Thinking::new).unwrap_or_default();
         }
         for &token in output {
             self.output.push(token);
             *self.counts.entry(token).or_default() += 1;
-            // With `ignore_eos` the output goes on past the grammar's end, unconstrained.
-            self.grammar.take_if(|_| vocab.eos.contains(&token));
-            if let Some(grammar) = &mut self.grammar {
-                grammar.advance(token).map_err(|error| format!("structured output: {error}"))?;
+            if let Some((budget, text)) = options.thinking.as_ref().zip(vocab.text.as_ref()) {
+                self.thinking.push(budget, token, &text.token_bytes(token));
             }
         }
-        Ok(())
+        output
+    }
+
+    fn grammar_mask(&mut self, lark: &str, output: &[TokenId], vocab: &Vocabulary) -> Result<TokenMask, String> {
+        let grammar = match &mut self.grammar {
+            Some(grammar) => grammar,
+            none => none.insert(Grammar::compile(lark, vocab)?),
+        };
+        grammar.advance(output, vocab)?;
+        grammar.mask()
     }
 
     fn mask(&self, options: &LogitsOptions, logits: &mut [f32]) {

@@ -18,6 +18,7 @@ use super::compute::Compute;
 use super::event::Event;
 use super::health::{Phase, Status};
 use super::links::{Links, ReplicasTold};
+use super::masks::MaskWorkers;
 use super::process::resident_bytes_max;
 use super::receiving::StreamContext;
 use super::sending::Spans;
@@ -45,6 +46,7 @@ pub(super) struct Drive {
     pub(super) links: HashMap<LinkNo, Link>,
     pub(super) dialer: Links,
     pub(super) compute: Compute,
+    pub(super) masks: Option<MaskWorkers>,
     pub(super) spans: Spans,
     pub(super) storage: Storage,
     pub(super) streams: StreamContext,
@@ -195,6 +197,7 @@ impl Drive {
             // One that finds no room is told again with the next link.
             NodeOutput::Replicas(from, list) => drop(self.replicas.try_send((from, list))),
             NodeOutput::Step(step) => ensure!(self.compute.begin(step), "the engine's thread is gone"),
+            NodeOutput::Mask(job) => self.masks.as_ref().context("the engine has no masker")?.submit(job),
             NodeOutput::LimitLayers(layers) => self.compute.limit_layers(Some(layers)),
             NodeOutput::StopStep => self.compute.limit_layers(None),
             NodeOutput::Pages(ops) => {

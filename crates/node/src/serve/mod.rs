@@ -12,6 +12,7 @@ mod drive;
 mod event;
 mod health;
 mod links;
+mod masks;
 mod metrics;
 mod observe;
 mod priority;
@@ -95,6 +96,10 @@ impl Config {
         setup.speculation = engine.speculation();
         setup.device = engine.device_report();
         setup.reads_by_layer = engine.reads_by_layer();
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let masks = engine.masker().map(|masker| masks::MaskWorkers::start(&masker, &events_tx, role, cores));
+        let masks = masks.transpose().context("starting the threads for grammars")?;
+        setup.offloads_masks = masks.is_some();
         let compute = Compute::start(engine, events_tx, role, self.by_layer).context("starting the engine's thread")?;
         let drive = drive::Drive {
             name,
@@ -105,6 +110,7 @@ impl Config {
             links: HashMap::new(),
             dialer,
             compute,
+            masks,
             spans: sending::Spans::new(streams.clone()),
             streams,
             windows,

@@ -1,0 +1,157 @@
+//! Sequences with a grammar get their token masks outside the step ([`MaskJob`]), and sit out steps until they have them.
+//!
+//! A step waits briefly for masks that have been quick, or such sequences would compute only in every other step. A grammar that
+//! takes more CPU time than its budget fails its request.
+
+use alloc::boxed::Box;
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::any::Any;
+use core::panic::AssertUnwindSafe;
+
+use super::sequence::{Phase, Sequence};
+use super::{Batch, Rank, SchedulerOutput};
+use crate::engine::{MaskJob, TokenMask};
+use crate::ids::{Time, TokenId};
+use crate::message::FailKind;
+
+/// The longest that grammars delay a step.
+const STEP_WAIT_MAX_US: u64 = 2_000;
+/// CPU time that a sequence's masks may take on one node: this much, and the next constant for each output token.
+const BUDGET_US: u64 = 2_000_000;
+const BUDGET_PER_TOKEN_US: u64 = 20_000;
+/// A job is slow if the one before it took this much CPU time,
+const SLOW_US: u64 = 10_000;
+/// or if it is the first, and has more grammar to compile or more tokens to replay than this.
+const QUICK_GRAMMAR_BYTES_MAX: usize = 4 << 10;
+const QUICK_REPLAY_TOKENS_MAX: usize = 64;
+
+/// What a batch keeps for grammars.
+#[derive(Debug, Default)]
+pub(super) struct Masking {
+    enabled: bool,
+    /// The next step waits for masks until then.
+    pub wait_until: Option<Time>,
+}
+
+/// One sequence's exchange with the masker.
+#[derive(Debug, Default)]
+pub(super) struct Grammar {
+    /// When the job that is out was asked for.
+    asked: Option<Time>,
+    /// How many of the sequence's tokens the last job followed; 0 before the first.
+    position: usize,
+    state: AssertUnwindSafe<Option<Box<dyn Any + Send + Sync>>>,
+    /// For the token at `position`, and after each token of `draft`.
+    masks: Vec<TokenMask>,
+    draft: Vec<TokenId>,
+    /// The last job came back within [`STEP_WAIT_MAX_US`].
+    is_punctual: bool,
+    is_slow: bool,
+    spent_us: u64,
+}
+
+impl Grammar {
+    /// The masks for a row and for the `draft_tokens` after it.
+    pub fn masks(&self, draft_tokens: usize) -> Vec<TokenMask> {
+        self.masks[..=draft_tokens].to_vec()
+    }
+
+    /// Takes back a job of a sequence with `answered` output tokens. The error is for the client.
+    fn finish(&mut self, now: Time, job: MaskJob, answered: u32) -> Result<(), String> {
+        self.is_punctual = self.asked.take().is_some_and(|asked| now.since(asked) <= STEP_WAIT_MAX_US);
+        (self.state, self.masks, self.draft) = (job.state, job.masks?, job.draft);
+        self.draft.truncate(self.masks.len().checked_sub(1).ok_or("the grammar gave no token mask")?);
+        (self.is_slow, self.spent_us) = (job.cpu_us >= SLOW_US, self.spent_us.saturating_add(job.cpu_us));
+        if self.spent_us <= BUDGET_US + BUDGET_PER_TOKEN_US * u64::from(answered) {
+            return Ok(());
+        }
+        let [spent, budget, per_token] = [self.spent_us, BUDGET_US, BUDGET_PER_TOKEN_US].map(|us| us / 1000);
+        Err(format!(
+            "the grammar is too expensive: its token masks took {spent} ms of CPU time for {answered} tokens, and the limit is \
+             {budget} ms plus {per_token} ms per token. Ambiguous rules are the usual cause"
+        ))
+    }
+}
+
+impl Batch {
+    /// From now on, new sequences with a grammar wait for the answers to [`SchedulerOutput::Mask`]. Without this the engine computes
+    /// their masks in the step.
+    pub const fn offload_masks(&mut self) {
+        self.masking.enabled = true;
+    }
+
+    pub(super) fn add_grammar(&self, sequence: &mut Sequence) {
+        if let Some(extras) = sequence.extras.as_mut().filter(|extras| extras.options.logits.grammar.is_some()) {
+            extras.grammar = self.masking.enabled.then(Grammar::default);
+        }
+    }
+
+    /// Hands out a job for each admitted sequence that has new tokens. One whose KV is still arriving compiles its grammar meanwhile.
+    pub(super) fn request_masks(&mut self, now: Time) {
+        let is_due = |s: &Sequence| {
+            matches!(s.phase, Phase::Running | Phase::Loading | Phase::Receiving)
+                && s.grammar().is_some_and(|grammar| grammar.asked.is_none() && grammar.position < s.tokens.len())
+        };
+        let due: Vec<Rank> = self.sequences.iter().filter(|(_, s)| is_due(s)).map(|(rank, _)| *rank).collect();
+        for rank in due {
+            let draft = self.likely_draft(rank);
+            let job = self.sequence(rank).mask_job(now, draft);
+            self.outputs.extend(job.map(SchedulerOutput::Mask));
+        }
+    }
+
+    pub(super) fn masked(&mut self, now: Time, job: MaskJob) {
+        let Some(&rank) = self.ranks.get(&job.attempt) else { return };
+        let sequence = self.sequence(rank);
+        let (answered, is_over) = (sequence.answered(), matches!(sequence.phase, Phase::Retired | Phase::Doomed));
+        // An attempt that ended can be asked for anew, with options of its own.
+        let extras = sequence.extras.as_mut().filter(|extras| !is_over && Arc::as_ptr(&extras.options) == job.options.as_ptr());
+        let Some(grammar) = extras.and_then(|extras| extras.grammar.as_mut()) else { return };
+        if let Err(error) = grammar.finish(now, job, answered) {
+            self.fail(rank, FailKind::BadTicket, format!("structured output: {error}"));
+        }
+    }
+
+    /// Whether the next step waits for a mask that is about to come. Only the end of a step starts such a wait, so arrivals cannot
+    /// prolong it.
+    pub(super) fn waits_for_masks(&mut self, now: Time) -> bool {
+        let decoding = self.in_phase(Phase::Running).filter(|(_, s)| s.first_step.is_some());
+        let asked = decoding.filter_map(|(_, s)| s.grammar().filter(|grammar| grammar.is_punctual)?.asked);
+        self.masking.wait_until = asked.map(|asked| asked.after(STEP_WAIT_MAX_US)).filter(|until| *until > now).min();
+        self.masking.wait_until.is_some()
+    }
+}
+
+impl Sequence {
+    pub(super) fn grammar(&self) -> Option<&Grammar> {
+        self.extras.as_ref()?.grammar.as_ref()
+    }
+
+    pub(super) fn lark(&self) -> Option<&str> {
+        self.extras.as_ref()?.options.logits.grammar.as_deref()
+    }
+
+    /// Whether it has to sit out steps. Its prompt waits too, so that no KV transfer stands open while a grammar compiles.
+    pub(super) fn lacks_a_mask(&self) -> bool {
+        self.grammar().is_some_and(|grammar| grammar.asked.is_some() || grammar.position < self.tokens.len())
+    }
+
+    /// Whether a draft may have `token` at `index`, given that it may have those before: there is a mask for what follows it.
+    pub(super) fn has_mask_after(&self, index: usize, token: TokenId) -> bool {
+        self.grammar().is_none_or(|grammar| grammar.draft.get(index) == Some(&token))
+    }
+
+    fn mask_job(&mut self, now: Time, draft: Vec<TokenId>) -> Option<MaskJob> {
+        let extras = self.extras.as_mut()?;
+        let grammar = extras.grammar.as_mut()?;
+        let tokens = self.tokens[grammar.position.max(self.prompt_tokens)..].to_vec();
+        let is_large = extras.options.logits.grammar.as_ref()?.len() > QUICK_GRAMMAR_BYTES_MAX;
+        let is_slow = if grammar.position == 0 { is_large || tokens.len() > QUICK_REPLAY_TOKENS_MAX } else { grammar.is_slow };
+        (grammar.asked, grammar.position) = (Some(now), self.tokens.len());
+        let state = core::mem::take(&mut grammar.state);
+        Some(MaskJob { tokens, draft, is_slow, state, ..MaskJob::new(self.attempt, self.owner, &extras.options) })
+    }
+}
