@@ -64,6 +64,13 @@ impl ModelSpec {
         if let Some(reason) = checkpoint.text_absent() {
             warn!(model, reason, "only token-id prompts are served");
         }
+        match checkpoint.text.as_ref().map(|text| text.template_traits(false)) {
+            Some(Err(reason)) => warn!(model, %reason, "chat requests will be refused"),
+            Some(Ok(traits)) if !traits.renders_text => {
+                warn!(model, "chat requests will be refused: the template drops the user's text")
+            }
+            _ => {}
+        }
         let mut declared = checkpoint.identity(&model, kv_dtype, self.block_tokens.unwrap_or(defaults.block_tokens));
         let alias = checkpoint.default_alias().filter(|_| self.name.is_none());
         if checkpoint.has_weights() {

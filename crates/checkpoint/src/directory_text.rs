@@ -3,10 +3,11 @@
 //! The tokenizer's digest covers tokenizer.json, the default template, and the opening and end tokens of tokenizer_config.json. It must stay
 //! the same from release to release, so the other files that are read here are not in it.
 
+use crate::directory_vocabulary::Origin;
 use crate::mapping::read_small;
 use crate::template::{ChatTemplates, SpecialTokens};
 use crate::text::{CONTRADICTION, guarded};
-use crate::{CheckpointError, ModelConfig, TextCodec, directory_vocabulary};
+use crate::{CheckpointError, ModelConfig, TextCodec, directory_vocabulary, template_mistral};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -29,10 +30,10 @@ pub(crate) fn open(
     let path = directory.join("tokenizer.json");
     let bytes = read_small(&path, TOKENIZER_BYTES_MAX)?;
     let files = Files::read(directory, bytes.is_some())?;
-    let mut tokenizer = match &bytes {
-        Some(bytes) => read_tokenizer(&path, bytes)?,
+    let (mut tokenizer, origin) = match &bytes {
+        Some(bytes) => (read_tokenizer(&path, bytes)?, Origin::Transformers),
         None => match directory_vocabulary::read(directory, files.class(config), &files.settings)? {
-            Ok(tokenizer) => tokenizer,
+            Ok(found) => found,
             Err(reason) => return Ok(Err(reason)),
         },
     };
@@ -61,17 +62,21 @@ pub(crate) fn open(
     files.add_tokens(&mut tokenizer, if bytes.is_some() { &named } else { &special })?;
     let wants_opening = |bos: &u32| match &bytes {
         Some(_) => files.lacks_opening(&tokenizer, *bos),
-        None => files.settings["add_bos_token"] == true,
+        None => files.settings["add_bos_token"].as_bool().unwrap_or(matches!(origin, Origin::Tekken { .. })),
     };
     let opening = id(&tokenizer, special.get("bos_token")).filter(wants_opening);
     let ends = [eos.as_ref(), special.get("eos_token")].map(|token| id(&tokenizer, token));
-    config.eos.extend(ends.into_iter().flatten());
+    // End tokens are in the fingerprint, and the other kinds of file were not read when those models got theirs.
+    config.eos.extend(ends.into_iter().flatten().filter(|_| origin == Origin::Transformers));
     config.eos.sort_unstable();
     config.eos.dedup();
     let template = template.or_else(|| named_template(&files.processor["chat_template"], "default"));
     let tool_use = files.template("tool_use", "additional_chat_templates/tool_use.jinja")?;
-    let chat =
-        ChatTemplates::compile(template.as_deref().ok_or("the directory has no chat template"), tool_use.as_deref(), &special);
+    let template = match (template, &origin) {
+        (None, Origin::Tekken { version }) => template_mistral::of_version(version),
+        (template, _) => template.ok_or_else(|| "the directory has no chat template".into()),
+    };
+    let chat = ChatTemplates::compile(template.as_deref().map_err(String::as_str), tool_use.as_deref(), &special);
     Ok(Ok(TextCodec::new(tokenizer, opening, chat, config.vocab_size)))
 }
 

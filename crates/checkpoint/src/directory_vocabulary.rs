@@ -1,4 +1,5 @@
-//! Builds a tokenizer for a directory without tokenizer.json: from `vocab.json` with `merges.txt`, or from SentencePiece's `tokenizer.model`.
+//! Builds a tokenizer for a directory without tokenizer.json: from `vocab.json` with `merges.txt`, SentencePiece's `tokenizer.model`,
+//! `tiktoken.model` or `tekken.json`.
 //!
 //! These files do not say how text is split, so that follows from the tokenizer's class, as in transformers. A class or a SentencePiece
 //! option that is not known here gives a reason and no tokenizer, because a guess gives wrong tokens silently.
@@ -7,7 +8,7 @@ use crate::directory_text::TOKENIZER_BYTES_MAX;
 use crate::gguf_text::{TOKEN_UNKNOWN, add_marked_tokens, byte_level_scheme, pieces_scheme};
 use crate::mapping::read_small;
 use crate::text::guarded;
-use crate::{CheckpointError, gguf_pieces};
+use crate::{CheckpointError, gguf_pieces, tiktoken};
 use prost::Message;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -17,16 +18,36 @@ use tokenizers::models::bpe::{BPE, Vocab};
 /// `TrainerSpec.model_type` of BPE.
 const MODEL_BPE: i32 = 2;
 
+/// The kind of file that a tokenizer came from.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Origin {
+    Transformers,
+    Tiktoken,
+    Tekken { version: String },
+}
+
 /// The tokenizer, or why there is none. `class` is the `tokenizer_class`, or the `model_type` where there is none.
-pub(crate) fn read(directory: &Path, class: &str, settings: &Value) -> Result<Result<Tokenizer, String>, CheckpointError> {
+pub(crate) fn read(
+    directory: &Path,
+    class: &str,
+    settings: &Value,
+) -> Result<Result<(Tokenizer, Origin), String>, CheckpointError> {
     let file = |name: &str| read_small(&directory.join(name), TOKENIZER_BYTES_MAX);
-    if let (Some(vocab), Some(merges)) = (file("vocab.json")?, file("merges.txt")?) {
-        return Ok(byte_level(&vocab, &merges, class, settings).map_err(|reason| format!("vocab.json with merges.txt: {reason}")));
-    }
-    Ok(match file("tokenizer.model")? {
-        Some(bytes) => sentencepiece(&bytes, settings).map_err(|reason| format!("tokenizer.model: {reason}")),
-        None => Err("the directory has no tokenizer.json, no vocab.json with merges.txt, and no tokenizer.model".into()),
-    })
+    let usual = |tokenizer| (tokenizer, Origin::Transformers);
+    let (name, outcome) = if let (Some(vocab), Some(merges)) = (file("vocab.json")?, file("merges.txt")?) {
+        ("vocab.json with merges.txt", byte_level(&vocab, &merges, class, settings).map(usual))
+    } else if let Some(bytes) = file("tokenizer.model")? {
+        ("tokenizer.model", sentencepiece(&bytes, settings).map(usual))
+    } else if let Some(bytes) = file("tiktoken.model")? {
+        ("tiktoken.model", tiktoken::kimi(&bytes, class, settings).map(|tokenizer| (tokenizer, Origin::Tiktoken)))
+    } else if let Some(bytes) = file("tekken.json")? {
+        ("tekken.json", tiktoken::tekken(&bytes).map(|(tokenizer, version)| (tokenizer, Origin::Tekken { version })))
+    } else {
+        let reason =
+            "the directory has no tokenizer.json, vocab.json with merges.txt, tokenizer.model, tiktoken.model or tekken.json";
+        return Ok(Err(reason.into()));
+    };
+    Ok(outcome.map_err(|reason| format!("{name}: {reason}")))
 }
 
 fn byte_level(vocab: &[u8], merges: &[u8], class: &str, settings: &Value) -> Result<Tokenizer, String> {

@@ -69,33 +69,38 @@ impl Scheme {
     }
 }
 
+fn byte_level(use_regex: bool) -> Value {
+    json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": use_regex})
+}
+
+fn plain(pre_tokenizer: Value) -> Scheme {
+    Scheme { normalizer: Value::Null, pre_tokenizer, decoder: byte_level(true), pieces: false, whole_words: false, add_bos: false }
+}
+
+fn sequence(steps: Vec<Value>) -> Scheme {
+    plain(json!({"type": "Sequence", "pretokenizers": steps}))
+}
+
+/// Byte-level BPE after splitting by each of these regular expressions.
+pub(crate) fn split_scheme(all: &[&str]) -> Scheme {
+    let split = |regex: &&str| json!({"type": "Split", "pattern": {"Regex": regex}, "behavior": "Isolated", "invert": false});
+    sequence(all.iter().map(split).chain([byte_level(false)]).collect())
+}
+
 /// Byte-level BPE with the pre-tokenizer of that name.
 pub(crate) fn byte_level_scheme(pre: &str) -> Option<Scheme> {
-    let byte_level =
-        |use_regex: bool| json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": use_regex});
-    let plain = |pre_tokenizer| Scheme {
-        normalizer: Value::Null,
-        pre_tokenizer,
-        decoder: byte_level(true),
-        pieces: false,
-        whole_words: false,
-        add_bos: false,
-    };
-    let sequence = |steps: Vec<Value>| plain(json!({"type": "Sequence", "pretokenizers": steps}));
-    let split = |regex: &&str| json!({"type": "Split", "pattern": {"Regex": regex}, "behavior": "Isolated", "invert": false});
-    let splits = |all: &[&str]| sequence(all.iter().map(split).chain([byte_level(false)]).collect());
     Some(match pre {
         "smollm" | "starcoder" | "refact" | "command-r" => {
             sequence(vec![json!({"type": "Digits", "individual_digits": true}), byte_level(true)])
         }
         "gpt-2" => plain(byte_level(true)),
-        "default" => splits(&DEFAULT_WORDS),
-        "llama-bpe" | "llama3" | "llama-v3" => Scheme { whole_words: true, add_bos: true, ..splits(&[LLAMA3_WORDS]) },
-        "tekken" => Scheme { whole_words: true, add_bos: true, ..splits(&[TEKKEN_WORDS]) },
-        "qwen2" | "deepseek-r1-qwen" => Scheme { normalizer: json!({"type": "NFC"}), ..splits(&[QWEN2_WORDS]) },
-        "qwen35" => Scheme { normalizer: json!({"type": "NFC"}), ..splits(&[QWEN35_WORDS]) },
-        "glm4" => Scheme { whole_words: true, ..splits(&[LLAMA3_WORDS]) },
-        "deepseek-coder" => splits(&DEEPSEEK_CODER_WORDS),
+        "default" => split_scheme(&DEFAULT_WORDS),
+        "llama-bpe" | "llama3" | "llama-v3" => Scheme { whole_words: true, add_bos: true, ..split_scheme(&[LLAMA3_WORDS]) },
+        "tekken" => Scheme { whole_words: true, add_bos: true, ..split_scheme(&[TEKKEN_WORDS]) },
+        "qwen2" | "deepseek-r1-qwen" => Scheme { normalizer: json!({"type": "NFC"}), ..split_scheme(&[QWEN2_WORDS]) },
+        "qwen35" => Scheme { normalizer: json!({"type": "NFC"}), ..split_scheme(&[QWEN35_WORDS]) },
+        "glm4" => Scheme { whole_words: true, ..split_scheme(&[LLAMA3_WORDS]) },
+        "deepseek-coder" => split_scheme(&DEEPSEEK_CODER_WORDS),
         _ => return None,
     })
 }

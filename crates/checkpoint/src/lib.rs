@@ -44,10 +44,13 @@ pub mod spec;
 mod stream;
 mod strftime;
 mod template;
+mod template_fit;
 mod template_messages;
+mod template_mistral;
 mod template_python;
 mod tensor;
 mod text;
+mod tiktoken;
 mod weights;
 
 pub use config::{
@@ -70,7 +73,7 @@ pub use safetensors::SAFETENSORS_HEADER_BYTES_MAX;
 pub use spec::ModelSpec;
 pub use stream::{DecodeStream, Special};
 pub use template::{CHAT_FUEL, CHAT_TEXT_BYTES_MAX, ChatOptions, TemplateTraits};
-pub use template_messages::{MESSAGES_MAX, call_arguments, normalize_messages};
+pub use template_messages::{MESSAGES_MAX, call_arguments, message_text, normalize_messages, normalize_with_parts};
 pub use template_python::python_json;
 pub use tensor::{QUANT_BLOCK, TensorType, TensorView};
 pub use text::{TEXT_BYTES_MAX, TextCodec};

@@ -4,8 +4,9 @@
 //! tokens and the date; no files, no environment. Memory between steps has no budget (the engine offers none): a template written to
 //! double a string for ever ends the process, so a template is trusted as far as that. Settings: transformers `chat_template_utils.py`.
 
+use crate::template_fit::{Fit, Misfit, last_text};
 use crate::template_python::{self, value_of};
-use crate::{TextError, call_arguments, normalize_messages, python_json, strftime};
+use crate::{TextError, call_arguments, normalize_with_parts, python_json, strftime};
 use minijinja::{Environment, Error, ErrorKind, Value};
 use serde_json::{Map, Value as Json, json};
 use std::collections::BTreeMap;
@@ -45,7 +46,7 @@ impl Default for ChatOptions<'_> {
     }
 }
 
-/// What a template does with tools, found by rendering small chats.
+/// What a template does with messages and tools, found by rendering small chats.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TemplateTraits {
@@ -55,7 +56,10 @@ pub struct TemplateTraits {
     pub renders_tools: bool,
     /// The tool calls of earlier turns appear in the prompt.
     pub renders_calls: bool,
+    /// A user's text appears in the prompt, in some form of content. If not, the template cannot serve chats.
+    pub renders_text: bool,
     calls: CallShape,
+    fit: Fit,
 }
 
 /// How a template wants an assistant's message with tool calls. The default is what vLLM gives.
@@ -71,13 +75,14 @@ struct CallShape {
 pub(crate) struct ChatTemplates {
     default: Result<ChatTemplate, String>,
     tool_use: Option<Result<ChatTemplate, String>>,
+    pub(crate) tokens: SpecialTokens,
 }
 
 impl ChatTemplates {
     /// `default` is the source, or why there is none.
     pub(crate) fn compile(default: Result<&str, &str>, tool_use: Option<&str>, tokens: &SpecialTokens) -> Self {
         let compile = |source| ChatTemplate::compile(source, tokens.clone());
-        Self { default: default.map_err(str::to_owned).and_then(compile), tool_use: tool_use.map(compile) }
+        Self { default: default.map_err(str::to_owned).and_then(compile), tool_use: tool_use.map(compile), tokens: tokens.clone() }
     }
 
     pub(crate) fn get(&self, with_tools: bool) -> Result<&ChatTemplate, &str> {
@@ -112,14 +117,12 @@ impl ChatTemplate {
     }
 
     pub(crate) fn render(&self, messages: &Json, options: &ChatOptions<'_>) -> Result<String, TextError> {
-        let mut messages = normalize_messages(messages)?;
-        if let Some(Json::String(content)) = messages.last_mut().and_then(|last| last.get_mut("content"))
-            && options.continue_final_message
-        {
+        let mut messages = normalize_with_parts(messages)?;
+        if let Some(content) = messages.last_mut().and_then(last_text).filter(|_| options.continue_final_message) {
             content.push_str(CONTINUE_TAG);
         }
-        let has_calls = messages.iter().any(|message| message.get("tool_calls").is_some());
-        let prompt = self.run(messages, if has_calls { self.traits().calls } else { CallShape::default() }, options)?;
+        let fit = self.fit(&messages, options)?;
+        let prompt = self.run(fit.apply(messages), self.traits().calls, options)?;
         if options.continue_final_message { cut_at_tag(prompt) } else { Ok(prompt) }
     }
 
@@ -127,12 +130,35 @@ impl ChatTemplate {
         self.traits.get_or_init(|| self.probe())
     }
 
+    /// The changes that bring all of these messages into the prompt.
+    fn fit(&self, messages: &[Json], options: &ChatOptions<'_>) -> Result<Fit, TextError> {
+        let traits = self.traits();
+        let one_tool = ChatOptions { tools: &options.tools[..options.tools.len().min(1)], ..*options };
+        match traits.fit.for_chat(messages, &|chat| self.run(chat, traits.calls, &one_tool).ok()) {
+            Err(Misfit::Dropped(index)) if traits.renders_text => {
+                let role = messages[index]["role"].as_str().unwrap_or_default();
+                let reason =
+                    format!("would be lost: the model's chat template leaves out a message with the role `{role:.40}` there");
+                Err(TextError::Messages { field: format!("messages[{index}]"), reason })
+            }
+            // A refusal comes again with the real text, in the template's words.
+            outcome => Ok(outcome.unwrap_or(traits.fit)),
+        }
+    }
+
     fn probe(&self) -> TemplateTraits {
         let parameters = json!({"type": "object", "properties": {"a": {"type": "string", "description": "A"}}, "required": ["a"]});
         let tools = [json!({"type": "function", "function": {"name": "offered", "description": "B", "parameters": parameters}})];
         let with_tools = ChatOptions { tools: &tools, ..ChatOptions::default() };
+        // A `tool_use` template may fail without tools.
+        let render = |chat: Vec<Json>| {
+            [ChatOptions::default(), with_tools]
+                .iter()
+                .find_map(|options| self.run(chat.clone(), CallShape::default(), options).ok())
+        };
+        let fit = Fit::probe(&render);
         let user = json!({"role": "user", "content": "Hi"});
-        let plain = |options: &ChatOptions<'_>| self.run(vec![user.clone()], CallShape::default(), options).ok();
+        let plain = |options: &ChatOptions<'_>| self.run(fit.apply(vec![user.clone()]), CallShape::default(), options).ok();
         let call = json!({"id": "a1b2c3d4e", "type": "function", "function": {"name": "probe_call", "arguments": {"a": "b"}}});
         let history = vec![
             user.clone(),
@@ -142,11 +168,12 @@ impl ChatTemplate {
         let shapes = [(false, false), (false, true), (true, false), (true, true)];
         let working = shapes.into_iter().filter_map(|(text_arguments, null_content)| {
             let shape = CallShape { text_arguments, null_content };
-            Some((shape, self.run(history.clone(), shape, &with_tools).ok()?.contains("probe_call")))
+            Some((shape, self.run(fit.apply(history.clone()), shape, &with_tools).ok()?.contains("probe_call")))
         });
         let (calls, renders_calls) = working.min_by_key(|&(_, shown)| !shown).unwrap_or_default();
         let source = self.environment.get_template(NAME).map(|template| template.source().to_owned()).unwrap_or_default();
-        TemplateTraits { source, renders_tools: plain(&with_tools) != plain(&ChatOptions::default()), renders_calls, calls }
+        let renders_tools = plain(&with_tools) != plain(&ChatOptions::default());
+        TemplateTraits { source, renders_tools, renders_calls, renders_text: !fit.drops_the_question(&render), calls, fit }
     }
 
     fn run(&self, mut messages: Vec<Json>, shape: CallShape, options: &ChatOptions<'_>) -> Result<String, TextError> {
@@ -341,6 +368,12 @@ mod tests {
             ("{% for k, v in x.items() %}{{ k }}{% endfor %}", "zitemse"),
             ("{{ tools is iterable }} {{ x is sequence }} {{ 'a' is sequence }} {{ nothing | length }}", "False True True 0"),
             ("{{ 'a.b.c'.rsplit('.', 1) }} {{ 'ab'.removeprefix('a') }}", "['a.b', 'c'] b"),
+            (
+                "{{ '' ~ x.z[0] }} {{ x.z[:2] | join(',') }} {{ x.z[0] is number }} {{ x.z[0] is float }}",
+                "1e-05 1e-05,2.0 True True",
+            ),
+            ("{{ '{\n' | indent(4, first=true) }}|{{ 'a\n\nb\n' | indent(2) }}|", "    {\n|a\n\n  b\n|"),
+            ("{{ 'a\n\nb' | indent('>', blank=true) }}|{{ '' | indent(1, true) }}|{{ 'a\nb' | indent }}", "a\n>\n>b| |a\n    b"),
             ("a\r\n{% if true %}\r\nb{% endif %}\r\n", "a\nb"),
         ] {
             assert_eq!(render(&format!("{{% set x = messages[0].x %}}{source}"), &messages).unwrap(), want, "{source}");

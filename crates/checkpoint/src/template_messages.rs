@@ -2,6 +2,7 @@
 
 use crate::TextError;
 use serde_json::{Map, Value, json};
+use std::borrow::Cow;
 
 /// Most messages of one chat.
 pub const MESSAGES_MAX: usize = 1 << 14;
@@ -14,6 +15,23 @@ type Fields = Map<String, Value>;
 /// whether a field is there), the legacy `function_call` is a tool call, and each tool call has a `type`, a `function.name` and
 /// `function.arguments`. Applying it twice changes nothing more.
 pub fn normalize_messages(messages: &Value) -> Result<Vec<Value>, TextError> {
+    let mut messages = normalize_with_parts(messages)?;
+    for message in messages.iter_mut().filter(|message| message["content"].is_array()) {
+        message["content"] = message_text(message).into();
+    }
+    Ok(messages)
+}
+
+/// The content of a normalized message, with its parts joined by line feeds.
+pub fn message_text(message: &Value) -> Cow<'_, str> {
+    match &message["content"] {
+        Value::Array(parts) => parts.iter().filter_map(|part| part["text"].as_str()).collect::<Vec<_>>().join("\n").into(),
+        text => text.as_str().unwrap_or_default().into(),
+    }
+}
+
+/// As [`normalize_messages`], but content of several parts stays a list of `text` parts, for the templates that take one.
+pub fn normalize_with_parts(messages: &Value) -> Result<Vec<Value>, TextError> {
     let Value::Array(list) = messages else { return Err(wrong("messages".into(), "is not an array")) };
     if list.is_empty() || list.len() > MESSAGES_MAX {
         return Err(wrong("messages".into(), &format!("has {} elements, expected 1 to {MESSAGES_MAX}", list.len())));
@@ -47,7 +65,7 @@ fn normalize(fields: &mut Fields, place: &str, legacy_id: Option<&str>) -> Resul
             return Err(wrong(format!("{place}.content"), "is required"));
         }
         Value::Null => fields["content"] = fields.get("refusal").and_then(Value::as_str).unwrap_or_default().into(),
-        Value::Array(parts) => fields["content"] = joined_parts(place, parts)?.into(),
+        Value::Array(parts) => fields["content"] = text_parts(place, parts)?,
         _ => return Err(wrong(format!("{place}.content"), "is neither a string nor a list of parts")),
     }
     match (role.as_str(), legacy_id) {
@@ -93,7 +111,7 @@ pub fn call_arguments(call: &Value) -> Fields {
     }
 }
 
-fn joined_parts(place: &str, parts: &[Value]) -> Result<String, TextError> {
+fn text_parts(place: &str, parts: &[Value]) -> Result<Value, TextError> {
     let texts = parts.iter().enumerate().map(|(index, part)| {
         let wrong = |reason: &str| wrong(format!("{place}.content[{index}]"), reason);
         let field = match (part.as_str(), part["type"].as_str()) {
@@ -107,5 +125,10 @@ fn joined_parts(place: &str, parts: &[Value]) -> Result<String, TextError> {
         };
         part[field].as_str().ok_or_else(|| wrong(&format!("has no string `{field}`")))
     });
-    Ok(texts.collect::<Result<Vec<_>, _>>()?.join("\n"))
+    let texts = texts.collect::<Result<Vec<_>, _>>()?;
+    Ok(if texts.len() < 2 {
+        texts.concat().into()
+    } else {
+        texts.iter().map(|text| json!({"type": "text", "text": text})).collect()
+    })
 }

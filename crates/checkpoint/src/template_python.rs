@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 /// Widest indentation that `tojson` gives.
 const INDENT_MAX: usize = 16;
+/// Widest indentation that `indent` gives.
+const MARGIN_MAX: usize = 256;
 /// Deepest value that is printed. Requests nest less; a template can build a cycle.
 const DEPTH_MAX: usize = 160;
 
@@ -16,6 +18,7 @@ pub(crate) fn install(environment: &mut Environment<'_>) {
     environment.set_unknown_method_callback(call_method);
     environment.add_filter("tojson", to_json);
     environment.add_filter("string", text_of);
+    environment.add_filter("indent", indent);
     environment.add_filter("length", length);
     environment.add_filter("count", length);
     environment.add_filter("items", |value: &Value| {
@@ -23,7 +26,9 @@ pub(crate) fn install(environment: &mut Environment<'_>) {
     });
     environment.add_test("iterable", |value: &Value| is_container(value) || value.is_undefined());
     environment.add_test("sequence", |value: &Value| is_container(value) || value.is_undefined());
-    environment.add_test("number", |value: &Value| matches!(value.kind(), ValueKind::Number | ValueKind::Bool));
+    environment
+        .add_test("number", |value: &Value| matches!(value.kind(), ValueKind::Number | ValueKind::Bool) || float(value).is_some());
+    environment.add_test("float", |value: &Value| float(value).is_some());
 }
 
 /// JSON as a template's value.
@@ -31,6 +36,10 @@ pub(crate) fn value_of(json: &Json) -> Value {
     let inner: Value = match json {
         Json::Array(items) => items.iter().map(value_of).collect(),
         Json::Object(fields) => fields.iter().map(|(key, value)| (key.as_str(), value_of(value))).collect(),
+        Json::Number(number) if number.is_f64() => {
+            let number = number.as_f64().unwrap_or_default();
+            return if float_text(number).contains('e') { Value::from_object(Exponent(number)) } else { number.into() };
+        }
         scalar => return Value::from_serialize(scalar),
     };
     Value::from_object(Container(inner))
@@ -60,6 +69,44 @@ impl Object for Container {
     fn render(self: &Arc<Self>, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&text_of(&self.0).unwrap_or_default())
     }
+}
+
+/// A number that Python prints with an exponent, as it must under `~` and `join` too.
+#[derive(Debug)]
+struct Exponent(f64);
+
+impl Object for Exponent {
+    fn repr(self: &Arc<Self>) -> ObjectRepr {
+        ObjectRepr::Plain
+    }
+
+    fn render(self: &Arc<Self>, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&float_text(self.0))
+    }
+}
+
+fn float(value: &Value) -> Option<f64> {
+    let plain = || f64::try_from(value.clone()).ok().filter(|_| value.kind() == ValueKind::Number && !value.is_integer());
+    value.downcast_object_ref::<Exponent>().map(|number| number.0).or_else(plain)
+}
+
+/// Jinja's `indent(s, width=4, first=False, blank=False)`, which keeps a final line feed.
+fn indent(text: &str, args: Rest<Value>) -> Result<String, Error> {
+    let (positional, named): (&[Value], Kwargs) = from_args(&args)?;
+    let argument = |place: usize, name: &str| positional.get(place).cloned().or_else(|| named.get::<Value>(name).ok());
+    let flag = |place: usize, name: &str| argument(place, name).is_some_and(|value| value.is_true());
+    let width = argument(0, "width").unwrap_or_else(|| 4.into());
+    let margin = width.as_str().map_or_else(|| " ".repeat(width.as_usize().unwrap_or(0).min(MARGIN_MAX)), str::to_owned);
+    let (first, blank) = (flag(1, "first"), flag(2, "blank"));
+    let mut out = String::new();
+    for (number, line) in format!("{text}\n").lines().enumerate() {
+        let indented = if number == 0 { first } else { blank || !line.is_empty() };
+        out.extend([if number > 0 { "\n" } else { "" }, if indented { &margin } else { "" }, line]);
+        if out.len() > crate::CHAT_TEXT_BYTES_MAX {
+            return Err(invalid("a text is too large to indent"));
+        }
+    }
+    Ok(out)
 }
 
 fn is_container(value: &Value) -> bool {
@@ -151,9 +198,12 @@ impl Printer {
         if depth > DEPTH_MAX || self.out.len() > crate::CHAT_TEXT_BYTES_MAX {
             return Err(invalid("a value is too deep or too large to print"));
         }
+        if let Some(number) = float(value) {
+            self.out.push_str(&float_text(number));
+            return Ok(());
+        }
         match value.kind() {
             ValueKind::String => self.string(value.as_str().unwrap_or_default())?,
-            ValueKind::Number if !value.is_integer() => self.out.push_str(&float_text(f64::try_from(value.clone())?)),
             ValueKind::Seq | ValueKind::Iterable | ValueKind::Map => self.container(value, depth)?,
             ValueKind::Bool if !self.python => write!(self.out, "{}", value.is_true())?,
             ValueKind::None | ValueKind::Undefined if !self.python => self.out.push_str("null"),

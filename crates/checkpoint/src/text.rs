@@ -43,6 +43,13 @@ impl TextCodec {
         Self { tokenizer: Arc::new(tokenizer), opening, chat: Arc::new(chat), vocab_size }
     }
 
+    /// The same tokenizer with `source` in place of all of the model's chat templates, or why that does not compile.
+    pub fn with_chat_template(&self, source: &str) -> Result<Self, String> {
+        let chat = ChatTemplates::compile(Ok(source), None, &self.chat.tokens);
+        chat.get(false)?;
+        Ok(Self { chat: Arc::new(chat), ..self.clone() })
+    }
+
     /// Tokens of a raw prompt. Special tokens in the text are parsed as such; an opening token is added only if the model's tokenizer adds
     /// one. The empty text gives no tokens or the opening token.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, TextError> {

@@ -2,12 +2,29 @@
 
 use super::format::{Dialect, Syntax, ToolFormat};
 use super::{Chat, ToolChoice};
-use millrace_checkpoint::{ChatOptions, TextCodec, TextError, call_arguments, python_json};
+use millrace_checkpoint::{ChatOptions, TextCodec, TextError, call_arguments, message_text, python_json};
 use serde_json::{Map, Value, json};
 use std::collections::HashMap;
 
+/// Begins a user message that stands for a developer message of gpt-oss.
+const HARMONY_DEVELOPER: &str = "<|end|><|start|>developer<|message|>";
+
 /// `messages` are normalized.
 pub(super) fn render(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, dialect: &Dialect) -> Result<String, TextError> {
+    let harmony_user = "<|start|>user<|message|>";
+    if dialect.tools != ToolFormat::Harmony || !text.template_traits(!chat.tools.is_empty())?.source.contains(harmony_user) {
+        return render_with_tools(chat, messages, text, dialect);
+    }
+    // The format has developer messages anywhere, but its template shows only the first.
+    let later = messages.iter_mut().skip_while(|message| message["role"] == "system");
+    for message in later.filter(|message| message["role"] == "system") {
+        *message = json!({"role": "user", "content": format!("{HARMONY_DEVELOPER}{}", message_text(message))});
+    }
+    let prompt = render_with_tools(chat, messages, text, dialect)?;
+    Ok(prompt.replace(&format!("{harmony_user}{HARMONY_DEVELOPER}"), "<|start|>developer<|message|>"))
+}
+
+fn render_with_tools(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, dialect: &Dialect) -> Result<String, TextError> {
     let traits = text.template_traits(!chat.tools.is_empty())?;
     let syntax = &dialect.syntaxes[0];
     let mut options = ChatOptions::default();
@@ -17,8 +34,7 @@ pub(super) fn render(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, di
     options.kwargs = Some(&chat.template_kwargs);
     if chat.tools.is_empty() && !messages.iter().any(|message| message["role"] == "tool" || message.get("tool_calls").is_some()) {
         // Nothing to adapt, so an oversized prompt is not held in two more copies before it is refused.
-        drop(messages);
-        return text.render_chat_with(&chat.messages, &options);
+        return text.render_chat_with(&messages.into(), &options);
     }
     let render = |messages: &[Value], tools: &[Value]| {
         let mut options = options;
@@ -29,12 +45,15 @@ pub(super) fn render(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, di
         messages = adapt_history(messages, dialect.tools);
     }
     if chat.tools.is_empty() {
-        // Templates that insist on alternating roles (Gemma's) refuse tool results.
-        let retry = |error| if traits.renders_calls { Err(error) } else { render(&calls_as_text(&messages, syntax, false), &[]) };
+        // Templates that insist on alternating roles (Gemma's) refuse tool results, and others leave them out.
+        let retry = |error| render(&calls_as_text(&messages, syntax, false), &[]).map_err(|_| error);
         return render(&messages, &[]).or_else(retry);
     }
     if traits.renders_tools {
-        return render(&messages, &chat.tools).or_else(|error| render(&messages, &completed(&chat.tools)).map_err(|_| error));
+        return render(&messages, &chat.tools).or_else(|error| {
+            let tools = completed(&chat.tools);
+            render(&messages, &tools).or_else(|_| render(&calls_as_text(&messages, syntax, false), &tools)).map_err(|_| error)
+        });
     }
     let phi = traits.source.contains("<|/tool|>");
     if !traits.renders_calls {
@@ -46,12 +65,7 @@ pub(super) fn render(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, di
     if phi {
         return render(&with_phi_tools(messages, &chat.tools), &chat.tools);
     }
-    // Some templates refuse a system message, and some drop it.
-    let instructions = instructions(&chat.tools, syntax);
-    match render(&with_instructions(messages.clone(), &instructions, "system"), &chat.tools) {
-        Ok(prompt) if prompt.contains(&instructions) => Ok(prompt),
-        _ => render(&with_instructions(messages, &instructions, "user"), &chat.tools),
-    }
+    render(&with_instructions(messages, &instructions(&chat.tools, syntax)), &chat.tools)
 }
 
 /// The generic prompt, for templates that know no tools.
@@ -65,12 +79,11 @@ fn instructions(tools: &[Value], syntax: &Syntax) -> String {
     )
 }
 
-/// Puts the instructions after the system message, or with `role` "user" before the first user message.
-fn with_instructions(mut messages: Vec<Value>, instructions: &str, role: &str) -> Vec<Value> {
-    match messages.iter_mut().find(|message| message["role"] == role || role == "system") {
-        Some(first) if first["role"] == "user" && role == "user" => first["content"] = joined(instructions, content(first), "\n\n"),
-        Some(first) if first["role"] == role => first["content"] = joined(content(first), instructions, "\n\n"),
-        _ => messages.insert(0, json!({"role": role, "content": instructions})),
+/// Puts the instructions after the system message.
+fn with_instructions(mut messages: Vec<Value>, instructions: &str) -> Vec<Value> {
+    match messages.first_mut().filter(|first| first["role"] == "system") {
+        Some(first) => first["content"] = joined(&message_text(first), instructions, "\n\n"),
+        None => messages.insert(0, json!({"role": "system", "content": instructions})),
     }
     messages
 }
@@ -93,15 +106,18 @@ fn calls_as_text(messages: &[Value], syntax: &Syntax, keep_tool_role: bool) -> V
         let is_result = message["role"] == "tool" && !keep_tool_role;
         let mut message = message.clone();
         if is_result {
-            message = json!({"role": "user", "content": format!("<tool_response>\n{}\n</tool_response>", content(&message))});
+            message = json!({"role": "user", "content": format!("<tool_response>\n{}\n</tool_response>", message_text(&message))});
         } else if let Some(Value::Array(calls)) = message.as_object_mut().and_then(|fields| fields.shift_remove("tool_calls")) {
             let calls: Vec<_> = calls.iter().map(|call| (name(call), call_arguments(call))).collect();
-            message["content"] = joined(content(&message), &syntax.write(&calls), "\n");
+            message["content"] = joined(&message_text(&message), &syntax.write(&calls), "\n");
         }
         match out.last_mut() {
             Some(last) if last["role"] == "user" && message["role"] == "user" && (is_result || after_result) => {
+                if last["content"].is_array() {
+                    last["content"] = message_text(last).into();
+                }
                 if let Value::String(text) = &mut last["content"] {
-                    text.extend(["\n", content(&message)]);
+                    text.extend(["\n", &message_text(&message)]);
                 }
             }
             _ => out.push(message),
@@ -141,7 +157,7 @@ fn adapt_history(mut messages: Vec<Value>, format: ToolFormat) -> Vec<Value> {
             // The template takes one text before a call, and refuses two.
             for message in messages.iter_mut().filter(|message| message.get("tool_calls").is_some()) {
                 if let Some(thinking) = message["thinking"].as_str() {
-                    message["content"] = joined(thinking, content(message), "\n\n");
+                    message["content"] = joined(thinking, &message_text(message), "\n\n");
                     if let Some(fields) = message.as_object_mut() {
                         fields.retain(|key, _| key != "thinking" && !key.starts_with("reasoning"));
                     }
@@ -197,10 +213,6 @@ fn one_call_each(messages: Vec<Value>) -> Vec<Value> {
         }
     }
     out
-}
-
-fn content(message: &Value) -> &str {
-    message["content"].as_str().unwrap_or_default()
 }
 
 fn name(call: &Value) -> &str {

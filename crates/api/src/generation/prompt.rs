@@ -175,6 +175,10 @@ impl Prompts {
             Some("messages") => ApiError { param: Some(encoding.field.into()), ..error },
             _ => error,
         };
+        if codec.template_traits(!chat.tools.is_empty()).is_ok_and(|traits| !traits.renders_text) {
+            let message = "the model's chat template leaves out the user's text; serve it with another template (--chat-template)";
+            return Err(ApiError::invalid(encoding.field, message));
+        }
         let plan = chat.plan(codec, context.overrides).map_err(blame)?;
         let tokens = encoding.text(&plan.prompt)?;
         if tokens.is_empty() {

@@ -29,7 +29,7 @@ const OPTIONAL: [&str; 8] = [
     "additional_chat_templates/tool_use.jinja",
 ];
 /// Read only where there is no `tokenizer.json`.
-const VOCABULARIES: [&str; 3] = ["vocab.json", "merges.txt", "tokenizer.model"];
+const VOCABULARIES: [&str; 5] = ["vocab.json", "merges.txt", "tokenizer.model", "tiktoken.model", "tekken.json"];
 const LISTING_BYTES_MAX: u64 = 64 << 20;
 /// A download fails after this many consecutive attempts without progress.
 const ATTEMPTS_MAX: u32 = 4;

@@ -114,3 +114,76 @@ fn vocabularies_that_cannot_be_used_leave_a_model_for_token_ids() {
         assert!(open(&files).text_absent().unwrap().contains(words), "{words}");
     }
 }
+
+/// The bytes, then `bc` (256), `ab` (257), `abc` (258) and `12` (259), in base64.
+fn ranks() -> Vec<String> {
+    let bytes = (0..=u8::MAX).map(|byte| vec![byte]).chain(["bc", "ab", "abc", "12"].map(Vec::from));
+    bytes.map(|token| data_encoding::BASE64.encode(&token)).collect()
+}
+
+fn tekken(version: &str, special: Option<&[&str]>) -> (&'static str, Vec<u8>) {
+    let vocab: Value = ranks().iter().enumerate().map(|(rank, token)| json!({"rank": rank, "token_bytes": token})).collect();
+    let special = special.map(|names| names.iter().map(|name| json!({"token_str": name})).collect::<Value>());
+    // The last token is beyond the model's vocabulary.
+    let config = json!({"pattern": r"\w+|\W", "version": version, "default_vocab_size": 289, "default_num_special_tokens": 30});
+    file("tekken.json", json!({"config": config, "vocab": vocab, "special_tokens": special}))
+}
+
+#[test]
+fn kimis_ranks_are_a_tokenizer() {
+    let lines: String = ranks().iter().enumerate().map(|(rank, token)| format!("{token} {rank}\r\n")).collect();
+    let added = json!({"260": {"content": "[EOS]", "special": true}, "263": {"content": "<|tool_call_begin|>", "special": false}});
+    let settings = json!({"tokenizer_class": "TikTokenTokenizer", "added_tokens_decoder": added, "eos_token": "[EOS]"});
+    let settings = file("tokenizer_config.json", settings);
+    let model = open(&[file("tiktoken.model", json!(lines)), settings.clone()]);
+    // The lower rank merges first, and digits split in threes.
+    assert_eq!(encode(&model, "abcab 0012[EOS]<|tool_call_begin|>"), [258, 257, 32, 48, 48, 49, 50, 260, 263]);
+    assert_eq!(
+        model.config.digest(),
+        open(&[]).config.digest(),
+        "the fingerprint is that of releases which read no tokenizer here"
+    );
+    let text = model.text.unwrap();
+    assert_eq!(text.decode(&text.encode("é中\n[EOS]<|tool_call_begin|>").unwrap(), true).unwrap(), "é中\n<|tool_call_begin|>");
+    for (damaged, words) in [(lines.replace(" 7\r", " 8\r"), "rank 7"), ("IQ== 0\n".into(), "byte 0"), ("! 0".into(), "base64")] {
+        let model = open(&[file("tiktoken.model", json!(damaged)), settings.clone()]);
+        assert!(model.text_absent().unwrap().contains(words), "{:?}", model.text_absent());
+    }
+}
+
+#[test]
+fn tekken_is_a_tokenizer_whose_special_tokens_come_first() {
+    assert_eq!(encode(&open(&[tekken("v7", None)]), "[INST]abc 12<SPECIAL_29>"), [1, 3, 288, 62, 79, 80, 29]);
+    let listed = open(&[tekken("v99", Some(&["<unk>", "<s>", "</s>", "[NEW]"]))]);
+    assert_eq!(encode(&listed, "[NEW]"), [1, 3]);
+    let text = listed.text.unwrap();
+    assert!(text.chat_problem().unwrap().contains("v99"));
+    let chat = json!([{"role": "user", "content": "Hi"}]);
+    assert_eq!(text.with_chat_template("{{ bos_token }}{{ messages[0].content }}").unwrap().encode_chat(&chat).unwrap().0, "<s>Hi");
+}
+
+/// The right values are those of mistral-common 1.13.
+#[test]
+fn tekken_without_a_template_gets_the_prompt_of_its_version() {
+    let chat = json!([
+        {"role": "system", "content": "S"}, {"role": "user", "content": "A"}, {"role": "assistant", "content": "B "},
+        {"role": "user", "content": "C"}, {"role": "user", "content": "D"},
+        {"role": "assistant", "tool_calls": [{"id": "abcdefghi", "function": {"name": "f", "arguments": "{\"a\":1}"}}]},
+        {"role": "tool", "tool_call_id": "abcdefghi", "content": "E"},
+    ]);
+    let tools = [json!({"type": "function", "function": {"name": "f"}})];
+    let mut options = ChatOptions::default();
+    options.tools = &tools;
+    let offer = r#"[AVAILABLE_TOOLS][{"type": "function", "function": {"name": "f", "description": "", "parameters": {}}}][/AVAILABLE_TOOLS]"#;
+    let (system, first, second) = ("[SYSTEM_PROMPT]S[/SYSTEM_PROMPT]", "[INST]A[/INST]B</s>", "[INST]C\n\nD[/INST][TOOL_CALLS]");
+    let (listed, with_id) = (r#"[{"name": "f", "arguments": {"a": 1}, "id": "abcdefghi"}]"#, "abcdefghi[TOOL_CONTENT]E");
+    for (version, start, call, result) in [
+        ("v3", [first, offer, "[INST]S\n\nC\n\nD[/INST][TOOL_CALLS]", ""], listed, r#"{"content": "E", "call_id": "abcdefghi"}"#),
+        ("v7", [system, first, offer, second], listed, with_id),
+        ("v11", [system, first, offer, second], r#"f[CALL_ID]abcdefghi[ARGS]{"a": 1}"#, with_id),
+        ("v13", [system, offer, first, second], r#"f[ARGS]{"a": 1}"#, "E"),
+    ] {
+        let prompt = open(&[tekken(version, None)]).text.unwrap().render_chat_with(&chat, &options).unwrap();
+        assert_eq!(prompt, format!("<s>{}{call}</s>[TOOL_RESULTS]{result}[/TOOL_RESULTS]", start.concat()));
+    }
+}
