@@ -1,9 +1,10 @@
-//! What a replica does by itself, again and again: the leader renews the leases of nodes that it hears and makes sure that the default
-//! tenant exists; every replica speaks for nodes that the leader does not hear, says where it can be reached and what its state comes to, and
-//! stops when a majority says otherwise.
+//! What a replica does by itself, again and again: the leader renews the leases of nodes that it hears, forgets those that are gone
+//! and makes sure that the default tenant exists; every replica speaks for nodes that the leader does not hear, says where it can be reached
+//! and what its state comes to, and stops when a majority says otherwise.
 
 use std::time::{Duration, Instant};
 
+use millrace_control::forget::{Forgetting, Retention};
 use millrace_control::leases::Leases;
 use millrace_core::cluster::{Answer, Command, Member, ReplicaInfo};
 use millrace_core::identity::TenantKey;
@@ -26,6 +27,7 @@ pub struct Duties {
     /// Where this replica can be reached.
     info: ReplicaInfo,
     leases: Leases,
+    forgetting: Forgetting,
     /// The entry of the last checksum that was told.
     told: u64,
 }
@@ -35,7 +37,8 @@ impl Duties {
     #[must_use]
     pub fn new(proposer: Proposer, config: ReplicaConfig, info: ReplicaInfo) -> Self {
         let leases = Leases::new(proposer.cluster.clone(), proposer.nodes.table.clone());
-        Self { proposer, config, info, leases, told: 0 }
+        let forgetting = Forgetting::new(proposer.cluster.clone(), proposer.nodes.table.clone(), Retention::default());
+        Self { proposer, config, info, leases, forgetting, told: 0 }
     }
 
     /// Does them until shutdown.
@@ -60,6 +63,7 @@ impl Duties {
             self.renew(now).await?;
         } else {
             self.leases.follow();
+            self.forgetting.follow();
         }
         self.stop_if_differing();
         // While its disk is full a replica would not see that it was heard, and go on saying the same.
@@ -95,6 +99,9 @@ impl Duties {
         let Some(renewal) = self.leases.renew(now) else { return Ok(()) };
         let answer = self.proposer.propose(&renewal.command()).await?;
         self.leases.renewed(&renewal, &answer);
+        for command in self.forgetting.due(Instant::now()) {
+            self.proposer.propose(&command).await?;
+        }
         Ok(())
     }
 

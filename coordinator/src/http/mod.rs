@@ -2,7 +2,8 @@
 //!
 //! `millrace_api` has what needs no cluster: authentication, each API's adapter, errors. Here `limits` bounds what a tenant runs,
 //! `parsing` bounds what is tokenized at a time, `begin` starts or resumes the choices of a request, `answer` waits for their tokens,
-//! `respond` sends them, `clock` times and `metrics` counts. Where a request runs is the dispatcher's decision.
+//! `respond` sends them, `clock` times, `metrics` counts and `scrape` decides who sees the counts. Where a request runs is the
+//! dispatcher's decision.
 
 mod answer;
 mod begin;
@@ -12,6 +13,7 @@ mod metrics;
 mod models;
 mod parsing;
 mod respond;
+mod scrape;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,7 +30,7 @@ use millrace_api::chat::Overrides;
 use millrace_api::fields::{self, Object};
 use millrace_api::key_file::KeyFile;
 use millrace_api::options::{ApiArgs, openapi};
-use millrace_api::probes::{HealthServer, Probe, STALE_HEADER, metrics_response, ready_response};
+use millrace_api::probes::{HealthServer, Probe, STALE_HEADER, ready_response};
 use millrace_api::server::Server;
 pub use millrace_api::{auth, front, request, stop};
 use millrace_api::{body, error, generation, listen};
@@ -70,6 +72,7 @@ struct Gateway {
     parsing: Parsing,
     overrides: Overrides,
     keys: Option<KeyFile>,
+    admin_keys: Option<KeyFile>,
 }
 
 /// The API's port and how clients get in.
@@ -98,6 +101,7 @@ pub(crate) fn serve(
         parsing: Parsing::new(processors),
         overrides: port.api.overrides(),
         keys: port.keys,
+        admin_keys: port.ui.admin_keys.clone(),
     };
     health.attach(Arc::new(gateway.clone()));
     let router = port.api.cors().into_iter().fold(router(gateway), Router::layer).merge(port.ui.router());
@@ -120,7 +124,7 @@ fn router(gateway: Gateway) -> Router {
         .route("/livez", get(|| async { "ok" }))
         .route("/health", get(ready))
         .route("/readyz", get(ready))
-        .route("/metrics", get(metrics_text))
+        .route("/metrics", get(scrape::metrics))
         .method_not_allowed_fallback(|request: Request| async move {
             let error = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "this path takes another method");
             Api::of_path(request.uri().path()).error_response(error)
@@ -140,7 +144,10 @@ fn generates(api: Api) -> MethodRouter<Gateway> {
         let respond = async {
             let answered = gateway.generate(api, &headers, body, &call).await;
             call.responded(answered.as_ref().err().map(|error| error.code));
-            gateway.count(api, answered)
+            if answered.as_ref().is_err_and(|error| front::is_counted_elsewhere(&headers, error)) {
+                call.unlist();
+            }
+            gateway.count(api, &headers, answered)
         };
         respond.instrument(call.trace.log_scope()).await
     })
@@ -159,7 +166,7 @@ fn tokenizes(api: Api, answer: fn(&generation::Context, &Object) -> Result<Value
             };
             gateway.parsing.run(size, work).await?
         };
-        gateway.count(api, answered.await)
+        gateway.count(api, &headers, answered.await)
     })
 }
 
@@ -169,9 +176,11 @@ impl Gateway {
     }
 
     /// Counts a request that never ran.
-    fn count(&self, api: Api, answered: Result<Response, ApiError>) -> Response {
+    fn count(&self, api: Api, headers: &HeaderMap, answered: Result<Response, ApiError>) -> Response {
         answered.unwrap_or_else(|error| {
-            self.metrics.refused(error.code);
+            if !front::is_counted_elsewhere(headers, &error) {
+                self.metrics.refused(error.code);
+            }
             // Not louder: clients try again and again.
             debug!(status = error.status.as_u16(), code = error.code, reason = error.message, "request refused");
             api.error_response(error)
@@ -218,7 +227,10 @@ impl Gateway {
         clock.parsed();
         call.tokenized(read, &served);
         let submitted = self.submit(&caller, &served, begin, headers, (clock, call)).await;
-        submitted.inspect_err(|error| self.metrics.of_tenant(&caller.tenant, served.name()).refused(error.code))
+        if let Some(error) = submitted.as_ref().err().filter(|error| !front::is_counted_elsewhere(headers, error)) {
+            self.metrics.of_tenant(&caller.tenant, served.name()).refused(error.code);
+        }
+        submitted
     }
 
     async fn submit(
@@ -263,10 +275,6 @@ fn ttft_max(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
 async fn ready(State(gateway): State<Gateway>) -> Response {
     let stale = gateway.app.raft.status().leader.is_none().then_some([(STALE_HEADER, "true")]);
     (stale, ready_response(gateway.ready())).into_response()
-}
-
-async fn metrics_text(State(gateway): State<Gateway>) -> Response {
-    metrics_response(gateway.metrics.text_with_vllm())
 }
 
 impl Probe for Gateway {

@@ -58,6 +58,11 @@ impl Call {
         self.journal.add(self.record.clone());
     }
 
+    /// Another gateway lists this request.
+    pub(crate) fn unlist(&self) {
+        self.journal.records.lock().retain(|record| !Arc::ptr_eq(record, &self.record));
+    }
+
     pub(crate) fn tokenized(&self, since: Instant, model: &Served) {
         let vllm = self.journal.vllm(model.name(), model.declared.layout.block_tokens);
         let mut record = self.record.lock();

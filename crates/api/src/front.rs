@@ -8,7 +8,7 @@
 
 use std::fmt;
 
-use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use millrace_core::ids::TokenId;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,9 @@ pub const HEADER: HeaderName = HeaderName::from_static("x-millrace-front");
 pub const NOTED: HeaderValue = HeaderValue::from_static("noted");
 /// In a response, the fingerprint of the model that produced it, in hexadecimal. In a request, the only fingerprint that may serve it.
 pub const FINGERPRINT_HEADER: &str = "x-millrace-fingerprint";
+/// In a request: if this gateway answers 404 or 503, the proxy asks another, which counts and lists the request.
+#[doc(hidden)]
+pub const TENTATIVE_HEADER: HeaderName = HeaderName::from_static("x-millrace-tentative");
 /// Ends each but the last of the events that one note covers. It is an empty line to any reader of server-sent events, but a front
 /// splits only at `\n\n`, so it passes on all of a token's events or none.
 #[doc(hidden)]
@@ -89,6 +92,13 @@ pub enum Note {
     Close,
     /// The event is an error that another gateway may not have: `: elsewhere`.
     Elsewhere,
+}
+
+/// Whether another gateway counts the request that this one refuses with `error`; see [`TENTATIVE_HEADER`].
+#[doc(hidden)]
+#[must_use]
+pub fn is_counted_elsewhere(headers: &HeaderMap, error: &ApiError) -> bool {
+    matches!(error.status, StatusCode::NOT_FOUND | StatusCode::SERVICE_UNAVAILABLE) && headers.contains_key(TENTATIVE_HEADER)
 }
 
 impl Order {

@@ -17,6 +17,8 @@ pub mod deltas;
 #[doc(hidden)]
 pub mod fallback;
 #[doc(hidden)]
+pub mod forget;
+#[doc(hidden)]
 pub mod gateway;
 #[doc(hidden)]
 pub mod join;

@@ -15,7 +15,7 @@ mod stream;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::Router;
@@ -46,7 +46,7 @@ use self::span::ProxySpan;
 use self::stream::{Live, MOVE_WAIT_MAX};
 use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
-use millrace_api::front::{FINGERPRINT_HEADER, HEADER, NOTED, Order};
+use millrace_api::front::{FINGERPRINT_HEADER, HEADER, NOTED, Order, TENTATIVE_HEADER};
 use millrace_api::server::Server;
 use millrace_api::{body, listen};
 
@@ -129,12 +129,13 @@ async fn carry(front: &Front, request: Request) -> Response {
     };
     let mut headers = parts.headers;
     keep_end_to_end(&mut headers);
+    headers.remove(TENTATIVE_HEADER);
     span.propagate(&mut headers);
     name_client(&mut headers, parts.extensions.get::<listen::Peer>().map(|peer| peer.ip()));
     let created_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let order = Order { id, created_s, seed: rand::random(), resume_bytes: 0 };
-    let wanted =
-        Wanted { arrived, method: parts.method, uri: parts.uri, headers, body, order, fingerprint: None, span: span.clone() };
+    let (method, uri, counted) = (parts.method, parts.uri, AtomicBool::new(false));
+    let wanted = Wanted { arrived, method, uri, headers, body, order, fingerprint: None, span: span.clone(), counted };
     let response = front.answer(wanted).await;
     span.responded(response.status());
     response
@@ -159,6 +160,8 @@ struct Wanted {
     /// The fingerprint of the model that began the stream; no other may resume it.
     fingerprint: Option<HeaderValue>,
     span: Arc<ProxySpan>,
+    /// A gateway has counted its refusal.
+    counted: AtomicBool,
 }
 
 /// No gateway takes a request.
@@ -267,12 +270,16 @@ impl Front {
             StatusCode::TOO_MANY_REQUESTS => after.is_some(),
             _ => false,
         };
-        for gateway in gateways {
+        // One refusal is counted: that of the last gateway that is likely to answer.
+        let counts = gateways.iter().rposition(|gateway| gateway.ready).unwrap_or(0);
+        for (place, gateway) in gateways.into_iter().enumerate() {
+            let tentative = after.is_none() && (place < counts || wanted.counted.load(Relaxed));
             let was_lost = self.0.health.is_lost(gateway.address);
             let asked = tokio::select! {
-                asked = wanted.ask(&self.0.client, &gateway, resume) => asked,
+                asked = wanted.ask(&self.0.client, &gateway, resume, tentative) => asked,
                 why = self.0.health.forsaken(gateway.address, Instant::now()) => Err(Unanswered { reason: why.into(), reached: true }),
             };
+            wanted.counted.fetch_or(!tentative && asked.is_ok(), Relaxed);
             match asked {
                 // It takes no requests now and has done nothing; another may.
                 Ok(response) if not_now(response.status()) => refusal.busy = Some(response),
@@ -352,7 +359,13 @@ impl Wanted {
         self.api().error_response(nobody(failed))
     }
 
-    async fn ask(&self, client: &HttpClient, gateway: &Gateway, resume: Option<&[u8]>) -> Result<Response<Incoming>, Unanswered> {
+    async fn ask(
+        &self,
+        client: &HttpClient,
+        gateway: &Gateway,
+        resume: Option<&[u8]>,
+        tentative: bool,
+    ) -> Result<Response<Incoming>, Unanswered> {
         let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
         let body = resume.map_or_else(|| self.body.clone(), |resume| [resume, &self.body].concat().into());
         let mut request = hyper::Request::new(Full::new(body));
@@ -365,6 +378,9 @@ impl Wanted {
         // In the place of a client's own: only a front may know what it keeps.
         let order = Order { resume_bytes: resume.map_or(0, <[u8]>::len), ..self.order };
         request.headers_mut().insert(HEADER, order.value());
+        if tentative {
+            request.headers_mut().insert(TENTATIVE_HEADER, HeaderValue::from_static("true"));
+        }
         if let Some(fingerprint) = &self.fingerprint {
             request.headers_mut().insert(FINGERPRINT_HEADER, fingerprint.clone());
         }

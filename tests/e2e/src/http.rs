@@ -167,6 +167,14 @@ pub async fn send(at: SocketAddr, method: &str, path: &str, body: impl Into<Byte
     open(at, method, path, body, None).await?.whole().await
 }
 
+/// Gets a path with one header more and waits for the whole answer.
+///
+/// # Errors
+/// There is no whole answer.
+pub async fn get_with(at: SocketAddr, path: &str, more: Option<Header>) -> Result<Reply, String> {
+    open(at, "GET", path, "", more).await?.whole().await
+}
+
 /// Posts with one header more and waits for the whole answer.
 ///
 /// # Errors

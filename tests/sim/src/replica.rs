@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use millrace_control::SharedCluster;
 use millrace_control::decisions::Decisions;
 use millrace_control::deltas::{Report, Reported};
+use millrace_control::forget::{Forgetting, Retention};
 use millrace_control::gateway::Gateway;
 use millrace_control::join::{self, Identity};
 use millrace_control::leases::Leases;
@@ -93,6 +94,7 @@ pub struct Replica {
     calls: Calls,
     reports: Reports,
     leases: Leases,
+    forgetting: Forgetting,
     next_look: Time,
     inbox: VecDeque<ReplicaEvent>,
     acts: Vec<Act>,
@@ -120,6 +122,8 @@ impl Replica {
         });
         let (nodes, started) = (Arc::new(Nodes::default()), base + Duration::from_micros(now.0));
         let leases = Leases::new(cluster.clone(), nodes.clone());
+        // Short, so that nodes return to a cluster that has forgotten them.
+        let forgetting = Forgetting::new(cluster.clone(), nodes.clone(), Retention { left_us: 2_000_000, dead_us: 7_000_000 });
         Ok(Self {
             id,
             version,
@@ -134,6 +138,7 @@ impl Replica {
             calls: Calls::default(),
             reports: Reports::default(),
             leases,
+            forgetting,
             next_look: now,
             inbox: VecDeque::new(),
             acts: Vec::new(),
@@ -355,6 +360,7 @@ impl Replica {
             }
         } else {
             self.leases.follow();
+            self.forgetting.follow();
         }
         if status.leader.is_some()
             && !status.disk_full

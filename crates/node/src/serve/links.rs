@@ -16,7 +16,7 @@ use super::receiving::{StreamContext, receive_stream};
 use super::replicas::Told;
 use crate::dial::{Claims, Dialer};
 use crate::endpoint::{Accepting, Endpoint};
-use crate::link::{Link, LinkReceiver};
+use crate::link::{Link, LinkError, LinkReceiver};
 use crate::shutdown::Shutdown;
 
 /// Lists of replicas that wait; a further one is dropped, and comes again with the next link.
@@ -92,6 +92,8 @@ impl Links {
                 self.read(link, receiver, None).await;
             }
             Ok((link, _)) => link.close("a node takes links from nodes only"),
+            // `millctl doctor` reads the certificate and hangs up.
+            Err(LinkError::Closed { peer, .. }) if peer.role == Role::Admin => tracing::debug!(%peer, "certificate inspected"),
             Err(error) => tracing::warn!(%error, "link refused"),
         }
     }

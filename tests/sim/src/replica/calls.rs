@@ -265,7 +265,12 @@ impl Replica {
             (Asker::Join(link), answer @ (Ok(Answer::Joined { .. } | Answer::Held(_)) | Err(_))) => {
                 self.answer_join(link, join::told(answer.map_err(|no| no.reason)));
             }
-            (Asker::Renew(renewal), Ok(answer @ Answer::Renewed { .. })) => self.leases.renewed(&renewal, &answer),
+            (Asker::Renew(renewal), Ok(answer @ Answer::Renewed { .. })) => {
+                self.leases.renewed(&renewal, &answer);
+                for command in self.forgetting.due(self.clock()) {
+                    self.propose(command, Asker::Nobody);
+                }
+            }
             (Asker::Join(_) | Asker::Renew(_), Ok(other)) => panic!("an entry is answered {other:?}"),
             (Asker::Nobody | Asker::Vouch | Asker::Renew(_) | Asker::Replica(..), _) => {}
         }

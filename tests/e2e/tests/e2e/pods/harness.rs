@@ -38,7 +38,8 @@ impl Site {
         let site =
             Self { _turn: turns::shared().await, model: tiny_model(), dir: TempDir::new().unwrap(), ip: process::home(), replicas };
         let authority = Authority::create(&site.path("ca"), "k").unwrap();
-        for (role, name) in (1..=replicas).map(|id| (Role::Coordinator, format!("c-{id}"))).chain([(Role::Decode, "d".into())]) {
+        let others = [(Role::Decode, "d"), (Role::Decode, "d-2"), (Role::Admin, "admin")].map(|(role, name)| (role, name.into()));
+        for (role, name) in (1..=replicas).map(|id| (Role::Coordinator, format!("c-{id}"))).chain(others) {
             authority.issue(role, &name, &site.path(&name)).unwrap();
         }
         site
@@ -61,11 +62,27 @@ impl Site {
     }
 
     pub fn node(&self, flags: &str) -> Pod {
-        self.spawn(
-            self.member("decode-node"),
-            10,
-            &format!("--name d --certs d --threads 1 --coordinators {} {flags}", self.peers()),
-        )
+        self.node_named("d", 10, flags)
+    }
+
+    /// `number` selects its ports.
+    pub fn node_named(&self, name: &str, number: u16, flags: &str) -> Pod {
+        let own = format!("--name {name} --certs {name} --threads 1 --coordinators {}", self.peers());
+        self.spawn(self.member("decode-node"), number, &format!("{own} {flags}"))
+    }
+
+    /// The exit code and the JSON output of a command.
+    pub async fn millctl(&self, words: &str) -> (i32, Value) {
+        let coordinators: Vec<_> = (1..=self.replicas).map(|id| format!("c-{id}={}", self.address(id))).collect();
+        let contexts =
+            json!({"version": 1, "current": "k", "contexts": {"k": {"coordinators": coordinators, "certs": self.path("admin")}}});
+        std::fs::create_dir_all(self.path("millrace")).unwrap();
+        self.write("millrace/contexts.json", &contexts.to_string());
+        let mut command = Command::new(binary("millctl"));
+        command.args(words.split(' ')).args(["-o", "json"]).env("XDG_CONFIG_HOME", self.dir.path());
+        let output = command.kill_on_drop(true).output().await.unwrap();
+        let said = || String::from_utf8_lossy(&output.stderr).into();
+        (output.status.code().unwrap(), serde_json::from_slice(&output.stdout).unwrap_or_else(|_| said()))
     }
 
     pub fn proxy(&self, flags: &str) -> Pod {
@@ -155,7 +172,7 @@ impl Pod {
         assert!(words.iter().all(|word| last["message"].as_str().unwrap().contains(word)), "{last}");
     }
 
-    fn log(&self) -> String {
+    pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap()
     }
 }
