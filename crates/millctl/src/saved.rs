@@ -4,7 +4,8 @@
 //! [`Cluster::snapshot`] writes, tenants' keys among it: the file is for nobody but its owner.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{Read, Write};
+use std::io::{IsTerminal, Read, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -40,7 +41,8 @@ pub struct Head {
 /// A file that is being written; it gets its name when it is whole.
 pub struct Writer {
     file: File,
-    path: PathBuf,
+    /// `None` for standard output.
+    path: Option<PathBuf>,
     part: PathBuf,
     crc: crc32fast::Hasher,
     left: u64,
@@ -59,7 +61,18 @@ impl Writer {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
         let file = options.open(&part).with_context(|| part.display().to_string())?;
-        let mut writer = Self { file, path: path.to_owned(), part, crc: crc32fast::Hasher::new(), left: head.bytes };
+        Self::begin(file, Some(path.to_owned()), part, head)
+    }
+
+    /// Begins a file on standard output.
+    pub(crate) fn to_stdout(head: &Head) -> Result<Self> {
+        let stdout = std::io::stdout();
+        ensure!(!stdout.is_terminal(), "a snapshot is binary: redirect standard output to a file");
+        Self::begin(stdout.as_fd().try_clone_to_owned()?.into(), None, "standard output".into(), head)
+    }
+
+    fn begin(file: File, path: Option<PathBuf>, part: PathBuf, head: &Head) -> Result<Self> {
+        let mut writer = Self { file, path, part, crc: crc32fast::Hasher::new(), left: head.bytes };
         let text = serde_json::to_vec(head)?;
         let mut lead = MAGIC.to_vec();
         lead.push(VERSION);
@@ -90,8 +103,10 @@ impl Writer {
     pub fn finish(mut self) -> Result<()> {
         ensure!(self.left == 0, "{} bytes did not come", self.left);
         let crc = self.crc.clone().finalize();
-        self.file.write_all(&crc.to_le_bytes()).and_then(|()| self.file.sync_all()).context("writing the last bytes")?;
-        fs::rename(&self.part, &self.path).with_context(|| self.path.display().to_string())
+        self.file.write_all(&crc.to_le_bytes()).context("writing the last bytes")?;
+        let Some(path) = self.path else { return Ok(()) };
+        self.file.sync_all().context("writing the last bytes")?;
+        fs::rename(&self.part, &path).with_context(|| path.display().to_string())
     }
 }
 

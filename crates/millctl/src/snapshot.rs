@@ -22,7 +22,7 @@ pub enum Snapshot {
     /// Save the state of the cluster to a file
     #[command(after_help = "Example:\n  millctl snapshot save state.mr")]
     Save {
-        /// The file; it must not exist
+        /// The file, which must not exist; - for standard output
         file: PathBuf,
         #[command(flatten)]
         which: Which,
@@ -59,6 +59,9 @@ pub enum Snapshot {
     },
 }
 
+/// The file name that stands for standard output.
+const STDOUT: &str = "-";
+
 pub async fn run(command: Snapshot) -> Result<()> {
     match command {
         Snapshot::Save { file, which, shape } => {
@@ -71,6 +74,10 @@ pub async fn run(command: Snapshot) -> Result<()> {
                 "{}: cluster {cluster} at entry {applied}, {bytes} bytes, from {replica}{vouched}",
                 file.display()
             ));
+            if file == Path::new(STDOUT) {
+                eprint!("{}", page.render(false, false));
+                return Ok(());
+            }
             shape.print(&answer, &page)
         }
         Snapshot::Inspect { file, shape } => {
@@ -90,13 +97,14 @@ pub async fn run(command: Snapshot) -> Result<()> {
 }
 
 async fn save(line: &mut Line, file: &Path) -> Result<Head> {
-    if file.exists() {
+    let to_stdout = file == Path::new(STDOUT);
+    if !to_stdout && file.exists() {
         return Err(Exit::Conflict.error(format!("{} exists already", file.display())));
     }
     let opened = line.ask(&json!({"q": "snapshot", "op": "open"})).await?;
     let head: Head = serde_json::from_value(opened.clone()).context("the answer")?;
     let id = opened["id"].as_u64().context("the answer has no id")?;
-    let mut writer = Writer::create(file, &head)?;
+    let mut writer = if to_stdout { Writer::to_stdout(&head) } else { Writer::create(file, &head) }?;
     let mut offset = 0;
     while offset < head.bytes {
         let piece = line.ask(&json!({"q": "snapshot", "op": "read", "id": id, "offset": offset})).await?;
