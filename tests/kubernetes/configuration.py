@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import images
 from release import CHART, Release
-from shell import Failure, check, run, wait_for
+from shell import CHECKOUT, Failure, check, run, wait_for
 
 MINIMAL = "--set=image.repository=example.com/millrace,models.a.huggingFace=org/a"
+RELEASED_VALUES = CHECKOUT / "tests/data/released/9a27f77/chart-values.yaml"
+DIGEST = "sha256:" + "0" * 64
+ROLES = ("prefill", "decode")
 WRONG_VALUES = {
     "image.repository=": "image.repository is required",
     "models=null": "models needs an entry",
@@ -27,6 +34,22 @@ WRONG_VALUES = {
     "models.Big_One.huggingFace=org/b": "Big_One: the key must be a DNS label",
     "models.b.huggingFace=org/b,models.b.servedName=a": "same servedName",
     "backup.restore=state.mr": "needs backup.volume",
+    "decode.kvCacheSize=2GiB": "decode.kvCacheSize of 2GiB does not fit in resources.limits.memory of 2Gi",
+    "decode.gpu=true,decode.kvHostSize=200GiB,decode.resources.limits.memory=64Gi": "kvHostSize of 200GiB does not fit",
+    "decode.gpu=true,decode.kvHostSize=8GiB,decode.kvCacheSize=9GB": "kvHostSize is less than kvCacheSize",
+    "decode.gpu=true,decode.resources.limits.memory=1Gi": "limits.memory is 1Gi, but CUDA",
+    r"decode.gpu=true,decode.resources.limits.nvidia\.com/gpu=2": "has 2 nvidia.com/gpu.*tensorParallelSize",
+    "decode.tensorParallelSize=4,decode.nnodes=3": "decode.nnodes is 3, which does not divide",
+    "decode.maxNumBatchedTokens=9,decode.extraArgs[0]=--step-tokens=9": "also set in extraArgs",
+    "decode.kvDisk.size=9GiB,decode.resources.limits.ephemeral-storage=9Gi": "ephemeral-storage is 9Gi.*need 10Gi",
+    "decode.kvDisk.size=9GiB,decode.kvDisk.claim.size=9G": "claim.size of 9G is less than kvDisk.size",
+    "decode.kvDisk.claim.size=9Gi": "claim needs kvDisk.size",
+    "decode.kvDisk.claim.size=9Gi,decode.kvDisk.volume.hostPath.path=/a": "either claim or volume",
+    "models.a.draftModel.path=small": "draftModel needs huggingFace",
+    f"image.digests.control={DIGEST}": "image.digests lacks node-cpu",
+    "service.nodePort=30080": "nodePort needs service.type",
+    "ingress.enabled=true": "ingress.hosts needs",
+    "httpRoute.enabled=true": "httpRoute.parentRefs",
 }
 OPTIONS = (
     "image.tag=20260101,image.pullSecrets[0].name=registry,api.tlsSecret=tls,api.keySecret=key",
@@ -37,20 +60,145 @@ OPTIONS = (
     "backup.volume.persistentVolumeClaim.claimName=backup,backup.restore=state.mr",
     "networkPolicy.apiFrom[0].ipBlock.cidr=10.0.0.0/8",
 )
+# Those that 9a27f77 lacked.
+NEWER_OPTIONS = (
+    *(f"image.digests.{image}={DIGEST}" for image in ("control", "node-cpu", "node-cuda")),
+    *(
+        f"{component}.extraVolumes[0].name=extra,{component}.extraVolumes[0].configMap.name=extra-files,"
+        f"{component}.extraVolumeMounts[0].name=extra,{component}.extraVolumeMounts[0].mountPath=/extra"
+        for component in ("coordinator", "proxy", "decode")
+    ),
+    "serviceAccount.create=true,proxy.serviceAccountName=edge,service.type=NodePort,service.nodePort=30080",
+    "ingress.enabled=true,ingress.className=nginx,ingress.hosts[0].host=llm.example.com,ingress.tls[0].secretName=tls",
+    "models.a.draftModel.huggingFace=org/small,models.b.draftModel.path=small,models.b.decode.tensorParallelSize=2",
+    "models.a.prefill.kvDisk.size=1GiB,models.a.prefill.kvDisk.claim.size=2Gi",
+    "networkPolicy.gatewayFrom[0].podSelector.matchLabels.app=epp",
+)
+# The test cluster lacks their definitions.
+CUSTOM_RESOURCES = ("httpRoute.enabled=true,httpRoute.parentRefs[0].name=public",)
+
+
+def rendering() -> None:
+    """Everything that `helm template` can show."""
+    run("helm", "lint", "--strict", CHART, MINIMAL)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(check_refused, WRONG_VALUES, WRONG_VALUES.values()))
+    managed = render("certificates.source=cert-manager")
+    check(managed.count("kind: Certificate\n") == 5 and "kind: Secret" not in managed, managed)
+    for group in (released_values, gpu_defaults, disks, ranks, options):
+        group()
+
+
+def check_refused(setting: str, pattern: str) -> None:
+    try:
+        render(setting)
+    except Failure as error:
+        check(re.search(pattern, str(error).partition("\n")[2]), f"expected {pattern!r}: {error}")
+    else:
+        raise Failure(f"{setting} was accepted")
+
+
+def released_values() -> None:
+    """`helm upgrade --reuse-values` gives the new templates the defaults of the chart that it replaces."""
+    with tempfile.TemporaryDirectory() as folder:
+        reused = shutil.copytree(CHART, Path(folder, "chart"))
+        shutil.copy(RELEASED_VALUES, reused / "values.yaml")
+        for settings in ((), OPTIONS, (*OPTIONS, *NEWER_OPTIONS, *CUSTOM_RESOURCES)):
+            old, new = specs_of(*settings, chart=reused), specs_of(*settings)
+            check(old == new, f"{settings}: {[name for name in new if old.get(name) != new[name]]} differ")
+
+
+def gpu_defaults() -> None:
+    def resources(settings: str) -> Any:
+        return main_container(specs_of(f"decode.gpu=true,{settings}")["Deployment/a-decode"])["resources"]
+
+    specs = specs_of("decode.gpu=true")
+    gpu, cpu = main_container(specs["Deployment/a-decode"]), main_container(specs["Deployment/a-prefill"])
+    expect(gpu["resources"]["limits"], {"memory": "32Gi", "nvidia.com/gpu": 1})
+    expect(gpu["resources"]["requests"], {"memory": "32Gi", "cpu": 2})
+    expect(cpu["resources"], {"limits": {"memory": "2Gi"}, "requests": {"memory": "2Gi", "cpu": 1}})
+    expect([flags(gpu, "--step-tokens"), flags(cpu, "--step-tokens")], [["--step-tokens=8192"], []])
+    for settings, memory in {
+        "decode.kvHostSize=200GiB": "214Gi",
+        "decode.kvCacheSize=60GiB": "67Gi",
+        "decode.resources.requests.memory=48Gi": "48Gi",
+        "decode.resources.limits.memory=12Gi": "12Gi",
+        "models.a.decode.resources.limits.memory=2Gi": "2Gi",
+    }.items():
+        expect(resources(settings)["limits"]["memory"], memory)
+    own = main_container(specs_of("decode.gpu=true,decode.extraArgs[0]=--step-tokens=512")["Deployment/a-decode"])
+    expect(flags(own, "--step-tokens"), ["--step-tokens=512"])
+
+
+def disks() -> None:
+    specs = specs_of("models.a.downloadSize=17GB,decode.kvDisk.size=100GiB")
+    requests = [main_container(specs[f"Deployment/a-{role}"])["resources"]["requests"] for role in ROLES]
+    expect([each["ephemeral-storage"] for each in requests], ["17Gi", "122Gi"])
+
+    pool = specs_of("decode.kvDisk.size=100GiB,decode.kvDisk.claim.size=120Gi")["StatefulSet/a-decode"]
+    expect(pool["volumeClaimTemplates"][0]["spec"]["resources"]["requests"], {"storage": "120Gi"})
+    check("ephemeral-storage" not in str(pool) and "SLOTS" not in str(pool), str(pool))
+
+    shared = [f"{role}.kvDisk.size=1GiB,{role}.kvDisk.volume.hostPath.path=/nvme" for role in ROLES]
+    alone, scaled, both = specs_of(shared[1]), specs_of(shared[1], "decode.replicas=5"), specs_of(*shared)
+    expect([each["ConfigMap/x-millrace"]["kv-disk-slots.a.decode"] for each in (alone, scaled)], ["2", "5"])
+    expect(scaled["Deployment/a-decode"]["template"], alone["Deployment/a-decode"]["template"])
+    # Where 9a27f77 kept its records.
+    expect(flags(main_container(alone["Deployment/a-decode"]), "--kv-disk="), ["--kv-disk=/kv-disk"])
+    for role in ROLES:
+        expect(flags(main_container(both[f"Deployment/a-{role}"]), "--kv-disk="), [f"--kv-disk=/kv-disk/a-{role}"])
+
+
+def ranks() -> None:
+    sizes = "decode.gpu=true,decode.tensorParallelSize=4,decode.pipelineParallelSize=2,decode.enableExpertParallel=true"
+    wanted = ["--tensor-parallel-size=4", "--pipeline-parallel-size=2", "--enable-expert-parallel"]
+    specs = specs_of(sizes)
+    one = main_container(specs["Deployment/a-decode"])
+    expect([arg for arg in one["args"] if "parallel" in arg or "nnodes" in arg], wanted)
+    expect(one["resources"]["limits"], {"memory": "256Gi", "nvidia.com/gpu": 8})
+    check(
+        {"name": "shm", "mountPath": "/dev/shm"} in one["volumeMounts"] and "NetworkPolicy/a-decode" not in specs, one
+    )
+
+    specs = specs_of(sizes, "decode.nnodes=2,decode.kvDisk.size=1GiB,decode.autoscaling.enabled=true")
+    group = specs["LeaderWorkerSet/a-decode"]["leaderWorkerTemplate"]
+    expect((group["size"], group["restartPolicy"]), (2, "RecreateGroupOnPodRestart"))
+    hosts = {"--nnodes=2", "--node-rank=$(LWS_WORKER_INDEX)", "--master-addr=$(LWS_LEADER_ADDRESS)", *wanted}
+    for template, has_disk in (("leaderTemplate", True), ("workerTemplate", False)):
+        each = group[template]["spec"]["containers"][0]
+        check(hosts <= set(each["args"]) and each["resources"]["limits"]["nvidia.com/gpu"] == 4, each)
+        expect("kv-disk" in str(group[template]), has_disk)
+    policy, labels = specs["NetworkPolicy/a-decode"], {"matchLabels": group["workerTemplate"]["metadata"]["labels"]}
+    expect(policy["podSelector"], labels)
+    expect(policy["ingress"], [{"ports": [{"protocol": "TCP"}], "from": [{"podSelector": labels}]}])
+    expect(specs["HorizontalPodAutoscaler/a-decode"]["scaleTargetRef"]["kind"], "LeaderWorkerSet")
+
+
+def options() -> None:
+    specs = specs_of(*OPTIONS, *NEWER_OPTIONS, *CUSTOM_RESOURCES)
+    pods = {name: spec["template"]["spec"] for name, spec in specs.items() if spec and "template" in spec}
+    for name, pod in pods.items():
+        expect(pod["serviceAccountName"], "edge" if "proxy" in name else "x-millrace")
+        containers = pod["containers"] + (pod.get("initContainers") or [])
+        check(all(each["image"].endswith(f":20260101@{DIGEST}") for each in containers), name)
+        expect("/extra" in str(pod) and "extra-files" in str(pod["volumes"]), "prefill" not in name)
+    for name, path in {"a-decode": "/models/a-draft", "b-decode": "/models/b/small"}.items():
+        expect(flags(pods[f"Deployment/{name}"]["containers"][0], "--draft"), [f"--draft-model={path}"])
+    expect([each["name"] for each in pods["Deployment/a-decode"]["initContainers"]], ["pull-a", "pull-a-draft"])
+    check("draft" not in str(pods["StatefulSet/a-prefill"]), "a prefill pod has the draft model")
+    expect(specs["Service/x-millrace"]["ports"][0]["nodePort"], 30080)
+    rule = specs["Ingress/x-millrace"]["rules"][0]
+    expect((rule["host"], rule["http"]["paths"][0]["backend"]["service"]["name"]), ("llm.example.com", "x-millrace"))
+    route = {"backendRefs": [{"name": "x-millrace", "port": 8080}], "timeouts": {"request": "0s"}}
+    expect(specs["HTTPRoute/x-millrace"]["rules"], [route])
+    expect(specs["NetworkPolicy/gateway"]["ingress"][0]["from"], [{"podSelector": {"matchLabels": {"app": "epp"}}}])
 
 
 def chart(release: Release) -> None:
-    run("helm", "lint", "--strict", CHART, MINIMAL)
-    for setting, pattern in WRONG_VALUES.items():
-        try:
-            render(setting)
-        except Failure as error:
-            check(re.search(pattern, str(error).partition("\n")[2]), f"expected {pattern!r}: {error}")
-        else:
-            raise Failure(f"{setting} was accepted")
-    managed = render("certificates.source=cert-manager")
-    check(managed.count("kind: Certificate\n") == 5 and "kind: Secret" not in managed, managed)
-
+    rendering()
+    # A dry run does not create it, and the test pod is refused without it.
+    release.kubectl("create", "serviceaccount", "x-millrace", "--save-config")
+    admit(release, render(*OPTIONS, *NEWER_OPTIONS, namespace=release.namespace))
     specs = admit(release, render(*OPTIONS, namespace=release.namespace))
     gpu = specs["Deployment/b-decode"]["template"]["spec"]["containers"][0]
     check(gpu["image"].endswith("/node-cuda:20260101") and gpu["resources"]["limits"]["nvidia.com/gpu"] == "1", gpu)
@@ -69,14 +217,15 @@ def errors(release: Release) -> None:
     images.build_cuda()
     volume = {"persistentVolumeClaim": {"claimName": "models"}}
     good = {"volume": volume, "path": "smollm2-135m-instruct"}
+    no_gpu = {"nvidia.com/gpu": 0, "memory": "2Gi"}
     cases = {
         "path": ({"volume": volume, "path": "absent"}, "/models/path/absent.*No such file"),
         "hub": ({"huggingFace": "org/absent"}, "org/absent.*not found"),
         "weights": ({**good, "decode": {"resources": {"limits": {"memory": "128Mi"}}}}, "memory limit"),
-        "pool": ({**good, "decode": {"kvCacheSize": "64GiB"}}, "memory limit"),
+        "pool": ({**good, "decode": {"kvCacheSize": "1900MiB"}}, "memory limit"),
         # The CUDA image starts and loads LibTorch, which is as far as it gets without the CUDA libraries.
         "cuda": (
-            {**good, "decode": {"gpu": True, "kvCacheSize": "64MiB", "resources": {"limits": {"nvidia.com/gpu": 0}}}},
+            {**good, "decode": {"gpu": True, "kvCacheSize": "64MiB", "resources": {"limits": no_gpu}}},
             "/opt/wheels/torch/lib.*libtorch_cuda|libtorch_cuda.*/opt/wheels/torch/lib",
         ),
     }
@@ -100,12 +249,35 @@ def failures(release: Release) -> dict[str, str]:
     return messages
 
 
-def render(*settings: str, namespace: str = "default") -> str:
-    return run("helm", "template", "x", CHART, "-n", namespace, MINIMAL, *(f"--set={each}" for each in settings))
+def render(*settings: str, namespace: str = "default", chart: Path = CHART) -> str:
+    return run("helm", "template", "x", chart, "-n", namespace, MINIMAL, *(f"--set={each}" for each in settings))
+
+
+def specs_of(*settings: str, chart: Path = CHART) -> dict[str, Any]:
+    """What the chart renders, by kind and short name. kubectl only turns the YAML into JSON."""
+    convert = ("kubectl", "--kubeconfig=/dev/null", "label", "--local", "-f-", "unused=", "-o", "jsonpath={@}{'\\n'}")
+    return by_name([json.loads(line) for line in run(*convert, stdin=render(*settings, chart=chart)).splitlines()])
+
+
+def by_name(items: list[Any]) -> dict[str, Any]:
+    """The spec of each object, or a ConfigMap's data."""
+    named = {f"{item['kind']}/{item['metadata']['name']}".replace("x-millrace-", ""): item for item in items}
+    return {name: item.get("data" if item["kind"] == "ConfigMap" else "spec") for name, item in named.items()}
+
+
+def main_container(workload: Any) -> Any:
+    return workload["template"]["spec"]["containers"][0]
+
+
+def flags(container: Any, prefix: str) -> list[str]:
+    return [arg for arg in container["args"] if arg.startswith(prefix)]
+
+
+def expect(found: object, wanted: object) -> None:
+    check(found == wanted, f"expected {wanted}, found {found}")
 
 
 def admit(release: Release, manifests: str) -> dict[str, Any]:
     """Has the API server validate the objects, Pod Security included. Returns their specs by kind and short name."""
     options = ("--dry-run=server", "--validate=strict", "--warnings-as-errors", "-o", "json")
-    items = json.loads(release.kubectl("apply", "-f-", *options, stdin=manifests))["items"]
-    return {f"{item['kind']}/{item['metadata']['name']}".replace("x-millrace-", ""): item.get("spec") for item in items}
+    return by_name(json.loads(release.kubectl("apply", "-f-", *options, stdin=manifests))["items"])

@@ -13,6 +13,7 @@ from typing import Any
 from shell import CHECKOUT, Failure, check, run, wait_for
 
 CHART = CHECKOUT / "deploy/helm/millrace"
+MILLCTL = ("exec", "-i", "statefulset/millrace-coordinator", "-c", "coordinator", "--", "millctl")
 GOLDEN = {"smollm2": "smollm2-135m-instruct.jsonl", "gpt2": "gpt2.jsonl"}
 
 
@@ -24,6 +25,9 @@ class Release:
     value_files: list[Path]
     namespace: str = field(default_factory=lambda: f"millrace-test-{secrets.token_hex(3)}")
     key: str = field(default_factory=lambda: secrets.token_hex(24))
+    admin_key: str = field(default_factory=lambda: secrets.token_hex(24))
+    # An earlier release's chart, from which `install` upgrades.
+    previous_chart: Path | None = None
     settings: dict[str, object] = field(default_factory=dict)
     url: str = ""
 
@@ -34,8 +38,7 @@ class Release:
         return run("helm", "--kubeconfig", self.kubeconfig, "-n", self.namespace, *words)
 
     def millctl(self, *words: str) -> Any:
-        pod = ("statefulset/millrace-coordinator", "-c", "coordinator")
-        return json.loads(self.kubectl("exec", *pod, "--", "millctl", *words, "-o", "json"))
+        return json.loads(self.kubectl(*MILLCTL, *words, "-o", "json"))
 
     def get(self, *words: str) -> Any:
         return json.loads(self.kubectl("get", *words, "-o", "json"))
@@ -51,7 +54,8 @@ class Release:
     def create_namespace(self) -> None:
         self.kubectl("create", "namespace", self.namespace)
         self.kubectl("label", "namespace", self.namespace, "pod-security.kubernetes.io/enforce=restricted")
-        self.kubectl("create", "secret", "generic", "api-key", f"--from-literal=api-key={self.key}")
+        keys = (f"--from-literal=api-key={self.key}", f"--from-literal=admin-key={self.admin_key}")
+        self.kubectl("create", "secret", "generic", "api-key", *keys)
 
     def create_claim(self, name: str, **fields: str) -> dict[str, object]:
         """Returns the volume source of the new claim."""
@@ -69,6 +73,12 @@ class Release:
         self.settings.update(settings)
         self.helm("upgrade", "--install", "millrace", CHART, *self.values({}))
         self.settle()
+
+    def revert(self, *names: str) -> None:
+        """Upgrades without these settings."""
+        for name in names:
+            del self.settings[name]
+        self.upgrade({})
 
     def settle(self) -> None:
         """Waits until every workload has rolled out and the old pods are gone."""
@@ -101,6 +111,14 @@ class Release:
         try:
             with urllib.request.urlopen(request, timeout=120) as response:
                 return response.status, json.load(response)
+        except urllib.error.HTTPError as error:
+            return error.code, error.read().decode()
+
+    def fetch(self, path: str, key: str | None) -> tuple[int, str]:
+        request = urllib.request.Request(self.url + path, headers={"Authorization": f"Bearer {key}"} if key else {})
+        try:
+            with urllib.request.urlopen(request, timeout=30) as response:
+                return response.status, response.read().decode()
         except urllib.error.HTTPError as error:
             return error.code, error.read().decode()
 

@@ -8,12 +8,14 @@ KUBECONFIG and ~/.kube/config: only --kubeconfig selects another cluster.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import shutil
 import signal
 import sys
 import tempfile
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -33,9 +35,14 @@ SCENARIOS = {
     "install": scenarios.install,
     "chart": configuration.chart,
     "notes": scenarios.notes,
+    "files": scenarios.files,
+    "metrics": scenarios.metrics,
+    "forget": scenarios.forget,
     "kill": scenarios.kill,
     "restart": scenarios.restart,
     "upgrade": scenarios.upgrade,
+    "kv-disk": scenarios.kv_disk,
+    "ranks": scenarios.ranks,
     "scale": scenarios.scale,
     "wipe": scenarios.wipe,
     "scale-coordinators": scenarios.scale_coordinators,
@@ -46,9 +53,9 @@ SCENARIOS = {
     "errors": configuration.errors,
     "replace-model": scenarios.replace_model,
 }
-SHORT = {"chart", "notes", "kill", "restart"}
+SHORT = {"chart", "notes", "files", "metrics", "forget", "kill", "restart"}
 # These use the container runtime, images or ports of the private cluster.
-PRIVATE_ONLY = {"notes", "kill", "upgrade", "https", "errors"}
+PRIVATE_ONLY = {"notes", "forget", "kill", "upgrade", "https", "errors"}
 VALUES = Path(__file__).with_name("values.yaml")
 
 
@@ -59,9 +66,15 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--kubeconfig", type=Path, help="use a temporary namespace on this cluster instead")
     parser.add_argument("--values", type=Path, help="for --kubeconfig: values with the image and a reachable Service")
     parser.add_argument("--logs", type=Path, help="copy the private cluster's logs and load results here")
+    parser.add_argument("--from-chart", type=Path, help="install this earlier chart first, and upgrade from it")
+    parser.add_argument("--keep", action="store_true", help="leave the private cluster running until Ctrl-C")
+    parser.add_argument("--render", action="store_true", help="only check what the chart renders; needs no cluster")
     parser.add_argument("--supported", action="store_true", help="only check that this machine can host the cluster")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
+    parser.add_argument("--host-pid", help=argparse.SUPPRESS)
     args = parser.parse_args()
+    if args.keep and args.kubeconfig:
+        parser.error("--keep is for the private cluster")
     if bool(args.kubeconfig) != bool(args.values):
         parser.error("--kubeconfig and --values go together")
     available = [name for name in SCENARIOS if not (args.kubeconfig and name in PRIVATE_ONLY)]
@@ -87,7 +100,7 @@ def run_scenarios(release: Release, names: list[str]) -> None:
 
 def on_named_cluster(args: argparse.Namespace, work: Path) -> None:
     check(args.kubeconfig.is_file(), f"--kubeconfig {args.kubeconfig}: no such file")
-    release = Release(args.kubeconfig, args.bin.resolve(), work, [VALUES, args.values])
+    release = Release(args.kubeconfig, args.bin.resolve(), work, [VALUES, args.values], previous_chart=args.from_chart)
     release.create_namespace()
     try:
         run_scenarios(release, args.scenarios)
@@ -118,6 +131,7 @@ def on_private_cluster(args: argparse.Namespace, work: Path) -> None:
     cluster.kubectl("create", "-f-", stdin=json.dumps(cluster.volume("models", work / "models")))
 
     release = Release(cluster.KUBECONFIG, args.bin.resolve(), work / "log", [VALUES, work / "values.json"])
+    release.previous_chart = args.from_chart
     release.create_namespace()
     release.kubectl("create", "secret", "generic", "hub", f"--from-literal=token={hub.token}")
     volume = release.create_claim("models", storageClassName="models")
@@ -127,7 +141,24 @@ def on_private_cluster(args: argparse.Namespace, work: Path) -> None:
         "models": {"smollm2": {"huggingFace": "", "volume": volume, "path": model}},
     }
     (work / "values.json").write_text(json.dumps(values))
-    run_scenarios(release, args.scenarios)
+    if not args.keep:
+        return run_scenarios(release, args.scenarios)
+    try:
+        run_scenarios(release, args.scenarios)
+    except Failure as error:
+        print(error)
+        raise
+    finally:
+        keep(release, args.host_pid)
+
+
+def keep(release: Release, host_pid: str) -> None:
+    cluster.kubectl("config", "set-context", "--current", f"--namespace={release.namespace}")
+    shell = f"env KUBECONFIG={release.kubeconfig} PATH={CACHE}/kubernetes/bin:$PATH bash"
+    print(f"The cluster runs until Ctrl-C, with its API at {release.url}. For a shell with kubectl and helm:")
+    print(f"  {sandbox.enter_command(host_pid)} {shell}")
+    with contextlib.suppress(KeyboardInterrupt):
+        threading.Event().wait()
 
 
 def main() -> int:
@@ -135,14 +166,19 @@ def main() -> int:
     if args.inside:
         on_private_cluster(args, args.inside)
         return 0
-    if not args.kubeconfig and (obstacle := sandbox.obstacle()):
+    private = not (args.kubeconfig or args.render)
+    if private and (obstacle := sandbox.obstacle()):
         raise Failure(f"{obstacle}; --kubeconfig runs on an existing cluster")
     if args.supported:
         return 0
     os.environ["PATH"] = f"{CACHE / 'kubernetes/bin'}:{os.environ['PATH']}:/usr/sbin:/sbin"
-    tools = ["helm", "kubectl", *([] if args.kubeconfig else cluster.TOOLS)]
+    tools = ["helm", "kubectl", *(cluster.TOOLS if private else [])]
     missing = [tool for tool in tools if not shutil.which(tool)]
     check(not missing, f"missing {', '.join(missing)}: run tests/kubernetes/install-tools")
+    if args.render:
+        configuration.rendering()
+        print("test result: ok")
+        return 0
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="millrace-kubernetes-") as work:

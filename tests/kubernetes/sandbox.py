@@ -46,7 +46,7 @@ def obstacle() -> str | None:
 
 
 def launch(command: list[str]) -> int:
-    """Runs the command in the sandbox. Everything that it starts ends with it."""
+    """Runs the command in the sandbox, with `--host-pid PID` added. Everything that it starts ends with it."""
     # Below the caller's cgroups, so that the caller's limits still apply.
     groups = [parent / f"millrace-test-{os.getpid()}" for parent in hierarchies().values()]
 
@@ -64,7 +64,13 @@ def launch(command: list[str]) -> int:
             for setting in ("cpuset.cpus", "cpuset.mems"):
                 if (group / setting).exists():
                     (group / setting).write_text((group.parent / setting).read_text())
-        return subprocess.call([*unshare.split(), *init, *command], preexec_fn=join_groups)
+        with_pid = ["bash", "-c", 'exec "$@" --host-pid $$', "launch"]
+        return subprocess.call([*with_pid, *unshare.split(), *init, *command], preexec_fn=join_groups)
+
+
+def enter_command(host_pid: str) -> str:
+    """A command prefix that enters a running sandbox from the machine."""
+    return f"nsenter --target {host_pid} --net --mount --uts --pid=/proc/{host_pid}/ns/pid_for_children"
 
 
 def remove_cgroup(group: Path) -> None:

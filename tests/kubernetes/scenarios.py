@@ -5,16 +5,21 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import urllib.request
 from typing import Any
 from unittest import mock
 
 from load import streaming
-from release import Release, container
+from release import CHART, MILLCTL, Release, container
 from shell import check, run, wait_for
 
 
 def install(release: Release) -> None:
+    if release.previous_chart:
+        release.helm("install", "millrace", release.previous_chart, *release.values({}))
+        release.settle()
+        release.helm("upgrade", "millrace", CHART, "--reuse-values")
     release.upgrade({})
     wait_for("the Service's endpoints", lambda: release.complete()[0] == 200)
     kinds = sorted(node["kind"] for node in check_quorum(release)["nodes"] if node["usable"])
@@ -24,6 +29,7 @@ def install(release: Release) -> None:
     for name, pod in release.pods().items():
         check(container(pod)["restartCount"] == 0, f"{name} restarted: {container(pod)}")
     check("smollm2" in release.helm("test", "millrace", "--logs"), "helm test did not reach the model")
+    wait_for("helm to delete its test pod", lambda: not release.pods("test"))
 
 
 def notes(release: Release) -> None:
@@ -31,7 +37,62 @@ def notes(release: Release) -> None:
     commands = [line for line in release.helm("get", "notes", "millrace").splitlines() if line.startswith("  ")]
     script = "\n".join(["trap 'kill $!' EXIT", *commands])
     output = run("env", f"KUBECONFIG={release.kubeconfig}", "bash", "-ec", script)
-    check("Paris" in output and "millrace-coordinator-3" in output, output)
+    check("Paris" in output and "millrace-coordinator-3" in output and release.admin_key in output, output)
+
+
+def files(release: Release) -> None:
+    """Files reach the millctl in a pod, and leave it, through standard input and output."""
+    looked_up = release.kubectl(*MILLCTL, "cache", "lookup", "--prompt", "@/dev/stdin", "-o", "json", stdin="a b c")
+    check(json.loads(looked_up)["prompt_tokens"] == 3, looked_up)
+    saved = release.work / "state.mr"
+    save = ["kubectl", "--kubeconfig", str(release.kubeconfig), "-n", release.namespace, *MILLCTL]
+    run("bash", "-c", f"{shlex.join(save)} snapshot save - > {shlex.quote(str(saved))}")
+    state = json.loads(run(release.binaries / "millctl", "snapshot", "inspect", saved, "-o", "json"))
+    check(set(release.pods("prefill,decode")) <= {node["name"] for node in state["nodes"]}, str(state))
+
+
+def metrics(release: Release) -> None:
+    """The Service shows a tenant's usage only to that tenant and to the admin key."""
+    key = release.millctl("tenants", "create", "metered")["key"]
+    wait_for("the tenant's key", lambda: release.complete(key)[0] == 200)
+    # Each gateway counts its own requests, and the proxy takes the gateways in turn.
+    wait_for("its own usage", lambda: served_tenants(release, key, key) == {"metered"}, 0)
+    wait_for("all usage", lambda: "metered" in served_tenants(release, release.admin_key, key), 0)
+    for _ in range(3):
+        check(release.fetch("/metrics", None)[0] == 401, "/metrics needs no key")
+        check(served_tenants(release, key, key) <= {"metered"}, "a tenant sees another")
+        check(served_tenants(release, release.key, key) <= {"default"}, "the API key shows a tenant")
+    probed = (f"/api/v1/namespaces/{release.namespace}/pods/{pod}:9090/proxy" for pod in release.pods("coordinator"))
+    check(any("metered" in release.kubectl("get", "--raw", f"{pod}/metrics") for pod in probed), "port 9090 lacks it")
+
+
+def forget(release: Release) -> None:
+    """A pod is lost without a word, as with its machine. Once it is replaced, its name is gone and all is well."""
+    name, pod = min(release.pods("decode").items())
+    run("ctr", "-n", "k8s.io", "tasks", "kill", "--signal", "SIGSTOP", container(pod)["containerID"].split("//")[1])
+    release.kubectl("delete", "pod", name, "--force")
+    release.settle()
+    wait_for(f"{name} to be forgotten", lambda: name not in json.dumps(release.millctl("nodes", "list")))
+    wait_for("health", lambda: release.millctl("cluster", "status", "--check") and release.millctl("doctor"))
+    release.check_golden()
+
+
+def kv_disk(release: Release) -> None:
+    """A prompt from before a rollout is read from disk after it: with a claim for each pod, and with one for all."""
+    shared = release.create_claim("kv-disk")
+    for first, disk in ((1000, {"claim": {"size": "1Gi"}}), (2000, {"volume": shared})):
+        release.upgrade({"prefill.kvDisk": {"size": "256MiB", **disk}})
+        check_disk_survives(release, list(range(first, first + 100)))
+    release.revert("prefill.kvDisk")
+
+
+def ranks(release: Release) -> None:
+    """A decode pod of two tensor-parallel ranks takes KV from prefill pods of one, and gives the same tokens."""
+    release.upgrade({"decode.tensorParallelSize": 2, "decode.replicas": 1})
+    nodes = [node for node in check_quorum(release)["nodes"] if node["usable"] and node["kind"] == "decode"]
+    check([node["ranks"]["tensor_parallel_size"] for node in nodes] == [2], str(nodes))
+    release.check_golden(rows=2)
+    release.revert("decode.tensorParallelSize", "decode.replicas")
 
 
 def upgrade(release: Release) -> None:
@@ -175,6 +236,35 @@ def check_recovered(release: Release, tenant_key: str) -> None:
     wait_for("the Service", lambda: release.complete()[0] == 200)
     release.check_golden(key=tenant_key)
     check(release.complete("wrong-key")[0] == 401, "a wrong API key was accepted")
+
+
+def served_tenants(release: Release, viewer: str, tenant_key: str) -> set[str]:
+    """The tenants in /metrics as `viewer` sees it, after one more request of a tenant."""
+    release.complete(tenant_key, max_tokens=1)
+    status, text = release.fetch("/metrics", viewer)
+    check(status == 200, text)
+    return set(re.findall(r'tenant="([^"]*)"', text))
+
+
+def check_disk_survives(release: Release, prompt: list[int]) -> None:
+    blocks = len(prompt) // 16
+
+    def stored() -> int:
+        disks = [node["disk"] for node in release.millctl("cache", "stat")["nodes"] if node["disk"]]
+        check([disk["up"] for disk in disks] == [True, True], f"not every pod has its disk: {disks}")
+        return sum(disk["blocks"] for disk in disks)
+
+    wait_for("two empty disks", lambda: stored() == 0)
+    answer = release.complete(prompt=prompt)[1]["choices"]
+    wait_for("the prompt to be stored", lambda: stored() == blocks)
+    release.kubectl("rollout", "restart", "deployments,statefulsets", "-l", "millrace/model")
+    release.settle()
+    wait_for("the new pods' disks", lambda: stored() == blocks)
+    wait_for("the KV index", lambda: release.millctl("cache", "stat")["blocks"] == blocks)
+    again = release.complete(prompt=prompt)[1]
+    cached = again["usage"]["prompt_tokens_details"]["cached_tokens"]
+    check(cached == blocks * 16 and again["choices"] == answer, f"no hit after the rollout: {again}")
+    print(f"  {cached} of {len(prompt)} prompt tokens came from a disk after the rollout")
 
 
 def kill_busy(release: Release, pods: dict[str, Any], gauge: str) -> None:

@@ -5,6 +5,7 @@ models:
     dtype: f32
 api:
   keySecret: api-key
+  adminKeySecret: api-key
 coordinator:
   # Every request transfers KV between pods.
   extraArgs: [--route=split]

@@ -5,6 +5,8 @@ image:
   repository: ""
   # Defaults to the chart's appVersion.
   tag: ""
+  # Pins each image that the release runs, such as {control: "sha256:...", node-cuda: "sha256:..."}.
+  digests: {}
   pullPolicy: IfNotPresent
   pullSecrets: []
 
@@ -12,6 +14,7 @@ image:
 models: {}
 #  smollm2:
 #    huggingFace: HuggingFaceTB/SmolLM2-135M-Instruct  # ORG/NAME[@REVISION]; every pod downloads it
+#    downloadSize: 300MB                # requested as ephemeral storage, so that a pod lands on a disk with space
 #  llama:
 #    volume:                            # any volume source; mounted read-only
 #      persistentVolumeClaim: {claimName: models}
@@ -20,6 +23,7 @@ models: {}
 #    dtype: bf16                        # or f32
 #    kvDtype: bf16                      # or int8, f32; defaults to dtype
 #    blockTokens: 16
+#    draftModel: {path: llama-3-1b}     # for the decode pool: in this volume, or with its own volume or huggingFace
 #    prefill: {replicas: 4}             # overrides the pool defaults below
 #    decode: {gpu: true, kvCacheSize: 16GiB}
 
@@ -31,8 +35,9 @@ huggingFace:
   # More environment for the download, such as HTTPS_PROXY.
   extraEnv: []
 
-# coordinator, proxy, prefill and decode also take extraArgs, extraEnv, podAnnotations, podLabels, nodeSelector,
-# tolerations, affinity, topologySpreadConstraints, priorityClassName and runtimeClassName.
+# coordinator, proxy, prefill and decode also take extraArgs, extraEnv, extraVolumes, extraVolumeMounts,
+# podAnnotations, podLabels, nodeSelector, tolerations, affinity, topologySpreadConstraints, priorityClassName,
+# runtimeClassName and serviceAccountName.
 
 coordinator:
   # 1, 3, 5 or 7.
@@ -66,8 +71,17 @@ proxy:
 # Defaults of every model's prefill pool. With 0 replicas, decode nodes prefill too.
 prefill:
   replicas: 1
-  # Uses the CUDA image and one nvidia.com/gpu per pod.
+  # Uses the CUDA image and one nvidia.com/gpu per rank.
   gpu: false
+  # Each replica is one node of tensorParallelSize x pipelineParallelSize ranks.
+  tensorParallelSize: 1
+  pipelineParallelSize: 1
+  # Gives each tensor rank whole experts.
+  enableExpertParallel: false
+  # Pods among which a replica's ranks are divided. Above 1 the pool is a LeaderWorkerSet, whose controller you install.
+  nnodes: 1
+  # Prompt tokens in one step. 0 takes 256 on a CPU and 8192 on a GPU.
+  maxNumBatchedTokens: 0
   # A size such as 8GiB, or auto: derived from the memory limit, or on a GPU from gpuMemoryUtilization.
   kvCacheSize: auto
   # Share of the GPU's memory for weights, activations and the KV pool.
@@ -76,9 +90,17 @@ prefill:
   kvHostSize: ""
   # QUIC connections that carry KV to each peer, 1 to 8; 0 takes one per four cores, at most 4.
   dataConnections: 0
-  # With a size such as 100GiB, each pod also keeps KV on a volume of its own: any volume source, emptyDir by default.
-  kvDisk: {size: "", volume: {}}
-  # A node runs one compute thread per requested CPU, rounded up.
+  kvDisk:
+    # With a size such as 100GiB, each pod also keeps so much KV on disk. Without claim or volume it ends with the pod.
+    size: ""
+    # With a size such as 120Gi, each pod has its own PersistentVolumeClaim, and the pool is a StatefulSet.
+    claim: {size: "", className: ""}
+    # Or a volume source, such as a claim or a hostPath. Pods that share it each lock a directory, which their successor takes over.
+    volume: {}
+    # Such directories in the volume. 0 takes replicas, or maxReplicas. For a hostPath, set the pods per machine.
+    slots: 0
+  # A node runs one compute thread per requested CPU, rounded up. While the memory limit is this default, a GPU pool gets
+  # 2 CPUs and 32Gi per GPU instead, or the memory that kvHostSize needs.
   resources:
     requests: {cpu: 1, memory: 2Gi}
     limits: {memory: 2Gi}
@@ -95,11 +117,16 @@ prefill:
 decode:
   replicas: 2
   gpu: false
+  tensorParallelSize: 1
+  pipelineParallelSize: 1
+  enableExpertParallel: false
+  nnodes: 1
+  maxNumBatchedTokens: 0
   kvCacheSize: auto
   gpuMemoryUtilization: 0.9
   kvHostSize: ""
   dataConnections: 0
-  kvDisk: {size: "", volume: {}}
+  kvDisk: {size: "", claim: {size: "", className: ""}, volume: {}, slots: 0}
   resources:
     requests: {cpu: 1, memory: 2Gi}
     limits: {memory: 2Gi}
@@ -113,13 +140,45 @@ decode:
 
 # KV storage that all prefill and decode pods mount. It outlives the pods.
 kvShared:
-  # A volume source, such as a ReadWriteMany persistentVolumeClaim.
+  # A volume source, such as a ReadWriteMany persistentVolumeClaim. It must be writable by user 65532.
   volume: {}
   size: 100GiB
 
 service:
   type: ClusterIP
   port: 8080
+  # For NodePort and LoadBalancer. 0 lets Kubernetes choose.
+  nodePort: 0
+  annotations: {}
+
+# An Ingress for the Service. Turn off your controller's response buffering, and raise its timeouts and body limit.
+ingress:
+  enabled: false
+  className: ""
+  annotations: {}
+  hosts: []
+  #  - host: llm.example.com
+  #    paths: [{path: /v1, pathType: Prefix}]  # defaults to all paths
+  tls: []
+  #  - {secretName: llm-tls, hosts: [llm.example.com]}
+
+# A Gateway API HTTPRoute for the Service.
+httpRoute:
+  enabled: false
+  annotations: {}
+  parentRefs: []
+  #  - {name: public, namespace: gateways}
+  hostnames: []
+  # Defaults to all paths.
+  matches: []
+  # 0s lifts the gateway's limit on the length of a response. Empty leaves that limit.
+  requestTimeout: 0s
+
+# For workload identity or image pull secrets. No pod calls the Kubernetes API, so none mounts a token.
+serviceAccount:
+  create: false
+  # Defaults to the release's name with create, and otherwise to the namespace's default account.
+  name: ""
   annotations: {}
 
 api:
@@ -127,7 +186,7 @@ api:
   keySecret: ""
   # A kubernetes.io/tls Secret. With it, the Service speaks HTTPS.
   tlsSecret: ""
-  # A Secret with the key "admin-key", which opens the live page at /ui.
+  # A Secret with the key "admin-key", which opens the live page at /ui and all of /metrics on the Service.
   adminKeySecret: ""
 
 # Mutual TLS inside the cluster, with one certificate per role.
@@ -145,6 +204,8 @@ networkPolicy:
   # NetworkPolicy peers that may reach the API and the metrics ports. Empty allows all.
   apiFrom: []
   metricsFrom: []
+  # Peers that may reach the coordinators' API port past the proxy, such as an endpoint picker and its gateway. Empty allows none.
+  gatewayFrom: []
 
 podDisruptionBudgets: true
 

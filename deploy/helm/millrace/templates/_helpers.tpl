@@ -26,6 +26,11 @@ labels:
   app.kubernetes.io/managed-by: {{ .root.Release.Service }}
 {{- end -}}
 
+{{/* The service account of every pod that names none; empty for the namespace's default. */}}
+{{- define "millrace.serviceAccount" -}}
+{{- with .Values.serviceAccount }}{{ .name | default (.create | default false | ternary (include "millrace.name" $) "") }}{{ end -}}
+{{- end -}}
+
 {{/* DNS name of the coordinators' headless Service. The final dot skips the resolver's search list. */}}
 {{- define "millrace.coordinatorDomain" -}}
 {{ include "millrace.name" . }}-coordinator.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}.

@@ -11,6 +11,9 @@ annotations:
 {{- define "millrace.podSpec" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
+{{- with .values.serviceAccountName | default (include "millrace.serviceAccount" .root) }}
+serviceAccountName: {{ quote . }}
+{{- end }}
 securityContext:
   {{- toYaml .root.Values.podSecurityContext | nindent 2 }}
 {{- with .root.Values.image.pullSecrets }}
@@ -47,6 +50,9 @@ affinity:
 {{- define "millrace.container" -}}
 {{- $image := .root.Values.image -}}
 {{- $tag := $image.tag | default .root.Chart.AppVersion | toJson | trimAll "\"" -}}
+{{- with $image.digests -}}
+  {{- $tag = get . $.image | required (printf "image.digests lacks %s, which this release runs" $.image) | printf "%s@%s" $tag -}}
+{{- end -}}
 image: {{ printf "%s/%s:%s" (trimSuffix "/" $image.repository) .image $tag | quote }}
 imagePullPolicy: {{ $image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
@@ -111,7 +117,7 @@ readinessProbe:
 
 {{/* Takes a model. */}}
 {{- define "millrace.modelVolume" -}}
-{{- $source := .volume | default (dict "emptyDir" dict) -}}
+{{- $source := .volume | default (dict "emptyDir" dict) | deepCopy -}}
 {{- /* Otherwise the kubelet would change the files' group to fsGroup. */ -}}
 {{- with $source.persistentVolumeClaim }}{{ $_ := set . "readOnly" true }}{{ end -}}
 - name: model-{{ .key }}

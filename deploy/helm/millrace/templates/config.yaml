@@ -15,3 +15,9 @@ metadata:
 data:
   coordinators: {{ join "," $byId | quote }}
   contexts.json: {{ dict "version" 1 "current" "cluster" "contexts" (dict "cluster" $context) | toJson | quote }}
+  {{- /* Here and not in the pods, so that scaling a pool restarts none. */}}
+  {{- range include "millrace.pools" . | fromJsonArray }}
+  {{- if .disk.slots }}
+  kv-disk-slots.{{ .model.key }}.{{ .component }}: {{ int .disk.slots | quote }}
+  {{- end }}
+  {{- end }}

@@ -111,6 +111,9 @@ spec:
             {{- if .Values.api.adminKeySecret }}
             - {name: admin-key, mountPath: /admin-key, readOnly: true}
             {{- end }}
+            {{- with $values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: certs
           secret: {secretName: {{ $this.name }}-tls}
@@ -129,6 +132,9 @@ spec:
         {{- if .Values.backup.restore }}
         - name: backup
           {{- toYaml .Values.backup.volume | nindent 10 }}
+        {{- end }}
+        {{- with $values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:

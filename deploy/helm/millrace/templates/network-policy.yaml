@@ -42,4 +42,45 @@ spec:
       from:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+{{- with .Values.networkPolicy.gatewayFrom }}
+{{- $gateways := dict "root" $ "name" (printf "%s-gateway" $all.name) "component" "coordinator" }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "millrace.metadata" $gateways | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "millrace.selector" $gateways | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports:
+        - {port: 8080, protocol: TCP}
+      from:
+        {{- toYaml . | nindent 8 }}
+{{- end }}
+{{- range include "millrace.pools" . | fromJsonArray }}
+{{- if gt (int .hosts) 1 }}
+{{- $pool := set . "root" $ }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "millrace.metadata" $pool | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "millrace.selector" $pool | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    # Gloo and NCCL take ephemeral ports, and neither encrypt nor authenticate. Only this pool's pods may reach them.
+    - ports:
+        - {protocol: TCP}
+      from:
+        - podSelector:
+            matchLabels:
+              {{- include "millrace.selector" $pool | nindent 14 }}
+{{- end }}
+{{- end }}
 {{- end }}

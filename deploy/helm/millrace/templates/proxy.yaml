@@ -1,6 +1,12 @@
 {{- $cluster := include "millrace.name" . -}}
 {{- $values := .Values.proxy -}}
 {{- $this := dict "root" . "name" (printf "%s-proxy" $cluster) "component" "proxy" "image" "control" "values" $values -}}
+{{- $mounts := $values.extraVolumeMounts | default list -}}
+{{- $volumes := $values.extraVolumes | default list -}}
+{{- with .Values.api.tlsSecret -}}
+  {{- $mounts = prepend $mounts (dict "name" "tls" "mountPath" "/tls" "readOnly" true) -}}
+  {{- $volumes = prepend $volumes (dict "name" "tls" "secret" (dict "secretName" .)) -}}
+{{- end -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -14,7 +20,7 @@ spec:
   selector:
     {{- include "millrace.selector" $this | nindent 4 }}
   ports:
-    - {name: api, port: {{ .Values.service.port }}, targetPort: api}
+    - {name: api, port: {{ .Values.service.port }}, targetPort: api{{ with .Values.service.nodePort }}, nodePort: {{ . }}{{ end }}}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -53,11 +59,12 @@ spec:
             - {name: api, containerPort: 8080}
             - {name: health, containerPort: 9090}
           {{- include "millrace.probes" . | nindent 10 }}
-      {{- with .Values.api.tlsSecret }}
+          {{- with $mounts }}
           volumeMounts:
-            - {name: tls, mountPath: /tls, readOnly: true}
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
+      {{- with $volumes }}
       volumes:
-        - name: tls
-          secret: {secretName: {{ quote . }}}
+        {{- toYaml . | nindent 8 }}
       {{- end }}
 {{- include "millrace.disruptionBudget" (set $this "budget" (dict "maxUnavailable" 1 "unhealthyPodEvictionPolicy" "AlwaysAllow")) }}

@@ -9,7 +9,8 @@ metadata:
   {{- include "millrace.metadata" $this | nindent 2 }}
   annotations:
     helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation
+    {{- /* `helm uninstall` leaves hooks behind. Older Helm deletes the pod before `helm test --logs` reads it. */}}
+    helm.sh/hook-delete-policy: before-hook-creation{{ if semverCompare ">=4.2.0-0" .Capabilities.HelmVersion.Version }},hook-succeeded{{ end }}
 spec:
   {{- include "millrace.podSpec" $this | nindent 2 }}
   restartPolicy: Never

@@ -12,6 +12,18 @@
 {{- if and .Values.certificates.issuerRef (eq .Values.certificates.source "chart") -}}
   {{- fail "certificates.issuerRef needs certificates.source=cert-manager" -}}
 {{- end -}}
+{{- if and .Values.service.nodePort (eq .Values.service.type "ClusterIP") -}}
+  {{- fail "service.nodePort needs service.type NodePort or LoadBalancer" -}}
+{{- end -}}
+{{- with .Values.ingress -}}
+  {{- if and .enabled (not .hosts) }}{{ fail "ingress.hosts needs an entry, such as {host: llm.example.com}" }}{{ end -}}
+{{- end -}}
+{{- with .Values.httpRoute -}}
+  {{- if and .enabled (not .parentRefs) }}{{ fail "httpRoute.parentRefs must name a Gateway" }}{{ end -}}
+{{- end -}}
+{{- with .Values.serviceAccount -}}
+  {{- if and .annotations (not .create) }}{{ fail "serviceAccount.annotations needs serviceAccount.create" }}{{ end -}}
+{{- end -}}
 
 {{- $served := dict -}}
 {{- range $model := include "millrace.models" . | fromJsonArray -}}
@@ -29,18 +41,12 @@
     {{- fail (printf "%s and %s have the same servedName" (get $served .servedName) $at) -}}
   {{- end -}}
   {{- $_ := set $served .servedName $at -}}
-  {{- range $role, $pool := pick $model "prefill" "decode" -}}
-    {{- if and (eq .kvCacheSize "auto") (not .gpu) (not (dig "resources" "limits" "memory" "" $pool)) -}}
-      {{- fail (printf "%s.%s.kvCacheSize must be a size, such as 8GiB, without a memory limit" $at $role) -}}
+  {{- with .draftModel -}}
+    {{- if and .huggingFace (or .volume .path) -}}
+      {{- fail (printf "%s.draftModel takes either huggingFace, or volume and path" $at) -}}
     {{- end -}}
-    {{- if and .kvHostSize (not .gpu) -}}
-      {{- fail (printf "%s.%s.kvHostSize needs gpu: true; on a CPU, kvCacheSize sizes the one KV pool" $at $role) -}}
-    {{- end -}}
-    {{- if and .gpu (ne $model.dtype $model.kvDtype) -}}
-      {{- fail (printf "%s.kvDtype must equal dtype on a GPU" $at) -}}
-    {{- end -}}
-    {{- if gt .autoscaling.minReplicas .autoscaling.maxReplicas -}}
-      {{- fail (printf "%s.%s.autoscaling.minReplicas exceeds maxReplicas" $at $role) -}}
+    {{- if not (or .huggingFace .volume (and .path $model.volume)) -}}
+      {{- fail (printf "%s.draftModel needs huggingFace, a volume, or a path in the model's volume" $at) -}}
     {{- end -}}
   {{- end -}}
 {{- else -}}

@@ -1,0 +1,166 @@
+{{/* The pod template of a pool. Takes an entry of millrace.pools, with root, and kvShared unless the pod uses no tiers. */}}
+{{- define "millrace.nodePod" -}}
+{{- $cluster := include "millrace.name" .root -}}
+{{- $model := .model -}}
+{{- $shared := .kvShared | default dict -}}
+{{- $this := merge (dict "values" (deepCopy .values)) (omit . "values") -}}
+{{- $resources := $this.values.resources -}}
+{{- $gib := include "millrace.ephemeralGib" . | int -}}
+{{- if and $gib (not (dig "limits" "ephemeral-storage" "" $resources)) -}}
+  {{- $_ := merge $resources (dict "requests" (dict "ephemeral-storage" (printf "%dGi" $gib))) -}}
+{{- end -}}
+{{- /* A new pod on another machine would wait for the volume for ever, and the rollout with it. */ -}}
+{{- if and (include "millrace.diskIsOnOneMachine" .) (not (hasKey .values "affinity")) (eq (int .hosts) 1) -}}
+  {{- $pool := dict "matchLabels" (include "millrace.selector" . | fromYaml) -}}
+  {{- $together := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $pool -}}
+  {{- $_ := set $this.values "affinity" (dict "podAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" (list $together))) -}}
+{{- end -}}
+{{- $models := list $model -}}
+{{- $draft := eq .component "decode" | ternary $model.draftModel nil -}}
+{{- if $draft -}}
+  {{- $draft = merge (dict "key" $model.key) $draft -}}
+  {{- /* The kubelet cannot mount one claim as two volumes. */ -}}
+  {{- if or $draft.huggingFace (and $draft.volume (not (deepEqual $draft.volume $model.volume))) -}}
+    {{- $models = append $models (set $draft "key" (printf "%s-draft" $model.key)) -}}
+  {{- end -}}
+{{- end -}}
+metadata:
+  {{- include "millrace.podMetadata" $this | nindent 2 }}
+spec:
+  {{- include "millrace.podSpec" $this | nindent 2 }}
+  # A node migrates its requests within 20 s of SIGTERM.
+  terminationGracePeriodSeconds: 30
+  {{- if or $model.huggingFace (and $draft $draft.huggingFace) }}
+  initContainers:
+    {{- range $models }}
+    {{- if .huggingFace }}
+    {{- include "millrace.pullContainer" (dict "root" $.root "model" . "weights" true) | nindent 4 }}
+    {{- end }}
+    {{- end }}
+  {{- end }}
+  containers:
+    - name: {{ .component }}
+      {{- include "millrace.container" $this | nindent 6 }}
+      command: [{{ .component }}-node]
+      args:
+        {{- include "millrace.nodeArgs" $this | nindent 8 }}
+        {{- with $draft }}
+        - {{ printf "/models/%s/%s" .key (.path | default "") | clean | printf "--draft-model=%s" | quote }}
+        {{- end }}
+        {{- include "millrace.args" $this | nindent 8 }}
+      env:
+        {{- include "millrace.memberEnv" .root | nindent 8 }}
+        - name: POD_IP
+          valueFrom: {fieldRef: {fieldPath: status.podIP}}
+        - name: CPU_REQUEST
+          valueFrom: {resourceFieldRef: {resource: requests.cpu, divisor: "1"}}
+        {{- if .disk.slots }}
+        - name: MILLRACE_KV_DISK_SLOTS
+          valueFrom: {configMapKeyRef: {name: {{ $cluster }}, key: kv-disk-slots.{{ $model.key }}.{{ .component }}}}
+        {{- end }}
+        {{- include "millrace.env" $this | nindent 8 }}
+      ports:
+        - {name: quic, containerPort: 7000, protocol: UDP}
+        - {name: kv, containerPort: 7001, protocol: UDP}
+        - {name: health, containerPort: 9090}
+      {{- include "millrace.probes" .root | nindent 6 }}
+      volumeMounts:
+        - {name: certs, mountPath: /certs, readOnly: true}
+        {{- range $models }}
+        - {name: model-{{ .key }}, mountPath: /models/{{ .key }}, readOnly: true}
+        {{- end }}
+        {{- if .disk }}
+        - {name: kv-disk, mountPath: /kv-disk}
+        {{- end }}
+        {{- if $shared.volume }}
+        - {name: kv-shared, mountPath: /kv-shared}
+        {{- end }}
+        {{- if gt (mul .ranks .hosts) 1 }}
+        - {name: shm, mountPath: /dev/shm}
+        {{- end }}
+        {{- with .values.extraVolumeMounts }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  volumes:
+    {{- with .disk.volume }}
+    - name: kv-disk
+      {{- toYaml . | nindent 6 }}
+    {{- end }}
+    {{- with $shared.volume }}
+    - name: kv-shared
+      {{- toYaml . | nindent 6 }}
+    {{- end }}
+    - name: certs
+      secret: {secretName: {{ $cluster }}-{{ .component }}-tls}
+    {{- range $models }}
+    {{- include "millrace.modelVolume" . | nindent 4 }}
+    {{- end }}
+    {{- if gt (mul .ranks .hosts) 1 }}
+    # NCCL needs more than the container runtime's 64 MiB. Only the pages in use count against the memory limit.
+    - name: shm
+      emptyDir: {medium: Memory, sizeLimit: {{ int .ranks }}Gi}
+    {{- end }}
+    {{- with .values.extraVolumes }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+{{- end -}}
+
+{{/* Takes the arguments of millrace.nodePod. */}}
+{{- define "millrace.nodeArgs" -}}
+{{- $values := .values -}}
+- --cluster={{ include "millrace.name" .root }}
+- --name=$(POD_NAME)
+- --coordinators=$(COORDINATORS)
+- --listen=$(POD_IP):7000
+- --lanes-port=7001
+{{- with $values.dataConnections }}
+- --data-connections={{ . }}
+{{- end }}
+- --certs=/certs
+- {{ printf "--model=%s" .model.location | quote }}
+- {{ printf "--model-name=%s" .model.servedName | quote }}
+- --dtype={{ .model.dtype }}
+- --kv-dtype={{ .model.kvDtype }}
+- --block-tokens={{ .model.blockTokens }}
+- --kv-cache-size={{ $values.kvCacheSize }}
+{{- if $values.gpu }}
+- --gpu-memory-utilization={{ $values.gpuMemoryUtilization }}
+{{- end }}
+{{- /* A node refuses a flag that is given twice. */}}
+{{- if not (include "millrace.hasStepArg" $values) }}
+{{- with $values.maxNumBatchedTokens | default ($values.gpu | ternary 8192 0) }}
+- --step-tokens={{ int . }}
+{{- end }}
+{{- end }}
+{{- with $values.kvHostSize }}
+- --kv-host-size={{ . }}
+{{- end }}
+{{- with .disk }}
+- --kv-disk={{ .path }}
+- --kv-disk-size={{ .size }}
+{{- end }}
+{{- if and .kvShared .kvShared.volume }}
+- --kv-shared=/kv-shared
+- --kv-shared-size={{ required "kvShared.size is required with kvShared.volume" .kvShared.size }}
+{{- end }}
+{{- if gt (int $values.tensorParallelSize) 1 }}
+- --tensor-parallel-size={{ $values.tensorParallelSize }}
+{{- end }}
+{{- if gt (int $values.pipelineParallelSize) 1 }}
+- --pipeline-parallel-size={{ $values.pipelineParallelSize }}
+{{- end }}
+{{- if $values.enableExpertParallel }}
+- --enable-expert-parallel
+{{- end }}
+{{- if gt (int .hosts) 1 }}
+- --nnodes={{ .hosts }}
+- --node-rank=$(LWS_WORKER_INDEX)
+- --master-addr=$(LWS_LEADER_ADDRESS)
+{{- end }}
+- --threads=$(CPU_REQUEST)
+{{- end -}}
+
+{{/* Whether a pool's extraArgs set the tokens of a step. */}}
+{{- define "millrace.hasStepArg" -}}
+{{- range .extraArgs }}{{ if regexMatch "^--(step.tokens|max.num.batched.tokens)(=|$)" . }}true{{ end }}{{ end -}}
+{{- end -}}

@@ -1,0 +1,127 @@
+{{/*
+Templates read values that 9a27f77 lacked with `dig` or `default`: `helm upgrade --reuse-values` keeps that chart's defaults.
+*/}}
+
+{{/* Bytes of a size (100GiB) or of a Kubernetes quantity (2Gi, 1e9); 0 for none. */}}
+{{- define "millrace.bytes" -}}
+{{- $text := . | default 0 | toString | trimSuffix "B" -}}
+{{- $unit := regexFind "[mkKMGTP]i?$" $text -}}
+{{- $scales := dict "m" 1e-3 "k" 1e3 "K" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15
+    "Ki" 0x400 "Mi" 0x100000 "Gi" 0x40000000 "Ti" 0x10000000000 "Pi" 0x4000000000000 -}}
+{{- mulf (trimSuffix $unit $text) (get $scales $unit | default 1) | printf "%.0f" -}}
+{{- end -}}
+
+{{/* Whole GiB that hold a size and 5% for its bookkeeping. */}}
+{{- define "millrace.gibFor" -}}
+{{- divf (mulf (include "millrace.bytes" .) 1.05) 0x40000000 | ceil | int -}}
+{{- end -}}
+
+{{/*
+The pools as a JSON list. Each has name, at (its place in the values), component, model, image, values with their final resources,
+hosts, ranks on each host, and disk.
+*/}}
+{{- define "millrace.pools" -}}
+{{- $pools := list -}}
+{{- range $model := include "millrace.models" . | fromJsonArray -}}
+  {{- range $role, $values := pick $model "prefill" "decode" -}}
+    {{- $hosts := $values.nnodes | default 1 | int -}}
+    {{- $ranks := mul ($values.tensorParallelSize | default 1) ($values.pipelineParallelSize | default 1) -}}
+    {{- $pool := dict
+        "name" (printf "%s-%s-%s" (include "millrace.name" $) $model.key $role)
+        "at" (printf "models.%s.%s" $model.key $role)
+        "component" $role "model" $model "values" $values "hosts" $hosts "ranks" (div $ranks $hosts)
+        "image" ($values.gpu | ternary "node-cuda" "node-cpu") -}}
+    {{- $_ := set $values "resources" ($values.resources | default dict) -}}
+    {{- $_ = set $pool "disk" (include "millrace.disk" $pool | fromJson) -}}
+    {{- if $values.gpu -}}
+      {{- $own := get (get $.Values.models $model.key) $role | default dict -}}
+      {{- include "millrace.setGpuResources" (dict "pool" $pool "own" ($own.resources | default dict)) -}}
+    {{- end -}}
+    {{- $pools = append $pools $pool -}}
+  {{- end -}}
+{{- end -}}
+{{- /* A node deletes other models' records from its directory, so pools that share a volume get one each. */ -}}
+{{- range $pool := $pools -}}
+  {{- range $pools -}}
+    {{- if and $pool.disk.slots (ne .name $pool.name) (deepEqual .disk.volume $pool.disk.volume) -}}
+      {{- $_ := set $pool.disk "path" (printf "/kv-disk/%s-%s" $pool.model.key $pool.component) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- toJson $pools -}}
+{{- end -}}
+
+{{/* A pool's KV disk as JSON: size, path, and either claim or volume. A volume that several pods can reach also has slots. */}}
+{{- define "millrace.disk" -}}
+{{- $given := .values.kvDisk | default dict -}}
+{{- $disk := dict -}}
+{{- if $given.size -}}
+  {{- $disk = dict "size" $given.size "path" "/kv-disk" -}}
+  {{- if dig "claim" "size" "" $given -}}
+    {{- $_ := set $disk "claim" $given.claim -}}
+  {{- else -}}
+    {{- $_ := set $disk "volume" ($given.volume | default (dict "emptyDir" dict)) -}}
+    {{- if not (or (hasKey $disk.volume "emptyDir") (hasKey $disk.volume "ephemeral")) -}}
+      {{- $pods := .values.autoscaling.enabled | ternary .values.autoscaling.maxReplicas .values.replicas -}}
+      {{- $_ = set $disk "slots" ($given.slots | default $pods | max 1) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- toJson $disk -}}
+{{- end -}}
+
+{{/*
+Takes pool, and own: the resources that the model sets. The pool defaults suit a CPU, and a GPU's KV pool would shrink to them,
+so a GPU pool that still has them gets its own.
+*/}}
+{{- define "millrace.setGpuResources" -}}
+{{- $values := .pool.values -}}
+{{- $gpus := .pool.ranks -}}
+{{- $limits := $values.resources.limits | default dict -}}
+{{- $requests := $values.resources.requests | default dict -}}
+{{- if and (eq (toString $limits.memory) "2Gi") (not (dig "limits" "memory" "" .own)) -}}
+  {{- $gib := mul 32 $gpus -}}
+  {{- with $values.kvHostSize -}}
+    {{- $gib = add (include "millrace.gibFor" .) (mul 4 $gpus) -}}
+  {{- else -}}
+    {{- if ne $values.kvCacheSize "auto" -}}
+      {{- $gib = add (include "millrace.gibFor" $values.kvCacheSize) (mul 4 $gpus) | max $gib -}}
+    {{- end -}}
+  {{- end -}}
+  {{- $_ := set $limits "memory" (printf "%dGi" $gib) -}}
+  {{- if and (eq (toString $requests.memory) "2Gi") (not (dig "requests" "memory" "" .own)) -}}
+    {{- $_ = set $requests "memory" $limits.memory -}}
+  {{- else if gt (include "millrace.bytes" $requests.memory | int64) (mul $gib 0x40000000) -}}
+    {{- $_ = set $limits "memory" $requests.memory -}}
+  {{- end -}}
+  {{- if and (eq (toString $requests.cpu) "1") (not (dig "requests" "cpu" "" .own)) (not $limits.cpu) -}}
+    {{- $_ = set $requests "cpu" (mul 2 $gpus) -}}
+  {{- end -}}
+{{- end -}}
+{{- if not (hasKey $limits "nvidia.com/gpu") -}}
+  {{- $_ := set $limits "nvidia.com/gpu" $gpus -}}
+{{- end -}}
+{{- $_ := set $values.resources "limits" $limits -}}
+{{- end -}}
+
+{{/* GiB that a pod of a pool writes to the machine's own disk, as far as the values tell. */}}
+{{- define "millrace.ephemeralGib" -}}
+{{- $sizes := list -}}
+{{- if .model.huggingFace }}{{ $sizes = append $sizes .model.downloadSize }}{{ end -}}
+{{- if and (eq .component "decode") (dig "draftModel" "huggingFace" "" .model) -}}
+  {{- $sizes = append $sizes .model.draftModel.downloadSize -}}
+{{- end -}}
+{{- $volume := .disk.volume | default dict -}}
+{{- if and (hasKey $volume "emptyDir") (not (dig "emptyDir" "medium" "" $volume)) }}{{ $sizes = append $sizes .disk.size }}{{ end -}}
+{{- $gib := 0 -}}
+{{- range $sizes }}{{ $gib = add $gib (include "millrace.gibFor" .) }}{{ end -}}
+{{- $gib -}}
+{{- end -}}
+
+{{/* Whether the pool's KV disk is a claim that only one machine can mount. Unknown, and so empty, under `helm template`. */}}
+{{- define "millrace.diskIsOnOneMachine" -}}
+{{- with dig "volume" "persistentVolumeClaim" "claimName" "" .disk -}}
+  {{- $modes := lookup "v1" "PersistentVolumeClaim" $.root.Release.Namespace . | dig "spec" "accessModes" list -}}
+  {{- if and (has "ReadWriteOnce" $modes) (not (has "ReadWriteMany" $modes)) }}true{{ end -}}
+{{- end -}}
+{{- end -}}

@@ -1,0 +1,11 @@
+{{- if (.Values.serviceAccount | default dict).create }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "millrace.metadata" (dict "root" . "name" (include "millrace.serviceAccount" .)) | nindent 2 }}
+  {{- with .Values.serviceAccount.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+automountServiceAccountToken: false
+{{- end }}

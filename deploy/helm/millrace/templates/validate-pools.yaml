@@ -1,0 +1,71 @@
+{{- /* Pool settings with which no pod could run. Renders nothing. */ -}}
+{{- range include "millrace.pools" . | fromJsonArray -}}
+  {{- $at := .at -}}
+  {{- $values := .values -}}
+  {{- $hosts := int .hosts -}}
+  {{- if gt $values.autoscaling.minReplicas $values.autoscaling.maxReplicas -}}
+    {{- fail (printf "%s.autoscaling.minReplicas exceeds maxReplicas" $at) -}}
+  {{- end -}}
+  {{- if and $values.maxNumBatchedTokens (include "millrace.hasStepArg" $values) -}}
+    {{- fail (printf "%s.maxNumBatchedTokens is also set in extraArgs" $at) -}}
+  {{- end -}}
+  {{- /* A StatefulSet puts its name and a hash into a label. A LeaderWorkerSet adds each group's number. */ -}}
+  {{- $nameMax := gt $hosts 1 | ternary 48 (empty .disk.claim | ternary 253 52) -}}
+  {{- if gt (len .name) $nameMax -}}
+    {{- fail (printf "%s: %q is longer than %d characters; shorten the model's key or set fullnameOverride" $at .name $nameMax) -}}
+  {{- end -}}
+
+  {{- $ranks := mul ($values.tensorParallelSize | default 1) ($values.pipelineParallelSize | default 1) -}}
+  {{- if mod $ranks $hosts -}}
+    {{- fail (printf "%s.nnodes is %d, which does not divide tensorParallelSize x pipelineParallelSize = %d" $at $hosts $ranks) -}}
+  {{- end -}}
+  {{- if $values.gpu -}}
+    {{- /* 0 leaves the GPUs to another resource, such as a MIG profile. */ -}}
+    {{- $gpus := get $values.resources.limits "nvidia.com/gpu" | int -}}
+    {{- if and $gpus (ne $gpus (int .ranks)) -}}
+      {{- fail (printf "%s.resources.limits has %d nvidia.com/gpu, but each pod uses %d; set tensorParallelSize instead" $at $gpus (int .ranks)) -}}
+    {{- end -}}
+    {{- if ne .model.dtype .model.kvDtype -}}
+      {{- fail (printf "models.%s.kvDtype must equal dtype on a GPU" .model.key) -}}
+    {{- end -}}
+  {{- else if $values.kvHostSize -}}
+    {{- fail (printf "%s.kvHostSize needs gpu: true; on a CPU, kvCacheSize sizes the one KV pool" $at) -}}
+  {{- end -}}
+
+  {{- $limit := dig "limits" "memory" "" $values.resources -}}
+  {{- $limitBytes := include "millrace.bytes" $limit | int64 -}}
+  {{- $sizes := dict "kvHostSize" $values.kvHostSize "kvCacheSize" (eq $values.kvCacheSize "auto" | ternary "" $values.kvCacheSize) -}}
+  {{- if and (not $limit) (not $sizes.kvCacheSize) (not $values.gpu) -}}
+    {{- fail (printf "%s.kvCacheSize must be a size, such as 8GiB, without a memory limit" $at) -}}
+  {{- end -}}
+  {{- $cudaGib := $values.gpu | ternary (int .ranks) 0 -}}
+  {{- if and $limit (le $limitBytes (mul $cudaGib 0x40000000)) -}}
+    {{- fail (printf "%s.resources.limits.memory is %v, but CUDA alone takes %dGi" $at $limit $cudaGib) -}}
+  {{- end -}}
+  {{- range $name, $size := $sizes -}}
+    {{- if and $limit (ge (add (include "millrace.bytes" $size) (mul $cudaGib 0x40000000)) $limitBytes) -}}
+      {{- fail (printf "%s.%s of %s does not fit in resources.limits.memory of %v; raise the limit" $at $name $size $limit) -}}
+    {{- end -}}
+  {{- end -}}
+  {{- if and $sizes.kvHostSize (lt (include "millrace.bytes" $sizes.kvHostSize | int64) (include "millrace.bytes" $sizes.kvCacheSize | int64)) -}}
+    {{- fail (printf "%s.kvHostSize is less than kvCacheSize, of which it holds a copy" $at) -}}
+  {{- end -}}
+
+  {{- $disk := $values.kvDisk | default dict -}}
+  {{- with dig "claim" "size" "" $disk -}}
+    {{- if $disk.volume }}{{ fail (printf "%s.kvDisk takes either claim or volume" $at) }}{{ end -}}
+    {{- if not $disk.size }}{{ fail (printf "%s.kvDisk.claim needs kvDisk.size" $at) }}{{ end -}}
+    {{- if gt $hosts 1 }}{{ fail (printf "%s.kvDisk.claim is not supported with nnodes above 1; use kvDisk.volume" $at) }}{{ end -}}
+    {{- if lt (include "millrace.bytes" . | int64) (include "millrace.bytes" $disk.size | int64) -}}
+      {{- fail (printf "%s.kvDisk.claim.size of %s is less than kvDisk.size of %s" $at . $disk.size) -}}
+    {{- end -}}
+  {{- else -}}
+    {{- if dig "claim" "className" "" $disk }}{{ fail (printf "%s.kvDisk.claim needs a size" $at) }}{{ end -}}
+  {{- end -}}
+  {{- $gib := include "millrace.ephemeralGib" . | int64 -}}
+  {{- with dig "limits" "ephemeral-storage" "" $values.resources -}}
+    {{- if lt (include "millrace.bytes" . | int64) (mul $gib 0x40000000) -}}
+      {{- fail (printf "%s.resources.limits.ephemeral-storage is %v, but kvDisk.size and downloadSize need %dGi" $at . $gib) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}

@@ -1,0 +1,184 @@
+# A first install needs image.repository and one entry in models. See docs/kubernetes.md.
+
+image:
+  # Prefix of the images REPOSITORY/control, REPOSITORY/node-cpu and REPOSITORY/node-cuda.
+  repository: ""
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# Each model gets a prefill pool and a decode pool. Give it either huggingFace or volume.
+models: {}
+#  smollm2:
+#    huggingFace: HuggingFaceTB/SmolLM2-135M-Instruct  # ORG/NAME[@REVISION]; every pod downloads it
+#  llama:
+#    volume:                            # any volume source; mounted read-only
+#      persistentVolumeClaim: {claimName: models}
+#    path: llama-3-8b                   # directory or GGUF file in the volume; defaults to its root
+#    servedName: meta-llama/Llama-3-8B  # "model" in requests; defaults to the key
+#    dtype: bf16                        # or f32
+#    kvDtype: bf16                      # or int8, f32; defaults to dtype
+#    blockTokens: 16
+#    prefill: {replicas: 4}             # overrides the pool defaults below
+#    decode: {gpu: true, kvCacheSize: 16GiB}
+
+huggingFace:
+  # A Secret with the key "token", for gated and private models.
+  tokenSecret: ""
+  # A mirror of the Hub.
+  endpoint: ""
+  # More environment for the download, such as HTTPS_PROXY.
+  extraEnv: []
+
+# coordinator, proxy, prefill and decode also take extraArgs, extraEnv, podAnnotations, podLabels, nodeSelector,
+# tolerations, affinity, topologySpreadConstraints, priorityClassName and runtimeClassName.
+
+coordinator:
+  # 1, 3, 5 or 7.
+  replicas: 3
+  resources:
+    requests: {cpu: 250m, memory: 1Gi}
+    limits: {memory: 1Gi}
+  storage:
+    size: 8Gi
+    # Empty selects the default StorageClass.
+    className: ""
+  # Holds the cluster's protocol version, so that an upgrade can be rolled back. 0 means no limit.
+  protocolMax: 0
+  # Pause between pods in a rollout, so that DNS caches learn each new address.
+  minReadySeconds: 30
+  # After SIGTERM: time to keep serving while not ready, then time for running requests to finish.
+  # The proxy resumes the remaining streams on another coordinator.
+  shutdownDelaySeconds: 2
+  drainSeconds: 10
+
+proxy:
+  replicas: 2
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 1Gi}
+  # Must cover the time that your load balancer takes to stop sending to a terminating pod.
+  shutdownDelaySeconds: 10
+  # Must cover your longest response: a stream cannot move to another proxy.
+  drainSeconds: 300
+
+# Defaults of every model's prefill pool. With 0 replicas, decode nodes prefill too.
+prefill:
+  replicas: 1
+  # Uses the CUDA image and one nvidia.com/gpu per pod.
+  gpu: false
+  # A size such as 8GiB, or auto: derived from the memory limit, or on a GPU from gpuMemoryUtilization.
+  kvCacheSize: auto
+  # Share of the GPU's memory for weights, activations and the KV pool.
+  gpuMemoryUtilization: 0.9
+  # Host memory for KV on a GPU, such as 200GiB, including a copy of the GPU's pool. Empty: twice that pool, within the memory limit.
+  kvHostSize: ""
+  # QUIC connections that carry KV to each peer, 1 to 8; 0 takes one per four cores, at most 4.
+  dataConnections: 0
+  # With a size such as 100GiB, each pod also keeps KV on a volume of its own: any volume source, emptyDir by default.
+  kvDisk: {size: "", volume: {}}
+  # A node runs one compute thread per requested CPU, rounded up.
+  resources:
+    requests: {cpu: 1, memory: 2Gi}
+    limits: {memory: 2Gi}
+  # Swap the numbers if there is no spare GPU or memory for one more pod.
+  rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  autoscaling:
+    enabled: false
+    minReplicas: 1
+    maxReplicas: 8
+    # Mean of millrace_node_queued_tokens per pod. Needs a custom metrics adapter.
+    target: 2048
+
+# Defaults of every model's decode pool.
+decode:
+  replicas: 2
+  gpu: false
+  kvCacheSize: auto
+  gpuMemoryUtilization: 0.9
+  kvHostSize: ""
+  dataConnections: 0
+  kvDisk: {size: "", volume: {}}
+  resources:
+    requests: {cpu: 1, memory: 2Gi}
+    limits: {memory: 2Gi}
+  rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  autoscaling:
+    enabled: false
+    minReplicas: 2
+    maxReplicas: 8
+    # Mean of millrace_node_kv_cache_usage_ratio per pod.
+    target: 700m
+
+# KV storage that all prefill and decode pods mount. It outlives the pods.
+kvShared:
+  # A volume source, such as a ReadWriteMany persistentVolumeClaim.
+  volume: {}
+  size: 100GiB
+
+service:
+  type: ClusterIP
+  port: 8080
+  annotations: {}
+
+api:
+  # A Secret with the key "api-key". Without it, anyone who can reach the Service can use it.
+  keySecret: ""
+  # A kubernetes.io/tls Secret. With it, the Service speaks HTTPS.
+  tlsSecret: ""
+  # A Secret with the key "admin-key", which opens the live page at /ui.
+  adminKeySecret: ""
+
+# Mutual TLS inside the cluster, with one certificate per role.
+certificates:
+  # chart or cert-manager. Tools that only render charts, such as Argo CD, need cert-manager.
+  source: chart
+  # chart: raise this to issue new certificates from the same CA. Pods reload them without a restart.
+  generation: 1
+  days: 365
+  # cert-manager: an issuer that fills ca.crt. If empty, the chart creates a CA issuer.
+  issuerRef: {}
+
+networkPolicy:
+  enabled: true
+  # NetworkPolicy peers that may reach the API and the metrics ports. Empty allows all.
+  apiFrom: []
+  metricsFrom: []
+
+podDisruptionBudgets: true
+
+backup:
+  # A volume source. If set, a CronJob saves snapshots of the coordinators' state to it.
+  volume: {}
+  schedule: "0 3 * * *"
+  # A snapshot in that volume from which to fill empty coordinator volumes. Unset it after the restore.
+  restore: ""
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+log:
+  format: json
+  filter: info
+
+monitoring:
+  # podMonitor and alerts need the Prometheus Operator.
+  podMonitor: false
+  interval: 30s
+  alerts: false
+  # A ConfigMap for Grafana's dashboard sidecar.
+  dashboard: false
+  # Added to all three, for example the release label that your Prometheus selects by.
+  labels: {}
+  # OTEL_* variables for every server.
+  otel: {}
+  #  OTEL_EXPORTER_OTLP_ENDPOINT: http://otel-collector.monitoring:4318
+
+clusterDomain: cluster.local
+fullnameOverride: ""
