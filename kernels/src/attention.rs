@@ -96,6 +96,48 @@ impl DecodeShape {
     }
 }
 
+/// Where a shape's KV heads are in cells that may hold more, as those of one tensor-parallel rank are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeadRange {
+    first: usize,
+    count: usize,
+    total: usize,
+}
+
+impl HeadRange {
+    /// `heads` of the `total` KV heads of a cell.
+    ///
+    /// # Panics
+    /// When they are not among them.
+    #[must_use]
+    pub fn new(heads: Range<usize>, total: usize) -> Self {
+        assert!(heads.end <= total, "KV heads {heads:?} of {total}");
+        Self { first: heads.start, count: heads.len(), total }
+    }
+
+    /// For cells that hold just the heads of `shape`.
+    #[must_use]
+    pub const fn all(shape: &DecodeShape) -> Self {
+        Self { first: 0, count: shape.kv_heads, total: shape.kv_heads }
+    }
+
+    /// Which of a cell's runs of `block_tokens` vectors holds the keys (`part` 0) or the values (1) of one of these heads.
+    #[must_use]
+    #[inline(always)]
+    pub const fn run(self, part: usize, kv_head: usize) -> usize {
+        part * self.total + self.first + kv_head
+    }
+
+    /// Bytes of such a cell.
+    pub(crate) const fn cell_bytes(self, shape: &DecodeShape) -> usize {
+        DecodeShape { kv_heads: self.total, ..*shape }.cell_bytes()
+    }
+
+    pub(crate) fn check(self, shape: &DecodeShape) -> Result<(), AttentionError> {
+        if self.count == shape.kv_heads { Ok(()) } else { Err(AttentionError::Heads { heads: shape.heads, kv_heads: self.count }) }
+    }
+}
+
 /// Arguments that do not fit one another.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AttentionError {
@@ -159,20 +201,33 @@ pub struct RowPart<'a> {
 /// # Errors
 /// [`AttentionError`] when the arguments do not fit; `sums` is then untouched.
 pub fn paged_part(isa: Isa, shape: &DecodeShape, part: &RowPart<'_>, sums: &mut [f32]) -> Result<(), AttentionError> {
+    paged_part_of_heads(isa, (shape, HeadRange::all(shape)), part, sums)
+}
+
+/// As [`paged_part`], over some of the KV heads of the cells.
+///
+/// # Errors
+/// As [`paged_part`].
+pub fn paged_part_of_heads(
+    isa: Isa,
+    (shape, range): (&DecodeShape, HeadRange),
+    part: &RowPart<'_>,
+    sums: &mut [f32],
+) -> Result<(), AttentionError> {
     let query = part.query;
-    check(shape, part)?;
+    check(shape, range, part)?;
     if sums.len() != shape.part_numbers() {
         return Err(AttentionError::Query { got: sums.len(), expected: shape.part_numbers() });
     }
     match shape.element {
-        Element::F32 => run(isa, Row::<f32>::new(shape, part, query, sums)),
+        Element::F32 => run(isa, Row::<f32>::new((shape, range), part, query, sums)),
         Element::Bf16 if isa.has_bf16() && Pairs::fit(shape) => ROUNDED.with_borrow_mut(|rounded| {
             rounded.resize(query.len() / 2, 0);
             run(isa, Round { query, rounded });
-            run(isa, Row::<Pairs>::new(shape, part, rounded, sums));
+            run(isa, Row::<Pairs>::new((shape, range), part, rounded, sums));
         }),
-        Element::Bf16 => run(isa, Row::<u16>::new(shape, part, query, sums)),
-        Element::Int8 => run(isa, Row::<u8>::new(shape, part, query, sums)),
+        Element::Bf16 => run(isa, Row::<u16>::new((shape, range), part, query, sums)),
+        Element::Int8 => run(isa, Row::<u8>::new((shape, range), part, query, sums)),
     }
     Ok(())
 }
@@ -236,8 +291,9 @@ impl Kernel for Merge<'_> {
 }
 
 /// Everything that the kernel relies on.
-fn check(shape: &DecodeShape, part: &RowPart<'_>) -> Result<(), AttentionError> {
+fn check(shape: &DecodeShape, range: HeadRange, part: &RowPart<'_>) -> Result<(), AttentionError> {
     shape.check()?;
+    range.check(shape)?;
     let RowPart { query, cells, context, .. } = part;
     let DecodeShape { heads, head_dim, block_tokens, .. } = *shape;
     if query.len() != heads * head_dim {
@@ -246,7 +302,7 @@ fn check(shape: &DecodeShape, part: &RowPart<'_>) -> Result<(), AttentionError> 
     if context.is_empty() || context.end.div_ceil(block_tokens) > cells.len() {
         return Err(AttentionError::Context { context: context.clone(), cells: cells.len() });
     }
-    let expected = shape.cell_bytes();
+    let expected = range.cell_bytes(shape);
     match cells.iter().find(|cell| cell.len() != expected) {
         Some(cell) => Err(AttentionError::Cell { got: cell.len(), expected }),
         None => Ok(()),

@@ -15,7 +15,7 @@ use std::f32::consts::LOG2_E;
 use std::ops::Range;
 
 use self::pack::{Ahead, Context, Packed};
-use crate::attention::{AttentionError, DecodeShape, context_of};
+use crate::attention::{AttentionError, DecodeShape, HeadRange, context_of};
 use crate::buffer::Line;
 use crate::element::Element;
 use crate::int16::{self, Operand};
@@ -73,9 +73,17 @@ impl Chunk<'_> {
 pub struct ChunkAttention {
     /// `[kv_heads, spans]` of [`Packed`].
     packed: Vec<Line>,
+    /// `None`: all that the cells hold.
+    range: Option<HeadRange>,
 }
 
 impl ChunkAttention {
+    /// For some of the KV heads of the cells.
+    #[must_use]
+    pub fn of_heads(range: HeadRange) -> Self {
+        Self { packed: Vec::new(), range: Some(range) }
+    }
+
     /// Attention of each token of `chunk` over the tokens before it and itself. `cell(i)` is the sequence's block `i`; its own keys and values stand
     /// there already. `out`: `[tokens, heads * value_dim]`. `sinks`, `[heads]`, are scores that join each head's softmax and have no value.
     ///
@@ -94,7 +102,9 @@ impl ChunkAttention {
     ) -> Result<(), AttentionError> {
         check(shape, chunk, out)?;
         shape.check_sinks(sinks)?;
-        let (packed, context) = (Packed::new(shape), &Context { isa, shape, tokens: chunk.context(), cell });
+        let range = self.range.unwrap_or(HeadRange::all(shape));
+        range.check(shape)?;
+        let (packed, context) = (Packed::new(shape), &Context { isa, shape, range, tokens: chunk.context(), cell });
         let (group, out) = (shape.heads / shape.kv_heads, &Parts::new(out));
         let attend = |kv_head, units, keys_values| {
             SCRATCH.with_borrow_mut(|scratch| {

@@ -4,6 +4,8 @@
 
 #[path = "cuda/compile.rs"]
 mod compile;
+#[path = "cuda/shard.rs"]
+mod shard;
 #[path = "cuda/uploads.rs"]
 mod uploads;
 
@@ -129,4 +131,5 @@ fn cells_go_to_the_device_and_back_and_are_attended() {
     assert!(matches!(short, Err(GpuError::Shape { what: "places", got: 2, expected: 3 })));
 
     uploads::check();
+    shard::check();
 }

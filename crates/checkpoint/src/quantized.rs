@@ -7,6 +7,8 @@ mod layout;
 mod method;
 mod read;
 
+use std::ops::Range;
+
 pub(crate) use self::layout::{Layout, assemble};
 pub(crate) use self::method::Method;
 
@@ -69,6 +71,51 @@ impl QuantizedMatrix {
             zeros: select(&self.zeros, self.rows, rows),
             groups: self.groups.clone(),
         }
+    }
+
+    /// Its rows, then those of `other`, which is of the same tensor.
+    pub(crate) fn followed_by(mut self, other: Self) -> Self {
+        self.rows += other.rows;
+        self.codes.extend(other.codes);
+        self.scales.extend(other.scales);
+        self.zeros.extend(other.zeros);
+        self
+    }
+
+    /// A copy of these columns, with the scales of the groups that they are in. A group may be cut, and with activation order all are.
+    pub(crate) fn select_columns(&self, ranges: &[Range<usize>]) -> Self {
+        fn select<T: Copy>(all: &[T], each: usize, groups: &[u16]) -> Vec<T> {
+            all.chunks_exact(each).flat_map(|row| groups.iter().map(|group| row[usize::from(*group)])).collect()
+        }
+        let groups: Vec<u16> = ranges.iter().flat_map(|range| &self.groups[range.clone()]).copied().collect();
+        let (mut used, each) = (groups.clone(), self.scales.len() / self.rows);
+        used.sort_unstable();
+        used.dedup();
+        Self {
+            code: self.code,
+            rows: self.rows,
+            codes: self.codes_of(ranges),
+            scales: select(&self.scales, each, &used),
+            zeros: select(&self.zeros, each, &used),
+            groups: groups.iter().map(|group| used.partition_point(|other| other < group) as u16).collect(),
+        }
+    }
+
+    fn codes_of(&self, ranges: &[Range<usize>]) -> Vec<u8> {
+        let (code, columns) = (self.code, ranges.iter().cloned().flatten().collect::<Vec<usize>>());
+        let whole_bytes = code == Code::Fp8 || ranges.iter().all(|range| range.start % 2 == 0 && range.end % 2 == 0);
+        let mut codes = Vec::with_capacity(self.rows * code.row_bytes(columns.len()));
+        for row in self.codes.chunks_exact(code.row_bytes(self.groups.len())) {
+            if whole_bytes {
+                ranges
+                    .iter()
+                    .for_each(|range| codes.extend_from_slice(&row[code.row_bytes(range.start)..code.row_bytes(range.end)]));
+            } else {
+                let nibble = |column: &usize| row[column / 2] >> (4 * (column % 2)) & 15;
+                codes.extend(columns.chunks(2).map(|pair| nibble(&pair[0]) | pair.get(1).map_or(0, nibble) << 4));
+            }
+        }
+        codes
     }
 
     /// The dequantised weights as little-endian f32.

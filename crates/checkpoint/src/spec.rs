@@ -4,14 +4,19 @@
 //! checkpoint's tensors, memory estimates and loading all read it. It is not part of any digest.
 
 mod build;
+mod kv_shard;
 mod list;
+mod parallel;
+mod split;
 mod weight;
 
-pub use weight::{Linear, Norm, Part, Shard, Unit, Weight};
+pub use kv_shard::{KvShard, PageRun};
+pub use parallel::{Parallel, ParallelError, Placement, Rank};
+pub use weight::{Axis, Cut, Linear, Norm, Part, Shard, Unit, Weight};
 
 use crate::{Activation, Checkpoint, DeltaNet, Experts, Extras, GateUp, Latent, ModelConfig};
 
-/// A decoder-only transformer, from the embedding to the LM head.
+/// A decoder-only transformer, from the embedding to the LM head, or [one rank's part](ModelSpec::for_rank) of it.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct ModelSpec {
@@ -39,6 +44,8 @@ pub struct ModelSpec {
     pub head: Option<Linear>,
     /// Logits become `cap * tanh(logit / cap)`.
     pub logit_softcap: Option<f64>,
+    /// Which part of the model this is.
+    pub placement: Placement,
 }
 
 /// A RoPE with its frequencies worked out.
@@ -217,8 +224,10 @@ pub struct Moe {
     pub router_bias: Option<Weight>,
     /// `[experts]`, added to the scores for the choice only.
     pub score_bias: Option<Weight>,
-    /// The routed experts, all of one shape.
+    /// The routed experts, all of one shape. With expert parallelism, a rank has only some.
     pub experts: Vec<GatedMlp>,
+    /// The router's index of the first of them.
+    pub first_expert: usize,
     /// What all tokens go through.
     pub shared: Option<GatedMlp>,
     /// `[1, hidden]`: its sigmoid weighs the shared expert.

@@ -2,6 +2,8 @@
 //!
 //! Both readers fill the table; this module checks it against the configuration, hands out views, and digests the bytes.
 
+mod slice;
+
 use crate::mapping::MappedFile;
 use crate::quantized::{Layout, QuantizedMatrix};
 use crate::spec::Weight;
@@ -87,7 +89,10 @@ impl Weights {
 
     /// The quantised weight of that canonical name.
     pub(crate) fn quantized(&self, name: &str) -> Option<Result<QuantizedMatrix, CheckpointError>> {
-        let slot = self.slots.get(name)?;
+        self.quantized_at(self.slots.get(name)?)
+    }
+
+    fn quantized_at(&self, slot: &Slot) -> Option<Result<QuantizedMatrix, CheckpointError>> {
         let ordered = |matrix: QuantizedMatrix| match slot.order {
             Order::Paired { heads, turned } if heads > 0 && matrix.rows.is_multiple_of(heads) && matrix.rows / heads >= turned => {
                 matrix.select_rows(&rows_in_halves(&(0..matrix.rows).collect::<Vec<_>>(), matrix.rows, heads, turned))
@@ -104,7 +109,10 @@ impl Weights {
 
     /// The tensor of that canonical name, unless it is one for [`Self::quantized`].
     pub(crate) fn view(&self, name: &str) -> Option<TensorView<'_>> {
-        let slot = self.slots.get(name).filter(|slot| slot.quantized.is_none())?;
+        self.view_at(self.slots.get(name).filter(|slot| slot.quantized.is_none())?)
+    }
+
+    fn view_at(&self, slot: &Slot) -> Option<TensorView<'_>> {
         let dtype = *slot.dtype.as_ref().ok()?;
         let raw = self.files[slot.file].lend(slot.range.clone());
         if let Order::ZeroCentred | Order::NegatedExp = slot.order {

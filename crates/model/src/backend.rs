@@ -2,6 +2,7 @@
 //!
 //! Operations are fused and layer-sized. With a general tensor type the CPU could not fuse norm, matmul, SwiGLU and residual.
 
+mod collective;
 pub(crate) mod recurrent;
 mod row;
 mod shape;
@@ -11,11 +12,13 @@ pub(crate) mod weights;
 use millrace_checkpoint::spec;
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_kernels::Team;
+use tch::Tensor;
 
+pub(crate) use self::collective::Collective;
 pub(crate) use self::row::{Row, Sample};
 pub(crate) use self::shape::attention_shape;
 pub(crate) use self::tail::Tail;
-use self::weights::{Bytes, DeltaNet, GatedMlp, Heads, Latent, Layer, Mlp, Model, Moe, Norm};
+use self::weights::{Bytes, DeltaNet, Ends, GatedMlp, Heads, Latent, Layer, Mlp, Model, Moe, Norm};
 use crate::ModelError;
 use crate::sampler::Output;
 
@@ -33,6 +36,9 @@ pub(crate) struct PassInput<'a> {
 ///
 /// A pass has two activations, which stay inside the backend: `hidden`, the residual stream in f32, and `mixed`, which goes from a
 /// layer's mixer to its output projection.
+///
+/// A rank computes a smaller model, and counts layers from its own first. Whatever it adds to `hidden` is first summed over its
+/// [`Collective`], so `hidden` is the same on all ranks of a stage.
 pub(crate) trait Backend: Send + Sized {
     /// A matmul's weights and bias, in whatever format the backend multiplies.
     type Linear: Bytes + Send;
@@ -55,8 +61,14 @@ pub(crate) trait Backend: Send + Sized {
     /// Prepares what all layers share.
     fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Self::Pass<'a>, ModelError>;
 
-    /// `hidden` = the embeddings of the tokens, scaled and with learned positions.
-    fn embed(&mut self, pass: &mut Self::Pass<'_>, model: &Model<Self>) -> Result<(), ModelError>;
+    /// `hidden` = the embeddings of the tokens, scaled and with learned positions. A rank without `ends` gets them from the leader.
+    fn embed(&mut self, pass: &mut Self::Pass<'_>, ends: Option<&Ends<Self>>) -> Result<(), ModelError>;
+
+    /// In place of [`Self::embed`]: `hidden` = what the stage before gave.
+    fn set_hidden(&mut self, pass: &mut Self::Pass<'_>, hidden: Tensor) -> Result<(), ModelError>;
+
+    /// In place of [`Self::logits`]: `hidden` as `[tokens, hidden]` on the backend's device. Later passes do not change it.
+    fn hidden(&mut self, pass: &mut Self::Pass<'_>) -> Result<Tensor, ModelError>;
 
     /// Input norm, QKV projection, QK norms and RoPE. Caches keys and values; `mixed` = the queries.
     fn qkv(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError>;
@@ -99,7 +111,10 @@ pub(crate) trait Backend: Send + Sized {
     fn poll(&mut self, _pass: &mut Self::Pass<'_>, _report: &mut dyn FnMut(u16)) {}
 
     /// Final norm, LM head and softcap. A device also samples the rows that need only a token.
-    fn logits(&mut self, pass: &mut Self::Pass<'_>, model: &Model<Self>) -> Result<(), ModelError>;
+    fn logits(&mut self, pass: &mut Self::Pass<'_>, ends: &Ends<Self>) -> Result<(), ModelError>;
+
+    /// [`Self::logits`] and its output outside a pass, from the last hidden states of those of `rows` that sample.
+    fn head(&mut self, rows: &[Row], hidden: &Tensor, ends: &Ends<Self>) -> Result<Output, ModelError>;
 
     /// Waits for all that the pass has started, also if it ended early. The output is empty without [`Self::logits`].
     fn finish(&mut self, pass: Self::Pass<'_>, report: &mut dyn FnMut(u16)) -> Result<Output, ModelError>;
@@ -151,6 +166,11 @@ pub(crate) trait Loader<B: Backend>: Sync {
         count: usize,
         expert: impl Fn(usize) -> Result<GatedMlp<B>, ModelError> + Sync,
     ) -> Result<B::Experts, ModelError>;
+
+    /// How many layers may be loaded at once.
+    fn layers_at_once(&self) -> usize {
+        1
+    }
 
     /// Called once all weights are loaded.
     fn finish(&self, _backend: &mut B, _model: &mut Model<B>) -> Result<(), ModelError> {

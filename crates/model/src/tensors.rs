@@ -1,12 +1,15 @@
 //! The crossing between slices and tensors, sizes checked: LibTorch itself would read past the end of a short slice.
 
 use half::bf16;
-use millrace_checkpoint::TensorView;
+use millrace_checkpoint::{TensorType, TensorView};
 use millrace_kernels::convert;
 use millrace_kernels::cuda::OnDevice;
 use tch::{Device, Kind, Tensor};
 
 use crate::{Dtype, ModelError};
+
+/// Bytes of a file's floats that are copied to a tensor at a time.
+const PIECE_BYTES: usize = 4 << 20;
 
 /// LibTorch's name of a type.
 pub(crate) fn kind(dtype: Dtype) -> Kind {
@@ -41,14 +44,27 @@ pub(crate) fn from_f32(values: &[f32], shape: &[i64], kind: Kind, device: Device
 
 /// Tensors of a model file as one, rows after rows, in `dtype`. It is filled piece by piece: a second copy of a head would be the peak of a node's memory.
 pub(crate) fn from_file(views: &[TensorView<'_>], dtype: Dtype, device: Device) -> Result<Tensor, ModelError> {
-    let all = Tensor::f_empty([views.iter().map(TensorView::len).sum::<usize>() as i64], (kind(dtype), Device::Cpu))?;
+    let all = Tensor::f_empty([views.iter().map(TensorView::len).sum::<usize>() as i64], (kind(dtype), device))?;
     let mut filled = 0;
-    for piece in views.iter().flat_map(TensorView::pieces) {
-        all.f_narrow(0, filled, piece.len() as i64)?.f_copy_(&Tensor::f_from_slice(&piece)?)?;
-        filled += piece.len() as i64;
+    for piece in views.iter().flat_map(pieces) {
+        let piece = piece?;
+        all.f_narrow(0, filled, piece.numel() as i64)?.f_copy_(&piece)?;
+        filled += piece.numel() as i64;
     }
     let row = views.iter().take(1).flat_map(|view| view.shape.iter().skip(1)).map(|&side| side as i64);
-    Ok(all.f_reshape([-1].into_iter().chain(row).collect::<Vec<_>>())?.f_to_device(device)?)
+    Ok(all.f_reshape([-1].into_iter().chain(row).collect::<Vec<_>>())?)
+}
+
+/// Floats in the type that the file has them in; quantised blocks as f32.
+fn pieces<'a>(view: &'a TensorView<'_>) -> Box<dyn Iterator<Item = Result<Tensor, ModelError>> + 'a> {
+    let kind = match view.dtype {
+        TensorType::F32 => Kind::Float,
+        TensorType::F16 => Kind::Half,
+        TensorType::BF16 => Kind::BFloat16,
+        _ => return Box::new(view.pieces().map(|piece| Ok(Tensor::f_from_slice(&piece)?))),
+    };
+    let piece = move |bytes: &[u8]| from_bytes(bytes, &[(bytes.len() / kind.elt_size_in_bytes()) as i64], kind, Device::Cpu);
+    Box::new(view.bytes.chunks(PIECE_BYTES).map(piece))
 }
 
 /// The numbers of a tensor in row-major order.

@@ -1,7 +1,7 @@
 //! One row of decode attention: KV heads, spans of the context, query heads, in this order.
 
 use super::numbers::Numbers;
-use super::{DecodeShape, RowPart};
+use super::{DecodeShape, HeadRange, RowPart};
 use crate::lanes::{Kernel, LANES, Simd, exp};
 use crate::slab::Place;
 
@@ -18,6 +18,7 @@ type Running = [f32; 2];
 /// One part of a row, checked.
 pub(super) struct Row<'a, T: Numbers> {
     shape: &'a DecodeShape,
+    range: HeadRange,
     part: &'a RowPart<'a>,
     query: &'a [T::Query],
     /// Weighted sums of V.
@@ -26,26 +27,31 @@ pub(super) struct Row<'a, T: Numbers> {
 }
 
 impl<'a, T: Numbers> Row<'a, T> {
-    pub(super) fn new(shape: &'a DecodeShape, part: &'a RowPart<'a>, query: &'a [T::Query], sums: &'a mut [f32]) -> Self {
+    pub(super) fn new(
+        (shape, range): (&'a DecodeShape, HeadRange),
+        part: &'a RowPart<'a>,
+        query: &'a [T::Query],
+        sums: &'a mut [f32],
+    ) -> Self {
         let (out, running) = sums.split_at_mut(shape.heads * shape.value_dim());
-        Self { shape, part, query, out, running: running.as_chunks_mut().0 }
+        Self { shape, range, part, query, out, running: running.as_chunks_mut().0 }
     }
 }
 
 impl<T: Numbers> Kernel for Row<'_, T> {
     #[inline(always)]
     fn run<S: Simd>(self, s: S) {
-        let Row { shape, part, query, out, running } = self;
+        let Row { shape, range, part, query, out, running } = self;
         let RowPart { context, ahead, .. } = part;
         let (group, tokens) = (shape.heads / shape.kv_heads, context.len());
         out.fill(0.0);
         running.fill([f32::NEG_INFINITY, 0.0]);
-        let mut ahead = Ahead::new(ahead, shape, 2 * shape.kv_heads * tokens.div_ceil(LANES));
+        let mut ahead = Ahead::new(ahead, (shape, range), 2 * shape.kv_heads * tokens.div_ceil(LANES));
         let heads = query.chunks_exact(group * T::query_len(shape.head_dim)).zip(running.chunks_exact_mut(group));
         for (kv_head, ((query, running), out)) in heads.zip(out.chunks_exact_mut(group * shape.value_dim())).enumerate() {
             let mut from = context.start;
             while from < context.end {
-                let span = span(shape, part, kv_head, from);
+                let span = span((shape, range), part, kv_head, from);
                 group_span::<T, S>(s, shape, query, span.tiles(), &mut ahead, running, out);
                 from = span.end;
             }
@@ -58,9 +64,13 @@ impl<T: Numbers> Kernel for Row<'_, T> {
 struct Ahead<'a> {
     /// Cells that have pieces left.
     places: &'a [Place],
-    /// Where in the first of them.
+    /// Where in the first of them, counting only the heads that are attended.
     at: usize,
     cell_bytes: usize,
+    /// Bytes of other heads before the keys, and before the values.
+    skipped: [usize; 2],
+    /// The value of `at` where the values begin.
+    values_at: usize,
     /// What one tile has of keys, or of values.
     piece: usize,
 }
@@ -68,9 +78,11 @@ struct Ahead<'a> {
 impl<'a> Ahead<'a> {
     /// For a part whose tiles prefetch so many pieces; what is more is prefetched at once.
     #[inline(always)]
-    fn new(places: &'a [Place], shape: &DecodeShape, pieces: usize) -> Self {
+    fn new(places: &'a [Place], (shape, range): (&DecodeShape, HeadRange), pieces: usize) -> Self {
         let (cell_bytes, piece) = (shape.cell_bytes(), LANES.min(shape.block_tokens) * shape.vector_bytes());
-        let mut ahead = Self { places, at: 0, cell_bytes, piece };
+        let run_bytes = shape.block_tokens * shape.vector_bytes();
+        let skipped = [range.run(0, 0), range.run(1, 0) - shape.kv_heads].map(|runs| runs * run_bytes);
+        let mut ahead = Self { places, at: 0, cell_bytes, skipped, values_at: shape.kv_heads * run_bytes, piece };
         for _ in pieces..places.len() * cell_bytes.div_ceil(piece) {
             let Some(place) = ahead.next() else { break };
             for at in (0..piece).step_by(LINE_BYTES) {
@@ -84,7 +96,7 @@ impl<'a> Ahead<'a> {
     #[inline(always)]
     fn next(&mut self) -> Option<Place> {
         let (first, rest) = self.places.split_first()?;
-        let place = first.behind(self.at);
+        let place = first.behind(self.at + self.skipped[usize::from(self.at >= self.values_at)]);
         self.at += self.piece;
         if self.at >= self.cell_bytes {
             (self.places, self.at) = (rest, 0);
@@ -119,17 +131,22 @@ impl<'a, N> Span<'a, N> {
 
 /// Tiles of a KV head from a token on. A tile ends with its block.
 #[inline(always)]
-fn span<'a, N: bytemuck::Pod>(shape: &DecodeShape, part: &'a RowPart<'_>, kv_head: usize, from: usize) -> Span<'a, N> {
-    let DecodeShape { kv_heads, block_tokens: block, .. } = *shape;
+fn span<'a, N: bytemuck::Pod>(
+    (shape, range): (&DecodeShape, HeadRange),
+    part: &'a RowPart<'_>,
+    kv_head: usize,
+    from: usize,
+) -> Span<'a, N> {
+    let block = shape.block_tokens;
+    let [keys, values] = [range.run(0, kv_head), range.run(usize::from(shape.latent.is_none()), kv_head)];
     let vector = shape.vector_bytes() / size_of::<N>();
     let mut span = Span { tiles: [[&[][..]; 2]; SPAN_TILES], count: 0, end: from };
     while span.count < SPAN_TILES && span.end < part.context.end {
         let (index, first) = (span.end / block, span.end % block);
         let tokens = (block - first).min(part.context.end - span.end).min(LANES);
         let cell = bytemuck::cast_slice::<u8, N>(&part.cells[index]);
-        let values = if shape.latent.is_some() { cell } else { &cell[kv_heads * block * vector..] };
-        let place = (kv_head * block + first) * vector..(kv_head * block + first + tokens) * vector;
-        span.tiles[span.count] = [&cell[place.clone()], &values[place]];
+        let (at, len) = ([(keys * block + first) * vector, (values * block + first) * vector], tokens * vector);
+        span.tiles[span.count] = [&cell[at[0]..][..len], &cell[at[1]..][..len]];
         span.count += 1;
         span.end += tokens;
     }
@@ -235,10 +252,12 @@ mod tests {
         let pieces: Vec<_> = cells.chunks(LANES * shape.vector_bytes()).map(Place::of).collect();
         assert_eq!(pieces.len(), 12);
         for own in [0, 4, 12, 20] {
-            let mut ahead = Ahead::new(&places, &shape, own);
+            let mut ahead = Ahead::new(&places, (&shape, HeadRange::all(&shape)), own);
             let called: Vec<_> = std::iter::from_fn(|| ahead.next()).collect();
             assert_eq!(called, pieces[12usize.saturating_sub(own)..], "{own} pieces of its own");
             assert_eq!(ahead.next_or(&cells[..1]), places[0]);
         }
+        let mut second = Ahead::new(&places[..1], (&DecodeShape { kv_heads: 1, ..shape }, HeadRange::new(1..2, 2)), 2);
+        assert_eq!(std::iter::from_fn(|| second.next()).collect::<Vec<_>>(), [pieces[1], pieces[3]]);
     }
 }

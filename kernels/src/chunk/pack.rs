@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::ops::Range;
 
 use super::{NOTHING, SPAN, STEP, VALUE_TILE_LINES};
-use crate::attention::DecodeShape;
+use crate::attention::{DecodeShape, HeadRange};
 use crate::buffer::Line;
 use crate::element::{Element, int8_halves};
 use crate::int16;
@@ -46,6 +46,7 @@ impl Packed {
 pub(super) struct Context<'a, 'cell> {
     pub(super) isa: Isa,
     pub(super) shape: &'a DecodeShape,
+    pub(super) range: HeadRange,
     pub(super) tokens: Range<usize>,
     pub(super) cell: &'a (dyn Fn(usize) -> CellRef<'cell> + Sync),
 }
@@ -59,14 +60,14 @@ impl Context<'_, '_> {
 
     /// Notes where the keys and values of a span are, in place of what `ahead` had.
     pub(super) fn locate(&self, kv_head: usize, span: usize, ahead: &mut Ahead) {
-        let DecodeShape { block_tokens: block, kv_heads, latent, .. } = *self.shape;
+        let DecodeShape { block_tokens: block, latent, .. } = *self.shape;
         let (tokens, vector) = (self.of_span(span), self.shape.vector_bytes());
         ahead.0.clear();
         for index in (tokens.start / block..tokens.end.div_ceil(block)).rev() {
             let own = tokens.start.max(index * block) - index * block..tokens.end.min((index + 1) * block) - index * block;
             let cell = (self.cell)(index).as_ptr();
             for part in (0..if latent.is_some() { 1 } else { 2 }).rev() {
-                let start = cell.wrapping_add(((part * kv_heads + kv_head) * block + own.start) * vector);
+                let start = cell.wrapping_add((self.range.run(part, kv_head) * block + own.start) * vector);
                 ahead.0.push(start..start.wrapping_add(own.len() * vector));
             }
         }
@@ -133,8 +134,8 @@ impl Kernel for Pack<'_, '_> {
         }
         for index in tokens.start / block..tokens.end.div_ceil(block) {
             let cell = (context.cell)(index);
-            assert_eq!(cell.len(), shape.cell_bytes(), "a cell is as large as its shape says");
-            let [cell_keys, cell_values] = halves_of((shape, context.isa), &cell, kv_head, &mut room.halves);
+            assert_eq!(cell.len(), context.range.cell_bytes(shape), "a cell is as large as its shape says");
+            let [cell_keys, cell_values] = halves_of(context, &cell, kv_head, &mut room.halves);
             for position in tokens.start.max(index * block)..tokens.end.min((index + 1) * block) {
                 let (token, at) = (position - span * SPAN, (position - index * block) * dim);
                 spread(&cell_keys[at..at + dim], &mut keys[token / LANES * packed.dim_steps * LANES + token % LANES..], LANES);
@@ -189,10 +190,11 @@ fn transpose_values<S: Simd>(s: S, by_token: &[Line], value_steps: usize, values
 }
 
 /// Keys and values of one KV head of a cell, `[block_tokens, head_dim]` of bfloat16, of a latent both times the same; `room` is for those that do not stand so.
-fn halves_of<'a>((shape, isa): (&DecodeShape, Isa), cell: &'a [u8], kv_head: usize, room: &'a mut [Vec<u16>; 2]) -> [&'a [u16]; 2] {
+fn halves_of<'a>(context: &Context<'_, '_>, cell: &'a [u8], kv_head: usize, room: &'a mut [Vec<u16>; 2]) -> [&'a [u16]; 2] {
+    let Context { isa, shape, range, .. } = *context;
     let bytes = shape.block_tokens * shape.vector_bytes();
     let parts = if shape.latent.is_some() { [0, 0] } else { [0, 1] };
-    let vectors = parts.map(|part| &cell[(part * shape.kv_heads + kv_head) * bytes..][..bytes]);
+    let vectors = parts.map(|part| &cell[range.run(part, kv_head) * bytes..][..bytes]);
     if shape.element == Element::Bf16 {
         return vectors.map(bytemuck::cast_slice);
     }

@@ -7,6 +7,7 @@
 
 #![allow(unsafe_code)]
 
+mod shard;
 mod upload;
 
 use std::ffi::{c_uint, c_void};
@@ -19,6 +20,8 @@ use cudarc::driver::{
 };
 use cudarc::nvrtc::Ptx;
 
+pub use self::shard::CellRun;
+use self::shard::RunTable;
 use self::upload::{Homes, Prefetches};
 use super::compile::machine_code;
 use super::text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel, text};
@@ -154,6 +157,8 @@ struct Functions {
     split: CudaFunction,
     gather: CudaFunction,
     spill: CudaFunction,
+    spill_runs: CudaFunction,
+    load_runs: CudaFunction,
     /// `attend` and `merge`, for shapes that they are for.
     attention: Option<(CudaFunction, CudaFunction)>,
 }
@@ -176,6 +181,8 @@ pub struct Gpu {
     mapped: Mapped,
     homes: Homes,
     prefetches: Prefetches,
+    /// `None` where the pool holds whole blocks.
+    runs: Option<RunTable>,
 }
 
 /// Cells on their way, locked until they have landed.
@@ -214,18 +221,21 @@ impl Gpu {
     /// # Errors
     /// [`GpuError`]: no driver, no NVRTC, no such device, or the slab cannot be page-locked.
     pub fn open(ordinal: usize, shape: DecodeShape, pool: Pool, slab: &KvSlab) -> Result<Self, GpuError> {
-        let slot_bytes = pool.layers * shape.cell_bytes();
-        pool.cells.at_least("bytes of the device's pool", pool.slots * slot_bytes)?;
-        let sizes = [
-            ("bytes of a cell", slab.cell_bytes(), shape.cell_bytes()),
-            ("layers", slab.layers(), pool.layers),
-            ("slots", slab.slots().min(pool.slots), pool.slots),
-        ];
+        let sizes = [("bytes of a cell", slab.cell_bytes(), shape.cell_bytes()), ("layers", slab.layers(), pool.layers)];
         if let Some((what, got, expected)) = sizes.into_iter().find(|(_, got, expected)| got != expected) {
             return Err(GpuError::Shape { what, got, expected });
         }
         if !shape.cell_bytes().is_multiple_of(CELL_ALIGN) {
             return Err(GpuError::Shape { what: "bytes of a cell", got: shape.cell_bytes(), expected: CELL_ALIGN });
+        }
+        Self::open_checked(ordinal, shape, pool, slab)
+    }
+
+    /// The caller has checked that the pool's cells have their places in those of `slab`.
+    fn open_checked(ordinal: usize, shape: DecodeShape, pool: Pool, slab: &KvSlab) -> Result<Self, GpuError> {
+        pool.cells.at_least("bytes of the device's pool", pool.slots * pool.layers * shape.cell_bytes())?;
+        if slab.slots() < pool.slots {
+            return Err(GpuError::Shape { what: "slots", got: slab.slots(), expected: pool.slots });
         }
         let context = open_context(ordinal)?;
         let functions = Functions::load(&context, &shape)?;
@@ -234,7 +244,7 @@ impl Gpu {
         let piece = slab.piece();
         let mapped = Mapped::new(piece, &context)?;
         let (homes, prefetches) = (Homes::new(pool.slots, slab.slots(), &context)?, Prefetches::new(pool.slots, &context)?);
-        Ok(Self { shape, pool, compute, copies, functions, mapped, homes, prefetches })
+        Ok(Self { shape, pool, compute, copies, functions, mapped, homes, prefetches, runs: None })
     }
 
     /// Waits for all that was launched, by LibTorch too.
@@ -350,18 +360,26 @@ impl Gpu {
     /// As [`Gpu::scatter`].
     pub fn spill(&self, layer: usize, spans: OnDevice<i32>, count: usize, cells: Vec<SeizedCell>) -> Result<Landing, GpuError> {
         let spans = spans.at_least("numbers of spans", count * SPAN_NUMBERS)?;
+        self.cells(layer)?;
+        doing("ordering streams", self.copies.join(&self.compute))?;
+        match &self.runs {
+            Some(table) => self.spill_runs(table, layer, (spans, count as u32))?,
+            None => self.spill_cells(layer, (spans, count as u32))?,
+        }
+        let event = doing("recording an event", self.copies.record_event(None))?;
+        Ok(Landing { event, _written: cells, _read: Vec::new() })
+    }
+
+    /// Launches [`Gpu::spill`] for a pool of whole blocks.
+    fn spill_cells(&self, layer: usize, (spans, count): (u64, u32)) -> Result<(), GpuError> {
         let (from, slot_bytes) = self.cells(layer)?;
         let to = self.mapped.address + (layer * self.shape.cell_bytes()) as u64;
-        doing("ordering streams", self.copies.join(&self.compute))?;
-        let count = count as u32;
         let mut launch = self.copies.launch_builder(&self.functions.spill);
         launch.arg(&from).arg(&to).arg(&slot_bytes).arg(&spans).arg(&count).arg(&self.homes.mapped.address);
         let grid = config([SPILL_BLOCKS.min(count.max(1) as usize), 1, 1]);
         // SAFETY: the arguments are those of `spill` in spill.cu; slots of pool and mapped memory have one shape (`open`). The cells that are written are locked
-        // by `cells`, which the landing holds until the device is through; were it leaked, so would be the memory.
-        doing("spill", unsafe { launch.launch(grid) })?;
-        let event = doing("recording an event", self.copies.record_event(None))?;
-        Ok(Landing { event, _written: cells, _read: Vec::new() })
+        // by the caller's landing until the device is through; were it leaked, so would be the memory.
+        doing("spill", unsafe { launch.launch(grid) }).map(drop)
     }
 
     /// Copies a slot's cells, all layers in order, from its host slot ([`Gpu::assign`]) to the pool, before anything that is launched later.
@@ -373,9 +391,10 @@ impl Gpu {
         if cells.len() != layers || slot >= self.pool.slots {
             return Err(GpuError::Shape { what: "cells of a slot", got: cells.len(), expected: layers });
         }
-        // SAFETY: offset within the piece, whose shape is that of the pool (`open`).
-        let from = unsafe { self.mapped.piece.start().add(self.homes.of(slot) * layers * bytes) };
-        assert!(cells.first().is_none_or(|cell| cell.as_ref().as_ptr() == from.as_ptr()), "cells of another slot");
+        let home = self.homes.of(slot);
+        let first_cell = self.runs.as_ref().map_or(home * layers * bytes, |table| table.first_cell(home));
+        let from = self.mapped.piece.start().as_ptr().wrapping_add(first_cell);
+        assert!(cells.first().is_none_or(|cell| cell.as_ref().as_ptr() == from), "cells of another slot");
         self.upload(slot, 1, &self.compute)?;
         let event = doing("recording an event", self.compute.record_event(None))?;
         Ok(Landing { event, _written: Vec::new(), _read: cells })
@@ -408,6 +427,8 @@ impl Functions {
             split: function(&module, "split")?,
             gather: function(&module, "gather")?,
             spill: function(&module, "spill")?,
+            spill_runs: function(&module, "spill_runs")?,
+            load_runs: function(&module, "load_runs")?,
             attention: attention.transpose()?,
         })
     }

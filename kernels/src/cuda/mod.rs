@@ -13,7 +13,7 @@ mod text;
 
 pub use compile::machine_code;
 pub use flash::{Flash, FlashCall, FlashError, TorchTensor};
-pub use gpu::{Gpu, GpuError, Landing, OnDevice, Pool, Singles, Split, device_capability, device_memory, device_name};
+pub use gpu::{CellRun, Gpu, GpuError, Landing, OnDevice, Pool, Singles, Split, device_capability, device_memory, device_name};
 pub use library::{
     LibraryError, driver_version, leave_cudnn_attention, libtorch_version, open_library, open_nvrtc, runtime_version,
 };

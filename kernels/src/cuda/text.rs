@@ -46,6 +46,7 @@ pub fn text(shape: &DecodeShape) -> Option<String> {
     text += include_str!("../../cuda/split.cu");
     text += include_str!("../../cuda/gather.cu");
     text += include_str!("../../cuda/spill.cu");
+    text += include_str!("../../cuda/shard.cu");
     if let Some(name) = attention_kernel(shape) {
         text += &format!("#define ATTEND {name}\n");
         text += include_str!("../../cuda/paged_attention.cu");

@@ -36,6 +36,8 @@ extern "C" bool run(const char *name, Launch how, void **args) {
     KERNEL(split)
     KERNEL(gather)
     KERNEL(spill)
+    KERNEL(spill_runs)
+    KERNEL(load_runs)
 #endif
 #ifdef ATTEND
     if (strncmp(name, "attend", 6) == 0) return launch(how, ATTEND, args);

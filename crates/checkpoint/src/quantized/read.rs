@@ -35,15 +35,17 @@ impl Layout {
 
     fn read_codes(&self, files: &[MappedFile], rows: Range<usize>) -> Vec<u8> {
         let row_bytes = self.code.row_bytes(self.columns);
-        let wanted = rows.start * row_bytes..rows.end * row_bytes;
-        let mut all = match self.kind {
-            Kind::Gptq { .. } => transposed(self.codes.bytes(files).as_chunks().0, self.rows).into_flattened(),
-            Kind::Awq => awq_rows(&transposed(self.codes.bytes(files).as_chunks().0, self.rows / 8), self.columns),
-            _ => return self.codes.part(files, wanted).to_vec(),
-        };
-        all.truncate(wanted.end);
-        all.drain(..wanted.start);
-        all
+        match self.kind {
+            Kind::Gptq { .. } => transposed(self.codes.bytes(files).as_chunks().0, self.rows, rows).into_flattened(),
+            Kind::Awq => {
+                let words = transposed(self.codes.bytes(files).as_chunks().0, self.rows / 8, rows.start / 8..rows.end.div_ceil(8));
+                let mut codes = awq_rows(&words, self.columns);
+                codes.drain(..rows.start % 8 * row_bytes);
+                codes.truncate(rows.len() * row_bytes);
+                codes
+            }
+            _ => self.codes.part(files, rows.start * row_bytes..rows.end * row_bytes).to_vec(),
+        }
     }
 
     /// Which row of the scales' grid a row of weights has.
@@ -129,12 +131,13 @@ impl Stored {
     }
 }
 
-/// Rows of `width` words as columns, in tiles that stay in the cache.
-fn transposed(words: &[[u8; 4]], width: usize) -> Vec<[u8; 4]> {
+/// Some columns of rows of `width` words, as rows. Goes in tiles that stay in the cache.
+fn transposed(words: &[[u8; 4]], width: usize, columns: Range<usize>) -> Vec<[u8; 4]> {
     const TILE: usize = 16;
-    let (height, mut out) = (words.len() / width, vec![[0; 4]; words.len()]);
+    let height = words.len() / width;
+    let mut out = vec![[0; 4]; height * columns.len()];
     for (tile, rows) in words.chunks(TILE * width).enumerate() {
-        for (column, out) in out.chunks_exact_mut(height).enumerate() {
+        for (column, out) in columns.clone().zip(out.chunks_exact_mut(height)) {
             out[tile * TILE..].iter_mut().zip(rows.chunks_exact(width)).for_each(|(out, row)| *out = row[column]);
         }
     }

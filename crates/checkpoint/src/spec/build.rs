@@ -4,7 +4,7 @@
 
 use super::{
     Attention, AttentionShape, GatedDeltaNet, GatedMlp, GeluMlp, Layer, Linear, LongRotary, Mixer, Mla, Mlp, ModelSpec, Moe, Norm,
-    Part, Rotary, Shard, Unit, Weight,
+    Parallel, Part, Placement, Rotary, Shard, Unit, Weight,
 };
 use crate::{
     AttentionKind, DeltaNet, Experts, Extras, GateUp, Grouped, LATENT_NORM_EPS, Latent, LongRope, MlpKind, ModelConfig, NormKind,
@@ -28,6 +28,12 @@ pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
         norm: model.norm("norm"),
         head: (!config.tie_word_embeddings).then(|| linear([root.replicated("lm_head.weight", &table)], false)),
         logit_softcap: extras.logit_softcap,
+        placement: Placement {
+            rank: Parallel::SINGLE.rank(0),
+            first_layer: 0,
+            model_layers: config.layers,
+            recurrent_layers: (0..config.layers).filter(|layer| extras.delta_net_of(*layer).is_some()).collect(),
+        },
     }
 }
 
@@ -137,9 +143,7 @@ impl Module<'_> {
 
     /// The mixer and its output projection.
     fn delta_net(&self, net: &DeltaNet) -> (Mixer, Linear) {
-        let keys = Part { unit: Unit::DeltaHead, count: net.key_heads, len: net.key_dim };
-        let (values, scalars) = (value_heads(net, net.value_dim), value_heads(net, 1));
-        let channels = [&[keys, keys], &values[..]].concat();
+        let (channels, values, scalars) = (conv_channels(net), value_heads(net, net.value_dim), value_heads(net, 1));
         let inputs = [("qkv", &channels), ("z", &values), ("b", &scalars), ("a", &scalars)];
         let mixer = GatedDeltaNet {
             shape: net.clone(),
@@ -166,11 +170,9 @@ impl Module<'_> {
 
     fn gated(&self, width: usize) -> GatedMlp {
         let (Extras { gate_up: stored, activation, mlp_bias, .. }, one) = (self.extras, channels(width, 1));
-        let gate_up = match stored {
-            GateUp::Separate => vec![self.input("gate_proj.weight", &[one]), self.input("up_proj.weight", &[one])],
-            GateUp::Concatenated => vec![self.input("gate_up_proj.weight", &[one, one])],
-            GateUp::Interleaved => vec![self.input("gate_up_proj.weight", &[channels(width, 2)])],
-        };
+        let names =
+            if *stored == GateUp::Separate { &["gate_proj.weight", "up_proj.weight"][..] } else { &["gate_up_proj.weight"] };
+        let gate_up: Vec<Weight> = names.iter().map(|name| self.input(name, &gate_up_rows(*stored, width))).collect();
         let down = linear([self.output("down_proj.weight", &[one])], *mlp_bias);
         GatedMlp { gate_up: linear(gate_up, *mlp_bias), stored: *stored, activation: *activation, down }
     }
@@ -183,6 +185,7 @@ impl Module<'_> {
             router_bias: self.extras.mlp_bias.then(|| self.replicated("gate.bias", &[count])),
             score_bias: experts.router.bias.then(|| self.replicated("gate.e_score_correction_bias", &[count])),
             experts: (0..count).map(|index| self.expert(index, experts.width)).collect(),
+            first_expert: 0,
             shared: (experts.shared_width > 0).then(|| self.child("shared_experts").gated(experts.shared_width)),
             shared_gate: self.extras.shared_expert_gate.then(|| self.replicated("shared_expert_gate.weight", &[1, hidden])),
         }
@@ -223,7 +226,7 @@ impl Module<'_> {
     }
 
     fn replicated(&self, name: &str, shape: &[usize]) -> Weight {
-        Weight { name: format!("{}{name}", self.prefix), shape: shape.to_vec(), shard: Shard::Replicated }
+        Weight { name: format!("{}{name}", self.prefix), shape: shape.to_vec(), shard: Shard::Replicated, cut: None }
     }
 
     fn query_heads(&self, len: usize) -> Part {
@@ -243,15 +246,30 @@ fn linear(weights: impl Into<Vec<Weight>>, biased: bool) -> Linear {
 fn bias_of(weight: &Weight) -> Weight {
     let shard = if matches!(weight.shard, Shard::Columns(_)) { Shard::Replicated } else { weight.shard.clone() };
     let module = weight.name.strip_suffix("weight").expect("a linear layer's weight is named so");
-    Weight { name: format!("{module}bias"), shape: vec![weight.shape[0]], shard }
+    Weight { name: format!("{module}bias"), shape: vec![weight.shape[0]], shard, cut: None }
 }
 
-fn channels(count: usize, len: usize) -> Part {
+/// The rows of each weight of a gated MLP's first projection.
+pub(super) fn gate_up_rows(stored: GateUp, width: usize) -> Vec<Part> {
+    match stored {
+        GateUp::Separate => vec![channels(width, 1)],
+        GateUp::Concatenated => vec![channels(width, 1); 2],
+        GateUp::Interleaved => vec![channels(width, 2)],
+    }
+}
+
+pub(super) fn channels(count: usize, len: usize) -> Part {
     Part { unit: Unit::Channel, count, len }
 }
 
+/// Queries, keys and values, as the convolution has them.
+pub(super) fn conv_channels(net: &DeltaNet) -> Vec<Part> {
+    let keys = Part { unit: Unit::DeltaHead, count: net.key_heads, len: net.key_dim };
+    [vec![keys; 2], value_heads(net, net.value_dim)].concat()
+}
+
 /// `len` elements for each value head, grouped by the key head that it reads.
-fn value_heads(net: &DeltaNet, len: usize) -> Vec<Part> {
+pub(super) fn value_heads(net: &DeltaNet, len: usize) -> Vec<Part> {
     let (per_key_head, part) = (net.value_heads / net.key_heads, Part { unit: Unit::DeltaHead, count: net.key_heads, len });
     if net.tiled { vec![part; per_key_head] } else { vec![Part { len: per_key_head * len, ..part }] }
 }

@@ -3,8 +3,11 @@
 use super::{GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Norm, Weight};
 
 impl ModelSpec {
-    /// Every tensor that the model needs, once, layer by layer.
+    /// Every tensor that the model needs, once, layer by layer. Of the ranks, only the leader needs those outside the layers.
     pub fn weights(&self) -> Vec<&Weight> {
+        if !self.placement.rank.is_leader() {
+            return self.layers.iter().flat_map(Layer::weights).collect();
+        }
         let mut all: Vec<&Weight> = self.embedding.tensors().chain(&self.positions).collect();
         all.extend(self.layers.iter().flat_map(Layer::weights));
         all.extend(self.norm.tensors().chain(self.head.iter().flat_map(Linear::tensors)));

@@ -1,6 +1,8 @@
 //! A weight of the spec, and how tensor parallelism may split it (Megatron-LM, arXiv 1909.08053, section 3).
 //!
-//! Says where a weight can be cut, not which rank gets which piece.
+//! [`Shard`] says where a weight can be cut. `split` decides which rank gets which piece, and notes it as a [`Cut`].
+
+use std::ops::Range;
 
 /// One tensor of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -8,10 +10,44 @@
 pub struct Weight {
     /// The canonical name, as [`Checkpoint::tensor`](crate::Checkpoint::tensor) takes it.
     pub name: String,
-    /// Outermost side first; a matrix is `[out, in]`.
+    /// Outermost side first; a matrix is `[out, in]`. With a `cut`, the shape of what is left.
     pub shape: Vec<usize>,
     /// How it is split between ranks.
     pub shard: Shard,
+    /// In a rank's spec, the slice of the stored tensor that the rank holds. `None`: all of it.
+    pub cut: Option<Cut>,
+}
+
+/// Some rows or columns of a tensor, joined in order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Cut {
+    /// Which side is cut.
+    pub axis: Axis,
+    /// Ascending, none empty.
+    pub ranges: Vec<Range<usize>>,
+}
+
+/// A side of a tensor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Axis {
+    /// The first.
+    Rows,
+    /// The second of a matrix.
+    Columns,
+}
+
+impl Cut {
+    /// Rows or columns that are left.
+    pub fn count(&self) -> usize {
+        self.ranges.iter().map(Range::len).sum()
+    }
+
+    /// Whether it goes through blocks of so many neighbouring numbers of a row.
+    pub fn splits_blocks(&self, numbers: usize) -> bool {
+        self.axis == Axis::Columns && self.ranges.iter().any(|range| range.start % numbers != 0 || range.end % numbers != 0)
+    }
 }
 
 /// How a weight is split between ranks. The parts of an axis lie one after another and cover it; each is split by itself.

@@ -14,12 +14,18 @@ pub(crate) trait Bytes {
 }
 
 pub(crate) struct Model<B: Backend> {
+    pub(crate) layers: Vec<Layer<B>>,
+    /// `None` on all ranks but the leader.
+    pub(crate) ends: Option<Ends<B>>,
+}
+
+/// What comes before the first layer and after the last.
+pub(crate) struct Ends<B: Backend> {
     /// `[vocab, hidden]`.
     pub(crate) embedding: B::Linear,
     pub(crate) embedding_scale: Option<f64>,
     /// `[positions, hidden]`, where positions are learned.
     pub(crate) positions: Option<B::Floats>,
-    pub(crate) layers: Vec<Layer<B>>,
     pub(crate) norm: Norm<B>,
     /// `None` where it is the embedding.
     pub(crate) head: Option<B::Linear>,
@@ -127,21 +133,25 @@ pub(crate) struct Moe<B: Backend> {
     /// Added to the scores, for the choice only.
     pub(crate) score_bias: Option<B::Floats>,
     pub(crate) experts: B::Experts,
+    /// The router's index of the first of `experts`.
+    pub(crate) first_expert: usize,
     pub(crate) shared: Option<GatedMlp<B>>,
     /// `[1, hidden]`: its sigmoid weighs the shared expert.
     pub(crate) shared_gate: Option<B::Router>,
 }
 
-impl<B: Backend> Model<B> {
+impl<B: Backend> Ends<B> {
     /// The LM head, `[vocab, hidden]`.
     pub(crate) fn head(&self) -> &B::Linear {
         self.head.as_ref().unwrap_or(&self.embedding)
     }
+}
 
+impl<B: Backend> Model<B> {
     /// Bytes of weights that a decode step of one row reads.
     pub(crate) fn decode_bytes(&self) -> usize {
         let layer = |layer: &Layer<B>| layer.mixer.bytes() + layer.output.bytes() + layer.mlp.decode_bytes();
-        self.layers.iter().map(layer).sum::<usize>() + self.head().bytes()
+        self.layers.iter().map(layer).sum::<usize>() + self.ends.as_ref().map_or(0, |ends| ends.head().bytes())
     }
 }
 

@@ -11,11 +11,10 @@ use std::ops::Range;
 use std::sync::OnceLock;
 
 use millrace_checkpoint::ModelSpec;
+use millrace_checkpoint::spec::KvShard;
 use millrace_core::layout::KvLayout;
-use millrace_kernels::attention::merge_with_sinks;
-use millrace_kernels::{
-    AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, KvSlab, RowPart, Team, context_of, paged_part,
-};
+use millrace_kernels::attention::{HeadRange, merge_with_sinks, paged_part_of_heads};
+use millrace_kernels::{AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, KvSlab, RowPart, Team, context_of};
 use tch::{Device, Tensor};
 
 use crate::backend::{Row, attention_shape};
@@ -31,7 +30,10 @@ const PARTS_MAX: usize = 1 << 22;
 
 /// The attention of one model.
 pub(crate) struct Attention {
+    /// Of this rank's heads.
     shape: DecodeShape,
+    /// Where they are in a cell.
+    range: HeadRange,
     layout: KvLayout,
     /// Of each layer.
     windows: Vec<Option<usize>>,
@@ -53,7 +55,7 @@ pub(crate) struct LayerStep<'a> {
     pub(crate) batch: &'a Batch<'a>,
     /// Queries, keys and values, `[tokens, qkv_heads, head_dim]`.
     pub(crate) qkv: &'a [f32],
-    /// Where the KV is, and under which layer.
+    /// Where the KV is, and under which of the model's layers.
     pub(crate) slab: &'a KvSlab,
     pub(crate) layer: usize,
     pub(crate) team: &'a Team,
@@ -183,13 +185,15 @@ impl<'a> Batch<'a> {
 }
 
 impl Attention {
-    pub(crate) fn new(spec: &ModelSpec, dtype: Dtype, layout: KvLayout, batch_invariant: bool) -> Self {
+    pub(crate) fn new(spec: &ModelSpec, dtype: Dtype, whole: KvLayout, batch_invariant: bool) -> Self {
+        let shard = KvShard::new(spec, whole);
+        let (layout, range) = (shard.layout(), HeadRange::new(shard.kv_heads(), whole.kv_heads.into()));
         let shape = attention_shape(spec, layout);
         assert_eq!(shape.cell_bytes(), layout.cell_bytes(), "kernels and layout mean the same cell");
         let windows = spec.windows();
         let halves = dtype == Dtype::Bf16 && shape.element != Element::F32;
-        let chunk_kernel = (halves && Isa::best() != Isa::Portable).then(ChunkAttention::default);
-        Self { shape, layout, windows, dtype, batch_invariant, libtorch_threads: true, chunk_kernel, parts: Vec::new() }
+        let chunk_kernel = (halves && Isa::best() != Isa::Portable).then(|| ChunkAttention::of_heads(range));
+        Self { shape, range, layout, windows, dtype, batch_invariant, libtorch_threads: true, chunk_kernel, parts: Vec::new() }
     }
 
     /// Vectors of one token together: queries and what is cached.
@@ -226,8 +230,9 @@ impl Attention {
     /// `kv`: keys then values of one token, `[2 kv_heads, head_dim]`, or its latent, which is the order of the cell's outer sides.
     fn store_token(&self, cell: &mut [u8], offset: usize, kv: &[f32]) {
         let (block, bytes) = (self.shape.block_tokens, self.shape.vector_bytes());
-        for (head, numbers) in kv.chunks_exact(self.shape.head_dim).enumerate() {
-            self.shape.element.write(numbers, &mut cell[(head * block + offset) * bytes..][..bytes]);
+        for (index, numbers) in kv.chunks_exact(self.shape.head_dim).enumerate() {
+            let run = self.range.run(index / self.shape.kv_heads, index % self.shape.kv_heads);
+            self.shape.element.write(numbers, &mut cell[(run * block + offset) * bytes..][..bytes]);
         }
     }
 
@@ -302,7 +307,7 @@ impl Attention {
         failed.into_inner().map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Part `index` of the batch, as [`paged_part`] gives it. Part `next` is prefetched.
+    /// Part `index` of the batch, as [`paged_part_of_heads`] gives it. Part `next` is prefetched.
     fn part(&self, step: &LayerStep<'_>, index: usize, next: Option<usize>, sums: &mut [f32]) -> Result<(), AttentionError> {
         let LayerStep { batch, qkv, slab, layer, .. } = *step;
         let shape = &self.shape;
@@ -320,7 +325,7 @@ impl Attention {
         let of_part = |position: usize| position.saturating_sub(first * shape.block_tokens).min(cells.len() * shape.block_tokens);
         let context = of_part(single.context.start)..of_part(single.context.end);
         let query = &qkv[single.token * self.qkv_width()..][..shape.heads * shape.head_dim];
-        paged_part(Isa::best(), shape, &RowPart { query, cells: &cells, context, ahead: &ahead }, sums)
+        paged_part_of_heads(Isa::best(), (shape, self.range), &RowPart { query, cells: &cells, context, ahead: &ahead }, sums)
     }
 
     /// Some query heads of one KV head for one row of several tokens: `[some, tokens, value_dim]`.
@@ -348,7 +353,7 @@ impl Attention {
 
     /// Keys and values of one KV head over what a row sees, in the type of the activations: `[parts, 1, context, head_dim]`.
     fn gather(&self, step: &LayerStep<'_>, placed: &Placed<'_>, kv_head: usize) -> Result<Tensor, ModelError> {
-        let DecodeShape { kv_heads, head_dim, block_tokens, element, .. } = self.shape;
+        let DecodeShape { head_dim, block_tokens, element, .. } = self.shape;
         let (end, vector, parts) = (placed.row.end() as usize, self.shape.vector_bytes(), self.layout.parts.count());
         let context = end - placed.from;
         let mut bytes = vec![0u8; parts * context * vector];
@@ -358,7 +363,7 @@ impl Attention {
             let first = index * block_tokens;
             let span = (context - first).min(block_tokens) * vector;
             for (part, to) in bytes.chunks_exact_mut(context * vector).enumerate() {
-                let from = (part * kv_heads + kv_head) * block_tokens * vector;
+                let from = self.range.run(part, kv_head) * block_tokens * vector;
                 to[first * vector..][..span].copy_from_slice(&cell[from..from + span]);
             }
         }
@@ -416,6 +421,7 @@ mod tests {
         };
         Attention {
             shape,
+            range: HeadRange::all(&shape),
             layout,
             windows: vec![None],
             dtype: Dtype::F32,

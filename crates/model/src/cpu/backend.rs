@@ -3,24 +3,24 @@
 use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
-use millrace_checkpoint::spec::Rotary;
+use millrace_checkpoint::spec::{KvShard, Rotary};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::{Into, KvSlab, Matrix, Team, elementwise};
-use tch::NoGradGuard;
+use tch::{Device, Kind, NoGradGuard, Tensor};
 
 use crate::backend::recurrent::{self, Segment};
-use crate::backend::weights::{DeltaNet, FeedForward, GatedMlp, Heads, Latent, Layer, Mixer, Mlp, Model, Moe, Norm};
-use crate::backend::{Backend, PassInput};
+use crate::backend::weights::{DeltaNet, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, Mixer, Mlp, Model, Moe, Norm};
+use crate::backend::{Backend, Collective, PassInput, Row};
 use crate::cpu::ALONE_MAX;
 use crate::cpu::attend::{Attention, Batches, LayerStep};
 use crate::cpu::delta::States;
-use crate::cpu::feed::{MlpNorms, project_add};
+use crate::cpu::feed::{Exit, project_add};
 use crate::cpu::latent::Absorbed;
 use crate::cpu::linear::{Linear, Loader};
 use crate::cpu::matmul::{Between, Multiplier, sized};
 use crate::cpu::rope::Angles;
 use crate::sampler::Output;
-use crate::{ModelError, Settings};
+use crate::{ModelError, Settings, tensors};
 
 pub(crate) struct Cpu {
     ropes: Vec<Rotary>,
@@ -30,6 +30,9 @@ pub(crate) struct Cpu {
     multiplier: Multiplier,
     scratch: Scratch,
     slab: Arc<KvSlab>,
+    shard: KvShard,
+    group: Option<Box<dyn Collective>>,
+    hidden_size: usize,
 }
 
 /// Activations, kept from step to step. Each pass writes them before it reads them.
@@ -41,7 +44,7 @@ struct Scratch {
     /// Output gates of attention; empty where the layer has none.
     gates: Vec<f32>,
     attended: Vec<f32>,
-    /// The output projection, where it is normalised.
+    /// The output projection, where it is summed over ranks or normalised.
     projected: Vec<f32>,
     between: Between,
 }
@@ -68,7 +71,15 @@ impl Cpu {
             multiplier: Multiplier::new(compute, dtype),
             scratch: Scratch::default(),
             slab: slab.clone(),
+            shard: KvShard::new(spec, layout),
+            group: None,
+            hidden_size: spec.hidden_size,
         }
+    }
+
+    /// With the ranks that share its layers.
+    pub(crate) fn in_group(self, group: Option<Box<dyn Collective>>) -> Self {
+        Self { group, ..self }
     }
 
     /// Decides which matmuls LibTorch runs, and makes its copy of their weights.
@@ -76,7 +87,7 @@ impl Cpu {
         let (Self { multiplier, attention, slab, .. }, weight_bytes) = (self, model.decode_bytes());
         let pool_bytes = (slab.cell_bytes() * slab.layers() * slab.whole_slots()) as u64;
         let layers = model.layers.iter_mut().map(Layer::linears).collect();
-        let head = model.head.as_mut().unwrap_or(&mut model.embedding);
+        let head = model.ends.as_mut().map(|ends| ends.head.as_mut().unwrap_or(&mut ends.embedding));
         attention.libtorch_threads = multiplier.choose(loader, layers, head, pool_bytes)?;
         if !attention.libtorch_threads {
             tch::set_num_threads(1);
@@ -88,8 +99,47 @@ impl Cpu {
 
     /// Writes the keys and values in [`Scratch::qkv`] to the layer's pages.
     fn store(&self, pass: &Pass<'_>, layer: usize) {
-        let (batch, team) = (pass.batches.of(layer, &self.attention), self.team());
+        let (batch, layer, team) = (pass.batches.of(layer, &self.attention), self.page_of(layer), self.team());
         self.attention.store(&LayerStep { batch, qkv: &self.scratch.qkv, slab: &self.slab, layer, team, sinks: None });
+    }
+
+    /// The slab's index of one of this rank's layers.
+    fn page_of(&self, layer: usize) -> usize {
+        self.shard.layers().start + layer
+    }
+
+    /// Fills [`Scratch::hidden`], which has its size, with the embeddings of the tokens.
+    fn look_up(&mut self, rows: &[Row], ends: &Ends<Self>) {
+        let places = rows.iter().flat_map(|row| row.tokens.iter().copied().zip(row.start..));
+        let places: Vec<(usize, usize)> = places.map(|(token, position)| (token as usize, position as usize)).collect();
+        let (matrix, width): (&Matrix, _) = (&ends.embedding.matrix, self.hidden_size);
+        let (positions, scale) = (ends.positions.as_deref(), ends.embedding_scale.map(|scale| scale as f32));
+        self.multiplier.products.team().chunks(&mut self.scratch.hidden, width, ALONE_MAX / width, |index, out| {
+            let (token, position) = places[index];
+            matrix.row(token, out);
+            if let Some(scale) = scale {
+                out.iter_mut().for_each(|x| *x *= scale);
+            }
+            if let Some(positions) = positions {
+                elementwise::add(out, &positions[position * width..][..width]);
+            }
+        });
+    }
+
+    fn load_hidden(&mut self, hidden: &Tensor) -> Result<(), ModelError> {
+        self.scratch.hidden.resize(hidden.numel(), 0.0);
+        Ok(hidden.f_copy_data(&mut self.scratch.hidden, hidden.numel())?)
+    }
+
+    /// The logits of all of [`Scratch::hidden`].
+    fn output(&mut self, ends: &Ends<Self>) -> Result<Output, ModelError> {
+        let (head, rows) = (ends.head(), self.scratch.hidden.len() / self.hidden_size);
+        let mut logits = vec![0.0; rows * head.matrix.rows()];
+        self.multiplier.multiply(&self.scratch.hidden, Some(ends.norm.get()), head, Into::Set(&mut logits))?;
+        if let Some(cap) = ends.logit_softcap.map(|cap| cap as f32) {
+            logits.iter_mut().for_each(|logit| *logit = cap * (*logit / cap).tanh());
+        }
+        Ok(Output::of_logits(rows, logits))
     }
 }
 
@@ -118,24 +168,22 @@ impl Backend for Cpu {
         })
     }
 
-    fn embed(&mut self, pass: &mut Pass<'_>, model: &Model<Self>) -> Result<(), ModelError> {
-        let places = pass.input.rows.iter().flat_map(|row| row.tokens.iter().copied().zip(row.start..));
-        let places: Vec<(usize, usize)> = places.map(|(token, position)| (token as usize, position as usize)).collect();
-        let matrix: &Matrix = &model.embedding.matrix;
-        let (width, hidden) = (matrix.columns(), &mut self.scratch.hidden);
-        hidden.resize(places.len() * width, 0.0);
-        let (positions, scale) = (model.positions.as_deref(), model.embedding_scale.map(|scale| scale as f32));
-        self.multiplier.products.team().chunks(hidden, width, ALONE_MAX / width, |index, out| {
-            let (token, position) = places[index];
-            matrix.row(token, out);
-            if let Some(scale) = scale {
-                out.iter_mut().for_each(|x| *x *= scale);
-            }
-            if let Some(positions) = positions {
-                elementwise::add(out, &positions[position * width..][..width]);
-            }
-        });
-        Ok(())
+    fn embed(&mut self, pass: &mut Pass<'_>, ends: Option<&Ends<Self>>) -> Result<(), ModelError> {
+        self.scratch.hidden.resize(pass.batches.tokens() * self.hidden_size, 0.0);
+        match ends {
+            Some(ends) => self.look_up(pass.input.rows, ends),
+            None => self.scratch.hidden.fill(0.0),
+        }
+        self.group.as_ref().map_or(Ok(()), |group| group.all_reduce_f32(&mut self.scratch.hidden))
+    }
+
+    fn set_hidden(&mut self, _: &mut Pass<'_>, hidden: Tensor) -> Result<(), ModelError> {
+        self.load_hidden(&hidden)
+    }
+
+    fn hidden(&mut self, pass: &mut Pass<'_>) -> Result<Tensor, ModelError> {
+        let shape = [pass.batches.tokens() as i64, self.hidden_size as i64];
+        tensors::from_f32(&self.scratch.hidden, &shape, Kind::Float, Device::Cpu)
     }
 
     fn qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError> {
@@ -153,8 +201,10 @@ impl Backend for Cpu {
     }
 
     fn delta_net(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, net: &DeltaNet<Self>) -> Result<(), ModelError> {
+        let page = self.page_of(layer.index);
+        let runs = self.group.is_some().then(|| self.shard.runs(page));
         let Scratch { hidden, qkv, between, .. } = &mut self.scratch;
-        let states = States { segments: &pass.segments, slab: &self.slab, layer: layer.index };
+        let states = States { segments: &pass.segments, slab: &self.slab, layer: page, runs };
         net.mix((hidden, layer.input_norm.get()), states, &mut self.multiplier, between, qkv)
     }
 
@@ -172,10 +222,11 @@ impl Backend for Cpu {
     }
 
     fn attend(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, sinks: Option<&Vec<f32>>) -> Result<(), ModelError> {
+        let page = self.page_of(layer.index);
         let Self { attention, multiplier, scratch: Scratch { qkv, gates, attended, .. }, slab, .. } = self;
         let (batch, team) = (pass.batches.of(layer.index, attention), multiplier.products.team());
         let attended = sized(attended, pass.batches.tokens() * attention.out_width());
-        attention.attend(&LayerStep { batch, qkv, slab, layer: layer.index, team, sinks: sinks.map(Vec::as_slice) }, attended)?;
+        attention.attend(&LayerStep { batch, qkv, slab, layer: page, team, sinks: sinks.map(Vec::as_slice) }, attended)?;
         attended.iter_mut().zip(&*gates).for_each(|(x, gate)| *x /= 1.0 + (-gate).exp());
         gates.clear();
         pass.attended_len = Some(attended.len());
@@ -191,26 +242,27 @@ impl Backend for Cpu {
     fn project_add(&mut self, pass: &mut Pass<'_>, output: &Linear, norm: Option<&Norm<Self>>) -> Result<(), ModelError> {
         let Scratch { hidden, qkv, attended, projected, .. } = &mut self.scratch;
         let mixed = pass.attended_len.take().map_or(&qkv[..], |len| &attended[..len]);
-        project_add(hidden, (mixed, output), norm.map(Norm::get), &mut self.multiplier, projected)
+        let exit = Exit { group: self.group.as_deref(), norm: norm.map(Norm::get) };
+        project_add(hidden, (mixed, output), exit, &mut self.multiplier, projected)
     }
 
     fn mlp_add(&mut self, _: &mut Pass<'_>, layer: &Layer<Self>, mlp: &Mlp<Self>) -> Result<(), ModelError> {
-        mlp.add(&mut self.scratch.hidden, layer.mlp_norms(), &mut self.multiplier, &mut self.scratch.between)
+        mlp.add(&mut self.scratch.hidden, layer.around_mlp(self.group.as_deref()), &mut self.multiplier, &mut self.scratch.between)
     }
 
     fn moe_add(&mut self, _: &mut Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError> {
-        moe.add(&mut self.scratch.hidden, layer.mlp_norms(), &mut self.multiplier, &mut self.scratch.between)
+        moe.add(&mut self.scratch.hidden, layer.around_mlp(self.group.as_deref()), &mut self.multiplier, &mut self.scratch.between)
     }
 
-    fn logits(&mut self, pass: &mut Pass<'_>, model: &Model<Self>) -> Result<(), ModelError> {
-        let (head, rows) = (model.head(), pass.batches.tokens());
-        let mut logits = vec![0.0; rows * head.matrix.rows()];
-        self.multiplier.multiply(&self.scratch.hidden, Some(model.norm.get()), head, Into::Set(&mut logits))?;
-        if let Some(cap) = model.logit_softcap.map(|cap| cap as f32) {
-            logits.iter_mut().for_each(|logit| *logit = cap * (*logit / cap).tanh());
-        }
-        pass.output = Output::of_logits(rows, logits);
+    fn logits(&mut self, pass: &mut Pass<'_>, ends: &Ends<Self>) -> Result<(), ModelError> {
+        pass.output = self.output(ends)?;
         Ok(())
+    }
+
+    fn head(&mut self, _: &[Row], hidden: &Tensor, ends: &Ends<Self>) -> Result<Output, ModelError> {
+        let _no_grad = tch::no_grad_guard();
+        self.load_hidden(hidden)?;
+        self.output(ends)
     }
 
     fn finish(&mut self, pass: Pass<'_>, _: &mut dyn FnMut(u16)) -> Result<Output, ModelError> {
@@ -233,8 +285,9 @@ impl Pass<'_> {
 }
 
 impl Layer<Cpu> {
-    fn mlp_norms(&self) -> MlpNorms<'_> {
-        MlpNorms { input: self.mlp_norm.get(), output: self.mlp_output_norm.as_ref().map(Norm::get) }
+    /// The norm before the MLP, and what follows it.
+    fn around_mlp<'a>(&'a self, group: Option<&'a dyn Collective>) -> (millrace_kernels::Norm<'a>, Exit<'a>) {
+        (self.mlp_norm.get(), Exit { group, norm: self.mlp_output_norm.as_ref().map(Norm::get) })
     }
 
     /// The linear layers that LibTorch may multiply: those that see all tokens.

@@ -1,6 +1,7 @@
 //! A Gated DeltaNet layer on the CPU. Source: transformers' `modeling_qwen3_5.py`.
 
 use millrace_checkpoint::DeltaNet as Shape;
+use millrace_checkpoint::spec::PageRun;
 use millrace_kernels::{Into, Isa, KvSlab, Norm, Team, delta, elementwise};
 
 use crate::ModelError;
@@ -15,6 +16,8 @@ pub(crate) struct States<'a> {
     pub(crate) segments: &'a [Segment],
     pub(crate) slab: &'a KvSlab,
     pub(crate) layer: usize,
+    /// The rank's runs of a page; `None` if it has the whole state.
+    pub(crate) runs: Option<&'a [PageRun]>,
 }
 
 impl DeltaNet<Cpu> {
@@ -52,6 +55,9 @@ impl DeltaNet<Cpu> {
 impl States<'_> {
     /// Has `update` take the matrices and the convolution's history from before a segment to after it, in the segment's page.
     fn advance(&self, segment: &Segment, shape: &Shape, update: impl FnOnce(&mut [f32], &mut [f32])) -> Result<(), ModelError> {
+        if let Some(runs) = self.runs {
+            return self.advance_runs(segment, (shape, runs), update);
+        }
         let bytes = shape.state_bytes();
         let mut page = self.slab.write(segment.slot, self.layer);
         match segment.from {
@@ -59,19 +65,46 @@ impl States<'_> {
             Some(from) if from != segment.slot => page[..bytes].copy_from_slice(&self.slab.read(from, self.layer)[..bytes]),
             Some(_) => {}
         }
-        let state: &mut [f32] = bytemuck::cast_slice_mut(&mut page[..bytes]);
-        let (seen, state) = state.split_last_mut().expect("a state ends with its count of tokens");
-        // Unlike KV, a state cannot be rewound: computing a position twice would silently give another result.
-        if *seen != segment.positions.start as f32 {
-            let what =
-                format!("starts at position {}, but its recurrent state is that of position {seen}", segment.positions.start);
-            return Err(ModelError::Row { row: segment.row, what });
+        advance_state(bytemuck::cast_slice_mut(&mut page[..bytes]), segment, shape, update)
+    }
+
+    /// The same on a copy of the rank's runs, while other ranks work on theirs. One of them owns and checks the count of tokens.
+    fn advance_runs(
+        &self,
+        segment: &Segment,
+        (shape, runs): (&Shape, &[PageRun]),
+        update: impl FnOnce(&mut [f32], &mut [f32]),
+    ) -> Result<(), ModelError> {
+        let owned = || runs.iter().filter(|run| run.owned).map(|run| (run.host.clone(), run.local..run.local + run.host.len()));
+        let mut state = vec![0.0; shape.state_lens().iter().sum()];
+        *state.last_mut().expect("a state ends with its count of tokens") = segment.positions.start as f32;
+        if let Some(from) = segment.from {
+            let (page, bytes) = (self.slab.read(from, self.layer), bytemuck::cast_slice_mut::<f32, u8>(&mut state));
+            owned().for_each(|(host, local)| bytes[local].copy_from_slice(&page[host]));
         }
-        let (matrices, history) = state.split_at_mut(shape.state_lens()[0]);
-        update(matrices, history);
-        *seen = segment.positions.end as f32;
+        advance_state(&mut state, segment, shape, update)?;
+        let (mut page, bytes) = (self.slab.write(segment.slot, self.layer), bytemuck::cast_slice::<f32, u8>(&state));
+        owned().for_each(|(host, local)| page[host].copy_from_slice(&bytes[local]));
         Ok(())
     }
+}
+
+fn advance_state(
+    state: &mut [f32],
+    segment: &Segment,
+    shape: &Shape,
+    update: impl FnOnce(&mut [f32], &mut [f32]),
+) -> Result<(), ModelError> {
+    let (seen, state) = state.split_last_mut().expect("a state ends with its count of tokens");
+    // Unlike KV, a state cannot be rewound: computing a position twice would silently give another result.
+    if *seen != segment.positions.start as f32 {
+        let what = format!("starts at position {}, but its recurrent state is that of position {seen}", segment.positions.start);
+        return Err(ModelError::Row { row: segment.row, what });
+    }
+    let (matrices, history) = state.split_at_mut(shape.state_lens()[0]);
+    update(matrices, history);
+    *seen = segment.positions.end as f32;
+    Ok(())
 }
 
 impl DeltaRule<Cpu> {

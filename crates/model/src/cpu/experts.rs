@@ -5,12 +5,12 @@
 //! the order of their numbers, so its neighbours change nothing.
 
 use millrace_checkpoint::{Experts as Shape, Groups, Router, Score};
-use millrace_kernels::{Into, Team, elementwise};
+use millrace_kernels::{Into, Norm, Team, elementwise};
 
 use crate::ModelError;
 use crate::backend::weights::{Bytes, GatedMlp, Moe, ROUTER_SUM_EPS};
 use crate::cpu::attend::rows_of;
-use crate::cpu::feed::MlpNorms;
+use crate::cpu::feed::Exit;
 use crate::cpu::matmul::{Between, Multiplier, sized};
 use crate::cpu::{ALONE_MAX, Cpu};
 
@@ -21,11 +21,11 @@ impl Bytes for Vec<GatedMlp<Cpu>> {
 }
 
 impl Moe<Cpu> {
-    /// `hidden += shared(norm(hidden)) + sum over a token's experts of weight * expert(norm(hidden))`. An output norm takes that whole sum.
+    /// `hidden += shared(norm(hidden)) + sum over a token's experts of weight * expert(norm(hidden))`. That whole sum goes through `exit`.
     pub(crate) fn add(
         &self,
         hidden: &mut [f32],
-        MlpNorms { input: norm, output: output_norm }: MlpNorms<'_>,
+        (norm, exit): (Norm<'_>, Exit<'_>),
         multiplier: &mut Multiplier,
         [gated, own, sum]: &mut Between,
     ) -> Result<(), ModelError> {
@@ -45,8 +45,8 @@ impl Moe<Cpu> {
         });
         // So is one whose output cannot go straight to `hidden`.
         let shared_weights =
-            shared_weights.or_else(|| output_norm.map(|_| (0..hidden.len() / width).map(|token| (token, 1.0)).collect()));
-        let weighted = self.experts.iter().zip(&chosen).chain(self.shared.iter().zip(&shared_weights));
+            shared_weights.or_else(|| (!exit.is_direct()).then(|| (0..hidden.len() / width).map(|token| (token, 1.0)).collect()));
+        let weighted = self.experts.iter().zip(&chosen[self.first_expert..]).chain(self.shared.iter().zip(&shared_weights));
         let sum = sized(sum, hidden.len());
         multiplier.products.team().chunks(sum, width, alone, |_, sum| sum.fill(0.0));
         for (expert, tokens) in weighted.filter(|(_, tokens)| !tokens.is_empty()) {
@@ -66,14 +66,7 @@ impl Moe<Cpu> {
         if let (Some(shared), None) = (&self.shared, &shared_weights) {
             shared.add(hidden, norm, multiplier, gated)?;
         }
-        if let Some(norm) = output_norm {
-            let isa = multiplier.products.isa();
-            multiplier.products.team().chunks(sum, width, alone, |_, sum| elementwise::norm(isa, norm, sum));
-        }
-        multiplier.products.team().chunks(hidden, width, alone, |token, hidden| {
-            elementwise::add(hidden, &sum[token * width..][..width]);
-        });
-        Ok(())
+        exit.add(hidden, (sum, width), multiplier)
     }
 }
 

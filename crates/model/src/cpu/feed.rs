@@ -4,57 +4,85 @@ use millrace_checkpoint::{Activation, GateUp};
 use millrace_kernels::{Into, Isa, Norm, elementwise};
 
 use crate::ModelError;
+use crate::backend::Collective;
 use crate::backend::weights::{GatedMlp, Mlp};
 use crate::cpu::linear::Linear;
 use crate::cpu::matmul::{Between, Multiplier, sized};
 use crate::cpu::{ALONE_MAX, Cpu};
 
-/// The norms before and, in a sandwich, after an MLP.
+/// What happens to the output of a mixer or an MLP before it is added to the hidden states.
 #[derive(Clone, Copy)]
-pub(crate) struct MlpNorms<'a> {
-    pub(crate) input: Norm<'a>,
-    pub(crate) output: Option<Norm<'a>>,
+pub(crate) struct Exit<'a> {
+    /// First it is summed over these ranks.
+    pub(crate) group: Option<&'a dyn Collective>,
+    /// Then it goes through a sandwich norm.
+    pub(crate) norm: Option<Norm<'a>>,
+}
+
+impl Exit<'_> {
+    /// Whether nothing does, so that a matmul can add to the hidden states itself.
+    pub(crate) fn is_direct(&self) -> bool {
+        self.group.is_none() && self.norm.is_none()
+    }
+
+    /// Takes `out`, rows of `width`, this way into `hidden`.
+    pub(crate) fn add(
+        self,
+        hidden: &mut [f32],
+        (out, width): (&mut [f32], usize),
+        multiplier: &Multiplier,
+    ) -> Result<(), ModelError> {
+        let (team, isa, alone) = (multiplier.products.team(), multiplier.products.isa(), ALONE_MAX / width);
+        if let Some(group) = self.group {
+            group.all_reduce_f32(out)?;
+        }
+        if let Some(norm) = self.norm {
+            team.chunks(out, width, alone, |_, out| elementwise::norm(isa, norm, out));
+        }
+        team.chunks(hidden, width, alone, |token, hidden| elementwise::add(hidden, &out[token * width..][..width]));
+        Ok(())
+    }
 }
 
 impl Mlp<Cpu> {
-    /// `hidden += output_norm(mlp(input_norm(hidden)))`.
+    /// `hidden += exit(mlp(norm(hidden)))`.
     pub(crate) fn add(
         &self,
         hidden: &mut [f32],
-        norms: MlpNorms<'_>,
+        (norm, exit): (Norm<'_>, Exit<'_>),
         multiplier: &mut Multiplier,
         [activated, out, _]: &mut Between,
     ) -> Result<(), ModelError> {
         let input = match self {
-            Self::Gated(mlp) if norms.output.is_none() => return mlp.add(hidden, norms.input, multiplier, activated),
-            Self::Gated(mlp) => (mlp.gate(hidden, norms.input, multiplier, activated)?, &mlp.down),
+            Self::Gated(mlp) if exit.is_direct() => return mlp.add(hidden, norm, multiplier, activated),
+            Self::Gated(mlp) => (mlp.gate(hidden, norm, multiplier, activated)?, &mlp.down),
             Self::Gelu { up, down } => {
                 let width = up.matrix.rows();
                 let activated = sized(activated, hidden.len() / up.matrix.columns() * width);
-                multiplier.multiply(hidden, Some(norms.input), up, Into::Set(activated))?;
+                multiplier.multiply(hidden, Some(norm), up, Into::Set(activated))?;
                 let isa = multiplier.products.isa();
                 multiplier.products.team().chunks(activated, width, 1, |_, row| elementwise::gelu(isa, row));
                 (&*activated, down)
             }
         };
-        project_add(hidden, input, norms.output, multiplier, out)
+        project_add(hidden, input, exit, multiplier, out)
     }
 }
 
-/// `hidden += norm(linear(x))`. Without a norm the matmul adds to `hidden` itself; with one, `out` is scratch.
+/// `hidden += exit(linear(x))`. `out` is scratch.
 pub(crate) fn project_add(
     hidden: &mut [f32],
     (x, linear): (&[f32], &Linear),
-    norm: Option<Norm<'_>>,
+    exit: Exit<'_>,
     multiplier: &mut Multiplier,
     out: &mut Vec<f32>,
 ) -> Result<(), ModelError> {
-    let Some(norm) = norm else { return multiplier.multiply(x, None, linear, Into::Add(hidden)) };
-    let (out, width, isa) = (sized(out, hidden.len()), linear.matrix.rows(), multiplier.products.isa());
+    if exit.is_direct() {
+        return multiplier.multiply(x, None, linear, Into::Add(hidden));
+    }
+    let out = sized(out, hidden.len());
     multiplier.multiply(x, None, linear, Into::Set(out))?;
-    multiplier.products.team().chunks(out, width, ALONE_MAX / width, |_, out| elementwise::norm(isa, norm, out));
-    elementwise::add(hidden, out);
-    Ok(())
+    exit.add(hidden, (out, linear.matrix.rows()), multiplier)
 }
 
 impl GatedMlp<Cpu> {

@@ -24,7 +24,7 @@ pub(crate) struct Linear {
     /// `[out]`.
     pub(crate) bias: Option<Vec<f32>>,
     /// The tensors it was made of.
-    pub(crate) names: Vec<String>,
+    pub(crate) weights: Vec<Weight>,
 }
 
 impl Linear {
@@ -63,14 +63,13 @@ pub(crate) struct Loader<'a> {
 
 impl backend::Loader<Cpu> for Loader<'_> {
     fn linear(&self, linear: &spec::Linear) -> Result<Linear, ModelError> {
-        let names: Vec<String> = linear.weights.iter().map(|weight| weight.name.clone()).collect();
-        let matrix = self.matrix(&names)?;
+        let matrix = self.matrix(&linear.weights)?;
         let biases = linear.biases.iter().map(|bias| self.floats(bias)).collect::<Result<Vec<_>, _>>()?;
-        Ok(Linear { matrix, torch: None, bias: (!biases.is_empty()).then(|| biases.concat()), names })
+        Ok(Linear { matrix, torch: None, bias: (!biases.is_empty()).then(|| biases.concat()), weights: linear.weights.clone() })
     }
 
     fn floats(&self, weight: &Weight) -> Result<Vec<f32>, ModelError> {
-        Ok(self.checkpoint.tensor(&weight.name)?.to_f32())
+        Ok(self.checkpoint.weight(weight)?.to_f32())
     }
 
     fn router(&self, weight: &Weight) -> Result<Matrix, ModelError> {
@@ -118,14 +117,14 @@ impl<'a> Loader<'a> {
     }
 
     /// Packs these tensors, rows after rows.
-    fn matrix(&self, names: &[String]) -> Result<Matrix, ModelError> {
-        let read = |name: &String| if self.compute.weights == Weights::Kept { self.checkpoint.quantized(name) } else { Ok(None) };
-        let parts = names.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+    fn matrix(&self, weights: &[Weight]) -> Result<Matrix, ModelError> {
+        let read = |weight| if self.compute.weights == Weights::Kept { self.checkpoint.quantized_weight(weight) } else { Ok(None) };
+        let parts = weights.iter().map(read).collect::<Result<Vec<_>, _>>()?;
         let order = quantized::shared_order(&parts);
-        let mut matrices = names.iter().zip(parts).map(|(name, part)| match part {
+        let mut matrices = weights.iter().zip(parts).map(|(weight, part)| match part {
             Some(part) => quantized::pack(&self.packer, part, order.as_deref()),
             None => {
-                let view = self.checkpoint.tensor(name)?;
+                let view = self.checkpoint.weight_reblocked(weight, &|rows| self.reblocked(rows))?;
                 let (format, bytes) = self.kept(&view);
                 Ok(self.packer.pack(view.shape.last().copied().unwrap_or(0), &[Source { format, bytes: &bytes }])?)
             }
@@ -144,8 +143,15 @@ impl<'a> Loader<'a> {
             && self.checkpoint.tensor_names().any(|name| self.checkpoint.quantized_bytes(name).is_some())
     }
 
-    fn views(&self, names: &[String]) -> Result<Vec<TensorView<'_>>, ModelError> {
-        names.iter().map(|name| Ok(self.checkpoint.tensor(name)?)).collect()
+    /// Rows in the blocks of 32 that they would be kept in, so that a rank's slice need not fall between blocks of 256.
+    fn reblocked<'v>(&self, rows: TensorView<'v>) -> TensorView<'v> {
+        let dtype = match kept_format(rows.dtype, &rows.shape, self.compute.weights, self.dtype) {
+            Format::Q8_0 if rows.dtype != TensorType::Q8_0 => TensorType::Q8_0,
+            Format::Q4_1 if rows.dtype != TensorType::Q4_1 => TensorType::Q4_1,
+            _ => return rows,
+        };
+        let bytes = self.kept(&rows).1.into_owned();
+        TensorView { dtype, shape: rows.shape.clone(), bytes: bytes.into() }
     }
 
     /// What the own kernels keep: bits of the file where they can multiply them, else the engine's type or eight bits.
@@ -166,8 +172,9 @@ impl<'a> Loader<'a> {
     }
 
     /// The same for LibTorch, in the engine's type.
-    pub(crate) fn torch(&self, names: &[String]) -> Result<Tensor, ModelError> {
-        tensors::from_file(&self.views(names)?, self.dtype, Device::Cpu)
+    pub(crate) fn torch(&self, weights: &[Weight]) -> Result<Tensor, ModelError> {
+        let views = weights.iter().map(|weight| self.checkpoint.weight(weight)).collect::<Result<Vec<_>, _>>()?;
+        tensors::from_file(&views, self.dtype, Device::Cpu)
     }
 
     /// Rows of `columns` numbers, kept in `dtype`.
@@ -180,17 +187,20 @@ impl<'a> Loader<'a> {
     }
 }
 
-/// Estimates the memory that the weights take on a CPU, without reading them.
+/// Estimates the memory that the weights of a model or of one rank take on a CPU, without reading them.
 pub(crate) fn resident_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, compute: Compute, dtype: Dtype) -> u64 {
     // `Switch::Measured` makes LibTorch's copy only if there is memory to spare.
     let copied = matches!(compute.switch, Switch::Above(_)) && !compute.batch_invariant;
     let is_table = |weight: &Weight| spec.embedding.weights.iter().chain(&spec.positions).any(|table| table.name == weight.name);
     let bytes = |weight: &Weight| {
-        let kept = kept_format(checkpoint.tensor_type(&weight.name)?, &weight.shape, compute.weights, dtype);
+        let dequantised = weight.cut.as_ref().is_some_and(|cut| cut.splits_blocks(BLOCK));
+        let stored = checkpoint.tensor_type(&weight.name)?;
+        let stored = if dequantised && stored.block().0 > 1 { TensorType::F32 } else { stored };
+        let kept = kept_format(stored, &weight.shape, compute.weights, dtype);
         let never_copied = matches!(weight.shard, Shard::Expert(_)) || spec.head.is_some() && is_table(weight);
         let copy = if copied && !never_copied { format(dtype).block_bytes() } else { 0 };
         let blocks = weight.elements().div_ceil(BLOCK);
-        let quantized = checkpoint.quantized_bytes(&weight.name).filter(|_| compute.weights == Weights::Kept);
+        let quantized = checkpoint.quantized_weight_bytes(weight).filter(|_| compute.weights == Weights::Kept);
         Some((quantized.unwrap_or(blocks * kept.block_bytes()) + blocks * copy) as u64)
     };
     spec.weights().into_iter().filter_map(bytes).sum()

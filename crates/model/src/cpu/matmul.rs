@@ -84,7 +84,7 @@ impl Multiplier {
         &mut self,
         loader: &Loader<'_>,
         layers: Vec<Vec<&'a mut Linear>>,
-        head: &'a mut Linear,
+        mut head: Option<&'a mut Linear>,
         pool_bytes: u64,
     ) -> Result<bool, ModelError> {
         let (compute, first) = (loader.compute, layers.first().map(Vec::as_slice).unwrap_or_default());
@@ -98,12 +98,14 @@ impl Multiplier {
             Switch::Measured => {
                 let begin = Instant::now();
                 let of_layers = self.measure(loader, first, usize::MAX, begin)?;
-                (of_layers, self.measure(loader, &[&mut *head], HEAD_ROWS_MAX, begin)?[0])
+                let of_head = head.as_deref_mut().map(|head| self.measure(loader, &[head], HEAD_ROWS_MAX, begin)).transpose()?;
+                (of_layers, of_head.map_or(Choice::NEVER, |choices| choices[0]))
             }
         };
         tracing::info!(?of_layers, ?of_head, rows = ?MEASURED_ROWS, "who multiplies");
         let of_layers = layers.into_iter().flat_map(|layer| layer.into_iter().zip(&of_layers));
-        let copied: Vec<_> = of_layers.chain([(head, &of_head)]).filter(|(_, choice)| **choice != Choice::NEVER).collect();
+        let copied: Vec<_> =
+            of_layers.chain(head.map(|head| (head, &of_head))).filter(|(_, choice)| **choice != Choice::NEVER).collect();
         let numbers: usize = copied.iter().map(|(linear, _)| linear.matrix.rows() * linear.matrix.columns()).sum();
         let bytes = (numbers * self.kind.elt_size_in_bytes()) as u64;
         // The other half is for KV, steps, and whoever else is here.
@@ -113,7 +115,7 @@ impl Multiplier {
         }
         let any = !copied.is_empty();
         for (linear, choice) in copied {
-            linear.torch = Some((loader.torch(&linear.names)?, *choice));
+            linear.torch = Some((loader.torch(&linear.weights)?, *choice));
             self.same_bits_rows = (1..=self.same_bits_rows).take_while(|rows| !choice.libtorch(*rows)).count();
         }
         Ok(any)
@@ -132,7 +134,7 @@ impl Multiplier {
             return Ok(vec![Choice::NEVER; linears.len()]);
         }
         let _no_grad = tch::no_grad_guard();
-        let both = linears.iter().map(|linear| Ok((&linear.matrix, loader.torch(&linear.names)?)));
+        let both = linears.iter().map(|linear| Ok((&linear.matrix, loader.torch(&linear.weights)?)));
         let both = both.collect::<Result<Vec<_>, ModelError>>()?;
         let mut chosen = vec![[false; MEASURED_ROWS.len()]; both.len()];
         let mut last = (Duration::ZERO, 1);

@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use millrace_checkpoint::{ModelSpec, spec};
+use millrace_checkpoint::ModelSpec;
+use millrace_checkpoint::spec::{self, KvShard};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::cuda::{Ops, attention_kernel};
@@ -13,8 +14,8 @@ use millrace_kernels::{KvSlab, Team};
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
 use crate::backend::recurrent::{self, Segment};
-use crate::backend::weights::{DeltaNet, Heads, Latent, Layer, Mlp, Model, Moe, Norm};
-use crate::backend::{Backend, PassInput, Tail, attention_shape};
+use crate::backend::weights::{DeltaNet, Ends, Heads, Latent, Layer, Mlp, Moe, Norm};
+use crate::backend::{Backend, Collective, PassInput, Row, Tail, attention_shape};
 use crate::cuda::attention::{self, Attention};
 use crate::cuda::experts::Experts;
 use crate::cuda::layer::{Absorbed, HeadNorms};
@@ -36,12 +37,15 @@ pub(crate) struct Cuda {
     pool: Pool,
     /// The kernels for sampling and experts; `None` on the CPU device.
     ops: Option<Ops>,
+    /// Of the device's pool.
     layout: KvLayout,
     /// Whether the paged kernel is for this model.
     pages: bool,
     is_recurrent: bool,
     device: Device,
     team: Team,
+    group: Option<Box<dyn Collective>>,
+    hidden_size: usize,
 }
 
 /// Everything that a pass uploads is in here before its first layer is launched, because an upload waits for the device.
@@ -73,12 +77,14 @@ impl Cuda {
     /// Opens the device, and makes a pool there for `blocks` of the scheduler's blocks.
     pub(crate) fn new(
         spec: &ModelSpec,
-        (layout, slab): (KvLayout, &Arc<KvSlab>),
+        (whole, slab): (KvLayout, &Arc<KvSlab>),
         Settings { device, dtype, compute, .. }: Settings,
         blocks: usize,
     ) -> Result<Self, ModelError> {
+        let shard = KvShard::new(spec, whole);
+        let layout = shard.layout();
         let (kind, shape) = (tensors::kind(dtype), attention_shape(spec, layout));
-        let pool = Pool::new(shape, (layout, kind), slab, (blocks, 1 + usize::from(spec.long_rope().is_some())), device)?;
+        let pool = Pool::new(shape, (shard, kind), slab, (blocks, 1 + usize::from(spec.long_rope().is_some())), device)?;
         let ops = if let Device::Cuda(ordinal) = device { Some(Ops::open(ordinal, shape.element)?) } else { None };
         let flash = attention::flash(&shape, ops.as_ref().map(Ops::capability));
         let has_sinks = |layer: &spec::Layer| matches!(&layer.mixer, spec::Mixer::Attention(heads) if heads.sinks.is_some());
@@ -92,7 +98,14 @@ impl Cuda {
             is_recurrent: recurrent::is_recurrent(spec),
             device,
             team: Team::new(compute.threads.max(1)),
+            group: None,
+            hidden_size: spec.hidden_size,
         })
+    }
+
+    /// With the ranks that share its layers.
+    pub(crate) fn in_group(self, group: Option<Box<dyn Collective>>) -> Self {
+        Self { group, ..self }
     }
 
     fn ground(&self) -> Ground<'_> {
@@ -108,6 +121,42 @@ impl Cuda {
     /// The norm of the hidden states, in the engine's dtype.
     fn normed(&self, pass: &Pass<'_>, norm: &Norm<Self>) -> Result<Tensor, ModelError> {
         Ok(norm.apply(&pass.hidden)?.f_to_kind(self.attention.kind)?)
+    }
+
+    /// `part` summed over the ranks of the stage.
+    fn summed(&self, part: Tensor) -> Result<Tensor, ModelError> {
+        let Some(group) = &self.group else { return Ok(part) };
+        let sum = part.f_contiguous()?;
+        group.all_reduce(&sum)?;
+        Ok(sum)
+    }
+
+    /// `hidden += norm(summed(out))`.
+    fn add(&self, pass: &mut Pass<'_>, out: Tensor, norm: Option<&Norm<Self>>) -> Result<(), ModelError> {
+        let out = self.summed(out)?;
+        let out = if let Some(norm) = norm { norm.apply(&out)? } else { out };
+        let _ = pass.hidden.f_add_(&out)?;
+        Ok(())
+    }
+}
+
+impl Ends<Cuda> {
+    fn embed(&self, plan: &Plan) -> Result<Tensor, ModelError> {
+        let mut hidden = self.embedding.weight.f_index_select(0, &plan.ids)?.f_to_kind(Kind::Float)?;
+        if let Some(scale) = self.embedding_scale {
+            hidden = hidden.f_mul_scalar(scale)?;
+        }
+        if let Some(positions) = &self.positions {
+            hidden = hidden.f_add(&positions.f_index_select(0, &plan.positions)?)?;
+        }
+        Ok(hidden)
+    }
+
+    /// In f32; the matmul is in `kind`.
+    fn logits(&self, hidden: &Tensor, kind: Kind) -> Result<Tensor, ModelError> {
+        let logits = self.head().apply(&self.norm.apply(hidden)?.f_to_kind(kind)?)?.f_to_kind(Kind::Float)?;
+        let Some(cap) = self.logit_softcap else { return Ok(logits) };
+        Ok(logits.f_div_scalar(cap)?.f_tanh()?.f_mul_scalar(cap)?)
     }
 }
 
@@ -144,15 +193,21 @@ impl Backend for Cuda {
         })
     }
 
-    fn embed(&mut self, pass: &mut Pass<'_>, model: &Model<Self>) -> Result<(), ModelError> {
-        pass.hidden = model.embedding.weight.f_index_select(0, &pass.plan.ids)?.f_to_kind(Kind::Float)?;
-        if let Some(scale) = model.embedding_scale {
-            pass.hidden = pass.hidden.f_mul_scalar(scale)?;
-        }
-        if let Some(positions) = &model.positions {
-            pass.hidden = pass.hidden.f_add(&positions.f_index_select(0, &pass.plan.positions)?)?;
-        }
+    fn embed(&mut self, pass: &mut Pass<'_>, ends: Option<&Ends<Self>>) -> Result<(), ModelError> {
+        pass.hidden = self.summed(match ends {
+            Some(ends) => ends.embed(&pass.plan)?,
+            None => Tensor::f_zeros([pass.plan.tokens(), self.hidden_size as i64], (Kind::Float, self.device))?,
+        })?;
         Ok(())
+    }
+
+    fn set_hidden(&mut self, pass: &mut Pass<'_>, hidden: Tensor) -> Result<(), ModelError> {
+        pass.hidden = hidden;
+        Ok(())
+    }
+
+    fn hidden(&mut self, pass: &mut Pass<'_>) -> Result<Tensor, ModelError> {
+        Ok(pass.hidden.shallow_clone())
     }
 
     fn qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError> {
@@ -204,29 +259,33 @@ impl Backend for Cuda {
     }
 
     fn project_add(&mut self, pass: &mut Pass<'_>, output: &Linear, norm: Option<&Norm<Self>>) -> Result<(), ModelError> {
-        pass.add(output.apply(&pass.mixed.f_flatten(1, -1)?)?, norm)
+        let out = output.apply(&pass.mixed.f_flatten(1, -1)?)?;
+        self.add(pass, out, norm)
     }
 
     fn mlp_add(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, mlp: &Mlp<Self>) -> Result<(), ModelError> {
-        pass.add(mlp.apply(&self.normed(pass, &layer.mlp_norm)?)?, layer.mlp_output_norm.as_ref())
+        let out = mlp.apply(&self.normed(pass, &layer.mlp_norm)?)?;
+        self.add(pass, out, layer.mlp_output_norm.as_ref())
     }
 
     fn moe_add(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError> {
         let out = moe.apply(&layer.mlp_norm.apply(&pass.hidden)?, self.attention.kind, self.ops.as_ref())?;
-        pass.add(out, layer.mlp_output_norm.as_ref())
+        self.add(pass, out, layer.mlp_output_norm.as_ref())
     }
 
     fn poll(&mut self, pass: &mut Pass<'_>, report: &mut dyn FnMut(u16)) {
         pass.spills.report(report);
     }
 
-    fn logits(&mut self, pass: &mut Pass<'_>, model: &Model<Self>) -> Result<(), ModelError> {
-        let mut logits = model.head().apply(&self.normed(pass, &model.norm)?)?.f_to_kind(Kind::Float)?;
-        if let Some(cap) = model.logit_softcap {
-            logits = logits.f_div_scalar(cap)?.f_tanh()?.f_mul_scalar(cap)?;
-        }
-        pass.launched = Some(pass.sampling.launch(logits, self.ops.as_ref())?);
+    fn logits(&mut self, pass: &mut Pass<'_>, ends: &Ends<Self>) -> Result<(), ModelError> {
+        pass.launched = Some(pass.sampling.launch(ends.logits(&pass.hidden, self.attention.kind)?, self.ops.as_ref())?);
         Ok(())
+    }
+
+    fn head(&mut self, rows: &[Row], hidden: &Tensor, ends: &Ends<Self>) -> Result<Output, ModelError> {
+        let (_no_grad, sampling) = (tch::no_grad_guard(), SamplePlan::new(rows, self.device)?);
+        let launched = sampling.launch(ends.logits(hidden, self.attention.kind)?, self.ops.as_ref())?;
+        sampling.finish(&launched, self.ops.as_ref())
     }
 
     fn finish(&mut self, mut pass: Pass<'_>, report: &mut dyn FnMut(u16)) -> Result<Output, ModelError> {
@@ -257,12 +316,5 @@ impl Backend for Cuda {
 impl Pass<'_> {
     fn angles(&self, layer: &Layer<Cuda>) -> Option<&Angles> {
         layer.rope.map(|rope| &self.angles[rope])
-    }
-
-    /// `hidden += norm(out)`.
-    fn add(&mut self, out: Tensor, norm: Option<&Norm<Cuda>>) -> Result<(), ModelError> {
-        let out = if let Some(norm) = norm { norm.apply(&out)? } else { out };
-        let _ = self.hidden.f_add_(&out)?;
-        Ok(())
     }
 }

@@ -1,5 +1,7 @@
 //! A mixture of experts in tensors. Routing follows the CPU's, in f32, on the device. The (token, expert) pairs are then sorted by
 //! expert, so that each projection is one grouped matmul over stacked weights.
+//!
+//! With expert parallelism the pairs of other ranks' experts sort last. No matmul computes them, and their rows become zero.
 
 use millrace_checkpoint::{Experts as Shape, Groups, Score};
 use millrace_kernels::cuda::{ExpertMatvec, Ops};
@@ -51,7 +53,9 @@ impl Moe<Cuda> {
     pub(super) fn apply(&self, normed: &Tensor, kind: Kind, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
         let (no_bias, x): (Option<&Tensor>, _) = (None, normed.f_to_kind(kind)?);
         let routed = route(&self.shape, self.score_bias.as_ref(), &normed.f_linear(&self.router, self.router_bias.as_ref())?)?;
-        let sum = self.experts.mix(&x, &routed, |sorted| self.experts.matmul(sorted, ops))?;
+        let matmul = |sorted: &Tensor| self.experts.matmul(sorted, self.shape.count, ops);
+        let first = (self.experts.count() < self.shape.count as i64).then_some(self.first_expert as i64);
+        let sum = self.experts.mix(&x, (&routed, first), matmul)?;
         match (&self.shared, &self.shared_gate) {
             (Some(shared), Some(gate)) => Ok(sum.f_add(&shared.apply(&x)?.f_mul(&normed.f_linear(gate, no_bias)?.f_sigmoid()?)?)?),
             (Some(shared), None) => Ok(sum.f_add(&shared.apply(&x)?)?),
@@ -84,30 +88,43 @@ impl Experts {
         Ok(experts)
     }
 
+    fn count(&self) -> i64 {
+        self.indices.numel() as i64
+    }
+
     /// The weighted sum of each token's experts. It uses no atomic additions, so it is the same on every run.
+    /// If these are only some of the router's experts, `first` is its index of the first.
     fn mix<'a>(
         &self,
         x: &Tensor,
-        [chosen, weights]: &[Tensor; 2],
+        ([chosen, weights], first): (&[Tensor; 2], Option<i64>),
         matmul: impl FnOnce(&Tensor) -> Result<Matmul<'a>, ModelError>,
     ) -> Result<Tensor, ModelError> {
-        let per_token = chosen.size()[1];
-        let (experts, pairs) = chosen.f_reshape([-1])?.f_sort_stable(true, 0, false)?;
+        let (per_token, mut chosen) = (chosen.size()[1], chosen.f_reshape([-1])?);
+        if let Some(first) = first {
+            chosen = chosen.f_sub_scalar(first)?.f_masked_fill(&chosen.f_lt(first)?, self.count())?;
+        }
+        let (experts, pairs) = chosen.f_sort_stable(true, 0, false)?;
         let rows = x.f_index_select(0, &pairs.f_divide_scalar_mode(per_token, "floor")?)?;
         let matmul = matmul(&experts)?;
+        let foreign = first.map(|_| experts.f_ge(self.count())).transpose()?;
+        let experts = foreign.as_ref().map_or_else(|| Ok(experts.shallow_clone()), |foreign| experts.f_masked_fill(foreign, -1))?;
         let gated = self.gate.apply(&self.gate_up.apply(&rows, &experts, &matmul)?)?;
-        let sorted = self.down.apply(&gated, &experts, &matmul)?;
+        let mut sorted = self.down.apply(&gated, &experts, &matmul)?;
+        if let Some(foreign) = foreign {
+            sorted = sorted.f_masked_fill(&foreign.f_unsqueeze(1)?, 0)?;
+        }
         let by_token = sorted.f_empty_like()?.f_index_copy_(0, &pairs, &sorted)?.f_reshape([x.size()[0], per_token, -1])?;
         Ok(by_token.f_mul(&weights.f_unsqueeze(2)?)?.f_sum_dim_intlist(1, false, Kind::Float)?)
     }
 
-    /// Chooses the matmul for rows with these sorted experts.
-    fn matmul<'a>(&self, experts: &Tensor, ops: Option<&'a Ops>) -> Result<Matmul<'a>, ModelError> {
+    /// Chooses the matmul for rows with these sorted experts, of the router's `total`.
+    fn matmul<'a>(&self, experts: &Tensor, total: usize, ops: Option<&'a Ops>) -> Result<Matmul<'a>, ModelError> {
         let (count, aligned) = (self.indices.numel(), self.gate_up.is_aligned() && self.down.is_aligned());
         let grouped = ops.is_none_or(|ops| has_grouped_kernel(ops.capability(), self.down.weight.kind(), count));
         match ops {
             _ if aligned && grouped => Ok(Matmul::Grouped(self.ends(experts)?)),
-            Some(ops) if aligned && experts.numel() <= MATVEC_ROWS_PER_EXPERT_MAX * count => Ok(Matmul::Matvec(ops)),
+            Some(ops) if aligned && experts.numel() <= MATVEC_ROWS_PER_EXPERT_MAX * total => Ok(Matmul::Matvec(ops)),
             _ => Ok(Matmul::Each(Vec::try_from(self.ends(experts)?)?)),
         }
     }
@@ -132,7 +149,8 @@ impl Stacked {
         Ok(())
     }
 
-    /// `[rows, in]` to `[rows, out]`; `experts` names the expert of each row and is sorted.
+    /// `[rows, in]` to `[rows, out]`; `experts` names the expert of each row and is sorted, but for -1 in the last rows, whose output
+    /// has no meaning.
     fn apply(&self, x: &Tensor, experts: &Tensor, matmul: &Matmul<'_>) -> Result<Tensor, ModelError> {
         let out = match matmul {
             Matmul::Grouped(ends) => x.f_internal_grouped_mm(&self.weight.f_transpose(1, 2)?, Some(ends), None, None)?,
@@ -140,7 +158,7 @@ impl Stacked {
             Matmul::Each(ends) => self.each(x, ends)?,
         };
         let Some(bias) = &self.bias else { return Ok(out) };
-        Ok(out.f_add(&bias.f_index_select(0, experts)?)?)
+        Ok(out.f_add(&bias.f_index(&[Some(experts)])?)?)
     }
 
     fn matvec(&self, x: &Tensor, experts: &Tensor, ops: &Ops) -> Result<Tensor, ModelError> {
@@ -158,6 +176,9 @@ impl Stacked {
                 parts.push(x.f_narrow(0, begin, end - begin)?.f_linear(&self.weight.f_select(0, expert)?, None::<&Tensor>)?);
             }
             begin = end;
+        }
+        if begin < x.size()[0] {
+            parts.push(Tensor::f_zeros([x.size()[0] - begin, self.weight.size()[1]], (x.kind(), x.device()))?);
         }
         Ok(Tensor::f_cat(&parts, 0)?)
     }
@@ -212,6 +233,7 @@ fn ranked(scores: &Tensor) -> Result<Tensor, ModelError> {
 #[cfg(test)]
 mod tests {
     use millrace_checkpoint::Checkpoint;
+    use millrace_checkpoint::spec::Parallel;
     use tch::Device;
 
     use super::*;
@@ -220,26 +242,41 @@ mod tests {
     use crate::cuda::{Loader, mocks};
     use crate::forward::load;
 
+    /// The second layer's experts on each rank.
+    fn moes(checkpoint: &Checkpoint, parallel: Parallel) -> Vec<Moe<Cuda>> {
+        let loader = Loader { checkpoint: Some(checkpoint), dtype: Dtype::Bf16, device: Device::Cpu };
+        let moe = |rank| match load::model(&loader, &checkpoint.spec().for_rank(rank).unwrap()).unwrap().layers.remove(1).mlp {
+            FeedForward::Moe(moe) => *moe,
+            FeedForward::Dense(_) => panic!("the model is dense"),
+        };
+        parallel.ranks().map(moe).collect()
+    }
+
     #[test]
-    fn the_three_matmuls_agree() {
+    fn the_three_matmuls_agree_also_over_some_of_the_experts() {
         let ops = mocks::ops();
         for model in ["tiny-gpt-oss", "tiny-qwen3-moe"] {
             let checkpoint = Checkpoint::open(&mocks::tiny(model)).unwrap();
-            let (config, loader) =
-                (&checkpoint.config, Loader { checkpoint: Some(&checkpoint), dtype: Dtype::Bf16, device: Device::Cpu });
-            let FeedForward::Moe(moe) = load::model(&loader, &checkpoint.spec()).unwrap().layers.remove(1).mlp else {
-                panic!("{model} is dense")
-            };
-            let experts = &moe.experts;
-            // One token leaves most experts without rows.
+            let [whole, ranks] = [Parallel::SINGLE, Parallel::new(4, 1, true)].map(|parallel| moes(&checkpoint, parallel));
+            // One token leaves most experts without rows, and some ranks too.
             for tokens in [1, 5] {
-                let x = mocks::noise(&[tokens, config.hidden_size as i64], 1);
-                let routed = route(&moe.shape, None, &x.to_kind(Kind::Float).matmul(&moe.router.tr())).unwrap();
-                let grouped = experts.mix(&x, &routed, |sorted| Ok(Matmul::Grouped(experts.ends(sorted)?))).unwrap();
-                let each = experts.mix(&x, &routed, |sorted| Ok(Matmul::Each(Vec::try_from(experts.ends(sorted)?)?))).unwrap();
-                let matvec = experts.mix(&x, &routed, |_| Ok(Matmul::Matvec(&ops))).unwrap();
-                for got in [each, matvec] {
-                    assert!(mocks::relative_error(&got, &grouped) < 0.01, "{model}, {tokens} tokens");
+                let x = mocks::noise(&[tokens, checkpoint.config.hidden_size as i64], 1);
+                let routed = route(&whole[0].shape, None, &x.to_kind(Kind::Float).matmul(&whole[0].router.tr())).unwrap();
+                let sum = |moes: &[Moe<Cuda>], way: &str| {
+                    let part = |moe: &Moe<Cuda>| {
+                        let matmul = |sorted: &Tensor| match way {
+                            "grouped" => Ok(Matmul::Grouped(moe.experts.ends(sorted)?)),
+                            "each" => Ok(Matmul::Each(Vec::try_from(moe.experts.ends(sorted)?)?)),
+                            _ => Ok(Matmul::Matvec(&ops)),
+                        };
+                        moe.experts.mix(&x, (&routed, (moes.len() > 1).then_some(moe.first_expert as i64)), matmul).unwrap()
+                    };
+                    moes.iter().map(part).reduce(|sum, part| sum + part).unwrap()
+                };
+                let expected = sum(&whole, "grouped");
+                for (moes, way) in [(&whole, "each"), (&whole, "matvec"), (&ranks, "grouped"), (&ranks, "each"), (&ranks, "matvec")]
+                {
+                    assert!(mocks::relative_error(&sum(moes, way), &expected) < 0.01, "{model}, {tokens} tokens, {way}");
                 }
             }
         }

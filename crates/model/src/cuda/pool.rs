@@ -3,6 +3,8 @@
 //! Steps name slots of the slab, where KV transfers and storage work. `upload` gives their blocks slots here (`slot_map`), and from then
 //! on the step knows only those. What it computes goes to both pools, layer by layer. The slab counts others' writes slot by slot, and a block
 //! whose count has changed is uploaded again, so nobody has to tell the engine what arrived.
+//!
+//! A rank's pool holds only its [`KvShard`] of each block, and counts layers from the rank's first.
 
 mod upload;
 
@@ -10,9 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use millrace_checkpoint::spec::{KvShard, PageRun};
 use millrace_core::device::DeviceReport;
 use millrace_core::layout::KvLayout;
-use millrace_kernels::cuda::{Gpu, Pool as GpuPool, SPAN_NUMBERS, Singles, Split};
+use millrace_kernels::cuda::{CellRun, Gpu, Pool as GpuPool, SPAN_NUMBERS, Singles, Split};
 use millrace_kernels::slab::SeizedCell;
 use millrace_kernels::{DecodeShape, KvSlab};
 use tch::{Device, Kind, Tensor};
@@ -30,6 +33,8 @@ use crate::tensors::on_device;
 pub(super) struct Pool {
     kernels: Kernels,
     slab: Arc<KvSlab>,
+    shard: KvShard,
+    /// Of [`Self::cells`].
     layout: KvLayout,
     shape: DecodeShape,
     /// `[slots, layers, parts, kv_heads, block_tokens, head_dim]`.
@@ -55,24 +60,24 @@ impl Pool {
     /// A pool of `blocks` blocks with `halves` slots each, of numbers of `kind`.
     pub(super) fn new(
         shape: DecodeShape,
-        (layout, kind): (KvLayout, Kind),
+        (shard, kind): (KvShard, Kind),
         slab: &Arc<KvSlab>,
         (blocks, halves): (usize, usize),
         device: Device,
     ) -> Result<Self, ModelError> {
-        let slots = blocks * halves;
-        let sides = [slots, slab.layers(), layout.parts.count(), shape.kv_heads, shape.block_tokens, shape.head_dim];
+        let (slots, layout, layers) = (blocks * halves, shard.layout(), shard.layers().len());
+        let sides = [slots, layers, layout.parts.count(), shape.kv_heads, shape.block_tokens, shape.head_dim];
         let cells = Tensor::f_zeros(sides.map(|side| side as i64), (kind, device))?;
         let kernels = match device {
             Device::Cuda(ordinal) => {
-                let pool = GpuPool { cells: on_device(&cells), layers: slab.layers(), slots };
-                Kernels::Gpu(Box::new(Gpu::open(ordinal, shape, pool, slab)?))
+                let pool = GpuPool { cells: on_device(&cells), layers, slots };
+                Kernels::Gpu(Box::new(open_gpu(ordinal, (shape, pool), slab, &shard)?))
             }
             _ => Kernels::Reference,
         };
         let (map, mut report) = (SlotMap::new(slots, slab.slots()), DeviceReport::default());
         report.blocks = blocks as u32;
-        Ok(Self { kernels, slab: slab.clone(), layout, shape, cells, map, halves, report })
+        Ok(Self { kernels, slab: slab.clone(), shard, layout, shape, cells, map, halves, report })
     }
 
     /// The shape of attention.
@@ -136,7 +141,8 @@ impl Pool {
     ) -> Result<(), ModelError> {
         let slots: BTreeSet<usize> = spans.written.iter().map(|span| span.slot).collect();
         let host = |slot: usize| self.map.host_of(slot).expect("the step's blocks are placed");
-        let cells: Option<Seized> = slots.iter().map(|&slot| Some((slot, self.slab.try_seize(host(slot), layer)?))).collect();
+        let page = self.shard.layers().start + layer;
+        let cells: Option<Seized> = slots.iter().map(|&slot| Some((slot, self.slab.try_seize(host(slot), page)?))).collect();
         if let Some(cells) = cells {
             spills.push(self.copy_out(layer, spans, 0..spans.written.len(), cells)?);
             return Ok(());
@@ -144,7 +150,7 @@ impl Pool {
         // Somebody reads one of these cells. Who waits for it holds no other.
         spills.wait(on_layer)?;
         for (index, span) in spans.written.iter().enumerate() {
-            let cell = Seized::from([(span.slot, self.slab.seize(host(span.slot), layer))]);
+            let cell = Seized::from([(span.slot, self.slab.seize(host(span.slot), page))]);
             self.copy_out(layer, spans, index..index + 1, cell)?.wait()?;
         }
         spills.push(Landing::nothing());
@@ -159,10 +165,10 @@ impl Pool {
                 Ok(Landing::Device(gpu.spill(layer, on_device(&at), spans.len(), cells.into_values().collect())?))
             }
             Kernels::Reference => {
-                let pool = self.layer(layer)?;
+                let (pool, runs) = (self.layer(layer)?, self.shard.runs(self.shard.layers().start + layer));
                 for span in &all.written[spans] {
                     let cell = cells.get_mut(&span.slot).expect("the cell of each span is seized");
-                    reference::spill(&pool.f_select(0, span.slot as i64)?, span.first, span.count, cell)?;
+                    reference::spill(&pool.f_select(0, span.slot as i64)?, runs, span.first..span.first + span.count, cell)?;
                 }
                 Ok(Landing::Here { written: cells.into_values().collect(), _read: Vec::new() })
             }
@@ -227,4 +233,13 @@ impl Pool {
     fn layer(&self, layer: usize) -> Result<Tensor, ModelError> {
         Ok(self.cells.f_select(1, layer as i64)?)
     }
+}
+
+fn open_gpu(ordinal: usize, (shape, pool): (DecodeShape, GpuPool), slab: &KvSlab, shard: &KvShard) -> Result<Gpu, ModelError> {
+    if shard.is_whole() {
+        return Ok(Gpu::open(ordinal, shape, pool, slab)?);
+    }
+    let run = |run: &PageRun| CellRun::new(run.local, run.host.clone(), run.token_bytes);
+    let layers: Vec<Vec<CellRun>> = shard.layers().map(|layer| shard.runs(layer).iter().map(run).collect()).collect();
+    Ok(Gpu::open_shard(ordinal, (shape, pool), slab, (shard.layers().start, &layers))?)
 }

@@ -3,14 +3,17 @@
 //!
 //! A layer's cells are `[slots, parts, kv_heads, block_tokens, head_dim]`; tables and places are as `kernels/cuda/*.cu` says.
 
+use std::ops::Range;
+
+use millrace_checkpoint::spec::{KvShard, PageRun};
 use millrace_kernels::DecodeShape;
 use millrace_kernels::slab::SharedCell;
 use tch::{Kind, Tensor};
 
+use crate::ModelError;
 use crate::cuda::layer::HeadNorms;
 use crate::cuda::plan::SingleTokens;
 use crate::cuda::rope::Angles;
-use crate::{ModelError, tensors};
 
 /// Queries, and keys and values in a cell's order, of a layer's product: `[tokens, heads, head_dim]` and `[tokens, 2 * kv_heads, head_dim]`.
 pub(super) fn split(
@@ -55,26 +58,27 @@ pub(super) fn gather(cells: &Tensor, table: &Tensor, tokens: i64) -> Result<Tens
     Ok(blocks.f_permute([1, 2, 0, 3, 4])?.f_reshape([parts, kv_heads, -1, dim])?.f_narrow(2, 0, tokens)?)
 }
 
-/// Tokens `first..first + count` of a cell `[parts, kv_heads, block_tokens, head_dim]`, to the same tokens of `to`.
-pub(super) fn spill(cell: &Tensor, first: usize, count: usize, to: &mut [u8]) -> Result<(), ModelError> {
-    let token_bytes = cell.size()[3] as usize * cell.kind().elt_size_in_bytes();
-    let run_bytes = cell.size()[2] as usize * token_bytes;
-    let new = cell.f_narrow(2, first as i64, count as i64)?.f_contiguous()?;
-    let mut bytes = vec![0u8; to.len() / run_bytes * count * token_bytes];
-    new.f_copy_data_u8(&mut bytes, new.numel())?;
-    for (run, new) in to.chunks_exact_mut(run_bytes).zip(bytes.chunks_exact(count * token_bytes)) {
-        run[first * token_bytes..][..new.len()].copy_from_slice(new);
+/// What `tokens` changed of the runs of a cell `[parts, kv_heads, block_tokens, head_dim]`, to their places in the host's cell `to`.
+pub(super) fn spill(cell: &Tensor, runs: &[PageRun], tokens: Range<usize>, to: &mut [u8]) -> Result<(), ModelError> {
+    let bytes = bytes_of(cell)?;
+    for (host, local) in runs.iter().map(|run| run.of_tokens(&tokens)) {
+        bytes.f_narrow(0, local as i64, host.len() as i64)?.f_copy_data_u8(&mut to[host.clone()], host.len())?;
     }
     Ok(())
 }
 
-/// The cells of a slot, all layers, to `[layers, parts, kv_heads, block_tokens, head_dim]`.
-pub(super) fn load(slot: &Tensor, cells: &[SharedCell]) -> Result<(), ModelError> {
-    for (layer, cell) in cells.iter().enumerate() {
-        let mut to = slot.f_select(0, layer as i64)?;
-        to.f_copy_(&tensors::from_bytes(cell.as_ref(), &to.size(), to.kind(), to.device())?)?;
+/// The runs of the host's cells of a slot, all layers of the rank, to `[layers, parts, kv_heads, block_tokens, head_dim]`.
+pub(super) fn load(slot: &Tensor, shard: &KvShard, cells: &[SharedCell]) -> Result<(), ModelError> {
+    for (index, (layer, cell)) in (0..).zip(shard.layers().zip(cells)) {
+        let own = shard.runs(layer).iter().map(|run| &cell.as_ref()[run.host.clone()]).collect::<Vec<_>>().concat();
+        bytes_of(&slot.f_select(0, index)?)?.f_narrow(0, 0, own.len() as i64)?.f_copy_(&Tensor::f_from_slice(&own)?)?;
     }
     Ok(())
+}
+
+/// A flat view of a cell.
+fn bytes_of(cell: &Tensor) -> Result<Tensor, ModelError> {
+    Ok(cell.f_view([-1])?.f_view_dtype(Kind::Uint8)?)
 }
 
 /// Attention of single tokens over their contexts, in f32, one after the other. `queries`: `[singles, heads, head_dim]`.

@@ -13,6 +13,9 @@ use crate::{Dtype, ModelError, backend, tensors};
 /// Deviation of random weights: near those of trained ones, so that numbers stay in range through many layers.
 const RANDOM_DEVIATION: f64 = 0.02;
 
+/// Layers that load at once. A few threads fill the bus, and each has a tensor in host memory.
+const LAYERS_AT_ONCE_MAX: usize = 4;
+
 /// Where weights come from and what they become.
 pub(crate) struct Loader<'a> {
     /// `None` for random weights.
@@ -107,6 +110,11 @@ impl backend::Loader<Cuda> for Loader<'_> {
     ) -> Result<Experts, ModelError> {
         Experts::stack(count, expert)
     }
+
+    /// Random weights come from one generator, in order.
+    fn layers_at_once(&self) -> usize {
+        if self.checkpoint.is_some() { (tch::get_num_threads() as usize).clamp(1, LAYERS_AT_ONCE_MAX) } else { 1 }
+    }
 }
 
 impl Loader<'_> {
@@ -121,6 +129,6 @@ impl Loader<'_> {
             let shape: Vec<i64> = weight.shape.iter().map(|side| *side as i64).collect();
             return Ok(Tensor::f_empty(shape, (tensors::kind(dtype), self.device))?.f_normal_(0.0, RANDOM_DEVIATION)?);
         };
-        tensors::from_file(&[checkpoint.tensor(&weight.name)?], dtype, self.device)
+        tensors::from_file(&[checkpoint.weight(weight)?], dtype, self.device)
     }
 }

@@ -3,20 +3,42 @@
 use millrace_checkpoint::{ModelSpec, spec};
 
 use crate::ModelError;
-use crate::backend::weights::{DeltaNet, DeltaRule, FeedForward, GatedMlp, Heads, Latent, Layer, Mixer, Mlp, Model, Moe, Norm};
+use crate::backend::weights::{
+    DeltaNet, DeltaRule, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, Mixer, Mlp, Model, Moe, Norm,
+};
 use crate::backend::{Backend, Loader};
 
 pub(crate) fn model<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Result<Model<B>, ModelError> {
-    let layers = spec.layers.iter().enumerate().map(|(index, spec)| layer(loader, index, spec));
-    Ok(Model {
-        // The largest first: a tensor is in memory twice while it is converted.
+    // The largest first: a tensor is in memory twice while it is converted.
+    let ends = spec.placement.rank.is_leader().then(|| ends(loader, spec)).transpose()?;
+    Ok(Model { layers: layers(loader, &spec.layers)?, ends })
+}
+
+fn ends<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Result<Ends<B>, ModelError> {
+    Ok(Ends {
         embedding: loader.linear(&spec.embedding)?,
         head: spec.head.as_ref().map(|head| loader.linear(head)).transpose()?,
-        layers: layers.collect::<Result<_, _>>()?,
         norm: norm(loader, &spec.norm)?,
         positions: floats_if(loader, &spec.positions)?,
         embedding_scale: spec.embedding_scale,
         logit_softcap: spec.logit_softcap,
+    })
+}
+
+fn layers<B: Backend>(loader: &impl Loader<B>, specs: &[spec::Layer]) -> Result<Vec<Layer<B>>, ModelError> {
+    let load = &|first: usize, specs: &[spec::Layer]| -> Result<Vec<_>, _> {
+        (first..).zip(specs).map(|(index, spec)| layer(loader, index, spec)).collect()
+    };
+    let each = specs.len().div_ceil(loader.layers_at_once()).max(1);
+    let (own, others) = specs.split_at(each.min(specs.len()));
+    std::thread::scope(|scope| {
+        let threads: Vec<_> =
+            (1..).zip(others.chunks(each)).map(|(at, specs)| scope.spawn(move || load(at * each, specs))).collect();
+        let mut all = load(0, own)?;
+        for thread in threads {
+            all.extend(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
+        }
+        Ok(all)
     })
 }
 
@@ -89,6 +111,7 @@ fn moe<B: Backend>(loader: &impl Loader<B>, spec: &spec::Moe) -> Result<Moe<B>, 
     Ok(Moe {
         shape: spec.shape.clone(),
         experts: loader.experts(spec.experts.len(), |index| gated_mlp(loader, &spec.experts[index]))?,
+        first_expert: spec.first_expert,
         router: loader.router(&spec.router)?,
         router_bias: floats_if(loader, &spec.router_bias)?,
         score_bias: floats_if(loader, &spec.score_bias)?,

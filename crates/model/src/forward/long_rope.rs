@@ -18,11 +18,15 @@ pub(super) struct LongRope {
     short_tokens: u32,
     /// Layers of the model.
     layers: u16,
+    /// The first of this rank's layers, and their end.
+    own: [u16; 2],
 }
 
 impl LongRope {
     pub(super) fn of(spec: &ModelSpec) -> Option<Self> {
-        spec.long_rope().map(|long| Self { short_tokens: long.short_tokens as u32, layers: spec.layers.len() as u16 })
+        let (first, layers) = (spec.placement.first_layer as u16, spec.placement.model_layers as u16);
+        let own = [first, first + spec.layers.len() as u16];
+        spec.long_rope().map(|long| Self { short_tokens: long.short_tokens as u32, layers, own })
     }
 
     /// The short version of each row, as far as there is one, and the long one. Only one of them samples.
@@ -42,8 +46,9 @@ impl LongRope {
         rows.iter().flat_map(versions).collect()
     }
 
-    /// The pages of a whole block to report after `layer`. Reports go in order, so the long version's follow the last layer.
-    pub(super) fn pages_complete_after(self, layer: u16) -> Range<u16> {
-        layer..if layer + 1 == self.layers { 2 * self.layers } else { layer + 1 }
+    /// The long version's pages to report after the short one's of `layer`. Reports go in order, so they all follow the rank's last layer.
+    pub(super) fn long_pages_after(self, layer: u16) -> Range<u16> {
+        let [first, end] = self.own;
+        if layer + 1 == end { self.layers + first..self.layers + end } else { 0..0 }
     }
 }

@@ -4,23 +4,30 @@
 
 pub(crate) mod load;
 mod long_rope;
+#[cfg_attr(not(test), allow(dead_code))]
+mod stage;
 mod state_backup;
 #[cfg(test)]
 mod tests;
 
 use std::cell::Cell;
+use std::iter::{Chain, Once, once};
+use std::ops::Range;
 use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
+use millrace_checkpoint::spec::Placement;
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::OnLayer;
 use millrace_core::layout::KvLayout;
 use millrace_kernels::{KvSlab, Team};
 
 use self::long_rope::LongRope;
+#[allow(unused_imports)]
+pub(crate) use self::stage::{RankSetup, Stage, load_stage};
 pub(crate) use self::state_backup::StateBackup;
 use crate::ModelError;
-use crate::backend::weights::{FeedForward, Layer, Mixer, Model};
+use crate::backend::weights::{Ends, FeedForward, Layer, Mixer, Model};
 use crate::backend::{Backend, Loader, PassInput, Row, Tail};
 use crate::sampler::Output;
 
@@ -62,11 +69,15 @@ pub(crate) struct StepState {
 pub(crate) struct Decoder<B: Backend> {
     backend: B,
     model: Model<B>,
+    placement: Placement,
+    hidden_size: usize,
     long_rope: Option<LongRope>,
     /// The KV memory as the backend sees it.
     slab: Arc<KvSlab>,
     block_tokens: usize,
 }
+
+type Pages = Chain<Once<u16>, Range<u16>>;
 
 /// A pass on its way through the layers.
 struct Running<'a, 'r, B: Backend> {
@@ -94,7 +105,14 @@ impl<B: Backend> Decoder<B> {
         let mut backend = open(layout, &slab)?;
         let mut model = load::model(loader, spec)?;
         loader.finish(&mut backend, &mut model)?;
-        Ok(Self { backend, model, long_rope, slab, block_tokens: layout.block_tokens.into() })
+        let (placement, hidden_size) = (spec.placement.clone(), spec.hidden_size);
+        Ok(Self { backend, model, placement, hidden_size, long_rope, slab, block_tokens: layout.block_tokens.into() })
+    }
+
+    /// The pages of a whole block that are complete once the backend reports one of its layers.
+    fn pages_after(&self) -> impl Fn(u16) -> Pages + use<B> {
+        let (first, long_rope) = (self.placement.first_layer as u16, self.long_rope);
+        move |layer| once(first + layer).chain(long_rope.map_or(0..0, |rope| rope.long_pages_after(first + layer)))
     }
 
     /// Runs the layers. Returns whether hidden states are left for the LM head: not if no row samples, or the step is cancelled.
@@ -120,6 +138,12 @@ impl<B: Backend> Decoder<B> {
             }
         }
         Ok(true)
+    }
+}
+
+impl<B: Backend> Model<B> {
+    fn leader_ends(&self) -> &Ends<B> {
+        self.ends.as_ref().expect("only the leader is asked for logits")
     }
 }
 
@@ -151,20 +175,18 @@ fn update_hidden<B: Backend>(backend: &mut B, pass: &mut B::Pass<'_>, layer: &La
 
 impl<B: Backend> Forward for Decoder<B> {
     fn forward(&mut self, rows: &[Row], step: &mut StepState, on_layer: &mut OnLayer) -> Result<Option<Output>, ModelError> {
-        let (long_rope, cancelled) = (self.long_rope, Cell::new(false));
-        let versions = long_rope.map(|rope| rope.versions(rows));
+        assert_eq!(self.placement.rank.parallel.world(), 1, "ranks compute through `Stage`");
+        let (pages_after, cancelled) = (self.pages_after(), Cell::new(false));
+        let versions = self.long_rope.map(|rope| rope.versions(rows));
         let rows = versions.as_deref().unwrap_or(rows);
         let tail = Tail::of(rows);
         let input = PassInput { rows, tail: tail.as_ref(), prefetches: &step.prefetches };
-        let report = &mut |layer: u16| {
-            let mut pages = long_rope.map_or(layer..layer + 1, |rope| rope.pages_complete_after(layer));
-            cancelled.set(cancelled.get() || pages.try_for_each(&mut *on_layer).is_break());
-        };
+        let report = &mut |layer| cancelled.set(cancelled.get() || pages_after(layer).try_for_each(&mut *on_layer).is_break());
         let pass = self.backend.begin(input)?;
         let mut run = Running { pass, input, backup: step.backup.as_mut(), report, cancelled: &cancelled };
-        self.backend.embed(&mut run.pass, &self.model)?;
+        self.backend.embed(&mut run.pass, self.model.ends.as_ref())?;
         if self.layers(&mut run)? {
-            self.backend.logits(&mut run.pass, &self.model)?;
+            self.backend.logits(&mut run.pass, self.model.leader_ends())?;
         }
         let output = self.backend.finish(run.pass, run.report)?;
         Ok((!cancelled.get()).then_some(output))
@@ -180,15 +202,15 @@ impl<B: Backend> Forward for Decoder<B> {
 
     /// A recurrent state cannot be rolled back after a rejected draft token, and LongRoPE may compute each row twice.
     fn draft_rows_max(&self) -> usize {
-        match self.model.layers.iter().any(Layer::is_recurrent) {
-            true => 0,
-            false => self.backend.draft_rows_max() / if self.long_rope.is_some() { 2 } else { 1 },
+        match self.placement.recurrent_layers.is_empty() {
+            true => self.backend.draft_rows_max() / if self.long_rope.is_some() { 2 } else { 1 },
+            false => 0,
         }
     }
 
-    /// With LongRoPE a layer has two pages, which are far apart in the order of reports.
+    /// With LongRoPE a layer has two pages, which are far apart in the order of reports. Other ranks do not wait for this one's reports.
     fn reads_by_layer(&self) -> bool {
-        B::READS_BY_LAYER && self.long_rope.is_none()
+        B::READS_BY_LAYER && self.long_rope.is_none() && self.placement.rank.parallel.world() == 1
     }
 
     fn team(&self) -> &Team {

@@ -120,6 +120,9 @@ impl Gpu {
 
     /// Copies `count` slots from `slot` on, whose host slots follow one another too.
     pub(super) fn upload(&self, slot: usize, count: usize, stream: &CudaStream) -> Result<(), GpuError> {
+        if let Some(table) = &self.runs {
+            return (slot..slot + count).try_for_each(|slot| self.load_runs(table, slot, stream));
+        }
         let slot_bytes = self.pool.layers * self.shape.cell_bytes();
         // SAFETY: `assign` keeps host slots within the piece, whose slots are as large as the pool's (`open`).
         let from = unsafe { self.mapped.piece.start().add(self.homes.of(slot) * slot_bytes) };

@@ -78,8 +78,9 @@ impl Pool {
             match &mut self.kernels {
                 Kernels::Gpu(gpu) => {
                     // The write counts are read. This waits for a writer that they include; a later one makes the copy stale.
-                    let layers = self.slab.layers();
-                    uploads.iter().for_each(|upload| (0..layers).for_each(|layer| drop(self.slab.read(upload.host, layer))));
+                    uploads
+                        .iter()
+                        .for_each(|upload| self.shard.layers().for_each(|layer| drop(self.slab.read(upload.host, layer))));
                     gpu.prefetch(&uploads.iter().map(|upload| upload.slot).collect::<Vec<_>>())?;
                 }
                 Kernels::Reference => uploads.iter().try_for_each(|upload| self.load(upload).map(drop))?,
@@ -107,11 +108,11 @@ impl Pool {
     }
 
     fn load(&self, &Placed { slot, host, .. }: &Placed) -> Result<Landing, ModelError> {
-        let cells: Vec<SharedCell> = (0..self.slab.layers()).map(|layer| self.slab.share(host, layer)).collect();
+        let cells: Vec<SharedCell> = self.shard.layers().map(|layer| self.slab.share(host, layer)).collect();
         match &self.kernels {
             Kernels::Gpu(gpu) => Ok(Landing::Device(gpu.load(slot, cells)?)),
             Kernels::Reference => {
-                reference::load(&self.cells.f_select(0, slot as i64)?, &cells)?;
+                reference::load(&self.cells.f_select(0, slot as i64)?, &self.shard, &cells)?;
                 Ok(Landing::Here { written: Vec::new(), _read: cells })
             }
         }

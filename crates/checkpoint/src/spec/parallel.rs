@@ -1,0 +1,211 @@
+//! The ranks of a node, and which numbers of them a model allows. `split` gives each rank its part.
+
+use std::ops::Range;
+
+use super::{Mixer, Mlp, ModelSpec};
+
+/// How a model is divided between the ranks of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Parallel {
+    /// Ranks that share each layer.
+    pub tensor: usize,
+    /// Stages, each of which has a range of layers.
+    pub pipeline: usize,
+    /// The ranks of a stage hold whole routed experts, instead of a slice of each.
+    pub expert: bool,
+}
+
+/// One of the ranks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Rank {
+    /// All ranks.
+    pub parallel: Parallel,
+    /// Its number within its stage.
+    pub tensor: usize,
+    /// Its pipeline stage.
+    pub stage: usize,
+}
+
+/// Where a spec's layers are in the whole model.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Placement {
+    /// Whose part it is.
+    pub rank: Rank,
+    /// The model's index of the spec's first layer.
+    pub first_layer: usize,
+    /// Layers of the whole model.
+    pub model_layers: usize,
+    /// Which of those are recurrent.
+    pub recurrent_layers: Vec<usize>,
+}
+
+/// Sizes that a model does not allow.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ParallelError {
+    /// The layers cannot be split between so many ranks.
+    #[error("--tensor-parallel-size {size} {reason}; use {}", one_of(sizes))]
+    Tensor {
+        /// What was asked for.
+        size: usize,
+        /// What stands in the way.
+        reason: String,
+        /// The sizes that work.
+        sizes: Vec<usize>,
+    },
+    /// A stage would have no layer.
+    #[error("--pipeline-parallel-size {size} does not fit the model's {layers} layers; use 1 to {layers}")]
+    Pipeline {
+        /// What was asked for.
+        size: usize,
+        /// Layers of the model.
+        layers: usize,
+    },
+    /// Expert parallelism for a dense model.
+    #[error("--enable-expert-parallel needs a mixture-of-experts model, and this one is dense")]
+    NoExperts,
+}
+
+impl Parallel {
+    /// One rank with the whole model.
+    pub const SINGLE: Self = Self::new(1, 1, false);
+
+    /// Unchecked; see [`ModelSpec::check_parallel`].
+    pub const fn new(tensor: usize, pipeline: usize, expert: bool) -> Self {
+        Self { tensor, pipeline, expert }
+    }
+
+    /// The number of ranks.
+    pub const fn world(self) -> usize {
+        self.tensor.saturating_mul(self.pipeline)
+    }
+
+    /// Ranks are numbered stage by stage.
+    ///
+    /// # Panics
+    /// When there is no such rank.
+    pub fn rank(self, index: usize) -> Rank {
+        assert!(index < self.world(), "rank {index} of {}", self.world());
+        Rank { parallel: self, tensor: index % self.tensor, stage: index / self.tensor }
+    }
+
+    /// All ranks, the leader first.
+    pub fn ranks(self) -> impl Iterator<Item = Rank> {
+        (0..self.world()).map(move |index| self.rank(index))
+    }
+}
+
+impl Default for Parallel {
+    fn default() -> Self {
+        Self::SINGLE
+    }
+}
+
+impl Rank {
+    /// Its number among all ranks.
+    pub const fn index(self) -> usize {
+        self.stage * self.parallel.tensor + self.tensor
+    }
+
+    /// Rank 0, which alone has the embedding and the LM head.
+    pub const fn is_leader(self) -> bool {
+        self.index() == 0
+    }
+
+    /// Whether it has the model's last layer.
+    pub const fn is_last_stage(self) -> bool {
+        self.stage + 1 == self.parallel.pipeline
+    }
+
+    /// Its layers, of the model's `count`.
+    pub(super) fn layers(self, count: usize) -> Range<usize> {
+        share(count, self.stage, self.parallel.pipeline)
+    }
+
+    /// Its share of `count` things that the ranks of a stage divide.
+    pub(super) fn share(self, count: usize) -> Range<usize> {
+        share(count, self.tensor, self.parallel.tensor)
+    }
+
+    /// The KV heads that its query heads read. With fewer of them than ranks, several ranks have the same one.
+    pub(super) fn kv_heads(self, count: usize) -> Range<usize> {
+        let first = self.share(count).start;
+        first..first + (count / self.parallel.tensor).max(1)
+    }
+}
+
+impl ModelSpec {
+    /// Whether the whole model can be divided so.
+    pub fn check_parallel(&self, parallel: Parallel) -> Result<(), ParallelError> {
+        let Parallel { tensor: size, pipeline, expert } = parallel;
+        if expert && !self.has_experts() {
+            return Err(ParallelError::NoExperts);
+        }
+        if let Some(reason) = self.tensor_obstacle(size, expert) {
+            return Err(ParallelError::Tensor { size, reason, sizes: self.tensor_sizes(expert) });
+        }
+        let layers = self.layers.len();
+        if (1..=layers).contains(&pipeline) { Ok(()) } else { Err(ParallelError::Pipeline { size: pipeline, layers }) }
+    }
+
+    /// The tensor-parallel sizes that the model allows, ascending.
+    pub fn tensor_sizes(&self, expert_parallel: bool) -> Vec<usize> {
+        (1..=self.attention.heads).filter(|size| self.tensor_obstacle(*size, expert_parallel).is_none()).collect()
+    }
+
+    /// Whether any layer has routed experts.
+    pub fn has_experts(&self) -> bool {
+        self.layers.iter().any(|layer| matches!(layer.mlp, Mlp::Moe(_)))
+    }
+
+    fn tensor_obstacle(&self, size: usize, expert_parallel: bool) -> Option<String> {
+        let of_layers = self.layers.iter().map(|layer| layer.mixer.obstacle(size).or(layer.mlp.obstacle(size, expert_parallel)));
+        undivided(size, self.attention.heads, "attention heads").or_else(|| of_layers.flatten().next())
+    }
+}
+
+impl Mixer {
+    fn obstacle(&self, size: usize) -> Option<String> {
+        match self {
+            Self::Attention(attention) if size.is_multiple_of(attention.kv_heads) => None,
+            Self::Attention(attention) => undivided(size, attention.kv_heads, "KV heads and is no multiple of them"),
+            Self::Mla(_) => None,
+            Self::DeltaNet(net) => undivided(size, net.shape.key_heads, "linear-attention key heads"),
+        }
+    }
+}
+
+impl Mlp {
+    /// Channels and experts may be divided unevenly, but every rank needs some.
+    fn obstacle(&self, size: usize, expert_parallel: bool) -> Option<String> {
+        let too_few = |count: usize, what: &str| (1..size).contains(&count).then(|| format!("exceeds the model's {count} {what}"));
+        let narrow = |width: usize| too_few(width, "MLP channels");
+        match self {
+            Self::Gated(mlp) => narrow(mlp.down.columns()),
+            Self::Gelu(mlp) => narrow(mlp.down.columns()),
+            Self::Moe(moe) if expert_parallel => too_few(moe.shape.count, "experts").or(narrow(moe.shape.shared_width)),
+            Self::Moe(moe) => narrow(moe.shape.width).or(narrow(moe.shape.shared_width)),
+        }
+    }
+}
+
+fn undivided(size: usize, count: usize, what: &str) -> Option<String> {
+    (!count.is_multiple_of(size)).then(|| format!("does not divide the model's {count} {what}"))
+}
+
+/// Part `index` of `parts` nearly equal ones. The first is never the longer, because the leader has more to hold.
+fn share(count: usize, index: usize, parts: usize) -> Range<usize> {
+    count * index / parts..count * (index + 1) / parts
+}
+
+/// "1, 2 or 4".
+fn one_of(sizes: &[usize]) -> String {
+    let words: Vec<String> = sizes.iter().map(usize::to_string).collect();
+    match &words[..] {
+        [most @ .., last] if !most.is_empty() => format!("{} or {last}", most.join(", ")),
+        _ => words.concat(),
+    }
+}

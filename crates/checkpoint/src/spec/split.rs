@@ -1,0 +1,141 @@
+//! From a model's spec to one rank's: a smaller model with the rank's layers, heads, channels and experts.
+//!
+//! Projections from the hidden state are cut by output and those back to it by input, so the outputs of a stage's ranks add up to the
+//! layer's (Megatron-LM, arXiv 1909.08053, section 3).
+
+use std::ops::Range;
+
+use super::build::{channels, gate_up_rows};
+use super::{Axis, Cut, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Moe, ParallelError, Part, Rank, Shard, Unit, Weight};
+use crate::QUANT_BLOCK;
+
+/// An MLP is cut between quantisation blocks if that leaves each rank so many. With fewer, the shares would be too unequal.
+const RANK_BLOCKS_MIN: usize = 4;
+
+impl ModelSpec {
+    /// The part of this whole model that `rank` holds and computes.
+    ///
+    /// # Panics
+    /// When this is a rank's spec already.
+    pub fn for_rank(&self, rank: Rank) -> Result<Self, ParallelError> {
+        assert_eq!(self.placement.rank.parallel.world(), 1, "a rank's spec is not divided again");
+        self.check_parallel(rank.parallel)?;
+        let (mut own, layers) = (self.clone(), rank.layers(self.layers.len()));
+        (own.placement.rank, own.placement.first_layer) = (rank, layers.start);
+        own.layers.truncate(layers.end);
+        own.layers.drain(..layers.start);
+        if rank.parallel.tensor > 1 {
+            own.attention.heads /= rank.parallel.tensor;
+            own.layers.iter_mut().for_each(|layer| rank.split_layer(layer));
+        }
+        Ok(own)
+    }
+}
+
+impl Rank {
+    fn split_layer(self, layer: &mut Layer) {
+        self.split_mixer(&mut layer.mixer);
+        self.split_linear(&mut layer.output);
+        match &mut layer.mlp {
+            Mlp::Gated(mlp) => self.split_gated(mlp),
+            Mlp::Gelu(mlp) => [&mut mlp.up, &mut mlp.down].into_iter().for_each(|linear| self.split_linear(linear)),
+            Mlp::Moe(moe) => self.split_moe(moe),
+        }
+    }
+
+    fn split_mixer(self, mixer: &mut Mixer) {
+        let size = self.parallel.tensor;
+        match mixer {
+            Mixer::Attention(attention) => {
+                (attention.heads, attention.kv_heads) = (attention.heads / size, self.kv_heads(attention.kv_heads).len());
+                self.split_linear(&mut attention.qkv);
+                attention.sinks.iter_mut().for_each(|sinks| self.split_weight(sinks));
+            }
+            Mixer::Mla(mla) => {
+                mla.heads /= size;
+                self.split_linear(&mut mla.down);
+                mla.query_up.iter_mut().for_each(|(_, up)| self.split_linear(up));
+                self.split_weight(&mut mla.kv_up);
+            }
+            Mixer::DeltaNet(net) => {
+                net.shape.key_heads /= size;
+                net.shape.value_heads /= size;
+                self.split_linear(&mut net.input);
+                [&mut net.conv, &mut net.a_log, &mut net.dt_bias].into_iter().for_each(|weight| self.split_weight(weight));
+            }
+        }
+    }
+
+    fn split_moe(self, moe: &mut Moe) {
+        if self.parallel.expert {
+            let own = self.share(moe.experts.len());
+            moe.first_expert = own.start;
+            moe.experts = moe.experts.drain(own).collect();
+        } else {
+            moe.experts.iter_mut().for_each(|expert| self.split_gated(expert));
+            moe.shape.width = moe.experts[0].down.columns();
+        }
+        if let Some(shared) = &mut moe.shared {
+            self.split_gated(shared);
+            moe.shape.shared_width = shared.down.columns();
+        }
+    }
+
+    /// Goes by the MLP's structure, because the weights of a routed expert name no axis.
+    fn split_gated(self, mlp: &mut GatedMlp) {
+        let width = mlp.down.columns();
+        let rows = gate_up_rows(mlp.stored, width);
+        mlp.gate_up.weights.iter_mut().chain(&mut mlp.gate_up.biases).for_each(|weight| self.cut(weight, Axis::Rows, &rows));
+        self.cut(&mut mlp.down.weights[0], Axis::Columns, &[channels(width, 1)]);
+        self.keep_bias_once(&mut mlp.down);
+    }
+
+    fn split_linear(self, linear: &mut Linear) {
+        linear.weights.iter_mut().chain(&mut linear.biases).for_each(|weight| self.split_weight(weight));
+        if matches!(linear.weights[0].shard, Shard::Columns(_)) {
+            self.keep_bias_once(linear);
+        }
+    }
+
+    /// For a projection whose outputs are summed over the ranks.
+    fn keep_bias_once(self, linear: &mut Linear) {
+        if self.tensor > 0 {
+            linear.biases.clear();
+        }
+    }
+
+    fn split_weight(self, weight: &mut Weight) {
+        match weight.shard.clone() {
+            Shard::Rows(parts) => self.cut(weight, Axis::Rows, &parts),
+            Shard::Columns(parts) => self.cut(weight, Axis::Columns, &parts),
+            Shard::Replicated | Shard::Expert(_) => {}
+        }
+    }
+
+    fn cut(self, weight: &mut Weight, axis: Axis, parts: &[Part]) {
+        let cut = Cut { axis, ranges: self.ranges(parts) };
+        weight.shape[usize::from(axis == Axis::Columns)] = cut.count();
+        weight.cut = Some(cut);
+    }
+
+    /// Its elements of an axis that is made of `parts`: one range for each.
+    pub(super) fn ranges(self, parts: &[Part]) -> Vec<Range<usize>> {
+        let of_part = |start: &mut usize, part: &Part| {
+            let (units, first) = (self.units(part), *start);
+            *start += part.count * part.len;
+            Some(first + units.start * part.len..first + units.end * part.len)
+        };
+        parts.iter().scan(0, of_part).collect()
+    }
+
+    fn units(self, &Part { unit, count, .. }: &Part) -> Range<usize> {
+        match unit {
+            Unit::KvHead => self.kv_heads(count),
+            Unit::Channel if count.is_multiple_of(QUANT_BLOCK) && count / QUANT_BLOCK >= RANK_BLOCKS_MIN * self.parallel.tensor => {
+                let blocks = self.share(count / QUANT_BLOCK);
+                blocks.start * QUANT_BLOCK..blocks.end * QUANT_BLOCK
+            }
+            Unit::Channel | Unit::QueryHead | Unit::DeltaHead => self.share(count),
+        }
+    }
+}

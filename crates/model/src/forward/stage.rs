@@ -1,0 +1,132 @@
+//! The forward pass of one rank among several: its stage's layers, and on the leader the LM head, as separate calls.
+//!
+//! Nothing is kept from one call to the next, so the leader can run its layers for a step while earlier steps are in later stages.
+//! Hidden states, pages and locks are moved between processes by the caller.
+
+#[cfg(test)]
+mod tests;
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use millrace_checkpoint::{Checkpoint, ModelSpec};
+use millrace_core::device::Prefetch;
+use millrace_core::layout::KvLayout;
+use millrace_kernels::KvSlab;
+use tch::Tensor;
+
+use super::{Decoder, Forward, Running, StateBackup};
+use crate::backend::{Backend, Collective, PassInput, Row, Tail};
+use crate::cpu::{self, Cpu};
+use crate::cuda::{self, Cuda};
+use crate::engine::BackendChoice;
+use crate::sampler::Output;
+use crate::{ModelError, Settings, Switch};
+
+/// One rank's [`Decoder`]. Every rank runs the same rows in the same order. [`Forward::forward`] is not for it.
+pub(crate) trait Stage: Forward {
+    /// Computes the rank's layers. The first stage takes no `hidden`, and each later one what the stage before gave. The last gives
+    /// the hidden states of the rows that sample, if there are any. It cannot be cancelled, because the other ranks would wait.
+    ///
+    /// `on_page` hears of each of the rank's pages, in order, once the rank's bytes of it are in host memory.
+    fn run(
+        &mut self,
+        rows: &[Row],
+        hidden: Option<Tensor>,
+        prefetches: &[Prefetch],
+        on_page: &mut dyn FnMut(u16),
+    ) -> Result<Option<Tensor>, ModelError>;
+
+    /// On the leader: the output for `rows`, from what the last stage gave.
+    fn head(&mut self, rows: &[Row], hidden: Option<Tensor>) -> Result<Output, ModelError>;
+
+    /// The shapes of the f32 hidden states for `rows`: between stages, and after the last.
+    fn hidden_shapes(&self, rows: &[Row]) -> [[i64; 2]; 2];
+
+    /// Saves the recurrent states of all stages that `rows` overwrite. Call it before any rank starts on them.
+    fn back_up(&self, rows: &[Row], backup: &mut StateBackup);
+}
+
+/// What a rank is made of.
+pub(crate) struct RankSetup<'a> {
+    pub(crate) checkpoint: &'a Checkpoint,
+    /// From [`ModelSpec::for_rank`].
+    pub(crate) spec: &'a ModelSpec,
+    /// Of the whole model, as `slab` is.
+    pub(crate) layout: KvLayout,
+    pub(crate) slab: &'a Arc<KvSlab>,
+    pub(crate) settings: Settings,
+    pub(crate) backend: BackendChoice,
+    /// `None` where the rank is alone in its stage. Loading does not use it.
+    pub(crate) group: Option<Box<dyn Collective>>,
+}
+
+/// Loads the rank's slices of the weights.
+pub(crate) fn load_stage(setup: RankSetup<'_>) -> Result<Box<dyn Stage>, ModelError> {
+    let RankSetup { checkpoint, spec, layout, slab, mut settings, backend, group } = setup;
+    let tensor_size = spec.placement.rank.parallel.tensor;
+    assert_eq!(group.is_some(), tensor_size > 1, "ranks that share layers need their group");
+    // Ranks that replicate a KV head write the same bytes of the pool, so they must round alike.
+    if tensor_size > 1 && settings.compute.switch == Switch::Measured {
+        settings.compute.switch = Switch::Never;
+    }
+    let (Settings { device, dtype, compute, slots, .. }, kv) = (settings, (layout, slab));
+    tch::set_num_threads(i32::try_from(compute.threads.max(1)).unwrap_or(i32::MAX));
+    Ok(match backend {
+        BackendChoice::Cpu { .. } => {
+            compute.check(dtype)?;
+            let open = |layout, slab: &Arc<KvSlab>| Ok(Cpu::new(spec, layout, slab, settings).in_group(group));
+            Box::new(Decoder::load(spec, &cpu::Loader::new(checkpoint, dtype, compute), kv, open)?)
+        }
+        BackendChoice::Cuda { device_blocks } => {
+            cuda::refuse(&settings)?;
+            let (_no_grad, blocks) = (tch::no_grad_guard(), device_blocks.clamp(1, slots.max(1)));
+            let open = |layout, slab: &Arc<KvSlab>| Ok(Cuda::new(spec, (layout, slab), settings, blocks)?.in_group(group));
+            Box::new(Decoder::load(spec, &cuda::Loader { checkpoint: Some(checkpoint), dtype, device }, kv, open)?)
+        }
+    })
+}
+
+impl<B: Backend> Stage for Decoder<B> {
+    fn run(
+        &mut self,
+        rows: &[Row],
+        hidden: Option<Tensor>,
+        prefetches: &[Prefetch],
+        on_page: &mut dyn FnMut(u16),
+    ) -> Result<Option<Tensor>, ModelError> {
+        let (rank, pages_after) = (self.placement.rank, self.pages_after());
+        assert_eq!(hidden.as_ref().map(Tensor::size), (rank.stage > 0).then(|| self.hidden_shapes(rows)[0].to_vec()));
+        let versions = self.long_rope.map(|rope| rope.versions(rows));
+        let rows = versions.as_deref().unwrap_or(rows);
+        let tail = Tail::of(rows).filter(|_| rank.is_last_stage());
+        let input = PassInput { rows, tail: tail.as_ref(), prefetches };
+        let (report, cancelled) = (&mut |layer| pages_after(layer).for_each(&mut *on_page), &Cell::new(false));
+        let mut run = Running { pass: self.backend.begin(input)?, input, backup: None, report, cancelled };
+        match hidden {
+            Some(hidden) => self.backend.set_hidden(&mut run.pass, hidden)?,
+            None => self.backend.embed(&mut run.pass, self.model.ends.as_ref())?,
+        }
+        let hidden = self.layers(&mut run)?.then(|| self.backend.hidden(&mut run.pass)).transpose()?;
+        self.backend.finish(run.pass, run.report)?;
+        Ok(hidden)
+    }
+
+    fn head(&mut self, rows: &[Row], hidden: Option<Tensor>) -> Result<Output, ModelError> {
+        let shape = self.hidden_shapes(rows)[1];
+        assert_eq!(hidden.as_ref().map(Tensor::size), (shape[0] > 0).then(|| shape.to_vec()));
+        hidden.map_or_else(|| Ok(Output::default()), |hidden| self.backend.head(rows, &hidden, self.model.leader_ends()))
+    }
+
+    fn hidden_shapes(&self, rows: &[Row]) -> [[i64; 2]; 2] {
+        let versions = self.long_rope.map(|rope| rope.versions(rows));
+        let tokens = versions.as_deref().unwrap_or(rows).iter().map(|row| row.tokens.len()).sum();
+        [tokens, rows.iter().filter(|row| row.sample.is_some()).count()].map(|rows| [rows as i64, self.hidden_size as i64])
+    }
+
+    fn back_up(&self, rows: &[Row], backup: &mut StateBackup) {
+        let versions = self.long_rope.map(|rope| rope.versions(rows));
+        let rows = versions.as_deref().unwrap_or(rows);
+        self.placement.recurrent_layers.iter().for_each(|layer| backup.save(rows, *layer, &self.slab, self.block_tokens));
+    }
+}
