@@ -8,7 +8,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
-.PHONY: programs test-programs docs dist install images test-kubernetes test-observability bench-tracing
+.PHONY: programs test-programs docs dist install images test-kubernetes test-observability bench-tracing bench-sweep audit
 .PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
@@ -29,7 +29,7 @@ target_dir = $$(cargo metadata --format-version 1 --no-deps | python3 -c 'import
 # `make test` runs the in-process tests except long_tests, and the end-to-end tests in quick_e2e. `make test-long` runs the others.
 # Each word is a filter on test names.
 long_tests := a_hundred_worlds sixty_worlds twenty_worlds_with corruption:: half_of_the_parsers the_other_half \
-	tests::history:: tests::members:: what_a_crash_leaves paged_attention_agrees \
+	four_million_records tests::history:: tests::members:: what_a_crash_leaves paged_attention_agrees \
 	tensor::batched tensor::bf16 tensor::cached tensor::host_memory tensor::sequences_go tiny::cached \
 	published::bf16 smollm2::bf16 invariant::a_quantised speculation::a_model_that_repeats
 quick_e2e := e2e::api::streams_chats e2e::bad_input e2e::data_connections e2e::families::every_family e2e::faults::sampled_answers \
@@ -171,6 +171,13 @@ check-rust: setup ## rustfmt and clippy
 	@cargo clippy --version >/dev/null 2>&1 || { echo "check: clippy is missing: rustup component add clippy" >&2; exit 1; }
 	cargo fmt --all --check
 	cargo clippy --release --workspace --all-targets -- -D warnings
+
+audit: ## check Cargo.lock against the RustSec advisories; exceptions are in .cargo/audit.toml (needs the network; AUDIT_ARGS=...)
+	@cargo audit --version >/dev/null 2>&1 || { echo "audit: cargo-audit is missing: cargo install --locked cargo-audit" >&2; exit 1; }
+	cargo audit $(AUDIT_ARGS)
+
+bench-sweep: setup ## memory and time of a sweep of shared storage, over a synthetic listing (RECORDS=)
+	SWEEP_RECORDS=$(or $(RECORDS),4000000) $(cargo_test) --test sweep_memory -- --nocapture
 
 sim: ## run the whole cluster in the deterministic simulator (SEED=, SEEDS=, STEPS=; MUTANTS=1: planted bugs; CORRUPTIONS=n: damaged KV)
 ifdef MUTANTS

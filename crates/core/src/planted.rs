@@ -185,6 +185,8 @@ bugs! {
     LayerAheadOfLoad,
     /// A step beside a load goes on although the load fell short.
     FailedLoadComputed,
+    /// A sweep deletes every record whose parent its one listing lacks.
+    ListingTakenForSnapshot,
 }
 
 /// Whether `bug` is planted: never in the product.

@@ -2,21 +2,27 @@
 //!
 //! A [`Store`] decides what is written, kept and dropped. It asks its driver for [`Job`]s and learns their results as [`Done`].
 
+#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
+mod compat;
 mod index;
 mod quotas;
 pub mod record;
 mod retention;
 mod store;
+mod sweep;
 #[cfg(test)]
 mod tests;
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
-pub use index::{Index, trim};
+#[allow(deprecated)]
+pub use compat::trim;
+pub use index::Index;
 pub use quotas::Quotas;
 pub(crate) use retention::Retention;
 pub(crate) use store::{Event, Store};
+pub use sweep::{Step, Sweep, Want};
 
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Generation, Slot};
@@ -73,6 +79,8 @@ pub struct TierConfig {
     pub forwards: bool,
     /// Bytes of one record ([`record::Format::bytes`]).
     pub record_bytes: u64,
+    /// The rate to which the driver holds its reads.
+    pub read_bytes_per_s: Option<u64>,
 }
 
 /// Identifies a record, and places it in its chain.
@@ -138,7 +146,7 @@ pub struct Opened {
 pub enum Job {
     /// Check that the storage can be written, and list a disk's records: [`Done::Opened`].
     Open,
-    /// Copy the block in `slot` before the next action, then store it in the background: [`Done::Written`].
+    /// Copy the block in `slot` before the next action, then store it in the background: [`Done::Written`] or [`Done::Full`].
     Write {
         /// The block.
         key: Key,
@@ -164,7 +172,7 @@ pub enum Job {
     },
     /// Count the leading blocks of a chain that have a record: [`Done::Probed`].
     Probe(AttemptId, Vec<Key>),
-    /// List shared storage and delete what [`trim`] returns for this size, these quotas and these evictions: [`Done::Swept`].
+    /// Run a [`Sweep`] of shared storage for this size, these quotas and these evictions: [`Done::Swept`].
     Sweep(u64, Quotas, Vec<Evict>),
     /// Store the log index up to which all evictions have been carried out: [`Done::Touched`].
     Mark(u64),
@@ -188,6 +196,8 @@ pub enum Done {
     Probed(AttemptId, u32),
     /// What is left.
     Swept(Result<Usage, String>),
+    /// A write failed because the file system, or the quota of this user, is full.
+    Full(Key, String),
 }
 
 /// How a read ended.
@@ -214,4 +224,39 @@ pub struct Usage {
     pub bytes: u64,
     /// Nodes that have written there lately.
     pub writers: u32,
+    /// What the sweep deleted.
+    pub deleted: Deleted,
+}
+
+/// Why a record is deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Cause {
+    /// The tier, the tenant's quota or the file system is full.
+    Space,
+    /// A record before it in its chain is missing, so no request can use it.
+    Orphan,
+    /// An operator evicted it, or deleted its tenant.
+    Operator,
+}
+
+/// Deleted records, by cause.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Deleted([u64; 3]);
+
+impl Deleted {
+    /// Counts records.
+    pub const fn count(&mut self, cause: Cause, records: u64) {
+        self.0[cause as usize] += records;
+    }
+
+    /// The counts under their names in metrics.
+    #[must_use]
+    pub const fn by_cause(&self) -> [(&'static str, u64); 3] {
+        [("space", self.0[0]), ("orphan", self.0[1]), ("operator", self.0[2])]
+    }
+
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.0.iter_mut().zip(other.0).for_each(|(own, other)| *own += other);
+    }
 }

@@ -99,6 +99,7 @@ impl Mutant {
             Self::Tier(TierBug::DiskLossUnsaid) => &["I6"],
             Self::Tier(TierBug::EvictionMissesDisk | TierBug::MissedEvictionIgnored) => &["I8"],
             Self::Tier(TierBug::QuotaIgnored) => &["index.rs"],
+            Self::Tier(TierBug::ListingTakenForSnapshot) => &["I13"],
             Self::Tier(_) => &["I2"],
         }
     }

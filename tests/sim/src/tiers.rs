@@ -1,11 +1,14 @@
 //! A smaller world for storage tiers and fetches: three real node machines, their disks, shared storage, and a gateway that gives
-//! any advice, right or wrong. Records are real bytes in the real format. Storage rots, fails and hangs; nodes crash while they write.
+//! any advice, right or wrong. Records are real bytes in the real format. Storage rots, fills, fails and hangs; nodes crash while
+//! they write.
 //!
 //! The invariants are those of [`crate::invariants`]: I1 nothing is left, I2 only the undisturbed answer, I5 no write under a reader,
-//! I6 the index lists what a node holds, I7 sizes hold, I8 an eviction reaches every tier.
+//! I6 the index lists what a node holds, I7 sizes hold, I8 an eviction reaches every tier. This world adds I13: no
+//! sweep takes a record of a whole chain for an orphan.
 
 mod gateway;
 mod storage;
+mod sweeps;
 
 use std::collections::BTreeMap;
 
@@ -18,6 +21,7 @@ use millrace_core::version::Version;
 
 use self::gateway::Gateway;
 use self::storage::Storage;
+use self::sweeps::Sweeping;
 use crate::event::{Act, Host, Life, TierAct};
 use crate::memory::digest;
 use crate::node::{Cell, Node};
@@ -47,6 +51,8 @@ pub struct Reached {
     pub overlapped_layers: u64,
     /// Steps beside a load that were stopped.
     pub stopped_steps: u64,
+    /// Writes that found their file system full.
+    pub full_writes: u64,
 }
 
 enum Event {
@@ -58,6 +64,7 @@ enum Event {
     /// A stream has delivered this many of its cells.
     Stream(Host, Life, SpanJob, Vec<Cell>, usize),
     Storage(Host, Life, Medium, Job, Vec<Vec<u64>>),
+    Sweep(Host, Life, Box<Sweeping>),
     Start(Host),
     Request,
     Fault,
@@ -138,7 +145,7 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let plan = Plan::draw(&mut random);
-        let storage = Storage::new(&plan);
+        let storage = Storage::new(&plan, random.pick(&[16, 60, usize::MAX, usize::MAX, usize::MAX]));
         let mut config = TierConfig::default();
         (config.record_bytes, config.forwards) = (storage.record_bytes(), true);
         let mut limits = |one_in: u64| {
@@ -190,6 +197,7 @@ impl World {
             Event::Dial(host, life, to) => self.connect(host, life, to),
             Event::Stream(host, life, job, cells, sent) => self.stream((host, life), job, cells, sent),
             Event::Storage(host, life, medium, job, pages) => self.storage_job((host, life), medium, job, &pages),
+            Event::Sweep(host, life, run) => self.sweep((host, life), run),
             Event::Start(host) => self.start(host),
             Event::Request | Event::Fault if self.calm => {}
             Event::Request => self.request(),
@@ -403,7 +411,7 @@ impl World {
         let on_disk = load.disk.as_ref().map_or(0, |disk| disk.blocks);
         let wrong = [
             (load.stores().any(|(_, store)| !store.up), "I3: a tier stays down"),
-            (self.queue.values().any(|event| matches!(event, Event::Storage(..))), "I1: storage stays busy"),
+            (self.queue.values().any(|event| matches!(event, Event::Storage(..) | Event::Sweep(..))), "I1: storage stays busy"),
             (on_disk != self.storage.records(host), "I6: the disk holds other records than its node knows of"),
             (held != self.gateway.indexed(host), "I6: the index lists other blocks than the node holds"),
         ];

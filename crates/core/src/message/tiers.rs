@@ -2,11 +2,13 @@
 
 use alloc::string::String;
 use alloc::vec::Vec;
+use rkyv::with::Skip;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{Evict, Peer, Role};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Generation};
+use crate::tier::Deleted;
 
 /// Prompt tokens that were not computed, by where their KV came from.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,7 +74,7 @@ pub struct StoreLoad {
     pub retained_blocks: u64,
     /// Bytes that loads wait for.
     pub queued_read_bytes: u64,
-    /// Measured; 0 if unknown.
+    /// Measured, or else the node's limit; 0 if unknown.
     pub read_bytes_per_s: u64,
     /// Counter.
     pub read_bytes: u64,
@@ -84,6 +86,12 @@ pub struct StoreLoad {
     pub damaged_blocks: u64,
     /// Counter: I/O errors.
     pub errors: u64,
+    /// Counters: records that this node deleted. Not sent.
+    #[rkyv(with = Skip)]
+    pub deleted: Deleted,
+    /// Counter: writes that found the file system full. Not sent.
+    #[rkyv(with = Skip)]
+    pub full_writes: u64,
 }
 
 /// A node's tiers. A node that reports them can also fetch and serve blocks.

@@ -21,7 +21,7 @@ use crate::transfer::gate::{Gate, Standing};
 
 /// The attempt number in the id of a gate that belongs to no request.
 pub(super) const FETCH: u16 = u16::MAX;
-/// A node that says nothing about a fetch for this long is given up.
+/// A node that says nothing about a fetch for this long is given up, and so is storage that ends no read.
 pub(super) const SILENCE_US: u64 = 2_000_000;
 /// A load may take this long, plus three times what computing would.
 const LOAD_US: u64 = 5_000_000;
@@ -293,12 +293,12 @@ impl Node {
         lost.into_iter().for_each(|gate| self.finish_part(gate));
     }
 
-    /// Ends what has run out of time or lost its storage.
+    /// Ends what has run out of time, has lost its storage, or would be computed sooner.
     pub(super) fn turn_loads(&mut self) {
         let (now, tiers) = (self.now, &self.tiers);
         let over = tiers.loads.gates(|part| {
             let lost = match part.path {
-                Path::Storage(medium) => tiers.readable(medium).is_none(),
+                Path::Storage(medium) => tiers.readable(medium).is_none() || self.is_too_slow(medium, part),
                 _ => now.since(part.heard) > SILENCE_US,
             };
             lost || now >= tiers.loads.loads[&part.load].until
@@ -327,10 +327,23 @@ impl Node {
 
     /// Whether reading so many blocks, behind the reads that wait, is better than computing them.
     fn is_worth_reading(&self, medium: Medium, blocks: usize) -> bool {
+        self.reads_in_time(medium, self.tiers.loads.queued_blocks(medium) + blocks as u64, blocks)
+    }
+
+    /// Whether reading `read_blocks` is better than computing `saved_blocks`. Storage of an unknown rate is tried.
+    fn reads_in_time(&self, medium: Medium, read_blocks: u64, saved_blocks: usize) -> bool {
         let Some(store) = self.tiers.readable(medium) else { return false };
-        let bytes = (self.tiers.loads.queued_blocks(medium) + blocks as u64) * self.tiers.config.record_bytes;
+        let bytes = read_blocks * self.tiers.config.record_bytes;
         let read_us = bytes.saturating_mul(1_000_000).checked_div(store.read_rate(self.now)).unwrap_or(0);
-        read_us <= 2 * self.compute_us(blocks) + LOAD_SLACK_US
+        read_us <= 2 * self.compute_us(saved_blocks) + LOAD_SLACK_US
+    }
+
+    /// Whether a sequence should compute the rest of a part, now that more is known of its storage.
+    fn is_too_slow(&self, medium: Medium, part: &Part) -> bool {
+        let left = part.end.saturating_sub(part.next) + part.reading;
+        let silent_us = self.tiers.store(medium).map_or(0, |store| store.silent_us(self.now));
+        self.tiers.loads.loads[&part.load].purpose == Purpose::Sequence
+            && (!self.reads_in_time(medium, left as u64, left) || silent_us > SILENCE_US + 2 * self.compute_us(left))
     }
 
     fn next_round(&mut self, id: AttemptId) {
@@ -389,7 +402,12 @@ impl Node {
         }
         if let Shared::Holds(end) = sources.shared {
             if let Some((decode, percent)) = &sources.decode {
-                add(Path::Forwarded, start + (end.min(names.len()).saturating_sub(start) * percent + 50) / 100, Some(decode));
+                let blocks = end.min(names.len()).saturating_sub(start);
+                let forwarded = (blocks * percent + 50) / 100;
+                // The router's share makes both paths end together, so this node's rate speaks for both.
+                if forwarded == blocks || self.reads_in_time(Medium::Shared, (blocks - forwarded) as u64, blocks) {
+                    add(Path::Forwarded, start + forwarded, Some(decode));
+                }
             }
             add(Path::Storage(Medium::Shared), end, None);
         }

@@ -74,7 +74,7 @@ impl Node {
     /// Turns on storage tiers, retention and fetching.
     pub(super) fn open_tiers(&mut self, config: TierConfig) {
         let media = [(Medium::Disk, config.disk), (Medium::Shared, config.shared)];
-        let stores = media.into_iter().filter_map(|(medium, limits)| Some(Store::new(medium, limits?, config.record_bytes)));
+        let stores = media.into_iter().filter_map(|(medium, limits)| Some(Store::new(medium, limits?, &config)));
         let slots = self.batch.pool_stats().total as usize;
         let retention = Retention::new(slots, slots / 2);
         self.tiers = Tiers { enabled: true, config, stores: stores.collect(), retention, ..Tiers::default() };

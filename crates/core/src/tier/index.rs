@@ -4,7 +4,7 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-use super::{Found, Key, Quotas, Usage};
+use super::{Found, Key, Quotas};
 use crate::identity::Owner;
 use crate::ids::BlockHash;
 use crate::message::Evict;
@@ -47,22 +47,14 @@ pub struct Index {
     tenants: BTreeMap<Owner, Share>,
     clock: u64,
     removed: Vec<Key>,
-}
-
-/// Which of the listed records to delete so that the rest fits `bytes_max` and `quotas` and is not meant by `evictions`. O(n log n).
-#[must_use]
-pub fn trim(found: Vec<Found>, bytes_max: u64, quotas: Quotas, evictions: &[Evict]) -> (Vec<Key>, Usage) {
-    let (mut index, _) = Index::open(found, u64::MAX, Quotas::default());
-    evictions.iter().for_each(|what| _ = index.evict(what, false));
-    index.bytes_max = bytes_max;
-    index.set_quotas(quotas);
-    (index.take_removed(), Usage { blocks: index.len() as u64, bytes: index.bytes(), writers: 0 })
+    /// How many records opening found without their parents.
+    orphans: usize,
 }
 
 impl Index {
     pub(crate) fn new(bytes_max: u64, quotas: Quotas) -> Self {
         let (entries, all, tenants, removed) = Default::default();
-        Self { bytes_max, quotas, entries, all, tenants, clock: 0, removed }
+        Self { bytes_max, quotas, entries, all, tenants, clock: 0, removed, orphans: 0 }
     }
 
     /// The index of a listing. Orphans and whatever exceeds the limits count as removed.
@@ -83,6 +75,7 @@ impl Index {
             next.extend(waiting.remove(&Some(key.name)).into_iter().flatten().map(|age| (age, depth + 1)));
         }
         index.removed.extend(waiting.into_values().flatten().map(|age| found[age].key));
+        index.orphans = index.removed.len();
         let mut kept = inherit(order);
         kept.iter().for_each(|block| index.set_retained(&block.key.name, true));
         index.shrink();
@@ -115,6 +108,10 @@ impl Index {
         self.entries.len()
     }
 
+    pub(crate) const fn orphans(&self) -> usize {
+        self.orphans
+    }
+
     pub(crate) const fn bytes(&self) -> u64 {
         self.all.bytes
     }
@@ -139,6 +136,12 @@ impl Index {
         self.clock += 1;
         self.link(Entry { key, bytes, children: Vec::new(), used: self.clock, retained });
         true
+    }
+
+    /// Removes what exceeds the new size.
+    pub(crate) fn set_bytes_max(&mut self, bytes_max: u64) {
+        self.bytes_max = bytes_max;
+        self.shrink();
     }
 
     /// Removes what exceeds the new quotas.
@@ -172,9 +175,11 @@ impl Index {
         self.update(name, |entry| entry.retained = retained);
     }
 
-    /// Removes a block and all that continues it.
-    pub(crate) fn remove(&mut self, name: &BlockHash) {
-        self.subtree(name).iter().rev().for_each(|name| self.unlink(name));
+    /// Removes a block and all that continues it, and returns them, parents first.
+    pub(crate) fn remove(&mut self, name: &BlockHash) -> Vec<BlockHash> {
+        let names = self.subtree(name);
+        names.iter().rev().for_each(|name| self.unlink(name));
+        names
     }
 
     /// Removes what an operator means, with the pool's rules, or only lists it.

@@ -5,6 +5,7 @@
 
 mod policy;
 mod rate;
+mod space;
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::format;
@@ -12,7 +13,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::iter::successors;
 
-use super::{Done, Index, Job, Key, Limits, Medium, Opened, Quotas, Read, Retention, Usage};
+use super::{Cause, Done, Index, Job, Key, Limits, Medium, Opened, Quotas, Read, Retention, TierConfig, Usage};
 use crate::identity::Owner;
 use crate::ids::{BlockHash, Time};
 use crate::message::{Evict, StoreLoad};
@@ -38,6 +39,8 @@ const RETRY_US: (u64, u64) = (5_000_000, 300_000_000);
 const SWEEP_US: u64 = 300_000_000;
 /// A sweep leaves one part in this many free, for all writers together to fill before their next sweeps.
 const HEADROOM_PARTS: u64 = 8;
+/// Blocks whose retention on shared storage one node renews, at about 140 bytes each.
+const SHARED_LEASES_MAX: u64 = 1 << 17;
 /// A read rate is forgotten after this long without a read.
 const RATE_IDLE_US: u64 = 60_000_000;
 
@@ -117,6 +120,9 @@ pub(crate) struct Store {
     updates: Flow,
     reads: Flow,
     rate: rate::ReadRate,
+    /// The rate to which the driver holds reads.
+    read_bytes_per_s_max: Option<u64>,
+    space: space::Space,
     evictions: Vec<Evict>,
     mark: policy::Mark,
     /// Removals in flight.
@@ -132,8 +138,10 @@ pub(crate) struct Store {
 
 impl Store {
     /// A tier that is about to open.
-    pub fn new(medium: Medium, limits: Limits, record_bytes: u64) -> Self {
-        let blocks = (limits.bytes / record_bytes) as usize;
+    pub fn new(medium: Medium, limits: Limits, config: &TierConfig) -> Self {
+        let record_bytes = config.record_bytes;
+        let blocks =
+            (limits.bytes / record_bytes).min(if medium == Medium::Shared { SHARED_LEASES_MAX } else { u64::MAX }) as usize;
         Self {
             medium,
             limits,
@@ -149,6 +157,8 @@ impl Store {
             updates: Flow::default(),
             reads: Flow::default(),
             rate: rate::ReadRate::default(),
+            read_bytes_per_s_max: config.read_bytes_per_s,
+            space: space::Space::default(),
             evictions: Vec::new(),
             mark: policy::Mark::default(),
             removals: 0,
@@ -186,7 +196,8 @@ impl Store {
 
     /// Whether nothing waits to be written or deleted.
     pub fn is_flushed(&self) -> bool {
-        self.state != State::Up || self.is_readable() && self.queue.is_empty() && self.updates.jobs == 0
+        self.state != State::Up
+            || self.is_readable() && self.queue.is_empty() && self.updates.jobs == 0 && !self.space.has_unwritten()
     }
 
     /// Whether [`Self::turn`] would start a write now.
@@ -203,9 +214,16 @@ impl Store {
         load
     }
 
-    /// Measured bytes a second; 0 if unknown. An old measurement is forgotten, or storage that was slow once would never be read again.
-    pub const fn read_rate(&self, now: Time) -> u64 {
-        if now.since(self.reads.progress) > RATE_IDLE_US { 0 } else { self.rate.bytes_per_s() }
+    /// Bytes a second, as measured or else as limited; 0 if unknown. An old measurement is forgotten, or storage that was slow once
+    /// would never be read again.
+    pub fn read_rate(&self, now: Time) -> u64 {
+        let measured = Some(self.rate.bytes_per_s()).filter(|rate| *rate > 0 && now.since(self.reads.progress) <= RATE_IDLE_US);
+        measured.into_iter().chain(self.read_bytes_per_s_max).min().unwrap_or(0)
+    }
+
+    /// For how long reads have been in flight without one of them ending.
+    pub const fn silent_us(&self, now: Time) -> u64 {
+        if self.reads.jobs == 0 { 0 } else { now.since(self.reads.progress) }
     }
 
     /// Queues a block of the pool for writing.
@@ -261,6 +279,7 @@ impl Store {
     pub fn turn(&mut self, now: Time, pool: &Pool) {
         self.retention.expire(now);
         self.apply_retention();
+        self.turn_space(now);
         match self.state {
             State::Up if self.updates.is_stalled(now) || self.reads.is_stalled(now) => {
                 self.go_down(now, format!("no answer within {} s", STALL_US / 1_000_000));
@@ -283,6 +302,7 @@ impl Store {
             Done::Opened(Ok(opened)) => self.opened(now, opened),
             Done::Opened(Err(error)) => self.go_down(now, error),
             Done::Written(key, result) => self.written(now, &key, result),
+            Done::Full(key, error) => self.was_full(now, &key, error),
             Done::Removed(keys, result) => {
                 self.removals -= 1;
                 self.updates.end(now);
@@ -301,7 +321,6 @@ impl Store {
             Done::Probed(..) => self.rate.add(0, self.reads.end(now)),
             Done::Swept(result) => self.swept(now, result),
         }
-        self.delete_removed(now);
     }
 
     pub fn check(&self) {
@@ -312,7 +331,7 @@ impl Store {
     fn may_write(&self) -> bool {
         let buffer = self.buffered_bytes + self.record_bytes <= WRITE_BUFFER_BYTES.max(2 * self.record_bytes);
         let allowed = self.medium == Medium::Disk || self.sweeps.written + self.record_bytes <= self.sweeps.allowance;
-        self.state == State::Up && buffer && allowed && self.updates.jobs < UPDATES_MAX
+        self.state == State::Up && self.space.takes_writes() && buffer && allowed && self.updates.jobs < UPDATES_MAX
     }
 
     fn write_some(&mut self, now: Time, pool: &Pool) {
@@ -341,7 +360,7 @@ impl Store {
 
     fn write(&mut self, now: Time, key: Key, job: Job, retained: bool) {
         let admitted = self.medium == Medium::Shared || self.index.admit(key, self.record_bytes, retained);
-        self.delete_removed(now);
+        self.delete_removed(now, Some(Cause::Space));
         if !admitted {
             return self.refuse(key.name);
         }
@@ -360,12 +379,21 @@ impl Store {
         self.events.push_back(Event::Job(job));
     }
 
-    fn delete_removed(&mut self, now: Time) {
+    /// Deletes the records that have left the index. Without a cause the caller counts them.
+    fn delete_removed(&mut self, now: Time, cause: Option<Cause>) {
         let keys = self.index.take_removed();
+        cause.into_iter().for_each(|cause| self.load.deleted.count(cause, keys.len() as u64));
         if !keys.is_empty() {
             self.events.extend(keys.iter().map(|key| Event::Lost(key.name)));
             self.delete(now, &keys);
         }
+    }
+
+    /// Deletes a record that is damaged, missing or unwritten, and with it those that continue it.
+    fn lose(&mut self, now: Time, name: &BlockHash) {
+        let orphans = self.index.remove(name).len().saturating_sub(1);
+        self.load.deleted.count(Cause::Orphan, orphans as u64);
+        self.delete_removed(now, None);
     }
 
     /// In small jobs, so that a long deletion does not look like a stall.
@@ -387,6 +415,9 @@ impl Store {
         let undeleted: Vec<Key> = core::mem::take(&mut self.undeleted).into_iter().collect();
         self.delete(now, &undeleted);
         let (mut index, kept) = Index::open(found, self.limits.bytes, self.quotas.clone());
+        let unfit = index.take_removed();
+        self.load.deleted.count(Cause::Orphan, index.orphans() as u64);
+        self.load.deleted.count(Cause::Space, (unfit.len() - index.orphans()) as u64);
         if self.medium == Medium::Disk {
             self.evictions.drain(..).for_each(|what| _ = index.evict(&what, false));
         }
@@ -399,7 +430,9 @@ impl Store {
             }
             self.inherited = Some(unknown);
         }
-        self.delete(now, &index.take_removed());
+        let evicted = index.take_removed();
+        self.load.deleted.count(Cause::Operator, evicted.len() as u64);
+        self.delete(now, &[unfit, evicted].concat());
         self.events.extend(index.names().map(Event::Gained));
         for block in kept {
             let left_us = block.left_us.max(self.retention.left_us(now, &block.key.name));
@@ -420,10 +453,10 @@ impl Store {
                 self.load.written_bytes += added;
                 (self.load.blocks, self.load.bytes) = (self.load.blocks + u64::from(new), self.load.bytes + added);
                 (self.updates.failures, self.retry_us) = (0, RETRY_US.0);
+                self.space.wrote();
             }
             Err(error) => {
-                self.index.remove(&key.name);
-                self.delete_removed(now);
+                self.lose(now, &key.name);
                 self.failed(now, error, |store| &mut store.updates);
             }
         }
@@ -432,8 +465,7 @@ impl Store {
     fn was_read(&mut self, now: Time, key: &Key, read: Read) {
         self.rate.add(if read == Read::Hit { self.record_bytes } else { 0 }, self.reads.end(now));
         if read != Read::Hit {
-            self.index.remove(&key.name);
-            self.delete_removed(now);
+            self.lose(now, &key.name);
         }
         match read {
             Read::Hit => {
@@ -451,18 +483,27 @@ impl Store {
         let due = now >= sweeps.due || sweeps.written > sweeps.allowance / 2 || !self.evictions.is_empty();
         if self.medium == Medium::Shared && due && sweeps.running.is_none() {
             (sweeps.running, sweeps.due) = (Some((sweeps.written, self.evictions.clone())), now.after(SWEEP_US));
-            let bytes = self.limits.bytes - self.limits.bytes / HEADROOM_PARTS;
+            let bytes = self.bytes_max() - self.headroom_bytes();
             self.events.push_back(Event::Job(Job::Sweep(bytes, self.quotas.clone(), core::mem::take(&mut self.evictions))));
         }
+    }
+
+    /// On a full file system that is a record at least, or nothing would make room.
+    fn headroom_bytes(&self) -> u64 {
+        let (bytes, lowered) = (self.bytes_max(), self.bytes_max() < self.limits.bytes);
+        (bytes / HEADROOM_PARTS).max(if lowered { self.record_bytes.min(bytes) } else { 0 })
     }
 
     fn swept(&mut self, now: Time, result: Result<Usage, String>) {
         let Some((written, evictions)) = self.sweeps.running.take() else { return };
         match result {
-            Ok(Usage { blocks, bytes, writers }) => {
+            Ok(Usage { blocks, bytes, writers, deleted }) => {
+                // Another node may have made room already.
+                self.space.swept(bytes.max(self.load.bytes));
+                self.load.deleted.add(&deleted);
                 (self.load.blocks, self.load.bytes) = (blocks, bytes);
                 self.sweeps.written -= written;
-                self.sweeps.allowance = (self.limits.bytes / HEADROOM_PARTS / u64::from(writers.max(1))).max(self.record_bytes);
+                self.sweeps.allowance = (self.headroom_bytes() / u64::from(writers.max(1))).max(self.record_bytes);
             }
             Err(error) => {
                 self.evictions.extend(evictions);
@@ -486,6 +527,7 @@ impl Store {
         let index = core::mem::replace(&mut self.index, Index::new(self.limits.bytes, self.quotas.clone()));
         self.events.extend(index.names().map(Event::Lost));
         self.load.dropped_blocks += self.queue.drain(..).len() as u64;
+        self.reset_space();
         self.state = State::Down { retry: now.after(self.retry_us) };
         self.retry_us = (2 * self.retry_us).min(RETRY_US.1);
         self.load.error.clone_from(&error);

@@ -2,6 +2,8 @@
 //! how long it asks to be a member.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
+mod slow_storage;
+
 use std::collections::BTreeSet;
 
 use millrace_core::ids::{Epoch, NodeId, ReplicaId, Time};

@@ -2,6 +2,7 @@
 
 mod models;
 mod routing;
+mod storage;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -97,8 +98,8 @@ impl Topic {
 
 /// Every check, in the order in which an operator should read them.
 pub(super) fn diagnose(findings: &Findings) -> Vec<Check> {
-    let topics =
-        [replicas, quorum, log, versions, models, certificates, nodes, index, gateways, clocks].map(|topic| topic(findings));
+    let topics = [replicas, quorum, log, versions, models, certificates, nodes, storage::storage, index, gateways, clocks]
+        .map(|topic| topic(findings));
     topics.into_iter().flatten().collect()
 }
 

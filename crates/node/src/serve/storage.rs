@@ -4,6 +4,7 @@
 //! The queues here are bounded by the jobs that `millrace_core::tier` keeps in flight.
 
 mod directory;
+mod files;
 pub(super) mod metrics;
 pub(super) mod options;
 #[cfg(test)]
@@ -11,16 +12,17 @@ mod tests;
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use bytesize::ByteSize;
 use millrace_core::ids::BlockHash;
 use millrace_core::message::ModelIdentity;
 use millrace_core::node::NodeInput;
 use millrace_core::tier::record::Format;
-use millrace_core::tier::{Done, Job, Key, Medium, Read, TierConfig};
+use millrace_core::tier::{Done, Job, Key, Medium, Opened, Read, Sweep, TierConfig};
 use parking_lot::{Condvar, Mutex};
 
 use self::directory::{Buffer, Directory};
@@ -36,7 +38,6 @@ const READERS: usize = 8;
 pub(super) struct Setup {
     pub(super) config: TierConfig,
     directories: Vec<(Medium, Directory)>,
-    read_bytes_per_s: Option<u64>,
 }
 
 impl Setup {
@@ -52,18 +53,22 @@ impl Setup {
         {
             bail!("--kv-disk {}; give each node its own directory, or use --kv-shared", disk.explain(&error));
         }
-        Ok(Self { config, directories, read_bytes_per_s: options.kv_read_rate.map(|rate| rate.as_u64()) })
+        Ok(Self { config, directories })
     }
 
     /// Starts the threads. They end when the result is dropped.
     pub(super) fn start(self, context: &StreamContext) -> Result<Storage> {
         let throttle =
-            self.read_bytes_per_s.map(|bytes_per_s| Arc::new(Throttle { bytes_per_s, free: Mutex::new(Instant::now()) }));
+            self.config.read_bytes_per_s.map(|bytes_per_s| Arc::new(Throttle { bytes_per_s, free: Mutex::new(Instant::now()) }));
         let mut tiers = Vec::new();
         for (medium, directory) in self.directories {
             let (context, throttle) = (context.clone(), throttle.clone());
+            let limits = if medium == Medium::Disk { self.config.disk } else { self.config.shared };
             let tier = Tier {
                 medium,
+                bytes_max: limits.map_or(0, |limits| limits.bytes),
+                size_checked: Once::new(),
+                told_full: Once::new(),
                 directory,
                 context,
                 throttle,
@@ -137,6 +142,9 @@ impl Throttle {
 /// What the threads of one tier share.
 struct Tier {
     medium: Medium,
+    bytes_max: u64,
+    size_checked: Once,
+    told_full: Once,
     directory: Directory,
     context: StreamContext,
     throttle: Option<Arc<Throttle>>,
@@ -173,17 +181,40 @@ impl Tier {
     fn update(&self, job: Job, record: Option<Buffer>) -> Option<Done> {
         let (directory, explain) = (&self.directory, |error| self.directory.explain(&error));
         Some(match job {
-            Job::Open => Done::Opened(directory.open().map_err(explain)),
-            Job::Write { key, keep_us, .. } => Done::Written(key, self.write(&key, record?, keep_us).map_err(explain)),
+            Job::Open => Done::Opened(directory.open().inspect(|opened| self.check_size(opened)).map_err(explain)),
+            Job::Write { key, keep_us, .. } => match self.write(&key, record?, keep_us) {
+                Err(error) if files::is_full(&error) => self.full(key, explain(error)),
+                written => Done::Written(key, written.map_err(explain)),
+            },
             Job::Touch(key, keep_us) => Done::Touched(directory.touch(&key, keep_us).map_err(explain)),
             Job::Remove(keys) => {
                 let result = directory.remove(&keys).map_err(explain);
                 Done::Removed(keys, result)
             }
-            Job::Sweep(bytes, quotas, evictions) => Done::Swept(directory.sweep(bytes, quotas, &evictions).map_err(explain)),
+            Job::Sweep(bytes, quotas, evictions) => {
+                Done::Swept(directory.sweep(Sweep::new(bytes, quotas, &evictions)).map_err(explain))
+            }
             Job::Mark(index) => Done::Touched(directory.mark(index).map_err(explain)),
             _ => return None,
         })
+    }
+
+    /// Warns at the first opening if the tier cannot reach its size.
+    fn check_size(&self, opened: &Opened) {
+        self.size_checked.call_once(|| {
+            if let Some(bytes) = self.directory.capacity_bytes(opened).filter(|bytes| *bytes < self.bytes_max) {
+                let (tier, size, room) = (self.medium.as_str(), ByteSize(self.bytes_max), ByteSize(bytes));
+                tracing::warn!(
+                    "--kv-{tier}-size is {size}, but its file system has room for only {room}; the tier will stay smaller"
+                );
+            }
+        });
+    }
+
+    fn full(&self, key: Key, error: String) -> Done {
+        let tier = self.medium.as_str();
+        self.told_full.call_once(|| tracing::warn!(tier, %error, "the file system is full; evicting the oldest KV records"));
+        Done::Full(key, error)
     }
 
     fn write(&self, key: &Key, mut record: Buffer, keep_us: u64) -> io::Result<bool> {
@@ -234,7 +265,7 @@ impl Tier {
                 tracing::warn!(tier = self.medium.as_str(), block = %key.name, "deleting a damaged KV record");
                 self.directory.remove(&[*key]).map_or_else(|error| Read::Failed(self.directory.explain(&error)), |()| Read::Damaged)
             }
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle) => Read::Missing,
+            Err(error) if files::is_gone(&error) => Read::Missing,
             Err(error) => Read::Failed(self.directory.explain(&error)),
         }
     }

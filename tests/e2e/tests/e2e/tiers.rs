@@ -3,6 +3,9 @@
 //! The mock engine's tokens depend on every byte of KV, so an answer equal to an uncached one shows that the right bytes were loaded.
 #![allow(clippy::unwrap_used)]
 
+#[path = "tiers/trouble.rs"]
+mod trouble;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -189,10 +192,13 @@ async fn a_failing_disk_takes_only_its_tier_down() {
     fs::write(&disk, "not a directory").unwrap();
     flood(&cluster).await;
     assert!(is_up(false).await["error"].as_str().unwrap().contains("kv/decode-1"));
+    let doctor = cluster.millctl(&["doctor"]).await;
+    assert!(doctor.code == Some(3) && doctor.stdout.contains("the disk tier of decode-1 is down: "), "{doctor:?}");
     let again = ask(&cluster, &tokens).await;
     assert_eq!((cached(&again), again.ids), (0, first.ids));
     fs::remove_file(&disk).unwrap();
     is_up(true).await;
+    assert!(cluster.millctl(&["doctor"]).await.stdout.contains("1 of 1 tiers are up"));
     assert_eq!(cluster.rests().await.nodes[0].pid, node.pid);
 }
 

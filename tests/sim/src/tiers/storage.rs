@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::ids::Time;
+use millrace_core::ids::{BlockHash, Time};
 use millrace_core::node::NodeInput;
 use millrace_core::tier::record::Format;
-use millrace_core::tier::{Done, Found, Job, Key, Medium, Opened, Read, trim};
+use millrace_core::tier::{Done, Found, Job, Key, Medium, Opened, Read, Sweep};
 
 use super::{Event, HOSTS, World};
 use crate::event::{Host, Life};
@@ -29,17 +29,22 @@ struct Health {
 pub(super) struct Storage {
     format: Format,
     disks: [Records; 3],
-    shared: Records,
+    pub(super) shared: Records,
+    /// When each record last came into being on shared storage, as a serial number.
+    births: BTreeMap<BlockHash, (u64, Key)>,
+    /// What each file system has room for.
+    records_max: usize,
     /// Each disk's, then that of shared storage.
     marks: [u64; 4],
     health: [Health; 3],
 }
 
 impl Storage {
-    pub(super) fn new(plan: &Plan) -> Self {
+    pub(super) fn new(plan: &Plan, records_max: usize) -> Self {
         let layout = &plan.model.layout;
         let format = Format::new(plan.model.fingerprint(), layout.layers, usize::from(layout.block_tokens) * size_of::<u64>());
-        Self { format, disks: Default::default(), shared: Records::new(), marks: [0; 4], health: Default::default() }
+        let (disks, shared, births, marks, health) = Default::default();
+        Self { format, disks, shared, births, records_max, marks, health }
     }
 
     pub(super) fn record_bytes(&self) -> u64 {
@@ -52,6 +57,19 @@ impl Storage {
 
     pub(super) fn is_empty(&self) -> bool {
         self.shared.is_empty() && self.disks.iter().all(Records::is_empty)
+    }
+
+    /// Whether all records before this one have been on shared storage since before it was written.
+    pub(super) fn was_always_whole(&self, key: &Key) -> bool {
+        let birth = |name: &BlockHash| self.births.get(name).filter(|(_, key)| self.shared.contains_key(key));
+        let Some(&(born, _)) = birth(&key.name) else { return false };
+        let earlier = |key: &Key| birth(&key.parent?).filter(|(at, _)| *at < born).map(|(_, key)| *key);
+        std::iter::successors(Some(*key), earlier).any(|key| key.parent.is_none())
+    }
+
+    fn is_full(&mut self, host: Host, medium: Medium, key: &Key) -> bool {
+        let (records_max, records) = (self.records_max, self.of(host, medium));
+        records.len() >= records_max && !records.contains_key(key)
     }
 
     /// Flips a bit of a record, or puts another record's bytes in its place.
@@ -132,6 +150,10 @@ impl World {
         let done = match job {
             Job::Open => Done::Opened(result.map(|()| self.storage.open(now, host, medium))),
             Job::Mark(index) => Done::Touched(result.map(|()| *self.storage.mark(host, medium) = index)),
+            Job::Write { key, .. } if self.storage.is_full(host, medium, &key) => {
+                self.reached.full_writes += 1;
+                Done::Full(key, "no space left".into())
+            }
             Job::Write { key, keep_us, .. } => Done::Written(key, result.map(|()| self.write((host, medium), key, pages, keep_us))),
             Job::Touch(key, keep_us) => {
                 self.storage.of(host, medium).entry(key).and_modify(|(_, stamp)| *stamp = now.after(keep_us).max(*stamp));
@@ -161,14 +183,14 @@ impl World {
                 Done::Read(key, gate, block, read)
             }
             Job::Probe(load, keys) => Done::Probed(load, keys.partition_point(|key| self.storage.shared.contains_key(key)) as u32),
-            Job::Sweep(bytes, quotas, evictions) => Done::Swept(result.map(|()| {
-                let (keys, mut usage) = trim(self.storage.list(now, host, medium), bytes, quotas, &evictions);
-                self.storage.shared.retain(|key, _| !keys.contains(key));
-                usage.writers = HOSTS.len() as u32;
-                usage
-            })),
+            Job::Sweep(..) if failing => Done::Swept(Err("I/O error".into())),
+            Job::Sweep(bytes, quotas, evictions) => return self.begin_sweep((host, life), Sweep::new(bytes, quotas, &evictions)),
             other => panic!("{other:?} is not simulated"),
         };
+        self.storage_done((host, life), medium, done);
+    }
+
+    pub(super) fn storage_done(&mut self, (host, life): (Host, Life), medium: Medium, done: Done) {
         self.node(host, life).into_iter().zip([done]).for_each(|(node, done)| node.push(NodeInput::StorageDone(medium, done)));
         self.wake(host, 0);
     }
@@ -181,6 +203,10 @@ impl World {
             self.crash(host);
         }
         let new = self.storage.of(host, medium).insert(key, (record, stamp)).is_none();
+        if new && medium == Medium::Shared {
+            self.serial += 1;
+            self.storage.births.insert(key.name, (self.serial, key));
+        }
         let (shared_bytes, limits) = (self.storage.shared.len() as u64 * self.storage.record_bytes(), self.config.shared);
         assert!(limits.is_none_or(|limits| shared_bytes <= limits.bytes), "I7: shared storage holds {shared_bytes} bytes");
         new

@@ -10,7 +10,7 @@ use crate::identity::Owner;
 use crate::ids::{BlockHash, Time};
 use crate::message::Evict;
 use crate::planted::{TierBug, planted_tier};
-use crate::tier::{Job, Medium, Quotas};
+use crate::tier::{Cause, Job, Medium, Quotas};
 
 /// Evictions remembered while they cannot be carried out; more become one eviction of everything.
 const EVICTIONS_MAX: usize = 512;
@@ -40,7 +40,7 @@ impl Store {
     pub fn evict(&mut self, now: Time, what: &Evict, dry_run: bool) -> Vec<BlockHash> {
         if self.medium == Medium::Disk && self.state == State::Up {
             let names = self.index.evict(what, dry_run || planted_tier(TierBug::EvictionMissesDisk));
-            self.delete_removed(now);
+            self.delete_removed(now, Some(Cause::Operator));
             return names;
         }
         if !dry_run {
@@ -86,7 +86,7 @@ impl Store {
         self.retention.set_quotas(Quotas::new(&retained, blocks(self.limits.tenant_bytes)));
         self.apply_retention();
         self.index.set_quotas(quotas.clone());
-        self.delete_removed(now);
+        self.delete_removed(now, Some(Cause::Space));
         (self.quotas, self.refused, self.sweeps.due) = (quotas, None, now);
     }
 

@@ -3,11 +3,10 @@
 //! A record is written under a temporary name and then renamed, so concurrent writers need no lock. Nothing is synced: a record that a
 //! power cut has torn fails its checksums. A file's modification time is its last use, or the end of its retention.
 
-use std::collections::HashMap;
-use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
+use std::fs::{self, DirEntry, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
 use std::ops::{Deref, DerefMut};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
@@ -15,11 +14,14 @@ use std::time::{Duration, SystemTime};
 use data_encoding::HEXLOWER;
 use millrace_core::identity::Owner;
 use millrace_core::ids::BlockHash;
-use millrace_core::message::Evict;
 use millrace_core::tier::record::{ALIGN, Format, VERSION};
-use millrace_core::tier::{Found, Key, Medium, Opened, Quotas, Usage, trim};
+use millrace_core::tier::{Cause, Deleted, Found, Key, Medium, Opened, Step, Sweep, Usage, Want};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
+
+use super::files::{
+    create, entries, file_name, is_full, is_gone, listing, make_directory, remove, repair_mode, touch_now, unless_full,
+};
 
 /// A writer's mark, or a temporary file, on shared storage belongs to a dead process once it is this old.
 const ABANDONED: Duration = Duration::from_secs(900);
@@ -91,11 +93,15 @@ impl Directory {
         if self.medium == Medium::Shared || lock.as_ref().is_some_and(|file| file.metadata().map(|m| m.ino()).ok() == inode) {
             return Ok(());
         }
-        let file = File::options().create(true).append(true).open(path)?;
+        let file = create(File::options().append(true), &path)?;
         match file.try_lock() {
             Ok(()) => *lock = Some(file),
             Err(TryLockError::WouldBlock) => return Err(io::Error::new(ErrorKind::WouldBlock, "another process is using it")),
-            Err(TryLockError::Error(error)) => return Err(error),
+            // Every read is verified, so a second process here would cost hits and space, but no answer would be wrong.
+            Err(TryLockError::Error(error)) => {
+                tracing::warn!(path = %path.display(), %error, "cannot lock --kv-disk; make sure that no other node uses it");
+                *lock = Some(file);
+            }
         }
         Ok(())
     }
@@ -103,6 +109,7 @@ impl Directory {
     /// Checks that records can be written. A disk's records of other models are deleted.
     pub(super) fn open(&self) -> io::Result<Opened> {
         self.claim()?;
+        self.repair_modes();
         let trial = Buffer::new(ALIGN);
         self.direct.store(true, Relaxed);
         if unless_full(self.write_temporary(&trial, 0)).is_err() {
@@ -117,21 +124,31 @@ impl Directory {
             opened.id = self.id()?;
             return Ok(opened);
         }
-        entries(&self.root.join("tmp"))?.iter().try_for_each(|path| remove(path))?;
+        entries(&self.root.join("tmp"))?.iter().try_for_each(|path| remove(path).map(drop))?;
         let own = self.model();
         self.models()?.iter().filter(|model| **model != own).try_for_each(fs::remove_dir_all)?;
-        let (whole, torn): (Vec<_>, Vec<_>) = list(&own)?.into_iter().partition(|found| found.bytes == self.format.bytes() as u64);
-        self.remove(&torn.iter().map(|found| found.key).collect::<Vec<_>>())?;
-        opened.found = whole;
+        let now = SystemTime::now();
+        each_record(&own, |key, entry| {
+            match found(key, entry, now) {
+                Some(torn) if torn.bytes != self.format.bytes() as u64 => _ = remove(&entry.path())?,
+                whole => opened.found.extend(whole),
+            }
+            Ok(())
+        })?;
         Ok(opened)
     }
 
     /// Notes that all evictions up to a log index have been carried out. Their deletions are synced first.
+    /// Without space for the mark, a restart repeats them.
     pub(super) fn mark(&self, index: u64) -> io::Result<()> {
+        unless_full(self.write_mark(index))
+    }
+
+    fn write_mark(&self, index: u64) -> io::Result<()> {
         let model = self.model();
         make_directory(&model)?;
         entries(&model)?.iter().filter(|path| path.is_dir()).try_for_each(|tenant| File::open(tenant)?.sync_all())?;
-        let mut file = File::options().write(true).create(true).truncate(true).mode(0o660).open(self.temporary())?;
+        let mut file = create(File::options().write(true).truncate(true), &self.temporary())?;
         writeln!(file, "{index}")?;
         fs::rename(self.temporary(), model.join(MARK))
     }
@@ -162,38 +179,53 @@ impl Directory {
         Ok(whole)
     }
 
-    /// Moves a record's stamp forward; never back, because another node may have retained it for longer.
+    /// Moves a record's stamp forward to this long from now.
     pub(super) fn touch(&self, key: &Key, keep_us: u64) -> io::Result<()> {
-        let stamp = SystemTime::now() + Duration::from_micros(keep_us);
-        let touched = File::open(path(&self.model(), key))
-            .and_then(|file| if file.metadata()?.modified()? < stamp { file.set_modified(stamp) } else { Ok(()) });
-        // Only a file's owner may set its time.
-        touched.or_else(
-            |error| if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) { Ok(()) } else { Err(error) },
-        )
+        stamp(&path(&self.model(), key), SystemTime::now() + Duration::from_micros(keep_us))
     }
 
     pub(super) fn remove(&self, keys: &[Key]) -> io::Result<()> {
         let model = self.model();
-        keys.iter().try_for_each(|key| remove(&path(&model, key)))
+        keys.iter().try_for_each(|key| remove(&path(&model, key)).map(drop))
+    }
+
+    /// The most that the tier could hold after this opening. For shared storage, whose records are not known yet, that is the whole
+    /// file system.
+    pub(super) fn capacity_bytes(&self, opened: &Opened) -> Option<u64> {
+        let system = rustix::fs::statvfs(&self.root).ok().filter(|system| system.f_blocks > 0)?;
+        let blocks = if self.medium == Medium::Disk { system.f_bavail } else { system.f_blocks };
+        Some(blocks.saturating_mul(system.f_frsize).saturating_add(opened.found.iter().map(|found| found.bytes).sum()))
     }
 
     /// Trims shared storage, whichever model wrote there, and marks this process as one of its writers.
-    pub(super) fn sweep(&self, bytes_max: u64, quotas: Quotas, evictions: &[Evict]) -> io::Result<Usage> {
+    pub(super) fn sweep(&self, mut sweep: Sweep) -> io::Result<Usage> {
         let writers = self.root.join("writers");
-        make_directory(&writers)?;
-        unless_full(fs::write(writers.join(&self.writer), "\n"))?;
-        let (models, mut found, mut model_of) = (self.models()?, Vec::new(), HashMap::new());
-        for model in &models {
-            let records = list(model)?;
-            model_of.extend(records.iter().map(|record| (record.key.name, model)));
-            found.extend(records);
-        }
-        let (keys, mut usage) = trim(found, bytes_max, quotas, evictions);
-        keys.iter().try_for_each(|key| remove(&path(model_of[&key.name], key)))?;
+        let create = || create(File::options().write(true).truncate(true), &writers.join(&self.writer));
+        unless_full(make_directory(&writers).and_then(|()| create()?.write_all(b"\n")))?;
+        let (models, start, mut deleted) = (self.models()?, SystemTime::now(), Deleted::default());
+        let mut usage = loop {
+            match sweep.poll() {
+                Step::List => list_for(&mut sweep, &models, start, &mut deleted)?,
+                Step::Remove(model, key, cause) => deleted.count(cause, remove(&path(&models[model as usize], &key))?.into()),
+                Step::Stamp(model, key, stamp_us) => {
+                    let distance = Duration::from_micros(stamp_us.unsigned_abs());
+                    let time = if stamp_us < 0 { start.checked_sub(distance) } else { start.checked_add(distance) };
+                    stamp(&path(&models[model as usize], &key), time.unwrap_or(start))?;
+                }
+                Step::Done(usage) => break usage,
+                _ => {}
+            }
+        };
         remove_abandoned(&self.root.join("tmp"))?;
-        usage.writers = remove_abandoned(&writers)?;
+        (usage.writers, usage.deleted) = (remove_abandoned(&writers)?, deleted);
         Ok(usage)
+    }
+
+    /// Gives the group write access to the directories that earlier releases made under the usual umask.
+    fn repair_modes(&self) {
+        let children = |path: &Path| entries(path).unwrap_or_default().into_iter().filter(|path| path.is_dir());
+        let own = [self.root.clone()].into_iter().chain(children(&self.root));
+        own.chain(self.models().unwrap_or_default().iter().flat_map(|model| children(model))).for_each(|path| repair_mode(&path));
     }
 
     /// The first process to mount the storage gives it its id.
@@ -212,8 +244,12 @@ impl Directory {
     }
 
     fn write_temporary(&self, record: &Buffer, keep_us: u64) -> io::Result<()> {
-        let mut file = self.options().write(true).create(true).truncate(true).mode(0o660).open(self.temporary())?;
+        let mut file = create(self.options().write(true).truncate(true), &self.temporary())?;
         file.write_all(record)?;
+        if self.medium == Medium::Shared && !self.direct.load(Relaxed) {
+            // A network file system reports a lack of space only when the data leaves the page cache.
+            file.sync_data()?;
+        }
         if keep_us > 0 { file.set_modified(SystemTime::now() + Duration::from_micros(keep_us)) } else { Ok(()) }
     }
 
@@ -244,11 +280,18 @@ impl Drop for Directory {
     }
 }
 
-/// Full storage must still open and be swept: deleting its records may be what makes room.
-fn unless_full(written: io::Result<()>) -> io::Result<()> {
-    written.or_else(
-        |error| if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) { Ok(()) } else { Err(error) },
-    )
+/// Gives a sweep one listing of all models.
+fn list_for(sweep: &mut Sweep, models: &[PathBuf], start: SystemTime, deleted: &mut Deleted) -> io::Result<()> {
+    (0..).zip(models).try_for_each(|(number, model)| {
+        each_record(model, |key, entry| {
+            match sweep.listed(&key) {
+                Want::Metadata => found(key, entry, start).iter().for_each(|found| sweep.found(number, found)),
+                Want::Removal => deleted.count(Cause::Operator, remove(&entry.path())?.into()),
+                _ => {}
+            }
+            Ok(())
+        })
+    })
 }
 
 fn tenant(model: &Path, owner: Owner) -> PathBuf {
@@ -268,19 +311,41 @@ fn key(owner: Owner, file: &str) -> Option<Key> {
     Some(Key::new(owner, Some(hash(parent)?).filter(|parent| *parent != BlockHash::default()), hash(name)?))
 }
 
-/// A model's records, from names and metadata alone. Other files are ignored, and so are files that vanish meanwhile.
-fn list(model: &Path) -> io::Result<Vec<Found>> {
-    let (mut found, now) = (Vec::new(), SystemTime::now());
+/// Visits a model's records as the listing comes to them. Other files are ignored.
+fn each_record(model: &Path, mut visit: impl FnMut(Key, &DirEntry) -> io::Result<()>) -> io::Result<()> {
     for tenant in entries(model)?.into_iter().filter(|path| path.is_dir()) {
         let Ok(owner) = u64::from_str_radix(file_name(&tenant), 16) else { continue };
-        for path in entries(&tenant)? {
-            let (Some(key), Ok(metadata)) = (key(Owner(owner), file_name(&path)), path.metadata()) else { continue };
-            let ahead = metadata.modified()?.duration_since(now);
-            let stamp_us = ahead.map_or_else(|behind| -(behind.duration().as_micros() as i64), |ahead| ahead.as_micros() as i64);
-            found.extend(metadata.is_file().then(|| Found::new(key, metadata.len().max(1), stamp_us)));
+        for entry in listing(&tenant)? {
+            let entry = entry?;
+            let key = entry.file_name().to_str().and_then(|name| key(Owner(owner), name));
+            if let Some(key) = key.filter(|_| entry.file_type().is_ok_and(|kind| !kind.is_dir())) {
+                visit(key, &entry)?;
+            }
         }
     }
-    Ok(found)
+    Ok(())
+}
+
+/// A listed record's size and stamp, unless it has vanished.
+fn found(key: Key, entry: &DirEntry, now: SystemTime) -> Option<Found> {
+    let metadata = entry.metadata().ok()?;
+    let micros = |duration: Duration| i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
+    let stamp_us = metadata.modified().ok()?.duration_since(now).map_or_else(|behind| -micros(behind.duration()), micros);
+    Some(Found::new(key, metadata.len().max(1), stamp_us))
+}
+
+/// Moves a file's stamp forward; never back, because another node may have retained it for longer.
+fn stamp(path: &Path, stamp: SystemTime) -> io::Result<()> {
+    let stamped = File::open(path).and_then(|file| {
+        let old = file.metadata()?.modified()?;
+        match if old < stamp { file.set_modified(stamp) } else { Ok(()) } {
+            // Only its owner may choose a file's time, but whoever may write it can set the present.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied && old < SystemTime::now() => touch_now(&file),
+            stamped => stamped,
+        }
+    });
+    let harmless = |error: &io::Error| is_gone(error) || is_full(error) || error.kind() == ErrorKind::PermissionDenied;
+    stamped.or_else(|error| if harmless(&error) { Ok(()) } else { Err(error) })
 }
 
 /// Returns how many files are left.
@@ -295,25 +360,4 @@ fn remove_abandoned(directory: &Path) -> io::Result<u32> {
         }
     }
     Ok(left)
-}
-
-/// A directory that does not exist is empty.
-fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(directory) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        listing => listing?.map(|entry| Ok(entry?.path())).collect(),
-    }
-}
-
-fn file_name(path: &Path) -> &str {
-    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
-}
-
-fn remove(path: &Path) -> io::Result<()> {
-    fs::remove_file(path).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
-}
-
-/// KV reveals its prompt, so other users get no access.
-fn make_directory(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o770).create(path)
 }

@@ -13,12 +13,13 @@ const GAUGES: [Series; 5] = [
     ("tier_queued_read_bytes", "Bytes that loads wait for", |store| store.queued_read_bytes),
 ];
 
-const COUNTERS: [Series; 5] = [
+const COUNTERS: [Series; 6] = [
     ("tier_read_bytes_total", "Bytes read from a tier", |store| store.read_bytes),
     ("tier_written_bytes_total", "Bytes written to a tier", |store| store.written_bytes),
     ("tier_dropped_blocks_total", "Blocks not stored for lack of time or space", |store| store.dropped_blocks),
     ("tier_damaged_blocks_total", "Records that failed verification", |store| store.damaged_blocks),
     ("tier_errors_total", "I/O errors of a tier", |store| store.errors),
+    ("tier_full_writes_total", "Writes that found a tier's file system full", |store| store.full_writes),
 ];
 
 pub(in crate::serve) fn register(registry: &Registry, tiers: &TierLoad) -> prometheus::Result<()> {
@@ -32,6 +33,12 @@ pub(in crate::serve) fn register(registry: &Registry, tiers: &TierLoad) -> prome
         tiers.stores().for_each(|(tier, store)| counter.with_label_values(&[tier]).inc_by(value(store)));
         registry.register(Box::new(counter))?;
     }
+    let deleted = Opts::new("tier_deleted_blocks_total", "Records that this node deleted from a tier, by reason");
+    let deleted = IntCounterVec::new(deleted, &["tier", "reason"])?;
+    for (tier, store) in tiers.stores() {
+        store.deleted.by_cause().into_iter().for_each(|(reason, count)| deleted.with_label_values(&[tier, reason]).inc_by(count));
+    }
+    registry.register(Box::new(deleted))?;
     let hits = IntCounterVec::new(Opts::new("cache_hit_tokens_total", "Prompt tokens not computed, by source"), &["tier"])?;
     tiers.hits.by_tier().into_iter().for_each(|(tier, tokens)| hits.with_label_values(&[tier]).inc_by(tokens));
     registry.register(Box::new(hits))?;

@@ -52,6 +52,7 @@ impl TierOptions {
         config.disk = self.kv_disk.as_ref().map(|_| limits(self.kv_disk_size, 10));
         config.shared = self.kv_shared.as_ref().map(|_| limits(self.kv_shared_size, 100));
         (config.forwards, config.record_bytes) = (!self.no_dual_path, record_bytes);
+        config.read_bytes_per_s = self.kv_read_rate.map(|rate| rate.as_u64());
         Ok(config)
     }
 }

@@ -1,6 +1,7 @@
 //! A tier's files, on a real file system.
 
 use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use millrace_core::identity::{Fingerprint, Owner};
@@ -61,11 +62,89 @@ fn shared_storage_is_trimmed_across_writers_and_models() {
     let [one, other] = [1, 2].map(|model| directory(Medium::Shared, scratch.path(), model));
     assert_eq!(one.open().unwrap().id, other.open().unwrap().id, "both see one id");
     let (retained, plain) = (write(&one, 1, 4, 60_000_000), write(&other, 2, 4, 0));
-    assert_eq!(one.sweep(6 * 4096, Quotas::default(), &[]).unwrap().blocks, 6);
+    assert_eq!(one.sweep(Sweep::new(6 * 4096, Quotas::default(), &[])).unwrap().blocks, 6);
     assert!(retained.iter().all(|key| one.has(key)));
     assert_eq!(plain.iter().map(|key| other.has(key)).collect::<Vec<_>>(), [true, true, false, false]);
-    let usage = other.sweep(6 * 4096, Quotas::default(), &[Evict::Owner(Owner(1))]).unwrap();
+    let usage = other.sweep(Sweep::new(6 * 4096, Quotas::default(), &[Evict::Owner(Owner(1))])).unwrap();
     assert_eq!((usage.blocks, usage.writers, records(scratch.path()).len()), (2, 2, 2));
+    assert_eq!(usage.deleted.by_cause(), [("space", 0), ("orphan", 0), ("operator", 4)]);
+}
+
+#[test]
+fn sweeps_beside_a_writer_delete_nothing() {
+    let scratch = tempfile::tempdir().unwrap();
+    let [writer, sweeper] = [(); 2].map(|()| directory(Medium::Shared, scratch.path(), 1));
+    writer.open().unwrap();
+    let name = |number: u64| BlockHash(u128::from(millrace_core::sampling::mix(number) | 1).to_le_bytes());
+    let record = Buffer::new(writer.format().bytes());
+    // More names than one system call lists.
+    let key = |at: u64| Key::new(Owner(1), at.checked_sub(1).map(name), name(at));
+    std::thread::scope(|scope| {
+        let writing = scope.spawn(|| (0..1500).for_each(|at| writer.write(&key(at), &record, 0).unwrap()));
+        while !writing.is_finished() {
+            sweeper.sweep(Sweep::new(u64::MAX, Quotas::default(), &[])).unwrap();
+        }
+    });
+    assert_eq!(sweeper.sweep(Sweep::new(u64::MAX, Quotas::default(), &[])).unwrap().blocks, 1500);
+}
+
+#[test]
+fn a_sweep_gives_a_chain_beyond_its_window_the_stamp_of_its_end() {
+    let scratch = tempfile::tempdir().unwrap();
+    let shared = directory(Medium::Shared, scratch.path(), 1);
+    shared.open().unwrap();
+    let (retained, plain) = (write(&shared, 1, 4, 0), write(&shared, 2, 3, 1_000_000));
+    shared.touch(&retained[3], 600_000_000).unwrap();
+    assert_eq!(shared.sweep(Sweep::new(4 * 4096, Quotas::default(), &[]).with_window(3)).unwrap().blocks, 4);
+    assert!(retained.iter().all(|key| shared.has(key)) && !shared.has(&plain[0]));
+    let stamps: Vec<i64> = records(scratch.path()).iter().map(|path| path.metadata().unwrap().mtime()).collect();
+    assert!(stamps.iter().all(|stamp| stamp.abs_diff(stamps[0]) <= 1), "{stamps:?}");
+}
+
+/// Every file and directory below `path` whose mode is not the group's.
+fn wrong_modes(path: &Path) -> Vec<(PathBuf, u32)> {
+    let entries = fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
+    let wrong = |path: PathBuf| {
+        let (mode, below) = (path.metadata().unwrap().mode() & 0o7777, if path.is_dir() { wrong_modes(&path) } else { Vec::new() });
+        below.into_iter().chain((mode != if path.is_dir() { 0o2770 } else { 0o660 }).then_some((path, mode)))
+    };
+    entries.flat_map(wrong).collect()
+}
+
+#[test]
+fn the_group_can_write_under_any_umask() {
+    // The umask belongs to the process, so this test starts itself again.
+    if std::env::var_os("TEST_HAS_UMASK").is_none() {
+        for umask in ["000", "022", "077"] {
+            let mut child = std::process::Command::new("sh");
+            child.args(["-c", r#"umask "$TEST_HAS_UMASK" && exec "$0" the_group_can_write_under_any_umask"#]);
+            let output = child.arg(std::env::current_exe().unwrap()).env("TEST_HAS_UMASK", umask).output().unwrap();
+            let text = String::from_utf8_lossy(&output.stdout);
+            assert!(text.contains("ok. 1 passed"), "umask {umask}: {text}");
+        }
+        return;
+    }
+    let scratch = tempfile::tempdir().unwrap();
+    fs::set_permissions(scratch.path(), fs::Permissions::from_mode(0o2700)).unwrap();
+    for medium in [Medium::Disk, Medium::Shared] {
+        let tier = directory(medium, &scratch.path().join("new/kv"), 1);
+        tier.open().unwrap();
+        write(&tier, 1, 2, 0);
+        tier.mark(3).unwrap();
+        tier.sweep(Sweep::new(u64::MAX, Quotas::default(), &[])).unwrap();
+        assert_eq!(wrong_modes(scratch.path()), []);
+        // As earlier releases left them.
+        for record in records(&scratch.path().join(format!("new/kv/{}-v1", medium.as_str()))) {
+            record
+                .ancestors()
+                .skip(1)
+                .take(3)
+                .for_each(|old| fs::set_permissions(old, fs::Permissions::from_mode(0o2750)).unwrap());
+        }
+        tier.open().unwrap();
+        assert_eq!(wrong_modes(scratch.path()), []);
+    }
+    assert_eq!(scratch.path().metadata().unwrap().mode() & 0o7777, 0o2700, "the operator's directory is left alone");
 }
 
 #[test]

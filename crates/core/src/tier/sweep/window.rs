@@ -1,0 +1,244 @@
+//! The oldest records of a listing, as the trees that they form. A record counts as used when any of its descendants was.
+
+use alloc::collections::BinaryHeap;
+use alloc::vec::Vec;
+
+use crate::identity::Owner;
+use crate::ids::BlockHash;
+use crate::tier::{Found, Key};
+
+/// A record's place in the order of stamps.
+pub(super) type Age = (i64, BlockHash);
+
+const NONE: u32 = u32::MAX;
+
+/// A listed record. It sorts by [`Age`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Record {
+    pub stamp_us: i64,
+    name: BlockHash,
+    /// Zeros for none, as in the file's name.
+    parent: BlockHash,
+    pub owner: Owner,
+    pub bytes: u32,
+    pub model: u32,
+}
+
+impl Record {
+    pub fn new(model: u32, &Found { key, bytes, stamp_us }: &Found) -> Self {
+        let bytes = bytes.try_into().unwrap_or(u32::MAX);
+        Self { stamp_us, name: key.name, parent: key.parent.unwrap_or_default(), owner: key.owner, bytes, model }
+    }
+
+    pub fn key(&self) -> Key {
+        Key::new(self.owner, Some(self.parent).filter(|parent| *parent != BlockHash::default()), self.name)
+    }
+}
+
+/// Keeps the oldest records after an age.
+#[derive(Debug)]
+pub(super) struct Oldest {
+    heap: BinaryHeap<Record>,
+    records_max: usize,
+    after: Option<Age>,
+    overflowed: bool,
+}
+
+impl Oldest {
+    pub const fn new(records_max: usize, after: Option<Age>) -> Self {
+        Self { heap: BinaryHeap::new(), records_max, after, overflowed: false }
+    }
+
+    pub fn offer(&mut self, record: Record) {
+        let len = self.heap.len();
+        if Some((record.stamp_us, record.name)) <= self.after {
+            return;
+        }
+        if len < self.records_max {
+            if len == self.heap.capacity() {
+                self.heap.reserve_exact(len.max(64).min(self.records_max - len));
+            }
+            return self.heap.push(record);
+        }
+        self.overflowed = true;
+        if let Some(mut youngest) = self.heap.peek_mut().filter(|youngest| record < **youngest) {
+            *youngest = record;
+        }
+    }
+
+    pub fn into_window(self) -> Window {
+        let end = self.heap.peek().filter(|_| self.overflowed).map(|last| (last.stamp_us, last.name));
+        let mut records = self.heap.into_vec();
+        records.sort_unstable_by_key(|record| u128::from_le_bytes(record.name.0));
+        let (nodes, order, unparented) = Default::default();
+        let mut window = Window { records, nodes, order, unparented, end, whole: end.is_none() && self.after.is_none(), next: 0 };
+        window.link();
+        window
+    }
+}
+
+/// Why a record may go, or not.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Fate {
+    /// An operator evicted it.
+    Evicted,
+    /// Its chain has a gap, and perhaps nothing after the gap has been used lately.
+    Orphan { idle: bool },
+    /// It has no children once the records before it are gone. With the latest stamp among them and its own.
+    Leaf { stamp_us: i64 },
+    /// It has descendants outside the window. With the latest stamp that is known.
+    Parent { stamp_us: i64 },
+}
+
+/// What is known of a record beyond its listing.
+#[derive(Clone, Copy, Debug, Default)]
+struct Node {
+    stamp_us: i64,
+    parent: u32,
+    /// Less than its parent's.
+    rank: u32,
+    evicted: bool,
+    orphan: bool,
+    idle: bool,
+    continued: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Window {
+    /// Sorted by name.
+    records: Vec<Record>,
+    nodes: Vec<Node>,
+    /// Children before their parents.
+    order: Vec<u32>,
+    /// The records whose parent is not in the window, sorted by that parent.
+    unparented: Vec<u32>,
+    end: Option<Age>,
+    whole: bool,
+    next: usize,
+}
+
+impl Window {
+    /// Whether it has all that the listing showed.
+    pub const fn is_whole(&self) -> bool {
+        self.whole
+    }
+
+    /// Its youngest record, if younger ones were left out.
+    pub const fn end(&self) -> Option<Age> {
+        self.end
+    }
+
+    pub const fn lacks_parents(&self) -> bool {
+        !self.unparented.is_empty()
+    }
+
+    pub fn has_evicted(&self) -> bool {
+        self.nodes.iter().any(|node| node.evicted)
+    }
+
+    /// Marks a record as evicted, if it is here. Call [`Self::evict_descendants`] afterwards.
+    pub fn evict(&mut self, name: &BlockHash) -> bool {
+        self.find(name).inspect(|at| self.nodes[*at].evicted = true).is_some()
+    }
+
+    pub fn evict_descendants(&mut self) {
+        self.downwards(|child, parent| child.evicted |= parent.evicted);
+    }
+
+    /// The second listing shows this name, so its children are no orphans.
+    pub fn confirm_parent(&mut self, name: &BlockHash) {
+        let parent = |at: &u32| u128::from_le_bytes(self.records[*at as usize].parent.0);
+        let name = u128::from_le_bytes(name.0);
+        let first = self.unparented.partition_point(|at| parent(at) < name);
+        self.unparented[first..].iter().take_while(|at| parent(at) == name).for_each(|at| self.nodes[*at as usize].orphan = false);
+    }
+
+    /// Whether the window has this record's parent but not the record.
+    pub fn is_outer_child(&self, key: &Key) -> bool {
+        key.parent.is_some_and(|parent| self.find(&parent).is_some()) && self.find(&key.name).is_none()
+    }
+
+    /// Takes note of such a record. True if it has to follow its evicted parent in a later round.
+    pub fn add_outer_child(&mut self, child: &Found) -> bool {
+        let Some(at) = child.key.parent.and_then(|parent| self.find(&parent)) else { return false };
+        let parent = &mut self.nodes[at];
+        parent.stamp_us = parent.stamp_us.max(child.stamp_us);
+        // A whole window lacks only what is being written. That makes the chain the youngest, but must not keep it beyond the size.
+        parent.continued = !self.whole;
+        parent.evicted && !self.whole
+    }
+
+    /// Sorts the records into the order of deletion, children first. Orphans are idle if all their stamps are before `idle_us`.
+    pub fn sort(&mut self, idle_us: i64) {
+        for at in &self.order {
+            let child = self.nodes[*at as usize];
+            if let Some(parent) = self.nodes.get_mut(child.parent as usize) {
+                (parent.stamp_us, parent.continued) = (parent.stamp_us.max(child.stamp_us), parent.continued || child.continued);
+            }
+        }
+        self.nodes.iter_mut().for_each(|node| node.idle = node.orphan && node.stamp_us < idle_us && !node.continued);
+        self.downwards(|child, parent| (child.orphan, child.idle) = (parent.orphan, parent.idle));
+        self.order.sort_unstable_by_key(|at| {
+            let node = &self.nodes[*at as usize];
+            (!node.evicted, !node.orphan, node.stamp_us, node.rank)
+        });
+    }
+
+    /// The next record in that order.
+    pub fn pop(&mut self) -> Option<(Record, Fate)> {
+        let at = *self.order.get(self.next)? as usize;
+        self.next += 1;
+        let fate = match self.nodes[at] {
+            Node { evicted: true, .. } => Fate::Evicted,
+            Node { orphan: true, idle, .. } => Fate::Orphan { idle },
+            Node { continued: true, stamp_us, .. } => Fate::Parent { stamp_us },
+            Node { stamp_us, .. } => Fate::Leaf { stamp_us },
+        };
+        Some((self.records[at], fate))
+    }
+
+    fn find(&self, name: &BlockHash) -> Option<usize> {
+        self.records.binary_search_by_key(&u128::from_le_bytes(name.0), |record| u128::from_le_bytes(record.name.0)).ok()
+    }
+
+    fn downwards(&mut self, inherit: impl Fn(&mut Node, &Node)) {
+        for at in self.order.iter().rev().map(|at| *at as usize) {
+            if let Some(parent) = self.nodes.get(self.nodes[at].parent as usize).copied() {
+                inherit(&mut self.nodes[at], &parent);
+            }
+        }
+    }
+
+    fn link(&mut self) {
+        let node = |record: &Record| {
+            let parent = record.key().parent.map(|parent| self.find(&parent));
+            let at = parent.flatten().map_or(NONE, |at| at as u32);
+            Node { stamp_us: record.stamp_us, parent: at, orphan: parent == Some(None), ..Node::default() }
+        };
+        self.nodes = self.records.iter().map(node).collect();
+        self.order_children_first();
+        self.unparented = (0..self.nodes.len() as u32).filter(|at| self.nodes[*at as usize].orphan).collect();
+        self.unparented.sort_unstable_by_key(|at| u128::from_le_bytes(self.records[*at as usize].parent.0));
+    }
+
+    /// Kahn's algorithm. File names can form a cycle, though hashes cannot; its records count as roots.
+    fn order_children_first(&mut self) {
+        let mut children = alloc::vec![0u32; self.nodes.len()];
+        self.nodes.iter().filter(|node| node.parent != NONE).for_each(|node| children[node.parent as usize] += 1);
+        self.order.reserve_exact(self.nodes.len());
+        self.order.extend((0..).zip(&children).filter(|(_, children)| **children == 0).map(|(at, _)| at));
+        let mut done = 0;
+        while let Some(parent) = self.order.get(done).map(|at| self.nodes[*at as usize].parent) {
+            if let Some(left) = children.get_mut(parent as usize) {
+                *left -= 1;
+                self.order.extend((*left == 0).then_some(parent));
+            }
+            done += 1;
+        }
+        for (at, _) in (0..).zip(&children).filter(|(_, children)| **children > 0) {
+            self.nodes[at as usize].parent = NONE;
+            self.order.push(at);
+        }
+        (0..).zip(&self.order).for_each(|(rank, at)| self.nodes[*at as usize].rank = rank);
+    }
+}
