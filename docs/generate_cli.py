@@ -96,10 +96,10 @@ def parse(name: str, text: str) -> Command:
             command.usage = [line.strip() for line in block[len("Usage: ") :].strip().splitlines()]
         elif title == "Commands:":
             command.subcommands = [word for word in re.findall(r"^  (\S+)", body, re.MULTILINE) if word != "help"]
-        elif title in ("Arguments:", "Options:"):
-            command.options += parse_options(body)
         elif title in ("Example:", "Examples:"):
             command.examples += [line.strip() for line in body.strip().splitlines()]
+        elif title == "Arguments:" or (title.endswith(":") and body.lstrip().startswith("-")):
+            command.options += parse_options(body)
         elif not body.strip():
             command.about.append(title)
         else:

@@ -16,69 +16,69 @@ use millrace_net::telemetry::LogFormat;
 pub use crate::compat::cli::{Cli, Options};
 use crate::models::ModelArgs;
 
-/// A replica of the Millrace coordinator: keeps the cluster's state with its peers and serves the OpenAI API.
+/// A coordinator replica: keeps the cluster's state with its Raft peers, and serves the API.
 #[derive(Parser, Clone, Debug)]
 #[command(name = "coordinator", version, long_about = None)]
 #[non_exhaustive]
 pub struct Flags {
-    /// This replica's number, one of --peers unless it joins
-    #[arg(long)]
+    /// This replica's id; one of --peers, unless it joins
+    #[arg(long, help_heading = "Cluster")]
     pub id: u64,
-    /// This replica's name, as its certificate says unless that is a role certificate; must end in "-" and the number, so that replicas know each other
-    #[arg(long)]
+    /// This replica's name, which must end in "-ID" and match its certificate, unless that is a role certificate
+    #[arg(long, help_heading = "Cluster")]
     pub name: String,
-    /// The first replicas and where their QUIC endpoints listen: 1=127.0.0.1:7001,2=127.0.0.1:7002; for one that joins, some
-    /// that there are, and itself when its address is another than the operator said. Once the log exists, it knows better; without a
-    /// leader these are tried too
+    /// The initial replicas and their QUIC addresses: 1=127.0.0.1:7001,2=127.0.0.1:7002. With --join, some current members, and this one
+    /// if its address has changed. Once the Raft log exists, they are used only while there is no leader
     #[arg(long, value_delimiter = ',', value_parser = parse_replica_host, value_name = "ID=HOST:PORT", required = true)]
+    #[arg(help_heading = "Cluster")]
     pub peers: Vec<(u64, HostPort)>,
-    /// Join a cluster that there is, as a member that an operator has added, and learn everything from its leader
-    #[arg(long)]
+    /// Join an existing cluster, after `millctl members add`
+    #[arg(long, help_heading = "Cluster")]
     pub join: bool,
-    /// Where this replica's QUIC endpoint listens
-    #[arg(long)]
+    /// QUIC address for other replicas, nodes and millctl
+    #[arg(long, help_heading = "Cluster")]
     pub listen: SocketAddr,
-    /// Where the OpenAI API listens; port 0 takes a free one
-    #[arg(long, default_value = "127.0.0.1:0")]
+    /// Address of the API; port 0 picks a free port
+    #[arg(long, default_value = "127.0.0.1:0", help_heading = "API")]
     pub http: SocketAddr,
-    /// Folder of the replicated log; created if absent
-    #[arg(long)]
+    /// Directory of the Raft log; created if absent
+    #[arg(long, help_heading = "Cluster")]
     pub dir: PathBuf,
-    /// Folder of the certificates
-    #[arg(long)]
+    /// Directory of the certificates
+    #[arg(long, help_heading = "Cluster")]
     pub certs: PathBuf,
     /// The cluster's name
-    #[arg(long)]
+    #[arg(long, help_heading = "Cluster")]
     pub cluster: String,
     /// Model directory, GGUF file or Hugging Face id. Its weights are read once, to be compared with the nodes'; a directory may lack them
-    #[arg(long, required_unless_present = "serve")]
+    #[arg(long, required_unless_present = "serve", help_heading = "Model")]
     pub model: Option<PathBuf>,
-    /// The model's public name; from the path if absent
-    #[arg(long)]
+    /// The name that clients use [default: from the id or path]
+    #[arg(long, help_heading = "Model")]
     pub model_name: Option<String>,
-    /// Element type of the nodes' weights and activations, bf16 or f32; and of cached KV where --kv-dtype does not say another
-    #[arg(long, default_value = "bf16")]
+    /// Data type of the nodes' weights and activations: bf16 (bfloat16, auto) or f32 (float32)
+    #[arg(long, default_value = "bf16", help_heading = "Model")]
     pub dtype: Dtype,
-    /// What keys and values are cached as, the same on every node: bf16, int8 or f32; as --dtype says if absent
-    #[arg(long, env = "MILLRACE_KV_DTYPE", value_name = "TYPE")]
+    /// Data type of the KV cache, the same on every node: auto (as --dtype), bf16, int8 or f32
+    #[arg(long, visible_alias = "kv-cache-dtype", env = "MILLRACE_KV_DTYPE", value_name = "TYPE", help_heading = "Model")]
     pub kv_dtype: Option<KvDtype>,
-    /// Tokens of one block, a power of two from 16 to 128, the same on every node
-    #[arg(long, default_value_t = 16, value_parser = parse_block_tokens)]
+    /// Tokens per KV block, the same on every node: 16, 32, 64 or 128
+    #[arg(long, visible_alias = "block-size", default_value_t = 16, value_parser = parse_block_tokens, help_heading = "Model")]
     pub block_tokens: u16,
-    /// How requests are placed: auto; or a simpler rule, to compare with: cache, round-robin, least-loaded, split, whole. Under split, a request
-    /// that has no usable pair of nodes runs aggregated and is reported as a fallback
-    #[arg(long, default_value = "auto", value_parser = parse_policy)]
+    /// Routing policy: auto, or a baseline: cache, round-robin, least-loaded, disaggregated (split), aggregated (whole). Under
+    /// disaggregated, a request that has no usable pair of nodes runs aggregated and is reported as a fallback
+    #[arg(long, default_value = "auto", value_parser = parse_policy, help_heading = "Cluster")]
     pub route: Policy,
-    /// Seconds that running requests have to end when this replica is stopped; those that are left are a front's to take elsewhere
-    #[arg(long, default_value_t = 4)]
+    /// Seconds that running requests get to finish at shutdown; a failover proxy resumes the rest on another replica
+    #[arg(long, default_value_t = 4, help_heading = "Process")]
     pub drain_seconds: u64,
     /// Stop when the parent process ends
-    #[arg(long)]
+    #[arg(long, help_heading = "Process")]
     pub exit_with_parent: bool,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Model")]
     pub(crate) models: ModelArgs,
     /// Probes, HTTPS and the shutdown delay.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "API")]
     pub server: ServerArgs,
     /// CORS, and the tool call and reasoning parsers.
     #[command(flatten)]
@@ -90,13 +90,19 @@ pub struct Flags {
     #[arg(long, value_name = "FILE", env = "MILLRACE_ADMIN_KEY_FILE")]
     pub admin_key_file: Option<PathBuf>,
     /// Log format
-    #[arg(long, default_value = "text", value_enum)]
+    #[arg(long, default_value = "text", value_enum, help_heading = "Process")]
     pub log: LogFormat,
     /// With an empty --dir, bootstrap the cluster if all --peers are empty too; otherwise join it as a new Raft member, replacing any member of the same --name
-    #[arg(long, conflicts_with = "join")]
+    #[arg(long, conflicts_with = "join", help_heading = "Cluster")]
     pub auto_join: bool,
 }
 
 pub(crate) fn parse_policy(text: &str) -> Result<Policy, String> {
-    Policy::from_word(text).ok_or_else(|| format!("expected one of {}", Policy::WORDS.map(|(word, _)| word).join(", ")))
+    let word = match text {
+        "aggregated" => "whole",
+        "disaggregated" => "split",
+        word => word,
+    };
+    let expected = "expected auto, cache, round-robin, least-loaded, disaggregated (split) or aggregated (whole)";
+    Policy::from_word(word).ok_or_else(|| expected.into())
 }

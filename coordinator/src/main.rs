@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
 use coordinator::cli::Flags;
 use coordinator::config::ReplicaConfig;
 use coordinator::serve;
@@ -10,7 +9,7 @@ use millrace_net::shutdown::Shutdown;
 use millrace_net::telemetry::{self, LogFormat, otlp};
 
 fn main() -> ExitCode {
-    let flags = Flags::parse();
+    let flags: Flags = millrace_net::flags::parse();
     let log = flags.log;
     let config = match ReplicaConfig::new(flags) {
         Ok(config) => config,

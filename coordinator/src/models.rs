@@ -1,17 +1,18 @@
 //! The `--serve` flag, and the files of each served model. The rules are in `millrace_control::models`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::hub::{self, Files};
 use millrace_control::models::{Models, Served, Weights};
 use millrace_core::cluster::NAME_BYTES_MAX;
 use millrace_core::layout::{Dtype, KvDtype};
 use millrace_net::args::parse_block_tokens;
+use millrace_net::flags::{ChatTemplateSource, ModelFlags};
 use tracing::{info, warn};
 
 use crate::cli::Flags;
@@ -19,13 +20,18 @@ use crate::cli::Flags;
 /// The config and tokenizer of each model, by name.
 pub(crate) type Checkpoints = Arc<BTreeMap<String, Arc<Checkpoint>>>;
 
-/// Models beside `--model`.
+/// Models beside `--model`, and vLLM's flags for that one.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub(crate) struct ModelArgs {
     /// Serve a model: NAME=PATH[,dtype=TYPE][,kv-dtype=TYPE][,block-tokens=N]. Repeat for several. PATH may be a Hugging Face id; a directory may lack the weights.
     /// The options default to the flags of the same names
     #[arg(long, value_name = "NAME=PATH")]
     serve: Vec<ModelSpec>,
+    #[command(flatten)]
+    served: ModelFlags,
+    /// Jinja chat template in place of that of --model: a file, or the template itself
+    #[arg(long, value_name = "FILE|TEXT")]
+    chat_template: Option<ChatTemplateSource>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -35,13 +41,16 @@ struct ModelSpec {
     dtype: Option<Dtype>,
     kv_dtype: Option<KvDtype>,
     block_tokens: Option<u16>,
+    other_names: Vec<String>,
+    served: ModelFlags,
+    chat_template: Option<ChatTemplateSource>,
 }
 
 impl ModelArgs {
     /// Opens `--model`, if given, and then each `--serve`. Reads all weights that are present.
     pub(crate) fn open(&self, flags: &Flags) -> Result<(Models, Checkpoints)> {
         ensure!(flags.model.is_some() || flags.model_name.is_none(), "--model-name needs --model; --serve names its own model");
-        let first = flags.model.clone().map(|path| ModelSpec { name: flags.model_name.clone(), path, ..ModelSpec::default() });
+        let first = self.first(flags)?;
         ensure!(first.is_some() || !self.serve.is_empty(), "give --model or --serve");
         let specs = first.iter().map(|spec| ("--model", spec)).chain(self.serve.iter().map(|spec| ("--serve", spec)));
         let (mut models, mut checkpoints) = (Vec::new(), BTreeMap::new());
@@ -51,14 +60,40 @@ impl ModelArgs {
             ensure!(checkpoints.insert(name.to_owned(), Arc::new(checkpoint)).is_none(), "--serve: two models are named {name:?}");
             models.push(served);
         }
+        if let Some(name) = first.iter().flat_map(|spec| &spec.other_names).find(|name| checkpoints.contains_key(*name)) {
+            bail!("--served-model-name: two models are named {name:?}");
+        }
         Ok((Models::new(models), Arc::new(checkpoints)))
+    }
+
+    /// `--model`, with the flags that apply only to it.
+    fn first(&self, flags: &Flags) -> Result<Option<ModelSpec>> {
+        let (served, chat_template) = (self.served.clone(), self.chat_template.clone());
+        let Some(path) = &flags.model else {
+            let is_unused = served.served_model_name.is_empty() && served.revision.is_none() && served.max_model_len.is_none();
+            ensure!(
+                is_unused && chat_template.is_none(),
+                "--served-model-name, --revision, --max-model-len and --chat-template need --model"
+            );
+            return Ok(None);
+        };
+        let mut seen = BTreeSet::new();
+        let mut names = flags.model_name.iter().chain(&served.served_model_name).filter(|name| seen.insert(*name)).cloned();
+        let (name, other_names) = (names.next(), names.collect());
+        let path = served.at_revision(path).map_err(anyhow::Error::msg)?;
+        Ok(Some(ModelSpec { name, path, other_names, served, chat_template, ..ModelSpec::default() }))
     }
 }
 
 impl ModelSpec {
     fn open(&self, defaults: &Flags) -> Result<(Served, Checkpoint)> {
         let path = hub::resolve(&self.path, Files::All, &|line| info!("{line}"))?;
-        let checkpoint = Checkpoint::open_weights_optional(&path)?;
+        let mut checkpoint = Checkpoint::open_weights_optional(&path)?;
+        let context = self.served.context(checkpoint.config.max_positions).map_err(anyhow::Error::msg)?;
+        if let Some(ChatTemplateSource(source)) = &self.chat_template {
+            let text = checkpoint.text.as_ref().context("--chat-template needs a model with a tokenizer")?;
+            checkpoint.text = Some(text.with_chat_template(source).map_err(anyhow::Error::msg).context("--chat-template")?);
+        }
         let model = self.name.clone().unwrap_or_else(|| checkpoint.default_name());
         let kv_dtype = self.kv_dtype.or(defaults.kv_dtype).unwrap_or(self.dtype.unwrap_or(defaults.dtype).into());
         if let Some(reason) = checkpoint.text_absent() {
@@ -73,12 +108,14 @@ impl ModelSpec {
         }
         let mut declared = checkpoint.identity(&model, kv_dtype, self.block_tokens.unwrap_or(defaults.block_tokens));
         let alias = checkpoint.default_alias().filter(|_| self.name.is_none());
-        if checkpoint.has_weights() {
-            return Ok((Served::new(declared, Weights::Local).with_alias(alias), checkpoint));
+        let weights = if checkpoint.has_weights() { Weights::Local } else { Weights::Nodes };
+        if weights == Weights::Nodes {
+            info!(model, "no weights here; their digest comes from the nodes");
+            declared.weights = checkpoint.weightless_digest();
         }
-        info!(model, "no weights here; their digest comes from the nodes");
-        declared.weights = checkpoint.weightless_digest();
-        Ok((Served::new(declared, Weights::Nodes).with_alias(alias), checkpoint))
+        // Last, because the digests above cover the model's own context length.
+        checkpoint.config.max_positions = context;
+        Ok((Served::new(declared, weights).with_alias(alias).with_other_names(self.other_names.clone()), checkpoint))
     }
 }
 

@@ -8,6 +8,8 @@ use millrace_core::message::Role;
 use millrace_model::args::ComputeArgs;
 use millrace_model::open::{self as model, ModelOptions};
 use millrace_model::pool_size::{PoolSize, StepLimits};
+use millrace_node::flags;
+use millrace_node::limits::Limits;
 use millrace_node::serve::args::NodeFlags;
 use millrace_node::serve::process::{Opened, run_node};
 
@@ -18,13 +20,16 @@ struct Args {
     #[command(flatten)]
     node: NodeFlags,
     #[command(flatten)]
+    limits: Limits,
+    #[command(flatten, next_help_heading = "KV cache")]
     pool_size: PoolSize,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Engine")]
     compute: ComputeArgs,
 }
 
 fn main() -> ExitCode {
-    let Args { node, pool_size, compute } = Args::parse();
+    let Args { node, limits, pool_size, compute } = flags::parse();
+    let node = limits.apply(node, pool_size != PoolSize::Unstated);
     run_node(Role::Decode, &node, || {
         let model = ModelOptions {
             path: &node.model,
@@ -35,6 +40,7 @@ fn main() -> ExitCode {
         };
         let steps = StepLimits::new(node.step_tokens, node.rows);
         let model::Opened { engine, slab, identity, positions } = compute.open_sized(&model, node.threads(), pool_size, steps)?;
+        let positions = limits.context(positions, &slab, identity.layout.block_tokens)?;
         Ok(Opened { engine, slab, identity, positions })
     })
 }

@@ -2,9 +2,8 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
 use coordinator::ctl::{self, Cli};
 
 fn main() -> ExitCode {
-    ctl::main(Cli::parse())
+    ctl::main(Cli::from_env())
 }

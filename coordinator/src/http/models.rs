@@ -1,6 +1,7 @@
 //! Model selection in the API: `/v1/models`, a request's `model`, and the fingerprint that a resumed stream requires.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -16,7 +17,8 @@ use super::front::FINGERPRINT_HEADER;
 
 pub(super) async fn list(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
     gateway.caller(&headers)?;
-    let data: Vec<Value> = gateway.models().iter().map(|served| gateway.model_json(served)).collect();
+    let names = gateway.models().iter().flat_map(|served| served.listed_names().map(move |name| (served, name)));
+    let data: Vec<Value> = names.map(|(served, name)| gateway.model_json(served, name)).collect();
     let (first, last) = (data.first().map(|model| model["id"].clone()), data.last().map(|model| model["id"].clone()));
     Ok(Json(json!({"object": "list", "data": data, "has_more": false, "first_id": first, "last_id": last})))
 }
@@ -27,7 +29,8 @@ pub(super) async fn get(
     Path(id): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
     gateway.caller(&headers)?;
-    Ok(Json(gateway.model_json(gateway.served(&id)?)))
+    let served = gateway.served(&id)?;
+    Ok(Json(gateway.model_json(served, served.listed_names().find(|name| *name == id).unwrap_or(served.name()))))
 }
 
 /// The first model's tokenizer.
@@ -53,12 +56,19 @@ impl Gateway {
         self.models().named(name).ok_or_else(|| ApiError::no_model(name, &self.models().names().join("`, `")))
     }
 
-    fn model_json(&self, served: &Served) -> Value {
+    /// The longest sequence that can run now: the context length, `request.tokens_max` and the largest KV pool all bound it.
+    fn max_model_len(&self, served: &Arc<Served>) -> usize {
+        let dispatcher = &self.app.dispatcher;
+        let pool = dispatcher.gateway().pool_tokens_max(Instant::now(), served).unwrap_or(usize::MAX);
+        self.checkpoints[served.name()].config.max_positions.min(dispatcher.tokens_max()).min(pool)
+    }
+
+    fn model_json(&self, served: &Arc<Served>, name: &str) -> Value {
         json!({
-            "id": served.name(), "object": "model", "created": 0, "owned_by": "millrace",
-            "max_model_len": self.checkpoints[served.name()].config.max_positions,
+            "id": name, "object": "model", "created": 0, "owned_by": "millrace",
+            "max_model_len": self.max_model_len(served),
             // Anthropic's clients read these.
-            "type": "model", "display_name": served.name(), "created_at": "1970-01-01T00:00:00Z", "lifecycle": "active",
+            "type": "model", "display_name": name, "created_at": "1970-01-01T00:00:00Z", "lifecycle": "active",
         })
     }
 }

@@ -39,6 +39,7 @@ pub struct Served {
     pub(crate) turns: AtomicU64,
     pub(crate) fallbacks: Mutex<Fallbacks>,
     alias: Option<String>,
+    other_names: Vec<String>,
 }
 
 impl Served {
@@ -51,6 +52,7 @@ impl Served {
             turns: AtomicU64::new(0),
             fallbacks: Mutex::default(),
             alias: None,
+            other_names: Vec::new(),
         }
     }
 
@@ -60,13 +62,24 @@ impl Served {
         Self { alias, ..self }
     }
 
+    /// The same model with more names, which are listed too. Responses carry [`Self::name`].
+    #[must_use]
+    pub fn with_other_names(self, other_names: Vec<String>) -> Self {
+        Self { other_names, ..self }
+    }
+
+    /// The names that `/v1/models` lists.
+    pub fn listed_names(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(self.name()).chain(self.other_names.iter().map(String::as_str))
+    }
+
     /// Its requests that ran aggregated under `--route split`.
     pub fn fallbacks(&self) -> Fallbacks {
         self.fallbacks.lock().clone()
     }
 
     fn is_called(&self, name: &str) -> bool {
-        self.name() == name || self.alias.as_deref() == Some(name)
+        self.listed_names().any(|listed| listed == name) || self.alias.as_deref() == Some(name)
     }
 
     /// The name that clients use.
@@ -249,6 +262,15 @@ impl Gateway {
     pub fn usable_nodes(&self, now: Instant, served: &Arc<Served>) -> Vec<Node> {
         let Ok(bound) = self.bind(served, None) else { return Vec::new() };
         bound.pool(&self.cluster.read()).filter(|node| self.nodes.is_usable(now, node)).cloned().collect()
+    }
+
+    /// Tokens of the largest KV pool among the usable nodes of `served`, once all of them have reported theirs. Takes the state's lock.
+    pub fn pool_tokens_max(&self, now: Instant, served: &Arc<Served>) -> Option<usize> {
+        let tokens = |node: &Node| {
+            let blocks = self.nodes.seen(now, &node.name, node.epoch)?.load.total_blocks as usize;
+            (blocks > 0).then(|| blocks * usize::from(node.model.layout.block_tokens))
+        };
+        self.usable_nodes(now, served).iter().map(tokens).collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
     /// Whether any model has a usable node. Takes the state's lock.

@@ -71,6 +71,8 @@ impl FromStr for Door {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, address) = match text.split_once('=') {
+            // The nodes' form: a replica's id is not its name.
+            Some((id, address)) if id.trim().parse::<u64>().is_ok() => (None, address.trim()),
             Some((name, address)) => (Some(name.trim().to_owned()), address.trim()),
             None => (None, text.trim()),
         };

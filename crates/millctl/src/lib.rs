@@ -10,6 +10,7 @@
 pub mod ask;
 mod cache;
 mod certs;
+mod chat;
 pub mod cluster;
 pub mod cluster_file;
 mod completion;
@@ -45,9 +46,9 @@ pub use millrace_proxy as front;
 
 use self::exit::Exit;
 
-/// Millrace's tool: runs clusters, asks them, shows them.
+/// Run, inspect and operate Millrace clusters.
 ///
-/// Exit codes: 0 ok, 1 failed, 2 usage, 3 degraded, 4 no replica answers or no quorum, 5 not found, 6 conflict, 7 time-out, 8 denied.
+/// Exit codes: 0 ok, 1 failed, 2 usage, 3 degraded, 4 unreachable or no quorum, 5 not found, 6 conflict, 7 timeout, 8 denied.
 #[derive(Parser, Debug)]
 #[command(name = "millctl", version, max_term_width = 110)]
 pub struct Cli {
@@ -55,54 +56,75 @@ pub struct Cli {
     command: Command,
 }
 
+impl Cli {
+    /// Parses the process's arguments, in vLLM's spellings too, or exits with a usage error.
+    #[must_use]
+    pub fn from_env() -> Self {
+        let words = local::serve::expand_config(std::env::args_os().collect()).unwrap_or_else(|error| {
+            clap::Error::raw(clap::error::ErrorKind::InvalidValue, format!("{error:#}\n")).exit();
+        });
+        millrace_net::flags::parse_from(words)
+    }
+}
+
 #[derive(Subcommand, Debug)]
+#[allow(clippy::large_enum_variant, reason = "one is parsed for each process")]
 enum Command {
-    /// Make and show certificates
+    /// Serve a model on this machine, with the flags of `vllm serve`
+    Serve(local::serve::ServeArgs),
+    /// Chat with a model in the terminal
+    Chat(chat::ChatArgs),
+    /// Add this machine to a cluster as a node, and stay in the foreground; prints `ready NAME` when it serves
+    Join(local::join::JoinArgs),
+    /// Create, list and revoke the tokens for `millctl join`
+    #[command(subcommand)]
+    Token(local::join::token::TokenCommand),
+    /// Create, inspect and rotate certificates
     #[command(subcommand)]
     Certs(certs::Certs),
     /// Run a cluster on this machine
     #[command(subcommand)]
     Local(LocalCommand),
-    /// Ask about the whole cluster
+    /// Show the cluster's status
     #[command(subcommand)]
     Cluster(cluster::Cluster),
-    /// Ask about the replicas, take them in and out, let another lead
+    /// List, add, remove and replace coordinator replicas, and transfer leadership
     #[command(subcommand)]
     Members(members::Members),
-    /// Ask about nodes, take them out and in
+    /// List, inspect, cordon and drain nodes
     #[command(subcommand)]
     Nodes(nodes::Nodes),
-    /// Ask what is cached where
+    /// Inspect, pin and evict cached KV
     #[command(subcommand)]
     Cache(cache::Cache),
-    /// Ask where a prompt would go, where others went, and why
+    /// Explain routing decisions, for a prompt or for past requests
     #[command(subcommand)]
     Route(route::Route),
-    /// List recent requests, and show where the time of one went
+    /// List recent requests, and show the timeline of one
     #[command(subcommand)]
     Requests(requests::Requests),
-    /// Whose requests there are: keys and limits
+    /// Manage tenants, their API keys and their limits
     #[command(subcommand)]
     Tenants(tenants::Tenants),
-    /// Settings of the whole cluster
+    /// Show and change cluster-wide settings
     #[command(subcommand)]
     Config(config::Config),
-    /// Save the replicated state, look into a saved one, begin a new cluster from one
+    /// Save, inspect and restore snapshots of the replicated state
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
     /// Download, inspect and test models
     #[command(subcommand)]
     Model(model::Model),
-    /// A live screen: nodes, load, requests, cache hits, tokens a second
+    /// Show nodes, load, requests, cache hits and throughput, live
     Top(top::TopArgs),
-    /// Look at everything and say what is wrong and what cures it; exit code 3 when something is, 4 without a quorum
+    /// Diagnose the cluster and suggest fixes; exit code 3 if a check fails, 4 without a quorum
     Doctor(doctor::DoctorArgs),
-    /// Name clusters and choose among them
+    /// Name clusters and switch between them
     #[command(subcommand)]
     Context(contexts::ContextCommand),
-    /// A shell's completion script
+    /// Print or install shell completions
     Completion(completion::Completion),
-    /// Run a cluster, talk to it, kill its leader in the middle of an answer, and stop it
+    /// Run a cluster, talk to it, kill its leader in the middle of a response, and stop it
     Demo(demo::DemoArgs),
 }
 
@@ -111,9 +133,9 @@ enum Command {
 enum LocalCommand {
     /// Start a cluster and stay in the foreground until SIGINT or SIGTERM; prints `ready http://HOST:PORT` when it serves
     Up(local::UpArgs),
-    /// List the clusters that run on this machine
+    /// List the clusters running on this machine
     Status(local::StatusArgs),
-    /// Stop one of them
+    /// Stop a local cluster
     Down(local::DownArgs),
 }
 
@@ -136,6 +158,10 @@ fn run(cli: Cli) -> Result<()> {
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().context("starting the runtime")?;
     let result = runtime.block_on(async {
         match cli.command {
+            Command::Serve(args) => local::up(args.with_defaults()).await,
+            Command::Chat(args) => tokio::task::spawn_blocking(move || chat::run(&args)).await?,
+            Command::Join(args) => local::join::run(args).await,
+            Command::Token(command) => local::join::token::run(command),
             Command::Certs(command) => certs::run(command).await,
             Command::Local(LocalCommand::Up(args)) => local::up(args).await,
             Command::Local(LocalCommand::Status(args)) => local::status(args),

@@ -34,7 +34,12 @@ pub fn user_dir(variable: &str, usual: &str) -> Option<PathBuf> {
 
 /// Where notes are kept.
 pub fn state_dir() -> Option<PathBuf> {
-    user_dir("XDG_STATE_HOME", ".local/state").map(|base| base.join("millrace/clusters"))
+    own_dir("clusters")
+}
+
+/// A directory for state that outlives a process.
+pub fn own_dir(name: &str) -> Option<PathBuf> {
+    user_dir("XDG_STATE_HOME", ".local/state").map(|base| base.join("millrace").join(name))
 }
 
 /// Notes that the cluster in `dir` runs.

@@ -52,3 +52,14 @@ pub fn parse_data_connections(text: &str) -> Result<usize, String> {
         _ => Err(format!("expected 1 to {LANES_MAX} data connections")),
     }
 }
+
+/// The token budget of a step, such as `2048` or `8K`.
+///
+/// # Errors
+/// It is not a number from 1 to 65,536.
+pub fn parse_step_tokens(text: &str) -> Result<u32, String> {
+    match crate::flags::parse_count(text)? {
+        tokens @ 1..=65_536 => Ok(tokens as u32),
+        _ => Err("expected 1 to 65536 tokens".into()),
+    }
+}

@@ -13,6 +13,7 @@ pub mod args;
 pub mod cells;
 pub mod dial;
 pub mod endpoint;
+pub mod flags;
 pub mod frame;
 pub mod lane;
 pub mod link;

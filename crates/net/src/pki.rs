@@ -7,6 +7,7 @@
 //! A role certificate is shared by all processes of a role. It carries the URI `millrace://<cluster>/<role>` or the DNS name
 //! `<role>.<cluster>.millrace`, and each holder gives its name in `Hello`.
 
+pub mod enroll;
 mod folder;
 
 use std::fmt;
@@ -293,15 +294,12 @@ impl Authority {
         self.sign(&format!("{}/{}", self.cluster, role.as_str()), dir, SystemTime::now(), LEAF_LIFE)
     }
 
+    fn params(&self, role: Role, name: &str) -> Result<CertificateParams, PkiError> {
+        leaf_params(&format!("{}/{}/{}", self.cluster, role.as_str(), checked_name(name)?), SystemTime::now(), LEAF_LIFE)
+    }
+
     fn sign(&self, path: &str, dir: &Path, now: SystemTime, life: Duration) -> Result<(), PkiError> {
-        let name = path.rsplit('/').next().unwrap_or(path);
-        let mut params = CertificateParams::new(vec![TLS_NAME.to_owned()])?;
-        params.subject_alt_names.push(uri(path)?);
-        params.distinguished_name = common_name(name);
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        params.use_authority_key_identifier_extension = true;
-        set_validity(&mut params, now, life);
+        let params = leaf_params(path, now, life)?;
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.issuer)?;
         make_dir(dir)?;
@@ -309,6 +307,19 @@ impl Authority {
         write_file(&dir.join(LEAF_KEY), &key.serialize_pem(), 0o600)?;
         write_file(&dir.join(LEAF_CERT), &certificate.pem(), 0o644)
     }
+}
+
+/// A certificate for `millrace://PATH`.
+fn leaf_params(path: &str, now: SystemTime, life: Duration) -> Result<CertificateParams, PkiError> {
+    let name = path.rsplit('/').next().unwrap_or(path);
+    let mut params = CertificateParams::new(vec![TLS_NAME.to_owned()])?;
+    params.subject_alt_names.push(uri(path)?);
+    params.distinguished_name = common_name(name);
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.use_authority_key_identifier_extension = true;
+    set_validity(&mut params, now, life);
+    Ok(params)
 }
 
 /// A process's own certificate and key, and the authority it believes.

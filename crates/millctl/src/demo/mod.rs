@@ -55,7 +55,7 @@ pub struct DemoArgs {
 }
 
 pub async fn run(args: DemoArgs) -> Result<()> {
-    let model = super::local::fetch_model(&args.model)?;
+    let model = super::local::fetch("--model", &args.model)?;
     let shutdown = Shutdown::new();
     shutdown.on_signals().context("signal handlers")?;
     let screen = Screen::new();
@@ -66,7 +66,8 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     // What `local up` starts by default, at any free port and with a disk tier.
     let usual = UpArgs::parse_from(["up", "--http", "127.0.0.1:0", "--model", ".", "--kv-disk-size", "1GiB"]);
     let DemoArgs { dtype, kv_dtype, threads, .. } = args;
-    let up = UpArgs { model, dtype, kv_dtype, threads, ..usual };
+    let mut up = UpArgs { model, dtype, kv_dtype, ..usual };
+    up.nodes.threads = threads;
     let mut local = Local::launch(&up, say).await?;
     let shown = tokio::select! {
         shown = show(&mut local, &screen) => shown,

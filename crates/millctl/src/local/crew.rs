@@ -1,6 +1,4 @@
-//! The processes of a local cluster: how each is started, who keeps it, and that one more may come or one may go while the others run.
-
-use std::path::{Path, PathBuf};
+//! The running processes of a machine. One more may come, or one may go, while the others run.
 
 use anyhow::{Context, Result};
 use millrace_core::message::Role;
@@ -8,10 +6,8 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::place::log;
-use super::process::{Board, Keeper, Order, Spec, State, binary};
-use super::{Place, Say, UpArgs};
-use crate::cluster_file::{ClusterFile, CoordinatorEntry, NodeEntry};
+use super::Say;
+use super::process::{Board, Keeper, Order, Spec, State};
 use crate::exit::Exit;
 
 /// Orders to one process that wait.
@@ -26,9 +22,6 @@ struct Kept {
 
 /// Everybody who keeps a process. Dropped with the runtime's tasks, its processes are killed.
 pub struct Crew {
-    args: UpArgs,
-    /// The folder of the binaries.
-    bin: PathBuf,
     /// How all processes are.
     pub board: Board,
     kept: Mutex<Vec<Kept>>,
@@ -36,27 +29,11 @@ pub struct Crew {
 }
 
 impl Crew {
-    /// Nobody yet. The model's path in `args` is absolute.
-    pub fn new(args: UpArgs, bin: PathBuf, say: Say) -> Self {
-        Self { args, bin, board: Board::new(Vec::new()), kept: Mutex::default(), say }
+    pub fn new(say: Say) -> Self {
+        Self { board: Board::new(Vec::new()), kept: Mutex::default(), say }
     }
 
-    pub fn start_all(&self, place: &Place) {
-        let file = &place.file;
-        file.coordinators.iter().filter(|entry| !entry.removed).for_each(|entry| self.start_replica(place, entry));
-        let threads = engine_threads(self.args.threads, file.nodes.len());
-        for (index, node) in file.nodes.iter().enumerate() {
-            let mut spec = self.node(place, node, threads);
-            spec.args.extend(self.args.devices.flags(index, file.nodes.len()));
-            self.start(spec);
-        }
-    }
-
-    pub fn start_replica(&self, place: &Place, entry: &CoordinatorEntry) {
-        self.start(self.replica(place, entry));
-    }
-
-    fn start(&self, spec: Spec) {
+    pub fn start(&self, spec: Spec) {
         let (orders, inbox) = mpsc::channel(ORDERS_MAX);
         let (name, kind) = (spec.name.clone(), spec.kind);
         let mut kept = self.kept.lock();
@@ -95,72 +72,4 @@ impl Crew {
             }
         }
     }
-
-    fn replica(&self, place: &Place, entry: &CoordinatorEntry) -> Spec {
-        // Founders must know all founders; once their log exists, it knows better.
-        let peers = |other: &CoordinatorEntry| if entry.joined { !other.removed } else { !other.joined };
-        let own = vec![
-            ("--id", entry.id.to_string()),
-            ("--peers", addresses(&place.file, peers)),
-            ("--listen", entry.quic.to_string()),
-            ("--dir", text(&place.dir.join(&entry.name))),
-            ("--route", self.args.route.clone()),
-        ];
-        let mut spec = self.spec(place, &entry.name, Role::Coordinator, own);
-        spec.args.extend(entry.joined.then(|| "--join".to_owned()));
-        spec
-    }
-
-    fn node(&self, place: &Place, node: &NodeEntry, threads: usize) -> Spec {
-        let kind = if node.kind == Role::Prefill.as_str() { Role::Prefill } else { Role::Decode };
-        let mut own = vec![("--coordinators", addresses(&place.file, |entry| !entry.removed)), ("--threads", threads.to_string())];
-        own.extend(self.args.data_connections.map(|count| ("--data-connections", count.to_string())));
-        own.extend(self.args.kv_blocks.map(|blocks| ("--kv-blocks", blocks.to_string())));
-        own.extend(self.args.checksum_engine.map(|us| ("--checksum-engine", us.to_string())));
-        own.extend(self.args.step_tokens.map(|tokens| ("--step-tokens", tokens.to_string())));
-        own.extend(self.args.speculative_tokens.map(|tokens| ("--speculative-tokens", tokens.to_string())));
-        own.extend(self.args.draft_model.iter().filter(|_| kind == Role::Decode).map(|model| ("--draft-model", text(model))));
-        let mut spec = self.spec(place, &node.name, kind, own);
-        spec.args.extend(self.args.tiers.flags(&place.dir, &node.name));
-        spec.args.extend(self.args.kv_populate.then(|| "--kv-populate".to_owned()));
-        spec.args.extend(self.args.hand_over_after_prefill.then(|| "--hand-over-after-prefill".to_owned()));
-        spec
-    }
-
-    fn spec(&self, place: &Place, name: &str, kind: Role, own: Vec<(&str, String)>) -> Spec {
-        let common = [
-            ("--name", name.to_owned()),
-            ("--cluster", place.file.cluster.clone()),
-            ("--certs", text(&place.file.certs.join(name))),
-            ("--model", text(&self.args.model)),
-            ("--dtype", self.args.dtype.as_str().to_owned()),
-        ];
-        let kv_dtype = self.args.kv_dtype.map(|dtype| ("--kv-dtype", dtype.as_str().to_owned()));
-        let model_name = self.args.model_name.clone().map(|name| ("--model-name", name));
-        let args = common
-            .into_iter()
-            .chain(model_name)
-            .chain(kv_dtype)
-            .chain(own)
-            .flat_map(|(flag, value)| [flag.to_owned(), value])
-            .collect();
-        let (program, log) = (self.bin.join(binary(kind)), log(&place.dir, name));
-        Spec { name: name.to_owned(), kind, program, args, log, restart: !self.args.no_restart }
-    }
-}
-
-fn text(path: &Path) -> String {
-    path.to_string_lossy().into_owned()
-}
-
-/// Replicas as `--peers` and `--coordinators` take them.
-fn addresses(file: &ClusterFile, of: impl Fn(&CoordinatorEntry) -> bool) -> String {
-    let chosen = file.coordinators.iter().filter(|entry| of(entry));
-    chosen.map(|entry| format!("{}={}", entry.id, entry.quic)).collect::<Vec<_>>().join(",")
-}
-
-/// Engines that wait for one another's processors are slower than engines with fewer threads.
-fn engine_threads(asked: u16, nodes: usize) -> usize {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    if asked > 0 { usize::from(asked) } else { (cores / nodes.max(1)).max(1) }
 }

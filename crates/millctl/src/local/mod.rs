@@ -1,26 +1,33 @@
-//! `millctl local up`: a whole cluster on one machine, in the foreground.
+//! `millctl local up` and `millctl serve`: a whole cluster on one machine, in the foreground, which others may `join`.
 //!
-//! `place` is its folder, `crew` starts its processes and `process` keeps each running, `watcher` knows how they all are,
-//! `crate::front` is its door.
-//! Here they are put together and, in the reverse order, taken apart: door, nodes, coordinators, folder.
+//! `args` is the command line, `place` the cluster's directory, and `specs` the command lines of its processes. `crew` and `process` keep
+//! those running, `watcher` knows how they are, and `crate::front` is the failover proxy before them. Here they are put together and, in
+//! the reverse order, taken apart.
 
+mod args;
 mod control;
 mod crew;
 mod devices;
+pub mod join;
+mod keys;
+mod loading;
+mod model;
+mod node_args;
 mod place;
 mod process;
+pub mod serve;
+mod specs;
 mod tiers;
 mod watcher;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
-use clap::Parser;
-use millrace_checkpoint::hub::{self, Files};
-use millrace_core::layout::{Dtype, KvDtype};
+use millrace_api::probes::HealthServer;
+use millrace_api::server::{Server, ServerArgs};
 use millrace_core::message::Role;
 use millrace_net::shutdown::Shutdown;
 use millrace_net::telemetry::{otlp, tell};
@@ -28,15 +35,24 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+pub use self::args::UpArgs;
 pub use self::control::{DownArgs, StatusArgs, down, status};
 use self::crew::Crew;
+use self::join::token::{DEFAULT_TTL, Tokens};
+pub use self::keys::Secret;
+use self::loading::{Loading, TICK};
+use self::model::Settings;
+pub use self::model::fetch;
+use self::node_args::NodeArgs;
 pub use self::place::{Place, was_told_of};
 pub use self::process::{Order, State};
 use self::process::{binary, log_tail};
+use self::specs::Specs;
 pub use self::watcher::View;
 use self::watcher::{Watcher, missing};
+use super::cluster_file::ClusterFile;
 use super::exit::Exit;
-use super::front;
+use super::{front, running};
 
 /// Time that open answers have when the door closes.
 const FRONT_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -44,107 +60,47 @@ const FRONT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Where progress is told, one line at a time.
 pub type Say = Arc<dyn Fn(&str) + Send + Sync>;
 
-#[derive(Parser, Clone, Debug)]
-#[command(
-    after_help = "Example:\n  millctl local up --model model.gguf --coordinators 3 --prefill 2 --decode 2 --http 127.0.0.1:8080"
-)]
-pub struct UpArgs {
-    /// Model directory, GGUF file or Hugging Face id (ORG/NAME[@REVISION])
-    #[arg(long)]
-    pub model: PathBuf,
-    /// The name that clients use (default: the Hugging Face id, or the last part of the path)
-    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub model_name: Option<String>,
-    /// Replicas of the coordinator
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=7))]
-    pub coordinators: u16,
-    /// Prefill nodes
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(0..=64))]
-    pub prefill: u16,
-    /// Decode nodes
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub decode: u16,
-    /// Where the OpenAI API is served; port 0 takes a free one
-    #[arg(long, default_value = "127.0.0.1:8080")]
-    pub http: SocketAddr,
-    /// Element type of weights and activations, bf16 or f32; and of cached KV where --kv-dtype does not say another
-    #[arg(long, default_value = "bf16")]
-    pub dtype: Dtype,
-    /// What keys and values are cached as: bf16, int8 (half of the room, at the cost in docs/benchmarks.md) or f32
-    #[arg(long, value_name = "TYPE")]
-    pub kv_dtype: Option<KvDtype>,
-    /// Folder for certificates, logs and state, kept afterwards; a temporary one, removed afterwards, if absent
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Blocks of each node's KV pool; on a GPU those on the device
-    #[arg(long)]
-    pub kv_blocks: Option<u32>,
-    /// Take the memory of each node's KV pool at the start, not as it is first used
-    #[arg(long)]
-    pub kv_populate: bool,
-    #[command(flatten)]
-    pub devices: devices::DeviceArgs,
-    #[command(flatten)]
-    pub tiers: tiers::TierArgs,
-    /// Most prompt tokens in a step while sequences decode (default: 256); lower values reduce inter-token latency
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
-    pub step_tokens: Option<u32>,
-    /// Most draft tokens that speculative decoding verifies for a sequence in one step (default: 15); 0 turns it off
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=63))]
-    pub speculative_tokens: Option<u8>,
-    /// A small model with the same tokenizer that drafts tokens on decode nodes
-    #[arg(long, value_name = "MODEL")]
-    pub draft_model: Option<PathBuf>,
-    /// Threads of each node's engine; 0 shares the processors among the nodes
-    #[arg(long, default_value_t = 0)]
-    pub threads: u16,
-    /// How requests are placed: auto, or a rule to compare it with: cache, round-robin, least-loaded, split, whole
-    #[arg(long, default_value = "auto")]
-    pub route: String,
-    /// QUIC connections that carry KV from each node to each peer, 1 to 8 [default: one per 4 cores, at most 4]
-    #[arg(long, env = "MILLRACE_DATA_CONNECTIONS", value_name = "N", value_parser = millrace_net::args::parse_data_connections)]
-    pub data_connections: Option<usize>,
-    /// Leave a process that dies dead
-    #[arg(long)]
-    pub no_restart: bool,
-    /// Seconds that the cluster may take until it serves
-    #[arg(long, default_value_t = 300, value_name = "SECONDS")]
-    pub wait: u64,
-    /// Stop when standard input ends
-    #[arg(long, hide = true)]
-    pub exit_with_parent: bool,
-    /// Compute checksums instead of the model, with this delay for each token: for tests
-    #[arg(long, hide = true, value_name = "MICROSECONDS")]
-    pub checksum_engine: Option<u64>,
-    /// Hand KV over only when a prompt is computed, not layer by layer: for measurements
-    #[arg(long, hide = true)]
-    pub hand_over_after_prefill: bool,
+/// Runs a cluster until a signal.
+pub async fn up(mut args: UpArgs) -> Result<()> {
+    args.keys.check()?;
+    if args.served.revision.is_some() && args.model.exists() {
+        tell("note: --revision is ignored: the model is a local path");
+    }
+    let named = args.served.at_revision(&args.model).map_err(|reason| Exit::Usage.error(reason))?;
+    let joins = bind_joins(&mut args).await?;
+    args.nodes.draft_model = args.nodes.draft_model.as_deref().map(|model| fetch("--draft-model", model)).transpose()?;
+    args.model = fetch("--model", &named)?;
+    let shutdown = watch_for_stop(&args.nodes)?;
+    otlp::start("millrace-proxy", "local");
+    let mut local = Local::launch(&args, Arc::new(tell)).await?;
+    let result = tokio::select! {
+        result = local.serve(&args, joins, model::source(&named, &args.model)) => result,
+        reason = shutdown.wait() => {
+            tell(&format!("{reason}: stopping"));
+            Ok(())
+        }
+    };
+    local.stop().await;
+    otlp::flush();
+    result
 }
 
-/// Runs a cluster until a signal.
-pub async fn up(args: UpArgs) -> Result<()> {
-    let draft_model = args.draft_model.as_deref().map(|model| fetch("--draft-model", model)).transpose()?;
-    let args = UpArgs { model: fetch_model(&args.model)?, draft_model, ..args };
+/// Takes the port of `--listen`. Machines that have joined must find the same CA after a restart, so the directory is then kept.
+async fn bind_joins(args: &mut UpArgs) -> Result<Option<TcpListener>> {
+    let Some(listen) = args.listen else { return Ok(None) };
+    if args.dir.is_none() && listen.port() != 0 {
+        args.dir = running::own_dir(&format!("cluster-{}", listen.port()));
+    }
+    TcpListener::bind(listen).await.with_context(|| format!("--listen {listen}")).map(Some)
+}
+
+fn watch_for_stop(args: &NodeArgs) -> Result<Shutdown> {
     let shutdown = Shutdown::new();
     shutdown.on_signals().context("signal handlers")?;
     if args.exit_with_parent {
         shutdown.on_stdin_end().context("watching standard input")?;
     }
-    otlp::start("millrace-proxy", "local");
-    let mut local = Local::launch(&args, Arc::new(tell)).await?;
-    let result = tokio::select! {
-        ready = local.ready(Duration::from_secs(args.wait)) => ready,
-        _ = shutdown.wait() => Ok(()),
-    };
-    if result.is_ok() && !shutdown.has_begun() {
-        tell(&format!("live page: http://{}/ui", browsable(local.http)));
-        announce(local.http);
-        let reason = shutdown.wait().await;
-        tell(&format!("{reason}: stopping"));
-    }
-    local.stop().await;
-    otlp::flush();
-    result
+    Ok(shutdown)
 }
 
 /// Only a visit over loopback needs no admin key.
@@ -152,20 +108,42 @@ fn browsable(http: SocketAddr) -> SocketAddr {
     if http.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, http.port()).into() } else { http }
 }
 
-/// Downloads a model that is named by its id, once for all processes. Call it before handling signals, so that they end a download.
-pub fn fetch_model(model: &Path) -> Result<PathBuf> {
-    fetch("--model", model)
-}
-
-fn fetch(flag: &str, model: &Path) -> Result<PathBuf> {
-    hub::resolve(model, Files::All, &tell).map_err(|error| Exit::Usage.error(format!("{flag} {}: {error}", model.display())))
-}
-
 /// The one line on standard output. Nobody may be reading it.
-fn announce(http: SocketAddr) {
+fn announce(what: &str) {
     use std::io::Write;
     let mut out = std::io::stdout();
-    let _ = writeln!(out, "ready http://{http}").and_then(|()| out.flush());
+    let _ = writeln!(out, "ready {what}").and_then(|()| out.flush());
+}
+
+/// How a client on this machine reaches a local cluster.
+pub struct Endpoint {
+    pub url: String,
+    pub key: Option<String>,
+}
+
+impl Endpoint {
+    pub fn of(dir: &Path) -> Result<Self> {
+        let http = ClusterFile::load(dir)?.http.filter(|_| running::runs(dir));
+        let http = http.ok_or_else(|| Exit::NotFound.error(format!("no cluster is running in {}", dir.display())))?;
+        Ok(Self { url: format!("http://{}", browsable(http)), key: keys::stored(dir) })
+    }
+}
+
+/// Starts the failover proxy.
+async fn start_proxy(
+    args: &UpArgs,
+    listener: TcpListener,
+    gateways: watch::Receiver<Vec<front::Gateway>>,
+    stop: Shutdown,
+) -> Result<JoinHandle<()>> {
+    let stop = async move { drop(stop.wait().await) };
+    if args.tls_cert.is_none() {
+        return Ok(tokio::spawn(front::serve(listener, gateways, stop)));
+    }
+    let mut tls = ServerArgs::default();
+    (tls.tls_cert, tls.tls_key) = (args.tls_cert.clone(), args.tls_key.clone());
+    let proxy = front::standalone::Proxy::start(gateways, Server::new(&tls, true).await?, &HealthServer::bind(None).await?);
+    Ok(tokio::spawn(proxy.serve(listener, stop)))
 }
 
 /// A running cluster. [`Local::stop`] ends it; when it is merely dropped, its processes are killed.
@@ -175,6 +153,7 @@ pub struct Local {
     pub dir: PathBuf,
     /// What the cluster says of itself.
     pub view: watch::Receiver<View>,
+    settings: Settings,
     crew: Arc<Crew>,
     watching: JoinHandle<Place>,
     stop_watching: Shutdown,
@@ -184,26 +163,49 @@ pub struct Local {
 }
 
 impl Local {
-    /// Takes the port, makes the folder, starts all processes. They do not serve yet.
+    /// Takes the port, makes the directory, and starts all processes. They do not serve yet. The model is one that [`fetch`] returned.
     pub async fn launch(args: &UpArgs, say: Say) -> Result<Self> {
-        // Not `canonicalize`: the model is named as the path that was given.
-        let model = std::path::absolute(&args.model).and_then(|path| path.metadata().map(|_| path));
-        let model = model.map_err(|error| Exit::Usage.error(format!("--model {}: {error}", args.model.display())))?;
-        let args = UpArgs { model, ..args.clone() };
-        let bin = binaries()?;
-        let listener = TcpListener::bind(args.http).await.with_context(|| format!("--http {}", args.http))?;
-        let http = listener.local_addr().context("the front's own address")?;
-        let place = Place::open(&args, http).await?;
-        say(&format!("folder {}", place.dir.display()));
-        let crew = Arc::new(Crew::new(args, bin, say.clone()));
-        crew.start_all(&place);
+        let (settings, bin, address) = (Settings::of(args)?, binaries()?, args.address());
+        let flag = if args.host.is_some() || args.port.is_some() { "--host and --port" } else { "--http" };
+        let listener = TcpListener::bind(address).await.with_context(|| format!("{flag} {address}"))?;
+        let http = listener.local_addr().context("the API's address")?;
+        let place = Place::open(args, http).await?;
+        let (dir, specs) = (place.dir.clone(), Specs::new(args.clone(), settings.clone(), bin, &place)?);
+        let (processes, crew) = (specs.all(&place)?, Arc::new(Crew::new(say.clone())));
         let (stop_watching, stop_front) = (Shutdown::new(), Shutdown::new());
-        let dir = place.dir.clone();
-        let (watcher, view, gateways) = Watcher::new(place, &crew)?;
+        let (watcher, view, gateways) = Watcher::new(place, specs, &crew)?;
+        let front = start_proxy(args, listener, gateways, stop_front.clone()).await?;
+        say(&format!("folder {}", dir.display()));
+        processes.into_iter().for_each(|spec| crew.start(spec));
         let watching = tokio::spawn(watcher.run(stop_watching.clone()));
-        let stopping = stop_front.clone();
-        let front = tokio::spawn(front::serve(listener, gateways, async move { drop(stopping.wait().await) }));
-        Ok(Self { http, dir, crew, view, watching, stop_watching, front, stop_front, say })
+        Ok(Self { http, dir, settings, crew, view, watching, stop_watching, front, stop_front, say })
+    }
+
+    /// Waits until the cluster serves, says so, and lets machines join that get the `model` from there. Returns only with an error.
+    async fn serve(&mut self, args: &UpArgs, joins: Option<TcpListener>, model: PathBuf) -> Result<()> {
+        let tokens = Tokens::of(&self.dir);
+        tokens.publish(joins.as_ref().map(TcpListener::local_addr).transpose()?)?;
+        self.ready(Duration::from_secs(args.nodes.wait)).await?;
+        let scheme = if args.tls_cert.is_some() { "https" } else { "http" };
+        tell(&format!("live page: {scheme}://{}/ui", browsable(self.http)));
+        if !self.http.ip().is_loopback() && !args.keys.are_required() {
+            tell(&format!(
+                "note: other machines can reach {}; --api-key requires a key, and --host 127.0.0.1 keeps it local",
+                self.http
+            ));
+        }
+        if joins.is_some() {
+            let (command, expires) = tokens.invite(DEFAULT_TTL)?;
+            tell(&format!(
+                "to add a machine, run this there before {expires} (`millctl token create` makes a new token):\n  {command}"
+            ));
+        }
+        announce(&format!("{scheme}://{}", self.http));
+        if let Some(listener) = joins {
+            let (dir, settings, view, say) = (self.dir.clone(), self.settings.clone(), self.view.clone(), self.say.clone());
+            join::server::Server { dir, model, settings, view, say, granting: parking_lot::Mutex::default() }.run(listener).await;
+        }
+        std::future::pending().await
     }
 
     /// How the processes are.
@@ -219,7 +221,7 @@ impl Local {
     /// Waits until every gateway is ready, a leader is known, and every gateway can use every node; tells of each process.
     pub async fn ready(&mut self, wait: Duration) -> Result<()> {
         let (mut board, mut view) = (self.crew.board.subscribe(), self.view.clone());
-        let (mut told, began) = (Vec::new(), Instant::now());
+        let (mut told, mut loading) = (Vec::new(), Loading::new(self.say.clone()));
         let deadline = tokio::time::sleep(wait);
         tokio::pin!(deadline);
         loop {
@@ -230,14 +232,17 @@ impl Local {
             for state in states.iter().filter(|state| seen.has(state)) {
                 if !told.contains(&state.name) {
                     told.push(state.name.clone());
-                    (self.say)(&progress(state, began));
+                    loading.clear();
+                    (self.say)(&progress(state, loading.elapsed()));
                 }
             }
             let missing = missing(&states, &seen);
             if missing.is_empty() {
                 return Ok(());
             }
+            loading.show(&states);
             tokio::select! {
+                () = tokio::time::sleep(TICK) => {}
                 _ = board.changed() => {}
                 _ = view.changed() => {}
                 () = &mut deadline => return Err(self.too_slow(&missing, wait)),
@@ -247,7 +252,7 @@ impl Local {
 
     fn gave_up(&self, state: &State) -> anyhow::Error {
         let why = state.failed.as_deref().unwrap_or_default();
-        Exit::Failed.error(format!("{} {why}; its last words:{}", state.name, self.tail(&state.name)))
+        Exit::Failed.error(format!("{} {why}; the end of its log:{}", state.name, self.tail(&state.name)))
     }
 
     fn too_slow(&self, missing: &[String], wait: Duration) -> anyhow::Error {
@@ -273,8 +278,8 @@ impl Local {
     }
 }
 
-fn progress(state: &State, began: Instant) -> String {
-    let (name, pid, seconds) = (&state.name, state.pid.unwrap_or_default(), began.elapsed().as_secs_f64());
+fn progress(state: &State, elapsed: Duration) -> String {
+    let (name, pid, seconds) = (&state.name, state.pid.unwrap_or_default(), elapsed.as_secs_f64());
     match state.http {
         Some(http) => format!("{name:<14} serves  pid {pid:<7} {seconds:5.1} s  http://{http}"),
         None => format!("{name:<14} joined  pid {pid:<7} {seconds:5.1} s"),

@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::iter;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use millrace_core::message::Role;
 use millrace_net::pki::Authority;
 
-use super::{UpArgs, names};
+use super::{UpArgs, keys, names};
 use crate::cluster_file::{ClusterFile, CoordinatorEntry, FILE, NodeEntry, VERSION};
 use crate::exit::Exit;
 use crate::{certs, running};
@@ -45,12 +45,15 @@ pub struct Place {
     pub dir: PathBuf,
     pub file: ClusterFile,
     temporary: bool,
+    /// The address of `--listen`.
+    ip: Option<IpAddr>,
     _lock: File,
     _note: Option<running::Note>,
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
+        keys::remove(&self.dir);
         if self.temporary {
             let _ = fs::remove_dir_all(&self.dir);
         } else {
@@ -79,7 +82,7 @@ impl Place {
         make_certs(&dir, &file)?;
         file.save(&dir)?;
         let note = running::state_dir().and_then(|state| running::note(&state, &dir).ok());
-        Ok(Self { dir, file, temporary, _lock: lock, _note: note })
+        Ok(Self { dir, file, temporary, ip: args.listen.map(|listen| listen.ip()), _lock: lock, _note: note })
     }
 
     /// Takes note of who the members are; `members` is empty where that is not known. A new one is ours when it listens on this machine
@@ -95,7 +98,7 @@ impl Place {
                 changes.went.push(entry.name.clone());
             }
         }
-        for seen in members.iter().filter(|seen| seen.quic.ip().is_loopback()) {
+        for seen in members.iter().filter(|seen| seen.quic.ip().is_loopback() || Some(seen.quic.ip()) == self.ip) {
             if self.file.coordinators.iter().all(|entry| entry.id != seen.id) {
                 let entry = CoordinatorEntry { joined: true, ..seen.clone() };
                 self.file.coordinators.push(entry.clone());
@@ -124,21 +127,27 @@ fn describe(args: &UpArgs, dir: &Path, former: Option<ClusterFile>, http: Socket
     if former.is_some() && known.len() != founders.len() {
         let (was, is) = (known.len(), founders.len());
         return Err(
-            Exit::Conflict.error(format!("{} holds a cluster of {was} coordinators, not {is}; take another folder", dir.display()))
+            Exit::Conflict.error(format!("{} holds a cluster of {was} coordinators, not {is}; use another --dir", dir.display()))
         );
     }
     let fresh = founders.into_iter().zip(1..).skip(known.len());
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
     let fresh = fresh.map(|(name, id)| CoordinatorEntry::new(id, name, nowhere));
     let mut coordinators: Vec<CoordinatorEntry> = known.into_iter().chain(fresh).chain(later).collect();
-    let ports = free_ports(&coordinators.iter().map(|entry| entry.quic).collect::<Vec<_>>())?;
+    let ports = match args.listen.filter(|listen| listen.port() != 0) {
+        Some(first) => consecutive_ports(first, coordinators.len())?,
+        None => {
+            let ip = args.listen.map_or(Ipv4Addr::LOCALHOST.into(), |listen| listen.ip());
+            free_ports(ip, &coordinators.iter().map(|entry| entry.quic).collect::<Vec<_>>())?
+        }
+    };
     for (entry, port) in coordinators.iter_mut().zip(ports) {
         (entry.quic, entry.http, entry.pid) = (port, None, None);
     }
     let node = |kind: Role, count| {
         names(kind, count).into_iter().map(move |name| NodeEntry { name, kind: kind.as_str().into(), pid: None })
     };
-    let certs = dir.join("certs");
+    let (certs, (prefill, decode)) = (dir.join("certs"), args.layout());
     Ok(ClusterFile {
         version: VERSION,
         cluster: former.map_or_else(|| "local".into(), |file| file.cluster),
@@ -148,15 +157,25 @@ fn describe(args: &UpArgs, dir: &Path, former: Option<ClusterFile>, http: Socket
         certs,
         pid: Some(std::process::id()),
         coordinators,
-        nodes: node(Role::Prefill, args.prefill).chain(node(Role::Decode, args.decode)).collect(),
+        nodes: node(Role::Prefill, prefill).chain(node(Role::Decode, decode)).collect(),
     })
 }
 
-/// Free UDP ports on loopback: the `wanted` ones where they are free. All are held until all are found, so that they differ.
-fn free_ports(wanted: &[SocketAddr]) -> Result<Vec<SocketAddr>> {
-    let local = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+/// The UDP ports from that of `first` on, which an operator can open in a firewall.
+fn consecutive_ports(first: SocketAddr, count: usize) -> Result<Vec<SocketAddr>> {
+    let ports: Vec<_> = (first.port()..=u16::MAX).take(count).map(|port| SocketAddr::new(first.ip(), port)).collect();
+    if ports.len() < count {
+        return Err(Exit::Usage.error(format!("--listen {first}: {count} coordinators need as many ports from this one on")));
+    }
+    ports.iter().try_for_each(|port| UdpSocket::bind(port).map(drop).with_context(|| format!("--listen: UDP {port}")))?;
+    Ok(ports)
+}
+
+/// Free UDP ports at `ip`: the `wanted` ones where they are free. All are held until all are found, so that they differ.
+fn free_ports(ip: IpAddr, wanted: &[SocketAddr]) -> Result<Vec<SocketAddr>> {
+    let local = |port| SocketAddr::new(ip, port);
     let bind = |wanted: &SocketAddr| {
-        let kept = Some(*wanted).filter(|wanted| wanted.port() != 0);
+        let kept = Some(local(wanted.port())).filter(|wanted| wanted.port() != 0);
         let drawn = iter::repeat_with(|| local(rand::random_range(QUIET_PORTS))).take(DRAWN_PORTS_MAX);
         // The first that is free is taken.
         UdpSocket::bind(&*kept.into_iter().chain(drawn).chain([local(0)]).collect::<Vec<_>>())
@@ -192,7 +211,7 @@ async fn wait_for_orphans(dir: &Path, former: &ClusterFile) -> Result<()> {
     let until = Instant::now() + ORPHANS_WAIT_MAX;
     while let Some(pid) = former.pids().find(|pid| was_told_of(dir, *pid)) {
         if Instant::now() > until {
-            return Err(Exit::Conflict.error(format!("process {pid} of a former start in {} still runs", dir.display())));
+            return Err(Exit::Conflict.error(format!("process {pid} of an earlier start in {} is still running", dir.display())));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -255,7 +274,7 @@ mod tests {
         assert_eq!(place.follow(&[]), Changes::default(), "nothing is known");
         let founders = seen(&place, &[1, 2, 3]);
         assert_eq!(place.follow(&founders), Changes::default(), "nothing is new");
-        let own = free_ports(&[SocketAddr::from(([127, 0, 0, 1], 0))]).unwrap()[0];
+        let own = free_ports(http().ip(), &[SocketAddr::from(([127, 0, 0, 1], 0))]).unwrap()[0];
         let new = |id: u64, address| CoordinatorEntry::new(id, format!("coordinator-{id}"), address);
         let elsewhere = new(5, SocketAddr::from(([10, 0, 0, 5], 7000)));
         let changes = place.follow(&[founders, vec![new(4, own), elsewhere]].concat());

@@ -4,7 +4,7 @@
 //! standard input, a pipe whose other end is ours, and closing that pipe is also how it is asked to stop.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -17,7 +17,9 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Say;
+use super::join::TOKEN_VARIABLE;
+use super::keys::KEY_VARIABLE;
+use super::{Say, place};
 
 /// The first wait before a restart; doubles up to [`BACKOFF_MAX`].
 pub const BACKOFF_MIN: Duration = Duration::from_millis(200);
@@ -55,6 +57,14 @@ pub struct Spec {
     pub restart: bool,
 }
 
+impl Spec {
+    /// The process `name`, whose binary is in `bin` and whose log is under `dir`.
+    pub fn new((bin, dir): (&Path, &Path), (kind, name): (Role, &str), flags: Vec<String>, restart: bool) -> Self {
+        let args = [format!("--name={name}")].into_iter().chain(flags).collect();
+        Self { name: name.into(), kind, program: bin.join(binary(kind)), args, log: place::log(dir, name), restart }
+    }
+}
+
 /// How a process is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct State {
@@ -66,6 +76,8 @@ pub struct State {
     pub serves: bool,
     /// Where its gateway listens, in this life; coordinators only.
     pub http: Option<SocketAddr>,
+    /// Where its probes are served, in this life.
+    pub health: Option<SocketAddr>,
     pub starts: u32,
     /// Why it will not be started again.
     pub failed: Option<String>,
@@ -76,7 +88,17 @@ pub struct State {
 impl State {
     /// Of a process that was never started.
     pub fn new(name: &str, kind: Role) -> Self {
-        Self { name: name.into(), kind, pid: None, serves: false, http: None, starts: 0, failed: None, dismissed: false }
+        Self {
+            name: name.into(),
+            kind,
+            pid: None,
+            serves: false,
+            http: None,
+            health: None,
+            starts: 0,
+            failed: None,
+            dismissed: false,
+        }
     }
 }
 
@@ -111,6 +133,7 @@ enum End {
 /// What a process prints when it serves, after `ready `.
 #[derive(Deserialize)]
 struct ReadyLine {
+    health: Option<SocketAddr>,
     http: Option<SocketAddr>,
 }
 
@@ -189,7 +212,7 @@ impl Keeper {
                 }
             }
         };
-        self.edit(|state| (state.pid, state.serves, state.http) = (None, false, None));
+        self.edit(|state| (state.pid, state.serves, state.http, state.health) = (None, false, None, None));
         end
     }
 
@@ -201,6 +224,8 @@ impl Keeper {
             .arg("--exit-with-parent")
             // The engines share the machine: a thread that waits must not spin.
             .env("OMP_WAIT_POLICY", "passive")
+            .env_remove(KEY_VARIABLE)
+            .env_remove(TOKEN_VARIABLE)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log)
@@ -222,7 +247,7 @@ impl Keeper {
             return;
         };
         self.ever_served = true;
-        self.edit(|state| (state.serves, state.http) = (true, ready.http));
+        self.edit(|state| (state.serves, state.http, state.health) = (true, ready.http, ready.health));
         let state = self.state();
         if state.starts > 1 {
             (self.say)(&format!("{} is up again, pid {}", state.name, state.pid.unwrap_or_default()));
@@ -267,7 +292,7 @@ fn describe(status: std::io::Result<ExitStatus>) -> String {
 }
 
 /// The last lines of a process's log, indented; empty when there are none.
-pub fn log_tail(log: &std::path::Path) -> String {
+pub fn log_tail(log: &Path) -> String {
     use std::io::{Read, Seek, SeekFrom};
     let read = || {
         let mut file = File::open(log)?;
@@ -342,6 +367,6 @@ mod tests {
     async fn without_restarts_one_death_is_the_end_and_a_program_that_is_missing_a_death() {
         let kept = keep("exit 0", false);
         assert_eq!(kept.wait(|s| s.failed.is_some()).await.starts, 1);
-        assert_eq!(log_tail(std::path::Path::new("/nonexistent")), "");
+        assert_eq!(log_tail(Path::new("/nonexistent")), "");
     }
 }

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::crew::Crew;
+use super::specs::Specs;
 use super::{Place, State};
 use crate::ask::Asker;
 use crate::cluster::{Member, Status};
@@ -44,6 +45,8 @@ pub struct View {
     pub members: Vec<CoordinatorEntry>,
     /// Nodes that are up and that some gateway cannot use yet.
     pub unsettled: Vec<String>,
+    /// The names of all nodes, in any state.
+    pub known: Vec<String>,
 }
 
 impl View {
@@ -67,6 +70,7 @@ impl View {
             nodes: joined.map(|node| (node.name.clone(), node.pid)).collect(),
             // One that cannot be read makes the others no fewer: nobody is taken for gone then.
             members: vouched.map(seen).collect::<Option<_>>().unwrap_or_default(),
+            known: status.nodes.iter().map(|node| node.name.clone()).collect(),
             unsettled: unsettled.map(|node| text(&node["name"])).collect(),
         }
     }
@@ -91,6 +95,7 @@ pub fn missing(states: &[State], view: &View) -> Vec<String> {
 
 pub struct Watcher {
     place: Place,
+    specs: Specs,
     /// Gone when the cluster is dropped without being stopped.
     crew: Weak<Crew>,
     board: watch::Receiver<Vec<State>>,
@@ -103,12 +108,16 @@ pub struct Watcher {
 
 impl Watcher {
     /// A watcher for the cluster of `place`, whose processes `crew` keeps; what it sees, and the gateways for the front.
-    pub fn new(place: Place, crew: &Arc<Crew>) -> Result<(Self, watch::Receiver<View>, watch::Receiver<Vec<Gateway>>)> {
+    pub fn new(
+        place: Place,
+        specs: Specs,
+        crew: &Arc<Crew>,
+    ) -> Result<(Self, watch::Receiver<View>, watch::Receiver<Vec<Gateway>>)> {
         let asker = Asker::new(&place.dir, &place.file)?;
         let (view, seen) = watch::channel(View::default());
         let (gateways, listed) = watch::channel(Vec::new());
         let (board, crew) = (crew.board.subscribe(), Arc::downgrade(crew));
-        Ok((Self { place, crew, board, view, gateways, asker, linked: None }, seen, listed))
+        Ok((Self { place, specs, crew, board, view, gateways, asker, linked: None }, seen, listed))
     }
 
     /// Runs until `stop`; gives the folder back, so that it is let go last.
@@ -144,8 +153,8 @@ impl Watcher {
         let changes = self.place.follow(members);
         for entry in &changes.came {
             match self.place.issue(entry) {
-                Ok(()) => crew.start_replica(&self.place, entry),
-                Err(error) => tell(&format!("{} was taken in and cannot be started: {error:#}", entry.name)),
+                Ok(()) => crew.start(self.specs.replica(&self.place, entry)),
+                Err(error) => tell(&format!("{} was added but cannot be started: {error:#}", entry.name)),
             }
         }
         for name in &changes.went {

@@ -182,6 +182,8 @@ const WALL_CLOCKS: &[(&str, &str)] = &[
     ("crates/millctl/src/doctor/checks.rs", "the same, and the validity of certificates"),
     ("crates/millctl/src/certs.rs", "the validity of certificates"),
     ("crates/millctl/src/certs/rotate.rs", "the same"),
+    ("crates/millctl/src/local/join/token.rs", "the expiry of join tokens, which must outlive the process"),
+    ("crates/millctl/src/local/join/server.rs", "the same, in its tests"),
     ("crates/millctl/src/dates.rs", "dates on the screen"),
     ("crates/millctl/src/running.rs", "which cluster of this user is the newest"),
     ("crates/millload/src/command/execute.rs", "the start time of a load test"),

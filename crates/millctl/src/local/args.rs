@@ -1,0 +1,126 @@
+//! The command line of `millctl local up` and `millctl serve`. They differ only in their defaults, which `serve` sets.
+
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+
+use clap::Parser;
+use clap::builder::NonEmptyStringValueParser;
+use millrace_api::options::ApiArgs;
+use millrace_core::layout::{Dtype, KvDtype};
+use millrace_net::args::parse_block_tokens;
+use millrace_net::flags::{ChatTemplateSource, ModelFlags};
+
+use super::join;
+use super::keys::KeyArgs;
+use super::node_args::NodeArgs;
+
+#[derive(Parser, Clone, Debug)]
+#[command(args_override_self = true, next_help_heading = "Model")]
+#[command(
+    after_help = "Example:\n  millctl local up --model model.gguf --coordinators 3 --prefill 2 --decode 2 --http 127.0.0.1:8080"
+)]
+pub struct UpArgs {
+    /// Model directory, GGUF file or Hugging Face id (ORG/NAME[@REVISION])
+    #[arg(long)]
+    pub model: PathBuf,
+    /// The name that clients use (default: the Hugging Face id, or the last part of the path)
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new(), conflicts_with = "served_model_name")]
+    pub model_name: Option<String>,
+    #[command(flatten)]
+    pub served: ModelFlags,
+    /// Data type of weights and activations: bf16 (bfloat16, auto) or f32 (float32)
+    #[arg(long, default_value = "bf16")]
+    pub dtype: Dtype,
+    /// Data type of the KV cache: auto (as --dtype), bf16, f32, or int8, which halves its size
+    #[arg(long, visible_alias = "kv-cache-dtype", env = "MILLRACE_KV_DTYPE", value_name = "TYPE")]
+    pub kv_dtype: Option<KvDtype>,
+    /// Tokens per KV block: 16, 32, 64 or 128
+    #[arg(long, alias = "block-tokens", default_value_t = 16, value_name = "TOKENS", value_parser = parse_block_tokens)]
+    pub block_size: u16,
+    /// Jinja chat template in place of the model's: a file, or the template itself
+    #[arg(long, value_name = "FILE|TEXT")]
+    pub chat_template: Option<ChatTemplateSource>,
+
+    /// Address of the API; port 0 picks a free port
+    #[arg(long, default_value = "127.0.0.1:8080", value_name = "HOST:PORT", value_parser = parse_address, help_heading = "API")]
+    pub http: SocketAddr,
+    /// Host of the API, in place of that of --http
+    #[arg(long, value_parser = parse_host, conflicts_with = "http", help_heading = "API")]
+    pub host: Option<IpAddr>,
+    /// Port of the API, in place of that of --http
+    #[arg(long, conflicts_with = "http", help_heading = "API")]
+    pub port: Option<u16>,
+    #[command(flatten, next_help_heading = "API")]
+    pub keys: KeyArgs,
+    #[command(flatten, next_help_heading = "API")]
+    pub api: ApiArgs,
+    /// Serve the API over HTTPS with this PEM certificate chain; reloaded when it changes
+    #[arg(long, visible_alias = "ssl-certfile", value_name = "FILE", requires = "tls_key", help_heading = "API")]
+    pub tls_cert: Option<PathBuf>,
+    /// The PEM private key of --tls-cert
+    #[arg(long, visible_alias = "ssl-keyfile", value_name = "FILE", requires = "tls_cert", help_heading = "API")]
+    pub tls_key: Option<PathBuf>,
+
+    /// Number of coordinator replicas
+    #[arg(long, visible_alias = "num-coordinators", default_value_t = 3, value_name = "N", help_heading = "Cluster")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=7))]
+    pub coordinators: u16,
+    /// Number of prefill nodes
+    #[arg(long, default_value = "2", value_name = "N", value_parser = clap::value_parser!(u16).range(0..=64))]
+    #[arg(help_heading = "Cluster")]
+    pub prefill: Option<u16>,
+    /// Number of decode nodes, which also run aggregated requests
+    #[arg(long, visible_alias = "data-parallel-size", default_value = "2", value_name = "N", help_heading = "Cluster")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub decode: Option<u16>,
+    /// Routing policy: auto, or a baseline: cache, round-robin, least-loaded, disaggregated (split), aggregated (whole)
+    #[arg(long, default_value = "auto", value_name = "POLICY", help_heading = "Cluster")]
+    pub route: String,
+    /// Let other machines join at this address of this machine, and print the command for them. Takes TCP port PORT, and a UDP port for
+    /// each coordinator from PORT on [default port: 7400]
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = join::parse_listen, help_heading = "Cluster")]
+    pub listen: Option<SocketAddr>,
+    /// Directory for certificates, logs and state [default: a temporary one; with --listen, one under $XDG_STATE_HOME]
+    #[arg(long, help_heading = "Cluster")]
+    pub dir: Option<PathBuf>,
+
+    #[command(flatten)]
+    pub nodes: NodeArgs,
+    /// Use the mock engine, with this delay for each token: for tests
+    #[arg(long, hide = true, value_name = "MICROSECONDS")]
+    pub checksum_engine: Option<u64>,
+}
+
+impl UpArgs {
+    /// Where the API listens.
+    pub fn address(&self) -> SocketAddr {
+        SocketAddr::new(self.host.unwrap_or(self.http.ip()), self.port.unwrap_or(self.http.port()))
+    }
+
+    /// The numbers of prefill and of decode nodes. Where none is given, the nodes fill the GPUs; a CPU gets one decode node, so that the
+    /// weights are loaded once and every request has all cores.
+    pub fn layout(&self) -> (u16, u16) {
+        let (gpus, sizes) = (self.nodes.devices.gpus(), self.nodes.ranks());
+        let unlike = u16::from(self.nodes.names_both_sizes());
+        let third = if self.decode.is_some() { 0 } else { gpus / 3 / sizes.prefill };
+        let prefill = self.prefill.unwrap_or(third.max(unlike));
+        let rest = gpus.saturating_sub(prefill.saturating_mul(sizes.prefill)) / sizes.decode;
+        (prefill, self.decode.unwrap_or(rest.max(1)))
+    }
+
+    /// The name in responses, if one was given.
+    pub fn first_name(&self) -> Option<&String> {
+        self.served.served_model_name.first().or(self.model_name.as_ref())
+    }
+}
+
+/// `HOST:PORT`. Of several addresses, the first IPv4 one is taken.
+pub fn parse_address(text: &str) -> Result<SocketAddr, String> {
+    let found = text.to_socket_addrs().map_err(|error| format!("expected HOST:PORT: {error}"))?;
+    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the host has no address".into())
+}
+
+pub fn parse_host(text: &str) -> Result<IpAddr, String> {
+    let found = (text.trim_matches(['[', ']']), 0).to_socket_addrs().map_err(|error| format!("expected a host: {error}"))?;
+    found.map(|address| address.ip()).min_by_key(IpAddr::is_ipv6).ok_or_else(|| "the host has no address".into())
+}

@@ -1,0 +1,238 @@
+//! `millctl join`: adds this machine to a cluster that `serve` or `local up` runs elsewhere with `--listen`.
+//!
+//! `token` makes and checks tokens, `wire` is the exchange, `server` is the first machine's side of it and `names` its record of who
+//! joined. Here the machine gets its certificate, remembers the cluster, and keeps one node running.
+
+mod names;
+pub mod server;
+pub mod token;
+mod wire;
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use clap::Args;
+use millrace_core::message::Role;
+use millrace_net::pki::enroll::OwnKey;
+use millrace_net::telemetry::tell;
+use serde::{Deserialize, Serialize};
+
+use self::token::Token;
+use self::wire::{Request, Welcome};
+use super::args::{parse_address, parse_host};
+use super::crew::Crew;
+use super::keys::Secret;
+use super::loading::{Loading, TICK};
+use super::node_args::NodeArgs;
+use super::process::{STARTS_MAX, Spec, State, log_tail};
+use super::{announce, binaries, model, place, watch_for_stop};
+use crate::cluster_file::{load, save};
+use crate::exit::Exit;
+use crate::front::{http_client, is_ready};
+use crate::running;
+
+const DEFAULT_PORT: u16 = 7400;
+/// Children do not inherit it.
+pub const TOKEN_VARIABLE: &str = "MILLRACE_JOIN_TOKEN";
+const FILE: &str = "node.json";
+const VERSION: u32 = 1;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Args, Clone, Debug)]
+#[command(
+    after_help = "Example:\n  millctl join 10.0.0.1:7400 --token TOKEN\n  millctl join    # later: the same node again, without a token"
+)]
+#[command(mut_arg("device", |arg| arg.default_value("auto")), mut_arg("wait", |arg| arg.default_value("3600")))]
+pub struct JoinArgs {
+    /// The first machine's --listen address [default: the one that was joined before]
+    #[arg(value_name = "HOST[:PORT]")]
+    address: Option<String>,
+    /// The token that the first machine printed; needed only the first time
+    #[arg(long, env = TOKEN_VARIABLE, hide_env_values = true)]
+    token: Option<Secret>,
+    /// The node's role [default: as before, or decode]
+    #[arg(long, value_parser = ["prefill", "decode"])]
+    role: Option<String>,
+    /// The node's name, unique in the cluster [default: as before, or ROLE-HOSTNAME]
+    #[arg(long)]
+    name: Option<String>,
+    /// This machine's copy of the model [default: the cluster's Hugging Face id, or its path]
+    #[arg(long)]
+    model: Option<PathBuf>,
+    /// The address of this machine that other nodes reach [default: the one that reaches the first machine]
+    #[arg(long, value_name = "HOST", value_parser = parse_host)]
+    listen: Option<IpAddr>,
+    /// Directory for the node's key, certificate and log [default: $XDG_STATE_HOME/millrace/node]
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+/// What a machine remembers of its cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Membership {
+    version: u32,
+    address: String,
+    /// The digest of the CA's certificate.
+    pin: String,
+    /// This machine's end of the connection to `address`.
+    own_ip: IpAddr,
+    /// `--model`, for as long as the cluster serves the same one.
+    own_model: Option<PathBuf>,
+    welcome: Welcome,
+}
+
+/// `--listen` of the first machine.
+pub fn parse_listen(text: &str) -> Result<SocketAddr, String> {
+    let address = parse_address(&with_port(text))?;
+    if address.ip().is_unspecified() {
+        return Err("give the address at which the other machines reach this one; `ip -brief address` lists them".into());
+    }
+    Ok(address)
+}
+
+fn with_port(host: &str) -> String {
+    match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) => SocketAddr::new(ip, DEFAULT_PORT).to_string(),
+        Err(_) if host.contains(':') => host.into(),
+        Err(_) => format!("{host}:{DEFAULT_PORT}"),
+    }
+}
+
+/// Runs a node until a signal.
+pub async fn run(mut args: JoinArgs) -> Result<()> {
+    let bin = binaries()?;
+    let dir =
+        args.dir.clone().or_else(|| running::own_dir("node")).ok_or_else(|| Exit::Usage.error("HOME is not set; give --dir"))?;
+    std::fs::create_dir_all(dir.join("logs")).with_context(|| dir.display().to_string())?;
+    let _lock = running::lock(&dir).map_err(|error| match Exit::of(&error) {
+        Exit::Conflict => Exit::Conflict.hinted(format!("a node runs in {} already", dir.display()), "give another --dir"),
+        _ => error,
+    })?;
+    let membership = enroll(&args, &dir).await?;
+    let name = &membership.welcome.name;
+    tell(&format!("{name} is a node of the cluster at {}; its log is {}", membership.address, place::log(&dir, name).display()));
+    args.nodes.draft_model = args.nodes.draft_model.as_deref().map(|model| model::fetch("--draft-model", model)).transpose()?;
+    let spec = node_spec(&args, &membership, (&bin, &dir))?;
+    let (log, shutdown, crew) = (spec.log.clone(), watch_for_stop(&args.nodes)?, Crew::new(Arc::new(tell)));
+    crew.start(spec);
+    let serving = async {
+        wait_until_ready(&crew, Duration::from_secs(args.nodes.wait), &log).await?;
+        announce(name);
+        let failed = crew.board.subscribe().wait_for(|states| states[0].failed.is_some()).await?[0].clone();
+        Err(failure(&failed, &log))
+    };
+    let result = tokio::select! {
+        result = serving => result,
+        reason = shutdown.wait() => {
+            tell(&format!("{reason}: stopping"));
+            Ok(())
+        }
+    };
+    crew.stop().await;
+    result
+}
+
+/// Gets or renews the certificate, and the cluster's current settings. A machine that has joined before can start without the first.
+async fn enroll(args: &JoinArgs, dir: &Path) -> Result<Membership> {
+    let path = dir.join(FILE);
+    let former: Option<Membership> = path.exists().then(|| load(&path, VERSION)).transpose()?;
+    let token: Option<Token> =
+        args.token.as_ref().map(|token| token.0.parse()).transpose().map_err(|reason: &str| Exit::Usage.error(reason))?;
+    let address = args.address.as_deref().map(with_port).or_else(|| Some(former.as_ref()?.address.clone()));
+    let pin = token.as_ref().map(|token| token.pin.clone()).or_else(|| Some(former.as_ref()?.pin.clone()));
+    let (address, pin) = address.zip(pin).ok_or_else(|| {
+        let message = format!("this machine has not joined a cluster from {}: give an address and --token", dir.display());
+        Exit::Usage.hinted(message, "`millctl token create` on the first machine prints the command")
+    })?;
+    let former = former.filter(|former| former.pin == pin);
+    let key = OwnKey::open(&dir.join("certs"))?;
+    let request = request(args, former.as_ref().map(|former| &former.welcome), token, key.request()?);
+    let mut membership = match (wire::ask(&address, &pin, &request).await, former) {
+        (Ok((granted, own_ip)), former) => {
+            key.install(&granted.ca, &granted.certificate)?;
+            let own_model =
+                former.filter(|former| former.welcome.model == granted.welcome.model).and_then(|former| former.own_model);
+            Membership { version: VERSION, address, pin, own_ip, own_model, welcome: granted.welcome }
+        }
+        (Err(error), Some(former)) if Exit::of(&error) == Exit::Unavailable && request.is_for(&former.welcome) => {
+            tell(&format!("{error:#}; starting with the saved certificate and settings"));
+            former
+        }
+        (Err(error), _) => return Err(error),
+    };
+    if let Some(model) = &args.model {
+        membership.own_model = Some(model::fetch("--model", model)?);
+    }
+    save(&path, &membership)?;
+    Ok(membership)
+}
+
+fn request(args: &JoinArgs, former: Option<&Welcome>, token: Option<Token>, csr: String) -> Request {
+    let role = args.role.clone().or_else(|| Some(former?.role.clone())).unwrap_or_else(|| Role::Decode.as_str().into());
+    let name = args.name.clone().or_else(|| former.filter(|former| former.role == role).map(|former| former.name.clone()));
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    Request { secret: token.map(|token| token.secret), role, name, host, csr }
+}
+
+fn node_spec(args: &JoinArgs, membership: &Membership, (bin, dir): (&Path, &Path)) -> Result<Spec> {
+    let Welcome { name, role, cluster, coordinators, model, settings } = &membership.welcome;
+    let kind = if role == Role::Prefill.as_str() { Role::Prefill } else { Role::Decode };
+    let model = model::fetch("the model", membership.own_model.as_ref().unwrap_or(model))
+        .map_err(|error| Exit::Usage.hinted(error, "copy the model to this machine, and run `millctl join --model PATH`"))?;
+    let own = vec![
+        format!("--cluster={cluster}"),
+        format!("--certs={}", dir.join("certs").display()),
+        format!("--coordinators={coordinators}"),
+        format!("--listen={}", SocketAddr::new(args.listen.unwrap_or(membership.own_ip), 0)),
+        "--health=127.0.0.1:0".into(),
+    ];
+    let flags = [own, settings.node_flags(&model), args.nodes.flags(dir, &[(kind, name)])?.concat()].concat();
+    Ok(Spec::new((bin, dir), (kind, name), flags, !args.nodes.no_restart))
+}
+
+/// Waits until the node's `/readyz` says that it has joined.
+async fn wait_until_ready(crew: &Crew, wait: Duration, log: &Path) -> Result<()> {
+    let (client, mut loading) = (http_client(), Loading::new(Arc::new(tell)));
+    loop {
+        let state = crew.board.borrow()[0].clone();
+        // A node that the cluster refuses exits only after it has loaded, so its keeper would go on for ever.
+        if state.failed.is_some() || state.starts > STARTS_MAX {
+            return Err(failure(&state, log));
+        }
+        if let Some(health) = state.health
+            && is_ready(&client, health, PROBE_TIMEOUT).await == Ok(Ok(()))
+        {
+            return Ok(());
+        }
+        if loading.elapsed() > wait {
+            let message = format!("{} has not joined after {} s; the end of its log:{}", state.name, wait.as_secs(), log_tail(log));
+            return Err(Exit::Timeout.hinted(message, "UDP must be open between the machines"));
+        }
+        loading.show(&[state]);
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+fn failure(state: &State, log: &Path) -> anyhow::Error {
+    let why = state.failed.as_deref().unwrap_or("keeps exiting");
+    Exit::Failed.error(format!("{} {why}; the end of its log:{}", state.name, log_tail(log)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_may_lack_its_port_and_must_be_one_that_others_can_dial() {
+        for (text, address) in [("10.0.0.1", "10.0.0.1:7400"), ("10.0.0.1:5", "10.0.0.1:5"), ("::1", "[::1]:7400")] {
+            assert_eq!(parse_listen(text).unwrap().to_string(), address);
+        }
+        assert_eq!((with_port("host"), with_port("[::1]:5")), ("host:7400".into(), "[::1]:5".into()));
+        assert!(parse_listen("0.0.0.0").unwrap_err().contains("other machines"));
+    }
+}

@@ -1,0 +1,90 @@
+//! Progress while nodes load the model: one line that is redrawn on a terminal, and a line now and then in a log.
+
+use std::io::{IsTerminal, Write};
+use std::time::{Duration, Instant};
+
+use bytesize::ByteSize;
+use millrace_core::message::Role;
+
+use super::{Say, State};
+
+/// How often [`Loading::show`] should be called.
+pub const TICK: Duration = Duration::from_millis(250);
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+const BAR_CELLS: usize = 16;
+/// A line that wraps cannot be redrawn.
+const COLUMNS_MAX: usize = 79;
+
+pub struct Loading {
+    began: Instant,
+    told: Instant,
+    say: Say,
+    is_terminal: bool,
+    drawn: bool,
+}
+
+impl Loading {
+    pub fn new(say: Say) -> Self {
+        let is_terminal = std::io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
+        Self { began: Instant::now(), told: Instant::now(), say, is_terminal, drawn: false }
+    }
+
+    pub fn elapsed(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    pub fn show(&mut self, states: &[State]) {
+        let Some(line) = line(states, self.elapsed(), resident_bytes) else { return self.clear() };
+        if self.is_terminal {
+            // The cursor goes back to the start, so that a message overwrites the line instead of continuing it.
+            let _ = write!(std::io::stderr(), "\x1b[K{line:.COLUMNS_MAX$}\r");
+            self.drawn = true;
+        } else if self.told.elapsed() >= LINE_INTERVAL {
+            self.told = Instant::now();
+            (self.say)(&line);
+        }
+    }
+
+    pub fn clear(&mut self) {
+        if std::mem::take(&mut self.drawn) {
+            let _ = write!(std::io::stderr(), "\x1b[K");
+        }
+    }
+}
+
+impl Drop for Loading {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+/// `None` when no node is loading. The bar counts nodes; their memory shows that the others advance.
+fn line(states: &[State], elapsed: Duration, resident: fn(u32) -> Option<u64>) -> Option<String> {
+    let nodes: Vec<&State> = states.iter().filter(|state| state.kind != Role::Coordinator).collect();
+    let (loaded, all) = (nodes.iter().filter(|node| node.serves).count(), nodes.len());
+    let filled = (loaded < all).then(|| BAR_CELLS * loaded / all)?;
+    let memory = ByteSize(nodes.iter().filter_map(|node| resident(node.pid?)).sum());
+    let bar = "#".repeat(filled) + &"-".repeat(BAR_CELLS - filled);
+    Some(format!("loading the model [{bar}] {loaded}/{all} nodes, {memory} in memory, {} s", elapsed.as_secs()))
+}
+
+fn resident_bytes(pid: u32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.trim().strip_suffix("kB")?;
+    Some(kib.trim().parse::<u64>().ok()? * 1024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_line_counts_nodes_and_their_memory_until_all_have_loaded() {
+        let state = |kind, serves| State { pid: Some(1), serves, ..State::new("x", kind) };
+        let states = [state(Role::Coordinator, false), state(Role::Decode, true), state(Role::Prefill, false)];
+        let shown = |states| line(states, Duration::from_secs(7), |_| Some(1 << 30));
+        assert_eq!(shown(&states).unwrap(), "loading the model [########--------] 1/2 nodes, 2.0 GiB in memory, 7 s");
+        assert_eq!(shown(&states[..2]), None);
+        assert!(resident_bytes(std::process::id()).unwrap() > 0);
+    }
+}

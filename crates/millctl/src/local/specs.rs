@@ -1,0 +1,85 @@
+//! The command lines of a local cluster's processes.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use millrace_core::message::Role;
+
+use super::model::Settings;
+use super::node_args::flag;
+use super::process::Spec;
+use super::{Place, UpArgs};
+use crate::cluster_file::{ClusterFile, CoordinatorEntry};
+
+pub struct Specs {
+    args: UpArgs,
+    settings: Settings,
+    /// The folder of the binaries.
+    bin: PathBuf,
+    /// The flags that all coordinators get.
+    gateway: Vec<String>,
+}
+
+impl Specs {
+    /// Writes the files that the command lines refer to. The model's path in `args` is absolute.
+    pub fn new(args: UpArgs, settings: Settings, bin: PathBuf, place: &Place) -> Result<Self> {
+        let template = args.chat_template.as_ref().map(|source| {
+            let path = place.dir.join("chat-template.jinja");
+            std::fs::write(&path, &source.0).with_context(|| path.display().to_string()).map(|()| path.display().to_string())
+        });
+        let own = [
+            flag("route", Some(&args.route)),
+            flag("model-name", args.model_name.as_ref()),
+            flag("chat-template", template.transpose()?),
+            flag("tool-call-parser", args.api.tool_call_parser),
+            flag("reasoning-parser", args.api.reasoning_parser),
+        ];
+        let names = args.served.served_model_name.iter().map(|name| flag("served-model-name", Some(name)));
+        let origins = args.api.cors_origins.iter().map(|origin| flag("cors-origins", origin.to_str().ok()));
+        let own = own.into_iter().chain(names).chain(origins).flatten().collect();
+        let gateway = [own, settings.flags(&args.model), args.keys.store(&place.dir)?].concat();
+        Ok(Self { args, settings, bin, gateway })
+    }
+
+    pub fn all(&self, place: &Place) -> Result<Vec<Spec>> {
+        let replicas = place.file.coordinators.iter().filter(|entry| !entry.removed).map(|entry| self.replica(place, entry));
+        Ok(replicas.chain(self.nodes(place)?).collect())
+    }
+
+    pub fn replica(&self, place: &Place, entry: &CoordinatorEntry) -> Spec {
+        // Founders must know all founders; once their log exists, it knows better.
+        let peers = |other: &CoordinatorEntry| if entry.joined { !other.removed } else { !other.joined };
+        let mut own = vec![
+            format!("--id={}", entry.id),
+            format!("--peers={}", addresses(&place.file, peers)),
+            format!("--listen={}", entry.quic),
+            format!("--dir={}", place.dir.join(&entry.name).display()),
+        ];
+        own.extend(entry.joined.then(|| "--join".to_owned()));
+        self.spec(place, (Role::Coordinator, &entry.name), [own, self.gateway.clone()].concat())
+    }
+
+    fn nodes(&self, place: &Place) -> Result<Vec<Spec>> {
+        let kind = |kind: &str| if kind == Role::Prefill.as_str() { Role::Prefill } else { Role::Decode };
+        let nodes: Vec<(Role, &str)> = place.file.nodes.iter().map(|node| (kind(&node.kind), node.name.as_str())).collect();
+        let ip = self.args.listen.map_or(IpAddr::from(Ipv4Addr::LOCALHOST), |listen| listen.ip());
+        let mut common = self.settings.node_flags(&self.args.model);
+        common.push(format!("--coordinators={}", addresses(&place.file, |entry| !entry.removed)));
+        common.push(format!("--listen={}", SocketAddr::new(ip, 0)));
+        let own = self.args.nodes.flags(&place.dir, &nodes)?;
+        Ok(nodes.into_iter().zip(own).map(|(node, own)| self.spec(place, node, [common.clone(), own].concat())).collect())
+    }
+
+    fn spec(&self, place: &Place, (kind, name): (Role, &str), mut flags: Vec<String>) -> Spec {
+        flags.push(format!("--cluster={}", place.file.cluster));
+        flags.push(format!("--certs={}", place.file.certs.join(name).display()));
+        Spec::new((&self.bin, &place.dir), (kind, name), flags, !self.args.nodes.no_restart)
+    }
+}
+
+/// Replicas as `--peers` and `--coordinators` take them.
+pub fn addresses(file: &ClusterFile, of: impl Fn(&CoordinatorEntry) -> bool) -> String {
+    let chosen = file.coordinators.iter().filter(|entry| of(entry));
+    chosen.map(|entry| format!("{}={}", entry.id, entry.quic)).collect::<Vec<_>>().join(",")
+}
