@@ -4,11 +4,12 @@
 //! The rules are in `millrace-control`; here is what joins them to the clock and the client. One task drives one request;
 //! `inboxes` leads what nodes send to the right task.
 
+mod backlog;
 mod inboxes;
 mod run;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -36,6 +37,7 @@ use crate::traffic::Traffic;
 use millrace_log::RaftStatus;
 
 pub use asked::{Asked, AskedPrefixes};
+use backlog::Backlog;
 use decisions::Decisions;
 pub(crate) use inboxes::INPUTS_MAX;
 use inboxes::Inboxes;
@@ -65,6 +67,7 @@ struct Inner {
     nodes: Arc<Nodes>,
     raft: watch::Receiver<RaftStatus>,
     inboxes: Arc<Inboxes>,
+    backlog: Arc<Backlog>,
     transfers: Arc<OnceLock<TransferCounter>>,
     traffic: Arc<Traffic>,
     lifecycle: Arc<Lifecycle>,
@@ -116,6 +119,7 @@ impl Dispatcher {
             nodes,
             raft,
             inboxes: Arc::default(),
+            backlog: Arc::default(),
             transfers: Arc::default(),
             traffic: Arc::default(),
             lifecycle: Arc::default(),
@@ -132,6 +136,15 @@ impl Dispatcher {
     /// A clone whose requests are recorded as the choices of `call`.
     pub(crate) fn recording(self, call: &Arc<Call>) -> Self {
         Self(Arc::new(Inner { call: Some(call.clone()), ..Arc::unwrap_or_clone(self.0) }))
+    }
+
+    pub(crate) fn backlog(&self) -> &Backlog {
+        &self.0.backlog
+    }
+
+    /// Whether this replica knows well enough who may ask, and which nodes there are.
+    pub(crate) fn fresh(&self) -> Result<(), &'static str> {
+        self.0.lifecycle.freshness.check(Instant::now(), &self.0.raft.borrow())
     }
 
     pub(crate) fn journal(&self) -> &Arc<Journal> {
@@ -211,11 +224,7 @@ impl Dispatcher {
             return Err("this replica is stopping".into());
         }
         self.0.lifecycle.ready()?;
-        let raft = self.0.raft.borrow().clone();
-        // It does not learn who may ask and which nodes there are.
-        if raft.disk_full && raft.leader.is_some_and(|leader| leader != raft.id) {
-            return Err("the disk of this replica's log is full".into());
-        }
+        self.fresh()?;
         if self.0.gateway.cluster.read().tenant(DEFAULT_TENANT).is_none() {
             return Err("the default tenant has no key yet".into());
         }

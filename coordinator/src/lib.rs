@@ -17,6 +17,7 @@ pub mod config;
 pub mod deltas;
 pub mod dispatch;
 mod duties;
+mod freshness;
 pub mod http;
 mod join;
 mod journal;

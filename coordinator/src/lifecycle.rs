@@ -10,8 +10,10 @@ use std::time::Duration;
 use millrace_log::RaftHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::freshness::Freshness;
+
 /// A replica that finds no leader for this long after starting assumes that the quorum is lost, and serves from its own log.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A leader drops read requests until it has committed an entry of its own term.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -20,6 +22,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) struct Lifecycle {
     catching_up: AtomicBool,
     terminating: AtomicBool,
+    pub(crate) freshness: Freshness,
 }
 
 impl Lifecycle {
@@ -36,11 +39,17 @@ impl Lifecycle {
     }
 
     /// Withholds readiness until this replica has applied all that the leader had committed and, if `must_vote`, is a voter.
+    /// Keeps its freshness confirmed for as long as the log runs.
     pub(crate) fn catch_up(self: Arc<Self>, raft: RaftHandle, must_vote: bool) {
         self.catching_up.store(true, Relaxed);
+        self.freshness.doubt();
         tokio::spawn(async move {
+            let catch_up = async {
+                self.caught_up(&raft, must_vote).await;
+                self.catching_up.store(false, Relaxed);
+            };
             tokio::select! {
-                () = self.caught_up(&raft, must_vote) => self.catching_up.store(false, Relaxed),
+                _ = async { tokio::join!(catch_up, self.freshness.confirm(&raft)) } => {}
                 () = raft.stopped() => {}
             }
         });

@@ -40,7 +40,7 @@ fn model() -> ModelIdentity {
     ModelIdentity { name: "m".into(), weights: [1; 32], tokenizer: [2; 32], layout }
 }
 
-fn status() -> RaftStatus {
+pub(crate) fn status() -> RaftStatus {
     RaftStatus {
         id: 1,
         term: 1,

@@ -49,6 +49,11 @@ impl Choice {
         Some(piece)
     }
 
+    /// Counts it as failed for a reason of its response.
+    pub fn fail(mut self, error: &ApiError) {
+        self.watch.failed(error.code);
+    }
+
     async fn wait(&mut self) -> Piece {
         let Some(request) = &mut self.request else {
             let mut stats = RequestStats::default();

@@ -1,6 +1,6 @@
 //! Starts the choices of a request, or resumes those that another gateway began.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use millrace_api::adapters::{Api, Head, Writer};
@@ -17,9 +17,13 @@ use super::metrics::Watch;
 use super::respond::{Count, Reply};
 use crate::dispatch::Dispatcher;
 
+/// Once the assignments of a request come to this many bytes, each waits for room on the links, but all together no longer than this.
+const UNPACED_BYTES_MAX: usize = 256 << 10;
+const PACING_MAX: Duration = Duration::from_secs(10);
+
 /// A request that is about to run.
 pub(super) struct Begin {
-    api: Api,
+    pub(super) api: Api,
     generation: Generation,
     writer: Box<dyn Writer>,
     head: Head,
@@ -89,13 +93,18 @@ impl Begin {
     }
 
     /// Submits what is not over yet.
-    pub(super) fn start(self, dispatcher: &Dispatcher, context: Context) -> Result<(Reply, Vec<(usize, Choice)>), ApiError> {
+    pub(super) async fn start(
+        self,
+        dispatcher: &Dispatcher,
+        context: Context<'_>,
+    ) -> Result<(Reply, Vec<(usize, Choice)>), ApiError> {
         let Self { api, generation, writer, mut head, carried, resumed, parts } = self;
         let Context { tenant, ttft_max, trace, mut count } = context;
         // The first token of what is resumed came long ago.
         let ttft_max = ttft_max.filter(|_| !resumed);
         let (mut open, mut total, mut beside) = (Vec::new(), Counts::default(), Vec::new());
         let mut answer = carried.then_some(head.id);
+        let (mut sent_bytes, paced_until) = (0, Instant::now() + PACING_MAX);
         for (index, (mut transcript, given)) in parts.into_iter().enumerate() {
             let first = index % generation.n == 0;
             if first {
@@ -107,6 +116,11 @@ impl Begin {
             }
             let mut running = None;
             if !transcript.is_over() {
+                let tokens = generation.prompts[index / generation.n].len() + given.tokens.len();
+                sent_bytes += generation.option_bytes() + tokens * size_of::<u32>();
+                if sent_bytes > UNPACED_BYTES_MAX {
+                    dispatcher.backlog().room(paced_until).await;
+                }
                 let mut spec = spec(&generation, index, tenant, given);
                 (spec.ttft_max, spec.answer, spec.trace, spec.beside) = (ttft_max, answer, trace, beside);
                 let started = dispatcher.submit(spec)?;

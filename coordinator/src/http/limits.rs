@@ -89,6 +89,11 @@ impl Limiter {
         self.admit_at(now, caller, requests, prompt_tokens)
     }
 
+    /// Refuses a tenant that has no room for even the smallest request, before any work is done for it.
+    pub fn check(self: &Arc<Self>, caller: &Caller) -> Result<(), ApiError> {
+        self.admit(caller, 1, 1).map(drop)
+    }
+
     fn admit_at(self: &Arc<Self>, now: Time, caller: &Caller, requests: u32, prompt_tokens: u64) -> Result<Permit, ApiError> {
         let Limits { running_max, prompt_tokens_per_minute: per_minute, .. } = caller.limits;
         let mut tenants = self.tenants.lock();
@@ -174,6 +179,17 @@ mod tests {
         let never = limiter.admit_at(t(99), &caller, 1, 601).err().unwrap().into_response();
         assert!(!never.headers().contains_key(header::RETRY_AFTER));
         assert_eq!(never.headers()["x-should-retry"], "false");
+    }
+
+    #[test]
+    fn a_check_takes_nothing_and_refuses_only_an_exhausted_tenant() {
+        let (limiter, caller) = (Arc::new(Limiter::default()), caller(1, 1));
+        assert_eq!([limiter.check(&caller), limiter.check(&caller)], [Ok(()), Ok(())]);
+        let mut permit = limiter.admit(&caller, 1, 1).unwrap();
+        assert!(limiter.check(&caller).unwrap_err().message.contains("run already"));
+        permit.spend();
+        drop(permit);
+        assert!(limiter.check(&caller).unwrap_err().message.contains("tokens a minute"));
     }
 
     #[test]

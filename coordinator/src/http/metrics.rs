@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use millrace_api::adapters::Api;
 use millrace_core::cluster::{Cluster, Node};
 use millrace_core::holders::BLOCKS_MAX;
 use millrace_core::message::{self, Load};
@@ -27,7 +28,8 @@ use millrace_log::{RaftStatus, Role};
 type Metric = (&'static str, &'static str);
 
 const TIME_TO_FIRST_TOKEN: Metric = ("gen_ai.server.time_to_first_token", "From arrival to the first token");
-const TIME_PER_OUTPUT_TOKEN: Metric = ("gen_ai.server.time_per_output_token", "Between two tokens after the first");
+const TIME_PER_OUTPUT_TOKEN: Metric =
+    ("gen_ai.server.time_per_output_token", "Mean time between the tokens of a successful request");
 const REQUEST_DURATION: Metric = ("gen_ai.server.request.duration", "From arrival to the end");
 const QUEUE_TIME: Metric = ("millrace.prefill.queue_time", "From a prompt's arrival at its node to its first step");
 const TOKENS: Metric = ("millrace.tokens", "Tokens: input, cached, output");
@@ -166,9 +168,25 @@ impl Metrics {
     }
 
     /// Where to count the requests of a tenant.
-    pub fn of_tenant(self: &Arc<Self>, tenant: &str, model: &str) -> TenantMeter {
-        let model = KeyValue::new("model", Arc::<str>::from(model));
-        TenantMeter { metrics: self.clone(), model, tenant: label(&mut self.tenants.lock(), tenant) }
+    pub fn of_tenant(self: &Arc<Self>, tenant: &str, model: &str, api: Api) -> TenantMeter {
+        let name = Arc::<str>::from(model);
+        let gen_ai = [
+            KeyValue::new("gen_ai.operation.name", if api == Api::Completions { "text_completion" } else { "chat" }),
+            KeyValue::new("gen_ai.provider.name", "millrace"),
+            KeyValue::new("gen_ai.request.model", name.clone()),
+        ];
+        TenantMeter {
+            metrics: self.clone(),
+            model: KeyValue::new("model", name),
+            gen_ai,
+            tenant: label(&mut self.tenants.lock(), tenant),
+        }
+    }
+
+    /// A request of a tenant that was refused before its model was known. [`Self::refused`] counts it among all.
+    pub fn tenant_refused(&self, tenant: &str, code: &'static str) {
+        let tenant = KeyValue::new("tenant", label(&mut self.tenants.lock(), tenant));
+        self.tenant_requests.add(1, &[KeyValue::new("outcome", code), tenant]);
     }
 
     fn traffic(&self, count: impl FnOnce(&Traffic)) {
@@ -323,6 +341,8 @@ fn loads(app: &App) -> Vec<(String, Load)> {
 
 #[derive(Clone)]
 pub struct TenantMeter {
+    /// The attributes that OpenTelemetry requires of `gen_ai.server.*`. The model is a served one, never a client's text.
+    gen_ai: [KeyValue; 3],
     model: KeyValue,
     metrics: Arc<Metrics>,
     tenant: Arc<str>,
@@ -352,19 +372,21 @@ fn label(labels: &mut BTreeSet<Arc<str>>, tenant: &str) -> Arc<str> {
 
 /// Measures one choice. A choice that is dropped before its end counts as cancelled, with the tokens that it took.
 pub struct Watch {
+    gen_ai: [KeyValue; 3],
     model: KeyValue,
     metrics: Arc<Metrics>,
     tenant: Arc<str>,
     started: Instant,
-    last_token: Option<Instant>,
+    /// When the first and the last token came here, and the gaps between them.
+    tokens: Option<(Instant, Instant, u32)>,
     so_far: Usage,
     over: bool,
 }
 
 impl Watch {
     pub fn start(meter: &TenantMeter) -> Self {
-        let TenantMeter { model, metrics, tenant } = meter.clone();
-        Self { model, metrics, tenant, started: Instant::now(), last_token: None, so_far: Usage::default(), over: false }
+        let TenantMeter { gen_ai, model, metrics, tenant } = meter.clone();
+        Self { gen_ai, model, metrics, tenant, started: Instant::now(), tokens: None, so_far: Usage::default(), over: false }
     }
 
     /// A token came; `so_far` is what the choice has taken with it.
@@ -372,15 +394,13 @@ impl Watch {
         let now = Instant::now();
         self.so_far.clone_from(so_far);
         self.metrics.traffic(Traffic::token);
-        match self.last_token.replace(now) {
-            // The first here of an answer that another gateway began is not what its client waited for.
-            None if so_far.completion_tokens > 1 => {}
-            None => {
-                self.metrics.traffic(|traffic| traffic.first_token(now - self.started));
-                self.metrics.model_first_token.record((now - self.started).as_secs_f64(), std::slice::from_ref(&self.model));
-                self.metrics.first_token.record((now - self.started).as_secs_f64(), &[]);
-            }
-            Some(last) => self.metrics.next_token.record((now - last).as_secs_f64(), &[]),
+        let (first, gaps) = self.tokens.map_or((now, 0), |(first, _, gaps)| (first, gaps + 1));
+        self.tokens = Some((first, now, gaps));
+        // The first here of an answer that another gateway began is not what its client waited for.
+        if gaps == 0 && so_far.completion_tokens <= 1 {
+            self.metrics.traffic(|traffic| traffic.first_token(now - self.started));
+            self.metrics.model_first_token.record((now - self.started).as_secs_f64(), std::slice::from_ref(&self.model));
+            self.metrics.first_token.record((now - self.started).as_secs_f64(), &self.gen_ai);
         }
     }
 
@@ -390,6 +410,9 @@ impl Watch {
 
     pub fn end(&mut self, usage: &Usage) {
         self.close("ok");
+        if let Some((first, last, gaps @ 1..)) = self.tokens {
+            self.metrics.next_token.record(((last - first) / gaps).as_secs_f64(), &self.gen_ai);
+        }
         self.metrics.traffic(|traffic| traffic.ended(usage.prompt_tokens, usage.cached_tokens));
         self.count_tokens(usage);
         if usage.timings.attempts > 1 {
@@ -419,7 +442,9 @@ impl Watch {
 
     fn close(&mut self, outcome: &'static str) {
         self.over = true;
-        self.metrics.duration.record(self.started.elapsed().as_secs_f64(), &[]);
+        let error = (outcome != "ok").then(|| KeyValue::new("error.type", outcome));
+        let attributes: Vec<KeyValue> = self.gen_ai.iter().cloned().chain(error).collect();
+        self.metrics.duration.record(self.started.elapsed().as_secs_f64(), &attributes);
         let outcome = KeyValue::new("outcome", outcome);
         self.metrics.tenant_requests.add(1, &[outcome.clone(), self.tenant()]);
         self.metrics.model_requests.add(1, &[outcome.clone(), self.model.clone()]);

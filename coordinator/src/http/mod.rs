@@ -1,7 +1,7 @@
 //! The gateway: HTTP in, validated requests to the dispatcher, responses out.
 //!
 //! `millrace_api` has what needs no cluster: authentication, each API's adapter, errors. Here `limits` bounds what a tenant runs,
-//! `parsing` bounds what is tokenized at a time, `begin` starts or resumes the choices of a request, `answer` waits for their tokens,
+//! `parsing` shares CPU and memory between tenants, `begin` starts or resumes the choices of a request, `answer` waits for their tokens,
 //! `respond` sends them, `clock` times, `metrics` counts and `scrape` decides who sees the counts. Where a request runs is the
 //! dispatcher's decision.
 
@@ -28,6 +28,7 @@ use data_encoding::HEXLOWER;
 use millrace_api::adapters::{self, Api};
 use millrace_api::chat::Overrides;
 use millrace_api::fields::{self, Object};
+use millrace_api::generation::GrammarCheck;
 use millrace_api::key_file::KeyFile;
 use millrace_api::options::{ApiArgs, openapi};
 use millrace_api::probes::{HealthServer, Probe, STALE_HEADER, ready_response};
@@ -48,11 +49,11 @@ use self::error::ApiError;
 use self::front::{FINGERPRINT_HEADER, Order};
 use self::limits::Limiter;
 use self::metrics::Metrics;
-use self::parsing::{Parsing, off_thread};
+use self::parsing::{Parsing, Turns, Work};
 use self::request::Rules;
 use self::respond::Count;
 use crate::app::App;
-use crate::dispatch::REQUEST_BUDGET;
+use crate::dispatch::{REQUEST_BUDGET, SubmitError};
 use crate::journal::Call;
 use crate::models::Checkpoints;
 use crate::ui::Ui;
@@ -61,6 +62,9 @@ use crate::ui::Ui;
 pub const TTFT_HEADER: &str = "x-millrace-ttft-ms";
 /// The answer's id, which an error has nowhere else; OpenAI's clients show it.
 const ID_HEADER: &str = "x-request-id";
+
+/// How long a request waits for a stale replica to catch up, as after a pause or a start.
+const STALE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// What handlers share.
 #[derive(Clone)]
@@ -73,6 +77,14 @@ struct Gateway {
     overrides: Overrides,
     keys: Option<KeyFile>,
     admin_keys: Option<KeyFile>,
+}
+
+/// A request that has passed every check but the limits and its grammar's.
+struct Parsed {
+    served: Arc<Served>,
+    begin: Begin,
+    grammar: Option<GrammarCheck>,
+    turns: Arc<Turns>,
 }
 
 /// The API's port and how clients get in.
@@ -157,21 +169,39 @@ fn generates(api: Api) -> MethodRouter<Gateway> {
 fn tokenizes(api: Api, answer: fn(&generation::Context, &Object) -> Result<Value, ApiError>) -> MethodRouter<Gateway> {
     post(async move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| {
         let answered = async {
-            let (caller, bytes, shared) = (gateway.caller(&headers)?, body::read(&headers, body, 0).await?, gateway.clone());
+            let (caller, shared) = (gateway.await_caller(&headers).await?, gateway.clone());
+            let turns = gateway.parsing.of(&caller.tenant);
+            let (bytes, _held) = turns.read(&headers, body, 0).await?;
             let size = bytes.len();
             let work = move || {
                 let body = shared.parse(&bytes)?;
                 let served = adapters::model(&body)?.map_or(Ok(shared.models().first()), |name| shared.served(name))?;
                 Ok(Json(answer(&shared.context(&caller, served), &body)?).into_response())
             };
-            gateway.parsing.run(size, work).await?
+            turns.run(Work::Body(size), work).await?
         };
         gateway.count(api, &headers, answered.await)
     })
 }
 
 impl Gateway {
+    /// [`Self::caller`], after a moment's wait if this replica is stale.
+    async fn await_caller(&self, headers: &HeaderMap) -> Result<Caller, ApiError> {
+        let deadline = Instant::now() + STALE_WAIT_MAX;
+        while self.app.dispatcher.fresh().is_err() && Instant::now() < deadline {
+            tokio::time::sleep(STALE_WAIT_MAX / 50).await;
+        }
+        self.caller(headers)
+    }
+
+    /// Who asks. A replica that may have missed a key's revocation lets nobody in.
     fn caller(&self, headers: &HeaderMap) -> Result<Caller, ApiError> {
+        self.app.dispatcher.fresh().map_err(|reason| SubmitError::NotReady(reason.into()))?;
+        self.last_known_caller(headers)
+    }
+
+    /// For metrics, which are needed most when the replica is stale.
+    fn last_known_caller(&self, headers: &HeaderMap) -> Result<Caller, ApiError> {
         authenticate_with(self.app.cluster.read().policy(), self.keys.as_ref(), headers)
     }
 
@@ -185,6 +215,14 @@ impl Gateway {
             debug!(status = error.status.as_u16(), code = error.code, reason = error.message, "request refused");
             api.error_response(error)
         })
+    }
+
+    /// Counts a request whose body was never parsed. Its model is known only if there is no other.
+    fn refused_early(&self, caller: &Caller, api: Api, error: &ApiError) {
+        match self.checkpoints.len() {
+            1 => self.metrics.of_tenant(&caller.tenant, self.models().first().name(), api).refused(error.code),
+            _ => self.metrics.tenant_refused(&caller.tenant, error.code),
+        }
     }
 
     fn parse(&self, bytes: &[u8]) -> Result<Object, ApiError> {
@@ -204,31 +242,37 @@ impl Gateway {
 
     async fn generate(&self, api: Api, headers: &HeaderMap, body: Body, call: &Arc<Call>) -> Result<Response, ApiError> {
         let mut clock = Clock::start();
-        let (caller, order) = (self.caller(headers)?, Order::of(headers)?);
+        let (caller, order) = (self.await_caller(headers).await?, Order::of(headers)?);
         call.authenticated(&caller.tenant);
-        let mut bytes = body::read(headers, body, order.map_or(0, |order| order.resume_bytes)).await?;
+        let turns = self.parsing.of(&caller.tenant);
+        let read = turns.read(headers, body, order.map_or(0, |order| order.resume_bytes)).await?;
         clock.read();
+        self.limiter.check(&caller).inspect_err(|error| self.refused_early(&caller, api, error))?;
+        let (mut bytes, held) = read;
         let (gateway, asker, required, size) = (self.clone(), caller.clone(), models::required_fingerprint(headers)?, bytes.len());
         let parse = move || {
             let resume = begin::resume(order, &mut bytes)?;
             let body = gateway.parse(&bytes)?;
-            drop(bytes);
+            drop((bytes, held));
             let served = gateway.served(adapters::model(&body)?.ok_or_else(|| ApiError::invalid("model", "model is required"))?)?;
             if required.is_some() {
                 // Another model's vocabulary and context length must not fail a stream that the next gateway can resume.
                 gateway.app.dispatcher.bind(served, required)?;
             }
             let context = gateway.context(&asker, served);
-            let accepted = (api, api.accept(&context, &body)?);
-            Begin::new((context.rules.checkpoint, served.name()), accepted, order, resume).map(|begin| (served.clone(), begin))
+            let accepted = api.read(&context, &body)?;
+            let grammar = GrammarCheck::of(&context, &body, &accepted.0)?;
+            let begin = Begin::new((context.rules.checkpoint, served.name()), (api, accepted), order, resume)?;
+            Ok::<_, ApiError>((served.clone(), begin, grammar))
         };
         let read = Instant::now();
-        let (served, begin) = self.parsing.run(size, parse).await??;
+        let (served, begin, grammar) = turns.run(Work::Body(size), parse).await??;
         clock.parsed();
         call.tokenized(read, &served);
-        let submitted = self.submit(&caller, &served, begin, headers, (clock, call)).await;
+        let submitted =
+            self.submit(&caller, Parsed { served: served.clone(), begin, grammar, turns }, headers, (clock, call)).await;
         if let Some(error) = submitted.as_ref().err().filter(|error| !front::is_counted_elsewhere(headers, error)) {
-            self.metrics.of_tenant(&caller.tenant, served.name()).refused(error.code);
+            self.metrics.of_tenant(&caller.tenant, served.name(), api).refused(error.code);
         }
         submitted
     }
@@ -236,21 +280,24 @@ impl Gateway {
     async fn submit(
         &self,
         caller: &Caller,
-        served: &Arc<Served>,
-        begin: Begin,
+        Parsed { served, begin, grammar, turns }: Parsed,
         headers: &HeaderMap,
-        (clock, call): (Clock, &Arc<Call>),
+        (mut clock, call): (Clock, &Arc<Call>),
     ) -> Result<Response, ApiError> {
         let (ttft_max, trace) = (ttft_max(headers)?, call.trace.to_bytes());
-        let dispatcher = self.app.dispatcher.bind(served, models::required_fingerprint(headers)?)?.recording(call);
+        let dispatcher = self.app.dispatcher.bind(&served, models::required_fingerprint(headers)?)?.recording(call);
         let fingerprint = HEXLOWER.encode(&dispatcher.gateway().fingerprint().0);
         // What is resumed counts like anything else: a front's word is anybody's.
         let (requests, tokens) = begin.size(caller.limits.prompt_tokens_per_minute);
         let permit = self.limiter.admit(caller, requests, tokens)?;
+        if let Some(grammar) = grammar {
+            turns.run(if grammar.is_slow() { Work::Grammar } else { Work::Body(0) }, || grammar.run()).await??;
+            clock.parsed();
+        }
         let tokens_left = permit.tokens;
-        let count = Count { meter: self.metrics.of_tenant(&caller.tenant, served.name()), permit, clock };
+        let count = Count { meter: self.metrics.of_tenant(&caller.tenant, served.name(), begin.api), permit, clock, turns };
         let context = Context { tenant: &caller.tenant, ttft_max, trace, count };
-        let (reply, choices) = begin.start(&dispatcher, context)?;
+        let (reply, choices) = begin.start(&dispatcher, context).await?;
         let (api, id) = (reply.api, reply.api.response_id(reply.head.id));
         // What has run is counted, also where it failed.
         let answered = reply.send(choices).await.unwrap_or_else(|error| api.error_response(error));

@@ -1,61 +1,165 @@
-//! Bounds the bodies that are parsed and tokenized at a time, because each takes many times its length in memory.
+//! Shares the gateway's CPU and memory between tenants: bodies that are held, and work that is too long for the threads that carry
+//! tokens.
+//!
+//! Work cannot be interrupted, so each tenant has a share of each kind, and the gateway has room for several shares. One tenant's work
+//! then never makes another's wait. Beyond that, work starts in order of arrival, with at most a share of each tenant in the queue.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 
-use axum::http::StatusCode;
+use axum::body::Body;
+use axum::http::{HeaderMap, StatusCode};
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::body::BODY_BYTES_MAX;
+use super::body::{self, BODY_BYTES_MAX};
 use super::error::ApiError;
 
 /// Bytes of a body that does not wait for larger ones.
-const SMALL_BYTES_MAX: usize = 64 << 10;
-/// Bytes of all larger bodies that are worked on together.
+pub(super) const SMALL_BYTES_MAX: usize = 64 << 10;
+/// Bytes of a tenant's larger bodies that are worked on together. Each takes many times its length in memory.
 const LARGE_BYTES_MAX: usize = BODY_BYTES_MAX;
+/// Bytes of a tenant's larger bodies that are being read or wait for their turn.
+const HELD_BYTES_MAX: usize = 256 << 20;
+/// A tenant compiles one large grammar, and writes one large response, for so many processors.
+const PROCESSORS_PER_JOB: usize = 4;
 
-/// One turn for each processor, for small and for large bodies. Large ones also share a budget of bytes.
+/// What a turn is for.
+#[derive(Clone, Copy)]
+pub(super) enum Work {
+    /// Parsing and tokenizing a body of so many bytes.
+    Body(usize),
+    /// Compiling a large grammar.
+    Grammar,
+    /// Writing a large response.
+    Response,
+}
+
+/// Permits for small bodies, bytes of large ones, grammars and responses.
+type Lanes = [Arc<Semaphore>; 4];
+/// How many tenants' shares of each the gateway has.
+const SHARES: [usize; 4] = [4, 2, 4, 2];
+
+/// The turns of all tenants.
 #[derive(Clone)]
 pub(super) struct Parsing {
-    small: Arc<Semaphore>,
-    large: Arc<Semaphore>,
+    processors: usize,
+    all: Lanes,
+    tenants: Arc<Mutex<HashMap<String, Weak<Turns>>>>,
+}
+
+/// One tenant's turns.
+pub(super) struct Turns {
+    own: Lanes,
+    all: Lanes,
     /// The least that a large body takes of the budget.
     share_bytes: usize,
+    held_bytes: AtomicUsize,
+}
+
+/// A body's part of [`HELD_BYTES_MAX`], until this is dropped.
+pub(super) struct Held {
+    turns: Arc<Turns>,
+    bytes: AtomicUsize,
+    refused: AtomicBool,
+}
+
+fn lanes(processors: usize, shares: [usize; 4]) -> Lanes {
+    let jobs = (processors / PROCESSORS_PER_JOB).max(1);
+    let share = [processors, LARGE_BYTES_MAX, jobs, jobs];
+    std::array::from_fn(|lane| Arc::new(Semaphore::new(share[lane] * shares[lane])))
 }
 
 impl Parsing {
     pub(super) fn new(processors: usize) -> Self {
-        let (small, large) = (Arc::new(Semaphore::new(processors)), Arc::new(Semaphore::new(LARGE_BYTES_MAX)));
-        Self { small, large, share_bytes: LARGE_BYTES_MAX / processors }
+        Self { processors, all: lanes(processors, SHARES), tenants: Arc::default() }
     }
 
-    /// Does the work for a body when it is its turn. The work itself holds the turn: it goes on when its client has left.
-    pub(super) async fn run<T: Send + 'static>(
-        &self,
-        body_bytes: usize,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, ApiError> {
-        let (turns, permits) = match body_bytes <= SMALL_BYTES_MAX {
-            true => (&self.small, 1),
-            false => (&self.large, body_bytes.clamp(self.share_bytes, LARGE_BYTES_MAX)),
-        };
-        let turn = turns.clone().acquire_many_owned(permits as u32).await;
-        off_thread(move || (work(), turn).0).await
+    pub(super) fn of(&self, tenant: &str) -> Arc<Turns> {
+        let mut tenants = self.tenants.lock();
+        if let Some(turns) = tenants.get(tenant).and_then(Weak::upgrade) {
+            return turns;
+        }
+        tenants.retain(|_, turns| turns.strong_count() > 0);
+        let (own, all, share_bytes) = (lanes(self.processors, [1; 4]), self.all.clone(), LARGE_BYTES_MAX / self.processors);
+        let turns = Arc::new(Turns { own, all, share_bytes, held_bytes: AtomicUsize::new(0) });
+        tenants.insert(tenant.to_owned(), Arc::downgrade(&turns));
+        turns
     }
 }
 
-/// Does long work on a thread that carries nobody's tokens.
-pub(super) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
-    let crashed = |_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "the request could not be processed");
-    tokio::task::spawn_blocking(work).await.map_err(crashed)
+impl Turns {
+    /// [`body::read`] within the tenant's memory. Bytes count as they arrive, so that a client cannot claim memory by its headers. The
+    /// rest of a refused body is read and dropped, or its client would see a broken connection.
+    pub(super) async fn read(
+        self: &Arc<Self>,
+        headers: &HeaderMap,
+        body: Body,
+        more_bytes: usize,
+    ) -> Result<(Bytes, Arc<Held>), ApiError> {
+        let held = Arc::new(Held { turns: self.clone(), bytes: AtomicUsize::new(0), refused: AtomicBool::new(false) });
+        let (counter, kept_max, mut seen) = (held.clone(), BODY_BYTES_MAX + more_bytes, 0);
+        let pieces = body.into_data_stream().map_ok(move |piece| {
+            seen += piece.len();
+            let counts = seen > SMALL_BYTES_MAX && seen <= kept_max;
+            if counts && !counter.add(piece.len()) { Bytes::new() } else { piece }
+        });
+        let bytes = body::read(headers, Body::from_stream(pieces), more_bytes).await?;
+        if !held.refused.load(Relaxed) {
+            return Ok((bytes, held));
+        }
+        let message = format!("{HELD_BYTES_MAX} bytes of this tenant's requests wait to be parsed already, which is the limit");
+        Err(ApiError { retry_after_s: Some(1), ..ApiError::new(StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded", message) })
+    }
+
+    /// Does `work` on a thread that carries nobody's tokens, when it is its turn. The work itself holds the turn: it goes on when its
+    /// client has left.
+    pub(super) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        kind: Work,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let (lane, permits) = match kind {
+            Work::Body(..=SMALL_BYTES_MAX) => (0, 1),
+            Work::Body(bytes) => (1, bytes.clamp(self.share_bytes, LARGE_BYTES_MAX) as u32),
+            Work::Grammar => (2, 1),
+            Work::Response => (3, 1),
+        };
+        let own = self.own[lane].clone().acquire_many_owned(permits).await;
+        let turn = (own, self.all[lane].clone().acquire_many_owned(permits).await, self.clone());
+        let crashed = |_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "the request could not be processed");
+        tokio::task::spawn_blocking(move || (work(), turn).0).await.map_err(crashed)
+    }
+}
+
+impl Held {
+    /// Returns whether the body may keep `bytes` more.
+    fn add(&self, bytes: usize) -> bool {
+        let fits = |held: usize| Some(held + bytes).filter(|held| *held <= HELD_BYTES_MAX);
+        let taken = !self.refused.load(Relaxed) && self.turns.held_bytes.fetch_update(Relaxed, Relaxed, fits).is_ok();
+        self.bytes.fetch_add(if taken { bytes } else { 0 }, Relaxed);
+        self.refused.store(!taken, Relaxed);
+        taken
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.turns.held_bytes.fetch_sub(*self.bytes.get_mut(), Relaxed);
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
-    #[tokio::test]
-    async fn a_large_body_holds_its_bytes_until_its_work_ends_and_small_ones_do_not_wait() {
-        let parsing = Parsing::new(8);
+    /// Begins work whose client then leaves. It ends when the result is dropped.
+    async fn occupy(turns: Arc<Turns>, kind: Work) -> std::sync::mpsc::Sender<()> {
         let (begin, begun) = tokio::sync::oneshot::channel();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let work = move || {
@@ -63,12 +167,43 @@ mod tests {
             ended.recv().is_err()
         };
         tokio::select! {
-            _ = parsing.run(BODY_BYTES_MAX + 1, work) => panic!("it cannot have ended"),
+            _ = turns.run(kind, work) => panic!("it cannot have ended"),
             begun = begun => begun.unwrap(),
         }
-        assert_eq!(parsing.large.available_permits(), 0);
-        assert_eq!(parsing.run(SMALL_BYTES_MAX, || 1).await, Ok(1));
-        drop(end);
-        assert_eq!(parsing.run(SMALL_BYTES_MAX + 1, || 2).await, Ok(2));
+        end
+    }
+
+    #[tokio::test]
+    async fn a_tenant_that_uses_its_whole_share_delays_only_its_own_work_of_that_kind() {
+        let kinds = [Work::Body(SMALL_BYTES_MAX), Work::Body(BODY_BYTES_MAX + 1), Work::Grammar, Work::Response];
+        for (lane, kind) in kinds.into_iter().enumerate() {
+            let parsing = Parsing::new(1);
+            let end = occupy(parsing.of("a"), kind).await;
+            let a = parsing.of("a");
+            let mut queued: Vec<_> = (0..10).map(|number| Box::pin(a.run(kind, move || number))).collect();
+            assert!(queued.iter_mut().all(|work| work.now_or_never().is_none()) && a.own[lane].available_permits() == 0);
+            assert_eq!(parsing.of("b").run(kind, || 1).await, Ok(1));
+            assert_eq!(a.run(kinds[(lane + 1) % kinds.len()], || 2).await, Ok(2));
+            drop(end);
+            assert_eq!(futures_util::future::try_join_all(queued).await, Ok((0..10).collect()));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_tenant_holds_a_bounded_amount_of_large_bodies() {
+        let (parsing, headers) = (Parsing::new(1), HeaderMap::new());
+        let body = Bytes::from(vec![b' '; BODY_BYTES_MAX]);
+        let read = async |tenant, bytes| {
+            let read = parsing.of(tenant).read(&headers, Body::from(body.slice(..bytes)), 0).await;
+            read.map(|(_, held)| held).map_err(|error| error.status.as_u16())
+        };
+        let mut held = Vec::new();
+        for _ in 0..HELD_BYTES_MAX / BODY_BYTES_MAX {
+            held.push(read("a", BODY_BYTES_MAX).await.unwrap());
+        }
+        assert_eq!(read("a", SMALL_BYTES_MAX + 1).await.err(), Some(429));
+        assert!(read("a", SMALL_BYTES_MAX).await.is_ok() && read("b", BODY_BYTES_MAX).await.is_ok());
+        held.pop();
+        assert!(read("a", BODY_BYTES_MAX).await.is_ok());
     }
 }

@@ -3,6 +3,8 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::Json;
@@ -12,7 +14,8 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream::{self, Peekable, Stream, StreamExt};
 use millrace_api::adapters::{Answer, Api, Event, Head, Writer};
-use millrace_api::transcript::{Counts, End};
+use millrace_api::generation::RESPONSE_SCORES_MAX;
+use millrace_api::transcript::{Counts, End, Token};
 use millrace_control::types::RequestStats;
 use millrace_core::route::policy::Fallback;
 use serde_json::{Value, json};
@@ -24,12 +27,15 @@ use super::error::ApiError;
 use super::front::{HEADER, JOINT, NO_EVENT, NOTED, Note, OVER};
 use super::limits::Permit;
 use super::metrics::TenantMeter;
+use super::parsing::{Turns, Work};
 use crate::dispatch::FailureKind;
 
 /// A stream says something at least so often, from the request on: balancers end a connection that is silent, many after a minute.
 pub const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// What it says for want of an event: a comment, which clients skip.
 const PING: &str = ": ping\n\n";
+/// Tokens and log probabilities that are written on a thread that carries everybody's tokens.
+const INLINE_ITEMS_MAX: usize = 4096;
 
 /// A response that is being written.
 pub struct Reply {
@@ -55,6 +61,7 @@ pub struct Count {
     /// Its place among the tenant's requests.
     pub permit: Permit,
     pub clock: Clock,
+    pub turns: Arc<Turns>,
 }
 
 /// For the `created` field.
@@ -69,16 +76,18 @@ impl Reply {
     }
 
     async fn whole(mut self, choices: Vec<(usize, Choice)>) -> Result<Response, ApiError> {
-        let collected = futures_util::future::try_join_all(choices.into_iter().map(|(_, choice)| collect(choice))).await?;
+        let scores = AtomicUsize::new(0);
+        let collected = futures_util::future::try_join_all(choices.into_iter().map(|(_, choice)| collect(choice, &scores))).await?;
         let answer = |(index, (answer, stats)): (usize, (Answer, Box<RequestStats>))| Answer {
             end: self.ended(index, answer.end, &stats),
             ..answer
         };
         let answers: Vec<Answer> = collected.into_iter().enumerate().map(answer).collect();
-        let scored = answers.iter().flat_map(|answer| answer.tokens.first()).any(|first| first.scores != Default::default());
+        // Each sample may repeat its prompt.
+        let items = scores.into_inner() + self.total.output as usize + self.total.prompt as usize * (self.n - 1);
+        let turns = self.count.turns.clone();
         let write = move || Json(self.writer.whole(&self.head, answers, self.total)).into_response();
-        // Log probabilities can make megabytes of JSON: not on a thread that carries everybody's tokens.
-        if scored { super::off_thread(write).await } else { Ok(write()) }
+        if items > INLINE_ITEMS_MAX { turns.run(Work::Response, write).await } else { Ok(write()) }
     }
 
     async fn streamed(mut self, choices: Vec<(usize, Choice)>) -> Result<Response, ApiError> {
@@ -93,6 +102,12 @@ impl Reply {
         let body = stream::unfold(Some((pieces, self)), |state| async move {
             let (mut pieces, mut reply) = state?;
             Some(match pieces.next().await {
+                Some((index, Piece::Token(token))) if scores_of(&token) > INLINE_ITEMS_MAX => {
+                    let turns = reply.count.turns.clone();
+                    let (events, reply) =
+                        turns.run(Work::Response, move || (reply.piece(index, Piece::Token(token)), reply)).await.ok()?;
+                    (events, Some((pieces, reply)))
+                }
                 Some((index, piece @ (Piece::Token(_) | Piece::End(..)))) => (reply.piece(index, piece), Some((pieces, reply))),
                 Some((index, failed)) => (reply.piece(index, failed), None),
                 None => (reply.closing(), None),
@@ -160,11 +175,26 @@ impl Reply {
     }
 }
 
-async fn collect(mut choice: Choice) -> Result<(Answer, Box<RequestStats>), ApiError> {
+/// The log probabilities that come with a token, counted as for [`RESPONSE_SCORES_MAX`].
+fn scores_of(token: &Token) -> usize {
+    token.scores.token.iter().chain(&token.scores.prompt).map(|logprobs| logprobs.top.len() + 2).sum()
+}
+
+/// `scores` counts the log probabilities of all choices. How long an answer gets is not known beforehand.
+async fn collect(mut choice: Choice, scores: &AtomicUsize) -> Result<(Answer, Box<RequestStats>), ApiError> {
     let mut tokens = Vec::new();
     loop {
         match choice.next().await {
-            Some(Piece::Token(token)) => tokens.push(token),
+            Some(Piece::Token(token)) => {
+                let more = scores_of(&token);
+                if scores.fetch_add(more, Relaxed) + more > RESPONSE_SCORES_MAX {
+                    let message = format!("the response would have over {RESPONSE_SCORES_MAX} log probabilities; stream it");
+                    let error = ApiError::invalid("logprobs", message);
+                    choice.fail(&error);
+                    return Err(error);
+                }
+                tokens.push(token);
+            }
             Some(Piece::End(end, stats)) => return Ok((Answer { tokens, end }, stats)),
             Some(Piece::Failed(error)) => return Err(error),
             None => return Err(ApiError::failed(FailureKind::Stopping, "generation ended without a finish reason")),
@@ -219,8 +249,6 @@ fn timings_json(stats: &RequestStats, clock: &Clock) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use millrace_api::transcript::Token;
-
     use super::*;
 
     #[tokio::test]

@@ -42,14 +42,14 @@ impl Gateway {
         }
         let mut keys = ["authorization", "x-api-key"].into_iter().filter_map(|name| headers.get(name)).peekable();
         if keys.peek().is_none() {
-            return match self.caller(headers) {
+            return match self.last_known_caller(headers) {
                 Ok(_) => Ok(View::All),
                 // Endpoint pickers send no key, and ask each gateway itself, never the proxy.
                 Err(_) if !headers.contains_key(HEADER) => Ok(View::Load),
                 Err(error) => Err(error),
             };
         }
-        let (caller, is_open) = (self.caller(headers)?, self.caller(&HeaderMap::new()).is_ok());
+        let (caller, is_open) = (self.last_known_caller(headers)?, self.last_known_caller(&HeaderMap::new()).is_ok());
         let names_tenant = keys.any(|key| key.to_str().is_ok_and(|key| key.contains(API_KEY_PREFIX)));
         Ok(if is_open && !names_tenant { View::All } else { View::Tenant(caller.tenant) })
     }

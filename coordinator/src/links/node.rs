@@ -55,6 +55,7 @@ impl Links {
         let who = Identity { name: peer.name.clone(), role: peer.role, instance: hello.instance };
         let outbox = outbox(&link);
         let nodes = &self.proposer.nodes;
+        self.dispatcher.backlog().watch(link.clone());
         let sender = link.clone();
         let frames = Arc::new(move |frame| sender.send_frame(&frame).is_ok());
         let id = nodes.connect(Instant::now(), &who.name, who.instance, link.version(), frames);

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::error::ApiError;
 use crate::fields::{Fields, Object};
-use crate::generation::{Accepted, Context};
+use crate::generation::{Accepted, Context, GrammarCheck};
 use crate::transcript::{Counts, End, Token};
 
 pub use messages::count_tokens;
@@ -51,6 +51,16 @@ impl Api {
     /// # Errors
     /// Names the field.
     pub fn accept(self, context: &Context, body: &Object) -> Result<Accepted, ApiError> {
+        let accepted = self.read(context, body)?;
+        GrammarCheck::of(context, body, &accepted.0)?.map_or(Ok(()), GrammarCheck::run)?;
+        Ok(accepted)
+    }
+
+    /// The first part of [`Self::accept`]. The caller makes the [`GrammarCheck`] itself, after its rate limits.
+    ///
+    /// # Errors
+    /// Names the field.
+    pub fn read(self, context: &Context, body: &Object) -> Result<Accepted, ApiError> {
         let fields = Fields::new(body);
         match self {
             Self::Completions => completions::accept(context, fields),

@@ -2,6 +2,8 @@
 
 use std::convert::Infallible;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -21,6 +23,9 @@ use crate::listen::Peer;
 use crate::server::Server;
 use crate::tls::Accepted;
 
+/// While connections wait for a place, one that has had no request for so long is closed. Opening one needs no key.
+const CROWDED_IDLE_MAX: Duration = Duration::from_secs(2);
+
 #[derive(Clone)]
 pub(crate) struct Connection {
     pub(crate) http: http1::Builder,
@@ -28,6 +33,8 @@ pub(crate) struct Connection {
     pub(crate) server: Server,
     /// Closes when the listener does.
     pub(crate) stopped: watch::Receiver<()>,
+    /// Whether a connection waits for a place.
+    pub(crate) crowded: watch::Receiver<bool>,
 }
 
 impl Connection {
@@ -44,14 +51,15 @@ impl Connection {
     }
 
     async fn serve_http(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, peer: Option<Peer>) {
-        let Self { http, router, server, mut stopped } = self;
+        let Self { http, router, server, mut stopped, crowded } = self;
         let router = TowerToHyperService::new(router);
         // Each request holds a receiver until its response body is dropped.
-        let in_flight = watch::Sender::new(());
+        let (in_flight, requests) = (watch::Sender::new(()), AtomicU64::new(0));
         let service = service_fn(|mut request: Request<Incoming>| {
             if let Some(peer) = peer {
                 request.extensions_mut().insert(peer);
             }
+            requests.fetch_add(1, Relaxed);
             let (guard, server, response) = (in_flight.subscribe(), server.clone(), router.call(request));
             async move {
                 let Ok(mut response) = response.await;
@@ -71,10 +79,26 @@ impl Connection {
         let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
         tokio::select! {
             _ = connection.as_mut() => {}
+            () = idle_in_a_crowd(crowded, &in_flight, &requests) => {}
             () = idle_after_stop => {
                 connection.as_mut().graceful_shutdown();
                 drop(connection.await);
             }
+        }
+    }
+}
+
+/// Returns when a connection should give up its place.
+async fn idle_in_a_crowd(mut crowded: watch::Receiver<bool>, in_flight: &watch::Sender<()>, requests: &AtomicU64) {
+    loop {
+        in_flight.closed().await;
+        let before = requests.load(Relaxed);
+        tokio::time::sleep(CROWDED_IDLE_MAX).await;
+        if crowded.wait_for(|crowded| *crowded).await.is_err() {
+            return std::future::pending().await;
+        }
+        if requests.load(Relaxed) == before && in_flight.is_closed() {
+            return;
         }
     }
 }

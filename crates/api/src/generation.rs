@@ -4,6 +4,7 @@
 //! [`crate::transcript`] turns the sampled tokens into events, and an adapter's [`Writer`] puts those in its API's format.
 
 mod caching;
+mod grammar;
 pub(crate) mod prompt;
 pub(crate) mod sampling;
 
@@ -17,8 +18,13 @@ use crate::chat::{Overrides, Parser};
 use crate::request::Rules;
 use crate::transcript::Finish;
 
+pub use grammar::GrammarCheck;
+
 /// Choices of one request: prompts times `n`.
 pub const CHOICES_MAX: usize = 128;
+/// Log probabilities that a gateway holds for one response: for each position, two more than its alternatives. As JSON, each takes
+/// some hundred bytes of memory.
+pub const RESPONSE_SCORES_MAX: usize = 1 << 21;
 
 /// What a request is checked against.
 #[derive(Clone, Copy)]
@@ -72,6 +78,15 @@ impl Generation {
     #[must_use]
     pub fn choices(&self) -> usize {
         self.prompts.len() * self.n
+    }
+
+    /// About how many bytes of logits processors go to the nodes with each choice.
+    #[must_use]
+    pub fn option_bytes(&self) -> usize {
+        let logits = &self.extras.options.logits;
+        let words = logits.bad_words.iter().map(|word| word.len() + 2).sum::<usize>();
+        let tokens = logits.allowed_tokens.len() + 2 * logits.logit_bias.len() + words;
+        logits.grammar.as_ref().map_or(0, String::len) + tokens * size_of::<TokenId>()
     }
 
     /// Prompt tokens in whole blocks up to the last breakpoint that lives for at least `seconds`. Those not read from the cache

@@ -41,7 +41,7 @@ impl Peer {
     }
 }
 
-/// Serves until `stop` ends, then finishes what runs. A connection too many waits in the listener's queue.
+/// Serves until `stop` ends, then finishes what runs. While a connection too many waits, idle ones are closed.
 /// TLS and shutdown are as `server` says.
 pub async fn serve_as(server: Server, listener: TcpListener, router: Router, stop: impl Future<Output = ()>) {
     serve_within((connections_max(), HEAD_WAIT_MAX), server, listener, router, stop).await;
@@ -58,10 +58,18 @@ async fn serve_within(
     http.timer(TokioTimer::new()).header_read_timeout(head_wait_max);
     let places = Arc::new(Semaphore::new(connections_max as usize));
     let (stopping, stopped) = watch::channel(());
-    let connection = Connection { http, router, server, stopped };
+    let (crowding, crowded) = watch::channel(false);
+    let connection = Connection { http, router, server, stopped, crowded };
     let mut stop = pin!(stop);
     loop {
-        let next = async { (places.clone().acquire_owned().await, Listener::accept(&mut listener).await.0) };
+        let next = async {
+            let stream = Listener::accept(&mut listener).await.0;
+            let is_full = places.available_permits() == 0;
+            crowding.send_if_modified(|crowded| std::mem::replace(crowded, is_full) != is_full);
+            let place = places.clone().acquire_owned().await;
+            crowding.send_if_modified(std::mem::take);
+            (place, stream)
+        };
         let (place, stream) = tokio::select! {
             next = next => next,
             () = &mut stop => break,
@@ -115,10 +123,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_too_many_waits_until_a_silent_one_is_closed() {
+        // By its own timeout, or to make room.
+        tokio::join!(replaces_a_silent_one(Duration::from_millis(100)), replaces_a_silent_one(HEAD_WAIT_MAX));
+    }
+
+    async fn replaces_a_silent_one(head_wait_max: Duration) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let router = Router::new().fallback(|| async { "ok" });
-        tokio::spawn(serve_within((1, Duration::from_millis(100)), Server::default(), listener, router, std::future::pending()));
+        tokio::spawn(serve_within((1, head_wait_max), Server::default(), listener, router, std::future::pending()));
         let silent = TcpStream::connect(address).await.unwrap();
         let mut next = TcpStream::connect(address).await.unwrap();
         next.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();

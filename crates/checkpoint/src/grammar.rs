@@ -19,6 +19,8 @@ pub const GRAMMAR_BYTES_MAX: usize = 1 << 20;
 const SCHEMA_PROPERTIES_MAX: usize = 1500;
 /// Earley items of one parser row. Before an object's first key there are four for each optional property.
 const ROW_ITEMS_MAX: usize = 2000 + 4 * SCHEMA_PROPERTIES_MAX;
+/// Earley items of one mask: 25 full rows, as in llguidance's defaults.
+const MASK_ITEMS_MAX: usize = 25 * ROW_ITEMS_MAX;
 /// Compiled grammars that are kept, the most recently used.
 const CACHED_MAX: usize = 16;
 /// Lexer states of one matcher, up to 2 KiB each. A string with `maxLength` takes about four for each character that is written.
@@ -44,7 +46,9 @@ impl GrammarError {
         let text = text.lines().take_while(|line| !is_extra(line)).collect::<Vec<_>>().join("\n");
         // A schema's place in the grammar that was made of it tells its author nothing.
         let text = &text[text.find("failed to compile JSON schema").unwrap_or(0)..];
-        Self(text[..text.floor_char_boundary(MESSAGE_BYTES_MAX)].trim_end().to_owned())
+        let is_work_limit = ["Too many items", "Current row has", "too many expressions", "too many states"];
+        let cause = if is_work_limit.iter().any(|words| text.contains(words)) { "the grammar is too expensive: " } else { "" };
+        Self(cause.to_owned() + text[..text.floor_char_boundary(MESSAGE_BYTES_MAX - cause.len())].trim_end())
     }
 }
 
@@ -78,6 +82,12 @@ impl Grammars {
             None => self.0.compile_and_cache(lark)?,
         };
         Ok(Matcher { inner, ends: Arc::clone(&self.0.ends), ended: false })
+    }
+
+    /// Whether [`Self::compile`] would only have to copy it.
+    #[must_use]
+    pub fn is_cached(&self, lark: &str) -> bool {
+        self.0.cache.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|(source, _)| source == lark)
     }
 }
 
@@ -124,7 +134,7 @@ impl Shared {
         let mut factory = crate::text::guarded(build).map_err(GrammarError::new)?;
         let limits = factory.quiet().limits_mut();
         limits.max_lexer_states = LEXER_STATES_MAX;
-        limits.max_items_in_row = ROW_ITEMS_MAX;
+        (limits.max_items_in_row, limits.step_max_items) = (ROW_ITEMS_MAX, MASK_ITEMS_MAX);
         limits.verbose_errors = false;
         Ok(factory)
     }

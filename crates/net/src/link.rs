@@ -217,6 +217,12 @@ impl Link {
         Ok((link.clone(), LinkReceiver { frames, link }))
     }
 
+    /// Bytes of queued frames that the transport has not taken yet.
+    #[must_use]
+    pub fn queued_bytes(&self) -> usize {
+        self.0.waiting_bytes.load(Relaxed)
+    }
+
     /// Queues a frame; never waits. The link ends if the queue is full, the frame breaks the protocol's bounds, or
     /// [`Frame::min_version`] is newer than [`Self::version`].
     ///

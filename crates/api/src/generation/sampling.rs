@@ -8,7 +8,7 @@ use millrace_core::sampling::Sampling;
 use serde_json::Value;
 
 use super::prompt::{Prompts, codec, token_ids};
-use super::{CHOICES_MAX, Context, Decoding, Generation, caching};
+use super::{CHOICES_MAX, Context, Decoding, Generation, RESPONSE_SCORES_MAX, caching};
 use crate::chat::Constraint;
 use crate::error::ApiError;
 use crate::fields::{Fields, strings};
@@ -17,6 +17,10 @@ use crate::transcript::Finish;
 
 /// Entries of `logit_bias`, `bad_words` or `stop_token_ids`.
 const LIST_MAX: usize = 1024;
+/// Bytes of all `bad_words`. Each word is tokenized twice.
+const BAD_WORDS_BYTES_MAX: usize = 32 << 10;
+/// Choices times [`Generation::option_bytes`]. A prefill node may pass all of them on at once, over a link that tenants share.
+const OPTION_BYTES_MAX: usize = 40 << 20;
 /// Stop strings of an Anthropic request, whose API states no limit.
 const STOP_SEQUENCES_MAX: usize = 32;
 /// Prompt tokens times two more than the alternatives asked for: the scores travel in one frame.
@@ -84,8 +88,7 @@ impl Generation {
             stream: fields.flag("stream")?,
             timings: fields.flag("millrace_timings")?,
         };
-        // Last, because it is the most expensive check.
-        check_grammar(checkpoint, fields, generation.extras.options.logits.grammar.as_deref())?;
+        check_totals(&generation)?;
         Ok(generation)
     }
 }
@@ -135,6 +138,10 @@ fn token_rules(checkpoint: &Checkpoint, fields: Fields, logits: &mut LogitsOptio
     logits.allowed_tokens.dedup();
     let words = fields.strings("bad_words")?.unwrap_or_default();
     bounded(fields, "bad_words", words.len())?;
+    let bytes = words.iter().map(String::len).sum::<usize>();
+    if bytes > BAD_WORDS_BYTES_MAX {
+        return Err(fields.invalid("bad_words", format!("has {bytes} bytes in all, the limit is {BAD_WORDS_BYTES_MAX}")));
+    }
     for word in words.iter().map(|word| word.trim_start()) {
         if word.is_empty() || word.len() > STOP_BYTES_MAX {
             return Err(fields.invalid("bad_words", format!("takes strings of 1 to {STOP_BYTES_MAX} bytes")));
@@ -205,17 +212,24 @@ fn cache_salt(fields: Fields) -> Result<Vec<u8>, ApiError> {
     }
 }
 
-/// Compiles the grammar here, so that a bad one gets a 400 and never reaches a node.
-fn check_grammar(checkpoint: &Checkpoint, fields: Fields, lark: Option<&str>) -> Result<(), ApiError> {
-    let Some(lark) = lark else { return Ok(()) };
-    let sources = ["structured_outputs", "response_format", "guided_json", "guided_regex", "guided_choice", "guided_grammar"];
-    let mut sources = sources.into_iter().chain(["output_format", "output_config", "text"]);
-    let param = sources.find(|name| fields.get(name).is_some()).unwrap_or("tools");
-    codec(checkpoint, param)?;
-    match checkpoint.grammars().map(|grammars| grammars.compile(lark)) {
-        Some(Err(error)) => Err(ApiError::invalid(param, format!("{param} cannot be enforced: {error}"))),
-        _ => Ok(()),
+/// Bounds what the number of choices multiplies.
+fn check_totals(generation: &Generation) -> Result<(), ApiError> {
+    let (choices, bytes) = (generation.choices(), generation.option_bytes());
+    if choices * bytes > OPTION_BYTES_MAX {
+        let message = format!(
+            "{choices} choices with {bytes} bytes of grammar and token lists each are over the limit of {OPTION_BYTES_MAX} bytes in all"
+        );
+        return Err(ApiError::invalid("n", message));
     }
+    let Some(top) = generation.extras.options.logits.prompt_logprobs else { return Ok(()) };
+    let tokens = generation.n * generation.prompts.iter().map(Vec::len).sum::<usize>();
+    let tokens_max = RESPONSE_SCORES_MAX / (usize::from(top) + 2);
+    if tokens > tokens_max {
+        let message =
+            format!("so many prompt logprobs are available for up to {tokens_max} tokens in all choices; they have {tokens}");
+        return Err(ApiError::invalid("prompt_logprobs", message));
+    }
+    Ok(())
 }
 
 /// Tokens to generate: what was asked, never past the context or the caller's limit.

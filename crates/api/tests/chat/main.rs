@@ -4,6 +4,7 @@
 
 mod adapters;
 mod fitting;
+mod limits;
 mod prompts;
 mod walks;
 

@@ -83,10 +83,8 @@ fn a_schema_may_have_as_many_optional_properties_as_the_limit_says() {
     };
     let mut matcher = compile(1500).unwrap();
     for token in text.encode_bare(r#"{"key0":"a","key1":"","key10":"b","key999":"c"}"#).unwrap() {
-        let t = std::time::Instant::now();
         assert!(allowed(&mut matcher).contains(&token));
         matcher.advance(token).unwrap();
-        eprintln!("TIMING {:?}", t.elapsed());
     }
     assert!(allowed(&mut matcher).contains(&0));
     assert!(compile(1501).unwrap_err().to_string().contains("1500"));

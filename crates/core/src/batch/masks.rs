@@ -21,7 +21,7 @@ use crate::message::FailKind;
 const STEP_WAIT_MAX_US: u64 = 2_000;
 /// CPU time that a sequence's masks may take on one node: this much, and the next constant for each output token.
 const BUDGET_US: u64 = 2_000_000;
-const BUDGET_PER_TOKEN_US: u64 = 20_000;
+const BUDGET_PER_TOKEN_US: u64 = 50_000;
 /// A job is slow if the one before it took this much CPU time,
 const SLOW_US: u64 = 10_000;
 /// or if it is the first, and has more grammar to compile or more tokens to replay than this.

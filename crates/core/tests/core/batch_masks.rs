@@ -116,13 +116,13 @@ fn a_step_waits_two_milliseconds_for_a_mask_that_was_quick_and_then_no_more() {
 fn a_grammar_past_its_budget_fails_its_request_and_says_why() {
     let mut rig = Rig::new(64);
     rig.add(constrained(steady(1, vec![1; 3], 50)));
-    for cpu_us in [2_000_000, 20_000, 20_001] {
+    for cpu_us in [2_000_000, 50_000, 50_001] {
         assert!(rig.failed.is_empty());
         rig.answer(1, cpu_us);
         rig.run_step();
         assert!(rig.jobs.iter().all(|job| job.is_slow));
     }
-    assert!(rig.failed[0].kind == FailKind::BadTicket && rig.failed[0].detail.contains("2040 ms of CPU time for 2 tokens"));
+    assert!(rig.failed[0].kind == FailKind::BadTicket && rig.failed[0].detail.contains("2100 ms of CPU time for 2 tokens"));
     assert!(rig.batch.is_idle());
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The state of a sequence is a function of its tokens, so a node that takes it over builds the same state from the ticket.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
 use millrace_checkpoint::{Grammars, TextCodec};
@@ -56,8 +56,9 @@ pub(crate) struct Processor {
     output: Vec<TokenId>,
     /// Occurrences in the output.
     counts: BTreeMap<TokenId, u32>,
-    /// Tokens of the prompt and the output, for the repetition penalty.
-    seen: BTreeSet<TokenId>,
+    /// Tokens of the prompt and the output, for the repetition penalty. One bit each, because the first step of a sequence takes in
+    /// its whole prompt, and the prefix cache lets many long ones start in one step.
+    seen: Vec<u64>,
     /// Only if the rows come without masks.
     grammar: Option<Grammar>,
     thinking: Thinking,
@@ -114,7 +115,7 @@ impl Processor {
     fn advance<'a>(&mut self, row: &RowOptions, new_tokens: &'a [TokenId], vocab: &Vocabulary) -> &'a [TokenId] {
         let (options, mut output) = (&row.options.logits, new_tokens);
         if options.repetition_penalty.is_some() {
-            self.seen.extend(output);
+            output.iter().for_each(|&token| self.see(token));
         }
         if !std::mem::replace(&mut self.started, true) {
             output = output.get(row.prompt_tokens..).unwrap_or_default();
@@ -128,6 +129,14 @@ impl Processor {
             }
         }
         output
+    }
+
+    fn see(&mut self, token: TokenId) {
+        let word = token as usize / 64;
+        if word >= self.seen.len() {
+            self.seen.resize(word + 1, 0);
+        }
+        self.seen[word] |= 1 << (token % 64);
     }
 
     fn grammar_mask(&mut self, lark: &str, output: &[TokenId], vocab: &Vocabulary) -> Result<TokenMask, String> {
@@ -156,7 +165,12 @@ impl Processor {
     fn penalize(&self, options: &LogitsOptions, logits: &mut [f32]) {
         if let Some(penalty) = options.repetition_penalty {
             let penalized = |logit: f32| if logit > 0.0 { logit / penalty } else { logit * penalty };
-            self.seen.iter().for_each(|&token| change(logits, token, penalized));
+            for (first, mut word) in (0..).step_by(64).zip(self.seen.iter().copied()) {
+                while word != 0 {
+                    change(logits, first + word.trailing_zeros(), penalized);
+                    word &= word - 1;
+                }
+            }
         }
         if options.frequency_penalty != 0.0 || options.presence_penalty != 0.0 {
             for (&token, &count) in &self.counts {

@@ -22,6 +22,7 @@ mod e2e {
     mod golden;
     mod handover;
     mod identity;
+    mod isolation;
     mod kv_port;
     mod leader;
     mod liveness;
