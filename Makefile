@@ -9,7 +9,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
 .PHONY: programs test-programs docs dist install images test-kubernetes test-observability bench-tracing bench-sweep audit
-.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-load bench-routing cached gpu-check clean clean-cache
+.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-isolation bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
 named_model := $(or $(MODEL),$(MILLRACE_MODEL))
@@ -223,6 +223,9 @@ $(peers_python):
 
 bench-speculation: programs ## measure speculative decoding against plain decoding with SmolLM2-1.7B (SPECULATION_ARGS=...; fetches 3.4 GB once)
 	python3 -B tests/load/speculation.py --bin "$(bin)" $(SPECULATION_ARGS)
+
+bench-isolation: programs ## one tenant's gaps between tokens while another does the worst that the limits allow (ISOLATION_ARGS=...)
+	python3 -B tests/load/isolation.py --bin "$(bin)" $(ISOLATION_ARGS)
 
 bench-load: ## the load harness itself: its figures against known delays, and its own ceiling; PEERS=1: against AIPerf, vLLM's client and hey, too (a quiet machine; no cluster)
 	cargo build --release --bin millload
