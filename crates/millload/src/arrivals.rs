@@ -11,12 +11,12 @@ use super::rng::{Draws, Stream};
 /// How requests arrive.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Arrivals {
-    /// At equal distances.
+    /// At a constant rate.
     Constant {
         /// Requests a second.
         rate: f64,
     },
-    /// Independently of each other.
+    /// A Poisson process.
     Poisson {
         /// Requests a second.
         rate: f64,

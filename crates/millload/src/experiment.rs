@@ -30,15 +30,15 @@ fn good_share(summary: &Summary) -> f64 {
 }
 
 const COLUMNS: [Column; 9] = [
-    ("reused", |s| s.reuse.as_ref().map_or(f64::NAN, |reuse| reuse.measured), percent),
-    ("of possible", |s| s.reuse.as_ref().map_or(f64::NAN, |reuse| reuse.infinite), percent),
+    ("cache hits", |s| s.reuse.as_ref().map_or(f64::NAN, |reuse| reuse.measured), percent),
+    ("possible", |s| s.reuse.as_ref().map_or(f64::NAN, |reuse| reuse.infinite), percent),
     ("TTFT mean, ms", |s| s.mean_ms("ttft"), ms),
     ("TTFT p50, ms", |s| s.times.get("ttft").and_then(super::figures::Dist::p50).unwrap_or(f64::NAN), ms),
     ("TPOT mean, ms", |s| s.mean_ms("tpot"), ms),
     ("E2E mean, ms", |s| s.mean_ms("e2e"), ms),
-    ("good", good_share, percent),
+    ("met SLO", good_share, percent),
     ("goodput/s", |s| s.goodput.iter().map(|g| g.per_s).sum(), ms),
-    ("not whole", |s| (s.counted - s.ok) as f64, |n| n.to_string()),
+    ("failed", |s| (s.counted - s.ok) as f64, |n| n.to_string()),
 ];
 
 impl Ran {
@@ -64,7 +64,7 @@ impl Ran {
 #[must_use]
 pub fn table(plan: &str, ran: &[Ran]) -> String {
     let heads = COLUMNS.map(|(head, ..)| head).join(" | ");
-    let mut out = format!("| {plan}, placed by | {heads} |\n|---|{}", "---:|".repeat(COLUMNS.len()));
+    let mut out = format!("| {plan}, routed by | {heads} |\n|---|{}", "---:|".repeat(COLUMNS.len()));
     for ran in ran {
         let _ = write!(out, "\n| {} |", ran.rule);
         for column in &COLUMNS {

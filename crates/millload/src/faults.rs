@@ -161,7 +161,7 @@ impl Site {
             }
         };
         let running = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true).output();
-        let output = tokio::time::timeout(COMMAND_WAIT_MAX, running).await.context("no end in a minute")??;
+        let output = tokio::time::timeout(COMMAND_WAIT_MAX, running).await.context("timed out after a minute")??;
         ensure!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
         Ok(())
     }

@@ -13,6 +13,7 @@ pub mod command;
 pub mod compare;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
+mod describe;
 pub mod experiment;
 pub mod faults;
 pub mod figures;

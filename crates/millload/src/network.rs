@@ -75,7 +75,10 @@ pub async fn cut(pid: u64, how: Cut) -> Result<()> {
     ensure!(ours == theirs, "the process lives in another network namespace");
     let rules = ip(&["rule", "list"]).await?;
     let rules = String::from_utf8_lossy(&rules.stdout);
-    ensure!(!rules.lines().any(|rule| rule.starts_with("0:")), "cuts need a network namespace of the cluster's own: {RECIPE}");
+    ensure!(
+        !rules.lines().any(|rule| rule.starts_with("0:")),
+        "network partitions need a network namespace of the cluster's own: {RECIPE}"
+    );
     let ports = udp_ports(pid)?;
     ensure!(!ports.is_empty(), "process {pid} has no UDP port");
     for port in ports {
@@ -91,7 +94,7 @@ pub async fn cut(pid: u64, how: Cut) -> Result<()> {
 /// # Errors
 /// There was none.
 pub async fn heal() -> Result<()> {
-    ip(&["rule", "del", "pref", CUT_PREFERENCE]).await.context("nothing is cut")?;
+    ip(&["rule", "del", "pref", CUT_PREFERENCE]).await.context("no network partition is active")?;
     // One rule goes at a time.
     while ip(&["rule", "del", "pref", CUT_PREFERENCE]).await.is_ok() {}
     Ok(())
@@ -102,7 +105,7 @@ pub async fn heal() -> Result<()> {
 /// # Errors
 /// This is not a namespace of [`run_inside`], or the kernel has no token bucket.
 pub async fn shape(gbit: u32) -> Result<()> {
-    ensure!(inside(), "links are slowed down only in a network namespace, and none can be had here");
+    ensure!(inside(), "links are slowed down only in a network namespace, and none can be created here");
     let rate = format!("{gbit}gbit");
     let bucket = ["qdisc", "replace", "dev", "lo", "root", "tbf", "rate", &rate, "burst", "256kb", "latency", "20ms"];
     run("tc", &bucket).await.map(drop)

@@ -235,14 +235,14 @@ impl Plan {
         ensure!(header.requests == self.requests.len(), "{} requests announced, {} found", header.requests, self.requests.len());
         ensure!(self.requests.len() <= REQUESTS_MAX, "{} requests, the limit is {REQUESTS_MAX}", self.requests.len());
         ensure!(low < high, "vocabulary {low}..{high} is empty");
-        ensure!(header.block_tokens > 0, "blocks of no tokens");
+        ensure!(header.block_tokens > 0, "the block size is 0");
         let mut last = HashMap::new();
         for (at, request) in self.requests.iter().enumerate() {
-            ensure!(request.i as usize == at, "request {} stands in place {at}", request.i);
+            ensure!(request.i as usize == at, "request {} is at position {at}", request.i);
             ensure!(usize::from(request.class) < header.classes.len(), "request {at}: no class {}", request.class);
             let tokens = request.prompt_tokens();
             ensure!(tokens > 0 && tokens <= PROMPT_TOKENS_MAX, "request {at}: a prompt of {tokens} tokens");
-            ensure!(request.out > 0, "request {at}: no answer is asked for");
+            ensure!(request.out > 0, "request {at}: the output length is 0");
             if let Some(session) = request.session {
                 let before = last.insert(session, request.turn);
                 let expected = before.map_or(0, |turn| turn + 1);

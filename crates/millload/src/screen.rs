@@ -45,7 +45,7 @@ fn line(live: &Live, elapsed: Duration) -> String {
     let (planned, ended, failed) = (live.planned.load(Relaxed), live.ended.load(Relaxed), live.failed.load(Relaxed));
     let ttft = ms(middle(live.recent().iter().filter_map(|r| r.ttft_ms)));
     format!(
-        "{:>6.0} s  {ended}/{planned} ended, {} under way, {failed} not whole, recent TTFT {ttft} ms",
+        "{:>6.0} s  {ended}/{planned} ended, {} in flight, {failed} failed, recent TTFT {ttft} ms",
         elapsed.as_secs_f64(),
         live.in_flight()
     )
@@ -63,7 +63,7 @@ fn lines(live: &Live, elapsed: Duration) -> Vec<String> {
     vec![
         format!("{}{}  {ended}/{planned}  {seconds:.0} s", "█".repeat(filled), "░".repeat(CELLS - filled)),
         format!(
-            "{:.1} requests/s, {:.0} tokens/s, {} under way, {} not whole, reused {}",
+            "{:.1} requests/s, {:.0} tokens/s, {} in flight, {} failed, cache hits {}",
             ended as f64 / seconds,
             live.output_tokens.load(Relaxed) as f64 / seconds,
             live.in_flight(),
@@ -71,7 +71,7 @@ fn lines(live: &Live, elapsed: Duration) -> Vec<String> {
             percent(cached as f64 / prompt as f64)
         ),
         format!(
-            "last 10 s: TTFT {} ms (worst {}), TPOT {} ms, own lag {} ms",
+            "last 10 s: TTFT {} ms (worst {}), TPOT {} ms, client lag {} ms",
             ms(middle(now().filter_map(|r| r.ttft_ms))),
             worst(&mut now().filter_map(|r| r.ttft_ms)),
             ms(middle(now().filter_map(|r| r.tpot_ms))),

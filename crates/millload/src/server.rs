@@ -42,13 +42,13 @@ pub struct Script {
     /// Requests that are computed at a time; others wait. Without a limit when absent
     #[arg(long)]
     pub slots: Option<usize>,
-    /// Every so-manyth request is refused with 429
+    /// Refuse every Nth request with 429
     #[arg(long, value_name = "N")]
     pub refuse_every: Option<u64>,
-    /// Every so-manyth answer ends without its end after two tokens
+    /// Cut off every Nth response after two tokens
     #[arg(long, value_name = "N")]
     pub cut_every: Option<u64>,
-    /// Every so-manyth answer carries an error after two tokens
+    /// Fail every Nth response after two tokens
     #[arg(long, value_name = "N")]
     pub error_every: Option<u64>,
     /// The share of prompts that is said to be cached

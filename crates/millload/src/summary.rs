@@ -134,14 +134,14 @@ impl Phases {
     #[must_use]
     pub fn parts(&self) -> [(&'static str, f64); 8] {
         [
-            ("late here", self.lag),
+            ("client lag", self.lag),
             ("connect", self.connect),
-            ("front", self.front),
+            ("proxy", self.front),
             ("gateway", self.gateway),
-            ("links", self.links),
+            ("network", self.links),
             ("queue", self.queue),
-            ("compute", self.compute),
-            ("outside", self.outside),
+            ("prefill", self.compute),
+            ("other", self.outside),
         ]
     }
 }
@@ -293,7 +293,7 @@ fn validity(about: &About, times: &BTreeMap<String, Dist>) -> Validity {
         return Validity::Valid;
     }
     Validity::Invalid(format!(
-        "requests left {worst:.2} ms late (99th percentile, or the worst of few); {allowed:.2} ms is allowed"
+        "requests were sent {worst:.2} ms late (99th percentile, or the worst of few); {allowed:.2} ms is allowed"
     ))
 }
 

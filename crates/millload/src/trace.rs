@@ -9,7 +9,9 @@ use clap::Args;
 use millrace_files::json::{self, Lenient};
 use millrace_files::warn;
 use serde::Deserialize;
+use serde_json::Value;
 
+use super::describe::factor;
 use super::plan::{Class, Plan, Planned, Role, Slo};
 use super::workload::{Common, Maker, file_name};
 
@@ -21,10 +23,10 @@ pub struct TraceArgs {
     /// Tokens that an id stands for in the trace
     #[arg(long, default_value_t = 512)]
     pub trace_block: u32,
-    /// Answers are so many times as long as recorded; as the blocks when absent
+    /// Factor for output lengths; by default that of the prompts, --block-tokens / --trace-block
     #[arg(long)]
     pub output_scale: Option<f64>,
-    /// Turns of a session wait for the answer before them and its recorded delay, instead of their recorded time
+    /// Turns of a session wait for the previous response and its recorded delay, instead of their recorded time
     #[arg(long)]
     pub by_session: bool,
     /// What holds for every workload
@@ -60,7 +62,7 @@ struct RawRow {
     input_length: Lenient<u64>,
     output_length: Lenient<u64>,
     hash_ids: Vec<Lenient<u64>>,
-    session: Option<Lenient<u32>>,
+    session: Option<Value>,
     delay_ms: Option<Lenient<f64>>,
     cls: Option<String>,
 }
@@ -76,11 +78,24 @@ impl TryFrom<RawRow> for TraceRow {
             input_length: raw.input_length.0,
             output_length: raw.output_length.0,
             hash_ids: raw.hash_ids.into_iter().map(|id| id.0).collect(),
-            session: raw.session.map(|session| session.0),
+            session: raw.session.as_ref().map(session_number).transpose()?,
             delay_ms: raw.delay_ms.map_or(0.0, |delay| delay.0),
             cls: raw.cls,
         })
     }
+}
+
+/// A session's own number, or a hash of its name.
+fn session_number(session: &Value) -> Result<u32> {
+    if let Ok(Lenient(number)) = Lenient::deserialize(session) {
+        return Ok(number);
+    }
+    ensure!(session.is_string() || session.is_number(), "session {session:.40} is neither a number nor a string");
+    Ok(u32::from_le_bytes(*blake3::hash(session_name(session).as_bytes()).as_bytes().first_chunk().expect("32 bytes")))
+}
+
+fn session_name(session: &Value) -> String {
+    Lenient::<u32>::deserialize(session).map_or_else(|_| session.to_string(), |number| number.0.to_string())
 }
 
 /// Reads a trace, at most `rows_max` rows of it.
@@ -93,7 +108,24 @@ pub fn read(path: &Path, rows_max: usize) -> Result<Vec<TraceRow>> {
 
 /// The rows with their line numbers.
 fn read_numbered(path: &Path, rows_max: usize) -> Result<Vec<(usize, TraceRow)>, millrace_files::Error> {
-    json::lines(path)?.take(rows_max).map(|line| line.and_then(|line| Ok((line.number, json::record(path, &line)?)))).collect()
+    #[derive(Deserialize)]
+    struct Named {
+        session: Option<Value>,
+    }
+    let (mut rows, mut names) = (Vec::new(), HashMap::new());
+    for line in json::lines(path)?.take(rows_max) {
+        let line = line?;
+        let mut row: TraceRow = json::record(path, &line)?;
+        if let Some(number) = &mut row.session {
+            // Two names may have one hash.
+            let name = json::record::<Named>(path, &line)?.session.as_ref().map(session_name);
+            while *names.entry(*number).or_insert_with(|| name.clone()) != name {
+                *number = number.wrapping_add(1);
+            }
+        }
+        rows.push((line.number, row));
+    }
+    Ok(rows)
 }
 
 /// Tokens of a row's prompt at `block_tokens` for each id: every block whole but the last, which keeps its share.
@@ -121,6 +153,7 @@ pub fn plan(args: &TraceArgs) -> Result<Plan> {
     let mut maker = Maker::new(common, what)?;
     let classes = classes(&mut maker.header.classes, common, &rows);
     let output_scale = args.output_scale.unwrap_or(f64::from(common.block_tokens) / f64::from(args.trace_block));
+    warn_of_scaling(args, output_scale);
     let mut requests: Vec<(usize, Planned)> = Vec::with_capacity(rows.len());
     // Of each session: its arrival, its last turn, and how long after the arrival that is due.
     let mut sessions: HashMap<u32, (usize, u32, u64)> = HashMap::new();
@@ -151,6 +184,15 @@ pub fn plan(args: &TraceArgs) -> Result<Plan> {
     let firsts = first_times.len();
     let arrivals = maker.arrivals(Some(first_times))?;
     maker.finish(&arrivals, firsts, requests)
+}
+
+fn warn_of_scaling(args: &TraceArgs, output_scale: f64) {
+    let (sent, recorded) = (args.common.block_tokens, args.trace_block);
+    if sent != recorded {
+        let (prompts, outputs) = (factor(f64::from(sent) / f64::from(recorded)), factor(output_scale));
+        let scaled = format!("prompt lengths are scaled by {prompts} and output lengths by {outputs}");
+        warn(&args.file, format!("{scaled}; pass --block-tokens {recorded} to keep the recorded lengths"));
+    }
 }
 
 /// The classes of the rows, by name; those that the command line does not name have no objective of their own.

@@ -18,19 +18,19 @@ use super::trace::{self, TraceArgs};
 /// What holds for every workload.
 #[derive(Args, Clone, Debug)]
 pub struct Common {
-    /// Where all randomness comes from
+    /// Random seed
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Requests; a trace takes its first so many rows, all when absent
+    /// Number of requests; of a trace, its first ones, and by default all
     #[arg(long)]
     pub requests: Option<usize>,
     /// How requests (or first turns of sessions) arrive; `trace` takes the trace's own times, or those of --shape
     #[arg(long, value_enum)]
     pub arrivals: Option<ArrivalKind>,
-    /// Requests (or sessions) a second
+    /// Requests (or sessions) per second
     #[arg(long, default_value_t = 1.0)]
     pub rate: f64,
-    /// Standard deviation of gaps over their mean, for `gamma`
+    /// Coefficient of variation of inter-arrival times, for `gamma`
     #[arg(long, default_value_t = 2.0)]
     pub cv: f64,
     /// Users of a closed loop
@@ -48,19 +48,19 @@ pub struct Common {
     /// Token ids of prompts
     #[arg(long, default_value = "1000..30000")]
     pub vocabulary: String,
-    /// Tokens of a block, as the server has it; a trace sends so many for each of its ids
+    /// The server's KV block size. A trace sends this many tokens per hash id, which scales its lengths unless it equals --trace-block
     #[arg(long, default_value_t = 16)]
     pub block_tokens: u32,
-    /// What answers later turns contain
+    /// Which earlier outputs later turns contain
     #[arg(long, value_enum, default_value = "real")]
     pub answers: Answers,
-    /// A kind of request: NAME:SHARE:ttft=500ms,tpot=50ms; may be repeated. Traces with `cls` take the objective by name
+    /// A kind of request: NAME:SHARE:ttft=500ms,tpot=50ms; may be repeated. Traces with `cls` take the SLO by name
     #[arg(long = "class", value_parser = parse_class, value_name = "NAME:SHARE:SLO")]
     pub classes: Vec<ClassShare>,
-    /// Prompts are cut to so many tokens; sessions end before they would be longer
+    /// Maximum prompt tokens; sessions end before they would be longer
     #[arg(long, default_value_t = 1_000_000)]
     pub prompt_max: u32,
-    /// Answers are cut to so many tokens
+    /// Maximum output tokens
     #[arg(long, default_value_t = 100_000)]
     pub output_max: u32,
 }
@@ -68,9 +68,9 @@ pub struct Common {
 /// How requests arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ArrivalKind {
-    /// At equal distances
+    /// At a constant rate
     Constant,
-    /// Independently of each other
+    /// A Poisson process
     Poisson,
     /// In bursts, see --cv
     Gamma,
@@ -78,7 +78,7 @@ pub enum ArrivalKind {
     Trace,
     /// As a ServeGen client's windows say, see --shape
     Windows,
-    /// Each user sends when its answer is there: not a latency test
+    /// Closed loop: each user sends after the last response. Not a latency test
     Closed,
 }
 
@@ -107,10 +107,10 @@ pub enum Workload {
         /// Tokens of a prompt: N, N..M or ~MEDIAN:SIGMA
         #[arg(long, default_value = "512")]
         prompt: Lengths,
-        /// Tokens of an answer
+        /// Output tokens
         #[arg(long, default_value = "64")]
         output: Lengths,
-        /// Take both from the rows of an Azure, BurstGPT or Vidur CSV instead
+        /// Take both from an Azure, BurstGPT or Vidur CSV instead
         #[arg(long, value_name = "FILE")]
         lengths: Option<PathBuf>,
         /// What holds for every workload
@@ -122,16 +122,16 @@ pub enum Workload {
         /// Groups
         #[arg(long, default_value_t = 16)]
         groups: u32,
-        /// Group n is asked in proportion to n^-ZIPF
+        /// Group n's popularity is proportional to n^-ZIPF
         #[arg(long, default_value_t = 1.0)]
         zipf: f64,
         /// Tokens that a group shares
         #[arg(long, default_value = "512")]
         prefix: Lengths,
-        /// Tokens of a request's own
+        /// Prompt tokens after the shared prefix
         #[arg(long, default_value = "64")]
         prompt: Lengths,
-        /// Tokens of an answer
+        /// Output tokens
         #[arg(long, default_value = "64")]
         output: Lengths,
         /// What holds for every workload
@@ -161,10 +161,10 @@ pub struct SessionArgs {
     /// New tokens of each turn
     #[arg(long)]
     pub prompt: Option<Lengths>,
-    /// Tokens of an answer
+    /// Output tokens
     #[arg(long)]
     pub output: Option<Lengths>,
-    /// Milliseconds between an answer and the next turn
+    /// Milliseconds between a response and the next turn
     #[arg(long)]
     pub think_ms: Option<Lengths>,
     /// What holds for every workload

@@ -13,7 +13,7 @@ use super::pool::Target;
 use crate::plan::{Answers, Plan, Planned, Role};
 use crate::rng::{mix, prf};
 
-/// Which API is asked.
+/// The API to call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Api {
     /// `/v1/completions` with token ids: lengths and sharing are exact

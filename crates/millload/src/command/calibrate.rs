@@ -20,7 +20,7 @@ use crate::workload::Workload;
 /// What to serve.
 #[derive(Args, Debug)]
 pub struct ServeArgs {
-    /// Where; port 0 takes a free one
+    /// Listen address; port 0 picks a free port
     #[arg(long, default_value = "127.0.0.1:8090")]
     listen: SocketAddr,
     /// Stop when standard input ends
@@ -173,16 +173,16 @@ fn case(name: &str, script: &[&str], plan: &str, truths: &[Truth]) -> Result<boo
 /// What to drive to its limit.
 #[derive(Args, Debug)]
 pub struct CeilingArgs {
-    /// Rates to try, requests a second
+    /// Rates to try, in requests per second
     #[arg(long, value_delimiter = ',', default_value = "1000,2000,5000,10000,15000,20000")]
     rates: Vec<u32>,
-    /// Seconds of each
+    /// Seconds at each rate
     #[arg(long, default_value_t = 5)]
     seconds: u32,
     /// Generator threads
     #[arg(long, default_value_t = 1)]
     threads: u32,
-    /// Tokens of each answer
+    /// Output tokens per request
     #[arg(long, default_value_t = 4)]
     output: u32,
 }

@@ -15,11 +15,11 @@ use crate::report::text::{ms, verdict};
 #[derive(Args, Debug)]
 #[command(after_help = "Exit code 0: nothing is worse. 1: something is. 2: they cannot be compared.")]
 pub struct CompareArgs {
-    /// Results before
+    /// Baseline results
     a: PathBuf,
-    /// Results after
+    /// New results
     b: PathBuf,
-    /// A change for the worse that is forgiven, in per cent
+    /// Tolerated regression, in percent
     #[arg(long, default_value_t = 0.0)]
     tolerance: f64,
     /// JSON instead of a table

@@ -42,7 +42,7 @@ pub struct SendArgs {
     /// The model's name; the server's first when absent
     #[arg(long)]
     pub model: Option<String>,
-    /// Which API is asked
+    /// The API to call
     #[arg(long, value_enum, default_value = "completions")]
     pub api: Api,
     /// API key
@@ -57,28 +57,28 @@ pub struct SendArgs {
     /// Generator threads
     #[arg(long, default_value_t = 1)]
     pub threads: u32,
-    /// Seconds for one request
+    /// Request timeout, in seconds
     #[arg(long, default_value_t = 600.0)]
     pub timeout: f64,
-    /// Requests under way at a time; one more is not sent and counts as failed
+    /// Maximum requests in flight; one more is not sent and counts as failed
     #[arg(long, default_value_t = 10_000)]
     pub in_flight_max: usize,
-    /// Ask each request on a connection of its own: for servers that close a connection after an answer without saying so
+    /// Open a new connection for each request, for servers that close connections without notice
     #[arg(long)]
     pub fresh_connections: bool,
-    /// What users expect, for classes without an objective of their own: ttft=500ms,tpot=50ms
+    /// The SLO, for classes without their own: ttft=500ms,tpot=50ms
     #[arg(long, value_parser = Slo::parse, default_value = "")]
     pub slo: Slo,
     /// Blocks of all the cluster's caches together, to predict an LRU cache of that size
     #[arg(long, value_name = "BLOCKS")]
     pub cache_blocks: Option<usize>,
-    /// Seconds at the start that do not count
+    /// Warm-up seconds, which are left out of the results
     #[arg(long, default_value_t = 0.0)]
     pub warm_up: f64,
-    /// Seconds that requests under way have when the run is interrupted
+    /// Grace period for requests in flight when the run is interrupted, in seconds
     #[arg(long, default_value_t = 5.0)]
     pub grace: f64,
-    /// Show nothing while the run lasts
+    /// Show no progress
     #[arg(long)]
     pub quiet: bool,
     /// Serve the run's counters to Prometheus at this address
@@ -234,7 +234,7 @@ async fn generate(
     tokio::pin!(deadline);
     let ran = loop {
         tokio::select! {
-            ran = &mut ended => break ran.context("the generator ended without a word")?,
+            ran = &mut ended => break ran.context("the load generator ended without a result")?,
             () = &mut screen => {}
             () = &mut deadline => {
                 let _ = stopper.send(Stop::Abort);
@@ -246,7 +246,7 @@ async fn generate(
                 interrupted = true;
                 let _ = stopper.send(Stop::Drain);
                 deadline.as_mut().reset(tokio::time::Instant::now() + left);
-                eprintln!("interrupted: nothing more is sent; what is under way has {} s", left.as_secs_f64());
+                eprintln!("interrupted: nothing more is sent; requests in flight have {} s", left.as_secs_f64());
             }
         }
     };

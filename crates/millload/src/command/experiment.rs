@@ -19,7 +19,7 @@ use crate::summary::Validity;
 /// What to try.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Example:\n  millload experiment conversation.jsonl toolagent.jsonl --weights model.gguf --rules auto,split,whole --rounds 3 --slo ttft=2s\nExit code 1: the judged rule is worse than another, beyond the tolerance and beyond doubt."
+    after_help = "Example:\n  millload experiment conversation.jsonl toolagent.jsonl --weights model.gguf --rules auto,split,whole --rounds 3 --slo ttft=2s\nExit code 1: the judged policy is significantly worse than another, by more than the tolerance."
 )]
 pub struct ExperimentArgs {
     /// The plans
@@ -28,22 +28,22 @@ pub struct ExperimentArgs {
     /// Model directory or GGUF file
     #[arg(long, env = "MILLRACE_MODEL", value_name = "PATH")]
     weights: PathBuf,
-    /// Rules of `millctl local up --route`
+    /// Routing policies, as in `millctl local up --route`
     #[arg(long, value_delimiter = ',', default_value = "auto,cache,round-robin,least-loaded,split,whole")]
     rules: Vec<String>,
-    /// How often each rule runs each plan
+    /// Runs of each plan with each policy
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// More arguments for `millctl local up`
     #[arg(long, default_value = "--prefill 2 --decode 2", allow_hyphen_values = true, value_name = "ARGUMENTS")]
     up: String,
-    /// The rule that must not be worse than the others
+    /// The policy that must not be worse than the others
     #[arg(long, default_value = "auto")]
     judge: String,
-    /// How much worse it may be, in per cent
+    /// Tolerated regression, in percent
     #[arg(long, default_value_t = 2.0)]
     tolerance: f64,
-    /// Due times are divided by this
+    /// Speed-up factor for arrival times
     #[arg(long, default_value_t = 1.0)]
     speed: f64,
     /// Folder of the results: one for each plan, rule and round
@@ -88,7 +88,7 @@ fn rounds(args: &ExperimentArgs, plan: &Arc<Plan>, name: &str) -> Result<Vec<Ran
     for round in 0..args.rounds {
         for turn in 0..ran.len() {
             let one = &mut ran[(turn + round as usize) % args.rules.len()];
-            let results = run(args, plan, &one.rule).with_context(|| format!("{name}, placed by {}", one.rule))?;
+            let results = run(args, plan, &one.rule).with_context(|| format!("{name}, routed by {}", one.rule))?;
             results.save(&args.out.join(name).join(format!("{}-{}", one.rule, round + 1)))?;
             let summary = &results.summary;
             let (good, n) = summary.attained();
@@ -118,7 +118,7 @@ fn run(args: &ExperimentArgs, plan: &Arc<Plan>, rule: &str) -> Result<Results> {
 /// Says how the judged rule stands against each other one; true when it is worse than any.
 fn judge(args: &ExperimentArgs, ran: &[Ran]) -> bool {
     let Some(judged) = ran.iter().find(|ran| ran.rule == args.judge) else {
-        println!("{} is not among the rules: nothing is judged", args.judge);
+        println!("{} is not among --rules, so there is no verdict", args.judge);
         return false;
     };
     let mut any = false;

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
-/// Measures a serving cluster under load, from the moment each request was due.
+/// Load generator for LLM servers. Measures latency from each request's scheduled send time.
 #[derive(Parser, Debug)]
 #[command(name = "millload", version)]
 pub struct Arguments {
@@ -28,21 +28,21 @@ enum Command {
     Plan(plan::PlanArgs),
     /// Run a plan and report
     Run(Box<run::RunArgs>),
-    /// Make figures anew from results, or of the parts of a run together
+    /// Recompute a report from results, or merge the parts of a run
     Report(run::ReportArgs),
-    /// Is B better than A? Pairs requests of the same plan
+    /// Compare two runs of one plan, request by request
     Compare(compare::CompareArgs),
-    /// Which way of placing is better? Runs plans on fresh local clusters
+    /// Compare routing policies on fresh local clusters
     Experiment(Box<experiment::ExperimentArgs>),
-    /// Find the highest rate that meets an objective
+    /// Find the highest rate that meets an SLO
     Search(Box<search::SearchArgs>),
     /// Measure several rates
     Sweep(Box<search::SweepArgs>),
-    /// Serve answers with known delays
+    /// Run a mock server with known delays
     Serve(calibrate::ServeArgs),
-    /// Hold the figures against known delays
+    /// Check the measurements against a mock server with known delays
     Check(calibrate::CheckArgs),
-    /// Find the generator's own limit
+    /// Find the highest rate that this load generator can send
     Ceiling(calibrate::CeilingArgs),
 }
 

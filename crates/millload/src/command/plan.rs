@@ -19,7 +19,7 @@ use crate::workload::Workload;
     after_help = "Example:\n  millload plan -o p.jsonl trace conversation.jsonl --block-tokens 16 --requests 500 --speed 4\n  millload plan verify p.jsonl --against conversation.jsonl"
 )]
 pub struct PlanArgs {
-    /// Where the plan goes
+    /// Output file
     #[arg(short, long, default_value = "plan.jsonl", value_name = "FILE")]
     out: PathBuf,
     #[command(subcommand)]
@@ -28,7 +28,7 @@ pub struct PlanArgs {
 
 #[derive(Subcommand, Debug)]
 enum What {
-    /// Prove a plan's sharing and lengths
+    /// Verify a plan's prefix sharing and lengths
     Verify(VerifyArgs),
     #[command(flatten)]
     Make(Workload),
@@ -38,7 +38,7 @@ enum What {
 struct VerifyArgs {
     /// The plan
     plan: PathBuf,
-    /// The trace that it was made from: every row must have its length and its blocks
+    /// The trace that it was made from: every request must have its length and its blocks
     #[arg(long, value_name = "FILE")]
     against: Option<PathBuf>,
     /// Tokens that an id stands for in the trace
@@ -73,10 +73,10 @@ fn describe(plan: &Plan) {
     let output: u64 = requests.iter().map(|request| u64::from(request.out)).sum();
     let n = requests.len().max(1) as f64;
     println!("plan        {} (seed {})", plan.digest, plan.header.seed);
-    println!("workload    {}", terminal(&plan.header.workload));
-    println!("arrivals    {}; the last is due after {span_s:.1} s", terminal(&plan.header.arrivals));
-    println!("requests    {} ({} units)", requests.len(), plan.units().len());
-    println!("tokens      prompt {prompt} (mean {:.1}), answer {output} (mean {:.1})", prompt as f64 / n, output as f64 / n);
+    println!("workload    {}", terminal(&crate::describe::workload(&plan.header.workload)));
+    println!("arrivals    {}; the last is scheduled after {span_s:.1} s", terminal(&plan.header.arrivals));
+    println!("requests    {} ({} sessions or single requests)", requests.len(), plan.units().len());
+    println!("tokens      prompt {prompt} (mean {:.1}), output {output} (mean {:.1})", prompt as f64 / n, output as f64 / n);
 }
 
 fn check(args: &VerifyArgs) -> Result<Verdict> {
@@ -88,7 +88,7 @@ fn check(args: &VerifyArgs) -> Result<Verdict> {
         println!("            {} share some tokens more than planned, but no block", found.blurred);
     }
     for capacity in std::iter::once(None).chain(args.cache_blocks.iter().copied().map(Some)) {
-        let cache = capacity.map_or("that never forgets".to_owned(), |blocks| format!("of {blocks} blocks (LRU)"));
+        let cache = capacity.map_or("of unlimited size".to_owned(), |blocks| format!("of {blocks} blocks (LRU)"));
         println!("reuse       {:.4} of prompt tokens in one cache {cache}", reuse(&plan, capacity).share(&plan, |_| true));
     }
     if let Some(path) = &args.against {

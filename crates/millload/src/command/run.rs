@@ -28,7 +28,7 @@ pub struct RunArgs {
     /// A name for the report
     #[arg(long, default_value = "")]
     label: String,
-    /// Due times are divided by this
+    /// Speed-up factor for arrival times
     #[arg(long, default_value_t = 1.0)]
     speed: f64,
     /// Run only part N of M of the plan: N/M, from 1
@@ -37,16 +37,16 @@ pub struct RunArgs {
     /// Begin at this time, seconds since 1970: for several generators
     #[arg(long, value_name = "UNIX_SECONDS")]
     begin: Option<f64>,
-    /// What is done to the cluster and when, as text or a file with it
+    /// Faults to inject and their times, as text or a file
     #[arg(long, value_name = "TIMELINE")]
     faults: Option<String>,
     /// Folder of the local cluster (`millctl local up --dir`)
     #[arg(long, value_name = "DIR")]
     cluster: Option<PathBuf>,
-    /// The millctl for acts; the one beside this program when absent
+    /// The millctl that injects faults; the one beside this program when absent
     #[arg(long)]
     millctl: Option<PathBuf>,
-    /// Results of the same plan whose answers are right
+    /// Results of the same plan with reference outputs
     #[arg(long, value_name = "DIR")]
     golden: Option<PathBuf>,
     /// Do not fail for the generator's own lag
@@ -126,13 +126,13 @@ pub struct ReportArgs {
     /// Folder of the new results
     #[arg(short, long, value_name = "DIR")]
     out: PathBuf,
-    /// Another objective
+    /// A different SLO
     #[arg(long, value_parser = Slo::parse)]
     slo: Option<Slo>,
-    /// Seconds at the start that do not count
+    /// Warm-up seconds, which are left out of the results
     #[arg(long)]
     warm_up: Option<f64>,
-    /// Another size of cache
+    /// A different cache size, in blocks
     #[arg(long)]
     cache_blocks: Option<usize>,
 }

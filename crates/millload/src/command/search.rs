@@ -26,7 +26,7 @@ struct Common {
     /// Seconds of each point
     #[arg(long, default_value_t = 60.0)]
     seconds: f64,
-    /// Other tokens at each point, so that none finds the cache of the one before
+    /// Use different prompts at each rate, so that none hits the cache of the one before
     #[arg(long)]
     cold: bool,
     #[command(flatten)]
@@ -42,16 +42,16 @@ struct Common {
 pub struct SearchArgs {
     #[command(flatten)]
     common: Common,
-    /// The first rate, requests a second
+    /// The first rate, in requests per second
     #[arg(long, default_value_t = 1.0)]
     from: f64,
-    /// No rate above this
+    /// The highest rate to try
     #[arg(long, default_value_t = 10_000.0)]
     rate_max: f64,
-    /// The share of requests that must meet their objective
+    /// The share of requests that must meet their SLO
     #[arg(long, default_value_t = 0.9)]
     attain: f64,
-    /// Measurements at most
+    /// Maximum number of measurements
     #[arg(long, default_value_t = 12)]
     steps: u32,
 }
@@ -61,7 +61,7 @@ pub struct SearchArgs {
 pub struct SweepArgs {
     #[command(flatten)]
     common: Common,
-    /// Rates, requests a second
+    /// Rates, in requests per second
     #[arg(long, value_delimiter = ',', required = true)]
     rates: Vec<f64>,
 }
@@ -83,18 +83,18 @@ pub fn search(args: &SearchArgs) -> Result<Verdict> {
     let (passed, failed) = search.bracket();
     let point = |rate: f64| points.iter().find(|point| point.rate == rate);
     let Some(best) = point(passed) else {
-        println!("no rate that was measured met the objective");
+        println!("no rate that was measured met the SLO");
         return Ok(Verdict::Fails);
     };
     let (low, high) = best.interval;
     let beyond = failed.map_or("none failed".to_owned(), |rate| format!("{rate:.3}/s failed"));
     println!(
-        "best        {passed:.3} requests/s with {} within the objective (95 %: {}..{}); {beyond}",
+        "best        {passed:.3} requests/s with {} within the SLO (95 %: {}..{}); {beyond}",
         percent(best.share),
         percent(low),
         percent(high)
     );
-    println!("goodput     {:.3} good requests/s", best.goodput_per_s);
+    println!("goodput     {:.3} requests/s", best.goodput_per_s);
     if failed.and_then(point).is_some_and(|point| !point.valid) {
         println!("INVALID     the rate that failed may be the generator's limit, not the server's");
         return Ok(Verdict::Fails);
@@ -117,7 +117,7 @@ pub fn sweep(args: &SweepArgs) -> Result<Verdict> {
 fn open_plan(common: &Common) -> Result<Plan> {
     let plan = Plan::load(&common.plan)?;
     ensure!(plan.header.users.is_none(), "a closed loop has no rate");
-    ensure!(own_rate(&plan).is_some(), "a plan needs two due times to have a rate");
+    ensure!(own_rate(&plan).is_some(), "a plan needs two arrival times to have a rate");
     println!(
         "{:>10}{:>8}{:>10}{:>20}{:>12}{:>12}{:>12}",
         "rate/s", "n", "good", "95 % interval", "goodput/s", "TTFT ms", "TPOT ms"
@@ -184,13 +184,13 @@ fn page(points: &[Point]) -> String {
         points: points.iter().map(|point| (point.rate, value(point))).collect(),
         dots: false,
     };
-    let plot = |y, scale, series| Plot { x: "requests due a second", y, scale, series, marks: vec![], limits: vec![] }.draw();
+    let plot = |y, scale, series| Plot { x: "offered requests/s", y, scale, series, marks: vec![], limits: vec![] }.draw();
     let mut out = document_head("Goodput over rate") + "<h1>Goodput over rate</h1><div class=\"grid\">";
-    let goodput = vec![line("good a second", &|p| p.goodput_per_s), line("due a second", &|p| p.rate)];
+    let goodput = vec![line("goodput", &|p| p.goodput_per_s), line("scheduled/s", &|p| p.rate)];
     card(
         &mut out,
         "Goodput",
-        "Requests a second that met their objective, beside those that were due.",
+        "Requests per second that met their SLO, and the offered load.",
         &plot("requests/s", Scale::Linear, goodput),
     );
     let share = vec![
@@ -198,8 +198,8 @@ fn page(points: &[Point]) -> String {
         line("95 %, low", &|p| p.interval.0 * 100.0),
         line("95 %, high", &|p| p.interval.1 * 100.0),
     ];
-    card(&mut out, "Attainment", "Share within the objective, with its 95 % interval.", &plot("%", Scale::Linear, share));
+    card(&mut out, "Attainment", "SLO attainment, with its 95 % interval.", &plot("%", Scale::Linear, share));
     let times = vec![line("TTFT", &|p| p.ttft_ms), line("TPOT", &|p| p.tpot_ms)];
-    card(&mut out, "Times", "Medians, from the moment requests were due.", &plot("ms", Scale::Log, times));
+    card(&mut out, "Times", "Medians, from the scheduled send time.", &plot("ms", Scale::Log, times));
     out + "</div></main></body></html>\n"
 }

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::super::figures::PERCENTILES;
-use super::super::record::Record;
+use super::super::record::{Outcome, Record};
 use super::super::summary::{Phases, Summary, Validity, good};
 use super::Results;
 use super::svg::{Plot, Scale, Series, bars, escape};
@@ -19,7 +19,7 @@ const STYLE: &str = "
 main{max-width:1380px;margin:0 auto;padding:28px 20px 60px}h1{font-size:24px;margin:0 0 2px}h2{font-size:15px;margin:0 0 8px}
 p{margin:0 0 10px;color:var(--soft)}.grid{display:grid;grid-template-columns:repeat(auto-fit,minmax(min(100%,520px),1fr));gap:16px;margin-top:16px}
 .card{background:var(--card);border:1px solid var(--line);border-radius:10px;padding:14px 16px;min-width:0;overflow-x:auto}.wide{grid-column:1/-1}
-.tiles{display:grid;grid-template-columns:repeat(auto-fit,minmax(150px,1fr));gap:12px;margin-top:16px}.tile{background:var(--card);border:1px solid var(--line);border-radius:10px;padding:10px 14px}
+.tiles{display:grid;grid-template-columns:repeat(auto-fit,minmax(max(150px,22%),1fr));gap:12px;margin-top:16px}.tile{background:var(--card);border:1px solid var(--line);border-radius:10px;padding:10px 14px}
 .tile b{display:block;font-size:23px;font-variant-numeric:tabular-nums}.tile span{color:var(--soft);font-size:13px}
 .verdict{display:inline-block;margin-top:8px;padding:3px 12px;border-radius:99px;background:var(--c2);color:#fff;font-weight:600}.verdict.bad{background:var(--bad)}.verdict.soft{background:var(--soft)}
 table{border-collapse:collapse;width:100%;font-variant-numeric:tabular-nums}th,td{padding:4px 8px;text-align:right;border-bottom:1px solid var(--line)}th:first-child,td:first-child{text-align:left}th{color:var(--soft);font-weight:600}
@@ -34,7 +34,9 @@ svg polyline{fill:none;stroke-width:1.8}.line0{stroke:var(--c0)}.line1{stroke:va
 pub fn page(results: &Results) -> String {
     let (summary, records) = (&results.summary, counted(results));
     let about = &summary.about;
-    let title = if about.label.is_empty() { about.workload.clone() } else { about.label.clone() };
+    let workload = crate::describe::workload(&about.workload);
+    let kind = workload.split([':', ',']).next().unwrap_or_default();
+    let title = if about.label.is_empty() { format!("Load test: {kind}") } else { about.label.clone() };
     let mut out = document_head(&title);
     let class = match summary.validity {
         Validity::Invalid(_) => "bad",
@@ -45,7 +47,7 @@ pub fn page(results: &Results) -> String {
         out,
         "<h1>{}</h1><p>{} · {} · speed {} · {} at {} · plan {}</p>",
         escape(&title),
-        escape(&about.workload),
+        escape(&workload),
         escape(&about.arrivals),
         about.speed,
         escape(&about.model),
@@ -55,38 +57,28 @@ pub fn page(results: &Results) -> String {
     let _ = write!(out, "<div class=\"verdict {class}\">{}</div>", escape(&verdict(summary)));
     tiles(&mut out, summary);
     out.push_str("<div class=\"grid\">");
+    card(&mut out, "Time to first token", "Of each request, from its scheduled send time.", &scatter(summary, &records));
     card(
         &mut out,
-        "Time to the first token, request by request",
-        "From the moment the request was due.",
-        &scatter(summary, &records),
-    );
-    card(
-        &mut out,
-        "How many waited how long",
-        "Share of requests whose first token came within the time; due against sent shows what waiting in front of the door hides.",
+        "TTFT distribution",
+        "Cumulative share of requests. A gap between the curves is time spent waiting in the client.",
         &curves(&records),
     );
-    card(&mut out, "Between tokens", "Share of gaps between two chunks that were no longer.", &gap_curve(&records));
-    card(
-        &mut out,
-        "Load over time",
-        "Requests due, whole answers, and requests under way at the middle of each window.",
-        &load(&records),
-    );
+    card(&mut out, "Inter-token latency", "Cumulative share of the intervals between two chunks.", &gap_curve(&records));
+    card(&mut out, "Load over time", "Scheduled, completed and in-flight requests.", &load(&records));
     if summary.phases.is_some() {
         card(
             &mut out,
-            "Where the time to the first token went",
-            "Means, measured by the generator, the server's front and gateway, and its nodes; outside is what none of them saw.",
+            "TTFT breakdown",
+            "Means, measured by the client, the proxy, the gateway and the nodes. Other is the time that none of them saw.",
             &phases(summary),
         );
     }
     if summary.reuse.is_some() {
         card(
             &mut out,
-            "Prompt tokens reused",
-            "Measured, beside one cache for all that never forgets and one of the cluster's size.",
+            "Prefix cache hit rate",
+            "Measured, and predicted for one unlimited cache and for one of the cluster's size.",
             &reuse(summary),
         );
     }
@@ -124,15 +116,17 @@ fn tiles(out: &mut String, summary: &Summary) {
             tiles.push((format!("{} ms", ms(value)), format!("{title}, {what}")));
         }
     }
-    tiles.push((format!("{:.1}", summary.output_tokens_per_s), "answer tokens a second".into()));
-    tiles.push((format!("{:.2}", summary.requests_per_s), "whole answers a second".into()));
+    tiles.push((format!("{:.1}", summary.output_tokens_per_s), "output tokens/s".into()));
+    tiles.push((format!("{:.2}", summary.requests_per_s), "completed requests/s".into()));
     let (good, n) = summary.attained();
-    tiles.push((percent(good as f64 / n as f64), "of requests within their objective".into()));
+    tiles.push((percent(good as f64 / n as f64), "of requests met their SLO".into()));
     if let Some(reuse) = &summary.reuse {
-        tiles.push((percent(reuse.measured), format!("reused; {} possible", percent(reuse.infinite))));
+        tiles.push((percent(reuse.measured), format!("cache hit rate; {} possible", percent(reuse.infinite))));
     }
     let failed = summary.counted - summary.ok;
-    tiles.push((failed.to_string(), format!("of {} not whole", summary.counted)));
+    let unfinished = summary.errors.get(&Outcome::Unfinished.word());
+    let unfinished = unfinished.map(|n| format!("; {n} more interrupted")).unwrap_or_default();
+    tiles.push((failed.to_string(), format!("failed, of {} requests{unfinished}", summary.counted)));
     out.push_str("<div class=\"tiles\">");
     for (value, name) in tiles {
         let _ = write!(out, "<div class=\"tile\"><b>{}</b><span>{}</span></div>", escape(&value), escape(&name));
@@ -153,10 +147,10 @@ fn scatter(summary: &Summary, records: &[&Record]) -> String {
         points: records.iter().filter(|record| wanted(record)).map(|record| place(&record)).collect(),
         dots: true,
     };
-    let series = vec![of("within the objective", &is_good), of("missed or failed", &|record| !is_good(record))];
+    let series = vec![of("met the SLO", &is_good), of("missed or failed", &|record| !is_good(record))];
     let limits = about.slo.ttft_ms.or(about.classes.first().and_then(|class| class.slo.ttft_ms));
     let limits = limits.map(|limit| (limit, format!("{} ms", ms(limit)))).into_iter().collect();
-    Plot { x: "due, s", y: "TTFT, ms", scale: Scale::Log, series, marks: marks(summary), limits }.draw()
+    Plot { x: "scheduled send time, s", y: "TTFT, ms", scale: Scale::Log, series, marks: marks(summary), limits }.draw()
 }
 
 /// The share of values that are at most x.
@@ -170,19 +164,19 @@ fn cumulative(name: &str, values: impl Iterator<Item = f64>) -> Series {
 
 fn curves(records: &[&Record]) -> String {
     let series = vec![
-        cumulative("from due", records.iter().filter_map(|record| record.ttft_ms())),
-        cumulative("from sent", records.iter().filter_map(|record| record.ttft_sent_ms())),
+        cumulative("from scheduled time", records.iter().filter_map(|record| record.ttft_ms())),
+        cumulative("from send", records.iter().filter_map(|record| record.ttft_sent_ms())),
     ];
     Plot { x: "TTFT, ms", y: "requests, %", scale: Scale::Linear, series, marks: vec![], limits: vec![] }.draw()
 }
 
 fn gap_curve(records: &[&Record]) -> String {
     let gaps = records.iter().flat_map(|record| record.gaps_us.iter().map(|gap| f64::from(*gap) / 1e3));
-    let mut series = cumulative("gaps", gaps);
+    let mut series = cumulative("ITL", gaps);
     // The slowest thousandth would squeeze all others to the left; the table has the maximum.
     let kept = series.points.len() - series.points.len() / 1000;
     series.points.truncate(kept);
-    Plot { x: "ms", y: "gaps, %", scale: Scale::Linear, series: vec![series], marks: vec![], limits: vec![] }.draw()
+    Plot { x: "ms", y: "intervals, %", scale: Scale::Linear, series: vec![series], marks: vec![], limits: vec![] }.draw()
 }
 
 fn load(records: &[&Record]) -> String {
@@ -202,23 +196,23 @@ fn load(records: &[&Record]) -> String {
         let points = (0..WINDOWS).map(|at| ((at as f64 + 0.5) * width, f64::from(counts[at]) / per)).collect();
         Series { name: name.into(), points, dots: false }
     };
-    let series = vec![line("due a second", &due, width), line("whole a second", &ended, width), line("under way", &open, 1.0)];
+    let series = vec![line("scheduled/s", &due, width), line("completed/s", &ended, width), line("in flight", &open, 1.0)];
     Plot { x: "s", y: "requests", scale: Scale::Linear, series, marks: vec![], limits: vec![] }.draw()
 }
 
 fn phases(summary: &Summary) -> String {
     let Some((all, slow)) = &summary.phases else { return String::new() };
     let row = |name: &str, p: &Phases| (name.to_owned(), p.parts().map(|(_, ms)| ms).to_vec());
-    let rows = [row("all requests", all), row("slowest tenth", slow)];
+    let rows = [row("all requests", all), row("slowest 10 %", slow)];
     let note =
-        format!("<p>Unexplained: {} of all, {} of the slowest tenth.</p>", percent(all.unexplained), percent(slow.unexplained));
+        format!("<p>Unexplained: {} of all, {} of the slowest 10 %.</p>", percent(all.unexplained), percent(slow.unexplained));
     bars(&all.parts().map(|(name, _)| name), &rows, "ms") + &note
 }
 
 fn reuse(summary: &Summary) -> String {
     let Some(reuse) = &summary.reuse else { return String::new() };
     let row = |name: String, share: f64| (name, vec![share * 100.0]);
-    let mut rows = vec![row("measured".into(), reuse.measured), row("never forgets".into(), reuse.infinite)];
+    let mut rows = vec![row("measured".into(), reuse.measured), row("unlimited cache".into(), reuse.infinite)];
     rows.extend(reuse.lru.map(|lru| row(format!("LRU, {} blocks", summary.about.cache_blocks.unwrap_or(0)), lru)));
     bars(&["share of prompt tokens"], &rows, "%")
 }
@@ -248,23 +242,23 @@ fn tables(out: &mut String, summary: &Summary) {
         row.extend(cells(summary.times.get(*name)?));
         Some(row)
     });
-    table(out, "Times; a percentile with fewer than ten values beyond it is not said", &head, &times.collect::<Vec<_>>());
+    table(out, "Latency; a percentile is omitted if fewer than ten samples lie above it", &head, &times.collect::<Vec<_>>());
     let goodput = summary.goodput.iter().map(|g| {
         let limits = [("ttft", g.slo.ttft_ms), ("tpot", g.slo.tpot_ms), ("e2e", g.slo.e2e_ms), ("gap", g.slo.gap_ms)];
         let limits =
             limits.iter().filter_map(|(name, limit)| Some(format!("{name} {} ms", ms((*limit)?)))).collect::<Vec<_>>().join(", ");
-        let limits = if limits.is_empty() { "a whole answer".to_owned() } else { limits };
+        let limits = if limits.is_empty() { "completes".to_owned() } else { limits };
         let interval = format!("{} … {}", percent(g.interval.0), percent(g.interval.1));
         vec![g.class.clone(), limits, g.n.to_string(), g.good.to_string(), percent(g.share), interval, format!("{:.2}", g.per_s)]
     });
     table(
         out,
         "Goodput",
-        &["class", "objective", "requests", "good", "share", "95 % interval", "good/s"],
+        &["class", "SLO", "requests", "met SLO", "attainment", "95 % interval", "goodput/s"],
         &goodput.collect::<Vec<_>>(),
     );
     let errors = summary.errors.iter().map(|(kind, n)| vec![kind.clone(), n.to_string()]);
-    table(out, "Not whole", &["kind", "requests"], &errors.collect::<Vec<_>>());
+    table(out, "Failed or interrupted requests", &["kind", "requests"], &errors.collect::<Vec<_>>());
     let faults = summary.faults.iter().map(|f| {
         let done = f.error.clone().unwrap_or_else(|| "done".into());
         vec![
@@ -278,12 +272,12 @@ fn tables(out: &mut String, summary: &Summary) {
     });
     table(
         out,
-        "What was done to the cluster",
-        &["at", "act", "result", "failed", "bad", "recovered after"],
+        "Injected faults",
+        &["at", "fault", "result", "failed", "missed SLO", "recovered after"],
         &faults.collect::<Vec<_>>(),
     );
     if let Some(g) = &summary.golden {
-        let row = vec![g.same.to_string(), g.different.to_string(), g.incomparable.to_string(), format!("{:?}", g.named)];
-        table(out, "Answers against the golden run", &["equal", "different", "not compared", "which differ"], &[row]);
+        let row = vec![g.same.to_string(), g.different.to_string(), g.incomparable.to_string(), super::text::numbers(&g.named)];
+        table(out, "Outputs compared with the golden run", &["equal", "different", "not compared", "which differ"], &[row]);
     }
 }

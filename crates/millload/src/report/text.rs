@@ -9,15 +9,15 @@ use super::super::summary::{Summary, Validity};
 
 /// What each name of a time means, in the order of the report.
 pub const TIMES: [(&str, &str); 9] = [
-    ("ttft", "TTFT (from due)"),
-    ("ttft_sent", "TTFT (from sent)"),
+    ("ttft", "TTFT (scheduled)"),
+    ("ttft_sent", "TTFT (sent)"),
     ("tpot", "TPOT"),
     ("itl", "ITL (between chunks)"),
-    ("gap_max", "longest gap"),
-    ("e2e", "E2E (from due)"),
-    ("e2e_sent", "E2E (from sent)"),
-    ("server_queue", "server's queue"),
-    ("lag", "own send lag"),
+    ("gap_max", "max ITL"),
+    ("e2e", "E2E (scheduled)"),
+    ("e2e_sent", "E2E (sent)"),
+    ("server_queue", "server queue"),
+    ("lag", "client send lag"),
 ];
 
 /// Milliseconds with as many digits as matter; `–` when there are none.
@@ -56,7 +56,7 @@ pub fn verdict(summary: &Summary) -> String {
     let partial = if summary.about.partial { "PARTIAL: stopped before its end. " } else { "" };
     partial.to_owned()
         + &match &summary.validity {
-            Validity::Valid => "valid: the generator kept its times".to_owned(),
+            Validity::Valid => "valid: requests were sent on schedule".to_owned(),
             Validity::Invalid(why) => format!("INVALID: {why}"),
             Validity::Closed => "closed loop: not a latency test".to_owned(),
         }
@@ -67,12 +67,12 @@ pub fn verdict(summary: &Summary) -> String {
 pub fn report(summary: &Summary) -> String {
     let mut out = String::new();
     let about = &summary.about;
+    let workload = crate::describe::workload(&about.workload);
     let _ = writeln!(out, "{}", verdict(summary));
-    let _ =
-        writeln!(out, "plan {} ({}; {}), speed {}", about.plan, terminal(&about.workload), terminal(&about.arrivals), about.speed);
+    let _ = writeln!(out, "plan {} ({}; {}), speed {}", about.plan, terminal(&workload), terminal(&about.arrivals), about.speed);
     let _ = writeln!(
         out,
-        "{} planned, {} sent, {} counted, {} whole; {:.1} s; {:.2} requests/s, {:.1} tokens/s out, {:.1} in\n",
+        "{} planned, {} sent, {} counted, {} completed; {:.1} s; {:.2} requests/s, {:.1} tokens/s out, {:.1} in\n",
         about.planned,
         summary.sent,
         summary.counted,
@@ -108,15 +108,11 @@ pub fn report(summary: &Summary) -> String {
     if let Some(reuse) = &summary.reuse {
         let lru =
             reuse.lru.map_or(String::new(), |lru| format!(", LRU of {} blocks {}", about.cache_blocks.unwrap_or(0), percent(lru)));
-        let _ = writeln!(
-            out,
-            "prompt tokens reused   {}; a cache that never forgets {}{lru}",
-            percent(reuse.measured),
-            percent(reuse.infinite)
-        );
+        let _ =
+            writeln!(out, "prefix cache hit rate  {}; unlimited cache {}{lru}", percent(reuse.measured), percent(reuse.infinite));
     }
     if let Some((all, slow)) = &summary.phases {
-        for (name, p) in [("TTFT, all", all), ("TTFT, slowest tenth", slow)] {
+        for (name, p) in [("TTFT, all", all), ("TTFT, slowest 10 %", slow)] {
             let parts = p.parts().map(|(part, value)| format!("{part} {}", ms(value))).join(" + ");
             let _ = writeln!(out, "{name:<22} {parts} ms; unexplained {}", percent(p.unexplained));
         }
@@ -125,23 +121,30 @@ pub fn report(summary: &Summary) -> String {
     out
 }
 
+pub(super) fn numbers(all: &[impl ToString]) -> String {
+    all.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
 /// What went wrong, by itself or on purpose, and whether the answers were right.
 fn incidents(out: &mut String, summary: &Summary) {
     for (kind, n) in &summary.errors {
-        let _ = writeln!(out, "not whole: {:<12} {n}", terminal(kind));
+        let _ = writeln!(out, "not completed: {:<12} {n}", terminal(kind));
     }
     for f in &summary.faults {
         let what = f.error.as_ref().map_or_else(
-            || format!("{} failed, {} bad, recovered after {:.2} s", f.failed, f.bad, f.recovery_s),
-            |error| format!("could not be done: {}", terminal(error)),
+            || format!("{} failed, {} missed the SLO, recovered after {:.2} s", f.failed, f.bad, f.recovery_s),
+            |error| format!("could not be injected: {}", terminal(error)),
         );
         let _ = writeln!(out, "at {:.1} s {:<20} {what}", f.at_s, terminal(&f.act));
     }
     if let Some(golden) = &summary.golden {
         let _ = writeln!(
             out,
-            "answers: {} equal, {} different {:?}, {} not compared",
-            golden.same, golden.different, golden.named, golden.incomparable
+            "answers: {} equal, {} different [{}], {} not compared",
+            golden.same,
+            golden.different,
+            numbers(&golden.named),
+            golden.incomparable
         );
     }
 }

@@ -177,3 +177,17 @@ fn a_run_reads_resaved_files_and_keeps_user_text_inert() {
     let rows = csv::Reader::from_path(format!("{out}/requests.csv")).unwrap().into_records();
     assert_eq!(rows.map(|row| row.unwrap()[1].to_owned()).collect::<Vec<_>>(), ["'=1,\"\n\x1b[2J"; 2]);
 }
+
+#[test]
+fn a_trace_says_that_it_is_scaled_and_its_sessions_may_have_names() {
+    let row = |session: &str| {
+        format!(r#"{{"timestamp": 0, "input_length": 512, "output_length": 64, "hash_ids": [1], "session": {session}}}"#)
+    };
+    let trace =
+        [r#""alice""#, "7", r#""0b1f6a52-3c1d-4f7e-9a55-2f4f0c1e9d10""#, r#""alice""#, r#""7""#, "17179869184"].map(row).join("\n");
+    let (plan, text) = attempt("trace FILE --by-session", &trace);
+    assert!(text.contains("scaled by 1/32 and output lengths by 1/32; pass --block-tokens 512"), "{text}");
+    let plan = plan.unwrap();
+    assert_eq!((plan.units().len(), plan.requests.iter().filter(|request| request.turn == 1).count()), (4, 2));
+    assert!(!attempt("trace FILE --block-tokens 512", &trace).1.contains("scaled"));
+}
