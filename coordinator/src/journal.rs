@@ -1,9 +1,10 @@
 //! The recent requests of this gateway: where each ran and where its time went. `millctl requests`, the live page and the gateway's spans
 //! all come from these records. They hold no text of a prompt or an answer, and are not replicated.
 //!
-//! `call` writes a record while its request runs, `spans` exports it at the end, and `view` turns it into JSON.
+//! `call` writes a record while its request runs, `spans` exports it at the end, `history` counts it, and `view` turns it into JSON.
 
 mod call;
+mod history;
 mod spans;
 #[cfg(test)]
 mod tests;
@@ -18,11 +19,13 @@ use millrace_api::adapters::Api;
 use millrace_control::place::Route;
 use millrace_core::ids::{AttemptId, RequestId};
 use millrace_core::message::{HandoverStats, PrefillStats};
-use millrace_net::telemetry::trace::Context;
+use millrace_net::telemetry::trace::{Context, unix_ms};
 use millrace_net::telemetry::vllm::Vllm;
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 
 pub(crate) use self::call::Call;
+use self::history::History;
 
 /// Records that are kept. At the bound the oldest finished one is forgotten; running requests have their own bounds.
 pub(crate) const RECORDS_MAX: usize = 2048;
@@ -32,6 +35,8 @@ const ATTEMPTS_KEPT_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
     records: Mutex<VecDeque<Arc<Mutex<Record>>>>,
+    /// Locked after a record, never before.
+    history: Mutex<History>,
     /// By served model.
     vllm: Mutex<BTreeMap<String, Arc<Vllm>>>,
 }
@@ -145,6 +150,19 @@ impl Journal {
         records.iter().map(|record| record.lock()).filter(|record| wanted(record)).take(limit).map(|record| map(&record)).collect()
     }
 
+    /// The traffic of one tenant, or of all, in the last 15 minutes, with the tokens of running requests.
+    pub(crate) fn history(&self, tenant: Option<&str>) -> Vec<Value> {
+        let now_ms = unix_ms(Instant::now());
+        let (mut sums, mut running) = (BTreeMap::new(), History::default());
+        self.history.lock().sum_into(now_ms, tenant, &mut sums);
+        let records: Vec<_> = self.records.lock().iter().cloned().collect();
+        for record in records.iter().map(|record| record.lock()).filter(|record| record.ended.is_none()) {
+            running.add(now_ms, &record);
+        }
+        running.sum_into(now_ms, tenant, &mut sums);
+        sums.values().map(|bucket| json!(bucket)).collect()
+    }
+
     /// Adds a KV transfer to the record of its request, which may have ended. O(newer records).
     pub(crate) fn transferred(&self, now: Instant, stats: &HandoverStats) {
         let records = self.records.lock();
@@ -152,6 +170,9 @@ impl Journal {
         let Some(mut record) = newest.find(|record| record.unreported.contains(&stats.attempt)) else { return };
         record.unreported.retain(|attempt| *attempt != stats.attempt);
         record.totals.kv_bytes += stats.bytes;
+        if record.ended.is_some() {
+            self.history.lock().add_transfer(unix_ms(now), &record.tenant, stats.bytes);
+        }
         let Some(attempt) = record.attempts.iter_mut().find(|attempt| attempt.id == stats.attempt) else { return };
         // The transfer was over by the decode node's first token, however late the report is.
         attempt.transferred = Some((attempt.decoding.unwrap_or(now), stats.clone()));

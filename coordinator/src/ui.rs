@@ -1,4 +1,4 @@
-//! The live page at `/ui`: three embedded files, and the JSON that the page polls. It changes nothing; its chat box uses the public API.
+//! The live page at `/ui`: embedded files, and the JSON that the page polls. It changes nothing; its chat box uses the public API.
 
 mod access;
 
@@ -19,14 +19,23 @@ use self::access::{Keys, Viewer};
 use crate::admin::{Admin, requests::Which};
 use crate::state::SharedCluster;
 
-/// Requests that the page lists and computes its figures from.
+/// Requests that the page lists.
 const REQUESTS_SHOWN: usize = 200;
 /// No inline script runs, so text that reached the page as markup would still do nothing.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; frame-ancestors 'none'";
 
 const MEMBER_FIELDS: &[&str] = &["name", "role", "reachable", "term"];
 const NODE_FIELDS: &[&str] =
-    &["name", "kind", "state", "usable", "serves", "blocks", "running", "waiting", "queued_tokens", "tiers"];
+    &["name", "kind", "state", "usable", "serves", "blocks", "running", "waiting", "queued_tokens", "tiers", "ranks"];
+const SCRIPTS: &[(&str, &str)] = &[
+    ("page.js", include_str!("ui/page.js")),
+    ("common.js", include_str!("ui/common.js")),
+    ("charts.js", include_str!("ui/charts.js")),
+    ("cluster.js", include_str!("ui/cluster.js")),
+    ("requests.js", include_str!("ui/requests.js")),
+    ("chat.js", include_str!("ui/chat.js")),
+    ("markdown.js", include_str!("ui/markdown.js")),
+];
 
 #[derive(Clone)]
 pub(crate) struct Ui {
@@ -38,12 +47,17 @@ pub(crate) struct Ui {
 
 impl Ui {
     pub(crate) fn router(self) -> Router {
-        Router::new()
+        let script = |router: Router<Self>, &(name, text): &(&str, &'static str)| {
+            router.route(&format!("/ui/{name}"), get(async move || typed("text/javascript; charset=utf-8", text)))
+        };
+        SCRIPTS
+            .iter()
+            .fold(Router::new(), script)
             .route("/ui", get(page))
             .route("/ui/", get(page))
-            .route("/ui/page.js", get(async || typed("text/javascript; charset=utf-8", include_str!("ui/page.js"))))
             .route("/ui/page.css", get(async || typed("text/css; charset=utf-8", include_str!("ui/page.css"))))
             .route("/ui/state", get(state))
+            .route("/ui/history", get(history))
             .route("/ui/requests/{id}", get(request))
             .with_state(self)
     }
@@ -79,6 +93,12 @@ async fn state(State(ui): State<Ui>, request: Request) -> Result<Response, ApiEr
         "requests": requests["requests"],
     });
     Ok(typed("application/json", Json(state)))
+}
+
+async fn history(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
+    let which = Which { tenant: ui.viewer(request)?.tenant(), limit: Some(0), history: true, ..Which::default() };
+    let answer = ui.admin.requests(&which).await.map_err(refusal)?;
+    Ok(typed("application/json", Json(json!({"now_ms": unix_ms(std::time::Instant::now()), "history": answer["history"]}))))
 }
 
 async fn request(State(ui): State<Ui>, Path(id): Path<String>, request: Request) -> Result<Response, ApiError> {

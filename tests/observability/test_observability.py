@@ -282,10 +282,12 @@ class Running(unittest.TestCase):
 
         self.assertEqual(listed(key), [own])
         self.assertEqual([fetch(f"{url}/ui/requests/{one}", None, key)[0] for one in (own, other)], [200, 404])
+        history = json.loads(fetch(f"{url}/ui/history", None, key)[1])["history"]
+        self.assertEqual(sum(bucket["requests"] for bucket in history), 1)
         remote = {"x-forwarded-for": "192.0.2.1"}
         self.assertLessEqual({own, other}, set(listed({**bearer(ADMIN_KEY), **remote})))
         for headers in ({}, remote, {**key, **remote}, {**key, "host": "mill.example"}, bearer("mlr-wrong")):
-            for path in ("ui", "ui/state", f"ui/requests/{own}"):
+            for path in ("ui", "ui/state", "ui/history", f"ui/requests/{own}"):
                 self.assertEqual(fetch(f"{url}/{path}", None, headers)[0], 401, (headers, path))
         self.assertEqual(fetch(f"{url}/ui/state", {}, bearer(ADMIN_KEY))[0], 405)
 
@@ -314,6 +316,8 @@ class Running(unittest.TestCase):
             phases = ["read", "tokenize", "route", "queue", "prefill", "kv.transfer", "decode"]
             expect(page.locator("#waterfall .phase")).to_contain_text(phases)
             self.load(6, max_tokens=12)
+            page.get_by_role("button", name="New chat").click(trial=bool(SCREENSHOT))
+            expect(page.locator(".message")).to_have_count(2 if SCREENSHOT else 0)
             expect(page.locator("#flows path")).not_to_have_count(0)
             if SCREENSHOT:
                 page.wait_for_timeout(1200)
@@ -323,4 +327,7 @@ class Running(unittest.TestCase):
             expect(page.locator(f".node[data-node={victim}]:not(.down)")).to_have_count(0)
             page.locator(f"tr[data-id={request_id}]").click()
             expect(page.locator("#waterfall .attempt")).to_contain_text([f"node_lost ({victim})", ": ok"])
+            expect(page.locator("#notice")).to_contain_text(f"1 node down: {victim}")
+            page.reload()
+            expect(page.locator("#figures path.p50").first).to_have_attribute("d", re.compile(r"^M\d"))
             self.assertEqual(errors, [])

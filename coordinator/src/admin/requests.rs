@@ -29,6 +29,8 @@ pub(crate) struct Which {
     pub(crate) slower_than_us: u64,
     /// Only of the gateway that is asked.
     pub(crate) here: bool,
+    /// Also the tenant's traffic of the last 15 minutes, as each gateway's buckets.
+    pub(crate) history: bool,
 }
 
 impl Admin {
@@ -36,9 +38,11 @@ impl Admin {
     pub(crate) async fn requests(&self, which: &Which) -> Result<Value, String> {
         let limit = if which.id.is_some() { DETAILED_MAX } else { which.limit.unwrap_or(LISTED).min(RECORDS_MAX) };
         let (mut requests, mut missing) = (self.own_requests(which, limit)?, Vec::new());
+        let mut history = if which.history { self.dispatcher.journal().history(which.tenant.as_deref()) } else { Vec::new() };
         if !which.here {
             self.check_filter(which.model.as_deref())?;
             for (id, answer) in self.ask_others(with(json!(which), json!({"q": "requests", "here": true}))).await {
+                history.extend(answer.iter().filter_map(|answer| answer["history"].as_array()).flatten().cloned());
                 match answer.as_ref().and_then(|answer| answer["requests"].as_array()) {
                     Some(theirs) => requests.extend_from_slice(theirs),
                     None => missing.push(self.config.replica_name(id)),
@@ -51,7 +55,8 @@ impl Admin {
         }
         requests.sort_by_key(|request| request["at_ms"].as_u64());
         requests.drain(..requests.len().saturating_sub(limit));
-        Ok(json!({"missing": missing, "requests": requests}))
+        let history = which.history.then(|| json!({"history": history}));
+        Ok(with(json!({"missing": missing, "requests": requests}), history.unwrap_or_default()))
     }
 
     fn own_requests(&self, which: &Which, limit: usize) -> Result<Vec<Value>, String> {

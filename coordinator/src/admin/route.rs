@@ -160,9 +160,9 @@ fn hot(hot: Option<millrace_core::route::hot::Hot>) -> Value {
 /// Why this plan, in words.
 fn reason(decision: &Decision, name: &impl Fn(NodeId) -> String) -> String {
     let mut words = match decision.alternatives.first() {
-        None => "the only possible plan".to_owned(),
+        None => "the only possible placement".to_owned(),
         Some(_) if decision.ties > 1 => {
-            format!("one of {} plans that cost as good as the same, drawn by the request's seed", decision.ties)
+            format!("chosen at random among {} placements of equal cost", decision.ties)
         }
         Some(next) => {
             let more_us = next.cost.total_us().saturating_sub(decision.cost.total_us());
@@ -170,14 +170,14 @@ fn reason(decision: &Decision, name: &impl Fn(NodeId) -> String) -> String {
                 None => format!("{} alone", name(next.prefill)),
                 Some(decode) => format!("{} with {}", name(next.prefill), name(decode)),
             };
-            format!("cheapest: {plan} would cost {} ms more{}", tenths_ms(more_us), mostly(&decision.cost, &next.cost))
+            format!("cheapest; the next best, {plan}, costs {} ms more{}", tenths_ms(more_us), mostly(&decision.cost, &next.cost))
         }
     };
     if decision.decode.is_none() {
-        words += "; the prompt is computed where it is decoded, without a hand-over";
+        words += "; aggregated, so there is no KV transfer";
     }
     if decision.cost.spread_us > 0 {
-        words += &format!("; {} ms are taken off to make a copy of a hot prefix", tenths_ms(decision.cost.spread_us));
+        words += &format!("; includes a credit of {} ms for replicating a hot prefix", tenths_ms(decision.cost.spread_us));
     }
     if decision.exclusion_ignored {
         words += "; only nodes that failed this request before are left";
@@ -189,7 +189,20 @@ fn reason(decision: &Decision, name: &impl Fn(NodeId) -> String) -> String {
 fn mostly(chosen: &Breakdown, next: &Breakdown) -> String {
     let gaps = chosen.terms().into_iter().zip(next.terms()).take(7);
     let worst = gaps.map(|((term, a), (_, b))| (b.saturating_sub(a), term)).max();
-    worst.filter(|(gap, _)| *gap > 0).map_or_else(String::new, |(gap, term)| format!(", {} ms of it more {term}", tenths_ms(gap)))
+    worst
+        .filter(|(gap, _)| *gap > 0)
+        .map_or_else(String::new, |(gap, term)| format!(" ({}: +{} ms)", term_name(term), tenths_ms(gap)))
+}
+
+fn term_name(field: &str) -> &str {
+    match field {
+        "queue" => "prefill queue",
+        "tail" => "KV transfer",
+        "wait" => "decode queue",
+        "harm" => "delay to other requests",
+        "slo" => "SLO penalty",
+        other => other,
+    }
 }
 
 fn tenths_ms(us: u64) -> String {
@@ -223,13 +236,13 @@ mod tests {
     fn a_reason_names_the_next_best_and_what_is_wrong_with_it() {
         let words = |decision: &Decision| reason(decision, &|node| format!("n{node}"));
         let cheapest = words(&decision());
-        assert_eq!(cheapest, "cheapest: n3 alone would cost 90.0 ms more, 90.0 ms of it more queue");
+        assert_eq!(cheapest, "cheapest; the next best, n3 alone, costs 90.0 ms more (prefill queue: +90.0 ms)");
         let tied = words(&Decision { ties: 3, decode: None, ..decision() });
-        assert!(tied.starts_with("one of 3 plans that cost") && tied.contains("without a hand-over"), "{tied}");
+        assert!(tied.starts_with("chosen at random among 3") && tied.contains("no KV transfer"), "{tied}");
         let mut spread = Decision { alternatives: vec![], exclusion_ignored: true, ..decision() };
         spread.cost.spread_us = 12_345;
         let spread = words(&spread);
-        assert!(spread.starts_with("the only possible plan") && spread.contains("12.3 ms are taken off"), "{spread}");
+        assert!(spread.starts_with("the only possible placement") && spread.contains("credit of 12.3 ms"), "{spread}");
         assert!(spread.ends_with("failed this request before are left"), "{spread}");
     }
 

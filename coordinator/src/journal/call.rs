@@ -221,6 +221,10 @@ impl Drop for Call {
         record.ended = Some((now, record.error.unwrap_or(if complete { "ok" } else { "cancelled" })));
         (0..record.choices.len()).for_each(|choice| record.end_choice(now, choice, "cancelled"));
         record.export();
+        // The journal holds the other reference, unless the request is not listed.
+        if Arc::strong_count(&self.record) > 1 {
+            self.journal.history.lock().add(telemetry::trace::unix_ms(now), record);
+        }
         record.attempts.truncate(ATTEMPTS_KEPT_MAX);
         record.attempts.shrink_to_fit();
         record.choices = Vec::new();

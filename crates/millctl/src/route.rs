@@ -54,12 +54,12 @@ pub(super) const PLANS: &[Column] = &[
     ms("TOTAL MS", "cost.total_us"),
     ms("QUEUE", "cost.queue_us"),
     ms("PREFILL", "cost.prefill_us"),
-    ms("TAIL", "cost.tail_us"),
-    ms("WAIT", "cost.wait_us"),
+    ms("TRANSFER", "cost.tail_us"),
+    ms("DECODE QUEUE", "cost.wait_us"),
     ms("DECODE", "cost.decode_us"),
-    ms("HARM", "cost.harm_us"),
+    ms("INTERFERENCE", "cost.harm_us"),
     ms("SLO", "cost.slo_us"),
-    ms("SPREAD", "cost.spread_us"),
+    ms("REPLICATION", "cost.spread_us"),
     ms("TTFT", "cost.ttft_us"),
     ms("TPOT", "cost.tpot_us").wide(),
 ];
@@ -75,7 +75,7 @@ fn explained(decision: &Value) -> Page {
     let hot = &decision["hot"];
     if !hot.is_null() {
         let (blocks, requests) = (text(&hot["blocks"]), text(&hot["requests"]));
-        page = page.line(format_args!("hot: its first {blocks} blocks were asked for {requests} times lately"));
+        page = page.line(format_args!("hot prefix: its first {blocks} blocks were requested {requests} times recently"));
     }
     let page = reads(&decision["reads"]).into_iter().fold(page, Page::line);
     let page = page.table(PLANS, std::iter::once(decision).chain(list(&decision["alternatives"])));
@@ -108,18 +108,18 @@ const DECISIONS: &[Column] = &[
     column("TOKENS", "prompt_tokens"),
     column("PREFILL", "prefill"),
     column("DECODE", "decode"),
-    column("BELIEVED", "prefill_cached_blocks"),
-    column("FOUND TOKENS", "observed.cached_tokens"),
+    column("INDEXED BLOCKS", "prefill_cached_blocks"),
+    column("CACHED TOKENS", "observed.cached_tokens"),
     ms("TTFT MS", "cost.ttft_us"),
-    ms("WAS", "observed.ttft_us"),
+    ms("ACTUAL", "observed.ttft_us"),
     ms("PREFILL MS", "cost.prefill_us").wide(),
-    ms("WAS", "observed.compute_us").wide(),
+    ms("ACTUAL", "observed.compute_us").wide(),
     ms("QUEUE MS", "cost.queue_us").wide(),
-    ms("WAS", "observed.queue_us").wide(),
-    ms("TAIL MS", "cost.tail_us").wide(),
-    ms("WAS", "observed.exposed_us").wide(),
+    ms("ACTUAL", "observed.queue_us").wide(),
+    ms("TRANSFER MS", "cost.tail_us").wide(),
+    ms("ACTUAL", "observed.exposed_us").wide(),
     ms("TPOT MS", "cost.tpot_us").wide(),
-    ms("WAS", "observed.tpot_us").wide(),
+    ms("ACTUAL", "observed.tpot_us").wide(),
     column("OUTCOME", "").by(outcome),
     wide("MODEL", "model"),
 ];
@@ -129,7 +129,7 @@ fn outcome(decision: &Value) -> Cell {
         return word(format_args!("refused: {reason}"), false);
     }
     let outcome = decision["observed"]["outcome"].as_str();
-    word(outcome.unwrap_or("runs"), matches!(outcome, None | Some("done")))
+    word(outcome.unwrap_or("running"), matches!(outcome, None | Some("done")))
 }
 
 /// Milliseconds since 1970 as the time of the day, UTC.
@@ -159,7 +159,7 @@ mod tests {
         assert!(text.starts_with("prefill on prefill-1 (has 2 blocks), decode where it is prefilled"), "{text}");
         let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(rows[1], ["cheapest"]);
-        assert!(text.contains("first 2 blocks were asked for 9 times"), "{text}");
+        assert!(text.contains("first 2 blocks were requested 9 times"), "{text}");
         let of = |node| rows.iter().find(|row| row.first() == Some(&node)).unwrap().clone();
         assert_eq!(of("prefill-1"), ["prefill-1", "-", "7.0", "1.0", "-", "-", "-", "-", "-", "-", "-0.5", "-"]);
         assert_eq!(of("prefill-2")[..6], ["prefill-2", "decode-1", "9.0", "-", "-", "2.3"]);

@@ -1,0 +1,133 @@
+//! This gateway's traffic of the last 15 minutes, by tenant, for the live page's charts.
+
+use std::collections::BTreeMap;
+
+use millrace_net::telemetry::trace::unix_ms;
+use serde::Serialize;
+
+use super::Record;
+
+/// Buckets begin at multiples of this in Unix time, so that those of several gateways add up.
+const BUCKET_MS: u64 = 10_000;
+const KEPT_MS: u64 = 15 * 60_000;
+/// Latencies are counted in classes that grow by a factor of 2^(1/8), about 9 %.
+const CLASSES_PER_DOUBLING: f64 = 8.0;
+
+/// At most 91 buckets for each tenant.
+#[derive(Debug, Default)]
+pub(super) struct History(BTreeMap<(u64, String), Bucket>);
+
+/// The requests that ended in ten seconds, and the tokens that were generated in them.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub(super) struct Bucket {
+    at_ms: u64,
+    requests: u64,
+    errors: u64,
+    prompt_tokens: u64,
+    cached_tokens: u64,
+    output_tokens: f64,
+    kv_bytes: u64,
+    /// Requests by latency in microseconds.
+    ttft_us: BTreeMap<u64, u64>,
+    itl_us: BTreeMap<u64, u64>,
+}
+
+impl History {
+    /// Counts a request. One that still runs adds only its tokens.
+    pub(super) fn add(&mut self, now_ms: u64, record: &Record) {
+        let totals = &record.totals;
+        let first_token_ms = record.first_token.map_or(now_ms, unix_ms);
+        self.add_tokens(&record.tenant, first_token_ms.min(now_ms)..now_ms + 1, totals.output_tokens);
+        if record.ended.is_some() {
+            let bucket = self.bucket(&record.tenant, now_ms);
+            bucket.requests += 1;
+            bucket.errors += u64::from(record.error.is_some());
+            bucket.kv_bytes += totals.kv_bytes;
+            if let Some(at) = record.first_token {
+                bucket.prompt_tokens += u64::from(totals.prompt_tokens);
+                bucket.cached_tokens += u64::from(totals.cached_tokens);
+                *bucket.ttft_us.entry(class_of(record.offset_us(at))).or_default() += 1;
+            }
+            if let Some(gap_us) = totals.gaps_us.checked_div(totals.gaps.into()) {
+                *bucket.itl_us.entry(class_of(gap_us)).or_default() += 1;
+            }
+        }
+        while let Some(oldest) = self.0.first_entry().filter(|oldest| is_old(oldest.key().0, now_ms)) {
+            oldest.remove();
+        }
+    }
+
+    /// Counts a KV transfer that was reported after its request ended.
+    pub(super) fn add_transfer(&mut self, now_ms: u64, tenant: &str, bytes: u64) {
+        self.bucket(tenant, now_ms).kv_bytes += bytes;
+    }
+
+    /// Spreads tokens evenly over the time in which they were generated.
+    fn add_tokens(&mut self, tenant: &str, during_ms: std::ops::Range<u64>, tokens: u32) {
+        let per_ms = f64::from(tokens) / (during_ms.end - during_ms.start) as f64;
+        let mut from_ms = during_ms.start.max(during_ms.end.saturating_sub(KEPT_MS));
+        while from_ms < during_ms.end && tokens > 0 {
+            let to_ms = (from_ms + 1).next_multiple_of(BUCKET_MS).min(during_ms.end);
+            self.bucket(tenant, from_ms).output_tokens += per_ms * (to_ms - from_ms) as f64;
+            from_ms = to_ms;
+        }
+    }
+
+    fn bucket(&mut self, tenant: &str, at_ms: u64) -> &mut Bucket {
+        self.0.entry((at_ms - at_ms % BUCKET_MS, tenant.to_owned())).or_default()
+    }
+
+    /// Adds the buckets of one tenant, or of all, to `sums`, which is by time.
+    pub(super) fn sum_into(&self, now_ms: u64, tenant: Option<&str>, sums: &mut BTreeMap<u64, Bucket>) {
+        let wanted = self.0.iter().filter(|((at_ms, of), _)| !is_old(*at_ms, now_ms) && tenant.is_none_or(|tenant| tenant == of));
+        for (&(at_ms, _), bucket) in wanted {
+            sums.entry(at_ms).or_insert_with(|| Bucket { at_ms, ..Bucket::default() }).add(bucket);
+        }
+    }
+}
+
+impl Bucket {
+    fn add(&mut self, other: &Self) {
+        self.requests += other.requests;
+        self.errors += other.errors;
+        self.prompt_tokens += other.prompt_tokens;
+        self.cached_tokens += other.cached_tokens;
+        self.output_tokens += other.output_tokens;
+        self.kv_bytes += other.kv_bytes;
+        for (sum, counts) in [(&mut self.ttft_us, &other.ttft_us), (&mut self.itl_us, &other.itl_us)] {
+            counts.iter().for_each(|(class, count)| *sum.entry(*class).or_default() += count);
+        }
+    }
+}
+
+fn is_old(bucket_ms: u64, now_ms: u64) -> bool {
+    bucket_ms + BUCKET_MS + KEPT_MS <= now_ms
+}
+
+fn class_of(us: u64) -> u64 {
+    (((us.max(1) as f64).log2() * CLASSES_PER_DOUBLING).round() / CLASSES_PER_DOUBLING).exp2().round() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_spread_over_their_time_and_stay_with_their_tenant_for_15_minutes() {
+        let mut history = History::default();
+        history.add_tokens("acme", 15_000..35_000, 200);
+        history.add_tokens("other", 20_000..20_001, 7);
+        let tokens = |now_ms, tenant| {
+            let mut sums = BTreeMap::new();
+            history.sum_into(now_ms, tenant, &mut sums);
+            sums.into_values().map(|bucket| (bucket.at_ms, bucket.output_tokens.round() as u64)).collect::<Vec<_>>()
+        };
+        assert_eq!(tokens(35_000, Some("acme")), [(10_000, 50), (20_000, 100), (30_000, 50)]);
+        assert_eq!(tokens(20_000 + KEPT_MS, None), [(20_000, 107), (30_000, 50)]);
+    }
+
+    #[test]
+    fn a_latency_class_is_within_five_percent() {
+        assert!([50, 999, 123_456, 7_000_000].into_iter().all(|us| class_of(us).abs_diff(us) * 20 <= us));
+    }
+}

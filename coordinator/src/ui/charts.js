@@ -1,0 +1,89 @@
+// Charts of the last 15 minutes. Each headline is of the last minute.
+
+import { $, duration, html, size, span, sum, svg } from "./common.js";
+
+const BUCKET_MS = 10_000;
+const BUCKETS = 90;
+const HEADLINE_BUCKETS = 6;
+
+const total = (slice, field) => sum(slice.buckets, (bucket) => bucket[field]);
+const rate = (field) => (slice) => total(slice, field) / slice.seconds;
+const share = (part, whole) => (slice) => (total(slice, whole) ? (100 * total(slice, part)) / total(slice, whole) : null);
+const digits = (value) => String(Number(value.toPrecision(value < 10 ? 2 : 3)));
+const percent = (value) => `${digits(value)} %`;
+
+const quantile = (field, share) => (slice) => {
+  const counts = slice.buckets.flatMap((bucket) => Object.entries(bucket[field])).sort(([a], [b]) => a - b);
+  let left = share * sum(counts, ([, count]) => count);
+  const found = counts.find(([, count]) => (left -= count) <= 0);
+  return found ? Number(found[0]) : null;
+};
+
+function latency(title, field) {
+  const lines = { p95: quantile(field, 0.95), p50: quantile(field, 0.5) };
+  return { title, format: duration, lines, note: (slice) => span("warn", `p95 ${duration(lines.p95(slice))}`) };
+}
+
+// The last line of each is its headline.
+const CHARTS = [
+  {
+    title: "Requests",
+    format: (value) => `${digits(value)}/s`,
+    lines: { errors: rate("errors"), requests: rate("requests") },
+    note: (slice) => span(total(slice, "errors") ? "bad" : "muted", `${percent(share("errors", "requests")(slice) ?? 0)} errors`),
+  },
+  latency("Time to first token", "ttft_us"),
+  latency("Inter-token latency", "itl_us"),
+  { title: "Output tokens", format: (value) => `${digits(value)}/s`, lines: { tokens: rate("output_tokens") } },
+  { title: "Prefix cache hit rate", format: percent, top: 100, lines: { hits: share("cached_tokens", "prompt_tokens") } },
+  { title: "KV transfer", format: (bytes) => `${size(bytes)}/s`, round: (most) => 2 ** Math.ceil(Math.log2(most)), lines: { bytes: rate("kv_bytes") } },
+];
+
+// The least of 1, 2, 5, 10, 20 and so on that is not below `most`.
+function roundUp(most) {
+  const unit = 10 ** Math.floor(Math.log10(most));
+  return unit * [1, 2, 5, 10].find((step) => step * unit >= most);
+}
+
+// A bucket without a value is a gap, and a value between two gaps is a dot.
+function pathOf(values, top) {
+  const step = (value, x) => (value == null ? "" : `${values[x - 1] == null ? "M" : "L"}${x + 0.5},${1 - value / top}h0`);
+  return values.map(step).join("");
+}
+
+function plot(chart, slices) {
+  const lines = Object.entries(chart.lines).map(([name, value]) => [name, slices.map(value)]);
+  const most = Math.max(...lines.flatMap(([, values]) => values));
+  const top = chart.top ?? (most > 0 ? (chart.round ?? roundUp)(most) : 1);
+  const tip = (slice, x) => {
+    const values = lines.filter(([, values]) => values[x] != null).map(([name, values]) => `${name} ${chart.format(values[x])}`);
+    return svg("rect", { x, y: 0, width: 1, height: 1 }, svg("title", {}, [new Date(slice.at_ms).toLocaleTimeString("en-GB"), ...values].join("\n")));
+  };
+  const area = svg(
+    "svg",
+    { viewBox: `0 0 ${BUCKETS} 1`, preserveAspectRatio: "none", role: "img", "aria-label": `${chart.title}, last 15 minutes` },
+    svg("path", { class: "grid", d: [0, 0.5, 1].map((y) => `M0,${y}H${BUCKETS}`).join("") }),
+    lines.map(([name, values]) => svg("path", { class: name, d: pathOf(values, top) })),
+    slices.map(tip),
+  );
+  const labels = (kind, texts) => html("div", { class: kind }, texts.map((text) => span("", text)));
+  const ticks = most > 0 || chart.top ? [chart.format(top), chart.format(top / 2), "0"] : ["", "", "0"];
+  return html("div", { class: "chart" }, labels("y", ticks), area, labels("x", ["−15 min", "−7.5 min", "now"]));
+}
+
+export function drawCharts({ now_ms: now, history }) {
+  const byTime = Map.groupBy(history, (bucket) => bucket.at_ms);
+  const slices = Array.from({ length: BUCKETS }, (_, index) => {
+    const at_ms = now - (now % BUCKET_MS) - (BUCKETS - 1 - index) * BUCKET_MS;
+    // The newest bucket is not full yet; its first moments would give wild rates.
+    return { at_ms, buckets: byTime.get(at_ms) ?? [], seconds: Math.max(BUCKET_MS / 2, Math.min(BUCKET_MS, now - at_ms)) / 1000 };
+  });
+  const recent = slices.slice(-HEADLINE_BUCKETS);
+  const minute = { buckets: recent.flatMap((slice) => slice.buckets), seconds: sum(recent, (slice) => slice.seconds) };
+  const card = (chart) => {
+    const value = Object.values(chart.lines).at(-1)(minute);
+    const headline = html("strong", {}, value == null ? "–" : chart.format(value));
+    return html("div", { class: "card" }, html("h2", {}, chart.title), headline, chart.note?.(minute), plot(chart, slices));
+  };
+  $("figures").replaceChildren(...CHARTS.map(card));
+}

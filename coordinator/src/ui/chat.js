@@ -1,0 +1,89 @@
+// The chat box, an ordinary client of /v1/chat/completions.
+
+import { $, call, duration, html } from "./common.js";
+import { markdown } from "./markdown.js";
+import { details, route, select } from "./requests.js";
+
+const ANSWER_TOKENS_MAX = 1024;
+
+const conversation = [];
+// Stops the answer that is being generated.
+let answering = null;
+
+export function showModels(names) {
+  const menu = $("ask").elements.model;
+  if ([...menu.options].map((option) => option.value).join() !== names.join()) {
+    menu.replaceChildren(...names.map((name) => html("option", { value: name }, name)));
+  }
+}
+
+async function* events(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  for (let read, rest = ""; !(read = await reader.read()).done; ) {
+    const lines = (rest + read.value).split("\n");
+    rest = lines.pop();
+    yield* lines.filter((line) => line.startsWith("data: {")).map((line) => JSON.parse(line.slice(6)));
+  }
+}
+
+function say(element) {
+  $("messages").append(element);
+  $("messages").scrollTop = $("messages").scrollHeight;
+  return element;
+}
+
+async function tellWhere(id) {
+  const request = (await details(id)).at(-1);
+  const cached = `${request.cached_tokens} of ${request.prompt_tokens} prompt tokens cached`;
+  const text = `${request.attempts.map(route).join(", then ")} · ${cached} · TTFT ${duration(request.ttft_us)}`;
+  say(html("button", { class: "went", type: "button", click: () => select(id) }, text));
+}
+
+async function stream(response, element, answer) {
+  const [reasoning, content] = [html("div", { class: "muted reasoning" }), html("div")];
+  element.append(reasoning, content);
+  for await (const event of events(response)) {
+    if (event.error) throw new Error(event.error.message);
+    const delta = event.choices[0]?.delta ?? {};
+    reasoning.append(delta.reasoning_content ?? delta.reasoning ?? "");
+    answer.content += delta.content ?? "";
+    content.replaceChildren(...markdown(answer.content));
+    $("messages").scrollTop = $("messages").scrollHeight;
+  }
+}
+
+async function chat(model, content, signal) {
+  say(html("div", { class: "message user" }, content));
+  const [question, answer] = [{ role: "user", content }, { role: "assistant", content: "" }];
+  const body = JSON.stringify({ model, messages: [...conversation, question], stream: true, max_tokens: ANSWER_TOKENS_MAX });
+  const options = { method: "POST", headers: { "content-type": "application/json" }, body, signal };
+  const response = await call("/v1/chat/completions", sessionStorage.getItem("api"), options);
+  const id = response.headers.get("x-request-id");
+  select(id);
+  // A stopped answer stays in the conversation.
+  conversation.push(question, answer);
+  await stream(response, say(html("div", { class: "message assistant" })), answer);
+  await tellWhere(id);
+}
+
+$("ask").addEventListener("submit", async (event) => {
+  event.preventDefault();
+  if (answering) return;
+  const { model, text } = event.target.elements;
+  const content = text.value;
+  [answering, text.value, $("send").hidden, $("stop").hidden] = [new AbortController(), "", true, false];
+  try {
+    await chat(model.value, content, answering.signal);
+  } catch (error) {
+    if (error.name !== "AbortError") say(html("div", { class: "message bad" }, error.message));
+    if (error.status === 401) $("keys").hidden = false;
+  }
+  [answering, $("send").hidden, $("stop").hidden] = [null, false, true];
+});
+
+$("stop").addEventListener("click", () => answering?.abort());
+$("new-chat").addEventListener("click", () => {
+  answering?.abort();
+  conversation.length = 0;
+  $("messages").replaceChildren();
+});

@@ -1,0 +1,122 @@
+// The table of recent requests, and the waterfall of the selected one.
+
+import { $, duration, get, html, percent, shortName, size, span } from "./common.js";
+
+const COST_TERMS = {
+  queue_us: "prefill queue",
+  prefill_us: "prefill",
+  tail_us: "KV transfer",
+  wait_us: "decode queue",
+  decode_us: "decode",
+  harm_us: "delay to other requests",
+  slo_us: "SLO penalty",
+  spread_us: "replication credit",
+};
+
+let selected = null;
+
+export const route = ({ prefill, decode }) => (prefill == null ? "–" : [...new Set([prefill, decode])].map(shortName).join(" → "));
+export const hasFailed = ({ outcome }) => !["ok", "running", "cancelled", "drained"].includes(outcome);
+
+function outcome({ outcome, retries, outcome_node: node }) {
+  const kind = hasFailed({ outcome }) ? "bad" : retries ? "warn" : "";
+  return span(kind, outcome, retries > 0 && `, ${retries} ${retries > 1 ? "retries" : "retry"}`, node && ` (${shortName(node)})`);
+}
+
+// Rows are kept between polls, so that focus stays and a click never lands on a row that has just been replaced.
+export function drawRequests(state) {
+  const body = $("requests");
+  const old = new Map([...body.children].map((row) => [row.dataset.key, row]));
+  for (const request of state.requests) {
+    const { id } = request;
+    const key = `${request.gateway} ${id} ${request.trace_id}`;
+    const keydown = (event) => event.key === "Enter" && select(id);
+    const row = old.get(key) ?? html("tr", { "data-key": key, "data-id": id, tabindex: 0, click: () => select(id), keydown });
+    if (!old.delete(key)) body.insertBefore(row, [...body.children].find((other) => other.dataset.at <= request.at_ms) ?? null);
+    if (row.dataset.outcome && row.dataset.outcome !== "running") continue;
+    Object.assign(row.dataset, { outcome: request.outcome, at: request.at_ms });
+    row.dataset.words = [id, request.trace_id, request.tenant, request.model, request.prefill, request.decode, request.outcome].join(" ");
+    row.dataset.failed = hasFailed(request);
+    const number = (label, text) => html("td", { class: "number", "data-label": label }, text);
+    row.replaceChildren(
+      html("td", {}, new Date(request.at_ms).toLocaleTimeString("en-GB")),
+      html("td", { class: "outcome" }, outcome(request)),
+      html("td", { class: "tenant", title: request.tenant }, request.tenant),
+      number("Prompt", request.prompt_tokens),
+      number("Cached", request.cached_tokens),
+      number("Output", request.output_tokens),
+      number("TTFT", duration(request.ttft_us)),
+      number("Total", duration(request.total_us)),
+      html("td", { class: "route", title: [...new Set([request.prefill, request.decode])].join(" → ") }, route(request)),
+    );
+  }
+  old.forEach((row) => row.remove());
+  markSelected();
+  filterRows();
+}
+
+function filterRows() {
+  const words = $("filter").value.toLowerCase().split(" ");
+  for (const row of $("requests").children) {
+    const matches = words.every((word) => row.dataset.words.toLowerCase().includes(word));
+    row.hidden = !matches || ($("only-errors").checked && row.dataset.failed === "false");
+  }
+}
+for (const id of ["filter", "only-errors"]) $(id).addEventListener("input", filterRows);
+
+function markSelected() {
+  for (const row of $("requests").children) row.classList.toggle("selected", row.dataset.id === selected?.id);
+}
+
+function phaseRow(phase, total) {
+  const style = { left: percent(phase.start_us, total), width: percent(phase.duration_us, total) };
+  const axis = html("div", { class: "axis" }, html("div", { class: "bar", "data-phase": phase.name, style }));
+  const name = span("", phase.name, " ", span("muted", shortName(phase.node ?? "")));
+  return html("div", { class: "phase", title: `begins at ${duration(phase.start_us)}` }, name, axis, span("number", duration(phase.duration_us)));
+}
+
+function attemptBlock(attempt, request) {
+  const { routing, transfer } = attempt;
+  const phases = request.phases.filter((phase) => phase.attempt === attempt.attempt && phase.choice === attempt.choice);
+  const cached = attempt.cached.map(({ node, tier, tokens }) => `${tokens} tokens on ${shortName(node)} (${tier})`).join(", ") || "nothing";
+  const terms = Object.entries(COST_TERMS).filter(([term]) => routing?.cost?.[term]);
+  const costs = terms.map(([term, name]) => `${name} ${duration(Math.abs(routing.cost[term]))}`).join(", ");
+  const title = `${request.choices > 1 ? `Choice ${attempt.choice}, attempt` : "Attempt"} ${attempt.attempt}`;
+  return html(
+    "div",
+    { class: "attempt" },
+    html("p", {}, html("b", {}, title), ` ${route(attempt)}: `, outcome(attempt)),
+    phases.map((phase) => phaseRow(phase, request.total_us)),
+    html("p", { class: "muted" }, `Cached: ${cached}.`, transfer && ` KV transfer: ${size(transfer.bytes)}, ${duration(transfer.exposed_us)} of it after prefill.`),
+    routing && html("p", { class: "muted" }, `Routing: ${routing.reason}. Predicted cost: ${costs || "none"}.`),
+  );
+}
+
+const waterfall = (request) => [
+  html("p", {}, html("b", {}, request.id), " ", outcome(request), ` in ${duration(request.total_us)}`),
+  html("p", { class: "muted" }, `${request.gateway}, trace ${request.trace_id}`),
+  ...request.phases.filter((phase) => phase.attempt == null).map((phase) => phaseRow(phase, request.total_us)),
+  ...request.attempts.map((attempt) => attemptBlock(attempt, request)),
+];
+
+export const details = async (id) => (await get(`/ui/requests/${encodeURIComponent(id)}`)).requests;
+
+export async function drawSelected() {
+  const wanted = selected;
+  if (!wanted || wanted.final) return;
+  let content;
+  try {
+    const requests = await details(wanted.id);
+    wanted.final = requests.every((request) => request.outcome !== "running");
+    content = requests.flatMap(waterfall);
+  } catch (error) {
+    content = [html("p", { class: "bad" }, error.message)];
+  }
+  if (wanted === selected) $("waterfall").replaceChildren(...content);
+}
+
+export function select(id) {
+  selected = { id, final: false };
+  markSelected();
+  return drawSelected();
+}

@@ -1,0 +1,177 @@
+"""The live page's files in Chromium, with the state of a large Kubernetes cluster. With SCREENSHOTS=DIR, it saves pictures."""
+
+import json
+import math
+import os
+import shutil
+import time
+import unittest
+from pathlib import Path
+
+from playwright.sync_api import expect, sync_playwright
+
+FILES = Path(__file__).parent / "../../coordinator/src/ui"
+SCREENSHOTS = os.environ.get("SCREENSHOTS")
+MODEL = "meta-llama/Llama-3.3-70B-Instruct"
+ANSWER = """# Plan
+Use **bold**, *slanted* and `a <b>`; 2 * 3 * 4 stays.
+
+1. First
+   - nested [docs](https://example.com/a)
+2. Second
+
+| a | b |
+|---|---|
+| 1 | 2 |
+
+<img src=x onerror=alert(1)> [bad](javascript:alert(1)) ![pixel](https://example.com/p.png)
+```html
+<script>alert(1)</script> **raw**"""
+
+
+def pod(kind, number):
+    return f"production-millrace-llama-70b-{kind}-7d9f8b6c5d-x{number:02}kp"
+
+
+def node(kind, number, state="up"):
+    return {
+        "name": pod(kind, number),
+        "kind": kind,
+        "state": state,
+        "usable": state == "up",
+        "serves": MODEL,
+        "blocks": {"total": 1000, "in_use": 20 * number, "pinned": 30, "evictable": 200},
+        "running": number,
+        "waiting": 1,
+        "queued_tokens": 512,
+        "tiers": {"disk": {"up": True, "bytes": 1 << 36, "bytes_max": 1 << 38}},
+        "ranks": {"tensor_parallel_size": 4, "pipeline_parallel_size": 1, "expert_parallel": False, "hosts": 1},
+    }
+
+
+def request(now, number):
+    return {
+        "id": f"chatcmpl-{number:032x}",
+        "trace_id": f"{number:032x}",
+        "gateway": "millrace-coordinator-0",
+        "at_ms": now - 900 * (30 - number),
+        "tenant": ["search", "coding-agents"][number % 2],
+        "model": MODEL,
+        "outcome": "rate_limit_exceeded" if number == 27 else "ok",
+        "prefill": pod("prefill", number % 16),
+        "decode": pod("decode", number),
+        "choices": 1,
+        "prompt_tokens": 104_857,
+        "cached_tokens": 104_448,
+        "output_tokens": 1024,
+        "transfers": [],
+        "retries": 0,
+        "ttft_us": 420_000,
+        "total_us": 12_340_000,
+    }
+
+
+def details(summary):
+    times = [("queue", 0, 100_000), ("prefill", 100_000, 320_000), ("decode", 420_000, 11_920_000)]
+    on = {"choice": 0, "attempt": 1}
+    phases = [{"name": name, "node": summary["decode"], "start_us": at, "duration_us": us, **on} for name, at, us in times]
+    routing = {"reason": "cheapest", "cost": {"total_us": 9, "harm_us": 9_930_000, "tail_us": 12_000}}
+    return {**summary, "phases": phases, "attempts": [{**summary, **on, "cached": [], "routing": routing}]}
+
+
+def bucket(now, age):
+    load = 1.5 + math.sin(age / 9)
+    return {
+        "at_ms": now - now % 10_000 - 10_000 * age,
+        "requests": round(200 * load),
+        "errors": 40 * (age == 12),
+        "prompt_tokens": 1000,
+        "cached_tokens": 700 + 100 * load,
+        "output_tokens": 90_000 * load,
+        "kv_bytes": 3e10 * load,
+        "ttft_us": {round(200_000 * load): 9, round(500_000 * load): 1},
+        "itl_us": {12_000: 9, 31_000: 1},
+    }
+
+
+class Page(unittest.TestCase):
+    def open(self, width, height):
+        playwright = self.enterContext(sync_playwright())
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        self.addCleanup(browser.close)
+        expect.set_options(timeout=60_000)
+        page, errors = browser.new_page(viewport={"width": width, "height": height}), []
+        page.on("pageerror", lambda error: errors.append(error))
+        self.addCleanup(lambda: self.assertEqual(errors, []))
+        page.route("**/*", self.answer)
+        page.goto("http://localhost/ui")
+        expect(page.locator(".node")).to_have_count(50)
+        return page
+
+    def answer(self, route):
+        self.assertTrue(route.request.url.startswith("http://localhost/"), route.request.url)
+        path, now = route.request.url.removeprefix("http://localhost/"), int(time.time() * 1000)
+        if path == "ui/state":
+            nodes = [node("prefill", number) for number in range(16)] + [node("decode", number) for number in range(33)]
+            nodes += [node("decode", 33, "dead"), *(node("decode", number, "left") for number in range(40, 60))]
+            roles = enumerate(["leader", "follower", "follower"])
+            members = [{"name": f"millrace-coordinator-{number}", "role": role, "reachable": True} for number, role in roles]
+            cluster = {"cluster": "production", "quorum": True, "models": [{"name": MODEL}], "members": members, "nodes": nodes}
+            route.fulfill(json={**cluster, "now_ms": now, "requests": [request(now, number) for number in range(30)]})
+        elif path == "ui/history":
+            route.fulfill(json={"now_ms": now, "history": [bucket(now, age) for age in range(90)]})
+        elif path.startswith("ui/requests/"):
+            route.fulfill(json={"requests": [details(request(now, 29))]})
+        elif path == "v1/chat/completions":
+            chunks = ({"choices": [{"delta": {"content": ANSWER[at : at + 3]}}]} for at in range(0, len(ANSWER), 3))
+            route.fulfill(body="".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks), headers={"x-request-id": "a"})
+        else:
+            route.fulfill(path=FILES / (path.removeprefix("ui/") if "/" in path else "page.html"))
+
+    def check_layout(self, page, name):
+        page.locator("#requests tr").first.click()
+        expect(page.locator("#waterfall")).to_contain_text("delay to other requests 9.93 s")
+        expect(page.locator("#figures .x").first).to_contain_text("15 min")
+        if SCREENSHOTS:
+            page.screenshot(path=f"{SCREENSHOTS}/{name}.png", full_page=True)
+        too_wide = "(all) => all.filter((one) => one.scrollWidth > one.clientWidth).map((one) => one.className)"
+        self.assertEqual(page.locator("html, .card, .scroll, .node").evaluate_all(too_wide), [])
+        self.assertLess(page.locator(".node.down .state").bounding_box()["height"], 20)
+        self.assertGreater(page.locator(".axis").first.bounding_box()["width"], 250)
+
+    def test_fifty_pods_fit_and_problems_come_first(self):
+        page = self.open(1440, 900)
+        expect(page.locator("#notice p")).to_have_text(
+            ["1 node down: decode-x33kp (dead).", "1 request failed in the last minute: rate_limit_exceeded (1)."]
+        )
+        expect(page.locator("#decode .node").first).to_have_attribute("data-state", "dead")
+        expect(page.locator(".node .ranks").first).to_have_text("4 ranks: TP 4")
+        self.check_layout(page, "desktop")
+        page.get_by_label("Filter").fill("coding")
+        expect(page.locator("#requests tr:visible")).to_have_count(15)
+        page.get_by_label("Errors only").check()
+        expect(page.locator("#requests tr:visible")).to_have_count(1)
+
+    def test_a_phone_needs_no_sideways_scrolling(self):
+        self.check_layout(self.open(390, 844), "phone")
+
+    def test_markdown_is_rendered_and_html_is_not(self):
+        page = self.open(1440, 900)
+        page.get_by_label("Message").fill("Hi")
+        page.get_by_role("button", name="Send").click()
+        expect(page.locator(".went")).to_be_visible()
+        answer = page.locator(".message.assistant")
+        for selector, texts in {
+            "h4": ["Plan"],
+            "strong": ["bold"],
+            "em": ["slanted"],
+            "code": ["a <b>", "<script>alert(1)</script> **raw**"],
+            "ol > li > ul > li": ["nested docs"],
+            "td": ["1", "2"],
+            "a[href^='https://example.com/']": ["docs", "pixel"],
+            "a": ["docs", "pixel"],
+            "img, script, b": [],
+        }.items():
+            self.assertEqual(answer.locator(selector).all_text_contents(), texts, selector)
+        if SCREENSHOTS:
+            page.locator("#chat").screenshot(path=f"{SCREENSHOTS}/chat.png")
