@@ -4,12 +4,14 @@
 //! checkpoint's tensors, memory estimates and loading all read it. It is not part of any digest.
 
 mod build;
+mod gpu_needs;
 mod kv_shard;
 mod list;
 mod parallel;
 mod split;
 mod weight;
 
+pub use gpu_needs::{GpuNeeds, GpuStep};
 pub use kv_shard::{KvShard, PageRun};
 pub use parallel::{Parallel, ParallelError, Placement, Rank};
 pub use weight::{Axis, Cut, Linear, Norm, Part, Shard, Unit, Weight};

@@ -1,6 +1,7 @@
 //! `millctl model`: what a model on this machine is made of, and what its KV takes. Asks no cluster; reads headers only.
 //! The other subcommands are in `pull` and `smoke`.
 
+mod layouts;
 mod pull;
 mod smoke;
 
@@ -23,7 +24,9 @@ pub enum Model {
     ///
     /// Beside the model's own kind of attention stand those that it could have had with the same heads: MHA (each head has keys and values of its
     /// own), MQA (all share one), GQA (groups share one), MLA (all are made of one latent).
-    #[command(after_help = "Example:\n  millctl model show model.gguf --context 4096")]
+    #[command(
+        after_help = "Examples:\n  millctl model show model.gguf --context 4096\n  millctl model show Qwen/Qwen3-32B --device L4"
+    )]
     Show(ShowArgs),
     /// Download a safetensors model from the Hugging Face Hub
     ///
@@ -49,6 +52,8 @@ pub struct ShowArgs {
     #[arg(long, alias = "dtype", value_name = "TYPE", default_value = "bf16")]
     kv_dtype: KvDtype,
     #[command(flatten)]
+    layouts: layouts::LayoutArgs,
+    #[command(flatten)]
     shape: Shape,
 }
 
@@ -66,8 +71,9 @@ fn show(args: ShowArgs) -> Result<()> {
     }
     let found = hub::resolve(&args.model, Files::NoWeights, &tell).with_context(|| args.model.display().to_string())?;
     let checkpoint = if found == args.model { Checkpoint::open(&found)? } else { Checkpoint::open_without_weights(&found)? };
-    let answer = describe(&checkpoint, &args);
-    args.shape.print(&answer, &page(&answer))
+    let mut answer = describe(&checkpoint, &args);
+    answer["device"] = args.layouts.describe(&checkpoint.spec(), checkpoint.kv_layout(args.kv_dtype, args.block_tokens))?;
+    args.shape.print(&answer, &layouts::add_to(page(&answer), &answer["device"]))
 }
 
 const COLUMNS: &[Column] = &[
@@ -203,7 +209,14 @@ mod tests {
     fn shown_as(name: &str, kv_dtype: KvDtype) -> Value {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data").join(name);
         let checkpoint = Checkpoint::open(&path).unwrap();
-        let args = ShowArgs { model: path, block_tokens: 16, context: Some(100), kv_dtype, shape: Shape::default() };
+        let args = ShowArgs {
+            model: path,
+            block_tokens: 16,
+            context: Some(100),
+            kv_dtype,
+            layouts: Default::default(),
+            shape: Shape::default(),
+        };
         let shown = describe(&checkpoint, &args);
         assert_eq!(own(&shown)["block_bytes"], checkpoint.kv_layout(kv_dtype, 16).block_bytes(), "as nodes have it");
         shown

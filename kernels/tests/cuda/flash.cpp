@@ -1,5 +1,6 @@
 // A plain implementation of the contract of LibTorch's `_flash_attention_forward` for dense batches, on CPU tensors. It refuses what the
-// CUDA operator refuses, and the compiler checks its signature against LibTorch's header. Each call appends a byte to the file CALLS.
+// CUDA operator refuses, and the compiler checks its signature against LibTorch's header. Each call on the thread that loaded it appends a
+// byte to the file CALLS. Other tests of the process use it too, also after that file is gone.
 
 #include <torch/csrc/inductor/aoti_torch/generated/c_shim_cuda.h>
 
@@ -11,6 +12,9 @@
 #include <vector>
 
 namespace {
+thread_local bool counted;
+const bool loaded = counted = true;
+
 struct View {
     int64_t dims, *sizes, *strides;
     int32_t dtype;
@@ -94,9 +98,10 @@ extern "C" AOTITorchError aoti_torch_cpu__flash_attention_forward(
         for (int64_t i = 0; i < dim; i++) out.at(b, token, head)[i] = narrow(sum[i] / total);
         ((float *)logs.data)[at] = std::log(total);
     }
-    FILE *calls = fopen(CALLS, "a");
-    fputc('.', calls);
-    fclose(calls);
+    if (FILE *calls = counted ? fopen(CALLS, "a") : nullptr) {
+        fputc('.', calls);
+        fclose(calls);
+    }
     return AOTI_TORCH_SUCCESS;
 }
 

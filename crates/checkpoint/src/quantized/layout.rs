@@ -65,8 +65,13 @@ impl Layout {
 
     /// Bytes of those rows' codes, and of their scales at up to four bytes each.
     pub(crate) fn bytes(&self, range: &Range<usize>) -> usize {
-        let scale_bytes = if self.code == Code::Fp4 { 1 } else { 4 };
-        self.rows_of(range).len() * (self.code.row_bytes(self.columns) + self.groups() * scale_bytes)
+        self.rows_of(range).len() * self.row_bytes(self.columns)
+    }
+
+    /// The same for so many columns of one row. With activation order they are in all groups.
+    pub(crate) fn row_bytes(&self, columns: usize) -> usize {
+        let groups = if self.act_order { self.groups() } else { columns.div_ceil(self.block[1]) };
+        self.code.row_bytes(columns) + groups * if self.code == Code::Fp4 { 1 } else { 4 }
     }
 
     /// What the config says about reading the tensors, for the digest of the weights.

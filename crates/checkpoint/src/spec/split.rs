@@ -6,7 +6,9 @@
 use std::ops::Range;
 
 use super::build::{channels, gate_up_rows};
-use super::{Axis, Cut, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Moe, ParallelError, Part, Rank, Shard, Unit, Weight};
+use super::{
+    Axis, Cut, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Moe, ParallelError, Part, Placement, Rank, Shard, Unit, Weight,
+};
 use crate::QUANT_BLOCK;
 
 /// An MLP is cut between quantisation blocks if that leaves each rank so many. With fewer, the shares would be too unequal.
@@ -20,10 +22,17 @@ impl ModelSpec {
     pub fn for_rank(&self, rank: Rank) -> Result<Self, ParallelError> {
         assert_eq!(self.placement.rank.parallel.world(), 1, "a rank's spec is not divided again");
         self.check_parallel(rank.parallel)?;
-        let (mut own, layers) = (self.clone(), rank.layers(self.layers.len()));
-        (own.placement.rank, own.placement.first_layer) = (rank, layers.start);
-        own.layers.truncate(layers.end);
-        own.layers.drain(..layers.start);
+        let layers = rank.layers(self.layers.len());
+        let mut own = Self {
+            placement: Placement { rank, first_layer: layers.start, ..self.placement.clone() },
+            layers: self.layers[layers].to_vec(),
+            embedding: self.embedding.clone(),
+            positions: self.positions.clone(),
+            ropes: self.ropes.clone(),
+            norm: self.norm.clone(),
+            head: self.head.clone(),
+            ..*self
+        };
         if rank.parallel.tensor > 1 {
             own.attention.heads /= rank.parallel.tensor;
             own.layers.iter_mut().for_each(|layer| rank.split_layer(layer));

@@ -46,8 +46,8 @@ impl Checkpoint {
 
     /// As [`Self::quantized_bytes`], for that slice.
     pub fn quantized_weight_bytes(&self, weight: &Weight) -> Option<usize> {
-        let whole: usize = self.weights.slots.get(&weight.name)?.shape.iter().product();
-        Some((self.quantized_bytes(&weight.name)? as u128 * weight.elements() as u128 / whole as u128) as usize)
+        let (layout, columns) = (self.weights.slots.get(&weight.name)?.quantized.as_ref()?, *weight.shape.last()?);
+        Some(weight.elements() / columns * layout.row_bytes(columns))
     }
 }
 

@@ -209,6 +209,7 @@ impl Node {
 
 impl Rank {
     fn run(&mut self, rows: &[Row], hidden: Option<Tensor>) -> Option<Tensor> {
+        crate::tensors::keep_to_threads();
         let mut reported = Vec::new();
         let hidden = self.stage.run(rows, hidden, &[], &mut |page| reported.push(usize::from(page))).unwrap();
         assert_eq!(reported, self.shard.pages().collect::<Vec<_>>());

@@ -1,0 +1,117 @@
+//! Estimates what a model, or one rank's part of it, needs of a GPU, and how many blocks of KV fit in the rest.
+//!
+//! Nodes size their pools with it, and `millctl model show` compares layouts. vLLM measures a step's memory instead, but here the host
+//! pool must exist before the first step. A node's warm-up checks the estimate.
+
+use millrace_core::layout::{Dtype, KvDtype, KvLayout, KvParts};
+
+use super::{Mlp, ModelSpec};
+
+const GIB: u64 = 1 << 30;
+/// What NCCL's buffers and the hidden states between stages take of each GPU.
+const COMMUNICATION_BYTES: u64 = GIB;
+/// The scheduler gives a lone prompt up to so many tokens beyond `--step-tokens`.
+const LONE_PROMPT_TOKENS: usize = 2048;
+/// Prompt scoring and speculation have up to so many rows of logits, whatever `--rows` says.
+const LOGIT_ROWS_MIN: usize = 64;
+
+/// The largest step of a node.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct GpuStep {
+    /// Its tokens.
+    pub tokens: usize,
+    /// Its rows.
+    pub rows: usize,
+}
+
+impl GpuStep {
+    /// From `--step-tokens` and `--rows`.
+    pub fn new(step_tokens: u32, rows: u32) -> Self {
+        Self { tokens: step_tokens.max(rows) as usize + LONE_PROMPT_TOKENS, rows: rows as usize }
+    }
+}
+
+/// Device memory of a model besides its KV pool.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct GpuNeeds {
+    /// The weights, in the engine's dtype.
+    pub weight_bytes: u64,
+    /// Activations and logits of the largest step, and the buffers of collectives.
+    pub step_bytes: u64,
+    /// What prefill attention takes for each token of context.
+    pub context_token_bytes: u64,
+    /// The model's longest context.
+    pub positions: u64,
+}
+
+impl GpuNeeds {
+    /// What CUDA takes of the device and of the host: the context, loaded kernels and cuBLAS's workspaces.
+    pub const CUDA_BYTES: u64 = GIB;
+    /// The default of `--gpu-memory-utilization`.
+    pub const UTILIZATION: f64 = 0.9;
+    /// A pool with fewer blocks serves nothing.
+    pub const BLOCKS_MIN: u64 = 2;
+
+    /// `layout` is that of the device's pool, whose type the activations have too. Without flash attention, prefill needs a mask.
+    pub fn of(spec: &ModelSpec, layout: KvLayout, step: GpuStep, has_flash: bool) -> Self {
+        let (dtype, rank) = (if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 }, spec.placement.rank);
+        let queries = spec.attention.heads * spec.attention.query_dim.max(layout.head_dim.into());
+        let mlp_width = spec.layers.iter().map(|layer| mlp_width(&layer.mlp, spec.hidden_size)).max().unwrap_or(0);
+        // Temporaries of one layer that can be alive together, counted in f32. LongRoPE computes each token twice.
+        let token_numbers = 4 * spec.hidden_size + 2 * queries + 3 * mlp_width;
+        let tokens = step.tokens * if spec.long_rope().is_some() { 2 } else { 1 };
+        let logits = if rank.is_leader() { 3 * step.rows.max(LOGIT_ROWS_MIN) * spec.vocab_size } else { 0 };
+        let communication = if rank.parallel.world() > 1 { COMMUNICATION_BYTES } else { 0 };
+        // A layer's KV is gathered. A mask is there as booleans and as numbers.
+        let mask_bytes = if has_flash { 0 } else { step.tokens * (1 + number_bytes(dtype)) };
+        Self {
+            weight_bytes: Self::weight_bytes(spec, dtype),
+            step_bytes: ((tokens * token_numbers + logits) * size_of::<f32>()) as u64 + communication,
+            context_token_bytes: (2 * layout.token_bytes() + mask_bytes) as u64,
+            positions: spec.max_positions as u64,
+        }
+    }
+
+    /// The weights on a device, where quantised ones are dequantised.
+    pub fn weight_bytes(spec: &ModelSpec, dtype: Dtype) -> u64 {
+        (spec.parameters() * number_bytes(dtype)) as u64
+    }
+
+    /// Whether LibTorch's flash operator takes such a pool, on a GPU of this major compute capability. The limits are those of
+    /// `mha_fwd` in `flash_api.cpp`. Values must be as wide as keys, which rules out a latent.
+    pub fn flash_takes(layout: KvLayout, capability: i32) -> bool {
+        let heads = layout.parts == KvParts::KeysValues && layout.head_dim.is_multiple_of(8) && layout.head_dim <= 256;
+        heads && layout.dtype == KvDtype::Bf16 && capability >= 8
+    }
+
+    /// With a draft model that takes so much.
+    #[must_use]
+    pub fn beside(self, draft_bytes: u64) -> Self {
+        Self { weight_bytes: self.weight_bytes + draft_bytes, ..self }
+    }
+
+    /// The blocks of `layout` that fit with all this, and with CUDA itself, in `share_bytes` of a GPU.
+    pub fn blocks(&self, layout: KvLayout, share_bytes: u64) -> u64 {
+        let Self { weight_bytes, step_bytes, context_token_bytes, positions } = *self;
+        let (rest, block_bytes) =
+            (share_bytes.saturating_sub(Self::CUDA_BYTES + weight_bytes + step_bytes), layout.block_bytes() as u64);
+        // The longest context is the model's or the pool's, whichever is shorter.
+        let beside_longest = rest.saturating_sub(positions.saturating_mul(context_token_bytes)) / block_bytes;
+        beside_longest.max(rest / (block_bytes + u64::from(layout.block_tokens) * context_token_bytes))
+    }
+}
+
+/// Elements of one token's intermediate state. Each routed expert also gets a copy of the token.
+fn mlp_width(mlp: &Mlp, hidden_size: usize) -> usize {
+    match mlp {
+        Mlp::Gated(mlp) => mlp.down.columns(),
+        Mlp::Gelu(mlp) => mlp.down.columns(),
+        Mlp::Moe(moe) => moe.shape.chosen * (moe.shape.width + hidden_size) + moe.shape.shared_width,
+    }
+}
+
+fn number_bytes(dtype: Dtype) -> usize {
+    if dtype == Dtype::F32 { 4 } else { 2 }
+}

@@ -1,0 +1,265 @@
+//! `millctl model show --device`: which tensor- and pipeline-parallel sizes fit GPUs of one kind, and with how much KV.
+//!
+//! It is the estimate that nodes size their pools with, for their default `--step-tokens` and `--rows`. It reads no weights.
+
+use std::str::FromStr;
+
+use anyhow::{Result, bail};
+use bytesize::{ByteSize, GIB, MIB};
+use clap::Args;
+use millrace_checkpoint::ModelSpec;
+use millrace_checkpoint::spec::{GpuNeeds, GpuStep, KvShard, Parallel};
+use millrace_core::layout::{KvDtype, KvLayout};
+use serde_json::{Value, json};
+
+use crate::table::{Column, Page, cell, column, list, text, yes_no};
+
+/// Name, memory in MiB as `nvidia-smi` shows it, and major compute capability.
+const GPUS: &[(&str, u64, i32)] = &[
+    ("T4", 15_360, 7),
+    ("L4", 23_034, 8),
+    ("A10", 23_028, 8),
+    ("A10G", 23_028, 8),
+    ("RTX-4090", 24_564, 8),
+    ("L40S", 46_068, 8),
+    ("A100-40GB", 40_960, 8),
+    ("A100", 81_920, 8),
+    ("A100-80GB", 81_920, 8),
+    ("H100", 81_559, 9),
+    ("H100-NVL", 95_830, 9),
+    ("H200", 143_771, 9),
+    ("B200", 183_359, 10),
+];
+/// A GPU that is given by its memory counts as Ampere.
+const CAPABILITY: i32 = 8;
+/// The limits and defaults of a node's flags.
+const TENSOR_MAX: usize = 64;
+const PIPELINE_MAX: usize = 16;
+const STEP_TOKENS: u32 = 256;
+const ROWS: u32 = 64;
+/// Layouts are listed up to so many GPUs, or twice the fewest that fit.
+const LISTED_GPUS: usize = 8;
+
+#[derive(Args, Clone, Debug, Default)]
+pub(super) struct LayoutArgs {
+    /// Also show the parallel sizes that fit this GPU: a name such as H100 or L4, or its memory, such as 48GiB
+    #[arg(long, visible_alias = "gpu", value_name = "GPU")]
+    device: Option<Gpu>,
+    /// Share of each GPU's memory that a node uses [default: 0.9]
+    #[arg(long, value_name = "FRACTION", requires = "device", value_parser = parse_fraction)]
+    gpu_memory_utilization: Option<f64>,
+}
+
+#[derive(Clone, Debug)]
+struct Gpu {
+    name: String,
+    bytes: u64,
+    capability: i32,
+}
+
+impl FromStr for Gpu {
+    type Err = String;
+
+    fn from_str(word: &str) -> Result<Self, String> {
+        let plain = |name: &str| name.replace([' ', '-', '_'], "").to_ascii_uppercase();
+        if let Some(&(name, mib, capability)) =
+            GPUS.iter().find(|(name, ..)| plain(name) == plain(word).trim_start_matches("NVIDIA"))
+        {
+            return Ok(Self { name: name.into(), bytes: mib * MIB, capability });
+        }
+        match word.parse::<ByteSize>() {
+            Ok(size) if !word.ends_with(|last: char| last.is_ascii_digit()) => {
+                Ok(Self { name: word.into(), bytes: size.0, capability: CAPABILITY })
+            }
+            _ => {
+                let names: Vec<&str> = GPUS.iter().map(|(name, ..)| *name).collect();
+                Err(format!("expected a memory size with its unit, such as 48GiB, or one of {}", names.join(", ")))
+            }
+        }
+    }
+}
+
+fn parse_fraction(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|fraction| *fraction > 0.0 && *fraction <= 1.0).ok_or("expected a number above 0 and at most 1")
+}
+
+/// A model on GPUs of one kind.
+struct Fit<'a> {
+    spec: &'a ModelSpec,
+    layout: KvLayout,
+    capability: i32,
+    share_bytes: u64,
+}
+
+impl LayoutArgs {
+    /// `null` without `--device`.
+    pub(super) fn describe(&self, spec: &ModelSpec, layout: KvLayout) -> Result<Value> {
+        let Some(Gpu { name, bytes, capability }) = &self.device else { return Ok(Value::Null) };
+        if layout.dtype == KvDtype::Int8 {
+            bail!("a GPU does not keep int8 KV; use --kv-dtype bf16 or f32 with --device");
+        }
+        let utilization = self.gpu_memory_utilization.unwrap_or(GpuNeeds::UTILIZATION);
+        let fit = Fit { spec, layout, capability: *capability, share_bytes: (*bytes as f64 * utilization) as u64 };
+        Ok(json!({"name": name, "memory_bytes": bytes, "gpu_memory_utilization": utilization, "layouts": fit.layouts()}))
+    }
+}
+
+impl Fit<'_> {
+    /// By their number of GPUs. Each tensor-parallel size comes alone, with the fewest stages that fit, and with powers of two that fit.
+    fn layouts(&self) -> Vec<Value> {
+        let sizes = self.spec.tensor_sizes(false).into_iter().filter(|size| *size <= TENSOR_MAX);
+        let stages = 1..=PIPELINE_MAX.min(self.spec.layers.len());
+        let mut all: Vec<_> = sizes.flat_map(|size| stages.clone().map(move |stages| Parallel::new(size, stages, false))).collect();
+        all.sort_by_key(|parallel| (parallel.world(), parallel.pipeline));
+        let (weight_bytes, mut rows) = (self.needs(self.spec, self.layout).weight_bytes, Vec::new());
+        let mut fitting: Vec<Parallel> = Vec::new();
+        for parallel in all {
+            if fitting.first().is_some_and(|fewest| parallel.world() > LISTED_GPUS.max(2 * fewest.world())) {
+                break;
+            }
+            let wanted = parallel.pipeline.is_power_of_two() || fitting.iter().all(|other| other.tensor != parallel.tensor);
+            if parallel.pipeline == 1 || wanted && weight_bytes / (parallel.world() as u64) < self.share_bytes {
+                let row = self.row(parallel);
+                fitting.extend((row["fits"] == true).then_some(parallel));
+                rows.extend((row["fits"] == true || parallel.pipeline == 1).then_some(row));
+            }
+        }
+        rows
+    }
+
+    fn row(&self, parallel: Parallel) -> Value {
+        let (weight_bytes, kv_tokens) = self.weights_and_tokens(parallel);
+        let experts = Parallel::new(parallel.tensor, parallel.pipeline, true);
+        let with_experts =
+            (parallel.tensor > 1 && self.spec.check_parallel(experts).is_ok()).then(|| self.weights_and_tokens(experts).1);
+        json!({
+            "gpus": parallel.world(), "tensor_parallel_size": parallel.tensor, "pipeline_parallel_size": parallel.pipeline,
+            "fits": kv_tokens > 0, "weight_bytes": weight_bytes, "kv_tokens": kv_tokens, "expert_parallel_kv_tokens": with_experts,
+        })
+    }
+
+    /// The most weight bytes on one GPU, and the tokens that all GPUs hold. In a stage the first or the last rank has the most.
+    fn weights_and_tokens(&self, parallel: Parallel) -> (u64, u64) {
+        let (mut weight_bytes, mut blocks) = (0, u64::MAX);
+        for rank in parallel.ranks().filter(|rank| rank.tensor == 0 || rank.tensor + 1 == parallel.tensor) {
+            let spec = self.spec.for_rank(rank).expect("only sizes that the model allows are tried");
+            let layout = KvShard::new(&spec, self.layout).layout();
+            let needs = self.needs(&spec, layout);
+            (weight_bytes, blocks) = (needs.weight_bytes.max(weight_bytes), needs.blocks(layout, self.share_bytes).min(blocks));
+        }
+        (weight_bytes, if blocks < GpuNeeds::BLOCKS_MIN { 0 } else { blocks * u64::from(self.layout.block_tokens) })
+    }
+
+    fn needs(&self, spec: &ModelSpec, layout: KvLayout) -> GpuNeeds {
+        GpuNeeds::of(spec, layout, GpuStep::new(STEP_TOKENS, ROWS), GpuNeeds::flash_takes(layout, self.capability))
+    }
+}
+
+const COLUMNS: &[Column] = &[
+    column("GPUS", "gpus"),
+    column("TENSOR", "tensor_parallel_size"),
+    column("PIPELINE", "pipeline_parallel_size"),
+    column("FITS", "fits").by(yes_no),
+    column("WEIGHTS GIB", "weight_bytes").by(|bytes| cell(gib(bytes))),
+    column("KV TOKENS", "kv_tokens"),
+    column("WITH EXPERT PARALLEL", "expert_parallel_kv_tokens"),
+];
+
+/// Adds what [`LayoutArgs::describe`] gave to a page.
+pub(super) fn add_to(page: Page, device: &Value) -> Page {
+    if device.is_null() {
+        return page;
+    }
+    let (name, memory, layouts) = (text(&device["name"]), gib(&device["memory_bytes"]), list(&device["layouts"]));
+    let has_experts = layouts.iter().any(|layout| !layout["expert_parallel_kv_tokens"].is_null());
+    let advice = match layouts.iter().find(|layout| layout["fits"] == true) {
+        Some(fewest) => format!(
+            "Fewest GPUs: --tensor-parallel-size {} --pipeline-parallel-size {}",
+            fewest["tensor_parallel_size"], fewest["pipeline_parallel_size"]
+        ),
+        None => "No layout fits this GPU".to_owned(),
+    };
+    page.line("")
+        .line(format_args!(
+            "Estimate for {name}: {} of {memory} GiB; weights are those of the fullest GPU",
+            device["gpu_memory_utilization"]
+        ))
+        .line(advice)
+        .table(&COLUMNS[..COLUMNS.len() - usize::from(!has_experts)], layouts)
+}
+
+fn gib(bytes: &Value) -> String {
+    format!("{:.1}", bytes.as_f64().unwrap_or(0.0) / GIB as f64)
+}
+
+#[cfg(test)]
+mod tests {
+    use millrace_checkpoint::Checkpoint;
+
+    use super::*;
+
+    fn llama_70b() -> Value {
+        json!({
+            "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_size": 8192, "intermediate_size": 28_672,
+            "num_hidden_layers": 80, "num_attention_heads": 64, "num_key_value_heads": 8, "vocab_size": 128_256,
+            "max_position_embeddings": 131_072, "rms_norm_eps": 1e-5, "rope_theta": 500_000.0, "tie_word_embeddings": false,
+            "eos_token_id": 128_001,
+        })
+    }
+
+    fn shown(config: &Value, device: &str, dtype: KvDtype) -> Result<Value> {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
+        let checkpoint = Checkpoint::open_without_weights(folder.path()).unwrap();
+        let args = LayoutArgs { device: Some(device.parse().unwrap()), gpu_memory_utilization: None };
+        args.describe(&checkpoint.spec(), checkpoint.kv_layout(dtype, 16))
+    }
+
+    fn layout(device: &Value, tensor: usize, pipeline: usize) -> &Value {
+        let is_it = |row: &&Value| row["tensor_parallel_size"] == tensor && row["pipeline_parallel_size"] == pipeline;
+        list(&device["layouts"]).iter().find(is_it).unwrap_or(&Value::Null)
+    }
+
+    #[test]
+    fn llama_70b_has_room_for_its_context_on_four_h100s() {
+        let h100 = shown(&llama_70b(), "h100", KvDtype::Bf16).unwrap();
+        let tokens = |tensor, pipeline| layout(&h100, tensor, pipeline)["kv_tokens"].as_u64().unwrap();
+        assert!(tokens(1, 1) == 0 && tokens(2, 1) < 16_384, "{h100}");
+        // The leader has a quarter of 68.45 billion parameters in layers, and 2.1 billion outside. 33 GiB are left, for 80 KiB a token.
+        assert_eq!(gib(&layout(&h100, 4, 1)["weight_bytes"]), "35.8");
+        assert!((425_000..445_000).contains(&tokens(4, 1)) && tokens(2, 2) > 400_000 && tokens(8, 1) > 1_200_000, "{h100}");
+        assert!(layout(&h100, 3, 1).is_null() && layout(&h100, 16, 1).is_null());
+        let page = add_to(Page::new(), &h100).render(false, false);
+        assert!(page.contains("Estimate for H100: 0.9 of 79.6 GiB") && !page.contains("EXPERT"), "{page}");
+    }
+
+    #[test]
+    fn small_gpus_need_stages_and_tiny_ones_fit_nothing() {
+        let l4 = shown(&llama_70b(), "L4", KvDtype::Bf16).unwrap();
+        assert_eq!([&layout(&l4, 4, 1)["fits"], &layout(&l4, 8, 2)["fits"]], [false, true]);
+        let page = add_to(Page::new(), &shown(&llama_70b(), "2GiB", KvDtype::Bf16).unwrap()).render(false, false);
+        assert!(page.contains("No layout fits"), "{page}");
+    }
+
+    #[test]
+    fn a_latent_is_on_every_rank_and_experts_may_be_whole() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-deepseek-v3/config.json");
+        let device = shown(&serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap(), "24GiB", KvDtype::Bf16).unwrap();
+        let tokens = |tensor, pipeline| layout(&device, tensor, pipeline)["kv_tokens"].as_f64().unwrap();
+        assert!(tokens(4, 1) < 1.01 * tokens(2, 1) && tokens(2, 2) > 1.4 * tokens(2, 1), "{device}");
+        assert!(layout(&device, 2, 1)["expert_parallel_kv_tokens"].as_u64().unwrap() > 0);
+        assert!(add_to(Page::new(), &device).render(false, false).contains("WITH EXPERT PARALLEL"));
+    }
+
+    #[test]
+    fn what_names_no_gpu_is_refused() {
+        assert_eq!(
+            ["NVIDIA H100", "rtx4090", "80GB"].map(|word| word.parse::<Gpu>().unwrap().bytes / MIB),
+            [81_559, 24_564, 76_293]
+        );
+        for word in ["80", "H1000", "cuda:0", ""] {
+            assert!(word.parse::<Gpu>().unwrap_err().contains("48GiB, or one of T4, L4"), "{word}");
+        }
+        assert!(shown(&llama_70b(), "H100", KvDtype::Int8).unwrap_err().to_string().contains("int8"));
+    }
+}
