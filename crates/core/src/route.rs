@@ -348,7 +348,7 @@ impl Options {
         let (late_us, slow) = (cost.ttft_us.saturating_sub(slo.ttft_us), cost.tpot_us > slo.tpot_us);
         self.met |= late_us == 0 && !slow;
         // A prompt that is too long, or a node too slow, for the objective with nothing else to do: to try again would not help.
-        let hopeless = prefill.alone_us() > slo.ttft_us || slow && decode.idle;
+        let hopeless = prefill.least_ttft_us(prefill.node == decode.node) > slo.ttft_us || slow && decode.idle;
         if !hopeless && (late_us > 0 || slow) {
             let retry_after_us = if slow { late_us.max(decode.one_ends_us) } else { late_us };
             let late = Late { retry_after_us, ttft_us: cost.ttft_us, tpot_us: cost.tpot_us };

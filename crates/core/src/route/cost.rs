@@ -216,7 +216,9 @@ impl Terms {
             0 if view.role == Role::Prefill => 0,
             _ => step_us.saturating_mul(u64::from(costs.answer_tokens)) / running.max(1),
         };
-        let lacks = (tokens + steps).div_ceil(block_tokens) - memory_blocks;
+        // An answer ends where the pool does, so it waits for no more than that.
+        let total_blocks = reach_blocks(load, cached_blocks);
+        let lacks = (tokens + steps).div_ceil(block_tokens).min(total_blocks).saturating_sub(memory_blocks);
         let tpot_excess_us = ask.slo.map_or(0, |slo| (step_us + growth_us).saturating_sub(slo.tpot_us));
         let queued =
             (load.queued_tokens.saturating_add(view.inflight_tokens), load.queued_pairs.saturating_add(view.inflight_pairs));
@@ -230,7 +232,7 @@ impl Terms {
             load_us: reach.map_or(0, |reach| reach.load_us),
             copy_us: reach.map_or(0, |reach| reach.copy_us),
             copies,
-            total_blocks: reach_blocks(load, cached_blocks),
+            total_blocks,
             speed,
             queue_us: speed.curve_us(queued.0, queued.1),
             compute: compute_now,
@@ -271,8 +273,13 @@ impl Terms {
     }
 
     /// How long the prompt would take here if nothing were before it.
-    pub(super) const fn alone_us(&self) -> u64 {
+    const fn alone_us(&self) -> u64 {
         self.load_us + self.compute.prefill_us
+    }
+
+    /// The time to the first token that retrying cannot shorten. On a node without any request, nothing will end and free blocks.
+    pub(super) const fn least_ttft_us(&self, is_aggregated: bool) -> u64 {
+        self.alone_us() + if is_aggregated && self.idle && self.queue_us == 0 { self.wait_us } else { 0 }
     }
 
     fn slo_us(&self, ttft_us: u64, ask: &Ask) -> u64 {
@@ -311,8 +318,9 @@ pub(super) fn predict(prefill: &Terms, decode: Option<&Terms>, ask: &Ask, spread
 fn ended_first(view: &NodeView, need_blocks: u64) -> u64 {
     let load = &view.load;
     let free = u64::from(load.free_blocks) + u64::from(load.evictable_blocks);
-    let lacking = if load.total_blocks == 0 { 0 } else { need_blocks.saturating_sub(free) };
     let used = u64::from(load.total_blocks).saturating_sub(free);
+    // No sequence frees a pinned block by ending.
+    let lacking = need_blocks.saturating_sub(free).min(used.saturating_sub(load.pinned_blocks.into()));
     let blocks_each = (used / u64::from(load.running.max(1))).max(1);
     u64::from(load.waiting) + lacking.div_ceil(blocks_each)
 }

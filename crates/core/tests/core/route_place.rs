@@ -399,3 +399,30 @@ fn many_nodes_are_cut_to_the_best_sides_and_still_well_placed() {
     nodes[250].load.running = 4; // number 251, decode
     assert_eq!(chosen(&nodes, &ask(500, 300)), (302, Some(251)));
 }
+
+#[test]
+fn an_idle_node_waits_for_nothing_when_the_expected_answer_exceeds_its_pool() {
+    for (pinned_blocks, evictable_blocks) in [(0, 0), (0, 12), (2, 5)] {
+        let mut only = node(1, Role::Decode);
+        let free_blocks = 16 - pinned_blocks - evictable_blocks;
+        only.load =
+            Load { total_blocks: 16, free_blocks, evictable_blocks, pinned_blocks, prefill_ns_per_token: 500_000, ..only.load };
+        let slo = Some(Slo { ttft_us: 400_000, tpot_us: u64::MAX });
+        let cost = place(&view(&[only]), &Ask { slo, ..ask(200, 300) }).unwrap().cost;
+        assert_eq!((cost.wait_us, cost.ttft_us), (0, cost.prefill_us));
+        only.load = Load { running: 1, free_blocks: 0, evictable_blocks: 0, ..only.load };
+        assert!(matches!(place(&view(&[only]), &Ask { slo, ..ask(200, 300) }), Err(NoPlace::Overloaded { .. })));
+    }
+}
+
+proptest! {
+    #[test]
+    fn an_idle_cluster_refuses_nothing_for_its_slo(mut nodes in any_nodes(), ask in any_ask()) {
+        for node in &mut nodes {
+            node.load = Load { queued_tokens: 0, queued_pairs: 0, running: 0, waiting: 0, ..node.load };
+            (node.inflight_tokens, node.inflight_pairs, node.inflight_sequences) = (0, 0, 0);
+        }
+        let refused = matches!(place(&view(&nodes), &ask), Err(NoPlace::Overloaded { .. }));
+        prop_assert!(!refused);
+    }
+}
