@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use millrace_control::join;
 use millrace_core::cluster::{self, Answer, Command, Entry};
 use millrace_core::ids::ReplicaId;
-use millrace_core::kinds::Kinds;
+use millrace_core::kinds::TooNew;
+use millrace_core::version::Version;
+use millrace_net::negotiate;
 
 use crate::nodes::Nodes;
 use crate::replicas::{CallError, Replicas};
@@ -79,8 +81,23 @@ impl Proposer {
 
     /// Puts an operator's change into the log. It waits out an election, so that the operator need not try again.
     pub(crate) async fn change(&self, entry: &Entry) -> Result<Answer, NoAnswer> {
-        let bytes = self.cluster.read().encode_entry(entry).map_err(|error| NoAnswer::NotNow(error.to_string()))?;
+        let bytes = self.encode(entry).map_err(|error| NoAnswer::NotNow(error.to_string()))?;
         until_led(LEADER_WAIT_MAX, || self.submit(bytes.clone())).await
+    }
+
+    /// The bytes of an entry, if every coordinator can read them.
+    pub(crate) fn encode(&self, entry: &Entry) -> Result<Vec<u8>, TooNew> {
+        let members = self.member_versions();
+        self.cluster.read().encode_change(entry, members)
+    }
+
+    /// The newest protocol version of each voter and learner; `None` for one without a link.
+    pub(crate) fn member_versions(&self) -> Vec<Option<Version>> {
+        let status = self.raft.status();
+        let members = [&status.members.voters, &status.members.outgoing, &status.members.learners].into_iter().flatten();
+        let version =
+            |&id: &u64| if id == status.id { negotiate::version_max().ok() } else { self.replicas.version(ReplicaId(id)) };
+        members.map(version).collect()
     }
 
     async fn submit(&self, bytes: Vec<u8>) -> Result<Answer, NoAnswer> {
@@ -99,7 +116,7 @@ impl Proposer {
     /// Answers a command that the replica `from` passed on. A replica speaks of itself only for itself.
     pub async fn forwarded(&self, from: ReplicaId, bytes: Vec<u8>) -> Result<Vec<u8>, String> {
         let entry = Entry::decode(&bytes).map_err(|e| e.to_string())?;
-        entry.allowed_at(self.cluster.read().version()).map_err(|e| e.to_string())?;
+        self.encode(&entry).map_err(|e| e.to_string())?;
         let speaker = match &entry {
             Entry::Command(
                 Command::Enroll { replica, .. } | Command::Announce { replica, .. } | Command::Checksum { replica, .. },

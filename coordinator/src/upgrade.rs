@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use millrace_core::ids::ReplicaId;
 use millrace_core::version::Version;
 use millrace_log::Role;
 use millrace_net::shutdown::Shutdown;
@@ -15,7 +14,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Runs until the cluster version is the newest that `own`, this process's protocol, defines, or until shutdown.
 pub async fn run(proposer: Proposer, own: Version, shutdown: Shutdown) {
     while proposer.cluster.read().version() < own.for_log() && !shutdown.has_begun() {
-        if let Some(entry) = next_entry(&proposer, own)
+        if let Some(entry) = next_entry(&proposer)
             && let Ok(Ok(_)) = timeout(COMMIT_WAIT_MAX, proposer.raft.propose(entry)).await
         {
             tracing::info!(version = %proposer.cluster.read().version(), "cluster version raised");
@@ -24,14 +23,11 @@ pub async fn run(proposer: Proposer, own: Version, shutdown: Shutdown) {
     }
 }
 
-fn next_entry(proposer: &Proposer, own: Version) -> Option<Vec<u8>> {
-    let status = proposer.raft.status();
-    if status.role != Role::Leader {
+fn next_entry(proposer: &Proposer) -> Option<Vec<u8>> {
+    if proposer.raft.status().role != Role::Leader {
         return None;
     }
-    let members = [&status.members.voters, &status.members.outgoing, &status.members.learners].into_iter().flatten();
-    let version = |&id: &u64| if id == status.id { Some(own) } else { proposer.replicas.version(ReplicaId(id)) };
-    let versions: Vec<_> = members.map(version).collect();
+    let versions = proposer.member_versions();
     let cluster = proposer.cluster.read();
     cluster.encode_entry(&cluster.next_version(versions)?).ok()
 }

@@ -1,10 +1,13 @@
 //! Tenants, for operators. API keys are made by the operator's tool: only their digests come here.
 
 use data_encoding::HEXLOWER_PERMISSIVE;
-use millrace_core::cluster::{ApiKeyDigest, Entry, Limits, LimitsChange, PolicyAnswer, PolicyCommand, Tenant};
+use millrace_control::types::PRIORITY_MAX;
+use millrace_core::cluster::{
+    ApiKeyDigest, Cluster, Entry, Limits, LimitsChange, PolicyAnswer, PolicyCommand, Tenant, TenantSetting,
+};
 use millrace_core::identity::TenantKey;
-use millrace_core::kinds::Kinds;
 use millrace_core::message::Evict;
+use millrace_core::version::Version;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -49,6 +52,8 @@ pub(super) struct Wanted {
     answer_tokens_max: Option<u32>,
     /// 0 is the nodes' default.
     kv_quota_bytes: Option<u64>,
+    /// See [`TenantSetting::PRIORITY_GRANT`].
+    priority_grant: Option<u64>,
 }
 
 impl Wanted {
@@ -63,24 +68,24 @@ impl Admin {
         match query {
             TenantQuery::List => {
                 let cluster = self.proposer.cluster.read();
-                let shown = |(name, tenant): (&str, &Tenant)| tenant_json(name, tenant, cluster.storage_quota(tenant.key.owner()));
+                let shown = |(name, tenant): (&str, &Tenant)| tenant_json(&cluster, name, tenant, &Wanted::default());
                 let tenants: Vec<Value> = cluster.policy().tenants().map(shown).collect();
                 let auth_required = cluster.config().auth_required() || self.config.flags.api_key_file.is_some();
                 Ok(json!({"tenants": tenants, "auth_required": auth_required}))
             }
-            TenantQuery::Show { name } => self.with_quota(&name, &self.known_tenant(&name)?, None).await,
-            TenantQuery::Create { name, api_key, limits } => {
+            TenantQuery::Show { name } => self.finish(&name, &self.known_tenant(&name)?, &Wanted::default(), &[]).await,
+            TenantQuery::Create { name, api_key, limits: wanted } => {
                 let api_key = api_key.as_deref().map(digest).transpose()?;
-                let quota = self.quota_entry(&name, &limits)?;
-                let (key, limits) = (TenantKey(rand::random()), limits.change().over(Limits::default()));
+                let entries = self.entries(&name, &wanted)?;
+                let (key, limits) = (TenantKey(rand::random()), wanted.change().over(Limits::default()));
                 self.change(PolicyCommand::CreateTenant { name: name.clone(), key, api_key, limits }).await?;
-                self.with_quota(&name, &Tenant { key, api_keys: api_key.into_iter().collect(), limits }, quota).await
+                self.finish(&name, &Tenant { key, api_keys: api_key.into_iter().collect(), limits }, &wanted, &entries).await
             }
-            TenantQuery::Set { name, limits } => {
-                let (tenant, quota) = (self.known_tenant(&name)?, self.quota_entry(&name, &limits)?);
-                let change = PolicyCommand::ChangeLimits { name: name.clone(), limits: limits.change() };
+            TenantQuery::Set { name, limits: wanted } => {
+                let (tenant, entries) = (self.known_tenant(&name)?, self.entries(&name, &wanted)?);
+                let change = PolicyCommand::ChangeLimits { name: name.clone(), limits: wanted.change() };
                 match self.change(change).await? {
-                    PolicyAnswer::Limits(limits) => self.with_quota(&name, &Tenant { limits, ..tenant }, quota).await,
+                    PolicyAnswer::Limits(limits) => self.finish(&name, &Tenant { limits, ..tenant }, &wanted, &entries).await,
                     other => Err(format!("unexpected answer {other:?}")),
                 }
             }
@@ -102,21 +107,31 @@ impl Admin {
         Ok(answer)
     }
 
-    /// The entry that sets the wanted quota. It is checked first, so that a refusal changes nothing else.
-    fn quota_entry(&self, name: &str, wanted: &Wanted) -> Result<Option<Entry>, String> {
-        let Some(bytes) = wanted.kv_quota_bytes else { return Ok(None) };
-        let entry = Entry::SetStorageQuota { tenant: name.to_owned(), bytes };
-        entry.allowed_at(self.proposer.cluster.read().version()).map_err(|error| format!("conflict: a KV quota: {error}"))?;
-        Ok(Some(entry))
+    /// The entries for what [`Limits`] has no place for. They are checked first, so that a refusal changes nothing else.
+    fn entries(&self, name: &str, wanted: &Wanted) -> Result<Vec<Entry>, String> {
+        if wanted.priority_grant.is_some_and(|levels| levels > PRIORITY_MAX as u64) {
+            return Err(format!("usage: priority_grant: 0 to {PRIORITY_MAX} levels"));
+        }
+        let quota = wanted.kv_quota_bytes.map(|bytes| ("a KV quota", Entry::SetStorageQuota { tenant: name.to_owned(), bytes }));
+        // A grant of 0 is the default, and no reason to raise the cluster version.
+        let has_settings = self.proposer.cluster.read().version() >= Version::V4;
+        let grant = wanted.priority_grant.filter(|levels| *levels > 0 || has_settings).map(|levels| {
+            let entry = Entry::SetTenantSettings { tenant: name.to_owned(), values: vec![(TenantSetting::PRIORITY_GRANT, levels)] };
+            ("a priority grant, for which every coordinator must be reachable", entry)
+        });
+        let checked = |(what, entry): (&str, Entry)| match self.proposer.encode(&entry) {
+            Ok(_) => Ok(entry),
+            Err(error) => Err(format!("conflict: {what}: {error}")),
+        };
+        quota.into_iter().chain(grant).map(checked).collect()
     }
 
-    /// Shows a tenant, after setting its quota if there is an entry for that.
-    async fn with_quota(&self, name: &str, tenant: &Tenant, entry: Option<Entry>) -> Result<Value, String> {
-        let quota = match &entry {
-            Some(entry @ Entry::SetStorageQuota { bytes, .. }) => self.change_by(entry).await.map(|_| Some(*bytes))?,
-            _ => self.proposer.cluster.read().storage_quota(tenant.key.owner()),
-        };
-        Ok(tenant_json(name, tenant, quota))
+    /// Commits `entries`, and shows the tenant. This replica may not have applied them yet, so `wanted` counts over its state.
+    async fn finish(&self, name: &str, tenant: &Tenant, wanted: &Wanted, entries: &[Entry]) -> Result<Value, String> {
+        for entry in entries {
+            self.change_by(entry).await?;
+        }
+        Ok(tenant_json(&self.proposer.cluster.read(), name, tenant, wanted))
     }
 
     fn known_tenant(&self, name: &str) -> Result<Tenant, String> {
@@ -125,7 +140,7 @@ impl Admin {
     }
 }
 
-fn tenant_json(name: &str, tenant: &Tenant, quota: Option<u64>) -> Value {
+fn tenant_json(cluster: &Cluster, name: &str, tenant: &Tenant, wanted: &Wanted) -> Value {
     let keys: Vec<String> = tenant.api_keys.iter().map(ApiKeyDigest::short).collect();
     let Limits { running_max, prompt_tokens_per_minute, answer_tokens_max } = tenant.limits;
     json!({
@@ -134,7 +149,8 @@ fn tenant_json(name: &str, tenant: &Tenant, quota: Option<u64>) -> Value {
         "running_max": running_max,
         "prompt_tokens_per_minute": prompt_tokens_per_minute,
         "answer_tokens_max": answer_tokens_max,
-        "kv_quota_bytes": quota.unwrap_or(0),
+        "kv_quota_bytes": wanted.kv_quota_bytes.or(cluster.storage_quota(tenant.key.owner())).unwrap_or(0),
+        "priority_grant": wanted.priority_grant.unwrap_or(cluster.tenant_setting(name, TenantSetting::PRIORITY_GRANT)),
     })
 }
 

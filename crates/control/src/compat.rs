@@ -186,6 +186,7 @@ impl Gateway {
     pub fn send(&self, leaves: Instant, request: &mut Request, assignment: Assignment) -> Result<(), NotPlaced> {
         let Assignment { prefill, ticket, mut placement } = assignment;
         (placement.prefill, placement.assignment.ticket, placement.assignment.priority) = (prefill, ticket, 0);
+        placement.assignment.granted_priority = 0;
         self.assign(leaves, request, placement)
     }
 

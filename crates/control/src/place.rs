@@ -185,6 +185,7 @@ impl Gateway {
             trace: spec.trace,
         });
         (assignment.options, assignment.priority) = (spec.options.clone(), spec.priority.clamp(-PRIORITY_MAX, PRIORITY_MAX));
+        assignment.granted_priority = self.cluster.read().granted_priority(&spec.tenant, assignment.priority);
         assignment
     }
 

@@ -1,8 +1,8 @@
 //! Continuous batching, one machine for prefill and decode nodes: which sequences compute what in the next step, and who gets room.
 //!
 //! One rule makes all steps: *computed tokens chase known tokens*. A prompt chunk, a prefix hit, a decoded token and the recomputation
-//! after a preemption differ only in how far the two are apart. Who is to end first comes first, in the queue and for room; a growing
-//! sequence may push out only the one with most time left. Prompts that have their room compute in that order for half of the time, and the
+//! after a preemption differ only in how far the two are apart. Who is to end first comes first, in the queue and for room, unless
+//! `priority` says otherwise; a growing sequence may push out only the last. Prompts that have their room compute in that order for half of the time, and the
 //! shortest first for the other half. The machine holds block tables, never KV bytes; it does not compute, send or wait.
 //! Ideas: vLLM v1's scheduler (one token budget, no phases), Sarathi-Serve (chunks beside decodes, OSDI '24).
 
@@ -13,6 +13,8 @@ mod io;
 mod loading;
 mod masks;
 mod options;
+mod pipeline;
+mod priority;
 mod results;
 mod schedule;
 mod sequence;
@@ -38,6 +40,7 @@ use crate::route::pairs;
 pub use compat::{Input, Output};
 pub use io::{SchedulerInput, SchedulerOutput};
 pub(crate) use loading::Chain;
+pub use priority::OVERDUE_US;
 use sequence::{Phase, Sequence};
 
 /// Who is to be received and found no room for so long is refused: there may be some elsewhere by now.
@@ -82,7 +85,7 @@ pub struct BatchStats {
     pub preemptions: u64,
 }
 
-/// Whose turn it is: its deadline shifted by its priority, then its arrival. With equal budgets that is first come, first served, and a request that lost its node
+/// Whose turn it is: its deadline, then its arrival. With equal budgets that is first come, first served, and a request that lost its node
 /// keeps its place. Nobody starves: what comes later has, in the end, the later deadline.
 type Rank = (Time, u64);
 
@@ -123,8 +126,13 @@ pub struct Batch {
     /// Some tens, and in a crowd those that wait: few enough to go through all for whatever is asked of them.
     sequences: BTreeMap<Rank, Sequence>,
     ranks: HashMap<AttemptId, Rank>,
-    /// The step in flight, and when it began.
-    flight: Option<(Time, Vec<Flight>)>,
+    /// The steps in flight, oldest first, and how many there may be.
+    flight: VecDeque<pipeline::StepInFlight>,
+    depth: usize,
+    /// The time of the last input.
+    now: Time,
+    /// The last admission passed an older sequence by priority, so the next goes to an overdue one.
+    overtook: bool,
     /// Tokens of the last full step of prompts alone, and microseconds that it took. Small steps are slower for each token, and decoding ones too.
     speed: (u64, u64),
     /// How much longer prompts have gone by rank than by what they have left, microseconds: at most a step.
@@ -137,8 +145,8 @@ pub struct Batch {
     misses: VecDeque<Rank>,
     holds: BTreeMap<AttemptId, windows::Claim>,
     outputs: VecDeque<SchedulerOutput>,
-    /// A step that has not been polled. It comes after all other outputs.
-    planned: Option<StepInput>,
+    /// Steps that have not been polled. They come after all other outputs.
+    planned: VecDeque<StepInput>,
     released: Released,
     preemptions: u64,
     speculator: speculate::Speculator,
@@ -159,7 +167,10 @@ impl Batch {
             config,
             sequences: BTreeMap::new(),
             ranks: HashMap::new(),
-            flight: None,
+            flight: VecDeque::new(),
+            depth: 1,
+            now: Time(0),
+            overtook: false,
             speed: (0, 1),
             by_rank_us: 0,
             arrivals: 0,
@@ -168,7 +179,7 @@ impl Batch {
             misses: VecDeque::new(),
             holds: BTreeMap::new(),
             outputs: VecDeque::new(),
-            planned: None,
+            planned: VecDeque::new(),
             released: Released::default(),
             preemptions: 0,
             speculator: speculate::Speculator::default(),
@@ -178,6 +189,7 @@ impl Batch {
 
     /// Takes one input. What names an unknown attempt, or one that is past it, has no effect: messages may come late or twice.
     pub fn feed(&mut self, now: Time, input: SchedulerInput) {
+        self.now = now;
         match input {
             SchedulerInput::Add { assignment, keep_windows } => {
                 let fixed_from = (keep_windows && assignment.ticket.decode.is_some()).then_some(0);
@@ -185,14 +197,14 @@ impl Batch {
             }
             SchedulerInput::Reserve(open) => self.take_transfer(now, open),
             SchedulerInput::Schedule => {
-                self.schedule(now).into_iter().for_each(|step| self.planned = Some(step));
+                self.schedule(now).into_iter().for_each(|step| self.planned.push_back(step));
                 return self.request_masks(now);
             }
             SchedulerInput::Masked(job) => self.masked(now, job),
             SchedulerInput::Arrived { attempt, first_token, finished } => self.arrived(attempt, first_token, finished),
             SchedulerInput::Stepped(result) => self.stepped(now, result),
             SchedulerInput::Cancel(attempt) => {
-                let ignored = planted(Bug::CancelIgnored) && self.flight.is_some();
+                let ignored = planted(Bug::CancelIgnored) && self.is_computing();
                 if let Some(&rank) = self.ranks.get(&attempt).filter(|_| !ignored) {
                     self.end(rank);
                 }
@@ -206,7 +218,7 @@ impl Batch {
     /// The next output; to be drained after each [`Self::feed`].
     pub fn poll_output(&mut self) -> Option<SchedulerOutput> {
         let pages = self.take_page_ops().map(SchedulerOutput::Pages);
-        pages.or_else(|| self.poll_queued()).or_else(|| self.planned.take().map(SchedulerOutput::Step))
+        pages.or_else(|| self.poll_queued()).or_else(|| self.planned.pop_front().map(SchedulerOutput::Step))
     }
 
     fn poll_queued(&mut self) -> Option<SchedulerOutput> {
@@ -235,7 +247,7 @@ impl Batch {
     /// Whether no sequence is known and no step is in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.sequences.is_empty() && self.flight.is_none()
+        self.sequences.is_empty() && self.flight.is_empty()
     }
 
     /// How full the pool is.
@@ -335,7 +347,7 @@ impl Batch {
         if let Err((kind, detail)) = self.judge(&assignment.ticket) {
             return self.refuse(attempt, kind, detail);
         }
-        let rank = (now.after(assignment.shifted_budget_us()), self.arrivals);
+        let rank = (now.after(assignment.ticket.budget_us), self.arrivals);
         let mut sequence = Sequence::new(now, assignment, &self.config, receives);
         sequence.held.fixed_from = fixed_from;
         self.add_grammar(&mut sequence);
@@ -388,8 +400,7 @@ impl Batch {
 
     /// Forgets a sequence, now or, when the step in flight uses its slots, after it.
     fn end(&mut self, rank: Rank) {
-        let computes = self.flight.as_ref().is_some_and(|(_, rows)| rows.iter().any(|row| row.rank == rank));
-        if computes && !planted(Bug::CancelInFlight) {
+        if self.sequences[&rank].in_flight && !planted(Bug::CancelInFlight) {
             self.set_phase(rank, Phase::Doomed);
         } else {
             self.free(rank);
@@ -472,6 +483,7 @@ impl Batch {
     pub fn check(&self) {
         self.pool.check();
         self.check_windows();
+        self.check_steps();
         assert_eq!(self.pool.stats().stale_refs, 0, "a table held a reference that had passed");
         let mut refs = alloc::vec![0u32; self.pool.stats().total as usize];
         let due = self.deadline();
@@ -482,7 +494,7 @@ impl Batch {
             assert_eq!(self.ranks.get(&attempt), Some(rank));
             let over = matches!(phase, Phase::Retired | Phase::Doomed);
             assert!(over || due.is_some_and(|due| due <= sequence.deadline), "the deadline of {attempt}");
-            assert!(phase != Phase::Doomed || self.flight.is_some(), "{attempt} waits for no step");
+            assert!(phase != Phase::Doomed || sequence.in_flight, "{attempt} waits for no step");
         }
         self.holds.values().flat_map(|hold| &hold.table).for_each(|at| refs[at.slot.0 as usize] += 1);
         for (slot, &count) in refs.iter().enumerate() {

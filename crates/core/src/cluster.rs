@@ -15,6 +15,7 @@ mod entry;
 mod members;
 mod policy;
 mod refound;
+mod settings;
 mod storage;
 mod tags;
 
@@ -29,6 +30,7 @@ pub use policy::{
     API_KEYS_MAX, ApiKeyDigest, Change, Config, Kind, Limits, LimitsChange, PIN_BLOCKS_MAX, PINNED_BLOCKS_MAX, PINS_MAX, Pin,
     Policy, PolicyAnswer, PolicyCommand, PolicyError, SETTINGS, Setting, Spec, Tenant, ValueError,
 };
+pub use settings::TenantSetting;
 pub use storage::Eviction;
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -80,6 +82,7 @@ pub struct Cluster {
     nodes: BTreeMap<NodeId, Node>,
     policy: Policy,
     storage: storage::Storage,
+    settings: settings::TenantSettings,
     replicas: BTreeMap<ReplicaId, ReplicaInfo>,
     members: BTreeMap<ReplicaId, Member>,
     removed: BTreeSet<ReplicaId>,
@@ -233,6 +236,7 @@ impl Cluster {
             return Err("the policy has changed more often than the log has entries");
         }
         self.storage.validate(self.applied)?;
+        self.validate_settings()?;
         self.policy.validate()
     }
 

@@ -64,7 +64,10 @@ impl EngineError {
     }
 }
 
-/// Computes steps. A node calls only [`Self::execute`] for that. An engine that implements it gets [`Self::step`] and
+/// Ends the node, from any thread and without blocking: the engine can compute no more.
+pub type FailureHandler = Arc<dyn Fn(EngineError) + Send + Sync>;
+
+/// Computes steps. Without a [pipeline](Self::pipeline_depth), a node calls only [`Self::execute`] for that. An engine that implements it gets [`Self::step`] and
 /// [`Self::step_with`] from [`step_by_execute`].
 pub trait Engine: Send {
     /// Computes one step. `on_layer` lets the KV transfer of one layer overlap the next layer's compute.
@@ -74,6 +77,23 @@ pub trait Engine: Send {
     /// [`Self::step_with`] and [`Self::device_report`], and a cancelled step runs to its end.
     fn execute(&mut self, step: StepInput, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
         released::execute_by_step(self, step, on_layer)
+    }
+
+    /// Steps that it takes at once, one for each pipeline stage. With more than 1 a node calls [`Self::submit`] and [`Self::collect`]
+    /// instead of [`Self::execute`], from one thread, and submits what it can before each collect.
+    fn pipeline_depth(&self) -> usize {
+        1
+    }
+
+    /// Starts a step, and may block for its first stage. Steps in flight have disjoint sequences, but may read the same blocks.
+    /// A step that fails here is not collected.
+    fn submit(&mut self, _step: StepInput) -> Result<(), EngineError> {
+        Err(EngineError("this engine has no pipeline".into()))
+    }
+
+    /// Waits for the oldest submitted step. `on_layer` is for that step, and never cancels it.
+    fn collect(&mut self, _on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
+        Err(EngineError("this engine has no pipeline".into()))
     }
 
     /// Computes one step; one answer for each row that has `sample`, in row order. A row whose logits are not numbers has none: only its
@@ -118,10 +138,13 @@ pub trait Engine: Send {
         false
     }
 
-    /// After a step that failed: whether every later one will, too, until another process computes.
+    /// After a step that failed or panicked: whether the failure is fatal. The node then exits, and its requests migrate.
     fn is_lost(&self) -> bool {
         false
     }
+
+    /// Before the first step: how to report a fatal failure that no step returns, such as the death of another process.
+    fn set_failure_handler(&mut self, _handler: FailureHandler) {}
 
     /// The layers that read only a sliding window. Their cells before it may hold anything.
     fn windows(&self) -> Option<Windows> {

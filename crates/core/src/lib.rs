@@ -31,3 +31,4 @@ pub mod tier;
 pub mod top;
 pub mod transfer;
 pub mod version;
+pub mod watchdog;

@@ -46,6 +46,7 @@ use crate::layout::KvLayout;
 use crate::message::{Assignment, Frame, Message};
 use crate::transfer::pace::Pace;
 use crate::transfer::{Span, recv, send};
+use crate::watchdog::Watchdog;
 use arriving::{Arriving, Asking};
 use leaving::{Leaving, Unconfirmed};
 use peers::Peers;
@@ -115,8 +116,9 @@ pub struct Node {
     upkeep: Upkeep,
     tiers: Tiers,
     rates: Rates,
-    /// Hand-overs that leave and are computed further by the step in flight: how many of their blocks stand in a layer that is told of.
-    in_flight: Vec<(AttemptId, u32)>,
+    watchdog: Watchdog,
+    /// For each step in flight, the hand-overs that leave and that it computes further: how many of their blocks stand in a layer that is told of.
+    in_flight: VecDeque<Vec<(AttemptId, u32)>>,
     /// Where the tokens of each live attempt go.
     gateways: BTreeMap<AttemptId, ReplicaId>,
     /// Tickets whose slots are asked for on behalf of a sender, and the link it speaks on.
@@ -152,6 +154,7 @@ impl Node {
     /// Takes one input. What comes late, twice, or from nobody known has no effect.
     pub fn feed(&mut self, now: Time, input: NodeInput) {
         self.now = now;
+        self.watchdog.advance(now, self.tiers.overlap.as_ref().is_some_and(overlap::Overlap::may_wait));
         match input {
             NodeInput::UplinkUp(replica, link) => {
                 self.uplinks.up(now, replica, link);
@@ -199,7 +202,7 @@ impl Node {
         let arriving = self.arriving.values().filter_map(|arriving| arriving.machine.deadline()).min();
         let stop = self.stopping.as_ref().map(|stopping| stopping.deadline(self.may_leave()));
         let parts = [self.batch.deadline(), self.peers.doubts.deadline(), self.upkeep.deadline(self.now), self.tiers_deadline()];
-        let all = [Some(self.uplinks.deadline()), leaving, arriving, stop].into_iter().chain(parts);
+        let all = [Some(self.uplinks.deadline()), leaving, arriving, stop, self.watchdog.deadline()].into_iter().chain(parts);
         all.flatten().min().unwrap_or(self.now)
     }
 
@@ -325,6 +328,7 @@ impl Node {
     // --- time and the end ------------------------------------------------------------------------------------------
 
     fn turn(&mut self) {
+        self.effects.extend(self.watchdog.take_stall().map(NodeOutput::Stalled));
         self.tick();
         self.dial_again();
         self.drain_batch();

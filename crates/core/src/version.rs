@@ -14,7 +14,7 @@ impl Version {
     pub const V2: Self = Self(2);
     /// Each kind is archived separately ([`crate::kinds`]).
     pub const V3: Self = Self(3);
-    /// Options are tagged entries. The log and its snapshots are those of version 3.
+    /// Options are tagged entries. The log and its snapshots are those of version 3 until a tenant has settings.
     pub const V4: Self = Self(4);
     /// The oldest version this build supports.
     pub const MIN: Self = Self::V2;
@@ -33,8 +33,8 @@ impl Version {
         self.0
     }
 
-    /// The newest version up to this one that changed the log or its snapshots. The cluster version rises no further, so a
-    /// release that only changes frames can be rolled back at any time.
+    /// The newest version up to this one that the cluster version reaches by itself. It rises further only when a feature that
+    /// needs it is used, so until then a release can be rolled back.
     #[must_use]
     pub fn for_log(self) -> Self {
         self.min(Self::V3)

@@ -3,7 +3,12 @@
 //! The KV of a token is arithmetic over the token, its position, the layer, and the bytes of that layer's KV at all earlier positions
 //! as they stand in the cells. So one lost, stale or misplaced cell changes every later token. How a prompt was cut into chunks
 //! changes nothing. Never the default, never in the demo. Does not touch LibTorch.
+//!
+//! Tests steer it through the environment. Steps block while the directory `MILLRACE_CHECKSUM_BLOCK_DIR` has a file named after the
+//! process id, and `MILLRACE_CHECKSUM_PIPELINE_DEPTH` is the number of steps that it takes at once.
 
+use std::collections::VecDeque;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +44,9 @@ pub struct ChecksumEngine {
     config: ChecksumConfig,
     slab: Arc<KvSlab>,
     pub(crate) config_digest: Option<[u8; 32]>,
+    block_file: Option<PathBuf>,
+    pipeline_depth: usize,
+    submitted: VecDeque<StepInput>,
 }
 
 impl ChecksumEngine {
@@ -52,7 +60,11 @@ impl ChecksumEngine {
     pub fn new(config: ChecksumConfig, slots: usize) -> Result<(Self, Arc<KvSlab>), SlabError> {
         assert!(config.vocab > RESERVED_TOKENS, "a vocabulary of {} has no token to draw", config.vocab);
         let slab = KvSlab::new(config.layout.cell_bytes(), config.layout.layers.into(), slots)?;
-        Ok((Self { config, slab: slab.clone(), config_digest: None }, slab))
+        let block_file =
+            std::env::var_os("MILLRACE_CHECKSUM_BLOCK_DIR").map(|dir| PathBuf::from(dir).join(std::process::id().to_string()));
+        let pipeline_depth =
+            std::env::var("MILLRACE_CHECKSUM_PIPELINE_DEPTH").ok().and_then(|depth| depth.parse().ok()).unwrap_or(1);
+        Ok((Self { config, slab: slab.clone(), config_digest: None, block_file, pipeline_depth, submitted: VecDeque::new() }, slab))
     }
 
     /// Computes one layer of a row: reads what is earlier, writes what is new, and gives the hash of all of it.
@@ -118,6 +130,21 @@ impl Engine for ChecksumEngine {
         Ok((self.step(step, on_layer)?, Vec::new()))
     }
 
+    fn pipeline_depth(&self) -> usize {
+        self.pipeline_depth
+    }
+
+    fn submit(&mut self, step: StepInput) -> Result<(), EngineError> {
+        assert!(self.submitted.len() < self.pipeline_depth, "more steps in flight than the engine takes");
+        self.submitted.push_back(step);
+        Ok(())
+    }
+
+    fn collect(&mut self, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
+        let step = self.submitted.pop_front().expect("a step was submitted");
+        self.execute(step, on_layer)
+    }
+
     fn config_digest(&self) -> Option<[u8; 32]> {
         self.config_digest
     }
@@ -132,6 +159,9 @@ impl Engine for ChecksumEngine {
         let limits = Limits { vocab: vocab as usize, positions: max_positions, slots: self.slab.slots() };
         let rows: Vec<Row> = step.rows.iter().map(|row| Row::new(row, true)).collect();
         check::step(&rows, &layout, limits)?;
+        while self.block_file.as_ref().is_some_and(|file| file.exists()) {
+            std::thread::sleep(Duration::from_millis(10));
+        }
         let mut hashes = vec![0u64; rows.len()];
         for layer in 0..layout.layers {
             for (hash, row) in hashes.iter_mut().zip(&rows) {

@@ -133,6 +133,13 @@ fn a_snapshot_with_quotas_and_evictions_matches_its_golden_bytes() {
 }
 
 #[test]
+fn a_snapshot_with_tenant_settings_matches_its_golden_bytes() {
+    assert_golden("settings-snapshot", [("v4 -".into(), samples::cluster_with_settings().snapshot())]);
+    let restored = Cluster::restore(&golden("settings-snapshot v4")).unwrap();
+    assert_eq!(restored.tenant_setting("acme", millrace_core::cluster::TenantSetting::PRIORITY_GRANT), 5);
+}
+
+#[test]
 fn the_kv_stream_header_matches_its_golden_bytes() {
     let (attempt, generation) = (samples::attempt(), Generation(7));
     let header = CellsHeader { attempt, generation, layer: 4, layers: 1, block: 3, blocks: 2, digests: vec![5, 6] };

@@ -2,7 +2,7 @@
 
 use millrace_core::cluster::{
     Answer, ApiKeyDigest, Checksum, Cluster, Command, DeltaVerdict, DigestVerdict, Entry, Eviction, Limits, LimitsChange, Member,
-    MemberChange, NodeState, PolicyCommand, ReplicaInfo, SnapshotVerdict,
+    MemberChange, NodeState, PolicyCommand, ReplicaInfo, SnapshotVerdict, TenantSetting,
 };
 use millrace_core::identity::{Owner, TenantKey};
 use millrace_core::ids::{AttemptId, BlockHash, Epoch, Generation, NodeId, ReplicaId, RequestId};
@@ -195,7 +195,7 @@ pub fn current_frames() -> Vec<Frame> {
     let released = frames();
     let [Frame::Assign(ticket, options), token, ..] = &released[..] else { panic!("the order of the samples") };
     let mut assignment = Assignment::new(ticket.clone());
-    (assignment.options, assignment.priority) = (options.clone(), -3);
+    (assignment.options, assignment.priority, assignment.granted_priority) = (options.clone(), -3, -1);
     let (mut open, mut fetch) = (OpenTransfer::new(assignment.clone()), FetchRequest::new(Fetch::default()));
     (open.window_from, fetch.window_from, fetch.by_layer) = (1, 2, true);
     let tagged =
@@ -267,18 +267,26 @@ pub fn cluster_at(version: Version) -> Cluster {
 }
 
 /// One of each kind that [`Entry`] adds to [`Command`].
-pub fn entries() -> [Entry; 3] {
+pub fn entries() -> [Entry; 4] {
     [
         Entry::RaiseVersion { to: 3 },
         Entry::SetStorageQuota { tenant: "acme".into(), bytes: 4096 },
         Entry::Evicted(Eviction::new(Evict::Prompt(vec![BlockHash([5; 16])]), Some("m".into()), vec![Epoch(2)])),
+        Entry::SetTenantSettings { tenant: "acme".into(), values: vec![(TenantSetting::PRIORITY_GRANT, 5)] },
     ]
 }
 
-/// [`cluster`] after all of [`entries`].
+/// [`cluster`] after the [`entries`] of cluster version 3.
 pub fn cluster_with_storage() -> Cluster {
     let mut cluster = cluster();
-    entries().iter().for_each(|entry| _ = cluster.apply_entry(cluster.applied() + 1, entry));
+    entries()[..3].iter().for_each(|entry| _ = cluster.apply_entry(cluster.applied() + 1, entry));
+    cluster
+}
+
+/// [`cluster`] after all of [`entries`].
+pub fn cluster_with_settings() -> Cluster {
+    let mut cluster = cluster_with_storage();
+    entries()[3..].iter().for_each(|entry| _ = cluster.apply_entry(cluster.applied() + 1, entry));
     cluster
 }
 

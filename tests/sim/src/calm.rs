@@ -100,7 +100,7 @@ impl World {
         let first = replicas[0].cluster().snapshot();
         assert!(replicas.iter().all(|replica| replica.cluster().snapshot() == first), "I6: replicas differ after the same entries");
         let common = self.hosts[..REPLICAS].iter().fold(Version::MAX, |all, host| all.min(host.version));
-        (replicas[0].cluster().version() != common.for_log())
+        (replicas[0].cluster().version().for_log() != common.for_log())
             .then(|| format!("I11: the cluster version is not {}", common.for_log()))
     }
 

@@ -19,6 +19,7 @@ mod callers;
 mod calm;
 mod clients;
 pub mod corruption;
+mod engine;
 mod event;
 mod fault;
 mod gateway;

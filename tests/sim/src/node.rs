@@ -48,8 +48,15 @@ pub struct Node {
     gates: BTreeMap<AttemptId, (LinkNo, Gate)>,
     /// Streams that were refused and of which the machine has not been told.
     refused: u32,
-    /// The step that the engine computes, the hashes of its rows' layers so far, and when it began.
-    step: Option<(StepInput, Vec<Vec<u64>>, Time)>,
+    /// The steps in flight, oldest first, each with the hashes of its rows' layers so far and when it began.
+    steps: VecDeque<(StepInput, Vec<Vec<u64>>, Time)>,
+    /// How many of them the engine has been given, and how many it has finished. It computes one after the other.
+    submitted: usize,
+    finished: usize,
+    /// The engine has finished a step before, so its deadline is a short one.
+    pub is_measured: bool,
+    /// The engine has stopped for good.
+    pub is_blocked: bool,
     processors: Processors,
     /// The layers that the engine may begin; `None` stops its step.
     pub layer_limit: Option<u16>,
@@ -90,7 +97,11 @@ impl Node {
             memory,
             gates: BTreeMap::new(),
             refused: 0,
-            step: None,
+            steps: VecDeque::new(),
+            submitted: 0,
+            finished: 0,
+            is_measured: false,
+            is_blocked: false,
             processors: Processors::default(),
             layer_limit: Some(u16::MAX),
             tokens: BTreeMap::new(),
@@ -157,9 +168,15 @@ impl Node {
         if self.inbox.is_empty() { self.machine.deadline() } else { self.now }
     }
 
-    /// The step that the engine computes.
-    pub fn step(&self) -> Option<&StepInput> {
-        self.step.as_ref().map(|(step, ..)| step)
+    /// Gives the engine the step of an [`Act::Step`].
+    pub fn submit(&mut self) -> &StepInput {
+        self.submitted += 1;
+        &self.steps[self.submitted - 1].0
+    }
+
+    /// Steps that the engine has been given and has not finished.
+    pub const fn unfinished_steps(&self) -> usize {
+        self.submitted - self.finished
     }
 
     /// Hand-overs under way that were asked for, by link; whether this side sends.
@@ -187,6 +204,7 @@ impl Node {
     pub fn unrest(&self) -> Option<String> {
         let own = [
             ("lent cells", self.memory.lent()),
+            ("blocked engines", usize::from(self.is_blocked)),
             ("open gates", self.gates.len()),
             ("stops under way", usize::from(self.stops)),
             ("nodes in doubt", self.machine.doubted()),
@@ -214,8 +232,10 @@ impl Node {
                 }
                 _ => {}
             },
-            NodeInput::Stepped { elapsed_us, .. } => {
-                *elapsed_us = self.step.take().map_or(0, |(_, _, began)| self.now.since(began));
+            NodeInput::Stepped { elapsed_us, result } => {
+                *elapsed_us = self.steps.pop_front().map_or(0, |(_, _, began)| self.now.since(began));
+                (self.submitted, self.finished) = (self.submitted.saturating_sub(1), self.finished.saturating_sub(1));
+                self.is_measured |= result.is_ok();
             }
             NodeInput::Stop => self.stops = true,
             _ => {}
@@ -252,7 +272,7 @@ impl Node {
             NodeOutput::Close(link, _) => self.acts.push(Act::Close(link)),
             NodeOutput::Step(step) => {
                 let hashes = vec![Vec::new(); step.rows.len()];
-                self.step = Some((step, hashes, self.now));
+                self.steps.push_back((step, hashes, self.now));
                 self.acts.push(Act::Step);
             }
             NodeOutput::Span(job) => self.acts.push(Act::Span(job)),
@@ -271,6 +291,10 @@ impl Node {
             }
             NodeOutput::Note(Note::Meaningless(message)) => panic!("{} got {message:?}, which means nothing there", self.name),
             NodeOutput::Note(_) | NodeOutput::Replicas(..) | NodeOutput::Greet(..) => {}
+            NodeOutput::Stalled(stall) => {
+                assert!(self.is_blocked, "I3: {} gives up an engine that works: {stall}", self.name);
+                self.acts.push(Act::Exit);
+            }
             NodeOutput::Refused(_) | NodeOutput::Exit => self.acts.push(Act::Exit),
             other => panic!("{other:?} is not simulated"),
         }

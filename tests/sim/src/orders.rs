@@ -1,6 +1,6 @@
 //! What an operator does to the caches of nodes while they work: pins, drops, looks. It changes what is cached, never an answer.
 
-use millrace_core::cluster::{Entry, Eviction};
+use millrace_core::cluster::{Entry, Eviction, TenantSetting};
 use millrace_core::identity::{Chain, block_names};
 use millrace_core::ids::{BlockHash, NodeId};
 use millrace_core::message::{CacheOrder, CacheTask, Evict, Message};
@@ -10,6 +10,9 @@ use crate::event::{Event, Host, ReplicaEvent};
 use crate::plan::{NODES_PER_ROLE, REPLICAS};
 use crate::process::HostState;
 use crate::world::World;
+
+/// The only tenant that is ever granted a priority.
+pub const GRANTED_TENANT: &str = TENANTS[1];
 
 impl World {
     /// One order, and the time of the next.
@@ -35,11 +38,16 @@ impl World {
         self.give(node, task);
     }
 
-    /// An eviction goes into the log too. With each look through a cache, a quota changes.
+    /// An eviction goes into the log too. With each look through a cache, a quota changes, and with each pin a priority grant.
     fn record(&mut self, task: &CacheTask) {
         let entry = match task {
             CacheTask::Evict { what, dry_run: false } => Entry::Evicted(Eviction::new(what.clone(), None, Vec::new())),
             CacheTask::Verify => Entry::SetStorageQuota { tenant: self.random.pick(&TENANTS).into(), bytes: self.random.below(3) },
+            // An older link would take a minute off a budget of seconds.
+            CacheTask::Pin { .. } if !self.plan.mixed => {
+                let values = vec![(TenantSetting::PRIORITY_GRANT, self.random.below(3))];
+                Entry::SetTenantSettings { tenant: GRANTED_TENANT.into(), values }
+            }
             _ => return,
         };
         let replica = self.random.below(REPLICAS as u64) as Host;

@@ -51,6 +51,12 @@ pub struct Coverage {
     pub priorities: u64,
     /// Those whose priority an older link had moved into their budget.
     pub folded_priorities: u64,
+    /// Those with a priority that counts against other tenants.
+    pub granted_priorities: u64,
+    /// Steps that an engine got while it had another.
+    pub pipelined_steps: u64,
+    /// Engines that stopped in a step for good.
+    pub blocked_engines: u64,
     /// KV transfers of requests with logits options.
     pub transfers_with_options: u64,
     /// Tokens that reached a client with their log probabilities.

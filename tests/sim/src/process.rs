@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use millrace_core::engine::EngineError;
 use millrace_core::ids::{ReplicaId, Time};
 use millrace_core::message::{BlockOp, DELTA_OPS_MAX, Delta, Frame, Hello, Join, Message, Role};
 use millrace_core::node::{NodeInput, NodeSetup, PeerLink};
@@ -10,6 +9,7 @@ use millrace_core::version::Version;
 use millrace_log::RaftStartError;
 use millrace_log::testing::simdisk::SimDisk;
 
+use crate::engine::STEP_TIMEOUT_US;
 use crate::event::{Act, Event, Host, Later, Life, LinkNo, ReplicaEvent};
 use crate::gateway::Desk;
 use crate::node::Node;
@@ -303,7 +303,6 @@ impl World {
                 let layout = &self.plan.model.layout;
                 self.watch.sends((host, life), job, (layout.block_tokens, layout.cell_bytes()));
             }
-            Act::Step => node.step().into_iter().for_each(|step| self.watch.computes((host, life), step)),
             _ => {}
         }
     }
@@ -322,36 +321,13 @@ impl World {
             Act::Close(link) => self.cut(link),
             Act::Span(job) => self.start_stream(host, life, job),
             Act::StopSpans(attempt) => self.stop_streams(host, attempt),
-            Act::Step => self.next_layer(host, life, 0),
+            Act::Step => self.submit_step(host, life),
             Act::Exit => self.crash(host),
             Act::Gateway(from, event) => self.tell_gateway(host, from, event),
             Act::Tier(act) => panic!("{act:?} in a world without tiers"),
             Act::Look => self.sweep(host),
             Act::Operated(no, outcome) => self.operators.answered_with(no, outcome),
         }
-    }
-
-    fn next_layer(&mut self, host: Host, life: Life, layer: u16) {
-        let tokens = self.node(host, life).map_or(0, |node| node.step_tokens()) as u64;
-        let after_us = self.random.between(self.plan.layer_us) * (1 + tokens / 4);
-        self.schedule(after_us, Event::Layer(host, life, layer));
-    }
-
-    /// The engine computes a layer.
-    pub(crate) fn compute(&mut self, host: Host, life: Life, layer: u16) {
-        let breaks = self.random.chance(self.plan.faults.engine);
-        let Some(node) = self.node(host, life) else { return };
-        let result = node.compute(layer);
-        node.push(NodeInput::Layer(layer));
-        match result {
-            None => self.next_layer(host, life, layer + 1),
-            Some(sampled) => {
-                let result = if breaks { Err(EngineError("it broke".to_owned())) } else { Ok(sampled) };
-                node.push(NodeInput::Stepped { result, elapsed_us: 0 }); // the node's own clock says how long it took
-            }
-        }
-        let after_us = self.random.between(self.plan.turn_us);
-        self.wake(host, after_us);
     }
 
     /// Starts a process on a host that has none.
@@ -386,7 +362,9 @@ impl World {
             model: self.plan.model.clone(),
             slots: self.plan.slots,
         };
-        state.process = Some(Process::Node(Box::new(Node::new(&self.plan, NodeSetup::new(join, self.plan.batch.clone())))));
+        let mut setup = NodeSetup::new(join, self.plan.batch.clone());
+        (setup.pipeline_depth, setup.step_timeout_us) = ([1, 1, 2, 3][state.instance as usize % 4], STEP_TIMEOUT_US);
+        state.process = Some(Process::Node(Box::new(Node::new(&self.plan, setup))));
         let life = state.life;
         (0..REPLICAS).for_each(|to| self.schedule(0, Event::Dial(host, life, to)));
         self.wake(host, 0);

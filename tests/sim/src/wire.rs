@@ -9,6 +9,7 @@ use millrace_net::frame::{Assembler, FrameKind, encode_frame};
 
 use crate::event::{Event, Host};
 use crate::gateway::client;
+use crate::orders::GRANTED_TENANT;
 use crate::world::World;
 
 /// Between two restarts of a rolling upgrade, microseconds.
@@ -73,9 +74,13 @@ impl World {
         let shifted = !from_gateway || assignment.ticket.budget_us >= u64::from(spec.priority.unsigned_abs()) * PRIORITY_STEP_US;
         let may_fold = self.plan.mixed && assignment.priority == 0 && shifted;
         assert!(!folded || may_fold, "I11: {attempt} has priority {} and arrives as {assignment:?}", spec.priority);
+        let is_granted = assignment.granted_priority != 0;
+        let may_be = !is_granted || spec.tenant == GRANTED_TENANT && assignment.granted_priority == spec.priority;
+        assert!(may_be, "I8: {attempt} of {} has a priority that nobody granted", spec.tenant);
         let transfer_with_options = !from_gateway && !spec.options.logits.is_plain();
         let coverage = &mut self.gateway.placements.coverage;
         coverage.priorities += u64::from(assignment.priority != 0);
+        coverage.granted_priorities += u64::from(is_granted);
         coverage.folded_priorities += u64::from(folded);
         coverage.transfers_with_options += u64::from(transfer_with_options);
     }

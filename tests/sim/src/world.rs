@@ -169,7 +169,7 @@ pub fn run_with_coverage(options: Options) -> (Outcome, Coverage) {
     let mut coverage = world.gateway.placements.coverage;
     coverage.storage_entries = world.ledger.storage_entries();
     coverage.raises_after_upgrade =
-        u64::from(world.began_at < world.hosts[0].replica().map_or(Version::MIN, |r| r.cluster().version()));
+        u64::from(world.began_at < world.hosts[0].replica().map_or(Version::MIN, |r| r.cluster().version().for_log()));
     (world.outcome(options.seed), coverage)
 }
 

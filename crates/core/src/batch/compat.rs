@@ -171,7 +171,7 @@ impl Batch {
     pub(crate) fn step_output(&mut self, result: Result<Vec<Sampled>, EngineError>) -> Result<StepOutput, EngineError> {
         self.released.options.clear();
         let results = core::mem::take(&mut self.released.results);
-        let rows = self.flight.iter().flat_map(|(_, rows)| rows).flat_map(super::Flight::rows);
+        let rows = self.flight.front().into_iter().flat_map(|step| &step.rows).flat_map(super::Flight::rows);
         StepOutput::from_released(rows, result?, results)
     }
 }

@@ -97,8 +97,12 @@ impl Batch {
     pub(super) fn share_device(&mut self) {
         let Some(device) = &self.device else { return };
         let mut needed = Distinct::new(self.pool.stats().total);
+        // A step in flight keeps its blocks there, also those of a sequence that has ended meanwhile.
+        self.sequences.values().filter(|s| s.in_flight).for_each(|s| _ = needed.add(&s.table));
         let fits = |(_, sequence): &(Rank, &Sequence)| needed.add(&sequence.table) <= device.report.blocks as usize;
-        let fitting: Vec<_> = self.in_phase(Phase::Running).take_while(fits).collect();
+        let mut order = self.by_priority(Phase::Running);
+        order.sort_by_key(|(_, sequence)| !sequence.in_flight);
+        let fitting: Vec<_> = order.into_iter().take_while(fits).collect();
         let others_decode = fitting
             .iter()
             .any(|(rank, sequence)| sequence.pending() == 1 && !sequence.lacks_a_mask() && device.present.contains(rank));

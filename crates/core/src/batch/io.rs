@@ -32,9 +32,9 @@ pub enum SchedulerInput {
         /// Whether the answer ended with it: keep the blocks, decode nothing.
         finished: bool,
     },
-    /// Plan a [`SchedulerOutput::Step`], unless one is in flight or nothing can be computed. May preempt.
+    /// Plan a [`SchedulerOutput::Step`], unless the engine has all that it takes or nothing can be computed. May preempt.
     Schedule,
-    /// The result of the step in flight.
+    /// The result of the oldest step in flight.
     Stepped(Result<StepOutput, EngineError>),
     /// A [`SchedulerOutput::Mask`] with its results.
     Masked(MaskJob),

@@ -2,6 +2,7 @@
 
 use alloc::vec::Vec;
 
+use super::pipeline::StepInFlight;
 use super::schedule::chunk;
 use super::sequence::Phase;
 use super::windows::{Claim, Hit};
@@ -64,8 +65,8 @@ impl Batch {
     }
 
     /// Whether a step is in flight.
-    pub(crate) const fn is_computing(&self) -> bool {
-        self.flight.is_some()
+    pub(crate) fn is_computing(&self) -> bool {
+        !self.flight.is_empty()
     }
 
     /// Whether any sequence could be in the next step.
@@ -76,7 +77,7 @@ impl Batch {
     /// A step of a loading sequence alone, for the tokens after its first `blocks` blocks. It counts only after [`Self::adopt_step`].
     /// The engine gets no options with it, so it samples only if it needs none.
     pub(crate) fn step_beside_load(&mut self, now: Time, attempt: AttemptId, blocks: usize) -> Option<StepInput> {
-        let rank = self.loading(attempt).filter(|_| self.flight.is_none())?;
+        let rank = self.loading(attempt).filter(|_| self.flight.is_empty())?;
         let (sequence, block_tokens) = (&self.sequences[&rank], usize::from(self.config.block_tokens));
         let extras = sequence.extras.as_ref();
         let plain = extras.is_none_or(|extras| extras.options.logits.is_plain());
@@ -95,7 +96,8 @@ impl Batch {
             sample: sample.then(|| sequence.sampling.clone()),
             options: None,
         };
-        self.flight = Some((now, alloc::vec![Flight { rank, attempt, tokens, sample, draft: Vec::new(), wanted_draft: 0 }]));
+        let rows = alloc::vec![Flight { rank, attempt, tokens, sample, draft: Vec::new(), wanted_draft: 0 }];
+        self.start_step(StepInFlight { began: now, rows, cost: None });
         Some(StepInput { rows: alloc::vec![row], prefetches: self.prefetches(), repeatable: true })
     }
 
@@ -114,7 +116,7 @@ impl Batch {
 
     /// A step that was not adopted has ended. Nothing that it computed counts.
     pub(crate) fn discard_step(&mut self) {
-        for row in self.flight.take().into_iter().flat_map(|(_, rows)| rows) {
+        for row in self.end_step().into_iter().flat_map(|step| step.rows) {
             if self.sequences[&row.rank].phase == Phase::Doomed {
                 self.free(row.rank);
             }

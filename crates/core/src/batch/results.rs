@@ -3,6 +3,7 @@
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
+use super::pipeline::StepInFlight;
 use super::sequence::Phase;
 use super::{Batch, Flight, Rank, SchedulerOutput};
 use crate::engine::{EngineError, RowOutput, SampledToken, StepOutput};
@@ -12,13 +13,13 @@ use crate::planted::{Bug, planted};
 
 impl Batch {
     pub(super) fn stepped(&mut self, now: Time, result: Result<StepOutput, EngineError>) {
-        let Some((began, rows)) = self.flight.take() else { return };
+        let Some(StepInFlight { began, rows, cost }) = self.end_step() else { return };
         let (mut outputs, error) = match result.and_then(|output| self.checked(&rows, output)) {
             Ok(outputs) => (outputs, None),
             Err(error) => (Vec::new(), Some(error.to_string())),
         };
         self.timed(now.since(began), &rows, error.is_none());
-        self.time_drafts(now.since(began), error.is_none());
+        cost.filter(|_| error.is_none()).into_iter().for_each(|cost| self.time_drafts(cost, now.since(began)));
         let mut outputs = &mut outputs[..];
         for row in rows {
             let own = outputs.split_off_mut(..1 + row.draft.len()).unwrap_or_default();

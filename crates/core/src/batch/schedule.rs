@@ -4,6 +4,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use crate::batch::options::row_options;
+use crate::batch::pipeline::StepInFlight;
 use crate::batch::sequence::{Phase, Sequence};
 use crate::batch::windows::Claim;
 use crate::batch::{Batch, Flight, Rank, SchedulerOutput};
@@ -19,13 +20,15 @@ const ROW_TOKENS_MAX: u64 = 2_048;
 const TURN_US_MAX: u64 = 5_000_000;
 
 impl Batch {
-    /// The next step to compute; `None` while one is in flight, while it waits for token masks, or when there is nothing to do.
+    /// The next step to compute; `None` while the engine has all that it takes, while it waits for token masks, or when there is nothing to do.
     pub(super) fn schedule(&mut self, now: Time) -> Option<StepInput> {
-        if self.waits_for_masks(now) || self.flight.is_some() {
+        self.now = now;
+        if self.waits_for_masks(now) && !self.is_computing() || !self.takes_a_step() {
             return None;
         }
         self.grow();
         self.admit();
+        self.preempt_for_head();
         self.share_device();
         let mut plan = self.plan();
         if plan.is_empty() {
@@ -34,11 +37,11 @@ impl Batch {
         }
         plan.iter_mut().for_each(|(rank, tokens)| *tokens = self.fit_windows(*rank, *tokens));
         let (mut flight, rows): (Vec<_>, _) = plan.into_iter().map(|(rank, tokens)| self.row(now, rank, tokens)).unzip();
-        let mut rows = self.add_drafts(&mut flight, rows);
+        let (mut rows, cost) = self.add_drafts(&mut flight, rows);
         for (row, own) in flight.iter().zip(rows.chunk_by_mut(|a, b| a.attempt == b.attempt)) {
             own[0].options = row_options(self.sequence(row.rank), row);
         }
-        self.flight = Some((now, flight));
+        self.start_step(StepInFlight { began: now, rows: flight, cost });
         Some(StepInput { prefetches: self.prefetches(), ..StepInput::new(rows) })
     }
 
@@ -53,11 +56,12 @@ impl Batch {
         }
     }
 
-    /// Admits waiting sequences by rank, until one does not fit. One that never will, because of what is pinned, ends here:
+    /// Admits waiting sequences in order, until one does not fit. One that never will, because of what is pinned, ends here:
     /// it would wait to its deadline, and everyone behind it.
     pub(super) fn admit(&mut self) {
         while let Some(rank) = self.head().filter(|rank| self.blocked != Some(*rank)) {
             if self.seat(rank, false) {
+                self.admitted(rank);
                 continue;
             }
             let sequence = &self.sequences[&rank];
@@ -71,15 +75,9 @@ impl Batch {
         }
     }
 
-    /// Whose turn it is to be admitted: the first that does not wait for its twin.
-    fn head(&self) -> Option<Rank> {
-        let running: Vec<&Sequence> = self.seated().map(|(_, sequence)| sequence).collect();
-        self.in_phase(Phase::Waiting).find(|(_, waits)| !self.twin_computes(waits, &running)).map(|(rank, _)| rank)
-    }
-
     /// Whether one of those that run is computing the very block that this one would compute first. Waiting for it costs little,
     /// and many prompts with one beginning, come at once, compute it once. But one that has far more left may not have its turn for long.
-    fn twin_computes(&self, waits: &Sequence, running: &[&Sequence]) -> bool {
+    pub(super) fn twin_computes(&self, waits: &Sequence, running: &[&Sequence]) -> bool {
         let hits_max = self.hits_max(waits);
         let computes = |s: &&Sequence| {
             let next = s.computed / usize::from(self.config.block_tokens);
@@ -114,7 +112,7 @@ impl Batch {
     }
 
     /// Headroom that a sequence gets at once: one that is received cannot be preempted before it has arrived. None that can never be.
-    fn growth(&self, sequence: &Sequence) -> usize {
+    pub(super) fn growth(&self, sequence: &Sequence) -> usize {
         if !sequence.receives {
             return 0;
         }
@@ -163,47 +161,61 @@ impl Batch {
         true
     }
 
-    /// Gives each running sequence the block that its newest token needs, by rank, at the cost of the last.
+    /// Gives each running sequence the block that its newest token needs, the most urgent first, at the cost of the last. While that
+    /// one is in a step, those that lack room sit out.
     fn grow(&mut self) {
-        let by_rank: Vec<Rank> = self.in_phase(Phase::Running).map(|(rank, _)| rank).collect();
-        by_rank.iter().for_each(|rank| self.slide(*rank));
-        for rank in by_rank {
-            while self.sequences[&rank].lacks_a_block() {
-                match self.pool.alloc(1) {
-                    Some(slots) => self.sequence(rank).table.extend(slots),
-                    None => self.preempt(),
-                }
+        let resting = self.by_priority(Phase::Running).into_iter().filter(|(_, s)| !s.in_flight);
+        let order: Vec<Rank> = resting.map(|(rank, _)| rank).collect();
+        order.iter().for_each(|rank| self.slide(*rank));
+        order.into_iter().for_each(|rank| self.grow_sequence(rank));
+    }
+
+    fn grow_sequence(&mut self, rank: Rank) {
+        while self.sequences[&rank].lacks_a_block() {
+            if let Some(slots) = self.pool.alloc(1) {
+                self.sequence(rank).table.extend(slots);
+            } else if !self.preempt_for_growth() {
+                return;
             }
-            while self.lacks_a_window(&self.sequences[&rank]) && !self.grow_window(rank) && !self.sequences[&rank].split {
-                self.preempt();
+        }
+        while self.lacks_a_window(&self.sequences[&rank]) && !self.grow_window(rank) && !self.sequences[&rank].split {
+            if !self.preempt_for_growth() {
+                return;
             }
         }
     }
 
-    /// Sends the last in rank that may go back to the queue. Its full blocks stay cached until their room is needed.
-    fn preempt(&mut self) {
-        let last = self.in_phase(Phase::Running).rev().find(|(_, s)| !s.split || planted(Bug::PreemptSent));
-        let (victim, _) = last.expect("only a sequence that decodes here grows, and it may go itself");
+    /// Sends a sequence back to the queue. Its full blocks stay cached until their room is needed.
+    pub(super) fn preempt(&mut self, victim: Rank) {
         self.release_table(victim);
         self.sequence(victim).unseat();
+        self.sequence(victim).waits_since = self.now;
         self.set_phase(victim, Phase::Waiting);
         self.preemptions += 1;
     }
 
-    /// Who computes how many tokens: decoding sequences first, then prompts. These go by rank for half of the time, and by what they have left for
+    /// Who computes how many tokens: decoding sequences first, then prompts. These go by priority and rank for half of the time, and by what they have left for
     /// the other: a short one does not wait for a long one's end, and a long one takes twice its time at most, however many short ones come.
     fn plan(&self) -> Vec<(Rank, usize)> {
         let block_tokens = usize::from(self.config.block_tokens);
-        let running = self.in_phase(Phase::Running).filter(|(rank, s)| self.is_on_device(*rank) && !self.lacks_a_window(s));
-        let running = running.filter(|(_, sequence)| !sequence.lacks_a_mask());
+        let running =
+            self.by_priority(Phase::Running).into_iter().filter(|(rank, s)| self.is_on_device(*rank) && !self.lacks_a_window(s));
+        let running = running.filter(|(_, sequence)| !sequence.lacks_a_mask() && !sequence.lacks_a_block());
         let pending = running.map(|(rank, sequence)| (rank, sequence.pending()));
         let (mut plan, mut prompts): (Vec<_>, Vec<_>) = pending.partition(|&(_, pending)| pending == 1);
         if self.by_rank_us > 0 {
-            prompts.sort_by_key(|&(_, pending)| pending);
+            let overtaken = self.overtaken_prompt(&prompts);
+            prompts.sort_by_key(|&(rank, pending)| (Some(rank) != overtaken, pending));
         }
         // Large steps are faster. So the first prompt may take longer where nobody waits for a next token, and no other is nearer to its first.
         let is_nearest = prompts.first() == prompts.iter().min_by_key(|(_, pending)| pending);
         let mut alone = if plan.is_empty() && is_nearest { self.tokens_alone() } else { 0 };
+        let first = prompts.first().copied();
+        self.keep_share(&mut plan);
+        self.keep_share(&mut prompts);
+        if prompts.first() != first.as_ref() {
+            alone = 0;
+        }
         // However many decode, a prompt gets on by a block in each step.
         let step_tokens = self.config.step_tokens_max as usize;
         let mut left = step_tokens.saturating_sub(plan.len()).max(block_tokens);

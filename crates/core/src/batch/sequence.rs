@@ -4,6 +4,7 @@
 use alloc::vec::Vec;
 
 use crate::batch::options::Extras;
+use crate::batch::priority::Priority;
 use crate::batch::windows::Held;
 use crate::batch::{BatchConfig, ROOM_WAIT_MAX_US};
 use crate::identity::{Chain, Owner};
@@ -38,6 +39,13 @@ pub(super) struct Sequence {
     pub attempt: AttemptId,
     pub phase: Phase,
     pub deadline: Time,
+    pub priority: Priority,
+    /// When it arrived, or was last preempted.
+    pub waits_since: Time,
+    /// Times that it was preempted for a more urgent sequence.
+    pub gave_way: u8,
+    /// It has a row in a step in flight.
+    pub in_flight: bool,
     /// Its prompt is computed elsewhere and has not arrived: it waits for slots that the hand-over writes, or has them.
     pub receives: bool,
     /// Decoded elsewhere: held after its first token; never preempted, since the sender reads its slots.
@@ -73,7 +81,7 @@ pub(super) struct Sequence {
 impl Sequence {
     /// One that waits. O(tokens): names all full blocks.
     pub fn new(now: Time, assignment: Assignment, config: &BatchConfig, receives: bool) -> Self {
-        let Assignment { ticket, options, .. } = assignment;
+        let Assignment { ticket, options, priority, granted_priority, .. } = assignment;
         let block_tokens = usize::from(config.block_tokens);
         let mut chain = Chain::new(ticket.tenant_key, &config.fingerprint, &ticket.cache_salt);
         let names = ticket.tokens.chunks_exact(block_tokens).map(|block| chain.push(block)).collect();
@@ -81,6 +89,10 @@ impl Sequence {
             attempt: ticket.attempt,
             phase: Phase::Waiting,
             deadline: now.after(ticket.budget_us),
+            priority: Priority { granted: granted_priority, own: priority },
+            waits_since: now,
+            gave_way: 0,
+            in_flight: false,
             receives,
             split: ticket.decode.is_some() && !receives,
             extras: Extras::of(options, &ticket, receives),

@@ -14,8 +14,6 @@ pub(super) struct Speculator {
     limits: Speculation,
     budget: Budget,
     stats: SpeculationStats,
-    /// The step in flight, if it could have had drafts.
-    step: Option<StepCost>,
 }
 
 impl Batch {
@@ -30,13 +28,13 @@ impl Batch {
         self.speculator.stats
     }
 
-    /// Returns the rows of a step, each followed by the rows of its sequence's draft.
-    pub(super) fn add_drafts(&mut self, flight: &mut [Flight], rows: Vec<StepRow>) -> Vec<StepRow> {
+    /// Returns the rows of a step, each followed by the rows of its sequence's draft, and what to time if it could have had drafts.
+    pub(super) fn add_drafts(&mut self, flight: &mut [Flight], rows: Vec<StepRow>) -> (Vec<StepRow>, Option<StepCost>) {
         let limits = self.speculator.limits;
         let spare_rows = limits.rows_max.min(self.config.rows_max as usize).saturating_sub(rows.len());
         let decodes = |row: &Flight| row.tokens == 1 && row.sample && self.sequences[&row.rank].may_draft();
         if limits.tokens_max == 0 || spare_rows == 0 || !flight.iter().all(decodes) {
-            return rows;
+            return (rows, None);
         }
         let drafts: Vec<_> = flight.iter().map(|row| self.propose_masked(row.rank)).collect();
         let chances: Vec<Vec<f32>> = drafts.iter().map(|draft| draft.iter().map(|(_, chance)| *chance).collect()).collect();
@@ -50,13 +48,13 @@ impl Batch {
             let counts = self.speculator.budget.share(&flight.iter().map(chances).collect::<Vec<_>>(), spare_rows);
             flight.iter_mut().zip(counts).for_each(|(row, count)| row.wanted_draft = count);
         }
-        self.speculator.step = Some(StepCost {
+        let cost = Some(StepCost {
             members: flight.iter().fold(0, |members, row| crate::sampling::mix(members ^ (row.rank.1 + 1))),
             sequences: flight.len(),
             verified: flight.iter().map(|row| row.draft.len()).sum(),
             drafted: flight.iter().any(|row| row.wanted_draft > 0),
         });
-        flight.iter().zip(rows).flat_map(|(flight, row)| self.with_draft(flight, row)).collect()
+        (flight.iter().zip(rows).flat_map(|(flight, row)| self.with_draft(flight, row)).collect(), cost)
     }
 
     /// The draft that the sequence's next step will have, if it has any.
@@ -114,10 +112,8 @@ impl Batch {
     }
 
     /// Notes the time of the step that has ended.
-    pub(super) fn time_drafts(&mut self, took_us: u64, well: bool) {
-        if let Some(step) = self.speculator.step.take().filter(|_| well) {
-            self.speculator.budget.measure(step, took_us);
-        }
+    pub(super) fn time_drafts(&mut self, step: StepCost, took_us: u64) {
+        self.speculator.budget.measure(step, took_us);
     }
 
     /// Delivers a row's token, and the token after each draft token that it confirms. Only those draft tokens count as computed: the

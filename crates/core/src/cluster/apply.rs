@@ -66,10 +66,12 @@ impl Cluster {
     }
 
     fn change_policy(&mut self, command: &PolicyCommand) -> Answer {
-        let deleted = if let PolicyCommand::DeleteTenant { name } = command { self.tenant(name).copied() } else { None };
+        let deleted =
+            if let PolicyCommand::DeleteTenant { name } = command { self.tenant(name).map(|key| (name, *key)) } else { None };
         let answer = self.policy.apply(self.now_us, self.smallest_pool(), command);
-        if let (Some(key), Answer::Policy(PolicyAnswer::Done)) = (deleted, &answer) {
+        if let (Some((name, key)), Answer::Policy(PolicyAnswer::Done)) = (deleted, &answer) {
             self.storage.set_quota(key.owner(), 0);
+            self.settings.remove(name);
         }
         answer
     }

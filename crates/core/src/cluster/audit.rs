@@ -124,6 +124,9 @@ impl Cluster {
         if self.storage.is_used() {
             bytes.extend_from_slice(&codec::archive(&self.storage));
         }
+        if self.version >= crate::version::Version::V4 {
+            bytes.extend_from_slice(&codec::archive(&self.settings.image()));
+        }
         Checksum { method: METHOD, index: self.applied, sum: xxhash_rust::xxh3::xxh3_128(&bytes) }
     }
 

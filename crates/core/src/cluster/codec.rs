@@ -1,5 +1,6 @@
 //! Bytes of commands, answers and snapshots: one version byte, then an rkyv archive, always validated. Equal states give equal bytes.
 //! A snapshot's archive has its length before it and the blocks of the index after it, in pieces ([`Cluster::snapshot_pieces`]).
+//! Between them come the archives of storage policy, if there is any, and from cluster version 4 of the tenants' settings.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -11,6 +12,7 @@ use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::policy::PolicyImage;
+use super::settings::TenantSettings;
 use super::storage::Storage;
 use super::{Answer, Assembly, Audit, Cluster, Command, Eviction, Member, NAME_BYTES_MAX, NODES_MAX, Node, Policy, ReplicaInfo};
 use crate::holders::{Drift, Held, Holders, HoldersError};
@@ -205,9 +207,10 @@ impl Cluster {
         let storage = self.storage.is_used().then(|| archive(&self.storage));
         first.extend_from_slice(&(head.len() as u32 | storage.as_ref().map_or(0, |_| WITH_STORAGE)).to_le_bytes());
         first.extend_from_slice(&head);
-        if let Some(storage) = storage {
-            first.extend_from_slice(&(storage.len() as u32).to_le_bytes());
-            first.extend_from_slice(&storage);
+        let settings = (self.version >= Version::V4).then(|| archive(&self.settings.image()));
+        for part in storage.into_iter().chain(settings) {
+            first.extend_from_slice(&(part.len() as u32).to_le_bytes());
+            first.extend_from_slice(&part);
         }
         core::iter::once(first).chain(self.holders.pieces())
     }
@@ -242,6 +245,11 @@ impl Cluster {
             let (archive, _, rest) = split_archive(blocks)?;
             (storage, blocks) = (from_archive(archive)?, rest);
         }
+        let mut settings = TenantSettings::default();
+        if version >= Version::V4 {
+            let (archive, _, rest) = split_archive(blocks)?;
+            (settings, blocks) = (TenantSettings::restore(from_archive(archive)?), rest);
+        }
         let listed = [image.nodes.len(), image.replicas.len(), image.assemblies.len()];
         let listed_members = (image.members.len(), image.removed.len());
         let mut holders = Holders::default();
@@ -256,6 +264,7 @@ impl Cluster {
             nodes: image.nodes.into_iter().map(|node| (node.node, node)).collect(),
             policy: Policy::restore(image.policy).map_err(CodecError::Inconsistent)?,
             storage,
+            settings,
             replicas: image.replicas.into_iter().collect(),
             members: image.members.into_iter().collect(),
             removed: image.removed.into_iter().collect(),

@@ -1,13 +1,13 @@
 //! Log entries, and the replicated cluster version that decides which of them may be written and in which format.
 //!
 //! The version only rises, and only when every coordinator supports the new one. Until then the log and its snapshots stay
-//! readable by the older release.
+//! readable by the older release. It rises to 4 only with the first tenant setting, so a cluster without any can still roll back.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::codec::{self, TAGGED_VERSION};
-use super::{Answer, Cluster, CodecError, Command, Eviction};
+use super::{Answer, Cluster, CodecError, Command, Eviction, TenantSetting};
 use crate::kinds::{KindError, Kinds, TooNew};
 use crate::version::Version;
 
@@ -31,6 +31,13 @@ pub enum Entry {
     },
     /// Records an eviction for the nodes that missed it.
     Evicted(Eviction),
+    /// Changes settings of a tenant, and raises the cluster version to 4.
+    SetTenantSettings {
+        /// Its name.
+        tenant: String,
+        /// Those that change; 0 is the default.
+        values: Vec<(TenantSetting, u64)>,
+    },
 }
 
 /// Why an entry cannot be read. A replica stops at a committed entry that it cannot read.
@@ -62,7 +69,7 @@ impl Entry {
         match &entry {
             Self::Command(command) => codec::check_bounds(command)?,
             Self::RaiseVersion { to } => _ = Version::new(*to).ok_or(UnreadableEntry::Version(*to))?,
-            Self::SetStorageQuota { .. } => {}
+            Self::SetStorageQuota { .. } | Self::SetTenantSettings { .. } => {}
             Self::Evicted(eviction) => codec::check_eviction(eviction)?,
         }
         Ok(entry)
@@ -109,6 +116,19 @@ impl Cluster {
         })
     }
 
+    /// [`Self::encode_entry`], but an entry that raises the version itself is allowed once all `members` support it. They are
+    /// given as for [`Self::next_version`].
+    ///
+    /// # Errors
+    /// [`TooNew`] while a coordinator may be unable to read the entry.
+    pub fn encode_change(&self, entry: &Entry, members: impl IntoIterator<Item = Option<Version>>) -> Result<Vec<u8>, TooNew> {
+        let is_common = members.into_iter().min().flatten().is_some_and(|common| entry.allowed_at(common).is_ok());
+        match entry {
+            Entry::SetTenantSettings { .. } if is_common => Ok(codec::tagged(entry)),
+            _ => self.encode_entry(entry),
+        }
+    }
+
     /// Applies the entry at `index` of the log. Indexes grow strictly, with gaps where the consensus layer has entries of its own.
     /// An index that was applied before changes nothing, so a log may be replayed over a snapshot.
     pub fn apply_entry(&mut self, index: u64, entry: &Entry) -> Answer {
@@ -117,6 +137,9 @@ impl Cluster {
             Entry::RaiseVersion { to } => self.apply_once(index, |cluster| cluster.raise_version(*to)),
             Entry::SetStorageQuota { tenant, bytes } => self.apply_once(index, |cluster| cluster.set_storage_quota(tenant, *bytes)),
             Entry::Evicted(eviction) => self.apply_once(index, |cluster| cluster.record_eviction(eviction)),
+            Entry::SetTenantSettings { tenant, values } => {
+                self.apply_once(index, |cluster| cluster.set_tenant_settings(tenant, values))
+            }
         }
     }
 

@@ -35,6 +35,8 @@ crate::kinds! {
     24 rev 1 since 2: (to) => { Self::RaiseVersion { to } }
     25 rev 1 since 3: (tenant, bytes) => { Self::SetStorageQuota { tenant, bytes } }
     26 rev 1 since 3: (eviction) => { Self::Evicted(eviction) }
+    // The first entry of this kind raises the cluster version. `Cluster::encode_change` guards it.
+    27 rev 1 since 4: (tenant, values) => { Self::SetTenantSettings { tenant, values } }
 }
 
 crate::kinds! {

@@ -6,8 +6,11 @@ use super::tagged::Table;
 use super::{Fetch, Options, Scores, Ticket, TokenOut};
 use crate::version::Version;
 
-/// How far one level of priority moves a request in the queue. Peers of protocol 2 and 3 depend on this value.
+/// How far one level of priority moves a request in the queue of a node of protocol 2 or 3.
 pub const PRIORITY_STEP_US: u64 = 60_000_000;
+/// Levels that such a node is told at most, either way. It overtakes for that many minutes, which must stay well below the time that
+/// a request may wait for its first token.
+const SHIFT_LEVELS_MAX: i32 = 2;
 
 /// One attempt at a request, as it travels from the gateway to the prefill node and on to the decode node.
 #[derive(Clone, Debug, PartialEq)]
@@ -17,8 +20,11 @@ pub struct Assignment {
     pub ticket: Ticket,
     /// Logits processors and cache hints.
     pub options: Options,
-    /// Lower runs first. From a peer of protocol 2 or 3 it is 0, and `ticket.budget_us` is already shifted.
+    /// Lower runs first among the tenant's own requests. From a peer of protocol 2 or 3 it is 0, and `ticket.budget_us` is already
+    /// shifted.
     pub priority: i32,
+    /// The part of `priority` that counts against other tenants ([`crate::cluster::Cluster::granted_priority`]).
+    pub granted_priority: i32,
     pub(super) unsupported: Option<u16>,
 }
 
@@ -26,13 +32,15 @@ impl Assignment {
     /// An assignment without options, at priority 0.
     #[must_use]
     pub fn new(ticket: Ticket) -> Self {
-        Self { ticket, options: Options::default(), priority: 0, unsupported: None }
+        Self { ticket, options: Options::default(), priority: 0, granted_priority: 0, unsupported: None }
     }
 
-    /// The time left, shifted by priority. Schedulers order requests by it, and peers of protocol 2 and 3 get it as `budget_us`.
+    /// The `budget_us` for peers of protocol 2 and 3. They order all tenants' requests by it, so only a granted priority shortens it.
     #[must_use]
     pub fn shifted_budget_us(&self) -> u64 {
-        self.ticket.budget_us.saturating_add_signed(i64::from(self.priority) * PRIORITY_STEP_US as i64)
+        let levels = if self.priority > 0 { self.priority } else { self.granted_priority };
+        let levels = levels.clamp(-SHIFT_LEVELS_MAX, SHIFT_LEVELS_MAX);
+        self.ticket.budget_us.saturating_add_signed(i64::from(levels) * PRIORITY_STEP_US as i64)
     }
 
     /// The oldest protocol version that carries its required options.

@@ -106,8 +106,9 @@ fn each_current_frame_has_one_released_form_and_returns_from_it() {
 
 #[test]
 fn priority_is_a_field_in_protocol_4_and_shifts_the_budget_before() {
-    for (priority, steps) in [(2, 7), (-2, 3), (-1000, 0), (i32::MIN, 0), (i32::MAX, i32::MAX as u64 + 5)] {
-        let (sent, shifted) = (assignment(hints(), priority), ticket(steps * PRIORITY_STEP_US));
+    let ungranted = [(1, 0, 6), (i32::MAX, 0, 7), (-2, 0, 5), (i32::MIN, 0, 5)];
+    for (priority, granted_priority, steps) in ungranted.into_iter().chain([(-5, -1, 4), (-2, -2, 3), (i32::MIN, i32::MIN, 3)]) {
+        let (sent, shifted) = (Assignment { granted_priority, ..assignment(hints(), priority) }, ticket(steps * PRIORITY_STEP_US));
         assert_eq!(sent.shifted_budget_us(), shifted.budget_us);
         let (assign, open) = (Frame::Assignment(sent.clone()), open(sent, 0));
         assert_eq!((&read_back(&assign), &read_back(&open)), (&assign, &open));

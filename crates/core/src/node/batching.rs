@@ -63,48 +63,67 @@ impl Node {
         }
     }
 
-    /// Begins the next step, if there is none and something to compute. What begins with it is heard of first, so that the layers of
+    /// Begins as many steps as the engine takes, if there is something to compute. What begins with it is heard of first, so that the layers of
     /// this very step find their hand-over.
     pub(super) fn begin_step(&mut self) {
         self.tiers.step_due = false;
-        let was_computing = self.batch.is_computing();
-        self.batch.feed(self.now, SchedulerInput::Schedule);
-        if was_computing || !self.batch.is_computing() {
+        if self.schedule() {
+            while self.batch.takes_a_step() && self.schedule() {}
+        } else {
             self.turn_overlap();
+            self.drain_batch();
         }
+    }
+
+    /// Whether a step has begun.
+    fn schedule(&mut self) -> bool {
+        let before = self.batch.steps_in_flight();
+        self.batch.feed(self.now, SchedulerInput::Schedule);
         self.drain_batch();
+        self.batch.steps_in_flight() > before
     }
 
     fn on_step(&mut self, step: StepInput) {
         self.follow_layers(&step);
+        self.start_step(step);
+    }
+
+    pub(super) fn start_step(&mut self, step: StepInput) {
         self.rates.begun(self.now, &step);
+        self.watchdog.begun(&step);
         self.effects.push_back(NodeOutput::Step(step));
     }
 
-    /// From now on the layers of the step in flight go to the KV transfers of its rows.
+    /// From now on the layers of the newest step in flight go to the KV transfers of its rows.
     pub(super) fn follow_layers(&mut self, step: &StepInput) {
         self.drain_batch();
         let block_tokens = self.layout.block_tokens;
         let ready = |row: &StepRow| Some((row.attempt, self.leaving.get(&row.attempt)?.blocks(row.end(), block_tokens)));
-        self.in_flight = step.rows.iter().filter_map(ready).collect();
+        let rows = step.rows.iter().filter_map(ready).collect();
+        self.in_flight.push_back(rows);
     }
 
     pub(super) fn on_layer(&mut self, layer: u16) {
         self.tiers.overlap.iter_mut().for_each(|overlap| overlap.computed_layers = layer + 1);
-        let rows = core::mem::take(&mut self.in_flight);
+        self.watchdog.progressed();
+        let Some(rows) = self.in_flight.pop_front() else { return };
         rows.iter().for_each(|&(attempt, blocks)| self.send_input(attempt, send::Input::Ready { layer, blocks }));
-        self.in_flight = rows;
+        self.in_flight.push_front(rows);
     }
 
     pub(super) fn on_stepped(&mut self, result: Result<StepOutput, EngineError>, elapsed_us: u64) {
+        self.watchdog.ended(result.is_ok());
         if self.tiers.overlap.is_some() {
+            self.rates.failed();
             result.into_iter().filter_map(|output| output.device).for_each(|report| self.batch.device_reported(report));
             return self.discard_overlap();
         }
-        self.in_flight.clear();
+        self.in_flight.pop_front();
         // A step that fails at once is no fast one: the node would look like the best of all.
         if result.is_ok() {
             self.rates.stepped(elapsed_us);
+        } else {
+            self.rates.failed();
         }
         self.batch.feed(self.now, SchedulerInput::Stepped(result));
     }

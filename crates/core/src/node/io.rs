@@ -13,6 +13,7 @@ use crate::tier::{Done, Job, Medium};
 use crate::transfer::gate::{Gate, Standing};
 use crate::transfer::{Cells, Span};
 use crate::version::Version;
+use crate::watchdog::Stall;
 
 /// What can happen to a node.
 #[derive(Debug)]
@@ -35,9 +36,9 @@ pub enum NodeInput {
         /// Why.
         reason: String,
     },
-    /// The step in flight has this layer's KV in its cells. One that is not told only delays the hand-over of its layer.
+    /// The oldest step in flight has this layer's KV in its cells. One that is not told only delays the hand-over of its layer.
     Layer(u16),
-    /// The step in flight is over.
+    /// The oldest step in flight is over.
     Stepped {
         /// All its results, or why there are none.
         result: Result<StepOutput, EngineError>,
@@ -157,6 +158,8 @@ pub enum NodeOutput {
     Note(Note),
     /// The cluster does not want this process: end with this reason.
     Refused(String),
+    /// The engine is blocked. End the process without waiting for it; the requests migrate when the links close.
+    Stalled(Stall),
     /// Everything is finished: end.
     Exit,
 }

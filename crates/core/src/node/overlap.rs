@@ -20,6 +20,13 @@ pub(super) struct Overlap {
     stopped: bool,
 }
 
+impl Overlap {
+    /// Whether the engine may be waiting for the load.
+    pub(super) const fn may_wait(&self) -> bool {
+        !self.stopped
+    }
+}
+
 impl Node {
     /// Lets steps run beside loads. With sliding windows this has no effect, because a sequence gets the windows of its new tokens only
     /// after its load.
@@ -89,8 +96,8 @@ impl Node {
         let Some((load, blocks, layers)) = self.tiers.loads.take_overlappable(self.layout.layers) else { return };
         let Some(step) = self.batch.step_beside_load(self.now, load, blocks) else { return };
         let allowed_layers = layers.min(self.layout.layers - 1);
-        self.rates.begun(self.now, &step);
-        self.effects.extend([NodeOutput::LimitLayers(allowed_layers), NodeOutput::Step(step.clone())]);
+        self.effects.push_back(NodeOutput::LimitLayers(allowed_layers));
+        self.start_step(step.clone());
         self.tiers.overlap = Some(Overlap { load, blocks, step, allowed_layers, computed_layers: 0, stopped: false });
     }
 }

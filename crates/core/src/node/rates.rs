@@ -1,5 +1,7 @@
 //! What a node has measured of itself, for the router: smoothed, in the units that [`Load`] names.
 
+use alloc::collections::VecDeque;
+
 use super::Counts;
 use crate::batch::Batch;
 use crate::engine::StepInput;
@@ -83,23 +85,23 @@ pub(super) struct Rates {
     prompts: Curve,
     decode_us: Smoothed,
     send_bytes: Smoothed,
-    /// Prompt tokens, their pairs and decoding rows of the step in flight.
-    step: (usize, u64, usize),
-    /// When it began.
+    /// Prompt tokens, their pairs and decoding rows of each step in flight.
+    steps: VecDeque<(usize, u64, usize)>,
+    /// When the last one began.
     begun: Time,
 }
 
 impl Rates {
     pub(super) fn begun(&mut self, now: Time, step: &StepInput) {
         if self.are_old(now) {
-            *self = Self::default();
+            *self = Self { steps: core::mem::take(&mut self.steps), ..Self::default() };
         }
         self.begun = now;
         let prompts = || step.rows.iter().filter(|row| row.tokens.len() > 1);
         let tokens = prompts().map(|row| row.tokens.len()).sum();
         let pairs = prompts().map(|row| pairs(row.start.into(), row.end().into())).fold(0, u64::saturating_add);
         let decoding = step.rows.iter().filter(|row| row.tokens.len() == 1).count();
-        self.step = (tokens, pairs, decoding);
+        self.steps.push_back((tokens, pairs, decoding));
     }
 
     /// Mean time of a prompt token lately; the router's default before the first measurement.
@@ -107,8 +109,12 @@ impl Rates {
         if self.prompts.tokens == 0.0 { CostModel::default().prefill_ns_per_token } else { self.prompts.mean_ns as u64 }
     }
 
+    pub(super) fn failed(&mut self) {
+        self.steps.pop_front();
+    }
+
     pub(super) fn stepped(&mut self, elapsed_us: u64) {
-        let (prompt, pairs, decoding) = self.step;
+        let Some((prompt, pairs, decoding)) = self.steps.pop_front() else { return };
         if prompt >= PREFILL_SAMPLE_TOKENS {
             self.prompts.add(prompt as f64, pairs as f64, elapsed_us as f64 * 1e3);
         } else if prompt == 0 && decoding > 0 {

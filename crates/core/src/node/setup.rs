@@ -2,7 +2,6 @@
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
-use alloc::vec::Vec;
 
 use super::windows::Negotiation;
 use super::{Counts, Node, Peers, Rates, Startup, Tiers, Upkeep, Uplinks};
@@ -13,6 +12,7 @@ use crate::layout::Windows;
 use crate::message::Join;
 use crate::speculate::Speculation;
 use crate::tier::TierConfig;
+use crate::watchdog::Watchdog;
 
 /// What a node is, and what its engine and its driver can do.
 #[derive(Clone, Debug)]
@@ -34,6 +34,10 @@ pub struct NodeSetup {
     pub reads_by_layer: bool,
     /// The driver answers [`NodeOutput::Mask`](super::NodeOutput::Mask) with the engine's [masker](crate::engine::Engine::masker).
     pub offloads_masks: bool,
+    /// [`Engine::pipeline_depth`](crate::engine::Engine::pipeline_depth). With more than 1, no step runs beside a load.
+    pub pipeline_depth: usize,
+    /// The shortest [step deadline](crate::watchdog); 0 for none.
+    pub step_timeout_us: u64,
 }
 
 impl NodeSetup {
@@ -49,6 +53,8 @@ impl NodeSetup {
             device: None,
             reads_by_layer: false,
             offloads_masks: false,
+            pipeline_depth: 1,
+            step_timeout_us: 0,
         }
     }
 }
@@ -57,11 +63,23 @@ impl Node {
     /// A node that is not a member yet. Its first outputs open its storage.
     #[must_use]
     pub fn from_setup(setup: NodeSetup) -> Self {
-        let NodeSetup { join, batch, windows, tiers, speculation, device, reads_by_layer, offloads_masks } = setup;
+        let NodeSetup {
+            join,
+            batch,
+            windows,
+            tiers,
+            speculation,
+            device,
+            reads_by_layer,
+            offloads_masks,
+            pipeline_depth,
+            step_timeout_us,
+        } = setup;
         let mut scheduler = match windows {
             Some((windows, slots)) => Batch::with_windows(batch, windows, slots),
             None => Batch::new(batch),
         };
+        scheduler.enable_pipeline(pipeline_depth);
         scheduler.enable_speculation(speculation);
         if offloads_masks {
             scheduler.offload_masks();
@@ -85,7 +103,8 @@ impl Node {
             upkeep: Upkeep::default(),
             tiers: Tiers::default(),
             rates: Rates::default(),
-            in_flight: Vec::new(),
+            watchdog: Watchdog::new(step_timeout_us),
+            in_flight: VecDeque::new(),
             gateways: BTreeMap::new(),
             asking: BTreeMap::new(),
             splitting: BTreeMap::new(),
@@ -96,7 +115,7 @@ impl Node {
             effects: VecDeque::new(),
         };
         tiers.into_iter().for_each(|config| node.open_tiers(config));
-        if reads_by_layer {
+        if reads_by_layer && pipeline_depth <= 1 {
             node.allow_overlap();
         }
         if node.tiers.is_opening() {

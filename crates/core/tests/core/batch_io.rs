@@ -83,7 +83,7 @@ fn priority_orders_the_queue_and_leaves_the_timeout_alone() {
         order.push(step.rows[0].attempt.request.0);
         feed(&mut batch, Time(0), SchedulerInput::Stepped(Ok(execute(&step))));
     }
-    assert_eq!(order, [1, 4, 3, 5, 2], "the first was admitted before the others came");
+    assert_eq!(order, [4, 1, 3, 5, 2]);
 }
 
 #[test]

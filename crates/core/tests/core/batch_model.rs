@@ -3,12 +3,13 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use millrace_core::batch::{BatchConfig, Input, Output};
-use millrace_core::engine::EngineError;
+use millrace_core::batch::{BatchConfig, Input, Output, SchedulerInput};
+use millrace_core::engine::{EngineError, Step};
+use millrace_core::identity::TenantKey;
 use millrace_core::ids::{AttemptId, BlockHash, SlotRef, TokenId};
-use millrace_core::message::{BlockOp, FailKind, Ticket};
+use millrace_core::message::{Assignment, BlockOp, FailKind, OpenTransfer, Ticket};
 
 use crate::batch_common::{self, Dice, Rig, attempt, config, expected, split, ticket};
 
@@ -34,6 +35,9 @@ struct World {
     finished: usize,
     /// Split requests that failed: their blocks stay until the sender is through with them.
     retired: Vec<AttemptId>,
+    /// In flight. Each is computed only when it ends, so a block that is given away early shows.
+    steps: VecDeque<Step>,
+    has_priorities: bool,
 }
 
 impl World {
@@ -58,6 +62,8 @@ impl World {
             cached: BTreeSet::new(),
             finished: 0,
             retired: Vec::new(),
+            steps: VecDeque::new(),
+            has_priorities: false,
         }
     }
 
@@ -95,8 +101,26 @@ impl World {
         };
         let request = Request { ticket: t.clone(), answer, next, end, reserved: None, is_split: is_split && !reserve, over: false };
         self.requests.insert(n, request);
-        let outputs = self.rig.give(if reserve { Input::Reserve(t) } else { Input::Add(t) });
+        let assignment = self.assignment(t);
+        let input = match reserve {
+            true => SchedulerInput::Reserve(OpenTransfer::new(assignment)),
+            false => SchedulerInput::Add { assignment, keep_windows: false },
+        };
+        self.rig.batch.feed(self.rig.now, input);
+        self.rig.batch.check();
+        let outputs = self.rig.drain();
         self.read(outputs);
+    }
+
+    /// Of three tenants, the first has a grant.
+    fn assignment(&mut self, ticket: Ticket) -> Assignment {
+        let mut assignment = Assignment::new(ticket);
+        if self.has_priorities {
+            let (tenant, priority) = (self.dice.roll(3) as u8, self.dice.roll(5) as i32 - 2);
+            (assignment.ticket.tenant_key, assignment.priority) = (TenantKey([tenant; 32]), priority);
+            assignment.granted_priority = if tenant == 0 { priority.min(0) } else { 0 };
+        }
+        assignment
     }
 
     fn read(&mut self, outputs: Vec<Output>) {
@@ -165,10 +189,11 @@ impl World {
 
     /// One step, during which other things happen.
     fn step(&mut self, n: u128) -> bool {
-        let Some(step) = self.rig.batch.next_step(self.rig.now) else { return false };
+        self.steps.extend(std::iter::from_fn(|| self.rig.batch.next_step(self.rig.now)));
         self.rig.batch.check();
         let outputs = self.rig.drain();
         self.read(outputs);
+        let Some(step) = self.steps.pop_front() else { return false };
         let sampled = self.rig.engine.step(&step);
         if n > 0 {
             self.disturb(n);
@@ -242,9 +267,19 @@ impl World {
 
 #[test]
 fn every_live_request_gets_the_undisturbed_answer() {
+    walk(1, false);
+}
+
+#[test]
+fn so_it_does_with_priorities_and_with_several_steps_in_flight() {
+    [(1, true), (2, false), (2, true), (3, true)].into_iter().for_each(|(depth, has_priorities)| walk(depth, has_priorities));
+}
+
+fn walk(depth: usize, has_priorities: bool) {
     let (mut finished, mut preemptions, requests) = (0, 0, 60);
     for seed in 0..120 {
-        let mut world = World::new(seed);
+        let mut world = World { has_priorities, ..World::new(seed) };
+        world.rig.batch.enable_pipeline(depth);
         world.run(requests);
         for (n, request) in &world.requests {
             assert!(request.over, "seed {seed}: request {n} is left behind at {} of {}", request.next, request.end);

@@ -1,7 +1,7 @@
 //! Sliding windows in the scheduler and the pool, over a KV memory that has only the pages that the pool maps. The engine checks
 //! every position that it reads, so a window that is missing, stale or another block's fails the test at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use millrace_core::batch::{Batch, BatchConfig, Input, Output};
 use millrace_core::engine::{Sampled, Step};
@@ -46,7 +46,7 @@ struct Rig {
     failures: Vec<FailKind>,
     finished: usize,
     moved_windows: usize,
-    step: Option<Step>,
+    steps: VecDeque<Step>,
     now: Time,
 }
 
@@ -71,7 +71,7 @@ impl Rig {
             failures: Vec::new(),
             finished: 0,
             moved_windows: 0,
-            step: None,
+            steps: VecDeque::new(),
             now: Time(0),
         }
     }
@@ -170,14 +170,16 @@ impl Rig {
         }
     }
 
-    /// Begins a step, or computes the one in flight. False when there is nothing to compute.
+    /// Begins a step, or computes the oldest in flight. False when there is nothing to compute.
     fn go_on(&mut self) -> bool {
         self.now = self.now.after(100);
-        let Some(step) = self.step.take() else {
-            self.step = self.batch.next_step(self.now);
-            self.drain();
-            return self.step.is_some();
-        };
+        let begun = self.batch.next_step(self.now);
+        self.drain();
+        if let Some(step) = begun {
+            self.steps.push_back(step);
+            return true;
+        }
+        let Some(step) = self.steps.pop_front() else { return false };
         let mut sampled = Vec::new();
         for row in &step.rows {
             let (start, end) = (row.start as usize, row.end() as usize);
@@ -225,7 +227,7 @@ fn at_eight_windows_a_sequence_holds_a_quarter_of_its_windowed_pages() {
     rig.add(steady(0, prompt(0, 8 * 16), 40));
     while rig.go_on() {
         let (stats, blocks) = (rig.batch.pool_stats(), rig.tokens[&attempt(0)].len().div_ceil(BLOCK));
-        assert!(rig.cached_tokens.is_empty() || rig.step.is_none() || 4 * stats.in_use as usize <= blocks, "{stats:?}");
+        assert!(rig.cached_tokens.is_empty() || rig.steps.is_empty() || 4 * stats.in_use as usize <= blocks, "{stats:?}");
     }
     assert_eq!(rig.finished, 1);
 }
@@ -308,12 +310,13 @@ fn random_request(rig: &mut Rig, dice: &mut Dice, tokens_max: usize) {
 #[test]
 fn random_histories_read_only_right_kv_and_end() {
     let (mut finished, mut hits, mut preemptions, mut moved, mut given_up) = (0, 0, 0, 0, 0);
-    for seed in 0..120 {
+    for seed in 0..180 {
         let mut dice = Dice(seed);
         let window = Some([1, 3, 4, 5, 8, 13, 24][dice.roll(7) as usize]);
         let by_layer = [&[window][..], &[None, window], &[window, Some(1), None]][dice.roll(3) as usize].to_vec();
         let (slots, step_tokens_max) = (3 + dice.roll(30) as u32, [1, 6, 16, 64][dice.roll(4) as usize]);
         let mut rig = Rig::new(BatchConfig { step_tokens_max, context_max: 160, ..config(slots) }, &by_layer);
+        rig.batch.enable_pipeline(if seed < 120 { 1 } else { 2 + seed as usize % 2 });
         let tokens_max = (rig.batch.load().total_blocks as usize * BLOCK - 2).min(120);
         for _ in 0..250 {
             match dice.roll(40) {

@@ -10,6 +10,8 @@ mod batch_mixed;
 mod batch_model;
 mod batch_options;
 mod batch_pins;
+mod batch_pipeline;
+mod batch_priority;
 mod batch_scenarios;
 mod batch_speculation;
 mod batch_windows;

@@ -74,6 +74,9 @@ pub struct NodeFlags {
     /// How long a step may take in which nothing decodes, in milliseconds: one prompt may have more tokens in it than `--step-tokens`, 2,048 at most
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(0..=60_000))]
     pub prompt_step_ms: u32,
+    /// Exit when a step makes no progress for this many seconds and for 20 times its predicted duration; 0 turns this off
+    #[arg(long, env = "MILLRACE_STEP_TIMEOUT", value_name = "SECONDS", default_value_t = 30)]
+    pub step_timeout: u32,
     /// Sequences computed at a time
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub rows: u32,
@@ -144,6 +147,7 @@ impl NodeFlags {
             fingerprint: model.fingerprint(),
         };
         let coordinators = self.coordinators.iter().map(|(id, address)| (ReplicaId(*id), address.clone())).collect();
-        Config { advertise: self.advertise.clone(), coordinators, model, batch, by_layer: !self.hand_over_after_prefill }
+        let (by_layer, step_timeout_us) = (!self.hand_over_after_prefill, u64::from(self.step_timeout) * 1_000_000);
+        Config { advertise: self.advertise.clone(), coordinators, model, batch, by_layer, step_timeout_us }
     }
 }

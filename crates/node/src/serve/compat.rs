@@ -59,7 +59,7 @@ impl NodeConfig {
     pub async fn serve(self, endpoint: Endpoint, engine: Box<dyn Engine>, slab: Arc<KvSlab>, shutdown: Shutdown) -> Result<()> {
         let Self { advertise, coordinators, model, batch, by_layer } = self;
         let coordinators = coordinators.into_iter().map(|(id, address)| (id, address.into())).collect();
-        let config = Config { advertise: advertise.map(Into::into), coordinators, model, batch, by_layer };
+        let config = Config { advertise: advertise.map(Into::into), coordinators, model, batch, by_layer, step_timeout_us: 0 };
         config
             .serve(Parts { endpoint, engine, slab, storage: storage::Setup::default(), shutdown, status: watch::Sender::default() })
             .await
@@ -221,6 +221,7 @@ impl NodeCli {
             kv_populate: args.kv_populate,
             step_tokens: args.step_tokens,
             prompt_step_ms: args.prompt_step_ms,
+            step_timeout: 0,
             rows: args.rows,
             waiting: args.waiting,
             threads: args.threads,

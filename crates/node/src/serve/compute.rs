@@ -1,12 +1,13 @@
-//! The engine's thread: takes one step at a time, reports each finished layer and the result. It decides nothing but when an engine is
+//! The engine's thread: takes steps, and reports each finished layer and the results in order. It decides nothing but when an engine is
 //! given up.
 
+use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use millrace_core::engine::{Engine, EngineError, OnLayer, StepInput, StepOutput};
+use millrace_core::engine::{Engine, EngineError, FailureHandler, OnLayer, StepInput, StepOutput};
 use millrace_core::message::Role;
 use millrace_core::node::NodeInput;
 use parking_lot::{Condvar, Mutex};
@@ -19,10 +20,21 @@ use super::priority;
 /// would draw all requests.
 const FRUITLESS_MAX: u32 = 32;
 
-/// Hands steps to the engine; at most one is ever in flight.
+/// Hands steps to the engine.
 pub(super) struct Compute {
-    steps: SyncSender<StepInput>,
+    orders: SyncSender<Order>,
     limit: Arc<LayerLimit>,
+    is_pipelined: bool,
+    /// Submitted steps whose [`Order::Collect`] is still to be sent, and whether one is unanswered.
+    uncollected: usize,
+    is_collecting: bool,
+}
+
+/// A call of the engine.
+enum Order {
+    Execute(StepInput),
+    Submit(StepInput),
+    Collect,
 }
 
 /// The layers that a step may begin; `None` stops it.
@@ -62,19 +74,41 @@ impl Reporter {
 
 impl Compute {
     /// Starts the thread. It ends when this handle is dropped.
-    pub(super) fn start(engine: Box<dyn Engine>, events: mpsc::Sender<Event>, role: Role, by_layer: bool) -> std::io::Result<Self> {
-        let ((steps, inbox), limit) = (sync_channel(1), Arc::new(LayerLimit::new()));
+    pub(super) fn start(
+        mut engine: Box<dyn Engine>,
+        events: mpsc::Sender<Event>,
+        role: Role,
+        by_layer: bool,
+    ) -> std::io::Result<Self> {
+        let depth = engine.pipeline_depth();
+        let ((orders, inbox), limit) = (sync_channel(depth + 1), Arc::new(LayerLimit::new()));
+        engine.set_failure_handler(failure_handler(events.clone()));
         let reporter = Reporter { events, limit: limit.clone(), by_layer };
         std::thread::Builder::new().name("engine".into()).spawn(move || {
             priority::lower(role);
             run(engine, &inbox, &reporter);
         })?;
-        Ok(Self { steps, limit })
+        Ok(Self { orders, limit, is_pipelined: depth > 1, uncollected: 0, is_collecting: false })
     }
 
     /// Begins a step. False when the engine's thread is gone.
-    pub(super) fn begin(&self, step: StepInput) -> bool {
-        self.steps.try_send(step).is_ok()
+    pub(super) fn begin(&mut self, step: StepInput) -> bool {
+        self.uncollected += usize::from(self.is_pipelined);
+        self.orders.try_send(if self.is_pipelined { Order::Submit(step) } else { Order::Execute(step) }).is_ok()
+    }
+
+    /// Has a pipeline wait for its oldest step. Call it after each turn of the node: an engine that waited earlier could not take the
+    /// step that follows from its last result, and its first stage would idle. A thread that is gone has said why in an event.
+    pub(super) fn collect(&mut self) {
+        if self.uncollected > 0 && !self.is_collecting {
+            (self.uncollected, self.is_collecting) = (self.uncollected - 1, true);
+            _ = self.orders.try_send(Order::Collect);
+        }
+    }
+
+    /// The node has been told a step's result.
+    pub(super) const fn stepped(&mut self) {
+        self.is_collecting = false;
     }
 
     /// Steps wait before this layer from now on; `None` stops the one in flight.
@@ -93,39 +127,98 @@ impl Drop for Compute {
     }
 }
 
-fn run(mut engine: Box<dyn Engine>, inbox: &Receiver<StepInput>, reporter: &Reporter) {
-    let mut fruitless = 0;
-    while let Ok(step) = inbox.recv() {
-        let samples = step.rows.iter().any(|row| row.sample.is_some());
-        let (started, mut waited, mut cancelled) = (Instant::now(), Duration::ZERO, false);
-        let result = guarded(engine.as_mut(), step, &mut |layer| {
+/// A step whose result is due.
+struct Begun {
+    at: Instant,
+    samples: bool,
+}
+
+impl Begun {
+    fn now(step: &StepInput) -> Self {
+        Self { at: Instant::now(), samples: step.rows.iter().any(|row| row.sample.is_some()) }
+    }
+}
+
+/// The state of the engine's thread.
+struct Worker<'a> {
+    engine: Box<dyn Engine>,
+    reporter: &'a Reporter,
+    /// The steps in the pipeline, oldest first, and whether the engine took each.
+    submitted: VecDeque<(Begun, Result<(), EngineError>)>,
+    fruitless: u32,
+}
+
+fn run(engine: Box<dyn Engine>, inbox: &Receiver<Order>, reporter: &Reporter) {
+    let mut worker = Worker { engine, reporter, submitted: VecDeque::new(), fruitless: 0 };
+    if let Err(error) = inbox.iter().try_for_each(|order| worker.carry_out(order)) {
+        drop(reporter.events.blocking_send(Event::EngineLost(error)));
+    }
+}
+
+impl Worker<'_> {
+    /// An error is fatal.
+    fn carry_out(&mut self, order: Order) -> Result<(), EngineError> {
+        match order {
+            Order::Execute(step) => self.finish(&Begun::now(&step), |engine, on_layer| engine.execute(step, on_layer)),
+            Order::Submit(step) => {
+                let (begun, taken) = (Begun::now(&step), guarded(|| self.engine.submit(step)));
+                if taken.is_err() && self.engine.is_lost() {
+                    return taken;
+                }
+                self.submitted.push_back((begun, taken));
+                Ok(())
+            }
+            Order::Collect => {
+                let (begun, taken) = self.submitted.pop_front().expect("each collect follows its submit");
+                self.finish(&begun, |engine, on_layer| taken.and_then(|()| engine.collect(on_layer)))
+            }
+        }
+    }
+
+    /// Runs a step to its end, and reports its result unless that is fatal.
+    fn finish(
+        &mut self,
+        begun: &Begun,
+        compute: impl FnOnce(&mut dyn Engine, &mut OnLayer) -> Result<StepOutput, EngineError>,
+    ) -> Result<(), EngineError> {
+        let (mut waited, mut cancelled) = (Duration::ZERO, false);
+        let mut on_layer = |layer| {
             let since = Instant::now();
-            let flow = reporter.layer_done(layer);
+            let flow = self.reporter.layer_done(layer);
             (waited, cancelled) = (waited + since.elapsed(), cancelled || flow.is_break());
             flow
-        });
-        let elapsed_us = started.elapsed().saturating_sub(waited).as_micros() as u64;
+        };
+        let result = guarded(|| compute(self.engine.as_mut(), &mut on_layer));
+        let elapsed_us = begun.at.elapsed().saturating_sub(waited).as_micros() as u64;
         match &result {
-            Ok(output) if output.rows.iter().any(|row| row.token.is_some()) => fruitless = 0,
+            Ok(output) if output.rows.iter().any(|row| row.token.is_some()) => self.fruitless = 0,
             // A request whose own options allow no token says nothing about the engine.
-            Ok(output) if !samples || output.rows.iter().any(|row| row.error.is_some()) => {}
+            Ok(output) if !begun.samples || output.rows.iter().any(|row| row.error.is_some()) => {}
             Err(_) if cancelled => {}
-            _ => fruitless += 1,
+            _ => self.fruitless += 1,
         }
-        if fruitless >= FRUITLESS_MAX || result.is_err() && engine.is_lost() {
-            let error = result.err().unwrap_or_else(|| EngineError("no logits are numbers any more".into()));
-            return drop(reporter.events.blocking_send(Event::EngineLost(error)));
+        if self.fruitless >= FRUITLESS_MAX || result.is_err() && self.engine.is_lost() {
+            return Err(result.err().unwrap_or_else(|| EngineError("no logits are numbers any more".into())));
         }
-        if reporter.events.blocking_send(Event::Node(NodeInput::Stepped { result, elapsed_us })).is_err() {
-            return;
-        }
+        let stepped = Event::Node(NodeInput::Stepped { result, elapsed_us });
+        self.reporter.events.blocking_send(stepped).map_err(|_| EngineError("the node has stopped".into()))
     }
 }
 
 /// A panic inside the engine fails the step, not the node: its sequences end with an error and the next step starts afresh.
-fn guarded(engine: &mut dyn Engine, step: StepInput, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
-    std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| engine.execute(step, on_layer)))
+fn guarded<T>(call: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(call))
         .unwrap_or_else(|_| Err(EngineError("the engine panicked in this step".into())))
+}
+
+/// Only the first failure is reported, from a thread of its own, because the queue of events may be full.
+fn failure_handler(events: mpsc::Sender<Event>) -> FailureHandler {
+    let events = Mutex::new(Some(events));
+    Arc::new(move |error| {
+        if let Some(events) = events.lock().take() {
+            std::thread::spawn(move || drop(events.blocking_send(Event::EngineLost(error))));
+        }
+    })
 }
 
 #[cfg(test)]
@@ -164,7 +257,7 @@ mod tests {
     #[test]
     fn a_step_waits_at_the_limit_and_a_stopped_one_reports_no_further_layer() {
         let (events_tx, mut events) = mpsc::channel(8);
-        let compute = Compute::start(Box::new(Layered), events_tx, Role::Prefill, true).unwrap();
+        let mut compute = Compute::start(Box::new(Layered), events_tx, Role::Prefill, true).unwrap();
         let mut next = || match events.blocking_recv() {
             Some(Event::Node(NodeInput::Layer(layer))) => layer.to_string(),
             Some(Event::Node(NodeInput::Stepped { result, .. })) => result.map_or_else(|error| error.0, |_| "done".into()),
@@ -182,12 +275,77 @@ mod tests {
         assert_eq!([(); 5].map(|()| next()), ["0", "1", "2", "3", "done"]);
     }
 
+    /// Takes two steps at once and logs its calls. It refuses a step that samples.
+    #[derive(Default)]
+    struct Staged {
+        calls: Arc<Mutex<Vec<&'static str>>>,
+        handler: Arc<Mutex<Option<FailureHandler>>>,
+        is_lost: bool,
+    }
+
+    impl Engine for Staged {
+        fn step(&mut self, _: &Step, _: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
+            unreachable!("a pipeline submits and collects")
+        }
+
+        fn pipeline_depth(&self) -> usize {
+            2
+        }
+
+        fn submit(&mut self, step: StepInput) -> Result<(), EngineError> {
+            self.calls.lock().push("submit");
+            if step.rows[0].sample.is_some() { Err(EngineError("refused".into())) } else { Ok(()) }
+        }
+
+        fn collect(&mut self, _: &mut OnLayer) -> Result<StepOutput, EngineError> {
+            self.calls.lock().push("collect");
+            Ok(StepOutput::default())
+        }
+
+        fn is_lost(&self) -> bool {
+            self.is_lost
+        }
+
+        fn set_failure_handler(&mut self, handler: FailureHandler) {
+            *self.handler.lock() = Some(handler);
+        }
+    }
+
+    #[test]
+    fn a_pipeline_is_refilled_before_it_is_waited_for_and_its_results_keep_their_order() {
+        let ((events_tx, mut events), engine) = (mpsc::channel(8), Staged::default());
+        let calls = engine.calls.clone();
+        let mut compute = Compute::start(Box::new(engine), events_tx, Role::Decode, true).unwrap();
+        let results = [&[false, false][..], &[true], &[], &[]].map(|steps| {
+            steps.iter().for_each(|refused| assert!(compute.begin(step(*refused))));
+            (0..2).for_each(|_| compute.collect());
+            let stepped = compute.is_collecting.then(|| events.blocking_recv()).flatten();
+            compute.stepped();
+            stepped.map(|event| matches!(event, Event::Node(NodeInput::Stepped { result: Ok(_), .. })))
+        });
+        assert_eq!(results, [Some(true), Some(true), Some(false), None]);
+        assert_eq!(*calls.lock(), ["submit", "submit", "collect", "submit", "collect"]);
+    }
+
+    #[test]
+    fn a_fatal_failure_ends_the_node_from_a_step_or_from_any_thread() {
+        let ((events_tx, mut events), engine) = (mpsc::channel(8), Staged { is_lost: true, ..Staged::default() });
+        let handler = engine.handler.clone();
+        let mut compute = Compute::start(Box::new(engine), events_tx, Role::Decode, true).unwrap();
+        let mut lost =
+            || if let Some(Event::EngineLost(error)) = events.blocking_recv() { error.0 } else { "another event".into() };
+        handler.lock().as_ref().unwrap()(EngineError("rank 1 has died".into()));
+        assert_eq!(lost(), "rank 1 has died");
+        assert!(compute.begin(step(true)));
+        assert_eq!(lost(), "refused");
+    }
+
     #[test]
     fn an_engine_that_draws_nothing_any_more_is_given_up() {
         let count = 2 * FRUITLESS_MAX as usize;
         let (steps, inbox) = sync_channel(count);
         // Every other step asks for nothing, and says nothing of the engine.
-        (0..count).for_each(|no| steps.send(step(no % 2 == 1)).unwrap());
+        (0..count).for_each(|no| steps.send(Order::Execute(step(no % 2 == 1))).unwrap());
         drop(steps);
         let (events_tx, mut events) = mpsc::channel(count);
         run(Box::new(Spoilt), &inbox, &Reporter { events: events_tx, limit: Arc::new(LayerLimit::new()), by_layer: true });

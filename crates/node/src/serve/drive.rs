@@ -3,7 +3,8 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
+use millrace_core::engine::StepInput;
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::Time;
 use millrace_core::layout::Windows;
@@ -61,11 +62,17 @@ pub(super) struct Drive {
 
 impl Drive {
     /// Runs until shutdown, or until the node may not be a member.
-    pub(super) async fn run(mut self, shutdown: Shutdown) -> Result<()> {
+    pub(super) async fn run(self, shutdown: Shutdown) -> Result<()> {
+        let status = self.status.clone();
+        self.run_to_end(shutdown).await.inspect_err(|_| status.send_modify(|status| status.phase = Phase::Failed))
+    }
+
+    async fn run_to_end(mut self, shutdown: Shutdown) -> Result<()> {
         let mut stopping = false;
         let mut status_due = Time(0);
         loop {
             self.tell(NodeInput::Turn)?;
+            self.compute.collect();
             if self.now() >= status_due {
                 status_due = self.now().after(STATUS_INTERVAL_US);
                 self.observer.sweep(self.node.batch());
@@ -156,6 +163,10 @@ impl Drive {
             },
             // What it had to do moves when its links end, and whoever started the process starts another.
             Event::EngineLost(error) => bail!("nothing can be computed here any more: {error}"),
+            Event::Node(input @ NodeInput::Stepped { .. }) => {
+                self.compute.stepped();
+                input
+            }
             Event::Node(input) => input,
         };
         self.tell(input)
@@ -188,6 +199,19 @@ impl Drive {
         let _ = self.links.get(&no).filter(is_needed).map(|link| link.send_frame(&frame));
     }
 
+    fn begin_step(&mut self, step: StepInput) -> Result<()> {
+        if self.compute.begin(step) {
+            return Ok(());
+        }
+        // With a pipeline the thread can end between two steps, and its reason is still in the queue.
+        while let Ok(event) = self.events.try_recv() {
+            if let Event::EngineLost(_) = event {
+                return self.on_event(event);
+            }
+        }
+        bail!("the engine's thread is gone")
+    }
+
     fn act(&mut self, output: NodeOutput) -> Result<()> {
         match output {
             NodeOutput::Send(no, frame) => self.send(no, frame),
@@ -196,7 +220,7 @@ impl Drive {
             NodeOutput::Greet(node, epoch) => self.dialer.greet(node, epoch),
             // One that finds no room is told again with the next link.
             NodeOutput::Replicas(from, list) => drop(self.replicas.try_send((from, list))),
-            NodeOutput::Step(step) => ensure!(self.compute.begin(step), "the engine's thread is gone"),
+            NodeOutput::Step(step) => self.begin_step(step)?,
             NodeOutput::Mask(job) => self.masks.as_ref().context("the engine has no masker")?.submit(job),
             NodeOutput::LimitLayers(layers) => self.compute.limit_layers(Some(layers)),
             NodeOutput::StopStep => self.compute.limit_layers(None),
@@ -225,6 +249,7 @@ impl Drive {
             }
             NodeOutput::Note(note) => log(note),
             NodeOutput::Refused(reason) => bail!("the cluster refuses {}: {reason}", self.name),
+            NodeOutput::Stalled(stall) => bail!("the engine is blocked: {stall} (--step-timeout)"),
             NodeOutput::Exit => self.over = true,
             other => bail!("this driver cannot do {other:?}"),
         }

@@ -26,6 +26,8 @@ pub(super) enum Phase {
     /// It has joined, and the KV index does not list its stored blocks yet.
     Indexing,
     Ready,
+    /// The drive loop has ended with an error, and the process is about to exit.
+    Failed,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -55,6 +57,7 @@ impl Probe for NodeProbe {
             Phase::Loading => Err("loading the model".into()),
             Phase::Joining => Err("not joined to the cluster yet".into()),
             Phase::Indexing => Err("indexing the stored KV".into()),
+            Phase::Failed => Err("exiting after a fatal error".into()),
             Phase::Ready => Ok(()),
         }
     }

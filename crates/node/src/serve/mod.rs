@@ -61,6 +61,8 @@ struct Config {
     batch: BatchConfig,
     /// Whether KV leaves as soon as a layer has it; else when the prompt is computed.
     by_layer: bool,
+    /// The shortest step deadline; 0 for none.
+    step_timeout_us: u64,
 }
 
 /// What a node runs on.
@@ -96,6 +98,7 @@ impl Config {
         setup.speculation = engine.speculation();
         setup.device = engine.device_report();
         setup.reads_by_layer = engine.reads_by_layer();
+        (setup.pipeline_depth, setup.step_timeout_us) = (engine.pipeline_depth(), self.step_timeout_us);
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let masks = engine.masker().map(|masker| masks::MaskWorkers::start(&masker, &events_tx, role, cores));
         let masks = masks.transpose().context("starting the threads for grammars")?;

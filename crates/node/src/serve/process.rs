@@ -21,6 +21,9 @@ use crate::renew;
 use crate::shutdown::Shutdown;
 use crate::telemetry::{self, fatal, otlp};
 
+/// Time for the exit handlers of libraries.
+const EXIT_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// What the binary brings: an engine and what it serves.
 pub struct Opened {
     /// Computes.
@@ -42,7 +45,7 @@ pub(super) fn resident_bytes_max() -> u64 {
 }
 
 /// Runs a node until it is told to stop. When it serves, it prints `ready {…}` on standard output; everything else is log.
-/// The exit code is 0 after a shutdown, 1 after an error, which is printed.
+/// The exit code is 0 after a shutdown, 1 after an error, which is printed. With a step timeout, the process must end when this returns.
 pub fn run_node(role: Role, args: &NodeFlags, open: impl FnOnce() -> Result<Opened> + Send) -> ExitCode {
     if let Err(error) = telemetry::init(args.log) {
         fatal(args.log, &error.to_string());
@@ -51,6 +54,9 @@ pub fn run_node(role: Role, args: &NodeFlags, open: impl FnOnce() -> Result<Open
     otlp::start(&format!("millrace-{}", role.as_str()), &args.name);
     let result = run_to_end(role, args, open);
     otlp::flush();
+    if args.step_timeout > 0 {
+        bound_exit();
+    }
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -58,6 +64,18 @@ pub fn run_node(role: Role, args: &NodeFlags, open: impl FnOnce() -> Result<Open
             ExitCode::FAILURE
         }
     }
+}
+
+/// Kills the process unless it ends by itself soon. The exit handlers of a GPU's libraries may wait for a device that hangs.
+fn bound_exit() {
+    let kill = || {
+        std::thread::sleep(EXIT_WAIT_MAX);
+        _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
+        // Process 1 of a container cannot kill itself.
+        std::process::abort()
+    };
+    // Without the thread the exit is only unbounded.
+    _ = std::thread::Builder::new().name("exit".into()).spawn(kill);
 }
 
 fn run_to_end(role: Role, args: &NodeFlags, open: impl FnOnce() -> Result<Opened> + Send) -> Result<()> {

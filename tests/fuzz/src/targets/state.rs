@@ -51,7 +51,14 @@ pub(super) const ANSWER: Target = Target {
 pub(super) const SNAPSHOT: Target = Target {
     name: "snapshot",
     what: "a whole state, from the leader of the term",
-    examples: || vec![samples::cluster().snapshot(), samples::cluster_with_storage().snapshot(), Cluster::new().snapshot()],
+    examples: || {
+        vec![
+            samples::cluster().snapshot(),
+            samples::cluster_with_storage().snapshot(),
+            samples::cluster_with_settings().snapshot(),
+            Cluster::new().snapshot(),
+        ]
+    },
     spoil: mutate::bytes,
     open: || Box::new(snapshot),
     memory_max: |len| (4 << 20) + 64 * len,

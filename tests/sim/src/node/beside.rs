@@ -25,16 +25,17 @@ pub struct Cell {
 impl Node {
     /// The engine computes one layer of the step; the result after the last. Called by the engine, not by the drive loop.
     pub fn compute(&mut self, layer: u16) -> Option<StepOutput> {
-        let (step, hashes, _) = self.step.as_mut().expect("the engine has a step");
+        let (step, hashes, _) = self.steps.get_mut(self.finished).expect("the engine has a step");
         for (row, hashes) in step.rows.iter().zip(hashes.iter_mut()) {
             hashes.push(self.memory.compute(row, layer));
         }
+        self.finished += usize::from(layer + 1 == self.layers);
         (layer + 1 == self.layers).then(|| self.processors.sample(step, hashes, self.vocab))
     }
 
     /// Tokens of the step that the engine computes.
     pub fn step_tokens(&self) -> usize {
-        self.step.iter().flat_map(|(step, ..)| &step.rows).map(|row| row.tokens.len()).sum()
+        self.steps.get(self.finished).into_iter().flat_map(|(step, ..)| &step.rows).map(|row| row.tokens.len()).sum()
     }
 
     /// A KV stream begins on a link; false when it may not write. Called by the stream, not by the drive loop.

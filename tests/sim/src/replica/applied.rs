@@ -71,8 +71,8 @@ impl StateMachine for Applied {
         let entry = Entry::decode(command).map_err(|error| EntryError(error.to_string()))?;
         let mut cluster = self.cluster.write();
         let before = applied(&cluster);
-        assert!(entry.allowed_at(cluster.version()).is_ok(), "I11: {entry:?} is in a log of version {}", cluster.version());
         let answer = cluster.apply_entry(index, &entry);
+        assert!(entry.allowed_at(cluster.version()).is_ok(), "I11: {entry:?} is in a log of version {}", cluster.version());
         assert!(cluster.version() <= self.version, "I11: the cluster version has passed that of a replica");
         lock(&self.ledger.storage).extend(matches!(entry, Entry::SetStorageQuota { .. } | Entry::Evicted(_)).then_some(index));
         self.ledger.gap(follows(&before, &cluster, &entry, &answer));

@@ -156,7 +156,8 @@ impl Replica {
 
     /// Puts an entry on its way, unless the cluster version does not allow it yet.
     pub(super) fn propose_entry(&mut self, entry: &Entry, asker: Asker) {
-        let encoded = self.cluster().encode_entry(entry);
+        // Only worlds of one release set tenant settings, so this replica's version is that of all.
+        let encoded = self.cluster().encode_change(entry, [Some(self.version)]);
         match encoded {
             Ok(bytes) => self.submit(bytes, asker, true),
             Err(error) => self.calls.fail(asker, &error.to_string(), true),

@@ -1,0 +1,154 @@
+//! Tenant settings beyond the frozen [`Limits`](super::Limits): numbered values whose default is 0.
+//!
+//! A new setting is a constant of [`TenantSetting`], and changes no format. A release keeps the numbers that it does not know.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::{Answer, Cluster, PolicyAnswer, PolicyError};
+use crate::version::Version;
+
+/// The number of a tenant setting. It is never reused.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TenantSetting(u8);
+
+impl TenantSetting {
+    /// Levels of negative `priority` that count against other tenants.
+    pub const PRIORITY_GRANT: Self = Self(1);
+}
+
+/// The settings that are not 0, by tenant.
+#[derive(Clone, Debug, Default)]
+pub(super) struct TenantSettings(BTreeMap<String, BTreeMap<TenantSetting, u64>>);
+
+/// The settings as they are written, sorted.
+pub(super) type SettingsImage = Vec<(String, Vec<(TenantSetting, u64)>)>;
+
+impl TenantSettings {
+    pub(super) fn image(&self) -> SettingsImage {
+        self.0.iter().map(|(tenant, values)| (tenant.clone(), values.clone().into_iter().collect())).collect()
+    }
+
+    pub(super) fn restore(image: SettingsImage) -> Self {
+        let mut settings = Self::default();
+        image.iter().for_each(|(tenant, values)| settings.set(tenant, values));
+        settings
+    }
+
+    pub(super) fn remove(&mut self, tenant: &str) {
+        self.0.remove(tenant);
+    }
+
+    fn set(&mut self, tenant: &str, changes: &[(TenantSetting, u64)]) {
+        let values = self.0.entry(tenant.into()).or_default();
+        values.extend(changes.iter().copied());
+        values.retain(|_, value| *value != 0);
+        if values.is_empty() {
+            self.remove(tenant);
+        }
+    }
+}
+
+impl Cluster {
+    /// A tenant's setting; 0 if it was never set.
+    #[must_use]
+    pub fn tenant_setting(&self, tenant: &str, setting: TenantSetting) -> u64 {
+        self.settings.0.get(tenant).and_then(|values| values.get(&setting)).copied().unwrap_or(0)
+    }
+
+    /// The part of a request's `priority` that counts against other tenants; never positive. The only tenant of a cluster has a full
+    /// grant, because nodes of protocol 2 and 3 get no other negative priority.
+    #[must_use]
+    pub fn granted_priority(&self, tenant: &str, priority: i32) -> i32 {
+        let is_alone = self.policy.tenants().nth(1).is_none();
+        let grant = if is_alone { u64::MAX } else { self.tenant_setting(tenant, TenantSetting::PRIORITY_GRANT) };
+        priority.clamp(-i32::try_from(grant).unwrap_or(i32::MAX), 0)
+    }
+
+    /// The version rises even if the tenant is gone, since the entry is in the log.
+    pub(super) fn set_tenant_settings(&mut self, tenant: &str, changes: &[(TenantSetting, u64)]) -> Answer {
+        self.version = self.version.max(Version::V4);
+        if self.tenant(tenant).is_none() {
+            return Answer::Policy(PolicyAnswer::Refused(PolicyError::NotFound(format!("no tenant {tenant:?}"))));
+        }
+        self.settings.set(tenant, changes);
+        Answer::Policy(PolicyAnswer::Done)
+    }
+
+    pub(super) fn validate_settings(&self) -> Result<(), &'static str> {
+        let known = self.settings.0.keys().all(|tenant| self.tenant(tenant).is_some());
+        if known { Ok(()) } else { Err("there are settings of no tenant") }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec;
+
+    use super::*;
+    use crate::cluster::{Command, Entry, PolicyCommand};
+    use crate::identity::TenantKey;
+
+    const GRANT: TenantSetting = TenantSetting::PRIORITY_GRANT;
+
+    fn apply(cluster: &mut Cluster, entry: &Entry) -> Answer {
+        let answer = cluster.apply_entry(cluster.applied() + 1, entry);
+        cluster.check();
+        answer
+    }
+
+    fn with_tenants(names: &[&str]) -> Cluster {
+        let mut cluster = Cluster::new();
+        apply(&mut cluster, &Entry::RaiseVersion { to: 3 });
+        for (name, key) in names.iter().zip(1..) {
+            apply(&mut cluster, &Entry::Command(Command::PutTenant { name: (*name).into(), key: TenantKey([key; 32]) }));
+        }
+        cluster
+    }
+
+    fn set(tenant: &str, setting: TenantSetting, value: u64) -> Entry {
+        Entry::SetTenantSettings { tenant: tenant.into(), values: vec![(setting, value)] }
+    }
+
+    #[test]
+    fn a_grant_bounds_the_priority_that_counts_against_others() {
+        let granted = |cluster: &Cluster, tenant| [-1000, -5, -2, 0, 7].map(|priority| cluster.granted_priority(tenant, priority));
+        assert_eq!(granted(&with_tenants(&["default"]), "default"), [-1000, -5, -2, 0, 0]);
+        let mut cluster = with_tenants(&["default", "acme"]);
+        apply(&mut cluster, &set("acme", GRANT, 5));
+        assert_eq!((granted(&cluster, "acme"), granted(&cluster, "default")), ([-5, -5, -2, 0, 0], [0; 5]));
+    }
+
+    #[test]
+    fn settings_are_in_the_snapshot_known_or_not_and_end_with_their_tenant() {
+        let (mut cluster, later) = (with_tenants(&["default", "acme"]), TenantSetting(200));
+        assert!(matches!(apply(&mut cluster, &set("nobody", GRANT, 1)), Answer::Policy(PolicyAnswer::Refused(_))));
+        let mut other = cluster.clone();
+        apply(&mut cluster, &set("acme", GRANT, 5));
+        apply(&mut other, &set("acme", GRANT, 6));
+        assert_ne!(cluster.checksum(), other.checksum());
+        apply(&mut cluster, &set("acme", later, 9));
+        let mut restored = Cluster::restore(&cluster.snapshot()).unwrap();
+        let values = |cluster: &Cluster| [GRANT, later].map(|setting| cluster.tenant_setting("acme", setting));
+        assert_eq!((values(&restored), restored.checksum()), ([5, 9], cluster.checksum()));
+        apply(&mut restored, &Entry::Command(Command::Policy(PolicyCommand::DeleteTenant { name: "acme".into() })));
+        assert_eq!(values(&restored), [0, 0]);
+    }
+
+    #[test]
+    fn the_first_setting_needs_every_coordinator_and_raises_the_cluster_version() {
+        let (mut cluster, entry) = (with_tenants(&["acme"]), set("acme", GRANT, 5));
+        let (old, new) = (Some(Version::V3), Some(Version::V4));
+        for members in [[new, new, old], [new, None, new]] {
+            assert_eq!(cluster.encode_change(&entry, members).unwrap_err().needed, 4);
+        }
+        assert_eq!(Entry::decode(&cluster.encode_change(&entry, [new; 3]).unwrap()), Ok(entry.clone()));
+        assert_eq!((cluster.version(), cluster.snapshot()[0]), (Version::V3, 6));
+        apply(&mut cluster, &entry);
+        assert_eq!((cluster.version(), cluster.snapshot()[0]), (Version::V4, 7));
+        assert!(cluster.encode_change(&entry, [new, None, new]).is_ok(), "from then on a quorum is enough");
+    }
+}
