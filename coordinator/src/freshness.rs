@@ -16,6 +16,8 @@ const STALE_MAX: Duration = Duration::from_secs(5);
 /// How often it asks the leader what is committed, and how long it waits to have applied that.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// A shorter time without a leader, as at the end of a pause, is no sign of a lost quorum.
+const ELECTION_WAIT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Until when the state counts as recent. `None` while nothing confirms it, as in tests without a log.
@@ -45,18 +47,20 @@ impl Freshness {
 
     /// Keeps confirming the state. Never returns.
     pub(crate) async fn confirm(&self, raft: &RaftHandle) {
-        // After a start it may have missed anything, so it first gives a leader time to appear.
-        let mut leaderless_from = Instant::now() + LEADER_TIMEOUT;
+        // After a start it may have missed anything, so it gives a leader longer to appear.
+        let (mut leader_wait, mut leaderless_since) = (LEADER_TIMEOUT, None);
         loop {
             let asked = Instant::now();
-            if raft.status().leader.is_none() {
-                if asked >= leaderless_from {
+            if raft.status().leader.is_some() {
+                leaderless_since = None;
+                if matches!(timeout(CONFIRM_TIMEOUT, raft.read_index()).await, Ok(Ok(_))) {
                     self.extend(asked + STALE_MAX);
+                    leader_wait = ELECTION_WAIT;
+                    sleep(CONFIRM_INTERVAL).await;
                 }
-            } else if matches!(timeout(CONFIRM_TIMEOUT, raft.read_index()).await, Ok(Ok(_))) {
+            } else if asked >= *leaderless_since.get_or_insert(asked) + leader_wait {
                 self.extend(asked + STALE_MAX);
-                leaderless_from = asked;
-                sleep(CONFIRM_INTERVAL).await;
+                leader_wait = ELECTION_WAIT;
             }
             sleep(RETRY_INTERVAL).await;
         }
