@@ -275,7 +275,7 @@ fn nodes(findings: &Findings) -> Vec<Check> {
         match node.state.as_str() {
             "left" => {}
             "dead" => {
-                let cure = format!("start it again under the same name, or `millctl nodes forget {name}`");
+                let cure = format!("start it again, or another in its place, or `millctl nodes forget {name}`");
                 topic.warn(format_args!("{name} is dead"), cure);
             }
             _ if is_silent(node) => {

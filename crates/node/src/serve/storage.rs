@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use bytesize::ByteSize;
 use millrace_core::ids::BlockHash;
 use millrace_core::message::ModelIdentity;
@@ -46,12 +46,20 @@ impl Setup {
         let format = Format::new(model.fingerprint(), model.layout.layers, model.layout.cell_bytes());
         let config = options.config(format.bytes() as u64)?;
         let paths = [(Medium::Disk, &options.kv_disk), (Medium::Shared, &options.kv_shared)];
-        let directory = |(medium, path): (Medium, &Option<_>)| Some((medium, Directory::new(medium, path.as_deref()?, format)));
+        let directory = |(medium, path): (Medium, &Option<_>)| match (medium, options.kv_disk_slots) {
+            (Medium::Disk, Some(slots)) => Some((medium, Directory::with_slots(path.as_deref()?, format, slots))),
+            _ => Some((medium, Directory::new(medium, path.as_deref()?, format))),
+        };
         let directories: Vec<_> = paths.into_iter().filter_map(directory).collect();
         if let Some((Medium::Disk, disk)) = directories.first()
             && let Some(error) = disk.claim().err().filter(|error| error.kind() == ErrorKind::WouldBlock)
         {
-            bail!("--kv-disk {}; give each node its own directory, or use --kv-shared", disk.explain(&error));
+            let busy = disk.explain(&error);
+            ensure!(
+                options.kv_disk_slots.is_some(),
+                "--kv-disk {busy}; give each node its own directory, or use --kv-shared or --kv-disk-slots"
+            );
+            tracing::info!("--kv-disk {busy}");
         }
         Ok(Self { config, directories })
     }

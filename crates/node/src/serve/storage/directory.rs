@@ -8,8 +8,9 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::ops::{Deref, DerefMut};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use data_encoding::HEXLOWER;
 use millrace_core::identity::Owner;
@@ -25,6 +26,10 @@ use super::files::{
 
 /// A writer's mark, or a temporary file, on shared storage belongs to a dead process once it is this old.
 const ABANDONED: Duration = Duration::from_secs(900);
+
+/// How long one opening waits for a slot. The node serves meanwhile, and opens the tier again after an error.
+const SLOT_WAIT_MAX: Duration = Duration::from_secs(60);
+const SLOT_POLL: Duration = Duration::from_millis(200);
 
 /// The file in a model's directory that says which evictions its records have seen.
 const MARK: &str = "evicted";
@@ -61,7 +66,11 @@ impl DerefMut for Buffer {
 /// The directory of one tier, as one process sees it.
 pub(super) struct Directory {
     medium: Medium,
-    root: PathBuf,
+    /// One, or one for each slot of a disk.
+    roots: Vec<PathBuf>,
+    /// The slot that it has locked, which it never changes.
+    slot: OnceLock<usize>,
+    has_slots: bool,
     format: Format,
     /// Names this process among the writers.
     writer: String,
@@ -73,7 +82,21 @@ pub(super) struct Directory {
 impl Directory {
     pub(super) fn new(medium: Medium, path: &Path, format: Format) -> Self {
         let (root, writer) = (path.join(format!("{}-v{VERSION}", medium.as_str())), format!("{:016x}", rand::random::<u64>()));
-        Self { medium, root, format, writer, direct: AtomicBool::new(true), lock: Mutex::new(None) }
+        let (roots, slot) = (vec![root], OnceLock::new());
+        Self { medium, roots, slot, has_slots: false, format, writer, direct: AtomicBool::new(true), lock: Mutex::new(None) }
+    }
+
+    /// A disk that takes the first of `slots` directories that no other process has: `path` itself, then `path/slot-1` and so on.
+    pub(super) fn with_slots(path: &Path, format: Format, slots: u16) -> Self {
+        let mut disk = Self::new(Medium::Disk, path, format);
+        let name = file_name(disk.root()).to_owned();
+        disk.roots.extend((1..slots).map(|slot| path.join(format!("slot-{slot}")).join(&name)));
+        disk.has_slots = true;
+        disk
+    }
+
+    fn root(&self) -> &Path {
+        &self.roots[self.slot.get().copied().unwrap_or(0)]
     }
 
     pub(super) const fn format(&self) -> &Format {
@@ -82,13 +105,40 @@ impl Directory {
 
     /// An error's message, with the place.
     pub(super) fn explain(&self, error: &io::Error) -> String {
-        format!("{}: {error}", self.root.display())
+        format!("{}: {error}", self.root().display())
     }
 
     /// Makes the directory and, for a disk, locks it. [`ErrorKind::WouldBlock`] if another process has it.
     pub(super) fn claim(&self) -> io::Result<()> {
-        make_directory(&self.root.join("tmp"))?;
-        let (mut lock, path) = (self.lock.lock(), self.root.join("lock"));
+        if !self.has_slots || self.slot.get().is_some() {
+            return self.claim_root(self.root());
+        }
+        for (slot, root) in self.roots.iter().enumerate() {
+            match self.claim_root(root) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                claimed => return claimed.map(|()| _ = self.slot.set(slot)),
+            }
+        }
+        let reason = format!("other processes are using all {} of --kv-disk-slots; waiting for one to exit", self.roots.len());
+        Err(io::Error::new(ErrorKind::WouldBlock, reason))
+    }
+
+    /// In a rollout the slot is that of a node that stops only once this one serves.
+    fn claim_when_free(&self) -> io::Result<()> {
+        let until = Instant::now() + SLOT_WAIT_MAX;
+        loop {
+            match self.claim() {
+                Err(error) if self.has_slots && error.kind() == ErrorKind::WouldBlock && Instant::now() < until => {
+                    std::thread::sleep(SLOT_POLL);
+                }
+                claimed => return claimed,
+            }
+        }
+    }
+
+    fn claim_root(&self, root: &Path) -> io::Result<()> {
+        make_directory(&root.join("tmp"))?;
+        let (mut lock, path) = (self.lock.lock(), root.join("lock"));
         let inode = fs::metadata(&path).map(|metadata| metadata.ino()).ok();
         if self.medium == Medium::Shared || lock.as_ref().is_some_and(|file| file.metadata().map(|m| m.ino()).ok() == inode) {
             return Ok(());
@@ -97,6 +147,9 @@ impl Directory {
         match file.try_lock() {
             Ok(()) => *lock = Some(file),
             Err(TryLockError::WouldBlock) => return Err(io::Error::new(ErrorKind::WouldBlock, "another process is using it")),
+            Err(TryLockError::Error(error)) if self.roots.len() > 1 => {
+                return Err(io::Error::other(format!("--kv-disk-slots needs a file system with locks: {error}")));
+            }
             // Every read is verified, so a second process here would cost hits and space, but no answer would be wrong.
             Err(TryLockError::Error(error)) => {
                 tracing::warn!(path = %path.display(), %error, "cannot lock --kv-disk; make sure that no other node uses it");
@@ -108,7 +161,7 @@ impl Directory {
 
     /// Checks that records can be written. A disk's records of other models are deleted.
     pub(super) fn open(&self) -> io::Result<Opened> {
-        self.claim()?;
+        self.claim_when_free()?;
         self.repair_modes();
         let trial = Buffer::new(ALIGN);
         self.direct.store(true, Relaxed);
@@ -124,7 +177,7 @@ impl Directory {
             opened.id = self.id()?;
             return Ok(opened);
         }
-        entries(&self.root.join("tmp"))?.iter().try_for_each(|path| remove(path).map(drop))?;
+        entries(&self.root().join("tmp"))?.iter().try_for_each(|path| remove(path).map(drop))?;
         let own = self.model();
         self.models()?.iter().filter(|model| **model != own).try_for_each(fs::remove_dir_all)?;
         let now = SystemTime::now();
@@ -192,14 +245,14 @@ impl Directory {
     /// The most that the tier could hold after this opening. For shared storage, whose records are not known yet, that is the whole
     /// file system.
     pub(super) fn capacity_bytes(&self, opened: &Opened) -> Option<u64> {
-        let system = rustix::fs::statvfs(&self.root).ok().filter(|system| system.f_blocks > 0)?;
+        let system = rustix::fs::statvfs(self.root()).ok().filter(|system| system.f_blocks > 0)?;
         let blocks = if self.medium == Medium::Disk { system.f_bavail } else { system.f_blocks };
         Some(blocks.saturating_mul(system.f_frsize).saturating_add(opened.found.iter().map(|found| found.bytes).sum()))
     }
 
     /// Trims shared storage, whichever model wrote there, and marks this process as one of its writers.
     pub(super) fn sweep(&self, mut sweep: Sweep) -> io::Result<Usage> {
-        let writers = self.root.join("writers");
+        let writers = self.root().join("writers");
         let create = || create(File::options().write(true).truncate(true), &writers.join(&self.writer));
         unless_full(make_directory(&writers).and_then(|()| create()?.write_all(b"\n")))?;
         let (models, start, mut deleted) = (self.models()?, SystemTime::now(), Deleted::default());
@@ -216,7 +269,7 @@ impl Directory {
                 _ => {}
             }
         };
-        remove_abandoned(&self.root.join("tmp"))?;
+        remove_abandoned(&self.root().join("tmp"))?;
         (usage.writers, usage.deleted) = (remove_abandoned(&writers)?, deleted);
         Ok(usage)
     }
@@ -224,16 +277,16 @@ impl Directory {
     /// Gives the group write access to the directories that earlier releases made under the usual umask.
     fn repair_modes(&self) {
         let children = |path: &Path| entries(path).unwrap_or_default().into_iter().filter(|path| path.is_dir());
-        let own = [self.root.clone()].into_iter().chain(children(&self.root));
+        let own = [self.root().to_owned()].into_iter().chain(children(self.root()));
         own.chain(self.models().unwrap_or_default().iter().flat_map(|model| children(model))).for_each(|path| repair_mode(&path));
     }
 
     /// The first process to mount the storage gives it its id.
     fn id(&self) -> io::Result<u64> {
-        let ids = self.root.join("id");
+        let ids = self.root().join("id");
         if entries(&ids)?.is_empty() {
             // Renaming a directory fails if another process was faster.
-            let own = self.root.join("tmp").join(format!("id-{}", self.writer));
+            let own = self.root().join("tmp").join(format!("id-{}", self.writer));
             make_directory(&own.join(&self.writer))?;
             if fs::rename(&own, &ids).is_err() {
                 fs::remove_dir_all(&own)?;
@@ -260,22 +313,22 @@ impl Directory {
     }
 
     fn temporary(&self) -> PathBuf {
-        self.root.join("tmp").join(&self.writer)
+        self.root().join("tmp").join(&self.writer)
     }
 
     fn model(&self) -> PathBuf {
-        self.root.join(HEXLOWER.encode(&self.format.fingerprint().0[..16]))
+        self.root().join(HEXLOWER.encode(&self.format.fingerprint().0[..16]))
     }
 
     fn models(&self) -> io::Result<Vec<PathBuf>> {
-        Ok(entries(&self.root)?.into_iter().filter(|path| hash(file_name(path)).is_some() && path.is_dir()).collect())
+        Ok(entries(self.root())?.into_iter().filter(|path| hash(file_name(path)).is_some() && path.is_dir()).collect())
     }
 }
 
 impl Drop for Directory {
     fn drop(&mut self) {
         if self.medium == Medium::Shared {
-            let _ = fs::remove_file(self.root.join("writers").join(&self.writer));
+            let _ = fs::remove_file(self.root().join("writers").join(&self.writer));
         }
     }
 }

@@ -11,12 +11,16 @@ use millrace_core::tier::{Limits, TierConfig};
 #[derive(Args, Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct TierOptions {
-    /// Also keep cached KV in this directory, across restarts. No other process may use it
+    /// Also keep cached KV in this directory, across restarts. No other process may use it, except with --kv-disk-slots
     #[arg(long, value_name = "PATH")]
     pub kv_disk: Option<PathBuf>,
     /// Size of --kv-disk, such as 100GiB [default: 10GiB]
     #[arg(long, value_name = "SIZE", requires = "kv_disk")]
     pub kv_disk_size: Option<ByteSize>,
+    /// Let N nodes share --kv-disk: each locks its own directory in it, and a further one serves without a disk until it can take one over
+    #[arg(long, env = "MILLRACE_KV_DISK_SLOTS", value_name = "N", requires = "kv_disk")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    pub kv_disk_slots: Option<u16>,
     /// Also keep cached KV in this directory, which prefill and decode nodes all mount
     #[arg(long, value_name = "PATH")]
     pub kv_shared: Option<PathBuf>,

@@ -1,8 +1,8 @@
 //! Nodes that an orchestrator replaces under new names.
 
-use millrace_e2e::{WAIT_MAX, eventually};
+use millrace_e2e::{WAIT_MAX, eventually, http};
 
-use super::harness::{Site, assert_serves};
+use super::harness::{Site, assert_serves, completion};
 
 #[tokio::test]
 async fn the_cluster_is_healthy_once_a_lost_node_has_been_replaced() {
@@ -20,4 +20,37 @@ async fn the_cluster_is_healthy_once_a_lost_node_has_been_replaced() {
     .await;
     assert_serves(coordinator.api).await;
     assert!(!new.log().contains("only looking"), "doctor's handshake is no fault: {}", new.log());
+}
+
+async fn has_prompt_on_disk(site: &Site, name: &str) {
+    eventually("two blocks are on its disk and in the index", WAIT_MAX, async || {
+        let stat = site.millctl("cache stat").await.1;
+        let mut nodes = stat["nodes"].as_array().into_iter().flatten();
+        let has = nodes.any(|node| node["name"] == name && node["disk"]["blocks"] == 2 && node["blocks"] == 2);
+        if has { Ok(()) } else { Err(stat.to_string()) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_new_node_takes_over_the_disk_of_the_one_that_it_replaces() {
+    const FLAGS: &str = "--checksum-engine 0 --kv-disk disk";
+    let site = Site::new(1).await;
+    let (coordinator, old) = (site.coordinator(1, ""), site.node(FLAGS));
+    coordinator.ready().await;
+    assert_serves(coordinator.api).await;
+    has_prompt_on_disk(&site, "d").await;
+
+    let beside = site.node_named("d-2", 11, &format!("{FLAGS} --kv-disk-slots 2"));
+    beside.metric("millrace_node_tier_up", |up| up == 1.0).await;
+    assert!(site.path("disk/slot-1/disk-v1/lock").exists());
+    beside.kill().await;
+
+    let new = site.node_named("d-2", 11, &format!("{FLAGS} --kv-disk-slots 1"));
+    new.logged("waiting for one to exit").await;
+    new.ready().await;
+    old.kill().await;
+    has_prompt_on_disk(&site, "d-2").await;
+    let answer = http::send(coordinator.api, "POST", "/v1/completions", completion(1).to_string()).await.unwrap().ok();
+    assert_eq!(answer["usage"]["prompt_tokens_details"]["cached_tokens"], 32);
 }
