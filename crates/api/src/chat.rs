@@ -11,16 +11,20 @@ mod format;
 mod gbnf;
 mod grammar;
 mod harmony;
+mod json;
 mod parameters;
 mod parser;
 mod prompt;
 mod scan;
 mod schema;
+mod tagged;
 mod tools;
 
 pub use constraint::Constraint;
 pub use format::{ReasoningFormat, ToolFormat};
+pub(crate) use parser::Ending;
 pub use parser::{Delta, Parser};
+pub(crate) use tools::{BARRED, UNLISTED, is_name};
 
 use crate::error::ApiError;
 use calls::{Calls, Expected};
@@ -28,7 +32,6 @@ use format::Dialect;
 use millrace_checkpoint::{TextCodec, message_text, normalize_with_parts};
 use serde_json::{Map, Value};
 use std::sync::Arc;
-use tools::Tool;
 
 /// Whether the model must call a tool.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -100,21 +103,24 @@ impl Chat {
     /// Checks the request and renders its prompt. Every error is a 400.
     pub fn plan(&self, text: &TextCodec, overrides: Overrides) -> Result<Plan, ApiError> {
         self.check_options()?;
-        let tools: Arc<[Tool]> = tools::callable(&self.tools, &self.tool_choice)?.into();
+        let all = Arc::new(tools::callable(&self.tools, &self.tool_choice)?);
+        let tools = all.callable.as_slice();
+        let listed = tools::listed(&self.tools).map(|tools| Self { tools, ..self.clone() });
+        let shown = listed.as_ref().unwrap_or(self);
         let answer = self.constraint.as_ref().map(|(constraint, param)| constraint.expression(param)).transpose()?;
         let messages = normalize_with_parts(&self.messages)?;
-        let traits = text.template_traits(!self.tools.is_empty())?;
+        let traits = text.template_traits(!shown.tools.is_empty())?;
         let dialect = Dialect::of(traits, text, overrides);
         let continued = messages.last().filter(|_| self.continue_final_message).map(|last| message_text(last).into_owned());
-        let prompt = prompt::render(self, messages, text, &dialect)?;
+        let prompt = prompt::render(shown, messages, text, &dialect)?;
         let thinking = dialect.thinking(&prompt, continued.as_deref());
         let markers = dialect.markers(text, !tools.is_empty());
         if self.forces_a_call() || answer.is_some() || tools.iter().any(|tool| tool.strict) {
-            grammar::check_expansion(&dialect, &tools)?;
+            grammar::check_expansion(&dialect, tools)?;
         }
-        let grammar = grammar::Builder::new(&dialect, &markers).build(self, &tools, thinking, answer);
+        let grammar = grammar::Builder::new(&dialect, &markers).build(self, tools, thinking, answer);
         let calls_max = if self.allows_several_calls() { usize::MAX } else { 1 };
-        let calls = Calls::new(dialect.syntaxes, tools, calls_max, self.expected());
+        let calls = Calls::new(dialect.syntaxes, all, calls_max, self.expected());
         let parser = Parser::new(calls, thinking);
         Ok(Plan { prompt, grammar, parser, markers: markers.into_iter().map(|(_, id)| id).collect() })
     }

@@ -7,6 +7,7 @@ mod caching;
 mod grammar;
 pub(crate) mod prompt;
 pub(crate) mod sampling;
+mod thinking;
 
 use millrace_checkpoint::{Checkpoint, Special};
 use millrace_control::types::Extras;

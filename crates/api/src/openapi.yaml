@@ -174,7 +174,7 @@ components:
     Count: {type: integer, minimum: 0}
     TokenIds: {type: array, items: {$ref: "#/components/schemas/Count"}}
     Top: {type: integer, minimum: 0, maximum: 20}
-    Limit: {type: integer, minimum: 1}
+    Limit: {type: integer, minimum: 1, description: Lowered to the remaining context}
     Name: {type: string, pattern: "^[A-Za-z0-9_.-]{1,64}$"}
     CacheControl: {type: object, required: [type], properties: {type: {const: ephemeral}, ttl: {enum: [5m, 1h]}}}
     Model:
@@ -217,10 +217,17 @@ components:
             regex: {type: string}
             choice: {type: array, minItems: 1, items: {type: string}}
             grammar: {type: string}
+        thinking_token_budget: {type: integer, minimum: -1, description: Most tokens of reasoning; -1 is no limit}
         priority: {type: integer, minimum: -1000, maximum: 1000}
         cache_salt: {type: string, maxLength: 256}
         cache_control: {$ref: "#/components/schemas/CacheControl"}
         prompt_cache_key: {type: string}
+        prompt_cache_options:
+          type: object
+          properties:
+            mode: {enum: [implicit, explicit]}
+            ttl: {enum: [30m, 12h]}
+            prewarm: {type: boolean, description: Only in Responses}
         prompt_cache_retention: {enum: [in_memory, in-memory, 24h]}
         millrace_timings: {type: boolean}
     ChoiceFields:
@@ -404,11 +411,58 @@ components:
     InputText:
       anyOf:
         - type: string
-        - {type: array, items: {type: object, required: [type, text], properties: {type: {enum: [input_text, output_text]}, text: {type: string}}}}
+        - type: array
+          items:
+            type: object
+            required: [type, text]
+            properties:
+              type: {enum: [input_text, output_text]}
+              text: {type: string}
+              logprobs: {type: array, items: {$ref: "#/components/schemas/TokenLogprob"}}
     FunctionCall:
       type: object
       required: [type, call_id, name, arguments]
-      properties: {type: {const: function_call}, call_id: {type: string}, name: {type: string}, arguments: {type: string}}
+      properties: {type: {const: function_call}, call_id: {type: string}, namespace: {type: string}, name: {type: string}, arguments: {type: string}}
+    CustomToolCall:
+      type: object
+      required: [type, call_id, name, input]
+      properties: {type: {const: custom_tool_call}, call_id: {type: string}, namespace: {type: string}, name: {type: string}, input: {type: string}}
+    ToolSearchCall:
+      type: object
+      required: [type, call_id, arguments]
+      properties: {type: {const: tool_search_call}, call_id: {type: string}, arguments: {type: object}}
+    CallableTool:
+      anyOf:
+        - allOf: [{$ref: "#/components/schemas/Function"}, {required: [type], properties: {type: {const: function}}}]
+        - type: object
+          required: [type, name]
+          properties:
+            type: {const: custom}
+            name: {$ref: "#/components/schemas/Name"}
+            description: {type: string}
+            format:
+              type: object
+              required: [type]
+              properties: {type: {enum: [text, grammar]}, syntax: {enum: [lark, regex]}, definition: {type: string}}
+    ResponseTools:
+      type: array
+      items:
+        anyOf:
+          - $ref: "#/components/schemas/CallableTool"
+          - type: object
+            required: [type, name, tools]
+            properties:
+              type: {const: namespace}
+              name: {$ref: "#/components/schemas/Name"}
+              description: {type: string}
+              tools: {type: array, items: {$ref: "#/components/schemas/CallableTool"}}
+          - type: object
+            required: [type, execution]
+            properties: {type: {const: tool_search}, execution: {const: client}, description: {type: string}, parameters: {type: object}}
+          - type: object
+            description: A hosted tool, which is ignored beside other tools
+            required: [type]
+            properties: {type: {type: string, examples: [web_search, file_search, code_interpreter, image_generation, mcp]}}
     Reasoning:
       type: object
       required: [type]
@@ -431,17 +485,30 @@ components:
                         required: [role, content]
                         properties: {role: {enum: [system, developer, user, assistant]}, content: {$ref: "#/components/schemas/InputText"}}
                       - $ref: "#/components/schemas/FunctionCall"
+                      - $ref: "#/components/schemas/CustomToolCall"
+                      - $ref: "#/components/schemas/ToolSearchCall"
                       - type: object
                         required: [type, call_id, output]
-                        properties: {type: {const: function_call_output}, call_id: {type: string}, output: {$ref: "#/components/schemas/InputText"}}
+                        properties:
+                          type: {enum: [function_call_output, custom_tool_call_output]}
+                          call_id: {type: string}
+                          output: {$ref: "#/components/schemas/InputText"}
+                      - type: object
+                        required: [type, tools]
+                        properties:
+                          type: {enum: [tool_search_output, additional_tools]}
+                          call_id: {type: string}
+                          tools: {$ref: "#/components/schemas/ResponseTools"}
                       - $ref: "#/components/schemas/Reasoning"
             instructions: {type: string}
             max_output_tokens: {$ref: "#/components/schemas/Limit"}
-            tools: {type: array, items: {allOf: [{$ref: "#/components/schemas/Function"}, {required: [type], properties: {type: {const: function}}}]}}
+            include: {type: array, items: {type: string, examples: [message.output_text.logprobs]}}
+            top_logprobs: {$ref: "#/components/schemas/Top"}
+            tools: {$ref: "#/components/schemas/ResponseTools"}
             tool_choice:
               anyOf:
                 - enum: [auto, none, required]
-                - {type: object, required: [type], properties: {type: {enum: [function, allowed_tools]}, name: {type: string}}}
+                - {type: object, required: [type], properties: {type: {enum: [function, custom, allowed_tools]}, namespace: {type: string}, name: {type: string}}}
             parallel_tool_calls: {type: boolean}
             reasoning: {type: object, properties: {effort: {type: string}}}
             text:
@@ -452,11 +519,16 @@ components:
             chat_template_kwargs: {type: object}
     Response:
       type: object
-      required: [id, object, created_at, model, status, output, usage]
+      description: Has every field that the Open Responses schema requires; most repeat the request's settings
+      required: [id, object, created_at, completed_at, model, status, incomplete_details, error, output, usage, previous_response_id,
+        instructions, tools, tool_choice, parallel_tool_calls, max_tool_calls, truncation, text, reasoning, temperature, top_p,
+        presence_penalty, frequency_penalty, top_logprobs, max_output_tokens, store, background, service_tier, metadata,
+        safety_identifier, prompt_cache_key]
       properties:
         id: {type: string}
         object: {const: response}
         created_at: {type: integer}
+        completed_at: {type: [integer, "null"]}
         model: {type: string}
         status: {enum: [completed, incomplete]}
         incomplete_details: {type: [object, "null"], properties: {reason: {const: max_output_tokens}}}
@@ -468,6 +540,8 @@ components:
                 required: [id, type, role, content]
                 properties: {type: {const: message}, role: {const: assistant}, content: {$ref: "#/components/schemas/InputText"}}
               - $ref: "#/components/schemas/FunctionCall"
+              - $ref: "#/components/schemas/CustomToolCall"
+              - $ref: "#/components/schemas/ToolSearchCall"
               - $ref: "#/components/schemas/Reasoning"
         usage:
           type: object
@@ -486,6 +560,42 @@ components:
         - type: object
           required: [type, id, name, input]
           properties: {type: {const: tool_use}, id: {type: string}, name: {type: string}, input: {type: object}}
+    MessageTool:
+      type: object
+      required: [name]
+      properties:
+        name: {$ref: "#/components/schemas/Name"}
+        description: {type: string}
+        input_schema: {type: object}
+        defer_loading: {type: boolean, description: The model gets the tool where a message refers to it}
+        cache_control: {$ref: "#/components/schemas/CacheControl"}
+    ToolResult:
+      type: object
+      required: [type, tool_use_id]
+      properties:
+        type: {const: tool_result}
+        tool_use_id: {type: string}
+        is_error: {type: boolean}
+        status: {enum: [running, completed, failed]}
+        content:
+          anyOf:
+            - type: string
+            - type: array
+              items:
+                anyOf:
+                  - $ref: "#/components/schemas/TextPart"
+                  - {type: object, required: [type, tool_name], properties: {type: {const: tool_reference}, tool_name: {type: string}}}
+    ToolChange:
+      type: object
+      required: [type, tool]
+      properties:
+        type: {enum: [tool_addition, tool_removal]}
+        tool:
+          anyOf:
+            - {type: object, required: [type, name], properties: {type: {const: tool_reference}, name: {type: string}}}
+            - type: object
+              required: [type, definition]
+              properties: {type: {const: tool_definition}, definition: {$ref: "#/components/schemas/MessageTool"}}
     MessagePrompt:
       type: object
       required: [model, messages]
@@ -499,7 +609,7 @@ components:
             type: object
             required: [role, content]
             properties:
-              role: {enum: [user, assistant]}
+              role: {enum: [user, assistant, system]}
               content:
                 anyOf:
                   - type: string
@@ -507,24 +617,17 @@ components:
                     items:
                       anyOf:
                         - $ref: "#/components/schemas/Block"
-                        - type: object
-                          required: [type, tool_use_id]
-                          properties: {type: {const: tool_result}, tool_use_id: {type: string}, content: {$ref: "#/components/schemas/Text"}}
-        tools:
-          type: array
-          items:
-            type: object
-            required: [name]
-            properties:
-              name: {$ref: "#/components/schemas/Name"}
-              description: {type: string}
-              input_schema: {type: object}
-              cache_control: {$ref: "#/components/schemas/CacheControl"}
+                        - $ref: "#/components/schemas/ToolResult"
+                        - $ref: "#/components/schemas/ToolChange"
+        tools: {type: array, items: {$ref: "#/components/schemas/MessageTool"}}
         tool_choice:
           type: object
           required: [type]
           properties: {type: {enum: [auto, any, tool, none]}, name: {type: string}, disable_parallel_tool_use: {type: boolean}}
-        thinking: {type: object, required: [type], properties: {type: {enum: [enabled, adaptive, disabled]}}}
+        thinking:
+          type: object
+          required: [type]
+          properties: {type: {enum: [enabled, adaptive, disabled]}, budget_tokens: {$ref: "#/components/schemas/Count"}}
         output_config:
           type: object
           properties:
@@ -549,7 +652,7 @@ components:
         role: {const: assistant}
         model: {type: string}
         content: {type: array, items: {$ref: "#/components/schemas/Block"}}
-        stop_reason: {enum: [end_turn, max_tokens, stop_sequence, tool_use]}
+        stop_reason: {enum: [end_turn, max_tokens, model_context_window_exceeded, stop_sequence, tool_use]}
         stop_sequence: {type: [string, "null"]}
         usage:
           type: object

@@ -8,7 +8,7 @@ use millrace_core::message::Scores;
 use millrace_core::sampling::Sampling;
 use serde_json::Value;
 
-use crate::chat::{Delta, Parser};
+use crate::chat::{Delta, Ending, Parser};
 use crate::generation::Generation;
 use crate::stop::StopFilter;
 
@@ -19,7 +19,7 @@ pub enum Finish {
     Stop,
     /// It ended its turn after calling tools.
     ToolCalls,
-    /// The output limit or the context is reached.
+    /// The output limit or the context is reached, or the arguments of a call are not valid JSON.
     Length,
     /// One of the request's stop strings.
     StopString(String),
@@ -81,7 +81,10 @@ pub struct End {
 /// Turns the tokens of a choice into [`Token`]s and an [`End`].
 pub struct Transcript {
     text: Option<DecodeStream>,
+    /// Stop strings are sought in the content, so that they cut neither reasoning nor a call's arguments.
     stops: StopFilter,
+    /// Those that hold a tag, such as `</think>`, are sought in the text before it is parsed.
+    markup_stops: StopFilter,
     stop_tokens: Vec<(TokenId, Finish)>,
     include_stop: bool,
     min_tokens: u32,
@@ -99,9 +102,11 @@ impl Transcript {
     pub fn new(checkpoint: &Checkpoint, generation: &Generation, choice: usize) -> Self {
         let (prompt, decoding) = (&generation.prompts[choice / generation.n], &generation.decoding);
         let before = if decoding.continues_prompt { prompt.as_slice() } else { &[] };
+        let (markup_stops, stops) = decoding.stops.iter().cloned().partition(|stop| decoding.parser.is_markup(stop));
         Self {
             text: checkpoint.text.as_ref().map(|text| text.decode_stream_with(before, decoding.special.clone())),
-            stops: StopFilter::new(decoding.stops.clone()),
+            stops: StopFilter::new(stops),
+            markup_stops: StopFilter::new(markup_stops),
             stop_tokens: decoding.stop_tokens.clone(),
             include_stop: decoding.include_stop,
             min_tokens: generation.extras.options.logits.min_tokens,
@@ -129,7 +134,7 @@ impl Transcript {
     /// Whether a stop string ended it, which the nodes cannot know.
     #[must_use]
     pub fn found_stop_string(&self) -> bool {
-        self.stops.matched().is_some()
+        self.stops.matched().or(self.markup_stops.matched()).is_some()
     }
 
     /// Records the prefix cache hit. Only the one before the first token counts: a later attempt finds the request's own KV.
@@ -145,14 +150,13 @@ impl Transcript {
         let (ends, offset) = (self.sampling.is_end(id), self.characters);
         let decoded = self.text.as_mut().filter(|_| !ends || self.include_stop).and_then(|text| text.push(id)).unwrap_or_default();
         self.characters += decoded.chars().count();
-        let text = if self.counts.output <= self.min_tokens { decoded } else { self.filter(&decoded) };
+        let deltas = if self.counts.output <= self.min_tokens { self.parser.push(&decoded) } else { self.parse(&decoded) };
         if ends {
             let chosen = self.stop_tokens.iter().find(|(token, _)| *token == id);
             self.finish.get_or_insert(chosen.map_or(Finish::Stop, |(_, finish)| finish.clone()));
         } else if self.counts.output >= self.sampling.max_new {
             self.finish.get_or_insert(Finish::Length);
         }
-        let deltas = self.parser.push(&text);
         self.note(&deltas);
         Token { id, deltas, offset, counts: self.counts, scores }
     }
@@ -163,23 +167,54 @@ impl Transcript {
         if !self.found_stop_string() {
             let rest = self.text.as_mut().and_then(DecodeStream::flush).unwrap_or_default();
             // Output that is cut off inside a character ends before it.
-            let text = self.filter(rest.trim_end_matches(char::REPLACEMENT_CHARACTER)) + &self.stops.flush();
-            deltas = self.parser.push(&text);
+            deltas = self.parse(rest.trim_end_matches(char::REPLACEMENT_CHARACTER));
         }
-        deltas.extend(self.parser.finish());
+        if self.stops.matched().is_none() {
+            let mut last = self.parser.push(&self.markup_stops.flush());
+            let cut_off = matches!(self.finish, None | Some(Finish::Length));
+            last.extend(self.parser.end(if cut_off { Ending::CutOff } else { Ending::ByModel }));
+            deltas.extend(self.filter(last));
+            deltas.extend(content(self.stops.flush()));
+        }
         self.note(&deltas);
         let finish = match self.finish.take().unwrap_or(Finish::Length) {
+            // Clients run the calls of any answer that is complete.
+            _ if self.parser.has_broken_call() => Finish::Length,
             Finish::Stop if self.called => Finish::ToolCalls,
             finish => finish,
         };
         End { deltas, finish, counts: self.counts, timings: None }
     }
 
-    fn filter(&mut self, text: &str) -> String {
-        let mut text = self.stops.push(text).text;
-        if let Some(stop) = self.stops.matched() {
-            text.extend(self.include_stop.then_some(stop));
-            self.finish = Some(Finish::StopString(stop.into()));
+    fn parse(&mut self, text: &str) -> Vec<Delta> {
+        let text = self.markup_stops.push(text).text;
+        let stop = self.markup_stops.matched().map(str::to_owned);
+        let text = self.stopped(text, stop);
+        let deltas = self.parser.push(&text);
+        self.filter(deltas)
+    }
+
+    /// The deltas up to the first stop string in their content.
+    fn filter(&mut self, deltas: Vec<Delta>) -> Vec<Delta> {
+        let mut passed = Vec::new();
+        for delta in deltas {
+            match delta {
+                _ if self.stops.matched().is_some() => break,
+                Delta::Content(text) => {
+                    let (text, stop) = (self.stops.push(&text).text, self.stops.matched().map(str::to_owned));
+                    passed.extend(content(self.stopped(text, stop)));
+                }
+                other => passed.extend(content(self.stops.flush()).into_iter().chain([other])),
+            }
+        }
+        passed
+    }
+
+    /// Ends the choice if a `stop` was found after `text`.
+    fn stopped(&mut self, mut text: String, stop: Option<String>) -> String {
+        if let Some(stop) = stop {
+            text.extend(self.include_stop.then_some(stop.as_str()));
+            self.finish = Some(Finish::StopString(stop));
         }
         text
     }
@@ -190,4 +225,8 @@ impl Transcript {
             self.counts.reasoning = self.counts.output;
         }
     }
+}
+
+fn content(text: String) -> Option<Delta> {
+    (!text.is_empty()).then_some(Delta::Content(text))
 }

@@ -1,11 +1,14 @@
 //! OpenAI's `POST /v1/chat/completions`. Its messages and tools are also the form that the other chat APIs are translated into.
 
+use std::collections::HashSet;
+
+use millrace_checkpoint::python_json;
 use serde_json::{Value, json};
 
 use super::choices::Choices;
 use super::parts::content;
 use super::{Answer, Api, Event, Head, Writer, logprobs};
-use crate::chat::{Chat, Delta, ToolChoice};
+use crate::chat::{BARRED, Chat, Delta, ToolChoice, UNLISTED};
 use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::generation::prompt::{Encoding, Prompts};
@@ -15,6 +18,7 @@ use crate::transcript::{Counts, End, Token};
 
 pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
     fields.refuse(&["functions", "moderation", "web_search_options", "audio"])?;
+    fields.object("prompt_cache_options")?.map_or(Ok(()), |options| options.refuse(&["prewarm"]))?;
     if fields.strings("modalities")?.is_some_and(|kinds| kinds.iter().any(|kind| kind != "text")) {
         return Err(ApiError::unsupported("modalities"));
     }
@@ -87,20 +91,41 @@ pub(super) fn choose_tools(fields: Fields, chat: &mut Chat) -> Result<(), ApiErr
         return Ok(());
     }
     let Some(choice) = fields.object("tool_choice")? else { return Ok(()) };
-    let name =
-        |tool: Fields| Ok::<_, ApiError>(tool.object("function")?.unwrap_or(tool).required("name", Fields::string)?.to_owned());
+    let name = |tool: Fields| {
+        let name = tool.object("function")?.unwrap_or(tool).required("name", Fields::string)?;
+        Ok::<_, ApiError>(joined_name(tool.string("namespace")?, name))
+    };
     chat.tool_choice = match choice.string("type")?.unwrap_or("function") {
-        "function" => ToolChoice::Named(name(choice)?),
+        "function" | "custom" => ToolChoice::Named(name(choice)?),
         "allowed_tools" => {
             let allowed = choice.object("allowed_tools")?.unwrap_or(choice);
-            let names = allowed.list("tools")?.iter().map(|tool| name(Fields::within("tool_choice", tool)?));
-            let names = names.collect::<Result<std::collections::HashSet<_>, _>>()?;
-            chat.tools.retain(|tool| tool["function"]["name"].as_str().is_some_and(|name| names.contains(name)));
+            let own = allowed.list("tools")?.iter().filter(|tool| !super::responses::is_hosted(tool));
+            let names = own.map(|tool| name(Fields::within("tool_choice", tool)?)).collect::<Result<HashSet<_>, _>>()?;
+            bar_others(&mut chat.tools, &names);
             mode(allowed.string("mode")?.unwrap_or("auto"))?
         }
         other => return Err(choice.unsupported("type", format!("{other:.40}"))),
     };
     Ok(())
+}
+
+/// Hides the tools that are not among `allowed`, and keeps the model from calling them.
+fn bar_others(tools: &mut [Value], allowed: &HashSet<String>) {
+    for tool in tools.iter_mut().filter(|tool| tool.is_object()) {
+        if !tool["function"]["name"].as_str().is_some_and(|name| allowed.contains(name)) {
+            (tool[BARRED], tool[UNLISTED]) = (true.into(), true.into());
+        }
+    }
+}
+
+/// The name that the model calls for a tool of a Responses namespace.
+pub(super) fn joined_name(namespace: Option<&str>, name: &str) -> String {
+    namespace.filter(|namespace| !namespace.is_empty()).map_or_else(|| name.into(), |namespace| format!("{namespace}__{name}"))
+}
+
+/// The text that gives the model a tool in the middle of a chat.
+pub(super) fn tool_announcement(tool: &Value) -> String {
+    format!("You can now call this function too:\n{}", python_json(&tool["function"]))
 }
 
 /// The text of the last message, if the output continues it or has the same role.

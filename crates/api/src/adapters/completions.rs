@@ -30,6 +30,7 @@ pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiE
     let dialect = Dialect {
         max_tokens: max_tokens.map(|tokens| (if prompt_only { 1 } else { tokens }, "max_tokens")),
         max_tokens_default: Some(COMPLETION_TOKENS_DEFAULT),
+        max_tokens_within_context: true,
         has_choices: true,
         logprobs: top,
         prompt_logprobs: prompt_top.max(top.filter(|_| echo)),

@@ -1,4 +1,6 @@
-//! Log probabilities in the formats of chat, completions and vLLM's `prompt_logprobs`.
+//! Log probabilities in the formats of chat, Responses, completions and vLLM's `prompt_logprobs`.
+
+use std::collections::VecDeque;
 
 use millrace_checkpoint::TextCodec;
 use millrace_core::ids::TokenId;
@@ -59,14 +61,16 @@ impl Names {
     }
 
     pub(super) fn chat(&self, tokens: &[Token]) -> Value {
+        json!({"content": tokens.iter().filter_map(|token| self.entry(token)).collect::<Value>(), "refusal": null})
+    }
+
+    /// A token with its alternatives, as chat and Responses list it.
+    fn entry(&self, token: &Token) -> Option<Value> {
         let entry = |token, logprob| json!({"token": self.name(token), "logprob": number(logprob), "bytes": self.bytes(token)});
-        let content = tokens.iter().filter_map(|token| {
-            let logprobs = token.scores.token.as_ref()?;
-            let mut own = entry(token.id, logprobs.logprob);
-            own["top_logprobs"] = logprobs.top.iter().map(|&(token, logprob)| entry(token, logprob)).collect();
-            Some(own)
-        });
-        json!({"content": content.collect::<Value>(), "refusal": null})
+        let logprobs = token.scores.token.as_ref()?;
+        let mut own = entry(token.id, logprobs.logprob);
+        own["top_logprobs"] = logprobs.top.iter().map(|&(token, logprob)| entry(token, logprob)).collect();
+        Some(own)
     }
 
     /// Each position lists its `top` likeliest tokens, and its own token if that is not among them.
@@ -97,6 +101,42 @@ impl Names {
             [(own, logprobs.logprob, logprobs.rank)].into_iter().chain(likeliest).map(entry).collect::<Value>()
         };
         [Value::Null].into_iter().chain(prompt.iter().skip(1).zip(scores).map(position)).collect()
+    }
+}
+
+/// Finds the tokens that spell each piece of an output. The parser holds text back and drops markup, so they may be earlier ones.
+pub(super) struct TextLogprobs {
+    names: Names,
+    /// The text of the tokens that no piece has taken.
+    bytes: Vec<u8>,
+    /// Those tokens, each with its length in `bytes`.
+    waiting: VecDeque<(usize, Option<Value>)>,
+}
+
+impl TextLogprobs {
+    pub(super) fn new(names: Names) -> Self {
+        Self { names, bytes: Vec::new(), waiting: VecDeque::new() }
+    }
+
+    pub(super) fn push(&mut self, token: &Token) {
+        let bytes = self.names.bytes(token.id);
+        self.waiting.push_back((bytes.len(), self.names.entry(token)));
+        self.bytes.extend(bytes);
+    }
+
+    /// The entries of the waiting tokens that overlap `piece`, which is not empty. If an earlier piece took its first token, of all.
+    pub(super) fn take(&mut self, piece: &str) -> Vec<Value> {
+        let found = self.bytes.windows(piece.len()).rposition(|window| window == piece.as_bytes());
+        let span = found.map_or(0..self.bytes.len(), |start| start..start + piece.len());
+        let (mut entries, mut at) = (Vec::new(), 0);
+        while at < span.end
+            && let Some((length, entry)) = self.waiting.pop_front()
+        {
+            at += length;
+            entries.extend(entry.filter(|_| at > span.start));
+        }
+        self.bytes.drain(..at);
+        entries
     }
 }
 

@@ -1,6 +1,7 @@
 //! Anthropic's `POST /v1/messages` and `POST /v1/messages/count_tokens`: requests and errors. `output` writes the response.
 
 mod output;
+mod tools;
 
 use axum::http::StatusCode;
 use serde_json::{Value, json};
@@ -12,6 +13,7 @@ use crate::fields::{Fields, Object};
 use crate::generation::prompt::{Encoding, Prompts};
 use crate::generation::sampling::{Dialect, constraint};
 use crate::generation::{Accepted, Context, Generation};
+use tools::Toolbox;
 
 /// Claude Code starts its system prompt with this block. It differs in every request, so it would defeat the prefix cache.
 const BILLING_BLOCK: &str = "x-anthropic-billing-header";
@@ -21,9 +23,21 @@ pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiE
     // Agents send a large fixed `max_tokens`, whatever the model.
     let dialect = Dialect { max_tokens, max_tokens_clamped: true, stop_field: Some("stop_sequences"), ..Dialect::default() };
     let prompts = Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?, chat(fields)?)?;
+    let (tokens, window) = (prompts.tokens[0].len(), window(context));
+    if tokens >= window {
+        // Claude Code reads the two numbers to learn how much to compact.
+        let message =
+            format!("{tokens} tokens > {} maximum (the maximum context length is {window} tokens)", window.saturating_sub(1));
+        return Err(ApiError { code: "context_length_exceeded", ..ApiError::invalid("messages", message) });
+    }
     let generation = Generation::read(context, fields, prompts, dialect)?;
     let writer = output::MessageWriter::new(context, &generation);
     Ok((generation, Box::new(writer)))
+}
+
+/// Most tokens of a prompt and its output together.
+fn window(context: &Context) -> usize {
+    context.checkpoint().config.max_positions.min(context.rules.tokens_max)
 }
 
 /// The prompt tokens of a request.
@@ -58,14 +72,14 @@ fn chat(fields: Fields) -> Result<Chat, ApiError> {
     if fields.list("messages")?.is_empty() {
         return Err(fields.invalid("messages", "must not be empty"));
     }
-    let mut messages = Vec::new();
+    let (mut messages, mut toolbox) = (Vec::new(), Toolbox::read(fields)?);
     if let Some(system) = fields.get("system") {
-        let mut parts = text_parts("system", system)?;
+        let mut parts = text_parts("system", system, &mut toolbox)?;
         parts.retain(|part| !part["text"].as_str().is_some_and(|text| text.is_empty() || text.starts_with(BILLING_BLOCK)));
         messages.extend((!parts.is_empty()).then(|| json!({"role": "system", "content": parts})));
     }
     for message in fields.list("messages")? {
-        convert(Fields::within("messages", message)?, &mut messages)?;
+        convert(Fields::within("messages", message)?, &mut toolbox, &mut messages)?;
     }
     // A final assistant message is the beginning of the output.
     let last = messages.last().filter(|last| last["role"] == "assistant" && last.get("tool_calls").is_none());
@@ -77,8 +91,8 @@ fn chat(fields: Fields) -> Result<Chat, ApiError> {
     if prefilled == Some(true) {
         (chat.continue_final_message, chat.add_generation_prompt) = (true, false);
     }
-    chat.tools = fields.list("tools")?.iter().map(tool).collect::<Result<_, _>>()?;
     choose_tools(fields, &mut chat)?;
+    chat.tools = toolbox.into_tools(if let ToolChoice::Named(name) = &chat.tool_choice { Some(name) } else { None });
     if let Some(thinking) = fields.object("thinking")? {
         chat.template_kwargs.entry("enable_thinking").or_insert((thinking.required("type", Fields::string)? != "disabled").into());
     }
@@ -92,16 +106,16 @@ fn chat(fields: Fields) -> Result<Chat, ApiError> {
 }
 
 /// Appends a message in chat form. Each tool result becomes a message of its own, before the text beside it.
-fn convert(message: Fields, messages: &mut Vec<Value>) -> Result<(), ApiError> {
+fn convert(message: Fields, toolbox: &mut Toolbox, messages: &mut Vec<Value>) -> Result<(), ApiError> {
     let role = message.required("role", Fields::string)?;
     if !matches!(role, "user" | "assistant" | "system") {
-        return Err(message.invalid("role", "must be user or assistant"));
+        return Err(message.invalid("role", "must be user, assistant or system"));
     }
     let content = message.required("content", Fields::value)?;
     let mut own = json!({"role": role});
     let (mut parts, mut calls, mut reasoning, before) = (Vec::new(), Vec::new(), String::new(), messages.len());
     if !content.is_array() {
-        parts = text_parts("messages", content)?;
+        parts = text_parts("messages", content, toolbox)?;
     }
     for block in content.as_array().into_iter().flatten() {
         let block = Fields::within("messages", block)?;
@@ -112,10 +126,10 @@ fn convert(message: Fields, messages: &mut Vec<Value>) -> Result<(), ApiError> {
                 calls.push(json!({"id": block.required("id", Fields::string)?, "type": "function", "function": function}));
                 own = with_cache_control(own, block);
             }
-            "tool_result" => messages.push(tool_result(block)?),
+            "tool_result" => messages.push(tool_result(block, toolbox)?),
             "thinking" => reasoning.push_str(block.string("thinking")?.unwrap_or_default()),
             "redacted_thinking" => {}
-            _ => parts.push(text_part(block)?),
+            _ => parts.push(text_part(block, toolbox)?),
         }
     }
     if parts.is_empty() && calls.is_empty() && messages.len() > before {
@@ -132,29 +146,55 @@ fn convert(message: Fields, messages: &mut Vec<Value>) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn tool_result(block: Fields) -> Result<Value, ApiError> {
-    let parts = block.get("content").map(|content| text_parts("messages", content)).transpose()?.filter(|parts| !parts.is_empty());
-    let (id, content) = (block.required("tool_use_id", Fields::string)?, parts.map_or("".into(), Value::Array));
+fn tool_result(block: Fields, toolbox: &mut Toolbox) -> Result<Value, ApiError> {
+    let mut parts = block.get("content").map(|content| text_parts("messages", content, toolbox)).transpose()?.unwrap_or_default();
+    // Templates have no field for the state of a call.
+    let state = match block.string("status")? {
+        _ if block.flag("is_error")? => Some("Error:"),
+        Some("failed") => Some("Error:"),
+        Some("running") => Some("Still running:"),
+        None | Some("completed") => None,
+        Some(_) => return Err(block.invalid("status", "must be running, completed or failed")),
+    };
+    match (state, parts.first_mut().map(|part| &mut part["text"])) {
+        (Some(state), Some(Value::String(text))) => *text = format!("{state} {text}"),
+        (Some(state), _) => parts.push(json!({"type": "text", "text": format!("{state} no output")})),
+        (None, _) => {}
+    }
+    let (id, content) =
+        (block.required("tool_use_id", Fields::string)?, if parts.is_empty() { "".into() } else { Value::Array(parts) });
     Ok(with_cache_control(json!({"role": "tool", "tool_call_id": id, "content": content}), block))
 }
 
-fn text_parts(param: &'static str, content: &Value) -> Result<Vec<Value>, ApiError> {
+fn text_parts(param: &'static str, content: &Value, toolbox: &mut Toolbox) -> Result<Vec<Value>, ApiError> {
     match content {
         Value::String(text) => Ok(vec![json!({"type": "text", "text": text})]),
-        Value::Array(blocks) => blocks.iter().map(|block| text_part(Fields::within(param, block)?)).collect(),
+        Value::Array(blocks) => blocks.iter().map(|block| text_part(Fields::within(param, block)?, toolbox)).collect(),
         _ => Err(ApiError::invalid(param, format!("{param}: content must be a string or a list of blocks"))),
     }
 }
 
-fn text_part(block: Fields) -> Result<Value, ApiError> {
+fn text_part(block: Fields, toolbox: &mut Toolbox) -> Result<Value, ApiError> {
     let text = match (block.required("type", Fields::string)?, block.get("source")) {
-        ("text", _) => block.required("text", Fields::string)?,
+        ("text", _) => block.required("text", Fields::string)?.to_owned(),
         ("document", Some(source)) if source["type"] == "text" => {
-            block.required("source", Fields::object)?.required("data", Fields::string)?
+            block.required("source", Fields::object)?.required("data", Fields::string)?.to_owned()
         }
-        (other, _) => return Err(block.unsupported("type", format!("{other:.40} (only text is served)"))),
+        ("tool_reference" | "tool_addition" | "tool_removal", _) => toolbox.change(block)?,
+        (other, _) => return Err(not_text(block, other)),
     };
     Ok(with_cache_control(json!({"type": "text", "text": text}), block))
+}
+
+/// On Anthropic's words for a bad image or PDF, Claude Code takes it out of the history. On others, it sends it again with every turn.
+fn not_text(block: Fields, kind: &str) -> ApiError {
+    let error = block.unsupported("type", format!("{kind:.40} (only text is served)"));
+    let lead = match kind {
+        "image" => "Could not process image: ",
+        "document" => "Could not process PDF: ",
+        _ => "",
+    };
+    ApiError { message: format!("{lead}{}", error.message), ..error }
 }
 
 fn with_cache_control(mut item: Value, block: Fields) -> Value {
@@ -162,18 +202,6 @@ fn with_cache_control(mut item: Value, block: Fields) -> Value {
         item["cache_control"] = control.clone();
     }
     item
-}
-
-fn tool(tool: &Value) -> Result<Value, ApiError> {
-    let tool = Fields::within("tools", tool)?;
-    if let Some(kind) = tool.string("type")?.filter(|kind| *kind != "custom") {
-        return Err(tool.unsupported("type", format!("{kind:.40}")));
-    }
-    let mut function = json!({"name": tool.required("name", Fields::string)?});
-    for (from, to) in [("description", "description"), ("input_schema", "parameters"), ("strict", "strict")] {
-        tool.get(from).into_iter().for_each(|value| function[to] = value.clone());
-    }
-    Ok(with_cache_control(json!({"type": "function", "function": function}), tool))
 }
 
 fn choose_tools(fields: Fields, chat: &mut Chat) -> Result<(), ApiError> {

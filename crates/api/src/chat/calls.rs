@@ -1,25 +1,31 @@
 //! Finds tool calls in the text after the reasoning.
 //!
-//! A call is announced once its header is whole: the markers, the name of a declared tool, and the start of its arguments. Until then the
-//! text may still turn out to be content; from then on the arguments stream as the model writes them.
+//! A call is announced once its header is whole: the markers, a name, and the start of its arguments. Until then the text may still turn
+//! out to be content; from then on the arguments stream as the model writes them. A tool that was not declared is called too, so that
+//! the client can tell the model its mistake.
 
-use super::format::{Body, CALL_ID, Syntax, Tags};
-use super::parameters::Types;
-use super::parser::{Delta, emit};
-use super::scan::{Cursor, JsonEnd, Miss, Trimmer, before};
-use super::tools::{Tool, is_name_char};
-use serde_json::Value;
+use super::format::{Body, CALL_ID, Syntax};
+use super::json::{JsonObject, repaired};
+use super::parser::{Delta, Ending, emit};
+use super::scan::{Cursor, Miss, Trimmer};
+use super::tagged::Tagged;
+use super::tools::{Tools, is_name, is_name_char};
+use serde_json::{Map, Value};
 use std::sync::Arc;
 
 #[derive(Clone, Debug)]
 pub(super) struct Calls {
     syntaxes: &'static [Syntax],
-    tools: Arc<[Tool]>,
+    tools: Arc<Tools>,
+    /// The tags that may follow a call's arguments.
+    pub markers: Arc<[&'static str]>,
     /// Calls after so many are dropped.
     calls_max: usize,
     pub expected: Expected,
     /// Calls that have begun.
     count: usize,
+    /// A call was given out whose arguments are not valid JSON.
+    pub broken: bool,
     content: Trimmer,
     state: State,
 }
@@ -38,22 +44,22 @@ pub(super) enum Expected {
 enum State {
     Text(Place),
     /// Arguments in JSON.
-    Json(&'static Syntax, JsonEnd),
-    /// An envelope that does not begin with the name and the arguments is held until it ends. Its object begins at `start`.
-    Held {
-        syntax: &'static Syntax,
-        end: JsonEnd,
-        text: String,
-        start: usize,
-    },
-    /// Before an argument in tags, or the end of the call.
-    Keys(Tagged),
-    /// At a value's first character.
-    ValueStart(Tagged, Types),
-    /// In a value. One that need not be a string is held until it ends.
-    Value(Tagged, Types, String),
+    Json(&'static Syntax, JsonObject),
+    Held(Held),
+    /// Arguments in tags, with the place of their tool if it is declared.
+    Tagged(&'static Syntax, Tagged, Option<usize>),
     /// The markers after a call; models leave out any of them.
     Tail(&'static Syntax),
+}
+
+/// An envelope that does not begin with the name and the arguments is held until it ends.
+#[derive(Clone, Debug)]
+struct Held {
+    syntax: &'static Syntax,
+    object: JsonObject,
+    /// As the model wrote it, with its markers.
+    text: String,
+    json: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,85 +69,108 @@ enum Place {
     Middle,
 }
 
-/// A call with arguments in tags.
-#[derive(Clone, Copy, Debug)]
-struct Tagged {
-    syntax: &'static Syntax,
-    tags: &'static Tags,
-    tool: usize,
-    /// An argument has been given out.
-    begun: bool,
-}
-
 impl Calls {
-    pub fn new(syntaxes: &'static [Syntax], tools: Arc<[Tool]>, calls_max: usize, expected: Expected) -> Self {
-        Self { syntaxes, tools, calls_max, expected, count: 0, content: Trimmer::default(), state: State::Text(Place::Start) }
+    pub fn new(syntaxes: &'static [Syntax], tools: Arc<Tools>, calls_max: usize, expected: Expected) -> Self {
+        let markers = syntaxes.iter().flat_map(Syntax::closing_markers).collect();
+        let (content, state) = (Trimmer::default(), State::Text(Place::Start));
+        Self { syntaxes, tools, markers, calls_max, expected, count: 0, broken: false, content, state }
     }
 
-    /// The place of a declared tool.
-    pub fn tool(&self, name: &str) -> Option<usize> {
-        self.tools.iter().position(|tool| tool.name == name)
+    /// Whether a call of this name is reported.
+    pub fn takes(&self, name: &str) -> bool {
+        !self.tools.callable.is_empty() && is_name(name) && !self.tools.barred.iter().any(|barred| barred == name)
     }
 
-    pub fn begin(&mut self, tool: usize, out: &mut Vec<Delta>) {
+    /// Whether it is reported from this syntax. Structured output can look like a call without markers.
+    fn takes_in(&self, syntax: &Syntax, name: &str) -> bool {
+        self.takes(name) && (syntax.is_marked() || self.expected != Expected::Structured || self.tool(name).is_some())
+    }
+
+    fn tool(&self, name: &str) -> Option<usize> {
+        self.tools.callable.iter().position(|tool| tool.name == name)
+    }
+
+    /// The pieces that announce a call in the middle of text.
+    pub fn triggers(&self) -> impl Iterator<Item = &'static str> {
+        self.syntaxes.iter().filter(|_| !self.tools.callable.is_empty()).filter_map(Syntax::trigger)
+    }
+
+    /// Whether `text` begins with a call's header.
+    pub fn sees_call(&self, text: &str, ended: bool) -> Result<bool, Miss> {
+        Ok(self.any_header(Place::Middle, text, ended)?.is_some())
+    }
+
+    pub fn begin(&mut self, name: &str, out: &mut Vec<Delta>) {
         self.content.held.clear();
         if self.count < self.calls_max {
-            out.push(Delta::ToolCall { index: self.count, name: self.tools[tool].name.clone() });
+            out.push(Delta::ToolCall { index: self.count, name: name.to_owned() });
         }
         self.count += 1;
     }
 
-    pub fn arguments(&self, json: &str, out: &mut Vec<Delta>) {
+    /// Gives the next part of the arguments. `valid` is known with the last.
+    pub fn arguments(&mut self, json: String, valid: Option<bool>, out: &mut Vec<Delta>) {
         if self.count <= self.calls_max {
-            emit(out, Delta::Arguments { index: self.count - 1, json: json.to_owned() });
+            self.broken |= valid == Some(false);
+            emit(out, Delta::Arguments { index: self.count - 1, json });
         }
     }
 
     /// As `Parser::step`.
     pub fn step(&mut self, text: &str, ended: bool, out: &mut Vec<Delta>) -> Option<usize> {
-        if self.tools.is_empty() {
+        if self.tools.callable.is_empty() {
             emit(out, Delta::Content(text.to_owned()));
             return Some(text.len());
         }
-        let (state, taken) = match std::mem::replace(&mut self.state, State::Text(Place::Middle)) {
-            State::Text(place) => self.text(place, text, ended, out),
-            State::Json(syntax, mut end) => {
-                let (json, done) = end.scan(text);
-                self.arguments(json, out);
-                (if done { State::Tail(syntax) } else { State::Json(syntax, end) }, Some(json.len()))
+        let mut json = String::new();
+        let taken = match &mut self.state {
+            &mut State::Text(place) => return self.text(place, text, ended, out),
+            &mut State::Tail(syntax) => {
+                let Ok(taken) = tail(syntax, Cursor::new(text, false)) else { return ended.then_some(text.len()) };
+                self.state = State::Text(Place::AfterCall);
+                return Some(taken);
             }
-            State::Held { syntax, mut end, text: mut held, start } => {
-                let (json, done) = end.scan(text);
-                held.push_str(json);
-                let state =
-                    if done { self.release(syntax, &held, start, out) } else { State::Held { syntax, end, text: held, start } };
-                (state, Some(json.len()))
+            State::Json(_, object) => object.step(text, ended, &self.markers, &mut json),
+            State::Tagged(_, tagged, tool) => {
+                tagged.step(text, ended, tool.map_or(&Value::Null, |tool| &self.tools.callable[tool].parameters), &mut json)
             }
-            State::Keys(call) => self.key(call, Cursor::new(text, ended), out),
-            State::ValueStart(call, types) => {
-                let padded = text.starts_with(call.tags.padding);
-                (State::Value(call, types, String::new()), Some(if padded { call.tags.padding.len() } else { 0 }))
+            State::Held(held) => {
+                held.object.step(text, ended, &self.markers, &mut held.json).inspect(|&taken| held.text.push_str(&text[..taken]))
             }
-            State::Value(call, types, held) => self.value((call, types, held), text, ended, out),
-            State::Tail(syntax) => match tail(syntax, Cursor::new(text, false)) {
-                Ok(taken) => (State::Text(Place::AfterCall), Some(taken)),
-                Err(_) => (State::Tail(syntax), ended.then_some(text.len())),
-            },
         };
-        self.state = state;
+        self.pass_on(json, out);
         taken
     }
 
-    /// Gives what the state holds. Arguments that were cut off stay unfinished JSON.
-    pub fn finish(&mut self, out: &mut Vec<Delta>) {
-        match std::mem::replace(&mut self.state, State::Text(Place::Middle)) {
-            State::Held { text, .. } => self.say(&text, out),
-            State::Keys(call) => self.arguments(if call.begun { "}" } else { "{}" }, out),
-            State::Value(_, _, held) => self.arguments(&held, out),
-            State::Text(Place::AfterCall) => self.content.held.clear(),
+    /// Gives what the state holds.
+    pub fn finish(&mut self, ending: Ending, out: &mut Vec<Delta>) {
+        let mut json = String::new();
+        match (&mut self.state, ending) {
+            (State::Json(_, object), Ending::ByModel) => object.close(&mut json),
+            (State::Json(_, object), Ending::CutOff) => object.cut_off(&mut json),
+            (State::Held(held), Ending::ByModel) => held.object.close(&mut held.json),
+            (State::Held(held), Ending::CutOff) => held.object.cut_off(&mut held.json),
+            (State::Tagged(_, tagged, _), Ending::ByModel) => tagged.close(&mut json),
+            (State::Tagged(_, tagged, _), Ending::CutOff) => tagged.cut_off(&mut json),
+            (State::Text(Place::AfterCall), _) => self.content.held.clear(),
             _ => {}
         }
+        self.pass_on(json, out);
         emit(out, Delta::Content(std::mem::take(&mut self.content.held)));
+    }
+
+    /// Gives what was read of a call's arguments, and moves on if they have ended.
+    fn pass_on(&mut self, json: String, out: &mut Vec<Delta>) {
+        let (syntax, valid) = match &self.state {
+            State::Json(syntax, object) => (*syntax, object.ended()),
+            State::Tagged(syntax, tagged, _) => (*syntax, tagged.ended()),
+            State::Held(held) if held.object.ended().is_some() => return self.release(held.clone(), out),
+            _ => return,
+        };
+        self.arguments(json, valid, out);
+        if valid.is_some() {
+            self.state = State::Tail(syntax);
+        }
     }
 
     fn say(&mut self, text: &str, out: &mut Vec<Delta>) {
@@ -150,32 +179,37 @@ impl Calls {
         }
     }
 
-    fn text(&mut self, place: Place, text: &str, ended: bool, out: &mut Vec<Delta>) -> (State, Option<usize>) {
+    fn text(&mut self, place: Place, text: &str, ended: bool, out: &mut Vec<Delta>) -> Option<usize> {
         let may_begin = |c: char| match place {
             Place::Middle if self.expected == Expected::Structured => false,
-            Place::Middle => self.syntaxes.iter().filter_map(Syntax::trigger).any(|trigger| trigger.starts_with(c)),
+            Place::Middle => self.triggers().any(|trigger| trigger.starts_with(c)),
             _ => !c.is_whitespace(),
         };
-        let plain = text.find(may_begin).unwrap_or(text.len());
-        if plain > 0 {
-            self.say(&text[..plain], out);
-            return (State::Text(place), Some(plain));
-        }
-        for syntax in self.syntaxes {
-            let mut cursor = Cursor::new(text, ended);
-            match self.header(syntax, place, &mut cursor) {
-                Err(Miss::No) => {}
-                Err(Miss::More) => return (State::Text(place), None),
-                Ok(tool) => return (self.enter(syntax, tool, &text[..cursor.taken], out), Some(cursor.taken)),
+        let mut plain = text.find(may_begin).unwrap_or(text.len());
+        if plain == 0 {
+            if let Some((syntax, name, taken)) = self.any_header(place, text, ended).ok()? {
+                self.state = self.enter(syntax, name, &text[..taken], out);
+                return Some(taken);
             }
+            (self.state, plain) = (State::Text(Place::Middle), text.ceil_char_boundary(1));
         }
-        let first = text.ceil_char_boundary(1);
-        self.say(&text[..first], out);
-        (State::Text(Place::Middle), Some(first))
+        self.say(&text[..plain], out);
+        Some(plain)
     }
 
-    /// Reads up to a call's arguments and gives its tool; or up to an envelope that has to be held, and gives none.
-    fn header(&self, syntax: &Syntax, place: Place, cursor: &mut Cursor<'_>) -> Result<Option<usize>, Miss> {
+    /// The syntax of the header that `text` begins with, the result of [`Self::header`], and its bytes.
+    fn any_header<'a>(&self, place: Place, text: &'a str, ended: bool) -> Result<Option<Header<'a>>, Miss> {
+        for syntax in self.syntaxes {
+            let mut cursor = Cursor::new(text, ended);
+            if let Some(name) = cursor.attempt(|cursor| self.header(syntax, place, cursor))? {
+                return Ok(Some((syntax, name, cursor.taken)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads up to a call's arguments and gives its name; or up to an envelope that has to be held, and gives none.
+    fn header<'a>(&self, syntax: &Syntax, place: Place, cursor: &mut Cursor<'a>) -> Result<Option<&'a str>, Miss> {
         let separated = place == Place::AfterCall && cursor.accept(syntax.separator)?;
         let opened = if syntax.open.is_empty() { place != Place::Middle } else { cursor.accept(syntax.open)? };
         if syntax.head.is_empty() && !opened && !separated {
@@ -183,9 +217,9 @@ impl Calls {
         }
         cursor.expect(syntax.head)?;
         if let Body::Envelope(key) = syntax.body {
-            return self.envelope(key, cursor);
+            return self.envelope(syntax, key, cursor);
         }
-        let tool = self.tool(cursor.word(is_name_char)?).ok_or(Miss::No)?;
+        let name = cursor.word(is_name_char)?;
         for &piece in syntax.middle {
             if piece == CALL_ID { cursor.word(is_name_char).map(drop)? } else { cursor.expect(&[piece])? }
         }
@@ -194,110 +228,86 @@ impl Calls {
             _ => cursor.sees("{")?,
         };
         cursor.skip_space();
-        if begins { Ok(Some(tool)) } else { Err(Miss::No) }
+        if begins && self.takes(name) { Ok(Some(name)) } else { Err(Miss::No) }
     }
 
-    fn envelope(&self, key: &str, cursor: &mut Cursor<'_>) -> Result<Option<usize>, Miss> {
+    fn envelope<'a>(&self, syntax: &Syntax, key: &str, cursor: &mut Cursor<'a>) -> Result<Option<&'a str>, Miss> {
         cursor.skip_space();
         let mut inside = *cursor;
         inside.expect(&["{"])?;
-        match inside.quoted()? {
-            "name" => inside.expect(&[":"])?,
-            "arguments" | "parameters" | "id" => return Ok(None),
-            "type" => return inside.expect(&[":", "\"function\""]).map(|()| None),
-            _ => return Err(Miss::No),
+        let first = inside.attempt(Cursor::quoted)?;
+        let name = if first == Some("name") && inside.accept(&[":"])? { inside.attempt(Cursor::quoted)? } else { None };
+        if let Some(name) = name.filter(|name| self.takes_in(syntax, name))
+            && inside.accept(&[",", key, ":"])?
+            && inside.sees("{")?
+        {
+            inside.skip_space();
+            *cursor = inside;
+            return Ok(Some(name));
         }
-        let tool = self.tool(inside.quoted()?).ok_or(Miss::No)?;
-        if !(inside.accept(&[",", key, ":"])? && inside.sees("{")?) {
-            return Ok(None);
-        }
-        inside.skip_space();
-        *cursor = inside;
-        Ok(Some(tool))
+        // Without a marker, an object is held only if it begins like a call: an answer in JSON should stream.
+        let may_be_call = match first {
+            _ if syntax.is_marked() => true,
+            Some("name") => name.is_some_and(|name| self.tool(name).is_some()),
+            Some("type") => inside.accept(&[":", "\"function\""])?,
+            _ => matches!(first, Some("arguments" | "parameters" | "id")),
+        };
+        if may_be_call { Ok(None) } else { Err(Miss::No) }
     }
 
-    fn enter(&mut self, syntax: &'static Syntax, tool: Option<usize>, header: &str, out: &mut Vec<Delta>) -> State {
-        let Some(tool) = tool else {
-            return State::Held { syntax, end: JsonEnd::default(), text: header.to_owned(), start: header.len() };
+    fn enter(&mut self, syntax: &'static Syntax, name: Option<&str>, header: &str, out: &mut Vec<Delta>) -> State {
+        let Some(name) = name else {
+            return State::Held(Held { syntax, object: JsonObject::default(), text: header.to_owned(), json: String::new() });
         };
-        self.begin(tool, out);
+        self.begin(name, out);
         match &syntax.body {
-            Body::Tags(tags) => State::Keys(Tagged { syntax, tags, tool, begun: false }),
-            _ => State::Json(syntax, JsonEnd::default()),
+            Body::Tags(tags) => State::Tagged(syntax, Tagged::new(syntax, tags), self.tool(name)),
+            _ => State::Json(syntax, JsonObject::default()),
         }
     }
 
     /// A held envelope is a call, or else content.
-    fn release(&mut self, syntax: &'static Syntax, held: &str, start: usize, out: &mut Vec<Delta>) -> State {
-        let envelope: Value = serde_json::from_str(&held[start..]).unwrap_or_default();
-        let arguments = match envelope.get("arguments").or(envelope.get("parameters")) {
-            Some(object @ Value::Object(_)) => Some(object.to_string()),
-            Some(Value::String(json)) => {
-                serde_json::from_str::<Value>(json).is_ok_and(|value| value.is_object()).then(|| json.clone())
-            }
-            // Without a marker, `{"name": ...}` alone is more likely an answer.
-            None | Some(Value::Null) if start > 0 => Some("{}".into()),
-            _ => None,
+    fn release(&mut self, held: Held, out: &mut Vec<Delta>) {
+        let envelope = serde_json::from_str(&held.json).ok().filter(|_| held.object.ended() == Some(true));
+        let call = envelope.and_then(|envelope| unpack(envelope, held.syntax.is_marked() || self.count > 0));
+        let Some((name, arguments)) = call.filter(|(name, _)| self.takes_in(held.syntax, name)) else {
+            self.state = State::Text(Place::Middle);
+            return self.say(&held.text, out);
         };
-        let Some((tool, arguments)) = envelope["name"].as_str().and_then(|name| self.tool(name)).zip(arguments) else {
-            self.say(held, out);
-            return State::Text(Place::Middle);
-        };
-        self.begin(tool, out);
-        self.arguments(&arguments, out);
-        State::Tail(syntax)
+        self.begin(&name, out);
+        self.arguments(arguments, Some(true), out);
+        self.state = State::Tail(held.syntax);
     }
+}
 
-    fn key(&mut self, call: Tagged, mut cursor: Cursor<'_>, out: &mut Vec<Delta>) -> (State, Option<usize>) {
-        let key = cursor.attempt(|cursor| {
-            cursor.expect(&[call.tags.key_open])?;
-            let key = cursor.until(call.tags.key_close[0])?;
-            cursor.expect(&call.tags.key_close[1..]).map(|()| key.trim())
-        });
-        match key {
-            Err(_) => (State::Keys(call), None),
-            Ok(None) => {
-                self.arguments(if call.begun { "}" } else { "{}" }, out);
-                (State::Tail(call.syntax), Some(0))
-            }
-            Ok(Some(key)) => {
-                let types = Types::of(&self.tools[call.tool].parameters, key);
-                let (before, quote) = (if call.begun { ", " } else { "{" }, if types.is_text() { "\"" } else { "" });
-                self.arguments(&format!("{before}{}: {quote}", Value::from(key)), out);
-                (State::ValueStart(Tagged { begun: true, ..call }, types), Some(cursor.taken))
-            }
-        }
-    }
+type Header<'a> = (&'static Syntax, Option<&'a str>, usize);
 
-    fn value(&mut self, state: (Tagged, Types, String), text: &str, ended: bool, out: &mut Vec<Delta>) -> (State, Option<usize>) {
-        let (call, types, mut held) = state;
-        let padded = [call.tags.padding, call.tags.value_close].concat();
-        let (value, close) = before(text, &[&padded, call.tags.value_close], ended);
-        if types.is_text() {
-            let quoted = Value::from(value).to_string();
-            self.arguments(&quoted[1..quoted.len() - usize::from(close.is_none())], out);
-        } else {
-            held.push_str(value);
-        }
-        let Some(close) = close else { return (State::Value(call, types, held), Some(value.len()).filter(|&taken| taken > 0)) };
-        if !types.is_text() {
-            self.arguments(&types.read(&held), out);
-        }
-        (State::Keys(call), Some(value.len() + close.len()))
+/// The name and the arguments in an envelope. Members beside the arguments are arguments too. Unless it is `marked` as a call, an
+/// object without `arguments` or `parameters` is more likely an answer.
+fn unpack(mut envelope: Map<String, Value>, marked: bool) -> Option<(String, String)> {
+    if let Some(Value::Object(function)) = envelope.get("function").filter(|_| !envelope.contains_key("name")) {
+        envelope = function.clone();
     }
+    let name = envelope.shift_remove("name")?.as_str()?.to_owned();
+    let given = envelope.shift_remove("arguments").or_else(|| envelope.shift_remove("parameters"));
+    envelope.retain(|key, value| !(key == "type" && *value == "function" || key == "id" && given.is_some()));
+    let json = match given {
+        Some(object @ Value::Object(_)) => object.to_string(),
+        Some(Value::String(json)) => repaired(&json)?,
+        None | Some(Value::Null) if marked => "{}".into(),
+        _ => return None,
+    };
+    if envelope.is_empty() {
+        return Some((name, json));
+    }
+    let mut arguments: Map<String, Value> = serde_json::from_str(&json).ok()?;
+    envelope.into_iter().for_each(|(key, value)| _ = arguments.entry(key).or_insert(value));
+    Some((name, Value::Object(arguments).to_string()))
 }
 
 /// The bytes of what closes a call, and the list of calls if it is the last.
 fn tail(syntax: &Syntax, mut cursor: Cursor<'_>) -> Result<usize, Miss> {
     if matches!(syntax.body, Body::Envelope(_)) {
-        // Mistral writes an id after the arguments.
-        let member = |cursor: &mut Cursor<'_>| {
-            cursor.expect(&[","])?;
-            cursor.quoted()?;
-            cursor.expect(&[":"])?;
-            cursor.quoted().map(drop)
-        };
-        while cursor.attempt(member)?.is_some() {}
         cursor.accept(&["}"])?;
     }
     for piece in syntax.tail.iter().chain(syntax.close) {

@@ -222,6 +222,17 @@ impl Syntax {
         self.open.first().or(self.head.first()).copied()
     }
 
+    /// The tags that may follow a call's arguments.
+    pub fn closing_markers(&self) -> Vec<&'static str> {
+        let is_tag = |piece: &&str| piece.len() > 2 && piece.starts_with(['<', '[', '`']);
+        [self.tail, self.close, self.head, self.open].concat().into_iter().filter(is_tag).collect()
+    }
+
+    /// Whether a call has a marker, so that it cannot be mistaken for an answer in JSON.
+    pub fn is_marked(&self) -> bool {
+        self.trigger().is_some()
+    }
+
     fn pieces(&self) -> impl Iterator<Item = &'static str> {
         let tags = match &self.body {
             Body::Tags(tags) => [tags.key_close, &[tags.key_open, tags.value_close]].concat(),

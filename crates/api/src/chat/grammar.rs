@@ -3,14 +3,14 @@
 //! llguidance's lexer is greedy and does not backtrack. So each piece of a syntax is a lexeme of its own, and a call's JSON envelope is
 //! cut into the same lexemes as `%json` uses: then a call and a JSON answer can begin alike.
 
+mod arguments;
+
+use super::Chat;
 use super::constraint::{escaped, literal};
-use super::format::{Body, CALL_ID, Dialect, Syntax, Tags, Thinking, ToolFormat};
-use super::parameters::{self, Form};
+use super::format::{Body, CALL_ID, Dialect, Syntax, Thinking, ToolFormat};
 use super::tools::Tool;
-use super::{Chat, schema};
 use crate::error::ApiError;
-use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::HashMap;
 
 /// Any text, the empty one too.
 const TEXT: &str = "/(?s:.*)/";
@@ -19,20 +19,27 @@ const BREAK: &str = r"/\n{1,2}/?";
 
 /// Most forced calls of a model whose template knows no tools; such a model may repeat itself without end.
 const GENERIC_CALLS_MAX: usize = 8;
-/// Where each argument has a grammar of its own, every `$ref` may copy its tool's schema. Most bytes that this may come to.
+/// Most bytes that the references of tools with tagged arguments may expand to.
 const EXPANDED_BYTES_MAX: usize = 8 << 20;
+/// The limit of a `%json` schema, for arguments in tags.
+const PROPERTIES_MAX: usize = 1500;
 
 /// Refuses tools whose grammar would take too long to build.
 pub(super) fn check_expansion(dialect: &Dialect, tools: &[Tool]) -> Result<(), ApiError> {
-    let texts = tools.iter().map(|tool| tool.parameters.to_string());
-    let expanded = || texts.map(|text| text.matches("\"$ref\"").count() * text.len()).sum::<usize>();
-    if matches!(dialect.syntaxes[0].body, Body::Tags(_)) && expanded() > EXPANDED_BYTES_MAX {
-        return Err(ApiError::invalid(
-            "tools",
-            format!("the tools' references expand to more than {EXPANDED_BYTES_MAX} bytes, which is the limit"),
-        ));
-    }
-    Ok(())
+    let properties = |tool: &Tool| {
+        let declared = tool.parameters["properties"].as_object().map_or(0, serde_json::Map::len);
+        declared.max(tool.parameters["required"].as_array().map_or(0, Vec::len))
+    };
+    let problem = if !matches!(dialect.syntaxes[0].body, Body::Tags(_)) {
+        return Ok(());
+    } else if tools.iter().map(arguments::expanded_bytes).sum::<usize>() > EXPANDED_BYTES_MAX {
+        format!("the tools' references expand to more than {EXPANDED_BYTES_MAX} bytes, which is the limit")
+    } else if tools.iter().map(|tool| properties(tool).pow(2)).sum::<usize>() > PROPERTIES_MAX.pow(2) {
+        format!("too many properties: one tool may have {PROPERTIES_MAX}, and several fewer each")
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::invalid("tools", problem))
 }
 
 pub(super) struct Builder<'a> {
@@ -41,11 +48,25 @@ pub(super) struct Builder<'a> {
     /// The pieces that are special tokens.
     markers: &'a [(&'static str, u32)],
     rules: Vec<String>,
+    /// The rule for each `%json` expression of an argument. Most arguments have one of a few.
+    values: HashMap<String, String>,
+    /// The rule for the calls after their first opening.
+    calls: Option<String>,
+    /// What is left for JSON arguments in any order.
+    budget: arguments::Budget,
 }
 
 impl<'a> Builder<'a> {
     pub fn new(dialect: &'a Dialect, markers: &'a [(&'static str, u32)]) -> Self {
-        Self { dialect, syntax: &dialect.syntaxes[0], markers, rules: Vec::new() }
+        Self {
+            dialect,
+            syntax: &dialect.syntaxes[0],
+            markers,
+            rules: Vec::new(),
+            values: HashMap::new(),
+            calls: None,
+            budget: Default::default(),
+        }
     }
 
     /// `tools` are those that may be called, and `answer` is the expression of the request's constraint. `None` if the answer is free.
@@ -65,12 +86,29 @@ impl<'a> Builder<'a> {
             (_, None) if strict => self.text_then_calls(tools, several)?,
             (_, None) => return None,
         };
-        let reasoning = match thinking {
-            Thinking::Off | Thinking::Harmony { .. } => String::new(),
-            Thinking::Open { close } => format!("{} {BREAK}", self.text_through(close)),
-            Thinking::Optional { open, close } => format!("({} {} {BREAK})?", self.opening(open), self.text_through(close)),
+        let (open, close) = match thinking {
+            Thinking::Off | Thinking::Harmony { .. } => return Some(format!("start: {body}\n{}\n", self.rules.join("\n"))),
+            Thinking::Open { close } => (None, close),
+            Thinking::Optional { open, close } => (Some(self.opening(open)), close),
         };
-        Some(format!("start: {reasoning} ({body})\n{}\n", self.rules.join("\n")))
+        let body = self.rule(&body);
+        let mut reasoned = format!("{} {BREAK} {body}", self.text_through(close));
+        reasoned.extend(self.calls_in_reasoning(tools, several, close).map(|calls| format!(" | {calls}")));
+        let start = open.map_or_else(|| reasoned.clone(), |open| format!("{open} ({reasoned}) | {body}"));
+        Some(format!("start: {start}\n{}\n", self.rules.join("\n")))
+    }
+
+    /// Reasoning that the model leaves open when it begins a call. Without this the model could not end its turn after that call.
+    fn calls_in_reasoning(&mut self, tools: &[Tool], several: bool, close: &str) -> Option<String> {
+        let trigger = self.syntax.trigger().filter(|trigger| !tools.is_empty() && trigger.starts_with(['<', '[']))?;
+        let opening = [self.syntax.open, self.syntax.head].concat();
+        if let Some(token) = self.special(trigger) {
+            let text = self.terminal(&format!("{TEXT} & {} & {}", without(close), without(trigger)));
+            return Some(format!("{text} {token} {}", self.calls(tools, several, 1)));
+        }
+        // As much of the opening as is text, so that reasoning can mention the first tag.
+        let spelled = opening.iter().take_while(|piece| self.special(piece).is_none()).count();
+        Some(format!("{} {}", self.text_through(&opening[..spelled].concat()), self.calls(tools, several, spelled)))
     }
 
     /// Free text, with calls that are constrained from their first marker on. Llama's calls have none.
@@ -98,10 +136,15 @@ impl<'a> Builder<'a> {
 
     /// One call or several, without the first `skipped` pieces.
     fn calls(&mut self, tools: &[Tool], several: bool, skipped: usize) -> String {
-        let Syntax { open, head, tail, separator, close, .. } = self.syntax;
+        let rest = self.calls.clone().unwrap_or_else(|| self.calls_after_opening(tools, several));
+        self.calls = Some(rest.clone());
+        format!("{} {rest}", self.pieces(&[self.syntax.open, self.syntax.head].concat()[skipped..]))
+    }
+
+    fn calls_after_opening(&mut self, tools: &[Tool], several: bool) -> String {
+        let Syntax { head, tail, separator, close, .. } = self.syntax;
         let each: Vec<String> = tools.iter().map(|tool| self.call(tool)).collect();
         let call = self.rule(&format!("({}) {}", each.join(" | "), self.pieces(tail)));
-        let first = self.pieces(&[*open, *head].concat()[skipped..]);
         let mut more = String::new();
         if several {
             let times = if self.dialect.native { "*".into() } else { format!("{{0,{}}}", GENERIC_CALLS_MAX - 1) };
@@ -109,51 +152,19 @@ impl<'a> Builder<'a> {
             let line_ends = if *separator == ["\n"] && close.is_empty() { r#""\n"{0,2}"# } else { "" };
             more = format!("({} {} {call}){times} {line_ends}", self.pieces(separator), self.pieces(head));
         }
-        format!("{first} {call} {more} {}", self.pieces(close))
+        self.rule(&format!("{call} {more} {}", self.pieces(close)))
     }
 
     fn call(&mut self, tool: &Tool) -> String {
         let arguments = match &self.syntax.body {
             Body::Tags(tags) => self.tagged_arguments(tool, tags),
-            _ => self.rule(&schema::expression(&tool.parameters, !tool.strict)),
+            _ => self.json_arguments(tool),
         };
         if let Body::Envelope(key) = self.syntax.body {
             let before = self.pieces(&["{", "\"name\"", ": ", &literal(&tool.name), ", ", key, ": "]);
             return format!("{before} {arguments} \"}}\"");
         }
         format!("{} {} {arguments}", literal(&tool.name), self.pieces(self.syntax.middle))
-    }
-
-    /// The declared arguments in their order, each at most once.
-    fn tagged_arguments(&mut self, tool: &Tool, tags: &Tags) -> String {
-        let required: BTreeSet<&str> =
-            tool.parameters["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-        let declared = tool.parameters["properties"].as_object().into_iter().flatten().map(|(key, _)| key.as_str());
-        let undeclared = required.iter().copied().filter(|key| tool.parameters["properties"].get(key).is_none());
-        let mut arguments = String::new();
-        for key in declared.chain(undeclared) {
-            let opening = self.pieces(&[&[tags.key_open, key], tags.key_close, &[tags.padding]].concat());
-            let value = self.tagged_value(tool, key, tags);
-            arguments += &format!("({opening} {value} \"\\n\"){} ", if required.contains(key) { "" } else { "?" });
-        }
-        arguments
-    }
-
-    /// A value with its closing tag.
-    fn tagged_value(&mut self, tool: &Tool, key: &str, tags: &Tags) -> String {
-        let close = self.pieces(&[tags.padding, tags.value_close]);
-        let text = match parameters::form(&tool.parameters, key) {
-            Form::Json => return format!("{} {close}", self.rule(&schema::expression(&property(tool, key), !tool.strict))),
-            Form::Choice(choices) => choices.into_iter().map(literal).collect::<Vec<_>>().join(" | "),
-            Form::Text(min, max) => {
-                let max = max.map_or_else(String::new, |max| max.to_string());
-                format!("/(?s:.{{{min},{max}}})/ & {}", without(tags.value_close))
-            }
-        };
-        match self.special(tags.value_close) {
-            Some(token) => format!("{} {token}", self.terminal(&format!("({text}) {}", literal(tags.padding)))),
-            None => self.terminal(&format!("({text}) {close}")),
-        }
     }
 
     /// Any text up to the first `marker`, and the marker.
@@ -207,32 +218,4 @@ impl<'a> Builder<'a> {
 /// Everything that does not contain `marker`.
 fn without(marker: &str) -> String {
     format!("~/(?s:.*){}(?s:.*)/", escaped(marker))
-}
-
-/// One argument's schema, standing alone: if it has references, the tool's schema goes with it.
-fn property(tool: &Tool, key: &str) -> Value {
-    let mut schema = tool.parameters["properties"].get(key).cloned().unwrap_or(true.into());
-    if schema.is_object() && rebase_references(&mut schema) {
-        let mut root = tool.parameters.clone();
-        rebase_references(&mut root);
-        schema["$defs"] = serde_json::json!({"tool": root});
-    }
-    schema
-}
-
-/// Points local references into `$defs/tool`; false if there are none.
-fn rebase_references(value: &mut Value) -> bool {
-    let mut found = false;
-    if let Some(Value::String(target)) = value.get_mut("$ref")
-        && let Some(path) = target.strip_prefix('#')
-    {
-        *target = format!("#/$defs/tool{path}");
-        found = true;
-    }
-    match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| found |= rebase_references(item)),
-        Value::Object(fields) => fields.values_mut().for_each(|field| found |= rebase_references(field)),
-        _ => {}
-    }
-    found
 }

@@ -4,12 +4,14 @@
 //! channel and, for a call, a recipient, in either order. `analysis` is reasoning; `final` and `commentary` without a recipient are content.
 
 use super::calls::{Calls, Expected};
-use super::parser::{Delta, emit};
-use super::scan::{Cursor, JsonEnd, Miss, before};
+use super::json::JsonObject;
+use super::parser::{Delta, Ending, emit};
+use super::scan::{Cursor, Miss, before};
 use super::tools::is_name_char;
 
-/// What ends a message's text. `<|start|>` belongs to the next one.
-const ENDS: [&str; 4] = ["<|end|>", "<|call|>", "<|return|>", "<|start|>"];
+const CHANNEL: &str = "<|channel|>";
+/// What ends a message's text. The last two belong to the next header: models leave out the end of their reasoning.
+const ENDS: [&str; 5] = ["<|end|>", "<|call|>", "<|return|>", "<|start|>", CHANNEL];
 
 #[derive(Clone, Debug)]
 pub(super) struct Harmony {
@@ -20,7 +22,7 @@ pub(super) struct Harmony {
     /// The present message has had text.
     begun: bool,
     /// In a call's arguments, whose strings may spell out any marker.
-    json: Option<JsonEnd>,
+    json: Option<JsonObject>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,32 +40,52 @@ impl Harmony {
     /// As `Parser::step`.
     pub fn step(&mut self, text: &str, ended: bool, calls: &mut Calls, out: &mut Vec<Delta>) -> Option<usize> {
         let Some(kind) = self.message else { return self.open(text, ended, calls, out) };
-        if let Some((json, done)) = self.json.as_mut().map(|end| end.scan(text)) {
-            calls.arguments(json, out);
-            self.json.take_if(|_| done);
-            return Some(json.len());
+        if let Some(object) = &mut self.json {
+            let mut json = String::new();
+            let taken = object.step(text, ended, &ENDS, &mut json);
+            calls.arguments(json, object.ended(), out);
+            self.json.take_if(|object| object.ended().is_some());
+            return taken;
+        }
+        if kind == Kind::Call {
+            // Text after the arguments is content, except for a brace too many.
+            let rest = text.trim_start_matches(|c: char| c.is_whitespace() || c == '}');
+            if !rest.is_empty() {
+                self.message = Some(Kind::Content);
+            }
+            return Some(text.len() - rest.len());
         }
         // So may structured output, which is the last message.
         let ends: &[&str] = if kind == Kind::Content && calls.expected == Expected::Structured { &[] } else { &ENDS };
         let (body, end) = before(text, ends, ended);
         if !body.is_empty() {
             let gap = if !self.begun && self.last == Some(kind) { "\n" } else { "" };
-            match kind {
-                Kind::Reasoning => emit(out, Delta::Reasoning([gap, body].concat())),
-                Kind::Content => emit(out, Delta::Content([gap, body].concat())),
-                Kind::Call => calls.arguments(body, out),
-            }
+            emit(out, if kind == Kind::Reasoning { Delta::Reasoning } else { Delta::Content }([gap, body].concat()));
             (self.begun, self.last) = (true, Some(kind));
         }
         if end.is_some() {
             (self.message, self.begun) = (None, false);
         }
-        Some(body.len() + end.map_or(0, str::len)).filter(|&taken| taken > 0)
+        let taken = body.len() + end.filter(|end| *end != CHANNEL).map_or(0, str::len);
+        (taken > 0 || end.is_some()).then_some(taken)
+    }
+
+    /// Ends the arguments of an open call.
+    pub fn finish(&mut self, ending: Ending, calls: &mut Calls, out: &mut Vec<Delta>) {
+        let (Some(mut object), mut json) = (self.json.take(), String::new()) else { return };
+        if ending == Ending::ByModel {
+            object.close(&mut json)
+        } else {
+            object.cut_off(&mut json)
+        }
+        calls.arguments(json, object.ended(), out);
     }
 
     fn open(&mut self, text: &str, ended: bool, calls: &mut Calls, out: &mut Vec<Delta>) -> Option<usize> {
         let mut cursor = Cursor::new(text, false);
         let header = match cursor.attempt(header) {
+            // A marker that begins no header is dropped, or it would end the message again.
+            Ok(None) if text.starts_with(CHANNEL) => return Some(CHANNEL.len()),
             Ok(header) => header.unwrap_or_default(),
             // A header that is cut off is markup, not content.
             Err(_) if ended && text.contains("<|") => return Some(text.len()),
@@ -72,11 +94,11 @@ impl Harmony {
         };
         let after =
             |marker: &str| header.split_once(marker).and_then(|(_, rest)| rest.trim_start().split(|c| !is_name_char(c)).next());
-        let tool = after("to=functions.").and_then(|name| calls.tool(name));
-        self.message = Some(match (tool, after("<|channel|>")) {
+        let tool = after("to=functions.").filter(|name| calls.takes(name));
+        self.message = Some(match (tool, after(CHANNEL)) {
             (Some(tool), _) => {
                 calls.begin(tool, out);
-                self.json = Some(JsonEnd::default());
+                self.json = Some(JsonObject::default());
                 Kind::Call
             }
             (None, Some("analysis")) => Kind::Reasoning,

@@ -2,6 +2,7 @@
 //!
 //! There a string is written without quotes, so only the tool's schema tells the string `1` from the number.
 
+use super::json::{json_literal, repaired};
 use serde_json::Value;
 
 /// References and alternatives that are followed to find the types of one argument.
@@ -72,18 +73,20 @@ impl Types {
 
     /// The value that a text stands for. What fits none of the types is passed on as a string, for the client to refuse.
     pub fn read(&self, text: &str) -> String {
-        let json = match text.trim() {
-            "True" => "true",
-            "False" => "false",
-            "None" => "null",
-            json => json,
-        };
-        let fits = match serde_json::from_str::<serde::de::IgnoredAny>(json) {
-            Err(_) => false,
-            Ok(_) if json == "null" => self.null || !self.string,
-            Ok(_) => self.other || json.starts_with('"'),
+        let json = json_literal(text.trim());
+        let fits = match serde_json::from_str::<Value>(json) {
+            Err(_) => return self.read_repaired(json).unwrap_or_else(|| Value::from(text).to_string()),
+            Ok(Value::Null) => self.null || !self.string,
+            Ok(value) => self.other || value.is_string(),
         };
         if fits { json.to_owned() } else { Value::from(text).to_string() }
+    }
+
+    /// An array or object with the slips that [`repaired`] knows, where the schema takes no string.
+    fn read_repaired(&self, text: &str) -> Option<String> {
+        let wrapped = (!self.string && text.starts_with(['[', '{'])).then(|| repaired(&format!("{{v:{text}}}")))??;
+        let value = wrapped.strip_prefix("{\"v\":")?.strip_suffix('}')?;
+        serde_json::from_str::<Value>(value).is_ok().then(|| value.to_owned())
     }
 }
 

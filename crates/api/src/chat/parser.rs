@@ -8,6 +8,7 @@ use super::calls::{Calls, Expected};
 use super::format::Thinking;
 use super::harmony::Harmony;
 use super::scan::{Cursor, Trimmer, before};
+use std::sync::Arc;
 
 /// A piece of an answer. Calls are numbered from 0, and each is whole before the next begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,7 +19,7 @@ pub enum Delta {
         index: usize,
         name: String,
     },
-    /// The next part of a call's arguments, which add up to a JSON object unless the answer is cut off or the model errs.
+    /// The next part of a call's arguments, which add up to a JSON object unless [`Parser::has_broken_call`].
     Arguments {
         index: usize,
         json: String,
@@ -36,6 +37,14 @@ pub(super) fn emit(out: &mut Vec<Delta>, delta: Delta) {
     }
 }
 
+/// Why the text ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// The model has said all it meant to, so what it left open can be closed.
+    ByModel,
+    CutOff,
+}
+
 /// The parser of one answer.
 #[derive(Clone, Debug)]
 pub struct Parser {
@@ -43,31 +52,46 @@ pub struct Parser {
     pending: String,
     stage: Stage,
     calls: Calls,
+    thinking: Thinking,
 }
 
 #[derive(Clone, Debug)]
 enum Stage {
     BeforeReasoning { open: &'static str, close: &'static str },
-    Reasoning { close: &'static str, trimmer: Trimmer },
+    Reasoning(Reasoning),
     AfterReasoning,
     Answer,
     Harmony(Harmony),
 }
 
+#[derive(Clone, Debug)]
+struct Reasoning {
+    close: &'static str,
+    trimmer: Trimmer,
+    /// The text from a call's header on. It was a draft if the reasoning is closed after it, and the answer if the model stops first.
+    held: Option<String>,
+}
+
+impl Stage {
+    fn reasoning(close: &'static str) -> Self {
+        Self::Reasoning(Reasoning { close, trimmer: Trimmer::default(), held: None })
+    }
+}
+
 impl Parser {
     /// Everything is content.
     pub fn plain() -> Self {
-        Self::new(Calls::new(&[], [].into(), 0, Expected::TextAndCalls), Thinking::Off)
+        Self::new(Calls::new(&[], Arc::default(), 0, Expected::TextAndCalls), Thinking::Off)
     }
 
     pub(super) fn new(calls: Calls, thinking: Thinking) -> Self {
         let stage = match thinking {
             Thinking::Off => Stage::Answer,
             Thinking::Optional { open, close } => Stage::BeforeReasoning { open, close },
-            Thinking::Open { close } => Stage::Reasoning { close, trimmer: Trimmer::default() },
+            Thinking::Open { close } => Stage::reasoning(close),
             Thinking::Harmony { in_message } => Stage::Harmony(Harmony::new(in_message)),
         };
-        Self { pending: String::new(), stage, calls }
+        Self { pending: String::new(), stage, calls, thinking }
     }
 
     /// Takes the next text and gives what is now certain.
@@ -78,9 +102,55 @@ impl Parser {
 
     /// Ends the answer and gives what was held back.
     pub fn finish(&mut self) -> Vec<Delta> {
+        self.end(Ending::ByModel)
+    }
+
+    pub(crate) fn end(&mut self, ending: Ending) -> Vec<Delta> {
         let mut out = self.run(true);
-        self.calls.finish(&mut out);
+        match &mut self.stage {
+            Stage::Harmony(harmony) => harmony.finish(ending, &mut self.calls, &mut out),
+            Stage::Reasoning(Reasoning { held: Some(held), trimmer, .. }) => {
+                let mut answer = Self::new(self.calls.clone(), Thinking::Off);
+                let mut deltas = answer.push(held);
+                deltas.extend(answer.finish());
+                if ending == Ending::ByModel && deltas.iter().any(|delta| matches!(delta, Delta::ToolCall { .. })) {
+                    self.calls = answer.calls;
+                    out.extend(deltas);
+                } else {
+                    emit(&mut out, Delta::Reasoning(trimmer.pass(held, true)));
+                }
+                self.stage = Stage::Answer;
+            }
+            _ => self.calls.finish(ending, &mut out),
+        }
         out
+    }
+
+    /// Whether a call was given out whose arguments are not valid JSON. Such an answer must not be reported as complete.
+    pub fn has_broken_call(&self) -> bool {
+        self.calls.broken
+    }
+
+    /// The markers that open and close this answer's reasoning; the first is empty if the prompt has opened it. `None` if it has none.
+    pub(crate) fn reasoning_markers(&self) -> Option<(&'static str, &'static str)> {
+        match self.thinking {
+            Thinking::Off | Thinking::Harmony { in_message: true } => None,
+            Thinking::Optional { open, close } => Some((open, close)),
+            Thinking::Open { close } => Some(("", close)),
+            Thinking::Harmony { in_message: false } => Some(("<|channel|>analysis<|message|>", "<|end|>")),
+        }
+    }
+
+    /// Whether the answer is a series of harmony messages, any of which may be reasoning.
+    pub(crate) fn has_channels(&self) -> bool {
+        matches!(self.thinking, Thinking::Harmony { .. })
+    }
+
+    /// Whether `text` holds a tag that ends reasoning or a call, which the content would never show.
+    pub(crate) fn is_markup(&self, text: &str) -> bool {
+        let close = self.reasoning_markers().map(|(_, close)| close);
+        let calls = self.calls.markers.iter().copied().filter(|marker| *marker != "```" && self.calls.triggers().next().is_some());
+        calls.chain(close).any(|marker| text.contains(marker))
     }
 
     fn run(&mut self, ended: bool) -> Vec<Delta> {
@@ -103,16 +173,15 @@ impl Parser {
             Stage::BeforeReasoning { open, close } => {
                 let mut cursor = Cursor::new(text, ended);
                 let opened = cursor.accept(&[open]).ok()?;
-                self.stage = if opened { Stage::Reasoning { close, trimmer: Trimmer::default() } } else { Stage::Answer };
+                self.stage = if opened { Stage::reasoning(close) } else { Stage::Answer };
                 Some(cursor.taken)
             }
-            Stage::Reasoning { close, trimmer } => {
-                let (reasoning, marker) = before(text, &[close], ended);
-                emit(out, Delta::Reasoning(trimmer.pass(reasoning, true)));
-                if marker.is_some() {
+            Stage::Reasoning(reasoning) => {
+                let (taken, closed) = reasoning.step(text, ended, &self.calls, out)?;
+                if closed {
                     self.stage = Stage::AfterReasoning;
                 }
-                Some(reasoning.len() + marker.map_or(0, str::len)).filter(|&taken| taken > 0)
+                Some(taken)
             }
             Stage::AfterReasoning => {
                 let answer = text.trim_start_matches(['\n', '\r']);
@@ -122,6 +191,29 @@ impl Parser {
                 Some(text.len() - answer.len())
             }
         }
+    }
+}
+
+impl Reasoning {
+    /// As `Parser::step`, and whether the reasoning is closed.
+    fn step(&mut self, text: &str, ended: bool, calls: &Calls, out: &mut Vec<Delta>) -> Option<(usize, bool)> {
+        if text.starts_with(self.close) {
+            emit(out, Delta::Reasoning(self.trimmer.pass(&self.held.take().unwrap_or_default(), true)));
+            return Some((self.close.len(), true));
+        }
+        let markers: Vec<&str> = [self.close].into_iter().chain(calls.triggers().filter(|_| self.held.is_none())).collect();
+        let (mut plain, marker) = before(text, &markers, ended);
+        if plain.is_empty() {
+            if calls.sees_call(marker.and(Some(text))?, ended).ok()? {
+                self.held = Some(String::new());
+            }
+            plain = &text[..text.ceil_char_boundary(1)];
+        }
+        match &mut self.held {
+            Some(held) => held.push_str(plain),
+            None => emit(out, Delta::Reasoning(self.trimmer.pass(plain, true))),
+        }
+        Some((plain.len(), false))
     }
 }
 

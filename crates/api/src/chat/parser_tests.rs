@@ -1,10 +1,11 @@
 //! Tests of the parsers on text as each model family writes it.
 
+use super::super::format::Syntax;
 use super::super::format::ToolFormat::{self, *};
 use super::super::{ToolChoice, tools};
 use super::*;
 use proptest::prelude::*;
-use serde_json::json;
+use serde_json::{Value, json};
 
 const THINK: Thinking = Thinking::Optional { open: "<think>", close: "</think>" };
 
@@ -40,7 +41,7 @@ fn parse<'a>(mut parser: Parser, pieces: impl IntoIterator<Item = &'a str>) -> S
             json
         }
     });
-    shown.collect::<Vec<_>>().join(" ")
+    shown.chain(parser.has_broken_call().then(|| "BROKEN".into())).collect::<Vec<_>>().join(" ")
 }
 
 fn characters(text: &str) -> impl Iterator<Item = &str> {
@@ -60,8 +61,8 @@ const SAMPLES: &[(ToolFormat, &str, &str)] = &[
     ),
     (Hermes, r#"<tool_call>{"arguments": {"n": 1}, "name": "f"}</tool_call> Done"#, r#"f {"n":1} C(Done)"#),
     (Hermes, r#"<tool_call>{"name": "f", "arguments": "{\"n\": 1}"}</tool_"#, r#"f {"n": 1}"#),
-    (Hermes, r#"<tool_call>{"name": "f", "arguments": {"s": "cu"#, r#"f {"s": "cu"#),
-    (Hermes, r#"Use <tool_call> or <tool_call>{"name": "h"}"#, r#"C(Use <tool_call> or <tool_call>{"name": "h"})"#),
+    (Hermes, r#"<tool_call>{"name": "f", "arguments": {"s": "cu"#, r#"f {"s": "cu BROKEN"#),
+    (Hermes, r#"Use <tool_call> or <tool_call>{"name": "a b"}"#, r#"C(Use <tool_call> or <tool_call>{"name": "a b"})"#),
     (Hermes, r#"<tool_call>{"id": 1}</tool_call>"#, r#"C(<tool_call>{"id": 1}</tool_call>)"#),
     (
         Qwen3Coder,
@@ -118,6 +119,44 @@ const SAMPLES: &[(ToolFormat, &str, &str)] = &[
     ),
     (ToolFormat::Harmony, " to=functions.g<|channel|>commentary json<|message|>{}<|call|>", "g {}"),
     (ToolFormat::Harmony, "to be plain", "C(to be plain)"),
+    // A call inside reasoning counts if the reasoning is never closed.
+    (
+        Hermes,
+        "<think>a\n<tool_call>{\"name\": \"g\", \"arguments\": {}}</tool_call></think>b",
+        "R(a\n<tool_call>{\"name\": \"g\", \"arguments\": {}}</tool_call>) C(b)",
+    ),
+    (Hermes, r#"<think>a <tool_call>{"x": 1}"#, r#"R(a <tool_call>{"x": 1})"#),
+    (ToolFormat::Harmony, "<|channel|>analysis<|message|>a<|channel|>commentary to=functions.g<|message|>", "R(a) g {}"),
+    // Closing tags that are left out.
+    (
+        Qwen3Coder,
+        "<function=f>\n<parameter=s>\na\n<parameter=n>\n5\n</function>\n</tool_call>\nDone",
+        r#"f {"s": "a", "n": 5} C(Done)"#,
+    ),
+    (Qwen3Coder, "<function=f><parameter=s>a<parameter=n>5</function><function=g></function>", r#"f {"s": "a", "n": 5} g {}"#),
+    (Qwen3Coder, "<function=f>\n<parameter=s>\n<parameter=x>\n[1]\n</tool_call>", r#"f {"s": "", "x": [1]}"#),
+    (Qwen3Coder, "<function=f>\n<parameter=n\n5\n</parameter>\n<parameter=s>\na\n", r#"f {"n": 5, "s": "a"}"#),
+    (Qwen3Coder, "<function=f>\n<parameter=n>\n5\n</parameter>\n<parameter=s>", r#"f {"n": 5, "s": " BROKEN"#),
+    (Glm45, "<tool_call>f<arg_key>s<arg_value>a<arg_key>n</arg_key><arg_value>5</tool_call>", r#"f {"s": "a", "n": 5}"#),
+    // Tags that belong to a value.
+    (
+        Qwen3Coder,
+        "<function=f>\n<parameter=s>\n<a>\n</function>\n</parameter> or <parameter=x>\n</parameter>\n<parameter=n>\n[1,]\n</parameter>",
+        r#"f {"s": "<a>\n</function>\n</parameter> or <parameter=x>", "n": [1]}"#,
+    ),
+    // Arguments outside their object.
+    (Hermes, r#"<tool_call>{"name": "f", "arguments": {"n": 1}, "id": "7", "s": "a"}</tool_call>"#, r#"f {"n": 1, "s": "a"}"#),
+    (Hermes, r#"<tool_call>{"name": "f", "n": 1, "id": 2}</tool_call>"#, r#"f {"n":1,"id":2}"#),
+    (Hermes, r#"<tool_call>{"parameters": {"n": 1}, "name": "f", "s": "a"}"#, r#"f {"n":1,"s":"a"}"#),
+    (Hermes, r#"<tool_call>{'type': 'function', 'function': {'name': 'f', 'arguments': {'n': 1}}</tool_call>"#, r#"f {"n":1}"#),
+    (ToolFormat::Harmony, " to=functions.f<|message|>{\"n\": 1}}\n<|call|>", r#"f {"n": 1}"#),
+    // What cannot be repaired spoils no other call.
+    (
+        Hermes,
+        r#"<tool_call>{"name": "f", "arguments": {"s": "a "b" c"}}</tool_call><tool_call>{"name": "g"}"#,
+        r#"f {"s": "a "b" c"}} g {} BROKEN"#,
+    ),
+    (Hermes, r#"<tool_call>{"n": 1 2}</tool_call>"#, r#"C(<tool_call>{"n": 1 2}</tool_call>)"#),
 ];
 
 #[test]
@@ -125,6 +164,73 @@ fn each_format_is_parsed_whole_and_by_character() {
     for &(format, text, want) in SAMPLES {
         assert_eq!(parse(parser(format, 9), [text]), want, "{text}");
         assert_eq!(parse(parser(format, 9), characters(text)), want, "{text}");
+    }
+}
+
+const FORMATS: [ToolFormat; 10] =
+    [Hermes, Qwen3Coder, Llama3Json, Mistral, DeepSeekV3, DeepSeekV31, Glm45, ToolFormat::Harmony, Phi4Mini, KimiK2];
+
+/// The result for a text, which must be the same when it comes by character.
+fn parsed(format: ToolFormat, text: &str) -> String {
+    let whole = parse(parser(format, 9), [text]);
+    assert_eq!(parse(parser(format, 9), characters(text)), whole, "{text}");
+    whole
+}
+
+fn written(syntax: &Syntax, name: &str, arguments: Value) -> String {
+    syntax.write(&[(name, arguments.as_object().unwrap().clone())])
+}
+
+#[test]
+fn every_syntax_reports_undeclared_tools_any_order_and_calls_in_open_reasoning() {
+    for (format, syntax) in FORMATS.into_iter().flat_map(|format| format.syntaxes("").iter().map(move |syntax| (format, syntax))) {
+        for name in ["f", "Other"] {
+            let (call, want) = (written(syntax, name, json!({"x": [1], "n": 2, "s": "a"})), r#"{"x": [1], "n": 2, "s": "a"}"#);
+            assert_eq!(parsed(format, &call), format!("{name} {want}"));
+            let open = if format == ToolFormat::Harmony { "<|channel|>analysis<|message|>hm" } else { "<think>hm\n" };
+            if syntax.is_marked() {
+                assert_eq!(parsed(format, &format!("{open}{call}")), format!("R(hm) {name} {want}"));
+            }
+        }
+    }
+}
+
+#[test]
+fn slips_in_json_are_repaired_or_reported_in_every_syntax() {
+    let deep = format!("{{\"n\": {}{}}}", "[".repeat(200), "]".repeat(200));
+    let cases = [
+        ("{'s': 'a\"b\\'', n: True, 'o': None,}", Some(r#"{"s": "a\"b'", "n": true, "o": null}"#)),
+        ("{\"s\": \"a\n\\d\\u12\" \"x\": [1, 2,]}", Some(r#"{"s": "a\n\\d\\u12", "x": [1, 2]}"#)),
+        (r#"{"s": "\ud83d\ude00\ud83d \u00e9"}"#, Some(r#"{"s": "\ud83d\ude00\ufffd \u00e9"}"#)),
+        (r#"{}, "n": 1}"#, Some(r#"{ "n": 1}"#)),
+        (r#"{"s": "a "b" c"}"#, None),
+        (r#"{"s": "a, "n": 1}"#, None),
+        (r#"{"n": 1e999}"#, None),
+        (r#"{"n": 1 < 2, "s": "a"}"#, None),
+        (r#"{"n": }"#, None),
+        (&deep, None),
+    ];
+    for format in FORMATS.into_iter().filter(|format| ![Qwen3Coder, Glm45].contains(format)) {
+        let call = written(&format.syntaxes("")[0], "f", json!({}));
+        for (arguments, want) in cases {
+            let got = parsed(format, &call.replace("{}", arguments));
+            assert!(want.map_or(got.ends_with("BROKEN"), |want| got == format!("f {want}")), "{format}: {got}");
+        }
+        let unclosed = format!("{}{{\"x\": {{\"n\": [1", call.split_once("{}").unwrap().0);
+        assert_eq!(parsed(format, &unclosed), r#"f {"x": {"n": [1]}}"#);
+    }
+}
+
+#[test]
+fn a_call_that_is_cut_off_is_never_completed() {
+    for format in FORMATS {
+        let call = written(&format.syntaxes("")[0], "f", json!({"n": 12, "s": "ab"}));
+        for text in [call[..call.find("12").unwrap() + 1].to_owned(), call[..call.rfind("ab").unwrap() + 1].to_owned()] {
+            let mut parser = parser(format, 9);
+            parser.push(&text);
+            parser.end(Ending::CutOff);
+            assert!(parser.has_broken_call(), "{text}");
+        }
     }
 }
 
@@ -183,9 +289,21 @@ proptest! {
         });
         let whole = parse(parser(sample.0, 9), [text.as_str()]);
         prop_assert_eq!(parse(parser(sample.0, 9), pieces), whole.clone());
+        let mut parser = parser(sample.0, 9);
+        let deltas = [parser.push(&text), parser.finish()].concat();
         // Nothing is lost: without a call or reasoning, the content is the text.
-        if sample.0 != ToolFormat::Harmony && !text.contains("<think>") && parser(sample.0, 9).push(&text).iter().all(|d| matches!(d, Delta::Content(_))) {
+        if sample.0 != ToolFormat::Harmony && !text.contains("<think>") && deltas.iter().all(|d| matches!(d, Delta::Content(_))) {
             prop_assert_eq!(whole, format!("C({text})"));
         }
+        let mut calls: Vec<String> = Vec::new();
+        for delta in deltas {
+            match delta {
+                Delta::ToolCall { .. } => calls.push(String::new()),
+                Delta::Arguments { index, json } => calls[index] += &json,
+                _ => {}
+            }
+        }
+        let valid = calls.iter().all(|json| serde_json::from_str::<Value>(json).is_ok_and(|value| value.is_object()));
+        prop_assert!(valid || parser.has_broken_call(), "{:?} of {:?}", calls, text);
     }
 }

@@ -49,6 +49,32 @@ impl<'a> Cursor<'a> {
         self.accept(&[piece])
     }
 
+    /// Whether the text goes on with exactly `piece`, without whitespace before it.
+    pub fn starts_with(self, piece: &str) -> Result<bool, Miss> {
+        match self.rest.starts_with(piece) {
+            false if !self.last && piece.starts_with(self.rest) => Err(Miss::More),
+            found => Ok(found),
+        }
+    }
+
+    /// Takes `piece` if the text [starts with](Self::starts_with) it, and says whether it does.
+    pub fn accept_here(&mut self, piece: &str) -> Result<bool, Miss> {
+        let found = self.starts_with(piece)?;
+        self.take(if found { piece.len() } else { 0 });
+        Ok(found)
+    }
+
+    /// Whether nothing follows.
+    pub fn is_at_end(self) -> Result<bool, Miss> {
+        if self.rest.is_empty() && !self.last { Err(Miss::More) } else { Ok(self.rest.is_empty()) }
+    }
+
+    /// Whether only whitespace follows.
+    pub fn is_blank(mut self) -> Result<bool, Miss> {
+        self.skip_space();
+        self.is_at_end()
+    }
+
     /// Moves on only if `read` succeeds.
     pub fn attempt<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T, Miss>) -> Result<Option<T>, Miss> {
         let mut copy = *self;
@@ -108,34 +134,6 @@ pub(super) fn before<'a, 'm>(text: &'a str, markers: &[&'m str], ended: bool) ->
         }
     }
     (text, None)
-}
-
-/// Finds the end of a JSON object without checking it.
-#[derive(Clone, Debug, Default)]
-pub(super) struct JsonEnd {
-    depth: usize,
-    in_string: bool,
-    escaped: bool,
-}
-
-impl JsonEnd {
-    /// The part of `text` that belongs to the object, and whether it ends there. An object that lacks a brace ends where a closing tag or
-    /// code fence begins.
-    pub fn scan<'a>(&mut self, text: &'a str) -> (&'a str, bool) {
-        for (at, byte) in text.bytes().enumerate() {
-            match byte {
-                _ if self.escaped => self.escaped = false,
-                b'"' => self.in_string = !self.in_string,
-                _ if self.in_string => self.escaped = byte == b'\\',
-                b'{' | b'[' => self.depth += 1,
-                b'}' | b']' if self.depth <= 1 => return (&text[..=at], true),
-                b'}' | b']' => self.depth -= 1,
-                b'<' | b'`' => return (&text[..at], true),
-                _ => {}
-            }
-        }
-        (text, false)
-    }
 }
 
 /// Holds whitespace back until it is known not to end the text.

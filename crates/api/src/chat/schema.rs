@@ -38,6 +38,9 @@ pub(super) fn expression(schema: &Value, lenient: bool) -> String {
                 !(key == "propertyNames" && *rule == json!({"type": "string"}) || key == "uniqueItems" && *rule == false)
             });
         }
+        if lenient {
+            drop_unsupported_patterns(node);
+        }
         if matches!(node["format"].as_str(), Some("date" | "date-time")) && node.get("pattern").is_none() {
             node["pattern"] = REAL_DATE.into();
         }
@@ -49,6 +52,34 @@ pub(super) fn expression(schema: &Value, lenient: bool) -> String {
         "whitespace_flexible": false, "item_separator": ", ?", "key_separator": ": ?", "lenient": lenient, "coerce_one_of": lenient,
     });
     format!("%json {schema}")
+}
+
+/// llguidance's `lenient` does not cover regular expressions that its engine cannot match.
+fn drop_unsupported_patterns(node: &mut Value) {
+    let Some(fields) = node.as_object_mut() else { return };
+    if fields.get("pattern").and_then(Value::as_str).is_some_and(needs_backtracking) {
+        fields.shift_remove("pattern");
+    }
+    let keys = fields.get("patternProperties").and_then(Value::as_object);
+    if keys.is_some_and(|keys| keys.keys().any(|pattern| needs_backtracking(pattern))) {
+        fields.shift_remove("patternProperties");
+        fields.insert("additionalProperties".into(), true.into());
+    }
+}
+
+/// Whether a pattern has look-around, a word boundary, an atomic group or a backreference.
+fn needs_backtracking(pattern: &str) -> bool {
+    let mut rest = pattern;
+    while let Some(at) = rest.find(['\\', '(']) {
+        let (escape, after) = (rest[at..].starts_with('\\'), &rest[at + 1..]);
+        let group = ["?=", "?!", "?<=", "?<!", "?>", "?P="].iter().any(|opening| after.starts_with(opening));
+        let reference = after.starts_with(|c| matches!(c, '0'..='9' | 'k' | 'b' | 'B' | 'Z'));
+        if escape && reference || !escape && group {
+            return true;
+        }
+        rest = &after[if escape { after.ceil_char_boundary(1) } else { 0 }..];
+    }
+    false
 }
 
 /// Whether an object schema names its properties and is silent about others. It then gets no others: that is still valid for the schema,

@@ -12,6 +12,20 @@ const TOOLS_BYTES_MAX: usize = 1 << 20;
 /// Longest function name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
+/// An adapter sets this flag on a tool that the prompt's list leaves out, because a message defines it. Adding it to the list would
+/// change the beginning of the prompt, and so lose the cached prefix.
+pub(crate) const UNLISTED: &str = "x-unlisted";
+/// An adapter sets this flag on a tool that the model knows of and may not call.
+pub(crate) const BARRED: &str = "x-barred";
+
+/// The tools of a request, as its parser and grammar see them.
+#[derive(Debug, Default)]
+pub(super) struct Tools {
+    pub callable: Vec<Tool>,
+    /// Names whose calls stay content.
+    pub barred: Vec<String>,
+}
+
 /// A function that the model may call.
 #[derive(Debug)]
 pub(super) struct Tool {
@@ -25,17 +39,37 @@ pub(super) fn is_name_char(c: char) -> bool {
     c.is_alphanumeric() || matches!(c, '_' | '-' | '.' | '/')
 }
 
+pub(crate) fn is_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_name_char)
+}
+
+/// The tools of the prompt's list, without the adapters' flags; `None` if no tool has one.
+pub(super) fn listed(tools: &[Value]) -> Option<Vec<Value>> {
+    let flagged = tools.iter().any(|tool| tool[UNLISTED] == true || tool[BARRED] == true);
+    // Without any list, a template would not explain how to call a tool.
+    let none_listed = tools.iter().all(|tool| tool[UNLISTED] == true);
+    let shown = tools.iter().filter(|tool| tool[if none_listed { BARRED } else { UNLISTED }] != true);
+    let plain = |tool: &Value| {
+        let fields = tool.as_object().into_iter().flatten().filter(|(key, _)| *key != UNLISTED && *key != BARRED);
+        Value::Object(fields.map(|(key, value)| (key.clone(), value.clone())).collect())
+    };
+    flagged.then(|| shown.map(plain).collect())
+}
+
 /// Checks all tools and gives those that `choice` lets the model call.
-pub(super) fn callable(tools: &[Value], choice: &ToolChoice) -> Result<Vec<Tool>, ApiError> {
-    let mut tools = checked(tools).map_err(|message| ApiError::invalid("tools", message))?;
-    match choice {
-        ToolChoice::Auto => return Ok(tools),
-        ToolChoice::None => return Ok(Vec::new()),
-        ToolChoice::Required => {}
-        ToolChoice::Named(name) => tools.retain(|tool| tool.name == *name),
+pub(super) fn callable(given: &[Value], choice: &ToolChoice) -> Result<Tools, ApiError> {
+    let mut tools = Tools::default();
+    for (tool, given) in checked(given).map_err(|message| ApiError::invalid("tools", message))?.into_iter().zip(given) {
+        match choice {
+            _ if given[BARRED] == true => tools.barred.push(tool.name),
+            ToolChoice::None => {}
+            ToolChoice::Named(name) if tool.name != *name => {}
+            _ => tools.callable.push(tool),
+        }
     }
     match choice {
-        _ if !tools.is_empty() => Ok(tools),
+        _ if !tools.callable.is_empty() => Ok(tools),
+        ToolChoice::Auto | ToolChoice::None => Ok(tools),
         ToolChoice::Named(name) => {
             Err(ApiError::invalid("tool_choice", format!("tool_choice names `{name:.128}`, which is not in tools")))
         }
@@ -67,8 +101,7 @@ fn read(tool: &Value) -> Result<Tool, String> {
         return Err("type must be \"function\"; other kinds of tools are not supported".into());
     }
     let function = &tool["function"];
-    let name =
-        function["name"].as_str().filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_name_char));
+    let name = function["name"].as_str().filter(|name| is_name(name));
     let name = name.ok_or_else(|| format!("function.name must be 1 to {NAME_BYTES_MAX} letters, digits, `_`, `-`, `.` or `/`"))?;
     if !matches!(function["description"], Value::Null | Value::String(_)) {
         return Err("function.description must be a string".into());

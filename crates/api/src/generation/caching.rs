@@ -16,6 +16,10 @@ use crate::fields::Fields;
 /// Breakpoints that count; of more, the last ones. Each costs a rendering of the template.
 const BREAKPOINTS_MAX: usize = 4;
 const SHORT_S: u32 = 5 * 60;
+/// OpenAI's default lifetime.
+const OPENAI_S: u32 = 30 * 60;
+/// Stands for the lifetime in `prompt_cache_options` until [`read`] replaces it.
+const INHERITED: u32 = 0;
 
 /// The prefix of a chat that ends with a marked tool, message or part.
 pub(super) struct Breakpoint {
@@ -33,7 +37,11 @@ pub(super) fn take_breakpoints(chat: &mut Chat) -> Result<Vec<Breakpoint>, ApiEr
         let anthropic = remove("cache_control").as_ref().map(lifetime).transpose()?;
         let openai =
             remove("prompt_cache_breakpoint").map(|marker| openai_lifetime(&marker, "prompt_cache_breakpoint")).transpose()?;
-        found.extend(anthropic.max(openai).map(|seconds| Breakpoint { messages, parts, seconds }));
+        found.extend(anthropic.max(openai.map(|seconds| seconds.unwrap_or(INHERITED))).map(|seconds| Breakpoint {
+            messages,
+            parts,
+            seconds,
+        }));
         Ok(())
     };
     // Templates put tools into the system message.
@@ -59,10 +67,11 @@ fn lifetime(control: &Value) -> Result<u32, ApiError> {
     }
 }
 
-fn openai_lifetime(marker: &Value, param: &'static str) -> Result<u32, ApiError> {
+fn openai_lifetime(marker: &Value, param: &'static str) -> Result<Option<u32>, ApiError> {
     match &marker["ttl"] {
-        ttl if ttl.is_null() || ttl == "30m" => Ok(30 * 60),
-        ttl if ttl == "12h" => Ok(12 * 3600),
+        Value::Null => Ok(None),
+        ttl if ttl == "30m" => Ok(Some(OPENAI_S)),
+        ttl if ttl == "12h" => Ok(Some(12 * 3600)),
         _ => Err(ApiError::invalid(param, format!("{param}: ttl must be 30m or 12h"))),
     }
 }
@@ -113,8 +122,10 @@ pub(super) fn read(fields: Fields, tokens: usize, options: &mut Options) -> Resu
         Some(_) => return Err(fields.invalid("prompt_cache_retention", "must be in_memory or 24h")),
     };
     let control = fields.get("cache_control").map(lifetime).transpose()?;
-    let implicit = fields.get("prompt_cache_options").filter(|options| options["mode"] != "explicit");
-    let implicit = implicit.map(|options| openai_lifetime(options, "prompt_cache_options")).transpose()?;
+    let openai = fields.get("prompt_cache_options");
+    let seconds = openai.map_or(Ok(None), |options| openai_lifetime(options, "prompt_cache_options"))?.unwrap_or(OPENAI_S);
+    options.retain.iter_mut().filter(|retain| retain.seconds == INHERITED).for_each(|retain| retain.seconds = seconds);
+    let implicit = openai.filter(|options| options["mode"] != "explicit").map(|_| seconds);
     options.retain.extend(retention.max(control).max(implicit).map(|seconds| Retain::new(tokens as u32, seconds)));
     if let Some(key) = fields.string("prompt_cache_key")?.filter(|key| !key.is_empty()) {
         options.cache_key = key.bytes().fold(1, |hash, byte| mix(hash ^ u64::from(byte))).max(1);

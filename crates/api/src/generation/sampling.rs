@@ -26,14 +26,7 @@ const STOP_SEQUENCES_MAX: usize = 32;
 /// Prompt tokens times two more than the alternatives asked for: the scores travel in one frame.
 const PROMPT_SCORES_MAX: usize = 1 << 20;
 /// Fields of vLLM that change the answer and are not implemented.
-const REFUSED: &[&str] = &[
-    "use_beam_search",
-    "logits_processors",
-    "logprob_token_ids",
-    "repetition_detection",
-    "thinking_token_budget",
-    "prompt_embeds",
-];
+const REFUSED: &[&str] = &["use_beam_search", "logits_processors", "logprob_token_ids", "repetition_detection", "prompt_embeds"];
 
 /// What differs between the APIs.
 #[derive(Clone, Copy, Default)]
@@ -42,8 +35,10 @@ pub(crate) struct Dialect {
     pub max_tokens: Option<(i64, &'static str)>,
     /// The limit if neither the client nor the model sets one; `None` is the remaining context.
     pub max_tokens_default: Option<u32>,
-    /// Lower a limit that exceeds the context instead of refusing it.
+    /// Lower a limit that exceeds the tenant's instead of refusing it.
     pub max_tokens_clamped: bool,
+    /// Refuse a limit that exceeds the whole context instead of lowering it. Agents send one large limit to every model, but only in chats.
+    pub max_tokens_within_context: bool,
     /// The field with the stop strings, if it is not `stop`.
     pub stop_field: Option<&'static str>,
     /// Whether the response has room for several choices.
@@ -75,6 +70,7 @@ impl Generation {
         logits.min_tokens = fields.integer_in("min_tokens", 0..=max_new.into())?.unwrap_or(0) as u32;
         (logits.logprobs, logits.prompt_logprobs) = (dialect.logprobs, prompt_logprobs(dialect.prompt_logprobs, longest)?);
         logits.grammar = prompts.grammar;
+        logits.thinking = super::thinking::budget(checkpoint, fields, &prompts.parser, max_new)?;
         let special = if fields.boolean("skip_special_tokens")? == Some(false) { Special::Keep } else { prompts.special };
         let (continues_prompt, include_stop) = (prompts.continues_prompt, fields.flag("include_stop_str_in_output")?);
         let generation = Self {
@@ -253,8 +249,10 @@ fn max_new(rules: &Rules, (prompt, field): (usize, &'static str), dialect: Diale
         Some((n, param)) if rules.answer_max > 0 && n > own_max.into() => {
             Err(ApiError::invalid(param, format!("{n} tokens were asked for, the limit of this API key's tenant is {own_max}")))
         }
-        Some((n, _)) if n as u64 <= room as u64 => Ok(n as u32),
-        Some((n, param)) => too_long(param, format!("{n} were asked for beside {prompt} of the prompt")),
+        Some((n, param)) if dialect.max_tokens_within_context && n as u64 > context as u64 => {
+            too_long(param, format!("{n} were asked for beside {prompt} of the prompt"))
+        }
+        Some((n, _)) => Ok(n.min(fitting.into()) as u32),
     }
 }
 

@@ -1,5 +1,7 @@
 //! An output with reasoning, text and parallel calls in each API, and the histories and defaults that go in.
 
+mod agents;
+
 use millrace_api::adapters::{Answer, Api, Head};
 use millrace_api::generation::{Accepted, Context};
 use millrace_api::request::Rules;
@@ -71,7 +73,9 @@ fn each_api_reports_reasoning_text_and_parallel_calls_and_takes_them_back_as_the
     let output = whole["output"].as_array().unwrap();
     assert_eq!(joined(output, "/type"), "reasoningmessagefunction_callfunction_call");
     let done = events.iter().filter(|event| event["type"] == "response.output_item.done").map(|event| &event["item"]);
-    assert!(done.eq(output) && events.last().unwrap()["response"] == whole);
+    let mut last = events.last().unwrap()["response"].clone();
+    last["completed_at"] = whole["completed_at"].clone();
+    assert!(done.eq(output) && last == whole);
     assert_eq!(joined(&events, "/delta"), "hmBoth é.{\"at\": 1}{}");
     let results = output[2..].iter().map(|call| json!({"type": "function_call_output", "call_id": call["call_id"], "output": "3"}));
     responses["input"].as_array_mut().unwrap().extend(output.iter().cloned().chain(results));

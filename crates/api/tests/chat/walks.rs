@@ -262,3 +262,66 @@ fn required_calls_have_a_way_to_end_and_leave_no_content() {
     let cut = parse(&DEMO, &plan, &DEMO.text.as_ref().unwrap().encode_bare(&format!("{call}{}", &call[..20])).unwrap());
     assert_eq!((cut.content.as_str(), cut.calls.len()), ("", 1));
 }
+
+fn example(format: &str, arguments: &str) -> String {
+    let pairs = serde_json::from_str::<Value>(arguments).unwrap();
+    let tagged = |write: fn(&str, &Value) -> String| {
+        pairs.as_object().unwrap().iter().map(|(key, value)| write(key, value)).collect::<String>()
+    };
+    match format {
+        "hermes" => format!("<tool_call>\n{{\"name\": \"read\", \"arguments\": {arguments}}}\n</tool_call>"),
+        "qwen3_coder" => {
+            format!(
+                "<tool_call>\n<function=read>\n{}</function>\n</tool_call>",
+                tagged(|key, value| format!("<parameter={key}>\n{value}\n</parameter>\n"))
+            )
+        }
+        "glm45" => format!(
+            "<tool_call>read\n{}</tool_call>",
+            tagged(|key, value| format!("<arg_key>{key}</arg_key>\n<arg_value>{value}</arg_value>\n"))
+        ),
+        "llama3_json" => format!("{{\"name\": \"read\", \"parameters\": {arguments}}}"),
+        "mistral" => format!("[TOOL_CALLS][{{\"name\": \"read\", \"arguments\": {arguments}}}]"),
+        _ => format!("<|channel|>commentary to=functions.read <|constrain|>json<|message|>{arguments}"),
+    }
+}
+
+#[test]
+fn forced_arguments_come_in_any_order_and_may_end_open_reasoning() {
+    let number = json!({"type": "integer"});
+    let spans = json!({"type": "array", "items": {"$ref": "#/$defs/span"}});
+    let schema = json!({
+        "type": "object", "properties": {"file": number, "end": number, "start": number, "spans": spans}, "required": ["file"],
+        "$defs": {"span": {"type": "object", "properties": {"a": number, "b": number}, "additionalProperties": number}},
+    });
+    let chat = Chat { tools: vec![tool("read", schema)], tool_choice: ToolChoice::Required, ..question() };
+    for model in [&*DEMO, &marked()] {
+        for format in ["hermes", "qwen3_coder", "glm45", "llama3_json", "mistral", "openai"] {
+            let plan = plan(model, &chat, format, true);
+            let arguments = r#"{"start": 2, "spans": [{"b":1,"c":3,"a":2}], "end": 9, "file": 1}"#;
+            let call = example(format, arguments);
+            assert_eq!(accepted(model, &plan, &call).expect(format).calls, [("read".into(), arguments.into())]);
+            assert!(accepted(model, &plan, &example(format, r#"{"start": 2}"#)).is_none(), "{format}: a required one is missing");
+            assert!(accepted(model, &plan, &call.replacen("end", "start", 1)).is_none(), "{format}: one is there twice");
+            if !matches!(format, "llama3_json" | "openai") {
+                let answer = accepted(model, &plan, &format!("<think>hm\n{call}")).expect(format);
+                assert_eq!((answer.reasoning.as_str(), answer.calls.len()), ("hm", 1), "{format}");
+            }
+        }
+    }
+}
+
+#[test]
+fn patterns_that_cannot_be_enforced_are_refused_only_in_strict_tools() {
+    for (pattern, format) in
+        ["^(?!-).+$", r"(a)\1", r"\bx", "(?<=a)b"].into_iter().zip(["hermes", "qwen3_coder"].into_iter().cycle())
+    {
+        let mut tool = tool("post", json!({"properties": {"to": {"type": "string", "pattern": pattern}}, "required": ["to"]}));
+        for strict in [false, true] {
+            tool["function"]["strict"] = strict.into();
+            let chat = Chat { tools: vec![tool.clone()], tool_choice: ToolChoice::Required, ..question() };
+            let compiled = DEMO.grammars().unwrap().compile(&plan(&DEMO, &chat, format, false).grammar.unwrap());
+            assert_eq!(compiled.is_err(), strict, "{pattern}");
+        }
+    }
+}

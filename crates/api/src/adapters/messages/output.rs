@@ -16,6 +16,8 @@ pub(super) struct MessageWriter {
     marked: u32,
     /// The same for breakpoints with a long lifetime.
     marked_long: u32,
+    /// Most tokens of the prompt and the output together.
+    window: usize,
     /// The stream's open block, without its text.
     open: Option<Part>,
     /// Blocks that the stream has begun.
@@ -25,7 +27,7 @@ pub(super) struct MessageWriter {
 impl MessageWriter {
     pub(super) fn new(context: &Context, generation: &Generation) -> Self {
         let [marked, marked_long] = [0, LONG_S].map(|seconds| generation.retained_tokens(context, seconds));
-        Self { marked, marked_long, open: None, blocks: 0 }
+        Self { marked, marked_long, window: super::window(context), open: None, blocks: 0 }
     }
 
     /// The three input counts add up to the prompt. Cache creation is what was computed up to the last breakpoint.
@@ -41,11 +43,22 @@ impl MessageWriter {
     }
 
     fn message(&self, head: &Head, content: Vec<Value>, finish: Option<&Finish>, counts: Counts) -> Value {
-        let (reason, sequence) = finish.map_or((Value::Null, Value::Null), stop_reason);
+        let (reason, sequence) = finish.map_or((Value::Null, Value::Null), |finish| self.stop_reason(finish, counts));
         json!({
             "id": Api::Messages.response_id(head.id), "type": "message", "role": "assistant", "model": head.model,
             "content": content, "stop_reason": reason, "stop_sequence": sequence, "usage": self.usage(counts),
         })
+    }
+
+    fn stop_reason(&self, finish: &Finish, counts: Counts) -> (Value, Value) {
+        let reason = match finish {
+            Finish::Stop | Finish::StopToken(_) => "end_turn",
+            Finish::ToolCalls => "tool_use",
+            Finish::Length if (counts.prompt + counts.output) as usize >= self.window => "model_context_window_exceeded",
+            Finish::Length => "max_tokens",
+            Finish::StopString(stop) => return ("stop_sequence".into(), stop.as_str().into()),
+        };
+        (reason.into(), Value::Null)
     }
 
     fn deltas(&mut self, head: &Head, deltas: Vec<Delta>, events: &mut Vec<Value>) {
@@ -113,7 +126,7 @@ impl Writer for MessageWriter {
             self.begin_block(head, Kind::Text, &mut events);
         }
         self.end_block(head, &mut events);
-        let (reason, sequence) = stop_reason(&end.finish);
+        let (reason, sequence) = self.stop_reason(&end.finish, end.counts);
         let delta = json!({"stop_reason": reason, "stop_sequence": sequence});
         let mut last = json!({"type": "message_delta", "delta": delta, "usage": self.usage(end.counts)});
         end.timings.into_iter().for_each(|timings| last["millrace"] = timings);
@@ -132,14 +145,5 @@ fn block(head: &Head, index: usize, part: &Part) -> Value {
             let input = serde_json::from_str::<Value>(&part.text).ok().filter(Value::is_object).unwrap_or_else(|| json!({}));
             json!({"type": "tool_use", "id": head.item_id("toolu", 0, index), "name": name, "input": input})
         }
-    }
-}
-
-fn stop_reason(finish: &Finish) -> (Value, Value) {
-    match finish {
-        Finish::Stop | Finish::StopToken(_) => ("end_turn".into(), Value::Null),
-        Finish::ToolCalls => ("tool_use".into(), Value::Null),
-        Finish::Length => ("max_tokens".into(), Value::Null),
-        Finish::StopString(stop) => ("stop_sequence".into(), stop.as_str().into()),
     }
 }

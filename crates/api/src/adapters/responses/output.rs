@@ -1,42 +1,85 @@
 //! Writes a response object, whole or as a stream of numbered events.
 
+use std::time::Instant;
+
 use serde_json::{Value, json};
 
+use super::tools::{Target, Targets, ToolKind, custom_input};
+use crate::adapters::logprobs::TextLogprobs;
 use crate::adapters::parts::{Kind, Part, classify};
 use crate::adapters::{Answer, Api, Event, Head, Writer};
 use crate::chat::Delta;
 use crate::transcript::{Counts, End, Finish, Token};
 
-pub(super) struct ResponseWriter {
+/// What the request says about its response.
+pub(super) struct Shape {
     /// The request's settings.
-    settings: Value,
+    pub settings: Value,
     /// Prompt tokens up to the last cache breakpoint.
-    marked: u32,
+    pub marked: u32,
+    pub targets: Targets,
+    pub logprobs: Option<TextLogprobs>,
+    /// The request only fills the cache, so its one token is left out.
+    pub prewarm: bool,
+}
+
+pub(super) struct ResponseWriter {
+    shape: Shape,
     /// The output items so far. The last is open until the end.
-    parts: Vec<Part>,
+    items: Vec<Item>,
     /// Events written so far.
     sequence: u64,
+    /// False while a whole response is put together, which needs no events for its contents.
+    streams: bool,
+    accepted: Instant,
+}
+
+struct Item {
+    part: Part,
+    /// Of a call.
+    target: Target,
+    /// Of a text.
+    logprobs: Vec<Value>,
 }
 
 impl ResponseWriter {
-    pub(super) fn new(settings: Value, marked: u32) -> Self {
-        Self { settings, marked, parts: Vec::new(), sequence: 0 }
+    pub(super) fn new(shape: Shape) -> Self {
+        Self { shape, items: Vec::new(), sequence: 0, streams: true, accepted: Instant::now() }
     }
 
     /// The response object; without `end`, as it is before any output.
     fn response(&self, head: &Head, end: Option<&End>) -> Value {
-        let status = end.map_or("in_progress", |end| status(&end.finish));
-        let item = |(index, part)| item(head, index, part, if index + 1 == self.parts.len() { status } else { "completed" });
+        let status = end.map_or("in_progress", |end| self.status(end));
+        let item = |(index, item): (usize, &Item)| {
+            item.json(head, index, if index + 1 == self.items.len() { status } else { item.status() })
+        };
         let mut response = json!({
             "id": Api::Responses.response_id(head.id), "object": "response", "created_at": head.created, "model": head.model,
+            "completed_at": (status == "completed").then(|| head.created + self.accepted.elapsed().as_secs()),
             "status": status, "error": null,
             "incomplete_details": (status == "incomplete").then(|| json!({"reason": "max_output_tokens"})),
-            "output": self.parts.iter().enumerate().map(item).collect::<Value>(),
-            "usage": end.map(|end| usage(end.counts, self.marked)),
+            "output": self.items.iter().enumerate().map(item).collect::<Value>(),
+            "usage": end.map(|end| self.usage(end.counts)),
         });
-        self.settings.as_object().into_iter().flatten().for_each(|(name, value)| response[name] = value.clone());
+        self.shape.settings.as_object().into_iter().flatten().for_each(|(name, value)| response[name] = value.clone());
         end.and_then(|end| end.timings.clone()).into_iter().for_each(|timings| response["millrace"] = timings);
         response
+    }
+
+    fn status(&self, end: &End) -> &'static str {
+        if end.finish == Finish::Length && !self.shape.prewarm { "incomplete" } else { "completed" }
+    }
+
+    fn usage(&self, counts: Counts) -> Value {
+        let (output, reasoning) = if self.shape.prewarm { (0, 0) } else { (counts.output, counts.reasoning) };
+        let written = self.shape.marked.saturating_sub(counts.cached);
+        json!({
+            "input_tokens": counts.prompt,
+            "input_tokens_details": {"cached_tokens": counts.cached, "cache_write_tokens": written},
+            "output_tokens": output,
+            "output_tokens_details": {"reasoning_tokens": reasoning},
+            "total_tokens": counts.prompt + output,
+        })
     }
 
     fn event(&mut self, kind: &str, mut fields: Value) -> Event {
@@ -47,52 +90,74 @@ impl ResponseWriter {
 
     /// An event about the contents of the last item.
     fn content_event(&mut self, head: &Head, kind: &str, mut fields: Value) -> Event {
-        let index = self.parts.len() - 1;
-        (fields["item_id"], fields["output_index"]) = (item_id(head, index, &self.parts[index].kind).into(), index.into());
-        if !matches!(self.parts[index].kind, Kind::Call(_)) {
+        let index = self.items.len() - 1;
+        (fields["item_id"], fields["output_index"]) = (self.items[index].id(head, index).into(), index.into());
+        if !matches!(self.items[index].part.kind, Kind::Call(_)) {
             fields["content_index"] = 0.into();
         }
         self.event(kind, fields)
     }
 
     fn deltas(&mut self, head: &Head, deltas: Vec<Delta>, events: &mut Vec<Event>) {
-        for delta in deltas {
-            let Some((begins, text)) = classify(self.parts.last(), delta) else { continue };
+        for delta in if self.shape.prewarm { Vec::new() } else { deltas } {
+            let Some((begins, text)) = classify(self.items.last().map(|item| &item.part), delta) else { continue };
             if let Some(kind) = begins {
                 self.begin_item(head, kind, events);
             }
-            let Some(part) = self.parts.last_mut().filter(|_| !text.is_empty()) else { continue };
-            part.text.push_str(&text);
-            let (kind, fields) = match part.kind {
-                Kind::Text => ("output_text.delta", json!({"delta": text, "logprobs": []})),
-                Kind::Reasoning => ("reasoning_text.delta", json!({"delta": text})),
-                Kind::Call(_) => ("function_call_arguments.delta", json!({"delta": text})),
+            let Some(item) = self.items.last_mut().filter(|_| !text.is_empty()) else { continue };
+            let logprobs = self.shape.logprobs.as_mut().map(|logprobs| logprobs.take(&text)).unwrap_or_default();
+            item.part.text.push_str(&text);
+            item.logprobs.extend(logprobs.iter().filter(|_| item.part.kind == Kind::Text).cloned());
+            let (kind, fields) = match (&item.part.kind, item.target.kind) {
+                _ if !self.streams => continue,
+                (Kind::Text, _) => ("output_text.delta", json!({"delta": text, "logprobs": logprobs})),
+                (Kind::Reasoning, _) => ("reasoning_text.delta", json!({"delta": text})),
+                (Kind::Call(_), ToolKind::Function) => ("function_call_arguments.delta", json!({"delta": text})),
+                // Which argument is the input is only known at the end.
+                (Kind::Call(_), ToolKind::Custom | ToolKind::Search) => continue,
             };
             events.push(self.content_event(head, kind, fields));
         }
     }
 
     fn begin_item(&mut self, head: &Head, kind: Kind, events: &mut Vec<Event>) {
-        self.end_item(head, "completed", events);
-        let (index, part) = (self.parts.len(), Part { kind, text: String::new() });
-        let mut item = item(head, index, &part, "in_progress");
-        let content = item.get_mut("content").and_then(Value::as_array_mut).and_then(Vec::pop);
-        self.parts.push(part);
-        events.push(self.event("output_item.added", json!({"output_index": index, "item": item})));
+        self.end_item(head, self.items.last().map_or("", Item::status), events);
+        let target = if let Kind::Call(name) = &kind { self.shape.targets.of(name) } else { Target::default() };
+        let (index, item) = (self.items.len(), Item { part: Part { kind, text: String::new() }, target, logprobs: Vec::new() });
+        let mut json = item.json(head, index, "in_progress");
+        let content = json.get_mut("content").and_then(Value::as_array_mut).and_then(Vec::pop);
+        self.items.push(item);
+        events.push(self.event("output_item.added", json!({"output_index": index, "item": json})));
         events.extend(content.map(|part| self.content_event(head, "content_part.added", json!({"part": part}))));
     }
 
     fn end_item(&mut self, head: &Head, status: &str, events: &mut Vec<Event>) {
-        let Some((index, part)) = self.parts.iter().enumerate().next_back() else { return };
-        let item = item(head, index, part, status);
-        let (kind, fields) = match &part.kind {
-            Kind::Text => ("output_text.done", json!({"text": part.text, "logprobs": []})),
-            Kind::Reasoning => ("reasoning_text.done", json!({"text": part.text})),
-            Kind::Call(name) => ("function_call_arguments.done", json!({"name": name, "arguments": part.text})),
+        let Some((index, item)) = self.items.iter().enumerate().next_back().filter(|_| self.streams) else { return };
+        let (json, text) = (item.json(head, index, status), &item.part.text);
+        let own = match (&item.part.kind, item.target.kind) {
+            (Kind::Text, _) => vec![("output_text.done", json!({"text": text, "logprobs": item.logprobs}))],
+            (Kind::Reasoning, _) => vec![("reasoning_text.done", json!({"text": text}))],
+            (_, ToolKind::Function) => vec![("function_call_arguments.done", json!({"name": item.target.name, "arguments": text}))],
+            (_, ToolKind::Custom) => vec![
+                ("custom_tool_call_input.delta", json!({"delta": json["input"]})),
+                ("custom_tool_call_input.done", json!({"input": json["input"]})),
+            ],
+            (_, ToolKind::Search) => Vec::new(),
         };
-        events.push(self.content_event(head, kind, fields));
-        events.extend(item["content"].get(0).map(|part| self.content_event(head, "content_part.done", json!({"part": part}))));
-        events.push(self.event("output_item.done", json!({"output_index": index, "item": item})));
+        events.extend(own.into_iter().map(|(kind, fields)| self.content_event(head, kind, fields)));
+        events.extend(json["content"].get(0).map(|part| self.content_event(head, "content_part.done", json!({"part": part}))));
+        events.push(self.event("output_item.done", json!({"output_index": index, "item": json})));
+    }
+
+    /// Takes the last deltas, and ends the last item.
+    fn end_output(&mut self, head: &Head, end: &mut End) -> Vec<Event> {
+        let mut events = Vec::new();
+        self.deltas(head, std::mem::take(&mut end.deltas), &mut events);
+        if self.items.is_empty() && !self.shape.prewarm {
+            self.begin_item(head, Kind::Text, &mut events);
+        }
+        self.end_item(head, self.status(end), &mut events);
+        events
     }
 }
 
@@ -101,70 +166,71 @@ impl Writer for ResponseWriter {
         self.sequence
     }
 
-    fn whole(&mut self, head: &Head, answers: Vec<Answer>, _: Counts) -> Value {
-        self.parts = answers[0].parts();
-        if self.parts.is_empty() {
-            self.parts.push(Part { kind: Kind::Text, text: String::new() });
-        }
-        self.response(head, Some(&answers[0].end))
+    fn whole(&mut self, head: &Head, mut answers: Vec<Answer>, _: Counts) -> Value {
+        let Answer { tokens, mut end } = answers.remove(0);
+        self.streams = false;
+        tokens.into_iter().for_each(|token| drop(self.token(head, 0, token)));
+        self.end_output(head, &mut end);
+        self.response(head, Some(&end))
     }
 
     fn token(&mut self, head: &Head, _: usize, token: Token) -> Vec<Event> {
         let mut events = Vec::new();
-        if token.counts.output == 1 {
+        if token.counts.output == 1 && self.streams {
             let response = json!({"response": self.response(head, None)});
             events.extend([self.event("created", response.clone()), self.event("in_progress", response)]);
         }
+        self.shape.logprobs.iter_mut().for_each(|logprobs| logprobs.push(&token));
         self.deltas(head, token.deltas, &mut events);
         events
     }
 
     fn end(&mut self, head: &Head, _: usize, mut end: End) -> Vec<Event> {
-        let (mut events, status) = (Vec::new(), status(&end.finish));
-        self.deltas(head, std::mem::take(&mut end.deltas), &mut events);
-        if self.parts.is_empty() {
-            self.begin_item(head, Kind::Text, &mut events);
-        }
-        self.end_item(head, status, &mut events);
-        events.push(self.event(status, json!({"response": self.response(head, Some(&end))})));
+        let mut events = self.end_output(head, &mut end);
+        events.push(self.event(self.status(&end), json!({"response": self.response(head, Some(&end))})));
         events
     }
 }
 
-fn status(finish: &Finish) -> &'static str {
-    if *finish == Finish::Length { "incomplete" } else { "completed" }
-}
+impl Item {
+    /// Of an item that another follows.
+    fn status(&self) -> &'static str {
+        let broken = matches!(self.part.kind, Kind::Call(_)) && serde_json::from_str::<Value>(&self.part.text).is_err();
+        if broken { "incomplete" } else { "completed" }
+    }
 
-fn item_id(head: &Head, index: usize, kind: &Kind) -> String {
-    let prefix = match kind {
-        Kind::Text => "msg",
-        Kind::Reasoning => "rs",
-        Kind::Call(_) => "fc",
-    };
-    head.item_id(prefix, 0, index)
-}
+    fn id(&self, head: &Head, index: usize) -> String {
+        let prefix = match (&self.part.kind, self.target.kind) {
+            (Kind::Text, _) => "msg",
+            (Kind::Reasoning, _) => "rs",
+            (_, ToolKind::Function) => "fc",
+            (_, ToolKind::Custom) => "ctc",
+            (_, ToolKind::Search) => "tsc",
+        };
+        head.item_id(prefix, 0, index)
+    }
 
-fn item(head: &Head, index: usize, Part { kind, text }: &Part, status: &str) -> Value {
-    let mut item = match kind {
-        Kind::Text => {
-            let content = json!([{"type": "output_text", "text": text, "annotations": [], "logprobs": []}]);
-            json!({"type": "message", "role": "assistant", "content": content})
-        }
-        Kind::Reasoning => json!({"type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": text}]}),
-        Kind::Call(name) => {
-            json!({"type": "function_call", "call_id": head.item_id("call", 0, index), "name": name, "arguments": text})
-        }
-    };
-    (item["id"], item["status"]) = (item_id(head, index, kind).into(), status.into());
-    item
-}
-
-fn usage(counts: Counts, marked: u32) -> Value {
-    json!({
-        "input_tokens": counts.prompt,
-        "input_tokens_details": {"cached_tokens": counts.cached, "cache_write_tokens": marked.saturating_sub(counts.cached)},
-        "output_tokens": counts.output,
-        "output_tokens_details": {"reasoning_tokens": counts.reasoning},
-        "total_tokens": counts.prompt + counts.output,
-    })
+    fn json(&self, head: &Head, index: usize, status: &str) -> Value {
+        let (text, name, call_id) = (&self.part.text, &self.target.name, head.item_id("call", 0, index));
+        let mut item = match (&self.part.kind, self.target.kind) {
+            (Kind::Text, _) => {
+                let content = json!([{"type": "output_text", "text": text, "annotations": [], "logprobs": self.logprobs}]);
+                json!({"type": "message", "role": "assistant", "content": content})
+            }
+            (Kind::Reasoning, _) => {
+                json!({"type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": text}]})
+            }
+            (_, ToolKind::Function) => json!({"type": "function_call", "call_id": call_id, "name": name, "arguments": text}),
+            (_, ToolKind::Custom) => {
+                json!({"type": "custom_tool_call", "call_id": call_id, "name": name, "input": custom_input(text)})
+            }
+            (_, ToolKind::Search) => {
+                let arguments = serde_json::from_str(text).unwrap_or_else(|_| json!({}));
+                json!({"type": "tool_search_call", "call_id": call_id, "execution": "client", "arguments": arguments})
+            }
+        };
+        self.target.namespace.iter().for_each(|namespace| item["namespace"] = namespace.as_str().into());
+        (item["id"], item["status"]) = (self.id(head, index).into(), status.into());
+        item
+    }
 }

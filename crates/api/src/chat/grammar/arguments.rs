@@ -1,0 +1,199 @@
+//! The grammar of a call's arguments, which may come in any order.
+//!
+//! llguidance's `%json` fixes the order of properties, so a model that writes a later one first can no longer write the earlier one, and
+//! an optional argument is lost without a sign. Its parametric rules keep a bit for each argument that has been written.
+
+use super::super::constraint::literal;
+use super::super::format::Tags;
+use super::super::parameters::{self, Form};
+use super::super::schema;
+use super::super::tools::Tool;
+use super::{Builder, without};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+/// Bits of a rule's parameter. An object with more properties has them in the schema's order.
+const ANY_ORDER_MAX: usize = 64;
+/// Levels of objects and arrays whose properties may come in any order; references may form a cycle.
+const ANY_ORDER_DEPTH_MAX: usize = 4;
+/// Keywords that constrain nothing.
+const ANNOTATIONS: [&str; 8] = ["description", "title", "default", "examples", "$comment", "$schema", "$defs", "definitions"];
+/// The separators of `schema::expression`.
+const COMMA: &str = "/, ?/";
+const COLON: &str = "/: ?/";
+
+/// What arguments in any order may add to a grammar in a JSON format. Later objects fall back to `%json`, which is more compact.
+pub(super) struct Budget {
+    properties: usize,
+    expanded_bytes: usize,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self { properties: 1024, expanded_bytes: 128 << 10 }
+    }
+}
+
+struct Member {
+    rule: String,
+    required: bool,
+}
+
+/// Where each argument has a grammar of its own, every `$ref` may copy its tool's schema. The bytes that this may come to.
+pub(super) fn expanded_bytes(tool: &Tool) -> usize {
+    let text = tool.parameters.to_string();
+    text.matches("\"$ref\"").count() * text.len()
+}
+
+impl Builder<'_> {
+    /// The declared arguments, each at most once.
+    pub(super) fn tagged_arguments(&mut self, tool: &Tool, tags: &Tags) -> String {
+        let required = required(&tool.parameters);
+        let declared = tool.parameters["properties"].as_object().into_iter().flatten().map(|(key, _)| key.as_str());
+        let undeclared = required.iter().copied().filter(|key| tool.parameters["properties"].get(key).is_none());
+        let member = |key: &str| {
+            let opening = self.pieces(&[&[tags.key_open, key], tags.key_close, &[tags.padding]].concat());
+            Member { rule: format!("{opening} {} \"\\n\"", self.tagged_value(tool, key, tags)), required: required.contains(key) }
+        };
+        let members: Vec<Member> = declared.chain(undeclared).map(member).collect();
+        if (1..=ANY_ORDER_MAX).contains(&members.len()) {
+            return self.any_order(members, None, "");
+        }
+        members.iter().map(|member| format!("({}){} ", member.rule, if member.required { "" } else { "?" })).collect()
+    }
+
+    /// A value with its closing tag.
+    fn tagged_value(&mut self, tool: &Tool, key: &str, tags: &Tags) -> String {
+        let close = self.pieces(&[tags.padding, tags.value_close]);
+        let text = match parameters::form(&tool.parameters, key) {
+            Form::Json => {
+                let schema = tool.parameters["properties"].get(key).unwrap_or(&Value::Bool(true));
+                return format!("{} {close}", self.json_value(tool, schema, 1));
+            }
+            Form::Choice(choices) => choices.into_iter().map(literal).collect::<Vec<_>>().join(" | "),
+            Form::Text(min, max) => {
+                let max = max.map_or_else(String::new, |max| max.to_string());
+                format!("/(?s:.{{{min},{max}}})/ & {}", without(tags.value_close))
+            }
+        };
+        match self.special(tags.value_close) {
+            Some(token) => format!("{} {token}", self.terminal(&format!("({text}) {}", literal(tags.padding)))),
+            None => self.terminal(&format!("({text}) {close}")),
+        }
+    }
+
+    pub(super) fn json_arguments(&mut self, tool: &Tool) -> String {
+        let left = self.budget.expanded_bytes.checked_sub(expanded_bytes(tool));
+        let object = left.and_then(|left| {
+            self.budget.expanded_bytes = left;
+            self.json_object(tool, &tool.parameters, 0)
+        });
+        object.unwrap_or_else(|| self.rule(&schema::expression(&tool.parameters, !tool.strict)))
+    }
+
+    /// The rule for a part of a tool's schema that is `depth` levels down.
+    fn json_value(&mut self, tool: &Tool, schema: &Value, depth: usize) -> String {
+        if let Some(rule) = self.json_container(tool, schema, depth) {
+            return rule;
+        }
+        let expression = schema::expression(&standing_alone(tool, schema), !tool.strict);
+        let rule = self.values.get(&expression).cloned().unwrap_or_else(|| self.rule(&expression));
+        self.values.insert(expression, rule.clone());
+        rule
+    }
+
+    /// The rule for an object with properties, or an array of them, that has no other constraint.
+    fn json_container(&mut self, tool: &Tool, schema: &Value, depth: usize) -> Option<String> {
+        let target = schema["$ref"].as_str().filter(|_| has_only(schema, &["$ref"]));
+        let schema = target.and_then(|target| tool.parameters.pointer(target.strip_prefix('#')?)).unwrap_or(schema);
+        if depth > ANY_ORDER_DEPTH_MAX {
+            return None;
+        }
+        if schema["type"] != "array" {
+            return self.json_object(tool, schema, depth);
+        }
+        let least = schema.get("minItems").map_or(Some(0), Value::as_u64).filter(|least| *least <= 1)?;
+        let item =
+            has_only(schema, &["type", "items", "minItems"]).then(|| self.json_container(tool, &schema["items"], depth + 1))??;
+        Some(self.rule(&format!("\"[\" ({item} ({COMMA} {item})*){} \"]\"", if least == 0 { "?" } else { "" })))
+    }
+
+    fn json_object(&mut self, tool: &Tool, schema: &Value, depth: usize) -> Option<String> {
+        let (properties, required) = (schema["properties"].as_object()?, required(schema));
+        let plain = schema["type"] == "object"
+            && has_only(schema, &["type", "properties", "required", "additionalProperties"])
+            && (1..=ANY_ORDER_MAX).contains(&properties.len())
+            && required.iter().all(|key| properties.contains_key(*key))
+            && properties.values().all(Value::is_object);
+        // Each reference that is left at the last level would copy the tool's schema.
+        let recursive = depth > 0 && schema["properties"].to_string().contains("\"$ref\"");
+        self.budget.properties = self.budget.properties.checked_sub(properties.len()).filter(|_| plain && !recursive)?;
+        let keys: Vec<String> = properties.keys().map(|key| literal(&json!(key).to_string())).collect();
+        let member = |((key, schema), quoted): ((&String, &Value), &String)| Member {
+            rule: format!("{quoted} {COLON} {}", self.json_value(tool, schema, depth + 1)),
+            required: required.contains(key.as_str()),
+        };
+        let members = properties.iter().zip(&keys).map(member).collect();
+        let other = schema.get("additionalProperties").filter(|other| **other != false).map(|other| {
+            let key = self.terminal(&format!(r#"/"[^"\\\x00-\x1f]*"/ & ~({})"#, keys.join(" | ")));
+            format!("{key} {COLON} {}", self.json_value(tool, other, depth + 1))
+        });
+        let members = self.any_order(members, other, COMMA);
+        Some(self.rule(&format!("\"{{\" {members} \"}}\"")))
+    }
+
+    /// Each of `members` at most once and the required ones for certain, among any number of `other`.
+    fn any_order(&mut self, mut members: Vec<Member>, other: Option<String>, separator: &str) -> String {
+        members.sort_by_key(|member| !member.required);
+        let required = members.iter().filter(|member| member.required).count();
+        let rules: Vec<String> = members.iter().map(|member| self.rule(&member.rule)).collect();
+        let rest = format!("rest_{}", self.rules.len());
+        let each = rules.iter().enumerate();
+        let mut first: Vec<String> = each.clone().map(|(bit, rule)| format!("{rule} {rest}::{:#x}", 1u64 << bit)).collect();
+        let mut next: Vec<String> =
+            each.map(|(bit, rule)| format!("{separator} {rule} {rest}::set_bit({bit}) %if bit_clear({bit})")).collect();
+        first.extend(other.iter().map(|other| format!("{other} {rest}::0x0")));
+        next.extend(other.iter().map(|other| format!("{separator} {other} {rest}::_")));
+        next.push(if required == 0 { "\"\"".into() } else { format!("\"\" %if is_ones([0:{required}])") });
+        self.rules.push(format!("{rest}::_ : {}", next.join(" | ")));
+        format!("({}){}", first.join(" | "), if required == 0 { "?" } else { "" })
+    }
+}
+
+fn required(schema: &Value) -> BTreeSet<&str> {
+    schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
+}
+
+/// Whether a schema has no constraint but these.
+fn has_only(schema: &Value, keywords: &[&str]) -> bool {
+    let known = |key: &String| keywords.contains(&key.as_str()) || ANNOTATIONS.contains(&key.as_str());
+    schema.as_object().is_some_and(|fields| fields.keys().all(known))
+}
+
+/// A part of a tool's schema as a schema of its own: if it has references, the tool's schema goes with it.
+fn standing_alone(tool: &Tool, part: &Value) -> Value {
+    let mut schema = part.clone();
+    if schema.is_object() && rebase_references(&mut schema) {
+        let mut root = tool.parameters.clone();
+        rebase_references(&mut root);
+        schema["$defs"] = json!({"tool": root});
+    }
+    schema
+}
+
+/// Points local references into `$defs/tool`; false if there are none.
+fn rebase_references(value: &mut Value) -> bool {
+    let mut found = false;
+    if let Some(Value::String(target)) = value.get_mut("$ref")
+        && let Some(path) = target.strip_prefix('#')
+    {
+        *target = format!("#/$defs/tool{path}");
+        found = true;
+    }
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(|item| found |= rebase_references(item)),
+        Value::Object(fields) => fields.values_mut().for_each(|field| found |= rebase_references(field)),
+        _ => {}
+    }
+    found
+}
