@@ -61,6 +61,7 @@ def fill(binaries: Path, package: Path) -> None:
     # `setup/fetch.py cuda` fetches LibTorch's CUDA libraries, which are too large to package.
     for script in ("fetch.py", "download.py"):
         shutil.copy(CHECKOUT / "deploy" / script, package / "setup")
+    shutil.copy(CHECKOUT / "crates" / "c10d" / "cpp" / "nccl.cpp", package / "setup")
     # Containers run as another user, whatever the builder's umask was.
     for path in (package, *package.rglob("*")):
         path.chmod(0o755 if path.is_dir() or path.parent.name == "bin" else 0o644)

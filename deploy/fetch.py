@@ -8,6 +8,7 @@ standard library is needed, and pip when a wheel has to be downloaded.
 What it makes, under the cache (`~/.cache/millrace`):
   libtorch-2.11.0-cpu/                  include/ and lib/, without the CUDA libraries
   libtorch-2.11.0-cuda/                 the same build with its CUDA libraries (`cuda`); nodes find it here
+                                        with libmillrace_nccl.so, compiled here, which nodes with several GPUs need
   models/smollm2-135m-instruct/         a small instruct model, for the demo
   models/smollm2-135m-instruct.gguf     the same in 4 bits, for tests and benchmarks (`--models smollm2-q4_1`)
   models/gpt2/                          for tests and `make cached` (`--models gpt2`)
@@ -16,7 +17,7 @@ What it makes, under the cache (`~/.cache/millrace`):
   dl/                                   files under way, or put there by hand
 and in the checkout `.cargo/libtorch.toml`, which tells Cargo where LibTorch is.
 
-It does not decide where LibTorch is linked (`deploy/libtorch_rpath.rs`) nor build anything.
+It does not decide where LibTorch is linked (`deploy/libtorch_rpath.rs`).
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ import json
 import os
 import platform
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -172,7 +174,18 @@ CUDA_WHEELS = {
     "nvidia_nvshmem_cu13-3.4.5-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
         60_412_546, "290f0a2ee94c9f3687a02502f3b9299a9f9fe826e6d0287ee18482e78d495b80",
     ),
+    # Only headers, for `build_nccl`.
+    "nvidia_cuda_cccl-13.0.85-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
+        3_120_526, "e0da7ad981f3a8aff08241b5bfc1af868742a63e2762f53a5171c492ef242649",
+    ),
+    "nvidia_cuda_crt-13.0.88-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
+        134_086, "2c8043c7c9e02492716426e9919fc78d2c5b3b2a7a768a88e952676b08aa55a4",
+    ),
 }
+CUDA_INCLUDES = ("torch/include", "nvidia/cu13/include", "nvidia/nccl/include")
+NCCL_LIBRARY = "torch/lib/libmillrace_nccl.so"
+# In a package, and in a checkout.
+NCCL_SOURCES = (Path(__file__).resolve().with_name("nccl.cpp"), CHECKOUT / "crates" / "c10d" / "cpp" / "nccl.cpp")
 
 
 def pinned(file: str, size: int, sha256: str) -> Wheel:
@@ -187,13 +200,14 @@ def with_cuda() -> Product:
     sources = (*LIBTORCH.sources, *NVRTC.sources, *(pinned(file, *pin) for file, pin in CUDA_WHEELS.items()))
     folders = ["torch", *(f"nvidia/{name}" for name in ("cu13", "cudnn", "cusparselt", "nccl", "nvshmem"))]
     takes = {f"{folder}/lib/": f"{path}/{folder}/lib/" for folder in folders}
+    takes.update({f"{folder}/": f"{path}/{folder}/" for folder in CUDA_INCLUDES})
     for name, version, *_ in (source.file.split("-") for source in sources):
         if name == "nvidia_cusparselt_cu13":
             takes["nvidia/cusparselt/LICENSE.txt"] = f"{path}/licenses/{name}/LICENSE.txt"
         else:
             takes[f"{name}-{version}.dist-info/licenses/"] = f"{path}/licenses/{name}/"
     loads = f"{path}/torch/lib/libtorch_cuda.so"
-    return Product("LibTorch 2.11.0 (CUDA 13.0)", path, 3_900_000_000, sources, takes, {}, loads, "MILLRACE_LIBTORCH_CUDA")
+    return Product("LibTorch 2.11.0 (CUDA 13.0)", path, 4_000_000_000, sources, takes, {}, loads, "MILLRACE_LIBTORCH_CUDA")
 
 
 LIBTORCH_CUDA = with_cuda()
@@ -413,6 +427,27 @@ def make(products: list[Product], cache: Path, keep: bool) -> None:
                 (downloads / source.file).unlink(missing_ok=True)
 
 
+def build_nccl(root: Path) -> None:
+    """Compiles the function that creates c10d's NCCL backend, unless it is up to date. One GPU needs none, nor a compiler."""
+    source = next((path for path in NCCL_SOURCES if path.exists()), None)
+    library, compiler = root / NCCL_LIBRARY, shlex.split(os.environ.get("CXX") or "c++")
+    stamp = library.with_suffix(".source")
+    if source is None or (library.exists() and stamp.exists() and stamp.read_text() == sha256_of(source)):
+        return
+    if shutil.which(compiler[0]) is None:
+        say(f"{library.name} is NOT built, so a node can use only one GPU: install a C++ compiler and run this again")
+        return
+    say(f"compiling {library.name}")
+    built = library.with_suffix(f".{os.getpid()}")
+    flags = ["-std=c++17", "-O1", "-fPIC", "-shared", "-D_GLIBCXX_USE_CXX11_ABI=1", "-DUSE_DISTRIBUTED", "-DUSE_C10D_NCCL"]
+    flags += [f"-isystem{root / folder}" for folder in (*CUDA_INCLUDES, "torch/include/torch/csrc/api/include")]
+    done = subprocess.run([*compiler, *flags, str(source), "-o", str(built)], capture_output=True, text=True)
+    if done.returncode != 0:
+        raise FetchError(f"compiling {source} failed:\n{done.stderr[-2000:]}")
+    os.replace(built, library)
+    stamp.write_text(sha256_of(source))
+
+
 def check_space(products: list[Product], cache: Path) -> None:
     need = sum(p.unpacked_bytes for p in products)
     for source in (s for p in products for s in p.sources):
@@ -510,6 +545,8 @@ def setup(products: list[Product], cache: Path, keep: bool) -> None:
             for product in absent:
                 say(f"{product.title}: {damage(product, cache, deep=False)}")
             make(absent, cache, keep)
+    if LIBTORCH_CUDA in products:
+        build_nccl(cache / LIBTORCH_CUDA.path)
     if LIBTORCH in products:
         write_cargo_config(cache / LIBTORCH.path)
     say(f"ready: {', '.join(p.title for p in products) or 'nothing to fetch'} in {cache}")

@@ -382,6 +382,23 @@ class Script(FetchTest):
         # Nodes load the CPU half from one product and the CUDA half from the other.
         self.assertLessEqual(set(fetch.LIBTORCH.sources), set(fetch.LIBTORCH_CUDA.sources))
 
+    def test_the_nccl_library_is_compiled_once_and_only_with_a_compiler(self) -> None:
+        library, compiler = self.cache / fetch.NCCL_LIBRARY, self.cache / "compiler"
+        library.parent.mkdir(parents=True)
+        compiler.write_text('for last; do :; done; echo built > "$last"')
+
+        def build(command: str) -> str:
+            self.said.clear()
+            with mock.patch.dict(os.environ, CXX=command):
+                fetch.build_nccl(self.cache)
+            return "".join(self.said)
+
+        self.assertIn("NOT built", build("no-such-compiler"))
+        self.assertRaisesRegex(FetchError, "nccl.cpp failed", build, "false")
+        self.assertFalse(library.exists())
+        self.assertIn("compiling", build(f"sh {compiler}"))
+        self.assertEqual((library.read_text(), build("false")), ("built\n", ""))
+
     def test_two_runs_take_turns(self) -> None:
         command = [sys.executable, str(HERE / "fetch.py"), "--cache", str(self.cache), "verify"]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}

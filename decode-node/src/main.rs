@@ -6,11 +6,14 @@ use std::process::ExitCode;
 use clap::Parser;
 use millrace_core::message::Role;
 use millrace_model::args::ComputeArgs;
-use millrace_model::open::{self as model, ModelOptions};
+use millrace_model::open::{self, ModelOptions};
 use millrace_model::pool_size::{PoolSize, StepLimits};
+use millrace_model::ranks::{Hosts, child_rank};
 use millrace_node::flags;
 use millrace_node::limits::Limits;
 use millrace_node::serve::args::NodeFlags;
+use millrace_node::serve::follower::{Follower, Following};
+use millrace_node::serve::hosts::{HostFlags, HostLinks};
 use millrace_node::serve::process::{Opened, run_node};
 
 /// A Millrace decode node: decodes answers over KV that arrives from prefill nodes, or that it computes itself.
@@ -25,22 +28,30 @@ struct Args {
     pool_size: PoolSize,
     #[command(flatten, next_help_heading = "Engine")]
     compute: ComputeArgs,
+    #[command(flatten, next_help_heading = "Several hosts")]
+    hosts: HostFlags,
 }
 
 fn main() -> ExitCode {
-    let Args { node, limits, pool_size, compute } = flags::parse();
+    let Args { node, limits, pool_size, compute, hosts } = flags::parse();
     let node = limits.apply(node, pool_size != PoolSize::Unstated);
-    run_node(Role::Decode, &node, || {
-        let model = ModelOptions {
-            path: &node.model,
-            name: node.model_name.as_deref(),
-            dtype: node.dtype,
-            block_tokens: node.block_tokens,
-            slots: node.kv_blocks as usize,
-        };
+    let compute = move |links: HostLinks| compute.on_hosts(Hosts::new(links.index, links.count, move || links.connect()));
+    if let Some(follower) = Follower::of(Role::Decode, &node, &hosts, child_rank().is_some()) {
+        let node = node.clone();
+        return follower.run(move |Following { links, on_serving, on_end, .. }| {
+            compute(links).follow(&model(&node), node.threads(), &on_serving, on_end)
+        });
+    }
+    run_node(Role::Decode, &node, &hosts, |links| {
         let steps = StepLimits::new(node.step_tokens, node.rows);
-        let model::Opened { engine, slab, identity, positions } = compute.open_sized(&model, node.threads(), pool_size, steps)?;
+        let opened = compute(links).open_sized(&model(&node), node.threads(), pool_size, steps)?;
+        let open::Opened { engine, slab, identity, positions } = opened;
         let positions = limits.context(positions, &slab, identity.layout.block_tokens)?;
         Ok(Opened { engine, slab, identity, positions })
     })
+}
+
+fn model(node: &NodeFlags) -> ModelOptions<'_> {
+    let NodeFlags { dtype, block_tokens, kv_blocks, .. } = *node;
+    ModelOptions { path: &node.model, name: node.model_name.as_deref(), dtype, block_tokens, slots: kv_blocks as usize }
 }

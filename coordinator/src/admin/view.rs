@@ -138,6 +138,10 @@ impl Admin {
         let idle = load.free_blocks.saturating_add(load.evictable_blocks).saturating_add(load.pinned_blocks);
         let in_use = total.saturating_sub(idle);
         let tiers = self.proposer.nodes.tiers(&node.name, node.epoch).unwrap_or_default();
+        let ranks = self.proposer.nodes.details(&node.name, node.epoch).and_then(|details| details.ranks).map(|ranks| {
+            json!({"tensor_parallel_size": ranks.tensor, "pipeline_parallel_size": ranks.pipeline, "expert_parallel": ranks.expert,
+                "hosts": ranks.hosts})
+        });
         json!({
             "id": node.node.0,
             "name": node.name,
@@ -149,6 +153,7 @@ impl Admin {
             "address": node.address,
             "model": health::model(&node.model),
             "serves": self.model_of(node),
+            "ranks": ranks,
             "blocks": {
                 "total": total,
                 "free": known.then_some(load.free_blocks),

@@ -134,6 +134,7 @@ impl Links {
             Frame::ScoredToken(token) => self.on_event(served, NodeEvent::Token(token)),
             Frame::Hits(attempt, hits) => self.on_event(served, NodeEvent::Hits(attempt, hits)),
             Frame::Indexing => self.proposer.nodes.set_indexing(&served.who.name, served.id, true),
+            Frame::NodeDetails(details) => self.proposer.nodes.reported_details(&served.who.name, served.id, details),
             Frame::Tiers(tiers) => self.proposer.nodes.reported_tiers(&served.who.name, served.id, tiers),
             _ => debug!(node = served.who.name, "a frame without meaning from a node"),
         }

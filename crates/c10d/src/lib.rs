@@ -41,6 +41,15 @@ unsafe extern "C" {
     fn millrace_recv(group: Handle, tensor: TensorPtr, peer: c_int) -> bool;
 }
 
+unsafe extern "C" {
+    safe fn _exit(code: c_int) -> !;
+}
+
+/// Ends the process without running LibTorch's and CUDA's destructors, which may wait for a collective that never ends.
+pub fn exit_now(code: u8) -> ! {
+    _exit(code.into())
+}
+
 /// An operation failed. Its group cannot be used again.
 #[derive(Debug, thiserror::Error)]
 #[error("c10d: {0}")]

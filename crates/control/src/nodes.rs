@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use millrace_core::cluster::Node;
 use millrace_core::ids::{AttemptId, Epoch, NodeId};
-use millrace_core::message::{Frame, Load, Message, TierLoad};
+use millrace_core::message::{Frame, Load, Message, NodeDetails, TierLoad};
 use millrace_core::version::Version;
 use parking_lot::RwLock;
 
@@ -103,6 +103,7 @@ struct Process {
     linked: Instant,
     load: Load,
     tiers: Option<TierLoad>,
+    details: NodeDetails,
     loaded: Instant,
     heard: Instant,
     answered: Instant,
@@ -161,6 +162,7 @@ impl Nodes {
                     config: None,
                     link,
                     tiers: None,
+                    details: NodeDetails::default(),
                     linked,
                     load,
                     loaded,
@@ -246,6 +248,17 @@ impl Nodes {
     #[must_use]
     pub fn tiers(&self, name: &str, epoch: Epoch) -> Option<TierLoad> {
         self.table.read().by_name.get(name)?.iter().find(|process| process.epoch == epoch)?.tiers.clone()
+    }
+
+    /// The process on this link described itself.
+    pub fn reported_details(&self, name: &str, link: LinkId, details: NodeDetails) {
+        self.with_link(name, link, |process| process.details = details);
+    }
+
+    /// What incarnation `epoch` of `name` said of itself.
+    #[must_use]
+    pub fn details(&self, name: &str, epoch: Epoch) -> Option<NodeDetails> {
+        Some(self.table.read().by_name.get(name)?.iter().find(|process| process.epoch == epoch)?.details.clone())
     }
 
     /// The process on this link is a member from now on.

@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use crate::device::{DeviceReport, Prefetch};
 use crate::ids::{AttemptId, TokenId};
 use crate::layout::Windows;
-use crate::message::Options;
+use crate::message::{Options, Ranks};
 use crate::speculate::Speculation;
 pub use masks::{MaskJob, Masker, TokenMask};
 pub use released::{Row, RowResult, Sampled, Step, step_by_execute};
@@ -148,6 +148,11 @@ pub trait Engine: Send {
 
     /// The layers that read only a sliding window. Their cells before it may hold anything.
     fn windows(&self) -> Option<Windows> {
+        None
+    }
+
+    /// How the model is split, for operators. `None` on one rank.
+    fn ranks(&self) -> Option<Ranks> {
         None
     }
 

@@ -11,6 +11,7 @@ mod cached;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
 mod convert;
+mod details;
 mod frame;
 mod member;
 mod options;
@@ -24,6 +25,7 @@ mod upkeep;
 
 pub use assignment::*;
 pub use cached::*;
+pub use details::*;
 pub use frame::*;
 pub use member::*;
 pub use options::*;

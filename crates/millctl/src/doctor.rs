@@ -100,7 +100,10 @@ fn page(checks: &[Check]) -> Page {
 pub async fn run(args: DoctorArgs) -> Result<()> {
     let reach = args.which.resolve()?;
     let findings = look(&reach).await?;
-    let checks = diagnose(&findings);
+    let mut checks = diagnose(&findings);
+    if findings.status.is_some() {
+        checks.extend(ranks(&reach).await);
+    }
     let quorum = findings.status.as_ref().is_some_and(|status| status.quorum);
     let sick = checks.iter().filter(|check| check.verdict != Verdict::Ok).count();
     let verdict = if !quorum {
@@ -120,6 +123,17 @@ pub async fn run(args: DoctorArgs) -> Result<()> {
         (true, 0) => Ok(()),
         (true, _) => Err(Exit::Degraded.error("not everything is as it should be")),
     }
+}
+
+/// Lists the living nodes that have several ranks. A node whose rank fails ends as a whole, which the check of nodes reports.
+async fn ranks(reach: &Reach) -> Option<Check> {
+    let mut asker = Asker::to(reach).ok()?;
+    let status = timeout(LOOK_WAIT_MAX, asker.ask(&json!({"q": "status"}))).await.ok().and_then(Result::ok).unwrap_or_default();
+    asker.close().await;
+    let living = list(&status["nodes"]).iter().filter(|node| node["state"] != "dead" && node["state"] != "left");
+    let split: Vec<String> =
+        living.filter_map(|node| Some(format!("{}: {}", node["name"].as_str()?, super::nodes::ranks(node)?))).collect();
+    (!split.is_empty()).then(|| Check { name: "ranks".into(), verdict: Verdict::Ok, detail: split.join("; "), cure: None })
 }
 
 async fn look(reach: &Reach) -> Result<Findings> {

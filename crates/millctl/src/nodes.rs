@@ -211,6 +211,19 @@ fn mib(bytes: &Value) -> u64 {
     bytes.as_u64().unwrap_or(0) >> 20
 }
 
+/// How a node is split, such as `8 ranks (tensor parallel 4, 2 pipeline stages) on 2 hosts`. `None` for one rank.
+pub(super) fn ranks(node: &Value) -> Option<String> {
+    let size = |field: &str| node["ranks"][field].as_u64();
+    let (tensor, stages, hosts) = (size("tensor_parallel_size")?, size("pipeline_parallel_size")?, size("hosts")?);
+    let parts = [
+        (tensor > 1).then(|| format!("tensor parallel {tensor}")),
+        (node["ranks"]["expert_parallel"] == true).then(|| "expert parallel".to_owned()),
+        (stages > 1).then(|| format!("{stages} pipeline stages")),
+    ];
+    let hosts = if hosts > 1 { format!(" on {hosts} hosts") } else { String::new() };
+    Some(format!("{} ranks ({}){hosts}", tensor.saturating_mul(stages), parts.into_iter().flatten().collect::<Vec<_>>().join(", ")))
+}
+
 /// One node.
 fn shown(node: &Value) -> Page {
     let of = |field: &str| text(&node[field]);
@@ -224,6 +237,7 @@ fn shown(node: &Value) -> Page {
         .cells([cell(format_args!("{} {}", of("kind"), of("name"))), state(&node["state"])])
         .line(format_args!("number {}   epoch {}   pid {}   address {}", of("id"), of("epoch"), of("pid"), of("address")))
         .line(format_args!("model {}   {}", text(&node["model"]["name"]), text(&node["model"]["fingerprint"])))
+        .line(ranks(node).unwrap_or_else(|| "1 rank".into()))
         .line(format_args!("heard {heard}   usable {usable}"))
         .line(format_args!("requests {}   {}", of("requests"), by.collect::<Vec<_>>().join("   ")))
         .line(format_args!("running {}   waiting {}   queued tokens {}", of("running"), of("waiting"), of("queued_tokens")))

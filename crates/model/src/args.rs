@@ -7,12 +7,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use millrace_core::engine::FailureHandler;
 use millrace_core::layout::KvDtype;
 
 use crate::compute::{Compute, Switch, Weights};
 use crate::device::DeviceChoice;
-use crate::open::{EngineKind, ModelOptions, Opened, Placement, open};
+use crate::open::{EngineKind, ModelOptions, Opened, Placement, Request};
 use crate::pool_size::{DeviceSize, PoolError, PoolSize, StepLimits};
+use crate::ranks::{Hosts, ParallelArgs, Topology, follower};
 use crate::sampling::draft::DRAFT_TOKENS_MAX;
 
 /// How the engine multiplies.
@@ -35,6 +37,10 @@ pub struct ComputeArgs {
     device: DeviceChoice,
     #[command(flatten)]
     device_size: DeviceSize,
+    #[command(flatten)]
+    parallel: ParallelArgs,
+    #[arg(skip)]
+    hosts: Hosts,
     /// Run the CUDA decoder, with its device and host pools, on the CPU: for tests
     #[arg(long, hide = true, env = "MILLRACE_LIBTORCH_DECODER")]
     libtorch_decoder: bool,
@@ -53,7 +59,9 @@ pub struct ComputeArgs {
 impl ComputeArgs {
     /// Opens a model on `threads` threads, with a KV pool of `size` that is checked against the memory limit first. A GPU is warmed up
     /// with `steps`.
-    /// On a CPU, the slab of a model with sliding windows is [paged](millrace_kernels::KvSlab::paged).
+    /// On a CPU and one rank, the slab of a model with sliding windows is [paged](millrace_kernels::KvSlab::paged).
+    ///
+    /// With several ranks this starts the program again for each, so its `main` must check [`crate::ranks::child_rank`] first.
     ///
     /// # Errors
     /// [`PoolError`].
@@ -64,16 +72,39 @@ impl ComputeArgs {
         size: PoolSize,
         steps: StepLimits,
     ) -> Result<Opened, PoolError> {
-        open(model, self.compute(threads), self.placement(Some((size, self.device_size, steps))), self.engine())
+        self.request(model, threads, Some((size, self.device_size, steps))).open()
     }
 
-    fn compute(&self, threads: usize) -> Compute {
-        let Self { libtorch_above: switch, batch_invariant, weights, kv_dtype, .. } = *self;
-        Compute { threads, switch, batch_invariant, weights, kv_dtype }
+    /// Spreads the ranks over `hosts`.
+    #[must_use]
+    pub fn on_hosts(self, hosts: Hosts) -> Self {
+        Self { hosts, ..self }
     }
 
-    fn placement(&self, sizing: Option<(PoolSize, DeviceSize, StepLimits)>) -> Placement {
-        Placement { device: self.device, libtorch_decoder: self.libtorch_decoder, sizing }
+    /// Runs a rank other than 0, and returns why the node has ended. `on_serving` is called once all ranks have loaded. `on_end` hears
+    /// the cause first and should end the process, because the rank may be blocked in a collective.
+    pub fn follow(&self, model: &ModelOptions<'_>, threads: usize, on_serving: &dyn Fn(), on_end: FailureHandler) -> String {
+        let request = self.request(model, threads, None);
+        match &request.topology {
+            Some(topology) => follower::follow(&request, topology, on_serving, on_end),
+            None => "a node with one rank has no followers".into(),
+        }
+    }
+
+    /// `threads` are for all ranks of the host.
+    fn request<'a>(
+        &'a self,
+        model: &'a ModelOptions<'a>,
+        threads: usize,
+        sizing: Option<(PoolSize, DeviceSize, StepLimits)>,
+    ) -> Request<'a> {
+        let Self { libtorch_above, batch_invariant, weights, kv_dtype, device, libtorch_decoder, .. } = *self;
+        let topology = self.parallel.topology(&self.hosts);
+        let threads = (threads / topology.as_ref().map_or(1, Topology::ranks_per_host)).max(1);
+        // Ranks would measure while they compete for processors, and each would count all free memory as its own.
+        let switch = if topology.is_some() && libtorch_above == Switch::Measured { Switch::Never } else { libtorch_above };
+        let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype };
+        Request { model, compute, placement: Placement { device, libtorch_decoder, sizing }, engine: self.engine(), topology }
     }
 
     fn engine(&self) -> EngineKind<'_> {

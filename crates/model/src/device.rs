@@ -10,7 +10,9 @@ use tch::{Cuda, Device};
 const CUDA_LIBRARY: &str = "libtorch_cuda.so";
 /// Its solvers, which LibTorch opens later by name.
 const LINALG_LIBRARY: &str = "libtorch_cuda_linalg.so";
-/// Names the folder of both.
+/// Creates c10d's NCCL backend. `deploy/fetch.py` compiles it.
+const NCCL_LIBRARY: &str = "libmillrace_nccl.so";
+/// Names the folder of all three.
 const CUDA_VARIABLE: &str = "MILLRACE_LIBTORCH_CUDA";
 /// Where `deploy/fetch.py` puts them in its cache.
 const FETCHED_CUDA: &str = "libtorch-2.11.0-cuda/torch/lib";
@@ -167,10 +169,24 @@ fn open_cuda_half(loaded: &Path) -> Result<(), LibraryError> {
     Ok(())
 }
 
+/// Opens what several GPUs need besides LibTorch's CUDA half, which must be open. It is beside that, or on the loader's path.
+pub(crate) fn open_nccl() -> Result<(), LibraryError> {
+    let mappings = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
+    let beside = folder_of(CUDA_LIBRARY, &mappings).map(|folder| folder.join(NCCL_LIBRARY)).filter(|path| path.exists());
+    open_library(&beside.unwrap_or_else(|| NCCL_LIBRARY.into())).map_err(|LibraryError { path, reason }| {
+        let reason = format!("{reason}; `make setup-cuda` builds it (in a package, `python3 setup/fetch.py cuda`)");
+        LibraryError { path, reason }
+    })
+}
+
 /// The folder that LibTorch was loaded from, as the system's list of this process's mappings says.
 fn libtorch_folder(mappings: &str) -> Option<PathBuf> {
+    folder_of(CPU_LIBRARY, mappings)
+}
+
+fn folder_of(library: &str, mappings: &str) -> Option<PathBuf> {
     let paths = mappings.lines().filter_map(|line| Some(Path::new(&line[line.find('/')?..])));
-    let mut found = paths.filter(|path| path.file_name().is_some_and(|name| name == CPU_LIBRARY));
+    let mut found = paths.filter(|path| path.file_name().is_some_and(|name| name == library));
     Some(found.next()?.parent()?.to_owned())
 }
 

@@ -1,24 +1,30 @@
 //! The engine: checks a step, has the decoder compute it, and samples the tokens.
 
+mod passes;
+
+use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use millrace_checkpoint::{Checkpoint, Extras, ModelConfig, ModelSpec};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::{
-    Engine, EngineError, Masker, OnLayer, RowOptions, RowOutput, RowResult, Sampled, Step, StepInput, StepOutput, StepRow,
-    step_by_execute,
+    Engine, EngineError, FailureHandler, Masker, OnLayer, RowOptions, RowOutput, RowResult, Sampled, Step, StepInput, StepOutput,
+    StepRow, step_by_execute,
 };
 use millrace_core::layout::{KvLayout, Windows};
+use millrace_core::message::Ranks;
 use millrace_core::speculate::Speculation;
 use millrace_kernels::{KvSlab, heap};
 use tch::Device;
 
-use crate::backend::Row;
+use self::passes::Passes;
+use crate::backend::{Row, recurrent};
 use crate::check::{self, Limits};
 use crate::cpu::{self, Cpu};
 use crate::cuda::{self, Cuda};
 use crate::forward::{Decoder, Forward, StateBackup, StepState};
+use crate::ranks::Leader;
 use crate::sampler::Output;
 use crate::sampling::draft::DraftModel;
 use crate::sampling::grammar;
@@ -28,7 +34,7 @@ use crate::{Compute, Dtype, ModelError};
 
 /// A model with its KV memory.
 pub struct ModelEngine {
-    decoder: Box<dyn Forward>,
+    decoder: Passes,
     slab: Arc<KvSlab>,
     layout: KvLayout,
     windows: Option<Windows>,
@@ -39,6 +45,15 @@ pub struct ModelEngine {
     draft_model: Option<Box<DraftModel>>,
     /// From [`Engine::prefetch`], until [`Engine::device_report`]. A [`StepInput`] carries its own.
     prefetches: Vec<Prefetch>,
+    /// Steps between [`Engine::submit`] and [`Engine::collect`], oldest first, each with its pass unless it has only scored prompts.
+    in_flight: VecDeque<(OpenStep, Option<u64>)>,
+}
+
+/// A step whose tokens are not sampled yet.
+struct OpenStep {
+    rows: Vec<StepRow>,
+    output: StepOutput,
+    state: StepState,
 }
 
 /// How an engine is made.
@@ -105,9 +120,9 @@ impl ModelEngine {
             BackendChoice::Cpu { .. } => settings.compute.check(settings.dtype)?,
             BackendChoice::Cuda { .. } => cuda::refuse(&settings)?,
         }
-        let (checkpoint, config, layout) = match source {
-            Source::Checkpoint(checkpoint) => (Some(checkpoint), &checkpoint.config, settings.layout(checkpoint)?),
-            Source::Random(config, layout) => (None, config, layout),
+        let (checkpoint, layout) = match source {
+            Source::Checkpoint(checkpoint) => (Some(checkpoint), settings.layout(checkpoint)?),
+            Source::Random(_, layout) => (None, layout),
         };
         // Logits of each step, some megabytes.
         heap::keep_freed();
@@ -119,23 +134,40 @@ impl ModelEngine {
             _ => KvSlab::new(layout.cell_bytes(), layout.layers.into(), slots)?,
         };
         let decoder = backend.load(checkpoint, spec, (layout, &slab), settings)?;
+        Ok(Self::over(Passes::Alone(decoder), source, spec, (layout, slab)))
+    }
+
+    /// The engine of rank 0, whose ranks have loaded.
+    pub(crate) fn on_ranks(checkpoint: &Checkpoint, spec: &ModelSpec, leader: Leader) -> Self {
+        let kv = (leader.layout, leader.slab.clone());
+        Self::over(Passes::Ranks(Box::new(leader)), Source::Checkpoint(checkpoint), spec, kv)
+    }
+
+    fn over(decoder: Passes, source: Source<'_>, spec: &ModelSpec, (layout, slab): (KvLayout, Arc<KvSlab>)) -> Self {
+        let (checkpoint, config) = match source {
+            Source::Checkpoint(checkpoint) => (Some(checkpoint), &checkpoint.config),
+            Source::Random(config, _) => (None, config),
+        };
+        // The recurrent layers may all be on other ranks.
+        let draft_rows_max = if recurrent::is_recurrent(spec) { 0 } else { decoder.own().draft_rows_max() };
         let vocabulary = Vocabulary {
             grammars: checkpoint.and_then(Checkpoint::grammars),
             text: checkpoint.and_then(|checkpoint| checkpoint.text.clone()),
             eos: config.eos.clone(),
         };
-        Ok(Self {
+        Self {
             limits: Limits { vocab: spec.vocab_size, positions: spec.max_positions, slots: slab.slots() },
             config_digest: checkpoint.map_or_else(|| config.weightless_digest(), Checkpoint::weightless_digest),
             sampler: Sampler { vocabulary, processors: Processors::default() },
-            speculation: Speculation::new(0, decoder.draft_rows_max()),
+            speculation: Speculation::new(0, draft_rows_max),
             draft_model: None,
             prefetches: Vec::new(),
+            in_flight: VecDeque::new(),
+            windows: Windows::new(&layout, &spec.windows(), spec.max_positions),
             decoder,
             slab,
             layout,
-            windows,
-        })
+        }
     }
 
     /// Allows drafts of up to `tokens_max` tokens.
@@ -170,26 +202,37 @@ impl ModelEngine {
         if rows.is_empty() {
             return Ok(Output::default());
         }
-        self.decoder.forward(rows, state, on_layer)?.ok_or_else(EngineError::cancelled)
+        self.decoder.forward(rows, state, on_layer)
     }
 
-    /// All forward passes of a step. They change only the KV memory, so nothing else has to be undone if the step ends here.
-    fn compute(
-        &mut self,
-        rows: &mut [StepRow],
-        outputs: &mut [RowOutput],
-        state: &mut StepState,
-        on_layer: &mut OnLayer,
-    ) -> Result<Output, EngineError> {
+    fn open_step(&mut self, mut step: StepInput) -> OpenStep {
+        self.sampler.processors.prune();
+        let output = StepOutput::for_step(&step);
+        step.prefetches.extend_from_slice(&self.prefetches);
+        let state = StepState { prefetches: step.prefetches, backup: step.repeatable.then(StateBackup::default) };
+        OpenStep { rows: step.rows, output, state }
+    }
+
+    /// Checks a step and scores its prompts. They come before its main pass, so that the layers which that reports hold for them too.
+    fn score(&mut self, OpenStep { rows, output, state }: &mut OpenStep) -> Result<(), EngineError> {
         check::step(&rows.iter().map(|row| Row::new(row, true)).collect::<Vec<_>>(), &self.layout, self.limits)?;
-        // Scored positions are computed first, so that `on_layer` below holds for them too.
-        for (row, output) in rows.iter_mut().zip(outputs) {
+        for (row, output) in rows.iter_mut().zip(&mut output.rows) {
             output.prompt_logprobs =
                 score_prompt(row, |rows| Ok(self.forward(rows, state, &mut |_| ControlFlow::Continue(()))?.logits))?;
         }
-        let left = with_options(rows).filter(|(row, _)| !row.tokens.is_empty());
-        let rows: Vec<Row> = left.map(|(row, options)| Row::new(row, options.is_some_and(needs_logits))).collect();
-        self.forward(&rows, state, on_layer)
+        Ok(())
+    }
+
+    /// Samples and drafts. Passes change only the KV memory, so nothing else has to be undone if one has failed.
+    fn close_step(&mut self, step: OpenStep, computed: Result<Output, EngineError>) -> Result<StepOutput, EngineError> {
+        let OpenStep { rows, mut output, state } = step;
+        if let (Err(_), Some(backup)) = (&computed, state.backup) {
+            self.decoder.restore(backup);
+        }
+        self.sampler.sample(&rows, computed?, &mut output.rows, self.decoder.own().team());
+        self.draft(&rows, &mut output.rows);
+        output.device = self.decoder.own_mut().device_report(&state.prefetches);
+        Ok(output)
     }
 
     /// Adds the drafts that rows ask for to their outputs. A draft model that fails costs speed, not the step.
@@ -211,7 +254,7 @@ impl ModelEngine {
     /// Bytes of weights that a decode step of one row reads.
     #[must_use]
     pub fn weight_bytes(&self) -> usize {
-        self.decoder.weight_bytes()
+        self.decoder.own().weight_bytes()
     }
 
     /// How this engine keeps KV.
@@ -234,19 +277,34 @@ impl ModelEngine {
 }
 
 impl Engine for ModelEngine {
-    fn execute(&mut self, mut step: StepInput, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
-        self.sampler.processors.prune();
-        let mut output = StepOutput::for_step(&step);
-        step.prefetches.extend_from_slice(&self.prefetches);
-        let mut state = StepState { prefetches: step.prefetches, backup: step.repeatable.then(StateBackup::default) };
-        let computed = self.compute(&mut step.rows, &mut output.rows, &mut state, on_layer);
-        if let (Err(_), Some(backup)) = (&computed, state.backup) {
-            self.decoder.restore(backup);
-        }
-        self.sampler.sample(&step.rows, computed?, &mut output.rows, self.decoder.team());
-        self.draft(&step.rows, &mut output.rows);
-        output.device = self.decoder.device_report(&state.prefetches);
-        Ok(output)
+    fn execute(&mut self, step: StepInput, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
+        let mut step = self.open_step(step);
+        let computed = self.score(&mut step).and_then(|()| self.forward(&main_pass(&step.rows), &mut step.state, on_layer));
+        self.close_step(step, computed)
+    }
+
+    fn pipeline_depth(&self) -> usize {
+        self.ranks().map_or(1, |ranks| ranks.pipeline.into())
+    }
+
+    fn submit(&mut self, step: StepInput) -> Result<(), EngineError> {
+        let mut step = self.open_step(step);
+        self.score(&mut step)?;
+        let (rows, leader) = (main_pass(&step.rows), self.decoder.leader().expect("only a pipeline is submitted to"));
+        let pass =
+            (!rows.is_empty()).then(|| leader.start(&rows, &mut step.state, &mut |_| ControlFlow::Continue(()))).transpose()?;
+        drop(rows);
+        self.in_flight.push_back((step, pass));
+        Ok(())
+    }
+
+    fn collect(&mut self, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
+        let (step, pass) = self.in_flight.pop_front().expect("a step is collected after it was submitted");
+        let computed = match pass.zip(self.decoder.leader()) {
+            Some((pass, leader)) => leader.finish(pass, &main_pass(&step.rows), on_layer),
+            None => Ok(Output::default()),
+        };
+        self.close_step(step, computed)
     }
 
     fn step(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
@@ -275,11 +333,17 @@ impl Engine for ModelEngine {
     }
 
     fn device_report(&mut self) -> Option<DeviceReport> {
-        self.decoder.device_report(&std::mem::take(&mut self.prefetches))
+        self.decoder.own_mut().device_report(&std::mem::take(&mut self.prefetches))
     }
 
     fn is_lost(&self) -> bool {
         self.decoder.is_lost()
+    }
+
+    fn set_failure_handler(&mut self, handler: FailureHandler) {
+        if let Some(leader) = self.decoder.leader() {
+            leader.begin_serving(handler);
+        }
     }
 
     fn windows(&self) -> Option<Windows> {
@@ -290,9 +354,19 @@ impl Engine for ModelEngine {
         self.decoder.reads_by_layer()
     }
 
+    fn ranks(&self) -> Option<Ranks> {
+        self.decoder.ranks()
+    }
+
     fn config_digest(&self) -> Option<[u8; 32]> {
         Some(self.config_digest)
     }
+}
+
+/// What is left of a step's rows once their prompts are scored.
+fn main_pass(rows: &[StepRow]) -> Vec<Row<'_>> {
+    let left = with_options(rows).filter(|(row, _)| !row.tokens.is_empty());
+    left.map(|(row, options)| Row::new(row, options.is_some_and(needs_logits))).collect()
 }
 
 impl Settings {

@@ -21,6 +21,7 @@ mod error;
 mod forward;
 mod memory;
 pub mod open;
+pub mod ranks;
 mod sampling;
 mod tensors;
 mod warm_up;

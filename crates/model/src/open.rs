@@ -1,5 +1,7 @@
 //! Opens a model file as an engine with its KV memory: what a node's process does first.
 
+pub(crate) mod sizing;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,15 +9,18 @@ use std::time::Duration;
 use millrace_checkpoint::hub::{self, Files};
 use millrace_checkpoint::{Checkpoint, CheckpointError};
 use millrace_core::engine::Engine;
+use millrace_core::layout::KvLayout;
 use millrace_core::message::ModelIdentity;
 use millrace_kernels::{KvSlab, cuda};
+use tch::Device;
 
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
 use crate::engine::{BackendChoice, Source};
-use crate::pool_size::{Budget, DeviceBudget, DeviceSize, Needs, PoolError, PoolSize, Pools, StepLimits};
+use crate::pool_size::{DeviceSize, PoolError, PoolSize, Pools, StepLimits};
+use crate::ranks::{Gathered, Gpu, Topology, child_rank};
 use crate::sampling::draft::DraftModel;
 use crate::warm_up::warm_up;
-use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings, cpu};
+use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings};
 
 /// Which engine computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +42,16 @@ pub(crate) struct Placement {
     pub(crate) libtorch_decoder: bool,
     /// `None`: [`ModelOptions::slots`] blocks, unchecked, and no warm-up.
     pub(crate) sizing: Option<(PoolSize, DeviceSize, StepLimits)>,
+}
+
+/// All that the flags say about one process's engine.
+pub(crate) struct Request<'a> {
+    pub(crate) model: &'a ModelOptions<'a>,
+    pub(crate) compute: Compute,
+    pub(crate) placement: Placement,
+    pub(crate) engine: EngineKind<'a>,
+    /// `None` for a single rank.
+    pub(crate) topology: Option<Topology>,
 }
 
 /// What to open.
@@ -72,83 +87,107 @@ pub(crate) fn checkpoint(model: &Path) -> Result<Checkpoint, ModelError> {
     Ok(Checkpoint::open(&path)?)
 }
 
-/// Opens a model, with as many blocks as `placement` chooses for the memory there is.
-///
-/// # Errors
-/// The file is unsound or unsupported, memory is over its limits, or the device cannot be used.
-pub(crate) fn open(
-    model: &ModelOptions<'_>,
-    compute: Compute,
-    placement: Placement,
-    engine: EngineKind<'_>,
-) -> Result<Opened, PoolError> {
-    let ModelOptions { path, name, dtype, block_tokens, .. } = *model;
-    let device = placement.device.open().map_err(ModelError::from)?;
-    let checkpoint = checkpoint(path)?;
-    let has_device_pool = (device.is_cuda() || placement.libtorch_decoder) && matches!(engine, EngineKind::Model { .. });
-    let spec = checkpoint.spec();
-    let gpu = match device {
-        tch::Device::Cuda(ordinal) if has_device_pool => Some((
-            cuda::device_memory(ordinal).map_err(ModelError::from)?,
-            cuda::device_capability(ordinal).map_err(ModelError::from)?,
-        )),
-        _ => None,
-    };
-    // First, so that the KV pool is sized from the memory that it leaves.
-    let draft_model = match engine {
-        EngineKind::Model { draft_tokens: 1.., draft_model: Some(draft) } => {
-            let settings = Settings { device, dtype, slots: 0, block_tokens, compute };
-            Some(DraftModel::load(&self::checkpoint(draft)?, &checkpoint, settings)?)
+/// Opens a device, and measures it if it is a GPU.
+pub(crate) fn device(choice: DeviceChoice) -> Result<(Device, Option<Gpu>), ModelError> {
+    let device = choice.open()?;
+    let Device::Cuda(ordinal) = device else { return Ok((device, None)) };
+    let (free_bytes, total_bytes) = cuda::device_memory(ordinal)?;
+    Ok((device, Some(Gpu { free_bytes, total_bytes, capability: cuda::device_capability(ordinal)? })))
+}
+
+impl Request<'_> {
+    /// Opens the model, with as many blocks as the placement chooses for the memory there is.
+    ///
+    /// # Errors
+    /// The file is unsound or unsupported, memory is over its limits, the device cannot be used, or a rank fails.
+    pub(crate) fn open(&self) -> Result<Opened, PoolError> {
+        if child_rank().is_some() {
+            return Err(PoolError::Ranks("this program was started as a rank, but does not call ComputeArgs::follow".into()));
         }
-        _ => None,
-    };
-    let draft_bytes = draft_model.as_ref().map_or(0, |model| model.bytes);
-    let weight_bytes = match engine {
-        EngineKind::Model { .. } => {
-            (!device.is_cuda()).then(|| cpu::resident_bytes(&checkpoint, &spec, compute, dtype) + draft_bytes)
-        }
-        EngineKind::Checksum { .. } => Some(0),
-    };
-    let layout = checkpoint.kv_layout(compute.cached_as(dtype), block_tokens);
-    let host = Budget::of_process(layout, block_tokens, weight_bytes);
-    let Pools { host: slots, device: device_blocks } = match placement.sizing {
-        None => Pools { host: model.slots, device: model.slots },
-        Some((size, device_size, steps)) if has_device_pool => {
-            let devices = tch::Cuda::device_count().unsigned_abs();
-            let device = gpu.map(|((free_bytes, total_bytes), capability)| {
-                let needs = Needs::of(&spec, layout, steps, capability).beside(draft_bytes);
-                DeviceBudget { free_bytes, total_bytes, devices, needs }
-            });
-            device_size.pools(&host, device.as_ref(), size, model.slots as u64)?
-        }
-        Some((size, device_size, _)) => device_size.one_pool(&host, size, model.slots as u64)?,
-    };
-    let name = name.map_or_else(|| checkpoint.default_name(), str::to_owned);
-    let identity = checkpoint.identity(&name, compute.cached_as(dtype), block_tokens);
-    let positions = spec.max_positions;
-    let (engine, slab): (Box<dyn Engine>, _) = match engine {
-        EngineKind::Model { draft_tokens, .. } => {
-            let settings = Settings { device, dtype, slots, block_tokens, compute };
-            tch::set_num_threads(i32::try_from(compute.threads.max(1)).unwrap_or(i32::MAX));
-            let backend = match has_device_pool {
-                true => BackendChoice::Cuda { device_blocks },
-                false => BackendChoice::Cpu { paged: placement.sizing.is_some() },
-            };
-            let mut engine = ModelEngine::new(Source::Checkpoint(&checkpoint), &spec, settings, backend)?;
-            if let Some((_, _, steps)) = placement.sizing.filter(|_| has_device_pool) {
-                warm_up(&mut engine, steps, device_blocks, positions).map_err(PoolError::WarmUp)?;
+        let (device, gpu) = device(self.placement.device)?;
+        let checkpoint = checkpoint(self.model.path)?;
+        self.check_ranks(&checkpoint)?;
+        let (engine, slab): (Box<dyn Engine>, _) = match self.engine {
+            EngineKind::Model { draft_tokens, draft_model } => {
+                // First, so that the KV pool is sized from the memory that it leaves.
+                let load = |path: &Path| DraftModel::load(&self::checkpoint(path)?, &checkpoint, self.settings(device, 0));
+                let draft_model = draft_model.filter(|_| draft_tokens > 0).map(load).transpose()?;
+                let mut engine = self.load(&checkpoint, (device, gpu), draft_model.as_ref().map_or(0, |model| model.bytes))?;
+                engine.speculate(draft_tokens, draft_model);
+                let slab = engine.slab().clone();
+                (Box::new(engine), slab)
             }
-            engine.speculate(draft_tokens, draft_model);
-            let slab = engine.slab().clone();
-            (Box::new(engine), slab)
+            EngineKind::Checksum { token_delay } => {
+                let (engine, slab) = self.mock(&checkpoint, token_delay)?;
+                (Box::new(engine), slab)
+            }
+        };
+        let name = self.model.name.map_or_else(|| checkpoint.default_name(), str::to_owned);
+        let identity = checkpoint.identity(&name, self.compute.cached_as(self.model.dtype), self.model.block_tokens);
+        Ok(Opened { engine, slab, identity, positions: checkpoint.spec().max_positions })
+    }
+
+    /// Refuses a split that the model or the hosts do not allow.
+    pub(crate) fn check_ranks(&self, checkpoint: &Checkpoint) -> Result<(), PoolError> {
+        let Some(topology) = &self.topology else { return Ok(()) };
+        if let EngineKind::Checksum { .. } = self.engine {
+            return Err(PoolError::Ranks("--checksum-engine runs on one rank only".into()));
         }
-        EngineKind::Checksum { token_delay } => {
-            let vocab = spec.vocab_size as u32;
-            let config = ChecksumConfig { layout: identity.layout, vocab, max_positions: positions, token_delay };
-            let (mut engine, slab) = ChecksumEngine::new(config, slots).map_err(ModelError::from)?;
-            engine.config_digest = Some(checkpoint.weightless_digest());
-            (Box::new(engine), slab)
+        topology.check().map_err(PoolError::Ranks)?;
+        Ok(checkpoint.spec().check_parallel(topology.parallel)?)
+    }
+
+    /// Whether the CUDA backend computes, with a pool on its device beside the host's.
+    pub(crate) fn has_device_pool(&self) -> bool {
+        let Placement { device, libtorch_decoder, .. } = self.placement;
+        (device != DeviceChoice::Cpu || libtorch_decoder) && matches!(self.engine, EngineKind::Model { .. })
+    }
+
+    pub(crate) fn layout(&self, checkpoint: &Checkpoint) -> KvLayout {
+        checkpoint.kv_layout(self.compute.cached_as(self.model.dtype), self.model.block_tokens)
+    }
+
+    pub(crate) fn settings(&self, device: Device, slots: usize) -> Settings {
+        Settings { device, dtype: self.model.dtype, slots, block_tokens: self.model.block_tokens, compute: self.compute }
+    }
+
+    pub(crate) fn backend(&self, device_blocks: usize) -> BackendChoice {
+        match self.has_device_pool() {
+            true => BackendChoice::Cuda { device_blocks },
+            // Ranks do not share a page table.
+            false => BackendChoice::Cpu { paged: self.placement.sizing.is_some() && self.topology.is_none() },
         }
-    };
-    Ok(Opened { engine, slab, identity, positions })
+    }
+
+    /// Sizes the pools, loads the weights on all ranks, and warms a device up.
+    fn load(
+        &self,
+        checkpoint: &Checkpoint,
+        (device, gpu): (Device, Option<Gpu>),
+        draft_bytes: u64,
+    ) -> Result<ModelEngine, PoolError> {
+        let gathered = self.topology.as_ref().map(|topology| Gathered::new(self, topology, checkpoint, device));
+        let (gathered, spec) = (gathered.transpose().map_err(PoolError::Ranks)?, checkpoint.spec());
+        let gpus: Vec<Gpu> = gpu.into_iter().chain(gathered.iter().flat_map(|ranks| ranks.gpus.iter().copied())).collect();
+        let pools = sizing::pools(self, checkpoint, &gpus, draft_bytes)?;
+        let (settings, backend) = (self.settings(device, pools.host), self.backend(pools.device));
+        tch::set_num_threads(i32::try_from(self.compute.threads.max(1)).unwrap_or(i32::MAX));
+        let mut engine = match gathered {
+            Some(ranks) => ModelEngine::on_ranks(checkpoint, &spec, ranks.load(pools).map_err(PoolError::Ranks)?),
+            None => ModelEngine::new(Source::Checkpoint(checkpoint), &spec, settings, backend)?,
+        };
+        if let Some((_, _, steps)) = self.placement.sizing.filter(|_| self.has_device_pool()) {
+            warm_up(&mut engine, steps, pools.device, spec.max_positions).map_err(PoolError::WarmUp)?;
+        }
+        Ok(engine)
+    }
+
+    fn mock(&self, checkpoint: &Checkpoint, token_delay: Duration) -> Result<(ChecksumEngine, Arc<KvSlab>), PoolError> {
+        let (Pools { host: slots, .. }, spec) = (sizing::pools(self, checkpoint, &[], 0)?, checkpoint.spec());
+        let (layout, vocab) = (self.layout(checkpoint), spec.vocab_size as u32);
+        let config = ChecksumConfig { layout, vocab, max_positions: spec.max_positions, token_delay };
+        let (mut engine, slab) = ChecksumEngine::new(config, slots).map_err(ModelError::from)?;
+        engine.config_digest = Some(checkpoint.weightless_digest());
+        Ok((engine, slab))
+    }
 }

@@ -200,7 +200,10 @@ pub fn current_frames() -> Vec<Frame> {
     (open.window_from, fetch.window_from, fetch.by_layer) = (1, 2, true);
     let tagged =
         [Frame::Assignment(assignment), Frame::OpenTransfer(open), Frame::FetchRequest(fetch), token.clone().into_current()];
-    tagged.into_iter().chain([Frame::Indexing, Frame::Indexed(Epoch(3), 9)]).collect()
+    let (mut details, mut ranks) = (millrace_core::message::NodeDetails::default(), millrace_core::message::Ranks::default());
+    (ranks.tensor, ranks.pipeline, ranks.expert, ranks.hosts) = (8, 3, true, 6);
+    details.ranks = Some(ranks);
+    tagged.into_iter().chain([Frame::Indexing, Frame::Indexed(Epoch(3), 9), Frame::NodeDetails(details)]).collect()
 }
 
 /// One of each kind that protocol 3 adds to [`Message`].

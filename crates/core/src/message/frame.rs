@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 
 use super::tagged::{Table, Tagged};
 use super::{
-    Assignment, AttemptFailed, FailKind, Fetch, FetchRequest, Hits, Message, Offer, OpenTransfer, Options, Role, ScoredToken,
-    Scores, Source, StoragePolicy, Ticket, TierLoad, TokenOut,
+    Assignment, AttemptFailed, FailKind, Fetch, FetchRequest, Hits, Message, NodeDetails, Offer, OpenTransfer, Options, Role,
+    ScoredToken, Scores, Source, StoragePolicy, Ticket, TierLoad, TokenOut,
 };
 use crate::identity::Owner;
 use crate::ids::{AttemptId, Epoch};
@@ -65,6 +65,8 @@ pub enum Frame {
     Indexing,
     /// Ends [`Self::Indexing`]: the log has applied this incarnation's block changes up to this sequence number.
     Indexed(Epoch, u64),
+    /// From a node, once on each link to a coordinator, if it has any.
+    NodeDetails(NodeDetails),
 }
 
 crate::kinds! {
@@ -92,6 +94,7 @@ crate::kinds! {
     71 rev 1 since 4: OpenTransfer
     72 rev 1 since 4: FetchRequest
     73 rev 1 since 4: ScoredToken
+    74 rev 1 since 4: NodeDetails
 }
 
 /// What takes the place of a frame that has a required option which this build does not know.
@@ -146,7 +149,7 @@ impl Frame {
         Some(Refusal { frame, is_reply })
     }
 
-    /// Whether it only concerns caching, so that a peer whose protocol cannot carry it can do without it.
+    /// Whether it only concerns caching or display, so that a peer whose protocol cannot carry it can do without it.
     #[must_use]
     pub const fn is_about_tiers(&self) -> bool {
         use Frame::{Fetch, FetchEnd, Fetching, Hits, Offer, OfferDone, Successor, Tenants, Tiers};
@@ -154,7 +157,7 @@ impl Frame {
             self,
             Tiers(_) | Hits(..) | Tenants(_) | Successor(..) | Fetch(_) | Fetching(..) | FetchEnd(_) | Offer(_) | OfferDone
         ) || matches!(self, Self::StoragePolicy(_) | Self::FetchRequest(_) | Self::FetchByLayer(_) | Self::FetchWindow(..))
-            || matches!(self, Self::Indexing | Self::Indexed(..))
+            || matches!(self, Self::Indexing | Self::Indexed(..) | Self::NodeDetails(_))
     }
 
     /// As [`Message::may_send`].
@@ -168,6 +171,7 @@ impl Frame {
             Self::OpenTransfer(_)
             | Self::FetchRequest(_)
             | Self::ScoredToken(_)
+            | Self::NodeDetails(_)
             | Self::Indexing
             | Self::Indexed(..)
             | Self::Open(..)

@@ -6,7 +6,7 @@
 use alloc::vec::Vec;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{Assignment, Fetch, FetchRequest, OpenTransfer, Options, ScoredToken, Ticket, TokenOut};
+use super::{Assignment, Fetch, FetchRequest, NodeDetails, OpenTransfer, Options, ScoredToken, Ticket, TokenOut};
 use crate::kinds::{AlignedVec, Field, KindError, Tag, read_fields, write_fields};
 use crate::version::Version;
 
@@ -87,6 +87,9 @@ tables! {
         20 required since V3: scores.token,
         21 required since V3: scores.prompt,
     }
+    NodeDetails {
+        40 optional: ranks,
+    }
 }
 
 /// One option on the wire.
@@ -147,6 +150,18 @@ payloads! {
     OpenTransfer: Ticket = assignment.ticket, |ticket| OpenTransfer::new(Assignment::new(ticket));
     FetchRequest: Fetch = fetch, FetchRequest::new;
     ScoredToken: TokenOut = token, ScoredToken::new;
+}
+
+/// It has no fixed part, and no request that an unknown entry could fail.
+impl Tagged for NodeDetails {
+    fn write(&self, out: &mut AlignedVec) {
+        write_fields(&sorted_entries(self), out);
+    }
+
+    fn read(kind: Tag, archive: &AlignedVec) -> Result<Self, KindError> {
+        let (mut details, entries): (Self, Vec<Entry>) = (Self::default(), read_fields(kind, archive)?);
+        read_entries(&mut details, kind, &entries).map(|_| details)
+    }
 }
 
 fn is_set<T: Default + PartialEq>(value: &T) -> bool {

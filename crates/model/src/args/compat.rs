@@ -3,7 +3,7 @@
 
 use super::ComputeArgs;
 use crate::ModelError;
-use crate::open::{ModelOptions, Opened, open};
+use crate::open::{ModelOptions, Opened};
 use crate::pool_size::PoolError;
 
 impl ComputeArgs {
@@ -12,9 +12,10 @@ impl ComputeArgs {
     /// # Errors
     /// [`ModelError`]: the file is unsound or unsupported, memory is over its limits, or the device cannot be used.
     pub fn open(&self, model: &ModelOptions<'_>, threads: usize) -> Result<Opened, ModelError> {
-        open(model, self.compute(threads), self.placement(None), self.engine()).map_err(|error| match error {
+        self.request(model, threads, None).open().map_err(|error| match error {
             PoolError::Model(error) => error,
-            other => unreachable!("nothing is sized or warmed up: {other}"),
+            // Only ranks fail in other ways here, and the released enum has no variant for that.
+            other => ModelError::Bench(other.to_string()),
         })
     }
 }

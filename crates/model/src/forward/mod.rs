@@ -4,7 +4,6 @@
 
 pub(crate) mod load;
 mod long_rope;
-#[cfg_attr(not(test), allow(dead_code))]
 mod stage;
 mod state_backup;
 #[cfg(test)]
@@ -23,7 +22,6 @@ use millrace_core::layout::KvLayout;
 use millrace_kernels::{KvSlab, Team};
 
 use self::long_rope::LongRope;
-#[allow(unused_imports)]
 pub(crate) use self::stage::{RankSetup, Stage, load_stage};
 pub(crate) use self::state_backup::StateBackup;
 use crate::ModelError;

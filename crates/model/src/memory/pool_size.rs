@@ -7,18 +7,19 @@ mod device;
 use bytesize::{ByteSize, MIB};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
+use millrace_checkpoint::spec::ParallelError;
 use millrace_core::engine::EngineError;
 use millrace_core::layout::KvLayout;
 use millrace_kernels::slab::{CELL_ALIGN, SLAB_CELLS_MAX};
 
 pub use self::device::StepLimits;
-pub(crate) use self::device::{DeviceBudget, DeviceSize, Needs, Pools, weight_bytes};
+pub(crate) use self::device::{CUDA_BYTES, DeviceBudget, DeviceSize, Needs, Pools, weight_bytes};
 use crate::ModelError;
 use crate::memory::cgroup::Cgroup;
 use crate::memory::room;
 
 /// Memory of an idle node besides weights and pool (docs/benchmarks.md).
-const RUNTIME_BYTES: u64 = 200 * MIB;
+pub(crate) const RUNTIME_BYTES: u64 = 200 * MIB;
 /// The share of the remaining memory that `auto` takes. The rest is for activations and network buffers.
 const AUTO_PERCENT: u64 = 80;
 /// Bookkeeping for each layer of a block: its lock, and a share of the block's hash table entries.
@@ -138,6 +139,12 @@ pub enum PoolError {
         "the warm-up step failed; if the GPU is out of memory, lower --step-tokens, --gpu-memory-utilization or the KV pool's size"
     )]
     WarmUp(#[source] EngineError),
+    /// The model cannot be split as asked.
+    #[error(transparent)]
+    Parallel(#[from] ParallelError),
+    /// A rank could not be started, or has failed.
+    #[error("{0}")]
+    Ranks(String),
 }
 
 fn advice(blocks_fit: u64) -> String {

@@ -19,6 +19,7 @@ use millrace_net::args::{literal_replicas, parse_block_tokens, parse_data_connec
 use tokio::sync::watch;
 
 use super::args::{NodeFlags, TierOptions};
+use super::hosts::HostFlags;
 use super::process::{Opened, run_node};
 use super::{Config, Parts, storage};
 use crate::endpoint::Endpoint;
@@ -28,12 +29,12 @@ use crate::telemetry::LogFormat;
 
 /// Runs a node until it is told to stop; see [`run_node`].
 pub fn run(role: Role, args: &NodeArgs, open: impl FnOnce() -> Result<Opened> + Send) -> ExitCode {
-    run_node(role, &args.flags(), open)
+    run_node(role, &args.flags(), &HostFlags::ONE, |_| open())
 }
 
 /// [`run`] for the full command line.
 pub fn run_cli(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> + Send) -> ExitCode {
-    run_node(role, &cli.clone().into_flags(), open)
+    run_node(role, &cli.clone().into_flags(), &HostFlags::ONE, |_| open())
 }
 
 /// What a node serves, and whom.

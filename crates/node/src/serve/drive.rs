@@ -8,7 +8,7 @@ use millrace_core::engine::StepInput;
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::Time;
 use millrace_core::layout::Windows;
-use millrace_core::message::{Frame, Load, Message};
+use millrace_core::message::{Frame, Load, Message, NodeDetails};
 use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, Note, PeerLink};
 use millrace_core::pool::Resident;
 use millrace_kernels::slab::KvSlab;
@@ -52,6 +52,7 @@ pub(super) struct Drive {
     pub(super) storage: Storage,
     pub(super) streams: StreamContext,
     pub(super) windows: Option<Windows>,
+    pub(super) details: NodeDetails,
     /// Where lists of the coordinator's replicas go.
     pub(super) replicas: mpsc::Sender<ReplicasTold>,
     pub(super) status: watch::Sender<Status>,
@@ -139,6 +140,9 @@ impl Drive {
                 match replica {
                     Some(replica) => {
                         tracing::info!(%replica, "coordinator link up");
+                        if self.details != NodeDetails::default() {
+                            self.send(no, Frame::NodeDetails(self.details.clone()));
+                        }
                         NodeInput::UplinkUp(replica, no)
                     }
                     None if ours => {

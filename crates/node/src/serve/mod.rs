@@ -10,7 +10,9 @@ mod compat;
 mod compute;
 mod drive;
 mod event;
+pub mod follower;
 mod health;
+pub mod hosts;
 mod links;
 mod masks;
 mod metrics;
@@ -32,7 +34,7 @@ use anyhow::{Context, Result};
 use millrace_core::batch::BatchConfig;
 use millrace_core::engine::Engine;
 use millrace_core::ids::{Epoch, NodeId, ReplicaId};
-use millrace_core::message::{Hello, Join, ModelIdentity};
+use millrace_core::message::{Hello, Join, ModelIdentity, NodeDetails};
 use millrace_core::node::{Node, NodeSetup};
 use millrace_kernels::slab::KvSlab;
 use millrace_net::address::HostPort;
@@ -87,6 +89,8 @@ impl Config {
         if let Some(digest) = engine.config_digest() {
             dialer.report_config(digest);
         }
+        let mut details = NodeDetails::default();
+        details.ranks = engine.ranks();
         let (replicas, told) = mpsc::channel(links::LISTS_MAX);
         tokio::spawn(dialer.clone().keep_uplinks(self.coordinators, told));
         tokio::spawn(dialer.clone().accept());
@@ -117,6 +121,7 @@ impl Config {
             spans: sending::Spans::new(streams.clone()),
             streams,
             windows,
+            details,
             replicas,
             status,
             over: false,

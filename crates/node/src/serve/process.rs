@@ -15,6 +15,7 @@ use super::args::NodeFlags;
 #[allow(deprecated)]
 pub use super::compat::{run, run_cli};
 use super::health::{NodeProbe, Status};
+use super::hosts::{HostFlags, HostLinks};
 use super::{Parts, priority};
 use crate::pki::Identity;
 use crate::renew;
@@ -46,13 +47,18 @@ pub(super) fn resident_bytes_max() -> u64 {
 
 /// Runs a node until it is told to stop. When it serves, it prints `ready {…}` on standard output; everything else is log.
 /// The exit code is 0 after a shutdown, 1 after an error, which is printed. With a step timeout, the process must end when this returns.
-pub fn run_node(role: Role, args: &NodeFlags, open: impl FnOnce() -> Result<Opened> + Send) -> ExitCode {
+pub fn run_node(
+    role: Role,
+    args: &NodeFlags,
+    hosts: &HostFlags,
+    open: impl FnOnce(HostLinks) -> Result<Opened> + Send,
+) -> ExitCode {
     if let Err(error) = telemetry::init(args.log) {
         fatal(args.log, &error.to_string());
         return ExitCode::FAILURE;
     }
     otlp::start(&format!("millrace-{}", role.as_str()), &args.name);
-    let result = run_to_end(role, args, open);
+    let result = run_to_end(role, args, hosts, open);
     otlp::flush();
     if args.step_timeout > 0 {
         bound_exit();
@@ -78,19 +84,25 @@ fn bound_exit() {
     _ = std::thread::Builder::new().name("exit".into()).spawn(kill);
 }
 
-fn run_to_end(role: Role, args: &NodeFlags, open: impl FnOnce() -> Result<Opened> + Send) -> Result<()> {
+fn run_to_end(
+    role: Role,
+    args: &NodeFlags,
+    hosts: &HostFlags,
+    open: impl FnOnce(HostLinks) -> Result<Opened> + Send,
+) -> Result<()> {
     let identity = Identity::load(&args.certs).with_context(|| format!("certificates of {}", args.certs.display()))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     // A model takes minutes to load: what else is wrong is said before.
-    let endpoint = runtime.block_on(async { args.bind(role, identity) })?;
     let (shutdown, status) = (Shutdown::new(), watch::Sender::new(Status::default()));
+    let links = runtime.block_on(HostLinks::open(hosts, &identity, shutdown.clone()))?;
+    let endpoint = runtime.block_on(async { args.bind(role, identity) })?;
     runtime.block_on(async { shutdown.on_signals() }).context("signal handlers")?;
     let health = runtime.block_on(HealthServer::bind(args.health))?;
     let probe = Arc::new(NodeProbe { name: args.name.clone(), status: status.subscribe(), shutdown: shutdown.clone() });
     health.attach(probe.clone());
     otlp::export_prometheus(move || probe.gather().unwrap_or_default());
     let loading = runtime.spawn(exit_on_signal(shutdown.clone()));
-    let opened = priority::lowered(role, open).context("a thread for the engine")?;
+    let opened = priority::lowered(role, || open(links)).context("a thread for the engine")?;
     let opened = opened.with_context(|| format!("model {}", args.model.display()))?;
     if args.kv_populate {
         opened.slab.populate().context("taking the KV pool's memory (--kv-populate)")?;
@@ -115,7 +127,7 @@ fn run_to_end(role: Role, args: &NodeFlags, open: impl FnOnce() -> Result<Opened
 }
 
 /// Loading cannot be interrupted, and process 1 of a container has no default action for a signal.
-async fn exit_on_signal(shutdown: Shutdown) {
+pub(super) async fn exit_on_signal(shutdown: Shutdown) {
     let reason = shutdown.wait().await;
     tracing::info!(reason, "stopping before the model has loaded");
     std::process::exit(if reason == "SIGINT" { 130 } else { 143 });

@@ -34,7 +34,7 @@ const KILLED: [&str; 9] = [
     "tiny-qwen3-5-moe-multimodal",
 ];
 
-fn models() -> Vec<PathBuf> {
+pub fn models() -> Vec<PathBuf> {
     let entries = std::fs::read_dir(repository().join("tests/data")).unwrap().map(|entry| entry.unwrap());
     let tiny = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("tiny-"));
     let mut models: Vec<PathBuf> = tiny.map(|entry| entry.path()).collect();
@@ -43,7 +43,7 @@ fn models() -> Vec<PathBuf> {
     models
 }
 
-fn name(model: &Path) -> &str {
+pub fn name(model: &Path) -> &str {
     model.file_name().unwrap().to_str().unwrap()
 }
 

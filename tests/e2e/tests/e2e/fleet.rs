@@ -22,6 +22,8 @@ pub struct Fleet {
     /// Each coordinator's QUIC and HTTP address.
     pub gateways: Vec<SocketAddr>,
     pub proxy: SocketAddr,
+    /// The command that nodes are started through, if any.
+    pub launcher: Vec<String>,
     processes: BTreeMap<String, Child>,
     authority: Authority,
     pub dir: TempDir,
@@ -59,7 +61,7 @@ impl Fleet {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let proxy = listener.local_addr().unwrap();
         tokio::spawn(front::serve(listener, list, std::future::pending()));
-        Self { gateways, proxy, processes: BTreeMap::new(), authority, dir, _listed, _turn }
+        Self { gateways, proxy, launcher: Vec::new(), processes: BTreeMap::new(), authority, dir, _listed, _turn }
     }
 
     /// Starts a coordinator, after stopping the one that runs under its number.
@@ -77,10 +79,24 @@ impl Fleet {
     /// Starts a node whose name begins with its role.
     pub fn node(&mut self, name: &str, (model, path): (&str, &str), flags: &[&str]) {
         let role = name.split('-').next().unwrap();
-        let mut command = Command::new(binary(&format!("{role}-node")));
-        command.args(["--coordinators", &self.peers(), "--threads", "1", "--kv-blocks", "128"]);
+        let program = binary(&format!("{role}-node")).display().to_string();
+        let mut words = self.launcher.iter().chain([&program]);
+        let mut command = Command::new(words.next().unwrap());
+        command.args(words).args(["--coordinators", &self.peers(), "--threads", "1", "--kv-blocks", "128"]);
         command.args(["--model-name", model, "--model", path]).args(flags);
         self.spawn(Role::parse(role).unwrap(), name, command);
+    }
+
+    /// Has the process `name` use the certificate of `node`, which must have been started.
+    pub fn share_certificate(&self, node: &str, name: &str) {
+        let link = self.dir.path().join("certs").join(name);
+        if !link.exists() {
+            std::os::unix::fs::symlink(node, link).unwrap();
+        }
+    }
+
+    pub fn pid(&self, name: &str) -> u32 {
+        self.processes[name].id().unwrap()
     }
 
     fn spawn(&mut self, role: Role, name: &str, mut command: Command) {

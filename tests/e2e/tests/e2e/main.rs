@@ -33,10 +33,12 @@ mod e2e {
     mod policy;
     mod pressure;
     mod proxy;
+    mod ranks;
     mod refusals;
     mod relay;
     mod replicas;
     mod route;
+    mod scheduling;
     mod soak;
     mod speculation;
     mod tiers;

@@ -14,7 +14,7 @@ use crate::backend::attention_shape;
 use crate::{Dtype, cuda};
 
 /// What CUDA takes of the device and of the host: the context, loaded kernels and cuBLAS's workspaces.
-const CUDA_BYTES: u64 = GIB;
+pub(crate) const CUDA_BYTES: u64 = GIB;
 /// The default host pool, in device pools. SGLang's hierarchical cache has the same.
 const HOST_RATIO: u64 = 2;
 const UTILIZATION: f64 = 0.9;
@@ -61,8 +61,10 @@ pub(crate) struct Pools {
 pub(crate) struct DeviceBudget {
     pub(crate) free_bytes: u64,
     pub(crate) total_bytes: u64,
-    /// GPUs of this machine.
+    /// How many nodes like this one the machine's GPUs could hold.
     pub(crate) devices: u64,
+    /// Of the part of each block that this GPU holds.
+    pub(crate) layout: KvLayout,
     pub(crate) needs: Needs,
 }
 
@@ -98,7 +100,7 @@ impl Needs {
         }
     }
 
-    /// With a draft model that takes so much.
+    /// With a draft model or buffers that take so much.
     pub(crate) fn beside(self, draft_bytes: u64) -> Self {
         Self { weight_bytes: self.weight_bytes + draft_bytes, ..self }
     }
@@ -134,11 +136,12 @@ impl DeviceSize {
         }
     }
 
-    /// Both pools. `flag_blocks` is the value of `--kv-blocks`, or its default. `device` is `None` for the CUDA decoder on a CPU.
+    /// Both pools. `flag_blocks` is the value of `--kv-blocks`, or its default. All `devices` get as many blocks as the
+    /// smallest holds. There are none for the CUDA decoder on a CPU.
     pub(crate) fn pools(
         &self,
         host: &Budget,
-        device: Option<&DeviceBudget>,
+        devices: &[DeviceBudget],
         size: PoolSize,
         flag_blocks: u64,
     ) -> Result<Pools, PoolError> {
@@ -148,16 +151,14 @@ impl DeviceSize {
             PoolSize::Bytes(bytes) => Some(host.blocks_in(bytes)?),
             PoolSize::Auto | PoolSize::Unstated => None,
         };
-        let wanted = match (device, stated) {
-            (Some(device), Some(blocks)) => device.check(layout, blocks)?,
-            (Some(device), None) => device.blocks(layout, utilization)?,
-            (None, _) => stated.unwrap_or(flag_blocks),
-        };
+        let fit = |device: &DeviceBudget| stated.map_or_else(|| device.blocks(utilization), |blocks| device.check(blocks));
+        let each = devices.iter().map(fit).collect::<Result<Vec<_>, _>>()?;
+        let wanted = each.into_iter().min().or(stated).unwrap_or(flag_blocks);
         let least = stated.unwrap_or(BLOCKS_MIN);
         let host_blocks = match self.kv_host_size {
             Some(size) => size.0 / layout.block_bytes() as u64,
             None => {
-                let share = device.map_or(1.0, |device| utilization / device.devices.max(1) as f64);
+                let share = devices.first().map_or(1.0, |device| utilization / device.devices.max(1) as f64);
                 (HOST_RATIO * wanted).min(host.pinned_blocks_max(share)).max(least)
             }
         };
@@ -189,8 +190,8 @@ impl Budget {
 
 impl DeviceBudget {
     /// The blocks that fit in a share of the device.
-    fn blocks(&self, layout: &KvLayout, utilization: f64) -> Result<u64, PoolError> {
-        let Needs { weight_bytes, step_bytes, context_token_bytes, positions } = self.needs;
+    fn blocks(&self, utilization: f64) -> Result<u64, PoolError> {
+        let (Needs { weight_bytes, step_bytes, context_token_bytes, positions }, layout) = (self.needs, self.layout);
         let share = (self.total_bytes as f64 * utilization) as u64;
         let usable = share.saturating_sub(CUDA_BYTES);
         if usable > self.free_bytes {
@@ -208,8 +209,8 @@ impl DeviceBudget {
     }
 
     /// A stated size only has to fit beside the weights. The warm-up finds out whether a step does too.
-    fn check(&self, layout: &KvLayout, blocks: u64) -> Result<u64, PoolError> {
-        let pool_bytes = blocks.saturating_mul(layout.block_bytes() as u64);
+    fn check(&self, blocks: u64) -> Result<u64, PoolError> {
+        let pool_bytes = blocks.saturating_mul(self.layout.block_bytes() as u64);
         if pool_bytes.saturating_add(self.needs.weight_bytes) > self.free_bytes {
             let [weights, pool, free] = [self.needs.weight_bytes, pool_bytes, self.free_bytes].map(ByteSize);
             return Err(PoolError::DevicePool { weights, pool, free });
@@ -236,7 +237,13 @@ mod tests {
     const NEEDS: Needs = Needs { weight_bytes: 15 * GIB, step_bytes: GIB, context_token_bytes: 8192, positions: 131_072 };
 
     fn gpu(total_gib: u64) -> DeviceBudget {
-        DeviceBudget { free_bytes: total_gib * GIB - 500 * MIB, total_bytes: total_gib * GIB, devices: 1, needs: NEEDS }
+        DeviceBudget {
+            free_bytes: total_gib * GIB - 500 * MIB,
+            total_bytes: total_gib * GIB,
+            devices: 1,
+            layout: LAYOUT,
+            needs: NEEDS,
+        }
     }
 
     fn host(limit_gib: u64, contained: bool) -> Budget {
@@ -249,7 +256,7 @@ mod tests {
 
     /// Device and host blocks on a large machine.
     fn pools(flags: DeviceSize, gpu: DeviceBudget, size: PoolSize) -> Result<(usize, usize), String> {
-        let pools = flags.pools(&host(1024, false), Some(&gpu), size, 2048);
+        let pools = flags.pools(&host(1024, false), &[gpu], size, 2048);
         pools.map(|pools| (pools.device, pools.host)).map_err(|error| error.to_string())
     }
 
@@ -265,6 +272,14 @@ mod tests {
     }
 
     #[test]
+    fn ranks_hold_their_part_of_each_block_and_the_smallest_decides() {
+        let rank = |total_gib| DeviceBudget { layout: KvLayout { kv_heads: 4, ..LAYOUT }, ..gpu(total_gib) };
+        let blocks =
+            |ranks: &[DeviceBudget]| flags(None, None).pools(&host(1024, false), ranks, PoolSize::Unstated, 0).unwrap().device;
+        assert_eq!([blocks(&[rank(80), rank(80)]), blocks(&[rank(80), rank(40)])], [54 * 1024, 18 * 1024]);
+    }
+
+    #[test]
     fn a_stated_size_wins() {
         assert_eq!(pools(flags(Some(0.1), None), gpu(80), PoolSize::Blocks), Ok((2048, 4096)));
         assert_eq!(pools(flags(None, Some(60)), gpu(80), PoolSize::Bytes(60 * GIB)), Ok((60 * 512, 60 * 512)));
@@ -273,8 +288,7 @@ mod tests {
     #[test]
     fn host_memory_bounds_both_pools() {
         let sized = |host: Budget, devices| {
-            let pools =
-                flags(None, None).pools(&host, Some(&DeviceBudget { devices, ..gpu(80) }), PoolSize::Unstated, 2048).unwrap();
+            let pools = flags(None, None).pools(&host, &[DeviceBudget { devices, ..gpu(80) }], PoolSize::Unstated, 2048).unwrap();
             (pools.device / 512, pools.host / 512)
         };
         assert_eq!([sized(host(102, true), 8), sized(host(52, true), 8)], [(54, 80), (40, 40)]);

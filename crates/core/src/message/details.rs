@@ -1,0 +1,25 @@
+//! What a node tells coordinators about itself for operators to see. No decision reads it, and it is not replicated.
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// Each field is an optional entry on the wire.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeDetails {
+    /// `None` for a node of one rank.
+    pub ranks: Option<Ranks>,
+}
+
+/// How a node's model is split.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Ranks {
+    /// Ranks of each stage.
+    pub tensor: u16,
+    /// Stages.
+    pub pipeline: u16,
+    /// Whether the ranks of a stage hold whole experts.
+    pub expert: bool,
+    /// Hosts that the ranks are on.
+    pub hosts: u16,
+}

@@ -1,0 +1,66 @@
+//! Who runs an engine's forward passes: one decoder, or the ranks that this process leads.
+
+use millrace_core::engine::{EngineError, OnLayer};
+use millrace_core::message::Ranks;
+
+use crate::backend::Row;
+use crate::forward::{Forward, StateBackup, StepState};
+use crate::ranks::Leader;
+use crate::sampler::Output;
+
+pub(super) enum Passes {
+    Alone(Box<dyn Forward>),
+    Ranks(Box<Leader>),
+}
+
+impl Passes {
+    /// Computes checked rows, at least one.
+    pub(super) fn forward(&mut self, rows: &[Row], state: &mut StepState, on_layer: &mut OnLayer) -> Result<Output, EngineError> {
+        match self {
+            Self::Alone(decoder) => decoder.forward(rows, state, on_layer)?.ok_or_else(EngineError::cancelled),
+            Self::Ranks(leader) => leader.start(rows, state, on_layer).and_then(|pass| leader.finish(pass, rows, on_layer)),
+        }
+    }
+
+    pub(super) fn restore(&mut self, backup: StateBackup) {
+        match self {
+            Self::Alone(decoder) => decoder.restore(backup),
+            Self::Ranks(leader) => leader.restore(backup),
+        }
+    }
+
+    /// The decoder in this process.
+    pub(super) fn own(&self) -> &dyn Forward {
+        match self {
+            Self::Alone(decoder) => decoder.as_ref(),
+            Self::Ranks(leader) => leader.own(),
+        }
+    }
+
+    pub(super) fn own_mut(&mut self) -> &mut dyn Forward {
+        match self {
+            Self::Alone(decoder) => decoder.as_mut(),
+            Self::Ranks(leader) => leader.own_mut(),
+        }
+    }
+
+    pub(super) fn leader(&mut self) -> Option<&mut Leader> {
+        if let Self::Ranks(leader) = self { Some(leader) } else { None }
+    }
+
+    pub(super) fn ranks(&self) -> Option<Ranks> {
+        if let Self::Ranks(leader) = self { Some(leader.ranks) } else { None }
+    }
+
+    pub(super) fn is_lost(&self) -> bool {
+        match self {
+            Self::Alone(decoder) => decoder.is_lost(),
+            Self::Ranks(leader) => leader.is_lost(),
+        }
+    }
+
+    /// Other ranks do not wait in `on_layer`.
+    pub(super) fn reads_by_layer(&self) -> bool {
+        matches!(self, Self::Alone(decoder) if decoder.reads_by_layer())
+    }
+}

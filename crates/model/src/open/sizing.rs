@@ -1,0 +1,71 @@
+//! Adds up what a host and each GPU must hold for a request, and has `memory` size the KV pools from that.
+
+use bytesize::GIB;
+use millrace_checkpoint::spec::KvShard;
+use millrace_checkpoint::{Checkpoint, ModelSpec};
+
+use super::{EngineKind, Request};
+use crate::pool_size::{Budget, CUDA_BYTES, DeviceBudget, Needs, PoolError, PoolSize, Pools, RUNTIME_BYTES, StepLimits};
+use crate::ranks::{Gpu, Topology};
+use crate::{DeviceChoice, cpu};
+
+/// What NCCL's buffers and the hidden states between stages take of each GPU. It is an estimate, which the warm-up checks.
+const COMMUNICATION_BYTES: u64 = GIB;
+
+/// `gpus` has one entry for each rank of the node, or none. The draft model is on rank 0.
+pub(super) fn pools(request: &Request<'_>, checkpoint: &Checkpoint, gpus: &[Gpu], draft_bytes: u64) -> Result<Pools, PoolError> {
+    let flag_blocks = request.model.slots;
+    let Some((size, device_size, steps)) = request.placement.sizing else {
+        return Ok(Pools { host: flag_blocks, device: flag_blocks });
+    };
+    let specs = rank_specs(request, checkpoint)?;
+    let host = host_budget(request, checkpoint, &specs, draft_bytes);
+    if !request.has_device_pool() {
+        return device_size.one_pool(&host, size, flag_blocks as u64);
+    }
+    let mut devices: Vec<_> =
+        specs.iter().zip(gpus).map(|(spec, gpu)| device_budget(request, checkpoint, spec, (*gpu, steps))).collect();
+    devices.iter_mut().take(1).for_each(|first| first.needs = first.needs.beside(draft_bytes));
+    device_size.pools(&host, &devices, size, flag_blocks as u64)
+}
+
+/// Whether another host has room for its ranks and its copy of the leader's pool.
+pub(crate) fn check_follower(request: &Request<'_>, checkpoint: &Checkpoint, blocks: u32) -> Result<(), PoolError> {
+    host_budget(request, checkpoint, &rank_specs(request, checkpoint)?, 0).blocks(PoolSize::Blocks, blocks.into()).map(drop)
+}
+
+fn rank_specs(request: &Request<'_>, checkpoint: &Checkpoint) -> Result<Vec<ModelSpec>, PoolError> {
+    let spec = checkpoint.spec();
+    match &request.topology {
+        Some(topology) => Ok(topology.parallel.ranks().map(|rank| spec.for_rank(rank)).collect::<Result<_, _>>()?),
+        None => Ok(vec![spec]),
+    }
+}
+
+fn host_budget(request: &Request<'_>, checkpoint: &Checkpoint, specs: &[ModelSpec], draft_bytes: u64) -> Budget {
+    let local = &specs[request.topology.as_ref().map_or(0..1, Topology::local_ranks)];
+    let weights = |spec| cpu::resident_bytes(checkpoint, spec, request.compute, request.model.dtype);
+    let (weight_bytes, process_bytes) = match (request.engine, request.placement.device) {
+        (EngineKind::Checksum { .. }, _) => (Some(0), 0),
+        (_, DeviceChoice::Cpu) => (Some(local.iter().map(weights).sum::<u64>() + draft_bytes), RUNTIME_BYTES),
+        (_, DeviceChoice::Cuda(_)) => (None, RUNTIME_BYTES + CUDA_BYTES),
+    };
+    // The budget itself allows for one process.
+    let others = (local.len() > 1).then(|| weight_bytes.unwrap_or(0) + process_bytes * (local.len() as u64 - 1));
+    Budget::of_process(request.layout(checkpoint), request.model.block_tokens, others.or(weight_bytes))
+}
+
+fn device_budget(
+    request: &Request<'_>,
+    checkpoint: &Checkpoint,
+    spec: &ModelSpec,
+    (gpu, steps): (Gpu, StepLimits),
+) -> DeviceBudget {
+    let (Gpu { free_bytes, total_bytes, capability }, whole) = (gpu, request.layout(checkpoint));
+    let (layout, ranks, beside) = match &request.topology {
+        Some(topology) => (KvShard::new(spec, whole).layout(), topology.ranks_per_host() as u64, COMMUNICATION_BYTES),
+        None => (whole, 1, 0),
+    };
+    let (devices, needs) = (tch::Cuda::device_count().unsigned_abs() / ranks, Needs::of(spec, layout, steps, capability));
+    DeviceBudget { free_bytes, total_bytes, devices, layout, needs: needs.beside(beside) }
+}

@@ -1,0 +1,206 @@
+//! Ranks other than 0. They compute the passes that they are sent until the node ends.
+//!
+//! The first rank of another host also stands in for rank 0 there. It keeps that host's copy of the KV memory, passes messages down to
+//! the ranks that it started, and sends up what they wrote.
+
+use std::convert::Infallible;
+use std::ffi::OsStr;
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, OnceLock};
+
+use millrace_checkpoint::Checkpoint;
+use millrace_core::engine::FailureHandler;
+use millrace_core::layout::KvLayout;
+use millrace_kernels::KvSlab;
+use millrace_kernels::slab::SharedSlab;
+use rustix::process::{Signal, getppid, kill_process, set_parent_process_death_signal};
+
+use super::crew::Crew;
+use super::fate::Fate;
+use super::ledger::{DONE, Ledger};
+use super::link::{Frame, Link, Lost};
+use super::message::{Message, Setup};
+use super::pages::{self, Share, Span};
+use super::worker::{Place, Worker};
+use super::{Topology, child_rank, handshake};
+use crate::open::{self, Request, sizing};
+
+/// Messages that may wait for a rank. Rank 0 has at most one pass under way for each stage, and one that scores a prompt.
+const QUEUED_MAX: usize = 64;
+/// Pages go to rank 0 in messages of about this size, or one by one if they are larger.
+const REPORT_BYTES: usize = 1 << 20;
+
+/// Returns only with the cause of the node's end. `on_end` hears it earlier, on any thread.
+pub(crate) fn follow(request: &Request<'_>, topology: &Topology, on_serving: &dyn Fn(), on_end: FailureHandler) -> String {
+    let follower = Follower { request, topology, fate: Fate::new(topology.timeout), on_serving };
+    follower.fate.set_handler(on_end);
+    let Err(cause) = match child_rank() {
+        Some(index) => follower.run_child(index),
+        None => follower.run_host(),
+    };
+    follower.fate.fail(cause)
+}
+
+struct Follower<'a> {
+    request: &'a Request<'a>,
+    topology: &'a Topology,
+    fate: Arc<Fate>,
+    on_serving: &'a dyn Fn(),
+}
+
+impl Follower<'_> {
+    fn run_child(&self, index: usize) -> Result<Infallible, String> {
+        let (Self { request, topology, fate, .. }, named) =
+            (self, |error: &dyn std::fmt::Display| format!("rank {index}: {error}"));
+        // A closed link would not end a rank that is stopped.
+        set_parent_process_death_signal(Some(Signal::KILL)).map_err(|error| named(&error))?;
+        let stream = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned().map_err(|error| named(&error))?);
+        let (queue, inbox) = sync_channel(QUEUED_MAX);
+        let parent =
+            Link::open(stream, fate, move |message| queue.try_send(message).map_err(|error| error.to_string()), end_parent)?;
+        let (device, gpu) = open::device(topology.device(request.placement.device, index)).map_err(|error| named(&error))?;
+        parent.send(&Frame::of(&Message::Offer(gpu.into_iter().collect())));
+        let setup = self.setup(&inbox)?;
+        let checkpoint = Checkpoint::open(Path::new(OsStr::from_bytes(&setup.model))).map_err(|error| named(&error))?;
+        let place = Place { request, topology, index, device, checkpoint: &checkpoint };
+        let (layout, path) = (place.layout(), Path::new(OsStr::from_bytes(&setup.memory)));
+        let memory = SharedSlab::open(path, layout.cell_bytes(), layout.layers.into(), setup.host_blocks as usize);
+        let worker = place.load(&setup, &memory.map_err(|error| named(&error))?, fate)?;
+        drop(checkpoint);
+        parent.send(&Frame::of(&Message::Loaded));
+        self.serve(index, worker, &inbox, &|pass, pages| {
+            parent.send(&Frame::of(&Message::Progress { pass, pages, bytes: Vec::new() }))
+        })
+    }
+
+    fn run_host(&self) -> Result<Infallible, String> {
+        let (Self { request, topology, fate, .. }, index) = (self, self.topology.local_ranks().start);
+        let named = |error: &dyn std::fmt::Display| format!("rank {index}: {error}");
+        let (device, gpu) = open::device(request.placement.device).map_err(|error| named(&error))?;
+        let checkpoint = open::checkpoint(request.model.path).map_err(|error| named(&error))?;
+        request.check_ranks(&checkpoint).map_err(|error| error.to_string())?;
+        let place = Place { request, topology, index, device, checkpoint: &checkpoint };
+        let (stream, address) = handshake::dial(&place)?;
+        let (relay, (queue, inbox)) = (Arc::new(OnceLock::<Relay>::new()), sync_channel(QUEUED_MAX));
+        let relaying = relay.clone();
+        let on_message = move |message: Message| match relaying.get().map_or(Ok(true), |relay| relay.pass_down(&message))? {
+            true => queue.try_send(message).map_err(|error| error.to_string()),
+            false => Ok(()),
+        };
+        let leader = Link::open(stream, fate, on_message, |lost| format!("the leader {lost}"))?;
+        let mut crew = Crew::gather(&place, fate)?;
+        crew.address = address;
+        leader.send(&Frame::of(&Message::Offer(gpu.into_iter().chain(crew.offers()?).collect())));
+        let setup = self.setup(&inbox)?;
+        sizing::check_follower(request, &checkpoint, setup.host_blocks).map_err(|error| named(&error))?;
+        let (worker, memory) = crew.load(&place, setup)?;
+        let (slab, share) = (memory.view().map_err(|error| named(&error))?, place.share(topology.local_ranks())?);
+        let (ledger, (opened, passes)) = (crew.ledger.clone(), sync_channel(QUEUED_MAX));
+        let copy = Relay { layout: place.layout(), slab, share, ledger: ledger.clone(), children: crew.links(), opened };
+        let (_, up) = (relay.set(copy), leader.clone());
+        fate.spawn("rank-pages", move || passes.iter().try_for_each(|(pass, spans)| relay.wait().send_up(pass, &spans, &up)));
+        drop(checkpoint);
+        leader.send(&Frame::of(&Message::Loaded));
+        // An error means that the node has failed, which ends the loop too.
+        self.serve(index, worker, &inbox, &|pass, pages| _ = ledger.advance(0, pass, pages, &[]))
+    }
+
+    fn setup(&self, inbox: &Receiver<Message>) -> Result<Setup, String> {
+        match self.next(inbox)? {
+            Message::Setup(setup) => Ok(setup),
+            _ => Err("the leader did not send the setup".into()),
+        }
+    }
+
+    fn serve(
+        &self,
+        index: usize,
+        mut worker: Worker,
+        inbox: &Receiver<Message>,
+        report: &dyn Fn(u64, u16),
+    ) -> Result<Infallible, String> {
+        loop {
+            match self.next(inbox)? {
+                Message::Pass(pass) => {
+                    let result = worker.run(&pass, &pass.rows(), &mut |pages| report(pass.number, pages));
+                    result.map_err(|error| self.fate.fail_in_collective(format!("rank {index}: {error}")))?;
+                    // This frees what ended prefetches hold.
+                    worker.stage.device_report(&pass.prefetches());
+                }
+                Message::Serving => {
+                    self.fate.begin_serving();
+                    (self.on_serving)();
+                }
+                _ => return Err("the leader sent an unexpected message".into()),
+            }
+        }
+    }
+
+    fn next(&self, inbox: &Receiver<Message>) -> Result<Message, String> {
+        inbox.recv().map_err(|_| self.fate.fail_in_collective("the leader is gone".into()))
+    }
+}
+
+/// A parent that is stopped cannot end itself, and would keep its memory and its GPU.
+fn end_parent(lost: Lost) -> String {
+    if let (Lost::Silent(_), Some(parent)) = (&lost, getppid()) {
+        tracing::error!(pid = parent.as_raw_nonzero().get(), "killing the first rank of this host, which {lost}");
+        let _ = kill_process(parent, Signal::KILL);
+    }
+    format!("the first rank of this host {lost}")
+}
+
+/// What another host's first rank does for its host.
+struct Relay {
+    layout: KvLayout,
+    slab: Arc<KvSlab>,
+    /// Of all ranks here.
+    share: Share,
+    ledger: Arc<Ledger>,
+    children: Vec<Link>,
+    /// To the thread that calls [`Self::send_up`].
+    opened: SyncSender<(u64, Vec<Span>)>,
+}
+
+impl Relay {
+    /// Returns whether the message is for this rank's own worker too.
+    fn pass_down(&self, message: &Message) -> Result<bool, String> {
+        if let Message::Block { slot, bytes } = message {
+            let written = self.share.write_block(&self.slab, slot.0 as usize, bytes);
+            return written.map(|()| false).ok_or_else(|| "the leader sent a block of another size".into());
+        }
+        if let Message::Pass(pass) = message {
+            let spans = pages::spans(&pass.rows(), &self.layout);
+            self.ledger.open(pass.number, spans.clone(), Vec::new());
+            self.opened.try_send((pass.number, spans)).map_err(|error| error.to_string())?;
+        }
+        let frame = Frame::of(message);
+        self.children.iter().for_each(|child| child.send(&frame));
+        Ok(true)
+    }
+
+    /// Sends the pages of a pass as the ranks complete them.
+    fn send_up(&self, pass: u64, spans: &[Span], leader: &Link) -> Result<(), String> {
+        let report = |pages, bytes| leader.send(&Frame::of(&Message::Progress { pass, pages, bytes }));
+        let mut sent = 0;
+        while sent != DONE {
+            let (complete, mut bytes) = (self.ledger.wait(pass, sent)?, Vec::new());
+            for page in sent..complete.min(self.layout.layers) {
+                if bytes.len() >= REPORT_BYTES {
+                    report(page, std::mem::take(&mut bytes));
+                }
+                for span in spans {
+                    let cell = self.slab.read(span.slot, page.into());
+                    self.share.written(page.into(), span).for_each(|range| bytes.extend_from_slice(&cell[range]));
+                }
+            }
+            report(complete, bytes);
+            sent = complete;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,230 @@
+//! Rank 0: starts a pass on all ranks, and later finishes it with the LM head. With a pipeline, several passes are under way.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use millrace_c10d::Store;
+use millrace_checkpoint::Checkpoint;
+use millrace_core::engine::{EngineError, FailureHandler, OnLayer};
+use millrace_core::ids::Slot;
+use millrace_core::layout::KvLayout;
+use millrace_core::message::Ranks;
+use millrace_kernels::KvSlab;
+use tch::{Device, Tensor};
+
+use super::crew::Crew;
+use super::fate::Fate;
+use super::ledger::{self, DONE};
+use super::link::Frame;
+use super::message::{Gpu, Message, Pass, Setup};
+use super::worker::{Place, Worker};
+use super::{Topology, pages};
+use crate::ModelError;
+use crate::backend::Row;
+use crate::forward::{Forward, StateBackup, StepState};
+use crate::open::Request;
+use crate::pool_size::Pools;
+use crate::sampler::Output;
+
+/// Ends the other ranks when it is dropped.
+struct Guard(Arc<Fate>);
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        self.0.end("rank 0 has stopped");
+    }
+}
+
+/// All ranks of a node, running but without a model.
+pub(crate) struct Gathered<'a> {
+    place: Place<'a>,
+    crew: Crew,
+    guard: Guard,
+    /// Of ranks 1 and up.
+    pub(crate) gpus: Vec<Gpu>,
+}
+
+impl<'a> Gathered<'a> {
+    pub(crate) fn new(
+        request: &'a Request<'a>,
+        topology: &'a Topology,
+        checkpoint: &'a Checkpoint,
+        device: Device,
+    ) -> Result<Self, String> {
+        let (place, guard) = (Place { request, topology, index: 0, device, checkpoint }, Guard(Fate::new(topology.timeout)));
+        let crew = Crew::gather(&place, &guard.0)?;
+        Ok(Self { gpus: crew.offers()?, place, crew, guard })
+    }
+
+    pub(crate) fn load(self, pools: Pools) -> Result<Leader, String> {
+        let Self { place, crew, guard, .. } = self;
+        // NCCL uses the store for as long as the process lives.
+        let store = Box::leak(Box::new(Store::listen(crew.address).map_err(|error| error.to_string())?));
+        let setup = Setup {
+            host_blocks: pools.host as u32,
+            device_blocks: pools.device as u32,
+            store: store.address().to_string(),
+            address: String::new(),
+            model: Vec::new(),
+            memory: Vec::new(),
+        };
+        let (worker, memory) = crew.load(&place, setup).inspect_err(|cause| _ = guard.0.end(cause))?;
+        Ok(Leader {
+            slab: memory.view().map_err(|error| error.to_string())?,
+            layout: place.layout(),
+            ranks: place.topology.summary(),
+            seen_writes: vec![0; pools.host],
+            started: VecDeque::new(),
+            passes: 0,
+            is_busy: false,
+            guard,
+            worker,
+            crew,
+        })
+    }
+}
+
+pub(crate) struct Leader {
+    guard: Guard,
+    worker: Worker,
+    crew: Crew,
+    /// The node's view of the KV memory, whose locks and write counts are the real ones.
+    pub(crate) slab: Arc<KvSlab>,
+    pub(crate) layout: KvLayout,
+    pub(crate) ranks: Ranks,
+    /// Each block's write count when the ranks last used it.
+    seen_writes: Vec<u64>,
+    /// Oldest first.
+    started: VecDeque<Started>,
+    passes: u64,
+    /// Stays set after a panic, when the other ranks may be anywhere in a pass.
+    is_busy: bool,
+}
+
+struct Started {
+    number: u64,
+    /// The shape of the hidden states that the last stage will send.
+    awaited: Option<[i64; 2]>,
+    hidden: Option<Tensor>,
+    reports: Reports,
+}
+
+/// What the engine's caller has heard of a pass.
+#[derive(Clone, Copy, Default)]
+struct Reports {
+    pages: u16,
+    is_cancelled: bool,
+}
+
+impl Reports {
+    fn raise(&mut self, pages: u16, on_layer: &mut OnLayer) {
+        self.is_cancelled = self.is_cancelled || (self.pages..pages).try_for_each(on_layer).is_break();
+        self.pages = self.pages.max(pages);
+    }
+}
+
+impl Leader {
+    /// Rank 0's own stage.
+    pub(crate) fn own(&self) -> &dyn Forward {
+        &*self.worker.stage
+    }
+
+    pub(crate) fn own_mut(&mut self) -> &mut dyn Forward {
+        &mut *self.worker.stage
+    }
+
+    /// From now on a rank may be silent only for `--rank-timeout`, and `on_failure` must end the process.
+    pub(crate) fn begin_serving(&self, on_failure: FailureHandler) {
+        self.guard.0.set_handler(on_failure);
+        self.guard.0.begin_serving();
+        self.crew.send(&Message::Serving);
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        self.is_busy || self.guard.0.cause().is_some()
+    }
+
+    /// Starts a pass over checked rows and runs the first stage. Returns its number for [`Self::finish`]. Without a pipeline, the first
+    /// layers already go to `on_layer`.
+    pub(crate) fn start(&mut self, rows: &[Row], state: &mut StepState, on_layer: &mut OnLayer) -> Result<u64, EngineError> {
+        self.guard.0.cause().map_or(Ok(()), |cause| Err(EngineError(cause)))?;
+        (self.is_busy, self.passes) = (true, self.passes + 1);
+        if let Some(backup) = &mut state.backup {
+            self.worker.stage.back_up(rows, backup);
+        }
+        let mut pass = Pass::new(self.passes, rows, &state.prefetches, &self.layout);
+        pass.changed = pass.blocks().filter(|slot| self.refresh(*slot)).collect();
+        let (number, spans) = (pass.number, pages::spans(rows, &self.layout));
+        let locks = ledger::lock(&self.slab, &spans);
+        self.crew.ledger.open(number, spans, locks);
+        self.crew.send(&Message::Pass(pass.clone()));
+        let (ledger, layers, mut reports) = (&self.crew.ledger, self.layout.layers, Reports::default());
+        let hidden = self.worker.run(&pass, rows, &mut |pages| {
+            // An error means that the node has failed, which `finish` returns.
+            let _ = ledger.advance(0, number, pages, &[]);
+            if self.ranks.pipeline == 1 {
+                reports.raise(ledger.complete(number).min(layers), on_layer);
+            }
+        });
+        let hidden = hidden.map_err(|error| self.fail(&error))?;
+        let awaited = Some(self.worker.stage.hidden_shapes(rows)[1]).filter(|shape| self.ranks.pipeline > 1 && shape[0] > 0);
+        self.started.push_back(Started { number, awaited, hidden, reports });
+        self.is_busy = false;
+        Ok(number)
+    }
+
+    /// Waits for a pass and computes its logits. If `on_layer` cancels it, the ranks still run it to its end, because their
+    /// collectives must match.
+    pub(crate) fn finish(&mut self, number: u64, rows: &[Row], on_layer: &mut OnLayer) -> Result<Output, EngineError> {
+        self.is_busy = true;
+        let index = self.started.iter().position(|started| started.number == number).expect("a pass is finished once");
+        // Hidden states arrive in the order of the passes, and scoring a prompt finishes its own ahead of older ones.
+        for earlier in 0..index {
+            self.receive(earlier)?;
+        }
+        let (mut reports, mut complete) = (self.started[index].reports, 0);
+        while complete != DONE {
+            complete = self.crew.ledger.wait(number, complete).map_err(EngineError)?;
+            reports.raise(complete.min(self.layout.layers), on_layer);
+        }
+        self.receive(index)?;
+        let hidden = self.started.remove(index).and_then(|started| started.hidden);
+        let output = (!reports.is_cancelled).then(|| self.worker.stage.head(rows, hidden)).transpose();
+        let output = output.map_err(|error| self.fail(&error))?;
+        self.is_busy = false;
+        output.ok_or_else(EngineError::cancelled)
+    }
+
+    /// See [`Forward::restore`].
+    pub(crate) fn restore(&mut self, backup: StateBackup) {
+        self.worker.stage.restore(backup);
+        // That went through rank 0's own view, which the real counts do not see.
+        self.seen_writes.fill(u64::MAX);
+    }
+
+    /// Returns whether a block has changed behind the ranks' backs, and sends it to the other hosts if so.
+    fn refresh(&mut self, slot: Slot) -> bool {
+        let index = slot.0 as usize;
+        let writes = self.slab.writes(index);
+        if std::mem::replace(&mut self.seen_writes[index], writes) == writes {
+            return false;
+        }
+        // A writer counts before it writes, and the ranks cannot wait for its lock.
+        (0..self.slab.layers()).for_each(|page| drop(self.slab.read(index, page)));
+        for (link, source) in self.crew.remotes() {
+            link.send(&Frame::of(&Message::Block { slot, bytes: source.share.read_block(&self.slab, index) }));
+        }
+        true
+    }
+
+    fn receive(&mut self, index: usize) -> Result<(), EngineError> {
+        if let Some(shape) = self.started[index].awaited.take() {
+            self.started[index].hidden = Some(self.worker.receive(shape).map_err(|error| self.fail(&error))?);
+        }
+        Ok(())
+    }
+
+    fn fail(&self, error: &ModelError) -> EngineError {
+        EngineError(self.guard.0.fail_in_collective(format!("rank 0: {error}")))
+    }
+}

@@ -1,0 +1,117 @@
+//! What ranks tell each other. All ranks of a node run one version, so this format has no compatibility rules.
+
+use std::borrow::Cow;
+
+use millrace_core::device::Prefetch;
+use millrace_core::ids::{AttemptId, Slot, TokenId};
+use millrace_core::layout::KvLayout;
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::backend::{Row, Sample};
+
+/// In the order of a node's life. "Up" is towards rank 0.
+#[derive(Archive, Serialize, Deserialize, Debug, PartialEq)]
+pub(super) enum Message {
+    /// Up, from another host: its index, and each setting that must equal the leader's, by name.
+    Hello { host: u32, terms: Vec<(String, String)> },
+    /// Down: the host is admitted.
+    Welcome,
+    /// Up: the GPUs of the sender's ranks. Empty on CPUs.
+    Offer(Vec<Gpu>),
+    /// Down: load the model.
+    Setup(Setup),
+    /// Up: the sender's ranks have loaded.
+    Loaded,
+    /// Down: all ranks have loaded and warmed up.
+    Serving,
+    /// Down, to another host: its bytes of a block that the next pass needs.
+    Block { slot: Slot, bytes: Vec<u8> },
+    /// Down.
+    Pass(Pass),
+    /// Up: the sender's ranks have written their pages below `pages`. Another host adds the bytes that are new since its last report.
+    Progress { pass: u64, pages: u16, bytes: Vec<u8> },
+    /// Either way: why the sender ends.
+    Failed(String),
+}
+
+/// A rank's GPU, before anything is loaded.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Gpu {
+    pub(crate) free_bytes: u64,
+    pub(crate) total_bytes: u64,
+    pub(crate) capability: (i32, i32),
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub(super) struct Setup {
+    pub(super) host_blocks: u32,
+    pub(super) device_blocks: u32,
+    /// The address of c10d's store.
+    pub(super) store: String,
+    /// The rest is about the receiver's host, and is filled in by that host's first rank. Its IP address.
+    pub(super) address: String,
+    /// The path of the model's files.
+    pub(super) model: Vec<u8>,
+    /// The path of the shared KV memory.
+    pub(super) memory: Vec<u8>,
+}
+
+/// One forward pass.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub(super) struct Pass {
+    pub(super) number: u64,
+    rows: Vec<PassRow>,
+    prefetches: Vec<(AttemptId, Vec<Slot>)>,
+    /// Blocks that something other than the ranks has written since they last used them.
+    pub(super) changed: Vec<Slot>,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+struct PassRow {
+    attempt: AttemptId,
+    tokens: Vec<TokenId>,
+    start: u32,
+    table: Vec<Slot>,
+    samples: bool,
+}
+
+impl Pass {
+    pub(super) fn new(number: u64, rows: &[Row], prefetches: &[Prefetch], layout: &KvLayout) -> Self {
+        let row = |row: &Row| PassRow {
+            attempt: row.attempt,
+            tokens: row.tokens.to_vec(),
+            start: row.start,
+            table: row.table[..layout.blocks(row.end() as usize)].to_vec(),
+            samples: row.sample.is_some(),
+        };
+        let prefetches = prefetches.iter().map(|prefetch| (prefetch.attempt, prefetch.table.clone())).collect();
+        Self { number, rows: rows.iter().map(row).collect(), prefetches, changed: Vec::new() }
+    }
+
+    /// Only rank 0 samples, so these rows do not say how.
+    pub(super) fn rows(&self) -> Vec<Row<'_>> {
+        let rows = self.rows.iter().map(|row| Row {
+            attempt: row.attempt,
+            tokens: &row.tokens,
+            start: row.start,
+            table: Cow::Borrowed(&row.table),
+            sample: row.samples.then_some(Sample::Logits),
+            long_rope: false,
+        });
+        rows.collect()
+    }
+
+    pub(super) fn prefetches(&self) -> Vec<Prefetch> {
+        self.prefetches.iter().map(|(attempt, table)| Prefetch::new(*attempt, table.clone())).collect()
+    }
+
+    /// Every block that it reads, writes or prefetches.
+    pub(super) fn blocks(&self) -> impl Iterator<Item = Slot> {
+        self.rows.iter().map(|row| &row.table).chain(self.prefetches.iter().map(|(_, table)| table)).flatten().copied()
+    }
+
+    /// Whether layers are reported one by one. Only the KV transfer of a prompt gains from that.
+    pub(super) fn reports_layers(&self) -> bool {
+        self.rows.iter().any(|row| row.tokens.len() > 1)
+    }
+}

@@ -1,0 +1,177 @@
+//! A model on several ranks, one process each. `forward` says what a rank computes; this module starts and coordinates them.
+//!
+//! Rank 0 (`leader`) is the node: it has the scheduler, the KV pool's locks, the LM head and the sampler. The first rank of each host
+//! starts that host's other ranks and shares its KV memory with them (`crew`). Step messages go down this tree and progress comes back
+//! up (`ledger`), over byte streams (`link`). Activations travel through c10d (`worker`). Any failure ends all ranks (`fate`).
+
+mod crew;
+mod fate;
+pub(crate) mod follower;
+mod handshake;
+mod leader;
+mod ledger;
+mod link;
+mod message;
+mod pages;
+mod worker;
+
+use std::net::IpAddr;
+use std::ops::Range;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use clap::{Args, value_parser};
+use millrace_checkpoint::spec::{Parallel, Rank};
+use millrace_core::message::Ranks;
+
+pub(crate) use self::leader::{Gathered, Leader};
+pub(crate) use self::message::Gpu;
+use crate::DeviceChoice;
+
+/// Set for the processes that a node starts. It holds their rank.
+const RANK_VARIABLE: &str = "MILLRACE_INTERNAL_RANK";
+
+/// How a model is split.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct ParallelArgs {
+    /// Split each layer over this many ranks, one process and one device each; with --device cuda:N they take cuda:N, cuda:N+1, ...
+    #[arg(long, env = "MILLRACE_TENSOR_PARALLEL_SIZE", default_value_t = 1, value_name = "N")]
+    #[arg(value_parser = value_parser!(u8).range(1..=64))]
+    tensor_parallel_size: u8,
+    /// Split the layers into this many pipeline stages, each with --tensor-parallel-size ranks
+    #[arg(long, env = "MILLRACE_PIPELINE_PARALLEL_SIZE", default_value_t = 1, value_name = "N")]
+    #[arg(value_parser = value_parser!(u8).range(1..=16))]
+    pipeline_parallel_size: u8,
+    /// Give each tensor-parallel rank whole experts instead of a slice of every expert
+    #[arg(long, env = "MILLRACE_ENABLE_EXPERT_PARALLEL")]
+    enable_expert_parallel: bool,
+    /// End the node when one of its ranks has been silent for this long
+    #[arg(long, env = "MILLRACE_RANK_TIMEOUT", default_value_t = 5, value_name = "SECONDS")]
+    #[arg(value_parser = value_parser!(u16).range(1..=3600))]
+    rank_timeout: u16,
+}
+
+impl ParallelArgs {
+    /// `None` for a single rank on a single host.
+    pub(crate) fn topology(self, hosts: &Hosts) -> Option<Topology> {
+        let (tensor, pipeline) = (self.tensor_parallel_size.into(), self.pipeline_parallel_size.into());
+        let parallel = Parallel::new(tensor, pipeline, self.enable_expert_parallel);
+        let timeout = Duration::from_secs(self.rank_timeout.into());
+        (parallel.world() > 1 || hosts.count > 1).then(|| Topology { parallel, hosts: hosts.clone(), timeout })
+    }
+}
+
+/// Gives an authenticated stream to another host, and this host's address on it.
+type Connect = dyn Fn() -> io::Result<(UnixStream, IpAddr)> + Send + Sync;
+
+/// The hosts that a node's ranks run on. By default there is one.
+#[derive(Clone)]
+pub struct Hosts {
+    count: usize,
+    index: usize,
+    connect: Arc<Connect>,
+}
+
+impl Hosts {
+    /// This is host `index` of `count`. On host 0 `connect` waits for the next follower, and elsewhere it dials host 0. It gives an
+    /// authenticated stream and this host's own address.
+    ///
+    /// # Panics
+    /// When `index` is not below `count`.
+    pub fn new(index: usize, count: usize, connect: impl Fn() -> io::Result<(UnixStream, IpAddr)> + Send + Sync + 'static) -> Self {
+        assert!(index < count, "host {index} of {count}");
+        Self { count, index, connect: Arc::new(connect) }
+    }
+}
+
+impl Default for Hosts {
+    fn default() -> Self {
+        Self::new(0, 1, || Err(io::ErrorKind::NotConnected.into()))
+    }
+}
+
+impl fmt::Debug for Hosts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "host {} of {}", self.index, self.count)
+    }
+}
+
+/// The rank of this process, if another rank started it. Its `main` must then call [`crate::args::ComputeArgs::follow`].
+#[must_use]
+pub fn child_rank() -> Option<usize> {
+    std::env::var(RANK_VARIABLE).ok()?.parse().ok()
+}
+
+/// Which rank runs where. Each host has an equal run of consecutive ranks.
+#[derive(Clone, Debug)]
+pub(crate) struct Topology {
+    pub(crate) parallel: Parallel,
+    hosts: Hosts,
+    timeout: Duration,
+}
+
+impl Topology {
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let (ranks, hosts) = (self.parallel.world(), self.hosts.count);
+        match ranks.is_multiple_of(hosts) {
+            true => Ok(()),
+            false => Err(format!(
+                "--nnodes {hosts} does not divide the number of ranks, which is {ranks} (--tensor-parallel-size times --pipeline-parallel-size)"
+            )),
+        }
+    }
+
+    pub(crate) fn ranks_per_host(&self) -> usize {
+        (self.parallel.world() / self.hosts.count).max(1)
+    }
+
+    /// The device of a rank whose host was given `first`.
+    pub(crate) fn device(&self, first: DeviceChoice, rank: usize) -> DeviceChoice {
+        match first {
+            DeviceChoice::Cpu => first,
+            DeviceChoice::Cuda(ordinal) => DeviceChoice::Cuda(ordinal.saturating_add(rank % self.ranks_per_host())),
+        }
+    }
+
+    /// The ranks of this host.
+    pub(crate) fn local_ranks(&self) -> Range<usize> {
+        self.ranks_of(self.hosts.index)
+    }
+
+    fn summary(&self) -> Ranks {
+        let (mut ranks, parallel) = (Ranks::default(), self.parallel);
+        [ranks.tensor, ranks.pipeline, ranks.hosts] =
+            [parallel.tensor, parallel.pipeline, self.hosts.count].map(|size| size as u16);
+        ranks.expert = parallel.expert;
+        ranks
+    }
+
+    fn ranks_of(&self, host: usize) -> Range<usize> {
+        host * self.ranks_per_host()..(host + 1) * self.ranks_per_host()
+    }
+
+    fn rank(&self, index: usize) -> Rank {
+        self.parallel.rank(index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn topology(tensor: usize, pipeline: usize, host: usize, count: usize) -> Topology {
+        let hosts = Hosts { index: host, count, ..Hosts::default() };
+        Topology { parallel: Parallel::new(tensor, pipeline, false), hosts, timeout: Duration::ZERO }
+    }
+
+    #[test]
+    fn each_host_has_consecutive_ranks_and_counts_its_own_devices() {
+        let second = topology(4, 2, 1, 2);
+        assert_eq!((second.check(), second.local_ranks()), (Ok(()), 4..8));
+        assert_eq!([4, 7].map(|rank| second.device(DeviceChoice::Cuda(2), rank)), [2, 5].map(DeviceChoice::Cuda));
+        assert!(topology(2, 2, 0, 3).check().unwrap_err().contains("--nnodes 3"));
+        assert!(topology(1, 1, 0, 2).check().is_err());
+    }
+}

@@ -1,0 +1,165 @@
+//! One rank's stage of the model, connected to the other ranks by c10d.
+//!
+//! The ranks of a stage form one group. Each hop between stages is a group of two, because NCCL orders the sends and receives of a group
+//! on one stream, where the hop back to rank 0 could deadlock with the next pass's hop forward.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::Range;
+use std::sync::Arc;
+
+use millrace_c10d::{Group, Member, Store};
+use millrace_checkpoint::Checkpoint;
+use millrace_checkpoint::spec::{KvShard, Rank};
+use millrace_core::layout::KvLayout;
+use millrace_kernels::slab::SharedSlab;
+use millrace_kernels::{KvSlab, heap};
+use tch::{Device, Kind, TchError, Tensor};
+
+use super::Topology;
+use super::fate::Fate;
+use super::ledger::DONE;
+use super::message::{Pass, Setup};
+use super::pages::Share;
+use crate::backend::{Collective, Row};
+use crate::forward::{RankSetup, Stage, load_stage};
+use crate::open::Request;
+use crate::{ModelError, device};
+
+/// What a rank has before it loads.
+pub(super) struct Place<'a> {
+    pub(super) request: &'a Request<'a>,
+    pub(super) topology: &'a Topology,
+    pub(super) index: usize,
+    pub(super) device: Device,
+    pub(super) checkpoint: &'a Checkpoint,
+}
+
+pub(super) struct Worker {
+    pub(super) stage: Box<dyn Stage>,
+    rank: Rank,
+    device: Device,
+    /// The host's KV memory, with this rank's own locks and write counts.
+    view: Arc<KvSlab>,
+    share: Share,
+    /// For rank 0 this comes from the last stage.
+    previous: Option<&'static Group>,
+    next: Option<&'static Group>,
+}
+
+impl Place<'_> {
+    pub(super) fn layout(&self) -> KvLayout {
+        self.request.layout(self.checkpoint)
+    }
+
+    pub(super) fn share(&self, ranks: Range<usize>) -> Result<Share, String> {
+        let (spec, layout) = (self.checkpoint.spec(), self.layout());
+        let shard = |index| spec.for_rank(self.topology.rank(index)).map(|spec| KvShard::new(&spec, layout));
+        Ok(Share::new(ranks.map(shard).collect::<Result<_, _>>().map_err(|error| error.to_string())?, &layout))
+    }
+
+    /// Joins the rank's groups and loads its weights.
+    pub(super) fn load(&self, setup: &Setup, memory: &SharedSlab, fate: &Fate) -> Result<Worker, String> {
+        let (rank, named) =
+            (self.topology.rank(self.index), |error: &dyn std::fmt::Display| format!("rank {}: {error}", self.index));
+        let [tensor, previous, next] = self.join(setup).map_err(|error| fate.fail_in_collective(named(&error)))?;
+        let spec = self.checkpoint.spec().for_rank(rank).map_err(|error| named(&error))?;
+        let view = memory.view().map_err(|error| named(&error))?;
+        let settings = self.request.settings(self.device, setup.host_blocks as usize);
+        let backend = self.request.backend(setup.device_blocks as usize);
+        let in_rank_order = settings.compute.batch_invariant && rank.parallel.tensor > 2;
+        let group = tensor.map(|group| Box::new(TensorGroup { group, in_rank_order }) as Box<dyn Collective>);
+        let (checkpoint, layout) = (self.checkpoint, self.layout());
+        heap::keep_freed();
+        let stage = load_stage(RankSetup { checkpoint, spec: &spec, layout, slab: &view, settings, backend, group });
+        let (stage, share) = (stage.map_err(|error| named(&error))?, self.share(self.index..self.index + 1)?);
+        tracing::info!(rank = self.index, stage = rank.stage, pid = std::process::id(), device = ?self.device, "rank loaded");
+        Ok(Worker { stage, rank, device: self.device, view, share, previous, next })
+    }
+
+    /// The group of its stage and its two hops. Joining waits for the other members, so all ranks go in the order of the stages.
+    fn join(&self, setup: &Setup) -> Result<[Option<&'static Group>; 3], Box<dyn std::error::Error>> {
+        let (store, address) = (Store::connect(setup.store.parse()?)?, setup.address.parse::<IpAddr>()?);
+        let (Self { topology, index, .. }, nccl) = (self, self.device.is_cuda());
+        if nccl {
+            device::open_nccl()?;
+        }
+        let join = |name: String, members: Vec<usize>| {
+            // NCCL uses one interface for all groups of a process.
+            let is_local = !nccl && members.iter().all(|member| topology.local_ranks().contains(member));
+            let address = if is_local { Ipv4Addr::LOCALHOST.into() } else { address };
+            let rank = members.iter().position(|member| member == index).expect("a rank joins its own groups");
+            // Closing a group may wait for ranks that are gone, so it lives as long as the process.
+            Group::open(&store, &Member { name: &name, rank, size: members.len(), nccl, address })
+                .map(|group| &*Box::leak(Box::new(group)))
+        };
+        let hop = |from: usize, to: usize| join(format!("hop-{from}"), vec![from, to]);
+        let (rank, size, stages) = (topology.rank(*index), topology.parallel.tensor, topology.parallel.pipeline);
+        let (first, last) = (rank.stage * size, (stages - 1) * size);
+        let tensor = (size > 1).then(|| join(format!("stage-{}", rank.stage), (first..first + size).collect())).transpose()?;
+        let mut previous = (rank.stage > 0).then(|| hop(index - size, *index)).transpose()?;
+        let mut next = (!rank.is_last_stage()).then(|| hop(*index, index + size)).transpose()?;
+        if stages > 1 && *index == 0 {
+            previous = Some(hop(last, 0)?);
+        } else if stages > 1 && *index == last {
+            next = Some(hop(last, 0)?);
+        }
+        Ok([tensor, previous, next])
+    }
+}
+
+impl Worker {
+    /// Computes its part of a pass, reports its progress, and sends the hidden states on. Without a next stage it returns them.
+    pub(super) fn run(&mut self, pass: &Pass, rows: &[Row], report: &mut dyn FnMut(u16)) -> Result<Option<Tensor>, ModelError> {
+        // This raises the write count, so that a device uploads the block again.
+        pass.changed.iter().for_each(|slot| drop(self.view.write(slot.0 as usize, 0)));
+        let hidden = (self.rank.stage > 0).then(|| self.receive(self.stage.hidden_shapes(rows)[0])).transpose()?;
+        let (share, reports_layers) = (&self.share, pass.reports_layers());
+        let on_page = &mut |page: u16| {
+            if reports_layers {
+                report(share.next_page(page + 1));
+            }
+        };
+        let mut hidden = self.stage.run(rows, hidden, &pass.prefetches(), on_page)?;
+        report(DONE);
+        if let Some((next, hidden)) = self.next.and_then(|next| Some((next, hidden.take()?))) {
+            next.send(hidden.f_contiguous()?, 1).map_err(torch)?;
+            // Older sends belong to passes that have ended.
+            next.finish_sends(self.rank.parallel.pipeline + 1).map_err(torch)?;
+        }
+        Ok(hidden)
+    }
+
+    /// The next hidden states from the stage before.
+    pub(super) fn receive(&self, shape: [i64; 2]) -> Result<Tensor, ModelError> {
+        let hidden = Tensor::f_empty(shape, (Kind::Float, self.device))?;
+        self.previous.expect("a pipeline has a stage before").recv(&hidden, 0).map_err(torch)?;
+        Ok(hidden)
+    }
+}
+
+struct TensorGroup {
+    group: &'static Group,
+    /// A ring all-reduce adds three or more parts in an order that depends on their place in the batch.
+    in_rank_order: bool,
+}
+
+impl Collective for TensorGroup {
+    fn all_reduce(&self, tensor: &Tensor) -> Result<(), ModelError> {
+        self.group.all_reduce(tensor).map_err(torch)
+    }
+
+    fn all_reduce_f32(&self, values: &mut [f32]) -> Result<(), ModelError> {
+        if !self.in_rank_order || values.is_empty() {
+            return self.group.all_reduce_f32(values).map_err(torch);
+        }
+        let all = self.group.all_gather(&Tensor::f_from_slice(values)?).map_err(torch)?;
+        let parts = Vec::<f32>::try_from(all.f_view([-1])?)?;
+        values.fill(0.0);
+        parts.chunks_exact(values.len()).for_each(|part| values.iter_mut().zip(part).for_each(|(sum, value)| *sum += value));
+        Ok(())
+    }
+}
+
+fn torch(error: millrace_c10d::Error) -> ModelError {
+    TchError::Torch(error.to_string()).into()
+}
