@@ -1,4 +1,7 @@
-"""The live page's files in Chromium, with the state of a large Kubernetes cluster. With SCREENSHOTS=DIR, it saves pictures."""
+"""The live page's files in Chromium, with the state of a large Kubernetes cluster.
+
+With SCREENSHOTS=DIR, it saves pictures.
+"""
 
 import json
 import math
@@ -74,7 +77,9 @@ def request(now, number):
 def details(summary):
     times = [("queue", 0, 100_000), ("prefill", 100_000, 320_000), ("decode", 420_000, 11_920_000)]
     on = {"choice": 0, "attempt": 1}
-    phases = [{"name": name, "node": summary["decode"], "start_us": at, "duration_us": us, **on} for name, at, us in times]
+    phases = [
+        {"name": name, "node": summary["decode"], "start_us": at, "duration_us": us, **on} for name, at, us in times
+    ]
     routing = {"reason": "cheapest", "cost": {"total_us": 9, "harm_us": 9_930_000, "tail_us": 12_000}}
     return {**summary, "phases": phases, "attempts": [{**summary, **on, "cached": [], "routing": routing}]}
 
@@ -115,8 +120,16 @@ class Page(unittest.TestCase):
             nodes = [node("prefill", number) for number in range(16)] + [node("decode", number) for number in range(33)]
             nodes += [node("decode", 33, "dead"), *(node("decode", number, "left") for number in range(40, 60))]
             roles = enumerate(["leader", "follower", "follower"])
-            members = [{"name": f"millrace-coordinator-{number}", "role": role, "reachable": True} for number, role in roles]
-            cluster = {"cluster": "production", "quorum": True, "models": [{"name": MODEL}], "members": members, "nodes": nodes}
+            members = [
+                {"name": f"millrace-coordinator-{number}", "role": role, "reachable": True} for number, role in roles
+            ]
+            cluster = {
+                "cluster": "production",
+                "quorum": True,
+                "models": [{"name": MODEL}],
+                "members": members,
+                "nodes": nodes,
+            }
             route.fulfill(json={**cluster, "now_ms": now, "requests": [request(now, number) for number in range(30)]})
         elif path == "ui/history":
             route.fulfill(json={"now_ms": now, "history": [bucket(now, age) for age in range(90)]})
@@ -124,7 +137,9 @@ class Page(unittest.TestCase):
             route.fulfill(json={"requests": [details(request(now, 29))]})
         elif path == "v1/chat/completions":
             chunks = ({"choices": [{"delta": {"content": ANSWER[at : at + 3]}}]} for at in range(0, len(ANSWER), 3))
-            route.fulfill(body="".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks), headers={"x-request-id": "a"})
+            route.fulfill(
+                body="".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks), headers={"x-request-id": "a"}
+            )
         else:
             route.fulfill(path=FILES / (path.removeprefix("ui/") if "/" in path else "page.html"))
 

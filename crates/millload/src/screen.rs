@@ -137,7 +137,7 @@ mod tests {
         live.began();
         let shown = lines(&live, Duration::from_secs(3));
         assert!(shown[0].contains("30/60") && shown[1].contains("1 in flight"), "{shown:?}");
-        assert!(line(&live, Duration::from_secs(3)).contains("30/60 ended, 1 under way"));
+        assert!(line(&live, Duration::from_secs(3)).contains("30/60 ended, 1 in flight"));
         let text = prometheus(&live);
         assert!(text.contains("millload_requests_sent_total 31\n") && text.contains("{time=\"lag\"} 0.001"), "{text}");
     }
