@@ -1,0 +1,133 @@
+"""A one-layer model whose logits are all zero, so that `logit_bias` and `presence_penalty` can script its answer."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import shutil
+import struct
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+SMOL = Path(os.environ.get("MILLRACE_CACHE") or Path.home() / ".cache/millrace") / "models/smollm2-135m-instruct"
+NAME = "scripted"
+WIDTH = 32
+PIECE_MAX = 8
+END_TOKEN = 2
+LAST_SPECIAL_TOKEN = 16
+MARKUP = [
+    "\n</parameter>\n<parameter=",
+    "<tool_call>\n<function=",
+    "\n</parameter>\n</function>\n</tool_call>\n",
+    "\n</think>\n\n",
+]
+# Like Qwen3.5's template, it has XML tool calls and reasoning, and refuses a later system message.
+XML_TEMPLATE = Path(__file__).with_name("template.jinja")
+
+
+def as_pieces(text: str) -> str:
+    return text.replace(" ", "Ġ").replace("\n", "Ċ")
+
+
+class Model:
+    """Writes the model into `folder`. Without `template`, it has SmolLM2's."""
+
+    def __init__(self, folder: Path, context: int, template: Path | None) -> None:
+        if not SMOL.exists():
+            raise FileNotFoundError(f"{SMOL} is missing; `make setup-test` fetches it")
+        self.folder = folder
+        folder.mkdir()
+        tokenizer = json.loads((SMOL / "tokenizer.json").read_text())
+        self.vocab: dict[str, int] = tokenizer["model"]["vocab"]
+        add_spare_pieces(self.vocab)
+        config = json.loads((SMOL / "config.json").read_text())
+        config.update(hidden_size=WIDTH, intermediate_size=WIDTH, num_attention_heads=1, num_key_value_heads=1)
+        config.update(num_hidden_layers=1, vocab_size=len(self.vocab), max_position_embeddings=context)
+        config.update(tie_word_embeddings=False, torch_dtype="float32")
+        (folder / "config.json").write_text(json.dumps(config))
+        (folder / "tokenizer.json").write_text(json.dumps(tokenizer))
+        (folder / "model.safetensors").write_bytes(weights(len(self.vocab)))
+        for name in ("generation_config.json", "tokenizer_config.json"):
+            shutil.copy(SMOL / name, folder)
+        if template:
+            shutil.copy(template, folder / "chat_template.jinja")
+
+    def script(self, text: str) -> dict[str, Any]:
+        """Request fields that make the model write `text` and its end token."""
+        tokens = self.split(as_pieces(text), [])
+        if tokens is None:
+            raise ValueError(f"{text!r} cannot be written with each token once")
+        tokens.append(END_TOKEN)
+        bias = {token: 60 - 1.8 * at / len(tokens) for at, token in enumerate(tokens)}
+        return {"temperature": 0, "presence_penalty": 2, "logit_bias": bias}
+
+    def split(self, text: str, used: list[int]) -> list[int] | None:
+        if not text:
+            return used
+        for length in range(min(PIECE_MAX, len(text)), 0, -1):
+            token = self.vocab.get(text[:length], 0)
+            if (
+                token > LAST_SPECIAL_TOKEN
+                and token not in used
+                and (whole := self.split(text[length:], [*used, token]))
+            ):
+                return whole
+        return None
+
+    @contextlib.contextmanager
+    def serving(self) -> Iterator[str]:
+        """Serves the model on loopback and gives the address."""
+        command = [str(Path(os.environ["MILLRACE_BIN"]) / "millctl"), "local", "up", "--model", str(self.folder)]
+        command += ["--model-name", NAME, "--dir", f"{self.folder}-cluster", "--http", "127.0.0.1:0"]
+        command += ["--coordinators", "1", "--prefill", "0", "--decode", "1", "--threads", "1"]
+        environment = {**os.environ, "XDG_STATE_HOME": f"{self.folder}-state"}
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as cluster:
+            try:
+                ready = next((line for line in cluster.stdout or [] if line.startswith("ready ")), None)
+                if ready is None:
+                    raise RuntimeError("the cluster did not start")
+                yield ready.split()[1].removeprefix("http://").rstrip("/")
+            finally:
+                cluster.terminate()
+
+
+def add_spare_pieces(vocab: dict[str, int]) -> None:
+    """A script can use each token once, so text that repeats needs several spellings."""
+    letters = [chr(code) for code in range(33, 127)] + ["Ġ", "Ċ"]
+    spare = [first + second for first in letters for second in letters]
+    for text in map(as_pieces, MARKUP):
+        spare += [text[at : at + length] for at in range(len(text)) for length in range(3, PIECE_MAX + 1)]
+    for piece in spare:
+        vocab.setdefault(piece, len(vocab))
+    while len(vocab) % 64:
+        vocab[f"ĉĉ{len(vocab)}"] = len(vocab)
+
+
+def weights(size: int) -> bytes:
+    """A safetensors file whose LM head is zero."""
+    source, layer = random.Random(1), "model.layers.0."
+
+    def noise(count: int) -> bytes:
+        return struct.pack(f"<{count}f", *[source.gauss(0, 0.05) for _ in range(count)])
+
+    tensors = {"model.embed_tokens": ([size, WIDTH], noise(WIDTH * 64) * (size // 64))}
+    tensors["lm_head"] = ([size, WIDTH], bytes(4 * size * WIDTH))
+    for name in ("model.norm", layer + "input_layernorm", layer + "post_attention_layernorm"):
+        tensors[name] = ([WIDTH], struct.pack("<f", 1) * WIDTH)
+    for name in ("self_attn.q", "self_attn.k", "self_attn.v", "self_attn.o", "mlp.gate", "mlp.up", "mlp.down"):
+        tensors[f"{layer}{name}_proj"] = ([WIDTH, WIDTH], noise(WIDTH * WIDTH))
+    header, data = {}, b""
+    for name, (shape, values) in tensors.items():
+        header[name + ".weight"] = {
+            "dtype": "F32",
+            "shape": shape,
+            "data_offsets": [len(data), len(data) + len(values)],
+        }
+        data += values
+    head = json.dumps(header).encode()
+    head += b" " * (-len(head) % 8)
+    return struct.pack("<Q", len(head)) + head + data

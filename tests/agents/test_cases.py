@@ -1,0 +1,95 @@
+"""Requests that coding agents send, and model output that they must survive, against a running server.
+
+Each line of cases.jsonl has a request, which is sent with and without streaming. `setup.model_writes` scripts the
+answer, and `setup.template` selects the XML template. `right` has a `status` and, by JSON pointer, `present`,
+`equals`, `json_equals` (the value is JSON text), `matches` and `at_most`.
+"""
+
+import http.client
+import json
+import tempfile
+import unittest
+from pathlib import Path
+
+import scripted
+
+CASES = [json.loads(line) for line in Path(__file__).with_name("cases.jsonl").read_text().splitlines()]
+
+
+def post(address, path, body):
+    connection = http.client.HTTPConnection(address, timeout=120)
+    try:
+        connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
+        reply = connection.getresponse()
+        text = reply.read().decode()
+    finally:
+        connection.close()
+    if reply.status != 200 or not body["stream"]:
+        return reply.status, json.loads(text)
+    events = [json.loads(line[5:]) for line in text.split("\n") if line.startswith("data: {")]
+    whole = {"/v1/chat/completions": whole_chat, "/v1/responses": whole_response, "/v1/messages": whole_message}
+    return reply.status, whole[path](events)
+
+
+def whole_chat(events):
+    message, finish = {"content": "", "tool_calls": []}, None
+    for choice in (choice for event in events for choice in event["choices"]):
+        message["content"] += choice["delta"].get("content", "")
+        for call in choice["delta"].get("tool_calls", []):
+            if "id" in call:
+                message["tool_calls"].append(call)
+            else:
+                message["tool_calls"][call["index"]]["function"]["arguments"] += call["function"]["arguments"]
+        finish = choice["finish_reason"]
+    return {"choices": [{"message": message, "finish_reason": finish}], "usage": events[-1]["usage"]}
+
+
+def whole_response(events):
+    items = [event["item"] for event in events if event["type"] == "response.output_item.done"]
+    return {**events[-1]["response"], "output": items}
+
+
+def whole_message(events):
+    return {**events[0]["message"], **events[-2]["delta"]}
+
+
+def at(value, pointer):
+    for key in pointer.split("/")[1:]:
+        value = value[int(key) if isinstance(value, list) else key]
+    return value
+
+
+class Cases(unittest.TestCase):
+    def test_with_a_template_that_knows_no_tools(self):
+        self.run_cases(None, [case for case in CASES if "template" not in case.get("setup", {})])
+
+    def test_with_xml_calls_and_reasoning(self):
+        self.run_cases(scripted.XML_TEMPLATE, [case for case in CASES if "template" in case.get("setup", {})])
+
+    def run_cases(self, template, cases):
+        self.assertTrue(cases)
+        with tempfile.TemporaryDirectory() as folder:
+            model = scripted.Model(Path(folder, "model"), 8192, template)
+            with model.serving() as address:
+                for case, stream in ((case, stream) for case in cases for stream in (False, True)):
+                    body = {"seed": 1, **case["body"], "model": scripted.NAME, "stream": stream}
+                    if text := case.get("setup", {}).get("model_writes"):
+                        body.update(model.script(text))
+                    if stream and case["path"] == "/v1/chat/completions":
+                        body["stream_options"] = {"include_usage": True}
+                    with self.subTest(case["name"], stream=stream):
+                        self.check(case["right"], *post(address, case["path"], body))
+
+    def check(self, right, status, reply):
+        self.assertEqual(status, right["status"], reply)
+        for pointer in right.get("present", []):
+            at(reply, pointer)
+        checks = {
+            "equals": self.assertEqual,
+            "json_equals": lambda got, want, note: self.assertEqual(json.loads(got), want, note),
+            "matches": self.assertRegex,
+            "at_most": self.assertLessEqual,
+        }
+        for name, check in checks.items():
+            for pointer, want in right.get(name, {}).items():
+                check(at(reply, pointer), want, reply)
