@@ -290,6 +290,12 @@ impl Endpoint {
         Ok(Self { port, me: Arc::new(identity.me), lane_port, callers: Arc::default() })
     }
 
+    /// The statistics of its data connections; `None` for a process without KV.
+    #[must_use]
+    pub fn data_paths(&self) -> Option<Arc<crate::lane::Paths>> {
+        self.lane_port.as_ref().map(|port| Arc::clone(&port.paths))
+    }
+
     /// Uses another certificate of the same process for every connection from now on. Those that are open stay.
     ///
     /// # Errors

@@ -8,6 +8,7 @@
 
 mod dedicated;
 mod fragment;
+mod paths;
 mod socket;
 
 use std::collections::HashMap;
@@ -26,6 +27,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
 use self::dedicated::{Lease, Sockets};
+pub use self::paths::{PathStats, Paths};
 pub(crate) use self::socket::fragmenting;
 use crate::endpoint::{BindError, CloseCode, Connection, EndpointConfig, Port, explain, who};
 use crate::link::LinkError;
@@ -34,6 +36,8 @@ use crate::shutdown::Shutdown;
 use crate::threads::LaneThreads;
 use crate::transport::Traffic;
 
+/// The largest [`EndpointConfig::datagram_max`] at which an endpoint neither sends fragments nor invites them.
+pub const UNFRAGMENTED_DATAGRAM_MAX: u16 = fragment::PACKET_BYTES_MAX as u16 - 1;
 /// Lanes of one link; a further one is refused.
 pub const LANES_MAX: usize = 8;
 /// Lanes of all links of an endpoint; a further one is refused. Of the second half each must first show that it hears at its address.
@@ -58,6 +62,7 @@ pub(crate) struct LanePort {
     lanes: usize,
     threads: LaneThreads,
     sockets: Sockets,
+    pub(crate) paths: Arc<Paths>,
     /// Links that we accepted, by what their lanes must know.
     accepted: Mutex<HashMap<Secret, Weak<Lanes>>>,
 }
@@ -82,7 +87,8 @@ impl LanePort {
         let bound = port.quic.local_addr().map_err(BindError::at(addr))?.port();
         let told = config.lanes_advertise.unwrap_or(bound);
         let sockets = Sockets::new(Arc::clone(&port));
-        let this = Arc::new(Self { port: Arc::clone(&port), told, lanes, threads, sockets, accepted: Mutex::default() });
+        let (paths, accepted) = Default::default();
+        let this = Arc::new(Self { port: Arc::clone(&port), told, lanes, threads, sockets, paths, accepted });
         on.spawn(take_lanes(port, Arc::downgrade(&this)));
         Ok(this)
     }
@@ -338,6 +344,7 @@ impl Lanes {
 
     /// Passes a lane's streams on until it ends.
     async fn take_streams(&self, quic: quinn::Connection) {
+        let _tracked = self.port.as_ref().map(|port| port.paths.track(&self.peer, &quic));
         while let Ok(stream) = quic.accept_uni().await {
             tokio::select! {
                 sent = self.arriving.send(Arriving { stream, thread: Handle::current() }) => assert!(sent.is_ok(), "we hold the receiver"),

@@ -87,18 +87,26 @@ async fn a_second_node_cannot_take_the_data_port() {
 struct Path {
     door: SocketAddr,
     payload_max: Arc<AtomicUsize>,
+    /// How many it has seen.
+    fragments: Arc<AtomicUsize>,
 }
 
 impl Path {
     async fn to(home: u16, only: Option<u16>, loss_one_in: u64) -> Self {
         let door = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         socket2::SockRef::from(&door).set_recv_buffer_size(4 << 20).unwrap();
-        let path = Self { door: door.local_addr().unwrap(), payload_max: Arc::new(AtomicUsize::new(usize::MAX)) };
+        let path = Self {
+            door: door.local_addr().unwrap(),
+            payload_max: Arc::new(AtomicUsize::new(usize::MAX)),
+            fragments: Arc::default(),
+        };
+        let fragments = Arc::clone(&path.fragments);
         let (home, payload_max) = (SocketAddr::from(([127, 0, 0, 1], home)), Arc::clone(&path.payload_max));
         tokio::spawn(async move {
             let (mut datagram, mut dialer) = (vec![0; 65_536], None);
             for count in 1_u64.. {
                 let (bytes, source) = door.recv_from(&mut datagram).await.unwrap();
+                fragments.fetch_add(datagram[..bytes].starts_with(b"\x40MRfr").into(), Relaxed);
                 let admitted = source == home || only.is_none_or(|only| only == source.port());
                 if admitted && bytes <= payload_max.load(Relaxed) && !count.is_multiple_of(loss_one_in) {
                     let to = if source == home { dialer } else { (Some(home), dialer = Some(source)).0 };
@@ -149,6 +157,28 @@ async fn large_packets_cross_a_lossy_path_with_ethernets_mtu() {
     move_bytes(&receiver.lane().unwrap().quic, &sender, 3).await;
     let stats = lane.stats().path;
     assert!(stats.current_mtu == 8724 && stats.lost_packets > 0, "{stats:?}");
+    assert!(path.fragments.load(Relaxed) > 0);
+    let paths = prefill.data_paths().unwrap();
+    assert_eq!(paths.stats().mtu_bytes, [("d1".to_owned(), 8724)].into());
+    prefill.close("done").await;
+    until(|| paths.stats().mtu_bytes.is_empty()).await;
+    assert!(paths.stats().lost_packets >= stats.lost_packets, "the counters outlive a connection");
+}
+
+#[tokio::test]
+async fn either_end_can_turn_fragments_off() {
+    let (on, off) = (8724, millrace_net::lane::UNFRAGMENTED_DATAGRAM_MAX);
+    for (dialer, listener) in [(off, on), (on, off)] {
+        let (world, home) = (World::new(), quiet_port());
+        let path = Path::to(home, None, u64::MAX).await;
+        let prefill = world.endpoint_with(Role::Prefill, "p1", EndpointConfig { datagram_max: dialer, ..with_lanes(1) });
+        let behind = EndpointConfig { lanes_port: home, lanes_advertise: Some(path.door.port()), ..with_lanes(1) };
+        let decode = world.endpoint_with(Role::Decode, "d1", EndpointConfig { datagram_max: listener, ..behind });
+        let ((sender, _sender_in), (receiver, _receiver_in)) = pair(&prefill, &decode).await;
+        move_bytes(&sender.lane().unwrap().quic, &receiver, 1).await;
+        move_bytes(&receiver.lane().unwrap().quic, &sender, 2).await;
+        assert_eq!(path.fragments.load(Relaxed), 0);
+    }
 }
 
 #[tokio::test]
