@@ -36,12 +36,21 @@ fn parse(bytes: &[u8]) -> Result<BTreeSet<ApiKeyDigest>> {
     for (key, line) in text.split(['\n', '\r']).map(str::trim).zip(1..).filter(|(key, _)| !key.is_empty()) {
         // Accepting the line would keep a commented-out key usable; skipping it would silently drop a generated password.
         ensure!(!key.starts_with('#'), "line {line}: a key cannot start with '#', and comments are not supported");
+        // No client would send the quotes or the variable's name.
+        ensure!(!is_shell_syntax(key), "line {line}: expected the key alone, without quotes or NAME=");
         ensure!(key.bytes().all(|byte| byte.is_ascii_graphic()), "line {line}: a key must be printable ASCII without spaces");
         ensure!(key.len() <= API_KEY_BYTES_MAX, "line {line}: a key has at most {API_KEY_BYTES_MAX} bytes");
         keys.insert(ApiKeyDigest::of(key));
     }
     ensure!(!keys.is_empty(), "the file has no key");
     Ok(keys)
+}
+
+/// `"KEY"`, `NAME='KEY'` or `API_KEY=KEY`. A generated key may contain quotes, and Base64 ends in `=`.
+fn is_shell_syntax(line: &str) -> bool {
+    let quoted = |text: &str| text.len() > 1 && ['"', '\''].iter().any(|quote| text.starts_with(*quote) && text.ends_with(*quote));
+    let variable = |name: &str| name.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_') && name.ends_with("KEY");
+    quoted(line) || line.split_once('=').is_some_and(|(name, value)| quoted(value) || variable(name) && !matches!(value, "" | "="))
 }
 
 #[cfg(test)]
@@ -53,6 +62,15 @@ mod tests {
         for text in ["a\nb", "\u{feff}a\r\nb\r\n", "a\rb\r", "\n a \n\n\tb\n"] {
             assert!(parse(text.as_bytes()).unwrap() == ["a", "b"].map(ApiKeyDigest::of).into(), "{text:?}");
         }
+    }
+
+    #[test]
+    fn shell_syntax_is_refused_and_unusual_keys_are_not() {
+        for text in [r#"API_KEY="secret""#, "export key='secret'", r#""secret""#, "'secret'", "OPENAI_API_KEY=secret"] {
+            let error = parse(text.as_bytes()).err().unwrap().to_string();
+            assert_eq!(error, "line 1: expected the key alone, without quotes or NAME=", "{text}");
+        }
+        assert_eq!(parse(b"c2VjcmV0cw==\nAKEY==\nit's\n\"a=b\nX=y").unwrap().len(), 5);
     }
 
     #[test]

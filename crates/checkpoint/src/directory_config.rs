@@ -8,8 +8,8 @@ use crate::{Architecture, CheckpointError, Extras, ModelConfig};
 use serde_json::Value;
 use std::path::Path;
 
-/// Largest configuration file, in bytes.
-const CONFIG_BYTES_MAX: u64 = 1 << 20;
+/// Largest configuration file, in bytes. Those that list the quantisation of every tensor have several megabytes.
+const CONFIG_BYTES_MAX: u64 = 16 << 20;
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 

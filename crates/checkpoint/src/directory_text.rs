@@ -189,7 +189,7 @@ impl<'a> Files<'a> {
 
 fn read_object(path: &Path) -> Result<Value> {
     let Some(bytes) = read_small(path, TEMPLATE_BYTES_MAX)? else { return Ok(Value::Null) };
-    serde_json::from_slice(&bytes).map(Value::Object).map_err(|e| CheckpointError::malformed(path, "JSON", e.to_string()))
+    crate::python_json::parse(&bytes).map(Value::Object).map_err(|e| CheckpointError::malformed(path, "JSON", e.to_string()))
 }
 
 /// `templates` is the default one, or a list of named ones.

@@ -2,6 +2,7 @@
 
 use crate::CheckpointError;
 use crate::mapping::read_small;
+use crate::python_json::{self, NON_FINITE};
 use serde_json::Value;
 use std::path::PathBuf;
 
@@ -20,7 +21,7 @@ impl JsonFile {
     /// Reads a JSON object, or `None` if there is no such file.
     pub(crate) fn open(path: PathBuf, bytes_max: u64) -> Result<Option<Self>> {
         let Some(bytes) = read_small(&path, bytes_max)? else { return Ok(None) };
-        match serde_json::from_slice(&bytes) {
+        match python_json::parse(&bytes) {
             Ok(value @ Value::Object(_)) => Ok(Some(Self { path, value, prefix: String::new() })),
             Ok(_) => Err(CheckpointError::malformed(&path, "JSON", "is not an object")),
             Err(e) => Err(CheckpointError::malformed(&path, "JSON", e.to_string())),
@@ -104,13 +105,16 @@ impl JsonFile {
         let Some(value) = self.get(field) else { return Ok(None) };
         match value.as_u64().and_then(|n| usize::try_from(n).ok()) {
             Some(count) => Ok(Some(count)),
-            None => self.wrong(field, "is not a whole number of at least 0"),
+            None => self.wrong(field, &format!("{}; expected an integer of at least 0", describe(value))),
         }
     }
 
     pub(crate) fn number(&self, field: &str) -> Result<Option<f64>> {
         match self.get(field) {
             None => Ok(None),
+            Some(Value::String(word)) if NON_FINITE.contains(&word.as_str()) => {
+                self.wrong(field, &format!("is {word}; expected a finite number"))
+            }
             Some(value) => value.as_f64().map_or_else(|| self.wrong(field, "is not a number"), |x| Ok(Some(x))),
         }
     }
@@ -138,5 +142,13 @@ impl JsonFile {
         let list = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
         let ids: Option<Vec<u32>> = list.iter().map(|v| u32::try_from(v.as_u64()?).ok()).collect();
         ids.map_or_else(|| self.wrong(field, "is not a token id or a list of them"), |ids| Ok(Some(ids)))
+    }
+}
+
+fn describe(value: &Value) -> String {
+    match value {
+        Value::Number(number) => format!("is {number}"),
+        Value::String(word) if NON_FINITE.contains(&word.as_str()) => format!("is {word}"),
+        _ => "is not a number".into(),
     }
 }

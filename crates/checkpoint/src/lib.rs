@@ -37,6 +37,7 @@ mod mapping;
 mod misplaced;
 mod names;
 mod parts;
+mod python_json;
 mod quantized;
 mod rope;
 mod safetensors;
