@@ -24,8 +24,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Callable, Union
 
-ATTEMPTS_MAX = 5  # tries in a row that bring no new byte
+ATTEMPTS_MAX = 6  # tries in a row that bring no new byte
 PAUSE_S = 1.0  # before the second try; doubles
+PAUSE_MAX_S = 8.0
+WAIT_MAX_S = 600  # a server that asks for a longer wait gets no further try
 READ_TIMEOUT_S = 60
 PIECE_BYTES = 1 << 20
 SMALL_BYTES = 20_000_000  # below it one line says that a file has come
@@ -221,23 +223,29 @@ def fetch(
     resumed = size_of(part) > 0
     if resumed:
         say(f"going on with {source.file} at {size_of(part) // 10**6} of {source.size // 10**6} MB")
-    fill(source, url, part, opener)
+    fill(source, url, part, opener, say)
     if resumed and (reason := mismatch(source, part)):
         say(f"{part.name} {reason}; its beginning was damaged, so it is fetched from the start")
         part.unlink()
-        fill(source, url, part, opener)
+        fill(source, url, part, opener, say)
 
 
-def fill(source: Source, url: str, part: Path, opener: urllib.request.OpenerDirector) -> None:
+def fill(
+    source: Source, url: str, part: Path, opener: urllib.request.OpenerDirector, say: Callable[[str], None]
+) -> None:
     failures = 0
     while size_of(part) < source.size:
         before, reason = size_of(part), "the connection ended early"
+        asked_s: int | None = None
         try:
             fetch_once(source, url, part, opener)
         except urllib.error.HTTPError as error:
             if error.code < 500 and error.code not in (408, 416, 429):
-                raise Refused(f"{source.file}: the server answers {error.code} {error.reason}") from error
-            reason = f"{error.code} {error.reason}"
+                cure = "; check HF_TOKEN" if error.code == 401 and isinstance(source, HubFile) and hub_token() else ""
+                raise Refused(f"{source.file}: the server answers {error.code} {error.reason}{cure}") from error
+            reason, asked_s = f"{error.code} {error.reason}", asked_wait_s(error)
+            if error.code == 429 and isinstance(source, HubFile) and not hub_token():
+                reason += " (anonymous requests share a low limit for each IP address: set HF_TOKEN)"
         except (OSError, http.client.HTTPException) as error:
             if isinstance(getattr(error, "reason", error), ssl.SSLCertVerificationError):
                 raise Refused(f"{source.file}: {error}") from error
@@ -245,14 +253,37 @@ def fill(source: Source, url: str, part: Path, opener: urllib.request.OpenerDire
         failures = 0 if size_of(part) > before else failures + 1
         if failures >= ATTEMPTS_MAX:
             raise FetchError(f"{source.file} cannot be fetched: {reason}")
-        if failures and size_of(part) < source.size:
-            time.sleep(PAUSE_S * 2 ** (failures - 1))
+        if asked_s is not None and asked_s > WAIT_MAX_S:
+            raise FetchError(f"{source.file} cannot be fetched: {reason}; try again in {asked_s} s")
+        if asked_s is not None:
+            say(f"{source.file}: {reason}; trying again in {asked_s} s")
+            time.sleep(asked_s)
+        elif failures and size_of(part) < source.size:
+            time.sleep(min(PAUSE_S * 2 ** (failures - 1), PAUSE_MAX_S))
+
+
+def asked_wait_s(error: urllib.error.HTTPError) -> int | None:
+    """The wait that `RateLimit` or `Retry-After` asks for, plus a second for rounding, as in huggingface_hub."""
+    quotas = ",".join(error.headers.get_all("RateLimit") or []) if error.code == 429 else ""
+    waits = re.findall(r";\s*r\s*=\s*0\s*;\s*t\s*=\s*([0-9]+)", quotas)
+    waits = waits or re.findall(r"^\s*([0-9]+)\s*$", error.headers.get("Retry-After", ""))
+    return max(map(int, waits)) + 1 if waits else None
+
+
+def hub_token() -> str:
+    token = os.environ.get("HF_TOKEN", "").strip()
+    if not re.fullmatch(r"[!-~]*", token):
+        raise FetchError("HF_TOKEN has characters that no token has")
+    return token
 
 
 def fetch_once(source: Source, url: str, part: Path, opener: urllib.request.OpenerDirector) -> None:
     """One request. Appends when the server continues at our offset, begins again when it sends the whole file."""
     have = size_of(part)
     request = urllib.request.Request(url, headers={"Range": f"bytes={have}-"} if have else {})
+    if isinstance(source, HubFile) and hub_token():
+        # A redirect drops this kind of header, so only the Hub gets the token.
+        request.add_unredirected_header("Authorization", f"Bearer {hub_token()}")
     with opener.open(request, timeout=READ_TIMEOUT_S) as reply:
         continues = reply.status == 206 and reply.headers.get("Content-Range", "").startswith(f"bytes {have}-")
         if reply.status == 206 and not continues:

@@ -481,6 +481,8 @@ def lock(cache: Path):
         except BlockingIOError:
             say("another set-up is at work on this cache; waiting for it")
             fcntl.flock(handle, fcntl.LOCK_EX)
+        except OSError as error:
+            say(f"{cache} cannot be locked ({error.strerror}); do not set it up twice at the same time")
         yield
 
 

@@ -26,6 +26,8 @@ class Hub(ThreadingHTTPServer):
         self.gated: set[str] = set()
         # Mirrors list only the names of files.
         self.mirror = False
+        # Replies that come first, each for the next request whose path contains its text.
+        self.refusals: list[tuple[str, int, dict[str, str]]] = []
         # Tests replace this to cut or corrupt response bodies.
         self.send: Callable[[bytes], bytes] = bytes
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
@@ -45,7 +47,10 @@ class Handler(BaseHTTPRequestHandler):
     server: Hub
 
     def do_GET(self) -> None:
-        if self.headers["Authorization"] != f"Bearer {self.server.token}":
+        if self.server.refusals and self.server.refusals[0][0] in self.path:
+            _, status, headers = self.server.refusals.pop(0)
+            self.reply(status, b"", **headers)
+        elif self.headers["Authorization"] != f"Bearer {self.server.token}":
             self.reply(401, b'{"error": "Invalid credentials"}')
         elif found := re.fullmatch(r"/api/models/(.+)/revision/([^/]+)\?blobs=true", self.path):
             self.list_files(found[1], found[2])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import errno
 import hashlib
 import http.server
 import importlib.util
@@ -69,6 +70,8 @@ class Index(http.server.ThreadingHTTPServer):
         self.stall_at: int | None = None  # sends so many bytes, then holds the connection open
         self.honours_range = True
         self.status: int | None = None
+        self.refusals: list[tuple[int, dict[str, str]]] = []  # the next replies, before the file is served
+        self.tokens: list[str | None] = []
         self.released = threading.Event()
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
@@ -81,7 +84,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
     server: Index
 
     def do_GET(self) -> None:
-        if self.path.startswith("/simple/"):
+        self.server.tokens.append(self.headers.get("Authorization"))
+        if self.server.refusals:
+            status, headers = self.server.refusals.pop(0)
+            self.reply(status, b"", headers)
+        elif self.path.startswith("/simple/"):
             page = f'<html><body><a href="{self.server.url}/files/{FILE}">{FILE}</a></body></html>'.encode()
             self.reply(200, page, {"Content-Type": "text/html"})
         elif self.server.status is not None:
@@ -340,6 +347,32 @@ class Hub(FetchTest):
         fetch.setup([self.MODEL], self.cache, keep=False)
         self.assertEqual((self.cache / "models" / "probe" / "model.safetensors").read_bytes(), CONTENT)
         self.assertEqual(self.server.ranges, [None, "bytes=100000-"])
+        self.assertIsNone(fetch.damage(self.MODEL, self.cache, deep=True))
+
+    def test_rate_limits_and_brief_errors_are_waited_out(self) -> None:
+        limited = (429, {"RateLimit": '"resolvers";r=0;t=290', "Retry-After": "3"})
+        self.server.refusals = [limited, (503, {"Retry-After": "7"}), (502, {})]
+        with mock.patch.object(download, "time", wraps=time) as clock:
+            clock.sleep = mock.Mock()
+            fetch.setup([self.MODEL], self.cache, keep=False)
+        self.assertEqual(clock.sleep.call_args_list, [mock.call(291), mock.call(8), mock.call(0.0)])
+        self.assertIn("set HF_TOKEN); trying again in 291 s", "\n".join(self.said))
+        self.assertIsNone(fetch.damage(self.MODEL, self.cache, deep=True))
+
+    def test_a_wait_of_a_day_is_an_error(self) -> None:
+        self.server.refusals = [(429, {"Retry-After": "86400"})]
+        with self.assertRaisesRegex(FetchError, "HF_TOKEN.*try again in 86401 s"):
+            fetch.setup([self.MODEL], self.cache, keep=False)
+
+    def test_the_token_does_not_follow_a_redirect(self) -> None:
+        self.server.refusals = [(302, {"Location": "/files/elsewhere"})]
+        with mock.patch.dict(os.environ, HF_TOKEN="secret\n"):
+            fetch.setup([self.MODEL], self.cache, keep=False)
+        self.assertEqual(self.server.tokens, ["Bearer secret", None])
+
+    def test_a_cache_without_flock_is_filled(self) -> None:
+        with mock.patch("fcntl.flock", side_effect=OSError(errno.ENOSYS, "Function not implemented")):
+            fetch.setup([self.MODEL], self.cache, keep=False)
         self.assertIsNone(fetch.damage(self.MODEL, self.cache, deep=True))
 
     def test_a_refusal_says_how_to_bring_the_file_by_hand(self) -> None:

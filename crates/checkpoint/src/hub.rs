@@ -6,6 +6,9 @@
 mod cache;
 mod client;
 mod commit;
+mod download;
+mod partial;
+mod retry;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -28,9 +31,37 @@ type Result<T> = std::result::Result<T, HubError>;
 /// # Errors
 /// When the model is neither on the Hub nor in the cache, access is denied, or the download fails.
 pub fn resolve(model: &Path, files: Files, progress: Progress<'_>) -> Result<PathBuf> {
-    let Some(id) = ModelId::of_missing_path(model) else { return Ok(model.into()) };
-    let found = Hub::from_env().snapshot(&id, files, progress);
-    found.map_err(|error| error.within("no such file or directory, and as a Hugging Face id"))
+    Hub::from_env().resolve(model, files, progress)
+}
+
+/// The course of one file's download, for [`Hub::observer`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Event<'a> {
+    /// The transfer begins, or begins again.
+    #[non_exhaustive]
+    Started {
+        /// The file's name in the repository.
+        file: &'a str,
+        /// What is there already.
+        bytes: u64,
+        /// Its size, if known.
+        total_bytes: Option<u64>,
+    },
+    /// More has arrived.
+    #[non_exhaustive]
+    Received {
+        /// What is there now.
+        bytes: u64,
+    },
+    /// All has arrived, and is being compared with its digest.
+    Verifying,
+    /// The download is over.
+    #[non_exhaustive]
+    Ended {
+        /// Whether the file is there.
+        complete: bool,
+    },
 }
 
 /// Which of a model's files are needed.
@@ -102,6 +133,10 @@ pub struct Hub {
     pub cache: Option<PathBuf>,
     /// Whether only the cache is used.
     pub offline: bool,
+    /// Gets the course of each download, which is then left out of the [`Progress`] lines.
+    pub observer: Option<fn(Event<'_>)>,
+    /// Gets the lines of [`Hub::commit`], which takes no [`Progress`].
+    pub notify: Option<fn(&str)>,
 }
 
 impl Hub {
@@ -117,7 +152,18 @@ impl Hub {
             token: variable("HF_TOKEN").or_else(|| variable("HUGGING_FACE_HUB_TOKEN")).or_else(stored),
             cache: path("HF_HUB_CACHE").or_else(|| path("HUGGINGFACE_HUB_CACHE")).or_else(|| Some(home.as_ref()?.join("hub"))),
             offline: is_true(variable("HF_HUB_OFFLINE").or_else(|| variable("TRANSFORMERS_OFFLINE"))),
+            observer: None,
+            notify: None,
         }
+    }
+
+    /// [`resolve`] with these settings.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn resolve(&self, model: &Path, files: Files, progress: Progress<'_>) -> Result<PathBuf> {
+        let Some(id) = ModelId::of_missing_path(model) else { return Ok(model.into()) };
+        self.snapshot(&id, files, progress).map_err(|error| error.within("no such file or directory, and as a Hugging Face id"))
     }
 }
 
@@ -144,6 +190,8 @@ fn outside_runtime<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 pub struct HubError {
     kind: HubErrorKind,
     message: String,
+    /// Another attempt would not help.
+    is_final: bool,
 }
 
 /// The causes that callers treat differently.
@@ -167,7 +215,11 @@ impl HubError {
     }
 
     fn new(kind: HubErrorKind, message: impl fmt::Display) -> Self {
-        Self { kind, message: message.to_string() }
+        Self { kind, message: message.to_string(), is_final: false }
+    }
+
+    fn finally(self) -> Self {
+        Self { is_final: true, ..self }
     }
 
     fn failed(message: impl fmt::Display) -> Self {
@@ -179,7 +231,7 @@ impl HubError {
     }
 
     fn within(self, context: impl fmt::Display) -> Self {
-        Self::new(self.kind, format_args!("{context}: {}", self.message))
+        Self { message: format!("{context}: {}", self.message), ..self }
     }
 }
 

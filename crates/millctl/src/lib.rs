@@ -20,6 +20,7 @@ mod contexts;
 mod dates;
 mod demo;
 mod doctor;
+mod download;
 pub mod exit;
 mod local;
 mod members;

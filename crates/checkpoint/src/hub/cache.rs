@@ -1,11 +1,13 @@
 //! The Hugging Face cache: files are in `blobs/ETAG`, `snapshots/COMMIT` links to them, and `refs/REVISION` names a commit.
 //!
-//! Lock files and partial files have the names that `huggingface_hub` gives them, so both can fill one cache at the same time.
+//! Lock files have the names that `huggingface_hub` gives them, so both can fill one cache at the same time.
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 
-use super::commit::{CONFIG, Download, Lfs, has_weights};
+use super::commit::{CONFIG, Lfs, has_weights};
+use super::download::Download;
+use super::partial::unique;
 use super::{Files, Hub, HubError, HubErrorKind, ModelId, Progress, Result, is_plain};
 
 const SHA256_DIGITS: usize = 64;
@@ -27,7 +29,8 @@ impl Hub {
             );
             return store.cached(files).ok_or_else(|| HubError::new(HubErrorKind::NotFound, message));
         }
-        let commit = match self.commit(id) {
+        // With a cached copy there is no reason to wait for the Hub.
+        let commit = match self.list(id, store.cached(files).is_none().then_some(progress)) {
             Ok(commit) => commit,
             Err(error) => {
                 let warning = format!("using the cached copy of {}: {error}", id.repository);
@@ -91,7 +94,7 @@ impl<'a> Store<'a> {
         }
         // A revision such as `refs/pr/1` has directories of its own.
         self.ref_path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        fs::write(&self.ref_path, commit)
+        replace(&self.ref_path, &self.dir, |path| fs::write(path, commit))
     }
 
     /// Downloads a file's blob unless it is there, and links it into the snapshot.
@@ -101,8 +104,7 @@ impl<'a> Store<'a> {
         for dir in [Some(self.locks.as_path()), blob.parent(), link.parent()].into_iter().flatten() {
             fs::create_dir_all(dir).map_err(HubError::io(dir))?;
         }
-        let path = self.locks.join(format!("{etag}.lock"));
-        let _lock = lock(&path, &download).map_err(HubError::io(&path))?;
+        let _lock = lock(&self.locks.join(format!("{etag}.lock")), &download);
         if !download.file.is_at(&blob) {
             download.save(&self.blob(&format!("{etag}.incomplete")), &blob)?;
         }
@@ -110,9 +112,8 @@ impl<'a> Store<'a> {
             return Ok(());
         }
         // A dangling link or a damaged copy may be in the way.
-        let _ = fs::remove_file(&link);
         let up = "../".repeat(1 + download.file.name.split('/').count());
-        std::os::unix::fs::symlink(format!("{up}blobs/{etag}"), &link).map_err(HubError::io(&link))
+        replace(&link, &self.dir, |path| std::os::unix::fs::symlink(format!("{up}blobs/{etag}"), path)).map_err(HubError::io(&link))
     }
 }
 
@@ -127,16 +128,19 @@ fn blob_name(download: &mut Download<'_>) -> Option<String> {
     Some(etag)
 }
 
-/// Waits for any other process that downloads the same blob. Its read timeout bounds how long it can stall.
-fn lock(path: &Path, download: &Download<'_>) -> std::io::Result<File> {
-    let file = File::options().append(true).create(true).open(path)?;
-    match file.try_lock() {
-        Ok(()) => (),
-        Err(TryLockError::Error(error)) => return Err(error),
-        Err(TryLockError::WouldBlock) => {
-            (download.progress)(&format!("waiting for another process to download {}", download.file.name));
-            file.lock()?;
-        }
+/// Waits for any other process that downloads the same blob. Its timeouts bound how long it can stall. The lock only saves a second
+/// download, so a file system without locks is no error.
+fn lock(path: &Path, download: &Download<'_>) -> Option<File> {
+    let file = File::options().append(true).create(true).open(path).ok()?;
+    if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+        (download.progress)(&format!("waiting for another process to download {}", download.file.name));
+        file.lock().ok()?;
     }
-    Ok(file)
+    Some(file)
+}
+
+/// Makes a file under another name and then renames it, so that `path` is never missing or half written.
+fn replace(path: &Path, scratch: &Path, make: impl FnOnce(&Path) -> std::io::Result<()>) -> std::io::Result<()> {
+    let temporary = unique(&scratch.join("new.tmp"));
+    make(&temporary).and_then(|()| fs::rename(&temporary, path)).inspect_err(|_| drop(fs::remove_file(&temporary)))
 }

@@ -10,7 +10,8 @@ use reqwest::redirect::Policy;
 use reqwest::{Method, StatusCode, Url};
 use serde_json::Value;
 
-use super::{Hub, HubError, HubErrorKind, ModelId, Result, variable};
+use super::retry::{self, RETRIES_MAX, WAIT_MAX};
+use super::{Hub, HubError, HubErrorKind, ModelId, Progress, Result, variable};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest wait for a response or for its next bytes, unless `HF_HUB_DOWNLOAD_TIMEOUT` sets another.
@@ -18,15 +19,18 @@ const READ_TIMEOUT_SECS: u32 = 60;
 const REDIRECTS_MAX: usize = 10;
 const ERROR_BYTES_MAX: u64 = 16 << 10;
 
-pub(super) struct Client {
+pub(super) struct Client<'a> {
     http: reqwest::blocking::Client,
     endpoint: String,
     authorization: Option<HeaderValue>,
     repository: String,
+    /// Is told of each wait before a retry. Without it nothing is retried.
+    waiting: Option<Progress<'a>>,
+    sleep: fn(Duration),
 }
 
-impl Client {
-    pub(super) fn new(hub: &Hub, id: &ModelId) -> Result<Self> {
+impl<'a> Client<'a> {
+    pub(super) fn new(hub: &Hub, id: &ModelId, waiting: Option<Progress<'a>>) -> Result<Self> {
         let wrong = |message: String| HubError::new(HubErrorKind::Settings, message);
         if !hub.endpoint.starts_with("http://") && !hub.endpoint.starts_with("https://") {
             return Err(wrong(format!("HF_ENDPOINT {:?}: expected an http:// or https:// URL", hub.endpoint)));
@@ -42,6 +46,8 @@ impl Client {
             endpoint: hub.endpoint.trim_end_matches('/').into(),
             authorization: authorization.map_err(|_| wrong("HF_TOKEN has characters that no token has".into()))?,
             repository: id.repository.clone(),
+            waiting,
+            sleep: std::thread::sleep,
         })
     }
 
@@ -58,9 +64,31 @@ impl Client {
         Some(etag.to_str().ok()?.trim_start_matches("W/").trim_matches('"').into())
     }
 
+    /// Waits out rate limits and brief errors.
+    fn send(&self, method: &Method, path: &str, headers: &HeaderMap) -> Result<Response> {
+        let mut retries = 0;
+        loop {
+            let response = self.follow(method, path, headers)?;
+            if !response.status().is_client_error() && !response.status().is_server_error() {
+                return Ok(response);
+            }
+            let (wait, error) = (retry::wait(response.status(), response.headers(), retries), self.refusal(response));
+            let (Some(wait), Some(waiting)) = (wait, self.waiting) else { return Err(error.finally()) };
+            if wait > WAIT_MAX {
+                return Err(HubError::failed(format_args!("{error}; try again in {} s", wait.as_secs())).finally());
+            }
+            if retries == RETRIES_MAX {
+                return Err(error.within(format_args!("after {RETRIES_MAX} retries")).finally());
+            }
+            retries += 1;
+            waiting(&format!("{error}; retry {retries} of {RETRIES_MAX} in {} s", wait.as_secs()));
+            (self.sleep)(wait);
+        }
+    }
+
     /// Follows redirects here, because reqwest gives a second host the token when that host redirects to itself. A HEAD request
     /// stops before another host: the Hub's own response describes the file, the CDN's does not.
-    fn send(&self, method: &Method, path: &str, headers: &HeaderMap) -> Result<Response> {
+    fn follow(&self, method: &Method, path: &str, headers: &HeaderMap) -> Result<Response> {
         let mut url = Url::parse(&format!("{}/{path}", self.endpoint)).map_err(|error| causes(&error).within(&self.endpoint))?;
         let hub = url.origin();
         for _ in 0..=REDIRECTS_MAX {
@@ -72,9 +100,6 @@ impl Client {
             let response = request.send().map_err(|error| causes(&error.without_url()).within(&self.endpoint))?;
             match redirect(&url, &response) {
                 Some(next) if method != Method::HEAD || next.origin() == hub => url = next,
-                _ if response.status().is_client_error() || response.status().is_server_error() => {
-                    return Err(self.refusal(response));
-                }
                 _ => return Ok(response),
             }
         }
@@ -97,6 +122,9 @@ impl Client {
                 (HubErrorKind::Denied, format!("; the model was not found, or is gated or private: check the name, or {token}"))
             }
             StatusCode::NOT_FOUND => (HubErrorKind::NotFound, "; check the name and the revision".into()),
+            StatusCode::TOO_MANY_REQUESTS if self.authorization.is_none() => {
+                (HubErrorKind::Failed, "; anonymous requests share a low limit for each IP address: set HF_TOKEN".into())
+            }
             _ => (HubErrorKind::Failed, String::new()),
         };
         HubError::new(kind, format_args!("{} answered HTTP {status}{said}{cure}", self.endpoint))
@@ -154,9 +182,42 @@ mod tests {
         (urls, requests)
     }
 
-    fn client(endpoint: &str) -> Client {
-        let hub = Hub { endpoint: endpoint.into(), token: Some("secret".into()), cache: None, offline: false };
-        Client::new(&hub, &"org/model".parse().unwrap()).unwrap()
+    fn client(endpoint: &str) -> Client<'static> {
+        let hub = Hub { endpoint: endpoint.into(), token: Some("secret".into()), ..Hub::from_env() };
+        Client::new(&hub, &"org/model".parse().unwrap(), None).unwrap()
+    }
+
+    /// What an anonymous request comes to, and says meanwhile, at a server that gives these answers in turn.
+    fn outcome(answers: Vec<&'static str>) -> (std::result::Result<u16, String>, Vec<String>) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for (answer, mut stream) in answers.into_iter().zip(listener.incoming().map(std::result::Result::unwrap)) {
+                BufReader::new(&stream)
+                    .lines()
+                    .map_while(std::result::Result::ok)
+                    .take_while(|line| !line.is_empty())
+                    .for_each(drop);
+                write!(stream, "HTTP/1.1 {answer}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n").unwrap();
+            }
+        });
+        let (tell, told) = mpsc::channel();
+        let waiting = |line: &str| tell.send(line.replace(&endpoint, "HUB")).unwrap();
+        let client = Client { authorization: None, waiting: Some(&waiting), sleep: drop, ..client(&endpoint) };
+        let status = client.get("file", 0).map(|response| response.status().as_u16());
+        (status.map_err(|error| error.to_string().replace(&endpoint, "HUB")), told.try_iter().collect())
+    }
+
+    #[test]
+    fn rate_limits_and_brief_errors_are_waited_out_within_bounds() {
+        let (status, told) = outcome(vec!["429 x\r\nratelimit: \"api\";r=0;t=299", "503 x", "200 OK"]);
+        assert_eq!(status, Ok(200));
+        assert!(told[0].ends_with("set HF_TOKEN; retry 1 of 5 in 300 s"), "{told:?}");
+        assert_eq!(told[1..], ["HUB answered HTTP 503 Service Unavailable; retry 2 of 5 in 2 s"]);
+        assert_eq!(outcome(vec!["502 x"; 6]).0, Err("after 5 retries: HUB answered HTTP 502 Bad Gateway".into()));
+        let (status, told) = outcome(vec!["429 x\r\nretry-after: 86400"]);
+        assert!(told.is_empty() && status.unwrap_err().ends_with("set HF_TOKEN; try again in 86401 s"));
+        assert_eq!(outcome(vec!["404 x"]).1, [""; 0]);
     }
 
     #[test]

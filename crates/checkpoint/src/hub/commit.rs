@@ -1,18 +1,17 @@
-//! One commit of a repository: which of its files Millrace reads, and their download with resumption and verification.
+//! One commit of a repository: which of its files Millrace reads, and in which order they are downloaded.
 //!
 //! A file gets its name only when it is complete, and `config.json` comes last, so an interrupted download does not open as a model.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::fs;
+use std::io::{BufReader, Read};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-use data_encoding::HEXLOWER;
 use serde::Deserialize;
 
-use super::client::{Client, causes};
-use super::{Files, Hub, HubError, HubErrorKind, ModelId, Progress, Result, is_plain, outside_runtime};
+use super::client::Client;
+use super::download::Download;
+use super::{Files, Hub, HubError, ModelId, Progress, Result, is_plain, outside_runtime};
 
 pub(super) const CONFIG: &str = "config.json";
 const WEIGHTS: &str = "model.safetensors";
@@ -31,11 +30,6 @@ const OPTIONAL: [&str; 8] = [
 /// Read only where there is no `tokenizer.json`.
 const VOCABULARIES: [&str; 5] = ["vocab.json", "merges.txt", "tokenizer.model", "tiktoken.model", "tekken.json"];
 const LISTING_BYTES_MAX: u64 = 64 << 20;
-/// A download fails after this many consecutive attempts without progress.
-const ATTEMPTS_MAX: u32 = 4;
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-const BUFFER_BYTES: usize = 1 << 20;
 
 /// The file list of one commit.
 pub struct Commit {
@@ -56,7 +50,7 @@ struct Listing {
 pub(super) struct HubFile {
     #[serde(rename = "rfilename")]
     pub(super) name: String,
-    size: Option<u64>,
+    pub(super) size: Option<u64>,
     #[serde(rename = "blobId")]
     pub(super) git_hash: Option<String>,
     pub(super) lfs: Option<Lfs>,
@@ -80,11 +74,16 @@ impl Hub {
     /// # Errors
     /// When the Hub refuses or cannot be reached, or the repository holds no safetensors model.
     pub fn commit(&self, id: &ModelId) -> Result<Commit> {
+        self.list(id, Some(&|line: &str| self.notify.iter().for_each(|notify| notify(line))))
+    }
+
+    /// With `waiting`, which gets the reasons, it waits out rate limits and brief errors.
+    pub(super) fn list(&self, id: &ModelId, waiting: Option<Progress<'_>>) -> Result<Commit> {
         if self.offline {
             return Err(HubError::failed("TRANSFORMERS_OFFLINE or HF_HUB_OFFLINE is set"));
         }
         let Listing { sha, siblings: files } = outside_runtime(|| {
-            let response = Client::new(self, id)?.get(&id.listing_path(), 0)?;
+            let response = Client::new(self, id, waiting)?.get(&id.listing_path(), 0)?;
             let listing = serde_json::from_reader(BufReader::new(response.take(LISTING_BYTES_MAX)));
             listing.map_err(|error| HubError::failed(format_args!("reading the file list from {}: {error}", self.endpoint)))
         })?;
@@ -108,7 +107,7 @@ impl Commit {
         &self.id.revision
     }
 
-    /// Downloads the files that `dir` lacks. The caller keeps other writers out of `dir`.
+    /// Downloads the files that `dir` lacks. Other processes may download the same commit there.
     ///
     /// # Errors
     /// When a download fails or does not match its size or digest.
@@ -129,14 +128,14 @@ impl Commit {
         fetch: impl Fn(Download<'_>) -> Result<()> + Sync,
     ) -> Result<()> {
         outside_runtime(|| {
-            let client = &Client::new(&self.hub, &self.id)?;
+            let client = &Client::new(&self.hub, &self.id, Some(progress))?;
             let one = |name: &str| {
                 let file = self.file(name).ok_or_else(|| HubError::failed("not in the repository"))?;
                 if file.is_at(&dir.join(name)) {
                     return Ok(());
                 }
                 let path = format!("{}/resolve/{}/{name}", self.id.repository, self.hash());
-                fetch(Download { client, path, file: file.clone(), progress })
+                fetch(Download { client, path, file: file.clone(), progress, observer: self.hub.observer })
             };
             let one = |name: &str| one(name).map_err(|error| error.within(name));
             let weights = match (files, self.file(WEIGHTS)) {
@@ -167,89 +166,10 @@ fn shards(dir: &Path) -> Result<BTreeSet<String>> {
         weight_map: BTreeMap<String, String>,
     }
     let path = dir.join(INDEX);
-    let index = serde_json::from_slice(&fs::read(&path).map_err(HubError::io(&path))?);
+    let index = crate::python_json::parse(&fs::read(&path).map_err(HubError::io(&path))?);
     let index: Index = index.map_err(|error| HubError::failed(error).within(INDEX))?;
     match index.weight_map.values().find(|name| !is_plain(name)) {
         Some(name) => Err(HubError::failed(format_args!("{INDEX}: {name:?} is not a plain file name"))),
         None => Ok(index.weight_map.into_values().collect()),
-    }
-}
-
-/// One file to download.
-pub(super) struct Download<'a> {
-    pub(super) client: &'a Client,
-    /// Its URL after the endpoint.
-    pub(super) path: String,
-    pub(super) file: HubFile,
-    pub(super) progress: Progress<'a>,
-}
-
-impl Download<'_> {
-    /// Continues `partial`, verifies it, and renames it to `complete`.
-    pub(super) fn save(&self, partial: &Path, complete: &Path) -> Result<()> {
-        (self.progress)(&format!("downloading {}", self.file.name));
-        let mut file = File::options().append(true).create(true).open(partial).map_err(HubError::io(partial))?;
-        self.transfer(&mut file)?;
-        file.sync_all().map_err(HubError::io(partial))?;
-        if let Some(mismatch) = self.mismatch(partial).map_err(HubError::io(partial))? {
-            fs::remove_file(partial).map_err(HubError::io(partial))?;
-            return Err(HubError::failed(mismatch));
-        }
-        fs::rename(partial, complete).map_err(HubError::io(complete))
-    }
-
-    fn transfer(&self, partial: &mut File) -> Result<()> {
-        let (mut failures, mut best_bytes) = (0, 0);
-        while let Err(error) = self.resume(partial) {
-            let bytes = partial.metadata().map_err(HubError::failed)?.len();
-            failures = if bytes > best_bytes { 0 } else { failures + 1 };
-            best_bytes = best_bytes.max(bytes);
-            if failures == ATTEMPTS_MAX || error.kind != HubErrorKind::Failed {
-                return Err(error);
-            }
-            (self.progress)(&format!("{}: {error}; resuming at {bytes} bytes", self.file.name));
-            std::thread::sleep(RETRY_DELAY * failures);
-        }
-        Ok(())
-    }
-
-    fn resume(&self, partial: &mut File) -> Result<()> {
-        // One byte back, so that the range is valid even if the file is already complete.
-        let offset_bytes = partial.metadata().map_err(HubError::failed)?.len().saturating_sub(1);
-        let response = self.client.get(&self.path, offset_bytes)?;
-        let start_bytes = if response.status() == 206 { offset_bytes } else { 0 };
-        let total_bytes = response.content_length().map(|rest| start_bytes.saturating_add(rest));
-        partial.set_len(start_bytes).and_then(|()| self.copy(response, partial, total_bytes)).map_err(|error| causes(&error))
-    }
-
-    fn copy(&self, body: impl Read, partial: &mut File, total_bytes: Option<u64>) -> io::Result<()> {
-        let (mut body, mut told) = (BufReader::with_capacity(BUFFER_BYTES, body), Instant::now());
-        while !body.fill_buf()?.is_empty() {
-            partial.write_all(body.buffer())?;
-            body.consume(body.buffer().len());
-            if told.elapsed() >= PROGRESS_INTERVAL {
-                let total = total_bytes.map(|bytes| format!(" of {}", bytes >> 20)).unwrap_or_default();
-                (self.progress)(&format!("{}: {}{total} MiB", self.file.name, partial.metadata()?.len() >> 20));
-                told = Instant::now();
-            }
-        }
-        Ok(())
-    }
-
-    /// How the file at `path` differs from what the Hub lists.
-    fn mismatch(&self, path: &Path) -> io::Result<Option<String>> {
-        let bytes = fs::metadata(path)?.len();
-        if let Some(size) = self.file.size.filter(|&size| size != bytes) {
-            return Ok(Some(format!("received {bytes} bytes, expected {size}")));
-        }
-        let Some(Lfs { sha256 }) = &self.file.lfs else { return Ok(None) };
-        let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
-        let mut reader = BufReader::with_capacity(BUFFER_BYTES, File::open(path)?);
-        while !reader.fill_buf()?.is_empty() {
-            digest.update(reader.buffer());
-            reader.consume(reader.buffer().len());
-        }
-        let found = HEXLOWER.encode(digest.finish().as_ref());
-        Ok((found != *sha256).then(|| format!("SHA-256 is {found}, expected {sha256}")))
     }
 }

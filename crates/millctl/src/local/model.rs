@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use millrace_checkpoint::Checkpoint;
-use millrace_checkpoint::hub::{self, Files, ModelId};
+use millrace_checkpoint::hub::{Files, ModelId};
 use millrace_net::flags::ModelLen;
-use millrace_net::telemetry::tell;
 use serde::{Deserialize, Serialize};
 
 use super::UpArgs;
@@ -71,7 +70,7 @@ impl Settings {
 /// Downloads a model that is named by its id, once for all processes. Call it before handling signals, so that they end a download.
 pub fn fetch(flag: &str, model: &Path) -> Result<PathBuf> {
     let wrong = |error: &dyn std::fmt::Display| Exit::Usage.error(format!("{flag} {}: {error}", model.display()));
-    let path = hub::resolve(model, Files::All, &tell).map_err(|error| wrong(&error))?;
+    let path = crate::download::resolve(model, Files::All).map_err(|error| wrong(&error))?;
     // Not `canonicalize`: the model is named as the path that was given.
     std::path::absolute(path).and_then(|path| path.metadata().map(|_| path)).map_err(|error| wrong(&error))
 }

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use clap::Args;
 use millrace_checkpoint::hub::{ENDPOINT, Files, Hub, HubError, HubErrorKind, ModelId};
-use millrace_net::telemetry::tell;
 use serde_json::json;
 
+use crate::download::{self, tell};
 use crate::exit::Exit;
 use crate::output::Shape;
 use crate::table::Page;
@@ -39,7 +39,7 @@ pub struct PullArgs {
 }
 
 pub fn run(args: &PullArgs) -> Result<()> {
-    let mut hub = Hub::from_env();
+    let mut hub = download::hub();
     hub.endpoint.clone_from(&args.endpoint);
     hub.token = args.token.clone().or(hub.token);
     let (name, files) = (&args.source.repository, if args.no_weights { Files::NoWeights } else { Files::All });
@@ -76,6 +76,10 @@ fn pull_into(dir: &Path, hub: &Hub, source: &ModelId, files: Files) -> Result<St
     if recorded.is_none() {
         marker.write_all(format!("{}@{} {}\n", source.repository, source.revision, commit.hash()).as_bytes())?;
         marker.sync_all()?;
+        // Without a working lock, another pull may have written the first line.
+        if recorded_commit(&File::open(dir.join(MARKER))?, source)?.is_some_and(|first| first != commit.hash()) {
+            return Err(Exit::Conflict.hinted("another pull is filling the directory with another commit", "run the command again"));
+        }
     }
     commit.download_into(dir, files, &tell).map_err(with_exit)?;
     Ok(commit.hash().into())
@@ -89,13 +93,14 @@ fn lock(dir: &Path) -> Result<File> {
         return Err(Exit::Conflict.hinted("the directory is not empty", "choose a new --dir"));
     }
     let marker = File::options().read(true).append(true).create(true).open(dir.join(MARKER))?;
-    marker.lock()?;
+    // The lock only saves a second download, and some file systems have none.
+    let _ = marker.lock();
     Ok(marker)
 }
 
 fn recorded_commit(marker: &File, ModelId { repository, revision, .. }: &ModelId) -> Result<Option<String>> {
     let text = io::read_to_string(marker)?;
-    let Some((held, commit)) = text.trim().split_once(' ') else { return Ok(None) };
+    let Some((held, commit)) = text.lines().next().and_then(|line| line.trim().split_once(' ')) else { return Ok(None) };
     match held.split_once('@') {
         Some((name, asked)) if name == repository && (asked == revision || commit == revision) => Ok(Some(commit.into())),
         _ => Err(Exit::Conflict.hinted(format!("the directory holds {held}"), "choose a new --dir")),
