@@ -68,19 +68,12 @@ fn show(args: ShowArgs) -> Result<()> {
     if !args.block_tokens.is_power_of_two() {
         bail!("--block-tokens {} is not a power of two", args.block_tokens);
     }
-<<<<<<< Updated upstream
-    let found = hub::resolve(&args.model, Files::NoWeights, &tell).with_context(|| args.model.display().to_string())?;
-    let checkpoint = if found == args.model { Checkpoint::open(&found)? } else { Checkpoint::open_without_weights(&found)? };
-    let mut answer = describe(&checkpoint, &args);
-    answer["device"] = args.layouts.describe(&checkpoint.spec(), checkpoint.kv_layout(args.kv_dtype, args.block_tokens))?;
-    args.shape.print(&answer, &layouts::add_to(page(&answer), &answer["device"]))
-=======
     let found = crate::download::resolve(&args.model, Files::NoWeights).with_context(|| args.model.display().to_string())?;
     let checkpoint =
         if found == args.model { Checkpoint::open_weights_optional(&found)? } else { Checkpoint::open_without_weights(&found)? };
-    let answer = describe(&checkpoint, &args);
-    args.shape.print(&answer, &page(&answer))
->>>>>>> Stashed changes
+    let mut answer = describe(&checkpoint, &args);
+    answer["device"] = args.layouts.describe(&checkpoint.spec(), checkpoint.kv_layout(args.kv_dtype, args.block_tokens))?;
+    args.shape.print(&answer, &layouts::add_to(page(&answer), &answer["device"]))
 }
 
 const COLUMNS: &[Column] = &[
