@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Json, Router};
 use data_encoding::HEXLOWER;
@@ -38,7 +38,7 @@ use millrace_api::{body, error, generation, listen};
 use millrace_control::models::Served;
 use millrace_core::version::Version;
 use millrace_net::telemetry::trace;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tracing::{Instrument, debug};
 
@@ -136,6 +136,9 @@ fn router(gateway: Gateway) -> Router {
         .route("/livez", get(|| async { "ok" }))
         .route("/health", get(ready))
         .route("/readyz", get(ready))
+        .route("/ping", get(ready).post(ready))
+        .route("/version", get(async || Json(json!({"version": env!("CARGO_PKG_VERSION")}))))
+        .route("/", get(async || Redirect::temporary("/ui")))
         .route("/metrics", get(scrape::metrics))
         .method_not_allowed_fallback(|request: Request| async move {
             let error = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "this path takes another method");

@@ -159,8 +159,11 @@ impl Line<'_> {
 
 /// The long name of a flag, with dashes, and the value after its `=`.
 fn split_flag(word: &str) -> Option<(String, Option<String>)> {
+    if let Some(level) = word.strip_prefix("-O") {
+        return Some(("optimization-level".into(), Some(level.to_owned()).filter(|level| !level.is_empty())));
+    }
     let (flag, inline) = word.split_once('=').map_or((word, None), |(flag, value)| (flag, Some(value.to_owned())));
-    let name = vllm::long_name(flag).or_else(|| flag.strip_prefix("--"))?;
+    let name = vllm::long_name(flag.split('.').next()?).or_else(|| flag.strip_prefix("--"))?;
     Some((name.replace('_', "-"), inline))
 }
 
@@ -236,11 +239,21 @@ mod tests {
 
     #[test]
     fn unnecessary_flags_get_a_note_and_take_their_values_along() {
-        let line = "--trust_remote_code --swap-space 4 m --cudagraph-capture-sizes 1 2 -q awq --enforce-eager";
+        let line = "--trust_remote_code --swap-space 4 m --cudagraph-capture-sizes 1 2 -q awq --enforce-eager -O3 -cc.mode=0";
         let (flags, notes) = parse::<Serving>(line).unwrap();
         assert_eq!((flags.model.as_deref(), flags.enforce_eager), (Some("m"), true), "a command's own flag is never ignored");
         let named: Vec<_> = notes.iter().map(|note| note.split(' ').next().unwrap()).collect();
-        assert_eq!(named, ["--trust-remote-code", "--swap-space", "--cudagraph-capture-sizes", "--quantization"]);
+        assert_eq!(
+            named,
+            [
+                "--trust-remote-code",
+                "--swap-space",
+                "--cudagraph-capture-sizes",
+                "--quantization",
+                "--optimization-level",
+                "--compilation-config"
+            ]
+        );
     }
 
     #[test]

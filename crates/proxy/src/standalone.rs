@@ -33,9 +33,10 @@ impl Proxy {
     /// Serves until `stop` resolves, then finishes the running requests.
     pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
         let Self { front, server } = self.clone();
-        let ready = get(move || std::future::ready(ready_response(self.ready())));
+        let probe = move || std::future::ready(ready_response(self.ready()));
+        let ready = get(probe.clone());
         let router = front.router().route("/livez", get(|| async { "ok" })).route("/health", ready.clone()).route("/readyz", ready);
-        listen::serve_as(server, listener, router, stop).await;
+        listen::serve_as(server, listener, router.route("/ping", get(probe.clone()).post(probe)), stop).await;
     }
 }
 

@@ -2,6 +2,8 @@
 //! cluster serves the whole file; the last steps take its replicas away, one after the other.
 #![allow(clippy::unwrap_used)]
 
+mod serve;
+
 use std::collections::BTreeSet;
 use std::process::Stdio;
 

@@ -42,7 +42,7 @@ struct Args {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let args = Args::parse();
+    let args: Args = millrace_net::flags::parse();
     let log = args.log;
     let result = run(args).await;
     otlp::flush();
