@@ -8,7 +8,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
-.PHONY: programs test-programs docs dist install images test-kubernetes test-observability bench-tracing bench-sweep audit
+.PHONY: programs test-programs docs dist install uninstall test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
 .PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-isolation bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
@@ -90,6 +90,9 @@ dist: programs ## write a relocatable archive of the programs and LibTorch to di
 install: programs ## install the programs and LibTorch under PREFIX (default ~/.local)
 	python3 -B deploy/dist.py --bin "$(bin)" --prefix '$(PREFIX)'
 
+uninstall: ## remove what `make install` put under PREFIX; models, state and completions stay
+	python3 -B deploy/dist.py --uninstall '$(PREFIX)'
+
 images: dist ## build container images (REPOSITORY=, TAG=, IMAGES=, BASE=, BUILDER=; PUSH=1 pushes them)
 	for image in $(IMAGES); do \
 		$(BUILDER) build $(if $(BASE),--build-arg 'BASE=$(BASE)') -f deploy/containers/$$image.Containerfile \
@@ -149,6 +152,9 @@ test-openssl: setup ## test certificate chains, bundles and CA rotation with fil
 	@command -v openssl >/dev/null || { echo "test-openssl: openssl is missing" >&2; exit 1; }
 	cargo build --release
 	cargo test --release --workspace --test e2e identity::certificates -- --ignored
+
+test-namespaces: test-programs ## join a cluster from a second network namespace; needs root, and `ip` from iproute2
+	$(e2e) another_network_namespace --ignored
 
 test-clients: setup ## run real API clients and schemathesis against a cluster (installs 1.4 GB once; PYTEST_ARGS=...)
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2

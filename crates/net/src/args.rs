@@ -25,6 +25,24 @@ pub fn parse_replica_host(text: &str) -> Result<(u64, HostPort), String> {
     if id == 0 { Err("replica numbers start at 1; in a StatefulSet, set `ordinals.start: 1`".into()) } else { Ok((id, addr)) }
 }
 
+/// `ID=HOST:PORT`, or `HOST:PORT` with the id 0, which [`number_coordinators`] replaces.
+///
+/// # Errors
+/// What is wrong with the text.
+pub fn parse_coordinator(text: &str) -> Result<(u64, HostPort), String> {
+    if text.contains('=') {
+        return parse_replica_host(text);
+    }
+    text.trim().parse().map(|address| (0, address)).map_err(|error| format!("expected HOST:PORT or ID=HOST:PORT: {error}"))
+}
+
+/// Gives the replicas without an id the lowest unused ones. A wrong guess costs a reconnection: the first replica that a node reaches
+/// tells it the ids and addresses of all.
+pub fn number_coordinators(replicas: &[(u64, HostPort)]) -> impl Iterator<Item = (u64, HostPort)> {
+    let mut unused = (1..=u64::MAX).filter(|id| replicas.iter().all(|(given, _)| given != id));
+    replicas.iter().map(move |(id, address)| (if *id == 0 { unused.next().unwrap_or_default() } else { *id }, address.clone()))
+}
+
 /// The replicas whose host is an IP address.
 #[must_use]
 pub fn literal_replicas(replicas: &[(u64, HostPort)]) -> Vec<(u64, SocketAddr)> {

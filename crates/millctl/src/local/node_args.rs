@@ -24,6 +24,9 @@ pub struct NodeArgs {
     /// Token budget of a step while sequences decode (default: 256); lower values reduce inter-token latency
     #[arg(long, value_name = "N", value_parser = parse_step_tokens)]
     step_tokens: Option<u32>,
+    /// Restart a node whose step makes no progress for this long and for 20 times its predicted duration (default: 30); 0 turns this off
+    #[arg(long, value_name = "SECONDS")]
+    step_timeout: Option<u32>,
     /// Most draft tokens that speculative decoding verifies for a sequence in one step (default: 15); 0 turns it off
     #[arg(long, alias = "spec-tokens", value_name = "N", value_parser = clap::value_parser!(u8).range(..=63))]
     speculative_tokens: Option<u8>,
@@ -131,9 +134,10 @@ impl NodeArgs {
     fn of_kind(&self, kind: Role) -> Vec<String> {
         let several = |sizes: Sizes| Some(sizes.of(kind)).filter(|size| *size > 1);
         let flags = [
-            flag("rows", self.max_num_seqs),
+            flag("max-num-seqs", self.max_num_seqs),
             flag("max-num-batched-tokens", self.max_num_batched_tokens),
             flag("step-tokens", self.step_tokens),
+            flag("step-timeout", self.step_timeout),
             flag("speculative-tokens", self.speculative_tokens),
             flag("draft-model", self.draft_model.as_deref().filter(|_| kind == Role::Decode).map(Path::display)),
             flag("tensor-parallel-size", several(self.tensor_parallel_size)),

@@ -11,8 +11,8 @@ use millrace_core::ids::ReplicaId;
 use millrace_core::layout::Dtype;
 use millrace_core::message::{ModelIdentity, Role};
 use millrace_net::address::HostPort;
+use millrace_net::args::{number_coordinators, parse_coordinator, parse_data_connections};
 pub use millrace_net::args::{parse_block_tokens, parse_replica};
-use millrace_net::args::{parse_data_connections, parse_replica_host};
 
 use super::Config;
 #[allow(deprecated)]
@@ -26,83 +26,87 @@ use crate::telemetry::LogFormat;
 #[derive(Args, Clone, Debug)]
 #[non_exhaustive]
 pub struct NodeFlags {
-    /// This node's name, unique in the cluster; its certificate says the same, unless it is a role certificate
-    #[arg(long)]
+    /// This node's name, which must be unique and match its certificate, unless that is a role certificate
+    #[arg(long, help_heading = "Cluster")]
     pub name: String,
     /// The cluster's name
-    #[arg(long)]
+    #[arg(long, help_heading = "Cluster")]
     pub cluster: String,
-    /// Where this node's QUIC endpoint listens; port 0 takes a free one
-    #[arg(long, default_value = "127.0.0.1:0")]
+    /// QUIC address for other nodes; port 0 picks a free port
+    #[arg(long, default_value = "127.0.0.1:0", help_heading = "Network")]
     pub listen: SocketAddr,
-    /// Where other nodes reach it, if not at --listen: behind a translated or relayed address
-    #[arg(long, value_name = "HOST:PORT")]
+    /// The address that other nodes dial, if it is not --listen, as behind NAT
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Network")]
     pub advertise: Option<HostPort>,
-    /// UDP port for KV beside --listen, to be open between nodes; 0 takes a free one
-    #[arg(long, default_value_t = 0)]
+    /// UDP port of the data connections, which carry KV between nodes; 0 picks a free port
+    #[arg(long = "data-port", visible_alias = "lanes-port", value_name = "PORT", default_value_t = 0, help_heading = "Network")]
     pub lanes_port: u16,
-    /// The port at which other nodes reach --lanes-port, if another: behind a translated or relayed address
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    /// The port that other nodes dial, if it is not --data-port, as behind NAT
+    #[arg(long = "advertise-data-port", visible_alias = "advertise-lanes-port", value_name = "PORT", help_heading = "Network")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     pub advertise_lanes_port: Option<u16>,
-    /// All coordinator replicas: 1=127.0.0.1:7001,2=127.0.0.1:7002
-    #[arg(long, value_delimiter = ',', value_name = "ID=HOST:PORT", value_parser = parse_replica_host, required = true)]
+    /// The coordinators' QUIC addresses, such as 10.0.0.1:7000,10.0.0.2:7000; the node learns the others from any of them
+    #[arg(long, value_delimiter = ',', value_name = "[ID=]HOST:PORT", value_parser = parse_coordinator, help_heading = "Cluster")]
+    #[arg(required = true)]
     pub coordinators: Vec<(u64, HostPort)>,
-    /// Folder of the certificates
-    #[arg(long)]
+    /// Directory of the certificates
+    #[arg(long, help_heading = "Cluster")]
     pub certs: PathBuf,
     /// Model directory, GGUF file or Hugging Face id
-    #[arg(long)]
+    #[arg(long, help_heading = "Model")]
     pub model: PathBuf,
-    /// The model's public name; from the path if absent
-    #[arg(long)]
+    /// The name that clients use [default: from the id or path]
+    #[arg(long, help_heading = "Model")]
     pub model_name: Option<String>,
-    /// Element type of weights and activations, bf16 or f32; and of cached KV where --kv-dtype does not say another
-    #[arg(long, default_value = "bf16")]
+    /// Data type of weights and activations: bf16 (bfloat16, auto) or f32 (float32)
+    #[arg(long, default_value = "bf16", help_heading = "Model")]
     pub dtype: Dtype,
-    /// Tokens of one block, a power of two from 16 to 128, the same on every node
-    #[arg(long, default_value_t = 16, value_parser = parse_block_tokens)]
+    /// Tokens per KV block, the same on every node: 16, 32, 64 or 128
+    #[arg(long, visible_alias = "block-size", default_value_t = 16, value_parser = parse_block_tokens, help_heading = "KV cache")]
     pub block_tokens: u16,
-    /// Blocks that the KV pool can hold; on a GPU those on the device, where the default follows from its memory
-    #[arg(long, default_value_t = 2048, value_parser = clap::value_parser!(u32).range(2..=4_194_304))]
+    /// Blocks of the KV pool; on a GPU those on the device, where the default follows from its memory
+    #[arg(long, visible_alias = "num-gpu-blocks-override", help_heading = "KV cache")]
+    #[arg(default_value_t = 2048, value_parser = clap::value_parser!(u32).range(2..=4_194_304))]
     pub kv_blocks: u32,
-    /// Take the memory of the KV pool at the start, not as it is first used: the first requests are faster, and memory that is not there is missed at once
-    #[arg(long)]
+    /// Allocate the KV pool at startup instead of on first use, so that a lack of memory shows at once
+    #[arg(long, help_heading = "KV cache")]
     pub kv_populate: bool,
-    /// Prompt tokens computed in one step
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    /// Token budget of a step while sequences decode
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536), help_heading = "Scheduler")]
     pub step_tokens: u32,
-    /// How long a step may take in which nothing decodes, in milliseconds: one prompt may have more tokens in it than `--step-tokens`, 2,048 at most
-    #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(0..=60_000))]
+    /// Target duration of a step in which nothing decodes: one prompt may then exceed --step-tokens, up to 2,048 tokens
+    #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(0..=60_000), help_heading = "Scheduler")]
     pub prompt_step_ms: u32,
     /// Exit when a step makes no progress for this many seconds and for 20 times its predicted duration; 0 turns this off
-    #[arg(long, env = "MILLRACE_STEP_TIMEOUT", value_name = "SECONDS", default_value_t = 30)]
+    #[arg(long, env = "MILLRACE_STEP_TIMEOUT", value_name = "SECONDS", default_value_t = 30, help_heading = "Scheduler")]
     pub step_timeout: u32,
-    /// Sequences computed at a time
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=4096))]
+    /// Most sequences that run at a time
+    #[arg(long = "max-num-seqs", visible_alias = "rows", value_name = "N", help_heading = "Scheduler")]
+    #[arg(default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub rows: u32,
-    /// Sequences that may wait; one more is refused
-    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    /// Most sequences that may wait; more are refused
+    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=65_536), help_heading = "Scheduler")]
     pub waiting: u32,
-    /// Threads of the engine; 0 takes all processors
-    #[arg(long, default_value_t = 0)]
+    /// Compute threads; 0 takes all CPUs
+    #[arg(long, default_value_t = 0, help_heading = "Engine")]
     pub threads: usize,
     /// Hand KV over only when a prompt is computed, not layer by layer: to measure what that costs, and for nothing else
     #[arg(long, hide = true)]
     pub hand_over_after_prefill: bool,
     /// Stop when the parent process ends
-    #[arg(long)]
+    #[arg(long, help_heading = "Process")]
     pub exit_with_parent: bool,
-    /// How log lines look
-    #[arg(long, default_value = "text", value_enum)]
+    /// Log format
+    #[arg(long, default_value = "text", value_enum, help_heading = "Process")]
     pub log: LogFormat,
     /// Serve /livez, /readyz and /metrics on this address, over plain HTTP
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", help_heading = "Process")]
     pub health: Option<SocketAddr>,
     /// QUIC connections that carry KV to each peer, 1 to 8; each has its own thread, socket and window [default: one per 4 cores, at most 4]
-    #[arg(long, env = "MILLRACE_DATA_CONNECTIONS", value_name = "N", value_parser = parse_data_connections)]
+    #[arg(long, env = "MILLRACE_DATA_CONNECTIONS", value_name = "N", value_parser = parse_data_connections, help_heading = "Network")]
     pub data_connections: Option<usize>,
     /// Storage tiers.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Storage tiers")]
     pub tiers: TierOptions,
 }
 
@@ -122,10 +126,10 @@ impl NodeFlags {
         let (me, cluster, name) = (&identity.me, &self.cluster, &self.name);
         let fits = (me.role, &me.cluster, &me.name) == (role, cluster, name);
         ensure!(fits, "the certificate is for {}/{me}, not for {cluster}/{} {name}", me.cluster, role.as_str());
-        let replicas: BTreeSet<u64> = self.coordinators.iter().map(|(id, _)| *id).collect();
+        let replicas: BTreeSet<u64> = number_coordinators(&self.coordinators).map(|(id, _)| id).collect();
         ensure!(replicas.len() == self.coordinators.len(), "--coordinators names a replica twice");
         let dialed = self.advertise.clone().unwrap_or(self.listen.into());
-        ensure!(!dialed.is_unspecified(), "{dialed} is no address that other nodes can dial; say --advertise");
+        ensure!(!dialed.is_unspecified(), "{dialed} is not an address that other nodes can dial; set --advertise");
         let (lanes_port, lanes_advertise) = (self.lanes_port, self.advertise_lanes_port);
         let default = EndpointConfig::default();
         let config =
@@ -146,7 +150,7 @@ impl NodeFlags {
             waiting_max: self.waiting,
             fingerprint: model.fingerprint(),
         };
-        let coordinators = self.coordinators.iter().map(|(id, address)| (ReplicaId(*id), address.clone())).collect();
+        let coordinators = number_coordinators(&self.coordinators).map(|(id, address)| (ReplicaId(id), address)).collect();
         let (by_layer, step_timeout_us) = (!self.hand_over_after_prefill, u64::from(self.step_timeout) * 1_000_000);
         Config { advertise: self.advertise.clone(), coordinators, model, batch, by_layer, step_timeout_us }
     }

@@ -110,10 +110,10 @@ fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
 
 /// Puts the tiny model and a tokenizer into the machine's Hugging Face cache, as `org/tiny@v2`, and writes `chat.jinja`.
 fn give_model(machine: &Machine) {
-    let (repository, commit) = (machine.path(".cache/huggingface/hub/models--org--tiny"), "c0".repeat(20));
-    let snapshot = repository.join("snapshots").join(&commit);
-    [&snapshot, &repository.join("refs")].into_iter().for_each(|dir| std::fs::create_dir_all(dir).unwrap());
-    std::fs::write(repository.join("refs/v2"), commit).unwrap();
+    let (cache, commit) = (machine.path(".cache/huggingface/hub/models--org--tiny"), "c0".repeat(20));
+    let snapshot = cache.join("snapshots").join(&commit);
+    [&snapshot, &cache.join("refs")].into_iter().for_each(|dir| std::fs::create_dir_all(dir).unwrap());
+    std::fs::write(cache.join("refs/v2"), commit).unwrap();
     for file in [tiny_model(), repository().join("tests/data/byte-tokenizer")].iter().flat_map(|dir| files(dir)) {
         std::fs::copy(&file, snapshot.join(file.file_name().unwrap())).unwrap();
     }
