@@ -205,7 +205,7 @@ impl Admin {
         match self.proposer.change(&Entry::Command(command(node))).await {
             Ok(Answer::Done) => Ok(json!({"node": name, "state": state})),
             Ok(Answer::Refused(reason)) => Err(format!("conflict: {reason}")),
-            Ok(other) => Err(format!("unexpected answer {other:?}")),
+            Ok(other) => Err(format!("unexpected response {other:?}")),
             Err(error) => Err(no_answer(&error)),
         }
     }
@@ -219,7 +219,7 @@ impl Admin {
         match self.proposer.change(entry).await {
             Ok(Answer::Policy(PolicyAnswer::Refused(error))) => Err(refusal(&error)),
             Ok(Answer::Policy(answer)) => Ok(answer),
-            Ok(other) => Err(format!("unexpected answer {other:?}")),
+            Ok(other) => Err(format!("unexpected response {other:?}")),
             Err(error) => Err(no_answer(&error)),
         }
     }

@@ -80,7 +80,7 @@ impl Links {
                     info!(%peer, reason, "a peer is refused");
                 }
             }
-            Err(error) => debug!(%error, "a peer did not say its first words"),
+            Err(error) => debug!(%error, "a peer sent no greeting"),
         }
     }
 
@@ -150,7 +150,7 @@ fn outbox(link: &Link) -> Outbox {
 pub async fn carry_raft(proposer: Proposer, mut frames: mpsc::Receiver<(u64, Vec<u8>)>) {
     while let Some((to, frame)) = frames.recv().await {
         if frame.len() > RAFT_FRAME_BYTES_MAX {
-            warn!(to, bytes = frame.len(), "a raft frame is too large for a link and is dropped");
+            warn!(to, bytes = frame.len(), "dropped a Raft frame that is too large to send");
             continue;
         }
         proposer.replicas.send(ReplicaId(to), Message::Raft(frame));

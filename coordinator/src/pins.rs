@@ -51,7 +51,7 @@ async fn round(proposer: &Proposer, told: &mut Told) {
                 told.insert(node, (epoch, version));
                 warn_of(node, pins);
             }
-            other => debug!(%node, ?other, "pins are not told yet"),
+            other => debug!(%node, ?other, "pins have not been sent yet"),
         }
     }
 }

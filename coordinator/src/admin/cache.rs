@@ -101,7 +101,7 @@ impl Admin {
             PolicyAnswer::Pinned { pin } => {
                 Ok(json!({"pin": pin, "pinned": true, "tenant": tenant, "blocks": blocks, "nodes": self.held(&names)}))
             }
-            other => Err(format!("unexpected answer {other:?}")),
+            other => Err(format!("unexpected response {other:?}")),
         }
     }
 

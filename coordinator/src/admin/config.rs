@@ -45,7 +45,7 @@ impl Admin {
                 }
                 match self.change(PolicyCommand::SetConfig { if_version, set }).await? {
                     PolicyAnswer::Config { version, changes } => Ok(changed(version, false, &changes)),
-                    other => Err(format!("unexpected answer {other:?}")),
+                    other => Err(format!("unexpected response {other:?}")),
                 }
             }
         }

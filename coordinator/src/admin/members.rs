@@ -91,7 +91,7 @@ impl Admin {
                 Err(_) => "no quorum answers".into(),
             };
             if Instant::now() + PAUSE >= until {
-                return Err(format!("unavailable: nothing fresh can be known: {error}"));
+                return Err(format!("unavailable: a linearizable read failed: {error}"));
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -158,7 +158,7 @@ impl Admin {
         match cluster::decode_answer(&answer) {
             Ok(Answer::Done) => self.changed(&change).await,
             Ok(Answer::Refused(reason)) => Err(Refused::ForGood(format!("conflict: {reason}"))),
-            other => Err(Refused::ForGood(format!("unexpected answer {other:?}"))),
+            other => Err(Refused::ForGood(format!("unexpected response {other:?}"))),
         }
     }
 
@@ -220,7 +220,7 @@ impl Admin {
             Ok(Ok(status)) => status.members.clone(),
             _ => {
                 return Err(Refused::ForGood(
-                    "unavailable: the old voters are still needed: too few of the new ones answer".into(),
+                    "unavailable: the old voters are still needed: too few of the new ones are reachable".into(),
                 ));
             }
         };
@@ -271,7 +271,7 @@ impl Admin {
         match error {
             ProposeError::Change(ChangeError::Leads(_)) => {
                 self.proposer.raft.hand_over();
-                Refused::ForNow("unavailable: the leader is to go and nobody takes over".into())
+                Refused::ForNow("unavailable: the leader cannot be removed, because no voter took over".into())
             }
             ProposeError::Change(ChangeError::NoMember(id)) => {
                 Refused::ForGood(format!("not found: member {}", self.name_of(ReplicaId(id))))

@@ -86,7 +86,7 @@ impl Admin {
                 let change = PolicyCommand::ChangeLimits { name: name.clone(), limits: wanted.change() };
                 match self.change(change).await? {
                     PolicyAnswer::Limits(limits) => self.finish(&name, &Tenant { limits, ..tenant }, &wanted, &entries).await,
-                    other => Err(format!("unexpected answer {other:?}")),
+                    other => Err(format!("unexpected response {other:?}")),
                 }
             }
             TenantQuery::RotateKey { name, api_key, keep } => {

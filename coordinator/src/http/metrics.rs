@@ -35,11 +35,11 @@ const QUEUE_TIME: Metric = ("millrace.prefill.queue_time", "From a prompt's arri
 const TOKENS: Metric = ("millrace.tokens", "Tokens: input, cached, output");
 const REQUESTS: Metric = ("millrace.requests", "Requests that ended: ok, or with an error's code");
 const RUNNING: Metric = ("millrace.requests.running", "Requests running on this gateway");
-const MIGRATIONS: Metric = ("millrace.migrations", "Requests that a second ticket was made for");
-const TOKENS_RECOMPUTED: Metric = ("millrace.tokens.recomputed", "Tokens that tickets after the first computed again");
+const MIGRATIONS: Metric = ("millrace.migrations", "Requests that were retried or migrated");
+const TOKENS_RECOMPUTED: Metric = ("millrace.tokens.recomputed", "Tokens recomputed by retries and migrations");
 const CACHE_HITS: Metric = ("millrace.cache.hit_tokens", "Cached prompt tokens by source: memory, disk, shared, peer");
 const KV_MOVED: Metric = ("millrace.kv.moved", "KV that went from node to node for requests of this gateway");
-const KV_EXPOSED: Metric = ("millrace.kv.exposed_time", "Time of hand-overs that compute did not hide");
+const KV_EXPOSED: Metric = ("millrace.kv.exposed_time", "KV transfer time that did not overlap with prefill");
 
 const RAFT_APPLIED: Metric = ("millrace.raft.applied", "Entry of the log that this replica has applied");
 const RAFT_TERM: Metric = ("millrace.raft.term", "This replica's raft term");
@@ -54,23 +54,23 @@ const RAFT_DISK_FULL: Metric = ("millrace.raft.disk_full", "1 while the log's di
 const RAFT_DROPPED: Metric = ("millrace.raft.sends_dropped", "Raft messages dropped because a queue was full");
 const INDEX_CAPACITY: Metric = ("millrace.index.capacity", "Locations that the index can hold");
 const INDEX_LOCATIONS: Metric = ("millrace.index.locations", "Pairs of a block and a node that holds it, in the index");
-const INDEX_REFUSED: Metric = ("millrace.index.refused", "Blocks that the index had no room for, of nodes that are members");
+const INDEX_REFUSED: Metric = ("millrace.index.refused", "Blocks of live nodes that did not fit in the KV index");
 const DRIFT_FOUND: Metric = ("millrace.index.drift_found", "Caches that the index was found to disagree with");
-const DRIFT_REPAIRED: Metric = ("millrace.index.drift_repaired", "Those of them that were mended");
+const DRIFT_REPAIRED: Metric = ("millrace.index.drift_repaired", "Those of them that were repaired");
 const REPLICAS_DIFFERING: Metric = ("millrace.replicas.differing", "Replicas whose state was not that of the majority");
 
 const NODE_USABLE: Metric = ("millrace.node.usable", "1 while this gateway can send a node new requests");
 const NODE_QUEUED: Metric = ("millrace.node.queued_tokens", "Prompt tokens that wait or are being computed");
-const NODE_WAITING: Metric = ("millrace.node.waiting", "Sequences that wait for a place");
+const NODE_WAITING: Metric = ("millrace.node.waiting", "Sequences waiting to be scheduled");
 const NODE_RUNNING: Metric = ("millrace.node.running", "Sequences that are decoding");
 const NODE_BLOCKS: Metric = ("millrace.node.blocks", "Blocks of the pool: free, evictable, pinned, in_use");
-const NODE_STALE: Metric = ("millrace.node.stale_frames", "What came for hand-overs that were over, and had no effect");
-const NODE_RESUMES: Metric = ("millrace.node.handovers_resumed", "Hand-overs that went on after a lost link; each side counts");
-const NODE_PREEMPTIONS: Metric = ("millrace.node.preemptions", "Sequences that lost their room and were computed again");
-const NODE_RESIDENT: Metric = ("millrace.node.resident_bytes_max", "Memory that the process had resident at most");
+const NODE_STALE: Metric = ("millrace.node.stale_frames", "Frames ignored because their KV transfer had ended");
+const NODE_RESUMES: Metric = ("millrace.node.handovers_resumed", "KV transfers resumed after a lost connection; each side counts");
+const NODE_PREEMPTIONS: Metric = ("millrace.node.preemptions", "Sequences preempted and recomputed");
+const NODE_RESIDENT: Metric = ("millrace.node.resident_bytes_max", "Peak resident memory of the process");
 
-const ROUTE_BELIEF: Metric = ("millrace.route.belief_blocks", "Cached blocks that routing believed in");
-const ROUTE_FOUND: Metric = ("millrace.route.found_blocks", "Cached blocks that were found there");
+const ROUTE_BELIEF: Metric = ("millrace.route.belief_blocks", "Cached blocks that routing expected");
+const ROUTE_FOUND: Metric = ("millrace.route.found_blocks", "Cached blocks that were found where routing expected them");
 const ROUTE_FALLBACKS: Metric = ("millrace.route.fallbacks", "Attempts that ran aggregated under --route split, by reason");
 
 const TENANT_REQUESTS: Metric = ("millrace.tenant.requests", "Requests of a tenant that ended: ok, or with an error's code");

@@ -107,7 +107,7 @@ impl Links {
         let replicas = &self.proposer.replicas;
         for id in replicas.linked_ids().into_iter().filter(|id| self.proposer.roster.was_removed(*id)) {
             if let Err(why) = self.proposer.roster.judge(id, 0) {
-                info!(replica = %id, "a removed replica is told so");
+                info!(replica = %id, "notified a replica of its removal");
                 replicas.send(id, Message::NoMember(why));
             }
             replicas.forget(id);
@@ -122,24 +122,24 @@ impl Links {
             return link.close("the first message must say which log you have");
         };
         if let Err(why) = self.proposer.roster.judge(id, log) {
-            warn!(replica = %id, why, "a replica is not spoken to");
+            warn!(replica = %id, why, "refused a replica");
             // If the link has ended, it will be told when it comes again.
             let _ = link.send_frame(&Message::NoMember(why.clone()).into());
             return link.drain(LAST_WORD_WAIT_MAX, &why).await;
         }
         let replicas = self.proposer.replicas.clone();
         let attached = Attached(replicas.attach(id, link.version(), outbox(&link)), id, replicas.clone());
-        info!(replica = %id, "replica linked");
+        info!(replica = %id, "replica connected");
         while let Some(message) = next_message(&mut receiver).await {
             // An expelled replica is not heard, whatever it goes on saying.
             if !replicas.holds(id, attached.0) {
-                link.drain(LAST_WORD_WAIT_MAX, "the replica is no member").await;
+                link.drain(LAST_WORD_WAIT_MAX, "the replica is not a member").await;
                 break;
             }
             self.on_replica_message(id, &link, message);
         }
         drop(attached);
-        info!(replica = %id, closed = ?link.is_closed(), "replica link ended");
+        info!(replica = %id, closed = ?link.is_closed(), "replica disconnected");
     }
 
     /// Says which log is ours and hears which is the peer's. A peer without a log gets the answer to its probe instead.
@@ -165,7 +165,7 @@ impl Links {
             Message::Query { id, json } => self.answer_query(link, id, json),
             Message::Answer { id, result } => replicas.answered(from, id, result.map(String::into_bytes)),
             Message::NoMember(why) => self.proposer.raft.told_removed(from.0, why),
-            _ => debug!(replica = %from, "a message without meaning between replicas"),
+            _ => debug!(replica = %from, "unexpected message between replicas"),
         }
     }
 }

@@ -112,7 +112,7 @@ pub fn tell(answer: &Answer, waiting: &[(Epoch, Outbox)]) {
             verdicts.iter().zip(waiting).map(|(verdict, (epoch, _))| digest_reply(*epoch, *verdict)).collect()
         }
         Answer::Snapshot(verdict) => waiting.iter().map(|(epoch, _)| page_reply(*epoch, *verdict)).collect(),
-        other => return warn!(target: LOG, ?other, "unexpected answer to cache changes"),
+        other => return warn!(target: LOG, ?other, "unexpected response to cache changes"),
     };
     for (reply, (_, outbox)) in replies.into_iter().zip(waiting) {
         if let Some(message) = reply {
@@ -141,7 +141,7 @@ fn digest_reply(epoch: Epoch, verdict: DigestVerdict) -> Option<Message> {
             Some(Message::WantSnapshot { epoch })
         }
         DigestVerdict::Lacking => {
-            info!(target: LOG, %epoch, "the index has room again for a node's blocks; asking for a snapshot");
+            info!(target: LOG, %epoch, "the KV index has capacity again for a node's blocks; asking for a snapshot");
             Some(Message::WantSnapshot { epoch })
         }
         DigestVerdict::StaleEpoch => Some(must_join_again(epoch)),

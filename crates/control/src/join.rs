@@ -33,7 +33,7 @@ pub fn check(who: &Identity, join: &Join) -> Result<(), String> {
         return Err(format!("the certificate says {}, the join {}", who.role.as_str(), join.role.as_str()));
     }
     if join.instance != who.instance {
-        return Err("the instance is not the one of this link".into());
+        return Err("the instance is not the one of this connection".into());
     }
     Ok(())
 }
@@ -100,7 +100,7 @@ pub fn told(answer: Result<Answer, String>) -> Message {
         Ok(answer) if answer.refuses_second_model() => Message::NotNow(NEEDS_VERSION_3.into()),
         Ok(Answer::Refused(reason)) => Message::JoinRefused { reason, retry: false },
         Ok(Answer::Held(reason)) => Message::JoinRefused { reason, retry: true },
-        Ok(other) => Message::NotNow(format!("unexpected answer {other:?}")),
+        Ok(other) => Message::NotNow(format!("unexpected response {other:?}")),
         Err(error) => Message::NotNow(error),
     }
 }

@@ -235,7 +235,7 @@ pub enum SubmitError {
     NoCapacity,
     /// The objective would be missed, by what is predicted (429).
     #[error(
-        "the first token would take {} ms and each further one {} ms, over the objective; try again in {retry_after_s} s",
+        "the first token would take {} ms and each further one {} ms, over the SLO; try again in {retry_after_s} s",
         ttft_us.div_ceil(1000), tpot_us.div_ceil(1000)
     )]
     TooLate {
@@ -253,7 +253,7 @@ pub enum SubmitError {
         detail: String,
     },
     /// Prompt and answer together are over a limit (400).
-    #[error("{tokens} tokens of prompt and answer are over the limit of {max}")]
+    #[error("{tokens} tokens of prompt and output are over the limit of {max}")]
     TooLong {
         /// Asked for.
         tokens: usize,

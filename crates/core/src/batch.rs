@@ -447,7 +447,7 @@ impl Batch {
             } else {
                 let BatchStats { waiting, running, receiving, .. } = self.stats();
                 let crowd = format!("{waiting} waiting, {running} running, {receiving} receiving");
-                self.fail(rank, FailKind::NoRoom, format!("no room within {ROOM_WAIT_MAX_US} us: {crowd}"));
+                self.fail(rank, FailKind::NoRoom, format!("no free KV blocks within {ROOM_WAIT_MAX_US} us: {crowd}"));
             }
         }
     }
@@ -469,7 +469,7 @@ impl Batch {
         sequence.push(first_token);
         if let Some(finish) = sequence.finish(context_max) {
             // Going on would deliver past the end; ending in silence would leave the gateway waiting.
-            return self.fail(rank, FailKind::BadTicket, format!("handed over as unfinished, but at its end here: {finish:?}"));
+            return self.fail(rank, FailKind::BadTicket, format!("transferred as unfinished, but finished here: {finish:?}"));
         }
         self.set_phase(rank, Phase::Running);
     }

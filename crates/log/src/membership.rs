@@ -155,7 +155,7 @@ impl<M: StateMachine> Driver<M> {
         let voters = self.members.voters.iter().copied();
         let heir = voters.filter(|id| *id != self.config.id && self.alive(*id)).max_by_key(|id| matched(*id));
         if let Some(heir) = to.or(heir) {
-            tracing::info!(id = self.config.id, heir, "raft leadership is handed over");
+            tracing::info!(id = self.config.id, heir, "transferring Raft leadership");
             self.node.transfer_leader(heir);
         }
     }

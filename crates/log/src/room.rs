@@ -118,7 +118,7 @@ impl<M: StateMachine> Driver<M> {
         if self.room.full {
             self.transfer(None);
         } else {
-            tracing::info!(id = self.config.id, "there is room on the disk again: writes are taken");
+            tracing::info!(id = self.config.id, "the disk has free space again: accepting writes");
         }
         Ok(())
     }

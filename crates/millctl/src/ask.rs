@@ -73,7 +73,7 @@ impl Asker {
             }
             match self.ask_once(query).await {
                 Some(Ok(text)) => {
-                    return serde_json::from_str(&text).map_err(|e| AskError::Refused(format!("the answer is no JSON: {e}")));
+                    return serde_json::from_str(&text).map_err(|e| AskError::Refused(format!("the response is not JSON: {e}")));
                 }
                 Some(Err(reason)) if lost.is_empty() => return Err(AskError::Refused(reason)),
                 Some(Err(reason)) => {

@@ -11,10 +11,10 @@ use super::table::{Cell, Column, Page, Tone, cell, column, failure, list, text, 
 
 #[derive(Subcommand, Debug)]
 pub enum Cache {
-    /// Which nodes hold how much of a prompt
+    /// Show how much of a prompt each node has cached
     #[command(after_help = "Example:\n  millctl cache lookup --prompt 'Once upon a time'")]
     Lookup(Prompt),
-    /// How much is cached
+    /// Show cache usage and hit rates
     #[command(after_help = "Example:\n  millctl cache stat --watch")]
     Stat {
         #[command(flatten)]
@@ -22,34 +22,34 @@ pub enum Cache {
         #[command(flatten)]
         ask: Ask,
     },
-    /// Keep the blocks of a prompt from eviction, on every node that has them or gets them
+    /// Protect a prompt's blocks from eviction, on every node that caches them now or later
     #[command(after_help = "Example:\n  millctl cache pin --prompt @agent.txt --label agent --ttl 3600")]
     Pin {
         #[command(flatten)]
         model: OfModel,
         #[command(flatten)]
         form: PromptForm,
-        /// Whose cache; the default tenant's if absent
+        /// The tenant whose cache is meant [default: the default tenant]
         #[arg(long)]
         tenant: Option<String>,
-        /// What to call it
+        /// A label for the pin
         #[arg(long)]
         label: Option<String>,
-        /// Seconds until it ends by itself; never if absent
+        /// Seconds until the pin expires [default: never]
         #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
         ttl: Option<u64>,
         #[command(flatten)]
         change: Change,
     },
-    /// Take a pin back
+    /// Remove a pin
     #[command(after_help = "Example:\n  millctl cache unpin 3")]
     Unpin {
-        /// The pin's number
+        /// The pin's id
         pin: u64,
         #[command(flatten)]
         change: Change,
     },
-    /// What is pinned, and where it is
+    /// List pins and the nodes that have their blocks
     #[command(after_help = "Example:\n  millctl cache pins")]
     Pins {
         #[command(flatten)]
@@ -57,7 +57,7 @@ pub enum Cache {
         #[command(flatten)]
         ask: Ask,
     },
-    /// Drop cached blocks that no request uses: those of a prompt, of a tenant, or all
+    /// Evict unused cached blocks: those of a prompt, of a tenant, or all
     #[command(after_help = "Example:\n  millctl cache evict --tenant acme --dry-run")]
     #[command(group(ArgGroup::new("whose").args(["prompt", "tokens", "messages", "all", "tenant"]).required(true).multiple(true)))]
     Evict {
@@ -72,10 +72,10 @@ pub enum Cache {
         /// A chat: a JSON array of messages; @FILE reads it from a file
         #[arg(long, group = "what")]
         messages: Option<String>,
-        /// Everything
+        /// Evict all unused blocks
         #[arg(long, group = "what", conflicts_with = "tenant")]
         all: bool,
-        /// Whose; without a prompt all of this tenant's
+        /// The tenant; without a prompt, all of its blocks are evicted
         #[arg(long)]
         tenant: Option<String>,
         /// Only on this node
@@ -84,7 +84,7 @@ pub enum Cache {
         #[command(flatten)]
         change: Change,
     },
-    /// Compare what nodes cache with the index, and the bytes of idle blocks with what they were
+    /// Check the nodes' caches against the KV index, and idle blocks against their checksums
     #[command(after_help = "Example:\n  millctl cache verify --node decode-1")]
     Verify {
         #[command(flatten)]
@@ -95,12 +95,12 @@ pub enum Cache {
         #[command(flatten)]
         ask: Ask,
     },
-    /// Which beginnings of prompts are asked for most
+    /// List the most requested prefixes
     #[command(after_help = "Example:\n  millctl cache top-prefixes --limit 10")]
     TopPrefixes {
         #[command(flatten)]
         model: OfModel,
-        /// Prefixes to name
+        /// How many prefixes to list
         #[arg(long, default_value_t = 20)]
         limit: usize,
         #[command(flatten)]
@@ -131,7 +131,7 @@ pub async fn run(command: Cache) -> Result<()> {
             change.shape.print(&answer, &evicted(&answer))?;
             let silent = list(&answer["nodes"]).iter().filter(|node| !node["error"].is_null());
             let silent: Vec<String> = silent.map(|node| text(&node["name"])).collect();
-            if silent.is_empty() { Ok(()) } else { Err(Exit::Degraded.error(format!("not obeyed by {}", silent.join(", ")))) }
+            if silent.is_empty() { Ok(()) } else { Err(Exit::Degraded.error(format!("not applied on {}", silent.join(", ")))) }
         }
         Cache::Verify { model, node, ask } => {
             let query = model.select(json!({"q": "cache", "op": "verify", "node": node}));
@@ -140,7 +140,7 @@ pub async fn run(command: Cache) -> Result<()> {
             let sick = list(&found["nodes"]).iter().any(|node| node["clean"] != true && node["error"].is_null());
             match found["clean"] == true {
                 true => Ok(()),
-                false if sick => Err(Exit::Degraded.error("the caches are not what they should be")),
+                false if sick => Err(Exit::Degraded.error("cache verification found errors")),
                 false => Err(Exit::Degraded.error("not every node could be verified")),
             }
         }
@@ -223,7 +223,7 @@ fn pinned(answer: &Value) -> Page {
     let (pin, blocks, page) = (text(&answer["pin"]), text(&answer["blocks"]), Page::new().named("pin", "pin", [answer]));
     match answer["pinned"] == true {
         true => page.line(format_args!("pin {pin}   blocks {blocks}   now on {}", places(&answer["nodes"]))),
-        false => page.line(format_args!("pin {pin} is taken back")),
+        false => page.line(format_args!("pin {pin} is removed")),
     }
 }
 
@@ -285,17 +285,17 @@ fn verified(answer: &Value) -> Page {
 
 const PREFIXES: &[Column] = &[
     column("COUNT", "count"),
-    wide("AT MOST TOO MANY", "error"),
+    wide("MAX OVERCOUNT", "error"),
     column("TENANT", "tenant"),
     column("BLOCKS", "blocks"),
     column("TOKENS", "tokens"),
-    column("HOLDERS", "holders"),
+    column("NODES", "holders"),
     wide("LAST BLOCK", "prefix"),
     wide("MODEL", "model"),
 ];
 
 fn top_prefixes(answer: &Value) -> Page {
-    let head = format!("asked of {} gateways lately", text(&answer["gateways"]));
+    let head = format!("recent requests on {} gateways", text(&answer["gateways"]));
     Page::new().line(head).objects("prefix", "prefix", PREFIXES, &answer["prefixes"])
 }
 

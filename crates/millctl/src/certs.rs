@@ -28,23 +28,23 @@ const ROLES: [&str; 4] = ["coordinator", "prefill", "decode", "admin"];
 
 #[derive(Subcommand, Debug)]
 pub enum Certs {
-    /// Make a new authority
+    /// Create a certificate authority (CA)
     #[command(after_help = "Example:\n  millctl certs init --dir certs --cluster prod")]
     Init {
-        /// Folder of the authority; created if absent
+        /// Directory of the CA; created if absent
         #[arg(long)]
         dir: PathBuf,
         /// The cluster's name
         #[arg(long, default_value = "millrace")]
         cluster: String,
     },
-    /// Issue, or renew, the certificate of one process, in DIR/NAME, or of a whole role
+    /// Issue or renew the certificate of one process, in DIR/NAME, or a role certificate
     #[command(after_help = "Example:\n  millctl certs issue --dir certs --role decode --name decode-1")]
     Issue {
-        /// Folder of the authority
+        /// Directory of the CA
         #[arg(long)]
         dir: PathBuf,
-        /// What the process is; `admin` is an operator
+        /// The process's role; `admin` is an operator
         #[arg(long, value_parser = PossibleValuesParser::new(ROLES).try_map(|word| Role::parse(&word).ok_or("no role")))]
         role: Role,
         /// Its name, unique in the cluster; a coordinator's ends in "-" and its number
@@ -54,10 +54,10 @@ pub enum Certs {
         #[arg(long, conflicts_with = "name")]
         shared: bool,
     },
-    /// List the certificates under DIR, each checked as a peer would, and until when they last
+    /// List and verify the certificates under DIR, with their expiry dates
     #[command(after_help = "Example:\n  millctl certs show --dir certs -o wide")]
     Show {
-        /// Folder of the authority, or of one certificate
+        /// Directory of the CA, or of one certificate
         #[arg(long)]
         dir: PathBuf,
         #[command(flatten)]
@@ -70,18 +70,18 @@ pub enum Certs {
 
 #[derive(Args, Clone, Debug)]
 pub struct RotateArgs {
-    /// Whose, by name or, for a role certificate, by role; everybody's if absent
+    /// Names, or roles for role certificates [default: all]
     names: Vec<String>,
-    /// Folder of the authority
+    /// Directory of the CA
     #[arg(long)]
     dir: PathBuf,
-    /// Only those that end within so many days
+    /// Only those that expire within this many days
     #[arg(long, value_name = "DAYS")]
     within: Option<i64>,
-    /// Say what would be done, and do nothing
+    /// Print what would be done, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// The cluster whose processes --wait asks; if absent the local one whose certificates these are
+    /// The cluster that --wait checks [default: the local cluster that these certificates belong to]
     #[arg(long)]
     context: Option<String>,
     #[command(flatten)]

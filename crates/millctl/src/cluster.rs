@@ -12,12 +12,12 @@ use super::table::{Cell, Column, Page, Tone, cell, column, failure, list, text, 
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Cluster {
-    /// Replicas, nodes, leader; answers without a quorum too, and says what it cannot know. Exit code 4 without a quorum
+    /// Show replicas, nodes and the leader. Without a quorum, show what is known and exit with 4
     #[command(after_help = "Example:\n  millctl cluster status -o json")]
     Status {
         #[command(flatten)]
         ask: Ask,
-        /// Exit with 3 when a part is missing
+        /// Exit with 3 when the cluster is degraded
         #[arg(long)]
         check: bool,
     },

@@ -16,7 +16,7 @@ use super::table::{Column, Page, Tone, cell, column, list, text, wide};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Config {
-    /// All settings, or one
+    /// Show all settings, or one
     #[command(after_help = "Example:\n  millctl config get slo.ttft_ms -o wide")]
     Get {
         /// The setting; all if absent
@@ -24,22 +24,22 @@ pub(super) enum Config {
         #[command(flatten)]
         ask: Ask,
     },
-    /// Change settings, all or none; an empty value is the default
+    /// Change settings atomically; an empty value restores the default
     #[command(after_help = "Example:\n  millctl config set slo.ttft_ms=500 slo.tpot_ms=50 --dry-run")]
     Set {
-        /// KEY=VALUE; without a value its default
+        /// KEY=VALUE; an empty value restores the default
         #[arg(value_name = "KEY=VALUE", required_unless_present = "file")]
         values: Vec<String>,
         /// A file of KEY = VALUE lines; # begins a comment
         #[arg(short, long)]
         file: Option<PathBuf>,
-        /// Only if the settings have this version still
+        /// Only if the settings still have this version
         #[arg(long)]
         if_version: Option<u64>,
         #[command(flatten)]
         change: Change,
     },
-    /// What differs from the defaults, or from a file
+    /// Show the settings that differ from the defaults, or from a file
     #[command(after_help = "Example:\n  millctl config diff -f settings.conf")]
     Diff {
         /// A file of KEY = VALUE lines; the defaults if absent

@@ -32,10 +32,10 @@ const CONTEXTS_MAX: usize = 1024;
 /// The flags that say which cluster is meant.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Which {
-    /// The folder of a local cluster; else MILLRACE_DIR
+    /// The directory of a local cluster; else MILLRACE_DIR
     #[arg(long)]
     pub dir: Option<PathBuf>,
-    /// The name of a cluster; else MILLCTL_CONTEXT, else the one in use, else the newest local cluster that runs
+    /// The name of a context; else MILLCTL_CONTEXT, the current context, or the newest running local cluster
     #[arg(long, conflicts_with = "dir")]
     pub context: Option<String>,
 }
@@ -131,7 +131,8 @@ impl Which {
 fn named(name: &str) -> Result<Reach> {
     if name == LOCAL {
         let dir = running::newest().ok_or_else(|| {
-            Exit::NotFound.hinted("no local cluster runs", "start one with `millctl local up`, or name one with --dir or --context")
+            Exit::NotFound
+                .hinted("no local cluster runs", "start one with `millctl serve MODEL`, or name one with --dir or --context")
         })?;
         return Reach::folder(&dir);
     }

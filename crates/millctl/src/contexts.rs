@@ -14,44 +14,44 @@ use super::table::{Column, Page, cell, column};
 
 #[derive(Subcommand, Debug)]
 pub enum ContextCommand {
-    /// All named clusters; `*` marks the one in use
+    /// List contexts; `*` marks the current one
     #[command(after_help = "Example:\n  millctl context list -o wide")]
     List(Shape),
-    /// Use a cluster from now on; `local` means the newest local cluster that runs
+    /// Set the current context; `local` means the newest running local cluster
     #[command(after_help = "Example:\n  millctl context use prod")]
     Use {
-        /// Its name
+        /// The context's name
         name: String,
     },
-    /// Name a cluster, or change what a name means
+    /// Add or replace a context
     #[command(
         after_help = "Example:\n  millctl context add prod --certs certs/admin \\\n    --coordinators coordinator-1=10.0.0.1:7000,coordinator-2=10.0.0.2:7000,coordinator-3=10.0.0.3:7000"
     )]
     Add {
-        /// Its name
+        /// The context's name
         name: String,
-        /// Where its replicas listen: NAME=HOST:PORT, or HOST:PORT
+        /// The coordinators' QUIC addresses: HOST:PORT, ID=HOST:PORT as nodes take them, or NAME=HOST:PORT to check the name
         #[arg(long, required = true, value_delimiter = ',', value_parser = Door::from_str)]
         coordinators: Vec<Door>,
-        /// Folder of the operator's certificate
+        /// Directory of the operator's certificate
         #[arg(long)]
         certs: PathBuf,
-        /// Use it from now on
+        /// Make it the current context
         #[arg(long = "use")]
         use_it: bool,
     },
-    /// One named cluster
+    /// Show a context
     #[command(after_help = "Example:\n  millctl context show prod -o yaml")]
     Show {
-        /// Its name; the one in use if absent
+        /// The context's name [default: the current one]
         name: Option<String>,
         #[command(flatten)]
         shape: Shape,
     },
-    /// Forget a name; the cluster and its certificates stay
+    /// Delete a context; the cluster and its certificates stay
     #[command(after_help = "Example:\n  millctl context delete prod")]
     Delete {
-        /// Its name
+        /// The context's name
         name: String,
     },
 }

@@ -12,49 +12,49 @@ use super::table::{Page, Tone, cell, text};
 
 #[derive(Subcommand, Debug)]
 pub enum Members {
-    /// All replicas
+    /// List the replicas
     #[command(after_help = "Example:\n  millctl members list --fresh")]
     List(Ask),
-    /// Take a replica in: it follows the log as soon as it is started with `coordinator --join`, and gets a vote when it has the log
+    /// Add a replica: start it with `coordinator --join`, and it becomes a voter when it has caught up
     #[command(after_help = "Example:\n  millctl members add coordinator-4 --address 10.0.0.4:7000 --learner")]
     Add {
-        /// The replica's name, as its certificate says; ends in its number
+        /// The replica's name, as in its certificate; ends in its id
         name: String,
         /// Where its QUIC endpoint will listen, HOST:PORT
         #[arg(long)]
         address: String,
-        /// It stays a learner: a gateway that follows the log without a vote
+        /// Keep it a learner: a gateway that follows the log without a vote
         #[arg(long)]
         learner: bool,
         #[command(flatten)]
         change: Change,
-        /// Seconds that the replica may take to get the log
+        /// Seconds that the replica may take to catch up
         #[arg(long, default_value_t = 60.0, value_name = "SECONDS", value_parser = seconds)]
         timeout: f64,
     },
-    /// Give a learner a vote; it must have the log by then
+    /// Promote a learner that has caught up to a voter
     #[command(after_help = "Example:\n  millctl members promote coordinator-4")]
     Promote(Named),
-    /// Take a replica out; it stops. A leader hands leadership over first
+    /// Remove a replica, which then stops. A leader transfers leadership first
     #[command(after_help = "Example:\n  millctl members remove coordinator-2")]
     Remove(Named),
-    /// Let a new replica take the place of another, whose disk is lost or whose machine goes
+    /// Replace a replica, such as one that lost its disk
     #[command(after_help = "Example:\n  millctl members replace coordinator-3 coordinator-4 --address 10.0.0.4:7000")]
     Replace {
-        /// The replica that goes
+        /// The replica to remove
         old: String,
-        /// The replica that comes: a learner, or a new one
+        /// Its replacement: a learner, or a new replica
         new: String,
         /// Where the new one's QUIC endpoint will listen, HOST:PORT; absent when it is a learner already
         #[arg(long)]
         address: Option<String>,
         #[command(flatten)]
         change: Change,
-        /// Seconds that the new one may take to get the log
+        /// Seconds that the new one may take to catch up
         #[arg(long, default_value_t = 60.0, value_name = "SECONDS", value_parser = seconds)]
         timeout: f64,
     },
-    /// Let another voter lead; the one that has most of the log if nobody is named
+    /// Transfer leadership to a voter, by default the most up to date
     #[command(after_help = "Example:\n  millctl members transfer-leader coordinator-2")]
     TransferLeader {
         /// The voter
@@ -67,7 +67,7 @@ pub enum Members {
 /// A replica to be changed.
 #[derive(Args, Clone, Debug)]
 pub struct Named {
-    /// The replica's name or number
+    /// The replica's name or id
     name: String,
     #[command(flatten)]
     change: Change,
@@ -81,13 +81,13 @@ pub async fn run(command: Members) -> Result<()> {
     match command {
         Members::List(ask) => ask.show(json!({"q": "members_list"}), members).await,
         Members::Add { name, address, learner, change, timeout } => {
-            let (plan, add) = (format!("take {name} at {address} in as a learner"), add(&name, &address)?);
+            let (plan, add) = (format!("add {name} at {address} as a learner"), add(&name, &address)?);
             if learner {
                 return apply(&change, &plan, add, changed).await;
             }
             let promote = json!({"q": "members", "op": "promote", "member": name});
             if change.dry_run {
-                return dry_run(&change, &(plan + ", and give it a vote when it has the log"), vec![add, promote]).await;
+                return dry_run(&change, &(plan + ", and promote it when it has caught up"), vec![add, promote]).await;
             }
             once_caught_up(&change, Some(add), (&name, promote), timeout).await
         }
@@ -97,19 +97,19 @@ pub async fn run(command: Members) -> Result<()> {
         }
         Members::Remove(Named { name, change }) => {
             let query = json!({"q": "members", "op": "remove", "member": name});
-            apply(&change, &format!("take {name} out of the cluster for good"), query, changed).await
+            apply(&change, &format!("remove {name} from the cluster permanently"), query, changed).await
         }
         Members::Replace { old, new, address, change, timeout } => {
             let add = address.map(|address| add(&new, &address)).transpose()?;
             let replace = json!({"q": "members", "op": "replace", "old": old, "new": new});
             if change.dry_run {
-                let plan = format!("put {new} in the place of {old}, when it has the log");
+                let plan = format!("replace {old} with {new}, when that has caught up");
                 return dry_run(&change, &plan, add.into_iter().chain([replace]).collect()).await;
             }
             once_caught_up(&change, add, (&new, replace), timeout).await
         }
         Members::TransferLeader { to, change } => {
-            let plan = format!("let {} lead", to.as_deref().unwrap_or("the voter that has most of the log"));
+            let plan = format!("let {} lead", to.as_deref().unwrap_or("the most up-to-date voter"));
             apply(&change, &plan, json!({"q": "members", "op": "transfer_leader", "to": to}), leads).await
         }
     }

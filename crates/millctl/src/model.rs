@@ -21,7 +21,7 @@ use super::table::{Column, Page, cell, column, list, text, wide};
 pub enum Model {
     /// Show a model's description, and the bytes of its KV for a token, a block and a context
     ///
-    /// Beside the model's own kind of attention stand those that it could have had with the same heads: MHA (each head has keys and values of its
+    /// The table compares the model's attention with the other kinds at the same number of heads: MHA (each head has keys and values of its
     /// own), MQA (all share one), GQA (groups share one), MLA (all are made of one latent).
     #[command(
         after_help = "Examples:\n  millctl model show model.gguf --context 4096\n  millctl model show Qwen/Qwen3-32B --device L4"
@@ -32,7 +32,7 @@ pub enum Model {
     /// Run it again to resume. A --dir stays at the commit of its first pull.
     #[command(after_help = "Example:\n  millctl model pull HuggingFaceTB/SmolLM2-135M-Instruct --dir smollm2")]
     Pull(pull::PullArgs),
-    /// Check that models answer a short completion through the API
+    /// Check that models serve a short completion through the API
     #[command(after_help = "Example:\n  millctl model test smollm2 --url http://127.0.0.1:8080")]
     Test(smoke::TestArgs),
 }
@@ -41,13 +41,13 @@ pub enum Model {
 pub struct ShowArgs {
     /// The model: a directory, a GGUF file or a Hugging Face id, of which no weights are downloaded
     model: PathBuf,
-    /// Tokens of one block, as nodes have it
+    /// Tokens per KV block, as on the nodes
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..))]
     block_tokens: u16,
     /// Tokens of a context; the model's longest if absent
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1..))]
     context: Option<u32>,
-    /// What keys and values are cached as: bf16, int8 or f32
+    /// Data type of the KV cache: bf16, int8 or f32
     #[arg(long, alias = "dtype", value_name = "TYPE", default_value = "bf16")]
     kv_dtype: KvDtype,
     #[command(flatten)]

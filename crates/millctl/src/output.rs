@@ -44,14 +44,14 @@ const REDRAW: &str = "\x1b[H\x1b[2J";
 /// How an answer is printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// A table.
     #[default]
     Table,
-    /// For people with wide screens.
+    /// A table with more columns.
     Wide,
-    /// For programs.
+    /// JSON.
     Json,
-    /// For programs and people.
+    /// YAML.
     Yaml,
     /// KIND/NAME of each object, one a line, for scripts.
     Name,
@@ -60,7 +60,7 @@ pub enum Format {
 /// The flag of a command that asks nobody.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub struct Shape {
-    /// How the answer is printed
+    /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Format,
 }
@@ -72,13 +72,13 @@ pub struct Ask {
     pub(super) which: Which,
     #[command(flatten)]
     pub(super) shape: Shape,
-    /// Only an answer that a quorum vouches for: nothing acknowledged before is missing in it
+    /// Make a linearizable read, which needs a quorum
     #[arg(long)]
     pub fresh: bool,
-    /// Ask again and again and print what changes
+    /// Poll, and print what changes
     #[arg(short, long)]
     pub watch: bool,
-    /// Seconds between two questions of --watch
+    /// Seconds between polls of --watch
     #[arg(long, default_value_t = 2.0, value_name = "SECONDS", requires = "watch", value_parser = seconds)]
     pub interval: f64,
 }
@@ -90,7 +90,7 @@ pub struct Change {
     pub(super) which: Which,
     #[command(flatten)]
     pub(super) shape: Shape,
-    /// Say what would be done, and do nothing
+    /// Print what would be done, and change nothing
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -101,7 +101,7 @@ pub struct Wait {
     /// Wait until it is done
     #[arg(long)]
     pub wait: bool,
-    /// Seconds that --wait waits at most
+    /// Timeout of --wait, in seconds
     #[arg(long, default_value_t = 60.0, value_name = "SECONDS", value_parser = seconds)]
     pub timeout: f64,
 }
@@ -149,7 +149,7 @@ impl Line {
 
 /// Reads what a command decides by out of an answer.
 pub fn read<A: DeserializeOwned>(answer: &Value) -> Result<A> {
-    A::deserialize(answer).context("the answer has another shape than this millctl knows; are the versions the same?")
+    A::deserialize(answer).context("the response has a format that this millctl does not know; are the versions the same?")
 }
 
 impl Ask {

@@ -47,7 +47,7 @@ pub struct Prompt {
     form: PromptForm,
     #[command(flatten)]
     model: OfModel,
-    /// Whose cache; the default tenant's if absent
+    /// The tenant whose cache is meant [default: the default tenant]
     #[arg(long)]
     tenant: Option<String>,
     #[command(flatten)]

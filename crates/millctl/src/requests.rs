@@ -14,7 +14,7 @@ const AXIS_CHARS: u64 = 40;
 
 #[derive(Subcommand, Debug)]
 pub enum Requests {
-    /// The newest requests of all gateways
+    /// List the newest requests of all gateways
     #[command(after_help = "Examples:\n  millctl requests list -w\n  millctl requests list --tenant acme --slower-than 2.5")]
     List {
         #[command(flatten)]

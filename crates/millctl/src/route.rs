@@ -10,15 +10,15 @@ use super::table::{Cell, Column, Page, cell, column, list, text, wide, word};
 
 #[derive(Subcommand, Debug)]
 pub enum Route {
-    /// Where a prompt would go, and what each part of that would cost
+    /// Show where a prompt would be routed, with the predicted costs
     #[command(after_help = "Example:\n  millctl route explain --prompt @question.txt")]
     Explain(Prompt),
-    /// The last decisions, what was predicted and what came of it
+    /// List recent routing decisions, with predictions and outcomes
     #[command(after_help = "Examples:\n  millctl route decisions -w\n  millctl route decisions --request chatcmpl-… -o json")]
     Decisions {
         #[command(flatten)]
         model: OfModel,
-        /// The newest so many
+        /// How many of the newest to list
         #[arg(long, default_value_t = 20)]
         limit: usize,
         /// Only of this request: its id as the API gives it

@@ -29,7 +29,7 @@ pub enum Snapshot {
         #[command(flatten)]
         shape: Shape,
     },
-    /// Show what is in a saved state; needs no cluster
+    /// Show the contents of a snapshot; needs no cluster
     #[command(after_help = "Example:\n  millctl snapshot inspect state.mr -o json")]
     Inspect {
         /// The file
@@ -37,21 +37,21 @@ pub enum Snapshot {
         #[command(flatten)]
         shape: Shape,
     },
-    /// Make the folder of a new cluster's replica from a saved state; needs no cluster
+    /// Create the directory of a new cluster's replica from a snapshot; needs no cluster
     ///
     /// Run it once for each member, with the same file and members, and start the replicas with these folders. Replicas of the old cluster must
-    /// not be started again. Nodes join anew and say again what they cache.
+    /// not be started again. Nodes rejoin and report their caches again.
     #[command(after_help = "Example:\n  millctl snapshot restore state.mr --dir log-1 --id 1 --members 1,2,3")]
     Restore {
         /// The file
         file: PathBuf,
-        /// The folder to make: --dir of the replica
+        /// The directory to create: the replica's --dir
         #[arg(long)]
         dir: PathBuf,
-        /// The replica's number
+        /// The replica's id
         #[arg(long, default_value_t = 1)]
         id: u64,
-        /// Numbers of all replicas of the new cluster; only this one if absent
+        /// Ids of all replicas of the new cluster [default: only this one]
         #[arg(long, value_delimiter = ',')]
         members: Vec<u64>,
         #[command(flatten)]
@@ -69,7 +69,7 @@ pub async fn run(command: Snapshot) -> Result<()> {
             let mut answer = json!(head);
             answer["file"] = json!(file.display().to_string());
             let Head { cluster, replica, applied, bytes, fresh } = head;
-            let vouched = if fresh { "" } else { "   (no quorum vouches for it: changes may be missing)" };
+            let vouched = if fresh { "" } else { "   (not confirmed by a quorum: changes may be missing)" };
             let page = Page::new().line(format_args!(
                 "{}: cluster {cluster} at entry {applied}, {bytes} bytes, from {replica}{vouched}",
                 file.display()
@@ -112,7 +112,7 @@ async fn save(line: &mut Line, file: &Path) -> Result<Head> {
             .as_str()
             .and_then(|data| HEXLOWER.decode(data.as_bytes()).ok())
             .filter(|piece| !piece.is_empty())
-            .context("a piece that is none")?;
+            .context("an invalid chunk")?;
         writer.push(&piece)?;
         offset += piece.len() as u64;
     }
@@ -167,7 +167,7 @@ fn inspect(Head { cluster: name, replica, applied, bytes, fresh }: &Head, cluste
     });
     let (model, vouched) = (model.map_or("-", String::as_str), if *fresh { "by a quorum" } else { "by nobody" });
     let page = Page::new()
-        .line(format_args!("cluster {name}   entry {applied}   from {replica}, vouched for {vouched}   {bytes} bytes"))
+        .line(format_args!("cluster {name}   entry {applied}   from {replica}, confirmed by a quorum: {vouched}   {bytes} bytes"))
         .line(format_args!("model {model}   log time {log_time_s} s   blocks {blocks}   pins {pins}   replicas {replicas:?}"))
         .line(format_args!("tenants {}", tenants.join(" ")))
         .table(SETTINGS, &settings)

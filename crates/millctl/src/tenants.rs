@@ -16,10 +16,10 @@ use millrace_api::auth::API_KEY_PREFIX;
 
 #[derive(Subcommand, Debug)]
 pub enum Tenants {
-    /// All tenants
+    /// List the tenants
     #[command(after_help = "Example:\n  millctl tenants list")]
     List(Ask),
-    /// One tenant
+    /// Show a tenant
     #[command(after_help = "Example:\n  millctl tenants show acme -o yaml")]
     Show {
         /// The tenant's name
@@ -27,7 +27,7 @@ pub enum Tenants {
         #[command(flatten)]
         ask: Ask,
     },
-    /// Make a tenant and its first API key, which is shown once
+    /// Create a tenant and its first API key, which is shown once
     #[command(after_help = "Example:\n  millctl tenants create acme --running-max 64 --prompt-tokens-per-minute 1000000")]
     Create {
         /// The tenant's name: a-z, 0-9, -, _ and .
@@ -40,8 +40,8 @@ pub enum Tenants {
         #[command(flatten)]
         change: Change,
     },
-    /// Change a tenant's limits; what is not named stays
-    #[command(after_help = "Example:\n  millctl tenants set acme --answer-tokens-max 4096")]
+    /// Change the given limits of a tenant
+    #[command(after_help = "Example:\n  millctl tenants set acme --output-tokens-max 4096")]
     Set {
         /// The tenant's name
         name: String,
@@ -50,23 +50,23 @@ pub enum Tenants {
         #[command(flatten)]
         change: Change,
     },
-    /// Make a new API key for a tenant, which is shown once; the old ones end
+    /// Create a new API key for a tenant, which is shown once, and revoke the old ones
     #[command(after_help = "Example:\n  millctl tenants rotate-key acme --keep")]
     RotateKey {
         /// The tenant's name
         name: String,
-        /// Let the older keys go on; up to four are valid at a time
+        /// Keep the old keys; up to four are valid at a time
         #[arg(long)]
         keep: bool,
         #[command(flatten)]
         change: Change,
     },
-    /// Delete a tenant: its keys end, its requests end, its cached blocks cannot be found any more
+    /// Delete a tenant: revoke its keys, abort its requests and invalidate its cached blocks
     #[command(after_help = "Example:\n  millctl tenants delete acme --yes")]
     Delete {
         /// The tenant's name
         name: String,
-        /// Really
+        /// Confirm the deletion
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
@@ -83,8 +83,8 @@ pub struct Limits {
     /// Prompt tokens in a minute on each gateway; 0 for no limit
     #[arg(long)]
     prompt_tokens_per_minute: Option<u64>,
-    /// Tokens of one answer; 0 for no limit
-    #[arg(long)]
+    /// Output tokens of one request; 0 for no limit
+    #[arg(long = "output-tokens-max", visible_alias = "answer-tokens-max", value_name = "TOKENS")]
     answer_tokens_max: Option<u32>,
     /// KV on each node's disk and on shared storage, such as 20GiB; 0 for the nodes' --kv-tenant-quota
     #[arg(long, value_name = "SIZE")]
@@ -152,7 +152,7 @@ const COLUMNS: &[Column] = &[
     column("DIGESTS", "api_keys"),
     column("RUNNING MAX", "running_max").by(limit),
     column("PROMPT TOKENS/MIN", "prompt_tokens_per_minute").by(limit),
-    column("ANSWER MAX", "answer_tokens_max").by(limit),
+    column("OUTPUT MAX", "answer_tokens_max").by(limit),
     column("KV QUOTA", "kv_quota_bytes")
         .by(|bytes| bytes.as_u64().filter(|bytes| *bytes > 0).map_or(cell("-"), |b| cell(ByteSize(b)))),
     column("PRIORITY GRANT", "priority_grant").by(limit),

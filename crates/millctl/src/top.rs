@@ -26,10 +26,10 @@ const BAR: usize = 16;
 pub struct TopArgs {
     #[command(flatten)]
     which: super::context::Which,
-    /// Seconds between two looks
+    /// Seconds between updates
     #[arg(long, default_value_t = 1.0, value_name = "SECONDS", value_parser = super::output::seconds)]
     interval: f64,
-    /// Look twice, print once, and end
+    /// Measure for one interval, print once and exit
     #[arg(long)]
     once: bool,
 }

@@ -116,14 +116,14 @@ impl Dialer {
                 let ours = hello.borrow().clone();
                 match self.dial_claimed(&endpoint, &ours).await {
                     Ok(((link, receiver), claim)) => {
-                        tracing::info!(peer = %link.peer(), addr = %claim.1, "link up");
+                        tracing::info!(peer = %link.peer(), addr = %claim.1, "connected");
                         last_error.clear();
                         let since = Instant::now();
                         if up.send((link.clone(), receiver)).await.is_err() {
                             return;
                         }
                         let closed = link.closed().await;
-                        tracing::info!(peer = %link.peer(), addr = %claim.1, %closed, "link down");
+                        tracing::info!(peer = %link.peer(), addr = %claim.1, %closed, "disconnected");
                         // One that ends as soon as it is made must not be dialed in a tight loop.
                         if since.elapsed() > BACKOFF_MAX {
                             wait = BACKOFF_MIN;
@@ -181,9 +181,9 @@ fn report(address: &HostPort, error: &DialError, last: &mut String) {
         _ => false,
     };
     if waits {
-        tracing::info!(addr = %address, error = text, "no link yet");
+        tracing::info!(addr = %address, error = text, "not connected yet");
     } else {
-        tracing::warn!(addr = %address, error = text, "no link");
+        tracing::warn!(addr = %address, error = text, "not connected");
     }
     *last = text;
 }

@@ -54,7 +54,7 @@ pub enum ClosedKind {
 
 /// A link has ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("link closed ({kind:?}): {reason}")]
+#[error("connection closed ({kind:?}): {reason}")]
 pub struct LinkClosed {
     /// Why, for decisions.
     pub kind: ClosedKind,
@@ -409,7 +409,7 @@ impl LinkReceiver {
 
 impl Drop for LinkReceiver {
     fn drop(&mut self) {
-        self.link.close("nobody reads this link any more");
+        self.link.close("the connection's reader is gone");
     }
 }
 

@@ -82,7 +82,7 @@ impl Seen {
         let days = left.as_secs() / DAY_S;
         warn!(
             days,
-            "the certificates of this process end; without new ones (`millctl certs rotate`) it can make no new link then, nor start"
+            "this process's certificates expire soon; without new ones (`millctl certs rotate`) it can then neither connect nor start"
         );
         self.told = Some(Instant::now());
         true

@@ -85,7 +85,7 @@ impl Health {
             let due = match judge(&states.borrow_and_update(), address, heard) {
                 Verdict::Wait => None,
                 Verdict::Until(due) if due > Instant::now() => Some(due),
-                Verdict::Until(_) => return "it is not ready, and nothing comes",
+                Verdict::Until(_) => return "it is not ready and sends nothing",
                 Verdict::Lost => return "it does not answer",
             };
             let due_or_never = async {

@@ -168,7 +168,8 @@ impl Live {
 
 /// The error that ends a stream whose gateway is lost, in the format of `api`.
 fn lost(api: Api, gateway: &str, why: &str) -> Value {
-    let message = format!("{gateway}, which carried this answer, was lost ({why}), and nobody goes on with it; ask again");
+    let message =
+        format!("{gateway}, which served this response, was lost ({why}), and no gateway could resume it; retry the request");
     api.error_body(&ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "gateway_lost", message))
 }
 

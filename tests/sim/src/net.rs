@@ -227,7 +227,7 @@ impl World {
             StreamEvent::Sent if open => self.sent(no),
             StreamEvent::Sent => self.end_stream(no, Some("the connection is lost")),
             // A task that has not begun may still send before it sees that it should not.
-            StreamEvent::Stopped if !sent && self.random.chance(500) => self.end_stream(no, Some("the hand-over is over")),
+            StreamEvent::Stopped if !sent && self.random.chance(500) => self.end_stream(no, Some("the KV transfer has ended")),
             StreamEvent::Stopped => {}
             StreamEvent::Opens if open => self.opens(no),
             StreamEvent::Piece if open => self.piece(no),

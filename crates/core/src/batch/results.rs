@@ -43,7 +43,7 @@ impl Batch {
     /// `outputs` are those of one sequence's row and draft; none if the step failed with `error`.
     fn apply(&mut self, now: Time, row: &Flight, outputs: &mut [RowOutput], error: Option<&str>) {
         let sampled = outputs.first().is_some_and(|output| output.token.is_some());
-        let lacks = (row.sample && !sampled).then_some("no token can be drawn: its logits are not numbers");
+        let lacks = (row.sample && !sampled).then_some("no token can be sampled: its logits are not numbers");
         let rejected = outputs.iter_mut().find_map(|output| output.error.take());
         let kind = if rejected.is_some() { FailKind::BadTicket } else { FailKind::Engine };
         let sequence = self.sequence(row.rank);

@@ -197,7 +197,7 @@ impl Batch {
         let may_free = |s: &Sequence| !matches!(s.phase, Phase::Waiting | Phase::Running);
         let Some((last, _)) = self.in_phase(Phase::Running).rfind(|(_, s)| self.lacks_a_window(s)) else { return };
         if self.holds.is_empty() && !self.is_computing() && !self.sequences.values().any(may_free) {
-            self.fail(last, FailKind::NoRoom, "no room for the KV of sliding-window layers".into());
+            self.fail(last, FailKind::NoRoom, "no free blocks for the KV of sliding-window layers".into());
         }
     }
 

@@ -219,7 +219,7 @@ impl Cluster {
     fn set_state(&mut self, id: NodeId, state: NodeState) -> Answer {
         let Some(node) = self.nodes.get_mut(&id) else { return unknown(id) };
         if !state.alive() {
-            return Answer::Refused(format!("nobody can set a node {}", state.as_str()));
+            return Answer::Refused(format!("a node cannot be set to {}", state.as_str()));
         }
         if !node.state.alive() {
             return Answer::Refused(format!("node {id} is {}", node.state.as_str()));

@@ -46,8 +46,8 @@ impl Node {
         let here = meant.is_some() && meant == self.joined() && self.stopping.is_none();
         // Without a link to the gateway tokens would go nowhere, and the gateway, which may hold the link for up already, would wait for them.
         if !here || self.uplinks.link(ticket.gateway).is_none() {
-            let other = "the ticket does not name this incarnation of this node, or it is stopping";
-            let detail = if here { "there is no link to the gateway of the ticket" } else { other }.into();
+            let other = "the assignment does not name this epoch of this node, or it is stopping";
+            let detail = if here { "there is no connection to the request's gateway" } else { other }.into();
             return self.send(link, Message::Declined { attempt, kind: FailKind::PeerLost, detail });
         }
         if self.gateways.contains_key(&attempt) {
@@ -147,7 +147,7 @@ impl Node {
             self.recv_input(attempt, Input::Reopened);
         } else if self.asking.contains_key(&attempt) || self.arriving.contains_key(&attempt) {
             // The sender has joined since it first asked. Without an answer it would keep its blocks until the deadline.
-            let detail = "this KV transfer was opened by another incarnation".into();
+            let detail = "this KV transfer was opened by another node epoch".into();
             self.send(link, Message::Declined { attempt, kind: FailKind::PeerLost, detail });
         }
     }
@@ -161,7 +161,7 @@ impl Node {
         if self.move_link(link, attempt) {
             return self.recv_input(attempt, Input::Resume(generation));
         }
-        let detail = "this hand-over is not known here any more".into();
+        let detail = "this KV transfer is no longer known here".into();
         self.send(link, Message::Abort { attempt, kind: FailKind::PeerLost, detail });
     }
 

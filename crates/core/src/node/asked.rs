@@ -81,7 +81,7 @@ impl Node {
     /// The gateway's process or the way to it is gone: its clients are too, or it has made new tickets.
     pub(super) fn cancel_all_of(&mut self, replica: ReplicaId) {
         let attempts: Vec<_> = self.gateways.iter().filter(|(_, r)| **r == replica).map(|(a, _)| *a).collect();
-        attempts.into_iter().for_each(|attempt| self.cancel(attempt, FailKind::PeerLost, "the link to the gateway is lost"));
+        attempts.into_iter().for_each(|attempt| self.cancel(attempt, FailKind::PeerLost, "the connection to the gateway is lost"));
     }
 
     /// Ends an attempt on this node, whatever it is doing. The other node of it is told why.

@@ -105,7 +105,7 @@ impl Node {
     pub(super) fn ask(&mut self, attempt: AttemptId, link: LinkNo, epoch: Epoch) {
         let Some(leaving) = self.leaving.get_mut(&attempt) else { return };
         if leaving.peer.epoch != epoch {
-            let detail = format!("the receiver is incarnation {epoch}, another than the ticket's");
+            let detail = format!("the receiver has epoch {epoch}, not the assignment's");
             return self.send_input(attempt, Input::Aborted(FailKind::PeerLost, detail));
         }
         if leaving.machine.skip().window_from() > 0 && !self.negotiation.links.contains(&link) {

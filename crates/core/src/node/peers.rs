@@ -67,7 +67,7 @@ impl Node {
         let arriving: Vec<_> = self.awaits().filter(|(over, _)| *over == link).map(|(_, attempt)| attempt).collect();
         for attempt in arriving {
             if self.asking.remove(&attempt).is_some() {
-                self.cancel(attempt, FailKind::PeerLost, "the link to the sender is lost");
+                self.cancel(attempt, FailKind::PeerLost, "the connection to the sender is lost");
             } else {
                 self.recv_input(attempt, recv::Input::LinkLost);
             }
@@ -100,7 +100,7 @@ impl Node {
             Some((link, epoch)) if epoch >= peer.epoch => return self.ask(attempt, link, epoch),
             Some((link, _)) => {
                 self.peers.dialed.remove(&peer.name);
-                self.effects.push_back(NodeOutput::Close(link, "a newer incarnation is meant"));
+                self.effects.push_back(NodeOutput::Close(link, "meant for a newer node epoch"));
             }
             None => {}
         }
@@ -117,7 +117,7 @@ impl Node {
             Some((link, epoch)) if epoch >= peer.epoch => return Some(Some(link)),
             Some((link, _)) => {
                 self.peers.dialed.remove(&peer.name);
-                self.effects.push_back(NodeOutput::Close(link, "a newer incarnation is meant"));
+                self.effects.push_back(NodeOutput::Close(link, "meant for a newer node epoch"));
             }
             None => {}
         }

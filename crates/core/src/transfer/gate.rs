@@ -69,7 +69,7 @@ impl Gate {
             return false;
         }
         if !span.fits(&self.stands.grid) || span.block < self.stands.have_blocks {
-            self.fault(format!("stream names cells outside the reservation: {span:?}"));
+            self.fault(format!("stream names pages outside the reservation: {span:?}"));
         }
         self.open
     }

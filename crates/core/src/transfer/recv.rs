@@ -201,9 +201,9 @@ impl Receiver {
             return;
         }
         if now >= self.deadline {
-            self.fail(true, FailKind::Deadline, String::from("hand-over not finished by the request's deadline"));
+            self.fail(true, FailKind::Deadline, String::from("KV transfer not finished by the request's deadline"));
         } else if self.lost.is_some_and(|lost| now >= lost) {
-            self.fail(false, FailKind::PeerLost, String::from("the link to the sender is lost"));
+            self.fail(false, FailKind::PeerLost, String::from("the connection to the sender is lost"));
         }
     }
 
@@ -234,7 +234,7 @@ impl Receiver {
         let Some((cells, digest_sum, first_token, finished)) = self.manifest.filter(|_| !self.over) else { return };
         let (expected, early) = (self.expected_cells, planted(Bug::DecodeEarly));
         if cells != expected {
-            return self.fail(true, FailKind::Integrity, format!("manifest names {cells} cells, {expected} were reserved"));
+            return self.fail(true, FailKind::Integrity, format!("manifest names {cells} pages, {expected} were reserved"));
         }
         if self.standing.cells < cells && !early {
             return;

@@ -228,7 +228,7 @@ impl Sender {
             }
             Input::LinkLost => {
                 self.linked = false;
-                self.lose(now, String::from("the link to the receiver is lost"));
+                self.lose(now, String::from("the connection to the receiver is lost"));
             }
             Input::Granted { have_blocks, generation, credit_bytes } => self.granted(have_blocks, generation, credit_bytes),
             Input::Resumed { generation, credit_bytes, stands } => self.resumed(generation, credit_bytes, stands),
@@ -334,7 +334,7 @@ impl Sender {
             return;
         }
         let Some(stands) = Cells::parse(self.grid, self.have_blocks, stands) else {
-            return self.fail(true, FailKind::Integrity, String::from("the receiver names other cells than the sequence has"));
+            return self.fail(true, FailKind::Integrity, String::from("the receiver names other pages than the sequence has"));
         };
         let whole =
             |issued: &Issued| issued.digest_sum.is_some() && issued.span.iter().all(|(layer, block)| stands.has(layer, block));
@@ -353,7 +353,7 @@ impl Sender {
             return;
         }
         if now >= self.deadline {
-            return self.fail(true, FailKind::Deadline, String::from("hand-over not finished by the request's deadline"));
+            return self.fail(true, FailKind::Deadline, String::from("KV transfer not finished by the request's deadline"));
         }
         if let Some((_, detail)) = self.awaited().filter(|(until, _)| now >= *until).cloned() {
             // A new link may be there, on which nobody has answered yet.

@@ -120,7 +120,7 @@ impl<S> Ship<S> {
         }
         // Once: a disk may stay full for days.
         if self.full_until.is_none() {
-            tracing::warn!(%error, peer = from.0, "a snapshot waits for room on the disk");
+            tracing::warn!(%error, peer = from.0, "a snapshot waits for free disk space");
         }
         self.full_until = Some(now + FULL_PAUSE);
         disk::discard(self.dock.disk.as_ref(), file);

@@ -345,7 +345,7 @@ impl Stepping {
                 return leader;
             }
         }
-        panic!("nobody leads");
+        panic!("there is no leader");
     }
 }
 

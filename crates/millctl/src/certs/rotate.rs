@@ -40,7 +40,7 @@ pub(super) async fn run(args: &RotateArgs) -> Result<()> {
     // Found before anything changes: a wait that cannot begin should not leave half of the work done.
     let reach = args.wait.wait.then(|| reach(args)).transpose()?;
     for one in &mut rotated {
-        let (name, role) = one.name.as_deref().zip(Role::parse(&one.role)).context("a certificate of nobody")?;
+        let (name, role) = one.name.as_deref().zip(Role::parse(&one.role)).context("a certificate without an identity")?;
         if one.is_shared() { authority.issue_shared(role, &one.folder) } else { authority.issue(role, name, &one.folder) }?;
         *one = Certificate { state: "issued".into(), ..Certificate::load(&one.folder) };
     }

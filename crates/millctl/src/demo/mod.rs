@@ -43,13 +43,13 @@ pub struct DemoArgs {
     /// Model directory, GGUF file or Hugging Face id: an instruct model
     #[arg(long)]
     model: PathBuf,
-    /// Element type of weights and activations, bf16 or f32
+    /// Data type of weights and activations: bf16 or f32
     #[arg(long, default_value = "bf16")]
     dtype: Dtype,
-    /// What keys and values are cached as, bf16, int8 or f32; as --dtype says if absent
+    /// Data type of the KV cache: bf16, int8 or f32 [default: as --dtype]
     #[arg(long, value_name = "TYPE")]
     kv_dtype: Option<KvDtype>,
-    /// Threads of each node's engine; 0 shares the processors among the nodes
+    /// Compute threads of each node; 0 divides the CPUs among the nodes
     #[arg(long, default_value_t = 0)]
     threads: u16,
 }
@@ -141,7 +141,7 @@ async fn restart_nodes(local: &mut Local, talk: &Talk, screen: &Screen, mut mess
     screen.aside(&format!("kill -9: all {} nodes are dead, and their memory is gone", before.len()));
     let mut view = local.view.clone();
     let back = view.wait_for(|view| before.iter().all(|node| view.nodes.get(&node.name).is_some_and(|pid| Some(*pid) != node.pid)));
-    drop(timeout(START_WAIT_MAX, back).await.context("the nodes did not come back")?.context("nobody watches the cluster")?);
+    drop(timeout(START_WAIT_MAX, back).await.context("the nodes did not come back")?.context("the cluster's watcher has stopped")?);
     local.ready(START_WAIT_MAX).await.context("restarting the nodes")?;
     screen.question(script::LAST_QUESTION);
     messages.push(json!({"role": "user", "content": script::LAST_QUESTION}));
@@ -236,7 +236,7 @@ fn compare(disturbed: &str, undisturbed: &str) -> Result<()> {
 /// Kills the leader; what is given waits for the next one.
 async fn kill_leader(local: &Local, screen: &Screen) -> Result<(String, JoinHandle<Result<(String, Duration)>>)> {
     let view = local.view.clone();
-    let leader = view.borrow().leader.clone().context("nobody leads")?;
+    let leader = view.borrow().leader.clone().context("there is no leader")?;
     let pid = local
         .states()
         .iter()
@@ -255,7 +255,7 @@ async fn new_leader(mut view: watch::Receiver<View>, dead: String, screen: Scree
     let found = timeout(ELECTION_WAIT_MAX, found)
         .await
         .with_context(|| format!("no new leader after {} s", ELECTION_WAIT_MAX.as_secs()))?;
-    let View { leader, term, .. } = found.context("nobody watches the cluster")?.clone();
+    let View { leader, term, .. } = found.context("the cluster's watcher has stopped")?.clone();
     let (leader, took) = (leader.unwrap_or_default(), killed.elapsed());
     screen.good_news(&format!("{leader} leads now, in term {term}: seen {:.1} s after the kill", took.as_secs_f64()));
     Ok((leader, took))

@@ -86,7 +86,7 @@ impl Screen {
         self.line(&format!("   you        {}", self.paint(BOLD, &format!("http://{http}"))));
         self.line(&dim("    │  prompt                                   ▲ tokens"));
         self.line(&format!("   gateways   {}   {}", row(Role::Coordinator, CYAN), dim("Raft")));
-        self.line(&dim("    │  ticket                                   │"));
+        self.line(&dim("    │  assignment                               │"));
         self.line(&format!("   prefill    {}", row(Role::Prefill, YELLOW)));
         self.line(&dim("    │  KV, layer by layer, QUIC with mutual TLS │"));
         self.line(&format!("   decode     {}", row(Role::Decode, GREEN)));

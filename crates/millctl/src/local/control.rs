@@ -27,10 +27,10 @@ pub struct StatusArgs {
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Example:\n  millctl local down --dir /tmp/cluster")]
 pub struct DownArgs {
-    /// The cluster's folder; the newest local cluster that runs if absent
+    /// The cluster's directory [default: that of the newest running local cluster]
     #[arg(long, env = "MILLRACE_DIR")]
     dir: Option<PathBuf>,
-    /// Say what would be stopped, and stop nothing
+    /// Print what would be stopped, and stop nothing
     #[arg(long)]
     dry_run: bool,
 }

@@ -102,7 +102,7 @@ impl Multiplier {
                 (of_layers, of_head.map_or(Choice::NEVER, |choices| choices[0]))
             }
         };
-        tracing::info!(?of_layers, ?of_head, rows = ?MEASURED_ROWS, "who multiplies");
+        tracing::info!(?of_layers, ?of_head, rows = ?MEASURED_ROWS, "matmul backends chosen");
         let of_layers = layers.into_iter().flat_map(|layer| layer.into_iter().zip(&of_layers));
         let copied: Vec<_> =
             of_layers.chain(head.map(|head| (head, &of_head))).filter(|(_, choice)| **choice != Choice::NEVER).collect();
@@ -110,7 +110,11 @@ impl Multiplier {
         let bytes = (numbers * self.kind.elt_size_in_bytes()) as u64;
         // The other half is for KV, steps, and whoever else is here.
         if let Some(free) = room::free_bytes(pool_bytes).filter(|free| compute.switch == Switch::Measured && bytes > free / 2) {
-            tracing::warn!(bytes, free_bytes = free, "LibTorch would be faster, but there is no room for its copy of the weights");
+            tracing::warn!(
+                bytes,
+                free_bytes = free,
+                "LibTorch would be faster, but its copy of the weights does not fit in memory"
+            );
             return Ok(false);
         }
         let any = !copied.is_empty();
@@ -170,7 +174,7 @@ impl Multiplier {
             let (best, fastest) = others.into_iter().min_by_key(|way| way.0).expect("LibTorch is a way");
             let worth = best.as_secs_f64() < WORTH * own_time.as_secs_f64();
             chosen = if worth { fastest } else { vec![false; count] };
-            tracing::info!(rows, own_libtorch_mixed_us = ?times, libtorch = ?chosen, "products compared");
+            tracing::info!(rows, own_libtorch_mixed_us = ?times, libtorch = ?chosen, "matmuls compared");
             if !worth {
                 break;
             }

@@ -198,7 +198,7 @@ impl Worker<'_> {
             _ => self.fruitless += 1,
         }
         if self.fruitless >= FRUITLESS_MAX || result.is_err() && self.engine.is_lost() {
-            return Err(result.err().unwrap_or_else(|| EngineError("no logits are numbers any more".into())));
+            return Err(result.err().unwrap_or_else(|| EngineError("all logits are NaN".into())));
         }
         let stepped = Event::Node(NodeInput::Stepped { result, elapsed_us });
         self.reporter.events.blocking_send(stepped).map_err(|_| EngineError("the node has stopped".into()))

@@ -124,7 +124,7 @@ fn counters(load: &Load, speculation: SpeculationStats) -> [(&'static str, &'sta
         ("spec_decode_draft_tokens_total", "Draft tokens verified", speculation.draft_tokens),
         ("spec_decode_accepted_tokens_total", "Draft tokens accepted", speculation.accepted_tokens),
         ("preemptions_total", "Sequences preempted and recomputed", load.preemptions),
-        ("handovers_resumed_total", "KV transfers resumed after a lost link", load.resumes),
+        ("handovers_resumed_total", "KV transfers resumed after a lost connection", load.resumes),
         ("stale_frames_total", "Frames ignored because their KV transfer had ended", load.stale_frames),
     ]
 }

@@ -91,10 +91,10 @@ impl Links {
             Ok((link, receiver)) if matches!(link.peer().role, Role::Prefill | Role::Decode) => {
                 self.read(link, receiver, None).await;
             }
-            Ok((link, _)) => link.close("a node takes links from nodes only"),
+            Ok((link, _)) => link.close("a node accepts connections only from nodes"),
             // `millctl doctor` reads the certificate and hangs up.
             Err(LinkError::Closed { peer, .. }) if peer.role == Role::Admin => tracing::debug!(%peer, "certificate inspected"),
-            Err(error) => tracing::warn!(%error, "link refused"),
+            Err(error) => tracing::warn!(%error, "connection refused after the handshake"),
         }
     }
 
@@ -131,7 +131,7 @@ impl Links {
                 let stays = wanted.iter().any(|(id, at)| id.ordinal() == *replica && at == addr);
                 if !stays {
                     tracing::info!(%replica, %addr, "a replica is not dialed any more");
-                    gone.begin("the replica is none any more, or elsewhere");
+                    gone.begin("the replica was removed or has moved");
                 }
                 stays
             });

@@ -14,7 +14,7 @@ fn nicer(role: Role) -> i32 {
 /// Makes this thread, and those that it starts, go after others.
 pub(super) fn lower(role: Role) {
     if let Err(error) = rustix::process::nice(nicer(role)) {
-        tracing::warn!(%error, "the engine's threads go no later than others");
+        tracing::warn!(%error, "cannot lower the priority of the engine's threads");
     }
 }
 

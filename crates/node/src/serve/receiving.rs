@@ -131,7 +131,7 @@ async fn copy_cells(context: &StreamContext, link: LinkNo, stream: quinn::RecvSt
         }
         None => {
             let _ = context.events.send(Event::Node(NodeInput::StreamRefused)).await;
-            Err("not a hand-over that this stream may write to".into())
+            Err("not a KV transfer that this stream may write to".into())
         }
     };
     let _ = context.events.send(Event::Arrived(attempt)).await;
@@ -152,7 +152,7 @@ async fn copy_admitted(
                 gate.placed(cell.layer, cell.block, digest, cell.digest);
             }
             Place::Stands => {}
-            Place::Closed => return Err("the hand-over is over".into()),
+            Place::Closed => return Err("the KV transfer has ended".into()),
         }
     }
     Ok(())

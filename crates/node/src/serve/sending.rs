@@ -76,7 +76,7 @@ async fn send_span(job: &SpanJob, lane: Lane, mut stop: watch::Receiver<()>, con
     let header = CellsHeader { attempt, generation, layer, layers, block, blocks, digests };
     let sent = tokio::select! {
         sent = send_cells(&lane.quic, &header, payload, priority) => sent.map_err(|e| e.to_string()),
-        _ = stop.changed() => Err("the hand-over is over".to_owned()),
+        _ = stop.changed() => Err("the KV transfer has ended".to_owned()),
     };
     if sent.is_ok() {
         let _ = context.events.send(Event::Node(NodeInput::SpanSent { attempt, span, digest_sum })).await;

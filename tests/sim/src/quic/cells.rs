@@ -111,7 +111,7 @@ impl World {
             conn.sending.remove(&id);
             let _ = conn.quic.send_stream(id).reset(CODE);
         }
-        self.end_stream(stream, Some("the hand-over is over"));
+        self.end_stream(stream, Some("the KV transfer has ended"));
         self.quic_drive(host, no);
     }
 

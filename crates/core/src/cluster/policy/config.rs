@@ -91,22 +91,22 @@ const RUNNING_MAX: u64 = 4096;
 
 /// All settings. The order is that of [`Setting`]; a weight's default is the router's own.
 pub const SETTINGS: [Spec; 13] = [
-    spec(Setting::SloTtft, "slo.ttft_ms", Kind::Ms, (0, 0, 600_000), "time to the first token that routing holds; 0 for none"),
-    spec(Setting::SloTpot, "slo.tpot_ms", Kind::Ms, (0, 0, 60_000), "time for each further token that routing holds; 0 for none"),
+    spec(Setting::SloTtft, "slo.ttft_ms", Kind::Ms, (0, 0, 600_000), "SLO for the time to first token; 0 for none"),
+    spec(Setting::SloTpot, "slo.tpot_ms", Kind::Ms, (0, 0, 60_000), "SLO for the time per output token; 0 for none"),
     spec(
         Setting::TiePercent,
         "route.tie_percent",
         Kind::Percent,
         (TIE_PERCENT, 0, 50),
-        "plans within this share of the best are equally good: one falls by seed",
+        "plans within this share of the best tie, and the request's seed picks one",
     ),
-    spec(Setting::HandoverUs, "route.handover_us", Kind::Us, (2_000, 0, 10_000_000), "fixed cost of a hand-over"),
+    spec(Setting::HandoverUs, "route.handover_us", Kind::Us, (2_000, 0, 10_000_000), "fixed cost of a KV transfer"),
     spec(
         Setting::AnswerTokens,
         "route.answer_tokens",
         Kind::Tokens,
         (256, 1, 1 << 20),
-        "tokens that an answer is expected to have when it may have more",
+        "expected output tokens of a request that may have more",
     ),
     spec(
         Setting::StepGrowth,
@@ -127,15 +127,15 @@ pub const SETTINGS: [Spec; 13] = [
         "route.stall_percent",
         Kind::Percent,
         (25, 0, 10_000),
-        "weight of time for which others' decoding stands still",
+        "weight of the time for which other sequences' decoding stalls",
     ),
-    spec(Setting::SloWeight, "route.slo_percent", Kind::Percent, (400, 0, 10_000), "weight of what exceeds the objective"),
+    spec(Setting::SloWeight, "route.slo_percent", Kind::Percent, (400, 0, 10_000), "weight of the time beyond the SLO"),
     spec(
         Setting::TokensMax,
         "request.tokens_max",
         Kind::Tokens,
         (TOKENS_MAX as u64, 1, TOKENS_MAX as u64),
-        "prompt and answer of one request together",
+        "prompt and output tokens of one request",
     ),
     spec(
         Setting::RunningMax,
@@ -265,7 +265,7 @@ impl Config {
     /// As [`Self::set`].
     pub fn plan(&self, if_version: Option<u64>, set: &[(String, Option<u64>)]) -> Result<Vec<Change>, PolicyError> {
         if let Some(expected) = if_version.filter(|version| *version != self.version) {
-            let reason = format!("the settings have version {} now, not {expected}: somebody changed them", self.version);
+            let reason = format!("the settings have version {} now, not {expected}: they were changed meanwhile", self.version);
             return Err(PolicyError::Conflict(reason));
         }
         let mut changes: Vec<Change> = Vec::new();

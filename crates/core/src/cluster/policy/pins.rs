@@ -76,7 +76,7 @@ impl Policy {
         }
         match smallest_pool.filter(|slots| all.len() > pins_max(*slots) as usize) {
             Some(slots) => Err(PolicyError::Full(format!(
-                "{before} blocks are pinned and {} more would be: over {PIN_PERCENT_MAX} % of the smallest pool, which has {slots} slots",
+                "{before} blocks are pinned and {} more would be: over {PIN_PERCENT_MAX} % of the smallest pool, which has {slots} blocks",
                 all.len() - before
             ))),
             None => Ok(()),
