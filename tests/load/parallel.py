@@ -86,7 +86,8 @@ def main() -> None:
     parser.add_argument("--threads", default="2", help="of each node, over all its ranks")
     parser.add_argument("--rounds", type=int, default=2)
     args = parser.parse_args()
-    common = ["--threads", args.threads, "--speculative-tokens", "0", "--libtorch-above", "never", "--kv-blocks", "256"]
+    common = ["--threads", args.threads, "--speculative-tokens", "0", "--kv-blocks", "256"]
+    os.environ["MILLRACE_LIBTORCH_ABOVE"] = "never"
     with contextlib.ExitStack() as stack:
         urls, nodes = {}, {}
         for split, flags in SPLITS.items():
