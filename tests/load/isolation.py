@@ -55,7 +55,7 @@ def words(number: int, count: int) -> list[str]:
 
 
 def tools(number: int) -> Body:
-    functions = [{"name": f"f{tool}", "parameters": schema(number, 20)} for tool in range(512)]
+    functions = [{"name": f"f{tool}", "parameters": schema(number, 16)} for tool in range(512)]
     listed = [{"type": "function", "function": function} for function in functions]
     return {"messages": [{"role": "user", "content": "Hi"}], "tools": listed, "tool_choice": "required"}
 

@@ -39,6 +39,10 @@ pub struct GrammarError(String);
 impl GrammarError {
     fn new(error: impl std::fmt::Display) -> Self {
         let text = error.to_string();
+        // llguidance asserts this limit.
+        if text.contains("grammar.symbols.len()") || text.contains("CSymIdx out of range") {
+            return Self("the grammar has over 65524 symbols, which is the limit; an optional property takes about 7".into());
+        }
         // After the cause come a backtrace, the parser's state, or numbered lines of the grammar.
         let is_extra = |line: &str| {
             line.starts_with('<') || line.split_once(" | ").is_some_and(|(left, _)| left.trim().parse::<u32>().is_ok())

@@ -1,12 +1,13 @@
 //! The simulated engine's logits options. A penalty makes a token depend on all tokens that its processor was given, so options or
 //! tokens that do not reach an engine change the answer (I2). Scores name their request, position and token.
 //!
-//! I12: each token arrives with its own scores, and the first with those of its prompt.
+//! I12: each token arrives with its own scores, and the first with those of its prompt. A token mask is a hash of the output that
+//! its grammar was given, so the engine can tell that each row has the mask for its own position.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use millrace_core::engine::{RowOptions, SampledToken, StepInput, StepOutput};
+use millrace_core::engine::{MaskJob, RowOptions, SampledToken, StepInput, StepOutput, TokenMask};
 use millrace_core::ids::{AttemptId, TokenId};
 use millrace_core::message::{LogitsOptions, Logprobs, Options, Scores};
 use millrace_core::sampling::mix;
@@ -20,6 +21,7 @@ use crate::random::Random;
 pub fn draw(random: &mut Random) -> LogitsOptions {
     let mut logits = LogitsOptions::default();
     logits.presence_penalty = random.pick(&[0.0, 0.5, 1.0]);
+    logits.grammar = (logits.presence_penalty == 1.0).then(String::new);
     logits.logprobs = random.pick(&[None, Some(0), Some(2)]);
     logits.prompt_logprobs = random.pick(&[None, None, None, Some(1)]);
     logits
@@ -29,6 +31,19 @@ pub fn draw(random: &mut Random) -> LogitsOptions {
 pub fn penalty(logits: &LogitsOptions, tokens: &[TokenId]) -> u64 {
     let seed = u64::from(logits.presence_penalty.to_bits());
     if seed == 0 { 0 } else { tokens.iter().fold(seed, |hash, token| mix(hash ^ u64::from(*token))) }
+}
+
+/// Does a job of the scheduler. `chance` decides how much of the draft gets masks.
+pub fn compute_masks(job: &mut MaskJob, chance: u64) {
+    let state = job.state.0.get_or_insert_with(|| Box::new(Vec::<TokenId>::new()));
+    let output: &mut Vec<TokenId> = state.downcast_mut().expect("the state of the last job");
+    output.extend(&job.tokens);
+    let masked = job.draft.len().min(chance as usize % 5);
+    job.masks = Ok((0..=masked).map(|count| mask(&[output.as_slice(), &job.draft[..count]].concat())).collect());
+}
+
+fn mask(output: &[TokenId]) -> TokenMask {
+    TokenMask::Only([output.iter().fold(1, |hash, token| mix(hash ^ u64::from(*token))) as u32].into())
 }
 
 /// The scores that must arrive with token `index` of an answer.
@@ -55,6 +70,7 @@ impl Processors {
         self.0.retain(|_, (options, _)| Arc::strong_count(options) > 1);
         let (mut output, plain) = (StepOutput::for_step(step), LogitsOptions::default());
         let (mut logits, mut previous) = (&plain, None);
+        let (mut masks, mut prompt_tokens) = ([].iter(), 0);
         for ((row, hashes), result) in step.rows.iter().zip(hashes).zip(&mut output.rows) {
             let id = client(row.attempt.request);
             match previous.filter(|(attempt, _)| *attempt == row.attempt) {
@@ -66,6 +82,7 @@ impl Processors {
                 None => {
                     logits = row.options.as_ref().map_or(&plain, |options| &options.options.logits);
                     row.options.iter().for_each(|options| self.sync(options));
+                    row.options.iter().for_each(|options| (masks, prompt_tokens) = (options.masks.iter(), options.prompt_tokens));
                     let targets = row.options.iter().flat_map(|options| &options.targets).zip(row.start + 1..);
                     let top = logits.prompt_logprobs.unwrap_or(0);
                     result.prompt_logprobs = targets.map(|(token, position)| logprobs(id, top, position, *token)).collect();
@@ -73,6 +90,8 @@ impl Processors {
             }
             let tokens = self.0.get(&row.attempt).map_or(&[][..], |(_, tokens)| tokens);
             result.token = row.sample.as_ref().map(|sampling| {
+                let own = logits.grammar.as_ref().map(|_| mask(&tokens[prompt_tokens..]));
+                assert_eq!(masks.next(), own.as_ref(), "I12: the token mask of {} at {}", row.attempt, row.end());
                 let hashes = [hashes.as_slice(), &[penalty(logits, tokens)]].concat();
                 let mut token = SampledToken::new(memory::token(&hashes, vocab, sampling, row.sample_position()), 0.0);
                 token.logprobs = logits.logprobs.map(|top| logprobs(id, top, row.end(), token.id));

@@ -5,7 +5,7 @@ mod beside;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use millrace_core::engine::StepInput;
+use millrace_core::engine::{MaskJob, StepInput};
 use millrace_core::ids::{AttemptId, Time};
 use millrace_core::layout::Windows;
 use millrace_core::message::{Assignment, Frame, Message};
@@ -63,6 +63,8 @@ pub struct Node {
     /// Tokens of each ticket that was assigned: the last block of a sequence may be unfinished.
     pub tokens: BTreeMap<AttemptId, u32>,
     inbox: VecDeque<Waiting>,
+    /// Mask jobs, and when each is done.
+    mask_jobs: Vec<(Time, MaskJob)>,
     acts: Vec<Act>,
     /// An operator has stopped the process: it ends by itself.
     stops: bool,
@@ -86,6 +88,7 @@ impl Node {
             let slots = windows.slots(plan.slots as usize) as u32;
             (windows, slots)
         });
+        setup.offloads_masks = true;
         setup.speculation = Speculation::new(3, 8);
         Self {
             name,
@@ -106,6 +109,7 @@ impl Node {
             layer_limit: Some(u16::MAX),
             tokens: BTreeMap::new(),
             inbox: VecDeque::new(),
+            mask_jobs: Vec::new(),
             acts: Vec::new(),
             stops: false,
             downs: BTreeSet::new(),
@@ -123,6 +127,8 @@ impl Node {
     /// One turn of the drive loop: some events, then everything that is due. Gives what is to be done.
     pub fn turn(&mut self, now: Time) -> Vec<Act> {
         self.now = now;
+        let done = self.mask_jobs.extract_if(.., |(due, _)| *due <= now);
+        self.inbox.extend(done.map(|(_, job)| Waiting::Input(NodeInput::Masked(job))));
         for _ in 0..EVENTS_PER_TURN {
             let Some(waiting) = self.inbox.pop_front() else { break };
             if let Some(input) = self.input(waiting) {
@@ -165,7 +171,8 @@ impl Node {
 
     /// When the next turn is due, if nothing happens before; at once when events wait.
     pub fn deadline(&self) -> Time {
-        if self.inbox.is_empty() { self.machine.deadline() } else { self.now }
+        let masks = self.mask_jobs.iter().map(|(due, _)| *due);
+        if self.inbox.is_empty() { masks.fold(self.machine.deadline(), Time::min) } else { self.now }
     }
 
     /// Gives the engine the step of an [`Act::Step`].
@@ -274,6 +281,12 @@ impl Node {
                 let hashes = vec![Vec::new(); step.rows.len()];
                 self.steps.push_back((step, hashes, self.now));
                 self.acts.push(Act::Step);
+            }
+            NodeOutput::Mask(mut job) => {
+                let chance = millrace_core::sampling::mix(self.now.0 ^ job.attempt.request.0 as u64);
+                crate::logits::compute_masks(&mut job, chance);
+                // Mostly within the time that a step waits.
+                self.mask_jobs.push((self.now.after([50, 50, 500, 5_000][chance as usize % 4]), job));
             }
             NodeOutput::Span(job) => self.acts.push(Act::Span(job)),
             NodeOutput::StopSpans(attempt) => self.acts.push(Act::StopSpans(attempt)),

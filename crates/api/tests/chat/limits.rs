@@ -73,6 +73,18 @@ fn tools_and_their_names() {
 }
 
 #[test]
+fn properties_of_all_tools() {
+    let tools = |properties| {
+        let own = |number| {
+            let keys = (0..properties).map(|key| (format!("k{number}_{key}"), json!({"type": "string"})));
+            tool(&format!("f{number}"), json!({"type": "object", "properties": keys.collect::<Map<_, _>>()}))
+        };
+        required((0..512).map(own))
+    };
+    holds(HERMES, 16, "65524 symbols", |properties| tools(if properties == 16 { 16 } else { 40 }));
+}
+
+#[test]
 fn bytes_of_tools() {
     let envelope = tool("f", json!(0)).to_string().len() - 1;
     holds(HERMES, 1 << 20, "1048576", |bytes| required([tool("f", padded(object(3), bytes - envelope))].into_iter()));
