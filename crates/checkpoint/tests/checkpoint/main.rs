@@ -9,6 +9,7 @@ mod gguf;
 mod grammar;
 mod misplaced;
 mod quantized;
+mod ranks;
 mod smollm;
 mod spec;
 mod tokenizer_files;

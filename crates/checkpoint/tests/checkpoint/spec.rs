@@ -12,7 +12,7 @@ use crate::common::fixture;
 /// Tensors of the multimodal fixtures that are not the text model's.
 const VISION: [&str; 5] = ["vision_tower.", "multi_modal_projector.", "model.visual.", "v.", "mm."];
 
-fn models() -> Vec<Checkpoint> {
+pub fn models() -> Vec<Checkpoint> {
     let within = |folder| std::fs::read_dir(fixture(folder)).unwrap().map(|entry| entry.unwrap().path());
     let tiny = within("").filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with("tiny-"));
     let all: Vec<_> =
