@@ -195,7 +195,7 @@ pub fn current_frames() -> Vec<Frame> {
     let released = frames();
     let [Frame::Assign(ticket, options), token, ..] = &released[..] else { panic!("the order of the samples") };
     let mut assignment = Assignment::new(ticket.clone());
-    (assignment.options, assignment.priority, assignment.granted_priority) = (options.clone(), -3, -1);
+    (assignment.options, assignment.priority) = (options.clone(), -3);
     let (mut open, mut fetch) = (OpenTransfer::new(assignment.clone()), FetchRequest::new(Fetch::default()));
     (open.window_from, fetch.window_from, fetch.by_layer) = (1, 2, true);
     let tagged =
