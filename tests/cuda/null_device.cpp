@@ -1,0 +1,259 @@
+// A CUDA device that computes nothing. Preloaded, it replaces the CUDA runtime, the driver, cuBLAS and NCCL, so that LibTorch's real CUDA
+// host code runs: its argument checks, its choice of kernels and its allocator. Numbers on the device mean nothing.
+//
+// NULL_DEVICE is H100 or L4. Each process appends its launches, copies, waits and allocations to NULL_DEVICE_TRACE/PID.
+
+#include <cuda_runtime_api.h>
+#include <fcntl.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include <cstdarg>
+#include <cstdio>
+#include <cstdlib>
+#include <cstring>
+#include <map>
+#include <mutex>
+#include <string>
+
+namespace {
+
+struct Card {
+    const char *name;
+    size_t memory;
+    int major, minor, processors, shared_max, threads_max, blocks_max;
+};
+
+constexpr Card H100{"Null device (H100)", 81'090ull << 20, 9, 0, 132, 232'448, 2048, 32};
+constexpr Card L4{"Null device (L4)", 22'563ull << 20, 8, 9, 58, 101'376, 1536, 24};
+constexpr int DEVICES = 8;
+constexpr size_t CONTEXT_BYTES = 600 << 20;
+// Larger copies are left out, so that weights take no memory.
+constexpr size_t COPY_BYTES_MAX = 1 << 20;
+
+const Card &card() {
+    static const bool l4 = getenv("NULL_DEVICE") && strcmp(getenv("NULL_DEVICE"), "L4") == 0;
+    return l4 ? L4 : H100;
+}
+
+// Never destroyed: libraries register kernels before, and free memory after, this one's static objects live.
+struct State {
+    std::mutex lock;
+    std::map<const void *, const char *> kernels;
+    std::map<void *, size_t> allocations;
+    size_t used = CONTEXT_BYTES;
+};
+
+State &state() {
+    static auto *one = new State;
+    return *one;
+}
+
+struct Launch {
+    dim3 grid, block;
+    size_t shared;
+    void *stream;
+};
+
+thread_local Launch pushed;
+thread_local cudaError_t last_error;
+thread_local int current_device;
+thread_local void *current_context;
+
+cudaError_t trace(const char *format, ...) {
+    static const char *folder = getenv("NULL_DEVICE_TRACE");
+    static const int file = folder ? open((std::string(folder) + "/" + std::to_string(getpid())).c_str(), O_WRONLY | O_CREAT | O_APPEND, 0600) : -1;
+    va_list arguments;
+    va_start(arguments, format);
+    if (file >= 0) vdprintf(file, format, arguments);
+    va_end(arguments);
+    return cudaSuccess;
+}
+
+template <class T, class V> cudaError_t give(T *to, V value) {
+    *to = value;
+    return cudaSuccess;
+}
+
+cudaError_t launch(const char *name, const Launch &how) {
+    const auto &[grid, block, shared, stream] = how;
+    size_t threads = size_t{block.x} * block.y * block.z;
+    bool empty = !grid.x || !grid.y || !grid.z || !threads;
+    bool fits = !empty && grid.y <= 65535 && grid.z <= 65535 && threads <= 1024 && shared <= size_t(card().shared_max);
+    trace("%s %.120s\n", fits ? "launch" : "refused", name ? name : "?");
+    return fits ? cudaSuccess : last_error = cudaErrorInvalidConfiguration;
+}
+
+const char *kernel_name(const void *kernel) {
+    std::lock_guard guard(state().lock);
+    return state().kernels[kernel];
+}
+
+int succeed() { return 0; }
+
+}  // namespace
+
+// These are named by their symbol, because the headers declare some with other arguments.
+#define DEFINE(name, arguments, result) int null_##name arguments __asm__(#name); int null_##name arguments { return result; }
+#define IGNORED(name) DEFINE(name, (), 0)
+#define TRACED(kind, name) DEFINE(name, (), trace(kind " " #name "\n"))
+#define CREATES(name) DEFINE(name, (void **handle), give(handle, &state()))
+
+extern "C" {
+
+// The runtime: kernels
+
+void **__cudaRegisterFatBinary(void *) { return reinterpret_cast<void **>(&state()); }
+void __cudaRegisterFunction(void **, const char *kernel, char *, const char *name) {
+    std::lock_guard guard(state().lock);
+    state().kernels[kernel] = name;
+}
+IGNORED(__cudaRegisterFatBinaryEnd) IGNORED(__cudaRegisterVar) IGNORED(__cudaUnregisterFatBinary)
+unsigned __cudaPushCallConfiguration(dim3 grid, dim3 block, size_t shared, void *stream) { return give(&pushed, Launch{grid, block, shared, stream}); }
+int __cudaPopCallConfiguration(dim3 *grid, dim3 *block, size_t *shared, void **stream) {
+    *grid = pushed.grid, *block = pushed.block, *shared = pushed.shared;
+    return give(stream, pushed.stream);
+}
+int __cudaGetKernel(const void **kernel, const void *host) { return give(kernel, host); }
+int __cudaLaunchKernel(const void *kernel, dim3 grid, dim3 block, void **, size_t shared) { return launch(kernel_name(kernel), {grid, block, shared}); }
+cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t *how, const void *kernel, void **) {
+    return launch(kernel_name(kernel), {how->gridDim, how->blockDim, how->dynamicSmemBytes});
+}
+cudaError_t cudaFuncSetAttribute(const void *, cudaFuncAttribute which, int value) {
+    bool too_much = which == cudaFuncAttributeMaxDynamicSharedMemorySize && value > card().shared_max;
+    return too_much ? last_error = cudaErrorInvalidValue : cudaSuccess;
+}
+cudaError_t cudaFuncGetAttributes(cudaFuncAttributes *to, const void *) {
+    *to = {};
+    to->ptxVersion = to->binaryVersion = 10 * card().major + card().minor;
+    return give(&to->maxThreadsPerBlock, 1024);
+}
+cudaError_t cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int *blocks, const void *, int, size_t, unsigned) { return give(blocks, 2); }
+cudaError_t cudaGetDriverEntryPointByVersion(const char *, void **to, unsigned, unsigned long long, cudaDriverEntryPointQueryResult *found) {
+    if (found) *found = cudaDriverEntryPointSuccess;
+    return give(to, reinterpret_cast<void *>(succeed));
+}
+
+// The runtime: devices
+
+cudaError_t cudaGetDeviceCount(int *count) { return give(count, DEVICES); }
+cudaError_t cudaGetDevice(int *which) { return give(which, current_device); }
+cudaError_t cudaSetDevice(int which) { return give(&current_device, which); }
+cudaError_t cudaDriverGetVersion(int *version) { return give(version, 13000); }
+cudaError_t cudaPeekAtLastError() { return last_error; }
+cudaError_t cudaGetLastError() {
+    cudaError_t error = last_error;
+    last_error = cudaSuccess;
+    return error;
+}
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp *to, int) {
+    *to = {};
+    strcpy(to->name, card().name);
+    to->major = card().major, to->minor = card().minor, to->multiProcessorCount = card().processors, to->totalGlobalMem = card().memory;
+    to->warpSize = 32, to->regsPerBlock = to->regsPerMultiprocessor = 65536;
+    to->maxThreadsPerBlock = to->maxThreadsDim[0] = to->maxThreadsDim[1] = 1024, to->maxThreadsDim[2] = 64;
+    to->maxGridSize[0] = 0x7fffffff, to->maxGridSize[1] = to->maxGridSize[2] = 65535;
+    to->sharedMemPerBlock = 48 << 10, to->sharedMemPerBlockOptin = card().shared_max, to->sharedMemPerMultiprocessor = card().shared_max + 1024;
+    to->maxThreadsPerMultiProcessor = card().threads_max, to->maxBlocksPerMultiProcessor = card().blocks_max;
+    return cudaSuccess;
+}
+cudaError_t cudaDeviceGetAttribute(int *value, cudaDeviceAttr which, int) {
+    switch (which) {
+    case cudaDevAttrMaxThreadsPerBlock: return give(value, 1024);
+    case cudaDevAttrMaxGridDimX: return give(value, 0x7fffffff);
+    case cudaDevAttrMaxSharedMemoryPerBlock: return give(value, 48 << 10);
+    case cudaDevAttrWarpSize: return give(value, 32);
+    case cudaDevAttrMultiProcessorCount: return give(value, card().processors);
+    case cudaDevAttrComputeCapabilityMajor: return give(value, card().major);
+    case cudaDevAttrComputeCapabilityMinor: return give(value, card().minor);
+    case cudaDevAttrMaxSharedMemoryPerMultiprocessor: return give(value, card().shared_max + 1024);
+    case cudaDevAttrMaxSharedMemoryPerBlockOptin: return give(value, card().shared_max);
+    default: return give(value, 0);
+    }
+}
+cudaError_t cudaDeviceGetStreamPriorityRange(int *least, int *greatest) { return *least = 0, give(greatest, -5); }
+cudaError_t cudaDeviceGetPCIBusId(char *to, int room, int which) { return snprintf(to, room, "0000:%02x:00.0", which), cudaSuccess; }
+
+// The runtime: memory and streams. Each process uses one device.
+
+cudaError_t cudaMemGetInfo(size_t *free, size_t *total) { return *free = card().memory - state().used, give(total, card().memory); }
+cudaError_t cudaMalloc(void **to, size_t bytes) {
+    auto &[lock, kernels, allocations, used] = state();
+    std::lock_guard guard(lock);
+    if (bytes > card().memory - used) return trace("out-of-memory %zu\n", bytes), last_error = cudaErrorMemoryAllocation;
+    *to = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    allocations[*to] = bytes;
+    return trace("used %zu on %d\n", used += bytes, current_device);
+}
+cudaError_t cudaFree(void *memory) {
+    auto &[lock, kernels, allocations, used] = state();
+    std::lock_guard guard(lock);
+    if (auto freed = allocations.extract(memory)) munmap(memory, freed.mapped()), used -= freed.mapped();
+    return cudaSuccess;
+}
+cudaError_t cudaHostAlloc(void **to, size_t bytes, unsigned) { return give(to, malloc(bytes)); }
+cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t bytes, cudaMemcpyKind kind, cudaStream_t) {
+    if (bytes <= COPY_BYTES_MAX) memmove(to, from, bytes);
+    return trace("%s %zu\n", kind == cudaMemcpyHostToDevice ? "upload" : kind == cudaMemcpyDeviceToHost ? "download" : "copy", bytes);
+}
+cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus *status) { return give(status, cudaStreamCaptureStatusNone); }
+DEFINE(cudaStreamGetCaptureInfo, (void *, int *status), give(status, 0))
+TRACED("wait", cudaStreamSynchronize) TRACED("wait", cudaDeviceSynchronize) TRACED("wait", cudaEventSynchronize) TRACED("launch", cudaMemsetAsync)
+CREATES(cudaStreamCreateWithPriority) CREATES(cudaEventCreateWithFlags) CREATES(cudaEventCreate)
+IGNORED(cudaEventRecord) IGNORED(cudaEventRecordWithFlags) IGNORED(cudaEventQuery) IGNORED(cudaEventDestroy) IGNORED(cudaStreamWaitEvent)
+IGNORED(cudaThreadExchangeStreamCaptureMode)
+
+// cuBLAS
+
+CREATES(cublasCreate_v2) IGNORED(cublasDestroy_v2) IGNORED(cublasSetStream_v2) IGNORED(cublasSetWorkspace_v2) IGNORED(cublasSetMathMode)
+IGNORED(cublasGetMathMode) IGNORED(cublasGetPointerMode_v2) IGNORED(cublasSetPointerMode_v2)
+TRACED("launch", cublasGemmEx) TRACED("launch", cublasGemmStridedBatchedEx) TRACED("launch", cublasSgemm_v2) TRACED("launch", cublasSgemv_v2)
+TRACED("launch", cublasSgemmStridedBatched) TRACED("launch", cublasStrsm_v2) TRACED("launch", cublasStrsmBatched) TRACED("launch", cublasLtMatmul)
+int cublasLtMatmulAlgoGetHeuristic(void *, void *, void *, void *, void *, void *, void *, int, void *, int *found) { return give(found, 1); }
+
+// NCCL
+
+IGNORED(ncclGetUniqueId) CREATES(ncclCommInitRankConfig) IGNORED(ncclGroupStart) IGNORED(ncclGroupEnd)
+IGNORED(ncclCommAbort) IGNORED(ncclCommFinalize) IGNORED(ncclCommDestroy)
+int ncclCommGetAsyncError(void *, int *error) { return give(error, 0); }
+int ncclAllReduce(void *, void *, size_t count) { return trace("all-reduce %zu\n", count); }
+int ncclAllGather(void *, void *, size_t count) { return trace("all-gather %zu\n", count); }
+int ncclSend(void *, size_t count) { return trace("send %zu\n", count); }
+int ncclRecv(void *, size_t count) { return trace("receive %zu\n", count); }
+
+// The driver
+
+IGNORED(cuInit) IGNORED(cuDevicePrimaryCtxRelease_v2) IGNORED(cuCtxSynchronize) IGNORED(cuModuleUnload) IGNORED(cuMemHostUnregister)
+IGNORED(cuMemHostRegister_v2) IGNORED(cuStreamDestroy_v2) IGNORED(cuStreamWaitEvent) IGNORED(cuEventDestroy_v2) IGNORED(cuEventQuery)
+IGNORED(cuEventSynchronize) TRACED("event", cuEventRecord) TRACED("wait", cuStreamSynchronize)
+TRACED("upload", cuMemcpyHtoDAsync_v2) TRACED("upload", cuMemcpy2DAsync_v2)
+CREATES(cuDevicePrimaryCtxRetain) CREATES(cuStreamCreate) CREATES(cuEventCreate) CREATES(cuModuleLoadData)
+int cuDriverGetVersion(int *version) { return cudaDriverGetVersion(version); }
+int cuDeviceGetAttribute(int *value, cudaDeviceAttr which, int device) { return cudaDeviceGetAttribute(value, which, device); }
+int cuMemGetInfo_v2(size_t *free, size_t *total) { return cudaMemGetInfo(free, total); }
+int cuGetErrorName(int, const char **name) { return give(name, "NULL_DEVICE_ERROR"); }
+int cuGetErrorString(int, const char **text) { return give(text, "an error of the null device"); }
+int cuDeviceGet(int *device, int ordinal) { return give(device, ordinal); }
+int cuDeviceGetName(char *to, int room, int) { return snprintf(to, room, "%s", card().name), 0; }
+int cuDevicePrimaryCtxGetState(int, unsigned *flags, int *active) { return *flags = 0, give(active, 1); }
+int cuCtxGetCurrent(void **context) { return give(context, current_context); }
+int cuCtxSetCurrent(void *context) { return give(&current_context, context); }
+int cuMemHostGetDevicePointer_v2(void **to, void *memory) { return give(to, memory); }
+int cuMemcpyDtoH_v2(void *to, void *from, size_t bytes) { return memcpy(to, from, bytes), trace("download %zu\n", bytes); }
+int cuModuleGetFunction(char **function, void *, const char *name) { return give(function, strdup(name)); }
+// NVRTC asks for the driver's cache of compiled code. A table begins with its size.
+int cuGetExportTable(const void **table, const void *) {
+    static const size_t empty[64] = {};
+    return give(table, empty);
+}
+int cuLaunchKernel(const char *name, unsigned x, unsigned y, unsigned z, unsigned threads, unsigned, unsigned, unsigned shared, void *, void **arguments) {
+    // The sampler gives each sequence some token, so that it goes on.
+    static unsigned sampled;
+    for (unsigned row = 0; row < x && strcmp(name, "sample") == 0; row++) {
+        unsigned *result = *static_cast<unsigned **>(arguments[3]) + 2 * row;
+        result[0] = 40 + (++sampled * 2654435761u >> 16) % 150, result[1] = 0;
+    }
+    return launch(name, {{x, y, z}, threads, shared});
+}
+
+}

@@ -1,0 +1,105 @@
+"""Real clusters on the device of null_device.cpp, and models of real shapes whose weights take no disk space."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import math
+import os
+import shlex
+import subprocess
+import tempfile
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+CUDA = Path(os.environ.get("MILLRACE_LIBTORCH_CUDA") or Path.home() / ".cache/millrace/libtorch-2.11.0-cuda/torch/lib")
+REQUEST_TIMEOUT_S = 300
+
+
+@functools.cache
+def driver() -> tempfile.TemporaryDirectory[str]:
+    """A folder with the null device under the names of NVIDIA's driver."""
+    folder = tempfile.TemporaryDirectory()
+    library, source = Path(folder.name, "libcuda.so.1"), Path(__file__).with_suffix(".cpp")
+    flags = [
+        "-std=c++17",
+        "-O1",
+        "-shared",
+        "-fPIC",
+        "-Wl,-soname,libcuda.so.1",
+        f"-isystem{CUDA / '../../nvidia/cu13/include'}",
+    ]
+    subprocess.run([*shlex.split(os.environ.get("CXX") or "c++"), *flags, source, "-o", library], check=True)
+    library.with_name("libcuda.so").symlink_to(library.name)
+    return folder
+
+
+@dataclass
+class Cluster:
+    url: str
+    traces: Path
+
+    def complete(self, prompt: list[int], tokens: int) -> Any:
+        """The usage of one completion."""
+        body = {"model": "model", "prompt": prompt, "max_tokens": tokens, "temperature": 0, "ignore_eos": True}
+        try:
+            with urllib.request.urlopen(
+                f"{self.url}/v1/completions", json.dumps(body).encode(), REQUEST_TIMEOUT_S
+            ) as response:
+                return json.load(response)["usage"]
+        except urllib.error.HTTPError as error:
+            raise AssertionError(error.read().decode()) from error
+
+    def calls(self) -> dict[int, list[list[str]]]:
+        """The words of each traced call, by the device that its process allocates on."""
+        processes = [[line.split() for line in path.read_text().splitlines()] for path in self.traces.iterdir()]
+        return {int(call[3]): calls for calls in processes for call in calls if call[0] == "used"}
+
+
+@contextlib.contextmanager
+def cluster(card: str, model: Path, flags: str) -> Iterator[Cluster]:
+    """`millctl local up` with these flags, on null devices that pose as `card`."""
+    with tempfile.TemporaryDirectory() as folder:
+        traces = Path(folder, "traces")
+        traces.mkdir()
+        env = {"LD_PRELOAD": f"{driver().name}/libcuda.so.1", "LD_LIBRARY_PATH": driver().name}
+        env |= {"NULL_DEVICE": card, "NULL_DEVICE_TRACE": str(traces), "MILLRACE_LIBTORCH_CUDA": str(CUDA)}
+        command = [f"{os.environ['MILLRACE_BIN']}/millctl", "local", "up", f"--model={model}", "--model-name=model"]
+        command += ["--coordinators=1", "--http=127.0.0.1:0", f"--dir={folder}/cluster", *flags.split()]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | env) as process:
+            try:
+                ready = process.stdout.readline() if process.stdout else ""
+                if not ready.startswith("ready "):
+                    raise AssertionError(f"the cluster of {model.name} did not start")
+                yield Cluster(ready.split()[1], traces)
+            finally:
+                process.terminate()
+
+
+def sparse_llama(folder: Path, config: dict[str, Any]) -> int:
+    """Writes a Llama of this configuration with bf16 zeros in a sparse file. Returns the bytes of its weights."""
+    hidden, width, vocabulary = config["hidden_size"], config["intermediate_size"], config["vocab_size"]
+    kv = hidden // config["num_attention_heads"] * config["num_key_value_heads"]
+    layer = {"input_layernorm": [hidden], "post_attention_layernorm": [hidden], "mlp.down_proj": [hidden, width]}
+    layer |= {f"mlp.{part}_proj": [width, hidden] for part in ("gate", "up")}
+    layer |= {f"self_attn.{part}_proj": [kv if part in "kv" else hidden, hidden] for part in "qkvo"}
+    shapes = {"model.embed_tokens": [vocabulary, hidden], "lm_head": [vocabulary, hidden], "model.norm": [hidden]}
+    shapes |= {
+        f"model.layers.{at}.{name}": shape for at in range(config["num_hidden_layers"]) for name, shape in layer.items()
+    }
+    header, size = {}, 0
+    for name, shape in shapes.items():
+        start, size = size, size + 2 * math.prod(shape)
+        header[f"{name}.weight"] = {"dtype": "BF16", "shape": shape, "data_offsets": [start, size]}
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    with (folder / "model.safetensors").open("wb") as file:
+        file.write(len(text).to_bytes(8, "little") + text)
+        file.truncate(8 + len(text) + size)
+    (folder / "config.json").write_text(json.dumps(config))
+    return size
