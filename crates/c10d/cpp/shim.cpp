@@ -2,6 +2,8 @@
 // A tensor is an `at::Tensor *`. A function returns false on failure, and `millrace_c10d_error` then has the cause.
 
 #include <dlfcn.h>
+#include <netdb.h>
+#include <sched.h>
 
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <torch/csrc/distributed/c10d/ProcessGroupGloo.hpp>
@@ -41,11 +43,22 @@ template <class Body> bool caught(Body body) {
     return false;
 }
 
+// Threads that start during its life do not preempt others when they wake. Where ranks have no spare processor, Gloo's threads otherwise
+// interrupt each other and spin on each other's locks.
+struct BatchScheduling {
+    sched_param priority{};
+    bool is_set = sched_getscheduler(0) == SCHED_OTHER && sched_setscheduler(0, SCHED_BATCH, &priority) == 0;
+    ~BatchScheduling() {
+        if (is_set) sched_setscheduler(0, SCHED_OTHER, &priority);
+    }
+};
+
 // The default device would listen on whatever the host's name resolves to.
 Backend open_gloo(const Store &store, int rank, int size, const char *address) {
     auto options = c10d::ProcessGroupGloo::Options::create(TIMEOUT);
     options->devices.push_back(c10d::ProcessGroupGloo::createDeviceForHostname(address));
     options->threads = 1;
+    BatchScheduling for_the_worker_thread;
     return c10::make_intrusive<c10d::ProcessGroupGloo>(store, rank, size, options);
 }
 
@@ -76,12 +89,19 @@ void finish(const Work &work) {
 
 extern "C" {
 
+// Replaces libc's in this process. TCPStore looks up the name of every address just to log it, even on loopback, and has no switch for
+// that. With an unreachable name server each rank would wait for the resolver's timeout. Nothing else in a node asks for names.
+int getnameinfo(const sockaddr *address, socklen_t length, char *host, socklen_t host_max, char *port, socklen_t port_max, int flags) {
+    static auto real = (decltype(&getnameinfo))dlsym(RTLD_NEXT, "getnameinfo");
+    return real(address, length, host, host_max, port, port_max, flags | NI_NUMERICHOST);
+}
+
 const char *millrace_c10d_error() { return last_error.c_str(); }
 
 // The server passes a bound socket and clients pass -1. Without one, TCPStore would listen on all interfaces.
 bool millrace_store_open(const char *address, uint16_t port, int listener, Store **out) {
     return caught([&] {
-        // TCPStore warns about every address that has no host name.
+        // c10d's warnings about lost peers would break the format of the log, which names the cause anyway.
         FLAGS_caffe2_log_level = FLAGS_caffe2_log_level == c10::GLOG_WARNING ? c10::GLOG_ERROR : FLAGS_caffe2_log_level;
         c10d::TCPStoreOptions options;
         options.port = port;

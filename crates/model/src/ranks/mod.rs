@@ -13,6 +13,8 @@ mod ledger;
 mod link;
 mod message;
 mod pages;
+#[cfg(test)]
+mod tests;
 mod worker;
 
 use std::net::IpAddr;
@@ -154,24 +156,5 @@ impl Topology {
 
     fn rank(&self, index: usize) -> Rank {
         self.parallel.rank(index)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn topology(tensor: usize, pipeline: usize, host: usize, count: usize) -> Topology {
-        let hosts = Hosts { index: host, count, ..Hosts::default() };
-        Topology { parallel: Parallel::new(tensor, pipeline, false), hosts, timeout: Duration::ZERO }
-    }
-
-    #[test]
-    fn each_host_has_consecutive_ranks_and_counts_its_own_devices() {
-        let second = topology(4, 2, 1, 2);
-        assert_eq!((second.check(), second.local_ranks()), (Ok(()), 4..8));
-        assert_eq!([4, 7].map(|rank| second.device(DeviceChoice::Cuda(2), rank)), [2, 5].map(DeviceChoice::Cuda));
-        assert!(topology(2, 2, 0, 3).check().unwrap_err().contains("--nnodes 3"));
-        assert!(topology(1, 1, 0, 2).check().is_err());
     }
 }
