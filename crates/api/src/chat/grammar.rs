@@ -48,7 +48,7 @@ pub(super) struct Builder<'a> {
     /// The pieces that are special tokens.
     markers: &'a [(&'static str, u32)],
     rules: Vec<String>,
-    /// The rule for each `%json` expression of an argument. Most arguments have one of a few.
+    /// The name of each expression for an argument's value. Most arguments have one of a few.
     values: HashMap<String, String>,
     /// The rule for the calls after their first opening.
     calls: Option<String>,
@@ -144,7 +144,8 @@ impl<'a> Builder<'a> {
     fn calls_after_opening(&mut self, tools: &[Tool], several: bool) -> String {
         let Syntax { head, tail, separator, close, .. } = self.syntax;
         let each: Vec<String> = tools.iter().map(|tool| self.call(tool)).collect();
-        let call = self.rule(&format!("({}) {}", each.join(" | "), self.pieces(tail)));
+        let tail = if matches!(self.syntax.body, Body::Tags(_)) { String::new() } else { self.pieces(tail) };
+        let call = self.rule(&format!("({}) {tail}", each.join(" | ")));
         let mut more = String::new();
         if several {
             let times = if self.dialect.native { "*".into() } else { format!("{{0,{}}}", GENERIC_CALLS_MAX - 1) };

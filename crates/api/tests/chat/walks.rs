@@ -325,3 +325,20 @@ fn patterns_that_cannot_be_enforced_are_refused_only_in_strict_tools() {
         }
     }
 }
+
+#[test]
+fn a_forced_call_can_end_although_a_parameter_is_not_closed() {
+    let schema = json!({"properties": {"path": {"type": "string"}, "count": {"type": "integer"}}, "required": ["path", "count"]});
+    let mut chat = Chat { tools: vec![tool("read", schema)], tool_choice: ToolChoice::Required, ..question() };
+    let bodies =
+        ["<parameter=path>\na\n<parameter=count>\n5\n</parameter>", "<parameter=count>\n5\n</parameter>\n<parameter=path>\na"];
+    for (model, strict) in [(&*DEMO, false), (&marked(), false), (&*DEMO, true)] {
+        chat.tools[0]["function"]["strict"] = strict.into();
+        let plan = plan(model, &chat, "qwen3_coder", false);
+        for body in bodies {
+            let answer = accepted(model, &plan, &format!("<tool_call>\n<function=read>\n{body}\n</function>\n</tool_call>"));
+            let arguments = answer.map(|answer| serde_json::from_str::<Value>(&answer.calls[0].1).unwrap());
+            assert_eq!(arguments, (!strict).then(|| json!({"path": "a", "count": 5})), "{body}");
+        }
+    }
+}

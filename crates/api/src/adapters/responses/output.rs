@@ -55,7 +55,7 @@ impl ResponseWriter {
         };
         let mut response = json!({
             "id": Api::Responses.response_id(head.id), "object": "response", "created_at": head.created, "model": head.model,
-            "completed_at": (status == "completed").then(|| head.created + self.accepted.elapsed().as_secs()),
+            "completed_at": (status == "completed").then(|| head.created.saturating_add(self.accepted.elapsed().as_secs())),
             "status": status, "error": null,
             "incomplete_details": (status == "incomplete").then(|| json!({"reason": "max_output_tokens"})),
             "output": self.items.iter().enumerate().map(item).collect::<Value>(),

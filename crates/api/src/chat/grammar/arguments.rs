@@ -8,7 +8,7 @@ use super::super::format::Tags;
 use super::super::parameters::{self, Form};
 use super::super::schema;
 use super::super::tools::Tool;
-use super::{Builder, without};
+use super::{Builder, TEXT, without};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -37,6 +37,8 @@ impl Default for Budget {
 struct Member {
     rule: String,
     required: bool,
+    /// Another way to write it, which ends the arguments.
+    last: Option<String>,
 }
 
 /// Where each argument has a grammar of its own, every `$ref` may copy its tool's schema. The bytes that this may come to.
@@ -46,20 +48,39 @@ pub(super) fn expanded_bytes(tool: &Tool) -> usize {
 }
 
 impl Builder<'_> {
-    /// The declared arguments, each at most once.
+    /// The declared arguments, each at most once, and the tags that end the call.
     pub(super) fn tagged_arguments(&mut self, tool: &Tool, tags: &Tags) -> String {
         let required = required(&tool.parameters);
         let declared = tool.parameters["properties"].as_object().into_iter().flatten().map(|(key, _)| key.as_str());
         let undeclared = required.iter().copied().filter(|key| tool.parameters["properties"].get(key).is_none());
         let member = |key: &str| {
             let opening = self.pieces(&[&[tags.key_open, key], tags.key_close, &[tags.padding]].concat());
-            Member { rule: format!("{opening} {} \"\\n\"", self.tagged_value(tool, key, tags)), required: required.contains(key) }
+            let rule = format!("{opening} {} \"\\n\"", self.tagged_value(tool, key, tags));
+            let last = self.unclosed_value(tool, key, tags).map(|value| format!("{opening} {value}"));
+            Member { rule, required: required.contains(key), last }
         };
         let members: Vec<Member> = declared.chain(undeclared).map(member).collect();
+        let tail = self.pieces(self.syntax.tail);
         if (1..=ANY_ORDER_MAX).contains(&members.len()) {
-            return self.any_order(members, None, "");
+            return self.any_order(members, None, ("", &tail));
         }
-        members.iter().map(|member| format!("({}){} ", member.rule, if member.required { "" } else { "?" })).collect()
+        members.iter().map(|member| format!("({}){} ", member.rule, if member.required { "" } else { "?" })).chain([tail]).collect()
+    }
+
+    /// Free text that lacks its closing tag, and the rest of its call. Otherwise all that would count as the value, and the model could
+    /// not end its turn. The parser finds the arguments in it, unchecked, so a strict tool does not get this.
+    fn unclosed_value(&mut self, tool: &Tool, key: &str, tags: &Tags) -> Option<String> {
+        let is_free = matches!(parameters::form(&tool.parameters, key), Form::Text(0, None));
+        let spelled = self.syntax.tail.iter().take_while(|piece| self.special(piece).is_none()).count();
+        if tool.strict || !is_free || tags.padding.is_empty() || spelled == 0 || self.special(tags.value_close).is_some() {
+            return None;
+        }
+        let (next, end) = ([tags.padding, tags.key_open].concat(), [tags.padding, &self.syntax.tail[..spelled].concat()].concat());
+        let text = format!("({TEXT} & {}) ({} {TEXT})?", without(tags.value_close), literal(&next));
+        let body = format!("(({text}) & {}) {}", without(&end), literal(&end));
+        let terminal = self.values.get(&body).cloned().unwrap_or_else(|| self.terminal(&body));
+        self.values.insert(body, terminal.clone());
+        Some(format!("{terminal} {}", self.pieces(&self.syntax.tail[spelled..])))
     }
 
     /// A value with its closing tag.
@@ -132,18 +153,19 @@ impl Builder<'_> {
         let member = |((key, schema), quoted): ((&String, &Value), &String)| Member {
             rule: format!("{quoted} {COLON} {}", self.json_value(tool, schema, depth + 1)),
             required: required.contains(key.as_str()),
+            last: None,
         };
         let members = properties.iter().zip(&keys).map(member).collect();
         let other = schema.get("additionalProperties").filter(|other| **other != false).map(|other| {
             let key = self.terminal(&format!(r#"/"[^"\\\x00-\x1f]*"/ & ~({})"#, keys.join(" | ")));
             format!("{key} {COLON} {}", self.json_value(tool, other, depth + 1))
         });
-        let members = self.any_order(members, other, COMMA);
-        Some(self.rule(&format!("\"{{\" {members} \"}}\"")))
+        let members = self.any_order(members, other, (COMMA, "\"}\""));
+        Some(self.rule(&format!("\"{{\" {members}")))
     }
 
-    /// Each of `members` at most once and the required ones for certain, among any number of `other`.
-    fn any_order(&mut self, mut members: Vec<Member>, other: Option<String>, separator: &str) -> String {
+    /// Each of `members` at most once and the required ones for certain, among any number of `other`; then `end`.
+    fn any_order(&mut self, mut members: Vec<Member>, other: Option<String>, (separator, end): (&str, &str)) -> String {
         members.sort_by_key(|member| !member.required);
         let required = members.iter().filter(|member| member.required).count();
         let rules: Vec<String> = members.iter().map(|member| self.rule(&member.rule)).collect();
@@ -154,9 +176,14 @@ impl Builder<'_> {
             each.map(|(bit, rule)| format!("{separator} {rule} {rest}::set_bit({bit}) %if bit_clear({bit})")).collect();
         first.extend(other.iter().map(|other| format!("{other} {rest}::0x0")));
         next.extend(other.iter().map(|other| format!("{separator} {other} {rest}::_")));
-        next.push(if required == 0 { "\"\"".into() } else { format!("\"\" %if is_ones([0:{required}])") });
+        for (bit, last) in members.iter().enumerate().filter_map(|(bit, member)| Some((bit, member.last.as_ref()?))) {
+            first.push(last.clone());
+            next.push(format!("{separator} {last} %if bit_clear({bit})"));
+        }
+        first.extend((required == 0).then(|| end.to_owned()));
+        next.push(if required == 0 { end.into() } else { format!("{end} %if is_ones([0:{required}])") });
         self.rules.push(format!("{rest}::_ : {}", next.join(" | ")));
-        format!("({}){}", first.join(" | "), if required == 0 { "?" } else { "" })
+        format!("({})", first.join(" | "))
     }
 }
 
