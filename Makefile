@@ -115,6 +115,7 @@ test-long: test-programs ## run the simulator, fuzzer, cluster and packaging tes
 	$(cargo_test) --tests -- $(long_tests) || status=1; \
 	MILLRACE_MATRIX_SEED=$(MILLRACE_MATRIX_SEED) $(e2e) e2e:: $(addprefix --skip ,$(quick_e2e)) || status=1; \
 	MILLRACE_BIN="$(target_dir)/release" python3 -B -m unittest discover -s deploy -p test_packages.py || status=1; \
+	MILLRACE_BIN="$(target_dir)/release" python3 -B -m unittest discover -s deploy -p test_downloads.py || status=1; \
 	exit $$status
 
 test-all: test test-long test-released-api test-openssl test-clients ## run every suite that needs no root, GPU or older binaries
