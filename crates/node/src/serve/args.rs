@@ -105,6 +105,9 @@ pub struct NodeFlags {
     /// QUIC connections that carry KV to each peer, 1 to 8; each has its own thread, socket and window [default: one per 4 cores, at most 4]
     #[arg(long, env = "MILLRACE_DATA_CONNECTIONS", value_name = "N", value_parser = parse_data_connections, help_heading = "Network")]
     pub data_connections: Option<usize>,
+    /// Send and receive each QUIC packet of KV as one UDP datagram. Costs more CPU time at MTU 1500, and suits lossy networks
+    #[arg(long, env = "MILLRACE_NO_KV_FRAGMENTS", help_heading = "Network", value_parser = clap::builder::BoolishValueParser::new())]
+    pub no_kv_fragments: bool,
     /// Storage tiers.
     #[command(flatten, next_help_heading = "Storage tiers")]
     pub tiers: TierOptions,
@@ -131,7 +134,10 @@ impl NodeFlags {
         let dialed = self.advertise.clone().unwrap_or(self.listen.into());
         ensure!(!dialed.is_unspecified(), "{dialed} is not an address that other nodes can dial; set --advertise");
         let (lanes_port, lanes_advertise) = (self.lanes_port, self.advertise_lanes_port);
-        let default = EndpointConfig::default();
+        let mut default = EndpointConfig::default();
+        if self.no_kv_fragments {
+            default.datagram_max = millrace_net::lane::UNFRAGMENTED_DATAGRAM_MAX;
+        }
         let config =
             EndpointConfig { lanes: self.data_connections.unwrap_or(default.lanes), lanes_port, lanes_advertise, ..default };
         Ok(Endpoint::bind(self.listen, identity, config)?)

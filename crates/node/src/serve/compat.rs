@@ -207,6 +207,7 @@ impl NodeCli {
             coordinators,
             health,
             data_connections,
+            no_kv_fragments: false,
             tiers,
             name: args.name,
             cluster: args.cluster,
@@ -291,7 +292,10 @@ mod tests {
              --hand-over-after-prefill --exit-with-parent --log json --health 127.0.0.1:11 --data-connections 2 --kv-disk kv"
         );
         for line in [required, &all] {
-            assert_eq!(format!("{:?}", parse::<NodeCli>(line).into_flags()), format!("{:?}", parse::<NodeFlags>(line)));
+            assert_eq!(
+                format!("{:?}", parse::<NodeCli>(line).into_flags()),
+                format!("{:?}", NodeFlags { step_timeout: 0, ..parse(line) })
+            );
         }
     }
 }

@@ -1,9 +1,11 @@
 //! What a node counts as it works. `health` adds what it reads from the scheduler, and serves both.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
 use millrace_core::message::{Load, ModelIdentity};
-use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, Opts, Registry, exponential_buckets};
+use millrace_net::lane::{PathStats, Paths};
+use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, exponential_buckets};
 
 use crate::telemetry::vllm::{Pool, Vllm};
 
@@ -19,6 +21,8 @@ pub(super) struct Metrics {
     pub(super) overlapped_steps: IntCounter,
     pub(super) stopped_steps: IntCounter,
     pub(super) failures: IntCounterVec,
+    /// The data connections, once the node has its endpoint.
+    pub(super) paths: OnceLock<Arc<Paths>>,
     /// Unlike [`Load::running`], this includes sequences in prefill.
     running: AtomicU32,
 }
@@ -49,6 +53,7 @@ impl Metrics {
             )?,
             stopped_steps: IntCounter::new("fetch_stopped_steps_total", "Those of them that were discarded")?,
             failures,
+            paths: OnceLock::new(),
             running: AtomicU32::new(0),
         })
     }
@@ -65,6 +70,7 @@ impl Metrics {
         for counter in [&self.sent_bytes, &self.received_bytes, &self.overlapped_steps, &self.stopped_steps] {
             registry.register(Box::new(counter.clone()))?;
         }
+        self.paths.get().into_iter().try_for_each(|paths| register_paths(registry, &paths.stats()))?;
         registry.register(Box::new(self.failures.clone()))
     }
 
@@ -73,4 +79,22 @@ impl Metrics {
         pool.add(&Load { running: self.running.load(Relaxed), ..*load });
         self.vllm.register(registry, &pool)
     }
+}
+
+fn register_paths(registry: &Registry, stats: &PathStats) -> prometheus::Result<()> {
+    for (name, help, value) in [
+        ("kv_sent_packets_total", "QUIC packets sent on data connections", stats.sent_packets),
+        ("kv_lost_packets_total", "Those of them that were lost", stats.lost_packets),
+        ("kv_congestion_events_total", "Times that a data connection slowed down for loss or ECN", stats.congestion_events),
+        ("kv_mtu_black_holes_total", "Times that a path stopped carrying its packet size", stats.black_holes),
+    ] {
+        let counter = IntCounter::new(name, help)?;
+        counter.inc_by(value);
+        registry.register(Box::new(counter))?;
+    }
+    let mtu =
+        Opts::new("kv_path_mtu_bytes", "Largest QUIC packet that all data connections to a peer carry, whole or in fragments");
+    let mtu = IntGaugeVec::new(mtu, &["peer"])?;
+    stats.mtu_bytes.iter().for_each(|(peer, bytes)| mtu.with_label_values(&[peer]).set((*bytes).into()));
+    registry.register(Box::new(mtu))
 }

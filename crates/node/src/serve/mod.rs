@@ -127,6 +127,7 @@ impl Config {
             over: false,
             observer: observe::Observer::new(&self.model),
         };
+        drive.observer.metrics.paths.get_or_init(|| endpoint.data_paths().unwrap_or_default());
         let result = drive.run(shutdown).await;
         endpoint.close("the node has stopped").await;
         result

@@ -4,6 +4,7 @@
 mod exposure;
 mod harness;
 mod host_tier;
+mod network;
 mod probes;
 mod replacement;
 mod secrets;
