@@ -7,7 +7,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-isa test-nvrtc check check-rust check-python
+.PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-agents test-isa test-nvrtc check check-rust check-python
 .PHONY: programs test-programs docs dist install uninstall test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
 .PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-isolation bench-load bench-routing cached gpu-check clean clean-cache
 
@@ -115,6 +115,7 @@ test-long: test-programs ## run the simulator, fuzzer, cluster and packaging tes
 	$(cargo_test) --tests -- $(long_tests) || status=1; \
 	MILLRACE_MATRIX_SEED=$(MILLRACE_MATRIX_SEED) $(e2e) e2e:: $(addprefix --skip ,$(quick_e2e)) || status=1; \
 	MILLRACE_BIN="$(target_dir)/release" python3 -B -m unittest discover -s deploy -p test_packages.py || status=1; \
+	MILLRACE_BIN="$(target_dir)/release" python3 -B -m unittest discover -s tests/agents -p test_cases.py || status=1; \
 	MILLRACE_BIN="$(target_dir)/release" python3 -B -m unittest discover -s deploy -p test_downloads.py || status=1; \
 	exit $$status
 
@@ -161,6 +162,10 @@ test-clients: setup ## run real API clients and schemathesis against a cluster (
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
 	cargo build --release
 	MILLRACE_BIN="$(target_dir)/release" tests/clients/run $(PYTEST_ARGS)
+
+test-agents: programs ## run Codex, Claude Code, opencode and Qwen Code through a tool call, without network (installs 1.3 GB once)
+	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
+	MILLRACE_BIN="$(bin)" tests/agents/run
 
 test-isa: setup-test ## run the kernel tests, and fail unless this CPU has every supported instruction set
 	cargo test --release --workspace --test kernels -- --include-ignored
