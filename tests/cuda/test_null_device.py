@@ -12,7 +12,7 @@ from pathlib import Path
 from null_device import cluster, sparse_llama
 
 DATA = Path(__file__).parent / "../data"
-PROMPT = list(range(10, 70))
+PROMPT = list(range(10, 60))
 LLAMA_70B = {
     "model_type": "llama",
     "vocab_size": 128256,
@@ -49,9 +49,9 @@ class SeveralGpus(unittest.TestCase):
         weights = sparse_llama(folder, LLAMA_70B)
         flags = "--prefill=0 --decode=1 --device=cuda:0 --tensor-parallel-size=4 --kv-blocks=64 --speculative-tokens=0"
         running = self.enterContext(cluster("H100", folder, flags))
-        reduced = [
-            8192 * tokens for tokens in (len(PROMPT), 1, 1, 1) for _ in range(2 * LLAMA_70B["num_hidden_layers"])
-        ]
+        # Two for each layer and step. The prompt's last MLP is needed for its last token only.
+        each = 2 * LLAMA_70B["num_hidden_layers"]
+        reduced = [8192 * len(PROMPT)] * (each - 1) + [8192] * (1 + 3 * each)
         for calls in self.serve(running, 4).values():
             self.assertEqual(list(map(int, of_kind(calls, "all-reduce"))), reduced)
         peaks = {device: max(map(int, of_kind(calls, "used"))) for device, calls in sorted(running.calls().items())}
