@@ -8,7 +8,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-agents test-isa test-nvrtc check check-rust check-python
-.PHONY: programs test-programs docs dist install uninstall test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
+.PHONY: programs test-programs docs dist install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
 .PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-isolation bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
@@ -157,6 +157,9 @@ test-openssl: setup ## test certificate chains, bundles and CA rotation with fil
 
 test-namespaces: test-programs ## join a cluster from a second network namespace; needs root, and `ip` from iproute2
 	$(e2e) another_network_namespace --ignored
+
+test-cuda: setup-cuda programs ## run nodes of several GPUs on a null device; needs no GPU (fetches 2.5 GB once; LARGE=1: all of Llama 70B)
+	LARGE=$(LARGE) MILLRACE_BIN="$(bin)" python3 -B -m unittest discover -s tests/cuda
 
 test-clients: setup ## run real API clients and schemathesis against a cluster (installs 1.4 GB once; PYTEST_ARGS=...)
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
