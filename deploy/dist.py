@@ -111,15 +111,36 @@ def install(binaries: Path, prefix: Path) -> None:
             link.symlink_to(target)
 
 
+def uninstall(prefix: Path) -> bool:
+    """Removes what `install` made, and nothing else. Returns whether there was anything."""
+    package = prefix / "lib/millrace"
+    if package.exists() and not (package / "licenses/millrace").is_dir():
+        raise DistError(f"{package} is not a Millrace package")
+    links = [prefix / "bin" / name for name in PROGRAMS]
+    ours = [link for link in links if link.is_symlink() and os.readlink(link) == f"../lib/millrace/bin/{link.name}"]
+    for link in ours:
+        link.unlink()
+    if not package.exists():
+        return bool(ours)
+    shutil.rmtree(package)
+    return True
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--bin", type=Path, required=True, help="folder of the built binaries")
+    parser.add_argument("--bin", type=Path, help="folder of the built binaries")
     parser.add_argument("--out", type=Path, default=CHECKOUT / "dist", help="output folder (default: dist)")
     parser.add_argument("--level", type=int, choices=range(10), default=6, help="gzip level (default: 6)")
     parser.add_argument("--prefix", type=Path, help="install under this prefix instead of writing an archive")
+    parser.add_argument("--uninstall", type=Path, metavar="PREFIX", help="remove an install from this prefix")
     args = parser.parse_args()
+    if not args.bin and not args.uninstall:
+        parser.error("--bin is required")
     try:
-        if args.prefix:
+        if args.uninstall:
+            removed = uninstall(args.uninstall.expanduser())
+            print(f"dist: {'removed Millrace from' if removed else 'Millrace is not installed in'} {args.uninstall}")
+        elif args.prefix:
             install(args.bin, args.prefix.expanduser())
             print(f"dist: installed {', '.join(PROGRAMS)} in {args.prefix / 'bin'}")
         else:

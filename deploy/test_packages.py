@@ -85,6 +85,16 @@ class Packages(Case):
         self.dist("--prefix", "prefix")
         self.assert_serves(self.dir / "prefix/bin/millctl", self.dir / "prefix/lib/millrace")
 
+    def test_uninstall_removes_only_what_was_installed(self) -> None:
+        self.dist("--prefix", "prefix")
+        (self.dir / "prefix/bin/millload").unlink()
+        (self.dir / "prefix/bin/millload").write_text("mine")
+        for _ in range(2):
+            self.dist("--uninstall", "prefix")
+            self.assertEqual([path.name for path in self.dir.glob("prefix/*/*")], ["millload"])
+        (self.dir / "prefix/lib/millrace").mkdir()
+        self.assertIn("not a Millrace package", self.dist("--uninstall", "prefix", code=1))
+
     def test_an_install_overwrites_no_other_program(self):
         (self.dir / "bin").mkdir()
         (self.dir / "bin/coordinator").write_text("mine")

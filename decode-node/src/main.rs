@@ -16,7 +16,7 @@ use millrace_node::serve::follower::{Follower, Following};
 use millrace_node::serve::hosts::{HostFlags, HostLinks};
 use millrace_node::serve::process::{Opened, run_node};
 
-/// A Millrace decode node: decodes answers over KV that arrives from prefill nodes, or that it computes itself.
+/// A Millrace decode node: generates tokens from KV that prefill nodes transfer to it, or that it computes itself.
 #[derive(Parser, Clone, Debug)]
 #[command(name = "decode-node", version)]
 struct Args {

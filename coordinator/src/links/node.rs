@@ -92,7 +92,7 @@ impl Links {
             }
         }
         nodes.detach(&served.who.name, id);
-        info!(node = served.who.name, closed = ?served.link.is_closed(), "node link ended");
+        info!(node = served.who.name, closed = ?served.link.is_closed(), "node disconnected");
     }
 
     fn has_applied(&self, served: &Served, indexed: &Indexed) -> bool {
@@ -136,7 +136,7 @@ impl Links {
             Frame::Indexing => self.proposer.nodes.set_indexing(&served.who.name, served.id, true),
             Frame::NodeDetails(details) => self.proposer.nodes.reported_details(&served.who.name, served.id, details),
             Frame::Tiers(tiers) => self.proposer.nodes.reported_tiers(&served.who.name, served.id, tiers),
-            _ => debug!(node = served.who.name, "a frame without meaning from a node"),
+            _ => debug!(node = served.who.name, "unexpected frame from a node"),
         }
     }
 
@@ -161,7 +161,7 @@ impl Links {
             Message::Drain { node, epoch } if self.is_current(node, epoch) => {
                 self.on_goodbye(served, node, Command::SetState { node, state: NodeState::Draining });
             }
-            _ => debug!(node = served.who.name, "a message without meaning from a node"),
+            _ => debug!(node = served.who.name, "unexpected message from a node"),
         }
     }
 
@@ -181,7 +181,7 @@ impl Links {
         let owner = self.proposer.cluster.read().node(node).map(|n| n.name.clone());
         let own = owner.as_ref().is_none_or(|name| *name == served.who.name);
         if !own {
-            warn!(node = served.who.name, claimed = ?owner, "a node speaks for another");
+            warn!(node = served.who.name, claimed = ?owner, "a node sent another node's id");
             served.link.close("you speak for another node");
         }
         own
@@ -230,7 +230,7 @@ impl Links {
                     info!(node = who.name, reason, retry, "node refused");
                 }
                 // Not for the doctor: what keeps the cluster from answering it finds by itself. The node, which asks again and again, says it once.
-                Message::NotNow(reason) => debug!(node = who.name, reason, "node told to come again"),
+                Message::NotNow(reason) => debug!(node = who.name, reason, "node asked to retry its join"),
                 _ => {} // a join has no other answer
             }
             outbox(answer);
@@ -253,7 +253,7 @@ impl Links {
             // If this fails, the node finishes what it has, and its lease ends by itself.
             match proposer.propose(&command).await {
                 Ok(_) => info!(node = name, ?command, "a node is being stopped"),
-                Err(error) => warn!(node = name, ?command, %error, "a node's goodbye is not in the log"),
+                Err(error) => warn!(node = name, ?command, %error, "a node's departure was not committed"),
             }
             drop(permit);
         });

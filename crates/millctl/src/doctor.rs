@@ -91,7 +91,7 @@ fn page(checks: &[Check]) -> Page {
         };
         page = page.cells([mark, cell(format_args!("{:<12} {}", check.name, check.detail))]);
         if let Some(cure) = &check.cure {
-            page = page.line(format_args!("       {:<12} cure: {cure}", ""));
+            page = page.line(format_args!("       {:<12} fix: {cure}", ""));
         }
     }
     page
@@ -121,7 +121,7 @@ pub async fn run(args: DoctorArgs) -> Result<()> {
     match (quorum, sick) {
         (false, _) => Err(Exit::Unavailable.error("there is no quorum")),
         (true, 0) => Ok(()),
-        (true, _) => Err(Exit::Degraded.error("not everything is as it should be")),
+        (true, _) => Err(Exit::Degraded.error("some checks failed")),
     }
 }
 
@@ -236,7 +236,7 @@ async fn ask_all(asker: &mut Asker, replica: &mut Replica) {
     replica.member = asked.and_then(|(value, (began, wall))| {
         replica.models = Served::of_member(&value);
         replica.routing = serde_json::from_value(value.clone()).unwrap_or_default();
-        let member: Member = serde_json::from_value(value).map_err(|e| format!("its answer has another shape: {e}"))?;
+        let member: Member = serde_json::from_value(value).map_err(|e| format!("its response has an unknown format: {e}"))?;
         let half_ms = began.elapsed().as_millis() as i64 / 2;
         let ours_ms = wall.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as i64 + half_ms;
         replica.skew_ms = member.wall_ms.map(|theirs| ((theirs as i64).saturating_sub(ours_ms), half_ms + 1));

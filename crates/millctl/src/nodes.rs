@@ -23,10 +23,10 @@ const HINTED_MAX: usize = 12;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Nodes {
-    /// All nodes
+    /// List the nodes
     #[command(after_help = "Example:\n  millctl nodes list -o wide --watch\n  millctl nodes list --fresh")]
     List(Ask),
-    /// Everything about one node
+    /// Show a node in detail
     #[command(after_help = "Example:\n  millctl nodes show decode-1")]
     Show {
         /// The node's name
@@ -34,13 +34,13 @@ pub(super) enum Nodes {
         #[command(flatten)]
         ask: Ask,
     },
-    /// Give a node no new requests; what runs there goes on
+    /// Route no new requests to a node; running ones continue
     #[command(after_help = "Example:\n  millctl nodes cordon decode-1")]
     Cordon(Named),
-    /// Let a node take requests again
+    /// Route requests to a node again
     #[command(after_help = "Example:\n  millctl nodes uncordon decode-1")]
     Uncordon(Named),
-    /// Give a node no new requests and let it finish, before it is stopped
+    /// Cordon a node and let its requests finish, so that it can be stopped
     #[command(after_help = "Example:\n  millctl nodes drain decode-1 --wait --timeout 300 && systemctl stop decode-node")]
     Drain {
         #[command(flatten)]
@@ -48,7 +48,7 @@ pub(super) enum Nodes {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Take a node off the list that is gone and will not come back, with its cordon
+    /// Remove a dead or departed node from the list, with its cordon
     #[command(after_help = "Example:\n  millctl nodes forget decode-7")]
     Forget(Named),
 }
@@ -167,7 +167,7 @@ impl Node {
     /// Why it is not empty, if it is not.
     fn still_needed(&self) -> Option<String> {
         // Nobody else knows what it computes for gateways that do not answer.
-        let Some(in_use) = self.blocks.in_use else { return Some("the replica that answers has not heard how it is".into()) };
+        let Some(in_use) = self.blocks.in_use else { return Some("the responding replica has no heartbeat from it".into()) };
         let requests = self.remaining();
         if requests == 0 && in_use == 0 && self.queued_tokens == 0 {
             return None;

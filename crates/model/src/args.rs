@@ -20,19 +20,19 @@ use crate::sampling::draft::DRAFT_TOKENS_MAX;
 /// How the engine multiplies.
 #[derive(Args, Clone, Debug)]
 pub struct ComputeArgs {
-    /// Tokens of a step above which LibTorch multiplies in place of the own kernels: a number, `never`, or `measured` at the start
+    /// Tokens in a step above which LibTorch's matmul replaces the built-in kernels: a number, `never`, or `measured` at startup
     #[arg(long, env = "MILLRACE_LIBTORCH_ABOVE", default_value = "measured", value_parser = parse_switch)]
     libtorch_above: Switch,
-    /// Give a sequence the same bits whatever else is computed with it; slower
+    /// Make a sequence's logits bitwise independent of its batch; slower
     #[arg(long, env = "MILLRACE_BATCH_INVARIANT")]
     batch_invariant: bool,
-    /// What the weights are kept as: `file`, or with --dtype bf16 `bf16` or `q8_0`
+    /// Format of the weights in memory: `file`, or with --dtype bf16, `bf16` or `q8_0`
     #[arg(long, env = "MILLRACE_WEIGHTS", default_value = "file", value_parser = parse_weights)]
     weights: Weights,
-    /// What keys and values are cached as, the same on every node: `bf16`, `int8` or `f32`; as --dtype says if absent
-    #[arg(long, env = "MILLRACE_KV_DTYPE", value_name = "TYPE")]
+    /// Data type of the KV cache, the same on every node: `auto` (as --dtype), `bf16`, `int8` or `f32`
+    #[arg(long, visible_alias = "kv-cache-dtype", env = "MILLRACE_KV_DTYPE", value_name = "TYPE")]
     kv_dtype: Option<KvDtype>,
-    /// What computes: `cpu`, or `cuda:N`, which needs the libraries from `make setup-cuda`
+    /// The device: `cpu`, or `cuda:N`, which needs the libraries from `make setup-cuda`
     #[arg(long, env = "MILLRACE_DEVICE", default_value_t)]
     device: DeviceChoice,
     #[command(flatten)]

@@ -140,7 +140,7 @@ impl LanePort {
         let mut proof = quic.accept_uni().await.map_err(|e| explain(&e))?;
         proof.read_exact(&mut secret).await.map_err(|e| e.to_string())?;
         let lanes = self.accepted.lock().get(&secret).and_then(Weak::upgrade);
-        let Some(lanes) = lanes else { return Err(refuse(&quic, "no link of this secret".into())) };
+        let Some(lanes) = lanes else { return Err(refuse(&quic, "no control connection has this secret".into())) };
         lanes.check(&quic)?;
         lanes.add(&quic, None)?;
         Ok((quic, lanes))
@@ -163,7 +163,7 @@ async fn take_lanes(port: Arc<Port>, lane_port: Weak<LanePort>) {
             let proven = timeout(LANE_TIMEOUT, lane_port.accept(incoming)).await;
             match proven.unwrap_or_else(|_| Err("no proof in time".into())) {
                 Ok((quic, lanes)) => lanes.take_streams(quic).await,
-                Err(reason) => tracing::warn!(%peer, reason, "lane refused"),
+                Err(reason) => tracing::warn!(%peer, reason, "data connection refused"),
             }
         });
     }
@@ -318,13 +318,17 @@ impl Lanes {
         if let Some(port) = &self.port {
             port.accepted.lock().remove(&self.secret);
         }
-        self.up.lock().drain(..).for_each(|lane| lane.quic.close(DONE, b"the link has ended"));
+        self.up.lock().drain(..).for_each(|lane| lane.quic.close(DONE, b"the connection has ended"));
     }
 
     /// Whether a connection is with the link's own peer; closes it when not.
     fn check(&self, quic: &quinn::Connection) -> Result<(), String> {
         let peer = who(quic).map_err(|e| e.to_string())?;
-        if peer == *self.peer { Ok(()) } else { Err(refuse(quic, format!("a lane of {peer} to a link of {}", self.peer))) }
+        if peer == *self.peer {
+            Ok(())
+        } else {
+            Err(refuse(quic, format!("a data connection of {peer} to a control connection of {}", self.peer)))
+        }
     }
 
     /// Adds a lane that lives on the thread that this is called on.
@@ -337,7 +341,7 @@ impl Lanes {
         drop(up);
         // The link may have ended since it was looked up, and its lanes with it.
         if self.control.close_reason().is_some() {
-            quic.close(DONE, b"the link has ended");
+            quic.close(DONE, b"the connection has ended");
         }
         Ok(())
     }

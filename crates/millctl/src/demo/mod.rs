@@ -55,7 +55,7 @@ pub struct DemoArgs {
 }
 
 pub async fn run(args: DemoArgs) -> Result<()> {
-    let model = super::local::fetch("--model", &args.model)?;
+    let model = super::local::HubArgs::default().fetch("--model", &args.model)?;
     let shutdown = Shutdown::new();
     shutdown.on_signals().context("signal handlers")?;
     let screen = Screen::new();

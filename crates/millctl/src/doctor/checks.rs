@@ -30,7 +30,7 @@ const REFUSAL_MS_MAX: u64 = 300_000;
 const CURED_MS_MAX: u64 = 5_000;
 
 /// The cure of a certificate that ends.
-const ROTATE: &str = "`millctl certs rotate --dir CERTS`, and carry the folders to where the processes run";
+const ROTATE: &str = "`millctl certs rotate --dir CERTS`, and copy the directories to the processes' machines";
 
 /// How a thing is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -68,7 +68,7 @@ impl Topic {
     fn told(name: &'static str, findings: &Findings) -> Self {
         let mut topic = Self::new(name);
         if findings.members().next().is_none() {
-            topic.add(Verdict::Unknown, "nobody can be asked", "start a replica");
+            topic.add(Verdict::Unknown, "no replica is reachable", "start a replica");
         }
         topic
     }
@@ -133,7 +133,7 @@ fn replicas(findings: &Findings) -> Vec<Check> {
         }
     }
     for name in &findings.gone {
-        topic.warn(format_args!("{name} is no replica any more"), "`millctl context add`, without it");
+        topic.warn(format_args!("{name} is no longer a replica"), "`millctl context add`, without it");
     }
     let count = findings.replicas.len();
     topic.or_ok(format_args!("{count} of {count} answer"))
@@ -156,7 +156,7 @@ fn quorum(findings: &Findings) -> Vec<Check> {
     };
     if leaders.len() > 1 {
         let names: Vec<&str> = leaders.into_iter().collect();
-        let detail = format!("{} say that they lead", names.join(" and "));
+        let detail = format!("{} all claim to be the leader", names.join(" and "));
         topic.warn(detail, "the one with the lower term is cut off and steps down by itself; look at its network");
     }
     let leader = status.leader.as_deref().unwrap_or("nobody");
@@ -218,7 +218,7 @@ fn models(findings: &Findings) -> Vec<Check> {
         if refusal.ago_ms < ago_ms_max && told.insert(&refusal.name) {
             let seconds = refusal.ago_ms / 1000;
             let detail = format!("{by} refused {} {} times, {seconds} s ago: {}", refusal.name, refusal.times, refusal.reason);
-            topic.warn(detail, "stop that process, or start it with what the reason names set right");
+            topic.warn(detail, "stop that process, or fix the stated cause and restart it");
         }
     }
     topic.or_ok(summary)
@@ -240,7 +240,7 @@ fn certificates(findings: &Findings) -> Vec<Check> {
     }
     for (name, error) in findings.nodes.iter().filter_map(|(name, leaf)| Some((name, leaf.as_ref().err()?))) {
         if error.contains("expired") {
-            topic.bad(format_args!("that of {name} has ended: {error}"), ROTATE);
+            topic.bad(format_args!("the certificate of {name} has expired: {error}"), ROTATE);
             continue;
         }
         // A node that says nothing at all is a matter of its own.
@@ -250,22 +250,22 @@ fn certificates(findings: &Findings) -> Vec<Check> {
         let cure = "run this where the node's address can be reached, or look at its certificate with `millctl certs show`";
         topic.add(Verdict::Unknown, format_args!("{name} showed none: {error}"), cure);
     }
-    topic.or_ok(format_args!("each is who it says; the first ends in {soonest} days"))
+    topic.or_ok(format_args!("all are valid; the first expires in {soonest} days"))
 }
 
 fn expiry(topic: &mut Topic, name: &str, leaf: &Leaf, days: i64) {
     let until = crate::dates::rfc3339(leaf.valid_until);
     if days < 0 {
-        topic.bad(format_args!("that of {name} ended at {until}"), ROTATE);
+        topic.bad(format_args!("the certificate of {name} expired at {until}"), ROTATE);
     } else if days < RENEW_DAYS {
-        topic.warn(format_args!("that of {name} ends in {days} days, at {until}"), ROTATE);
+        topic.warn(format_args!("the certificate of {name} expires in {days} days, at {until}"), ROTATE);
     }
 }
 
 fn nodes(findings: &Findings) -> Vec<Check> {
     let mut topic = Topic::new("nodes");
     let Some(status) = &findings.status else {
-        topic.add(Verdict::Unknown, "nobody can be asked", "start a replica");
+        topic.add(Verdict::Unknown, "no replica is reachable", "start a replica");
         return topic.checks;
     };
     for node in &status.nodes {
@@ -285,7 +285,7 @@ fn nodes(findings: &Findings) -> Vec<Check> {
                 topic.warn(format_args!("{name} is adding its stored KV to the index"), "wait: it takes requests within seconds");
             }
             "up" if !node.usable => topic.bad(
-                format_args!("{name} is heard, but does not hear: it gets no requests"),
+                format_args!("{name} sends heartbeats but receives nothing, so it gets no requests"),
                 "look at the network towards it: UDP has to pass both ways",
             ),
             "cordoned" | "draining" => {
@@ -311,7 +311,7 @@ fn nodes(findings: &Findings) -> Vec<Check> {
             "start nodes, or uncordon them; they join as soon as there is a quorum",
         );
     } else if decode == 0 {
-        topic.warn("no decode node is usable: prefill nodes write the answers, too", "start decode nodes, or uncordon them");
+        topic.warn("no decode node is usable: prefill nodes decode too", "start decode nodes, or uncordon them");
     }
     topic.or_ok(format_args!("{prefill} prefill and {decode} decode nodes, all usable"))
 }
@@ -319,15 +319,15 @@ fn nodes(findings: &Findings) -> Vec<Check> {
 fn index(findings: &Findings) -> Vec<Check> {
     let mut topic = Topic::new("index");
     let Some(cache) = &findings.cache else {
-        topic.add(Verdict::Unknown, "nobody can be asked", "start a replica");
+        topic.add(Verdict::Unknown, "no replica is reachable", "start a replica");
         return topic.checks;
     };
     let count = |value: &Value, name: &str| value[name].as_u64().unwrap_or(0);
     for node in cache["nodes"].as_array().into_iter().flatten() {
         let (name, refused) = (node["name"].as_str().unwrap_or("?"), count(node, "refused"));
         if refused > 0 {
-            let cure = "the index is at its bound: fewer or smaller pools, or a coordinator with more memory";
-            topic.warn(format_args!("{refused} blocks of {name} have no place"), cure);
+            let cure = "the KV index is full: fewer or smaller pools, or a coordinator with more memory";
+            topic.warn(format_args!("{refused} blocks of {name} are not indexed"), cure);
         }
     }
     let (found, repaired) = (count(&cache["drift"], "found"), count(&cache["drift"], "repaired"));
@@ -343,9 +343,9 @@ fn index(findings: &Findings) -> Vec<Check> {
     let (blocks, holders, most) = (count(cache, "blocks"), count(cache, "holders"), count(cache, "holders_max"));
     if most > 0 && holders.saturating_mul(10) > most.saturating_mul(9) {
         let cure = "smaller pools or fewer nodes; beyond the bound new blocks are not known and are computed again";
-        topic.warn(format_args!("{holders} of at most {most} places are in use"), cure);
+        topic.warn(format_args!("{holders} of at most {most} index entries are in use"), cure);
     }
-    topic.or_ok(format_args!("{blocks} blocks in {holders} places; {found} drifts found and {repaired} repaired so far"))
+    topic.or_ok(format_args!("{blocks} blocks in {holders} index entries; {found} drifts found and {repaired} repaired so far"))
 }
 
 fn gateways(findings: &Findings) -> Vec<Check> {
@@ -360,7 +360,7 @@ fn gateways(findings: &Findings) -> Vec<Check> {
         }
     }
     if let Some((http, Err(error))) = &findings.front {
-        topic.bad(format_args!("the local door http://{http}: {error}"), "`millctl local status` tells whether the cluster runs");
+        topic.bad(format_args!("the local proxy http://{http}: {error}"), "`millctl local status` tells whether the cluster runs");
     }
     routing::check(&mut topic, findings);
     let open = findings.replicas.iter().filter(|replica| matches!(replica.http, Some(Ok(())))).count();
@@ -377,7 +377,10 @@ fn clocks(findings: &Findings) -> Vec<Check> {
     let apart_ms = spread(|(skew, _)| *skew).map_or(0, |(most, least)| most.saturating_sub(least));
     let error_ms = skews.iter().map(|(_, error)| *error).max().unwrap_or(0);
     if apart_ms > SKEW_MS_MAX {
-        topic.warn(format_args!("replicas are {apart_ms} ms apart"), "run NTP; only the lives of certificates depend on it");
+        topic.warn(
+            format_args!("replicas are {apart_ms} ms apart"),
+            "run NTP; only the validity of certificates and join tokens depends on it",
+        );
     }
     topic.or_ok(format_args!("replicas at most {apart_ms} ms apart (measured to {error_ms} ms); no decision reads them"))
 }
@@ -461,10 +464,10 @@ mod tests {
         assert_sick(|f| f.replicas[2].member = Err("gone".into()), "replicas: c-3 at h:1: gone");
         assert_sick(|f| f.gone.push("c-9".into()), "replicas: c-9 is no replica any more");
         assert_sick(|f| f.status.as_mut().unwrap().quorum = false, "quorum: there is none");
-        assert_sick(|f| f.status = None, "nodes: nobody can be asked");
+        assert_sick(|f| f.status = None, "nodes: no replica is reachable");
         for topic in ["log", "versions", "models", "clocks"] {
             let silence = |f: &mut Findings| f.replicas.iter_mut().for_each(|replica| replica.member = Err("gone".into()));
-            assert_sick(silence, &format!("{topic}: nobody can be asked"));
+            assert_sick(silence, &format!("{topic}: no replica is reachable"));
         }
         assert_sick(|f| f.replicas[1].member.as_mut().unwrap().role = "leader".into(), "c-1 and c-2 say that they lead");
         assert_sick(|f| f.replicas[1].member.as_mut().unwrap().failure = Some("fsync".into()), "log: c-2 has stopped: fsync");

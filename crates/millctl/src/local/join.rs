@@ -28,7 +28,7 @@ use super::keys::Secret;
 use super::loading::{Loading, TICK};
 use super::node_args::NodeArgs;
 use super::process::{STARTS_MAX, Spec, State, log_tail};
-use super::{announce, binaries, model, place, watch_for_stop};
+use super::{announce, binaries, place, watch_for_stop};
 use crate::cluster_file::{load, save};
 use crate::exit::Exit;
 use crate::front::{http_client, is_ready};
@@ -116,7 +116,7 @@ pub async fn run(mut args: JoinArgs) -> Result<()> {
     let membership = enroll(&args, &dir).await?;
     let name = &membership.welcome.name;
     tell(&format!("{name} is a node of the cluster at {}; its log is {}", membership.address, place::log(&dir, name).display()));
-    args.nodes.draft_model = args.nodes.draft_model.as_deref().map(|model| model::fetch("--draft-model", model)).transpose()?;
+    args.nodes.fetch_draft_model()?;
     let spec = node_spec(&args, &membership, (&bin, &dir))?;
     let (log, shutdown, crew) = (spec.log.clone(), watch_for_stop(&args.nodes)?, Crew::new(Arc::new(tell)));
     crew.start(spec);
@@ -166,7 +166,7 @@ async fn enroll(args: &JoinArgs, dir: &Path) -> Result<Membership> {
         (Err(error), _) => return Err(error),
     };
     if let Some(model) = &args.model {
-        membership.own_model = Some(model::fetch("--model", model)?);
+        membership.own_model = Some(args.nodes.hub.fetch("--model", model)?);
     }
     save(&path, &membership)?;
     Ok(membership)
@@ -182,7 +182,10 @@ fn request(args: &JoinArgs, former: Option<&Welcome>, token: Option<Token>, csr:
 fn node_spec(args: &JoinArgs, membership: &Membership, (bin, dir): (&Path, &Path)) -> Result<Spec> {
     let Welcome { name, role, cluster, coordinators, model, settings } = &membership.welcome;
     let kind = if role == Role::Prefill.as_str() { Role::Prefill } else { Role::Decode };
-    let model = model::fetch("the model", membership.own_model.as_ref().unwrap_or(model))
+    let model = args
+        .nodes
+        .hub
+        .fetch("the model", membership.own_model.as_ref().unwrap_or(model))
         .map_err(|error| Exit::Usage.hinted(error, "copy the model to this machine, and run `millctl join --model PATH`"))?;
     let own = vec![
         format!("--cluster={cluster}"),

@@ -41,8 +41,8 @@ use self::crew::Crew;
 use self::join::token::{DEFAULT_TTL, Tokens};
 pub use self::keys::Secret;
 use self::loading::{Loading, TICK};
+pub use self::model::HubArgs;
 use self::model::Settings;
-pub use self::model::fetch;
 use self::node_args::NodeArgs;
 pub use self::place::{Place, was_told_of};
 pub use self::process::{Order, State};
@@ -68,8 +68,8 @@ pub async fn up(mut args: UpArgs) -> Result<()> {
     }
     let named = args.served.at_revision(&args.model).map_err(|reason| Exit::Usage.error(reason))?;
     let joins = bind_joins(&mut args).await?;
-    args.nodes.draft_model = args.nodes.draft_model.as_deref().map(|model| fetch("--draft-model", model)).transpose()?;
-    args.model = fetch("--model", &named)?;
+    args.nodes.fetch_draft_model()?;
+    args.model = args.nodes.hub.fetch("--model", &named)?;
     let shutdown = watch_for_stop(&args.nodes)?;
     otlp::start("millrace-proxy", "local");
     let mut local = Local::launch(&args, Arc::new(tell)).await?;
@@ -163,7 +163,7 @@ pub struct Local {
 }
 
 impl Local {
-    /// Takes the port, makes the directory, and starts all processes. They do not serve yet. The model is one that [`fetch`] returned.
+    /// Takes the port, makes the directory, and starts all processes. They do not serve yet. The model is one that [`HubArgs::fetch`] returned.
     pub async fn launch(args: &UpArgs, say: Say) -> Result<Self> {
         let (settings, bin, address) = (Settings::of(args)?, binaries()?, args.address());
         let flag = if args.host.is_some() || args.port.is_some() { "--host and --port" } else { "--http" };

@@ -9,7 +9,9 @@ use millrace_net::flags::ModelLen;
 use serde::{Deserialize, Serialize};
 
 use super::UpArgs;
+use super::keys::Secret;
 use super::node_args::flag;
+use crate::download;
 use crate::exit::Exit;
 
 /// What a node must know of the model besides where its files are.
@@ -29,8 +31,11 @@ impl Settings {
     /// Checks the flags against the model, which has been downloaded.
     pub fn of(args: &UpArgs) -> Result<Self> {
         // A model that does not open is left to the processes, which say why.
-        let needs_model = args.served.max_model_len.is_some();
+        let needs_model = args.served.max_model_len.is_some() || args.chat_template.is_some();
         let checkpoint = needs_model.then(|| Checkpoint::open(&args.model).ok()).flatten();
+        if let Some((text, source)) = checkpoint.as_ref().and_then(|model| model.text.as_ref()).zip(args.chat_template.as_ref()) {
+            text.with_chat_template(&source.0).map_err(|reason| Exit::Usage.error(format!("--chat-template: {reason}")))?;
+        }
         let context = checkpoint.map(|checkpoint| args.served.context(checkpoint.config.max_positions));
         let context = context.transpose().map_err(|reason| Exit::Usage.error(reason))?;
         Ok(Self {
@@ -67,12 +72,28 @@ impl Settings {
     }
 }
 
-/// Downloads a model that is named by its id, once for all processes. Call it before handling signals, so that they end a download.
-pub fn fetch(flag: &str, model: &Path) -> Result<PathBuf> {
-    let wrong = |error: &dyn std::fmt::Display| Exit::Usage.error(format!("{flag} {}: {error}", model.display()));
-    let path = crate::download::resolve(model, Files::All).map_err(|error| wrong(&error))?;
-    // Not `canonicalize`: the model is named as the path that was given.
-    std::path::absolute(path).and_then(|path| path.metadata().map(|_| path)).map_err(|error| wrong(&error))
+/// Where models are downloaded to, and as whom.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct HubArgs {
+    /// Download models into this directory [default: the Hugging Face cache]
+    #[arg(long, value_name = "DIR")]
+    download_dir: Option<PathBuf>,
+    /// Hugging Face access token [default: HF_TOKEN, or the one that `hf auth login` stored]
+    #[arg(long, value_name = "TOKEN", num_args = 0..=1)]
+    hf_token: Option<Secret>,
+}
+
+impl HubArgs {
+    /// Downloads a model that is named by its id, once for all processes. Call it before handling signals, so that they end a download.
+    pub fn fetch(&self, flag: &str, model: &Path) -> Result<PathBuf> {
+        let mut hub = download::hub();
+        hub.cache = self.download_dir.clone().or(hub.cache);
+        hub.token = self.hf_token.clone().map(|token| token.0).or(hub.token);
+        let wrong = |error: &dyn std::fmt::Display| Exit::Usage.error(format!("{flag} {}: {error}", model.display()));
+        let path = hub.resolve(model, Files::All, &download::tell).map_err(|error| wrong(&error))?;
+        // Not `canonicalize`: the model is named as the path that was given.
+        std::path::absolute(path).and_then(|path| path.metadata().map(|_| path)).map_err(|error| wrong(&error))
+    }
 }
 
 /// How another machine finds the model that was `named` and is at `path` here: the id with its commit, or the same path.

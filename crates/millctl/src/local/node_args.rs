@@ -9,6 +9,7 @@ use millrace_core::message::Role;
 use millrace_net::args::{parse_data_connections, parse_step_tokens};
 
 use super::devices::DeviceArgs;
+use super::model::HubArgs;
 use super::tiers::TierArgs;
 use crate::exit::Exit;
 
@@ -32,15 +33,18 @@ pub struct NodeArgs {
     speculative_tokens: Option<u8>,
     /// A small model with the same tokenizer that drafts tokens on decode nodes
     #[arg(long, value_name = "MODEL")]
-    pub draft_model: Option<PathBuf>,
+    draft_model: Option<PathBuf>,
+
+    #[command(flatten, next_help_heading = "Model")]
+    pub hub: HubArgs,
 
     #[command(flatten, next_help_heading = "Devices")]
     pub devices: DeviceArgs,
     /// Ranks that share each layer of a node; P,D gives prefill and decode nodes different sizes. Short: -tp
-    #[arg(long, value_name = "N|P,D", default_value = "1")]
+    #[arg(long, env = "MILLRACE_TENSOR_PARALLEL_SIZE", value_name = "N|P,D", default_value = "1")]
     tensor_parallel_size: Sizes,
     /// Pipeline stages of a node; P,D gives prefill and decode nodes different sizes. Short: -pp
-    #[arg(long, value_name = "N|P,D", default_value = "1")]
+    #[arg(long, env = "MILLRACE_PIPELINE_PARALLEL_SIZE", value_name = "N|P,D", default_value = "1")]
     pipeline_parallel_size: Sizes,
     /// Give each tensor-parallel rank its own experts, instead of a slice of every expert. Short: -ep
     #[arg(long)]
@@ -105,6 +109,12 @@ impl FromStr for Sizes {
 }
 
 impl NodeArgs {
+    /// Downloads the draft model, if there is one and it is named by its id.
+    pub fn fetch_draft_model(&mut self) -> Result<()> {
+        self.draft_model = self.draft_model.as_deref().map(|model| self.hub.fetch("--draft-model", model)).transpose()?;
+        Ok(())
+    }
+
     /// Processes of a node.
     pub fn ranks(&self) -> Sizes {
         let ranks = |kind| self.tensor_parallel_size.of(kind) * self.pipeline_parallel_size.of(kind);
@@ -132,7 +142,6 @@ impl NodeArgs {
     }
 
     fn of_kind(&self, kind: Role) -> Vec<String> {
-        let several = |sizes: Sizes| Some(sizes.of(kind)).filter(|size| *size > 1);
         let flags = [
             flag("max-num-seqs", self.max_num_seqs),
             flag("max-num-batched-tokens", self.max_num_batched_tokens),
@@ -140,8 +149,8 @@ impl NodeArgs {
             flag("step-timeout", self.step_timeout),
             flag("speculative-tokens", self.speculative_tokens),
             flag("draft-model", self.draft_model.as_deref().filter(|_| kind == Role::Decode).map(Path::display)),
-            flag("tensor-parallel-size", several(self.tensor_parallel_size)),
-            flag("pipeline-parallel-size", several(self.pipeline_parallel_size)),
+            flag("tensor-parallel-size", Some(self.tensor_parallel_size.of(kind))),
+            flag("pipeline-parallel-size", Some(self.pipeline_parallel_size.of(kind))),
             flag("kv-blocks", self.kv_blocks),
             flag("kv-cache-size", self.kv_cache_size.map(|size| size.as_u64())),
             flag("data-connections", self.data_connections),

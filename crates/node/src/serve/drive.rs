@@ -139,7 +139,7 @@ impl Drive {
                 self.links.insert(no, link);
                 match replica {
                     Some(replica) => {
-                        tracing::info!(%replica, "coordinator link up");
+                        tracing::info!(%replica, "connected to a coordinator");
                         if self.details != NodeDetails::default() {
                             self.send(no, Frame::NodeDetails(self.details.clone()));
                         }
@@ -156,7 +156,7 @@ impl Drive {
             Event::Down(no, replica, reason) => {
                 let peer = self.links.remove(&no).map(|link| link.peer().name.clone());
                 match replica {
-                    Some(replica) => tracing::warn!(%replica, %reason, "coordinator link down"),
+                    Some(replica) => tracing::warn!(%replica, %reason, "disconnected from a coordinator"),
                     None => tracing::info!(?peer, %reason, "link to a node down"),
                 }
                 NodeInput::Down(no)
@@ -166,7 +166,7 @@ impl Drive {
                 None => return Ok(()), // closed meanwhile
             },
             // What it had to do moves when its links end, and whoever started the process starts another.
-            Event::EngineLost(error) => bail!("nothing can be computed here any more: {error}"),
+            Event::EngineLost(error) => bail!("the engine has failed: {error}"),
             Event::Node(input @ NodeInput::Stepped { .. }) => {
                 self.compute.stepped();
                 input
@@ -275,7 +275,7 @@ fn log(note: Note) {
         Note::Begun(attempt, cached_blocks) => tracing::debug!(%attempt, cached_blocks, "hand-over: begun"),
         Note::Freed(attempt) => tracing::debug!(%attempt, "cancelled: nothing of it is left"),
         Note::Failed(attempt, kind, detail) => tracing::warn!(%attempt, ?kind, %detail, "attempt failed"),
-        Note::Meaningless(message) => tracing::debug!(?message, "message without meaning on this link"),
+        Note::Meaningless(message) => tracing::debug!(?message, "unexpected message on this connection"),
         Note::Pins(version, pins) => {
             tracing::info!(version, held = pins.held, absent = pins.absent, over = pins.over, "pins");
         }

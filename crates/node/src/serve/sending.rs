@@ -53,7 +53,7 @@ impl Spans {
             let (attempt, link, span, started) = (job.attempt, job.link, job.span, Instant::now());
             let error = match lane {
                 Some(lane) => send_span(&job, lane, stop, &context).await.err(),
-                None => Some("the link has ended".into()),
+                None => Some("the connection has ended".into()),
             };
             let elapsed_us = started.elapsed().as_micros() as u64;
             let _ = context.events.send(Event::Node(NodeInput::SpanDrained { attempt, link, span, elapsed_us, error })).await;

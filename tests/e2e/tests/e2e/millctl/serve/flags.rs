@@ -25,10 +25,11 @@ async fn lengths(at: SocketAddr) -> Value {
 async fn a_vllm_command_line_takes_effect() {
     let (_turn, machine) = (turns::shared().await, Machine::new(None));
     give_model(&machine);
+    std::fs::rename(machine.path(".cache/huggingface/hub"), machine.path("models")).unwrap();
     let line = format!(
         "serve org/tiny --revision v2 --host localhost --port 0 --served-model-name one two --api-key {KEY} second --max_model_len 0.2k \
          --max-num-seqs 4 --max-num-batched-tokens 64 --kv-cache-dtype auto --block-size 32 --chat-template chat.jinja \
-         --tool-call-parser llama3_json --dtype float32 -tp 1 --trust-remote-code --swap-space 4 --dir cluster"
+         --tool-call-parser llama3_json --dtype float32 -tp 1 --trust-remote-code --swap-space 4 --download-dir models --dir cluster"
     );
     let server = machine.start("millctl", &line).await;
     assert!(server.said.contains("--trust-remote-code is ignored") && server.said.contains("--swap-space is ignored"));

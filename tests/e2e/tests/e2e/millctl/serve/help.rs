@@ -6,8 +6,10 @@ use super::Machine;
 
 const PROGRAMS: [&str; 6] = ["millctl", "coordinator", "prefill-node", "decode-node", "millproxy", "millload"];
 /// The older names of ARCHITECTURE.md that have no other meaning in help, and words of the same kind. A plural counts too.
-const PRIVATE: &str = "hand-over front ticket objective whole split doubt lane slot cell holder room row answer draw drawn turned product \
+const PRIVATE: &str = "hand-over front ticket objective doubt lane cell holder room row answer draw drawn turned product \
     team incarnation shipment door harm cure time-out nobody somebody everybody vouch vouche";
+/// `whole` and `split` are private only as names of routing policies and outcomes.
+const PRIVATE_PHRASES: [&str; 5] = ["route whole", "route split", "split, whole", "under split", "not whole"];
 /// More options than this need headings.
 const OPTIONS_MAX: usize = 20;
 
@@ -27,24 +29,22 @@ async fn all_help(machine: &Machine, program: &str) -> Vec<(String, String)> {
     all
 }
 
-/// An old flag may be listed as an alias, and an old value may stand alone in parentheses or backticks.
+/// An old flag may be listed as an alias.
 fn private_words(help: &str) -> Vec<String> {
     let pieces = help.split("[alias").enumerate().map(|(at, piece)| if at == 0 { piece } else { piece.split_once(']').unwrap().1 });
     let text = pieces.collect::<String>().to_lowercase();
     let is_private =
         |word: &str| PRIVATE.split_whitespace().any(|private| word == private || word.strip_suffix('s') == Some(private));
-    let is_old_value =
-        |word: &&str| word.trim_end_matches([',', '.', ';', ':']).starts_with(['(', '`']) && word.contains([')', '`']);
-    let words =
-        text.split_whitespace().filter(|word| !is_old_value(word)).map(|word| word.trim_matches(|c: char| !c.is_alphabetic()));
-    words.filter(|word| is_private(word) || word.split(|c: char| !c.is_alphabetic()).any(is_private)).map(str::to_owned).collect()
+    let words = text.split_whitespace().map(|word| word.trim_matches(|c: char| !c.is_alphabetic()));
+    let words = words.filter(|word| is_private(word) || word.split(|c: char| !c.is_alphabetic()).any(is_private));
+    words.chain(PRIVATE_PHRASES.into_iter().filter(|phrase| text.contains(phrase))).map(str::to_owned).collect()
 }
 
 #[tokio::test]
 async fn help_has_no_private_words_and_long_help_has_headings() {
     assert_eq!(
-        private_words("--lanes-port: a front's Rows [aliases: --rows] (whole), `split` hand-overs."),
-        ["lanes-port", "front's", "rows", "hand-overs"]
+        private_words("--lanes-port: a front's Rows [aliases: --rows] hand-overs, --route whole."),
+        ["lanes-port", "front's", "rows", "hand-overs", "route whole"]
     );
     let (machine, mut wrong, mut commands) = (Machine::new(None), Vec::new(), 0);
     for program in PROGRAMS {
