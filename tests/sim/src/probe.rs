@@ -3,6 +3,7 @@
 
 use millrace_control::leases::HEARING_WAIT_MAX;
 use millrace_core::cluster::{LEASE_US, NodeState};
+use millrace_core::ids::NodeId;
 use millrace_core::version::Version;
 
 use crate::event::{Client, Host};
@@ -62,6 +63,9 @@ impl World {
     fn probe_lease_expiry(&mut self) {
         let host = self.random.between((REPLICAS as u64, self.hosts.len() as u64 - 1)) as Host;
         let (node, epoch) = self.hosts[host].node().and_then(|node| node.machine.joined()).expect("at rest every node has joined");
+        if node.0 % 2 == 0 {
+            return self.probe_forgetting(host, node);
+        }
         self.hosts[host].process = None;
         self.lose_links(host);
         let expired_by = self.now.after(HEARING_WAIT_MAX.as_micros() as u64 + LEASE_US + NOTICE_MAX_US);
@@ -71,6 +75,18 @@ impl World {
         }
         self.start(host);
         self.come_to_rest();
+    }
+
+    /// Stops a node until it is forgotten. The same process then joins under a new number, and the index must get its blocks again.
+    fn probe_forgetting(&mut self, host: Host, node: NodeId) {
+        let pause_us = LEASE_US + NOTICE_MAX_US + SPREAD_US;
+        self.hosts[host].paused = self.now.after(pause_us);
+        self.run_for(pause_us);
+        let forgotten = self.hosts[0].replica().is_some_and(|replica| replica.cluster().node(node).is_none());
+        assert!(forgotten, "I6: node {node} is long dead and still listed");
+        self.run_for(NOTICE_MAX_US);
+        self.come_to_rest();
+        self.probe_once();
     }
 
     fn probe_once(&mut self) {
