@@ -87,12 +87,14 @@ def kv_disk(release: Release) -> None:
 
 
 def ranks(release: Release) -> None:
-    """A decode pod of two tensor-parallel ranks takes KV from prefill pods of one, and gives the same tokens."""
-    release.upgrade({"decode.tensorParallelSize": 2, "decode.replicas": 1})
-    nodes = [node for node in check_quorum(release)["nodes"] if node["usable"] and node["kind"] == "decode"]
-    check([node["ranks"]["tensor_parallel_size"] for node in nodes] == [2], str(nodes))
-    release.check_golden(rows=2)
-    release.revert("decode.tensorParallelSize", "decode.replicas")
+    """A prefill pod of two pipeline ranks sends KV to a decode pod of three tensor ranks: SmolLM2 has nine heads."""
+    sizes = {"prefill.pipelineParallelSize": 2, "decode.tensorParallelSize": 3}
+    settings: dict[str, object] = {**sizes, "prefill.replicas": 1, "decode.replicas": 1}
+    release.upgrade(settings)
+    found = {node["kind"]: node["ranks"] for node in check_quorum(release)["nodes"] if node["usable"]}
+    check((found["prefill"]["pipeline_parallel_size"], found["decode"]["tensor_parallel_size"]) == (2, 3), str(found))
+    release.check_golden()
+    release.revert(*settings)
 
 
 def upgrade(release: Release) -> None:
