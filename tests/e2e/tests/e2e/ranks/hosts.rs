@@ -105,12 +105,12 @@ impl Drop for Namespaces {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and iproute2: make test-namespaces"]
-async fn two_stages_run_in_two_network_namespaces_until_the_network_fails() {
+async fn a_second_stage_runs_in_another_network_namespace_until_the_network_fails() {
     let Ok(other) = std::env::var(FOLLOWER_NAMESPACE) else {
         let (namespaces, mut again) = (Namespaces::new(), Command::new("ip"));
         again.args(["netns", "exec", &namespaces.0[0]]).arg(std::env::current_exe().unwrap());
         let output =
-            again.args(["--ignored", "two_network_namespaces"]).env(FOLLOWER_NAMESPACE, &namespaces.0[1]).output().unwrap();
+            again.args(["--ignored", "a_second_stage_runs_in"]).env(FOLLOWER_NAMESPACE, &namespaces.0[1]).output().unwrap();
         let said = String::from_utf8_lossy(&output.stdout);
         return assert!(output.status.success() && said.contains("1 passed"), "{said}{}", String::from_utf8_lossy(&output.stderr));
     };
