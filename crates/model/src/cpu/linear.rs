@@ -279,6 +279,10 @@ mod tests {
                 let mut row = [0.0; 256];
                 Packer::new(1).pack(256, &[Source { format, bytes: &bytes }]).unwrap().row(0, &mut row);
                 assert!(row.iter().zip(&numbers).all(|(a, b)| (a - b).abs() <= room), "{from:?} {dtype:?}: {row:?}");
+                // A rank that cuts the block gets the same numbers.
+                let cut = loader.reblocked(view.clone());
+                assert_eq!(cut.dtype.block().0, if dtype == Dtype::F32 { 256 } else { BLOCK });
+                assert!(loader.kept(&cut) == (kept, bytes));
             }
         }
     }

@@ -1,8 +1,10 @@
 //! Attention of a step over the device's pool: rows of one token by the paged kernel, longer rows by LibTorch over their gathered
 //! context, with its flash operator where that takes the shape and with a mask otherwise.
 
+use millrace_checkpoint::spec::GpuNeeds;
+use millrace_core::layout::KvLayout;
+use millrace_kernels::DecodeShape;
 use millrace_kernels::cuda::{Flash, FlashCall, TorchTensor};
-use millrace_kernels::{DecodeShape, Element};
 use tch::{Kind, TchError, Tensor};
 
 use crate::ModelError;
@@ -75,16 +77,10 @@ impl Attention {
     }
 }
 
-/// The flash operator of a device, if there is one and it takes this shape. `capability` is `None` for the CPU, where only tests have one.
-pub(crate) fn flash(shape: &DecodeShape, capability: Option<(i32, i32)>) -> Option<Flash> {
-    let device_type = if capability.is_some() { "cuda" } else { "cpu" };
-    Flash::find(device_type).filter(|_| flash_takes(shape, capability))
-}
-
-/// The limits of `mha_fwd` in LibTorch's `flash_api.cpp`. Values must be as wide as keys, which rules out a latent.
-fn flash_takes(shape: &DecodeShape, capability: Option<(i32, i32)>) -> bool {
-    let heads = shape.latent.is_none() && shape.head_dim.is_multiple_of(8) && shape.head_dim <= 256;
-    heads && shape.element == Element::Bf16 && capability.is_none_or(|(major, _)| major >= 8)
+/// The flash operator of a device, if there is one and it takes such a pool. `capability` is `None` for the CPU, where only tests have one.
+pub(crate) fn flash(layout: KvLayout, capability: Option<(i32, i32)>) -> Option<Flash> {
+    let (device_type, major) = capability.map_or(("cpu", i32::MAX), |(major, _)| ("cuda", major));
+    Flash::find(device_type).filter(|_| GpuNeeds::flash_takes(layout, major))
 }
 
 /// A row and its context, which ends with the row's own tokens.
@@ -132,6 +128,8 @@ impl Gathered<'_> {
 mod tests {
     use millrace_checkpoint::Checkpoint;
     use millrace_core::engine::Step;
+    use millrace_core::layout::{KvDtype, KvParts};
+    use millrace_kernels::Element;
     use tch::Device;
 
     use super::*;
@@ -141,12 +139,15 @@ mod tests {
     const SHAPE: DecodeShape =
         DecodeShape { heads: 6, kv_heads: 2, head_dim: 16, latent: None, block_tokens: 16, element: Element::Bf16, scale: 0.9 };
 
+    const LAYOUT: KvLayout =
+        KvLayout { layers: 1, parts: KvParts::KeysValues, kv_heads: 2, head_dim: 16, block_tokens: 16, dtype: KvDtype::Bf16 };
+
     #[test]
     fn flash_is_used_only_for_what_it_takes() {
-        let wide = |head_dim| flash_takes(&DecodeShape { head_dim, ..SHAPE }, Some((8, 0)));
-        assert_eq!([20, 80, 256, 264].map(wide), [false, true, true, false]);
-        assert!(!flash_takes(&SHAPE, Some((7, 5))) && !flash_takes(&DecodeShape { element: Element::F32, ..SHAPE }, Some((9, 0))));
-        assert!(!flash_takes(&DecodeShape { latent: Some(8), ..SHAPE }, Some((9, 0))));
+        let takes = GpuNeeds::flash_takes;
+        assert_eq!([20, 80, 256, 264].map(|head_dim| takes(KvLayout { head_dim, ..LAYOUT }, 8)), [false, true, true, false]);
+        assert!(!takes(LAYOUT, 7) && !takes(KvLayout { dtype: KvDtype::F32, ..LAYOUT }, 9));
+        assert!(!takes(KvLayout { parts: KvParts::Latent, ..LAYOUT }, 9));
     }
 
     /// One test, because the operator is loaded once and its calls are counted.
@@ -154,9 +155,9 @@ mod tests {
     fn flash_agrees_with_masked_attention() {
         let folder = tempfile::tempdir().unwrap();
         let calls = folder.path().join("calls");
-        assert!(flash(&SHAPE, None).is_none());
+        assert!(flash(LAYOUT, None).is_none());
         mocks::load_flash(&calls);
-        let flash = flash(&SHAPE, None).unwrap();
+        let flash = flash(LAYOUT, None).unwrap();
         for (tokens, context) in [(1, 1), (1, 40), (9, 9), (3, 200), (30, 50)] {
             for window in [None, Some(1), Some(4), Some(39), Some(40), Some(1 << 32)] {
                 compare_row(&flash, (tokens, context), window);

@@ -86,7 +86,7 @@ impl Cuda {
         let (kind, shape) = (tensors::kind(dtype), attention_shape(spec, layout));
         let pool = Pool::new(shape, (shard, kind), slab, (blocks, 1 + usize::from(spec.long_rope().is_some())), device)?;
         let ops = if let Device::Cuda(ordinal) = device { Some(Ops::open(ordinal, shape.element)?) } else { None };
-        let flash = attention::flash(&shape, ops.as_ref().map(Ops::capability));
+        let flash = attention::flash(layout, ops.as_ref().map(Ops::capability));
         let has_sinks = |layer: &spec::Layer| matches!(&layer.mixer, spec::Mixer::Attention(heads) if heads.sinks.is_some());
         Ok(Self {
             ropes: spec.ropes.iter().map(|rope| Rope::new(rope, device)).collect::<Result<_, _>>()?,

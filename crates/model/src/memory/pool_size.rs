@@ -12,11 +12,11 @@ use millrace_core::engine::EngineError;
 use millrace_core::layout::KvLayout;
 use millrace_kernels::slab::{CELL_ALIGN, SLAB_CELLS_MAX};
 
-pub use self::device::StepLimits;
-pub(crate) use self::device::{CUDA_BYTES, DeviceBudget, DeviceSize, Needs, Pools, weight_bytes};
+pub(crate) use self::device::{CUDA_BYTES, DeviceBudget, DeviceSize, Pools, gpu_needs, weight_bytes};
 use crate::ModelError;
 use crate::memory::cgroup::Cgroup;
 use crate::memory::room;
+pub use millrace_checkpoint::spec::GpuStep as StepLimits;
 
 /// Memory of an idle node besides weights and pool (docs/benchmarks.md).
 pub(crate) const RUNTIME_BYTES: u64 = 200 * MIB;
@@ -25,7 +25,7 @@ const AUTO_PERCENT: u64 = 80;
 /// Bookkeeping for each layer of a block: its lock, and a share of the block's hash table entries.
 const PAGE_OVERHEAD_BYTES: u64 = 128;
 /// The range of `--kv-blocks`.
-const BLOCKS_MIN: u64 = 2;
+const BLOCKS_MIN: u64 = millrace_checkpoint::spec::GpuNeeds::BLOCKS_MIN;
 const BLOCKS_MAX: u64 = 1 << 22;
 
 /// How the size of the pool was given. Flatten it into a command that has `--kv-blocks`.

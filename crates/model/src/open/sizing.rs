@@ -1,16 +1,12 @@
 //! Adds up what a host and each GPU must hold for a request, and has `memory` size the KV pools from that.
 
-use bytesize::GIB;
 use millrace_checkpoint::spec::KvShard;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 
 use super::{EngineKind, Request};
-use crate::pool_size::{Budget, CUDA_BYTES, DeviceBudget, Needs, PoolError, PoolSize, Pools, RUNTIME_BYTES, StepLimits};
+use crate::pool_size::{Budget, CUDA_BYTES, DeviceBudget, PoolError, PoolSize, Pools, RUNTIME_BYTES, StepLimits, gpu_needs};
 use crate::ranks::{Gpu, Topology};
 use crate::{DeviceChoice, cpu};
-
-/// What NCCL's buffers and the hidden states between stages take of each GPU. It is an estimate, which the warm-up checks.
-const COMMUNICATION_BYTES: u64 = GIB;
 
 /// `gpus` has one entry for each rank of the node, or none. The draft model is on rank 0.
 pub(super) fn pools(request: &Request<'_>, checkpoint: &Checkpoint, gpus: &[Gpu], draft_bytes: u64) -> Result<Pools, PoolError> {
@@ -62,10 +58,10 @@ fn device_budget(
     (gpu, steps): (Gpu, StepLimits),
 ) -> DeviceBudget {
     let (Gpu { free_bytes, total_bytes, capability }, whole) = (gpu, request.layout(checkpoint));
-    let (layout, ranks, beside) = match &request.topology {
-        Some(topology) => (KvShard::new(spec, whole).layout(), topology.ranks_per_host() as u64, COMMUNICATION_BYTES),
-        None => (whole, 1, 0),
+    let (layout, ranks) = match &request.topology {
+        Some(topology) => (KvShard::new(spec, whole).layout(), topology.ranks_per_host() as u64),
+        None => (whole, 1),
     };
-    let (devices, needs) = (tch::Cuda::device_count().unsigned_abs() / ranks, Needs::of(spec, layout, steps, capability));
-    DeviceBudget { free_bytes, total_bytes, devices, layout, needs: needs.beside(beside) }
+    let (devices, needs) = (tch::Cuda::device_count().unsigned_abs() / ranks, gpu_needs(spec, layout, steps, capability));
+    DeviceBudget { free_bytes, total_bytes, devices, layout, needs }
 }

@@ -46,6 +46,15 @@ impl Collective for Threads {
     }
 }
 
+struct Gloo(millrace_c10d::Group);
+
+impl Collective for Gloo {
+    fn all_reduce(&self, tensor: &Tensor) -> Result<(), ModelError> {
+        self.0.all_reduce(tensor).unwrap();
+        Ok(())
+    }
+}
+
 struct Case<'a> {
     checkpoint: &'a Checkpoint,
     backend: BackendChoice,
@@ -78,12 +87,15 @@ impl<'a> Case<'a> {
     }
 
     fn node(&self, parallel: Parallel) -> Node {
+        self.node_in(parallel, (0..parallel.pipeline).flat_map(|_| Threads::group(parallel.tensor)))
+    }
+
+    fn node_in<G: Collective + 'static>(&self, parallel: Parallel, groups: impl Iterator<Item = G>) -> Node {
         let Self { checkpoint, backend, dtype, compute } = *self;
         let (whole, layout) = (checkpoint.spec(), checkpoint.kv_layout(compute.cached_as(dtype), 16));
         let settings = Settings { device: Device::Cpu, dtype, slots: SLOTS, block_tokens: 16, compute };
         let new_slab = || KvSlab::new(layout.cell_bytes(), layout.layers.into(), SLOTS).unwrap();
-        let groups = (0..parallel.pipeline).flat_map(|_| Threads::group(parallel.tensor));
-        let load = |(rank, group): (_, Threads)| {
+        let load = |(rank, group): (_, G)| {
             let (spec, slab) = (&whole.for_rank(rank).unwrap(), new_slab());
             let group = (parallel.tensor > 1).then(|| Box::new(group) as Box<dyn Collective>);
             let stage = load_stage(RankSetup { checkpoint, spec, layout, slab: &slab, settings, backend, group }).unwrap();
@@ -289,6 +301,39 @@ fn other_dtypes_and_matmuls() {
             Case { checkpoint, backend, dtype, compute }.check(&layouts(checkpoint), 0.08);
         }
         Case { compute: libtorch, ..Case::f32(checkpoint, CPU) }.check(&layouts(checkpoint), 1e-4);
+    }
+}
+
+/// Q4_1 blocks, rotary pairs and real sizes.
+#[test]
+fn smollm2_from_gguf_on_three_ranks() {
+    let default = Path::new(&std::env::var("HOME").unwrap()).join(".cache/millrace/models/smollm2-135m-instruct.gguf");
+    let checkpoint = Checkpoint::open(&std::env::var("MILLRACE_MODEL").map_or(default, PathBuf::from)).unwrap();
+    Case::f32(&checkpoint, CPU).check(&[Parallel::new(3, 1, false)], 1e-3);
+}
+
+#[test]
+fn a_rank_holds_its_share_of_the_weights_and_the_estimate_says_so() {
+    for (model, expert) in [("tiny-llama-mha", false), ("tiny-mixtral", false), ("tiny-mixtral", true)] {
+        let (checkpoint, parallel) = (open(model), Parallel::new(2, 1, expert));
+        let (whole, case) = (checkpoint.spec(), Case::f32(&checkpoint, CUDA));
+        let estimate = |spec: &ModelSpec| cpu::resident_bytes(&checkpoint, spec, case.compute, Dtype::F32);
+        let [leader, follower] = [0, 1].map(|index| estimate(&whole.for_rank(parallel.rank(index)).unwrap()));
+        assert!(follower < leader && (leader + follower) as f64 <= 1.02 * estimate(&whole) as f64, "{model}");
+        let loaded = |parallel| case.node(parallel).ranks.iter().map(|rank| rank.stage.weight_bytes()).collect::<Vec<_>>();
+        let (single, ranks) = (loaded(Parallel::SINGLE)[0], loaded(parallel));
+        assert!(2 * ranks[1] < single && (ranks[0] + ranks[1]) as f64 <= 1.02 * single as f64, "{model}: {ranks:?} of {single}");
+    }
+}
+
+/// The other tests sum through channels, because Gloo takes milliseconds for each sum on a busy machine.
+#[test]
+fn two_ranks_sum_over_gloo() {
+    let checkpoint = open("tiny-gpt-oss");
+    for backend in [CPU, CUDA] {
+        let (case, groups) = (Case::f32(&checkpoint, backend), millrace_c10d::Group::local(2).unwrap());
+        let mut node = case.node_in(Parallel::new(2, 1, false), groups.into_iter().map(Gloo));
+        assert_near(&node.prefill(), &case.node(Parallel::SINGLE).prefill(), 1e-4, "prefill");
     }
 }
 

@@ -1,27 +1,19 @@
 //! Sizes the two KV pools of a GPU node before anything is allocated: the device's from its memory, and the host's from the device's.
 //!
-//! vLLM measures a step's memory, but here the host pool must exist before the first step. So it is estimated from the model's
-//! description, and the warm-up checks the estimate.
+//! What a model needs besides its pool is estimated from its spec ([`GpuNeeds`]), and the warm-up checks the estimate.
 
-use bytesize::{ByteSize, GIB};
+use bytesize::ByteSize;
 use clap::Args;
 use millrace_checkpoint::ModelSpec;
-use millrace_checkpoint::spec::Mlp;
-use millrace_core::layout::{KvDtype, KvLayout};
+use millrace_checkpoint::spec::{GpuNeeds, GpuStep};
+use millrace_core::layout::KvLayout;
 
 use super::{AUTO_PERCENT, BLOCKS_MIN, Budget, PoolError, PoolSize};
-use crate::backend::attention_shape;
 use crate::{Dtype, cuda};
 
-/// What CUDA takes of the device and of the host: the context, loaded kernels and cuBLAS's workspaces.
-pub(crate) const CUDA_BYTES: u64 = GIB;
+pub(crate) const CUDA_BYTES: u64 = GpuNeeds::CUDA_BYTES;
 /// The default host pool, in device pools. SGLang's hierarchical cache has the same.
 const HOST_RATIO: u64 = 2;
-const UTILIZATION: f64 = 0.9;
-/// The scheduler gives a lone prompt up to so many tokens beyond `--step-tokens`.
-const LONE_PROMPT_TOKENS: usize = 2048;
-/// Prompt scoring and speculation have up to so many rows of logits, whatever `--rows` says.
-const LOGIT_ROWS_MIN: usize = 64;
 
 /// The flags that size a GPU node's pools, besides [`PoolSize`].
 #[derive(Args, Clone, Copy, Debug, Default)]
@@ -32,21 +24,6 @@ pub(crate) struct DeviceSize {
     /// Host memory for the KV of a GPU node, such as 200GiB, including a copy of the GPU's pool [default: twice that pool, if it fits]
     #[arg(long, value_name = "SIZE")]
     kv_host_size: Option<ByteSize>,
-}
-
-/// The largest step of a node.
-#[derive(Clone, Copy, Debug)]
-pub struct StepLimits {
-    pub(crate) tokens: usize,
-    pub(crate) rows: usize,
-}
-
-impl StepLimits {
-    /// From `--step-tokens` and `--rows`.
-    #[must_use]
-    pub fn new(step_tokens: u32, rows: u32) -> Self {
-        Self { tokens: step_tokens.max(rows) as usize + LONE_PROMPT_TOKENS, rows: rows as usize }
-    }
 }
 
 /// Blocks of the scheduler's pool, and how many of them the device holds. On a CPU they are one pool.
@@ -65,65 +42,17 @@ pub(crate) struct DeviceBudget {
     pub(crate) devices: u64,
     /// Of the part of each block that this GPU holds.
     pub(crate) layout: KvLayout,
-    pub(crate) needs: Needs,
+    pub(crate) needs: GpuNeeds,
 }
 
-/// Device memory of a model besides its KV pool.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Needs {
-    weight_bytes: u64,
-    /// Activations and logits of the largest step.
-    step_bytes: u64,
-    /// What prefill attention takes for each token of context.
-    context_token_bytes: u64,
-    positions: u64,
+/// What a model or one rank needs on a GPU of this compute capability. `layout` is that of the device's pool.
+pub(crate) fn gpu_needs(spec: &ModelSpec, layout: KvLayout, steps: GpuStep, capability: (i32, i32)) -> GpuNeeds {
+    GpuNeeds::of(spec, layout, steps, cuda::flash(layout, Some(capability)).is_some())
 }
 
-impl Needs {
-    /// On a GPU of this compute capability. Activations have the type of the KV there.
-    pub(crate) fn of(spec: &ModelSpec, layout: KvLayout, steps: StepLimits, capability: (i32, i32)) -> Self {
-        let dtype = if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 };
-        let queries = spec.attention.heads * spec.attention.query_dim.max(layout.head_dim.into());
-        let mlp_width = spec.layers.iter().map(|layer| mlp_width(&layer.mlp, spec.hidden_size)).max().unwrap_or(0);
-        // Temporaries of one layer that can be alive together, counted in f32. LongRoPE computes each token twice.
-        let token_numbers = 4 * spec.hidden_size + 2 * queries + 3 * mlp_width;
-        let tokens = steps.tokens * if spec.long_rope().is_some() { 2 } else { 1 };
-        let logits = 3 * steps.rows.max(LOGIT_ROWS_MIN) * spec.vocab_size;
-        // A layer's KV is gathered. Without flash attention there is also a mask, as booleans and as numbers.
-        let has_flash = cuda::flash(&attention_shape(spec, layout), Some(capability)).is_some();
-        let mask_bytes = if has_flash { 0 } else { steps.tokens * (1 + number_bytes(dtype)) };
-        Self {
-            weight_bytes: weight_bytes(spec, dtype),
-            step_bytes: ((tokens * token_numbers + logits) * size_of::<f32>()) as u64,
-            context_token_bytes: (2 * layout.token_bytes() + mask_bytes) as u64,
-            positions: spec.max_positions as u64,
-        }
-    }
-
-    /// With a draft model or buffers that take so much.
-    pub(crate) fn beside(self, draft_bytes: u64) -> Self {
-        Self { weight_bytes: self.weight_bytes + draft_bytes, ..self }
-    }
-}
-
-/// The weights on a device, where quantised ones are dequantised.
+/// The weights on a device.
 pub(crate) fn weight_bytes(spec: &ModelSpec, dtype: Dtype) -> u64 {
-    (spec.parameters() * number_bytes(dtype)) as u64
-}
-
-/// Elements of one token's intermediate state. Each routed expert also gets a copy of the token.
-fn mlp_width(mlp: &Mlp, hidden_size: usize) -> usize {
-    match mlp {
-        Mlp::Gated(mlp) => mlp.down.columns(),
-        Mlp::Gelu(mlp) => mlp.down.columns(),
-        Mlp::Moe(moe) => moe.shape.chosen * (moe.shape.width + hidden_size) + moe.shape.shared_width,
-        // Loading refuses it.
-        _ => 0,
-    }
-}
-
-fn number_bytes(dtype: Dtype) -> usize {
-    if dtype == Dtype::F32 { 4 } else { 2 }
+    GpuNeeds::weight_bytes(spec, dtype)
 }
 
 impl DeviceSize {
@@ -145,7 +74,7 @@ impl DeviceSize {
         size: PoolSize,
         flag_blocks: u64,
     ) -> Result<Pools, PoolError> {
-        let (utilization, layout) = (self.gpu_memory_utilization.unwrap_or(UTILIZATION), &host.layout);
+        let (utilization, layout) = (self.gpu_memory_utilization.unwrap_or(GpuNeeds::UTILIZATION), &host.layout);
         let stated = match size {
             PoolSize::Blocks => Some(flag_blocks),
             PoolSize::Bytes(bytes) => Some(host.blocks_in(bytes)?),
@@ -191,16 +120,13 @@ impl Budget {
 impl DeviceBudget {
     /// The blocks that fit in a share of the device.
     fn blocks(&self, utilization: f64) -> Result<u64, PoolError> {
-        let (Needs { weight_bytes, step_bytes, context_token_bytes, positions }, layout) = (self.needs, self.layout);
+        let GpuNeeds { weight_bytes, step_bytes, .. } = self.needs;
         let share = (self.total_bytes as f64 * utilization) as u64;
         let usable = share.saturating_sub(CUDA_BYTES);
         if usable > self.free_bytes {
             return Err(PoolError::DeviceTaken { free: ByteSize(self.free_bytes), total: ByteSize(self.total_bytes), utilization });
         }
-        let (rest, block_bytes) = (usable.saturating_sub(weight_bytes + step_bytes), layout.block_bytes() as u64);
-        // The longest context is the model's or the pool's, whichever is shorter.
-        let beside_longest = rest.saturating_sub(positions.saturating_mul(context_token_bytes)) / block_bytes;
-        let blocks = beside_longest.max(rest / (block_bytes + u64::from(layout.block_tokens) * context_token_bytes));
+        let blocks = self.needs.blocks(self.layout, share);
         if blocks < BLOCKS_MIN {
             let [weights, runtime, share] = [weight_bytes, step_bytes + CUDA_BYTES, share].map(ByteSize);
             return Err(PoolError::DeviceShare { weights, runtime, share, utilization });
@@ -225,25 +151,20 @@ fn parse_fraction(text: &str) -> Result<f64, &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use bytesize::MIB;
+    use bytesize::{GIB, MIB};
     use millrace_checkpoint::Checkpoint;
-    use millrace_core::layout::KvParts;
+    use millrace_core::layout::{KvDtype, KvParts};
 
     use super::*;
 
     /// Llama-3.1-8B: blocks of 2 MiB.
     const LAYOUT: KvLayout =
         KvLayout { layers: 32, parts: KvParts::KeysValues, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
-    const NEEDS: Needs = Needs { weight_bytes: 15 * GIB, step_bytes: GIB, context_token_bytes: 8192, positions: 131_072 };
 
     fn gpu(total_gib: u64) -> DeviceBudget {
-        DeviceBudget {
-            free_bytes: total_gib * GIB - 500 * MIB,
-            total_bytes: total_gib * GIB,
-            devices: 1,
-            layout: LAYOUT,
-            needs: NEEDS,
-        }
+        let mut needs = GpuNeeds::default();
+        (needs.weight_bytes, needs.step_bytes, needs.context_token_bytes, needs.positions) = (15 * GIB, GIB, 8192, 131_072);
+        DeviceBudget { free_bytes: total_gib * GIB - 500 * MIB, total_bytes: total_gib * GIB, devices: 1, layout: LAYOUT, needs }
     }
 
     fn host(limit_gib: u64, contained: bool) -> Budget {
@@ -317,7 +238,7 @@ mod tests {
         let checkpoint =
             Checkpoint::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-llama-heads-128").as_ref()).unwrap();
         let layout = checkpoint.kv_layout(KvDtype::Bf16, 16);
-        let [small, large] = [256, 8192].map(|tokens| Needs::of(&checkpoint.spec(), layout, StepLimits::new(tokens, 64), (7, 5)));
+        let [small, large] = [256, 8192].map(|tokens| gpu_needs(&checkpoint.spec(), layout, GpuStep::new(tokens, 64), (7, 5)));
         assert_eq!((small.weight_bytes, small.positions), (2 * 192_416, 1024));
         assert!(large.step_bytes > 4 * small.step_bytes);
         // Turing has no flash attention, so each token of context has a mask column.
