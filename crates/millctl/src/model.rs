@@ -73,7 +73,8 @@ fn show(args: ShowArgs) -> Result<()> {
         if found == args.model { Checkpoint::open_weights_optional(&found)? } else { Checkpoint::open_without_weights(&found)? };
     let mut answer = describe(&checkpoint, &args);
     answer["device"] = args.layouts.describe(&checkpoint.spec(), checkpoint.kv_layout(args.kv_dtype, args.block_tokens))?;
-    args.shape.print(&answer, &layouts::add_to(page(&answer), &answer["device"]))
+    let context_tokens = args.context.map_or(checkpoint.config.max_positions as u64, u64::from);
+    args.shape.print(&answer, &layouts::add_to(page(&answer), &answer["device"], context_tokens))
 }
 
 const COLUMNS: &[Column] = &[

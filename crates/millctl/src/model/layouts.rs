@@ -105,24 +105,24 @@ impl LayoutArgs {
 }
 
 impl Fit<'_> {
-    /// By their number of GPUs. Each tensor-parallel size comes alone, with the fewest stages that fit, and with powers of two that fit.
+    /// By their number of GPUs. Of the layouts that do not fit, only those without a pipeline are listed.
     fn layouts(&self) -> Vec<Value> {
         let sizes = self.spec.tensor_sizes(false).into_iter().filter(|size| *size <= TENSOR_MAX);
         let stages = 1..=PIPELINE_MAX.min(self.spec.layers.len());
         let mut all: Vec<_> = sizes.flat_map(|size| stages.clone().map(move |stages| Parallel::new(size, stages, false))).collect();
         all.sort_by_key(|parallel| (parallel.world(), parallel.pipeline));
         let (weight_bytes, mut rows) = (self.needs(self.spec, self.layout).weight_bytes, Vec::new());
-        let mut fitting: Vec<Parallel> = Vec::new();
+        let mut gpus_max = usize::MAX;
         for parallel in all {
-            if fitting.first().is_some_and(|fewest| parallel.world() > LISTED_GPUS.max(2 * fewest.world())) {
-                break;
+            let may_fit = weight_bytes / (parallel.world() as u64) < self.share_bytes;
+            if parallel.world() > gpus_max || parallel.pipeline > 1 && !may_fit {
+                continue;
             }
-            let wanted = parallel.pipeline.is_power_of_two() || fitting.iter().all(|other| other.tensor != parallel.tensor);
-            if parallel.pipeline == 1 || wanted && weight_bytes / (parallel.world() as u64) < self.share_bytes {
-                let row = self.row(parallel);
-                fitting.extend((row["fits"] == true).then_some(parallel));
-                rows.extend((row["fits"] == true || parallel.pipeline == 1).then_some(row));
+            let row = self.row(parallel);
+            if row["fits"] == true {
+                gpus_max = gpus_max.min(LISTED_GPUS.max(2 * parallel.world()));
             }
+            rows.extend((row["fits"] == true || parallel.pipeline == 1).then_some(row));
         }
         rows
     }
@@ -166,19 +166,13 @@ const COLUMNS: &[Column] = &[
 ];
 
 /// Adds what [`LayoutArgs::describe`] gave to a page.
-pub(super) fn add_to(page: Page, device: &Value) -> Page {
+pub(super) fn add_to(page: Page, device: &Value, context_tokens: u64) -> Page {
     if device.is_null() {
         return page;
     }
     let (name, memory, layouts) = (text(&device["name"]), gib(&device["memory_bytes"]), list(&device["layouts"]));
     let has_experts = layouts.iter().any(|layout| !layout["expert_parallel_kv_tokens"].is_null());
-    let advice = match layouts.iter().find(|layout| layout["fits"] == true) {
-        Some(fewest) => format!(
-            "Fewest GPUs: --tensor-parallel-size {} --pipeline-parallel-size {}",
-            fewest["tensor_parallel_size"], fewest["pipeline_parallel_size"]
-        ),
-        None => "No layout fits this GPU".to_owned(),
-    };
+    let advice = advice(layouts, context_tokens);
     page.line("")
         .line(format_args!(
             "Estimate for {name}: {} of {memory} GiB; weights are those of the fullest GPU",
@@ -186,6 +180,20 @@ pub(super) fn add_to(page: Page, device: &Value) -> Page {
         ))
         .line(advice)
         .table(&COLUMNS[..COLUMNS.len() - usize::from(!has_experts)], layouts)
+}
+
+/// Names the fewest GPUs that hold one whole context. Fewer may start, with too little KV for it.
+fn advice(layouts: &[Value], context_tokens: u64) -> String {
+    match layouts.iter().find(|layout| layout["kv_tokens"].as_u64() >= Some(context_tokens)) {
+        Some(fewest) => format!(
+            "Fewest GPUs for a context of {context_tokens} tokens: --tensor-parallel-size {} --pipeline-parallel-size {}",
+            fewest["tensor_parallel_size"], fewest["pipeline_parallel_size"]
+        ),
+        None if layouts.iter().any(|layout| layout["fits"] == true) => {
+            format!("None of these holds a context of {context_tokens} tokens; --context asks for a shorter one")
+        }
+        None => "No layout fits this GPU".to_owned(),
+    }
 }
 
 fn gib(bytes: &Value) -> String {
@@ -229,15 +237,17 @@ mod tests {
         assert_eq!(gib(&layout(&h100, 4, 1)["weight_bytes"]), "35.8");
         assert!((425_000..445_000).contains(&tokens(4, 1)) && tokens(2, 2) > 400_000 && tokens(8, 1) > 1_200_000, "{h100}");
         assert!(layout(&h100, 3, 1).is_null() && layout(&h100, 16, 1).is_null());
-        let page = add_to(Page::new(), &h100).render(false, false);
+        let page = add_to(Page::new(), &h100, 131_072).render(false, false);
         assert!(page.contains("Estimate for H100: 0.9 of 79.6 GiB") && !page.contains("EXPERT"), "{page}");
+        assert!(page.contains("131072 tokens: --tensor-parallel-size 1 --pipeline-parallel-size 3"), "{page}");
+        assert!(advice(list(&h100["layouts"]), 1 << 30).starts_with("None of these"));
     }
 
     #[test]
     fn small_gpus_need_stages_and_tiny_ones_fit_nothing() {
         let l4 = shown(&llama_70b(), "L4", KvDtype::Bf16).unwrap();
         assert_eq!([&layout(&l4, 4, 1)["fits"], &layout(&l4, 8, 2)["fits"]], [false, true]);
-        let page = add_to(Page::new(), &shown(&llama_70b(), "2GiB", KvDtype::Bf16).unwrap()).render(false, false);
+        let page = add_to(Page::new(), &shown(&llama_70b(), "2GiB", KvDtype::Bf16).unwrap(), 1).render(false, false);
         assert!(page.contains("No layout fits"), "{page}");
     }
 
@@ -248,7 +258,7 @@ mod tests {
         let tokens = |tensor, pipeline| layout(&device, tensor, pipeline)["kv_tokens"].as_f64().unwrap();
         assert!(tokens(4, 1) < 1.01 * tokens(2, 1) && tokens(2, 2) > 1.4 * tokens(2, 1), "{device}");
         assert!(layout(&device, 2, 1)["expert_parallel_kv_tokens"].as_u64().unwrap() > 0);
-        assert!(add_to(Page::new(), &device).render(false, false).contains("WITH EXPERT PARALLEL"));
+        assert!(add_to(Page::new(), &device, 1).render(false, false).contains("WITH EXPERT PARALLEL"));
     }
 
     #[test]
