@@ -11,14 +11,14 @@ use millrace_model::pool_size::{PoolSize, StepLimits};
 use millrace_model::ranks::{Hosts, child_rank};
 use millrace_node::flags;
 use millrace_node::limits::Limits;
-use millrace_node::serve::args::NodeFlags;
+use millrace_node::serve::args::{NodeFlags, OLDER_NAMES};
 use millrace_node::serve::follower::{Follower, Following};
 use millrace_node::serve::hosts::{HostFlags, HostLinks};
 use millrace_node::serve::process::{Opened, run_node};
 
 /// A Millrace decode node: generates tokens from KV that prefill nodes transfer to it, or that it computes itself.
 #[derive(Parser, Clone, Debug)]
-#[command(name = "decode-node", version)]
+#[command(name = "decode-node", version, after_help = OLDER_NAMES)]
 struct Args {
     #[command(flatten)]
     node: NodeFlags,

@@ -28,7 +28,7 @@ pub enum Tenants {
         ask: Ask,
     },
     /// Create a tenant and its first API key, which is shown once
-    #[command(after_help = "Example:\n  millctl tenants create acme --running-max 64 --prompt-tokens-per-minute 1000000")]
+    #[command(after_help = with_older_names("create acme --running-max 64 --prompt-tokens-per-minute 1000000"))]
     Create {
         /// The tenant's name: a-z, 0-9, -, _ and .
         name: String,
@@ -41,7 +41,7 @@ pub enum Tenants {
         change: Change,
     },
     /// Change the given limits of a tenant
-    #[command(after_help = "Example:\n  millctl tenants set acme --output-tokens-max 4096")]
+    #[command(after_help = with_older_names("set acme --output-tokens-max 4096"))]
     Set {
         /// The tenant's name
         name: String,
@@ -74,6 +74,11 @@ pub enum Tenants {
     },
 }
 
+/// The end of the help of a command that takes [`Limits`]. Every released flag keeps a line of its own.
+fn with_older_names(example: &str) -> String {
+    format!("Older names:\n      --answer-tokens-max  Same as --output-tokens-max\n\nExample:\n  millctl tenants {example}")
+}
+
 /// Limits that each gateway or node holds.
 #[derive(Args, Clone, Debug)]
 pub struct Limits {
@@ -84,7 +89,7 @@ pub struct Limits {
     #[arg(long)]
     prompt_tokens_per_minute: Option<u64>,
     /// Output tokens of one request; 0 for no limit
-    #[arg(long = "output-tokens-max", visible_alias = "answer-tokens-max", value_name = "TOKENS")]
+    #[arg(long = "output-tokens-max", alias = "answer-tokens-max", value_name = "TOKENS")]
     answer_tokens_max: Option<u32>,
     /// KV on each node's disk and on shared storage, such as 20GiB; 0 for the nodes' --kv-tenant-quota
     #[arg(long, value_name = "SIZE")]

@@ -19,49 +19,56 @@ use super::trace::{self, TraceArgs};
 #[derive(Args, Clone, Debug)]
 pub struct Common {
     /// Random seed
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = 1, help_heading = "All workloads")]
     pub seed: u64,
     /// Number of requests; of a trace, its first ones, and by default all
-    #[arg(long)]
+    #[arg(long, help_heading = "All workloads")]
     pub requests: Option<usize>,
     /// How requests (or first turns of sessions) arrive; `trace` takes the trace's own times, or those of --shape
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, help_heading = "All workloads")]
     pub arrivals: Option<ArrivalKind>,
     /// Requests (or sessions) per second
-    #[arg(long, default_value_t = 1.0)]
+    #[arg(long, default_value_t = 1.0, help_heading = "All workloads")]
     pub rate: f64,
     /// Coefficient of variation of inter-arrival times, for `gamma`
-    #[arg(long, default_value_t = 2.0)]
+    #[arg(long, default_value_t = 2.0, help_heading = "All workloads")]
     pub cv: f64,
     /// Users of a closed loop
-    #[arg(long, default_value_t = 4)]
+    #[arg(long, default_value_t = 4, help_heading = "All workloads")]
     pub users: u32,
     /// Recorded times (Azure or BurstGPT CSV) or windows (ServeGen CSV)
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "All workloads")]
     pub shape: Option<PathBuf>,
     /// How many times faster than recorded
-    #[arg(long, default_value_t = 1.0)]
+    #[arg(long, default_value_t = 1.0, help_heading = "All workloads")]
     pub speed: f64,
     /// Spread requests that were recorded at the same time evenly until the next recorded time
-    #[arg(long)]
+    #[arg(long, help_heading = "All workloads")]
     pub spread: bool,
     /// Token ids of prompts
-    #[arg(long, default_value = "1000..30000")]
+    #[arg(long, default_value = "1000..30000", help_heading = "All workloads")]
     pub vocabulary: String,
     /// The server's KV block size. A trace sends this many tokens per hash id, which scales its lengths unless it equals --trace-block
-    #[arg(long, default_value_t = 16)]
+    #[arg(long, default_value_t = 16, help_heading = "All workloads")]
     pub block_tokens: u32,
     /// Which earlier outputs later turns contain
-    #[arg(long, value_enum, default_value = "real")]
+    #[arg(
+        long,
+        visible_alias = "outputs",
+        value_name = "KIND",
+        value_enum,
+        default_value = "real",
+        help_heading = "All workloads"
+    )]
     pub answers: Answers,
     /// A kind of request: NAME:SHARE:ttft=500ms,tpot=50ms; may be repeated. Traces with `cls` take the SLO by name
-    #[arg(long = "class", value_parser = parse_class, value_name = "NAME:SHARE:SLO")]
+    #[arg(long = "class", value_parser = parse_class, value_name = "NAME:SHARE:SLO", help_heading = "All workloads")]
     pub classes: Vec<ClassShare>,
     /// Maximum prompt tokens; sessions end before they would be longer
-    #[arg(long, default_value_t = 1_000_000)]
+    #[arg(long, default_value_t = 1_000_000, help_heading = "All workloads")]
     pub prompt_max: u32,
     /// Maximum output tokens
-    #[arg(long, default_value_t = 100_000)]
+    #[arg(long, default_value_t = 100_000, help_heading = "All workloads")]
     pub output_max: u32,
 }
 

@@ -37,52 +37,52 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Args, Clone, Debug)]
 pub struct SendArgs {
     /// The server, http:// or https://
-    #[arg(long, default_value = "http://127.0.0.1:8080")]
+    #[arg(long, default_value = "http://127.0.0.1:8080", help_heading = "Sending and measuring")]
     pub url: String,
     /// The model's name; the server's first when absent
-    #[arg(long)]
+    #[arg(long, help_heading = "Sending and measuring")]
     pub model: Option<String>,
     /// The API to call
-    #[arg(long, value_enum, default_value = "completions")]
+    #[arg(long, value_enum, default_value = "completions", help_heading = "Sending and measuring")]
     pub api: Api,
     /// API key
-    #[arg(long, env = "MILLLOAD_API_KEY", hide_env_values = true)]
+    #[arg(long, env = "MILLLOAD_API_KEY", hide_env_values = true, help_heading = "Sending and measuring")]
     pub key: Option<String>,
     /// A header for every request: NAME=VALUE; may be repeated
-    #[arg(long, value_parser = parse_header, value_name = "NAME=VALUE")]
+    #[arg(long, value_parser = parse_header, value_name = "NAME=VALUE", help_heading = "Sending and measuring")]
     pub header: Vec<(String, String)>,
     /// Send only fields that OpenAI's API has: for servers that refuse others
-    #[arg(long)]
+    #[arg(long, help_heading = "Sending and measuring")]
     pub plain: bool,
     /// Generator threads
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = 1, help_heading = "Sending and measuring")]
     pub threads: u32,
     /// Request timeout, in seconds
-    #[arg(long, default_value_t = 600.0)]
+    #[arg(long, default_value_t = 600.0, help_heading = "Sending and measuring")]
     pub timeout: f64,
     /// Maximum requests in flight; one more is not sent and counts as failed
-    #[arg(long, default_value_t = 10_000)]
+    #[arg(long, default_value_t = 10_000, help_heading = "Sending and measuring")]
     pub in_flight_max: usize,
     /// Open a new connection for each request, for servers that close connections without notice
-    #[arg(long)]
+    #[arg(long, help_heading = "Sending and measuring")]
     pub fresh_connections: bool,
     /// The SLO, for classes without their own: ttft=500ms,tpot=50ms
-    #[arg(long, value_parser = Slo::parse, default_value = "")]
+    #[arg(long, value_parser = Slo::parse, default_value = "", help_heading = "Sending and measuring")]
     pub slo: Slo,
     /// Blocks of all the cluster's caches together, to predict an LRU cache of that size
-    #[arg(long, value_name = "BLOCKS")]
+    #[arg(long, value_name = "BLOCKS", help_heading = "Sending and measuring")]
     pub cache_blocks: Option<usize>,
     /// Warm-up seconds, which are left out of the results
-    #[arg(long, default_value_t = 0.0)]
+    #[arg(long, default_value_t = 0.0, help_heading = "Sending and measuring")]
     pub warm_up: f64,
     /// Grace period for requests in flight when the run is interrupted, in seconds
-    #[arg(long, default_value_t = 5.0)]
+    #[arg(long, default_value_t = 5.0, help_heading = "Sending and measuring")]
     pub grace: f64,
     /// Show no progress
-    #[arg(long)]
+    #[arg(long, help_heading = "Sending and measuring")]
     pub quiet: bool,
     /// Serve the run's counters to Prometheus at this address
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Sending and measuring")]
     pub metrics: Option<SocketAddr>,
 }
 

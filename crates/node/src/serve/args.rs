@@ -22,6 +22,12 @@ use crate::endpoint::{Endpoint, EndpointConfig};
 use crate::pki::Identity;
 use crate::telemetry::LogFormat;
 
+/// The end of a node's help. Every released flag keeps a line of its own, for scripts that read the help.
+pub const OLDER_NAMES: &str = "Older names:
+      --rows                  Same as --max-num-seqs
+      --lanes-port            Same as --data-port
+      --advertise-lanes-port  Same as --advertise-data-port";
+
 /// All flags of a node, for `#[command(flatten)]`.
 #[derive(Args, Clone, Debug)]
 #[non_exhaustive]
@@ -39,10 +45,10 @@ pub struct NodeFlags {
     #[arg(long, value_name = "HOST:PORT", help_heading = "Network")]
     pub advertise: Option<HostPort>,
     /// UDP port of the data connections, which carry KV between nodes; 0 picks a free port
-    #[arg(long = "data-port", visible_alias = "lanes-port", value_name = "PORT", default_value_t = 0, help_heading = "Network")]
+    #[arg(long = "data-port", alias = "lanes-port", value_name = "PORT", default_value_t = 0, help_heading = "Network")]
     pub lanes_port: u16,
     /// The port that other nodes dial, if it is not --data-port, as behind NAT
-    #[arg(long = "advertise-data-port", visible_alias = "advertise-lanes-port", value_name = "PORT", help_heading = "Network")]
+    #[arg(long = "advertise-data-port", alias = "advertise-lanes-port", value_name = "PORT", help_heading = "Network")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     pub advertise_lanes_port: Option<u16>,
     /// The coordinators' QUIC addresses, such as 10.0.0.1:7000,10.0.0.2:7000; the node learns the others from any of them
@@ -81,7 +87,7 @@ pub struct NodeFlags {
     #[arg(long, env = "MILLRACE_STEP_TIMEOUT", value_name = "SECONDS", default_value_t = 30, help_heading = "Scheduler")]
     pub step_timeout: u32,
     /// Most sequences that run at a time
-    #[arg(long = "max-num-seqs", visible_alias = "rows", value_name = "N", help_heading = "Scheduler")]
+    #[arg(long = "max-num-seqs", alias = "rows", value_name = "N", help_heading = "Scheduler")]
     #[arg(default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub rows: u32,
     /// Most sequences that may wait; more are refused

@@ -29,10 +29,10 @@ async fn all_help(machine: &Machine, program: &str) -> Vec<(String, String)> {
     all
 }
 
-/// An old flag may be listed as an alias.
+/// Released flags stay in the help: under "Older names", and millload's `--answers` with an alias.
 fn private_words(help: &str) -> Vec<String> {
-    let pieces = help.split("[alias").enumerate().map(|(at, piece)| if at == 0 { piece } else { piece.split_once(']').unwrap().1 });
-    let text = pieces.collect::<String>().to_lowercase();
+    let blocks = help.split("\n\n").filter(|block| !block.starts_with("Older names:"));
+    let text = blocks.collect::<Vec<_>>().join(" ").replace("--answers <", "<").to_lowercase();
     let is_private =
         |word: &str| PRIVATE.split_whitespace().any(|private| word == private || word.strip_suffix('s') == Some(private));
     let words = text.split_whitespace().map(|word| word.trim_matches(|c: char| !c.is_alphabetic()));
@@ -43,7 +43,7 @@ fn private_words(help: &str) -> Vec<String> {
 #[tokio::test]
 async fn help_has_no_private_words_and_long_help_has_headings() {
     assert_eq!(
-        private_words("--lanes-port: a front's Rows [aliases: --rows] hand-overs, --route whole."),
+        private_words("--lanes-port: a front's Rows hand-overs, --route whole.\n\nOlder names:\n --rows"),
         ["lanes-port", "front's", "rows", "hand-overs", "route whole"]
     );
     let (machine, mut wrong, mut commands) = (Machine::new(None), Vec::new(), 0);
