@@ -34,7 +34,7 @@ long_tests := a_hundred_worlds sixty_worlds twenty_worlds_with corruption:: half
 	published::bf16 smollm2::bf16 invariant::a_quantised speculation::a_model_that_repeats
 long_tests += stage::tests::smollm2 stage::tests::every_family_on_the_cuda stage::tests::quantised_weights_on_the_cuda
 quick_e2e := e2e::api::streams_chats e2e::bad_input e2e::data_connections e2e::families::every_family e2e::faults::sampled_answers \
-	e2e::proxy e2e::replicas::three_replicas e2e::tiers::twelve_sessions e2e::upgrade
+	e2e::proxy e2e::ranks::answers::kv_stored e2e::replicas::three_replicas e2e::tiers::twelve_sessions e2e::upgrade
 cargo_test := cargo test --release --workspace --no-fail-fast
 # A thread for each test: tests/e2e/src/turns.rs decides how many clusters run at once.
 e2e := $(cargo_test) --test e2e -- --test-threads 256
@@ -156,7 +156,7 @@ test-openssl: setup ## test certificate chains, bundles and CA rotation with fil
 	cargo build --release
 	cargo test --release --workspace --test e2e identity::certificates -- --ignored
 
-test-namespaces: test-programs ## join a cluster from a second network namespace; needs root, and `ip` from iproute2
+test-namespaces: test-programs ## join a cluster, and run a pipeline, across network namespaces; needs root, and `ip` from iproute2
 	$(e2e) another_network_namespace --ignored
 
 test-cuda: setup-cuda programs ## run nodes of several GPUs on a null device; needs no GPU (fetches 2.5 GB once; LARGE=1: all of Llama 70B)
