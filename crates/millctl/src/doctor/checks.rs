@@ -462,14 +462,14 @@ mod tests {
     #[test]
     fn every_ill_is_found_by_name() {
         assert_sick(|f| f.replicas[2].member = Err("gone".into()), "replicas: c-3 at h:1: gone");
-        assert_sick(|f| f.gone.push("c-9".into()), "replicas: c-9 is no replica any more");
+        assert_sick(|f| f.gone.push("c-9".into()), "replicas: c-9 is no longer a replica");
         assert_sick(|f| f.status.as_mut().unwrap().quorum = false, "quorum: there is none");
         assert_sick(|f| f.status = None, "nodes: no replica is reachable");
         for topic in ["log", "versions", "models", "clocks"] {
             let silence = |f: &mut Findings| f.replicas.iter_mut().for_each(|replica| replica.member = Err("gone".into()));
             assert_sick(silence, &format!("{topic}: no replica is reachable"));
         }
-        assert_sick(|f| f.replicas[1].member.as_mut().unwrap().role = "leader".into(), "c-1 and c-2 say that they lead");
+        assert_sick(|f| f.replicas[1].member.as_mut().unwrap().role = "leader".into(), "c-1 and c-2 all claim to be the leader");
         assert_sick(|f| f.replicas[1].member.as_mut().unwrap().failure = Some("fsync".into()), "log: c-2 has stopped: fsync");
         assert_sick(|f| f.status.as_mut().unwrap().members[2].lag = Some(1000), "log: c-3 is 1000 entries behind");
         assert_sick(|f| f.replicas[0].member.as_mut().unwrap().version = Some("9.9".into()), "versions: c-1 is 9.9");
@@ -481,13 +481,13 @@ mod tests {
         let refusal: crate::cluster::Refusal = serde_json::from_value(refusal).unwrap();
         assert_sick(|f| f.replicas[0].member.as_mut().unwrap().refusals = vec![refusal], "refused p-9 3 times, 2 s ago: weights");
         let at = |days: u64| Leaf { serial: "1".into(), valid_until: SystemTime::UNIX_EPOCH + Duration::from_secs(days * 86_400) };
-        assert_sick(|f| f.replicas[0].leaf = Some(at(3)), "certificates: that of c-1 ends in 3 days");
+        assert_sick(|f| f.replicas[0].leaf = Some(at(3)), "certificates: the certificate of c-1 expires in 3 days");
         assert_sick(
             |f| {
                 f.nodes.insert("d-1".into(), Ok(at(0)));
                 f.now += Duration::from_secs(86_401)
             },
-            "that of d-1 ended",
+            "the certificate of d-1 expired",
         );
         assert_sick(
             |f| {
@@ -511,7 +511,7 @@ mod tests {
             |f| f.cache.as_mut().unwrap()["replicas"] = differing,
             "index: replica 2 differs from the majority after entry 77",
         );
-        assert_sick(|f| f.cache.as_mut().unwrap()["holders_max"] = json!(3), "index: 3 of at most 3 places");
+        assert_sick(|f| f.cache.as_mut().unwrap()["holders_max"] = json!(3), "index: 3 of at most 3 index entries");
         assert_sick(|f| f.replicas[0].http = Some(Err("answers 503".into())), "gateways: c-1 at http://127.0.0.1:1 answers 503");
         assert_sick(|f| f.replicas[0].skew_ms = Some((90_000, 1)), "clocks: replicas are 89998 ms apart");
     }
