@@ -174,7 +174,7 @@ fn reason(decision: &Decision, name: &impl Fn(NodeId) -> String) -> String {
         }
     };
     if decision.decode.is_none() {
-        words += "; aggregated, so there is no KV transfer";
+        words += "; aggregated: the prompt is computed where it is decoded, with no KV transfer";
     }
     if decision.cost.spread_us > 0 {
         words += &format!("; includes a credit of {} ms for replicating a hot prefix", tenths_ms(decision.cost.spread_us));

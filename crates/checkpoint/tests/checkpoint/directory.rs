@@ -156,8 +156,8 @@ fn configurations_are_refused_by_field() {
     refused(&dir, &["config.json", "JSON"]);
     write(&dir, "config.json", "[".repeat(100_000));
     refused(&dir, &["config.json", "recursion"]);
-    write(&dir, "config.json", " ".repeat(2 << 20));
-    refused(&dir, &["config.json", "limit is 1048576"]);
+    write(&dir, "config.json", " ".repeat(17 << 20));
+    refused(&dir, &["config.json", "limit is 16777216"]);
     std::fs::remove_file(dir.path().join("config.json")).unwrap();
     refused(&dir, &["no config.json"]);
     assert!(matches!(Checkpoint::open(Path::new("/nowhere/m.gguf")), Err(CheckpointError::Io { .. })));

@@ -175,7 +175,7 @@ fn a_cordon_survives_the_process_and_a_drain_does_not() {
     log.apply(set(NodeState::Cordoned));
     let (_, epoch) = log.join("a", epoch.0.into());
     assert_eq!(log.0.node(node).unwrap().state, NodeState::Cordoned);
-    assert!(log.refusal(set(NodeState::Dead)).contains("nobody"));
+    assert!(log.refusal(set(NodeState::Dead)).contains("cannot be set"));
     assert_eq!(log.apply(set(NodeState::Up)), Answer::Done);
     log.apply(Command::Leave { node, epoch });
     assert!(log.refusal(set(NodeState::Up)).contains("left"));

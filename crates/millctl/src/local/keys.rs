@@ -15,13 +15,13 @@ use crate::exit::Exit;
 
 /// In the cluster's directory, while the cluster runs.
 const FILE: &str = ".api-keys";
-/// vLLM's name. Children do not inherit it.
+/// vLLM's name, which only `serve` reads. Children do not inherit it.
 pub const KEY_VARIABLE: &str = "VLLM_API_KEY";
 
 #[derive(Args, Clone, Debug)]
 pub struct KeyArgs {
-    /// Require one of these API keys. Other users can read a command line, so prefer the variable or --api-key-file
-    #[arg(long, value_name = "KEY", num_args = 1.., env = KEY_VARIABLE, hide_env_values = true)]
+    /// Require one of these API keys. Other users can read a command line, so prefer --api-key-file
+    #[arg(long, value_name = "KEY", num_args = 1.., hide_env_values = true)]
     api_key: Vec<Secret>,
     /// Require one of this file's API keys (one per line); reloaded when it changes
     #[arg(long, value_name = "FILE")]

@@ -23,6 +23,7 @@ const EXAMPLE: &str = "Example:
 #[command(
     mut_arg("model", |arg| arg.long(None).index(1).help_heading(None)),
     mut_arg("model_name", |arg| arg.hide(true)),
+    mut_arg("api_key", |arg| arg.env(super::keys::KEY_VARIABLE)),
     mut_arg("http", |arg| arg.default_value("0.0.0.0:8000")),
     mut_arg("coordinators", |arg| arg.default_value("1")),
     mut_arg("prefill", |arg| arg.default_value(None).help("Number of prefill nodes [default: for a third of the GPUs]")),

@@ -42,8 +42,8 @@ fn requests_go_only_to_a_verified_server() {
     std::fs::write(dir.path().join("bundle.pem"), bundle).unwrap();
     plan("random --requests 6 --prompt 8 --output 3 --rate 100").save(&dir.path().join("plan")).unwrap();
     for (system_roots, flags, code, expected) in [
-        ("ca.pem", url.clone(), 0, "6 whole"),
-        ("other.pem", format!("{url} --cacert bundle.pem --threads 2 --fresh-connections"), 0, "6 whole"),
+        ("ca.pem", url.clone(), 0, "6 completed"),
+        ("other.pem", format!("{url} --cacert bundle.pem --threads 2 --fresh-connections"), 0, "6 completed"),
         ("other.pem", format!("{url} --model scripted"), 2, "invalid peer certificate"),
         ("ca.pem", format!("{url} --cacert other.pem"), 2, "invalid peer certificate"),
         ("other.pem", misnamed, 2, "not valid for name"),

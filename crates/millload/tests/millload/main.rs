@@ -220,7 +220,7 @@ fn the_program_plans_runs_reports_and_compares() {
     assert!(code == 0 && text.contains("0 wrong of 780 pairs"), "{text}");
     for (url, out) in [(&fast, &a), (&slow, &b)] {
         let (code, text) = millload(&["run", &plan, "-o", out, "--url", url, "--quiet", "--allow-lag", "--slo", "ttft=1s"]);
-        assert!(code == 0 && text.contains("40 whole"), "{text}");
+        assert!(code == 0 && text.contains("40 completed"), "{text}");
     }
     let (code, text) = millload(&["compare", &a, &b]);
     assert!(code == 1 && text.contains("WORSE"), "{text}");
@@ -229,7 +229,7 @@ fn the_program_plans_runs_reports_and_compares() {
     assert!(golden.0 == 0 && golden.1.contains("40 equal, 0 different"), "{}", golden.1);
     let (nowhere, faults) = (path("nowhere"), "--faults=at 0s kill decode-1; at 600s heal");
     let (code, text) = millload(&["run", &plan, "-o", &path("d"), "--url", &fast, "--allow-lag", "--cluster", &nowhere, faults]);
-    assert!(code == 1 && text.matches("could not be done").count() == 2, "{text}");
+    assert!(code == 1 && text.matches("could not be injected").count() == 2, "{text}");
     for part in ["1/2", "2/2"] {
         let out = path(&format!("part{}", &part[..1]));
         assert_eq!(millload(&["run", &plan, "-o", &out, "--url", &fast, "--quiet", "--allow-lag", "--part", part]).0, 0);
