@@ -49,9 +49,9 @@ class SeveralGpus(unittest.TestCase):
         weights = sparse_llama(folder, LLAMA_70B)
         flags = "--prefill=0 --decode=1 --device=cuda:0 --tensor-parallel-size=4 --kv-blocks=64 --speculative-tokens=0"
         running = self.enterContext(cluster("H100", folder, flags))
-        # Two for each layer and step. The prompt's last MLP is needed for its last token only.
-        each = 2 * LLAMA_70B["num_hidden_layers"]
-        reduced = [8192 * len(PROMPT)] * (each - 1) + [8192] * (1 + 3 * each)
+        # A step has one for the embedding and two for each layer. The last layer's are for the last token only.
+        each = 1 + 2 * LLAMA_70B["num_hidden_layers"]
+        reduced = [8192 * len(PROMPT)] * (each - 2) + [8192] * (2 + 3 * each)
         for calls in self.serve(running, 4).values():
             self.assertEqual(list(map(int, of_kind(calls, "all-reduce"))), reduced)
         peaks = {device: max(map(int, of_kind(calls, "used"))) for device, calls in sorted(running.calls().items())}
