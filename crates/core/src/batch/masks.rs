@@ -39,6 +39,8 @@ pub(super) struct Masking {
 /// One sequence's exchange with the masker.
 #[derive(Debug, Default)]
 pub(super) struct Grammar {
+    /// Of its text, which is too long to compare for each pair of sequences in each step.
+    hash: u64,
     /// When the job that is out was asked for.
     asked: Option<Time>,
     /// How many of the sequence's tokens the last job followed; 0 before the first.
@@ -84,8 +86,9 @@ impl Batch {
     }
 
     pub(super) fn add_grammar(&self, sequence: &mut Sequence) {
-        if let Some(extras) = sequence.extras.as_mut().filter(|extras| extras.options.logits.grammar.is_some()) {
-            extras.grammar = self.masking.enabled.then(Grammar::default);
+        if let Some(extras) = sequence.extras.as_mut().filter(|_| self.masking.enabled) {
+            let hash = extras.options.logits.grammar.as_ref().map(|lark| xxhash_rust::xxh3::xxh3_64(lark.as_bytes()));
+            extras.grammar = hash.map(|hash| Grammar { hash, ..Grammar::default() });
         }
     }
 
@@ -130,8 +133,8 @@ impl Sequence {
         self.extras.as_ref()?.grammar.as_ref()
     }
 
-    pub(super) fn lark(&self) -> Option<&str> {
-        self.extras.as_ref()?.options.logits.grammar.as_deref()
+    pub(super) fn grammar_hash(&self) -> Option<u64> {
+        self.grammar().map(|grammar| grammar.hash)
     }
 
     /// Whether it has to sit out steps. Its prompt waits too, so that no KV transfer stands open while a grammar compiles.

@@ -85,7 +85,7 @@ impl Batch {
             is_same && s.pending() <= 2 * (waits.tokens.len() - s.computed) && self.pool.prefix(&waits.names[next..=next]) == 0
         };
         // A twin's grammar may take long, which matters only if this one has not the same.
-        let is_held_up = |s: &Sequence| s.lacks_a_mask() && s.lark() != waits.lark();
+        let is_held_up = |s: &Sequence| s.lacks_a_mask() && s.grammar_hash() != waits.grammar_hash();
         !waits.receives && running.iter().filter(|s| !is_held_up(s)).any(computes)
     }
 
