@@ -60,7 +60,7 @@ fn vectors(count: usize) -> Vec<f32> {
 fn cells_go_to_the_device_and_back_and_are_attended() {
     let folder = tempfile::tempdir().unwrap();
     open_driver(folder.path());
-    assert_eq!(device_name(0).unwrap(), "processor");
+    assert_eq!(device_name(0).unwrap(), "mock driver (not a GPU)");
     assert_eq!((driver_version(), device_memory(0).unwrap()), (Some(13_000), (23 << 30, 24 << 30)));
     assert_eq!(device_capability(0).unwrap(), (9, 0));
     let slab = KvSlab::new(SHAPE.cell_bytes(), LAYERS, SLOTS).unwrap();

@@ -200,7 +200,8 @@ cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus *status)
 DEFINE(cudaStreamGetCaptureInfo, (void *, int *status), give(status, 0))
 TRACED("wait", cudaStreamSynchronize) TRACED("wait", cudaDeviceSynchronize) TRACED("wait", cudaEventSynchronize) TRACED("launch", cudaMemsetAsync)
 CREATES(cudaStreamCreateWithPriority) CREATES(cudaEventCreateWithFlags) CREATES(cudaEventCreate)
-IGNORED(cudaEventRecord) IGNORED(cudaEventRecordWithFlags) IGNORED(cudaEventQuery) IGNORED(cudaEventDestroy) IGNORED(cudaStreamWaitEvent)
+TRACED("event", cudaEventRecord) TRACED("event", cudaEventRecordWithFlags) TRACED("event", cudaStreamWaitEvent)
+IGNORED(cudaEventQuery) IGNORED(cudaEventDestroy)
 IGNORED(cudaThreadExchangeStreamCaptureMode)
 
 // cuBLAS
@@ -224,8 +225,8 @@ int ncclRecv(void *, size_t count) { return trace("receive %zu\n", count); }
 // The driver
 
 IGNORED(cuInit) IGNORED(cuDevicePrimaryCtxRelease_v2) IGNORED(cuCtxSynchronize) IGNORED(cuModuleUnload) IGNORED(cuMemHostUnregister)
-IGNORED(cuMemHostRegister_v2) IGNORED(cuStreamDestroy_v2) IGNORED(cuStreamWaitEvent) IGNORED(cuEventDestroy_v2) IGNORED(cuEventQuery)
-IGNORED(cuEventSynchronize) TRACED("event", cuEventRecord) TRACED("wait", cuStreamSynchronize)
+IGNORED(cuMemHostRegister_v2) IGNORED(cuStreamDestroy_v2) TRACED("event", cuStreamWaitEvent) IGNORED(cuEventDestroy_v2) IGNORED(cuEventQuery)
+TRACED("wait", cuEventSynchronize) TRACED("event", cuEventRecord) TRACED("wait", cuStreamSynchronize)
 TRACED("upload", cuMemcpyHtoDAsync_v2) TRACED("upload", cuMemcpy2DAsync_v2)
 CREATES(cuDevicePrimaryCtxRetain) CREATES(cuStreamCreate) CREATES(cuEventCreate) CREATES(cuModuleLoadData)
 int cuDriverGetVersion(int *version) { return cudaDriverGetVersion(version); }
@@ -239,7 +240,7 @@ int cuDevicePrimaryCtxGetState(int, unsigned *flags, int *active) { return *flag
 int cuCtxGetCurrent(void **context) { return give(context, current_context); }
 int cuCtxSetCurrent(void *context) { return give(&current_context, context); }
 int cuMemHostGetDevicePointer_v2(void **to, void *memory) { return give(to, memory); }
-int cuMemcpyDtoH_v2(void *to, void *from, size_t bytes) { return memcpy(to, from, bytes), trace("download %zu\n", bytes); }
+int cuMemcpyDtoH_v2(void *to, void *from, size_t bytes) { return memcpy(to, from, bytes), trace("download %zu blocking\n", bytes); }
 int cuModuleGetFunction(char **function, void *, const char *name) { return give(function, strdup(name)); }
 // NVRTC asks for the driver's cache of compiled code. A table begins with its size.
 int cuGetExportTable(const void **table, const void *) {

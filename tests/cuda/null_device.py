@@ -39,6 +39,13 @@ def driver() -> tempfile.TemporaryDirectory[str]:
     return folder
 
 
+def environment(card: str, traces: Path) -> dict[str, str]:
+    """Puts a process on null devices that pose as `card`. They compute nothing, so there is nothing to compare at startup."""
+    env = {"LD_PRELOAD": f"{driver().name}/libcuda.so.1", "LD_LIBRARY_PATH": driver().name}
+    env |= {"NULL_DEVICE": card, "NULL_DEVICE_TRACE": str(traces), "MILLRACE_LIBTORCH_CUDA": str(CUDA)}
+    return env | {"MILLRACE_SKIP_FAST_PATH_CHECK": "true"}
+
+
 @dataclass
 class Cluster:
     url: str
@@ -67,8 +74,7 @@ def cluster(card: str, model: Path, flags: str) -> Iterator[Cluster]:
     with tempfile.TemporaryDirectory() as folder:
         traces = Path(folder, "traces")
         traces.mkdir()
-        env = {"LD_PRELOAD": f"{driver().name}/libcuda.so.1", "LD_LIBRARY_PATH": driver().name}
-        env |= {"NULL_DEVICE": card, "NULL_DEVICE_TRACE": str(traces), "MILLRACE_LIBTORCH_CUDA": str(CUDA)}
+        env = environment(card, traces)
         command = [f"{os.environ['MILLRACE_BIN']}/millctl", "local", "up", f"--model={model}", "--model-name=model"]
         command += ["--coordinators=1", "--http=127.0.0.1:0", f"--dir={folder}/cluster", *flags.split()]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | env) as process:

@@ -12,6 +12,7 @@ use millrace_core::layout::KvDtype;
 
 use crate::compute::{Compute, Switch, Weights};
 use crate::device::DeviceChoice;
+use crate::fast_paths::FastPathArgs;
 use crate::open::{EngineKind, ModelOptions, Opened, Placement, Request};
 use crate::pool_size::{DeviceSize, PoolError, PoolSize, StepLimits};
 use crate::ranks::{Hosts, ParallelArgs, Topology, follower};
@@ -37,6 +38,8 @@ pub struct ComputeArgs {
     device: DeviceChoice,
     #[command(flatten)]
     device_size: DeviceSize,
+    #[command(flatten)]
+    fast_paths: FastPathArgs,
     #[command(flatten)]
     parallel: ParallelArgs,
     #[arg(skip)]
@@ -104,7 +107,14 @@ impl ComputeArgs {
         // Ranks would measure while they compete for processors, and each would count all free memory as its own.
         let switch = if topology.is_some() && libtorch_above == Switch::Measured { Switch::Never } else { libtorch_above };
         let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype };
-        Request { model, compute, placement: Placement { device, libtorch_decoder, sizing }, engine: self.engine(), topology }
+        let (libtorch_decoder, paths) = (libtorch_decoder || self.fast_paths.mock_driver, self.fast_paths.paths());
+        Request {
+            model,
+            compute,
+            placement: Placement { device, libtorch_decoder, paths, sizing },
+            engine: self.engine(),
+            topology,
+        }
     }
 
     fn engine(&self) -> EngineKind<'_> {

@@ -22,7 +22,7 @@ impl ModelEngine {
     /// # Errors
     /// As [`Self::load`].
     pub fn with_device_blocks(checkpoint: &Checkpoint, settings: Settings, blocks: usize) -> Result<Self, ModelError> {
-        Self::new(Source::Checkpoint(checkpoint), &checkpoint.spec(), settings, BackendChoice::Cuda { device_blocks: blocks })
+        Self::new(Source::Checkpoint(checkpoint), &checkpoint.spec(), settings, BackendChoice::cuda(blocks))
     }
 }
 

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use millrace_kernels::cuda::{self, LibraryError, leave_cudnn_attention, open_library, open_nvrtc};
 use tch::{Cuda, Device};
 
+use crate::fast_paths::FastPaths;
+
 /// LibTorch's CUDA half.
 const CUDA_LIBRARY: &str = "libtorch_cuda.so";
 /// Its solvers, which LibTorch opens later by name.
@@ -20,6 +22,8 @@ const FETCHED_CUDA: &str = "libtorch-2.11.0-cuda/torch/lib";
 const LIBTORCH_VERSION: (u8, u8) = (2, 11);
 /// What of LibTorch every node has loaded.
 const CPU_LIBRARY: &str = "libtorch_cpu.so";
+/// What `kernels/tests/cuda/driver.cpp` calls its device.
+const MOCK_DEVICE: &str = "mock driver (not a GPU)";
 
 /// What an operator asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,6 +100,22 @@ impl std::fmt::Display for DeviceChoice {
             Self::Cpu => f.write_str("cpu"),
             Self::Cuda(ordinal) => write!(f, "cuda:{ordinal}"),
         }
+    }
+}
+
+/// Refuses the mock driver for a GPU, and any other driver for CPU tensors.
+pub(crate) fn check_mock_driver(device: Device, paths: FastPaths) -> Result<(), DeviceError> {
+    let Some(ordinal) = paths.driver_of(device) else { return Ok(()) };
+    let is_mock = cuda::driver_version().is_some() && cuda::device_name(ordinal).is_ok_and(|name| name == MOCK_DEVICE);
+    let refuse = |reason: &str| Err(LibraryError { path: "libcuda.so.1".into(), reason: reason.into() }.into());
+    match (device.is_cuda(), is_mock) {
+        (true, true) => refuse("the CUDA driver on the loader's path is the mock of Millrace's tests, not a GPU's"),
+        (false, false) => refuse("--mock-driver is for tests, and needs their mock driver on the loader's path"),
+        (false, true) => {
+            tracing::warn!("this node runs on the tests' mock driver, not on a GPU");
+            Ok(())
+        }
+        (true, false) => Ok(()),
     }
 }
 

@@ -23,6 +23,7 @@ use crate::backend::{Row, recurrent};
 use crate::check::{self, Limits};
 use crate::cpu::{self, Cpu};
 use crate::cuda::{self, Cuda};
+use crate::fast_paths::FastPaths;
 use crate::forward::{Decoder, Forward, StateBackup, StepState};
 use crate::ranks::Leader;
 use crate::sampler::Output;
@@ -85,7 +86,7 @@ pub(crate) enum BackendChoice {
     /// With `paged`, a model with sliding windows gets a [paged](KvSlab::paged) slab, whose pages the caller must map.
     Cpu { paged: bool },
     /// The device holds so many of the host's blocks. It computes the addresses of host pages, so its slab is never paged.
-    Cuda { device_blocks: usize },
+    Cuda { device_blocks: usize, paths: FastPaths },
 }
 
 impl ModelEngine {
@@ -95,7 +96,7 @@ impl ModelEngine {
     /// [`ModelError`] when the model file is unsound, settings do not fit one another, the layout or the device, or memory is over its limits.
     pub fn load(checkpoint: &Checkpoint, settings: Settings) -> Result<Self, ModelError> {
         let backend = match settings.device.is_cuda() {
-            true => BackendChoice::Cuda { device_blocks: settings.slots },
+            true => BackendChoice::cuda(settings.slots),
             false => BackendChoice::Cpu { paged: false },
         };
         Self::new(Source::Checkpoint(checkpoint), &checkpoint.spec(), settings, backend)
@@ -106,7 +107,7 @@ impl ModelEngine {
     /// # Errors
     /// As [`Self::load`].
     pub fn random(config: &ModelConfig, layout: KvLayout, settings: Settings) -> Result<Self, ModelError> {
-        let (spec, backend) = (ModelSpec::new(config, &Extras::default()), BackendChoice::Cuda { device_blocks: settings.slots });
+        let (spec, backend) = (ModelSpec::new(config, &Extras::default()), BackendChoice::cuda(settings.slots));
         Self::new(Source::Random(config, layout), &spec, settings, backend)
     }
 
@@ -379,6 +380,11 @@ impl Settings {
 }
 
 impl BackendChoice {
+    /// The CUDA backend with all of its fast paths.
+    pub(crate) const fn cuda(device_blocks: usize) -> Self {
+        Self::Cuda { device_blocks, paths: FastPaths::ALL }
+    }
+
     fn load(
         self,
         checkpoint: Option<&Checkpoint>,
@@ -393,10 +399,12 @@ impl BackendChoice {
                 let loader = cpu::Loader::new(checkpoint.expect("the CPU backend loads a checkpoint"), dtype, compute);
                 Box::new(Decoder::load(spec, &loader, kv, |layout, slab| Ok(Cpu::new(spec, layout, slab, settings)))?)
             }
-            Self::Cuda { device_blocks } => {
+            Self::Cuda { device_blocks, paths } => {
                 let _no_grad = tch::no_grad_guard();
-                let (loader, blocks) = (cuda::Loader { checkpoint, dtype, device }, device_blocks.clamp(1, slots.max(1)));
-                Box::new(Decoder::load(spec, &loader, kv, |layout, slab| Cuda::new(spec, (layout, slab), settings, blocks))?)
+                let (loader, blocks) = (cuda::Loader { checkpoint, dtype, device, paths }, device_blocks.clamp(1, slots.max(1)));
+                Box::new(Decoder::load(spec, &loader, kv, |layout, slab| {
+                    Cuda::new(spec, (layout, slab), settings, (blocks, paths))
+                })?)
             }
         })
     }

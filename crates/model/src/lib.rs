@@ -18,6 +18,7 @@ mod cuda;
 pub mod device;
 mod engine;
 mod error;
+mod fast_paths;
 mod forward;
 mod memory;
 pub mod open;

@@ -16,6 +16,7 @@ use tch::Device;
 
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
 use crate::engine::{BackendChoice, Source};
+use crate::fast_paths::FastPaths;
 use crate::pool_size::{DeviceSize, PoolError, PoolSize, Pools, StepLimits};
 use crate::ranks::{Gathered, Gpu, Topology, child_rank};
 use crate::sampling::draft::DraftModel;
@@ -40,6 +41,7 @@ pub(crate) struct Placement {
     pub(crate) device: DeviceChoice,
     /// Use the CUDA backend and its two pools on a CPU too.
     pub(crate) libtorch_decoder: bool,
+    pub(crate) paths: FastPaths,
     /// `None`: [`ModelOptions::slots`] blocks, unchecked, and no warm-up.
     pub(crate) sizing: Option<(PoolSize, DeviceSize, StepLimits)>,
 }
@@ -105,6 +107,7 @@ impl Request<'_> {
             return Err(PoolError::Ranks("this program was started as a rank, but does not call ComputeArgs::follow".into()));
         }
         let (device, gpu) = device(self.placement.device)?;
+        crate::device::check_mock_driver(device, self.placement.paths).map_err(ModelError::from)?;
         let checkpoint = checkpoint(self.model.path)?;
         self.check_ranks(&checkpoint)?;
         let (engine, slab): (Box<dyn Engine>, _) = match self.engine {
@@ -153,7 +156,7 @@ impl Request<'_> {
 
     pub(crate) fn backend(&self, device_blocks: usize) -> BackendChoice {
         match self.has_device_pool() {
-            true => BackendChoice::Cuda { device_blocks },
+            true => BackendChoice::Cuda { device_blocks, paths: self.placement.paths },
             // Ranks do not share a page table.
             false => BackendChoice::Cpu { paged: self.placement.sizing.is_some() && self.topology.is_none() },
         }

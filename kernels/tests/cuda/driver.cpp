@@ -1,14 +1,20 @@
 // As much of NVIDIA's driver and of NVRTC as `cuda::Gpu` calls. The device is the processor: its memory is this process's, what is launched has run
 // when the call returns, and machine code is the path of a shared library. Compiled with BESIDE, the folder of this file, and FOLDER, one to write to.
 // After `mock_defer`, work stays in its stream until somebody waits for it. With DECOY, NVRTC refuses everything.
+// MOCK_DRIVER_FAULT plants a fault: launches of kernels whose names begin with its value succeed and do nothing.
 
 #include <dlfcn.h>
+#include <fcntl.h>
+#include <sys/file.h>
+#include <unistd.h>
 
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
 #include <deque>
+#include <fstream>
 #include <functional>
+#include <iterator>
 #include <string>
 
 typedef int Result;
@@ -68,12 +74,21 @@ static void run_all() {
     for (size_t index = streams.size(); index-- > 0;) end_of(&streams[index]).wait();
 }
 
+static bool is_faulty(const std::string &name) {
+    const char *fault = getenv("MOCK_DRIVER_FAULT");
+    return fault && name.rfind(fault, 0) == 0;
+}
+static std::string contents(const char *path) {
+    std::ifstream file(path);
+    return {std::istreambuf_iterator<char>(file), {}};
+}
+
 extern "C" {
 Result cuInit(unsigned) { return OK; }
 Result cuGetErrorName(Result, const char **name) { return *name = "an error", OK; }
 Result cuGetErrorString(Result, const char **text) { return *text = "of the tests' driver", OK; }
 Result cuDeviceGet(int *device, int ordinal) { return *device = ordinal, ordinal == 0 ? OK : INVALID_VALUE; }
-Result cuDeviceGetName(char *name, int room, int) { return snprintf(name, room, "processor"), OK; }
+Result cuDeviceGetName(char *name, int room, int) { return snprintf(name, room, "mock driver (not a GPU)"), OK; }
 // 75 asks for the major compute capability.
 Result cuDeviceGetAttribute(int *value, int attribute, int) { return *value = attribute == 75 ? 9 : 0, OK; }
 Result cuDevicePrimaryCtxRetain(void **to, int) { return *to = &context, OK; }
@@ -127,6 +142,7 @@ Result cuModuleGetFunction(Function **function, Module *module, const char *name
 Result cuLaunchKernel(Function *function, unsigned x, unsigned y, unsigned z, unsigned threads, unsigned, unsigned, unsigned,
                       Stream *stream, void **args, void **) {
     if (x == 0 || y == 0 || z == 0 || y > 65535 || z > 65535) return INVALID_VALUE;
+    if (is_faulty(function->name)) return chosen();
     launching = stream;
     bool known = function->module->run(function->name.c_str(), {x, y, z, threads, 0}, args);
     return known ? chosen() : NOT_FOUND;
@@ -146,20 +162,20 @@ Result nvrtcCompileProgram(std::string *program, int, const char **) {
 #ifdef DECOY
     return COMPILATION;
 #endif
-    // The loader knows a library by its path, so a second text needs another.
-    static std::string last;
-    static int texts;
-    bool known = *program == last;
-    last = *program;
-    std::string path = FOLDER "/kernels" + std::to_string(known ? texts : ++texts) + ".so", source = path + ".cpp";
-    if (known) return *program = path, OK;
-    FILE *file = fopen(source.c_str(), "w");
-    fprintf(file, "#include \"" BESIDE "/processor.h\"\n%s\n#include \"" BESIDE "/launches.h\"\n", program->c_str());
-    fclose(file);
-    const char *compiler = getenv("CXX");
-    std::string command = std::string(compiler ? compiler : "c++") + " " FLAGS " -o '" + path + "' '" + source + "'";
-    *program = path;
-    return system(command.c_str()) == 0 ? OK : COMPILATION;
+    // A library is named for all that goes into it, so that processes and runs share it.
+    std::string compiler = std::string(getenv("CXX") ? getenv("CXX") : "c++") + " " FLAGS;
+    std::string text = contents(BESIDE "/processor.h") + *program + "\n" + contents(BESIDE "/launches.h");
+    std::string path = FOLDER "/kernels-" + std::to_string(std::hash<std::string>()(compiler + text)) + ".so", source = path + ".cpp";
+    int lock = open(source.c_str(), O_WRONLY | O_CREAT | O_CLOEXEC, 0600);
+    flock(lock, LOCK_EX);
+    bool compiled = access(path.c_str(), R_OK) == 0;
+    if (!compiled) {
+        std::ofstream(source) << text;
+        std::string partial = path + ".partial", command = compiler + " -o '" + partial + "' '" + source + "'";
+        compiled = system(command.c_str()) == 0 && rename(partial.c_str(), path.c_str()) == 0;
+    }
+    close(lock);
+    return *program = path, compiled ? OK : COMPILATION;
 }
 Result nvrtcGetProgramLogSize(std::string *, size_t *bytes) { return *bytes = 1, OK; }
 Result nvrtcGetProgramLog(std::string *, char *log) { return *log = 0, OK; }

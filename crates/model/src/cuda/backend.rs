@@ -9,7 +9,7 @@ use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{self, KvShard};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::layout::KvLayout;
-use millrace_kernels::cuda::{Ops, attention_kernel};
+use millrace_kernels::cuda::{Ops, attention_kernel, device_capability};
 use millrace_kernels::{KvSlab, Team};
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
@@ -25,6 +25,7 @@ use crate::cuda::rope::{Angles, Rope};
 use crate::cuda::sample::{Launched, SamplePlan};
 use crate::cuda::spills::{Landing, Spills};
 use crate::cuda::weights::Linear;
+use crate::fast_paths::{FastPath, FastPaths};
 use crate::sampler::Output;
 use crate::{ModelError, Settings, tensors};
 
@@ -35,7 +36,7 @@ pub(crate) struct Cuda {
     ropes: Vec<Rope>,
     attention: Attention,
     pool: Pool,
-    /// The kernels for sampling and experts; `None` on the CPU device.
+    /// The kernels for sampling and experts; `None` where LibTorch's operators stand in.
     ops: Option<Ops>,
     /// Of the device's pool.
     layout: KvLayout,
@@ -43,6 +44,7 @@ pub(crate) struct Cuda {
     pages: bool,
     is_recurrent: bool,
     device: Device,
+    paths: FastPaths,
     team: Team,
     group: Option<Box<dyn Collective>>,
     hidden_size: usize,
@@ -79,14 +81,15 @@ impl Cuda {
         spec: &ModelSpec,
         (whole, slab): (KvLayout, &Arc<KvSlab>),
         Settings { device, dtype, compute, .. }: Settings,
-        blocks: usize,
+        (blocks, paths): (usize, FastPaths),
     ) -> Result<Self, ModelError> {
         let shard = KvShard::new(spec, whole);
         let layout = shard.layout();
         let (kind, shape) = (tensors::kind(dtype), attention_shape(spec, layout));
-        let pool = Pool::new(shape, (shard, kind), slab, (blocks, 1 + usize::from(spec.long_rope().is_some())), device)?;
-        let ops = if let Device::Cuda(ordinal) = device { Some(Ops::open(ordinal, shape.element)?) } else { None };
-        let flash = attention::flash(layout, ops.as_ref().map(Ops::capability));
+        let pool = Pool::new(shape, (shard, kind), slab, (blocks, 1 + usize::from(spec.long_rope().is_some())), (device, paths))?;
+        let ops = paths.kernels_on(device).map(|ordinal| Ops::open(ordinal, shape.element)).transpose()?;
+        let capability = if let Device::Cuda(ordinal) = device { Some(device_capability(ordinal)?) } else { None };
+        let flash = attention::flash(layout, capability).filter(|_| paths.has(FastPath::Flash));
         let has_sinks = |layer: &spec::Layer| matches!(&layer.mixer, spec::Mixer::Attention(heads) if heads.sinks.is_some());
         Ok(Self {
             ropes: spec.ropes.iter().map(|rope| Rope::new(rope, device)).collect::<Result<_, _>>()?,
@@ -97,6 +100,7 @@ impl Cuda {
             pages: attention_kernel(&shape).is_some() && !spec.layers.iter().any(has_sinks),
             is_recurrent: recurrent::is_recurrent(spec),
             device,
+            paths,
             team: Team::new(compute.threads.max(1)),
             group: None,
             hidden_size: spec.hidden_size,

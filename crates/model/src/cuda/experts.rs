@@ -240,11 +240,12 @@ mod tests {
     use crate::Dtype;
     use crate::backend::weights::FeedForward;
     use crate::cuda::{Loader, mocks};
+    use crate::fast_paths::FastPaths;
     use crate::forward::load;
 
     /// The second layer's experts on each rank.
     fn moes(checkpoint: &Checkpoint, parallel: Parallel) -> Vec<Moe<Cuda>> {
-        let loader = Loader { checkpoint: Some(checkpoint), dtype: Dtype::Bf16, device: Device::Cpu };
+        let loader = Loader { checkpoint: Some(checkpoint), dtype: Dtype::Bf16, device: Device::Cpu, paths: FastPaths::ALL };
         let moe = |rank| match load::model(&loader, &checkpoint.spec().for_rank(rank).unwrap()).unwrap().layers.remove(1).mlp {
             FeedForward::Moe(moe) => *moe,
             FeedForward::Dense(_) => panic!("the model is dense"),

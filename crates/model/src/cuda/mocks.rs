@@ -11,11 +11,14 @@ use tch::{Kind, Tensor};
 
 const FLAGS: &str = "-std=c++17 -O1 -U_FORTIFY_SOURCE -Wno-unknown-pragmas -shared -fPIC";
 
-/// The real kernels and launch code in bf16, on emulated threads. The emulator runs one launch at a time.
+/// The real kernels and launch code in bf16, on emulated threads. The emulator runs one launch at a time, so hold this also while
+/// an engine with `FastPaths::ALL_ON_MOCK_DRIVER` lives.
 pub(super) fn ops() -> MutexGuard<'static, Ops> {
     static OPS: LazyLock<Mutex<Ops>> = LazyLock::new(|| {
-        let folder = tempfile::tempdir().unwrap();
-        let (beside, to) = (sources().display().to_string(), folder.path().display().to_string());
+        // Compiled kernels are kept beside the test executable.
+        let (folder, kernels) = (tempfile::tempdir().unwrap(), std::env::current_exe().unwrap().with_file_name("mock-kernels"));
+        std::fs::create_dir_all(&kernels).unwrap();
+        let (beside, to) = (sources().display().to_string(), kernels.display().to_string());
         for name in ["libcuda.so", "libnvrtc.so"] {
             load("driver.cpp", &folder.path().join(name), &[("BESIDE", &beside), ("FOLDER", &to), ("FLAGS", FLAGS)]);
         }

@@ -27,6 +27,7 @@ use crate::cuda::reference;
 use crate::cuda::rope::Angles;
 use crate::cuda::slot_map::SlotMap;
 use crate::cuda::spills::{Landing, Spills};
+use crate::fast_paths::FastPaths;
 use crate::tensors::on_device;
 
 /// The two places of a cell. See the module text.
@@ -63,17 +64,17 @@ impl Pool {
         (shard, kind): (KvShard, Kind),
         slab: &Arc<KvSlab>,
         (blocks, halves): (usize, usize),
-        device: Device,
+        (device, paths): (Device, FastPaths),
     ) -> Result<Self, ModelError> {
         let (slots, layout, layers) = (blocks * halves, shard.layout(), shard.layers().len());
         let sides = [slots, layers, layout.parts.count(), shape.kv_heads, shape.block_tokens, shape.head_dim];
         let cells = Tensor::f_zeros(sides.map(|side| side as i64), (kind, device))?;
-        let kernels = match device {
-            Device::Cuda(ordinal) => {
+        let kernels = match paths.kernels_on(device) {
+            Some(ordinal) => {
                 let pool = GpuPool { cells: on_device(&cells), layers, slots };
                 Kernels::Gpu(Box::new(open_gpu(ordinal, (shape, pool), slab, &shard)?))
             }
-            _ => Kernels::Reference,
+            None => Kernels::Reference,
         };
         let (map, mut report) = (SlotMap::new(slots, slab.slots()), DeviceReport::default());
         report.blocks = blocks as u32;

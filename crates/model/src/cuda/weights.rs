@@ -8,6 +8,7 @@ use crate::backend::weights::{Bytes, GatedMlp, Norm};
 use crate::cuda::Cuda;
 use crate::cuda::experts::Experts;
 use crate::cuda::layer::{Absorbed, HeadNorms};
+use crate::fast_paths::FastPaths;
 use crate::{Dtype, ModelError, backend, tensors};
 
 /// Deviation of random weights: near those of trained ones, so that numbers stay in range through many layers.
@@ -22,6 +23,7 @@ pub(crate) struct Loader<'a> {
     pub(crate) checkpoint: Option<&'a Checkpoint>,
     pub(crate) dtype: Dtype,
     pub(crate) device: Device,
+    pub(crate) paths: FastPaths,
 }
 
 /// `[out, in]`, in the engine's type.

@@ -78,11 +78,11 @@ pub(crate) fn load_stage(setup: RankSetup<'_>) -> Result<Box<dyn Stage>, ModelEr
             let open = |layout, slab: &Arc<KvSlab>| Ok(Cpu::new(spec, layout, slab, settings).in_group(group));
             Box::new(Decoder::load(spec, &cpu::Loader::new(checkpoint, dtype, compute), kv, open)?)
         }
-        BackendChoice::Cuda { device_blocks } => {
+        BackendChoice::Cuda { device_blocks, paths } => {
             cuda::refuse(&settings)?;
             let (_no_grad, blocks) = (tch::no_grad_guard(), device_blocks.clamp(1, slots.max(1)));
-            let open = |layout, slab: &Arc<KvSlab>| Ok(Cuda::new(spec, (layout, slab), settings, blocks)?.in_group(group));
-            Box::new(Decoder::load(spec, &cuda::Loader { checkpoint: Some(checkpoint), dtype, device }, kv, open)?)
+            let open = |layout, slab: &Arc<KvSlab>| Ok(Cuda::new(spec, (layout, slab), settings, (blocks, paths))?.in_group(group));
+            Box::new(Decoder::load(spec, &cuda::Loader { checkpoint: Some(checkpoint), dtype, device, paths }, kv, open)?)
         }
     })
 }

@@ -29,7 +29,7 @@ fn output_norms_go_with_every_mixer_and_mlp() {
         };
         let cpu = logits(&normed, BackendChoice::Cpu { paged: false });
         let distance = |other: Vec<f32>| cpu.iter().zip(other).map(|(a, b)| (a - b).abs()).sum::<f32>() / cpu.len() as f32;
-        assert!(distance(logits(&normed, BackendChoice::Cuda { device_blocks: 2 })) < 1e-4, "{model}");
+        assert!(distance(logits(&normed, BackendChoice::cuda(2))) < 1e-4, "{model}");
         assert!(distance(logits(&plain, BackendChoice::Cpu { paged: false })) > 1e-2, "{model}");
     }
 }

@@ -18,7 +18,7 @@ pub(super) enum Verdict {
 
 use Verdict::{List, Refused, Switch, Valued};
 
-const NO_GRAPHS: &str = "Millrace compiles no graphs";
+const NO_GRAPHS: &str = "Millrace chooses its own CUDA graphs, and --enforce-eager turns them off";
 const LOGGING: &str = "MILLRACE_LOG sets the log level, and prompts are never logged";
 const OWN_KERNELS: &str = "Millrace chooses its own kernels";
 const TEXT_ONLY: &str = "only text is served";
@@ -36,7 +36,7 @@ const FLAGS: &[(&str, Verdict)] = &[
     ("enable-tokenizer-info-endpoint", Switch("/tokenizer_info is always served")),
     ("enable-ssl-refresh", Switch("certificates are always reloaded")),
     ("disable-fastapi-docs", Switch("there is no /docs page")),
-    ("enforce-eager no-enforce-eager", Switch(NO_GRAPHS)),
+    ("no-enforce-eager", Switch("CUDA graphs are on by default")),
     ("compilation-config optimization-level max-cudagraph-capture-size max-seq-len-to-capture", Valued(&[], NO_GRAPHS)),
     ("cudagraph-capture-sizes cuda-graph-sizes", List(NO_GRAPHS)),
     ("async-scheduling no-async-scheduling disable-hybrid-kv-cache-manager", Switch("Millrace has its own scheduler")),

@@ -18,7 +18,7 @@ use crate::{Compute, Dtype};
 
 const SLOTS: usize = 8;
 const CPU: BackendChoice = BackendChoice::Cpu { paged: false };
-const CUDA: BackendChoice = BackendChoice::Cuda { device_blocks: SLOTS };
+const CUDA: BackendChoice = BackendChoice::cuda(SLOTS);
 
 /// Sums in rank order. A rank that panics drops its channels, which ends the others.
 struct Threads {

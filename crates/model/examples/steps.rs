@@ -1,0 +1,73 @@
+//! Runs the steps that standard input names, on an engine that is opened as a node's is. `tests/cuda/counts.py` counts what each one
+//! asks of the null device.
+//!
+//! A line is `open MODEL`, or a step as groups of `SEQUENCES,NEW_TOKENS,CACHED_TOKENS`. Each is answered with one line.
+
+use std::error::Error;
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use clap::Parser;
+use millrace_core::engine::{StepInput, StepRow};
+use millrace_core::ids::{AttemptId, RequestId, Slot};
+use millrace_model::args::ComputeArgs;
+use millrace_model::open::{ModelOptions, Opened};
+use millrace_model::pool_size::{PoolSize, StepLimits};
+use millrace_model::{Dtype, sampler};
+
+#[derive(Parser)]
+struct Args {
+    #[arg(long, default_value = "bf16")]
+    dtype: Dtype,
+    #[arg(long, default_value_t = 2048)]
+    kv_blocks: usize,
+    #[arg(long, default_value_t = 256)]
+    step_tokens: u32,
+    #[arg(long, default_value_t = 64)]
+    max_num_seqs: u32,
+    #[command(flatten)]
+    pool_size: PoolSize,
+    #[command(flatten)]
+    compute: ComputeArgs,
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let (args, mut opened) = (Args::parse(), None);
+    for line in std::io::stdin().lines() {
+        let line = line?;
+        match line.strip_prefix("open ") {
+            Some(path) => {
+                drop(opened.take());
+                let model =
+                    ModelOptions { path: Path::new(path), name: None, dtype: args.dtype, block_tokens: 16, slots: args.kv_blocks };
+                let steps = StepLimits::new(args.step_tokens, args.max_num_seqs);
+                let Opened { engine, identity, .. } = opened.insert(args.compute.open_sized(&model, 1, args.pool_size, steps)?);
+                let blocks = engine.device_report().map_or(0, |report| report.blocks);
+                println!("{}", blocks * u32::from(identity.layout.block_tokens));
+            }
+            None => {
+                step(opened.as_mut().ok_or("no model is open")?, &line)?;
+                println!("done");
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Each sequence has blocks of its own, the same in every step of one shape.
+fn step(Opened { engine, identity, .. }: &mut Opened, line: &str) -> Result<(), Box<dyn Error>> {
+    let (mut rows, mut slots) = (Vec::new(), (0..).map(Slot));
+    for group in line.split(' ') {
+        let numbers = group.split(',').map(str::parse).collect::<Result<Vec<usize>, _>>()?;
+        let [sequences, new, cached] = numbers[..] else { return Err(format!("{group} is not three numbers").into()) };
+        for _ in 0..sequences {
+            let table = slots.by_ref().take(identity.layout.blocks(cached + new)).collect();
+            let attempt = AttemptId { request: RequestId(rows.len() as u128), attempt: 0 };
+            let mut row = StepRow::new(attempt, vec![1; new], cached as u32, table);
+            row.sample = Some(sampler::greedy());
+            rows.push(row);
+        }
+    }
+    engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(()))?;
+    Ok(())
+}
