@@ -1,4 +1,4 @@
-//! Compiles `cpp/shim.cpp` against LibTorch's headers, and lets this package's tests find LibTorch at run time.
+//! Compiles `cpp/shim.cpp` and `cpp/graph.cpp` against LibTorch's headers, and lets this package's tests find LibTorch at run time.
 
 mod rpath {
     include!("../../deploy/libtorch_rpath.rs");
@@ -14,6 +14,7 @@ use std::path::PathBuf;
 fn main() {
     rpath::emit();
     println!("cargo:rerun-if-changed=cpp/shim.cpp");
+    println!("cargo:rerun-if-changed=cpp/graph.cpp");
     println!("cargo:rerun-if-changed=cpp/gloo");
     println!("cargo:rerun-if-env-changed=LIBTORCH_INCLUDE");
     let root = env::var_os("LIBTORCH_INCLUDE").or_else(|| env::var_os("LIBTORCH")).expect("LIBTORCH names LibTorch's folder");
@@ -29,6 +30,6 @@ fn main() {
         .define("_GLIBCXX_USE_CXX11_ABI", "1")
         .define("USE_DISTRIBUTED", None)
         .define("USE_C10D_GLOO", None)
-        .file("cpp/shim.cpp")
+        .files(["cpp/shim.cpp", "cpp/graph.cpp"])
         .compile("millrace_c10d_shim");
 }

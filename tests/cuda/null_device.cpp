@@ -2,12 +2,16 @@
 // host code runs: its argument checks, its choice of kernels and its allocator. Numbers on the device mean nothing.
 //
 // NULL_DEVICE is H100 or L4. Each process appends its launches, copies, waits and allocations to NULL_DEVICE_TRACE/PID.
+//
+// While a thread captures a graph, it is refused all that CUDA refuses: waits, blocking copies, and allocations outside the relaxed mode.
+// It is also refused what CUDA would accept but not replay correctly: work on any other stream, and copies from or to the host.
 
 #include <cuda_runtime_api.h>
 #include <fcntl.h>
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include <atomic>
 #include <cstdarg>
 #include <cstdio>
 #include <cstdlib>
@@ -15,6 +19,8 @@
 #include <map>
 #include <mutex>
 #include <string>
+#include <utility>
+#include <vector>
 
 namespace {
 
@@ -55,6 +61,18 @@ struct Launch {
     void *stream;
 };
 
+struct Graph {
+    void *stream;
+    unsigned long long id;
+    bool is_invalid;
+    size_t kernels;
+    // The elements of each.
+    std::vector<size_t> all_reduces;
+};
+
+thread_local Graph *capturing;
+thread_local cudaStreamCaptureMode capture_mode = cudaStreamCaptureModeGlobal;
+thread_local void *cublas_stream;
 thread_local Launch pushed;
 thread_local cudaError_t last_error;
 thread_local int current_device;
@@ -75,13 +93,36 @@ template <class T, class V> cudaError_t give(T *to, V value) {
     return cudaSuccess;
 }
 
+cudaError_t refuse_in_capture(const char *name) {
+    capturing->is_invalid = true;
+    trace("refused %.120s during capture\n", name);
+    return last_error = cudaErrorStreamCaptureUnsupported;
+}
+
+// A call that no capture may contain.
+cudaError_t uncaptured(const char *kind, const char *name) { return capturing ? refuse_in_capture(name) : trace("%s %s\n", kind, name); }
+
+// Work on a stream. A copy within the device counts as a kernel of its graph.
+cudaError_t enqueue(const char *kind, const char *name, void *stream) {
+    if (!capturing) return trace("%s %.120s\n", kind, name);
+    if (stream != capturing->stream) return refuse_in_capture(name);
+    capturing->kernels++;
+    return trace("captured %.120s\n", name);
+}
+
+cudaStreamCaptureStatus capture_status(void *stream) {
+    if (!capturing || capturing->stream != stream) return cudaStreamCaptureStatusNone;
+    return capturing->is_invalid ? cudaStreamCaptureStatusInvalidated : cudaStreamCaptureStatusActive;
+}
+
 cudaError_t launch(const char *name, const Launch &how) {
     const auto &[grid, block, shared, stream] = how;
     size_t threads = size_t{block.x} * block.y * block.z;
     bool empty = !grid.x || !grid.y || !grid.z || !threads;
     bool fits = !empty && grid.y <= 65535 && grid.z <= 65535 && threads <= 1024 && shared <= size_t(card().shared_max);
-    trace("%s %.120s\n", fits ? "launch" : "refused", name ? name : "?");
-    return fits ? cudaSuccess : last_error = cudaErrorInvalidConfiguration;
+    if (fits) return enqueue("launch", name ? name : "?", stream);
+    trace("refused %.120s\n", name ? name : "?");
+    return last_error = cudaErrorInvalidConfiguration;
 }
 
 const char *kernel_name(const void *kernel) {
@@ -97,6 +138,9 @@ int succeed() { return 0; }
 #define DEFINE(name, arguments, result) int null_##name arguments __asm__(#name); int null_##name arguments { return result; }
 #define IGNORED(name) DEFINE(name, (), 0)
 #define TRACED(kind, name) DEFINE(name, (), trace(kind " " #name "\n"))
+#define UNCAPTURED(kind, name) DEFINE(name, (), uncaptured(kind, #name))
+#define CUBLAS(name) DEFINE(name, (), enqueue("launch", #name, cublas_stream))
+#define CREATES_STREAM(name) DEFINE(name, (void **stream), give(stream, new long))
 #define CREATES(name) DEFINE(name, (void **handle), give(handle, &state()))
 
 extern "C" {
@@ -115,9 +159,11 @@ int __cudaPopCallConfiguration(dim3 *grid, dim3 *block, size_t *shared, void **s
     return give(stream, pushed.stream);
 }
 int __cudaGetKernel(const void **kernel, const void *host) { return give(kernel, host); }
-int __cudaLaunchKernel(const void *kernel, dim3 grid, dim3 block, void **, size_t shared) { return launch(kernel_name(kernel), {grid, block, shared}); }
+int __cudaLaunchKernel(const void *kernel, dim3 grid, dim3 block, void **, size_t shared, void *stream) {
+    return launch(kernel_name(kernel), {grid, block, shared, stream});
+}
 cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t *how, const void *kernel, void **) {
-    return launch(kernel_name(kernel), {how->gridDim, how->blockDim, how->dynamicSmemBytes});
+    return launch(kernel_name(kernel), {how->gridDim, how->blockDim, how->dynamicSmemBytes, how->stream});
 }
 cudaError_t cudaFuncSetAttribute(const void *, cudaFuncAttribute which, int value) {
     bool too_much = which == cudaFuncAttributeMaxDynamicSharedMemorySize && value > card().shared_max;
@@ -178,6 +224,7 @@ cudaError_t cudaDeviceGetPCIBusId(char *to, int room, int which) { return snprin
 
 cudaError_t cudaMemGetInfo(size_t *free, size_t *total) { return *free = card().memory - state().used, give(total, card().memory); }
 cudaError_t cudaMalloc(void **to, size_t bytes) {
+    if (capturing && capture_mode != cudaStreamCaptureModeRelaxed) return refuse_in_capture("cudaMalloc");
     auto &[lock, kernels, allocations, used] = state();
     std::lock_guard guard(lock);
     if (bytes > card().memory - used) return trace("out-of-memory %zu\n", bytes), last_error = cudaErrorMemoryAllocation;
@@ -186,30 +233,65 @@ cudaError_t cudaMalloc(void **to, size_t bytes) {
     return trace("used %zu on %d\n", used += bytes, current_device);
 }
 cudaError_t cudaFree(void *memory) {
+    if (capturing) return refuse_in_capture("cudaFree");
     auto &[lock, kernels, allocations, used] = state();
     std::lock_guard guard(lock);
     if (auto freed = allocations.extract(memory)) munmap(memory, freed.mapped()), used -= freed.mapped();
     return cudaSuccess;
 }
-cudaError_t cudaHostAlloc(void **to, size_t bytes, unsigned) { return give(to, malloc(bytes)); }
-cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t bytes, cudaMemcpyKind kind, cudaStream_t) {
+cudaError_t cudaHostAlloc(void **to, size_t bytes, unsigned) { return capturing ? refuse_in_capture("cudaHostAlloc") : give(to, malloc(bytes)); }
+cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t bytes, cudaMemcpyKind kind, cudaStream_t stream) {
+    if (capturing) return kind == cudaMemcpyDeviceToDevice ? enqueue("copy", "cudaMemcpyAsync", stream) : refuse_in_capture("cudaMemcpyAsync");
     if (bytes <= COPY_BYTES_MAX) memmove(to, from, bytes);
     return trace("%s %zu\n", kind == cudaMemcpyHostToDevice ? "upload" : kind == cudaMemcpyDeviceToHost ? "download" : "copy", bytes);
 }
-cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus *status) { return give(status, cudaStreamCaptureStatusNone); }
-DEFINE(cudaStreamGetCaptureInfo, (void *, int *status), give(status, 0))
-TRACED("wait", cudaStreamSynchronize) TRACED("wait", cudaDeviceSynchronize) TRACED("wait", cudaEventSynchronize) TRACED("launch", cudaMemsetAsync)
-CREATES(cudaStreamCreateWithPriority) CREATES(cudaEventCreateWithFlags) CREATES(cudaEventCreate)
+cudaError_t cudaMemsetAsync(void *, int, size_t, cudaStream_t stream) { return enqueue("launch", "cudaMemsetAsync", stream); }
+UNCAPTURED("wait", cudaStreamSynchronize) UNCAPTURED("wait", cudaDeviceSynchronize) UNCAPTURED("wait", cudaEventSynchronize)
+CREATES_STREAM(cudaStreamCreateWithPriority) CREATES(cudaEventCreateWithFlags) CREATES(cudaEventCreate)
 TRACED("event", cudaEventRecord) TRACED("event", cudaEventRecordWithFlags) TRACED("event", cudaStreamWaitEvent)
-IGNORED(cudaEventQuery) IGNORED(cudaEventDestroy)
-IGNORED(cudaThreadExchangeStreamCaptureMode)
+DEFINE(cudaEventQuery, (), capturing ? refuse_in_capture("cudaEventQuery") : 0) IGNORED(cudaEventDestroy)
+
+// The runtime: graphs
+
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode *mode) { return std::swap(*mode, capture_mode), cudaSuccess; }
+cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode) {
+    static std::atomic<unsigned long long> captures;
+    if (capturing || !stream || stream == cudaStreamLegacy) {
+        return trace("refused cudaStreamBeginCapture\n"), last_error = cudaErrorStreamCaptureUnsupported;
+    }
+    capturing = new Graph{stream, ++captures};
+    return trace("capture\n");
+}
+cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t *graph) {
+    if (capture_status(stream) == cudaStreamCaptureStatusNone) return last_error = cudaErrorIllegalState;
+    Graph *ended = std::exchange(capturing, nullptr);
+    if (ended->is_invalid) return delete ended, *graph = nullptr, last_error = cudaErrorStreamCaptureInvalidated;
+    return give(graph, reinterpret_cast<cudaGraph_t>(ended));
+}
+cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus *status) { return give(status, capture_status(stream)); }
+DEFINE(cudaStreamGetCaptureInfo, (void *stream, int *status, unsigned long long *id),
+       (id && capturing ? give(id, capturing->id) : cudaSuccess, give(status, capture_status(stream))))
+DEFINE(cudaGraphGetNodes, (Graph *graph, void *, size_t *nodes), give(nodes, graph->kernels))
+DEFINE(cudaGraphInstantiateWithFlags, (Graph **ready, Graph *graph), give(ready, new Graph(*graph)))
+DEFINE(cudaGraphDestroy, (Graph *graph), (delete graph, 0)) DEFINE(cudaGraphExecDestroy, (Graph *graph), (delete graph, 0))
+cudaError_t cudaGraphLaunch(cudaGraphExec_t ready, cudaStream_t) {
+    const Graph &graph = *reinterpret_cast<Graph *>(ready);
+    if (cudaError_t error = uncaptured("graph", "cudaGraphLaunch")) return error;
+    for (size_t count : graph.all_reduces) trace("replayed 0 all-reduce %zu\n", count);
+    return trace("replayed %zu\n", graph.kernels);
+}
 
 // cuBLAS
 
-CREATES(cublasCreate_v2) IGNORED(cublasDestroy_v2) IGNORED(cublasSetStream_v2) IGNORED(cublasSetWorkspace_v2) IGNORED(cublasSetMathMode)
+DEFINE(cublasCreate_v2, (void **handle), capturing ? refuse_in_capture("cublasCreate") : give(handle, &state()))
+DEFINE(cublasSetStream_v2, (void *, void *stream), give(&cublas_stream, stream))
+IGNORED(cublasDestroy_v2) IGNORED(cublasSetWorkspace_v2) IGNORED(cublasSetMathMode)
 IGNORED(cublasGetMathMode) IGNORED(cublasGetPointerMode_v2) IGNORED(cublasSetPointerMode_v2)
-TRACED("launch", cublasGemmEx) TRACED("launch", cublasGemmStridedBatchedEx) TRACED("launch", cublasSgemm_v2) TRACED("launch", cublasSgemv_v2)
-TRACED("launch", cublasSgemmStridedBatched) TRACED("launch", cublasStrsm_v2) TRACED("launch", cublasStrsmBatched) TRACED("launch", cublasLtMatmul)
+CUBLAS(cublasGemmEx) CUBLAS(cublasGemmStridedBatchedEx) CUBLAS(cublasSgemm_v2) CUBLAS(cublasSgemv_v2)
+CUBLAS(cublasSgemmStridedBatched) CUBLAS(cublasStrsm_v2) CUBLAS(cublasStrsmBatched)
+using Pointer = void *;
+DEFINE(cublasLtMatmul, (Pointer, Pointer, Pointer, Pointer, Pointer, Pointer, Pointer, Pointer, Pointer, Pointer, Pointer, Pointer, Pointer, Pointer,
+                        size_t, void *stream), enqueue("launch", "cublasLtMatmul", stream))
 int cublasLtMatmulAlgoGetHeuristic(void *, void *, void *, void *, void *, void *, void *, int, void *, int *found) { return give(found, 1); }
 
 // NCCL
@@ -217,18 +299,23 @@ int cublasLtMatmulAlgoGetHeuristic(void *, void *, void *, void *, void *, void 
 IGNORED(ncclGetUniqueId) CREATES(ncclCommInitRankConfig) IGNORED(ncclGroupStart) IGNORED(ncclGroupEnd)
 IGNORED(ncclCommAbort) IGNORED(ncclCommFinalize) IGNORED(ncclCommDestroy)
 int ncclCommGetAsyncError(void *, int *error) { return give(error, 0); }
-int ncclAllReduce(void *, void *, size_t count) { return trace("all-reduce %zu\n", count); }
+int ncclAllReduce(void *, void *, size_t count, int, int, void *, void *stream) {
+    if (!capturing) return trace("all-reduce %zu\n", count);
+    capturing->all_reduces.push_back(count);
+    return enqueue("launch", "ncclAllReduce", stream);
+}
 int ncclAllGather(void *, void *, size_t count) { return trace("all-gather %zu\n", count); }
 int ncclSend(void *, size_t count) { return trace("send %zu\n", count); }
 int ncclRecv(void *, size_t count) { return trace("receive %zu\n", count); }
 
 // The driver
 
-IGNORED(cuInit) IGNORED(cuDevicePrimaryCtxRelease_v2) IGNORED(cuCtxSynchronize) IGNORED(cuModuleUnload) IGNORED(cuMemHostUnregister)
-IGNORED(cuMemHostRegister_v2) IGNORED(cuStreamDestroy_v2) TRACED("event", cuStreamWaitEvent) IGNORED(cuEventDestroy_v2) IGNORED(cuEventQuery)
-TRACED("wait", cuEventSynchronize) TRACED("event", cuEventRecord) TRACED("wait", cuStreamSynchronize)
-TRACED("upload", cuMemcpyHtoDAsync_v2) TRACED("upload", cuMemcpy2DAsync_v2)
-CREATES(cuDevicePrimaryCtxRetain) CREATES(cuStreamCreate) CREATES(cuEventCreate) CREATES(cuModuleLoadData)
+IGNORED(cuInit) IGNORED(cuDevicePrimaryCtxRelease_v2) DEFINE(cuCtxSynchronize, (), capturing ? refuse_in_capture("cuCtxSynchronize") : 0)
+IGNORED(cuModuleUnload) IGNORED(cuMemHostUnregister)
+IGNORED(cuMemHostRegister_v2) IGNORED(cuStreamDestroy_v2) UNCAPTURED("event", cuStreamWaitEvent) IGNORED(cuEventDestroy_v2) IGNORED(cuEventQuery)
+UNCAPTURED("wait", cuEventSynchronize) UNCAPTURED("event", cuEventRecord) UNCAPTURED("wait", cuStreamSynchronize)
+UNCAPTURED("upload", cuMemcpyHtoDAsync_v2) UNCAPTURED("upload", cuMemcpy2DAsync_v2)
+CREATES(cuDevicePrimaryCtxRetain) CREATES_STREAM(cuStreamCreate) CREATES(cuEventCreate) CREATES(cuModuleLoadData)
 int cuDriverGetVersion(int *version) { return cudaDriverGetVersion(version); }
 int cuDeviceGetAttribute(int *value, cudaDeviceAttr which, int device) { return cudaDeviceGetAttribute(value, which, device); }
 int cuMemGetInfo_v2(size_t *free, size_t *total) { return cudaMemGetInfo(free, total); }
@@ -240,21 +327,24 @@ int cuDevicePrimaryCtxGetState(int, unsigned *flags, int *active) { return *flag
 int cuCtxGetCurrent(void **context) { return give(context, current_context); }
 int cuCtxSetCurrent(void *context) { return give(&current_context, context); }
 int cuMemHostGetDevicePointer_v2(void **to, void *memory) { return give(to, memory); }
-int cuMemcpyDtoH_v2(void *to, void *from, size_t bytes) { return memcpy(to, from, bytes), trace("download %zu blocking\n", bytes); }
+int cuMemcpyDtoH_v2(void *to, void *from, size_t bytes) {
+    if (capturing) return refuse_in_capture("cuMemcpyDtoH");
+    return memcpy(to, from, bytes), trace("download %zu blocking\n", bytes);
+}
 int cuModuleGetFunction(char **function, void *, const char *name) { return give(function, strdup(name)); }
 // NVRTC asks for the driver's cache of compiled code. A table begins with its size.
 int cuGetExportTable(const void **table, const void *) {
     static const size_t empty[64] = {};
     return give(table, empty);
 }
-int cuLaunchKernel(const char *name, unsigned x, unsigned y, unsigned z, unsigned threads, unsigned, unsigned, unsigned shared, void *, void **arguments) {
+int cuLaunchKernel(const char *name, unsigned x, unsigned y, unsigned z, unsigned threads, unsigned, unsigned, unsigned shared, void *stream, void **arguments) {
     // The sampler gives each sequence some token, so that it goes on.
     static unsigned sampled;
     for (unsigned row = 0; row < x && strcmp(name, "sample") == 0; row++) {
         unsigned *result = *static_cast<unsigned **>(arguments[3]) + 2 * row;
         result[0] = 40 + (++sampled * 2654435761u >> 16) % 150, result[1] = 0;
     }
-    return launch(name, {{x, y, z}, threads, shared});
+    return launch(name, {{x, y, z}, threads, shared, stream});
 }
 
 }

@@ -30,7 +30,8 @@ LLAMA_70B = {
 
 
 def of_kind(calls, kind):
-    return [call[1] for call in calls if call[0] == kind]
+    """Also those that a graph replays."""
+    return [call[1] for call in (call[2:] if call[0] == "replayed" else call for call in calls) if call[:1] == [kind]]
 
 
 class SeveralGpus(unittest.TestCase):

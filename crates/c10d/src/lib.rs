@@ -4,6 +4,8 @@
 //! are neither authenticated nor encrypted.
 #![allow(unsafe_code)]
 
+pub mod graph;
+
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::os::fd::IntoRawFd;
