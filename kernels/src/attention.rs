@@ -138,6 +138,22 @@ impl HeadRange {
     }
 }
 
+/// The heads that [`paged_part_of_heads`] attends for.
+#[derive(Clone, Copy, Debug)]
+pub struct Heads<'a> {
+    shape: &'a DecodeShape,
+    range: HeadRange,
+    softcap: Option<f32>,
+}
+
+impl<'a> Heads<'a> {
+    /// With a `softcap`, scores become `cap * tanh(score / cap)`.
+    #[must_use]
+    pub const fn new(shape: &'a DecodeShape, range: HeadRange, softcap: Option<f32>) -> Self {
+        Self { shape, range, softcap }
+    }
+}
+
 /// Arguments that do not fit one another.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AttentionError {
@@ -201,33 +217,28 @@ pub struct RowPart<'a> {
 /// # Errors
 /// [`AttentionError`] when the arguments do not fit; `sums` is then untouched.
 pub fn paged_part(isa: Isa, shape: &DecodeShape, part: &RowPart<'_>, sums: &mut [f32]) -> Result<(), AttentionError> {
-    paged_part_of_heads(isa, (shape, HeadRange::all(shape)), part, sums)
+    paged_part_of_heads(isa, Heads::new(shape, HeadRange::all(shape), None), part, sums)
 }
 
 /// As [`paged_part`], over some of the KV heads of the cells.
 ///
 /// # Errors
 /// As [`paged_part`].
-pub fn paged_part_of_heads(
-    isa: Isa,
-    (shape, range): (&DecodeShape, HeadRange),
-    part: &RowPart<'_>,
-    sums: &mut [f32],
-) -> Result<(), AttentionError> {
-    let query = part.query;
+pub fn paged_part_of_heads(isa: Isa, heads: Heads<'_>, part: &RowPart<'_>, sums: &mut [f32]) -> Result<(), AttentionError> {
+    let (Heads { shape, range, .. }, query) = (heads, part.query);
     check(shape, range, part)?;
     if sums.len() != shape.part_numbers() {
         return Err(AttentionError::Query { got: sums.len(), expected: shape.part_numbers() });
     }
     match shape.element {
-        Element::F32 => run(isa, Row::<f32>::new((shape, range), part, query, sums)),
+        Element::F32 => run(isa, Row::<f32>::new(heads, part, query, sums)),
         Element::Bf16 if isa.has_bf16() && Pairs::fit(shape) => ROUNDED.with_borrow_mut(|rounded| {
             rounded.resize(query.len() / 2, 0);
             run(isa, Round { query, rounded });
-            run(isa, Row::<Pairs>::new((shape, range), part, rounded, sums));
+            run(isa, Row::<Pairs>::new(heads, part, rounded, sums));
         }),
-        Element::Bf16 => run(isa, Row::<u16>::new((shape, range), part, query, sums)),
-        Element::Int8 => run(isa, Row::<u8>::new((shape, range), part, query, sums)),
+        Element::Bf16 => run(isa, Row::<u16>::new(heads, part, query, sums)),
+        Element::Int8 => run(isa, Row::<u8>::new(heads, part, query, sums)),
     }
     Ok(())
 }

@@ -83,6 +83,27 @@ MODELS = {
         "moe_intermediate_size": 24, "shared_expert_intermediate_size": 40,
         "rope_parameters": {"rope_type": "default", "rope_theta": 1e7, "partial_rotary_factor": 0.5, "mrope_section": [2, 1, 1]},
     }),
+    "tiny-glm4-moe-lite": ("glm4_moe_lite", LATENT | {"mlp_layer_types": ["dense", "sparse", "dense"]}),
+    "tiny-smollm3": ("smollm3", {"num_key_value_heads": 2, "no_rope_layer_interval": 2, "tie_word_embeddings": True}),
+    "tiny-granite": ("granite", {
+        "num_key_value_heads": 2, "embedding_multiplier": 3.0, "residual_multiplier": 0.22, "attention_multiplier": 0.2,
+        "logits_scaling": 1.7, "rms_norm_eps": 0.01,
+    }),
+    "tiny-olmo3": ("olmo3", {
+        "num_key_value_heads": 2, "sliding_window": 20, "layer_types": ["sliding_attention", "full_attention", "sliding_attention"],
+        "rope_scaling": {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 64, "attention_factor": 1.2},
+    }),
+    "tiny-gemma2": ("gemma2", {
+        "num_key_value_heads": 2, "head_dim": 16, "query_pre_attn_scalar": 12, "sliding_window": 20, "attn_logit_softcapping": 2.0,
+        "final_logit_softcapping": 6.0, "tie_word_embeddings": True,
+    }),
+    "tiny-qwen3-vl-moe": ("qwen3_vl_moe", {
+        "num_key_value_heads": 2, "head_dim": 16, "num_experts": 5, "num_experts_per_tok": 2, "moe_intermediate_size": 32,
+        "rope_parameters": {"rope_type": "default", "rope_theta": 5e6, "mrope_section": [4, 2, 2], "mrope_interleaved": True},
+    }),
+    "tiny-qwen2-5-vl": ("qwen2_5_vl", {
+        "num_key_value_heads": 2, "rope_parameters": {"rope_type": "default", "rope_theta": 1e6, "mrope_section": [2, 2, 2]},
+    }),
 }
 # The multimodal families, each with the smallest vision model that it takes.
 TOWER = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "image_size": 8, "patch_size": 2}
@@ -93,6 +114,11 @@ VISION = {
         "depth": 1, "hidden_size": 8, "intermediate_size": 8, "num_heads": 1, "patch_size": 2, "out_hidden_size": 48,
         "num_position_embeddings": 4,
     },
+    "qwen3_vl_moe": {
+        "depth": 1, "hidden_size": 8, "intermediate_size": 8, "num_heads": 1, "patch_size": 2, "out_hidden_size": 48,
+        "num_position_embeddings": 4, "deepstack_visual_indexes": [],
+    },
+    "qwen2_5_vl": {"depth": 1, "hidden_size": 8, "intermediate_size": 8, "num_heads": 1, "patch_size": 2, "out_hidden_size": 48},
 }
 
 
@@ -118,6 +144,10 @@ def as_published(name, folder):
         rope = config.pop("rope_parameters")
         config |= {field: rope[field] for field in ["rope_theta", "partial_rotary_factor"]}
         config["rope_scaling"] = {"type": "longrope", "short_factor": rope["short_factor"], "long_factor": rope["long_factor"]}
+    if kind == "qwen2_5_vl":
+        text = config.pop("text_config")
+        rope = text.pop("rope_parameters")
+        config = text | config | {"rope_theta": rope["rope_theta"], "rope_scaling": {"type": "mrope", "mrope_section": rope["mrope_section"]}}
     path.write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
 
 
@@ -132,7 +162,7 @@ def make(name, seed):
                 # Recurrent layers normalise small outputs, which amplifies rounding; a wide head keeps ties rare.
                 factor = 1 if not kind.startswith("qwen3_5") else 4 if "lm_head" in key else 0.5
                 weights.normal_(0, SCALE * factor)
-            elif key.endswith("bias") or (kind.startswith(("gemma3", "qwen3_5")) and zero_centred(key)):
+            elif key.endswith("bias") or (kind.startswith(("gemma", "qwen3_5")) and zero_centred(key)):
                 weights.normal_(0, 0.1)
             elif key.endswith("A_log"):
                 weights.uniform_(-5, 0)  # Slow decay, so that old tokens still count.

@@ -3,7 +3,7 @@
 
 use crate::{
     Activation, Attention, AttentionKind, DeltaNet, Experts, Extras, Grouped, Groups, Latent, LongRope, Mlp, MlpKind, ModelConfig,
-    Norm, NormKind, Positions, Rope, Router, Scaling, Score,
+    Norm, NormKind, Positions, QkNorm, QueryScale, Rope, Router, Scaling, Score,
 };
 
 impl ModelConfig {
@@ -69,6 +69,16 @@ impl Extras {
             shared_expert_gate,
             dense_layers,
             delta_net,
+            delta_inputs_by_head,
+            no_rope_layers,
+            no_input_norms,
+            residual_scale,
+            logit_scale,
+            qk_norm,
+            query_scale,
+            attention_softcap,
+            chunked_attention,
+            weighted_expert_input,
         } = self;
         let mut digest = Digest(blake3::Hasher::new_derive_key("millrace 2026 model extras v1"));
         digest.0.update(&config);
@@ -92,6 +102,18 @@ impl Extras {
             digest.counts(&[*key_heads, *value_heads, *key_dim, *value_dim, *conv_taps, usize::from(*tiled), layers.len()]);
             digest.counts(layers);
         }
+        digest.flag("delta_inputs_by_head", *delta_inputs_by_head);
+        digest.part("no_rope_layers", no_rope_layers.iter().map(|&layer| layer as f64));
+        digest.flag("no_input_norms", *no_input_norms);
+        digest.part("residual_scale", *residual_scale);
+        digest.part("logit_scale", *logit_scale);
+        digest.part("qk_norm", (*qk_norm != QkNorm::PerHead).then_some(f64::from(*qk_norm as u8)));
+        if let Some(QueryScale { beta, period, offset, with_rope }) = *query_scale {
+            digest.part("query_scale", [beta, period as f64, offset as f64, with_rope.into()]);
+        }
+        digest.part("attention_softcap", *attention_softcap);
+        digest.flag("chunked_attention", *chunked_attention);
+        digest.flag("weighted_expert_input", *weighted_expert_input);
         *digest.0.finalize().as_bytes()
     }
 }
@@ -99,6 +121,18 @@ impl Extras {
 struct Digest(blake3::Hasher);
 
 impl Digest {
+    /// Adds nothing for a part without numbers, so that models without it keep their fingerprints.
+    fn part(&mut self, name: &str, numbers: impl IntoIterator<Item = f64>) {
+        for number in numbers {
+            self.0.update(name.as_bytes());
+            self.number(number);
+        }
+    }
+
+    fn flag(&mut self, name: &str, on: bool) {
+        self.part(name, on.then_some(1.0));
+    }
+
     fn counts(&mut self, counts: &[usize]) {
         for &count in counts {
             self.0.update(&(count as u64).to_le_bytes());

@@ -53,7 +53,7 @@ fn text_model(json: &JsonFile) -> Result<(Architecture, JsonFile)> {
         (Ok(own), text) => (own, text.unwrap_or_else(|| json.clone())),
         (Err(unknown), Some(text)) if text.get("model_type").or(text.get("architectures")).is_none() => return Err(unknown),
         (Err(_), Some(text)) => (architecture(&text)?, text),
-        (Err(unknown), None) => return Err(unknown),
+        (Err(unknown), None) => return Ok((flat_wrapper(json).ok_or(unknown)?, json.clone())),
     };
     Ok((architecture, text.with_defaults((architecture.family().defaults)())))
 }
@@ -73,6 +73,13 @@ fn architecture(json: &JsonFile) -> Result<Architecture> {
     let found =
         Architecture::SUPPORTED.iter().copied().find(|known| known.name() == name || known.family().aliases.contains(&name));
     found.ok_or_else(|| CheckpointError::Architecture { file: json.path.clone(), architecture: name.into() })
+}
+
+/// The family of a multimodal checkpoint's text model, if its class is one of [`Family::flat_wrappers`](crate::families::Family).
+fn flat_wrapper(json: &JsonFile) -> Option<Architecture> {
+    let names = [json.get("architectures").and_then(|list| list.get(0)), json.get("model_type")];
+    let name = names.into_iter().flatten().find_map(Value::as_str)?;
+    Architecture::SUPPORTED.iter().copied().find(|known| known.family().flat_wrappers.contains(&name))
 }
 
 /// The generation settings win over the model's where they are there.

@@ -145,6 +145,38 @@ pub(crate) fn expert_count(json: &JsonFile, fields: [&str; 2], default: usize) -
     Ok(experts)
 }
 
+/// The layers without RoPE. In spite of its name, `no_rope_layers` has a 1 for each layer with it.
+pub(crate) fn no_rope_layers(json: &JsonFile, layers: usize) -> Result<Vec<usize>> {
+    let Some(flags) = numbers(json, "no_rope_layers")?.filter(|flags| !flags.is_empty()) else {
+        let period = positive_count(json, "no_rope_layer_interval", 4)?;
+        return Ok((0..layers).filter(|layer| (layer + 1).is_multiple_of(period)).collect());
+    };
+    if flags.len() < layers {
+        return json.wrong("no_rope_layers", "is not a flag for each layer");
+    }
+    Ok((0..layers).filter(|&layer| flags[layer] == 0).collect())
+}
+
+/// A list of integers of at least 0.
+pub(crate) fn numbers(json: &JsonFile, field: &str) -> Result<Option<Vec<usize>>> {
+    let Some(list) = json.get(field) else { return Ok(None) };
+    let numbers = list.as_array().and_then(|list| list.iter().map(|x| Some(x.as_u64()? as usize)).collect());
+    numbers.map_or_else(|| json.wrong(field, "is not a list of integers"), |numbers| Ok(Some(numbers)))
+}
+
+/// A count of at least 1.
+pub(crate) fn positive_count(json: &JsonFile, field: &str, default: usize) -> Result<usize> {
+    let found = json.count(field)?.unwrap_or(default);
+    count(&json.path, field, found, usize::MAX)?;
+    Ok(found)
+}
+
+/// The layers without experts, by Qwen's `mlp_only_layers` and `decoder_sparse_step`.
+pub(crate) fn dense_layers(json: &JsonFile, layers: usize) -> Result<Vec<usize>> {
+    let (step, listed) = (positive_count(json, "decoder_sparse_step", 1)?, numbers(json, "mlp_only_layers")?.unwrap_or_default());
+    Ok((0..layers).filter(|layer| listed.contains(layer) || !(layer + 1).is_multiple_of(step)).collect())
+}
+
 /// Options that change a model's output, each with the value that turns it off. `null` does too.
 fn options() -> Value {
     json!({
@@ -156,6 +188,26 @@ fn options() -> Value {
         "shared_expert_intermediate_size": 0, "routed_scaling_factor": 1.0, "scoring_func": "softmax", "topk_method": "greedy",
         "norm_topk_prob": true, "swiglu_limit": null, "rope_interleave": false,
     })
+}
+
+/// Refuses the options of attention and of the logits. For families that many other models borrow the name of: those carry stray
+/// options of experts and windows, which transformers ignores.
+pub(crate) fn refuse_attention_options(json: &JsonFile) -> Result<()> {
+    let refused = [
+        "is_causal",
+        "use_bidirectional_attention",
+        "attn_logit_softcapping",
+        "final_logit_softcapping",
+        "clip_qkv",
+        "attention_chunk_size",
+        "lm_head_bias",
+        "attn_output_gate",
+        "num_kv_shared_layers",
+    ];
+    let options = options();
+    let others =
+        options.as_object().into_iter().flatten().map(|(field, _)| field.as_str()).filter(|field| !refused.contains(field));
+    refuse_options(json, &others.collect::<Vec<_>>())
 }
 
 /// Refuses every option that is on, except those that the family has `implemented`.

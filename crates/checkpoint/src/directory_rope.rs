@@ -22,6 +22,8 @@ pub(crate) struct RopeRules {
     pub(crate) long: bool,
     /// Each type of layer has an object of its own; that of this type is read.
     pub(crate) layer_type: Option<&'static str>,
+    /// The family reads `llama_4_scaling_beta` itself.
+    pub(crate) query_scale: bool,
 }
 
 /// The settings, read.
@@ -36,7 +38,7 @@ pub(crate) struct Rotary {
 }
 
 impl RopeRules {
-    pub(crate) const LLAMA: Self = Self { theta: 10_000.0, partial: None, long: false, layer_type: None };
+    pub(crate) const LLAMA: Self = Self { theta: 10_000.0, partial: None, long: false, layer_type: None, query_scale: false };
 
     /// Reads the settings for heads of `head_dim` elements. `rope_theta` stands in the scaling object (transformers 5), beside it (4), or
     /// in `rope_parameters` where `rope_scaling` was added.
@@ -77,7 +79,8 @@ impl RopeRules {
         let unsupported = |field: &str, value: &dyn std::fmt::Display| {
             Err(CheckpointError::unsupported(&scaling.path, format!("{}{field}", scaling.prefix), value))
         };
-        if let Some((field, value)) = REFUSED.iter().find_map(|field| Some((field, scaling.get(field)?))) {
+        let mut refused = REFUSED.iter().filter(|field| !(self.query_scale && **field == "llama_4_scaling_beta"));
+        if let Some((field, value)) = refused.find_map(|field| Some((field, scaling.get(field)?))) {
             return unsupported(field, value);
         }
         let kind = scaling.text("rope_type")?.map_or_else(|| scaling.text("type"), |kind| Ok(Some(kind)))?;

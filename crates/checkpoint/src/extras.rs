@@ -44,6 +44,60 @@ pub struct Extras {
     pub dense_layers: Vec<usize>,
     /// Recurrent layers that stand in for attention.
     pub delta_net: Option<DeltaNet>,
+    /// Their input projections are stored as `in_proj_qkvz` and `in_proj_ba`, key head by key head.
+    pub delta_inputs_by_head: bool,
+    /// Layers without RoPE; ascending.
+    pub no_rope_layers: Vec<usize>,
+    /// With [`Self::sandwich_norms`]: attention and the MLP take the hidden state without a norm.
+    pub no_input_norms: bool,
+    /// The outputs of attention and of the MLP are multiplied by this before they join the residual stream.
+    pub residual_scale: Option<f64>,
+    /// Logits are multiplied by this.
+    pub logit_scale: Option<f64>,
+    /// The kind of [`Grouped::norms`](crate::Grouped::norms).
+    pub qk_norm: QkNorm,
+    /// Queries grow with their position.
+    pub query_scale: Option<QueryScale>,
+    /// Attention scores become `cap * tanh(score / cap)`.
+    pub attention_softcap: Option<f64>,
+    /// Windows do not slide: a token sees the tokens of its own chunk of that length.
+    pub chunked_attention: bool,
+    /// A routed expert's weight multiplies its input, not its output.
+    pub weighted_expert_input: bool,
+}
+
+/// What the RMS norms of queries and keys span.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum QkNorm {
+    /// One head.
+    #[default]
+    PerHead,
+    /// All heads of a token together.
+    AcrossHeads,
+    /// One head, without weights, and only in layers with RoPE.
+    Unweighted,
+}
+
+/// Queries are multiplied by `1 + beta * ln(1 + floor((position + offset) / period))`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+#[non_exhaustive]
+pub struct QueryScale {
+    /// How fast the factor grows.
+    pub beta: f64,
+    /// Positions with the same factor.
+    pub period: usize,
+    /// Added to the position.
+    pub offset: usize,
+    /// Layers with RoPE have it too.
+    pub with_rope: bool,
+}
+
+impl QueryScale {
+    /// The factor at a position.
+    pub fn at(&self, position: usize) -> f32 {
+        1.0 + self.beta as f32 * (((position + self.offset) / self.period) as f32).ln_1p()
+    }
 }
 
 /// LongRoPE (arXiv 2402.13753): once a sequence is longer than `short_tokens`, *all* its positions use `rope`.
@@ -131,6 +185,10 @@ impl Extras {
         };
         positive("final_logit_softcapping", self.logit_softcap)?;
         positive("rope_scaling.attention_factor", self.rope_scale)?;
+        positive("attn_logit_softcapping", self.attention_softcap)?;
+        positive("embedding_multiplier", self.embedding_scale)?;
+        positive("residual_multiplier", self.residual_scale)?;
+        positive("logits_scaling", self.logit_scale)?;
         if let Activation::Clamped { alpha, limit } = self.activation {
             positive("swiglu_alpha", Some(alpha))?;
             positive("swiglu_limit", Some(limit))?;

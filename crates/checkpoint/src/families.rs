@@ -6,19 +6,29 @@ mod deepseek_v2;
 mod deepseek_v3;
 #[cfg(test)]
 mod example;
+mod gemma2;
 mod gemma3;
 mod glm4_moe;
+mod glm4_moe_lite;
 mod gpt2;
 mod gpt_oss;
+mod granite;
 mod llama;
+mod llama4;
+mod minimax_m2;
+mod ministral3;
 mod mistral;
 mod mixtral;
+mod olmo3;
 mod phi3;
 mod qwen2;
 mod qwen3;
 mod qwen3_5;
 mod qwen3_5_moe;
 mod qwen3_moe;
+mod qwen3_next;
+mod qwen3_vl_moe;
+mod smollm3;
 
 use std::fmt;
 
@@ -75,6 +85,16 @@ families! {
     GptOss => gpt_oss,
     Qwen35 => qwen3_5,
     Qwen35Moe => qwen3_5_moe,
+    Glm4MoeLite => glm4_moe_lite,
+    Qwen3Next => qwen3_next,
+    Qwen3VlMoe => qwen3_vl_moe,
+    SmolLm3 => smollm3,
+    Granite => granite,
+    Ministral3 => ministral3,
+    MiniMaxM2 => minimax_m2,
+    Olmo3 => olmo3,
+    Gemma2 => gemma2,
+    Llama4 => llama4,
     #[cfg(test)]
     Example => example,
 }
@@ -109,8 +129,11 @@ pub(crate) struct Family {
     pub(crate) read: fn(&JsonFile) -> Result<Parts>,
     /// The canonical name and order of a safetensors tensor, where they are not Llama's.
     pub(crate) canonical: fn(String, Slot) -> (String, Slot),
-    /// Tensors that hold all experts of a layer are `[experts, in, out]`, and their gate and up projections stay fused.
-    pub(crate) transposed_experts: bool,
+    pub(crate) stacked: Stacked,
+    /// RoPE rotates neighbouring elements of a query or key head together.
+    pub(crate) paired_rope: bool,
+    /// Multimodal classes whose older configurations have the text model's fields at the top, and no `text_config`.
+    pub(crate) flat_wrappers: &'static [&'static str],
     pub(crate) gguf: InGguf,
 }
 
@@ -124,9 +147,24 @@ impl Family {
         tied_by_default: false,
         read: |json| Heads::PLAIN.parts(json, RopeRules::LLAMA),
         canonical: |name, slot| (name, slot),
-        transposed_experts: false,
+        stacked: Stacked::AsLinear,
+        paired_rope: false,
+        flat_wrappers: &[],
         gguf: InGguf::Unnamed,
     };
+}
+
+/// How a safetensors tensor that holds all experts of a layer lies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stacked {
+    /// `[experts, out, in]`.
+    AsLinear,
+    /// `[experts, in, out]`.
+    Transposed,
+    /// The same, and the gate and up projections stay fused.
+    TransposedFused,
+    /// Transposed if its shape says so.
+    EitherWay,
 }
 
 /// What becomes of a family's GGUF files.

@@ -58,7 +58,7 @@ pub use config::{
     EOS_MAX, HEAD_DIM_MAX, HEADS_MAX, HIDDEN_MAX, INTERMEDIATE_MAX, LAYERS_MAX, ModelConfig, POSITIONS_MAX, VOCAB_MAX,
 };
 pub use error::{CheckpointError, TextError};
-pub use extras::{Activation, DeltaNet, Extras, GateUp, LongRope};
+pub use extras::{Activation, DeltaNet, Extras, GateUp, LongRope, QkNorm, QueryScale};
 pub use families::Architecture;
 pub use generation::GenerationDefaults;
 pub use gguf::{GGUF_ALIGNMENT_MAX, GGUF_KEYS_MAX, GGUF_NAME_BYTES_MAX, GGUF_TENSORS_MAX};

@@ -2,7 +2,7 @@
 //!
 //! Conventions: transformers' `modeling_*.py`; llama.cpp's `gguf-py/gguf/constants.py` and `convert_hf_to_gguf.py`.
 
-use crate::families::GgufFamily;
+use crate::families::{GgufFamily, Stacked};
 use crate::weights::{Order, Slot};
 use crate::{AttentionKind, ModelConfig};
 
@@ -57,6 +57,8 @@ const TEXT_PREFIXES: [&str; 3] = ["model.language_model.", "language_model.", "m
 /// Modules of a Hugging Face directory that have other canonical names.
 const MODULES: &Renames = &[
     (".block_sparse_moe.", ".mlp."),
+    (".feed_forward.", ".mlp."),
+    (".mlp.e_score_correction_bias", ".mlp.gate.e_score_correction_bias"),
     (".w1.", ".gate_proj."),
     (".w2.", ".down_proj."),
     (".w3.", ".up_proj."),
@@ -89,15 +91,30 @@ fn unstacked(config: &ModelConfig, name: &str, slot: &Slot) -> Option<Vec<(Strin
     prefix.strip_prefix("model.layers.")?.parse().ok().filter(|layer: &usize| *layer < config.layers)?;
     let (projection, kind) = part.strip_suffix("_bias").map_or((part, "weight"), |projection| (projection, "bias"));
     let projection = projection.strip_suffix(".weight").unwrap_or(projection);
-    let (count, transpose) = (config.experts.as_ref()?.count, config.architecture.family().transposed_experts);
+    let (count, stacked) = (config.experts.as_ref()?.count, config.architecture.family().stacked);
     let names: &[&str] = match projection {
-        "gate_up_proj" if !transpose => &["gate_proj", "up_proj"],
+        "gate_up_proj" if stacked != Stacked::TransposedFused => &["gate_proj", "up_proj"],
         "gate_up_proj" | "gate_proj" | "up_proj" | "down_proj" => &[projection],
         _ => return None,
     };
     let [experts, rows, rest @ ..] = slot.shape.as_slice() else { return None };
     if *experts != count || !rows.is_multiple_of(names.len()) {
         return None;
+    }
+    let hidden_side = if projection == "down_proj" { Some(rows) } else { rest.first() };
+    let transpose = match stacked {
+        Stacked::AsLinear => false,
+        Stacked::EitherWay => hidden_side != Some(&config.hidden_size),
+        Stacked::Transposed | Stacked::TransposedFused => true,
+    };
+    if let (true, [_, _], &[both], None) = (transpose, names, rest, &slot.quantized) {
+        let bytes = slot.range.len() / count;
+        let half = |index: usize| {
+            let (start, order) = (slot.range.start + index / 2 * bytes, Order::TransposedHalf { second: index % 2 == 1 });
+            let slot = Slot { range: start..start + bytes, shape: vec![both / 2, *rows], order, ..slot.clone() };
+            (format!("{prefix}.mlp.experts.{}.{}.{kind}", index / 2, names[index % 2]), slot)
+        };
+        return both.is_multiple_of(2).then(|| (0..2 * count).map(half).collect());
     }
     let (shape, bytes) = ([&[rows / names.len()], rest].concat(), slot.range.len() / (count * names.len()));
     let piece = |index: usize| {
@@ -122,6 +139,10 @@ fn one_in_directory(config: &ModelConfig, name: String, slot: Slot) -> (String, 
         }
         (AttentionKind::Latent(latent), Some("kv_a_proj_with_mqa")) if latent.pairs => {
             Order::Paired { heads: 1, turned: latent.turned_dim }
+        }
+        (AttentionKind::Grouped(grouped), Some(projection @ ("q_proj" | "k_proj"))) if config.architecture.family().paired_rope => {
+            let heads = if projection == "q_proj" { config.attention.heads } else { grouped.kv_heads };
+            Order::Paired { heads, turned: grouped.head_dim }
         }
         _ => slot.order,
     };

@@ -122,7 +122,7 @@ impl Rope {
             Scaling::Llama3(s) => {
                 let [low, high] = [("low_freq_factor", s.low), ("high_freq_factor", s.high)];
                 all_sound(&[("factor", s.factor), low, high, ("original_max_position_embeddings", s.original_max)])?;
-                above([high, low])
+                if s.high == s.low { Ok(()) } else { above([high, low]) }
             }
             Scaling::Yarn(y) => {
                 let [slow, fast] = [("beta_slow", y.slow), ("beta_fast", y.fast)];
@@ -183,7 +183,7 @@ impl Llama3Scaling {
         let wavelength = TAU / frequency;
         if wavelength > self.original_max / self.low {
             frequency / self.factor
-        } else if wavelength < self.original_max / self.high {
+        } else if wavelength < self.original_max / self.high || self.high == self.low {
             frequency
         } else {
             let fast_share = (self.original_max / wavelength - self.low) / (self.high - self.low);

@@ -14,9 +14,10 @@ mod weight;
 pub use gpu_needs::{GpuNeeds, GpuStep};
 pub use kv_shard::{KvShard, PageRun};
 pub use parallel::{Parallel, ParallelError, Placement, Rank};
+pub(crate) use weight::Values;
 pub use weight::{Axis, Cut, Linear, Norm, Part, Shard, Unit, Weight};
 
-use crate::{Activation, Checkpoint, DeltaNet, Experts, Extras, GateUp, Latent, ModelConfig};
+use crate::{Activation, Checkpoint, DeltaNet, Experts, Extras, GateUp, Latent, ModelConfig, QueryScale};
 
 /// A decoder-only transformer, from the embedding to the LM head, or [one rank's part](ModelSpec::for_rank) of it.
 #[derive(Debug, Clone, PartialEq)]
@@ -84,6 +85,18 @@ pub struct AttentionShape {
     pub latent_rank: Option<usize>,
     /// Scores are multiplied by this before the softmax.
     pub scale: f64,
+    /// Then they become `cap * tanh(score / cap)`.
+    pub softcap: Option<f64>,
+    /// Windows do not slide: a token sees the tokens of its own chunk of that length.
+    pub chunked: bool,
+}
+
+impl AttentionShape {
+    /// The positions that the token at `position` sees in a layer with this [`Layer::window`], its own included.
+    pub fn context(&self, position: usize, window: Option<usize>) -> std::ops::Range<usize> {
+        let first = |window: usize| if self.chunked { position / window * window } else { (position + 1).saturating_sub(window) };
+        window.map_or(0, first)..position + 1
+    }
 }
 
 /// `hidden += output_norm(output(mixer(input_norm(hidden))))`, then `hidden += mlp_output_norm(mlp(mlp_norm(hidden)))`.
@@ -94,7 +107,7 @@ pub struct Layer {
     pub input_norm: Norm,
     /// What mixes tokens.
     pub mixer: Mixer,
-    /// Index into [`ModelSpec::ropes`]; `None` in a recurrent layer and where positions are learned.
+    /// Index into [`ModelSpec::ropes`]; `None` in a layer without RoPE.
     pub rope: Option<usize>,
     /// How many positions a token sees, its own included; `None`: all.
     pub window: Option<usize>,
@@ -138,6 +151,10 @@ pub struct Attention {
     pub gated: bool,
     /// RMS norms of each query head and of each key head, before RoPE.
     pub qk_norms: Option<[Norm; 2]>,
+    /// In their place: RMS norms of all queries of a token and of all its keys, over the heads of all ranks.
+    pub wide_qk_norms: Option<[Norm; 2]>,
+    /// Queries grow with their position. Not together with `qk_norms`.
+    pub query_scale: Option<QueryScale>,
     /// `[heads]`: a score that joins each head's softmax and has no value.
     pub sinks: Option<Weight>,
 }
@@ -166,8 +183,10 @@ pub struct Mla {
 pub struct GatedDeltaNet {
     /// Heads and their sizes.
     pub shape: DeltaNet,
-    /// The convolution's channels, the output's gate, then `beta` and the decay of each value head.
+    /// As stored; see [`Self::ordered_input`].
     pub input: Linear,
+    /// The rows of `input` lie key head by key head.
+    pub input_by_head: bool,
     /// `[channels, 1, conv_taps]`.
     pub conv: Weight,
     /// `[value_heads]`: logarithms of the decay rates.
@@ -176,6 +195,22 @@ pub struct GatedDeltaNet {
     pub dt_bias: Weight,
     /// Of each head's output.
     pub norm: Norm,
+}
+
+impl GatedDeltaNet {
+    /// The projection to the convolution's channels, the output's gate, then `beta` and the decay of each value head.
+    pub fn ordered_input(&self) -> Linear {
+        let ([qkvz, ba], true) = (&self.input.weights[..2], self.input_by_head) else { return self.input.clone() };
+        let DeltaNet { key_heads, value_heads, key_dim, value_dim, .. } = self.shape;
+        let by_part = |weight: &Weight, lens: &[usize]| -> Vec<Weight> {
+            let (stride, start) = (lens.iter().sum::<usize>(), |part: usize| lens[..part].iter().sum::<usize>());
+            let rows = |part, head| head * stride + start(part)..head * stride + start(part + 1);
+            (0..lens.len()).map(|part| weight.select_rows((0..key_heads).map(|head| rows(part, head)))).collect()
+        };
+        let group = value_heads / key_heads;
+        let weights = [by_part(qkvz, &[key_dim, key_dim, group * value_dim, group * value_dim]), by_part(ba, &[group; 2])];
+        Linear { weights: weights.concat(), biases: Vec::new() }
+    }
 }
 
 /// The part of a layer that transforms each token by itself.
@@ -234,6 +269,8 @@ pub struct Moe {
     pub shared: Option<GatedMlp>,
     /// `[1, hidden]`: its sigmoid weighs the shared expert.
     pub shared_gate: Option<Weight>,
+    /// A routed expert's weight multiplies its input, not its output.
+    pub weighted_input: bool,
 }
 
 impl ModelSpec {

@@ -40,6 +40,8 @@ pub(crate) enum Order {
     Canonical,
     /// `[in, out]` in place of `[out, in]`: GPT-2's Conv1D.
     Transposed,
+    /// The first or the second half of the rows of a tensor that lies as [`Self::Transposed`].
+    TransposedHalf { second: bool },
     /// The last `turned` rows of each of `heads` heads lie as rotary pairs (GGUF's Llama, DeepSeek) and not as rotary halves.
     Paired { heads: usize, turned: usize },
     /// A norm's weights, stored less one (Gemma, Qwen3.5).
@@ -126,6 +128,10 @@ impl Weights {
                 rows_in_halves(&raw, rows, heads, turned).into()
             }
             (Order::Transposed, &[rows, columns]) => transposed(&raw, rows, columns).into(),
+            (Order::TransposedHalf { second }, &[rows, columns]) => {
+                let halves = raw.chunks_exact((raw.len() / (2 * columns).max(1)).max(1)).skip(second.into()).step_by(2);
+                transposed(&halves.collect::<Vec<_>>().concat(), rows, columns).into()
+            }
             _ => raw,
         };
         Some(TensorView { dtype, shape: slot.shape.clone(), bytes })

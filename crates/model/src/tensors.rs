@@ -91,6 +91,9 @@ pub(crate) fn on_device<T>(tensor: &Tensor) -> OnDevice<T> {
 /// Elements that are added to each head for its sink: one would do, but LibTorch's kernels want multiples of eight.
 const SINK_ELEMENTS: i64 = 8;
 
+/// Scores that attention with a soft cap has in memory at a time.
+const CAPPED_SCORES_MAX: i64 = 1 << 24;
+
 /// How LibTorch's scaled dot product attention is called. Causal where there is no mask.
 pub(crate) struct Sdpa<'a> {
     /// `[tokens, context]`: booleans, or scores to add.
@@ -101,6 +104,29 @@ pub(crate) struct Sdpa<'a> {
 }
 
 impl Sdpa<'_> {
+    /// As [`Self::attend`] without sinks, and with scores that become `cap * tanh(score / cap)`. LibTorch has no such operator, so the
+    /// scores are computed in f32, for a few queries at a time.
+    pub(crate) fn attend_capped(&self, [query, keys, values]: [&Tensor; 3], cap: f64) -> Result<Tensor, ModelError> {
+        let ((batch, heads, tokens, _), context) = (query.size4()?, keys.size()[2]);
+        let (keys, values) = (keys.f_to_kind(Kind::Float)?.f_transpose(2, 3)?, values.f_to_kind(Kind::Float)?);
+        let step = (CAPPED_SCORES_MAX / (batch * heads * context)).max(1);
+        let mut attended = Vec::new();
+        for first in (0..tokens).step_by(step as usize) {
+            let some = query.f_slice(2, first, first + step, 1)?.f_to_kind(Kind::Float)?;
+            let scores = some.f_matmul(&keys)?.f_mul_scalar_(self.scale / cap)?.f_tanh_()?.f_mul_scalar_(cap)?;
+            let mask = match self.mask {
+                Some(mask) => mask.f_slice(0, first, first + step, 1)?,
+                None => Tensor::f_ones([some.size()[2], context], (Kind::Bool, query.device()))?.f_tril(first)?,
+            };
+            let scores = match mask.kind() {
+                Kind::Bool => scores.f_masked_fill(&mask.f_logical_not()?, f64::NEG_INFINITY)?,
+                _ => scores.f_add(&mask)?,
+            };
+            attended.push(scores.f_softmax(3, Kind::Float)?.f_matmul(&values)?);
+        }
+        Ok(Tensor::f_cat(&attended, 2)?.f_to_kind(query.kind())?)
+    }
+
     /// All three are `[batch, heads, tokens, head_dim]`. `sinks`, `[batch * heads]`, are scores that join each head's softmax and have no value.
     ///
     /// LibTorch has no sinks, so they become a token before the first. Its key is 1 in an added element where all other keys are 0, and

@@ -1,8 +1,8 @@
 //! One row of decode attention: KV heads, spans of the context, query heads, in this order.
 
 use super::numbers::Numbers;
-use super::{DecodeShape, HeadRange, RowPart};
-use crate::lanes::{Kernel, LANES, Simd, exp};
+use super::{DecodeShape, HeadRange, Heads, RowPart};
+use crate::lanes::{Kernel, LANES, Simd, exp, sigmoid};
 use crate::slab::Place;
 
 /// Query heads computed together, so that their sums stay in registers.
@@ -17,8 +17,7 @@ type Running = [f32; 2];
 
 /// One part of a row, checked.
 pub(super) struct Row<'a, T: Numbers> {
-    shape: &'a DecodeShape,
-    range: HeadRange,
+    heads: Heads<'a>,
     part: &'a RowPart<'a>,
     query: &'a [T::Query],
     /// Weighted sums of V.
@@ -27,21 +26,16 @@ pub(super) struct Row<'a, T: Numbers> {
 }
 
 impl<'a, T: Numbers> Row<'a, T> {
-    pub(super) fn new(
-        (shape, range): (&'a DecodeShape, HeadRange),
-        part: &'a RowPart<'a>,
-        query: &'a [T::Query],
-        sums: &'a mut [f32],
-    ) -> Self {
-        let (out, running) = sums.split_at_mut(shape.heads * shape.value_dim());
-        Self { shape, range, part, query, out, running: running.as_chunks_mut().0 }
+    pub(super) fn new(heads: Heads<'a>, part: &'a RowPart<'a>, query: &'a [T::Query], sums: &'a mut [f32]) -> Self {
+        let (out, running) = sums.split_at_mut(heads.shape.heads * heads.shape.value_dim());
+        Self { heads, part, query, out, running: running.as_chunks_mut().0 }
     }
 }
 
 impl<T: Numbers> Kernel for Row<'_, T> {
     #[inline(always)]
     fn run<S: Simd>(self, s: S) {
-        let Row { shape, range, part, query, out, running } = self;
+        let Row { heads: Heads { shape, range, softcap }, part, query, out, running } = self;
         let RowPart { context, ahead, .. } = part;
         let (group, tokens) = (shape.heads / shape.kv_heads, context.len());
         out.fill(0.0);
@@ -52,7 +46,7 @@ impl<T: Numbers> Kernel for Row<'_, T> {
             let mut from = context.start;
             while from < context.end {
                 let span = span((shape, range), part, kv_head, from);
-                group_span::<T, S>(s, shape, query, span.tiles(), &mut ahead, running, out);
+                group_span::<T, S>(s, (shape, softcap), query, span.tiles(), &mut ahead, running, out);
                 from = span.end;
             }
         }
@@ -157,7 +151,7 @@ fn span<'a, N: bytemuck::Pod>(
 #[inline(always)]
 fn group_span<T: Numbers, S: Simd>(
     s: S,
-    shape: &DecodeShape,
+    (shape, softcap): (&DecodeShape, Option<f32>),
     query: &[T::Query],
     tiles: &[Tile<'_, T::Number>],
     ahead: &mut Ahead<'_>,
@@ -168,10 +162,10 @@ fn group_span<T: Numbers, S: Simd>(
     let parts = query.chunks(GROUP * query_len).zip(running.chunks_mut(GROUP)).zip(out.chunks_mut(GROUP * value_dim));
     for ((query, running), out) in parts {
         match running.len() {
-            1 => step::<T, S, 1>(s, shape, query, tiles, ahead, running, out),
-            2 => step::<T, S, 2>(s, shape, query, tiles, ahead, running, out),
-            3 => step::<T, S, 3>(s, shape, query, tiles, ahead, running, out),
-            _ => step::<T, S, GROUP>(s, shape, query, tiles, ahead, running, out),
+            1 => step::<T, S, 1>(s, (shape, softcap), query, tiles, ahead, running, out),
+            2 => step::<T, S, 2>(s, (shape, softcap), query, tiles, ahead, running, out),
+            3 => step::<T, S, 3>(s, (shape, softcap), query, tiles, ahead, running, out),
+            _ => step::<T, S, GROUP>(s, (shape, softcap), query, tiles, ahead, running, out),
         }
     }
 }
@@ -192,7 +186,7 @@ static LACKING: [f32; 2 * LANES] = {
 #[inline(always)]
 fn step<T: Numbers, S: Simd, const G: usize>(
     s: S,
-    shape: &DecodeShape,
+    (shape, softcap): (&DecodeShape, Option<f32>),
     query: &[T::Query],
     tiles: &[Tile<'_, T::Number>],
     ahead: &mut Ahead<'_>,
@@ -207,7 +201,14 @@ fn step<T: Numbers, S: Simd, const G: usize>(
         let mask = s.load(LACKING[lacking..].first_chunk().expect("no tile lacks more than it has"));
         let sums = T::scores::<S, G>(s, shape.head_dim, query, keys, place);
         for g in 0..G {
-            scores[g][at] = s.fma(sums[g], s.splat(shape.scale), mask);
+            scores[g][at] = match softcap {
+                None => s.fma(sums[g], s.splat(shape.scale), mask),
+                // tanh(x) is 2 sigmoid(2 x) - 1.
+                Some(cap) => {
+                    let share = sigmoid(s, s.mul(sums[g], s.splat(2.0 * shape.scale / cap)));
+                    s.fma(s.sub(share, s.splat(0.5)), s.splat(2.0 * cap), mask)
+                }
+            };
         }
     }
     let mut shrink = [0.0; LANES];

@@ -1,7 +1,7 @@
 //! DeepSeek-V2: multi-head latent attention, and experts that are chosen by softmax.
 
 use super::{Family, InGguf, Result};
-use crate::directory_parts::{Parts, layers, turned};
+use crate::directory_parts::{Parts, layers, refuse_attention_options, turned};
 use crate::directory_rope::{RopeRules, rope_object};
 use crate::json_file::JsonFile;
 use crate::{Attention, AttentionKind, CheckpointError, Experts, Groups, Latent, Router, Score, Yarn};
@@ -31,6 +31,7 @@ fn router(json: &JsonFile) -> Result<Router> {
 
 /// `pairs` is [`Latent::pairs`]; `experts` reads so many routed experts.
 pub(super) fn latent_model(json: &JsonFile, pairs: bool, experts: fn(&JsonFile, usize) -> Result<Experts>) -> Result<Parts> {
+    refuse_attention_options(json)?;
     if json.is_true("attention_bias")? {
         return Err(CheckpointError::unsupported(&json.path, "attention_bias", true));
     }

@@ -1,7 +1,7 @@
 //! GPT-2: learned positions, LayerNorm, GELU, and biases everywhere.
 
 use super::{Family, GgufFamily, InGguf, Result, RopeExtent};
-use crate::directory_parts::{Heads, Parts, layers};
+use crate::directory_parts::{Heads, Parts, layers, refuse_attention_options};
 use crate::json_file::JsonFile;
 use crate::names::{Renames, translated, transposed};
 use crate::weights::Slot;
@@ -36,6 +36,7 @@ const PARTS: &Renames = &[
 ];
 
 fn read(json: &JsonFile) -> Result<Parts> {
+    refuse_attention_options(json)?;
     for (field, normal) in
         [("scale_attn_weights", true), ("scale_attn_by_inverse_layer_idx", false), ("add_cross_attention", false)]
     {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Family, InGguf, Result};
+use super::{Family, InGguf, Result, Stacked};
 use crate::directory_parts::{Heads, Parts, layer_windows, refuse_options, top_k};
 use crate::directory_rope::{RopeRules, rope_object};
 use crate::json_file::JsonFile;
@@ -13,7 +13,7 @@ pub(super) const FAMILY: Family = Family {
     aliases: &["GptOssForCausalLM"],
     defaults,
     read,
-    transposed_experts: true,
+    stacked: Stacked::TransposedFused,
     gguf: InGguf::Refused("gpt-oss"),
     ..Family::BASE
 };

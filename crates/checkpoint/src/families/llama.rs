@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result};
 use crate::CheckpointError;
-use crate::directory_parts::{Heads, Parts};
+use crate::directory_parts::{Heads, Parts, refuse_attention_options};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
 
@@ -26,6 +26,7 @@ fn defaults() -> Value {
 }
 
 fn read(json: &JsonFile) -> Result<Parts> {
+    refuse_attention_options(json)?;
     let parts = Heads::with_attention_bias(json)?.parts(json, RopeRules::LLAMA)?;
     match json.count("sliding_window")? {
         Some(window) => Err(CheckpointError::unsupported(&json.path, "sliding_window", window)),

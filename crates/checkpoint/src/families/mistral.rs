@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{Family, Result};
-use crate::directory_parts::{Heads, Parts, windows_by_type};
+use crate::directory_parts::{Heads, Parts, refuse_attention_options, windows_by_type};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
 
@@ -25,6 +25,7 @@ fn defaults() -> Value {
 }
 
 fn read(json: &JsonFile) -> Result<Parts> {
+    refuse_attention_options(json)?;
     let mut parts = Heads::with_attention_bias(json)?.parts(json, RopeRules::LLAMA)?;
     // MistralConfig's default, which `null` turns off.
     let window = if json.has("sliding_window") { json.count("sliding_window")? } else { Some(4096) };

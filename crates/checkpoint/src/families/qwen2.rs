@@ -3,13 +3,14 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, windows_by_type};
+use crate::directory_parts::{Heads, Parts, refuse_attention_options, windows_by_type};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
 
 pub(super) const FAMILY: Family = Family {
     name: "qwen2",
     aliases: &["Qwen2ForCausalLM", "qwen2_vl_text", "qwen2_5_vl_text"],
+    flat_wrappers: &["Qwen2VLForConditionalGeneration", "Qwen2_5_VLForConditionalGeneration", "qwen2_vl", "qwen2_5_vl"],
     defaults,
     needs_complete_config: true,
     read,
@@ -25,6 +26,7 @@ pub(super) fn defaults() -> Value {
 }
 
 fn read(json: &JsonFile) -> Result<Parts> {
+    refuse_attention_options(json)?;
     let mut parts = Heads { qkv_bias: true, ..Heads::with_attention_bias(json)? }.parts(json, RopeRules::LLAMA)?;
     parts.attention.windows = windows(json, parts.layers)?;
     Ok(parts)

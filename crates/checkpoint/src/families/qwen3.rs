@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{Family, GgufFamily, InGguf, Result, qwen2};
-use crate::directory_parts::{Heads, Parts};
+use crate::directory_parts::{Heads, Parts, refuse_attention_options};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
 
@@ -18,6 +18,7 @@ pub(super) const FAMILY: Family = Family {
 };
 
 fn read(json: &JsonFile) -> Result<Parts> {
+    refuse_attention_options(json)?;
     let json = &match json.get("head_dim") {
         Some(_) => json.clone(),
         None => json.without("head_dim").with_defaults(json!({"head_dim": 128})),

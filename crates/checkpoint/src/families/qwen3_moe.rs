@@ -3,11 +3,10 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, refuse_options, same_window, top_k};
+use crate::directory_parts::{Heads, Parts, dense_layers, refuse_options, same_window, top_k};
 use crate::directory_rope::RopeRules;
 use crate::gguf_parts;
 use crate::json_file::JsonFile;
-use crate::parts::count;
 
 pub(super) const FAMILY: Family = Family {
     name: "qwen3_moe",
@@ -31,7 +30,7 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+pub(super) fn read(json: &JsonFile) -> Result<Parts> {
     let own =
         ["attention_bias", "sliding_window", "use_sliding_window", "mlp_only_layers", "decoder_sparse_step", "norm_topk_prob"];
     refuse_options(json, &[&own[..], &["use_qk_norm"]].concat())?;
@@ -42,11 +41,6 @@ fn read(json: &JsonFile) -> Result<Parts> {
     let mut experts = top_k(json, 128, "moe_intermediate_size")?;
     experts.router.normalised = json.is_true("norm_topk_prob")?;
     parts.experts = Some(experts);
-    let step = json.count("decoder_sparse_step")?.unwrap_or(1);
-    count(&json.path, "decoder_sparse_step", step, usize::MAX)?;
-    let listed = json.get("mlp_only_layers").map_or(Some(Vec::new()), |list| list.as_array()?.iter().map(Value::as_u64).collect());
-    let Some(listed) = listed else { return json.wrong("mlp_only_layers", "is not a list of layer numbers") };
-    let dense = |layer: &usize| listed.contains(&(*layer as u64)) || !(layer + 1).is_multiple_of(step);
-    parts.extras.dense_layers = (0..parts.layers).filter(dense).collect();
+    parts.extras.dense_layers = dense_layers(json, parts.layers)?;
     Ok(parts)
 }

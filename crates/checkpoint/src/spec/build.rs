@@ -4,28 +4,39 @@
 
 use super::{
     Attention, AttentionShape, GatedDeltaNet, GatedMlp, GeluMlp, Layer, Linear, LongRotary, Mixer, Mla, Mlp, ModelSpec, Moe, Norm,
-    Parallel, Part, Placement, Rotary, Shard, Unit, Weight,
+    Parallel, Part, Placement, Rotary, Shard, Unit, Values, Weight,
 };
 use crate::{
     AttentionKind, DeltaNet, Experts, Extras, GateUp, Grouped, LATENT_NORM_EPS, Latent, LongRope, MlpKind, ModelConfig, NormKind,
-    Positions, Rope,
+    Positions, QkNorm, Rope,
 };
 
+/// Beside this epsilon, 2^80, any mean square is rounded away, so that an RMS norm whose weights are its root changes no bit. Layers
+/// without an input norm get that one, and keep the kernels that fuse the norm into the matmul.
+const IDENTITY_EPS: f32 = (1u128 << 80) as f32;
+
+/// [`Extras::residual_scale`] costs no operation: the hidden state is kept divided by it, which an RMS norm does not notice if its
+/// epsilon is divided by the square. [`Extras::logit_scale`] goes into the weights of the last norm.
 pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
     let root = Module { config, extras, prefix: String::new() };
     let (model, table) = (root.child("model"), [config.vocab_size, config.hidden_size]);
+    let mut norm = model.norm("norm");
+    norm.weight.values = extras.logit_scale.map_or(Values::Stored, |scale| Values::Scaled((scale as f32).to_bits()));
     let learned = config.positions == Positions::Learned;
     ModelSpec {
         vocab_size: config.vocab_size,
         hidden_size: config.hidden_size,
         max_positions: config.max_positions,
         embedding: linear([model.replicated("embed_tokens.weight", &table)], false),
-        embedding_scale: extras.embedding_scale,
+        embedding_scale: extras
+            .residual_scale
+            .map(|scale| extras.embedding_scale.unwrap_or(1.0) / scale)
+            .or(extras.embedding_scale),
         positions: learned.then(|| model.replicated("embed_positions.weight", &[config.max_positions, config.hidden_size])),
         ropes: ropes(config, extras),
-        attention: attention_shape(&config.attention),
+        attention: attention_shape(&config.attention, extras),
         layers: (0..config.layers).map(|index| model.child(&format!("layers.{index}")).layer(index)).collect(),
-        norm: model.norm("norm"),
+        norm,
         head: (!config.tie_word_embeddings).then(|| linear([root.replicated("lm_head.weight", &table)], false)),
         logit_softcap: extras.logit_softcap,
         placement: Placement {
@@ -49,12 +60,19 @@ fn ropes(config: &ModelConfig, extras: &Extras) -> Vec<Rotary> {
     [own].into_iter().chain(extras.window_rope.as_ref().map(plain)).collect()
 }
 
-fn attention_shape(attention: &crate::Attention) -> AttentionShape {
+fn attention_shape(attention: &crate::Attention, extras: &Extras) -> AttentionShape {
     let latent_rank = match &attention.kind {
         AttentionKind::Grouped(_) => None,
         AttentionKind::Latent(latent) => Some(latent.rank),
     };
-    AttentionShape { heads: attention.heads, query_dim: attention.query_dim(), latent_rank, scale: attention.scale }
+    AttentionShape {
+        heads: attention.heads,
+        query_dim: attention.query_dim(),
+        latent_rank,
+        scale: attention.scale,
+        softcap: extras.attention_softcap,
+        chunked: extras.chunked_attention,
+    }
 }
 
 /// A place in the tree of names, such as `model.layers.3.mlp.`.
@@ -68,36 +86,40 @@ impl Module<'_> {
     fn layer(&self, index: usize) -> Layer {
         let Self { config, extras, .. } = self;
         let (net, window) = (extras.delta_net_of(index), config.attention.windows.get(index).copied().flatten());
+        let rotary = net.is_none() && config.positions != Positions::Learned && !extras.no_rope_layers.contains(&index);
         let (mixer, output) = match net {
             Some(net) => self.child("linear_attn").delta_net(net),
-            None => self.child("self_attn").attention(),
+            None => self.child("self_attn").attention(rotary),
         };
-        let rotary = net.is_none() && config.positions != Positions::Learned;
+        let input_norm = |name: &str| match extras.no_input_norms {
+            true => self.constant_norm(name, config.hidden_size, (IDENTITY_EPS.sqrt(), IDENTITY_EPS.into())),
+            false => self.norm(name),
+        };
         let sandwich = |name: &str| extras.sandwich_norms.then(|| self.norm(name));
         Layer {
-            input_norm: self.norm("input_layernorm"),
+            input_norm: input_norm("input_layernorm"),
             mixer,
             rope: rotary.then_some(usize::from(extras.window_rope.is_some() && window.is_some())),
             window,
             output,
             output_norm: sandwich("post_attention_layernorm"),
-            mlp_norm: sandwich("pre_feedforward_layernorm").unwrap_or_else(|| self.norm("post_attention_layernorm")),
+            mlp_norm: input_norm(if extras.sandwich_norms { "pre_feedforward_layernorm" } else { "post_attention_layernorm" }),
             mlp: self.child("mlp").mlp(index),
             mlp_output_norm: sandwich("post_feedforward_layernorm"),
         }
     }
 
     /// The mixer and its output projection.
-    fn attention(&self) -> (Mixer, Linear) {
+    fn attention(&self, rotary: bool) -> (Mixer, Linear) {
         let attention = &self.config.attention;
         let mixer = match &attention.kind {
-            AttentionKind::Grouped(grouped) => Mixer::Attention(Box::new(self.grouped(grouped))),
+            AttentionKind::Grouped(grouped) => Mixer::Attention(Box::new(self.grouped(grouped, rotary))),
             AttentionKind::Latent(latent) => Mixer::Mla(Box::new(self.mla(latent))),
         };
         (mixer, linear([self.output("o_proj.weight", &[self.query_heads(attention.value_dim())])], attention.output_bias))
     }
 
-    fn grouped(&self, grouped: &Grouped) -> Attention {
+    fn grouped(&self, grouped: &Grouped, rotary: bool) -> Attention {
         let Grouped { kv_heads, head_dim, .. } = *grouped;
         let (attention, gated) = (&self.config.attention, self.extras.attention_gate);
         let q = self.query_heads(if gated { 2 * head_dim } else { head_dim });
@@ -108,13 +130,23 @@ impl Module<'_> {
                 vec![self.input("q_proj.weight", &[q]), self.input("k_proj.weight", &[kv]), self.input("v_proj.weight", &[kv])]
             }
         };
+        let (eps, names) = (self.config.norm.eps, ["q_norm", "k_norm"]);
+        let wide = |name: &str, part| Norm { weight: self.rows(&format!("{name}.weight"), &[part], &[]), bias: None, eps };
+        let (qk_norms, wide_qk_norms) = match grouped.norms.then_some(self.extras.qk_norm) {
+            Some(QkNorm::PerHead) => (Some(names.map(|name| self.rms_norm(name, head_dim, eps))), None),
+            Some(QkNorm::Unweighted) if rotary => (Some(names.map(|name| self.constant_norm(name, head_dim, (1.0, eps)))), None),
+            Some(QkNorm::AcrossHeads) => (None, Some([wide(names[0], q), wide(names[1], kv)])),
+            Some(QkNorm::Unweighted) | None => (None, None),
+        };
         Attention {
             heads: attention.heads,
             kv_heads,
             head_dim,
             qkv: linear(qkv, attention.qkv_bias),
             gated,
-            qk_norms: grouped.norms.then(|| ["q_norm", "k_norm"].map(|name| self.rms_norm(name, head_dim, self.config.norm.eps))),
+            qk_norms,
+            wide_qk_norms,
+            query_scale: self.extras.query_scale.filter(|scale| scale.with_rope || !rotary),
             sinks: self.extras.attention_sinks.then(|| self.rows("sinks", &[self.query_heads(1)], &[])),
         }
     }
@@ -144,10 +176,16 @@ impl Module<'_> {
     /// The mixer and its output projection.
     fn delta_net(&self, net: &DeltaNet) -> (Mixer, Linear) {
         let (channels, values, scalars) = (conv_channels(net), value_heads(net, net.value_dim), value_heads(net, 1));
-        let inputs = [("qkv", &channels), ("z", &values), ("b", &scalars), ("a", &scalars)];
+        let by_head = |parts: &[&[Part]]| vec![Part { len: total_len(&parts.concat()) / net.key_heads, ..channels[0] }];
+        let inputs = match self.extras.delta_inputs_by_head {
+            true => vec![("qkvz", by_head(&[&channels, &values])), ("ba", by_head(&[&scalars, &scalars]))],
+            false => vec![("qkv", channels.clone()), ("z", values.clone()), ("b", scalars.clone()), ("a", scalars.clone())],
+        };
+        let inputs: Vec<_> = inputs.iter().map(|(name, parts)| self.input(&format!("in_proj_{name}.weight"), parts)).collect();
         let mixer = GatedDeltaNet {
             shape: net.clone(),
-            input: linear(inputs.map(|(name, parts)| self.input(&format!("in_proj_{name}.weight"), parts)), false),
+            input: linear(inputs, false),
+            input_by_head: self.extras.delta_inputs_by_head,
             conv: self.rows("conv1d.weight", &channels, &[1, net.conv_taps]),
             a_log: self.rows("A_log", &scalars, &[]),
             dt_bias: self.rows("dt_bias", &scalars, &[]),
@@ -188,6 +226,7 @@ impl Module<'_> {
             first_expert: 0,
             shared: (experts.shared_width > 0).then(|| self.child("shared_experts").gated(experts.shared_width)),
             shared_gate: self.extras.shared_expert_gate.then(|| self.replicated("shared_expert_gate.weight", &[1, hidden])),
+            weighted_input: self.extras.weighted_expert_input,
         }
     }
 
@@ -203,7 +242,17 @@ impl Module<'_> {
     fn norm(&self, name: &str) -> Norm {
         let ModelConfig { norm, hidden_size, .. } = *self.config;
         let bias = (norm.kind == NormKind::Layer).then(|| self.replicated(&format!("{name}.bias"), &[hidden_size]));
-        Norm { bias, ..self.rms_norm(name, hidden_size, norm.eps) }
+        Norm {
+            bias,
+            ..self.rms_norm(name, hidden_size, self.extras.residual_scale.map_or(norm.eps, |scale| norm.eps / scale.powi(2)))
+        }
+    }
+
+    /// An RMS norm whose weights are all `weight`.
+    fn constant_norm(&self, name: &str, width: usize, (weight, eps): (f32, f64)) -> Norm {
+        let mut norm = self.rms_norm(name, width, eps);
+        norm.weight.values = Values::Constant(weight.to_bits());
+        norm
     }
 
     fn rms_norm(&self, name: &str, width: usize, eps: f64) -> Norm {
@@ -226,7 +275,13 @@ impl Module<'_> {
     }
 
     fn replicated(&self, name: &str, shape: &[usize]) -> Weight {
-        Weight { name: format!("{}{name}", self.prefix), shape: shape.to_vec(), shard: Shard::Replicated, cut: None }
+        Weight {
+            name: format!("{}{name}", self.prefix),
+            shape: shape.to_vec(),
+            shard: Shard::Replicated,
+            cut: None,
+            values: Values::Stored,
+        }
     }
 
     fn query_heads(&self, len: usize) -> Part {
@@ -246,7 +301,7 @@ fn linear(weights: impl Into<Vec<Weight>>, biased: bool) -> Linear {
 fn bias_of(weight: &Weight) -> Weight {
     let shard = if matches!(weight.shard, Shard::Columns(_)) { Shard::Replicated } else { weight.shard.clone() };
     let module = weight.name.strip_suffix("weight").expect("a linear layer's weight is named so");
-    Weight { name: format!("{module}bias"), shape: vec![weight.shape[0]], shard, cut: None }
+    Weight { name: format!("{module}bias"), shape: vec![weight.shape[0]], shard, cut: None, values: Values::Stored }
 }
 
 /// The rows of each weight of a gated MLP's first projection.

@@ -27,6 +27,7 @@ impl Layer {
         all.extend(self.output.tensors());
         all.extend(self.output_norm.iter().chain([&self.mlp_norm]).chain(&self.mlp_output_norm).flat_map(Norm::tensors));
         self.mlp.list(&mut all);
+        all.retain(|weight| weight.is_stored());
         all
     }
 }
@@ -36,7 +37,15 @@ impl Mixer {
         match self {
             Self::Attention(attention) => {
                 all.extend(attention.qkv.tensors());
-                all.extend(attention.qk_norms.iter().flatten().flat_map(Norm::tensors).chain(&attention.sinks));
+                all.extend(
+                    attention
+                        .qk_norms
+                        .iter()
+                        .chain(&attention.wide_qk_norms)
+                        .flatten()
+                        .flat_map(Norm::tensors)
+                        .chain(&attention.sinks),
+                );
             }
             Self::Mla(mla) => {
                 // All of the query's tensors come before those of the KV latent.

@@ -58,6 +58,7 @@ impl Rank {
             Mixer::Attention(attention) => {
                 (attention.heads, attention.kv_heads) = (attention.heads / size, self.kv_heads(attention.kv_heads).len());
                 self.split_linear(&mut attention.qkv);
+                attention.wide_qk_norms.iter_mut().flatten().for_each(|norm| self.split_weight(&mut norm.weight));
                 attention.sinks.iter_mut().for_each(|sinks| self.split_weight(sinks));
             }
             Mixer::Mla(mla) => {

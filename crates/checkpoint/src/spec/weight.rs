@@ -16,6 +16,17 @@ pub struct Weight {
     pub shard: Shard,
     /// In a rank's spec, the slice of the stored tensor that the rank holds. `None`: all of it.
     pub cut: Option<Cut>,
+    pub(crate) values: Values,
+}
+
+/// Where a weight's numbers come from. Factors are the bits of an `f32`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Values {
+    Stored,
+    /// The stored ones times a factor.
+    Scaled(u32),
+    /// All are the same, and the checkpoint has no tensor.
+    Constant(u32),
 }
 
 /// Some rows or columns of a tensor, joined in order.
@@ -113,6 +124,19 @@ pub struct Norm {
 }
 
 impl Weight {
+    /// False for a weight whose numbers the architecture fixes.
+    pub fn is_stored(&self) -> bool {
+        !matches!(self.values, Values::Constant(_))
+    }
+
+    /// Some of its rows. Each range lies within one range of the weight's own cut, if it has one.
+    pub(super) fn select_rows(&self, rows: impl IntoIterator<Item = Range<usize>>) -> Self {
+        let stored = |row: usize| self.cut.as_ref().map_or(Some(row), |cut| cut.ranges.iter().cloned().flatten().nth(row));
+        let of_stored = |rows: Range<usize>| stored(rows.start).map(|first| first..first + rows.len());
+        let cut = Cut { axis: Axis::Rows, ranges: rows.into_iter().filter_map(of_stored).collect() };
+        Self { shape: [&[cut.count()], &self.shape[1..]].concat(), cut: Some(cut), ..self.clone() }
+    }
+
     /// The product of its sides.
     pub fn elements(&self) -> usize {
         self.shape.iter().product()

@@ -5,7 +5,7 @@
 use std::ops::Range;
 
 use super::{Order, Slot, Weights, transposed};
-use crate::spec::{Axis, Cut, Weight};
+use crate::spec::{Axis, Cut, Values, Weight};
 use crate::{Checkpoint, CheckpointError, QuantizedMatrix, TensorType, TensorView};
 
 /// How much of a file is resident at a time while columns are taken from it.
@@ -23,6 +23,18 @@ impl Checkpoint {
 
     /// As [`Self::weight`], but rows whose blocks the slice goes through are first handed to `reblock`, which may give them smaller ones.
     pub fn weight_reblocked(&self, weight: &Weight, reblock: Reblock<'_>) -> Result<TensorView<'_>, CheckpointError> {
+        let numbers = match weight.values {
+            Values::Stored => return self.stored_weight(weight, reblock),
+            Values::Scaled(factor) => {
+                self.stored_weight(weight, reblock)?.to_f32().into_iter().map(|x| x * f32::from_bits(factor)).collect()
+            }
+            Values::Constant(number) => vec![f32::from_bits(number); weight.elements()],
+        };
+        let bytes: Vec<u8> = numbers.into_iter().flat_map(f32::to_le_bytes).collect();
+        Ok(TensorView { dtype: TensorType::F32, shape: weight.shape.clone(), bytes: bytes.into() })
+    }
+
+    fn stored_weight(&self, weight: &Weight, reblock: Reblock<'_>) -> Result<TensorView<'_>, CheckpointError> {
         let (Some(cut), Some(slot)) = (&weight.cut, self.weights.slots.get(&weight.name)) else { return self.tensor(&weight.name) };
         match self.quantized_weight(weight)? {
             Some(matrix) => {
@@ -54,6 +66,15 @@ impl Checkpoint {
 impl Weights {
     /// `None` if the tensor has a type that is not read.
     fn slice(&self, slot: &Slot, cut: &Cut, reblock: Reblock<'_>) -> Option<TensorView<'_>> {
+        if let (Order::TransposedHalf { second }, &[rows, columns]) = (slot.order, &slot.shape[..]) {
+            let both = Slot { shape: vec![2 * rows, columns], order: Order::Transposed, ..slot.clone() };
+            let first = if second { rows } else { 0 };
+            let own = |range: &Range<usize>| first + range.start..first + range.end;
+            return match cut.axis {
+                Axis::Rows => self.slice(&both, &Cut { axis: Axis::Rows, ranges: cut.ranges.iter().map(own).collect() }, reblock),
+                Axis::Columns => Some(self::columns(&self.view_at(slot)?, cut)),
+            };
+        }
         if let (Order::Transposed, &[rows, columns]) = (slot.order, &slot.shape[..]) {
             let stored = Slot { shape: vec![columns, rows], order: Order::Canonical, ..slot.clone() };
             let axis = if cut.axis == Axis::Rows { Axis::Columns } else { Axis::Rows };

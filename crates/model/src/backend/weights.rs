@@ -1,7 +1,7 @@
 //! A loaded model: the structure of its [`ModelSpec`](millrace_checkpoint::ModelSpec), with a backend's types in place of weight names.
 //! Fields have the meaning of the spec's.
 
-use millrace_checkpoint::{Activation, DeltaNet as DeltaShape, Experts as MoeShape, GateUp, Latent as MlaShape};
+use millrace_checkpoint::{Activation, DeltaNet as DeltaShape, Experts as MoeShape, GateUp, Latent as MlaShape, QueryScale};
 
 use super::Backend;
 
@@ -63,6 +63,9 @@ pub(crate) struct Heads<B: Backend> {
     /// `[(heads + 2 kv_heads) head_dim, hidden]`.
     pub(crate) qkv: B::Linear,
     pub(crate) norms: Option<B::QkNorms>,
+    /// Of all queries of a token and of all its keys.
+    pub(crate) wide_norms: Option<[Norm<B>; 2]>,
+    pub(crate) query_scale: Option<QueryScale>,
     /// `[heads]`.
     pub(crate) sinks: Option<B::Floats>,
     /// Each query in `qkv` is followed by its head's output gate.
@@ -138,6 +141,7 @@ pub(crate) struct Moe<B: Backend> {
     pub(crate) shared: Option<GatedMlp<B>>,
     /// `[1, hidden]`: its sigmoid weighs the shared expert.
     pub(crate) shared_gate: Option<B::Router>,
+    pub(crate) weighted_input: bool,
 }
 
 impl<B: Backend> Ends<B> {

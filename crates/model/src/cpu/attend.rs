@@ -11,10 +11,10 @@ use std::ops::Range;
 use std::sync::OnceLock;
 
 use millrace_checkpoint::ModelSpec;
-use millrace_checkpoint::spec::KvShard;
+use millrace_checkpoint::spec::{AttentionShape, KvShard};
 use millrace_core::layout::KvLayout;
-use millrace_kernels::attention::{HeadRange, merge_with_sinks, paged_part_of_heads};
-use millrace_kernels::{AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, KvSlab, RowPart, Team, context_of};
+use millrace_kernels::attention::{HeadRange, Heads, merge_with_sinks, paged_part_of_heads};
+use millrace_kernels::{AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, KvSlab, RowPart, Team};
 use tch::{Device, Tensor};
 
 use crate::backend::{Row, attention_shape};
@@ -37,6 +37,8 @@ pub(crate) struct Attention {
     layout: KvLayout,
     /// Of each layer.
     windows: Vec<Option<usize>>,
+    /// What a token sees of a window, and the soft cap of scores.
+    model: AttentionShape,
     /// Of the activations; LibTorch attends in it.
     dtype: Dtype,
     /// Chunks go token by token.
@@ -121,6 +123,8 @@ struct Placed<'a> {
     mask: Option<Vec<u8>>,
     /// Whether its tokens are singles.
     single: bool,
+    /// If not, whether the chunk kernel attends for them. It has no soft cap and no chunked windows, so LibTorch does then.
+    by_kernel: bool,
 }
 
 /// One token that attends alone.
@@ -144,16 +148,17 @@ impl<'a> Batch<'a> {
         for row in step {
             let (first, single) = (batch.tokens, row.tokens.len() == 1 || attention.batch_invariant);
             let block = attention.shape.block_tokens;
-            let from = context_of(row.start as usize, window).start / block * block;
-            let masked =
-                attention.chunk_kernel.is_none() && (row.start > 0 || window.is_some_and(|window| row.tokens.len() > window));
-            let mask = (!single && masked).then(|| batch.mask(row, from, attention.dtype));
+            let from = attention.model.context(row.start as usize, window).start / block * block;
+            let past_first_chunk = attention.model.chunked && window.is_some_and(|window| row.end() as usize > window);
+            let by_kernel = attention.chunk_kernel.is_some() && attention.model.softcap.is_none() && !past_first_chunk;
+            let masked = !by_kernel && (row.start > 0 || window.is_some_and(|window| row.tokens.len() > window));
+            let mask = (!single && masked).then(|| batch.mask(row, from, attention));
             if single {
                 (0..row.tokens.len()).for_each(|index| batch.add_single(row, index, attention));
             }
             let index = batch.rows.len();
             batch.written.extend(row.by_block(block).map(|positions| (index, positions)));
-            batch.rows.push(Placed { row, first, from, mask, single });
+            batch.rows.push(Placed { row, first, from, mask, single, by_kernel });
             batch.tokens += row.tokens.len();
         }
         batch
@@ -161,7 +166,7 @@ impl<'a> Batch<'a> {
 
     /// The token `index` of `row`, whose first token is the batch's next. Parts lie where they lie without a window.
     fn add_single(&mut self, row: &'a Row<'a>, index: usize, attention: &Attention) {
-        let (context, begin) = (context_of(row.start as usize + index, self.window), self.parts.len());
+        let (context, begin) = (attention.model.context(row.start as usize + index, self.window), self.parts.len());
         let (single, blocks) = (self.singles.len(), attention.shape.part_blocks());
         let first = context.start / (blocks * attention.shape.block_tokens) * blocks;
         self.parts.extend((first..attention.layout.blocks(context.end)).step_by(blocks).map(|block| (single, block)));
@@ -170,14 +175,14 @@ impl<'a> Batch<'a> {
     }
 
     /// The scores of what the tokens of a chunk see and do not see.
-    fn mask(&self, row: &Row, from: usize, dtype: Dtype) -> Vec<u8> {
+    fn mask(&self, row: &Row, from: usize, attention: &Attention) -> Vec<u8> {
         let score = |seen: bool| if seen { 0.0 } else { f32::NEG_INFINITY };
         let seen = |token: usize| {
-            let context = context_of(row.start as usize + token, self.window);
+            let context = attention.model.context(row.start as usize + token, self.window);
             (from..row.end() as usize).map(move |at| score(context.contains(&at)))
         };
         let scores = (0..row.tokens.len()).flat_map(seen);
-        match dtype {
+        match attention.dtype {
             Dtype::F32 => scores.flat_map(f32::to_le_bytes).collect(),
             Dtype::Bf16 => scores.flat_map(|x| half::bf16::from_f32(x).to_le_bytes()).collect(),
         }
@@ -193,7 +198,18 @@ impl Attention {
         let windows = spec.windows();
         let halves = dtype == Dtype::Bf16 && shape.element != Element::F32;
         let chunk_kernel = (halves && Isa::best() != Isa::Portable).then(|| ChunkAttention::of_heads(range));
-        Self { shape, range, layout, windows, dtype, batch_invariant, libtorch_threads: true, chunk_kernel, parts: Vec::new() }
+        Self {
+            shape,
+            range,
+            layout,
+            windows,
+            model: spec.attention,
+            dtype,
+            batch_invariant,
+            libtorch_threads: true,
+            chunk_kernel,
+            parts: Vec::new(),
+        }
     }
 
     /// Vectors of one token together: queries and what is cached.
@@ -240,10 +256,10 @@ impl Attention {
     pub(crate) fn attend(&mut self, step: &LayerStep<'_>, out: &mut [f32]) -> Result<(), ModelError> {
         let tokens = step.batch.tokens;
         assert_eq!((step.qkv.len(), out.len()), (tokens * self.qkv_width(), tokens * self.out_width()));
-        match &mut self.chunk_kernel {
-            Some(kernel) => chunks_by_kernel(kernel, &self.shape, step, out)?,
-            None => self.chunks_by_libtorch(step, out)?,
+        if let Some(kernel) = &mut self.chunk_kernel {
+            chunks_by_kernel(kernel, &self.shape, step, out)?;
         }
+        self.chunks_by_libtorch(step, out)?;
         let mut parts = std::mem::take(&mut self.parts);
         let attended = self.singles(step, &mut parts, out);
         self.parts = parts;
@@ -253,7 +269,10 @@ impl Attention {
     /// The rows of several tokens with LibTorch: each KV head of each by whoever is free, and where these are few, some of the query heads of each.
     fn chunks_by_libtorch(&self, step: &LayerStep<'_>, out: &mut [f32]) -> Result<(), ModelError> {
         let (DecodeShape { heads, kv_heads, .. }, value_dim) = (self.shape, self.shape.value_dim());
-        let chunks: Vec<_> = step.batch.rows.iter().filter(|placed| !placed.single).collect();
+        let chunks: Vec<_> = step.batch.rows.iter().filter(|placed| !placed.single && !placed.by_kernel).collect();
+        if chunks.is_empty() {
+            return Ok(());
+        }
         let threads = if self.libtorch_threads { 1 } else { step.team.threads() };
         let share = (heads / kv_heads).div_ceil(threads.div_ceil((chunks.len() * kv_heads).max(1)));
         let shares = |kv_head: usize| {
@@ -325,7 +344,8 @@ impl Attention {
         let of_part = |position: usize| position.saturating_sub(first * shape.block_tokens).min(cells.len() * shape.block_tokens);
         let context = of_part(single.context.start)..of_part(single.context.end);
         let query = &qkv[single.token * self.qkv_width()..][..shape.heads * shape.head_dim];
-        paged_part_of_heads(Isa::best(), (shape, self.range), &RowPart { query, cells: &cells, context, ahead: &ahead }, sums)
+        let heads = Heads::new(shape, self.range, self.model.softcap.map(|cap| cap as f32));
+        paged_part_of_heads(Isa::best(), heads, &RowPart { query, cells: &cells, context, ahead: &ahead }, sums)
     }
 
     /// Some query heads of one KV head for one row of several tokens: `[some, tokens, value_dim]`.
@@ -348,7 +368,10 @@ impl Attention {
         let sides = [tokens as i64, (placed.row.end() as usize - placed.from) as i64];
         let mask = placed.mask.as_ref().map(|mask| tensors::from_bytes(mask, &sides, kind, Device::Cpu)).transpose()?;
         let sdpa = Sdpa { mask: mask.as_ref(), scale: self.shape.scale.into(), grouped: group > 1 };
-        tensors::to_f32(&sdpa.attend([&query, &keys, &values], sinks.as_ref())?)
+        tensors::to_f32(&match self.model.softcap {
+            Some(cap) => sdpa.attend_capped([&query, &keys, &values], cap)?,
+            None => sdpa.attend([&query, &keys, &values], sinks.as_ref())?,
+        })
     }
 
     /// Keys and values of one KV head over what a row sees, in the type of the activations: `[parts, 1, context, head_dim]`.
@@ -386,7 +409,7 @@ fn chunks_by_kernel(
 ) -> Result<(), AttentionError> {
     let LayerStep { batch, qkv, slab, layer, team, sinks } = *step;
     let (stride, width) = (qkv.len() / batch.tokens, out.len() / batch.tokens);
-    for placed in batch.rows.iter().filter(|placed| !placed.single) {
+    for placed in batch.rows.iter().filter(|placed| !placed.single && placed.by_kernel) {
         let (start, tokens) = (placed.row.start as usize, placed.row.tokens.len());
         let chunk = Chunk { queries: &qkv[placed.first * stride..], stride, start, tokens, window: batch.window };
         let out = &mut out[placed.first * width..][..tokens * width];
@@ -398,6 +421,7 @@ fn chunks_by_kernel(
 
 #[cfg(test)]
 mod tests {
+    use millrace_checkpoint::Checkpoint;
     use millrace_core::ids::Slot;
     use millrace_core::layout::{KvDtype, KvParts};
 
@@ -424,6 +448,10 @@ mod tests {
             range: HeadRange::all(&shape),
             layout,
             windows: vec![None],
+            model: Checkpoint::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-llama-mha").as_ref())
+                .unwrap()
+                .spec()
+                .attention,
             dtype: Dtype::F32,
             batch_invariant: true,
             libtorch_threads: false,

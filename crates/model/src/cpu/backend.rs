@@ -15,6 +15,7 @@ use crate::cpu::ALONE_MAX;
 use crate::cpu::attend::{Attention, Batches, LayerStep};
 use crate::cpu::delta::States;
 use crate::cpu::feed::{Exit, project_add};
+use crate::cpu::heads::Tokens;
 use crate::cpu::latent::Absorbed;
 use crate::cpu::linear::{Linear, Loader};
 use crate::cpu::matmul::{Between, Multiplier, sized};
@@ -188,7 +189,8 @@ impl Backend for Cpu {
 
     fn qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError> {
         let Scratch { hidden, qkv, gates, .. } = &mut self.scratch;
-        heads.project(hidden, layer.input_norm.get(), &mut self.multiplier, pass.angles(layer), [qkv, gates])?;
+        let tokens = Tokens { rows: pass.input.rows, angles: pass.angles(layer), group: self.group.as_deref() };
+        heads.project(hidden, layer.input_norm.get(), &mut self.multiplier, tokens, [qkv, gates])?;
         self.store(pass, layer.index);
         Ok(())
     }

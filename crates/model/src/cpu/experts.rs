@@ -46,20 +46,26 @@ impl Moe<Cpu> {
         // So is one whose output cannot go straight to `hidden`.
         let shared_weights =
             shared_weights.or_else(|| (!exit.is_direct()).then(|| (0..hidden.len() / width).map(|token| (token, 1.0)).collect()));
-        let weighted = self.experts.iter().zip(&chosen[self.first_expert..]).chain(self.shared.iter().zip(&shared_weights));
+        let routed = self.experts.iter().zip(&chosen[self.first_expert..]).map(|expert| (expert, self.weighted_input));
+        let weighted = routed.chain(self.shared.iter().zip(&shared_weights).map(|shared| (shared, false)));
+        let isa = multiplier.products.isa();
         let sum = sized(sum, hidden.len());
         multiplier.products.team().chunks(sum, width, alone, |_, sum| sum.fill(0.0));
-        for (expert, tokens) in weighted.filter(|(_, tokens)| !tokens.is_empty()) {
+        for ((expert, tokens), weighted_input) in weighted.filter(|((_, tokens), _)| !tokens.is_empty()) {
             // What its tokens are, then what it says of them.
             let own = sized(own, tokens.len() * width);
             multiplier.products.team().chunks(own, width, alone, |index, own| {
                 own.copy_from_slice(&hidden[tokens[index].0 * width..][..width]);
+                if weighted_input {
+                    elementwise::norm(isa, norm, own);
+                    own.iter_mut().for_each(|x| *x *= tokens[index].1);
+                }
             });
-            let gated = expert.gate(own, norm, multiplier, gated)?;
+            let gated = expert.gate(own, (!weighted_input).then_some(norm), multiplier, gated)?;
             multiplier.multiply(gated, None, &expert.down, Into::Set(own))?;
             let mut sums: Vec<_> = rows_of(sum, width, tokens.iter().map(|(token, _)| *token)).collect();
             multiplier.products.team().chunks(&mut sums, 1, alone, |index, sum| {
-                let (weight, said) = (tokens[index].1, &own[index * width..][..width]);
+                let (weight, said) = (if weighted_input { 1.0 } else { tokens[index].1 }, &own[index * width..][..width]);
                 sum[0].iter_mut().zip(said).for_each(|(sum, x)| *sum += weight * x);
             });
         }

@@ -55,7 +55,7 @@ impl Mlp<Cpu> {
     ) -> Result<(), ModelError> {
         let input = match self {
             Self::Gated(mlp) if exit.is_direct() => return mlp.add(hidden, norm, multiplier, activated),
-            Self::Gated(mlp) => (mlp.gate(hidden, norm, multiplier, activated)?, &mlp.down),
+            Self::Gated(mlp) => (mlp.gate(hidden, Some(norm), multiplier, activated)?, &mlp.down),
             Self::Gelu { up, down } => {
                 let width = up.matrix.rows();
                 let activated = sized(activated, hidden.len() / up.matrix.columns() * width);
@@ -104,7 +104,7 @@ impl GatedMlp<Cpu> {
             multiplier.products.add_gated(hidden, norm, &self.gate_up.matrix, &self.down.matrix, gated);
             return Ok(());
         }
-        let gated = self.gate(hidden, norm, multiplier, gated)?;
+        let gated = self.gate(hidden, Some(norm), multiplier, gated)?;
         multiplier.multiply(gated, None, &self.down, Into::Add(hidden))
     }
 
@@ -112,7 +112,7 @@ impl GatedMlp<Cpu> {
     pub(crate) fn gate<'g>(
         &self,
         x: &[f32],
-        norm: Norm<'_>,
+        norm: Option<Norm<'_>>,
         multiplier: &mut Multiplier,
         gated: &'g mut Vec<f32>,
     ) -> Result<&'g [f32], ModelError> {
@@ -120,11 +120,11 @@ impl GatedMlp<Cpu> {
         let len = x.len() / self.gate_up.matrix.columns() * width;
         if self.fuses() {
             let gated = sized(gated, len);
-            multiplier.multiply(x, Some(norm), &self.gate_up, Into::SwiGlu(gated))?;
+            multiplier.multiply(x, norm, &self.gate_up, Into::SwiGlu(gated))?;
             return Ok(gated);
         }
         let (gated, both) = sized(gated, 3 * len).split_at_mut(len);
-        multiplier.multiply(x, Some(norm), &self.gate_up, Into::Set(both))?;
+        multiplier.multiply(x, norm, &self.gate_up, Into::Set(both))?;
         let (isa, activation, stored) = (multiplier.products.isa(), self.activation, self.stored);
         multiplier.products.team().chunks(gated, width, ALONE_MAX / width, |token, out| {
             let both = &both[2 * token * width..][..2 * width];

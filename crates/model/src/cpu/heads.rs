@@ -3,10 +3,20 @@
 use millrace_kernels::{Into, Norm, elementwise};
 
 use crate::ModelError;
-use crate::backend::weights::Heads;
+use crate::backend::weights::{self, Heads};
+use crate::backend::{Collective, Row};
 use crate::cpu::matmul::Multiplier;
 use crate::cpu::rope::Angles;
 use crate::cpu::{ALONE_MAX, Cpu};
+
+/// The tokens of a pass, as a layer's heads need them.
+#[derive(Clone, Copy)]
+pub(crate) struct Tokens<'a> {
+    pub(crate) rows: &'a [Row<'a>],
+    pub(crate) angles: Option<&'a Angles>,
+    /// The ranks that have the other heads.
+    pub(crate) group: Option<&'a dyn Collective>,
+}
 
 impl Heads<Cpu> {
     /// `qkv`: `[tokens, heads + 2 kv_heads, head_dim]`. `gates`: `[tokens, heads, head_dim]`, or empty where there are none.
@@ -15,7 +25,7 @@ impl Heads<Cpu> {
         hidden: &[f32],
         norm: Norm<'_>,
         multiplier: &mut Multiplier,
-        angles: Option<&Angles>,
+        Tokens { rows, angles, group }: Tokens<'_>,
         [qkv, gates]: [&mut Vec<f32>; 2],
     ) -> Result<(), ModelError> {
         qkv.resize(hidden.len() / self.qkv.matrix.columns() * self.qkv.matrix.rows(), 0.0);
@@ -23,6 +33,10 @@ impl Heads<Cpu> {
         if self.gated {
             self.take_gates(qkv, gates);
         }
+        if let Some(norms) = &self.wide_norms {
+            self.normalise_across_heads(norms, group, qkv)?;
+        }
+        self.scale_queries(rows, qkv);
         // Not `self` as a whole: it has LibTorch's tensors, which are no other thread's.
         let Self { norms, heads, kv_heads, head_dim, .. } = self;
         if norms.is_none() && angles.is_none() {
@@ -44,6 +58,38 @@ impl Heads<Cpu> {
             }
         });
         Ok(())
+    }
+
+    /// Every rank has equally many heads, so the mean square of all is the mean of the ranks' own.
+    fn normalise_across_heads(
+        &self,
+        norms: &[weights::Norm<Cpu>; 2],
+        group: Option<&dyn Collective>,
+        qkv: &mut [f32],
+    ) -> Result<(), ModelError> {
+        let (queries, keys) = (self.heads * self.head_dim, self.kv_heads * self.head_dim);
+        let parts = qkv
+            .chunks_exact_mut(queries + 2 * keys)
+            .flat_map(|token| <[_; 2]>::from(token[..queries + keys].split_at_mut(queries)));
+        let parts: Vec<&mut [f32]> = parts.collect();
+        let mean_square = |part: &&mut [f32]| part.iter().map(|x| x * x).sum::<f32>() / part.len() as f32;
+        // The last number counts the ranks.
+        let mut sums: Vec<f32> = parts.iter().map(mean_square).chain([1.0]).collect();
+        group.map_or(Ok(()), |group| group.all_reduce_f32(&mut sums))?;
+        for ((part, sum), norm) in parts.into_iter().zip(&sums).zip(norms.iter().cycle()) {
+            let scale = (sum / sums[sums.len() - 1] + norm.eps as f32).sqrt().recip();
+            part.iter_mut().zip(&norm.weight).for_each(|(x, weight)| *x *= scale * weight);
+        }
+        Ok(())
+    }
+
+    fn scale_queries(&self, rows: &[Row], qkv: &mut [f32]) {
+        let Some(scale) = self.query_scale else { return };
+        let positions = rows.iter().flat_map(|row| row.start..row.end());
+        for (token, position) in qkv.chunks_exact_mut((self.heads + 2 * self.kv_heads) * self.head_dim).zip(positions) {
+            let factor = scale.at(position as usize);
+            token[..self.heads * self.head_dim].iter_mut().for_each(|x| *x *= factor);
+        }
     }
 
     /// Moves the gates out of `qkv` and closes the gaps.

@@ -1,7 +1,7 @@
 //! Attention of a step over the device's pool: rows of one token by the paged kernel, longer rows by LibTorch over their gathered
 //! context, with its flash operator where that takes the shape and with a mask otherwise.
 
-use millrace_checkpoint::spec::GpuNeeds;
+use millrace_checkpoint::spec::{AttentionShape, GpuNeeds};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::DecodeShape;
 use millrace_kernels::cuda::{Flash, FlashCall, TorchTensor};
@@ -16,6 +16,8 @@ use crate::tensors::Sdpa;
 pub(super) struct Attention {
     /// Of each layer.
     pub(super) windows: Vec<Option<usize>>,
+    /// What a token sees of a window, and the soft cap of scores.
+    pub(super) model: AttentionShape,
     /// The engine's type.
     pub(super) kind: Kind,
     /// See [`flash`].
@@ -70,9 +72,9 @@ impl Attention {
         let own = queries.f_narrow(0, chunk.tokens.start, chunk.tokens.end - chunk.tokens.start)?;
         let kv = pool.gather(layer, &chunk.table, chunk.gathered)?;
         let row = Gathered { queries: &own, kv: &kv, sinks, shape: pool.shape() };
-        match &self.flash {
-            Some(flash) => row.by_flash(flash, self.windows[layer]),
-            None => row.by_sdpa(chunk.mask.as_ref()),
+        match (&self.flash, &chunk.mask) {
+            (Some(flash), None) => row.by_flash(flash, self.windows[layer]),
+            (_, mask) => row.by_sdpa(mask.as_ref(), self.model.softcap),
         }
     }
 }
@@ -111,7 +113,7 @@ impl Gathered<'_> {
     }
 
     /// Causal without a mask. Each KV head is a batch entry, which its query heads read through a stride of 0 instead of a copy.
-    fn by_sdpa(&self, mask: Option<&Tensor>) -> Result<Tensor, ModelError> {
+    fn by_sdpa(&self, mask: Option<&Tensor>, softcap: Option<f64>) -> Result<Tensor, ModelError> {
         let (kv_heads, group) = (self.shape.kv_heads as i64, (self.shape.heads / self.shape.kv_heads) as i64);
         let queries = self.queries.f_reshape([self.queries.size()[0], kv_heads, group, -1])?.f_permute([1, 2, 0, 3])?;
         let part = |part| self.kv.f_select(0, part)?.f_unsqueeze(1)?.f_expand([-1, group, -1, -1], false);
@@ -120,7 +122,11 @@ impl Gathered<'_> {
             Some(rank) => part(0)?.f_narrow(3, 0, rank as i64)?,
         };
         let sdpa = Sdpa { mask, scale: self.shape.scale.into(), grouped: false };
-        Ok(sdpa.attend([&queries, &part(0)?, &values], self.sinks)?.f_permute([2, 0, 1, 3])?.f_flatten(1, 2)?)
+        let attended = match softcap {
+            Some(cap) => sdpa.attend_capped([&queries, &part(0)?, &values], cap)?,
+            None => sdpa.attend([&queries, &part(0)?, &values], self.sinks)?,
+        };
+        Ok(attended.f_permute([2, 0, 1, 3])?.f_flatten(1, 2)?)
     }
 }
 
@@ -183,7 +189,7 @@ mod tests {
         let mask = plan::mask(context - tokens..context, 0, window, Device::Cpu).unwrap();
         for sinks in [None, Some(&(mocks::noise(&[6], 3).to_kind(Kind::Float) * 3.0))] {
             let got = Gathered { queries: &queries, kv: &kv, sinks, shape: &SHAPE }.by_flash(flash, window).unwrap();
-            let want = Gathered { queries: &exact[0], kv: &exact[1], sinks, shape: &SHAPE }.by_sdpa(Some(&mask)).unwrap();
+            let want = Gathered { queries: &exact[0], kv: &exact[1], sinks, shape: &SHAPE }.by_sdpa(Some(&mask), None).unwrap();
             let error = mocks::relative_error(&got, &want);
             assert!(got.kind() == Kind::BFloat16 && error < 0.005, "{tokens} of {context}, window {window:?}: {error}");
         }

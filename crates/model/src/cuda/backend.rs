@@ -93,11 +93,16 @@ impl Cuda {
         let has_sinks = |layer: &spec::Layer| matches!(&layer.mixer, spec::Mixer::Attention(heads) if heads.sinks.is_some());
         Ok(Self {
             ropes: spec.ropes.iter().map(|rope| Rope::new(rope, device)).collect::<Result<_, _>>()?,
-            attention: Attention { windows: spec.windows(), kind, flash },
+            attention: Attention {
+                windows: spec.windows(),
+                model: spec.attention,
+                kind,
+                flash: flash.filter(|_| spec.attention.softcap.is_none()),
+            },
             pool,
             ops,
             layout,
-            pages: attention_kernel(&shape).is_some() && !spec.layers.iter().any(has_sinks),
+            pages: attention_kernel(&shape).is_some() && spec.attention.softcap.is_none() && !spec.layers.iter().any(has_sinks),
             is_recurrent: recurrent::is_recurrent(spec),
             device,
             paths,
@@ -114,7 +119,14 @@ impl Cuda {
 
     fn ground(&self) -> Ground<'_> {
         let Self { layout, attention, pages, device, .. } = self;
-        Ground { layout, windows: &attention.windows, pages: *pages, flash: attention.flash.is_some(), device: *device }
+        Ground {
+            layout,
+            windows: &attention.windows,
+            model: attention.model,
+            pages: *pages,
+            flash: attention.flash.is_some(),
+            device: *device,
+        }
     }
 
     fn plan_tail(&self, tail: &Tail<'_>) -> Result<(Tensor, Plan), ModelError> {
@@ -216,6 +228,7 @@ impl Backend for Cuda {
 
     fn qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError> {
         let (qkv, gates) = heads.project(&self.normed(pass, &layer.input_norm)?)?;
+        heads.adjust(&qkv, &pass.plan.positions, self.group.as_deref())?;
         pass.mixed = self.pool.split(layer.index, &qkv, heads.norms.as_ref(), pass.angles(layer), &pass.plan)?;
         pass.gates = gates;
         Ok(())

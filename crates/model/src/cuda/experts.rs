@@ -55,7 +55,17 @@ impl Moe<Cuda> {
         let routed = route(&self.shape, self.score_bias.as_ref(), &normed.f_linear(&self.router, self.router_bias.as_ref())?)?;
         let matmul = |sorted: &Tensor| self.experts.matmul(sorted, self.shape.count, ops);
         let first = (self.experts.count() < self.shape.count as i64).then_some(self.first_expert as i64);
-        let sum = self.experts.mix(&x, (&routed, first), matmul)?;
+        let sum = match self.weighted_input {
+            false => self.experts.mix(&x, (&routed, first), matmul)?,
+            // Each pair of a token and an expert becomes a token with that one expert.
+            true => {
+                let [chosen, weights] = &routed;
+                let inputs = normed.f_unsqueeze(1)?.f_mul(&weights.f_unsqueeze(2)?)?.f_flatten(0, 1)?.f_to_kind(kind)?;
+                let pairs = [chosen.f_reshape([-1, 1])?, weights.f_reshape([-1, 1])?.f_ones_like()?];
+                let outputs = self.experts.mix(&inputs, (&pairs, first), matmul)?;
+                outputs.f_reshape([x.size()[0], self.shape.chosen as i64, -1])?.f_sum_dim_intlist(1, false, Kind::Float)?
+            }
+        };
         match (&self.shared, &self.shared_gate) {
             (Some(shared), Some(gate)) => Ok(sum.f_add(&shared.apply(&x)?.f_mul(&normed.f_linear(gate, no_bias)?.f_sigmoid()?)?)?),
             (Some(shared), None) => Ok(sum.f_add(&shared.apply(&x)?)?),

@@ -8,6 +8,7 @@ mod attention;
 mod backend;
 mod delta;
 mod experts;
+mod heads;
 mod layer;
 #[cfg(test)]
 mod mocks;

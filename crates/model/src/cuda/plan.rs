@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
+use millrace_checkpoint::spec::AttentionShape;
 use millrace_core::layout::KvLayout;
-use millrace_kernels::context_of;
 use millrace_kernels::cuda::{part_tokens, parts};
 use tch::{Device, Tensor};
 
@@ -92,6 +92,8 @@ pub(super) struct Ground<'a> {
     pub(super) layout: &'a KvLayout,
     /// Of each layer.
     pub(super) windows: &'a [Option<usize>],
+    /// Says what a token sees of a window.
+    pub(super) model: AttentionShape,
     /// Whether the paged kernel is for this model.
     pub(super) pages: bool,
     /// Whether flash attention is, which needs no masks.
@@ -151,17 +153,20 @@ impl Chunk {
     fn new(row: &Row, first: i64, ground: Ground<'_>, window: Option<usize>) -> Result<Self, ModelError> {
         let (start, end, tokens) = (row.start as usize, row.end() as usize, row.tokens.len());
         let block = usize::from(ground.layout.block_tokens);
-        let from = context_of(start, window).start / block * block;
+        let from = ground.model.context(start, window).start / block * block;
         let table: Vec<i32> = row.table[from / block..ground.layout.blocks(end)].iter().map(|slot| slot.0 as i32).collect();
         let masked = !ground.flash && (start > 0 || window.is_some_and(|window| end > window));
-        let mask = if masked { Some(mask(start..end, from, window, ground.device)?) } else { None };
+        let mask = match window.filter(|&window| ground.model.chunked && end > window) {
+            Some(chunk) => Some(chunked_mask(start..end, from, chunk, ground.device)?),
+            None => masked.then(|| mask(start..end, from, window, ground.device)).transpose()?,
+        };
         Ok(Self { tokens: first..first + tokens as i64, table: small(&table, ground.device)?, gathered: (end - from) as i64, mask })
     }
 }
 
 impl SingleTokens {
     fn new(rows: &[(&Row, i64)], tokens: i64, ground: Ground<'_>, window: Option<usize>) -> Result<Self, ModelError> {
-        let contexts: Vec<Range<usize>> = rows.iter().map(|(row, _)| context_of(row.start as usize, window)).collect();
+        let contexts: Vec<Range<usize>> = rows.iter().map(|(row, _)| ground.model.context(row.start as usize, window)).collect();
         let longest = contexts.iter().map(|context| ground.layout.blocks(context.end)).max().unwrap_or(0);
         // A slot that is not read stands in for those that a shorter sequence does not have.
         let slots = |(row, context): (&(&Row, i64), &Range<usize>)| {
@@ -188,6 +193,16 @@ pub(super) fn mask(positions: Range<usize>, from: usize, window: Option<usize>, 
     let past = seen.f_le_tensor(&token)?;
     let Some(window) = window else { return Ok(past) };
     Ok(past.f_logical_and(&seen.f_gt_tensor(&token.f_sub_scalar(window as i64)?)?)?)
+}
+
+/// The same where a token sees only its own chunk of `chunk` positions.
+fn chunked_mask(positions: Range<usize>, from: usize, chunk: usize, device: Device) -> Result<Tensor, ModelError> {
+    let chunks = |first: usize| {
+        Tensor::f_arange_start(first as i64, positions.end as i64, (tch::Kind::Int64, device))?
+            .f_divide_scalar_mode(chunk as i64, "floor")
+    };
+    let same = chunks(positions.start)?.f_unsqueeze(1)?.f_eq_tensor(&chunks(from)?)?;
+    Ok(mask(positions, from, None, device)?.f_logical_and(&same)?)
 }
 
 /// What a row writes of each of its cells.

@@ -70,10 +70,12 @@ fn layer<B: Backend>(loader: &impl Loader<B>, index: usize, spec: &spec::Layer) 
 }
 
 fn heads<B: Backend>(loader: &impl Loader<B>, spec: &spec::Attention) -> Result<Heads<B>, ModelError> {
-    let norms = |[query, key]: &[spec::Norm; 2]| loader.qk_norms([norm(loader, query)?, norm(loader, key)?]);
+    let both = |[query, key]: &[spec::Norm; 2]| Ok::<_, ModelError>([norm(loader, query)?, norm(loader, key)?]);
     Ok(Heads {
         qkv: loader.linear(&spec.qkv)?,
-        norms: spec.qk_norms.as_ref().map(norms).transpose()?,
+        norms: spec.qk_norms.as_ref().map(|norms| loader.qk_norms(both(norms)?)).transpose()?,
+        wide_norms: spec.wide_qk_norms.as_ref().map(both).transpose()?,
+        query_scale: spec.query_scale,
         sinks: floats_if(loader, &spec.sinks)?,
         gated: spec.gated,
         heads: spec.heads,
@@ -104,7 +106,7 @@ fn delta_net<B: Backend>(loader: &impl Loader<B>, spec: &spec::GatedDeltaNet) ->
         dt_bias: loader.floats(&spec.dt_bias)?,
         norm: norm(loader, &spec.norm)?,
     };
-    Ok(DeltaNet { input: loader.linear(&spec.input)?, rule })
+    Ok(DeltaNet { input: loader.linear(&spec.ordered_input())?, rule })
 }
 
 fn moe<B: Backend>(loader: &impl Loader<B>, spec: &spec::Moe) -> Result<Moe<B>, ModelError> {
@@ -112,6 +114,7 @@ fn moe<B: Backend>(loader: &impl Loader<B>, spec: &spec::Moe) -> Result<Moe<B>, 
         shape: spec.shape.clone(),
         experts: loader.experts(spec.experts.len(), |index| gated_mlp(loader, &spec.experts[index]))?,
         first_expert: spec.first_expert,
+        weighted_input: spec.weighted_input,
         router: loader.router(&spec.router)?,
         router_bias: floats_if(loader, &spec.router_bias)?,
         score_bias: floats_if(loader, &spec.score_bias)?,

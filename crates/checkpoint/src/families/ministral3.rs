@@ -1,0 +1,43 @@
+//! Ministral 3 and Devstral 2: Mistral whose queries grow with their position.
+
+use serde_json::{Value, json};
+
+use super::{Family, InGguf, Result};
+use crate::QueryScale;
+use crate::directory_parts::{Heads, Parts, positive_count, refuse_options, same_window};
+use crate::directory_rope::{RopeRules, rope_object};
+use crate::json_file::JsonFile;
+
+pub(super) const FAMILY: Family = Family {
+    name: "ministral3",
+    aliases: &["Ministral3ForCausalLM"],
+    defaults,
+    read,
+    gguf: InGguf::Refused("mistral3"),
+    ..Family::BASE
+};
+
+fn defaults() -> Value {
+    json!({
+        "vocab_size": 131_072, "hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 34,
+        "num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 128, "max_position_embeddings": 262_144,
+        "rms_norm_eps": 1e-5, "bos_token_id": 1, "eos_token_id": 2,
+        "rope_parameters": {
+            "rope_type": "yarn", "rope_theta": 1e6, "factor": 16.0, "original_max_position_embeddings": 16384, "mscale": 1.0,
+            "mscale_all_dim": 1.0, "llama_4_scaling_beta": 0.1,
+        },
+    })
+}
+
+fn read(json: &JsonFile) -> Result<Parts> {
+    refuse_options(json, &["sliding_window"])?;
+    let mut parts = Heads::PLAIN.parts(json, RopeRules { query_scale: true, ..RopeRules::LLAMA })?;
+    parts.attention.windows = same_window(json, parts.layers, json.count("sliding_window")?)?;
+    let Some(rope) = rope_object(json)? else { return Ok(parts) };
+    if let Some(beta) = rope.number("llama_4_scaling_beta")?.filter(|&beta| beta != 0.0) {
+        let field = "original_max_position_embeddings";
+        let period = positive_count(&rope, field, json.count(field)?.unwrap_or(parts.max_positions))?;
+        parts.extras.query_scale = Some(QueryScale { beta, period, offset: 0, with_rope: true });
+    }
+    Ok(parts)
+}

@@ -1,0 +1,37 @@
+//! OLMo 3: norms after attention and the MLP instead of before them, norms over all heads, and windows with an unscaled RoPE.
+
+use serde_json::{Value, json};
+
+use super::{Family, InGguf, Result};
+use crate::directory_parts::{Heads, Parts, layer_windows, refuse_options};
+use crate::directory_rope::RopeRules;
+use crate::json_file::JsonFile;
+use crate::{CheckpointError, Positions, QkNorm};
+
+pub(super) const FAMILY: Family =
+    Family { name: "olmo3", aliases: &["Olmo3ForCausalLM"], defaults, read, gguf: InGguf::Refused("olmo2"), ..Family::BASE };
+
+const THETA: f64 = 500_000.0;
+
+fn defaults() -> Value {
+    json!({
+        "vocab_size": 50304, "hidden_size": 4096, "intermediate_size": 11008, "num_hidden_layers": 32,
+        "num_attention_heads": 32, "rms_norm_eps": 1e-5, "sliding_window": 4096, "eos_token_id": 50279,
+    })
+}
+
+fn read(json: &JsonFile) -> Result<Parts> {
+    refuse_options(json, &["attention_bias", "sliding_window"])?;
+    let rules = |theta, layer_type| RopeRules { theta, layer_type: Some(layer_type), ..RopeRules::LLAMA };
+    let mut parts = Heads { norms: true, ..Heads::with_attention_bias(json)? }.parts(json, rules(THETA, "full_attention"))?;
+    parts.attention.windows = layer_windows(json, parts.layers, 4)?;
+    // As in transformers, a `rope_theta` at the top is that of the layers with full attention only.
+    let local = rules(THETA, "sliding_attention").read(json, parts.attention.turned_dim(), parts.max_positions)?;
+    if local.scale.is_some() {
+        return Err(CheckpointError::unsupported(&json.path, "rope_parameters.sliding_attention.truncate", false));
+    }
+    let extras = &mut parts.extras;
+    extras.window_rope = Some(local.rope).filter(|rope| parts.positions != Positions::Rotary(rope.clone()));
+    (extras.sandwich_norms, extras.no_input_norms, extras.qk_norm) = (true, true, QkNorm::AcrossHeads);
+    Ok(parts)
+}

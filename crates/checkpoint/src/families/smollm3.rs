@@ -1,0 +1,31 @@
+//! SmolLM3: Llama in which some layers have no RoPE.
+
+use serde_json::{Value, json};
+
+use super::{Family, InGguf, Result};
+use crate::directory_parts::{Heads, Parts, layer_windows, no_rope_layers, refuse_options};
+use crate::directory_rope::RopeRules;
+use crate::json_file::JsonFile;
+
+pub(super) const FAMILY: Family =
+    Family { name: "smollm3", aliases: &["SmolLM3ForCausalLM"], defaults, read, gguf: InGguf::Refused("smollm3"), ..Family::BASE };
+
+fn defaults() -> Value {
+    json!({
+        "vocab_size": 128_256, "hidden_size": 2048, "intermediate_size": 11008, "num_hidden_layers": 36,
+        "num_attention_heads": 16, "num_key_value_heads": 4, "max_position_embeddings": 32768, "tie_word_embeddings": true,
+    })
+}
+
+fn read(json: &JsonFile) -> Result<Parts> {
+    refuse_options(json, &["attention_bias", "sliding_window", "use_sliding_window"])?;
+    let mut parts = Heads::with_attention_bias(json)?.parts(json, RopeRules { theta: 2e6, ..RopeRules::LLAMA })?;
+    let no_rope = no_rope_layers(json, parts.layers)?;
+    let window = if json.is_true("use_sliding_window")? { json.count("sliding_window")? } else { None };
+    parts.attention.windows = match json.get("layer_types") {
+        Some(_) => layer_windows(json, parts.layers, 1)?,
+        None => (0..parts.layers).map(|layer| window.filter(|_| no_rope.contains(&layer))).collect(),
+    };
+    parts.extras.no_rope_layers = no_rope;
+    Ok(parts)
+}
