@@ -6,6 +6,7 @@
 //! shortest first for the other half. The machine holds block tables, never KV bytes; it does not compute, send or wait.
 //! Ideas: vLLM v1's scheduler (one token budget, no phases), Sarathi-Serve (chunks beside decodes, OSDI '24).
 
+mod adapters;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
 mod device;
@@ -151,6 +152,7 @@ pub struct Batch {
     preemptions: u64,
     speculator: speculate::Speculator,
     masking: masks::Masking,
+    adapters: adapters::Adapters,
 }
 
 impl Batch {
@@ -184,6 +186,7 @@ impl Batch {
             preemptions: 0,
             speculator: speculate::Speculator::default(),
             masking: masks::Masking::default(),
+            adapters: adapters::Adapters::default(),
         }
     }
 
@@ -201,6 +204,7 @@ impl Batch {
                 return self.request_masks(now);
             }
             SchedulerInput::Masked(job) => self.masked(now, job),
+            SchedulerInput::AdapterLoaded(digest, result) => self.adapter_loaded(digest, result),
             SchedulerInput::Arrived { attempt, first_token, finished } => self.arrived(attempt, first_token, finished),
             SchedulerInput::Stepped(result) => self.stepped(now, result),
             SchedulerInput::Cancel(attempt) => {
@@ -212,6 +216,7 @@ impl Batch {
             SchedulerInput::Tick => self.expire(now),
         }
         self.admit();
+        self.lease_adapters();
         self.request_masks(now);
     }
 
@@ -346,6 +351,9 @@ impl Batch {
         let attempt = assignment.ticket.attempt;
         if let Err((kind, detail)) = self.judge(&assignment.ticket) {
             return self.refuse(attempt, kind, detail);
+        }
+        if assignment.options.adapter.is_some() && self.adapters.capacity == 0 {
+            return self.refuse(attempt, FailKind::BadTicket, "this node's engine has no LoRA adapters".into());
         }
         let rank = (now.after(assignment.ticket.budget_us), self.arrivals);
         let mut sequence = Sequence::new(now, assignment, &self.config, receives);
@@ -484,6 +492,7 @@ impl Batch {
         self.pool.check();
         self.check_windows();
         self.check_steps();
+        self.check_adapters();
         assert_eq!(self.pool.stats().stale_refs, 0, "a table held a reference that had passed");
         let mut refs = alloc::vec![0u32; self.pool.stats().total as usize];
         let due = self.deadline();

@@ -5,6 +5,7 @@
 //! Not decided here: whether a join under the name of a live process is proposed at all, and how busy nodes are (heartbeats stay
 //! out of the log).
 
+mod adapters;
 mod apply;
 mod audit;
 mod codec;
@@ -19,6 +20,7 @@ mod settings;
 mod storage;
 mod tags;
 
+pub use adapters::{ADAPTERS_MAX, AdapterChange, RegisteredAdapter};
 pub use audit::{Audit, Checksum};
 pub use codec::{COMMAND_BYTES_MAX, CodecError, DELTAS_OPS_MAX, decode_answer};
 pub use command::{Answer, Command, DeltaVerdict, DigestVerdict, Node, NodeState, ReplicaInfo, SnapshotVerdict};
@@ -83,6 +85,7 @@ pub struct Cluster {
     policy: Policy,
     storage: storage::Storage,
     settings: settings::TenantSettings,
+    adapters: adapters::Adapters,
     replicas: BTreeMap<ReplicaId, ReplicaInfo>,
     members: BTreeMap<ReplicaId, Member>,
     removed: BTreeSet<ReplicaId>,
@@ -237,6 +240,7 @@ impl Cluster {
         }
         self.storage.validate(self.applied)?;
         self.validate_settings()?;
+        self.validate_adapters()?;
         self.policy.validate()
     }
 

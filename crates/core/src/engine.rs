@@ -1,5 +1,6 @@
 //! What an engine is asked and what it answers. `millrace-model` has the model engine, and the `checksum` one for tests.
 
+mod adapters;
 mod masks;
 mod released;
 mod step;
@@ -13,6 +14,7 @@ use crate::ids::{AttemptId, TokenId};
 use crate::layout::Windows;
 use crate::message::{Options, Ranks};
 use crate::speculate::Speculation;
+pub use adapters::{AdapterCache, AdapterJob, AdapterLoader};
 pub use masks::{MaskJob, Masker, TokenMask};
 pub use released::{Row, RowResult, Sampled, Step, step_by_execute};
 pub use step::{OnLayer, RowOutput, SampledToken, StepInput, StepOutput, StepRow};
@@ -121,6 +123,11 @@ pub trait Engine: Send {
 
     /// Computes [`RowOptions::masks`] outside the step. `None` for an engine that handles grammars in the step, or not at all.
     fn masker(&self) -> Option<Masker> {
+        None
+    }
+
+    /// Its cache of LoRA adapters. A row may name an adapter only while that is loaded. `None` for an engine without adapters.
+    fn adapters(&self) -> Option<AdapterCache> {
         None
     }
 

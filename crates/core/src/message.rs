@@ -6,6 +6,7 @@
 
 #![allow(missing_docs, reason = "rkyv's derive makes undocumented fields for the larger enum; every item here has its text")]
 
+mod adapter;
 mod assignment;
 mod cached;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
@@ -15,6 +16,7 @@ mod details;
 mod frame;
 mod member;
 mod options;
+mod pooling;
 mod request;
 mod tagged;
 mod tags;
@@ -23,12 +25,14 @@ mod tests;
 mod tiers;
 mod upkeep;
 
+pub use adapter::*;
 pub use assignment::*;
 pub use cached::*;
 pub use details::*;
 pub use frame::*;
 pub use member::*;
 pub use options::*;
+pub use pooling::*;
 pub use request::*;
 pub use tiers::*;
 pub use upkeep::*;

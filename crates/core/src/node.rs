@@ -169,6 +169,7 @@ impl Node {
             NodeInput::Layer(layer) => self.on_layer(layer),
             NodeInput::Stepped { result, elapsed_us } => self.on_stepped(result, elapsed_us),
             NodeInput::Masked(job) => self.batch.feed(now, SchedulerInput::Masked(job)),
+            NodeInput::AdapterLoaded(digest, result) => self.batch.feed(now, SchedulerInput::AdapterLoaded(digest, result)),
             NodeInput::SpanSent { attempt, span, digest_sum } => self.send_input(attempt, send::Input::Sent { span, digest_sum }),
             NodeInput::SpanDrained { attempt, span, elapsed_us, error, .. } if self.tiers.serving.has(attempt) => {
                 self.on_served(attempt, span, error.is_none().then_some(elapsed_us));

@@ -112,6 +112,7 @@ impl Batch {
             SchedulerOutput::Failed(failed) => Output::Failed(failed),
             SchedulerOutput::Block(op) => Output::Block(op),
             SchedulerOutput::Pages(_) | SchedulerOutput::Step(_) => unreachable!("these are not queued"),
+            SchedulerOutput::Adapter(_) => unreachable!("the released interface has no adapters"),
             SchedulerOutput::Mask(_) => unreachable!("the released interface leaves masks to the engine"),
         })
     }

@@ -101,11 +101,11 @@ impl Batch {
         self.sequences.values().filter(|s| s.in_flight).for_each(|s| _ = needed.add(&s.table));
         let fits = |(_, sequence): &(Rank, &Sequence)| needed.add(&sequence.table) <= device.report.blocks as usize;
         let mut order = self.by_priority(Phase::Running);
-        order.sort_by_key(|(_, sequence)| !sequence.in_flight);
+        // One that waits for an adapter must not keep out those whose end it waits for.
+        order.sort_by_key(|(_, sequence)| (!sequence.in_flight, sequence.lacks_its_adapter()));
         let fitting: Vec<_> = order.into_iter().take_while(fits).collect();
-        let others_decode = fitting
-            .iter()
-            .any(|(rank, sequence)| sequence.pending() == 1 && !sequence.lacks_a_mask() && device.present.contains(rank));
+        let others_decode =
+            fitting.iter().any(|(rank, sequence)| sequence.pending() == 1 && !sequence.sits_out() && device.present.contains(rank));
         let waits = |(rank, sequence): &(Rank, &Sequence)| others_decode && sequence.computed > 0 && !device.present.contains(rank);
         let uploading = fitting.iter().filter(|entry| waits(entry)).map(|(rank, _)| *rank).collect();
         let present = fitting.iter().filter(|entry| !waits(entry)).map(|(rank, _)| *rank).collect();

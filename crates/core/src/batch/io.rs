@@ -3,9 +3,9 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use crate::engine::{EngineError, MaskJob, StepInput, StepOutput};
+use crate::engine::{AdapterJob, EngineError, MaskJob, StepInput, StepOutput};
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time, TokenId};
-use crate::message::{Assignment, AttemptFailed, BlockOp, FailKind, OpenTransfer, ScoredToken};
+use crate::message::{AdapterDigest, Assignment, AttemptFailed, BlockOp, FailKind, OpenTransfer, ScoredToken};
 use crate::pool::PageOp;
 
 /// What can happen to the scheduler.
@@ -38,6 +38,8 @@ pub enum SchedulerInput {
     Stepped(Result<StepOutput, EngineError>),
     /// A [`SchedulerOutput::Mask`] with its results.
     Masked(MaskJob),
+    /// The end of a [`SchedulerOutput::Adapter`].
+    AdapterLoaded(AdapterDigest, Result<(), String>),
     /// Forget it: nobody wants it any more, or the sender is through with its blocks. Slots that the step in flight uses are freed after it.
     Cancel(AttemptId),
     /// Time has passed: see [`Batch::deadline`](super::Batch::deadline).
@@ -55,6 +57,8 @@ pub enum SchedulerOutput {
     /// Do this beside the steps, and answer with [`SchedulerInput::Masked`]. Only after
     /// [`Batch::offload_masks`](super::Batch::offload_masks).
     Mask(MaskJob),
+    /// Do this beside the steps, and answer with [`SchedulerInput::AdapterLoaded`].
+    Adapter(AdapterJob),
     /// The first step of a prompt whose answer is decoded elsewhere begins: now it needs room there. Asked for earlier, that room would
     /// stand empty while the prompt queues. Its cached blocks may be sent at once. Said once an attempt.
     Begun {

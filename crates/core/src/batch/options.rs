@@ -7,7 +7,7 @@ use super::masks::Grammar;
 use super::sequence::Sequence;
 use super::{Batch, Flight};
 use crate::engine::RowOptions;
-use crate::message::{Logprobs, Options, Scores, Ticket};
+use crate::message::{Logprobs, Options, Pooling, Scores, Ticket};
 
 /// A sequence's options, and its exchange with the engine about them.
 #[derive(Debug)]
@@ -20,6 +20,8 @@ pub(super) struct Extras {
     /// Prompt tokens to score, until the scores leave with the first token.
     to_score: usize,
     prompt_logprobs: Vec<Logprobs>,
+    /// The embedding of the tokens that are computed.
+    pooled: Vec<f32>,
 }
 
 impl Extras {
@@ -33,6 +35,7 @@ impl Extras {
             synced: 0,
             to_score,
             prompt_logprobs: Vec::new(),
+            pooled: Vec::new(),
         })
     }
 
@@ -49,14 +52,27 @@ impl Extras {
         }
     }
 
+    /// Takes the pooled states of a chunk that starts at position `start`. After a preemption it begins again at 0.
+    pub fn add_pooled(&mut self, start: usize, pooled: Vec<f32>) {
+        if start == 0 {
+            self.pooled.clear();
+        }
+        if let Some(pooling) = self.options.pooling {
+            pooling.combine(&mut self.pooled, pooled);
+        }
+    }
+
     /// What goes with a token: its own scores and, with the first, the prompt's.
     pub fn scores(&mut self, token: Option<Logprobs>) -> Scores {
         self.to_score = 0;
-        Scores { token, prompt: core::mem::take(&mut self.prompt_logprobs) }
+        Scores { token, prompt: core::mem::take(&mut self.prompt_logprobs), embedding: core::mem::take(&mut self.pooled) }
     }
 
     /// Leading tokens whose logits are not needed, so that the prefix cache may supply their KV.
     pub fn cacheable_tokens(&self) -> usize {
+        if self.options.pooling.is_some_and(|pooling| pooling != Pooling::Last) {
+            return 0;
+        }
         if self.prompt_logprobs.len() < self.to_score { self.prompt_logprobs.len() } else { usize::MAX }
     }
 }
@@ -73,7 +89,8 @@ impl Batch {
 pub(super) fn row_options(sequence: &mut Sequence, row: &Flight) -> Option<RowOptions> {
     let (attempt, prompt_tokens) = (row.attempt, sequence.prompt_tokens);
     let draft = (row.wanted_draft > 0).then(|| sequence.draft_request(row.wanted_draft));
-    let Some(extras) = sequence.extras.as_mut().filter(|extras| !extras.options.logits.is_plain()) else {
+    let Some(extras) = sequence.extras.as_mut().filter(|extras| !extras.options.logits.is_plain() || extras.options.needs_engine())
+    else {
         let (new_tokens, targets, masks) = (Vec::new(), Vec::new(), Vec::new());
         return draft.is_some().then(|| RowOptions {
             attempt,

@@ -49,6 +49,7 @@ impl Batch {
         let sequence = self.sequence(row.rank);
         if let Some((extras, output)) = sequence.extras.as_mut().zip(outputs.first_mut()) {
             extras.add_prompt_logprobs(sequence.computed, core::mem::take(&mut output.prompt_logprobs));
+            extras.add_pooled(sequence.computed, core::mem::take(&mut output.pooled));
         }
         match (sequence.phase, rejected.as_deref().or(error).or(lacks)) {
             (Phase::Retired, _) => {} // what it computed belongs to nobody

@@ -29,6 +29,7 @@ impl Batch {
         self.grow();
         self.admit();
         self.preempt_for_head();
+        self.lease_adapters();
         self.share_device();
         let mut plan = self.plan();
         if plan.is_empty() {
@@ -200,7 +201,7 @@ impl Batch {
         let block_tokens = usize::from(self.config.block_tokens);
         let running =
             self.by_priority(Phase::Running).into_iter().filter(|(rank, s)| self.is_on_device(*rank) && !self.lacks_a_window(s));
-        let running = running.filter(|(_, sequence)| !sequence.lacks_a_mask() && !sequence.lacks_a_block());
+        let running = running.filter(|(_, sequence)| !sequence.sits_out() && !sequence.lacks_a_block());
         let pending = running.map(|(rank, sequence)| (rank, sequence.pending()));
         let (mut plan, mut prompts): (Vec<_>, Vec<_>) = pending.partition(|&(_, pending)| pending == 1);
         if self.by_rank_us > 0 {

@@ -46,6 +46,8 @@ pub(super) struct Sequence {
     pub gave_way: u8,
     /// It has a row in a step in flight.
     pub in_flight: bool,
+    /// Its adapter is loaded, and stays so.
+    pub has_lease: bool,
     /// Its prompt is computed elsewhere and has not arrived: it waits for slots that the hand-over writes, or has them.
     pub receives: bool,
     /// Decoded elsewhere: held after its first token; never preempted, since the sender reads its slots.
@@ -93,6 +95,7 @@ impl Sequence {
             waits_since: now,
             gave_way: 0,
             in_flight: false,
+            has_lease: false,
             receives,
             split: ticket.decode.is_some() && !receives,
             extras: Extras::of(options, &ticket, receives),

@@ -126,6 +126,7 @@ impl Cluster {
         }
         if self.version >= crate::version::Version::V4 {
             bytes.extend_from_slice(&codec::archive(&self.settings.image()));
+            bytes.extend_from_slice(&codec::archive(&self.adapters));
         }
         Checksum { method: METHOD, index: self.applied, sum: xxhash_rust::xxh3::xxh3_128(&bytes) }
     }

@@ -1,6 +1,7 @@
 //! Bytes of commands, answers and snapshots: one version byte, then an rkyv archive, always validated. Equal states give equal bytes.
 //! A snapshot's archive has its length before it and the blocks of the index after it, in pieces ([`Cluster::snapshot_pieces`]).
-//! Between them come the archives of storage policy, if there is any, and from cluster version 4 of the tenants' settings.
+//! Between them come the archives of storage policy, if there is any, and from cluster version 4 of the tenants' settings
+//! and of the adapters.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -208,7 +209,8 @@ impl Cluster {
         first.extend_from_slice(&(head.len() as u32 | storage.as_ref().map_or(0, |_| WITH_STORAGE)).to_le_bytes());
         first.extend_from_slice(&head);
         let settings = (self.version >= Version::V4).then(|| archive(&self.settings.image()));
-        for part in storage.into_iter().chain(settings) {
+        let adapters = (self.version >= Version::V4).then(|| archive(&self.adapters));
+        for part in storage.into_iter().chain(settings).chain(adapters) {
             first.extend_from_slice(&(part.len() as u32).to_le_bytes());
             first.extend_from_slice(&part);
         }
@@ -246,9 +248,12 @@ impl Cluster {
             (storage, blocks) = (from_archive(archive)?, rest);
         }
         let mut settings = TenantSettings::default();
+        let mut adapters = Vec::new();
         if version >= Version::V4 {
             let (archive, _, rest) = split_archive(blocks)?;
             (settings, blocks) = (TenantSettings::restore(from_archive(archive)?), rest);
+            let (archive, _, rest) = split_archive(blocks)?;
+            (adapters, blocks) = (from_archive(archive)?, rest);
         }
         let listed = [image.nodes.len(), image.replicas.len(), image.assemblies.len()];
         let listed_members = (image.members.len(), image.removed.len());
@@ -265,6 +270,7 @@ impl Cluster {
             policy: Policy::restore(image.policy).map_err(CodecError::Inconsistent)?,
             storage,
             settings,
+            adapters,
             replicas: image.replicas.into_iter().collect(),
             members: image.members.into_iter().collect(),
             removed: image.removed.into_iter().collect(),

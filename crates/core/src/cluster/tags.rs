@@ -37,6 +37,7 @@ crate::kinds! {
     26 rev 1 since 3: (eviction) => { Self::Evicted(eviction) }
     // The first entry of this kind raises the cluster version. `Cluster::encode_change` guards it.
     27 rev 1 since 4: (tenant, values) => { Self::SetTenantSettings { tenant, values } }
+    30 rev 1 since 4: (change) => { Self::Adapters(change) }
 }
 
 crate::kinds! {

@@ -149,7 +149,7 @@ impl RowResult {
         let logprobs = |row: &RowOutput| row.token.as_ref()?.logprobs.clone();
         let error = rows.clone().find_map(|row| row.error.clone());
         let Some(first) = rows.next() else { return Self::new(attempt) };
-        let scores = Scores { token: logprobs(first), prompt: first.prompt_logprobs.clone() };
+        let scores = Scores { token: logprobs(first), prompt: first.prompt_logprobs.clone(), ..Scores::default() };
         Self { attempt, scores, error, draft_scores: rows.filter_map(logprobs).collect(), draft: first.draft.clone() }
     }
 }

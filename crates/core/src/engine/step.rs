@@ -104,6 +104,8 @@ pub struct RowOutput {
     pub error: Option<String>,
     /// The answer to [`RowOptions::draft`], on the row that asked.
     pub draft: Vec<TokenId>,
+    /// With [pooling](crate::message::Options::pooling): the row's weighted hidden states, combined. Empty if none of them counts.
+    pub pooled: Vec<f32>,
 }
 
 impl RowOutput {

@@ -1,4 +1,6 @@
-//! What a node tells coordinators about itself for operators to see. No decision reads it, and it is not replicated.
+//! What a node tells coordinators about itself beside its load. It is not replicated.
+
+use alloc::vec::Vec;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -8,6 +10,12 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub struct NodeDetails {
     /// `None` for a node of one rank.
     pub ranks: Option<Ranks>,
+    /// The adapters of its `--lora-modules`.
+    pub adapters: Vec<super::Adapter>,
+    /// The adapters that it has in memory, or is loading.
+    pub cached_adapters: Vec<super::AdapterDigest>,
+    /// The adapters that its requests use.
+    pub adapter_load: super::AdapterLoad,
 }
 
 /// How a node's model is split.

@@ -23,9 +23,21 @@ pub struct Options {
     pub cache_key: u64,
     /// Where the prefill node finds cached blocks. A hint, too.
     pub reads: super::Reads,
+    /// The LoRA adapter. The ticket's `cache_salt` must be its [salt](super::Adapter::salt). Since protocol 4.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub adapter: Option<super::Adapter>,
+    /// Asks for the prompt's embedding, which comes with one token that means nothing. Since protocol 4.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub pooling: Option<super::Pooling>,
 }
 
 impl Options {
+    /// Whether the engine needs them for every row of the sequence, not only to sample.
+    #[must_use]
+    pub const fn needs_engine(&self) -> bool {
+        self.adapter.is_some() || self.pooling.is_some()
+    }
+
     /// The oldest protocol version that carries every option that changes the answer.
     #[must_use]
     pub fn min_version(&self) -> Version {
@@ -143,12 +155,15 @@ pub struct Scores {
     pub token: Option<Logprobs>,
     /// With the first token: of each prompt token after the first.
     pub prompt: Vec<Logprobs>,
+    /// The answer to [`Options::pooling`], not normalised. Since protocol 4.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub embedding: Vec<f32>,
 }
 
 impl Scores {
     /// Whether there are none.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.token.is_none() && self.prompt.is_empty()
+        self.token.is_none() && self.prompt.is_empty() && self.embedding.is_empty()
     }
 }

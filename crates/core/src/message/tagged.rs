@@ -71,6 +71,8 @@ tables! {
         14 optional: reads.holder,
         15 optional: reads.decode_percent,
         30 required since V4: logits.thinking,
+        65 required since V4: adapter,
+        66 required since V4: pooling,
     }
     Assignment includes options, unsupported {
         16 optional: priority,
@@ -86,9 +88,13 @@ tables! {
     ScoredToken, unsupported {
         20 required since V3: scores.token,
         21 required since V3: scores.prompt,
+        67 required since V4: scores.embedding,
     }
     NodeDetails {
         40 optional: ranks,
+        68 optional: adapters,
+        69 optional: cached_adapters,
+        70 optional: adapter_load,
     }
 }
 

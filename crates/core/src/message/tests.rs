@@ -75,7 +75,7 @@ fn foreign(kind: u16, entries: Vec<Foreign>) -> Result<Frame, KindError> {
 
 #[test]
 fn each_current_frame_has_one_released_form_and_returns_from_it() {
-    let scores = Scores { token: Some(Logprobs::new(-1.0, 1, Vec::new())), prompt: Vec::new() };
+    let scores = Scores { token: Some(Logprobs::new(-1.0, 1, Vec::new())), ..Scores::default() };
     let (plain, ticket, scored) = (assignment(Options::default(), 0), || ticket(BUDGET_US), ScoredToken::new(token()));
     let cases = [
         (Frame::Assignment(plain.clone()), Message::Assign(ticket()).into(), Version::V2),

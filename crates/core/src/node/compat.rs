@@ -294,6 +294,7 @@ fn action(output: NodeOutput) -> Action {
         NodeOutput::Digest(blocks) => Effect::Digest(blocks),
         NodeOutput::Note(note) => Effect::Note(note),
         NodeOutput::Refused(reason) => Effect::Refused(reason),
+        NodeOutput::Adapter(_) => unreachable!("the released interface has no adapters"),
         NodeOutput::Mask(_) => unreachable!("the released interface leaves masks to the engine"),
         NodeOutput::Stalled(_) => unreachable!("the released interface has no step deadline"),
         NodeOutput::Exit => Effect::Exit,

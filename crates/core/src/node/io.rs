@@ -5,9 +5,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::{LinkNo, Note, SpanJob};
-use crate::engine::{EngineError, MaskJob, StepInput, StepOutput};
+use crate::engine::{AdapterJob, EngineError, MaskJob, StepInput, StepOutput};
 use crate::ids::{AttemptId, Epoch, NodeId, ReplicaId};
-use crate::message::{Frame, ReplicaAddress, Source};
+use crate::message::{AdapterDigest, Frame, ReplicaAddress, Source};
 use crate::pool::{PageOp, Resident};
 use crate::tier::{Done, Job, Medium};
 use crate::transfer::gate::{Gate, Standing};
@@ -47,6 +47,8 @@ pub enum NodeInput {
     },
     /// A [`NodeOutput::Mask`] with its results.
     Masked(MaskJob),
+    /// The end of a [`NodeOutput::Adapter`].
+    AdapterLoaded(AdapterDigest, Result<(), String>),
     /// A span is in the transport's hands.
     SpanSent {
         /// Of which attempt.
@@ -130,6 +132,8 @@ pub enum NodeOutput {
     Step(StepInput),
     /// Do this beside the steps: [`NodeInput::Masked`] follows, unless its sequence ends first.
     Mask(MaskJob),
+    /// Do this beside the steps: [`NodeInput::AdapterLoaded`] follows.
+    Adapter(AdapterJob),
     /// Steps may begin only the layers before this one, and wait for the others; `u16::MAX` lifts the limit.
     LimitLayers(u16),
     /// Cancel the step in flight before its next layer. The next [`Self::LimitLayers`] withdraws this.

@@ -34,6 +34,8 @@ pub struct NodeSetup {
     pub reads_by_layer: bool,
     /// The driver answers [`NodeOutput::Mask`](super::NodeOutput::Mask) with the engine's [masker](crate::engine::Engine::masker).
     pub offloads_masks: bool,
+    /// The capacity of the engine's [adapter cache](crate::engine::Engine::adapters); 0 without one.
+    pub adapters_max: usize,
     /// [`Engine::pipeline_depth`](crate::engine::Engine::pipeline_depth). With more than 1, no step runs beside a load.
     pub pipeline_depth: usize,
     /// The shortest [step deadline](crate::watchdog); 0 for none.
@@ -53,6 +55,7 @@ impl NodeSetup {
             device: None,
             reads_by_layer: false,
             offloads_masks: false,
+            adapters_max: 0,
             pipeline_depth: 1,
             step_timeout_us: 0,
         }
@@ -72,6 +75,7 @@ impl Node {
             device,
             reads_by_layer,
             offloads_masks,
+            adapters_max,
             pipeline_depth,
             step_timeout_us,
         } = setup;
@@ -81,6 +85,7 @@ impl Node {
         };
         scheduler.enable_pipeline(pipeline_depth);
         scheduler.enable_speculation(speculation);
+        scheduler.enable_adapters(adapters_max);
         if offloads_masks {
             scheduler.offload_masks();
         }

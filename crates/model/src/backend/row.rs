@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use millrace_core::engine::StepRow;
 use millrace_core::ids::{AttemptId, Slot, TokenId};
+use millrace_core::message::AdapterDigest;
 use millrace_core::sampling::Sampling;
 
 /// Computes `tokens` at positions `start..`, through the block table `table`.
@@ -18,6 +19,10 @@ pub(crate) struct Row<'a> {
     pub(crate) sample: Option<Sample<'a>>,
     /// Rotates with LongRoPE's long frequencies.
     pub(crate) long_rope: bool,
+    /// Its LoRA adapter, which is loaded.
+    pub(crate) adapter: Option<AdapterDigest>,
+    /// If it samples, the pass gives its last hidden state in place of logits. All rows of a pass agree on this.
+    pub(crate) pooled: bool,
 }
 
 /// What becomes of a row's logits.
@@ -43,6 +48,8 @@ impl<'a> Row<'a> {
             table: Cow::Borrowed(&row.table),
             sample,
             long_rope: false,
+            adapter: row.options.as_ref().and_then(|options| Some(options.options.adapter.as_ref()?.digest)),
+            pooled: false,
         }
     }
 
@@ -69,6 +76,15 @@ impl<'a> Row<'a> {
 impl<'a> Row<'a> {
     /// A row that does not sample.
     pub(crate) fn of(tokens: &'a [TokenId], start: u32, table: &'a [Slot]) -> Self {
-        Self { attempt: AttemptId::default(), tokens, start, table: table.into(), sample: None, long_rope: false }
+        Self {
+            attempt: AttemptId::default(),
+            tokens,
+            start,
+            table: table.into(),
+            sample: None,
+            long_rope: false,
+            adapter: None,
+            pooled: false,
+        }
     }
 }

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use millrace_core::device::Prefetch;
 use millrace_core::ids::{AttemptId, Slot, TokenId};
 use millrace_core::layout::KvLayout;
+use millrace_core::message::AdapterDigest;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::backend::{Row, Sample};
@@ -73,6 +74,8 @@ struct PassRow {
     start: u32,
     table: Vec<Slot>,
     samples: bool,
+    adapter: Option<AdapterDigest>,
+    pooled: bool,
 }
 
 impl Pass {
@@ -83,6 +86,8 @@ impl Pass {
             start: row.start,
             table: row.table[..layout.blocks(row.end() as usize)].to_vec(),
             samples: row.sample.is_some(),
+            adapter: row.adapter,
+            pooled: row.pooled,
         };
         let prefetches = prefetches.iter().map(|prefetch| (prefetch.attempt, prefetch.table.clone())).collect();
         Self { number, rows: rows.iter().map(row).collect(), prefetches, changed: Vec::new() }
@@ -97,6 +102,8 @@ impl Pass {
             table: Cow::Borrowed(&row.table),
             sample: row.samples.then_some(Sample::Logits),
             long_rope: false,
+            adapter: row.adapter,
+            pooled: row.pooled,
         });
         rows.collect()
     }

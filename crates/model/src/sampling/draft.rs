@@ -120,6 +120,8 @@ impl Cached {
             table: self.slots.clone().take(engine.layout().blocks(end)).map(Slot).collect(),
             sample: (end == tokens.len()).then_some(Sample::Logits),
             long_rope: false,
+            adapter: None,
+            pooled: false,
         };
         let logits = engine.logits_of(&[row], &mut |_| ())?;
         self.tokens.extend(&tokens[start..end]);

@@ -1,0 +1,50 @@
+//! A LoRA adapter as a request names it.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// Digest of an adapter's files. Nodes cache adapters by it, and it enters the block hashes.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct AdapterDigest(pub [u8; 32]);
+
+/// An adapter, and where a node that lacks it finds it.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Adapter {
+    /// What clients put in `model`.
+    pub name: String,
+    /// A PEFT directory or a Hugging Face id.
+    pub source: String,
+    /// A node refuses files that have another digest.
+    pub digest: AdapterDigest,
+}
+
+/// What `vllm:lora_requests_info` reports of a node.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AdapterLoad {
+    /// Adapters that it can hold.
+    pub capacity: u32,
+    /// Names of those with running requests, sorted.
+    pub running: Vec<String>,
+    /// Names of those with waiting requests, sorted.
+    pub waiting: Vec<String>,
+}
+
+impl Adapter {
+    /// An adapter whose files have been read.
+    #[must_use]
+    pub const fn new(name: String, source: String, digest: AdapterDigest) -> Self {
+        Self { name, source, digest }
+    }
+
+    /// The salt at the root of a request's block hashes, from the client's `cache_salt`. It is not UTF-8, so no client can choose it
+    /// for a request to the base model.
+    #[must_use]
+    pub fn salt(&self, cache_salt: &[u8]) -> Vec<u8> {
+        let digest = blake3::Hasher::new().update(b"millrace adapter v1").update(&self.digest.0).update(cache_salt).finalize();
+        [&[0xff][..], digest.as_bytes()].concat()
+    }
+}
