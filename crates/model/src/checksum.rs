@@ -5,12 +5,13 @@
 //! changes nothing. Never the default, never in the demo. Does not touch LibTorch.
 //!
 //! Tests steer it through the environment. Steps block while the directory `MILLRACE_CHECKSUM_BLOCK_DIR` has a file named after the
-//! process id, and `MILLRACE_CHECKSUM_PIPELINE_DEPTH` is the number of steps that it takes at once.
+//! process id, and `MILLRACE_CHECKSUM_PIPELINE_DEPTH` is the number of steps that it takes at once. With `MILLRACE_CHECKSUM_TIMING`,
+//! a [`MockTiming`] such as `llama-8b,device=h100`, each step takes as long as on that GPU.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use millrace_core::engine::{
     Engine, EngineError, OnLayer, RowOptions, RowResult, Sampled, SampledToken, Step, StepInput, StepOutput, step_by_execute,
@@ -19,6 +20,7 @@ use millrace_core::ids::TokenId;
 use millrace_core::layout::KvLayout;
 use millrace_core::sampling::mix;
 use millrace_kernels::{KvSlab, SlabError};
+use millrace_timing::MockTiming;
 
 use crate::backend::Row;
 use crate::check::{self, Limits};
@@ -46,6 +48,7 @@ pub struct ChecksumEngine {
     pub(crate) config_digest: Option<[u8; 32]>,
     block_file: Option<PathBuf>,
     pipeline_depth: usize,
+    timing: Option<MockTiming>,
     submitted: VecDeque<StepInput>,
 }
 
@@ -56,7 +59,7 @@ impl ChecksumEngine {
     /// [`SlabError`] when the memory cannot be made.
     ///
     /// # Panics
-    /// When the vocabulary has no token to draw.
+    /// When the vocabulary has no token to draw, or `MILLRACE_CHECKSUM_TIMING` is not valid.
     pub fn new(config: ChecksumConfig, slots: usize) -> Result<(Self, Arc<KvSlab>), SlabError> {
         assert!(config.vocab > RESERVED_TOKENS, "a vocabulary of {} has no token to draw", config.vocab);
         let slab = KvSlab::new(config.layout.cell_bytes(), config.layout.layers.into(), slots)?;
@@ -64,7 +67,10 @@ impl ChecksumEngine {
             std::env::var_os("MILLRACE_CHECKSUM_BLOCK_DIR").map(|dir| PathBuf::from(dir).join(std::process::id().to_string()));
         let pipeline_depth =
             std::env::var("MILLRACE_CHECKSUM_PIPELINE_DEPTH").ok().and_then(|depth| depth.parse().ok()).unwrap_or(1);
-        Ok((Self { config, slab: slab.clone(), config_digest: None, block_file, pipeline_depth, submitted: VecDeque::new() }, slab))
+        let timing = std::env::var("MILLRACE_CHECKSUM_TIMING").ok().filter(|text| !text.is_empty());
+        let timing = timing.map(|text| text.parse().unwrap_or_else(|error| panic!("MILLRACE_CHECKSUM_TIMING: {error}")));
+        let submitted = VecDeque::new();
+        Ok((Self { config, slab: slab.clone(), config_digest: None, block_file, pipeline_depth, timing, submitted }, slab))
     }
 
     /// Computes one layer of a row: reads what is earlier, writes what is new, and gives the hash of all of it.
@@ -162,11 +168,14 @@ impl Engine for ChecksumEngine {
         while self.block_file.as_ref().is_some_and(|file| file.exists()) {
             std::thread::sleep(Duration::from_millis(10));
         }
+        let (began, takes) = (Instant::now(), self.timing.as_ref().map_or(Duration::ZERO, |timing| timing.duration(&step)));
         let mut hashes = vec![0u64; rows.len()];
         for layer in 0..layout.layers {
             for (hash, row) in hashes.iter_mut().zip(&rows) {
                 *hash = mix(*hash ^ self.layer(row, layer.into()));
             }
+            // The hashing counts towards the step's time.
+            std::thread::sleep((takes * (u32::from(layer) + 1) / u32::from(layout.layers)).saturating_sub(began.elapsed()));
             if on_layer(layer).is_break() {
                 return Err(EngineError::cancelled());
             }

@@ -33,9 +33,15 @@ const EDGES: &[(&str, &[&str])] = &[
     ),
     ("millrace-log", &[]),
     ("millrace-files", &[]),
-    ("millload", &["millrace-files"]),
+    ("millrace-simulator", &["millrace-checkpoint", "millrace-control", "millrace-core", "millrace-timing"]),
+    // All but the first are for the program alone: see `the_load_generators_library_uses_no_cluster_code`.
+    (
+        "millload",
+        &["millrace-files", "millrace-checkpoint", "millrace-control", "millrace-core", "millrace-simulator", "millrace-timing"],
+    ),
+    ("millrace-timing", &["millrace-checkpoint", "millrace-core"]),
     ("millrace-c10d", &[]),
-    ("millrace-model", &["millrace-c10d", "millrace-core", "millrace-checkpoint", "millrace-kernels"]),
+    ("millrace-model", &["millrace-c10d", "millrace-core", "millrace-checkpoint", "millrace-kernels", "millrace-timing"]),
     ("millrace-node", &["millrace-api", "millrace-core", "millrace-kernels", "millrace-net"]),
     ("prefill-node", &["millrace-core", "millrace-model", "millrace-node"]),
     ("decode-node", &["millrace-core", "millrace-model", "millrace-node"]),
@@ -169,6 +175,17 @@ pub fn sources() -> Vec<(PathBuf, String)> {
 /// A line without its comment. Good enough for what is looked for here: `//` in a text only hides what follows it.
 pub fn code(line: &str) -> &str {
     line.split("//").next().unwrap()
+}
+
+/// A measuring tool must not share its faults with what it measures.
+#[test]
+fn the_load_generators_library_uses_no_cluster_code() {
+    let (library, planner) = (Path::new("crates/millload/src"), Path::new("crates/millload/src/planner"));
+    let crates = ["checkpoint", "control", "core", "simulator", "timing"].map(|name| format!("millrace_{name}"));
+    for (path, text) in sources().into_iter().filter(|(path, _)| path.starts_with(library) && !path.starts_with(planner)) {
+        assert!(!crates.iter().any(|name| text.contains(name)), "{}", path.display());
+        assert!(!text.contains("mod planner") || path.ends_with("main.rs"), "{}", path.display());
+    }
 }
 
 /// Where the wall clock may be read, and what for. Nothing else may: leases, elections, deadlines and retries run on monotonic time, so

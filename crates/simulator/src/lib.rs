@@ -1,0 +1,1 @@
+//! A GPU cluster in virtual time, for `millload simulate` and `millload size`.

@@ -1,0 +1,191 @@
+//! The model that is timed: a well-known shape by name, or any checkpoint's config. No weights are read.
+
+use std::path::Path;
+use std::str::FromStr;
+
+use millrace_checkpoint::hub::{self, Files};
+use millrace_checkpoint::spec::{GpuNeeds, GpuStep, KvShard, Parallel};
+use millrace_checkpoint::{
+    Architecture, Attention, AttentionKind, Checkpoint, Extras, Grouped, Mlp, MlpKind, ModelConfig, ModelSpec, Norm, NormKind,
+    Positions, Rope, Scaling,
+};
+use millrace_core::layout::{KvDtype, KvLayout, KvParts};
+
+use crate::{Datasheet, TimingError};
+
+/// A dense model with 8 KV heads of 128 numbers.
+struct Known {
+    names: [&'static str; 2],
+    layers: usize,
+    hidden: usize,
+    heads: usize,
+    mlp: usize,
+    vocab: usize,
+}
+
+const KNOWN: [Known; 4] = [
+    Known { names: ["llama-8b", "llama-3.1-8b"], layers: 32, hidden: 4096, heads: 32, mlp: 14_336, vocab: 128_256 },
+    Known { names: ["llama-70b", "llama-3.1-70b"], layers: 80, hidden: 8192, heads: 64, mlp: 28_672, vocab: 128_256 },
+    Known { names: ["llama-2-70b", "llama-2-70b"], layers: 80, hidden: 8192, heads: 64, mlp: 28_672, vocab: 32_000 },
+    Known { names: ["qwen3-32b", "qwen-32b"], layers: 64, hidden: 5120, heads: 64, mlp: 25_600, vocab: 151_936 },
+];
+const KNOWN_POSITIONS: usize = 131_072;
+
+/// The format of a model's matrices on the device.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Precision {
+    /// 16 bits.
+    #[default]
+    Bf16,
+    /// 8 bits, multiplied as such. The embedding and the LM head stay in bf16.
+    Fp8,
+}
+
+impl FromStr for Precision {
+    type Err = TimingError;
+
+    fn from_str(word: &str) -> Result<Self, TimingError> {
+        match word.to_ascii_lowercase().as_str() {
+            "" | "bf16" | "bfloat16" | "fp16" | "float16" => Ok(Self::Bf16),
+            "fp8" | "fp8_block" => Ok(Self::Fp8),
+            _ => Err(TimingError(format!("weights {word:?}: expected bf16 or fp8"))),
+        }
+    }
+}
+
+/// A model's structure, with the formats in which it runs.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Model {
+    /// As the user gave it.
+    pub name: String,
+    /// Its layers and weights.
+    pub spec: ModelSpec,
+    /// Its KV, of all ranks together.
+    pub layout: KvLayout,
+    /// Its matrices.
+    pub weights: Precision,
+}
+
+/// Whether two names are equal but for case and punctuation.
+pub(crate) fn same_name(known: &str, given: &str) -> bool {
+    let letters = |name: &str| name.to_ascii_lowercase().replace(['-', '_'], "");
+    letters(known) == letters(given)
+}
+
+impl Model {
+    /// A well-known shape, a model directory, its `config.json`, a GGUF file or a Hugging Face id, whose config is downloaded.
+    ///
+    /// # Errors
+    /// It is none of these, or Millrace does not support the model.
+    pub fn open(name: &str, kv_dtype: KvDtype, block_tokens: u16) -> Result<Self, TimingError> {
+        let (spec, layout) = match KNOWN.iter().find(|known| known.names.iter().any(|known| same_name(known, name))) {
+            Some(known) => {
+                let (layers, parts) = (known.layers as u16, KvParts::KeysValues);
+                (known.spec(), KvLayout { layers, parts, kv_heads: 8, head_dim: 128, block_tokens, dtype: kv_dtype })
+            }
+            None => {
+                let checkpoint = checkpoint(Path::new(name)).map_err(|error| {
+                    let known = KNOWN.map(|known| known.names[0]).join(", ");
+                    TimingError(format!("model {name:?} is none of {known}, and cannot be opened: {error}"))
+                })?;
+                (checkpoint.spec(), checkpoint.kv_layout(kv_dtype, block_tokens))
+            }
+        };
+        Ok(Self { name: name.to_owned(), spec, layout, weights: Precision::Bf16 })
+    }
+
+    /// The same model with its matrices in another format.
+    #[must_use]
+    pub fn with_weights(self, weights: Precision) -> Self {
+        Self { weights, ..self }
+    }
+
+    /// Blocks of a node's device pool, by the estimate with which real nodes size theirs. 0 if the weights do not fit.
+    ///
+    /// # Errors
+    /// The model cannot be divided so.
+    pub fn device_blocks(&self, parallel: Parallel, step: GpuStep, gpu: &Datasheet, utilization: f64) -> Result<u64, TimingError> {
+        let share_bytes = (gpu.memory_gib * utilization * f64::from(1 << 30)) as u64;
+        let mut blocks = u64::MAX;
+        self.spec.check_parallel(parallel).map_err(|error| TimingError(error.to_string()))?;
+        for rank in parallel.ranks() {
+            let spec = self.spec.for_rank(rank).map_err(|error| TimingError(error.to_string()))?;
+            let layout = KvShard::new(&spec, self.layout).layout();
+            let mut needs = GpuNeeds::of(&spec, layout, step, true);
+            if self.weights == Precision::Fp8 {
+                let matrices = spec.layers.iter().flat_map(|layer| layer.weights()).map(|weight| weight.elements());
+                needs.weight_bytes -= matrices.sum::<usize>() as u64;
+            }
+            blocks = blocks.min(needs.blocks(layout, share_bytes));
+        }
+        Ok(blocks)
+    }
+}
+
+fn checkpoint(path: &Path) -> Result<Checkpoint, Box<dyn std::error::Error>> {
+    let directory = path.parent().filter(|_| path.ends_with("config.json") && path.is_file());
+    let path = directory.map_or(path, |directory| if directory.as_os_str().is_empty() { Path::new(".") } else { directory });
+    let path = hub::resolve(path, Files::NoWeights, &|_| ())?;
+    Ok(if path.is_dir() { Checkpoint::open_without_weights(&path) } else { Checkpoint::open(&path) }?)
+}
+
+impl Known {
+    fn spec(&self) -> ModelSpec {
+        let kind = AttentionKind::Grouped(Grouped { kv_heads: 8, head_dim: 128, joined: false, norms: false });
+        let windows = vec![None; self.layers];
+        let config = ModelConfig {
+            name: self.names[0].into(),
+            architecture: Architecture::Llama,
+            vocab_size: self.vocab,
+            hidden_size: self.hidden,
+            layers: self.layers,
+            norm: Norm { kind: NormKind::Rms, eps: 1e-5 },
+            positions: Positions::Rotary(Rope { theta: 5e5, scaling: Scaling::Plain }),
+            attention: Attention { heads: self.heads, kind, qkv_bias: false, output_bias: false, scale: 1.0, windows },
+            mlp: Mlp { width: self.mlp, kind: MlpKind::SwiGlu },
+            experts: None,
+            max_positions: KNOWN_POSITIONS,
+            tie_word_embeddings: false,
+            bos: None,
+            eos: Vec::new(),
+        };
+        ModelSpec::new(&config, &Extras::default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Device;
+
+    fn open(name: &str) -> Model {
+        Model::open(name, KvDtype::Bf16, 16).unwrap()
+    }
+
+    #[test]
+    fn known_shapes_have_their_published_sizes() {
+        let tenths_of_billions = |name| (open(name).spec.parameters() as f64 / 1e8).round();
+        assert_eq!(["llama8b", "Llama-3.1-70B", "llama-2-70b", "qwen32b"].map(tenths_of_billions), [80.0, 706.0, 690.0, 328.0]);
+        assert_eq!(open("llama-8b").layout.block_bytes(), 16 * 131_072);
+    }
+
+    #[test]
+    fn a_model_fits_only_on_enough_gpus() {
+        let (gpu, step) = (Device::open("h100").unwrap().datasheet, GpuStep::new(2048, 256));
+        let blocks = |model: &Model, tensor| model.device_blocks(Parallel::new(tensor, 1, false), step, &gpu, 0.9);
+        let large = open("llama-70b");
+        assert_eq!(blocks(&large, 1), Ok(0));
+        assert!((350_000..480_000).contains(&(blocks(&large, 4).unwrap() * 16)));
+        assert!(blocks(&large.clone().with_weights(Precision::Fp8), 2).unwrap() * 16 > 300_000);
+        assert!(blocks(&large, 3).is_err());
+    }
+
+    #[test]
+    fn a_config_is_enough() {
+        let model = open(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-llama-mha/config.json"));
+        assert_eq!(usize::from(model.layout.layers), model.spec.layers.len());
+        assert!(Model::open("./absent", KvDtype::Bf16, 16).unwrap_err().to_string().contains("none of llama-8b"));
+    }
+}

@@ -1,0 +1,234 @@
+//! The time of one step: a roofline for the matmuls, attention by its FLOPs or its bytes, and the all-reduces of tensor parallelism.
+
+use millrace_checkpoint::spec::{Layer, Mixer, Mlp};
+
+use crate::{Device, Model, Part, Precision};
+
+/// Mixed steps reread the most KV from this many decodes on.
+const REREAD_SEQUENCES: f64 = 128.0;
+/// At this mean context, half of those rereads miss the L2 cache.
+const REREAD_CONTEXT_TOKENS: f64 = 2500.0;
+
+/// What one tensor-parallel rank computes of a model, over all pipeline stages.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Shape {
+    ranks: f64,
+    fp8: bool,
+    kv8: bool,
+    layers: f64,
+    hidden: f64,
+    vocab: f64,
+    /// Parameters that every token uses, without the LM head.
+    dense_parameters: f64,
+    /// Parameters of routed experts, and the share of them that one token uses.
+    expert_parameters: f64,
+    expert_share: f64,
+    /// Each window size, with the number of attention layers that have it.
+    windows: Vec<(f64, f64)>,
+    /// In one layer: FLOPs of a query and a key, and KV bytes of a token.
+    pair_flops: f64,
+    kv_bytes: f64,
+    /// Bytes of a sequence's recurrent state, over all layers.
+    state_bytes: f64,
+}
+
+/// What a step computes. Sums over contexts are also summed over layers, because windows differ by layer.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Work {
+    prompt_tokens: f64,
+    prompt_pairs: f64,
+    prompt_context: f64,
+    decodes: f64,
+    decode_context: f64,
+    samples: f64,
+}
+
+impl Work {
+    /// Adds a chunk of `tokens` after `cached` ones.
+    pub fn prefill(&mut self, shape: &Shape, cached: f64, tokens: f64, samples: bool) {
+        for (window, layers) in &shape.windows {
+            self.prompt_pairs += layers * tokens * (cached + tokens / 2.0).min(*window);
+            self.prompt_context += layers * (cached + tokens).min(*window);
+        }
+        self.prompt_tokens += tokens;
+        self.samples += f64::from(samples);
+    }
+
+    /// Adds one token for each of `sequences` that have `context` tokens.
+    pub fn decode(&mut self, shape: &Shape, context: f64, sequences: f64) {
+        self.decode_context += sequences * shape.windows.iter().map(|(window, layers)| layers * context.min(*window)).sum::<f64>();
+        self.decodes += sequences;
+        self.samples += sequences;
+    }
+}
+
+impl Shape {
+    /// A model on `tensor` ranks.
+    #[must_use]
+    pub fn new(model: &Model, tensor: usize) -> Self {
+        let (spec, layout, ranks) = (&model.spec, model.layout, tensor.max(1) as f64);
+        // Ranks beyond the number of KV heads hold copies.
+        let kv_heads = f64::from(layout.kv_heads);
+        let mut shape = Self {
+            ranks,
+            fp8: model.weights == Precision::Fp8,
+            kv8: layout.vector_bytes() < 2 * usize::from(layout.head_dim),
+            layers: spec.layers.len() as f64,
+            hidden: spec.hidden_size as f64,
+            vocab: spec.vocab_size as f64,
+            dense_parameters: 0.0,
+            expert_parameters: 0.0,
+            expert_share: 0.0,
+            windows: Vec::new(),
+            pair_flops: 4.0 * (spec.attention.heads * spec.attention.query_dim) as f64 / ranks,
+            kv_bytes: layout.token_bytes() as f64 / ranks.min(kv_heads),
+            state_bytes: 0.0,
+        };
+        spec.layers.iter().for_each(|layer| shape.add_layer(layer));
+        shape
+    }
+
+    fn add_layer(&mut self, layer: &Layer) {
+        let mut parameters = layer.weights().into_iter().map(|weight| weight.elements()).sum::<usize>() as f64;
+        if let Mlp::Moe(moe) = &layer.mlp {
+            let routed = 3.0 * self.hidden * (moe.shape.count * moe.shape.width) as f64;
+            parameters -= routed;
+            self.expert_parameters += routed / self.ranks;
+            self.expert_share = moe.shape.chosen as f64 / moe.shape.count as f64;
+        }
+        self.dense_parameters += parameters / self.ranks;
+        if let Mixer::DeltaNet(net) = &layer.mixer {
+            self.state_bytes += 4.0 * (net.shape.value_heads * net.shape.key_dim * net.shape.value_dim) as f64 / self.ranks;
+            return;
+        }
+        let window = layer.window.map_or(f64::INFINITY, |window| window as f64);
+        match self.windows.iter_mut().find(|(known, _)| *known == window) {
+            Some((_, layers)) => *layers += 1.0,
+            None => self.windows.push((window, 1.0)),
+        }
+    }
+
+    /// Microseconds from a step's start to its sampled tokens.
+    #[must_use]
+    pub fn step_us(&self, device: &Device, work: &Work) -> f64 {
+        self.dense_us(device, work) + self.attention_us(device, work) + self.head_us(device, work)
+    }
+
+    pub(crate) fn part_us(&self, device: &Device, work: &Work, part: Part) -> f64 {
+        match part {
+            Part::Step => self.step_us(device, work),
+            Part::Dense => self.dense_us(device, work),
+            Part::Attention => self.attention_us(device, work),
+            Part::Head => self.head_us(device, work),
+        }
+    }
+
+    fn dense_us(&self, device: &Device, work: &Work) -> f64 {
+        let (c, tokens) = (&device.coefficients, work.prompt_tokens + work.decodes);
+        // Tokens are taken to choose experts independently and evenly.
+        let experts_read = if self.expert_share > 0.0 { 1.0 - (1.0 - self.expert_share).powf(tokens) } else { 0.0 };
+        let read = self.dense_parameters + self.expert_parameters * experts_read;
+        let flops = 2.0 * tokens * (self.dense_parameters + self.expert_parameters * self.expert_share);
+        let (matmuls, quantising) = match self.fp8 {
+            true => (matmul_us(device, read, flops / c.fp8_matmul_flops), c.fp8_layer_us),
+            false => (matmul_us(device, 2.0 * read, flops / c.matmul_flops), 0.0),
+        };
+        let launches = c.layer_us + quantising + if work.prompt_tokens > 0.0 { c.prefill_layer_us } else { 0.0 };
+        let activations = memory_us(device, tokens * self.hidden * c.activation_bytes);
+        matmuls + self.layers * (launches + activations + 2.0 * self.all_reduce_us(device, tokens))
+    }
+
+    /// A ring moves each byte twice, except a rank's own part.
+    fn all_reduce_us(&self, device: &Device, tokens: f64) -> f64 {
+        let c = &device.coefficients;
+        let bytes = 2.0 * tokens * self.hidden * 2.0 * (self.ranks - 1.0) / self.ranks;
+        c.all_reduce_us * self.ranks.log2() + bytes / (device.datasheet.peer_gb_per_s * 1e3 * c.all_reduce_bandwidth)
+    }
+
+    fn attention_us(&self, device: &Device, work: &Work) -> f64 {
+        let c = &device.coefficients;
+        let pairs = work.prompt_pairs + c.attention_idle_tokens * work.prompt_context;
+        let prefill = compute_us(device, pairs * self.pair_flops / c.attention_flops);
+        let mut reads = 1.0;
+        if work.prompt_tokens > 0.0 && work.decodes > 0.0 {
+            let context = work.decode_context / work.decodes / self.layers;
+            let misses = (work.decodes / REREAD_SEQUENCES).min(1.0) * context / (context + REREAD_CONTEXT_TOKENS);
+            reads += c.mixed_rereads + c.mixed_cache_rereads * misses;
+        }
+        let bytes = reads * work.decode_context * self.kv_bytes + 2.0 * work.decodes * self.state_bytes;
+        let decode = memory_us(device, bytes / if self.kv8 { c.kv8_bandwidth } else { c.kv_bandwidth });
+        prefill + decode + self.layers * (c.attention_layer_us + work.decodes * c.sequence_layer_ns / 1e3)
+    }
+
+    fn head_us(&self, device: &Device, work: &Work) -> f64 {
+        if work.samples == 0.0 {
+            return 0.0;
+        }
+        let (c, parameters) = (&device.coefficients, self.vocab * self.hidden / self.ranks);
+        let matmul = matmul_us(device, 2.0 * parameters, 2.0 * parameters * work.samples / c.matmul_flops);
+        matmul + memory_us(device, work.samples * self.vocab * c.logit_bytes)
+    }
+}
+
+fn memory_us(device: &Device, bytes: f64) -> f64 {
+    bytes / (device.datasheet.memory_gb_per_s * 1e3)
+}
+
+fn compute_us(device: &Device, flops: f64) -> f64 {
+    flops / (device.datasheet.tflops * 1e6)
+}
+
+/// The roofline, with a rounded corner.
+fn matmul_us(device: &Device, weight_bytes: f64, flops: f64) -> f64 {
+    let (c, compute) = (&device.coefficients, compute_us(device, flops));
+    let (memory, exponent) = (memory_us(device, weight_bytes / c.weight_bandwidth), c.overlap.max(1.0));
+    let (longer, shorter) = (memory.max(compute), memory.min(compute));
+    longer * (1.0 + (shorter / longer).powf(exponent)).powf(exponent.recip())
+}
+
+#[cfg(test)]
+mod tests {
+    use millrace_core::layout::KvDtype;
+
+    use super::*;
+
+    fn ms(model: &str, tensor: usize, (chunk, decodes, context): (f64, f64, f64)) -> f64 {
+        let (shape, mut work) = (Shape::new(&Model::open(model, KvDtype::Bf16, 16).unwrap(), tensor), Work::default());
+        if chunk > 0.0 {
+            work.prefill(&shape, context, chunk, true);
+        }
+        work.decode(&shape, context, decodes);
+        shape.step_us(&Device::open("h100").unwrap(), &work) / 1e3
+    }
+
+    #[test]
+    fn decode_is_bound_by_memory_and_prefill_by_compute() {
+        let small = |step| ms("llama-8b", 1, step);
+        // 15 GB of weights at 3.35 TB/s, and 14 GFLOP a token at 989 TFLOPS.
+        assert!((4.5..7.5).contains(&small((0.0, 1.0, 256.0))));
+        assert!((29.0..55.0).contains(&small((2048.0, 0.0, 0.0))));
+        assert!(small((0.0, 32.0, 256.0)) < 1.25 * small((0.0, 1.0, 256.0)), "batching is nearly free");
+        assert!(small((0.0, 32.0, 16_384.0)) > 3.0 * small((0.0, 32.0, 256.0)), "long contexts are not");
+    }
+
+    #[test]
+    fn ranks_help_less_than_in_proportion() {
+        for step in [(0.0, 8.0, 1024.0), (4096.0, 0.0, 0.0)] {
+            let speedup = ms("llama-70b", 4, step) / ms("llama-70b", 8, step);
+            assert!((1.2..1.95).contains(&speedup), "{speedup}");
+        }
+    }
+
+    #[test]
+    fn experts_and_windows_save_work() {
+        let shape = |name: &str| {
+            let path = format!("{}/../../tests/data/tiny-{name}", env!("CARGO_MANIFEST_DIR"));
+            Shape::new(&Model::open(&path, KvDtype::Bf16, 16).unwrap(), 1)
+        };
+        let experts = shape("mixtral");
+        assert!(experts.expert_share < 1.0 && experts.expert_parameters > 0.0 && experts.dense_parameters > 0.0);
+        let (windowed, mut work) = (shape("gemma3"), Work::default());
+        work.decode(&windowed, 1e6, 1.0);
+        assert!(work.decode_context < 0.9 * 1e6 * windowed.layers);
+    }
+}
