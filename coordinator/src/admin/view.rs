@@ -142,6 +142,10 @@ impl Admin {
             json!({"tensor_parallel_size": ranks.tensor, "pipeline_parallel_size": ranks.pipeline, "expert_parallel": ranks.expert,
                 "hosts": ranks.hosts})
         });
+        let gpu = self.proposer.nodes.details(&node.name, node.epoch).and_then(|details| details.gpu).map(|gpu| {
+            let failed: Vec<_> = gpu.failed.iter().map(|(name, reason)| json!({"name": name, "reason": reason})).collect();
+            json!({"name": gpu.name, "fast_paths": gpu.fast_paths, "failed_fast_paths": failed})
+        });
         json!({
             "id": node.node.0,
             "name": node.name,
@@ -154,6 +158,7 @@ impl Admin {
             "model": health::model(&node.model),
             "serves": self.model_of(node),
             "ranks": ranks,
+            "gpu": gpu,
             "blocks": {
                 "total": total,
                 "free": known.then_some(load.free_blocks),

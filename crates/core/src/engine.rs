@@ -163,6 +163,11 @@ pub trait Engine: Send {
         None
     }
 
+    /// The GPU and its fast paths, for operators. `None` on CPUs.
+    fn gpu(&self) -> Option<crate::message::GpuDetails> {
+        None
+    }
+
     /// The digest of the model's config alone. A coordinator without the weights admits only nodes that report its own.
     fn config_digest(&self) -> Option<[u8; 32]> {
         None

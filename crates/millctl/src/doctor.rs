@@ -4,6 +4,7 @@
 //! findings mean is decided in [`checks`], which looks at nothing.
 
 mod checks;
+mod gpus;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -102,7 +103,7 @@ pub async fn run(args: DoctorArgs) -> Result<()> {
     let findings = look(&reach).await?;
     let mut checks = diagnose(&findings);
     if findings.status.is_some() {
-        checks.extend(ranks(&reach).await);
+        checks.extend(engines(&reach).await);
     }
     let quorum = findings.status.as_ref().is_some_and(|status| status.quorum);
     let sick = checks.iter().filter(|check| check.verdict != Verdict::Ok).count();
@@ -125,14 +126,19 @@ pub async fn run(args: DoctorArgs) -> Result<()> {
     }
 }
 
-/// Lists the living nodes that have several ranks. A node whose rank fails ends as a whole, which the check of nodes reports.
-async fn ranks(reach: &Reach) -> Option<Check> {
-    let mut asker = Asker::to(reach).ok()?;
+/// What the living nodes say of their ranks and GPUs.
+async fn engines(reach: &Reach) -> Vec<Check> {
+    let Ok(mut asker) = Asker::to(reach) else { return Vec::new() };
     let status = timeout(LOOK_WAIT_MAX, asker.ask(&json!({"q": "status"}))).await.ok().and_then(Result::ok).unwrap_or_default();
     asker.close().await;
-    let living = list(&status["nodes"]).iter().filter(|node| node["state"] != "dead" && node["state"] != "left");
+    let living: Vec<_> = list(&status["nodes"]).iter().filter(|node| node["state"] != "dead" && node["state"] != "left").collect();
+    ranks(&living).into_iter().chain(gpus::checks(&living)).collect()
+}
+
+/// Lists the nodes that have several ranks. A node whose rank fails ends as a whole, which the check of nodes reports.
+fn ranks(living: &[&Value]) -> Option<Check> {
     let split: Vec<String> =
-        living.filter_map(|node| Some(format!("{}: {}", node["name"].as_str()?, super::nodes::ranks(node)?))).collect();
+        living.iter().filter_map(|node| Some(format!("{}: {}", node["name"].as_str()?, super::nodes::ranks(node)?))).collect();
     (!split.is_empty()).then(|| Check { name: "ranks".into(), verdict: Verdict::Ok, detail: split.join("; "), cure: None })
 }
 

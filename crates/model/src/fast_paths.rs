@@ -1,6 +1,6 @@
 //! The CUDA backend's fast paths, and the flags that turn them off. Each has a plain path through LibTorch's own operators.
 //!
-//! A backend is given its [`FastPaths`] when it loads, and they do not change afterwards.
+//! A backend is given its [`FastPaths`] when it loads. By then `probe` has turned off those that are wrong on this device.
 
 use clap::{Args, ValueEnum};
 use tch::Device;
@@ -52,6 +52,11 @@ impl FastPaths {
         Self { off: self.off | (1 << path as u8), ..self }
     }
 
+    #[must_use]
+    pub(crate) fn with(self, path: FastPath) -> Self {
+        Self { off: self.off & !(1 << path as u8), ..self }
+    }
+
     /// The driver's number of the device that has tensors on `device`. `None` for the CPU, unless the mock driver stands in.
     pub(crate) fn driver_of(self, device: Device) -> Option<usize> {
         match device {
@@ -75,6 +80,9 @@ pub(crate) struct FastPathArgs {
     /// Fast paths of a GPU to replace with LibTorch's plain operators
     #[arg(long, env = "MILLRACE_DISABLE_FAST_PATHS", value_delimiter = ',', value_name = "PATHS")]
     disable_fast_paths: Vec<FastPath>,
+    /// Do not compare a GPU's fast paths with the plain operators at startup
+    #[arg(long, env = "MILLRACE_SKIP_FAST_PATH_CHECK")]
+    pub(crate) skip_fast_path_check: bool,
     /// Run the CUDA decoder and its kernels on the CPU, with the mock driver on the loader's path: for tests
     #[arg(long, hide = true, env = "MILLRACE_MOCK_DRIVER")]
     pub(crate) mock_driver: bool,

@@ -92,6 +92,7 @@ tables! {
     }
     NodeDetails {
         40 optional: ranks,
+        75 optional: gpu,
         68 optional: adapters,
         69 optional: cached_adapters,
         70 optional: adapter_load,

@@ -23,6 +23,15 @@ pub struct DeviceArgs {
     /// Host memory for the KV of each GPU node, such as 100GiB [default: twice its GPU's pool, if it fits]
     #[arg(long, value_name = "SIZE")]
     kv_host_size: Option<ByteSize>,
+    /// Do not use CUDA graphs
+    #[arg(long)]
+    enforce_eager: bool,
+    /// Fast paths of a GPU to replace with LibTorch's plain operators
+    #[arg(long, value_name = "PATHS", value_delimiter = ',', value_parser = ["kernels", "flash", "packed-matmul", "graphs"])]
+    disable_fast_paths: Vec<String>,
+    /// Do not compare a GPU's fast paths with the plain operators at startup
+    #[arg(long)]
+    skip_fast_path_check: bool,
 }
 
 impl DeviceArgs {
@@ -53,6 +62,9 @@ impl DeviceArgs {
         // Without any GPU the nodes get it too, and say why they refuse it.
         let takes_size = !gpus.is_empty() || nodes.iter().all(Range::is_empty);
         flags.extend(self.kv_host_size.filter(|_| takes_size).map(|size| format!("--kv-host-size={}", size.as_u64())));
+        flags.extend(self.enforce_eager.then(|| "--enforce-eager".into()));
+        flags.extend(self.disable_fast_paths.iter().map(|path| format!("--disable-fast-paths={path}")));
+        flags.extend(self.skip_fast_path_check.then(|| "--skip-fast-path-check".into()));
         flags
     }
 

@@ -77,7 +77,7 @@ pub struct NodeFlags {
     /// Allocate the KV pool at startup instead of on first use, so that a lack of memory shows at once
     #[arg(long, help_heading = "KV cache")]
     pub kv_populate: bool,
-    /// Token budget of a step while sequences decode
+    /// Token budget of a step while sequences decode; on a GPU the default is 2048, or 8192 on an H100 and larger
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536), help_heading = "Scheduler")]
     pub step_tokens: u32,
     /// Target duration of a step in which nothing decodes: one prompt may then exceed --step-tokens, up to 2,048 tokens
@@ -86,7 +86,7 @@ pub struct NodeFlags {
     /// Exit when a step makes no progress for this many seconds and for 20 times its predicted duration; 0 turns this off
     #[arg(long, env = "MILLRACE_STEP_TIMEOUT", value_name = "SECONDS", default_value_t = 30, help_heading = "Scheduler")]
     pub step_timeout: u32,
-    /// Most sequences that run at a time
+    /// Most sequences that run at a time; on a GPU the default is 256, or 1024 on an H100 and larger
     #[arg(long = "max-num-seqs", alias = "rows", value_name = "N", help_heading = "Scheduler")]
     #[arg(default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub rows: u32,
