@@ -1,8 +1,7 @@
 // Attention of single tokens over cells in the device's pool: the decode half of attention.
 //
 // Split over the context (Flash-Decoding, Dao et al. 2023): `attend` computes parts of a token's context, `merge` joins them. Online
-// softmax (Milakov, Gimelshein 2018). How a context is cut follows from its own length, so a token's sums do not depend on what else
-// is in the batch.
+// softmax (Milakov, Gimelshein 2018). The host says how each context is cut.
 //
 // A block of threads takes one part of one token, for one KV head and the query heads that share it, GROUP of them at most: a byte of K
 // or V is read from memory once for those. Its threads are teams: a team takes every TEAMS-th token of the part, a lane of it 16
@@ -55,16 +54,17 @@ __device__ __forceinline__ Ahead load(const u8 *cells, u64 slot_bytes, const u32
 
 // `queries`: [tokens][HEADS][HEAD_DIM]. `tables`: each token's slots, `table_len` of them. `contexts`: the first position that a token
 // sees, the end of what it sees, and how many positions a part has. `parts`: [tokens][gridDim.y][HEADS][LEFT].
+// With a `table_len` of 0, `tables` starts with the index in it of each token's first slot. A `cap` above 0 is a soft cap on scores.
 // The grid is (KV_HEADS * GROUPS, parts of the longest context, tokens).
 extern "C" __global__ void __launch_bounds__(THREADS) ATTEND(const ELEMENT *queries, const u8 *cells, u64 slot_bytes, const u32 *tables,
-                                                             u32 table_len, const u32 *contexts, float scale, float *parts) {
+                                                             u32 table_len, const u32 *contexts, float scale, float cap, float *parts) {
     int kv_head = blockIdx.x / GROUPS, head = kv_head * SHARING + blockIdx.x % GROUPS * GROUP;
     int heads = min(GROUP, (kv_head + 1) * SHARING - head);
     u32 single = blockIdx.z, end = contexts[3 * single + 1], length = contexts[3 * single + 2];
     u32 begin = contexts[3 * single] + blockIdx.y * length;
     if (begin >= end) return;
     end = min(end, begin + length);
-    const u32 *table = tables + (u64)single * table_len;
+    const u32 *table = tables + (table_len ? (u64)single * table_len : tables[single]);
     int lane = threadIdx.x % LANES, team = threadIdx.x / LANES;
 
     float query[GROUP][EACH][NUMBERS], sum[GROUP][VALUE_EACH][NUMBERS] = {}, largest[GROUP], weight[GROUP] = {};
@@ -105,6 +105,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) ATTEND(const ELEMENT *quer
 #pragma unroll
             for (int i = 0; i < AHEAD; i++) {
                 score[h][i] = sum_over<LANES>(score[h][i]);
+                if (cap > 0.0f) score[h][i] = cap * tanhf(score[h][i] / cap);
                 now = token + i * TEAMS < end ? fmaxf(now, score[h][i]) : now;
             }
             float shrink = __expf(largest[h] - now);
@@ -172,13 +173,15 @@ extern "C" __global__ void __launch_bounds__(THREADS) ATTEND(const ELEMENT *quer
 }
 
 // `out`: [tokens][HEADS][VALUE_DIM]. The grid is (HEADS, tokens); `parts_max` was gridDim.y of `attend`.
-extern "C" __global__ void merge(const float *parts, u32 parts_max, const u32 *contexts, ELEMENT *out) {
+// `sinks`, [HEADS] or null: a score without a value that joins each head's softmax.
+extern "C" __global__ void merge(const float *parts, u32 parts_max, const u32 *contexts, const float *sinks, ELEMENT *out) {
     u32 head = blockIdx.x, single = blockIdx.y;
     u32 length = contexts[3 * single + 2], count = (contexts[3 * single + 1] - contexts[3 * single] + length - 1) / length;
     const float *part = parts + ((u64)single * parts_max * HEADS + head) * LEFT;
     constexpr u64 STRIDE = (u64)HEADS * LEFT;
-    float most = NOTHING, total = 0.0f;
+    float most = sinks ? sinks[head] : NOTHING;
     for (u32 p = 0; p < count; p++) most = fmaxf(most, part[p * STRIDE + VALUE_DIM]);
+    float total = sinks ? __expf(sinks[head] - most) : 0.0f;
     for (u32 p = 0; p < count; p++) total += part[p * STRIDE + VALUE_DIM + 1] * __expf(part[p * STRIDE + VALUE_DIM] - most);
     for (int at = threadIdx.x; at < VALUE_DIM; at += blockDim.x) {
         float x = 0.0f;

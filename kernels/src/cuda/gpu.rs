@@ -1,6 +1,6 @@
 //! One CUDA device with one model's KV pool: compiles the kernels, launches them, and copies cells between the pool and the node's memory.
 //!
-//! Streams and their order. LibTorch computes on the device's legacy default stream (nothing in this process makes it use another), in the primary
+//! Streams and their order. LibTorch computes on the device's legacy default stream (but see `stream` for graph capture), in the primary
 //! context, which is the one that is opened here. The kernels that LibTorch's work depends on are launched on that very stream, so
 //! the order of calls is the order of work. Spilling has a stream of its own that does not wait for the default one; an event makes it wait for the
 //! layer that it spills, and its [`Landing`] says when the cells stand. Prefetches have a third (`upload`).
@@ -8,6 +8,7 @@
 #![allow(unsafe_code)]
 
 mod shard;
+mod step;
 mod upload;
 
 use std::ffi::{c_uint, c_void};
@@ -22,8 +23,10 @@ use cudarc::nvrtc::Ptx;
 
 pub use self::shard::CellRun;
 use self::shard::RunTable;
+pub use self::step::Staging;
 use self::upload::{Homes, Prefetches};
 use super::compile::machine_code;
+use super::stream::Compute;
 use super::text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel, text};
 use crate::attention::DecodeShape;
 use crate::piece::Piece;
@@ -90,6 +93,12 @@ impl<T> Clone for OnDevice<T> {
 
 impl<T> Copy for OnDevice<T> {}
 
+impl<T> Default for OnDevice<T> {
+    fn default() -> Self {
+        Self::new(0, 0)
+    }
+}
+
 impl<T> OnDevice<T> {
     /// `len` numbers from `address` on.
     #[must_use]
@@ -139,7 +148,7 @@ pub struct Singles {
     pub queries: OnDevice<u8>,
     /// `[count, table_len]`: each token's slots.
     pub tables: OnDevice<i32>,
-    /// Slots of each.
+    /// Slots of each. With 0, `tables` starts with the index in it of each token's first slot, and tables have any length.
     pub table_len: usize,
     /// `[count, 3]`: first position, end, positions of one part.
     pub contexts: OnDevice<i32>,
@@ -149,6 +158,16 @@ pub struct Singles {
     pub parts: OnDevice<f32>,
     /// `[count, heads, value_dim]` in the cells' type, as bytes.
     pub out: OnDevice<u8>,
+}
+
+/// What a model does to attention scores beside scaling them.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Scores {
+    /// `[heads]`: a score without a value that joins each head's softmax.
+    pub sinks: Option<OnDevice<f32>>,
+    /// A score becomes `cap * tanh(score / cap)`.
+    pub softcap: Option<f32>,
 }
 
 /// The kernels.
@@ -175,7 +194,7 @@ struct Mapped {
 pub struct Gpu {
     shape: DecodeShape,
     pool: Pool,
-    compute: Arc<CudaStream>,
+    compute: Compute,
     copies: Arc<CudaStream>,
     functions: Functions,
     mapped: Mapped,
@@ -239,7 +258,7 @@ impl Gpu {
         }
         let context = open_context(ordinal)?;
         let functions = Functions::load(&context, &shape)?;
-        let compute = context.default_stream();
+        let compute = Compute::of(&context);
         let copies = doing("making a stream", context.new_stream())?;
         let piece = slab.piece();
         let mapped = Mapped::new(piece, &context)?;
@@ -328,14 +347,16 @@ impl Gpu {
     ///
     /// # Errors
     /// As [`Gpu::scatter`].
-    pub fn attend(&self, layer: usize, singles: &Singles) -> Result<(), GpuError> {
+    pub fn attend_with(&self, layer: usize, singles: &Singles, scores: Scores) -> Result<(), GpuError> {
         let shape = &self.shape;
         let unfit = || GpuError::Shape { what: "numbers of a head", got: shape.head_dim, expected: 8 };
         let (attend, merge) = self.functions.attention.as_ref().ok_or_else(unfit)?;
         let Singles { count, table_len, parts_max, .. } = *singles;
         let width = count * shape.heads * shape.head_dim;
         let queries = singles.queries.at_least("bytes of queries", shape.element.vector_bytes(width))?;
-        let tables = singles.tables.at_least("slots", count * table_len)?;
+        let tables = singles.tables.at_least("slots", count * table_len.max(1))?;
+        let (sinks, cap) =
+            (scores.sinks.map_or(Ok(0), |sinks| sinks.at_least("sinks", shape.heads))?, scores.softcap.unwrap_or(0.0));
         let contexts = singles.contexts.at_least("numbers of contexts", count * CONTEXT_NUMBERS)?;
         let left = count * parts_max * shape.part_numbers();
         let parts = singles.parts.at_least("numbers for parts", left)?;
@@ -344,11 +365,20 @@ impl Gpu {
         let (cells, slot_bytes) = self.cells(layer)?;
         let (table_len, parts_of, scale) = (table_len as u32, parts_max as u32, shape.scale);
         let mut launch = self.compute.launch_builder(attend);
-        launch.arg(&queries).arg(&cells).arg(&slot_bytes).arg(&tables).arg(&table_len).arg(&contexts).arg(&scale).arg(&parts);
+        launch
+            .arg(&queries)
+            .arg(&cells)
+            .arg(&slot_bytes)
+            .arg(&tables)
+            .arg(&table_len)
+            .arg(&contexts)
+            .arg(&scale)
+            .arg(&cap)
+            .arg(&parts);
         // SAFETY: the arguments are those of `attend` in paged_attention.cu; the lengths are checked, contexts and slots are the engine's checked step.
         doing("attend", unsafe { launch.launch(config(attend_grid(shape, parts_max, count))) })?;
         let mut launch = self.compute.launch_builder(merge);
-        launch.arg(&parts).arg(&parts_of).arg(&contexts).arg(&out);
+        launch.arg(&parts).arg(&parts_of).arg(&contexts).arg(&sinks).arg(&out);
         // SAFETY: as above, for `merge`.
         doing("merge", unsafe { launch.launch(config([shape.heads, count, 1])) }).map(drop)
     }
@@ -363,7 +393,7 @@ impl Gpu {
         self.cells(layer)?;
         doing("ordering streams", self.copies.join(&self.compute))?;
         match &self.runs {
-            Some(table) => self.spill_runs(table, layer, (spans, count as u32))?,
+            Some(table) => self.spill_runs(table, layer..layer + 1, (spans, count as u32), (&self.copies, SPILL_BLOCKS))?,
             None => self.spill_cells(layer, (spans, count as u32))?,
         }
         let event = doing("recording an event", self.copies.record_event(None))?;

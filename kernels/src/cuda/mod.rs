@@ -5,19 +5,26 @@
 //! tensors come as addresses ([`OnDevice`], [`TorchTensor`]). Which cells are read and written is decided by the engine.
 
 mod compile;
+mod delta_net;
 mod flash;
 mod gpu;
 mod library;
 mod ops;
+mod stream;
 mod text;
 
 pub use compile::machine_code;
+pub use delta_net::{DeltaCall, DeltaKernels, DeltaShape, SEGMENT_NUMBERS};
 pub use flash::{Flash, FlashCall, FlashError, TorchTensor};
-pub use gpu::{CellRun, Gpu, GpuError, Landing, OnDevice, Pool, Singles, Split, device_capability, device_memory, device_name};
+pub use gpu::{
+    CellRun, Gpu, GpuError, Landing, OnDevice, Pool, Scores, Singles, Split, Staging, device_capability, device_memory, device_name,
+};
 pub use library::{
     LibraryError, driver_version, leave_cudnn_attention, libtorch_version, open_library, open_nvrtc, runtime_version,
 };
-pub use ops::{ExpertMatvec, Ops, SampleRow};
+pub use ops::{AddNorm, Addend, ExpertMatvec, GateKind, GatedActivation, Ops, SampleRow};
+pub use stream::CaptureStream;
 pub use text::{
-    CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel, can_attend, ops_text, part_tokens, parts, text,
+    CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel, can_attend, ops_text, part_tokens, part_tokens_within,
+    parts, parts_limit, text,
 };

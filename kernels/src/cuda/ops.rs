@@ -1,14 +1,16 @@
-//! Launches the CUDA kernels that do not touch the KV pool: sampling and expert matmuls. They run on LibTorch's stream, in call order.
+//! Launches the CUDA kernels that do not touch the KV pool: sampling, norms, activations and expert matmuls. They run on LibTorch's stream, in call order.
 
 #![allow(unsafe_code)]
 
-use std::sync::Arc;
+mod fused;
 
-use cudarc::driver::{CudaFunction, CudaStream, LaunchConfig, PushKernelArg, sys};
+use cudarc::driver::{CudaFunction, LaunchConfig, PushKernelArg, sys};
 use cudarc::nvrtc::Ptx;
 
+pub use self::fused::{AddNorm, Addend, GateKind, GatedActivation};
 use super::compile::machine_code;
 use super::gpu::{GpuError, OnDevice, doing, open_context};
+use super::stream::Compute;
 use super::text::{SAMPLE_THREADS, THREADS, VECTOR_BYTES, ops_text};
 use crate::element::Element;
 
@@ -19,7 +21,8 @@ const WARP: usize = 32;
 pub struct Ops {
     element: Element,
     capability: (i32, i32),
-    stream: Arc<CudaStream>,
+    stream: Compute,
+    fused: fused::Functions,
     sample: CudaFunction,
     expert_matvec: CudaFunction,
 }
@@ -101,7 +104,8 @@ impl Ops {
         let module = doing("loading the kernels", context.load_module(Ptx::from_binary(code)))?;
         let function = |name| doing("finding a kernel", module.load_function(name));
         let (sample, expert_matvec) = (function("sample")?, function("expert_matvec")?);
-        Ok(Self { element, capability, stream: context.default_stream(), sample, expert_matvec })
+        let fused = fused::Functions { add_norm: function("add_norm")?, gated_activation: function("gated_activation")? };
+        Ok(Self { element, capability, stream: Compute::of(&context), fused, sample, expert_matvec })
     }
 
     /// The device's compute capability, major and minor.

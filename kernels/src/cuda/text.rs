@@ -19,6 +19,9 @@ const LATENT_GROUP_MAX: usize = 4;
 const PART_TOKENS: usize = 128;
 /// Parts of a context; longer ones have longer parts.
 const PARTS_MAX: usize = 64;
+/// Parts of all contexts of a launch, which bounds its scratch memory, unless that leaves a context fewer than [`PARTS_MIN`].
+const ALL_PARTS_MAX: usize = 4096;
+const PARTS_MIN: usize = 4;
 /// Widest head that `attend` keeps in registers.
 const HEAD_DIM_MAX: usize = 256;
 /// Widest latent that `attend_latent` keeps in registers: that of DeepSeek-V3.
@@ -54,10 +57,16 @@ pub fn text(shape: &DecodeShape) -> Option<String> {
     Some(text)
 }
 
-/// The kernels that do not touch the KV pool: sampling, and expert matmuls in `element`. None for int8.
+/// The kernels that do not touch the KV pool: sampling, norms, activations and expert matmuls in `element`. None for int8.
 #[must_use]
 pub fn ops_text(element: Element) -> Option<String> {
-    let kernels = [include_str!("../../cuda/sample.cu"), include_str!("../../cuda/expert_matvec.cu")].concat();
+    let kernels = [
+        include_str!("../../cuda/sample.cu"),
+        include_str!("../../cuda/add_norm.cu"),
+        include_str!("../../cuda/activation.cu"),
+        include_str!("../../cuda/expert_matvec.cu"),
+    ]
+    .concat();
     Some(format!("#define SAMPLE_THREADS {SAMPLE_THREADS}\n{}{kernels}", common(element)?))
 }
 
@@ -89,6 +98,18 @@ pub const fn parts(tokens: usize) -> usize {
     tokens.div_ceil(part_tokens(tokens))
 }
 
+/// Most parts that each context gets when `singles` tokens attend at once. So many tokens fill the device without more.
+#[must_use]
+pub fn parts_limit(singles: usize) -> usize {
+    (ALL_PARTS_MAX / singles.max(1)).clamp(PARTS_MIN, PARTS_MAX)
+}
+
+/// As [`part_tokens`], but long enough that the context has at most `limit` parts.
+#[must_use]
+pub fn part_tokens_within(tokens: usize, limit: usize) -> usize {
+    part_tokens(tokens).max(tokens.div_ceil(limit).next_multiple_of(PART_TOKENS))
+}
+
 /// The grid of `attend` for `singles` tokens, the longest context of which has `parts` parts.
 #[must_use]
 pub fn attend_grid(shape: &DecodeShape, parts: usize, singles: usize) -> [usize; 3] {
@@ -101,7 +122,7 @@ const fn group_max(shape: &DecodeShape) -> usize {
 }
 
 /// The start of every text.
-fn common(element: Element) -> Option<String> {
+pub(super) fn common(element: Element) -> Option<String> {
     let element = match element {
         Element::F32 => "float",
         Element::Bf16 => "Bf16",
@@ -119,5 +140,12 @@ mod tests {
         assert_eq!([1, 128, 129, 8192, 8193, 131_072].map(part_tokens), [128, 128, 128, 128, 256, 2048]);
         assert_eq!([1, 128, 129, 8192, 8193, 131_072].map(parts), [1, 1, 2, 64, 33, 64]);
         assert!((1..200_000).step_by(97).all(|tokens| parts(tokens) <= PARTS_MAX));
+    }
+
+    #[test]
+    fn a_large_batch_has_fewer_and_longer_parts() {
+        assert_eq!([1, 64, 200, 1024, 4096].map(parts_limit), [64, 64, 20, 4, 4]);
+        assert_eq!([(100, 4), (8192, 64), (8192, 20)].map(|(tokens, limit)| part_tokens_within(tokens, limit)), [128, 128, 512]);
+        assert!((1..200_000usize).step_by(97).all(|tokens| tokens.div_ceil(part_tokens_within(tokens, 3)) <= 3));
     }
 }

@@ -28,9 +28,18 @@ template <class... Args> static bool launch(const Launch &how, void (*kernel)(Ar
 extern "C" bool run(const char *name, Launch how, void **args) {
 #define KERNEL(kernel) \
     if (strcmp(name, #kernel) == 0) return launch(how, kernel, args);
-#ifdef SAMPLE_THREADS
+#ifdef PACKED
+    KERNEL(packed_matvec)
+    KERNEL(dequantize)
+    KERNEL(quantize_fp8)
+#elif defined(SAMPLE_THREADS)
     KERNEL(sample)
+    KERNEL(add_norm)
+    KERNEL(gated_activation)
     KERNEL(expert_matvec)
+#elif defined(DELTA_THREADS)
+    KERNEL(delta_conv)
+    KERNEL(delta_rule)
 #else
     KERNEL(scatter)
     KERNEL(split)

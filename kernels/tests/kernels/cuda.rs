@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use half::bf16;
 use libloading::Library;
 use millrace_kernels::cuda::{
-    THREADS, attend_grid, attention_kernel, can_attend, machine_code, open_library, ops_text, part_tokens, parts, text,
+    DeltaShape, THREADS, attend_grid, attention_kernel, can_attend, machine_code, open_library, ops_text, part_tokens, parts, text,
 };
 use millrace_kernels::{DecodeShape, Element};
 
@@ -349,10 +349,10 @@ fn check_attention(kernels: &Kernels, contexts: &[Range<usize>], part_of: Option
         kernels.run(
             attention_kernel(&shape).unwrap(),
             how,
-            &[&from, &layer, &slot_bytes, &table, &table_len, &seen, &shape.scale, &parts],
+            &[&from, &layer, &slot_bytes, &table, &table_len, &seen, &shape.scale, &0f32, &parts],
         );
         let how = launch([shape.heads, contexts.len(), 1], backwards);
-        kernels.run("merge", how, &[&parts, &(parts_max as u32), &seen, &to]);
+        kernels.run("merge", how, &[&parts, &(parts_max as u32), &seen, &std::ptr::null::<f32>(), &to]);
         bits.push(out);
     }
     assert!(bits[0] == bits[1], "{shape:?}: the order of threads shows");
@@ -445,7 +445,12 @@ fn nvrtc_compiles_the_text() {
     }
     for (element, capability) in [(Element::Bf16, (8, 9)), (Element::F32, (9, 0))] {
         let code = machine_code(&ops_text(element).unwrap(), capability).unwrap_or_else(|error| panic!("{element:?}: {error}"));
-        assert!(has_kernel(&code, "sample") && has_kernel(&code, "expert_matvec"), "{element:?}");
+        assert!(
+            ["sample", "expert_matvec", "add_norm", "gated_activation"].iter().all(|name| has_kernel(&code, name)),
+            "{element:?}"
+        );
+        let code = machine_code(&DeltaShape::new([16, 32], [128, 128], 4, element).text().unwrap(), capability).unwrap();
+        assert!(has_kernel(&code, "delta_conv") && has_kernel(&code, "delta_rule"), "{element:?}");
     }
     let refused = machine_code("__global__ void broken() { no_such_function(); }", (8, 0)).unwrap_err();
     assert!(refused.to_string().contains("no_such_function"), "{refused}");

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use cudarc::driver::{CudaContext, CudaStream, PushKernelArg};
 
-use super::{Gpu, GpuError, Mapped, Pool, SPILL_BLOCKS, config, doing};
+use super::{Gpu, GpuError, Mapped, Pool, config, doing};
 use crate::attention::DecodeShape;
 use crate::piece::Piece;
 use crate::slab::{CELL_ALIGN, KvSlab};
@@ -111,14 +111,20 @@ impl Gpu {
         Ok(Self { runs: Some(runs), ..gpu })
     }
 
-    /// Launches [`Gpu::spill`] for `count` spans at `spans`.
-    pub(super) fn spill_runs(&self, table: &RunTable, layer: usize, (spans, count): (u64, u32)) -> Result<(), GpuError> {
+    /// Launches [`Gpu::spill`] for `count` spans at `spans`, with at most `blocks_max` blocks of threads.
+    pub(super) fn spill_runs(
+        &self,
+        table: &RunTable,
+        layers: Range<usize>,
+        (spans, count): (u64, u32),
+        (stream, blocks_max): (&CudaStream, usize),
+    ) -> Result<(), GpuError> {
         let ((cells, slot_bytes), host_slot_bytes) = (self.cells(0)?, table.host_slot_bytes as u64);
-        let (runs, run_count) = table.of(layer..layer + 1);
-        let mut launch = self.copies.launch_builder(&self.functions.spill_runs);
+        let (runs, run_count) = table.of(layers);
+        let mut launch = stream.launch_builder(&self.functions.spill_runs);
         launch.arg(&cells).arg(&self.mapped.address).arg(&slot_bytes).arg(&host_slot_bytes).arg(&spans).arg(&count);
         launch.arg(&self.homes.mapped.address).arg(&runs).arg(&run_count);
-        let grid = config([((count * run_count) as usize).clamp(1, SPILL_BLOCKS), 1, 1]);
+        let grid = config([((count * run_count) as usize).clamp(1, blocks_max), 1, 1]);
         // SAFETY: the arguments are those of `spill_runs` in shard.cu; `open_shard` keeps runs within their cells, and the caller holds
         // the locks of those that are written.
         doing("spill", unsafe { launch.launch(grid) }).map(drop)

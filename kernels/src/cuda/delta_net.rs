@@ -1,0 +1,159 @@
+//! Compiles and launches the kernels of Gated DeltaNet layers (`cuda/delta_net.cu`) for one shape.
+
+#![allow(unsafe_code)]
+
+use cudarc::driver::{CudaFunction, LaunchConfig, PushKernelArg};
+use cudarc::nvrtc::Ptx;
+
+use super::compile::machine_code;
+use super::gpu::{GpuError, OnDevice, doing, open_context};
+use super::stream::Compute;
+use super::text::{THREADS, common};
+use crate::element::Element;
+
+/// Numbers of a segment: its first token in the step, its tokens, the slot that takes its state, the slot that has the state before it
+/// or -1, and the position after it.
+pub const SEGMENT_NUMBERS: usize = 5;
+/// Widest key or value head. A thread keeps a column of the state in registers.
+const HEAD_DIM_MAX: usize = 256;
+const WARP: usize = 32;
+
+/// The shape of a layer.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct DeltaShape {
+    /// Key heads and value heads.
+    pub heads: [usize; 2],
+    /// Elements of a key head and of a value head.
+    pub dims: [usize; 2],
+    /// Taps of the convolution.
+    pub taps: usize,
+    /// Value head `h` reads key head `h % key_heads`. Otherwise neighbouring value heads share a key head.
+    pub tiled: bool,
+    /// Of inputs and outputs. States are f32.
+    pub element: Element,
+}
+
+impl DeltaShape {
+    /// One that is not tiled.
+    #[must_use]
+    pub fn new(heads: [usize; 2], dims: [usize; 2], taps: usize, element: Element) -> Self {
+        Self { heads, dims, taps, tiled: false, element }
+    }
+
+    /// The kernels as NVRTC takes them. `None` if they are not for this shape.
+    #[must_use]
+    pub fn text(&self) -> Option<String> {
+        let Self { heads: [key_heads, value_heads], dims: [key_dim, value_dim], taps, tiled, element } = *self;
+        let numbers = [
+            ("KEY_HEADS", key_heads),
+            ("VALUE_HEADS", value_heads),
+            ("KEY_DIM", key_dim),
+            ("VALUE_DIM", value_dim),
+            ("TAPS", taps),
+            ("TILED", tiled.into()),
+            ("DELTA_THREADS", self.threads()),
+        ];
+        let macros = numbers.map(|(name, number)| format!("#define {name} {number}\n")).concat();
+        let text = common(element)? + &macros + include_str!("../../cuda/delta_net.cu");
+        (key_dim.max(value_dim) <= HEAD_DIM_MAX).then_some(text)
+    }
+
+    fn threads(&self) -> usize {
+        self.dims[1].next_multiple_of(WARP)
+    }
+
+    fn values(&self) -> usize {
+        self.heads[1] * self.dims[1]
+    }
+
+    fn channels(&self) -> usize {
+        2 * self.heads[0] * self.dims[0] + self.values()
+    }
+}
+
+/// One layer over the tokens of a step. Every field must be set.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct DeltaCall {
+    /// How many tokens.
+    pub tokens: usize,
+    /// The input projection in the shape's element type, as bytes: of each token the channels, the output's gates, beta and the decay.
+    pub inputs: OnDevice<u8>,
+    /// `[channels, taps]`.
+    pub taps: OnDevice<f32>,
+    /// `[value_heads]`: `-exp(A_log)`.
+    pub rates: OnDevice<f32>,
+    /// `[value_heads]`.
+    pub dt_bias: OnDevice<f32>,
+    /// The weight, `[value_dim]`, and the epsilon of the output's RMS norm.
+    pub norm: (OnDevice<f32>, f32),
+    /// How many sequences. None may read a state that another writes.
+    pub count: usize,
+    /// `[count + 1]`: the index of each sequence's first segment, then the number of segments.
+    pub sequences: OnDevice<i32>,
+    /// [`SEGMENT_NUMBERS`] for each segment.
+    pub segments: OnDevice<i32>,
+    /// The pool from the layer's page of slot 0 on, and the bytes from slot to slot.
+    pub pages: (OnDevice<u8>, usize),
+    /// Scratch: `[tokens, channels]`.
+    pub convolved: OnDevice<f32>,
+    /// `[tokens, value_heads * value_dim]` in the shape's element type, as bytes.
+    pub out: OnDevice<u8>,
+}
+
+/// The kernels on one device.
+pub struct DeltaKernels {
+    shape: DeltaShape,
+    stream: Compute,
+    conv: CudaFunction,
+    rule: CudaFunction,
+}
+
+impl DeltaKernels {
+    /// Compiles the kernels for device `ordinal`. `None` if they are not for this shape.
+    ///
+    /// # Errors
+    /// [`GpuError`]: no driver, no NVRTC or no such device.
+    pub fn open(ordinal: usize, shape: DeltaShape) -> Result<Option<Self>, GpuError> {
+        let Some(text) = shape.text() else { return Ok(None) };
+        let context = open_context(ordinal)?;
+        let code = machine_code(&text, doing("asking for the compute capability", context.compute_capability())?)?;
+        let module = doing("loading the kernels", context.load_module(Ptx::from_binary(code)))?;
+        let function = |name| doing("finding a kernel", module.load_function(name));
+        Ok(Some(Self { shape, stream: Compute::of(&context), conv: function("delta_conv")?, rule: function("delta_rule")? }))
+    }
+
+    /// Advances the states by the tokens, and writes the layer's output.
+    ///
+    /// # Errors
+    /// [`GpuError`] when sizes do not fit or the driver refuses.
+    pub fn advance(&self, call: &DeltaCall) -> Result<(), GpuError> {
+        let (shape, tokens) = (&self.shape, call.tokens);
+        let (heads, values, channels) = (shape.heads[1], shape.values(), shape.channels());
+        let input_bytes = shape.element.vector_bytes(tokens * (channels + values + 2 * heads));
+        let inputs = call.inputs.at_least("bytes of a recurrent layer's inputs", input_bytes)?;
+        let out = call.out.at_least("bytes for a recurrent layer's output", shape.element.vector_bytes(tokens * values))?;
+        let convolved = call.convolved.at_least("numbers for a convolution", tokens * channels)?;
+        let (taps, norm) = (call.taps.at_least("taps", channels * shape.taps)?, call.norm.0.at_least("weights", shape.dims[1])?);
+        let (rates, dt_bias) = (call.rates.at_least("decay rates", heads)?, call.dt_bias.at_least("decay biases", heads)?);
+        let sequences = call.sequences.at_least("sequences", call.count + 1)?;
+        let segments = call.segments.at_least("numbers of segments", call.count * SEGMENT_NUMBERS)?;
+        let state_bytes = size_of::<f32>() * (values * shape.dims[0] + (shape.taps - 1) * channels + 1);
+        let (pages, slot_bytes) = (call.pages.0.at_least("bytes of a state", state_bytes)?, call.pages.1 as u64);
+        let grid = |blocks: usize, threads: usize| LaunchConfig {
+            grid_dim: (blocks as u32, call.count as u32, 1),
+            block_dim: (threads as u32, 1, 1),
+            shared_mem_bytes: 0,
+        };
+        let mut launch = self.stream.launch_builder(&self.conv);
+        launch.arg(&inputs).arg(&taps).arg(&sequences).arg(&segments).arg(&pages).arg(&slot_bytes).arg(&convolved);
+        // SAFETY: the arguments are those of `delta_conv`; the lengths are checked, and the segments are the engine's checked step.
+        doing("delta_conv", unsafe { launch.launch(grid(channels.div_ceil(THREADS), THREADS)) })?;
+        let mut launch = self.stream.launch_builder(&self.rule);
+        launch.arg(&inputs).arg(&convolved).arg(&rates).arg(&dt_bias).arg(&norm).arg(&call.norm.1);
+        launch.arg(&sequences).arg(&segments).arg(&pages).arg(&slot_bytes).arg(&out);
+        // SAFETY: as above, for `delta_rule`.
+        doing("delta_rule", unsafe { launch.launch(grid(heads, shape.threads())) }).map(drop)
+    }
+}

@@ -1,0 +1,79 @@
+//! The copies around a decode step that runs as a CUDA graph: its plan to the device, and what it wrote of all layers to the host.
+
+use cudarc::driver::{PushKernelArg, sys};
+
+use super::{COPY_BLOCKS_MAX, Gpu, GpuError, Mapped, OnDevice, config, doing};
+use crate::cuda::text::SPAN_NUMBERS;
+use crate::piece::{Part, Piece};
+use crate::slab::SeizedCell;
+
+/// Blocks of threads that share a span, where spans may be whole pages.
+const PAGE_BLOCKS: usize = 8;
+
+/// Page-locked numbers, which are uploaded without waiting.
+pub struct Staging {
+    mapped: Mapped,
+    numbers: Part,
+}
+
+impl Staging {
+    /// A change while an upload is under way may or may not reach the device.
+    pub fn numbers(&mut self) -> &mut [i32] {
+        bytemuck::cast_slice_mut(&mut self.numbers)
+    }
+}
+
+impl Gpu {
+    /// A buffer of `len` numbers.
+    ///
+    /// # Errors
+    /// [`GpuError`] when the memory cannot be had or page-locked.
+    pub fn staging(&self, len: usize) -> Result<Staging, GpuError> {
+        let bytes = len.max(1) * size_of::<i32>();
+        let no_memory = |_| GpuError::Shape { what: "bytes for a step's plan", got: 0, expected: bytes };
+        let (piece, mut parts) = Piece::zeroed(bytes, bytes, 1).map_err(no_memory)?;
+        Ok(Staging { numbers: parts.next().expect("one part was asked for"), mapped: Mapped::new(&piece, self.compute.context())? })
+    }
+
+    /// Starts to copy the first `len` numbers, before anything that is launched later.
+    ///
+    /// # Errors
+    /// As [`Gpu::scatter`].
+    pub fn upload_staged(&self, staging: &Staging, len: usize, to: OnDevice<i32>) -> Result<(), GpuError> {
+        let (to, bytes) = (to.at_least("numbers for a step's plan", len)?, len * size_of::<i32>());
+        if staging.numbers.len() < bytes {
+            return Err(GpuError::Shape { what: "bytes of a step's plan", got: staging.numbers.len(), expected: bytes });
+        }
+        doing("choosing the device", self.compute.context().bind_to_thread())?;
+        let from = staging.mapped.piece.start().as_ptr().cast();
+        // SAFETY: both ranges are long enough, and the host's stays page-locked until the device is idle (`Mapped`).
+        doing("uploading a step's plan", unsafe { sys::cuMemcpyHtoDAsync_v2(to, from, bytes, self.compute.cu_stream()) }.result())
+    }
+
+    /// As [`Gpu::spill`] for all layers in one launch, after all that was launched so far. Returns when the device is idle, and only then
+    /// gives up `cells`. `has_pages` says that some spans are whole pages, which takes more threads.
+    ///
+    /// # Errors
+    /// As [`Gpu::scatter`].
+    pub fn spill_step(
+        &self,
+        (spans, count): (OnDevice<i32>, usize),
+        has_pages: bool,
+        cells: Vec<SeizedCell>,
+    ) -> Result<(), GpuError> {
+        let (spans, blocks) = (spans.at_least("numbers of spans", count * SPAN_NUMBERS)?, count.max(1));
+        if let Some(table) = &self.runs {
+            self.spill_runs(table, 0..self.pool.layers, (spans, count as u32), (&self.compute, COPY_BLOCKS_MAX))?;
+        } else {
+            let ((from, slot_bytes), count) = (self.cells(0)?, count as u32);
+            let mut launch = self.compute.launch_builder(&self.functions.spill);
+            launch.arg(&from).arg(&self.mapped.address).arg(&slot_bytes).arg(&spans).arg(&count).arg(&self.homes.mapped.address);
+            let grid = config([blocks, self.pool.layers, if has_pages { PAGE_BLOCKS } else { 1 }]);
+            // SAFETY: as in `spill_cells`, for each layer of the pool; `cells` are locked until the wait below has returned.
+            doing("spill", unsafe { launch.launch(grid) })?;
+        }
+        self.wait()?;
+        drop(cells);
+        Ok(())
+    }
+}
