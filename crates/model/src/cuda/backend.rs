@@ -157,17 +157,6 @@ impl Cuda {
 }
 
 impl Ends<Cuda> {
-    fn embed(&self, plan: &Plan) -> Result<Tensor, ModelError> {
-        let mut hidden = self.embedding.weight.f_index_select(0, &plan.ids)?.f_to_kind(Kind::Float)?;
-        if let Some(scale) = self.embedding_scale {
-            hidden = hidden.f_mul_scalar(scale)?;
-        }
-        if let Some(positions) = &self.positions {
-            hidden = hidden.f_add(&positions.f_index_select(0, &plan.positions)?)?;
-        }
-        Ok(hidden)
-    }
-
     /// In f32; the matmul is in `kind`.
     fn logits(&self, hidden: &Tensor, kind: Kind) -> Result<Tensor, ModelError> {
         let logits = self.head().apply(&self.norm.apply(hidden)?.f_to_kind(kind)?)?.f_to_kind(Kind::Float)?;

@@ -7,6 +7,7 @@
 mod attention;
 mod backend;
 mod delta;
+mod embed;
 mod experts;
 mod heads;
 mod layer;
