@@ -12,6 +12,7 @@ What it makes, under the cache (`~/.cache/millrace`):
   models/smollm2-135m-instruct/         a small instruct model, for the demo
   models/smollm2-135m-instruct.gguf     the same in 4 bits, for tests and benchmarks (`--models smollm2-q4_1`)
   models/gpt2/                          for tests and `make cached` (`--models gpt2`)
+  models/smolvlm-256m-instruct/         for tests of images (`--models smolvlm`)
   nvrtc-13.0/                           compiles the CUDA kernels in tests; needs no GPU (`--nvrtc`)
   manifests/                            size and sha256 of every file above
   dl/                                   files under way, or put there by hand
@@ -245,6 +246,19 @@ GPT2 = from_hub(
     ],
 )
 
+SMOLVLM = from_hub(
+    "HuggingFaceTB/SmolVLM-256M-Instruct",
+    "d039ab0d4b9311b617e8ffec1d06c8464364aeb3",
+    [
+        ("config.json", 7_353, "b70fb4bfde88df9eeebc9d8ff523733b8bf70d6c9b06c610325960e06ae9db52"),
+        ("generation_config.json", 136, "067a2a54e5f87162ecac6e0e911cc4665fc8f7f3324794ecbac0f76badb56636"),
+        ("model.safetensors", 513_028_808, "74dea5904032e5ae99a2e0eef5179e6ac0f1dedc3ab0c7c2a5d4d387c843203e"),
+        ("preprocessor_config.json", 486, "6cb6e36d6fcb88ca1502c4a26750715dc3e7dedddc9a8f17b27d8d167d1457e7"),
+        ("tokenizer.json", 3_548_256, "5ece781dc8d2b2f3e2f289ca0ae50b17cfc27dd27bfe7971bb8241e0b964331a"),
+        ("tokenizer_config.json", 28_336, "8a68fb58021bc3df79d70f3d5fa79d2e709083872be1f6965cc9bcd12f3ba66a"),
+    ],
+)
+
 # A third party's conversion, for tests and benchmarks only: their reference answers and figures are of this very file.
 SMOLLM2_Q4_1 = Product(
     title="SmolLM2-135M-Instruct in 4 bits",
@@ -264,7 +278,7 @@ SMOLLM2_Q4_1 = Product(
     texts={},
 )
 
-MODELS = {"smollm2": SMOLLM2, "smollm2-q4_1": SMOLLM2_Q4_1, "gpt2": GPT2}
+MODELS = {"smollm2": SMOLLM2, "smollm2-q4_1": SMOLLM2_Q4_1, "gpt2": GPT2, "smolvlm": SMOLVLM}
 
 
 def say(text: str) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -27,8 +28,12 @@ MODEL = "smollm2-135m-instruct"
 
 @pytest.fixture(scope="session")
 def url(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("cluster")
-    model = Path.home() / ".cache/millrace/models" / MODEL
+    yield from cluster_of(MODEL, tmp_path_factory.mktemp("cluster"))
+
+
+def cluster_of(name: str, folder: Path) -> Iterator[str]:
+    """Yields the address of a cluster that serves one of the models that `make setup-test` fetches."""
+    model = Path.home() / ".cache/millrace/models" / name
     assert model.exists(), f"{model} is missing; `make setup-test` fetches it"
     command = [Path(os.environ["MILLRACE_BIN"]) / "millctl", "local", "up", "--model", model, "--dir", folder / "dir"]
     command += [

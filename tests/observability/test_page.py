@@ -3,6 +3,7 @@
 With SCREENSHOTS=DIR, it saves pictures.
 """
 
+import base64
 import json
 import math
 import os
@@ -169,6 +170,21 @@ class Page(unittest.TestCase):
 
     def test_a_phone_needs_no_sideways_scrolling(self):
         self.check_layout(self.open(390, 844), "phone")
+
+    def test_the_chat_sends_an_attached_image_with_every_later_turn(self) -> None:
+        page, picture = self.open(390, 844), FILES / "../../../tests/data/smolvlm/shapes.png"
+        page.locator("#files").set_input_files([picture.resolve()] * 2)
+        expect(page.locator("#attached img")).to_have_count(2)
+        page.locator("#attached button").first.click()
+        url = f"data:image/png;base64,{base64.b64encode(picture.read_bytes()).decode()}"
+        first = [{"type": "image_url", "image_url": {"url": url}}, {"type": "text", "text": "What is this?"}]
+        for text, sent in [("What is this?", [first]), ("Why?", [first, "Why?"])]:
+            page.get_by_label("Message").fill(text)
+            with page.expect_request("**/v1/chat/completions") as request:
+                page.get_by_role("button", name="Send").click()
+            self.assertEqual([message["content"] for message in request.value.post_data_json["messages"][::2]], sent)
+        expect(page.locator(".message.user img")).to_have_js_property("naturalWidth", 256)
+        self.check_layout(page, "image")
 
     def test_markdown_is_rendered_and_html_is_not(self):
         page = self.open(1440, 900)

@@ -9,6 +9,25 @@ const ANSWER_TOKENS_MAX = 1024;
 const conversation = [];
 // Stops the answer that is being generated.
 let answering = null;
+// Data URLs of the images that go with the next message.
+let attached = [];
+
+function showAttached(urls) {
+  attached = urls;
+  const remove = (index) => () => showAttached(attached.filter((_, at) => at !== index));
+  const preview = (src, index) => html("button", { type: "button", title: "Remove", click: remove(index) }, html("img", { src, alt: `Remove image ${index + 1}` }));
+  $("attached").replaceChildren(...urls.map(preview));
+  $("ask").elements.text.required = urls.length === 0;
+}
+
+function attach(files) {
+  for (const file of files) {
+    const reader = new FileReader();
+    reader.onload = () => showAttached([...attached, reader.result]);
+    reader.onerror = () => say(html("div", { class: "message bad" }, `${file.name} cannot be read`));
+    reader.readAsDataURL(file);
+  }
+}
 
 export function showModels(names) {
   const menu = $("ask").elements.model;
@@ -52,8 +71,9 @@ async function stream(response, element, answer) {
   }
 }
 
-async function chat(model, content, signal) {
-  say(html("div", { class: "message user" }, content));
+async function chat(model, text, images, signal) {
+  say(html("div", { class: "message user" }, ...images.map((src) => html("img", { src, alt: "Attached image" })), text));
+  const content = images.length ? [...images.map((url) => ({ type: "image_url", image_url: { url } })), { type: "text", text }] : text;
   const [question, answer] = [{ role: "user", content }, { role: "assistant", content: "" }];
   const body = JSON.stringify({ model, messages: [...conversation, question], stream: true, max_tokens: ANSWER_TOKENS_MAX });
   const options = { method: "POST", headers: { "content-type": "application/json" }, body, signal };
@@ -70,10 +90,11 @@ $("ask").addEventListener("submit", async (event) => {
   event.preventDefault();
   if (answering) return;
   const { model, text } = event.target.elements;
-  const content = text.value;
+  const [content, images] = [text.value, attached];
+  showAttached([]);
   [answering, text.value, $("send").hidden, $("stop").hidden] = [new AbortController(), "", true, false];
   try {
-    await chat(model.value, content, answering.signal);
+    await chat(model.value, content, images, answering.signal);
   } catch (error) {
     if (error.name !== "AbortError") say(html("div", { class: "message bad" }, error.message));
     if (error.status === 401) $("keys").hidden = false;
@@ -81,9 +102,22 @@ $("ask").addEventListener("submit", async (event) => {
   [answering, $("send").hidden, $("stop").hidden] = [null, false, true];
 });
 
+$("attach").addEventListener("click", () => $("files").click());
+$("files").addEventListener("change", (event) => {
+  attach(event.target.files);
+  event.target.value = "";
+});
+$("chat").addEventListener("paste", (event) => attach(event.clipboardData.files));
+$("chat").addEventListener("dragover", (event) => event.dataTransfer.types.includes("Files") && event.preventDefault());
+$("chat").addEventListener("drop", (event) => {
+  if (event.dataTransfer.files.length) event.preventDefault();
+  attach(event.dataTransfer.files);
+});
+
 $("stop").addEventListener("click", () => answering?.abort());
 $("new-chat").addEventListener("click", () => {
   answering?.abort();
   conversation.length = 0;
+  showAttached([]);
   $("messages").replaceChildren();
 });
