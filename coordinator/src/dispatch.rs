@@ -7,6 +7,7 @@
 mod backlog;
 mod inboxes;
 mod run;
+mod wakers;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -50,6 +51,7 @@ pub use types::{
 };
 #[allow(deprecated)]
 pub use types::{Delivered, Event, Explanation, Prompt};
+use wakers::Wakers;
 
 /// Events that wait for a client; a client that leaves them unread for [`CLIENT_WAIT_MAX`] loses its request.
 pub const EVENTS_MAX: usize = 1024;
@@ -67,6 +69,7 @@ struct Inner {
     nodes: Arc<Nodes>,
     raft: watch::Receiver<RaftStatus>,
     inboxes: Arc<Inboxes>,
+    wakers: Arc<Wakers>,
     backlog: Arc<Backlog>,
     transfers: Arc<OnceLock<TransferCounter>>,
     traffic: Arc<Traffic>,
@@ -114,11 +117,15 @@ impl Dispatcher {
     ) -> Self {
         let routing = Routing::new(Instant::now(), Decisions::with_clock(unix_ms));
         let gateway = Gateway::serving(me, models, cluster, nodes.table.clone(), routing);
+        let wakers = Arc::<Wakers>::default();
+        let woken = wakers.clone();
+        gateway.enable_queue(move |id| woken.wake(id));
         Self(Arc::new(Inner {
             gateway,
             nodes,
             raft,
             inboxes: Arc::default(),
+            wakers,
             backlog: Arc::default(),
             transfers: Arc::default(),
             traffic: Arc::default(),
@@ -167,7 +174,7 @@ impl Dispatcher {
         self.0.gateway.validate(&spec)?;
         let (now, id) = (Instant::now(), RequestId(rand::random()));
         let inbox = self.0.inboxes.open(id, &self.0.gateway.registry)?;
-        let mut request = RequestState::new(now, id, spec);
+        let (mut request, turn) = (RequestState::new(now, id, spec), self.0.wakers.open(id));
         self.0.record(|call| call.submitted(now, &request));
         let placed = self.0.place(now, &mut request);
         if let Err(error) = self.0.gateway.admit(now, &mut request, placed) {
@@ -176,7 +183,7 @@ impl Dispatcher {
         }
         let nodes = request.running().into_iter().flat_map(request::Running::needs).map(|peer| peer.node).collect();
         let ((sender, outputs), (mut took, stats)) = (mpsc::channel(EVENTS_MAX), oneshot::channel());
-        let task = run::Task::new(self.0.clone(), request, inbox, sender);
+        let task = run::Task::new(self.0.clone(), request, (inbox, turn), sender);
         let task = async move {
             let stats = task.run(took.closed()).await;
             // Nobody may want to know any more.

@@ -54,6 +54,8 @@ pub(super) struct Wanted {
     kv_quota_bytes: Option<u64>,
     /// See [`TenantSetting::PRIORITY_GRANT`].
     priority_grant: Option<u64>,
+    /// See [`TenantSetting::WEIGHT`].
+    weight: Option<u64>,
 }
 
 impl Wanted {
@@ -112,18 +114,25 @@ impl Admin {
         if wanted.priority_grant.is_some_and(|levels| levels > PRIORITY_MAX as u64) {
             return Err(format!("usage: priority_grant: 0 to {PRIORITY_MAX} levels"));
         }
+        if wanted.weight.is_some_and(|weight| !(1..=TenantSetting::WEIGHT_MAX.into()).contains(&weight)) {
+            return Err(format!("usage: weight: 1 to {}", TenantSetting::WEIGHT_MAX));
+        }
         let quota = wanted.kv_quota_bytes.map(|bytes| ("a KV quota", Entry::SetStorageQuota { tenant: name.to_owned(), bytes }));
-        // A grant of 0 is the default, and no reason to raise the cluster version.
+        // A grant of 0 and a weight of 1 are the defaults, and no reason to raise the cluster version.
         let has_settings = self.proposer.cluster.read().version() >= Version::V4;
         let grant = wanted.priority_grant.filter(|levels| *levels > 0 || has_settings).map(|levels| {
             let entry = Entry::SetTenantSettings { tenant: name.to_owned(), values: vec![(TenantSetting::PRIORITY_GRANT, levels)] };
             ("a priority grant, for which every coordinator must be reachable", entry)
         });
+        let weight = wanted.weight.filter(|weight| *weight > 1 || has_settings).map(|weight| {
+            let entry = Entry::SetTenantSettings { tenant: name.to_owned(), values: vec![(TenantSetting::WEIGHT, weight)] };
+            ("a weight, for which every coordinator must be reachable", entry)
+        });
         let checked = |(what, entry): (&str, Entry)| match self.proposer.encode(&entry) {
             Ok(_) => Ok(entry),
             Err(error) => Err(format!("conflict: {what}: {error}")),
         };
-        quota.into_iter().chain(grant).map(checked).collect()
+        quota.into_iter().chain(grant).chain(weight).map(checked).collect()
     }
 
     /// Commits `entries`, and shows the tenant. This replica may not have applied them yet, so `wanted` counts over its state.
@@ -151,6 +160,7 @@ fn tenant_json(cluster: &Cluster, name: &str, tenant: &Tenant, wanted: &Wanted) 
         "answer_tokens_max": answer_tokens_max,
         "kv_quota_bytes": wanted.kv_quota_bytes.or(cluster.storage_quota(tenant.key.owner())).unwrap_or(0),
         "priority_grant": wanted.priority_grant.unwrap_or(cluster.tenant_setting(name, TenantSetting::PRIORITY_GRANT)),
+        "weight": wanted.weight.unwrap_or(cluster.tenant_weight(name).into()),
     })
 }
 

@@ -8,7 +8,7 @@ use millrace_control::place::NotPlaced;
 use millrace_control::request::{Action, RequestState};
 use millrace_control::types::{FailureKind, NodeEvent, Output, RequestStats};
 use millrace_core::ids::{NodeId, RequestId};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tracing::warn;
 
 use super::inboxes::Inbox;
@@ -22,6 +22,8 @@ pub(super) struct Task {
     inner: Arc<Inner>,
     request: RequestState,
     inbox: Inbox,
+    /// Its turn in the queue.
+    turn: Arc<Notify>,
     outputs: mpsc::Sender<Output>,
     links_changed: watch::Receiver<u64>,
 }
@@ -34,8 +36,13 @@ impl Drop for Task {
 }
 
 impl Task {
-    pub(super) fn new(inner: Arc<Inner>, request: RequestState, inbox: Inbox, outputs: mpsc::Sender<Output>) -> Self {
-        Self { links_changed: inner.nodes.changed(), inner, request, inbox, outputs }
+    pub(super) fn new(
+        inner: Arc<Inner>,
+        request: RequestState,
+        (inbox, turn): (Inbox, Arc<Notify>),
+        outputs: mpsc::Sender<Output>,
+    ) -> Self {
+        Self { links_changed: inner.nodes.changed(), inner, request, inbox, turn, outputs }
     }
 
     /// Drives the request to its end and returns its statistics. `unwanted` completes when nobody will read them.
@@ -64,6 +71,7 @@ impl Task {
                 event = self.inbox.recv() => self.hear(event),
                 () = self.outputs.closed() => self.request.cancel(FailureKind::SlowClient, "the client is gone"),
                 _ = self.links_changed.changed() => {}
+                () = self.turn.notified(), if self.request.is_queued() => {}
                 () = wake => {}
             }
             self.look();
@@ -165,6 +173,7 @@ impl Inner {
     /// Forgets a request that has ended or was refused.
     pub(super) fn close(&self, id: RequestId) {
         self.inboxes.close(id);
+        self.wakers.close(id);
         self.gateway.close(Instant::now(), id);
     }
 }

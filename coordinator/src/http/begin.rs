@@ -38,6 +38,7 @@ pub(super) struct Begin {
 pub(super) struct Context<'a> {
     pub tenant: &'a str,
     pub ttft_max: Option<Duration>,
+    pub session: u64,
     pub trace: [u8; 25],
     pub count: Count,
 }
@@ -99,7 +100,7 @@ impl Begin {
         context: Context<'_>,
     ) -> Result<(Reply, Vec<(usize, Choice)>), ApiError> {
         let Self { api, generation, writer, mut head, carried, resumed, parts } = self;
-        let Context { tenant, ttft_max, trace, mut count } = context;
+        let Context { tenant, ttft_max, session, trace, mut count } = context;
         // The first token of what is resumed came long ago.
         let ttft_max = ttft_max.filter(|_| !resumed);
         let (mut open, mut total, mut beside) = (Vec::new(), Counts::default(), Vec::new());
@@ -123,6 +124,7 @@ impl Begin {
                 }
                 let mut spec = spec(&generation, index, tenant, given);
                 (spec.ttft_max, spec.answer, spec.trace, spec.beside) = (ttft_max, answer, trace, beside);
+                spec.session = session;
                 let started = dispatcher.submit(spec)?;
                 head.id = *answer.get_or_insert(started.id.0);
                 beside = started.nodes.clone();

@@ -2,11 +2,12 @@
 //!
 //! Names follow OpenTelemetry's conventions for generative AI where there is one (`gen_ai.*`); the rest begins with `millrace`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use millrace_api::adapters::Api;
+use millrace_control::queue::QueueStats;
 use millrace_core::cluster::{Cluster, Node};
 use millrace_core::holders::BLOCKS_MAX;
 use millrace_core::message::{self, Load};
@@ -75,6 +76,16 @@ const ROUTE_FALLBACKS: Metric = ("millrace.route.fallbacks", "Attempts that ran 
 
 const TENANT_REQUESTS: Metric = ("millrace.tenant.requests", "Requests of a tenant that ended: ok, or with an error's code");
 const TENANT_TOKENS: Metric = ("millrace.tenant.tokens", "Tokens of a tenant: input, cached, output");
+const TENANT_QUEUED: Metric = ("millrace.tenant.queued", "Requests of a tenant that wait at this gateway");
+
+const QUEUE_WAITING: Metric = ("millrace.queue.waiting", "Requests that wait at this gateway");
+const QUEUE_WAITED: Metric = ("millrace.queue.waited", "Requests that waited at this gateway and were then placed");
+const QUEUE_WAIT: Metric = ("millrace.queue.wait_milliseconds", "The time that they waited");
+const QUEUE_LIGHT: Metric = ("millrace.queue.light", "Requests of light tenants that went before a heavy tenant's");
+const SESSIONS_ACTIVE: Metric = ("millrace.sessions.active", "Sessions with a turn running, or retained for the next");
+const SESSION_TURNS: Metric = ("millrace.sessions.turns", "Requests that continued a session");
+const SESSIONS_EVICTED: Metric = ("millrace.sessions.evicted", "Turns that found their retained KV evicted");
+const SESSIONS_DELAYED: Metric = ("millrace.sessions.delayed", "Turns that waited for KV memory");
 
 const MODEL_REQUESTS: Metric = ("millrace.model.requests", "Requests for a model that ended: ok, or with an error's code");
 const MODEL_TOKENS: Metric = ("millrace.model.tokens", "Tokens of a model: input, cached, output");
@@ -104,7 +115,7 @@ pub struct Metrics {
     model_requests: Counter<u64>,
     model_tokens: Counter<u64>,
     model_first_token: Histogram<f64>,
-    tenants: Mutex<BTreeSet<Arc<str>>>,
+    tenants: Arc<Mutex<BTreeSet<Arc<str>>>>,
     /// Counts the same for operators; it outlives the meter.
     app: Weak<App>,
     /// Keeps the readers of the gauges alive.
@@ -139,7 +150,7 @@ impl Metrics {
             model_requests: count(MODEL_REQUESTS),
             model_tokens: count(MODEL_TOKENS),
             model_first_token: seconds(MODEL_FIRST_TOKEN),
-            tenants: Mutex::default(),
+            tenants: Arc::default(),
             app: Arc::downgrade(app),
             registry,
             _provider: provider.clone(),
@@ -153,6 +164,12 @@ impl Metrics {
             exposed.record(stats.exposed_us as f64 / 1e6, &[]);
         });
         readings(&meter, app);
+        let (app, labels) = (metrics.app.clone(), metrics.tenants.clone());
+        let queued = meter.u64_observable_gauge(TENANT_QUEUED.0).with_description(TENANT_QUEUED.1).with_callback(move |observer| {
+            let values = app.upgrade().map(|app| queued_by_tenant(&app, &mut labels.lock())).unwrap_or_default();
+            values.iter().for_each(|(value, labels)| observer.observe(*value, labels));
+        });
+        queued.build();
         Arc::new(metrics)
     }
 
@@ -252,6 +269,28 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(ROUTE_BELIEF, |app| of_sides(app, |counts| [counts.prefill_belief, counts.decode_belief]));
     counter(ROUTE_FOUND, |app| of_sides(app, |counts| [counts.prefill_found, counts.decode_found]));
     counter(ROUTE_FALLBACKS, fallbacks);
+    gauge(QUEUE_WAITING, |app| of_queues(app, QueueStats::waiting));
+    counter(QUEUE_WAITED, |app| of_queues(app, |queue| queue.waited));
+    counter(QUEUE_WAIT, |app| of_queues(app, |queue| queue.waited_us / 1000));
+    counter(QUEUE_LIGHT, |app| of_queues(app, |queue| queue.light));
+    gauge(SESSIONS_ACTIVE, |app| of_queues(app, |queue| queue.sessions.active));
+    counter(SESSION_TURNS, |app| of_queues(app, |queue| queue.sessions.turns));
+    counter(SESSIONS_EVICTED, |app| of_queues(app, |queue| queue.sessions.evicted));
+    counter(SESSIONS_DELAYED, |app| of_queues(app, |queue| queue.sessions.delayed));
+}
+
+fn of_queues(app: &App, read: fn(&QueueStats) -> u64) -> Values {
+    let (gateway, queues) = (app.dispatcher.gateway(), app.dispatcher.gateway().queue_stats(Instant::now()));
+    let of_model = |name: &str| (queues.get(name).map_or(0, read), vec![KeyValue::new("model", name.to_owned())]);
+    gateway.models.names().into_iter().map(of_model).collect()
+}
+
+fn queued_by_tenant(app: &App, labels: &mut BTreeSet<Arc<str>>) -> Values {
+    let mut queued = BTreeMap::<Arc<str>, u64>::new();
+    for (tenant, stats) in app.dispatcher.gateway().queue_stats(Instant::now()).into_values().flat_map(|queue| queue.tenants) {
+        *queued.entry(label(labels, &tenant)).or_default() += stats.waiting;
+    }
+    queued.into_iter().map(|(tenant, waiting)| (waiting, vec![KeyValue::new("tenant", tenant)])).collect()
 }
 
 fn one(value: u64) -> Values {
@@ -275,9 +314,12 @@ fn usable(app: &App) -> Values {
 
 fn vllm(app: &App) -> prometheus::Result<String> {
     let (gateway, registry, loads) = (app.dispatcher.gateway(), Registry::new(), loads(app));
+    let queues = gateway.queue_stats(Instant::now());
     for served in gateway.models.iter() {
         let (nodes, mut pool) = (gateway.usable_nodes(Instant::now(), served), Pool::default());
         loads.iter().filter(|(name, _)| nodes.iter().any(|node| node.name == *name)).for_each(|(_, load)| pool.add(load));
+        let queued = queues.get(served.name()).map_or(0, QueueStats::waiting);
+        pool.add(&Load { waiting: queued as u32, ..Load::default() });
         app.dispatcher.journal().vllm(served.name(), served.declared.layout.block_tokens).register(&registry, &pool)?;
     }
     TextEncoder::new().encode_to_string(&registry.gather())

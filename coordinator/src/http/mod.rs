@@ -14,6 +14,7 @@ mod models;
 mod parsing;
 mod respond;
 mod scrape;
+mod session;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -299,7 +300,7 @@ impl Gateway {
         }
         let tokens_left = permit.tokens;
         let count = Count { meter: self.metrics.of_tenant(&caller.tenant, served.name(), begin.api), permit, clock, turns };
-        let context = Context { tenant: &caller.tenant, ttft_max, trace, count };
+        let context = Context { tenant: &caller.tenant, ttft_max, session: session::id(headers), trace, count };
         let (reply, choices) = begin.start(&dispatcher, context).await?;
         let (api, id) = (reply.api, reply.api.response_id(reply.head.id));
         // What has run is counted, also where it failed.

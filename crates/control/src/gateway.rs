@@ -1,4 +1,4 @@
-//! The state that one replica's requests share. Its rules are in `admission`, `place` and `migrate`.
+//! The state that one replica's requests share. Its rules are in `admission`, `queue`, `place` and `migrate`.
 //!
 //! A driver starts a request with `validate`, `Registry::open`, `route`, `assign` and `admit`. It passes each node event to `hear` and
 //! `RequestState::handle`, calls `look_after` whenever it wakes, answers `Action::Place` with `route`, `assign` and `migrate::retried`,
@@ -52,11 +52,15 @@ impl Gateway {
     pub fn hear(&self, now: Instant, from: NodeId, event: &NodeEvent) -> bool {
         let Some(learned) = self.registry.hear(now, from, event) else { return false };
         self.routing.learn(now, learned);
+        if let NodeEvent::Token(scored) = event {
+            self.routing.queues.token(now, &scored.token);
+        }
         matches!(event, NodeEvent::Transferred(_))
     }
 
     /// Removes a request that has ended or was refused.
     pub fn close(&self, now: Instant, id: RequestId) {
         self.routing.learn(now, self.registry.close(id));
+        self.routing.queues.close(now, id);
     }
 }

@@ -35,12 +35,15 @@ pub mod observe;
 #[doc(hidden)]
 pub mod place;
 #[doc(hidden)]
+pub mod queue;
+#[doc(hidden)]
 pub mod reads;
 #[doc(hidden)]
 pub mod registry;
 pub mod request;
 #[doc(hidden)]
 pub mod routing;
+mod sessions;
 pub mod types;
 
 /// The applied state. The log writes it; the rules only read it.

@@ -27,6 +27,12 @@ pub fn retried(now: Instant, request: &mut RequestState, placed: Result<(), NotP
             }
         }
         Err(NotPlaced::NoTenant(name)) => request.cancel(FailureKind::TenantGone, &tenant_gone(&name)),
+        Err(NotPlaced::NoPlace(error @ NoPlace::Overloaded { .. })) if request.was_just_released() => {
+            request.cancel(FailureKind::NoCapacity, &format!("the SLO cannot be met: {error}"));
+        }
+        Err(NotPlaced::NoPlace(error @ NoPlace::TooBig { .. })) if request.was_just_released() => {
+            request.cancel(FailureKind::TooLarge, &error.to_string());
+        }
         Err(NotPlaced::NoPlace(NoPlace::Overloaded { .. })) => request.unplaced(now, true, "the cluster is full".into()),
         // A ticket that never left is no failed attempt: a replica that stood still finds all its links ended at once.
         Err(error @ (NotPlaced::NoPlace(_) | NotPlaced::Unsent)) => request.unplaced(now, false, error.to_string()),
@@ -34,7 +40,7 @@ pub fn retried(now: Instant, request: &mut RequestState, placed: Result<(), NotP
 }
 
 impl Gateway {
-    /// Tells the request which of its nodes is lost, or that its tenant is.
+    /// Tells the request which of its nodes is lost, or that its tenant is, or that its turn in the queue has come.
     pub fn look_after(&self, now: Instant, request: &mut RequestState) {
         if let Some(attempt) = request.awaited_report().filter(|attempt| self.is_lost(now, attempt, &attempt.prefill)) {
             return request.lost(now, attempt.prefill.node);
@@ -44,6 +50,7 @@ impl Gateway {
             let detail = tenant_gone(tenant);
             return request.cancel(FailureKind::TenantGone, &detail);
         }
+        self.look_at_queue(now, request);
         if let Some(speed) = request.awaited().and_then(|peer| self.measured(now, peer)) {
             request.measured(&speed);
         }

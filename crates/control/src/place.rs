@@ -75,7 +75,7 @@ pub enum NotPlaced {
     /// The router found none.
     #[error(transparent)]
     NoPlace(NoPlace),
-    /// The link of the node that was chosen takes no more: nothing was sent.
+    /// The link of the node that was chosen takes no more, or the request [is queued](RequestState::is_queued): nothing was sent.
     #[error("the node that was chosen cannot be reached")]
     Unsent,
 }
@@ -89,7 +89,10 @@ impl Gateway {
         let key = key.ok_or_else(|| NotPlaced::NoTenant(spec.tenant.clone()))?;
         let (tokens, attempt, new) = (request.tokens(), request.next_attempt(), request.is_new());
         let names = self.names(&key, &spec.cache_salt, &tokens);
-        let hot = self.routing.hot(now, &names, new);
+        if self.must_wait(now, request, &names) {
+            return Err(NotPlaced::Unsent);
+        }
+        let (spec, hot) = (request.spec(), self.routing.hot(now, &names, new));
         if new {
             self.served.asked.count(now, &spec.tenant, &names);
         }
@@ -138,6 +141,8 @@ impl Gateway {
         }
         // The first token is what the objective is about: a request that moved is not refused for it.
         let slo = objective(cluster.config(), spec.ttft_max).filter(|_| attempt.attempt == 0);
+        // The prediction counts the queue that a light tenant passes.
+        let slo = slo.filter(|_| !request.is_light() || spec.ttft_max.is_some());
         // Requests with one cache key break ties the same way.
         let seed = Some(spec.options.cache_key).filter(|key| *key != 0 && new).unwrap_or(seed(attempt));
         let route = self.decide(cluster.config(), &mut nodes, names, Ask { seed, slo, ..ask }, policy)?;
@@ -186,6 +191,7 @@ impl Gateway {
         });
         (assignment.options, assignment.priority) = (spec.options.clone(), spec.priority.clamp(-PRIORITY_MAX, PRIORITY_MAX));
         assignment.granted_priority = self.cluster.read().granted_priority(&spec.tenant, assignment.priority);
+        assignment.light = request.is_light();
         assignment
     }
 

@@ -7,6 +7,7 @@
 mod attempt;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
+mod queued;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -92,6 +93,7 @@ pub struct RequestState {
     /// An attempt that is over and whose KV transfer report may still come.
     unreported: Option<Running>,
     pause: Pause,
+    queued: queued::Queued,
     tickets: u16,
     failures: u16,
     avoid: BTreeSet<NodeId>,
@@ -127,6 +129,7 @@ impl RequestState {
             running: None,
             unreported: None,
             pause,
+            queued: queued::Queued::default(),
             tickets: cached_before.is_some().into(),
             failures: 0,
             avoid: BTreeSet::new(),
@@ -214,7 +217,7 @@ impl RequestState {
     /// When its time is used up.
     fn until(&self) -> Instant {
         let first_token = at_least(REQUEST_BUDGET, self.expected.first_token).min(ANSWER_WAIT_MAX);
-        self.started + if self.delivered() == 0 { first_token } else { ANSWER_WAIT_MAX }
+        self.started + if self.delivered() == 0 { self.queued.waited.unwrap_or_default() + first_token } else { ANSWER_WAIT_MAX }
     }
 
     /// The next thing to do.
@@ -224,7 +227,7 @@ impl RequestState {
 
     /// When to call [`RequestState::on_time`].
     pub fn deadline(&self) -> Instant {
-        if let Some(deadline) = self.report_deadline() {
+        if let Some(deadline) = self.report_deadline().or(self.queued.until) {
             return deadline;
         }
         let Some(running) = &self.running else { return self.until().min(self.pause.retry) };
@@ -248,6 +251,9 @@ impl RequestState {
         }
         if self.ended {
             return;
+        }
+        if self.is_queued() {
+            return self.on_time_in_queue(now);
         }
         if now >= self.until() {
             return self.fail(FailureKind::Deadline, "the request's time is used up".into());
@@ -505,7 +511,7 @@ impl RequestState {
     }
 
     fn end(&mut self, last: Output) {
-        self.ended = true;
+        (self.ended, self.queued.until) = (true, None);
         self.actions.retain(|action| *action != Action::Place);
         self.actions.push_back(Action::Deliver(last));
     }

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 
 use super::decisions::Decisions;
 use super::observe::Learned;
+use super::queue::Queues;
 use super::reads::StoredPrompts;
 
 /// Added to the predicted time of a copy: until the index shows it.
@@ -42,6 +43,7 @@ pub struct Routing {
     beliefs: Mutex<BeliefCounts>,
     policy: OnceLock<Policy>,
     pub(crate) stored: Mutex<StoredPrompts>,
+    pub(crate) queues: Queues,
 }
 
 /// The hot prefix of a prompt, and where it is being computed.
@@ -61,6 +63,7 @@ impl Routing {
             decisions,
             beliefs: Mutex::default(),
             stored: Mutex::default(),
+            queues: Queues::default(),
             policy: OnceLock::new(),
         }
     }

@@ -55,6 +55,8 @@ pub struct RequestSpec {
     pub cached_tokens: u32,
     /// The client reads the timings, so they wait for a late KV transfer report.
     pub timings: bool,
+    /// Hash of the session id that the client sent, or 0.
+    pub session: u64,
 }
 
 impl RequestSpec {
@@ -76,6 +78,7 @@ impl RequestSpec {
             delivered: Vec::new(),
             cached_tokens: 0,
             timings: false,
+            session: 0,
         }
     }
 }

@@ -189,6 +189,38 @@ bugs! {
     ListingTakenForSnapshot,
 }
 
+bugs! {
+    /// A bug in the gateway's queue or its sessions, for the simulator's fleets.
+    #[non_exhaustive]
+    QueueBug:
+    /// Every tenant has the same weight.
+    WeightIgnored,
+    /// Output beyond the advance costs a tenant nothing.
+    OutputFree,
+    /// A tenant that was idle may use up the service that it missed.
+    IdleEarnsCredit,
+    /// A light tenant queues behind a heavy one on the nodes.
+    LightWaits,
+    /// A request that ends before it decodes keeps its place in the window.
+    WindowLeaks,
+    /// A long prompt waits for as long as shorter ones come.
+    LongPromptStarves,
+    /// Sessions are let in whether or not they fit in memory.
+    SessionsThrash,
+    /// One tenant's sessions may keep another's out.
+    SessionsUnshared,
+    /// A session waits for memory without a limit.
+    HeldForGood,
+}
+
+/// Whether `bug` is planted: never in the product.
+#[cfg(not(millrace_planted))]
+#[inline(always)]
+#[must_use]
+pub const fn planted_queue(_: QueueBug) -> bool {
+    false
+}
+
 /// Whether `bug` is planted: never in the product.
 #[cfg(not(millrace_planted))]
 #[inline(always)]
@@ -209,7 +241,7 @@ pub const fn planted(_: Bug) -> bool {
 mod chosen {
     use core::sync::atomic::{AtomicUsize, Ordering};
 
-    use super::{Bug, TierBug};
+    use super::{Bug, QueueBug, TierBug};
 
     /// Number of the bug and 1; 0 for none.
     static CHOSEN: AtomicUsize = AtomicUsize::new(0);
@@ -235,7 +267,21 @@ mod chosen {
     pub fn plant_tier(bug: Option<TierBug>) {
         CHOSEN.store(bug.map_or(0, |bug| Bug::ALL.len() + bug as usize + 1), Ordering::Relaxed);
     }
+
+    /// Far above the numbers of the other lists.
+    const FIRST_QUEUE_BUG: usize = 1 << 16;
+
+    /// As [`planted`].
+    #[must_use]
+    pub fn planted_queue(bug: QueueBug) -> bool {
+        CHOSEN.load(Ordering::Relaxed) == FIRST_QUEUE_BUG + bug as usize
+    }
+
+    /// As [`plant`].
+    pub fn plant_queue(bug: Option<QueueBug>) {
+        CHOSEN.store(bug.map_or(0, |bug| FIRST_QUEUE_BUG + bug as usize), Ordering::Relaxed);
+    }
 }
 
 #[cfg(millrace_planted)]
-pub use chosen::{plant, plant_tier, planted, planted_tier};
+pub use chosen::{plant, plant_queue, plant_tier, planted, planted_queue, planted_tier};

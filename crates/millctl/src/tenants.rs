@@ -97,14 +97,17 @@ pub struct Limits {
     /// Let `priority` down to minus this many levels overtake and preempt other tenants' requests; with 0 it orders only the tenant's own
     #[arg(long, value_name = "LEVELS", value_parser = clap::value_parser!(u16).range(..=1000))]
     priority_grant: Option<u16>,
+    /// Its share of a full cluster, relative to other tenants; 1 by default
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    weight: Option<u16>,
 }
 
 pub async fn run(command: Tenants) -> Result<()> {
     let limited = |op: &str, name: &str, limits: Limits| {
-        let Limits { running_max, prompt_tokens_per_minute, answer_tokens_max, kv_quota, priority_grant } = limits;
+        let Limits { running_max, prompt_tokens_per_minute, answer_tokens_max, kv_quota, priority_grant, weight } = limits;
         json!({"q": "tenants", "op": op, "name": name, "running_max": running_max,
             "prompt_tokens_per_minute": prompt_tokens_per_minute, "answer_tokens_max": answer_tokens_max,
-            "kv_quota_bytes": kv_quota.map(|size| size.as_u64()), "priority_grant": priority_grant})
+            "kv_quota_bytes": kv_quota.map(|size| size.as_u64()), "priority_grant": priority_grant, "weight": weight})
     };
     match command {
         Tenants::List(ask) => ask.show(json!({"q": "tenants", "op": "list"}), tenants).await,
@@ -161,6 +164,7 @@ const COLUMNS: &[Column] = &[
     column("KV QUOTA", "kv_quota_bytes")
         .by(|bytes| bytes.as_u64().filter(|bytes| *bytes > 0).map_or(cell("-"), |b| cell(ByteSize(b)))),
     column("PRIORITY GRANT", "priority_grant").by(limit),
+    column("WEIGHT", "weight"),
 ];
 
 fn limit(value: &Value) -> Cell {

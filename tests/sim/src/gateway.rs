@@ -57,6 +57,8 @@ pub struct Request {
     machine: Option<Machine>,
     /// Attempts that met a fault at this gateway and were followed by another.
     faults: u16,
+    /// It has waited in a gateway's queue.
+    was_queued: bool,
     /// How it ended.
     pub end: Option<End>,
 }
@@ -128,7 +130,8 @@ impl Gateway {
     /// A client's request; its front asks a gateway at once.
     pub fn open(&mut self, home: Host, spec: RequestSpec, expected: Vec<TokenId>, until: Time) {
         let id = self.requests.len() as Client + 1;
-        let request = Request { home, moves: 0, spec, expected, delivered: 0, until, machine: None, faults: 0, end: None };
+        let request =
+            Request { home, moves: 0, spec, expected, delivered: 0, until, machine: None, faults: 0, was_queued: false, end: None };
         self.requests.insert(id, request);
         self.live.insert(id);
         self.acts.push(Act::DueIn(0, id));
@@ -151,6 +154,9 @@ impl Gateway {
     /// The front asks this gateway, or the pause before the next try to place is over.
     pub fn due(&mut self, id: Client, desk: Desk<'_>) {
         let Some(request) = self.requests.get_mut(&id).filter(|r| r.end.is_none()) else { return };
+        if request.machine.as_ref().is_some_and(Machine::is_queued) {
+            return self.look_after(id, desk);
+        }
         if request.machine.is_some() {
             return self.tell(id, desk, "no token in time", Machine::on_time);
         }
@@ -169,7 +175,6 @@ impl Gateway {
         rules.validate(&spec)?;
         rules.registry.open(name)?;
         let mut machine = Machine::new(desk.clock, name, spec);
-        self.placements.submitted(desk, &machine);
         let placed = self.place(id, &mut machine, desk);
         rules.admit(desk.clock, &mut machine, placed).inspect_err(|_| rules.close(desk.clock, name))?;
         Ok(machine)
@@ -287,8 +292,12 @@ impl Gateway {
             }
         }
         self.acts.extend(desk.replica.take_sent().into_iter().map(|(link, message)| Act::Send(link, message)));
+        if machine.ended() {
+            rules.close(desk.clock, machine.id());
+        }
+        self.acts.extend(desk.replica.take_woken().into_iter().map(|woken| Act::DueIn(0, client(woken))));
         match machine.running() {
-            _ if machine.ended() => return rules.close(desk.clock, machine.id()),
+            _ if machine.ended() => return,
             None => rules.registry.waits(machine.id()),
             Some(running) if running.handed_over() => rules.registry.decoding(machine.id()),
             Some(_) => {}
@@ -336,6 +345,14 @@ impl Gateway {
             avoid.extend(replica.cluster().nodes().filter(|n| n.role == Role::Decode).map(|n| n.node));
         }
         let placed = replica.gateway.route(clock, machine, &avoid);
+        if machine.is_queued() {
+            self.placements.coverage.queued += 1;
+            self.requests.entry(id).and_modify(|request| request.was_queued = true);
+            return placed.map(drop);
+        }
+        if machine.is_new() {
+            self.placements.submitted(desk, machine);
+        }
         self.placements.check(desk, machine, &avoid);
         let mut placement = placed?;
         // The product gives a day. Here it is what the client has left, so that nodes see deadlines pass.
@@ -393,6 +410,8 @@ impl Request {
             FailureKind::Deadline => End::Deadline,
             FailureKind::SlowClient => End::ClientLeft,
             FailureKind::TooLarge => End::GivenUp,
+            // Only an SLO ends the wait before the client's time is over.
+            FailureKind::NoCapacity if self.was_queued && self.delivered == 0 => End::Refused,
             FailureKind::Attempts => {
                 let faults = self.faults + 1; // the last was followed by no other
                 assert_eq!(faults, ATTEMPTS_MAX, "I3: request {id} is given up after {faults} faults: {detail}");

@@ -14,7 +14,7 @@ use millrace_log::Role;
 use crate::event::{Host, Life, LinkNo, SpanJob};
 use crate::world::World;
 
-/// Events between two looks at the whole world.
+/// Events between two looks at the whole world, at least.
 const LOOK_EVERY: u64 = 64;
 /// Events that may wait for one process: whoever falls behind further would run out of memory.
 const INBOX_MAX: usize = 20_000;
@@ -170,7 +170,7 @@ pub fn check_report(report: &CacheReport) {
 impl World {
     /// Looks at the whole world, once in a while.
     pub(crate) fn look(&mut self) {
-        if !self.events.is_multiple_of(LOOK_EVERY) {
+        if !self.events.is_multiple_of(LOOK_EVERY.max(4 * self.hosts.len() as u64)) {
             return;
         }
         for (host, state) in self.hosts.iter().enumerate() {
@@ -211,10 +211,9 @@ impl World {
 
     /// Processes that the gateway waits for and that are no more.
     fn processes_gone(&self) -> Vec<(AttemptId, NodeId)> {
-        let lives =
-            |node, epoch| self.hosts.iter().any(|host| host.node().is_some_and(|n| n.machine.joined() == Some((node, epoch))));
+        let living: BTreeSet<_> = self.hosts.iter().filter_map(|host| host.node()?.machine.joined()).collect();
         let waits = self.gateway.waits_for();
-        waits.filter(|(_, node, epoch)| !lives(*node, *epoch)).map(|(attempt, node, _)| (attempt, node)).collect()
+        waits.filter(|(_, node, epoch)| !living.contains(&(*node, *epoch))).map(|(attempt, node, _)| (attempt, node)).collect()
     }
 }
 

@@ -21,6 +21,7 @@ mod clients;
 pub mod corruption;
 mod engine;
 mod event;
+pub mod fairness;
 mod fault;
 mod gateway;
 mod invariants;
@@ -45,4 +46,4 @@ mod wire;
 mod world;
 
 pub use placements::Coverage;
-pub use world::{Options, Outcome, run, run_with_coverage};
+pub use world::{Options, Outcome, run, run_large, run_with_coverage};

@@ -4,7 +4,8 @@ use std::panic::catch_unwind;
 use std::process::ExitCode;
 
 use clap::Parser;
-use millrace_sim::{Options, run};
+use millrace_sim::fairness::SCENARIOS;
+use millrace_sim::{Options, run, run_large};
 
 /// Runs the whole cluster deterministically, with faults, and checks every invariant after every event.
 #[derive(Parser)]
@@ -24,6 +25,15 @@ struct Arguments {
     /// Run the worlds with storage tiers and fetches.
     #[arg(long)]
     tiers: bool,
+    /// Run the overloaded clusters that check the gateways' queues and sessions.
+    #[arg(long)]
+    fairness: bool,
+    /// Run large worlds, of so many nodes.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(4..=1024))]
+    nodes: Option<u16>,
+    /// Virtual seconds of a large world before faults and clients stop.
+    #[arg(long, default_value_t = 12)]
+    seconds: u64,
     /// Damage so many hand-overs and see that none is decoded, hand ten times as many blocks over undamaged, and abort a tenth as many.
     #[arg(long)]
     corruptions: Option<u64>,
@@ -48,11 +58,13 @@ fn main() -> ExitCode {
     if let Some(corruptions) = arguments.corruptions {
         return corrupt(arguments.seed, corruptions);
     }
-    let Arguments { seed, steps, seeds, trace, tiers, .. } = arguments;
+    let Arguments { seed, steps, seeds, trace, tiers, fairness, nodes, seconds, .. } = arguments;
     for seed in seed..seed.saturating_add(seeds) {
-        let world = || match tiers {
-            true => format!("seed {seed}: {:?}", millrace_sim::tiers::run(seed, steps)),
-            false => run(Options { seed, steps, trace }).to_string(),
+        let world = || match nodes {
+            Some(nodes) => run_large(seed, nodes.into(), seconds).to_string(),
+            None if tiers => format!("seed {seed}: {:?}", millrace_sim::tiers::run(seed, steps)),
+            None if fairness => SCENARIOS.map(|(name, scenario)| format!("seed {seed}, {name}: {}", scenario(seed))).join("\n"),
+            None => run(Options { seed, steps, trace }).to_string(),
         };
         match catch_unwind(world) {
             Ok(outcome) => println!("{outcome}"),

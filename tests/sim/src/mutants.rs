@@ -5,9 +5,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::panic::{self, PanicHookInfo, catch_unwind};
 
-use millrace_core::planted::{Bug, TierBug, plant, plant_tier};
+use millrace_core::planted::{Bug, QueueBug, TierBug, plant, plant_queue, plant_tier};
 
-use crate::{Options, run};
+use crate::{Options, fairness, run};
+
+/// Seeds for a bug of the queue. Their scenarios are long, and the first few cover every variant.
+const QUEUE_SEEDS: u64 = 6;
 
 thread_local! {
     static LAST: RefCell<String> = const { RefCell::new(String::new()) };
@@ -77,11 +80,13 @@ const fn breaks(bug: Bug) -> &'static [&'static str] {
 enum Mutant {
     Cluster(Bug),
     Tier(TierBug),
+    Queue(QueueBug),
 }
 
 impl Mutant {
     fn all() -> impl Iterator<Item = Self> {
-        Bug::ALL.iter().copied().map(Self::Cluster).chain(TierBug::ALL.iter().copied().map(Self::Tier))
+        let (tiers, queues) = (TierBug::ALL.iter().copied().map(Self::Tier), QueueBug::ALL.iter().copied().map(Self::Queue));
+        Bug::ALL.iter().copied().map(Self::Cluster).chain(tiers).chain(queues)
     }
 
     /// Its name, and what is done wrong.
@@ -89,6 +94,7 @@ impl Mutant {
         match self {
             Self::Cluster(bug) => (format!("{bug:?}"), bug.what()),
             Self::Tier(bug) => (format!("{bug:?}"), bug.what()),
+            Self::Queue(bug) => (format!("{bug:?}"), bug.what()),
         }
     }
 
@@ -102,6 +108,23 @@ impl Mutant {
             Self::Tier(TierBug::QuotaIgnored) => &["index.rs"],
             Self::Tier(TierBug::ListingTakenForSnapshot) => &["I13"],
             Self::Tier(_) => &["I2"],
+            Self::Queue(QueueBug::SessionsThrash | QueueBug::SessionsUnshared | QueueBug::HeldForGood) => &["I15"],
+            Self::Queue(_) => &["I14"],
+        }
+    }
+
+    /// The name of its kind of world, and the scenario if that is one of [`fairness`].
+    const fn world(self) -> (&'static str, Option<fairness::Scenario>) {
+        match self {
+            Self::Cluster(_) => ("cluster", None),
+            Self::Tier(_) => ("tiers", None),
+            Self::Queue(QueueBug::LightWaits) => ("light tenant", Some(fairness::light_tenant)),
+            Self::Queue(QueueBug::LongPromptStarves) => ("starvation", Some(fairness::starvation)),
+            Self::Queue(QueueBug::SessionsThrash) => ("sessions", Some(fairness::sessions)),
+            Self::Queue(QueueBug::SessionsUnshared | QueueBug::HeldForGood) => {
+                ("two tenants", Some(fairness::sessions_of_two_tenants))
+            }
+            Self::Queue(_) => ("weights", Some(fairness::weights)),
         }
     }
 
@@ -115,6 +138,10 @@ impl Mutant {
             Self::Tier(bug) => {
                 plant_tier(planted.then_some(bug));
                 _ = crate::tiers::run(seed, steps);
+            }
+            Self::Queue(bug) => {
+                plant_queue(planted.then_some(bug));
+                _ = self.world().1.expect("a bug of the queue has a scenario")(seed);
             }
         });
         outcome.err().map(|_| LAST.with(RefCell::take))
@@ -135,16 +162,16 @@ pub fn search(what: &Search, only: &str) -> bool {
     missed == 0 && !chosen.is_empty()
 }
 
-fn find(bug: Mutant, what: &Search, clean: &mut BTreeMap<(bool, u64), bool>) -> Finding {
+fn find(bug: Mutant, what: &Search, clean: &mut BTreeMap<(&'static str, u64), bool>) -> Finding {
     let mut finding = Finding::default();
     let enough = |finding: &Finding| finding.seeds >= if finding.first.is_some() { what.seeds } else { what.seeds_max };
-    while !enough(&finding) {
+    let seeds_max = if matches!(bug, Mutant::Queue(_)) { QUEUE_SEEDS } else { u64::MAX };
+    while !enough(&finding) && finding.seeds < seeds_max {
         let seed = what.seed + finding.seeds;
         finding.seeds += 1;
         let Some(reason) = bug.wrong(true, seed, what.steps) else { continue };
         let right = bug.breaks().iter().any(|wanted| reason.starts_with(wanted));
-        let shown =
-            *clean.entry((matches!(bug, Mutant::Tier(_)), seed)).or_insert_with(|| bug.wrong(false, seed, what.steps).is_none());
+        let shown = *clean.entry((bug.world().0, seed)).or_insert_with(|| bug.wrong(false, seed, what.steps).is_none());
         if right && shown {
             finding.first.get_or_insert(seed);
             *finding.by.entry(reason.split([':', ' ']).next().unwrap_or_default().to_owned()).or_default() += 1;

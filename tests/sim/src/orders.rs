@@ -7,7 +7,7 @@ use millrace_core::message::{CacheOrder, CacheTask, Evict, Message};
 
 use crate::callers::{Caller, TENANTS, tenant_key};
 use crate::event::{Event, Host, ReplicaEvent};
-use crate::plan::{NODES_PER_ROLE, REPLICAS};
+use crate::plan::REPLICAS;
 use crate::process::HostState;
 use crate::world::World;
 
@@ -23,7 +23,7 @@ impl World {
         }
         let after_us = self.random.below(2 * gap_us);
         self.schedule(after_us, Event::Order);
-        let node = NodeId(self.random.between((1, 2 * NODES_PER_ROLE as u64)) as u32);
+        let node = NodeId(self.random.between((1, 2 * self.plan.nodes_per_role as u64)) as u32);
         let names = self.names_of_some_prompt();
         self.orders += 1;
         let (version, dry_run) = (self.orders, self.random.chance(200));

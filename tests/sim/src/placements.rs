@@ -63,6 +63,8 @@ pub struct Coverage {
     pub scored_tokens: u64,
     /// Prompts that did.
     pub scored_prompts: u64,
+    /// Requests that waited in a gateway's queue.
+    pub queued: u64,
 }
 
 /// Exact request counts of one prefix at one gateway.
@@ -90,7 +92,7 @@ impl Placements {
         self.counts.remove(&host);
     }
 
-    /// Counts a request that has just arrived at a gateway, unless it continues an answer.
+    /// Counts a request that a gateway places for the first time, unless it continues an answer.
     pub fn submitted(&mut self, desk: Desk<'_>, request: &RequestState) {
         let Some(hashes) = block_hashes(desk, request).filter(|_| request.delivered() == 0) else { return };
         let period = period(desk);

@@ -10,8 +10,8 @@ use millrace_core::version::Version;
 
 use crate::random::Random;
 
-/// Nodes of each role.
-pub const NODES_PER_ROLE: usize = 2;
+/// Nodes of each role, unless the world is [large](Plan::large).
+const NODES_PER_ROLE: usize = 2;
 /// One world in so many has QUIC for its network; the others have a light one, which is several times faster and keeps QUIC's promises.
 const QUIC_ONE_IN: u64 = 4;
 /// Computing that all open requests may need, on one node, microseconds.
@@ -77,6 +77,8 @@ impl Faults {
 pub struct Plan {
     /// What is served.
     pub model: ModelIdentity,
+    /// Nodes of each role.
+    pub nodes_per_role: usize,
     /// Slots of each node's pool.
     pub slots: u32,
     /// The sliding window of the even layers, if they have one.
@@ -136,7 +138,7 @@ pub struct Plan {
     /// How many prompts begin with the same system prompt, in thousandths.
     pub system_prompt: u64,
     /// The newest protocol version of the release that is installed on each host.
-    pub versions: [Version; HOSTS],
+    pub versions: Vec<Version>,
     /// Whether some host begins with an older release.
     pub mixed: bool,
     /// Whether those hosts are upgraded, one at a time.
@@ -174,6 +176,7 @@ impl Plan {
         let vocab = random.pick(&[32, 1000]);
         let mut plan = Self {
             model,
+            nodes_per_role: NODES_PER_ROLE,
             slots,
             window: None,
             batch,
@@ -203,7 +206,7 @@ impl Plan {
             slo_ms: random.pick(&[0, 50, 30_000, 30_000, 30_000, 30_000]),
             own_slo: random.pick(&[0, 0, 200]),
             system_prompt: random.pick(&[0, 0, 700]),
-            versions: Self::versions(random),
+            versions: Self::versions(random).into(),
             mixed: false,
             rolls: random.chance(500),
             logits: random.pick(&[0, 300, 300, 900]),
@@ -213,6 +216,26 @@ impl Plan {
         let crowd = (WORK_MAX_US / plan.compute_us()).min(HANDOVERS_MAX_US / plan.handover_us().max(1));
         plan.live_max = crowd.clamp(3, 100) as usize;
         plan
+    }
+
+    /// The world of a seed with so many nodes, and with requests and faults in proportion. Its network is the light one.
+    pub fn large(random: &mut Random, nodes: usize) -> Self {
+        let (small, nodes_per_role) = (Self::draw(random), nodes.div_ceil(2));
+        let nodes = 2 * nodes_per_role;
+        Self {
+            nodes_per_role,
+            versions: vec![Version::MAX; REPLICAS + nodes],
+            mixed: false,
+            quic: None,
+            live_max: nodes,
+            request_gap_us: (0, 4_000_000 / nodes as u64),
+            budget_us: (10_000_000, 20_000_000),
+            split_bias: 1_000,
+            slo_ms: 30_000,
+            entries_max: 200,
+            faults: Faults { gap_us: 50_000_000 / nodes as u64, down_max_us: 15_000_000, ..small.faults.clone() },
+            ..small
+        }
     }
 
     /// Most worlds run the newest release everywhere; the others one older release, or any on each host.

@@ -97,7 +97,7 @@ impl World {
         self.come_to_rest();
     }
 
-    fn run_for(&mut self, duration_us: u64) {
+    pub(crate) fn run_for(&mut self, duration_us: u64) {
         let until = self.now.after(duration_us);
         while self.now < until {
             self.step();

@@ -21,7 +21,7 @@ use millrace_control::nodes::{FrameOutbox, LinkId, Nodes, Outbox};
 use millrace_control::routing::Routing;
 use millrace_control::types::NodeEvent;
 use millrace_core::cluster::{Cluster, Command, NodeState};
-use millrace_core::ids::{Epoch, NodeId, ReplicaId, Time};
+use millrace_core::ids::{Epoch, NodeId, ReplicaId, RequestId, Time};
 use millrace_core::message::{self, Frame, Hello, Message, ModelIdentity};
 use millrace_core::version::Version;
 use millrace_log::testing::simdisk::SimDisk;
@@ -87,6 +87,8 @@ pub struct Replica {
     pub started: Instant,
     /// What the rules have put into the outboxes of nodes.
     sent: Arc<Mutex<Vec<(LinkNo, Frame)>>>,
+    /// Requests that the queue has released.
+    woken: Arc<Mutex<Vec<RequestId>>>,
     now: Time,
     nodes: BTreeMap<LinkNo, Linked>,
     /// Links to other replicas; the newest is written to.
@@ -124,14 +126,19 @@ impl Replica {
         let leases = Leases::new(cluster.clone(), nodes.clone());
         // Short, so that nodes return to a cluster that has forgotten them.
         let forgetting = Forgetting::new(cluster.clone(), nodes.clone(), Retention { left_us: 2_000_000, dead_us: 7_000_000 });
+        let gateway = Gateway::serving(id, Models::single(model), cluster, nodes, Routing::new(started, Decisions::default()));
+        let woken = Arc::<Mutex<Vec<RequestId>>>::default();
+        let wakes = woken.clone();
+        gateway.enable_queue(move |id| wakes.lock().push(id));
         Ok(Self {
             id,
             version,
             base,
             raft,
-            gateway: Gateway::serving(id, Models::single(model), cluster, nodes, Routing::new(started, Decisions::default())),
+            gateway,
             started,
             sent: Arc::default(),
+            woken,
             now,
             nodes: BTreeMap::new(),
             others: BTreeMap::new(),
@@ -153,6 +160,11 @@ impl Replica {
     /// Takes the messages that wait in the outboxes of nodes, oldest first.
     pub fn take_sent(&self) -> Vec<(LinkNo, Frame)> {
         std::mem::take(&mut self.sent.lock())
+    }
+
+    /// Takes the requests whose turn in the queue has come.
+    pub fn take_woken(&self) -> Vec<RequestId> {
+        std::mem::take(&mut self.woken.lock())
     }
 
     fn clock(&self) -> Instant {

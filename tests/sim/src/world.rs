@@ -18,7 +18,7 @@ use crate::invariants::Watch;
 use crate::net::{Link, Stream};
 use crate::operators::Operators;
 use crate::placements::Coverage;
-use crate::plan::{NODES_PER_ROLE, Plan, REPLICAS};
+use crate::plan::{Plan, REPLICAS};
 use crate::process::HostState;
 use crate::quic::Quic;
 use crate::random::Random;
@@ -173,12 +173,35 @@ pub fn run_with_coverage(options: Options) -> (Outcome, Coverage) {
     (world.outcome(options.seed), coverage)
 }
 
+/// Runs one world of so many nodes, with clients and faults for so many virtual seconds. Halfway, the leader crashes together
+/// with a tenth of the nodes.
+///
+/// # Panics
+/// As [`run`].
+#[must_use]
+pub fn run_large(seed: u64, nodes: usize, seconds: u64) -> Outcome {
+    let _repeat = Repeat(format!("--seed {seed} --nodes {nodes} --seconds {seconds}"));
+    let mut random = Random::new(seed);
+    let plan = Plan::large(&mut random, nodes);
+    let mut world = World::of_plan(plan, random, false);
+    world.run_for(seconds * 500_000);
+    let leads = |host: &HostState| host.replica().is_some_and(|replica| replica.status().role == millrace_log::Role::Leader);
+    let leader = world.hosts.iter().position(leads);
+    leader.into_iter().chain((REPLICAS..world.hosts.len()).step_by(10)).for_each(|host| world.crash(host));
+    world.run_for(seconds * 500_000);
+    world.become_calm();
+    world.outcome(seed)
+}
+
 impl World {
     pub(crate) fn new(options: Options) -> Self {
         let mut random = Random::new(options.seed);
-        let plan = Plan::draw(&mut random);
+        Self::of_plan(Plan::draw(&mut random), random, options.trace)
+    }
+
+    fn of_plan(plan: Plan, random: Random, trace: bool) -> Self {
         let host = |role: Role, number: usize| HostState::new(format!("{}-{number}", role.as_str()), role);
-        let kinds = [(Role::Coordinator, REPLICAS), (Role::Prefill, NODES_PER_ROLE), (Role::Decode, NODES_PER_ROLE)];
+        let kinds = [(Role::Coordinator, REPLICAS), (Role::Prefill, plan.nodes_per_role), (Role::Decode, plan.nodes_per_role)];
         let hosts = kinds.into_iter().flat_map(|(role, count)| (0..count).map(move |n| host(role, n)));
         let hosts: Vec<_> = hosts.collect();
         let quic = plan.quic.map(|window| Quic::new(hosts.len(), window));
@@ -209,7 +232,7 @@ impl World {
             truth: BTreeMap::new(),
             calm: false,
             drift_planted: 0,
-            trace: Trace { hash: Xxh3::new(), line: String::new(), print: options.trace },
+            trace: Trace { hash: Xxh3::new(), line: String::new(), print: trace },
         };
         (0..world.hosts.len()).for_each(|host| world.schedule(0, Event::Start(host)));
         world.schedule(700_000, Event::Client);
@@ -219,7 +242,7 @@ impl World {
         if world.plan.rolls {
             world.schedule(1_000_000, Event::Upgrade);
         }
-        if options.trace {
+        if trace {
             eprintln!("{:#?}", world.plan);
         }
         world

@@ -84,8 +84,10 @@ impl Batch {
 
     /// Preempts less urgent sequences for a head of the queue that does not fit. One that is in a step goes when that has ended.
     pub(super) fn preempt_for_head(&mut self) {
-        while let Some(victim) = self.blocked.and_then(|head| self.victim_for(head)) {
-            self.sequence(victim).gave_way += 1;
+        while let Some((head, victim)) = self.blocked.and_then(|head| Some((head, self.victim_for(head)?))) {
+            // A flood must not become protected by the light requests that pass it. Their share bounds how often they come.
+            let counts = !self.sequences[&head].is_light;
+            self.sequence(victim).gave_way += u8::from(counts);
             self.preempt(victim);
             self.admit();
         }

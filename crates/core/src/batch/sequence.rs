@@ -40,6 +40,8 @@ pub(super) struct Sequence {
     pub phase: Phase,
     pub deadline: Time,
     pub priority: Priority,
+    /// See [`Assignment::light`].
+    pub is_light: bool,
     /// When it arrived, or was last preempted.
     pub waits_since: Time,
     /// Times that it was preempted for a more urgent sequence.
@@ -83,7 +85,7 @@ pub(super) struct Sequence {
 impl Sequence {
     /// One that waits. O(tokens): names all full blocks.
     pub fn new(now: Time, assignment: Assignment, config: &BatchConfig, receives: bool) -> Self {
-        let Assignment { ticket, options, priority, granted_priority, .. } = assignment;
+        let Assignment { ticket, options, priority, granted_priority, light, .. } = assignment;
         let block_tokens = usize::from(config.block_tokens);
         let mut chain = Chain::new(ticket.tenant_key, &config.fingerprint, &ticket.cache_salt);
         let names = ticket.tokens.chunks_exact(block_tokens).map(|block| chain.push(block)).collect();
@@ -91,7 +93,8 @@ impl Sequence {
             attempt: ticket.attempt,
             phase: Phase::Waiting,
             deadline: now.after(ticket.budget_us),
-            priority: Priority { granted: granted_priority, own: priority },
+            priority: Priority { granted: if light { granted_priority.min(-1) } else { granted_priority }, own: priority },
+            is_light: light,
             waits_since: now,
             gave_way: 0,
             in_flight: false,

@@ -18,6 +18,10 @@ pub struct TenantSetting(u8);
 impl TenantSetting {
     /// Levels of negative `priority` that count against other tenants.
     pub const PRIORITY_GRANT: Self = Self(1);
+    /// Its share of a full cluster, relative to other tenants; 0 counts as 1.
+    pub const WEIGHT: Self = Self(2);
+    /// The greatest weight.
+    pub const WEIGHT_MAX: u32 = 1000;
 }
 
 /// The settings that are not 0, by tenant.
@@ -57,6 +61,12 @@ impl Cluster {
     #[must_use]
     pub fn tenant_setting(&self, tenant: &str, setting: TenantSetting) -> u64 {
         self.settings.0.get(tenant).and_then(|values| values.get(&setting)).copied().unwrap_or(0)
+    }
+
+    /// A tenant's weight in the gateways' queues, from 1 to [`TenantSetting::WEIGHT_MAX`].
+    #[must_use]
+    pub fn tenant_weight(&self, tenant: &str) -> u32 {
+        self.tenant_setting(tenant, TenantSetting::WEIGHT).clamp(1, TenantSetting::WEIGHT_MAX.into()) as u32
     }
 
     /// The part of a request's `priority` that counts against other tenants; never positive. The only tenant of a cluster has a full

@@ -25,6 +25,8 @@ pub struct Assignment {
     pub priority: i32,
     /// The part of `priority` that counts against other tenants ([`crate::cluster::Cluster::granted_priority`]).
     pub granted_priority: i32,
+    /// Its tenant runs far less than another, so it goes first, as with a granted priority of -1. A hint.
+    pub light: bool,
     pub(super) unsupported: Option<u16>,
 }
 
@@ -32,7 +34,7 @@ impl Assignment {
     /// An assignment without options, at priority 0.
     #[must_use]
     pub fn new(ticket: Ticket) -> Self {
-        Self { ticket, options: Options::default(), priority: 0, granted_priority: 0, unsupported: None }
+        Self { ticket, options: Options::default(), priority: 0, granted_priority: 0, light: false, unsupported: None }
     }
 
     /// The `budget_us` for peers of protocol 2 and 3. They order all tenants' requests by it, so only a granted priority shortens it.

@@ -77,6 +77,7 @@ tables! {
     Assignment includes options, unsupported {
         16 optional: priority,
         22 optional: granted_priority,
+        55 optional: light,
     }
     OpenTransfer includes assignment, unsupported {
         17 required since V3: window_from,

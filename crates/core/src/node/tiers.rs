@@ -34,12 +34,23 @@ pub(super) struct Tiers {
     pub(super) succession: Succession,
     /// What each attempt has loaded, until its first token.
     pub(super) loaded: BTreeMap<AttemptId, Hits>,
+    /// What running attempts have asked to retain. Its lifetime begins anew when they end.
+    renewals: BTreeMap<AttemptId, Renewal>,
     /// A load has ended since the last step was planned.
     pub(super) step_due: bool,
     /// Log index of the newest storage policy that was heard.
     policy_index: Option<u64>,
     hits: Hits,
     reported: (Time, TierLoad),
+}
+
+#[derive(Debug)]
+struct Renewal {
+    /// An attempt that ends before this has used up too little of the lifetime to renew it.
+    due: Time,
+    owner: Owner,
+    chain: Vec<BlockHash>,
+    asked: Vec<(usize, u64)>,
 }
 
 impl Tiers {
@@ -140,6 +151,19 @@ impl Node {
         let chain = chain.to_vec();
         self.tiers.succession.hit(&chain[..self.batch.pool().prefix(&chain)]);
         self.retain(owner, &chain, &asked);
+        if let Some(lifetime_us) = asked.iter().map(|(_, lifetime_us)| *lifetime_us).min() {
+            self.tiers.renewals.insert(attempt, Renewal { due: self.now.after(lifetime_us / 8), owner, chain, asked });
+        }
+    }
+
+    /// A tool call begins when the answer ends, so that is when a session's retention must.
+    fn renew_ended(&mut self) {
+        let ended: Vec<_> = self.tiers.renewals.extract_if(.., |attempt, _| !self.gateways.contains_key(attempt)).collect();
+        for (_, Renewal { due, owner, chain, asked }) in ended {
+            if self.now >= due {
+                self.retain(owner, &chain[..self.batch.pool().prefix(&chain)], &asked);
+            }
+        }
     }
 
     /// Renews the lifetimes of a chain in every tier; `asked` lists new ones as blocks and microseconds.
@@ -203,6 +227,7 @@ impl Node {
         if !self.tiers.enabled {
             return;
         }
+        self.renew_ended();
         self.tiers.retention.expire(self.now);
         self.apply_retention();
         if self.joined().is_some() {

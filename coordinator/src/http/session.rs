@@ -1,0 +1,43 @@
+//! The session id that agents send with each turn. Requests without one are recognised by their prefix.
+
+use axum::http::HeaderMap;
+use millrace_core::sampling::mix;
+
+/// The first that is present counts, so a subagent's id comes before its parent's.
+const HEADERS: [&str; 8] = [
+    "x-dynamo-session-id",
+    // Claude Code
+    "x-claude-code-agent-id",
+    "x-claude-code-session-id",
+    // Codex; its older releases send the last
+    "thread-id",
+    "session-id",
+    "session_id",
+    // opencode and Crush
+    "x-session-id",
+    "x-session-affinity",
+];
+
+/// A hash of the id, or 0. Ids only count within a tenant, so a collision costs that tenant a hint.
+pub(super) fn id(headers: &HeaderMap) -> u64 {
+    let id = HEADERS.iter().filter_map(|name| headers.get(*name)).find(|id| !id.is_empty());
+    id.map_or(0, |id| id.as_bytes().iter().fold(1, |hash, byte| mix(hash ^ u64::from(*byte))).max(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(headers: &[(&'static str, &str)]) -> u64 {
+        id(&headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect())
+    }
+
+    #[test]
+    fn every_agents_header_names_a_session_and_a_subagent_has_its_own() {
+        let session = of(&[("x-session-id", "a")]);
+        assert!(session != 0 && HEADERS.iter().all(|name| of(&[(name, "a")]) == session));
+        assert_eq!([of(&[]), of(&[("x-session-id", "")]), of(&[("x-request-id", "a")])], [0; 3]);
+        assert_ne!(of(&[("x-claude-code-session-id", "a"), ("x-claude-code-agent-id", "b")]), session);
+        assert_ne!(of(&[("session-id", "a"), ("thread-id", "b")]), session);
+    }
+}

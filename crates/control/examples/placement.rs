@@ -1,0 +1,94 @@
+//! Times a gateway's whole placement of a request as the cluster grows: hashing, the queue, the KV index, the cost model and sending.
+//!
+//! Half of the nodes have each role. All hold the system prompt and report tiers, and four requests run for each node.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use millrace_control::decisions::Decisions;
+use millrace_control::gateway::Gateway;
+use millrace_control::models::Models;
+use millrace_control::request::RequestState;
+use millrace_control::routing::Routing;
+use millrace_control::types::{DEFAULT_TENANT, RequestSpec};
+use millrace_core::cluster::{Answer, Command};
+use millrace_core::identity::TenantKey;
+use millrace_core::ids::{ReplicaId, RequestId, TokenId};
+use millrace_core::layout::{KvDtype, KvLayout, KvParts};
+use millrace_core::message::{BlockOp, Delta, Join, Load, ModelIdentity, Role, TierLoad};
+use millrace_core::sampling::Sampling;
+use millrace_core::version::Version;
+
+const SYSTEM_TOKENS: TokenId = 1024;
+const OWN_TOKENS: TokenId = 1024;
+const RUNNING_PER_NODE: usize = 4;
+const TIMED: usize = 500;
+
+fn main() {
+    println!("| Nodes | Median, us | p99, us |\n|---:|---:|---:|");
+    for nodes in [10, 100, 1000] {
+        // Time stands still for the gateway, so that heartbeats stay fresh however slow the host is.
+        let (now, running) = (Instant::now(), RUNNING_PER_NODE * nodes);
+        let gateway = cluster(now, nodes);
+        (0..running).for_each(|number| place(&gateway, now, number));
+        let timed = |number| {
+            let began = Instant::now();
+            place(&gateway, now, number);
+            let took = began.elapsed();
+            gateway.close(now, RequestId(number as u128));
+            took.as_micros()
+        };
+        let mut times_us: Vec<u128> = (running..running + TIMED).map(timed).collect();
+        times_us.sort_unstable();
+        println!("| {nodes} | {} | {} |", times_us[TIMED / 2], times_us[TIMED * 99 / 100]);
+    }
+}
+
+fn cluster(now: Instant, nodes: usize) -> Gateway {
+    let layout =
+        KvLayout { layers: 32, parts: KvParts::KeysValues, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::F32 };
+    let model = ModelIdentity { name: "model".into(), weights: [1; 32], tokenizer: [2; 32], layout };
+    let routing = Routing::new(now, Decisions::default());
+    let gateway = Gateway::serving(ReplicaId(1), Models::single(model.clone()), Arc::default(), Arc::default(), routing);
+    gateway.enable_queue(|_| {});
+    let apply = |command: Command| {
+        let mut cluster = gateway.cluster.write();
+        let index = cluster.applied() + 1;
+        cluster.apply(index, &command)
+    };
+    apply(Command::PutTenant { name: DEFAULT_TENANT.into(), key: TenantKey([5; 32]) });
+    let system = gateway.names_of(DEFAULT_TENANT, &Vec::from_iter(0..SYSTEM_TOKENS)).expect("the tenant exists");
+    for number in 0..nodes as u32 {
+        let role = if number % 2 == 0 { Role::Prefill } else { Role::Decode };
+        let (name, address, slots) = (format!("millrace-{}-{number}", role.as_str()), "127.0.0.1:9".into(), 30_000);
+        let join = Join { name: name.clone(), role, address, instance: 1, pid: 1, model: model.clone(), slots };
+        let Answer::Joined { node, epoch } = apply(Command::Join(join)) else { panic!("{name} is refused") };
+        let ops = system.iter().copied().map(BlockOp::Stored).collect();
+        apply(Command::Deltas(vec![Delta { node, epoch, base_seq: 0, seq: 1, ops }]));
+        let load = Load {
+            running: number % 7,
+            queued_tokens: u64::from(number % 11) * 100,
+            free_blocks: slots / 2,
+            total_blocks: slots,
+            prefill_ns_per_token: 22_000,
+            decode_step_us: 8_000,
+            ..Load::default()
+        };
+        let link = gateway.nodes.connect(now, &name, 1, Version::MAX, Arc::new(|_| true));
+        gateway.nodes.heartbeat(now, &name, link, (node, epoch), load);
+        gateway.nodes.reported_tiers(&name, link, TierLoad::default());
+    }
+    assert_eq!(gateway.cluster.read().holders().prefix_lengths(&system).len(), nodes, "every node holds the system prompt");
+    gateway
+}
+
+fn place(gateway: &Gateway, now: Instant, number: usize) {
+    let own = (0..OWN_TOKENS).map(|at| at + number as TokenId);
+    let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new: 256, eos: Vec::new(), ignore_eos: false };
+    let (id, spec) =
+        (RequestId(number as u128), RequestSpec::new(DEFAULT_TENANT.into(), (0..SYSTEM_TOKENS).chain(own).collect(), sampling));
+    gateway.validate(&spec).and_then(|()| gateway.registry.open(id)).expect("the gateway has room");
+    let mut request = RequestState::new(now, id, spec);
+    let placement = gateway.route(now, &mut request, &[]).expect("the nodes have room");
+    gateway.assign(now, &mut request, placement).expect("the link is up");
+}

@@ -1,0 +1,180 @@
+//! The gateway's queue: where new requests wait while a model's nodes are full. See `docs/design/fairness.md`.
+//!
+//! `window` decides when the nodes are full, `fair` who is next, and [`crate::sessions`] which sessions fit in memory. This file gives
+//! them what the gateway knows, and tells the driver whose turn has come.
+
+mod fair;
+mod window;
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use millrace_core::cluster::Cluster;
+use millrace_core::ids::{BlockHash, RequestId};
+use millrace_core::message::TokenOut;
+use parking_lot::Mutex;
+
+use crate::gateway::Gateway;
+use crate::request::RequestState;
+pub use crate::sessions::SessionStats;
+use crate::types::REQUEST_BUDGET;
+pub(crate) use fair::Grant;
+use fair::{Arrival, FairQueue, Verdict};
+pub use fair::{QueueStats, TenantStats};
+pub(crate) use window::Capacity;
+
+/// How long a request without a TTFT SLO may wait at the gateway. It then gets 429.
+pub const QUEUE_WAIT_MAX: Duration = REQUEST_BUDGET;
+
+type Wake = Box<dyn Fn(RequestId) + Send + Sync>;
+
+/// The queues of all models.
+#[derive(Default)]
+pub(crate) struct Queues {
+    by_model: Mutex<BTreeMap<String, FairQueue>>,
+    /// Without it the driver could not learn of a turn, so nothing waits.
+    wake: OnceLock<Wake>,
+    ignores_sessions: AtomicBool,
+}
+
+impl Queues {
+    /// Changes a model's queue, and then wakes the requests that it has released.
+    fn change<T>(&self, model: &str, change: impl FnOnce(&mut FairQueue) -> T) -> T {
+        let mut queues = self.by_model.lock();
+        if !queues.contains_key(model) {
+            queues.insert(model.to_owned(), FairQueue::default());
+        }
+        let queue = queues.get_mut(model).expect("it was just inserted");
+        let (result, released) = (change(queue), queue.take_released());
+        drop(queues);
+        self.wake_all(released);
+        result
+    }
+
+    /// The same for the queue that has a request, if any has.
+    fn change_of(&self, id: RequestId, change: impl FnOnce(&mut FairQueue)) {
+        let mut queues = self.by_model.lock();
+        let Some(queue) = queues.values_mut().find(|queue| queue.knows(id)) else { return };
+        change(queue);
+        let released = queue.take_released();
+        drop(queues);
+        self.wake_all(released);
+    }
+
+    fn wake_all(&self, released: Vec<RequestId>) {
+        if let Some(wake) = self.wake.get() {
+            released.into_iter().for_each(wake);
+        }
+    }
+
+    pub(crate) fn token(&self, now: Instant, token: &TokenOut) {
+        self.change_of(token.attempt.request, |queue| queue.token(now, token));
+    }
+
+    pub(crate) fn close(&self, now: Instant, id: RequestId) {
+        self.change_of(id, |queue| queue.close(now, id));
+    }
+}
+
+impl Gateway {
+    /// Lets new requests wait while the nodes are full. `wake` names a request whose turn has come: the driver then calls
+    /// [`Gateway::look_after`] for it. It is called from within the gateway's methods, and must not call them itself.
+    pub fn enable_queue(&self, wake: impl Fn(RequestId) + Send + Sync + 'static) {
+        let _ = self.routing.queues.wake.set(Box::new(wake));
+    }
+
+    /// Whether sessions are recognised, retained and delayed. They are by default.
+    pub fn keep_sessions(&self, keep: bool) {
+        self.routing.queues.ignores_sessions.store(!keep, Ordering::Relaxed);
+    }
+
+    /// The queue of each model that has had a request. O(requests + tenants).
+    #[must_use]
+    pub fn queue_stats(&self, now: Instant) -> BTreeMap<String, QueueStats> {
+        self.routing.queues.by_model.lock().iter().map(|(model, queue)| (model.clone(), queue.stats(now))).collect()
+    }
+
+    /// Enters a request that has just arrived, whose full blocks are `names`. Returns whether it must not be placed now.
+    pub(crate) fn must_wait(&self, now: Instant, request: &mut RequestState, names: &[BlockHash]) -> bool {
+        let queues = &self.routing.queues;
+        if queues.wake.get().is_none() || !request.enter_queue() {
+            return false;
+        }
+        self.update_capacity(now);
+        let (arrival, slo) = self.arrival(request, names);
+        match queues.change(self.served.name(), |queue| queue.arrive(now, arrival)) {
+            Verdict::Go(grant) => request.granted(grant),
+            // The other half of an SLO is for the nodes.
+            Verdict::Wait => request.queue_until(now + slo.map_or(QUEUE_WAIT_MAX, |slo| slo / 2)),
+            Verdict::Refuse => request.refuse_queue(),
+        }
+        request.is_queued() || request.ended()
+    }
+
+    /// Keeps the queue's view of the nodes fresh, and lets a request go whose turn has come.
+    pub(crate) fn look_at_queue(&self, now: Instant, request: &mut RequestState) {
+        if self.routing.queues.wake.get().is_none() || request.ended() {
+            return;
+        }
+        self.update_capacity(now);
+        if request.is_queued()
+            && let Some(grant) = self.routing.queues.change(self.served.name(), |queue| queue.grant(request.id()))
+        {
+            request.dequeued(now, grant);
+        }
+    }
+
+    /// The request as the queue sees it, and its TTFT SLO.
+    fn arrival<'a>(&self, request: &'a RequestState, names: &'a [BlockHash]) -> (Arrival<'a>, Option<Duration>) {
+        let (spec, running, cluster) = (request.spec(), self.registry.running(), self.cluster.read());
+        let cluster_slo = cluster.config().slo().filter(|slo| slo.ttft_us < u64::MAX).map(|slo| Duration::from_micros(slo.ttft_us));
+        let slo = spec.ttft_max.or(cluster_slo).filter(|_| request.delivered() == 0);
+        let has_rivals = cluster.policy().tenants().nth(1).is_some();
+        let arrival = Arrival {
+            id: request.id(),
+            tenant: &spec.tenant,
+            weight: cluster.tenant_weight(&spec.tenant),
+            names,
+            tokens: spec.tokens.len() as u32 + request.delivered(),
+            block_tokens: self.block_tokens() as u32,
+            cached_blocks: cached_blocks(&cluster, names),
+            delivered: request.delivered(),
+            max_new: spec.sampling.max_new,
+            priority: spec.priority,
+            is_granted: cluster.granted_priority(&spec.tenant, spec.priority) < 0,
+            has_slo: slo.is_some(),
+            has_rivals,
+            // A tenant leaves the others as many places as it has requests waiting.
+            waiting_max: if has_rivals { cluster.config().running_max().saturating_sub(running).max(1) } else { usize::MAX },
+            session: (!self.routing.queues.ignores_sessions.load(Ordering::Relaxed) && spec.sample == 0).then_some(spec.session),
+        };
+        (arrival, slo)
+    }
+
+    /// O(nodes) a few times a second, else O(1).
+    fn update_capacity(&self, now: Instant) {
+        let (queues, model) = (&self.routing.queues, self.served.name());
+        if queues.change(model, |queue| queue.is_due(now)) {
+            let cluster = self.cluster.read();
+            let capacity = self.capacity(now, &cluster);
+            queues.change(model, |queue| queue.update(now, capacity, |names| cached_blocks(&cluster, names)));
+        }
+    }
+
+    fn capacity(&self, now: Instant, cluster: &Cluster) -> Capacity {
+        let mut capacity = Capacity { gateways: cluster.replicas().count(), ..Capacity::default() };
+        for node in self.pool(cluster).filter(|node| self.nodes.is_usable(now, node)) {
+            let load = self.nodes.seen(now, &node.name, node.epoch).map(|seen| seen.load).unwrap_or_default();
+            capacity.add(&load, self.block_tokens() as u64);
+            capacity.has_shared_storage |= self.nodes.tiers(&node.name, node.epoch).is_some_and(|tiers| tiers.shared.is_some());
+        }
+        capacity
+    }
+}
+
+/// The longest prefix that any node holds.
+fn cached_blocks(cluster: &Cluster, names: &[BlockHash]) -> u32 {
+    cluster.holders().prefixes(names).iter().map(|prefix| prefix.blocks).max().unwrap_or(0)
+}

@@ -1,0 +1,509 @@
+//! Who is next in one model's queue: the tenant with the least weighted service, and of its requests the one with the least to compute.
+//!
+//! Service is counted as in VTC (arXiv 2401.00588), without cached tokens as in DLPM (arXiv 2501.14312). Tenants share no blocks, so
+//! ordering by cached prefix only matters within a tenant, and DLPM's quantum can be a single request.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use millrace_core::batch::OVERDUE_US;
+use millrace_core::ids::{BlockHash, RequestId};
+use millrace_core::message::TokenOut;
+use millrace_core::planted::{QueueBug, planted_queue};
+
+use super::window::{Capacity, Window};
+use crate::sessions::{Prompt, SessionStats, Sessions, Turn};
+
+/// An output token counts as this many prompt tokens.
+const OUTPUT_COST: i64 = 2;
+/// Output tokens that are charged in advance, so that a tenant cannot start many requests before the first has cost anything.
+const ADVANCE_TOKENS: u32 = 256;
+/// Service is in tokens per weight, times this.
+const SCALE: i128 = 1 << 20;
+/// How far a light tenant's service may be ahead of a heavy one's, in tokens.
+const LIGHT_CREDIT: i128 = 8192;
+/// A tenant is light while another runs this many times its requests.
+const HEAVY_FACTOR: usize = 2;
+/// A little over the interval of heartbeats.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
+/// Waiting requests whose cached prefix is looked up again in one update.
+const REFRESHED_MAX: usize = 64;
+/// A tenant without requests keeps its account for so long.
+const ACCOUNT_IDLE_MAX: Duration = Duration::from_secs(60);
+/// A session waits at most this long for memory, and then joins the queue.
+const HOLD_MAX: Duration = Duration::from_secs(120);
+
+/// A new request.
+pub(super) struct Arrival<'a> {
+    pub id: RequestId,
+    pub tenant: &'a str,
+    pub weight: u32,
+    pub names: &'a [BlockHash],
+    /// The prompt, and the output that another gateway has delivered.
+    pub tokens: u32,
+    pub block_tokens: u32,
+    pub cached_blocks: u32,
+    pub delivered: u32,
+    pub max_new: u32,
+    pub priority: i32,
+    /// Its priority counts against other tenants.
+    pub is_granted: bool,
+    pub has_slo: bool,
+    /// The cluster has other tenants.
+    pub has_rivals: bool,
+    /// Requests that its tenant may have waiting.
+    pub waiting_max: usize,
+    /// The client's session id, or 0. `None` for a request that is no turn of a session.
+    pub session: Option<u64>,
+}
+
+/// How a request leaves the queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Grant {
+    /// It also goes before a heavy tenant's requests on the nodes.
+    pub is_light: bool,
+    /// How long its KV is retained for the session's next turn; 0 for not at all.
+    pub keep_s: u32,
+}
+
+pub(super) enum Verdict {
+    Go(Grant),
+    Wait,
+    Refuse,
+}
+
+/// One model's queue at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueStats {
+    /// The tenants that have had a request lately.
+    pub tenants: BTreeMap<String, TenantStats>,
+    /// Requests that had to wait and were then released, since the start.
+    pub waited: u64,
+    /// Their time in the queue.
+    pub waited_us: u64,
+    /// Requests of light tenants that went ahead, since the start.
+    pub light: u64,
+    /// The sessions.
+    pub sessions: SessionStats,
+}
+
+impl QueueStats {
+    /// Requests that wait.
+    #[must_use]
+    pub fn waiting(&self) -> u64 {
+        self.tenants.values().map(|tenant| tenant.waiting).sum()
+    }
+}
+
+/// One tenant's part of [`QueueStats`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TenantStats {
+    /// Requests that wait.
+    pub waiting: u64,
+    /// Those of them whose session waits for memory.
+    pub held: u64,
+    /// Their uncached prompt tokens.
+    pub waiting_tokens: u64,
+    /// The age of the oldest.
+    pub oldest_us: u64,
+    /// Requests that were released and have not ended.
+    pub running: u64,
+}
+
+#[derive(Debug)]
+struct Account {
+    weight: u32,
+    service: i128,
+    /// By arrival. Held requests are not among them.
+    waiting: BTreeMap<u64, RequestId>,
+    held: usize,
+    running: usize,
+    /// Running requests by priority, and how many more are running because their priority passed the queue.
+    priorities: BTreeMap<i32, usize>,
+    passed: usize,
+    /// The last release went to its oldest request.
+    took_oldest: bool,
+    used: Instant,
+}
+
+impl Account {
+    fn charge(&mut self, tokens: i64) {
+        let weight = if planted_queue(QueueBug::WeightIgnored) { 1 } else { self.weight.max(1) };
+        self.service += i128::from(tokens) * SCALE / i128::from(weight);
+    }
+
+    fn requests(&self) -> usize {
+        self.waiting.len() + self.held + self.running
+    }
+
+    /// Whether a request with this priority would displace one of the tenant's own on a node, and so cost the others nothing.
+    fn displaces_own(&self, priority: i32) -> bool {
+        self.priorities.range(priority.saturating_add(1)..).map(|(_, count)| count).sum::<usize>() > self.passed
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// Its session waits for memory.
+    Held,
+    Waiting,
+    Released(Pass),
+}
+
+/// Why a request was released.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pass {
+    InTurn,
+    Light,
+    OwnPriority,
+    /// A granted priority, or the router answers it at once.
+    Exempt,
+}
+
+#[derive(Debug)]
+struct Entry {
+    tenant: Arc<str>,
+    number: u64,
+    arrived: Instant,
+    stage: Stage,
+    priority: i32,
+    /// Its client is in the middle of a stream.
+    is_resumed: bool,
+    /// Only while it waits.
+    names: Vec<BlockHash>,
+    tokens: u32,
+    block_tokens: u32,
+    /// As charged: the index's estimate, then the node's count.
+    uncached: u32,
+    is_prefilled: bool,
+    /// Output tokens that have come, and that are paid for.
+    produced: u32,
+    paid: u32,
+    turn: Option<Turn>,
+}
+
+impl Entry {
+    fn found_cached(&mut self, blocks: u32) {
+        self.uncached = self.tokens.saturating_sub(blocks.saturating_mul(self.block_tokens)).max(1);
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct FairQueue {
+    entries: BTreeMap<RequestId, Entry>,
+    accounts: BTreeMap<Arc<str>, Account>,
+    /// Tenants with waiting requests.
+    backlogged: BTreeSet<Arc<str>>,
+    /// By arrival.
+    held: BTreeMap<u64, RequestId>,
+    /// The service that the tenant served last had before. One that returns starts here, so being idle earns no credit.
+    clock: i128,
+    window: Window,
+    sessions: Sessions,
+    arrivals: u64,
+    next_update: Option<Instant>,
+    /// The last request whose cached prefix was looked up again.
+    refreshed: RequestId,
+    released: Vec<RequestId>,
+    totals: QueueStats,
+}
+
+impl FairQueue {
+    pub fn knows(&self, id: RequestId) -> bool {
+        self.entries.contains_key(&id)
+    }
+
+    /// Requests that waited and may go now.
+    pub fn take_released(&mut self) -> Vec<RequestId> {
+        std::mem::take(&mut self.released)
+    }
+
+    /// `None` while the request waits.
+    pub fn grant(&self, id: RequestId) -> Option<Grant> {
+        let entry = self.entries.get(&id)?;
+        let Stage::Released(pass) = entry.stage else { return None };
+        Some(Grant { is_light: pass == Pass::Light, keep_s: entry.turn.map_or(0, |turn| turn.keep_s) })
+    }
+
+    /// O(blocks + tenants + the tenant's waiting requests).
+    pub fn arrive(&mut self, now: Instant, arrival: Arrival) -> Verdict {
+        let (id, tenant) = (arrival.id, self.open_account(now, &arrival));
+        let (account, pass) = (&self.accounts[&tenant], self.pass(&tenant, &arrival));
+        if pass.is_none() && account.waiting.len() + account.held >= arrival.waiting_max {
+            return Verdict::Refuse;
+        }
+        let (names, cached_blocks, weight) = (arrival.names, arrival.cached_blocks, arrival.weight);
+        let prompt = arrival.session.map(|session| Prompt { session, names, cached_blocks, weight });
+        let turn = prompt.and_then(|prompt| self.sessions.arrive(now, &tenant, &prompt, self.window.has_backlog()));
+        let is_held = pass.is_none() && arrival.delivered == 0 && turn.is_some_and(|turn| !self.sessions.admit(&tenant, turn));
+        self.arrivals += 1;
+        let mut entry = Entry {
+            tenant: tenant.clone(),
+            number: self.arrivals,
+            arrived: now,
+            stage: Stage::Held,
+            priority: arrival.priority,
+            is_resumed: arrival.delivered > 0,
+            names: Vec::new(),
+            tokens: arrival.tokens,
+            block_tokens: arrival.block_tokens,
+            uncached: 0,
+            is_prefilled: false,
+            produced: arrival.delivered,
+            paid: arrival.max_new.min(arrival.delivered.saturating_add(ADVANCE_TOKENS)).max(arrival.delivered),
+            turn,
+        };
+        entry.found_cached(cached_blocks);
+        self.entries.insert(id, entry);
+        self.held.insert(self.arrivals, id);
+        self.account(&tenant).held += 1;
+        match pass {
+            Some(pass) => self.release(now, id, pass),
+            None if is_held => self.totals.sessions.delayed += 1,
+            None => self.enqueue(id),
+        }
+        self.dispatch(now);
+        self.released.retain(|released| *released != id);
+        self.grant(id).map(Verdict::Go).unwrap_or_else(|| {
+            self.entry(id).names = names.to_vec();
+            Verdict::Wait
+        })
+    }
+
+    /// A node has sent a token of a request.
+    pub fn token(&mut self, now: Instant, token: &TokenOut) {
+        let id = token.attempt.request;
+        let Some(entry) = self.entries.get_mut(&id).filter(|entry| matches!(entry.stage, Stage::Released(_))) else { return };
+        entry.produced = entry.produced.max(token.index.saturating_add(1));
+        let unpaid = entry.produced.saturating_sub(entry.paid);
+        entry.paid += unpaid;
+        let mut cost = if planted_queue(QueueBug::OutputFree) { 0 } else { OUTPUT_COST * i64::from(unpaid) };
+        if let Some(stats) = token.prefill.as_ref().filter(|_| !entry.is_prefilled) {
+            let uncached = entry.tokens.saturating_sub(stats.cached_tokens);
+            cost += i64::from(uncached) - i64::from(entry.uncached);
+            (entry.uncached, entry.is_prefilled) = (uncached, true);
+        }
+        self.accounts.get_mut(&entry.tenant).into_iter().for_each(|account| account.charge(cost));
+        // The first token of an attempt does not wait for a decode node, but the second does.
+        let made_room = if token.prefill.is_some() { self.window.prefilled(id) } else { self.window.started(id) };
+        if made_room {
+            self.dispatch(now);
+        }
+    }
+
+    /// A request has ended, wherever it stood.
+    pub fn close(&mut self, now: Instant, id: RequestId) {
+        if !self.knows(id) {
+            return;
+        }
+        self.unlist(id);
+        let entry = self.entries.remove(&id).expect("it is known");
+        let account = self.account(&entry.tenant);
+        account.used = now;
+        if let Stage::Released(pass) = entry.stage {
+            account.charge(-OUTPUT_COST * i64::from(entry.paid - entry.produced));
+            account.running -= 1;
+            if pass == Pass::OwnPriority {
+                account.passed -= 1;
+            } else {
+                account.priorities.entry(entry.priority).and_modify(|count| *count -= 1);
+                account.priorities.retain(|_, count| *count > 0);
+            }
+            self.window.ended(id);
+        }
+        if let Some(turn) = entry.turn {
+            self.sessions.end(now, &entry.tenant, turn);
+        }
+        self.dispatch(now);
+    }
+
+    /// Whether the caller is to call [`Self::update`]; true for one caller in each interval.
+    pub fn is_due(&mut self, now: Instant) -> bool {
+        let is_due = self.next_update.is_none_or(|next| now >= next);
+        if is_due {
+            self.next_update = Some(now + UPDATE_INTERVAL);
+        }
+        is_due
+    }
+
+    /// Takes the nodes' state, and acts on the time. `cached_blocks` looks a prompt up in the KV index.
+    pub fn update(&mut self, now: Instant, capacity: Capacity, cached_blocks: impl Fn(&[BlockHash]) -> u32) {
+        self.window.update(now, capacity, !self.backlogged.is_empty());
+        self.sessions.update(now, capacity);
+        self.accounts.retain(|_, account| account.requests() > 0 || now.saturating_duration_since(account.used) < ACCOUNT_IDLE_MAX);
+        let waiting = self.entries.range_mut(self.refreshed..).filter(|(_, entry)| !entry.names.is_empty());
+        self.refreshed = RequestId::default();
+        for (count, (id, entry)) in waiting.take(REFRESHED_MAX).enumerate() {
+            entry.found_cached(cached_blocks(&entry.names));
+            if count + 1 == REFRESHED_MAX {
+                self.refreshed = *id;
+            }
+        }
+        self.admit_sessions(now);
+        self.dispatch(now);
+    }
+
+    pub fn stats(&self, now: Instant) -> QueueStats {
+        let mut stats = self.totals.clone();
+        self.sessions.describe(&mut stats.sessions);
+        stats.tenants = self.accounts.keys().map(|tenant| (tenant.to_string(), TenantStats::default())).collect();
+        for entry in self.entries.values() {
+            let tenant = stats.tenants.get_mut(&*entry.tenant).expect("a tenant with requests has an account");
+            if matches!(entry.stage, Stage::Released(_)) {
+                tenant.running += 1;
+                continue;
+            }
+            tenant.waiting += 1;
+            tenant.held += u64::from(entry.stage == Stage::Held);
+            tenant.waiting_tokens += u64::from(entry.uncached);
+            tenant.oldest_us = tenant.oldest_us.max(now.saturating_duration_since(entry.arrived).as_micros() as u64);
+        }
+        stats
+    }
+
+    fn open_account(&mut self, now: Instant, arrival: &Arrival) -> Arc<str> {
+        let tenant = self.accounts.get_key_value(arrival.tenant).map_or_else(|| arrival.tenant.into(), |(name, _)| name.clone());
+        let account = self.accounts.entry(Arc::clone(&tenant)).or_insert_with(|| Account {
+            weight: 1,
+            service: 0,
+            waiting: BTreeMap::new(),
+            held: 0,
+            running: 0,
+            priorities: BTreeMap::new(),
+            passed: 0,
+            took_oldest: false,
+            used: now,
+        });
+        (account.weight, account.used) = (arrival.weight, now);
+        self.lift(&tenant);
+        tenant
+    }
+
+    fn lift(&mut self, tenant: &str) {
+        let (clock, account) = (self.clock, self.account(tenant));
+        if account.waiting.is_empty() && !planted_queue(QueueBug::IdleEarnsCredit) {
+            account.service = account.service.max(clock);
+        }
+    }
+
+    /// Why a request need not wait, if there is a reason.
+    fn pass(&self, tenant: &Arc<str>, arrival: &Arrival) -> Option<Pass> {
+        let (account, capacity) = (&self.accounts[tenant], &self.window.capacity);
+        let is_alone = self.accounts.iter().all(|(name, other)| name == tenant || other.requests() == 0);
+        let fits_nowhere = (1..u64::from(arrival.tokens)).contains(&capacity.largest_pool_tokens);
+        if arrival.has_rivals && self.is_light(tenant) {
+            Some(Pass::Light)
+        } else if arrival.is_granted || fits_nowhere || arrival.has_slo && is_alone {
+            Some(Pass::Exempt)
+        } else {
+            account.displaces_own(arrival.priority).then_some(Pass::OwnPriority)
+        }
+    }
+
+    /// Whether the tenant has nothing waiting, runs far less than another, and has not had more service than that one.
+    fn is_light(&self, tenant: &Arc<str>) -> bool {
+        let (own, capacity) = (&self.accounts[tenant], &self.window.capacity);
+        let heavy_min = HEAVY_FACTOR * (own.running + 1);
+        let service = own.service - LIGHT_CREDIT * SCALE / i128::from(own.weight.max(1));
+        let is_heavy = |other: &Account| other.running >= heavy_min && other.service >= service;
+        // Other gateways' requests have no tenant here. They are the tenant's own unless they far exceed an even spread.
+        let here: usize = self.accounts.values().map(|account| account.running).sum();
+        let elsewhere = (capacity.running + capacity.waiting).saturating_sub(here);
+        let is_crowded_out = capacity.gateways > 1 && capacity.waiting > 0 && elsewhere >= heavy_min * capacity.gateways;
+        let is_light = own.waiting.is_empty() && own.held == 0 && (is_crowded_out || self.accounts.values().any(is_heavy));
+        is_light && !planted_queue(QueueBug::LightWaits)
+    }
+
+    /// Lets held sessions into the queue, each tenant's in the order of their arrival.
+    fn admit_sessions(&mut self, now: Instant) {
+        let mut blocked = BTreeSet::new();
+        for id in self.held.values().copied().collect::<Vec<_>>() {
+            let entry = &self.entries[&id];
+            let is_overdue = now.saturating_duration_since(entry.arrived) >= HOLD_MAX && !planted_queue(QueueBug::HeldForGood);
+            let fits = !blocked.contains(&entry.tenant) && entry.turn.is_none_or(|turn| self.sessions.admit(&entry.tenant, turn));
+            if fits || is_overdue {
+                self.enqueue(id);
+            } else {
+                blocked.insert(entry.tenant.clone());
+            }
+        }
+    }
+
+    fn enqueue(&mut self, id: RequestId) {
+        self.unlist(id);
+        let entry = self.entry(id);
+        entry.stage = Stage::Waiting;
+        let (tenant, number, turn) = (entry.tenant.clone(), entry.number, entry.turn);
+        turn.into_iter().for_each(|turn| self.sessions.activate(&tenant, turn));
+        self.lift(&tenant);
+        self.account(&tenant).waiting.insert(number, id);
+        self.backlogged.insert(tenant);
+    }
+
+    /// Takes a request out of the list that its stage names.
+    fn unlist(&mut self, id: RequestId) {
+        let entry = &self.entries[&id];
+        let account = self.accounts.get_mut(&entry.tenant).expect("a tenant with requests has an account");
+        match entry.stage {
+            Stage::Held => account.held -= usize::from(self.held.remove(&entry.number).is_some()),
+            Stage::Waiting => _ = account.waiting.remove(&entry.number),
+            Stage::Released(_) => {}
+        }
+        if account.waiting.is_empty() {
+            self.backlogged.remove(&entry.tenant);
+        }
+    }
+
+    fn dispatch(&mut self, now: Instant) {
+        while !self.window.is_closed()
+            && let Some(id) = self.next(now).filter(|id| self.window.admits(self.entries[id].uncached))
+        {
+            self.release(now, id, Pass::InTurn);
+            self.released.push(id);
+        }
+    }
+
+    /// Once a tenant's oldest request is overdue, it takes turns with the others.
+    fn next(&self, now: Instant) -> Option<RequestId> {
+        let account = self.backlogged.iter().map(|tenant| &self.accounts[tenant]).min_by_key(|account| account.service)?;
+        let oldest = *account.waiting.values().next()?;
+        let is_overdue = now.saturating_duration_since(self.entries[&oldest].arrived) >= Duration::from_micros(OVERDUE_US);
+        if is_overdue && !account.took_oldest && !planted_queue(QueueBug::LongPromptStarves) {
+            return Some(oldest);
+        }
+        let order = |entry: &Entry| (!entry.is_resumed, entry.priority, entry.uncached);
+        account.waiting.values().copied().min_by_key(|id| order(&self.entries[id]))
+    }
+
+    fn release(&mut self, now: Instant, id: RequestId, pass: Pass) {
+        let entry = &self.entries[&id];
+        let was_oldest = self.accounts[&entry.tenant].waiting.keys().next() == Some(&entry.number);
+        self.unlist(id);
+        let entry = self.entries.get_mut(&id).expect("only known requests are released");
+        (entry.stage, entry.names) = (Stage::Released(pass), Vec::new());
+        let account = self.accounts.get_mut(&entry.tenant).expect("a tenant with requests has an account");
+        // What passes the queue moves the clock only while nobody waits, or it would lift newcomers behind those who do.
+        if pass == Pass::InTurn || pass != Pass::Light && self.backlogged.is_empty() {
+            (self.clock, account.took_oldest) = (self.clock.max(account.service), was_oldest);
+        }
+        account.charge(i64::from(entry.uncached) + OUTPUT_COST * i64::from(entry.paid - entry.produced));
+        account.running += 1;
+        *if pass == Pass::OwnPriority { &mut account.passed } else { account.priorities.entry(entry.priority).or_default() } += 1;
+        entry.turn.into_iter().for_each(|turn| self.sessions.activate(&entry.tenant, turn));
+        self.window.sent(id, entry.uncached);
+        self.totals.light += u64::from(pass == Pass::Light);
+        self.totals.waited += u64::from(now > entry.arrived);
+        self.totals.waited_us += now.saturating_duration_since(entry.arrived).as_micros() as u64;
+    }
+
+    fn account(&mut self, tenant: &str) -> &mut Account {
+        self.accounts.get_mut(tenant).expect("a tenant with requests has an account")
+    }
+
+    fn entry(&mut self, id: RequestId) -> &mut Entry {
+        self.entries.get_mut(&id).expect("listed requests are known")
+    }
+}

@@ -1,0 +1,280 @@
+//! Agent sessions of one model at one gateway: which requests are turns of one conversation, how long their KV is retained between
+//! turns, and which sessions fit in memory together.
+//!
+//! When sessions outgrow the KV pools, LRU evicts each shortly before it returns. So once a session has lost its KV while prefill is
+//! the bottleneck, the blocks of the remaining ones become a limit, and a session without KV waits until it fits (ThunderAgent,
+//! arXiv 2602.13692). The limit is measured, not derived: it then holds for copies on several nodes, disks and other gateways' sessions.
+
+mod gaps;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use millrace_core::ids::BlockHash;
+use millrace_core::planted::{QueueBug, planted_queue};
+
+use crate::queue::Capacity;
+use gaps::{GAP_MAX, Gaps};
+
+/// Sessions that are remembered. At more, the tenant with the most loses the one that has been idle longest.
+const SESSIONS_MAX: usize = 1 << 16;
+/// The blocks by which the next turn is recognised, counted from the prompt's end: templates rewrite the last tokens of a turn.
+const MARKS: [usize; 5] = [0, 1, 4, 16, 64];
+/// How long the KV index may lack the blocks of a turn that has ended.
+const INDEX_LAG: Duration = Duration::from_millis(500);
+/// The limit is at least this part of the pools. A loss below it has another cause, such as a node's failure.
+const LIMIT_MIN_DIVISOR: u64 = 4;
+/// The limit grows by its own size in this time, to find memory that has become free.
+const LIMIT_GROWTH: Duration = Duration::from_secs(200);
+/// It ends after this time without a loss.
+const LIMIT_AGE_MAX: Duration = Duration::from_secs(300);
+
+/// A request's prompt.
+pub(crate) struct Prompt<'a> {
+    /// The client's session id, or 0.
+    pub session: u64,
+    pub names: &'a [BlockHash],
+    pub cached_blocks: u32,
+    pub weight: u32,
+}
+
+/// A request as a turn of a session.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Turn {
+    number: u64,
+    /// How long its KV is retained after it ends.
+    pub keep_s: u32,
+}
+
+/// The sessions of one model.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SessionStats {
+    /// Sessions with a turn running, or retained for the next.
+    pub active: u64,
+    /// Their KV blocks, without shared prefixes.
+    pub blocks: u64,
+    /// The limit of those blocks, while memory is short.
+    pub blocks_max: Option<u64>,
+    /// Turns that continued a session, since the start.
+    pub turns: u64,
+    /// Those that came in time and found their KV evicted.
+    pub evicted: u64,
+    /// Turns that had to wait for memory.
+    pub delayed: u64,
+}
+
+#[derive(Debug, Default)]
+struct Session {
+    id: u64,
+    marks: Vec<BlockHash>,
+    /// Leading blocks that were cached before its first turn, such as a system prompt.
+    shared: u32,
+    /// The blocks after those.
+    blocks: u64,
+    /// It has an id or a second turn. Any request may be a first turn, and is neither retained nor delayed for that.
+    is_known: bool,
+    /// It was let in, and has not lost its KV since.
+    is_resident: bool,
+    /// Its blocks count against the limit.
+    is_active: bool,
+    /// When its last turn ended, and its retention does. `None` during a turn.
+    idle: Option<(Instant, Instant)>,
+}
+
+#[derive(Debug, Default)]
+struct Tenant {
+    weight: u32,
+    sessions: BTreeMap<u64, Session>,
+    by_id: BTreeMap<u64, u64>,
+    by_mark: BTreeMap<BlockHash, u64>,
+    /// Idle sessions by the end of their last turn, and the active ones among them by the end of their retention.
+    idle: BTreeSet<(Instant, u64)>,
+    retained: BTreeSet<(Instant, u64)>,
+    active_blocks: u64,
+    gaps: Gaps,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Sessions {
+    tenants: BTreeMap<Arc<str>, Tenant>,
+    count: usize,
+    numbers: u64,
+    capacity: Capacity,
+    /// The active blocks at the last loss, and its time.
+    loss: Option<(u64, Instant)>,
+    blocks_max: Option<u64>,
+    turns: u64,
+    evicted: u64,
+}
+
+impl Sessions {
+    /// Finds or begins the session of a prompt; `None` for one without a full block. `is_busy` says that prefill is the bottleneck.
+    /// O(blocks x log sessions).
+    pub fn arrive(&mut self, now: Instant, name: &Arc<str>, prompt: &Prompt, is_busy: bool) -> Option<Turn> {
+        prompt.names.first()?;
+        self.make_room();
+        let tenant = self.tenants.entry(name.clone()).or_default();
+        tenant.weight = prompt.weight;
+        let found = tenant.find(prompt);
+        let number = found.map_or(self.numbers + 1, |(number, _)| number);
+        let (mut session, mut was_evicted) = (Session { shared: prompt.cached_blocks, ..Session::default() }, false);
+        if let Some((_, common)) = found {
+            session = tenant.remove(number);
+            let (ended, retained) = session.idle.take().expect("only idle sessions are continued");
+            tenant.gaps.returned(now.saturating_duration_since(ended));
+            session.shared = session.shared.min(if common > 0 { common } else { prompt.cached_blocks });
+            let is_gone = now >= ended + INDEX_LAG && common > 0 && prompt.cached_blocks < u32::midpoint(session.shared, common);
+            was_evicted = is_gone && session.is_resident && now < retained;
+            session.is_resident &= !is_gone;
+            self.turns += 1;
+        } else {
+            (self.numbers, self.count) = (number, self.count + 1);
+        }
+        session.is_known = found.is_some() || prompt.session != 0;
+        let keep_s = if session.is_known { tenant.gaps.keep_s(self.capacity.refill()) } else { 0 };
+        tenant.insert(number, session, prompt);
+        self.evicted += u64::from(was_evicted);
+        if was_evicted && (is_busy || self.blocks_max.is_some()) {
+            self.note_loss(now);
+        }
+        Some(Turn { number, keep_s })
+    }
+
+    /// Whether a turn may run now. A tenant within its weighted share of the limit always may, so nobody can keep it out.
+    pub fn admit(&self, name: &str, turn: Turn) -> bool {
+        let Some(blocks_max) = self.blocks_max.filter(|_| !planted_queue(QueueBug::SessionsThrash)) else { return true };
+        let tenant = &self.tenants[name];
+        let session = &tenant.sessions[&turn.number];
+        if session.is_resident || !session.is_known || tenant.active_blocks == 0 {
+            return true;
+        }
+        let weights: u64 = self.tenants.values().filter(|other| other.active_blocks > 0).map(|other| u64::from(other.weight)).sum();
+        let share = blocks_max.saturating_mul(tenant.weight.into()) / weights.max(1);
+        let is_within_share = tenant.active_blocks + session.blocks <= share && !planted_queue(QueueBug::SessionsUnshared);
+        is_within_share || self.active_blocks() + session.blocks <= blocks_max
+    }
+
+    /// The turn runs, or is queued to.
+    pub fn activate(&mut self, name: &str, turn: Turn) {
+        let tenant = self.tenants.get_mut(name).expect("a turn keeps its tenant");
+        let session = tenant.sessions.get_mut(&turn.number).expect("a turn keeps its session");
+        if session.is_known && !session.is_active {
+            (session.is_active, session.is_resident) = (true, true);
+            tenant.active_blocks += session.blocks;
+        }
+    }
+
+    /// The turn has ended.
+    pub fn end(&mut self, now: Instant, name: &str, turn: Turn) {
+        let tenant = self.tenants.get_mut(name).expect("a turn keeps its tenant");
+        let session = tenant.sessions.get_mut(&turn.number).expect("a turn keeps its session");
+        let retained = now + Duration::from_secs(turn.keep_s.into());
+        session.idle = Some((now, retained));
+        tenant.idle.insert((now, turn.number));
+        tenant.retained.extend(session.is_active.then_some((retained, turn.number)));
+    }
+
+    /// Takes the nodes' state, and acts on the time.
+    pub fn update(&mut self, now: Instant, capacity: Capacity) {
+        self.capacity = capacity;
+        self.tenants.values_mut().for_each(|tenant| tenant.expire(now));
+        self.tenants.retain(|_, tenant| !tenant.sessions.is_empty());
+        self.count = self.tenants.values().map(|tenant| tenant.sessions.len()).sum();
+        self.loss.take_if(|(_, then)| now.saturating_duration_since(*then) >= LIMIT_AGE_MAX);
+        self.blocks_max = self.loss.map(|(blocks, then)| {
+            blocks + (u128::from(blocks) * now.saturating_duration_since(then).as_millis() / LIMIT_GROWTH.as_millis()) as u64
+        });
+    }
+
+    pub fn describe(&self, stats: &mut SessionStats) {
+        let sessions = self.tenants.values().flat_map(|tenant| tenant.sessions.values());
+        stats.active = sessions.filter(|session| session.is_active).count() as u64;
+        (stats.blocks, stats.blocks_max, stats.turns, stats.evicted) =
+            (self.active_blocks(), self.blocks_max, self.turns, self.evicted);
+    }
+
+    fn active_blocks(&self) -> u64 {
+        self.tenants.values().map(|tenant| tenant.active_blocks).sum()
+    }
+
+    /// Shared storage is not in the KV index, and a session that is read from there has lost nothing.
+    fn note_loss(&mut self, now: Instant) {
+        let blocks = self.active_blocks().min(self.blocks_max.unwrap_or(u64::MAX));
+        if blocks >= self.capacity.blocks / LIMIT_MIN_DIVISOR && !self.capacity.has_shared_storage {
+            (self.loss, self.blocks_max) = (Some((blocks, now)), Some(blocks));
+        }
+    }
+
+    fn make_room(&mut self) {
+        if self.count >= SESSIONS_MAX
+            && let Some(tenant) = self.tenants.values_mut().max_by_key(|tenant| tenant.idle.len())
+            && let Some(&(_, number)) = tenant.idle.first()
+        {
+            tenant.remove(number);
+            self.count -= 1;
+        }
+    }
+}
+
+impl Tenant {
+    /// The idle session that a prompt continues, and the blocks that they are known to have in common. The prefix counts before the
+    /// id, because agents send side requests under their session's id; the id finds a session whose history was rewritten.
+    fn find(&self, prompt: &Prompt) -> Option<(u64, u32)> {
+        let is_idle = |number: &&u64| self.sessions[*number].idle.is_some();
+        let continues = |number: &&u64| {
+            let session = &self.sessions[*number];
+            session.id == prompt.session && u64::from(session.shared) + session.blocks <= prompt.names.len() as u64
+        };
+        let marked =
+            |(at, name): (usize, &BlockHash)| Some((*self.by_mark.get(name).filter(is_idle).filter(continues)?, at as u32 + 1));
+        let by_prefix = prompt.names.iter().enumerate().rev().find_map(marked);
+        by_prefix.or_else(|| Some((*self.by_id.get(&prompt.session).filter(is_idle)?, 0)))
+    }
+
+    /// Lists a session under the prompt of its new turn.
+    fn insert(&mut self, number: u64, mut session: Session, prompt: &Prompt) {
+        let own = prompt.names.get(session.shared as usize..).unwrap_or_default();
+        (session.id, session.blocks) = (prompt.session, own.len() as u64);
+        session.marks = MARKS.iter().filter_map(|back| own.iter().nth_back(*back).copied()).collect();
+        self.by_mark.extend(session.marks.iter().map(|mark| (*mark, number)));
+        self.by_id.extend((session.id != 0).then_some((session.id, number)));
+        self.sessions.insert(number, session);
+    }
+
+    /// Takes an idle session out of every list.
+    fn remove(&mut self, number: u64) -> Session {
+        self.deactivate(number);
+        let session = self.sessions.remove(&number).expect("listed sessions exist");
+        for mark in &session.marks {
+            if self.by_mark.get(mark) == Some(&number) {
+                self.by_mark.remove(mark);
+            }
+        }
+        if self.by_id.get(&session.id) == Some(&number) {
+            self.by_id.remove(&session.id);
+        }
+        session.idle.into_iter().for_each(|(ended, _)| _ = self.idle.remove(&(ended, number)));
+        session
+    }
+
+    fn deactivate(&mut self, number: u64) {
+        let session = self.sessions.get_mut(&number).expect("listed sessions exist");
+        if std::mem::take(&mut session.is_active) {
+            self.active_blocks -= session.blocks;
+        }
+        session.idle.into_iter().for_each(|(_, retained)| _ = self.retained.remove(&(retained, number)));
+    }
+
+    fn expire(&mut self, now: Instant) {
+        while let Some(&(_, number)) = self.retained.first().filter(|(until, _)| *until <= now) {
+            self.deactivate(number);
+        }
+        while let Some(&(_, number)) = self.idle.first().filter(|(ended, _)| *ended + GAP_MAX <= now) {
+            if self.remove(number).is_known {
+                self.gaps.never_returned();
+            }
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! The gateways' queues and sessions under overload, in virtual time.
+
+use millrace_sim::fairness::{self, Scenario};
+
+fn holds(scenario: Scenario, seeds: u64) {
+    (1..=seeds).for_each(|seed| println!("seed {seed}: {}", scenario(seed)));
+}
+
+#[test]
+fn quick_backlogged_tenants_get_service_within_a_tenth_of_their_weights() {
+    holds(fairness::weights, 4);
+}
+
+#[test]
+fn quick_a_flood_at_most_doubles_a_light_tenants_ttft() {
+    holds(fairness::light_tenant, 6);
+}
+
+#[test]
+fn quick_short_prompts_do_not_starve_a_long_one() {
+    holds(fairness::starvation, 1);
+}
+
+#[test]
+fn sessions_that_outgrow_memory_take_turns() {
+    holds(fairness::sessions, 2);
+}
+
+#[test]
+fn one_tenants_sessions_do_not_keep_anothers_out() {
+    holds(fairness::sessions_of_two_tenants, 2);
+}
