@@ -9,7 +9,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-agents test-isa test-nvrtc check check-rust check-python
 .PHONY: programs test-programs docs dist install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
-.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-isolation bench-load bench-routing cached gpu-check clean clean-cache
+.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-isolation bench-scale bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
 named_model := $(or $(MODEL),$(MILLRACE_MODEL))
@@ -32,6 +32,7 @@ long_tests := a_hundred_worlds sixty_worlds twenty_worlds_with corruption:: half
 	four_million_records tests::history:: tests::members:: what_a_crash_leaves paged_attention_agrees \
 	tensor::batched tensor::bf16 tensor::cached tensor::host_memory tensor::sequences_go tiny::cached \
 	published::bf16 smollm2::bf16 invariant::a_quantised speculation::a_model_that_repeats
+long_tests += a_thousand_nodes fairness::sessions_that fairness::one_tenants_sessions
 long_tests += stage::tests::smollm2 stage::tests::every_family_on_the_cuda stage::tests::quantised_weights_on_the_cuda
 quick_e2e := e2e::api::streams_chats e2e::bad_input e2e::data_connections e2e::families::every_family e2e::faults::sampled_answers \
 	e2e::proxy e2e::ranks::answers::kv_stored e2e::replicas::three_replicas e2e::tiers::twelve_sessions e2e::upgrade
@@ -242,6 +243,10 @@ bench-speculation: programs ## measure speculative decoding against plain decodi
 
 bench-isolation: programs ## one tenant's gaps between tokens while another does the worst that the limits allow (ISOLATION_ARGS=...)
 	python3 -B tests/load/isolation.py --bin "$(bin)" $(ISOLATION_ARGS)
+
+bench-scale: programs ## a placement among 1,000 nodes, and a coordinator with 100 mock node processes (SCALE_ARGS=...)
+	cargo run --release --example placement
+	python3 -B tests/load/fleet.py --bin "$(bin)" $(SCALE_ARGS)
 
 bench-load: ## the load harness itself: its figures against known delays, and its own ceiling; PEERS=1: against AIPerf, vLLM's client and hey, too (a quiet machine; no cluster)
 	cargo build --release --bin millload
