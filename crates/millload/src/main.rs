@@ -1,19 +1,29 @@
-//! The load harness; see `docs/load.md`.
+//! The load harness; see `docs/load.md` and `docs/sizing.md`.
+
+mod planner;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches, Subcommand};
 use millload::command::{Arguments, main as run};
 
+use crate::planner::Planner;
+
 fn main() -> ExitCode {
+    let mut command = Planner::augment_subcommands(Arguments::command());
     if let [flag, shell] = &std::env::args_os().skip(1).collect::<Vec<_>>()[..]
         && flag == "--completion"
         && let Some(shell) = shell.to_str().and_then(|shell| shell.parse::<clap_complete::Shell>().ok())
     {
-        clap_complete::generate(shell, &mut Arguments::command(), "millload", &mut std::io::stdout());
+        clap_complete::generate(shell, &mut command, "millload", &mut std::io::stdout());
         return ExitCode::SUCCESS;
     }
-    match run(&Arguments::parse()) {
+    let matches = command.get_matches();
+    let result = match matches.subcommand_name().is_some_and(Planner::has_subcommand) {
+        true => Planner::from_arg_matches(&matches).map(|planner| planner.main()),
+        false => Arguments::from_arg_matches(&matches).map(|arguments| run(&arguments)),
+    };
+    match result.unwrap_or_else(|usage| usage.exit()) {
         Ok(verdict) => verdict.into(),
         Err(error) => {
             eprintln!("millload: {error:#}");

@@ -213,6 +213,9 @@ pub fn good(record: &Record, slo: &Slo) -> bool {
 }
 
 impl About {
+    /// The [`url`](Self::url) of a run in the simulator.
+    pub const SIMULATED: &str = "simulated";
+
     /// Whether a request counts.
     #[must_use]
     pub fn counts(&self, record: &Record) -> bool {

@@ -1,1 +1,187 @@
 //! A GPU cluster in virtual time, for `millload simulate` and `millload size`.
+//!
+//! Every decision is the product's: `millrace_core::node` schedules, caches and transfers, and `millrace_control` admits, routes and
+//! migrates. This crate is only their driver. It gives steps a duration (`engine`), links and storage a bandwidth (`network`, `storage`),
+//! and stands in for the tasks of a node (`node`) and of one coordinator (`coordinator`, `requests`). There are no KV bytes and no Raft.
+//! Runs are deterministic. `tests/sim` drives the same machines with faults and real bytes, to find bugs instead of times.
+
+mod coordinator;
+mod engine;
+mod events;
+mod network;
+mod node;
+mod requests;
+mod setup;
+mod storage;
+#[cfg(test)]
+mod tests;
+
+use millrace_control::gateway::Gateway;
+use millrace_control::types::Output;
+use millrace_core::cluster::{Command, NodeState};
+use millrace_core::ids::Time;
+use millrace_core::message::Role;
+use millrace_core::node::NodeInput;
+pub use setup::{Pool, Setup, SetupError};
+
+use crate::coordinator::Coordinator;
+use crate::events::{Event, Next, Queue};
+use crate::network::Network;
+use crate::node::Host;
+use crate::requests::Requests;
+
+/// The nodes join during this time, before the clock that callers see begins.
+const STARTUP_US: u64 = 2_000_000;
+
+/// One cluster. Submit requests, and call [`Self::run_until`] to let time pass.
+pub struct Simulator {
+    setup: Setup,
+    now: Time,
+    queue: Queue,
+    hosts: Vec<Host>,
+    /// Hosts that have had an input since their last turn.
+    due: Vec<usize>,
+    network: Network,
+    shared: storage::Records,
+    coordinator: Coordinator,
+    requests: Requests,
+}
+
+/// What an operator or a failure does to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Fault {
+    /// The process ends at once.
+    Kill,
+    /// It gets SIGTERM.
+    Terminate,
+    /// A new process starts with empty caches, unless one runs.
+    Start,
+    /// `millctl nodes cordon`, `drain` or `uncordon`.
+    SetState(NodeState),
+}
+
+/// What a node has done since the start.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeStats {
+    /// `prefill-1`, `decode-1` and so on.
+    pub name: String,
+    /// Time in which its GPUs computed.
+    pub busy_us: u64,
+    /// Engine steps.
+    pub steps: u64,
+    /// Prompt tokens computed.
+    pub prefill_tokens: u64,
+    /// Tokens decoded.
+    pub decode_tokens: u64,
+    /// KV sent to other nodes.
+    pub sent_bytes: u64,
+    /// Preemptions in its current process.
+    pub preemptions: u64,
+}
+
+impl Simulator {
+    /// Starts the cluster and lets its nodes join.
+    ///
+    /// # Errors
+    /// The model does not fit, or a setting is invalid.
+    pub fn new(setup: Setup) -> Result<Self, SetupError> {
+        let mut hosts = Vec::new();
+        for (role, pool) in [(Role::Prefill, &setup.prefill), (Role::Decode, &setup.decode)] {
+            if pool.replicas > 0 {
+                let blocks = setup.blocks(pool)?;
+                hosts.extend((1..=pool.replicas).map(|number| Host::new(role, number, *pool, blocks)));
+            }
+        }
+        setup.check_size(&hosts)?;
+        let coordinator = Coordinator::new(&setup)?;
+        let mut simulator = Self {
+            now: Time(0),
+            queue: Queue::default(),
+            due: Vec::new(),
+            network: Network::new(hosts.len()),
+            shared: storage::Records::default(),
+            requests: Requests::new(&coordinator.gateway),
+            coordinator,
+            hosts,
+            setup,
+        };
+        (0..simulator.hosts.len()).for_each(|host| simulator.start(host));
+        simulator.queue.push(Time(0), Event::Duties);
+        simulator.run_until(0);
+        Ok(simulator)
+    }
+
+    /// Microseconds since the cluster became ready.
+    #[must_use]
+    pub const fn now_us(&self) -> u64 {
+        self.now.0.saturating_sub(STARTUP_US)
+    }
+
+    /// Runs until a client gets an output, which is returned with its request's number, or else until `until_us`.
+    pub fn run_until(&mut self, until_us: u64) -> Option<(u64, Output)> {
+        let until = Time(until_us.saturating_add(STARTUP_US));
+        loop {
+            if let Some(output) = self.requests.outputs.pop_front() {
+                return Some(output);
+            }
+            // A process takes all that has arrived before it has a turn.
+            if !self.due.is_empty() && self.queue.next_time().is_none_or(|next| next > self.now) {
+                while let Some(host) = self.due.pop() {
+                    self.turn(host);
+                }
+            }
+            let Some((now, next)) = self.queue.pop(until) else {
+                self.now = self.now.max(until);
+                return None;
+            };
+            self.now = now;
+            match next {
+                Next::Frame(delivery) => self.deliver(delivery),
+                Next::Event(event) => self.handle(event),
+            }
+            self.send_from_coordinator();
+        }
+    }
+
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Node(process, event) if self.is_alive(process) => self.on_node_event(process.host, event),
+            Event::Node(..) => {}
+            Event::Spans(spans) => self.spans_arrive(spans),
+            Event::Duties => self.duties(),
+            Event::CommitReports => self.coordinator.commit_reports(),
+            Event::Request(number) => self.look_after(number),
+        }
+    }
+
+    /// Applies a fault to the node of this name. False if there is none.
+    pub fn inject(&mut self, node: &str, fault: Fault) -> bool {
+        let Some(host) = self.hosts.iter().position(|host| host.stats.name == node) else { return false };
+        match fault {
+            Fault::Kill => self.kill(host),
+            Fault::Terminate => self.feed(host, NodeInput::Stop),
+            Fault::Start => self.start(host),
+            Fault::SetState(state) => {
+                let node = self.gateway().cluster.read().node_named(node).map(|node| node.node);
+                node.into_iter().for_each(|node| _ = self.coordinator.commit(Command::SetState { node, state }));
+            }
+        }
+        self.send_from_coordinator();
+        true
+    }
+
+    /// The coordinator's rules and its applied state.
+    #[must_use]
+    pub const fn gateway(&self) -> &Gateway {
+        &self.coordinator.gateway
+    }
+
+    /// One for each node, prefill nodes first.
+    #[must_use]
+    pub fn node_stats(&self) -> Vec<NodeStats> {
+        let preemptions = |host: &Host| host.process.as_ref().map_or(0, |process| process.machine.batch().stats().preemptions);
+        self.hosts.iter().map(|host| NodeStats { preemptions: preemptions(host), ..host.stats.clone() }).collect()
+    }
+}

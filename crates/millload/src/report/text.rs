@@ -5,7 +5,7 @@ use std::fmt::Write;
 use millrace_files::escape::terminal;
 
 use super::super::figures::{Dist, PERCENTILES};
-use super::super::summary::{Summary, Validity};
+use super::super::summary::{About, Summary, Validity};
 
 /// What each name of a time means, in the order of the report.
 pub const TIMES: [(&str, &str); 9] = [
@@ -53,6 +53,9 @@ pub const LATE: &str = "INVALID: the generator was late";
 /// What to think of the run, in a sentence.
 #[must_use]
 pub fn verdict(summary: &Summary) -> String {
+    if summary.about.url == About::SIMULATED {
+        return "SIMULATED: every time comes from a timing model; nothing was measured".to_owned();
+    }
     let partial = if summary.about.partial { "PARTIAL: stopped before its end. " } else { "" };
     partial.to_owned()
         + &match &summary.validity {

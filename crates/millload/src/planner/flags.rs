@@ -1,0 +1,101 @@
+//! The flags that describe simulated nodes. Where a node has the flag too, it has the same name.
+
+use anyhow::Result;
+use bytesize::ByteSize;
+use clap::{Args, value_parser};
+use millload::plan::Slo;
+use millrace_core::layout::KvDtype;
+use millrace_simulator::Setup;
+use millrace_timing::{Device, Model, Precision};
+
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Simulated nodes")]
+pub struct NodeArgs {
+    /// llama-8b, llama-70b, qwen3-32b, a model directory or its config.json, a GGUF file, or a Hugging Face id; no weights are read
+    #[arg(long, default_value = "llama-8b")]
+    pub model: String,
+    /// h100, h200, a100, rtx-pro-6000, rtx-4090, or a file from `millload timing fit`
+    #[arg(long, default_value = "h100")]
+    pub device: String,
+    /// Format of the model's matrices: bf16 or fp8
+    #[arg(long, default_value = "bf16")]
+    pub weights: Precision,
+    /// Data type of the KV cache: bf16 or int8
+    #[arg(long, visible_alias = "kv-cache-dtype", default_value = "bf16", value_name = "TYPE")]
+    pub kv_dtype: KvDtype,
+    /// Tokens per KV block: 16, 32, 64 or 128. Small blocks simulate more slowly
+    #[arg(long, visible_alias = "block-size", default_value_t = 64, value_parser = block_tokens)]
+    pub block_tokens: u16,
+    /// Most sequences that run on a node at a time
+    #[arg(long, default_value_t = 256, value_name = "N", value_parser = value_parser!(u32).range(1..=4096))]
+    pub max_num_seqs: u32,
+    /// Share of a GPU's memory for weights, activations and the KV pool
+    #[arg(long, default_value_t = 0.9, value_name = "SHARE", value_parser = share)]
+    pub gpu_memory_utilization: f64,
+    /// Blocks of a node's KV pool on its GPUs [default: from their memory]
+    #[arg(long, visible_alias = "num-gpu-blocks-override", value_parser = value_parser!(u32).range(2..=4_194_304))]
+    pub kv_blocks: Option<u32>,
+    /// A node's host memory for KV, including a copy of the GPUs' pool; 0 for no host tier [default: twice that pool]
+    #[arg(long, value_name = "SIZE")]
+    pub kv_host_size: Option<ByteSize>,
+    /// Each node's disk tier
+    #[arg(long, value_name = "SIZE")]
+    pub kv_disk_size: Option<ByteSize>,
+    /// Shared storage for all nodes together
+    #[arg(long, value_name = "SIZE")]
+    pub kv_shared_size: Option<ByteSize>,
+    /// A node's bandwidth to its disk, and to shared storage, in gigabits a second
+    #[arg(long, default_value_t = 40.0, value_name = "GBPS", value_parser = positive)]
+    pub storage_gbps: f64,
+    /// A node's network bandwidth in each direction, in gigabits a second
+    #[arg(long, default_value_t = 100.0, value_name = "GBPS", value_parser = positive)]
+    pub link_gbps: f64,
+    /// Connections that carry KV to each peer
+    #[arg(long, default_value_t = 4, value_name = "N", value_parser = value_parser!(u8).range(1..=8))]
+    pub data_connections: u8,
+    /// A cluster setting, as for `millctl config set`; may be repeated. The two SLO settings follow --slo unless set here
+    #[arg(long = "set", value_name = "KEY=VALUE", value_parser = setting)]
+    pub settings: Vec<(String, String)>,
+}
+
+impl NodeArgs {
+    /// A cluster of such nodes that is told of `slo`. The caller sets its pools.
+    pub fn setup(&self, slo: &Slo) -> Result<Setup> {
+        let model = Model::open(&self.model, self.kv_dtype, self.block_tokens)?.with_weights(self.weights);
+        let mut setup = Setup::new(model, Device::open(&self.device)?);
+        let between_tokens = slo.tpot_ms.into_iter().chain(slo.gap_ms).reduce(f64::min);
+        for (key, ms, ms_max) in [("slo.ttft_ms", slo.ttft_ms, 600_000.0), ("slo.tpot_ms", between_tokens, 60_000.0)] {
+            if let Some(ms) = ms.filter(|_| self.settings.iter().all(|(set, _)| set != key)) {
+                setup.settings.push((key.into(), ms.ceil().min(ms_max).to_string()));
+            }
+        }
+        setup.settings.extend(self.settings.iter().cloned());
+        (setup.sequences_max, setup.gpu_memory_utilization) = (self.max_num_seqs, self.gpu_memory_utilization);
+        (setup.device_blocks, setup.host_bytes) = (self.kv_blocks, self.kv_host_size.map(|size| size.as_u64()));
+        [setup.disk_bytes, setup.shared_bytes] =
+            [self.kv_disk_size, self.kv_shared_size].map(|size| size.unwrap_or_default().as_u64());
+        [setup.storage_bytes_per_s, setup.link_bytes_per_s] = [self.storage_gbps, self.link_gbps].map(|gbps| gbps * 1e9 / 8.0);
+        setup.data_connections = self.data_connections.into();
+        Ok(setup)
+    }
+}
+
+pub fn positive(text: &str) -> Result<f64, String> {
+    text.parse().ok().filter(|number| (1e-6..=1e7).contains(number)).ok_or_else(|| "expected a number from 1e-6 to 1e7".into())
+}
+
+pub fn share(text: &str) -> Result<f64, String> {
+    positive(text).ok().filter(|share| *share <= 1.0).ok_or_else(|| "expected a number above 0 and at most 1".into())
+}
+
+pub fn seconds(text: &str) -> Result<f64, String> {
+    text.parse().ok().filter(|seconds| (0.0..=1e7).contains(seconds)).ok_or_else(|| "expected seconds from 0 to 1e7".into())
+}
+
+fn block_tokens(text: &str) -> Result<u16, String> {
+    text.parse().ok().filter(|tokens| [16, 32, 64, 128].contains(tokens)).ok_or_else(|| "expected 16, 32, 64 or 128".into())
+}
+
+fn setting(text: &str) -> Result<(String, String), String> {
+    text.split_once('=').map(|(key, value)| (key.into(), value.into())).ok_or_else(|| "expected KEY=VALUE".into())
+}

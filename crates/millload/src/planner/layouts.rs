@@ -1,0 +1,185 @@
+//! The layouts that `millload size` tries, and its two searches: for the fewest GPUs at a given load, and for the most load on given GPUs.
+//!
+//! Both assume that more nodes or less load never hurt. A run stops as soon as too many requests have missed the SLO.
+
+use std::ops::ControlFlow;
+
+use anyhow::Result;
+use clap::ValueEnum;
+use millload::plan::Plan;
+use millload::record::Record;
+use millload::summary::{Summary, good, summarise};
+use millrace_core::cluster::NODES_MAX;
+use millrace_core::route::policy::Policy;
+use millrace_simulator::{Pool, Setup, Simulator};
+
+use super::replay::{Options, Replay};
+use super::workload::WorkloadArgs;
+
+/// A search for a rate ends when the rates that pass and fail are this close.
+const RATE_RESOLUTION: f64 = 1.02;
+/// The requests a second and GPU that it tries first, at least and at most. Overload ends a run early, so it starts high.
+const RATE_FIRST: f64 = 4.0;
+const RATE_MIN: f64 = 1.0 / 256.0;
+const RATE_MAX: f64 = 1024.0;
+
+/// How the two phases are divided between nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// Two pools whose nodes change roles with the load, as by default
+    Elastic,
+    /// Only decode nodes, which also prefill
+    Aggregated,
+    /// Two fixed pools, and every request uses both (--route split)
+    Disaggregated,
+    /// Two fixed pools, and the router may prefill on decode nodes
+    Pinned,
+}
+
+/// Layouts that differ only in their numbers of nodes.
+#[derive(Clone, Copy, Debug)]
+pub struct Family {
+    pub mode: Mode,
+    pub prefill: Pool,
+    pub decode: Pool,
+}
+
+/// One simulated run.
+#[derive(Clone, Debug)]
+pub struct Trial {
+    /// With its numbers of nodes.
+    pub layout: Family,
+    pub speed: f64,
+    /// `None` if too many requests missed the SLO.
+    pub summary: Option<Summary>,
+}
+
+/// What is common to all runs.
+pub struct Search<'a> {
+    pub base: &'a Setup,
+    pub plan: &'a Plan,
+    pub workload: &'a WorkloadArgs,
+    /// The share of requests that must meet the SLO.
+    pub attainment: f64,
+}
+
+impl Family {
+    pub fn with(mut self, prefill: u32, decode: u32) -> Self {
+        (self.prefill.replicas, self.decode.replicas) = (prefill, decode);
+        self
+    }
+
+    pub const fn devices(&self) -> u32 {
+        self.prefill.devices() + self.decode.devices()
+    }
+
+    pub fn setup(&self, base: &Setup) -> Setup {
+        let mut setup = base.clone();
+        (setup.prefill, setup.decode, setup.pins_roles) = (self.prefill, self.decode, self.mode != Mode::Elastic);
+        setup.policy = if self.mode == Mode::Disaggregated { Policy::Split } else { Policy::Auto };
+        setup
+    }
+}
+
+/// Such as `6 x TP4`.
+pub fn describe_pool(pool: &Pool) -> String {
+    match (pool.replicas, pool.parallel.tensor, pool.parallel.pipeline) {
+        (0, ..) => "none".into(),
+        (replicas, tensor, 1) => format!("{replicas} x TP{tensor}"),
+        (replicas, tensor, stages) => format!("{replicas} x TP{tensor} PP{stages}"),
+    }
+}
+
+pub fn describe_pools(setup: &Setup) -> String {
+    format!("prefill {}, decode {}", describe_pool(&setup.prefill), describe_pool(&setup.decode))
+}
+
+impl Search<'_> {
+    /// Requests a second at speed 1.
+    pub fn rate(&self) -> f64 {
+        let firsts = self.plan.requests.iter().filter(|request| request.turn == 0).map(|request| request.due_ns);
+        let span_ns = firsts.clone().max().unwrap_or(0) - firsts.min().unwrap_or(0);
+        self.plan.requests.len() as f64 * 1e9 / span_ns as f64
+    }
+
+    fn run(&self, layout: Family, speed: f64) -> Result<Trial> {
+        let (mut simulator, about) = (Simulator::new(layout.setup(self.base))?, self.workload.about(self.plan, speed));
+        let (mut missed, misses_max) = (0.0, (1.0 - self.attainment) * self.plan.requests.len() as f64 + 1e-9);
+        let count = |record: &Record| {
+            missed += f64::from(about.counts(record) && !good(record, &about.slo(record.class)));
+            if missed > misses_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        let records = Replay::new(&mut simulator, self.plan, &Options { speed, ..Options::default() }).run(count);
+        let counted = records.iter().filter(|record| about.counts(record)).count() as f64;
+        let passes = missed <= misses_max && missed <= (1.0 - self.attainment) * counted + 1e-9;
+        Ok(Trial { layout, speed, summary: passes.then(|| summarise(about, self.plan, &records)) })
+    }
+
+    /// The family's smallest layout that meets the SLO, within `devices_max`.
+    pub fn fewest_devices(&self, family: Family, devices_max: u32) -> Result<Option<Trial>> {
+        let most = |pool: Pool, devices: u32| (devices / pool.parallel.world() as u32).min(NODES_MAX as u32 / 2);
+        let decode_max = most(family.decode, devices_max);
+        match family.mode {
+            Mode::Aggregated => self.fewest(decode_max, |nodes| family.with(0, nodes)),
+            Mode::Elastic => self.fewest(decode_max, |nodes| family.with(nodes / 3, nodes - nodes / 3)),
+            Mode::Disaggregated | Mode::Pinned => {
+                self.smallest_pools(family, devices_max, (most(family.prefill, devices_max), decode_max))
+            }
+        }
+    }
+
+    /// Finds the fewest decode nodes beside plenty of prefill nodes, and then trades one kind for the other while that saves GPUs.
+    fn smallest_pools(&self, family: Family, devices_max: u32, (prefill_max, decode_max): (u32, u32)) -> Result<Option<Trial>> {
+        let Some(first) = self.fewest(decode_max, |nodes| family.with(prefill_max.max(1), nodes))? else { return Ok(None) };
+        let mut best: Option<Trial> = None;
+        for decode in first.layout.decode.replicas..=decode_max {
+            let limit = best.as_ref().map_or(devices_max, |best| best.layout.devices() - 1);
+            let prefill_max =
+                (limit.saturating_sub(family.with(0, decode).devices()) / family.with(1, 0).devices()).min(prefill_max);
+            match self.fewest(prefill_max, |nodes| family.with(nodes, decode))? {
+                Some(trial) => best = Some(trial),
+                None if best.is_some() || prefill_max == 0 => break,
+                None => {}
+            }
+        }
+        Ok(best)
+    }
+
+    /// The smallest number up to `most` whose layout meets the SLO. It counts up, because small clusters fail fast.
+    fn fewest(&self, most: u32, layout: impl Fn(u32) -> Family) -> Result<Option<Trial>> {
+        let (mut failed, mut passed, mut best) = (0, most + 1, None);
+        while failed + 1 < passed {
+            let nodes = if best.is_some() { (failed + passed) / 2 } else { (2 * failed).clamp(1, most) };
+            match self.run(layout(nodes), self.workload.speed)? {
+                trial if trial.summary.is_some() => (passed, best) = (nodes, Some(trial)),
+                _ => failed = nodes,
+            }
+        }
+        Ok(best)
+    }
+
+    /// Of `layouts`, the one that meets the SLO at the highest speed. One that cannot beat the best so far costs one run.
+    pub fn fastest(&self, layouts: &[Family]) -> Result<Option<Trial>> {
+        let mut best: Option<Trial> = None;
+        for layout in layouts {
+            let speed = |rate: f64| rate * f64::from(layout.devices()) / self.rate();
+            let (mut passed, mut failed, mut stride) = (None::<f64>, None::<f64>, if best.is_some() { 1.1 } else { 2.0 });
+            let mut next = best.as_ref().map_or(speed(RATE_FIRST), |best| best.speed * RATE_RESOLUTION);
+            while (speed(RATE_MIN)..=speed(RATE_MAX)).contains(&next) {
+                match self.run(*layout, next)? {
+                    trial if trial.summary.is_some() => (passed, best) = (Some(next), Some(trial)),
+                    _ => failed = Some(next),
+                }
+                next = match (passed, failed) {
+                    (Some(passed), Some(failed)) if failed / passed > RATE_RESOLUTION * 1.01 => (passed * failed).sqrt(),
+                    (Some(passed), None) => passed * stride,
+                    (None, Some(failed)) if best.is_none() => failed / 2.0,
+                    _ => break,
+                };
+                stride = f64::min(stride * stride, 2.0);
+            }
+        }
+        Ok(best)
+    }
+}

@@ -1,0 +1,187 @@
+//! The clients of a simulated cluster: they send a plan's requests when due and record them, as `millload run` does over HTTP.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::ops::ControlFlow;
+
+use millload::plan::Plan;
+use millload::record::{Digest, Outcome, Record, ServerTimes};
+use millrace_control::types::{DEFAULT_TENANT, FailureKind, Output, RequestSpec, SubmitError, Usage};
+use millrace_core::sampling::{Sampling, mix};
+use millrace_simulator::{Fault, Simulator};
+
+/// How a plan is replayed.
+#[derive(Default)]
+pub struct Options {
+    /// Due times are divided by this.
+    pub speed: f64,
+    /// Keeps every interval between tokens, and a digest of each answer.
+    pub is_detailed: bool,
+    /// Each class of the plan is the tenant of its name.
+    pub class_tenants: bool,
+    /// Microsecond, node and fault, in the order of time.
+    pub faults: Vec<(u64, String, Fault)>,
+}
+
+pub struct Replay<'a> {
+    plan: &'a Plan,
+    options: &'a Options,
+    simulator: &'a mut Simulator,
+    /// Requests that will be sent: microsecond and number.
+    due: BinaryHeap<Reverse<(u64, u32)>>,
+    /// The first requests of the sessions that no user of a closed loop has begun, last first.
+    unstarted: Vec<u32>,
+    /// By request: the next turn of its session, the answers of the turns before it, and its own tokens.
+    next_turns: Vec<Option<u32>>,
+    histories: Vec<Vec<Vec<u32>>>,
+    answers: Vec<Vec<u32>>,
+    records: Vec<Record>,
+    in_flight: usize,
+    /// Ended, and not shown to the caller yet.
+    ended: Vec<u32>,
+}
+
+impl<'a> Replay<'a> {
+    pub fn new(simulator: &'a mut Simulator, plan: &'a Plan, options: &'a Options) -> Self {
+        let (units, count) = (plan.units(), plan.requests.len());
+        let mut next_turns = vec![None; count];
+        units.iter().flat_map(|unit| unit.windows(2)).for_each(|turns| next_turns[turns[0] as usize] = Some(turns[1]));
+        let mut unstarted: Vec<u32> = units.iter().rev().map(|unit| unit[0]).collect();
+        let due_us = |i: u32| (plan.requests[i as usize].due_ns as f64 / 1e3 / options.speed) as u64;
+        let due = match plan.header.users {
+            Some(users) => (0..users).map_while(|_| unstarted.pop()).map(|i| Reverse((0, i))).collect(),
+            None => unstarted.drain(..).map(|i| Reverse((due_us(i), i))).collect(),
+        };
+        let records =
+            plan.requests.iter().map(|request| Record { i: request.i, class: request.class, ..Record::default() }).collect();
+        let (histories, answers) = (vec![Vec::new(); count], vec![Vec::new(); count]);
+        Self { plan, options, simulator, due, unstarted, next_turns, histories, answers, records, in_flight: 0, ended: Vec::new() }
+    }
+
+    /// Runs to the plan's end, or until `on_end`, which sees each request as it ends, breaks. Returns all records, by number.
+    pub fn run(mut self, mut on_end: impl FnMut(&Record) -> ControlFlow<()>) -> Vec<Record> {
+        let mut faults = self.options.faults.iter().peekable();
+        while self.in_flight > 0 || !self.due.is_empty() {
+            let next_us = self.due.peek().map_or(u64::MAX, |Reverse((at_us, _))| *at_us);
+            let fault = faults.peek().filter(|(at_us, ..)| *at_us <= next_us).copied();
+            match (self.simulator.run_until(fault.map_or(next_us, |(at_us, ..)| *at_us)), fault) {
+                (Some((number, output)), _) => self.hear(number as u32, output),
+                (None, Some((_, node, fault))) => {
+                    self.simulator.inject(node, *fault);
+                    faults.next();
+                }
+                (None, None) => self.due.pop().into_iter().for_each(|Reverse((_, i))| self.send(i)),
+            }
+            if self.ended.drain(..).any(|i| on_end(&self.records[i as usize]).is_break()) {
+                break;
+            }
+        }
+        self.records
+    }
+
+    fn now_ns(&self) -> u64 {
+        self.simulator.now_us() * 1000
+    }
+
+    fn send(&mut self, i: u32) {
+        let (request, now_ns) = (&self.plan.requests[i as usize], self.now_ns());
+        let record = &mut self.records[i as usize];
+        (record.due_ns, record.sent_ns, record.connected_ns) = (now_ns, now_ns, now_ns);
+        let (seed, max_new) = (mix(self.plan.header.seed) ^ u64::from(i), request.out);
+        let sampling = Sampling { temperature: 1.0, top_p: 1.0, top_k: 0, seed, max_new, eos: Vec::new(), ignore_eos: true };
+        let class = &self.plan.header.classes[usize::from(request.class)].name;
+        let tenant = if self.options.class_tenants { class } else { DEFAULT_TENANT };
+        let mut spec = RequestSpec::new(tenant.into(), self.plan.prompt(request, &self.histories[i as usize]), sampling);
+        spec.session = request.session.map_or(0, |session| u64::from(session) + 1);
+        self.in_flight += 1;
+        match self.simulator.submit(i.into(), spec) {
+            Ok(()) => {}
+            Err(SubmitError::NoCapacity | SubmitError::TooLate { .. }) => self.end(i, Outcome::Status(429)),
+            Err(SubmitError::NoNodes { .. } | SubmitError::NotReady(_)) => self.end(i, Outcome::Status(503)),
+            Err(SubmitError::TooLong { .. } | SubmitError::Invalid(_)) => self.end(i, Outcome::Status(400)),
+        }
+    }
+
+    fn hear(&mut self, i: u32, output: Output) {
+        let now_ns = self.now_ns();
+        let record = &mut self.records[i as usize];
+        match output {
+            Output::Token { token, .. } => {
+                if record.chunks == 0 {
+                    record.first_ns = now_ns;
+                } else {
+                    let gap_us = u32::try_from((now_ns - record.last_ns) / 1000).unwrap_or(u32::MAX);
+                    record.gap_max_us = record.gap_max_us.max(gap_us);
+                    record.gaps_us.extend(self.options.is_detailed.then_some(gap_us));
+                }
+                (record.last_ns, record.chunks) = (now_ns, record.chunks + 1);
+                self.answers[i as usize].push(token);
+            }
+            Output::Finished { stats, .. } => {
+                let Usage { prompt_tokens, completion_tokens, cached_tokens, .. } = stats.usage;
+                (record.prompt_tokens, record.output_tokens, record.cached_tokens) =
+                    (prompt_tokens, completion_tokens, Some(cached_tokens));
+                record.server = Some(server_times(stats.usage));
+                let is_whole = completion_tokens == self.plan.requests[i as usize].out;
+                self.end(i, if is_whole { Outcome::Ok } else { Outcome::Short });
+            }
+            Output::Failed { kind, .. } => self.end(i, Outcome::Status(status(kind))),
+            _ => {}
+        }
+    }
+
+    /// A turn that fails takes the later ones with it.
+    fn end(&mut self, i: u32, outcome: Outcome) {
+        let (now_us, now_ns, at) = (self.simulator.now_us(), self.now_ns(), i as usize);
+        let (record, answer) = (&mut self.records[at], std::mem::take(&mut self.answers[at]));
+        (record.end_ns, record.outcome) = (now_ns, outcome);
+        if self.options.is_detailed && record.ok() {
+            let mut digest = Digest::default();
+            digest.tokens(&answer);
+            record.answer = Some(digest.value());
+        }
+        self.in_flight -= 1;
+        self.ended.push(i);
+        let mut history = std::mem::take(&mut self.histories[at]);
+        if let Some(next) = self.next_turns[at].filter(|_| record.ok()) {
+            history.push(answer);
+            self.histories[next as usize] = history;
+            return self.due.push(Reverse((now_us + u64::from(self.plan.requests[next as usize].after_ms) * 1000, next)));
+        }
+        for later in std::iter::successors(self.next_turns[at], |turn| self.next_turns[*turn as usize]) {
+            let record = &mut self.records[later as usize];
+            (record.due_ns, record.sent_ns, record.end_ns, record.outcome) = (now_ns, now_ns, now_ns, Outcome::NotAsked);
+            self.ended.push(later);
+        }
+        self.due.extend(self.unstarted.pop().map(|first| Reverse((now_us, first))));
+    }
+}
+
+const fn status(kind: FailureKind) -> u16 {
+    match kind {
+        FailureKind::Rejected | FailureKind::TooLarge => 400,
+        FailureKind::NoCapacity => 429,
+        FailureKind::Attempts => 502,
+        FailureKind::Deadline => 504,
+        _ => 503,
+    }
+}
+
+fn server_times(Usage { timings, .. }: Usage) -> ServerTimes {
+    let mut times = ServerTimes {
+        ttft_us: timings.ttft_us,
+        gateway_us: timings.ttft_us,
+        route_us: timings.route_us,
+        total_us: timings.total_us,
+        attempts: timings.attempts,
+        decode: timings.decode_node.unwrap_or_default(),
+        ..ServerTimes::default()
+    };
+    if let Some(prefill) = timings.prefill {
+        (times.queue_us, times.compute_us, times.prefill) = (prefill.queue_us, prefill.compute_us, prefill.node);
+    }
+    if let Some(transfer) = timings.handover {
+        (times.transfer_us, times.exposed_us, times.moved_bytes) = (transfer.transfer_us, transfer.exposed_us, transfer.bytes);
+    }
+    times
+}

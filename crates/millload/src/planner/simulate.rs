@@ -1,0 +1,154 @@
+//! `millload simulate`: one replay on one simulated cluster, with the report of `millload run`.
+
+use std::fmt::Write;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, value_parser};
+use millload::command::Verdict;
+use millload::faults::{self, Act, Done, Step};
+use millload::report::{Results, text};
+use millload::run::GAPS_MAX;
+use millload::summary::{About, Summary, summarise};
+use millrace_checkpoint::spec::Parallel;
+use millrace_core::cluster::NodeState;
+use millrace_core::route::policy::Policy;
+use millrace_simulator::{Fault, NodeStats, Pool, Setup, Simulator};
+
+use super::flags::NodeArgs;
+use super::layouts::describe_pools;
+use super::replay::{Options, Replay};
+use super::workload::WorkloadArgs;
+
+/// The table of nodes is left out of the terminal's report when there are more.
+const NODES_SHOWN_MAX: usize = 32;
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Example:\n  millload simulate conversation.jsonl --model llama-70b --device h100 --tensor-parallel-size 4 \
+    --prefill 2 --decode 6 --slo ttft=2s,tpot=30ms"
+)]
+pub struct SimulateArgs {
+    #[command(flatten)]
+    workload: WorkloadArgs,
+    /// Folder of the results
+    #[arg(short, long, default_value = "results", value_name = "DIR")]
+    out: PathBuf,
+    /// Prefill nodes
+    #[arg(long, default_value_t = 0, value_name = "N", value_parser = value_parser!(u32).range(..=1024))]
+    prefill: u32,
+    /// Decode nodes
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u32).range(..=1024))]
+    decode: u32,
+    /// GPUs that share each layer of a node
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u8).range(1..))]
+    tensor_parallel_size: u8,
+    /// The same for prefill nodes, if it differs
+    #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..))]
+    prefill_tensor_parallel_size: Option<u8>,
+    /// Pipeline stages of a node
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u8).range(1..))]
+    pipeline_parallel_size: u8,
+    /// Token budget of a step
+    #[arg(long, visible_alias = "max-num-batched-tokens", default_value_t = 8192, value_parser = value_parser!(u32).range(1..=65_536))]
+    step_tokens: u32,
+    /// Routing policy: auto, cache, round-robin, least-loaded, split or whole
+    #[arg(long, default_value = "auto", value_name = "POLICY", value_parser = policy)]
+    route: Policy,
+    /// Keep every node in its role
+    #[arg(long)]
+    pin_roles: bool,
+    /// Do not recognise agent sessions or keep their KV
+    #[arg(long)]
+    no_sessions: bool,
+    /// Send each class of requests as the tenant of its name
+    #[arg(long)]
+    class_tenants: bool,
+    /// Faults and their times, such as 'at 30s kill decode-2; at 60s start decode-2'; also term, cordon, uncordon and drain
+    #[arg(long, value_name = "TIMELINE")]
+    faults: Option<String>,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+fn policy(word: &str) -> Result<Policy, String> {
+    Policy::from_word(word).ok_or_else(|| format!("expected one of {}", Policy::WORDS.map(|(word, _)| word).join(", ")))
+}
+
+impl SimulateArgs {
+    fn setup(&self) -> Result<Setup> {
+        let mut setup = self.nodes.setup(&self.workload.slo)?;
+        let pool = |replicas, tensor: u8| {
+            Pool::new(replicas, Parallel::new(tensor.into(), self.pipeline_parallel_size.into(), false), self.step_tokens)
+        };
+        setup.prefill = pool(self.prefill, self.prefill_tensor_parallel_size.unwrap_or(self.tensor_parallel_size));
+        setup.decode = pool(self.decode, self.tensor_parallel_size);
+        (setup.policy, setup.pins_roles) = (self.route, self.pin_roles);
+        Ok(setup)
+    }
+}
+
+pub fn main(args: &SimulateArgs) -> Result<Verdict> {
+    let (plan, mut setup, speed) = (args.workload.plan()?, args.setup()?, args.workload.speed);
+    if args.class_tenants {
+        setup.tenants = plan.header.classes.iter().map(|class| class.name.clone()).collect();
+    }
+    let (began, mut simulator) = (Instant::now(), Simulator::new(setup.clone())?);
+    simulator.gateway().keep_sessions(!args.no_sessions);
+    // A real cluster restarts its nodes by itself, so the timeline has no such verb.
+    let timeline = args.faults.as_deref().unwrap_or_default().replace(" start ", " millctl start ");
+    let steps = faults::parse(&timeline).map_err(anyhow::Error::msg).context("--faults")?;
+    let faults = steps.iter().map(|step| fault(step, &simulator.node_stats())).collect::<Result<_>>()?;
+    let is_detailed = plan.requests.iter().map(|request| u64::from(request.out)).sum::<u64>() <= GAPS_MAX;
+    let options = Options { speed, is_detailed, class_tenants: args.class_tenants, faults };
+    let records = Replay::new(&mut simulator, &plan, &options).run(|_| ControlFlow::Continue(()));
+    let (took_s, simulated_s) = (began.elapsed().as_secs_f64(), simulator.now_us() as f64 / 1e6);
+
+    let label =
+        format!("Simulated: {} on {} x {}, {}", setup.model.name, setup.devices(), setup.device.name, describe_pools(&setup));
+    let about = About { label, model: setup.model.name.clone(), ..args.workload.about(&plan, speed) };
+    let mut summary = summarise(about, &plan, &records);
+    let done = |step: &Step| Done { at_s: step.at.as_secs_f64(), act: step.text.replace("millctl start", "start"), ..Done::default() };
+    summary.faults =
+        steps.iter().map(|step| if step.at.as_secs_f64() <= simulated_s { done(step) } else { Done::too_late(step) }).collect();
+    faults::judge(&mut summary.faults, &summary.about, &records);
+    let results = Results { summary, records };
+    results.save(&args.out)?;
+    println!("{}", millrace_files::escape::terminal(&results.summary.about.label));
+    print!("{}\n{}", text::report(&results.summary), devices(&results.summary, &setup, &simulator));
+    println!("simulated {simulated_s:.1} s in {took_s:.1} s\n\nwritten {}", args.out.join("report.html").display());
+    Ok(if results.summary.faults.iter().any(|fault| fault.error.is_some()) { Verdict::Fails } else { Verdict::Holds })
+}
+
+fn fault(step: &Step, nodes: &[NodeStats]) -> Result<(u64, String, Fault)> {
+    let words = if let Act::Millctl(words) = &step.act { words.iter().map(String::as_str).collect() } else { Vec::new() };
+    let (node, fault) = match (&step.act, &words[..]) {
+        (Act::Signal("KILL", node), _) => (node.as_str(), Fault::Kill),
+        (Act::Signal("TERM", node), _) => (node.as_str(), Fault::Terminate),
+        (_, ["start", node]) => (*node, Fault::Start),
+        (_, ["nodes", "cordon", node]) => (*node, Fault::SetState(NodeState::Cordoned)),
+        (_, ["nodes", "drain", node]) => (*node, Fault::SetState(NodeState::Draining)),
+        (_, ["nodes", "uncordon", node]) => (*node, Fault::SetState(NodeState::Up)),
+        _ => bail!("--faults: {:?} is not simulated; there are kill, term, start, cordon, uncordon and drain", step.text),
+    };
+    ensure!(nodes.iter().any(|known| known.name == node), "--faults: there is no node {node:?}; they are prefill-N and decode-N");
+    Ok((u64::try_from(step.at.as_micros()).unwrap_or(u64::MAX), node.into(), fault))
+}
+
+/// What each node did, and the goodput of a GPU.
+fn devices(summary: &Summary, setup: &Setup, simulator: &Simulator) -> String {
+    let (mut out, nodes) = (String::new(), simulator.node_stats());
+    if nodes.len() <= NODES_SHOWN_MAX {
+        let _ = writeln!(out, "simulated node    busy       steps  prefill tokens  decode tokens  KV sent (GB)  preemptions");
+        for NodeStats { name, busy_us, steps, prefill_tokens, decode_tokens, sent_bytes, preemptions, .. } in &nodes {
+            let (busy, sent) = (text::percent(*busy_us as f64 / simulator.now_us() as f64), *sent_bytes as f64 / 1e9);
+            let _ =
+                writeln!(out, "{name:<14}{busy:>8}{steps:>12}{prefill_tokens:>16}{decode_tokens:>15}{sent:>14.1}{preemptions:>13}");
+        }
+    }
+    let per_device = summary.goodput.iter().map(|class| class.per_s).sum::<f64>() / f64::from(setup.devices());
+    let _ = writeln!(out, "simulated goodput per GPU: {per_device:.3} requests/s");
+    out
+}

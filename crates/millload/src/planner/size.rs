@@ -1,0 +1,137 @@
+//! `millload size`: chooses the families of layouts, searches each, and recommends the best.
+
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+use clap::{Args, value_parser};
+use millload::command::Verdict;
+use millload::plan::{Plan, Slo};
+use millrace_checkpoint::spec::Parallel;
+use millrace_simulator::{Pool, Setup};
+
+use super::flags::{NodeArgs, share};
+use super::layouts::{Family, Mode, Search};
+use super::map_parallel;
+use super::recommendation::Recommendation;
+use super::workload::WorkloadArgs;
+
+/// By default tensor parallelism stays within a host of eight GPUs, and beyond it come pipeline stages.
+const PARALLEL_SIZES: [(usize, usize); 7] = [(1, 1), (2, 1), (4, 1), (8, 1), (8, 2), (8, 4), (8, 8)];
+/// So many of the smallest that fit are tried.
+const SIZES_TRIED: usize = 2;
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  millload size conversation.jsonl --model llama-70b --device h100 --slo ttft=5s,tpot=30ms --speed 2\n  \
+    millload size conversation.jsonl --model llama-8b --slo ttft=2s,tpot=15ms --devices 8"
+)]
+pub struct SizeArgs {
+    #[command(flatten)]
+    workload: WorkloadArgs,
+    /// Folder for size.json, size.html and values.yaml
+    #[arg(short, long, default_value = "sizing", value_name = "DIR")]
+    out: PathBuf,
+    /// Share of the requests that must meet the SLO
+    #[arg(long, default_value_t = 0.9, value_name = "SHARE", value_parser = share)]
+    attainment: f64,
+    /// Find the layout that serves the highest rate on so many GPUs, instead of the fewest GPUs for the trace's rate
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=1024), conflicts_with_all = ["devices_max", "speed"])]
+    devices: Option<u32>,
+    /// Most GPUs to try
+    #[arg(long, default_value_t = 64, value_name = "N", value_parser = value_parser!(u32).range(1..=8192))]
+    devices_max: u32,
+    /// Modes to try
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "elastic,aggregated,disaggregated")]
+    modes: Vec<Mode>,
+    /// Sizes to try, such as 2,4,8 [default: the two smallest that hold the longest request]
+    #[arg(long, value_delimiter = ',', value_name = "N", value_parser = value_parser!(u8).range(1..))]
+    tensor_parallel_size: Vec<u8>,
+    /// Token budgets of a step to try on aggregated nodes; the other modes take the largest
+    #[arg(long, visible_alias = "max-num-batched-tokens", value_delimiter = ',', default_value = "8192")]
+    #[arg(value_parser = value_parser!(u32).range(1..=65_536))]
+    step_tokens: Vec<u32>,
+    /// Simulations that run at a time [default: one for each CPU]
+    #[arg(short, long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
+    jobs: Option<u16>,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+pub fn main(args: &SizeArgs) -> Result<Verdict> {
+    let (plan, base) = (args.workload.plan()?, args.nodes.setup(&args.workload.slo)?);
+    let has_slo = args.workload.slo != Slo::default() || plan.header.classes.iter().any(|class| class.slo != Slo::default());
+    ensure!(has_slo, "give an SLO, such as --slo ttft=2s,tpot=30ms");
+    let search = Search { base: &base, plan: &plan, workload: &args.workload, attainment: args.attainment };
+    ensure!(plan.header.users.is_none() && search.rate().is_finite(), "sizing needs requests that arrive over time; give --rate");
+    let families = args.families(&args.pools(&base, &plan)?);
+    let found = match args.devices {
+        None => map_parallel(&families, args.jobs, |family| Ok((*family, search.fewest_devices(*family, args.devices_max)?)))?,
+        Some(devices) => {
+            let groups: Vec<_> = families.iter().flat_map(|family| groups(*family, devices)).collect();
+            ensure!(!groups.is_empty(), "no layout of these modes and parallel sizes has exactly {devices} GPUs");
+            map_parallel(&groups, args.jobs, |layouts| Ok((layouts[0], search.fastest(layouts)?)))?
+        }
+    };
+    let recommendation = Recommendation::new(&search, &args.nodes, found);
+    recommendation.save(&args.out)?;
+    print!("{}", recommendation.text());
+    println!("\nwritten {}", args.out.join("size.html").display());
+    Ok(if recommendation.best().is_some() { Verdict::Holds } else { Verdict::Fails })
+}
+
+impl SizeArgs {
+    /// One pool for each parallel size to try.
+    fn pools(&self, base: &Setup, plan: &Plan) -> Result<Vec<Pool>> {
+        let step_tokens = self.step_tokens.iter().copied().max().unwrap_or(1);
+        let pool = |(tensor, stages)| Pool::new(0, Parallel::new(tensor, stages, false), step_tokens);
+        if !self.tensor_parallel_size.is_empty() {
+            let given = self.tensor_parallel_size.iter().map(|tensor| pool((usize::from(*tensor), 1)));
+            return given.map(|pool| Ok(base.device_tokens(&pool).map(|_| pool)?)).collect();
+        }
+        let lengths = plan.requests.iter().map(|request| request.prompt_tokens() + u64::from(request.out));
+        let longest = lengths.max().unwrap_or(0).min(base.model.spec.max_positions as u64);
+        let fits = |pool: &Pool| base.device_tokens(pool).is_ok_and(|tokens| tokens >= longest);
+        let pools: Vec<_> = PARALLEL_SIZES.into_iter().map(pool).filter(fits).take(SIZES_TRIED).collect();
+        ensure!(
+            !pools.is_empty(),
+            "no node of up to 64 x {} holds {} and {longest} tokens of KV",
+            base.device.name,
+            base.model.name
+        );
+        Ok(pools)
+    }
+
+    fn families(&self, pools: &[Pool]) -> Vec<Family> {
+        let mut families = Vec::new();
+        for (&mode, &decode) in self.modes.iter().flat_map(|mode| pools.iter().map(move |pool| (mode, pool))) {
+            let family = Family { mode, prefill: decode, decode };
+            match mode {
+                Mode::Elastic => families.push(family),
+                Mode::Aggregated => families.extend(
+                    self.step_tokens.iter().map(|tokens| Family { decode: Pool::new(0, decode.parallel, *tokens), ..family }),
+                ),
+                Mode::Disaggregated | Mode::Pinned => families.extend(pools.iter().map(|&prefill| Family { prefill, ..family })),
+            }
+        }
+        families
+    }
+}
+
+/// A family's layouts of exactly `devices` GPUs. Each group gets one row: the best fixed split, or one starting split of elastic nodes.
+fn groups(family: Family, devices: u32) -> Vec<Vec<Family>> {
+    let filled = |prefill: u32| {
+        let rest = devices.checked_sub(family.with(prefill, 0).devices())?;
+        Some(family.with(prefill, rest / family.with(0, 1).devices())).filter(|layout| rest > 0 && layout.devices() == devices)
+    };
+    let mut splits: Vec<Family> = (1..devices).filter_map(filled).collect();
+    let groups = match family.mode {
+        Mode::Aggregated => vec![filled(0).into_iter().collect()],
+        Mode::Elastic if splits.len() > 3 => [0, splits.len() / 2, splits.len() - 1].map(|at| vec![splits[at]]).into(),
+        Mode::Elastic => splits.into_iter().map(|layout| vec![layout]).collect(),
+        Mode::Disaggregated | Mode::Pinned => {
+            splits.sort_by_key(|layout| layout.prefill.devices().abs_diff(layout.decode.devices()));
+            vec![splits]
+        }
+    };
+    groups.into_iter().filter(|group| !group.is_empty()).collect()
+}

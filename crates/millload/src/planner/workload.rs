@@ -1,0 +1,106 @@
+//! Turns the file that is to be simulated into a plan. A trace keeps its recorded lengths.
+
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use millload::lengths::read_csv;
+use millload::plan::{Plan, Slo};
+use millload::summary::About;
+use millload::trace::TraceArgs;
+use millload::workload::{ArrivalKind, Workload};
+use millrace_files::text::Lines;
+
+use super::flags::{positive, seconds};
+
+#[derive(Args, Clone, Debug)]
+pub struct WorkloadArgs {
+    /// A trace in Mooncake's form (JSON lines), an Azure, BurstGPT or Vidur table, or a plan from `millload plan`
+    #[arg(value_name = "TRACE")]
+    file: PathBuf,
+    /// The SLO, for classes without their own: ttft=500ms,tpot=50ms
+    #[arg(long, value_parser = Slo::parse, default_value = "")]
+    pub slo: Slo,
+    /// Speed-up factor for arrival times
+    #[arg(long, default_value_t = 1.0, value_parser = positive)]
+    pub speed: f64,
+    /// Send a trace as a Poisson process of so many requests a second, instead of at its recorded times
+    #[arg(long, value_parser = positive)]
+    rate: Option<f64>,
+    /// Use only so many of a trace's first requests
+    #[arg(long, value_name = "N")]
+    requests: Option<usize>,
+    /// Tokens that a hash id stands for in the trace
+    #[arg(long, default_value_t = 512)]
+    trace_block: u32,
+    /// Turns of a session wait for the previous response and its recorded delay, instead of their recorded time
+    #[arg(long)]
+    by_session: bool,
+    /// Spread requests that were recorded at the same time evenly until the next recorded time
+    #[arg(long)]
+    spread: bool,
+    /// Seconds of the trace, before --speed, that are left out of the results
+    #[arg(long, default_value_t = 0.0, value_parser = seconds)]
+    warm_up: f64,
+}
+
+impl WorkloadArgs {
+    pub fn plan(&self) -> Result<Plan> {
+        let first = Lines::open(&self.file)?.next().transpose()?.map(|line| line.text).unwrap_or_default();
+        let plan = if first.contains("\"millload_plan\"") {
+            let untouched = self.rate.is_none() && self.requests.is_none() && !self.by_session && !self.spread;
+            ensure!(untouched, "--rate, --requests, --by-session and --spread apply to a trace; give them to `millload plan`");
+            Plan::load(&self.file)?
+        } else {
+            self.of_trace(first.trim_start().starts_with(['{', '[']))?
+        };
+        let last_s = plan.requests.iter().map(|request| request.due_ns).max().unwrap_or(0) as f64 / 1e9;
+        ensure!(!plan.requests.is_empty(), "{}: no requests", self.file.display());
+        let has_rest = self.warm_up <= last_s || plan.header.users.is_some();
+        ensure!(has_rest, "--warm-up {} leaves no request: the last is due after {last_s:.1} s", self.warm_up);
+        Ok(plan)
+    }
+
+    fn of_trace(&self, is_json: bool) -> Result<Plan> {
+        let Workload::Random { prompt, output, mut common, .. } = "random".parse()? else { unreachable!("the default workload") };
+        (common.requests, common.spread) = (self.requests, self.spread);
+        if let Some(rate) = self.rate {
+            (common.arrivals, common.rate) = (Some(ArrivalKind::Poisson), rate);
+        }
+        let (file, trace_block, by_session) = (self.file.clone(), self.trace_block, self.by_session);
+        if is_json {
+            common.block_tokens = trace_block;
+            return Workload::Trace(TraceArgs { file, trace_block, output_scale: None, by_session, common }).plan();
+        }
+        let rows = read_csv(&file)?;
+        common.requests = common.requests.map(|requests| requests.min(rows.len()));
+        if self.rate.is_none() {
+            ensure!(rows[0].at_ns.is_some(), "{} has no times; give --rate", file.display());
+            (common.arrivals, common.shape) = (Some(ArrivalKind::Trace), Some(file.clone()));
+        }
+        Workload::Random { prompt, output, lengths: Some(file), common }.plan()
+    }
+
+    /// The description of a simulated run of `plan` at `speed`.
+    pub fn about(&self, plan: &Plan, speed: f64) -> About {
+        About { warm_up_s: self.warm_up / speed, slo: self.slo, speed, ..about(plan) }
+    }
+}
+
+/// The description of a simulated run of `plan` as it is.
+pub fn about(plan: &Plan) -> About {
+    let header = plan.header.clone();
+    About {
+        plan: plan.digest.clone(),
+        workload: header.workload,
+        arrivals: header.arrivals,
+        users: header.users,
+        url: About::SIMULATED.into(),
+        speed: 1.0,
+        part: (0, 1),
+        planned: plan.requests.len() as u64,
+        block_tokens: header.block_tokens,
+        classes: header.classes,
+        ..About::default()
+    }
+}

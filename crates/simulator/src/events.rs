@@ -1,0 +1,85 @@
+//! What will happen, in the order of time. Events of one moment keep the order in which they were queued.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
+
+use millrace_core::ids::Time;
+use millrace_core::node::NodeInput;
+use millrace_core::tier::{Job, Medium};
+
+use crate::network::{Delivery, Spans};
+
+/// One of the processes that run on a host, one after another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ProcessId {
+    pub host: usize,
+    pub life: u32,
+}
+
+pub(crate) enum Event {
+    Node(ProcessId, NodeEvent),
+    Spans(Spans),
+    Duties,
+    CommitReports,
+    /// A request's pause is over.
+    Request(u64),
+}
+
+pub(crate) enum NodeEvent {
+    Timer,
+    Input(Box<NodeInput>),
+    /// The oldest step has computed the layers before this one.
+    Layers(u16),
+    Stepped,
+    Storage(Medium, Box<Job>),
+}
+
+#[allow(clippy::large_enum_variant, reason = "one lives at a time")]
+pub(crate) enum Next {
+    Event(Event),
+    Frame(Delivery),
+}
+
+#[derive(Default)]
+pub(crate) struct Queue {
+    /// Time, serial number and index into `events`.
+    order: BinaryHeap<Reverse<(Time, u64, usize)>>,
+    events: Vec<Option<Event>>,
+    free: Vec<usize>,
+    serial: u64,
+    /// Frames all have one latency, so they are in order already. They are most of what happens.
+    frames: VecDeque<(Time, Delivery)>,
+}
+
+impl Queue {
+    pub fn push(&mut self, at: Time, event: Event) {
+        let index = self.free.pop().unwrap_or_else(|| {
+            self.events.push(None);
+            self.events.len() - 1
+        });
+        self.events[index] = Some(event);
+        self.serial += 1;
+        self.order.push(Reverse((at, self.serial, index)));
+    }
+
+    pub fn push_frame(&mut self, at: Time, delivery: Delivery) {
+        self.frames.push_back((at, delivery));
+    }
+
+    pub fn next_time(&self) -> Option<Time> {
+        self.order.peek().map(|Reverse((at, ..))| *at).into_iter().chain(self.frames.front().map(|(at, _)| *at)).min()
+    }
+
+    /// The next event, unless it comes after `until`. Of one moment, frames come last.
+    pub fn pop(&mut self, until: Time) -> Option<(Time, Next)> {
+        let next = self.next_time().filter(|next| *next <= until)?;
+        match self.order.peek() {
+            Some(&Reverse((at, _, index))) if at == next => {
+                self.order.pop();
+                self.free.push(index);
+                Some((at, Next::Event(self.events[index].take()?)))
+            }
+            _ => self.frames.pop_front().map(|(at, delivery)| (at, Next::Frame(delivery))),
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Links between processes. Frames have a fixed latency. KV also queues for the sender's and the receiver's network interface.
+
+use millrace_core::ids::Time;
+use millrace_core::message::Frame;
+use millrace_core::node::{LinkNo, NodeInput, PeerLink, SpanJob};
+use millrace_core::transfer::pace::ON_THE_WAY_MAX;
+use millrace_core::version::Version;
+
+use crate::Simulator;
+use crate::events::{Event, NodeEvent, ProcessId};
+
+/// One way, with the work of both ends.
+const LATENCY_US: u64 = 100;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum End {
+    Coordinator,
+    Node(usize),
+}
+
+pub(crate) struct Delivery {
+    link: LinkNo,
+    to: End,
+    frame: Frame,
+}
+
+/// Spans of one link that arrive together, which saves events.
+pub(crate) struct Spans {
+    sender: ProcessId,
+    opened: Time,
+    jobs: Vec<SpanJob>,
+}
+
+#[derive(Default)]
+struct Interface {
+    sends_until: Time,
+    receives_until: Time,
+    /// Asked for since the node's last turn.
+    queued: Vec<SpanJob>,
+}
+
+pub(crate) struct Network {
+    /// By link number; `None` once closed.
+    links: Vec<Option<[End; 2]>>,
+    interfaces: Vec<Interface>,
+}
+
+impl Network {
+    pub fn new(hosts: usize) -> Self {
+        Self { links: Vec::new(), interfaces: (0..hosts).map(|_| Interface::default()).collect() }
+    }
+
+    pub fn connect(&mut self, dialer: End, listener: End) -> LinkNo {
+        self.links.push(Some([dialer, listener]));
+        LinkNo(self.links.len() as u64 - 1)
+    }
+
+    pub fn links_of(&self, host: usize) -> Vec<LinkNo> {
+        let links = (0..).map(LinkNo).zip(&self.links);
+        links.filter(|(_, ends)| ends.is_some_and(|ends| ends.contains(&End::Node(host)))).map(|(link, _)| link).collect()
+    }
+
+    fn other_end(&self, link: LinkNo, from: End) -> Option<End> {
+        self.links[link.0 as usize]?.into_iter().find(|end| *end != from)
+    }
+}
+
+impl Simulator {
+    pub(crate) fn send(&mut self, link: LinkNo, from: End, frame: Frame) {
+        if let Some(to) = self.network.other_end(link, from) {
+            self.queue.push_frame(self.now.after(LATENCY_US), Delivery { link, to, frame });
+        }
+    }
+
+    pub(crate) fn deliver(&mut self, Delivery { link, to, frame }: Delivery) {
+        match to {
+            _ if self.network.links[link.0 as usize].is_none() => {}
+            End::Coordinator => self.hear_node(link, frame),
+            End::Node(host) => self.feed(host, NodeInput::Frame(link, Box::new(frame))),
+        }
+    }
+
+    fn tell(&mut self, host: usize, input: NodeInput) {
+        self.schedule(self.now.after(LATENCY_US), host, NodeEvent::Input(Box::new(input)));
+    }
+
+    pub(crate) fn dial(&mut self, from: usize, name: &str) {
+        let epoch = |host: usize| Some(self.hosts[host].process.as_ref()?.machine.joined().unwrap_or_default().1);
+        let to = self.hosts.iter().position(|host| host.stats.name == name);
+        let (Some(to), Some(its_epoch), Some(own_epoch)) = (to, to.and_then(epoch), epoch(from)) else {
+            return self.tell(from, NodeInput::DialFailed { name: name.into(), reason: "it does not run".into() });
+        };
+        let link = self.network.connect(End::Node(from), End::Node(to));
+        self.tell(to, NodeInput::PeerUp(link, self.hosts[from].stats.name.clone(), own_epoch));
+        let mut peer = PeerLink::new(link, name.into(), its_epoch, Version::MAX);
+        peer.data_connections = self.setup.data_connections;
+        self.tell(from, NodeInput::Dialed(peer));
+    }
+
+    /// Both ends learn of it at once, as when a process ends.
+    pub(crate) fn close(&mut self, link: LinkNo) {
+        for end in self.network.links[link.0 as usize].take().into_iter().flatten() {
+            match end {
+                End::Coordinator => self.coordinator.disconnect(link),
+                End::Node(host) => self.tell(host, NodeInput::Down(link)),
+            }
+        }
+    }
+
+    pub(crate) fn queue_span(&mut self, host: usize, job: SpanJob) {
+        self.network.interfaces[host].queued.push(job);
+    }
+
+    /// Sends what the node has queued, in batches of half a link's window, so that one is always on its way.
+    pub(crate) fn send_spans(&mut self, host: usize) {
+        let page_bytes = self.setup.model.layout.cell_bytes() as u64;
+        let batch_bytes = ON_THE_WAY_MAX * self.setup.data_connections as u64 / 2;
+        while !self.network.interfaces[host].queued.is_empty() {
+            let mut queued = std::mem::take(&mut self.network.interfaces[host].queued).into_iter().peekable();
+            while let Some(first) = queued.next() {
+                let (link, mut bytes, mut jobs) = (first.link, first.span.cells() * page_bytes, vec![first]);
+                while let Some(job) = queued.next_if(|job| job.link == link && bytes < batch_bytes) {
+                    bytes += job.span.cells() * page_bytes;
+                    jobs.push(job);
+                }
+                jobs.iter()
+                    .for_each(|job| self.feed(host, NodeInput::SpanSent { attempt: job.attempt, span: job.span, digest_sum: 0 }));
+                let (arrives, sender) = (self.transmit(host, link, bytes), ProcessId { host, life: self.hosts[host].life });
+                self.queue.push(arrives, Event::Spans(Spans { sender, opened: self.now, jobs }));
+            }
+        }
+    }
+
+    /// When the bytes have passed both interfaces.
+    fn transmit(&mut self, from: usize, link: LinkNo, bytes: u64) -> Time {
+        let Some(End::Node(to)) = self.network.other_end(link, End::Node(from)) else { return self.now.after(LATENCY_US) };
+        let takes_us = (bytes as f64 * 1e6 / self.setup.link_bytes_per_s).ceil() as u64;
+        let interfaces = &mut self.network.interfaces;
+        let sent = interfaces[from].sends_until.max(self.now).after(takes_us);
+        let received = interfaces[to].receives_until.max(self.now).after(takes_us);
+        (interfaces[from].sends_until, interfaces[to].receives_until) = (sent, received);
+        self.hosts[from].stats.sent_bytes += bytes;
+        sent.max(received).after(LATENCY_US)
+    }
+
+    pub(crate) fn spans_arrive(&mut self, Spans { sender, opened, jobs }: Spans) {
+        for job in jobs {
+            let receiver = self.network.other_end(job.link, End::Node(sender.host));
+            if let Some(End::Node(host)) = receiver {
+                self.receive_span(host, &job);
+            }
+            if self.is_alive(sender) {
+                let SpanJob { attempt, link, span, .. } = job;
+                let (elapsed_us, error) = (self.now.since(opened), receiver.is_none().then(|| "the connection has ended".into()));
+                self.feed(sender.host, NodeInput::SpanDrained { attempt, link, span, elapsed_us, error });
+            }
+        }
+    }
+
+    fn receive_span(&mut self, host: usize, job: &SpanJob) {
+        let Some(process) = &mut self.hosts[host].process else { return };
+        let gate = process.gates.get_mut(&job.attempt).filter(|(link, _)| *link == job.link);
+        if !gate.is_some_and(|(_, gate)| gate.admit(job.generation, &job.span)) {
+            return self.feed(host, NodeInput::StreamRefused);
+        }
+        process.place(job.attempt, job.generation, job.cells.iter().map(|(layer, block, ..)| (*layer, *block)));
+        let standing = process.gates[&job.attempt].1.standing().clone();
+        self.feed(host, NodeInput::Standing(job.attempt, standing));
+    }
+}

@@ -1,0 +1,191 @@
+//! What is simulated: the model, the GPUs, the two pools and the flags of their nodes.
+
+use millrace_checkpoint::spec::{GpuNeeds, GpuStep, Parallel};
+use millrace_core::batch::BatchConfig;
+use millrace_core::cluster::NODES_MAX;
+use millrace_core::message::ModelIdentity;
+use millrace_core::route::policy::Policy;
+use millrace_core::tier::{Limits, TierConfig};
+use millrace_timing::{Device, Model};
+
+use crate::node::Host;
+
+/// Blocks of all pools together. The simulator needs about 100 bytes for each.
+const BLOCKS_MAX: u64 = 100_000_000;
+/// The defaults of a node's `--prompt-step-ms` and `--waiting`.
+const PROMPT_STEP_US: u64 = 400_000;
+const WAITING_MAX: u32 = 1024;
+
+/// A cluster that cannot be simulated. The text names the cause.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SetupError(pub(crate) String);
+
+/// The nodes of one role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Pool {
+    /// How many.
+    pub replicas: u32,
+    /// The ranks of each.
+    pub parallel: Parallel,
+    /// `--step-tokens`.
+    pub step_tokens: u32,
+}
+
+impl Pool {
+    /// So many nodes, each with these ranks and this token budget.
+    #[must_use]
+    pub const fn new(replicas: u32, parallel: Parallel, step_tokens: u32) -> Self {
+        Self { replicas, parallel, step_tokens }
+    }
+
+    /// GPUs of all its nodes.
+    #[must_use]
+    pub const fn devices(&self) -> u32 {
+        self.replicas * self.parallel.world() as u32
+    }
+}
+
+/// A cluster.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Setup {
+    /// What it serves.
+    pub model: Model,
+    /// Every GPU.
+    pub device: Device,
+    /// The prefill nodes.
+    pub prefill: Pool,
+    /// The decode nodes.
+    pub decode: Pool,
+    /// The coordinator's `--route`.
+    pub policy: Policy,
+    /// No node changes its role.
+    pub pins_roles: bool,
+    /// Keys and values, as for `millctl config set`. A later one wins.
+    pub settings: Vec<(String, String)>,
+    /// Tenants beside the default one.
+    pub tenants: Vec<String>,
+    /// `--max-num-seqs`.
+    pub sequences_max: u32,
+    /// `--gpu-memory-utilization`.
+    pub gpu_memory_utilization: f64,
+    /// `--num-gpu-blocks-override`.
+    pub device_blocks: Option<u32>,
+    /// `--kv-host-size`, which includes a copy of the device's pool. By default twice that pool.
+    pub host_bytes: Option<u64>,
+    /// `--kv-disk-size`; 0 for no disk.
+    pub disk_bytes: u64,
+    /// `--kv-shared-size`; 0 for no shared storage.
+    pub shared_bytes: u64,
+    /// At which a node reads each of the two, and at which it writes.
+    pub storage_bytes_per_s: f64,
+    /// Of a node's network interface, in each direction.
+    pub link_bytes_per_s: f64,
+    /// `--data-connections`.
+    pub data_connections: usize,
+}
+
+/// The KV pool of one node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Blocks {
+    pub device: u32,
+    pub host: u32,
+}
+
+impl Setup {
+    /// One decode node on one GPU, with a 100 Gb/s network and no storage tier.
+    #[must_use]
+    pub fn new(model: Model, device: Device) -> Self {
+        let pool = |replicas| Pool::new(replicas, Parallel::new(1, 1, false), 8192);
+        Self {
+            model,
+            device,
+            prefill: pool(0),
+            decode: pool(1),
+            policy: Policy::Auto,
+            pins_roles: false,
+            settings: Vec::new(),
+            tenants: Vec::new(),
+            sequences_max: 256,
+            gpu_memory_utilization: GpuNeeds::UTILIZATION,
+            device_blocks: None,
+            host_bytes: None,
+            disk_bytes: 0,
+            shared_bytes: 0,
+            storage_bytes_per_s: 5e9,
+            link_bytes_per_s: 12.5e9,
+            data_connections: 4,
+        }
+    }
+
+    /// GPUs of the cluster.
+    #[must_use]
+    pub const fn devices(&self) -> u32 {
+        self.prefill.devices() + self.decode.devices()
+    }
+
+    /// Tokens that the GPUs of one node of `pool` hold.
+    ///
+    /// # Errors
+    /// The model cannot be divided so, or leaves no memory for KV.
+    pub fn device_tokens(&self, pool: &Pool) -> Result<u64, SetupError> {
+        Ok(u64::from(self.blocks(pool)?.device) * u64::from(self.model.layout.block_tokens))
+    }
+
+    pub(crate) fn blocks(&self, pool: &Pool) -> Result<Blocks, SetupError> {
+        let step = GpuStep::new(pool.step_tokens, self.sequences_max);
+        let fitting = self.model.device_blocks(pool.parallel, step, &self.device.datasheet, self.gpu_memory_utilization);
+        let fitting = fitting.map_err(|error| SetupError(error.to_string()))?;
+        let device = self.device_blocks.map_or(fitting, u64::from);
+        if device < GpuNeeds::BLOCKS_MIN {
+            let (model, ranks, gpu) = (&self.model.name, pool.parallel.world(), &self.device.name);
+            return Err(SetupError(format!("{model} leaves no memory for KV on {ranks} x {gpu}; raise --tensor-parallel-size")));
+        }
+        let host = self.host_bytes.map_or(2 * device, |bytes| bytes / self.model.layout.block_bytes() as u64).max(device);
+        Ok(Blocks { device: device.min(BLOCKS_MAX) as u32, host: host.min(BLOCKS_MAX + 1) as u32 })
+    }
+
+    pub(crate) fn check_size(&self, hosts: &[Host]) -> Result<(), SetupError> {
+        if !(1..=NODES_MAX).contains(&hosts.len()) {
+            return Err(SetupError(format!("a cluster has 1 to {NODES_MAX} nodes, not {}", hosts.len())));
+        }
+        if hosts.iter().map(|host| u64::from(host.blocks.host)).sum::<u64>() > BLOCKS_MAX {
+            return Err(SetupError(format!(
+                "the KV pools have over {BLOCKS_MAX} blocks; raise --block-size or lower --kv-host-size"
+            )));
+        }
+        let block_bytes = self.model.layout.block_bytes() as u64;
+        match [self.disk_bytes, self.shared_bytes].into_iter().find(|bytes| (1..block_bytes).contains(bytes)) {
+            Some(bytes) => Err(SetupError(format!("a storage tier has {bytes} bytes, but one KV block takes {block_bytes}"))),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn identity(&self) -> ModelIdentity {
+        ModelIdentity { name: "simulated".into(), weights: [1; 32], tokenizer: [2; 32], layout: self.model.layout }
+    }
+
+    pub(crate) fn batch(&self, host: &Host) -> BatchConfig {
+        BatchConfig {
+            block_tokens: self.model.layout.block_tokens,
+            slots: host.blocks.host,
+            step_tokens_max: host.pool.step_tokens,
+            prompt_step_us: PROMPT_STEP_US,
+            rows_max: self.sequences_max,
+            context_max: u32::try_from(self.model.spec.max_positions).unwrap_or(u32::MAX),
+            headroom_blocks: 1,
+            waiting_max: WAITING_MAX,
+            fingerprint: self.identity().fingerprint(),
+        }
+    }
+
+    pub(crate) fn tiers(&self) -> TierConfig {
+        let limits = |bytes| (bytes > 0).then(|| Limits::new(bytes, None));
+        let mut config = TierConfig::default();
+        (config.disk, config.shared) = (limits(self.disk_bytes), limits(self.shared_bytes));
+        (config.forwards, config.record_bytes) = (true, self.model.layout.block_bytes() as u64);
+        config
+    }
+}

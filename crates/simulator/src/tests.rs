@@ -1,0 +1,149 @@
+//! Whole clusters with a few requests, whose times follow from the timing model and the bandwidths.
+
+use std::collections::BTreeMap;
+
+use millrace_control::types::{DEFAULT_TENANT, RequestSpec, RequestStats};
+use millrace_core::layout::KvDtype;
+use millrace_core::route::policy::Policy;
+use millrace_core::sampling::Sampling;
+use millrace_timing::{Device, Model, Shape, Work};
+
+use super::*;
+
+fn setup(prefill: u32, decode: u32) -> Setup {
+    let mut setup = Setup::new(Model::open("llama-8b", KvDtype::Bf16, 64).unwrap(), Device::open("h100").unwrap());
+    (setup.prefill.replicas, setup.decode.replicas, setup.device_blocks) = (prefill, decode, Some(200));
+    setup.policy = if prefill > 0 { Policy::Split } else { Policy::Auto };
+    setup
+}
+
+/// Requests of one `topic` have the same prompt and the same answer.
+fn request(topic: u32, prompt: u32, max_new: u32) -> RequestSpec {
+    let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: topic.into(), max_new, eos: vec![], ignore_eos: true };
+    RequestSpec::new(DEFAULT_TENANT.into(), (0..prompt).map(|at| topic + at).collect(), sampling)
+}
+
+#[derive(Debug, Default, PartialEq)]
+struct Answer {
+    tokens: Vec<u32>,
+    stats: RequestStats,
+}
+
+/// Runs until `count` requests have finished, and then a second longer.
+fn finish(simulator: &mut Simulator, count: usize) -> Vec<Answer> {
+    let (mut answers, mut left, until_us) = (BTreeMap::<u64, Answer>::new(), count, simulator.now_us() + 60_000_000);
+    while left > 0 {
+        match simulator.run_until(until_us).expect("every request ends within a minute") {
+            (number, Output::Token { token, .. }) => answers.entry(number).or_default().tokens.push(token),
+            (number, Output::Finished { stats, .. }) => (answers.entry(number).or_default().stats, left) = (*stats, left - 1),
+            (_, output) => assert!(matches!(output, Output::Prefilled { .. }), "{output:?}"),
+        }
+    }
+    assert_eq!(simulator.run_until(simulator.now_us() + 1_000_000), None);
+    simulator.hosts.iter().filter_map(|host| host.process.as_ref()).for_each(|process| process.machine.check());
+    answers.into_values().collect()
+}
+
+fn serve(setup: Setup, requests: &[RequestSpec]) -> Vec<Answer> {
+    let mut simulator = Simulator::new(setup).unwrap();
+    (0..).zip(requests).for_each(|(number, spec)| simulator.submit(number, spec.clone()).unwrap());
+    finish(&mut simulator, requests.len())
+}
+
+/// The last of these requests, each of which begins after the one before has ended.
+fn last_in_turn(setup: Setup, requests: &[RequestSpec]) -> RequestStats {
+    let mut simulator = Simulator::new(setup).unwrap();
+    let mut answers = Vec::new();
+    for (number, spec) in (0..).zip(requests) {
+        simulator.submit(number, spec.clone()).unwrap();
+        answers = finish(&mut simulator, 1);
+    }
+    answers.remove(0).stats
+}
+
+#[test]
+fn a_lone_prompt_takes_the_models_time_and_two_latencies() {
+    let setup = setup(0, 1);
+    let (shape, mut work) = (Shape::new(&setup.model, 1), Work::default());
+    work.prefill(&shape, 0.0, 4000.0, true);
+    let expected_us = shape.step_us(&setup.device, &work) as u64 + 200;
+    assert_eq!(serve(setup, &[request(1, 4000, 3)])[0].stats.usage.timings.ttft_us, expected_us);
+}
+
+#[test]
+fn a_batch_decodes_almost_as_fast_as_one_sequence_and_runs_repeat() {
+    let requests: Vec<_> = (0..16).map(|topic| request(topic, 20, 50)).collect();
+    let total_us = |answers: &[Answer]| answers[0].stats.usage.timings.total_us;
+    let batch = serve(setup(0, 1), &requests);
+    assert!(total_us(&batch) < total_us(&serve(setup(0, 1), &requests[..1])) * 5 / 4);
+    assert_eq!(batch, serve(setup(0, 1), &requests));
+}
+
+#[test]
+fn a_transfer_takes_its_bytes_over_the_bandwidth() {
+    let mut slow = setup(1, 1);
+    slow.link_bytes_per_s = 1e9;
+    let answers = serve(slow, &[request(1, 4096, 20)]);
+    let transfer = answers[0].stats.usage.timings.handover.clone().unwrap();
+    assert_eq!(transfer.bytes, 4096 * 131_072);
+    assert!((transfer.bytes / 1000..transfer.bytes / 950).contains(&transfer.transfer_us), "{transfer:?}");
+    assert_eq!(answers[0].tokens, serve(setup(0, 1), &[request(1, 4096, 20)])[0].tokens);
+}
+
+#[test]
+fn a_prefix_comes_back_from_each_tier_at_that_tiers_cost() {
+    // Two other prompts push the first out of the device's 200 blocks.
+    let turns = [1, 2, 3, 1].map(|topic| request(topic, 6400, 2));
+    let with = |change: fn(&mut Setup)| {
+        let mut setup = setup(0, 1);
+        (setup.host_bytes, setup.storage_bytes_per_s) = (Some(0), 2e10);
+        change(&mut setup);
+        let usage = last_in_turn(setup, &turns).usage;
+        (usage.cached_tokens, usage.timings.ttft_us)
+    };
+    let (none, device, host) = (with(|_| ()), with(|setup| setup.device_blocks = Some(400)), with(|setup| setup.host_bytes = None));
+    let (disk, shared) = (with(|setup| setup.disk_bytes = 1 << 34), with(|setup| setup.shared_bytes = 1 << 34));
+    assert_eq!([none.0, device.0, host.0, disk.0, shared.0], [0, 6336, 6336, 6336, 6336]);
+    assert!(
+        device.1 < host.1 && host.1 < disk.1 && disk.1.max(shared.1) < none.1,
+        "{device:?} {host:?} {disk:?} {shared:?} {none:?}"
+    );
+}
+
+#[test]
+fn an_answer_survives_the_loss_or_the_drain_of_its_node() {
+    let undisturbed = serve(setup(0, 1), &[request(1, 2000, 300)]).remove(0).tokens;
+    for fault in [Fault::Kill, Fault::Terminate, Fault::SetState(NodeState::Draining)] {
+        let mut simulator = Simulator::new(setup(0, 2)).unwrap();
+        simulator.submit(0, request(1, 2000, 300)).unwrap();
+        while simulator.run_until(500_000).is_some() {}
+        let busy = simulator.node_stats().into_iter().find(|node| node.steps > 0).unwrap();
+        assert!(simulator.inject(&busy.name, fault) && !simulator.inject("decode-3", fault));
+        let answer = finish(&mut simulator, 1).remove(0);
+        assert!(undisturbed.ends_with(&answer.tokens) && answer.stats.usage.completion_tokens == 300);
+        assert_eq!(answer.stats.usage.timings.attempts, 2, "{fault:?}");
+    }
+}
+
+#[test]
+fn pipeline_stages_overlap_their_steps() {
+    let ttft_us = |stages| {
+        let mut setup = setup(0, 1);
+        (setup.decode.parallel.pipeline, setup.decode.step_tokens) = (stages, 512);
+        let requests: Vec<_> = (0..8).map(|topic| request(topic, 512, 1)).collect();
+        serve(setup, &requests).iter().map(|answer| answer.stats.usage.timings.ttft_us).max().unwrap()
+    };
+    assert!(ttft_us(2) < ttft_us(1) * 7 / 10);
+}
+
+#[test]
+fn impossible_clusters_are_refused_with_the_cause() {
+    let error = |change: fn(&mut Setup)| {
+        let mut setup = setup(0, 1);
+        change(&mut setup);
+        Simulator::new(setup).err().unwrap().to_string()
+    };
+    assert!(error(|setup| setup.decode.replicas = 0).contains("not 0"));
+    assert!(error(|setup| (setup.device_blocks, setup.gpu_memory_utilization) = (None, 0.1)).contains("no memory for KV"));
+    assert!(error(|setup| setup.settings = vec![("slo".into(), "1".into())]).contains("slo.ttft_ms"));
+}
