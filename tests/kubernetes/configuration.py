@@ -55,6 +55,7 @@ OPTIONS = (
     "image.tag=20260101,image.pullSecrets[0].name=registry,api.tlsSecret=tls,api.keySecret=key",
     "coordinator.replicas=5,coordinator.protocolMax=2,coordinator.nodeSelector.disk=ssd",
     "models.a.prefill.autoscaling.enabled=true,models.a.decode.autoscaling.enabled=true",
+    "prefill.autoscaling.target=2048,decode.autoscaling.signal=perPod",
     "models.b.volume.persistentVolumeClaim.claimName=models,models.b.prefill.replicas=0",
     "models.b.decode.gpu=true,models.b.decode.kvHostSize=8GiB,models.b.decode.gpuMemoryUtilization=0.8",
     "backup.volume.persistentVolumeClaim.claimName=backup,backup.restore=state.mr",
@@ -172,6 +173,10 @@ def ranks() -> None:
     expect(policy["podSelector"], labels)
     expect(policy["ingress"], [{"ports": [{"protocol": "TCP"}], "from": [{"podSelector": labels}]}])
     expect(specs["HorizontalPodAutoscaler/a-decode"]["scaleTargetRef"]["kind"], "LeaderWorkerSet")
+    signal = specs["HorizontalPodAutoscaler/a-decode"]["metrics"][0]["external"]["metric"]
+    expect(signal, {"name": "millrace_pool_recommended_nodes", "selector": {"matchLabels": {"pool": "decode-a"}}})
+    pinned = specs_of("prefill.pinRole=true")
+    expect(["--pin-role" in str(pinned[f"Deployment/a-{role}"]) for role in ("prefill", "decode")], [True, False])
 
 
 def options() -> None:

@@ -80,6 +80,8 @@ prefill:
   enableExpertParallel: false
   # Pods among which a replica's ranks are divided. Above 1 the pool is a LeaderWorkerSet, whose controller you install.
   nnodes: 1
+  # Keeps the pool's nodes in its role, as for unlike hardware. Otherwise roles follow the load.
+  pinRole: false
   # Prompt tokens in one step. 0 takes 256 on a CPU and 8192 on a GPU.
   maxNumBatchedTokens: 0
   # A size such as 8GiB, or auto: derived from the memory limit, or on a GPU from gpuMemoryUtilization.
@@ -110,8 +112,11 @@ prefill:
     enabled: false
     minReplicas: 1
     maxReplicas: 8
-    # Mean of millrace_node_queued_tokens per pod. Needs a custom metrics adapter.
-    target: 2048
+    # recommended follows millrace_pool_recommended_nodes, and perPod the target below. Both need a metrics adapter.
+    # Empty: recommended, unless there is a target or the pool already scales per pod.
+    signal: ""
+    # Mean of millrace_node_queued_tokens per pod; empty takes 2048.
+    target: ""
 
 # Defaults of every model's decode pool.
 decode:
@@ -121,6 +126,7 @@ decode:
   pipelineParallelSize: 1
   enableExpertParallel: false
   nnodes: 1
+  pinRole: false
   maxNumBatchedTokens: 0
   kvCacheSize: auto
   gpuMemoryUtilization: 0.9
@@ -135,8 +141,9 @@ decode:
     enabled: false
     minReplicas: 2
     maxReplicas: 8
-    # Mean of millrace_node_kv_cache_usage_ratio per pod.
-    target: 700m
+    signal: ""
+    # Mean of millrace_node_kv_cache_usage_ratio per pod; empty takes 700m.
+    target: ""
 
 # KV storage that all prefill and decode pods mount. It outlives the pods.
 kvShared:

@@ -149,6 +149,9 @@ spec:
 {{- if gt (int $values.pipelineParallelSize) 1 }}
 - --pipeline-parallel-size={{ $values.pipelineParallelSize }}
 {{- end }}
+{{- if $values.pinRole }}
+- --pin-role
+{{- end }}
 {{- if $values.enableExpertParallel }}
 - --enable-expert-parallel
 {{- end }}

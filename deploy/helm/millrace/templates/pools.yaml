@@ -1,4 +1,5 @@
 {{- $signals := dict "prefill" "millrace_node_queued_tokens" "decode" "millrace_node_kv_cache_usage_ratio" -}}
+{{- $targets := dict "prefill" "2048" "decode" "700m" -}}
 {{- range include "millrace.pools" . | fromJsonArray }}
 {{- $this := set (set . "root" $) "kvShared" $.Values.kvShared }}
 {{- $values := .values }}
@@ -66,10 +67,23 @@ spec:
   minReplicas: {{ $values.autoscaling.minReplicas }}
   maxReplicas: {{ $values.autoscaling.maxReplicas }}
   metrics:
+    {{- /* An upgrade keeps the per-pod metric of a running autoscaler, since the metrics adapter may have no other. */}}
+    {{- $running := lookup "autoscaling/v2" "HorizontalPodAutoscaler" $.Release.Namespace .name | dig "spec" "metrics" list | first | default dict }}
+    {{- $perPod := or $values.autoscaling.target (hasKey $running "pods") }}
+    {{- if eq ($values.autoscaling.signal | default ($perPod | empty | ternary "recommended" "perPod")) "perPod" }}
     - type: Pods
       pods:
         metric: {name: {{ get $signals .component }}}
-        target: {type: AverageValue, averageValue: {{ quote $values.autoscaling.target }}}
+        target: {type: AverageValue, averageValue: {{ $values.autoscaling.target | default (get $targets .component) | quote }}}
+    {{- else }}
+    {{- $label := regexReplaceAll "[^A-Za-z0-9]" (printf "%s-%s" .component .model.servedName) "-" | trunc 63 | trimAll "-" }}
+    - type: External
+      external:
+        metric:
+          name: millrace_pool_recommended_nodes
+          selector: {matchLabels: {pool: {{ quote $label }}}}
+        target: {type: AverageValue, averageValue: "1"}
+    {{- end }}
   behavior:
     # Each removed pod takes its prefix cache with it.
     scaleDown:
