@@ -160,7 +160,9 @@ test-openssl: setup ## test certificate chains, bundles and CA rotation with fil
 test-namespaces: test-programs ## join a cluster, and run a pipeline, across network namespaces; needs root, and `ip` from iproute2
 	$(e2e) another_network_namespace --ignored
 
-test-cuda: setup-cuda programs ## run nodes of several GPUs on a null device; needs no GPU (fetches 2.5 GB once; LARGE=1: all of Llama 70B)
+test-cuda: setup-cuda programs ## run the CUDA engine on a mock driver and a null device; needs no GPU (fetches 2.5 GB once; LARGE=1: all models and layers)
+	cargo build --release --workspace --example steps
+	MILLRACE_STEPS="$(target_dir)/release/examples/steps" \
 	LARGE=$(LARGE) MILLRACE_BIN="$(bin)" python3 -B -m unittest discover -s tests/cuda
 
 test-clients: setup ## run real API clients and schemathesis against a cluster (installs 1.4 GB once; PYTEST_ARGS=...)
@@ -265,16 +267,16 @@ cached: ## GPT-2 with and without a KV cache: the same tokens, the times, and a 
 	cargo run --release --example cached -- --model '$(or $(own_model),$(cache)/models/gpt2)' --svg cached.svg $(CACHED_ARGS)
 
 gpu-check: setup ## check and measure a CUDA device, where there is one; else put what a machine with one needs into .gpu-check (DEVICE=cpu: the checks here; GPU_ARGS=...)
-	cargo build --release --workspace --example gpu-check
+	cargo build --release --bin millctl --bin decode-node
 	rm -rf .gpu-check
 	mkdir -p .gpu-check/bin .gpu-check/tiny
-	strip -o .gpu-check/bin/gpu-check "$(target_dir)/release/examples/gpu-check"
+	for program in millctl decode-node; do strip -o .gpu-check/bin/$$program "$(target_dir)/release/$$program"; done
 	cp deploy/gpu-check .gpu-check/run
 	cp deploy/fetch.py deploy/download.py .gpu-check
 	cp -r $(tiny_models) .gpu-check/tiny
 ifdef DEVICE
 	$(if $(filter cpu,$(DEVICE)),,python3 deploy/fetch.py cuda)
-	.gpu-check/bin/gpu-check --models .gpu-check/tiny --device '$(DEVICE)' $(GPU_ARGS)
+	.gpu-check/bin/millctl gpu-check --models .gpu-check/tiny --device '$(DEVICE)' $(GPU_ARGS)
 else
 	@if command -v nvidia-smi >/dev/null && nvidia-smi -L >/dev/null 2>&1; then .gpu-check/run $(GPU_ARGS); else \
 		echo; echo "gpu-check: built, NOT run: this machine has no CUDA device. Carry the folder .gpu-check to one that has,"; \

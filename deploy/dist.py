@@ -62,6 +62,9 @@ def fill(binaries: Path, package: Path) -> None:
     for script in ("fetch.py", "download.py"):
         shutil.copy(CHECKOUT / "deploy" / script, package / "setup")
     shutil.copy(CHECKOUT / "crates" / "c10d" / "cpp" / "nccl.cpp", package / "setup")
+    # For `millctl gpu-check`.
+    for golden in CHECKOUT.glob("tests/data/tiny-*/golden.jsonl"):
+        shutil.copytree(golden.parent, package / "share/golden" / golden.parent.name)
     # Containers run as another user, whatever the builder's umask was.
     for path in (package, *package.rglob("*")):
         path.chmod(0o755 if path.is_dir() or path.parent.name == "bin" else 0o644)

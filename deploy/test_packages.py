@@ -79,6 +79,12 @@ class Packages(Case):
         self.command("tar", "-xf", archive, "-C", place, "--strip-components=1")
         self.command("rm", "-r", "out")
         self.assert_serves(place / "bin/millctl", place)
+        goldens = sorted((place / "share/golden").iterdir())
+        self.assertGreaterEqual(len(goldens), 28)
+        self.command("rm", "-r", *goldens[1:])
+        self.command(place / "bin/millctl", "gpu-check", "--device", "cpu", "--report", "report.json")
+        report = json.loads((self.dir / "report.json").read_text())
+        self.assertEqual((report["ok"], {check["model"] for check in report["checks"]}), (True, {goldens[0].name}))
 
     def test_an_install_can_be_repeated_and_serves(self):
         self.dist("--prefix", "prefix")

@@ -1,4 +1,4 @@
-//! Compiles `cpp/shim.cpp` and `cpp/graph.cpp` against LibTorch's headers, and lets this package's tests find LibTorch at run time.
+//! Compiles the shims in `cpp` against LibTorch's headers, and lets this package's tests find LibTorch at run time.
 
 mod rpath {
     include!("../../deploy/libtorch_rpath.rs");
@@ -15,6 +15,7 @@ fn main() {
     rpath::emit();
     println!("cargo:rerun-if-changed=cpp/shim.cpp");
     println!("cargo:rerun-if-changed=cpp/graph.cpp");
+    println!("cargo:rerun-if-changed=cpp/memory.cpp");
     println!("cargo:rerun-if-changed=cpp/gloo");
     println!("cargo:rerun-if-env-changed=LIBTORCH_INCLUDE");
     let root = env::var_os("LIBTORCH_INCLUDE").or_else(|| env::var_os("LIBTORCH")).expect("LIBTORCH names LibTorch's folder");
@@ -30,6 +31,6 @@ fn main() {
         .define("_GLIBCXX_USE_CXX11_ABI", "1")
         .define("USE_DISTRIBUTED", None)
         .define("USE_C10D_GLOO", None)
-        .files(["cpp/shim.cpp", "cpp/graph.cpp"])
+        .files(["cpp/shim.cpp", "cpp/graph.cpp", "cpp/memory.cpp"])
         .compile("millrace_c10d_shim");
 }

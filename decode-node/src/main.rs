@@ -33,6 +33,9 @@ struct Args {
 }
 
 fn main() -> ExitCode {
+    if let Some(code) = millrace_model::device::gpu_check::run_if_asked() {
+        return code;
+    }
     let Args { node, limits, pool_size, compute, hosts } = flags::parse();
     let node = limits.apply(node, pool_size != PoolSize::Unstated);
     let compute = move |links: HostLinks| compute.on_hosts(Hosts::new(links.index, links.count, move || links.connect()));

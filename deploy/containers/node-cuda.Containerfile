@@ -19,7 +19,8 @@ LABEL org.opencontainers.image.title="Millrace CUDA node" org.opencontainers.ima
 # LibTorch finds the CUDA libraries relative to itself, so the wheels' layout stays.
 COPY --from=torch /wheels /opt/wheels
 COPY licenses /opt/millrace/licenses
-COPY bin/prefill-node bin/decode-node /opt/millrace/bin/
+COPY share /opt/millrace/share
+COPY bin/millctl bin/prefill-node bin/decode-node /opt/millrace/bin/
 ENV PATH=/opt/millrace/bin:${PATH} \
     LD_LIBRARY_PATH=/opt/wheels/torch/lib:/usr/local/nvidia/lib64 \
     NVIDIA_DRIVER_CAPABILITIES=compute,utility \

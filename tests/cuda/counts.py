@@ -31,7 +31,7 @@ class Counts:
     """One step. `calls` has the words of each trace line."""
 
     calls: list[list[str]]
-    # The most that the process has had on the device, with 600 MiB for the context.
+    # The most that the process has had on the device since the warm-up, with 600 MiB for the context.
     peak_bytes: int
 
     def of(self, *kinds: str) -> int:
@@ -67,13 +67,13 @@ class Engine:
 
     def __init__(self, process: subprocess.Popen[str], traces: Path) -> None:
         self.process, self.trace = process, traces / str(process.pid)
-        self.read_bytes = self.peak_bytes = 0
+        self.read_bytes = self.used_bytes = self.peak_bytes = 0
 
     def open(self, model: Path) -> int:
         """Loads and warms up a model. Returns the tokens of the device's pool."""
-        self.peak_bytes = 0
         tokens = int(self.ask(f"open {model}"))
         self.counts()
+        self.peak_bytes = self.used_bytes
         return tokens
 
     def step(self, *groups: tuple[int, int, int]) -> Counts:
@@ -97,7 +97,8 @@ class Engine:
             file.seek(self.read_bytes)
             calls = [line.split() for line in file.read().decode().splitlines()]
             self.read_bytes = file.tell()
-        self.peak_bytes = max([self.peak_bytes, *(int(call[1]) for call in calls if call[0] == "used")])
+        used = [self.used_bytes, *(int(call[1]) for call in calls if call[0] == "used")]
+        self.used_bytes, self.peak_bytes = used[-1], max(self.peak_bytes, *used)
         counts = Counts(calls, self.peak_bytes)
         assert not counts.of("refused"), [call for call in calls if call[0] == "refused"]
         return counts
@@ -107,7 +108,8 @@ class Engine:
 def engine(card: str, flags: str = "--kv-blocks=512") -> Iterator[Engine]:
     """An engine with these flags of a node, on a null device that poses as `card`."""
     with tempfile.TemporaryDirectory() as traces:
-        command = [f"{os.environ['MILLRACE_BIN']}/examples/steps", "--device=cuda:0", *flags.split()]
+        steps = os.environ.get("MILLRACE_STEPS") or f"{os.environ['MILLRACE_BIN']}/examples/steps"
+        command = [steps, "--device=cuda:0", *flags.split()]
         env = os.environ | environment(card, Path(traces))
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env) as process:
             yield Engine(process, Path(traces))

@@ -159,7 +159,12 @@ int __cudaPopCallConfiguration(dim3 *grid, dim3 *block, size_t *shared, void **s
     return give(stream, pushed.stream);
 }
 int __cudaGetKernel(const void **kernel, const void *host) { return give(kernel, host); }
-int __cudaLaunchKernel(const void *kernel, dim3 grid, dim3 block, void **, size_t shared, void *stream) {
+int __cudaLaunchKernel(const void *kernel, dim3 grid, dim3 block, void **arguments, size_t shared, void *stream) {
+    // The host may read where each expert's rows end, which `searchsorted` gives as int32. The rows are spread evenly.
+    if (const char *name = kernel_name(kernel); name && strstr(name, "searchsorted_cuda_kernelIliE")) {
+        int64_t rows = *static_cast<int64_t *>(arguments[5]), experts = *static_cast<int64_t *>(arguments[6]);
+        for (int64_t expert = 0; expert < experts; expert++) (*static_cast<int32_t **>(arguments[0]))[expert] = (expert + 1) * rows / experts;
+    }
     return launch(kernel_name(kernel), {grid, block, shared, stream});
 }
 cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t *how, const void *kernel, void **) {
@@ -237,7 +242,7 @@ cudaError_t cudaFree(void *memory) {
     auto &[lock, kernels, allocations, used] = state();
     std::lock_guard guard(lock);
     if (auto freed = allocations.extract(memory)) munmap(memory, freed.mapped()), used -= freed.mapped();
-    return cudaSuccess;
+    return trace("used %zu on %d\n", used, current_device);
 }
 cudaError_t cudaHostAlloc(void **to, size_t bytes, unsigned) { return capturing ? refuse_in_capture("cudaHostAlloc") : give(to, malloc(bytes)); }
 cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t bytes, cudaMemcpyKind kind, cudaStream_t stream) {

@@ -19,6 +19,21 @@ from typing import Any
 
 CUDA = Path(os.environ.get("MILLRACE_LIBTORCH_CUDA") or Path.home() / ".cache/millrace/libtorch-2.11.0-cuda/torch/lib")
 REQUEST_TIMEOUT_S = 300
+MEMORY_BYTES = {"H100": 81_090 << 20, "L4": 22_563 << 20}
+LLAMA_8B = {
+    "model_type": "llama",
+    "vocab_size": 128256,
+    "hidden_size": 4096,
+    "intermediate_size": 14336,
+    "num_hidden_layers": 32,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 8,
+    "max_position_embeddings": 131072,
+    "rms_norm_eps": 1e-5,
+    "rope_theta": 500000.0,
+    "tie_word_embeddings": False,
+    "eos_token_id": 128009,
+}
 
 
 @functools.cache
@@ -61,6 +76,9 @@ class Cluster:
                 return json.load(response)["usage"]
         except urllib.error.HTTPError as error:
             raise AssertionError(error.read().decode()) from error
+
+    def log(self, node: str) -> str:
+        return next(self.traces.parent.rglob(f"{node}*.log")).read_text()
 
     def calls(self) -> dict[int, list[list[str]]]:
         """The words of each traced call, by the device that its process allocates on."""

@@ -5,6 +5,7 @@
 #![allow(unsafe_code)]
 
 pub mod graph;
+pub mod memory;
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};

@@ -4,6 +4,7 @@
 //! checkpoint's tensors, memory estimates and loading all read it. It is not part of any digest.
 
 mod build;
+mod excerpt;
 mod gpu_needs;
 mod kv_shard;
 mod list;

@@ -1,6 +1,9 @@
 //! Which device computes: the processor, or a CUDA device. LibTorch's CUDA half is opened here, when it is asked for: the program is linked
 //! against the half for processors alone, so one build serves machines with and without a device.
 
+pub mod gpu_check;
+pub(crate) mod probe;
+
 use std::path::{Path, PathBuf};
 
 use millrace_kernels::cuda::{self, LibraryError, leave_cudnn_attention, open_library, open_nvrtc};
@@ -101,6 +104,13 @@ impl std::fmt::Display for DeviceChoice {
             Self::Cuda(ordinal) => write!(f, "cuda:{ordinal}"),
         }
     }
+}
+
+/// The default `(step tokens, sequences)` of a GPU, which are those of vLLM's API server. `None` if the driver does not know it.
+pub(crate) fn step_defaults(ordinal: usize) -> Option<(u32, u32)> {
+    cuda::driver_version()?;
+    let (name, (_, total_bytes)) = (cuda::device_name(ordinal).ok()?, cuda::device_memory(ordinal).ok()?);
+    Some(if total_bytes >= 70 << 30 && !name.contains("A100") { (8192, 1024) } else { (2048, 256) })
 }
 
 /// Refuses the mock driver for a GPU, and any other driver for CPU tensors.

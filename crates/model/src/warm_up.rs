@@ -1,32 +1,55 @@
-//! Runs the largest steps of a GPU node once before it serves. CUDA loads kernels and workspaces on first use, and a step that does not fit
-//! beside the KV pool must fail now, not under load.
+//! The largest steps of a GPU node. `probe` measures them to size the KV pool, and the node runs them once before it serves: CUDA loads
+//! kernels and workspaces on first use, and a step that does not fit beside the pool must fail now, not under load.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use millrace_core::engine::{Engine, EngineError, StepInput, StepRow};
+use millrace_core::layout::KvLayout;
 
 use crate::ModelEngine;
 use crate::bench::greedy_row as row;
 use crate::pool_size::StepLimits;
 
+/// The largest steps on a device pool of `blocks` blocks.
+pub(crate) struct WorstSteps {
+    pub(crate) limits: StepLimits,
+    pub(crate) layout: KvLayout,
+    pub(crate) blocks: usize,
+}
+
+impl WorstSteps {
+    /// The longest prompt beside all other sequences, and a decode step of all, twice so that its graph is captured. Nothing is cached.
+    pub(crate) fn short(&self, context: usize) -> Vec<Vec<StepRow>> {
+        let prompt = vec![0; self.limits.tokens.min(context)];
+        let prompt_blocks = self.layout.blocks(prompt.len());
+        let mixed = singles(prompt_blocks..self.blocks).take(self.limits.rows - 1).chain([row(&prompt, 0, 0..prompt_blocks)]);
+        let decode: Vec<StepRow> = singles(0..self.blocks).take(self.limits.rows).collect();
+        vec![mixed.collect(), decode.clone(), decode]
+    }
+
+    /// The same at the end of `context` tokens. One block stands for all of the history, so that it need not be computed.
+    pub(crate) fn long(&self, context: usize) -> Vec<Vec<StepRow>> {
+        let block_tokens = usize::from(self.layout.block_tokens);
+        let step = |tokens: usize| {
+            let (history, own) = ((context - tokens) / block_tokens, self.layout.blocks(tokens));
+            let long = row(&vec![0; tokens], history * block_tokens, std::iter::repeat_n(0, history).chain(1..=own));
+            (history > 0).then(|| singles(own + 1..self.blocks).take(self.limits.rows - 1).chain([long]).collect())
+        };
+        [self.limits.tokens.min(context), 1].into_iter().filter_map(step).collect()
+    }
+}
+
+fn singles(slots: Range<usize>) -> impl Iterator<Item = StepRow> {
+    slots.map(|slot| row(&[0], 0, [slot]))
+}
+
 /// `blocks` is the size of the device's pool, and `positions` the model's context. It writes to slots that nothing has cached yet.
 pub(crate) fn warm_up(engine: &mut ModelEngine, limits: StepLimits, blocks: usize, positions: usize) -> Result<(), EngineError> {
-    let (layout, began) = (engine.layout(), std::time::Instant::now());
-    let block_tokens = usize::from(layout.block_tokens);
-    let context = positions.min(blocks * block_tokens);
-    let prompt = vec![0; limits.tokens.min(context)];
-    let prompt_blocks = layout.blocks(prompt.len());
-    let singles = |slots: std::ops::Range<usize>| slots.map(|slot| row(&[0], 0, [slot]));
+    let (worst, began) = (WorstSteps { limits, layout: engine.layout(), blocks }, std::time::Instant::now());
+    let context = positions.min(blocks * usize::from(worst.layout.block_tokens));
     let mut run = |rows: Vec<StepRow>| engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(())).map(drop);
-    let beside = singles(prompt_blocks..blocks).take(limits.rows - 1);
-    run(beside.chain([row(&prompt, 0, 0..prompt_blocks)]).collect())?;
-    run(singles(0..blocks).take(limits.rows).collect())?;
-    // One block stands for all of the history, so that it need not be computed.
-    let history_blocks = (context - prompt.len()) / block_tokens;
-    let table = std::iter::repeat_n(0, history_blocks).chain(1..=prompt_blocks);
-    if history_blocks > 0
-        && let Err(error) = run(vec![row(&prompt, history_blocks * block_tokens, table)])
-    {
+    worst.short(context).into_iter().try_for_each(&mut run)?;
+    if let Err(error) = worst.long(context).into_iter().try_for_each(&mut run) {
         tracing::warn!(context, %error, "prompts near the longest context will fail; lower --step-tokens or the KV pool's size");
     }
     tracing::info!(seconds = began.elapsed().as_secs_f64(), "warmed up");

@@ -1,6 +1,7 @@
 //! vLLM's flags for a node's model and limits, and what they mean in terms of [`NodeFlags`].
 
-use clap::Args;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command};
 use millrace_kernels::slab::KvSlab;
 use millrace_net::args::parse_step_tokens;
 use millrace_net::flags::ModelFlags;
@@ -23,6 +24,36 @@ pub struct Limits {
     /// Without a size, make the KV pool hold a sequence of this length if memory allows: for `millctl serve`
     #[arg(long, hide = true, value_name = "TOKENS")]
     default_pool_tokens: Option<usize>,
+    #[command(flatten)]
+    unstated: Unstated,
+}
+
+/// Which limits of a step were left at their defaults. It adds no flags.
+#[derive(Clone, Copy, Debug)]
+struct Unstated {
+    step_tokens: bool,
+    rows: bool,
+}
+
+impl Args for Unstated {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
+    }
+}
+
+impl clap::FromArgMatches for Unstated {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let is_default = |id| matches.value_source(id) == Some(ValueSource::DefaultValue);
+        Ok(Self { step_tokens: is_default("step_tokens"), rows: is_default("rows") })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|unstated| *self = unstated)
+    }
 }
 
 impl Limits {
@@ -40,6 +71,19 @@ impl Limits {
             // The scheduler keeps one block free for growth.
             let blocks = tokens.div_ceil(node.block_tokens.into()) + 1;
             node.kv_blocks = node.kv_blocks.max(blocks.min(BLOCKS_MAX) as u32);
+        }
+        node
+    }
+
+    /// After [`Self::apply`]: `node` with a device's own default `(step tokens, sequences)`, where no flag has set them.
+    #[must_use]
+    pub fn on_device(&self, mut node: NodeFlags, defaults: Option<(u32, u32)>) -> NodeFlags {
+        let Some((tokens, rows)) = defaults else { return node };
+        if self.unstated.step_tokens && self.max_num_batched_tokens.is_none() {
+            node.step_tokens = tokens;
+        }
+        if self.unstated.rows {
+            node.rows = rows.min(node.step_tokens).max(node.rows);
         }
         node
     }
@@ -86,6 +130,19 @@ mod tests {
         let node = limits.apply(node, false);
         assert_eq!((node.step_tokens, node.prompt_step_ms, node.rows, node.kv_blocks), (32, 0, 32, 4097));
         assert_eq!((node.model.to_str(), node.model_name.as_deref()), (Some("org/m@v2"), Some("a")));
+    }
+
+    #[test]
+    fn a_gpus_defaults_replace_only_what_no_flag_has_set() {
+        let limits = |flags: &str, defaults| {
+            let Line { node, limits } = parse(flags);
+            let node = limits.on_device(limits.apply(node, true), defaults);
+            (node.step_tokens, node.rows)
+        };
+        let h100 = Some((8192, 1024));
+        assert_eq!([limits("--threads 1", None), limits("--threads 1", h100)], [(256, 64), (8192, 1024)]);
+        assert_eq!([limits("--step-tokens 256", h100), limits("--max-num-seqs 64", h100)], [(256, 256), (8192, 64)]);
+        assert_eq!(limits("--max-num-batched-tokens 32", h100), (32, 32));
     }
 
     #[test]

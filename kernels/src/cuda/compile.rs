@@ -5,9 +5,10 @@
 
 #![allow(unsafe_code)]
 
+use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr::{null, null_mut};
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use libloading::os::unix::{Library, RTLD_NOW, Symbol};
 
@@ -86,13 +87,20 @@ impl Program {
     }
 }
 
-/// The machine code (an ELF image) of CUDA C++ for devices of one compute capability.
+/// The machine code (an ELF image) of CUDA C++ for devices of one compute capability. A node loads its kernels several times
+/// while it starts, so each text is compiled once.
 ///
 /// # Errors
 /// [`GpuError::Library`] without NVRTC, [`GpuError::Compile`] when it refuses the text or does not know such devices.
 pub fn machine_code(text: &str, (major, minor): (i32, i32)) -> Result<Vec<u8>, GpuError> {
+    static COMPILED: Mutex<BTreeMap<(CString, CString), Vec<u8>>> = Mutex::new(BTreeMap::new());
     let terminated = |text: &str| CString::new(text).map_err(|error| GpuError::Compile(error.to_string()));
     let (text, architecture) = (terminated(text)?, terminated(&format!("--gpu-architecture=sm_{major}{minor}"))?);
-    let program = Program::new(&text)?;
-    program.compile(&[&architecture, c"--std=c++17"])
+    let (compiled, key) = (|| COMPILED.lock().unwrap_or_else(PoisonError::into_inner), (text, architecture));
+    if let Some(code) = compiled().get(&key) {
+        return Ok(code.clone());
+    }
+    let code = Program::new(&key.0)?.compile(&[&key.1, c"--std=c++17"])?;
+    compiled().insert(key, code.clone());
+    Ok(code)
 }

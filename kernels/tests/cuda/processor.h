@@ -36,7 +36,6 @@ struct Fiber {
     ucontext_t context;
     jmp_buf at;
     bool started, over;
-    std::vector<char> stack;
 };
 static std::vector<Fiber> fibers(THREADS_MAX);
 static ucontext_t home;
@@ -49,11 +48,13 @@ static void yield() {
     if (_setjmp(fiber.at) == 0) _longjmp(back, 1);
 }
 
+// A fiber serves its thread of every block, because starting one takes system calls.
 static void first() {
-    body();
-    fibers[threadIdx.x].over = true;
-    moved = true;
-    _longjmp(back, 1);
+    for (;;) {
+        body();
+        fibers[threadIdx.x].over = moved = true;
+        yield();
+    }
 }
 
 static void resume(unsigned thread) {
@@ -62,21 +63,17 @@ static void resume(unsigned thread) {
     if (_setjmp(back) != 0) return;
     if (fiber.started) _longjmp(fiber.at, 1);
     fiber.started = true;
+    getcontext(&fiber.context);
+    fiber.context.uc_stack.ss_sp = malloc(STACK_BYTES);
+    fiber.context.uc_stack.ss_size = STACK_BYTES;
+    fiber.context.uc_link = nullptr;
+    makecontext(&fiber.context, first, 0);
     swapcontext(&home, &fiber.context);
 }
 
 static void run_block(bool backwards) {
     unsigned threads = blockDim.x;
-    for (unsigned i = 0; i < threads; i++) {
-        Fiber &fiber = fibers[i];
-        fiber.stack.resize(STACK_BYTES);
-        fiber.started = fiber.over = false;
-        getcontext(&fiber.context);
-        fiber.context.uc_stack.ss_sp = fiber.stack.data();
-        fiber.context.uc_stack.ss_size = STACK_BYTES;
-        fiber.context.uc_link = nullptr;
-        makecontext(&fiber.context, first, 0);
-    }
+    for (unsigned i = 0; i < threads; i++) fibers[i].over = false;
     for (bool all = false; !all;) {
         all = true;
         moved = false;

@@ -139,6 +139,9 @@ pub enum PoolError {
         "the warm-up step failed; if the GPU is out of memory, lower --step-tokens, --gpu-memory-utilization or the KV pool's size"
     )]
     WarmUp(#[source] EngineError),
+    /// The fast paths could not be compared with the plain path.
+    #[error("checking the GPU's fast paths failed (`millctl gpu-check` tells more, and --skip-fast-path-check starts without it)")]
+    FastPathCheck(#[source] ModelError),
     /// The model cannot be split as asked.
     #[error(transparent)]
     Parallel(#[from] ParallelError),

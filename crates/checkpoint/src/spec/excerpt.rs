@@ -1,0 +1,33 @@
+//! A few layers of a model as a model of their own, on which a node tries its GPU before it loads the rest.
+
+use std::mem::discriminant;
+
+use super::{Axis, Cut, Layer, Mixer, ModelSpec, Parallel};
+
+impl ModelSpec {
+    /// One layer of each kind that this model or rank has, for a single rank, with the first `vocab_max` tokens.
+    ///
+    /// The first layer comes again at the end, because a model's last layer computes only the tokens that are sampled.
+    #[must_use]
+    pub fn excerpt(&self, vocab_max: usize) -> Self {
+        let kind = |layer: &Layer| (discriminant(&layer.mixer), discriminant(&layer.mlp), layer.window, layer.rope);
+        let mut layers: Vec<Layer> = Vec::new();
+        for layer in &self.layers {
+            if layers.iter().all(|taken| kind(taken) != kind(layer)) {
+                layers.push(layer.clone());
+            }
+        }
+        layers.extend(layers.first().cloned());
+        let mut excerpt = Self { layers, vocab_size: self.vocab_size.min(vocab_max), ..self.clone() };
+        let is_recurrent = |index: &usize| matches!(excerpt.layers[*index].mixer, Mixer::DeltaNet(_));
+        excerpt.placement.recurrent_layers = (0..excerpt.layers.len()).filter(is_recurrent).collect();
+        excerpt.placement.rank = Parallel::SINGLE.rank(0);
+        (excerpt.placement.first_layer, excerpt.placement.model_layers) = (0, excerpt.layers.len());
+        let tables = excerpt.head.iter_mut().chain([&mut excerpt.embedding]).filter(|_| vocab_max < self.vocab_size);
+        for weight in tables.flat_map(|table| table.weights.iter_mut().chain(&mut table.biases)) {
+            weight.shape[0] = vocab_max;
+            weight.cut = Some(Cut { axis: Axis::Rows, ranges: std::iter::once(0..vocab_max).collect() });
+        }
+        excerpt
+    }
+}

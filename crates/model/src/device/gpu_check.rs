@@ -1,0 +1,197 @@
+//! `millctl gpu-check`, which a node's program runs because it has the engine: checks a GPU, times it, and writes one report.
+//!
+//! Each model gets the fast-path check that a node starts with. `golden` then compares it with transformers' answers, and `speed` times
+//! steps. The report is written whatever goes wrong, because that is when it is needed.
+
+mod golden;
+mod speed;
+
+use std::error::Error;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Parser;
+use millrace_checkpoint::Checkpoint;
+use millrace_kernels::cuda;
+use serde_json::{Value, json};
+use tch::Device;
+
+use crate::device::probe::Probe;
+use crate::engine::{BackendChoice, Source};
+use crate::fast_paths::{FastPathArgs, FastPaths};
+use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings, device, open};
+
+/// The first argument by which a node's program is asked for this.
+const COMMAND: &str = "gpu-check";
+/// Where a package has the golden models, seen from its programs.
+const PACKAGED_MODELS: &str = "../share/golden";
+
+type Outcome<T = ()> = Result<T, Box<dyn Error>>;
+
+/// Check and time a GPU. `millctl gpu-check --help` describes the flags.
+#[derive(Parser)]
+#[command(name = COMMAND)]
+struct Args {
+    #[arg(long, default_value = "cuda:0")]
+    device: DeviceChoice,
+    #[arg(long)]
+    models: Option<PathBuf>,
+    #[arg(long)]
+    model: Option<PathBuf>,
+    #[arg(long, default_value = "millrace-gpu-check.json")]
+    report: PathBuf,
+    #[arg(long)]
+    no_speed: bool,
+    #[arg(long)]
+    no_check: bool,
+    #[arg(long, value_parser = clap::value_parser!(u16).range(2..), conflicts_with = "model")]
+    layers: Option<u16>,
+    #[command(flatten)]
+    fast_paths: FastPathArgs,
+}
+
+/// The device, and the fast paths that it uses.
+#[derive(Clone, Copy)]
+struct Target {
+    device: Device,
+    paths: FastPaths,
+}
+
+/// What is known so far.
+struct Report {
+    facts: Value,
+    checks: Vec<Value>,
+    steps: Vec<Value>,
+}
+
+/// Runs the check if the program's first argument is `gpu-check`, and returns its exit code.
+#[must_use]
+pub fn run_if_asked() -> Option<ExitCode> {
+    std::env::args_os().nth(1).filter(|word| word == COMMAND)?;
+    let args = Args::parse_from(std::env::args_os().skip(1));
+    let fail = |reason: String| {
+        eprintln!("gpu-check: {reason}");
+        Some(ExitCode::FAILURE)
+    };
+    let unwritable = |error: std::io::Error| format!("cannot write the report {}: {error}", args.report.display());
+    let file = match std::fs::File::create(&args.report) {
+        Ok(file) => file,
+        Err(error) => return fail(unwritable(error)),
+    };
+    let mut report = Report { facts: json!({"millrace": env!("CARGO_PKG_VERSION")}), checks: Vec::new(), steps: Vec::new() };
+    let error = caught(|| run(&args, &mut report)).err();
+    let wrong = report.checks.iter().filter(|check| check["ok"] == false).count();
+    let error = error.or((wrong > 0).then(|| format!("{wrong} of {} checks failed", report.checks.len())));
+    let Report { mut facts, checks, steps } = report;
+    (facts["ok"], facts["error"], facts["checks"], facts["steps"]) =
+        (json!(error.is_none()), json!(error), json!(checks), json!(steps));
+    if let Err(error) = serde_json::to_writer_pretty(file, &facts) {
+        return fail(unwritable(error.into()));
+    }
+    println!("report: {}", args.report.display());
+    error.map_or(Some(ExitCode::SUCCESS), fail)
+}
+
+fn run(args: &Args, report: &mut Report) -> Outcome {
+    let asked = Target { device: args.device.open()?, paths: args.fast_paths.paths() };
+    device::check_mock_driver(asked.device, asked.paths)?;
+    report.facts["device"] = asked.describe()?;
+    println!("device {}: {}", args.device, report.facts["device"]["name"].as_str().unwrap_or_default());
+    tch::set_num_threads(1);
+    let (own, mut timed) = (args.model.as_deref().map(open::checkpoint).transpose()?, asked);
+    if !args.no_check {
+        for folder in golden_models(args.models.as_deref())? {
+            golden::check(&folder, asked, report)?;
+        }
+        if let Some(checkpoint) = &own {
+            timed = asked.checked(checkpoint, Dtype::Bf16, report);
+        }
+    }
+    match asked.device {
+        Device::Cuda(ordinal) if !args.no_speed => speed::measure((ordinal, timed), own.as_ref(), args.layers, report),
+        _ => Ok(()),
+    }
+}
+
+impl Target {
+    fn describe(self) -> Outcome<Value> {
+        let Some(ordinal) = self.paths.driver_of(self.device) else {
+            return Ok(json!({"name": "the CPU, with LibTorch's operators in place of the CUDA kernels", "gpu": false}));
+        };
+        let ((free, total), (major, minor)) = (cuda::device_memory(ordinal)?, cuda::device_capability(ordinal)?);
+        let version = |version: Option<u32>| version.map(|version| format!("{}.{}", version / 1000, version % 1000 / 10));
+        Ok(json!({
+            "name": cuda::device_name(ordinal)?, "gpu": self.device.is_cuda(), "memory_bytes": total, "free_bytes": free,
+            "compute_capability": format!("{major}.{minor}"), "cuda_driver": version(cuda::driver_version()),
+            "cuda_runtime": version(cuda::runtime_version()),
+            "libtorch": cuda::libtorch_version().map(|(major, minor)| format!("{major}.{minor}")),
+        }))
+    }
+
+    fn settings(self, dtype: Dtype, slots: usize) -> Settings {
+        Settings { device: self.device, dtype, slots, block_tokens: 16, compute: Compute::fixed(1) }
+    }
+
+    /// With the fast paths that a node would keep for this model.
+    fn checked(self, checkpoint: &Checkpoint, dtype: Dtype, report: &mut Report) -> Self {
+        let mut paths = self.paths;
+        if paths.driver_of(self.device).is_some() {
+            report.check(&checkpoint.default_name(), &format!("fast paths in {}", dtype.as_str()), || {
+                let probe = Probe { checkpoint, spec: &checkpoint.spec(), settings: self.settings(dtype, 0) };
+                let probed = probe.run(self.paths, true, None)?.expect("there is a driver");
+                let faults: Vec<String> = probed.failed.iter().map(|(path, fault)| format!("{path}: {fault}")).collect();
+                paths = probed.paths;
+                if faults.is_empty() { Ok(()) } else { Err(faults.join("; ").into()) }
+            });
+        }
+        Self { paths, ..self }
+    }
+
+    /// The device holds `device_blocks` of the `slots` blocks.
+    fn load(self, checkpoint: &Checkpoint, dtype: Dtype, [slots, device_blocks]: [usize; 2]) -> Result<ModelEngine, ModelError> {
+        let backend = BackendChoice::Cuda { device_blocks, paths: self.paths };
+        ModelEngine::new(Source::Checkpoint(checkpoint), &checkpoint.spec(), self.settings(dtype, slots), backend)
+    }
+}
+
+impl Report {
+    fn check(&mut self, model: &str, what: &str, check: impl FnOnce() -> Outcome) {
+        let error = caught(check).err();
+        match &error {
+            None => println!("ok    {model}: {what}"),
+            Some(error) => println!("WRONG {model}: {what}: {error}"),
+        }
+        self.checks.push(json!({"model": model, "check": what, "ok": error.is_none(), "error": error}));
+    }
+}
+
+/// The error with its causes, or the panic, as text.
+fn caught(run: impl FnOnce() -> Outcome) -> Result<(), String> {
+    let causes = |error: Box<dyn Error>| {
+        let chain = std::iter::successors(Some(&*error), |&error| error.source());
+        chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    };
+    match catch_unwind(AssertUnwindSafe(run)) {
+        Ok(outcome) => outcome.map_err(causes),
+        Err(panic) => {
+            let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+            Err(format!("panic: {}", text.unwrap_or_default()))
+        }
+    }
+}
+
+/// `named` is one such model, or a folder of them.
+fn golden_models(named: Option<&Path>) -> Outcome<Vec<PathBuf>> {
+    let packaged = std::env::current_exe()?.with_file_name(PACKAGED_MODELS);
+    let folder = named.unwrap_or(&packaged);
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut found: Vec<PathBuf> = entries.chain([folder.to_owned()]).filter(|path| path.join(golden::FILE).is_file()).collect();
+    found.sort();
+    match found.is_empty() {
+        true => {
+            Err(format!("no model with {} in {}; in a checkout, pass --models tests/data", golden::FILE, folder.display()).into())
+        }
+        false => Ok(found),
+    }
+}

@@ -1,0 +1,132 @@
+//! Tries a GPU before the model is loaded: which fast paths are right there (`compare`), and what the largest step takes (`measure`).
+//!
+//! Both run on an excerpt of the model, one layer of each kind with its real weights. Layers reuse each other's activations, so that
+//! needs as much for a step as the whole model does. Each rank tries its own part alone, and the KV pools do not exist yet.
+
+mod compare;
+mod measure;
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use millrace_c10d::memory::release_cached;
+use millrace_checkpoint::spec::KvShard;
+use millrace_checkpoint::{Checkpoint, ModelSpec};
+use millrace_core::engine::StepRow;
+use millrace_core::layout::KvLayout;
+use millrace_core::message::GpuDetails;
+use millrace_kernels::{KvSlab, cuda};
+use rkyv::{Archive, Deserialize, Serialize};
+
+pub(crate) use self::compare::relative_error;
+use crate::backend::Row;
+use crate::engine::BackendChoice;
+use crate::fast_paths::{FastPath, FastPaths};
+use crate::forward::{RankSetup, Stage, StepState, load_stage};
+use crate::pool_size::{PoolError, StepLimits};
+use crate::sampler::Output;
+use crate::{ModelError, Settings};
+
+/// What a rank has found out about its device.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub(crate) struct Probed {
+    pub(crate) name: String,
+    /// `None` on the mock driver.
+    pub(crate) gpu: Option<Gpu>,
+    /// Those that were asked for and are right.
+    pub(crate) paths: FastPaths,
+    /// The name of each fast path that is wrong, and how.
+    pub(crate) failed: Vec<(String, String)>,
+}
+
+/// A rank's GPU, before anything is loaded.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Gpu {
+    pub(crate) free_bytes: u64,
+    pub(crate) total_bytes: u64,
+    pub(crate) capability: (i32, i32),
+    /// What the largest step takes beside weights and KV pool, with short contexts. 0 if it was not measured.
+    pub(crate) step_bytes: u64,
+    /// What each token of the longest context adds to that.
+    pub(crate) context_token_bytes: u64,
+}
+
+/// A model, or one rank's part of it, and the device that it is meant for.
+#[derive(Clone, Copy)]
+pub(crate) struct Probe<'a> {
+    pub(crate) checkpoint: &'a Checkpoint,
+    pub(crate) spec: &'a ModelSpec,
+    pub(crate) settings: Settings,
+}
+
+/// An excerpt on the device.
+struct Loaded {
+    decoder: Box<dyn Stage>,
+    slab: Arc<KvSlab>,
+}
+
+impl Probe<'_> {
+    /// Compares the fast paths if `check` is set, and measures `steps` if there are any. `None` for a device without a driver.
+    pub(crate) fn run(self, asked: FastPaths, check: bool, steps: Option<StepLimits>) -> Result<Option<Probed>, PoolError> {
+        let device = self.settings.device;
+        let Some(ordinal) = asked.driver_of(device) else { return Ok(None) };
+        crate::cuda::refuse(&self.settings)?;
+        let (name, mut gpu) = describe(ordinal)?;
+        let (paths, failed) = if check { self.compare(asked).map_err(PoolError::FastPathCheck)? } else { (asked, Vec::new()) };
+        for (path, reason) in &failed {
+            tracing::error!(%path, %reason, "a fast path failed its check and is off; please report this with `millctl gpu-check`");
+        }
+        if let Some(steps) = steps.filter(|_| device.is_cuda()) {
+            self.measure(ordinal, paths, steps, &mut gpu).map_err(|error| PoolError::WarmUp(error.into()))?;
+        }
+        release_cached(device).map_err(ModelError::from)?;
+        Ok(Some(Probed { name, gpu: device.is_cuda().then_some(gpu), paths, failed }))
+    }
+
+    /// Of the device's pool, for a model with as many layers as `spec`.
+    fn layout(&self, spec: &ModelSpec) -> KvLayout {
+        let Settings { compute, dtype, block_tokens, .. } = self.settings;
+        let own = KvShard::new(self.spec, self.checkpoint.kv_layout(compute.cached_as(dtype), block_tokens)).layout();
+        KvLayout { layers: (usize::from(own.layers) / self.spec.layers.len() * spec.layers.len()) as u16, ..own }
+    }
+
+    fn load(&self, excerpt: &ModelSpec, slots: usize, paths: FastPaths) -> Result<Loaded, ModelError> {
+        let (layout, settings) = (self.layout(excerpt), Settings { slots, ..self.settings });
+        let slab = KvSlab::new(layout.cell_bytes(), layout.layers.into(), slots)?;
+        let backend = BackendChoice::Cuda { device_blocks: slots, paths };
+        let setup = RankSetup { checkpoint: self.checkpoint, spec: excerpt, layout, slab: &slab, settings, backend, group: None };
+        Ok(Loaded { decoder: load_stage(setup)?, slab })
+    }
+}
+
+impl Loaded {
+    fn step(&mut self, rows: &[StepRow], needs_logits: bool) -> Result<Output, ModelError> {
+        let rows: Vec<Row> = rows.iter().map(|row| Row::new(row, needs_logits)).collect();
+        let mut state = StepState { prefetches: Vec::new(), backup: None };
+        Ok(self.decoder.forward(&rows, &mut state, &mut |_| ControlFlow::Continue(()))?.expect("nothing cancels the step"))
+    }
+}
+
+impl Probed {
+    /// The fast paths of a node. Its ranks must use the same, because graphs pad what they add up.
+    pub(crate) fn common_paths(ranks: &[Self], asked: FastPaths) -> FastPaths {
+        let is_off = |path: &FastPath| ranks.iter().any(|rank| !rank.paths.has(*path));
+        FastPath::ALL.into_iter().filter(is_off).fold(asked, FastPaths::without)
+    }
+
+    /// What operators see of a node with these ranks.
+    pub(crate) fn details(ranks: &[Self], paths: FastPaths) -> Option<GpuDetails> {
+        let mut details = GpuDetails::default();
+        details.name.clone_from(&ranks.first()?.name);
+        details.fast_paths = FastPath::ALL.iter().filter(|path| paths.has(**path)).map(ToString::to_string).collect();
+        details.failed = ranks.iter().flat_map(|rank| rank.failed.clone()).collect();
+        details.failed.sort();
+        details.failed.dedup_by(|a, b| a.0 == b.0);
+        Some(details)
+    }
+}
+
+fn describe(ordinal: usize) -> Result<(String, Gpu), ModelError> {
+    let ((free_bytes, total_bytes), capability) = (cuda::device_memory(ordinal)?, cuda::device_capability(ordinal)?);
+    Ok((cuda::device_name(ordinal)?, Gpu { free_bytes, total_bytes, capability, step_bytes: 0, context_token_bytes: 0 }))
+}

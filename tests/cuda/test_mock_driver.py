@@ -1,0 +1,108 @@
+"""The CUDA engine with its own kernels and real numbers, on the mock driver. Streams run at once here, so their order is not tested."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import subprocess
+import tempfile
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from mock_driver import DATA, cluster, environment, families, goldens, program
+
+SMALL = DATA / "tiny-llama-gqa-tied"
+
+
+def serve_golden_ids(model: Path) -> None:
+    """A prefill node with a large host pool, and a decode node of two ranks whose pools hold only the longest request."""
+    rows = goldens(model)
+    with cluster(model, "split") as running:
+        shown = running.millctl(f"model show {model} --kv-dtype f32")
+        block_tokens, [block_bytes] = shown["block_tokens"], [kv["block_bytes"] for kv in shown["kv"] if kv["own"]]
+        blocks = math.ceil(max(len(row["prompt_ids"] + row["output_ids"]) for row in rows) / block_tokens) + 1
+        split = "--pipeline-parallel-size 2" if shown["heads"] % 2 else "--tensor-parallel-size 2"
+        running.start("prefill", f"--kv-blocks {blocks} --kv-host-size {8 * blocks * block_bytes}")
+        running.start("decode", f"--kv-blocks {blocks} --kv-host-size {blocks * block_bytes} {split}")
+        running.wait_until_ready()
+        for node in running.millctl("nodes list")["nodes"]:
+            assert "kernels" in node["gpu"]["fast_paths"] and not node["gpu"]["failed_fast_paths"], node["gpu"]
+
+        # The longest prompt evicts the others from the prefill node's device.
+        running.check(rows[:-1])
+        running.check(rows[-1:])
+        assert running.check(rows[-2:-1]) > 0
+        running.wait("a host hit", lambda: running.metric("prefill", "millrace_node_host_hit_tokens_total"))
+        running.wait("a KV transfer", lambda: running.metric("decode", "millrace_node_kv_received_bytes_total"))
+
+        # These all fit at first, and then outgrow the decode node's pools.
+        running.check(rows[1:2] * (blocks - 1), more_tokens=block_tokens)
+        running.wait("a preemption", lambda: running.metric("decode", "millrace_node_preemptions_total"))
+        assert "ERROR" not in running.log("prefill") + running.log("decode"), running.log("prefill") + running.log("decode")
+
+
+def gpu_check(flags: str, env: dict[str, str]) -> tuple[subprocess.CompletedProcess[str], Any]:
+    with tempfile.TemporaryDirectory() as folder:
+        command = [program("millctl"), "gpu-check", *flags.split()]
+        done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=False)
+        return done, json.loads(Path(folder, "millrace-gpu-check.json").read_text())
+
+
+class MockDriver(unittest.TestCase):
+    def test_every_family_with_kv_transfer_host_tier_preemption_and_two_ranks(self) -> None:
+        environment()
+        with ThreadPoolExecutor(min(os.cpu_count() or 1, 8)) as pool:
+            for model, done in [(model, pool.submit(serve_golden_ids, model)) for model in families()]:
+                with self.subTest(model.name):
+                    done.result()
+
+    def test_a_faulty_path_is_turned_off_logged_and_shown_by_doctor(self) -> None:
+        faults = [("attend", 1, "differs from the plain path"), ("sample", 1, "sampl"), ("spill", 2, "KV from host memory")]
+        for fault, ranks, reason in faults:
+            with self.subTest(fault), cluster(SMALL) as running:
+                running.start("decode", f"--kv-blocks 64 --tensor-parallel-size {ranks}", fault)
+                running.wait_until_ready()
+                running.check(goldens(SMALL))
+                self.assertIn("a fast path failed its check", running.log("decode"))
+                doctor = running.millctl("doctor")
+                [check] = [check for check in doctor["checks"] if check["name"] == "gpu"]
+                self.assertEqual((doctor["verdict"], check["verdict"]), ("degraded", "warn"))
+                self.assertIn("`kernels` failed its check and is off", check["detail"])
+                self.assertIn(reason, check["detail"])
+
+    def test_without_the_check_the_fault_gives_wrong_tokens(self) -> None:
+        with cluster(SMALL) as running:
+            running.start("decode", "--kv-blocks 64 --skip-fast-path-check", "merge")
+            running.wait_until_ready()
+            self.assertRaises(AssertionError, running.check, goldens(SMALL))
+
+    def test_switches_turn_paths_off_without_a_warning(self) -> None:
+        switches = [
+            ("--enforce-eager", None, "kernels, flash, packed-matmul"),
+            ("--disable-fast-paths kernels,flash", "attend", "packed-matmul"),
+        ]
+        for flags, fault, paths in switches:
+            with self.subTest(flags), cluster(SMALL) as running:
+                running.start("decode", f"--kv-blocks 64 {flags}", fault)
+                running.wait_until_ready()
+                running.check(goldens(SMALL))
+                checks = [check for check in running.millctl("doctor")["checks"] if check["name"] == "gpu"]
+                detail = f"decode-1: mock driver (not a GPU), fast paths: {paths}"
+                self.assertEqual([(check["verdict"], check["detail"]) for check in checks], [("ok", detail)])
+
+    def test_gpu_check_reports_a_fault_and_passes_without_one(self) -> None:
+        done, report = gpu_check(f"--device cpu --models {SMALL}", environment())
+        self.assertEqual((done.returncode, report["ok"], len(report["checks"])), (0, True, 6), done.stdout + done.stderr)
+        self.assertEqual((report["device"]["name"], report["device"]["gpu"]), ("mock driver (not a GPU)", False))
+        done, report = gpu_check(f"--device cpu --models {SMALL}", environment("split"))
+        wrong = [check["check"] for check in report["checks"] if not check["ok"]]
+        self.assertEqual((done.returncode, report["ok"], wrong), (1, False, ["fast paths in f32", "fast paths in bf16"]))
+
+    def test_the_mock_is_not_taken_for_a_gpu_and_needs_its_driver(self) -> None:
+        done, report = gpu_check(f"--device cuda:0 --models {SMALL}", environment())
+        self.assertEqual((done.returncode, report["ok"], report["checks"]), (1, False, []))
+        done, report = gpu_check(f"--device cpu --models {SMALL}", environment() | {"LD_LIBRARY_PATH": ""})
+        self.assertIn("--mock-driver is for tests", report["error"])
