@@ -21,6 +21,7 @@ mod int16;
 pub mod isa;
 mod lanes;
 pub mod logits;
+pub mod low_rank;
 pub mod matrix;
 mod multiply;
 mod piece;

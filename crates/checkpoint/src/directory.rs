@@ -20,8 +20,12 @@ type Result<T> = std::result::Result<T, CheckpointError>;
 /// Reads all but the weights' numbers.
 pub(crate) fn open(directory: &Path) -> Result<(Parts, Extras)> {
     let (mut config, extras, quantization) = directory_config::read(directory, crate::model_name(directory))?;
-    let weights = open_weights(directory, &config, quantization.as_ref())?;
+    let mut weights = open_weights(directory, &config, quantization.as_ref())?;
     config.tie_word_embeddings = config.tie_word_embeddings && !has_own_head(&weights);
+    weights.lacks_head = !config.tie_word_embeddings
+        && weights.names().all(|name| name != "lm_head.weight")
+        && crate::embedding::is_embedding_model(directory);
+    config.tie_word_embeddings |= weights.lacks_head;
     Ok((with_text(directory, config, weights)?, extras))
 }
 

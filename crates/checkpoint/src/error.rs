@@ -26,7 +26,7 @@ pub enum CheckpointError {
         reason: String,
     },
     /// A well-formed model of an architecture that is not served.
-    #[error("{}: architecture {architecture:?} is not supported (supported: {})", file.display(), crate::Architecture::SUPPORTED.iter().map(|a| a.name()).collect::<Vec<_>>().join(", "))]
+    #[error("{}: architecture {architecture:?} is not supported (supported: {}){}", file.display(), crate::Architecture::SUPPORTED.iter().map(|a| a.name()).collect::<Vec<_>>().join(", "), crate::embedding::encoder_hint(architecture))]
     Architecture {
         /// The file that names it.
         file: PathBuf,
@@ -86,6 +86,14 @@ pub enum CheckpointError {
         found: Vec<usize>,
         /// The shape the configuration asks for.
         expected: Vec<usize>,
+    },
+    /// An adapter of `--lora-modules` cannot be served.
+    #[error("LoRA adapter {name:?}: {reason}")]
+    NotAnAdapter {
+        /// The name that it was given.
+        name: String,
+        /// What is wrong with it.
+        reason: String,
     },
     /// A model that was named by its Hugging Face id could not be fetched.
     #[error(transparent)]

@@ -72,6 +72,8 @@ pub enum Files {
     All,
     /// Config and tokenizer.
     NoWeights,
+    /// A LoRA adapter's config and weights.
+    Adapter,
 }
 
 /// A repository, and a branch, tag or commit of it.

@@ -20,6 +20,7 @@ mod directory_parts;
 mod directory_rope;
 mod directory_text;
 mod directory_vocabulary;
+mod embedding;
 mod error;
 mod extras;
 mod families;
@@ -33,6 +34,7 @@ mod grammar;
 pub mod hub;
 mod identity;
 mod json_file;
+pub mod lora;
 mod mapping;
 mod misplaced;
 mod names;
@@ -57,6 +59,7 @@ mod weights;
 pub use config::{
     EOS_MAX, HEAD_DIM_MAX, HEADS_MAX, HIDDEN_MAX, INTERMEDIATE_MAX, LAYERS_MAX, ModelConfig, POSITIONS_MAX, VOCAB_MAX,
 };
+pub use embedding::EmbeddingConfig;
 pub use error::{CheckpointError, TextError};
 pub use extras::{Activation, DeltaNet, Extras, GateUp, LongRope, QkNorm, QueryScale};
 pub use families::Architecture;

@@ -71,6 +71,8 @@ pub(crate) fn in_directory(config: &ModelConfig, name: String, slot: Slot) -> Ve
     let mut name = match TEXT_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)) {
         Some(rest) if rest.starts_with("model.") || rest.starts_with("lm_head.") => rest.to_owned(),
         Some(rest) => format!("model.{rest}"),
+        // A model that was saved without its LM head.
+        None if ["layers.", "embed_tokens.", "norm."].iter().any(|start| name.starts_with(start)) => format!("model.{name}"),
         None => name,
     };
     if config.experts.is_some() {

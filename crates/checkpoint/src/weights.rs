@@ -57,6 +57,8 @@ pub(crate) struct Weights {
     slots: BTreeMap<String, Slot>,
     /// The part of each file that the digest covers.
     pub(crate) digested: Vec<Range<usize>>,
+    /// An embedding model without its untied LM head. The spec has the embedding in its place.
+    pub(crate) lacks_head: bool,
 }
 
 impl Weights {
@@ -163,7 +165,7 @@ impl Weights {
 
 /// Undoes `LlamaModel.permute` of llama.cpp's converter, which turns a head's rotary halves into neighbouring pairs. Rows are moved
 /// whole, so it works on quantised rows too.
-fn rows_in_halves<T: Copy>(raw: &[T], rows: usize, heads: usize, turned: usize) -> Vec<T> {
+pub(crate) fn rows_in_halves<T: Copy>(raw: &[T], rows: usize, heads: usize, turned: usize) -> Vec<T> {
     let (row_bytes, head_rows) = (raw.len() / rows, rows / heads);
     let plain = head_rows - turned;
     let mut out = Vec::with_capacity(raw.len());

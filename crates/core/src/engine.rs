@@ -39,6 +39,14 @@ pub struct RowOptions {
     pub masks: Vec<TokenMask>,
 }
 
+impl RowOptions {
+    /// For a row that scores nothing and has no draft or masks.
+    #[must_use]
+    pub const fn new(attempt: AttemptId, options: Arc<Options>, prompt_tokens: usize) -> Self {
+        Self { attempt, options, prompt_tokens, new_tokens: Vec::new(), targets: Vec::new(), draft: None, masks: Vec::new() }
+    }
+}
+
 /// What a draft model is asked.
 #[derive(Clone, Debug)]
 #[non_exhaustive]

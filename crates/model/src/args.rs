@@ -42,6 +42,8 @@ pub struct ComputeArgs {
     fast_paths: FastPathArgs,
     #[command(flatten)]
     parallel: ParallelArgs,
+    #[command(flatten)]
+    lora: crate::lora::LoraArgs,
     #[arg(skip)]
     hosts: Hosts,
     /// Run the CUDA decoder, with its device and host pools, on the CPU: for tests
@@ -113,6 +115,7 @@ impl ComputeArgs {
             compute,
             placement: Placement { device, libtorch_decoder, paths, sizing },
             engine: self.engine(),
+            lora: &self.lora,
             topology,
         }
     }

@@ -61,6 +61,17 @@ pub(crate) trait Backend: Send + Sized {
     /// Prepares what all layers share.
     fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Self::Pass<'a>, ModelError>;
 
+    /// Comes before a pass's operations from [`Self::embed`] to [`Self::logits`]. Returns true if it has replayed them all from a
+    /// recording, so that none is to be called.
+    fn replay(&mut self, _pass: &mut Self::Pass<'_>) -> Result<bool, ModelError> {
+        Ok(false)
+    }
+
+    /// Comes after them, with their result. Returns false if they were only recorded; then the pass goes back to [`Self::replay`].
+    fn launched(&mut self, _pass: &mut Self::Pass<'_>, result: Result<(), ModelError>) -> Result<bool, ModelError> {
+        result.map(|()| true)
+    }
+
     /// `hidden` = the embeddings of the tokens, scaled and with learned positions. A rank without `ends` gets them from the leader.
     fn embed(&mut self, pass: &mut Self::Pass<'_>, ends: Option<&Ends<Self>>) -> Result<(), ModelError>;
 
@@ -118,6 +129,11 @@ pub(crate) trait Backend: Send + Sized {
 
     /// Waits for all that the pass has started, also if it ended early. The output is empty without [`Self::logits`].
     fn finish(&mut self, pass: Self::Pass<'_>, report: &mut dyn FnMut(u16)) -> Result<Output, ModelError>;
+
+    /// Its loaded LoRA adapters. A pass adds those of its rows to the matmuls that they change.
+    fn adapters(&self) -> std::sync::Arc<dyn crate::lora::AnyStore> {
+        crate::lora::Store::<()>::new(|_| Err(ModelError::OnlyOnProcessors("LoRA adapters")))
+    }
 
     /// The thread pool, which also samples.
     fn team(&self) -> &Team;

@@ -1,6 +1,7 @@
 //! The engine: checks a step, has the decoder compute it, and samples the tokens.
 
 mod passes;
+mod pooling;
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -9,22 +10,24 @@ use std::sync::Arc;
 use millrace_checkpoint::{Checkpoint, Extras, ModelConfig, ModelSpec};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::{
-    Engine, EngineError, FailureHandler, Masker, OnLayer, RowOptions, RowOutput, RowResult, Sampled, Step, StepInput, StepOutput,
-    StepRow, step_by_execute,
+    AdapterCache, AdapterLoader, Engine, EngineError, FailureHandler, Masker, OnLayer, RowOptions, RowOutput, RowResult, Sampled,
+    Step, StepInput, StepOutput, StepRow, step_by_execute,
 };
 use millrace_core::layout::{KvLayout, Windows};
-use millrace_core::message::Ranks;
+use millrace_core::message::{Adapter, Ranks};
 use millrace_core::speculate::Speculation;
 use millrace_kernels::{KvSlab, heap};
 use tch::Device;
 
 use self::passes::Passes;
+use self::pooling::FinalNorm;
 use crate::backend::{Row, recurrent};
 use crate::check::{self, Limits};
 use crate::cpu::{self, Cpu};
 use crate::cuda::{self, Cuda};
 use crate::fast_paths::FastPaths;
 use crate::forward::{Decoder, Forward, StateBackup, StepState};
+use crate::lora::{LoraArgs, RankLoader};
 use crate::ranks::Leader;
 use crate::sampler::Output;
 use crate::sampling::draft::DraftModel;
@@ -44,6 +47,11 @@ pub struct ModelEngine {
     sampler: Sampler,
     speculation: Speculation,
     draft_model: Option<Box<DraftModel>>,
+    /// Loads an adapter on every rank. This and the next two are `None` with random weights.
+    adapter_loader: Option<Arc<dyn AdapterLoader>>,
+    adapters: Option<AdapterCache>,
+    final_norm: Option<FinalNorm>,
+    has_lm_head: bool,
     /// From [`Engine::prefetch`], until [`Engine::device_report`]. A [`StepInput`] carries its own.
     prefetches: Vec<Prefetch>,
     /// Steps between [`Engine::submit`] and [`Engine::collect`], oldest first, each with its pass unless it has only scored prompts.
@@ -135,16 +143,21 @@ impl ModelEngine {
             _ => KvSlab::new(layout.cell_bytes(), layout.layers.into(), slots)?,
         };
         let decoder = backend.load(checkpoint, spec, (layout, &slab), settings)?;
-        Ok(Self::over(Passes::Alone(decoder), source, spec, (layout, slab)))
+        Self::over(Passes::Alone(decoder), source, spec, (layout, slab))
     }
 
     /// The engine of rank 0, whose ranks have loaded.
-    pub(crate) fn on_ranks(checkpoint: &Checkpoint, spec: &ModelSpec, leader: Leader) -> Self {
+    pub(crate) fn on_ranks(checkpoint: &Checkpoint, spec: &ModelSpec, leader: Leader) -> Result<Self, ModelError> {
         let kv = (leader.layout, leader.slab.clone());
         Self::over(Passes::Ranks(Box::new(leader)), Source::Checkpoint(checkpoint), spec, kv)
     }
 
-    fn over(decoder: Passes, source: Source<'_>, spec: &ModelSpec, (layout, slab): (KvLayout, Arc<KvSlab>)) -> Self {
+    fn over(
+        decoder: Passes,
+        source: Source<'_>,
+        spec: &ModelSpec,
+        (layout, slab): (KvLayout, Arc<KvSlab>),
+    ) -> Result<Self, ModelError> {
         let (checkpoint, config) = match source {
             Source::Checkpoint(checkpoint) => (Some(checkpoint), &checkpoint.config),
             Source::Random(config, _) => (None, config),
@@ -156,7 +169,15 @@ impl ModelEngine {
             text: checkpoint.and_then(|checkpoint| checkpoint.text.clone()),
             eos: config.eos.clone(),
         };
-        Self {
+        let adapter_loader = checkpoint.map(|checkpoint| match &decoder {
+            Passes::Alone(own) => Arc::new(RankLoader { base: checkpoint.lora_base(spec), store: own.adapters() }),
+            Passes::Ranks(leader) => leader.adapter_loader(),
+        });
+        Ok(Self {
+            adapters: adapter_loader.clone().map(|loader| LoraArgs::default().cache(Vec::new(), loader)),
+            adapter_loader,
+            final_norm: checkpoint.map(|checkpoint| FinalNorm::load(checkpoint, spec)).transpose()?,
+            has_lm_head: checkpoint.is_none_or(Checkpoint::has_lm_head),
             limits: Limits { vocab: spec.vocab_size, positions: spec.max_positions, slots: slab.slots() },
             config_digest: checkpoint.map_or_else(|| config.weightless_digest(), Checkpoint::weightless_digest),
             sampler: Sampler { vocabulary, processors: Processors::default() },
@@ -168,7 +189,12 @@ impl ModelEngine {
             decoder,
             slab,
             layout,
-        }
+        })
+    }
+
+    /// Sets the limits of its adapter cache, and the adapters that the node declares.
+    pub(crate) fn offer_adapters(&mut self, args: &LoraArgs, declared: Vec<Adapter>) {
+        self.adapters = self.adapter_loader.clone().map(|loader| args.cache(declared, loader));
     }
 
     /// Allows drafts of up to `tokens_max` tokens.
@@ -280,7 +306,10 @@ impl ModelEngine {
 impl Engine for ModelEngine {
     fn execute(&mut self, step: StepInput, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
         let mut step = self.open_step(step);
-        let computed = self.score(&mut step).and_then(|()| self.forward(&main_pass(&step.rows), &mut step.state, on_layer));
+        let computed = self
+            .score(&mut step)
+            .and_then(|()| self.pool(&mut step))
+            .and_then(|()| self.forward(&main_pass(&step.rows), &mut step.state, on_layer));
         self.close_step(step, computed)
     }
 
@@ -291,6 +320,7 @@ impl Engine for ModelEngine {
     fn submit(&mut self, step: StepInput) -> Result<(), EngineError> {
         let mut step = self.open_step(step);
         self.score(&mut step)?;
+        self.pool(&mut step)?;
         let (rows, leader) = (main_pass(&step.rows), self.decoder.leader().expect("only a pipeline is submitted to"));
         let pass =
             (!rows.is_empty()).then(|| leader.start(&rows, &mut step.state, &mut |_| ControlFlow::Continue(()))).transpose()?;
@@ -323,6 +353,10 @@ impl Engine for ModelEngine {
 
     fn speculation(&self) -> Speculation {
         self.speculation
+    }
+
+    fn adapters(&self) -> Option<AdapterCache> {
+        self.adapters.clone()
     }
 
     fn masker(&self) -> Option<Masker> {
@@ -367,7 +401,10 @@ impl Engine for ModelEngine {
 /// What is left of a step's rows once their prompts are scored.
 fn main_pass(rows: &[StepRow]) -> Vec<Row<'_>> {
     let left = with_options(rows).filter(|(row, _)| !row.tokens.is_empty());
-    left.map(|(row, options)| Row::new(row, options.is_some_and(needs_logits))).collect()
+    // A draft row has its adapter from the sequence's first row.
+    let adapter = |options: &RowOptions| Some(options.options.adapter.as_ref()?.digest);
+    left.map(|(row, options)| Row { adapter: options.and_then(adapter), ..Row::new(row, options.is_some_and(needs_logits)) })
+        .collect()
 }
 
 impl Settings {

@@ -20,6 +20,7 @@ mod engine;
 mod error;
 mod fast_paths;
 mod forward;
+mod lora;
 mod memory;
 pub mod open;
 pub mod ranks;

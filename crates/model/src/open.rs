@@ -52,6 +52,7 @@ pub(crate) struct Request<'a> {
     pub(crate) compute: Compute,
     pub(crate) placement: Placement,
     pub(crate) engine: EngineKind<'a>,
+    pub(crate) lora: &'a crate::lora::LoraArgs,
     /// `None` for a single rank.
     pub(crate) topology: Option<Topology>,
 }
@@ -112,11 +113,13 @@ impl Request<'_> {
         self.check_ranks(&checkpoint)?;
         let (engine, slab): (Box<dyn Engine>, _) = match self.engine {
             EngineKind::Model { draft_tokens, draft_model } => {
+                let declared = self.lora.declared(&checkpoint)?;
                 // First, so that the KV pool is sized from the memory that it leaves.
                 let load = |path: &Path| DraftModel::load(&self::checkpoint(path)?, &checkpoint, self.settings(device, 0));
                 let draft_model = draft_model.filter(|_| draft_tokens > 0).map(load).transpose()?;
                 let mut engine = self.load(&checkpoint, (device, gpu), draft_model.as_ref().map_or(0, |model| model.bytes))?;
                 engine.speculate(draft_tokens, draft_model);
+                engine.offer_adapters(self.lora, declared);
                 let slab = engine.slab().clone();
                 (Box::new(engine), slab)
             }
@@ -176,7 +179,7 @@ impl Request<'_> {
         let (settings, backend) = (self.settings(device, pools.host), self.backend(pools.device));
         tch::set_num_threads(i32::try_from(self.compute.threads.max(1)).unwrap_or(i32::MAX));
         let mut engine = match gathered {
-            Some(ranks) => ModelEngine::on_ranks(checkpoint, &spec, ranks.load(pools).map_err(PoolError::Ranks)?),
+            Some(ranks) => ModelEngine::on_ranks(checkpoint, &spec, ranks.load(pools).map_err(PoolError::Ranks)?)?,
             None => ModelEngine::new(Source::Checkpoint(checkpoint), &spec, settings, backend)?,
         };
         if let Some((_, _, steps)) = self.placement.sizing.filter(|_| self.has_device_pool()) {

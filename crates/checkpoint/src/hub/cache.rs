@@ -30,7 +30,7 @@ impl Hub {
             return store.cached(files).ok_or_else(|| HubError::new(HubErrorKind::NotFound, message));
         }
         // With a cached copy there is no reason to wait for the Hub.
-        let commit = match self.list(id, store.cached(files).is_none().then_some(progress)) {
+        let commit = match self.list(id, files, store.cached(files).is_none().then_some(progress)) {
             Ok(commit) => commit,
             Err(error) => {
                 let warning = format!("using the cached copy of {}: {error}", id.repository);
@@ -82,8 +82,14 @@ impl<'a> Store<'a> {
     /// The snapshot of the revision, if it has the files. A revision without a ref may be a commit.
     fn cached(&self, files: Files) -> Option<PathBuf> {
         let by_ref = fs::read_to_string(&self.ref_path).ok().map(|commit| self.snapshot(&commit));
-        let dir = by_ref.filter(|dir| dir.join(CONFIG).exists()).unwrap_or_else(|| self.snapshot(&self.id.revision));
-        (dir.join(CONFIG).exists() && (files == Files::NoWeights || has_weights(&dir))).then_some(dir)
+        let config = if files == Files::Adapter { crate::lora::CONFIG } else { CONFIG };
+        let dir = by_ref.filter(|dir| dir.join(config).exists()).unwrap_or_else(|| self.snapshot(&self.id.revision));
+        let has_rest = match files {
+            Files::All => has_weights(&dir),
+            Files::NoWeights => true,
+            Files::Adapter => dir.join(crate::lora::WEIGHTS).exists(),
+        };
+        (dir.join(config).exists() && has_rest).then_some(dir)
     }
 
     /// Points the revision's ref at `commit`.

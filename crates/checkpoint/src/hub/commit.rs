@@ -17,8 +17,9 @@ pub(super) const CONFIG: &str = "config.json";
 const WEIGHTS: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
 const TOKENIZER: &str = "tokenizer.json";
-const OPTIONAL: [&str; 8] = [
+const OPTIONAL: [&str; 9] = [
     "generation_config.json",
+    "hf_quant_config.json",
     TOKENIZER,
     "tokenizer_config.json",
     "special_tokens_map.json",
@@ -27,6 +28,8 @@ const OPTIONAL: [&str; 8] = [
     "chat_template.json",
     "additional_chat_templates/tool_use.jinja",
 ];
+/// What sentence-transformers adds to an embedding model.
+const POOLING: [&str; 3] = ["modules.json", "1_Pooling/config.json", "sentence_bert_config.json"];
 /// Read only where there is no `tokenizer.json`.
 const VOCABULARIES: [&str; 5] = ["vocab.json", "merges.txt", "tokenizer.model", "tiktoken.model", "tekken.json"];
 const LISTING_BYTES_MAX: u64 = 64 << 20;
@@ -74,11 +77,11 @@ impl Hub {
     /// # Errors
     /// When the Hub refuses or cannot be reached, or the repository holds no safetensors model.
     pub fn commit(&self, id: &ModelId) -> Result<Commit> {
-        self.list(id, Some(&|line: &str| self.notify.iter().for_each(|notify| notify(line))))
+        self.list(id, Files::All, Some(&|line: &str| self.notify.iter().for_each(|notify| notify(line))))
     }
 
     /// With `waiting`, which gets the reasons, it waits out rate limits and brief errors.
-    pub(super) fn list(&self, id: &ModelId, waiting: Option<Progress<'_>>) -> Result<Commit> {
+    pub(super) fn list(&self, id: &ModelId, needed: Files, waiting: Option<Progress<'_>>) -> Result<Commit> {
         if self.offline {
             return Err(HubError::failed("TRANSFORMERS_OFFLINE or HF_HUB_OFFLINE is set"));
         }
@@ -91,6 +94,9 @@ impl Hub {
             return Err(HubError::failed(format_args!("{sha:?} is not a commit")));
         }
         let commit = Commit { hub: self.clone(), id: id.at(&sha), files };
+        if needed == Files::Adapter {
+            return Ok(commit);
+        }
         if commit.file(WEIGHTS).or(commit.file(INDEX)).is_none() {
             let found = crate::misplaced::other_weights(commit.files.iter().map(|file| file.name.as_str()));
             let found = found.map(|found| format!(", but {found}")).unwrap_or_default();
@@ -140,11 +146,12 @@ impl Commit {
             let one = |name: &str| one(name).map_err(|error| error.within(name));
             let weights = match (files, self.file(WEIGHTS)) {
                 (Files::NoWeights, _) => BTreeSet::new(),
+                (Files::Adapter, _) => return [crate::lora::WEIGHTS, crate::lora::CONFIG].into_iter().try_for_each(one),
                 (Files::All, Some(_)) => [WEIGHTS.to_owned()].into(),
                 (Files::All, None) => one(INDEX).and_then(|()| shards(dir))?,
             };
             let vocabularies = VOCABULARIES.into_iter().filter(|_| self.file(TOKENIZER).is_none());
-            let small = OPTIONAL.into_iter().chain(vocabularies).filter(|name| self.file(name).is_some());
+            let small = OPTIONAL.into_iter().chain(POOLING).chain(vocabularies).filter(|name| self.file(name).is_some());
             small.chain(weights.iter().map(String::as_str)).chain([CONFIG]).try_for_each(one)
         })
     }

@@ -7,6 +7,7 @@ mod extras;
 mod families;
 mod gguf;
 mod grammar;
+mod lora;
 mod misplaced;
 mod quantized;
 mod ranks;

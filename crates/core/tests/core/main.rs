@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 #![allow(deprecated)]
 
+mod batch_adapters;
 mod batch_common;
 mod batch_device;
 mod batch_io;

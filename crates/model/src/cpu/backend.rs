@@ -156,6 +156,7 @@ impl Backend for Cpu {
     const READS_BY_LAYER: bool = true;
 
     fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Pass<'a>, ModelError> {
+        self.multiplier.lora.select(input.rows)?;
         // A cancelled pass may have left some.
         self.scratch.gates.clear();
         Ok(Pass {
@@ -220,7 +221,7 @@ impl Backend for Cpu {
         let Scratch { hidden, qkv, gates, .. } = &mut self.scratch;
         [hidden, qkv, gates].into_iter().for_each(|numbers| tail.keep(numbers, numbers.len() / tokens));
         pass.batches = Batches::new(&tail.rows, &self.attention);
-        Ok(())
+        self.multiplier.lora.select(&tail.rows)
     }
 
     fn attend(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, sinks: Option<&Vec<f32>>) -> Result<(), ModelError> {
@@ -268,7 +269,13 @@ impl Backend for Cpu {
     }
 
     fn finish(&mut self, pass: Pass<'_>, _: &mut dyn FnMut(u16)) -> Result<Output, ModelError> {
+        // An adapter that is evicted must not stay in memory for this pass.
+        self.multiplier.lora.select(&[])?;
         Ok(pass.output)
+    }
+
+    fn adapters(&self) -> Arc<dyn crate::lora::AnyStore> {
+        self.multiplier.lora.store.clone()
     }
 
     fn team(&self) -> &Team {

@@ -100,7 +100,7 @@ impl GatedMlp<Cpu> {
         gated: &mut Vec<f32>,
     ) -> Result<(), ModelError> {
         let rows = hidden.len() / self.gate_up.matrix.columns();
-        if self.fuses() && [&self.gate_up, &self.down].iter().all(|linear| linear.own(rows)) {
+        if self.fuses() && [&self.gate_up, &self.down].iter().all(|linear| linear.own(rows) && !multiplier.lora.adapts(linear)) {
             multiplier.products.add_gated(hidden, norm, &self.gate_up.matrix, &self.down.matrix, gated);
             return Ok(());
         }

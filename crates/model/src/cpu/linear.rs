@@ -25,6 +25,8 @@ pub(crate) struct Linear {
     pub(crate) bias: Option<Vec<f32>>,
     /// The tensors it was made of.
     pub(crate) weights: Vec<Weight>,
+    /// [`spec::Linear::key`].
+    pub(crate) key: u64,
 }
 
 impl Linear {
@@ -65,7 +67,13 @@ impl backend::Loader<Cpu> for Loader<'_> {
     fn linear(&self, linear: &spec::Linear) -> Result<Linear, ModelError> {
         let matrix = self.matrix(&linear.weights)?;
         let biases = linear.biases.iter().map(|bias| self.floats(bias)).collect::<Result<Vec<_>, _>>()?;
-        Ok(Linear { matrix, torch: None, bias: (!biases.is_empty()).then(|| biases.concat()), weights: linear.weights.clone() })
+        Ok(Linear {
+            matrix,
+            torch: None,
+            bias: (!biases.is_empty()).then(|| biases.concat()),
+            weights: linear.weights.clone(),
+            key: linear.key(),
+        })
     }
 
     fn floats(&self, weight: &Weight) -> Result<Vec<f32>, ModelError> {

@@ -6,6 +6,7 @@ use millrace_kernels::{Into, Isa, Matrix, Norm, Precision, Products, elementwise
 use tch::{Device, Kind, Tensor};
 
 use crate::cpu::linear::{Linear, Loader};
+use crate::cpu::lora::Lora;
 use crate::memory::room;
 use crate::{Compute, Dtype, ModelError, Switch, tensors};
 
@@ -64,6 +65,9 @@ pub(crate) fn sized(numbers: &mut Vec<f32>, len: usize) -> &mut [f32] {
 /// Multiplies, one way or the other.
 pub(crate) struct Multiplier {
     pub(crate) products: Products,
+    pub(crate) lora: Lora,
+    /// Gate and up before their activation, where an adapter changes them.
+    unfused: Vec<f32>,
     precision: Precision,
     kind: Kind,
     /// Up to this many rows, each has the bits that it has alone.
@@ -76,7 +80,14 @@ impl Multiplier {
         let bytes_rows_max = if isa == Isa::Amx && !compute.batch_invariant { AMX_BYTES_ROWS_MAX } else { usize::MAX };
         let precision = Precision { exact: dtype == Dtype::F32, bytes_rows_max };
         let products = Products::new(compute.threads.max(1), isa, precision);
-        Self { products, precision, kind: tensors::kind(dtype), same_bits_rows: AMX_BYTES_ROWS_MAX }
+        Self {
+            products,
+            lora: Lora::new(dtype),
+            unfused: Vec::new(),
+            precision,
+            kind: tensors::kind(dtype),
+            same_bits_rows: AMX_BYTES_ROWS_MAX,
+        }
     }
 
     /// Decides who multiplies in the layers, which are alike, and in the head, and makes LibTorch's copies of the weights. Gives whether it made any.
@@ -212,11 +223,35 @@ impl Multiplier {
         });
     }
 
-    /// `norm(x) W^T + bias`; no norm and no bias where there are none.
+    /// `norm(x) W^T + bias`, and what each token's adapter adds; no norm and no bias where there are none.
     ///
     /// # Panics
     /// When a layer with a bias goes into SwiGLU: no description has that.
     pub(crate) fn multiply(&mut self, x: &[f32], norm: Option<Norm<'_>>, linear: &Linear, out: Into<'_>) -> Result<(), ModelError> {
+        if !self.lora.adapts(linear) {
+            return self.base(x, norm, linear, out);
+        }
+        let sum = match out {
+            Into::Set(sum) => self.base(x, norm, linear, Into::Set(sum)).map(|()| sum)?,
+            Into::Add(sum) => self.base(x, norm, linear, Into::Add(sum)).map(|()| sum)?,
+            Into::SwiGlu(gated) => return self.adapted_swiglu(x, norm, linear, gated),
+        };
+        self.lora.add(&self.products, (x, norm), linear, sum);
+        Ok(())
+    }
+
+    fn adapted_swiglu(&mut self, x: &[f32], norm: Option<Norm<'_>>, linear: &Linear, gated: &mut [f32]) -> Result<(), ModelError> {
+        let (mut unfused, width, isa) = (std::mem::take(&mut self.unfused), linear.matrix.rows() / 2, self.products.isa());
+        let both = sized(&mut unfused, 2 * gated.len());
+        self.multiply(x, norm, linear, Into::Set(both))?;
+        self.products.team().chunks(gated, width, super::ALONE_MAX / width, |token, gated| {
+            elementwise::swiglu(isa, &both[2 * token * width..][..2 * width], width, gated);
+        });
+        self.unfused = unfused;
+        Ok(())
+    }
+
+    fn base(&mut self, x: &[f32], norm: Option<Norm<'_>>, linear: &Linear, out: Into<'_>) -> Result<(), ModelError> {
         let Some(bias) = &linear.bias else { return self.product(x, norm, linear, out) };
         let sum = match out {
             Into::Set(sum) => {

@@ -10,6 +10,7 @@ mod feed;
 mod heads;
 mod latent;
 mod linear;
+mod lora;
 mod matmul;
 mod quantized;
 mod rope;

@@ -27,6 +27,7 @@ pub(crate) use self::state_backup::StateBackup;
 use crate::ModelError;
 use crate::backend::weights::{Ends, FeedForward, Layer, Mixer, Model};
 use crate::backend::{Backend, Loader, PassInput, Row, Tail};
+use crate::lora::AnyStore;
 use crate::sampler::Output;
 
 /// A [`Decoder`] of either backend. The engine calls it a few times a step; everything below is dispatched statically.
@@ -45,6 +46,9 @@ pub(crate) trait Forward: Send {
 
     /// See [`millrace_core::engine::Engine::reads_by_layer`].
     fn reads_by_layer(&self) -> bool;
+
+    /// See [`Backend::adapters`].
+    fn adapters(&self) -> Arc<dyn AnyStore>;
 
     /// See [`Backend::team`].
     fn team(&self) -> &Team;
@@ -113,6 +117,26 @@ impl<B: Backend> Decoder<B> {
         move |layer| once(first + layer).chain(long_rope.map_or(0..0, |rope| rope.long_pages_after(first + layer)))
     }
 
+    /// Calls a pass's `operations`, unless the backend replays them.
+    fn launch<'a, 'r>(
+        &mut self,
+        run: &mut Running<'a, 'r, B>,
+        mut operations: impl FnMut(&mut Self, &mut Running<'a, 'r, B>) -> Result<(), ModelError>,
+    ) -> Result<(), ModelError> {
+        while !self.backend.replay(&mut run.pass)? {
+            let result = operations(self, run);
+            if self.backend.launched(&mut run.pass, result)? {
+                return Ok(());
+            }
+        }
+        // A replayed pass changes host memory only in `finish`.
+        if let Some(backup) = &mut run.backup {
+            let recurrent = self.model.layers.iter().filter(|layer| layer.is_recurrent());
+            recurrent.for_each(|layer| backup.save(run.input.rows, layer.index, &self.slab, self.block_tokens));
+        }
+        Ok(())
+    }
+
     /// Runs the layers. Returns whether hidden states are left for the LM head: not if no row samples, or the step is cancelled.
     fn layers(&mut self, run: &mut Running<'_, '_, B>) -> Result<bool, ModelError> {
         let Self { backend, model, slab, block_tokens, .. } = self;
@@ -143,6 +167,11 @@ impl<B: Backend> Model<B> {
     fn leader_ends(&self) -> &Ends<B> {
         self.ends.as_ref().expect("only the leader is asked for logits")
     }
+}
+
+/// The output of a [pooled](Row::pooled) pass.
+fn hidden_states(hidden: &tch::Tensor) -> Result<Output, ModelError> {
+    Ok(Output::of_logits(hidden.size()[0] as usize, crate::tensors::to_f32(hidden)?))
 }
 
 /// The first half of a layer, up to its new KV or recurrent state.
@@ -182,11 +211,19 @@ impl<B: Backend> Forward for Decoder<B> {
         let report = &mut |layer| cancelled.set(cancelled.get() || pages_after(layer).try_for_each(&mut *on_layer).is_break());
         let pass = self.backend.begin(input)?;
         let mut run = Running { pass, input, backup: step.backup.as_mut(), report, cancelled: &cancelled };
-        self.backend.embed(&mut run.pass, self.model.ends.as_ref())?;
-        if self.layers(&mut run)? {
-            self.backend.logits(&mut run.pass, self.model.leader_ends())?;
-        }
+        let mut hidden = None;
+        self.launch(&mut run, |this, run| {
+            this.backend.embed(&mut run.pass, this.model.ends.as_ref())?;
+            match (this.layers(run)?, rows[0].pooled) {
+                (true, true) => hidden = Some(this.backend.hidden(&mut run.pass)?),
+                (true, false) => this.backend.logits(&mut run.pass, this.model.leader_ends())?,
+                (false, _) => {}
+            }
+            Ok(())
+        })?;
+
         let output = self.backend.finish(run.pass, run.report)?;
+        let output = hidden.as_ref().map_or(Ok(output), hidden_states)?;
         Ok((!cancelled.get()).then_some(output))
     }
 
@@ -213,6 +250,10 @@ impl<B: Backend> Forward for Decoder<B> {
 
     fn team(&self) -> &Team {
         self.backend.team()
+    }
+
+    fn adapters(&self) -> Arc<dyn AnyStore> {
+        self.backend.adapters()
     }
 
     fn device_report(&mut self, prefetches: &[Prefetch]) -> Option<DeviceReport> {

@@ -103,11 +103,18 @@ impl<B: Backend> Stage for Decoder<B> {
         let input = PassInput { rows, tail: tail.as_ref(), prefetches };
         let (report, cancelled) = (&mut |layer| pages_after(layer).for_each(&mut *on_page), &Cell::new(false));
         let mut run = Running { pass: self.backend.begin(input)?, input, backup: None, report, cancelled };
-        match hidden {
-            Some(hidden) => self.backend.set_hidden(&mut run.pass, hidden)?,
-            None => self.backend.embed(&mut run.pass, self.model.ends.as_ref())?,
+        if let Some(hidden) = hidden {
+            self.backend.set_hidden(&mut run.pass, hidden)?;
         }
-        let hidden = self.layers(&mut run)?.then(|| self.backend.hidden(&mut run.pass)).transpose()?;
+        let mut has_hidden = true;
+        self.launch(&mut run, |this, run| {
+            if rank.stage == 0 {
+                this.backend.embed(&mut run.pass, this.model.ends.as_ref())?;
+            }
+            has_hidden = this.layers(run)?;
+            Ok(())
+        })?;
+        let hidden = has_hidden.then(|| self.backend.hidden(&mut run.pass)).transpose()?;
         self.backend.finish(run.pass, run.report)?;
         Ok(hidden)
     }
@@ -115,7 +122,11 @@ impl<B: Backend> Stage for Decoder<B> {
     fn head(&mut self, rows: &[Row], hidden: Option<Tensor>) -> Result<Output, ModelError> {
         let shape = self.hidden_shapes(rows)[1];
         assert_eq!(hidden.as_ref().map(Tensor::size), (shape[0] > 0).then(|| shape.to_vec()));
-        hidden.map_or_else(|| Ok(Output::default()), |hidden| self.backend.head(rows, &hidden, self.model.leader_ends()))
+        match hidden {
+            Some(hidden) if rows[0].pooled => super::hidden_states(&hidden),
+            Some(hidden) => self.backend.head(rows, &hidden, self.model.leader_ends()),
+            None => Ok(Output::default()),
+        }
     }
 
     fn hidden_shapes(&self, rows: &[Row]) -> [[i64; 2]; 2] {

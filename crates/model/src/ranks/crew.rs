@@ -17,6 +17,7 @@ use std::{env, io, thread};
 use millrace_kernels::slab::SharedSlab;
 use parking_lot::Mutex;
 
+use super::adapters::{Answers, TreeLoader};
 use super::fate::Fate;
 use super::ledger::{Ledger, Source};
 use super::link::{Frame, Link, Lost};
@@ -34,6 +35,7 @@ pub(super) struct Crew {
     pub(super) ledger: Arc<Ledger>,
     /// Where other hosts reach this one.
     pub(super) address: IpAddr,
+    answers: Arc<Answers>,
     fate: Arc<Fate>,
 }
 
@@ -53,7 +55,8 @@ impl Crew {
             local.clone().map(|rank| (rank..rank + 1, false)).chain(remote.clone().map(|host| (topology.ranks_of(host), true)));
         let sources = runs.map(|(ranks, is_remote)| place.share(ranks).map(|share| Source { share, is_remote }));
         let ledger = Ledger::new(sources.collect::<Result<_, _>>()?, fate);
-        let mut crew = Self { members: Vec::new(), ledger, address: Ipv4Addr::LOCALHOST.into(), fate: fate.clone() };
+        let mut crew =
+            Self { members: Vec::new(), ledger, address: Ipv4Addr::LOCALHOST.into(), answers: Arc::default(), fate: fate.clone() };
         for rank in local.clone().skip(1) {
             let (child, stream) = start_child(rank).map_err(|error| format!("starting rank {rank}: {error}"))?;
             let child = Arc::new(Mutex::new(child));
@@ -106,6 +109,11 @@ impl Crew {
         self.members.iter().map(|member| member.link.clone()).collect()
     }
 
+    /// Loads adapters on this rank's `worker` and on the ranks below.
+    pub(super) fn adapter_loader(&self, worker: &Worker) -> Arc<TreeLoader> {
+        Arc::new(TreeLoader { own: worker.adapters.clone(), below: self.links(), answers: self.answers.clone() })
+    }
+
     /// The other hosts.
     pub(super) fn remotes(&self) -> impl Iterator<Item = (&Link, &Source)> {
         self.members.iter().map(|member| (&member.link, &self.ledger.sources[member.source])).filter(|(_, source)| source.is_remote)
@@ -118,8 +126,13 @@ impl Crew {
         on_lost: impl FnOnce(Lost) -> String + Send + 'static,
     ) -> Result<(), String> {
         let (ledger, (told, inbox)) = (self.ledger.clone(), sync_channel(2));
+        let answers = self.answers.clone();
         let on_message = move |message| match message {
             Message::Progress { pass, pages, bytes } => ledger.advance(source, pass, pages, &bytes),
+            Message::AdapterLoaded { digest, error } => {
+                answers.hear(digest, error);
+                Ok(())
+            }
             other => told.try_send(other).map_err(|_| "a rank sent an unexpected message".to_owned()),
         };
         self.members.push(Member { source, link: Link::open(stream, &self.fate, on_message, on_lost)?, inbox });

@@ -13,12 +13,13 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::FailureHandler;
+use millrace_core::engine::{AdapterLoader, FailureHandler};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::KvSlab;
 use millrace_kernels::slab::SharedSlab;
 use rustix::process::{Signal, getppid, kill_process, set_parent_process_death_signal};
 
+use super::adapters::TreeLoader;
 use super::crew::Crew;
 use super::fate::Fate;
 use super::ledger::{DONE, Ledger};
@@ -30,7 +31,8 @@ use super::{Topology, child_rank, handshake};
 use crate::open::{self, Request, sizing};
 
 /// Messages that may wait for a rank. Rank 0 has at most one pass under way for each stage, and one that scores a prompt.
-const QUEUED_MAX: usize = 64;
+/// Each place of the adapter cache may add an eviction and a load.
+const QUEUED_MAX: usize = 64 + 2 * 1024;
 /// Pages go to rank 0 in messages of about this size, or one by one if they are larger.
 const REPORT_BYTES: usize = 1 << 20;
 
@@ -72,7 +74,8 @@ impl Follower<'_> {
         let worker = place.load(&setup, &memory.map_err(|error| named(&error))?, fate)?;
         drop(checkpoint);
         parent.send(&Frame::of(&Message::Loaded));
-        self.serve(index, worker, &inbox, &|pass, pages| {
+        let adapters = Arc::new(TreeLoader { own: worker.adapters.clone(), below: Vec::new(), answers: Arc::default() });
+        self.serve((index, worker), (&adapters, &parent), &inbox, &|pass, pages| {
             parent.send(&Frame::of(&Message::Progress { pass, pages, bytes: Vec::new() }))
         })
     }
@@ -105,8 +108,9 @@ impl Follower<'_> {
         fate.spawn("rank-pages", move || passes.iter().try_for_each(|(pass, spans)| relay.wait().send_up(pass, &spans, &up)));
         drop(checkpoint);
         leader.send(&Frame::of(&Message::Loaded));
+        let adapters = crew.adapter_loader(&worker);
         // An error means that the node has failed, which ends the loop too.
-        self.serve(index, worker, &inbox, &|pass, pages| _ = ledger.advance(0, pass, pages, &[]))
+        self.serve((index, worker), (&adapters, &leader), &inbox, &|pass, pages| _ = ledger.advance(0, pass, pages, &[]))
     }
 
     fn setup(&self, inbox: &Receiver<Message>) -> Result<Setup, String> {
@@ -118,8 +122,8 @@ impl Follower<'_> {
 
     fn serve(
         &self,
-        index: usize,
-        mut worker: Worker,
+        (index, mut worker): (usize, Worker),
+        (adapters, parent): (&Arc<TreeLoader>, &Link),
         inbox: &Receiver<Message>,
         report: &dyn Fn(u64, u16),
     ) -> Result<Infallible, String> {
@@ -131,6 +135,8 @@ impl Follower<'_> {
                     // This frees what ended prefetches hold.
                     worker.stage.device_report(&pass.prefetches());
                 }
+                Message::LoadAdapter(adapter) => adapters.load_for(adapter, parent),
+                Message::EvictAdapter(digest) => adapters.evict(digest),
                 Message::Serving => {
                     self.fate.begin_serving();
                     (self.on_serving)();
@@ -172,6 +178,10 @@ impl Relay {
         if let Message::Block { slot, bytes } = message {
             let written = self.share.write_block(&self.slab, slot.0 as usize, bytes);
             return written.map(|()| false).ok_or_else(|| "the leader sent a block of another size".into());
+        }
+        if matches!(message, Message::LoadAdapter(_) | Message::EvictAdapter(_)) {
+            // This rank's loader passes these on.
+            return Ok(true);
         }
         if let Message::Pass(pass) = message {
             let spans = pages::spans(&pass.rows(), &self.layout);

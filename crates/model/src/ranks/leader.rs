@@ -133,6 +133,10 @@ impl Leader {
         &mut *self.worker.stage
     }
 
+    pub(crate) fn adapter_loader(&self) -> Arc<dyn millrace_core::engine::AdapterLoader> {
+        self.crew.adapter_loader(&self.worker)
+    }
+
     /// From now on a rank may be silent only for `--rank-timeout`, and `on_failure` must end the process.
     pub(crate) fn begin_serving(&self, on_failure: FailureHandler) {
         self.guard.0.set_handler(on_failure);

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use millrace_core::device::Prefetch;
 use millrace_core::ids::{AttemptId, Slot, TokenId};
 use millrace_core::layout::KvLayout;
-use millrace_core::message::AdapterDigest;
+use millrace_core::message::{Adapter, AdapterDigest};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::backend::{Row, Sample};
@@ -31,6 +31,12 @@ pub(super) enum Message {
     Pass(Pass),
     /// Up: the sender's ranks have written their pages below `pages`. Another host adds the bytes that are new since its last report.
     Progress { pass: u64, pages: u16, bytes: Vec<u8> },
+    /// Down: load it beside the passes.
+    LoadAdapter(Adapter),
+    /// Up: the sender's ranks have loaded it, or why not.
+    AdapterLoaded { digest: AdapterDigest, error: Option<String> },
+    /// Down: no later pass names it.
+    EvictAdapter(AdapterDigest),
     /// Either way: why the sender ends.
     Failed(String),
 }

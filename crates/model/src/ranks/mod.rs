@@ -4,6 +4,7 @@
 //! starts that host's other ranks and shares its KV memory with them (`crew`). Step messages go down this tree and progress comes back
 //! up (`ledger`), over byte streams (`link`). Activations travel through c10d (`worker`). Any failure ends all ranks (`fate`).
 
+mod adapters;
 mod crew;
 mod fate;
 pub(crate) mod follower;

@@ -22,6 +22,7 @@ use super::message::{Pass, Setup};
 use super::pages::Share;
 use crate::backend::{Collective, Row};
 use crate::forward::{RankSetup, Stage, load_stage};
+use crate::lora::RankLoader;
 use crate::open::Request;
 use crate::{ModelError, device};
 
@@ -36,6 +37,7 @@ pub(super) struct Place<'a> {
 
 pub(super) struct Worker {
     pub(super) stage: Box<dyn Stage>,
+    pub(super) adapters: Arc<RankLoader>,
     rank: Rank,
     device: Device,
     /// The host's KV memory, with this rank's own locks and write counts.
@@ -73,7 +75,8 @@ impl Place<'_> {
         let stage = load_stage(RankSetup { checkpoint, spec: &spec, layout, slab: &view, settings, backend, group });
         let (stage, share) = (stage.map_err(|error| named(&error))?, self.share(self.index..self.index + 1)?);
         tracing::info!(rank = self.index, stage = rank.stage, pid = std::process::id(), device = ?self.device, "rank loaded");
-        Ok(Worker { stage, rank, device: self.device, view, share, previous, next })
+        let adapters = Arc::new(RankLoader { base: checkpoint.lora_base(&spec), store: stage.adapters() });
+        Ok(Worker { stage, adapters, rank, device: self.device, view, share, previous, next })
     }
 
     /// The group of its stage and its two hops. Joining waits for the other members, so all ranks go in the order of the stages.

@@ -4,6 +4,7 @@
 mod cancel;
 mod checksum;
 mod invariant;
+mod lora;
 mod masks;
 mod published;
 mod quantized;

@@ -1,7 +1,9 @@
 //! Metrics under vLLM's names, for autoscalers, endpoint pickers and dashboards that were made for vLLM. Nodes and gateways both keep them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use millrace_core::message::AdapterLoad;
 use prometheus::core::Collector;
 use prometheus::{Gauge, Histogram, HistogramOpts, IntCounter, IntCounterVec, Opts, Registry};
 
@@ -149,6 +151,25 @@ impl Pool {
         self.total_blocks += u64::from(load.total_blocks);
         self.preemptions += load.preemptions;
     }
+}
+
+/// Adds `vllm:lora_requests_info` for one node, or for all of a cluster together, to the registry of one scrape.
+///
+/// vLLM keeps old series and tells the newest by its value, a time. Here there is only the current one, so its value is 1.
+///
+/// # Errors
+/// The registry has it already.
+pub fn register_adapters(registry: &Registry, nodes: &[AdapterLoad]) -> prometheus::Result<()> {
+    let names = |of: fn(&AdapterLoad) -> &Vec<String>| {
+        Vec::from_iter(nodes.iter().flat_map(of).map(String::as_str).collect::<BTreeSet<_>>()).join(",")
+    };
+    let options = Opts::new("vllm:lora_requests_info", "LoRA adapters with running and with waiting requests")
+        .const_label("max_lora", nodes.iter().map(|node| node.capacity).max().unwrap_or(0).to_string())
+        .const_label("running_lora_adapters", names(|node| &node.running))
+        .const_label("waiting_lora_adapters", names(|node| &node.waiting));
+    let gauge = Gauge::with_opts(options)?;
+    gauge.set(1.0);
+    registry.register(Box::new(gauge))
 }
 
 fn options(model: &str, name: &str, help: &str) -> Opts {

@@ -48,6 +48,7 @@ pub(super) struct Drive {
     pub(super) dialer: Links,
     pub(super) compute: Compute,
     pub(super) masks: Option<MaskWorkers>,
+    pub(super) adapters: Option<super::adapters::AdapterWorkers>,
     pub(super) spans: Spans,
     pub(super) storage: Storage,
     pub(super) streams: StreamContext,
@@ -77,6 +78,7 @@ impl Drive {
             if self.now() >= status_due {
                 status_due = self.now().after(STATUS_INTERVAL_US);
                 self.observer.sweep(self.node.batch());
+                self.report_adapters();
                 self.publish_status();
             }
             if self.over {
@@ -96,6 +98,18 @@ impl Drive {
                 }
             }
         }
+    }
+
+    /// Tells the coordinators when other adapters are in memory or in use.
+    fn report_adapters(&mut self) {
+        let now = (self.node.batch().cached_adapters().collect::<Vec<_>>(), self.node.batch().adapter_load());
+        if now.0 == self.details.cached_adapters && now.1 == self.details.adapter_load {
+            return;
+        }
+        (self.details.cached_adapters, self.details.adapter_load) = now;
+        self.observer.metrics.adapters.lock().clone_from(&self.details.adapter_load);
+        let uplinks = self.links.iter().filter(|(_, link)| link.peer().role == millrace_core::message::Role::Coordinator);
+        uplinks.for_each(|(no, _)| self.send(*no, Frame::NodeDetails(self.details.clone())));
     }
 
     fn publish_status(&self) {
@@ -226,6 +240,7 @@ impl Drive {
             NodeOutput::Replicas(from, list) => drop(self.replicas.try_send((from, list))),
             NodeOutput::Step(step) => self.begin_step(step)?,
             NodeOutput::Mask(job) => self.masks.as_ref().context("the engine has no masker")?.submit(job),
+            NodeOutput::Adapter(job) => self.adapters.as_mut().context("the engine has no adapters")?.submit(job)?,
             NodeOutput::LimitLayers(layers) => self.compute.limit_layers(Some(layers)),
             NodeOutput::StopStep => self.compute.limit_layers(None),
             NodeOutput::Pages(ops) => {

@@ -21,6 +21,7 @@ pub(super) struct Metrics {
     pub(super) overlapped_steps: IntCounter,
     pub(super) stopped_steps: IntCounter,
     pub(super) failures: IntCounterVec,
+    pub(super) adapters: parking_lot::Mutex<millrace_core::message::AdapterLoad>,
     /// The data connections, once the node has its endpoint.
     pub(super) paths: OnceLock<Arc<Paths>>,
     /// Unlike [`Load::running`], this includes sequences in prefill.
@@ -54,6 +55,7 @@ impl Metrics {
             stopped_steps: IntCounter::new("fetch_stopped_steps_total", "Those of them that were discarded")?,
             failures,
             paths: OnceLock::new(),
+            adapters: parking_lot::Mutex::default(),
             running: AtomicU32::new(0),
         })
     }
@@ -77,6 +79,7 @@ impl Metrics {
     pub(super) fn register_vllm(&self, registry: &Registry, load: &Load) -> prometheus::Result<()> {
         let mut pool = Pool::default();
         pool.add(&Load { running: self.running.load(Relaxed), ..*load });
+        crate::telemetry::vllm::register_adapters(registry, &[self.adapters.lock().clone()])?;
         self.vllm.register(registry, &pool)
     }
 }

@@ -4,6 +4,7 @@
 //! `Assign` -> batch -> engine, layer by layer -> streams to the decoder -> first token to the gateway -> `Received` -> release;
 //! or, on the other side, `Open` -> slots reserved -> cells verified one by one -> batch -> tokens to the gateway.
 
+mod adapters;
 pub mod args;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
@@ -107,6 +108,10 @@ impl Config {
         let masks = engine.masker().map(|masker| masks::MaskWorkers::start(&masker, &events_tx, role, cores));
         let masks = masks.transpose().context("starting the threads for grammars")?;
         setup.offloads_masks = masks.is_some();
+        let cache = engine.adapters();
+        details.adapters = cache.iter().flat_map(|cache| cache.declared.clone()).collect();
+        setup.adapters_max = cache.as_ref().map_or(0, |cache| cache.capacity);
+        let adapters = cache.map(|cache| adapters::AdapterWorkers::new(cache.loader, events_tx.clone()));
         let compute = Compute::start(engine, events_tx, role, self.by_layer).context("starting the engine's thread")?;
         let drive = drive::Drive {
             name,
@@ -118,6 +123,7 @@ impl Config {
             dialer,
             compute,
             masks,
+            adapters,
             spans: sending::Spans::new(streams.clone()),
             streams,
             windows,

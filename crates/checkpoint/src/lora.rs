@@ -1,0 +1,154 @@
+//! LoRA adapters in PEFT's format: `adapter_config.json` and `adapter_model.safetensors`.
+//!
+//! An adapter adds `scale * B A x` to some of a model's matmuls (Hu et al., arXiv 2106.09685). Its tensors say which, and its
+//! config gives each one's scale. `base` maps them to the weights that a rank holds.
+
+mod base;
+mod config;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use millrace_core::message::{Adapter, AdapterDigest};
+
+pub use self::base::{LoraBase, LoraDelta};
+use self::config::Config;
+use crate::hub::{self, Files, Progress};
+use crate::mapping::{MappedFile, read_small};
+use crate::weights::Slot;
+use crate::{CheckpointError, safetensors};
+
+pub(crate) const CONFIG: &str = "adapter_config.json";
+pub(crate) const WEIGHTS: &str = "adapter_model.safetensors";
+/// The largest rank of any adapter.
+pub const LORA_RANK_MAX: usize = 512;
+const CONFIG_BYTES_MAX: u64 = 1 << 20;
+/// Bytes of an adapter's name.
+const NAME_BYTES_MAX: usize = millrace_core::cluster::NAME_BYTES_MAX;
+
+type Result<T> = std::result::Result<T, CheckpointError>;
+
+/// An adapter's files, open and consistent with each other.
+pub struct LoraAdapter {
+    source: String,
+    digest: AdapterDigest,
+    file: MappedFile,
+    modules: Vec<Module>,
+}
+
+/// One adapted matmul.
+struct Module {
+    /// As in the PyTorch model, such as `model.layers.0.self_attn.q_proj`.
+    name: String,
+    /// `[rank, in]`.
+    a: Slot,
+    /// `[out, rank]`.
+    b: Slot,
+    scale: f64,
+}
+
+impl LoraAdapter {
+    /// Opens a directory, or a Hugging Face id after downloading it. Reads all of it for the digest.
+    pub fn open(source: &str, progress: Progress<'_>) -> Result<Self> {
+        let given = Path::new(source);
+        let directory = hub::resolve(given, Files::Adapter, progress)?;
+        std::fs::metadata(&directory).map_err(|error| CheckpointError::io(&directory, error))?;
+        let source = match hub::snapshot_of(&directory).filter(|_| directory != given) {
+            Some((repository, commit)) => format!("{repository}@{commit}"),
+            None => std::path::absolute(given).map_err(|error| CheckpointError::io(given, error))?.display().to_string(),
+        };
+        let absent = |name: &str, hint: &str| CheckpointError::malformed(&directory, name, format!("is missing{hint}"));
+        let text = if directory.is_dir() { read_small(&directory.join(CONFIG), CONFIG_BYTES_MAX)? } else { None };
+        let text = text.ok_or_else(|| absent(CONFIG, "; an adapter is a directory that PEFT has saved"))?;
+        let config = Config::read(&directory.join(CONFIG), &text)?;
+        if !directory.join(WEIGHTS).exists() && directory.join("adapter_model.bin").exists() {
+            return Err(absent(WEIGHTS, "; adapter_model.bin is not read, so save the adapter again with a current PEFT"));
+        }
+        let file = MappedFile::open(&directory.join(WEIGHTS))?;
+        let mut hasher = blake3::Hasher::new_derive_key("millrace 2026 adapter v1");
+        hasher.update(&(text.len() as u64).to_le_bytes()).update(&text).update(&file.lend(0..file.bytes().len()));
+        Ok(Self { source, digest: AdapterDigest(*hasher.finalize().as_bytes()), modules: modules(&file, &config)?, file })
+    }
+
+    /// How requests name it. Its source is an absolute path, or an id with its commit, so other processes find the same files.
+    pub fn named(&self, name: &str) -> Adapter {
+        Adapter::new(name.into(), self.source.clone(), self.digest)
+    }
+
+    /// The digest of both files.
+    pub fn digest(&self) -> AdapterDigest {
+        self.digest
+    }
+
+    /// The largest rank of its modules.
+    pub fn rank(&self) -> usize {
+        self.modules.iter().map(|module| module.a.shape[0]).max().unwrap_or(0)
+    }
+}
+
+/// One value of `--lora-modules`: `NAME=PATH`, or vLLM's JSON form with `name` and `path`.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
+#[non_exhaustive]
+pub struct LoraModule {
+    /// What clients put in `model`.
+    pub name: String,
+    /// A directory or a Hugging Face id.
+    pub path: String,
+}
+
+impl std::str::FromStr for LoraModule {
+    type Err = String;
+
+    fn from_str(text: &str) -> std::result::Result<Self, String> {
+        let module = match text.trim_start().starts_with('{') {
+            true => serde_json::from_str(text).map_err(|error| format!("expected JSON with `name` and `path`: {error}"))?,
+            false => text
+                .split_once('=')
+                .map(|(name, path)| Self { name: name.into(), path: path.into() })
+                .ok_or("expected NAME=PATH")?,
+        };
+        Self::check_name(&module.name)?;
+        if module.path.is_empty() { Err("the adapter's path is empty".into()) } else { Ok(module) }
+    }
+}
+
+impl LoraModule {
+    /// Refuses a name that cannot be listed in a metric's label, where commas separate adapters.
+    pub fn check_name(name: &str) -> std::result::Result<(), String> {
+        let is_plain = (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.chars().any(|c| c == ',' || c.is_control());
+        is_plain
+            .then_some(())
+            .ok_or(format!("an adapter's name has 1 to {NAME_BYTES_MAX} bytes, and no comma or control character"))
+    }
+}
+
+fn modules(file: &MappedFile, config: &Config) -> Result<Vec<Module>> {
+    let mut pairs = BTreeMap::<String, [Option<Slot>; 2]>::new();
+    for (tensor, slot) in safetensors::read_header(file, 0)? {
+        let name = tensor.strip_prefix("base_model.model.").unwrap_or(&tensor);
+        let half =
+            [".lora_A.weight", ".lora_B.weight"].iter().enumerate().find_map(|(half, end)| Some((half, name.strip_suffix(end)?)));
+        let Some((half, module)) = half else {
+            let what = "a tensor other than lora_A and lora_B of a linear layer, such as an adapted or saved embedding,";
+            return Err(CheckpointError::unsupported(file.path(), tensor, what));
+        };
+        if let Err(found) = &slot.dtype {
+            return Err(CheckpointError::TensorType { file: file.path().into(), tensor, found: found.clone() });
+        }
+        pairs.entry(module.into()).or_default()[half] = Some(slot);
+    }
+    if pairs.is_empty() {
+        return Err(CheckpointError::malformed(file.path(), "header", "has no tensors"));
+    }
+    pairs.into_iter().map(|(name, pair)| module(file.path(), config, name, pair)).collect()
+}
+
+fn module(path: &Path, config: &Config, name: String, pair: [Option<Slot>; 2]) -> Result<Module> {
+    let [Some(a), Some(b)] = pair else { return Err(CheckpointError::malformed(path, name, "has only one of lora_A and lora_B")) };
+    let (rank, scale) = config.rank_and_scale(&name);
+    if !matches!((&a.shape[..], &b.shape[..]), (&[of_a, _], &[_, of_b]) if of_a == rank && of_b == rank) {
+        let reason = format!("lora_A is {:?} and lora_B {:?}, but `r` and `rank_pattern` give it rank {rank}", a.shape, b.shape);
+        return Err(CheckpointError::malformed(path, name, reason));
+    }
+    Ok(Module { name, a, b, scale })
+}

@@ -1,0 +1,151 @@
+//! The scheduler's cache of LoRA adapters, and the replicated list of them.
+
+use millrace_core::batch::{Batch, SchedulerInput, SchedulerOutput};
+use millrace_core::cluster::{AdapterChange, Answer, Cluster, Command, Entry, PolicyAnswer, PolicyCommand, RegisteredAdapter};
+use millrace_core::engine::AdapterJob;
+use millrace_core::identity::TenantKey;
+use millrace_core::ids::Time;
+use millrace_core::message::{Adapter, AdapterDigest, Assignment, FailKind};
+use millrace_core::version::Version;
+
+use crate::batch_common::{Dice, config, steady};
+use crate::batch_io::execute;
+
+fn adapter(number: u8) -> Adapter {
+    Adapter::new(format!("adapter-{number}"), "path".into(), AdapterDigest([number; 32]))
+}
+
+/// A scheduler whose loads end only when the test says so.
+struct Rig {
+    batch: Batch,
+    loading: Vec<AdapterJob>,
+    loaded: Vec<AdapterDigest>,
+    finished: Vec<u128>,
+    failed: Vec<(u128, FailKind)>,
+}
+
+impl Rig {
+    fn new(slots: u32, capacity: usize) -> Self {
+        let mut batch = Batch::new(config(slots));
+        batch.enable_adapters(capacity);
+        Self { batch, loading: Vec::new(), loaded: Vec::new(), finished: Vec::new(), failed: Vec::new() }
+    }
+
+    /// Computes a step at once if one follows, and returns its requests.
+    fn feed(&mut self, input: SchedulerInput) -> Vec<u128> {
+        self.batch.feed(Time(0), input);
+        self.batch.check();
+        let mut step = None;
+        while let Some(output) = self.batch.poll_output() {
+            match output {
+                SchedulerOutput::Adapter(job) => {
+                    self.loaded.retain(|digest| Some(*digest) != job.evict);
+                    self.loading.push(job);
+                }
+                SchedulerOutput::Step(planned) => step = Some(planned),
+                SchedulerOutput::Token(scored) => self.finished.extend(scored.token.finish.map(|_| scored.token.attempt.request.0)),
+                SchedulerOutput::Failed(failed) => self.failed.push((failed.attempt.request.0, failed.kind)),
+                _ => {}
+            }
+        }
+        let Some(step) = step else { return Vec::new() };
+        let mut wanted = step.rows.iter().filter_map(|row| row.options.as_ref()?.options.adapter.as_ref());
+        assert!(wanted.all(|adapter| self.loaded.contains(&adapter.digest)), "a row's adapter is not in memory");
+        self.feed(SchedulerInput::Stepped(Ok(execute(&step))));
+        step.rows.iter().map(|row| row.attempt.request.0).collect()
+    }
+
+    fn add(&mut self, request: u128, number: Option<u8>, tokens: u32) {
+        let mut assignment = Assignment::new(steady(request, vec![request as u32; 3], tokens));
+        assignment.options.adapter = number.map(adapter);
+        self.feed(SchedulerInput::Add { assignment, keep_windows: false });
+    }
+
+    fn end_load(&mut self, result: Result<(), String>) {
+        if let Some(job) = self.loading.pop() {
+            self.loaded.extend(result.is_ok().then_some(job.load.digest));
+            self.feed(SchedulerInput::AdapterLoaded(job.load.digest, result));
+        }
+    }
+}
+
+#[test]
+fn others_compute_while_an_adapter_loads_and_a_failed_load_fails_only_its_requests() {
+    let mut rig = Rig::new(64, 2);
+    [(1, Some(1)), (2, None), (3, Some(1)), (4, Some(2))].into_iter().for_each(|(request, number)| rig.add(request, number, 9));
+    assert_eq!((rig.feed(SchedulerInput::Schedule), rig.loading.len()), (vec![2], 2));
+    rig.end_load(Ok(()));
+    assert_eq!(rig.feed(SchedulerInput::Schedule), [2, 4]);
+    let load = rig.batch.adapter_load();
+    assert_eq!((load.running, load.waiting), (vec!["adapter-2".to_owned()], vec!["adapter-1".to_owned()]));
+    rig.end_load(Err("gone".into()));
+    assert_eq!(rig.failed, [(1, FailKind::Engine), (3, FailKind::Engine)]);
+    assert_eq!(rig.batch.cached_adapters().collect::<Vec<_>>(), [adapter(2).digest]);
+}
+
+#[test]
+fn a_stream_of_requests_for_one_adapter_does_not_starve_another() {
+    let mut rig = Rig::new(64, 1);
+    rig.add(1, Some(1), 4);
+    rig.end_load(Ok(()));
+    rig.add(2, Some(2), 1);
+    for request in 3..9 {
+        rig.add(request, Some(1), 4);
+        rig.feed(SchedulerInput::Schedule);
+        rig.end_load(Ok(()));
+    }
+    assert_eq!(rig.finished[..2], [1, 2]);
+}
+
+#[test]
+fn every_request_ends_with_few_blocks_and_fewer_places_than_adapters() {
+    for seed in 0..40 {
+        let (mut dice, mut rig, mut added) = (Dice(seed), Rig::new(12, 2), 0);
+        for _ in 0..5000 {
+            match dice.roll(4) {
+                0 if added < 30 => {
+                    added += 1;
+                    rig.add(added, Some(dice.roll(6) as u8).filter(|number| *number > 0), 1 + dice.roll(20) as u32);
+                }
+                1 => rig.end_load(Ok(())),
+                _ if rig.finished.len() < 30 => drop(rig.feed(SchedulerInput::Schedule)),
+                _ => break,
+            }
+            assert!(rig.loaded.len() + rig.loading.len() <= 2, "seed {seed}");
+        }
+        assert_eq!(rig.finished.len(), 30, "seed {seed}");
+    }
+}
+
+#[test]
+fn adapters_are_per_tenant_survive_a_snapshot_and_go_with_their_tenant() {
+    let (mut cluster, tenant) = (Cluster::new(), || Some("acme".to_owned()));
+    let apply = |cluster: &mut Cluster, entry: Entry| {
+        let entry = Entry::decode(&cluster.encode_change(&entry, [Some(Version::V4)]).unwrap()).unwrap();
+        !matches!(cluster.apply_entry(cluster.applied() + 1, &entry), Answer::Policy(PolicyAnswer::Refused(_)))
+    };
+    let sql =
+        |tenant, number| RegisteredAdapter::new(tenant, "m".into(), Adapter::new("sql".into(), "p".into(), adapter(number).digest));
+    let add = |tenant, number| Entry::Adapters(AdapterChange::Add(sql(tenant, number)));
+    assert!(
+        cluster.encode_change(&add(None, 1), [Some(Version::V4), Some(Version::V3)]).is_err(),
+        "an old coordinator would stop at it"
+    );
+    assert!(!apply(&mut cluster, add(tenant(), 2)), "no such tenant");
+    apply(&mut cluster, Entry::Command(Command::PutTenant { name: "acme".into(), key: TenantKey([1; 32]) }));
+    assert!([add(None, 1), add(None, 1), add(tenant(), 2)].into_iter().all(|entry| apply(&mut cluster, entry)));
+    assert!(!apply(&mut cluster, add(None, 3)) && apply(&mut cluster, Entry::Adapters(AdapterChange::Replace(sql(None, 3)))));
+    let mut cluster = Cluster::restore(&cluster.snapshot()).unwrap();
+    assert_eq!(["acme", "other"].map(|asker| cluster.adapter(asker, "sql").cloned()), [Some(sql(tenant(), 2)), Some(sql(None, 3))]);
+    apply(&mut cluster, Entry::Command(Command::Policy(PolicyCommand::DeleteTenant { name: "acme".into() })));
+    assert_eq!(cluster.adapters(), [sql(None, 3)]);
+    let remove = || Entry::Adapters(AdapterChange::Remove(None, "sql".into()));
+    assert!(apply(&mut cluster, remove()) && !apply(&mut cluster, remove()));
+    cluster.check();
+}
+
+#[test]
+fn the_salt_depends_on_the_digest_and_the_clients_salt_and_is_no_text() {
+    let salts = [adapter(1).salt(b""), adapter(2).salt(b""), adapter(1).salt(b"x")];
+    assert!(salts[0] != salts[1] && salts[0] != salts[2] && salts.iter().all(|salt| str::from_utf8(salt).is_err()));
+}

@@ -1,0 +1,66 @@
+//! The threads that load LoRA adapters beside the engine.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Instant;
+
+use millrace_core::engine::{AdapterJob, AdapterLoader};
+use millrace_core::node::NodeInput;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+
+use super::event::Event;
+
+/// Loads at a time, so that one download does not hold up all others.
+const THREADS: usize = 4;
+
+/// Takes jobs, and reports each one's end as an event. The threads start with the first job, and end when this is dropped.
+pub(super) struct AdapterWorkers {
+    /// The scheduler has at most one job for each place in its cache.
+    jobs: Sender<AdapterJob>,
+    worker: Worker,
+    is_started: bool,
+}
+
+#[derive(Clone)]
+struct Worker {
+    jobs: Arc<Mutex<Receiver<AdapterJob>>>,
+    loader: Arc<dyn AdapterLoader>,
+    events: mpsc::Sender<Event>,
+}
+
+impl AdapterWorkers {
+    pub(super) fn new(loader: Arc<dyn AdapterLoader>, events: mpsc::Sender<Event>) -> Self {
+        let (jobs, queue) = channel();
+        Self { jobs, worker: Worker { jobs: Arc::new(Mutex::new(queue)), loader, events }, is_started: false }
+    }
+
+    pub(super) fn submit(&mut self, job: AdapterJob) -> std::io::Result<()> {
+        if !std::mem::replace(&mut self.is_started, true) {
+            for worker in std::iter::repeat_n(self.worker.clone(), THREADS) {
+                std::thread::Builder::new().name("adapters".into()).spawn(move || while worker.work().is_some() {})?;
+            }
+        }
+        self.jobs.send(job).map_err(std::io::Error::other)
+    }
+}
+
+impl Worker {
+    /// Does one job. `None` when the node has stopped.
+    fn work(&self) -> Option<()> {
+        // The eviction happens under the lock, so it cannot follow a later job's load of the same adapter.
+        let jobs = self.jobs.lock();
+        let AdapterJob { evict, load, .. } = jobs.recv().ok()?;
+        evict.into_iter().for_each(|digest| self.loader.evict(digest));
+        drop(jobs);
+        let began = Instant::now();
+        let result =
+            catch_unwind(AssertUnwindSafe(|| self.loader.load(&load))).unwrap_or_else(|_| Err("the loader panicked".into()));
+        match &result {
+            Ok(()) => tracing::info!(adapter = load.name, elapsed_ms = began.elapsed().as_millis() as u64, "LoRA adapter loaded"),
+            Err(error) => tracing::warn!(adapter = load.name, error, "LoRA adapter cannot be loaded"),
+        }
+        self.events.blocking_send(Event::Node(NodeInput::AdapterLoaded(load.digest, result))).ok()
+    }
+}
