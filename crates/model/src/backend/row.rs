@@ -23,6 +23,8 @@ pub(crate) struct Row<'a> {
     pub(crate) adapter: Option<AdapterDigest>,
     /// If it samples, the pass gives its last hidden state in place of logits. All rows of a pass agree on this.
     pub(crate) pooled: bool,
+    /// Only this engine reads its last block until that is full, so a device may keep its recurrent states.
+    pub(crate) defers_state: bool,
 }
 
 /// What becomes of a row's logits.
@@ -50,6 +52,7 @@ impl<'a> Row<'a> {
             long_rope: false,
             adapter: row.options.as_ref().and_then(|options| Some(options.options.adapter.as_ref()?.digest)),
             pooled: false,
+            defers_state: false,
         }
     }
 
@@ -85,6 +88,7 @@ impl<'a> Row<'a> {
             long_rope: false,
             adapter: None,
             pooled: false,
+            defers_state: false,
         }
     }
 }

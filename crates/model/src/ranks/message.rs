@@ -110,6 +110,7 @@ impl Pass {
             long_rope: false,
             adapter: row.adapter,
             pooled: row.pooled,
+            defers_state: false,
         });
         rows.collect()
     }

@@ -122,6 +122,7 @@ impl Cached {
             long_rope: false,
             adapter: None,
             pooled: false,
+            defers_state: false,
         };
         let logits = engine.logits_of(&[row], &mut |_| ())?;
         self.tokens.extend(&tokens[start..end]);
