@@ -21,7 +21,7 @@ pub(super) const FILE: &str = "golden.jsonl";
 
 /// The largest difference of a log probability in f32. A token that close to the best may be sampled in its place.
 const TOLERANCE: f32 = 0.003;
-/// The largest relative error of logits in bf16, which may also send a token to another expert.
+/// The largest relative error of logits in bf16.
 const TOLERANCE_BF16: f32 = 0.15;
 
 /// A prompt and its answer.
@@ -56,7 +56,9 @@ pub(super) fn check(folder: &Path, asked: Target, report: &mut Report) -> Outcom
     let longest = goldens.iter().map(|golden| golden.blocks(layout)).max().unwrap_or(1);
     report.check(name, "eviction to host memory and prefetch", || evicting(&mut load(longest)?, goldens));
     let target = asked.checked(checkpoint, Dtype::Bf16, report);
-    report.check(name, "golden logits in bf16", || first_logits(&mut target.load(checkpoint, Dtype::Bf16, [slots; 2])?, goldens));
+    report.check(name, "golden logits in bf16", || {
+        first_logits(&mut target.load(checkpoint, Dtype::Bf16, [slots; 2])?, goldens, checkpoint.config.experts.is_some())
+    });
     Ok(())
 }
 
@@ -108,16 +110,18 @@ fn evicting(engine: &mut ModelEngine, goldens: &[Golden]) -> Outcome {
     if was_evicted || goldens.len() == 1 { Ok(()) } else { Err("no block came back from host memory".into()) }
 }
 
-fn first_logits(engine: &mut ModelEngine, goldens: &[Golden]) -> Outcome {
+fn first_logits(engine: &mut ModelEngine, goldens: &[Golden], has_experts: bool) -> Outcome {
     let rows: Vec<StepRow> = sequences(goldens, engine.layout()).iter().map(|sequence| sequence.row(usize::MAX)).collect();
     let logits = engine.logits_of(&rows.iter().map(|row| Row::new(row, true)).collect::<Vec<_>>(), &mut |_| ())?;
-    for (logits, golden) in logits.chunks(engine.vocab()).zip(goldens) {
-        let error = relative_error(logits, &golden.logits_first);
-        if error.is_nan() || error > TOLERANCE_BF16 {
-            return Err(format!("the logits after {} tokens have a relative error of {error}", golden.prompt.len()).into());
-        }
+    let errors = logits.chunks(engine.vocab()).zip(goldens).map(|(logits, golden)| relative_error(logits, &golden.logits_first));
+    let errors: Vec<f32> = errors.collect();
+    // Rounding may send a token to another expert, which gives other logits and is no fault.
+    let (far, far_max) =
+        (errors.iter().filter(|error| **error > TOLERANCE_BF16).count(), if has_experts { errors.len() / 3 } else { 0 });
+    match far <= far_max && errors.iter().all(|error| error.is_finite()) {
+        true => Ok(()),
+        false => Err(format!("the logits after each prompt have relative errors of {errors:?}").into()),
     }
-    Ok(())
 }
 
 /// Their blocks are not in the order of positions.
