@@ -38,6 +38,7 @@ fn main() -> ExitCode {
     }
     let Args { node, limits, pool_size, compute, hosts } = flags::parse();
     let node = limits.apply(node, pool_size != PoolSize::Unstated);
+    let gpu_defaults = compute.gpu_step_defaults();
     let compute = move |links: HostLinks| compute.on_hosts(Hosts::new(links.index, links.count, move || links.connect()));
     if let Some(follower) = Follower::of(Role::Decode, &node, &hosts, child_rank().is_some()) {
         let node = node.clone();
@@ -45,6 +46,7 @@ fn main() -> ExitCode {
             compute(links).follow(&model(&node), node.threads(), &on_serving, on_end)
         });
     }
+    let node = limits.on_device(node, gpu_defaults);
     run_node(Role::Decode, &node, &hosts, |links| {
         let steps = StepLimits::new(node.step_tokens, node.rows);
         let opened = compute(links).open_sized(&model(&node), node.threads(), pool_size, steps)?;

@@ -15,7 +15,7 @@ use crate::device::DeviceChoice;
 use crate::fast_paths::FastPathArgs;
 use crate::open::{EngineKind, ModelOptions, Opened, Placement, Request};
 use crate::pool_size::{DeviceSize, PoolError, PoolSize, StepLimits};
-use crate::ranks::{Hosts, ParallelArgs, Topology, follower};
+use crate::ranks::{Hosts, ParallelArgs, Topology, child_rank, follower};
 use crate::sampling::draft::DRAFT_TOKENS_MAX;
 
 /// How the engine multiplies.
@@ -80,6 +80,15 @@ impl ComputeArgs {
         self.request(model, threads, Some((size, self.device_size, steps))).open()
     }
 
+    /// The GPU's default `(step tokens, sequences)`. `None` on a CPU, and in a rank that another started, which is told the node's.
+    #[must_use]
+    pub fn gpu_step_defaults(&self) -> Option<(u32, u32)> {
+        match self.device {
+            DeviceChoice::Cuda(ordinal) if child_rank().is_none() => crate::device::step_defaults(ordinal),
+            _ => None,
+        }
+    }
+
     /// Spreads the ranks over `hosts`.
     #[must_use]
     pub fn on_hosts(self, hosts: Hosts) -> Self {
@@ -113,7 +122,7 @@ impl ComputeArgs {
         Request {
             model,
             compute,
-            placement: Placement { device, libtorch_decoder, paths, sizing },
+            placement: Placement { device, libtorch_decoder, paths, checks_paths: !self.fast_paths.skip_fast_path_check, sizing },
             engine: self.engine(),
             lora: &self.lora,
             topology,

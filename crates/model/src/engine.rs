@@ -14,7 +14,7 @@ use millrace_core::engine::{
     Step, StepInput, StepOutput, StepRow, step_by_execute,
 };
 use millrace_core::layout::{KvLayout, Windows};
-use millrace_core::message::{Adapter, Ranks};
+use millrace_core::message::{Adapter, GpuDetails, Ranks};
 use millrace_core::speculate::Speculation;
 use millrace_kernels::{KvSlab, heap};
 use tch::Device;
@@ -46,6 +46,7 @@ pub struct ModelEngine {
     config_digest: [u8; 32],
     sampler: Sampler,
     speculation: Speculation,
+    pub(crate) gpu: Option<GpuDetails>,
     draft_model: Option<Box<DraftModel>>,
     /// Loads an adapter on every rank. This and the next two are `None` with random weights.
     adapter_loader: Option<Arc<dyn AdapterLoader>>,
@@ -183,6 +184,7 @@ impl ModelEngine {
             sampler: Sampler { vocabulary, processors: Processors::default() },
             speculation: Speculation::new(0, draft_rows_max),
             draft_model: None,
+            gpu: None,
             prefetches: Vec::new(),
             in_flight: VecDeque::new(),
             windows: Windows::new(&layout, &spec.windows(), spec.max_positions),
@@ -391,6 +393,10 @@ impl Engine for ModelEngine {
 
     fn ranks(&self) -> Option<Ranks> {
         self.decoder.ranks()
+    }
+
+    fn gpu(&self) -> Option<GpuDetails> {
+        self.gpu.clone()
     }
 
     fn config_digest(&self) -> Option<[u8; 32]> {

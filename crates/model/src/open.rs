@@ -6,19 +6,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use millrace_c10d::memory::release_cached;
 use millrace_checkpoint::hub::{self, Files};
-use millrace_checkpoint::{Checkpoint, CheckpointError};
+use millrace_checkpoint::{Checkpoint, CheckpointError, ModelSpec};
 use millrace_core::engine::Engine;
 use millrace_core::layout::KvLayout;
 use millrace_core::message::ModelIdentity;
-use millrace_kernels::{KvSlab, cuda};
+use millrace_kernels::KvSlab;
 use tch::Device;
 
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
+use crate::device::probe::{Probe, Probed};
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::FastPaths;
 use crate::pool_size::{DeviceSize, PoolError, PoolSize, Pools, StepLimits};
-use crate::ranks::{Gathered, Gpu, Topology, child_rank};
+use crate::ranks::{Gathered, Topology, child_rank};
 use crate::sampling::draft::DraftModel;
 use crate::warm_up::warm_up;
 use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings};
@@ -41,7 +43,10 @@ pub(crate) struct Placement {
     pub(crate) device: DeviceChoice,
     /// Use the CUDA backend and its two pools on a CPU too.
     pub(crate) libtorch_decoder: bool,
+    /// Those that the flags allow.
     pub(crate) paths: FastPaths,
+    /// Whether they are compared with the plain path first.
+    pub(crate) checks_paths: bool,
     /// `None`: [`ModelOptions::slots`] blocks, unchecked, and no warm-up.
     pub(crate) sizing: Option<(PoolSize, DeviceSize, StepLimits)>,
 }
@@ -90,14 +95,6 @@ pub(crate) fn checkpoint(model: &Path) -> Result<Checkpoint, ModelError> {
     Ok(Checkpoint::open(&path)?)
 }
 
-/// Opens a device, and measures it if it is a GPU.
-pub(crate) fn device(choice: DeviceChoice) -> Result<(Device, Option<Gpu>), ModelError> {
-    let device = choice.open()?;
-    let Device::Cuda(ordinal) = device else { return Ok((device, None)) };
-    let (free_bytes, total_bytes) = cuda::device_memory(ordinal)?;
-    Ok((device, Some(Gpu { free_bytes, total_bytes, capability: cuda::device_capability(ordinal)? })))
-}
-
 impl Request<'_> {
     /// Opens the model, with as many blocks as the placement chooses for the memory there is.
     ///
@@ -107,17 +104,13 @@ impl Request<'_> {
         if child_rank().is_some() {
             return Err(PoolError::Ranks("this program was started as a rank, but does not call ComputeArgs::follow".into()));
         }
-        let (device, gpu) = device(self.placement.device)?;
-        crate::device::check_mock_driver(device, self.placement.paths).map_err(ModelError::from)?;
+        let device = self.device(self.placement.device)?;
         let checkpoint = checkpoint(self.model.path)?;
         self.check_ranks(&checkpoint)?;
         let (engine, slab): (Box<dyn Engine>, _) = match self.engine {
             EngineKind::Model { draft_tokens, draft_model } => {
                 let declared = self.lora.declared(&checkpoint)?;
-                // First, so that the KV pool is sized from the memory that it leaves.
-                let load = |path: &Path| DraftModel::load(&self::checkpoint(path)?, &checkpoint, self.settings(device, 0));
-                let draft_model = draft_model.filter(|_| draft_tokens > 0).map(load).transpose()?;
-                let mut engine = self.load(&checkpoint, (device, gpu), draft_model.as_ref().map_or(0, |model| model.bytes))?;
+                let (mut engine, draft_model) = self.load(&checkpoint, device, draft_model.filter(|_| draft_tokens > 0))?;
                 engine.speculate(draft_tokens, draft_model);
                 engine.offer_adapters(self.lora, declared);
                 let slab = engine.slab().clone();
@@ -131,6 +124,26 @@ impl Request<'_> {
         let name = self.model.name.map_or_else(|| checkpoint.default_name(), str::to_owned);
         let identity = checkpoint.identity(&name, self.compute.cached_as(self.model.dtype), self.model.block_tokens);
         Ok(Opened { engine, slab, identity, positions: checkpoint.spec().max_positions })
+    }
+
+    /// Opens a rank's device.
+    pub(crate) fn device(&self, choice: DeviceChoice) -> Result<Device, ModelError> {
+        let device = choice.open()?;
+        crate::device::check_mock_driver(device, self.placement.paths)?;
+        Ok(device)
+    }
+
+    /// Checks the fast paths of the rank with this `spec`, and measures a step of so many tokens and rows. `None` on a CPU.
+    pub(crate) fn probe(
+        &self,
+        checkpoint: &Checkpoint,
+        spec: &ModelSpec,
+        device: Device,
+        step: Option<(u32, u32)>,
+    ) -> Result<Option<Probed>, PoolError> {
+        tch::set_num_threads(i32::try_from(self.compute.threads.max(1)).unwrap_or(i32::MAX));
+        let probe = Probe { checkpoint, spec, settings: self.settings(device, 0) };
+        probe.run(self.placement.paths, self.placement.checks_paths, step.map(|(tokens, rows)| StepLimits::new(tokens, rows)))
     }
 
     /// Refuses a split that the model or the hosts do not allow.
@@ -157,39 +170,52 @@ impl Request<'_> {
         Settings { device, dtype: self.model.dtype, slots, block_tokens: self.model.block_tokens, compute: self.compute }
     }
 
-    pub(crate) fn backend(&self, device_blocks: usize) -> BackendChoice {
+    pub(crate) fn backend(&self, device_blocks: usize, paths: FastPaths) -> BackendChoice {
         match self.has_device_pool() {
-            true => BackendChoice::Cuda { device_blocks, paths: self.placement.paths },
+            true => BackendChoice::Cuda { device_blocks, paths },
             // Ranks do not share a page table.
             false => BackendChoice::Cpu { paged: self.placement.sizing.is_some() && self.topology.is_none() },
         }
     }
 
-    /// Sizes the pools, loads the weights on all ranks, and warms a device up.
+    /// Tries the devices, sizes the pools, loads the weights on all ranks, and warms a device up.
     fn load(
         &self,
         checkpoint: &Checkpoint,
-        (device, gpu): (Device, Option<Gpu>),
-        draft_bytes: u64,
-    ) -> Result<ModelEngine, PoolError> {
+        device: Device,
+        draft_model: Option<&Path>,
+    ) -> Result<(ModelEngine, Option<DraftModel>), PoolError> {
         let gathered = self.topology.as_ref().map(|topology| Gathered::new(self, topology, checkpoint, device));
         let (gathered, spec) = (gathered.transpose().map_err(PoolError::Ranks)?, checkpoint.spec());
-        let gpus: Vec<Gpu> = gpu.into_iter().chain(gathered.iter().flat_map(|ranks| ranks.gpus.iter().copied())).collect();
-        let pools = sizing::pools(self, checkpoint, &gpus, draft_bytes)?;
-        let (settings, backend) = (self.settings(device, pools.host), self.backend(pools.device));
-        tch::set_num_threads(i32::try_from(self.compute.threads.max(1)).unwrap_or(i32::MAX));
+        // A pool of a stated size needs no measurement.
+        let measured = self.placement.sizing.filter(|(size, ..)| matches!(size, PoolSize::Auto | PoolSize::Unstated));
+        let step = measured.map(|(_, _, steps)| steps.flags());
+        let probed = match &gathered {
+            Some(ranks) => ranks.probe(step).map_err(PoolError::Ranks)?,
+            None => self.probe(checkpoint, &spec, device, step)?.into_iter().collect(),
+        };
+        let paths = Probed::common_paths(&probed, self.placement.paths);
+        // Before the KV pool, which is sized from the memory that it leaves.
+        let load = |path: &Path| DraftModel::load(&self::checkpoint(path)?, checkpoint, self.settings(device, 0), paths);
+        let draft_model = draft_model.map(load).transpose()?;
+        let gpus: Vec<_> = probed.iter().filter_map(|rank| rank.gpu).collect();
+        let pools = sizing::pools(self, checkpoint, (&gpus, paths), draft_model.as_ref().map_or(0, |model| model.bytes))?;
+        let (settings, backend) = (self.settings(device, pools.host), self.backend(pools.device, paths));
         let mut engine = match gathered {
-            Some(ranks) => ModelEngine::on_ranks(checkpoint, &spec, ranks.load(pools).map_err(PoolError::Ranks)?)?,
+            Some(ranks) => ModelEngine::on_ranks(checkpoint, &spec, ranks.load(pools, paths).map_err(PoolError::Ranks)?)?,
             None => ModelEngine::new(Source::Checkpoint(checkpoint), &spec, settings, backend)?,
         };
+        engine.gpu = Probed::details(&probed, paths);
+        release_cached(device).map_err(ModelError::from)?;
         if let Some((_, _, steps)) = self.placement.sizing.filter(|_| self.has_device_pool()) {
             warm_up(&mut engine, steps, pools.device, spec.max_positions).map_err(PoolError::WarmUp)?;
         }
-        Ok(engine)
+        Ok((engine, draft_model))
     }
 
     fn mock(&self, checkpoint: &Checkpoint, token_delay: Duration) -> Result<(ChecksumEngine, Arc<KvSlab>), PoolError> {
-        let (Pools { host: slots, .. }, spec) = (sizing::pools(self, checkpoint, &[], 0)?, checkpoint.spec());
+        let (Pools { host: slots, .. }, spec) =
+            (sizing::pools(self, checkpoint, (&[], self.placement.paths), 0)?, checkpoint.spec());
         let (layout, vocab) = (self.layout(checkpoint), spec.vocab_size as u32);
         let config = ChecksumConfig { layout, vocab, max_positions: spec.max_positions, token_delay };
         let (mut engine, slab) = ChecksumEngine::new(config, slots).map_err(ModelError::from)?;

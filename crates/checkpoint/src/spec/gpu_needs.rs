@@ -1,7 +1,6 @@
-//! Estimates what a model, or one rank's part of it, needs of a GPU, and how many blocks of KV fit in the rest.
+//! What a model, or one rank's part of it, needs of a GPU, and how many blocks of KV fit in the rest.
 //!
-//! Nodes size their pools with it, and `millctl model show` compares layouts. vLLM measures a step's memory instead, but here the host
-//! pool must exist before the first step. A node's warm-up checks the estimate.
+//! A node measures what its steps take. `millctl model show`, which has no GPU to ask, sets a fixed amount aside.
 
 use millrace_core::layout::{Dtype, KvDtype, KvLayout, KvParts};
 
@@ -29,6 +28,11 @@ impl GpuStep {
     /// From `--step-tokens` and `--rows`.
     pub fn new(step_tokens: u32, rows: u32) -> Self {
         Self { tokens: step_tokens.max(rows) as usize + LONE_PROMPT_TOKENS, rows: rows as usize }
+    }
+
+    /// The arguments of [`Self::new`] that give this step.
+    pub fn flags(self) -> (u32, u32) {
+        (self.tokens.saturating_sub(LONE_PROMPT_TOKENS) as u32, self.rows as u32)
     }
 }
 
@@ -72,6 +76,12 @@ impl GpuNeeds {
             context_token_bytes: (2 * layout.token_bytes() + mask_bytes) as u64,
             positions: spec.max_positions as u64,
         }
+    }
+
+    /// Adds the buffers of collectives to a step, if `spec` is a rank's.
+    pub fn new(spec: &ModelSpec, weight_bytes: u64, [step_bytes, context_token_bytes]: [u64; 2]) -> Self {
+        let communication = if spec.placement.rank.parallel.world() > 1 { COMMUNICATION_BYTES } else { 0 };
+        Self { weight_bytes, step_bytes: step_bytes + communication, context_token_bytes, positions: spec.max_positions as u64 }
     }
 
     /// The weights on a device, where quantised ones are dequantised.

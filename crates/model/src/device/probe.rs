@@ -44,7 +44,6 @@ pub(crate) struct Probed {
 pub(crate) struct Gpu {
     pub(crate) free_bytes: u64,
     pub(crate) total_bytes: u64,
-    pub(crate) capability: (i32, i32),
     /// What the largest step takes beside weights and KV pool, with short contexts. 0 if it was not measured.
     pub(crate) step_bytes: u64,
     /// What each token of the longest context adds to that.
@@ -127,6 +126,6 @@ impl Probed {
 }
 
 fn describe(ordinal: usize) -> Result<(String, Gpu), ModelError> {
-    let ((free_bytes, total_bytes), capability) = (cuda::device_memory(ordinal)?, cuda::device_capability(ordinal)?);
-    Ok((cuda::device_name(ordinal)?, Gpu { free_bytes, total_bytes, capability, step_bytes: 0, context_token_bytes: 0 }))
+    let (free_bytes, total_bytes) = cuda::device_memory(ordinal)?;
+    Ok((cuda::device_name(ordinal)?, Gpu { free_bytes, total_bytes, step_bytes: 0, context_token_bytes: 0 }))
 }

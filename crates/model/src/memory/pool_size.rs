@@ -12,7 +12,7 @@ use millrace_core::engine::EngineError;
 use millrace_core::layout::KvLayout;
 use millrace_kernels::slab::{CELL_ALIGN, SLAB_CELLS_MAX};
 
-pub(crate) use self::device::{CUDA_BYTES, DeviceBudget, DeviceSize, Pools, gpu_needs, weight_bytes};
+pub(crate) use self::device::{CUDA_BYTES, DeviceBudget, DeviceSize, Pools, weight_bytes};
 use crate::ModelError;
 use crate::memory::cgroup::Cgroup;
 use crate::memory::room;

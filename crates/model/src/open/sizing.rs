@@ -1,17 +1,24 @@
 //! Adds up what a host and each GPU must hold for a request, and has `memory` size the KV pools from that.
 
-use millrace_checkpoint::spec::KvShard;
+use millrace_checkpoint::spec::{GpuNeeds, KvShard};
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 
 use super::{EngineKind, Request};
-use crate::pool_size::{Budget, CUDA_BYTES, DeviceBudget, PoolError, PoolSize, Pools, RUNTIME_BYTES, StepLimits, gpu_needs};
-use crate::ranks::{Gpu, Topology};
+use crate::device::probe::Gpu;
+use crate::fast_paths::FastPaths;
+use crate::pool_size::{Budget, CUDA_BYTES, DeviceBudget, PoolError, PoolSize, Pools, RUNTIME_BYTES, weight_bytes};
+use crate::ranks::Topology;
 use crate::{DeviceChoice, cpu};
 
 /// `gpus` has one entry for each rank of the node, or none. The draft model is on rank 0.
-pub(super) fn pools(request: &Request<'_>, checkpoint: &Checkpoint, gpus: &[Gpu], draft_bytes: u64) -> Result<Pools, PoolError> {
+pub(super) fn pools(
+    request: &Request<'_>,
+    checkpoint: &Checkpoint,
+    (gpus, paths): (&[Gpu], FastPaths),
+    draft_bytes: u64,
+) -> Result<Pools, PoolError> {
     let flag_blocks = request.model.slots;
-    let Some((size, device_size, steps)) = request.placement.sizing else {
+    let Some((size, device_size, _)) = request.placement.sizing else {
         return Ok(Pools { host: flag_blocks, device: flag_blocks });
     };
     let specs = rank_specs(request, checkpoint)?;
@@ -20,7 +27,7 @@ pub(super) fn pools(request: &Request<'_>, checkpoint: &Checkpoint, gpus: &[Gpu]
         return device_size.one_pool(&host, size, flag_blocks as u64);
     }
     let mut devices: Vec<_> =
-        specs.iter().zip(gpus).map(|(spec, gpu)| device_budget(request, checkpoint, spec, (*gpu, steps))).collect();
+        specs.iter().zip(gpus).map(|(spec, gpu)| device_budget(request, checkpoint, spec, (*gpu, paths))).collect();
     devices.iter_mut().take(1).for_each(|first| first.needs = first.needs.beside(draft_bytes));
     device_size.pools(&host, &devices, size, flag_blocks as u64)
 }
@@ -51,17 +58,13 @@ fn host_budget(request: &Request<'_>, checkpoint: &Checkpoint, specs: &[ModelSpe
     Budget::of_process(request.layout(checkpoint), request.model.block_tokens, others.or(weight_bytes))
 }
 
-fn device_budget(
-    request: &Request<'_>,
-    checkpoint: &Checkpoint,
-    spec: &ModelSpec,
-    (gpu, steps): (Gpu, StepLimits),
-) -> DeviceBudget {
-    let (Gpu { free_bytes, total_bytes, capability }, whole) = (gpu, request.layout(checkpoint));
+fn device_budget(request: &Request<'_>, checkpoint: &Checkpoint, spec: &ModelSpec, (gpu, paths): (Gpu, FastPaths)) -> DeviceBudget {
+    let (Gpu { free_bytes, total_bytes, step_bytes, context_token_bytes }, whole) = (gpu, request.layout(checkpoint));
     let (layout, ranks) = match &request.topology {
         Some(topology) => (KvShard::new(spec, whole).layout(), topology.ranks_per_host() as u64),
         None => (whole, 1),
     };
-    let (devices, needs) = (tch::Cuda::device_count().unsigned_abs() / ranks, gpu_needs(spec, layout, steps, capability));
+    let needs = GpuNeeds::new(spec, weight_bytes(checkpoint, spec, request.model.dtype, paths), [step_bytes, context_token_bytes]);
+    let devices = tch::Cuda::device_count().unsigned_abs() / ranks;
     DeviceBudget { free_bytes, total_bytes, devices, layout, needs }
 }

@@ -21,9 +21,10 @@ use super::adapters::{Answers, TreeLoader};
 use super::fate::Fate;
 use super::ledger::{Ledger, Source};
 use super::link::{Frame, Link, Lost};
-use super::message::{Gpu, Message, Setup};
+use super::message::{Message, Setup};
 use super::worker::{Place, Worker};
 use super::{RANK_VARIABLE, handshake};
+use crate::device::probe::Probed;
 
 /// A child's exit status is known soon after its link closes. It is polled this often, this many times.
 const EXIT_POLLS: (Duration, usize) = (Duration::from_millis(10), 25);
@@ -74,9 +75,10 @@ impl Crew {
         Ok(crew)
     }
 
-    /// The GPUs of the ranks below, in order.
-    pub(super) fn offers(&self) -> Result<Vec<Gpu>, String> {
-        let mut all = Vec::new();
+    /// Has this rank and those below try their devices at once. Returns what they found, in order.
+    pub(super) fn probe(&self, place: &Place<'_>, step: Option<(u32, u32)>) -> Result<Vec<Probed>, String> {
+        self.send(&Message::Probe { model: place.checkpoint.path().as_os_str().as_bytes().to_vec(), step });
+        let mut all = place.probe(step)?;
         for member in &self.members {
             let Message::Offer(gpus) = self.next(member)? else { return Err("a rank did not describe its device".into()) };
             all.extend(gpus);
@@ -89,8 +91,7 @@ impl Crew {
         let layout = place.layout();
         let memory = SharedSlab::new(layout.cell_bytes(), layout.layers.into(), setup.host_blocks as usize);
         let (memory, bytes) = (memory.map_err(|error| error.to_string())?, |path: &Path| path.as_os_str().as_bytes().to_vec());
-        let (address, model) = (self.address.to_string(), bytes(place.checkpoint.path()));
-        let setup = Setup { address, model, memory: bytes(&memory.path()), ..setup };
+        let setup = Setup { address: self.address.to_string(), memory: bytes(&memory.path()), ..setup };
         self.send(&Message::Setup(setup.clone()));
         let worker = place.load(&setup, &memory, &self.fate)?;
         for member in &self.members {

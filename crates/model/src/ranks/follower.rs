@@ -64,11 +64,12 @@ impl Follower<'_> {
         let (queue, inbox) = sync_channel(QUEUED_MAX);
         let parent =
             Link::open(stream, fate, move |message| queue.try_send(message).map_err(|error| error.to_string()), end_parent)?;
-        let (device, gpu) = open::device(topology.device(request.placement.device, index)).map_err(|error| named(&error))?;
-        parent.send(&Frame::of(&Message::Offer(gpu.into_iter().collect())));
-        let setup = self.setup(&inbox)?;
-        let checkpoint = Checkpoint::open(Path::new(OsStr::from_bytes(&setup.model))).map_err(|error| named(&error))?;
+        let device = request.device(topology.device(request.placement.device, index)).map_err(|error| named(&error))?;
+        let Message::Probe { model, step } = self.next(&inbox)? else { return Err("the leader did not name the model".into()) };
+        let checkpoint = Checkpoint::open(Path::new(OsStr::from_bytes(&model))).map_err(|error| named(&error))?;
         let place = Place { request, topology, index, device, checkpoint: &checkpoint };
+        parent.send(&Frame::of(&Message::Offer(place.probe(step)?)));
+        let setup = self.setup(&inbox)?;
         let (layout, path) = (place.layout(), Path::new(OsStr::from_bytes(&setup.memory)));
         let memory = SharedSlab::open(path, layout.cell_bytes(), layout.layers.into(), setup.host_blocks as usize);
         let worker = place.load(&setup, &memory.map_err(|error| named(&error))?, fate)?;
@@ -83,7 +84,7 @@ impl Follower<'_> {
     fn run_host(&self) -> Result<Infallible, String> {
         let (Self { request, topology, fate, .. }, index) = (self, self.topology.local_ranks().start);
         let named = |error: &dyn std::fmt::Display| format!("rank {index}: {error}");
-        let (device, gpu) = open::device(request.placement.device).map_err(|error| named(&error))?;
+        let device = request.device(request.placement.device).map_err(|error| named(&error))?;
         let checkpoint = open::checkpoint(request.model.path).map_err(|error| named(&error))?;
         request.check_ranks(&checkpoint).map_err(|error| error.to_string())?;
         let place = Place { request, topology, index, device, checkpoint: &checkpoint };
@@ -97,7 +98,8 @@ impl Follower<'_> {
         let leader = Link::open(stream, fate, on_message, |lost| format!("the leader {lost}"))?;
         let mut crew = Crew::gather(&place, fate)?;
         crew.address = address;
-        leader.send(&Frame::of(&Message::Offer(gpu.into_iter().chain(crew.offers()?).collect())));
+        let Message::Probe { step, .. } = self.next(&inbox)? else { return Err("the leader did not name the step".into()) };
+        leader.send(&Frame::of(&Message::Offer(crew.probe(&place, step)?)));
         let setup = self.setup(&inbox)?;
         sizing::check_follower(request, &checkpoint, setup.host_blocks).map_err(|error| named(&error))?;
         let (worker, memory) = crew.load(&place, setup)?;

@@ -16,11 +16,13 @@ use super::crew::Crew;
 use super::fate::Fate;
 use super::ledger::{self, DONE};
 use super::link::Frame;
-use super::message::{Gpu, Message, Pass, Setup};
+use super::message::{Message, Pass, Setup};
 use super::worker::{Place, Worker};
 use super::{Topology, pages};
 use crate::ModelError;
 use crate::backend::Row;
+use crate::device::probe::Probed;
+use crate::fast_paths::FastPaths;
 use crate::forward::{Forward, StateBackup, StepState};
 use crate::open::Request;
 use crate::pool_size::Pools;
@@ -40,8 +42,6 @@ pub(crate) struct Gathered<'a> {
     place: Place<'a>,
     crew: Crew,
     guard: Guard,
-    /// Of ranks 1 and up.
-    pub(crate) gpus: Vec<Gpu>,
 }
 
 impl<'a> Gathered<'a> {
@@ -53,19 +53,24 @@ impl<'a> Gathered<'a> {
     ) -> Result<Self, String> {
         let (place, guard) = (Place { request, topology, index: 0, device, checkpoint }, Guard(Fate::new(topology.timeout)));
         let crew = Crew::gather(&place, &guard.0)?;
-        Ok(Self { gpus: crew.offers()?, place, crew, guard })
+        Ok(Self { place, crew, guard })
     }
 
-    pub(crate) fn load(self, pools: Pools) -> Result<Leader, String> {
-        let Self { place, crew, guard, .. } = self;
+    /// See [`Request::probe`]. One entry for each rank, or none on CPUs.
+    pub(crate) fn probe(&self, step: Option<(u32, u32)>) -> Result<Vec<Probed>, String> {
+        self.crew.probe(&self.place, step).inspect_err(|cause| _ = self.guard.0.end(cause))
+    }
+
+    pub(crate) fn load(self, pools: Pools, paths: FastPaths) -> Result<Leader, String> {
+        let Self { place, crew, guard } = self;
         // NCCL uses the store for as long as the process lives.
         let store = Box::leak(Box::new(Store::listen(crew.address).map_err(|error| error.to_string())?));
         let setup = Setup {
             host_blocks: pools.host as u32,
             device_blocks: pools.device as u32,
+            paths,
             store: store.address().to_string(),
             address: String::new(),
-            model: Vec::new(),
             memory: Vec::new(),
         };
         let (worker, memory) = crew.load(&place, setup).inspect_err(|cause| _ = guard.0.end(cause))?;

@@ -9,6 +9,8 @@ use millrace_core::message::{Adapter, AdapterDigest};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::backend::{Row, Sample};
+use crate::device::probe::Probed;
+use crate::fast_paths::FastPaths;
 
 /// In the order of a node's life. "Up" is towards rank 0.
 #[derive(Archive, Serialize, Deserialize, Debug, PartialEq)]
@@ -17,8 +19,10 @@ pub(super) enum Message {
     Hello { host: u32, terms: Vec<(String, String)> },
     /// Down: the host is admitted.
     Welcome,
-    /// Up: the GPUs of the sender's ranks. Empty on CPUs.
-    Offer(Vec<Gpu>),
+    /// Down: try the device with the model in these files, and measure a step of so many tokens and rows.
+    Probe { model: Vec<u8>, step: Option<(u32, u32)> },
+    /// Up: what the sender's ranks have found. Empty on CPUs.
+    Offer(Vec<Probed>),
     /// Down: load the model.
     Setup(Setup),
     /// Up: the sender's ranks have loaded.
@@ -41,24 +45,15 @@ pub(super) enum Message {
     Failed(String),
 }
 
-/// A rank's GPU, before anything is loaded.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Gpu {
-    pub(crate) free_bytes: u64,
-    pub(crate) total_bytes: u64,
-    pub(crate) capability: (i32, i32),
-}
-
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub(super) struct Setup {
     pub(super) host_blocks: u32,
     pub(super) device_blocks: u32,
+    pub(super) paths: FastPaths,
     /// The address of c10d's store.
     pub(super) store: String,
     /// The rest is about the receiver's host, and is filled in by that host's first rank. Its IP address.
     pub(super) address: String,
-    /// The path of the model's files.
-    pub(super) model: Vec<u8>,
     /// The path of the shared KV memory.
     pub(super) memory: Vec<u8>,
 }

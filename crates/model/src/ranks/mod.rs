@@ -30,7 +30,6 @@ use millrace_checkpoint::spec::{Parallel, Rank};
 use millrace_core::message::Ranks;
 
 pub(crate) use self::leader::{Gathered, Leader};
-pub(crate) use self::message::Gpu;
 use crate::DeviceChoice;
 
 /// Set for the processes that a node starts. It holds their rank.

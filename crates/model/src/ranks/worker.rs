@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;
 use std::sync::Arc;
 
+use millrace_c10d::memory::release_cached;
 use millrace_c10d::{Group, Member, Store};
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::spec::{KvShard, Rank};
@@ -21,6 +22,7 @@ use super::ledger::DONE;
 use super::message::{Pass, Setup};
 use super::pages::Share;
 use crate::backend::{Collective, Row};
+use crate::device::probe::Probed;
 use crate::forward::{RankSetup, Stage, load_stage};
 use crate::lora::RankLoader;
 use crate::open::Request;
@@ -59,6 +61,16 @@ impl Place<'_> {
         Ok(Share::new(ranks.map(shard).collect::<Result<_, _>>().map_err(|error| error.to_string())?, &layout))
     }
 
+    /// Tries the rank's device, and measures a step of so many tokens and rows. Empty on a CPU.
+    pub(super) fn probe(&self, step: Option<(u32, u32)>) -> Result<Vec<Probed>, String> {
+        let spec = self.checkpoint.spec().for_rank(self.topology.rank(self.index)).map_err(|error| error.to_string())?;
+        let probed = self.request.probe(self.checkpoint, &spec, self.device, step).map_err(|error| {
+            let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
+            format!("rank {}: {error}{cause}", self.index)
+        });
+        Ok(probed?.into_iter().collect())
+    }
+
     /// Joins the rank's groups and loads its weights.
     pub(super) fn load(&self, setup: &Setup, memory: &SharedSlab, fate: &Fate) -> Result<Worker, String> {
         let (rank, named) =
@@ -67,13 +79,14 @@ impl Place<'_> {
         let spec = self.checkpoint.spec().for_rank(rank).map_err(|error| named(&error))?;
         let view = memory.view().map_err(|error| named(&error))?;
         let settings = self.request.settings(self.device, setup.host_blocks as usize);
-        let backend = self.request.backend(setup.device_blocks as usize);
+        let backend = self.request.backend(setup.device_blocks as usize, setup.paths);
         let in_rank_order = settings.compute.batch_invariant && rank.parallel.tensor > 2;
         let group = tensor.map(|group| Box::new(TensorGroup { group, in_rank_order }) as Box<dyn Collective>);
         let (checkpoint, layout) = (self.checkpoint, self.layout());
         heap::keep_freed();
         let stage = load_stage(RankSetup { checkpoint, spec: &spec, layout, slab: &view, settings, backend, group });
         let (stage, share) = (stage.map_err(|error| named(&error))?, self.share(self.index..self.index + 1)?);
+        release_cached(self.device).map_err(|error| named(&error))?;
         tracing::info!(rank = self.index, stage = rank.stage, pid = std::process::id(), device = ?self.device, "rank loaded");
         let adapters = Arc::new(RankLoader { base: checkpoint.lora_base(&spec), store: stage.adapters() });
         Ok(Worker { stage, adapters, rank, device: self.device, view, share, previous, next })

@@ -11,6 +11,8 @@ use millrace_core::ids::{AttemptId, Slot, TokenId};
 use millrace_core::speculate::{DRAFT_CONTEXT_MAX, DRAFT_MODEL_SEQUENCES_MAX};
 
 use crate::backend::{Row, Sample};
+use crate::engine::{BackendChoice, Source};
+use crate::fast_paths::FastPaths;
 use crate::{Compute, ModelEngine, ModelError, Settings, Switch, cpu, pool_size, sampler};
 
 /// Most draft tokens of a sequence in one step.
@@ -44,17 +46,20 @@ pub(crate) struct DraftModel {
 
 impl DraftModel {
     /// Loads `draft` to serve `target`, which runs with `settings`.
-    pub(crate) fn load(draft: &Checkpoint, target: &Checkpoint, settings: Settings) -> Result<Self, ModelError> {
+    pub(crate) fn load(draft: &Checkpoint, target: &Checkpoint, settings: Settings, paths: FastPaths) -> Result<Self, ModelError> {
         let vocab = draft.config.vocab_size.min(target.config.vocab_size);
         if let Some(reason) = mismatch(draft, target, vocab) {
             return Err(CheckpointError::Malformed { file: draft.path().into(), field: "--draft-model".into(), reason }.into());
         }
         let compute = Compute { switch: Switch::Never, batch_invariant: false, ..settings.compute };
         let slots = DRAFT_MODEL_SEQUENCES_MAX * SEQUENCE_BLOCKS;
-        let engine = ModelEngine::load(draft, Settings { slots, block_tokens: BLOCK_TOKENS, compute, ..settings })?;
-        let spec = draft.spec();
+        let (spec, own) = (draft.spec(), Settings { slots, block_tokens: BLOCK_TOKENS, compute, ..settings });
+        let engine = match settings.device.is_cuda() {
+            true => ModelEngine::new(Source::Checkpoint(draft), &spec, own, BackendChoice::Cuda { device_blocks: slots, paths })?,
+            false => ModelEngine::load(draft, own)?,
+        };
         let weight_bytes = match settings.device.is_cuda() {
-            true => pool_size::weight_bytes(&spec, settings.dtype),
+            true => pool_size::weight_bytes(draft, &spec, settings.dtype, paths),
             false => cpu::resident_bytes(draft, &spec, compute, settings.dtype),
         };
         let bytes = weight_bytes + (slots * engine.layout().block_bytes()) as u64;

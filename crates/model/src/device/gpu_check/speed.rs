@@ -5,6 +5,7 @@
 use std::ops::ControlFlow;
 use std::time::Instant;
 
+use millrace_checkpoint::spec::GpuNeeds;
 use millrace_checkpoint::{
     Architecture, Attention, AttentionKind, Checkpoint, Extras, Grouped, Mlp, MlpKind, ModelConfig, ModelSpec, Norm, NormKind,
     Positions, Rope, Scaling,
@@ -104,7 +105,8 @@ fn load(
     free_bytes: u64,
 ) -> Outcome<(String, ModelSpec, ModelEngine)> {
     let slots = |spec: &ModelSpec, layout: KvLayout| {
-        let rest = free_bytes.checked_sub(pool_size::weight_bytes(spec, Dtype::Bf16) + RESERVE_BYTES)?;
+        let stored = own.map(|checkpoint| pool_size::weight_bytes(checkpoint, spec, Dtype::Bf16, target.paths));
+        let rest = free_bytes.checked_sub(stored.unwrap_or_else(|| GpuNeeds::weight_bytes(spec, Dtype::Bf16)) + RESERVE_BYTES)?;
         let slots = (rest as usize / layout.block_bytes()).min(layout.blocks(POOL_TOKENS_MAX));
         (slots >= layout.blocks(POSITIONS)).then_some(slots)
     };

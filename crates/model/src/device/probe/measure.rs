@@ -27,7 +27,8 @@ impl Probe<'_> {
         let mut context = self.spec.max_positions.min(blocks_max.max(1) * usize::from(layout.block_tokens));
         limits.rows = limits.rows.min(blocks_max).max(LOGIT_ROWS_MIN);
         let worst = WorstSteps { limits, layout, blocks: layout.blocks(limits.tokens) + limits.rows };
-        let held = pool_size::weight_bytes(&excerpt, self.settings.dtype) + (worst.blocks * layout.block_bytes()) as u64;
+        let held = pool_size::weight_bytes(self.checkpoint, &excerpt, self.settings.dtype, paths)
+            + (worst.blocks * layout.block_bytes()) as u64;
         let mut loaded = self.load(&excerpt, worst.blocks, paths)?;
         release_cached(self.settings.device)?;
         let mut run = |steps: Vec<Vec<_>>| -> Result<u64, ModelError> {

@@ -1,15 +1,16 @@
 //! Sizes the two KV pools of a GPU node before anything is allocated: the device's from its memory, and the host's from the device's.
 //!
-//! What a model needs besides its pool is estimated from its spec ([`GpuNeeds`]), and the warm-up checks the estimate.
+//! What a model needs besides its pool is in [`GpuNeeds`]: its weights, and the largest step as `probe` has measured it.
 
 use bytesize::ByteSize;
 use clap::Args;
-use millrace_checkpoint::ModelSpec;
-use millrace_checkpoint::spec::{GpuNeeds, GpuStep};
+use millrace_checkpoint::spec::GpuNeeds;
+use millrace_checkpoint::{Checkpoint, ModelSpec};
 use millrace_core::layout::KvLayout;
 
 use super::{AUTO_PERCENT, BLOCKS_MIN, Budget, PoolError, PoolSize};
-use crate::{Dtype, cuda};
+use crate::Dtype;
+use crate::fast_paths::FastPaths;
 
 pub(crate) const CUDA_BYTES: u64 = GpuNeeds::CUDA_BYTES;
 /// The default host pool, in device pools. SGLang's hierarchical cache has the same.
@@ -45,13 +46,8 @@ pub(crate) struct DeviceBudget {
     pub(crate) needs: GpuNeeds,
 }
 
-/// What a model or one rank needs on a GPU of this compute capability. `layout` is that of the device's pool.
-pub(crate) fn gpu_needs(spec: &ModelSpec, layout: KvLayout, steps: GpuStep, capability: (i32, i32)) -> GpuNeeds {
-    GpuNeeds::of(spec, layout, steps, cuda::flash(layout, Some(capability)).is_some())
-}
-
-/// The weights on a device.
-pub(crate) fn weight_bytes(spec: &ModelSpec, dtype: Dtype) -> u64 {
+/// The weights of `spec`, which is the checkpoint's or a part of it, on a device with these fast paths.
+pub(crate) fn weight_bytes(_checkpoint: &Checkpoint, spec: &ModelSpec, dtype: Dtype, _paths: FastPaths) -> u64 {
     GpuNeeds::weight_bytes(spec, dtype)
 }
 
@@ -152,7 +148,6 @@ fn parse_fraction(text: &str) -> Result<f64, &'static str> {
 #[cfg(test)]
 mod tests {
     use bytesize::{GIB, MIB};
-    use millrace_checkpoint::Checkpoint;
     use millrace_core::layout::{KvDtype, KvParts};
 
     use super::*;
@@ -231,17 +226,5 @@ mod tests {
             assert!(error.contains(words), "{error}");
         }
         assert!(["0", "-0.5", "1.01", "90", "NaN", "half"].iter().all(|text| parse_fraction(text).is_err()));
-    }
-
-    #[test]
-    fn a_model_needs_its_weights_and_more_for_larger_steps() {
-        let checkpoint =
-            Checkpoint::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-llama-heads-128").as_ref()).unwrap();
-        let layout = checkpoint.kv_layout(KvDtype::Bf16, 16);
-        let [small, large] = [256, 8192].map(|tokens| gpu_needs(&checkpoint.spec(), layout, GpuStep::new(tokens, 64), (7, 5)));
-        assert_eq!((small.weight_bytes, small.positions), (2 * 192_416, 1024));
-        assert!(large.step_bytes > 4 * small.step_bytes);
-        // Turing has no flash attention, so each token of context has a mask column.
-        assert_eq!(large.context_token_bytes - small.context_token_bytes, 3 * (8192 - 256));
     }
 }
