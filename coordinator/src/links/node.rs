@@ -135,6 +135,7 @@ impl Links {
             Frame::Hits(attempt, hits) => self.on_event(served, NodeEvent::Hits(attempt, hits)),
             Frame::Indexing => self.proposer.nodes.set_indexing(&served.who.name, served.id, true),
             Frame::NodeDetails(details) => self.proposer.nodes.reported_details(&served.who.name, served.id, details),
+            Frame::RoleReport(report) => self.proposer.nodes.reported_role(&served.who.name, served.id, report),
             Frame::Tiers(tiers) => self.proposer.nodes.reported_tiers(&served.who.name, served.id, tiers),
             _ => debug!(node = served.who.name, "unexpected frame from a node"),
         }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use millrace_core::cluster::Node;
 use millrace_core::ids::{AttemptId, Epoch, NodeId};
-use millrace_core::message::{Frame, Load, Message, NodeDetails, TierLoad};
+use millrace_core::message::{Frame, Load, Message, NodeDetails, Role, RoleReport, TierLoad};
 use millrace_core::version::Version;
 use parking_lot::RwLock;
 
@@ -104,6 +104,7 @@ struct Process {
     load: Load,
     tiers: Option<TierLoad>,
     details: NodeDetails,
+    role: Option<RoleReport>,
     loaded: Instant,
     heard: Instant,
     answered: Instant,
@@ -163,6 +164,7 @@ impl Nodes {
                     link,
                     tiers: None,
                     details: NodeDetails::default(),
+                    role: None,
                     linked,
                     load,
                     loaded,
@@ -248,6 +250,19 @@ impl Nodes {
     #[must_use]
     pub fn tiers(&self, name: &str, epoch: Epoch) -> Option<TierLoad> {
         self.table.read().by_name.get(name)?.iter().find(|process| process.epoch == epoch)?.tiers.clone()
+    }
+
+    /// The process on this link reported its role. A role that serves no requests is ignored.
+    pub fn reported_role(&self, name: &str, link: LinkId, report: RoleReport) {
+        if matches!(report.role, Role::Prefill | Role::Decode) {
+            self.with_link(name, link, |process| process.role = Some(report));
+        }
+    }
+
+    /// What incarnation `epoch` of `name` last reported of its role. Released nodes report none.
+    #[must_use]
+    pub fn role_report(&self, name: &str, epoch: Epoch) -> Option<RoleReport> {
+        self.table.read().by_name.get(name)?.iter().find(|process| process.epoch == epoch)?.role
     }
 
     /// The process on this link described itself.

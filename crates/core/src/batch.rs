@@ -14,6 +14,7 @@ mod io;
 mod loading;
 mod masks;
 mod options;
+mod pace;
 mod pipeline;
 mod priority;
 mod results;
@@ -41,6 +42,7 @@ use crate::route::pairs;
 pub use compat::{Input, Output};
 pub use io::{SchedulerInput, SchedulerOutput};
 pub(crate) use loading::Chain;
+pub(crate) use pace::Pace;
 pub use priority::OVERDUE_US;
 use sequence::{Phase, Sequence};
 
@@ -136,6 +138,8 @@ pub struct Batch {
     overtook: bool,
     /// Tokens of the last full step of prompts alone, and microseconds that it took. Small steps are slower for each token, and decoding ones too.
     speed: (u64, u64),
+    /// Sizes prefill chunks while there is an inter-token SLO.
+    pace: Option<Pace>,
     /// How much longer prompts have gone by rank than by what they have left, microseconds: at most a step.
     by_rank_us: i64,
     arrivals: u64,
@@ -174,6 +178,7 @@ impl Batch {
             now: Time(0),
             overtook: false,
             speed: (0, 1),
+            pace: None,
             by_rank_us: 0,
             arrivals: 0,
             blocked: None,

@@ -18,6 +18,7 @@ mod member;
 mod options;
 mod pooling;
 mod request;
+mod roles;
 mod tagged;
 mod tags;
 #[cfg(test)]
@@ -34,6 +35,7 @@ pub use member::*;
 pub use options::*;
 pub use pooling::*;
 pub use request::*;
+pub use roles::*;
 pub use tiers::*;
 pub use upkeep::*;
 

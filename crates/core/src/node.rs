@@ -21,6 +21,7 @@ mod note;
 mod overlap;
 mod peers;
 mod rates;
+mod roles;
 mod serving;
 mod setup;
 mod startup;
@@ -38,6 +39,7 @@ use alloc::vec::Vec;
 pub use compat::{Action, Effect, Input};
 pub use io::{NodeInput, NodeOutput, PeerLink};
 pub use note::Note;
+pub use roles::{ROLE_HOLD_US, RoleSetup};
 pub use setup::NodeSetup;
 
 use crate::batch::{Batch, SchedulerInput};
@@ -116,6 +118,9 @@ pub struct Node {
     upkeep: Upkeep,
     tiers: Tiers,
     rates: Rates,
+    roles: Option<roles::Roles>,
+    /// Of the newest assignment; 0 for none.
+    tpot_slo_us: u64,
     watchdog: Watchdog,
     /// For each step in flight, the hand-overs that leave and that it computes further: how many of their blocks stand in a layer that is told of.
     in_flight: VecDeque<Vec<(AttemptId, u32)>>,
@@ -301,6 +306,7 @@ impl Node {
             (Frame::Message(_), None) => {}
             (Frame::Assignment(assignment), Some(replica)) => self.on_assign(replica, assignment),
             (Frame::OpenTransfer(open), None) if from_node => self.on_open(link, open),
+            (Frame::RoleChange(change), Some(_)) => self.on_role_change(change),
             (frame, _) if frame.is_about_tiers() => self.on_tier_frame(link, frame),
             _ => self.counts.stale_frames += 1,
         }
@@ -341,6 +347,7 @@ impl Node {
         let (now, batch, rates, counts) = (self.now, &self.batch, &self.rates, self.counts);
         let held = || (self.tiers.held(batch), batch.pool_stats().cached as usize);
         self.uplinks.advance(now, || rates.load(now, batch, counts), held, &mut self.effects);
+        self.report_role();
         self.note_freed();
         if self.stopped() {
             self.uplinks.tell_all(&mut self.effects, |node, epoch| Message::Leave { node, epoch });

@@ -213,6 +213,28 @@ bugs! {
     HeldForGood,
 }
 
+bugs! {
+    /// A bug in elastic roles.
+    #[non_exhaustive]
+    RoleBug:
+    /// A role changes as soon as the demand does.
+    ChangeUndamped,
+    /// A pinned node is given another role.
+    PinIgnored,
+    /// A node in the decode role is dialed as a decode node, whatever its certificate says.
+    DialedByCurrentRole,
+    /// Changed roles are used although a released node cannot follow them.
+    OlderNodeForgotten,
+}
+
+/// Whether `bug` is planted: never in the product.
+#[cfg(not(millrace_planted))]
+#[inline(always)]
+#[must_use]
+pub const fn planted_role(_: RoleBug) -> bool {
+    false
+}
+
 /// Whether `bug` is planted: never in the product.
 #[cfg(not(millrace_planted))]
 #[inline(always)]
@@ -241,7 +263,7 @@ pub const fn planted(_: Bug) -> bool {
 mod chosen {
     use core::sync::atomic::{AtomicUsize, Ordering};
 
-    use super::{Bug, QueueBug, TierBug};
+    use super::{Bug, QueueBug, RoleBug, TierBug};
 
     /// Number of the bug and 1; 0 for none.
     static CHOSEN: AtomicUsize = AtomicUsize::new(0);
@@ -268,6 +290,19 @@ mod chosen {
         CHOSEN.store(bug.map_or(0, |bug| Bug::ALL.len() + bug as usize + 1), Ordering::Relaxed);
     }
 
+    const FIRST_ROLE_BUG: usize = 1 << 15;
+
+    /// As [`planted`].
+    #[must_use]
+    pub fn planted_role(bug: RoleBug) -> bool {
+        CHOSEN.load(Ordering::Relaxed) == FIRST_ROLE_BUG + bug as usize
+    }
+
+    /// As [`plant`].
+    pub fn plant_role(bug: Option<RoleBug>) {
+        CHOSEN.store(bug.map_or(0, |bug| FIRST_ROLE_BUG + bug as usize), Ordering::Relaxed);
+    }
+
     /// Far above the numbers of the other lists.
     const FIRST_QUEUE_BUG: usize = 1 << 16;
 
@@ -284,4 +319,4 @@ mod chosen {
 }
 
 #[cfg(millrace_planted)]
-pub use chosen::{plant, plant_queue, plant_tier, planted, planted_queue, planted_tier};
+pub use chosen::{plant, plant_queue, plant_role, plant_tier, planted, planted_queue, planted_role, planted_tier};

@@ -11,6 +11,7 @@
 mod compat;
 pub mod correct;
 mod cost;
+mod elastic;
 pub mod hot;
 pub mod policy;
 pub mod reads;
@@ -25,7 +26,7 @@ pub use speed::{CostModel, Speed, pairs};
 use alloc::vec::Vec;
 
 use crate::ids::{Epoch, NodeId};
-use crate::message::{Load, Role};
+use crate::message::{Load, Role, RoleReport};
 use crate::planted::{Bug, planted};
 use crate::sampling::mix;
 use correct::Correction;
@@ -85,19 +86,23 @@ pub struct Candidate {
     pub tiers: Option<TierView>,
     /// What it would load of the prompt ([`reads::plan`]).
     pub reach: Option<Reach>,
+    /// What it reports of its work, if it has elastic roles. `view.role` is then its current role.
+    pub report: Option<RoleReport>,
+    /// Whether it may decode while it has the prefill role.
+    pub lends: bool,
 }
 
 impl Candidate {
     /// A node without storage tiers.
     #[must_use]
     pub const fn new(view: NodeView) -> Self {
-        Self { view, tiers: None, reach: None }
+        Self { view, tiers: None, reach: None, report: None, lends: false }
     }
 
     /// Changes the node for a request that leaves `holder`: its KV is read there, whatever that node's state and role, and nowhere else.
     pub fn leave(&mut self, holder: NodeId) {
         if self.view.node == holder {
-            (self.view.role, self.view.usable) = (Role::Prefill, true);
+            (self.view.role, self.view.usable, self.lends) = (Role::Prefill, true, false);
         } else if self.view.role == Role::Prefill {
             self.view.usable = false;
         }
@@ -324,6 +329,12 @@ impl Options {
         decodes.iter().for_each(|node| options.add(node, None, ask, spread));
         if one_token || decodes.is_empty() {
             side(Role::Prefill, needed).for_each(|node| options.add(node, None, ask, spread));
+        } else {
+            // A prefill node lends its time only while every decode node has more sequences.
+            let least = decodes.iter().map(|t| t.sequences).min().unwrap_or(0);
+            side(Role::Prefill, needed)
+                .filter(|t| t.lends && t.sequences < least)
+                .for_each(|node| options.add(node, None, ask, spread));
         }
         if !one_token {
             let prefills = best_of(prefills, Terms::as_prefill_us);

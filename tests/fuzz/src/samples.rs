@@ -203,7 +203,9 @@ pub fn current_frames() -> Vec<Frame> {
     let (mut details, mut ranks) = (millrace_core::message::NodeDetails::default(), millrace_core::message::Ranks::default());
     (ranks.tensor, ranks.pipeline, ranks.expert, ranks.hosts) = (8, 3, true, 6);
     details.ranks = Some(ranks);
-    tagged.into_iter().chain([Frame::Indexing, Frame::Indexed(Epoch(3), 9), Frame::NodeDetails(details)]).collect()
+    let report = millrace_core::message::RoleReport::new(Role::Prefill, 64);
+    let roles = [Frame::RoleReport(report), Frame::RoleChange(millrace_core::message::RoleChange::new(Role::Decode, &report))];
+    tagged.into_iter().chain(roles).chain([Frame::Indexing, Frame::Indexed(Epoch(3), 9), Frame::NodeDetails(details)]).collect()
 }
 
 /// One of each kind that protocol 3 adds to [`Message`].

@@ -15,7 +15,7 @@ use crate::planted::{Bug, planted};
 
 /// Most tokens that a prompt gets in a step because nothing decodes; a rest below [`super::BatchConfig::step_tokens_max`] may come on top. Memory
 /// for a step's activations grows with them.
-const ROW_TOKENS_MAX: u64 = 2_048;
+pub(super) const ROW_TOKENS_MAX: u64 = 2_048;
 /// What a step counts for at most when prompts take turns: a process that stood still for minutes owes nobody as much.
 const TURN_US_MAX: u64 = 5_000_000;
 
@@ -212,13 +212,15 @@ impl Batch {
         let is_nearest = prompts.first() == prompts.iter().min_by_key(|(_, pending)| pending);
         let mut alone = if plan.is_empty() && is_nearest { self.tokens_alone() } else { 0 };
         let first = prompts.first().copied();
+        let decodes = !plan.is_empty();
         self.keep_share(&mut plan);
+        let mut budget = self.chunk_budget(&plan).filter(|_| decodes);
         self.keep_share(&mut prompts);
         if prompts.first() != first.as_ref() {
             alone = 0;
         }
         // However many decode, a prompt gets on by a block in each step.
-        let step_tokens = self.config.step_tokens_max as usize;
+        let step_tokens = budget.as_ref().map_or(self.config.step_tokens_max as usize, |budget| budget.tokens_max);
         let mut left = step_tokens.saturating_sub(plan.len()).max(block_tokens);
         for (rank, pending) in prompts {
             let most = match core::mem::take(&mut alone) {
@@ -226,8 +228,11 @@ impl Batch {
                 alone if alone >= step_tokens && pending <= alone + step_tokens => pending,
                 alone => left.max(alone),
             };
-            let tokens = chunk(self.sequences[&rank].computed, pending, most, block_tokens);
+            let start = self.sequences[&rank].computed;
+            let most = budget.as_ref().map_or(most, |budget| budget.tokens(start).min(most));
+            let tokens = chunk(start, pending, most, block_tokens);
             if tokens > 0 {
+                budget.iter_mut().for_each(|budget| budget.spend(start, tokens));
                 left = left.saturating_sub(tokens);
                 plan.push((rank, tokens));
             }

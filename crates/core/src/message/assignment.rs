@@ -3,7 +3,7 @@
 //! These types can grow. A field reaches the wire through its row in [`super::tagged`].
 
 use super::tagged::Table;
-use super::{Fetch, Options, Scores, Ticket, TokenOut};
+use super::{Fetch, Options, Role, Scores, Source, Ticket, TokenOut};
 use crate::version::Version;
 
 /// How far one level of priority moves a request in the queue of a node of protocol 2 or 3.
@@ -25,6 +25,10 @@ pub struct Assignment {
     pub priority: i32,
     /// The part of `priority` that counts against other tenants ([`crate::cluster::Cluster::granted_priority`]).
     pub granted_priority: i32,
+    /// The cluster's inter-token SLO, from which nodes size their prefill chunks; 0 for none.
+    pub tpot_slo_us: u64,
+    /// The ticket's decode node has a prefill node's certificate.
+    pub decodes_on_prefill_node: bool,
     /// Its tenant runs far less than another, so it goes first, as with a granted priority of -1. A hint.
     pub light: bool,
     pub(super) unsupported: Option<u16>,
@@ -34,7 +38,23 @@ impl Assignment {
     /// An assignment without options, at priority 0.
     #[must_use]
     pub fn new(ticket: Ticket) -> Self {
-        Self { ticket, options: Options::default(), priority: 0, granted_priority: 0, light: false, unsupported: None }
+        Self {
+            ticket,
+            options: Options::default(),
+            priority: 0,
+            granted_priority: 0,
+            tpot_slo_us: 0,
+            decodes_on_prefill_node: false,
+            light: false,
+            unsupported: None,
+        }
+    }
+
+    /// The ticket's decode node, as it is dialed.
+    #[must_use]
+    pub fn decode_node(&self) -> Option<Source> {
+        let role = if self.decodes_on_prefill_node { Role::Prefill } else { Role::Decode };
+        self.ticket.decode.clone().map(|peer| Source::new(peer, role))
     }
 
     /// The `budget_us` for peers of protocol 2 and 3. They order all tenants' requests by it, so only a granted priority shortens it.

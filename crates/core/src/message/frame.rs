@@ -8,6 +8,7 @@ use super::{
     Assignment, AttemptFailed, FailKind, Fetch, FetchRequest, Hits, Message, NodeDetails, Offer, OpenTransfer, Options, Role,
     ScoredToken, Scores, Source, StoragePolicy, Ticket, TierLoad, TokenOut,
 };
+use super::{RoleChange, RoleReport};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, Epoch};
 use crate::version::Version;
@@ -67,6 +68,10 @@ pub enum Frame {
     Indexed(Epoch, u64),
     /// From a node, once on each link to a coordinator, if it has any.
     NodeDetails(NodeDetails),
+    /// From a node with elastic roles to every coordinator.
+    RoleReport(RoleReport),
+    /// From the leader to such a node.
+    RoleChange(RoleChange),
 }
 
 crate::kinds! {
@@ -89,6 +94,8 @@ crate::kinds! {
     66 rev 1 since 3: (fetch) => { Self::FetchByLayer(fetch) }
     67 rev 1 since 4: () => { Self::Indexing }
     68 rev 1 since 4: (epoch, seq) => { Self::Indexed(epoch, seq) }
+    80 rev 1 since 4: (report) => { Self::RoleReport(report) }
+    81 rev 1 since 4: (change) => { Self::RoleChange(change) }
     by Tagged;
     70 rev 1 since 4: Assignment
     71 rev 1 since 4: OpenTransfer
@@ -157,7 +164,7 @@ impl Frame {
             self,
             Tiers(_) | Hits(..) | Tenants(_) | Successor(..) | Fetch(_) | Fetching(..) | FetchEnd(_) | Offer(_) | OfferDone
         ) || matches!(self, Self::StoragePolicy(_) | Self::FetchRequest(_) | Self::FetchByLayer(_) | Self::FetchWindow(..))
-            || matches!(self, Self::Indexing | Self::Indexed(..) | Self::NodeDetails(_))
+            || matches!(self, Self::Indexing | Self::Indexed(..) | Self::RoleReport(_) | Self::NodeDetails(_))
     }
 
     /// As [`Message::may_send`].
@@ -168,10 +175,12 @@ impl Frame {
             Self::Assignment(_) | Self::Assign(..) | Self::Tenants(_) | Self::Successor(..) | Self::StoragePolicy(_) => {
                 matches!(role, Role::Coordinator)
             }
+            Self::RoleChange(_) => matches!(role, Role::Coordinator),
             Self::OpenTransfer(_)
             | Self::FetchRequest(_)
             | Self::ScoredToken(_)
             | Self::NodeDetails(_)
+            | Self::RoleReport(_)
             | Self::Indexing
             | Self::Indexed(..)
             | Self::Open(..)

@@ -77,6 +77,8 @@ tables! {
     Assignment includes options, unsupported {
         16 optional: priority,
         22 optional: granted_priority,
+        50 optional: tpot_slo_us,
+        51 required since V4: decodes_on_prefill_node,
         55 optional: light,
     }
     OpenTransfer includes assignment, unsupported {

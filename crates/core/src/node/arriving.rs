@@ -53,6 +53,7 @@ impl Node {
         if self.gateways.contains_key(&attempt) {
             return self.on_reopen(link, attempt);
         }
+        self.tpot_slo_us = open.assignment.tpot_slo_us;
         self.gateways.insert(attempt, ticket.gateway);
         self.asking.insert(attempt, Asking { link, until: self.now.after(ticket.budget_us) });
         self.batch.feed(self.now, SchedulerInput::Reserve(open));

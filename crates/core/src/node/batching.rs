@@ -68,6 +68,7 @@ impl Node {
     /// this very step find their hand-over.
     pub(super) fn begin_step(&mut self) {
         self.tiers.step_due = false;
+        self.batch.set_pace(self.rates.meter.pace(self.tpot_slo_us));
         if self.schedule() {
             while self.batch.takes_a_step() && self.schedule() {}
         } else {
@@ -122,6 +123,7 @@ impl Node {
         self.in_flight.pop_front();
         // A step that fails at once is no fast one: the node would look like the best of all.
         if result.is_ok() {
+            self.rates.metered(self.now, elapsed_us);
             self.rates.stepped(elapsed_us);
         } else {
             self.rates.failed();

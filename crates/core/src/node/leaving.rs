@@ -29,7 +29,7 @@ pub(super) struct Unconfirmed {
 #[derive(Debug)]
 pub(super) struct Leaving {
     pub(super) machine: Sender,
-    assignment: Assignment,
+    pub(super) assignment: Assignment,
     /// Its deadline, shifted by its priority.
     due: Time,
     /// The receiver that the ticket means.

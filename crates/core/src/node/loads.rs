@@ -12,7 +12,7 @@ use core::ops::Range;
 use super::{LinkNo, Node, NodeOutput};
 use crate::batch::Chain;
 use crate::ids::{AttemptId, BlockHash, Generation, RequestId, Time};
-use crate::message::{Fetch, FetchRequest, Frame, Hits, Role, Source};
+use crate::message::{Fetch, FetchRequest, Frame, Hits, Source};
 use crate::planted::{TierBug, planted_tier};
 use crate::route::reads::LOAD_SLACK_US;
 use crate::tier::{Done, Job, Key, Medium, Read};
@@ -174,10 +174,10 @@ impl Node {
     pub(super) fn on_miss(&mut self, attempt: AttemptId, chain: Chain) {
         let reads = self.batch.options(attempt).map(|options| options.reads.clone()).unwrap_or_default();
         let holder = reads.holder.filter(|(source, _)| source.peer.name != self.name);
-        let decode = self.splitting.get(&attempt).and_then(|assignment| assignment.ticket.decode.clone());
+        let decode = self.splitting.get(&attempt).and_then(|assignment| assignment.decode_node());
         let sources = Sources {
             holder: holder.map(|(source, blocks)| (Holder::Unlinked(source), blocks as usize)),
-            decode: decode.map(|peer| (Holder::Unlinked(Source::new(peer, Role::Decode)), reads.decode_percent.min(100).into())),
+            decode: decode.map(|source| (Holder::Unlinked(source), reads.decode_percent.min(100).into())),
             ..Sources::default()
         };
         self.begin_load(attempt, Purpose::Sequence, chain, sources);

@@ -95,7 +95,7 @@ impl Node {
     /// Finds or makes the link to the receiver of an attempt.
     pub(super) fn reach(&mut self, attempt: AttemptId) {
         let leaving = self.leaving.get(&attempt).filter(|leaving| !leaving.machine.is_over());
-        let Some(peer) = leaving.map(|leaving| leaving.peer.clone()) else { return };
+        let Some(Source { peer, role, .. }) = leaving.and_then(|leaving| leaving.assignment.decode_node()) else { return };
         match self.peers.dialed.get(&peer.name).copied() {
             Some((link, epoch)) if epoch >= peer.epoch => return self.ask(attempt, link, epoch),
             Some((link, _)) => {
@@ -106,7 +106,7 @@ impl Node {
         }
         match self.peers.doubts.about(self.now, &peer) {
             Some(reason) => self.send_input(attempt, send::Input::Aborted(FailKind::PeerLost, reason)),
-            None => self.dial(peer),
+            None => self.dial_as(peer, role),
         }
     }
 
@@ -124,9 +124,14 @@ impl Node {
         if self.peers.doubts.about(self.now, peer).is_some() {
             return None;
         }
-        self.peers.prefills.extend((source.role == Role::Prefill).then(|| peer.name.clone()));
-        self.dial(peer.clone());
+        self.dial_as(peer.clone(), source.role);
         Some(None)
+    }
+
+    /// Dials a node whose certificate must name `role`.
+    fn dial_as(&mut self, peer: Peer, role: Role) {
+        self.peers.prefills.extend((role == Role::Prefill).then(|| peer.name.clone()));
+        self.dial(peer);
     }
 
     /// Dials a node, unless that is being done.

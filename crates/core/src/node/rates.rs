@@ -1,13 +1,16 @@
 //! What a node has measured of itself, for the router: smoothed, in the units that [`Load`] names.
 
+mod meter;
+
 use alloc::collections::VecDeque;
 
 use super::Counts;
 use crate::batch::Batch;
 use crate::engine::StepInput;
 use crate::ids::Time;
-use crate::message::Load;
+use crate::message::{Load, StepModel};
 use crate::route::{CostModel, pairs};
+use meter::{Meter, Shape};
 
 /// Weight of a new sample: the last ten or so count.
 const WEIGHT: f64 = 0.2;
@@ -85,8 +88,9 @@ pub(super) struct Rates {
     prompts: Curve,
     decode_us: Smoothed,
     send_bytes: Smoothed,
-    /// Prompt tokens, their pairs and decoding rows of each step in flight.
-    steps: VecDeque<(usize, u64, usize)>,
+    pub(super) meter: Meter,
+    /// The steps in flight.
+    steps: VecDeque<Shape>,
     /// When the last one began.
     begun: Time,
 }
@@ -100,8 +104,9 @@ impl Rates {
         let prompts = || step.rows.iter().filter(|row| row.tokens.len() > 1);
         let tokens = prompts().map(|row| row.tokens.len()).sum();
         let pairs = prompts().map(|row| pairs(row.start.into(), row.end().into())).fold(0, u64::saturating_add);
-        let decoding = step.rows.iter().filter(|row| row.tokens.len() == 1).count();
-        self.steps.push_back((tokens, pairs, decoding));
+        let decoding = || step.rows.iter().filter(|row| row.tokens.len() == 1);
+        let units = decoding().map(|row| StepModel::units(row.start.into())).sum();
+        self.steps.push_back(Shape { prompt_tokens: tokens, pairs, sequences: decoding().count(), units });
     }
 
     /// Mean time of a prompt token lately; the router's default before the first measurement.
@@ -113,8 +118,13 @@ impl Rates {
         self.steps.pop_front();
     }
 
+    /// Comes before [`Self::stepped`] for the same step.
+    pub(super) fn metered(&mut self, now: Time, elapsed_us: u64) {
+        self.steps.front().into_iter().for_each(|shape| self.meter.stepped(now, *shape, elapsed_us));
+    }
+
     pub(super) fn stepped(&mut self, elapsed_us: u64) {
-        let Some((prompt, pairs, decoding)) = self.steps.pop_front() else { return };
+        let Some(Shape { prompt_tokens: prompt, pairs, sequences: decoding, .. }) = self.steps.pop_front() else { return };
         if prompt >= PREFILL_SAMPLE_TOKENS {
             self.prompts.add(prompt as f64, pairs as f64, elapsed_us as f64 * 1e3);
         } else if prompt == 0 && decoding > 0 {

@@ -3,6 +3,7 @@
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 
+use super::roles::{RoleSetup, Roles};
 use super::windows::Negotiation;
 use super::{Counts, Node, Peers, Rates, Startup, Tiers, Upkeep, Uplinks};
 use crate::batch::{Batch, BatchConfig};
@@ -40,6 +41,8 @@ pub struct NodeSetup {
     pub pipeline_depth: usize,
     /// The shortest [step deadline](crate::watchdog); 0 for none.
     pub step_timeout_us: u64,
+    /// `None` for a node that keeps its role and reports nothing of it, as released nodes do.
+    pub roles: Option<RoleSetup>,
 }
 
 impl NodeSetup {
@@ -58,6 +61,7 @@ impl NodeSetup {
             adapters_max: 0,
             pipeline_depth: 1,
             step_timeout_us: 0,
+            roles: None,
         }
     }
 }
@@ -78,7 +82,9 @@ impl Node {
             adapters_max,
             pipeline_depth,
             step_timeout_us,
+            roles,
         } = setup;
+        let roles = roles.map(|setup| Roles::new(setup, join.role, batch.rows_max));
         let mut scheduler = match windows {
             Some((windows, slots)) => Batch::with_windows(batch, windows, slots),
             None => Batch::new(batch),
@@ -108,6 +114,8 @@ impl Node {
             upkeep: Upkeep::default(),
             tiers: Tiers::default(),
             rates: Rates::default(),
+            roles,
+            tpot_slo_us: 0,
             watchdog: Watchdog::new(step_timeout_us),
             in_flight: VecDeque::new(),
             gateways: BTreeMap::new(),

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use super::{LinkNo, Node, NodeOutput};
 use crate::batch::SchedulerInput;
 use crate::ids::{AttemptId, Time};
-use crate::message::{Assignment, Role, Source};
+use crate::message::Assignment;
 use crate::pool::PageOp;
 use crate::transfer::Skip;
 use crate::version::Version;
@@ -33,7 +33,7 @@ impl Node {
     pub(super) fn enqueue(&mut self, assignment: Assignment) {
         let ticket = &assignment.ticket;
         let slides = self.batch.pool().windows().is_some_and(|windows| windows.first_needed(ticket.tokens.len()) > 0);
-        match ticket.decode.clone().filter(|_| slides).and_then(|peer| self.link_to(&Source::new(peer, Role::Decode))) {
+        match assignment.decode_node().filter(|_| slides).and_then(|source| self.link_to(&source)) {
             Some(None) => _ = self.negotiation.waiting.insert(ticket.attempt, (assignment, self.now)),
             link => self.add_for(link.flatten(), assignment),
         }

@@ -41,8 +41,9 @@
 use alloc::vec::Vec;
 
 use crate::ids::NodeId;
-use crate::message::{Load, Role};
+use crate::message::{Load, Role, StepModel};
 
+use super::correct::Ratio;
 use super::speed::{CostModel, Speed, percent, term};
 use super::{Ask, Candidate, NodeView};
 
@@ -145,6 +146,10 @@ impl Side {
 pub(super) struct Terms {
     pub node: NodeId,
     pub role: Role,
+    /// It may decode although it is a prefill node.
+    pub lends: bool,
+    /// Those that decode there or wait for room.
+    pub sequences: u64,
     /// Leading full blocks of the prompt that it has, or will have when it comes to this prompt.
     pub cached_blocks: u32,
     /// Those of them that are in its pool: a KV transfer to it leaves them out.
@@ -191,7 +196,7 @@ struct Compute {
 }
 
 impl Terms {
-    pub(super) fn new(Candidate { view, reach, .. }: &Candidate, ask: &Ask, costs: &CostModel) -> Self {
+    pub(super) fn new(Candidate { view, reach, report, lends, .. }: &Candidate, ask: &Ask, costs: &CostModel) -> Self {
         let (load, block_tokens) = (&view.load, u64::from(ask.block_tokens.max(1)));
         let (tokens, answer) = (u64::from(ask.tokens), u64::from(ask.max_new.clamp(1, costs.answer_tokens.max(1))));
         let held_blocks = u64::from(view.prefix_blocks).min(tokens / block_tokens);
@@ -202,10 +207,19 @@ impl Terms {
         let [memory_blocks, reused_blocks] = reach.map_or([cached_blocks; 2], |r| {
             [r.memory_blocks, r.blocks()].map(|blocks| u64::from(blocks).min(tokens / block_tokens))
         });
-        let speed = Speed::of(view, costs);
-        let step_us = speed.step_us();
-        let growth_us = percent(step_us, costs.step_growth_percent);
         let running = u64::from(load.running) + u64::from(view.inflight_sequences);
+        let mut speed = Speed::of(view, costs);
+        let modelled = report.filter(|report| report.step.is_known());
+        if let Some(report) = modelled {
+            (speed.decode_step_us, speed.correction.step) = (report.step.step_us(running), Ratio::ONE);
+        }
+        let step_us = speed.step_us();
+        let growth_us = match modelled {
+            Some(report) => term(report.step.added_us(StepModel::units(tokens))),
+            None => percent(step_us, costs.step_growth_percent),
+        };
+        let tpot_slo_us = ask.slo.map(|slo| slo.tpot_us);
+        let gap_us = modelled.map_or(step_us + growth_us, |report| report.token_gap_us(step_us + growth_us, tpot_slo_us));
         let stopped = running + u64::from(view.role == Role::Decode);
         let compute = |blocks: u64| {
             let prefill_us = speed.prompt_us(blocks * block_tokens, tokens);
@@ -222,10 +236,14 @@ impl Terms {
         let tpot_excess_us = ask.slo.map_or(0, |slo| (step_us + growth_us).saturating_sub(slo.tpot_us));
         let queued =
             (load.queued_tokens.saturating_add(view.inflight_tokens), load.queued_pairs.saturating_add(view.inflight_pairs));
+        let decode_us = percent(gap_us.saturating_mul(steps), costs.tbt_percent);
+        let borrow_us = report.filter(|_| view.role == Role::Prefill).map_or(0, |report| report.borrow_us(decode_us));
         let compute_now = compute(reused_blocks);
         Self {
             node: view.node,
             role: view.role,
+            lends: *lends,
+            sequences: running + u64::from(load.waiting),
             cached_blocks: cached_blocks as u32, // at most the prompt's, a u32
             memory_blocks: memory_blocks as u32,
             reused_blocks: reused_blocks as u32,
@@ -238,9 +256,9 @@ impl Terms {
             compute: compute_now,
             compute_hot: if hot_blocks <= reused_blocks { compute_now } else { compute(hot_blocks) },
             wait_us: term(one_ends_us.saturating_mul(ended_first(view, lacks))),
-            decode_us: percent((step_us + growth_us).saturating_mul(steps), costs.tbt_percent),
-            join_us: percent(growth_us.saturating_mul(steps).saturating_mul(running), costs.tbt_percent),
-            tpot_us: if steps == 0 { 0 } else { step_us + growth_us },
+            decode_us,
+            join_us: term(percent(growth_us.saturating_mul(steps).saturating_mul(running), costs.tbt_percent) + borrow_us),
+            tpot_us: if steps == 0 { 0 } else { gap_us },
             tpot_excess_us: term(tpot_excess_us.saturating_mul(steps)),
             idle: running == 0,
             one_ends_us: term(one_ends_us),

@@ -10,6 +10,7 @@ use millrace_core::batch::BatchConfig;
 use millrace_core::ids::ReplicaId;
 use millrace_core::layout::Dtype;
 use millrace_core::message::{ModelIdentity, Role};
+use millrace_core::node::RoleSetup;
 use millrace_net::address::HostPort;
 use millrace_net::args::{number_coordinators, parse_coordinator, parse_data_connections};
 pub use millrace_net::args::{parse_block_tokens, parse_replica};
@@ -38,6 +39,9 @@ pub struct NodeFlags {
     /// The cluster's name
     #[arg(long, help_heading = "Cluster")]
     pub cluster: String,
+    /// Keep this node's role. Otherwise the role is a preference, which the coordinator overrides when the load calls for it
+    #[arg(long, env = "MILLRACE_PIN_ROLE", help_heading = "Cluster", value_parser = clap::builder::BoolishValueParser::new())]
+    pub pin_role: bool,
     /// QUIC address for other nodes; port 0 picks a free port
     #[arg(long, default_value = "127.0.0.1:0", help_heading = "Network")]
     pub listen: SocketAddr,
@@ -96,6 +100,9 @@ pub struct NodeFlags {
     /// Compute threads; 0 takes all CPUs
     #[arg(long, default_value_t = 0, help_heading = "Engine")]
     pub threads: usize,
+    /// Give the same number to nodes that each use all cores of one machine; overlapping requests then run on one of them
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Engine")]
+    pub core_group: Option<u64>,
     /// Hand KV over only when a prompt is computed, not layer by layer: to measure what that costs, and for nothing else
     #[arg(long, hide = true)]
     pub hand_over_after_prefill: bool,
@@ -164,6 +171,8 @@ impl NodeFlags {
         };
         let coordinators = number_coordinators(&self.coordinators).map(|(id, address)| (ReplicaId(id), address)).collect();
         let (by_layer, step_timeout_us) = (!self.hand_over_after_prefill, u64::from(self.step_timeout) * 1_000_000);
-        Config { advertise: self.advertise.clone(), coordinators, model, batch, by_layer, step_timeout_us }
+        let mut roles = RoleSetup::default();
+        (roles.pinned, roles.core_group) = (self.pin_role, self.core_group.unwrap_or(0));
+        Config { advertise: self.advertise.clone(), coordinators, model, batch, by_layer, step_timeout_us, roles: Some(roles) }
     }
 }

@@ -60,7 +60,8 @@ impl NodeConfig {
     pub async fn serve(self, endpoint: Endpoint, engine: Box<dyn Engine>, slab: Arc<KvSlab>, shutdown: Shutdown) -> Result<()> {
         let Self { advertise, coordinators, model, batch, by_layer } = self;
         let coordinators = coordinators.into_iter().map(|(id, address)| (id, address.into())).collect();
-        let config = Config { advertise: advertise.map(Into::into), coordinators, model, batch, by_layer, step_timeout_us: 0 };
+        let config =
+            Config { advertise: advertise.map(Into::into), coordinators, model, batch, by_layer, roles: None, step_timeout_us: 0 };
         config
             .serve(Parts { endpoint, engine, slab, storage: storage::Setup::default(), shutdown, status: watch::Sender::default() })
             .await
@@ -208,6 +209,8 @@ impl NodeCli {
             health,
             data_connections,
             no_kv_fragments: false,
+            pin_role: false,
+            core_group: None,
             tiers,
             name: args.name,
             cluster: args.cluster,

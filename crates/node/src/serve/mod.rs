@@ -36,7 +36,7 @@ use millrace_core::batch::BatchConfig;
 use millrace_core::engine::Engine;
 use millrace_core::ids::{Epoch, NodeId, ReplicaId};
 use millrace_core::message::{Hello, Join, ModelIdentity, NodeDetails};
-use millrace_core::node::{Node, NodeSetup};
+use millrace_core::node::{Node, NodeSetup, RoleSetup};
 use millrace_kernels::slab::KvSlab;
 use millrace_net::address::HostPort;
 use tokio::sync::{mpsc, watch};
@@ -66,6 +66,7 @@ struct Config {
     by_layer: bool,
     /// The shortest step deadline; 0 for none.
     step_timeout_us: u64,
+    roles: Option<RoleSetup>,
 }
 
 /// What a node runs on.
@@ -92,6 +93,7 @@ impl Config {
         }
         let mut details = NodeDetails::default();
         details.ranks = engine.ranks();
+        details.gpu = engine.gpu();
         let (replicas, told) = mpsc::channel(links::LISTS_MAX);
         tokio::spawn(dialer.clone().keep_uplinks(self.coordinators, told));
         tokio::spawn(dialer.clone().accept());
@@ -100,6 +102,7 @@ impl Config {
         let mut setup = NodeSetup::new(join, self.batch);
         setup.windows = windows.clone().map(|windows| (windows, slots));
         setup.tiers = Some(storage.config);
+        setup.roles = self.roles;
         setup.speculation = engine.speculation();
         setup.device = engine.device_report();
         setup.reads_by_layer = engine.reads_by_layer();
