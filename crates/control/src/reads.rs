@@ -76,7 +76,7 @@ impl Gateway {
         let Some(own) = cluster.node(node) else { return (None, false) };
         let heard = |other: &Node| self.nodes.seen(now, &other.name, other.epoch).is_some_and(|seen| seen.usable());
         let fits = |other: &&Node| other.state.usable() && other.model == own.model && heard(other);
-        let ring = || cluster.nodes().filter(|other| other.node > node).chain(cluster.nodes().filter(|other| other.node < node));
+        let ring = || cluster.nodes_around(node);
         let next = ring().filter(|other| other.role == own.role).find(fits).or_else(|| ring().find(fits));
         (next.and_then(|next| source(&cluster, next.node)), own.state == NodeState::Draining)
     }

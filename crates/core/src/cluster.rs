@@ -124,6 +124,12 @@ impl Cluster {
         self.nodes.values()
     }
 
+    /// The other nodes, from the one after `node` round to the one before it.
+    pub fn nodes_around(&self, node: NodeId) -> impl Iterator<Item = &Node> {
+        let after = self.nodes.range((core::ops::Bound::Excluded(node), core::ops::Bound::Unbounded));
+        after.chain(self.nodes.range(..node)).map(|(_, other)| other)
+    }
+
     /// A node by its number.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&Node> {

@@ -3,6 +3,7 @@
 //!
 //! Not decided here: who wants which rule (the gateway's command line), and the turn, which the gateway counts.
 
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
@@ -118,9 +119,11 @@ impl Query<'_> {
     }
 
     fn keep(&self, plans: &mut Vec<Plan>, terms: &[Terms]) {
-        let cached = |node: NodeId| terms.iter().find(|t| t.node == node).map_or(0, |t| t.cached_blocks);
-        let load = |node: NodeId| self.views().find(|n| n.node == node).map_or((0, 0), busy);
-        let prefill = |node: NodeId| self.views().any(|n| n.node == node && n.role == Role::Prefill);
+        let cached_blocks: BTreeMap<_, _> = terms.iter().map(|t| (t.node, t.cached_blocks)).collect();
+        let views: BTreeMap<_, _> = self.views().map(|n| (n.node, n)).collect();
+        let cached = |node: NodeId| cached_blocks.get(&node).copied().unwrap_or(0);
+        let load = |node: NodeId| views.get(&node).copied().map_or((0, 0), busy);
+        let prefill = |node: NodeId| views.get(&node).is_some_and(|n| n.role == Role::Prefill);
         match self.policy {
             Policy::Auto => {}
             Policy::Whole => plans.retain(|plan| plan.decode.is_none()),
