@@ -4,6 +4,8 @@
 //! them what the gateway knows, and tells the driver whose turn has come.
 
 mod fair;
+#[cfg(test)]
+mod tests;
 mod window;
 
 use std::collections::BTreeMap;
@@ -13,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use millrace_core::cluster::Cluster;
 use millrace_core::ids::{BlockHash, RequestId};
-use millrace_core::message::TokenOut;
+use millrace_core::message::{Role, TokenOut};
 use parking_lot::Mutex;
 
 use crate::gateway::Gateway;
@@ -165,11 +167,14 @@ impl Gateway {
 
     fn capacity(&self, now: Instant, cluster: &Cluster) -> Capacity {
         let mut capacity = Capacity { gateways: cluster.replicas().count(), ..Capacity::default() };
+        let mut waiting = [Vec::new(), Vec::new()];
         for node in self.pool(cluster).filter(|node| self.nodes.is_usable(now, node)) {
             let load = self.nodes.seen(now, &node.name, node.epoch).map(|seen| seen.load).unwrap_or_default();
             capacity.add(&load, self.block_tokens() as u64);
+            waiting[usize::from(node.role == Role::Prefill)].push(load.waiting);
             capacity.has_shared_storage |= self.nodes.tiers(&node.name, node.epoch).is_some_and(|tiers| tiers.shared.is_some());
         }
+        waiting.into_iter().for_each(|role| capacity.add_role(role));
         capacity
     }
 }

@@ -96,14 +96,21 @@ struct Tenant {
     gaps: Gaps,
 }
 
+/// The last time that a session lost its KV.
+#[derive(Clone, Copy, Debug)]
+struct Loss {
+    at: Instant,
+    /// The active blocks then, as a share of the pools, so that the limit follows the cluster's size.
+    share: f64,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     tenants: BTreeMap<Arc<str>, Tenant>,
     count: usize,
     numbers: u64,
     capacity: Capacity,
-    /// The active blocks at the last loss, and its time.
-    loss: Option<(u64, Instant)>,
+    loss: Option<Loss>,
     blocks_max: Option<u64>,
     turns: u64,
     evicted: u64,
@@ -166,11 +173,15 @@ impl Sessions {
         }
     }
 
-    /// The turn has ended.
-    pub fn end(&mut self, now: Instant, name: &str, turn: Turn) {
+    /// The turn has ended. One whose prompt was never computed has no KV to count or to lose.
+    pub fn end(&mut self, now: Instant, name: &str, turn: Turn, is_computed: bool) {
         let tenant = self.tenants.get_mut(name).expect("a turn keeps its tenant");
+        if !is_computed {
+            tenant.deactivate(turn.number);
+        }
         let session = tenant.sessions.get_mut(&turn.number).expect("a turn keeps its session");
         let retained = now + Duration::from_secs(turn.keep_s.into());
+        session.is_resident &= is_computed;
         session.idle = Some((now, retained));
         tenant.idle.insert((now, turn.number));
         tenant.retained.extend(session.is_active.then_some((retained, turn.number)));
@@ -182,9 +193,10 @@ impl Sessions {
         self.tenants.values_mut().for_each(|tenant| tenant.expire(now));
         self.tenants.retain(|_, tenant| !tenant.sessions.is_empty());
         self.count = self.tenants.values().map(|tenant| tenant.sessions.len()).sum();
-        self.loss.take_if(|(_, then)| now.saturating_duration_since(*then) >= LIMIT_AGE_MAX);
-        self.blocks_max = self.loss.map(|(blocks, then)| {
-            blocks + (u128::from(blocks) * now.saturating_duration_since(then).as_millis() / LIMIT_GROWTH.as_millis()) as u64
+        self.loss.take_if(|loss| now.saturating_duration_since(loss.at) >= LIMIT_AGE_MAX);
+        self.blocks_max = self.loss.map(|loss| {
+            let growth = 1.0 + now.saturating_duration_since(loss.at).div_duration_f64(LIMIT_GROWTH);
+            (loss.share * growth * capacity.blocks as f64) as u64
         });
     }
 
@@ -203,7 +215,8 @@ impl Sessions {
     fn note_loss(&mut self, now: Instant) {
         let blocks = self.active_blocks().min(self.blocks_max.unwrap_or(u64::MAX));
         if blocks >= self.capacity.blocks / LIMIT_MIN_DIVISOR && !self.capacity.has_shared_storage {
-            (self.loss, self.blocks_max) = (Some((blocks, now)), Some(blocks));
+            let share = blocks as f64 / self.capacity.blocks.max(1) as f64;
+            (self.loss, self.blocks_max) = (Some(Loss { at: now, share }), Some(blocks));
         }
     }
 

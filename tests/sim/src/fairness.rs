@@ -109,7 +109,7 @@ fn agent(seed: u64, turns: u32) -> Client {
     Client {
         prompt_tokens,
         answer_tokens: 8,
-        pause_us: 2 * SECOND_US,
+        pause_us: SECOND_US,
         turns,
         added_tokens,
         has_id: seed % 2 == 0,

@@ -315,7 +315,7 @@ impl FairQueue {
             self.window.ended(id);
         }
         if let Some(turn) = entry.turn {
-            self.sessions.end(now, &entry.tenant, turn);
+            self.sessions.end(now, &entry.tenant, turn, entry.is_prefilled);
         }
         self.dispatch(now);
     }

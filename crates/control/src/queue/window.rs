@@ -10,6 +10,8 @@ use millrace_core::ids::RequestId;
 use millrace_core::message::Load;
 use millrace_core::planted::{QueueBug, planted_queue};
 
+use crate::nodes::SILENT_MAX;
+
 /// Requests for each node that are always let through: one that starts, and the next.
 const STARTING_MIN: usize = 2;
 /// The same after a quiet time, so that a burst is not slowed down.
@@ -28,6 +30,8 @@ pub(crate) struct Capacity {
     /// Sequences of all gateways.
     pub waiting: usize,
     pub running: usize,
+    /// Sequences that wait on each of three quarters of one role's nodes, at least. One slow node must not idle the others.
+    pub waiting_each: u32,
     /// Blocks that pins leave.
     pub blocks: u64,
     pub largest_pool_tokens: u64,
@@ -46,6 +50,12 @@ impl Capacity {
         self.largest_pool_tokens = self.largest_pool_tokens.max(u64::from(load.total_blocks) * block_tokens);
         self.measured.0 += u64::from(load.prefill_ns_per_token > 0);
         self.measured.1 = self.measured.1.saturating_add(load.prefill_ns_per_token);
+    }
+
+    /// Takes the waiting sequences of each node of one role.
+    pub fn add_role(&mut self, mut waiting: Vec<u32>) {
+        waiting.sort_unstable();
+        self.waiting_each = self.waiting_each.max(waiting.get(waiting.len().saturating_sub(1) / 4).copied().unwrap_or(0));
     }
 
     /// 0 while no node has measured it.
@@ -68,18 +78,25 @@ pub(super) struct Window {
     tokens: u64,
     /// When sequences last waited on the nodes.
     congested: Option<Instant>,
+    had_nodes: Option<Instant>,
 }
 
 impl Window {
     /// Takes the nodes' state. `is_wanted` says that requests wait for the window.
     pub fn update(&mut self, now: Instant, capacity: Capacity, is_wanted: bool) {
         let (least, burst) = (STARTING_MIN * capacity.nodes, STARTING_BURST * capacity.nodes);
-        if capacity.waiting >= capacity.nodes.max(1) {
+        if capacity.nodes > 0 {
+            self.had_nodes = Some(now);
+        } else if is_wanted && self.had_nodes.is_some_and(|then| now.saturating_duration_since(then) < SILENT_MAX) {
+            // A gateway that stood still for a second finds every heartbeat stale. That must not empty its queue.
+            return;
+        }
+        if capacity.waiting_each > 0 {
             self.congested = Some(now);
         }
-        if capacity.waiting > least {
+        if capacity.waiting_each as usize > STARTING_MIN {
             self.limit = self.limit.min(self.starting.len()) / 2;
-        } else if capacity.waiting < capacity.nodes && is_wanted && self.starting.len() >= self.limit {
+        } else if capacity.waiting_each == 0 && is_wanted && self.starting.len() >= self.limit {
             self.limit *= 2;
         }
         let is_quiet = self.congested.is_none_or(|then| now.saturating_duration_since(then) >= QUIET);
