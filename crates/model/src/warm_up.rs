@@ -8,6 +8,7 @@ use millrace_core::layout::KvLayout;
 
 use crate::ModelEngine;
 use crate::bench::greedy_row as row;
+use crate::cuda::padded_rows;
 use crate::pool_size::StepLimits;
 
 /// The largest steps on a device pool of `blocks` blocks.
@@ -18,13 +19,21 @@ pub(crate) struct WorstSteps {
 }
 
 impl WorstSteps {
-    /// The longest prompt beside all other sequences, and a decode step of all, twice so that its graph is captured. Nothing is cached.
+    /// The longest prompt beside all other sequences, and a decode step of all. Nothing is cached. Then the capture of the largest
+    /// CUDA graph, whose memory the smaller ones share.
     pub(crate) fn short(&self, context: usize) -> Vec<Vec<StepRow>> {
         let prompt = vec![0; self.limits.tokens.min(context)];
         let prompt_blocks = self.layout.blocks(prompt.len());
         let mixed = singles(prompt_blocks..self.blocks).take(self.limits.rows - 1).chain([row(&prompt, 0, 0..prompt_blocks)]);
         let decode: Vec<StepRow> = singles(0..self.blocks).take(self.limits.rows).collect();
-        vec![mixed.collect(), decode.clone(), decode]
+        [mixed.collect(), decode].into_iter().chain(self.captures().take(2)).collect()
+    }
+
+    /// Two decode steps of each padded size, largest first. A GPU captures the second.
+    fn captures(&self) -> impl Iterator<Item = Vec<StepRow>> {
+        let mut batches: Vec<usize> = (1..=self.limits.rows.min(self.blocks)).filter(|rows| padded_rows(*rows).is_some()).collect();
+        batches.dedup_by_key(|rows| padded_rows(*rows));
+        batches.into_iter().rev().flat_map(|rows| [rows; 2]).map(|rows| singles(0..rows).collect())
     }
 
     /// The same at the end of `context` tokens. One block stands for all of the history, so that it need not be computed.
@@ -49,6 +58,9 @@ pub(crate) fn warm_up(engine: &mut ModelEngine, limits: StepLimits, blocks: usiz
     let context = positions.min(blocks * usize::from(worst.layout.block_tokens));
     let mut run = |rows: Vec<StepRow>| engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(())).map(drop);
     worst.short(context).into_iter().try_for_each(&mut run)?;
+    if tch::Cuda::is_available() {
+        worst.captures().try_for_each(&mut run)?;
+    }
     if let Err(error) = worst.long(context).into_iter().try_for_each(&mut run) {
         tracing::warn!(context, %error, "prompts near the longest context will fail; lower --step-tokens or the KV pool's size");
     }

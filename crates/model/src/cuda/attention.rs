@@ -26,7 +26,7 @@ pub(super) struct Attention {
 
 impl Attention {
     /// `queries`: `[tokens, heads, head_dim]`. Gives `[tokens, heads, value_dim]`. Both are in the engine's type.
-    /// With `sinks`, `[heads]`, the plan has no single tokens: the paged kernel does not know them.
+    /// `sinks`: `[heads]`.
     pub(super) fn attend(
         &self,
         (layer, sinks): (usize, Option<&Tensor>),
@@ -40,7 +40,7 @@ impl Attention {
             Some(singles) => {
                 let queries =
                     singles.index.as_ref().map_or_else(|| Ok(queries.shallow_clone()), |index| queries.f_index_select(0, index))?;
-                Some((pool.attend(layer, &queries, singles)?, &singles.index))
+                Some((pool.attend(layer, &queries, singles, (sinks, self.model.softcap))?, &singles.index))
             }
         };
         match (single, chunks.as_slice()) {

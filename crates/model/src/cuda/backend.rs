@@ -3,13 +3,15 @@
 //! The host only launches: it runs ahead of the device by as many layers as it can, and reports each layer when its pages are in host
 //! memory. What it waits for is the sampled tokens.
 
+mod decode;
+
 use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{self, KvShard};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::layout::KvLayout;
-use millrace_kernels::cuda::{Ops, attention_kernel, device_capability};
+use millrace_kernels::cuda::{DeltaKernels, Ops, attention_kernel, device_capability};
 use millrace_kernels::{KvSlab, Team};
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
@@ -17,10 +19,13 @@ use crate::backend::recurrent::{self, Segment};
 use crate::backend::weights::{DeltaNet, Ends, Heads, Latent, Layer, Mlp, Moe, Norm};
 use crate::backend::{Backend, Collective, PassInput, Row, Tail, attention_shape};
 use crate::cuda::attention::{self, Attention};
+use crate::cuda::delta::{self, SequenceNumbers, Sequences};
 use crate::cuda::experts::Experts;
+use crate::cuda::graphs::{Graphs, Padded, copied};
 use crate::cuda::layer::{Absorbed, HeadNorms};
 use crate::cuda::plan::{self, Ground, Plan, Spans};
 use crate::cuda::pool::Pool;
+use crate::cuda::residual::Residual;
 use crate::cuda::rope::{Angles, Rope};
 use crate::cuda::sample::{Launched, SamplePlan};
 use crate::cuda::spills::{Landing, Spills};
@@ -33,18 +38,22 @@ use crate::{ModelError, Settings, tensors};
 const DRAFT_ROWS_MAX: usize = 64;
 
 pub(crate) struct Cuda {
+    /// First, so that they are dropped before the kernels and the memory that they use.
+    graphs: Option<Graphs>,
     ropes: Vec<Rope>,
     attention: Attention,
     pool: Pool,
-    /// The kernels for sampling and experts; `None` where LibTorch's operators stand in.
+    /// The kernels for norms, activations, experts and sampling; `None` where LibTorch's operators stand in.
     ops: Option<Ops>,
+    delta: Option<DeltaKernels>,
     /// Of the device's pool.
     layout: KvLayout,
     /// Whether the paged kernel is for this model.
     pages: bool,
     is_recurrent: bool,
+    /// Whether it is the only rank.
+    is_alone: bool,
     device: Device,
-    paths: FastPaths,
     team: Team,
     group: Option<Box<dyn Collective>>,
     hidden_size: usize,
@@ -52,9 +61,13 @@ pub(crate) struct Cuda {
 
 /// Everything that a pass uploads is in here before its first layer is launched, because an upload waits for the device.
 pub(crate) struct Pass<'a> {
+    /// `Some` for a decode step that a graph can replay. A capture ends when this is dropped, so it comes first.
+    padded: Option<Padded>,
     /// Blocks on their way to the device. This and `spills` wait when dropped, so they come before the tensors that the copies read.
     arriving: Vec<Landing>,
     spills: Spills,
+    /// With the host's slots.
+    rows: &'a [Row<'a>],
     /// Of the tokens that are still computed.
     plan: Plan,
     /// The indices of the tail's tokens, and the plan that [`Backend::keep_tail`] swaps with `plan`.
@@ -63,10 +76,11 @@ pub(crate) struct Pass<'a> {
     /// For each RoPE.
     angles: Vec<Angles>,
     segments: Vec<Segment>,
+    /// The same for the recurrent kernels, where they compute the step.
+    sequences: Option<Sequences>,
     /// What recurrent layers write.
     state_spans: Option<Spans>,
-    /// `[tokens, hidden]` in f32.
-    hidden: Tensor,
+    hidden: Residual,
     /// `[tokens, ..]` in the engine's dtype.
     mixed: Tensor,
     /// `[tokens, heads, head_dim]`: their sigmoid multiplies what attention gives.
@@ -91,7 +105,15 @@ impl Cuda {
         let capability = if let Device::Cuda(ordinal) = device { Some(device_capability(ordinal)?) } else { None };
         let flash = attention::flash(layout, capability).filter(|_| paths.has(FastPath::Flash));
         let has_sinks = |layer: &spec::Layer| matches!(&layer.mixer, spec::Mixer::Attention(heads) if heads.sinks.is_some());
+        let plain_scores = spec.attention.softcap.is_none() && !spec.layers.iter().any(has_sinks);
+        let pages = attention_kernel(&shape).is_some() && (plain_scores || ops.is_some());
+        let (is_recurrent, is_alone) = (recurrent::is_recurrent(spec), spec.placement.rank.parallel.world() == 1);
+        let delta = paths.kernels_on(device).map(|ordinal| delta::kernels(spec, kind, ordinal)).transpose()?.flatten();
+        let has_graphs = paths.has(FastPath::Graphs) && pages && is_recurrent == delta.is_some();
+        // Rank 0 locks host pages for the other ranks only during a step, and windows move pages between blocks.
+        let pool = pool.deferring_states(is_recurrent && is_alone && spec.windows().iter().all(Option::is_none));
         Ok(Self {
+            graphs: if has_graphs { decode::graphs(spec, &pool, device)? } else { None },
             ropes: spec.ropes.iter().map(|rope| Rope::new(rope, device)).collect::<Result<_, _>>()?,
             attention: Attention {
                 windows: spec.windows(),
@@ -101,11 +123,12 @@ impl Cuda {
             },
             pool,
             ops,
+            delta,
             layout,
-            pages: attention_kernel(&shape).is_some() && spec.attention.softcap.is_none() && !spec.layers.iter().any(has_sinks),
-            is_recurrent: recurrent::is_recurrent(spec),
+            pages,
+            is_recurrent,
+            is_alone,
             device,
-            paths,
             team: Team::new(compute.threads.max(1)),
             group: None,
             hidden_size: spec.hidden_size,
@@ -135,8 +158,8 @@ impl Cuda {
     }
 
     /// The norm of the hidden states, in the engine's dtype.
-    fn normed(&self, pass: &Pass<'_>, norm: &Norm<Self>) -> Result<Tensor, ModelError> {
-        Ok(norm.apply(&pass.hidden)?.f_to_kind(self.attention.kind)?)
+    fn normed(&self, pass: &mut Pass<'_>, norm: &Norm<Self>) -> Result<Tensor, ModelError> {
+        pass.hidden.normed(norm, self.attention.kind, self.ops.as_ref())
     }
 
     /// `part` summed over the ranks of the stage.
@@ -149,17 +172,14 @@ impl Cuda {
 
     /// `hidden += norm(summed(out))`.
     fn add(&self, pass: &mut Pass<'_>, out: Tensor, norm: Option<&Norm<Self>>) -> Result<(), ModelError> {
-        let out = self.summed(out)?;
-        let out = if let Some(norm) = norm { norm.apply(&out)? } else { out };
-        let _ = pass.hidden.f_add_(&out)?;
-        Ok(())
+        pass.hidden.add(self.summed(out)?, norm)
     }
 }
 
 impl Ends<Cuda> {
-    /// In f32; the matmul is in `kind`.
-    fn logits(&self, hidden: &Tensor, kind: Kind) -> Result<Tensor, ModelError> {
-        let logits = self.head().apply(&self.norm.apply(hidden)?.f_to_kind(kind)?)?.f_to_kind(Kind::Float)?;
+    /// In f32, from the final norm's output.
+    fn logits(&self, normed: &Tensor) -> Result<Tensor, ModelError> {
+        let logits = self.head().apply(normed)?.f_to_kind(Kind::Float)?;
         let Some(cap) = self.logit_softcap else { return Ok(logits) };
         Ok(logits.f_div_scalar(cap)?.f_tanh()?.f_mul_scalar(cap)?)
     }
@@ -178,41 +198,58 @@ impl Backend for Cuda {
     const READS_BY_LAYER: bool = false;
 
     fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Pass<'a>, ModelError> {
-        let _no_grad = tch::no_grad_guard();
-        let (rows, arriving) = self.pool.arrive(input.rows, input.prefetches)?;
+        let (mut rows, arriving) = self.pool.arrive(input.rows, input.prefetches)?;
+        if let Some(pass) = self.begin_padded(&mut rows)? {
+            return Ok(Pass { arriving, rows: input.rows, ..pass });
+        }
         let (plan, block_tokens) = (Plan::new(&rows, self.ground())?, self.layout.block_tokens.into());
+        let segments = if self.is_recurrent { recurrent::segments(&rows, block_tokens) } else { Vec::new() };
+        let sequences = self.delta.as_ref().and_then(|_| SequenceNumbers::of(&segments));
         Ok(Pass {
             arriving,
-            spills: Spills::default(),
-            sampling: SamplePlan::new(input.rows, self.device)?,
+            rows: input.rows,
             tail: input.tail.filter(|tail| !tail.rows.is_empty()).map(|tail| self.plan_tail(tail)).transpose()?,
             angles: self.ropes.iter().map(|rope| rope.angles(&rows, &plan.positions)).collect::<Result<_, _>>()?,
-            segments: if self.is_recurrent { recurrent::segments(&rows, block_tokens) } else { Vec::new() },
-            state_spans: self.is_recurrent.then(|| plan.spans.whole(block_tokens)).transpose()?,
-            plan,
-            hidden: Tensor::new(),
-            mixed: Tensor::new(),
-            gates: None,
-            launched: None,
-            _no_grad,
+            segments,
+            sequences: sequences.map(|numbers| numbers.upload(self.device)).transpose()?,
+            state_spans: self
+                .is_recurrent
+                .then(|| plan.spans.whole(block_tokens, |slot| !self.pool.is_deferred(slot)))
+                .transpose()?,
+            ..Pass::new(plan, SamplePlan::new(input.rows, self.device)?)
         })
     }
 
+    fn replay(&mut self, pass: &mut Pass<'_>) -> Result<bool, ModelError> {
+        self.replay_padded(pass)
+    }
+
+    fn launched(&mut self, pass: &mut Pass<'_>, result: Result<(), ModelError>) -> Result<bool, ModelError> {
+        self.launched_padded(pass, result)
+    }
+
     fn embed(&mut self, pass: &mut Pass<'_>, ends: Option<&Ends<Self>>) -> Result<(), ModelError> {
-        pass.hidden = self.summed(match ends {
+        let embedded = self.summed(match ends {
             Some(ends) => ends.embed(&pass.plan)?,
             None => Tensor::f_zeros([pass.plan.tokens(), self.hidden_size as i64], (Kind::Float, self.device))?,
         })?;
+        pass.hidden = Residual::new(embedded);
         Ok(())
     }
 
     fn set_hidden(&mut self, pass: &mut Pass<'_>, hidden: Tensor) -> Result<(), ModelError> {
-        pass.hidden = hidden;
+        match (&mut self.graphs, &mut pass.padded) {
+            (Some(graphs), Some(padded)) => graphs.set_input(padded, &hidden)?,
+            _ => pass.hidden = Residual::new(hidden.f_contiguous()?),
+        }
         Ok(())
     }
 
     fn hidden(&mut self, pass: &mut Pass<'_>) -> Result<Tensor, ModelError> {
-        Ok(pass.hidden.shallow_clone())
+        match &pass.padded {
+            Some(padded) => copied(&padded.output()?),
+            None => Ok(pass.hidden.states()?.shallow_clone()),
+        }
     }
 
     fn qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError> {
@@ -230,11 +267,18 @@ impl Backend for Cuda {
     }
 
     fn delta_net(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, net: &DeltaNet<Self>) -> Result<(), ModelError> {
-        pass.mixed = net.mix(&self.normed(pass, &layer.input_norm)?, &pass.segments, &self.pool, layer.index)?;
+        let projected = net.input.apply(&self.normed(pass, &layer.input_norm)?)?;
+        pass.mixed = match pass.sequences.as_ref().zip(self.delta.as_ref()) {
+            Some(batched) => net.mix_batched(&projected, batched, &self.pool, layer.index)?,
+            None => net.mix(&projected, &pass.segments, &self.pool, layer.index)?,
+        };
         Ok(())
     }
 
     fn write_back(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, report: &mut dyn FnMut(u16)) -> Result<(), ModelError> {
+        if pass.padded.is_some() {
+            return Ok(());
+        }
         // Pages that arrive are locked until they are through, and a step may write into one that it reads.
         pass.arriving.drain(..).try_for_each(|landing| landing.wait())?;
         let spans = pass.state_spans.as_ref().filter(|_| layer.is_recurrent()).unwrap_or(&pass.plan.spans);
@@ -242,10 +286,13 @@ impl Backend for Cuda {
     }
 
     fn keep_tail(&mut self, pass: &mut Pass<'_>) -> Result<(), ModelError> {
+        if pass.padded.is_some() {
+            return Ok(());
+        }
         let (tokens, plan) = pass.tail.as_mut().expect("the pass has a tail");
         // The old plan stays alive: the side stream still reads its spans.
         std::mem::swap(&mut pass.plan, plan);
-        for activations in [&mut pass.hidden, &mut pass.mixed].into_iter().chain(&mut pass.gates) {
+        for activations in [pass.hidden.states()?, &mut pass.mixed].into_iter().chain(&mut pass.gates) {
             *activations = activations.f_index_select(0, tokens)?;
         }
         Ok(())
@@ -270,12 +317,13 @@ impl Backend for Cuda {
     }
 
     fn mlp_add(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, mlp: &Mlp<Self>) -> Result<(), ModelError> {
-        let out = mlp.apply(&self.normed(pass, &layer.mlp_norm)?)?;
+        let out = mlp.apply(&self.normed(pass, &layer.mlp_norm)?, self.ops.as_ref())?;
         self.add(pass, out, layer.mlp_output_norm.as_ref())
     }
 
     fn moe_add(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError> {
-        let out = moe.apply(&layer.mlp_norm.apply(&pass.hidden)?, self.attention.kind, self.ops.as_ref())?;
+        let normed = pass.hidden.normed_f32(&layer.mlp_norm, self.attention.kind, self.ops.as_ref())?;
+        let out = moe.apply(&normed, self.attention.kind, self.ops.as_ref())?;
         self.add(pass, out, layer.mlp_output_norm.as_ref())
     }
 
@@ -284,19 +332,28 @@ impl Backend for Cuda {
     }
 
     fn logits(&mut self, pass: &mut Pass<'_>, ends: &Ends<Self>) -> Result<(), ModelError> {
-        pass.launched = Some(pass.sampling.launch(ends.logits(&pass.hidden, self.attention.kind)?, self.ops.as_ref())?);
+        let logits = ends.logits(&self.normed(pass, &ends.norm)?)?;
+        match &mut pass.padded {
+            Some(padded) => padded.logits = Some(logits),
+            None => pass.launched = Some(pass.sampling.launch(logits, self.ops.as_ref())?),
+        }
         Ok(())
     }
 
     fn head(&mut self, rows: &[Row], hidden: &Tensor, ends: &Ends<Self>) -> Result<Output, ModelError> {
         let (_no_grad, sampling) = (tch::no_grad_guard(), SamplePlan::new(rows, self.device)?);
-        let launched = sampling.launch(ends.logits(hidden, self.attention.kind)?, self.ops.as_ref())?;
+        let normed = Residual::new(hidden.f_contiguous()?).normed(&ends.norm, self.attention.kind, self.ops.as_ref())?;
+        let launched = sampling.launch(ends.logits(&normed)?, self.ops.as_ref())?;
         sampling.finish(&launched, self.ops.as_ref())
     }
 
     fn finish(&mut self, mut pass: Pass<'_>, report: &mut dyn FnMut(u16)) -> Result<Output, ModelError> {
-        pass.spills.wait(report)?;
-        self.pool.wait()?;
+        if pass.padded.is_some() {
+            self.finish_padded(&mut pass, report)?;
+        } else {
+            pass.spills.wait(report)?;
+            self.pool.wait()?;
+        }
         pass.launched.as_ref().map_or_else(|| Ok(Output::default()), |launched| pass.sampling.finish(launched, self.ops.as_ref()))
     }
 
@@ -319,7 +376,28 @@ impl Backend for Cuda {
     }
 }
 
-impl Pass<'_> {
+impl<'a> Pass<'a> {
+    fn new(plan: Plan, sampling: SamplePlan<'a>) -> Self {
+        Self {
+            padded: None,
+            arriving: Vec::new(),
+            spills: Spills::default(),
+            rows: &[],
+            plan,
+            tail: None,
+            sampling,
+            angles: Vec::new(),
+            segments: Vec::new(),
+            sequences: None,
+            state_spans: None,
+            hidden: Residual::default(),
+            mixed: Tensor::new(),
+            gates: None,
+            launched: None,
+            _no_grad: tch::no_grad_guard(),
+        }
+    }
+
     fn angles(&self, layer: &Layer<Cuda>) -> Option<&Angles> {
         layer.rope.map(|rope| &self.angles[rope])
     }

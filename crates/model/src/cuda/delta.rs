@@ -1,18 +1,88 @@
 //! A Gated DeltaNet layer in tensors. The states lie in the device's pages as `backend::recurrent` lays them out.
 //!
-//! Tokens go through the delta rule a chunk at a time, by its matrix form (arXiv 2412.06464, section 3.3).
+//! Two kernels compute all sequences of a step, token by token. The plain path goes row by row, and a chunk of tokens at a time by the delta
+//! rule's matrix form (arXiv 2412.06464, section 3.3).
 
-use millrace_checkpoint::DeltaNet as Shape;
-use tch::{Kind, Tensor};
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use millrace_checkpoint::{DeltaNet as Shape, ModelSpec, spec};
+use millrace_kernels::Element;
+use millrace_kernels::cuda::{DeltaCall, DeltaKernels, DeltaShape, SEGMENT_NUMBERS};
+use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
 use crate::backend::recurrent::{L2_EPS, Segment};
 use crate::backend::weights::{DeltaNet, DeltaRule};
 use crate::cuda::Cuda;
+use crate::cuda::plan::small;
 use crate::cuda::pool::Pool;
+use crate::tensors::on_device;
 
 /// Tokens of one triangular system.
 const CHUNK_TOKENS: i64 = 64;
+
+/// The sequences of a step as `kernels/cuda/delta_net.cu` reads them.
+pub(super) struct SequenceNumbers {
+    /// The index of each one's first segment, then the number of segments.
+    pub(super) starts: Vec<i32>,
+    pub(super) segments: Vec<i32>,
+}
+
+/// The same on the device.
+pub(super) struct Sequences {
+    pub(super) starts: Tensor,
+    pub(super) segments: Tensor,
+}
+
+impl SequenceNumbers {
+    /// `None` if one sequence uses a block that another writes, so that they cannot run at once.
+    pub(super) fn of(all: &[Segment]) -> Option<Self> {
+        let sequences = || all.chunk_by(|a, b| b.from == Some(a.slot) && b.positions.start == a.positions.end).enumerate();
+        let writers: BTreeMap<usize, usize> =
+            sequences().flat_map(|(index, own)| own.iter().map(move |at| (at.slot, index))).collect();
+        let mut numbers = Self { starts: vec![0], segments: Vec::new() };
+        for (index, own) in sequences() {
+            let mut slots = own.iter().map(|segment| segment.slot).chain(own[0].from);
+            if slots.any(|slot| writers.get(&slot).is_some_and(|writer| *writer != index)) {
+                return None;
+            }
+            for Segment { tokens, positions, slot, from, .. } in own {
+                let from = from.map_or(-1, |from| from as i32);
+                numbers.segments.extend([tokens.start as i32, tokens.len() as i32, *slot as i32, from, positions.end as i32]);
+            }
+            numbers.end_sequence();
+        }
+        Some(numbers)
+    }
+
+    /// Adds a new sequence in `spare_slot` for each of `tokens`, and empty ones until there are as many sequences as tokens in the step.
+    pub(super) fn pad(&mut self, tokens: Range<usize>, spare_slot: usize) {
+        for token in tokens.clone() {
+            self.segments.extend([token as i32, 1, spare_slot as i32, -1, 1]);
+            self.end_sequence();
+        }
+        (self.starts.len()..=tokens.end).for_each(|_| self.end_sequence());
+    }
+
+    pub(super) fn upload(&self, device: Device) -> Result<Sequences, ModelError> {
+        Ok(Sequences { starts: small(&self.starts, device)?, segments: small(&self.segments, device)? })
+    }
+
+    fn end_sequence(&mut self) {
+        self.starts.push((self.segments.len() / SEGMENT_NUMBERS) as i32);
+    }
+}
+
+/// The kernels for a model's recurrent layers on device `ordinal`. `None` if it has none, or their heads are too wide.
+pub(super) fn kernels(spec: &ModelSpec, kind: Kind, ordinal: usize) -> Result<Option<DeltaKernels>, ModelError> {
+    let own = |layer: &spec::Layer| if let spec::Mixer::DeltaNet(net) = &layer.mixer { Some(net.shape.clone()) } else { None };
+    let Some(net) = spec.layers.iter().find_map(own) else { return Ok(None) };
+    let element = if kind == Kind::Float { Element::F32 } else { Element::Bf16 };
+    let mut shape = DeltaShape::new([net.key_heads, net.value_heads], [net.key_dim, net.value_dim], net.conv_taps, element);
+    shape.tiled = net.tiled;
+    Ok(DeltaKernels::open(ordinal, shape)?)
+}
 
 /// Some tokens as the delta rule takes them, each `[value_heads, tokens, ..]`.
 struct Tokens {
@@ -24,11 +94,34 @@ struct Tokens {
 }
 
 impl DeltaNet<Cuda> {
-    /// Advances the states of `layer` by the step's tokens. Gives `[tokens, value_heads * value_dim]` in the type of `normed`.
-    pub(super) fn mix(&self, normed: &Tensor, segments: &[Segment], pool: &Pool, layer: usize) -> Result<Tensor, ModelError> {
+    /// As [`Self::mix`], in two launches.
+    pub(super) fn mix_batched(
+        &self,
+        projected: &Tensor,
+        (sequences, kernels): (&Sequences, &DeltaKernels),
+        pool: &Pool,
+        layer: usize,
+    ) -> Result<Tensor, ModelError> {
+        let (DeltaRule { shape, conv, rates, dt_bias, norm }, tokens) = (&self.rule, projected.size()[0]);
+        let empty = |width: usize, kind| Tensor::f_empty([tokens, width as i64], (kind, projected.device()));
+        let (convolved, out) =
+            (empty(shape.channels(), Kind::Float)?, empty(shape.value_heads * shape.value_dim, projected.kind())?);
+        let (mut call, inputs) = (DeltaCall::default(), projected.f_contiguous()?);
+        (call.tokens, call.inputs, call.convolved, call.out) =
+            (tokens as usize, on_device(&inputs), on_device(&convolved), on_device(&out));
+        (call.taps, call.rates, call.dt_bias) = (on_device(conv), on_device(rates), on_device(dt_bias));
+        (call.norm, call.pages) = ((on_device(&norm.weight), norm.eps as f32), pool.pages(layer));
+        (call.sequences, call.segments) = (on_device(&sequences.starts), on_device(&sequences.segments));
+        call.count = sequences.starts.numel() - 1;
+        kernels.advance(&call)?;
+        Ok(out)
+    }
+
+    /// Advances the states of `layer` by the step's tokens, from their input projection. Gives `[tokens, value_heads * value_dim]` in its type.
+    pub(super) fn mix(&self, projected: &Tensor, segments: &[Segment], pool: &Pool, layer: usize) -> Result<Tensor, ModelError> {
         let (rule, shape) = (&self.rule, &self.rule.shape);
         let [heads, dim, channels] = [shape.value_heads, shape.value_dim, shape.channels()].map(|n| n as i64);
-        let inputs = self.input.apply(normed)?.f_to_kind(Kind::Float)?;
+        let inputs = projected.f_to_kind(Kind::Float)?;
         let parts = inputs.f_split_with_sizes([channels, heads * dim, heads, heads], 1)?;
         let log_decay = parts[3].f_add(&rule.dt_bias)?.f_softplus()?.f_mul(&rule.rates)?;
         let gates = Tensor::f_stack(&[parts[2].f_sigmoid()?, log_decay], 2)?;
@@ -42,7 +135,7 @@ impl DeltaNet<Cuda> {
             }
         }
         let normed_out = rule.norm.apply(&Tensor::f_cat(&outputs, 1)?.f_transpose(0, 1)?)?;
-        Ok(normed_out.f_reshape([-1, heads * dim])?.f_mul(&parts[1].f_silu()?)?.f_to_kind(normed.kind())?)
+        Ok(normed_out.f_reshape([-1, heads * dim])?.f_mul(&parts[1].f_silu()?)?.f_to_kind(projected.kind())?)
     }
 }
 

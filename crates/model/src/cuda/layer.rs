@@ -1,12 +1,14 @@
 //! The projections before and after attention, and dense MLPs, in tensors.
 
 use millrace_checkpoint::{Activation, GateUp, Latent as LatentShape};
+use millrace_kernels::cuda::{GateKind, GatedActivation, Ops};
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
 use crate::backend::weights::{Bytes, GatedMlp, Heads, Latent, Mlp};
 use crate::cuda::Cuda;
 use crate::cuda::rope::Angles;
+use crate::tensors::on_device;
 
 /// RMS norms of each query and each key.
 pub(crate) struct HeadNorms {
@@ -82,9 +84,9 @@ impl Latent<Cuda> {
 
 impl Mlp<Cuda> {
     /// `x` and what it gives are in the engine's type.
-    pub(super) fn apply(&self, x: &Tensor) -> Result<Tensor, ModelError> {
+    pub(super) fn apply(&self, x: &Tensor, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
         match self {
-            Self::Gated(mlp) => mlp.apply(x),
+            Self::Gated(mlp) => mlp.fused(x, ops),
             Self::Gelu { up, down } => down.apply(&up.apply(x)?.f_gelu("tanh")?),
         }
     }
@@ -93,7 +95,11 @@ impl Mlp<Cuda> {
 impl GatedMlp<Cuda> {
     /// `x` and what it gives are in the engine's type.
     pub(super) fn apply(&self, x: &Tensor) -> Result<Tensor, ModelError> {
-        self.down.apply(&Gate::of(self).apply(&self.gate_up.apply(x)?)?)
+        self.fused(x, None)
+    }
+
+    pub(super) fn fused(&self, x: &Tensor, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
+        self.down.apply(&Gate::of(self).fused(&self.gate_up.apply(x)?, ops)?)
     }
 }
 
@@ -103,6 +109,22 @@ impl Gate {
     }
 
     /// `[tokens, 2 * width]` to `[tokens, width]`.
+    pub(super) fn fused(&self, both: &Tensor, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
+        let Some(ops) = ops else { return self.apply(both) };
+        let kind = match self.activation {
+            Activation::Silu => GateKind::Silu,
+            Activation::Gelu => GateKind::Gelu,
+            Activation::Clamped { alpha, limit } => GateKind::Clamped { alpha: alpha as f32, limit: limit as f32 },
+            _ => return self.apply(both),
+        };
+        let ((tokens, width), both) = (both.size2()?, both.f_contiguous()?);
+        let out = Tensor::f_empty([tokens, width / 2], (both.kind(), both.device()))?;
+        let mut call = GatedActivation::new(kind, on_device(&both), on_device(&out), [tokens as usize, width as usize / 2]);
+        call.interleaved = self.stored == GateUp::Interleaved;
+        ops.gated_activation(&call)?;
+        Ok(out)
+    }
+
     pub(super) fn apply(&self, both: &Tensor) -> Result<Tensor, ModelError> {
         let width = both.size()[1] / 2;
         let (gate, up) = match self.stored {
@@ -118,5 +140,23 @@ impl Gate {
             }
             other => unreachable!("no formula for {other:?}"),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cuda::mocks;
+
+    #[test]
+    fn the_fused_activation_agrees_with_libtorch() {
+        let (ops, both) = (mocks::ops(), mocks::noise(&[3, 2 * 301], 1) * 12.0);
+        for activation in [Activation::Silu, Activation::Gelu, Activation::Clamped { alpha: 1.702, limit: 7.0 }] {
+            for stored in [GateUp::Concatenated, GateUp::Interleaved] {
+                let gate = Gate { activation, stored };
+                let (got, want) = (gate.fused(&both, Some(&ops)).unwrap(), gate.apply(&both.to_kind(Kind::Float)).unwrap());
+                assert!(got.to_kind(Kind::Float).allclose(&want, 4e-3, 1e-4, false), "{activation:?}, {stored:?}");
+            }
+        }
     }
 }

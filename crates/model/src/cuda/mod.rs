@@ -9,13 +9,16 @@ mod backend;
 mod delta;
 mod embed;
 mod experts;
+mod graphs;
 mod heads;
 mod layer;
 #[cfg(test)]
 mod mocks;
+mod padded;
 mod plan;
 mod pool;
 mod reference;
+mod residual;
 mod rope;
 mod sample;
 mod slot_map;
@@ -29,6 +32,7 @@ pub(crate) use attention::flash;
 pub(crate) use backend::Cuda;
 #[cfg(test)]
 pub(crate) use experts::route;
+pub(crate) use padded::padded_rows;
 pub(crate) use weights::Loader;
 
 /// What a device does not do is refused, not ignored.

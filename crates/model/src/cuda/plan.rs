@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use millrace_checkpoint::spec::AttentionShape;
 use millrace_core::layout::KvLayout;
-use millrace_kernels::cuda::{part_tokens, parts};
+use millrace_kernels::cuda::{part_tokens_within, parts_limit};
 use tch::{Device, Tensor};
 
 use crate::backend::Row;
@@ -21,7 +21,7 @@ pub(super) struct Plan {
     /// What the step writes of each cell.
     pub(super) spans: Spans,
     /// For each window that layers have.
-    batches: Vec<(Option<usize>, Batch)>,
+    pub(super) batches: Vec<(Option<usize>, Batch)>,
 }
 
 /// What a step writes of a layer's cells.
@@ -32,16 +32,17 @@ pub(super) struct Spans {
 }
 
 impl Spans {
-    fn new(written: Vec<Written>, device: Device) -> Result<Self, ModelError> {
-        let numbers: Vec<i32> = written.iter().flat_map(|span| [span.slot, span.first, span.count]).map(|n| n as i32).collect();
+    pub(super) fn new(written: Vec<Written>, device: Device) -> Result<Self, ModelError> {
+        let numbers: Vec<i32> = written.iter().flat_map(Written::numbers).collect();
         Ok(Self { written, numbers: small(&numbers, device)? })
     }
 
-    /// The same cells, whole: a recurrent layer rewrites all of its state.
-    pub(super) fn whole(&self, block_tokens: usize) -> Result<Self, ModelError> {
+    /// Those of the same cells whose state `is_due`, whole: a recurrent layer rewrites all of its state.
+    pub(super) fn whole(&self, block_tokens: usize, is_due: impl Fn(usize) -> bool) -> Result<Self, ModelError> {
         let mut written: Vec<_> =
             self.written.iter().map(|span| Written { slot: span.slot, first: 0, count: block_tokens }).collect();
         written.dedup();
+        written.retain(|span| is_due(span.slot));
         Self::new(written, self.numbers.device())
     }
 }
@@ -52,6 +53,13 @@ pub(super) struct Written {
     pub(super) slot: usize,
     pub(super) first: usize,
     pub(super) count: usize,
+}
+
+impl Written {
+    /// As the spill kernels read it.
+    pub(super) fn numbers(&self) -> [i32; 3] {
+        [self.slot, self.first, self.count].map(|n| n as i32)
+    }
 }
 
 /// What the tokens of a step see in layers of one window.
@@ -78,7 +86,7 @@ pub(super) struct Chunk {
 pub(super) struct SingleTokens {
     /// Their indices in the step; `None` when they are the step.
     pub(super) index: Option<Tensor>,
-    /// Slots of each.
+    /// Slots of each, `[rows, blocks]`. A padded step's are flat: the index of each row's first slot, then the slots.
     pub(super) tables: Tensor,
     /// First position, end, positions of a part.
     pub(super) contexts: Tensor,
@@ -174,13 +182,14 @@ impl SingleTokens {
             own.chain(std::iter::repeat(0)).take(longest).collect::<Vec<_>>()
         };
         let tables: Vec<i32> = rows.iter().zip(&contexts).flat_map(slots).collect();
-        let numbers = contexts.iter().flat_map(|context| [context.start, context.end, part_tokens(context.len())]);
+        let part = |context: &Range<usize>| part_tokens_within(context.len(), parts_limit(rows.len()));
+        let numbers = contexts.iter().flat_map(|context| [context.start, context.end, part(context)]);
         let index: Vec<i64> = rows.iter().map(|(_, first)| *first).collect();
         Ok(Self {
             index: if index.len() as i64 == tokens { None } else { Some(whole(&index, ground.device)?) },
             tables: small(&tables, ground.device)?.f_reshape([rows.len() as i64, longest as i64])?,
             contexts: small(&numbers.map(|n| n as i32).collect::<Vec<_>>(), ground.device)?.f_reshape([rows.len() as i64, 3])?,
-            parts_max: contexts.iter().map(|context| parts(context.len())).max().unwrap_or(0),
+            parts_max: contexts.iter().map(|context| context.len().div_ceil(part(context))).max().unwrap_or(0),
         })
     }
 }
@@ -219,7 +228,7 @@ pub(super) fn whole(numbers: &[i64], device: Device) -> Result<Tensor, ModelErro
     tensors::from_bytes(bytemuck::cast_slice(numbers), &[numbers.len() as i64], tch::Kind::Int64, device)
 }
 
-fn small(numbers: &[i32], device: Device) -> Result<Tensor, ModelError> {
+pub(super) fn small(numbers: &[i32], device: Device) -> Result<Tensor, ModelError> {
     tensors::from_bytes(bytemuck::cast_slice(numbers), &[numbers.len() as i64], tch::Kind::Int, device)
 }
 

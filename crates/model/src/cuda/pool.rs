@@ -6,6 +6,8 @@
 //!
 //! A rank's pool holds only its [`KvShard`] of each block, and counts layers from the rank's first.
 
+mod ahead;
+mod states;
 mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,11 +17,13 @@ use std::sync::Arc;
 use millrace_checkpoint::spec::{KvShard, PageRun};
 use millrace_core::device::DeviceReport;
 use millrace_core::layout::KvLayout;
-use millrace_kernels::cuda::{CellRun, Gpu, Pool as GpuPool, SPAN_NUMBERS, Singles, Split};
+use millrace_kernels::cuda::{CellRun, Gpu, OnDevice, Pool as GpuPool, SPAN_NUMBERS, Scores, Singles, Split};
 use millrace_kernels::slab::SeizedCell;
 use millrace_kernels::{DecodeShape, KvSlab};
 use tch::{Device, Kind, Tensor};
 
+use self::ahead::Prepared;
+use self::states::Deferred;
 use crate::ModelError;
 use crate::cuda::layer::HeadNorms;
 use crate::cuda::plan::{Plan, SingleTokens, Spans};
@@ -38,12 +42,15 @@ pub(super) struct Pool {
     /// Of [`Self::cells`].
     layout: KvLayout,
     shape: DecodeShape,
-    /// `[slots, layers, parts, kv_heads, block_tokens, head_dim]`.
+    /// `[slots + 1, layers, parts, kv_heads, block_tokens, head_dim]`. See [`Self::spare_slot`].
     cells: Tensor,
     map: SlotMap,
     /// Slots for each of the scheduler's blocks: two with LongRoPE (`long_rope`).
     halves: usize,
     report: DeviceReport,
+    /// By slot. `None` where all states are written through.
+    deferred: Option<BTreeMap<usize, Deferred>>,
+    prepared: Option<Prepared>,
 }
 
 /// The slab's cells of one layer, by the device's slot.
@@ -67,7 +74,7 @@ impl Pool {
         (device, paths): (Device, FastPaths),
     ) -> Result<Self, ModelError> {
         let (slots, layout, layers) = (blocks * halves, shard.layout(), shard.layers().len());
-        let sides = [slots, layers, layout.parts.count(), shape.kv_heads, shape.block_tokens, shape.head_dim];
+        let sides = [slots + 1, layers, layout.parts.count(), shape.kv_heads, shape.block_tokens, shape.head_dim];
         let cells = Tensor::f_zeros(sides.map(|side| side as i64), (kind, device))?;
         let kernels = match paths.kernels_on(device) {
             Some(ordinal) => {
@@ -78,7 +85,29 @@ impl Pool {
         };
         let (map, mut report) = (SlotMap::new(slots, slab.slots()), DeviceReport::default());
         report.blocks = blocks as u32;
-        Ok(Self { kernels, slab: slab.clone(), shard, layout, shape, cells, map, halves, report })
+        Ok(Self { kernels, slab: slab.clone(), shard, layout, shape, cells, map, halves, report, deferred: None, prepared: None })
+    }
+
+    /// Lets recurrent states stay on the device (`states`).
+    pub(super) fn deferring_states(self, defers: bool) -> Self {
+        Self { deferred: defers.then(BTreeMap::new), ..self }
+    }
+
+    /// The slot after those that hold blocks, which padding rows write to.
+    pub(super) fn spare_slot(&self) -> usize {
+        self.map.slots()
+    }
+
+    /// `None` where LibTorch's operations stand in for our kernels.
+    pub(super) fn gpu(&self) -> Option<&Gpu> {
+        if let Kernels::Gpu(gpu) = &self.kernels { Some(gpu) } else { None }
+    }
+
+    /// The pool from a layer's page of slot 0 on, and the bytes from slot to slot.
+    pub(super) fn pages(&self, layer: usize) -> (OnDevice<u8>, usize) {
+        let (page, layers) = (self.shape.cell_bytes(), self.shard.layers().len());
+        let bytes = ((self.spare_slot() + 1) * layers - layer) * page;
+        (OnDevice::new(self.cells.data_ptr() as u64 + (layer * page) as u64, bytes), layers * page)
     }
 
     /// The shape of attention.
@@ -140,6 +169,10 @@ impl Pool {
         spills: &mut Spills,
         on_layer: &mut dyn FnMut(u16),
     ) -> Result<(), ModelError> {
+        if spans.written.is_empty() {
+            spills.push(Landing::nothing());
+            return Ok(());
+        }
         let slots: BTreeSet<usize> = spans.written.iter().map(|span| span.slot).collect();
         let host = |slot: usize| self.map.host_of(slot).expect("the step's blocks are placed");
         let page = self.shard.layers().start + layer;
@@ -197,8 +230,15 @@ impl Pool {
         }
     }
 
-    /// Attention of single tokens: `[singles, heads, value_dim]` in the engine's type, as `queries` are.
-    pub(super) fn attend(&self, layer: usize, queries: &Tensor, singles: &SingleTokens) -> Result<Tensor, ModelError> {
+    /// Attention of single tokens: `[singles, heads, value_dim]` in the engine's type, as `queries` are. Only our kernel takes sinks
+    /// and a soft cap.
+    pub(super) fn attend(
+        &self,
+        layer: usize,
+        queries: &Tensor,
+        singles: &SingleTokens,
+        (sinks, softcap): (Option<&Tensor>, Option<f64>),
+    ) -> Result<Tensor, ModelError> {
         match &self.kernels {
             Kernels::Reference => reference::attend(&self.layer(layer)?, queries, singles, &self.shape),
             Kernels::Gpu(gpu) => {
@@ -211,13 +251,15 @@ impl Pool {
                     count: count as usize,
                     queries: on_device(queries),
                     tables: on_device(&singles.tables),
-                    table_len: singles.tables.size()[1] as usize,
+                    table_len: singles.tables.size().get(1).map_or(0, |len| *len as usize),
                     contexts: on_device(&singles.contexts),
                     parts_max: singles.parts_max,
                     parts: on_device(&parts),
                     out: on_device(&out),
                 };
-                gpu.attend(layer, &launched)?;
+                let mut scores = Scores::default();
+                (scores.sinks, scores.softcap) = (sinks.map(on_device), softcap.map(|cap| cap as f32));
+                gpu.attend_with(layer, &launched, scores)?;
                 Ok(out)
             }
         }

@@ -5,6 +5,7 @@ use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
 use crate::backend::Row;
+use crate::cuda::padded::RopeInput;
 use crate::cuda::plan;
 
 /// A RoPE's frequencies on the device.
@@ -38,6 +39,19 @@ impl Rope {
                 Tensor::f_stack(&[&frequencies, long], 0)?.f_index_select(0, &plan::whole(&versions, positions.device())?)?;
         }
         let angles = positions.f_to_kind(Kind::Float)?.f_unsqueeze(1)?.f_mul(&frequencies)?.f_unsqueeze(1)?;
+        self.of_angles(&angles)
+    }
+
+    /// As [`Self::angles`] for a padded step. It uploads nothing.
+    pub(super) fn padded_angles(&self, RopeInput { positions, versions }: &RopeInput) -> Result<Angles, ModelError> {
+        let frequencies = match &self.long {
+            Some(long) => Tensor::f_stack(&[&self.inverse_frequencies, long], 0)?.f_index_select(0, versions)?,
+            None => self.inverse_frequencies.shallow_clone(),
+        };
+        self.of_angles(&positions.f_to_kind(Kind::Float)?.f_unsqueeze(1)?.f_mul(&frequencies)?.f_unsqueeze(1)?)
+    }
+
+    fn of_angles(&self, angles: &Tensor) -> Result<Angles, ModelError> {
         Ok(Angles { cos: angles.f_cos()?.f_mul_scalar(self.scale)?, sin: angles.f_sin()?.f_mul_scalar(self.scale)? })
     }
 }

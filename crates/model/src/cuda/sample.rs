@@ -28,23 +28,38 @@ pub(super) struct Launched {
 impl<'a> SamplePlan<'a> {
     /// An upload waits for the device, so this is made before the first layer is launched.
     pub(super) fn new(rows: &[Row<'a>], device: Device) -> Result<Self, ModelError> {
+        let words = Self::words(rows);
+        let upload = |len| tensors::from_bytes(bytemuck::cast_slice(&words), &[len], Kind::Int, device);
+        Self::over(rows, upload)
+    }
+
+    /// For a device that has the [`Self::words`] of `rows` at the start of `words`.
+    pub(super) fn uploaded(rows: &[Row<'a>], words: &Tensor) -> Result<Self, ModelError> {
+        Self::over(rows, |len| Ok(words.f_narrow(0, 0, len)?))
+    }
+
+    /// `words` gives so many of them on the device.
+    fn over(rows: &[Row<'a>], words: impl FnOnce(i64) -> Result<Tensor, ModelError>) -> Result<Self, ModelError> {
         let rows: Vec<Sample> = rows.iter().filter_map(|row| row.sample).collect();
-        let words = |(index, row): (u32, &Sample)| {
-            let Sample::Token { sampling, position } = *row else { return None };
+        let len = rows.iter().filter(|row| !on_host(row)).count() * SampleRow::WORDS;
+        Ok(Self { rows, parameters: (len > 0).then(|| words(len as i64)).transpose()? })
+    }
+
+    /// What the kernel reads of the rows that need only a token.
+    pub(super) fn words(rows: &[Row]) -> Vec<[u32; SampleRow::WORDS]> {
+        let words = |(index, row): (u32, Sample)| {
+            let Sample::Token { sampling, position } = row else { return None };
             let mut sample = SampleRow::greedy(index, sampling.seed, position);
             (sample.temperature, sample.top_k, sample.top_p) = (sampling.temperature, sampling.top_k, sampling.top_p);
             Some(sample.words())
         };
-        let words: Vec<_> = (0..).zip(&rows).filter_map(words).collect();
-        let sizes = [words.len() as i64, SampleRow::WORDS as i64];
-        let upload = || tensors::from_bytes(bytemuck::cast_slice(&words), &sizes, Kind::Int, device);
-        Ok(Self { rows, parameters: (!words.is_empty()).then(upload).transpose()? })
+        (0..).zip(rows.iter().filter_map(|row| row.sample)).filter_map(words).collect()
     }
 
     /// Does not wait for the device.
     pub(super) fn launch(&self, logits: Tensor, ops: Option<&Ops>) -> Result<Launched, ModelError> {
         let (Some(ops), Some(parameters)) = (ops, &self.parameters) else { return Ok(Launched { logits, tokens: None }) };
-        let (count, vocab) = (parameters.size()[0], logits.size()[1] as usize);
+        let (count, vocab) = ((parameters.numel() / SampleRow::WORDS) as i64, logits.size()[1] as usize);
         let tokens = Tensor::f_empty([count, 2], (Kind::Int, logits.device()))?;
         ops.sample((on_device(&logits), vocab), (on_device(parameters), count as usize), on_device(&tokens))?;
         Ok(Launched { logits, tokens: Some(tokens) })

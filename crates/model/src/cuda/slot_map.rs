@@ -97,9 +97,22 @@ impl SlotMap {
         Ok(placed)
     }
 
+    /// Keeps blocks that the device has until the next step, as [`Self::place`] would.
+    pub(super) fn hold(&mut self, hosts: impl DoubleEndedIterator<Item = usize>) {
+        for host in hosts.rev() {
+            self.held += usize::from(std::mem::replace(&mut self.blocks[host].step, self.step) != self.step);
+            self.touch(host);
+        }
+    }
+
     /// The slot that holds a host block.
     pub(super) fn slot_of(&self, host: usize) -> Option<usize> {
         self.blocks[host].slot.map(|slot| slot as usize)
+    }
+
+    /// Whether the device has a host block as it is at this write count.
+    pub(super) fn has(&self, host: usize, version: u64) -> bool {
+        self.blocks[host].slot.is_some() && self.blocks[host].version == Some(version)
     }
 
     /// The host block in a slot.

@@ -18,12 +18,15 @@ impl Pool {
         rows: &[Row<'a>],
         prefetches: &[Prefetch],
     ) -> Result<(Vec<Row<'a>>, Vec<Landing>), ModelError> {
-        let layout = self.layout;
-        let needs = rows.iter().flat_map(|row| {
+        let (layout, known) = (self.layout, self.take_prepared(rows));
+        let needs = rows.iter().zip(&known).flat_map(|(row, known)| {
             let (read, end) = (layout.blocks(row.start as usize), layout.blocks(row.end() as usize));
-            row.table[..end].iter().enumerate().map(move |(block, slot)| Need { host: slot.0 as usize, read: block < read })
+            row.table[..end]
+                .iter()
+                .enumerate()
+                .skip(known.len())
+                .map(move |(block, slot)| Need { host: slot.0 as usize, read: block < read })
         });
-        self.map.begin_step();
         let placed = self.map.place(needs, |host| self.slab.writes(host)).map_err(|Full { needed }| ModelError::Row {
             row: 0,
             what: format!(
@@ -32,8 +35,9 @@ impl Pool {
                 self.report.blocks
             ),
         })?;
-        let rows = self.on_device(rows);
-        let landings = self.upload(&rows, &placed, prefetches).inspect_err(|_| self.map.clear())?;
+        let rows: Vec<Row> = rows.iter().zip(known).map(|(row, known)| self.row_on_device(row, known)).collect();
+        let landings = self.upload(&rows, &placed, prefetches).inspect_err(|_| self.forget_all())?;
+        self.defer_states(&rows);
         Ok((rows, landings))
     }
 
@@ -53,14 +57,20 @@ impl Pool {
 
     /// Rows that have arrived, with the device's slots in their tables.
     pub(in crate::cuda) fn on_device<'a>(&self, rows: &[Row<'a>]) -> Vec<Row<'a>> {
+        rows.iter().map(|row| self.row_on_device(row, Vec::new())).collect()
+    }
+
+    /// `table` has the device's slots of its first blocks.
+    pub(super) fn row_on_device<'a>(&self, row: &Row<'a>, mut table: Vec<Slot>) -> Row<'a> {
         let slot = |host: &Slot| Slot(self.map.slot_of(host.0 as usize).expect("the step's blocks are placed") as u32);
-        let table = |row: &Row| row.table[..self.layout.blocks(row.end() as usize)].iter().map(slot).collect();
-        rows.iter().map(|row| Row { table: table(row), ..*row }).collect()
+        table.extend(row.table[table.len()..self.layout.blocks(row.end() as usize)].iter().map(slot));
+        Row { table: table.into(), ..*row }
     }
 
     /// The step's own uploads use the compute stream, where they do not queue behind prefetches.
     fn upload(&mut self, rows: &[Row], placed: &[Placed], prefetches: &[Prefetch]) -> Result<Vec<Landing>, ModelError> {
         let uploads = self.assign(placed)?;
+        self.write_back_read_states(rows)?;
         if let Kernels::Gpu(gpu) = &mut self.kernels {
             gpu.order_after_prefetch(rows.iter().flat_map(|row| row.table.iter()).map(|slot| slot.0 as usize))?;
         }
@@ -97,6 +107,7 @@ impl Pool {
 
     /// Tells the kernels of the new places. Counts and returns those that need an upload.
     fn assign(&mut self, placed: &[Placed]) -> Result<Vec<Placed>, ModelError> {
+        self.evict_states(placed)?;
         if let Kernels::Gpu(gpu) = &mut self.kernels {
             placed.iter().try_for_each(|placed| gpu.assign(placed.slot, placed.host))?;
         }

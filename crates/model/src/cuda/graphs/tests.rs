@@ -1,0 +1,150 @@
+//! Padded steps, our kernels and deferred states on the mock driver, against the CPU backend. tests/cuda has capture and replay.
+
+use std::ops::ControlFlow;
+
+use millrace_checkpoint::Checkpoint;
+use millrace_core::engine::{Engine, StepInput, StepRow};
+use tch::{Device, Tensor};
+
+use crate::backend::Row;
+use crate::cuda::mocks;
+use crate::engine::{BackendChoice, Source};
+use crate::fast_paths::{FastPath, FastPaths};
+use crate::{Compute, Dtype, ModelEngine, Settings, bench};
+
+const SLOTS: usize = 24;
+
+fn open(model: &str, backend: BackendChoice) -> ModelEngine {
+    let checkpoint = Checkpoint::open(&mocks::tiny(model)).unwrap();
+    let settings = Settings { device: Device::Cpu, dtype: Dtype::F32, slots: SLOTS, block_tokens: 16, compute: Compute::fixed(1) };
+    ModelEngine::new(Source::Checkpoint(&checkpoint), &checkpoint.spec(), settings, backend).unwrap()
+}
+
+/// An engine of the CUDA backend and one of the CPU's, which are given the same steps.
+struct Pair {
+    model: &'static str,
+    engines: [ModelEngine; 2],
+    /// Tokens that each sequence has computed. Sequence `i` has the host's blocks from `4 i` on.
+    computed: [usize; SLOTS / 4],
+    block: usize,
+}
+
+impl Pair {
+    fn new(model: &'static str, device_blocks: usize, paths: FastPaths) -> Self {
+        let engines = [BackendChoice::Cuda { device_blocks, paths }, BackendChoice::Cpu { paged: false }].map(|on| open(model, on));
+        Self { model, block: engines[0].layout().block_tokens.into(), engines, computed: [0; SLOTS / 4] }
+    }
+
+    /// The next tokens of each (sequence, tokens).
+    fn rows(&mut self, rows: &[(usize, usize)]) -> Vec<StepRow> {
+        let row = |&(sequence, tokens): &(usize, usize)| {
+            let start = self.computed[sequence];
+            self.computed[sequence] += tokens;
+            let ids: Vec<u32> = (start..start + tokens).map(|at| ((at * 37 + sequence * 11) % 200) as u32).collect();
+            bench::greedy_row(&ids, start, 4 * sequence..4 * sequence + 4)
+        };
+        rows.iter().map(row).collect()
+    }
+
+    /// Compares the logits of a step, and the layers that it reports.
+    fn step(&mut self, rows: &[(usize, usize)], defers_state: bool) {
+        let step = self.rows(rows);
+        let step: Vec<Row> = step.iter().map(|row| Row { defers_state, ..Row::new(row, true) }).collect();
+        let [got, want] = self.engines.each_mut().map(|engine| {
+            let mut layers = Vec::new();
+            (Tensor::from_slice(&engine.logits_of(&step, &mut |layer| layers.push(layer)).unwrap()), layers)
+        });
+        let error = mocks::relative_error(&got.0, &want.0);
+        assert!(error < 1e-4 && got.1 == want.1, "{}, {rows:?} up to {:?}: {error}", self.model, self.computed);
+    }
+
+    /// Whether the two hosts' copies of a block agree.
+    fn hosts_agree(&self, slot: usize) -> bool {
+        let [got, want] = self.engines.each_ref().map(|engine| {
+            let page = |layer| bytemuck::cast_slice::<u8, f32>(&engine.slab().read(slot, layer)).to_vec();
+            Tensor::from_slice(&(0..engine.slab().layers()).flat_map(page).collect::<Vec<f32>>())
+        });
+        got.allclose(&want, 1e-3, 1e-3, false)
+    }
+}
+
+fn padded_steps_agree(models: &[&'static str]) {
+    let _lock = mocks::ops();
+    for model in models {
+        let mut pair = Pair::new(model, 12, FastPaths::ALL_ON_MOCK_DRIVER);
+        let block = pair.block;
+        pair.step(&[(0, block - 2), (1, 3), (2, block + 1)], false);
+        // Three rows are padded to four. The first fills its block and begins another.
+        (0..3).for_each(|_| pair.step(&[(0, 1), (1, 1), (2, 1)], false));
+        // Another size and order, a new sequence, and rows that follow one another as drafts do.
+        pair.step(&[(2, 1), (3, 1), (1, 1), (1, 1), (0, 1)], false);
+        pair.step(&[(1, 1), (3, 4)], false);
+        pair.step(&[(3, 1)], false);
+        assert!((0..SLOTS).all(|slot| pair.hosts_agree(slot)), "{model}");
+    }
+}
+
+#[test]
+fn padded_steps_agree_with_the_cpu_with_sinks_and_recurrent_layers() {
+    padded_steps_agree(&["tiny-gpt-oss", "tiny-qwen3-5"]);
+}
+
+#[test]
+fn padded_steps_of_other_families_agree_with_the_cpu() {
+    padded_steps_agree(&[
+        "tiny-gemma2",
+        "tiny-gemma3-softcap",
+        "tiny-gpt2",
+        "tiny-deepseek-v3",
+        "tiny-phi3-longrope",
+        "tiny-llama4",
+    ]);
+}
+
+#[test]
+fn a_deferred_state_reaches_the_host_when_its_block_fills_or_is_evicted() {
+    let _lock = mocks::ops();
+    for paths in [FastPaths::ALL_ON_MOCK_DRIVER, FastPaths::ALL_ON_MOCK_DRIVER.without(FastPath::Graphs), FastPaths::ALL] {
+        let mut pair = Pair::new("tiny-qwen3-5", 2, paths);
+        pair.step(&[(0, pair.block - 2), (1, 2)], true);
+        pair.step(&[(0, 1), (1, 1)], true);
+        assert!(!pair.hosts_agree(0) && !pair.hosts_agree(4));
+        pair.step(&[(0, 1), (1, 1)], true);
+        assert!(pair.hosts_agree(0) && !pair.hosts_agree(4));
+        // Two other sequences take the device, and sequence 1 comes back.
+        pair.step(&[(2, 1), (3, 1)], true);
+        assert!(pair.hosts_agree(4));
+        // Sequence 2 has ended, and its block is given to a transfer, which its old state must not overwrite.
+        let slab = pair.engines[0].slab().clone();
+        (0..slab.layers()).for_each(|layer| slab.write(8, layer).fill(7));
+        pair.step(&[(1, 1), (4, 1)], true);
+        assert!((0..slab.layers()).all(|layer| slab.read(8, layer).iter().all(|byte| *byte == 7)));
+        // A row that is transferred writes through.
+        pair.step(&[(1, 1), (4, 1)], false);
+        assert!(pair.hosts_agree(4) && pair.hosts_agree(16));
+    }
+}
+
+#[test]
+fn a_cancelled_padded_step_is_undone_also_after_deferred_ones() {
+    let _lock = mocks::ops();
+    let mut pair = Pair::new("tiny-qwen3-5", 4, FastPaths::ALL_ON_MOCK_DRIVER);
+    pair.step(&[(0, 3)], true);
+    let mut cancelled = StepInput::new(pair.rows(&[(0, 1)]));
+    cancelled.repeatable = true;
+    assert!(pair.engines[0].execute(cancelled, &mut |_| ControlFlow::Break(())).is_err());
+    pair.computed[0] -= 1;
+    pair.step(&[(0, 1)], true);
+}
+
+#[test]
+fn a_prepared_step_uploads_a_block_that_was_written_meanwhile() {
+    let _lock = mocks::ops();
+    let mut pair = Pair::new("tiny-gpt-oss", 4, FastPaths::ALL_ON_MOCK_DRIVER);
+    pair.step(&[(0, 5), (1, 3)], false);
+    pair.step(&[(0, 1), (1, 1)], false);
+    for slab in pair.engines.each_ref().map(ModelEngine::slab) {
+        (0..slab.layers()).for_each(|layer| slab.write(4, layer).copy_from_slice(&slab.read(0, layer)));
+    }
+    pair.step(&[(0, 1), (1, 1)], false);
+}
