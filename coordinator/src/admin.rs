@@ -6,6 +6,7 @@
 mod cache;
 mod config;
 mod health;
+mod lora;
 mod members;
 mod models;
 pub(crate) mod requests;
@@ -76,6 +77,7 @@ enum Query {
         node: String,
     },
     Tenants(tenants::TenantQuery),
+    Lora(lora::LoraQuery),
     Config(config::ConfigQuery),
     Cache(cache::CacheQuery),
     Snapshot(snapshot::SnapshotQuery),
@@ -167,6 +169,7 @@ impl Admin {
             Query::SetState { node, state } => self.set_state(&node, &state).await?,
             Query::Forget { node } => self.change_node(&node, "forgotten", |node| Command::Forget { node }).await?,
             Query::Tenants(query) => self.tenants(query).await?,
+            Query::Lora(query) => self.lora(query).await?,
             Query::Config(query) => self.settings(query).await?,
             Query::Cache(query) => self.cache(query).await?,
             Query::Snapshot(query) => self.snapshot(query).await?,

@@ -45,6 +45,7 @@ WRONG_VALUES = {
     "decode.kvDisk.size=9GiB,decode.kvDisk.claim.size=9G": "claim.size of 9G is less than kvDisk.size",
     "decode.kvDisk.claim.size=9Gi": "claim needs kvDisk.size",
     "decode.kvDisk.claim.size=9Gi,decode.kvDisk.volume.hostPath.path=/a": "either claim or volume",
+    "models.a.lora.modules.sql.path=sql": "lora.modules.sql needs huggingFace",
     "models.a.draftModel.path=small": "draftModel needs huggingFace",
     f"image.digests.control={DIGEST}": "image.digests lacks node-cpu",
     "service.nodePort=30080": "nodePort needs service.type",
@@ -72,6 +73,7 @@ NEWER_OPTIONS = (
     "serviceAccount.create=true,proxy.serviceAccountName=edge,service.type=NodePort,service.nodePort=30080",
     "ingress.enabled=true,ingress.className=nginx,ingress.hosts[0].host=llm.example.com,ingress.tls[0].secretName=tls",
     "models.a.draftModel.huggingFace=org/small,models.b.draftModel.path=small,models.b.decode.tensorParallelSize=2",
+    "models.a.lora.modules.x.huggingFace=org/x,models.b.lora.modules.y.path=y,models.b.lora.maxLoras=4",
     "models.a.prefill.kvDisk.size=1GiB,models.a.prefill.kvDisk.claim.size=2Gi",
     "networkPolicy.gatewayFrom[0].podSelector.matchLabels.app=epp",
 )

@@ -322,6 +322,9 @@ fn vllm(app: &App) -> prometheus::Result<String> {
         pool.add(&Load { waiting: queued as u32, ..Load::default() });
         app.dispatcher.journal().vllm(served.name(), served.declared.layout.block_tokens).register(&registry, &pool)?;
     }
+    let nodes = gateway.models.iter().flat_map(|served| gateway.usable_nodes(Instant::now(), served));
+    let adapters: Vec<_> = nodes.filter_map(|node| Some(gateway.nodes.details(&node.name, node.epoch)?.adapter_load)).collect();
+    millrace_net::telemetry::vllm::register_adapters(&registry, &adapters)?;
     TextEncoder::new().encode_to_string(&registry.gather())
 }
 
@@ -391,6 +394,12 @@ pub struct TenantMeter {
 }
 
 impl TenantMeter {
+    /// The same for `/v1/embeddings`.
+    pub fn for_embeddings(mut self) -> Self {
+        self.gen_ai[0] = KeyValue::new("gen_ai.operation.name", "embeddings");
+        self
+    }
+
     /// A request of the tenant that never ran. [`Metrics::refused`] counts it among all.
     pub fn refused(&self, code: &'static str) {
         let tenant = KeyValue::new("tenant", self.tenant.clone());

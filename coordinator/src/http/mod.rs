@@ -8,6 +8,7 @@
 mod answer;
 mod begin;
 mod clock;
+mod embeddings;
 mod limits;
 mod metrics;
 mod models;
@@ -73,6 +74,7 @@ struct Gateway {
     app: Arc<App>,
     checkpoints: Checkpoints,
     metrics: Arc<Metrics>,
+    embeddings: embeddings::Configs,
     limiter: Arc<Limiter>,
     parsing: Parsing,
     overrides: Overrides,
@@ -107,6 +109,7 @@ pub(crate) fn serve(
     let (shutdown, metrics) = (app.shutdown.clone(), Metrics::new(&app));
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let gateway = Gateway {
+        embeddings: embeddings::configs(&checkpoints),
         app,
         checkpoints,
         metrics,
@@ -128,6 +131,7 @@ fn router(gateway: Gateway) -> Router {
         .route("/v1/responses", generates(Api::Responses))
         .route("/v1/messages", generates(Api::Messages))
         .route("/v1/messages/count_tokens", tokenizes(Api::Messages, adapters::count_tokens))
+        .route("/v1/embeddings", post(embeddings::create))
         .route("/tokenize", tokenizes(Api::Chat, adapters::tokenize))
         .route("/detokenize", tokenizes(Api::Chat, adapters::detokenize))
         .route("/tokenizer_info", get(models::tokenizer))
@@ -179,7 +183,8 @@ fn tokenizes(api: Api, answer: fn(&generation::Context, &Object) -> Result<Value
             let size = bytes.len();
             let work = move || {
                 let body = shared.parse(&bytes)?;
-                let served = adapters::model(&body)?.map_or(Ok(shared.models().first()), |name| shared.served(name))?;
+                let target = adapters::model(&body)?.map(|name| shared.target(&caller, name)).transpose()?;
+                let served = target.as_ref().map_or(shared.models().first(), |target| &target.served);
                 Ok(Json(answer(&shared.context(&caller, served), &body)?).into_response())
             };
             turns.run(Work::Body(size), work).await?
@@ -258,15 +263,18 @@ impl Gateway {
             let resume = begin::resume(order, &mut bytes)?;
             let body = gateway.parse(&bytes)?;
             drop((bytes, held));
-            let served = gateway.served(adapters::model(&body)?.ok_or_else(|| ApiError::invalid("model", "model is required"))?)?;
+            let name = adapters::model(&body)?.ok_or_else(|| ApiError::invalid("model", "model is required"))?;
+            let target = gateway.target(&asker, name)?;
+            let served = &target.served;
             if required.is_some() {
                 // Another model's vocabulary and context length must not fail a stream that the next gateway can resume.
                 gateway.app.dispatcher.bind(served, required)?;
             }
             let context = gateway.context(&asker, served);
-            let accepted = api.read(&context, &body)?;
+            let mut accepted = api.read(&context, &body)?;
+            target.apply(&mut accepted.0.extras.options, &mut accepted.0.cache_salt);
             let grammar = GrammarCheck::of(&context, &body, &accepted.0)?;
-            let begin = Begin::new((context.rules.checkpoint, served.name()), (api, accepted), order, resume)?;
+            let begin = Begin::new((context.rules.checkpoint, target.name()), (api, accepted), order, resume)?;
             Ok::<_, ApiError>((served.clone(), begin, grammar))
         };
         let read = Instant::now();

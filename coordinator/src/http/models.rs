@@ -8,17 +8,22 @@ use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use data_encoding::HEXLOWER_PERMISSIVE;
 use millrace_control::models::{Models, Served};
+use millrace_control::types::CACHE_SALT_BYTES_MAX;
 use millrace_core::identity::Fingerprint;
+use millrace_core::message::{Adapter, Options};
 use serde_json::{Value, json};
 
 use super::Gateway;
+use super::auth::Caller;
 use super::error::ApiError;
 use super::front::FINGERPRINT_HEADER;
 
 pub(super) async fn list(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
-    gateway.caller(&headers)?;
+    let caller = gateway.caller(&headers)?;
     let names = gateway.models().iter().flat_map(|served| served.listed_names().map(move |name| (served, name)));
-    let data: Vec<Value> = names.map(|(served, name)| gateway.model_json(served, name)).collect();
+    let mut data: Vec<Value> = names.map(|(served, name)| gateway.model_json(served, name)).collect();
+    let adapters = gateway.app.dispatcher.gateway().adapters(&caller.tenant);
+    data.extend(adapters.iter().map(|offered| gateway.adapter_json(&offered.served, &offered.adapter)));
     let (first, last) = (data.first().map(|model| model["id"].clone()), data.last().map(|model| model["id"].clone()));
     Ok(Json(json!({"object": "list", "data": data, "has_more": false, "first_id": first, "last_id": last})))
 }
@@ -28,8 +33,10 @@ pub(super) async fn get(
     headers: HeaderMap,
     Path(id): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    gateway.caller(&headers)?;
-    let served = gateway.served(&id)?;
+    let Target { served, adapter } = &gateway.target(&gateway.caller(&headers)?, &id)?;
+    if let Some(adapter) = adapter {
+        return Ok(Json(gateway.adapter_json(served, adapter)));
+    }
     Ok(Json(gateway.model_json(served, served.listed_names().find(|name| *name == id).unwrap_or(served.name()))))
 }
 
@@ -47,13 +54,46 @@ pub(super) fn required_fingerprint(headers: &HeaderMap) -> Result<Option<Fingerp
     Ok(Some(Fingerprint(bytes.ok_or_else(wrong)?)))
 }
 
+/// What a request's `model` means.
+pub(super) struct Target {
+    pub(super) served: Arc<Served>,
+    adapter: Option<Adapter>,
+}
+
+impl Target {
+    /// The `model` of the response.
+    pub(super) fn name(&self) -> &str {
+        self.adapter.as_ref().map_or(self.served.name(), |adapter| &adapter.name)
+    }
+
+    /// Gives a request its adapter, and block hashes that it shares only with requests of that adapter.
+    pub(super) fn apply(&self, options: &mut Options, cache_salt: &mut Vec<u8>) {
+        // Admission refuses a salt that is too long, which a digest would hide.
+        if let Some(adapter) = self.adapter.as_ref().filter(|_| cache_salt.len() <= CACHE_SALT_BYTES_MAX) {
+            (options.adapter, *cache_salt) = (Some(adapter.clone()), adapter.salt(cache_salt));
+        }
+    }
+}
+
 impl Gateway {
     pub(super) fn models(&self) -> &Models {
         &self.app.dispatcher.gateway().models
     }
 
-    pub(super) fn served(&self, name: &str) -> Result<&Arc<Served>, ApiError> {
-        self.models().named(name).ok_or_else(|| ApiError::no_model(name, &self.models().names().join("`, `")))
+    /// Another tenant's adapter is as unknown as any other name.
+    pub(super) fn target(&self, caller: &Caller, name: &str) -> Result<Target, ApiError> {
+        if let Some(served) = self.models().named(name) {
+            return Ok(Target { served: served.clone(), adapter: None });
+        }
+        let offered = self.app.dispatcher.gateway().adapter(&caller.tenant, name);
+        let offered = offered.ok_or_else(|| ApiError::no_model(name, &self.models().names().join("`, `")))?;
+        Ok(Target { served: offered.served, adapter: Some(offered.adapter) })
+    }
+
+    fn adapter_json(&self, served: &Arc<Served>, adapter: &Adapter) -> Value {
+        let mut json = self.model_json(served, &adapter.name);
+        json["parent"] = served.name().into();
+        json
     }
 
     /// The longest sequence that can run now: the context length, `request.tokens_max` and the largest KV pool all bound it.

@@ -4,6 +4,7 @@
 mod chat;
 mod choices;
 mod completions;
+mod embeddings;
 mod logprobs;
 mod messages;
 mod parts;
@@ -18,6 +19,7 @@ use crate::fields::{Fields, Object};
 use crate::generation::{Accepted, Context, GrammarCheck};
 use crate::transcript::{Counts, End, Token};
 
+pub use embeddings::Embeddings;
 pub use messages::count_tokens;
 pub use tokenize::{detokenize, tokenize, tokenizer_info};
 

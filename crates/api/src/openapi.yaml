@@ -65,6 +65,53 @@ paths:
             application/json:
               schema: {type: object, required: [input_tokens], properties: {input_tokens: {$ref: "#/components/schemas/Count"}}}
         default: {$ref: "#/components/responses/AnthropicError"}
+  /v1/embeddings:
+    post:
+      operationId: createEmbedding
+      summary: Embed texts or lists of token ids
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [model, input]
+              properties:
+                model: {type: string}
+                input:
+                  anyOf:
+                    - {type: string}
+                    - $ref: "#/components/schemas/TokenIds"
+                    - {type: array, maxItems: 2048, items: {anyOf: [{type: string}, {$ref: "#/components/schemas/TokenIds"}]}}
+                dimensions: {type: integer, minimum: 1}
+                encoding_format: {enum: [float, base64]}
+                normalize: {type: boolean}
+                add_special_tokens: {type: boolean}
+                truncate_prompt_tokens: {type: integer, minimum: -1}
+                cache_salt: {type: string, maxLength: 256}
+                priority: {type: integer}
+      responses:
+        "200":
+          description: One embedding for each input, in order
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [object, data, model, usage]
+                properties:
+                  object: {const: list}
+                  model: {type: string}
+                  data:
+                    type: array
+                    items:
+                      type: object
+                      required: [object, index, embedding]
+                      properties:
+                        object: {const: embedding}
+                        index: {$ref: "#/components/schemas/Count"}
+                        embedding: {anyOf: [{type: array, items: {type: number}}, {type: string}]}
+                  usage: {type: object, required: [prompt_tokens, total_tokens]}
+        default: {$ref: "#/components/responses/Error"}
   /tokenize:
     post:
       operationId: tokenize
@@ -180,7 +227,7 @@ components:
     Model:
       type: object
       required: [id, object, created, owned_by, max_model_len]
-      properties: {id: {type: string}, object: {const: model}, created: {type: integer}, owned_by: {type: string}, max_model_len: {type: integer}}
+      properties: {id: {type: string}, object: {const: model}, created: {type: integer}, owned_by: {type: string}, max_model_len: {type: integer}, parent: {type: string}}
 
     Shared:
       description: Fields of every generation request

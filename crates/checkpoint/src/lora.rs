@@ -80,6 +80,11 @@ impl LoraAdapter {
         self.digest
     }
 
+    /// Numbers in all its matrices.
+    pub fn parameters(&self) -> usize {
+        self.modules.iter().flat_map(|module| [&module.a, &module.b]).map(|slot| slot.shape.iter().product::<usize>()).sum()
+    }
+
     /// The largest rank of its modules.
     pub fn rank(&self) -> usize {
         self.modules.iter().map(|module| module.a.shape[0]).max().unwrap_or(0)

@@ -5,6 +5,7 @@
 //! not a stable API.
 #![cfg_attr(test, allow(deprecated))]
 
+pub mod adapters;
 mod admission;
 pub mod asked;
 #[doc(hidden)]

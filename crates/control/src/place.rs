@@ -13,6 +13,7 @@ use millrace_core::route::policy::{Fallback, Policy};
 use millrace_core::route::{self, Ask, Candidate, CostModel, Decision, NoPlace, NodeView, Query, Slo};
 use millrace_core::version::Version;
 
+use super::adapters::Narrowing;
 use super::decisions::{DecisionNo, Question};
 use super::gateway::Gateway;
 use super::observe::{Plan, Watch};
@@ -133,6 +134,7 @@ impl Gateway {
         if needed > Version::MIN {
             views.retain(|view| !cluster.node(view.node).is_some_and(|node| self.is_older(node, needed)));
         }
+        self.narrow(&cluster, &mut views, Narrowing { spec, exclude: ask.exclude, holder: request.holder(), blocks: names.len() });
         let mut policy = new.then(|| beside(&mut views, &spec.beside, names.len())).flatten().unwrap_or(self.routing.policy());
         let mut nodes = self.candidates(now, &cluster, views, names);
         if let Some(holder) = request.holder() {

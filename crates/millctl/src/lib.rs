@@ -22,7 +22,9 @@ mod demo;
 mod doctor;
 mod download;
 pub mod exit;
+mod gpu_check;
 mod local;
+mod lora;
 mod members;
 mod model;
 pub mod nodes;
@@ -107,6 +109,9 @@ enum Command {
     /// Manage tenants, their API keys and their limits
     #[command(subcommand)]
     Tenants(tenants::Tenants),
+    /// Add, list and remove LoRA adapters
+    #[command(subcommand)]
+    Lora(lora::Lora),
     /// Show and change cluster-wide settings
     #[command(subcommand)]
     Config(config::Config),
@@ -120,6 +125,8 @@ enum Command {
     Top(top::TopArgs),
     /// Diagnose the cluster and suggest fixes; exit code 3 if a check fails, 4 without a quorum
     Doctor(doctor::DoctorArgs),
+    /// Check and time a GPU of this machine, and write a report to attach to an issue; exit code 1 if a check fails
+    GpuCheck(gpu_check::GpuCheckArgs),
     /// Name clusters and switch between them
     #[command(subcommand)]
     Context(contexts::ContextCommand),
@@ -174,12 +181,14 @@ fn run(cli: Cli) -> Result<()> {
             Command::Route(command) => route::run(command).await,
             Command::Requests(command) => requests::run(command).await,
             Command::Tenants(command) => tenants::run(command).await,
+            Command::Lora(command) => lora::run(command).await,
             Command::Config(command) => config::run(command).await,
             Command::Snapshot(command) => snapshot::run(command).await,
             Command::Model(command) => model::run(command).await,
             Command::Context(command) => contexts::run(command),
             Command::Top(args) => top::run(args).await,
             Command::Doctor(args) => doctor::run(args).await,
+            Command::GpuCheck(args) => gpu_check::run(args),
             Command::Completion(args) => completion::run(args),
             Command::Demo(args) => demo::run(args).await,
         }

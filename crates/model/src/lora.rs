@@ -54,6 +54,14 @@ impl LoraArgs {
         Ok(declared)
     }
 
+    /// Memory for as many of the declared adapters as the cache holds, the largest first. [`Self::declared`] has checked them.
+    pub(crate) fn reserved_bytes(&self, dtype: crate::Dtype) -> u64 {
+        let files = self.lora_modules.iter().filter_map(|module| open(&module.path, LORA_RANK_MAX).ok());
+        let mut sizes: Vec<usize> = files.map(|files| files.parameters()).collect();
+        sizes.sort_unstable();
+        (sizes.iter().rev().take(self.max_loras.into()).sum::<usize>() * crate::tensors::kind(dtype).elt_size_in_bytes()) as u64
+    }
+
     /// The cache that the node drives. `ranks` loads into every rank.
     pub(crate) fn cache(&self, declared: Vec<Adapter>, ranks: Arc<dyn AdapterLoader>) -> AdapterCache {
         let loader = NodeLoader { declared: declared.clone(), rank_max: self.max_lora_rank.into(), ranks };

@@ -259,7 +259,7 @@ mod tests {
     #[test]
     fn unsupported_flags_are_refused_by_name_without_their_values() {
         for (line, expected) in [
-            ("--enable-lora", "--enable-lora is not supported"),
+            ("--hf-overrides", "--hf-overrides is not supported"),
             ("--no-enable-prefix-caching", "--no-enable-prefix-caching is not supported"),
             ("--quantization fp8", "--quantization is supported only as"),
             ("--dtype half", "--dtype half is not supported"),

@@ -24,6 +24,12 @@ models: {}
 #    kvDtype: bf16                      # or int8, f32; defaults to dtype
 #    blockTokens: 16
 #    draftModel: {path: llama-3-1b}     # for the decode pool: in this volume, or with its own volume or huggingFace
+#    lora:
+#      modules:                         # LoRA adapters, by the name that requests give as "model"
+#        sql: {path: adapters/sql}      # in this volume; an absolute path is in the pools' extraVolumeMounts
+#        chat: {huggingFace: org/name}  # every node downloads it
+#      maxLoras: 8                      # in a node's memory
+#      maxLoraRank: 256
 #    prefill: {replicas: 4}             # overrides the pool defaults below
 #    decode: {gpu: true, kvCacheSize: 16GiB}
 

@@ -16,13 +16,13 @@ use crate::exit::Exit;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Scheduler")]
 pub struct NodeArgs {
-    /// Most sequences that a node runs at a time [default: 64]
+    /// Most sequences that a node runs at a time [default: 64; on a GPU 256 or 1024]
     #[arg(long, alias = "rows", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
     max_num_seqs: Option<u32>,
     /// Token budget of every step, such as 2048 or 8K
     #[arg(long, value_name = "TOKENS", value_parser = parse_step_tokens, conflicts_with = "step_tokens")]
     max_num_batched_tokens: Option<u32>,
-    /// Token budget of a step while sequences decode (default: 256); lower values reduce inter-token latency
+    /// Token budget of a step while sequences decode (default: 256; on a GPU 2048 or 8192); lower values reduce inter-token latency
     #[arg(long, value_name = "N", value_parser = parse_step_tokens)]
     step_tokens: Option<u32>,
     /// Restart a node whose step makes no progress for this long and for 20 times its predicted duration (default: 30); 0 turns this off
@@ -37,6 +37,8 @@ pub struct NodeArgs {
 
     #[command(flatten, next_help_heading = "Model")]
     pub hub: HubArgs,
+    #[command(flatten)]
+    lora: crate::lora::LoraArgs,
 
     #[command(flatten, next_help_heading = "Devices")]
     pub devices: DeviceArgs,
@@ -136,7 +138,8 @@ impl NodeArgs {
         let devices = self.devices.flags(&ranks).map_err(|reason| Exit::Usage.error(reason))?;
         let shares = devices.into_iter().zip(threads(self.threads, cores, &ranks));
         let node = |(&(kind, name), (devices, threads)): (&(Role, &str), (Vec<String>, usize))| {
-            [vec![format!("--threads={threads}")], devices, self.of_kind(kind), self.tiers.flags(dir, name)].concat()
+            [vec![format!("--threads={threads}")], devices, self.of_kind(kind), self.lora.flags(), self.tiers.flags(dir, name)]
+                .concat()
         };
         Ok(nodes.iter().zip(shares).map(node).collect())
     }

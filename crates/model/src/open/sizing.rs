@@ -22,13 +22,16 @@ pub(super) fn pools(
         return Ok(Pools { host: flag_blocks, device: flag_blocks });
     };
     let specs = rank_specs(request, checkpoint)?;
-    let host = host_budget(request, checkpoint, &specs, draft_bytes);
+    let adapter_bytes = request.lora.reserved_bytes(request.model.dtype);
+    let host = host_budget(request, checkpoint, &specs, draft_bytes + adapter_bytes);
     if !request.has_device_pool() {
         return device_size.one_pool(&host, size, flag_blocks as u64);
     }
     let mut devices: Vec<_> =
         specs.iter().zip(gpus).map(|(spec, gpu)| device_budget(request, checkpoint, spec, (*gpu, paths))).collect();
     devices.iter_mut().take(1).for_each(|first| first.needs = first.needs.beside(draft_bytes));
+    // A device has a stacked copy too. One of the two matrices of each pair is whole on every rank.
+    devices.iter_mut().for_each(|device| device.needs = device.needs.beside(2 * adapter_bytes));
     device_size.pools(&host, &devices, size, flag_blocks as u64)
 }
 

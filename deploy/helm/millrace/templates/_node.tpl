@@ -15,6 +15,8 @@
   {{- $together := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $pool -}}
   {{- $_ := set $this.values "affinity" (dict "podAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" (list $together))) -}}
 {{- end -}}
+{{- $downloadsAdapters := false -}}
+{{- range dig "lora" "modules" dict $model }}{{ $downloadsAdapters = or $downloadsAdapters .huggingFace }}{{ end -}}
 {{- $models := list $model -}}
 {{- $draft := eq .component "decode" | ternary $model.draftModel nil -}}
 {{- if $draft -}}
@@ -54,6 +56,9 @@ spec:
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
         - name: CPU_REQUEST
           valueFrom: {resourceFieldRef: {resource: requests.cpu, divisor: "1"}}
+        {{- if $downloadsAdapters }}
+        - {name: HF_HUB_CACHE, value: /adapter-cache}
+        {{- end }}
         {{- if .disk.slots }}
         - name: MILLRACE_KV_DISK_SLOTS
           valueFrom: {configMapKeyRef: {name: {{ $cluster }}, key: kv-disk-slots.{{ $model.key }}.{{ .component }}}}
@@ -68,6 +73,9 @@ spec:
         - {name: certs, mountPath: /certs, readOnly: true}
         {{- range $models }}
         - {name: model-{{ .key }}, mountPath: /models/{{ .key }}, readOnly: true}
+        {{- end }}
+        {{- if $downloadsAdapters }}
+        - {name: adapter-cache, mountPath: /adapter-cache}
         {{- end }}
         {{- if .disk }}
         - {name: kv-disk, mountPath: /kv-disk}
@@ -89,6 +97,10 @@ spec:
     {{- with $shared.volume }}
     - name: kv-shared
       {{- toYaml . | nindent 6 }}
+    {{- end }}
+    {{- if $downloadsAdapters }}
+    - name: adapter-cache
+      emptyDir: {}
     {{- end }}
     - name: certs
       secret: {secretName: {{ $cluster }}-{{ .component }}-tls}
@@ -122,6 +134,19 @@ spec:
 - --dtype={{ .model.dtype }}
 - --kv-dtype={{ .model.kvDtype }}
 - --block-tokens={{ .model.blockTokens }}
+{{- with .model.lora }}
+{{- range $name, $module := .modules }}
+{{- $source := $module.huggingFace | default $module.path }}
+{{- if and $module.path (not (hasPrefix "/" $source)) }}{{ $source = printf "/models/%s/%s" $.model.key $source | clean }}{{ end }}
+- {{ printf "--lora-modules=%s=%s" $name $source | quote }}
+{{- end }}
+{{- with .maxLoras }}
+- --max-loras={{ . }}
+{{- end }}
+{{- with .maxLoraRank }}
+- --max-lora-rank={{ . }}
+{{- end }}
+{{- end }}
 - --kv-cache-size={{ $values.kvCacheSize }}
 {{- if $values.gpu }}
 - --gpu-memory-utilization={{ $values.gpuMemoryUtilization }}

@@ -41,6 +41,11 @@
     {{- fail (printf "%s and %s have the same servedName" (get $served .servedName) $at) -}}
   {{- end -}}
   {{- $_ := set $served .servedName $at -}}
+  {{- range $name, $module := dig "lora" "modules" dict . -}}
+    {{- if and $module.path (not (hasPrefix "/" $module.path)) (not $model.volume) -}}
+      {{- fail (printf "%s.lora.modules.%s needs huggingFace, an absolute path, or a path in the model's volume" $at $name) -}}
+    {{- end -}}
+  {{- end -}}
   {{- with .draftModel -}}
     {{- if and .huggingFace (or .volume .path) -}}
       {{- fail (printf "%s.draftModel takes either huggingFace, or volume and path" $at) -}}

@@ -111,7 +111,7 @@ async fn what_cannot_be_served_is_refused_by_name_before_anything_starts() {
     let (machine, model) = (Machine::new(None), "org/tiny@v2");
     give_model(&machine);
     for (flags, reason) in [
-        ("--enable-lora", "--enable-lora is not supported"),
+        ("--hf-overrides", "--hf-overrides is not supported"),
         ("--logits-processors x", "--logits-processors is not supported"),
         ("--dtype float16", "--dtype float16 is not supported"),
         ("--kv-cache-dtype fp8", "--kv-cache-dtype fp8 is not supported"),

@@ -1,0 +1,119 @@
+//! LoRA adapters, for operators. The coordinator that is asked reads and checks an adapter's files before it enters the log.
+
+use data_encoding::HEXLOWER;
+use millrace_checkpoint::lora::{LoraAdapter, LoraModule};
+use millrace_core::cluster::{AdapterChange, Entry, RegisteredAdapter};
+use millrace_core::version::Version;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::Admin;
+
+/// A question or change. Its JSON has `"op"`: the variant in snake case.
+#[derive(Debug, Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case")]
+pub(super) enum LoraQuery {
+    List { tenant: Option<String> },
+    Add(Add),
+    Remove { name: String, tenant: Option<String> },
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Add {
+    name: String,
+    path: String,
+    tenant: Option<String>,
+    model: Option<String>,
+    #[serde(default)]
+    replace: bool,
+}
+
+impl Admin {
+    pub(super) async fn lora(&self, query: LoraQuery) -> Result<Value, String> {
+        match query {
+            LoraQuery::List { tenant } => self.list_adapters(tenant.as_deref()),
+            LoraQuery::Add(add) => self.add_adapter(add).await,
+            LoraQuery::Remove { name, tenant } => self.remove_adapter(name, tenant).await,
+        }
+    }
+
+    fn list_adapters(&self, tenant: Option<&str>) -> Result<Value, String> {
+        self.check_tenant(tenant)?;
+        let declared = self.dispatcher.gateway().declared_adapters().into_iter();
+        let declared =
+            declared.map(|offered| (RegisteredAdapter::new(None, offered.served.name().into(), offered.adapter), "flag"));
+        let cluster = self.proposer.cluster.read();
+        let nodes = cluster.nodes().filter(|node| node.state.alive());
+        let details: Vec<_> =
+            nodes.filter_map(|node| Some((&node.name, self.proposer.nodes.details(&node.name, node.epoch)?))).collect();
+        let all = declared.chain(cluster.adapters().iter().map(|registered| (registered.clone(), "millctl")));
+        let visible = all.filter(|(each, _)| tenant.is_none() || each.tenant.is_none() || each.tenant.as_deref() == tenant);
+        let shown = visible.map(|(each, origin)| {
+            let loaded = details.iter().filter(|(_, details)| details.cached_adapters.contains(&each.adapter.digest));
+            let mut shown = adapter_json(&each);
+            (shown["origin"], shown["loaded_on"]) = (json!(origin), loaded.map(|(name, _)| json!(name)).collect());
+            shown
+        });
+        Ok(json!({"adapters": shown.collect::<Vec<_>>()}))
+    }
+
+    async fn add_adapter(&self, Add { name, path, tenant, model, replace }: Add) -> Result<Value, String> {
+        LoraModule::check_name(&name).map_err(|reason| format!("usage: {reason}"))?;
+        self.check_tenant(tenant.as_deref())?;
+        if self.models().named(&name).is_some() {
+            return Err(format!("conflict: {name:?} is the name of a model"));
+        }
+        let model = self.served(model.as_deref())?.name().to_owned();
+        let checkpoint = self.checkpoints[&model].clone();
+        let read = move || {
+            let files = LoraAdapter::open(&path, &|line| tracing::info!("{line}"))?;
+            files.check(&checkpoint.lora_base(&checkpoint.spec())).map(|()| files.named(&name))
+        };
+        let adapter = tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?;
+        let adapter = adapter.map_err(|error| format!("usage: the coordinator cannot use the adapter: {error}"))?;
+        let declared = self.dispatcher.gateway().declared_adapters();
+        let hides = declared.iter().any(|other| other.adapter.name == adapter.name && other.adapter.digest != adapter.digest);
+        if hides && tenant.is_none() && !replace {
+            return Err(format!("conflict: --lora-modules names another adapter {:?}; --replace hides it", adapter.name));
+        }
+        let registered = RegisteredAdapter::new(tenant, model, adapter);
+        let shown = adapter_json(&registered);
+        self.change_adapters(if replace { AdapterChange::Replace(registered) } else { AdapterChange::Add(registered) }).await?;
+        Ok(shown)
+    }
+
+    async fn remove_adapter(&self, name: String, tenant: Option<String>) -> Result<Value, String> {
+        self.freshen().await?;
+        let is_declared = self.dispatcher.gateway().declared_adapters().iter().any(|offered| offered.adapter.name == name);
+        let (version, is_added) = {
+            let cluster = self.proposer.cluster.read();
+            (cluster.version(), cluster.adapters().iter().any(|each| each.adapter.name == name && each.tenant == tenant))
+        };
+        if is_declared && !is_added && tenant.is_none() {
+            return Err(format!("conflict: {name:?} comes from the nodes' --lora-modules; restart them without it"));
+        }
+        // An entry that removes nothing would still raise the cluster version.
+        if version < Version::V4 {
+            return Err(format!("not found: no adapter {name:?} was added"));
+        }
+        self.change_adapters(AdapterChange::Remove(tenant.clone(), name.clone())).await?;
+        Ok(json!({"name": name, "tenant": tenant, "removed": true}))
+    }
+
+    async fn change_adapters(&self, change: AdapterChange) -> Result<(), String> {
+        let entry = Entry::Adapters(change);
+        self.proposer
+            .encode(&entry)
+            .map_err(|error| format!("conflict: adapters need every coordinator reachable and upgraded: {error}"))?;
+        self.change_by(&entry).await.map(drop)
+    }
+
+    fn check_tenant(&self, tenant: Option<&str>) -> Result<(), String> {
+        let unknown = tenant.filter(|tenant| self.proposer.cluster.read().tenant(tenant).is_none());
+        unknown.map_or(Ok(()), |tenant| Err(format!("not found: tenant {tenant:?}")))
+    }
+}
+
+fn adapter_json(RegisteredAdapter { tenant, model, adapter, .. }: &RegisteredAdapter) -> Value {
+    json!({"name": adapter.name, "tenant": tenant, "model": model, "source": adapter.source, "digest": HEXLOWER.encode(&adapter.digest.0)})
+}

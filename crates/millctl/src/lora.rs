@@ -1,0 +1,118 @@
+//! `millctl lora`, and the flags with which `serve`, `local up` and `join` give their nodes adapters.
+
+use std::path::Path;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use millrace_checkpoint::lora::{LORA_RANK_MAX, LoraModule};
+use serde_json::{Value, json};
+
+use super::output::{Ask, Change};
+use super::table::{Column, Page, cell, column, text};
+
+#[derive(Subcommand, Debug)]
+pub enum Lora {
+    /// List the adapters, and the nodes that have each in memory
+    #[command(after_help = "Example:\n  millctl lora list --tenant acme")]
+    List {
+        /// Only those that this tenant can use
+        #[arg(long)]
+        tenant: Option<String>,
+        #[command(flatten)]
+        ask: Ask,
+    },
+    /// Add an adapter; nodes load it when a request needs it
+    #[command(after_help = "Example:\n  millctl lora add sql /models/sql-lora --tenant acme")]
+    Add {
+        /// The name that requests give as `model`
+        name: String,
+        /// A PEFT directory that coordinators and nodes can read, or a Hugging Face id
+        path: String,
+        /// Only this tenant may use it
+        #[arg(long)]
+        tenant: Option<String>,
+        /// Its base model, if the cluster serves several
+        #[arg(long)]
+        model: Option<String>,
+        /// Replace another adapter of this name; running requests keep the old one
+        #[arg(long)]
+        replace: bool,
+        #[command(flatten)]
+        change: Change,
+    },
+    /// Remove an adapter; running requests finish with it
+    #[command(after_help = "Example:\n  millctl lora remove sql --tenant acme")]
+    Remove {
+        /// The adapter's name
+        name: String,
+        /// The tenant that it was added for
+        #[arg(long)]
+        tenant: Option<String>,
+        #[command(flatten)]
+        change: Change,
+    },
+}
+
+pub async fn run(command: Lora) -> Result<()> {
+    match command {
+        Lora::List { tenant, ask } => ask.show(json!({"q": "lora", "op": "list", "tenant": tenant}), listed).await,
+        Lora::Add { name, path, tenant, model, replace, change } => {
+            let query = json!({"q": "lora", "op": "add", "name": name, "path": absolute(&path), "tenant": tenant, "model": model,
+                "replace": replace});
+            change.apply(&format!("add the adapter {name}"), query, |answer| changed(answer, "added")).await
+        }
+        Lora::Remove { name, tenant, change } => {
+            let query = json!({"q": "lora", "op": "remove", "name": name, "tenant": tenant});
+            change.apply(&format!("remove the adapter {name}"), query, |answer| changed(answer, "removed")).await
+        }
+    }
+}
+
+/// What the nodes of a local cluster are told.
+#[derive(Args, Clone, Debug)]
+pub struct LoraArgs {
+    /// Serve LoRA adapters: each a PEFT directory or a Hugging Face id, under the name that requests give as `model`
+    #[arg(long, value_name = "NAME=PATH", num_args = 1..)]
+    lora_modules: Vec<LoraModule>,
+    /// Most adapters in a node's memory, and so in one step [default: 8]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    max_loras: Option<u16>,
+    /// Refuse adapters of a higher rank [default: 256]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=LORA_RANK_MAX as i64))]
+    max_lora_rank: Option<u16>,
+}
+
+impl LoraArgs {
+    pub fn flags(&self) -> Vec<String> {
+        let module =
+            |module: &LoraModule| format!("--lora-modules={}", json!({"name": module.name, "path": absolute(&module.path)}));
+        let limits = [("max-loras", self.max_loras), ("max-lora-rank", self.max_lora_rank)];
+        let limits = limits.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?)));
+        self.lora_modules.iter().map(module).chain(limits).collect()
+    }
+}
+
+/// A path that exists here, for a process with another working directory. Anything else stays as it is.
+fn absolute(path: &str) -> String {
+    let found = std::path::absolute(path).ok().filter(|_| Path::new(path).exists());
+    found.map_or_else(|| path.into(), |path| path.display().to_string())
+}
+
+const COLUMNS: &[Column] = &[
+    column("NAME", "name"),
+    column("MODEL", "model"),
+    column("TENANT", "tenant").by(|tenant| cell(tenant.as_str().unwrap_or("(all)"))),
+    column("FROM", "origin"),
+    column("DIGEST", "digest").by(|digest| cell(format!("{:.12}", text(digest)))),
+    column("LOADED ON", "loaded_on"),
+    column("SOURCE", "source"),
+];
+
+fn listed(answer: &Value) -> Page {
+    Page::new().objects("adapter", "name", COLUMNS, &answer["adapters"])
+}
+
+fn changed(answer: &Value, how: &str) -> Page {
+    let whom = answer["tenant"].as_str().map_or("all tenants".into(), |tenant| format!("tenant {tenant}"));
+    Page::new().named("adapter", "name", [answer]).line(format_args!("adapter {} is {how} for {whom}", text(&answer["name"])))
+}
