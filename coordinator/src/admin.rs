@@ -10,6 +10,7 @@ mod lora;
 mod members;
 mod models;
 pub(crate) mod requests;
+mod roles;
 mod route;
 mod snapshot;
 mod tenants;

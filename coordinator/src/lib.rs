@@ -29,6 +29,7 @@ mod orders;
 mod pins;
 mod propose;
 mod replicas;
+mod roles;
 mod roster;
 pub mod serve;
 pub mod state;

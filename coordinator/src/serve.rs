@@ -176,6 +176,7 @@ fn start(
     tokio::spawn(deltas::run(proposer.clone(), inbox));
     tokio::spawn(duties.run(over.clone()));
     tokio::spawn(upgrade::run(proposer.clone(), negotiate::version_max().map_err(anyhow::Error::msg)?, over.clone()));
+    tokio::spawn(crate::roles::run(raft.clone(), dispatcher.gateway().clone(), over.clone()));
     tokio::spawn(pins::run(proposer.clone(), over.clone()));
     tokio::spawn(links.clone().keep(endpoint.clone(), over.clone()));
     tokio::spawn(renew::keep_renewed(endpoint.clone(), config.flags.certs.clone(), renew::LOOK_INTERVAL, over));

@@ -25,8 +25,22 @@ const REQUESTS_SHOWN: usize = 200;
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; frame-ancestors 'none'";
 
 const MEMBER_FIELDS: &[&str] = &["name", "role", "reachable", "term"];
-const NODE_FIELDS: &[&str] =
-    &["name", "kind", "state", "usable", "serves", "blocks", "running", "waiting", "queued_tokens", "tiers", "ranks"];
+const NODE_FIELDS: &[&str] = &[
+    "name",
+    "kind",
+    "role",
+    "role_pinned",
+    "role_changed_ms",
+    "state",
+    "usable",
+    "serves",
+    "blocks",
+    "running",
+    "waiting",
+    "queued_tokens",
+    "tiers",
+    "ranks",
+];
 const SCRIPTS: &[(&str, &str)] = &[
     ("page.js", include_str!("ui/page.js")),
     ("common.js", include_str!("ui/common.js")),

@@ -29,6 +29,7 @@ impl Admin {
             json!({
                 "name": served.name(), "fingerprint": fingerprint, "weights": served.weights, "ready": !nodes.is_empty(),
                 "prefill": count(Role::Prefill), "decode": count(Role::Decode),
+                "pools": gateway.bind(served, None).ok().map(|bound| super::roles::pools(&bound)),
                 "route_fallbacks": fallbacks.counts.values().sum::<u64>(), "last_route_fallback": last,
             })
         };

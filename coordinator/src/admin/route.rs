@@ -42,7 +42,8 @@ impl Admin {
         };
         let gateway = &self.config.flags.name;
         let about = json!({"prompt_tokens": explained.prompt_tokens, "hot": hot(explained.hot), "gateway": gateway, "reads": reads(&route.reads, &name)});
-        Ok(with(decided(&route.decision, route.fallback, &name), about))
+        let roles = super::roles::explained(self.bound(text.model.as_deref())?.gateway());
+        Ok(with(with(decided(&route.decision, route.fallback, &name), about), json!({"roles": roles})))
     }
 
     /// The decisions of every gateway that answers, oldest first; `missing` names those that do not.

@@ -125,7 +125,8 @@ impl Admin {
     fn nodes(&self, members: &[Value], now: Instant) -> Vec<Value> {
         let cluster = self.proposer.cluster.read();
         let cached = |node| cluster.holders().tally(node).map_or(0, |tally| tally.blocks);
-        let all = cluster.nodes().map(|node| self.node(node, cached(node.node), now));
+        let role = |node| super::roles::of_node(self.dispatcher.gateway(), node);
+        let all = cluster.nodes().map(|node| with(self.node(node, cached(node.node), now), role(node)));
         let all = all.map(|node| with(node.clone(), health::unusable_at(members, &node)));
         all.map(|node| with(node.clone(), health::requests(members, &node["name"]))).collect()
     }

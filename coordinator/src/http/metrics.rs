@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use millrace_api::adapters::Api;
 use millrace_control::queue::QueueStats;
+use millrace_control::roles::Pools;
 use millrace_core::cluster::{Cluster, Node};
 use millrace_core::holders::BLOCKS_MAX;
 use millrace_core::message::{self, Load};
@@ -69,6 +70,10 @@ const NODE_STALE: Metric = ("millrace.node.stale_frames", "Frames ignored becaus
 const NODE_RESUMES: Metric = ("millrace.node.handovers_resumed", "KV transfers resumed after a lost connection; each side counts");
 const NODE_PREEMPTIONS: Metric = ("millrace.node.preemptions", "Sequences preempted and recomputed");
 const NODE_RESIDENT: Metric = ("millrace.node.resident_bytes_max", "Peak resident memory of the process");
+
+const NODE_ROLE_CHANGES: Metric = ("millrace.node.role_changes", "Times that a node has changed its role");
+const POOL_NODES: Metric = ("millrace.pool.nodes", "Usable nodes that have a role now");
+const POOL_RECOMMENDED: Metric = ("millrace.pool.recommended_nodes", "Nodes that a role needs for the present load");
 
 const ROUTE_BELIEF: Metric = ("millrace.route.belief_blocks", "Cached blocks that routing expected");
 const ROUTE_FOUND: Metric = ("millrace.route.found_blocks", "Cached blocks that were found where routing expected them");
@@ -257,6 +262,9 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(DRIFT_REPAIRED, |app| one(app.cluster.read().holders().drift().repaired));
     gauge(REPLICAS_DIFFERING, |app| one(app.cluster.read().audit().differing().count() as u64));
     gauge(MODEL_NODES, model_nodes);
+    gauge(POOL_NODES, |app| of_pools(app, |pools, role| pools.nodes(role) as u64));
+    gauge(POOL_RECOMMENDED, |app| of_pools(app, |pools, role| pools.demand.recommended(role).into()));
+    counter(NODE_ROLE_CHANGES, role_changes);
     gauge(NODE_USABLE, usable);
     gauge(NODE_QUEUED, |app| of_nodes(app, |load| load.queued_tokens));
     gauge(NODE_WAITING, |app| of_nodes(app, |load| load.waiting.into()));
@@ -338,6 +346,32 @@ fn model_nodes(app: &App) -> Values {
         })
     });
     values.collect()
+}
+
+fn of_pools(app: &App, read: fn(&Pools, message::Role) -> u64) -> Values {
+    let gateway = app.dispatcher.gateway();
+    let values = gateway.models.iter().flat_map(|served| {
+        let pools = gateway.bind(served, None).map(|bound| bound.pools(Instant::now())).unwrap_or_default();
+        [message::Role::Prefill, message::Role::Decode].map(|role| {
+            let labels =
+                [("model", served.name().to_owned()), ("role", role.as_str().into()), ("pool", pool_label(role, served.name()))];
+            (read(&pools, role), labels.map(|(name, value)| KeyValue::new(name, value)).to_vec())
+        })
+    });
+    values.collect()
+}
+
+/// A pool's name as a Kubernetes label value, which is all that an autoscaler can select by. The chart makes the same.
+fn pool_label(role: message::Role, model: &str) -> String {
+    let label = format!("{}-{model}", role.as_str()).replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    label[..label.len().min(63)].trim_end_matches('-').to_owned()
+}
+
+fn role_changes(app: &App) -> Values {
+    let changes = |node: &Node| {
+        Some((app.nodes.role_report(&node.name, node.epoch)?.changes, vec![KeyValue::new("node", node.name.clone())]))
+    };
+    app.cluster.read().nodes().filter(|node| node.state.alive()).filter_map(changes).collect()
 }
 
 fn fallbacks(app: &App) -> Values {

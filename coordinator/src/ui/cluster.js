@@ -24,17 +24,30 @@ function ranksOf({ ranks }) {
   return html("div", { class: "muted ranks" }, `${tensor * pipeline} ranks: ${sizes.filter(Boolean).join(", ")}`);
 }
 
+const roleOf = (node) => node.role ?? node.kind;
+
+function roleNote(node) {
+  if (roleOf(node) === node.kind) return null;
+  return html("div", { class: "warn role" }, `${node.kind} node, in this role for ${Math.round(node.role_changed_ms / 1e3)} s`);
+}
+
+function loadOf(node) {
+  if (roleOf(node) === "decode") return `${node.running} running, ${node.waiting} waiting`;
+  return `${node.queued_tokens} tokens queued${node.running ? `, ${node.running} running` : ""}`;
+}
+
 function nodeCard(node, severalModels) {
   const { blocks } = node;
   const [state, down] = [stateOf(node), isDown(node)];
-  const load = node.kind === "prefill" ? `${node.queued_tokens} tokens queued` : `${node.running} running, ${node.waiting} waiting`;
-  const title = `${node.name}\n${node.serves}\n${load}\n${blocks.total} KV blocks`;
+  const load = loadOf(node);
+  const title = `${node.name}\n${node.kind} node${node.role_pinned ? ", pinned" : ""}\n${node.serves}\n${load}\n${blocks.total} KV blocks`;
   return html(
     "div",
     { class: down ? "node down" : "node", "data-node": node.name, "data-state": state, title },
     html("div", { class: "split" }, html("b", {}, shortName(node.name)), span(`state ${down ? "bad" : state === "up" ? "muted" : "warn"}`, state)),
     severalModels && html("div", { class: "muted" }, node.serves),
     ranksOf(node),
+    !down && roleNote(node),
     meter(down ? [] : ["in_use", "pinned", "evictable"].map((kind) => [kind, blocks[kind]]), blocks.total),
     html("div", { class: "muted" }, down ? "not serving" : load),
     !down && Object.entries(node.tiers ?? {}).map(tier),
@@ -68,7 +81,7 @@ function drawFlows(state) {
 
 function drawPool(kind, nodes, severalModels) {
   const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
-  const pool = nodes.filter((node) => node.kind === kind).toSorted((a, b) => isDown(b) - isDown(a) || byName(a, b));
+  const pool = nodes.filter((node) => roleOf(node) === kind).toSorted((a, b) => isDown(b) - isDown(a) || byName(a, b));
   const ready = pool.filter((node) => stateOf(node) === "up").length;
   $(`${kind}-title`).textContent = `${kind}: ${ready} of ${pool.length} ready`;
   $(kind).replaceChildren(...pool.map((node) => nodeCard(node, severalModels)));

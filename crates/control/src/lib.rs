@@ -43,6 +43,8 @@ pub mod reads;
 pub mod registry;
 pub mod request;
 #[doc(hidden)]
+pub mod roles;
+#[doc(hidden)]
 pub mod routing;
 mod sessions;
 pub mod types;

@@ -63,6 +63,9 @@ impl Gateway {
         } else if let Some(peer) = request.decoding().filter(|peer| self.to_be_emptied(now, peer, tokens)) {
             tracing::debug!(target: LOG, attempt = %running.id, node = peer.name, "decodes on a node that is drained");
             request.drained(now);
+        } else if let Some(peer) = request.decoding().filter(|peer| self.is_needed_back(now, peer, request)) {
+            tracing::debug!(target: LOG, attempt = %running.id, node = peer.name, "decodes on a prefill node that is needed back");
+            request.drained(now);
         }
     }
 
@@ -85,15 +88,15 @@ impl Gateway {
         if cluster.current(peer.node, peer.epoch).is_none_or(|node| node.state != NodeState::Draining) {
             return false;
         }
-        let blocks = self.blocks(tokens);
-        let room = |load: &Load| load.free_blocks as usize + load.evictable_blocks as usize;
-        let takes = |node: &Node| {
-            let Some(seen) = self.nodes.seen(now, &node.name, node.epoch) else { return false };
-            let since = now - seen.load_age;
-            let left = room(&seen.load).checked_sub(blocks);
-            seen.load.total_blocks == 0 || left.is_some_and(|left| left >= self.registry.blocks_sent(node.node, since))
-        };
-        self.pool(&cluster).any(|node| node.role == Role::Decode && self.nodes.is_usable(now, node) && takes(node))
+        let takes = |node: &Node| self.nodes.is_usable(now, node) && self.has_room(now, node, tokens);
+        self.pool(&cluster).any(|node| self.role_of(node) == Role::Decode && takes(node))
+    }
+
+    /// Whether a node has blocks for a sequence of so many tokens, beside those that this gateway sent since its last heartbeat.
+    pub(crate) fn has_room(&self, now: Instant, node: &Node, tokens: usize) -> bool {
+        let Some(seen) = self.nodes.seen(now, &node.name, node.epoch) else { return false };
+        let left = (seen.load.free_blocks as usize + seen.load.evictable_blocks as usize).checked_sub(self.blocks(tokens));
+        seen.load.total_blocks == 0 || left.is_some_and(|left| left >= self.registry.blocks_sent(node.node, now - seen.load_age))
     }
 }
 

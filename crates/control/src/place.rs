@@ -124,6 +124,7 @@ impl Gateway {
         self.watch(now, no, &question, decision.clone(), (&prefill, decode.as_ref().unwrap_or(&prefill)));
         let mut assignment = self.assignment(now, request, tokens, key);
         (assignment.ticket.decode, assignment.options.reads) = (decode, advice);
+        self.add_roles(&mut assignment);
         Ok(Placement { prefill, assignment, route })
     }
 
@@ -140,6 +141,8 @@ impl Gateway {
         if let Some(holder) = request.holder() {
             nodes.iter_mut().for_each(|node| node.leave(holder));
             policy = Policy::Split;
+        } else if policy == Policy::Auto {
+            self.share_cores(now, &mut nodes, &ask);
         }
         // The first token is what the objective is about: a request that moved is not refused for it.
         let slo = objective(cluster.config(), spec.ttft_max).filter(|_| attempt.attempt == 0);
@@ -309,7 +312,9 @@ impl Gateway {
             node.tiers = self.tiers(now, cluster, &view, names);
             node
         };
-        views.into_iter().map(candidate).collect()
+        let mut nodes: Vec<_> = views.into_iter().map(candidate).collect();
+        self.apply_roles(cluster, &mut nodes);
+        nodes
     }
 
     /// Where a prompt would go now. Starts nothing. O(tokens).
@@ -319,6 +324,7 @@ impl Gateway {
         let cluster = self.cluster.read();
         let mut nodes = self.candidates(now, &cluster, self.views(now, &cluster, &names), &names);
         let ask = Ask { slo: objective(cluster.config(), None), ..self.ask(tokens.len(), max_new, &hot) };
+        self.share_cores(now, &mut nodes, &ask);
         let route = self.decide(cluster.config(), &mut nodes, &names, ask, self.routing.policy());
         let cached = |Candidate { view, .. }: &Candidate| CachedAt {
             node: view.node,

@@ -43,6 +43,8 @@ pub struct Routing {
     beliefs: Mutex<BeliefCounts>,
     policy: OnceLock<Policy>,
     pub(crate) stored: Mutex<StoredPrompts>,
+    /// When requests last overlapped on nodes that share cores.
+    pub(crate) overlapped: Mutex<Option<Instant>>,
     pub(crate) queues: Queues,
 }
 
@@ -63,6 +65,7 @@ impl Routing {
             decisions,
             beliefs: Mutex::default(),
             stored: Mutex::default(),
+            overlapped: Mutex::default(),
             queues: Queues::default(),
             policy: OnceLock::new(),
         }

@@ -200,11 +200,13 @@ const NODES: &[Column] = &[
     wide("HEARD MS AGO", "last_heard_ms"),
 ];
 
-/// [`NODES`] and the model, which the narrow table shows only when the nodes differ in it.
+/// [`NODES`] and the model, which the narrow table shows only when the nodes differ in it; likewise a changed role.
 pub(super) fn node_columns(nodes: &Value) -> Vec<Column> {
     let several = list(nodes).iter().any(|node| node["serves"] != nodes[0]["serves"]);
     let model = if several { column("MODEL", "serves") } else { wide("MODEL", "serves") };
-    [NODES, &[model, wide("FINGERPRINT", "model.fingerprint")]].concat()
+    let changed = list(nodes).iter().any(|node| node["role"].is_string() && node["role"] != node["kind"]);
+    let role = if changed { column("ROLE", "role") } else { wide("ROLE", "role") };
+    [NODES, &[model, wide("FINGERPRINT", "model.fingerprint"), role, wide("PINNED", "role_pinned").by(yes_no)]].concat()
 }
 
 fn mib(bytes: &Value) -> u64 {

@@ -77,9 +77,23 @@ fn explained(decision: &Value) -> Page {
         let (blocks, requests) = (text(&hot["blocks"]), text(&hot["requests"]));
         page = page.line(format_args!("hot prefix: its first {blocks} blocks were requested {requests} times recently"));
     }
-    let page = reads(&decision["reads"]).into_iter().fold(page, Page::line);
+    let page = reads(&decision["reads"]).into_iter().chain(roles(&decision["roles"])).fold(page, Page::line);
     let page = page.table(PLANS, std::iter::once(decision).chain(list(&decision["alternatives"])));
     page.named("node", "prefill", [decision]).named("node", "decode", [decision])
+}
+
+/// The split of the nodes, and those that are not in their preferred role. Released coordinators say neither.
+fn roles(roles: &Value) -> Vec<String> {
+    let pool = |role: &str| {
+        let [nodes, demand, recommended] = ["nodes", "demand", "recommended"].map(|field| text(&roles["pools"][role][field]));
+        format!("{nodes} {role} (demand {demand}, recommended {recommended})")
+    };
+    let changed = |node: &Value| {
+        let ([name, kind, role], seconds) = (["name", "kind", "role"].map(|field| text(&node[field])), &node["role_changed_ms"]);
+        format!("{name} is a {kind} node, and has had the {role} role for {} s", seconds.as_u64().unwrap_or(0) / 1000)
+    };
+    let pools = roles.is_object().then(|| format!("roles: {}, {}", pool("prefill"), pool("decode")));
+    pools.into_iter().chain(list(&roles["changed"]).iter().map(changed)).collect()
 }
 
 /// What the prefill node would load, and over which path it would read shared storage.

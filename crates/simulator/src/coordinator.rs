@@ -11,6 +11,7 @@ use millrace_control::join::{self, Identity};
 use millrace_control::leases::Leases;
 use millrace_control::models::Models;
 use millrace_control::nodes::{FrameOutbox, LinkId, Nodes, Outbox};
+use millrace_control::roles::Balancer;
 use millrace_control::routing::Routing;
 use millrace_control::types::{DEFAULT_TENANT, NodeEvent};
 use millrace_core::cluster::{Answer, Command, Entry, NodeState, PolicyCommand, SETTINGS, Spec};
@@ -37,6 +38,7 @@ pub(crate) struct Coordinator {
     outgoing: Arc<Mutex<Vec<(LinkNo, Frame)>>>,
     reports: VecDeque<Reported>,
     leases: Leases,
+    balancer: Balancer,
 }
 
 struct Linked {
@@ -54,8 +56,15 @@ impl Coordinator {
         routing.place_by(setup.policy);
         let gateway = Gateway::serving(ReplicaId(1), Models::single(setup.identity()), Arc::default(), nodes.clone(), routing);
         let leases = Leases::new(gateway.cluster.clone(), nodes);
-        let coordinator =
-            Self { gateway, base, links: BTreeMap::new(), outgoing: Arc::default(), reports: VecDeque::new(), leases };
+        let coordinator = Self {
+            gateway,
+            base,
+            links: BTreeMap::new(),
+            outgoing: Arc::default(),
+            reports: VecDeque::new(),
+            balancer: Balancer::default(),
+            leases,
+        };
         let raise = coordinator.gateway.cluster.read().next_version([Some(Version::MAX)]);
         raise.iter().for_each(|entry| _ = coordinator.commit_entry(entry));
         for (number, name) in (1u64..).zip([DEFAULT_TENANT].into_iter().chain(setup.tenants.iter().map(String::as_str))) {
@@ -157,6 +166,7 @@ impl Simulator {
             coordinator.leases.renewed(&renewal, &coordinator.commit(renewal.command()));
         }
         coordinator.name_successors(now);
+        coordinator.balancer.turn(now, &coordinator.gateway);
         self.look_after_all();
         self.queue.push(self.now.after(DUTIES_US), Event::Duties);
     }
@@ -185,6 +195,7 @@ impl Simulator {
             }
             Frame::Indexing => return nodes.set_indexing(name, *id, true),
             Frame::Indexed(..) => return nodes.set_indexing(name, *id, false),
+            Frame::RoleReport(report) => return nodes.reported_role(name, *id, report),
             Frame::Tiers(tiers) => return nodes.reported_tiers(name, *id, tiers),
             Frame::NodeDetails(details) => return nodes.reported_details(name, *id, details),
             other => unreachable!("no simulated node sends {other:?}"),

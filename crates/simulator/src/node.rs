@@ -78,6 +78,7 @@ impl Simulator {
         let join = Join { address: name.clone(), name, role, instance: host.life.into(), pid: host.life, model, slots };
         let (engine, mut setup) = (Engine::new(&self.setup, host), NodeSetup::new(join.clone(), self.setup.batch(host)));
         setup.tiers = Some(self.setup.tiers());
+        setup.roles.get_or_insert_default().pinned = self.setup.pins_roles;
         setup.device = engine.cache.as_ref().map(|cache| cache.report());
         setup.pipeline_depth = host.pool.parallel.pipeline;
         let (machine, gates, storage) = (Node::from_setup(setup), BTreeMap::new(), Storage::default());

@@ -5,7 +5,7 @@ use std::fmt;
 use millrace_control::types::NodeEvent;
 use millrace_core::cluster::{Entry, NodeState};
 use millrace_core::ids::{AttemptId, NodeId, ReplicaId};
-use millrace_core::message::{Frame, Hello, Message, Peer, Role};
+use millrace_core::message::{Frame, Hello, Message, Role, Source};
 pub use millrace_core::node::{LinkNo, SpanJob};
 use millrace_core::tier::{Job, Medium};
 use millrace_core::version::Version;
@@ -154,7 +154,7 @@ pub enum Act {
     /// Say this on a link.
     Send(LinkNo, Frame),
     /// Reach this node.
-    Dial(Peer),
+    Dial(Source),
     /// Give a link up.
     Close(LinkNo),
     /// Send a span.

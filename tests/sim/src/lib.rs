@@ -41,6 +41,7 @@ mod quic;
 mod random;
 mod reception;
 mod replica;
+mod roles;
 pub mod tiers;
 mod wire;
 mod world;

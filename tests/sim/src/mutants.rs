@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::panic::{self, PanicHookInfo, catch_unwind};
 
-use millrace_core::planted::{Bug, QueueBug, TierBug, plant, plant_queue, plant_tier};
+use millrace_core::planted::{Bug, QueueBug, RoleBug, TierBug, plant, plant_queue, plant_role, plant_tier};
 
 use crate::{Options, fairness, run};
 
@@ -80,13 +80,14 @@ const fn breaks(bug: Bug) -> &'static [&'static str] {
 enum Mutant {
     Cluster(Bug),
     Tier(TierBug),
+    Role(RoleBug),
     Queue(QueueBug),
 }
 
 impl Mutant {
     fn all() -> impl Iterator<Item = Self> {
         let (tiers, queues) = (TierBug::ALL.iter().copied().map(Self::Tier), QueueBug::ALL.iter().copied().map(Self::Queue));
-        Bug::ALL.iter().copied().map(Self::Cluster).chain(tiers).chain(queues)
+        Bug::ALL.iter().copied().map(Self::Cluster).chain(tiers).chain(queues).chain(RoleBug::ALL.iter().copied().map(Self::Role))
     }
 
     /// Its name, and what is done wrong.
@@ -94,6 +95,7 @@ impl Mutant {
         match self {
             Self::Cluster(bug) => (format!("{bug:?}"), bug.what()),
             Self::Tier(bug) => (format!("{bug:?}"), bug.what()),
+            Self::Role(bug) => (format!("{bug:?}"), bug.what()),
             Self::Queue(bug) => (format!("{bug:?}"), bug.what()),
         }
     }
@@ -108,6 +110,7 @@ impl Mutant {
             Self::Tier(TierBug::QuotaIgnored) => &["index.rs"],
             Self::Tier(TierBug::ListingTakenForSnapshot) => &["I13"],
             Self::Tier(_) => &["I2"],
+            Self::Role(_) => &["I17"],
             Self::Queue(QueueBug::SessionsThrash | QueueBug::SessionsUnshared | QueueBug::HeldForGood) => &["I15"],
             Self::Queue(_) => &["I14"],
         }
@@ -116,7 +119,7 @@ impl Mutant {
     /// The name of its kind of world, and the scenario if that is one of [`fairness`].
     const fn world(self) -> (&'static str, Option<fairness::Scenario>) {
         match self {
-            Self::Cluster(_) => ("cluster", None),
+            Self::Cluster(_) | Self::Role(_) => ("cluster", None),
             Self::Tier(_) => ("tiers", None),
             Self::Queue(QueueBug::LightWaits) => ("light tenant", Some(fairness::light_tenant)),
             Self::Queue(QueueBug::LongPromptStarves) => ("starvation", Some(fairness::starvation)),
@@ -133,6 +136,10 @@ impl Mutant {
         let outcome = catch_unwind(|| match self {
             Self::Cluster(bug) => {
                 plant(planted.then_some(bug));
+                _ = run(Options { seed, steps, trace: false });
+            }
+            Self::Role(bug) => {
+                plant_role(planted.then_some(bug));
                 _ = run(Options { seed, steps, trace: false });
             }
             Self::Tier(bug) => {

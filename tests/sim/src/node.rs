@@ -264,7 +264,7 @@ impl Node {
     fn act(&mut self, output: NodeOutput) {
         match output {
             NodeOutput::Send(link, frame) => self.acts.push(Act::Send(link, frame)),
-            NodeOutput::Dial(source) => self.acts.push(Act::Dial(source.peer)),
+            NodeOutput::Dial(source) => self.acts.push(Act::Dial(source)),
             NodeOutput::Pages(ops) => {
                 let mapped = ops.into_iter().map(|op| self.memory.apply(op, self.layers)).max();
                 assert!(mapped <= Some(self.pages), "I7: {} maps {mapped:?} of {} pages", self.name, self.pages);

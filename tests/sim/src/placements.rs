@@ -11,8 +11,10 @@ use millrace_control::request::RequestState;
 use millrace_core::cluster::{Cluster, NodeState, Setting};
 use millrace_core::identity::{Chain, block_names};
 use millrace_core::ids::{BlockHash, NodeId};
+use millrace_core::message::Role;
 use millrace_core::route::hot::{HOT_HALF_LIFE_US, HOT_REQUESTS_MIN, Hot};
 use millrace_core::route::{Decision, NoPlace};
+use millrace_core::version::Version;
 
 use crate::callers::Caller;
 use crate::event::Host;
@@ -37,6 +39,12 @@ pub struct Coverage {
     pub hot_replications: u64,
     /// Placements that moved a sequence off a draining node.
     pub drain_migrations: u64,
+    /// Those that moved one off a prefill node that was needed back.
+    pub role_migrations: u64,
+    /// Times that a node changed its role.
+    pub role_changes: u64,
+    /// KV transfers that were sent to a prefill node in the decode role.
+    pub transfers_to_prefill_nodes: u64,
     /// Control frames that were sent on links of the newest protocol version.
     pub current_frames: u64,
     /// Those on older links.
@@ -125,7 +133,15 @@ impl Placements {
         assert!(!replicates || lacks, "I10: {} replicates a prefix that is not hot, or is there already", record.attempt);
         self.coverage.hot_placements += u64::from(record.hot.is_some());
         self.coverage.hot_replications += u64::from(replicates);
-        self.coverage.drain_migrations += u64::from(request.holder().is_some());
+        let cluster = desk.replica.cluster();
+        let holder = request.holder().and_then(|node| cluster.node(node));
+        self.coverage.drain_migrations += u64::from(holder.is_some_and(|node| node.state == NodeState::Draining));
+        self.coverage.role_migrations += u64::from(holder.is_some_and(|node| node.state == NodeState::Up));
+        let decode = decision.decode.and_then(|node| cluster.node(node)).filter(|node| node.role == Role::Prefill);
+        self.coverage.transfers_to_prefill_nodes += u64::from(decode.is_some());
+        let sender = cluster.node(decision.prefill).and_then(|node| desk.replica.gateway.nodes.version(&node.name, node.epoch));
+        let is_released = sender.is_some_and(|version| version < Version::V4);
+        assert!(!is_released || decode.is_none(), "I17: {} has a released node send KV to a prefill node", record.attempt);
     }
 
     fn check_slo(&mut self, desk: Desk<'_>, request: &RequestState, record: &Record) {

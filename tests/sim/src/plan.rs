@@ -238,6 +238,11 @@ impl Plan {
         }
     }
 
+    /// Whether nodes of the newest release have elastic roles, as in half of the worlds.
+    pub const fn is_elastic(&self) -> bool {
+        self.slots.is_multiple_of(2)
+    }
+
     /// Most worlds run the newest release everywhere; the others one older release, or any on each host.
     fn versions(random: &mut Random) -> [Version; HOSTS] {
         let all: Vec<_> = Version::MAX.and_older().collect();

@@ -210,6 +210,9 @@ impl World {
                 self.tell_replica(host, ReplicaEvent::Acknowledged(link));
             }
         }
+        if let Frame::RoleReport(report) = &mut *message {
+            self.swing_demand(report);
+        }
         if let Frame::Message(Message::Delta(delta)) = &mut *message {
             if self.random.chance(self.plan.faults.forgotten) {
                 self.watch.forgotten += 1;
@@ -298,6 +301,7 @@ impl World {
             Act::Send(_, message) => {
                 let preempts = node.machine.batch().stats().preemptions > 0;
                 self.watch.says((host, life), node.machine.joined(), preempts, message);
+                self.check_role((host, life), message);
             }
             Act::Span(job) => {
                 let layout = &self.plan.model.layout;
@@ -314,8 +318,9 @@ impl World {
                 let from_dialler = self.links.get(&link).is_some_and(|l| l.dialler.0 == host);
                 self.send(link, from_dialler, message);
             }
-            Act::Dial(peer) => {
-                let (to, after_us) = (self.host_named(&peer.name), self.random.between(self.plan.delay_us));
+            Act::Dial(source) => {
+                let (to, after_us) = (self.host_named(&source.peer.name), self.random.between(self.plan.delay_us));
+                self.check_dial(to, &source);
                 self.schedule(after_us, Event::Dial(host, life, to));
             }
             Act::Close(link) => self.cut(link),
@@ -352,6 +357,7 @@ impl World {
     }
 
     fn start_node(&mut self, host: Host) {
+        let roles = self.role_setup(host);
         let state = &mut self.hosts[host];
         let join = Join {
             name: state.name.clone(),
@@ -363,6 +369,7 @@ impl World {
             slots: self.plan.slots,
         };
         let mut setup = NodeSetup::new(join, self.plan.batch.clone());
+        setup.roles = roles;
         (setup.pipeline_depth, setup.step_timeout_us) = ([1, 1, 2, 3][state.instance as usize % 4], STEP_TIMEOUT_US);
         state.process = Some(Process::Node(Box::new(Node::new(&self.plan, setup))));
         let life = state.life;

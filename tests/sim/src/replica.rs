@@ -18,6 +18,7 @@ use millrace_control::join::{self, Identity};
 use millrace_control::leases::Leases;
 use millrace_control::models::Models;
 use millrace_control::nodes::{FrameOutbox, LinkId, Nodes, Outbox};
+use millrace_control::roles::Balancer;
 use millrace_control::routing::Routing;
 use millrace_control::types::NodeEvent;
 use millrace_core::cluster::{Cluster, Command, NodeState};
@@ -97,6 +98,7 @@ pub struct Replica {
     reports: Reports,
     leases: Leases,
     forgetting: Forgetting,
+    balancer: Balancer,
     next_look: Time,
     inbox: VecDeque<ReplicaEvent>,
     acts: Vec<Act>,
@@ -146,6 +148,7 @@ impl Replica {
             reports: Reports::default(),
             leases,
             forgetting,
+            balancer: Balancer::default(),
             next_look: now,
             inbox: VecDeque::new(),
             acts: Vec::new(),
@@ -317,6 +320,7 @@ impl Replica {
         let for_gateway = |event| nodes.who(&who.name, *id).map(|(node, _)| Act::Gateway(node, event));
         let message = match frame {
             Frame::ScoredToken(token) => return self.acts.extend(for_gateway(NodeEvent::Token(token))),
+            Frame::RoleReport(report) => return nodes.reported_role(&who.name, *id, report),
             Frame::Message(message) => message,
             other => panic!("a replica got {other:?} from a node"),
         };
@@ -367,12 +371,14 @@ impl Replica {
         if status.role == Role::Leader {
             self.raise_version(&status);
             self.put_tenants();
+            self.balancer.turn(self.clock(), &self.gateway);
             if let Some(renewal) = self.leases.renew(self.clock()) {
                 return self.propose(renewal.command(), Asker::Renew(renewal));
             }
         } else {
             self.leases.follow();
             self.forgetting.follow();
+            self.balancer.follow();
         }
         if status.leader.is_some()
             && !status.disk_full

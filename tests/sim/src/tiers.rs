@@ -262,7 +262,7 @@ impl World {
             Act::Send(link, frame) => self.send(link, Some(host), frame),
             Act::Tier(TierAct::Storage(medium, job, pages)) => self.submit((host, life), medium, job, pages),
             Act::Tier(TierAct::Down) => self.reached.outages += 1,
-            Act::Dial(peer) => {
+            Act::Dial(millrace_core::message::Source { peer, .. }) => {
                 let to = HOSTS.iter().position(|(name, _)| *name == peer.name).expect("a name of this world");
                 self.after(self.plan.delay_us.1, Event::Dial(host, life, to));
             }

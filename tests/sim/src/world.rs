@@ -122,6 +122,7 @@ pub struct World {
     pub(crate) gateway: Gateway,
     pub(crate) operators: Operators,
     pub(crate) watch: Watch,
+    pub(crate) roles: crate::roles::Roles,
     pub(crate) aborts: Aborts,
     /// Orders about caches that operators gave.
     pub(crate) orders: u64,
@@ -225,6 +226,7 @@ impl World {
             gateway,
             operators: Operators::default(),
             watch: Watch::default(),
+            roles: BTreeMap::new(),
             aborts: Aborts::default(),
             orders: 0,
             ledger: Ledger::default(),

@@ -44,6 +44,7 @@ use crate::ids::NodeId;
 use crate::message::{Load, Role, StepModel};
 
 use super::correct::Ratio;
+use super::elastic::{aim, stalled};
 use super::speed::{CostModel, Speed, percent, term};
 use super::{Ask, Candidate, NodeView};
 
@@ -178,6 +179,8 @@ pub(super) struct Terms {
     /// After this long one sequence is expected to have ended.
     pub one_ends_us: u64,
     missing_bytes: u64,
+    /// The time to the first token beyond which `slo_percent` applies.
+    ttft_aim_us: u64,
     slo_percent: u32,
 }
 
@@ -220,7 +223,8 @@ impl Terms {
         };
         let tpot_slo_us = ask.slo.map(|slo| slo.tpot_us);
         let gap_us = modelled.map_or(step_us + growth_us, |report| report.token_gap_us(step_us + growth_us, tpot_slo_us));
-        let stopped = running + u64::from(view.role == Role::Decode);
+        let stopped = stalled(report.as_ref(), ask.slo, running + u64::from(view.role == Role::Decode));
+        let aim = ask.slo.map(|slo| aim(report.as_ref(), slo));
         let compute = |blocks: u64| {
             let prefill_us = speed.prompt_us(blocks * block_tokens, tokens);
             Compute { prefill_us, stall_us: percent(prefill_us.saturating_mul(stopped), costs.stall_percent) }
@@ -233,7 +237,7 @@ impl Terms {
         // An answer ends where the pool does, so it waits for no more than that.
         let total_blocks = reach_blocks(load, cached_blocks);
         let lacks = (tokens + steps).div_ceil(block_tokens).min(total_blocks).saturating_sub(memory_blocks);
-        let tpot_excess_us = ask.slo.map_or(0, |slo| (step_us + growth_us).saturating_sub(slo.tpot_us));
+        let tpot_excess_us = aim.map_or(0, |slo| (step_us + growth_us).saturating_sub(slo.tpot_us));
         let queued =
             (load.queued_tokens.saturating_add(view.inflight_tokens), load.queued_pairs.saturating_add(view.inflight_pairs));
         let decode_us = percent(gap_us.saturating_mul(steps), costs.tbt_percent);
@@ -263,6 +267,7 @@ impl Terms {
             idle: running == 0,
             one_ends_us: term(one_ends_us),
             missing_bytes: (ask.blocks(1) - memory_blocks).saturating_mul(ask.block_bytes),
+            ttft_aim_us: aim.map_or(u64::MAX, |aim| aim.ttft_us),
             slo_percent: costs.slo_percent,
         }
     }
@@ -300,9 +305,8 @@ impl Terms {
         self.alone_us() + if is_aggregated && self.idle && self.queue_us == 0 { self.wait_us } else { 0 }
     }
 
-    fn slo_us(&self, ttft_us: u64, ask: &Ask) -> u64 {
-        let Some(slo) = ask.slo else { return 0 };
-        percent(ttft_us.saturating_sub(slo.ttft_us).saturating_add(self.tpot_excess_us), self.slo_percent)
+    fn slo_us(&self, ttft_us: u64) -> u64 {
+        percent(ttft_us.saturating_sub(self.ttft_aim_us).saturating_add(self.tpot_excess_us), self.slo_percent)
     }
 }
 
@@ -325,7 +329,7 @@ pub(super) fn predict(prefill: &Terms, decode: Option<&Terms>, ask: &Ask, spread
         wait_us: last.wait_us,
         decode_us: last.decode_us,
         harm_us: now.stall_us + last.join_us + prefill.copy_us,
-        slo_us: last.slo_us(ttft_us, ask),
+        slo_us: last.slo_us(ttft_us),
         spread_us: side.worth_us(saved_us),
         ttft_us,
         tpot_us: last.tpot_us,

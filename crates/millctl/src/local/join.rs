@@ -194,7 +194,7 @@ fn node_spec(args: &JoinArgs, membership: &Membership, (bin, dir): (&Path, &Path
         format!("--listen={}", SocketAddr::new(args.listen.unwrap_or(membership.own_ip), 0)),
         "--health=127.0.0.1:0".into(),
     ];
-    let flags = [own, settings.node_flags(&model), args.nodes.flags(dir, &[(kind, name)])?.concat()].concat();
+    let flags = [own, settings.node_flags(&model), args.nodes.flags(dir, &[(kind, name)], None)?.concat()].concat();
     Ok(Spec::new((bin, dir), (kind, name), flags, !args.nodes.no_restart))
 }
 

@@ -51,7 +51,11 @@ pub struct NodeArgs {
     /// Give each tensor-parallel rank its own experts, instead of a slice of every expert. Short: -ep
     #[arg(long)]
     enable_expert_parallel: bool,
-    /// Compute threads of each node, for all its ranks; 0 divides the CPUs among the nodes
+    /// Keep the nodes of these pools in their role, such as prefill,decode; otherwise roles follow the load
+    #[arg(long, value_name = "POOLS", value_delimiter = ',', value_parser = ["prefill", "decode"])]
+    #[arg(num_args = 0..=1, default_missing_value = "prefill,decode")]
+    pin_roles: Vec<String>,
+    /// Compute threads of each node, for all its ranks; with 0, CPU nodes share all cores under --route auto, and else divide them
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub threads: u16,
 
@@ -129,16 +133,21 @@ impl NodeArgs {
     }
 
     /// The flags of each of `nodes`, which share this machine and keep their files under `dir`.
-    pub fn flags(&self, dir: &Path, nodes: &[(Role, &str)]) -> Result<Vec<Vec<String>>> {
+    /// With a `core_group` they each get all cores where that is possible: the router then keeps them from computing at once.
+    pub fn flags(&self, dir: &Path, nodes: &[(Role, &str)], core_group: Option<u64>) -> Result<Vec<Vec<String>>> {
         if let Some((seqs, tokens)) = self.max_num_seqs.zip(self.max_num_batched_tokens).filter(|(seqs, tokens)| seqs > tokens) {
             return Err(Exit::Usage.error(format!("--max-num-batched-tokens {tokens} is less than --max-num-seqs {seqs}")));
         }
         let ranks: Vec<usize> = nodes.iter().map(|(kind, _)| self.ranks().of(*kind).into()).collect();
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let devices = self.devices.flags(&ranks).map_err(|reason| Exit::Usage.error(reason))?;
-        let shares = devices.into_iter().zip(threads(self.threads, cores, &ranks));
+        let is_plain = self.threads == 0 && self.devices.gpus() == 0 && self.pin_roles.is_empty();
+        let core_group = core_group.filter(|_| is_plain && ranks.len() > 1 && ranks.iter().all(|ranks| *ranks == 1));
+        let threads = if core_group.is_some() { vec![cores; nodes.len()] } else { threads(self.threads, cores, &ranks) };
+        let shares = devices.into_iter().zip(threads);
         let node = |(&(kind, name), (devices, threads)): (&(Role, &str), (Vec<String>, usize))| {
-            [vec![format!("--threads={threads}")], devices, self.of_kind(kind), self.lora.flags(), self.tiers.flags(dir, name)]
+            let cores = [flag("threads", Some(threads)), flag("core-group", core_group)];
+            [cores.into_iter().flatten().collect(), devices, self.of_kind(kind), self.lora.flags(), self.tiers.flags(dir, name)]
                 .concat()
         };
         Ok(nodes.iter().zip(shares).map(node).collect())
@@ -158,6 +167,7 @@ impl NodeArgs {
             flag("kv-cache-size", self.kv_cache_size.map(|size| size.as_u64())),
             flag("data-connections", self.data_connections),
             switch("enable-expert-parallel", self.enable_expert_parallel),
+            switch("pin-role", self.pin_roles.iter().any(|pool| pool == kind.as_str())),
             switch("kv-populate", self.kv_populate),
             switch("hand-over-after-prefill", self.hand_over_after_prefill),
         ];
@@ -189,7 +199,7 @@ mod tests {
 
     fn flags(words: &str) -> Result<Vec<String>> {
         let args = UpArgs::try_parse_from("up --model m".split(' ').chain(words.split(' ')))?;
-        let flags = args.nodes.flags(Path::new("/c"), &[(Role::Prefill, "p"), (Role::Decode, "d")])?;
+        let flags = args.nodes.flags(Path::new("/c"), &[(Role::Prefill, "p"), (Role::Decode, "d")], Some(7))?;
         Ok(flags.iter().map(|flags| flags.join(" ") + " ").collect())
     }
 
@@ -203,6 +213,22 @@ mod tests {
         for wrong in ["0", "65", "1,", "1,2,3", "two"] {
             assert!(flags(&format!("--tensor-parallel-size {wrong}")).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn cpu_nodes_share_all_cores_unless_told_otherwise() {
+        let cores = std::thread::available_parallelism().unwrap();
+        assert!(flags("--route auto").unwrap().iter().all(|node| node.starts_with(&format!("--threads={cores} --core-group=7 "))));
+        for words in ["--threads 1", "--pin-roles", "--device cuda:0", "--tensor-parallel-size 2"] {
+            assert!(!flags(words).unwrap().concat().contains("--core-group"), "{words}");
+        }
+    }
+
+    #[test]
+    fn a_pool_is_pinned_by_name() {
+        let pinned = |words| flags(words).unwrap().iter().map(|node| node.contains("--pin-role ")).collect::<Vec<_>>();
+        assert_eq!((pinned("--pin-roles"), pinned("--pin-roles decode")), (vec![true, true], vec![false, true]));
+        assert!(flags("--pin-roles both").is_err());
     }
 
     #[test]

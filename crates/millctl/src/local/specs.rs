@@ -67,7 +67,9 @@ impl Specs {
         let mut common = self.settings.node_flags(&self.args.model);
         common.push(format!("--coordinators={}", addresses(&place.file, |entry| !entry.removed)));
         common.push(format!("--listen={}", SocketAddr::new(ip, 0)));
-        let own = self.args.nodes.flags(&place.dir, &nodes)?;
+        // Mock engines sleep, and baseline policies keep every node busy. Nodes that join from elsewhere have no group.
+        let core_group = (self.args.route == "auto" && self.args.checksum_engine.is_none()).then(|| u64::from(std::process::id()));
+        let own = self.args.nodes.flags(&place.dir, &nodes, core_group)?;
         Ok(nodes.into_iter().zip(own).map(|(node, own)| self.spec(place, node, [common.clone(), own].concat())).collect())
     }
 

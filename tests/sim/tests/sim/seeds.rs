@@ -41,6 +41,9 @@ fn assert_gateway_rules_are_reached(coverage: &[Coverage]) {
         ("placements with a hot prefix", sum(|c| c.hot_placements), 500),
         ("replications of a hot prefix", sum(|c| c.hot_replications), 20),
         ("migrations off a draining node", sum(|c| c.drain_migrations), 15),
+        ("role changes", sum(|c| c.role_changes), 20),
+        ("migrations off a prefill node that is needed back", sum(|c| c.role_migrations), 1),
+        ("KV transfers to a prefill node in the decode role", sum(|c| c.transfers_to_prefill_nodes), 10),
     ];
     assert_reached(&reached);
 }

@@ -1,0 +1,113 @@
+//! How many nodes each phase of a model needs, and which split of the nodes follows from that. Pure arithmetic on their reports.
+
+use millrace_core::message::{Load, Role, RoleReport};
+
+/// The utilisation that recommended pool sizes aim at.
+const TARGET: f64 = 0.7;
+/// Roles change when a pool's utilisation exceeds this.
+const PRESSED: f64 = 0.7;
+/// They return to the preferred ones when those would keep both pools below this.
+const RELAXED: f64 = 0.35;
+/// Queued prompts count as work to be done within this many seconds.
+const BACKLOG_S: f64 = 10.0;
+/// Without an SLO a decode step may take this many times its floor.
+const STEP_FLOORS: f64 = 4.0;
+/// A split stays until the ideal one is this far beyond it, in nodes.
+const HYSTERESIS: f64 = 0.25;
+
+/// A usable node.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Member {
+    /// The role of its certificate.
+    pub preferred: Role,
+    pub report: RoleReport,
+    pub load: Load,
+}
+
+/// Fully used nodes that each phase needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Demand {
+    pub prefill: f64,
+    /// By compute within the SLO, KV blocks or sequences, whichever needs most.
+    pub decode: f64,
+}
+
+/// Requests that wait at a gateway.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Queued {
+    pub(super) requests: u64,
+    pub(super) tokens: u64,
+}
+
+impl Member {
+    pub const fn new(preferred: Role, report: RoleReport, load: Load) -> Self {
+        Self { preferred, report, load }
+    }
+
+    fn prefill(&self) -> f64 {
+        let load = &self.load;
+        let backlog_s = load.queued_tokens as f64 * load.prefill_ns_per_token as f64 / 1e9;
+        f64::from(self.report.prefill_permille.min(1000)) / 1e3 + (backlog_s / BACKLOG_S).min(1.0)
+    }
+
+    fn decode(&self, tpot_slo_us: Option<u64>) -> f64 {
+        let (load, floor_us) = (&self.load, self.report.step.floor_us as f64);
+        // Every step pays the floor, so only the rest of a step's time is capacity.
+        let usable = tpot_slo_us.map_or(1.0 - 1.0 / STEP_FLOORS, |slo_us| (1.0 - floor_us / slo_us as f64).max(0.2));
+        let compute = f64::from(self.report.decode_permille.min(1000)) / 1e3 / usable;
+        let sequences = f64::from(load.running) / f64::from(self.report.sequences_max.max(1));
+        let idle = f64::from(load.free_blocks) + f64::from(load.evictable_blocks) + f64::from(load.pinned_blocks);
+        let blocks = if load.running == 0 { 0.0 } else { 1.0 - idle / f64::from(load.total_blocks.max(1)) };
+        compute.max(sequences).max(blocks)
+    }
+}
+
+impl Demand {
+    pub fn of(members: &[Member], tpot_slo_us: Option<u64>) -> Self {
+        let decode = members.iter().map(|member| member.decode(tpot_slo_us)).sum();
+        Self { prefill: members.iter().map(Member::prefill).sum(), decode }
+    }
+
+    /// With the requests that wait at the gateway, as if they ran on nodes like `members`. They add at most as much again.
+    pub(super) fn with_queued(self, members: &[Member], queued: Queued) -> Self {
+        let ns_per_token = members.iter().map(|member| member.load.prefill_ns_per_token).filter(|ns| *ns > 0).min().unwrap_or(0);
+        let sequences = members.iter().map(|member| f64::from(member.load.running)).sum::<f64>().max(1.0);
+        let prefill = queued.tokens as f64 * ns_per_token as f64 / 1e9 / BACKLOG_S;
+        let decode = self.decode * queued.requests as f64 / sequences;
+        Self { prefill: self.prefill + prefill.min(self.prefill), decode: self.decode + decode.min(self.decode) }
+    }
+
+    /// The size that the pool of a role should have; at least 1.
+    pub fn recommended(&self, role: Role) -> u32 {
+        let needed = if role == Role::Prefill { self.prefill } else { self.decode };
+        ((needed / TARGET).ceil() as u32).max(1)
+    }
+
+    /// The utilisation of the fuller pool if `prefills` of `nodes` have the prefill role.
+    fn pressure(&self, prefills: usize, nodes: usize) -> f64 {
+        match (prefills as f64, (nodes - prefills) as f64) {
+            (0.0, all) | (all, 0.0) => (self.prefill + self.decode) / all,
+            (prefills, decodes) => (self.prefill / prefills).max(self.decode / decodes),
+        }
+    }
+
+    /// Whether `members` would have much time to spare in their preferred roles.
+    pub fn is_quiet(&self, members: &[Member]) -> bool {
+        let preferred = members.iter().filter(|member| member.preferred == Role::Prefill).count();
+        members.is_empty() || self.pressure(preferred, members.len()) < RELAXED
+    }
+
+    /// How many of `members`, which are not [quiet](Self::is_quiet), should have the prefill role.
+    pub fn prefill_nodes(&self, members: &[Member]) -> usize {
+        let (nodes, current) = (members.len(), members.iter().filter(|member| member.report.role == Role::Prefill).count());
+        if self.pressure(current, nodes) < PRESSED {
+            return current;
+        }
+        // Rounded down: decode nodes take the prompts that prefill nodes have no time for.
+        let ideal = nodes as f64 * self.prefill / (self.prefill + self.decode);
+        let is_near = (current as f64 - HYSTERESIS..current as f64 + 1.0 + HYSTERESIS).contains(&ideal);
+        if is_near { current } else { ideal as usize }.min(nodes - 1)
+    }
+}
