@@ -2,6 +2,7 @@
 //! how long it asks to be a member.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
+mod pace;
 mod slow_storage;
 
 use std::collections::BTreeSet;

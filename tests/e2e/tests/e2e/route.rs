@@ -2,6 +2,8 @@
 //! miss of the objective is refused in time.
 #![allow(clippy::unwrap_used)]
 
+mod roles;
+
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::{WAIT_MAX, eventually, http, prompt};
 use serde_json::json;

@@ -1,0 +1,166 @@
+//! Elastic roles on real clusters of mock engines: a wrong split serves as much as aggregated nodes, and role changes alter no token.
+#![allow(clippy::unwrap_used)]
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use millrace_e2e::asked::Asked;
+use millrace_e2e::cluster::{Cluster, Plan};
+use millrace_e2e::{WAIT_MAX, eventually, http, process, prompt};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+const COMPLETIONS: &str = "/v1/completions";
+/// The engines sleep this long for each token, so the machine's load hardly changes their pace.
+const TOKEN_US: u64 = 2_000;
+
+/// Mean tokens of a prompt and of an answer.
+type Mix = (usize, usize);
+const LONG_ANSWERS: Mix = (8, 48);
+const LONG_PROMPTS: Mix = (64, 2);
+
+fn body(model: &str, number: usize, (prompt_tokens, answer_tokens): Mix) -> Value {
+    json!({
+        "model": model, "prompt": prompt(number, prompt_tokens), "max_tokens": answer_tokens, "temperature": 0, "ignore_eos": true,
+        "cache_salt": number.to_string(),
+    })
+}
+
+/// Clients that each send one request after another, until they are dropped.
+struct Clients {
+    /// Tokens of the finished requests. Each cost an engine the same time.
+    tokens: Arc<AtomicUsize>,
+    tasks: JoinSet<()>,
+}
+
+impl Clients {
+    fn start(cluster: &Cluster, count: usize, mix: Mix) -> Self {
+        let (tokens, numbers, mut tasks) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default(), JoinSet::new());
+        for _ in 0..count {
+            tasks.spawn(Self::run(cluster.http, cluster.model.clone(), mix, [numbers.clone(), tokens.clone()]));
+        }
+        Self { tokens, tasks }
+    }
+
+    async fn run(at: SocketAddr, model: String, (prompt, answer): Mix, [numbers, tokens]: [Arc<AtomicUsize>; 2]) {
+        loop {
+            // Unequal lengths, or the requests would end in waves.
+            let number = numbers.fetch_add(1, Relaxed);
+            let [prompt, answer] = [prompt, answer].map(|mean| (mean / 2 + mean * (number * 7 % 17) / 16).max(2));
+            _ = http::send(at, "POST", COMPLETIONS, body(&model, number, (prompt, answer)).to_string()).await.unwrap().ok();
+            tokens.fetch_add(prompt + answer - 1, Relaxed);
+        }
+    }
+
+    fn tokens(&mut self) -> usize {
+        assert!(self.tasks.try_join_next().is_none(), "a request has failed");
+        self.tokens.load(Relaxed)
+    }
+
+    async fn reach(&mut self, least: usize) {
+        let look = async || Some(self.tokens()).filter(|tokens| *tokens >= least).ok_or_else(|| "too few tokens".to_owned());
+        eventually("requests are answered", WAIT_MAX, look).await;
+    }
+}
+
+/// Both clusters serve at the same time, so whatever slows the machine slows both.
+async fn serves_as_much_as_aggregated_nodes((prefill, decode): (u32, u32), mix: Mix) {
+    let plan = |prefill, decode, route| Plan { coordinators: 1, prefill, decode, route, ..Plan::checksum(TOKEN_US) };
+    let clusters = [Cluster::start(plan(0, 4, "whole")).await, Cluster::start(plan(prefill, decode, "auto")).await];
+    let [mut aggregated, mut elastic] = clusters.each_ref().map(|cluster| Clients::start(cluster, 32, mix));
+    aggregated.reach(4_000).await;
+    let before = [aggregated.tokens(), elastic.tokens()];
+    aggregated.reach(before[0] + 20_000).await;
+    let ratio = (elastic.tokens() - before[1]) as f64 / (aggregated.tokens() - before[0]) as f64;
+    println!("{prefill}+{decode} nodes serve {ratio:.3} of four aggregated ones");
+    assert!(ratio >= 0.95, "{prefill}+{decode} nodes serve {ratio:.3} of four aggregated ones");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_prefill_nodes_do_not_lose_on_long_answers() {
+    serves_as_much_as_aggregated_nodes((3, 1), LONG_ANSWERS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_decode_nodes_do_not_lose_on_long_prompts() {
+    serves_as_much_as_aggregated_nodes((1, 3), LONG_PROMPTS).await;
+}
+
+/// The node's entry in the cluster's status, once it has `role`.
+async fn has_role(cluster: &Cluster, name: &str, role: &str) -> Value {
+    let look = async || {
+        let ended = cluster.millctl(&["nodes", "show", name, "-o", "json"]).await;
+        let node: Value = serde_json::from_str(&ended.stdout).map_err(|_| ended.stderr.clone())?;
+        if node["role"] == role { Ok(node) } else { Err(node.to_string()) }
+    };
+    eventually(&format!("{name} has the {role} role"), WAIT_MAX, look).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn roles_follow_the_load_outlive_the_leader_and_change_no_token() {
+    let plan = Plan { prefill: 2, decode: 1, restart: false, ..Plan::checksum(TOKEN_US) };
+    let cluster = Cluster::start_with(plan, &["--pin-roles", "decode"]).await;
+    let stream = |number| {
+        let mut body = body(&cluster.model, number, (40 + 8 * number, 96));
+        (body["stream"], body["stream_options"]) = (json!(true), json!({"include_usage": true}));
+        body
+    };
+    let asked = Asked::undisturbed(cluster.http, COMPLETIONS, (0..4).map(stream).collect()).await;
+    let round = async |salt: String| asked.same(&salt, (0..4).map(|n| asked.start(n, &salt, 0).1).collect()).await;
+    let changes = async {
+        let clients = Clients::start(&cluster, 24, LONG_ANSWERS);
+        has_role(&cluster, "prefill-2", "decode").await;
+        let lent = has_role(&cluster, "prefill-1", "decode").await;
+        assert_eq!((&lent["kind"], &lent["role_pinned"]), (&json!("prefill"), &json!(false)));
+        let explained = cluster.millctl(&["route", "explain", "--tokens", "5,6,7"]).await.stdout;
+        assert!(explained.contains("prefill-1 is a prefill node, and has had the decode role for"), "{explained}");
+        let recommended = http::metric(cluster.http, "millrace_pool_recommended_nodes", "role=\"decode\"").await.unwrap();
+        assert!(recommended >= 2.0, "{recommended} decode nodes are recommended");
+
+        let status = cluster.status().await.unwrap();
+        let leader = status.members.iter().find(|member| Some(&member.name) == status.leader.as_ref()).unwrap();
+        drop(clients);
+        process::kill(leader.pid.unwrap()).await;
+        assert_eq!(has_role(&cluster, "prefill-1", "decode").await["role_changes"], lent["role_changes"]);
+
+        let _clients = Clients::start(&cluster, 24, LONG_PROMPTS);
+        let look = async || {
+            let explained = cluster.millctl(&["route", "explain", "--tokens", "5,6,7"]).await;
+            if explained.stdout.contains("roles: 1 prefill") { Ok(()) } else { Err(format!("{explained:?}")) }
+        };
+        eventually("the next leader takes a node back", WAIT_MAX, look).await;
+    };
+    let rounds = async {
+        for number in 0.. {
+            round(format!("round {number}")).await;
+        }
+    };
+    tokio::select! {
+        () = changes => round("after the changes".into()).await,
+        () = rounds => {}
+    }
+    let pinned = has_role(&cluster, "decode-1", "decode").await;
+    assert_eq!((&pinned["role_pinned"], &pinned["role_changes"]), (&json!(true), &json!(0)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pinned_prefill_node_never_decodes() {
+    let plan = Plan { coordinators: 1, prefill: 1, decode: 1, ..Plan::checksum(TOKEN_US) };
+    let cluster = Cluster::start_with(plan, &["--pin-roles"]).await;
+    Clients::start(&cluster, 8, LONG_ANSWERS).reach(800).await;
+    let listed = cluster.ctl("route decisions --limit 100").await;
+    let decisions = listed["decisions"].as_array().unwrap();
+    let decodes = |decision: &Value| decision["decode"].as_str().or(decision["prefill"].as_str()) == Some("decode-1");
+    assert!(decisions.len() > 8 && decisions.iter().all(decodes), "{listed}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overlapping_requests_use_one_of_the_nodes_that_share_cores() {
+    let cluster = Cluster::start(Plan { coordinators: 1, prefill: 1, decode: 2, ..Plan::of(millrace_e2e::tiny_model()) }).await;
+    Clients::start(&cluster, 4, (32, 16)).reach(2_000).await;
+    let listed = cluster.ctl("route decisions --limit 20").await;
+    let decisions = listed["decisions"].as_array().unwrap();
+    let is_same = |decision: &Value| decision["decode"].is_null() && decision["prefill"] == decisions[0]["prefill"];
+    assert!(decisions.len() == 20 && decisions.iter().all(is_same), "{listed}");
+}
