@@ -52,7 +52,7 @@ impl Residual {
     pub(super) fn normed_f32(&mut self, norm: &Norm<Cuda>, kind: Kind, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
         let Some(ops) = ops else { return norm.apply(self.states()?) };
         let exact = Tensor::f_empty(self.states.size(), (Kind::Float, self.states.device()))?;
-        self.add_norm(norm, kind, Some(&exact), ops)?;
+        _ = self.add_norm(norm, kind, Some(&exact), ops)?;
         Ok(exact)
     }
 
