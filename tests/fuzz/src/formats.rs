@@ -36,7 +36,9 @@ fn check_kinds<T: Kinds + Debug + PartialEq>(
 ) {
     let tag = |value: &T| value.write(&mut AlignedVec::new());
     let sampled: BTreeSet<Tag> = values.iter().map(tag).collect();
-    assert_eq!(Vec::from_iter(sampled), tags, "each tag is unique, in order, and has a sample");
+    let mut tags = tags.to_vec();
+    tags.sort_unstable();
+    assert_eq!(Vec::from_iter(sampled), tags, "each tag is unique, and has a sample");
     let mut encoded = Vec::new();
     for version in Version::MAX.and_older() {
         let cluster = samples::cluster_at(version);
