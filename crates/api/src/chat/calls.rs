@@ -225,6 +225,8 @@ impl Calls {
         }
         let begins = match &syntax.body {
             Body::Tags(tags) => cursor.sees(tags.key_open)? || cursor.sees(syntax.tail[0])?,
+            // Without a marker, text such as `[see(1)]` is a call only if it names a declared tool.
+            Body::Python => cursor.starts_with("(")? && (syntax.is_marked() || self.tool(name).is_some()),
             _ => cursor.sees("{")?,
         };
         cursor.skip_space();
@@ -262,6 +264,7 @@ impl Calls {
         self.begin(name, out);
         match &syntax.body {
             Body::Tags(tags) => State::Tagged(syntax, Tagged::new(syntax, tags), self.tool(name)),
+            Body::Python => State::Json(syntax, JsonObject::keyword_arguments()),
             _ => State::Json(syntax, JsonObject::default()),
         }
     }

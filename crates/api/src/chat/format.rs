@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use std::fmt;
 use std::str::FromStr;
 
-/// A tool call format. Its names are those of vLLM's `--tool-call-parser`.
+/// A kind of tool call format. Its names are those of vLLM's `--tool-call-parser`; the chat template decides between its variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ToolFormat {
     Hermes,
@@ -51,6 +51,11 @@ const TOOL_NAMES: &[(&str, ToolFormat)] = &[
     ("openai", ToolFormat::Harmony),
     ("phi4_mini_json", ToolFormat::Phi4Mini),
     ("kimi_k2", ToolFormat::KimiK2),
+    ("minimax_m2", ToolFormat::Qwen3Coder),
+    ("granite", ToolFormat::Hermes),
+    ("granite4", ToolFormat::Hermes),
+    ("olmo3", ToolFormat::Hermes),
+    ("llama4_pythonic", ToolFormat::Hermes),
 ];
 const REASONING_NAMES: &[(&str, ReasoningFormat)] = &[
     ("none", ReasoningFormat::None),
@@ -60,6 +65,8 @@ const REASONING_NAMES: &[(&str, ReasoningFormat)] = &[
     ("glm45", ReasoningFormat::Think),
     ("glm47", ReasoningFormat::Think),
     ("kimi_k2", ReasoningFormat::Think),
+    ("minimax_m2", ReasoningFormat::Think),
+    ("olmo3", ReasoningFormat::Think),
     ("mistral", ReasoningFormat::Mistral),
     ("openai_gptoss", ReasoningFormat::Harmony),
 ];
@@ -128,6 +135,8 @@ pub(super) enum Body {
     Envelope(&'static str),
     /// Each argument has tags of its own.
     Tags(Tags),
+    /// Python's keyword arguments: `(a="b", c=1)`.
+    Python,
 }
 
 /// An argument is written `key_open KEY key_close padding VALUE padding value_close "\n"`.
@@ -196,6 +205,19 @@ const KIMI: Syntax = Syntax {
     close: &["<|tool_calls_section_end|>"],
     ..BARE
 };
+const MINIMAX: Syntax = Syntax {
+    open: &["<minimax:tool_call>", "\n"],
+    head: &["<invoke name=\""],
+    middle: &["\">", "\n"],
+    body: Body::Tags(Tags { key_open: "<parameter name=\"", key_close: &["\"", ">"], padding: "", value_close: "</parameter>" }),
+    tail: &["</invoke>"],
+    separator: &["\n"],
+    close: &["\n", "</minimax:tool_call>"],
+};
+const GRANITE: Syntax = Syntax { open: &["<|tool_call|>", "["], ..JSON_LIST };
+const PYTHON_LIST: Syntax = Syntax { open: &["["], body: Body::Python, ..JSON_LIST };
+const PYTHON_TAGGED: Syntax = Syntax { open: &["<|python_start|>", "["], close: &["]", "<|python_end|>"], ..PYTHON_LIST };
+const OLMO: Syntax = Syntax { open: &["<function_calls>"], separator: &["\n"], close: &["</function_calls>"], ..PYTHON_LIST };
 /// A call is the last message of a turn, and its `<|call|>` is an end token. `harmony.rs` reads the other forms of the header.
 const HARMONY: Syntax =
     Syntax { head: &["<|channel|>", "commentary to=functions."], middle: &[" ", "<|constrain|>", "json", "<|message|>"], ..BARE };
@@ -211,6 +233,10 @@ impl Syntax {
                 Body::Json => format!("{name}{middle}{}", json()),
                 Body::Envelope(key) => format!("{{\"name\": {}, {key}: {}}}", Value::from(*name), json()),
                 Body::Tags(tags) => format!("{name}{middle}{}", arguments.iter().map(|each| tags.write(each)).collect::<String>()),
+                Body::Python => {
+                    let each = arguments.iter().map(|(key, value)| format!("{}={}", keyword(key), python_json(value)));
+                    format!("{name}({})", each.collect::<Vec<_>>().join(", "))
+                }
             };
             [self.head.concat(), call, self.tail.concat()].concat()
         });
@@ -219,7 +245,7 @@ impl Syntax {
 
     /// The piece that announces a call in the middle of text, if there is one.
     pub fn trigger(&self) -> Option<&'static str> {
-        self.open.first().or(self.head.first()).copied()
+        self.open.first().or(self.head.first()).copied().filter(|piece| *piece != "[")
     }
 
     /// The tags that may follow a call's arguments.
@@ -240,6 +266,12 @@ impl Syntax {
         };
         [self.open, self.head, self.middle, self.tail, self.close, &tags].concat().into_iter()
     }
+}
+
+/// An argument's name in a Python call; in quotes if it is no identifier.
+pub(super) fn keyword(key: &str) -> String {
+    let plain = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    if plain { key.to_owned() } else { Value::from(key).to_string() }
 }
 
 impl Tags {
@@ -330,7 +362,12 @@ impl Dialect {
 impl ToolFormat {
     pub(super) fn syntaxes(self, template: &str) -> &'static [Syntax] {
         match self {
+            Self::Hermes if template.contains(PYTHON_SIGN) => &[PYTHON_LIST, PYTHON_TAGGED],
+            Self::Hermes if template.contains("<tool_call>") => &[HERMES],
+            Self::Hermes if template.contains("<function_calls>") => &[OLMO],
+            Self::Hermes if template.contains("<|start_of_role|>") => &[GRANITE],
             Self::Hermes => &[HERMES],
+            Self::Qwen3Coder if template.contains("<minimax:tool_call>") => &[MINIMAX],
             Self::Qwen3Coder => &[QWEN3_CODER, QWEN3_CODER_SHORT],
             Self::Llama3Json => &[LLAMA, LLAMA_TAGGED],
             Self::Mistral if template.contains("[CALL_ID]") => &[MISTRAL_ID_ARGS, MISTRAL_ARGS, MISTRAL_LIST],
@@ -347,10 +384,15 @@ impl ToolFormat {
     }
 }
 
+/// From the example with which Llama's templates ask for Python calls.
+const PYTHON_SIGN: &str = "[func_name1(";
+
 /// By the markers that the template writes; the more specific come first.
 fn detect_tools(template: &str) -> ToolFormat {
-    let signs: [(&[&str], ToolFormat); 13] = [
+    let signs: [(&[&str], ToolFormat); 15] = [
         (&["<|channel|>", "<|message|>"], ToolFormat::Harmony),
+        (&[PYTHON_SIGN], ToolFormat::Hermes),
+        (&["<minimax:tool_call>"], ToolFormat::Qwen3Coder),
         (&["<arg_key>"], ToolFormat::Glm45),
         (&["<function=", "<parameter="], ToolFormat::Qwen3Coder),
         (&["<tool_call>"], ToolFormat::Hermes),

@@ -30,7 +30,7 @@ pub(super) fn check_expansion(dialect: &Dialect, tools: &[Tool]) -> Result<(), A
         let declared = tool.parameters["properties"].as_object().map_or(0, serde_json::Map::len);
         declared.max(tool.parameters["required"].as_array().map_or(0, Vec::len))
     };
-    let problem = if !matches!(dialect.syntaxes[0].body, Body::Tags(_)) {
+    let problem = if !matches!(dialect.syntaxes[0].body, Body::Tags(_) | Body::Python) {
         return Ok(());
     } else if tools.iter().map(arguments::expanded_bytes).sum::<usize>() > EXPANDED_BYTES_MAX {
         format!("the tools' references expand to more than {EXPANDED_BYTES_MAX} bytes, which is the limit")
@@ -159,6 +159,7 @@ impl<'a> Builder<'a> {
     fn call(&mut self, tool: &Tool) -> String {
         let arguments = match &self.syntax.body {
             Body::Tags(tags) => self.tagged_arguments(tool, tags),
+            Body::Python => self.keyword_arguments(tool),
             _ => self.json_arguments(tool),
         };
         if let Body::Envelope(key) = self.syntax.body {

@@ -20,6 +20,8 @@ pub(super) struct JsonObject {
     /// Whitespace and a comma, held until it is known what follows them.
     held: String,
     has_members: bool,
+    /// The outermost level is written `(key=value)`.
+    keywords: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,6 +47,11 @@ enum At {
 }
 
 impl JsonObject {
+    /// Reads the arguments of a Python call as an object.
+    pub fn keyword_arguments() -> Self {
+        Self { keywords: true, ..Self::default() }
+    }
+
     /// Once the object has ended, whether the text that was given out is valid.
     pub fn ended(&self) -> Option<bool> {
         if let At::Ended { valid } = self.at { Some(valid) } else { None }
@@ -55,6 +62,10 @@ impl JsonObject {
         match self.at {
             At::Ended { .. } => None,
             At::String { quote, is_key } => self.string(text, ended, (quote, is_key), out),
+            At::Closed if self.keywords => {
+                self.close(out);
+                Some(0)
+            }
             At::Closed => self.after_close(Cursor::new(text, ended), out).ok(),
             At::Broken => {
                 let (raw, marker) = before(text, markers, ended);
@@ -97,13 +108,19 @@ impl JsonObject {
     fn token(&mut self, text: &str, ended: bool, out: &mut String) -> Option<usize> {
         let (first, inner) = (text.chars().next()?, self.open.last().copied());
         let is_value = matches!(self.at, At::Value | At::Element);
+        let first = match first {
+            '(' if self.keywords && self.at == At::Start => '{',
+            ')' if self.keywords && self.open.len() == 1 => '}',
+            '=' if self.keywords && self.at == At::Colon => ':',
+            other => other,
+        };
         match (self.at, first) {
             (At::Start, ' ' | '\t' | '\n' | '\r') => {}
             (_, ' ' | '\t' | '\n' | '\r') => self.held.push(first),
             (At::Start, '{') => self.enter(first, out),
             (_, '{' | '[') if is_value && self.open.len() < DEPTH_MAX => self.enter(first, out),
             (At::Key | At::Element | At::AfterValue, _) if Some(first) == inner => self.leave(first, out),
-            (At::Colon, ':') => self.give(":", At::Value, out),
+            (At::Colon, ':') => self.give(if text.starts_with('=') { ": " } else { ":" }, At::Value, out),
             (At::AfterValue, ',') => {
                 self.held.push(',');
                 self.at = if inner == Some('}') { At::Key } else { At::Element };

@@ -10,11 +10,15 @@ use serde_json::{Value, json};
 const THINK: Thinking = Thinking::Optional { open: "<think>", close: "</think>" };
 
 fn parser(format: ToolFormat, calls_max: usize) -> Parser {
+    parser_for(format, "", calls_max)
+}
+
+fn parser_for(format: ToolFormat, template: &str, calls_max: usize) -> Parser {
     let properties =
         json!({"s": {"type": "string"}, "n": {"type": "integer"}, "o": {"anyOf": [{"type": "string"}, {"type": "null"}]}});
     let tools = [json!({"function": {"name": "f", "parameters": {"properties": properties}}}), json!({"function": {"name": "g"}})];
     let calls = Calls::new(
-        format.syntaxes(""),
+        format.syntaxes(template),
         tools::callable(&tools, &ToolChoice::Auto).unwrap().into(),
         calls_max,
         Expected::TextAndCalls,
@@ -164,6 +168,40 @@ fn each_format_is_parsed_whole_and_by_character() {
     for &(format, text, want) in SAMPLES {
         assert_eq!(parse(parser(format, 9), [text]), want, "{text}");
         assert_eq!(parse(parser(format, 9), characters(text)), want, "{text}");
+    }
+}
+
+#[test]
+fn the_variants_that_templates_choose_are_parsed() {
+    let (minimax, python, olmo) = ((Qwen3Coder, "<minimax:tool_call>"), (Hermes, "[func_name1("), (Hermes, "<function_calls>"));
+    let samples = [
+        (
+            minimax,
+            "Hi\n<minimax:tool_call>\n<invoke name=\"f\">\n<parameter name=\"s\">1 < 2</parameter>\n<parameter name=\"n\">1</parameter>\n\
+             </invoke>\n<invoke name=\"g\">\n</invoke>\n</minimax:tool_call>",
+            r#"C(Hi) f {"s": "1 < 2", "n": 1} g {}"#,
+        ),
+        (
+            minimax,
+            "<minimax:tool_call><invoke name=\"f\"><parameter name=\"s\">a</invoke>\n</minimax:tool_call>",
+            r#"f {"s": "a"}"#,
+        ),
+        (
+            (Hermes, "<|start_of_role|>"),
+            r#"<|tool_call|>[{"name": "g", "arguments": {}}, {"name": "f", "arguments": {"n": 1}}]"#,
+            r#"g {} f {"n": 1}"#,
+        ),
+        (python, r#"[f(s='a)', n=[1, {'x': True}]), g()]"#, r#"f {"s": "a)", "n": [1, {"x": true}]} g {}"#),
+        (python, "<|python_start|>[Other(n=None,)]<|python_end|>", r#"Other {"n": null}"#),
+        (python, "[see(1)] and [f(n=1)]", "C([see(1)] and [f(n=1)])"),
+        (python, "[f(1)]", r#"f {"1")] BROKEN"#),
+        (olmo, "Sure. <function_calls>f(s=\"a\")\ng()</function_calls>", r#"C(Sure.) f {"s": "a"} g {}"#),
+    ];
+    for ((format, template), text, want) in samples {
+        assert_eq!(parse(parser_for(format, template, 9), [text]), want, "{text}");
+        assert_eq!(parse(parser_for(format, template, 9), characters(text)), want, "{text}");
+        let call = written(&format.syntaxes(template)[0], "f", json!({"n": 2, "s": "a", "a b": [1]}));
+        assert_eq!(parse(parser_for(format, template, 9), [&call[..]]), r#"f {"n": 2, "s": "a", "a b": [1]}"#, "{call}");
     }
 }
 

@@ -161,7 +161,11 @@ impl Tagged {
         }
         let closed = closed || padded && cursor.accept(&self.syntax.tail[self.syntax.tail.len() - 1..])?;
         // Before other text, the tag is more likely quoted by the value.
-        Ok(closed && (cursor.sees(self.syntax.head[0])? || cursor.is_blank()?))
+        Ok(closed && (cursor.sees(self.syntax.head[0])? || cursor.is_blank()? || self.sees_close(cursor)?))
+    }
+
+    fn sees_close(&self, cursor: Cursor<'_>) -> Result<bool, Miss> {
+        self.syntax.close.last().map_or(Ok(false), |piece| cursor.sees(piece))
     }
 
     fn end_value(&mut self, out: &mut String) {

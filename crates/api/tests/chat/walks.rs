@@ -161,8 +161,20 @@ fn structured_answers_are_valid() {
 #[test]
 fn forced_calls_are_valid_in_every_format() {
     let (mut random, marked) = (StdRng::seed_from_u64(2), marked());
-    for (model, rounds) in [(&*DEMO, 6), (&marked, 24)] {
-        for (format, round) in FORMATS.iter().flat_map(|format| (0..rounds).map(move |round| (format, round))) {
+    let variant = |(format, sign): (&'static str, &str)| {
+        let template = format!("{{# {sign} #}}{{{{ messages[0].content }}}}");
+        (model_with(&template, &["<|tool_call|>", "<minimax:tool_call>", "</minimax:tool_call>"]), [format])
+    };
+    let signs = [
+        ("minimax_m2", "<minimax:tool_call>"),
+        ("granite", "<|start_of_role|>"),
+        ("olmo3", "<function_calls>"),
+        ("llama4_pythonic", "[func_name1("),
+    ];
+    let variants = signs.map(variant);
+    let variants = variants.iter().map(|(model, format)| (model, &format[..], 15));
+    for (model, formats, rounds) in [(&*DEMO, &FORMATS[..], 6), (&marked, &FORMATS[..], 24)].into_iter().chain(variants) {
+        for (format, round) in formats.iter().flat_map(|format| (0..rounds).map(move |round| (format, round))) {
             let named = tools()[round / 3 % 5]["function"]["name"].as_str().unwrap().to_owned();
             let tool_choice = if round % 3 == 0 { ToolChoice::Named(named.clone()) } else { ToolChoice::Required };
             let chat = Chat { tools: tools(), tool_choice, parallel_tool_calls: round % 3 != 1, ..question() };

@@ -4,7 +4,7 @@
 //! an optional argument is lost without a sign. Its parametric rules keep a bit for each argument that has been written.
 
 use super::super::constraint::literal;
-use super::super::format::Tags;
+use super::super::format::{Tags, keyword};
 use super::super::parameters::{self, Form};
 use super::super::schema;
 use super::super::tools::Tool;
@@ -51,20 +51,33 @@ impl Builder<'_> {
     /// The declared arguments, each at most once, and the tags that end the call.
     pub(super) fn tagged_arguments(&mut self, tool: &Tool, tags: &Tags) -> String {
         let required = required(&tool.parameters);
-        let declared = tool.parameters["properties"].as_object().into_iter().flatten().map(|(key, _)| key.as_str());
-        let undeclared = required.iter().copied().filter(|key| tool.parameters["properties"].get(key).is_none());
         let member = |key: &str| {
             let opening = self.pieces(&[&[tags.key_open, key], tags.key_close, &[tags.padding]].concat());
             let rule = format!("{opening} {} \"\\n\"", self.tagged_value(tool, key, tags));
             let last = self.unclosed_value(tool, key, tags).map(|value| format!("{opening} {value}"));
             Member { rule, required: required.contains(key), last }
         };
-        let members: Vec<Member> = declared.chain(undeclared).map(member).collect();
+        let members: Vec<Member> = keys(&tool.parameters).map(member).collect();
         let tail = self.pieces(self.syntax.tail);
         if (1..=ANY_ORDER_MAX).contains(&members.len()) {
             return self.any_order(members, None, ("", &tail));
         }
         members.iter().map(|member| format!("({}){} ", member.rule, if member.required { "" } else { "?" })).chain([tail]).collect()
+    }
+
+    /// The same as a Python call's arguments, with values in JSON.
+    pub(super) fn keyword_arguments(&mut self, tool: &Tool) -> String {
+        let required = required(&tool.parameters);
+        let member = |key: &str| {
+            let value = self.json_value(tool, tool.parameters["properties"].get(key).unwrap_or(&Value::Bool(true)), 1);
+            Member { rule: format!("{} \"=\" {value}", literal(&keyword(key))), required: required.contains(key), last: None }
+        };
+        let members: Vec<Member> = keys(&tool.parameters).map(member).collect();
+        if (1..=ANY_ORDER_MAX).contains(&members.len()) {
+            return format!("\"(\" {}", self.any_order(members, None, (COMMA, "\")\"")));
+        }
+        let each = members.iter().map(|member| format!("({} {COMMA}){} ", member.rule, if member.required { "" } else { "?" }));
+        format!("\"(\" {}\")\"", each.collect::<String>())
     }
 
     /// Free text that lacks its closing tag, and the rest of its call. Otherwise all that would count as the value, and the model could
@@ -185,6 +198,12 @@ impl Builder<'_> {
         self.rules.push(format!("{rest}::_ : {}", next.join(" | ")));
         format!("({})", first.join(" | "))
     }
+}
+
+/// The declared properties, then those that are only required.
+fn keys(schema: &Value) -> impl Iterator<Item = &str> {
+    let declared = schema["properties"].as_object().into_iter().flatten().map(|(key, _)| key.as_str());
+    declared.chain(required(schema).into_iter().filter(|key| schema["properties"].get(key).is_none()))
 }
 
 fn required(schema: &Value) -> BTreeSet<&str> {
