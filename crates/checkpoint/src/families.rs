@@ -44,9 +44,9 @@ use crate::{CheckpointError, Experts, Extras, MlpKind, ModelConfig, NormKind};
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
-/// Makes [`Architecture`] from rows of a variant and the module that has its `FAMILY`.
+/// Makes [`Architecture`] from rows of a variant, the module that has its `FAMILY`, and the models that the docs list for it.
 macro_rules! families {
-    ($($(#[$only:meta])? $variant:ident => $module:ident,)*) => {
+    ($($(#[$only:meta])? $variant:ident => $module:ident: $models:literal,)*) => {
         /// The family that a model's files name. For readers and for display: what the layers are is in the other fields.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[non_exhaustive]
@@ -59,6 +59,9 @@ macro_rules! families {
             /// Every one that is served.
             pub const SUPPORTED: &[Self] = &[$($(#[$only])? Self::$variant,)*];
 
+            #[cfg(test)]
+            const MODELS: &[&str] = &[$($models,)*];
+
             pub(crate) fn family(self) -> &'static Family {
                 match self {
                     $($(#[$only])? Self::$variant => &$module::FAMILY,)*
@@ -70,33 +73,33 @@ macro_rules! families {
 
 // Append new rows, so that released variants keep their numbers.
 families! {
-    Llama => llama,
-    Mistral => mistral,
-    Qwen2 => qwen2,
-    Qwen3 => qwen3,
-    Gpt2 => gpt2,
-    DeepseekV2 => deepseek_v2,
-    DeepseekV3 => deepseek_v3,
-    Mixtral => mixtral,
-    Qwen3Moe => qwen3_moe,
-    Glm4Moe => glm4_moe,
-    Phi3 => phi3,
-    Gemma3 => gemma3,
-    GptOss => gpt_oss,
-    Qwen35 => qwen3_5,
-    Qwen35Moe => qwen3_5_moe,
-    Glm4MoeLite => glm4_moe_lite,
-    Qwen3Next => qwen3_next,
-    Qwen3VlMoe => qwen3_vl_moe,
-    SmolLm3 => smollm3,
-    Granite => granite,
-    Ministral3 => ministral3,
-    MiniMaxM2 => minimax_m2,
-    Olmo3 => olmo3,
-    Gemma2 => gemma2,
-    Llama4 => llama4,
+    Llama => llama: "Llama 2 and 3, SmolLM and SmolLM2",
+    Mistral => mistral: "Mistral, Ministral, Mistral Small 3",
+    Qwen2 => qwen2: "Qwen2, Qwen2.5, Qwen2-VL, Qwen2.5-VL",
+    Qwen3 => qwen3: "Qwen3, Qwen3-VL",
+    Gpt2 => gpt2: "GPT-2",
+    DeepseekV2 => deepseek_v2: "DeepSeek-V2",
+    DeepseekV3 => deepseek_v3: "DeepSeek-V3, R1, Kimi K2",
+    Mixtral => mixtral: "Mixtral",
+    Qwen3Moe => qwen3_moe: "Qwen3-MoE",
+    Glm4Moe => glm4_moe: "GLM-4.5 to 4.7",
+    Phi3 => phi3: "Phi-3, Phi-4",
+    Gemma3 => gemma3: "Gemma 3",
+    GptOss => gpt_oss: "gpt-oss",
+    Qwen35 => qwen3_5: "Qwen3.5",
+    Qwen35Moe => qwen3_5_moe: "Qwen3.5 MoE",
+    Glm4MoeLite => glm4_moe_lite: "GLM-4.7-Flash",
+    Qwen3Next => qwen3_next: "Qwen3-Next",
+    Qwen3VlMoe => qwen3_vl_moe: "Qwen3-VL MoE",
+    SmolLm3 => smollm3: "SmolLM3",
+    Granite => granite: "Granite 3",
+    Ministral3 => ministral3: "Ministral 3, Devstral 2",
+    MiniMaxM2 => minimax_m2: "MiniMax-M2",
+    Olmo3 => olmo3: "OLMo 3",
+    Gemma2 => gemma2: "Gemma 2",
+    Llama4 => llama4: "Llama 4",
     #[cfg(test)]
-    Example => example,
+    Example => example: "",
 }
 
 impl Architecture {
@@ -236,6 +239,29 @@ mod tests {
                 assert!(!gguf.name.is_empty() && gguf_names.insert((gguf.name, gguf.experts.is_some())), "{:?}", gguf.name);
             }
         }
+    }
+
+    /// `UPDATE_DOCS=1` rewrites the table.
+    #[test]
+    fn the_docs_list_every_family() {
+        let published = [(Architecture::Llama, "SmolLM2-135M and 1.7B"), (Architecture::Gpt2, "GPT-2 124M")];
+        let row = |(&architecture, models): (&Architecture, &&str)| {
+            let gguf = matches!(architecture.family().gguf, InGguf::Read(_)) || architecture == Architecture::Mistral;
+            let weights = published.iter().find(|(of, _)| *of == architecture).map_or("None", |(_, weights)| weights);
+            format!("| {models} | `{architecture}` | {} | {weights} |\n", if gguf { "Yes" } else { "No" })
+        };
+        let mut rows: Vec<_> =
+            Architecture::SUPPORTED.iter().zip(Architecture::MODELS).filter(|(_, models)| !models.is_empty()).map(row).collect();
+        rows.sort_by_key(|row| row.to_lowercase());
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/models.md");
+        let docs = std::fs::read_to_string(path).unwrap();
+        let head = "| Models | `model_type` | GGUF | Published weights that ran |\n|---|---|---|---|\n";
+        let (before, rest) = docs.split_once(head).unwrap();
+        let wanted = format!("{before}{head}{}\n{}", rows.concat(), rest.split_once("\n\n").unwrap().1);
+        if std::env::var_os("UPDATE_DOCS").is_some() {
+            return std::fs::write(path, wanted).unwrap();
+        }
+        assert!(docs == wanted, "docs/models.md is out of date; run this test with UPDATE_DOCS=1");
     }
 
     #[test]

@@ -109,6 +109,17 @@ fn options_that_are_not_implemented_are_refused_by_name() {
         ("tiny-qwen3-5", "linear_num_key_heads", json!(3)),
         ("tiny-qwen3-5", "linear_conv_kernel_dim", json!(0)),
         ("tiny-qwen3-5", "linear_value_head_dim", json!(u64::MAX)),
+        ("tiny-granite", "residual_multiplier", json!(0)),
+        ("tiny-granite", "logits_scaling", json!(0)),
+        ("tiny-gemma2", "attn_logit_softcapping", json!(-1)),
+        ("tiny-glm4-moe-lite", "mlp_layer_types", json!(["dense"])),
+        ("tiny-minimax-m2", "qk_norm_type", json!("per_head")),
+        ("tiny-minimax-m2", "shared_intermediate_size", json!(8)),
+        ("tiny-minimax-m2", "attn_type_list", json!([1, 0, 1])),
+        ("tiny-smollm3", "no_rope_layers", json!([1])),
+        ("tiny-llama4", "floor_scale", json!(0)),
+        ("tiny-llama4", "attention_bias", json!(true)),
+        ("tiny-olmo3", "clip_qkv", json!(8.0)),
     ];
     for (name, field, value) in cases {
         let message = changed(name, field, value).err().unwrap_or_else(|| panic!("{name}: {field} is accepted")).to_string();
@@ -119,9 +130,22 @@ fn options_that_are_not_implemented_are_refused_by_name() {
 }
 
 #[test]
+fn every_family_refuses_attention_that_is_not_causal() {
+    for model in crate::spec::models().iter().filter(|model| model.path().is_dir()) {
+        let mut config: serde_json::Value =
+            serde_json::from_slice(&std::fs::read(model.path().join("config.json")).unwrap()).unwrap();
+        let text = if config["text_config"].is_object() { &mut config["text_config"] } else { &mut config };
+        text["is_causal"] = json!(false);
+        let message = open(&config).err().unwrap_or_else(|| panic!("{} is accepted", model.path().display())).to_string();
+        assert!(message.contains("is_causal"), "{message}");
+    }
+}
+
+#[test]
 fn no_configuration_stops_the_process() {
     let (mut random, dir) = (Seeded(7), tempfile::tempdir().unwrap());
-    for name in ["tiny-gemma3", "tiny-gpt-oss", "tiny-phi3-longrope", "tiny-glm4-moe", "tiny-qwen3-5-moe-multimodal"] {
+    for name in ["tiny-gemma3", "tiny-gpt-oss", "tiny-phi3-longrope", "tiny-glm4-moe", "tiny-qwen3-5-moe-multimodal", "tiny-llama4"]
+    {
         let sound = config_of(name).to_string();
         for _ in 0..300 {
             let mut bytes = sound.clone().into_bytes();
@@ -142,6 +166,11 @@ fn extras_are_in_the_digests_of_the_models_that_have_some() {
         ("tiny-gpt-oss", "swiglu_limit", json!(6.0)),
         ("tiny-qwen3-moe", "mlp_only_layers", json!([1])),
         ("tiny-qwen3-5", "linear_conv_kernel_dim", json!(3)),
+        ("tiny-granite", "residual_multiplier", json!(0.5)),
+        ("tiny-granite", "logits_scaling", json!(2.0)),
+        ("tiny-gemma2", "attn_logit_softcapping", json!(3.0)),
+        ("tiny-smollm3", "no_rope_layers", json!([0, 1, 1])),
+        ("tiny-llama4", "attn_scale", json!(0.2)),
     ];
     for (name, field, value) in cases {
         let (sound, other) = (Checkpoint::open(&fixture(name)).unwrap(), changed(name, field, value).unwrap());

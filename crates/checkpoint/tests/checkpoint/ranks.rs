@@ -85,7 +85,7 @@ fn ranks_hold_each_weight_once_unless_it_is_replicated() {
                 .for_each(|weight| held.entry(&weight.name).or_default().push(weight.elements()));
             for weight in spec.weights() {
                 let (name, parts) = (weight.name.as_str(), &held[weight.name.as_str()]);
-                let has_kv_heads = ["k_proj", "v_proj", "self_attn.qkv_proj"].iter().any(|word| name.contains(word));
+                let has_kv_heads = ["k_proj", "k_norm", "v_proj", "self_attn.qkv_proj"].iter().any(|word| name.contains(word));
                 let few_kv_heads = usize::from(model.kv_layout(KvDtype::F32, 16).kv_heads) < parallel.tensor;
                 if !name.starts_with("model.layers.") {
                     assert_eq!(parts.len(), 1, "only the leader has {name}");

@@ -10,7 +10,7 @@ use millrace_checkpoint::{Checkpoint, Extras, ModelSpec};
 use crate::common::fixture;
 
 /// Tensors of the multimodal fixtures that are not the text model's.
-const VISION: [&str; 5] = ["vision_tower.", "multi_modal_projector.", "model.visual.", "v.", "mm."];
+const VISION: [&str; 6] = ["vision_tower.", "visual.", "multi_modal_projector.", "model.visual.", "v.", "mm."];
 
 pub fn models() -> Vec<Checkpoint> {
     let within = |folder| std::fs::read_dir(fixture(folder)).unwrap().map(|entry| entry.unwrap().path());
@@ -132,7 +132,7 @@ fn shards_cover_their_axis_and_pairs_agree_in_their_units() {
         for weight in spec.weights().into_iter().filter(|weight| !parts(weight).is_empty()) {
             let side = weight.shape[usize::from(matches!(weight.shard, Shard::Columns(_)))];
             assert_eq!(parts(weight).iter().map(|part| part.count * part.len).sum::<usize>(), side, "{weight:?}");
-            assert!(!weight.name.contains("norm"), "{weight:?}");
+            assert!(!weight.name.contains("norm") || weight.name.contains(".self_attn."), "{weight:?}");
         }
         for layer in &spec.layers {
             check_mixer(layer);

@@ -22,7 +22,7 @@ const POOL_BLOCKS: u32 = 256;
 const MODELS_AT_ONCE: usize = 4;
 
 /// One model for each kind of layer and of cached state.
-const KILLED: [&str; 9] = [
+const KILLED: [&str; 12] = [
     "tiny-qwen3-moe",
     "tiny-mixtral",
     "tiny-glm4-moe",
@@ -32,6 +32,9 @@ const KILLED: [&str; 9] = [
     "tiny-gpt-oss",
     "tiny-qwen3-5",
     "tiny-qwen3-5-moe-multimodal",
+    "tiny-qwen3-next",
+    "tiny-llama4",
+    "tiny-ministral3",
 ];
 
 pub fn models() -> Vec<PathBuf> {
