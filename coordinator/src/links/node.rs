@@ -9,6 +9,7 @@ use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::{Frame, Join, Load, Message, Source};
 use millrace_core::version::Version;
 use millrace_net::link::{Link, LinkReceiver};
+use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
@@ -30,6 +31,8 @@ struct Served {
     link: Link,
     id: LinkId,
     outbox: Outbox,
+    /// Held while its join is on the way through the log.
+    joining: Arc<Semaphore>,
 }
 
 /// What a node has been told for its tiers.
@@ -66,7 +69,7 @@ impl Links {
         if let Some(replicas) = self.proposer.roster.told() {
             outbox(Message::Replicas(replicas));
         }
-        let served = Served { who, link, id, outbox };
+        let served = Served { who, link, id, outbox, joining: Arc::new(Semaphore::new(1)) };
         if epoch != Epoch(0) && self.speaks_for_itself(&served, number) {
             nodes.joined(&served.who.name, id, (number, epoch));
         }
@@ -205,6 +208,8 @@ impl Links {
     }
 
     fn on_join(&self, served: &Served, join: Join) {
+        // Nodes ask three times a second. With an entry for each, many that start together would slow the log and so ask more often.
+        let Ok(joining) = served.joining.clone().try_acquire_owned() else { return };
         let Ok(permit) = self.joins.clone().try_acquire_owned() else {
             (served.outbox)(Message::NotNow("too many joins at a time".into()));
             return;
@@ -235,7 +240,7 @@ impl Links {
                 _ => {} // a join has no other answer
             }
             outbox(answer);
-            drop(permit);
+            drop((permit, joining));
         });
     }
 
