@@ -1,8 +1,8 @@
 //! Agent sessions of one model at one gateway: which requests are turns of one conversation, how long their KV is retained between
 //! turns, and which sessions fit in memory together.
 //!
-//! When sessions outgrow the KV pools, LRU evicts each shortly before it returns. So once a session has lost its KV while prefill is
-//! the bottleneck, the blocks of the remaining ones become a limit, and a session without KV waits until it fits (ThunderAgent,
+//! When sessions outgrow the KV pools, LRU evicts each shortly before it returns. So once recomputing their KV takes a good part
+//! of the nodes' time, the blocks of the remaining ones become a limit, and a session without KV waits until it fits (ThunderAgent,
 //! arXiv 2602.13692). The limit is measured, not derived: it then holds for copies on several nodes, disks and other gateways' sessions.
 
 mod gaps;
@@ -23,6 +23,9 @@ const SESSIONS_MAX: usize = 1 << 16;
 const MARKS: [usize; 5] = [0, 1, 4, 16, 64];
 /// How long the KV index may lack the blocks of a turn that has ended.
 const INDEX_LAG: Duration = Duration::from_millis(500);
+/// Losses lower the limit while recomputing takes this share of the nodes' time, averaged over about so long.
+const WASTE_MAX: f64 = 0.15;
+const WASTE_WINDOW: Duration = Duration::from_secs(10);
 /// The limit is at least this part of the pools. A loss below it has another cause, such as a node's failure.
 const LIMIT_MIN_DIVISOR: u64 = 4;
 /// The limit grows by its own size in this time, to find memory that has become free.
@@ -35,6 +38,7 @@ pub(crate) struct Prompt<'a> {
     /// The client's session id, or 0.
     pub session: u64,
     pub names: &'a [BlockHash],
+    pub block_tokens: u32,
     pub cached_blocks: u32,
     pub weight: u32,
 }
@@ -111,6 +115,8 @@ pub(crate) struct Sessions {
     numbers: u64,
     capacity: Capacity,
     loss: Option<Loss>,
+    /// The share of the nodes' time that went to recomputing, as of the last eviction.
+    waste: Option<(f64, Instant)>,
     blocks_max: Option<u64>,
     turns: u64,
     evicted: u64,
@@ -126,14 +132,16 @@ impl Sessions {
         tenant.weight = prompt.weight;
         let found = tenant.find(prompt);
         let number = found.map_or(self.numbers + 1, |(number, _)| number);
-        let (mut session, mut was_evicted) = (Session { shared: prompt.cached_blocks, ..Session::default() }, false);
+        let (mut session, mut lost_blocks) = (Session { shared: prompt.cached_blocks, ..Session::default() }, 0);
         if let Some((_, common)) = found {
             session = tenant.remove(number);
             let (ended, retained) = session.idle.take().expect("only idle sessions are continued");
             tenant.gaps.returned(now.saturating_duration_since(ended));
             session.shared = session.shared.min(if common > 0 { common } else { prompt.cached_blocks });
             let is_gone = now >= ended + INDEX_LAG && common > 0 && prompt.cached_blocks < u32::midpoint(session.shared, common);
-            was_evicted = is_gone && session.is_resident && now < retained;
+            if is_gone && session.is_resident && now < retained {
+                lost_blocks = common - prompt.cached_blocks;
+            }
             session.is_resident &= !is_gone;
             self.turns += 1;
         } else {
@@ -142,9 +150,12 @@ impl Sessions {
         session.is_known = found.is_some() || prompt.session != 0;
         let keep_s = if session.is_known { tenant.gaps.keep_s(self.capacity.refill()) } else { 0 };
         tenant.insert(number, session, prompt);
-        self.evicted += u64::from(was_evicted);
-        if was_evicted && (is_busy || self.blocks_max.is_some()) {
-            self.note_loss(now);
+        if lost_blocks > 0 {
+            self.evicted += 1;
+            let waste = self.add_waste(now, u64::from(lost_blocks) * u64::from(prompt.block_tokens));
+            if waste >= WASTE_MAX && (is_busy || self.blocks_max.is_some()) {
+                self.note_loss(now);
+            }
         }
         Some(Turn { number, keep_s })
     }
@@ -209,6 +220,16 @@ impl Sessions {
 
     fn active_blocks(&self) -> u64 {
         self.tenants.values().map(|tenant| tenant.active_blocks).sum()
+    }
+
+    /// Counts tokens that must be recomputed, and gives the new [`Self::waste`].
+    fn add_waste(&mut self, now: Instant, tokens: u64) -> f64 {
+        let faded =
+            |(share, then): (f64, Instant)| share / (1.0 + now.saturating_duration_since(then).div_duration_f64(WASTE_WINDOW));
+        let time = Duration::from_nanos(tokens.saturating_mul(self.capacity.ns_per_token()));
+        let share = self.waste.map_or(0.0, faded) + time.div_duration_f64(WASTE_WINDOW) / self.capacity.nodes.max(1) as f64;
+        self.waste = Some((share, now));
+        share
     }
 
     /// Shared storage is not in the KV index, and a session that is read from there has lost nothing.

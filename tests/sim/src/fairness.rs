@@ -106,15 +106,7 @@ pub fn starvation(seed: u64) -> String {
 /// A session grows from 4,000 tokens to about 8,000.
 fn agent(seed: u64, turns: u32) -> Client {
     let (prompt_tokens, added_tokens) = (4000, 4000 / turns as usize);
-    Client {
-        prompt_tokens,
-        answer_tokens: 8,
-        pause_us: SECOND_US,
-        turns,
-        added_tokens,
-        has_id: seed % 2 == 0,
-        ..Client::default()
-    }
+    Client { prompt_tokens, answer_tokens: 8, pause_us: SECOND_US, turns, added_tokens, has_id: seed % 2 == 0, ..Client::default() }
 }
 
 /// A pool for about sixteen sessions.
@@ -122,10 +114,11 @@ fn agent_shape(weights: &[u64]) -> Shape {
     Shape { rows: 64, blocks: 100_000 / u32::from(BLOCK_TOKENS), ..shape(weights) }
 }
 
-/// Twice the sessions that fit.
+/// Over twice the sessions that fit.
 pub fn sessions(seed: u64) -> String {
+    let clients = [Client { pause_us: 4 * SECOND_US, ..agent(seed, 24) }; 40];
     let run = |has_sessions| {
-        let records = simulate(seed, &Shape { has_sessions, ..agent_shape(&[1]) }, &[agent(seed, 24); 32], 200);
+        let records = simulate(seed, &Shape { has_sessions, ..agent_shape(&[1]) }, &clients, 200);
         let ended = || records.iter().filter(|record| record.ended.is_some());
         let share = |of: fn(&Record) -> u32| ended().map(|record| f64::from(of(record))).sum::<f64>();
         (

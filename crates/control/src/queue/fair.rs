@@ -236,7 +236,8 @@ impl FairQueue {
             return Verdict::Refuse;
         }
         let (names, cached_blocks, weight) = (arrival.names, arrival.cached_blocks, arrival.weight);
-        let prompt = arrival.session.map(|session| Prompt { session, names, cached_blocks, weight });
+        let prompt =
+            arrival.session.map(|session| Prompt { session, names, block_tokens: arrival.block_tokens, cached_blocks, weight });
         let turn = prompt.and_then(|prompt| self.sessions.arrive(now, &tenant, &prompt, self.window.has_backlog()));
         let is_held = pass.is_none() && arrival.delivered == 0 && turn.is_some_and(|turn| !self.sessions.admit(&tenant, turn));
         self.arrivals += 1;

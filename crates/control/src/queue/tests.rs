@@ -10,7 +10,7 @@ use super::window::Capacity;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// One node that computes 1,000 tokens a second, so two prompts of that length fill it.
+/// One node that computes 500 tokens a second, so two prompts of 1,000 fill it.
 struct Desk {
     queue: FairQueue,
     now: Instant,
@@ -38,7 +38,7 @@ impl Desk {
             nodes: 1,
             blocks: 400,
             largest_pool_tokens: 4000,
-            measured: (1, 1_000_000),
+            measured: (1, 2_000_000),
             ..Capacity::default()
         };
         self.queue.update(self.now, capacity, |_| 0);

@@ -59,7 +59,7 @@ impl Capacity {
     }
 
     /// 0 while no node has measured it.
-    fn ns_per_token(&self) -> u64 {
+    pub fn ns_per_token(&self) -> u64 {
         self.measured.1 / self.measured.0.max(1)
     }
 

@@ -72,6 +72,10 @@ impl Batch {
     /// The head of the queue has been admitted. If that was for being overdue, those that it passed must not preempt it in turn.
     pub(super) fn admitted(&mut self, rank: Rank) {
         let sequence = &self.sequences[&rank];
+        if sequence.is_light {
+            // It owes the overdue no turn: gateways call a tenant light only while the others get their share.
+            return;
+        }
         let passed_urgent = self.in_phase(Phase::Waiting).any(|(_, other)| other.outranks(sequence));
         if self.overtook && passed_urgent && sequence.is_overdue(self.now) {
             self.overtook = false;
@@ -125,7 +129,7 @@ impl Batch {
         if sequence.in_flight {
             return false;
         }
-        let gives_way = order.iter().any(|(rank, other)| *rank > victim && other.outranks(sequence));
+        let gives_way = order.iter().any(|(rank, other)| *rank > victim && other.outranks(sequence) && !other.is_light);
         self.sequence(victim).gave_way = sequence.gave_way.saturating_add(gives_way.into());
         self.preempt(victim);
         true

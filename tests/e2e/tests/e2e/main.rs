@@ -15,6 +15,7 @@ mod e2e {
     mod api;
     mod bad_input;
     mod data_connections;
+    mod fairness;
     mod families;
     mod faults;
     mod fleet;

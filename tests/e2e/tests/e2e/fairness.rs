@@ -1,0 +1,165 @@
+//! The gateways' queues on real clusters: tenants' weights, a light tenant beside a flood, the queue's bound, and sessions.
+//!
+//! Nodes have four rows and a mock engine that sleeps, so they are full with few requests and their speed hardly depends on the host.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use millrace_e2e::cluster::{Cluster, Plan};
+use millrace_e2e::http::{self, Header, Reply, bearer};
+use millrace_e2e::{WAIT_MAX, eventually, prompt};
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+const COMPLETIONS: &str = "/v1/completions";
+
+async fn start(coordinators: u32, token_us: u64) -> Cluster {
+    Cluster::start_with(Plan { coordinators, prefill: 0, decode: 1, ..Plan::checksum(token_us) }, &["--max-num-seqs", "4"]).await
+}
+
+/// A tenant's client.
+#[derive(Clone)]
+struct Client {
+    at: SocketAddr,
+    model: String,
+    key: Header,
+}
+
+impl Client {
+    async fn of(cluster: &Cluster, name_and_limits: &str) -> Self {
+        let key = bearer(cluster.ctl(&format!("tenants create {name_and_limits}")).await["key"].as_str().unwrap());
+        Self { at: cluster.http, model: cluster.model.clone(), key }
+    }
+
+    /// A request that finds nothing cached, unless its salt was used before.
+    async fn ask(&self, salt: String, (prompt_tokens, max_tokens): (usize, usize)) -> Reply {
+        let body = json!({"model": self.model, "prompt": prompt(0, prompt_tokens), "max_tokens": max_tokens, "ignore_eos": true,
+            "cache_salt": salt});
+        http::post_with(self.at, COMPLETIONS, body.to_string(), Some(self.key.clone())).await.unwrap()
+    }
+
+    /// Sends requests from so many connections until the result is dropped.
+    fn flood(
+        &self,
+        connections: usize,
+        lengths: (usize, usize),
+        replied: impl Fn(Reply) + Clone + Send + Sync + 'static,
+    ) -> JoinSet<()> {
+        let connection = |connection| {
+            let (client, replied) = (self.clone(), replied.clone());
+            async move {
+                for number in 0u64.. {
+                    replied(client.ask(format!("{connection} {number}"), lengths).await);
+                }
+            }
+        };
+        (0..connections).map(connection).collect()
+    }
+}
+
+async fn until_metric(cluster: &Cluster, name: &str, label: &str, holds: impl Fn(f64) -> bool) {
+    eventually(name, WAIT_MAX, async || {
+        let value = http::metric(cluster.http, name, label).await?;
+        if holds(value) { Ok(()) } else { Err(value.to_string()) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backlogged_tenants_get_service_within_a_tenth_of_their_weights_through_three_gateways() {
+    const WARM_UP: usize = 300;
+    const COUNTED: usize = 600;
+    let cluster = start(3, 200).await;
+    let clients = [Client::of(&cluster, "gold --weight 3").await, Client::of(&cluster, "plain").await];
+    assert_eq!([&cluster.ctl("tenants show gold").await["weight"], &cluster.ctl("tenants show plain").await["weight"]], [3, 1]);
+    assert_eq!(cluster.millctl(&["tenants", "set", "gold", "--weight", "0"]).await.code, Some(2));
+    for client in &clients {
+        let known = async || Some(client.ask(String::new(), (8, 1)).await.status).filter(|s| *s == 200).ok_or("no key".into());
+        eventually("the key works", WAIT_MAX, known).await;
+    }
+
+    // Unlike requests: equal numbers of them would not be equal service.
+    let (sender, mut replies) = mpsc::unbounded_channel();
+    let _floods = [(0, (16, 24)), (1, (40, 4))].map(|(tenant, lengths)| {
+        let sender = sender.clone();
+        clients[tenant].flood(60, lengths, move |reply| _ = sender.send((tenant, reply)))
+    });
+    let mut service = [0.0; 2];
+    for number in 0..WARM_UP + COUNTED {
+        let (tenant, reply) = tokio::time::timeout(WAIT_MAX, replies.recv()).await.unwrap().unwrap();
+        let usage = reply.ok()["usage"].take();
+        if number >= WARM_UP {
+            service[tenant] += usage["prompt_tokens"].as_f64().unwrap() + 2.0 * usage["completion_tokens"].as_f64().unwrap();
+        }
+    }
+    let ratio = service[0] / service[1];
+    println!("service {service:?}: {ratio:.2} to 1");
+    assert!((2.7..=3.3).contains(&ratio), "{service:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flood_at_most_doubles_a_light_tenants_ttft_and_cannot_fill_the_queue() {
+    let cluster = start(1, 1500).await;
+    let (light, heavy) = (Client::of(&cluster, "light").await, Client::of(&cluster, "heavy").await);
+    let median_ttft = async |round: &str| {
+        let mut times = Vec::new();
+        for number in 0..5 {
+            let sent = Instant::now();
+            light.ask(format!("{round} {number}"), (400, 1)).await.ok();
+            times.push(sent.elapsed());
+        }
+        times.sort();
+        times[2]
+    };
+    let alone = median_ttft("alone").await;
+
+    // In the order of arrival, the light tenant would wait for eight rounds of 2.7 s.
+    let flood = heavy.flood(32, (16, 450), |reply| _ = reply.ok());
+    until_metric(&cluster, "vllm:num_requests_waiting", "", |waiting| waiting >= 24.0).await;
+    let beside = median_ttft("beside").await;
+    println!("TTFT {alone:?} alone, {beside:?} beside the flood");
+    assert!(beside <= 2 * alone, "{alone:?} alone, {beside:?} beside the flood");
+    assert_eq!(http::metric(cluster.http, "millrace_queue_light_total", "").await, Ok(5.0));
+
+    cluster.ctl("config set request.running_max=64").await;
+    let (sender, mut refusals) = mpsc::unbounded_channel();
+    let mut more = JoinSet::new();
+    for number in 0..40 {
+        let (heavy, sender) = (heavy.clone(), sender.clone());
+        more.spawn(async move { sender.send(heavy.ask(format!("more {number}"), (16, 450)).await) });
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let refused = tokio::time::timeout(WAIT_MAX, refusals.recv()).await.unwrap().unwrap();
+    assert_eq!((refused.status, &refused.json()["error"]["code"]), (429, &json!("capacity")));
+    assert!(refused.headers.contains_key("retry-after"));
+    until_metric(&cluster, "millrace_tenant_queued", r#"tenant="heavy""#, |queued| queued > 0.0).await;
+    light.ask("at the bound".into(), (16, 1)).await.ok();
+
+    drop((flood, more));
+    until_metric(&cluster, "millrace_requests_running", "", |running| running == 0.0).await;
+    assert_eq!(http::metric(cluster.http, "millrace_queue_waiting", "").await, Ok(0.0));
+    cluster.rests().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sessions_kv_outlasts_other_requests_whether_it_is_known_by_header_or_by_prefix() {
+    let cluster = Cluster::start(Plan { coordinators: 1, prefill: 0, decode: 1, kv_blocks: 64, ..Plan::checksum(0) }).await;
+    let cached = async |salt: &str, tokens: usize, header: Option<Header>| -> Value {
+        let body = json!({"model": cluster.model, "prompt": prompt(0, tokens), "max_tokens": 1, "cache_salt": salt});
+        let reply = http::post_with(cluster.http, COMPLETIONS, body.to_string(), header).await.unwrap();
+        reply.ok()["usage"]["prompt_tokens_details"]["cached_tokens"].take()
+    };
+    let header = || Some(("x-claude-code-session-id", "one".to_owned()));
+    cached("header", 128, header()).await;
+    cached("prefix", 96, None).await;
+    cached("prefix", 128, None).await;
+    cached("neither", 128, None).await;
+    // Together they are larger than the pool.
+    for salt in ["a", "b", "c"] {
+        cached(salt, 400, None).await;
+    }
+    let found = [cached("header", 150, header()).await, cached("prefix", 150, None).await, cached("neither", 150, None).await];
+    assert_eq!(found, [128, 128, 0]);
+    assert_eq!(http::metric(cluster.http, "millrace_sessions_turns_total", "").await, Ok(4.0));
+}
