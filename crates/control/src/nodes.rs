@@ -8,7 +8,7 @@
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -112,8 +112,45 @@ struct Process {
 
 #[derive(Default)]
 struct Table {
-    by_name: BTreeMap<String, Vec<Process>>,
+    /// Hashed, since a placement looks every node up. Nothing may depend on its order.
+    by_name: HashMap<String, Vec<Process>>,
     links_made: u64,
+    /// When processes that are gone were last forgotten.
+    pruned: Option<Instant>,
+}
+
+impl Table {
+    /// O(nodes), but once a second: all nodes connect at once to a replica that has started.
+    fn prune(&mut self, now: Instant) {
+        if self.pruned.is_some_and(|then| now.saturating_duration_since(then) < FRESH) {
+            return;
+        }
+        self.pruned = Some(now);
+        self.by_name.retain(|_, processes| {
+            processes.retain(|p| p.link.is_some() || now.saturating_duration_since(p.heard) < FORGET_AFTER);
+            !processes.is_empty()
+        });
+    }
+
+    fn process(&self, name: &str, epoch: Epoch) -> Option<&Process> {
+        self.by_name.get(name)?.iter().find(|process| process.epoch == epoch)
+    }
+}
+
+impl Process {
+    fn seen(&self, now: Instant) -> Seen {
+        let since = |then| now.saturating_duration_since(then);
+        let (load_age, silent, deaf) = (since(self.loaded), since(self.heard), since(self.answered));
+        Seen { load: self.load, load_age, silent, deaf, link_age: since(self.linked), linked: self.link.is_some() }
+    }
+
+    fn takes_work(&self, seen: &Seen) -> bool {
+        seen.usable() && !self.link.as_ref().is_some_and(|link| link.indexing)
+    }
+
+    fn outbox(&self) -> Option<FrameOutbox> {
+        self.link.as_ref().map(|link| link.outbox.clone())
+    }
 }
 
 /// The table. Cheap to read; written at each heartbeat.
@@ -140,10 +177,7 @@ impl Nodes {
         table.links_made += 1;
         let id = LinkId(table.links_made);
         let link = Some(Link { id, version, outbox, indexing: false });
-        table.by_name.retain(|_, processes| {
-            processes.retain(|p| p.link.is_some() || now.saturating_duration_since(p.heard) < FORGET_AFTER);
-            !processes.is_empty()
-        });
+        table.prune(now);
         let processes = table.by_name.entry(name.to_owned()).or_default();
         match processes.iter_mut().find(|p| p.instance == instance) {
             Some(process) => {
@@ -181,7 +215,7 @@ impl Nodes {
     /// The protocol version of the link of incarnation `epoch` of `name`; `None` without a link.
     #[must_use]
     pub fn version(&self, name: &str, epoch: Epoch) -> Option<Version> {
-        self.link(name, epoch).map(|link| link.version)
+        self.table.read().process(name, epoch)?.link.as_ref().map(|link| link.version)
     }
 
     /// Sends to incarnation `epoch` of `name`; `false` when it has no link here, or one that is too old for the frame or takes no more.
@@ -209,12 +243,19 @@ impl Nodes {
     /// Whether this replica may send a member new work.
     #[must_use]
     pub fn is_usable(&self, now: Instant, node: &Node) -> bool {
-        let heard = self.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.usable());
-        node.state.usable() && heard && !self.is_indexing(&node.name, node.epoch)
+        self.look(now, node).is_some_and(|(_, is_usable)| is_usable)
+    }
+
+    /// [`Self::seen`] and [`Self::is_usable`] in one look-up.
+    pub(crate) fn look(&self, now: Instant, node: &Node) -> Option<(Seen, bool)> {
+        let table = self.table.read();
+        let process = table.process(&node.name, node.epoch)?;
+        let seen = process.seen(now);
+        Some((seen, node.state.usable() && process.takes_work(&seen)))
     }
 
     fn link(&self, name: &str, epoch: Epoch) -> Option<Link> {
-        self.table.read().by_name.get(name)?.iter().find(|process| process.epoch == epoch)?.link.clone()
+        self.table.read().process(name, epoch)?.link.clone()
     }
 
     /// A link is gone.
@@ -249,7 +290,7 @@ impl Nodes {
     /// What incarnation `epoch` of `name` last reported of its tiers. A node of protocol 2 has none.
     #[must_use]
     pub fn tiers(&self, name: &str, epoch: Epoch) -> Option<TierLoad> {
-        self.table.read().by_name.get(name)?.iter().find(|process| process.epoch == epoch)?.tiers.clone()
+        self.table.read().process(name, epoch)?.tiers.clone()
     }
 
     /// The process on this link reported its role. A role that serves no requests is ignored.
@@ -262,7 +303,7 @@ impl Nodes {
     /// What incarnation `epoch` of `name` last reported of its role. Released nodes report none.
     #[must_use]
     pub fn role_report(&self, name: &str, epoch: Epoch) -> Option<RoleReport> {
-        self.table.read().by_name.get(name)?.iter().find(|process| process.epoch == epoch)?.role
+        self.table.read().process(name, epoch)?.role
     }
 
     /// The process on this link described itself.
@@ -273,7 +314,7 @@ impl Nodes {
     /// What incarnation `epoch` of `name` said of itself.
     #[must_use]
     pub fn details(&self, name: &str, epoch: Epoch) -> Option<NodeDetails> {
-        Some(self.table.read().by_name.get(name)?.iter().find(|process| process.epoch == epoch)?.details.clone())
+        Some(self.table.read().process(name, epoch)?.details.clone())
     }
 
     /// The process on this link is a member from now on.
@@ -303,12 +344,7 @@ impl Nodes {
     /// What is known of incarnation `epoch` of `name`; `None` when it was never heard here.
     #[must_use]
     pub fn seen(&self, now: Instant, name: &str, epoch: Epoch) -> Option<Seen> {
-        let table = self.table.read();
-        let process = table.by_name.get(name)?.iter().find(|p| p.epoch == epoch)?;
-        let since = |then| now.saturating_duration_since(then);
-        let (load_age, silent, deaf) = (since(process.loaded), since(process.heard), since(process.answered));
-        let link_age = since(process.linked);
-        Some(Seen { load: process.load, load_age, silent, deaf, link_age, linked: process.link.is_some() })
+        Some(self.table.read().process(name, epoch)?.seen(now))
     }
 
     /// Who is on this link, once it joined.
@@ -332,24 +368,19 @@ impl Nodes {
 
     /// Sends to every process that has a link here.
     pub fn send_to_all(&self, message: &Message) {
-        self.send_where(|_| true, message);
+        let outboxes = {
+            let table = self.table.read();
+            let mut names: Vec<_> = table.by_name.iter().collect();
+            names.sort_unstable_by_key(|(name, _)| *name);
+            names.into_iter().flat_map(|(_, processes)| processes).filter_map(Process::outbox).collect()
+        };
+        send_each(outboxes, message);
     }
 
     /// Tells `name` that an attempt is over, whatever its incarnation is now: one that joined anew still computes what it was given before.
     pub fn cancel(&self, name: &str, attempt: AttemptId) {
-        self.send_where(|of| of == name, &Message::Cancel(attempt));
-    }
-
-    fn send_where(&self, named: impl Fn(&str) -> bool, message: &Message) {
-        let outboxes: Vec<FrameOutbox> = {
-            let table = self.table.read();
-            let processes = table.by_name.iter().filter(|(name, _)| named(name)).flat_map(|(_, processes)| processes);
-            processes.filter_map(|p| p.link.as_ref()).map(|link| link.outbox.clone()).collect()
-        };
-        for outbox in outboxes {
-            // A link that does not take it ends, and is told when it comes again.
-            outbox(message.clone().into());
-        }
+        let outboxes = self.table.read().by_name.get(name).into_iter().flatten().filter_map(Process::outbox).collect();
+        send_each(outboxes, &Message::Cancel(attempt));
     }
 
     /// A member other than `instance` that lives under `name`.
@@ -373,6 +404,11 @@ impl Nodes {
         live.sort_unstable();
         live
     }
+}
+
+/// A link that does not take it ends, and is told when it comes again.
+fn send_each(outboxes: Vec<FrameOutbox>, message: &Message) {
+    outboxes.into_iter().for_each(|outbox| _ = outbox(message.clone().into()));
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use millrace_core::message::{Role, TokenOut};
 use parking_lot::Mutex;
 
 use crate::gateway::Gateway;
+use crate::nodes::Seen;
 use crate::request::RequestState;
 pub use crate::sessions::SessionStats;
 use crate::types::REQUEST_BUDGET;
@@ -168,10 +169,10 @@ impl Gateway {
     fn capacity(&self, now: Instant, cluster: &Cluster) -> Capacity {
         let mut capacity = Capacity { gateways: cluster.replicas().count(), ..Capacity::default() };
         let mut waiting = [Vec::new(), Vec::new()];
-        for node in self.pool(cluster).filter(|node| self.nodes.is_usable(now, node)) {
-            let load = self.nodes.seen(now, &node.name, node.epoch).map(|seen| seen.load).unwrap_or_default();
+        for node in self.pool(cluster) {
+            let Some((Seen { load, .. }, true)) = self.nodes.look(now, node) else { continue };
             capacity.add(&load, self.block_tokens() as u64);
-            waiting[usize::from(node.role == Role::Prefill)].push(load.waiting);
+            waiting[usize::from(self.role_of(node) == Role::Prefill)].push(load.waiting);
             capacity.has_shared_storage |= self.nodes.tiers(&node.name, node.epoch).is_some_and(|tiers| tiers.shared.is_some());
         }
         waiting.into_iter().for_each(|role| capacity.add_role(role));
