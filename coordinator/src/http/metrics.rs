@@ -331,7 +331,11 @@ fn vllm(app: &App) -> prometheus::Result<String> {
         app.dispatcher.journal().vllm(served.name(), served.declared.layout.block_tokens).register(&registry, &pool)?;
     }
     let nodes = gateway.models.iter().flat_map(|served| gateway.usable_nodes(Instant::now(), served));
-    let adapters: Vec<_> = nodes.filter_map(|node| Some(gateway.nodes.details(&node.name, node.epoch)?.adapter_load)).collect();
+    let mut adapters: Vec<_> = nodes.filter_map(|node| Some(gateway.nodes.details(&node.name, node.epoch)?.adapter_load)).collect();
+    // Anybody may read this gauge, so it leaves out the adapters of single tenants. No tenant has the empty name.
+    let public = gateway.adapters("");
+    let lists = adapters.iter_mut().flat_map(|load| [&mut load.running, &mut load.waiting]);
+    lists.for_each(|names| names.retain(|name| public.iter().any(|offered| offered.adapter.name == *name)));
     millrace_net::telemetry::vllm::register_adapters(&registry, &adapters)?;
     TextEncoder::new().encode_to_string(&registry.gather())
 }

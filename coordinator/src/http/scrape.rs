@@ -11,12 +11,13 @@ use super::error::ApiError;
 use super::front::HEADER;
 
 /// What an endpoint picker reads: the load of each model's pools at this moment, which counts nobody's usage.
-const LOAD_GAUGES: [&str; 5] = [
+const LOAD_GAUGES: [&str; 6] = [
     "vllm:num_requests_waiting",
     "vllm:num_requests_running",
     "vllm:kv_cache_usage_perc",
     "vllm:gpu_cache_usage_perc",
     "vllm:cache_config_info",
+    "vllm:lora_requests_info",
 ];
 const TENANT_FAMILIES: &str = "millrace_tenant_";
 const NOTICE: &str = "# Other series need an admin key (--admin-key-file), or the --health port.\n";

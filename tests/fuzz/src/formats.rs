@@ -5,10 +5,10 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
-use millrace_core::cluster::{Answer, Cluster, Command, Entry, decode_answer};
+use millrace_core::cluster::{AdapterChange, Answer, Cluster, Command, Entry, RegisteredAdapter, decode_answer};
 use millrace_core::ids::{AttemptId, Generation};
 use millrace_core::kinds::{AlignedVec, Kinds, Tag};
-use millrace_core::message::{CellsHeader, Frame, Message};
+use millrace_core::message::{Adapter, AdapterDigest, CellsHeader, Frame, Message};
 use millrace_core::version::Version;
 use millrace_node::frame::{Assembler, FrameKind, encode_at, encode_cells_header, encode_frame, encode_kind};
 
@@ -107,7 +107,9 @@ fn protocol_2_drops_hints_and_refuses_options_that_change_the_answer() {
 
 #[test]
 fn log_entries_match_their_golden_bytes() {
-    let entries: Vec<_> = samples::commands().into_iter().map(Entry::Command).chain(samples::entries()).collect();
+    let adapter = Adapter::new("sql".into(), "/sql".into(), AdapterDigest([7; 32]));
+    let added = Entry::Adapters(AdapterChange::Add(RegisteredAdapter::new(Some("acme".into()), "m".into(), adapter)));
+    let entries: Vec<_> = samples::commands().into_iter().map(Entry::Command).chain(samples::entries()).chain([added]).collect();
     let tags = [Command::TAGS, Entry::TAGS].concat();
     check_kinds("entry", (&entries, &tags), |at, entry| at.encode_entry(entry).unwrap(), |bytes| Entry::decode(bytes).unwrap());
 }

@@ -100,7 +100,7 @@ async fn adapters_keep_their_ids_in_one_batch_from_the_cache_and_when_the_decode
 
 #[tokio::test(flavor = "multi_thread")]
 async fn adapters_take_turns_in_a_cache_of_one_on_ranks_and_stages() {
-    check_all(&start(1, &["--max-loras=1", "--tensor-parallel-size=3,1", "--pipeline-parallel-size=1,2"]).await).await;
+    check_all(&start(1, &["--max-loras=1", "--tensor-parallel-size=2,1", "--pipeline-parallel-size=1,2"]).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
