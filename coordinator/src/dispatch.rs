@@ -5,6 +5,7 @@
 //! `inboxes` leads what nodes send to the right task.
 
 mod backlog;
+pub(crate) mod image_files;
 mod inboxes;
 mod run;
 mod wakers;
@@ -40,6 +41,7 @@ use millrace_log::RaftStatus;
 pub use asked::{Asked, AskedPrefixes};
 use backlog::Backlog;
 use decisions::Decisions;
+use image_files::ImageFiles;
 pub(crate) use inboxes::INPUTS_MAX;
 use inboxes::Inboxes;
 use request::RequestState;
@@ -71,6 +73,7 @@ struct Inner {
     inboxes: Arc<Inboxes>,
     wakers: Arc<Wakers>,
     backlog: Arc<Backlog>,
+    image_files: ImageFiles,
     transfers: Arc<OnceLock<TransferCounter>>,
     traffic: Arc<Traffic>,
     lifecycle: Arc<Lifecycle>,
@@ -127,6 +130,7 @@ impl Dispatcher {
             inboxes: Arc::default(),
             wakers,
             backlog: Arc::default(),
+            image_files: ImageFiles::default(),
             transfers: Arc::default(),
             traffic: Arc::default(),
             lifecycle: Arc::default(),
@@ -147,6 +151,10 @@ impl Dispatcher {
 
     pub(crate) fn backlog(&self) -> &Backlog {
         &self.0.backlog
+    }
+
+    pub(crate) fn image_files(&self) -> &ImageFiles {
+        &self.0.image_files
     }
 
     /// Whether this replica knows well enough who may ask, and which nodes there are.

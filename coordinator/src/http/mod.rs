@@ -9,6 +9,7 @@ mod answer;
 mod begin;
 mod clock;
 mod embeddings;
+mod images;
 mod limits;
 mod metrics;
 mod models;
@@ -49,6 +50,7 @@ use self::begin::{Begin, Context};
 use self::clock::Clock;
 use self::error::ApiError;
 use self::front::{FINGERPRINT_HEADER, Order};
+use self::images::{Asker, ImageRules};
 use self::limits::Limiter;
 use self::metrics::Metrics;
 use self::parsing::{Parsing, Turns, Work};
@@ -78,6 +80,7 @@ struct Gateway {
     limiter: Arc<Limiter>,
     parsing: Parsing,
     overrides: Overrides,
+    images: ImageRules,
     keys: Option<KeyFile>,
     admin_keys: Option<KeyFile>,
 }
@@ -116,6 +119,7 @@ pub(crate) fn serve(
         limiter: Arc::default(),
         parsing: Parsing::new(processors),
         overrides: port.api.overrides(),
+        images: ImageRules::new(&port.api),
         keys: port.keys,
         admin_keys: port.ui.admin_keys.clone(),
     };
@@ -179,10 +183,12 @@ fn tokenizes(api: Api, answer: fn(&generation::Context, &Object) -> Result<Value
         let answered = async {
             let (caller, shared) = (gateway.await_caller(&headers).await?, gateway.clone());
             let turns = gateway.parsing.of(&caller.tenant);
-            let (bytes, _held) = turns.read(&headers, body, 0).await?;
+            let (mut bytes, _held) = turns.read(&headers, body, gateway.image_bytes_max()).await?;
+            let images = gateway.take_images(Asker { api, caller: &caller, turns: &turns }, &mut bytes, 0).await?;
             let size = bytes.len();
             let work = move || {
-                let body = shared.parse(&bytes)?;
+                let mut body = shared.parse(&bytes)?;
+                images.describe(&mut body);
                 let target = adapters::model(&body)?.map(|name| shared.target(&caller, name)).transpose()?;
                 let served = target.as_ref().map_or(shared.models().first(), |target| &target.served);
                 Ok(Json(answer(&shared.context(&caller, served), &body)?).into_response())
@@ -254,14 +260,18 @@ impl Gateway {
         let (caller, order) = (self.await_caller(headers).await?, Order::of(headers)?);
         call.authenticated(&caller.tenant);
         let turns = self.parsing.of(&caller.tenant);
-        let read = turns.read(headers, body, order.map_or(0, |order| order.resume_bytes)).await?;
+        let resume_bytes = order.map_or(0, |order| order.resume_bytes);
+        let read = turns.read(headers, body, resume_bytes + self.image_bytes_max()).await?;
         clock.read();
         self.limiter.check(&caller).inspect_err(|error| self.refused_early(&caller, api, error))?;
         let (mut bytes, held) = read;
+        let images = self.take_images(Asker { api, caller: &caller, turns: &turns }, &mut bytes, resume_bytes).await?;
+        let described = images.clone();
         let (gateway, asker, required, size) = (self.clone(), caller.clone(), models::required_fingerprint(headers)?, bytes.len());
         let parse = move || {
             let resume = begin::resume(order, &mut bytes)?;
-            let body = gateway.parse(&bytes)?;
+            let mut body = gateway.parse(&bytes)?;
+            described.describe(&mut body);
             drop((bytes, held));
             let name = adapters::model(&body)?.ok_or_else(|| ApiError::invalid("model", "model is required"))?;
             let target = gateway.target(&asker, name)?;
@@ -279,6 +289,7 @@ impl Gateway {
         };
         let read = Instant::now();
         let (served, begin, grammar) = turns.run(Work::Body(size), parse).await??;
+        images.check(&turns).await?;
         clock.parsed();
         call.tokenized(read, &served);
         let submitted =
@@ -286,7 +297,7 @@ impl Gateway {
         if let Some(error) = submitted.as_ref().err().filter(|error| !front::is_counted_elsewhere(headers, error)) {
             self.metrics.of_tenant(&caller.tenant, served.name(), api).refused(error.code);
         }
-        submitted
+        submitted.map(|response| images.keep_for(response))
     }
 
     async fn submit(

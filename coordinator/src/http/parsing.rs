@@ -26,6 +26,10 @@ const LARGE_BYTES_MAX: usize = BODY_BYTES_MAX;
 const HELD_BYTES_MAX: usize = 256 << 20;
 /// A tenant compiles one large grammar, and writes one large response, for so many processors.
 const PROCESSORS_PER_JOB: usize = 4;
+/// Images that a tenant decodes at a time, however many processors there are. Each may take hundreds of megabytes.
+const IMAGE_JOBS_MAX: usize = 4;
+/// Image URLs that a tenant fetches at a time.
+const FETCHES_MAX: usize = 16;
 
 /// What a turn is for.
 #[derive(Clone, Copy)]
@@ -36,12 +40,14 @@ pub(super) enum Work {
     Grammar,
     /// Writing a large response.
     Response,
+    /// Decoding an image.
+    Image,
 }
 
-/// Permits for small bodies, bytes of large ones, grammars and responses.
-type Lanes = [Arc<Semaphore>; 4];
+/// Permits for small bodies, bytes of large ones, grammars, responses and images.
+type Lanes = [Arc<Semaphore>; 5];
 /// How many tenants' shares of each the gateway has.
-const SHARES: [usize; 4] = [4, 2, 4, 2];
+const SHARES: [usize; 5] = [4, 2, 4, 2, 2];
 
 /// The turns of all tenants.
 #[derive(Clone)]
@@ -58,6 +64,7 @@ pub(super) struct Turns {
     /// The least that a large body takes of the budget.
     share_bytes: usize,
     held_bytes: AtomicUsize,
+    fetches: Semaphore,
 }
 
 /// A body's part of [`HELD_BYTES_MAX`], until this is dropped.
@@ -67,9 +74,9 @@ pub(super) struct Held {
     refused: AtomicBool,
 }
 
-fn lanes(processors: usize, shares: [usize; 4]) -> Lanes {
+fn lanes(processors: usize, shares: [usize; 5]) -> Lanes {
     let jobs = (processors / PROCESSORS_PER_JOB).max(1);
-    let share = [processors, LARGE_BYTES_MAX, jobs, jobs];
+    let share = [processors, LARGE_BYTES_MAX, jobs, jobs, jobs.min(IMAGE_JOBS_MAX)];
     std::array::from_fn(|lane| Arc::new(Semaphore::new(share[lane] * shares[lane])))
 }
 
@@ -84,8 +91,9 @@ impl Parsing {
             return turns;
         }
         tenants.retain(|_, turns| turns.strong_count() > 0);
-        let (own, all, share_bytes) = (lanes(self.processors, [1; 4]), self.all.clone(), LARGE_BYTES_MAX / self.processors);
-        let turns = Arc::new(Turns { own, all, share_bytes, held_bytes: AtomicUsize::new(0) });
+        let (own, all, share_bytes) = (lanes(self.processors, [1; 5]), self.all.clone(), LARGE_BYTES_MAX / self.processors);
+        let turns =
+            Arc::new(Turns { own, all, share_bytes, held_bytes: AtomicUsize::new(0), fetches: Semaphore::new(FETCHES_MAX) });
         tenants.insert(tenant.to_owned(), Arc::downgrade(&turns));
         turns
     }
@@ -115,6 +123,11 @@ impl Turns {
         Err(ApiError { retry_after_s: Some(1), ..ApiError::new(StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded", message) })
     }
 
+    /// A turn to fetch an image, until it is dropped.
+    pub(super) async fn fetch(&self) -> impl Sized {
+        self.fetches.acquire().await
+    }
+
     /// Does `work` on a thread that carries nobody's tokens, when it is its turn. The work itself holds the turn: it goes on when its
     /// client has left.
     pub(super) async fn run<T: Send + 'static>(
@@ -127,6 +140,7 @@ impl Turns {
             Work::Body(bytes) => (1, bytes.clamp(self.share_bytes, LARGE_BYTES_MAX) as u32),
             Work::Grammar => (2, 1),
             Work::Response => (3, 1),
+            Work::Image => (4, 1),
         };
         let own = self.own[lane].clone().acquire_many_owned(permits).await;
         let turn = (own, self.all[lane].clone().acquire_many_owned(permits).await, self.clone());
@@ -175,7 +189,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_tenant_that_uses_its_whole_share_delays_only_its_own_work_of_that_kind() {
-        let kinds = [Work::Body(SMALL_BYTES_MAX), Work::Body(BODY_BYTES_MAX + 1), Work::Grammar, Work::Response];
+        let kinds = [Work::Body(SMALL_BYTES_MAX), Work::Body(BODY_BYTES_MAX + 1), Work::Grammar, Work::Response, Work::Image];
         for (lane, kind) in kinds.into_iter().enumerate() {
             let parsing = Parsing::new(1);
             let end = occupy(parsing.of("a"), kind).await;

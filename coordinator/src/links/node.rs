@@ -136,6 +136,10 @@ impl Links {
             Frame::Message(message) => self.on_node_message(served, message),
             Frame::ScoredToken(token) => self.on_event(served, NodeEvent::Token(token)),
             Frame::Hits(attempt, hits) => self.on_event(served, NodeEvent::Hits(attempt, hits)),
+            Frame::ImageRequest(asked) => {
+                // A link that takes no more ends by itself.
+                let _ = served.link.send_frame(&Frame::ImagePiece(asked, self.dispatcher.image_files().piece(&asked)));
+            }
             Frame::Indexing => self.proposer.nodes.set_indexing(&served.who.name, served.id, true),
             Frame::NodeDetails(details) => self.proposer.nodes.reported_details(&served.who.name, served.id, details),
             Frame::RoleReport(report) => self.proposer.nodes.reported_role(&served.who.name, served.id, report),

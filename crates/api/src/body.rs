@@ -17,9 +17,10 @@ pub const BODY_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Bytes of a body that is too large which are still read, so that the client hears why instead of a broken connection.
 pub const DISCARD_BYTES_MAX: usize = 256 << 20;
 
-/// The whole body; `more_bytes` come before what the client wrote.
+/// The whole body; it may have `more_bytes` for images and for what comes before the client's own.
 pub async fn read(headers: &HeaderMap, body: Body, more_bytes: usize) -> Result<Bytes, ApiError> {
     let bytes_max = BODY_BYTES_MAX + more_bytes;
+    let too_large = || too_large(bytes_max);
     let declared = headers.get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()).and_then(|v| v.parse::<u64>().ok());
     let over = declared.is_some_and(|bytes| bytes > bytes_max as u64);
     // A client that asks first has not sent anything.
@@ -44,11 +45,12 @@ async fn collect(mut body: Body, bytes_max: usize) -> Result<Bytes, ApiError> {
             break;
         }
     }
-    if seen_bytes > bytes_max { Err(too_large()) } else { Ok(whole.freeze()) }
+    if seen_bytes > bytes_max { Err(too_large(bytes_max)) } else { Ok(whole.freeze()) }
 }
 
-fn too_large() -> ApiError {
-    let message = format!("the body is over the limit of {BODY_BYTES_MAX} bytes");
+/// The error for a body of more than `bytes_max`.
+pub fn too_large(bytes_max: usize) -> ApiError {
+    let message = format!("the body is over the limit of {bytes_max} bytes");
     ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", message)
 }
 

@@ -5,6 +5,7 @@
 
 mod caching;
 mod grammar;
+mod images;
 pub(crate) mod prompt;
 pub(crate) mod sampling;
 mod thinking;
@@ -81,13 +82,14 @@ impl Generation {
         self.prompts.len() * self.n
     }
 
-    /// About how many bytes of logits processors go to the nodes with each choice.
+    /// About how many bytes of logits processors and image descriptions go to the nodes with each choice.
     #[must_use]
     pub fn option_bytes(&self) -> usize {
         let logits = &self.extras.options.logits;
         let words = logits.bad_words.iter().map(|word| word.len() + 2).sum::<usize>();
         let tokens = logits.allowed_tokens.len() + 2 * logits.logit_bias.len() + words;
-        logits.grammar.as_ref().map_or(0, String::len) + tokens * size_of::<TokenId>()
+        let images: usize = self.extras.options.images.images.iter().map(|image| size_of_val(image) + 4 * image.spans.len()).sum();
+        logits.grammar.as_ref().map_or(0, String::len) + tokens * size_of::<TokenId>() + images
     }
 
     /// Prompt tokens in whole blocks up to the last breakpoint that lives for at least `seconds`. Those not read from the cache

@@ -21,6 +21,8 @@ pub mod front;
 #[doc(hidden)]
 pub mod generation;
 #[doc(hidden)]
+pub mod images;
+#[doc(hidden)]
 pub mod key_file;
 #[doc(hidden)]
 pub mod listen;

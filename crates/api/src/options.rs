@@ -8,6 +8,7 @@ use serde_json::Value;
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer, ExposeHeaders};
 
 use crate::chat::{Overrides, ReasoningFormat, ToolFormat};
+use crate::images::{AllowedHost, IMAGES_MAX};
 
 /// How long a browser may remember a preflight.
 const PREFLIGHT_LIFETIME: Duration = Duration::from_secs(600);
@@ -25,6 +26,12 @@ pub struct ApiArgs {
     /// The format of the model's reasoning [default: detected from its chat template]
     #[arg(long, value_name = "FORMAT", env = "MILLRACE_REASONING_PARSER", value_parser = parse::<ReasoningFormat>)]
     pub reasoning_parser: Option<ReasoningFormat>,
+    /// Fetch image URLs from these hosts, and follow redirects only to them [default: no URL is fetched]
+    #[arg(long, value_name = "HOST[:PORT]", env = "MILLRACE_ALLOWED_MEDIA_DOMAINS", value_delimiter = ',', num_args = 1..)]
+    pub allowed_media_domains: Vec<AllowedHost>,
+    /// Most images in a request, as image=N or {"image": N}; 0 refuses all [default: 500]
+    #[arg(long, value_name = "LIMIT", env = "MILLRACE_LIMIT_MM_PER_PROMPT", value_parser = parse_image_limit)]
+    pub limit_mm_per_prompt: Option<usize>,
 }
 
 impl ApiArgs {
@@ -32,6 +39,12 @@ impl ApiArgs {
     #[must_use]
     pub fn overrides(&self) -> Overrides {
         Overrides { tool_parser: self.tool_call_parser, reasoning_parser: self.reasoning_parser }
+    }
+
+    /// The flags that give another program the same rules for images.
+    pub fn image_flags(&self) -> impl Iterator<Item = String> {
+        let hosts = self.allowed_media_domains.iter().map(|host| format!("--allowed-media-domains={host}"));
+        hosts.chain(self.limit_mm_per_prompt.map(|count| format!("--limit-mm-per-prompt=image={count}")))
     }
 
     /// `None` if no origin is allowed.
@@ -49,6 +62,19 @@ impl ApiArgs {
 
 fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, String> {
     text.parse().map_err(|error: T::Err| error.to_string())
+}
+
+/// vLLM's two forms. Other kinds of media are never served, so their limits mean nothing.
+fn parse_image_limit(text: &str) -> Result<usize, String> {
+    let pair = |pair: &str| {
+        pair.split_once('=').map(|(kind, count)| (kind.trim().into(), serde_json::from_str(count).unwrap_or_default()))
+    };
+    let limits = serde_json::from_str(text).ok().or_else(|| text.split(',').map(pair).collect::<Option<crate::fields::Object>>());
+    let count = match limits.ok_or(r#"expected image=N or {"image": N}"#)?.get("image") {
+        None => return Ok(IMAGES_MAX),
+        Some(limit) => limit.get("count").unwrap_or(limit).as_u64(),
+    };
+    count.filter(|count| *count <= 10_000).map(|count| count as usize).ok_or_else(|| "the limit must be from 0 to 10000".into())
 }
 
 /// Browsers send an origin in lower case and without a path.
@@ -76,6 +102,15 @@ mod tests {
         for wrong in ["", "example.com", "https://example.com/app", "https://*.example.com"] {
             assert!(parse_origin(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn the_image_limit_is_read_in_the_forms_of_vllm() {
+        for text in ["image=3", "video=0,image=3", r#"{"image": 3, "video": 0}"#, r#"{"image": {"count": 3}}"#] {
+            assert_eq!(parse_image_limit(text), Ok(3), "{text}");
+        }
+        assert_eq!(parse_image_limit("video=0"), Ok(IMAGES_MAX));
+        assert!(["3", "image=-1", "image=x", ""].iter().all(|text| parse_image_limit(text).is_err()));
     }
 
     #[test]

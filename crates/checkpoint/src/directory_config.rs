@@ -52,7 +52,10 @@ fn text_model(json: &JsonFile) -> Result<(Architecture, JsonFile)> {
         (Ok(own), _) if own.family().needs_complete_config => return Ok((own, json.clone())),
         (Ok(own), text) => (own, text.unwrap_or_else(|| json.clone())),
         (Err(unknown), Some(text)) if text.get("model_type").or(text.get("architectures")).is_none() => return Err(unknown),
-        (Err(_), Some(text)) => (architecture(&text)?, text),
+        // transformers goes by `model_type` here, and SmolVLM names a class that does not exist.
+        (Err(_), Some(text)) => {
+            (architecture(&text).or_else(|error| architecture(&text.without("architectures")).or(Err(error)))?, text)
+        }
         (Err(unknown), None) => return Ok((flat_wrapper(json).ok_or(unknown)?, json.clone())),
     };
     Ok((architecture, text.with_defaults((architecture.family().defaults)())))

@@ -54,6 +54,7 @@ mod template_python;
 mod tensor;
 mod text;
 mod tiktoken;
+pub mod vision;
 mod weights;
 
 pub use config::{
@@ -101,6 +102,7 @@ pub struct Checkpoint {
     weights: Weights,
     tokenizer_digest: [u8; 32],
     weights_digest: OnceLock<[u8; 32]>,
+    vision: Result<Option<vision::Vision>, String>,
 }
 
 /// What the two readers hand over.
@@ -150,7 +152,7 @@ impl Checkpoint {
             Ok(codec) => (Some(codec), None),
             Err(reason) => (None, Some(reason)),
         };
-        Self {
+        let mut checkpoint = Self {
             grammars: text.clone().map(|text| Grammars::new(text, parts.config.vocab_size, &parts.config.eos)),
             generation: parts.generation,
             config: parts.config,
@@ -161,7 +163,15 @@ impl Checkpoint {
             weights: parts.weights,
             tokenizer_digest: parts.tokenizer_digest,
             weights_digest: OnceLock::new(),
-        }
+            vision: Ok(None),
+        };
+        checkpoint.vision = vision::Vision::read(&checkpoint).map_err(|error| error.to_string());
+        checkpoint
+    }
+
+    /// How the model takes images: `None` for a text model, and an error if it has a vision encoder that cannot be used.
+    pub fn vision(&self) -> Result<Option<&vision::Vision>, &str> {
+        self.vision.as_ref().map(Option::as_ref).map_err(String::as_str)
     }
 
     /// What the model has beyond [`Self::config`].

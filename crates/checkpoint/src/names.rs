@@ -129,7 +129,8 @@ fn unstacked(config: &ModelConfig, name: &str, slot: &Slot) -> Option<Vec<(Strin
 
 /// For a family whose checkpoints store the weights of norms less one. The gated norm of a recurrent layer is stored as it is.
 pub(crate) fn zero_centred_norms(name: String, slot: Slot) -> (String, Slot) {
-    let zero_centred = name.ends_with("norm.weight") && !name.ends_with(".linear_attn.norm.weight");
+    let in_tower = ["vision_tower.", "visual."].iter().any(|tower| name.trim_start_matches("model.").starts_with(tower));
+    let zero_centred = name.ends_with("norm.weight") && !in_tower && !name.ends_with(".linear_attn.norm.weight");
     (name, if zero_centred { Slot { order: Order::ZeroCentred, ..slot } } else { slot })
 }
 

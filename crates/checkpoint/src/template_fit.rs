@@ -145,6 +145,9 @@ impl Fit {
         for message in &mut messages {
             let role = ROLES.iter().position(|role| message["role"] == *role).unwrap_or(1);
             self.forms[role].apply(message);
+            if matches!(ROLES[role], "user" | "tool") && matches!(self.forms[role], Form::TextOrParts | Form::Parts) {
+                crate::vision::add_image_parts(&mut message["content"]);
+            }
         }
         messages
     }

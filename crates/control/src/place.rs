@@ -89,7 +89,7 @@ impl Gateway {
         let key = self.cluster.read().tenant(&spec.tenant).copied();
         let key = key.ok_or_else(|| NotPlaced::NoTenant(spec.tenant.clone()))?;
         let (tokens, attempt, new) = (request.tokens(), request.next_attempt(), request.is_new());
-        let names = self.names(&key, &spec.cache_salt, &tokens);
+        let names = self.names(self.chain(&key, &spec.cache_salt).with_images(&spec.options.images), &tokens);
         if self.must_wait(now, request, &names) {
             return Err(NotPlaced::Unsent);
         }
@@ -269,16 +269,20 @@ impl Gateway {
         Ok(Route { reads: ReadPlan::of(nodes, &ask, &decision), decision, fallback })
     }
 
+    fn chain(&self, key: &TenantKey, salt: &[u8]) -> Chain {
+        Chain::new(*key, &self.fingerprint, salt)
+    }
+
     /// The names of the full blocks of `tokens`. O(tokens): not to be done under the state's lock.
-    fn names(&self, key: &TenantKey, salt: &[u8], tokens: &[TokenId]) -> Vec<BlockHash> {
+    fn names(&self, chain: Chain, tokens: &[TokenId]) -> Vec<BlockHash> {
         let full = tokens.len() / self.block_tokens() * self.block_tokens();
-        block_names(&Chain::new(*key, &self.fingerprint, salt), &tokens[..full], self.block_tokens())
+        block_names(&chain, &tokens[..full], self.block_tokens())
     }
 
     pub fn names_of(&self, tenant: &str, tokens: &[TokenId]) -> Result<Vec<BlockHash>, SubmitError> {
         let key = self.cluster.read().tenant(tenant).copied();
         let key = key.ok_or_else(|| SubmitError::NotReady(format!("tenant {tenant:?} is not known here")))?;
-        Ok(self.names(&key, &[], tokens))
+        Ok(self.names(self.chain(&key, &[]), tokens))
     }
 
     /// What is known of each live node, with a view to these blocks; sorted by node. O(blocks + nodes + requests).

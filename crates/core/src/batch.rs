@@ -10,6 +10,7 @@ mod adapters;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
 mod device;
+mod images;
 mod io;
 mod loading;
 mod masks;
@@ -40,6 +41,7 @@ use crate::pool::{Pool, PoolStats};
 use crate::route::pairs;
 #[allow(deprecated)]
 pub use compat::{Input, Output};
+pub use images::IMAGE_JOBS_MAX;
 pub use io::{SchedulerInput, SchedulerOutput};
 pub(crate) use loading::Chain;
 pub(crate) use pace::Pace;
@@ -156,6 +158,7 @@ pub struct Batch {
     preemptions: u64,
     speculator: speculate::Speculator,
     masking: masks::Masking,
+    images: images::Images,
     adapters: adapters::Adapters,
 }
 
@@ -191,6 +194,7 @@ impl Batch {
             preemptions: 0,
             speculator: speculate::Speculator::default(),
             masking: masks::Masking::default(),
+            images: images::Images::default(),
             adapters: adapters::Adapters::default(),
         }
     }
@@ -206,9 +210,12 @@ impl Batch {
             SchedulerInput::Reserve(open) => self.take_transfer(now, open),
             SchedulerInput::Schedule => {
                 self.schedule(now).into_iter().for_each(|step| self.planned.push_back(step));
+                self.prepare_images();
                 return self.request_masks(now);
             }
             SchedulerInput::Masked(job) => self.masked(now, job),
+            SchedulerInput::ImagePiece(asked, piece) => self.image_piece(asked, &piece),
+            SchedulerInput::Encoded(job) => self.image_encoded(job),
             SchedulerInput::AdapterLoaded(digest, result) => self.adapter_loaded(digest, result),
             SchedulerInput::Arrived { attempt, first_token, finished } => self.arrived(attempt, first_token, finished),
             SchedulerInput::Stepped(result) => self.stepped(now, result),
@@ -359,6 +366,9 @@ impl Batch {
         }
         if assignment.options.adapter.is_some() && self.adapters.capacity == 0 {
             return self.refuse(attempt, FailKind::BadTicket, "this node's engine has no LoRA adapters".into());
+        }
+        if !assignment.options.images.fit(assignment.ticket.prompt_tokens) {
+            return self.refuse(attempt, FailKind::BadTicket, "the images do not fit the prompt".into());
         }
         let rank = (now.after(assignment.ticket.budget_us), self.arrivals);
         let mut sequence = Sequence::new(now, assignment, &self.config, receives);

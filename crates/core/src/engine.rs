@@ -1,6 +1,7 @@
 //! What an engine is asked and what it answers. `millrace-model` has the model engine, and the `checksum` one for tests.
 
 mod adapters;
+mod images;
 mod masks;
 mod released;
 mod step;
@@ -15,6 +16,7 @@ use crate::layout::Windows;
 use crate::message::{Options, Ranks};
 use crate::speculate::Speculation;
 pub use adapters::{AdapterCache, AdapterJob, AdapterLoader};
+pub use images::{ImageEmbeddings, ImageEncoder, ImageJob, RowImages, RowSpan};
 pub use masks::{MaskJob, Masker, TokenMask};
 pub use released::{Row, RowResult, Sampled, Step, step_by_execute};
 pub use step::{OnLayer, RowOutput, SampledToken, StepInput, StepOutput, StepRow};
@@ -136,6 +138,11 @@ pub trait Engine: Send {
 
     /// Its cache of LoRA adapters. A row may name an adapter only while that is loaded. `None` for an engine without adapters.
     fn adapters(&self) -> Option<AdapterCache> {
+        None
+    }
+
+    /// Computes the embeddings of [`StepRow::images`] outside the step. `None` for an engine that takes no images.
+    fn image_encoder(&self) -> Option<ImageEncoder> {
         None
     }
 

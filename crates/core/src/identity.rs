@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::{BlockHash, TokenId};
+use crate::message::PromptImages;
 use crate::planted::{Bug, planted};
 
 /// A tenant's secret. Comes from the log; reaches a node only inside a ticket.
@@ -50,6 +51,10 @@ const LINK_BYTES_MAX: usize = HEAD_BYTES + 128 * size_of::<TokenId>();
 pub struct Chain {
     key: TenantKey,
     state: [u8; 32],
+    /// Tokens of its blocks.
+    tokens: u32,
+    /// The position and the image of each span that begins after them, the nearest last.
+    spans: Vec<(u32, [u8; 32])>,
 }
 
 impl Chain {
@@ -60,12 +65,20 @@ impl Chain {
         let salt = if planted(Bug::HashWithoutSalt) { &[] } else { salt };
         let mut hasher = blake3::Hasher::new_keyed(&key.0);
         hasher.update(b"millrace root v1").update(&fingerprint.0).update(salt);
-        Self { key, state: *hasher.finalize().as_bytes() }
+        Self { key, state: *hasher.finalize().as_bytes(), tokens: 0, spans: Vec::new() }
+    }
+
+    /// Mixes each image's digest into the blocks where its spans begin. Blocks before the first image keep their names.
+    #[must_use]
+    pub fn with_images(self, images: &PromptImages) -> Self {
+        Self { spans: images.spans().rev().map(|(span, image)| (span.start, image.digest)).collect(), ..self }
     }
 
     /// Appends one full block and returns its name.
     pub fn push(&mut self, tokens: &[TokenId]) -> BlockHash {
-        let next = self.next(b"full", tokens);
+        let next = self.over_images(self.next(b"full", tokens), tokens.len());
+        self.tokens += tokens.len() as u32;
+        while self.spans.pop_if(|(start, _)| *start < self.tokens).is_some() {}
         if !planted(Bug::HashWithoutParent) {
             self.state = next;
         }
@@ -75,7 +88,16 @@ impl Chain {
     /// The name of an unfinished last block. It binds a digest to its tokens; it is never shared or indexed.
     #[must_use]
     pub fn tail(&self, tokens: &[TokenId]) -> BlockHash {
-        name(&self.next(b"tail", tokens))
+        name(&self.over_images(self.next(b"tail", tokens), tokens.len()))
+    }
+
+    /// One more link for each span that begins in the next `tokens`.
+    fn over_images(&self, state: [u8; 32], tokens: usize) -> [u8; 32] {
+        let spans = self.spans.iter().rev().take_while(|(start, _)| (*start as usize) < self.tokens as usize + tokens);
+        spans.fold(state, |state, (start, digest)| {
+            let mut hasher = blake3::Hasher::new_keyed(&self.key.0);
+            *hasher.update(b"imag").update(&state).update(&start.to_le_bytes()).update(digest).finalize().as_bytes()
+        })
     }
 
     /// Laid out in one piece first: hashing it in one call costs half of what an update for each token does.

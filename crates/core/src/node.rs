@@ -174,6 +174,7 @@ impl Node {
             NodeInput::Layer(layer) => self.on_layer(layer),
             NodeInput::Stepped { result, elapsed_us } => self.on_stepped(result, elapsed_us),
             NodeInput::Masked(job) => self.batch.feed(now, SchedulerInput::Masked(job)),
+            NodeInput::Encoded(job) => self.batch.feed(now, SchedulerInput::Encoded(job)),
             NodeInput::AdapterLoaded(digest, result) => self.batch.feed(now, SchedulerInput::AdapterLoaded(digest, result)),
             NodeInput::SpanSent { attempt, span, digest_sum } => self.send_input(attempt, send::Input::Sent { span, digest_sum }),
             NodeInput::SpanDrained { attempt, span, elapsed_us, error, .. } if self.tiers.serving.has(attempt) => {
@@ -305,6 +306,7 @@ impl Node {
             (Frame::Message(message), None) if from_node => self.on_peer_message(link, message),
             (Frame::Message(_), None) => {}
             (Frame::Assignment(assignment), Some(replica)) => self.on_assign(replica, assignment),
+            (Frame::ImagePiece(asked, piece), Some(_)) => self.batch.feed(self.now, SchedulerInput::ImagePiece(asked, piece)),
             (Frame::OpenTransfer(open), None) if from_node => self.on_open(link, open),
             (Frame::RoleChange(change), Some(_)) => self.on_role_change(change),
             (frame, _) if frame.is_about_tiers() => self.on_tier_frame(link, frame),

@@ -56,6 +56,9 @@ pub struct ComputeArgs {
     /// A small model with the same tokenizer that drafts tokens, beside the lookup in the request's context: directory, GGUF file or Hugging Face id
     #[arg(long, env = "MILLRACE_DRAFT_MODEL", value_name = "MODEL")]
     draft_model: Option<PathBuf>,
+    /// Do not load the model's vision encoder; a request whose image this node would have to encode fails
+    #[arg(long, env = "MILLRACE_LANGUAGE_MODEL_ONLY")]
+    language_model_only: bool,
     /// Compute checksums of the KV instead of the model, with this delay for each token: for tests of the cluster
     #[arg(long, hide = true, value_name = "MICROSECONDS")]
     checksum_engine: Option<u64>,
@@ -132,7 +135,11 @@ impl ComputeArgs {
     fn engine(&self) -> EngineKind<'_> {
         match self.checksum_engine {
             Some(us) => EngineKind::Checksum { token_delay: Duration::from_micros(us) },
-            None => EngineKind::Model { draft_tokens: self.speculative_tokens.into(), draft_model: self.draft_model.as_deref() },
+            None => EngineKind::Model {
+                draft_tokens: self.speculative_tokens.into(),
+                images: !self.language_model_only,
+                draft_model: self.draft_model.as_deref(),
+            },
         }
     }
 }

@@ -3,6 +3,7 @@
 //! Operations are fused and layer-sized. With a general tensor type the CPU could not fuse norm, matmul, SwiGLU and residual.
 
 mod collective;
+mod images;
 pub(crate) mod recurrent;
 mod row;
 mod shape;

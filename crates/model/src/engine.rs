@@ -10,8 +10,8 @@ use std::sync::Arc;
 use millrace_checkpoint::{Checkpoint, Extras, ModelConfig, ModelSpec};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::{
-    AdapterCache, AdapterLoader, Engine, EngineError, FailureHandler, Masker, OnLayer, RowOptions, RowOutput, RowResult, Sampled,
-    Step, StepInput, StepOutput, StepRow, step_by_execute,
+    AdapterCache, AdapterLoader, Engine, EngineError, FailureHandler, ImageEncoder, Masker, OnLayer, RowOptions, RowOutput,
+    RowResult, Sampled, Step, StepInput, StepOutput, StepRow, step_by_execute,
 };
 use millrace_core::layout::{KvLayout, Windows};
 use millrace_core::message::{Adapter, GpuDetails, Ranks};
@@ -34,6 +34,7 @@ use crate::sampling::draft::DraftModel;
 use crate::sampling::grammar;
 use crate::sampling::options::{Sampler, needs_logits, score_prompt, with_options};
 use crate::sampling::processors::{Processors, Vocabulary};
+use crate::vision::VisionEncoder;
 use crate::{Compute, Dtype, ModelError};
 
 /// A model with its KV memory.
@@ -48,6 +49,7 @@ pub struct ModelEngine {
     speculation: Speculation,
     pub(crate) gpu: Option<GpuDetails>,
     draft_model: Option<Box<DraftModel>>,
+    image_encoder: Option<ImageEncoder>,
     /// Loads an adapter on every rank. This and the next two are `None` with random weights.
     adapter_loader: Option<Arc<dyn AdapterLoader>>,
     adapters: Option<AdapterCache>,
@@ -184,6 +186,7 @@ impl ModelEngine {
             sampler: Sampler { vocabulary, processors: Processors::default() },
             speculation: Speculation::new(0, draft_rows_max),
             draft_model: None,
+            image_encoder: None,
             gpu: None,
             prefetches: Vec::new(),
             in_flight: VecDeque::new(),
@@ -203,6 +206,10 @@ impl ModelEngine {
     pub(crate) fn speculate(&mut self, tokens_max: usize, draft_model: Option<DraftModel>) {
         (self.speculation.tokens_max, self.speculation.draft_model) = (tokens_max, draft_model.is_some());
         self.draft_model = draft_model.map(Box::new);
+    }
+
+    pub(crate) fn take_images(&mut self, encoder: VisionEncoder) {
+        self.image_encoder = Some(encoder.into_encoder());
     }
 
     /// Computes a step and gives the logits themselves, `[rows that have `sample`, vocab]`.
@@ -365,6 +372,10 @@ impl Engine for ModelEngine {
         Some(grammar::masker(self.sampler.vocabulary.clone()))
     }
 
+    fn image_encoder(&self) -> Option<ImageEncoder> {
+        self.image_encoder.clone()
+    }
+
     fn prefetch(&mut self, prefetches: Vec<Prefetch>) {
         self.prefetches = prefetches;
     }
@@ -410,6 +421,7 @@ fn main_pass(rows: &[StepRow]) -> Vec<Row<'_>> {
     // A draft row has its adapter from the sequence's first row.
     let adapter = |options: &RowOptions| Some(options.options.adapter.as_ref()?.digest);
     left.map(|(row, options)| Row { adapter: options.and_then(adapter), ..Row::new(row, options.is_some_and(needs_logits)) })
+        .flat_map(Row::split_at_images)
         .collect()
 }
 

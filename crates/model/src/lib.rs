@@ -26,6 +26,7 @@ pub mod open;
 pub mod ranks;
 mod sampling;
 mod tensors;
+mod vision;
 mod warm_up;
 
 pub use compute::{Compute, Switch};

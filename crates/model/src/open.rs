@@ -22,14 +22,15 @@ use crate::fast_paths::FastPaths;
 use crate::pool_size::{DeviceSize, PoolError, PoolSize, Pools, StepLimits};
 use crate::ranks::{Gathered, Topology, child_rank};
 use crate::sampling::draft::DraftModel;
+use crate::vision::VisionEncoder;
 use crate::warm_up::warm_up;
 use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings};
 
 /// Which engine computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EngineKind<'a> {
-    /// The model, with drafts of at most so many tokens.
-    Model { draft_tokens: usize, draft_model: Option<&'a Path> },
+    /// The model, with or without its vision encoder, and with drafts of at most so many tokens.
+    Model { images: bool, draft_tokens: usize, draft_model: Option<&'a Path> },
     /// Arithmetic over the KV bytes actually read; for tests of everything around the engine.
     Checksum {
         /// Time spent on each computed token.
@@ -108,7 +109,7 @@ impl Request<'_> {
         let checkpoint = checkpoint(self.model.path)?;
         self.check_ranks(&checkpoint)?;
         let (engine, slab): (Box<dyn Engine>, _) = match self.engine {
-            EngineKind::Model { draft_tokens, draft_model } => {
+            EngineKind::Model { draft_tokens, draft_model, .. } => {
                 let declared = self.lora.declared(&checkpoint)?;
                 let (mut engine, draft_model) = self.load(&checkpoint, device, draft_model.filter(|_| draft_tokens > 0))?;
                 engine.speculate(draft_tokens, draft_model);
@@ -199,12 +200,18 @@ impl Request<'_> {
         let load = |path: &Path| DraftModel::load(&self::checkpoint(path)?, checkpoint, self.settings(device, 0), paths);
         let draft_model = draft_model.map(load).transpose()?;
         let gpus: Vec<_> = probed.iter().filter_map(|rank| rank.gpu).collect();
-        let pools = sizing::pools(self, checkpoint, (&gpus, paths), draft_model.as_ref().map_or(0, |model| model.bytes))?;
+        let vision = match self.engine {
+            EngineKind::Model { images: true, .. } => VisionEncoder::load(checkpoint, self.settings(device, 0)),
+            _ => VisionEncoder::absent("it runs with --language-model-only"),
+        };
+        let other_bytes = draft_model.as_ref().map_or(0, |model| model.bytes) + vision.bytes;
+        let pools = sizing::pools(self, checkpoint, (&gpus, paths), other_bytes)?;
         let (settings, backend) = (self.settings(device, pools.host), self.backend(pools.device, paths));
         let mut engine = match gathered {
             Some(ranks) => ModelEngine::on_ranks(checkpoint, &spec, ranks.load(pools, paths).map_err(PoolError::Ranks)?)?,
             None => ModelEngine::new(Source::Checkpoint(checkpoint), &spec, settings, backend)?,
         };
+        engine.take_images(vision);
         engine.gpu = Probed::details(&probed, paths);
         release_cached(device).map_err(ModelError::from)?;
         if let Some((_, _, steps)) = self.placement.sizing.filter(|_| self.has_device_pool()) {

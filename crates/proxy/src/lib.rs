@@ -5,6 +5,7 @@
 //! (`stream`, from what `kept` remembers). `health` knows which gateways are not worth waiting for. What a request or an answer
 //! means it does not know; with a gateway it has in common how connections and bodies are taken, and `http::front`.
 
+mod bodies;
 mod health;
 mod kept;
 mod metrics;
@@ -47,8 +48,8 @@ use self::stream::{Live, MOVE_WAIT_MAX};
 use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
 use millrace_api::front::{FINGERPRINT_HEADER, HEADER, NOTED, Order, TENTATIVE_HEADER};
+use millrace_api::listen;
 use millrace_api::server::Server;
-use millrace_api::{body, listen};
 
 /// Time to connect to a gateway.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -95,6 +96,7 @@ struct Inner {
     gateways: watch::Receiver<Vec<Gateway>>,
     health: Health,
     room: Room,
+    bodies: bodies::Bodies,
     turn: AtomicUsize,
     metrics: Metrics,
 }
@@ -123,7 +125,7 @@ async fn carry(front: &Front, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let id = rand::random();
     let span = Arc::new(ProxySpan::begin(&parts, id));
-    let body = match body::read(&parts.headers, body, 0).await {
+    let body = match front.0.bodies.read(&parts.headers, body).await {
         Ok(body) => body,
         Err(error) => return Api::of_path(parts.uri.path()).error_response(error),
     };
@@ -191,6 +193,7 @@ impl Front {
             gateways,
             health,
             room: Room::default(),
+            bodies: bodies::Bodies::default(),
             turn: AtomicUsize::new(0),
             metrics: Metrics::new(),
         }))

@@ -273,7 +273,7 @@ async fn without_a_gateway_the_error_has_the_shape_of_the_api() {
 async fn a_body_over_the_bound_is_refused_whole_and_reaches_no_gateway() {
     let healthy = upstream("c-1", WHOLE).await;
     let (front, _keep) = front(vec![healthy.gateway.clone()]).await;
-    let (status, text) = post(front, &" ".repeat(BODY_BYTES_MAX + 1)).await;
+    let (status, text) = post(front, &" ".repeat(BODY_BYTES_MAX + millrace_api::images::IMAGES_BYTES_MAX + 1)).await;
     let error: serde_json::Value = serde_json::from_str(&text).unwrap();
     assert_eq!((status, &error["error"]["code"]), (StatusCode::PAYLOAD_TOO_LARGE, &json!("body_too_large")));
     assert_eq!(error["error"]["type"], "invalid_request_error");

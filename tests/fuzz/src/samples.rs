@@ -205,7 +205,17 @@ pub fn current_frames() -> Vec<Frame> {
     details.ranks = Some(ranks);
     let report = millrace_core::message::RoleReport::new(Role::Prefill, 64);
     let roles = [Frame::RoleReport(report), Frame::RoleChange(millrace_core::message::RoleChange::new(Role::Decode, &report))];
-    tagged.into_iter().chain(roles).chain([Frame::Indexing, Frame::Indexed(Epoch(3), 9), Frame::NodeDetails(details)]).collect()
+    let others = [Frame::Indexing, Frame::Indexed(Epoch(3), 9), Frame::NodeDetails(details)];
+    tagged.into_iter().chain(roles).chain(others).chain(image_frames(Assignment::new(ticket.clone()))).collect()
+}
+
+fn image_frames(mut assignment: Assignment) -> [Frame; 3] {
+    use millrace_core::message::{ImagePositions, ImageRequest, PromptImage};
+    let (mut image, asked) = (PromptImage::default(), ImageRequest::new(assignment.ticket.attempt, [2; 32]));
+    (image.digest, image.file, image.file_bytes, image.spans) = ([1; 32], [2; 32], 3, vec![1]);
+    (image.geometry.resizes, image.geometry.tile_pixels, image.geometry.grid) = (vec![[64, 32]], Some(32), [1, 1]);
+    (assignment.options.images.images, assignment.options.images.positions) = (vec![image], ImagePositions::MultiAxis([20, 20]));
+    [Frame::Assignment(assignment), Frame::ImageRequest(asked), Frame::ImagePiece(asked, vec![1, 2, 3])]
 }
 
 /// One of each kind that protocol 3 adds to [`Message`].

@@ -9,6 +9,7 @@ use millrace_core::sampling::mix;
 use serde_json::{Value, json};
 
 use super::Context;
+use super::images::Images;
 use crate::chat::Chat;
 use crate::error::ApiError;
 use crate::fields::Fields;
@@ -81,7 +82,7 @@ pub(super) fn prefixes(
     context: &Context,
     codec: &TextCodec,
     (mut chat, breakpoints): (Chat, Vec<Breakpoint>),
-    (prompt, tokens): (&str, &[TokenId]),
+    (prompt, tokens, images): (&str, &[TokenId], Option<&Images>),
 ) -> Vec<Retain> {
     (chat.add_generation_prompt, chat.continue_final_message, chat.constraint) = (false, false, None);
     let mut retain = Vec::new();
@@ -96,7 +97,7 @@ pub(super) fn prefixes(
             messages.push(json!({"role": "user", "content": "\u{e000}"}));
         }
         let Ok(cut) = chat.plan(codec, context.overrides) else { continue };
-        let common = cut.prompt.bytes().zip(prompt.bytes()).take_while(|(a, b)| a == b).count();
+        let common = Images::write(images, &cut.prompt).text.bytes().zip(prompt.bytes()).take_while(|(a, b)| a == b).count();
         retain.push(Retain::new(tokens_before(codec, tokens, prompt.len() - common), seconds));
     }
     retain.reverse();

@@ -2,9 +2,10 @@
 
 use millrace_checkpoint::{Checkpoint, Special, TextCodec};
 use millrace_core::ids::TokenId;
-use millrace_core::message::Retain;
+use millrace_core::message::{PromptImages, Retain};
 use serde_json::Value;
 
+use super::images::Images;
 use super::{Context, caching};
 use crate::chat::{Chat, Parser};
 use crate::error::ApiError;
@@ -27,12 +28,14 @@ pub(crate) struct Prompts {
     pub parser: Parser,
     pub special: Special,
     pub retain: Vec<Retain>,
+    pub images: PromptImages,
 }
 
 /// The fields that change how a prompt is tokenized.
 #[derive(Clone, Copy)]
 pub(crate) struct Encoding<'a> {
     checkpoint: &'a Checkpoint,
+    fields: Fields<'a>,
     field: &'static str,
     add_special_tokens: bool,
     /// Tokens to keep, and whether they are the last ones.
@@ -43,7 +46,7 @@ pub(crate) struct Encoding<'a> {
 
 impl<'a> Encoding<'a> {
     /// For the prompt in `field`. Only a raw prompt gets the tokenizer's special tokens by default: a template writes its own.
-    pub(crate) fn read(checkpoint: &'a Checkpoint, fields: Fields, field: &'static str) -> Result<Self, ApiError> {
+    pub(crate) fn read(checkpoint: &'a Checkpoint, fields: Fields<'a>, field: &'static str) -> Result<Self, ApiError> {
         let context = checkpoint.config.max_positions as i64;
         let keep = match fields.integer_in("truncate_prompt_tokens", -1..=context)? {
             Some(0) => return Err(fields.invalid("truncate_prompt_tokens", "must be -1 or at least 1")),
@@ -61,6 +64,7 @@ impl<'a> Encoding<'a> {
         let add_special_tokens = fields.boolean("add_special_tokens")?.unwrap_or(field == "prompt");
         Ok(Self {
             checkpoint,
+            fields,
             field,
             add_special_tokens,
             truncate: keep.map(|keep| (keep as usize, last)),
@@ -163,7 +167,16 @@ impl Prompts {
             }
         }
         let (parser, special) = (Parser::plain(), Special::Skip);
-        Ok(Self { field: encoding.field, tokens, continues_prompt: true, grammar, parser, special, retain: Vec::new() })
+        Ok(Self {
+            field: encoding.field,
+            tokens,
+            continues_prompt: true,
+            grammar,
+            parser,
+            special,
+            retain: Vec::new(),
+            images: PromptImages::default(),
+        })
     }
 
     /// The prompt of a chat. Its tools, messages and parts may carry `cache_control`.
@@ -180,15 +193,18 @@ impl Prompts {
             return Err(ApiError::invalid(encoding.field, message));
         }
         let plan = chat.plan(codec, context.overrides).map_err(blame)?;
-        let tokens = encoding.text(&plan.prompt)?;
+        let images = Images::read(encoding.checkpoint, encoding.fields)?;
+        let written = Images::write(images.as_ref(), &plan.prompt);
+        let mut tokens = encoding.text(&written.text)?;
         if tokens.is_empty() {
             return Err(ApiError::invalid(encoding.field, "the prompt is empty"));
         }
         let continues_prompt = chat.continue_final_message;
-        let retain = caching::prefixes(context, codec, (chat, breakpoints), (&plan.prompt, &tokens));
+        let mut retain = caching::prefixes(context, codec, (chat, breakpoints), (&written.text, &tokens, images.as_ref()));
+        let images = images.map(|images| images.expand(&written, &mut tokens, &mut retain)).transpose()?.unwrap_or_default();
         let special = if plan.markers.is_empty() { Special::Skip } else { Special::KeepOnly(plan.markers) };
         let (grammar, parser) = (plan.grammar, plan.parser);
-        Ok(Self { field: encoding.field, tokens: vec![tokens], continues_prompt, grammar, parser, special, retain })
+        Ok(Self { field: encoding.field, tokens: vec![tokens], continues_prompt, grammar, parser, special, retain, images })
     }
 }
 

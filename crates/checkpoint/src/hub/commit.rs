@@ -17,7 +17,7 @@ pub(super) const CONFIG: &str = "config.json";
 const WEIGHTS: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
 const TOKENIZER: &str = "tokenizer.json";
-const OPTIONAL: [&str; 9] = [
+const OPTIONAL: [&str; 11] = [
     "generation_config.json",
     "hf_quant_config.json",
     TOKENIZER,
@@ -27,6 +27,8 @@ const OPTIONAL: [&str; 9] = [
     "chat_template.jinja",
     "chat_template.json",
     "additional_chat_templates/tool_use.jinja",
+    "preprocessor_config.json",
+    "processor_config.json",
 ];
 /// What sentence-transformers adds to an embedding model.
 const POOLING: [&str; 3] = ["modules.json", "1_Pooling/config.json", "sentence_bert_config.json"];

@@ -14,3 +14,4 @@ mod ranks;
 mod smollm;
 mod spec;
 mod tokenizer_files;
+mod vision;

@@ -113,6 +113,7 @@ impl Batch {
             SchedulerOutput::Block(op) => Output::Block(op),
             SchedulerOutput::Pages(_) | SchedulerOutput::Step(_) => unreachable!("these are not queued"),
             SchedulerOutput::Adapter(_) => unreachable!("the released interface has no adapters"),
+            SchedulerOutput::FetchImage(_) | SchedulerOutput::Encode(_) => unreachable!("the released interface has no images"),
             SchedulerOutput::Mask(_) => unreachable!("the released interface leaves masks to the engine"),
         })
     }

@@ -3,9 +3,9 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use crate::engine::{AdapterJob, EngineError, MaskJob, StepInput, StepOutput};
+use crate::engine::{AdapterJob, EngineError, ImageJob, MaskJob, StepInput, StepOutput};
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time, TokenId};
-use crate::message::{AdapterDigest, Assignment, AttemptFailed, BlockOp, FailKind, OpenTransfer, ScoredToken};
+use crate::message::{AdapterDigest, Assignment, AttemptFailed, BlockOp, FailKind, ImageRequest, OpenTransfer, ScoredToken};
 use crate::pool::PageOp;
 
 /// What can happen to the scheduler.
@@ -38,6 +38,10 @@ pub enum SchedulerInput {
     Stepped(Result<StepOutput, EngineError>),
     /// A [`SchedulerOutput::Mask`] with its results.
     Masked(MaskJob),
+    /// The answer to a [`SchedulerOutput::FetchImage`].
+    ImagePiece(ImageRequest, Vec<u8>),
+    /// A [`SchedulerOutput::Encode`] with its result.
+    Encoded(ImageJob),
     /// The end of a [`SchedulerOutput::Adapter`].
     AdapterLoaded(AdapterDigest, Result<(), String>),
     /// Forget it: nobody wants it any more, or the sender is through with its blocks. Slots that the step in flight uses are freed after it.
@@ -57,6 +61,11 @@ pub enum SchedulerOutput {
     /// Do this beside the steps, and answer with [`SchedulerInput::Masked`]. Only after
     /// [`Batch::offload_masks`](super::Batch::offload_masks).
     Mask(MaskJob),
+    /// Ask the attempt's gateway for this.
+    FetchImage(ImageRequest),
+    /// Do this beside the steps, and answer with [`SchedulerInput::Encoded`]. Only after
+    /// [`Batch::encode_images`](super::Batch::encode_images).
+    Encode(ImageJob),
     /// Do this beside the steps, and answer with [`SchedulerInput::AdapterLoaded`].
     Adapter(AdapterJob),
     /// The first step of a prompt whose answer is decoded elsewhere begins: now it needs room there. Asked for earlier, that room would

@@ -71,7 +71,7 @@ impl Batch {
 
     /// Whether any sequence could be in the next step.
     pub(crate) fn has_runnable(&self) -> bool {
-        self.in_phase(Phase::Running).any(|(_, sequence)| !sequence.sits_out())
+        self.in_phase(Phase::Running).any(|(_, sequence)| !sequence.sits_out() && self.tokens_before_image(sequence) > 0)
     }
 
     /// A step of a loading sequence alone, for the tokens after its first `blocks` blocks. It counts only after [`Self::adopt_step`].
@@ -84,7 +84,10 @@ impl Batch {
         let start = blocks * block_tokens;
         let most = self.tokens_alone().max(self.config.step_tokens_max as usize).max(block_tokens);
         let tokens = chunk(start, sequence.tokens.len() - start - usize::from(!plain), most, block_tokens);
-        if tokens == 0 || extras.is_some_and(|extras| extras.cacheable_tokens() < usize::MAX || extras.options.needs_engine()) {
+        if tokens == 0
+            || sequence.images().is_some()
+            || extras.is_some_and(|extras| extras.cacheable_tokens() < usize::MAX || extras.options.needs_engine())
+        {
             return None;
         }
         let (end, sample) = (start + tokens, start + tokens == sequence.tokens.len());
@@ -95,6 +98,7 @@ impl Batch {
             table: sequence.table[..end.div_ceil(block_tokens)].iter().map(|at| at.slot).collect(),
             sample: sample.then(|| sequence.sampling.clone()),
             options: None,
+            images: None,
         };
         let rows = alloc::vec![Flight { rank, attempt, tokens, sample, draft: Vec::new(), wanted_draft: 0 }];
         self.start_step(StepInFlight { began: now, rows, cost: None });

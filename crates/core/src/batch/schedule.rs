@@ -32,13 +32,15 @@ impl Batch {
         self.lease_adapters();
         self.share_device();
         let mut plan = self.plan();
+        plan.iter_mut().for_each(|(rank, tokens)| *tokens = self.fit_windows(*rank, *tokens));
+        self.fit_images(&mut plan);
         if plan.is_empty() {
             self.end_deadlock();
             return None;
         }
-        plan.iter_mut().for_each(|(rank, tokens)| *tokens = self.fit_windows(*rank, *tokens));
         let (mut flight, rows): (Vec<_>, _) = plan.into_iter().map(|(rank, tokens)| self.row(now, rank, tokens)).unzip();
         let (mut rows, cost) = self.add_drafts(&mut flight, rows);
+        self.add_images(&mut rows);
         for (row, own) in flight.iter().zip(rows.chunk_by_mut(|a, b| a.attempt == b.attempt)) {
             own[0].options = row_options(self.sequence(row.rank), row);
         }
@@ -202,6 +204,7 @@ impl Batch {
         let running =
             self.by_priority(Phase::Running).into_iter().filter(|(rank, s)| self.is_on_device(*rank) && !self.lacks_a_window(s));
         let running = running.filter(|(_, sequence)| !sequence.sits_out() && !sequence.lacks_a_block());
+        let running = running.filter(|(_, sequence)| self.tokens_before_image(sequence) > 0);
         let pending = running.map(|(rank, sequence)| (rank, sequence.pending()));
         let (mut plan, mut prompts): (Vec<_>, Vec<_>) = pending.partition(|&(_, pending)| pending == 1);
         if self.by_rank_us > 0 {
@@ -261,6 +264,7 @@ impl Batch {
             table: sequence.table[..end.div_ceil(block_tokens)].iter().map(|at| at.slot).collect(),
             sample: sample.then(|| sequence.sampling.clone()),
             options: None,
+            images: None,
         };
         let flight = Flight { rank, attempt: sequence.attempt, tokens, sample, draft: Vec::new(), wanted_draft: 0 };
         if begins && sequence.split {

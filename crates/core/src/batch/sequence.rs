@@ -87,7 +87,7 @@ impl Sequence {
     pub fn new(now: Time, assignment: Assignment, config: &BatchConfig, receives: bool) -> Self {
         let Assignment { ticket, options, priority, granted_priority, light, .. } = assignment;
         let block_tokens = usize::from(config.block_tokens);
-        let mut chain = Chain::new(ticket.tenant_key, &config.fingerprint, &ticket.cache_salt);
+        let mut chain = Chain::new(ticket.tenant_key, &config.fingerprint, &ticket.cache_salt).with_images(&options.images);
         let names = ticket.tokens.chunks_exact(block_tokens).map(|block| chain.push(block)).collect();
         Self {
             attempt: ticket.attempt,

@@ -99,7 +99,7 @@ impl StepInput {
     /// The rows and their options, apart.
     pub(crate) fn into_released(self) -> (Step, Vec<RowOptions>) {
         let (mut step, mut all_options) = (Step::default(), Vec::new());
-        for StepRow { attempt, tokens, start, table, sample, options } in self.rows {
+        for StepRow { attempt, tokens, start, table, sample, options, .. } in self.rows {
             step.rows.push(Row { attempt, tokens, start, table, sample });
             all_options.extend(options);
         }

@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::ControlFlow;
 
-use super::RowOptions;
+use super::{RowImages, RowOptions};
 use crate::device::{DeviceReport, Prefetch};
 use crate::ids::{AttemptId, Slot, TokenId};
 use crate::message::Logprobs;
@@ -50,13 +50,15 @@ pub struct StepRow {
     pub sample: Option<Sampling>,
     /// What the sequence needs beyond plain sampling. Set on its first row only; it also holds for its draft rows.
     pub options: Option<RowOptions>,
+    /// Set if it has image tokens, or if earlier ones have moved its rotary positions.
+    pub images: Option<RowImages>,
 }
 
 impl StepRow {
     /// A row that neither samples nor has options.
     #[must_use]
     pub const fn new(attempt: AttemptId, tokens: Vec<TokenId>, start: u32, table: Vec<Slot>) -> Self {
-        Self { attempt, tokens, start, table, sample: None, options: None }
+        Self { attempt, tokens, start, table, sample: None, options: None, images: None }
     }
 
     /// The position after the last token, which a sampled token takes.

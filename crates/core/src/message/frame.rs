@@ -68,6 +68,10 @@ pub enum Frame {
     Indexed(Epoch, u64),
     /// From a node, once on each link to a coordinator, if it has any.
     NodeDetails(NodeDetails),
+    /// From a node that has to encode an image.
+    ImageRequest(super::ImageRequest),
+    /// The gateway's answer; empty if it has the file no more.
+    ImagePiece(super::ImageRequest, Vec<u8>),
     /// From a node with elastic roles to every coordinator.
     RoleReport(RoleReport),
     /// From the leader to such a node.
@@ -96,6 +100,8 @@ crate::kinds! {
     68 rev 1 since 4: (epoch, seq) => { Self::Indexed(epoch, seq) }
     80 rev 1 since 4: (report) => { Self::RoleReport(report) }
     81 rev 1 since 4: (change) => { Self::RoleChange(change) }
+    85 rev 1 since 4: (asked) => { Self::ImageRequest(asked) }
+    86 rev 1 since 4: (asked, bytes) => { Self::ImagePiece(asked, bytes) }
     by Tagged;
     70 rev 1 since 4: Assignment
     71 rev 1 since 4: OpenTransfer
@@ -172,6 +178,7 @@ impl Frame {
     pub const fn may_send(&self, role: Role) -> bool {
         match self {
             Self::Message(message) => message.may_send(role),
+            Self::ImagePiece(..) => matches!(role, Role::Coordinator),
             Self::Assignment(_) | Self::Assign(..) | Self::Tenants(_) | Self::Successor(..) | Self::StoragePolicy(_) => {
                 matches!(role, Role::Coordinator)
             }
@@ -181,6 +188,7 @@ impl Frame {
             | Self::ScoredToken(_)
             | Self::NodeDetails(_)
             | Self::RoleReport(_)
+            | Self::ImageRequest(_)
             | Self::Indexing
             | Self::Indexed(..)
             | Self::Open(..)

@@ -23,6 +23,9 @@ pub struct Options {
     pub cache_key: u64,
     /// Where the prefill node finds cached blocks. A hint, too.
     pub reads: super::Reads,
+    /// The images among the prompt's tokens. Since protocol 4.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub images: super::PromptImages,
     /// The LoRA adapter. The ticket's `cache_salt` must be its [salt](super::Adapter::salt). Since protocol 4.
     #[rkyv(with = rkyv::with::Skip)]
     pub adapter: Option<super::Adapter>,

@@ -71,6 +71,7 @@ tables! {
         14 optional: reads.holder,
         15 optional: reads.decode_percent,
         30 required since V4: logits.thinking,
+        60 required since V4: images,
         65 required since V4: adapter,
         66 required since V4: pooling,
     }

@@ -27,6 +27,8 @@ impl Node {
             SchedulerOutput::Pages(ops) => self.on_pages(ops),
             SchedulerOutput::Step(step) => self.on_step(step),
             SchedulerOutput::Mask(job) => self.effects.push_back(NodeOutput::Mask(job)),
+            SchedulerOutput::FetchImage(asked) => self.tell_gateway(asked.attempt, Frame::ImageRequest(asked)),
+            SchedulerOutput::Encode(job) => self.effects.push_back(NodeOutput::Encode(job)),
             SchedulerOutput::Adapter(job) => self.effects.push_back(NodeOutput::Adapter(job)),
             SchedulerOutput::Begun { attempt, table, names, cached_blocks, deadline } => {
                 self.on_begun(attempt, (table, names), cached_blocks, deadline);

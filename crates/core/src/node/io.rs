@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::{LinkNo, Note, SpanJob};
-use crate::engine::{AdapterJob, EngineError, MaskJob, StepInput, StepOutput};
+use crate::engine::{AdapterJob, EngineError, ImageJob, MaskJob, StepInput, StepOutput};
 use crate::ids::{AttemptId, Epoch, NodeId, ReplicaId};
 use crate::message::{AdapterDigest, Frame, ReplicaAddress, Source};
 use crate::pool::{PageOp, Resident};
@@ -47,6 +47,8 @@ pub enum NodeInput {
     },
     /// A [`NodeOutput::Mask`] with its results.
     Masked(MaskJob),
+    /// A [`NodeOutput::Encode`] with its result.
+    Encoded(ImageJob),
     /// The end of a [`NodeOutput::Adapter`].
     AdapterLoaded(AdapterDigest, Result<(), String>),
     /// A span is in the transport's hands.
@@ -132,6 +134,8 @@ pub enum NodeOutput {
     Step(StepInput),
     /// Do this beside the steps: [`NodeInput::Masked`] follows, unless its sequence ends first.
     Mask(MaskJob),
+    /// Do this beside the steps: [`NodeInput::Encoded`] follows.
+    Encode(ImageJob),
     /// Do this beside the steps: [`NodeInput::AdapterLoaded`] follows.
     Adapter(AdapterJob),
     /// Steps may begin only the layers before this one, and wait for the others; `u16::MAX` lifts the limit.

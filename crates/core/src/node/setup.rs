@@ -35,6 +35,8 @@ pub struct NodeSetup {
     pub reads_by_layer: bool,
     /// The driver answers [`NodeOutput::Mask`](super::NodeOutput::Mask) with the engine's [masker](crate::engine::Engine::masker).
     pub offloads_masks: bool,
+    /// The driver answers [`NodeOutput::Encode`](super::NodeOutput::Encode) with the engine's image encoder.
+    pub encodes_images: bool,
     /// The capacity of the engine's [adapter cache](crate::engine::Engine::adapters); 0 without one.
     pub adapters_max: usize,
     /// [`Engine::pipeline_depth`](crate::engine::Engine::pipeline_depth). With more than 1, no step runs beside a load.
@@ -58,6 +60,7 @@ impl NodeSetup {
             device: None,
             reads_by_layer: false,
             offloads_masks: false,
+            encodes_images: false,
             adapters_max: 0,
             pipeline_depth: 1,
             step_timeout_us: 0,
@@ -79,6 +82,7 @@ impl Node {
             device,
             reads_by_layer,
             offloads_masks,
+            encodes_images,
             adapters_max,
             pipeline_depth,
             step_timeout_us,
@@ -92,6 +96,9 @@ impl Node {
         scheduler.enable_pipeline(pipeline_depth);
         scheduler.enable_speculation(speculation);
         scheduler.enable_adapters(adapters_max);
+        if encodes_images {
+            scheduler.encode_images();
+        }
         if offloads_masks {
             scheduler.offload_masks();
         }

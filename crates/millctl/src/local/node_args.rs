@@ -34,6 +34,9 @@ pub struct NodeArgs {
     /// A small model with the same tokenizer that drafts tokens on decode nodes
     #[arg(long, value_name = "MODEL")]
     draft_model: Option<PathBuf>,
+    /// Do not load the model's vision encoder; requests with images are refused
+    #[arg(long)]
+    language_model_only: bool,
 
     #[command(flatten, next_help_heading = "Model")]
     pub hub: HubArgs,
@@ -168,6 +171,7 @@ impl NodeArgs {
             flag("data-connections", self.data_connections),
             switch("enable-expert-parallel", self.enable_expert_parallel),
             switch("pin-role", self.pin_roles.iter().any(|pool| pool == kind.as_str())),
+            switch("language-model-only", self.language_model_only),
             switch("kv-populate", self.kv_populate),
             switch("hand-over-after-prefill", self.hand_over_after_prefill),
         ];

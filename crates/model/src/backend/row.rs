@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use millrace_core::engine::StepRow;
+use millrace_core::engine::{RowImages, StepRow};
 use millrace_core::ids::{AttemptId, Slot, TokenId};
 use millrace_core::message::AdapterDigest;
 use millrace_core::sampling::Sampling;
@@ -19,6 +19,8 @@ pub(crate) struct Row<'a> {
     pub(crate) sample: Option<Sample<'a>>,
     /// Rotates with LongRoPE's long frequencies.
     pub(crate) long_rope: bool,
+    /// The images in it, and what earlier ones do to its positions.
+    pub(crate) images: Option<&'a RowImages>,
     /// Its LoRA adapter, which is loaded.
     pub(crate) adapter: Option<AdapterDigest>,
     /// If it samples, the pass gives its last hidden state in place of logits. All rows of a pass agree on this.
@@ -50,6 +52,7 @@ impl<'a> Row<'a> {
             table: Cow::Borrowed(&row.table),
             sample,
             long_rope: false,
+            images: row.images.as_ref(),
             adapter: row.options.as_ref().and_then(|options| Some(options.options.adapter.as_ref()?.digest)),
             pooled: false,
             defers_state: false,
@@ -86,6 +89,7 @@ impl<'a> Row<'a> {
             table: table.into(),
             sample: None,
             long_rope: false,
+            images: None,
             adapter: None,
             pooled: false,
             defers_state: false,

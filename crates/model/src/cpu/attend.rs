@@ -146,7 +146,7 @@ impl<'a> Batch<'a> {
         let rows = Vec::with_capacity(step.len());
         let mut batch = Self { rows, singles: Vec::new(), parts: Vec::new(), written: Vec::new(), tokens: 0, window };
         for row in step {
-            let (first, single) = (batch.tokens, row.tokens.len() == 1 || attention.batch_invariant);
+            let (first, single) = (batch.tokens, row.tokens.len() == 1 || attention.batch_invariant || row.is_bidirectional());
             let block = attention.shape.block_tokens;
             let from = attention.model.context(row.start as usize, window).start / block * block;
             let past_first_chunk = attention.model.chunked && window.is_some_and(|window| row.end() as usize > window);
@@ -166,7 +166,10 @@ impl<'a> Batch<'a> {
 
     /// The token `index` of `row`, whose first token is the batch's next. Parts lie where they lie without a window.
     fn add_single(&mut self, row: &'a Row<'a>, index: usize, attention: &Attention) {
-        let (context, begin) = (attention.model.context(row.start as usize + index, self.window), self.parts.len());
+        let (mut context, begin) = (attention.model.context(row.start as usize + index, self.window), self.parts.len());
+        if row.is_bidirectional() {
+            context.end = row.end() as usize;
+        }
         let (single, blocks) = (self.singles.len(), attention.shape.part_blocks());
         let first = context.start / (blocks * attention.shape.block_tokens) * blocks;
         self.parts.extend((first..attention.layout.blocks(context.end)).step_by(blocks).map(|block| (single, block)));

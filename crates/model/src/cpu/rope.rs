@@ -18,7 +18,8 @@ impl Angles {
             let long = rope.long.as_ref().filter(|_| row.long_rope);
             let frequencies = long.map_or(&rope.inverse_frequencies, |long| &long.inverse_frequencies);
             // The product is rounded to f32 before the cosine, as transformers does.
-            (row.start..row.end()).flat_map(move |p| frequencies.iter().map(move |f| p as f32 * f))
+            (row.start..row.end())
+                .flat_map(move |p| frequencies.iter().enumerate().map(move |(pair, f)| row.rope_position(p, pair) as f32 * f))
         });
         let turned = |angle: f32| {
             let (sin, cos) = angle.sin_cos();

@@ -55,7 +55,7 @@ pub(super) struct Padded {
 
 /// Whether a row needs nothing but what [`PlanBuffer`] holds.
 pub(super) fn is_replayable(row: &Row) -> bool {
-    row.tokens.len() == 1 && row.adapter.is_none() && !row.pooled
+    row.tokens.len() == 1 && row.images.is_none_or(|images| images.spans.is_empty()) && row.adapter.is_none() && !row.pooled
 }
 
 impl Padded {

@@ -150,7 +150,7 @@ impl PlanBuffer {
         };
         longs(&at.ids, &|row| row.tokens[0].into());
         longs(&at.positions, &|row| row.start.into());
-        longs(&at.rope_positions, &|row| row.start.into());
+        longs(&at.rope_positions, &|row| row.rope_position(row.start, 0).into());
         longs(&at.rope_versions, &|row| row.long_rope.into());
         let place = |row: &Row| row.table[row.start as usize / block].0 as usize * block + row.start as usize % block;
         fill(&mut numbers[at.places.clone()], rows.iter().map(place).chain(std::iter::repeat(spare * block)).map(|n| n as i32));

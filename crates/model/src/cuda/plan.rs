@@ -166,6 +166,7 @@ impl Chunk {
         let masked = !ground.flash && (start > 0 || window.is_some_and(|window| end > window));
         let mask = match window.filter(|&window| ground.model.chunked && end > window) {
             Some(chunk) => Some(chunked_mask(start..end, from, chunk, ground.device)?),
+            None if row.is_bidirectional() => Some(bidirectional_mask(start..end, from, window, ground.device)?),
             None => masked.then(|| mask(start..end, from, window, ground.device)).transpose()?,
         };
         Ok(Self { tokens: first..first + tokens as i64, table: small(&table, ground.device)?, gathered: (end - from) as i64, mask })
@@ -202,6 +203,13 @@ pub(super) fn mask(positions: Range<usize>, from: usize, window: Option<usize>, 
     let past = seen.f_le_tensor(&token)?;
     let Some(window) = window else { return Ok(past) };
     Ok(past.f_logical_and(&seen.f_gt_tensor(&token.f_sub_scalar(window as i64)?)?)?)
+}
+
+/// The same where the tokens also see each other's later positions.
+fn bidirectional_mask(positions: Range<usize>, from: usize, window: Option<usize>, device: Device) -> Result<Tensor, ModelError> {
+    let all = Tensor::f_ones([positions.len() as i64, (positions.end - from) as i64], (tch::Kind::Bool, device))?;
+    let later = all.f_triu((positions.start - from) as i64)?;
+    Ok(mask(positions, from, window, device)?.f_logical_or(&later)?)
 }
 
 /// The same where a token sees only its own chunk of `chunk` positions.

@@ -38,7 +38,15 @@ impl Rope {
             frequencies =
                 Tensor::f_stack(&[&frequencies, long], 0)?.f_index_select(0, &plan::whole(&versions, positions.device())?)?;
         }
-        let angles = positions.f_to_kind(Kind::Float)?.f_unsqueeze(1)?.f_mul(&frequencies)?.f_unsqueeze(1)?;
+        let mut positions = positions.f_unsqueeze(1)?;
+        if rows.iter().any(Row::has_multi_axis_rope) {
+            let pairs = self.inverse_frequencies.numel();
+            let tokens = rows.iter().flat_map(|row| (row.start..row.end()).map(move |at| (row, at)));
+            let all: Vec<i64> =
+                tokens.flat_map(|(row, at)| (0..pairs).map(move |pair| row.rope_position(at, pair).into())).collect();
+            positions = plan::whole(&all, positions.device())?.f_reshape([-1, pairs as i64])?;
+        }
+        let angles = positions.f_to_kind(Kind::Float)?.f_mul(&frequencies)?.f_unsqueeze(1)?;
         self.of_angles(&angles)
     }
 

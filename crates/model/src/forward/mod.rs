@@ -2,6 +2,7 @@
 //!
 //! All rows of a step form one `[tokens, hidden]` batch without padding. Nothing here asks for a model family's name.
 
+mod images;
 pub(crate) mod load;
 mod long_rope;
 mod stage;
@@ -141,6 +142,7 @@ impl<B: Backend> Decoder<B> {
     fn layers(&mut self, run: &mut Running<'_, '_, B>) -> Result<bool, ModelError> {
         let Self { backend, model, slab, block_tokens, .. } = self;
         for layer in &model.layers {
+            images::apply(backend, &mut run.pass, run.input.rows, self.placement.first_layer + layer.index)?;
             if let (Some(backup), true) = (&mut run.backup, layer.is_recurrent()) {
                 backup.save(run.input.rows, layer.index, slab, *block_tokens);
             }

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use millrace_core::device::Prefetch;
+use millrace_core::engine::RowImages;
 use millrace_core::ids::{AttemptId, Slot, TokenId};
 use millrace_core::layout::KvLayout;
 use millrace_core::message::{Adapter, AdapterDigest};
@@ -75,6 +76,7 @@ struct PassRow {
     start: u32,
     table: Vec<Slot>,
     samples: bool,
+    images: Option<RowImages>,
     adapter: Option<AdapterDigest>,
     pooled: bool,
 }
@@ -87,6 +89,7 @@ impl Pass {
             start: row.start,
             table: row.table[..layout.blocks(row.end() as usize)].to_vec(),
             samples: row.sample.is_some(),
+            images: row.images.map(|images| images.cut_to(&(row.start..row.end()))),
             adapter: row.adapter,
             pooled: row.pooled,
         };
@@ -103,6 +106,7 @@ impl Pass {
             table: Cow::Borrowed(&row.table),
             sample: row.samples.then_some(Sample::Logits),
             long_rope: false,
+            images: row.images.as_ref(),
             adapter: row.adapter,
             pooled: row.pooled,
             defers_state: false,

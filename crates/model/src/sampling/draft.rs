@@ -125,6 +125,7 @@ impl Cached {
             table: self.slots.clone().take(engine.layout().blocks(end)).map(Slot).collect(),
             sample: (end == tokens.len()).then_some(Sample::Logits),
             long_rope: false,
+            images: None,
             adapter: None,
             pooled: false,
             defers_state: false,

@@ -21,7 +21,7 @@ use Verdict::{List, Refused, Switch, Valued};
 const NO_GRAPHS: &str = "Millrace chooses its own CUDA graphs, and --enforce-eager turns them off";
 const LOGGING: &str = "MILLRACE_LOG sets the log level, and prompts are never logged";
 const OWN_KERNELS: &str = "Millrace chooses its own kernels";
-const TEXT_ONLY: &str = "only text is served";
+const ENCODER: &str = "rank 0 runs the vision encoder, with a cache of fixed size";
 const PREQUANTIZED: &[&str] = &["awq", "awq_marlin", "gptq", "gptq_marlin", "gguf", "mxfp4", "compressed-tensors"];
 
 /// Names, separated by spaces, and their verdict.
@@ -53,8 +53,10 @@ const FLAGS: &[(&str, Verdict)] = &[
     ("distributed-executor-backend", Valued(&["mp", "uni", "ray"], "a node starts its own ranks")),
     ("safetensors-load-strategy max-parallel-loading-workers", Valued(&[], "weights are memory-mapped")),
     ("swap-space", Valued(&[], "--kv-host-size and --kv-disk-size size the tiers below the KV pool")),
-    ("language-model-only skip-mm-profiling", Switch(TEXT_ONLY)),
-    ("limit-mm-per-prompt mm-processor-cache-gb mm-encoder-tp-mode", Valued(&[], TEXT_ONLY)),
+    ("skip-mm-profiling", Switch(ENCODER)),
+    ("mm-processor-cache-gb mm-processor-cache-type mm-encoder-tp-mode", Valued(&[], ENCODER)),
+    ("mm-processor-kwargs", Refused("send `mm_processor_kwargs` in each request")),
+    ("allowed-local-media-path", Refused("files on the server are never read; send data URLs")),
     ("quantization", Valued(PREQUANTIZED, "the checkpoint says how it is quantized")),
     ("load-format", Valued(&["auto", "safetensors", "gguf"], "the format is detected from the files")),
     ("config-format tokenizer-mode", Valued(&["auto", "hf"], "the format is detected from the files")),
@@ -91,6 +93,8 @@ const FLAGS: &[(&str, Verdict)] = &[
     ("headless data-parallel-address data-parallel-size-local", Refused("add a machine with `millctl join`")),
     ("nnodes node-rank master-addr master-port", Refused("start prefill-node or decode-node with it on each host")),
     // Flags that only some of Millrace's programs have.
+    ("language-model-only", Switch("only nodes load the vision encoder")),
+    ("limit-mm-per-prompt allowed-media-domains", Refused("give it to the coordinators, or to `millctl serve`, in one piece")),
     ("api-key", Refused("`millctl serve` takes it; a coordinator takes --api-key-file")),
     ("host port", Refused("`millctl serve` takes it; a coordinator takes --http, and a node --listen")),
     ("chat-template tool-call-parser reasoning-parser", Refused("give it to the coordinators, or to `millctl serve`")),

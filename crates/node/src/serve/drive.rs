@@ -48,6 +48,7 @@ pub(super) struct Drive {
     pub(super) dialer: Links,
     pub(super) compute: Compute,
     pub(super) masks: Option<MaskWorkers>,
+    pub(super) images: Option<super::images::ImageWorkers>,
     pub(super) adapters: Option<super::adapters::AdapterWorkers>,
     pub(super) spans: Spans,
     pub(super) storage: Storage,
@@ -239,6 +240,7 @@ impl Drive {
             // One that finds no room is told again with the next link.
             NodeOutput::Replicas(from, list) => drop(self.replicas.try_send((from, list))),
             NodeOutput::Step(step) => self.begin_step(step)?,
+            NodeOutput::Encode(job) => self.images.as_ref().context("the engine has no image encoder")?.submit(job)?,
             NodeOutput::Mask(job) => self.masks.as_ref().context("the engine has no masker")?.submit(job),
             NodeOutput::Adapter(job) => self.adapters.as_mut().context("the engine has no adapters")?.submit(job)?,
             NodeOutput::LimitLayers(layers) => self.compute.limit_layers(Some(layers)),

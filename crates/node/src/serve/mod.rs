@@ -14,6 +14,7 @@ mod event;
 pub mod follower;
 mod health;
 pub mod hosts;
+mod images;
 mod links;
 mod masks;
 mod metrics;
@@ -111,6 +112,8 @@ impl Config {
         let masks = engine.masker().map(|masker| masks::MaskWorkers::start(&masker, &events_tx, role, cores));
         let masks = masks.transpose().context("starting the threads for grammars")?;
         setup.offloads_masks = masks.is_some();
+        let images = engine.image_encoder().map(|encoder| images::ImageWorkers::start(&encoder, &events_tx, role)).transpose()?;
+        setup.encodes_images = images.is_some();
         let cache = engine.adapters();
         details.adapters = cache.iter().flat_map(|cache| cache.declared.clone()).collect();
         setup.adapters_max = cache.as_ref().map_or(0, |cache| cache.capacity);
@@ -126,6 +129,7 @@ impl Config {
             dialer,
             compute,
             masks,
+            images,
             adapters,
             spans: sending::Spans::new(streams.clone()),
             streams,

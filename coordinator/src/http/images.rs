@@ -1,0 +1,148 @@
+//! Takes the images out of a request before it is parsed as text, fetches those that are URLs, and checks that all decode.
+//!
+//! All work on their bytes runs in the tenant's turns, off the threads that carry tokens and Raft.
+
+use std::sync::Arc;
+
+use axum::body::{Body, HttpBody};
+use axum::http::StatusCode;
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use millrace_api::adapters::{self, Api};
+use millrace_api::body::{self, BODY_BYTES_MAX};
+use millrace_api::fields::Object;
+use millrace_api::images::{self, Attachment, Description, Fetcher, IMAGES_BYTES_MAX, IMAGES_MAX, Place, Source};
+use millrace_api::options::ApiArgs;
+use millrace_checkpoint::vision::{check_image, file_digest, image_size};
+
+use super::Gateway;
+use super::auth::Caller;
+use super::error::ApiError;
+use super::parsing::{Turns, Work};
+use crate::dispatch::image_files::{ImageFile, TENANT_BYTES_MAX};
+
+/// URLs of one request that are fetched at a time.
+const FETCHES_MAX: usize = 4;
+
+/// What the operator allows.
+#[derive(Clone)]
+pub(super) struct ImageRules {
+    fetcher: Fetcher,
+    images_max: usize,
+}
+
+impl ImageRules {
+    pub(super) fn new(api: &ApiArgs) -> Self {
+        Self { fetcher: Fetcher::new(&api.allowed_media_domains), images_max: api.limit_mm_per_prompt.unwrap_or(IMAGES_MAX) }
+    }
+}
+
+/// The images of one request. Nodes can get their files for as long as a clone lives.
+#[derive(Clone, Default)]
+pub(super) struct Images(Vec<(Description, Arc<ImageFile>)>);
+
+/// Whose request it is.
+#[derive(Clone, Copy)]
+pub(super) struct Asker<'a> {
+    pub api: Api,
+    pub caller: &'a Caller,
+    pub turns: &'a Arc<Turns>,
+}
+
+impl Gateway {
+    /// Bytes that a body may have for images, beyond those of its text.
+    pub(super) fn image_bytes_max(&self) -> usize {
+        if self.checkpoints.values().any(|checkpoint| checkpoint.vision() != Ok(None)) { IMAGES_BYTES_MAX } else { 0 }
+    }
+
+    /// Leaves `bytes` with only text, behind its first `resume_bytes`.
+    pub(super) async fn take_images(&self, asker: Asker<'_>, bytes: &mut Bytes, resume_bytes: usize) -> Result<Images, ApiError> {
+        let body = bytes.slice(resume_bytes.min(bytes.len())..);
+        if self.image_bytes_max() == 0 || body.len() <= BODY_BYTES_MAX && !images::may_have_images(&body) {
+            return Ok(Images::default());
+        }
+        let (gateway, api, caller, size) = (self.clone(), asker.api, asker.caller.clone(), body.len());
+        let Some((text, attachments)) = asker.turns.run(Work::Body(size), move || gateway.split(api, &caller, &body)).await??
+        else {
+            return Ok(Images::default());
+        };
+        *bytes = [&bytes[..resume_bytes], &text].concat().into();
+        let mut held = stream::iter(attachments).map(|image| self.hold(asker, image)).buffered(FETCHES_MAX).boxed();
+        let (mut images, mut total_bytes) = (Vec::new(), 0);
+        while let Some((image, file)) = held.try_next().await? {
+            total_bytes += file.bytes.len();
+            if total_bytes > IMAGES_BYTES_MAX {
+                return Err(image.place.error(format!("brings the request's images over the limit of {IMAGES_BYTES_MAX} bytes")));
+            }
+            images.push((image, file));
+        }
+        Ok(Images(images))
+    }
+
+    /// The body without its images, and those. `None` if it has none, or if its model is one for text, whose adapter refuses them.
+    fn split(&self, api: Api, caller: &Caller, bytes: &[u8]) -> Result<Option<(Vec<u8>, Vec<Attachment>)>, ApiError> {
+        let mut body = self.parse(bytes)?;
+        let target = adapters::model(&body)?.map(|name| self.target(caller, name)).transpose()?;
+        let served = target.as_ref().map_or(self.models().first(), |target| &target.served);
+        let vision = self.checkpoints[served.name()].vision();
+        let attachments = if vision == Ok(None) { Vec::new() } else { images::take(api, &mut body, self.images.images_max)? };
+        let Some(first) = attachments.first() else {
+            return if bytes.len() > BODY_BYTES_MAX { Err(body::too_large(BODY_BYTES_MAX)) } else { Ok(None) };
+        };
+        vision.map_err(|reason| first.place.error(format!("cannot be used: the model is served for text only ({reason})")))?;
+        let text = serde_json::to_vec(&body).expect("JSON values can be written");
+        if text.len() > BODY_BYTES_MAX { Err(body::too_large(BODY_BYTES_MAX)) } else { Ok(Some((text, attachments))) }
+    }
+
+    async fn hold(&self, asker: Asker<'_>, image: Attachment) -> Result<(Description, Arc<ImageFile>), ApiError> {
+        let Attachment { place, source, .. } = image;
+        let bytes = match source {
+            Source::File(bytes) => bytes,
+            Source::Url(url) => {
+                let _turn = asker.turns.fetch().await;
+                self.images.fetcher.get(&url).await.map_err(|problem| place.error(problem))?
+            }
+            _ => return Err(place.error("is in an unknown form")),
+        };
+        let (files, tenant, size) = (self.app.dispatcher.image_files().clone(), asker.caller.tenant.clone(), bytes.len());
+        let read = move || {
+            let (size, digest) = (image_size(&bytes).map_err(|problem| place.error(problem))?, file_digest(&tenant, &bytes));
+            let file = files.hold(&tenant, digest, bytes).ok_or_else(|| too_many_held(&place))?;
+            Ok((Description::new(place, (digest, &file.bytes), size), file))
+        };
+        asker.turns.run(Work::Body(size), read).await?
+    }
+}
+
+impl Images {
+    /// See [`images::describe`].
+    pub(super) fn describe(&self, body: &mut Object) {
+        images::describe(body, &self.0.iter().map(|(image, _)| image.clone()).collect::<Vec<_>>());
+    }
+
+    /// Decodes each image that this gateway has not decoded before.
+    pub(super) async fn check(&self, turns: &Arc<Turns>) -> Result<(), ApiError> {
+        for (image, file) in &self.0 {
+            if !file.is_known_sound() {
+                let file = file.clone();
+                turns.run(Work::Image, move || check_image(&file.bytes)).await?.map_err(|problem| image.place.error(problem))?;
+            }
+            file.note_sound();
+        }
+        Ok(())
+    }
+
+    /// Keeps the files until a streamed response ends: a request that migrates may need them again.
+    pub(super) fn keep_for(self, response: Response) -> Response {
+        if self.0.is_empty() || response.body().size_hint().exact().is_some() {
+            return response;
+        }
+        response.map(|body| Body::from_stream(body.into_data_stream().inspect(move |_| _ = self.0.len())))
+    }
+}
+
+fn too_many_held(place: &Place) -> ApiError {
+    let error = place.error(format!("does not fit: the tenant's running requests hold up to {TENANT_BYTES_MAX} bytes of images"));
+    ApiError { status: StatusCode::TOO_MANY_REQUESTS, code: "rate_limit_exceeded", retry_after_s: Some(1), ..error }
+}

@@ -1,0 +1,233 @@
+//! Fetches and encodes the images that running prompts will reach next, outside the step, and keeps their embeddings.
+//!
+//! Only an image whose KV has to be computed here is fetched: not one inside a prefix hit, and none on a node that received the
+//! prompt's KV. A prompt computes up to its first image that is not encoded, and then sits out steps.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use super::sequence::{Phase, Sequence};
+use super::{Batch, Rank, SchedulerOutput};
+use crate::engine::{ImageEmbeddings, ImageJob, RowImages, StepRow};
+use crate::identity::Owner;
+use crate::ids::AttemptId;
+use crate::message::{FailKind, ImagePositions, ImageRequest, PromptImage, PromptImages};
+
+/// Jobs that are out at a time, each of another tenant.
+pub const IMAGE_JOBS_MAX: usize = 4;
+/// Embeddings that are kept for later prompts. No job starts while those that prompts are computing take more.
+pub const IMAGE_CACHE_BYTES_MAX: usize = 512 << 20;
+/// Images of one prompt that are prepared ahead.
+const AHEAD: usize = 2;
+/// Files that are arriving or wait for their job: of one tenant, and of all.
+const TENANT_FILES_MAX: usize = 4;
+const FILES_MAX: usize = 32;
+
+type Digest = [u8; 32];
+
+/// What a batch keeps for images.
+#[derive(Debug, Default)]
+pub(super) struct Images {
+    enabled: bool,
+    files: BTreeMap<Digest, File>,
+    /// The tenant of each job that is out, and what keeps the job wanted.
+    jobs: BTreeMap<Digest, (Owner, Option<Arc<()>>)>,
+    /// With the value of `clock` when each was last needed.
+    encoded: BTreeMap<Digest, (Arc<ImageEmbeddings>, u64)>,
+    clock: u64,
+}
+
+#[derive(Debug)]
+struct File {
+    owner: Owner,
+    /// The piece that is asked for, unless the file is whole.
+    asked: ImageRequest,
+    bytes: Vec<u8>,
+    total_bytes: usize,
+}
+
+/// An image that a running prompt will reach.
+struct Need<'a> {
+    sequence: &'a Sequence,
+    image: &'a PromptImage,
+    is_next: bool,
+}
+
+impl Batch {
+    /// From now on the driver answers [`SchedulerOutput::Encode`]. Without this a prompt with an image fails.
+    pub const fn encode_images(&mut self) {
+        self.images.enabled = true;
+    }
+
+    /// Brings files, jobs and embeddings in line with what running prompts need. O(sequences) without images.
+    pub(super) fn prepare_images(&mut self) {
+        let is_idle = self.images.files.is_empty() && self.images.jobs.is_empty();
+        if is_idle && self.sequences.values().all(|sequence| sequence.images().is_none()) {
+            return;
+        }
+        if !self.images.enabled {
+            return self.fail_needing(|_| true, FailKind::BadTicket, "this node's engine takes no images");
+        }
+        let mut images = core::mem::take(&mut self.images);
+        let running = self.by_priority(Phase::Running);
+        let needs: Vec<Need> = running.iter().flat_map(|(_, sequence)| sequence.needs()).collect();
+        let outputs = images.prepare(&needs);
+        self.images = images;
+        self.outputs.extend(outputs);
+    }
+
+    /// Takes a piece of a file. An empty one says that the gateway has it no more.
+    pub(super) fn image_piece(&mut self, asked: ImageRequest, piece: &[u8]) {
+        let awaits = |file: &&mut File| file.asked == asked && file.bytes.len() < file.total_bytes;
+        let Some(file) = self.images.files.values_mut().find(awaits) else { return };
+        if piece.is_empty() || file.bytes.len() + piece.len() > file.total_bytes {
+            let rank = self.ranks.get(&asked.attempt).copied().filter(|rank| self.sequences[rank].phase == Phase::Running);
+            return rank.into_iter().for_each(|rank| self.fail(rank, FailKind::PeerLost, "the gateway lacks an image".into()));
+        }
+        file.bytes.extend_from_slice(piece);
+        file.asked.offset = file.bytes.len() as u32;
+        self.outputs.extend((file.bytes.len() < file.total_bytes).then_some(SchedulerOutput::FetchImage(file.asked)));
+    }
+
+    pub(super) fn image_encoded(&mut self, job: ImageJob) {
+        let ImageJob { image, result, .. } = job;
+        self.images.jobs.remove(&image.digest);
+        let tokens = image.spans.len() * image.geometry.tile_tokens() as usize;
+        let (kind, detail) = match result {
+            None => return,
+            Some(Ok(embeddings)) if embeddings.bytes.len() == tokens * embeddings.token_bytes() => {
+                self.images.encoded.insert(image.digest, (Arc::new(embeddings), self.images.clock));
+                return self.images.evict();
+            }
+            Some(Ok(_)) => {
+                (FailKind::Engine, "the gateway and this node disagree on an image's tokens; their model files differ".into())
+            }
+            Some(Err(failure)) => failure,
+        };
+        self.fail_needing(|needed| needed.digest == image.digest, kind, &detail);
+    }
+
+    fn fail_needing(&mut self, is_lost: impl Fn(&PromptImage) -> bool, kind: FailKind, detail: &str) {
+        let needing = self.in_phase(Phase::Running).filter(|(_, sequence)| sequence.needs().any(|need| is_lost(need.image)));
+        let ranks: Vec<Rank> = needing.map(|(rank, _)| rank).collect();
+        ranks.into_iter().for_each(|rank| self.fail(rank, kind, String::from(detail)));
+    }
+
+    /// Tokens that a sequence can compute before it reaches the block of an image that is not encoded.
+    pub(super) fn tokens_before_image(&self, sequence: &Sequence) -> usize {
+        let block_tokens = usize::from(self.config.block_tokens);
+        let missing = sequence.pending_images().find(|image| !self.images.encoded.contains_key(&image.digest));
+        let Some(start) = missing.map(|image| image.extent().start as usize) else { return usize::MAX };
+        // An encoded image that ends in the same block is computed to its end, so that it makes room for the next.
+        let before = sequence.pending_images().map(|image| image.extent().end as usize).take_while(|end| *end <= start).last();
+        (start / block_tokens * block_tokens).max(before.unwrap_or(0)).saturating_sub(sequence.computed)
+    }
+
+    /// Ends each chunk before an image that is not encoded, and outside the spans whose tokens attend to later ones.
+    pub(super) fn fit_images(&mut self, plan: &mut Vec<(Rank, usize)>) {
+        plan.retain_mut(|(rank, tokens)| {
+            let sequence = &self.sequences[&*rank];
+            let Some(images) = sequence.images() else { return true };
+            *tokens = self.tokens_before_image(sequence).min(*tokens);
+            let (start, end) = (sequence.computed as u32, (sequence.computed + *tokens) as u32);
+            let cut = images.spans().map(|(span, _)| span).find(|span| span.start < end && end < span.end);
+            let Some(span) = cut.filter(|_| images.positions == ImagePositions::Bidirectional) else { return true };
+            *tokens = (if span.start > start { span.start } else { span.end } - start) as usize;
+            let fits = self.fit_windows(*rank, *tokens) == *tokens;
+            if !fits {
+                self.fail(*rank, FailKind::NoRoom, "no free blocks for an image's KV in sliding-window layers".into());
+            }
+            fits
+        });
+    }
+
+    /// Tells each row about the images in it and before it.
+    pub(super) fn add_images(&self, rows: &mut [StepRow]) {
+        for row in rows {
+            let Some(images) = self.sequences[&self.ranks[&row.attempt]].images() else { continue };
+            let embeddings = |image: &PromptImage| self.images.encoded[&image.digest].0.clone();
+            let own = RowImages::new(images.positions, images.spans(), row.start..row.end(), embeddings);
+            row.images = Some(own).filter(|own| own.rope_shift > 0 || !own.spans.is_empty());
+        }
+    }
+}
+
+impl Images {
+    /// `needs` are in the order of their urgency.
+    fn prepare(&mut self, needs: &[Need<'_>]) -> Vec<SchedulerOutput> {
+        let is_needed = |digest: &Digest, by: Option<AttemptId>| {
+            needs.iter().any(|need| need.image.digest == *digest && by.is_none_or(|by| by == need.sequence.attempt))
+        };
+        // Pieces come through the gateway of one attempt.
+        self.files.retain(|digest, file| is_needed(digest, (file.bytes.len() < file.total_bytes).then_some(file.asked.attempt)));
+        self.jobs.iter_mut().filter(|(digest, _)| !is_needed(digest, None)).for_each(|(_, (_, wanted))| *wanted = None);
+        self.clock += 1;
+        let mut computing = BTreeMap::new();
+        for need in needs {
+            if let Some((embeddings, used)) = self.encoded.get_mut(&need.image.digest) {
+                *used = self.clock;
+                computing.extend(need.is_next.then_some((need.image.digest, embeddings.bytes.len())));
+            }
+        }
+        self.evict();
+        let may_encode = computing.values().sum::<usize>() <= IMAGE_CACHE_BYTES_MAX;
+        // Every prompt's next image goes before any that is prepared ahead.
+        let (next, ahead) = (needs.iter().filter(|need| need.is_next), needs.iter().filter(|need| !need.is_next));
+        next.chain(ahead).filter_map(|need| self.advance(need, may_encode)).collect()
+    }
+
+    /// Starts the fetch or the job of an image, if it is its turn.
+    fn advance(&mut self, Need { sequence, image, .. }: &Need<'_>, may_encode: bool) -> Option<SchedulerOutput> {
+        let (digest, owner) = (image.digest, sequence.owner);
+        if self.encoded.contains_key(&digest) || self.jobs.contains_key(&digest) {
+            return None;
+        }
+        let Some(file) = self.files.get(&digest) else {
+            if self.files.len() >= FILES_MAX || self.files.values().filter(|file| file.owner == owner).count() >= TENANT_FILES_MAX {
+                return None;
+            }
+            let asked = ImageRequest::new(sequence.attempt, image.file);
+            self.files.insert(digest, File { owner, asked, bytes: Vec::new(), total_bytes: image.file_bytes as usize });
+            return Some(SchedulerOutput::FetchImage(asked));
+        };
+        let is_busy = self.jobs.len() >= IMAGE_JOBS_MAX || self.jobs.values().any(|(tenant, _)| *tenant == owner);
+        if file.bytes.len() < file.total_bytes || is_busy || !may_encode {
+            return None;
+        }
+        let wanted = Arc::new(());
+        let job = ImageJob::new((*image).clone(), self.files.remove(&digest)?.bytes, &wanted);
+        self.jobs.insert(digest, (owner, Some(wanted)));
+        Some(SchedulerOutput::Encode(job))
+    }
+
+    /// Drops the least recently needed embeddings above the limit, but none that is needed now.
+    fn evict(&mut self) {
+        let mut bytes: usize = self.encoded.values().map(|(embeddings, _)| embeddings.bytes.len() + ENTRY_BYTES).sum();
+        while bytes > IMAGE_CACHE_BYTES_MAX {
+            let idle = self.encoded.iter().filter(|(_, (_, used))| *used < self.clock);
+            let Some(oldest) = idle.min_by_key(|(_, (_, used))| *used).map(|(digest, _)| *digest) else { return };
+            bytes -= self.encoded.remove(&oldest).map_or(0, |(embeddings, _)| embeddings.bytes.len() + ENTRY_BYTES);
+        }
+    }
+}
+
+/// What each cached image counts for beside its embeddings, which bounds their number.
+const ENTRY_BYTES: usize = 256 << 10;
+
+impl Sequence {
+    pub(super) fn images(&self) -> Option<&PromptImages> {
+        self.extras.as_ref().map(|extras| &extras.options.images).filter(|images| !images.is_empty())
+    }
+
+    /// The images that have tokens without KV.
+    fn pending_images(&self) -> impl Iterator<Item = &PromptImage> {
+        let images = self.images().map_or(&[][..], |images| &images.images);
+        images[images.partition_point(|image| image.extent().end as usize <= self.computed)..].iter()
+    }
+
+    fn needs(&self) -> impl Iterator<Item = Need<'_>> {
+        self.pending_images().take(AHEAD).enumerate().map(|(index, image)| Need { sequence: self, image, is_next: index == 0 })
+    }
+}
