@@ -243,6 +243,8 @@ impl ModelEngine {
 
     fn open_step(&mut self, mut step: StepInput) -> OpenStep {
         self.sampler.processors.prune();
+        // A step is undone from the host's copy of its states.
+        step.rows.iter_mut().for_each(|row| row.defers_state &= !step.repeatable);
         let output = StepOutput::for_step(&step);
         step.prefetches.extend_from_slice(&self.prefetches);
         let state = StepState { prefetches: step.prefetches, backup: step.repeatable.then(StateBackup::default) };

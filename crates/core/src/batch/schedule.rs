@@ -264,6 +264,7 @@ impl Batch {
             table: sequence.table[..end.div_ceil(block_tokens)].iter().map(|at| at.slot).collect(),
             sample: sample.then(|| sequence.sampling.clone()),
             options: None,
+            defers_state: !sequence.split,
             images: None,
         };
         let flight = Flight { rank, attempt: sequence.attempt, tokens, sample, draft: Vec::new(), wanted_draft: 0 };

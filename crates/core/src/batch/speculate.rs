@@ -105,6 +105,7 @@ impl Batch {
             table: table[..=start as usize / block_tokens].iter().map(|at| at.slot).collect(),
             sample: row.sample.clone(),
             options: None,
+            defers_state: row.defers_state,
             images: None,
         };
         let mut rows: Vec<StepRow> = flight.draft.iter().zip(row.end()..).map(draft_row).collect();

@@ -50,6 +50,8 @@ pub struct StepRow {
     pub sample: Option<Sampling>,
     /// What the sequence needs beyond plain sampling. Set on its first row only; it also holds for its draft rows.
     pub options: Option<RowOptions>,
+    /// Only this engine reads the row's last block until that is full, so a device may keep its recurrent states to itself.
+    pub defers_state: bool,
     /// Set if it has image tokens, or if earlier ones have moved its rotary positions.
     pub images: Option<RowImages>,
 }
@@ -58,7 +60,7 @@ impl StepRow {
     /// A row that neither samples nor has options.
     #[must_use]
     pub const fn new(attempt: AttemptId, tokens: Vec<TokenId>, start: u32, table: Vec<Slot>) -> Self {
-        Self { attempt, tokens, start, table, sample: None, options: None, images: None }
+        Self { attempt, tokens, start, table, sample: None, options: None, defers_state: false, images: None }
     }
 
     /// The position after the last token, which a sampled token takes.

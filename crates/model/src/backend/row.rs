@@ -55,7 +55,7 @@ impl<'a> Row<'a> {
             images: row.images.as_ref(),
             adapter: row.options.as_ref().and_then(|options| Some(options.options.adapter.as_ref()?.digest)),
             pooled: false,
-            defers_state: false,
+            defers_state: row.defers_state,
         }
     }
 
