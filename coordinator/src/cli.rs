@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Parser;
 use millrace_api::options::ApiArgs;
 use millrace_api::server::ServerArgs;
-use millrace_core::layout::{Dtype, KvDtype};
+use millrace_core::layout::{Dtype, KvCacheDtype};
 use millrace_core::route::policy::Policy;
 use millrace_net::address::HostPort;
 use millrace_net::args::{parse_block_tokens, parse_replica_host};
@@ -61,7 +61,7 @@ pub struct Flags {
     pub dtype: Dtype,
     /// Data type of the KV cache, the same on every node: auto (as --dtype), bf16, int8 or f32
     #[arg(long, visible_alias = "kv-cache-dtype", env = "MILLRACE_KV_DTYPE", value_name = "TYPE", help_heading = "Model")]
-    pub kv_dtype: Option<KvDtype>,
+    pub kv_dtype: Option<KvCacheDtype>,
     /// Tokens per KV block, the same on every node: 16, 32, 64 or 128
     #[arg(long, visible_alias = "block-size", default_value_t = 16, value_parser = parse_block_tokens, help_heading = "Model")]
     pub block_tokens: u16,

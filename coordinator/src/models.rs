@@ -10,7 +10,7 @@ use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::hub::{self, Files};
 use millrace_control::models::{Models, Served, Weights};
 use millrace_core::cluster::NAME_BYTES_MAX;
-use millrace_core::layout::{Dtype, KvDtype};
+use millrace_core::layout::{Dtype, KvCacheDtype};
 use millrace_net::args::parse_block_tokens;
 use millrace_net::flags::{ChatTemplateSource, ModelFlags};
 use tracing::{info, warn};
@@ -39,7 +39,7 @@ struct ModelSpec {
     name: Option<String>,
     path: PathBuf,
     dtype: Option<Dtype>,
-    kv_dtype: Option<KvDtype>,
+    kv_dtype: Option<KvCacheDtype>,
     block_tokens: Option<u16>,
     other_names: Vec<String>,
     served: ModelFlags,
@@ -96,6 +96,7 @@ impl ModelSpec {
         }
         let model = self.name.clone().unwrap_or_else(|| checkpoint.default_name());
         let kv_dtype = self.kv_dtype.or(defaults.kv_dtype).unwrap_or(self.dtype.unwrap_or(defaults.dtype).into());
+        let kv_dtype = checkpoint.cache_as(kv_dtype);
         if let Some(reason) = checkpoint.text_absent() {
             warn!(model, reason, "only token-id prompts are served");
         }
@@ -153,9 +154,9 @@ mod tests {
 
     #[test]
     fn a_spec_has_a_name_a_path_and_options() {
-        let spec: ModelSpec = "org/m=/models/a=b,block-tokens=32,dtype=f32,kv-dtype=int8".parse().unwrap();
+        let spec: ModelSpec = "org/m=/models/a=b,block-tokens=32,dtype=f32,kv-dtype=fp8".parse().unwrap();
         assert_eq!((spec.name.as_deref(), spec.path.to_str()), (Some("org/m"), Some("/models/a=b")));
-        assert_eq!((spec.dtype, spec.kv_dtype, spec.block_tokens), (Some(Dtype::F32), Some(KvDtype::Int8), Some(32)));
+        assert_eq!((spec.dtype, spec.kv_dtype, spec.block_tokens), (Some(Dtype::F32), Some(KvCacheDtype::Fp8), Some(32)));
     }
 
     #[test]

@@ -6,7 +6,7 @@ extern "C" __global__ void gather(const u8 *cells, u64 slot_bytes, const u32 *ta
     u64 count = (u64)RUNS * tokens * RUN_UNITS;
     for (u64 at = blockIdx.x * (u64)blockDim.x + threadIdx.x; at < count; at += (u64)gridDim.x * blockDim.x) {
         u32 unit = at % RUN_UNITS, token = at / RUN_UNITS % tokens, run = at / RUN_UNITS / tokens;
-        const Unit *source = (const Unit *)(cells + run_at(slot_bytes, table[token / BLOCK_TOKENS], run, token % BLOCK_TOKENS));
-        ((Unit *)to)[at] = source[unit];
+        const Cached *source = (const Cached *)(cells + run_at(slot_bytes, table[token / BLOCK_TOKENS], run, token % BLOCK_TOKENS));
+        copy_unit((ELEMENT *)to + at * UNIT_NUMBERS, source + unit * UNIT_NUMBERS);
     }
 }

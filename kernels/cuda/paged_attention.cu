@@ -34,7 +34,7 @@ constexpr int LEFT = VALUE_DIM + 2;
 
 // A team's keys or values of AHEAD tokens; nothing where a token or a vector is not there.
 struct Ahead {
-    Vector vector[AHEAD][EACH];
+    CachedVector vector[AHEAD][EACH];
 };
 
 __device__ __forceinline__ Ahead load(const u8 *cells, u64 slot_bytes, const u32 *table, u32 run, u32 token, u32 end, int lane) {
@@ -42,11 +42,11 @@ __device__ __forceinline__ Ahead load(const u8 *cells, u64 slot_bytes, const u32
 #pragma unroll
     for (int i = 0; i < AHEAD; i++, token += TEAMS) {
         bool there = token < end;
-        const Vector *from =
-            (const Vector *)(cells + (there ? run_at(slot_bytes, table[token / BLOCK_TOKENS], run, token % BLOCK_TOKENS) : 0));
+        const CachedVector *from =
+            (const CachedVector *)(cells + (there ? run_at(slot_bytes, table[token / BLOCK_TOKENS], run, token % BLOCK_TOKENS) : 0));
 #pragma unroll
         for (int j = 0; j < EACH; j++) {
-            ahead.vector[i][j] = there && lane + j * LANES < VECTORS ? from[lane + j * LANES] : Vector{{0, 0, 0, 0}};
+            ahead.vector[i][j] = there && lane + j * LANES < VECTORS ? from[lane + j * LANES] : CachedVector{};
         }
     }
     return ahead;

@@ -8,8 +8,8 @@ extern "C" __global__ void scatter(const u8 *from, u64 row_bytes, const u32 *pla
     for (u64 at = blockIdx.x * (u64)blockDim.x + threadIdx.x; at < count; at += (u64)gridDim.x * blockDim.x) {
         u32 unit = at % RUN_UNITS, run = at / RUN_UNITS % RUNS, token = at / RUN_UNITS / RUNS;
         u32 slot = places[token] / BLOCK_TOKENS, offset = places[token] % BLOCK_TOKENS;
-        const Unit *source = (const Unit *)(from + token * row_bytes + (u64)run * RUN_BYTES);
-        Unit *target = (Unit *)(cells + run_at(slot_bytes, slot, run, offset));
-        target[unit] = source[unit];
+        const ELEMENT *source = (const ELEMENT *)(from + token * row_bytes) + run * HEAD_DIM;
+        Cached *target = (Cached *)(cells + run_at(slot_bytes, slot, run, offset));
+        copy_unit(target + unit * UNIT_NUMBERS, source + unit * UNIT_NUMBERS);
     }
 }

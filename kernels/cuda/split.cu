@@ -15,8 +15,7 @@ extern "C" __global__ void split(const ELEMENT *from, const float *norms, float 
         u32 token = at / SPLIT_HEADS, head = at % SPLIT_HEADS, place = places[token];
         bool query = head < HEADS, value = head >= HEADS + KV_HEADS;
         const ELEMENT *source = from + at * HEAD_DIM;
-        ELEMENT *target = query ? queries + ((u64)token * HEADS + head) * HEAD_DIM
-                                : (ELEMENT *)(cells + run_at(slot_bytes, place / BLOCK_TOKENS, head - HEADS, place % BLOCK_TOKENS));
+        Cached *cached = (Cached *)(cells + run_at(slot_bytes, place / BLOCK_TOKENS, query ? 0 : head - HEADS, place % BLOCK_TOKENS));
         const float *norm = norms && !value ? norms + (query ? 0 : HEAD_DIM) : nullptr;
         float scale = 1.0f;
         if (norm) {
@@ -32,7 +31,11 @@ extern "C" __global__ void split(const ELEMENT *from, const float *norms, float 
                 float other = i < HALF ? -normed(i + HALF) : normed(i - HALF);
                 x = x * cosines[angle] + other * sines[angle];
             }
-            put(target + i, x);
+            // Rounded to the activations' type first, as what `scatter` gets is.
+            ELEMENT rounded;
+            put(&rounded, x);
+            if (query) queries[((u64)token * HEADS + head) * HEAD_DIM + i] = rounded;
+            else put(cached + i, number(rounded));
         }
     }
 }

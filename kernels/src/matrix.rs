@@ -10,7 +10,7 @@ mod pack;
 use half::f16;
 
 pub use self::grouped::GroupedSource;
-use self::grouped::{FP4, FP8, Groups, INT4, Panel};
+use self::grouped::{FP4, FP8, Groups, INT4, NVFP4, Panel};
 pub use self::pack::{MatrixError, Packer};
 use crate::buffer::{Buffer, Line};
 use crate::int16::GROUP_STEPS;
@@ -222,6 +222,7 @@ impl Part {
         match self.groups.as_ref().map(|groups| groups.code) {
             Some(FP8) => return Panel::<FP8>::new(self, panel).block(step, lane, out),
             Some(INT4) => return Panel::<INT4>::new(self, panel).block(step, lane, out),
+            Some(NVFP4) => return Panel::<NVFP4>::new(self, panel).block(step, lane, out),
             Some(_) => return Panel::<FP4>::new(self, panel).block(step, lane, out),
             None => (),
         }
@@ -252,6 +253,7 @@ impl Part {
         match self.groups.as_ref().map(|groups| groups.code) {
             Some(FP8) => return Panel::<FP8>::new(self, panel).unpack(s, out),
             Some(INT4) => return Panel::<INT4>::new(self, panel).unpack(s, out),
+            Some(NVFP4) => return Panel::<NVFP4>::new(self, panel).unpack(s, out),
             Some(_) => return Panel::<FP4>::new(self, panel).unpack(s, out),
             None => (),
         }

@@ -1,8 +1,9 @@
 """Writes `quantized/NAME`: tiny random models, packed and unpacked by the code of each format's makers.
 
 `dequantized.json` has the SHA-256 of each weight as that code dequantises it to f32. `golden.jsonl` has the answers of
-transformers with those weights. Needs torch, transformers, accelerate and compressed-tensors, and autoawq and auto-gptq
-installed with `--no-deps`. Arguments name the fixtures to write; without any, all are written.
+transformers with those weights. Needs torch, transformers, accelerate, compressed-tensors and nvidia-modelopt,
+and autoawq and auto-gptq installed with `--no-deps`.
+Arguments name the fixtures to write; without any, all are written.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import make_tiny
 import torch
 from compressed_tensors.compressors import BaseCompressor
 from compressed_tensors.quantization import QuantizationArgs, QuantizationScheme
-from compressed_tensors.quantization.utils import calculate_qparams
+from compressed_tensors.quantization.utils import calculate_qparams, generate_gparam
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 from transformers import AutoConfig, AutoModelForCausalLM, FineGrainedFP8Config
@@ -135,6 +136,45 @@ def compressed(name: str, weight: Tensor, form: str, settings: dict[str, Any]) -
     return beside(name, parts), restored
 
 
+def compressed_nvfp4(name: str, weight: Tensor) -> Packed:
+    args = QuantizationArgs(**NVFP4, scale_dtype=torch.float8_e4m3fn)
+    scheme = QuantizationScheme(targets=["Linear"], weights=args)
+    blocks = weight.unflatten(1, (-1, 16))
+    whole = generate_gparam(weight.min(), weight.max())
+    scale, _ = calculate_qparams(blocks.amin(2), blocks.amax(2), args, global_scale=whole)
+    state = {"weight": weight, "weight_scale": scale, "weight_global_scale": whole}
+    parts = BaseCompressor.get_value_from_registry("nvfp4-pack-quantized").compress(state, scheme)
+    # The steps of `decompress`, which itself rounds to bf16.
+    helpers = imported("compressed_tensors.compressors.nvfp4.helpers")
+    values = helpers.unpack_fp4_from_uint8(parts["weight_packed"], *weight.shape, dtype=torch.float32)
+    forward = imported("compressed_tensors.quantization.lifecycle.forward")
+    restored = forward.dequantize(values, parts["weight_scale"].float(), args=args, global_scale=whole)
+    return beside(name, {**parts, "input_global_scale": torch.ones(1)}), restored
+
+
+def modelopt(name: str, weight: Tensor, algorithm: str) -> Packed:
+    qtensor = importlib.import_module("modelopt.torch.quantization.qtensor")
+    if algorithm == "FP8":
+        codes, scale = qtensor.FP8QTensor.quantize(weight)
+        parts, restored = {"weight_scale": scale.reshape(())}, codes.dequantize(torch.float32, scale=scale)
+    else:
+        codes, scale, second = qtensor.NVFP4QTensor.quantize(weight, 16)
+        parts = {"weight_scale": scale, "weight_scale_2": second}
+        restored = codes.dequantize(torch.float32, scale=scale, double_scale=second, block_sizes={-1: 16})
+    return beside(name, {**parts, "weight": codes._quantized_data, "input_scale": torch.tensor(0.1)}), restored
+
+
+def with_modelopt(algorithm: str, own_file: bool) -> tuple[dict[str, Any], Packer]:
+    """A config with a `quantization` field goes to `hf_quant_config.json`."""
+    settings = {"quant_algo": algorithm, "kv_cache_quant_algo": "FP8", "exclude_modules": ["lm_head"]}
+    if own_file:
+        config = {"quantization": {**settings, **({"group_size": 16} if algorithm == "NVFP4" else {})}}
+    else:
+        scheme = {"dynamic": False, "num_bits": 8, "type": "float"}
+        config = {"quant_method": "modelopt", "quant_algo": algorithm, "kv_cache_scheme": scheme, "ignore": ["lm_head"]}
+    return {"producer": {"name": "modelopt"}, **config}, partial(modelopt, algorithm=algorithm)
+
+
 def with_fp8(block: tuple[int, int] | None, **more: str) -> tuple[dict[str, Any], Packer]:
     config = {"quant_method": "fp8", "activation_scheme": "dynamic" if block else "static", "weight_block_size": block}
     return {**config, **more}, partial(fp8, block=block, **more)
@@ -160,6 +200,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
 }
 FLOAT8 = {"num_bits": 8, "type": "float"}
 GROUPS = {"num_bits": 4, "strategy": "group", "group_size": 32}
+NVFP4: dict[str, Any] = {"num_bits": 4, "type": "float", "strategy": "tensor_group", "group_size": 16}
 AWQ = {"quant_method": "awq", "bits": 4, "group_size": 32, "version": "gemm", "zero_point": True}
 FIXTURES: dict[str, tuple[str, tuple[dict[str, Any], Packer]]] = {
     "fp8-tensor": ("llama", with_fp8(None)),
@@ -185,6 +226,10 @@ FIXTURES: dict[str, tuple[str, tuple[dict[str, Any], Packer]]] = {
         "llama",
         with_compressed("mxfp4-pack-quantized", **GROUPS, type="float", scale_dtype="torch.uint8"),
     ),
+    "compressed-nvfp4": ("phi3", (with_compressed("nvfp4-pack-quantized", **NVFP4)[0], compressed_nvfp4)),
+    "modelopt-fp8": ("llama", with_modelopt("FP8", own_file=True)),
+    "modelopt-nvfp4": ("llama", with_modelopt("NVFP4", own_file=True)),
+    "modelopt-nvfp4-moe": ("qwen3_moe", with_modelopt("NVFP4", own_file=False)),
 }
 
 
@@ -223,6 +268,8 @@ def write(fixture: str, seed: int, scratch: Path) -> bool:
     folder.mkdir(parents=True)
     save_file(stored, folder / "model.safetensors")
     config = {**json.loads((scratch / "config.json").read_text()), "quantization_config": quantization}
+    if "quantization" in quantization:
+        (folder / "hf_quant_config.json").write_text(json.dumps(config.pop("quantization_config"), indent=2) + "\n")
     (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n")
     (folder / "golden.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     digests = {name: digest(tensor) for name, tensor in as_served(family, restored).items()}

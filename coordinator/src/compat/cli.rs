@@ -198,7 +198,7 @@ fn flags(Cli { args, peers, options }: Cli) -> Flags {
         cluster,
         model_name,
         dtype,
-        kv_dtype,
+        kv_dtype: kv_dtype.map(Into::into),
         block_tokens,
         route,
         drain_seconds,

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use millrace_core::layout::{KvDtype, KvLayout};
+use millrace_core::layout::{KvCacheDtype, KvDtype, KvLayout};
 use millrace_core::message::ModelIdentity;
 
 use crate::{Checkpoint, CheckpointError, Extras, ModelConfig};
@@ -11,6 +11,13 @@ use crate::{Checkpoint, CheckpointError, Extras, ModelConfig};
 const BLOCK_TOKENS_MAX: usize = 1 << 15;
 
 impl Checkpoint {
+    /// Chooses between int8 and FP8 for this model's 8-bit KV, because [`KvDtype`] has one variant for both. Returns what
+    /// [`Self::kv_layout`] and an engine's settings must then be given for `dtype`.
+    pub fn cache_as(&mut self, dtype: KvCacheDtype) -> KvDtype {
+        self.weights.fp8_kv = dtype == KvCacheDtype::Fp8;
+        dtype.in_layout()
+    }
+
     /// How KV of this model is cached.
     ///
     /// A recurrent layer keeps its state in its page of a block, so `block_tokens` is raised to the first multiple whose pages hold
@@ -25,6 +32,7 @@ impl Checkpoint {
         let layers = self.config.layers * if self.extras.long_rope.is_some() { 2 } else { 1 };
         let (layers, kv_heads, head_dim) = (small(layers), small(kv_heads), small(head_dim));
         let layout = KvLayout { layers, parts, kv_heads, head_dim, block_tokens, dtype };
+        let layout = if self.weights.fp8_kv && dtype == KvDtype::Int8 { layout.with_dtype(KvCacheDtype::Fp8) } else { layout };
         match &self.extras.delta_net {
             Some(net) if layout.cell_bytes() < net.state_bytes() => {
                 let tokens = net.state_bytes().div_ceil(layout.token_bytes()).next_multiple_of(block_tokens.max(1).into());
@@ -64,7 +72,7 @@ impl Checkpoint {
 /// Refuses a recurrent state that no block could hold in some KV dtype.
 pub(crate) fn check_state_fits(file: &Path, config: &ModelConfig, extras: &Extras) -> Result<(), CheckpointError> {
     let (parts, kv_heads, head_dim) = config.attention.cached();
-    let vector_bytes = KvDtype::Int8.vector_bytes(head_dim).min(KvDtype::Bf16.vector_bytes(head_dim));
+    let vector_bytes = KvCacheDtype::Fp8.vector_bytes(head_dim);
     let bytes_max = BLOCK_TOKENS_MAX * parts.count() * kv_heads * vector_bytes;
     match extras.delta_net.as_ref().map(|net| net.state_bytes()).filter(|&bytes| bytes > bytes_max) {
         Some(bytes) => {

@@ -1,4 +1,4 @@
-//! Quantised safetensors checkpoints: FP8, MXFP4, AWQ, GPTQ and compressed-tensors.
+//! Quantised safetensors checkpoints: FP8, MXFP4, NVFP4, AWQ, GPTQ, compressed-tensors and ModelOpt.
 //!
 //! `method` reads `quantization_config`, `layout` finds the tensors that make up each weight, and `read` turns all formats into one
 //! [`QuantizedMatrix`]. Only weights are quantised here: activation scales in the files are not used.
@@ -6,6 +6,7 @@
 mod layout;
 mod method;
 mod read;
+mod sizes;
 
 use std::ops::Range;
 
@@ -25,12 +26,23 @@ pub enum Code {
     Int4,
     /// One nibble: E2M1. Scales are powers of two.
     Fp4,
+    /// One nibble: E2M1. A scale is an E4M3 number times the scale of its tensor.
+    Nvfp4,
 }
 
 impl Code {
     /// Bytes of a row of so many weights.
     fn row_bytes(self, columns: usize) -> usize {
         if self == Self::Fp8 { columns } else { columns.div_ceil(2) }
+    }
+
+    /// Bytes that the scales of a row with so many groups take in an engine.
+    fn scale_bytes(self, groups: usize) -> usize {
+        match self {
+            Self::Fp8 | Self::Int4 => 4 * groups,
+            Self::Fp4 => groups,
+            Self::Nvfp4 => 4 + groups.next_multiple_of(4),
+        }
     }
 }
 
@@ -50,6 +62,10 @@ pub struct QuantizedMatrix {
     pub zeros: Vec<u8>,
     /// The group of each column.
     pub groups: Vec<u16>,
+    /// `[rows, groups]` for [`Code::Nvfp4`], else empty: the E4M3 factors of `scales`.
+    pub scale_codes: Vec<u8>,
+    /// `[rows]` for [`Code::Nvfp4`], else empty: their other factors.
+    pub row_scales: Vec<f32>,
 }
 
 impl QuantizedMatrix {
@@ -70,6 +86,8 @@ impl QuantizedMatrix {
             scales: select(&self.scales, self.rows, rows),
             zeros: select(&self.zeros, self.rows, rows),
             groups: self.groups.clone(),
+            scale_codes: select(&self.scale_codes, self.rows, rows),
+            row_scales: select(&self.row_scales, self.rows, rows),
         }
     }
 
@@ -79,6 +97,8 @@ impl QuantizedMatrix {
         self.codes.extend(other.codes);
         self.scales.extend(other.scales);
         self.zeros.extend(other.zeros);
+        self.scale_codes.extend(other.scale_codes);
+        self.row_scales.extend(other.row_scales);
         self
     }
 
@@ -98,6 +118,8 @@ impl QuantizedMatrix {
             scales: select(&self.scales, each, &used),
             zeros: select(&self.zeros, each, &used),
             groups: groups.iter().map(|group| used.partition_point(|other| other < group) as u16).collect(),
+            scale_codes: select(&self.scale_codes, each, &used),
+            row_scales: self.row_scales.clone(),
         }
     }
 
@@ -119,11 +141,12 @@ impl QuantizedMatrix {
     }
 
     /// The dequantised weights as little-endian f32.
-    pub(crate) fn to_f32_bytes(&self) -> Vec<u8> {
+    #[must_use]
+    pub fn to_f32_bytes(&self) -> Vec<u8> {
         let values: [f32; 256] = std::array::from_fn(|code| match self.code {
             Code::Fp8 => fp8_value(code as u8),
             Code::Int4 => (code & 15) as f32,
-            Code::Fp4 => FP4_VALUES[code & 15],
+            Code::Fp4 | Code::Nvfp4 => FP4_VALUES[code & 15],
         });
         let (columns, count) = (self.groups.len(), self.scales.len() / self.rows);
         let mut out = vec![[0; 4]; self.rows * columns];

@@ -1,9 +1,11 @@
 //! The shape of cached KV, which two nodes compare before they exchange a byte of it.
 
+mod cache_dtype;
 mod windows;
 
 use core::str::FromStr;
 
+pub use cache_dtype::KvCacheDtype;
 use rkyv::{Archive, Deserialize, Serialize};
 pub use windows::Windows;
 
@@ -127,7 +129,7 @@ pub struct KvLayout {
     pub parts: KvParts,
     /// Key/value heads (fewer than query heads with GQA; one with a latent).
     pub kv_heads: u16,
-    /// Elements of one cached vector.
+    /// Elements of one cached vector. With FP8 its top bit is set as well; [`Self::vector_len`] has only the number.
     pub head_dim: u16,
     /// Tokens of one block. A model with recurrent layers may need a size that is no power of two.
     pub block_tokens: u16,
@@ -151,7 +153,7 @@ impl KvLayout {
     /// Bytes of one cached vector: one run, whatever its type needs beside the numbers included, so that a vector's bytes depend on it alone.
     #[must_use]
     pub const fn vector_bytes(&self) -> usize {
-        self.dtype.vector_bytes(self.head_dim as usize)
+        self.cache_dtype().vector_bytes(self.vector_len() as usize)
     }
 
     /// Bytes of one block, all layers.
@@ -173,9 +175,9 @@ impl KvLayout {
             (self.layers != other.layers, "layers"),
             (self.parts != other.parts, "parts"),
             (self.kv_heads != other.kv_heads, "kv_heads"),
-            (self.head_dim != other.head_dim, "head_dim"),
+            (self.vector_len() != other.vector_len(), "head_dim"),
             (self.block_tokens != other.block_tokens, "block_tokens"),
-            (self.dtype != other.dtype, "kv_dtype"),
+            (self.cache_dtype() != other.cache_dtype(), "kv_dtype"),
         ]
         .into_iter()
         .find_map(|(differs, name)| differs.then_some(name))

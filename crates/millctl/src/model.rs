@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use millrace_checkpoint::hub::Files;
 use millrace_checkpoint::{AttentionKind, Checkpoint, DeltaNet, Experts, ModelConfig, Positions};
-use millrace_core::layout::{KvDtype, Windows};
+use millrace_core::layout::{KvCacheDtype, Windows};
 use serde_json::{Value, json};
 
 use super::output::Shape;
@@ -47,9 +47,9 @@ pub struct ShowArgs {
     /// Tokens of a context; the model's longest if absent
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1..))]
     context: Option<u32>,
-    /// Data type of the KV cache: bf16, int8 or f32
+    /// Data type of the KV cache: bf16, int8, fp8 or f32
     #[arg(long, alias = "dtype", value_name = "TYPE", default_value = "bf16")]
-    kv_dtype: KvDtype,
+    kv_dtype: KvCacheDtype,
     #[command(flatten)]
     layouts: layouts::LayoutArgs,
     #[command(flatten)]
@@ -69,10 +69,11 @@ fn show(args: ShowArgs) -> Result<()> {
         bail!("--block-tokens {} is not a power of two", args.block_tokens);
     }
     let found = crate::download::resolve(&args.model, Files::NoWeights).with_context(|| args.model.display().to_string())?;
-    let checkpoint =
+    let mut checkpoint =
         if found == args.model { Checkpoint::open_weights_optional(&found)? } else { Checkpoint::open_without_weights(&found)? };
+    let kv_dtype = checkpoint.cache_as(args.kv_dtype);
     let mut answer = describe(&checkpoint, &args);
-    answer["device"] = args.layouts.describe(&checkpoint.spec(), checkpoint.kv_layout(args.kv_dtype, args.block_tokens))?;
+    answer["device"] = args.layouts.describe(&checkpoint, checkpoint.kv_layout(kv_dtype, args.block_tokens))?;
     let context_tokens = args.context.map_or(checkpoint.config.max_positions as u64, u64::from);
     args.shape.print(&answer, &layouts::add_to(page(&answer), &answer["device"], context_tokens))
 }
@@ -90,7 +91,7 @@ const COLUMNS: &[Column] = &[
 fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
     let (config, extras) = (&checkpoint.config, checkpoint.extras());
     let (attention, dtype) = (&config.attention, args.kv_dtype);
-    let layout = checkpoint.kv_layout(dtype, args.block_tokens);
+    let layout = checkpoint.kv_layout(dtype.in_layout(), args.block_tokens);
     let context = args.context.map_or(config.max_positions, |tokens| tokens as usize);
     let sliding = Windows::new(&layout, &attention.windows, config.max_positions);
     let (blocks, layers) = (layout.blocks(context), usize::from(layout.layers));
@@ -203,6 +204,8 @@ fn kinds(config: &ModelConfig) -> Vec<Kind> {
 
 #[cfg(test)]
 mod tests {
+    use millrace_core::layout::KvDtype;
+
     use std::path::Path;
 
     use super::*;
@@ -214,7 +217,7 @@ mod tests {
             model: path,
             block_tokens: 16,
             context: Some(100),
-            kv_dtype,
+            kv_dtype: kv_dtype.into(),
             layouts: Default::default(),
             shape: Shape::default(),
         };

@@ -25,9 +25,10 @@ pub use self::shard::CellRun;
 use self::shard::RunTable;
 pub use self::step::Staging;
 use self::upload::{Homes, Prefetches};
+use super::cells::CellShape;
 use super::compile::machine_code;
 use super::stream::Compute;
-use super::text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel, text};
+use super::text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel};
 use crate::attention::DecodeShape;
 use crate::piece::Piece;
 use crate::slab::{CELL_ALIGN, KvSlab, SeizedCell, SharedCell};
@@ -192,7 +193,7 @@ struct Mapped {
 
 /// A device, its kernels, and the two places where a cell is kept. See the module text.
 pub struct Gpu {
-    shape: DecodeShape,
+    shape: CellShape,
     pool: Pool,
     compute: Compute,
     copies: Arc<CudaStream>,
@@ -239,7 +240,8 @@ impl Gpu {
     ///
     /// # Errors
     /// [`GpuError`]: no driver, no NVRTC, no such device, or the slab cannot be page-locked.
-    pub fn open(ordinal: usize, shape: DecodeShape, pool: Pool, slab: &KvSlab) -> Result<Self, GpuError> {
+    pub fn open(ordinal: usize, shape: impl Into<CellShape>, pool: Pool, slab: &KvSlab) -> Result<Self, GpuError> {
+        let shape = shape.into();
         let sizes = [("bytes of a cell", slab.cell_bytes(), shape.cell_bytes()), ("layers", slab.layers(), pool.layers)];
         if let Some((what, got, expected)) = sizes.into_iter().find(|(_, got, expected)| got != expected) {
             return Err(GpuError::Shape { what, got, expected });
@@ -251,7 +253,7 @@ impl Gpu {
     }
 
     /// The caller has checked that the pool's cells have their places in those of `slab`.
-    fn open_checked(ordinal: usize, shape: DecodeShape, pool: Pool, slab: &KvSlab) -> Result<Self, GpuError> {
+    fn open_checked(ordinal: usize, shape: CellShape, pool: Pool, slab: &KvSlab) -> Result<Self, GpuError> {
         pool.cells.at_least("bytes of the device's pool", pool.slots * pool.layers * shape.cell_bytes())?;
         if slab.slots() < pool.slots {
             return Err(GpuError::Shape { what: "slots", got: slab.slots(), expected: pool.slots });
@@ -305,7 +307,7 @@ impl Gpu {
     /// # Errors
     /// As [`Gpu::scatter`].
     pub fn split(&self, layer: usize, split: &Split) -> Result<(), GpuError> {
-        let DecodeShape { heads, kv_heads, head_dim, element, .. } = self.shape;
+        let DecodeShape { heads, kv_heads, head_dim, element, .. } = *self.shape;
         let (tokens, all) = (split.tokens, heads + 2 * kv_heads);
         let product = split.product.at_least("bytes of a product", element.vector_bytes(tokens * all * head_dim))?;
         let queries = split.queries.at_least("bytes for queries", element.vector_bytes(tokens * heads * head_dim))?;
@@ -430,9 +432,9 @@ impl Gpu {
         Ok(Landing { event, _written: Vec::new(), _read: cells })
     }
 
-    /// Bytes of one token in one layer.
+    /// Bytes of one token in one layer, outside the pool.
     fn token_bytes(&self) -> usize {
-        self.shape.cell_bytes() / self.shape.block_tokens
+        self.shape.dense_token_bytes()
     }
 
     /// Where the cell of slot 0 of a layer begins, and the bytes from slot to slot.
@@ -446,9 +448,9 @@ impl Gpu {
 }
 
 impl Functions {
-    fn load(context: &Arc<CudaContext>, shape: &DecodeShape) -> Result<Self, GpuError> {
+    fn load(context: &Arc<CudaContext>, shape: &CellShape) -> Result<Self, GpuError> {
         let capability = doing("asking for the device's kind", context.compute_capability())?;
-        let code = machine_code(&text(shape).ok_or(GpuError::Element)?, capability)?;
+        let code = machine_code(&shape.text().ok_or(GpuError::Element)?, capability)?;
         let module = doing("loading the kernels", context.load_module(Ptx::from_binary(code)))?;
         let function = |module: &Arc<CudaModule>, name| doing("finding a kernel", module.load_function(name));
         let attention = attention_kernel(shape).map(|name| Ok((function(&module, name)?, function(&module, "merge")?)));

@@ -4,15 +4,18 @@
 //! The text (`kernels/cuda/*.cu`) is compiled by NVRTC for the shape of one model ([`text`]), launched by [`Gpu`] and [`Ops`]. LibTorch is not linked here: its
 //! tensors come as addresses ([`OnDevice`], [`TorchTensor`]). Which cells are read and written is decided by the engine.
 
+mod cells;
 mod compile;
 mod delta_net;
 mod flash;
 mod gpu;
 mod library;
 mod ops;
+mod quantized;
 mod stream;
 mod text;
 
+pub use cells::CellShape;
 pub use compile::machine_code;
 pub use delta_net::{DeltaCall, DeltaKernels, DeltaShape, SEGMENT_NUMBERS};
 pub use flash::{Flash, FlashCall, FlashError, TorchTensor};
@@ -23,6 +26,7 @@ pub use library::{
     LibraryError, driver_version, leave_cudnn_attention, libtorch_version, open_library, open_nvrtc, runtime_version,
 };
 pub use ops::{AddNorm, Addend, ExpertMatvec, GateKind, GatedActivation, Ops, SampleRow};
+pub use quantized::{PackedFormat, PackedMatrix, PackedOps, PackedRows};
 pub use stream::CaptureStream;
 pub use text::{
     CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel, can_attend, ops_text, part_tokens, part_tokens_within,

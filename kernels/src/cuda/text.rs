@@ -44,6 +44,7 @@ pub fn text(shape: &DecodeShape) -> Option<String> {
     ];
     let mut text = common(shape.element)?;
     numbers.iter().for_each(|(name, number)| text += &format!("#define {name} {number}\n"));
+    text += include_str!("../../cuda/fp8.cuh");
     text += include_str!("../../cuda/cells.cuh");
     text += include_str!("../../cuda/scatter.cu");
     text += include_str!("../../cuda/split.cu");

@@ -1,4 +1,4 @@
-//! Group-quantised weights as safetensors checkpoints have them: FP8, 4-bit integers with zero points (AWQ, GPTQ), and MXFP4.
+//! Group-quantised weights as safetensors checkpoints have them: FP8, 4-bit integers with zero points (AWQ, GPTQ), MXFP4 and NVFP4.
 //!
 //! A weight is `(value(code) - zero) * scale`, where each row has a scale and a zero point for each group of columns. A table gives every
 //! column's group, so per-channel scales, blocks of any width and GPTQ's activation order are one case. Codes keep their bits.
@@ -18,6 +18,7 @@ pub(crate) type Code = u8;
 pub(crate) const FP8: Code = 0;
 pub(crate) const INT4: Code = 1;
 pub(crate) const FP4: Code = 2;
+pub(crate) const NVFP4: Code = 3;
 
 /// Rows of group-quantised weights. `groups` has the group of each column; `scales` is `[rows, groups]`.
 #[derive(Clone, Copy, Debug)]
@@ -26,6 +27,8 @@ pub struct GroupedSource<'a> {
     pub(super) codes: &'a [u8],
     pub(super) scales: &'a [f32],
     pub(super) zeros: &'a [u8],
+    /// NVFP4 only: the E4M3 scales. `scales` then has one number for each row.
+    scale_codes: &'a [u8],
     pub(super) groups: &'a [u16],
 }
 
@@ -33,19 +36,30 @@ impl<'a> GroupedSource<'a> {
     /// One FP8 (E4M3) byte per weight, none of them NaN.
     #[must_use]
     pub fn fp8(codes: &'a [u8], scales: &'a [f32], groups: &'a [u16]) -> Self {
-        Self { code: FP8, codes, scales, zeros: &[], groups }
+        Self { code: FP8, codes, scales, zeros: &[], scale_codes: &[], groups }
     }
 
     /// Two unsigned weights per byte, low nibble first. `zeros` is shaped as `scales`. Scales keep 20 of their 24 significant bits.
     #[must_use]
     pub fn int4(codes: &'a [u8], scales: &'a [f32], zeros: &'a [u8], groups: &'a [u16]) -> Self {
-        Self { code: INT4, codes, scales, zeros, groups }
+        Self { code: INT4, codes, scales, zeros, scale_codes: &[], groups }
     }
 
     /// Two FP4 (E2M1) weights per byte, low nibble first. Scales are powers of two.
     #[must_use]
     pub fn mxfp4(codes: &'a [u8], scales: &'a [f32], groups: &'a [u16]) -> Self {
-        Self { code: FP4, codes, scales, zeros: &[], groups }
+        Self { code: FP4, codes, scales, zeros: &[], scale_codes: &[], groups }
+    }
+
+    /// Two FP4 (E2M1) weights per byte, low nibble first. A scale is an E4M3 of `scale_codes`, `[rows, groups]`, times its row's.
+    #[must_use]
+    pub fn nvfp4(codes: &'a [u8], scale_codes: &'a [u8], row_scales: &'a [f32], groups: &'a [u16]) -> Self {
+        Self { code: NVFP4, codes, scales: row_scales, zeros: &[], scale_codes, groups }
+    }
+
+    /// The groups of all rows together.
+    pub(super) fn scale_count(&self) -> usize {
+        if self.code == NVFP4 { self.scale_codes.len() } else { self.scales.len() }
     }
 
     pub(super) fn row_bytes(&self) -> usize {
@@ -75,6 +89,9 @@ impl<'a> GroupedSource<'a> {
 
     /// Writes the scales of the same rows, as [`Panel::group`] reads them.
     pub(super) fn copy_scales(&self, first: usize, count: usize, lines: &mut [Line]) {
+        if self.code == NVFP4 {
+            return self.copy_two_scales(first, count, lines);
+        }
         for (lane, row) in self.scales[first * count..].chunks_exact(count).take(LANES).enumerate() {
             for (group, scale) in row.iter().enumerate() {
                 match self.code {
@@ -92,12 +109,22 @@ impl<'a> GroupedSource<'a> {
             }
         }
     }
+
+    /// A line of the rows' scales, then a byte for each group and row.
+    fn copy_two_scales(&self, first: usize, count: usize, lines: &mut [Line]) {
+        for (lane, row) in self.scale_codes[first * count..].chunks_exact(count).take(LANES).enumerate() {
+            // FP8 loads as a 256th, and `FP4_BYTES` doubles the values.
+            lines[0].0[lane] = (self.scales[first + lane] * 128.0).to_bits();
+            let groups: &mut [[u8; LANES]] = bytemuck::cast_slice_mut(&mut lines[1..]);
+            groups.iter_mut().zip(row).for_each(|(group, code)| group[lane] = *code);
+        }
+    }
 }
 
 /// How the columns of a part share scales.
 pub(crate) struct Groups {
     pub(crate) code: Code,
-    /// Whether the 32 columns of each step are in one group.
+    /// Whether the 32 columns of each step are in one group; for NVFP4, those of each half.
     pub(crate) aligned: bool,
     /// Scales of a row.
     pub(super) count: usize,
@@ -109,18 +136,23 @@ impl Groups {
     pub(super) fn new(source: &GroupedSource<'_>, count: usize) -> Self {
         let padded = |groups: &[u16]| std::array::from_fn(|i| groups[i.min(groups.len() - 1)]);
         let of_column: Vec<[u16; BLOCK]> = source.groups.chunks(BLOCK).map(padded).collect();
-        let aligned = of_column.iter().all(|step| step.iter().all(|group| *group == step[0]));
+        let run = if source.code == NVFP4 { BLOCK / 2 } else { BLOCK };
+        let aligned = of_column.as_flattened().chunks(run).all(|run| run.iter().all(|group| *group == run[0]));
         Self { code: source.code, aligned, count, of_column }
     }
 
     /// Lines that the scales of a panel take.
     pub(super) fn scale_lines(&self) -> usize {
-        if self.code == FP4 { self.count.div_ceil(4) } else { self.count }
+        match self.code {
+            FP4 => self.count.div_ceil(4),
+            NVFP4 => 1 + self.count.div_ceil(4),
+            _ => self.count,
+        }
     }
 
     /// Whether each step is 32 integers with one scale, so that integer dot products apply.
     pub(crate) fn has_integer_blocks(&self) -> bool {
-        self.aligned && self.code != FP8
+        self.aligned && matches!(self.code, INT4 | FP4)
     }
 }
 
@@ -154,6 +186,10 @@ impl<'a, const CODE: Code> Panel<'a, CODE> {
             let exponents = s.load_bytes(&bytemuck::cast_slice::<Line, [u8; LANES]>(self.scales)[group]);
             return [s.power_of_two(s.add(exponents, s.splat(ROUND))), s.splat(FP4_ZERO)];
         }
+        if CODE == NVFP4 {
+            let own = s.load_fp8(&bytemuck::cast_slice::<Line, [u8; LANES]>(&self.scales[1..])[group]);
+            return [s.mul(own, s.cast_floats(s.words(&self.scales[0].0))), s.splat(FP4_ZERO)];
+        }
         let words = s.words(&self.scales[group].0);
         if CODE == FP8 {
             return [s.cast_floats(words), s.splat(0.0)];
@@ -164,14 +200,16 @@ impl<'a, const CODE: Code> Panel<'a, CODE> {
     /// Nibbles, one in each byte, as unsigned values.
     #[inline(always)]
     pub(crate) fn values<S: Simd>(s: S, nibbles: S::I) -> S::I {
-        if CODE == FP4 { s.lookup(nibbles, &FP4_BYTES) } else { nibbles }
+        if CODE == FP4 || CODE == NVFP4 { s.lookup(nibbles, &FP4_BYTES) } else { nibbles }
     }
 
-    /// 32 columns. With `ALIGNED` they all have the scale of the first.
+    /// 32 columns. With `ALIGNED` they all have the scale of the first, or for NVFP4 of the first of their half.
     #[inline(always)]
     pub(crate) fn step<S: Simd, const ALIGNED: bool>(&self, s: S, step: usize) -> Step<'a, S, CODE, ALIGNED> {
         let (each, groups) = (if CODE == FP8 { 8 } else { 4 }, &self.groups[step]);
-        Step { panel: *self, lines: &self.lines[step * each..][..each], groups, first: self.group(s, groups[0]) }
+        let first = self.group(s, groups[0]);
+        let middle = if CODE == NVFP4 { self.group(s, groups[BLOCK / 2]) } else { first };
+        Step { panel: *self, lines: &self.lines[step * each..][..each], groups, halves: [first, middle] }
     }
 
     /// All columns, in order.
@@ -197,6 +235,10 @@ impl<'a, const CODE: Code> Panel<'a, CODE> {
                     let word = self.scales[group].0[lane];
                     (f32::from(nibble()) - (word & ZERO_BITS) as f32) * f32::from_bits(word & !ZERO_BITS)
                 }
+                NVFP4 => {
+                    let scale = fp8_over_256(byte(&self.scales[1..], group)) * f32::from_bits(self.scales[0].0[lane]);
+                    (f32::from(FP4_BYTES[usize::from(nibble())]) - FP4_ZERO) * scale
+                }
                 _ => {
                     let scale = f32::from_bits(((i32::from(byte(self.scales, group) as i8) + 127) as u32) << 23);
                     (f32::from(FP4_BYTES[usize::from(nibble())]) - FP4_ZERO) * scale
@@ -212,8 +254,8 @@ pub(crate) struct Step<'a, S: Simd, const CODE: Code, const ALIGNED: bool> {
     panel: Panel<'a, CODE>,
     lines: &'a [Line],
     groups: &'a [u16; BLOCK],
-    /// Scale and zero point of the first column.
-    first: [S::V; 2],
+    /// Scale and zero point of the first column of each half.
+    halves: [[S::V; 2]; 2],
 }
 
 impl<S: Simd, const CODE: Code, const ALIGNED: bool> Step<'_, S, CODE, ALIGNED> {
@@ -230,7 +272,7 @@ impl<S: Simd, const CODE: Code, const ALIGNED: bool> Step<'_, S, CODE, ALIGNED> 
             [s.byte::<0>(bytes), s.byte::<1>(bytes), s.byte::<2>(bytes), s.byte::<3>(bytes)]
         };
         for i in 0..4 {
-            let [scale, zero] = if ALIGNED { self.first } else { self.panel.group(s, self.groups[4 * quad + i]) };
+            let [scale, zero] = if ALIGNED { self.halves[quad / 4] } else { self.panel.group(s, self.groups[4 * quad + i]) };
             weights[i] = s.mul(if CODE == FP8 { weights[i] } else { s.sub(weights[i], zero) }, scale);
         }
         weights

@@ -86,8 +86,10 @@ impl Packer {
             return Err(MatrixError::Rows { got, row });
         }
         let (rows, steps) = (got / row, columns.div_ceil(BLOCK));
-        let groups = Groups::new(source, source.scales.len() / rows);
-        assert!(source.scales.len() == rows * groups.count && source.groups.iter().all(|&group| usize::from(group) < groups.count));
+        let groups = Groups::new(source, source.scale_count() / rows);
+        assert!(
+            source.scale_count() == rows * groups.count && source.groups.iter().all(|&group| usize::from(group) < groups.count)
+        );
         assert!(source.code != INT4 || source.zeros.len() == source.scales.len());
         let format = if source.code == FP8 { Format::Q8_0 } else { Format::Q4_0 };
         let mut lines = self.zeroed(rows.div_ceil(LANES) * steps * format.lines())?;

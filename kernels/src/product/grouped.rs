@@ -4,7 +4,7 @@ use super::{Inner, Item, Path};
 use crate::isa::Isa;
 use crate::lanes::{Kernel, Simd};
 use crate::matrix::BLOCK;
-use crate::matrix::grouped::{Code, FP4, FP8, INT4, Panel};
+use crate::matrix::grouped::{Code, FP4, FP8, INT4, NVFP4, Panel};
 use crate::rows::TILE_ROWS;
 
 /// Up to this many rows, weights are dequantised in registers. For more it pays to dequantise the panel once.
@@ -24,7 +24,7 @@ impl<'a> Grouped<'a> {
         let (code, aligned) = first.filter(|_| first == second)?;
         // Tiles sum in another order.
         let few = item.last - item.first <= DECODED_ROWS_MAX && (path == Path::Plain || item.call.isa != Isa::Amx);
-        let decoded = few && (code == INT4 || (code == FP8 && aligned));
+        let decoded = few && (code == INT4 || (matches!(code, FP8 | NVFP4) && aligned));
         (path == Path::Bytes || decoded).then_some(Self { item, code, path })
     }
 }
@@ -37,8 +37,10 @@ impl Kernel for Grouped<'_> {
             (Path::Bytes, INT4) => sweep(s, item, Nibbles::<INT4>(item)),
             (Path::Bytes, _) => sweep(s, item, Nibbles::<FP4>(item)),
             (Path::Halves, FP8) if S::PAIRS => sweep(s, item, Decoded::<FP8, true, true>(item)),
+            (Path::Halves, NVFP4) if S::PAIRS => sweep(s, item, Decoded::<NVFP4, true, true>(item)),
             (Path::Halves, _) if S::PAIRS => sweep(s, item, Decoded::<INT4, false, true>(item)),
             (_, FP8) => sweep(s, item, Decoded::<FP8, true, false>(item)),
+            (_, NVFP4) => sweep(s, item, Decoded::<NVFP4, true, false>(item)),
             _ => sweep(s, item, Decoded::<INT4, false, false>(item)),
         }
     }

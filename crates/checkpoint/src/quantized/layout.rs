@@ -4,6 +4,8 @@
 //! |---|---|---|---|---|
 //! | FP8 | `weight` `[out, in]` | `weight_scale_inv` or `weight_scale` | | |
 //! | MXFP4 | `X_blocks` `[.., out, in / 32, 16]` | `X_scales` `[.., out, in / 32]` | | |
+//! | NVFP4 of ModelOpt | `weight` `[out, in / 2]` | `weight_scale` `[out, in / 16]`, times `weight_scale_2` | | |
+//! | NVFP4 of compressed-tensors | `weight_packed` `[out, in / 2]` | the same, over `weight_global_scale` | | |
 //! | AWQ | `qweight` `[in, out / 8]` | `scales` `[groups, out]` | `qzeros` `[groups, out / 8]` | |
 //! | GPTQ | `qweight` `[in / 8, out]` | as AWQ | as AWQ | `g_idx` |
 //! | compressed-tensors | `weight_packed` `[out, in / 8]` | `weight_scale` `[out, groups]` | `weight_zero_point` `[out / 8, groups]` | `weight_g_idx` |
@@ -13,7 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::Code;
-use super::method::{Kind, Method};
+use super::method::{Kind, Method, NV_BLOCK};
 use crate::mapping::MappedFile;
 use crate::weights::{Order, Slot};
 use crate::{CheckpointError, TensorType};
@@ -50,6 +52,8 @@ pub(crate) struct Layout {
     pub(super) scales: Stored,
     pub(super) zeros: Option<Stored>,
     pub(super) g_idx: Option<Stored>,
+    /// NVFP4's second scale: one, or the same number for each expert.
+    pub(super) tensor_scales: Option<Stored>,
 }
 
 impl Layout {
@@ -71,7 +75,7 @@ impl Layout {
     /// The same for so many columns of one row. With activation order they are in all groups.
     pub(crate) fn row_bytes(&self, columns: usize) -> usize {
         let groups = if self.act_order { self.groups() } else { columns.div_ceil(self.block[1]) };
-        self.code.row_bytes(columns) + groups * if self.code == Code::Fp4 { 1 } else { 4 }
+        self.code.row_bytes(columns) + self.code.scale_bytes(groups)
     }
 
     /// What the config says about reading the tensors, for the digest of the weights.
@@ -89,7 +93,12 @@ pub(crate) fn assemble(method: &Method, files: &[MappedFile], slots: Vec<(String
             Kind::Awq | Kind::Gptq { .. } if name.ends_with(".qweight") => tensors.qweight(name)?,
             Kind::Mxfp4 if name.ends_with("_blocks") => tensors.blocks(name)?,
             Kind::CompressedTensors if name.ends_with(".weight_packed") => tensors.packed(name)?,
-            Kind::Fp8 | Kind::CompressedTensors if type_name(slot) == "F8_E4M3" && !name.ends_with("_zero_point") => {
+            Kind::ModelOpt if type_name(slot) == "U8" && !is_scale(name) => tensors.nvfp4(name, name, "scale_2")?,
+            Kind::ModelOpt if name.ends_with("pre_quant_scale") => {
+                let stored = Stored { name: name.clone(), slot: slot.clone() };
+                return stored.wrong(files, "scales activations as AWQ does, which is not supported for ModelOpt".into());
+            }
+            Kind::Fp8 | Kind::CompressedTensors | Kind::ModelOpt if type_name(slot) == "F8_E4M3" && !is_scale(name) => {
                 tensors.fp8(name)?
             }
             _ => (name.clone(), slot.clone()),
@@ -97,6 +106,10 @@ pub(crate) fn assemble(method: &Method, files: &[MappedFile], slots: Vec<(String
         Ok(found)
     };
     slots.iter().map(one).collect()
+}
+
+fn is_scale(name: &str) -> bool {
+    name.ends_with("_zero_point") || name.ends_with("_scale")
 }
 
 pub(super) fn type_name(slot: &Slot) -> &str {
@@ -126,6 +139,8 @@ impl Tensors<'_> {
         let ([rows, columns] | [_, rows, columns]) = shape[..] else { return self.misfit(&codes, "a matrix") };
         let grid = match scales.slot.shape.strip_prefix(&shape[..shape.len() - 2]) {
             Some([]) => [1, 1],
+            // ModelOpt's blocks.
+            Some(&[rows, 1, columns, 1]) => [rows, columns],
             Some(&[rows]) => [rows, 1],
             Some(&[rows, columns]) => [rows, columns],
             _ => return self.misfit(&scales, "a grid of scales"),
@@ -144,6 +159,22 @@ impl Tensors<'_> {
         self.shaped(&scales, &[outer, &[groups]].concat())?;
         let shape = [outer, &[32 * groups]].concat();
         self.finish(stem, shape, self.layout(Code::Fp4, [1, 32], codes, scales))
+    }
+
+    /// `weight` is what the codes in `name` stand for, and `second` ends the name of the tensor's own scale.
+    fn nvfp4(&self, name: &str, weight: &str, second: &str) -> Result<(String, Slot)> {
+        let codes = self.get(name, &["U8"])?;
+        let scales = self.beside(&codes, &format!("{weight}_scale"), &["F8_E4M3"])?;
+        let tensor_scales = self.beside(&codes, &format!("{weight}_{second}"), FLOATS)?;
+        let Some((&bytes, outer @ ([_] | [_, _]))) = codes.slot.shape.split_last() else { return self.misfit(&codes, "a matrix") };
+        self.shaped(&scales, &[outer, &[(2 * bytes).div_ceil(NV_BLOCK)]].concat())?;
+        let (experts, count) = (if outer.len() == 2 { outer[0] } else { 1 }, tensor_scales.slot.shape.iter().product::<usize>());
+        // A fused gate and up projection may have a scale for each half.
+        if ![1, experts].contains(&count) && (tensor_scales.slot.shape != [experts, 2] || outer[outer.len() - 1] % 2 != 0) {
+            return self.misfit(&tensor_scales, "one scale for each matrix");
+        }
+        let (shape, tensor_scales) = ([outer, &[2 * bytes]].concat(), Some(tensor_scales));
+        self.finish(weight, shape, Layout { tensor_scales, ..self.layout(Code::Nvfp4, [1, NV_BLOCK], codes, scales) })
     }
 
     /// AWQ and GPTQ.
@@ -168,6 +199,9 @@ impl Tensors<'_> {
     /// compressed-tensors' 4-bit formats.
     fn packed(&self, name: &str) -> Result<(String, Slot)> {
         let weight = name.strip_suffix("_packed").unwrap_or(name);
+        if self.slots.get(format!("{weight}_scale").as_str()).is_some_and(|scales| type_name(scales) == "F8_E4M3") {
+            return self.nvfp4(name, weight, "global_scale");
+        }
         let codes = self.get(name, &["I32", "U8"])?;
         let (code, per_word, types) =
             if type_name(&codes.slot) == "U8" { (Code::Fp4, 2, &["U8"][..]) } else { (Code::Int4, 8, FLOATS) };
@@ -217,7 +251,20 @@ impl Tensors<'_> {
     /// Its sizes are set by [`Self::finish`].
     fn layout(&self, code: Code, block: [usize; 2], codes: Stored, scales: Stored) -> Layout {
         let Method { kind, act_order, .. } = *self.method;
-        Layout { kind, code, rows: 0, columns: 0, matrix_rows: 0, block, act_order, codes, scales, zeros: None, g_idx: None }
+        Layout {
+            kind,
+            code,
+            rows: 0,
+            columns: 0,
+            matrix_rows: 0,
+            block,
+            act_order,
+            codes,
+            scales,
+            zeros: None,
+            g_idx: None,
+            tensor_scales: None,
+        }
     }
 
     fn finish(&self, name: &str, shape: Vec<usize>, layout: Layout) -> Result<(String, Slot)> {

@@ -1,17 +1,27 @@
-//! `quantization_config` of `config.json`. Anything that changes how weights are to be read and is not implemented is refused by name.
+//! `quantization_config` of `config.json`, or ModelOpt's `hf_quant_config.json`. Anything that changes how weights are to be read and
+//! is not implemented is refused by name.
 //!
-//! Lists of modules that were left unquantised are not needed: the tensors show which are.
+//! The tensors show which modules are quantised. What the config says about that serves only to estimate sizes without them.
 
 use serde_json::Value;
 
+use super::Code;
 use crate::CheckpointError;
 use crate::json_file::JsonFile;
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
 const MX_BLOCK: usize = 32;
+pub(super) const NV_BLOCK: usize = 16;
+/// ModelOpt's FP8 blocks have this height and width.
+const MODELOPT_BLOCK: usize = 128;
+/// Largest `hf_quant_config.json`, which may list every module.
+const MODELOPT_BYTES_MAX: u64 = 16 << 20;
+const MODELOPT_ALGORITHMS: &[&str] = &["FP8", "FP8_PER_CHANNEL_PER_TOKEN", "FP8_PB_WO", "NVFP4", "W4A16_NVFP4", "MIXED_PRECISION"];
+/// The fields that list modules which are not quantised.
+const IGNORE_LISTS: [&str; 4] = ["modules_to_not_convert", "ignore", "ignored_layers", "exclude_modules"];
 const COMPRESSED_FORMATS: &[&str] =
-    &["float-quantized", "naive-quantized", "pack-quantized", "mxfp4-pack-quantized", "mixed-precision"];
+    &["float-quantized", "naive-quantized", "pack-quantized", "mxfp4-pack-quantized", "nvfp4-pack-quantized", "mixed-precision"];
 
 /// How a checkpoint was quantised.
 #[derive(Clone, Debug)]
@@ -23,6 +33,10 @@ pub(crate) struct Method {
     pub(super) asymmetric: bool,
     /// Whether every such weight must have the group of each column.
     pub(super) act_order: bool,
+    /// What most quantised weights are; the widest, where the config names several.
+    pub(super) code: Code,
+    /// Names or patterns of modules that are not quantised.
+    pub(super) ignored: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,31 +49,81 @@ pub(super) enum Kind {
         zero_offset: u8,
     },
     CompressedTensors,
+    ModelOpt,
 }
 
 impl Method {
     /// `None` for a checkpoint that is not quantised.
     pub(crate) fn read(config: &JsonFile) -> Result<Option<Self>> {
         let nested = config.object("text_config")?.map_or(Ok(None), |text| text.object("quantization_config"))?;
-        let Some(json) = config.object("quantization_config")?.or(nested) else { return Ok(None) };
-        absent(&json, "kv_cache_scheme")?;
+        let json = match config.object("quantization_config")?.or(nested) {
+            Some(json) if !is_modelopt(&json)? => json,
+            own => return Self::of_modelopt(config, own),
+        };
+        check_kv_scheme(&json)?;
         if json.is_true("load_in_4bit")? || json.is_true("load_in_8bit")? {
             return refuse(&json, "quant_method", "bitsandbytes");
         }
         let method = match json.need("quant_method", json.text("quant_method")?)? {
             "fp8" | "fbgemm_fp8" => fp8(&json),
-            "mxfp4" => Ok(Self::new(Kind::Mxfp4, Some([1, MX_BLOCK]))),
+            "mxfp4" => Ok(Self::new(Kind::Mxfp4, Code::Fp4, Some([1, MX_BLOCK]))),
             "awq" => awq(&json),
             "gptq" => gptq(&json),
             "compressed-tensors" => compressed_tensors(&json),
             other => refuse(&json, "quant_method", other),
         };
-        method.map(Some)
+        Ok(Some(Self { ignored: ignored(&json), ..method? }))
     }
 
-    fn new(kind: Kind, block: Option<[usize; 2]>) -> Self {
-        Self { kind, blocks: block.into_iter().collect(), asymmetric: false, act_order: false }
+    /// Older exports have only their own file, and newer ones repeat it in `config.json`.
+    fn of_modelopt(config: &JsonFile, own: Option<JsonFile>) -> Result<Option<Self>> {
+        let json = match own {
+            Some(json) if json.get("quant_algo").or(json.get("quantization")).is_some() => Some(json),
+            own => JsonFile::open(config.path.with_file_name("hf_quant_config.json"), MODELOPT_BYTES_MAX)?.or(own),
+        };
+        json.map(|json| modelopt(&json.object("quantization")?.unwrap_or(json))).transpose().map(Option::flatten)
     }
+
+    fn new(kind: Kind, code: Code, block: Option<[usize; 2]>) -> Self {
+        Self { kind, blocks: block.into_iter().collect(), asymmetric: false, act_order: false, code, ignored: Vec::new() }
+    }
+}
+
+fn is_modelopt(json: &JsonFile) -> Result<bool> {
+    Ok(json.text("quant_method")?.map_or(json.has("quant_algo"), |method| method.starts_with("modelopt")))
+}
+
+/// `None` where only the KV cache was calibrated. Its scales are not used, so `kv_cache_quant_algo` is not read.
+fn modelopt(json: &JsonFile) -> Result<Option<Method>> {
+    if json.has("quant_algo") && json.get("quant_algo").is_none() {
+        return Ok(None);
+    }
+    let algorithm = json.need("quant_algo", json.text("quant_algo")?)?.to_ascii_uppercase();
+    let layers = members(json, "quantized_layers")?;
+    for scheme in std::iter::once(json).chain(&layers) {
+        one_of(scheme, "quant_algo", MODELOPT_ALGORITHMS)?;
+        absent(scheme, "pre_quant_scale")?;
+    }
+    let (code, block) = match algorithm.as_str() {
+        "NVFP4" | "W4A16_NVFP4" => match json.count("group_size")? {
+            None | Some(NV_BLOCK) => (Code::Nvfp4, Some([1, NV_BLOCK])),
+            Some(size) => return refuse(json, "group_size", size),
+        },
+        "FP8_PB_WO" | "MIXED_PRECISION" => (Code::Fp8, Some([MODELOPT_BLOCK; 2])),
+        _ => (Code::Fp8, None),
+    };
+    Ok(Some(Method { ignored: ignored(json), ..Method::new(Kind::ModelOpt, code, block) }))
+}
+
+/// Scales for an FP8 KV cache leave the weights as they are, and are not used.
+fn check_kv_scheme(json: &JsonFile) -> Result<()> {
+    let is_fp8 = json.get("kv_cache_scheme").is_some_and(|scheme| scheme["type"] == "float" && scheme["num_bits"] == 8);
+    if is_fp8 { Ok(()) } else { absent(json, "kv_cache_scheme") }
+}
+
+fn ignored(json: &JsonFile) -> Vec<String> {
+    let lists = IGNORE_LISTS.into_iter().filter_map(|field| json.get(field)?.as_array());
+    lists.flatten().filter_map(Value::as_str).map(String::from).collect()
 }
 
 fn fp8(json: &JsonFile) -> Result<Method> {
@@ -67,7 +131,7 @@ fn fp8(json: &JsonFile) -> Result<Method> {
     one_of(json, "activation_scheme", &["dynamic", "static"])?;
     one_of(json, "scale_fmt", &["float", "ue8m0"])?;
     one_of(json, "expert_dtype", &["fp8"])?;
-    Ok(Method::new(Kind::Fp8, block(json, "weight_block_size")?))
+    Ok(Method::new(Kind::Fp8, Code::Fp8, block(json, "weight_block_size")?))
 }
 
 fn awq(json: &JsonFile) -> Result<Method> {
@@ -81,7 +145,7 @@ fn awq(json: &JsonFile) -> Result<Method> {
     if !json.flag("zero_point", true)? {
         return refuse(json, "zero_point", false);
     }
-    Ok(Method { asymmetric: true, ..Method::new(Kind::Awq, group(json)?) })
+    Ok(Method { asymmetric: true, ..Method::new(Kind::Awq, Code::Int4, group(json)?) })
 }
 
 fn gptq(json: &JsonFile) -> Result<Method> {
@@ -91,7 +155,7 @@ fn gptq(json: &JsonFile) -> Result<Method> {
     ["checkpoint_format", "format"].into_iter().try_for_each(|field| one_of(json, field, &["gptq", "gptq_v2"]))?;
     let format = json.text("checkpoint_format")?.or(json.text("format")?);
     let zero_offset = u8::from(!format.is_some_and(|format| format.eq_ignore_ascii_case("gptq_v2")));
-    let mut method = Method::new(Kind::Gptq { zero_offset }, group(json)?);
+    let mut method = Method::new(Kind::Gptq { zero_offset }, Code::Int4, group(json)?);
     (method.asymmetric, method.act_order) = (!json.flag("sym", true)?, json.is_true("desc_act")?);
     // Settings of single modules, by pattern.
     for own in members(json, "dynamic")? {
@@ -109,19 +173,24 @@ fn compressed_tensors(json: &JsonFile) -> Result<Method> {
     if let Some(sparsity) = json.object("sparsity_config")? {
         one_of(&sparsity, "format", &["dense"])?;
     }
-    let mut method = Method { asymmetric: true, act_order: true, ..Method::new(Kind::CompressedTensors, None) };
+    let mut method = Method { asymmetric: true, act_order: true, ..Method::new(Kind::CompressedTensors, Code::Int4, None) };
     for scheme in members(json, "config_groups")? {
         one_of(&scheme, "format", COMPRESSED_FORMATS)?;
         absent(&scheme, "output_activations")?;
         let Some(weights) = scheme.object("weights")? else { continue };
         one_of(&weights, "type", &["int", "float"])?;
-        one_of(&weights, "strategy", &["tensor", "channel", "group", "block"])?;
+        one_of(&weights, "strategy", &["tensor", "channel", "group", "tensor_group", "block"])?;
         absent(&weights, "dynamic")?;
         let (float, bits) = (weights.text("type")? == Some("float"), weights.count("num_bits")?.unwrap_or(8));
         let symmetric = weights.flag("symmetric", true)?;
+        if weights.text("strategy")? == Some("tensor_group") && (float, bits) != (true, 4) {
+            return refuse(&weights, "strategy", "tensor_group");
+        }
         match (float, bits) {
             (true, _) if !symmetric => return refuse(&weights, "symmetric", false),
-            (true, 4 | 8) => (),
+            (true, 8) => method.code = Code::Fp8,
+            (true, 4) if method.code == Code::Fp8 => (),
+            (true, 4) => method.code = if weights.count("group_size")? == Some(NV_BLOCK) { Code::Nvfp4 } else { Code::Fp4 },
             (false, 4) => {
                 method.asymmetric &= !symmetric;
                 method.act_order &=

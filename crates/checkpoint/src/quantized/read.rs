@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use super::layout::{Layout, Stored, type_name};
 use super::method::Kind;
-use super::{Code, QuantizedMatrix};
+use super::{Code, QuantizedMatrix, fp8_value};
 use crate::mapping::MappedFile;
 use crate::{CheckpointError, TensorBytes, TensorView};
 
@@ -22,15 +22,39 @@ impl Layout {
     pub(crate) fn read(&self, files: &[MappedFile], range: &Range<usize>) -> Result<QuantizedMatrix> {
         let rows = self.rows_of(range);
         let codes = self.read_codes(files, rows.clone());
-        if self.code == Code::Fp8 && codes.iter().fold(false, |nan, code| nan | (code & 0x7f == 0x7f)) {
+        if self.code == Code::Fp8 && holds_nan(&codes) {
             return self.codes.wrong(files, "holds NaN".into());
         }
-        let scales = self.read_scales(files, rows.clone());
+        let (scales, scale_codes, row_scales) = match &self.tensor_scales {
+            Some(tensor_scales) => self.read_two_scales(files, tensor_scales, rows.clone())?,
+            None => (self.read_scales(files, rows.clone()), Vec::new(), Vec::new()),
+        };
         if !scales.iter().all(|scale| scale.is_finite()) {
             return self.scales.wrong(files, "holds a scale that is not finite".into());
         }
         let (zeros, groups) = (self.read_zeros(files, rows.clone()), self.read_groups(files)?);
-        Ok(QuantizedMatrix { code: self.code, rows: rows.len(), codes, scales, zeros, groups })
+        Ok(QuantizedMatrix { code: self.code, rows: rows.len(), codes, scales, zeros, groups, scale_codes, row_scales })
+    }
+
+    /// NVFP4's scales, and their two factors. ModelOpt multiplies by a tensor's scale, and compressed-tensors divides by it.
+    fn read_two_scales(&self, files: &[MappedFile], second: &Stored, rows: Range<usize>) -> Result<(Vec<f32>, Vec<u8>, Vec<f32>)> {
+        let (groups, divides) = (self.groups(), self.kind == Kind::CompressedTensors);
+        let codes = self.scales.part(files, rows.start * groups..rows.end * groups).to_vec();
+        if holds_nan(&codes) {
+            return self.scales.wrong(files, "holds NaN".into());
+        }
+        let stored = second.floats(files, 0..second.slot.shape.iter().product());
+        if !stored.iter().all(|scale| scale.is_finite() && (!divides || scale.recip().is_finite())) {
+            return second.wrong(files, "holds a scale that is not finite, or zero".into());
+        }
+        let of_rows: Vec<f32> = rows.map(|row| stored[row / (self.rows / stored.len())]).collect();
+        let values: [f32; 256] = std::array::from_fn(|code| fp8_value(code as u8));
+        let mut scales = Vec::with_capacity(codes.len());
+        for (codes, &second) in codes.chunks_exact(groups).zip(&of_rows) {
+            let firsts = codes.iter().map(|code| values[usize::from(*code)]);
+            scales.extend(firsts.map(|first| if divides { first / second } else { first * second }));
+        }
+        Ok((scales, codes, if divides { of_rows.into_iter().map(f32::recip).collect() } else { of_rows }))
     }
 
     fn read_codes(&self, files: &[MappedFile], rows: Range<usize>) -> Vec<u8> {
@@ -129,6 +153,10 @@ impl Stored {
         TensorView { dtype, shape: vec![elements.len()], bytes: self.part(files, elements.start * size..elements.end * size) }
             .to_f32()
     }
+}
+
+fn holds_nan(fp8: &[u8]) -> bool {
+    fp8.contains(&0x7f) || fp8.contains(&0xff)
 }
 
 /// Some columns of rows of `width` words, as rows. Goes in tiles that stay in the cache.

@@ -40,7 +40,7 @@ impl GpuStep {
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct GpuNeeds {
-    /// The weights, in the engine's dtype.
+    /// The weights.
     pub weight_bytes: u64,
     /// Activations and logits of the largest step, and the buffers of collectives.
     pub step_bytes: u64,
@@ -61,7 +61,7 @@ impl GpuNeeds {
     /// `layout` is that of the device's pool, whose type the activations have too. Without flash attention, prefill needs a mask.
     pub fn of(spec: &ModelSpec, layout: KvLayout, step: GpuStep, has_flash: bool) -> Self {
         let (dtype, rank) = (if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 }, spec.placement.rank);
-        let queries = spec.attention.heads * spec.attention.query_dim.max(layout.head_dim.into());
+        let queries = spec.attention.heads * spec.attention.query_dim.max(layout.vector_len().into());
         let mlp_width = spec.layers.iter().map(|layer| mlp_width(&layer.mlp, spec.hidden_size)).max().unwrap_or(0);
         // Temporaries of one layer that can be alive together, counted in f32. LongRoPE computes each token twice.
         let token_numbers = 4 * spec.hidden_size + 2 * queries + 3 * mlp_width;
@@ -84,7 +84,7 @@ impl GpuNeeds {
         Self { weight_bytes, step_bytes: step_bytes + communication, context_token_bytes, positions: spec.max_positions as u64 }
     }
 
-    /// The weights on a device, where quantised ones are dequantised.
+    /// The weights on a device that dequantises them as it loads. Otherwise see [`crate::Checkpoint::gpu_weight_bytes`].
     pub fn weight_bytes(spec: &ModelSpec, dtype: Dtype) -> u64 {
         (spec.parameters() * number_bytes(dtype)) as u64
     }

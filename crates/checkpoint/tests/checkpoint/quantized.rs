@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use millrace_checkpoint::{Checkpoint, CheckpointError};
+use millrace_core::layout::Dtype;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -17,7 +18,7 @@ const DOWN: &str = "model.layers.0.mlp.down_proj";
 
 fn fixtures() -> Vec<PathBuf> {
     let all: Vec<_> = std::fs::read_dir(tiny().join("../quantized")).unwrap().map(|entry| entry.unwrap().path()).collect();
-    assert!(all.len() >= 14, "fixtures are missing: found only {all:?}");
+    assert!(all.len() >= 18, "fixtures are missing: found only {all:?}");
     all
 }
 
@@ -36,6 +37,8 @@ struct Tensor {
 #[derive(Clone)]
 struct Model {
     config: Value,
+    /// `hf_quant_config.json`.
+    modelopt: Option<Value>,
     tensors: BTreeMap<String, Tensor>,
 }
 
@@ -49,12 +52,14 @@ impl Model {
             (name, Tensor { dtype: info["dtype"].clone(), shape: info["shape"].clone(), bytes: data[start..end].into() })
         };
         let tensors = serde_json::from_slice::<BTreeMap<_, _>>(header).unwrap().into_iter().map(tensor).collect();
-        Self { config: read_json(&dir.join("config.json")), tensors }
+        let modelopt = Some(dir.join("hf_quant_config.json")).filter(|path| path.exists()).map(|path| read_json(&path));
+        Self { config: read_json(&dir.join("config.json")), modelopt, tensors }
     }
 
-    /// Sets a field of `quantization_config`, by its dotted path.
+    /// Sets a field of `quantization_config` or of ModelOpt's own file, by its dotted path.
     fn set(mut self, path: &str, value: Value) -> Self {
-        *path.split('.').fold(&mut self.config["quantization_config"], |object, field| &mut object[field]) = value;
+        let settings = self.modelopt.as_mut().unwrap_or_else(|| &mut self.config["quantization_config"]);
+        *path.split('.').fold(settings, |object, field| &mut object[field]) = value;
         self
     }
 
@@ -84,6 +89,7 @@ impl Model {
         }
         std::fs::write(dir.path().join("model.safetensors.index.json"), index.to_string()).unwrap();
         std::fs::write(dir.path().join("config.json"), self.config.to_string()).unwrap();
+        self.modelopt.iter().for_each(|own| std::fs::write(dir.path().join("hf_quant_config.json"), own.to_string()).unwrap());
         dir
     }
 
@@ -133,12 +139,15 @@ fn options_that_are_not_implemented_are_refused_by_name() {
         ("fp8-tensor", "fmt", json!("e5m2")),
         ("fp8-tensor", "expert_dtype", json!("fp4")),
         ("fp8-tensor", "kv_cache_scheme", json!("static")),
-        ("compressed-int4", "format", json!("nvfp4-pack-quantized")),
+        ("compressed-int4", "format", json!("marlin-24")),
         ("compressed-int4", "sparsity_config.format", json!("sparse-24-bitmask")),
         ("compressed-int4", "transform_config", json!({"config_groups": {"R1": {}}})),
         ("compressed-int4", "config_groups.group_0.weights.num_bits", json!(8)),
         ("compressed-int4", "config_groups.group_0.weights.strategy", json!("tensor_group")),
         ("compressed-fp8-block", "config_groups.group_0.weights.symmetric", json!(false)),
+        ("modelopt-nvfp4-moe", "quant_algo", json!("W4A8_AWQ")),
+        ("modelopt-nvfp4-moe", "group_size", json!(32)),
+        ("modelopt-nvfp4-moe", "quantized_layers.lm_head.quant_algo", json!("MXFP8")),
     ];
     for (fixture, field, value) in cases {
         let model = Model::read(fixture).set(field, value);
@@ -170,6 +179,38 @@ fn other_forms_of_the_same_weights_load() {
             *zeros = Tensor { dtype: json!("I8"), shape: json!([64, 3]), bytes };
         })
     });
+}
+
+#[test]
+fn modelopt_is_read_from_either_file_and_its_faults_are_named() {
+    let model = || Model::read("modelopt-nvfp4");
+    let mut both = model();
+    both.config["quantization_config"] = json!({"quant_method": "modelopt"});
+    let mixed = model().set("quantization.quant_algo", json!("MIXED_PRECISION"));
+    assert_eq!([both.load().unwrap(), mixed.load().unwrap()], [model().load().unwrap(), model().load().unwrap()]);
+    model().set("quantization.quant_algo", json!("NVFP4_AWQ")).refused("quantization.quant_algo = NVFP4_AWQ");
+    model().without("weight_scale_2").refused("needs tensor model.layers.0.mlp.down_proj.weight_scale_2");
+    model().with("weight_scale", |scales| scales.bytes[9] = 0x7f).refused("weight_scale: holds NaN");
+    model().with("weight_scale_2", |scale| scale.bytes.fill(0xff)).refused("weight_scale_2: holds a scale that is not finite");
+    Model::read("compressed-nvfp4").with("weight_global_scale", |scale| scale.bytes.fill(0)).refused("weight_global_scale: holds");
+}
+
+#[test]
+fn sizes_on_a_gpu_are_the_same_from_the_config_alone() {
+    let bytes = |checkpoint: Checkpoint| checkpoint.gpu_weight_bytes(Dtype::Bf16)(&checkpoint.spec());
+    for fixture in fixtures() {
+        let whole = Checkpoint::open(&fixture).unwrap();
+        let plain = 2 * whole.spec().parameters() as u64;
+        let (read, estimated) = (bytes(whole), bytes(Checkpoint::open_without_weights(&fixture).unwrap()));
+        assert!(read == estimated && read < plain, "{}: {read}, {estimated} and {plain}", fixture.display());
+    }
+    let ignoring = |entry: &str| {
+        bytes(
+            Checkpoint::open_without_weights(Model::read("compressed-nvfp4").set("ignore", json!([entry])).write().path()).unwrap(),
+        )
+    };
+    let [none, down] = ["mlp.gate", DOWN].map(ignoring);
+    assert!(none < down && ["re:.*down_proj$", "*.mlp.down*", "down_proj"].map(ignoring) == [down; 3]);
 }
 
 #[test]

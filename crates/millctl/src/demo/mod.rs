@@ -66,7 +66,7 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     // What `local up` starts by default, at any free port and with a disk tier.
     let usual = UpArgs::parse_from(["up", "--http", "127.0.0.1:0", "--model", ".", "--kv-disk-size", "1GiB"]);
     let DemoArgs { dtype, kv_dtype, threads, .. } = args;
-    let mut up = UpArgs { model, dtype, kv_dtype, ..usual };
+    let mut up = UpArgs { model, dtype, kv_dtype: kv_dtype.map(Into::into), ..usual };
     up.nodes.threads = threads;
     let mut local = Local::launch(&up, say).await?;
     let shown = tokio::select! {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Parser;
 use clap::builder::NonEmptyStringValueParser;
 use millrace_api::options::ApiArgs;
-use millrace_core::layout::{Dtype, KvDtype};
+use millrace_core::layout::{Dtype, KvCacheDtype};
 use millrace_net::args::parse_block_tokens;
 use millrace_net::flags::{ChatTemplateSource, ModelFlags};
 
@@ -31,9 +31,9 @@ pub struct UpArgs {
     /// Data type of weights and activations: bf16 (bfloat16, auto) or f32 (float32)
     #[arg(long, default_value = "bf16")]
     pub dtype: Dtype,
-    /// Data type of the KV cache: auto (as --dtype), bf16, f32, or int8, which halves its size
+    /// Data type of the KV cache: auto (as --dtype), bf16 or f32; int8 on CPUs and fp8 on GPUs halve its size
     #[arg(long, visible_alias = "kv-cache-dtype", env = "MILLRACE_KV_DTYPE", value_name = "TYPE")]
-    pub kv_dtype: Option<KvDtype>,
+    pub kv_dtype: Option<KvCacheDtype>,
     /// Tokens per KV block: 16, 32, 64 or 128
     #[arg(long, alias = "block-tokens", default_value_t = 16, value_name = "TOKENS", value_parser = parse_block_tokens)]
     pub block_size: u16,

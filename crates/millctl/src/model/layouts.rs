@@ -7,9 +7,9 @@ use std::str::FromStr;
 use anyhow::{Result, bail};
 use bytesize::{ByteSize, GIB, MIB};
 use clap::Args;
-use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{GpuNeeds, GpuStep, KvShard, Parallel};
-use millrace_core::layout::{KvDtype, KvLayout};
+use millrace_checkpoint::{Checkpoint, ModelSpec};
+use millrace_core::layout::{Dtype, KvCacheDtype, KvDtype, KvLayout};
 use serde_json::{Value, json};
 
 use crate::table::{Column, Page, cell, column, list, text, yes_no};
@@ -86,6 +86,8 @@ fn parse_fraction(text: &str) -> Result<f64, &'static str> {
 /// A model on GPUs of one kind.
 struct Fit<'a> {
     spec: &'a ModelSpec,
+    /// Of `spec`, or of a rank's part of it.
+    weight_bytes: &'a dyn Fn(&ModelSpec) -> u64,
     layout: KvLayout,
     capability: i32,
     share_bytes: u64,
@@ -93,13 +95,20 @@ struct Fit<'a> {
 
 impl LayoutArgs {
     /// `null` without `--device`.
-    pub(super) fn describe(&self, spec: &ModelSpec, layout: KvLayout) -> Result<Value> {
+    pub(super) fn describe(&self, checkpoint: &Checkpoint, layout: KvLayout) -> Result<Value> {
         let Some(Gpu { name, bytes, capability }) = &self.device else { return Ok(Value::Null) };
-        if layout.dtype == KvDtype::Int8 {
-            bail!("a GPU does not keep int8 KV; use --kv-dtype bf16 or f32 with --device");
+        if layout.cache_dtype() == KvDtype::Int8.into() {
+            bail!("a GPU does not keep int8 KV; use --kv-dtype bf16, fp8 or f32 with --device");
         }
         let utilization = self.gpu_memory_utilization.unwrap_or(GpuNeeds::UTILIZATION);
-        let fit = Fit { spec, layout, capability: *capability, share_bytes: (*bytes as f64 * utilization) as u64 };
+        let weight_bytes = &checkpoint.gpu_weight_bytes(if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 });
+        let fit = Fit {
+            spec: &checkpoint.spec(),
+            weight_bytes,
+            layout,
+            capability: *capability,
+            share_bytes: (*bytes as f64 * utilization) as u64,
+        };
         Ok(json!({"name": name, "memory_bytes": bytes, "gpu_memory_utilization": utilization, "layouts": fit.layouts()}))
     }
 }
@@ -151,7 +160,11 @@ impl Fit<'_> {
     }
 
     fn needs(&self, spec: &ModelSpec, layout: KvLayout) -> GpuNeeds {
-        GpuNeeds::of(spec, layout, GpuStep::new(STEP_TOKENS, ROWS), GpuNeeds::flash_takes(layout, self.capability))
+        // Attention reads FP8 as bf16.
+        let layout = if layout.cache_dtype() == KvCacheDtype::Fp8 { layout.with_dtype(Dtype::Bf16) } else { layout };
+        let mut needs = GpuNeeds::of(spec, layout, GpuStep::new(STEP_TOKENS, ROWS), GpuNeeds::flash_takes(layout, self.capability));
+        needs.weight_bytes = (self.weight_bytes)(spec);
+        needs
     }
 }
 
@@ -202,8 +215,6 @@ fn gib(bytes: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use millrace_checkpoint::Checkpoint;
-
     use super::*;
 
     fn llama_70b() -> Value {
@@ -220,7 +231,7 @@ mod tests {
         std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
         let checkpoint = Checkpoint::open_without_weights(folder.path()).unwrap();
         let args = LayoutArgs { device: Some(device.parse().unwrap()), gpu_memory_utilization: None };
-        args.describe(&checkpoint.spec(), checkpoint.kv_layout(dtype, 16))
+        args.describe(&checkpoint, checkpoint.kv_layout(dtype, 16))
     }
 
     fn layout(device: &Value, tensor: usize, pipeline: usize) -> &Value {
@@ -241,6 +252,16 @@ mod tests {
         assert!(page.contains("Estimate for H100: 0.9 of 79.6 GiB") && !page.contains("EXPERT"), "{page}");
         assert!(page.contains("131072 tokens: --tensor-parallel-size 1 --pipeline-parallel-size 3"), "{page}");
         assert!(advice(list(&h100["layouts"]), 1 << 30).starts_with("None of these"));
+    }
+
+    #[test]
+    fn llama_70b_in_fp8_needs_only_two() {
+        let mut config = llama_70b();
+        config["quantization_config"] = json!({"quant_method": "modelopt", "quant_algo": "FP8", "ignore": ["lm_head"]});
+        let h100 = shown(&config, "H100", KvDtype::Bf16).unwrap();
+        // Half of 68.45 billion bytes in layers, and 2.1 billion bf16 outside.
+        assert_eq!(gib(&layout(&h100, 2, 1)["weight_bytes"]), "35.8");
+        assert!(layout(&h100, 2, 1)["kv_tokens"].as_u64().unwrap() > 131_072, "{h100}");
     }
 
     #[test]

@@ -28,6 +28,7 @@ pub(crate) fn pack(packer: &Packer, mut part: QuantizedMatrix, order: Option<&[u
         Code::Fp8 => GroupedSource::fp8(codes, scales, groups),
         Code::Int4 => GroupedSource::int4(codes, scales, zeros, groups),
         Code::Fp4 => GroupedSource::mxfp4(codes, scales, groups),
+        Code::Nvfp4 => GroupedSource::nvfp4(codes, &part.scale_codes, &part.row_scales, groups),
         other => unreachable!("no kernel for {other:?}"),
     };
     Ok(packer.pack_grouped(&source)?)

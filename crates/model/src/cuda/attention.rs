@@ -86,17 +86,17 @@ pub(crate) fn flash(layout: KvLayout, capability: Option<(i32, i32)>) -> Option<
 }
 
 /// A row and its context, which ends with the row's own tokens.
-struct Gathered<'a> {
+pub(super) struct Gathered<'a> {
     /// `[tokens, heads, head_dim]`.
-    queries: &'a Tensor,
+    pub(super) queries: &'a Tensor,
     /// `[parts, kv_heads, context, head_dim]`.
-    kv: &'a Tensor,
-    sinks: Option<&'a Tensor>,
-    shape: &'a DecodeShape,
+    pub(super) kv: &'a Tensor,
+    pub(super) sinks: Option<&'a Tensor>,
+    pub(super) shape: &'a DecodeShape,
 }
 
 impl Gathered<'_> {
-    fn by_flash(&self, flash: &Flash, window: Option<usize>) -> Result<Tensor, ModelError> {
+    pub(super) fn by_flash(&self, flash: &Flash, window: Option<usize>) -> Result<Tensor, ModelError> {
         let (queries, kv) = (self.queries.f_unsqueeze(0)?, self.kv.f_transpose(1, 2)?);
         let (keys, values) = (kv.f_narrow(0, 0, 1)?, kv.f_narrow(0, 1, 1)?);
         let (mut out, mut log_sum_exp) = (Tensor::new(), Tensor::new());
@@ -113,7 +113,7 @@ impl Gathered<'_> {
     }
 
     /// Causal without a mask. Each KV head is a batch entry, which its query heads read through a stride of 0 instead of a copy.
-    fn by_sdpa(&self, mask: Option<&Tensor>, softcap: Option<f64>) -> Result<Tensor, ModelError> {
+    pub(super) fn by_sdpa(&self, mask: Option<&Tensor>, softcap: Option<f64>) -> Result<Tensor, ModelError> {
         let (kv_heads, group) = (self.shape.kv_heads as i64, (self.shape.heads / self.shape.kv_heads) as i64);
         let queries = self.queries.f_reshape([self.queries.size()[0], kv_heads, group, -1])?.f_permute([1, 2, 0, 3])?;
         let part = |part| self.kv.f_select(0, part)?.f_unsqueeze(1)?.f_expand([-1, group, -1, -1], false);
@@ -169,10 +169,11 @@ mod tests {
                 compare_row(&flash, (tokens, context), window);
             }
         }
+        crate::cuda::latent::compare_expanded_with_absorbed(&flash);
         let (queries, kv) = (mocks::noise(&[2, 6, 16], 1).to_kind(Kind::Float), mocks::noise(&[2, 2, 2, 16], 2));
         let refused = Gathered { queries: &queries, kv: &kv, sinks: None, shape: &SHAPE }.by_flash(&flash, None);
         assert!(refused.unwrap_err().to_string().contains("flash attention failed"));
-        for model in ["tiny-llama-gqa-tied", "tiny-gemma3-softcap", "tiny-mistral", "tiny-gpt-oss"] {
+        for model in ["tiny-llama-gqa-tied", "tiny-gemma3-softcap", "tiny-mistral", "tiny-gpt-oss", "tiny-deepseek-v2"] {
             std::fs::write(&calls, "").unwrap();
             let (exact, layers) = chunked_logits(model, Dtype::F32);
             assert_eq!(std::fs::read(&calls).unwrap().len(), 0, "{model}");

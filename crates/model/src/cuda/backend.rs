@@ -10,18 +10,19 @@ use std::sync::Arc;
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{self, KvShard};
 use millrace_core::device::{DeviceReport, Prefetch};
-use millrace_core::layout::KvLayout;
+use millrace_core::layout::{KvCacheDtype, KvLayout};
 use millrace_kernels::cuda::{DeltaKernels, Ops, attention_kernel, device_capability};
 use millrace_kernels::{KvSlab, Team};
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
 use crate::backend::recurrent::{self, Segment};
-use crate::backend::weights::{DeltaNet, Ends, Heads, Latent, Layer, Mlp, Moe, Norm};
+use crate::backend::weights::{DeltaNet, Ends, Heads, Latent, Layer, Mixer, Mlp, Moe, Norm};
 use crate::backend::{Backend, Collective, PassInput, Row, Tail, attention_shape};
 use crate::cuda::attention::{self, Attention};
 use crate::cuda::delta::{self, SequenceNumbers, Sequences};
 use crate::cuda::experts::Experts;
 use crate::cuda::graphs::{Graphs, Padded, copied};
+use crate::cuda::latent::expanded_layout;
 use crate::cuda::layer::{Absorbed, HeadNorms};
 use crate::cuda::plan::{self, Ground, Plan, Spans};
 use crate::cuda::pool::Pool;
@@ -97,13 +98,17 @@ impl Cuda {
         Settings { device, dtype, compute, .. }: Settings,
         (blocks, paths): (usize, FastPaths),
     ) -> Result<Self, ModelError> {
+        if ![dtype.into(), KvCacheDtype::Fp8].contains(&whole.cache_dtype()) {
+            return Err(ModelError::OnlyOnProcessors("KV of another type than the activations or fp8"));
+        }
         let shard = KvShard::new(spec, whole);
-        let layout = shard.layout();
+        // What attention computes with. Only the pool knows whether it keeps that in FP8.
+        let layout = shard.layout().with_dtype(dtype);
         let (kind, shape) = (tensors::kind(dtype), attention_shape(spec, layout));
         let pool = Pool::new(shape, (shard, kind), slab, (blocks, 1 + usize::from(spec.long_rope().is_some())), (device, paths))?;
         let ops = paths.kernels_on(device).map(|ordinal| Ops::open(ordinal, shape.element)).transpose()?;
         let capability = if let Device::Cuda(ordinal) = device { Some(device_capability(ordinal)?) } else { None };
-        let flash = attention::flash(layout, capability).filter(|_| paths.has(FastPath::Flash));
+        let flash = attention::flash(expanded_layout(spec, layout), capability).filter(|_| paths.has(FastPath::Flash));
         let has_sinks = |layer: &spec::Layer| matches!(&layer.mixer, spec::Mixer::Attention(heads) if heads.sinks.is_some());
         let plain_scores = spec.attention.softcap.is_none() && !spec.layers.iter().any(has_sinks);
         let pages = attention_kernel(&shape).is_some() && (plain_scores || ops.is_some());
@@ -299,15 +304,18 @@ impl Backend for Cuda {
     }
 
     fn attend(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, sinks: Option<&Tensor>) -> Result<(), ModelError> {
-        pass.mixed = self.attention.attend((layer.index, sinks), &pass.mixed, &pass.plan, &self.pool)?;
+        pass.mixed = match &layer.mixer {
+            Mixer::Mla(mla) => self.attention.attend_latent((layer.index, &mla.up), &pass.mixed, &pass.plan, &self.pool)?,
+            _ => self.attention.attend((layer.index, sinks), &pass.mixed, &pass.plan, &self.pool)?,
+        };
         if let Some(gates) = pass.gates.take() {
             pass.mixed = pass.mixed.f_mul(&gates.f_sigmoid()?)?;
         }
         Ok(())
     }
 
-    fn mla_values(&mut self, pass: &mut Pass<'_>, mla: &Latent<Self>) -> Result<(), ModelError> {
-        pass.mixed = mla.values(&pass.mixed)?;
+    /// [`Backend::attend`] has done it, because prompts and single tokens get their values in different ways.
+    fn mla_values(&mut self, _: &mut Pass<'_>, _: &Latent<Self>) -> Result<(), ModelError> {
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use crate::cuda::plan::Plan;
 impl Ends<Cuda> {
     /// `[tokens, hidden]` in f32.
     pub(super) fn embed(&self, plan: &Plan) -> Result<Tensor, ModelError> {
-        let mut hidden = self.embedding.weight.f_index_select(0, &plan.ids)?.f_to_kind(Kind::Float)?;
+        let mut hidden = self.embedding.rows(&plan.ids)?.f_to_kind(Kind::Float)?;
         if let Some(scale) = self.embedding_scale {
             hidden = hidden.f_mul_scalar(scale)?;
         }

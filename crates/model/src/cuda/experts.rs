@@ -4,48 +4,33 @@
 //! With expert parallelism the pairs of other ranks' experts sort last. No matmul computes them, and their rows become zero.
 
 use millrace_checkpoint::{Experts as Shape, Groups, Score};
-use millrace_kernels::cuda::{ExpertMatvec, Ops};
-use tch::{Kind, Tensor};
+use millrace_kernels::cuda::Ops;
+use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
 use crate::backend::weights::{Bytes, GatedMlp, Moe, ROUTER_SUM_EPS};
 use crate::cuda::Cuda;
 use crate::cuda::layer::Gate;
-use crate::cuda::weights::Linear;
-use crate::tensors::on_device;
+use crate::cuda::weights::{Matmul, Stacked};
 
 /// Groups that `_grouped_mm` takes on a GPU.
 const GROUPS_MAX: usize = 1023;
-/// `_grouped_mm` and `expert_matvec` need rows of a multiple of this many bytes.
-const ROW_ALIGN_BYTES: usize = 16;
 /// Mean rows per expert up to which `expert_matvec` is used, which reads the weights once per row. An estimate.
 const MATVEC_ROWS_PER_EXPERT_MAX: usize = 2;
+/// The same for quantised weights, which are read once for up to eight rows and would else be dequantised first.
+const PACKED_ROWS_PER_EXPERT_MAX: usize = 8;
+/// Steps of up to so many tokens never wait for the device, so a CUDA graph can hold them.
+pub(super) const CAPTURED_TOKENS_MAX: i64 = 512;
 
 /// The routed experts of a layer.
 pub(crate) struct Experts {
     /// `0..experts`.
     indices: Tensor,
+    /// The engine's type.
+    kind: Kind,
     gate_up: Stacked,
     gate: Gate,
     down: Stacked,
-}
-
-/// One projection of all experts, in the engine's type.
-struct Stacked {
-    /// `[experts, out, in]`.
-    weight: Tensor,
-    /// `[experts, out]`.
-    bias: Option<Tensor>,
-}
-
-/// How rows that are sorted by expert are multiplied.
-enum Matmul<'a> {
-    /// By `_grouped_mm`, with the end of each expert's rows on the device.
-    Grouped(Tensor),
-    /// By our kernel for few rows.
-    Matvec(&'a Ops),
-    /// By one matmul for each expert that has rows, with the ends downloaded. This alone waits for the device.
-    Each(Vec<i32>),
 }
 
 impl Moe<Cuda> {
@@ -53,22 +38,24 @@ impl Moe<Cuda> {
     pub(super) fn apply(&self, normed: &Tensor, kind: Kind, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
         let (no_bias, x): (Option<&Tensor>, _) = (None, normed.f_to_kind(kind)?);
         let routed = route(&self.shape, self.score_bias.as_ref(), &normed.f_linear(&self.router, self.router_bias.as_ref())?)?;
-        let matmul = |sorted: &Tensor| self.experts.matmul(sorted, self.shape.count, ops);
+        let matmul = |sorted: &Tensor| self.experts.matmul(sorted, (x.size()[0], self.shape.count), ops);
         let first = (self.experts.count() < self.shape.count as i64).then_some(self.first_expert as i64);
         let sum = match self.weighted_input {
-            false => self.experts.mix(&x, (&routed, first), matmul)?,
+            false => self.experts.mix(&x, (&routed, first), ops, matmul)?,
             // Each pair of a token and an expert becomes a token with that one expert.
             true => {
                 let [chosen, weights] = &routed;
                 let inputs = normed.f_unsqueeze(1)?.f_mul(&weights.f_unsqueeze(2)?)?.f_flatten(0, 1)?.f_to_kind(kind)?;
                 let pairs = [chosen.f_reshape([-1, 1])?, weights.f_reshape([-1, 1])?.f_ones_like()?];
-                let outputs = self.experts.mix(&inputs, (&pairs, first), matmul)?;
+                let outputs = self.experts.mix(&inputs, (&pairs, first), ops, matmul)?;
                 outputs.f_reshape([x.size()[0], self.shape.chosen as i64, -1])?.f_sum_dim_intlist(1, false, Kind::Float)?
             }
         };
         match (&self.shared, &self.shared_gate) {
-            (Some(shared), Some(gate)) => Ok(sum.f_add(&shared.apply(&x)?.f_mul(&normed.f_linear(gate, no_bias)?.f_sigmoid()?)?)?),
-            (Some(shared), None) => Ok(sum.f_add(&shared.apply(&x)?)?),
+            (Some(shared), Some(gate)) => {
+                Ok(sum.f_add(&shared.fused(&x, ops)?.f_mul(&normed.f_linear(gate, no_bias)?.f_sigmoid()?)?)?)
+            }
+            (Some(shared), None) => Ok(sum.f_add(&shared.fused(&x, ops)?)?),
             (None, _) => Ok(sum),
         }
     }
@@ -82,18 +69,22 @@ impl Bytes for Experts {
 
 impl Experts {
     /// Copies the experts in one at a time, so that only one is in memory twice.
-    pub(super) fn stack(count: usize, expert: impl Fn(usize) -> Result<GatedMlp<Cuda>, ModelError>) -> Result<Self, ModelError> {
+    pub(super) fn stack(
+        (count, kind, device): (usize, Kind, Device),
+        expert: impl Fn(usize) -> Result<GatedMlp<Cuda>, ModelError>,
+    ) -> Result<Self, ModelError> {
         let first = expert(0)?;
-        let experts = Self {
-            indices: Tensor::f_arange(count as i64, (Kind::Int64, first.down.weight.device()))?,
+        let mut experts = Self {
+            indices: Tensor::f_arange(count as i64, (Kind::Int64, device))?,
+            kind,
             gate_up: Stacked::empty(count, &first.gate_up)?,
             gate: Gate::of(&first),
             down: Stacked::empty(count, &first.down)?,
         };
         for (index, one) in (0..).zip([Ok(first)].into_iter().chain((1..count).map(expert))) {
             let one = one?;
-            experts.gate_up.set(index, &one.gate_up)?;
-            experts.down.set(index, &one.down)?;
+            experts.gate_up.set((index, count as i64), &one.gate_up)?;
+            experts.down.set((index, count as i64), &one.down)?;
         }
         Ok(experts)
     }
@@ -108,6 +99,7 @@ impl Experts {
         &self,
         x: &Tensor,
         ([chosen, weights], first): (&[Tensor; 2], Option<i64>),
+        ops: Option<&Ops>,
         matmul: impl FnOnce(&Tensor) -> Result<Matmul<'a>, ModelError>,
     ) -> Result<Tensor, ModelError> {
         let (per_token, mut chosen) = (chosen.size()[1], chosen.f_reshape([-1])?);
@@ -119,7 +111,7 @@ impl Experts {
         let matmul = matmul(&experts)?;
         let foreign = first.map(|_| experts.f_ge(self.count())).transpose()?;
         let experts = foreign.as_ref().map_or_else(|| Ok(experts.shallow_clone()), |foreign| experts.f_masked_fill(foreign, -1))?;
-        let gated = self.gate.apply(&self.gate_up.apply(&rows, &experts, &matmul)?)?;
+        let gated = self.gate.fused(&self.gate_up.apply(&rows, &experts, &matmul)?, ops)?;
         let mut sorted = self.down.apply(&gated, &experts, &matmul)?;
         if let Some(foreign) = foreign {
             sorted = sorted.f_masked_fill(&foreign.f_unsqueeze(1)?, 0)?;
@@ -128,13 +120,17 @@ impl Experts {
         Ok(by_token.f_mul(&weights.f_unsqueeze(2)?)?.f_sum_dim_intlist(1, false, Kind::Float)?)
     }
 
-    /// Chooses the matmul for rows with these sorted experts, of the router's `total`.
-    fn matmul<'a>(&self, experts: &Tensor, total: usize, ops: Option<&'a Ops>) -> Result<Matmul<'a>, ModelError> {
+    /// Chooses the matmul for rows with these sorted experts, which come of so many `tokens` and the router's `total`.
+    fn matmul<'a>(&self, experts: &Tensor, (tokens, total): (i64, usize), ops: Option<&'a Ops>) -> Result<Matmul<'a>, ModelError> {
         let (count, aligned) = (self.indices.numel(), self.gate_up.is_aligned() && self.down.is_aligned());
-        let grouped = ops.is_none_or(|ops| has_grouped_kernel(ops.capability(), self.down.weight.kind(), count));
+        let packed = self.gate_up.is_packed() || self.down.is_packed();
+        let grouped = !packed && ops.is_none_or(|ops| has_grouped_kernel(ops.capability(), self.kind, count));
+        let few = total * if packed { PACKED_ROWS_PER_EXPERT_MAX } else { MATVEC_ROWS_PER_EXPERT_MAX };
         match ops {
             _ if aligned && grouped => Ok(Matmul::Grouped(self.ends(experts)?)),
-            Some(ops) if aligned && experts.numel() <= MATVEC_ROWS_PER_EXPERT_MAX * total => Ok(Matmul::Matvec(ops)),
+            Some(ops) if aligned && experts.numel() <= few => Ok(Matmul::Matvec(ops)),
+            // A token takes an expert at most once.
+            _ if tokens <= CAPTURED_TOKENS_MAX => Matmul::padded(&self.ends(experts)?, experts.numel() as i64, tokens),
             _ => Ok(Matmul::Each(Vec::try_from(self.ends(experts)?)?)),
         }
     }
@@ -142,63 +138,6 @@ impl Experts {
     /// Where the rows of each expert end, in i32. `bincount` would wait for the device.
     fn ends(&self, experts: &Tensor) -> Result<Tensor, ModelError> {
         Ok(self.indices.f_searchsorted(experts, true, true, "right", None::<&Tensor>)?)
-    }
-}
-
-impl Stacked {
-    /// Uninitialised, for `count` projections like `linear`.
-    fn empty(count: usize, linear: &Linear) -> Result<Self, ModelError> {
-        let stack = |one: &Tensor| Tensor::f_empty([vec![count as i64], one.size()].concat(), (one.kind(), one.device()));
-        Ok(Self { weight: stack(&linear.weight)?, bias: linear.bias.as_ref().map(stack).transpose()? })
-    }
-
-    fn set(&self, index: i64, linear: &Linear) -> Result<(), ModelError> {
-        for (all, one) in [(&self.weight, &linear.weight)].into_iter().chain(self.bias.iter().zip(&linear.bias)) {
-            all.f_select(0, index)?.f_copy_(one)?;
-        }
-        Ok(())
-    }
-
-    /// `[rows, in]` to `[rows, out]`; `experts` names the expert of each row and is sorted, but for -1 in the last rows, whose output
-    /// has no meaning.
-    fn apply(&self, x: &Tensor, experts: &Tensor, matmul: &Matmul<'_>) -> Result<Tensor, ModelError> {
-        let out = match matmul {
-            Matmul::Grouped(ends) => x.f_internal_grouped_mm(&self.weight.f_transpose(1, 2)?, Some(ends), None, None)?,
-            Matmul::Matvec(ops) => self.matvec(x, experts, ops)?,
-            Matmul::Each(ends) => self.each(x, ends)?,
-        };
-        let Some(bias) = &self.bias else { return Ok(out) };
-        Ok(out.f_add(&bias.f_index(&[Some(experts)])?)?)
-    }
-
-    fn matvec(&self, x: &Tensor, experts: &Tensor, ops: &Ops) -> Result<Tensor, ModelError> {
-        let ((_, outputs, inputs), rows) = (self.weight.size3()?, x.size()[0]);
-        let out = Tensor::f_empty([rows, outputs], (x.kind(), x.device()))?;
-        let shape = [rows, inputs, outputs].map(|side| side as usize);
-        ops.expert_matvec(&ExpertMatvec::new(on_device(x), on_device(experts), on_device(&self.weight), on_device(&out), shape))?;
-        Ok(out)
-    }
-
-    fn each(&self, x: &Tensor, ends: &[i32]) -> Result<Tensor, ModelError> {
-        let (mut parts, mut begin) = (Vec::new(), 0);
-        for (expert, end) in (0..).zip(ends.iter().copied().map(i64::from)) {
-            if end > begin {
-                parts.push(x.f_narrow(0, begin, end - begin)?.f_linear(&self.weight.f_select(0, expert)?, None::<&Tensor>)?);
-            }
-            begin = end;
-        }
-        if begin < x.size()[0] {
-            parts.push(Tensor::f_zeros([x.size()[0] - begin, self.weight.size()[1]], (x.kind(), x.device()))?);
-        }
-        Ok(Tensor::f_cat(&parts, 0)?)
-    }
-
-    fn is_aligned(&self) -> bool {
-        (self.weight.size()[2] as usize * self.weight.kind().elt_size_in_bytes()).is_multiple_of(ROW_ALIGN_BYTES)
-    }
-
-    fn bytes(&self) -> usize {
-        self.weight.bytes() + self.bias.as_ref().map_or(0, Tensor::bytes)
     }
 }
 
@@ -244,7 +183,6 @@ fn ranked(scores: &Tensor) -> Result<Tensor, ModelError> {
 mod tests {
     use millrace_checkpoint::Checkpoint;
     use millrace_checkpoint::spec::Parallel;
-    use tch::Device;
 
     use super::*;
     use crate::Dtype;
@@ -253,10 +191,11 @@ mod tests {
     use crate::fast_paths::FastPaths;
     use crate::forward::load;
 
-    /// The second layer's experts on each rank.
+    /// The last layer's experts on each rank.
     fn moes(checkpoint: &Checkpoint, parallel: Parallel) -> Vec<Moe<Cuda>> {
-        let loader = Loader { checkpoint: Some(checkpoint), dtype: Dtype::Bf16, device: Device::Cpu, paths: FastPaths::ALL };
-        let moe = |rank| match load::model(&loader, &checkpoint.spec().for_rank(rank).unwrap()).unwrap().layers.remove(1).mlp {
+        let loader =
+            Loader { checkpoint: Some(checkpoint), dtype: Dtype::Bf16, device: Device::Cpu, paths: FastPaths::ALL_ON_MOCK_DRIVER };
+        let moe = |rank| match load::model(&loader, &checkpoint.spec().for_rank(rank).unwrap()).unwrap().layers.pop().unwrap().mlp {
             FeedForward::Moe(moe) => *moe,
             FeedForward::Dense(_) => panic!("the model is dense"),
         };
@@ -264,11 +203,12 @@ mod tests {
     }
 
     #[test]
-    fn the_three_matmuls_agree_also_over_some_of_the_experts() {
+    fn the_matmuls_agree_also_over_some_of_the_experts() {
         let ops = mocks::ops();
-        for model in ["tiny-gpt-oss", "tiny-qwen3-moe"] {
+        for model in ["tiny-gpt-oss", "tiny-qwen3-moe", "quantized/mxfp4-gpt-oss", "quantized/fp8-block-stacked"] {
             let checkpoint = Checkpoint::open(&mocks::tiny(model)).unwrap();
-            let [whole, ranks] = [Parallel::SINGLE, Parallel::new(4, 1, true)].map(|parallel| moes(&checkpoint, parallel));
+            let (packed, ranks) = if model.starts_with("quantized") { (true, 2) } else { (false, 4) };
+            let [whole, ranks] = [Parallel::SINGLE, Parallel::new(ranks, 1, true)].map(|parallel| moes(&checkpoint, parallel));
             // One token leaves most experts without rows, and some ranks too.
             for tokens in [1, 5] {
                 let x = mocks::noise(&[tokens, checkpoint.config.hidden_size as i64], 1);
@@ -278,28 +218,22 @@ mod tests {
                         let matmul = |sorted: &Tensor| match way {
                             "grouped" => Ok(Matmul::Grouped(moe.experts.ends(sorted)?)),
                             "each" => Ok(Matmul::Each(Vec::try_from(moe.experts.ends(sorted)?)?)),
+                            "padded" => Matmul::padded(&moe.experts.ends(sorted)?, sorted.numel() as i64, tokens),
                             _ => Ok(Matmul::Matvec(&ops)),
                         };
-                        moe.experts.mix(&x, (&routed, (moes.len() > 1).then_some(moe.first_expert as i64)), matmul).unwrap()
+                        moe.experts
+                            .mix(&x, (&routed, (moes.len() > 1).then_some(moe.first_expert as i64)), Some(&ops), matmul)
+                            .unwrap()
                     };
                     moes.iter().map(part).reduce(|sum, part| sum + part).unwrap()
                 };
-                let expected = sum(&whole, "grouped");
-                for (moes, way) in [(&whole, "each"), (&whole, "matvec"), (&ranks, "grouped"), (&ranks, "each"), (&ranks, "matvec")]
-                {
+                let expected = sum(&whole, "each");
+                let ways = ["matvec", "padded", "each", "grouped"].into_iter().take(if packed { 3 } else { 4 });
+                for (moes, way) in ways.flat_map(|way| [(&whole, way), (&ranks, way)]) {
                     assert!(mocks::relative_error(&sum(moes, way), &expected) < 0.01, "{model}, {tokens} tokens, {way}");
                 }
             }
         }
-    }
-
-    #[test]
-    fn rows_that_grouped_mm_refuses_are_multiplied_expert_by_expert() {
-        let stacked = Stacked { weight: mocks::noise(&[3, 8, 12], 1), bias: None };
-        let (x, experts, ends) = (mocks::noise(&[3, 12], 2), Tensor::from_slice(&[0i64, 2, 2]), [1, 1, 3]);
-        assert!(!stacked.is_aligned() && stacked.apply(&x, &experts, &Matmul::Grouped(Tensor::from_slice(&ends))).is_err());
-        let want = stacked.weight.index_select(0, &experts).matmul(&x.unsqueeze(2)).squeeze_dim(2);
-        assert!(mocks::relative_error(&stacked.apply(&x, &experts, &Matmul::Each(ends.into())).unwrap(), &want) < 0.01);
     }
 
     #[test]

@@ -51,7 +51,7 @@ impl Heads<Cuda> {
 }
 
 impl Latent<Cuda> {
-    /// Queries, and what is cached: `[tokens, heads, head_dim]` and `[tokens, 1, head_dim]`.
+    /// Queries, and what is cached: `[tokens, heads, plain_dim + turned_dim]` and `[tokens, 1, head_dim]`.
     pub(super) fn project(&self, normed: &Tensor, angles: Option<&Angles>) -> Result<[Tensor; 2], ModelError> {
         let LatentShape { rank, plain_dim, turned_dim, .. } = self.shape;
         let (rank, plain_dim, turned_dim, kind) = (rank as i64, plain_dim as i64, turned_dim as i64, normed.kind());
@@ -62,8 +62,6 @@ impl Latent<Cuda> {
             queries = up.apply(&norm.apply(&queries)?.f_to_kind(kind)?)?;
         }
         let queries = queries.f_reshape([-1, self.heads as i64, plain_dim + turned_dim])?;
-        let plain = queries.f_narrow(2, 0, plain_dim)?.f_transpose(0, 1)?;
-        let taken = plain.f_bmm(&self.up.to_latent)?.f_transpose(0, 1)?;
         let latent = self.norm.apply(&down.f_narrow(1, first, rank)?)?.f_unsqueeze(1)?;
         let mut turned = [queries.f_narrow(2, plain_dim, turned_dim)?, down.f_narrow(1, first + rank, turned_dim)?.f_unsqueeze(1)?];
         for turned in &mut turned {
@@ -72,13 +70,8 @@ impl Latent<Cuda> {
         }
         let [query, key] = turned;
         let cached = Tensor::f_cat(&[latent, key], 2)?.f_to_kind(kind)?;
-        Ok([Tensor::f_cat(&[taken, query.f_to_kind(kind)?], 2)?, cached])
-    }
-
-    /// `attended`: sums of latents, `[tokens, heads, rank]`. Gives `[tokens, heads * value_dim]`.
-    pub(super) fn values(&self, attended: &Tensor) -> Result<Tensor, ModelError> {
-        let values = attended.f_transpose(0, 1)?.f_bmm(&self.up.from_latent)?;
-        Ok(values.f_transpose(0, 1)?.f_reshape([attended.size()[0], -1])?)
+        queries.f_narrow(2, plain_dim, turned_dim)?.f_copy_(&query)?;
+        Ok([queries, cached])
     }
 }
 
@@ -94,10 +87,6 @@ impl Mlp<Cuda> {
 
 impl GatedMlp<Cuda> {
     /// `x` and what it gives are in the engine's type.
-    pub(super) fn apply(&self, x: &Tensor) -> Result<Tensor, ModelError> {
-        self.fused(x, None)
-    }
-
     pub(super) fn fused(&self, x: &Tensor, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
         self.down.apply(&Gate::of(self).fused(&self.gate_up.apply(x)?, ops)?)
     }

@@ -11,6 +11,7 @@ mod embed;
 mod experts;
 mod graphs;
 mod heads;
+mod latent;
 mod layer;
 #[cfg(test)]
 mod mocks;
@@ -39,9 +40,6 @@ pub(crate) use weights::Loader;
 pub(crate) fn refuse(settings: &Settings) -> Result<(), ModelError> {
     let compute = &settings.compute;
     compute.check(settings.dtype)?;
-    if compute.cached_as(settings.dtype) != settings.dtype.into() {
-        return Err(ModelError::OnlyOnProcessors("KV of another type than the activations"));
-    }
     if compute.batch_invariant {
         return Err(ModelError::OnlyOnProcessors("batch-invariant steps"));
     }

@@ -7,6 +7,8 @@
 //! A rank's pool holds only its [`KvShard`] of each block, and counts layers from the rank's first.
 
 mod ahead;
+#[cfg(test)]
+mod fp8_tests;
 mod states;
 mod upload;
 
@@ -16,8 +18,8 @@ use std::sync::Arc;
 
 use millrace_checkpoint::spec::{KvShard, PageRun};
 use millrace_core::device::DeviceReport;
-use millrace_core::layout::KvLayout;
-use millrace_kernels::cuda::{CellRun, Gpu, OnDevice, Pool as GpuPool, SPAN_NUMBERS, Scores, Singles, Split};
+use millrace_core::layout::{KvCacheDtype, KvLayout};
+use millrace_kernels::cuda::{CellRun, CellShape, Gpu, OnDevice, Pool as GpuPool, SPAN_NUMBERS, Scores, Singles, Split};
 use millrace_kernels::slab::SeizedCell;
 use millrace_kernels::{DecodeShape, KvSlab};
 use tch::{Device, Kind, Tensor};
@@ -41,7 +43,9 @@ pub(super) struct Pool {
     shard: KvShard,
     /// Of [`Self::cells`].
     layout: KvLayout,
-    shape: DecodeShape,
+    shape: CellShape,
+    /// Of activations. The cells have it too, unless they are bytes of FP8.
+    kind: Kind,
     /// `[slots + 1, layers, parts, kv_heads, block_tokens, head_dim]`. See [`Self::spare_slot`].
     cells: Tensor,
     map: SlotMap,
@@ -75,7 +79,8 @@ impl Pool {
     ) -> Result<Self, ModelError> {
         let (slots, layout, layers) = (blocks * halves, shard.layout(), shard.layers().len());
         let sides = [slots + 1, layers, layout.parts.count(), shape.kv_heads, shape.block_tokens, shape.head_dim];
-        let cells = Tensor::f_zeros(sides.map(|side| side as i64), (kind, device))?;
+        let shape = CellShape::new(shape, layout.cache_dtype() == KvCacheDtype::Fp8);
+        let cells = Tensor::f_zeros(sides.map(|side| side as i64), (if shape.is_fp8() { Kind::Uint8 } else { kind }, device))?;
         let kernels = match paths.kernels_on(device) {
             Some(ordinal) => {
                 let pool = GpuPool { cells: on_device(&cells), layers, slots };
@@ -85,7 +90,20 @@ impl Pool {
         };
         let (map, mut report) = (SlotMap::new(slots, slab.slots()), DeviceReport::default());
         report.blocks = blocks as u32;
-        Ok(Self { kernels, slab: slab.clone(), shard, layout, shape, cells, map, halves, report, deferred: None, prepared: None })
+        Ok(Self {
+            kernels,
+            slab: slab.clone(),
+            shard,
+            layout,
+            shape,
+            kind,
+            cells,
+            map,
+            halves,
+            report,
+            deferred: None,
+            prepared: None,
+        })
     }
 
     /// Lets recurrent states stay on the device (`states`).
@@ -154,7 +172,7 @@ impl Pool {
     pub(super) fn store(&self, layer: usize, new: &Tensor, plan: &Plan) -> Result<(), ModelError> {
         match &self.kernels {
             Kernels::Gpu(gpu) => {
-                let row_bytes = self.layout.token_bytes();
+                let row_bytes = self.shape.dense_token_bytes();
                 Ok(gpu.scatter(layer, on_device(new), row_bytes, on_device(&plan.places), plan.tokens() as usize)?)
             }
             Kernels::Reference => reference::scatter(&self.layer(layer)?, new, &plan.places),
@@ -212,10 +230,10 @@ impl Pool {
     /// What a sequence has cached at `tokens` positions, from the first slot of `table` on: `[parts, kv_heads, tokens, head_dim]`.
     pub(super) fn gather(&self, layer: usize, table: &Tensor, tokens: i64) -> Result<Tensor, ModelError> {
         match &self.kernels {
-            Kernels::Reference => reference::gather(&self.layer(layer)?, table, tokens),
+            Kernels::Reference => Ok(reference::gather(&self.layer(layer)?, table, tokens)?.f_to_kind(self.kind)?),
             Kernels::Gpu(gpu) => {
                 let sides = [self.layout.parts.count() as i64, self.shape.kv_heads as i64, tokens, self.shape.head_dim as i64];
-                let to = Tensor::f_empty(sides, (self.cells.kind(), self.cells.device()))?;
+                let to = Tensor::f_empty(sides, (self.kind, self.cells.device()))?;
                 gpu.gather(layer, on_device(table), tokens as usize, on_device(&to))?;
                 Ok(to)
             }
@@ -244,7 +262,7 @@ impl Pool {
             Kernels::Gpu(gpu) => {
                 let count = queries.size()[0];
                 let sides = [count, self.shape.heads as i64, self.shape.value_dim() as i64];
-                let out = Tensor::f_empty(sides, (self.cells.kind(), self.cells.device()))?;
+                let out = Tensor::f_empty(sides, (self.kind, self.cells.device()))?;
                 let numbers = count * (singles.parts_max * self.shape.part_numbers()) as i64;
                 let parts = Tensor::f_empty([numbers], (Kind::Float, self.cells.device()))?;
                 let launched = Singles {
@@ -278,7 +296,7 @@ impl Pool {
     }
 }
 
-fn open_gpu(ordinal: usize, (shape, pool): (DecodeShape, GpuPool), slab: &KvSlab, shard: &KvShard) -> Result<Gpu, ModelError> {
+fn open_gpu(ordinal: usize, (shape, pool): (CellShape, GpuPool), slab: &KvSlab, shard: &KvShard) -> Result<Gpu, ModelError> {
     if shard.is_whole() {
         return Ok(Gpu::open(ordinal, shape, pool, slab)?);
     }

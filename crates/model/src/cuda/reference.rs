@@ -1,7 +1,7 @@
 //! The portable reference of the CUDA kernels: the same copies and the same attention with LibTorch's operations, on any device that it
 //! computes on. Slow, plain, and what the decoder is tested with where there is no CUDA device.
 //!
-//! A layer's cells are `[slots, parts, kv_heads, block_tokens, head_dim]`; tables and places are as `kernels/cuda/*.cu` says.
+//! Cells of bytes hold FP8. A layer's cells are `[slots, parts, kv_heads, block_tokens, head_dim]`; tables and places are as `kernels/cuda/*.cu` says.
 
 use std::ops::Range;
 
@@ -14,6 +14,9 @@ use crate::ModelError;
 use crate::cuda::layer::HeadNorms;
 use crate::cuda::plan::SingleTokens;
 use crate::cuda::rope::Angles;
+
+/// The largest number of E4M3. LibTorch would turn larger ones into NaN.
+const FP8_MAX: f64 = 448.0;
 
 /// Queries, and keys and values in a cell's order, of a layer's product: `[tokens, heads, head_dim]` and `[tokens, 2 * kv_heads, head_dim]`.
 pub(super) fn split(
@@ -45,7 +48,10 @@ pub(super) fn scatter(cells: &Tensor, new: &Tensor, places: &Tensor) -> Result<(
     let places = places.f_to_kind(Kind::Int64)?;
     let slots = places.f_divide_scalar_mode(block, "floor")?;
     let offsets = places.f_remainder(block)?;
-    let new = new.f_reshape([-1, parts, kv_heads, dim])?;
+    let mut new = new.f_reshape([-1, parts, kv_heads, dim])?;
+    if cells.kind() == Kind::Uint8 {
+        new = new.f_clamp(-FP8_MAX, FP8_MAX)?.f_to_kind(Kind::Float8e4m3fn)?.f_view_dtype(Kind::Uint8)?;
+    }
     let _ = cells.f_permute([0, 3, 1, 2, 4])?.f_index_put_(&[Some(slots), Some(offsets)], &new, false)?;
     Ok(())
 }
@@ -54,7 +60,10 @@ pub(super) fn scatter(cells: &Tensor, new: &Tensor, places: &Tensor) -> Result<(
 pub(super) fn gather(cells: &Tensor, table: &Tensor, tokens: i64) -> Result<Tensor, ModelError> {
     let sides = cells.size();
     let [_, parts, kv_heads, _, dim] = sides[..] else { return Err(shape_error(&sides)) };
-    let blocks = cells.f_index_select(0, &table.f_to_kind(Kind::Int64)?)?;
+    let mut blocks = cells.f_index_select(0, &table.f_to_kind(Kind::Int64)?)?;
+    if cells.kind() == Kind::Uint8 {
+        blocks = blocks.f_view_dtype(Kind::Float8e4m3fn)?.f_to_kind(Kind::BFloat16)?;
+    }
     Ok(blocks.f_permute([1, 2, 0, 3, 4])?.f_reshape([parts, kv_heads, -1, dim])?.f_narrow(2, 0, tokens)?)
 }
 
@@ -97,7 +106,7 @@ pub(super) fn attend(cells: &Tensor, queries: &Tensor, singles: &SingleTokens, s
         let out = Tensor::f_scaled_dot_product_attention(&query, &keys, &values, no_mask, 0.0, false, scale, grouped)?;
         attended.push(out.f_squeeze_dim(2)?);
     }
-    Ok(Tensor::f_cat(&attended, 0)?.f_to_kind(cells.kind())?)
+    Ok(Tensor::f_cat(&attended, 0)?.f_to_kind(queries.kind())?)
 }
 
 fn shape_error(sides: &[i64]) -> ModelError {

@@ -1,14 +1,30 @@
-//! Loads weights as tensors on a device: from a checkpoint, dequantised to the engine's dtype, or random.
+//! Loads weights as tensors on a device: from a checkpoint, or random.
+//!
+//! Quantised matrices stay quantised (`linear`), unless packed matmuls or our kernels are off. All else is in the engine's dtype.
+
+mod linear;
+mod operators;
+mod packed;
+mod stacked;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Arc, Mutex, PoisonError};
 
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::spec::{self, Weight};
+use millrace_kernels::Element;
+use millrace_kernels::cuda::PackedOps;
 use tch::{Device, Kind, Tensor};
 
+use self::linear::Matrix;
+use self::packed::Target;
+pub(super) use self::stacked::{Matmul, Stacked};
 use crate::backend::weights::{Bytes, GatedMlp, Norm};
 use crate::cuda::Cuda;
 use crate::cuda::experts::Experts;
 use crate::cuda::layer::{Absorbed, HeadNorms};
-use crate::fast_paths::FastPaths;
+use crate::fast_paths::{FastPath, FastPaths};
 use crate::{Dtype, ModelError, backend, tensors};
 
 /// Deviation of random weights: near those of trained ones, so that numbers stay in range through many layers.
@@ -26,22 +42,32 @@ pub(crate) struct Loader<'a> {
     pub(crate) paths: FastPaths,
 }
 
-/// `[out, in]`, in the engine's type.
+/// `[out, in]`.
 pub(crate) struct Linear {
-    pub(super) weight: Tensor,
+    /// Rows after rows; more than one where they are kept in different ways.
+    parts: Vec<Matrix>,
     pub(super) bias: Option<Tensor>,
 }
 
 impl Linear {
     /// `x W^T + bias`, in the engine's type.
     pub(super) fn apply(&self, x: &Tensor) -> Result<Tensor, ModelError> {
-        Ok(x.f_linear(&self.weight, self.bias.as_ref())?)
+        linear::apply(&self.parts, self.bias.as_ref(), x)
+    }
+
+    /// The rows of an embedding that `ids` names, in the engine's type.
+    pub(super) fn rows(&self, ids: &Tensor) -> Result<Tensor, ModelError> {
+        match &self.parts[..] {
+            [Matrix::Plain(weight)] => Ok(weight.f_index_select(0, ids)?),
+            [Matrix::Packed(packed)] => packed.rows(ids),
+            _ => unreachable!("an embedding is one matrix, and not for an operator"),
+        }
     }
 }
 
 impl Bytes for Linear {
     fn bytes(&self) -> usize {
-        self.weight.bytes() + self.bias.as_ref().map_or(0, Tensor::bytes)
+        self.parts.iter().map(Matrix::bytes).sum::<usize>() + self.bias.as_ref().map_or(0, Tensor::bytes)
     }
 }
 
@@ -64,8 +90,8 @@ impl Norm<Cuda> {
 
 impl backend::Loader<Cuda> for Loader<'_> {
     fn linear(&self, linear: &spec::Linear) -> Result<Linear, ModelError> {
-        let weight = self.joined(&linear.weights)?;
-        Ok(Linear { weight, bias: (!linear.biases.is_empty()).then(|| self.joined(&linear.biases)).transpose()? })
+        let parts = self.matrices(linear)?;
+        Ok(Linear { parts, bias: (!linear.biases.is_empty()).then(|| self.joined(&linear.biases)).transpose()? })
     }
 
     fn floats(&self, weight: &Weight) -> Result<Tensor, ModelError> {
@@ -110,7 +136,7 @@ impl backend::Loader<Cuda> for Loader<'_> {
         count: usize,
         expert: impl Fn(usize) -> Result<GatedMlp<Cuda>, ModelError> + Sync,
     ) -> Result<Experts, ModelError> {
-        Experts::stack(count, expert)
+        Experts::stack((count, tensors::kind(self.dtype), self.device), expert)
     }
 
     /// Random weights come from one generator, in order.
@@ -120,6 +146,22 @@ impl backend::Loader<Cuda> for Loader<'_> {
 }
 
 impl Loader<'_> {
+    /// `None` where quantised weights are dequantised as they load.
+    fn packed_target(&self) -> Result<Option<Target>, ModelError> {
+        // A process loads layers several times as it starts, on several threads, and compiling takes seconds.
+        static COMPILED: Mutex<Vec<((usize, Dtype), Arc<PackedOps>)>> = Mutex::new(Vec::new());
+        let Some(ordinal) = self.paths.kernels_on(self.device).filter(|_| self.paths.has(FastPath::PackedMatmul)) else {
+            return Ok(None);
+        };
+        let (mut compiled, key) = (COMPILED.lock().unwrap_or_else(PoisonError::into_inner), (ordinal, self.dtype));
+        if compiled.iter().all(|(other, _)| *other != key) {
+            let element = if self.dtype == Dtype::F32 { Element::F32 } else { Element::Bf16 };
+            compiled.push((key, Arc::new(PackedOps::open(ordinal, element)?)));
+        }
+        let ops = compiled.iter().find(|(other, _)| *other == key).map(|(_, ops)| ops.clone());
+        Ok(ops.map(|ops| Target { ops, kind: tensors::kind(self.dtype), device: self.device }))
+    }
+
     /// Several weights as one, rows after rows.
     fn joined(&self, weights: &[Weight]) -> Result<Tensor, ModelError> {
         let mut parts = weights.iter().map(|weight| self.tensor(weight, self.dtype)).collect::<Result<Vec<_>, _>>()?;
@@ -131,6 +173,12 @@ impl Loader<'_> {
             let shape: Vec<i64> = weight.shape.iter().map(|side| *side as i64).collect();
             return Ok(Tensor::f_empty(shape, (tensors::kind(dtype), self.device))?.f_normal_(0.0, RANDOM_DEVIATION)?);
         };
-        tensors::from_file(&[checkpoint.weight(weight)?], dtype, self.device)
+        self.dequantized(checkpoint, weight, dtype)
     }
+}
+
+/// The outputs of a matrix's parts, `[rows, some outputs]` each, as one.
+fn side_by_side(parts: impl Iterator<Item = Result<Tensor, ModelError>>) -> Result<Tensor, ModelError> {
+    let mut parts = parts.collect::<Result<Vec<_>, _>>()?;
+    Ok(if parts.len() == 1 { parts.remove(0) } else { Tensor::f_cat(&parts, 1)? })
 }

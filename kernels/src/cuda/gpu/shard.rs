@@ -8,7 +8,7 @@ use std::sync::Arc;
 use cudarc::driver::{CudaContext, CudaStream, PushKernelArg};
 
 use super::{Gpu, GpuError, Mapped, Pool, config, doing};
-use crate::attention::DecodeShape;
+use crate::cuda::CellShape;
 use crate::piece::Piece;
 use crate::slab::{CELL_ALIGN, KvSlab};
 
@@ -35,7 +35,7 @@ impl CellRun {
         Self { device, host: host.start, bytes: host.len(), token_bytes: token_bytes.unwrap_or(0) }
     }
 
-    fn check(&self, shape: &DecodeShape, slab: &KvSlab) -> Result<(), GpuError> {
+    fn check(&self, shape: &CellShape, slab: &KvSlab) -> Result<(), GpuError> {
         let ends = [
             ("end of a run on the device", self.device + self.bytes, shape.cell_bytes()),
             ("end of a run on the host", self.host + self.bytes, slab.cell_bytes()),
@@ -58,7 +58,7 @@ pub(super) struct RunTable {
 
 impl RunTable {
     fn new(
-        shape: &DecodeShape,
+        shape: &CellShape,
         slab: &KvSlab,
         (first_layer, layers): (usize, &[Vec<CellRun>]),
         context: &Arc<CudaContext>,
@@ -98,10 +98,11 @@ impl Gpu {
     /// As [`Gpu::open`], or a run is outside its cell.
     pub fn open_shard(
         ordinal: usize,
-        (shape, pool): (DecodeShape, Pool),
+        (shape, pool): (impl Into<CellShape>, Pool),
         slab: &KvSlab,
         (first_layer, layers): (usize, &[Vec<CellRun>]),
     ) -> Result<Self, GpuError> {
+        let shape = shape.into();
         if layers.len() != pool.layers || first_layer + pool.layers > slab.layers() {
             return Err(GpuError::Shape { what: "layers", got: first_layer + layers.len(), expected: slab.layers() });
         }

@@ -10,7 +10,7 @@ use millrace_core::layout::KvLayout;
 
 use super::{AUTO_PERCENT, BLOCKS_MIN, Budget, PoolError, PoolSize};
 use crate::Dtype;
-use crate::fast_paths::FastPaths;
+use crate::fast_paths::{FastPath, FastPaths};
 
 pub(crate) const CUDA_BYTES: u64 = GpuNeeds::CUDA_BYTES;
 /// The default host pool, in device pools. SGLang's hierarchical cache has the same.
@@ -47,8 +47,11 @@ pub(crate) struct DeviceBudget {
 }
 
 /// The weights of `spec`, which is the checkpoint's or a part of it, on a device with these fast paths.
-pub(crate) fn weight_bytes(_checkpoint: &Checkpoint, spec: &ModelSpec, dtype: Dtype, _paths: FastPaths) -> u64 {
-    GpuNeeds::weight_bytes(spec, dtype)
+pub(crate) fn weight_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, dtype: Dtype, paths: FastPaths) -> u64 {
+    match paths.has(FastPath::Kernels) && paths.has(FastPath::PackedMatmul) {
+        true => checkpoint.gpu_weight_bytes(dtype)(spec),
+        false => GpuNeeds::weight_bytes(spec, dtype),
+    }
 }
 
 impl DeviceSize {
