@@ -321,11 +321,11 @@ fn usable(app: &App) -> Values {
 }
 
 fn vllm(app: &App) -> prometheus::Result<String> {
-    let (gateway, registry, loads) = (app.dispatcher.gateway(), Registry::new(), loads(app));
+    let (gateway, registry, loads) = (app.dispatcher.gateway(), Registry::new(), BTreeMap::from_iter(loads(app)));
     let queues = gateway.queue_stats(Instant::now());
     for served in gateway.models.iter() {
         let (nodes, mut pool) = (gateway.usable_nodes(Instant::now(), served), Pool::default());
-        loads.iter().filter(|(name, _)| nodes.iter().any(|node| node.name == *name)).for_each(|(_, load)| pool.add(load));
+        nodes.iter().filter_map(|node| loads.get(&node.name)).for_each(|load| pool.add(load));
         let queued = queues.get(served.name()).map_or(0, QueueStats::waiting);
         pool.add(&Load { waiting: queued as u32, ..Load::default() });
         app.dispatcher.journal().vllm(served.name(), served.declared.layout.block_tokens).register(&registry, &pool)?;

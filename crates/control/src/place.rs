@@ -290,12 +290,12 @@ impl Gateway {
         let prefixes = cluster.holders().prefix_lengths(names);
         let (mut views, mut loaded) = (Vec::new(), Vec::new());
         for n in self.pool(cluster) {
-            let seen = self.nodes.seen(now, &n.name, n.epoch);
+            let (seen, usable) = self.nodes.look(now, n).unzip();
             loaded.push(seen.map_or(now, |seen| now - seen.load_age));
             views.push(NodeView {
                 node: n.node,
                 role: n.role,
-                usable: self.nodes.is_usable(now, n),
+                usable: usable.unwrap_or(false),
                 epoch: n.epoch,
                 load: seen.map(|seen| seen.load).unwrap_or_default(),
                 prefix_blocks: prefixes.binary_search_by_key(&n.node, |(node, _)| *node).map_or(0, |i| prefixes[i].1),
