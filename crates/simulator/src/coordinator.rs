@@ -14,7 +14,7 @@ use millrace_control::nodes::{FrameOutbox, LinkId, Nodes, Outbox};
 use millrace_control::roles::Balancer;
 use millrace_control::routing::Routing;
 use millrace_control::types::{DEFAULT_TENANT, NodeEvent};
-use millrace_core::cluster::{Answer, Command, Entry, NodeState, PolicyCommand, SETTINGS, Spec};
+use millrace_core::cluster::{Answer, Command, Entry, NodeState, PolicyCommand, SETTINGS, Spec, TenantSetting};
 use millrace_core::identity::TenantKey;
 use millrace_core::ids::{ReplicaId, Time};
 use millrace_core::message::{Frame, Join, Message, Source};
@@ -67,12 +67,15 @@ impl Coordinator {
         };
         let raise = coordinator.gateway.cluster.read().next_version([Some(Version::MAX)]);
         raise.iter().for_each(|entry| _ = coordinator.commit_entry(entry));
-        for (number, name) in (1u64..).zip([DEFAULT_TENANT].into_iter().chain(setup.tenants.iter().map(String::as_str))) {
+        for (number, name) in (1u64..).zip([DEFAULT_TENANT].into_iter().chain(setup.tenants.iter().map(|(name, _)| name.as_str()))) {
             let mut key = TenantKey([0; 32]);
             key.0[..8].copy_from_slice(&number.to_le_bytes());
             if !matches!(coordinator.commit(Command::PutTenant { name: name.into(), key }), Answer::Tenant(_)) {
                 return Err(SetupError(format!("{name:?} cannot be the name of a tenant")));
             }
+        }
+        for (tenant, weight) in setup.tenants.iter().cloned() {
+            coordinator.commit_entry(&Entry::SetTenantSettings { tenant, values: vec![(TenantSetting::WEIGHT, weight.into())] });
         }
         setup.settings.iter().try_for_each(|(key, value)| coordinator.set(key, value))?;
         Ok(coordinator)

@@ -81,10 +81,13 @@ impl Simulator {
 
     pub(crate) fn hear_event(&mut self, from: NodeId, event: NodeEvent) {
         self.gateway().hear(self.coordinator.clock(self.now), from, &event);
-        self.drive(number(event.attempt().request), |_, now, request| request.handle(now, from, event));
+        self.drive(number(event.attempt().request), |gateway, now, request| {
+            request.handle(now, from, event);
+            gateway.look_after(now, request);
+            request.on_time(now);
+        });
     }
 
-    /// The coordinator also does this after each token. Once for each round of duties is much cheaper here.
     pub(crate) fn look_after(&mut self, number: u64) {
         self.drive(number, |gateway, now, request| {
             gateway.look_after(now, request);

@@ -65,8 +65,8 @@ pub struct Setup {
     pub pins_roles: bool,
     /// Keys and values, as for `millctl config set`. A later one wins.
     pub settings: Vec<(String, String)>,
-    /// Tenants beside the default one.
-    pub tenants: Vec<String>,
+    /// Tenants beside the default one, with their weights.
+    pub tenants: Vec<(String, u32)>,
     /// `--max-num-seqs`.
     pub sequences_max: u32,
     /// `--gpu-memory-utilization`.

@@ -35,6 +35,9 @@ pub struct CheckArgs {
     /// Token budget of a step
     #[arg(long, visible_alias = "max-num-batched-tokens", default_value_t = 8192, value_parser = value_parser!(u32).range(1..=65_536))]
     step_tokens: u32,
+    /// Also print each closed-loop run
+    #[arg(short, long)]
+    verbose: bool,
     /// Simulations that run at a time [default: one for each CPU]
     #[arg(short, long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     jobs: Option<u16>,
@@ -164,6 +167,12 @@ impl CheckArgs {
         let simulated = map_parallel(&runs, self.jobs, |run| self.simulate_loop(run))?;
         let mut groups: BTreeMap<(bool, String), Vec<Times>> = BTreeMap::new();
         for (run, simulated) in runs.iter().zip(&simulated).filter_map(|(run, simulated)| Some((run, (*simulated)?))) {
+            if self.verbose {
+                let ClosedLoop { group, tensor, tokens: (input, output), users, measured, .. } = run;
+                let [ttft, tpot] = [(measured.ttft, simulated.ttft), (measured.tpot, simulated.tpot)]
+                    .map(|(measured, simulated)| format!("{} measured, {} simulated", ms(measured), ms(simulated)));
+                println!("{} TP{tensor} {input}+{output} x {users}: TTFT {ttft}; TPOT {tpot}", terminal(group));
+            }
             let error = Times { ttft: simulated.ttft / run.measured.ttft - 1.0, tpot: simulated.tpot / run.measured.tpot - 1.0 };
             for key in [(false, run.group.clone()), (true, format!("TP{}", run.tensor)), (true, "all".into())] {
                 groups.entry(key).or_default().push(error);

@@ -197,6 +197,7 @@ impl<'a> Recommendation<'a> {
             let _ = writeln!(out, "  kvHostSize: {}", mib(host_bytes));
             nodes.kv_blocks.iter().for_each(|_| _ = writeln!(out, "  kvCacheSize: {}", mib(device_bytes)));
             nodes.kv_disk_size.iter().for_each(|size| _ = writeln!(out, "  kvDisk: {{size: {}}}", mib(size.as_u64())));
+            let _ = writeln!(out, "  pinRole: {}", layout.mode != Mode::Elastic);
             let _ = writeln!(out, "  extraArgs: [--max-num-seqs={}]", nodes.max_num_seqs);
         }
         if let Some(size) = nodes.kv_shared_size {

@@ -13,7 +13,7 @@ use millload::report::{Results, text};
 use millload::run::GAPS_MAX;
 use millload::summary::{About, Summary, summarise};
 use millrace_checkpoint::spec::Parallel;
-use millrace_core::cluster::NodeState;
+use millrace_core::cluster::{NodeState, TenantSetting};
 use millrace_core::route::policy::Policy;
 use millrace_simulator::{Fault, NodeStats, Pool, Setup, Simulator};
 
@@ -66,6 +66,9 @@ pub struct SimulateArgs {
     /// Send each class of requests as the tenant of its name
     #[arg(long)]
     class_tenants: bool,
+    /// The weight of such a tenant; may be repeated [default: 1]
+    #[arg(long, value_name = "CLASS=WEIGHT", value_parser = weight, requires = "class_tenants")]
+    tenant_weight: Vec<(String, u32)>,
     /// Faults and their times, such as 'at 30s kill decode-2; at 60s start decode-2'; also term, cordon, uncordon and drain
     #[arg(long, value_name = "TIMELINE")]
     faults: Option<String>,
@@ -75,6 +78,12 @@ pub struct SimulateArgs {
 
 fn policy(word: &str) -> Result<Policy, String> {
     Policy::from_word(word).ok_or_else(|| format!("expected one of {}", Policy::WORDS.map(|(word, _)| word).join(", ")))
+}
+
+fn weight(text: &str) -> Result<(String, u32), String> {
+    let parsed = text.rsplit_once('=').and_then(|(class, weight)| Some((class.to_owned(), weight.parse().ok()?)));
+    let valid = parsed.filter(|(_, weight)| (1..=TenantSetting::WEIGHT_MAX).contains(weight));
+    valid.ok_or_else(|| format!("expected CLASS=WEIGHT, with a weight from 1 to {}", TenantSetting::WEIGHT_MAX))
 }
 
 impl SimulateArgs {
@@ -93,7 +102,11 @@ impl SimulateArgs {
 pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     let (plan, mut setup, speed) = (args.workload.plan()?, args.setup()?, args.workload.speed);
     if args.class_tenants {
-        setup.tenants = plan.header.classes.iter().map(|class| class.name.clone()).collect();
+        setup.tenants = plan.header.classes.iter().map(|class| (class.name.clone(), 1)).collect();
+        for (class, weight) in &args.tenant_weight {
+            let tenant = setup.tenants.iter_mut().find(|(name, _)| name == class);
+            tenant.with_context(|| format!("--tenant-weight: the workload has no class {class:?}"))?.1 = *weight;
+        }
     }
     let (began, mut simulator) = (Instant::now(), Simulator::new(setup.clone())?);
     simulator.gateway().keep_sessions(!args.no_sessions);

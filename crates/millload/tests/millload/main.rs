@@ -5,6 +5,7 @@
 
 mod files;
 mod https;
+mod planner;
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};

@@ -1,0 +1,134 @@
+//! `millload simulate`, `size` and `timing`, as a user runs them.
+
+use std::fs;
+use std::path::Path;
+
+use millload::report::Results;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// Runs millload in `dir`, and expects this exit code.
+fn run(dir: &TempDir, code: i32, words: &str) -> String {
+    let words: Vec<_> = words.split(' ').map(|word| word.replace('~', " ")).collect();
+    let output = std::process::Command::new(env!("CARGO_BIN_EXE_millload")).args(words).current_dir(dir).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{text}");
+    text
+}
+
+fn read_json(path: &Path) -> Value {
+    serde_json::from_str(&fs::read_to_string(path).unwrap()).unwrap()
+}
+
+/// A folder with `trace.jsonl`: 40 prompts of 2,000 tokens, 20 ms apart, that share their first 512.
+fn with_trace() -> TempDir {
+    let row = |i: u32| {
+        json!({"timestamp": 20 * i, "input_length": 2000, "output_length": 8, "hash_ids": [0, 3 * i + 1, 3 * i + 2, 3 * i + 3]})
+    };
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("trace.jsonl"), (0..40).map(|i| format!("{}\n", row(i))).collect::<String>()).unwrap();
+    dir
+}
+
+#[test]
+fn a_trace_is_simulated_at_full_length_and_labelled_everywhere() {
+    let dir = with_trace();
+    let text = run(&dir, 0, "simulate trace.jsonl --prefill 2 --decode 1 --route split -o a");
+    let results = Results::load(&dir.path().join("a")).unwrap();
+    assert!(results.records.iter().all(|record| record.ok() && (record.prompt_tokens, record.output_tokens) == (2000, 8)));
+    assert!(results.records.iter().all(|record| record.server.as_ref().unwrap().decode == "decode-1"));
+    assert_eq!((results.records.len(), results.records[39].cached_tokens), (40, Some(512)));
+    assert!(text.contains("SIMULATED") && fs::read_to_string(dir.path().join("a/report.html")).unwrap().contains("SIMULATED"));
+    assert_eq!(results.summary.about.url, "simulated");
+    run(&dir, 0, "simulate trace.jsonl --prefill 2 --decode 1 --route split -o b");
+    assert!(Results::load(&dir.path().join("b")).unwrap().records == results.records, "a run repeats exactly");
+}
+
+#[test]
+fn sessions_reuse_their_answers_and_survive_a_killed_node() {
+    let dir = tempfile::tempdir().unwrap();
+    run(&dir, 0, "plan -o p.jsonl agents --requests 24 --turns 4 --output 64 --rate 20 --think-ms 50");
+    run(&dir, 0, "simulate p.jsonl --decode 2 -o calm");
+    run(&dir, 0, "simulate p.jsonl --decode 2 -o hurt --faults at~0.5s~kill~decode-1;at~0.7s~start~decode-1;at~1.2s~kill~decode-2");
+    let [calm, hurt] = ["calm", "hurt"].map(|name| Results::load(&dir.path().join(name)).unwrap());
+    assert!(calm.records.iter().zip(&hurt.records).all(|(calm, hurt)| hurt.ok() && calm.answer == hurt.answer));
+    assert!(hurt.records.iter().any(|record| record.server.as_ref().unwrap().attempts > 1));
+    let reuse = calm.summary.reuse.unwrap();
+    assert!(reuse.measured > 0.8 * reuse.infinite, "{reuse:?}");
+}
+
+#[test]
+fn the_recommended_size_meets_the_slo_and_one_node_less_does_not() {
+    let (dir, slo) = (with_trace(), "--slo ttft=100ms,tpot=100ms");
+    let text = run(&dir, 0, &format!("size trace.jsonl {slo} --tensor-parallel-size 1 --devices-max 6"));
+    let found = read_json(&dir.path().join("sizing/size.json"));
+    let aggregated = found["layouts"].as_array().unwrap().iter().find(|layout| layout["mode"] == "aggregated").unwrap();
+    let attained = |nodes: u64| {
+        run(&dir, 0, &format!("simulate trace.jsonl {slo} --decode {nodes} --pin-roles"));
+        Results::load(&dir.path().join("results")).unwrap().summary.attained().0
+    };
+    let nodes = aggregated["devices"].as_u64().unwrap();
+    assert!(attained(nodes) >= 36 && attained(nodes - 1) < 36);
+    let values = fs::read_to_string(dir.path().join("sizing/values.yaml")).unwrap();
+    assert!(values.contains(&format!("decode:\n  replicas: {}\n  gpu: true", found["layouts"][0]["decode"]["replicas"])), "{values}");
+    assert!([&text, &values].iter().all(|text| text.contains("Simulated")) && found["simulated"] == true);
+    assert!(fs::read_to_string(dir.path().join("sizing/size.html")).unwrap().contains("<svg"));
+
+    assert!(run(&dir, 1, "size trace.jsonl --slo ttft=1ms --devices-max 2").contains("No layout meets the SLO"));
+    assert!(!dir.path().join("sizing/values.yaml").exists());
+}
+
+#[test]
+fn the_rate_found_for_given_gpus_is_their_limit() {
+    let (dir, slo) = (with_trace(), "--slo ttft=100ms");
+    run(&dir, 0, &format!("size trace.jsonl {slo} --devices 1"));
+    let speed = read_json(&dir.path().join("sizing/size.json"))["layouts"][0]["speed"].as_f64().unwrap();
+    let attained = |speed: f64| {
+        run(&dir, 0, &format!("simulate trace.jsonl {slo} --pin-roles --speed {speed}"));
+        Results::load(&dir.path().join("results")).unwrap().summary.attained().0
+    };
+    assert!(attained(speed) >= 36 && attained(speed * 1.2) < 36);
+}
+
+#[test]
+fn a_fitted_device_reproduces_its_measurements() {
+    let dir = tempfile::tempdir().unwrap();
+    let steps = [1, 2, 4, 8, 16, 32].map(|decodes| {
+        let ms = 20.0 + 0.03 * f64::from(decodes);
+        json!({"prefill_chunk": 0, "prefill_cached": 0, "decodes": decodes, "decode_context": 128, "ms": ms, "model": "llama-8b"})
+    });
+    fs::write(dir.path().join("report.json"), json!({"steps": steps}).to_string()).unwrap();
+    run(&dir, 0, "timing fit report.json --device h100 -o slow.json");
+    fs::write(dir.path().join("one.csv"), "ContextTokens,GeneratedTokens\n100,20\n").unwrap();
+    run(&dir, 0, "simulate one.csv --rate 1 --device slow.json");
+    let tpot_ms = Results::load(&dir.path().join("results")).unwrap().records[0].tpot_ms().unwrap();
+    assert!((19.5..20.5).contains(&tpot_ms), "{tpot_ms}");
+    fs::write(dir.path().join("runs.csv"), "input_tokens,output_tokens,concurrency,ttft_ms,tpot_ms\n100,20,1,20,40\n").unwrap();
+    let text = run(&dir, 0, "timing check runs.csv --device slow.json");
+    assert!(text.contains("-50.") || text.contains("-49."), "{text}");
+}
+
+#[test]
+fn bad_input_is_refused_with_its_cause() {
+    let dir = with_trace();
+    fs::write(dir.path().join("lengths.csv"), "num_prefill_tokens,num_decode_tokens\n100,20\n").unwrap();
+    fs::write(dir.path().join("steps.csv"), "prefill_chunk,prefill_cached,decodes,decode_context,ms\n16,0,0,0,-1\n").unwrap();
+    for (words, cause) in [
+        ("simulate lengths.csv", "give --rate"),
+        ("simulate absent.jsonl", "absent.jsonl"),
+        ("simulate trace.jsonl --model llama-70b", "raise --tensor-parallel-size"),
+        ("simulate trace.jsonl --device tpu", "none of h100"),
+        ("simulate trace.jsonl --decode 0", "not 0"),
+        ("simulate trace.jsonl --speed 0", "--speed"),
+        ("simulate trace.jsonl --warm-up 60", "leaves no request"),
+        ("simulate trace.jsonl --faults at~1s~kill~decode-7", "no node \"decode-7\""),
+        ("simulate trace.jsonl --faults at~1s~mute~decode-1", "not simulated"),
+        ("size trace.jsonl", "give an SLO"),
+        ("size trace.jsonl --slo ttft=1s --model llama-70b --devices 3", "exactly 3 GPUs"),
+        ("timing fit steps.csv --device h100", "Give --model"),
+        ("timing fit steps.csv --device h100 --model llama-8b", "line 2"),
+    ] {
+        let text = run(&dir, 2, words);
+        assert!(text.contains(cause), "{words}: {text}");
+    }
+}
