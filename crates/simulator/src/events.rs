@@ -7,7 +7,7 @@ use millrace_core::ids::Time;
 use millrace_core::node::NodeInput;
 use millrace_core::tier::{Job, Medium};
 
-use crate::network::{Delivery, Spans};
+use crate::network::{Delivery, Stream};
 
 /// One of the processes that run on a host, one after another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(crate) struct ProcessId {
 
 pub(crate) enum Event {
     Node(ProcessId, NodeEvent),
-    Spans(Spans),
+    Stream(Stream),
     Duties,
     CommitReports,
     /// A request's pause is over.

@@ -149,7 +149,7 @@ impl Simulator {
         match event {
             Event::Node(process, event) if self.is_alive(process) => self.on_node_event(process.host, event),
             Event::Node(..) => {}
-            Event::Spans(spans) => self.spans_arrive(spans),
+            Event::Stream(stream) => self.stream_ends(stream),
             Event::Duties => self.duties(),
             Event::CommitReports => self.coordinator.commit_reports(),
             Event::Request(number) => self.look_after(number),

@@ -1,9 +1,10 @@
 //! Links between processes. Frames have a fixed latency. KV also queues for the sender's and the receiver's network interface.
 
+use std::collections::VecDeque;
+
 use millrace_core::ids::Time;
 use millrace_core::message::Frame;
 use millrace_core::node::{LinkNo, NodeInput, PeerLink, SpanJob};
-use millrace_core::transfer::pace::ON_THE_WAY_MAX;
 use millrace_core::version::Version;
 
 use crate::Simulator;
@@ -24,11 +25,11 @@ pub(crate) struct Delivery {
     frame: Frame,
 }
 
-/// Spans of one link that arrive together, which saves events.
-pub(crate) struct Spans {
+/// A span on its way.
+pub(crate) struct Stream {
     sender: ProcessId,
     opened: Time,
-    jobs: Vec<SpanJob>,
+    job: SpanJob,
 }
 
 #[derive(Default)]
@@ -36,7 +37,7 @@ struct Interface {
     sends_until: Time,
     receives_until: Time,
     /// Asked for since the node's last turn.
-    queued: Vec<SpanJob>,
+    queued: VecDeque<SpanJob>,
 }
 
 pub(crate) struct Network {
@@ -92,9 +93,7 @@ impl Simulator {
         };
         let link = self.network.connect(End::Node(from), End::Node(to));
         self.tell(to, NodeInput::PeerUp(link, self.hosts[from].stats.name.clone(), own_epoch));
-        let mut peer = PeerLink::new(link, name.into(), its_epoch, Version::MAX);
-        peer.data_connections = self.setup.data_connections;
-        self.tell(from, NodeInput::Dialed(peer));
+        self.tell(from, NodeInput::Dialed(PeerLink::new(link, name.into(), its_epoch, Version::MAX)));
     }
 
     /// Both ends learn of it at once, as when a process ends.
@@ -108,26 +107,16 @@ impl Simulator {
     }
 
     pub(crate) fn queue_span(&mut self, host: usize, job: SpanJob) {
-        self.network.interfaces[host].queued.push(job);
+        self.network.interfaces[host].queued.push_back(job);
     }
 
-    /// Sends what the node has queued, in batches of half a link's window, so that one is always on its way.
+    /// Sends what the node has queued. That may let it queue more.
     pub(crate) fn send_spans(&mut self, host: usize) {
-        let page_bytes = self.setup.model.layout.cell_bytes() as u64;
-        let batch_bytes = ON_THE_WAY_MAX * self.setup.data_connections as u64 / 2;
-        while !self.network.interfaces[host].queued.is_empty() {
-            let mut queued = std::mem::take(&mut self.network.interfaces[host].queued).into_iter().peekable();
-            while let Some(first) = queued.next() {
-                let (link, mut bytes, mut jobs) = (first.link, first.span.cells() * page_bytes, vec![first]);
-                while let Some(job) = queued.next_if(|job| job.link == link && bytes < batch_bytes) {
-                    bytes += job.span.cells() * page_bytes;
-                    jobs.push(job);
-                }
-                jobs.iter()
-                    .for_each(|job| self.feed(host, NodeInput::SpanSent { attempt: job.attempt, span: job.span, digest_sum: 0 }));
-                let (arrives, sender) = (self.transmit(host, link, bytes), ProcessId { host, life: self.hosts[host].life });
-                self.queue.push(arrives, Event::Spans(Spans { sender, opened: self.now, jobs }));
-            }
+        let (page_bytes, sender) = (self.setup.model.layout.cell_bytes() as u64, ProcessId { host, life: self.hosts[host].life });
+        while let Some(job) = self.network.interfaces[host].queued.pop_front() {
+            self.feed(host, NodeInput::SpanSent { attempt: job.attempt, span: job.span, digest_sum: 0 });
+            let arrives = self.transmit(host, job.link, job.span.cells() * page_bytes);
+            self.queue.push(arrives, Event::Stream(Stream { sender, opened: self.now, job }));
         }
     }
 
@@ -143,17 +132,15 @@ impl Simulator {
         sent.max(received).after(LATENCY_US)
     }
 
-    pub(crate) fn spans_arrive(&mut self, Spans { sender, opened, jobs }: Spans) {
-        for job in jobs {
-            let receiver = self.network.other_end(job.link, End::Node(sender.host));
-            if let Some(End::Node(host)) = receiver {
-                self.receive_span(host, &job);
-            }
-            if self.is_alive(sender) {
-                let SpanJob { attempt, link, span, .. } = job;
-                let (elapsed_us, error) = (self.now.since(opened), receiver.is_none().then(|| "the connection has ended".into()));
-                self.feed(sender.host, NodeInput::SpanDrained { attempt, link, span, elapsed_us, error });
-            }
+    pub(crate) fn stream_ends(&mut self, Stream { sender, opened, job }: Stream) {
+        let receiver = self.network.other_end(job.link, End::Node(sender.host));
+        if let Some(End::Node(host)) = receiver {
+            self.receive_span(host, &job);
+        }
+        if self.is_alive(sender) {
+            let SpanJob { attempt, link, span, .. } = job;
+            let (elapsed_us, error) = (self.now.since(opened), receiver.is_none().then(|| "the connection has ended".into()));
+            self.feed(sender.host, NodeInput::SpanDrained { attempt, link, span, elapsed_us, error });
         }
     }
 

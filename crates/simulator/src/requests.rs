@@ -115,7 +115,14 @@ impl Simulator {
         tell(gateway, now, request);
         while let Some(action) = request.poll() {
             match action {
-                Action::Deliver(output) => self.requests.outputs.push_back((number, output)),
+                Action::Deliver(mut output) => {
+                    if let Output::Finished { stats, .. } = &mut output
+                        && let Some(transfer) = &mut stats.usage.timings.handover
+                    {
+                        transfer.bytes = self.setup.real_bytes(transfer.bytes);
+                    }
+                    self.requests.outputs.push_back((number, output));
+                }
                 Action::Cancel(peer, attempt) => gateway.nodes.cancel(&peer.name, attempt),
                 Action::Place => {
                     let placed = place(gateway, now, request);

@@ -3,6 +3,7 @@
 use millrace_checkpoint::spec::{GpuNeeds, GpuStep, Parallel};
 use millrace_core::batch::BatchConfig;
 use millrace_core::cluster::NODES_MAX;
+use millrace_core::layout::KvLayout;
 use millrace_core::message::ModelIdentity;
 use millrace_core::route::policy::Policy;
 use millrace_core::tier::{Limits, TierConfig};
@@ -12,6 +13,8 @@ use crate::node::Host;
 
 /// Blocks of all pools together. The simulator needs about 100 bytes for each.
 const BLOCKS_MAX: u64 = 100_000_000;
+/// See [`Setup::nominal_layout`]. A span then has 32 MiB, which take 2.7 ms at 100 Gb/s.
+const COARSENESS: u16 = 16;
 /// The defaults of a node's `--prompt-step-ms` and `--waiting`.
 const PROMPT_STEP_US: u64 = 400_000;
 const WAITING_MAX: u32 = 1024;
@@ -83,8 +86,6 @@ pub struct Setup {
     pub storage_bytes_per_s: f64,
     /// Of a node's network interface, in each direction.
     pub link_bytes_per_s: f64,
-    /// `--data-connections`.
-    pub data_connections: usize,
 }
 
 /// The KV pool of one node.
@@ -116,7 +117,6 @@ impl Setup {
             shared_bytes: 0,
             storage_bytes_per_s: 5e9,
             link_bytes_per_s: 12.5e9,
-            data_connections: 4,
         }
     }
 
@@ -163,8 +163,19 @@ impl Setup {
         }
     }
 
+    /// The layout that nodes and the gateway are told. Its pages are about [`COARSENESS`] times too small, so that a transfer has
+    /// that many times fewer spans to simulate. Links and storage take the real pages' time, so the rates that nodes measure fit.
+    pub(crate) fn nominal_layout(&self) -> KvLayout {
+        KvLayout { head_dim: self.model.layout.head_dim.div_ceil(COARSENESS), ..self.model.layout }
+    }
+
+    /// The real bytes of pages that have so many in the nominal layout.
+    pub(crate) fn real_bytes(&self, nominal_bytes: u64) -> u64 {
+        nominal_bytes / self.nominal_layout().cell_bytes() as u64 * self.model.layout.cell_bytes() as u64
+    }
+
     pub(crate) fn identity(&self) -> ModelIdentity {
-        ModelIdentity { name: "simulated".into(), weights: [1; 32], tokenizer: [2; 32], layout: self.model.layout }
+        ModelIdentity { name: "simulated".into(), weights: [1; 32], tokenizer: [2; 32], layout: self.nominal_layout() }
     }
 
     pub(crate) fn batch(&self, host: &Host) -> BatchConfig {
@@ -182,10 +193,11 @@ impl Setup {
     }
 
     pub(crate) fn tiers(&self) -> TierConfig {
-        let limits = |bytes| (bytes > 0).then(|| Limits::new(bytes, None));
+        let (real_bytes, record_bytes) = (self.model.layout.block_bytes() as u64, self.nominal_layout().block_bytes() as u64);
+        let limits = |bytes: u64| (bytes > 0).then(|| Limits::new(bytes / real_bytes * record_bytes, None));
         let mut config = TierConfig::default();
         (config.disk, config.shared) = (limits(self.disk_bytes), limits(self.shared_bytes));
-        (config.forwards, config.record_bytes) = (true, self.model.layout.block_bytes() as u64);
+        (config.forwards, config.record_bytes) = (true, record_bytes);
         config
     }
 }

@@ -35,7 +35,7 @@ impl Simulator {
     }
 
     pub(crate) fn finish_job(&mut self, host: usize, medium: Medium, job: Job) {
-        let (now, layout, writers) = (self.now, self.setup.model.layout, self.hosts.len() as u32);
+        let (now, layout, writers) = (self.now, self.setup.nominal_layout(), self.hosts.len() as u32);
         let Some(process) = &mut self.hosts[host].process else { return };
         let records = if medium == Medium::Disk { &mut process.storage.disk } else { &mut self.shared };
         let done = match job {

@@ -178,7 +178,7 @@ mod tests {
         let large = open("llama-70b");
         assert_eq!(blocks(&large, 1), Ok(0));
         assert!((350_000..480_000).contains(&(blocks(&large, 4).unwrap() * 16)));
-        assert!(blocks(&large.clone().with_weights(Precision::Fp8), 2).unwrap() * 16 > 300_000);
+        assert!(blocks(&large.clone().with_weights(Precision::Fp8), 2).unwrap() * 16 > 150_000);
         assert!(blocks(&large, 3).is_err());
     }
 

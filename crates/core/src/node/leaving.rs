@@ -201,7 +201,7 @@ impl Node {
             pace.drained(bytes);
         }
         if error.is_none() {
-            self.rates.sent(bytes, elapsed_us);
+            self.rates.sent(self.now, bytes, elapsed_us);
         }
         if let Some(leaving) = self.leaving.get_mut(&attempt) {
             leaving.undrained -= 1;

@@ -87,7 +87,11 @@ impl Curve {
 pub(super) struct Rates {
     prompts: Curve,
     decode_us: Smoothed,
+    /// Bytes of a stream, and the time by which it lengthened the sending.
     send_bytes: Smoothed,
+    send_us: Smoothed,
+    /// When the last stream ended.
+    sent: Time,
     pub(super) meter: Meter,
     /// The steps in flight.
     steps: VecDeque<Shape>,
@@ -132,11 +136,17 @@ impl Rates {
         }
     }
 
-    /// One stream of KV, from its opening until all was acknowledged.
-    pub(super) fn sent(&mut self, bytes: u64, elapsed_us: u64) {
+    /// One stream of KV, from its opening until all was acknowledged. Streams overlap, and time that they share counts once.
+    pub(super) fn sent(&mut self, now: Time, bytes: u64, elapsed_us: u64) {
+        let since_last_us = now.since(core::mem::replace(&mut self.sent, now));
         if bytes >= SEND_SAMPLE_BYTES && elapsed_us > 0 {
-            self.send_bytes.add(bytes as f64 * 1e6 / elapsed_us as f64);
+            self.send_bytes.add(bytes as f64);
+            self.send_us.add(if self.send_us.0.is_some() { elapsed_us.min(since_last_us) } else { elapsed_us } as f64);
         }
+    }
+
+    fn send_bytes_per_s(&self) -> u64 {
+        self.send_bytes.rounded().saturating_mul(1_000_000) / self.send_us.rounded().max(1)
     }
 
     fn are_old(&self, now: Time) -> bool {
@@ -153,7 +163,7 @@ impl Rates {
             prefill_ns_per_token: self.prompts.ns_per_token(),
             prefill_ps_per_pair: self.prompts.ps_per_pair(),
             decode_step_us: self.decode_us.rounded(),
-            send_bytes_per_s: self.send_bytes.rounded(),
+            send_bytes_per_s: self.send_bytes_per_s(),
             ..load
         }
     }
@@ -192,6 +202,16 @@ mod tests {
         let whole_us = (2048.0 * ns + 2048.0 * 1024.0 * ps / 1e3) / 1e3;
         let true_us = 2048.0 * 700.0 + 2048.0 * 1024.0 * 1.2;
         assert!((whole_us / true_us - 1.0).abs() < 0.1, "{whole_us} for {true_us}");
+    }
+
+    #[test]
+    fn streams_that_share_the_wire_add_up_to_its_rate() {
+        // Sixteen streams of 2 MB are under way at any time, and one ends every millisecond.
+        let mut rates = Rates::default();
+        (1..=100).for_each(|ms| rates.sent(Time(ms * 1_000), 2_000_000, ms.min(16) * 1_000));
+        assert_eq!(rates.send_bytes_per_s(), 2_000_000_000);
+        rates.sent(Time(60_000_000), 2_000_000, 1_000);
+        assert_eq!(rates.send_bytes_per_s(), 2_000_000_000, "idle time does not count");
     }
 
     #[test]

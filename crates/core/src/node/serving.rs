@@ -100,7 +100,7 @@ impl Node {
         let Some(served) = self.tiers.serving.fetches.get_mut(&id) else { return };
         served.undrained -= 1;
         if let Some(elapsed_us) = elapsed_us {
-            self.rates.sent(span.cells() * self.layout.cell_bytes() as u64, elapsed_us);
+            self.rates.sent(self.now, span.cells() * self.layout.cell_bytes() as u64, elapsed_us);
             let completes = span.layer + span.layers == self.layout.layers;
             self.tiers.serving.served_blocks += if completes { u64::from(span.blocks) } else { 0 };
         } else if served.give_up() {

@@ -50,9 +50,6 @@ pub struct NodeArgs {
     /// A node's network bandwidth in each direction, in gigabits a second
     #[arg(long, default_value_t = 100.0, value_name = "GBPS", value_parser = positive)]
     pub link_gbps: f64,
-    /// Connections that carry KV to each peer
-    #[arg(long, default_value_t = 4, value_name = "N", value_parser = value_parser!(u8).range(1..=8))]
-    pub data_connections: u8,
     /// A cluster setting, as for `millctl config set`; may be repeated. The two SLO settings follow --slo unless set here
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = setting)]
     pub settings: Vec<(String, String)>,
@@ -75,7 +72,6 @@ impl NodeArgs {
         [setup.disk_bytes, setup.shared_bytes] =
             [self.kv_disk_size, self.kv_shared_size].map(|size| size.unwrap_or_default().as_u64());
         [setup.storage_bytes_per_s, setup.link_bytes_per_s] = [self.storage_gbps, self.link_gbps].map(|gbps| gbps * 1e9 / 8.0);
-        setup.data_connections = self.data_connections.into();
         Ok(setup)
     }
 }

@@ -160,12 +160,13 @@ impl Search<'_> {
     }
 
     /// Of `layouts`, the one that meets the SLO at the highest speed. One that cannot beat the best so far costs one run.
-    pub fn fastest(&self, layouts: &[Family]) -> Result<Option<Trial>> {
+    /// `hint` is a speed that is probably near.
+    pub fn fastest(&self, layouts: &[Family], hint: Option<f64>) -> Result<Option<Trial>> {
         let mut best: Option<Trial> = None;
         for layout in layouts {
             let speed = |rate: f64| rate * f64::from(layout.devices()) / self.rate();
-            let (mut passed, mut failed, mut stride) = (None::<f64>, None::<f64>, if best.is_some() { 1.1 } else { 2.0 });
-            let mut next = best.as_ref().map_or(speed(RATE_FIRST), |best| best.speed * RATE_RESOLUTION);
+            let (mut passed, mut failed, mut stride) = (None::<f64>, None::<f64>, if hint.is_some() { 1.04 } else { 2.0 });
+            let mut next = best.as_ref().map_or(hint.unwrap_or(speed(RATE_FIRST)), |best| best.speed * RATE_RESOLUTION);
             while (speed(RATE_MIN)..=speed(RATE_MAX)).contains(&next) {
                 match self.run(*layout, next)? {
                     trial if trial.summary.is_some() => (passed, best) = (Some(next), Some(trial)),
@@ -174,7 +175,7 @@ impl Search<'_> {
                 next = match (passed, failed) {
                     (Some(passed), Some(failed)) if failed / passed > RATE_RESOLUTION * 1.01 => (passed * failed).sqrt(),
                     (Some(passed), None) => passed * stride,
-                    (None, Some(failed)) if best.is_none() => failed / 2.0,
+                    (None, Some(failed)) if best.is_none() => failed / stride,
                     _ => break,
                 };
                 stride = f64::min(stride * stride, 2.0);

@@ -182,11 +182,7 @@ impl<'a> Recommendation<'a> {
             let _ = writeln!(out, "{key}:\n  replicas: {}\n  gpu: true\n  tensorParallelSize: {tensor}", pool.replicas);
             let _ =
                 writeln!(out, "  pipelineParallelSize: {stages}\n  nnodes: {stages}\n  maxNumBatchedTokens: {}", pool.step_tokens);
-            let _ = writeln!(
-                out,
-                "  gpuMemoryUtilization: {}\n  dataConnections: {}",
-                nodes.gpu_memory_utilization, nodes.data_connections
-            );
+            let _ = writeln!(out, "  gpuMemoryUtilization: {}", nodes.gpu_memory_utilization);
             let block_bytes = self.search.base.model.layout.block_bytes() as u64;
             let mib = |bytes: u64| format!("{}MiB", bytes.div_ceil(1 << 20));
             let device_bytes = self.search.base.device_tokens(&pool).unwrap_or(0)

@@ -123,7 +123,8 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
         format!("Simulated: {} on {} x {}, {}", setup.model.name, setup.devices(), setup.device.name, describe_pools(&setup));
     let about = About { label, model: setup.model.name.clone(), ..args.workload.about(&plan, speed) };
     let mut summary = summarise(about, &plan, &records);
-    let done = |step: &Step| Done { at_s: step.at.as_secs_f64(), act: step.text.replace("millctl start", "start"), ..Done::default() };
+    let done =
+        |step: &Step| Done { at_s: step.at.as_secs_f64(), act: step.text.replace("millctl start", "start"), ..Done::default() };
     summary.faults =
         steps.iter().map(|step| if step.at.as_secs_f64() <= simulated_s { done(step) } else { Done::too_late(step) }).collect();
     faults::judge(&mut summary.faults, &summary.about, &records);

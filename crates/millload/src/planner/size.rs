@@ -69,7 +69,11 @@ pub fn main(args: &SizeArgs) -> Result<Verdict> {
         Some(devices) => {
             let groups: Vec<_> = families.iter().flat_map(|family| groups(*family, devices)).collect();
             ensure!(!groups.is_empty(), "no layout of these modes and parallel sizes has exactly {devices} GPUs");
-            map_parallel(&groups, args.jobs, |layouts| Ok((layouts[0], search.fastest(layouts)?)))?
+            let first = search.fastest(&groups[0], None)?;
+            let hint = first.as_ref().map(|trial| trial.speed);
+            let mut found = vec![(groups[0][0], first)];
+            found.extend(map_parallel(&groups[1..], args.jobs, |layouts| Ok((layouts[0], search.fastest(layouts, hint)?)))?);
+            found
         }
     };
     let recommendation = Recommendation::new(&search, &args.nodes, found);

@@ -22,9 +22,7 @@ fn read_json(path: &Path) -> Value {
 
 /// A folder with `trace.jsonl`: 40 prompts of 2,000 tokens, 20 ms apart, that share their first 512.
 fn with_trace() -> TempDir {
-    let row = |i: u32| {
-        json!({"timestamp": 20 * i, "input_length": 2000, "output_length": 8, "hash_ids": [0, 3 * i + 1, 3 * i + 2, 3 * i + 3]})
-    };
+    let row = |i: u32| json!({"timestamp": 20 * i, "input_length": 2000, "output_length": 8, "hash_ids": [0, 3 * i + 1, 3 * i + 2, 3 * i + 3]});
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("trace.jsonl"), (0..40).map(|i| format!("{}\n", row(i))).collect::<String>()).unwrap();
     dir
@@ -70,7 +68,10 @@ fn the_recommended_size_meets_the_slo_and_one_node_less_does_not() {
     let nodes = aggregated["devices"].as_u64().unwrap();
     assert!(attained(nodes) >= 36 && attained(nodes - 1) < 36);
     let values = fs::read_to_string(dir.path().join("sizing/values.yaml")).unwrap();
-    assert!(values.contains(&format!("decode:\n  replicas: {}\n  gpu: true", found["layouts"][0]["decode"]["replicas"])), "{values}");
+    assert!(
+        values.contains(&format!("decode:\n  replicas: {}\n  gpu: true", found["layouts"][0]["decode"]["replicas"])),
+        "{values}"
+    );
     assert!([&text, &values].iter().all(|text| text.contains("Simulated")) && found["simulated"] == true);
     assert!(fs::read_to_string(dir.path().join("sizing/size.html")).unwrap().contains("<svg"));
 
