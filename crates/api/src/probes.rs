@@ -34,6 +34,11 @@ pub trait Probe: Send + Sync {
     /// # Errors
     /// They cannot be encoded.
     fn metrics(&self) -> Result<String, String>;
+
+    /// For `/steps`: the times of recent engine steps as JSON, if the process has an engine.
+    fn steps(&self) -> Option<String> {
+        None
+    }
 }
 
 type Attached = Arc<OnceLock<Arc<dyn Probe>>>;
@@ -60,6 +65,7 @@ impl HealthServer {
             .route("/livez", get(|| async { "ok" }))
             .route("/readyz", get(ready))
             .route("/metrics", get(metrics))
+            .route("/steps", get(steps))
             .with_state(server.probe.clone());
         server.task.spawn(listen::serve_as(Server::default(), listener, router, std::future::pending()));
         Ok(server)
@@ -97,6 +103,11 @@ pub fn metrics_response(text: Result<String, String>) -> Response {
 
 async fn ready(State(probe): State<Attached>) -> Response {
     ready_response(probe.get().map_or_else(|| Err("starting".into()), |probe| probe.ready()))
+}
+
+async fn steps(State(probe): State<Attached>) -> Response {
+    let json = probe.get().and_then(|probe| probe.steps());
+    json.map(|json| ([(header::CONTENT_TYPE, "application/json")], json)).ok_or(StatusCode::NOT_FOUND).into_response()
 }
 
 async fn metrics(State(probe): State<Attached>) -> Response {

@@ -65,6 +65,11 @@ impl Probe for NodeProbe {
     fn metrics(&self) -> Result<String, String> {
         self.encode().map_err(|error| error.to_string())
     }
+
+    fn steps(&self) -> Option<String> {
+        let metrics = self.status.borrow().metrics.clone()?;
+        Some(metrics.step_times.lock().json())
+    }
 }
 
 impl NodeProbe {

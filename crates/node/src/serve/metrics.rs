@@ -5,8 +5,10 @@ use std::sync::{Arc, OnceLock};
 
 use millrace_core::message::{Load, ModelIdentity};
 use millrace_net::lane::{PathStats, Paths};
+use parking_lot::Mutex;
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, exponential_buckets};
 
+use super::observe::steps::StepTimes;
 use crate::telemetry::vllm::{Pool, Vllm};
 
 #[derive(Debug)]
@@ -14,6 +16,7 @@ pub(super) struct Metrics {
     pub(super) vllm: Vllm,
     pub(super) step_seconds: Histogram,
     pub(super) step_tokens: Histogram,
+    pub(super) step_times: Mutex<StepTimes>,
     pub(super) transfer_seconds: Histogram,
     pub(super) load_seconds: Histogram,
     pub(super) sent_bytes: IntCounter,
@@ -44,6 +47,7 @@ impl Metrics {
             vllm: Vllm::new(&model.name, model.layout.block_tokens),
             step_seconds: histogram("step_seconds", "Duration of an engine step", 0.001)?,
             step_tokens: histogram("step_tokens", "Tokens computed in an engine step", 1.0)?,
+            step_times: Mutex::default(),
             transfer_seconds: histogram("kv_transfer_seconds", "Duration of a KV transfer from this node", 0.001)?,
             load_seconds: histogram("cache_load_seconds", "Time that a prompt waited for KV from storage or another node", 0.001)?,
             sent_bytes: IntCounter::new("kv_sent_bytes_total", "KV sent in completed transfers")?,

@@ -1,6 +1,8 @@
 //! Follows each attempt through this node by the frames and steps that the drive loop handles, for spans, metrics and the trace id in logs.
 //! It only watches: nothing here changes what the node does.
 
+pub(super) mod steps;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -58,7 +60,10 @@ impl Observer {
     pub(super) fn input(&mut self, input: &NodeInput) {
         match input {
             NodeInput::Frame(_, frame) => self.received(frame),
-            NodeInput::Stepped { elapsed_us, .. } => self.metrics.step_seconds.observe(*elapsed_us as f64 / 1e6),
+            NodeInput::Stepped { elapsed_us, result } => {
+                self.metrics.step_seconds.observe(*elapsed_us as f64 / 1e6);
+                self.metrics.step_times.lock().ended(result.is_ok().then_some(*elapsed_us));
+            }
             _ => {}
         }
     }
@@ -78,7 +83,10 @@ impl Observer {
             NodeOutput::Send(_, Frame::Message(message)) => self.sent(message),
             NodeOutput::Send(_, Frame::ScoredToken(scored)) => self.token(&scored.token),
             NodeOutput::Send(_, Frame::OpenTransfer(open)) => Some(open.assignment.ticket.attempt),
-            NodeOutput::Step(step) => self.step(step),
+            NodeOutput::Step(step) => {
+                self.metrics.step_times.lock().begun(step);
+                self.step(step)
+            }
             NodeOutput::StopStep => {
                 self.metrics.stopped_steps.inc();
                 None

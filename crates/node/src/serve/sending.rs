@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use bytesize::ByteSize;
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::{AttemptId, BlockHash, SlotRef};
 use millrace_core::message::CellsHeader;
@@ -36,21 +37,48 @@ pub(super) struct Spans {
     /// There while any stream of the attempt may run; they stop when it is dropped.
     running: HashMap<AttemptId, watch::Sender<()>>,
     context: StreamContext,
+    wire: Option<MockWire>,
+}
+
+/// For mock clusters: `MILLRACE_CHECKSUM_LINK_RATE`, such as `10MB`, is the KV that this node can send in a second.
+struct MockWire {
+    bytes_per_s: u64,
+    busy_until: Instant,
+}
+
+impl MockWire {
+    fn from_env() -> Option<Self> {
+        let text = std::env::var("MILLRACE_CHECKSUM_LINK_RATE").ok().filter(|text| !text.is_empty())?;
+        let rate = text.parse::<ByteSize>().ok().filter(|rate| rate.as_u64() > 0);
+        let rate = rate.unwrap_or_else(|| panic!("MILLRACE_CHECKSUM_LINK_RATE is {text:?}; expected a size above 0, such as 10MB"));
+        Some(Self { bytes_per_s: rate.as_u64(), busy_until: Instant::now() })
+    }
+
+    /// When so many bytes have passed, behind all earlier ones.
+    fn pass(&mut self, now: Instant, bytes: usize) -> Instant {
+        self.busy_until = self.busy_until.max(now) + Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64);
+        self.busy_until
+    }
 }
 
 impl Spans {
     pub(super) fn new(context: StreamContext) -> Self {
-        Self { running: HashMap::new(), context }
+        Self { running: HashMap::new(), context, wire: MockWire::from_env() }
     }
 
     /// Sends a span over a link; without one it fails at once.
     pub(super) fn start(&mut self, link: Option<&Link>, job: SpanJob) {
         self.running.retain(|_, running| !running.is_closed());
-        let stop = self.running.entry(job.attempt).or_default().subscribe();
+        let mut stop = self.running.entry(job.attempt).or_default().subscribe();
         let (lane, context) = (link.and_then(Link::lane), self.context.clone());
         let thread = lane.as_ref().map_or_else(Handle::current, |lane| lane.thread.clone());
+        let passed = self.wire.as_mut().map(|wire| wire.pass(Instant::now(), job.cells.len() * context.slab.cell_bytes()));
         thread.spawn(async move {
             let (attempt, link, span, started) = (job.attempt, job.link, job.span, Instant::now());
+            if let Some(passed) = passed {
+                // A transfer that ends meanwhile cuts the wait short.
+                let _ = tokio::time::timeout_at(passed.into(), stop.changed()).await;
+            }
             let error = match lane {
                 Some(lane) => send_span(&job, lane, stop, &context).await.err(),
                 None => Some("the connection has ended".into()),
@@ -132,6 +160,14 @@ mod tests {
     use crate::endpoint::Target;
     use crate::pki::Authority;
     use crate::serve::testing::endpoint;
+
+    #[test]
+    fn spans_queue_for_a_mock_wire() {
+        let (now, second) = (Instant::now(), Duration::from_secs(1));
+        let mut wire = MockWire { bytes_per_s: 1000, busy_until: now };
+        assert_eq!([wire.pass(now, 1000), wire.pass(now, 2000)], [now + second, now + 3 * second]);
+        assert_eq!(wire.pass(now + 9 * second, 1000), now + 10 * second);
+    }
 
     #[tokio::test]
     async fn a_lane_that_keeps_cells_too_long_is_closed() {
