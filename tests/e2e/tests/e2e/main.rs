@@ -27,6 +27,7 @@ mod e2e {
     mod kv_port;
     mod leader;
     mod liveness;
+    mod lora;
     mod matrix;
     mod millctl;
     mod models;
