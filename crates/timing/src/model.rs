@@ -9,7 +9,7 @@ use millrace_checkpoint::{
     Architecture, Attention, AttentionKind, Checkpoint, Extras, Grouped, Mlp, MlpKind, ModelConfig, ModelSpec, Norm, NormKind,
     Positions, Rope, Scaling,
 };
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
+use millrace_core::layout::{KvCacheDtype, KvDtype, KvLayout, KvParts};
 
 use crate::{Datasheet, TimingError};
 
@@ -79,21 +79,22 @@ impl Model {
     ///
     /// # Errors
     /// It is none of these, or Millrace does not support the model.
-    pub fn open(name: &str, kv_dtype: KvDtype, block_tokens: u16) -> Result<Self, TimingError> {
+    pub fn open(name: &str, kv_dtype: impl Into<KvCacheDtype>, block_tokens: u16) -> Result<Self, TimingError> {
+        let kv_dtype = kv_dtype.into();
         let (spec, layout) = match KNOWN.iter().find(|known| known.names.iter().any(|known| same_name(known, name))) {
             Some(known) => {
                 let (layers, parts) = (known.layers as u16, KvParts::KeysValues);
-                (known.spec(), KvLayout { layers, parts, kv_heads: 8, head_dim: 128, block_tokens, dtype: kv_dtype })
+                (known.spec(), KvLayout { layers, parts, kv_heads: 8, head_dim: 128, block_tokens, dtype: KvDtype::Bf16 })
             }
             None => {
                 let checkpoint = checkpoint(Path::new(name)).map_err(|error| {
                     let known = KNOWN.map(|known| known.names[0]).join(", ");
                     TimingError(format!("model {name:?} is none of {known}, and cannot be opened: {error}"))
                 })?;
-                (checkpoint.spec(), checkpoint.kv_layout(kv_dtype, block_tokens))
+                (checkpoint.spec(), checkpoint.kv_layout(kv_dtype.in_layout(), block_tokens))
             }
         };
-        Ok(Self { name: name.to_owned(), spec, layout, weights: Precision::Bf16 })
+        Ok(Self { name: name.to_owned(), spec, layout: layout.with_dtype(kv_dtype), weights: Precision::Bf16 })
     }
 
     /// The same model with its matrices in another format.
@@ -169,6 +170,7 @@ mod tests {
         let tenths_of_billions = |name| (open(name).spec.parameters() as f64 / 1e8).round();
         assert_eq!(["llama8b", "Llama-3.1-70B", "llama-2-70b", "qwen32b"].map(tenths_of_billions), [80.0, 706.0, 690.0, 328.0]);
         assert_eq!(open("llama-8b").layout.block_bytes(), 16 * 131_072);
+        assert_eq!(Model::open("llama-8b", KvCacheDtype::Fp8, 16).unwrap().layout.block_bytes(), 8 * 131_072);
     }
 
     #[test]

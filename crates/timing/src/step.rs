@@ -72,7 +72,7 @@ impl Shape {
         let mut shape = Self {
             ranks,
             fp8: model.weights == Precision::Fp8,
-            kv8: layout.vector_bytes() < 2 * usize::from(layout.head_dim),
+            kv8: layout.vector_bytes() < 2 * usize::from(layout.vector_len()),
             layers: spec.layers.len() as f64,
             hidden: spec.hidden_size as f64,
             vocab: spec.vocab_size as f64,

@@ -13,7 +13,7 @@ use millload::record::Record;
 use millload::report::text::{ms, percent};
 use millload::workload::Workload;
 use millrace_checkpoint::spec::Parallel;
-use millrace_core::layout::KvDtype;
+use millrace_core::layout::KvCacheDtype;
 use millrace_files::escape::terminal;
 use millrace_files::table::{Row, Table};
 use millrace_simulator::{Pool, Setup, Simulator};
@@ -134,7 +134,7 @@ impl CheckArgs {
         cell(table, row, "gpu")?.into_iter().for_each(|gpu| nodes.device = gpu.into());
         if let Some(weights) = cell(table, row, "weights")? {
             nodes.weights = weights.parse()?;
-            nodes.kv_dtype = if nodes.weights == Precision::Fp8 { KvDtype::Int8 } else { nodes.kv_dtype };
+            nodes.kv_dtype = if nodes.weights == Precision::Fp8 { KvCacheDtype::Fp8 } else { nodes.kv_dtype };
         }
         nodes.max_num_seqs = nodes.max_num_seqs.max(users);
         let tensor =

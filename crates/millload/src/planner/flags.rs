@@ -4,7 +4,7 @@ use anyhow::Result;
 use bytesize::ByteSize;
 use clap::{Args, value_parser};
 use millload::plan::Slo;
-use millrace_core::layout::KvDtype;
+use millrace_core::layout::KvCacheDtype;
 use millrace_simulator::Setup;
 use millrace_timing::{Device, Model, Precision};
 
@@ -20,9 +20,9 @@ pub struct NodeArgs {
     /// Format of the model's matrices: bf16 or fp8
     #[arg(long, default_value = "bf16")]
     pub weights: Precision,
-    /// Data type of the KV cache: bf16 or int8
+    /// Data type of the KV cache: bf16 or fp8
     #[arg(long, visible_alias = "kv-cache-dtype", default_value = "bf16", value_name = "TYPE")]
-    pub kv_dtype: KvDtype,
+    pub kv_dtype: KvCacheDtype,
     /// Tokens per KV block: 16, 32, 64 or 128. Small blocks simulate more slowly
     #[arg(long, visible_alias = "block-size", default_value_t = 64, value_parser = block_tokens)]
     pub block_tokens: u16,
