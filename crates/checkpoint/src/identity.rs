@@ -14,7 +14,7 @@ impl Checkpoint {
     /// Chooses between int8 and FP8 for this model's 8-bit KV, because [`KvDtype`] has one variant for both. Returns what
     /// [`Self::kv_layout`] and an engine's settings must then be given for `dtype`.
     pub fn cache_as(&mut self, dtype: KvCacheDtype) -> KvDtype {
-        self.weights.fp8_kv = dtype == KvCacheDtype::Fp8;
+        self.fp8_kv = dtype == KvCacheDtype::Fp8;
         dtype.in_layout()
     }
 
@@ -32,7 +32,7 @@ impl Checkpoint {
         let layers = self.config.layers * if self.extras.long_rope.is_some() { 2 } else { 1 };
         let (layers, kv_heads, head_dim) = (small(layers), small(kv_heads), small(head_dim));
         let layout = KvLayout { layers, parts, kv_heads, head_dim, block_tokens, dtype };
-        let layout = if self.weights.fp8_kv && dtype == KvDtype::Int8 { layout.with_dtype(KvCacheDtype::Fp8) } else { layout };
+        let layout = if self.fp8_kv && dtype == KvDtype::Int8 { layout.with_dtype(KvCacheDtype::Fp8) } else { layout };
         match &self.extras.delta_net {
             Some(net) if layout.cell_bytes() < net.state_bytes() => {
                 let tokens = net.state_bytes().div_ceil(layout.token_bytes()).next_multiple_of(block_tokens.max(1).into());

@@ -102,6 +102,8 @@ pub struct Checkpoint {
     weights: Weights,
     tokenizer_digest: [u8; 32],
     weights_digest: OnceLock<[u8; 32]>,
+    /// See [`Self::cache_as`].
+    fp8_kv: bool,
     vision: Result<Option<vision::Vision>, String>,
 }
 
@@ -163,6 +165,7 @@ impl Checkpoint {
             weights: parts.weights,
             tokenizer_digest: parts.tokenizer_digest,
             weights_digest: OnceLock::new(),
+            fp8_kv: false,
             vision: Ok(None),
         };
         checkpoint.vision = vision::Vision::read(&checkpoint).map_err(|error| error.to_string());

@@ -57,8 +57,6 @@ pub(crate) struct Weights {
     slots: BTreeMap<String, Slot>,
     /// The part of each file that the digest covers.
     pub(crate) digested: Vec<Range<usize>>,
-    /// See [`crate::Checkpoint::cache_as`].
-    pub(crate) fp8_kv: bool,
     /// An embedding model without its untied LM head. The spec has the embedding in its place.
     pub(crate) lacks_head: bool,
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use millrace_core::engine::FailureHandler;
-use millrace_core::layout::KvDtype;
+use millrace_core::layout::KvCacheDtype;
 
 use crate::compute::{Compute, Switch, Weights};
 use crate::device::DeviceChoice;
@@ -30,9 +30,9 @@ pub struct ComputeArgs {
     /// Format of the weights in memory: `file`, or with --dtype bf16, `bf16` or `q8_0`
     #[arg(long, env = "MILLRACE_WEIGHTS", default_value = "file", value_parser = parse_weights)]
     weights: Weights,
-    /// Data type of the KV cache, the same on every node: `auto` (as --dtype), `bf16`, `int8` or `f32`
+    /// Data type of the KV cache, the same on every node: `auto` (as --dtype), `bf16`, `f32`, `int8` (CPU) or `fp8` (GPU)
     #[arg(long, visible_alias = "kv-cache-dtype", env = "MILLRACE_KV_DTYPE", value_name = "TYPE")]
-    kv_dtype: Option<KvDtype>,
+    kv_dtype: Option<KvCacheDtype>,
     /// The device: `cpu`, or `cuda:N`, which needs the libraries from `make setup-cuda`
     #[arg(long, env = "MILLRACE_DEVICE", default_value_t)]
     device: DeviceChoice,
@@ -120,11 +120,12 @@ impl ComputeArgs {
         let threads = (threads / topology.as_ref().map_or(1, Topology::ranks_per_host)).max(1);
         // Ranks would measure while they compete for processors, and each would count all free memory as its own.
         let switch = if topology.is_some() && libtorch_above == Switch::Measured { Switch::Never } else { libtorch_above };
-        let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype };
+        let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype: kv_dtype.map(KvCacheDtype::in_layout) };
         let (libtorch_decoder, paths) = (libtorch_decoder || self.fast_paths.mock_driver, self.fast_paths.paths());
         Request {
             model,
             compute,
+            kv_dtype: kv_dtype.unwrap_or(model.dtype.into()),
             placement: Placement { device, libtorch_decoder, paths, checks_paths: !self.fast_paths.skip_fast_path_check, sizing },
             engine: self.engine(),
             lora: &self.lora,

@@ -7,13 +7,13 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use millrace_checkpoint::{Checkpoint, Extras, ModelConfig, ModelSpec};
+use millrace_checkpoint::{Checkpoint, CheckpointError, Extras, ModelConfig, ModelSpec};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::{
     AdapterCache, AdapterLoader, Engine, EngineError, FailureHandler, ImageEncoder, Masker, OnLayer, RowOptions, RowOutput,
     RowResult, Sampled, Step, StepInput, StepOutput, StepRow, step_by_execute,
 };
-use millrace_core::layout::{KvLayout, Windows};
+use millrace_core::layout::{KvCacheDtype, KvLayout, Windows};
 use millrace_core::message::{Adapter, GpuDetails, Ranks};
 use millrace_core::speculate::Speculation;
 use millrace_kernels::{KvSlab, heap};
@@ -136,6 +136,10 @@ impl ModelEngine {
             Source::Checkpoint(checkpoint) => (Some(checkpoint), settings.layout(checkpoint)?),
             Source::Random(_, layout) => (None, layout),
         };
+        if matches!(backend, BackendChoice::Cpu { .. }) && layout.cache_dtype() == KvCacheDtype::Fp8 {
+            let file = checkpoint.map(|checkpoint| checkpoint.path().to_owned()).unwrap_or_default();
+            return Err(CheckpointError::Malformed { file, field: "KV dtype".into(), reason: "fp8 needs a GPU".into() }.into());
+        }
         // Logits of each step, some megabytes.
         heap::keep_freed();
         let (windows, slots) = (Windows::new(&layout, &spec.windows(), spec.max_positions), settings.slots);

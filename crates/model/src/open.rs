@@ -10,7 +10,7 @@ use millrace_c10d::memory::release_cached;
 use millrace_checkpoint::hub::{self, Files};
 use millrace_checkpoint::{Checkpoint, CheckpointError, ModelSpec};
 use millrace_core::engine::Engine;
-use millrace_core::layout::KvLayout;
+use millrace_core::layout::{KvCacheDtype, KvLayout};
 use millrace_core::message::ModelIdentity;
 use millrace_kernels::KvSlab;
 use tch::Device;
@@ -56,6 +56,8 @@ pub(crate) struct Placement {
 pub(crate) struct Request<'a> {
     pub(crate) model: &'a ModelOptions<'a>,
     pub(crate) compute: Compute,
+    /// `compute` has it too, but does not tell FP8 from int8.
+    pub(crate) kv_dtype: KvCacheDtype,
     pub(crate) placement: Placement,
     pub(crate) engine: EngineKind<'a>,
     pub(crate) lora: &'a crate::lora::LoraArgs,
@@ -102,11 +104,14 @@ impl Request<'_> {
     /// # Errors
     /// The file is unsound or unsupported, memory is over its limits, the device cannot be used, or a rank fails.
     pub(crate) fn open(&self) -> Result<Opened, PoolError> {
+        if self.kv_dtype == KvCacheDtype::Fp8 && matches!(self.engine, EngineKind::Model { .. }) && !self.has_device_pool() {
+            return Err(PoolError::Fp8OnCpu);
+        }
         if child_rank().is_some() {
             return Err(PoolError::Ranks("this program was started as a rank, but does not call ComputeArgs::follow".into()));
         }
         let device = self.device(self.placement.device)?;
-        let checkpoint = checkpoint(self.model.path)?;
+        let checkpoint = self.checkpoint(self.model.path)?;
         self.check_ranks(&checkpoint)?;
         let (engine, slab): (Box<dyn Engine>, _) = match self.engine {
             EngineKind::Model { draft_tokens, draft_model, .. } => {
@@ -145,6 +150,13 @@ impl Request<'_> {
         tch::set_num_threads(i32::try_from(self.compute.threads.max(1)).unwrap_or(i32::MAX));
         let probe = Probe { checkpoint, spec, settings: self.settings(device, 0) };
         probe.run(self.placement.paths, self.placement.checks_paths, step.map(|(tokens, rows)| StepLimits::new(tokens, rows)))
+    }
+
+    /// Opens a model whose KV is of the type that the flags name.
+    pub(crate) fn checkpoint(&self, model: &Path) -> Result<Checkpoint, ModelError> {
+        let mut checkpoint = checkpoint(model)?;
+        checkpoint.cache_as(self.kv_dtype);
+        Ok(checkpoint)
     }
 
     /// Refuses a split that the model or the hosts do not allow.
@@ -197,7 +209,7 @@ impl Request<'_> {
         };
         let paths = Probed::common_paths(&probed, self.placement.paths);
         // Before the KV pool, which is sized from the memory that it leaves.
-        let load = |path: &Path| DraftModel::load(&self::checkpoint(path)?, checkpoint, self.settings(device, 0), paths);
+        let load = |path: &Path| DraftModel::load(&self.checkpoint(path)?, checkpoint, self.settings(device, 0), paths);
         let draft_model = draft_model.map(load).transpose()?;
         let gpus: Vec<_> = probed.iter().filter_map(|rank| rank.gpu).collect();
         let vision = match self.engine {

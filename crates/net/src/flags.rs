@@ -263,7 +263,7 @@ mod tests {
             ("--no-enable-prefix-caching", "--no-enable-prefix-caching is not supported"),
             ("--quantization fp8", "--quantization is supported only as"),
             ("--dtype half", "--dtype half is not supported"),
-            ("--kv-cache-dtype fp8", "int8"),
+            ("--kv-cache-dtype fp8_e5m2", "use fp8"),
             ("--hf-token secret", "HF_TOKEN"),
             ("--api-key=secret", "--api-key-file"),
             ("--speculative_config.method=secret", "--speculative-tokens"),

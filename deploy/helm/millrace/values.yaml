@@ -21,7 +21,7 @@ models: {}
 #    path: llama-3-8b                   # directory or GGUF file in the volume; defaults to its root
 #    servedName: meta-llama/Llama-3-8B  # "model" in requests; defaults to the key
 #    dtype: bf16                        # or f32
-#    kvDtype: bf16                      # or int8, f32; defaults to dtype
+#    kvDtype: bf16                      # or f32, int8 (CPU), fp8 (GPU); defaults to dtype
 #    blockTokens: 16
 #    draftModel: {path: llama-3-1b}     # for the decode pool: in this volume, or with its own volume or huggingFace
 #    lora:

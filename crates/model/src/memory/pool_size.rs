@@ -134,6 +134,9 @@ pub enum PoolError {
     /// A flag for GPUs on a CPU node.
     #[error("{0} needs --device cuda:N; on a CPU, --kv-cache-size sizes the one KV pool")]
     NeedsDevice(&'static str),
+    /// The CPU backend has no FP8 KV.
+    #[error("--kv-cache-dtype fp8 needs a GPU; on a CPU use int8, which also halves the KV cache")]
+    Fp8OnCpu,
     /// The largest step failed.
     #[error(
         "the warm-up step failed; if the GPU is out of memory, lower --step-tokens, --gpu-memory-utilization or the KV pool's size"

@@ -28,7 +28,7 @@ use super::message::{Message, Setup};
 use super::pages::{self, Share, Span};
 use super::worker::{Place, Worker};
 use super::{Topology, child_rank, handshake};
-use crate::open::{self, Request, sizing};
+use crate::open::{Request, sizing};
 
 /// Messages that may wait for a rank. Rank 0 has at most one pass under way for each stage, and one that scores a prompt.
 /// Each place of the adapter cache may add an eviction and a load.
@@ -66,7 +66,8 @@ impl Follower<'_> {
             Link::open(stream, fate, move |message| queue.try_send(message).map_err(|error| error.to_string()), end_parent)?;
         let device = request.device(topology.device(request.placement.device, index)).map_err(|error| named(&error))?;
         let Message::Probe { model, step } = self.next(&inbox)? else { return Err("the leader did not name the model".into()) };
-        let checkpoint = Checkpoint::open(Path::new(OsStr::from_bytes(&model))).map_err(|error| named(&error))?;
+        let mut checkpoint = Checkpoint::open(Path::new(OsStr::from_bytes(&model))).map_err(|error| named(&error))?;
+        checkpoint.cache_as(request.kv_dtype);
         let place = Place { request, topology, index, device, checkpoint: &checkpoint };
         parent.send(&Frame::of(&Message::Offer(place.probe(step)?)));
         let setup = self.setup(&inbox)?;
@@ -85,7 +86,7 @@ impl Follower<'_> {
         let (Self { request, topology, fate, .. }, index) = (self, self.topology.local_ranks().start);
         let named = |error: &dyn std::fmt::Display| format!("rank {index}: {error}");
         let device = request.device(request.placement.device).map_err(|error| named(&error))?;
-        let checkpoint = open::checkpoint(request.model.path).map_err(|error| named(&error))?;
+        let checkpoint = request.checkpoint(request.model.path).map_err(|error| named(&error))?;
         request.check_ranks(&checkpoint).map_err(|error| error.to_string())?;
         let place = Place { request, topology, index, device, checkpoint: &checkpoint };
         let (stream, address) = handshake::dial(&place)?;

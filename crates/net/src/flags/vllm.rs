@@ -151,7 +151,8 @@ pub(super) fn value(name: &str, value: String) -> Result<Option<String>, String>
         "auto" | "bfloat16" => Ok(Some("bf16".into())),
         "float" | "float32" => Ok(Some("f32".into())),
         "half" | "float16" => Err("use bfloat16 or float32; float16 checkpoints load in both".into()),
-        fp8 if is_kv && fp8.starts_with("fp8") => Err("use int8, which also halves the KV cache".into()),
+        "fp8" | "fp8_e4m3" if is_kv => Ok(Some("fp8".into())),
+        fp8 if is_kv && fp8.starts_with("fp8") => Err("use fp8, which is E4M3".into()),
         _ => Ok(Some(value)),
     }
 }

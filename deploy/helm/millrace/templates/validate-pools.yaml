@@ -25,9 +25,11 @@
     {{- if and $gpus (ne $gpus (int .ranks)) -}}
       {{- fail (printf "%s.resources.limits has %d nvidia.com/gpu, but each pod uses %d; set tensorParallelSize instead" $at $gpus (int .ranks)) -}}
     {{- end -}}
-    {{- if ne .model.dtype .model.kvDtype -}}
-      {{- fail (printf "models.%s.kvDtype must equal dtype on a GPU" .model.key) -}}
+    {{- if not (has .model.kvDtype (list .model.dtype "fp8")) -}}
+      {{- fail (printf "models.%s.kvDtype must equal dtype on a GPU, or be fp8" .model.key) -}}
     {{- end -}}
+  {{- else if eq .model.kvDtype "fp8" -}}
+    {{- fail (printf "models.%s.kvDtype fp8 needs gpu: true; on a CPU, use int8" .model.key) -}}
   {{- else if $values.kvHostSize -}}
     {{- fail (printf "%s.kvHostSize needs gpu: true; on a CPU, kvCacheSize sizes the one KV pool" $at) -}}
   {{- end -}}

@@ -37,3 +37,9 @@ fn kernels_round_as_libtorch_does_for_latents_and_beside_recurrent_states() {
         assert!(between < from_exact / 10.0 && from_exact < 0.3, "{model}: {between}, {from_exact}");
     }
 }
+
+#[test]
+fn the_cpu_backend_refuses_them() {
+    let refused = engine("tiny-mistral", KvCacheDtype::Fp8, BackendChoice::Cpu { paged: false });
+    assert!(refused.is_err_and(|error| error.to_string().contains("fp8 needs a GPU")));
+}

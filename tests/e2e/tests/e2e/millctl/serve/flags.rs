@@ -114,7 +114,7 @@ async fn what_cannot_be_served_is_refused_by_name_before_anything_starts() {
         ("--hf-overrides", "--hf-overrides is not supported"),
         ("--logits-processors x", "--logits-processors is not supported"),
         ("--dtype float16", "--dtype float16 is not supported"),
-        ("--kv-cache-dtype fp8", "--kv-cache-dtype fp8 is not supported"),
+        ("--kv-cache-dtype fp8_e5m2", "--kv-cache-dtype fp8_e5m2 is not supported"),
         ("--block-size 8", "--block-size"),
         ("--max-model-len 1M", "--max-model-len 1048576 exceeds"),
         ("--chat-template missing.jinja", "missing.jinja"),
