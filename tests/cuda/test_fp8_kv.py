@@ -59,7 +59,9 @@ class Fp8Kv(unittest.TestCase):
             running.millctl("certs issue --dir ca --role decode --name decode-1", json_output=False)
             flags = f"--cluster test --name decode-1 --certs ca/decode-1 --coordinators 1={running.address} {FP8}"
             command = [program("decode-node"), f"--model={MODEL}", *flags.split()]
-            done = subprocess.run(command, cwd=running.folder, env=os.environ, capture_output=True, text=True, check=False)
+            done = subprocess.run(
+                command, cwd=running.folder, env=os.environ, capture_output=True, text=True, check=False
+            )
             self.assertNotEqual(done.returncode, 0)
             self.assertIn("fp8 needs a GPU; on a CPU use int8", done.stderr + done.stdout)
 

@@ -15,7 +15,7 @@ from transformers import AutoModelForCausalLM, DynamicCache
 MODEL = Path(__file__).parent / "tiny-llama-gqa-tied"
 
 
-class Fp8Cache(DynamicCache):  # type: ignore[misc]
+class Fp8Cache(DynamicCache):
     def update(self, keys: torch.Tensor, values: torch.Tensor, *more: Any, **named: Any) -> Any:
         keys, values = (part.clamp(-448, 448).to(torch.float8_e4m3fn).float() for part in (keys, values))
         return super().update(keys, values, *more, **named)
