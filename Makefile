@@ -9,7 +9,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-agents test-isa test-nvrtc check check-rust check-python
 .PHONY: programs test-programs docs dist install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
-.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-speculation bench-isolation bench-scale bench-load bench-routing cached gpu-check clean clean-cache
+.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-sizing bench-speculation bench-isolation bench-scale bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
 named_model := $(or $(MODEL),$(MILLRACE_MODEL))
@@ -234,6 +234,11 @@ bench-goodput: setup programs ## requests/s within an SLO beside vLLM, on the tr
 	python3 -B tests/load/peers/install.py --model "$$model" --cache '$(cache)/peers' --peers vllm && \
 	python3 -B tests/load/peers/goodput.py --bin "$(bin)" --model "$$model" --cache '$(cache)/peers' --traces '$(TRACES)' \
 		--out "$(target_dir)/goodput" $(GOODPUT_ARGS)
+
+bench-sizing: ## simulated goodput per GPU of elastic, aggregated and fixed layouts, on the traces in the folder TRACES= (SIZING_ARGS=...)
+	$(if $(TRACES),,$(error set TRACES to the folder of the traces; see docs/load.md))
+	cargo build --release --bin millload
+	python3 -B tests/load/sizing.py --bin "$(target_dir)/release" --traces '$(TRACES)' --out "$(target_dir)/sizing" $(SIZING_ARGS)
 
 $(peers_python):
 	python3 -m venv '$(cache)/peers'
