@@ -1,8 +1,10 @@
 """Simulated goodput per GPU of elastic roles, aggregated nodes and the best fixed split, and the simulator's own speed.
 
-Each cell is one `millload size --devices N`: the highest rate at which 90 % of the requests meet the SLO. Simulations are
-deterministic, so only the last line, the speed, needs a quiet machine. Method and results: docs/sizing.md.
+Each cell is one `millload size --devices N`: the highest rate at which 90 % of the requests meet the SLO. Simulations
+are deterministic, so only the last line, the speed, needs a quiet machine. Method and results: docs/sizing.md.
 """
+
+from __future__ import annotations
 
 import argparse
 import csv
@@ -26,7 +28,7 @@ BLOCK_TOKENS = 512
 
 
 def write_trace(path: Path, lengths: list[tuple[int, int, float]]) -> Path:
-    """Writes prompts that share nothing. Each is given as input tokens, output tokens and the rate of its Poisson arrival."""
+    """Writes prompts that share nothing. Each is its input tokens, output tokens and Poisson arrival rate."""
     draws, ids, at_ms = random.Random(1), itertools.count(), 0.0
     with path.open("w") as out:
         for prompt, output, rate in lengths:
@@ -115,9 +117,7 @@ def main() -> None:
     args.out.mkdir(parents=True, exist_ok=True)
     files = traces(args.traces, args.out, args.requests)
     print("Simulated requests/s per H100. Elastic nodes start with the fewest, half, and the most prefill nodes.\n")
-    print(
-        "| Model | Trace | TTFT / TPOT, ms | Aggregated | Best fixed split | Elastic | Worst elastic / better baseline |"
-    )
+    print("| Model | Trace | TTFT / TPOT, ms | Aggregated | Best fixed split | Elastic | Worst elastic / best other |")
     print("|---" * 7 + "|", flush=True)
     for model, name, tight in itertools.product(args.models, args.workloads, args.tight):
         print(cell(args, model, name, files[name], tight), flush=True)
