@@ -119,6 +119,3 @@ async fn where_no_port_for_kv_can_be_reached_the_log_says_so_and_no_request_hang
     timeout(WAIT_MAX, again).await.expect("no hand-over after the wall was opened");
     matrix.parts.whole(WAIT_MAX).await.unwrap();
 }
-
-#[path = "images/mod.rs"]
-mod images;

@@ -23,6 +23,7 @@ mod e2e {
     mod golden;
     mod handover;
     mod identity;
+    mod images;
     mod isolation;
     mod kv_port;
     mod leader;
