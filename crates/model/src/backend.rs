@@ -132,9 +132,7 @@ pub(crate) trait Backend: Send + Sized {
     fn finish(&mut self, pass: Self::Pass<'_>, report: &mut dyn FnMut(u16)) -> Result<Output, ModelError>;
 
     /// Its loaded LoRA adapters. A pass adds those of its rows to the matmuls that they change.
-    fn adapters(&self) -> std::sync::Arc<dyn crate::lora::AnyStore> {
-        crate::lora::Store::<()>::new(|_| Err(ModelError::OnlyOnProcessors("LoRA adapters")))
-    }
+    fn adapters(&self) -> std::sync::Arc<dyn crate::lora::AnyStore>;
 
     /// The thread pool, which also samples.
     fn team(&self) -> &Team;

@@ -24,6 +24,7 @@ use crate::cuda::experts::Experts;
 use crate::cuda::graphs::{Graphs, Padded, copied};
 use crate::cuda::latent::expanded_layout;
 use crate::cuda::layer::{Absorbed, HeadNorms};
+use crate::cuda::lora::Lora;
 use crate::cuda::plan::{self, Ground, Plan, Spans};
 use crate::cuda::pool::Pool;
 use crate::cuda::residual::Residual;
@@ -44,6 +45,7 @@ pub(crate) struct Cuda {
     ropes: Vec<Rope>,
     attention: Attention,
     pool: Pool,
+    lora: Lora,
     /// The kernels for norms, activations, experts and sampling; `None` where LibTorch's operators stand in.
     ops: Option<Ops>,
     delta: Option<DeltaKernels>,
@@ -134,6 +136,7 @@ impl Cuda {
             is_recurrent,
             is_alone,
             device,
+            lora: Lora::new(kind, device),
             team: Team::new(compute.threads.max(1)),
             group: None,
             hidden_size: spec.hidden_size,
@@ -203,6 +206,7 @@ impl Backend for Cuda {
     const READS_BY_LAYER: bool = false;
 
     fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Pass<'a>, ModelError> {
+        self.lora.begin(input.rows, input.tail.map_or(&[], |tail| &tail.rows))?;
         let (mut rows, arriving) = self.pool.arrive(input.rows, input.prefetches)?;
         if let Some(pass) = self.begin_padded(&mut rows)? {
             return Ok(Pass { arriving, rows: input.rows, ..pass });
@@ -258,7 +262,7 @@ impl Backend for Cuda {
     }
 
     fn qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError> {
-        let (qkv, gates) = heads.project(&self.normed(pass, &layer.input_norm)?)?;
+        let (qkv, gates) = heads.project(&self.normed(pass, &layer.input_norm)?, &self.lora)?;
         heads.adjust(&qkv, &pass.plan.positions, self.group.as_deref())?;
         pass.mixed = self.pool.split(layer.index, &qkv, heads.norms.as_ref(), pass.angles(layer), &pass.plan)?;
         pass.gates = gates;
@@ -266,13 +270,13 @@ impl Backend for Cuda {
     }
 
     fn mla_qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, mla: &Latent<Self>) -> Result<(), ModelError> {
-        let [queries, cached] = mla.project(&self.normed(pass, &layer.input_norm)?, pass.angles(layer))?;
+        let [queries, cached] = mla.project(&self.normed(pass, &layer.input_norm)?, pass.angles(layer), &self.lora)?;
         pass.mixed = queries;
         self.pool.store(layer.index, &cached, &pass.plan)
     }
 
     fn delta_net(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, net: &DeltaNet<Self>) -> Result<(), ModelError> {
-        let projected = net.input.apply(&self.normed(pass, &layer.input_norm)?)?;
+        let projected = self.lora.apply(&net.input, &self.normed(pass, &layer.input_norm)?)?;
         pass.mixed = match pass.sequences.as_ref().zip(self.delta.as_ref()) {
             Some(batched) => net.mix_batched(&projected, batched, &self.pool, layer.index)?,
             None => net.mix(&projected, &pass.segments, &self.pool, layer.index)?,
@@ -297,6 +301,7 @@ impl Backend for Cuda {
         let (tokens, plan) = pass.tail.as_mut().expect("the pass has a tail");
         // The old plan stays alive: the side stream still reads its spans.
         std::mem::swap(&mut pass.plan, plan);
+        self.lora.keep_tail();
         for activations in [pass.hidden.states()?, &mut pass.mixed].into_iter().chain(&mut pass.gates) {
             *activations = activations.f_index_select(0, tokens)?;
         }
@@ -320,18 +325,18 @@ impl Backend for Cuda {
     }
 
     fn project_add(&mut self, pass: &mut Pass<'_>, output: &Linear, norm: Option<&Norm<Self>>) -> Result<(), ModelError> {
-        let out = output.apply(&pass.mixed.f_flatten(1, -1)?)?;
+        let out = self.lora.apply(output, &pass.mixed.f_flatten(1, -1)?)?;
         self.add(pass, out, norm)
     }
 
     fn mlp_add(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, mlp: &Mlp<Self>) -> Result<(), ModelError> {
-        let out = mlp.apply(&self.normed(pass, &layer.mlp_norm)?, self.ops.as_ref())?;
+        let out = mlp.apply(&self.normed(pass, &layer.mlp_norm)?, self.ops.as_ref(), &self.lora)?;
         self.add(pass, out, layer.mlp_output_norm.as_ref())
     }
 
     fn moe_add(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError> {
         let normed = pass.hidden.normed_f32(&layer.mlp_norm, self.attention.kind, self.ops.as_ref())?;
-        let out = moe.apply(&normed, self.attention.kind, self.ops.as_ref())?;
+        let out = moe.apply(&normed, self.attention.kind, self.ops.as_ref(), &self.lora)?;
         self.add(pass, out, layer.mlp_output_norm.as_ref())
     }
 
@@ -363,6 +368,10 @@ impl Backend for Cuda {
             self.pool.wait()?;
         }
         pass.launched.as_ref().map_or_else(|| Ok(Output::default()), |launched| pass.sampling.finish(launched, self.ops.as_ref()))
+    }
+
+    fn adapters(&self) -> Arc<dyn crate::lora::AnyStore> {
+        self.lora.store.clone()
     }
 
     fn team(&self) -> &Team {

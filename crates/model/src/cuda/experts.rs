@@ -35,7 +35,13 @@ pub(crate) struct Experts {
 
 impl Moe<Cuda> {
     /// `shared(x) + sum over a token's experts of weight * expert(x)`, in f32; `normed`: `[tokens, hidden]` in f32.
-    pub(super) fn apply(&self, normed: &Tensor, kind: Kind, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
+    pub(super) fn apply(
+        &self,
+        normed: &Tensor,
+        kind: Kind,
+        ops: Option<&Ops>,
+        lora: &super::lora::Lora,
+    ) -> Result<Tensor, ModelError> {
         let (no_bias, x): (Option<&Tensor>, _) = (None, normed.f_to_kind(kind)?);
         let routed = route(&self.shape, self.score_bias.as_ref(), &normed.f_linear(&self.router, self.router_bias.as_ref())?)?;
         let matmul = |sorted: &Tensor| self.experts.matmul(sorted, (x.size()[0], self.shape.count), ops);
@@ -53,9 +59,9 @@ impl Moe<Cuda> {
         };
         match (&self.shared, &self.shared_gate) {
             (Some(shared), Some(gate)) => {
-                Ok(sum.f_add(&shared.fused(&x, ops)?.f_mul(&normed.f_linear(gate, no_bias)?.f_sigmoid()?)?)?)
+                Ok(sum.f_add(&shared.fused(&x, ops, lora)?.f_mul(&normed.f_linear(gate, no_bias)?.f_sigmoid()?)?)?)
             }
-            (Some(shared), None) => Ok(sum.f_add(&shared.fused(&x, ops)?)?),
+            (Some(shared), None) => Ok(sum.f_add(&shared.fused(&x, ops, lora)?)?),
             (None, _) => Ok(sum),
         }
     }

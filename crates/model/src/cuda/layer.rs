@@ -7,6 +7,7 @@ use tch::{Kind, Tensor};
 use crate::ModelError;
 use crate::backend::weights::{Bytes, GatedMlp, Heads, Latent, Mlp};
 use crate::cuda::Cuda;
+use crate::cuda::lora::Lora;
 use crate::cuda::rope::Angles;
 use crate::tensors::on_device;
 
@@ -39,8 +40,8 @@ pub(super) struct Gate {
 
 impl Heads<Cuda> {
     /// `[tokens, heads + 2 * kv_heads, head_dim]`, and the output gates.
-    pub(super) fn project(&self, normed: &Tensor) -> Result<(Tensor, Option<Tensor>), ModelError> {
-        let all = self.qkv.apply(normed)?.f_reshape([normed.size()[0], -1, self.head_dim as i64])?;
+    pub(super) fn project(&self, normed: &Tensor, lora: &Lora) -> Result<(Tensor, Option<Tensor>), ModelError> {
+        let all = lora.apply(&self.qkv, normed)?.f_reshape([normed.size()[0], -1, self.head_dim as i64])?;
         if !self.gated {
             return Ok((all, None));
         }
@@ -52,14 +53,14 @@ impl Heads<Cuda> {
 
 impl Latent<Cuda> {
     /// Queries, and what is cached: `[tokens, heads, plain_dim + turned_dim]` and `[tokens, 1, head_dim]`.
-    pub(super) fn project(&self, normed: &Tensor, angles: Option<&Angles>) -> Result<[Tensor; 2], ModelError> {
+    pub(super) fn project(&self, normed: &Tensor, angles: Option<&Angles>, lora: &Lora) -> Result<[Tensor; 2], ModelError> {
         let LatentShape { rank, plain_dim, turned_dim, .. } = self.shape;
         let (rank, plain_dim, turned_dim, kind) = (rank as i64, plain_dim as i64, turned_dim as i64, normed.kind());
-        let down = self.down.apply(normed)?;
+        let down = lora.apply(&self.down, normed)?;
         let first = down.size()[1] - rank - turned_dim;
         let mut queries = down.f_narrow(1, 0, first)?;
         if let Some((norm, up)) = &self.query {
-            queries = up.apply(&norm.apply(&queries)?.f_to_kind(kind)?)?;
+            queries = lora.apply(up, &norm.apply(&queries)?.f_to_kind(kind)?)?;
         }
         let queries = queries.f_reshape([-1, self.heads as i64, plain_dim + turned_dim])?;
         let latent = self.norm.apply(&down.f_narrow(1, first, rank)?)?.f_unsqueeze(1)?;
@@ -77,18 +78,18 @@ impl Latent<Cuda> {
 
 impl Mlp<Cuda> {
     /// `x` and what it gives are in the engine's type.
-    pub(super) fn apply(&self, x: &Tensor, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
+    pub(super) fn apply(&self, x: &Tensor, ops: Option<&Ops>, lora: &Lora) -> Result<Tensor, ModelError> {
         match self {
-            Self::Gated(mlp) => mlp.fused(x, ops),
-            Self::Gelu { up, down } => down.apply(&up.apply(x)?.f_gelu("tanh")?),
+            Self::Gated(mlp) => mlp.fused(x, ops, lora),
+            Self::Gelu { up, down } => lora.apply(down, &lora.apply(up, x)?.f_gelu("tanh")?),
         }
     }
 }
 
 impl GatedMlp<Cuda> {
     /// `x` and what it gives are in the engine's type.
-    pub(super) fn fused(&self, x: &Tensor, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
-        self.down.apply(&Gate::of(self).fused(&self.gate_up.apply(x)?, ops)?)
+    pub(super) fn fused(&self, x: &Tensor, ops: Option<&Ops>, lora: &Lora) -> Result<Tensor, ModelError> {
+        lora.apply(&self.down, &Gate::of(self).fused(&lora.apply(&self.gate_up, x)?, ops)?)
     }
 }
 

@@ -47,6 +47,8 @@ pub(crate) struct Linear {
     /// Rows after rows; more than one where they are kept in different ways.
     parts: Vec<Matrix>,
     pub(super) bias: Option<Tensor>,
+    /// [`spec::Linear::key`].
+    pub(super) key: u64,
 }
 
 impl Linear {
@@ -91,7 +93,7 @@ impl Norm<Cuda> {
 impl backend::Loader<Cuda> for Loader<'_> {
     fn linear(&self, linear: &spec::Linear) -> Result<Linear, ModelError> {
         let parts = self.matrices(linear)?;
-        Ok(Linear { parts, bias: (!linear.biases.is_empty()).then(|| self.joined(&linear.biases)).transpose()? })
+        Ok(Linear { parts, key: linear.key(), bias: (!linear.biases.is_empty()).then(|| self.joined(&linear.biases)).transpose()? })
     }
 
     fn floats(&self, weight: &Weight) -> Result<Tensor, ModelError> {
