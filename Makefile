@@ -35,7 +35,7 @@ long_tests := a_hundred_worlds sixty_worlds twenty_worlds_with corruption:: half
 long_tests += a_thousand_nodes fairness::sessions_that fairness::one_tenants_sessions
 long_tests += stage::tests::smollm2 stage::tests::every_family_on_the_cuda stage::tests::quantised_weights_on_the_cuda
 quick_e2e := e2e::api::streams_chats e2e::bad_input e2e::data_connections e2e::families::every_family e2e::faults::sampled_answers \
-	e2e::proxy e2e::ranks::answers::kv_stored e2e::replicas::three_replicas e2e::tiers::twelve_sessions e2e::upgrade
+	e2e::images::every_tower e2e::proxy e2e::ranks::answers::kv_stored e2e::replicas::three_replicas e2e::tiers::twelve_sessions e2e::upgrade
 cargo_test := cargo test --release --workspace --no-fail-fast
 # A thread for each test: tests/e2e/src/turns.rs decides how many clusters run at once.
 e2e := $(cargo_test) --test e2e -- --test-threads 256
@@ -72,8 +72,8 @@ setup-cuda: ## as setup, and LibTorch's CUDA libraries for --device cuda:N (2.5 
 setup-q4: ## fetch LibTorch and the same model in 4 bits, for tests and benchmarks (90 MB more)
 	@$(fetch) --models smollm2-q4_1
 
-setup-test: setup-q4 ## fetch all that tests need: also SmolLM2, GPT-2 and NVRTC (640 MB more)
-	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2 smollm2-q4_1 gpt2 --nvrtc
+setup-test: setup-q4 ## fetch all that tests need: also SmolLM2, SmolVLM, GPT-2 and NVRTC (1.2 GB more)
+	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2 smollm2-q4_1 smolvlm gpt2 --nvrtc
 
 demo: setup ## build the servers and millctl, run a whole cluster on this machine and talk to it (DEMO_ARGS=...)
 	cargo build --release --bin millctl --bin coordinator --bin prefill-node --bin decode-node

@@ -372,6 +372,17 @@ components:
       required: [type, text]
       properties: {type: {const: text}, text: {type: string}, cache_control: {$ref: "#/components/schemas/CacheControl"}}
     Text: {anyOf: [{type: string}, {type: array, items: {$ref: "#/components/schemas/TextPart"}}]}
+    ImagePart:
+      type: object
+      required: [type, image_url]
+      properties:
+        type: {const: image_url}
+        image_url: {type: object, required: [url], properties: {url: {$ref: "#/components/schemas/ImageUrl"}}}
+    ImageUrl: {type: string, description: "A data URL, base64, or an address on a host in --allowed-media-domains"}
+    Content:
+      anyOf:
+        - type: string
+        - {type: array, items: {anyOf: [{$ref: "#/components/schemas/TextPart"}, {$ref: "#/components/schemas/ImagePart"}]}}
     Function:
       type: object
       required: [name]
@@ -395,7 +406,7 @@ components:
             required: [role]
             properties:
               role: {enum: [system, developer, user, assistant, tool, function]}
-              content: {anyOf: [{$ref: "#/components/schemas/Text"}, {type: "null"}]}
+              content: {anyOf: [{$ref: "#/components/schemas/Content"}, {type: "null"}]}
               reasoning_content: {type: string}
               tool_calls: {type: array, items: {$ref: "#/components/schemas/ToolCall"}}
               tool_call_id: {type: string}
@@ -412,6 +423,7 @@ components:
         continue_final_message: {type: boolean}
         chat_template_kwargs: {type: object}
         documents: {type: array, items: {type: object}}
+        mm_processor_kwargs: {type: object, description: How images are resized and tiled}
         reasoning_effort: {type: string}
     ChatRequest:
       allOf:
@@ -466,6 +478,16 @@ components:
               type: {enum: [input_text, output_text]}
               text: {type: string}
               logprobs: {type: array, items: {$ref: "#/components/schemas/TokenLogprob"}}
+    InputContent:
+      anyOf:
+        - $ref: "#/components/schemas/InputText"
+        - type: array
+          items:
+            anyOf:
+              - {type: object, required: [type, text], properties: {type: {const: input_text}, text: {type: string}}}
+              - type: object
+                required: [type, image_url]
+                properties: {type: {const: input_image}, image_url: {$ref: "#/components/schemas/ImageUrl"}}
     FunctionCall:
       type: object
       required: [type, call_id, name, arguments]
@@ -530,7 +552,7 @@ components:
                     anyOf:
                       - type: object
                         required: [role, content]
-                        properties: {role: {enum: [system, developer, user, assistant]}, content: {$ref: "#/components/schemas/InputText"}}
+                        properties: {role: {enum: [system, developer, user, assistant]}, content: {$ref: "#/components/schemas/InputContent"}}
                       - $ref: "#/components/schemas/FunctionCall"
                       - $ref: "#/components/schemas/CustomToolCall"
                       - $ref: "#/components/schemas/ToolSearchCall"
@@ -539,7 +561,7 @@ components:
                         properties:
                           type: {enum: [function_call_output, custom_tool_call_output]}
                           call_id: {type: string}
-                          output: {$ref: "#/components/schemas/InputText"}
+                          output: {$ref: "#/components/schemas/InputContent"}
                       - type: object
                         required: [type, tools]
                         properties:
@@ -607,6 +629,16 @@ components:
         - type: object
           required: [type, id, name, input]
           properties: {type: {const: tool_use}, id: {type: string}, name: {type: string}, input: {type: object}}
+    ImageBlock:
+      type: object
+      required: [type, source]
+      properties:
+        type: {const: image}
+        source:
+          anyOf:
+            - {type: object, required: [type, data], properties: {type: {const: base64}, media_type: {type: string}, data: {type: string}}}
+            - {type: object, required: [type, url], properties: {type: {const: url}, url: {$ref: "#/components/schemas/ImageUrl"}}}
+        cache_control: {$ref: "#/components/schemas/CacheControl"}
     MessageTool:
       type: object
       required: [name]
@@ -631,6 +663,7 @@ components:
               items:
                 anyOf:
                   - $ref: "#/components/schemas/TextPart"
+                  - $ref: "#/components/schemas/ImageBlock"
                   - {type: object, required: [type, tool_name], properties: {type: {const: tool_reference}, tool_name: {type: string}}}
     ToolChange:
       type: object
@@ -664,6 +697,7 @@ components:
                     items:
                       anyOf:
                         - $ref: "#/components/schemas/Block"
+                        - $ref: "#/components/schemas/ImageBlock"
                         - $ref: "#/components/schemas/ToolResult"
                         - $ref: "#/components/schemas/ToolChange"
         tools: {type: array, items: {$ref: "#/components/schemas/MessageTool"}}
