@@ -1,5 +1,6 @@
 //! What launches the CUDA kernels, `cuda::Gpu`, on a driver that is compiled here (`cuda/driver.cpp`) and runs them on the processor: the order and the
 //! types of arguments, grids, addresses. What the kernels compute is tested in `cuda.rs`.
+#![allow(deprecated)]
 #![allow(clippy::unwrap_used, unsafe_code, reason = "a failed unwrap is a failed test; a driver is opened")]
 
 #[path = "cuda/compile.rs"]

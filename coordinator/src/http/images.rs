@@ -22,6 +22,9 @@ use super::error::ApiError;
 use super::parsing::{Turns, Work};
 use crate::dispatch::image_files::{ImageFile, TENANT_BYTES_MAX};
 
+/// A body without its images, and those.
+type Split = (Vec<u8>, Vec<Attachment>);
+
 /// URLs of one request that are fetched at a time.
 const FETCHES_MAX: usize = 4;
 
@@ -81,7 +84,7 @@ impl Gateway {
     }
 
     /// The body without its images, and those. `None` if it has none, or if its model is one for text, whose adapter refuses them.
-    fn split(&self, api: Api, caller: &Caller, bytes: &[u8]) -> Result<Option<(Vec<u8>, Vec<Attachment>)>, ApiError> {
+    fn split(&self, api: Api, caller: &Caller, bytes: &[u8]) -> Result<Option<Split>, ApiError> {
         let mut body = self.parse(bytes)?;
         let target = adapters::model(&body)?.map(|name| self.target(caller, name)).transpose()?;
         let served = target.as_ref().map_or(self.models().first(), |target| &target.served);

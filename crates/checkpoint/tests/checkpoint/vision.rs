@@ -1,4 +1,5 @@
 //! Image files against Pillow, and image layouts against transformers' processors.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use std::path::{Path, PathBuf};
 

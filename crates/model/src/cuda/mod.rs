@@ -30,7 +30,6 @@ mod weights;
 use crate::compute::Weights;
 use crate::{ModelError, Settings};
 
-pub(crate) use attention::flash;
 pub(crate) use backend::Cuda;
 #[cfg(test)]
 pub(crate) use experts::route;

@@ -151,7 +151,8 @@ impl Loader<'_> {
     /// `None` where quantised weights are dequantised as they load.
     fn packed_target(&self) -> Result<Option<Target>, ModelError> {
         // A process loads layers several times as it starts, on several threads, and compiling takes seconds.
-        static COMPILED: Mutex<Vec<((usize, Dtype), Arc<PackedOps>)>> = Mutex::new(Vec::new());
+        type Compiled = ((usize, Dtype), Arc<PackedOps>);
+        static COMPILED: Mutex<Vec<Compiled>> = Mutex::new(Vec::new());
         let Some(ordinal) = self.paths.kernels_on(self.device).filter(|_| self.paths.has(FastPath::PackedMatmul)) else {
             return Ok(None);
         };

@@ -106,7 +106,7 @@ async fn a_flood_at_most_doubles_a_light_tenants_ttft_and_cannot_fill_the_queue(
         let mut times = Vec::new();
         for number in 0..5 {
             let sent = Instant::now();
-            light.ask(format!("{round} {number}"), (400, 1)).await.ok();
+            let _ = light.ask(format!("{round} {number}"), (400, 1)).await.ok();
             times.push(sent.elapsed());
         }
         times.sort();
@@ -134,7 +134,7 @@ async fn a_flood_at_most_doubles_a_light_tenants_ttft_and_cannot_fill_the_queue(
     assert_eq!((refused.status, &refused.json()["error"]["code"]), (429, &json!("capacity")));
     assert!(refused.headers.contains_key("retry-after"));
     until_metric(&cluster, "millrace_tenant_queued", r#"tenant="heavy""#, |queued| queued > 0.0).await;
-    light.ask("at the bound".into(), (16, 1)).await.ok();
+    let _ = light.ask("at the bound".into(), (16, 1)).await.ok();
 
     drop((flood, more));
     until_metric(&cluster, "millrace_requests_running", "", |running| running == 0.0).await;

@@ -171,7 +171,7 @@ async fn embeddings_are_those_of_sentence_transformers_and_come_from_prefill_nod
     assert!(is_near(&cut["data"][0], &want[1][..8].iter().map(|x| x / length).collect::<Vec<_>>()), "{cut}");
     let many = post("/v1/embeddings", json!({"input": vec!["a"; 100]})).await.ok();
     assert!((0..100).all(|i| is_near(&many["data"][i], &want[0])));
-    post("/v1/embeddings", json!({"input": vec![7; 512]})).await.ok();
+    let _ = post("/v1/embeddings", json!({"input": vec![7; 512]})).await.ok();
 
     for (body, param) in [
         (json!({}), "input"),

@@ -80,6 +80,7 @@ pub struct Record {
     pub ended: Option<Time>,
 }
 
+#[allow(clippy::large_enum_variant, reason = "few are queued at a time")]
 enum Event {
     Ask(usize),
     Look,

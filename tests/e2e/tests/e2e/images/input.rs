@@ -82,9 +82,9 @@ async fn a_session_may_be_larger_than_a_text_body_and_than_a_frame() {
     let padded = |number: u8| image_part(&data_url(&[picture("wide.png"), vec![number; 400_000]].concat()));
     let mut body = user((0..50).map(padded).collect());
     body["mm_processor_kwargs"] = json!({"max_pixels": 512});
-    post(&fleet, CHAT, body.clone()).await.ok();
+    let _ = post(&fleet, CHAT, body.clone()).await.ok();
     body["messages"][0]["content"].as_array_mut().unwrap().push(padded(50));
-    post(&fleet, CHAT, body).await.ok();
+    let _ = post(&fleet, CHAT, body).await.ok();
     assert_eq!(images_encoded(&fleet, "prefill-qwen3_vl"), 51);
     let text = json!({"type": "text", "text": " ".repeat(9 << 20)});
     for parts in [vec![text.clone()], vec![padded(0), text]] {
