@@ -42,16 +42,17 @@ def write_trace(path: Path, lengths: list[tuple[int, int, float]]) -> Path:
 def traces(folder: Path, out: Path, requests: int) -> dict[str, list[str]]:
     """Each trace as arguments of millload."""
     with (folder / "vidur_arxiv_summarization_lengths.csv").open() as table:
-        rows = itertools.islice(csv.DictReader(table), requests)
+        rows = itertools.islice(csv.DictReader(table), 2 * requests)
         papers = [(int(row["num_prefill_tokens"]), int(row["num_decode_tokens"])) for row in rows]
     # The same lengths: first long prompts with short outputs, then short prompts with long outputs.
-    half = len(papers) // 2
-    shifting = [(2 * prompt, 16, 1.0) for prompt, _ in papers[:half]]
-    shifting += [(prompt // 8 + 1, prompt // 2 + 1, 1.0) for prompt, _ in papers[half:]]
+    shifting = [(2 * prompt, 16, 1.0) for prompt, _ in papers[:requests]]
+    shifting += [(prompt // 8 + 1, prompt // 2 + 1, 1.0) for prompt, _ in papers[requests:]]
     return {
-        "agent": [str(folder / "generated_agent_sessions.jsonl")],
-        "conversation": [str(folder / "mooncake_conversation_head.jsonl"), "--spread"],
-        "summarisation": [str(write_trace(out / "summarisation.jsonl", [(*paper, 1.0) for paper in papers]))],
+        "agent": [str(folder / "generated_agent_sessions.jsonl"), f"--requests={requests}"],
+        "conversation": [str(folder / "mooncake_conversation_head.jsonl"), "--spread", f"--requests={requests}"],
+        "summarisation": [
+            str(write_trace(out / "summarisation.jsonl", [(*paper, 1.0) for paper in papers[:requests]]))
+        ],
         "shifting": [str(write_trace(out / "shifting.jsonl", shifting))],
     }
 
@@ -68,7 +69,7 @@ def cell(args: argparse.Namespace, model: str, name: str, trace: list[str], tigh
     tpot = TIGHT_TPOT_MS * looser * (1 if tight == "tpot" else LOOSE)
     out = args.out / f"{model}-{name}-{tight}"
     flags = f"--model {model} --devices {devices} --tensor-parallel-size {tensor} --slo ttft={ttft},tpot={tpot}"
-    flags += f" --requests {args.requests} --modes elastic,aggregated,disaggregated,pinned --step-tokens 1024,8192"
+    flags += " --modes elastic,aggregated,disaggregated,pinned --step-tokens 1024,8192"
     millload(args, "size", *trace, *flags.split(), "--out", out, *args.more)
     found = json.loads((out / "size.json").read_text())
 
@@ -107,7 +108,9 @@ def main() -> None:
     parser.add_argument("--bin", type=Path, required=True, help="folder of millload")
     parser.add_argument("--traces", type=Path, required=True, help="folder of the traces")
     parser.add_argument("--out", type=Path, required=True, help="folder for each cell's report")
-    parser.add_argument("--requests", type=int, default=1000, help="of each trace")
+    parser.add_argument(
+        "--requests", type=int, default=1000, help="of each trace, and of each half of the shifting one"
+    )
     parser.add_argument("--models", nargs="*", choices=CLUSTERS, default=list(CLUSTERS))
     parser.add_argument("--workloads", nargs="+", choices=TIGHT_TTFT_MS, default=list(TIGHT_TTFT_MS))
     parser.add_argument("--tight", nargs="+", choices=["ttft", "tpot"], default=["ttft", "tpot"])

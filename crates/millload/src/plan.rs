@@ -335,6 +335,7 @@ impl Plan {
     }
 }
 
+#[inline]
 fn token_offset(base: u64, j: u64, range: u64) -> u32 {
     let bits = mix(base.wrapping_add(j.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
     ((u128::from(bits) * u128::from(range)) >> 64) as u32

@@ -25,6 +25,7 @@ pub enum Stream {
 
 /// SplitMix64's finaliser: one well mixed number from another.
 #[must_use]
+#[inline]
 pub const fn mix(seed: u64) -> u64 {
     let seed = (seed ^ (seed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let seed = (seed ^ (seed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
