@@ -54,7 +54,7 @@ fn cluster(now: Instant, nodes: usize) -> Gateway {
     let apply = |command: Command| {
         let mut cluster = gateway.cluster.write();
         let index = cluster.applied() + 1;
-        cluster.apply(index, &command)
+        cluster.apply_entry(index, &millrace_core::cluster::Entry::Command(command))
     };
     apply(Command::PutTenant { name: DEFAULT_TENANT.into(), key: TenantKey([5; 32]) });
     let system = gateway.names_of(DEFAULT_TENANT, &Vec::from_iter(0..SYSTEM_TOKENS)).expect("the tenant exists");

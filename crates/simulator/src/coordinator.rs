@@ -67,7 +67,8 @@ impl Coordinator {
         };
         let raise = coordinator.gateway.cluster.read().next_version([Some(Version::MAX)]);
         raise.iter().for_each(|entry| _ = coordinator.commit_entry(entry));
-        for (number, name) in (1u64..).zip([DEFAULT_TENANT].into_iter().chain(setup.tenants.iter().map(|(name, _)| name.as_str()))) {
+        for (number, name) in (1u64..).zip([DEFAULT_TENANT].into_iter().chain(setup.tenants.iter().map(|(name, _)| name.as_str())))
+        {
             let mut key = TenantKey([0; 32]);
             key.0[..8].copy_from_slice(&number.to_le_bytes());
             if !matches!(coordinator.commit(Command::PutTenant { name: name.into(), key }), Answer::Tenant(_)) {

@@ -106,7 +106,15 @@ pub fn starvation(seed: u64) -> String {
 /// A session grows from 4,000 tokens to about 8,000.
 fn agent(seed: u64, turns: u32) -> Client {
     let (prompt_tokens, added_tokens) = (4000, 4000 / turns as usize);
-    Client { prompt_tokens, answer_tokens: 8, pause_us: SECOND_US, turns, added_tokens, has_id: seed.is_multiple_of(2), ..Client::default() }
+    Client {
+        prompt_tokens,
+        answer_tokens: 8,
+        pause_us: SECOND_US,
+        turns,
+        added_tokens,
+        has_id: seed.is_multiple_of(2),
+        ..Client::default()
+    }
 }
 
 /// A pool for about sixteen sessions.
