@@ -10,7 +10,7 @@ use millrace_model::open::{self, ModelOptions};
 use millrace_model::pool_size::{PoolSize, StepLimits};
 use millrace_model::ranks::{Hosts, child_rank};
 use millrace_node::flags;
-use millrace_node::limits::Limits;
+use millrace_node::limits::{Limits, Shared};
 use millrace_node::serve::args::{NodeFlags, OLDER_NAMES};
 use millrace_node::serve::follower::{Follower, Following};
 use millrace_node::serve::hosts::{HostFlags, HostLinks};
@@ -21,7 +21,7 @@ use millrace_node::serve::process::{Opened, run_node};
 #[command(name = "decode-node", version, after_help = OLDER_NAMES)]
 struct Args {
     #[command(flatten)]
-    node: NodeFlags,
+    node: Shared<NodeFlags>,
     #[command(flatten)]
     limits: Limits,
     #[command(flatten, next_help_heading = "KV cache")]
@@ -36,7 +36,7 @@ fn main() -> ExitCode {
     if let Some(code) = millrace_model::device::gpu_check::run_if_asked() {
         return code;
     }
-    let Args { node, limits, pool_size, compute, hosts } = flags::parse();
+    let Args { node: Shared(node), limits, pool_size, compute, hosts } = flags::parse();
     let node = limits.apply(node, pool_size != PoolSize::Unstated);
     let gpu_defaults = compute.gpu_step_defaults();
     let compute = move |links: HostLinks| compute.on_hosts(Hosts::new(links.index, links.count, move || links.connect()));

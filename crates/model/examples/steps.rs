@@ -17,6 +17,9 @@ use millrace_model::{Dtype, sampler};
 
 #[derive(Parser)]
 struct Args {
+    // Before `kv_blocks`, which takes its match away.
+    #[command(flatten)]
+    pool_size: PoolSize,
     #[arg(long, default_value = "bf16")]
     dtype: Dtype,
     #[arg(long, default_value_t = 2048)]
@@ -25,8 +28,6 @@ struct Args {
     step_tokens: u32,
     #[arg(long, default_value_t = 64)]
     max_num_seqs: u32,
-    #[command(flatten)]
-    pool_size: PoolSize,
     #[command(flatten)]
     compute: ComputeArgs,
 }

@@ -11,7 +11,7 @@ use crate::serve::args::NodeFlags;
 /// The most blocks that `--kv-blocks` takes.
 const BLOCKS_MAX: usize = 1 << 22;
 
-/// The flags, for `#[command(flatten)]` beside [`NodeFlags`].
+/// The flags, for `#[command(flatten)]` after [`Shared`] [`NodeFlags`].
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Model")]
 pub struct Limits {
@@ -26,6 +26,31 @@ pub struct Limits {
     default_pool_tokens: Option<usize>,
     #[command(flatten)]
     unstated: Unstated,
+}
+
+/// Flags that leave their matches for later fields to read. A derived struct takes its own out, and with them whether a value is a
+/// default, which [`Limits`] and the size of the KV pool ask.
+#[derive(Clone, Debug)]
+pub struct Shared<T>(pub T);
+
+impl<T: Args> Args for Shared<T> {
+    fn augment_args(command: Command) -> Command {
+        T::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        T::augment_args_for_update(command)
+    }
+}
+
+impl<T: Args> clap::FromArgMatches for Shared<T> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        T::from_arg_matches(matches).map(Self)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.update_from_arg_matches(matches)
+    }
 }
 
 /// Which limits of a step were left at their defaults. It adds no flags.
@@ -113,7 +138,7 @@ mod tests {
     #[derive(Parser)]
     struct Line {
         #[command(flatten)]
-        node: NodeFlags,
+        node: Shared<NodeFlags>,
         #[command(flatten)]
         limits: Limits,
     }
@@ -125,7 +150,8 @@ mod tests {
 
     #[test]
     fn vllm_flags_set_the_nodes_own() {
-        let Line { node, limits } = parse("--max-num-batched-tokens 32 --max-model-len 64K --revision v2 --served-model-name a b");
+        let Line { node: Shared(node), limits } =
+            parse("--max-num-batched-tokens 32 --max-model-len 64K --revision v2 --served-model-name a b");
         assert_eq!(limits.apply(node.clone(), true).kv_blocks, 2048);
         let node = limits.apply(node, false);
         assert_eq!((node.step_tokens, node.prompt_step_ms, node.rows, node.kv_blocks), (32, 0, 32, 4097));
@@ -135,7 +161,7 @@ mod tests {
     #[test]
     fn a_gpus_defaults_replace_only_what_no_flag_has_set() {
         let limits = |flags: &str, defaults| {
-            let Line { node, limits } = parse(flags);
+            let Line { node: Shared(node), limits } = parse(flags);
             let node = limits.on_device(limits.apply(node, true), defaults);
             (node.step_tokens, node.rows)
         };

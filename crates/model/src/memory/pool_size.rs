@@ -28,7 +28,7 @@ const PAGE_OVERHEAD_BYTES: u64 = 128;
 const BLOCKS_MIN: u64 = millrace_checkpoint::spec::GpuNeeds::BLOCKS_MIN;
 const BLOCKS_MAX: u64 = 1 << 22;
 
-/// How the size of the pool was given. Flatten it into a command that has `--kv-blocks`.
+/// How the size of the pool was given. Flatten it into a command that has `--kv-blocks`, before the field that takes that flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PoolSize {
