@@ -39,8 +39,12 @@ def families() -> list[Path]:
 
 @functools.cache
 def driver() -> tempfile.TemporaryDirectory[str]:
-    """A folder with the mock under the names of NVIDIA's driver and of NVRTC. Compiled kernels are kept beside the programs."""
-    folder, sources, kernels = tempfile.TemporaryDirectory(), ROOT / "kernels/tests/cuda", Path(program("deps/mock-kernels"))
+    """A folder with the mock as NVIDIA's driver and as NVRTC. Compiled kernels are kept beside the programs."""
+    folder, sources, kernels = (
+        tempfile.TemporaryDirectory(),
+        ROOT / "kernels/tests/cuda",
+        Path(program("deps/mock-kernels")),
+    )
     kernels.mkdir(parents=True, exist_ok=True)
     strings = [f'-DBESIDE="{sources}"', f'-DFOLDER="{kernels}"', f'-DFLAGS="{FLAGS}"']
     library = Path(folder.name, "libcuda.so.1")
@@ -72,7 +76,9 @@ class Cluster:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.millctl("certs init --dir ca --cluster test", json_output=False)
         self.millctl("certs issue --dir ca --role admin --name admin", json_output=False)
-        self.millctl(f"context add test --certs {folder}/ca/admin --coordinators coordinator-1={self.address}", json_output=False)
+        self.millctl(
+            f"context add test --certs {folder}/ca/admin --coordinators coordinator-1={self.address}", json_output=False
+        )
 
     def millctl(self, words: str, json_output: bool = True) -> Any:
         command = [program("millctl"), *words.split(), *(["-o", "json"] if json_output else [])]
@@ -88,7 +94,8 @@ class Cluster:
         name, own = f"{role}-node", f"--threads 1 --coordinators 1={self.address}"
         if role == "coordinator":
             name, own = role, f"--id 1 --dir log --peers 1={self.address} --listen {self.address} --http {self.address}"
-        common = f"--cluster test --name {role}-1 --certs ca/{role}-1 --model-name model --dtype f32 --health {self.health[role]}"
+        common = f"--cluster test --name {role}-1 --certs ca/{role}-1 --model-name model --dtype f32"
+        common += f" --health {self.health[role]}"
         command = [program(name), f"--model={self.model}", *f"{common} {own} {flags}".split()]
         log = self.stack.enter_context((self.folder / f"{role}.log").open("wb"))
         process = subprocess.Popen(command, cwd=self.folder, env=environment(fault), stdout=log, stderr=log)
@@ -128,7 +135,9 @@ class Cluster:
         body = {"model": "model", "prompt": [row["prompt_ids"] for row in rows], "max_tokens": tokens + more_tokens}
         body |= {"temperature": 0, "ignore_eos": True, "return_token_ids": True}
         try:
-            with urllib.request.urlopen(f"http://{self.address}/v1/completions", json.dumps(body).encode(), WAIT_S) as reply:
+            with urllib.request.urlopen(
+                f"http://{self.address}/v1/completions", json.dumps(body).encode(), WAIT_S
+            ) as reply:
                 answer = json.load(reply)
         except urllib.error.HTTPError as error:
             raise AssertionError(error.read().decode()) from error

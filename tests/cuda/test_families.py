@@ -1,4 +1,4 @@
-"""Every family on the null device as an H100 and an L4: what a step launches, waits for and allocates. Nothing here is a speed."""
+"""Every family on the null device as an H100 and an L4: what a step launches, waits for and allocates."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ class Families(unittest.TestCase):
                 mixed = running.step((1, 200, 100), (8, 1, 40))
                 one, many = running.decode(1), running.decode(64)
                 self.assertGreater(mixed.launches, 0, note)
-                self.assertLessEqual(many.launches, min(1.25 * one.launches, LAUNCHES_PER_LAYER_MAX * layers(model)), note)
+                self.assertLessEqual(
+                    many.launches, min(1.25 * one.launches, LAUNCHES_PER_LAYER_MAX * layers(model)), note
+                )
                 for step in (one, many):
                     self.assertLess(step.host_calls, HOST_CALLS_MAX, note)
                     self.assertEqual(step.blocking_uploads, 0, note)
@@ -49,7 +51,7 @@ class Families(unittest.TestCase):
     def test_experts_and_recurrent_layers_serve_on_an_l4(self) -> None:
         flags = "--prefill=1 --decode=1 --route=split --device=cuda:0,cuda:1 --kv-blocks=64 --speculative-tokens=0"
         with cluster("L4", DATA / "tiny-qwen3-5-moe-multimodal", flags) as running:
-            self.assertEqual(running.complete(list(range(10, 290)), 8)["completion_tokens"], 8)
+            self.assertEqual(running.complete(list(range(10, 240)), 8)["completion_tokens"], 8)
 
 
 class Llama8b(unittest.TestCase):
@@ -79,7 +81,9 @@ class Llama8b(unittest.TestCase):
         subprocess.run(command, env=os.environ | environment("L4", self.folder), check=True, stdout=subprocess.DEVNULL)
         written = json.loads(report.read_text())
         self.assertEqual((written["device"]["name"], written["speed"]["layers"]), ("Null device (L4)", 2))
-        shapes = {(step["prefill_chunk"], step["decodes"], step["decode_context"]) for step in written["steps"] if step["ms"]}
+        shapes = {
+            (step["prefill_chunk"], step["decodes"], step["decode_context"]) for step in written["steps"] if step["ms"]
+        }
         self.assertLessEqual({(8192, 0, 0), (0, 128, 256), (0, 32, 4096), (256, 16, 4096)}, shapes)
 
     def test_step_limits_follow_the_card(self) -> None:

@@ -1,4 +1,7 @@
-"""The CUDA engine with its own kernels and real numbers, on the mock driver. Streams run at once here, so their order is not tested."""
+"""The CUDA engine with its own kernels and real numbers, on the mock driver.
+
+Streams run at once here, so their order is not tested.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ SMALL = DATA / "tiny-llama-gqa-tied"
 
 
 def serve_golden_ids(model: Path) -> None:
-    """A prefill node with a large host pool, and a decode node of two ranks whose pools hold only the longest request."""
+    """A prefill node with a large host pool, and a decode node of two ranks with room for only the longest request."""
     rows = goldens(model)
     with cluster(model, "split") as running:
         shown = running.millctl(f"model show {model} --kv-dtype f32")
@@ -41,7 +44,8 @@ def serve_golden_ids(model: Path) -> None:
         # These all fit at first, and then outgrow the decode node's pools.
         running.check(rows[1:2] * (blocks - 1), more_tokens=block_tokens)
         running.wait("a preemption", lambda: running.metric("decode", "millrace_node_preemptions_total"))
-        assert "ERROR" not in running.log("prefill") + running.log("decode"), running.log("prefill") + running.log("decode")
+        logs = running.log("prefill") + running.log("decode")
+        assert "ERROR" not in logs, logs
 
 
 def gpu_check(flags: str, env: dict[str, str]) -> tuple[subprocess.CompletedProcess[str], Any]:
@@ -60,7 +64,11 @@ class MockDriver(unittest.TestCase):
                     done.result()
 
     def test_a_faulty_path_is_turned_off_logged_and_shown_by_doctor(self) -> None:
-        faults = [("attend", 1, "differs from the plain path"), ("sample", 1, "sampl"), ("spill", 2, "KV from host memory")]
+        faults = [
+            ("attend", 1, "differs from the plain path"),
+            ("sample", 1, "sampl"),
+            ("spill", 2, "KV from host memory"),
+        ]
         for fault, ranks, reason in faults:
             with self.subTest(fault), cluster(SMALL) as running:
                 running.start("decode", f"--kv-blocks 64 --tensor-parallel-size {ranks}", fault)
@@ -95,11 +103,15 @@ class MockDriver(unittest.TestCase):
 
     def test_gpu_check_reports_a_fault_and_passes_without_one(self) -> None:
         done, report = gpu_check(f"--device cpu --models {SMALL}", environment())
-        self.assertEqual((done.returncode, report["ok"], len(report["checks"])), (0, True, 6), done.stdout + done.stderr)
+        self.assertEqual(
+            (done.returncode, report["ok"], len(report["checks"])), (0, True, 6), done.stdout + done.stderr
+        )
         self.assertEqual((report["device"]["name"], report["device"]["gpu"]), ("mock driver (not a GPU)", False))
         done, report = gpu_check(f"--device cpu --models {SMALL}", environment("split"))
         wrong = [check["check"] for check in report["checks"] if not check["ok"]]
-        self.assertEqual((done.returncode, report["ok"], wrong), (1, False, ["fast paths in f32", "fast paths in bf16"]))
+        self.assertEqual(
+            (done.returncode, report["ok"], wrong), (1, False, ["fast paths in f32", "fast paths in bf16"])
+        )
 
     def test_the_mock_is_not_taken_for_a_gpu_and_needs_its_driver(self) -> None:
         done, report = gpu_check(f"--device cuda:0 --models {SMALL}", environment())

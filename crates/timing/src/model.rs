@@ -103,7 +103,7 @@ impl Model {
         Self { weights, ..self }
     }
 
-    /// Blocks of a node's device pool, by the estimate with which real nodes size theirs. 0 if the weights do not fit.
+    /// Blocks of a node's device pool, with an estimate of the step that real nodes measure. 0 if the weights do not fit.
     ///
     /// # Errors
     /// The model cannot be divided so.

@@ -1,6 +1,6 @@
 //! What a model, or one rank's part of it, needs of a GPU, and how many blocks of KV fit in the rest.
 //!
-//! A node measures what its steps take. `millctl model show`, which has no GPU to ask, sets a fixed amount aside.
+//! A node measures what its steps take. `millctl model show` and the simulator have no GPU to ask, and estimate it.
 
 use millrace_core::layout::{Dtype, KvDtype, KvLayout, KvParts};
 
@@ -58,6 +58,7 @@ impl GpuNeeds {
     /// A pool with fewer blocks serves nothing.
     pub const BLOCKS_MIN: u64 = 2;
 
+    /// An estimate, for planning only.
     /// `layout` is that of the device's pool, whose type the activations have too. Without flash attention, prefill needs a mask.
     pub fn of(spec: &ModelSpec, layout: KvLayout, step: GpuStep, has_flash: bool) -> Self {
         let (dtype, rank) = (if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 }, spec.placement.rank);

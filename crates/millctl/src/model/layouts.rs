@@ -1,6 +1,6 @@
 //! `millctl model show --device`: which tensor- and pipeline-parallel sizes fit GPUs of one kind, and with how much KV.
 //!
-//! It is the estimate that nodes size their pools with, for their default `--step-tokens` and `--rows`. It reads no weights.
+//! A node measures its steps; here they are estimated. It reads no weights.
 
 use std::str::FromStr;
 
@@ -32,9 +32,10 @@ const GPUS: &[(&str, u64, i32)] = &[
 ];
 /// A GPU that is given by its memory counts as Ampere.
 const CAPABILITY: i32 = 8;
-/// The limits and defaults of a node's flags.
+/// The limits of a node's flags.
 const TENSOR_MAX: usize = 64;
 const PIPELINE_MAX: usize = 16;
+/// The step that is estimated.
 const STEP_TOKENS: u32 = 256;
 const ROWS: u32 = 64;
 /// Layouts are listed up to so many GPUs, or twice the fewest that fit.
