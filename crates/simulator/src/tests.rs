@@ -147,3 +147,19 @@ fn impossible_clusters_are_refused_with_the_cause() {
     assert!(error(|setup| (setup.device_blocks, setup.gpu_memory_utilization) = (None, 0.1)).contains("no memory for KV"));
     assert!(error(|setup| setup.settings = vec![("slo".into(), "1".into())]).contains("slo.ttft_ms"));
 }
+
+#[test]
+fn prefill_nodes_decode_under_load_unless_roles_are_pinned() {
+    let decoded_on_prefill_nodes = |pins_roles| {
+        let mut setup = setup(3, 1);
+        (setup.policy, setup.pins_roles) = (Policy::Auto, pins_roles);
+        let mut simulator = Simulator::new(setup).unwrap();
+        for number in 0..60 {
+            simulator.submit(number.into(), request(number, 100, 200)).unwrap();
+            while simulator.run_until(u64::from(number) * 50_000).is_some() {}
+        }
+        simulator.node_stats()[..3].iter().map(|node| node.decode_tokens).sum::<u64>()
+    };
+    assert!(decoded_on_prefill_nodes(false) > 1000);
+    assert_eq!(decoded_on_prefill_nodes(true), 0);
+}
