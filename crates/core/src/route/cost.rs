@@ -44,7 +44,7 @@ use crate::ids::NodeId;
 use crate::message::{Load, Role, StepModel};
 
 use super::correct::Ratio;
-use super::elastic::{aim, stalled};
+use super::elastic::{aim, stalled, waited_us};
 use super::speed::{CostModel, Speed, percent, term};
 use super::{Ask, Candidate, NodeView};
 
@@ -147,6 +147,8 @@ impl Side {
 pub(super) struct Terms {
     pub node: NodeId,
     pub role: Role,
+    /// It reports its role and its work.
+    is_elastic: bool,
     /// It may decode although it is a prefill node.
     pub lends: bool,
     /// Those that decode there or wait for room.
@@ -246,6 +248,7 @@ impl Terms {
         Self {
             node: view.node,
             role: view.role,
+            is_elastic: report.is_some(),
             lends: *lends,
             sequences: running + u64::from(load.waiting),
             cached_blocks: cached_blocks as u32, // at most the prompt's, a u32
@@ -320,7 +323,8 @@ pub(super) fn predict(prefill: &Terms, decode: Option<&Terms>, ask: &Ask, spread
     let saved_us = if side.percent == 0 { 0 } else { all_us(now).saturating_sub(all_us(hot)) };
     // The first token goes out before the hand-over is done, and so without waiting for room at `decode`.
     let queue_us = prefill.queue_us + prefill.load_us;
-    let ttft_us = queue_us + now.prefill_us + if decode.is_none() { prefill.wait_us } else { 0 };
+    let waits_us = if prefill.is_elastic { waited_us(prefill.queue_us, now.prefill_us) + prefill.load_us } else { queue_us };
+    let ttft_us = waits_us + now.prefill_us + if decode.is_none() { prefill.wait_us } else { 0 };
     let last = decode.unwrap_or(prefill);
     Breakdown {
         queue_us,

@@ -36,6 +36,12 @@ pub(super) fn stalled(report: Option<&RoleReport>, slo: Option<Slo>, sequences: 
     if is_paced { sequences.min(STALLED_MAX) } else { sequences }
 }
 
+/// How much of a node's prefill queue a new prompt waits for. Half of the time the shortest prompt runs first, so a short one passes most
+/// of the queue, which has also shrunk since the heartbeat. The cost counts the whole queue, because those that are passed wait instead.
+pub(super) fn waited_us(queue_us: u64, prefill_us: u64) -> u64 {
+    queue_us.min(prefill_us / 2 + queue_us / 3)
+}
+
 impl RoleReport {
     /// The mean time between tokens there if a step without prompts takes `step_us`.
     #[must_use]
