@@ -41,7 +41,7 @@ fn every_form_of_a_picture_decodes_as_in_pillow() {
 fn a_cut_file_is_damaged_and_a_changed_byte_never_panics() {
     for (name, file, _) in pictures() {
         // Only the first frame of an animation is read.
-        let cut = &file[..file.len() / if name.starts_with("animated") { 4 } else { 2 }];
+        let cut = &file[..if name.starts_with("animated") { 100 } else { file.len() / 2 }];
         assert!(matches!(check_image(cut), Err(ImageError::Damaged(_))), "{name}: {:?}", check_image(cut));
         assert_eq!(check_image(&[&file[..], b"trailing data"].concat()), Ok(()), "{name}");
         for at in (0..file.len()).step_by(file.len() / 8) {

@@ -193,7 +193,13 @@ impl Images {
             return Some(SchedulerOutput::FetchImage(asked));
         };
         let is_busy = self.jobs.len() >= IMAGE_JOBS_MAX || self.jobs.values().any(|(tenant, _)| *tenant == owner);
-        if file.bytes.len() < file.total_bytes || is_busy || !may_encode {
+        // A later image's file may arrive first.
+        let first_missing = sequence.pending_images().find(|image| !self.encoded.contains_key(&image.digest));
+        if file.bytes.len() < file.total_bytes
+            || is_busy
+            || !may_encode
+            || first_missing.is_some_and(|first| first.digest != digest)
+        {
             return None;
         }
         let wanted = Arc::new(());

@@ -197,8 +197,8 @@ async fn smolvlm_answers_as_in_transformers() {
     let folder = repository().join("tests/data/smolvlm");
     // The row of 17 tiles takes as long as all others.
     for row in goldens(&folder).iter().filter(|row| millrace_e2e::full() || row.prompt_ids.len() < 1000) {
-        row.check(cluster.http, row.body(&cluster.model, &folder), 0.1).await;
-        let cached = row.check(cluster.http, row.body(&cluster.model, &folder), 0.1).await;
+        row.check(cluster.http, row.body(&cluster.model, &folder), 0.02).await;
+        let cached = row.check(cluster.http, row.body(&cluster.model, &folder), 0.02).await;
         assert_eq!(cached as usize, (row.prompt_ids.len() - 1) / 16 * 16);
     }
 }
