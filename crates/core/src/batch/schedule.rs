@@ -209,7 +209,7 @@ impl Batch {
         let (mut plan, mut prompts): (Vec<_>, Vec<_>) = pending.partition(|&(_, pending)| pending == 1);
         if self.by_rank_us > 0 {
             let overtaken = self.overtaken_prompt(&prompts);
-            prompts.sort_by_key(|&(rank, pending)| (Some(rank) != overtaken, !self.sequences[&rank].is_light, pending));
+            prompts.sort_by_key(|&(rank, pending)| (!self.sequences[&rank].is_light, Some(rank) != overtaken, pending));
         }
         // Large steps are faster. So the first prompt may take longer where nobody waits for a next token, and no other is nearer to its first.
         let is_nearest = prompts.first() == prompts.iter().min_by_key(|(_, pending)| pending);
