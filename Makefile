@@ -33,6 +33,7 @@ long_tests := a_hundred_worlds sixty_worlds twenty_worlds_with corruption:: half
 	tensor::batched tensor::bf16 tensor::cached tensor::host_memory tensor::sequences_go tiny::cached \
 	published::bf16 smollm2::bf16 invariant::a_quantised speculation::a_model_that_repeats
 long_tests += a_thousand_nodes fairness::sessions_that fairness::one_tenants_sessions
+long_tests += graphs::tests::padded_steps graphs::tests::a_deferred_state
 long_tests += stage::tests::smollm2 stage::tests::every_family_on_the_cuda stage::tests::quantised_weights_on_the_cuda
 quick_e2e := e2e::api::streams_chats e2e::bad_input e2e::data_connections e2e::families::every_family e2e::faults::sampled_answers \
 	e2e::images::every_tower e2e::proxy e2e::ranks::answers::kv_stored e2e::replicas::three_replicas e2e::tiers::twelve_sessions e2e::upgrade

@@ -5,6 +5,7 @@
 //
 // While a thread captures a graph, it is refused all that CUDA refuses: waits, blocking copies, and allocations outside the relaxed mode.
 // It is also refused what CUDA would accept but not replay correctly: work on any other stream, and copies from or to the host.
+// With NULL_DEVICE_BREAKS_CAPTURES, every capture fails after its first kernels.
 
 #include <cuda_runtime_api.h>
 #include <fcntl.h>
@@ -106,7 +107,8 @@ cudaError_t uncaptured(const char *kind, const char *name) { return capturing ? 
 cudaError_t enqueue(const char *kind, const char *name, void *stream) {
     if (!capturing) return trace("%s %.120s\n", kind, name);
     if (stream != capturing->stream) return refuse_in_capture(name);
-    capturing->kernels++;
+    capturing->is_invalid |= ++capturing->kernels > 8 && getenv("NULL_DEVICE_BREAKS_CAPTURES");
+    if (capturing->is_invalid) return last_error = cudaErrorStreamCaptureInvalidated;
     return trace("captured %.120s\n", name);
 }
 

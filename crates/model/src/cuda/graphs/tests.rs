@@ -60,9 +60,19 @@ impl Pair {
 
     /// Whether the two hosts' copies of a block agree.
     fn hosts_agree(&self, slot: usize) -> bool {
+        self.pages_agree(slot, &(0..self.engines[0].slab().layers()).collect::<Vec<_>>())
+    }
+
+    /// The same for its recurrent states. In a slot that was used before, other pages end in bytes without meaning.
+    fn states_agree(&self, slot: usize) -> bool {
+        self.pages_agree(slot, &Checkpoint::open(&mocks::tiny(self.model)).unwrap().spec().placement.recurrent_layers)
+    }
+
+    fn pages_agree(&self, slot: usize, layers: &[usize]) -> bool {
+        assert!(!layers.is_empty());
         let [got, want] = self.engines.each_ref().map(|engine| {
             let page = |layer| bytemuck::cast_slice::<u8, f32>(&engine.slab().read(slot, layer)).to_vec();
-            Tensor::from_slice(&(0..engine.slab().layers()).flat_map(page).collect::<Vec<f32>>())
+            Tensor::from_slice(&layers.iter().copied().flat_map(page).collect::<Vec<f32>>())
         });
         got.allclose(&want, 1e-3, 1e-3, false)
     }
@@ -108,9 +118,9 @@ fn a_deferred_state_reaches_the_host_when_its_block_fills_or_is_evicted() {
         let mut pair = Pair::new("tiny-qwen3-5", 2, paths);
         pair.step(&[(0, pair.block - 2), (1, 2)], true);
         pair.step(&[(0, 1), (1, 1)], true);
-        assert!(!pair.hosts_agree(0) && !pair.hosts_agree(4));
+        assert!(!pair.states_agree(0) && !pair.states_agree(4));
         pair.step(&[(0, 1), (1, 1)], true);
-        assert!(pair.hosts_agree(0) && !pair.hosts_agree(4));
+        assert!(pair.hosts_agree(0) && !pair.states_agree(4));
         // Two other sequences take the device, and sequence 1 comes back.
         pair.step(&[(2, 1), (3, 1)], true);
         assert!(pair.hosts_agree(4));
@@ -121,7 +131,7 @@ fn a_deferred_state_reaches_the_host_when_its_block_fills_or_is_evicted() {
         assert!((0..slab.layers()).all(|layer| slab.read(8, layer).iter().all(|byte| *byte == 7)));
         // A row that is transferred writes through.
         pair.step(&[(1, 1), (4, 1)], false);
-        assert!(pair.hosts_agree(4) && pair.hosts_agree(16));
+        assert!(pair.states_agree(4) && pair.states_agree(16));
     }
 }
 

@@ -1,0 +1,104 @@
+"""What a decode step asks of the host with CUDA graphs and without, counted on the null device."""
+
+import ctypes
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+from unittest import mock
+
+import counts
+from null_device import CUDA, driver, environment
+
+ROOT = Path(__file__).resolve().parents[2]
+DATA = ROOT / "tests/data"
+# Sinks with experts, recurrent layers, and a soft cap. test_families.py bounds the steps of all families.
+MODELS = ["gpt-oss", "qwen3-5", "gemma2"]
+FLAGS = "--kv-blocks=512 --max-num-seqs=96"
+HOST_CALLS = [["upload"], ["graph"], ["launch", "sample"], ["launch", "spill"], ["wait"], ["download"]]
+
+
+def host_calls(step: counts.Counts) -> list[list[str]]:
+    return [call[: 2 if call[0] == "launch" else 1] for call in step.calls if call[0] not in counts.NOT_CALLS]
+
+
+class Decode(unittest.TestCase):
+    def test_a_step_is_six_host_calls_from_the_first_and_prompts_run_eagerly(self) -> None:
+        with counts.engine("L4", FLAGS) as engine:
+            for model in MODELS:
+                with self.subTest(model):
+                    engine.open(DATA / f"tiny-{model}")
+                    steps = [engine.step((batch, 1, 0)) for batch in (1, 2, 5, 33, 96)]
+                    for step in steps:
+                        self.assertEqual((host_calls(step), step.blocking_uploads), (HOST_CALLS, 0))
+                    # Small batches multiply experts in another way.
+                    self.assertEqual(steps[-2].launches, steps[-1].launches)
+                    self.assertEqual(engine.step((1, 30, 0), (3, 1, 0)).of("graph", "capture"), 0)
+
+    def test_eager_launches_do_not_grow_either(self) -> None:
+        with counts.engine("L4", f"{FLAGS} --enforce-eager") as engine:
+            for model in MODELS:
+                with self.subTest(model):
+                    engine.open(DATA / f"tiny-{model}")
+                    small, large = engine.decode(33), engine.decode(96)
+                    self.assertEqual((small.of("graph"), small.launches), (0, large.launches))
+
+    def test_after_a_failed_capture_steps_launch_their_kernels(self) -> None:
+        with mock.patch.dict(os.environ, NULL_DEVICE_BREAKS_CAPTURES="1"), counts.engine("H100") as engine:
+            engine.open(DATA / "tiny-llama-heads-128")
+            step = engine.decode(5)
+            self.assertEqual((step.of("graph", "capture"), step.blocking_uploads), (0, 0))
+            self.assertEqual((step.calls.count(["launch", "attend"]), step.calls.count(["launch", "spill"])), (2, 1))
+            self.assertGreater(engine.step((1, 30, 0)).launches, 0)
+
+
+class Binding(unittest.TestCase):
+    def test_the_declarations_of_graph_cpp_are_libtorchs(self) -> None:
+        checks = """
+            #include <ATen/cuda/CUDAGraph.h>
+            static_assert(sizeof(at::cuda::CUDAGraph) <= sizeof(Graph) && alignof(at::cuda::CUDAGraph) <= alignof(Graph));
+            static_assert(sizeof(c10::cuda::CUDAStream) == sizeof(Stream));
+            static_assert(std::is_trivially_copyable_v<c10::cuda::CUDAStream>);
+            static_assert(std::is_same_v<c10::MempoolId_t, Pool> && cudaStreamCaptureModeThreadLocal == THREAD_LOCAL);
+        """
+        includes = [f"-isystem{CUDA / '../include'}", f"-isystem{CUDA / '../../nvidia/cu13/include'}"]
+        command = [*shlex.split(os.environ.get("CXX") or "c++"), "-std=c++17", "-fsyntax-only", *includes, "-xc++", "-"]
+        subprocess.run(command, input=(ROOT / "crates/c10d/cpp/graph.cpp").read_text() + checks, text=True, check=True)
+
+    def test_the_null_device_refuses_what_a_capture_cannot_hold(self) -> None:
+        with tempfile.TemporaryDirectory() as traces:
+            command = [sys.executable, "-B", __file__, f"{driver().name}/libcuda.so.1"]
+            subprocess.run(command, env=os.environ | environment("H100", Path(traces)), check=True)
+
+
+def try_captures(library: str) -> None:
+    """In a process of its own, because the device keeps its state."""
+    cuda, null = ctypes.CDLL(library), ctypes.c_void_p()
+    stream, graph, memory = ctypes.c_void_p(), ctypes.c_void_p(), ctypes.create_string_buffer(8)
+    cuda.cuStreamCreate(ctypes.byref(stream), 1)
+    size, to_device, within_device = ctypes.c_size_t(8), 1, 3
+    assert cuda.cudaStreamBeginCapture(null, 1) != 0, "the default stream"
+    calls = [
+        (True, "cudaMemsetAsync", memory, 0, size, stream),
+        (True, "cudaMemcpyAsync", memory, memory, size, within_device, stream),
+        (False, "cudaMemsetAsync", memory, 0, size, null),
+        (False, "cudaMemcpyAsync", memory, memory, size, to_device, stream),
+        (False, "cuMemcpyDtoH_v2", memory, memory, size),
+        (False, "cudaStreamSynchronize", stream),
+        (False, "cuStreamSynchronize", null),
+        (False, "cudaDeviceSynchronize"),
+        (False, "cudaEventQuery", null),
+        (False, "cudaMalloc", memory, size),
+        (False, "cublasCreate_v2", memory),
+    ]
+    for allowed, name, *arguments in calls:
+        assert cuda.cudaStreamBeginCapture(stream, 1) == 0
+        results = [getattr(cuda, str(name))(*arguments), cuda.cudaStreamEndCapture(stream, ctypes.byref(graph))]
+        assert [result == 0 for result in results] == [allowed, allowed], name
+
+
+if __name__ == "__main__":
+    try_captures(sys.argv[1])
