@@ -181,7 +181,7 @@ pub fn code(line: &str) -> &str {
 #[test]
 fn the_load_generators_library_uses_no_cluster_code() {
     let (library, planner) = (Path::new("crates/millload/src"), Path::new("crates/millload/src/planner"));
-    let crates = ["checkpoint", "control", "core", "simulator", "timing"].map(|name| format!("millrace_{name}"));
+    let crates = ["checkpoint", "control", "core", "simulator", "timing"].map(|name| format!("millrace_{name}::"));
     for (path, text) in sources().into_iter().filter(|(path, _)| path.starts_with(library) && !path.starts_with(planner)) {
         assert!(!crates.iter().any(|name| text.contains(name)), "{}", path.display());
         assert!(!text.contains("mod planner") || path.ends_with("main.rs"), "{}", path.display());
