@@ -52,6 +52,20 @@ async fn kv_travels_to_and_from_other_hosts_and_a_signal_to_one_drains_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn every_rank_of_every_host_loads_and_evicts_adapters() {
+    let (model, names, leader) = ("tiny-llama-gqa-tied", ["plain", "patterns"], free_address());
+    let mut fleet = fleet(&[model], &[]).await;
+    let modules = names.map(|name| format!("--lora-modules={name}={}", path("lora").join(name).display()));
+    let flags = [TP2, PP2, "--max-loras=1", &modules[0], &modules[1]];
+    start(&mut fleet, "decode-1", model, &words(&host(leader, 0, &flags)));
+    follow(&mut fleet, "decode-1", model, &host(leader, 1, &flags));
+    fleet.usable(1, model, 1).await;
+    for (row, name) in names.repeat(2).into_iter().enumerate() {
+        ask(&fleet, name, &golden(&format!("lora/{name}"))[row]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_does_not_belong_is_refused_by_name_and_a_lost_one_ends_the_node() {
     let (mut fleet, leader) = (fleet(&[MODEL], &[]).await, free_address());
     start(&mut fleet, "decode-1", MODEL, &words(&host(leader, 0, &[PP2])));
