@@ -175,6 +175,12 @@ impl Cluster {
         let log = File::create(folder.path().join("millctl.log")).expect("a log file");
         let mut command = Command::new(binary("millctl"));
         command.args(plan.args(&folder.path().join("cluster"))).args(more).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
+        // Other tests' clusters run on these cores too, so the nodes do not each take all of them.
+        let nodes = (plan.prefill + plan.decode) as usize;
+        if nodes > 1 && !more.iter().any(|word| word.starts_with("--threads") || word.contains("-parallel")) {
+            let cores = std::thread::available_parallelism().map_or(1, usize::from);
+            command.arg(format!("--threads={}", (cores / nodes).max(1)));
+        }
         // A cluster notes that it runs: keep that away from the user's own.
         command.env("XDG_STATE_HOME", folder.path().join("state"));
         command.envs(plan.env.iter().map(|(name, value)| (name, value)));

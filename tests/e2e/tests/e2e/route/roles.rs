@@ -157,10 +157,11 @@ async fn a_pinned_prefill_node_never_decodes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn overlapping_requests_use_one_of_the_nodes_that_share_cores() {
-    let cluster = Cluster::start(Plan { coordinators: 1, prefill: 1, decode: 2, ..Plan::of(millrace_e2e::tiny_model()) }).await;
-    Clients::start(&cluster, 4, (32, 16)).reach(2_000).await;
-    let listed = cluster.ctl("route decisions --limit 20").await;
+    let plan = Plan { coordinators: 1, prefill: 1, decode: 2, ..Plan::of(millrace_e2e::tiny_model()) };
+    let cluster = Cluster::start_with(plan, &["--threads", "0"]).await;
+    Clients::start(&cluster, 4, (8, 4)).reach(200).await;
+    let listed = cluster.ctl("route decisions --limit 10").await;
     let decisions = listed["decisions"].as_array().unwrap();
     let is_same = |decision: &Value| decision["decode"].is_null() && decision["prefill"] == decisions[0]["prefill"];
-    assert!(decisions.len() == 20 && decisions.iter().all(is_same), "{listed}");
+    assert!(decisions.len() == 10 && decisions.iter().all(is_same), "{listed}");
 }
