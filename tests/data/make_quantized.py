@@ -167,6 +167,7 @@ def modelopt(name: str, weight: Tensor, algorithm: str) -> Packed:
 def with_modelopt(algorithm: str, own_file: bool) -> tuple[dict[str, Any], Packer]:
     """A config with a `quantization` field goes to `hf_quant_config.json`."""
     settings = {"quant_algo": algorithm, "kv_cache_quant_algo": "FP8", "exclude_modules": ["lm_head"]}
+    config: dict[str, Any]
     if own_file:
         config = {"quantization": {**settings, **({"group_size": 16} if algorithm == "NVFP4" else {})}}
     else:

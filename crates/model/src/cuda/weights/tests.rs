@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use millrace_checkpoint::spec::{Parallel, Weight};
+use millrace_checkpoint::spec::{Parallel, Shard, Weight};
 use millrace_checkpoint::{Checkpoint, Code, QuantizedMatrix, TensorType, TensorView};
 use millrace_core::engine::Step;
 use tch::{Device, Kind, Tensor};
@@ -201,6 +201,10 @@ fn an_engine_with_packed_weights_gives_the_logits_of_one_without_and_has_the_pre
         assert!(relative_error(&packed, &plain) < 1e-4, "{}", checkpoint.config.name);
         let spec = checkpoint.spec();
         let predicted_saving = 4 * spec.parameters() as u64 - checkpoint.gpu_weight_bytes(Dtype::F32)(&spec);
-        assert_eq!(plain_bytes - bytes, predicted_saving, "{}", checkpoint.config.name);
+        // An engine counts only as many experts as a token reads.
+        let chosen = checkpoint.config.experts.as_ref().unwrap().chosen;
+        let unread = spec.weights().into_iter().filter(|weight| matches!(weight.shard, Shard::Expert(index) if index >= chosen));
+        let unread: usize = unread.filter_map(|weight| Some(4 * weight.elements() - checkpoint.packed_bytes(weight)?)).sum();
+        assert_eq!(plain_bytes - bytes + unread as u64, predicted_saving, "{}", checkpoint.config.name);
     }
 }
