@@ -43,7 +43,10 @@ class SeveralGpus(unittest.TestCase):
         after = running.calls()
         for calls in after.values():
             self.assertEqual(of_kind(calls, "refused") + of_kind(calls, "out-of-memory"), [])
-        return {device: calls[len(before[device]) :] for device, calls in after.items()}
+        served = {device: calls[len(before[device]) :] for device, calls in after.items()}
+        # The last device decodes in every cluster here.
+        self.assertEqual(len(of_kind(served[devices - 1], "graph")), 3)
+        return served
 
     def test_llama_70b_starts_on_four_h100s_and_reaches_nccl(self):
         folder = Path(self.enterContext(tempfile.TemporaryDirectory()))

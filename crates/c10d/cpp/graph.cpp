@@ -72,6 +72,8 @@ const char *millrace_graph_error() { return last_error.c_str(); }
 // Makes `stream` LibTorch's stream for this thread, and starts to capture it. The graph shares the memory of `sibling`, if there is one.
 bool millrace_graph_begin(void *stream, int8_t device, Graph *sibling, Graph **out) {
     return caught([&] {
+        // A graph is of the thread's current device, which operators set only while they run.
+        call<void>("_ZN3c104cuda10set_deviceEab", device, false);
         outer = call<Stream>("_ZN3c104cuda20getCurrentCUDAStreamEa", device);
         set_stream(call<Stream>("_ZN3c104cuda21getStreamFromExternalEP11CUstream_sta", stream, device));
         Restore restore;

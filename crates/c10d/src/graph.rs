@@ -91,6 +91,6 @@ mod tests {
     #[test]
     fn without_the_cuda_half_a_capture_fails_and_names_what_is_missing() {
         let error = Capture::begin(16, 0, None).err().unwrap().to_string();
-        assert!(error.contains("this LibTorch has no") && error.contains("getCurrentCUDAStream"), "{error}");
+        assert!(error.contains("this LibTorch has no") && error.contains("set_device"), "{error}");
     }
 }
