@@ -133,18 +133,20 @@ async fn ranks_give_them() {
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_keep_their_ids_when_the_decode_node_is_killed() {
     for family in FAMILIES {
-        let cluster = Cluster::start(Plan { coordinators: 1, prefill: 1, route: "split", ..Plan::of(data(family)) }).await;
-        let rows = goldens(&data(family));
+        let cluster =
+            Cluster::start(Plan { coordinators: 1, prefill: 1, decode: 1, route: "split", ..Plan::of(data(family)) }).await;
+        // A tenant's images are encoded one after the other, so of several answers only the last would surely be unfinished.
+        let rows = &goldens(&data(family))[4..];
         let body = |row: &Golden| {
             let mut body = row.body(&cluster.model, &data("pictures"));
-            (body["max_tokens"], body["stream"], body["logprobs"]) = (150.into(), true.into(), false.into());
+            (body["max_tokens"], body["stream"], body["logprobs"]) = (400.into(), true.into(), false.into());
             body
         };
         let asked = Asked::undisturbed(cluster.http, CHAT, rows.iter().map(body).collect()).await;
         rows.iter().zip(&asked.answers).for_each(|(row, answer)| assert_eq!(answer.ids[..16], row.output_ids, "{family}"));
         in_tries(family, 20, async |number| {
             cluster.rests().await;
-            let (victim, salt) = (cluster.pid(["decode-1", "decode-2"][number % 2], None).await, format!("{family}, try {number}"));
+            let (victim, salt) = (cluster.pid("decode-1", None).await, format!("{family}, try {number}"));
             let (ready, running): (Vec<_>, Vec<_>) = (0..rows.len()).map(|n| asked.start(n, &salt, 3)).unzip();
             drop(join_all(ready).await);
             process::kill(victim).await;
