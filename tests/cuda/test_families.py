@@ -2,51 +2,59 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import subprocess
 import tempfile
 import unittest
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from counts import engine
 from mock_driver import DATA, families, program
 from null_device import LLAMA_8B, MEMORY_BYTES, cluster, environment, sparse_llama
 
-# Bounds of a decode step of a golden model.
-LAUNCHES_PER_LAYER_MAX = 80
-HOST_CALLS_MAX = 10
-GROWTH_BYTES_MAX = 0
+# Bounds of a decode step. LibTorch's sort, which experts use, has more kernels for 64 rows than for one.
+LAUNCHES_PER_LAYER_MAX = 90
+LAUNCH_GROWTH_MAX = 1.5
+HOST_CALLS_MAX = 9
+# What the allocator may add after the warm-up: one segment for small tensors.
+GROWTH_BYTES_MAX = 2 << 20
 
 
-def layers(model: Path) -> int:
+def layers_and_dtype(model: Path) -> tuple[int, str]:
+    """The paged kernel needs heads of a multiple of 16 bytes. Published models have them, and some tiny ones in f32."""
     config = json.loads((model / "config.json").read_text())
     config = config.get("text_config", config)
-    return int(config.get("num_hidden_layers") or config["n_layer"])
+    if "n_layer" in config:
+        return config["n_layer"], "bf16"
+    head_dim = config.get("head_dim") or config["hidden_size"] // config["num_attention_heads"]
+    return config["num_hidden_layers"], "f32" if head_dim % 8 and "kv_lora_rank" not in config else "bf16"
 
 
 class Families(unittest.TestCase):
-    def bounded_steps(self, card: str) -> None:
-        with engine(card, "--kv-blocks=256") as running:
+    def bounded_steps(self, card: str, dtype: str) -> None:
+        with engine(card, f"--kv-blocks=256 --dtype={dtype}") as running:
             for model in families():
+                layers, own_dtype = layers_and_dtype(model)
+                if own_dtype != dtype:
+                    continue
                 running.open(model)
                 warm_bytes, note = running.peak_bytes, f"{model.name} on an {card}"
-                mixed = running.step((1, 200, 100), (8, 1, 40))
+                few, more = (running.step((1, 150, 60), (decodes, 1, 40)) for decodes in (8, 63))
+                self.assertTrue(0 < more.launches <= LAUNCH_GROWTH_MAX * few.launches, note)
                 one, many = running.decode(1), running.decode(64)
-                self.assertGreater(mixed.launches, 0, note)
-                self.assertLessEqual(
-                    many.launches, min(1.25 * one.launches, LAUNCHES_PER_LAYER_MAX * layers(model)), note
-                )
+                self.assertLessEqual(many.launches, LAUNCH_GROWTH_MAX * one.launches, note)
+                self.assertLessEqual(many.launches, LAUNCHES_PER_LAYER_MAX * layers, note)
                 for step in (one, many):
-                    self.assertLess(step.host_calls, HOST_CALLS_MAX, note)
-                    self.assertEqual(step.blocking_uploads, 0, note)
-                    self.assertLessEqual(step.blocking_copies, 1, note)
+                    self.assertLessEqual(step.host_calls, HOST_CALLS_MAX, note)
+                    self.assertEqual((step.blocking_uploads, step.blocking_copies), (0, 1), note)
                 self.assertLessEqual(many.peak_bytes - warm_bytes, GROWTH_BYTES_MAX, note)
 
     def test_every_family_steps_within_bounds(self) -> None:
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(self.bounded_steps, MEMORY_BYTES))
+        for card, dtype in itertools.product(MEMORY_BYTES, ["bf16", "f32"]):
+            with self.subTest(card=card, dtype=dtype):
+                self.bounded_steps(card, dtype)
 
     def test_experts_and_recurrent_layers_serve_on_an_l4(self) -> None:
         flags = "--prefill=1 --decode=1 --route=split --device=cuda:0,cuda:1 --kv-blocks=64 --speculative-tokens=0"
