@@ -177,7 +177,7 @@ impl Cluster {
         command.args(plan.args(&folder.path().join("cluster"))).args(more).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
         // Other tests' clusters run on these cores too, so the nodes do not each take all of them.
         let nodes = (plan.prefill + plan.decode) as usize;
-        if nodes > 1 && !more.iter().any(|word| word.starts_with("--threads") || word.contains("-parallel")) {
+        if nodes > 1 && !more.iter().any(|word| ["--threads", "-parallel", "-tp", "-pp"].iter().any(|flag| word.contains(flag))) {
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
             command.arg(format!("--threads={}", (cores / nodes).max(1)));
         }
