@@ -20,19 +20,35 @@ ANSWER = 16
 # The least gap between the two likeliest tokens. Resizing differs from Pillow's by a level in some pixels.
 MARGIN_MIN = 0.03
 TEXT = {
-    "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 4, "num_attention_heads": 4, "num_key_value_heads": 2,
-    "head_dim": 16, "max_position_embeddings": 4096, "bos_token_id": 1, "eos_token_id": 2, "pad_token_id": 0,
+    "hidden_size": 32,
+    "intermediate_size": 48,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 16,
+    "max_position_embeddings": 4096,
+    "bos_token_id": 1,
+    "eos_token_id": 2,
+    "pad_token_id": 0,
 }
 SIGLIP = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 2, "num_attention_heads": 2, "patch_size": 4}
 QWEN_TOWER = {
-    "depth": 3, "hidden_size": 16, "intermediate_size": 24, "num_heads": 2, "patch_size": 4, "out_hidden_size": 32,
+    "depth": 3,
+    "hidden_size": 16,
+    "intermediate_size": 24,
+    "num_heads": 2,
+    "patch_size": 4,
+    "out_hidden_size": 32,
     "num_position_embeddings": 25,
 }
 QWEN_TOKENS = ["<|image_pad|>", "<|vision_start|>", "<|vision_end|>", "<|video_pad|>"]
 TILE_TOKENS = [f"<row_{row}_col_{column}>" for row in range(1, 7) for column in range(1, 7)]
 # Image tokens, then what the template writes for an image.
 FAMILIES = {
-    "idefics3": (["<image>", "<fake_token_around_image>", "<end_of_utterance>", "<global-img>", *TILE_TOKENS], "<image>"),
+    "idefics3": (
+        ["<image>", "<fake_token_around_image>", "<end_of_utterance>", "<global-img>", *TILE_TOKENS],
+        "<image>",
+    ),
     "gemma3": (["<image_soft_token>", "<start_of_image>", "<end_of_image>"], "<start_of_image>"),
     "qwen3_vl": (QWEN_TOKENS, "<|vision_start|><|image_pad|><|vision_end|>"),
     "qwen3_5": (QWEN_TOKENS, "<|vision_start|><|image_pad|><|vision_end|>"),
@@ -90,7 +106,10 @@ def make_pictures() -> None:
         "palette.png": (wide.quantize(8), {"transparency": 1}),
         "cmyk.jpg": (wide.convert("CMYK"), {"quality": 90}),
         "progressive.jpg": (wide, {"quality": 90, "progressive": True}),
-        "animated.gif": (wide.quantize(8), {"save_all": True, "append_images": [ImageOps.flip(wide)], "transparency": 1}),
+        "animated.gif": (
+            wide.quantize(8),
+            {"save_all": True, "append_images": [ImageOps.flip(wide)], "transparency": 1},
+        ),
         "animated.webp": (wide, {"save_all": True, "append_images": [ImageOps.flip(wide)], "lossless": True}),
     }
     for name, (picture, options) in forms.items():
@@ -126,16 +145,20 @@ def make_processor(kind: str) -> Any:
         images = tf.Idefics3ImageProcessorPil(size={"longest_edge": 96}, max_image_size={"longest_edge": 32})
         return tf.Idefics3Processor(images, image_seq_len=16, **common)
     if kind == "gemma3":
-        return tf.Gemma3Processor(tf.Gemma3ImageProcessorPil(size={"height": 48, "width": 48}), image_seq_length=36, **common)
+        return tf.Gemma3Processor(
+            tf.Gemma3ImageProcessorPil(size={"height": 48, "width": 48}), image_seq_length=36, **common
+        )
     images = tf.Qwen2VLImageProcessorPil(size={"shortest_edge": 256, "longest_edge": 4096}, patch_size=4)
     return tf.Qwen3VLProcessor(images, video_processor=tf.Qwen3VLVideoProcessor(), **common)
 
 
 def make_config(kind: str, vocabulary: int) -> Any:
-    text = TEXT | {"vocab_size": vocabulary}
+    text: dict[str, Any] = TEXT | {"vocab_size": vocabulary}
     if kind == "idefics3":
         tower = SIGLIP | {"image_size": 32}
-        return tf.Idefics3Config(text_config=text | {"model_type": "llama"}, vision_config=tower, scale_factor=2, image_token_id=3)
+        return tf.Idefics3Config(
+            text_config=text | {"model_type": "llama"}, vision_config=tower, scale_factor=2, image_token_id=3
+        )
     if kind == "gemma3":
         # An image has more tokens than the window.
         text |= {"sliding_window": 24, "sliding_window_pattern": 2, "query_pre_attn_scalar": 16}
@@ -146,20 +169,32 @@ def make_config(kind: str, vocabulary: int) -> Any:
     rope = {"rope_type": "default", "rope_theta": 100.0, "mrope_interleaved": True}
     if kind == "qwen3_vl":
         text |= {"rope_parameters": rope | {"mrope_section": [4, 2, 2]}}
-        return tf.Qwen3VLConfig(text_config=text, vision_config=QWEN_TOWER | {"deepstack_visual_indexes": [0, 1]}, **ids)
+        return tf.Qwen3VLConfig(
+            text_config=text, vision_config=QWEN_TOWER | {"deepstack_visual_indexes": [0, 1]}, **ids
+        )
     text |= {
-        "rope_parameters": rope | {"mrope_section": [2, 1, 1], "partial_rotary_factor": 0.5}, "full_attention_interval": 2,
-        "linear_num_key_heads": 2, "linear_num_value_heads": 4, "linear_key_head_dim": 8, "linear_value_head_dim": 8,
+        "rope_parameters": rope | {"mrope_section": [2, 1, 1], "partial_rotary_factor": 0.5},
+        "full_attention_interval": 2,
+        "linear_num_key_heads": 2,
+        "linear_num_value_heads": 4,
+        "linear_key_head_dim": 8,
+        "linear_value_head_dim": 8,
     }
     return tf.Qwen3_5Config(text_config=text, vision_config=QWEN_TOWER, **ids)
 
 
 def make_model(kind: str, vocabulary: int, seed: int) -> Any:
     torch.manual_seed(seed)
-    model = tf.AutoModelForImageTextToText.from_config(make_config(kind, vocabulary), attn_implementation="eager").float().eval()
+    model = (
+        tf.AutoModelForImageTextToText.from_config(make_config(kind, vocabulary), attn_implementation="eager")
+        .float()
+        .eval()
+    )
     for key, weights in sorted(model.state_dict().items()):
         in_tower = "visual" in key or "vision" in key
-        zero_centred = kind in ("gemma3", "qwen3_5") and key.endswith("norm.weight") and "linear_attn" not in key and not in_tower
+        zero_centred = (
+            kind in ("gemma3", "qwen3_5") and key.endswith("norm.weight") and "linear_attn" not in key and not in_tower
+        )
         if weights.dim() > 1:
             weights.normal_(0, 0.6 if "lm_head" in key and kind != "gemma3" else 0.1 if "patch_embed" in key else 0.2)
         elif key.endswith("bias") or zero_centred:
@@ -177,14 +212,21 @@ def answer(model: Any, processor: Any, chat: list[list[str]]) -> dict[str, Any] 
     parts = [[{"type": "image"} if part in names else {"type": "text", "text": part} for part in turn] for turn in chat]
     messages = [{"role": ["user", "assistant"][index % 2], "content": content} for index, content in enumerate(parts)]
     text = processor.apply_chat_template(messages, add_generation_prompt=True)
-    inputs = processor(text=[text], images=[[upright(name) for name in names]], add_special_tokens=False, return_tensors="pt")
+    inputs = processor(
+        text=[text], images=[[upright(name) for name in names]], add_special_tokens=False, return_tensors="pt"
+    )
     settings = {"do_sample": False, "eos_token_id": [], "output_logits": True, "return_dict_in_generate": True}
     output = model.generate(**inputs, max_new_tokens=ANSWER, **settings)
     best = torch.cat(output.logits).log_softmax(-1).topk(2)
     if (best.values[:, 0] - best.values[:, 1]).min() < MARGIN_MIN:
         return None
     logprobs = [round(value, 4) for value in best.values[:, 0].tolist()]
-    return {"chat": chat, "prompt_ids": inputs["input_ids"][0].tolist(), "output_ids": best.indices[:, 0].tolist(), "logprobs": logprobs}
+    return {
+        "chat": chat,
+        "prompt_ids": inputs["input_ids"][0].tolist(),
+        "output_ids": best.indices[:, 0].tolist(),
+        "logprobs": logprobs,
+    }
 
 
 @torch.no_grad()

@@ -1,4 +1,4 @@
-"""Time to the first token of a prompt with an image: Millrace against transformers, and Millrace when the image repeats.
+"""Time to the first token with an image: Millrace against transformers, and Millrace when the image repeats.
 
 Both run on the same cores in the same dtype, one after the other. Each round has an image that neither has seen.
 Needs transformers, torch, torchvision and pillow.
