@@ -65,20 +65,22 @@ class MockDriver(unittest.TestCase):
 
     def test_a_faulty_path_is_turned_off_logged_and_shown_by_doctor(self) -> None:
         faults = [
-            ("attend", 1, "differs from the plain path"),
-            ("sample", 1, "sampl"),
-            ("spill", 2, "KV from host memory"),
+            ("attend", SMALL, 1, "kernels", "prefill differs from the plain path"),
+            ("sample", SMALL, 1, "kernels", "sampl"),
+            ("spill", SMALL, 2, "kernels", "KV from host memory"),
+            ("graphs", SMALL, 1, "graphs", "decode"),
+            ("packed_matvec", DATA / "quantized/awq", 1, "packed-matmul", "differs from the plain path"),
         ]
-        for fault, ranks, reason in faults:
-            with self.subTest(fault), cluster(SMALL) as running:
+        for fault, model, ranks, path, reason in faults:
+            with self.subTest(fault), cluster(model) as running:
                 running.start("decode", f"--kv-blocks 64 --tensor-parallel-size {ranks}", fault)
                 running.wait_until_ready()
-                running.check(goldens(SMALL))
+                running.check(goldens(model))
                 self.assertIn("a fast path failed its check", running.log("decode"))
                 doctor = running.millctl("doctor")
                 [check] = [check for check in doctor["checks"] if check["name"] == "gpu"]
                 self.assertEqual((doctor["verdict"], check["verdict"]), ("degraded", "warn"))
-                self.assertIn("`kernels` failed its check and is off", check["detail"])
+                self.assertIn(f"`{path}` failed its check and is off", check["detail"])
                 self.assertIn(reason, check["detail"])
 
     def test_without_the_check_the_fault_gives_wrong_tokens(self) -> None:

@@ -2,6 +2,7 @@
 // when the call returns, and machine code is the path of a shared library. Compiled with BESIDE, the folder of this file, and FOLDER, one to write to.
 // After `mock_defer`, work stays in its stream until somebody waits for it. With DECOY, NVRTC refuses everything.
 // MOCK_DRIVER_FAULT plants a fault: launches of kernels whose names begin with its value succeed and do nothing.
+// With `graphs`, that is attention in the padded steps of CUDA graphs.
 
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -142,7 +143,9 @@ Result cuModuleGetFunction(Function **function, Module *module, const char *name
 Result cuLaunchKernel(Function *function, unsigned x, unsigned y, unsigned z, unsigned threads, unsigned, unsigned, unsigned,
                       Stream *stream, void **args, void **) {
     if (x == 0 || y == 0 || z == 0 || y > 65535 || z > 65535) return INVALID_VALUE;
-    if (is_faulty(function->name)) return chosen();
+    // Only the steps that a GPU would replay as graphs pass attention no table length.
+    bool is_padded = function->name.rfind("attend", 0) == 0 && *(unsigned *)args[4] == 0;
+    if (is_faulty(function->name) || (is_padded && is_faulty("graphs"))) return chosen();
     launching = stream;
     bool known = function->module->run(function->name.c_str(), {x, y, z, threads, 0}, args);
     return known ? chosen() : NOT_FOUND;
