@@ -25,7 +25,7 @@ use crate::request::RequestState;
 /// A prefill node is needed back when it spends this share of its time on prompts, in thousandths.
 const NEEDED_PERMILLE: u32 = 400;
 /// A sequence looks for a better node once in so many tokens, and moves only if it may have twice as many left.
-const RECLAIM_TOKENS: u32 = 16;
+const RECLAIM_TOKENS: u32 = 8;
 /// It moves only if its time between tokens falls to this share, in percent.
 const RECLAIM_GAP_PERCENT: u64 = 80;
 

@@ -163,3 +163,35 @@ fn prefill_nodes_decode_under_load_unless_roles_are_pinned() {
     assert!(decoded_on_prefill_nodes(false) > 1000);
     assert_eq!(decoded_on_prefill_nodes(true), 0);
 }
+
+#[test]
+fn sequences_leave_a_prefill_node_with_their_kv_when_it_is_needed_back() {
+    let answers = |prefill, decode| {
+        let mut setup = setup(prefill, decode);
+        (setup.policy, setup.device_blocks) = (Policy::Auto, Some(2000));
+        let (mut simulator, mut answers) = (Simulator::new(setup).unwrap(), BTreeMap::<u64, Answer>::new());
+        // Long answers while the prefill node is idle, and then prompts that keep it busy.
+        let long_answers = (0..16).map(|topic| (request(topic, 500, 1200), 30_000));
+        let long_prompts = (16..40).map(|topic| (request(topic, 6000, 1), 200_000));
+        for (number, (spec, gap_us)) in (0..).zip(long_answers.chain(long_prompts)) {
+            simulator.submit(number, spec).unwrap();
+            let until_us = simulator.now_us() + if number == 39 { 20_000_000 } else { gap_us };
+            while let Some((number, output)) = simulator.run_until(until_us) {
+                match output {
+                    Output::Token { token, .. } => answers.entry(number).or_default().tokens.push(token),
+                    Output::Finished { stats, .. } => answers.entry(number).or_default().stats = *stats,
+                    other => assert!(matches!(other, Output::Prefilled { .. }), "{other:?}"),
+                }
+            }
+        }
+        answers.into_values().collect::<Vec<_>>()
+    };
+    let (elastic, aggregated) = (answers(1, 1), answers(0, 2));
+    assert!(elastic.len() == 40 && elastic.iter().zip(&aggregated).all(|(a, b)| a.tokens == b.tokens));
+    let moved: Vec<_> = elastic.iter().map(|answer| &answer.stats.usage.timings).filter(|timings| timings.attempts > 1).collect();
+    assert!(!moved.is_empty());
+    for timings in moved {
+        assert_eq!((timings.attempts, timings.decode_node.as_deref()), (2, Some("decode-1")));
+        assert!(timings.recomputed_tokens <= 64, "more than the last block: {timings:?}");
+    }
+}
