@@ -133,13 +133,13 @@ def kv_blocks(args):
 
 
 def ours(weights, *nodes, sharing=1):
-    """`sharing` nodes divide the processors and the KV memory among them."""
+    """`sharing` nodes divide the KV memory among them; millctl decides how they use the processors."""
 
     def command(args, port):
         model, kept = (as_gguf(args.cache, args.model, weights), "file") if weights in QUANTISED else (args.model, weights)
         up = [args.bin / "millctl", "local", "up", "--model", model, "--coordinators", 1, *nodes, "--http", f"127.0.0.1:{port}"]
         # the others take the memory of their caches before they listen, too
-        size = ["--threads", max(1, os.cpu_count() // sharing), "--kv-blocks", kv_blocks(args) // sharing, "--kv-populate"]
+        size = ["--kv-blocks", kv_blocks(args) // sharing, "--kv-populate"]
         return [*up, *size], {"MILLRACE_WEIGHTS": kept, "MILLRACE_SPECULATIVE_TOKENS": "0"}
 
     return command
