@@ -1,5 +1,7 @@
 """One disaggregated cluster with SmolLM2-135M-Instruct in f32, on loopback, for all tests."""
 
+from __future__ import annotations
+
 import os
 import subprocess
 from collections.abc import Iterator

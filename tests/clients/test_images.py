@@ -1,5 +1,7 @@
 """The OpenAI and Anthropic SDKs send an image to SmolVLM-256M-Instruct."""
 
+from __future__ import annotations
+
 import base64
 from collections.abc import Iterator
 from pathlib import Path

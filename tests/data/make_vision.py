@@ -3,6 +3,8 @@
 usage: make_vision.py        (needs transformers, torch, torchvision and pillow; the tests do not)
 """
 
+from __future__ import annotations
+
 import json
 import shutil
 from pathlib import Path
