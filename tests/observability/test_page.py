@@ -120,6 +120,7 @@ class Page(unittest.TestCase):
         if path == "ui/state":
             nodes = [node("prefill", number) for number in range(16)] + [node("decode", number) for number in range(33)]
             nodes += [node("decode", 33, "dead"), *(node("decode", number, "left") for number in range(40, 60))]
+            nodes[15] |= {"role": "decode", "role_changed_ms": 41_000}
             roles = enumerate(["leader", "follower", "follower"])
             members = [
                 {"name": f"millrace-coordinator-{number}", "role": role, "reachable": True} for number, role in roles
@@ -162,6 +163,7 @@ class Page(unittest.TestCase):
         )
         expect(page.locator("#decode .node").first).to_have_attribute("data-state", "dead")
         expect(page.locator(".node .ranks").first).to_have_text("4 ranks: TP 4")
+        expect(page.locator("#decode .node .role")).to_have_text(["prefill node, in this role for 41 s"])
         self.check_layout(page, "desktop")
         page.get_by_label("Filter").fill("coding")
         expect(page.locator("#requests tr:visible")).to_have_count(15)
