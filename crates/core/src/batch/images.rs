@@ -179,13 +179,15 @@ impl Images {
     }
 
     /// Starts the fetch or the job of an image, if it is its turn.
-    fn advance(&mut self, Need { sequence, image, .. }: &Need<'_>, may_encode: bool) -> Option<SchedulerOutput> {
+    fn advance(&mut self, Need { sequence, image, is_next }: &Need<'_>, may_encode: bool) -> Option<SchedulerOutput> {
         let (digest, owner) = (image.digest, sequence.owner);
         if self.encoded.contains_key(&digest) || self.jobs.contains_key(&digest) {
             return None;
         }
         let Some(file) = self.files.get(&digest) else {
-            if self.files.len() >= FILES_MAX || self.files.values().filter(|file| file.owner == owner).count() >= TENANT_FILES_MAX {
+            // Files that are fetched ahead wait for earlier ones, so they must leave room for those.
+            let (share, own) = (if *is_next { 1 } else { 2 }, self.files.values().filter(|file| file.owner == owner).count());
+            if self.files.len() >= FILES_MAX / share || own >= TENANT_FILES_MAX / share {
                 return None;
             }
             let asked = ImageRequest::new(sequence.attempt, image.file);

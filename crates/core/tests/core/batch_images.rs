@@ -157,6 +157,16 @@ fn a_tenant_has_one_job_at_a_time_and_a_cancelled_one_is_not_wanted() {
 }
 
 #[test]
+fn an_image_whose_job_was_cancelled_is_fetched_again_beside_later_ones() {
+    let mut world = World::new();
+    world.add(1, 1, images(&[(1, 1)], Default::default()));
+    world.give(SchedulerInput::Cancel(attempt(1)));
+    (2..6u8).for_each(|id| world.add(id.into(), 1, images(&[(1, 1), (id, 30)], Default::default())));
+    assert_eq!(world.encode()[..2], [1, 1]);
+    assert!(world.batch.is_idle() && world.failed.is_empty());
+}
+
+#[test]
 fn a_bad_image_or_a_lost_file_fails_only_its_request() {
     let mut world = World::new();
     world.add(1, 1, images(&[(1, 1)], Default::default()));
