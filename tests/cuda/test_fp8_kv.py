@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import subprocess
 import tempfile
 import unittest
@@ -32,8 +33,8 @@ class Fp8Kv(unittest.TestCase):
         disk = f"--kv-disk {self.folder()} --kv-disk-size 64MiB"
         with contextlib.ExitStack() as stack:
             running = self.cluster(stack, "split")
-            running.start("prefill", f"{FP8} --kv-blocks 15 {disk}")
             running.start("decode", f"{FP8} --kv-blocks 64 --tensor-parallel-size 2")
+            running.start("prefill", f"{FP8} --kv-blocks 15 {disk}")
             running.wait_until_ready()
             running.check(ROWS[:-1])
             # The longest prompt evicts the others from the prefill node's device.
@@ -43,15 +44,16 @@ class Fp8Kv(unittest.TestCase):
             running.wait("a KV transfer", lambda: running.metric("decode", "millrace_node_kv_received_bytes_total"))
             self.assertNotIn("ERROR", running.log("prefill") + running.log("decode"))
             running.wait("records", lambda: running.metric("prefill", "millrace_node_tier_written_bytes_total"))
+
+            # After a restart, LibTorch's operators read what the kernels wrote.
             running.processes["prefill"].terminate()
-            running.processes["prefill"].wait()
-        # LibTorch's operators read what the kernels wrote.
-        with contextlib.ExitStack() as stack:
-            running = self.cluster(stack, "auto")
-            running.start("decode", f"{FP8} --kv-blocks 64 {disk} --disable-fast-paths kernels")
+            running.processes.pop("prefill").wait()
+            del running.health["prefill"]
+            shutil.rmtree(running.folder / "ca/prefill-1")
+            running.start("prefill", f"{FP8} --kv-blocks 15 {disk} --disable-fast-paths kernels")
             running.wait_until_ready()
-            self.assertGreater(running.check(ROWS), 0)
-            running.wait("a disk hit", lambda: running.metric("decode", "millrace_node_tier_read_bytes_total"))
+            self.assertGreater(running.check(ROWS[-1:]), 0)
+            running.wait("a disk hit", lambda: running.metric("prefill", "millrace_node_tier_read_bytes_total"))
 
     def test_a_cpu_node_refuses_it_and_names_int8(self) -> None:
         with contextlib.ExitStack() as stack:

@@ -100,7 +100,7 @@ class Quantized(unittest.TestCase):
                         self.assertLessEqual(step.of("download"), 1)
 
     def test_experts_are_not_read_back_at_any_batch_size(self) -> None:
-        with counts.engine("L4", "--kv-blocks=2048 --enforce-eager") as engine:
+        with counts.engine("L4", "--max-num-seqs=256 --enforce-eager") as engine:
             for model in ["quantized/mxfp4-gpt-oss", "tiny-qwen3-moe"]:
                 engine.open(Path(__file__).parent / "../data" / model)
                 one, some, many = (engine.decode(batch) for batch in (1, 64, 256))
