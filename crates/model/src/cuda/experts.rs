@@ -20,7 +20,7 @@ const MATVEC_ROWS_PER_EXPERT_MAX: usize = 2;
 /// The same for quantised weights, which are read once for up to eight rows and would else be dequantised first.
 const PACKED_ROWS_PER_EXPERT_MAX: usize = 8;
 /// Steps of up to so many tokens never wait for the device, so a CUDA graph can hold them.
-pub(super) const CAPTURED_TOKENS_MAX: i64 = 512;
+const CAPTURED_TOKENS_MAX: i64 = super::padded::ROWS_MAX as i64;
 
 /// The routed experts of a layer.
 pub(crate) struct Experts {
