@@ -82,7 +82,9 @@ impl Processors {
                 None => {
                     logits = row.options.as_ref().map_or(&plain, |options| &options.options.logits);
                     row.options.iter().for_each(|options| self.sync(options));
-                    row.options.iter().for_each(|options| (masks, prompt_tokens) = (options.masks.iter(), options.prompt_tokens));
+                    // A rejected draft leaves masks of the sequence before unused.
+                    (masks, prompt_tokens) =
+                        row.options.as_ref().map_or(([].iter(), 0), |own| (own.masks.iter(), own.prompt_tokens));
                     let targets = row.options.iter().flat_map(|options| &options.targets).zip(row.start + 1..);
                     let top = logits.prompt_logprobs.unwrap_or(0);
                     result.prompt_logprobs = targets.map(|(token, position)| logprobs(id, top, position, *token)).collect();
