@@ -84,6 +84,11 @@ MODELS = {
         "rope_parameters": {"rope_type": "default", "rope_theta": 1e7, "partial_rotary_factor": 0.5, "mrope_section": [2, 1, 1]},
     }),
     "tiny-glm4-moe-lite": ("glm4_moe_lite", LATENT | {"mlp_layer_types": ["dense", "sparse", "dense"]}),
+    "tiny-qwen3-next": ("qwen3_next", {
+        "num_key_value_heads": 2, "head_dim": 16, "full_attention_interval": 3, "linear_num_key_heads": 2, "linear_num_value_heads": 4,
+        "linear_key_head_dim": 16, "linear_value_head_dim": 12, "num_experts": 5, "num_experts_per_tok": 2, "moe_intermediate_size": 24,
+        "shared_expert_intermediate_size": 40, "mlp_only_layers": [1], "norm_topk_prob": False,
+    }),
     "tiny-smollm3": ("smollm3", {"num_key_value_heads": 2, "no_rope_layer_interval": 2, "tie_word_embeddings": True}),
     "tiny-granite": ("granite", {
         "num_key_value_heads": 2, "embedding_multiplier": 3.0, "residual_multiplier": 0.22, "attention_multiplier": 0.2,
@@ -160,9 +165,9 @@ def make(name, seed):
         for key, weights in sorted(model.state_dict().items()):
             if weights.dim() > 1:
                 # Recurrent layers normalise small outputs, which amplifies rounding; a wide head keeps ties rare.
-                factor = 1 if not kind.startswith("qwen3_5") else 4 if "lm_head" in key else 0.5
+                factor = 1 if not kind.startswith(("qwen3_5", "qwen3_next")) else 4 if "lm_head" in key else 0.5
                 weights.normal_(0, SCALE * factor)
-            elif key.endswith("bias") or (kind.startswith(("gemma", "qwen3_5")) and zero_centred(key)):
+            elif key.endswith("bias") or (kind.startswith(("gemma", "qwen3_5", "qwen3_next")) and zero_centred(key)):
                 weights.normal_(0, 0.1)
             elif key.endswith("A_log"):
                 weights.uniform_(-5, 0)  # Slow decay, so that old tokens still count.
