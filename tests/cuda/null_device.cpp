@@ -178,7 +178,8 @@ cudaError_t cudaFuncSetAttribute(const void *, cudaFuncAttribute which, int valu
 }
 cudaError_t cudaFuncGetAttributes(cudaFuncAttributes *to, const void *) {
     *to = {};
-    to->ptxVersion = to->binaryVersion = 10 * card().major + card().minor;
+    // LibTorch has no code for 8.9, so an L4 runs that for 8.6. CUB refuses a version that it was not compiled for.
+    to->ptxVersion = to->binaryVersion = card().major == 8 ? 86 : 10 * card().major + card().minor;
     return give(&to->maxThreadsPerBlock, 1024);
 }
 cudaError_t cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int *blocks, const void *, int, size_t, unsigned) { return give(blocks, 2); }

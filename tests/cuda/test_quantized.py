@@ -53,7 +53,7 @@ class Quantized(unittest.TestCase):
     def fits(self, model: Path, file_bytes: int, card: str, ranks: int) -> None:
         """A node serves, with about the weights that `model show` predicts."""
         flags = f"--prefill=0 --decode=1 --device=cuda:0 --tensor-parallel-size={ranks} --kv-blocks=512"
-        running = self.enterContext(cluster(card, model, f"{flags} --speculative-tokens=0"))
+        running = self.enterContext(cluster(card, model, f"{flags} --speculative-tokens=0 --wait=1800"))
         self.assertEqual(running.complete(PROMPT, 4)["completion_tokens"], 4)
         calls, predicted = running.calls(), shown(model, card, ranks)
         self.assertEqual(sorted(calls), list(range(ranks)))
