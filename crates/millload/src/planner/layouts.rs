@@ -31,7 +31,7 @@ pub enum Mode {
     Elastic,
     /// Only decode nodes, which also prefill
     Aggregated,
-    /// Two fixed pools, and every request uses both (--route split)
+    /// Two fixed pools, and every request uses both
     Disaggregated,
     /// Two fixed pools, and the router may prefill on decode nodes
     Pinned,

@@ -39,13 +39,13 @@ pub struct FitArgs {
     /// The format of its matrices, where a source does not say: bf16 or fp8
     #[arg(long, default_value = "bf16")]
     weights: Precision,
-    /// The data type of its KV [default: fp8 for a table's fp8 rows, else bf16]
+    /// The data type of its KV [default: fp8 where a table says fp8 weights, else bf16]
     #[arg(long, visible_alias = "kv-cache-dtype", value_name = "TYPE")]
     kv_dtype: Option<millrace_core::layout::KvCacheDtype>,
     /// Its tensor-parallel size, where a source does not say
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u8).range(1..))]
     tensor_parallel_size: u8,
-    /// Use only the rows with this value in the column `gpu`
+    /// Use only the measurements with this value in the column `gpu`
     #[arg(long, value_name = "NAME")]
     gpu: Option<String>,
     /// The device to start from; what the measurements do not cover stays as it has it

@@ -25,22 +25,22 @@ pub struct WorkloadArgs {
     #[arg(long, default_value_t = 1.0, value_parser = positive)]
     pub speed: f64,
     /// Send a trace as a Poisson process of so many requests a second, instead of at its recorded times
-    #[arg(long, value_parser = positive)]
+    #[arg(long, value_parser = positive, help_heading = "Workload")]
     rate: Option<f64>,
     /// Use only so many of a trace's first requests
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", help_heading = "Workload")]
     requests: Option<usize>,
     /// Tokens that a hash id stands for in the trace
-    #[arg(long, default_value_t = 512)]
+    #[arg(long, default_value_t = 512, help_heading = "Workload")]
     trace_block: u32,
     /// Turns of a session wait for the previous response and its recorded delay, instead of their recorded time
-    #[arg(long)]
+    #[arg(long, help_heading = "Workload")]
     by_session: bool,
     /// Spread requests that were recorded at the same time evenly until the next recorded time
-    #[arg(long)]
+    #[arg(long, help_heading = "Workload")]
     spread: bool,
     /// Seconds of the trace, before --speed, that are left out of the results
-    #[arg(long, default_value_t = 0.0, value_parser = seconds)]
+    #[arg(long, default_value_t = 0.0, value_parser = seconds, help_heading = "Workload")]
     warm_up: f64,
 }
 
