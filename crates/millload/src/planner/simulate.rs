@@ -37,28 +37,28 @@ pub struct SimulateArgs {
     #[arg(short, long, default_value = "results", value_name = "DIR")]
     out: PathBuf,
     /// Prefill nodes
-    #[arg(long, default_value_t = 0, value_name = "N", value_parser = value_parser!(u32).range(..=1024))]
+    #[arg(long, default_value_t = 0, value_name = "N", value_parser = value_parser!(u32).range(..=1024), help_heading = "Layout")]
     prefill: u32,
     /// Decode nodes
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u32).range(..=1024))]
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u32).range(..=1024), help_heading = "Layout")]
     decode: u32,
     /// GPUs that share each layer of a node
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u8).range(1..))]
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u8).range(1..), help_heading = "Layout")]
     tensor_parallel_size: u8,
     /// The same for prefill nodes, if it differs
-    #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..))]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..), help_heading = "Layout")]
     prefill_tensor_parallel_size: Option<u8>,
     /// Pipeline stages of a node
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u8).range(1..))]
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u8).range(1..), help_heading = "Layout")]
     pipeline_parallel_size: u8,
     /// Token budget of a step
-    #[arg(long, visible_alias = "max-num-batched-tokens", default_value_t = 8192, value_parser = value_parser!(u32).range(1..=65_536))]
+    #[arg(long, visible_alias = "max-num-batched-tokens", default_value_t = 8192, value_parser = value_parser!(u32).range(1..=65_536), help_heading = "Layout")]
     step_tokens: u32,
     /// Routing policy: auto, cache, round-robin, least-loaded, split or whole
-    #[arg(long, default_value = "auto", value_name = "POLICY", value_parser = policy)]
+    #[arg(long, default_value = "auto", value_name = "POLICY", value_parser = policy, help_heading = "Layout")]
     route: Policy,
     /// Keep every node in its role
-    #[arg(long)]
+    #[arg(long, help_heading = "Layout")]
     pin_roles: bool,
     /// Do not recognise agent sessions or keep their KV
     #[arg(long)]
