@@ -33,7 +33,7 @@ long_tests := a_hundred_worlds sixty_worlds twenty_worlds_with corruption:: half
 	tensor::batched tensor::bf16 tensor::cached tensor::host_memory tensor::sequences_go tiny::cached \
 	published::bf16 smollm2::bf16 invariant::a_quantised speculation::a_model_that_repeats
 long_tests += tiny::bf16 tiny::int8 tiny::rows_of_one_sequence
-long_tests += a_thousand_nodes fairness::sessions_that fairness::one_tenants_sessions
+long_tests += two_hundred_nodes fairness::sessions_that fairness::one_tenants_sessions
 long_tests += graphs::tests::padded_steps graphs::tests::a_deferred_state
 long_tests += weights::tests::an_engine_with_packed weights::tests::every_safetensors fp8_tests::kernels_round
 long_tests += stage::tests::smollm2 stage::tests::every_family_on_the_cuda stage::tests::quantised_weights_on_the_cuda
