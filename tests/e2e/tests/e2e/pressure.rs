@@ -73,7 +73,8 @@ async fn together(cluster: &Cluster, alone: &[Answer]) -> Status {
 async fn a_pool_of_three_fifths_of_what_is_needed_changes_no_answer() {
     let needed: usize = (0..STREAMS).map(blocks).sum();
     let kv_blocks = (needed * POOL_PERCENT / 100) as u32;
-    let plan = Plan { coordinators: 1, prefill: 1, decode: 1, kv_blocks, ..Plan::checksum(200) };
+    // Under `auto` the prefill node would decode too, and two pools hold all streams.
+    let plan = Plan { coordinators: 1, prefill: 1, decode: 1, kv_blocks, route: "split", ..Plan::checksum(200) };
     let cluster = Cluster::start(plan).await;
     let status = together(&cluster, &alone(&cluster, STREAMS).await).await;
     println!("{STREAMS} streams over {kv_blocks} of {needed} blocks: {} preemptions", preemptions(&status));
