@@ -129,11 +129,11 @@ class Cluster:
         samples = [line.replace("{", " ").split() for line in self.get(role, "metrics").splitlines()]
         return sum(float(sample[-1]) for sample in samples if sample[:1] == [name])
 
-    def check(self, rows: list[dict[str, Any]], more_tokens: int = 0) -> int:
+    def check(self, rows: list[dict[str, Any]], more_tokens: int = 0, salt: str = "golden") -> int:
         """Asks for these golden rows at once, and checks their tokens. Returns the cached tokens."""
         tokens = len(rows[0]["output_ids"])
         body = {"model": "model", "prompt": [row["prompt_ids"] for row in rows], "max_tokens": tokens + more_tokens}
-        body |= {"temperature": 0, "ignore_eos": True, "return_token_ids": True}
+        body |= {"temperature": 0, "ignore_eos": True, "return_token_ids": True, "cache_salt": salt}
         try:
             with urllib.request.urlopen(
                 f"http://{self.address}/v1/completions", json.dumps(body).encode(), WAIT_S

@@ -34,18 +34,22 @@ def serve_golden_ids(model: Path) -> None:
         for node in running.millctl("nodes list")["nodes"]:
             assert "kernels" in node["gpu"]["fast_paths"] and not node["gpu"]["failed_fast_paths"], node["gpu"]
 
-        # The longest prompt evicts the others from the prefill node's device.
+        # The longest prompt evicts the others from the prefill device; with LongRoPE, only the second time.
         running.check(rows[:3])
         for row in rows[3:]:
             running.check([row])
+        running.check(rows[-1:], salt="again")
         assert running.check(rows[-2:-1]) > 0
         running.wait("a host hit", lambda: running.metric("prefill", "millrace_node_host_hit_tokens_total"))
         running.wait("a KV transfer", lambda: running.metric("decode", "millrace_node_kv_received_bytes_total"))
 
-        # These all fit at first, and then outgrow the decode node's pools.
-        first_blocks = len(rows[2]["prompt_ids"]) // block_tokens + 1
-        running.check([rows[2]] * max(2, (blocks - 1) // first_blocks - 1), more_tokens=block_tokens)
-        running.wait("a preemption", lambda: running.metric("decode", "millrace_node_preemptions_total"))
+        def outgrow_the_pool() -> float:
+            """These all fit at first. They preempt one another unless the first end before the last begin."""
+            first_blocks = len(rows[2]["prompt_ids"]) // block_tokens + 1
+            running.check([rows[2]] * max(2, (blocks - 1) // first_blocks - 1), more_tokens=min(2 * block_tokens, 160))
+            return running.metric("decode", "millrace_node_preemptions_total")
+
+        running.wait("a preemption", outgrow_the_pool)
         logs = running.log("prefill") + running.log("decode")
         assert "ERROR" not in logs, logs
 
