@@ -1,5 +1,7 @@
 """What a decode step asks of the host with CUDA graphs and without, counted on the null device."""
 
+from __future__ import annotations
+
 import ctypes
 import os
 import shlex
@@ -59,7 +61,8 @@ class Binding(unittest.TestCase):
     def test_the_declarations_of_graph_cpp_are_libtorchs(self) -> None:
         checks = """
             #include <ATen/cuda/CUDAGraph.h>
-            static_assert(sizeof(at::cuda::CUDAGraph) <= sizeof(Graph) && alignof(at::cuda::CUDAGraph) <= alignof(Graph));
+            static_assert(sizeof(at::cuda::CUDAGraph) <= sizeof(Graph));
+            static_assert(alignof(at::cuda::CUDAGraph) <= alignof(Graph));
             static_assert(sizeof(c10::cuda::CUDAStream) == sizeof(Stream));
             static_assert(std::is_trivially_copyable_v<c10::cuda::CUDAStream>);
             static_assert(std::is_same_v<c10::MempoolId_t, Pool> && cudaStreamCaptureModeThreadLocal == THREAD_LOCAL);

@@ -31,10 +31,16 @@ class Cluster:
     url: str
 
     def status(self) -> Any:
-        return json.loads(subprocess.check_output([self.millctl, "cluster", "status", "--dir", self.directory, "-o", "json"]))
+        return json.loads(
+            subprocess.check_output([self.millctl, "cluster", "status", "--dir", self.directory, "-o", "json"])
+        )
 
     def complete(self, number: int, salt: str) -> list[int]:
-        body: dict[str, Any] = {"model": "model", "prompt": [3 + (number + at * 7) % 290 for at in range(24)], "cache_salt": salt}
+        body: dict[str, Any] = {
+            "model": "model",
+            "prompt": [3 + (number + at * 7) % 290 for at in range(24)],
+            "cache_salt": salt,
+        }
         body |= {"max_tokens": OUTPUT_TOKENS, "temperature": 0, "ignore_eos": True, "return_token_ids": True}
         with urllib.request.urlopen(f"{self.url}/v1/completions", json.dumps(body).encode(), timeout=120) as response:
             return list(json.load(response)["choices"][0]["token_ids"])
@@ -72,7 +78,16 @@ def measure(cluster: Cluster) -> str:
 def run(binaries: Path, nodes: int) -> str:
     with tempfile.TemporaryDirectory() as scratch:
         millctl, directory = str(binaries / "millctl"), f"{scratch}/cluster"
-        shape = ["--coordinators", "1", "--prefill", str(nodes // 2), "--decode", str(nodes - nodes // 2), "--kv-blocks", "64"]
+        shape = [
+            "--coordinators",
+            "1",
+            "--prefill",
+            str(nodes // 2),
+            "--decode",
+            str(nodes - nodes // 2),
+            "--kv-blocks",
+            "64",
+        ]
         model = ["--model", str(MODEL), "--model-name", "model", "--dtype", "f32", "--checksum-engine", str(TOKEN_US)]
         command = [millctl, "local", "up", "--http", "127.0.0.1:0", "--dir", directory, *shape, *model]
         began = time.monotonic()
