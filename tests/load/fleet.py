@@ -97,7 +97,8 @@ def run(binaries: Path, nodes: int) -> str:
                 if not ready.startswith("ready "):
                     sys.exit("the cluster did not start")
                 start_s = time.monotonic() - began
-                return f"| {nodes} | {start_s:.1f} | {measure(Cluster(millctl, directory, ready.split()[1].rstrip('/')))} |"
+                cluster = Cluster(millctl, directory, ready.split()[1].rstrip("/"))
+                return f"| {nodes} | {start_s:.1f} | {measure(cluster)} |"
             finally:
                 process.terminate()
 

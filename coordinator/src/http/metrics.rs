@@ -85,7 +85,7 @@ const TENANT_QUEUED: Metric = ("millrace.tenant.queued", "Requests of a tenant t
 
 const QUEUE_WAITING: Metric = ("millrace.queue.waiting", "Requests that wait at this gateway");
 const QUEUE_WAITED: Metric = ("millrace.queue.waited", "Requests that waited at this gateway and were then placed");
-const QUEUE_WAIT: Metric = ("millrace.queue.wait_milliseconds", "The time that they waited");
+const QUEUE_WAIT: Metric = ("millrace.queue.wait_seconds", "The time that they waited, in whole seconds");
 const QUEUE_LIGHT: Metric = ("millrace.queue.light", "Requests of light tenants that went before a heavy tenant's");
 const SESSIONS_ACTIVE: Metric = ("millrace.sessions.active", "Sessions with a turn running, or retained for the next");
 const SESSION_TURNS: Metric = ("millrace.sessions.turns", "Requests that continued a session");
@@ -279,7 +279,7 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(ROUTE_FALLBACKS, fallbacks);
     gauge(QUEUE_WAITING, |app| of_queues(app, QueueStats::waiting));
     counter(QUEUE_WAITED, |app| of_queues(app, |queue| queue.waited));
-    counter(QUEUE_WAIT, |app| of_queues(app, |queue| queue.waited_us / 1000));
+    counter(QUEUE_WAIT, |app| of_queues(app, |queue| queue.waited_us / 1_000_000));
     counter(QUEUE_LIGHT, |app| of_queues(app, |queue| queue.light));
     gauge(SESSIONS_ACTIVE, |app| of_queues(app, |queue| queue.sessions.active));
     counter(SESSION_TURNS, |app| of_queues(app, |queue| queue.sessions.turns));
