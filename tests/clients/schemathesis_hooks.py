@@ -15,7 +15,8 @@ def before_call(context: Any, case: Any, kwargs: Any) -> None:
         return
     if isinstance(body.get("model"), str):
         body["model"] = MODEL
+    # A limit beyond the context is not refused in a chat, and its answer could take minutes.
     for name, limit in LIMITS.items():
         value = body.get(name)
-        if value is None or (isinstance(value, (int, float)) and limit < value <= 8192):
+        if value is None or (isinstance(value, (int, float)) and limit < value):
             body[name] = 1 if name == "n" else limit
