@@ -120,7 +120,9 @@ def gpu_defaults() -> None:
     expect(gpu["resources"]["limits"], {"memory": "32Gi", "nvidia.com/gpu": 1})
     expect(gpu["resources"]["requests"], {"memory": "32Gi", "cpu": 2})
     expect(cpu["resources"], {"limits": {"memory": "2Gi"}, "requests": {"memory": "2Gi", "cpu": 1}})
-    expect([flags(gpu, "--step-tokens"), flags(cpu, "--step-tokens")], [["--step-tokens=8192"], []])
+    expect([flags(gpu, "--step-tokens"), flags(cpu, "--step-tokens")], [[], []])
+    stated = main_container(specs_of("decode.gpu=true,decode.maxNumBatchedTokens=4096")["Deployment/a-decode"])
+    expect(flags(stated, "--step-tokens"), ["--step-tokens=4096"])
     for settings, memory in {
         "decode.kvHostSize=200GiB": "214Gi",
         "decode.kvCacheSize=60GiB": "67Gi",

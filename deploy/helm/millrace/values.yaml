@@ -88,7 +88,7 @@ prefill:
   nnodes: 1
   # Keeps the pool's nodes in its role, as for unlike hardware. Otherwise roles follow the load.
   pinRole: false
-  # Prompt tokens in one step. 0 takes 256 on a CPU and 8192 on a GPU.
+  # Prompt tokens in one step. 0 lets the node choose: 256 on a CPU, and 2048 or 8192 by the size of its GPU.
   maxNumBatchedTokens: 0
   # A size such as 8GiB, or auto: derived from the memory limit, or on a GPU from gpuMemoryUtilization.
   kvCacheSize: auto

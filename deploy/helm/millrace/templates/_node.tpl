@@ -151,11 +151,8 @@ spec:
 {{- if $values.gpu }}
 - --gpu-memory-utilization={{ $values.gpuMemoryUtilization }}
 {{- end }}
-{{- /* A node refuses a flag that is given twice. */}}
-{{- if not (include "millrace.hasStepArg" $values) }}
-{{- with $values.maxNumBatchedTokens | default ($values.gpu | ternary 8192 0) }}
+{{- with $values.maxNumBatchedTokens }}
 - --step-tokens={{ int . }}
-{{- end }}
 {{- end }}
 {{- with $values.kvHostSize }}
 - --kv-host-size={{ . }}
