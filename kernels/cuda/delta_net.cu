@@ -1,8 +1,8 @@
 // A Gated DeltaNet layer (arXiv 2412.06464) between its two projections, for all sequences of a step in two launches.
 //
-// The shape is given as macros: KEY_HEADS, VALUE_HEADS, KEY_DIM, VALUE_DIM, TAPS, TILED, and DELTA_THREADS, which is VALUE_DIM rounded up
-// to whole warps. A state is floats at the start of its page: [VALUE_HEADS][KEY_DIM][VALUE_DIM], the convolution's last inputs
-// [TAPS - 1][CHANNELS], and the number of tokens seen.
+// The shape is given as macros: KEY_HEADS, VALUE_HEADS, KEY_DIM, VALUE_DIM, TAPS, TILED, MAMBA (see mamba.cu), and DELTA_THREADS, which is
+// VALUE_DIM rounded up to whole warps. A state is floats at the start of its page: [VALUE_HEADS][KEY_DIM][VALUE_DIM], the convolution's last
+// inputs [TAPS - 1][CHANNELS], and the number of tokens seen.
 //
 // A segment is the tokens of one sequence in one block. Sequence `i` has the segments from `sequences[i]` to `sequences[i + 1]`, perhaps
 // none. Its state stays in registers from token to token, and is stored at the end of each segment.
@@ -15,22 +15,23 @@ struct Segment {
 
 constexpr u32 NO_SLOT = 0xffffffffu;
 constexpr int KEYS = KEY_HEADS * KEY_DIM, VALUES = VALUE_HEADS * VALUE_DIM, CHANNELS = 2 * KEYS + VALUES;
-// A token's inputs: the channels, the output's gates, then beta and the decay of each value head.
-constexpr int INPUTS = CHANNELS + VALUES + 2 * VALUE_HEADS;
+// A token's inputs: the channels, the output's gates, then beta and the decay of each value head. Mamba-2 has its own order.
+constexpr int INPUTS = CHANNELS + VALUES + (MAMBA ? 1 : 2) * VALUE_HEADS, FIRST_CHANNEL = MAMBA ? VALUES : 0;
 constexpr int MATRICES = VALUES * KEY_DIM;
 constexpr float L2_EPS = 1e-6f;
 
 __device__ __forceinline__ float sigmoid(float x) { return 1.0f / (1.0f + expf(-x)); }
+__device__ __forceinline__ float softplus(float x) { return x > 20.0f ? x : log1pf(expf(x)); }
 __device__ __forceinline__ float *state_of(u8 *pages, u64 slot_bytes, u32 slot) { return (float *)(pages + slot * slot_bytes); }
 
 // The causal convolution and its SiLU. A thread takes a channel of the sequence blockIdx.y.
-// `taps`: [CHANNELS][TAPS]. `convolved`: [tokens][CHANNELS].
-extern "C" __global__ void delta_conv(const ELEMENT *inputs, const float *taps, const u32 *sequences, const Segment *segments, u8 *pages,
-                                      u64 slot_bytes, float *convolved) {
+// `taps`: [CHANNELS][TAPS]. `bias`: [CHANNELS], or null. `convolved`: [tokens][CHANNELS].
+extern "C" __global__ void delta_conv(const ELEMENT *inputs, const float *taps, const float *bias, const u32 *sequences,
+                                      const Segment *segments, u8 *pages, u64 slot_bytes, float *convolved) {
     u32 channel = blockIdx.x * blockDim.x + threadIdx.x, first = sequences[blockIdx.y], end = sequences[blockIdx.y + 1];
     if (channel >= CHANNELS || first == end) return;
     u32 from = segments[first].from;
-    float window[TAPS] = {}, weight[TAPS];
+    float window[TAPS] = {}, weight[TAPS], own_bias = bias ? bias[channel] : 0.0f;
 #pragma unroll
     for (int t = 0; t < TAPS; t++) {
         weight[t] = taps[channel * TAPS + t];
@@ -39,7 +40,7 @@ extern "C" __global__ void delta_conv(const ELEMENT *inputs, const float *taps, 
     for (u32 index = first; index < end; index++) {
         Segment segment = segments[index];
         for (u64 token = segment.first_token; token < segment.first_token + segment.tokens; token++) {
-            float sum = 0.0f, input = number(inputs[token * INPUTS + channel]);
+            float sum = own_bias, input = number(inputs[token * INPUTS + FIRST_CHANNEL + channel]);
 #pragma unroll
             for (int t = 0; t < TAPS; t++) {
                 window[t] = t + 1 < TAPS ? window[(t + 1) % TAPS] : input;
@@ -54,6 +55,7 @@ extern "C" __global__ void delta_conv(const ELEMENT *inputs, const float *taps, 
     }
 }
 
+#if !MAMBA
 // The delta rule, the RMS norm of its output and the gate. A block takes the value head blockIdx.x of the sequence blockIdx.y, and a
 // thread one column of its matrix. `rates`, `dt_bias`: [VALUE_HEADS]. `norm`: [VALUE_DIM]. `out`: [tokens][VALUES].
 extern "C" __global__ void __launch_bounds__(DELTA_THREADS)
@@ -82,7 +84,7 @@ extern "C" __global__ void __launch_bounds__(DELTA_THREADS)
             }
             float value = has_column ? channels[2 * KEYS + value_at] : 0.0f, gate = has_column ? number(gates[value_at]) : 0.0f;
             float beta = sigmoid(number(gates[VALUES + head])), dt = number(gates[VALUES + VALUE_HEADS + head]) + dt_bias[head];
-            float decay = expf(rates[head] * (dt > 20.0f ? dt : log1pf(expf(dt))));
+            float decay = expf(rates[head] * softplus(dt));
             __syncthreads();
             // Each thread sums the squares for itself, which is cheaper than another barrier.
             float recalled = 0.0f, key_squares = 0.0f, query_squares = 0.0f, read = 0.0f;
@@ -114,3 +116,4 @@ extern "C" __global__ void __launch_bounds__(DELTA_THREADS)
         }
     }
 }
+#endif

@@ -22,6 +22,7 @@ pub mod isa;
 mod lanes;
 pub mod logits;
 pub mod low_rank;
+pub mod mamba;
 pub mod matrix;
 mod multiply;
 mod piece;

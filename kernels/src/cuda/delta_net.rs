@@ -1,4 +1,4 @@
-//! Compiles and launches the kernels of Gated DeltaNet layers (`cuda/delta_net.cu`) for one shape.
+//! Compiles and launches the kernels of recurrent layers (`cuda/delta_net.cu`, `cuda/mamba.cu`) for one shape.
 
 #![allow(unsafe_code)]
 
@@ -30,21 +30,23 @@ pub struct DeltaShape {
     pub taps: usize,
     /// Value head `h` reads key head `h % key_heads`. Otherwise neighbouring value heads share a key head.
     pub tiled: bool,
+    /// The layer is Mamba-2, whose groups are the key heads. Otherwise it is Gated DeltaNet.
+    pub mamba: bool,
     /// Of inputs and outputs. States are f32.
     pub element: Element,
 }
 
 impl DeltaShape {
-    /// One that is not tiled.
+    /// A Gated DeltaNet layer that is not tiled.
     #[must_use]
     pub fn new(heads: [usize; 2], dims: [usize; 2], taps: usize, element: Element) -> Self {
-        Self { heads, dims, taps, tiled: false, element }
+        Self { heads, dims, taps, tiled: false, mamba: false, element }
     }
 
     /// The kernels as NVRTC takes them. `None` if they are not for this shape.
     #[must_use]
     pub fn text(&self) -> Option<String> {
-        let Self { heads: [key_heads, value_heads], dims: [key_dim, value_dim], taps, tiled, element } = *self;
+        let Self { heads: [key_heads, value_heads], dims: [key_dim, value_dim], taps, tiled, mamba, element } = *self;
         let numbers = [
             ("KEY_HEADS", key_heads),
             ("VALUE_HEADS", value_heads),
@@ -52,10 +54,12 @@ impl DeltaShape {
             ("VALUE_DIM", value_dim),
             ("TAPS", taps),
             ("TILED", tiled.into()),
+            ("MAMBA", mamba.into()),
             ("DELTA_THREADS", self.threads()),
         ];
         let macros = numbers.map(|(name, number)| format!("#define {name} {number}\n")).concat();
-        let text = common(element)? + &macros + include_str!("../../cuda/delta_net.cu");
+        let own = if mamba { include_str!("../../cuda/mamba.cu") } else { "" };
+        let text = common(element)? + &macros + include_str!("../../cuda/delta_net.cu") + own;
         (key_dim.max(value_dim) <= HEAD_DIM_MAX).then_some(text)
     }
 
@@ -72,21 +76,26 @@ impl DeltaShape {
     }
 }
 
-/// One layer over the tokens of a step. Every field must be set.
+/// One layer over the tokens of a step. Every field that its shape has must be set.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct DeltaCall {
     /// How many tokens.
     pub tokens: usize,
     /// The input projection in the shape's element type, as bytes: of each token the channels, the output's gates, beta and the decay.
+    /// Mamba-2 has the gates, the channels and the time steps.
     pub inputs: OnDevice<u8>,
     /// `[channels, taps]`.
     pub taps: OnDevice<f32>,
+    /// `[channels]`.
+    pub conv_bias: Option<OnDevice<f32>>,
     /// `[value_heads]`: `-exp(A_log)`.
     pub rates: OnDevice<f32>,
     /// `[value_heads]`.
     pub dt_bias: OnDevice<f32>,
-    /// The weight, `[value_dim]`, and the epsilon of the output's RMS norm.
+    /// `[value_heads]`: Mamba-2's skip connection `D`.
+    pub skip: OnDevice<f32>,
+    /// The weight and the epsilon of the output's RMS norm. The weight is `[value_dim]`, and for Mamba-2 `[value_heads * value_dim]`.
     pub norm: (OnDevice<f32>, f32),
     /// How many sequences. None may read a state that another writes.
     pub count: usize,
@@ -107,7 +116,13 @@ pub struct DeltaKernels {
     shape: DeltaShape,
     stream: Compute,
     conv: CudaFunction,
-    rule: CudaFunction,
+    rule: Rule,
+}
+
+/// What follows the convolution.
+enum Rule {
+    Delta(CudaFunction),
+    Mamba { scan: CudaFunction, norm: CudaFunction },
 }
 
 impl DeltaKernels {
@@ -121,7 +136,11 @@ impl DeltaKernels {
         let code = machine_code(&text, doing("asking for the compute capability", context.compute_capability())?)?;
         let module = doing("loading the kernels", context.load_module(Ptx::from_binary(code)))?;
         let function = |name| doing("finding a kernel", module.load_function(name));
-        Ok(Some(Self { shape, stream: Compute::of(&context), conv: function("delta_conv")?, rule: function("delta_rule")? }))
+        let rule = match shape.mamba {
+            true => Rule::Mamba { scan: function("mamba_scan")?, norm: function("mamba_norm")? },
+            false => Rule::Delta(function("delta_rule")?),
+        };
+        Ok(Some(Self { shape, stream: Compute::of(&context), conv: function("delta_conv")?, rule }))
     }
 
     /// Advances the states by the tokens, and writes the layer's output.
@@ -131,11 +150,13 @@ impl DeltaKernels {
     pub fn advance(&self, call: &DeltaCall) -> Result<(), GpuError> {
         let (shape, tokens) = (&self.shape, call.tokens);
         let (heads, values, channels) = (shape.heads[1], shape.values(), shape.channels());
-        let input_bytes = shape.element.vector_bytes(tokens * (channels + values + 2 * heads));
+        let (scalars, norm_len) = if shape.mamba { (heads, values) } else { (2 * heads, shape.dims[1]) };
+        let input_bytes = shape.element.vector_bytes(tokens * (channels + values + scalars));
         let inputs = call.inputs.at_least("bytes of a recurrent layer's inputs", input_bytes)?;
         let out = call.out.at_least("bytes for a recurrent layer's output", shape.element.vector_bytes(tokens * values))?;
         let convolved = call.convolved.at_least("numbers for a convolution", tokens * channels)?;
-        let (taps, norm) = (call.taps.at_least("taps", channels * shape.taps)?, call.norm.0.at_least("weights", shape.dims[1])?);
+        let (taps, norm) = (call.taps.at_least("taps", channels * shape.taps)?, call.norm.0.at_least("weights", norm_len)?);
+        let bias = call.conv_bias.map_or(Ok(0), |bias| bias.at_least("biases of a convolution", channels))?;
         let (rates, dt_bias) = (call.rates.at_least("decay rates", heads)?, call.dt_bias.at_least("decay biases", heads)?);
         let sequences = call.sequences.at_least("sequences", call.count + 1)?;
         let segments = call.segments.at_least("numbers of segments", call.count * SEGMENT_NUMBERS)?;
@@ -147,13 +168,31 @@ impl DeltaKernels {
             shared_mem_bytes: 0,
         };
         let mut launch = self.stream.launch_builder(&self.conv);
-        launch.arg(&inputs).arg(&taps).arg(&sequences).arg(&segments).arg(&pages).arg(&slot_bytes).arg(&convolved);
+        launch.arg(&inputs).arg(&taps).arg(&bias).arg(&sequences).arg(&segments).arg(&pages).arg(&slot_bytes).arg(&convolved);
         // SAFETY: the arguments are those of `delta_conv`; the lengths are checked, and the segments are the engine's checked step.
         doing("delta_conv", unsafe { launch.launch(grid(channels.div_ceil(THREADS), THREADS)) })?;
-        let mut launch = self.stream.launch_builder(&self.rule);
-        launch.arg(&inputs).arg(&convolved).arg(&rates).arg(&dt_bias).arg(&norm).arg(&call.norm.1);
-        launch.arg(&sequences).arg(&segments).arg(&pages).arg(&slot_bytes).arg(&out);
-        // SAFETY: as above, for `delta_rule`.
-        doing("delta_rule", unsafe { launch.launch(grid(heads, shape.threads())) }).map(drop)
+        match &self.rule {
+            Rule::Delta(rule) => {
+                let mut launch = self.stream.launch_builder(rule);
+                launch.arg(&inputs).arg(&convolved).arg(&rates).arg(&dt_bias).arg(&norm).arg(&call.norm.1);
+                launch.arg(&sequences).arg(&segments).arg(&pages).arg(&slot_bytes).arg(&out);
+                // SAFETY: as above, for `delta_rule`.
+                doing("delta_rule", unsafe { launch.launch(grid(heads, shape.threads())) }).map(drop)
+            }
+            Rule::Mamba { scan, norm: group_norm } => {
+                let (skip, count) = (call.skip.at_least("skip weights", heads)?, tokens as u32);
+                let mut launch = self.stream.launch_builder(scan);
+                launch.arg(&inputs).arg(&convolved).arg(&rates).arg(&dt_bias).arg(&skip);
+                launch.arg(&sequences).arg(&segments).arg(&pages).arg(&slot_bytes);
+                // SAFETY: as above, for `mamba_scan`.
+                doing("mamba_scan", unsafe { launch.launch(grid(heads, shape.threads())) })?;
+                let mut launch = self.stream.launch_builder(group_norm);
+                launch.arg(&convolved).arg(&norm).arg(&call.norm.1).arg(&count).arg(&out);
+                let blocks = (tokens * shape.heads[0] * WARP).div_ceil(THREADS) as u32;
+                let warps = LaunchConfig { grid_dim: (blocks, 1, 1), ..grid(0, THREADS) };
+                // SAFETY: as above, for `mamba_norm`.
+                doing("mamba_norm", unsafe { launch.launch(warps) }).map(drop)
+            }
+        }
     }
 }

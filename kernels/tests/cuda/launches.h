@@ -39,7 +39,12 @@ extern "C" bool run(const char *name, Launch how, void **args) {
     KERNEL(expert_matvec)
 #elif defined(DELTA_THREADS)
     KERNEL(delta_conv)
+#if MAMBA
+    KERNEL(mamba_scan)
+    KERNEL(mamba_norm)
+#else
     KERNEL(delta_rule)
+#endif
 #else
     KERNEL(scatter)
     KERNEL(split)

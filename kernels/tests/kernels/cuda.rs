@@ -451,6 +451,10 @@ fn nvrtc_compiles_the_text() {
         );
         let code = machine_code(&DeltaShape::new([16, 32], [128, 128], 4, element).text().unwrap(), capability).unwrap();
         assert!(has_kernel(&code, "delta_conv") && has_kernel(&code, "delta_rule"), "{element:?}");
+        let mut mamba = DeltaShape::new([8, 128], [128, 80], 4, element);
+        mamba.mamba = true;
+        let code = machine_code(&mamba.text().unwrap(), capability).unwrap();
+        assert!(["delta_conv", "mamba_scan", "mamba_norm"].iter().all(|name| has_kernel(&code, name)), "{element:?}");
     }
     let refused = machine_code("__global__ void broken() { no_such_function(); }", (8, 0)).unwrap_err();
     assert!(refused.to_string().contains("no_such_function"), "{refused}");

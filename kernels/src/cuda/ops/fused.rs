@@ -74,6 +74,8 @@ pub enum GateKind {
         /// Bounds `gate` from above, and `up` from both sides.
         limit: f32,
     },
+    /// `relu(up)^2`, without a gate.
+    Relu2,
 }
 
 /// The activation of a gated MLP. Both tensors are of the element type of [`Ops`], as bytes.
@@ -82,7 +84,7 @@ pub enum GateKind {
 pub struct GatedActivation {
     /// The formula.
     pub kind: GateKind,
-    /// `[tokens, 2 * width]`.
+    /// `[tokens, 2 * width]`, or `[tokens, width]` without a gate.
     pub both: OnDevice<u8>,
     /// Gates and other inputs alternate. Otherwise the gates come first.
     pub interleaved: bool,
@@ -133,12 +135,14 @@ impl Ops {
     /// As [`Ops::sample`].
     pub fn gated_activation(&self, call: &GatedActivation) -> Result<(), GpuError> {
         let all = call.shape.iter().product::<usize>();
-        let both = call.both.at_least("bytes of an activation's inputs", self.element.vector_bytes(2 * all))?;
+        let inputs = if matches!(call.kind, GateKind::Relu2) { all } else { 2 * all };
+        let both = call.both.at_least("bytes of an activation's inputs", self.element.vector_bytes(inputs))?;
         let out = call.out.at_least("bytes for an activation", self.element.vector_bytes(all))?;
         let (kind, alpha, limit) = match call.kind {
             GateKind::Silu => (0u32, 0.0, 0.0),
             GateKind::Gelu => (1, 0.0, 0.0),
             GateKind::Clamped { alpha, limit } => (2, alpha, limit),
+            GateKind::Relu2 => (3, 0.0, 0.0),
         };
         let ([tokens, width], interleaved) = (call.shape.map(|side| side as u32), u32::from(call.interleaved));
         let mut launch = self.stream.launch_builder(&self.fused.gated_activation);
