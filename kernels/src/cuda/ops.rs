@@ -104,7 +104,11 @@ impl Ops {
         let module = doing("loading the kernels", context.load_module(Ptx::from_binary(code)))?;
         let function = |name| doing("finding a kernel", module.load_function(name));
         let (sample, expert_matvec) = (function("sample")?, function("expert_matvec")?);
-        let fused = fused::Functions { add_norm: function("add_norm")?, gated_activation: function("gated_activation")? };
+        let fused = fused::Functions {
+            add_norm: function("add_norm")?,
+            gated_activation: function("gated_activation")?,
+            sinkhorn: function("sinkhorn")?,
+        };
         Ok(Self { element, capability, stream: Compute::of(&context), fused, sample, expert_matvec })
     }
 

@@ -65,6 +65,7 @@ pub fn ops_text(element: Element) -> Option<String> {
         include_str!("../../cuda/sample.cu"),
         include_str!("../../cuda/add_norm.cu"),
         include_str!("../../cuda/activation.cu"),
+        include_str!("../../cuda/sinkhorn.cu"),
         include_str!("../../cuda/expert_matvec.cu"),
     ]
     .concat();

@@ -36,6 +36,7 @@ extern "C" bool run(const char *name, Launch how, void **args) {
     KERNEL(sample)
     KERNEL(add_norm)
     KERNEL(gated_activation)
+    KERNEL(sinkhorn)
     KERNEL(expert_matvec)
 #elif defined(DELTA_THREADS)
     KERNEL(delta_conv)

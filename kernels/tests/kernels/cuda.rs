@@ -446,7 +446,7 @@ fn nvrtc_compiles_the_text() {
     for (element, capability) in [(Element::Bf16, (8, 9)), (Element::F32, (9, 0))] {
         let code = machine_code(&ops_text(element).unwrap(), capability).unwrap_or_else(|error| panic!("{element:?}: {error}"));
         assert!(
-            ["sample", "expert_matvec", "add_norm", "gated_activation"].iter().all(|name| has_kernel(&code, name)),
+            ["sample", "expert_matvec", "add_norm", "gated_activation", "sinkhorn"].iter().all(|name| has_kernel(&code, name)),
             "{element:?}"
         );
         let code = machine_code(&DeltaShape::new([16, 32], [128, 128], 4, element).text().unwrap(), capability).unwrap();

@@ -1,4 +1,5 @@
-//! Launches the fused kernels between matmuls: the residual add with the next norm, and the activation of a gated MLP.
+//! Launches the fused kernels between matmuls: the residual add with the next norm, the activation of a gated MLP, and the
+//! normalisation of hyper-connections.
 
 #![allow(unsafe_code)]
 
@@ -17,6 +18,7 @@ const ACTIVATION_ELEMENTS: usize = 4;
 pub(super) struct Functions {
     pub(super) add_norm: CudaFunction,
     pub(super) gated_activation: CudaFunction,
+    pub(super) sinkhorn: CudaFunction,
 }
 
 /// What is added to the hidden states, `[tokens, width]`.
@@ -71,6 +73,11 @@ pub enum GateKind {
     Clamped {
         /// Slope of the sigmoid.
         alpha: f32,
+        /// Bounds `gate` from above, and `up` from both sides.
+        limit: f32,
+    },
+    /// `silu(gate) * up`, after the same clamping.
+    ClampedSilu {
         /// Bounds `gate` from above, and `up` from both sides.
         limit: f32,
     },
@@ -142,6 +149,7 @@ impl Ops {
             GateKind::Silu => (0u32, 0.0, 0.0),
             GateKind::Gelu => (1, 0.0, 0.0),
             GateKind::Clamped { alpha, limit } => (2, alpha, limit),
+            GateKind::ClampedSilu { limit } => (3, 1.0, limit),
             GateKind::Relu2 => (3, 0.0, 0.0),
         };
         let ([tokens, width], interleaved) = (call.shape.map(|side| side as u32), u32::from(call.interleaved));
@@ -150,5 +158,19 @@ impl Ops {
         let grid = config(all.div_ceil(ACTIVATION_ELEMENTS * THREADS).max(1), THREADS);
         // SAFETY: the arguments are those of `gated_activation` in activation.cu, and the lengths are checked.
         doing("gated_activation", unsafe { launch.launch(grid) }).map(drop)
+    }
+
+    /// Sinkhorn's iteration on `count` matrices of `side` by `side`, in one launch. Their rows add up to one, and `eps` is added to
+    /// each sum that they are divided by.
+    ///
+    /// # Errors
+    /// As [`Ops::sample`].
+    pub fn sinkhorn(&self, matrices: OnDevice<f32>, [count, side]: [usize; 2], iterations: u32, eps: f32) -> Result<(), GpuError> {
+        let matrices = matrices.at_least("numbers to normalise", count * side * side)?;
+        let (grid, count, side) = (config(count.div_ceil(WARP).max(1), WARP), count as u32, side as u32);
+        let mut launch = self.stream.launch_builder(&self.fused.sinkhorn);
+        launch.arg(&matrices).arg(&count).arg(&side).arg(&iterations).arg(&eps);
+        // SAFETY: the arguments are those of `sinkhorn` in sinkhorn.cu, and the length is checked.
+        doing("sinkhorn", unsafe { launch.launch(grid) }).map(drop)
     }
 }
