@@ -3,12 +3,12 @@
 // `both`: [tokens][2 * width], the gates first, or with `interleaved` each gate before its other input. `out`: [tokens][width].
 // `kind` is 0 for SiLU, 1 for GELU by its tanh formula, and 2 for gpt-oss's clamped SwiGLU, which reads `alpha` and `limit`.
 // 3 is that without the added one.
-// 3 is the square of ReLU, which has no gate: `both` is then [tokens][width].
+// 4 is the square of ReLU, which has no gate: `both` is then [tokens][width].
 
 extern "C" __global__ void gated_activation(const ELEMENT *both, u32 tokens, u32 width, u32 interleaved, u32 kind, float alpha,
                                             float limit, ELEMENT *out) {
     for (u64 at = blockIdx.x * (u64)blockDim.x + threadIdx.x; at < (u64)tokens * width; at += (u64)gridDim.x * blockDim.x) {
-        if (kind == 3) {
+        if (kind == 4) {
             float up = number(both[at]);
             put(out + at, up < 0.0f ? 0.0f : up * up);
             continue;

@@ -150,7 +150,7 @@ impl Ops {
             GateKind::Gelu => (1, 0.0, 0.0),
             GateKind::Clamped { alpha, limit } => (2, alpha, limit),
             GateKind::ClampedSilu { limit } => (3, 1.0, limit),
-            GateKind::Relu2 => (3, 0.0, 0.0),
+            GateKind::Relu2 => (4, 0.0, 0.0),
         };
         let ([tokens, width], interleaved) = (call.shape.map(|side| side as u32), u32::from(call.interleaved));
         let mut launch = self.stream.launch_builder(&self.fused.gated_activation);
