@@ -5,10 +5,8 @@ use std::path::Path;
 use millrace_core::layout::{KvCacheDtype, KvDtype, KvLayout};
 use millrace_core::message::ModelIdentity;
 
+use crate::spec::BLOCK_TOKENS_MAX;
 use crate::{Checkpoint, CheckpointError, Extras, ModelConfig};
-
-/// Most tokens that a block is raised to. A multiple of every block size that can be asked for.
-const BLOCK_TOKENS_MAX: usize = 1 << 15;
 
 impl Checkpoint {
     /// Chooses between int8 and FP8 for this model's 8-bit KV, because [`KvDtype`] has one variant for both. Returns what
@@ -18,28 +16,25 @@ impl Checkpoint {
         dtype.in_layout()
     }
 
-    /// How KV of this model is cached.
+    /// How KV of this model is cached. [`crate::ModelSpec::page_map`] says what each page holds.
     ///
-    /// A recurrent layer keeps its state in its page of a block, so `block_tokens` is raised to the first multiple whose pages hold
-    /// one. With LongRoPE a block has two pages for each layer: those of short sequences, then those of long ones.
+    /// Where the layers' caches differ in size, `block_tokens` may be raised to a multiple. A Gated DeltaNet model keeps its released
+    /// layout: one page for each layer, in the first such block whose pages hold a state. With LongRoPE a block has all pages twice:
+    /// those of short sequences, then those of long ones.
     ///
     /// # Panics
     /// Never: a configuration's numbers are bounded far below 65,536 when it is read.
     #[must_use]
     pub fn kv_layout(&self, dtype: KvDtype, block_tokens: u16) -> KvLayout {
+        let dtype = if self.fp8_kv && dtype == KvDtype::Int8 { KvCacheDtype::Fp8 } else { dtype.into() };
+        let Some(net) = &self.extras.delta_net else { return self.spec().kv_layout(dtype, block_tokens) };
         let small = |value: usize| u16::try_from(value).expect("bounded when the configuration was read");
         let (parts, kv_heads, head_dim) = self.config.attention.cached();
         let layers = self.config.layers * if self.extras.long_rope.is_some() { 2 } else { 1 };
         let (layers, kv_heads, head_dim) = (small(layers), small(kv_heads), small(head_dim));
-        let layout = KvLayout { layers, parts, kv_heads, head_dim, block_tokens, dtype };
-        let layout = if self.fp8_kv && dtype == KvDtype::Int8 { layout.with_dtype(KvCacheDtype::Fp8) } else { layout };
-        match &self.extras.delta_net {
-            Some(net) if layout.cell_bytes() < net.state_bytes() => {
-                let tokens = net.state_bytes().div_ceil(layout.token_bytes()).next_multiple_of(block_tokens.max(1).into());
-                KvLayout { block_tokens: small(tokens), ..layout }
-            }
-            _ => layout,
-        }
+        let layout = KvLayout { layers, parts, kv_heads, head_dim, block_tokens, dtype: KvDtype::F32 }.with_dtype(dtype);
+        let tokens = net.state_bytes().div_ceil(layout.token_bytes()).next_multiple_of(block_tokens.max(1).into());
+        KvLayout { block_tokens: small(tokens), ..layout }
     }
 
     /// The model's identity under its public `name`. Everything that shapes KV beside the layout (weights, rope, norms) is in the

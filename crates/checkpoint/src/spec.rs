@@ -4,16 +4,22 @@
 //! checkpoint's tensors, memory estimates and loading all read it. It is not part of any digest.
 
 mod build;
+mod caches;
 mod excerpt;
 mod gpu_needs;
 mod kv_shard;
 mod list;
+mod page_map;
+mod page_size;
 mod parallel;
 mod split;
 mod weight;
 
+pub use caches::{Cache, Entries, State};
 pub use gpu_needs::{GpuNeeds, GpuStep};
 pub use kv_shard::{KvShard, PageRun};
+pub use page_map::{BlockBytes, CachePages, PageMap};
+pub(crate) use page_size::BLOCK_TOKENS_MAX;
 pub use parallel::{Parallel, ParallelError, Placement, Rank};
 pub(crate) use weight::Values;
 pub use weight::{Axis, Cut, Linear, Norm, Part, Shard, Unit, Weight};
@@ -112,6 +118,10 @@ pub struct Layer {
     pub rope: Option<usize>,
     /// How many positions a token sees, its own included; `None`: all.
     pub window: Option<usize>,
+    /// What it keeps from step to step. Attention kernels read the first.
+    pub caches: Vec<Cache>,
+    /// In place of caches of its own, it attends over the first of this earlier layer of the whole model, which has the same window.
+    pub kv_from: Option<usize>,
     /// From the mixer's heads to the hidden state.
     pub output: Linear,
     /// Sandwich norm of `output`.

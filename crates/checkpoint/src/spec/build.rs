@@ -22,6 +22,7 @@ pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
     let (model, table) = (root.child("model"), [config.vocab_size, config.hidden_size]);
     let mut norm = model.norm("norm");
     norm.weight.values = extras.logit_scale.map_or(Values::Stored, |scale| Values::Scaled((scale as f32).to_bits()));
+    let layers: Vec<Layer> = (0..config.layers).map(|index| model.child(&format!("layers.{index}")).layer(index)).collect();
     let learned = config.positions == Positions::Learned;
     ModelSpec {
         vocab_size: config.vocab_size,
@@ -35,7 +36,6 @@ pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
         positions: learned.then(|| model.replicated("embed_positions.weight", &[config.max_positions, config.hidden_size])),
         ropes: ropes(config, extras),
         attention: attention_shape(&config.attention, extras),
-        layers: (0..config.layers).map(|index| model.child(&format!("layers.{index}")).layer(index)).collect(),
         norm,
         head: (!config.tie_word_embeddings).then(|| linear([root.replicated("lm_head.weight", &table)], false)),
         logit_softcap: extras.logit_softcap,
@@ -43,8 +43,10 @@ pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
             rank: Parallel::SINGLE.rank(0),
             first_layer: 0,
             model_layers: config.layers,
-            recurrent_layers: (0..config.layers).filter(|layer| extras.delta_net_of(*layer).is_some()).collect(),
+            recurrent_layers: (0..config.layers).filter(|layer| layers[*layer].is_recurrent()).collect(),
+            model_caches: None,
         },
+        layers,
     }
 }
 
@@ -98,6 +100,8 @@ impl Module<'_> {
         let sandwich = |name: &str| extras.sandwich_norms.then(|| self.norm(name));
         Layer {
             input_norm: input_norm("input_layernorm"),
+            caches: mixer.caches(window),
+            kv_from: None,
             mixer,
             rope: rotary.then_some(usize::from(extras.window_rope.is_some() && window.is_some())),
             window,

@@ -2,7 +2,7 @@
 
 use std::mem::discriminant;
 
-use super::{Axis, Cut, Layer, Mixer, ModelSpec, Parallel};
+use super::{Axis, Cut, Layer, ModelSpec, Parallel};
 
 impl ModelSpec {
     /// One layer of each kind that this model or rank has, for a single rank, with the first `vocab_max` tokens.
@@ -10,18 +10,23 @@ impl ModelSpec {
     /// The first layer comes again at the end, because a model's last layer computes only the tokens that are sampled.
     #[must_use]
     pub fn excerpt(&self, vocab_max: usize) -> Self {
-        let kind = |layer: &Layer| (discriminant(&layer.mixer), discriminant(&layer.mlp), layer.window, layer.rope);
+        let kind = |layer: &Layer| {
+            let parts = (discriminant(&layer.mixer), discriminant(&layer.mlp));
+            (parts, layer.window, layer.rope, layer.caches.clone(), layer.kv_from.is_some())
+        };
         let mut layers: Vec<Layer> = Vec::new();
-        for layer in &self.layers {
+        for (index, layer) in self.layers.iter().enumerate() {
             if layers.iter().all(|taken| kind(taken) != kind(layer)) {
-                layers.push(layer.clone());
+                let source = kind(&self.layers[self.kv_source(index)]);
+                let kv_from = layer.kv_from.and_then(|_| layers.iter().position(|taken| kind(taken) == source));
+                layers.push(Layer { kv_from, ..layer.clone() });
             }
         }
         layers.extend(layers.first().cloned());
         let mut excerpt = Self { layers, vocab_size: self.vocab_size.min(vocab_max), ..self.clone() };
-        let is_recurrent = |index: &usize| matches!(excerpt.layers[*index].mixer, Mixer::DeltaNet(_));
+        let is_recurrent = |index: &usize| excerpt.layers[*index].is_recurrent();
         excerpt.placement.recurrent_layers = (0..excerpt.layers.len()).filter(is_recurrent).collect();
-        excerpt.placement.rank = Parallel::SINGLE.rank(0);
+        (excerpt.placement.rank, excerpt.placement.model_caches) = (Parallel::SINGLE.rank(0), None);
         (excerpt.placement.first_layer, excerpt.placement.model_layers) = (0, excerpt.layers.len());
         let tables = excerpt.head.iter_mut().chain([&mut excerpt.embedding]).filter(|_| vocab_max < self.vocab_size);
         for weight in tables.flat_map(|table| table.weights.iter_mut().chain(&mut table.biases)) {

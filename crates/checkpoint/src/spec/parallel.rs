@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{Mixer, Mlp, ModelSpec};
+use super::{Cache, Mixer, Mlp, ModelSpec};
 
 /// How a model is divided between the ranks of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +40,8 @@ pub struct Placement {
     pub model_layers: usize,
     /// Which of those are recurrent.
     pub recurrent_layers: Vec<usize>,
+    /// In a rank's spec, the caches of each of those, undivided.
+    pub(super) model_caches: Option<Vec<Vec<Cache>>>,
 }
 
 /// Sizes that a model does not allow.
@@ -63,6 +65,18 @@ pub enum ParallelError {
         size: usize,
         /// Layers of the model.
         layers: usize,
+    },
+    /// A stage would need the KV of another.
+    #[error(
+        "--pipeline-parallel-size {size} parts layer {layer} from layer {kv_from}, whose KV it shares; use --tensor-parallel-size"
+    )]
+    SharedKv {
+        /// What was asked for.
+        size: usize,
+        /// The layer without a cache.
+        layer: usize,
+        /// The layer whose cache it reads.
+        kv_from: usize,
     },
     /// Expert parallelism for a dense model.
     #[error("--enable-expert-parallel needs a mixture-of-experts model, and this one is dense")]
@@ -148,7 +162,16 @@ impl ModelSpec {
             return Err(ParallelError::Tensor { size, reason, sizes: self.tensor_sizes(expert) });
         }
         let layers = self.layers.len();
-        if (1..=layers).contains(&pipeline) { Ok(()) } else { Err(ParallelError::Pipeline { size: pipeline, layers }) }
+        if !(1..=layers).contains(&pipeline) {
+            return Err(ParallelError::Pipeline { size: pipeline, layers });
+        }
+        let parted = |stage: Range<usize>| {
+            stage.clone().find_map(|layer| Some((layer, self.layers[layer].kv_from.filter(|source| *source < stage.start)?)))
+        };
+        match (0..pipeline).map(|stage| share(layers, stage, pipeline)).find_map(parted) {
+            Some((layer, kv_from)) => Err(ParallelError::SharedKv { size: pipeline, layer, kv_from }),
+            None => Ok(()),
+        }
     }
 
     /// The tensor-parallel sizes that the model allows, ascending.

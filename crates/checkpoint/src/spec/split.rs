@@ -7,7 +7,8 @@ use std::ops::Range;
 
 use super::build::{channels, gate_up_rows};
 use super::{
-    Axis, Cut, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Moe, ParallelError, Part, Placement, Rank, Shard, Unit, Weight,
+    Axis, Cache, Cut, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Moe, ParallelError, Part, Placement, Rank, Shard, Unit,
+    Weight,
 };
 use crate::QUANT_BLOCK;
 
@@ -24,7 +25,12 @@ impl ModelSpec {
         self.check_parallel(rank.parallel)?;
         let layers = rank.layers(self.layers.len());
         let mut own = Self {
-            placement: Placement { rank, first_layer: layers.start, ..self.placement.clone() },
+            placement: Placement {
+                rank,
+                first_layer: layers.start,
+                model_caches: Some(self.model_caches()),
+                ..self.placement.clone()
+            },
             layers: self.layers[layers].to_vec(),
             embedding: self.embedding.clone(),
             positions: self.positions.clone(),
@@ -43,12 +49,20 @@ impl ModelSpec {
 
 impl Rank {
     fn split_layer(self, layer: &mut Layer) {
+        layer.caches.iter_mut().for_each(|cache| self.split_cache(cache));
         self.split_mixer(&mut layer.mixer);
         self.split_linear(&mut layer.output);
         match &mut layer.mlp {
             Mlp::Gated(mlp) => self.split_gated(mlp),
             Mlp::Gelu(mlp) => [&mut mlp.up, &mut mlp.down].into_iter().for_each(|linear| self.split_linear(linear)),
             Mlp::Moe(moe) => self.split_moe(moe),
+        }
+    }
+
+    fn split_cache(self, cache: &mut Cache) {
+        match cache {
+            Cache::State(state) => state.parts.iter_mut().for_each(|part| part.count = self.units(part).len()),
+            Cache::Entries(entries) => entries.heads = self.kv_heads(entries.heads).len(),
         }
     }
 
