@@ -13,10 +13,11 @@ __device__ __forceinline__ float sum_over_block(float x) {
 }
 
 // `hidden`, [tokens][width], gains `added` or `added_f32` if one is not null, after an RMS norm if `added_weight` is not null.
+// The sum is multiplied by the one number at `factor`, if that is not null.
 // `normed` gets the RMS norm of the sum, or with `bias` its LayerNorm. `normed_f32`, if not null, gets the same unrounded.
 extern "C" __global__ void add_norm(float *hidden, u32 width, const ELEMENT *added, const float *added_f32, const float *added_weight,
                                     float added_eps, const float *weight, const float *bias, float eps, ELEMENT *normed,
-                                    float *normed_f32) {
+                                    float *normed_f32, const float *factor) {
     u64 first = (u64)blockIdx.x * width;
     float *own = hidden + first;
     auto addend = [=](u32 i) { return added ? number(added[first + i]) : added_f32[first + i]; };
@@ -28,7 +29,9 @@ extern "C" __global__ void add_norm(float *hidden, u32 width, const ELEMENT *add
     }
     for (u32 i = threadIdx.x; i < width; i += blockDim.x) {
         float x = own[i];
-        if (added || added_f32) own[i] = x += added_weight ? addend(i) * added_scale * added_weight[i] : addend(i);
+        if (added || added_f32) x += added_weight ? addend(i) * added_scale * added_weight[i] : addend(i);
+        if (factor) x *= *factor;
+        if (added || added_f32 || factor) own[i] = x;
         sum += x;
         squares += x * x;
     }

@@ -24,8 +24,8 @@ constexpr int EACH = (VECTORS + LANES - 1) / LANES;
 // Vectors of a lane that belong to the value.
 constexpr int VALUE_EACH = (VALUE_DIM / NUMBERS + LANES - 1) / LANES;
 constexpr int TEAMS = THREADS / LANES;
-// Tokens that a team has in flight.
-constexpr int AHEAD = PARTS == 1 ? 2 : 4;
+// Tokens that a team has in flight; fewer where they are wide, to fit registers.
+constexpr int AHEAD = PARTS == 1 || HEAD_DIM > 256 ? 2 : 4;
 // Largest score of nothing: finite, so that a difference of two is a number.
 constexpr float NOTHING = -1e30f;
 

@@ -79,6 +79,14 @@ impl Extras {
             attention_softcap,
             chunked_attention,
             weighted_expert_input,
+            value_norm,
+            keys_as_values,
+            layer_scales,
+            double_mlp_layers,
+            expert_branch,
+            layer_table,
+            window_heads,
+            shared_kv_layers,
         } = self;
         let mut digest = Digest(blake3::Hasher::new_derive_key("millrace 2026 model extras v1"));
         digest.0.update(&config);
@@ -114,6 +122,18 @@ impl Extras {
         digest.part("attention_softcap", *attention_softcap);
         digest.flag("chunked_attention", *chunked_attention);
         digest.flag("weighted_expert_input", *weighted_expert_input);
+        digest.flag("value_norm", *value_norm);
+        digest.part("keys_as_values", keys_as_values.iter().map(|&layer| layer as f64));
+        digest.flag("layer_scales", *layer_scales);
+        digest.part("double_mlp_layers", double_mlp_layers.iter().map(|&layer| layer as f64));
+        digest.flag("expert_branch", *expert_branch);
+        if let Some(Grouped { kv_heads, head_dim, joined, norms }) = *window_heads {
+            digest.part("window_heads", [kv_heads as f64, head_dim as f64, joined.into(), norms.into()]);
+        }
+        digest.part("shared_kv_layers", (*shared_kv_layers > 0).then_some(*shared_kv_layers as f64));
+        if let Some(crate::LayerTable { vocab_size, width }) = *layer_table {
+            digest.part("layer_table", [vocab_size as f64, width as f64]);
+        }
         *digest.0.finalize().as_bytes()
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn read(directory: &Path, name: String) -> Result<(ModelConfig, Extra
     };
     let (architecture, text) = text_model(&json)?;
     let quantization = Method::read(&json)?;
-    if text.object("per_layer_config")?.is_some_and(|layers| !layers.is_empty()) {
+    if !architecture.family().reads_per_layer_config && text.object("per_layer_config")?.is_some_and(|layers| !layers.is_empty()) {
         return Err(CheckpointError::unsupported(&json.path, "per_layer_config", "settings of single layers"));
     }
     let Parts { hidden_size, layers, max_positions, norm, positions, attention, mlp, experts, extras } =

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::json_file::JsonFile;
 use crate::parts::count;
-use crate::{CheckpointError, HEAD_DIM_MAX, Llama3Scaling, LongRope, POSITIONS_MAX, Rope, Scaling, Yarn};
+use crate::{CheckpointError, HEAD_DIM_MAX, Llama3Scaling, LongRope, POSITIONS_MAX, ROPE_THETA_MAX, Rope, Scaling, Yarn};
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
@@ -24,6 +24,8 @@ pub(crate) struct RopeRules {
     pub(crate) layer_type: Option<&'static str>,
     /// The family reads `llama_4_scaling_beta` itself.
     pub(crate) query_scale: bool,
+    /// The family has the type `proportional`.
+    pub(crate) proportional: bool,
 }
 
 /// The settings, read.
@@ -38,7 +40,8 @@ pub(crate) struct Rotary {
 }
 
 impl RopeRules {
-    pub(crate) const LLAMA: Self = Self { theta: 10_000.0, partial: None, long: false, layer_type: None, query_scale: false };
+    pub(crate) const LLAMA: Self =
+        Self { theta: 10_000.0, partial: None, long: false, layer_type: None, query_scale: false, proportional: false };
 
     /// Reads the settings for heads of `head_dim` elements. `rope_theta` stands in the scaling object (transformers 5), beside it (4), or
     /// in `rope_parameters` where `rope_scaling` was added.
@@ -56,6 +59,11 @@ impl RopeRules {
             _ => (json.object("rope_scaling")?.filter(|object| !object.is_empty()), "rope_theta"),
         };
         let scaling = older.as_ref().or(newer.as_ref());
+        if let Some(scaling) =
+            scaling.filter(|scaling| self.proportional && scaling.get("rope_type") == Some(&"proportional".into()))
+        {
+            return self.proportional(scaling, head_dim);
+        }
         let (mut theta, mut partial) = (None, None);
         for (place, field) in [(scaling, "rope_theta"), (Some(json), theta_field), (newer.as_ref(), "rope_theta")] {
             let Some(place) = place else { continue };
@@ -72,6 +80,22 @@ impl RopeRules {
             Some(scaling) => self.scaled(plain, &Context { json, scaling, dim: dim.unwrap_or(head_dim), max_positions }),
             None => Ok(plain),
         }
+    }
+
+    /// The frequencies are those of a whole head, but only the fastest `partial_rotary_factor` of its pairs turn.
+    fn proportional(self, scaling: &JsonFile, head_dim: usize) -> Result<Rotary> {
+        count(&scaling.path, "head_dim", head_dim, HEAD_DIM_MAX)?;
+        let (share, factor) = (scaling.number("partial_rotary_factor")?.unwrap_or(1.0), scaling.number("factor")?.unwrap_or(1.0));
+        if !(0.0..=1.0).contains(&share) {
+            return scaling.wrong("partial_rotary_factor", &format!("{share} is not between 0 and 1"));
+        }
+        if !(1.0 / ROPE_THETA_MAX..=ROPE_THETA_MAX).contains(&factor) {
+            return scaling.wrong("factor", &format!("{factor} is not a number above 0 and at most {ROPE_THETA_MAX}"));
+        }
+        let turned = (share * head_dim as f64) as usize / 2;
+        let divisors = (0..head_dim / 2).map(|pair| if pair < turned { factor as f32 } else { f32::INFINITY }).collect();
+        let rope = Rope { theta: scaling.number("rope_theta")?.unwrap_or(self.theta), scaling: Scaling::Factors(divisors) };
+        Ok(Rotary { rope, dim: None, scale: None, long: None, positions: 0 })
     }
 
     fn scaled(self, plain: Rotary, context: &Context<'_>) -> Result<Rotary> {

@@ -64,6 +64,32 @@ pub struct Extras {
     pub chunked_attention: bool,
     /// A routed expert's weight multiplies its input, not its output.
     pub weighted_expert_input: bool,
+    /// Each value head goes through an RMS norm without weights.
+    pub value_norm: bool,
+    /// Layers without `v_proj`, whose values are projected by `k_proj`; ascending.
+    pub keys_as_values: Vec<usize>,
+    /// Each layer ends by multiplying the hidden state by a learned number.
+    pub layer_scales: bool,
+    /// Layers whose dense MLP has twice the width; ascending.
+    pub double_mlp_layers: Vec<usize>,
+    /// The routed experts are a branch beside the dense MLP, with [norms of their own](crate::spec::BranchNorms) and a learned scale each.
+    pub expert_branch: bool,
+    /// Per-layer embeddings.
+    pub layer_table: Option<LayerTable>,
+    /// The heads of sliding-window layers, where they differ from those of the others.
+    pub window_heads: Option<crate::Grouped>,
+    /// So many last layers have no keys and values. Each reads those of the last other layer with the same window.
+    pub shared_kv_layers: usize,
+}
+
+/// The table of [per-layer embeddings](crate::spec::LayerEmbeddings).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LayerTable {
+    /// Its rows; at least the model's.
+    pub vocab_size: usize,
+    /// Elements of one layer's input.
+    pub width: usize,
 }
 
 /// What the RMS norms of queries and keys span.
@@ -177,6 +203,17 @@ impl Extras {
         self.rotary_dim.unwrap_or(config.attention.turned_dim())
     }
 
+    /// The same in sliding-window layers.
+    pub(crate) fn window_rotated(&self, config: &ModelConfig) -> usize {
+        self.window_heads.as_ref().map_or(self.rotated(config), |heads| heads.head_dim)
+    }
+
+    /// The layer whose keys and values this one reads, if it has none.
+    pub(crate) fn kv_source_of(&self, config: &ModelConfig, layer: usize) -> Option<usize> {
+        let (windows, first) = (&config.attention.windows, config.layers.saturating_sub(self.shared_kv_layers));
+        (layer >= first).then(|| windows[..first].iter().rposition(|window| *window == windows[layer])).flatten()
+    }
+
     /// Refuses zero, absurd and contradicting numbers by the name of their field. `config` is valid.
     pub(crate) fn validate(&self, file: &Path, config: &ModelConfig) -> Result<(), CheckpointError> {
         let positive = |field: &str, value: Option<f64>| match value.filter(|&x| !(x > 0.0 && (x as f32).is_normal())) {
@@ -193,11 +230,27 @@ impl Extras {
             positive("swiglu_alpha", Some(alpha))?;
             positive("swiglu_limit", Some(limit))?;
         }
-        for rope in self.window_rope.iter().chain(self.long_rope.as_ref().map(|long| &long.rope)) {
-            rope.validate(file, self.rotated(config))?;
+        if let Some(heads) = &self.window_heads {
+            let kind = crate::AttentionKind::Grouped(heads.clone());
+            crate::Attention { kind, ..config.attention.clone() }.validate(file, config.layers, true)?;
         }
+        self.window_rope.iter().try_for_each(|rope| rope.validate(file, self.window_rotated(config)))?;
+        self.long_rope.iter().try_for_each(|long| long.rope.validate(file, self.rotated(config)))?;
+        self.layer_table.map_or(Ok(()), |table| table.validate(file, config))?;
         self.delta_net.as_ref().map_or(Ok(()), |net| net.validate(file))?;
         crate::identity::check_state_fits(file, config, self)
+    }
+}
+
+impl LayerTable {
+    fn validate(self, file: &Path, config: &ModelConfig) -> Result<(), CheckpointError> {
+        count(file, "hidden_size_per_layer_input", self.width, crate::HIDDEN_MAX)?;
+        count(file, "vocab_size_per_layer_input", self.vocab_size, crate::VOCAB_MAX)?;
+        if self.vocab_size < config.vocab_size {
+            let reason = format!("{} is below vocab_size {}", self.vocab_size, config.vocab_size);
+            return Err(CheckpointError::malformed(file, "vocab_size_per_layer_input", reason));
+        }
+        Ok(())
     }
 }
 

@@ -8,6 +8,8 @@ mod deepseek_v3;
 mod example;
 mod gemma2;
 mod gemma3;
+mod gemma4;
+mod gemma4_unified;
 mod glm4_moe;
 mod glm4_moe_lite;
 mod gpt2;
@@ -98,6 +100,8 @@ families! {
     Olmo3 => olmo3: "OLMo 3",
     Gemma2 => gemma2: "Gemma 2",
     Llama4 => llama4: "Llama 4",
+    Gemma4 => gemma4: "Gemma 4 E2B, E4B, 26B-A4B and 31B",
+    Gemma4Unified => gemma4_unified: "Gemma 4 12B",
     #[cfg(test)]
     Example => example: "",
 }
@@ -130,6 +134,8 @@ pub(crate) struct Family {
     pub(crate) tied_by_default: bool,
     /// Reads `config.json`, and refuses options that are not implemented.
     pub(crate) read: fn(&JsonFile) -> Result<Parts>,
+    /// `read` handles `per_layer_config`, which is otherwise refused.
+    pub(crate) reads_per_layer_config: bool,
     /// The canonical name and order of a safetensors tensor, where they are not Llama's.
     pub(crate) canonical: fn(String, Slot) -> (String, Slot),
     pub(crate) stacked: Stacked,
@@ -149,6 +155,7 @@ impl Family {
         needs_complete_config: false,
         tied_by_default: false,
         read: |json| Heads::PLAIN.parts(json, RopeRules::LLAMA),
+        reads_per_layer_config: false,
         canonical: |name, slot| (name, slot),
         stacked: Stacked::AsLinear,
         paired_rope: false,

@@ -37,6 +37,10 @@ impl JsonFile {
         self.value.get(field).is_some()
     }
 
+    pub(crate) fn fields(&self) -> impl Iterator<Item = &str> {
+        self.value.as_object().into_iter().flatten().map(|(field, _)| field.as_str())
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.value.as_object().is_none_or(serde_json::Map::is_empty)
     }

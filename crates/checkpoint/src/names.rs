@@ -89,8 +89,8 @@ pub(crate) fn in_gguf(config: &ModelConfig, family: &GgufFamily, name: &str, slo
 
 /// The tensors of single experts, if `name` holds those of all.
 fn unstacked(config: &ModelConfig, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
-    let (prefix, part) = name.split_once(".mlp.experts.")?;
-    prefix.strip_prefix("model.layers.")?.parse().ok().filter(|layer: &usize| *layer < config.layers)?;
+    let (prefix, part) = name.split_once(".experts.")?;
+    prefix.strip_prefix("model.layers.")?.trim_end_matches(".mlp").parse().ok().filter(|layer: &usize| *layer < config.layers)?;
     let (projection, kind) = part.strip_suffix("_bias").map_or((part, "weight"), |projection| (projection, "bias"));
     let projection = projection.strip_suffix(".weight").unwrap_or(projection);
     let (count, stacked) = (config.experts.as_ref()?.count, config.architecture.family().stacked);
@@ -114,7 +114,7 @@ fn unstacked(config: &ModelConfig, name: &str, slot: &Slot) -> Option<Vec<(Strin
         let half = |index: usize| {
             let (start, order) = (slot.range.start + index / 2 * bytes, Order::TransposedHalf { second: index % 2 == 1 });
             let slot = Slot { range: start..start + bytes, shape: vec![both / 2, *rows], order, ..slot.clone() };
-            (format!("{prefix}.mlp.experts.{}.{}.{kind}", index / 2, names[index % 2]), slot)
+            (format!("{prefix}.experts.{}.{}.{kind}", index / 2, names[index % 2]), slot)
         };
         return both.is_multiple_of(2).then(|| (0..2 * count).map(half).collect());
     }
@@ -122,7 +122,7 @@ fn unstacked(config: &ModelConfig, name: &str, slot: &Slot) -> Option<Vec<(Strin
     let piece = |index: usize| {
         let (start, name) = (slot.range.start + index * bytes, names[index % names.len()]);
         let slot = Slot { range: start..start + bytes, shape: shape.clone(), ..slot.clone() };
-        (format!("{prefix}.mlp.experts.{}.{name}.{kind}", index / names.len()), if transpose { transposed(slot) } else { slot })
+        (format!("{prefix}.experts.{}.{name}.{kind}", index / names.len()), if transpose { transposed(slot) } else { slot })
     };
     Some((0..count * names.len()).map(piece).collect())
 }

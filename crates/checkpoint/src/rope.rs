@@ -30,7 +30,7 @@ pub enum Scaling {
     /// YaRN (arXiv 2309.00071).
     Yarn(Yarn),
     /// Each is divided by its number of these, `[head_dim / 2]`: how a GGUF file carries Llama 3.1's rule, worked out by its writer.
-    /// LongRoPE and YaRN with `truncate: false` take this form too.
+    /// LongRoPE, YaRN with `truncate: false` and `proportional` RoPE take this form too. A pair whose number is infinite does not turn.
     Factors(Vec<f32>),
 }
 
@@ -135,7 +135,7 @@ impl Rope {
                 let reason = format!("{} numbers, expected {}", factors.len(), head_dim / 2);
                 Err(CheckpointError::malformed(file, "tensor rope_freqs.weight", reason))
             }
-            Scaling::Factors(factors) => match factors.iter().find(|&&f| !sound(f64::from(f))) {
+            Scaling::Factors(factors) => match factors.iter().find(|&&f| !sound(f64::from(f)) && f != f32::INFINITY) {
                 Some(&factor) => bad("tensor rope_freqs.weight", f64::from(factor)),
                 None => Ok(()),
             },

@@ -8,6 +8,7 @@ mod caches;
 mod excerpt;
 mod gpu_needs;
 mod kv_shard;
+mod layer_inputs;
 mod list;
 mod page_map;
 mod page_size;
@@ -18,6 +19,7 @@ mod weight;
 pub use caches::{Cache, Entries, State};
 pub use gpu_needs::{GpuNeeds, GpuStep};
 pub use kv_shard::{KvShard, PageRun};
+pub use layer_inputs::{LayerEmbeddings, LayerInput};
 pub use page_map::{BlockBytes, CachePages, PageMap};
 pub(crate) use page_size::BLOCK_TOKENS_MAX;
 pub use parallel::{Parallel, ParallelError, Placement, Rank};
@@ -42,6 +44,8 @@ pub struct ModelSpec {
     pub embedding_scale: Option<f64>,
     /// `[max_positions, hidden]`, added to the embeddings where positions are learned.
     pub positions: Option<Weight>,
+    /// What [`Layer::input`] reads.
+    pub layer_embeddings: Option<LayerEmbeddings>,
     /// The RoPEs that [`Layer::rope`] refers to; empty where positions are learned.
     pub ropes: Vec<Rotary>,
     /// What all attention layers have in common.
@@ -132,6 +136,10 @@ pub struct Layer {
     pub mlp: Mlp,
     /// Sandwich norm of the MLP.
     pub mlp_output_norm: Option<Norm>,
+    /// After the MLP, with per-layer embeddings.
+    pub input: Option<Box<LayerInput>>,
+    /// `[1]`: multiplies the hidden state at the layer's end.
+    pub scale: Option<Weight>,
 }
 
 /// The part of a layer that mixes tokens.
@@ -152,7 +160,7 @@ pub enum Mixer {
 pub struct Attention {
     /// Query heads.
     pub heads: usize,
-    /// Key and value heads.
+    /// Key and value heads; 0 in a layer with [`Layer::kv_from`].
     pub kv_heads: usize,
     /// Elements of a head.
     pub head_dim: usize,
@@ -164,6 +172,10 @@ pub struct Attention {
     pub qk_norms: Option<[Norm; 2]>,
     /// In their place: RMS norms of all queries of a token and of all its keys, over the heads of all ranks.
     pub wide_qk_norms: Option<[Norm; 2]>,
+    /// `qkv` has no rows for values: they are the keys before their norm and RoPE.
+    pub keys_as_values: bool,
+    /// RMS norm of each value head.
+    pub value_norm: Option<Norm>,
     /// Queries grow with their position. Not together with `qk_norms`.
     pub query_scale: Option<QueryScale>,
     /// `[heads]`: a score that joins each head's softmax and has no value.
@@ -282,6 +294,24 @@ pub struct Moe {
     pub shared_gate: Option<Weight>,
     /// A routed expert's weight multiplies its input, not its output.
     pub weighted_input: bool,
+    /// `[experts]`: multiplies each expert's weight.
+    pub expert_scales: Option<Weight>,
+    /// Set where the routed experts and the shared one are branches with norms of their own.
+    pub branch_norms: Option<BranchNorms>,
+}
+
+/// The mixture gives `shared_output(shared(mlp_norm(hidden))) + routed_output(routed(routed_input(hidden)))`.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct BranchNorms {
+    /// Of the hidden state, for the router.
+    pub router: Norm,
+    /// Of the hidden state, for the routed experts.
+    pub routed_input: Norm,
+    /// Of their weighted sum.
+    pub routed_output: Norm,
+    /// Of the shared expert's output.
+    pub shared_output: Norm,
 }
 
 impl ModelSpec {

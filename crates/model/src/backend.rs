@@ -19,7 +19,7 @@ pub(crate) use self::collective::Collective;
 pub(crate) use self::row::{Row, Sample};
 pub(crate) use self::shape::attention_shape;
 pub(crate) use self::tail::Tail;
-use self::weights::{Bytes, DeltaNet, Ends, GatedMlp, Heads, Latent, Layer, Mlp, Model, Moe, Norm};
+use self::weights::{Bytes, DeltaNet, Ends, GatedMlp, Heads, Latent, Layer, LayerInput, Mlp, Model, Moe, Norm};
 use crate::ModelError;
 use crate::sampler::Output;
 
@@ -74,12 +74,15 @@ pub(crate) trait Backend: Send + Sized {
     }
 
     /// `hidden` = the embeddings of the tokens, scaled and with learned positions. A rank without `ends` gets them from the leader.
+    /// With per-layer embeddings it also makes the inputs of all layers.
     fn embed(&mut self, pass: &mut Self::Pass<'_>, ends: Option<&Ends<Self>>) -> Result<(), ModelError>;
 
     /// In place of [`Self::embed`]: `hidden` = what the stage before gave.
+    /// With per-layer embeddings, each token's inputs of all layers follow its hidden state there.
     fn set_hidden(&mut self, pass: &mut Self::Pass<'_>, hidden: Tensor) -> Result<(), ModelError>;
 
     /// In place of [`Self::logits`]: `hidden` as `[tokens, hidden]` on the backend's device. Later passes do not change it.
+    /// Before the last stage it is what [`Self::set_hidden`] takes.
     fn hidden(&mut self, pass: &mut Self::Pass<'_>) -> Result<Tensor, ModelError>;
 
     /// Input norm, QKV projection, QK norms and RoPE. Caches keys and values; `mixed` = the queries.
@@ -119,6 +122,12 @@ pub(crate) trait Backend: Send + Sized {
     /// As [`Self::mlp_add`], with routing, the routed experts and the shared one.
     fn moe_add(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError>;
 
+    /// `hidden += output_norm(output(activation(gate(input_norm(hidden))) * input))`. Nothing is summed over ranks.
+    fn layer_input_add(&mut self, pass: &mut Self::Pass<'_>, input: &LayerInput<Self>) -> Result<(), ModelError>;
+
+    /// `hidden *= scale`, which is one number.
+    fn scale_hidden(&mut self, pass: &mut Self::Pass<'_>, scale: &Self::Floats) -> Result<(), ModelError>;
+
     /// Reports the layers that have reached host memory by now, without waiting.
     fn poll(&mut self, _pass: &mut Self::Pass<'_>, _report: &mut dyn FnMut(u16)) {}
 
@@ -149,6 +158,12 @@ pub(crate) trait Backend: Send + Sized {
     fn is_lost(&self) -> bool {
         false
     }
+}
+
+/// What [`Backend::set_hidden`] takes, as the hidden states and the inputs of all layers, which are `width` wide. Both are contiguous.
+pub(crate) fn split_layer_inputs(both: &Tensor, width: usize) -> Result<[Tensor; 2], ModelError> {
+    let first = both.size2()?.1 - width as i64;
+    Ok([both.f_narrow(1, 0, first)?.f_contiguous()?, both.f_narrow(1, first, width as i64)?.f_contiguous()?])
 }
 
 /// Converts single weights of the spec to a backend's types.

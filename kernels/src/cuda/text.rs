@@ -13,8 +13,9 @@ pub const CONTEXT_NUMBERS: usize = 3;
 pub const SPAN_NUMBERS: usize = 3;
 /// Query heads that one block of `attend` takes, at most.
 const GROUP_MAX: usize = 8;
-/// The same for a latent, which is wider.
-const LATENT_GROUP_MAX: usize = 4;
+/// The same for a latent or a head of more than [`NARROW_DIM_MAX`] elements.
+const WIDE_GROUP_MAX: usize = 4;
+const NARROW_DIM_MAX: usize = 256;
 /// Positions of a part, while a context has few.
 const PART_TOKENS: usize = 128;
 /// Parts of a context; longer ones have longer parts.
@@ -23,7 +24,7 @@ const PARTS_MAX: usize = 64;
 const ALL_PARTS_MAX: usize = 4096;
 const PARTS_MIN: usize = 4;
 /// Widest head that `attend` keeps in registers.
-const HEAD_DIM_MAX: usize = 256;
+const HEAD_DIM_MAX: usize = 512;
 /// Widest latent that `attend_latent` keeps in registers: that of DeepSeek-V3.
 const LATENT_DIM_MAX: usize = 576;
 /// Bytes that a lane loads at a time.
@@ -120,7 +121,7 @@ pub fn attend_grid(shape: &DecodeShape, parts: usize, singles: usize) -> [usize;
 }
 
 const fn group_max(shape: &DecodeShape) -> usize {
-    if shape.latent.is_some() { LATENT_GROUP_MAX } else { GROUP_MAX }
+    if shape.latent.is_some() || shape.head_dim > NARROW_DIM_MAX { WIDE_GROUP_MAX } else { GROUP_MAX }
 }
 
 /// The start of every text.

@@ -374,8 +374,16 @@ fn check_attention(kernels: &Kernels, contexts: &[Range<usize>], part_of: Option
 #[test]
 fn paged_attention_agrees_with_the_naive_one() {
     let mut noise = Noise(3);
-    let shapes =
-        [(4, 1, 64, 16), (2, 2, 128, 16), (10, 1, 64, 32), (3, 1, 128, 128), (4, 2, 16, 16), (2, 1, 80, 16), (3, 1, 256, 16)];
+    let shapes = [
+        (4, 1, 64, 16),
+        (2, 2, 128, 16),
+        (10, 1, 64, 32),
+        (3, 1, 128, 128),
+        (4, 2, 16, 16),
+        (2, 1, 80, 16),
+        (3, 1, 256, 16),
+        (6, 1, 512, 16),
+    ];
     for (heads, kv_heads, head_dim, block) in shapes {
         for element in [Element::Bf16, Element::F32] {
             let kernels = Kernels::new(shape(heads, kv_heads, head_dim, block, element));
@@ -401,7 +409,7 @@ fn latent_attention_agrees_with_the_naive_one() {
 #[test]
 fn what_attend_is_not_for_is_said() {
     assert!(!can_attend(&shape(4, 2, 6, 16, Element::Bf16)));
-    assert!(!can_attend(&shape(4, 2, 512, 16, Element::Bf16)));
+    assert!(!can_attend(&shape(4, 2, 640, 16, Element::Bf16)));
     assert!(!can_attend(&DecodeShape { latent: Some(64), ..shape(4, 1, 80, 16, Element::Bf16) }));
     let latent = |dim, rank| attention_kernel(&DecodeShape { latent: Some(rank), ..shape(4, 1, dim, 16, Element::Bf16) });
     assert_eq!([latent(576, 512), latent(1088, 1024), latent(24, 12)], [Some("attend_latent"), None, None]);

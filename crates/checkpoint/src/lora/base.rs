@@ -38,13 +38,13 @@ impl Checkpoint {
     /// For the rank that holds `own`, which may be the whole [`Self::spec`]. It needs no weights.
     pub fn lora_base(&self, own: &ModelSpec) -> LoraBase {
         let whole = self.spec();
-        let keys = whole.layers.iter().flat_map(adaptable).flat_map(|linear| linear.weights).map(|weight| weight.name);
+        let keys = adaptable_of(&whole).flat_map(|linear| linear.weights).map(|weight| weight.name);
         let (names, stored): (BTreeSet<String>, _) = (keys.collect(), whole.weights().into_iter());
         let weights = stored.filter(|weight| names.contains(&weight.name));
         LoraBase {
             config: self.config.clone(),
             shapes: weights.map(|weight| (weight.name.clone(), weight.shape.clone())).collect(),
-            own: own.layers.iter().flat_map(adaptable).collect(),
+            own: adaptable_of(own).collect(),
         }
     }
 }
@@ -134,6 +134,12 @@ impl LoraAdapter {
     }
 }
 
+/// Those of the layers, after the projection of per-layer embeddings on the rank that has it.
+fn adaptable_of(spec: &ModelSpec) -> impl Iterator<Item = Linear> {
+    let embeddings = spec.layer_embeddings.iter().filter(|_| spec.placement.rank.is_leader());
+    embeddings.map(|embeddings| embeddings.projection.clone()).chain(spec.layers.iter().flat_map(adaptable))
+}
+
 /// The matmuls of a layer that see every token once, as backends load them.
 fn adaptable(layer: &Layer) -> Vec<Linear> {
     let gated = |mlp: &GatedMlp| [mlp.gate_up.clone(), mlp.down.clone()];
@@ -149,5 +155,6 @@ fn adaptable(layer: &Layer) -> Vec<Linear> {
         Mlp::Gelu(mlp) => all.extend([mlp.up.clone(), mlp.down.clone()]),
         Mlp::Moe(moe) => all.extend(moe.shared.iter().flat_map(gated)),
     }
+    all.extend(layer.input.iter().flat_map(|input| [input.gate.clone(), input.output.clone()]));
     all
 }

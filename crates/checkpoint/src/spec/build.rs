@@ -2,6 +2,9 @@
 //!
 //! Canonical names are those of Hugging Face's Llama, and its siblings' where Llama has no such part. `names` maps a file's own to them.
 
+mod branches;
+mod layer_inputs;
+
 use super::{
     Attention, AttentionShape, GatedDeltaNet, GatedMlp, GeluMlp, Layer, Linear, LongRotary, Mixer, Mla, Mlp, ModelSpec, Moe, Norm,
     Parallel, Part, Placement, Rotary, Shard, Unit, Values, Weight,
@@ -34,6 +37,7 @@ pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
             .map(|scale| extras.embedding_scale.unwrap_or(1.0) / scale)
             .or(extras.embedding_scale),
         positions: learned.then(|| model.replicated("embed_positions.weight", &[config.max_positions, config.hidden_size])),
+        layer_embeddings: model.layer_embeddings(),
         ropes: ropes(config, extras),
         attention: attention_shape(&config.attention, extras),
         norm,
@@ -54,12 +58,13 @@ pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
 fn ropes(config: &ModelConfig, extras: &Extras) -> Vec<Rotary> {
     let Positions::Rotary(rope) = &config.positions else { return Vec::new() };
     let dim = extras.rotated(config);
-    let plain = |rope: &Rope| Rotary { inverse_frequencies: rope.inverse_frequencies(dim), long: None, scale: rope.turn_scale() };
+    let plain =
+        |rope: &Rope, dim| Rotary { inverse_frequencies: rope.inverse_frequencies(dim), long: None, scale: rope.turn_scale() };
     let long =
         |long: &LongRope| LongRotary { short_tokens: long.short_tokens, inverse_frequencies: long.rope.inverse_frequencies(dim) };
     let scale = extras.rope_scale.map_or(rope.turn_scale(), |scale| scale as f32);
-    let own = Rotary { long: extras.long_rope.as_ref().map(long), scale, ..plain(rope) };
-    [own].into_iter().chain(extras.window_rope.as_ref().map(plain)).collect()
+    let own = Rotary { long: extras.long_rope.as_ref().map(long), scale, ..plain(rope, dim) };
+    [own].into_iter().chain(extras.window_rope.as_ref().map(|rope| plain(rope, extras.window_rotated(config)))).collect()
 }
 
 fn attention_shape(attention: &crate::Attention, extras: &Extras) -> AttentionShape {
@@ -91,45 +96,60 @@ impl Module<'_> {
         let rotary = net.is_none() && config.positions != Positions::Learned && !extras.no_rope_layers.contains(&index);
         let (mixer, output) = match net {
             Some(net) => self.child("linear_attn").delta_net(net),
-            None => self.child("self_attn").attention(rotary),
+            None => self.child("self_attn").attention(index, rotary),
         };
         let input_norm = |name: &str| match extras.no_input_norms {
-            true => self.constant_norm(name, config.hidden_size, (IDENTITY_EPS.sqrt(), IDENTITY_EPS.into())),
+            true => self.identity_norm(name),
             false => self.norm(name),
         };
+        let kv_from = extras.kv_source_of(config, index);
         let sandwich = |name: &str| extras.sandwich_norms.then(|| self.norm(name));
         Layer {
             input_norm: input_norm("input_layernorm"),
-            caches: mixer.caches(window),
-            kv_from: None,
+            caches: if kv_from.is_some() { Vec::new() } else { mixer.caches(window) },
+            kv_from,
             mixer,
             rope: rotary.then_some(usize::from(extras.window_rope.is_some() && window.is_some())),
             window,
             output,
             output_norm: sandwich("post_attention_layernorm"),
             mlp_norm: input_norm(if extras.sandwich_norms { "pre_feedforward_layernorm" } else { "post_attention_layernorm" }),
-            mlp: self.child("mlp").mlp(index),
+            mlp: match extras.experts_of(config, index).filter(|_| extras.expert_branch) {
+                Some(experts) => Mlp::Moe(Box::new(self.branches(experts, self.mlp_width(index)))),
+                None => self.child("mlp").mlp(index),
+            },
             mlp_output_norm: sandwich("post_feedforward_layernorm"),
+            input: self.layer_input(index),
+            scale: extras.layer_scales.then(|| self.replicated("layer_scalar", &[1])),
         }
     }
 
     /// The mixer and its output projection.
-    fn attention(&self, rotary: bool) -> (Mixer, Linear) {
+    fn attention(&self, layer: usize, rotary: bool) -> (Mixer, Linear) {
         let attention = &self.config.attention;
-        let mixer = match &attention.kind {
-            AttentionKind::Grouped(grouped) => Mixer::Attention(Box::new(self.grouped(grouped, rotary))),
-            AttentionKind::Latent(latent) => Mixer::Mla(Box::new(self.mla(latent))),
+        let (mixer, value_dim) = match &attention.kind {
+            AttentionKind::Grouped(grouped) => {
+                let own = self.extras.window_heads.as_ref().filter(|_| attention.windows[layer].is_some()).unwrap_or(grouped);
+                let mut heads = self.grouped(own, layer, rotary);
+                if self.extras.kv_source_of(self.config, layer).is_some() {
+                    drop_keys_and_values(&mut heads);
+                }
+                (Mixer::Attention(Box::new(heads)), own.head_dim)
+            }
+            AttentionKind::Latent(latent) => (Mixer::Mla(Box::new(self.mla(latent))), latent.value_dim),
         };
-        (mixer, linear([self.output("o_proj.weight", &[self.query_heads(attention.value_dim())])], attention.output_bias))
+        (mixer, linear([self.output("o_proj.weight", &[self.query_heads(value_dim)])], attention.output_bias))
     }
 
-    fn grouped(&self, grouped: &Grouped, rotary: bool) -> Attention {
+    fn grouped(&self, grouped: &Grouped, layer: usize, rotary: bool) -> Attention {
         let Grouped { kv_heads, head_dim, .. } = *grouped;
         let (attention, gated) = (&self.config.attention, self.extras.attention_gate);
         let q = self.query_heads(if gated { 2 * head_dim } else { head_dim });
         let kv = Part { unit: Unit::KvHead, count: kv_heads, len: head_dim };
+        let keys_as_values = self.extras.keys_as_values.contains(&layer);
         let qkv = match grouped.joined {
             true => vec![self.input("qkv_proj.weight", &[q, kv, kv])],
+            false if keys_as_values => vec![self.input("q_proj.weight", &[q]), self.input("k_proj.weight", &[kv])],
             false => {
                 vec![self.input("q_proj.weight", &[q]), self.input("k_proj.weight", &[kv]), self.input("v_proj.weight", &[kv])]
             }
@@ -150,6 +170,8 @@ impl Module<'_> {
             gated,
             qk_norms,
             wide_qk_norms,
+            keys_as_values,
+            value_norm: self.extras.value_norm.then(|| self.constant_norm("v_norm", head_dim, (1.0, eps))),
             query_scale: self.extras.query_scale.filter(|scale| scale.with_rope || !rotary),
             sinks: self.extras.attention_sinks.then(|| self.rows("sinks", &[self.query_heads(1)], &[])),
         }
@@ -198,8 +220,12 @@ impl Module<'_> {
         (Mixer::DeltaNet(Box::new(mixer)), linear([self.output("out_proj.weight", &values)], false))
     }
 
+    fn mlp_width(&self, layer: usize) -> usize {
+        self.config.mlp.width * if self.extras.double_mlp_layers.contains(&layer) { 2 } else { 1 }
+    }
+
     fn mlp(&self, layer: usize) -> Mlp {
-        let width = self.config.mlp.width;
+        let width = self.mlp_width(layer);
         match (self.extras.experts_of(self.config, layer), self.config.mlp.kind) {
             (Some(experts), _) => Mlp::Moe(Box::new(self.moe(experts))),
             (None, MlpKind::SwiGlu) => Mlp::Gated(self.gated(width)),
@@ -231,6 +257,8 @@ impl Module<'_> {
             shared: (experts.shared_width > 0).then(|| self.child("shared_experts").gated(experts.shared_width)),
             shared_gate: self.extras.shared_expert_gate.then(|| self.replicated("shared_expert_gate.weight", &[1, hidden])),
             weighted_input: self.extras.weighted_expert_input,
+            expert_scales: None,
+            branch_norms: None,
         }
     }
 
@@ -250,6 +278,11 @@ impl Module<'_> {
             bias,
             ..self.rms_norm(name, hidden_size, self.extras.residual_scale.map_or(norm.eps, |scale| norm.eps / scale.powi(2)))
         }
+    }
+
+    /// A norm of hidden states that changes nothing; see [`IDENTITY_EPS`].
+    fn identity_norm(&self, name: &str) -> Norm {
+        self.constant_norm(name, self.config.hidden_size, (IDENTITY_EPS.sqrt(), IDENTITY_EPS.into()))
     }
 
     /// An RMS norm whose weights are all `weight`.
@@ -295,6 +328,14 @@ impl Module<'_> {
     fn child(&self, name: &str) -> Self {
         Self { prefix: format!("{}{name}.", self.prefix), ..*self }
     }
+}
+
+/// For a layer that reads another's KV, and whose projections are separate weights.
+fn drop_keys_and_values(heads: &mut Attention) {
+    (heads.kv_heads, heads.keys_as_values, heads.value_norm) = (0, false, None);
+    heads.qkv.weights.truncate(1);
+    heads.qkv.biases.truncate(1);
+    heads.qk_norms.iter_mut().for_each(|[_, key]| key.weight.values = Values::Constant(1f32.to_bits()));
 }
 
 fn linear(weights: impl Into<Vec<Weight>>, biased: bool) -> Linear {

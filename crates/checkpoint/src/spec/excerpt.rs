@@ -2,7 +2,7 @@
 
 use std::mem::discriminant;
 
-use super::{Axis, Cut, Layer, ModelSpec, Parallel};
+use super::{Layer, ModelSpec, Parallel};
 
 impl ModelSpec {
     /// One layer of each kind that this model or rank has, for a single rank, with the first `vocab_max` tokens.
@@ -28,11 +28,7 @@ impl ModelSpec {
         excerpt.placement.recurrent_layers = (0..excerpt.layers.len()).filter(is_recurrent).collect();
         (excerpt.placement.rank, excerpt.placement.model_caches) = (Parallel::SINGLE.rank(0), None);
         (excerpt.placement.first_layer, excerpt.placement.model_layers) = (0, excerpt.layers.len());
-        let tables = excerpt.head.iter_mut().chain([&mut excerpt.embedding]).filter(|_| vocab_max < self.vocab_size);
-        for weight in tables.flat_map(|table| table.weights.iter_mut().chain(&mut table.biases)) {
-            weight.shape[0] = vocab_max;
-            weight.cut = Some(Cut { axis: Axis::Rows, ranges: std::iter::once(0..vocab_max).collect() });
-        }
+        excerpt.head.iter_mut().chain([&mut excerpt.embedding]).for_each(|table| *table = table.first_rows(vocab_max));
         excerpt
     }
 }

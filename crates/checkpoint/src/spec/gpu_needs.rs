@@ -65,7 +65,7 @@ impl GpuNeeds {
         let queries = spec.attention.heads * spec.attention.query_dim.max(layout.vector_len().into());
         let mlp_width = spec.layers.iter().map(|layer| mlp_width(&layer.mlp, spec.hidden_size)).max().unwrap_or(0);
         // Temporaries of one layer that can be alive together, counted in f32. LongRoPE computes each token twice.
-        let token_numbers = 4 * spec.hidden_size + 2 * queries + 3 * mlp_width;
+        let token_numbers = 4 * spec.hidden_size + 2 * queries + 3 * mlp_width + 3 * spec.layer_inputs_width();
         let tokens = step.tokens * if spec.long_rope().is_some() { 2 } else { 1 };
         let logits = if rank.is_leader() { 3 * step.rows.max(LOGIT_ROWS_MIN) * spec.vocab_size } else { 0 };
         let communication = if rank.parallel.world() > 1 { COMMUNICATION_BYTES } else { 0 };

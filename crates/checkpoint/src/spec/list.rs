@@ -9,6 +9,9 @@ impl ModelSpec {
             return self.layers.iter().flat_map(Layer::weights).collect();
         }
         let mut all: Vec<&Weight> = self.embedding.tensors().chain(&self.positions).collect();
+        if let Some(embeddings) = &self.layer_embeddings {
+            all.extend(embeddings.table.tensors().chain(embeddings.projection.tensors()).chain(embeddings.norm.tensors()));
+        }
         all.extend(self.layers.iter().flat_map(Layer::weights));
         all.extend(self.norm.tensors().chain(self.head.iter().flat_map(Linear::tensors)));
         all
@@ -27,6 +30,10 @@ impl Layer {
         all.extend(self.output.tensors());
         all.extend(self.output_norm.iter().chain([&self.mlp_norm]).chain(&self.mlp_output_norm).flat_map(Norm::tensors));
         self.mlp.list(&mut all);
+        if let Some(input) = &self.input {
+            all.extend(input.gate.tensors().chain(input.output.tensors()).chain(input.output_norm.tensors()));
+        }
+        all.extend(&self.scale);
         all.retain(|weight| weight.is_stored());
         all
     }
@@ -68,6 +75,10 @@ impl Mlp {
             Self::Gelu(mlp) => all.extend(mlp.up.tensors().chain(mlp.down.tensors())),
             Self::Moe(moe) => {
                 all.extend([&moe.router].into_iter().chain(&moe.router_bias).chain(&moe.score_bias));
+                all.extend(&moe.expert_scales);
+                if let Some(super::BranchNorms { router, routed_input, routed_output, shared_output }) = &moe.branch_norms {
+                    all.extend([router, routed_input, routed_output, shared_output].into_iter().flat_map(Norm::tensors));
+                }
                 all.extend(moe.experts.iter().chain(&moe.shared).flat_map(GatedMlp::tensors).chain(&moe.shared_gate));
             }
         }

@@ -34,6 +34,7 @@ impl ModelSpec {
             layers: self.layers[layers].to_vec(),
             embedding: self.embedding.clone(),
             positions: self.positions.clone(),
+            layer_embeddings: self.layer_embeddings.clone(),
             ropes: self.ropes.clone(),
             norm: self.norm.clone(),
             head: self.head.clone(),
@@ -70,7 +71,8 @@ impl Rank {
         let size = self.parallel.tensor;
         match mixer {
             Mixer::Attention(attention) => {
-                (attention.heads, attention.kv_heads) = (attention.heads / size, self.kv_heads(attention.kv_heads).len());
+                attention.heads /= size;
+                attention.kv_heads = self.kv_heads(attention.kv_heads).len().min(attention.kv_heads);
                 self.split_linear(&mut attention.qkv);
                 attention.wide_qk_norms.iter_mut().flatten().for_each(|norm| self.split_weight(&mut norm.weight));
                 attention.sinks.iter_mut().for_each(|sinks| self.split_weight(sinks));

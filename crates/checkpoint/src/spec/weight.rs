@@ -149,6 +149,13 @@ impl Linear {
         self.weights.iter().map(|weight| weight.shape[0]).sum()
     }
 
+    /// A table's first `rows` rows, which it has.
+    #[must_use]
+    pub fn first_rows(&self, rows: usize) -> Self {
+        let cut = |all: &[Weight]| all.iter().map(|weight| weight.select_rows(std::iter::once(0..rows))).collect();
+        if rows < self.rows() { Self { weights: cut(&self.weights), biases: cut(&self.biases) } } else { self.clone() }
+    }
+
     /// Width of the input.
     pub fn columns(&self) -> usize {
         self.weights[0].shape[1]

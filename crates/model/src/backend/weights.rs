@@ -26,6 +26,7 @@ pub(crate) struct Ends<B: Backend> {
     pub(crate) embedding_scale: Option<f64>,
     /// `[positions, hidden]`, where positions are learned.
     pub(crate) positions: Option<B::Floats>,
+    pub(crate) layer_embeddings: Option<LayerEmbeddings<B>>,
     pub(crate) norm: Norm<B>,
     /// `None` where it is the embedding.
     pub(crate) head: Option<B::Linear>,
@@ -43,6 +44,27 @@ pub(crate) struct Layer<B: Backend> {
     pub(crate) mlp_norm: Norm<B>,
     pub(crate) mlp: FeedForward<B>,
     pub(crate) mlp_output_norm: Option<Norm<B>>,
+    pub(crate) input: Option<Box<LayerInput<B>>>,
+    /// `[1]`.
+    pub(crate) scale: Option<B::Floats>,
+}
+
+/// Makes a token's inputs of all layers.
+pub(crate) struct LayerEmbeddings<B: Backend> {
+    pub(crate) table: B::Linear,
+    pub(crate) table_scale: f64,
+    pub(crate) projection: B::Linear,
+    pub(crate) norm: Norm<B>,
+}
+
+/// Adds one layer's input to the hidden states.
+pub(crate) struct LayerInput<B: Backend> {
+    pub(crate) offset: usize,
+    pub(crate) input_norm: Norm<B>,
+    pub(crate) gate: B::Linear,
+    pub(crate) activation: Activation,
+    pub(crate) output: B::Linear,
+    pub(crate) output_norm: Norm<B>,
 }
 
 /// An RMS norm, or a LayerNorm where it has a bias.
@@ -65,6 +87,9 @@ pub(crate) struct Heads<B: Backend> {
     pub(crate) norms: Option<B::QkNorms>,
     /// Of all queries of a token and of all its keys.
     pub(crate) wide_norms: Option<[Norm<B>; 2]>,
+    /// `qkv` lacks the rows of values.
+    pub(crate) keys_as_values: bool,
+    pub(crate) value_norm: Option<Norm<B>>,
     pub(crate) query_scale: Option<QueryScale>,
     /// `[heads]`.
     pub(crate) sinks: Option<B::Floats>,
@@ -142,6 +167,15 @@ pub(crate) struct Moe<B: Backend> {
     /// `[1, hidden]`: its sigmoid weighs the shared expert.
     pub(crate) shared_gate: Option<B::Router>,
     pub(crate) weighted_input: bool,
+    pub(crate) expert_scales: Option<B::Floats>,
+    pub(crate) branch_norms: Option<BranchNorms<B>>,
+}
+
+pub(crate) struct BranchNorms<B: Backend> {
+    pub(crate) router: Norm<B>,
+    pub(crate) routed_input: Norm<B>,
+    pub(crate) routed_output: Norm<B>,
+    pub(crate) shared_output: Norm<B>,
 }
 
 impl<B: Backend> Ends<B> {
@@ -155,7 +189,9 @@ impl<B: Backend> Model<B> {
     /// Bytes of weights that a decode step of one row reads.
     pub(crate) fn decode_bytes(&self) -> usize {
         let layer = |layer: &Layer<B>| layer.mixer.bytes() + layer.output.bytes() + layer.mlp.decode_bytes();
-        self.layers.iter().map(layer).sum::<usize>() + self.ends.as_ref().map_or(0, |ends| ends.head().bytes())
+        let inputs = self.layers.iter().flat_map(|layer| &layer.input).map(|input| input.gate.bytes() + input.output.bytes());
+        let ends = |ends: &Ends<B>| ends.head().bytes() + ends.layer_embeddings.as_ref().map_or(0, |own| own.projection.bytes());
+        self.layers.iter().map(layer).chain(inputs).chain(self.ends.iter().map(ends)).sum()
     }
 }
 

@@ -9,8 +9,10 @@ use millrace_kernels::{Into, KvSlab, Matrix, Team, elementwise};
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
 use crate::backend::recurrent::{self, Segment};
-use crate::backend::weights::{DeltaNet, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, Mixer, Mlp, Model, Moe, Norm};
-use crate::backend::{Backend, Collective, PassInput, Row};
+use crate::backend::weights::{
+    DeltaNet, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, LayerInput, Mixer, Mlp, Model, Moe, Norm,
+};
+use crate::backend::{Backend, Collective, PassInput, Row, split_layer_inputs};
 use crate::cpu::ALONE_MAX;
 use crate::cpu::attend::{Attention, Batches, LayerStep};
 use crate::cpu::delta::States;
@@ -34,12 +36,16 @@ pub(crate) struct Cpu {
     shard: KvShard,
     group: Option<Box<dyn Collective>>,
     hidden_size: usize,
+    layer_inputs_width: usize,
+    is_last_stage: bool,
 }
 
 /// Activations, kept from step to step. Each pass writes them before it reads them.
 #[derive(Default)]
 struct Scratch {
     hidden: Vec<f32>,
+    /// Per-layer embeddings; empty in a model without them.
+    layer_inputs: Vec<f32>,
     /// Of a recurrent layer: its output.
     qkv: Vec<f32>,
     /// Output gates of attention; empty where the layer has none.
@@ -75,6 +81,8 @@ impl Cpu {
             shard: KvShard::new(spec, layout),
             group: None,
             hidden_size: spec.hidden_size,
+            layer_inputs_width: spec.layer_inputs_width(),
+            is_last_stage: spec.placement.rank.is_last_stage(),
         }
     }
 
@@ -127,6 +135,17 @@ impl Cpu {
         });
     }
 
+    /// Fills [`Scratch::layer_inputs`] from the embeddings in [`Scratch::hidden`], or gets them from the leader.
+    fn embed_layers(&mut self, rows: &[Row], ends: Option<&Ends<Self>>) -> Result<(), ModelError> {
+        let Scratch { hidden, layer_inputs, .. } = &mut self.scratch;
+        layer_inputs.resize(hidden.len() / self.hidden_size * self.layer_inputs_width, 0.0);
+        match ends.and_then(|ends| ends.layer_embeddings.as_ref()) {
+            Some(embeddings) => embeddings.fill((rows, hidden), &mut self.multiplier, layer_inputs)?,
+            None => layer_inputs.fill(0.0),
+        }
+        self.group.as_ref().map_or(Ok(()), |group| group.all_reduce_f32(layer_inputs))
+    }
+
     fn load_hidden(&mut self, hidden: &Tensor) -> Result<(), ModelError> {
         self.scratch.hidden.resize(hidden.numel(), 0.0);
         Ok(hidden.f_copy_data(&mut self.scratch.hidden, hidden.numel())?)
@@ -176,16 +195,29 @@ impl Backend for Cpu {
             Some(ends) => self.look_up(pass.input.rows, ends),
             None => self.scratch.hidden.fill(0.0),
         }
+        if self.layer_inputs_width > 0 {
+            self.embed_layers(pass.input.rows, ends)?;
+        }
         self.group.as_ref().map_or(Ok(()), |group| group.all_reduce_f32(&mut self.scratch.hidden))
     }
 
     fn set_hidden(&mut self, _: &mut Pass<'_>, hidden: Tensor) -> Result<(), ModelError> {
+        if self.layer_inputs_width == 0 {
+            return self.load_hidden(&hidden);
+        }
+        let [hidden, inputs] = split_layer_inputs(&hidden, self.layer_inputs_width)?;
+        self.scratch.layer_inputs = tensors::to_f32(&inputs)?;
         self.load_hidden(&hidden)
     }
 
     fn hidden(&mut self, pass: &mut Pass<'_>) -> Result<Tensor, ModelError> {
         let shape = [pass.batches.tokens() as i64, self.hidden_size as i64];
-        tensors::from_f32(&self.scratch.hidden, &shape, Kind::Float, Device::Cpu)
+        let hidden = tensors::from_f32(&self.scratch.hidden, &shape, Kind::Float, Device::Cpu)?;
+        if self.layer_inputs_width == 0 || self.is_last_stage {
+            return Ok(hidden);
+        }
+        let shape = [shape[0], self.layer_inputs_width as i64];
+        Ok(Tensor::f_cat(&[hidden, tensors::from_f32(&self.scratch.layer_inputs, &shape, Kind::Float, Device::Cpu)?], 1)?)
     }
 
     fn qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError> {
@@ -218,8 +250,8 @@ impl Backend for Cpu {
 
     fn keep_tail(&mut self, pass: &mut Pass<'_>) -> Result<(), ModelError> {
         let (tail, tokens) = (pass.input.tail.expect("the pass has a tail"), pass.batches.tokens());
-        let Scratch { hidden, qkv, gates, .. } = &mut self.scratch;
-        [hidden, qkv, gates].into_iter().for_each(|numbers| tail.keep(numbers, numbers.len() / tokens));
+        let Scratch { hidden, layer_inputs, qkv, gates, .. } = &mut self.scratch;
+        [hidden, layer_inputs, qkv, gates].into_iter().for_each(|numbers| tail.keep(numbers, numbers.len() / tokens));
         pass.batches = Batches::new(&tail.rows, &self.attention);
         self.multiplier.lora.select(&tail.rows)
     }
@@ -255,6 +287,17 @@ impl Backend for Cpu {
 
     fn moe_add(&mut self, _: &mut Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError> {
         moe.add(&mut self.scratch.hidden, layer.around_mlp(self.group.as_deref()), &mut self.multiplier, &mut self.scratch.between)
+    }
+
+    fn layer_input_add(&mut self, _: &mut Pass<'_>, input: &LayerInput<Self>) -> Result<(), ModelError> {
+        let Scratch { hidden, layer_inputs, between, .. } = &mut self.scratch;
+        input.add(hidden, layer_inputs, &mut self.multiplier, between)
+    }
+
+    fn scale_hidden(&mut self, _: &mut Pass<'_>, scale: &Vec<f32>) -> Result<(), ModelError> {
+        let scale = scale[0];
+        self.scratch.hidden.iter_mut().for_each(|x| *x *= scale);
+        Ok(())
     }
 
     fn logits(&mut self, pass: &mut Pass<'_>, ends: &Ends<Self>) -> Result<(), ModelError> {

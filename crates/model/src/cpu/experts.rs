@@ -8,11 +8,14 @@ use millrace_checkpoint::{Experts as Shape, Groups, Router, Score};
 use millrace_kernels::{Into, Norm, Team, elementwise};
 
 use crate::ModelError;
-use crate::backend::weights::{Bytes, GatedMlp, Moe, ROUTER_SUM_EPS};
+use crate::backend::weights::{BranchNorms, Bytes, GatedMlp, Moe, ROUTER_SUM_EPS};
 use crate::cpu::attend::rows_of;
 use crate::cpu::feed::Exit;
 use crate::cpu::matmul::{Between, Multiplier, sized};
 use crate::cpu::{ALONE_MAX, Cpu};
+
+/// An expert with its tokens and their weights, and whether those multiply its input.
+type Weighted<'a> = ((&'a GatedMlp<Cpu>, &'a Vec<(usize, f32)>), bool);
 
 impl Bytes for Vec<GatedMlp<Cpu>> {
     fn bytes(&self) -> usize {
@@ -27,16 +30,13 @@ impl Moe<Cpu> {
         hidden: &mut [f32],
         (norm, exit): (Norm<'_>, Exit<'_>),
         multiplier: &mut Multiplier,
-        [gated, own, sum]: &mut Between,
+        between: &mut Between,
     ) -> Result<(), ModelError> {
-        let width = self.router.columns();
-        let alone = ALONE_MAX / width;
-        let mut logits = vec![0.0; hidden.len() / width * self.shape.count];
-        multiplier.products.multiply(hidden, Some(norm), &self.router, Into::Set(&mut logits));
-        if let Some(bias) = &self.router_bias {
-            logits.chunks_exact_mut(bias.len()).for_each(|logits| elementwise::add(logits, bias));
+        if let Some(norms) = &self.branch_norms {
+            return self.add_branches(hidden, (norm, norms, exit), multiplier, between);
         }
-        let chosen = tokens_of_experts(&self.shape, self.score_bias.as_deref(), &logits, multiplier.products.team());
+        let ([gated, own, sum], width) = (between, self.router.columns());
+        let chosen = self.route(hidden, norm, multiplier);
         // A gated shared expert is one more expert, chosen by every token.
         let shared_weights = self.shared_gate.as_ref().map(|gate| {
             let mut logits = vec![0.0; hidden.len() / width];
@@ -46,10 +46,65 @@ impl Moe<Cpu> {
         // So is one whose output cannot go straight to `hidden`.
         let shared_weights =
             shared_weights.or_else(|| (!exit.is_direct()).then(|| (0..hidden.len() / width).map(|token| (token, 1.0)).collect()));
-        let routed = self.experts.iter().zip(&chosen[self.first_expert..]).map(|expert| (expert, self.weighted_input));
-        let weighted = routed.chain(self.shared.iter().zip(&shared_weights).map(|shared| (shared, false)));
-        let isa = multiplier.products.isa();
+        let weighted = self.routed(&chosen).chain(self.shared.iter().zip(&shared_weights).map(|shared| (shared, false)));
         let sum = sized(sum, hidden.len());
+        self.sum(weighted, (hidden, norm), multiplier, ([gated, own], sum))?;
+        if let (Some(shared), None) = (&self.shared, &shared_weights) {
+            shared.add(hidden, norm, multiplier, gated)?;
+        }
+        exit.add(hidden, (sum, width), multiplier)
+    }
+
+    /// As [`Self::add`], where each branch is summed over the ranks and normalised before the two join.
+    fn add_branches(
+        &self,
+        hidden: &mut [f32],
+        (norm, norms, exit): (Norm<'_>, &BranchNorms<Cpu>, Exit<'_>),
+        multiplier: &mut Multiplier,
+        [gated, own, both]: &mut Between,
+    ) -> Result<(), ModelError> {
+        let (shared, width) = (self.shared.as_ref().expect("one branch is the shared expert"), self.router.columns());
+        let (chosen, both) = (self.route(hidden, norms.router.get(), multiplier), sized(both, 2 * hidden.len()));
+        let (routed, dense) = both.split_at_mut(hidden.len());
+        self.sum(self.routed(&chosen), (hidden, norms.routed_input.get()), multiplier, ([gated, own], routed))?;
+        let gated = shared.gate(hidden, Some(norm), multiplier, gated)?;
+        multiplier.multiply(gated, None, &shared.down, Into::Set(dense))?;
+        exit.group.map_or(Ok(()), |group| group.all_reduce_f32(both))?;
+        let (routed, dense) = both.split_at_mut(hidden.len());
+        elementwise::norm(multiplier.products.isa(), norms.shared_output.get(), dense);
+        Exit { group: None, norm: Some(norms.routed_output.get()) }.add(dense, (routed, width), multiplier)?;
+        Exit { group: None, ..exit }.add(hidden, (dense, width), multiplier)
+    }
+
+    /// For each of the router's experts its tokens, with their weights.
+    fn route(&self, hidden: &[f32], norm: Norm<'_>, multiplier: &mut Multiplier) -> Vec<Vec<(usize, f32)>> {
+        let mut logits = vec![0.0; hidden.len() / self.router.columns() * self.shape.count];
+        multiplier.products.multiply(hidden, Some(norm), &self.router, Into::Set(&mut logits));
+        if let Some(bias) = &self.router_bias {
+            logits.chunks_exact_mut(bias.len()).for_each(|logits| elementwise::add(logits, bias));
+        }
+        let mut chosen = tokens_of_experts(&self.shape, self.score_bias.as_deref(), &logits, multiplier.products.team());
+        for (tokens, scale) in chosen.iter_mut().zip(self.expert_scales.iter().flatten()) {
+            tokens.iter_mut().for_each(|(_, weight)| *weight *= scale);
+        }
+        chosen
+    }
+
+    /// This rank's routed experts.
+    fn routed<'a>(&'a self, chosen: &'a [Vec<(usize, f32)>]) -> impl Iterator<Item = Weighted<'a>> {
+        self.experts.iter().zip(&chosen[self.first_expert..]).map(|expert| (expert, self.weighted_input))
+    }
+
+    /// `sum` = the weighted outputs of these experts for `norm(hidden)`. `gated` and `own` are scratch.
+    fn sum<'a>(
+        &self,
+        weighted: impl Iterator<Item = Weighted<'a>>,
+        (hidden, norm): (&[f32], Norm<'_>),
+        multiplier: &mut Multiplier,
+        ([gated, own], sum): ([&mut Vec<f32>; 2], &mut [f32]),
+    ) -> Result<(), ModelError> {
+        let (width, isa) = (self.router.columns(), multiplier.products.isa());
+        let alone = ALONE_MAX / width;
         multiplier.products.team().chunks(sum, width, alone, |_, sum| sum.fill(0.0));
         for ((expert, tokens), weighted_input) in weighted.filter(|((_, tokens), _)| !tokens.is_empty()) {
             // What its tokens are, then what it says of them.
@@ -69,10 +124,7 @@ impl Moe<Cpu> {
                 sum[0].iter_mut().zip(said).for_each(|(sum, x)| *sum += weight * x);
             });
         }
-        if let (Some(shared), None) = (&self.shared, &shared_weights) {
-            shared.add(hidden, norm, multiplier, gated)?;
-        }
-        exit.add(hidden, (sum, width), multiplier)
+        Ok(())
     }
 }
 

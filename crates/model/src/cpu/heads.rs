@@ -30,6 +30,9 @@ impl Heads<Cpu> {
     ) -> Result<(), ModelError> {
         qkv.resize(hidden.len() / self.qkv.matrix.columns() * self.qkv.matrix.rows(), 0.0);
         multiplier.multiply(hidden, Some(norm), &self.qkv, Into::Set(qkv))?;
+        if self.keys_as_values {
+            self.copy_keys(qkv);
+        }
         if self.gated {
             self.take_gates(qkv, gates);
         }
@@ -38,14 +41,15 @@ impl Heads<Cpu> {
         }
         self.scale_queries(rows, qkv);
         // Not `self` as a whole: it has LibTorch's tensors, which are no other thread's.
-        let Self { norms, heads, kv_heads, head_dim, .. } = self;
-        if norms.is_none() && angles.is_none() {
+        let Self { norms, value_norm, heads, kv_heads, head_dim, .. } = self;
+        if norms.is_none() && value_norm.is_none() && angles.is_none() {
             return Ok(());
         }
         let width = (heads + 2 * kv_heads) * head_dim;
         let (isa, queries, turned) = (multiplier.products.isa(), heads * head_dim, (heads + kv_heads) * head_dim);
         multiplier.products.team().chunks(qkv, width, ALONE_MAX / width, |token, all| {
-            let heads = &mut all[..turned];
+            let (heads, values) = all.split_at_mut(turned);
+            value_norm.iter().for_each(|norm| elementwise::norm(isa, norm.get(), values));
             if let Some([query, key]) = norms {
                 let (queries, keys) = heads.split_at_mut(queries);
                 elementwise::norm(isa, query.get(), queries);
@@ -89,6 +93,18 @@ impl Heads<Cpu> {
         for (token, position) in qkv.chunks_exact_mut((self.heads + 2 * self.kv_heads) * self.head_dim).zip(positions) {
             let factor = scale.at(position as usize);
             token[..self.heads * self.head_dim].iter_mut().for_each(|x| *x *= factor);
+        }
+    }
+
+    /// Appends a copy of each token's keys as its values.
+    fn copy_keys(&self, qkv: &mut Vec<f32>) {
+        let (projected, keys) = (self.qkv.matrix.rows(), self.kv_heads * self.head_dim);
+        let tokens = qkv.len() / projected;
+        qkv.resize(tokens * (projected + keys), 0.0);
+        for token in (0..tokens).rev() {
+            let (end, first) = ((token + 1) * projected, token * (projected + keys));
+            qkv.copy_within(end - keys..end, first + projected);
+            qkv.copy_within(end - projected..end, first);
         }
     }
 

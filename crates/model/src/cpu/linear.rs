@@ -205,7 +205,8 @@ pub(crate) fn resident_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, compute:
         let stored = checkpoint.tensor_type(&weight.name)?;
         let stored = if dequantised && stored.block().0 > 1 { TensorType::F32 } else { stored };
         let kept = kept_format(stored, &weight.shape, compute.weights, dtype);
-        let never_copied = matches!(weight.shard, Shard::Expert(_)) || spec.head.is_some() && is_table(weight);
+        let is_layer_table = spec.layer_embeddings.iter().any(|embeddings| embeddings.table.weights[0].name == weight.name);
+        let never_copied = matches!(weight.shard, Shard::Expert(_)) || is_layer_table || spec.head.is_some() && is_table(weight);
         let copy = if copied && !never_copied { format(dtype).block_bytes() } else { 0 };
         let blocks = weight.elements().div_ceil(BLOCK);
         let quantized = checkpoint.quantized_weight_bytes(weight).filter(|_| compute.weights == Weights::Kept);

@@ -9,6 +9,7 @@ mod experts;
 mod feed;
 mod heads;
 mod latent;
+mod layer_inputs;
 mod linear;
 mod lora;
 mod matmul;

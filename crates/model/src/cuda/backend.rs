@@ -3,7 +3,9 @@
 //! The host only launches: it runs ahead of the device by as many layers as it can, and reports each layer when its pages are in host
 //! memory. What it waits for is the sampled tokens.
 
+mod branches;
 mod decode;
+mod stage;
 
 use std::sync::Arc;
 
@@ -16,7 +18,7 @@ use millrace_kernels::{KvSlab, Team};
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
 use crate::backend::recurrent::{self, Segment};
-use crate::backend::weights::{DeltaNet, Ends, Heads, Latent, Layer, Mixer, Mlp, Moe, Norm};
+use crate::backend::weights::{DeltaNet, Ends, Heads, Latent, Layer, LayerInput, Mixer, Mlp, Moe, Norm};
 use crate::backend::{Backend, Collective, PassInput, Row, Tail, attention_shape};
 use crate::cuda::attention::{self, Attention};
 use crate::cuda::delta::{self, SequenceNumbers, Sequences};
@@ -60,6 +62,8 @@ pub(crate) struct Cuda {
     team: Team,
     group: Option<Box<dyn Collective>>,
     hidden_size: usize,
+    layer_inputs_width: usize,
+    is_last_stage: bool,
 }
 
 /// Everything that a pass uploads is in here before its first layer is launched, because an upload waits for the device.
@@ -84,6 +88,8 @@ pub(crate) struct Pass<'a> {
     /// What recurrent layers write.
     state_spans: Option<Spans>,
     hidden: Residual,
+    /// Per-layer embeddings, `[tokens, layers * width]` in f32.
+    layer_inputs: Option<Tensor>,
     /// `[tokens, ..]` in the engine's dtype.
     mixed: Tensor,
     /// `[tokens, heads, head_dim]`: their sigmoid multiplies what attention gives.
@@ -140,6 +146,8 @@ impl Cuda {
             team: Team::new(compute.threads.max(1)),
             group: None,
             hidden_size: spec.hidden_size,
+            layer_inputs_width: spec.layer_inputs_width(),
+            is_last_stage: spec.placement.rank.is_last_stage(),
         })
     }
 
@@ -242,6 +250,12 @@ impl Backend for Cuda {
             Some(ends) => ends.embed(&pass.plan)?,
             None => Tensor::f_zeros([pass.plan.tokens(), self.hidden_size as i64], (Kind::Float, self.device))?,
         })?;
+        if self.layer_inputs_width > 0 {
+            pass.layer_inputs = Some(self.summed(match ends.and_then(|ends| ends.layer_embeddings.as_ref()) {
+                Some(embeddings) => embeddings.inputs(&pass.plan.ids, &embedded.f_to_kind(self.attention.kind)?, &self.lora)?,
+                None => Tensor::f_zeros([pass.plan.tokens(), self.layer_inputs_width as i64], (Kind::Float, self.device))?,
+            })?);
+        }
         pass.hidden = Residual::new(embedded);
         Ok(())
     }
@@ -249,7 +263,7 @@ impl Backend for Cuda {
     fn set_hidden(&mut self, pass: &mut Pass<'_>, hidden: Tensor) -> Result<(), ModelError> {
         match (&mut self.graphs, &mut pass.padded) {
             (Some(graphs), Some(padded)) => graphs.set_input(padded, &hidden)?,
-            _ => pass.hidden = Residual::new(hidden.f_contiguous()?),
+            _ => self.begin_stage(pass, hidden.f_contiguous()?)?,
         }
         Ok(())
     }
@@ -257,14 +271,17 @@ impl Backend for Cuda {
     fn hidden(&mut self, pass: &mut Pass<'_>) -> Result<Tensor, ModelError> {
         match &pass.padded {
             Some(padded) => copied(&padded.output()?),
-            None => Ok(pass.hidden.states()?.shallow_clone()),
+            None => self.end_stage(pass),
         }
     }
 
     fn qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError> {
         let (qkv, gates) = heads.project(&self.normed(pass, &layer.input_norm)?, &self.lora)?;
         heads.adjust(&qkv, &pass.plan.positions, self.group.as_deref())?;
-        pass.mixed = self.pool.split(layer.index, &qkv, heads.norms.as_ref(), pass.angles(layer), &pass.plan)?;
+        pass.mixed = match heads.kv_heads {
+            0 => heads.only_queries(&qkv, pass.angles(layer))?,
+            _ => self.pool.split(layer.index, &qkv, heads.norms.as_ref(), pass.angles(layer), &pass.plan)?,
+        };
         pass.gates = gates;
         Ok(())
     }
@@ -302,7 +319,8 @@ impl Backend for Cuda {
         // The old plan stays alive: the side stream still reads its spans.
         std::mem::swap(&mut pass.plan, plan);
         self.lora.keep_tail();
-        for activations in [pass.hidden.states()?, &mut pass.mixed].into_iter().chain(&mut pass.gates) {
+        for activations in [pass.hidden.states()?, &mut pass.mixed].into_iter().chain(&mut pass.gates).chain(&mut pass.layer_inputs)
+        {
             *activations = activations.f_index_select(0, tokens)?;
         }
         Ok(())
@@ -335,9 +353,23 @@ impl Backend for Cuda {
     }
 
     fn moe_add(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError> {
+        if let Some(norms) = &moe.branch_norms {
+            let out = self.branches(pass, moe, &layer.mlp_norm, norms)?;
+            return pass.hidden.add(out, layer.mlp_output_norm.as_ref());
+        }
         let normed = pass.hidden.normed_f32(&layer.mlp_norm, self.attention.kind, self.ops.as_ref())?;
         let out = moe.apply(&normed, self.attention.kind, self.ops.as_ref(), &self.lora)?;
         self.add(pass, out, layer.mlp_output_norm.as_ref())
+    }
+
+    fn layer_input_add(&mut self, pass: &mut Pass<'_>, input: &LayerInput<Self>) -> Result<(), ModelError> {
+        let normed = self.normed(pass, &input.input_norm)?;
+        let out = input.apply(&normed, pass.layer_inputs.as_ref().expect("the pass has per-layer embeddings"), &self.lora)?;
+        pass.hidden.add(out, Some(&input.output_norm))
+    }
+
+    fn scale_hidden(&mut self, pass: &mut Pass<'_>, scale: &Tensor) -> Result<(), ModelError> {
+        pass.hidden.scale(scale)
     }
 
     fn poll(&mut self, pass: &mut Pass<'_>, report: &mut dyn FnMut(u16)) {
@@ -408,6 +440,7 @@ impl<'a> Pass<'a> {
             sequences: None,
             state_spans: None,
             hidden: Residual::default(),
+            layer_inputs: None,
             mixed: Tensor::new(),
             gates: None,
             launched: None,

@@ -43,20 +43,7 @@ impl Moe<Cuda> {
         lora: &super::lora::Lora,
     ) -> Result<Tensor, ModelError> {
         let (no_bias, x): (Option<&Tensor>, _) = (None, normed.f_to_kind(kind)?);
-        let routed = route(&self.shape, self.score_bias.as_ref(), &normed.f_linear(&self.router, self.router_bias.as_ref())?)?;
-        let matmul = |sorted: &Tensor| self.experts.matmul(sorted, (x.size()[0], self.shape.count), ops);
-        let first = (self.experts.count() < self.shape.count as i64).then_some(self.first_expert as i64);
-        let sum = match self.weighted_input {
-            false => self.experts.mix(&x, (&routed, first), ops, matmul)?,
-            // Each pair of a token and an expert becomes a token with that one expert.
-            true => {
-                let [chosen, weights] = &routed;
-                let inputs = normed.f_unsqueeze(1)?.f_mul(&weights.f_unsqueeze(2)?)?.f_flatten(0, 1)?.f_to_kind(kind)?;
-                let pairs = [chosen.f_reshape([-1, 1])?, weights.f_reshape([-1, 1])?.f_ones_like()?];
-                let outputs = self.experts.mix(&inputs, (&pairs, first), ops, matmul)?;
-                outputs.f_reshape([x.size()[0], self.shape.chosen as i64, -1])?.f_sum_dim_intlist(1, false, Kind::Float)?
-            }
-        };
+        let sum = self.routed(normed, &x, ops)?;
         match (&self.shared, &self.shared_gate) {
             (Some(shared), Some(gate)) => {
                 Ok(sum.f_add(&shared.fused(&x, ops, lora)?.f_mul(&normed.f_linear(gate, no_bias)?.f_sigmoid()?)?)?)
@@ -64,6 +51,27 @@ impl Moe<Cuda> {
             (Some(shared), None) => Ok(sum.f_add(&shared.fused(&x, ops, lora)?)?),
             (None, _) => Ok(sum),
         }
+    }
+
+    /// The weighted sum of this rank's routed experts for `x`, in f32. The router reads `normed`, which is in f32.
+    pub(super) fn routed(&self, normed: &Tensor, x: &Tensor, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
+        let mut routed = route(&self.shape, self.score_bias.as_ref(), &normed.f_linear(&self.router, self.router_bias.as_ref())?)?;
+        if let Some(scales) = &self.expert_scales {
+            routed[1] = routed[1].f_mul(&scales.f_index_select(0, &routed[0].f_reshape([-1])?)?.f_view_as(&routed[1])?)?;
+        }
+        let matmul = |sorted: &Tensor| self.experts.matmul(sorted, (x.size()[0], self.shape.count), ops);
+        let first = (self.experts.count() < self.shape.count as i64).then_some(self.first_expert as i64);
+        Ok(match self.weighted_input {
+            false => self.experts.mix(x, (&routed, first), ops, matmul)?,
+            // Each pair of a token and an expert becomes a token with that one expert.
+            true => {
+                let [chosen, weights] = &routed;
+                let inputs = normed.f_unsqueeze(1)?.f_mul(&weights.f_unsqueeze(2)?)?.f_flatten(0, 1)?.f_to_kind(x.kind())?;
+                let pairs = [chosen.f_reshape([-1, 1])?, weights.f_reshape([-1, 1])?.f_ones_like()?];
+                let outputs = self.experts.mix(&inputs, (&pairs, first), ops, matmul)?;
+                outputs.f_reshape([x.size()[0], self.shape.chosen as i64, -1])?.f_sum_dim_intlist(1, false, Kind::Float)?
+            }
+        })
     }
 }
 

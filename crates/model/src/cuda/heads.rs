@@ -1,4 +1,4 @@
-//! What some models do to a layer's queries and keys between their projection and RoPE.
+//! What some models do to a layer's queries, keys and values between their projection and RoPE.
 
 use millrace_checkpoint::QueryScale;
 use tch::{Kind, Tensor};
@@ -7,8 +7,32 @@ use crate::ModelError;
 use crate::backend::Collective;
 use crate::backend::weights::{Heads, Norm};
 use crate::cuda::Cuda;
+use crate::cuda::rope::Angles;
 
 impl Heads<Cuda> {
+    /// The projected heads, `[tokens, .., head_dim]`, ending in the values that are cached.
+    pub(super) fn with_values(&self, all: Tensor) -> Result<Tensor, ModelError> {
+        if !self.keys_as_values && self.value_norm.is_none() {
+            return Ok(all);
+        }
+        let mut last = all.f_narrow(1, -(self.kv_heads as i64), self.kv_heads as i64)?;
+        let values = self.value_norm.as_ref().map_or_else(|| Ok(last.shallow_clone()), |norm| norm.apply(&last))?;
+        if self.keys_as_values {
+            return Ok(Tensor::f_cat(&[&all, &values.f_to_kind(all.kind())?], 1)?);
+        }
+        last.f_copy_(&values)?;
+        Ok(all)
+    }
+
+    /// The norm and RoPE of `queries`, `[tokens, heads, head_dim]`, in a layer that reads another's KV.
+    pub(super) fn only_queries(&self, queries: &Tensor, angles: Option<&Angles>) -> Result<Tensor, ModelError> {
+        let mut exact = queries.f_to_kind(Kind::Float)?;
+        if let Some(norms) = &self.norms {
+            exact = exact.f_rms_norm([self.head_dim as i64], Some(&norms.weights.f_select(0, 0)?), norms.eps)?;
+        }
+        Ok(angles.map_or(Ok(exact.shallow_clone()), |angles| angles.turn(&exact))?.f_to_kind(queries.kind())?)
+    }
+
     /// Applies the norms across heads and the query scale to `qkv`, `[tokens, heads + 2 * kv_heads, head_dim]`, in place.
     pub(super) fn adjust(&self, qkv: &Tensor, positions: &Tensor, group: Option<&dyn Collective>) -> Result<(), ModelError> {
         if self.wide_norms.is_none() && self.query_scale.is_none() {

@@ -41,7 +41,7 @@ pub(super) struct Gate {
 impl Heads<Cuda> {
     /// `[tokens, heads + 2 * kv_heads, head_dim]`, and the output gates.
     pub(super) fn project(&self, normed: &Tensor, lora: &Lora) -> Result<(Tensor, Option<Tensor>), ModelError> {
-        let all = lora.apply(&self.qkv, normed)?.f_reshape([normed.size()[0], -1, self.head_dim as i64])?;
+        let all = self.with_values(lora.apply(&self.qkv, normed)?.f_reshape([normed.size()[0], -1, self.head_dim as i64])?)?;
         if !self.gated {
             return Ok((all, None));
         }

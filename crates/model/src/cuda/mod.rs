@@ -13,6 +13,7 @@ mod graphs;
 mod heads;
 mod latent;
 mod layer;
+mod layer_inputs;
 mod lora;
 #[cfg(test)]
 mod mocks;

@@ -15,12 +15,14 @@ pub(super) struct Residual {
     states: Tensor,
     /// What is still to be added, and the RMS norm that it goes through first.
     pending: Option<(Tensor, Option<Norm<Cuda>>)>,
+    /// `[1]`: what the sum is then still to be multiplied by.
+    scale: Option<Tensor>,
 }
 
 impl Residual {
     /// `states` is changed in place.
     pub(super) fn new(states: Tensor) -> Self {
-        Self { states, pending: None }
+        Self { states, pending: None, scale: None }
     }
 
     /// `states += norm(out)`, where `out` is in f32 or the engine's dtype.
@@ -33,11 +35,23 @@ impl Residual {
         Ok(())
     }
 
+    /// `states *= scale`, which is `[1]` in f32.
+    pub(super) fn scale(&mut self, scale: &Tensor) -> Result<(), ModelError> {
+        if self.scale.is_some() {
+            self.states()?;
+        }
+        self.scale = Some(scale.shallow_clone());
+        Ok(())
+    }
+
     /// The states, with all that was added.
     pub(super) fn states(&mut self) -> Result<&mut Tensor, ModelError> {
         if let Some((out, norm)) = self.pending.take() {
             let out = if let Some(norm) = norm { norm.apply(&out)? } else { out };
             let _ = self.states.f_add_(&out)?;
+        }
+        if let Some(scale) = self.scale.take() {
+            let _ = self.states.f_mul_(&scale)?;
         }
         Ok(&mut self.states)
     }
@@ -66,6 +80,8 @@ impl Residual {
             let added = if out.kind() == kind { Addend::Elements(on_device(out)) } else { Addend::Floats(on_device(out)) };
             (call.added, call.added_norm) = (Some(added), norm.as_ref().map(scale));
         }
+        let factor = self.scale.take();
+        call.scale = factor.as_ref().map(on_device);
         ops.add_norm(&call)?;
         Ok(normed)
     }
@@ -89,6 +105,7 @@ mod tests {
                 let [fused, plain] = [Some(&*ops), None].map(|ops| {
                     let mut hidden = Residual::new(floats(&[3, width], 4) + 2.0);
                     hidden.add(mocks::noise(&[3, width], 5).to_kind(kind), before).unwrap();
+                    before.iter().for_each(|_| hidden.scale(&Tensor::from_slice(&[0.3f32])).unwrap());
                     let exact = hidden.normed_f32(after, Kind::BFloat16, ops).unwrap();
                     [exact, hidden.normed(after, Kind::BFloat16, ops).unwrap(), hidden.states().unwrap().copy()]
                 });

@@ -4,7 +4,8 @@ use millrace_checkpoint::{ModelSpec, spec};
 
 use crate::ModelError;
 use crate::backend::weights::{
-    DeltaNet, DeltaRule, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, Mixer, Mlp, Model, Moe, Norm,
+    BranchNorms, DeltaNet, DeltaRule, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, LayerEmbeddings, LayerInput, Mixer, Mlp,
+    Model, Moe, Norm,
 };
 use crate::backend::{Backend, Loader};
 
@@ -16,6 +17,7 @@ pub(crate) fn model<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Re
 
 fn ends<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Result<Ends<B>, ModelError> {
     Ok(Ends {
+        layer_embeddings: spec.layer_embeddings.as_ref().map(|own| layer_embeddings(loader, own, spec.vocab_size)).transpose()?,
         embedding: loader.linear(&spec.embedding)?,
         head: spec.head.as_ref().map(|head| loader.linear(head)).transpose()?,
         norm: norm(loader, &spec.norm)?,
@@ -66,6 +68,8 @@ fn layer<B: Backend>(loader: &impl Loader<B>, index: usize, spec: &spec::Layer) 
             other => unreachable!("the decoder has no such MLP: {other:?}"),
         },
         mlp_output_norm: norm_if(&spec.mlp_output_norm)?,
+        input: spec.input.as_ref().map(|input| layer_input(loader, input).map(Box::new)).transpose()?,
+        scale: spec.scale.as_ref().map(|scale| loader.norm_scale(scale)).transpose()?,
     })
 }
 
@@ -75,6 +79,8 @@ fn heads<B: Backend>(loader: &impl Loader<B>, spec: &spec::Attention) -> Result<
         qkv: loader.linear(&spec.qkv)?,
         norms: spec.qk_norms.as_ref().map(|norms| loader.qk_norms(both(norms)?)).transpose()?,
         wide_norms: spec.wide_qk_norms.as_ref().map(both).transpose()?,
+        keys_as_values: spec.keys_as_values,
+        value_norm: spec.value_norm.as_ref().map(|spec| norm(loader, spec)).transpose()?,
         query_scale: spec.query_scale,
         sinks: floats_if(loader, &spec.sinks)?,
         gated: spec.gated,
@@ -115,11 +121,46 @@ fn moe<B: Backend>(loader: &impl Loader<B>, spec: &spec::Moe) -> Result<Moe<B>, 
         experts: loader.experts(spec.experts.len(), |index| gated_mlp(loader, &spec.experts[index]))?,
         first_expert: spec.first_expert,
         weighted_input: spec.weighted_input,
+        expert_scales: floats_if(loader, &spec.expert_scales)?,
+        branch_norms: spec.branch_norms.as_ref().map(|norms| branch_norms(loader, norms)).transpose()?,
         router: loader.router(&spec.router)?,
         router_bias: floats_if(loader, &spec.router_bias)?,
         score_bias: floats_if(loader, &spec.score_bias)?,
         shared_gate: spec.shared_gate.as_ref().map(|gate| loader.router(gate)).transpose()?,
         shared: spec.shared.as_ref().map(|shared| gated_mlp(loader, shared)).transpose()?,
+    })
+}
+
+fn branch_norms<B: Backend>(loader: &impl Loader<B>, spec: &spec::BranchNorms) -> Result<BranchNorms<B>, ModelError> {
+    Ok(BranchNorms {
+        router: norm(loader, &spec.router)?,
+        routed_input: norm(loader, &spec.routed_input)?,
+        routed_output: norm(loader, &spec.routed_output)?,
+        shared_output: norm(loader, &spec.shared_output)?,
+    })
+}
+
+fn layer_embeddings<B: Backend>(
+    loader: &impl Loader<B>,
+    spec: &spec::LayerEmbeddings,
+    vocab_size: usize,
+) -> Result<LayerEmbeddings<B>, ModelError> {
+    Ok(LayerEmbeddings {
+        table: loader.linear(&spec.table.first_rows(vocab_size))?,
+        table_scale: spec.table_scale,
+        projection: loader.linear(&spec.projection)?,
+        norm: norm(loader, &spec.norm)?,
+    })
+}
+
+fn layer_input<B: Backend>(loader: &impl Loader<B>, spec: &spec::LayerInput) -> Result<LayerInput<B>, ModelError> {
+    Ok(LayerInput {
+        offset: spec.offset,
+        input_norm: norm(loader, &spec.input_norm)?,
+        gate: loader.linear(&spec.gate)?,
+        activation: spec.activation,
+        output: loader.linear(&spec.output)?,
+        output_norm: norm(loader, &spec.output_norm)?,
     })
 }
 

@@ -74,6 +74,8 @@ pub(crate) struct Decoder<B: Backend> {
     model: Model<B>,
     placement: Placement,
     hidden_size: usize,
+    /// Elements of a token between stages.
+    stage_width: usize,
     long_rope: Option<LongRope>,
     /// The KV memory as the backend sees it.
     slab: Arc<KvSlab>,
@@ -109,7 +111,8 @@ impl<B: Backend> Decoder<B> {
         let mut model = load::model(loader, spec)?;
         loader.finish(&mut backend, &mut model)?;
         let (placement, hidden_size) = (spec.placement.clone(), spec.hidden_size);
-        Ok(Self { backend, model, placement, hidden_size, long_rope, slab, block_tokens: layout.block_tokens.into() })
+        let stage_width = hidden_size + spec.layer_inputs_width();
+        Ok(Self { backend, model, placement, hidden_size, stage_width, long_rope, slab, block_tokens: layout.block_tokens.into() })
     }
 
     /// The pages of a whole block that are complete once the backend reports one of its layers.
@@ -156,6 +159,7 @@ impl<B: Backend> Decoder<B> {
                 backend.keep_tail(&mut run.pass)?;
             }
             update_hidden(backend, &mut run.pass, layer)?;
+            end_layer(backend, &mut run.pass, layer)?;
             backend.poll(&mut run.pass, run.report);
             if run.cancelled.get() {
                 return Ok(false);
@@ -200,6 +204,12 @@ fn update_hidden<B: Backend>(backend: &mut B, pass: &mut B::Pass<'_>, layer: &La
         FeedForward::Dense(mlp) => backend.mlp_add(pass, layer, mlp),
         FeedForward::Moe(moe) => backend.moe_add(pass, layer, moe),
     }
+}
+
+/// What follows the MLP in some models.
+fn end_layer<B: Backend>(backend: &mut B, pass: &mut B::Pass<'_>, layer: &Layer<B>) -> Result<(), ModelError> {
+    layer.input.iter().try_for_each(|input| backend.layer_input_add(pass, input))?;
+    layer.scale.iter().try_for_each(|scale| backend.scale_hidden(pass, scale))
 }
 
 impl<B: Backend> Forward for Decoder<B> {

@@ -132,7 +132,8 @@ impl<B: Backend> Stage for Decoder<B> {
     fn hidden_shapes(&self, rows: &[Row]) -> [[i64; 2]; 2] {
         let versions = self.long_rope.map(|rope| rope.versions(rows));
         let tokens = versions.as_deref().unwrap_or(rows).iter().map(|row| row.tokens.len()).sum();
-        [tokens, rows.iter().filter(|row| row.sample.is_some()).count()].map(|rows| [rows as i64, self.hidden_size as i64])
+        let sampled = rows.iter().filter(|row| row.sample.is_some()).count();
+        [[tokens, self.stage_width], [sampled, self.hidden_size]].map(|shape| shape.map(|side| side as i64))
     }
 
     fn back_up(&self, rows: &[Row], backup: &mut StateBackup) {

@@ -31,7 +31,7 @@ pub enum Addend {
     Floats(OnDevice<f32>),
 }
 
-/// `hidden += added_norm(added)`, then `normed = norm(hidden)`.
+/// `hidden = (hidden + added_norm(added)) * scale`, then `normed = norm(hidden)`.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct AddNorm {
@@ -39,10 +39,12 @@ pub struct AddNorm {
     pub hidden: OnDevice<f32>,
     /// Tokens and width.
     pub shape: [usize; 2],
-    /// `None` leaves `hidden` as it is.
+    /// `None` adds nothing.
     pub added: Option<Addend>,
     /// The weight and epsilon of an RMS norm of `added`.
     pub added_norm: Option<(OnDevice<f32>, f32)>,
+    /// One number.
+    pub scale: Option<OnDevice<f32>>,
     /// The weight and epsilon of the norm.
     pub norm: (OnDevice<f32>, f32),
     /// Makes it a LayerNorm. Otherwise it is an RMS norm.
@@ -57,7 +59,7 @@ impl AddNorm {
     /// An RMS norm that adds nothing.
     #[must_use]
     pub fn new(hidden: OnDevice<f32>, shape: [usize; 2], norm: (OnDevice<f32>, f32), normed: OnDevice<u8>) -> Self {
-        Self { hidden, shape, added: None, added_norm: None, norm, bias: None, normed, normed_f32: None }
+        Self { hidden, shape, added: None, added_norm: None, scale: None, norm, bias: None, normed, normed_f32: None }
     }
 }
 
@@ -128,10 +130,11 @@ impl Ops {
         let (weight, bias) = (call.norm.0.at_least("weights of a norm", width)?, optional("biases of a norm", call.bias, width)?);
         let (hidden, normed) = (call.hidden.at_least("hidden states", all)?, call.normed.at_least("bytes for a norm", bytes)?);
         let normed_f32 = optional("numbers for a norm", call.normed_f32, all)?;
+        let scale = optional("numbers for a scale", call.scale, 1)?;
         let (threads, width) = (width.div_ceil(NORM_ELEMENTS).next_multiple_of(WARP).min(NORM_THREADS_MAX), width as u32);
         let mut launch = self.stream.launch_builder(&self.fused.add_norm);
         launch.arg(&hidden).arg(&width).arg(&added).arg(&added_f32).arg(&added_weight).arg(&added_eps);
-        launch.arg(&weight).arg(&bias).arg(&call.norm.1).arg(&normed).arg(&normed_f32);
+        launch.arg(&weight).arg(&bias).arg(&call.norm.1).arg(&normed).arg(&normed_f32).arg(&scale);
         // SAFETY: the arguments are those of `add_norm` in add_norm.cu, and the lengths are checked.
         doing("add_norm", unsafe { launch.launch(config(tokens, threads)) }).map(drop)
     }

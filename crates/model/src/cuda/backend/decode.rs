@@ -11,7 +11,6 @@ use crate::backend::Row;
 use crate::cuda::graphs::{Graphs, Padded, copied, is_replayable};
 use crate::cuda::padded::{self, PaddedPlan, PlanBuffer, padded_rows};
 use crate::cuda::pool::Pool;
-use crate::cuda::residual::Residual;
 use crate::cuda::sample::SamplePlan;
 
 /// `None` if the pool does not run our kernels.
@@ -46,16 +45,17 @@ impl Cuda {
             return Ok(true);
         }
         pass.angles = self.ropes.iter().map(|rope| rope.padded_angles(&padded.rope)).collect::<Result<_, _>>()?;
-        if let Some(input) = &padded.input {
-            pass.hidden = Residual::new(copied(input)?);
+        if let Some(input) = padded.input.as_ref().map(copied).transpose()? {
+            self.begin_stage(pass, input)?;
         }
         Ok(false)
     }
 
     /// See [`crate::backend::Backend::launched`].
     pub(super) fn launched_padded(&mut self, pass: &mut Pass<'_>, result: Result<(), ModelError>) -> Result<bool, ModelError> {
-        let (Some(graphs), Some(padded)) = (&mut self.graphs, &mut pass.padded) else { return result.map(|()| true) };
-        let output = result.and_then(|()| padded.logits.take().map_or_else(|| Ok(pass.hidden.states()?.shallow_clone()), Ok));
+        let Some(logits) = pass.padded.as_mut().map(|padded| padded.logits.take()) else { return result.map(|()| true) };
+        let output = result.and_then(|()| logits.map_or_else(|| self.end_stage(pass), Ok));
+        let (graphs, padded) = self.graphs.as_mut().zip(pass.padded.as_mut()).expect("only graphs pad a pass");
         graphs.launched(padded, output)
     }
 

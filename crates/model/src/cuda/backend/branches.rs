@@ -1,0 +1,27 @@
+//! A mixture whose routed experts and shared expert are branches, each with norms of its own.
+
+use tch::{Kind, Tensor};
+
+use super::{Cuda, Pass};
+use crate::ModelError;
+use crate::backend::weights::{BranchNorms, Moe, Norm};
+
+impl Cuda {
+    /// The sum of both branches over all ranks, in f32. `norm` is the shared expert's. One all-reduce takes both.
+    pub(super) fn branches(
+        &self,
+        pass: &mut Pass<'_>,
+        moe: &Moe<Self>,
+        norm: &Norm<Self>,
+        norms: &BranchNorms<Self>,
+    ) -> Result<Tensor, ModelError> {
+        let (shared, ops) = (moe.shared.as_ref().expect("one branch is the shared expert"), self.ops.as_ref());
+        let dense = shared.fused(&self.normed(pass, norm)?, ops, &self.lora)?.f_to_kind(Kind::Float)?;
+        let for_router = pass.hidden.normed_f32(&norms.router, self.attention.kind, ops)?;
+        let mut both = vec![dense, moe.routed(&for_router, &self.normed(pass, &norms.routed_input)?, ops)?];
+        if self.group.is_some() {
+            both = self.summed(Tensor::f_stack(&both, 0)?)?.f_unbind(0)?;
+        }
+        Ok(norms.shared_output.apply(&both[0])?.f_add(&norms.routed_output.apply(&both[1])?)?)
+    }
+}
