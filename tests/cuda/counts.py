@@ -21,7 +21,7 @@ from pathlib import Path
 from null_device import environment
 
 # Trace lines that are not calls of their own, or that report a call's failure.
-NOT_CALLS = {"used", "captured", "replayed", "refused", "out-of-memory"}
+NOT_CALLS = {"used", "captured", "replayed", "refused", "out-of-memory", "default-stream"}
 # Steps before the counted one, which upload blocks and capture graphs.
 STEPS_BEFORE = 3
 

@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from null_device import CUDA
+
 ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "tests/data"
 WAIT_S = 300
@@ -55,6 +57,15 @@ def driver() -> tempfile.TemporaryDirectory[str]:
     return folder
 
 
+@functools.cache
+def flash() -> Path:
+    """Preloaded, this gives CPU tensors in bf16 a flash operator."""
+    library, source = Path(driver().name, "libflash.so"), ROOT / "kernels/tests/cuda/flash.cpp"
+    flags = [*FLAGS.split(), f'-DCALLS="{os.devnull}"', f"-isystem{CUDA / '../include'}", "-Wl,-z,lazy"]
+    subprocess.run([*shlex.split(os.environ.get("CXX") or "c++"), *flags, source, "-o", library], check=True)
+    return library
+
+
 def environment(fault: str | None = None) -> dict[str, str]:
     """Puts a node on the mock driver. With a `fault`, kernels of that name do nothing."""
     env = os.environ | {"LD_LIBRARY_PATH": driver().name, "MILLRACE_MOCK_DRIVER": "true"}
@@ -68,8 +79,8 @@ def goldens(model: Path) -> list[dict[str, Any]]:
 class Cluster:
     """One coordinator and the nodes that a test starts, on a loopback address of their own."""
 
-    def __init__(self, model: Path, folder: Path, stack: contextlib.ExitStack) -> None:
-        self.model, self.folder, self.stack = model, folder, stack
+    def __init__(self, model: Path, folder: Path, stack: contextlib.ExitStack, dtype: str) -> None:
+        self.model, self.folder, self.stack, self.dtype = model, folder, stack, dtype
         self.ip = "127." + ".".join(str(random.randrange(1, 255)) for _ in range(3))
         self.address = f"{self.ip}:19400"
         self.health: dict[str, str] = {}
@@ -94,11 +105,12 @@ class Cluster:
         name, own = f"{role}-node", f"--threads 1 --coordinators 1={self.address}"
         if role == "coordinator":
             name, own = role, f"--id 1 --dir log --peers 1={self.address} --listen {self.address} --http {self.address}"
-        common = f"--cluster test --name {role}-1 --certs ca/{role}-1 --model-name model --dtype f32"
+        common = f"--cluster test --name {role}-1 --certs ca/{role}-1 --model-name model --dtype {self.dtype}"
         common += f" --health {self.health[role]}"
         command = [program(name), f"--model={self.model}", *f"{common} {own} {flags}".split()]
         log = self.stack.enter_context((self.folder / f"{role}.log").open("wb"))
-        process = subprocess.Popen(command, cwd=self.folder, env=environment(fault), stdout=log, stderr=log)
+        env = environment(fault) | ({"LD_PRELOAD": str(flash())} if self.dtype == "bf16" else {})
+        process = subprocess.Popen(command, cwd=self.folder, env=env, stdout=log, stderr=log)
         self.processes[role] = self.stack.enter_context(process)
         self.stack.callback(process.kill)
 
@@ -147,8 +159,8 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def cluster(model: Path, route: str = "auto") -> Iterator[Cluster]:
+def cluster(model: Path, route: str = "auto", dtype: str = "f32") -> Iterator[Cluster]:
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        running = Cluster(model, Path(folder), stack)
+        running = Cluster(model, Path(folder), stack, dtype)
         running.start("coordinator", f"--route {route}")
         yield running

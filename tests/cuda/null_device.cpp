@@ -5,7 +5,9 @@
 //
 // While a thread captures a graph, it is refused all that CUDA refuses: waits, blocking copies, and allocations outside the relaxed mode.
 // It is also refused what CUDA would accept but not replay correctly: work on any other stream, and copies from or to the host.
-// With NULL_DEVICE_BREAKS_CAPTURES, every capture fails after its first kernels.
+// NULL_DEVICE_BREAKS_CAPTURES=DEVICE,COUNT makes captures on that device fail after their first kernels, once COUNT have succeeded.
+//
+// A call on the default stream is traced after a line `default-stream`.
 
 #include <cuda_runtime_api.h>
 #include <fcntl.h>
@@ -100,14 +102,27 @@ cudaError_t refuse_in_capture(const char *name) {
     return last_error = cudaErrorStreamCaptureUnsupported;
 }
 
+void note_stream(void *stream, const char *name) {
+    if (!stream || stream == cudaStreamLegacy) trace("default-stream %.120s\n", name);
+}
+
 // A call that no capture may contain.
 cudaError_t uncaptured(const char *kind, const char *name) { return capturing ? refuse_in_capture(name) : trace("%s %s\n", kind, name); }
 
+cudaError_t uncaptured_on(void *stream, const char *kind, const char *name) { return note_stream(stream, name), uncaptured(kind, name); }
+
+bool is_broken(const Graph &graph) {
+    const char *fault = getenv("NULL_DEVICE_BREAKS_CAPTURES");
+    int device;
+    unsigned long long count;
+    return fault && sscanf(fault, "%d,%llu", &device, &count) == 2 && device == current_device && graph.id > count;
+}
+
 // Work on a stream. A copy within the device counts as a kernel of its graph.
 cudaError_t enqueue(const char *kind, const char *name, void *stream) {
-    if (!capturing) return trace("%s %.120s\n", kind, name);
+    if (!capturing) return note_stream(stream, name), trace("%s %.120s\n", kind, name);
     if (stream != capturing->stream) return refuse_in_capture(name);
-    capturing->is_invalid |= ++capturing->kernels > 8 && getenv("NULL_DEVICE_BREAKS_CAPTURES");
+    capturing->is_invalid |= ++capturing->kernels > 8 && is_broken(*capturing);
     if (capturing->is_invalid) return last_error = cudaErrorStreamCaptureInvalidated;
     return trace("captured %.120s\n", name);
 }
@@ -251,10 +266,12 @@ cudaError_t cudaHostAlloc(void **to, size_t bytes, unsigned) { return capturing 
 cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t bytes, cudaMemcpyKind kind, cudaStream_t stream) {
     if (capturing) return kind == cudaMemcpyDeviceToDevice ? enqueue("copy", "cudaMemcpyAsync", stream) : refuse_in_capture("cudaMemcpyAsync");
     if (bytes <= COPY_BYTES_MAX) memmove(to, from, bytes);
+    note_stream(stream, "cudaMemcpyAsync");
     return trace("%s %zu\n", kind == cudaMemcpyHostToDevice ? "upload" : kind == cudaMemcpyDeviceToHost ? "download" : "copy", bytes);
 }
 cudaError_t cudaMemsetAsync(void *, int, size_t, cudaStream_t stream) { return enqueue("launch", "cudaMemsetAsync", stream); }
-UNCAPTURED("wait", cudaStreamSynchronize) UNCAPTURED("wait", cudaDeviceSynchronize) UNCAPTURED("wait", cudaEventSynchronize)
+DEFINE(cudaStreamSynchronize, (void *stream), uncaptured_on(stream, "wait", "cudaStreamSynchronize"))
+UNCAPTURED("wait", cudaDeviceSynchronize) UNCAPTURED("wait", cudaEventSynchronize)
 CREATES_STREAM(cudaStreamCreateWithPriority) CREATES(cudaEventCreateWithFlags) CREATES(cudaEventCreate)
 TRACED("event", cudaEventRecord) TRACED("event", cudaEventRecordWithFlags) TRACED("event", cudaStreamWaitEvent)
 DEFINE(cudaEventQuery, (), capturing ? refuse_in_capture("cudaEventQuery") : 0) IGNORED(cudaEventDestroy)
@@ -282,9 +299,9 @@ DEFINE(cudaStreamGetCaptureInfo, (void *stream, int *status, unsigned long long 
 DEFINE(cudaGraphGetNodes, (Graph *graph, void *, size_t *nodes), give(nodes, graph->kernels))
 DEFINE(cudaGraphInstantiateWithFlags, (Graph **ready, Graph *graph), give(ready, new Graph(*graph)))
 DEFINE(cudaGraphDestroy, (Graph *graph), (delete graph, 0)) DEFINE(cudaGraphExecDestroy, (Graph *graph), (delete graph, 0))
-cudaError_t cudaGraphLaunch(cudaGraphExec_t ready, cudaStream_t) {
+cudaError_t cudaGraphLaunch(cudaGraphExec_t ready, cudaStream_t stream) {
     const Graph &graph = *reinterpret_cast<Graph *>(ready);
-    if (cudaError_t error = uncaptured("graph", "cudaGraphLaunch")) return error;
+    if (cudaError_t error = uncaptured_on(stream, "graph", "cudaGraphLaunch")) return error;
     for (size_t count : graph.all_reduces) trace("replayed 0 all-reduce %zu\n", count);
     return trace("replayed %zu\n", graph.kernels);
 }
@@ -308,7 +325,7 @@ IGNORED(ncclGetUniqueId) CREATES(ncclCommInitRankConfig) IGNORED(ncclGroupStart)
 IGNORED(ncclCommAbort) IGNORED(ncclCommFinalize) IGNORED(ncclCommDestroy)
 int ncclCommGetAsyncError(void *, int *error) { return give(error, 0); }
 int ncclAllReduce(void *, void *, size_t count, int, int, void *, void *stream) {
-    if (!capturing) return trace("all-reduce %zu\n", count);
+    if (!capturing) return note_stream(stream, "ncclAllReduce"), trace("all-reduce %zu\n", count);
     capturing->all_reduces.push_back(count);
     return enqueue("launch", "ncclAllReduce", stream);
 }
@@ -321,8 +338,9 @@ int ncclRecv(void *, size_t count) { return trace("receive %zu\n", count); }
 IGNORED(cuInit) IGNORED(cuDevicePrimaryCtxRelease_v2) DEFINE(cuCtxSynchronize, (), capturing ? refuse_in_capture("cuCtxSynchronize") : 0)
 IGNORED(cuModuleUnload) IGNORED(cuMemHostUnregister)
 IGNORED(cuMemHostRegister_v2) IGNORED(cuStreamDestroy_v2) UNCAPTURED("event", cuStreamWaitEvent) IGNORED(cuEventDestroy_v2) IGNORED(cuEventQuery)
-UNCAPTURED("wait", cuEventSynchronize) UNCAPTURED("event", cuEventRecord) UNCAPTURED("wait", cuStreamSynchronize)
-UNCAPTURED("upload", cuMemcpyHtoDAsync_v2) UNCAPTURED("upload", cuMemcpy2DAsync_v2)
+UNCAPTURED("wait", cuEventSynchronize) UNCAPTURED("event", cuEventRecord) UNCAPTURED("upload", cuMemcpy2DAsync_v2)
+DEFINE(cuStreamSynchronize, (void *stream), uncaptured_on(stream, "wait", "cuStreamSynchronize"))
+DEFINE(cuMemcpyHtoDAsync_v2, (void *, void *, size_t, void *stream), uncaptured_on(stream, "upload", "cuMemcpyHtoDAsync_v2"))
 CREATES(cuDevicePrimaryCtxRetain) CREATES_STREAM(cuStreamCreate) CREATES(cuEventCreate) CREATES(cuModuleLoadData)
 int cuDriverGetVersion(int *version) { return cudaDriverGetVersion(version); }
 int cuDeviceGetAttribute(int *value, cudaDeviceAttr which, int device) { return cudaDeviceGetAttribute(value, which, device); }
@@ -335,9 +353,10 @@ int cuDevicePrimaryCtxGetState(int, unsigned *flags, int *active) { return *flag
 int cuCtxGetCurrent(void **context) { return give(context, current_context); }
 int cuCtxSetCurrent(void *context) { return give(&current_context, context); }
 int cuMemHostGetDevicePointer_v2(void **to, void *memory) { return give(to, memory); }
-int cuMemcpyDtoH_v2(void *to, void *from, size_t bytes) {
-    if (capturing) return refuse_in_capture("cuMemcpyDtoH");
-    return memcpy(to, from, bytes), trace("download %zu blocking\n", bytes);
+// The engine downloads to pageable memory, which blocks.
+int cuMemcpyDtoHAsync_v2(void *to, void *from, size_t bytes, void *stream) {
+    if (capturing) return refuse_in_capture("cuMemcpyDtoHAsync");
+    return memcpy(to, from, bytes), note_stream(stream, "cuMemcpyDtoHAsync_v2"), trace("download %zu blocking\n", bytes);
 }
 int cuModuleGetFunction(char **function, void *, const char *name) { return give(function, strdup(name)); }
 // NVRTC asks for the driver's cache of compiled code. A table begins with its size.

@@ -10,6 +10,7 @@ import os
 import shlex
 import subprocess
 import tempfile
+import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -76,6 +77,22 @@ class Cluster:
                 return json.load(response)["usage"]
         except urllib.error.HTTPError as error:
             raise AssertionError(error.read().decode()) from error
+
+    def gpu_check(self) -> Any:
+        """What `millctl doctor` says about the GPUs."""
+        command = [f"{os.environ['MILLRACE_BIN']}/millctl", "doctor", f"--dir={self.traces.parent}/cluster", "-ojson"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode in (0, 3), done.stderr
+        [check] = [check for check in json.loads(done.stdout)["checks"] if check["name"] == "gpu"]
+        return check
+
+    def gpu_warning(self) -> str:
+        """Waits until that is a warning."""
+        deadline = time.monotonic() + REQUEST_TIMEOUT_S
+        while (check := self.gpu_check())["verdict"] != "warn":
+            assert time.monotonic() < deadline, check
+            time.sleep(0.2)
+        return str(check["detail"])
 
     def log(self, node: str) -> str:
         return next(self.traces.parent.rglob(f"{node}*.log")).read_text()

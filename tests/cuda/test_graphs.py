@@ -13,14 +13,15 @@ from pathlib import Path
 from unittest import mock
 
 import counts
-from null_device import CUDA, driver, environment
+from null_device import CUDA, cluster, driver, environment
 
 ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "tests/data"
 # Sinks with experts, recurrent layers, and a soft cap. test_families.py bounds the steps of all families.
 MODELS = ["gpt-oss", "qwen3-5", "gemma2"]
+LLAMA = DATA / "tiny-llama-heads-128"
 FLAGS = "--kv-blocks=512 --max-num-seqs=96"
-HOST_CALLS = [["upload"], ["graph"], ["launch", "sample"], ["launch", "spill"], ["wait"], ["download"]]
+HOST_CALLS = [["upload"], ["graph"], ["launch", "sample"], ["launch", "spill"], ["wait"], ["download"], ["wait"]]
 
 
 def host_calls(step: counts.Counts) -> list[list[str]]:
@@ -28,17 +29,18 @@ def host_calls(step: counts.Counts) -> list[list[str]]:
 
 
 class Decode(unittest.TestCase):
-    def test_a_step_is_six_host_calls_from_the_first_and_prompts_run_eagerly(self) -> None:
+    def test_a_step_is_seven_host_calls_on_our_own_stream_and_prompts_run_eagerly(self) -> None:
         with counts.engine("L4", FLAGS) as engine:
             for model in MODELS:
                 with self.subTest(model):
                     engine.open(DATA / f"tiny-{model}")
                     steps = [engine.step((batch, 1, 0)) for batch in (1, 2, 5, 33, 96)]
                     for step in steps:
-                        self.assertEqual((host_calls(step), step.blocking_uploads), (HOST_CALLS, 0))
+                        self.assertEqual(host_calls(step), HOST_CALLS)
+                        self.assertEqual(step.blocking_uploads + step.of("default-stream"), 0)
                     # Small batches multiply experts in another way.
                     self.assertEqual(steps[-2].launches, steps[-1].launches)
-                    self.assertEqual(engine.step((1, 30, 0), (3, 1, 0)).of("graph", "capture"), 0)
+                    self.assertEqual(engine.step((1, 30, 0), (3, 1, 0)).of("graph", "capture", "default-stream"), 0)
 
     def test_eager_launches_do_not_grow_either(self) -> None:
         with counts.engine("L4", f"{FLAGS} --enforce-eager") as engine:
@@ -49,12 +51,26 @@ class Decode(unittest.TestCase):
                     self.assertEqual((small.of("graph"), small.launches), (0, large.launches))
 
     def test_after_a_failed_capture_steps_launch_their_kernels(self) -> None:
-        with mock.patch.dict(os.environ, NULL_DEVICE_BREAKS_CAPTURES="1"), counts.engine("H100") as engine:
-            engine.open(DATA / "tiny-llama-heads-128")
+        with mock.patch.dict(os.environ, NULL_DEVICE_BREAKS_CAPTURES="0,0"), counts.engine("H100") as engine:
+            engine.open(LLAMA)
             step = engine.decode(5)
             self.assertEqual((step.of("graph", "capture"), step.blocking_uploads), (0, 0))
             self.assertEqual((step.calls.count(["launch", "attend"]), step.calls.count(["launch", "spill"])), (2, 1))
             self.assertGreater(engine.step((1, 30, 0)).launches, 0)
+
+    def test_doctor_shows_a_capture_that_fails_on_another_rank_in_the_warm_up(self) -> None:
+        flags = "--prefill=0 --decode=1 --device=cuda:0 --kv-blocks=64 --max-num-seqs=4 --tensor-parallel-size=2"
+        with mock.patch.dict(os.environ, NULL_DEVICE_BREAKS_CAPTURES="1,1"), cluster("L4", LLAMA, flags) as running:
+            self.assertEqual(running.complete([5, 6, 7], 4)["completion_tokens"], 4)
+            self.assertRegex(running.gpu_warning(), "`graphs` has failed.*rank 1: the capture for 2 rows failed")
+
+    def test_doctor_shows_a_capture_that_fails_while_the_node_serves(self) -> None:
+        # The warm-up captures the model's only size. The draft model's first capture is in a request.
+        flags = f"--prefill=0 --decode=1 --device=cuda:0 --kv-blocks=64 --max-num-seqs=1 --draft-model={LLAMA}"
+        with mock.patch.dict(os.environ, NULL_DEVICE_BREAKS_CAPTURES="0,1"), cluster("L4", LLAMA, flags) as running:
+            self.assertEqual(running.gpu_check()["verdict"], "ok")
+            self.assertEqual(running.complete([5, 6, 7], 32)["completion_tokens"], 32)
+            self.assertRegex(running.gpu_warning(), "`graphs` has failed.*the capture for")
 
 
 class Binding(unittest.TestCase):
@@ -63,7 +79,7 @@ class Binding(unittest.TestCase):
             #include <ATen/cuda/CUDAGraph.h>
             static_assert(sizeof(at::cuda::CUDAGraph) <= sizeof(Graph));
             static_assert(alignof(at::cuda::CUDAGraph) <= alignof(Graph));
-            static_assert(sizeof(c10::cuda::CUDAStream) == sizeof(Stream));
+            static_assert(sizeof(c10::cuda::CUDAStream) == sizeof(Stream) && sizeof(Stream) == 16);
             static_assert(std::is_trivially_copyable_v<c10::cuda::CUDAStream>);
             static_assert(std::is_same_v<c10::MempoolId_t, Pool> && cudaStreamCaptureModeThreadLocal == THREAD_LOCAL);
         """
@@ -89,7 +105,7 @@ def try_captures(library: str) -> None:
         (True, "cudaMemcpyAsync", memory, memory, size, within_device, stream),
         (False, "cudaMemsetAsync", memory, 0, size, null),
         (False, "cudaMemcpyAsync", memory, memory, size, to_device, stream),
-        (False, "cuMemcpyDtoH_v2", memory, memory, size),
+        (False, "cuMemcpyDtoHAsync_v2", memory, memory, size, stream),
         (False, "cudaStreamSynchronize", stream),
         (False, "cuStreamSynchronize", null),
         (False, "cudaDeviceSynchronize"),

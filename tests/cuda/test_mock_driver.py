@@ -89,6 +89,18 @@ class MockDriver(unittest.TestCase):
                 self.assertIn(f"`{path}` failed its check and is off", check["detail"])
                 self.assertIn(reason, check["detail"])
 
+    def test_a_flash_operator_with_another_causal_mask_is_turned_off(self) -> None:
+        wrong = "`flash` failed its check and is off: prefill on a cached prefix differs"
+        for fault, detail in [(None, "fast paths: kernels, flash, packed-matmul, graphs"), ("flash", wrong)]:
+            with self.subTest(fault), cluster(SMALL, dtype="bf16") as running:
+                running.start("decode", "--kv-blocks 64 --max-num-batched-tokens 16", fault)
+                running.wait_until_ready()
+                [check] = [check for check in running.millctl("doctor")["checks"] if check["name"] == "gpu"]
+                self.assertIn(detail, check["detail"])
+                # A prompt of several chunks. In bf16, later tokens may leave the golden ones.
+                row = goldens(SMALL)[-2]
+                running.check([row | {"output_ids": row["output_ids"][:2]}])
+
     def test_without_the_check_the_fault_gives_wrong_tokens(self) -> None:
         with cluster(SMALL) as running:
             running.start("decode", "--kv-blocks 64 --skip-fast-path-check", "merge")

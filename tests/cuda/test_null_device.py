@@ -4,11 +4,13 @@ No number is computed, so tokens are not checked.
 `make test-cuda` runs it. With LARGE=1, Llama 70B has all of its layers.
 """
 
+import itertools
 import os
 import tempfile
 import unittest
 from pathlib import Path
 
+from counts import Counts
 from null_device import cluster, sparse_llama
 
 DATA = Path(__file__).parent / "../data"
@@ -44,8 +46,13 @@ class SeveralGpus(unittest.TestCase):
         for calls in after.values():
             self.assertEqual(of_kind(calls, "refused") + of_kind(calls, "out-of-memory"), [])
         served = {device: calls[len(before[device]) :] for device, calls in after.items()}
+        for calls in served.values():
+            self.assertEqual(of_kind(calls, "default-stream"), [])
         # The last device decodes in every cluster here.
         self.assertEqual(len(of_kind(served[devices - 1], "graph")), 3)
+        for calls in served.values():
+            decodes = itertools.dropwhile(lambda call: call[0] != "graph", calls)
+            self.assertEqual(Counts(list(decodes), 0).blocking_uploads, 0)
         return served
 
     def test_llama_70b_starts_on_four_h100s_and_reaches_nccl(self):

@@ -1,4 +1,4 @@
-// A C interface to at::cuda::CUDAGraph, which also gives a graph a private pool in LibTorch's allocator.
+// A C interface to at::cuda::CUDAGraph, which also gives a graph a private pool in LibTorch's allocator, and to LibTorch's current stream.
 //
 // Its header needs CUDA's, which a build does not have. So the functions are found by their symbols in the LibTorch 2.11 that a GPU node
 // has opened. tests/cuda checks the declarations below against the real headers.
@@ -30,8 +30,6 @@ using Pool = std::pair<unsigned long long, unsigned long long>;
 constexpr int THREAD_LOCAL = 1;
 
 thread_local std::string last_error;
-// LibTorch's stream before the capture.
-thread_local Stream outer;
 
 template <class Result, class... Arguments> Result call(const char *symbol, Arguments... arguments) {
     void *function = dlsym(RTLD_DEFAULT, symbol);
@@ -55,42 +53,39 @@ template <class Body> bool caught(Body body) {
 
 void set_stream(Stream stream) { call<void>("_ZN3c104cuda20setCurrentCUDAStreamENS0_10CUDAStreamE", stream); }
 
-// Restores LibTorch's stream, unless it is dismissed.
-struct Restore {
-    bool is_due = true;
-    ~Restore() {
-        if (is_due) set_stream(outer);
-    }
-};
-
 }  // namespace
 
 extern "C" {
 
 const char *millrace_graph_error() { return last_error.c_str(); }
 
-// Makes `stream` LibTorch's stream for this thread, and starts to capture it. The graph shares the memory of `sibling`, if there is one.
-bool millrace_graph_begin(void *stream, int8_t device, Graph *sibling, Graph **out) {
+// Makes `stream` LibTorch's stream for this thread, and gives the one before.
+bool millrace_stream_enter(void *stream, int8_t device, Stream *outer) {
+    return caught([&] {
+        *outer = call<Stream>("_ZN3c104cuda20getCurrentCUDAStreamEa", device);
+        set_stream(call<Stream>("_ZN3c104cuda21getStreamFromExternalEP11CUstream_sta", stream, device));
+    });
+}
+
+void millrace_stream_leave(const Stream *outer) {
+    caught([&] { set_stream(*outer); });
+}
+
+// Starts to capture the current stream. The graph shares the memory of `sibling`, if there is one.
+bool millrace_graph_begin(int8_t device, Graph *sibling, Graph **out) {
     return caught([&] {
         // A graph is of the thread's current device, which operators set only while they run.
         call<void>("_ZN3c104cuda10set_deviceEab", device, false);
-        outer = call<Stream>("_ZN3c104cuda20getCurrentCUDAStreamEa", device);
-        set_stream(call<Stream>("_ZN3c104cuda21getStreamFromExternalEP11CUstream_sta", stream, device));
-        Restore restore;
         Pool pool = sibling ? call<Pool>("_ZN2at4cuda9CUDAGraph4poolEv", sibling) : Pool{};
         *out = new Graph;
         call<void>("_ZN2at4cuda9CUDAGraphC1Eb", *out, false);
         call<void>("_ZN2at4cuda9CUDAGraph13capture_beginESt4pairIyyE21cudaStreamCaptureMode", *out, pool, THREAD_LOCAL);
-        restore.is_due = false;
     });
 }
 
 // After a failure the allocator may still point to the graph, so it must not be closed.
 bool millrace_graph_end(Graph *graph) {
-    return caught([&] {
-        Restore restore;
-        call<void>("_ZN2at4cuda9CUDAGraph11capture_endEv", graph);
-    });
+    return caught([&] { call<void>("_ZN2at4cuda9CUDAGraph11capture_endEv", graph); });
 }
 
 bool millrace_graph_replay(Graph *graph) {

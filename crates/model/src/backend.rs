@@ -154,6 +154,11 @@ pub(crate) trait Backend: Send + Sized {
         None
     }
 
+    /// Why it captures no more CUDA graphs.
+    fn graph_fault(&self) -> Option<&str> {
+        None
+    }
+
     /// See [`millrace_core::engine::Engine::is_lost`].
     fn is_lost(&self) -> bool {
         false

@@ -25,7 +25,7 @@ use crate::backend::{Row, recurrent};
 use crate::check::{self, Limits};
 use crate::cpu::{self, Cpu};
 use crate::cuda::{self, Cuda};
-use crate::fast_paths::FastPaths;
+use crate::fast_paths::{FastPath, FastPaths};
 use crate::forward::{Decoder, Forward, StateBackup, StepState};
 use crate::lora::{LoraArgs, RankLoader};
 use crate::ranks::Leader;
@@ -293,6 +293,11 @@ impl ModelEngine {
         }
     }
 
+    /// Why it captures no more CUDA graphs.
+    pub(crate) fn graph_fault(&self) -> Option<String> {
+        self.decoder.graph_fault()
+    }
+
     /// Bytes of weights that a decode step of one row reads.
     #[must_use]
     pub fn weight_bytes(&self) -> usize {
@@ -413,7 +418,10 @@ impl Engine for ModelEngine {
     }
 
     fn gpu(&self) -> Option<GpuDetails> {
-        self.gpu.clone()
+        let mut gpu = self.gpu.clone()?;
+        let of_draft_model = || Some(format!("the draft model: {}", self.draft_model.as_ref()?.engine.graph_fault()?));
+        gpu.failed.extend(self.graph_fault().or_else(of_draft_model).map(|fault| (FastPath::Graphs.to_string(), fault)));
+        Some(gpu)
     }
 
     fn config_digest(&self) -> Option<[u8; 32]> {

@@ -1,9 +1,9 @@
 //! One CUDA device with one model's KV pool: compiles the kernels, launches them, and copies cells between the pool and the node's memory.
 //!
-//! Streams and their order. LibTorch computes on the device's legacy default stream (but see `stream` for graph capture), in the primary
-//! context, which is the one that is opened here. The kernels that LibTorch's work depends on are launched on that very stream, so
-//! the order of calls is the order of work. Spilling has a stream of its own that does not wait for the default one; an event makes it wait for the
-//! layer that it spills, and its [`Landing`] says when the cells stand. Prefetches have a third (`upload`).
+//! Streams and their order. LibTorch computes on the thread's current stream (`stream`), in the primary context, which is the one that
+//! is opened here. The kernels that LibTorch's work depends on are launched on that very stream, so the order of calls is the order of
+//! work. Spilling has a stream of its own; an event makes it wait for the layer that it spills, and its [`Landing`] says when the cells
+//! stand. Prefetches have a third (`upload`).
 
 #![allow(unsafe_code)]
 

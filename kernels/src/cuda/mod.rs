@@ -27,7 +27,7 @@ pub use library::{
 };
 pub use ops::{AddNorm, Addend, ExpertMatvec, GateKind, GatedActivation, Ops, SampleRow};
 pub use quantized::{PackedFormat, PackedMatrix, PackedOps, PackedRows};
-pub use stream::CaptureStream;
+pub use stream::{OwnStream, StreamUse};
 pub use text::{
     CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel, can_attend, ops_text, part_tokens, part_tokens_within,
     parts, parts_limit, text,

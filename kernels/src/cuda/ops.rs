@@ -169,8 +169,9 @@ impl Ops {
     pub fn download<T: bytemuck::Pod>(&self, from: OnDevice<T>, to: &mut [T]) -> Result<(), GpuError> {
         let from = from.at_least("numbers to download", to.len())?;
         doing("choosing the device", self.stream.context().bind_to_thread())?;
-        // SAFETY: both sides are long enough, any bytes are a `T`, and the copy is complete when the call returns.
-        doing("downloading", unsafe { sys::cuMemcpyDtoH_v2(to.as_mut_ptr().cast(), from, size_of_val(to)) }.result())
+        // SAFETY: both sides are long enough, any bytes are a `T`, and the copy is complete after the wait below.
+        let copy = unsafe { sys::cuMemcpyDtoHAsync_v2(to.as_mut_ptr().cast(), from, size_of_val(to), self.stream.cu_stream()) };
+        doing("downloading", copy.result().and(self.stream.synchronize()))
     }
 }
 

@@ -1,5 +1,4 @@
-//! The stream that kernels are launched on: the default one, which LibTorch computes on, or our own while a thread captures a CUDA graph.
-//! CUDA cannot capture the default stream.
+//! The stream that kernels are launched on: the default one, or one of our own while a thread runs a step or captures a CUDA graph.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -13,7 +12,7 @@ use parking_lot::Mutex;
 use super::gpu::{GpuError, doing, open_context};
 
 thread_local! {
-    static CAPTURING: Cell<Option<&'static Arc<CudaStream>>> = const { Cell::new(None) };
+    static CURRENT: Cell<Option<&'static Arc<CudaStream>>> = const { Cell::new(None) };
 }
 
 /// Dereferences to the stream that this thread computes on.
@@ -29,32 +28,50 @@ impl Deref for Compute {
     type Target = Arc<CudaStream>;
 
     fn deref(&self) -> &Self::Target {
-        CAPTURING.get().unwrap_or(&self.0)
+        CURRENT.get().unwrap_or(&self.0)
     }
 }
 
-/// While this lives, its thread launches all kernels on the device's capture stream.
-pub struct CaptureStream {
+/// A device has one stream for each. None of them waits for the default stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum StreamUse {
+    /// The engine's steps, graph launches included.
+    Steps,
+    /// Graph capture. A capture that fails may leave its stream unusable.
+    Capture,
+}
+
+/// While this lives, its thread launches all kernels on a stream of our own. These nest.
+pub struct OwnStream {
     stream: &'static Arc<CudaStream>,
+    outer: Option<&'static Arc<CudaStream>>,
     _this_thread: PhantomData<*const ()>,
 }
 
-impl CaptureStream {
-    /// Switches this thread to the capture stream of device `ordinal`.
+impl OwnStream {
+    /// Switches this thread to a stream of device `ordinal`.
     ///
     /// # Errors
     /// [`GpuError`] when there is no such device, or the driver refuses.
-    pub fn enter(ordinal: usize) -> Result<Self, GpuError> {
+    pub fn enter(ordinal: usize, purpose: StreamUse) -> Result<Self, GpuError> {
         // Never destroyed, because LibTorch's allocator and cuBLAS workspaces remember streams.
-        static STREAMS: Mutex<BTreeMap<usize, &'static Arc<CudaStream>>> = Mutex::new(BTreeMap::new());
+        static STREAMS: Mutex<BTreeMap<(usize, StreamUse), &'static Arc<CudaStream>>> = Mutex::new(BTreeMap::new());
         let mut streams = STREAMS.lock();
-        let stream = match streams.get(&ordinal) {
+        let stream = match streams.get(&(ordinal, purpose)) {
             Some(stream) => *stream,
             None => Box::leak(Box::new(doing("making a stream", open_context(ordinal)?.new_stream())?)),
         };
-        streams.insert(ordinal, stream);
-        CAPTURING.set(Some(stream));
-        Ok(Self { stream, _this_thread: PhantomData })
+        streams.insert((ordinal, purpose), stream);
+        Ok(Self { stream, outer: CURRENT.replace(Some(stream)), _this_thread: PhantomData })
+    }
+
+    /// Waits for device `ordinal`'s default stream, so that our own may read what that has written.
+    ///
+    /// # Errors
+    /// As [`Self::enter`].
+    pub fn wait_for_default(ordinal: usize) -> Result<(), GpuError> {
+        doing("waiting for the device", open_context(ordinal)?.default_stream().synchronize())
     }
 
     /// The `cudaStream_t`, which is valid for as long as the process lives.
@@ -64,8 +81,8 @@ impl CaptureStream {
     }
 }
 
-impl Drop for CaptureStream {
+impl Drop for OwnStream {
     fn drop(&mut self) {
-        CAPTURING.set(None);
+        CURRENT.set(self.outer);
     }
 }

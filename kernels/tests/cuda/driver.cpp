@@ -151,10 +151,8 @@ Result cuLaunchKernel(Function *function, unsigned x, unsigned y, unsigned z, un
     return known ? chosen() : NOT_FOUND;
 }
 
-// Waits for the default stream.
-Result cuMemcpyDtoH_v2(void *to, Address from, size_t bytes) {
-    Result waited = cuStreamSynchronize(nullptr);
-    return memcpy(to, (void *)from, bytes), waited;
+Result cuMemcpyDtoHAsync_v2(void *to, Address from, size_t bytes, Stream *stream) {
+    return submit(stream, [=] { memcpy(to, (void *)from, bytes); }), chosen();
 }
 
 Result nvrtcCreateProgram(std::string **program, const char *text, const char *, int, const char **, const char **) {

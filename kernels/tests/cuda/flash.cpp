@@ -1,11 +1,13 @@
 // A plain implementation of the contract of LibTorch's `_flash_attention_forward` for dense batches, on CPU tensors. It refuses what the
 // CUDA operator refuses, and the compiler checks its signature against LibTorch's header. Each call on the thread that loaded it appends a
 // byte to the file CALLS. Other tests of the process use it too, also after that file is gone.
+// MOCK_DRIVER_FAULT=flash plants a fault: the first query is aligned with the first key, as before FlashAttention 2.1.
 
 #include <torch/csrc/inductor/aoti_torch/generated/c_shim_cuda.h>
 
 #include <cmath>
 #include <cstdio>
+#include <cstdlib>
 #include <cstring>
 #include <initializer_list>
 #include <type_traits>
@@ -75,6 +77,8 @@ extern "C" AOTITorchError aoti_torch_cpu__flash_attention_forward(
     if (heads % kv_heads != 0 || max_q != tokens || max_k != context) return AOTI_TORCH_FAILURE;
     // A negative side is unbounded.
     int left = window_size_left ? *window_size_left : -1, right = is_causal ? 0 : window_size_right ? *window_size_right : -1;
+    const char *fault = getenv("MOCK_DRIVER_FAULT");
+    int64_t cached = fault && strcmp(fault, "flash") == 0 ? 0 : context - tokens;
     double factor = scale ? *scale : 1 / std::sqrt((double)dim);
 
     *output = empty({batch, tokens, heads, dim}, q.dtype);
@@ -84,7 +88,7 @@ extern "C" AOTITorchError aoti_torch_cpu__flash_attention_forward(
     for (int64_t at = 0; at < batch * heads * tokens; at++) {
         int64_t token = at % tokens, head = at / tokens % heads, b = at / tokens / heads, kv_head = head / (heads / kv_heads);
         // The last query is aligned with the last key.
-        int64_t diagonal = token + context - tokens;
+        int64_t diagonal = token + cached;
         std::vector<double> sum(dim);
         double total = 0;
         for (int64_t seen = 0; seen < context; seen++) {

@@ -64,6 +64,11 @@ impl<'a> Row<'a> {
         self.start + self.tokens.len() as u32
     }
 
+    /// Whether a device may keep the states of the block whose tokens it computes up to `end`.
+    pub(crate) fn keeps_state(&self, end: usize, block_tokens: usize) -> bool {
+        self.defers_state && !end.is_multiple_of(block_tokens)
+    }
+
     /// Its token `index` as a row of its own, whose logits the host needs.
     pub(crate) fn token(&self, index: usize) -> Row<'_> {
         let (tokens, start) = (&self.tokens[index..=index], self.start + index as u32);

@@ -33,6 +33,7 @@ use crate::cuda::residual::Residual;
 use crate::cuda::rope::{Angles, Rope};
 use crate::cuda::sample::{Launched, SamplePlan};
 use crate::cuda::spills::{Landing, Spills};
+use crate::cuda::stream::{OnStream, StepStream};
 use crate::cuda::weights::Linear;
 use crate::fast_paths::{FastPath, FastPaths};
 use crate::sampler::Output;
@@ -59,6 +60,7 @@ pub(crate) struct Cuda {
     /// Whether it is the only rank.
     is_alone: bool,
     device: Device,
+    stream: StepStream,
     team: Team,
     group: Option<Box<dyn Collective>>,
     hidden_size: usize,
@@ -96,6 +98,8 @@ pub(crate) struct Pass<'a> {
     gates: Option<Tensor>,
     launched: Option<Launched>,
     _no_grad: NoGradGuard,
+    /// Last, because it encloses the stream of a capture.
+    _stream: Option<OnStream>,
 }
 
 impl Cuda {
@@ -142,6 +146,7 @@ impl Cuda {
             is_recurrent,
             is_alone,
             device,
+            stream: StepStream::of(device, paths),
             lora: Lora::new(kind, device),
             team: Team::new(compute.threads.max(1)),
             group: None,
@@ -214,16 +219,18 @@ impl Backend for Cuda {
     const READS_BY_LAYER: bool = false;
 
     fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Pass<'a>, ModelError> {
+        let _stream = self.stream.enter()?;
         self.lora.begin(input.rows, input.tail.map_or(&[], |tail| &tail.rows))?;
         let (mut rows, arriving) = self.pool.arrive(input.rows, input.prefetches)?;
         if let Some(pass) = self.begin_padded(&mut rows)? {
-            return Ok(Pass { arriving, rows: input.rows, ..pass });
+            return Ok(Pass { arriving, _stream, rows: input.rows, ..pass });
         }
         let (plan, block_tokens) = (Plan::new(&rows, self.ground())?, self.layout.block_tokens.into());
         let segments = if self.is_recurrent { recurrent::segments(&rows, block_tokens) } else { Vec::new() };
         let sequences = self.delta.as_ref().and_then(|_| SequenceNumbers::of(&segments));
         Ok(Pass {
             arriving,
+            _stream,
             rows: input.rows,
             tail: input.tail.filter(|tail| !tail.rows.is_empty()).map(|tail| self.plan_tail(tail)).transpose()?,
             angles: self.ropes.iter().map(|rope| rope.angles(&rows, &plan.positions)).collect::<Result<_, _>>()?,
@@ -386,7 +393,8 @@ impl Backend for Cuda {
     }
 
     fn head(&mut self, rows: &[Row], hidden: &Tensor, ends: &Ends<Self>) -> Result<Output, ModelError> {
-        let (_no_grad, sampling) = (tch::no_grad_guard(), SamplePlan::new(rows, self.device)?);
+        let (_no_grad, _stream) = (tch::no_grad_guard(), self.stream.enter()?);
+        let sampling = self.plan_head(rows)?;
         let normed = Residual::new(hidden.f_contiguous()?).normed(&ends.norm, self.attention.kind, self.ops.as_ref())?;
         let launched = sampling.launch(ends.logits(&normed)?, self.ops.as_ref())?;
         sampling.finish(&launched, self.ops.as_ref())
@@ -418,6 +426,10 @@ impl Backend for Cuda {
         Some(self.pool.report(prefetches))
     }
 
+    fn graph_fault(&self) -> Option<&str> {
+        self.graphs.as_ref()?.fault.as_deref()
+    }
+
     /// After some errors a CUDA context refuses everything, for as long as the process lives: whether a number cannot be brought there and back.
     fn is_lost(&self) -> bool {
         let there = Tensor::f_from_slice(&[1.0f32]).and_then(|one| one.f_to_device(self.device));
@@ -445,6 +457,7 @@ impl<'a> Pass<'a> {
             gates: None,
             launched: None,
             _no_grad: tch::no_grad_guard(),
+            _stream: None,
         }
     }
 

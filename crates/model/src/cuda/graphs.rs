@@ -11,12 +11,16 @@ use std::collections::BTreeMap;
 use std::thread::{self, ThreadId};
 
 use millrace_c10d::graph::{Capture, Graph, GraphError};
-use millrace_kernels::cuda::CaptureStream;
+use millrace_kernels::cuda::StreamUse;
 use tch::{Device, Kind, TchError, Tensor};
 
 use crate::ModelError;
 use crate::backend::Row;
 use crate::cuda::padded::{PlanBuffer, ROWS_MAX, RopeInput};
+use crate::cuda::stream::OnStream;
+
+/// Of an error's text, which goes to the coordinators.
+const CAUSE_CHARS_MAX: usize = 300;
 
 /// The graphs of one backend, and the tensors that they read and write.
 pub(super) struct Graphs {
@@ -25,6 +29,8 @@ pub(super) struct Graphs {
     launched: BTreeMap<usize, ThreadId>,
     /// The GPU, until a capture fails.
     ordinal: Option<usize>,
+    /// Why it failed.
+    pub(super) fault: Option<String>,
     pub(super) buffer: PlanBuffer,
     /// The hidden states from the stage before, `[ROWS_MAX, hidden]`.
     input: Option<Tensor>,
@@ -39,7 +45,7 @@ struct Captured {
 
 /// What a padded pass has beyond others.
 pub(super) struct Padded {
-    capture: Option<(Capture, CaptureStream)>,
+    capture: Option<(Capture, OnStream)>,
     /// Rows with the padding.
     size: usize,
     /// Rows whose result is used. They come first.
@@ -72,7 +78,7 @@ impl Padded {
 impl Graphs {
     pub(super) fn new(buffer: PlanBuffer, device: Device) -> Self {
         let ordinal = if let Device::Cuda(ordinal) = device { Some(ordinal) } else { None };
-        Self { captured: BTreeMap::new(), launched: BTreeMap::new(), ordinal, buffer, input: None, output: None }
+        Self { captured: BTreeMap::new(), launched: BTreeMap::new(), ordinal, fault: None, buffer, input: None, output: None }
     }
 
     /// Copies the hidden states of the stage before to where graphs read them.
@@ -126,15 +132,16 @@ impl Graphs {
         Ok(false)
     }
 
-    fn begin_capture(&self, ordinal: usize) -> Result<(Capture, CaptureStream), ModelError> {
-        let (stream, sibling) = (CaptureStream::enter(ordinal)?, self.captured.values().next());
-        Ok((Capture::begin(stream.handle(), ordinal, sibling.map(|sibling| &sibling.graph)).map_err(torch_error)?, stream))
+    fn begin_capture(&self, ordinal: usize) -> Result<(Capture, OnStream), ModelError> {
+        let (stream, sibling) = (OnStream::enter(ordinal, StreamUse::Capture)?, self.captured.values().next());
+        Ok((Capture::begin(ordinal, sibling.map(|sibling| &sibling.graph)).map_err(torch_error)?, stream))
     }
 
     /// Steps stay padded, so that their all-reduces match those of the other ranks.
     fn stop_capturing(&mut self, size: usize, error: &ModelError) {
         tracing::warn!(rows = size, %error, "a CUDA graph could not be captured; batch sizes that have none yet run without");
-        self.ordinal = None;
+        let cause: String = error.to_string().lines().next().unwrap_or_default().chars().take(CAUSE_CHARS_MAX).collect();
+        (self.ordinal, self.fault) = (None, Some(format!("the capture for {size} rows failed: {cause}")));
     }
 }
 

@@ -26,6 +26,7 @@ mod rope;
 mod sample;
 mod slot_map;
 mod spills;
+mod stream;
 mod weights;
 
 use crate::compute::Weights;
@@ -35,6 +36,7 @@ pub(crate) use backend::Cuda;
 #[cfg(test)]
 pub(crate) use experts::route;
 pub(crate) use padded::padded_rows;
+pub(crate) use stream::StepStream;
 pub(crate) use weights::Loader;
 
 /// What a device does not do is refused, not ignored.

@@ -2,6 +2,9 @@
 //!
 //! A step is padded to one of a few sizes. Every address and shape of its [`Plan`] follows from that size alone; all that differs from
 //! step to step is numbers in the buffer, which take one upload. Padding rows compute token 0 at position 0 in the pool's spare slot.
+//!
+//! While a step runs, the plan of the next is written for the same sequences. If they come, the step adds only what follows from the
+//! sampled tokens: their ids, and where they go if the scheduler has given a row a new block.
 
 use std::ops::Range;
 
@@ -16,6 +19,7 @@ use crate::cuda::delta::{SequenceNumbers, Sequences};
 use crate::cuda::plan::{Batch, Ground, Plan, SingleTokens, Spans, Written};
 use crate::cuda::pool::Pool;
 use crate::cuda::sample::SamplePlan;
+use crate::tensors::on_device;
 
 /// Rows of the largest padded step.
 pub(super) const ROWS_MAX: usize = 512;
@@ -23,6 +27,12 @@ pub(super) const ROWS_MAX: usize = 512;
 const TABLE_NUMBERS_MAX: usize = 1 << 21;
 /// Each section begins at a multiple of 16 bytes.
 const ALIGN_NUMBERS: usize = 4;
+
+#[cfg(test)]
+thread_local! {
+    /// The steps that had to write their whole plan.
+    pub(super) static UNPREPARED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
 
 /// The size that a step of `rows` rows is padded to.
 pub(crate) fn padded_rows(rows: usize) -> Option<usize> {
@@ -36,13 +46,58 @@ pub(crate) fn padded_rows(rows: usize) -> Option<usize> {
 
 /// The buffer on the host and on the device.
 pub(super) struct PlanBuffer {
-    host: Staging,
+    /// The first takes the next plan, while the second may still be on its way to the device.
+    hosts: [Staging; 2],
     /// In i32.
     device: Tensor,
     /// Each window that layers have, with the longest context of such a layer.
     windows: Vec<(Option<usize>, usize)>,
     /// Entries of block tables that fit.
     table_numbers: usize,
+    block_tokens: usize,
+    is_recurrent: bool,
+    /// The plan of the step that is expected next.
+    ahead: Option<Staged>,
+}
+
+/// A plan in the first host buffer, without its tokens.
+struct Staged {
+    shape: StepShape,
+    at: Sections,
+    /// Numbers in use.
+    len: usize,
+    /// Whether it says where the new tokens go.
+    is_placed: bool,
+    views: PaddedPlan,
+}
+
+/// All that a plan follows from, but for tokens and block tables.
+#[derive(PartialEq)]
+struct StepShape {
+    rows: Vec<RowShape>,
+    sampling: Vec<[u32; SampleRow::WORDS]>,
+}
+
+#[derive(PartialEq)]
+struct RowShape {
+    position: u32,
+    rope_position: i64,
+    long_rope: bool,
+    samples: bool,
+    defers_state: bool,
+}
+
+impl StepShape {
+    fn of(rows: &[Row]) -> Self {
+        let shape = |row: &Row| RowShape {
+            position: row.start,
+            rope_position: row.rope_position(row.start, 0).into(),
+            long_rope: row.long_rope,
+            samples: row.sample.is_some(),
+            defers_state: row.defers_state,
+        };
+        Self { rows: rows.iter().map(shape).collect(), sampling: SamplePlan::words(rows) }
+    }
 }
 
 /// Views of the device's buffer.
@@ -108,7 +163,7 @@ impl PlanBuffer {
     pub(super) fn new(
         pool: &Pool,
         windows: &[Option<usize>],
-        positions: usize,
+        (positions, is_recurrent): (usize, bool),
         device: Device,
     ) -> Result<Option<Self>, ModelError> {
         let block_tokens = pool.shape().block_tokens;
@@ -121,56 +176,109 @@ impl PlanBuffer {
         let len = Sections::new(ROWS_MAX, windows.len(), table_numbers).tables.end;
         let Some(gpu) = pool.gpu() else { return Ok(None) };
         Ok(Some(Self {
-            host: gpu.staging(len)?,
+            hosts: [gpu.staging(len)?, gpu.staging(len)?],
             device: Tensor::f_zeros([len as i64], (Kind::Int, device))?,
             windows,
             table_numbers,
+            block_tokens,
+            is_recurrent,
+            ahead: None,
         }))
     }
 
-    /// Whether the tables of `rows` fit.
+    /// Whether `rows` and their tables fit.
     pub(super) fn takes(&self, rows: &[Row]) -> bool {
-        rows.iter().map(|row| row.table.len()).sum::<usize>() <= self.table_numbers
+        let blocks = rows.iter().map(|row| (row.end() as usize).div_ceil(self.block_tokens));
+        rows.len() <= ROWS_MAX && blocks.sum::<usize>() <= self.table_numbers
     }
 
-    /// Starts to upload the plan of one-token `rows` with the device's slots, padded to `size`. `spans` has one for each row.
-    pub(super) fn upload(
-        &mut self,
-        (rows, size): (&[Row], usize),
-        (spans, mut sequences): (Vec<Written>, SequenceNumbers),
-        ground: Ground<'_>,
-        pool: &Pool,
-    ) -> Result<PaddedPlan, ModelError> {
-        let (at, spare) = (Sections::new(size, self.windows.len(), self.table_numbers), pool.spare_slot());
-        let (block, parts_max) = (usize::from(ground.layout.block_tokens), self.parts_max(size));
-        let numbers = self.host.numbers();
-        let mut longs = |section: &Range<usize>, of: &dyn Fn(&Row) -> i64| {
-            let section: &mut [i64] = bytemuck::cast_slice_mut(&mut numbers[section.clone()]);
-            fill(section, rows.iter().map(of).chain(std::iter::repeat(0)));
+    /// Starts to upload the plan of one-token `rows` that it [takes](Self::takes), with the device's slots. `None` if one launch cannot
+    /// compute their recurrent layers.
+    pub(super) fn upload(&mut self, rows: &[Row], ground: Ground<'_>, pool: &Pool) -> Result<Option<PaddedPlan>, ModelError> {
+        let shape = StepShape::of(rows);
+        let mut staged = match self.ahead.take().filter(|ahead| pool.continues_prepared() && ahead.shape == shape) {
+            Some(ahead) => ahead,
+            None => {
+                #[cfg(test)]
+                UNPREPARED.set(UNPREPARED.get() + 1);
+                self.lay_out(rows, shape, ground, pool)?
+            }
         };
-        longs(&at.ids, &|row| row.tokens[0].into());
-        longs(&at.positions, &|row| row.start.into());
-        longs(&at.rope_positions, &|row| row.rope_position(row.start, 0).into());
-        longs(&at.rope_versions, &|row| row.long_rope.into());
-        let place = |row: &Row| row.table[row.start as usize / block].0 as usize * block + row.start as usize % block;
-        fill(&mut numbers[at.places.clone()], rows.iter().map(place).chain(std::iter::repeat(spare * block)).map(|n| n as i32));
-        fill(&mut numbers[at.sampling.clone()], SamplePlan::words(rows).into_iter().flatten().map(|word| word as i32));
-        fill(&mut numbers[at.spans.clone()], spans.iter().flat_map(Written::numbers));
-        sequences.pad(rows.len()..size, spare);
-        fill(&mut numbers[at.sequences.clone()], sequences.starts.into_iter());
-        fill(&mut numbers[at.segments.clone()], sequences.segments.into_iter());
+        if !staged.is_placed && !self.place(&mut staged, rows, pool) {
+            return Ok(None);
+        }
+        fill_longs(&mut self.hosts[0].numbers()[staged.at.ids], rows.iter().map(|row| row.tokens[0].into()));
+        self.send(staged.len, pool).map(|()| Some(staged.views))
+    }
+
+    /// Writes the plan of the rows that are expected next. Their tables lack a block that they begin.
+    pub(super) fn prepare(&mut self, rows: &[Row], ground: Ground<'_>, pool: &Pool) -> Result<(), ModelError> {
+        self.ahead = None;
+        // A step puts the rows that do not sample in another order.
+        if self.takes(rows) && rows.iter().all(|row| row.sample.is_some()) {
+            let mut staged = self.lay_out(rows, StepShape::of(rows), ground, pool)?;
+            let has_blocks = rows.iter().all(|row| !(row.start as usize).is_multiple_of(self.block_tokens));
+            staged.is_placed = has_blocks && self.place(&mut staged, rows, pool);
+            self.ahead = Some(staged);
+        }
+        Ok(())
+    }
+
+    /// Writes all but the tokens and what [`Self::place`] does.
+    fn lay_out(&mut self, rows: &[Row], shape: StepShape, ground: Ground<'_>, pool: &Pool) -> Result<Staged, ModelError> {
+        let size = padded_rows(rows.len()).expect("the buffer takes the rows");
+        let (at, parts_max) = (Sections::new(size, self.windows.len(), self.table_numbers), self.parts_max(size));
+        let numbers = self.hosts[0].numbers();
+        fill_longs(&mut numbers[at.positions.clone()], shape.rows.iter().map(|row| row.position.into()));
+        fill_longs(&mut numbers[at.rope_positions.clone()], shape.rows.iter().map(|row| row.rope_position));
+        fill_longs(&mut numbers[at.rope_versions.clone()], shape.rows.iter().map(|row| row.long_rope.into()));
+        fill(&mut numbers[at.sampling.clone()], shape.sampling.iter().flatten().map(|word| *word as i32));
         for ((section, (window, _)), parts_max) in at.contexts.iter().zip(&self.windows).zip(&parts_max) {
             let contexts = rows.iter().map(|row| ground.model.context(row.start as usize, *window)).chain(std::iter::repeat(0..1));
             let three = |context: Range<usize>| [context.start, context.end, part_tokens_within(context.len(), *parts_max)];
             fill(&mut numbers[section.clone()], contexts.flat_map(three).map(|n| n as i32));
         }
-        let len = at.tables.start + fill_tables(&mut numbers[at.tables.clone()], rows, size, spare);
-        pool.gpu().expect("a buffer is made for a GPU's pool").upload_staged(
-            &self.host,
-            len,
-            crate::tensors::on_device(&self.device),
-        )?;
-        self.views(&at, &parts_max, spans)
+        let tables = fill_tables(&mut numbers[at.tables.clone()], (rows, size), self.block_tokens, pool.spare_slot());
+        Ok(Staged { views: self.views(&at, &parts_max)?, len: at.tables.start + tables, shape, at, is_placed: false })
+    }
+
+    /// Writes all that names the blocks of the new tokens. False if one launch cannot compute the recurrent layers.
+    fn place(&mut self, Staged { at, views, .. }: &mut Staged, rows: &[Row], pool: &Pool) -> bool {
+        let (block, spare) = (self.block_tokens, pool.spare_slot());
+        let segments = if self.is_recurrent { recurrent::segments(rows, block) } else { Vec::new() };
+        let Some(mut sequences) = SequenceNumbers::of(&segments) else { return false };
+        sequences.pad(rows.len()..at.places.len(), spare);
+        let (numbers, spans) = (self.hosts[0].numbers(), pool.step_spans(rows, self.is_recurrent));
+        fill(&mut numbers[at.sequences.clone()], sequences.starts.into_iter());
+        fill(&mut numbers[at.segments.clone()], sequences.segments.into_iter());
+        fill(&mut numbers[at.spans.clone()], spans.iter().flat_map(Written::numbers));
+        numbers[at.places.clone()].fill((spare * block) as i32);
+        for (index, (row, span)) in rows.iter().zip(&spans).enumerate() {
+            let (position, table) = (row.start as usize, at.tables.start + numbers[at.tables.start + index] as usize);
+            numbers[at.places.start + index] = (span.slot * block + position % block) as i32;
+            numbers[table + position / block] = span.slot as i32;
+        }
+        views.plan.spans.written = spans;
+        true
+    }
+
+    /// Starts to upload the first `len` numbers. The step before has been waited for, so the other host buffer is free.
+    fn send(&mut self, len: usize, pool: &Pool) -> Result<(), ModelError> {
+        self.hosts.swap(0, 1);
+        let gpu = pool.gpu().expect("a buffer is made for a GPU's pool");
+        Ok(gpu.upload_staged(&self.hosts[1], len, on_device(&self.device))?)
+    }
+
+    /// Starts to upload the sampling parameters of `rows` between two passes, in place of a plan. `None` if they do not fit.
+    pub(super) fn upload_sampling(&mut self, rows: &[Row], pool: &Pool) -> Result<Option<Tensor>, ModelError> {
+        let (words, numbers) = (SamplePlan::words(rows).concat(), self.hosts[1].numbers());
+        if words.is_empty() || words.len() > numbers.len() {
+            return Ok(None);
+        }
+        fill(numbers, words.iter().map(|word| *word as i32));
+        let gpu = pool.gpu().expect("a buffer is made for a GPU's pool");
+        gpu.upload_staged(&self.hosts[1], words.len(), on_device(&self.device))?;
+        Ok(Some(self.device.shallow_clone()))
     }
 
     /// For each window, the parts that the contexts of a step of this size are cut into at most.
@@ -178,8 +286,7 @@ impl PlanBuffer {
         self.windows.iter().map(|(_, longest)| longest.div_ceil(part_tokens(1)).clamp(1, parts_limit(size))).collect()
     }
 
-    /// Only the host reads `written`.
-    fn views(&self, at: &Sections, parts_max: &[usize], written: Vec<Written>) -> Result<PaddedPlan, ModelError> {
+    fn views(&self, at: &Sections, parts_max: &[usize]) -> Result<PaddedPlan, ModelError> {
         let view = |section: &Range<usize>| self.device.f_narrow(0, section.start as i64, section.len() as i64);
         let longs = |section| view(section)?.f_view_dtype(Kind::Int64);
         let mut batches = Vec::new();
@@ -187,7 +294,7 @@ impl PlanBuffer {
             let singles = SingleTokens { index: None, tables: view(&at.tables)?, contexts: view(contexts)?, parts_max };
             batches.push((*window, Batch { chunks: Vec::new(), singles: Some(singles) }));
         }
-        let spans = Spans { written, numbers: view(&at.spans)? };
+        let spans = Spans { written: Vec::new(), numbers: view(&at.spans)? };
         Ok(PaddedPlan {
             plan: Plan { ids: longs(&at.ids)?, positions: longs(&at.positions)?, places: view(&at.places)?, spans, batches },
             rope: RopeInput { positions: longs(&at.rope_positions)?, versions: longs(&at.rope_versions)? },
@@ -197,24 +304,24 @@ impl PlanBuffer {
     }
 }
 
-/// The sequences of `rows` for recurrent layers, or none for a model without. `None` if one launch cannot compute them.
-pub(super) fn sequences(rows: &[Row], block_tokens: usize, is_recurrent: bool) -> Option<SequenceNumbers> {
-    SequenceNumbers::of(&if is_recurrent { recurrent::segments(rows, block_tokens) } else { Vec::new() })
-}
-
 fn fill<T>(section: &mut [T], numbers: impl Iterator<Item = T>) {
     section.iter_mut().zip(numbers).for_each(|(to, number)| *to = number);
 }
 
-/// Returns how many numbers are in use.
-fn fill_tables(section: &mut [i32], rows: &[Row], size: usize, spare_slot: usize) -> usize {
+/// A section in i64, with zeros for the padding rows.
+fn fill_longs(section: &mut [i32], numbers: impl Iterator<Item = i64>) {
+    fill(bytemuck::cast_slice_mut(section), numbers.chain(std::iter::repeat(0)));
+}
+
+/// Leaves room for a block that a table lacks. Returns how many numbers are in use.
+fn fill_tables(section: &mut [i32], (rows, size): (&[Row], usize), block_tokens: usize, spare_slot: usize) -> usize {
     section[rows.len()..size].fill(size as i32);
     section[size] = spare_slot as i32;
     let mut end = size + 1;
     for (index, row) in rows.iter().enumerate() {
         section[index] = end as i32;
         fill(&mut section[end..], row.table.iter().map(|slot| slot.0 as i32));
-        end += row.table.len();
+        end += (row.end() as usize).div_ceil(block_tokens);
     }
     end
 }

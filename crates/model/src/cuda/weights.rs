@@ -141,6 +141,10 @@ impl backend::Loader<Cuda> for Loader<'_> {
         Experts::stack((count, tensors::kind(self.dtype), self.device), expert)
     }
 
+    fn finish(&self, _: &mut Cuda, _: &mut crate::backend::weights::Model<Cuda>) -> Result<(), ModelError> {
+        super::StepStream::of(self.device, self.paths).wait_for_weights()
+    }
+
     /// Random weights come from one generator, in order.
     fn layers_at_once(&self) -> usize {
         if self.checkpoint.is_some() { (tch::get_num_threads() as usize).clamp(1, LAYERS_AT_ONCE_MAX) } else { 1 }

@@ -57,6 +57,9 @@ pub(crate) trait Forward: Send {
     /// See [`Backend::device_report`].
     fn device_report(&mut self, prefetches: &[Prefetch]) -> Option<DeviceReport>;
 
+    /// See [`Backend::graph_fault`].
+    fn graph_fault(&self) -> Option<&str>;
+
     /// See [`Backend::is_lost`].
     fn is_lost(&self) -> bool;
 }
@@ -270,6 +273,10 @@ impl<B: Backend> Forward for Decoder<B> {
 
     fn device_report(&mut self, prefetches: &[Prefetch]) -> Option<DeviceReport> {
         self.backend.device_report(prefetches)
+    }
+
+    fn graph_fault(&self) -> Option<&str> {
+        self.backend.graph_fault()
     }
 
     fn is_lost(&self) -> bool {

@@ -149,6 +149,10 @@ impl Leader {
         self.crew.send(&Message::Serving);
     }
 
+    pub(crate) fn graph_fault(&self) -> Option<String> {
+        self.worker.graph_fault()
+    }
+
     pub(crate) fn is_lost(&self) -> bool {
         self.is_busy || self.guard.0.cause().is_some()
     }
@@ -186,6 +190,7 @@ impl Leader {
     /// collectives must match.
     pub(crate) fn finish(&mut self, number: u64, rows: &[Row], on_layer: &mut OnLayer) -> Result<Output, EngineError> {
         self.is_busy = true;
+        let _stream = self.worker.stream.enter().map_err(|error| self.fail(&error))?;
         let index = self.started.iter().position(|started| started.number == number).expect("a pass is finished once");
         // Hidden states arrive in the order of the passes, and scoring a prompt finishes its own ahead of older ones.
         for earlier in 0..index {

@@ -36,6 +36,8 @@ pub(super) enum Message {
     Pass(Pass),
     /// Up: the sender's ranks have written their pages below `pages`. Another host adds the bytes that are new since its last report.
     Progress { pass: u64, pages: u16, bytes: Vec<u8> },
+    /// Up, at most once: why one of the sender's ranks captures no more CUDA graphs.
+    GraphFault(String),
     /// Down: load it beside the passes.
     LoadAdapter(Adapter),
     /// Up: the sender's ranks have loaded it, or why not.

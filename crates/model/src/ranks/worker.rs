@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use millrace_c10d::memory::release_cached;
 use millrace_c10d::{Group, Member, Store};
@@ -22,6 +22,7 @@ use super::ledger::DONE;
 use super::message::{Pass, Setup};
 use super::pages::Share;
 use crate::backend::{Collective, Row};
+use crate::cuda::StepStream;
 use crate::device::probe::Probed;
 use crate::forward::{RankSetup, Stage, load_stage};
 use crate::lora::RankLoader;
@@ -40,6 +41,11 @@ pub(super) struct Place<'a> {
 pub(super) struct Worker {
     pub(super) stage: Box<dyn Stage>,
     pub(super) adapters: Arc<RankLoader>,
+    /// What the ranks below this one have reported.
+    pub(super) graph_fault_below: Arc<OnceLock<String>>,
+    /// Hidden states are sent and received on it too.
+    pub(super) stream: StepStream,
+    index: usize,
     rank: Rank,
     device: Device,
     /// The host's KV memory, with this rank's own locks and write counts.
@@ -89,7 +95,20 @@ impl Place<'_> {
         release_cached(self.device).map_err(|error| named(&error))?;
         tracing::info!(rank = self.index, stage = rank.stage, pid = std::process::id(), device = ?self.device, "rank loaded");
         let adapters = Arc::new(RankLoader { base: checkpoint.lora_base(&spec), store: stage.adapters() });
-        Ok(Worker { stage, adapters, rank, device: self.device, view, share, previous, next })
+        let (stream, graph_fault_below) = (StepStream::of(self.device, setup.paths), Arc::default());
+        Ok(Worker {
+            stage,
+            adapters,
+            graph_fault_below,
+            stream,
+            index: self.index,
+            rank,
+            device: self.device,
+            view,
+            share,
+            previous,
+            next,
+        })
     }
 
     /// The group of its stage and its two hops. Joining waits for the other members, so all ranks go in the order of the stages.
@@ -126,6 +145,7 @@ impl Place<'_> {
 impl Worker {
     /// Computes its part of a pass, reports its progress, and sends the hidden states on. Without a next stage it returns them.
     pub(super) fn run(&mut self, pass: &Pass, rows: &[Row], report: &mut dyn FnMut(u16)) -> Result<Option<Tensor>, ModelError> {
+        let _stream = self.stream.enter()?;
         // This raises the write count, so that a device uploads the block again.
         pass.changed.iter().for_each(|slot| drop(self.view.write(slot.0 as usize, 0)));
         let hidden = (self.rank.stage > 0).then(|| self.receive(self.stage.hidden_shapes(rows)[0])).transpose()?;
@@ -143,6 +163,12 @@ impl Worker {
             next.finish_sends(self.rank.parallel.pipeline + 1).map_err(torch)?;
         }
         Ok(hidden)
+    }
+
+    /// Why this rank, or one below it, captures no more CUDA graphs.
+    pub(super) fn graph_fault(&self) -> Option<String> {
+        let own = self.stage.graph_fault().map(|fault| format!("rank {}: {fault}", self.index));
+        own.or_else(|| self.graph_fault_below.get().cloned())
     }
 
     /// The next hidden states from the stage before.

@@ -34,7 +34,7 @@ struct Cached {
 }
 
 pub(crate) struct DraftModel {
-    engine: ModelEngine,
+    pub(crate) engine: ModelEngine,
     /// The least recently used first.
     sequences: Vec<Cached>,
     positions: usize,

@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use millrace_core::engine::{Engine, EngineError, FailureHandler, OnLayer, StepInput, StepOutput};
-use millrace_core::message::Role;
+use millrace_core::message::{GpuDetails, Role};
 use millrace_core::node::NodeInput;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::mpsc;
@@ -146,10 +146,12 @@ struct Worker<'a> {
     /// The steps in the pipeline, oldest first, and whether the engine took each.
     submitted: VecDeque<(Begun, Result<(), EngineError>)>,
     fruitless: u32,
+    /// As the drive loop last heard from this thread.
+    gpu: Option<GpuDetails>,
 }
 
 fn run(engine: Box<dyn Engine>, inbox: &Receiver<Order>, reporter: &Reporter) {
-    let mut worker = Worker { engine, reporter, submitted: VecDeque::new(), fruitless: 0 };
+    let mut worker = Worker { engine, reporter, submitted: VecDeque::new(), fruitless: 0, gpu: None };
     if let Err(error) = inbox.iter().try_for_each(|order| worker.carry_out(order)) {
         drop(reporter.events.blocking_send(Event::EngineLost(error)));
     }
@@ -200,8 +202,18 @@ impl Worker<'_> {
         if self.fruitless >= FRUITLESS_MAX || result.is_err() && self.engine.is_lost() {
             return Err(result.err().unwrap_or_else(|| EngineError("all logits are NaN".into())));
         }
+        self.report_gpu();
         let stepped = Event::Node(NodeInput::Stepped { result, elapsed_us });
         self.reporter.events.blocking_send(stepped).map_err(|_| EngineError("the node has stopped".into()))
+    }
+
+    /// A fast path may fail in any step.
+    fn report_gpu(&mut self) {
+        let gpu = self.engine.gpu();
+        if gpu != self.gpu {
+            self.gpu.clone_from(&gpu);
+            drop(self.reporter.events.blocking_send(Event::Gpu(gpu)));
+        }
     }
 }
 

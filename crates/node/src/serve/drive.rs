@@ -109,6 +109,10 @@ impl Drive {
         }
         (self.details.cached_adapters, self.details.adapter_load) = now;
         self.observer.metrics.adapters.lock().clone_from(&self.details.adapter_load);
+        self.send_details();
+    }
+
+    fn send_details(&self) {
         let uplinks = self.links.iter().filter(|(_, link)| link.peer().role == millrace_core::message::Role::Coordinator);
         uplinks.for_each(|(no, _)| self.send(*no, Frame::NodeDetails(self.details.clone())));
     }
@@ -182,6 +186,11 @@ impl Drive {
             },
             // What it had to do moves when its links end, and whoever started the process starts another.
             Event::EngineLost(error) => bail!("the engine has failed: {error}"),
+            Event::Gpu(gpu) => {
+                self.details.gpu = gpu;
+                self.send_details();
+                return Ok(());
+            }
             Event::Node(input @ NodeInput::Stepped { .. }) => {
                 self.compute.stepped();
                 input

@@ -2,6 +2,7 @@
 
 use millrace_core::engine::EngineError;
 use millrace_core::ids::{AttemptId, ReplicaId};
+use millrace_core::message::GpuDetails;
 use millrace_core::node::{LinkNo, NodeInput};
 
 use crate::link::{Link, LinkClosed};
@@ -19,6 +20,8 @@ pub(super) enum Event {
     Arrived(AttemptId),
     /// The engine can compute no more, and why.
     EngineLost(EngineError),
+    /// The engine's account of its GPU has changed.
+    Gpu(Option<GpuDetails>),
     /// Anything else, as the machine wants to hear it.
     Node(NodeInput),
 }

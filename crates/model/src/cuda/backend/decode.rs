@@ -7,15 +7,16 @@ use tch::Device;
 
 use super::{Cuda, Pass};
 use crate::ModelError;
-use crate::backend::Row;
+use crate::backend::{Row, recurrent};
 use crate::cuda::graphs::{Graphs, Padded, copied, is_replayable};
-use crate::cuda::padded::{self, PaddedPlan, PlanBuffer, padded_rows};
+use crate::cuda::padded::{PaddedPlan, PlanBuffer, padded_rows};
 use crate::cuda::pool::Pool;
 use crate::cuda::sample::SamplePlan;
 
 /// `None` if the pool does not run our kernels.
 pub(super) fn graphs(spec: &ModelSpec, pool: &Pool, device: Device) -> Result<Option<Graphs>, ModelError> {
-    Ok(PlanBuffer::new(pool, &spec.windows(), spec.max_positions, device)?.map(|buffer| Graphs::new(buffer, device)))
+    let model = (spec.max_positions, recurrent::is_recurrent(spec));
+    Ok(PlanBuffer::new(pool, &spec.windows(), model, device)?.map(|buffer| Graphs::new(buffer, device)))
 }
 
 impl Cuda {
@@ -27,13 +28,9 @@ impl Cuda {
         let fits = self.graphs.as_ref().is_some_and(|graphs| graphs.buffer.takes(rows));
         let is_decode = fits && rows.iter().all(is_replayable) && (results == rows.len() || may_reorder);
         let Some(size) = padded_rows(rows.len()).filter(|_| is_decode) else { return Ok(None) };
-        let Some(sequences) = padded::sequences(rows, self.layout.block_tokens.into(), self.is_recurrent) else { return Ok(None) };
         rows.sort_by_key(|row| row.sample.is_none());
-        let (spans, mut graphs) =
-            (self.pool.step_spans(rows, self.is_recurrent), self.graphs.take().expect("the rows fit its buffer"));
-        let uploaded = graphs.buffer.upload((rows, size), (spans, sequences), self.ground(), &self.pool);
-        self.graphs = Some(graphs);
-        let PaddedPlan { plan, rope, sequences, sampling } = uploaded?;
+        let uploaded = self.with_buffer(|this, buffer| buffer.upload(rows, this.ground(), &this.pool))?;
+        let Some(PaddedPlan { plan, rope, sequences, sampling }) = uploaded else { return Ok(None) };
         let pass = Pass::new(plan, SamplePlan::uploaded(rows, &sampling)?);
         Ok(Some(Pass { padded: Some(Padded::new(size, results, rope)), sequences: Some(sequences), ..pass }))
     }
@@ -65,9 +62,25 @@ impl Cuda {
             pass.launched = Some(pass.sampling.launch(padded.output()?, self.ops.as_ref())?);
         }
         self.pool.prepare_next(pass.rows);
+        self.with_buffer(|this, buffer| buffer.prepare(&this.pool.expected(pass.rows), this.ground(), &this.pool))?;
         pass.arriving.drain(..).try_for_each(|landing| landing.wait())?;
         self.pool.spill_step(&pass.plan.spans)?;
         (0..self.attention.windows.len() as u16).for_each(report);
         Ok(())
+    }
+
+    /// How the leader of several ranks samples `rows`, whose pass has ended.
+    pub(super) fn plan_head<'a>(&mut self, rows: &[Row<'a>]) -> Result<SamplePlan<'a>, ModelError> {
+        match self.graphs.as_mut().map(|graphs| graphs.buffer.upload_sampling(rows, &self.pool)).transpose()?.flatten() {
+            Some(words) => SamplePlan::uploaded(rows, &words),
+            None => SamplePlan::new(rows, self.device),
+        }
+    }
+
+    fn with_buffer<T>(&mut self, call: impl FnOnce(&Self, &mut PlanBuffer) -> T) -> T {
+        let mut graphs = self.graphs.take().expect("a padded pass has graphs");
+        let result = call(self, &mut graphs.buffer);
+        self.graphs = Some(graphs);
+        result
     }
 }

@@ -8,6 +8,7 @@ use tch::{Device, Tensor};
 
 use crate::backend::Row;
 use crate::cuda::mocks;
+use crate::cuda::padded::UNPREPARED;
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::{FastPath, FastPaths};
 use crate::{Compute, Dtype, ModelEngine, Settings, bench};
@@ -157,4 +158,37 @@ fn a_prepared_step_uploads_a_block_that_was_written_meanwhile() {
         (0..slab.layers()).for_each(|layer| slab.write(4, layer).copy_from_slice(&slab.read(0, layer)));
     }
     pair.step(&[(0, 1), (1, 1)], false);
+}
+
+#[test]
+fn steps_of_the_same_sequences_find_their_plan_written_also_across_blocks() {
+    let _lock = mocks::ops();
+    for model in ["tiny-gpt-oss", "tiny-qwen3-5"] {
+        let (mut pair, before) = (Pair::new(model, 6, FastPaths::ALL_ON_MOCK_DRIVER), UNPREPARED.get());
+        pair.step(&[(0, pair.block - 3), (1, 2)], true);
+        (0..5).for_each(|_| pair.step(&[(0, 1), (1, 1)], true));
+        assert!(UNPREPARED.get() - before == 1 && pair.hosts_agree(0), "{model}");
+        // Rows that write their states through, and then another sequence at an expected position.
+        pair.step(&[(0, 1), (1, 1)], false);
+        assert!(UNPREPARED.get() - before == 2 && pair.hosts_agree(4), "{model}");
+        pair.step(&[(2, 9)], false);
+        pair.step(&[(1, 1)], false);
+        pair.step(&[(2, 1)], false);
+        assert_eq!(UNPREPARED.get() - before, 4, "{model}");
+    }
+}
+
+#[test]
+fn a_prepared_step_samples_with_the_parameters_and_position_of_its_own_rows() {
+    let _lock = mocks::ops();
+    let mut pair = Pair::new("tiny-llama-gqa-tied", 4, FastPaths::ALL_ON_MOCK_DRIVER);
+    for (tokens, seed) in [(3, 1), (1, 1), (1, 1), (1, 1), (1, 2), (1, 2)] {
+        let mut rows = pair.rows(&[(0, tokens), (1, tokens)]);
+        rows.iter_mut().flat_map(|row| &mut row.sample).for_each(|sampling| (sampling.temperature, sampling.seed) = (5.0, seed));
+        let [got, want] = pair.engines.each_mut().map(|engine| {
+            let output = engine.execute(StepInput::new(rows.clone()), &mut |_| ControlFlow::Continue(())).unwrap();
+            output.rows.into_iter().map(|row| row.token.unwrap().id).collect::<Vec<_>>()
+        });
+        assert_eq!(got, want, "up to {:?}", pair.computed);
+    }
 }

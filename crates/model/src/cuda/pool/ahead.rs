@@ -6,10 +6,14 @@
 use millrace_core::ids::Slot;
 
 use super::Pool;
-use crate::backend::Row;
+use crate::backend::{Row, Sample};
 
-/// The tables of each expected row, with the host's slots and with the device's. The slot map's current step holds their blocks.
-pub(super) struct Prepared(Vec<[Vec<Slot>; 2]>);
+pub(super) enum Prepared {
+    /// The tables of each expected row, with the host's slots and with the device's. The slot map's current step holds their blocks.
+    Tables(Vec<[Vec<Slot>; 2]>),
+    /// The current step has taken them.
+    Taken,
+}
 
 impl Pool {
     /// Begins the next step with the blocks of `rows`, which have arrived. No block moves.
@@ -19,7 +23,29 @@ impl Pool {
             rows.iter().map(|row| [own(row), self.row_on_device(row, Vec::new()).table.into_owned()]).collect();
         self.map.begin_step();
         self.map.hold(tables.iter().flat_map(|[host, _]| host).map(|slot| slot.0 as usize));
-        self.prepared = Some(Prepared(tables));
+        self.prepared = Some(Prepared::Tables(tables));
+    }
+
+    /// The rows that follow the one-token `rows` of [`Self::prepare_next`], with the device's slots. Their tokens mean nothing, and
+    /// their tables lack a block that they begin.
+    pub(in crate::cuda) fn expected<'a>(&'a self, rows: &[Row<'a>]) -> Vec<Row<'a>> {
+        let Some(Prepared::Tables(tables)) = &self.prepared else { return Vec::new() };
+        let later = |sample| match sample {
+            Sample::Token { sampling, position } => Sample::Token { sampling, position: position + 1 },
+            Sample::Logits => Sample::Logits,
+        };
+        let next = |(row, [_, table]): (&Row<'a>, &'a [Vec<Slot>; 2])| Row {
+            start: row.end(),
+            table: table.into(),
+            sample: row.sample.map(later),
+            ..*row
+        };
+        rows.iter().zip(tables).map(next).collect()
+    }
+
+    /// Whether each table of the current step begins with the one that was prepared for its row.
+    pub(in crate::cuda) fn continues_prepared(&self) -> bool {
+        matches!(self.prepared, Some(Prepared::Taken))
     }
 
     /// Begins a step. Returns for each row the device's slots of its first blocks, which the step holds already: none, unless every
@@ -29,13 +55,15 @@ impl Pool {
         let continues = |row: &Row, host: &[Slot]| {
             row.table[..self.layout.blocks(row.end() as usize)].starts_with(host) && host.iter().all(is_current)
         };
-        let fits = |Prepared(tables): &Prepared| {
+        let fits = |tables: &[[Vec<Slot>; 2]]| {
             tables.len() == rows.len() && rows.iter().zip(tables).all(|(row, [host, _])| continues(row, host))
         };
-        if self.prepared.as_ref().is_some_and(fits) {
-            return self.prepared.take().into_iter().flat_map(|prepared| prepared.0).map(|[_, device]| device).collect();
+        if let Some(Prepared::Tables(tables)) = self.prepared.take()
+            && fits(&tables)
+        {
+            self.prepared = Some(Prepared::Taken);
+            return tables.into_iter().map(|[_, device]| device).collect();
         }
-        self.prepared = None;
         self.map.begin_step();
         vec![Vec::new(); rows.len()]
     }

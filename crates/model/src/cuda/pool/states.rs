@@ -29,7 +29,7 @@ impl Pool {
         for (row, positions) in rows.iter().flat_map(|row| row.by_block(block).map(move |positions| (row, positions))) {
             let slot = row.table[positions.start / block].0 as usize;
             let host = self.map.host_of(slot).expect("the step's blocks are placed");
-            match row.defers_state && !positions.end.is_multiple_of(block) {
+            match row.keeps_state(positions.end, block) {
                 true => deferred.insert(slot, Deferred { host, version: self.slab.writes(host) }),
                 false => deferred.remove(&slot),
             };
@@ -47,7 +47,8 @@ impl Pool {
         let block = usize::from(self.layout.block_tokens);
         let span = |row: &Row| {
             let slot = row.table[row.start as usize / block].0 as usize;
-            match is_recurrent && self.shard.is_whole() && !self.is_deferred(slot) {
+            match is_recurrent && self.shard.is_whole() && !(self.deferred.is_some() && row.keeps_state(row.end() as usize, block))
+            {
                 true => Written { slot, first: 0, count: block },
                 false => Written { slot, first: row.start as usize % block, count: 1 },
             }

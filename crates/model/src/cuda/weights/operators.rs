@@ -148,14 +148,17 @@ fn nibbles(part: &QuantizedMatrix, order: Option<&Tensor>, device: Device) -> Re
     Ok(order.map_or_else(|| Ok(codes.shallow_clone()), |order| codes.f_index_select(1, order))?)
 }
 
-/// A GPU takes two codes in a byte, the first in the high nibble.
 fn repacked(codes: &Tensor, tiles: i64) -> Result<Tensor, ModelError> {
     if !codes.device().is_cuda() {
         return Ok(codes.f_to_kind(Kind::Int)?.f_internal_convert_weight_to_int4pack_for_cpu(tiles)?);
     }
+    Ok(paired(codes)?.f_internal_convert_weight_to_int4pack(tiles)?)
+}
+
+/// A GPU takes two codes in a byte, the first in the high nibble (`matrix_to_m16n8k16_Bint4_layout` in `int4mm.cu`).
+fn paired(codes: &Tensor) -> Result<Tensor, ModelError> {
     let (first, second) = (codes.f_slice(1, 0, None, 2)?, codes.f_slice(1, 1, None, 2)?);
-    let pairs = first.f_bitwise_left_shift_tensor_scalar(4)?.f_bitwise_or_tensor(&second)?.f_contiguous()?;
-    Ok(pairs.f_internal_convert_weight_to_int4pack(tiles)?)
+    Ok(first.f_bitwise_left_shift_tensor_scalar(4)?.f_bitwise_or_tensor(&second)?.f_contiguous()?)
 }
 
 fn scales_and_offsets(part: &QuantizedMatrix, device: Device) -> Result<Tensor, ModelError> {
@@ -164,4 +167,16 @@ fn scales_and_offsets(part: &QuantizedMatrix, device: Device) -> Result<Tensor, 
     let zeros = tensors::from_bytes(&part.zeros, &shape, Kind::Uint8, device)?.f_to_kind(Kind::Float)?;
     let offsets = zeros.f_neg()?.f_add_scalar(8)?.f_mul(&scales)?;
     Ok(Tensor::f_stack(&[scales, offsets], 2)?.f_transpose(0, 1)?.f_to_kind(Kind::BFloat16)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// PyTorch 2.11's own tests pack them so, in `_group_quantize_tensor`.
+    #[test]
+    fn a_gpu_gets_the_even_column_in_the_high_nibble() {
+        let pairs = paired(&Tensor::from_slice(&[1u8, 2, 15, 0, 3, 4, 0, 9]).view([2, 4])).unwrap();
+        assert_eq!(Vec::<u8>::try_from(pairs.view([-1])).unwrap(), [0x12, 0xf0, 0x34, 0x09]);
+    }
 }

@@ -136,6 +136,9 @@ impl<'a> Trial<'a> {
                 return Ok(Some(format!("{} differs from the plain path by {error:.3}, more than {tolerance}", phase.name())));
             }
         }
+        if let Some(fault) = loaded.decoder.graph_fault() {
+            return Ok(Some(fault.to_owned()));
+        }
         Ok((!self.samples_alike(loaded)?).then(|| "sampled tokens differ from the CPU sampler's".to_owned()))
     }
 
