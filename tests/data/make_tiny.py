@@ -84,6 +84,10 @@ MODELS = {
         "rope_parameters": {"rope_type": "default", "rope_theta": 1e7, "partial_rotary_factor": 0.5, "mrope_section": [2, 1, 1]},
     }),
     "tiny-glm4-moe-lite": ("glm4_moe_lite", LATENT | {"mlp_layer_types": ["dense", "sparse", "dense"]}),
+    "tiny-deepseek-v32": ("deepseek_v32", LATENT | {
+        "n_group": 2, "topk_group": 1, "first_k_dense_replace": 2, "index_topk": 40, "index_n_heads": 16, "index_head_dim": 16,
+        "rope_parameters": YARN | {"mscale": 1.0, "mscale_all_dim": 1.0},
+    }),
     "tiny-qwen3-next": ("qwen3_next", {
         "num_key_value_heads": 2, "head_dim": 16, "full_attention_interval": 3, "linear_num_key_heads": 2, "linear_num_value_heads": 4,
         "linear_key_head_dim": 16, "linear_value_head_dim": 12, "num_experts": 5, "num_experts_per_tok": 2, "moe_intermediate_size": 24,
