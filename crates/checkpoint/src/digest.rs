@@ -2,8 +2,8 @@
 //! compile before it is in here.
 
 use crate::{
-    Activation, Attention, AttentionKind, DeltaNet, Experts, Extras, Grouped, Groups, Latent, LongRope, Mlp, MlpKind, ModelConfig,
-    Norm, NormKind, Positions, QkNorm, QueryScale, Rope, Router, Scaling, Score,
+    Activation, Attention, AttentionKind, DeltaNet, Experts, Extras, Grouped, Groups, Latent, LongRope, Mamba, Mlp, MlpKind,
+    ModelConfig, Norm, NormKind, Positions, QkNorm, QueryScale, Rope, Router, Scaling, Score,
 };
 
 impl ModelConfig {
@@ -79,6 +79,10 @@ impl Extras {
             attention_softcap,
             chunked_attention,
             weighted_expert_input,
+            no_mixer_layers,
+            no_mlp_layers,
+            expert_latent,
+            unbiased_experts,
             value_norm,
             keys_as_values,
             layer_scales,
@@ -98,6 +102,7 @@ impl Extras {
         match *activation {
             Activation::Silu => digest.counts(&[0]),
             Activation::Gelu => digest.counts(&[1]),
+            Activation::Relu2 => digest.flag("relu2", true),
             Activation::Clamped { alpha, limit } => {
                 digest.counts(&[2]);
                 [alpha, limit].into_iter().for_each(|x| digest.number(x));
@@ -106,9 +111,10 @@ impl Extras {
         digest.rope(window_rope.as_ref());
         digest.optional(long_rope.as_ref().map(|long| long.short_tokens));
         digest.rope(long_rope.as_ref().map(|LongRope { short_tokens: _, rope }| rope));
-        if let Some(DeltaNet { layers, key_heads, value_heads, key_dim, value_dim, conv_taps, tiled }) = delta_net {
+        if let Some(DeltaNet { layers, key_heads, value_heads, key_dim, value_dim, conv_taps, tiled, mamba }) = delta_net {
             digest.counts(&[*key_heads, *value_heads, *key_dim, *value_dim, *conv_taps, usize::from(*tiled), layers.len()]);
             digest.counts(layers);
+            digest.part("mamba", mamba.iter().flat_map(|&Mamba { bias, conv_bias }| [bias, conv_bias].map(f64::from)));
         }
         digest.flag("delta_inputs_by_head", *delta_inputs_by_head);
         digest.part("no_rope_layers", no_rope_layers.iter().map(|&layer| layer as f64));
@@ -122,6 +128,10 @@ impl Extras {
         digest.part("attention_softcap", *attention_softcap);
         digest.flag("chunked_attention", *chunked_attention);
         digest.flag("weighted_expert_input", *weighted_expert_input);
+        digest.part("no_mixer_layers", no_mixer_layers.iter().map(|&layer| layer as f64));
+        digest.part("no_mlp_layers", no_mlp_layers.iter().map(|&layer| layer as f64));
+        digest.part("expert_latent", expert_latent.map(|width| width as f64));
+        digest.flag("unbiased_experts", *unbiased_experts);
         digest.flag("value_norm", *value_norm);
         digest.part("keys_as_values", keys_as_values.iter().map(|&layer| layer as f64));
         digest.flag("layer_scales", *layer_scales);

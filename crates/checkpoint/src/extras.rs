@@ -64,6 +64,14 @@ pub struct Extras {
     pub chunked_attention: bool,
     /// A routed expert's weight multiplies its input, not its output.
     pub weighted_expert_input: bool,
+    /// Layers that are only an MLP; ascending.
+    pub no_mixer_layers: Vec<usize>,
+    /// Layers that are only attention or a recurrent layer; ascending.
+    pub no_mlp_layers: Vec<usize>,
+    /// Routed experts work in a latent of this width, between two projections that they share.
+    pub expert_latent: Option<usize>,
+    /// In spite of [`Self::mlp_bias`], the router and the routed experts have no biases.
+    pub unbiased_experts: bool,
     /// Each value head goes through an RMS norm without weights.
     pub value_norm: bool,
     /// Layers without `v_proj`, whose values are projected by `k_proj`; ascending.
@@ -152,6 +160,8 @@ pub enum Activation {
         /// Bound of both inputs.
         limit: f64,
     },
+    /// `relu(up)^2`. There is no gate: see [`GateUp::UpOnly`].
+    Relu2,
 }
 
 /// How the gate and up projections of a gated MLP are stored. Fused ones stay fused, because quantised checkpoints scale them as one.
@@ -165,9 +175,12 @@ pub enum GateUp {
     Concatenated,
     /// `gate_up_proj`: even rows are the gate's.
     Interleaved,
+    /// `up_proj` alone, for [`Activation::Relu2`].
+    UpOnly,
 }
 
-/// Gated DeltaNet layers (arXiv 2412.06464): a short causal convolution, then a matrix of state for each value head.
+/// Recurrent layers: a short causal convolution, then a matrix of state for each value head. They are Gated DeltaNet
+/// (arXiv 2412.06464), or [`Mamba`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeltaNet {
@@ -185,15 +198,29 @@ pub struct DeltaNet {
     pub conv_taps: usize,
     /// Value head `h` reads key head `h % key_heads`, as in GGUF files. Otherwise neighbouring value heads share a key head.
     pub tiled: bool,
+    /// Set where the layers are Mamba-2.
+    pub mamba: Option<Mamba>,
+}
+
+/// Mamba-2 (arXiv 2405.21060) is Gated DeltaNet that writes a value without subtracting what the state recalls of its key. Its C, B and
+/// x are the query, the key and the value, its groups the key heads, and its state size their length.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Mamba {
+    /// Both projections have biases.
+    pub bias: bool,
+    /// The convolution has one.
+    pub conv_bias: bool,
 }
 
 impl Extras {
-    /// The experts of a layer; `None` where it has a dense MLP.
+    /// The experts of a layer; `None` where it has a dense MLP, or none.
     pub fn experts_of<'a>(&self, config: &'a ModelConfig, layer: usize) -> Option<&'a Experts> {
-        config.experts.as_ref().filter(|experts| layer >= experts.first_layer && !self.dense_layers.contains(&layer))
+        let is_listed = self.dense_layers.contains(&layer) || self.no_mlp_layers.contains(&layer);
+        config.experts.as_ref().filter(|experts| layer >= experts.first_layer && !is_listed)
     }
 
-    /// The shape of a recurrent layer; `None` where the layer attends.
+    /// The shape of a recurrent layer; `None` for other layers.
     pub fn delta_net_of(&self, layer: usize) -> Option<&DeltaNet> {
         self.delta_net.as_ref().filter(|net| net.layers.contains(&layer))
     }
@@ -237,6 +264,7 @@ impl Extras {
         self.window_rope.iter().try_for_each(|rope| rope.validate(file, self.window_rotated(config)))?;
         self.long_rope.iter().try_for_each(|long| long.rope.validate(file, self.rotated(config)))?;
         self.layer_table.map_or(Ok(()), |table| table.validate(file, config))?;
+        self.expert_latent.map_or(Ok(()), |width| count(file, "moe_latent_size", width, crate::HIDDEN_MAX))?;
         self.delta_net.as_ref().map_or(Ok(()), |net| net.validate(file))?;
         crate::identity::check_state_fits(file, config, self)
     }
@@ -255,7 +283,7 @@ impl LayerTable {
 }
 
 impl DeltaNet {
-    /// Channels of the convolution: queries, keys and values of all heads, in this order.
+    /// Channels of the convolution: queries, keys and values of all heads, in this order, which Mamba-2 reverses.
     pub fn channels(&self) -> usize {
         2 * self.key_heads * self.key_dim + self.value_heads * self.value_dim
     }
@@ -272,14 +300,24 @@ impl DeltaNet {
     }
 
     fn validate(&self, file: &Path) -> Result<(), CheckpointError> {
-        count(file, "linear_num_key_heads", self.key_heads, HEADS_MAX)?;
-        count(file, "linear_num_value_heads", self.value_heads, HEADS_MAX)?;
-        count(file, "linear_key_head_dim", self.key_dim, HEAD_DIM_MAX)?;
-        count(file, "linear_value_head_dim", self.value_dim, HEAD_DIM_MAX)?;
-        count(file, "linear_conv_kernel_dim", self.conv_taps, CONV_TAPS_MAX)?;
+        let [key_heads, value_heads, key_dim, value_dim, conv_taps] = match self.mamba {
+            Some(_) => ["n_groups", "mamba_num_heads", "ssm_state_size", "mamba_head_dim", "conv_kernel"],
+            None => [
+                "linear_num_key_heads",
+                "linear_num_value_heads",
+                "linear_key_head_dim",
+                "linear_value_head_dim",
+                "linear_conv_kernel_dim",
+            ],
+        };
+        count(file, key_heads, self.key_heads, HEADS_MAX)?;
+        count(file, value_heads, self.value_heads, HEADS_MAX)?;
+        count(file, key_dim, self.key_dim, HEAD_DIM_MAX)?;
+        count(file, value_dim, self.value_dim, HEAD_DIM_MAX)?;
+        count(file, conv_taps, self.conv_taps, CONV_TAPS_MAX)?;
         if !self.value_heads.is_multiple_of(self.key_heads) {
-            let reason = format!("{} does not divide linear_num_value_heads {}", self.key_heads, self.value_heads);
-            return Err(CheckpointError::malformed(file, "linear_num_key_heads", reason));
+            let reason = format!("{} does not divide {value_heads} {}", self.key_heads, self.value_heads);
+            return Err(CheckpointError::malformed(file, key_heads, reason));
         }
         Ok(())
     }

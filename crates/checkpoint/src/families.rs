@@ -21,6 +21,7 @@ mod minimax_m2;
 mod ministral3;
 mod mistral;
 mod mixtral;
+mod nemotron_h;
 mod olmo3;
 mod phi3;
 mod qwen2;
@@ -102,6 +103,7 @@ families! {
     Llama4 => llama4: "Llama 4",
     Gemma4 => gemma4: "Gemma 4 E2B, E4B, 26B-A4B and 31B",
     Gemma4Unified => gemma4_unified: "Gemma 4 12B",
+    NemotronH => nemotron_h: "Nemotron-H, Nemotron Nano 2, Nemotron 3",
     #[cfg(test)]
     Example => example: "",
 }

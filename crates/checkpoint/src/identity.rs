@@ -27,7 +27,9 @@ impl Checkpoint {
     #[must_use]
     pub fn kv_layout(&self, dtype: KvDtype, block_tokens: u16) -> KvLayout {
         let dtype = if self.fp8_kv && dtype == KvDtype::Int8 { KvCacheDtype::Fp8 } else { dtype.into() };
-        let Some(net) = &self.extras.delta_net else { return self.spec().kv_layout(dtype, block_tokens) };
+        let Some(net) = self.extras.delta_net.as_ref().filter(|net| net.mamba.is_none()) else {
+            return self.spec().kv_layout(dtype, block_tokens);
+        };
         let small = |value: usize| u16::try_from(value).expect("bounded when the configuration was read");
         let (parts, kv_heads, head_dim) = self.config.attention.cached();
         let layers = self.config.layers * if self.extras.long_rope.is_some() { 2 } else { 1 };

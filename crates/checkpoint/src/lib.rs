@@ -62,7 +62,7 @@ pub use config::{
 };
 pub use embedding::EmbeddingConfig;
 pub use error::{CheckpointError, TextError};
-pub use extras::{Activation, DeltaNet, Extras, GateUp, LayerTable, LongRope, QkNorm, QueryScale};
+pub use extras::{Activation, DeltaNet, Extras, GateUp, LayerTable, LongRope, Mamba, QkNorm, QueryScale};
 pub use families::Architecture;
 pub use generation::GenerationDefaults;
 pub use gguf::{GGUF_ALIGNMENT_MAX, GGUF_KEYS_MAX, GGUF_NAME_BYTES_MAX, GGUF_TENSORS_MAX};

@@ -78,7 +78,8 @@ pub(crate) fn in_directory(config: &ModelConfig, name: String, slot: Slot) -> Ve
     if config.experts.is_some() {
         name = MODULES.iter().fold(name, |name, (own, canonical)| name.replace(own, canonical));
     }
-    unstacked(config, &name, &slot).unwrap_or_else(|| vec![one_in_directory(config, name, slot)])
+    let (name, slot) = one_in_directory(config, name, slot);
+    unstacked(config, &name, &slot).unwrap_or_else(|| vec![(name, slot)])
 }
 
 /// Canonical names and places of a tensor of a GGUF file.

@@ -46,7 +46,7 @@ pub struct ModelSpec {
     pub positions: Option<Weight>,
     /// What [`Layer::input`] reads.
     pub layer_embeddings: Option<LayerEmbeddings>,
-    /// The RoPEs that [`Layer::rope`] refers to; empty where positions are learned.
+    /// The RoPEs that [`Layer::rope`] refers to; empty where no layer has one.
     pub ropes: Vec<Rotary>,
     /// What all attention layers have in common.
     pub attention: AttentionShape,
@@ -111,6 +111,8 @@ impl AttentionShape {
 }
 
 /// `hidden += output_norm(output(mixer(input_norm(hidden))))`, then `hidden += mlp_output_norm(mlp(mlp_norm(hidden)))`.
+///
+/// A layer may lack either half. Its one norm is then both `input_norm` and `mlp_norm`.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Layer {
@@ -126,8 +128,8 @@ pub struct Layer {
     pub caches: Vec<Cache>,
     /// In place of caches of its own, it attends over the first of this earlier layer of the whole model, which has the same window.
     pub kv_from: Option<usize>,
-    /// From the mixer's heads to the hidden state.
-    pub output: Linear,
+    /// From the mixer's heads to the hidden state; `None` without a mixer.
+    pub output: Option<Linear>,
     /// Sandwich norm of `output`.
     pub output_norm: Option<Norm>,
     /// Before the MLP.
@@ -150,8 +152,10 @@ pub enum Mixer {
     Attention(Box<Attention>),
     /// Multi-head latent attention.
     Mla(Box<Mla>),
-    /// Gated DeltaNet.
+    /// Gated DeltaNet or Mamba-2.
     DeltaNet(Box<GatedDeltaNet>),
+    /// The layer is only an MLP.
+    Absent,
 }
 
 /// Attention in which each KV head has keys and values of its own.
@@ -200,7 +204,7 @@ pub struct Mla {
     pub kv_up: Weight,
 }
 
-/// A Gated DeltaNet layer (arXiv 2412.06464).
+/// A Gated DeltaNet layer (arXiv 2412.06464), or its simpler form [Mamba-2](crate::Mamba).
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct GatedDeltaNet {
@@ -212,16 +216,21 @@ pub struct GatedDeltaNet {
     pub input_by_head: bool,
     /// `[channels, 1, conv_taps]`.
     pub conv: Weight,
+    /// `[channels]`.
+    pub conv_bias: Option<Weight>,
     /// `[value_heads]`: logarithms of the decay rates.
     pub a_log: Weight,
     /// `[value_heads]`.
     pub dt_bias: Weight,
-    /// Of each head's output.
+    /// `[value_heads]`: Mamba-2 adds each value times this to its head's output.
+    pub skip: Option<Weight>,
+    /// Of each head's output, before the gate. Mamba-2's comes after the gate, spans a key head's value heads, and has weights for all.
     pub norm: Norm,
 }
 
 impl GatedDeltaNet {
     /// The projection to the convolution's channels, the output's gate, then `beta` and the decay of each value head.
+    /// Mamba-2 has the gate, the channels, then the time step of each value head.
     pub fn ordered_input(&self) -> Linear {
         let ([qkvz, ba], true) = (&self.input.weights[..2], self.input_by_head) else { return self.input.clone() };
         let DeltaNet { key_heads, value_heads, key_dim, value_dim, .. } = self.shape;
@@ -240,19 +249,21 @@ impl GatedDeltaNet {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum Mlp {
-    /// SwiGLU and its relatives.
+    /// SwiGLU and its relatives, and ReLU squared.
     Gated(GatedMlp),
-    /// Without a gate.
+    /// GPT-2's.
     Gelu(GeluMlp),
     /// A mixture of experts.
     Moe(Box<Moe>),
+    /// The layer is only a mixer.
+    Absent,
 }
 
 /// `down(activation(gate(x), up(x)))`.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct GatedMlp {
-    /// `[2 * width, hidden]`.
+    /// `[2 * width, hidden]`, or half of that without a gate.
     pub gate_up: Linear,
     /// Which rows of `gate_up` are the gate's.
     pub stored: GateUp,
@@ -288,6 +299,8 @@ pub struct Moe {
     pub experts: Vec<GatedMlp>,
     /// The router's index of the first of them.
     pub first_expert: usize,
+    /// Into the latent that they work in, and back from their weighted sum.
+    pub latent: Option<[Linear; 2]>,
     /// What all tokens go through.
     pub shared: Option<GatedMlp>,
     /// `[1, hidden]`: its sigmoid weighs the shared expert.

@@ -122,7 +122,11 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
         "context_tokens": config.max_positions,
         "attention": attention.letters(),
         "heads": attention.heads,
-        "positions": if config.positions == Positions::Learned { "learned" } else { "rotary" },
+        "positions": match config.positions {
+            Positions::Learned => "learned",
+            Positions::Rotary(_) if extras.no_rope_layers.len() == config.layers => "none",
+            Positions::Rotary(_) => "rotary",
+        },
         "window_tokens": windows.clone().min(),
         "windowed_layers": windows.count(),
         "window_kept_tokens": sliding.as_ref().map(|sliding| sliding.kept_blocks_max() * usize::from(layout.block_tokens)),

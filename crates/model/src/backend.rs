@@ -91,7 +91,7 @@ pub(crate) trait Backend: Send + Sized {
     /// As [`Self::qkv`]. Caches the latent and the rotary key; `mixed` = the queries in the latent's space.
     fn mla_qkv(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, mla: &Latent<Self>) -> Result<(), ModelError>;
 
-    /// Input norm, projection, convolution and delta rule. Advances the cached states; `mixed` = the output.
+    /// Input norm, projection, convolution, and the delta rule or Mamba-2's. Advances the cached states; `mixed` = the output.
     fn delta_net(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, net: &DeltaNet<Self>) -> Result<(), ModelError>;
 
     /// Starts to bring what the layer has cached to host memory. Each layer goes to `report` once it is there, in order: in this call,
@@ -192,7 +192,7 @@ pub(crate) trait Loader<B: Backend>: Sync {
     /// The taps of a depthwise convolution, `[channels, 1, taps]`, in the layout that the backend reads.
     fn conv(&self, weight: &spec::Weight) -> Result<B::Floats, ModelError>;
 
-    /// The decay rates of a Gated DeltaNet layer, from their logarithms.
+    /// The decay rates of a recurrent layer, from their logarithms.
     fn decay_rates(&self, a_log: &spec::Weight) -> Result<B::Floats, ModelError>;
 
     /// Calls `expert` once for each index below `count`, in any order and on any thread.

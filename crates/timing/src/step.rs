@@ -73,7 +73,7 @@ impl Shape {
             ranks,
             fp8: model.weights == Precision::Fp8,
             kv8: layout.vector_bytes() < 2 * usize::from(layout.vector_len()),
-            layers: spec.layers.len() as f64,
+            layers: 0.0,
             hidden: spec.hidden_size as f64,
             vocab: spec.vocab_size as f64,
             dense_parameters: 0.0,
@@ -91,12 +91,22 @@ impl Shape {
     fn add_layer(&mut self, layer: &Layer) {
         let mut parameters = layer.weights().into_iter().map(|weight| weight.elements()).sum::<usize>() as f64;
         if let Mlp::Moe(moe) = &layer.mlp {
-            let routed = 3.0 * self.hidden * (moe.shape.count * moe.shape.width) as f64;
+            let routed = (moe
+                .experts
+                .iter()
+                .flat_map(|expert| [&expert.gate_up, &expert.down])
+                .map(|linear| linear.rows() * linear.columns()))
+            .sum::<usize>() as f64;
             parameters -= routed;
             self.expert_parameters += routed / self.ranks;
             self.expert_share = moe.shape.chosen as f64 / moe.shape.count as f64;
         }
         self.dense_parameters += parameters / self.ranks;
+        // The coefficients are those of layers with both halves.
+        self.layers += if layer.mixer == Mixer::Absent || layer.mlp == Mlp::Absent { 0.5 } else { 1.0 };
+        if layer.mixer == Mixer::Absent {
+            return;
+        }
         if let Mixer::DeltaNet(net) = &layer.mixer {
             self.state_bytes += 4.0 * (net.shape.value_heads * net.shape.key_dim * net.shape.value_dim) as f64 / self.ranks;
             return;

@@ -55,6 +55,7 @@ pub(super) fn read(json: &JsonFile) -> Result<Parts> {
         value_dim: or("linear_value_head_dim", 128)?,
         conv_taps: or("linear_conv_kernel_dim", 4)?,
         tiled: false,
+        mamba: None,
     };
     parts.extras.delta_net = Some(net).filter(|net| !net.layers.is_empty());
     parts.extras.attention_gate = true;
@@ -71,6 +72,7 @@ fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
         value_dim: keys.needed("ssm.inner_size")? / value_heads.max(1),
         conv_taps: keys.needed("ssm.conv_kernel")?,
         tiled: true,
+        mamba: None,
     };
     let (delta_net, shared_expert_gate) = (Some(net).filter(|net| !net.layers.is_empty()), config.experts.is_some());
     Ok(Extras { attention_gate: true, shared_expert_gate, delta_net, ..Extras::default() })

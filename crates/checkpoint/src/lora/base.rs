@@ -144,16 +144,19 @@ fn adaptable_of(spec: &ModelSpec) -> impl Iterator<Item = Linear> {
 fn adaptable(layer: &Layer) -> Vec<Linear> {
     let gated = |mlp: &GatedMlp| [mlp.gate_up.clone(), mlp.down.clone()];
     let mut all = match &layer.mixer {
-        Mixer::Attention(attention) => vec![attention.qkv.clone(), layer.output.clone()],
-        Mixer::Mla(mla) => [&mla.down, &layer.output].into_iter().chain(mla.query_up.iter().map(|(_, up)| up)).cloned().collect(),
+        Mixer::Attention(attention) => vec![attention.qkv.clone()],
+        Mixer::Mla(mla) => [&mla.down].into_iter().chain(mla.query_up.iter().map(|(_, up)| up)).cloned().collect(),
         // GGUF files order its value heads otherwise than the model that an adapter was trained on.
         Mixer::DeltaNet(net) if net.shape.tiled => Vec::new(),
-        Mixer::DeltaNet(net) => vec![net.ordered_input(), layer.output.clone()],
+        Mixer::DeltaNet(net) => vec![net.ordered_input()],
+        Mixer::Absent => Vec::new(),
     };
+    all.extend(layer.output.clone().filter(|_| !all.is_empty()));
     match &layer.mlp {
         Mlp::Gated(mlp) => all.extend(gated(mlp)),
         Mlp::Gelu(mlp) => all.extend([mlp.up.clone(), mlp.down.clone()]),
-        Mlp::Moe(moe) => all.extend(moe.shared.iter().flat_map(gated)),
+        Mlp::Moe(moe) => all.extend(moe.shared.iter().flat_map(gated).chain(moe.latent.iter().flatten().cloned())),
+        Mlp::Absent => {}
     }
     all.extend(layer.input.iter().flat_map(|input| [input.gate.clone(), input.output.clone()]));
     all

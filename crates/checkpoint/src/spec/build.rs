@@ -4,6 +4,7 @@
 
 mod branches;
 mod layer_inputs;
+mod mamba;
 
 use super::{
     Attention, AttentionShape, GatedDeltaNet, GatedMlp, GeluMlp, Layer, Linear, LongRotary, Mixer, Mla, Mlp, ModelSpec, Moe, Norm,
@@ -57,6 +58,9 @@ pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
 /// The model's RoPE, then that of its sliding-window layers if they have their own.
 fn ropes(config: &ModelConfig, extras: &Extras) -> Vec<Rotary> {
     let Positions::Rotary(rope) = &config.positions else { return Vec::new() };
+    if extras.no_rope_layers.len() == config.layers {
+        return Vec::new();
+    }
     let dim = extras.rotated(config);
     let plain =
         |rope: &Rope, dim| Rotary { inverse_frequencies: rope.inverse_frequencies(dim), long: None, scale: rope.turn_scale() };
@@ -94,10 +98,15 @@ impl Module<'_> {
         let Self { config, extras, .. } = self;
         let (net, window) = (extras.delta_net_of(index), config.attention.windows.get(index).copied().flatten());
         let rotary = net.is_none() && config.positions != Positions::Learned && !extras.no_rope_layers.contains(&index);
-        let (mixer, output) = match net {
-            Some(net) => self.child("linear_attn").delta_net(net),
-            None => self.child("self_attn").attention(index, rotary),
-        };
+        let [has_mixer, has_mlp] = [&extras.no_mixer_layers, &extras.no_mlp_layers].map(|lacking| !lacking.contains(&index));
+        let (mixer, output) = has_mixer
+            .then(|| match net {
+                Some(net @ DeltaNet { mamba: Some(mamba), .. }) => self.child("linear_attn").mamba(net, *mamba),
+                Some(net) => self.child("linear_attn").delta_net(net),
+                None => self.child("self_attn").attention(index, rotary),
+            })
+            .unzip();
+        let mixer = mixer.unwrap_or(Mixer::Absent);
         let input_norm = |name: &str| match extras.no_input_norms {
             true => self.identity_norm(name),
             false => self.norm(name),
@@ -113,7 +122,11 @@ impl Module<'_> {
             window,
             output,
             output_norm: sandwich("post_attention_layernorm"),
-            mlp_norm: input_norm(if extras.sandwich_norms { "pre_feedforward_layernorm" } else { "post_attention_layernorm" }),
+            mlp_norm: input_norm(match extras.sandwich_norms {
+                _ if !(has_mixer && has_mlp) => "input_layernorm",
+                true => "pre_feedforward_layernorm",
+                false => "post_attention_layernorm",
+            }),
             mlp: match extras.experts_of(config, index).filter(|_| extras.expert_branch) {
                 Some(experts) => Mlp::Moe(Box::new(self.branches(experts, self.mlp_width(index)))),
                 None => self.child("mlp").mlp(index),
@@ -213,8 +226,10 @@ impl Module<'_> {
             input: linear(inputs, false),
             input_by_head: self.extras.delta_inputs_by_head,
             conv: self.rows("conv1d.weight", &channels, &[1, net.conv_taps]),
+            conv_bias: None,
             a_log: self.rows("A_log", &scalars, &[]),
             dt_bias: self.rows("dt_bias", &scalars, &[]),
+            skip: None,
             norm: self.rms_norm("norm", net.value_dim, self.config.norm.eps),
         };
         (Mixer::DeltaNet(Box::new(mixer)), linear([self.output("out_proj.weight", &values)], false))
@@ -227,6 +242,7 @@ impl Module<'_> {
     fn mlp(&self, layer: usize) -> Mlp {
         let width = self.mlp_width(layer);
         match (self.extras.experts_of(self.config, layer), self.config.mlp.kind) {
+            _ if self.extras.no_mlp_layers.contains(&layer) => Mlp::Absent,
             (Some(experts), _) => Mlp::Moe(Box::new(self.moe(experts))),
             (None, MlpKind::SwiGlu) => Mlp::Gated(self.gated(width)),
             (None, MlpKind::Gelu) => Mlp::Gelu(GeluMlp {
@@ -238,8 +254,11 @@ impl Module<'_> {
 
     fn gated(&self, width: usize) -> GatedMlp {
         let (Extras { gate_up: stored, activation, mlp_bias, .. }, one) = (self.extras, channels(width, 1));
-        let names =
-            if *stored == GateUp::Separate { &["gate_proj.weight", "up_proj.weight"][..] } else { &["gate_up_proj.weight"] };
+        let names: &[&str] = match stored {
+            GateUp::Separate => &["gate_proj.weight", "up_proj.weight"],
+            GateUp::Concatenated | GateUp::Interleaved => &["gate_up_proj.weight"],
+            GateUp::UpOnly => &["up_proj.weight"],
+        };
         let gate_up: Vec<Weight> = names.iter().map(|name| self.input(name, &gate_up_rows(*stored, width))).collect();
         let down = linear([self.output("down_proj.weight", &[one])], *mlp_bias);
         GatedMlp { gate_up: linear(gate_up, *mlp_bias), stored: *stored, activation: *activation, down }
@@ -247,13 +266,17 @@ impl Module<'_> {
 
     fn moe(&self, experts: &Experts) -> Moe {
         let (count, hidden) = (experts.count, self.config.hidden_size);
+        let projection = |name: &str, shape: [usize; 2]| linear([self.replicated(name, &shape)], self.extras.mlp_bias);
+        let latent =
+            |width| [projection("fc1_latent_proj.weight", [width, hidden]), projection("fc2_latent_proj.weight", [hidden, width])];
         Moe {
             shape: experts.clone(),
             router: self.replicated("gate.weight", &[count, hidden]),
-            router_bias: self.extras.mlp_bias.then(|| self.replicated("gate.bias", &[count])),
+            router_bias: (self.extras.mlp_bias && !self.extras.unbiased_experts).then(|| self.replicated("gate.bias", &[count])),
             score_bias: experts.router.bias.then(|| self.replicated("gate.e_score_correction_bias", &[count])),
             experts: (0..count).map(|index| self.expert(index, experts.width)).collect(),
             first_expert: 0,
+            latent: self.extras.expert_latent.map(latent),
             shared: (experts.shared_width > 0).then(|| self.child("shared_experts").gated(experts.shared_width)),
             shared_gate: self.extras.shared_expert_gate.then(|| self.replicated("shared_expert_gate.weight", &[1, hidden])),
             weighted_input: self.extras.weighted_expert_input,
@@ -264,7 +287,14 @@ impl Module<'_> {
 
     fn expert(&self, index: usize, width: usize) -> GatedMlp {
         let mut expert = self.child(&format!("experts.{index}")).gated(width);
+        if let Some(latent) = self.extras.expert_latent {
+            expert.gate_up.weights.iter_mut().for_each(|weight| weight.shape[1] = latent);
+            expert.down.weights[0].shape[0] = latent;
+        }
         for Linear { weights, biases } in [&mut expert.gate_up, &mut expert.down] {
+            if self.extras.unbiased_experts {
+                biases.clear();
+            }
             weights.iter_mut().chain(biases).for_each(|weight| weight.shard = Shard::Expert(index));
         }
         expert
@@ -352,7 +382,7 @@ fn bias_of(weight: &Weight) -> Weight {
 /// The rows of each weight of a gated MLP's first projection.
 pub(super) fn gate_up_rows(stored: GateUp, width: usize) -> Vec<Part> {
     match stored {
-        GateUp::Separate => vec![channels(width, 1)],
+        GateUp::Separate | GateUp::UpOnly => vec![channels(width, 1)],
         GateUp::Concatenated => vec![channels(width, 1); 2],
         GateUp::Interleaved => vec![channels(width, 2)],
     }
@@ -365,7 +395,8 @@ pub(super) fn channels(count: usize, len: usize) -> Part {
 /// Queries, keys and values, as the convolution has them.
 pub(super) fn conv_channels(net: &DeltaNet) -> Vec<Part> {
     let keys = Part { unit: Unit::DeltaHead, count: net.key_heads, len: net.key_dim };
-    [vec![keys; 2], value_heads(net, net.value_dim)].concat()
+    let (keys, values) = (vec![keys; 2], value_heads(net, net.value_dim));
+    if net.mamba.is_some() { [values, keys] } else { [keys, values] }.concat()
 }
 
 /// `len` elements for each value head, grouped by the key head that it reads.

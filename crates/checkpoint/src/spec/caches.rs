@@ -102,6 +102,7 @@ impl Mixer {
     /// The caches of a layer that has this mixer and KV of its own.
     pub(super) fn caches(&self, window: Option<usize>) -> Vec<Cache> {
         match self {
+            Self::Absent => Vec::new(),
             Self::Attention(attention) => vec![Cache::keys_values(attention.kv_heads, attention.head_dim, window)],
             Self::Mla(mla) => vec![Cache::latent(mla.shape.rank + mla.shape.turned_dim, window)],
             Self::DeltaNet(net) => {

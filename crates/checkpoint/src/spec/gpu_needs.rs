@@ -117,6 +117,7 @@ impl GpuNeeds {
 /// Elements of one token's intermediate state. Each routed expert also gets a copy of the token.
 fn mlp_width(mlp: &Mlp, hidden_size: usize) -> usize {
     match mlp {
+        Mlp::Absent => 0,
         Mlp::Gated(mlp) => mlp.down.columns(),
         Mlp::Gelu(mlp) => mlp.down.columns(),
         Mlp::Moe(moe) => moe.shape.chosen * (moe.shape.width + hidden_size) + moe.shape.shared_width,

@@ -27,8 +27,9 @@ impl Layer {
     pub fn weights(&self) -> Vec<&Weight> {
         let mut all: Vec<&Weight> = self.input_norm.tensors().collect();
         self.mixer.list(&mut all);
-        all.extend(self.output.tensors());
-        all.extend(self.output_norm.iter().chain([&self.mlp_norm]).chain(&self.mlp_output_norm).flat_map(Norm::tensors));
+        all.extend(self.output.iter().flat_map(Linear::tensors));
+        let mlp_norm = (self.mlp_norm != self.input_norm).then_some(&self.mlp_norm);
+        all.extend(self.output_norm.iter().chain(mlp_norm).chain(&self.mlp_output_norm).flat_map(Norm::tensors));
         self.mlp.list(&mut all);
         if let Some(input) = &self.input {
             all.extend(input.gate.tensors().chain(input.output.tensors()).chain(input.output_norm.tensors()));
@@ -63,7 +64,9 @@ impl Mixer {
             }
             Self::DeltaNet(net) => {
                 all.extend(net.input.tensors().chain([&net.conv, &net.a_log, &net.dt_bias]).chain(net.norm.tensors()));
+                all.extend(net.conv_bias.iter().chain(&net.skip));
             }
+            Self::Absent => {}
         }
     }
 }
@@ -80,7 +83,9 @@ impl Mlp {
                     all.extend([router, routed_input, routed_output, shared_output].into_iter().flat_map(Norm::tensors));
                 }
                 all.extend(moe.experts.iter().chain(&moe.shared).flat_map(GatedMlp::tensors).chain(&moe.shared_gate));
+                all.extend(moe.latent.iter().flatten().flat_map(Linear::tensors));
             }
+            Self::Absent => {}
         }
     }
 }

@@ -195,7 +195,8 @@ impl Mixer {
         match self {
             Self::Attention(attention) if size.is_multiple_of(attention.kv_heads) => None,
             Self::Attention(attention) => undivided(size, attention.kv_heads, "KV heads and is no multiple of them"),
-            Self::Mla(_) => None,
+            Self::Mla(_) | Self::Absent => None,
+            Self::DeltaNet(net) if net.shape.mamba.is_some() => undivided(size, net.shape.key_heads, "Mamba groups"),
             Self::DeltaNet(net) => undivided(size, net.shape.key_heads, "linear-attention key heads"),
         }
     }
@@ -207,6 +208,7 @@ impl Mlp {
         let too_few = |count: usize, what: &str| (1..size).contains(&count).then(|| format!("exceeds the model's {count} {what}"));
         let narrow = |width: usize| too_few(width, "MLP channels");
         match self {
+            Self::Absent => None,
             Self::Gated(mlp) => narrow(mlp.down.columns()),
             Self::Gelu(mlp) => narrow(mlp.down.columns()),
             Self::Moe(moe) if expert_parallel => too_few(moe.shape.count, "experts").or(narrow(moe.shape.shared_width)),

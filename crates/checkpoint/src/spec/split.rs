@@ -52,11 +52,12 @@ impl Rank {
     fn split_layer(self, layer: &mut Layer) {
         layer.caches.iter_mut().for_each(|cache| self.split_cache(cache));
         self.split_mixer(&mut layer.mixer);
-        self.split_linear(&mut layer.output);
+        layer.output.iter_mut().for_each(|output| self.split_linear(output));
         match &mut layer.mlp {
             Mlp::Gated(mlp) => self.split_gated(mlp),
             Mlp::Gelu(mlp) => [&mut mlp.up, &mut mlp.down].into_iter().for_each(|linear| self.split_linear(linear)),
             Mlp::Moe(moe) => self.split_moe(moe),
+            Mlp::Absent => {}
         }
     }
 
@@ -87,8 +88,10 @@ impl Rank {
                 net.shape.key_heads /= size;
                 net.shape.value_heads /= size;
                 self.split_linear(&mut net.input);
-                [&mut net.conv, &mut net.a_log, &mut net.dt_bias].into_iter().for_each(|weight| self.split_weight(weight));
+                let weights = [&mut net.conv, &mut net.a_log, &mut net.dt_bias, &mut net.norm.weight];
+                weights.into_iter().chain(&mut net.conv_bias).chain(&mut net.skip).for_each(|weight| self.split_weight(weight));
             }
+            Mixer::Absent => {}
         }
     }
 
@@ -101,6 +104,7 @@ impl Rank {
             moe.experts.iter_mut().for_each(|expert| self.split_gated(expert));
             moe.shape.width = moe.experts[0].down.columns();
         }
+        moe.latent.iter_mut().for_each(|[_, back]| self.keep_bias_once(back));
         if let Some(shared) = &mut moe.shared {
             self.split_gated(shared);
             moe.shape.shared_width = shared.down.columns();

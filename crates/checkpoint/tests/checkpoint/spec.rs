@@ -84,15 +84,20 @@ fn check_mixer(layer: &Layer) {
             assert!(latents.iter().all(|weight| weight.shard == Shard::Replicated));
             vec![&mla.query_up.as_ref().map_or(&mla.down, |(_, up)| up).weights[0], &mla.kv_up]
         }
-        Mixer::DeltaNet(net) => [tensors(&net.input), vec![&net.conv, &net.a_log, &net.dt_bias]].concat(),
+        Mixer::DeltaNet(net) => {
+            let own = [&net.conv, &net.a_log, &net.dt_bias].into_iter().chain(&net.conv_bias).chain(&net.skip);
+            own.chain(net.shape.mamba.map(|_| &net.norm.weight)).chain(tensors(&net.input)).collect()
+        }
+        Mixer::Absent => return assert!(layer.output.is_none() && layer.caches.is_empty()),
         other => panic!("{other:?} is not checked"),
     };
-    assert_pair(&inputs, &layer.output);
+    assert_pair(&inputs, layer.output.as_ref().unwrap());
 }
 
 fn check_mlp(mlp: &Mlp) {
     let gated = |mlp: &GatedMlp| assert_pair(&tensors(&mlp.gate_up), &mlp.down);
     match mlp {
+        Mlp::Absent => {}
         Mlp::Gated(mlp) => gated(mlp),
         Mlp::Gelu(mlp) => assert_pair(&tensors(&mlp.up), &mlp.down),
         Mlp::Moe(moe) => {
@@ -132,7 +137,7 @@ fn shards_cover_their_axis_and_pairs_agree_in_their_units() {
         for weight in spec.weights().into_iter().filter(|weight| !parts(weight).is_empty()) {
             let side = weight.shape[usize::from(matches!(weight.shard, Shard::Columns(_)))];
             assert_eq!(parts(weight).iter().map(|part| part.count * part.len).sum::<usize>(), side, "{weight:?}");
-            assert!(!weight.name.contains("norm") || weight.name.contains(".self_attn."), "{weight:?}");
+            assert!(!weight.name.contains("norm") || weight.name.contains("_attn."), "{weight:?}");
         }
         for layer in &spec.layers {
             check_mixer(layer);

@@ -39,7 +39,7 @@ pub(crate) struct Layer<B: Backend> {
     pub(crate) mixer: Mixer<B>,
     /// Which of the spec's RoPEs it uses.
     pub(crate) rope: Option<usize>,
-    pub(crate) output: B::Linear,
+    pub(crate) output: Option<B::Linear>,
     pub(crate) output_norm: Option<Norm<B>>,
     pub(crate) mlp_norm: Norm<B>,
     pub(crate) mlp: FeedForward<B>,
@@ -78,6 +78,7 @@ pub(crate) enum Mixer<B: Backend> {
     Attention(Box<Heads<B>>),
     Mla(Box<Latent<B>>),
     DeltaNet(Box<DeltaNet<B>>),
+    Absent,
 }
 
 /// MHA, GQA or MQA.
@@ -115,9 +116,9 @@ pub(crate) struct Latent<B: Backend> {
     pub(crate) up: B::Absorbed,
 }
 
-/// A Gated DeltaNet layer, without its output projection.
+/// A Gated DeltaNet or Mamba-2 layer, without its output projection.
 pub(crate) struct DeltaNet<B: Backend> {
-    /// The convolution's channels, the output's gate, then `beta` and the decay of each value head: `[.., hidden]`.
+    /// In the order of [`ordered_input`](millrace_checkpoint::spec::GatedDeltaNet::ordered_input).
     pub(crate) input: B::Linear,
     pub(crate) rule: DeltaRule<B>,
 }
@@ -127,15 +128,19 @@ pub(crate) struct DeltaRule<B: Backend> {
     pub(crate) shape: DeltaShape,
     /// From [`Loader::conv`](super::Loader::conv).
     pub(crate) conv: B::Floats,
+    pub(crate) conv_bias: Option<B::Floats>,
     /// From [`Loader::decay_rates`](super::Loader::decay_rates).
     pub(crate) rates: B::Floats,
     pub(crate) dt_bias: B::Floats,
+    /// Only Mamba-2 has it.
+    pub(crate) skip: Option<B::Floats>,
     pub(crate) norm: Norm<B>,
 }
 
 pub(crate) enum FeedForward<B: Backend> {
     Dense(Mlp<B>),
     Moe(Box<Moe<B>>),
+    Absent,
 }
 
 pub(crate) enum Mlp<B: Backend> {
@@ -145,7 +150,7 @@ pub(crate) enum Mlp<B: Backend> {
 
 /// `down(activation(gate(x), up(x)))`.
 pub(crate) struct GatedMlp<B: Backend> {
-    /// `[2 width, hidden]`.
+    /// `[2 width, hidden]`, or half of that without a gate.
     pub(crate) gate_up: B::Linear,
     pub(crate) stored: GateUp,
     pub(crate) activation: Activation,
@@ -163,6 +168,7 @@ pub(crate) struct Moe<B: Backend> {
     pub(crate) experts: B::Experts,
     /// The router's index of the first of `experts`.
     pub(crate) first_expert: usize,
+    pub(crate) latent: Option<[B::Linear; 2]>,
     pub(crate) shared: Option<GatedMlp<B>>,
     /// `[1, hidden]`: its sigmoid weighs the shared expert.
     pub(crate) shared_gate: Option<B::Router>,
@@ -188,7 +194,8 @@ impl<B: Backend> Ends<B> {
 impl<B: Backend> Model<B> {
     /// Bytes of weights that a decode step of one row reads.
     pub(crate) fn decode_bytes(&self) -> usize {
-        let layer = |layer: &Layer<B>| layer.mixer.bytes() + layer.output.bytes() + layer.mlp.decode_bytes();
+        let layer =
+            |layer: &Layer<B>| layer.mixer.bytes() + layer.output.as_ref().map_or(0, Bytes::bytes) + layer.mlp.decode_bytes();
         let inputs = self.layers.iter().flat_map(|layer| &layer.input).map(|input| input.gate.bytes() + input.output.bytes());
         let ends = |ends: &Ends<B>| ends.head().bytes() + ends.layer_embeddings.as_ref().map_or(0, |own| own.projection.bytes());
         self.layers.iter().map(layer).chain(inputs).chain(self.ends.iter().map(ends)).sum()
@@ -210,8 +217,10 @@ impl<B: Backend> FeedForward<B> {
             Self::Dense(Mlp::Gelu { up, down }) => up.bytes() + down.bytes(),
             Self::Moe(moe) => {
                 let experts = moe.experts.bytes() / moe.shape.count * moe.shape.chosen;
-                experts + moe.router.bytes() + moe.shared.as_ref().map_or(0, GatedMlp::bytes)
+                let latent: usize = moe.latent.iter().flatten().map(Bytes::bytes).sum();
+                experts + latent + moe.router.bytes() + moe.shared.as_ref().map_or(0, GatedMlp::bytes)
             }
+            Self::Absent => 0,
         }
     }
 }
@@ -222,6 +231,7 @@ impl<B: Backend> Bytes for Mixer<B> {
             Self::Attention(heads) => heads.qkv.bytes(),
             Self::Mla(mla) => mla.down.bytes() + mla.query.as_ref().map_or(0, |(_, up)| up.bytes()) + mla.up.bytes(),
             Self::DeltaNet(net) => net.input.bytes(),
+            Self::Absent => 0,
         }
     }
 }

@@ -348,11 +348,16 @@ impl Layer<Cpu> {
             Mixer::Attention(heads) => vec![&mut heads.qkv],
             Mixer::Mla(mla) => [&mut mla.down].into_iter().chain(mla.query.as_mut().map(|(_, up)| up)).collect(),
             Mixer::DeltaNet(net) => vec![&mut net.input],
+            Mixer::Absent => Vec::new(),
         };
-        all.push(&mut self.output);
+        all.extend(&mut self.output);
         match &mut self.mlp {
             FeedForward::Dense(Mlp::Gated(GatedMlp { gate_up: up, down, .. }) | Mlp::Gelu { up, down }) => all.extend([up, down]),
-            FeedForward::Moe(moe) => all.extend(moe.shared.iter_mut().flat_map(|shared| [&mut shared.gate_up, &mut shared.down])),
+            FeedForward::Moe(moe) => {
+                all.extend(moe.shared.iter_mut().flat_map(|shared| [&mut shared.gate_up, &mut shared.down]));
+                all.extend(moe.latent.iter_mut().flatten());
+            }
+            FeedForward::Absent => {}
         }
         all
     }

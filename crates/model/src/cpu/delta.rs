@@ -1,4 +1,4 @@
-//! A Gated DeltaNet layer on the CPU. Source: transformers' `modeling_qwen3_5.py`.
+//! A recurrent layer on the CPU: Gated DeltaNet, and what Mamba-2 shares with it. Source: transformers' `modeling_qwen3_5.py`.
 
 use millrace_checkpoint::DeltaNet as Shape;
 use millrace_checkpoint::spec::PageRun;
@@ -47,6 +47,9 @@ impl DeltaNet<Cpu> {
                 let at = (segment.tokens.start + index % count) * values + index / count * shape.value_dim;
                 out[at..at + shape.value_dim].copy_from_slice(head);
             }
+        }
+        if shape.mamba.is_some() {
+            rule.norm_groups(compute, out);
         }
         Ok(())
     }
@@ -108,20 +111,27 @@ fn advance_state(
 }
 
 impl DeltaRule<Cpu> {
-    /// The causal convolution and its SiLU, with queries and keys normalised: `out`, `[tokens, channels]`. Advances `history`.
+    /// The causal convolution and its SiLU: `out`, `[tokens, channels]`. Advances `history`. The delta rule's queries and keys are
+    /// normalised.
     fn convolve(&self, (team, isa): (&Team, Isa), inputs: &[f32], history: &mut [f32], out: &mut [f32]) {
         let (channels, past) = (self.shape.channels(), self.shape.conv_taps - 1);
         let tokens = out.len() / channels;
-        let new = |token: usize| &inputs[token * (inputs.len() / tokens)..][..channels];
+        let first = self.shape.mamba.map_or(0, |_| self.shape.value_heads * self.shape.value_dim);
+        let new = |token: usize| &inputs[token * (inputs.len() / tokens) + first..][..channels];
         let before = &*history;
         let input = |at: usize| if at < past { &before[at * channels..][..channels] } else { new(at - past) };
         team.chunks(out, channels, ALONE_MAX / channels, |token, out| {
-            out.fill(0.0);
+            match &self.conv_bias {
+                Some(bias) => out.copy_from_slice(bias),
+                None => out.fill(0.0),
+            }
             for (tap, weights) in self.conv.chunks_exact(channels).enumerate() {
                 out.iter_mut().zip(weights).zip(input(token + tap)).for_each(|((out, weight), x)| *out += weight * x);
             }
             elementwise::swish(isa, 1.0, out);
-            self.normalise(out);
+            if self.shape.mamba.is_none() {
+                self.normalise(out);
+            }
         });
         let kept = past.saturating_sub(tokens);
         history.copy_within((past - kept) * channels.., 0);
@@ -140,31 +150,40 @@ impl DeltaRule<Cpu> {
         }
     }
 
-    /// The delta rule and the gated norm of its output, each head by one thread. `out`: `[value_heads, tokens, value_dim]`.
-    fn recur(&self, (team, isa): (&Team, Isa), [inputs, convolved]: [&[f32]; 2], matrices: &mut [f32], out: &mut [f32]) {
-        let Shape { key_heads, value_heads, key_dim, value_dim, .. } = self.shape;
-        let (channels, values, head_len) = (self.shape.channels(), value_heads * value_dim, out.len() / value_heads);
-        let alone = ALONE_MAX / (head_len * key_dim);
+    /// Advances the matrices, each by one thread. `tokens`: their inputs and convolved channels. `out`: `[value_heads, tokens, value_dim]`.
+    fn recur(&self, (team, isa): (&Team, Isa), tokens: [&[f32]; 2], matrices: &mut [f32], out: &mut [f32]) {
+        let Shape { value_heads, key_dim, value_dim, .. } = self.shape;
+        let head_len = out.len() / value_heads;
         let mut heads: Vec<_> = matrices.chunks_exact_mut(key_dim * value_dim).zip(out.chunks_exact_mut(head_len)).collect();
-        team.chunks(&mut heads, 1, alone, |head, own| {
-            let ((state, out), mut scratch) = (&mut own[0], vec![0.0; value_dim]);
-            let tokens = inputs.chunks_exact(channels + values + 2 * value_heads).zip(convolved.chunks_exact(channels));
-            for ((input, convolved), out) in tokens.zip(out.chunks_exact_mut(value_dim)) {
-                let key_head = if self.shape.tiled { head % key_heads } else { head / (value_heads / key_heads) };
-                let query_key = [key_head, key_heads + key_head].map(|at| &convolved[at * key_dim..][..key_dim]);
-                let [beta, rate] = [head, value_heads + head].map(|at| input[channels + values + at]);
-                let gates = [(-self.rates[head] * softplus(rate + self.dt_bias[head])).exp(), 1.0 / (1.0 + (-beta).exp())];
-                scratch.copy_from_slice(&convolved[channels - values + head * value_dim..][..value_dim]);
-                delta::advance(isa, state, query_key, gates, [&mut scratch, out]);
-                elementwise::norm(isa, self.norm.get(), out);
-                scratch.copy_from_slice(&input[channels + head * value_dim..][..value_dim]);
-                elementwise::swish(isa, 1.0, &mut scratch);
-                out.iter_mut().zip(&scratch).for_each(|(out, gate)| *out *= gate);
+        team.chunks(&mut heads, 1, ALONE_MAX / (head_len * key_dim), |head, own| {
+            let (state, out) = &mut own[0];
+            match &self.skip {
+                Some(skip) => self.scan_head(isa, (head, skip[head]), tokens, [state, out]),
+                None => self.delta_head(isa, head, tokens, [state, out]),
             }
         });
     }
+
+    /// The delta rule of one head, and the gated norm of its output. `out`: `[tokens, value_dim]`.
+    fn delta_head(&self, isa: Isa, head: usize, [inputs, convolved]: [&[f32]; 2], [state, out]: [&mut [f32]; 2]) {
+        let Shape { key_heads, value_heads, key_dim, value_dim, .. } = self.shape;
+        let (channels, values, mut scratch) = (self.shape.channels(), value_heads * value_dim, vec![0.0; value_dim]);
+        let tokens = inputs.chunks_exact(channels + values + 2 * value_heads).zip(convolved.chunks_exact(channels));
+        for ((input, convolved), out) in tokens.zip(out.chunks_exact_mut(value_dim)) {
+            let key_head = if self.shape.tiled { head % key_heads } else { head / (value_heads / key_heads) };
+            let query_key = [key_head, key_heads + key_head].map(|at| &convolved[at * key_dim..][..key_dim]);
+            let [beta, rate] = [head, value_heads + head].map(|at| input[channels + values + at]);
+            let gates = [(-self.rates[head] * softplus(rate + self.dt_bias[head])).exp(), 1.0 / (1.0 + (-beta).exp())];
+            scratch.copy_from_slice(&convolved[channels - values + head * value_dim..][..value_dim]);
+            delta::advance(isa, state, query_key, gates, [&mut scratch, out]);
+            elementwise::norm(isa, self.norm.get(), out);
+            scratch.copy_from_slice(&input[channels + head * value_dim..][..value_dim]);
+            elementwise::swish(isa, 1.0, &mut scratch);
+            out.iter_mut().zip(&scratch).for_each(|(out, gate)| *out *= gate);
+        }
+    }
 }
 
-fn softplus(x: f32) -> f32 {
+pub(super) fn softplus(x: f32) -> f32 {
     x.max(0.0) + (-x.abs()).exp().ln_1p()
 }

@@ -11,6 +11,7 @@ use crate::ModelError;
 use crate::backend::weights::{BranchNorms, Bytes, GatedMlp, Moe, ROUTER_SUM_EPS};
 use crate::cpu::attend::rows_of;
 use crate::cpu::feed::Exit;
+use crate::cpu::linear::Linear;
 use crate::cpu::matmul::{Between, Multiplier, sized};
 use crate::cpu::{ALONE_MAX, Cpu};
 
@@ -35,6 +36,9 @@ impl Moe<Cpu> {
         if let Some(norms) = &self.branch_norms {
             return self.add_branches(hidden, (norm, norms, exit), multiplier, between);
         }
+        if let Some(projections) = &self.latent {
+            return self.add_latent(hidden, (norm, projections, exit), multiplier, between);
+        }
         let ([gated, own, sum], width) = (between, self.router.columns());
         let chosen = self.route(hidden, norm, multiplier);
         // A gated shared expert is one more expert, chosen by every token.
@@ -48,7 +52,7 @@ impl Moe<Cpu> {
             shared_weights.or_else(|| (!exit.is_direct()).then(|| (0..hidden.len() / width).map(|token| (token, 1.0)).collect()));
         let weighted = self.routed(&chosen).chain(self.shared.iter().zip(&shared_weights).map(|shared| (shared, false)));
         let sum = sized(sum, hidden.len());
-        self.sum(weighted, (hidden, norm), multiplier, ([gated, own], sum))?;
+        self.sum(weighted, (hidden, Some(norm)), multiplier, ([gated, own], sum))?;
         if let (Some(shared), None) = (&self.shared, &shared_weights) {
             shared.add(hidden, norm, multiplier, gated)?;
         }
@@ -66,7 +70,7 @@ impl Moe<Cpu> {
         let (shared, width) = (self.shared.as_ref().expect("one branch is the shared expert"), self.router.columns());
         let (chosen, both) = (self.route(hidden, norms.router.get(), multiplier), sized(both, 2 * hidden.len()));
         let (routed, dense) = both.split_at_mut(hidden.len());
-        self.sum(self.routed(&chosen), (hidden, norms.routed_input.get()), multiplier, ([gated, own], routed))?;
+        self.sum(self.routed(&chosen), (hidden, Some(norms.routed_input.get())), multiplier, ([gated, own], routed))?;
         let gated = shared.gate(hidden, Some(norm), multiplier, gated)?;
         multiplier.multiply(gated, None, &shared.down, Into::Set(dense))?;
         exit.group.map_or(Ok(()), |group| group.all_reduce_f32(both))?;
@@ -74,6 +78,28 @@ impl Moe<Cpu> {
         elementwise::norm(multiplier.products.isa(), norms.shared_output.get(), dense);
         Exit { group: None, norm: Some(norms.routed_output.get()) }.add(dense, (routed, width), multiplier)?;
         Exit { group: None, ..exit }.add(hidden, (dense, width), multiplier)
+    }
+
+    /// As [`Self::add`], with the routed experts in a latent. The projection back is linear, so each rank applies it to its own sum.
+    fn add_latent(
+        &self,
+        hidden: &mut [f32],
+        (norm, [into, back], exit): (Norm<'_>, &[Linear; 2], Exit<'_>),
+        multiplier: &mut Multiplier,
+        [gated, own, all]: &mut Between,
+    ) -> Result<(), ModelError> {
+        let (chosen, width) = (self.route(hidden, norm, multiplier), self.router.columns());
+        let latent_len = hidden.len() / width * into.matrix.rows();
+        let (sum, latents) = sized(all, hidden.len() + 2 * latent_len).split_at_mut(hidden.len());
+        let (latent, routed) = latents.split_at_mut(latent_len);
+        multiplier.multiply(hidden, Some(norm), into, Into::Set(latent))?;
+        self.sum(self.routed(&chosen), (latent, None), multiplier, ([gated, own], routed))?;
+        multiplier.multiply(routed, None, back, Into::Set(sum))?;
+        if let Some(shared) = &self.shared {
+            let gated = shared.gate(hidden, Some(norm), multiplier, gated)?;
+            multiplier.multiply(gated, None, &shared.down, Into::Add(sum))?;
+        }
+        exit.add(hidden, (sum, width), multiplier)
     }
 
     /// For each of the router's experts its tokens, with their weights.
@@ -99,11 +125,11 @@ impl Moe<Cpu> {
     fn sum<'a>(
         &self,
         weighted: impl Iterator<Item = Weighted<'a>>,
-        (hidden, norm): (&[f32], Norm<'_>),
+        (hidden, norm): (&[f32], Option<Norm<'_>>),
         multiplier: &mut Multiplier,
         ([gated, own], sum): ([&mut Vec<f32>; 2], &mut [f32]),
     ) -> Result<(), ModelError> {
-        let (width, isa) = (self.router.columns(), multiplier.products.isa());
+        let (width, isa) = (self.experts[0].gate_up.matrix.columns(), multiplier.products.isa());
         let alone = ALONE_MAX / width;
         multiplier.products.team().chunks(sum, width, alone, |_, sum| sum.fill(0.0));
         for ((expert, tokens), weighted_input) in weighted.filter(|((_, tokens), _)| !tokens.is_empty()) {
@@ -112,11 +138,11 @@ impl Moe<Cpu> {
             multiplier.products.team().chunks(own, width, alone, |index, own| {
                 own.copy_from_slice(&hidden[tokens[index].0 * width..][..width]);
                 if weighted_input {
-                    elementwise::norm(isa, norm, own);
+                    norm.into_iter().for_each(|norm| elementwise::norm(isa, norm, own));
                     own.iter_mut().for_each(|x| *x *= tokens[index].1);
                 }
             });
-            let gated = expert.gate(own, (!weighted_input).then_some(norm), multiplier, gated)?;
+            let gated = expert.gate(own, norm.filter(|_| !weighted_input), multiplier, gated)?;
             multiplier.multiply(gated, None, &expert.down, Into::Set(own))?;
             let mut sums: Vec<_> = rows_of(sum, width, tokens.iter().map(|(token, _)| *token)).collect();
             multiplier.products.team().chunks(&mut sums, 1, alone, |index, sum| {

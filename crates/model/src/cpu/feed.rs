@@ -123,6 +123,14 @@ impl GatedMlp<Cpu> {
             multiplier.multiply(x, norm, &self.gate_up, Into::SwiGlu(gated))?;
             return Ok(gated);
         }
+        if self.activation == Activation::Relu2 {
+            let up = sized(gated, len);
+            multiplier.multiply(x, norm, &self.gate_up, Into::Set(up))?;
+            // The comparison keeps a NaN, which `max` would hide.
+            let square = |x: &mut f32| *x = if *x < 0.0 { 0.0 } else { *x * *x };
+            multiplier.products.team().chunks(up, width, ALONE_MAX / width, |_, up| up.iter_mut().for_each(square));
+            return Ok(up);
+        }
         let (gated, both) = sized(gated, 3 * len).split_at_mut(len);
         multiplier.multiply(x, norm, &self.gate_up, Into::Set(both))?;
         let (isa, activation, stored) = (multiplier.products.isa(), self.activation, self.stored);

@@ -12,6 +12,7 @@ mod latent;
 mod layer_inputs;
 mod linear;
 mod lora;
+mod mamba;
 mod matmul;
 mod quantized;
 mod rope;

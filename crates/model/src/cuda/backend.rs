@@ -326,8 +326,9 @@ impl Backend for Cuda {
         // The old plan stays alive: the side stream still reads its spans.
         std::mem::swap(&mut pass.plan, plan);
         self.lora.keep_tail();
-        for activations in [pass.hidden.states()?, &mut pass.mixed].into_iter().chain(&mut pass.gates).chain(&mut pass.layer_inputs)
-        {
+        // A stage without a mixer has no `mixed`.
+        let mixed = Some(&mut pass.mixed).filter(|mixed| mixed.defined());
+        for activations in [pass.hidden.states()?].into_iter().chain(mixed).chain(&mut pass.gates).chain(&mut pass.layer_inputs) {
             *activations = activations.f_index_select(0, tokens)?;
         }
         Ok(())

@@ -1,6 +1,7 @@
-//! A Gated DeltaNet layer in tensors. The states lie in the device's pages as `backend::recurrent` lays them out.
+//! A recurrent layer in tensors: Gated DeltaNet, and what Mamba-2 shares with it.
+//! The states lie in the device's pages as `backend::recurrent` lays them out.
 //!
-//! Two kernels compute all sequences of a step, token by token. The plain path goes row by row, and a chunk of tokens at a time by the delta
+//! Our kernels compute all sequences of a step, token by token. The plain path goes row by row, and a chunk of tokens at a time by the delta
 //! rule's matrix form (arXiv 2412.06464, section 3.3).
 
 use std::collections::BTreeMap;
@@ -80,21 +81,30 @@ pub(super) fn kernels(spec: &ModelSpec, kind: Kind, ordinal: usize) -> Result<Op
     let Some(net) = spec.layers.iter().find_map(own) else { return Ok(None) };
     let element = if kind == Kind::Float { Element::F32 } else { Element::Bf16 };
     let mut shape = DeltaShape::new([net.key_heads, net.value_heads], [net.key_dim, net.value_dim], net.conv_taps, element);
-    shape.tiled = net.tiled;
+    (shape.tiled, shape.mamba) = (net.tiled, net.mamba.is_some());
     Ok(DeltaKernels::open(ordinal, shape)?)
 }
 
 /// Some tokens as the delta rule takes them, each `[value_heads, tokens, ..]`.
-struct Tokens {
-    queries: Tensor,
-    keys: Tensor,
-    values: Tensor,
-    beta: Tensor,
-    log_decay: Tensor,
+pub(super) struct Tokens {
+    pub(super) queries: Tensor,
+    pub(super) keys: Tensor,
+    pub(super) values: Tensor,
+    pub(super) beta: Tensor,
+    pub(super) log_decay: Tensor,
+    /// What the state recalls of a key is subtracted from its value. Mamba-2 does not do that.
+    pub(super) corrects: bool,
+}
+
+impl Segment {
+    /// Its rows of `all`, which has one for each token of the step.
+    pub(super) fn of(&self, all: &Tensor) -> Result<Tensor, ModelError> {
+        Ok(all.f_narrow(0, self.tokens.start as i64, self.tokens.len() as i64)?)
+    }
 }
 
 impl DeltaNet<Cuda> {
-    /// As [`Self::mix`], in two launches.
+    /// As [`Self::mix`], in two launches, or three for Mamba-2.
     pub(super) fn mix_batched(
         &self,
         projected: &Tensor,
@@ -102,7 +112,7 @@ impl DeltaNet<Cuda> {
         pool: &Pool,
         layer: usize,
     ) -> Result<Tensor, ModelError> {
-        let (DeltaRule { shape, conv, rates, dt_bias, norm }, tokens) = (&self.rule, projected.size()[0]);
+        let (DeltaRule { shape, conv, conv_bias, rates, dt_bias, skip, norm }, tokens) = (&self.rule, projected.size()[0]);
         let empty = |width: usize, kind| Tensor::f_empty([tokens, width as i64], (kind, projected.device()));
         let (convolved, out) =
             (empty(shape.channels(), Kind::Float)?, empty(shape.value_heads * shape.value_dim, projected.kind())?);
@@ -110,6 +120,7 @@ impl DeltaNet<Cuda> {
         (call.tokens, call.inputs, call.convolved, call.out) =
             (tokens as usize, on_device(&inputs), on_device(&convolved), on_device(&out));
         (call.taps, call.rates, call.dt_bias) = (on_device(conv), on_device(rates), on_device(dt_bias));
+        (call.conv_bias, call.skip) = (conv_bias.as_ref().map(on_device), skip.as_ref().map(on_device).unwrap_or_default());
         (call.norm, call.pages) = ((on_device(&norm.weight), norm.eps as f32), pool.pages(layer));
         (call.sequences, call.segments) = (on_device(&sequences.starts), on_device(&sequences.segments));
         call.count = sequences.starts.numel() - 1;
@@ -122,17 +133,17 @@ impl DeltaNet<Cuda> {
         let (rule, shape) = (&self.rule, &self.rule.shape);
         let [heads, dim, channels] = [shape.value_heads, shape.value_dim, shape.channels()].map(|n| n as i64);
         let inputs = projected.f_to_kind(Kind::Float)?;
+        if let Some(skip) = &rule.skip {
+            return Ok(rule.scan([&inputs, skip], segments, pool, layer)?.f_to_kind(projected.kind())?);
+        }
         let parts = inputs.f_split_with_sizes([channels, heads * dim, heads, heads], 1)?;
         let log_decay = parts[3].f_add(&rule.dt_bias)?.f_softplus()?.f_mul(&rule.rates)?;
         let gates = Tensor::f_stack(&[parts[2].f_sigmoid()?, log_decay], 2)?;
         let mut outputs = Vec::new();
         for segment in segments {
-            let own = |all: &Tensor| all.f_narrow(0, segment.tokens.start as i64, segment.tokens.len() as i64);
             let [matrices, history] = rule.state_before(segment, pool, layer)?;
-            let tokens = rule.tokens(&rule.convolve(&own(&parts[0])?, &history)?, &own(&gates)?)?;
-            for first in (0..segment.tokens.len() as i64).step_by(CHUNK_TOKENS as usize) {
-                outputs.push(tokens.chunk(first)?.advance(&matrices)?);
-            }
+            let tokens = rule.tokens(&rule.convolve(&segment.of(&parts[0])?, &history)?, &segment.of(&gates)?)?;
+            outputs.push(tokens.advance(&matrices)?);
         }
         let normed_out = rule.norm.apply(&Tensor::f_cat(&outputs, 1)?.f_transpose(0, 1)?)?;
         Ok(normed_out.f_reshape([-1, heads * dim])?.f_mul(&parts[1].f_silu()?)?.f_to_kind(projected.kind())?)
@@ -141,7 +152,7 @@ impl DeltaNet<Cuda> {
 
 impl DeltaRule<Cuda> {
     /// Views of the matrices and the convolution's history in a segment's page, set to what they are before it.
-    fn state_before(&self, segment: &Segment, pool: &Pool, layer: usize) -> Result<[Tensor; 2], ModelError> {
+    pub(super) fn state_before(&self, segment: &Segment, pool: &Pool, layer: usize) -> Result<[Tensor; 2], ModelError> {
         let (shape, lens) = (&self.shape, self.shape.state_lens().map(|len| len as i64));
         let mut state = pool.state(segment.slot, layer, shape.state_bytes())?;
         match segment.from {
@@ -156,10 +167,11 @@ impl DeltaRule<Cuda> {
     }
 
     /// The causal convolution of `[tokens, channels]`, and its SiLU. Advances `history`.
-    fn convolve(&self, inputs: &Tensor, history: &Tensor) -> Result<Tensor, ModelError> {
+    pub(super) fn convolve(&self, inputs: &Tensor, history: &Tensor) -> Result<Tensor, ModelError> {
         let (all, taps) = (Tensor::f_cat(&[history, inputs], 0)?, self.shape.conv_taps as i64);
         history.shallow_clone().f_copy_(&all.f_narrow(0, inputs.size()[0], taps - 1)?)?;
-        Ok(all.f_unfold(0, taps, 1)?.f_mul(&self.conv)?.f_sum_dim_intlist(2, false, Kind::Float)?.f_silu()?)
+        let sums = all.f_unfold(0, taps, 1)?.f_mul(&self.conv)?.f_sum_dim_intlist(2, false, Kind::Float)?;
+        Ok(self.conv_bias.iter().try_fold(sums, |sums, bias| sums.f_add(bias))?.f_silu()?)
     }
 
     /// `convolved`: `[tokens, channels]`; `gates`: `[tokens, value_heads, 2]`, beta and the logarithm of the decay.
@@ -183,30 +195,40 @@ impl DeltaRule<Cuda> {
             values: parts[2].f_reshape([-1, value_heads, value_dim])?.f_transpose(0, 1)?,
             beta: gates.f_narrow(2, 0, 1)?,
             log_decay: gates.f_narrow(2, 1, 1)?,
+            corrects: true,
         })
     }
 }
 
 impl Tokens {
+    /// Advances `state`, `[value_heads, key_dim, value_dim]`, in place. Gives `[value_heads, tokens, value_dim]`.
+    pub(super) fn advance(&self, state: &Tensor) -> Result<Tensor, ModelError> {
+        let chunks = (0..self.keys.size()[1]).step_by(CHUNK_TOKENS as usize).map(|first| self.chunk(first)?.advance_chunk(state));
+        Ok(Tensor::f_cat(&chunks.collect::<Result<Vec<_>, _>>()?, 1)?)
+    }
+
     /// Up to [`CHUNK_TOKENS`] of them, from `first` on.
     fn chunk(&self, first: i64) -> Result<Self, ModelError> {
         let part = |all: &Tensor| all.f_slice(1, first, first + CHUNK_TOKENS, 1);
         let (queries, keys, values) = (part(&self.queries)?, part(&self.keys)?, part(&self.values)?);
-        Ok(Self { queries, keys, values, beta: part(&self.beta)?, log_decay: part(&self.log_decay)? })
+        Ok(Self { queries, keys, values, beta: part(&self.beta)?, log_decay: part(&self.log_decay)?, corrects: self.corrects })
     }
 
-    /// Advances `state`, `[value_heads, key_dim, value_dim]`, in place. Gives `[value_heads, tokens, value_dim]`.
-    fn advance(&self, state: &Tensor) -> Result<Tensor, ModelError> {
-        let Self { queries, keys, values, beta, log_decay } = self;
+    fn advance_chunk(&self, state: &Tensor) -> Result<Tensor, ModelError> {
+        let Self { queries, keys, values, beta, log_decay, corrects } = self;
         let summed = log_decay.f_cumsum(1, Kind::Float)?;
         // How much is left at token `i` of the state before the chunk, and of what token `j` wrote.
         let kept = summed.f_exp()?;
         let between = summed.f_sub(&summed.f_transpose(1, 2)?)?.f_tril(0)?.f_exp()?.f_tril(0)?;
         let columns = keys.f_transpose(1, 2)?;
-        let overlap = keys.f_bmm(&columns)?.f_mul(&between)?.f_mul(beta)?;
-        let errors = values.f_sub(&keys.f_bmm(state)?.f_mul(&kept)?)?.f_mul(beta)?;
-        // Lower and unit triangular: the diagonal of `overlap` is not read.
-        let written = overlap.f_linalg_solve_triangular(&errors, false, true, true)?;
+        let written = if *corrects {
+            let overlap = keys.f_bmm(&columns)?.f_mul(&between)?.f_mul(beta)?;
+            let errors = values.f_sub(&keys.f_bmm(state)?.f_mul(&kept)?)?.f_mul(beta)?;
+            // Lower and unit triangular: the diagonal of `overlap` is not read.
+            overlap.f_linalg_solve_triangular(&errors, false, true, true)?
+        } else {
+            values.f_mul(beta)?
+        };
         let own = queries.f_bmm(&columns)?.f_mul(&between)?.f_bmm(&written)?;
         let out = queries.f_bmm(state)?.f_mul(&kept)?.f_add(&own)?;
         let added = columns.f_mul(&between.f_narrow(1, -1, 1)?)?.f_bmm(&written)?;

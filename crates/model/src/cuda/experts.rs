@@ -43,7 +43,14 @@ impl Moe<Cuda> {
         lora: &super::lora::Lora,
     ) -> Result<Tensor, ModelError> {
         let (no_bias, x): (Option<&Tensor>, _) = (None, normed.f_to_kind(kind)?);
-        let sum = self.routed(normed, &x, ops)?;
+        let sum = match &self.latent {
+            // The projection back is linear, so each rank applies it to its own sum.
+            Some([into, back]) => {
+                let routed = self.routed(normed, &lora.apply(into, &x)?, ops)?;
+                lora.apply(back, &routed.f_to_kind(kind)?)?.f_to_kind(Kind::Float)?
+            }
+            None => self.routed(normed, &x, ops)?,
+        };
         match (&self.shared, &self.shared_gate) {
             (Some(shared), Some(gate)) => {
                 Ok(sum.f_add(&shared.fused(&x, ops, lora)?.f_mul(&normed.f_linear(gate, no_bias)?.f_sigmoid()?)?)?)
@@ -211,7 +218,7 @@ mod tests {
             Loader { checkpoint: Some(checkpoint), dtype: Dtype::Bf16, device: Device::Cpu, paths: FastPaths::ALL_ON_MOCK_DRIVER };
         let moe = |rank| match load::model(&loader, &checkpoint.spec().for_rank(rank).unwrap()).unwrap().layers.pop().unwrap().mlp {
             FeedForward::Moe(moe) => *moe,
-            FeedForward::Dense(_) => panic!("the model is dense"),
+            _ => panic!("the model is dense"),
         };
         parallel.ranks().map(moe).collect()
     }

@@ -98,18 +98,20 @@ impl Gate {
         Self { activation: mlp.activation, stored: mlp.stored }
     }
 
-    /// `[tokens, 2 * width]` to `[tokens, width]`.
+    /// `[tokens, 2 * width]`, or half of that without a gate, to `[tokens, width]`.
     pub(super) fn fused(&self, both: &Tensor, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
         let Some(ops) = ops else { return self.apply(both) };
         let kind = match self.activation {
             Activation::Silu => GateKind::Silu,
+            Activation::Relu2 => GateKind::Relu2,
             Activation::Gelu => GateKind::Gelu,
             Activation::Clamped { alpha, limit } => GateKind::Clamped { alpha: alpha as f32, limit: limit as f32 },
             _ => return self.apply(both),
         };
-        let ((tokens, width), both) = (both.size2()?, both.f_contiguous()?);
-        let out = Tensor::f_empty([tokens, width / 2], (both.kind(), both.device()))?;
-        let mut call = GatedActivation::new(kind, on_device(&both), on_device(&out), [tokens as usize, width as usize / 2]);
+        let ((tokens, inputs), both) = (both.size2()?, both.f_contiguous()?);
+        let width = if self.stored == GateUp::UpOnly { inputs } else { inputs / 2 };
+        let out = Tensor::f_empty([tokens, width], (both.kind(), both.device()))?;
+        let mut call = GatedActivation::new(kind, on_device(&both), on_device(&out), [tokens as usize, width as usize]);
         call.interleaved = self.stored == GateUp::Interleaved;
         ops.gated_activation(&call)?;
         Ok(out)
@@ -118,6 +120,7 @@ impl Gate {
     pub(super) fn apply(&self, both: &Tensor) -> Result<Tensor, ModelError> {
         let width = both.size()[1] / 2;
         let (gate, up) = match self.stored {
+            GateUp::UpOnly => return Ok(both.f_relu()?.f_square()?),
             GateUp::Interleaved => (both.f_slice(1, 0, None, 2)?, both.f_slice(1, 1, None, 2)?),
             _ => (both.f_narrow(1, 0, width)?, both.f_narrow(1, width, width)?),
         };
@@ -148,5 +151,7 @@ mod tests {
                 assert!(got.to_kind(Kind::Float).allclose(&want, 4e-3, 1e-4, false), "{activation:?}, {stored:?}");
             }
         }
+        let gate = Gate { activation: Activation::Relu2, stored: GateUp::UpOnly };
+        assert!(gate.fused(&both, Some(&ops)).unwrap() == both.relu().square());
     }
 }

@@ -15,6 +15,7 @@ mod latent;
 mod layer;
 mod layer_inputs;
 mod lora;
+mod mamba;
 #[cfg(test)]
 mod mocks;
 mod padded;

@@ -53,10 +53,11 @@ fn layer<B: Backend>(loader: &impl Loader<B>, index: usize, spec: &spec::Layer) 
             spec::Mixer::Attention(spec) => Mixer::Attention(Box::new(heads(loader, spec)?)),
             spec::Mixer::Mla(spec) => Mixer::Mla(Box::new(latent(loader, spec)?)),
             spec::Mixer::DeltaNet(spec) => Mixer::DeltaNet(Box::new(delta_net(loader, spec)?)),
+            spec::Mixer::Absent => Mixer::Absent,
             other => unreachable!("the decoder has no such mixer: {other:?}"),
         },
         rope: spec.rope,
-        output: loader.linear(&spec.output)?,
+        output: spec.output.as_ref().map(|output| loader.linear(output)).transpose()?,
         output_norm: norm_if(&spec.output_norm)?,
         mlp_norm: norm(loader, &spec.mlp_norm)?,
         mlp: match &spec.mlp {
@@ -65,6 +66,7 @@ fn layer<B: Backend>(loader: &impl Loader<B>, index: usize, spec: &spec::Layer) 
                 FeedForward::Dense(Mlp::Gelu { up: loader.linear(&spec.up)?, down: loader.linear(&spec.down)? })
             }
             spec::Mlp::Moe(spec) => FeedForward::Moe(Box::new(moe(loader, spec)?)),
+            spec::Mlp::Absent => FeedForward::Absent,
             other => unreachable!("the decoder has no such MLP: {other:?}"),
         },
         mlp_output_norm: norm_if(&spec.mlp_output_norm)?,
@@ -108,8 +110,10 @@ fn delta_net<B: Backend>(loader: &impl Loader<B>, spec: &spec::GatedDeltaNet) ->
     let rule = DeltaRule {
         shape: spec.shape.clone(),
         conv: loader.conv(&spec.conv)?,
+        conv_bias: floats_if(loader, &spec.conv_bias)?,
         rates: loader.decay_rates(&spec.a_log)?,
         dt_bias: loader.floats(&spec.dt_bias)?,
+        skip: floats_if(loader, &spec.skip)?,
         norm: norm(loader, &spec.norm)?,
     };
     Ok(DeltaNet { input: loader.linear(&spec.ordered_input())?, rule })
@@ -120,6 +124,10 @@ fn moe<B: Backend>(loader: &impl Loader<B>, spec: &spec::Moe) -> Result<Moe<B>, 
         shape: spec.shape.clone(),
         experts: loader.experts(spec.experts.len(), |index| gated_mlp(loader, &spec.experts[index]))?,
         first_expert: spec.first_expert,
+        latent: match &spec.latent {
+            Some([into, back]) => Some([loader.linear(into)?, loader.linear(back)?]),
+            None => None,
+        },
         weighted_input: spec.weighted_input,
         expert_scales: floats_if(loader, &spec.expert_scales)?,
         branch_norms: spec.branch_norms.as_ref().map(|norms| branch_norms(loader, norms)).transpose()?,

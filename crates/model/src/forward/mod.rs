@@ -189,6 +189,7 @@ fn write_cache<B: Backend>(backend: &mut B, pass: &mut B::Pass<'_>, layer: &Laye
         Mixer::Attention(heads) => backend.qkv(pass, layer, heads),
         Mixer::Mla(mla) => backend.mla_qkv(pass, layer, mla),
         Mixer::DeltaNet(net) => backend.delta_net(pass, layer, net),
+        Mixer::Absent => Ok(()),
     }
 }
 
@@ -200,12 +201,13 @@ fn update_hidden<B: Backend>(backend: &mut B, pass: &mut B::Pass<'_>, layer: &La
             backend.attend(pass, layer, None)?;
             backend.mla_values(pass, mla)?;
         }
-        Mixer::DeltaNet(_) => {}
+        Mixer::DeltaNet(_) | Mixer::Absent => {}
     }
-    backend.project_add(pass, &layer.output, layer.output_norm.as_ref())?;
+    layer.output.iter().try_for_each(|output| backend.project_add(pass, output, layer.output_norm.as_ref()))?;
     match &layer.mlp {
         FeedForward::Dense(mlp) => backend.mlp_add(pass, layer, mlp),
         FeedForward::Moe(moe) => backend.moe_add(pass, layer, moe),
+        FeedForward::Absent => Ok(()),
     }
 }
 

@@ -1,0 +1,210 @@
+//! Nemotron-H and Nemotron 3: each layer is only Mamba-2, attention without RoPE, an MLP or a mixture of experts. MLPs have no gate.
+//! The multi-token prediction layers, `mtp.*`, are not read.
+
+use serde_json::{Value, json};
+
+use super::{Family, InGguf, Result, deepseek_v3};
+use crate::directory_parts::{Parts, expert_count, positive_count, refuse_options};
+use crate::json_file::JsonFile;
+use crate::parts::count;
+use crate::weights::Slot;
+use crate::{
+    Activation, Attention, AttentionKind, CheckpointError, DeltaNet, Experts, Extras, GateUp, Grouped, LAYERS_MAX, Mamba, Mlp,
+    MlpKind, Norm, NormKind, Positions, Rope, Scaling,
+};
+
+pub(super) const FAMILY: Family = Family {
+    name: "nemotron_h",
+    aliases: &["NemotronHForCausalLM"],
+    defaults,
+    read,
+    canonical,
+    gguf: InGguf::Refused("nemotron_h"),
+    ..Family::BASE
+};
+
+/// What a layer is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Block {
+    Mamba,
+    Attention,
+    Mlp,
+    Moe,
+}
+
+fn defaults() -> Value {
+    json!({
+        "vocab_size": 131_072, "hidden_size": 4096, "intermediate_size": 21504, "num_attention_heads": 32, "num_key_value_heads": 8,
+        "max_position_embeddings": 4096, "hybrid_override_pattern": "ME*-", "ssm_state_size": 128, "mamba_num_heads": 128,
+        "mamba_head_dim": 64, "n_groups": 8, "conv_kernel": 4, "moe_intermediate_size": 7688, "num_experts_per_tok": 2,
+        "routed_scaling_factor": 1.0, "n_group": 1, "topk_group": 1,
+    })
+}
+
+fn read(json: &JsonFile) -> Result<Parts> {
+    refuse_options(json, &["n_shared_experts", "routed_scaling_factor", "norm_topk_prob", "scoring_func", "topk_method"])?;
+    json.only("mlp_hidden_act", &["relu2"])?;
+    if json.get("block_configs").is_some() {
+        return Err(CheckpointError::unsupported(&json.path, "block_configs", "settings of single layers"));
+    }
+    let blocks = blocks(json)?;
+    let layers_of = |kinds: &[Block]| (0..blocks.len()).filter(|&layer| kinds.contains(&blocks[layer])).collect::<Vec<_>>();
+    let (has_experts, mlp_bias) = (blocks.contains(&Block::Moe), json.is_true("mlp_bias")?);
+    let extras = Extras {
+        delta_net: blocks.contains(&Block::Mamba).then(|| mamba(json, layers_of(&[Block::Mamba]))).transpose()?,
+        no_mixer_layers: layers_of(&[Block::Mlp, Block::Moe]),
+        no_mlp_layers: layers_of(&[Block::Mamba, Block::Attention]),
+        no_rope_layers: (0..blocks.len()).collect(),
+        dense_layers: layers_of(&[Block::Mlp]),
+        activation: Activation::Relu2,
+        gate_up: GateUp::UpOnly,
+        mlp_bias,
+        unbiased_experts: mlp_bias,
+        expert_latent: json.count("moe_latent_size")?.filter(|_| has_experts),
+        ..Extras::default()
+    };
+    Ok(Parts {
+        hidden_size: json.needed("hidden_size")?,
+        layers: blocks.len(),
+        max_positions: json.needed("max_position_embeddings")?,
+        norm: norm(json)?,
+        // No layer uses it. Published files have a `rope_theta`, which no implementation reads.
+        positions: Positions::Rotary(Rope { theta: 1e4, scaling: Scaling::Plain }),
+        attention: attention(json, blocks.len())?,
+        mlp: Mlp { width: json.needed("intermediate_size")?, kind: MlpKind::SwiGlu },
+        experts: has_experts.then(|| experts(json)).transpose()?,
+        extras,
+    })
+}
+
+/// As in transformers, a list wins over the pattern, and both over `num_hidden_layers`.
+fn blocks(json: &JsonFile) -> Result<Vec<Block>> {
+    let field = first_set(json, &["layer_types", "layers_block_type", "hybrid_override_pattern"]);
+    let words: Vec<String> = match json.get(field) {
+        Some(Value::String(pattern)) => pattern.chars().map(String::from).collect(),
+        Some(Value::Array(list)) => list.iter().map(|word| word.as_str().map_or_else(|| word.to_string(), String::from)).collect(),
+        _ => return json.wrong(field, "is not a type for each layer"),
+    };
+    count(&json.path, field, words.len(), LAYERS_MAX)?;
+    let block = |word: &String| match word.as_str() {
+        "M" | "mamba" | "linear_attention" => Ok(Block::Mamba),
+        "*" | "attention" | "full_attention" => Ok(Block::Attention),
+        "-" | "mlp" => Ok(Block::Mlp),
+        "E" | "moe" => Ok(Block::Moe),
+        other => Err(CheckpointError::unsupported(&json.path, field, other)),
+    };
+    let blocks = words.iter().map(block).collect::<Result<Vec<_>>>()?;
+    match blocks.contains(&Block::Mamba) || blocks.contains(&Block::Attention) {
+        true => Ok(blocks),
+        false => json.wrong(field, "has neither a Mamba nor an attention layer"),
+    }
+}
+
+/// The first of a setting's names that the file has, else the last.
+fn first_set<'a>(json: &JsonFile, fields: &[&'a str]) -> &'a str {
+    fields.iter().find(|field| json.get(field).is_some()).unwrap_or(&fields[fields.len() - 1])
+}
+
+fn norm(json: &JsonFile) -> Result<Norm> {
+    match json.number("layer_norm_epsilon")?.unwrap_or(1e-5) {
+        eps if eps > 0.0 && eps < 1.0 => Ok(Norm { kind: NormKind::Rms, eps }),
+        eps => json.wrong("layer_norm_epsilon", &format!("{eps} is not between 0 and 1")),
+    }
+}
+
+fn attention(json: &JsonFile, layers: usize) -> Result<Attention> {
+    let heads = json.needed("num_attention_heads")?;
+    let head_dim = json.count(first_set(json, &["head_dim", "attention_head_dim"]))?.unwrap_or(128);
+    let kv_heads = json.count("num_key_value_heads")?.unwrap_or(heads);
+    Ok(Attention {
+        heads,
+        kind: AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined: false, norms: false }),
+        qkv_bias: false,
+        output_bias: false,
+        scale: (head_dim as f64).powf(-0.5),
+        windows: vec![None; layers],
+    })
+}
+
+fn mamba(json: &JsonFile, layers: Vec<usize>) -> Result<DeltaNet> {
+    json.only("mamba_hidden_act", &["silu", "swish"])?;
+    refuse_step_limit(json)?;
+    let bias = json.is_true("use_bias")?;
+    if !bias {
+        json.only_flag("mamba_proj_bias", false)?;
+    }
+    Ok(DeltaNet {
+        layers,
+        key_heads: json.needed(first_set(json, &["mamba_n_groups", "n_groups"]))?,
+        value_heads: json.needed("mamba_num_heads")?,
+        key_dim: json.needed("ssm_state_size")?,
+        value_dim: json.needed("mamba_head_dim")?,
+        conv_taps: json.needed(first_set(json, &["mamba_d_conv", "conv_kernel"]))?,
+        tiled: false,
+        mamba: Some(Mamba { bias, conv_bias: json.flag(first_set(json, &["mamba_conv_bias", "use_conv_bias"]), true)? }),
+    })
+}
+
+/// Time steps are not clamped, as in the code that comes with the checkpoints. transformers 5.23 raises them to `time_step_min`, a
+/// setting of the initialisation, in prompts but not in decode steps, so that its output depends on how a sequence is cut.
+fn refuse_step_limit(json: &JsonFile) -> Result<()> {
+    let field = first_set(json, &["mamba_dt_limit", "time_step_limit"]);
+    let Some(limit) = json.get(field) else { return Ok(()) };
+    match limit.as_array().map(Vec::as_slice) {
+        Some([low, high]) if low.as_f64() == Some(0.0) && high.get("__float__").unwrap_or(high) == "Infinity" => Ok(()),
+        _ => Err(CheckpointError::unsupported(&json.path, field, limit)),
+    }
+}
+
+/// transformers builds one shared expert whatever `n_shared_experts` says, and vLLM as many as it says.
+fn experts(json: &JsonFile) -> Result<Experts> {
+    if let Some(shared) = json.count("n_shared_experts")?.filter(|&shared| shared != 1) {
+        return Err(CheckpointError::unsupported(&json.path, "n_shared_experts", shared));
+    }
+    let mut experts = deepseek_v3::experts(json, expert_count(json, ["n_routed_experts", "num_local_experts"], 8)?)?;
+    experts.shared_width = positive_count(json, "moe_shared_expert_intermediate_size", 7688)?;
+    experts.router.groups.take_if(|groups| (groups.count, groups.chosen) == (1, 1));
+    Ok(experts)
+}
+
+fn canonical(name: String, slot: Slot) -> (String, Slot) {
+    (renamed(&name).unwrap_or(name), slot)
+}
+
+/// A layer's one part is its `mixer`, whatever it is. Published checkpoints begin with `backbone`, and transformers' modules with `model`.
+fn renamed(name: &str) -> Option<String> {
+    let (layer, tensor) = match name.trim_start_matches("model.").trim_start_matches("backbone.").split_once('.')? {
+        ("embeddings", tensor) => return Some(format!("model.embed_tokens.{tensor}")),
+        ("norm_f", tensor) => return Some(format!("model.norm.{tensor}")),
+        ("layers", rest) => rest.split_once('.')?,
+        _ => return None,
+    };
+    let (module, tensor) = tensor.split_once('.')?;
+    let part = match (module, tensor.split('.').next()?) {
+        ("norm", _) => "input_layernorm",
+        ("mixer", "q_proj" | "k_proj" | "v_proj" | "o_proj") => "self_attn",
+        ("mixer", "in_proj" | "conv1d" | "A_log" | "D" | "dt_bias" | "norm" | "out_proj") => "linear_attn",
+        ("mixer", _) => "mlp",
+        _ => return None,
+    };
+    Some(format!("model.layers.{layer}.{part}.{tensor}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mixer_is_named_for_what_it_is_and_prediction_layers_stay_apart() {
+        for (name, canonical) in [
+            ("backbone.layers.7.norm.weight", Some("model.layers.7.input_layernorm.weight")),
+            ("backbone.layers.7.mixer.norm.weight", Some("model.layers.7.linear_attn.norm.weight")),
+            ("model.layers.7.mixer.experts.up_proj", Some("model.layers.7.mlp.experts.up_proj")),
+            ("backbone.layers.7.mixer.k_proj.k_scale", Some("model.layers.7.self_attn.k_proj.k_scale")),
+            ("mtp.layers.0.mixer.q_proj.weight", None),
+            ("lm_head.weight", None),
+        ] {
+            assert_eq!(renamed(name).as_deref(), canonical);
+        }
+    }
+}
