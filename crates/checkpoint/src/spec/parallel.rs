@@ -134,11 +134,6 @@ impl Rank {
         self.stage + 1 == self.parallel.pipeline
     }
 
-    /// Its layers, of the model's `count`.
-    pub(super) fn layers(self, count: usize) -> Range<usize> {
-        share(count, self.stage, self.parallel.pipeline)
-    }
-
     /// Its share of `count` things that the ranks of a stage divide.
     pub(super) fn share(self, count: usize) -> Range<usize> {
         share(count, self.tensor, self.parallel.tensor)
@@ -168,9 +163,20 @@ impl ModelSpec {
         let parted = |stage: Range<usize>| {
             stage.clone().find_map(|layer| Some((layer, self.layers[layer].kv_from.filter(|source| *source < stage.start)?)))
         };
-        match (0..pipeline).map(|stage| share(layers, stage, pipeline)).find_map(parted) {
+        match (0..pipeline).map(|stage| self.stage_layers(stage, pipeline)).find_map(parted) {
             Some((layer, kv_from)) => Err(ParallelError::SharedKv { size: pipeline, layer, kv_from }),
             None => Ok(()),
+        }
+    }
+
+    /// The layers of one of so many stages. The last also takes all whose KV others read, if that leaves a layer for each other stage.
+    pub(super) fn stage_layers(&self, stage: usize, stages: usize) -> Range<usize> {
+        let (count, last) = (self.layers.len(), stages - 1);
+        let first_read = self.layers.iter().filter_map(|layer| layer.kv_from).min();
+        match first_read.filter(|first| (last..share(count, last, stages).start).contains(first)) {
+            Some(first) if stage == last => first..count,
+            Some(first) => share(first, stage, last),
+            None => share(count, stage, stages),
         }
     }
 

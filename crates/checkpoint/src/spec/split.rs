@@ -23,7 +23,7 @@ impl ModelSpec {
     pub fn for_rank(&self, rank: Rank) -> Result<Self, ParallelError> {
         assert_eq!(self.placement.rank.parallel.world(), 1, "a rank's spec is not divided again");
         self.check_parallel(rank.parallel)?;
-        let layers = rank.layers(self.layers.len());
+        let layers = self.stage_layers(rank.stage, rank.parallel.pipeline);
         let mut own = Self {
             placement: Placement {
                 rank,

@@ -5,6 +5,7 @@ mod common;
 mod directory;
 mod extras;
 mod families;
+mod gemma4;
 mod gguf;
 mod grammar;
 mod lora;

@@ -258,13 +258,15 @@ pub fn has_experts(model: &Path) -> bool {
     Checkpoint::open(model).unwrap().config.experts.is_some()
 }
 
-/// All golden models: `tests/data/tiny-*`.
+/// All golden models: `tiny-*` in `tests/data`, or in the folder `MILLRACE_TINY_MODELS`.
 pub fn models() -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(repository().join("tests/data")).unwrap().map(|entry| entry.unwrap());
+    let (folder, count_min) =
+        std::env::var_os("MILLRACE_TINY_MODELS").map_or((repository().join("tests/data"), 27), |own| (own.into(), 1));
+    let entries = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap());
     let tiny = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("tiny-"));
     let mut models: Vec<PathBuf> = tiny.map(|entry| entry.path()).collect();
     models.sort();
-    assert!(models.len() >= 27, "golden models are missing from tests/data: found only {models:?}");
+    assert!(models.len() >= count_min, "golden models are missing from {folder:?}: found only {models:?}");
     models
 }
 

@@ -37,12 +37,15 @@ const KILLED: [&str; 12] = [
     "tiny-ministral3",
 ];
 
+/// `tiny-*` in `tests/data`, or in the folder `MILLRACE_TINY_MODELS`.
 pub fn models() -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(repository().join("tests/data")).unwrap().map(|entry| entry.unwrap());
+    let (folder, count_min) =
+        std::env::var_os("MILLRACE_TINY_MODELS").map_or((repository().join("tests/data"), 27), |own| (own.into(), 1));
+    let entries = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap());
     let tiny = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("tiny-"));
     let mut models: Vec<PathBuf> = tiny.map(|entry| entry.path()).collect();
     models.sort();
-    assert!(models.len() >= 27, "golden models are missing from tests/data: found only {models:?}");
+    assert!(models.len() >= count_min, "golden models are missing from {folder:?}: found only {models:?}");
     models
 }
 
@@ -113,16 +116,20 @@ async fn every_family_gives_the_reference_ids_through_a_hand_over() {
     }
 }
 
-fn split(name: &str, decode: u32) -> (Plan, Vec<Row>) {
-    let model = repository().join("tests/data").join(name);
+fn fixture(name: &str) -> PathBuf {
+    repository().join("tests/data").join(name)
+}
+
+fn split(model: PathBuf, decode: u32) -> (Plan, Vec<Row>) {
     let rows = read(&model.join("golden.jsonl"));
     (Plan { coordinators: 1, prefill: 1, decode, kv_blocks: POOL_BLOCKS, route: "split", ..Plan::of(model) }, rows)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_keep_their_ids_when_the_decode_node_is_killed() {
-    for name in KILLED {
-        let (plan, rows) = split(name, 2);
+    let is_chosen = std::env::var_os("MILLRACE_TINY_MODELS").is_some();
+    for model in if is_chosen { models() } else { KILLED.map(fixture).into() } {
+        let (name, (plan, rows)) = (name(&model), split(model.clone(), 2));
         let cluster = Cluster::start(plan).await;
         let rows: Vec<_> = rows.iter().filter(|row| (16..=100).contains(&row.prompt_ids.len())).collect();
         let body = |row: &&Row| {
@@ -153,7 +160,7 @@ async fn answers_keep_their_ids_when_the_decode_node_is_killed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_second_turn_of_a_hybrid_model_reuses_the_first() {
     for name in ["tiny-qwen3-5", "tiny-qwen3-5-moe-multimodal"] {
-        let (plan, rows) = split(name, 1);
+        let (plan, rows) = split(fixture(name), 1);
         let cluster = Cluster::start(plan).await;
         let first = rows.into_iter().find(|row| row.prompt_ids.len() == 100).unwrap();
         assert_eq!(cached(&ask(cluster.http, &cluster.model, &first).await), 0);

@@ -266,14 +266,20 @@ fn check_folder(folder: &str, count_min: usize, backend: BackendChoice) {
     all.iter().for_each(|checkpoint| Case::f32(checkpoint, backend).check(&layouts(checkpoint), 1e-4));
 }
 
+/// Those of the test data, or of the folder `MILLRACE_TINY_MODELS`.
+fn check_families(backend: BackendChoice) {
+    let (folder, count_min) = std::env::var("MILLRACE_TINY_MODELS").map_or((String::new(), 28), |own| (own, 1));
+    check_folder(&folder, count_min, backend);
+}
+
 #[test]
 fn every_family_on_the_cpu() {
-    check_folder("", 28, CPU);
+    check_families(CPU);
 }
 
 #[test]
 fn every_family_on_the_cuda_backend() {
-    check_folder("", 28, CUDA);
+    check_families(CUDA);
 }
 
 #[test]
