@@ -1,12 +1,15 @@
-// Copies between the node's memory and the pool of a rank that holds only some layers, heads or parts of a recurrent state.
+// Copies between the node's memory and a pool whose slots differ from the host's: that of a rank that holds only some layers, heads or
+// parts of a recurrent state, or that of a model whose caches take several pages on the host.
 //
 // A table says where each run of a device slot is in a host slot. `homes` and `spans` are those of spill.cu.
 
 struct Run {
     // Offsets from the start of a slot.
     u64 device, host, bytes;
-    // Bytes of one token, where tokens lie one after another; 0 for a run that is always copied whole.
-    u64 token_bytes;
+    // Bytes of one entry, where entries lie one after another; 0 for a run that is always copied whole.
+    u64 entry_bytes;
+    // The block's index of the run's first entry, and the tokens that complete an entry.
+    u64 first_entry, tokens_per_entry;
 };
 
 template <class T> __device__ __forceinline__ void copy_as(u8 *to, const u8 *from, u64 bytes) {
@@ -21,13 +24,20 @@ __device__ __forceinline__ void copy_run(u8 *to, const u8 *from, u64 bytes) {
     else copy_as<u8>(to, from, bytes);
 }
 
+// The bytes of a run that a block's first `tokens` tokens complete.
+__device__ __forceinline__ u64 completed(const Run &run, u32 tokens) {
+    u64 entries = tokens / (u32)run.tokens_per_entry;
+    u64 bytes = entries > run.first_entry ? (entries - run.first_entry) * run.entry_bytes : 0;
+    return bytes < run.bytes ? bytes : run.bytes;
+}
+
 // What a step has written of one layer, whose runs `runs` are.
 extern "C" __global__ void spill_runs(const u8 *cells, u8 *host, u64 slot_bytes, u64 host_slot_bytes, const u32 *spans, u32 count,
                                       const u32 *homes, const Run *runs, u32 run_count) {
     for (u32 item = blockIdx.x; item < count * run_count; item += gridDim.x) {
         const u32 *span = spans + 3 * (item / run_count);
         Run run = runs[item % run_count];
-        u64 skipped = span[1] * run.token_bytes, bytes = run.token_bytes ? span[2] * run.token_bytes : run.bytes;
+        u64 skipped = completed(run, span[1]), bytes = run.entry_bytes ? completed(run, span[1] + span[2]) - skipped : run.bytes;
         copy_run(host + homes[span[0]] * host_slot_bytes + run.host + skipped, cells + span[0] * slot_bytes + run.device + skipped, bytes);
     }
 }

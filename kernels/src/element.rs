@@ -61,7 +61,10 @@ impl Element {
         assert_eq!((vectors.len() / self.vector_bytes(dim) * dim, vectors.len() % self.vector_bytes(dim)), (out.len(), 0));
         match self {
             Self::F32 => out.iter_mut().zip(vectors.as_chunks().0).for_each(|(out, x)| *out = f32::from_le_bytes(*x)),
-            Self::Bf16 => out.iter_mut().zip(vectors.as_chunks().0).for_each(|(out, x)| *out = bf16::from_le_bytes(*x).to_f32()),
+            Self::Bf16 => {
+                let widened = |x: &[u8; 2]| f32::from_bits(u32::from(u16::from_le_bytes(*x)) << 16);
+                out.iter_mut().zip(vectors.as_chunks().0).for_each(|(out, x)| *out = widened(x));
+            }
             Self::Int8 => run(Isa::best(), Dequantise { vectors, dim, out, of: |x| x }),
         }
     }

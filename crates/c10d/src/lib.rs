@@ -4,6 +4,7 @@
 //! are neither authenticated nor encrypted.
 #![allow(unsafe_code)]
 
+pub mod bytes;
 pub mod graph;
 pub mod memory;
 

@@ -18,7 +18,7 @@ mod weight;
 
 pub use caches::{Cache, Entries, State};
 pub use gpu_needs::{GpuNeeds, GpuStep};
-pub use kv_shard::{KvShard, PageRun};
+pub use kv_shard::{KvShard, PageRun, RunEntries};
 pub use layer_inputs::{LayerEmbeddings, LayerInput};
 pub use page_map::{BlockBytes, CachePages, PageMap};
 pub(crate) use page_size::BLOCK_TOKENS_MAX;

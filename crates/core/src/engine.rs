@@ -160,6 +160,12 @@ pub trait Engine: Send {
         false
     }
 
+    /// Where a layer has several pages, `on_layer` hears of each. [`Self::reads_by_layer`] then promises only that a step touches no
+    /// more than so many pages beyond those that it has reported.
+    fn layer_pages_max(&self) -> u16 {
+        1
+    }
+
     /// After a step that failed or panicked: whether the failure is fatal. The node then exits, and its requests migrate.
     fn is_lost(&self) -> bool {
         false

@@ -1,6 +1,7 @@
 //! `millctl model`: what a model on this machine is made of, and what its KV takes. Asks no cluster; reads headers only.
 //! The other subcommands are in `pull` and `smoke`.
 
+mod kv_bytes;
 mod layouts;
 mod pull;
 mod smoke;
@@ -10,8 +11,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use millrace_checkpoint::hub::Files;
-use millrace_checkpoint::{AttentionKind, Checkpoint, DeltaNet, Experts, ModelConfig, Positions};
-use millrace_core::layout::{KvCacheDtype, Windows};
+use millrace_checkpoint::{AttentionKind, Checkpoint, Experts, ModelConfig, Positions};
+use millrace_core::layout::KvCacheDtype;
 use serde_json::{Value, json};
 
 use super::output::Shape;
@@ -93,15 +94,20 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
     let (attention, dtype) = (&config.attention, args.kv_dtype);
     let layout = checkpoint.kv_layout(dtype.in_layout(), args.block_tokens);
     let context = args.context.map_or(config.max_positions, |tokens| tokens as usize);
-    let sliding = Windows::new(&layout, &attention.windows, config.max_positions);
+    let spec = checkpoint.spec();
+    let (sliding, true_bytes) = (spec.kv_windows(layout), kv_bytes::TrueBytes::of(&spec, layout));
     let (blocks, layers) = (layout.blocks(context), usize::from(layout.layers));
     let pages = sliding.as_ref().map_or(blocks * layers, |sliding| sliding.sequence_pages(context));
     let kv = |kind: Kind| {
-        let token_bytes = kind.cached(|numbers| dtype.vector_bytes(numbers)) * layers;
-        let block_bytes = token_bytes * usize::from(layout.block_tokens);
-        json!({
-            "kind": kind.letters, "own": kind.letters == attention.letters(), "numbers": kind.cached(|numbers| numbers),
-            "token_bytes": token_bytes, "block_bytes": block_bytes, "context_bytes": block_bytes / layers * pages,
+        let own = kind.letters == attention.letters();
+        let token_bytes = if own { true_bytes.token_bytes() } else { kind.cached(|numbers| dtype.vector_bytes(numbers)) * layers };
+        let block_bytes = if own { layout.block_bytes() } else { token_bytes * usize::from(layout.block_tokens) };
+        // Other kinds compare only with layers that are alike.
+        (own || true_bytes.is_plain).then(|| {
+            json!({
+                "kind": kind.letters, "own": own, "numbers": kind.cached(|numbers| numbers),
+                "token_bytes": token_bytes, "block_bytes": block_bytes, "context_bytes": block_bytes / layers.max(1) * pages,
+            })
         })
     };
     let sparse = || (0..config.layers).filter(|&layer| extras.experts_of(config, layer).is_some());
@@ -109,7 +115,6 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
         let first_layer = sparse().next().unwrap_or(experts.first_layer);
         json!({"experts": experts.count, "chosen": experts.chosen, "first_layer": first_layer, "layers": sparse().count()})
     };
-    let recurrent = |net: &DeltaNet| json!({"layers": net.layers.len(), "state_bytes": net.state_bytes()});
     // Tokens that layers with a window see.
     let windows = attention.windows.iter().flatten();
     json!({
@@ -131,12 +136,13 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
         "windowed_layers": windows.count(),
         "window_kept_tokens": sliding.as_ref().map(|sliding| sliding.kept_blocks_max() * usize::from(layout.block_tokens)),
         "experts": config.experts.as_ref().map(experts),
-        "recurrent": extras.delta_net.as_ref().map(recurrent),
+        "recurrent": kv_bytes::recurrent(&spec),
         "long_rope_after_tokens": extras.long_rope.as_ref().map(|long| long.short_tokens),
         "dtype": dtype.as_str(),
         "block_tokens": layout.block_tokens,
+        "pages": true_bytes.describe(),
         "shown_context_tokens": context,
-        "kv": kinds(config).into_iter().map(kv).collect::<Vec<_>>(),
+        "kv": kinds(config).into_iter().filter_map(kv).collect::<Vec<_>>(),
     })
 }
 
@@ -168,6 +174,7 @@ fn page(model: &Value) -> Page {
     if let Some(tokens) = model["long_rope_after_tokens"].as_u64() {
         page = page.line(format_args!("LongRoPE changes after {tokens} tokens; blocks hold the KV of both settings"));
     }
+    let page = kv_bytes::add_to(page, &model["pages"]);
     let (dtype, block_tokens, context) = (of("dtype"), of("block_tokens"), of("shown_context_tokens"));
     page.line(format_args!("KV in {dtype}, blocks of {block_tokens} tokens, a context of {context}; * is this model"))
         .table(COLUMNS, list(&model["kv"]))

@@ -13,11 +13,11 @@ pub(crate) mod weights;
 use millrace_checkpoint::spec;
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_kernels::Team;
-use tch::Tensor;
+use tch::{Kind, Tensor};
 
 pub(crate) use self::collective::Collective;
 pub(crate) use self::row::{Row, Sample};
-pub(crate) use self::shape::attention_shape;
+pub(crate) use self::shape::{CacheId, attention_shape, element};
 pub(crate) use self::tail::Tail;
 use self::weights::{Bytes, DeltaNet, Ends, GatedMlp, Heads, Latent, Layer, LayerInput, Mlp, Model, Moe, Norm};
 use crate::ModelError;
@@ -93,6 +93,17 @@ pub(crate) trait Backend: Send + Sized {
 
     /// Input norm, projection, convolution, and the delta rule or Mamba-2's. Advances the cached states; `mixed` = the output.
     fn delta_net(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, net: &DeltaNet<Self>) -> Result<(), ModelError>;
+
+    /// The rows of a pass that has begun, with this backend's slots in their tables.
+    fn placed<'a>(&self, rows: &[Row<'a>]) -> Vec<Row<'a>>;
+
+    /// Writes `entries`, `[n, dim]` in f32, to a cache of single vectors, in the KV dtype. See [`Self::gather_entries`] for `places`.
+    /// [`Self::write_back`] takes the entries that the pass's tokens complete.
+    fn write_entries(&mut self, cache: CacheId, places: &Tensor, entries: &Tensor) -> Result<(), ModelError>;
+
+    /// Entries of a cache of single vectors, `[n, dim]` in f32 or bf16. `places`, `[n]` in i64 on the backend's device, has for each
+    /// the [slot](Self::placed) times the entries of a block, plus its index in the block.
+    fn gather_entries(&self, cache: CacheId, places: &Tensor, kind: Kind) -> Result<Tensor, ModelError>;
 
     /// Starts to bring what the layer has cached to host memory. Each layer goes to `report` once it is there, in order: in this call,
     /// in [`Self::poll`], or in [`Self::finish`].

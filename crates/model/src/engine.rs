@@ -43,6 +43,7 @@ pub struct ModelEngine {
     slab: Arc<KvSlab>,
     layout: KvLayout,
     windows: Option<Windows>,
+    layer_pages_max: u16,
     limits: Limits,
     config_digest: [u8; 32],
     sampler: Sampler,
@@ -142,7 +143,7 @@ impl ModelEngine {
         }
         // Logits of each step, some megabytes.
         heap::keep_freed();
-        let (windows, slots) = (Windows::new(&layout, &spec.windows(), spec.max_positions), settings.slots);
+        let (windows, slots) = (spec.kv_windows(layout), settings.slots);
         let slab = match (&windows, backend) {
             (Some(windows), BackendChoice::Cpu { paged: true }) => {
                 KvSlab::paged(layout.cell_bytes(), layout.layers.into(), slots, windows.slots(slots))?
@@ -194,7 +195,8 @@ impl ModelEngine {
             gpu: None,
             prefetches: Vec::new(),
             in_flight: VecDeque::new(),
-            windows: Windows::new(&layout, &spec.windows(), spec.max_positions),
+            windows: spec.kv_windows(layout),
+            layer_pages_max: spec.page_map(layout).layer_pages_max() as u16,
             decoder,
             slab,
             layout,
@@ -411,6 +413,10 @@ impl Engine for ModelEngine {
 
     fn reads_by_layer(&self) -> bool {
         self.decoder.reads_by_layer()
+    }
+
+    fn layer_pages_max(&self) -> u16 {
+        self.layer_pages_max
     }
 
     fn ranks(&self) -> Option<Ranks> {

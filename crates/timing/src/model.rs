@@ -87,11 +87,12 @@ impl Model {
                 (known.spec(), KvLayout { layers, parts, kv_heads: 8, head_dim: 128, block_tokens, dtype: KvDtype::Bf16 })
             }
             None => {
-                let checkpoint = checkpoint(Path::new(name)).map_err(|error| {
+                let mut checkpoint = checkpoint(Path::new(name)).map_err(|error| {
                     let known = KNOWN.map(|known| known.names[0]).join(", ");
                     TimingError(format!("model {name:?} is none of {known}, and cannot be opened: {error}"))
                 })?;
-                (checkpoint.spec(), checkpoint.kv_layout(kv_dtype.in_layout(), block_tokens))
+                let in_layout = checkpoint.cache_as(kv_dtype);
+                (checkpoint.spec(), checkpoint.kv_layout(in_layout, block_tokens))
             }
         };
         Ok(Self { name: name.to_owned(), spec, layout: layout.with_dtype(kv_dtype), weights: Precision::Bf16 })

@@ -1,6 +1,7 @@
 //! The time of one step: a roofline for the matmuls, attention by its FLOPs or its bytes, and the all-reduces of tensor parallelism.
 
-use millrace_checkpoint::spec::{Layer, Mixer, Mlp};
+use millrace_checkpoint::spec::{Cache, Layer, Mixer, Mlp};
+use millrace_core::layout::{KvCacheDtype, KvDtype};
 
 use crate::{Device, Model, Part, Precision};
 
@@ -23,32 +24,41 @@ pub struct Shape {
     /// Parameters of routed experts, and the share of them that one token uses.
     expert_parameters: f64,
     expert_share: f64,
-    /// Each window size, with the number of attention layers that have it.
-    windows: Vec<(f64, f64)>,
-    /// In one layer: FLOPs of a query and a key, and KV bytes of a token.
-    pair_flops: f64,
-    kv_bytes: f64,
+    /// One for each window size.
+    windows: Vec<Reads>,
     /// Bytes of a sequence's recurrent state, over all layers.
     state_bytes: f64,
+}
+
+/// What the layers of one window do for each token of context.
+#[derive(Clone, Debug, PartialEq)]
+struct Reads {
+    window: f64,
+    layers: f64,
+    /// Over those layers: FLOPs for one query, and KV bytes.
+    pair_flops: f64,
+    kv_bytes: f64,
 }
 
 /// What a step computes. Sums over contexts are also summed over layers, because windows differ by layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Work {
     prompt_tokens: f64,
-    prompt_pairs: f64,
-    prompt_context: f64,
+    prompt_flops: f64,
+    /// Those of one query over each whole context.
+    prompt_context_flops: f64,
     decodes: f64,
     decode_context: f64,
+    decode_bytes: f64,
     samples: f64,
 }
 
 impl Work {
     /// Adds a chunk of `tokens` after `cached` ones.
     pub fn prefill(&mut self, shape: &Shape, cached: f64, tokens: f64, samples: bool) {
-        for (window, layers) in &shape.windows {
-            self.prompt_pairs += layers * tokens * (cached + tokens / 2.0).min(*window);
-            self.prompt_context += layers * (cached + tokens).min(*window);
+        for Reads { window, pair_flops, .. } in &shape.windows {
+            self.prompt_flops += pair_flops * tokens * (cached + tokens / 2.0).min(*window);
+            self.prompt_context_flops += pair_flops * (cached + tokens).min(*window);
         }
         self.prompt_tokens += tokens;
         self.samples += f64::from(samples);
@@ -56,7 +66,10 @@ impl Work {
 
     /// Adds one token for each of `sequences` that have `context` tokens.
     pub fn decode(&mut self, shape: &Shape, context: f64, sequences: f64) {
-        self.decode_context += sequences * shape.windows.iter().map(|(window, layers)| layers * context.min(*window)).sum::<f64>();
+        for Reads { window, layers, kv_bytes, .. } in &shape.windows {
+            self.decode_context += sequences * layers * context.min(*window);
+            self.decode_bytes += sequences * kv_bytes * context.min(*window);
+        }
         self.decodes += sequences;
         self.samples += sequences;
     }
@@ -67,12 +80,10 @@ impl Shape {
     #[must_use]
     pub fn new(model: &Model, tensor: usize) -> Self {
         let (spec, layout, ranks) = (&model.spec, model.layout, tensor.max(1) as f64);
-        // Ranks beyond the number of KV heads hold copies.
-        let kv_heads = f64::from(layout.kv_heads);
         let mut shape = Self {
             ranks,
             fp8: model.weights == Precision::Fp8,
-            kv8: layout.vector_bytes() < 2 * usize::from(layout.vector_len()),
+            kv8: layout.dtype == KvDtype::Int8,
             layers: 0.0,
             hidden: spec.hidden_size as f64,
             vocab: spec.vocab_size as f64,
@@ -80,11 +91,15 @@ impl Shape {
             expert_parameters: 0.0,
             expert_share: 0.0,
             windows: Vec::new(),
-            pair_flops: 4.0 * (spec.attention.heads * spec.attention.query_dim) as f64 / ranks,
-            kv_bytes: layout.token_bytes() as f64 / ranks.min(kv_heads),
             state_bytes: 0.0,
         };
-        spec.layers.iter().for_each(|layer| shape.add_layer(layer));
+        for (index, layer) in spec.layers.iter().enumerate() {
+            let query_dim =
+                if let Mixer::Attention(attention) = &layer.mixer { attention.head_dim } else { spec.attention.query_dim };
+            let pair_flops = 4.0 * (spec.attention.heads * query_dim) as f64 / ranks;
+            shape.add_layer(layer);
+            shape.add_caches(&spec.layers[spec.kv_source(index)].caches, pair_flops, layout.cache_dtype());
+        }
         shape
     }
 
@@ -104,17 +119,25 @@ impl Shape {
         self.dense_parameters += parameters / self.ranks;
         // The coefficients are those of layers with both halves.
         self.layers += if layer.mixer == Mixer::Absent || layer.mlp == Mlp::Absent { 0.5 } else { 1.0 };
-        if layer.mixer == Mixer::Absent {
-            return;
-        }
-        if let Mixer::DeltaNet(net) = &layer.mixer {
-            self.state_bytes += 4.0 * (net.shape.value_heads * net.shape.key_dim * net.shape.value_dim) as f64 / self.ranks;
-            return;
-        }
-        let window = layer.window.map_or(f64::INFINITY, |window| window as f64);
-        match self.windows.iter_mut().find(|(known, _)| *known == window) {
-            Some((_, layers)) => *layers += 1.0,
-            None => self.windows.push((window, 1.0)),
+    }
+
+    /// Every entry within its window counts as read, although sparse attention reads fewer. Queries meet those of the first cache.
+    fn add_caches(&mut self, caches: &[Cache], pair_flops: f64, dtype: KvCacheDtype) {
+        for (index, cache) in caches.iter().enumerate() {
+            let Some(entries) = cache.entries() else {
+                self.state_bytes += cache.block_bytes(1, dtype) as f64 / self.ranks;
+                continue;
+            };
+            let window = entries.window.map_or(f64::INFINITY, |window| window as f64);
+            let at = self.windows.iter().position(|known| known.window == window).unwrap_or_else(|| {
+                self.windows.push(Reads { window, layers: 0.0, pair_flops: 0.0, kv_bytes: 0.0 });
+                self.windows.len() - 1
+            });
+            let (reads, is_first, tokens) = (&mut self.windows[at], f64::from(index == 0), entries.tokens_per_entry as f64);
+            reads.layers += is_first;
+            reads.pair_flops += is_first * pair_flops / tokens;
+            // Ranks beyond the number of KV heads hold copies.
+            reads.kv_bytes += entries.bytes(dtype) as f64 / tokens / self.ranks.min(entries.heads as f64);
         }
     }
 
@@ -157,15 +180,15 @@ impl Shape {
 
     fn attention_us(&self, device: &Device, work: &Work) -> f64 {
         let c = &device.coefficients;
-        let pairs = work.prompt_pairs + c.attention_idle_tokens * work.prompt_context;
-        let prefill = compute_us(device, pairs * self.pair_flops / c.attention_flops);
+        let flops = work.prompt_flops + c.attention_idle_tokens * work.prompt_context_flops;
+        let prefill = compute_us(device, flops / c.attention_flops);
         let mut reads = 1.0;
         if work.prompt_tokens > 0.0 && work.decodes > 0.0 {
             let context = work.decode_context / work.decodes / self.layers;
             let misses = (work.decodes / REREAD_SEQUENCES).min(1.0) * context / (context + REREAD_CONTEXT_TOKENS);
             reads += c.mixed_rereads + c.mixed_cache_rereads * misses;
         }
-        let bytes = reads * work.decode_context * self.kv_bytes + 2.0 * work.decodes * self.state_bytes;
+        let bytes = reads * work.decode_bytes + 2.0 * work.decodes * self.state_bytes;
         let decode = memory_us(device, bytes / if self.kv8 { c.kv8_bandwidth } else { c.kv_bandwidth });
         prefill + decode + self.layers * (c.attention_layer_us + work.decodes * c.sequence_layer_ns / 1e3)
     }

@@ -21,8 +21,8 @@ use cudarc::driver::{
 };
 use cudarc::nvrtc::Ptx;
 
-pub use self::shard::CellRun;
 use self::shard::RunTable;
+pub use self::shard::{CellRun, Shard, ShardLayer};
 pub use self::step::Staging;
 use self::upload::{Homes, Prefetches};
 use super::cells::CellShape;
@@ -171,8 +171,16 @@ pub struct Scores {
     pub softcap: Option<f32>,
 }
 
-/// The kernels.
+/// Where the cell that a layer's kernels use begins in a slot, and the index of its shape.
+#[derive(Clone, Copy)]
+struct LayerCells {
+    kind: usize,
+    offset: usize,
+}
+
+/// The kernels of one shape.
 struct Functions {
+    shape: CellShape,
     scatter: CudaFunction,
     split: CudaFunction,
     gather: CudaFunction,
@@ -193,11 +201,14 @@ struct Mapped {
 
 /// A device, its kernels, and the two places where a cell is kept. See the module text.
 pub struct Gpu {
-    shape: CellShape,
     pool: Pool,
+    slot_bytes: usize,
+    /// `None` for a layer that only spills.
+    layers: Vec<Option<LayerCells>>,
     compute: Compute,
     copies: Arc<CudaStream>,
-    functions: Functions,
+    /// For each shape, at least one.
+    kinds: Vec<Functions>,
     mapped: Mapped,
     homes: Homes,
     prefetches: Prefetches,
@@ -249,23 +260,29 @@ impl Gpu {
         if !shape.cell_bytes().is_multiple_of(CELL_ALIGN) {
             return Err(GpuError::Shape { what: "bytes of a cell", got: shape.cell_bytes(), expected: CELL_ALIGN });
         }
-        Self::open_checked(ordinal, shape, pool, slab)
+        let layers = (0..pool.layers).map(|layer| Some(LayerCells { kind: 0, offset: layer * shape.cell_bytes() })).collect();
+        Self::open_checked(ordinal, (&[shape], layers), (pool, pool.layers * shape.cell_bytes()), slab)
     }
 
     /// The caller has checked that the pool's cells have their places in those of `slab`.
-    fn open_checked(ordinal: usize, shape: CellShape, pool: Pool, slab: &KvSlab) -> Result<Self, GpuError> {
-        pool.cells.at_least("bytes of the device's pool", pool.slots * pool.layers * shape.cell_bytes())?;
+    fn open_checked(
+        ordinal: usize,
+        (shapes, layers): (&[CellShape], Vec<Option<LayerCells>>),
+        (pool, slot_bytes): (Pool, usize),
+        slab: &KvSlab,
+    ) -> Result<Self, GpuError> {
+        pool.cells.at_least("bytes of the device's pool", pool.slots * slot_bytes)?;
         if slab.slots() < pool.slots {
             return Err(GpuError::Shape { what: "slots", got: slab.slots(), expected: pool.slots });
         }
         let context = open_context(ordinal)?;
-        let functions = Functions::load(&context, &shape)?;
+        let kinds = shapes.iter().map(|shape| Functions::load(&context, shape)).collect::<Result<_, _>>()?;
         let compute = Compute::of(&context);
         let copies = doing("making a stream", context.new_stream())?;
         let piece = slab.piece();
         let mapped = Mapped::new(piece, &context)?;
         let (homes, prefetches) = (Homes::new(pool.slots, slab.slots(), &context)?, Prefetches::new(pool.slots, &context)?);
-        Ok(Self { shape, pool, compute, copies, functions, mapped, homes, prefetches, runs: None })
+        Ok(Self { pool, slot_bytes, layers, compute, copies, kinds, mapped, homes, prefetches, runs: None })
     }
 
     /// Waits for all that was launched, by LibTorch too.
@@ -288,15 +305,15 @@ impl Gpu {
         places: OnDevice<i32>,
         tokens: usize,
     ) -> Result<(), GpuError> {
-        let token_bytes = self.token_bytes();
+        let (kind, (cells, slot_bytes)) = self.cells(layer)?;
+        let token_bytes = kind.shape.dense_token_bytes();
         if row_bytes < token_bytes {
             return Err(GpuError::Shape { what: "bytes of a row", got: row_bytes, expected: token_bytes });
         }
         let from = from.at_least("bytes of new keys and values", tokens.saturating_sub(1) * row_bytes + token_bytes)?;
         let places = places.at_least("places", tokens)?;
-        let (cells, slot_bytes) = self.cells(layer)?;
         let (row_bytes, count) = (row_bytes as u64, tokens as u32);
-        let mut launch = self.compute.launch_builder(&self.functions.scatter);
+        let mut launch = self.compute.launch_builder(&kind.scatter);
         launch.arg(&from).arg(&row_bytes).arg(&places).arg(&count).arg(&cells).arg(&slot_bytes);
         // SAFETY: the arguments are those of `scatter` in scatter.cu; the lengths are checked, the places are the engine's checked step.
         doing("scatter", unsafe { launch.launch(copying(tokens * token_bytes)) }).map(drop)
@@ -307,7 +324,8 @@ impl Gpu {
     /// # Errors
     /// As [`Gpu::scatter`].
     pub fn split(&self, layer: usize, split: &Split) -> Result<(), GpuError> {
-        let DecodeShape { heads, kv_heads, head_dim, element, .. } = *self.shape;
+        let (kind, (cells, slot_bytes)) = self.cells(layer)?;
+        let DecodeShape { heads, kv_heads, head_dim, element, .. } = *kind.shape;
         let (tokens, all) = (split.tokens, heads + 2 * kv_heads);
         let product = split.product.at_least("bytes of a product", element.vector_bytes(tokens * all * head_dim))?;
         let queries = split.queries.at_least("bytes for queries", element.vector_bytes(tokens * heads * head_dim))?;
@@ -321,9 +339,8 @@ impl Gpu {
             Some([cosines, sines]) => (angle(cosines)?, angle(sines)?),
             None => (0, 0),
         };
-        let (cells, slot_bytes) = self.cells(layer)?;
         let count = tokens as u32;
-        let mut launch = self.compute.launch_builder(&self.functions.split);
+        let mut launch = self.compute.launch_builder(&kind.split);
         launch.arg(&product).arg(&norms).arg(&eps).arg(&cosines).arg(&sines).arg(&places).arg(&count).arg(&cells).arg(&slot_bytes);
         let grid = config([(tokens * all).div_ceil(THREADS / WARP).clamp(1, COPY_BLOCKS_MAX), 1, 1]);
         // SAFETY: the arguments are those of `split` in split.cu; the lengths are checked, the places are the engine's checked step.
@@ -335,14 +352,14 @@ impl Gpu {
     /// # Errors
     /// As [`Gpu::scatter`].
     pub fn gather(&self, layer: usize, table: OnDevice<i32>, tokens: usize, to: OnDevice<u8>) -> Result<(), GpuError> {
-        let table = table.at_least("slots", tokens.div_ceil(self.shape.block_tokens))?;
-        let to = to.at_least("bytes for keys and values", tokens * self.token_bytes())?;
-        let (cells, slot_bytes) = self.cells(layer)?;
+        let (kind, (cells, slot_bytes)) = self.cells(layer)?;
+        let table = table.at_least("slots", tokens.div_ceil(kind.shape.block_tokens))?;
+        let to = to.at_least("bytes for keys and values", tokens * kind.shape.dense_token_bytes())?;
         let count = tokens as u32;
-        let mut launch = self.compute.launch_builder(&self.functions.gather);
+        let mut launch = self.compute.launch_builder(&kind.gather);
         launch.arg(&cells).arg(&slot_bytes).arg(&table).arg(&count).arg(&to);
         // SAFETY: the arguments are those of `gather` in gather.cu; the lengths are checked, the slots are the engine's checked step.
-        doing("gather", unsafe { launch.launch(copying(tokens * self.token_bytes())) }).map(drop)
+        doing("gather", unsafe { launch.launch(copying(tokens * kind.shape.dense_token_bytes())) }).map(drop)
     }
 
     /// Attention of single tokens over their contexts.
@@ -350,9 +367,9 @@ impl Gpu {
     /// # Errors
     /// As [`Gpu::scatter`].
     pub fn attend_with(&self, layer: usize, singles: &Singles, scores: Scores) -> Result<(), GpuError> {
-        let shape = &self.shape;
+        let (kind @ Functions { shape, .. }, (cells, slot_bytes)) = self.cells(layer)?;
         let unfit = || GpuError::Shape { what: "numbers of a head", got: shape.head_dim, expected: 8 };
-        let (attend, merge) = self.functions.attention.as_ref().ok_or_else(unfit)?;
+        let (attend, merge) = kind.attention.as_ref().ok_or_else(unfit)?;
         let Singles { count, table_len, parts_max, .. } = *singles;
         let width = count * shape.heads * shape.head_dim;
         let queries = singles.queries.at_least("bytes of queries", shape.element.vector_bytes(width))?;
@@ -364,7 +381,6 @@ impl Gpu {
         let parts = singles.parts.at_least("numbers for parts", left)?;
         let attended = shape.element.vector_bytes(count * shape.heads * shape.value_dim());
         let out = singles.out.at_least("bytes for what was attended", attended)?;
-        let (cells, slot_bytes) = self.cells(layer)?;
         let (table_len, parts_of, scale) = (table_len as u32, parts_max as u32, shape.scale);
         let mut launch = self.compute.launch_builder(attend);
         launch
@@ -392,7 +408,7 @@ impl Gpu {
     /// As [`Gpu::scatter`].
     pub fn spill(&self, layer: usize, spans: OnDevice<i32>, count: usize, cells: Vec<SeizedCell>) -> Result<Landing, GpuError> {
         let spans = spans.at_least("numbers of spans", count * SPAN_NUMBERS)?;
-        self.cells(layer)?;
+        self.layer(layer)?;
         doing("ordering streams", self.copies.join(&self.compute))?;
         match &self.runs {
             Some(table) => self.spill_runs(table, layer..layer + 1, (spans, count as u32), (&self.copies, SPILL_BLOCKS))?,
@@ -404,9 +420,9 @@ impl Gpu {
 
     /// Launches [`Gpu::spill`] for a pool of whole blocks.
     fn spill_cells(&self, layer: usize, (spans, count): (u64, u32)) -> Result<(), GpuError> {
-        let (from, slot_bytes) = self.cells(layer)?;
-        let to = self.mapped.address + (layer * self.shape.cell_bytes()) as u64;
-        let mut launch = self.copies.launch_builder(&self.functions.spill);
+        let (kind, (from, slot_bytes)) = self.cells(layer)?;
+        let to = self.mapped.address + (layer * kind.shape.cell_bytes()) as u64;
+        let mut launch = self.copies.launch_builder(&kind.spill);
         launch.arg(&from).arg(&to).arg(&slot_bytes).arg(&spans).arg(&count).arg(&self.homes.mapped.address);
         let grid = config([SPILL_BLOCKS.min(count.max(1) as usize), 1, 1]);
         // SAFETY: the arguments are those of `spill` in spill.cu; slots of pool and mapped memory have one shape (`open`). The cells that are written are locked
@@ -419,12 +435,12 @@ impl Gpu {
     /// # Errors
     /// As [`Gpu::scatter`].
     pub fn load(&self, slot: usize, cells: Vec<SharedCell>) -> Result<Landing, GpuError> {
-        let (bytes, layers) = (self.shape.cell_bytes(), self.pool.layers);
+        let layers = self.runs.as_ref().map_or(self.pool.layers, |table| table.cells);
         if cells.len() != layers || slot >= self.pool.slots {
             return Err(GpuError::Shape { what: "cells of a slot", got: cells.len(), expected: layers });
         }
         let home = self.homes.of(slot);
-        let first_cell = self.runs.as_ref().map_or(home * layers * bytes, |table| table.first_cell(home));
+        let first_cell = self.runs.as_ref().map_or(home * self.slot_bytes, |table| table.first_cell(home));
         let from = self.mapped.piece.start().as_ptr().wrapping_add(first_cell);
         assert!(cells.first().is_none_or(|cell| cell.as_ref().as_ptr() == from), "cells of another slot");
         self.upload(slot, 1, &self.compute)?;
@@ -432,18 +448,19 @@ impl Gpu {
         Ok(Landing { event, _written: Vec::new(), _read: cells })
     }
 
-    /// Bytes of one token in one layer, outside the pool.
-    fn token_bytes(&self) -> usize {
-        self.shape.dense_token_bytes()
+    /// Where slot 0 begins, and the bytes from slot to slot.
+    fn slots(&self) -> (u64, u64) {
+        (self.pool.cells.address, self.slot_bytes as u64)
     }
 
-    /// Where the cell of slot 0 of a layer begins, and the bytes from slot to slot.
-    fn cells(&self, layer: usize) -> Result<(u64, u64), GpuError> {
-        if layer >= self.pool.layers {
-            return Err(GpuError::Shape { what: "layer", got: layer, expected: self.pool.layers - 1 });
-        }
-        let bytes = self.shape.cell_bytes();
-        Ok((self.pool.cells.address + (layer * bytes) as u64, (self.pool.layers * bytes) as u64))
+    fn layer(&self, layer: usize) -> Result<Option<LayerCells>, GpuError> {
+        self.layers.get(layer).copied().ok_or(GpuError::Shape { what: "layer", got: layer, expected: self.pool.layers - 1 })
+    }
+
+    /// A layer's kernels, and [`Self::slots`] from its cell on.
+    fn cells(&self, layer: usize) -> Result<(&Functions, (u64, u64)), GpuError> {
+        let cells = self.layer(layer)?.ok_or(GpuError::Shape { what: "cells of the layer", got: 0, expected: 1 })?;
+        Ok((&self.kinds[cells.kind], (self.pool.cells.address + cells.offset as u64, self.slot_bytes as u64)))
     }
 }
 
@@ -455,6 +472,7 @@ impl Functions {
         let function = |module: &Arc<CudaModule>, name| doing("finding a kernel", module.load_function(name));
         let attention = attention_kernel(shape).map(|name| Ok((function(&module, name)?, function(&module, "merge")?)));
         Ok(Self {
+            shape: *shape,
             scatter: function(&module, "scatter")?,
             split: function(&module, "split")?,
             gather: function(&module, "gather")?,

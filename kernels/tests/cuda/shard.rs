@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use millrace_kernels::KvSlab;
-use millrace_kernels::cuda::{CellRun, Gpu, GpuError, Pool};
+use millrace_kernels::cuda::{CellRun, Gpu, GpuError, Pool, Shard, ShardLayer};
 
 use super::{LAYERS, SHAPE, on, room};
 
@@ -19,9 +19,15 @@ fn host_runs(layer: usize) -> Vec<Range<usize>> {
 fn runs(layer: usize) -> Vec<CellRun> {
     let run = |device: &mut usize, host: Range<usize>| {
         *device += host.len();
-        Some(CellRun::new(*device - host.len(), host, (layer == 0).then_some(TOKEN_BYTES)))
+        let whole = CellRun::new(*device - host.len(), 1 + layer, host);
+        Some(if layer == 0 { whole.of_entries(0, TOKEN_BYTES, 1) } else { whole })
     };
-    host_runs(layer).into_iter().scan(0, run).collect()
+    host_runs(layer).into_iter().scan(layer * SHAPE.cell_bytes(), run).collect()
+}
+
+fn shard(first_cell: usize, runs: [Vec<CellRun>; LAYERS]) -> Shard {
+    let layer = |(layer, runs)| ShardLayer::new(Some((SHAPE.into(), layer * SHAPE.cell_bytes())), runs);
+    Shard::new(LAYERS * SHAPE.cell_bytes(), first_cell..first_cell + LAYERS, runs.into_iter().enumerate().map(layer).collect())
 }
 
 /// A device's cell, as a kernel on the compute stream sees it.
@@ -39,7 +45,7 @@ pub fn check() {
     }
     let mut memory = vec![0u128; LAYERS * 2 * SHAPE.cell_bytes() / 16];
     let pool = Pool { cells: room(&mut memory), layers: LAYERS, slots: 2 };
-    let mut gpu = Gpu::open_shard(0, (SHAPE, pool), &slab, (1, &[runs(0), runs(1)])).unwrap();
+    let mut gpu = Gpu::open_shard(0, pool, &slab, &shard(1, [runs(0), runs(1)])).unwrap();
 
     gpu.assign(0, 4).unwrap();
     gpu.assign(1, 3).unwrap();
@@ -66,11 +72,8 @@ pub fn check() {
     }
     assert!([0, 3].iter().all(|layer| slab.read(2, *layer).iter().all(|byte| *byte == 0)));
 
-    let outside = vec![CellRun::new(0, slab.cell_bytes() - 4..slab.cell_bytes() + 4, None)];
-    let refused = Gpu::open_shard(0, (SHAPE, pool), &slab, (1, &[runs(0), outside]));
+    let outside = vec![CellRun::new(0, 2, slab.cell_bytes() - 4..slab.cell_bytes() + 4)];
+    let refused = Gpu::open_shard(0, pool, &slab, &shard(1, [runs(0), outside]));
     assert!(matches!(refused, Err(GpuError::Shape { what: "end of a run on the host", .. })));
-    assert!(matches!(
-        Gpu::open_shard(0, (SHAPE, pool), &slab, (3, &[runs(0), runs(1)])),
-        Err(GpuError::Shape { what: "layers", .. })
-    ));
+    assert!(matches!(Gpu::open_shard(0, pool, &slab, &shard(3, [runs(0), runs(1)])), Err(GpuError::Shape { what: "layers", .. })));
 }

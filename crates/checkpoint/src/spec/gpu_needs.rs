@@ -62,7 +62,9 @@ impl GpuNeeds {
     /// `layout` is that of the device's pool, whose type the activations have too. Without flash attention, prefill needs a mask.
     pub fn of(spec: &ModelSpec, layout: KvLayout, step: GpuStep, has_flash: bool) -> Self {
         let (dtype, rank) = (if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 }, spec.placement.rank);
-        let queries = spec.attention.heads * spec.attention.query_dim.max(layout.vector_len().into());
+        let entries = || spec.layers.iter().filter_map(|layer| layer.caches.first()?.entries());
+        let queries = spec.attention.heads * entries().map(|entries| entries.dim).fold(spec.attention.query_dim, usize::max);
+        let entry_bytes = entries().map(|entries| entries.bytes(layout.cache_dtype())).max().unwrap_or(0);
         let mlp_width = spec.layers.iter().map(|layer| mlp_width(&layer.mlp, spec.hidden_size)).max().unwrap_or(0);
         // Temporaries of one layer that can be alive together, counted in f32. LongRoPE computes each token twice.
         let token_numbers = 4 * spec.hidden_size + 2 * queries + 3 * mlp_width + 3 * spec.layer_inputs_width();
@@ -74,7 +76,7 @@ impl GpuNeeds {
         Self {
             weight_bytes: Self::weight_bytes(spec, dtype),
             step_bytes: ((tokens * token_numbers + logits) * size_of::<f32>()) as u64 + communication,
-            context_token_bytes: (2 * layout.token_bytes() + mask_bytes) as u64,
+            context_token_bytes: (2 * entry_bytes + mask_bytes) as u64,
             positions: spec.max_positions as u64,
         }
     }

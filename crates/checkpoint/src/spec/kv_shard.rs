@@ -1,12 +1,16 @@
 //! Which bytes of a block one rank computes. Blocks have the same layout for any number of ranks, so each rank works on runs of their pages.
+//!
+//! A device keeps only those runs. There each cache of a block is in one piece, however many pages it has on the host: a state of the
+//! rank's shape, or `[parts, the rank's heads, entries of a block]` vectors.
 
 use std::ops::Range;
 
-use millrace_core::layout::KvLayout;
+use millrace_core::layout::{KvLayout, KvParts};
 
-use super::build::{conv_channels, value_heads};
-use super::{Mixer, ModelSpec, Placement, Rank};
-use crate::DeltaNet;
+use super::{Cache, CachePages, Entries, ModelSpec, PageMap, Placement, Rank, State};
+
+/// Each cache on a device begins at a multiple of this.
+const CACHE_ALIGN: usize = 64;
 
 /// One rank's part of every block.
 #[derive(Debug, Clone)]
@@ -14,10 +18,12 @@ pub struct KvShard {
     whole: KvLayout,
     placement: Placement,
     layers: Range<usize>,
-    /// Of a page of keys and values.
-    attention: Vec<PageRun>,
-    /// Of a page with a recurrent state; empty if the rank has none.
-    state: Vec<PageRun>,
+    map: PageMap,
+    /// Of each of the rank's pages.
+    runs: Vec<Vec<PageRun>>,
+    /// Where each of the rank's caches begins in a device's block, then where the last ends.
+    offsets: Vec<usize>,
+    is_whole: bool,
 }
 
 /// Neighbouring bytes of a page that one rank works on.
@@ -26,34 +32,66 @@ pub struct KvShard {
 pub struct PageRun {
     /// Where they are in the whole page.
     pub host: Range<usize>,
-    /// Where they begin in a page that holds only the rank's runs, one after another.
+    /// Where they begin in the cache on a device.
     pub local: usize,
-    /// The bytes of each of the block's tokens; `None` for a part of a recurrent state.
-    pub token_bytes: Option<usize>,
+    /// `None` for a part of a recurrent state.
+    pub entries: Option<RunEntries>,
     /// False if a lower rank has the same bytes.
     pub owned: bool,
+}
+
+/// The entries of which a run has one vector each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RunEntries {
+    /// The block's index of the first.
+    pub first: usize,
+    /// Bytes of a vector.
+    pub bytes: usize,
+    /// See [`Entries::tokens_per_entry`].
+    pub tokens_per_entry: usize,
 }
 
 impl KvShard {
     /// For a rank's spec, or a whole one. `whole` is the layout of the whole model.
     pub fn new(spec: &ModelSpec, whole: KvLayout) -> Self {
-        let (placement, rank) = (spec.placement.clone(), spec.placement.rank);
-        let state = spec.layers.iter().find_map(|layer| match &layer.mixer {
-            Mixer::DeltaNet(net) => Some(state_runs(rank, &net.shape)),
-            _ => None,
-        });
-        let layers = placement.first_layer..placement.first_layer + spec.layers.len();
-        Self { whole, placement, layers, attention: attention_runs(rank, whole), state: state.unwrap_or_default() }
+        let (placement, map) = (spec.placement.clone(), spec.page_map(whole));
+        let (layers, rank) = (placement.first_layer..placement.first_layer + spec.layers.len(), placement.rank);
+        let of_cache = |placed: &CachePages| match &placed.cache {
+            Cache::State(state) => vec![state_runs(rank, state)],
+            Cache::Entries(entries) => {
+                (0..placed.pages.len()).map(|page| entry_runs(rank, (placed, entries), page, whole)).collect()
+            }
+        };
+        let runs = map.caches(layers.clone()).iter().flat_map(of_cache).collect();
+        // Only then are a device's bytes the same as the host's.
+        let is_whole =
+            rank.parallel.world() == 1 && map.is_plain() && map.layer_pages_max() == 1 && map.page_count() == layers.len();
+        let mut offsets = vec![0];
+        for cache in spec.layers.iter().flat_map(|layer| &layer.caches) {
+            let bytes = cache.block_bytes(whole.block_tokens.into(), whole.cache_dtype()).next_multiple_of(CACHE_ALIGN);
+            offsets.push(offsets[offsets.len() - 1] + if is_whole { whole.cell_bytes() } else { bytes });
+        }
+        Self { whole, placement, layers, map, runs, offsets, is_whole }
     }
 
-    /// The layout of a pool that holds only this rank's part, as a device's does.
+    /// The layout of a pool that holds only this rank's part, as a device's does. Unless the model's pages are
+    /// [plain](PageMap::is_plain), it states only the size of a block and its tokens.
     pub fn layout(&self) -> KvLayout {
-        KvLayout { layers: self.pages().count() as u16, kv_heads: self.kv_heads().len() as u16, ..self.whole }
+        let (pages, versions) = (self.own_pages().len().max(1), self.versions().count());
+        let plain = KvLayout { kv_heads: self.placement.rank.kv_heads(self.whole.kv_heads.into()).len() as u16, ..self.whole };
+        if self.map.is_plain() {
+            return KvLayout { layers: (versions * pages) as u16, ..plain };
+        }
+        let (bytes, least) = (self.slot_bytes(), KvLayout { parts: KvParts::Latent, kv_heads: 1, ..self.whole });
+        let layers = bytes.div_ceil(least.cell_bytes()).max(1);
+        let head_dim = (bytes * usize::from(least.vector_len())).div_ceil(layers * least.cell_bytes()).max(1) as u16;
+        KvLayout { layers: (versions * layers) as u16, head_dim, ..least }.with_dtype(self.whole.cache_dtype())
     }
 
-    /// Whether the rank has all of every block.
+    /// Whether the rank has all of every block, and that has one plain page for each layer.
     pub fn is_whole(&self) -> bool {
-        self.placement.rank.parallel.world() == 1
+        self.is_whole
     }
 
     /// The model's layers that the rank computes.
@@ -61,25 +99,46 @@ impl KvShard {
         self.layers.clone()
     }
 
-    /// Its KV heads, of those of the whole layout.
-    pub fn kv_heads(&self) -> Range<usize> {
-        self.placement.rank.kv_heads(self.whole.kv_heads.into())
+    /// Of the whole model.
+    pub fn map(&self) -> &PageMap {
+        &self.map
     }
 
-    /// Its pages of a block, ascending. With LongRoPE each layer has two.
+    /// The caches of one of the rank's layers, which it counts from its first.
+    pub fn caches_of(&self, layer: usize) -> &[CachePages] {
+        self.map.of(self.layers.start + layer)
+    }
+
+    /// Its heads, of those of a whole model's cache.
+    pub fn heads(&self, entries: &Entries) -> Range<usize> {
+        self.placement.rank.kv_heads(entries.heads)
+    }
+
+    /// The pages of its layers, without LongRoPE's second version.
+    pub fn own_pages(&self) -> Range<usize> {
+        self.map.pages(self.layers())
+    }
+
+    /// Its pages of a block, ascending. With LongRoPE it has each twice.
     pub fn pages(&self) -> impl Iterator<Item = usize> + use<> {
-        let layers = self.layers();
-        let versions = (0..usize::from(self.whole.layers)).step_by(self.placement.model_layers);
-        versions.flat_map(move |first| first + layers.start..first + layers.end)
+        let own = self.own_pages();
+        self.versions().flat_map(move |first| first + own.start..first + own.end)
+    }
+
+    /// Where one of the rank's caches, counted over all its layers, begins in a device's block.
+    pub fn cache_offset(&self, cache: usize) -> usize {
+        self.offsets[cache]
+    }
+
+    /// Bytes of a device's block, without LongRoPE's second version.
+    pub fn slot_bytes(&self) -> usize {
+        self.offsets[self.offsets.len() - 1]
     }
 
     /// Its runs of a page of the block; none if the page is another stage's.
     pub fn runs(&self, page: usize) -> &[PageRun] {
-        match page % self.placement.model_layers {
-            layer if !self.layers.contains(&layer) => &[],
-            layer if self.placement.recurrent_layers.contains(&layer) => &self.state,
-            _ => &self.attention,
-        }
+        let own = (page % self.map.page_count()).checked_sub(self.own_pages().start);
+        own.and_then(|page| self.runs.get(page)).map_or(&[], Vec::as_slice)
     }
 
     /// The bytes of a page that the rank needs.
@@ -91,44 +150,49 @@ impl KvShard {
     pub fn writes(&self, page: usize, tokens: Range<usize>) -> Vec<Range<usize>> {
         joined(self.runs(page).iter().filter(|run| run.owned).map(|run| run.of_tokens(&tokens)).map(|(host, _)| host))
     }
+
+    /// The first page of each version of the KV.
+    fn versions(&self) -> impl Iterator<Item = usize> + use<> {
+        (0..usize::from(self.whole.layers)).step_by(self.map.page_count().max(1))
+    }
 }
 
 impl PageRun {
-    /// What these tokens of the block change of [`Self::host`], and where that begins in the rank's own page.
+    /// What these tokens of the block change of [`Self::host`], and where that begins in the cache on a device.
     pub fn of_tokens(&self, tokens: &Range<usize>) -> (Range<usize>, usize) {
-        let part = self.token_bytes.map_or(0..self.host.len(), |bytes| tokens.start * bytes..tokens.end * bytes);
+        let part = self.entries.map_or(0..self.host.len(), |RunEntries { first, bytes, tokens_per_entry }| {
+            let offset = |token: usize| ((token / tokens_per_entry).saturating_sub(first) * bytes).min(self.host.len());
+            offset(tokens.start)..offset(tokens.end)
+        });
         (self.host.start + part.start..self.host.start + part.end, self.local + part.start)
     }
 }
 
-/// One run for the keys of each head, then one for its values.
-fn attention_runs(rank: Rank, whole: KvLayout) -> Vec<PageRun> {
-    let (total, vector) = (usize::from(whole.kv_heads), whole.vector_bytes());
-    let (bytes, replicas) = (usize::from(whole.block_tokens) * vector, (rank.parallel.tensor / total).max(1));
-    let runs = (0..whole.parts.count()).flat_map(|part| rank.kv_heads(total).map(move |head| part * total + head));
-    let owned = rank.tensor.is_multiple_of(replicas);
+/// Of one of a cache's pages: one run for the keys of each head, then one for its values.
+fn entry_runs(rank: Rank, (placed, entries): (&CachePages, &Entries), page: usize, whole: KvLayout) -> Vec<PageRun> {
+    let (total, vector) = (entries.heads, whole.cache_dtype().vector_bytes(entries.dim));
+    let (bytes, replicas) = (placed.page_entries * vector, (rank.parallel.tensor / total).max(1));
+    let runs = (0..entries.parts.count()).flat_map(|part| rank.kv_heads(total).map(move |head| part * total + head));
     let run = |(index, run): (usize, usize)| PageRun {
         host: run * bytes..(run + 1) * bytes,
-        local: index * bytes,
-        token_bytes: Some(vector),
-        owned,
+        local: (index * placed.pages.len() + page) * bytes,
+        entries: Some(RunEntries { first: page * placed.page_entries, bytes: vector, tokens_per_entry: entries.tokens_per_entry }),
+        owned: rank.tensor.is_multiple_of(replicas),
     };
     runs.enumerate().map(run).collect()
 }
 
-/// The rank's matrices, its channels of each input that the convolution remembers, and the count of tokens ([`DeltaNet::state_lens`]).
-/// Joined, they are a state of the rank's shape `own`.
-fn state_runs(rank: Rank, own: &DeltaNet) -> Vec<PageRun> {
-    let size = rank.parallel.tensor;
-    let whole = DeltaNet { key_heads: own.key_heads * size, value_heads: own.value_heads * size, ..own.clone() };
-    let mut parts = value_heads(&whole, whole.key_dim * whole.value_dim);
-    (1..whole.conv_taps).for_each(|_| parts.extend(conv_channels(&whole)));
-    let float = size_of::<f32>();
-    let floats = rank.ranges(&parts).into_iter().map(|range| (range.start * float..range.end * float, true));
-    let count = (whole.state_bytes() - float..whole.state_bytes(), rank.tensor == 0);
+/// The rank's share of each part, and the count of tokens. Joined, they are a state of the rank's shape.
+fn state_runs(rank: Rank, state: &State) -> Vec<PageRun> {
+    let (float, before) = (size_of::<f32>(), rank.tensor.checked_sub(1).map(|tensor| Rank { tensor, ..rank }.ranges(&state.parts)));
+    let floats =
+        rank.ranges(&state.parts).into_iter().enumerate().map(|(part, range)| {
+            (range.start * float..range.end * float, before.as_ref().is_none_or(|before| before[part] != range))
+        });
+    let count = (state.bytes() - float..state.bytes(), rank.tensor == 0);
     let run = |local: &mut usize, (host, owned): (Range<usize>, bool)| {
         *local += host.len();
-        Some(PageRun { local: *local - host.len(), host, token_bytes: None, owned })
+        Some(PageRun { local: *local - host.len(), host, entries: None, owned })
     };
     floats.chain([count]).scan(0, run).collect()
 }

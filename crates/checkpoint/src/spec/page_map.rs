@@ -102,17 +102,22 @@ impl PageMap {
         first_page(layers.start)..first_page(layers.end)
     }
 
-    /// Those of them that hold recurrent states.
+    /// The most pages that one layer has.
+    pub fn layer_pages_max(&self) -> usize {
+        (1..self.starts.len()).map(|end| self.pages(end - 1..end).len()).max().unwrap_or(0)
+    }
+
+    /// Those of some layers' pages that hold recurrent states.
     pub fn state_pages(&self, layers: Range<usize>) -> impl Iterator<Item = usize> {
         self.caches(layers).iter().filter(|placed| placed.cache.entries().is_none()).map(|placed| placed.pages.start)
     }
 
-    /// Whether every cache has one page, and every page of entries has the shape that the layout states.
+    /// Whether every cache has one page, and attention kernels read every page of entries in the shape that the layout states.
     pub fn is_plain(&self) -> bool {
         let KvLayout { parts, kv_heads, .. } = self.layout;
-        let stated = (parts, kv_heads.into(), self.layout.vector_len().into(), 1);
-        let mut all = self.caches.iter().filter_map(|placed| placed.cache.entries());
-        all.all(|entries| (entries.parts, entries.heads, entries.dim, entries.tokens_per_entry) == stated)
+        let stated = (parts, kv_heads.into(), self.layout.vector_len().into(), false);
+        let mut all = self.caches.iter().filter_map(|placed| placed.cache.entries()).peekable();
+        all.peek().is_some() && all.all(|entries| (entries.parts, entries.heads, entries.dim, entries.gathered) == stated)
     }
 
     /// The type of the entries.

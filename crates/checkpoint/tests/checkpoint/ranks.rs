@@ -86,7 +86,8 @@ fn ranks_hold_each_weight_once_unless_it_is_replicated() {
             for weight in spec.weights() {
                 let (name, parts) = (weight.name.as_str(), &held[weight.name.as_str()]);
                 let has_kv_heads = ["k_proj", "k_norm", "v_proj", "self_attn.qkv_proj"].iter().any(|word| name.contains(word));
-                let few_kv_heads = usize::from(model.kv_layout(KvDtype::F32, 16).kv_heads) < parallel.tensor;
+                let mut caches = spec.layers.iter().filter_map(|layer| layer.caches.first()?.entries());
+                let few_kv_heads = caches.any(|entries| entries.heads < parallel.tensor);
                 if !name.starts_with("model.layers.") {
                     assert_eq!(parts.len(), 1, "only the leader has {name}");
                 } else if weight.shard != Shard::Replicated && !(has_kv_heads && few_kv_heads) {
@@ -106,15 +107,19 @@ fn each_byte_of_a_page_has_one_owner() {
         for (parallel, dtype) in layouts(&spec).into_iter().zip([KvDtype::Int8, KvDtype::F32, KvDtype::Bf16].into_iter().cycle()) {
             let layout = model.kv_layout(dtype, 16);
             let shards: Vec<KvShard> = rank_specs(&spec, parallel).iter().map(|spec| KvShard::new(spec, layout)).collect();
+            for shard in &shards {
+                let own: usize = shard.own_pages().flat_map(|page| shard.runs(page)).map(|run| run.host.len()).sum();
+                assert!(own <= shard.slot_bytes().min(shard.layout().block_bytes()), "a device's block holds the rank's runs");
+            }
             for page in 0..usize::from(layout.layers) {
                 let mut owned: Vec<_> = shards.iter().flat_map(|shard| shard.writes(page, 0..layout.block_tokens.into())).collect();
                 owned.sort_by_key(|bytes| bytes.start);
                 let end = owned.iter().try_fold(0, |end, bytes| (bytes.start == end).then_some(bytes.end));
-                let used = model.extras().delta_net_of(page).map_or(layout.cell_bytes(), |net| net.state_bytes());
+                let map = shards[0].map();
+                let placed =
+                    map.caches(0..spec.layers.len()).iter().find(|placed| placed.pages.contains(&(page % map.page_count())));
+                let used = placed.map(|it| it.cache.block_bytes(layout.block_tokens.into(), map.dtype()) / it.pages.len()).unwrap();
                 assert_eq!(end, Some(used), "{}, page {page} at {parallel:?}", model.path().display());
-                let fits =
-                    |shard: &KvShard| shard.runs(page).iter().all(|run| run.local + run.host.len() <= shard.layout().cell_bytes());
-                assert!(shards.iter().all(fits), "a device's page holds the rank's runs");
             }
         }
     }

@@ -149,11 +149,11 @@ impl Loads {
     }
 
     /// A load whose first layer is verified and which has had no step yet, with what [`Self::verified`] says of it.
-    pub(super) fn take_overlappable(&mut self, all_layers: u16) -> Option<(AttemptId, usize, u16)> {
+    pub(super) fn take_overlappable(&mut self, all_layers: u16, ahead: u16) -> Option<(AttemptId, usize, u16)> {
         let by_layer = self.parts.values().filter(|part| part.layers > Some(0) && !self.loads[&part.load].overlapped);
         let mut ready =
             by_layer.filter_map(|part| self.verified(part.load, all_layers).map(|(end, layers)| (part.load, end, layers)));
-        let found = ready.find(|(.., layers)| *layers > 0)?;
+        let found = ready.find(|(.., layers)| *layers > ahead)?;
         self.loads.get_mut(&found.0)?.overlapped = true;
         Some(found)
     }

@@ -42,6 +42,7 @@ impl Node {
             _ if overlap.stopped => {}
             _ if self.batch.has_runnable() => self.stop_overlap(load),
             Some((blocks, layers)) if blocks == overlap.blocks => {
+                let layers = layers.saturating_sub(self.tiers.pages_ahead);
                 let layers = (layers + u16::from(planted_tier(TierBug::LayerAheadOfLoad))).min(self.layout.layers - 1);
                 if layers > overlap.allowed_layers {
                     overlap.allowed_layers = layers;
@@ -93,9 +94,10 @@ impl Node {
         if !self.tiers.overlaps || self.batch.is_computing() {
             return;
         }
-        let Some((load, blocks, layers)) = self.tiers.loads.take_overlappable(self.layout.layers) else { return };
+        let ahead = self.tiers.pages_ahead;
+        let Some((load, blocks, layers)) = self.tiers.loads.take_overlappable(self.layout.layers, ahead) else { return };
         let Some(step) = self.batch.step_beside_load(self.now, load, blocks) else { return };
-        let allowed_layers = layers.min(self.layout.layers - 1);
+        let allowed_layers = (layers - ahead).min(self.layout.layers - 1);
         self.effects.push_back(NodeOutput::LimitLayers(allowed_layers));
         self.start_step(step.clone());
         self.tiers.overlap = Some(Overlap { load, blocks, step, allowed_layers, computed_layers: 0, stopped: false });

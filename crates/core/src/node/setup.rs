@@ -33,6 +33,8 @@ pub struct NodeSetup {
     pub device: Option<DeviceReport>,
     /// [`Engine::reads_by_layer`](crate::engine::Engine::reads_by_layer): steps may then run beside the loads of `tiers`.
     pub reads_by_layer: bool,
+    /// [`Engine::layer_pages_max`](crate::engine::Engine::layer_pages_max).
+    pub layer_pages_max: u16,
     /// The driver answers [`NodeOutput::Mask`](super::NodeOutput::Mask) with the engine's [masker](crate::engine::Engine::masker).
     pub offloads_masks: bool,
     /// The driver answers [`NodeOutput::Encode`](super::NodeOutput::Encode) with the engine's image encoder.
@@ -59,6 +61,7 @@ impl NodeSetup {
             speculation: Speculation::default(),
             device: None,
             reads_by_layer: false,
+            layer_pages_max: 1,
             offloads_masks: false,
             encodes_images: false,
             adapters_max: 0,
@@ -81,6 +84,7 @@ impl Node {
             speculation,
             device,
             reads_by_layer,
+            layer_pages_max,
             offloads_masks,
             encodes_images,
             adapters_max,
@@ -137,6 +141,7 @@ impl Node {
         tiers.into_iter().for_each(|config| node.open_tiers(config));
         if reads_by_layer && pipeline_depth <= 1 {
             node.allow_overlap();
+            node.tiers.pages_ahead = layer_pages_max.saturating_sub(1);
         }
         if node.tiers.is_opening() {
             node.startup = Startup::Scanning { until: None };

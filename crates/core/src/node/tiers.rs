@@ -29,6 +29,8 @@ pub(super) struct Tiers {
     pub(super) loads: Loads,
     /// Whether the engine can compute beside a load, and the step that does.
     pub(super) overlaps: bool,
+    /// The pages that such a step may touch beyond the one that it is allowed.
+    pub(super) pages_ahead: u16,
     pub(super) overlap: Option<Overlap>,
     pub(super) serving: Serving,
     pub(super) succession: Succession,

@@ -28,7 +28,7 @@ pub(crate) struct Segment {
 
 /// Whether any layer is recurrent.
 pub(crate) fn is_recurrent(spec: &ModelSpec) -> bool {
-    spec.layers.iter().any(|layer| matches!(layer.mixer, spec::Mixer::DeltaNet(_)))
+    spec.layers.iter().any(spec::Layer::is_recurrent)
 }
 
 /// The segments of a step in its order, in which they must be computed: rows of one sequence may follow one another.

@@ -1,21 +1,42 @@
-//! The shape of a model's attention, as the kernels of both backends take it.
+//! The shape of a layer's attention, as the kernels of both backends take it, and the name of one of its caches.
 
 use millrace_checkpoint::ModelSpec;
+use millrace_checkpoint::spec::Mixer;
 use millrace_core::layout::{KvDtype, KvLayout};
 use millrace_kernels::{DecodeShape, Element};
 
-pub(crate) fn attention_shape(spec: &ModelSpec, layout: KvLayout) -> DecodeShape {
-    DecodeShape {
-        heads: spec.attention.heads,
-        kv_heads: layout.kv_heads.into(),
-        head_dim: layout.head_dim.into(),
-        latent: spec.attention.latent_rank,
+/// One of a rank's caches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CacheId {
+    /// Counted from the rank's first.
+    pub(crate) layer: usize,
+    /// Index among the layer's caches.
+    pub(crate) cache: usize,
+}
+
+/// Over whole blocks of `layout`, in its type. `None` for a layer that no attention kernel computes.
+pub(crate) fn attention_shape(spec: &ModelSpec, layer: usize, layout: KvLayout) -> Option<DecodeShape> {
+    let (heads, latent) = match &spec.layers[layer].mixer {
+        Mixer::Attention(attention) => (attention.heads, None),
+        Mixer::Mla(mla) => (mla.heads, Some(mla.shape.rank)),
+        _ => return None,
+    };
+    let entries = spec.layers[spec.kv_source(layer)].caches.first()?.entries().filter(|entries| !entries.gathered)?;
+    Some(DecodeShape {
+        heads,
+        kv_heads: entries.heads,
+        head_dim: entries.dim,
+        latent,
         block_tokens: layout.block_tokens.into(),
-        element: match layout.dtype {
-            KvDtype::F32 => Element::F32,
-            KvDtype::Bf16 => Element::Bf16,
-            KvDtype::Int8 => Element::Int8,
-        },
+        element: element(layout.dtype),
         scale: spec.attention.scale as f32,
+    })
+}
+
+pub(crate) fn element(dtype: KvDtype) -> Element {
+    match dtype {
+        KvDtype::F32 => Element::F32,
+        KvDtype::Bf16 => Element::Bf16,
+        KvDtype::Int8 => Element::Int8,
     }
 }

@@ -10,14 +10,13 @@
 use std::ops::Range;
 use std::sync::OnceLock;
 
-use millrace_checkpoint::ModelSpec;
-use millrace_checkpoint::spec::{AttentionShape, KvShard};
-use millrace_core::layout::KvLayout;
+use millrace_checkpoint::spec::{AttentionShape, CachePages, KvShard, Layer};
 use millrace_kernels::attention::{HeadRange, Heads, merge_with_sinks, paged_part_of_heads};
+use millrace_kernels::slab::CellRef;
 use millrace_kernels::{AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, KvSlab, RowPart, Team};
 use tch::{Device, Tensor};
 
-use crate::backend::{Row, attention_shape};
+use crate::backend::Row;
 use crate::tensors::Sdpa;
 use crate::{Dtype, ModelError, tensors};
 
@@ -28,15 +27,23 @@ const MERGED_ALONE_MAX: usize = 8;
 /// How many numbers there may be of parts at a time, beside those of one token: a long chunk that goes token by token has gigabytes of them.
 const PARTS_MAX: usize = 1 << 22;
 
-/// The attention of one model.
-pub(crate) struct Attention {
-    /// Of this rank's heads.
+/// What layers of one kind have in common.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Form {
+    /// Of this rank's heads. Its blocks are pages, of which one of the pool's blocks may have several.
     shape: DecodeShape,
     /// Where they are in a cell.
     range: HeadRange,
-    layout: KvLayout,
-    /// Of each layer.
-    windows: Vec<Option<usize>>,
+    /// Bytes of a page without its padding.
+    cell_bytes: usize,
+    window: Option<usize>,
+    /// Vectors that a token has in [`LayerStep::qkv`] for each KV head: none if it shares another layer's KV.
+    new_parts: usize,
+}
+
+/// The attention of one kind of layer.
+pub(crate) struct Attention {
+    pub(super) form: Form,
     /// What a token sees of a window, and the soft cap of scores.
     model: AttentionShape,
     /// Of the activations; LibTorch attends in it.
@@ -57,9 +64,9 @@ pub(crate) struct LayerStep<'a> {
     pub(crate) batch: &'a Batch<'a>,
     /// Queries, keys and values, `[tokens, qkv_heads, head_dim]`.
     pub(crate) qkv: &'a [f32],
-    /// Where the KV is, and under which of the model's layers.
+    /// Where the KV is, and in which pages of a block.
     pub(crate) slab: &'a KvSlab,
-    pub(crate) layer: usize,
+    pub(crate) pages: &'a Range<usize>,
     pub(crate) team: &'a Team,
     /// `[heads]`, where the layer has attention sinks.
     pub(crate) sinks: Option<&'a [f32]>,
@@ -75,30 +82,33 @@ pub(crate) fn rows_of(numbers: &mut [f32], width: usize, indices: impl Iterator<
     })
 }
 
-/// A step's rows, once for each window that layers have.
-pub(crate) struct Batches<'a>(Vec<(Option<usize>, Batch<'a>)>);
-
-impl<'a> Batches<'a> {
-    pub(crate) fn new(step: &'a [Row<'a>], attention: &Attention) -> Self {
-        let mut windows = attention.windows.clone();
-        windows.sort_unstable();
-        windows.dedup();
-        Self(windows.into_iter().map(|window| (window, Batch::new(step, attention, window))).collect())
+impl<'a> LayerStep<'a> {
+    /// The slot and the page that have a row's cell `index`.
+    fn page(&self, row: &Row, index: usize) -> (usize, usize) {
+        (row.table[index / self.pages.len()].0 as usize, self.pages.start + index % self.pages.len())
     }
 
-    /// Tokens of the step.
-    pub(crate) fn tokens(&self) -> usize {
-        self.0[0].1.tokens
-    }
-
-    /// For a layer.
-    pub(crate) fn of(&self, layer: usize, attention: &Attention) -> &Batch<'a> {
-        let (_, batch) = self.0.iter().find(|(window, _)| *window == attention.windows[layer]).expect("made for each window");
-        batch
+    fn cell(&self, row: &Row, index: usize, form: &Form) -> CellRef<'a> {
+        let (slot, page) = self.page(row, index);
+        CellRef::map(self.slab.read(slot, page), |page| &page[..form.cell_bytes])
     }
 }
 
-/// A step's rows with what all layers of one window share.
+impl Form {
+    /// Of a layer with this shape over whole blocks, which attends over `placed`.
+    pub(super) fn new(shape: DecodeShape, (placed, shard): (&CachePages, &KvShard), layer: &Layer) -> Self {
+        let whole = placed.cache.entries().expect("attention reads entries");
+        Self {
+            shape: DecodeShape { block_tokens: placed.page_entries, ..shape },
+            range: HeadRange::new(shard.heads(whole), whole.heads),
+            cell_bytes: placed.page_entries * whole.bytes(shard.map().dtype()),
+            window: layer.window,
+            new_parts: if layer.kv_from.is_some() { 0 } else { whole.parts.count() },
+        }
+    }
+}
+
+/// A step's rows with what all layers of one kind share.
 pub(crate) struct Batch<'a> {
     rows: Vec<Placed<'a>>,
     /// Tokens that the paged kernel attends for, in the order of the batch.
@@ -142,12 +152,12 @@ struct Single<'a> {
 
 impl<'a> Batch<'a> {
     /// Places the rows one after the other, cuts contexts into parts and makes the masks.
-    fn new(step: &'a [Row<'a>], attention: &Attention, window: Option<usize>) -> Self {
-        let rows = Vec::with_capacity(step.len());
+    pub(super) fn new(step: &'a [Row<'a>], attention: &Attention) -> Self {
+        let (rows, window) = (Vec::with_capacity(step.len()), attention.form.window);
         let mut batch = Self { rows, singles: Vec::new(), parts: Vec::new(), written: Vec::new(), tokens: 0, window };
         for row in step {
             let (first, single) = (batch.tokens, row.tokens.len() == 1 || attention.batch_invariant || row.is_bidirectional());
-            let block = attention.shape.block_tokens;
+            let block = attention.form.shape.block_tokens;
             let from = attention.model.context(row.start as usize, window).start / block * block;
             let past_first_chunk = attention.model.chunked && window.is_some_and(|window| row.end() as usize > window);
             let by_kernel = attention.chunk_kernel.is_some() && attention.model.softcap.is_none() && !past_first_chunk;
@@ -170,9 +180,10 @@ impl<'a> Batch<'a> {
         if row.is_bidirectional() {
             context.end = row.end() as usize;
         }
-        let (single, blocks) = (self.singles.len(), attention.shape.part_blocks());
-        let first = context.start / (blocks * attention.shape.block_tokens) * blocks;
-        self.parts.extend((first..attention.layout.blocks(context.end)).step_by(blocks).map(|block| (single, block)));
+        let (single, blocks) = (self.singles.len(), attention.form.shape.part_blocks());
+        let first = context.start / (blocks * attention.form.shape.block_tokens) * blocks;
+        self.parts
+            .extend((first..context.end.div_ceil(attention.form.shape.block_tokens)).step_by(blocks).map(|block| (single, block)));
         let leader = self.singles.last().filter(|before| before.row.attempt == row.attempt).map_or(single, |before| before.leader);
         self.singles.push(Single { row, token: self.tokens + index, context, parts: begin..self.parts.len(), leader });
     }
@@ -193,53 +204,42 @@ impl<'a> Batch<'a> {
 }
 
 impl Attention {
-    pub(crate) fn new(spec: &ModelSpec, dtype: Dtype, whole: KvLayout, batch_invariant: bool) -> Self {
-        let shard = KvShard::new(spec, whole);
-        let (layout, range) = (shard.layout(), HeadRange::new(shard.kv_heads(), whole.kv_heads.into()));
-        let shape = attention_shape(spec, layout);
-        assert_eq!(shape.cell_bytes(), layout.cell_bytes(), "kernels and layout mean the same cell");
-        let windows = spec.windows();
-        let halves = dtype == Dtype::Bf16 && shape.element != Element::F32;
-        let chunk_kernel = (halves && Isa::best() != Isa::Portable).then(|| ChunkAttention::of_heads(range));
-        Self {
-            shape,
-            range,
-            layout,
-            windows,
-            model: spec.attention,
-            dtype,
-            batch_invariant,
-            libtorch_threads: true,
-            chunk_kernel,
-            parts: Vec::new(),
-        }
+    pub(super) fn new(form: Form, model: AttentionShape, dtype: Dtype, batch_invariant: bool) -> Self {
+        let halves = dtype == Dtype::Bf16 && form.shape.element != Element::F32;
+        let chunk_kernel = (halves && Isa::best() != Isa::Portable).then(|| ChunkAttention::of_heads(form.range));
+        Self { form, model, dtype, batch_invariant, libtorch_threads: true, chunk_kernel, parts: Vec::new() }
     }
 
     /// Vectors of one token together: queries and what is cached.
     fn qkv_heads(&self) -> usize {
-        self.shape.heads + self.layout.parts.count() * self.shape.kv_heads
+        self.form.shape.heads + self.form.new_parts * self.form.shape.kv_heads
     }
 
     /// Numbers that attention gives for a token.
     pub(crate) fn out_width(&self) -> usize {
-        self.shape.heads * self.shape.value_dim()
+        self.form.shape.heads * self.form.shape.value_dim()
     }
 
     /// Numbers of one token in [`LayerStep::qkv`].
     fn qkv_width(&self) -> usize {
-        self.qkv_heads() * self.shape.head_dim
+        self.qkv_heads() * self.form.shape.head_dim
     }
 
     /// Writes keys and values of the step's tokens to their cells.
     pub(crate) fn store(&self, step: &LayerStep<'_>) {
-        let LayerStep { batch, qkv, slab, layer, team, .. } = *step;
-        let (block, width, cached) = (self.shape.block_tokens, self.qkv_width(), self.shape.heads * self.shape.head_dim);
+        if self.form.new_parts == 0 {
+            return;
+        }
+        let LayerStep { batch, qkv, slab, team, .. } = *step;
+        let (block, width, cached) =
+            (self.form.shape.block_tokens, self.qkv_width(), self.form.shape.heads * self.form.shape.head_dim);
         let alone = if batch.tokens > STORED_ALONE_MAX { 1 } else { batch.written.len() };
         team.each(batch.written.len(), alone, |index| {
             let (row, positions) = &batch.written[index];
             let placed = &batch.rows[*row];
             let first = placed.first + positions.start - placed.row.start as usize;
-            let mut cell = slab.write(placed.row.table[positions.start / block].0 as usize, layer);
+            let (slot, page) = step.page(placed.row, positions.start / block);
+            let mut cell = slab.write(slot, page);
             for (position, token) in positions.clone().zip(qkv[first * width..].chunks_exact(width)) {
                 self.store_token(&mut cell, position % block, &token[cached..]);
             }
@@ -248,10 +248,10 @@ impl Attention {
 
     /// `kv`: keys then values of one token, `[2 kv_heads, head_dim]`, or its latent, which is the order of the cell's outer sides.
     fn store_token(&self, cell: &mut [u8], offset: usize, kv: &[f32]) {
-        let (block, bytes) = (self.shape.block_tokens, self.shape.vector_bytes());
-        for (index, numbers) in kv.chunks_exact(self.shape.head_dim).enumerate() {
-            let run = self.range.run(index / self.shape.kv_heads, index % self.shape.kv_heads);
-            self.shape.element.write(numbers, &mut cell[(run * block + offset) * bytes..][..bytes]);
+        let (block, bytes) = (self.form.shape.block_tokens, self.form.shape.vector_bytes());
+        for (index, numbers) in kv.chunks_exact(self.form.shape.head_dim).enumerate() {
+            let run = self.form.range.run(index / self.form.shape.kv_heads, index % self.form.shape.kv_heads);
+            self.form.shape.element.write(numbers, &mut cell[(run * block + offset) * bytes..][..bytes]);
         }
     }
 
@@ -260,7 +260,7 @@ impl Attention {
         let tokens = step.batch.tokens;
         assert_eq!((step.qkv.len(), out.len()), (tokens * self.qkv_width(), tokens * self.out_width()));
         if let Some(kernel) = &mut self.chunk_kernel {
-            chunks_by_kernel(kernel, &self.shape, step, out)?;
+            chunks_by_kernel(kernel, &self.form, step, out)?;
         }
         self.chunks_by_libtorch(step, out)?;
         let mut parts = std::mem::take(&mut self.parts);
@@ -271,7 +271,7 @@ impl Attention {
 
     /// The rows of several tokens with LibTorch: each KV head of each by whoever is free, and where these are few, some of the query heads of each.
     fn chunks_by_libtorch(&self, step: &LayerStep<'_>, out: &mut [f32]) -> Result<(), ModelError> {
-        let (DecodeShape { heads, kv_heads, .. }, value_dim) = (self.shape, self.shape.value_dim());
+        let (DecodeShape { heads, kv_heads, .. }, value_dim) = (self.form.shape, self.form.shape.value_dim());
         let chunks: Vec<_> = step.batch.rows.iter().filter(|placed| !placed.single && !placed.by_kernel).collect();
         if chunks.is_empty() {
             return Ok(());
@@ -304,7 +304,7 @@ impl Attention {
     /// The tokens that attend alone, as many at a time as [`PARTS_MAX`] says: the parts of their contexts, then each token's merged in order. `room` is
     /// for the parts, whatever stands there.
     fn singles(&self, step: &LayerStep<'_>, room: &mut Vec<f32>, out: &mut [f32]) -> Result<(), ModelError> {
-        let numbers = self.shape.part_numbers();
+        let numbers = self.form.shape.part_numbers();
         let failed: OnceLock<AttentionError> = OnceLock::new();
         let note = |result: Result<(), AttentionError>| result.unwrap_or_else(|error| drop(failed.set(error)));
         let singles = &step.batch.singles;
@@ -323,7 +323,7 @@ impl Attention {
             step.team.chunks(singles, 1, MERGED_ALONE_MAX, |_, merged| {
                 let (single, out) = &mut merged[0];
                 let own = (single.parts.start - begin) * numbers..(single.parts.end - begin) * numbers;
-                note(merge_with_sinks(Isa::best(), &self.shape, &parts[own], step.sinks, out));
+                note(merge_with_sinks(Isa::best(), &self.form.shape, &parts[own], step.sinks, out));
             });
         }
         failed.into_inner().map_or(Ok(()), |error| Err(error.into()))
@@ -331,23 +331,23 @@ impl Attention {
 
     /// Part `index` of the batch, as [`paged_part_of_heads`] gives it. Part `next` is prefetched.
     fn part(&self, step: &LayerStep<'_>, index: usize, next: Option<usize>, sums: &mut [f32]) -> Result<(), AttentionError> {
-        let LayerStep { batch, qkv, slab, layer, .. } = *step;
-        let shape = &self.shape;
-        let slots = |index: usize| {
+        let LayerStep { batch, qkv, slab, .. } = *step;
+        let shape = &self.form.shape;
+        let cells_of = |index: usize| {
             let (single, first) = batch.parts[index];
             let single = &batch.singles[single];
-            let last = self.layout.blocks(single.context.end).min(first + shape.part_blocks());
-            (single, first, single.row.table[first..last].iter().map(|slot| slot.0 as usize))
+            let last = single.context.end.div_ceil(shape.block_tokens).min(first + shape.part_blocks());
+            (single, first, first..last)
         };
-        let (single, first, own) = slots(index);
-        let cells: Vec<_> = own.map(|slot| slab.read(slot, layer)).collect();
+        let (single, first, own) = cells_of(index);
+        let cells: Vec<_> = own.map(|cell| step.cell(single.row, cell, &self.form)).collect();
         // This thread's next, but for the last of its share.
-        let more = next.map(|next| slots(next).2);
-        let ahead: Vec<_> = more.into_iter().flatten().map(|slot| slab.place(slot, layer)).collect();
+        let more = next.map(cells_of).map(|(single, _, cells)| cells.map(|cell| step.page(single.row, cell)));
+        let ahead: Vec<_> = more.into_iter().flatten().map(|(slot, page)| slab.place(slot, page)).collect();
         let of_part = |position: usize| position.saturating_sub(first * shape.block_tokens).min(cells.len() * shape.block_tokens);
         let context = of_part(single.context.start)..of_part(single.context.end);
         let query = &qkv[single.token * self.qkv_width()..][..shape.heads * shape.head_dim];
-        let heads = Heads::new(shape, self.range, self.model.softcap.map(|cap| cap as f32));
+        let heads = Heads::new(shape, self.form.range, self.model.softcap.map(|cap| cap as f32));
         paged_part_of_heads(Isa::best(), heads, &RowPart { query, cells: &cells, context, ahead: &ahead }, sums)
     }
 
@@ -355,7 +355,7 @@ impl Attention {
     fn heads_by_libtorch(&self, step: &LayerStep<'_>, placed: &Placed<'_>, some: Range<usize>) -> Result<Vec<f32>, ModelError> {
         let _no_grad = tch::no_grad_guard(); // of this thread
         tensors::keep_to_threads();
-        let DecodeShape { heads, kv_heads, head_dim, .. } = self.shape;
+        let DecodeShape { heads, kv_heads, head_dim, .. } = self.form.shape;
         let (width, tokens, group, kind) = (self.qkv_width(), placed.row.tokens.len(), some.len(), tensors::kind(self.dtype));
         let kv_head = some.start / (heads / kv_heads);
         let rows = &step.qkv[placed.first * width..][..tokens * width];
@@ -364,13 +364,13 @@ impl Attention {
         let query: Vec<f32> = some.flat_map(of_head).copied().collect();
         let query = tensors::from_f32(&query, &[1, group as i64, tokens as i64, head_dim as i64], kind, Device::Cpu)?;
         let kv = self.gather(step, placed, kv_head)?;
-        let (keys, values) = match self.shape.latent {
+        let (keys, values) = match self.form.shape.latent {
             None => (kv.f_narrow(0, 0, 1)?, kv.f_narrow(0, 1, 1)?),
             Some(rank) => (kv.f_narrow(0, 0, 1)?, kv.f_narrow(3, 0, rank as i64)?),
         };
         let sides = [tokens as i64, (placed.row.end() as usize - placed.from) as i64];
         let mask = placed.mask.as_ref().map(|mask| tensors::from_bytes(mask, &sides, kind, Device::Cpu)).transpose()?;
-        let sdpa = Sdpa { mask: mask.as_ref(), scale: self.shape.scale.into(), grouped: group > 1 };
+        let sdpa = Sdpa { mask: mask.as_ref(), scale: self.form.shape.scale.into(), grouped: group > 1 };
         tensors::to_f32(&match self.model.softcap {
             Some(cap) => sdpa.attend_capped([&query, &keys, &values], cap)?,
             None => sdpa.attend([&query, &keys, &values], sinks.as_ref())?,
@@ -379,22 +379,22 @@ impl Attention {
 
     /// Keys and values of one KV head over what a row sees, in the type of the activations: `[parts, 1, context, head_dim]`.
     fn gather(&self, step: &LayerStep<'_>, placed: &Placed<'_>, kv_head: usize) -> Result<Tensor, ModelError> {
-        let DecodeShape { head_dim, block_tokens, element, .. } = self.shape;
-        let (end, vector, parts) = (placed.row.end() as usize, self.shape.vector_bytes(), self.layout.parts.count());
+        let DecodeShape { head_dim, block_tokens, element, .. } = self.form.shape;
+        let (end, vector, parts) =
+            (placed.row.end() as usize, self.form.shape.vector_bytes(), if self.form.shape.latent.is_some() { 1 } else { 2 });
         let context = end - placed.from;
         let mut bytes = vec![0u8; parts * context * vector];
-        let table = &placed.row.table[placed.from / block_tokens..self.layout.blocks(end)];
-        for (index, slot) in table.iter().enumerate() {
-            let cell = step.slab.read(slot.0 as usize, step.layer);
+        for (index, cell) in (placed.from / block_tokens..end.div_ceil(block_tokens)).enumerate() {
+            let cell = step.cell(placed.row, cell, &self.form);
             let first = index * block_tokens;
             let span = (context - first).min(block_tokens) * vector;
             for (part, to) in bytes.chunks_exact_mut(context * vector).enumerate() {
-                let from = self.range.run(part, kv_head) * block_tokens * vector;
+                let from = self.form.range.run(part, kv_head) * block_tokens * vector;
                 to[first * vector..][..span].copy_from_slice(&cell[from..from + span]);
             }
         }
         let (sides, kind) = ([parts as i64, 1, context as i64, head_dim as i64], tensors::kind(self.dtype));
-        if self.layout.dtype == self.dtype.into() {
+        if element == crate::backend::element(self.dtype.into()) {
             return tensors::from_bytes(&bytes, &sides, kind, Device::Cpu);
         }
         let mut numbers = vec![0.0; parts * context * head_dim];
@@ -404,20 +404,15 @@ impl Attention {
 }
 
 /// The rows of several tokens, one after the other, each by all threads.
-fn chunks_by_kernel(
-    kernel: &mut ChunkAttention,
-    shape: &DecodeShape,
-    step: &LayerStep<'_>,
-    out: &mut [f32],
-) -> Result<(), AttentionError> {
-    let LayerStep { batch, qkv, slab, layer, team, sinks } = *step;
+fn chunks_by_kernel(kernel: &mut ChunkAttention, form: &Form, step: &LayerStep<'_>, out: &mut [f32]) -> Result<(), AttentionError> {
+    let LayerStep { batch, qkv, team, sinks, .. } = *step;
     let (stride, width) = (qkv.len() / batch.tokens, out.len() / batch.tokens);
     for placed in batch.rows.iter().filter(|placed| !placed.single && placed.by_kernel) {
         let (start, tokens) = (placed.row.start as usize, placed.row.tokens.len());
         let chunk = Chunk { queries: &qkv[placed.first * stride..], stride, start, tokens, window: batch.window };
         let out = &mut out[placed.first * width..][..tokens * width];
-        let cell = |block: usize| slab.read(placed.row.table[block].0 as usize, layer);
-        kernel.attend_with_sinks((team, Isa::best()), shape, (&chunk, sinks), &cell, out)?;
+        let cell = |index: usize| step.cell(placed.row, index, form);
+        kernel.attend_with_sinks((team, Isa::best()), &form.shape, (&chunk, sinks), &cell, out)?;
     }
     Ok(())
 }
@@ -426,7 +421,6 @@ fn chunks_by_kernel(
 mod tests {
     use millrace_checkpoint::Checkpoint;
     use millrace_core::ids::Slot;
-    use millrace_core::layout::{KvDtype, KvParts};
 
     use super::*;
 
@@ -435,32 +429,18 @@ mod tests {
     const TOKENS: usize = 100;
 
     fn attention() -> Attention {
-        let (kv_heads, head_dim, block_tokens) = (1, 16, 16);
-        let layout = KvLayout { layers: 1, parts: KvParts::KeysValues, kv_heads, head_dim, block_tokens, dtype: KvDtype::F32 };
         let shape = DecodeShape {
             heads: 64,
-            kv_heads: kv_heads.into(),
-            head_dim: head_dim.into(),
+            kv_heads: 1,
+            head_dim: 16,
             latent: None,
-            block_tokens: block_tokens.into(),
+            block_tokens: 16,
             element: Element::F32,
             scale: 0.25,
         };
-        Attention {
-            shape,
-            range: HeadRange::all(&shape),
-            layout,
-            windows: vec![None],
-            model: Checkpoint::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-llama-mha").as_ref())
-                .unwrap()
-                .spec()
-                .attention,
-            dtype: Dtype::F32,
-            batch_invariant: true,
-            libtorch_threads: false,
-            chunk_kernel: None,
-            parts: Vec::new(),
-        }
+        let form = Form { shape, range: HeadRange::all(&shape), cell_bytes: shape.cell_bytes(), window: None, new_parts: 2 };
+        let model = Checkpoint::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-llama-mha").as_ref()).unwrap();
+        Attention::new(form, model.spec().attention, Dtype::F32, true)
     }
 
     /// `len` numbers of -1 to 1.
@@ -473,8 +453,8 @@ mod tests {
     fn tokens_of_a_long_chunk_take_turns() {
         let (attention, team) = (attention(), Team::new(2));
         let (width, out_width) = (attention.qkv_width(), attention.out_width());
-        let table: Vec<Slot> = (0..attention.layout.blocks(START + TOKENS) as u32).map(Slot).collect();
-        let slab = KvSlab::new(attention.layout.cell_bytes(), 1, table.len()).unwrap();
+        let table: Vec<Slot> = (0..(START + TOKENS).div_ceil(16) as u32).map(Slot).collect();
+        let slab = KvSlab::new(attention.form.cell_bytes, 1, table.len()).unwrap();
         let cached = numbers(table.len() * slab.cell_bytes() / 4);
         for (slot, cell) in cached.chunks(slab.cell_bytes() / 4).enumerate() {
             slab.write(slot, 0).copy_from_slice(bytemuck::cast_slice(cell));
@@ -483,10 +463,10 @@ mod tests {
         let attend = |start: usize, qkv: &[f32]| {
             let tokens = vec![0; qkv.len() / width];
             let step = [Row::of(&tokens, start as u32, &table)];
-            let batch = &Batch::new(&step, &attention, None);
+            let batch = &Batch::new(&step, &attention);
             let (mut room, mut out) = (Vec::new(), vec![0.0; qkv.len() / width * out_width]);
             attention
-                .singles(&LayerStep { batch, qkv, slab: &slab, layer: 0, team: &team, sinks: None }, &mut room, &mut out)
+                .singles(&LayerStep { batch, qkv, slab: &slab, pages: &(0..1), team: &team, sinks: None }, &mut room, &mut out)
                 .unwrap();
             (room.len(), out)
         };

@@ -5,19 +5,21 @@ use std::sync::Arc;
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{KvShard, Rotary};
 use millrace_core::layout::KvLayout;
-use millrace_kernels::{Into, KvSlab, Matrix, Team, elementwise};
+use millrace_kernels::{Element, Into, KvSlab, Matrix, Team, elementwise};
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
 use crate::backend::recurrent::{self, Segment};
 use crate::backend::weights::{
     DeltaNet, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, LayerInput, Mixer, Mlp, Model, Moe, Norm,
 };
-use crate::backend::{Backend, Collective, PassInput, Row, split_layer_inputs};
+use crate::backend::{Backend, CacheId, Collective, PassInput, Row, element, split_layer_inputs};
 use crate::cpu::ALONE_MAX;
-use crate::cpu::attend::{Attention, Batches, LayerStep};
+use crate::cpu::attend::LayerStep;
 use crate::cpu::delta::States;
+use crate::cpu::entries::Vectors;
 use crate::cpu::feed::{Exit, project_add};
 use crate::cpu::heads::Tokens;
+use crate::cpu::kinds::{Attending, Batches, Kinds};
 use crate::cpu::latent::Absorbed;
 use crate::cpu::linear::{Linear, Loader};
 use crate::cpu::matmul::{Between, Multiplier, sized};
@@ -29,7 +31,9 @@ pub(crate) struct Cpu {
     ropes: Vec<Rotary>,
     /// Tokens of a block, where the model has recurrent layers.
     state_block_tokens: Option<usize>,
-    attention: Attention,
+    attention: Kinds,
+    /// Of the cached entries.
+    element: Element,
     multiplier: Multiplier,
     scratch: Scratch,
     slab: Arc<KvSlab>,
@@ -71,14 +75,16 @@ pub(crate) struct Pass<'a> {
 
 impl Cpu {
     pub(crate) fn new(spec: &ModelSpec, layout: KvLayout, slab: &Arc<KvSlab>, Settings { dtype, compute, .. }: Settings) -> Self {
+        let shard = KvShard::new(spec, layout);
         Self {
             ropes: spec.ropes.clone(),
             state_block_tokens: recurrent::is_recurrent(spec).then(|| layout.block_tokens.into()),
-            attention: Attention::new(spec, dtype, layout, compute.batch_invariant),
+            attention: Kinds::new(spec, (layout, &shard), dtype, compute.batch_invariant),
+            element: element(layout.dtype),
             multiplier: Multiplier::new(compute, dtype),
             scratch: Scratch::default(),
             slab: slab.clone(),
-            shard: KvShard::new(spec, layout),
+            shard,
             group: None,
             hidden_size: spec.hidden_size,
             layer_inputs_width: spec.layer_inputs_width(),
@@ -97,8 +103,9 @@ impl Cpu {
         let pool_bytes = (slab.cell_bytes() * slab.layers() * slab.whole_slots()) as u64;
         let layers = model.layers.iter_mut().map(Layer::linears).collect();
         let head = model.ends.as_mut().map(|ends| ends.head.as_mut().unwrap_or(&mut ends.embedding));
-        attention.libtorch_threads = multiplier.choose(loader, layers, head, pool_bytes)?;
-        if !attention.libtorch_threads {
+        let libtorch_threads = multiplier.choose(loader, layers, head, pool_bytes)?;
+        attention.all.iter_mut().for_each(|kind| kind.libtorch_threads = libtorch_threads);
+        if !libtorch_threads {
             tch::set_num_threads(1);
         }
         let (isa, threads, compute) = (multiplier.products.isa(), multiplier.products.team().threads(), loader.compute);
@@ -108,13 +115,18 @@ impl Cpu {
 
     /// Writes the keys and values in [`Scratch::qkv`] to the layer's pages.
     fn store(&self, pass: &Pass<'_>, layer: usize) {
-        let (batch, layer, team) = (pass.batches.of(layer, &self.attention), self.page_of(layer), self.team());
-        self.attention.store(&LayerStep { batch, qkv: &self.scratch.qkv, slab: &self.slab, layer, team, sinks: None });
+        let Attending { kind, pages } = &self.attention.of(layer);
+        let (batch, qkv, team) = (&pass.batches.of_kinds[*kind], &self.scratch.qkv, self.team());
+        self.attention.all[*kind].store(&LayerStep { batch, qkv, slab: &self.slab, pages, team, sinks: None });
     }
 
-    /// The slab's index of one of this rank's layers.
+    /// The slab's first page of one of this rank's layers.
     fn page_of(&self, layer: usize) -> usize {
-        self.shard.layers().start + layer
+        self.shard.caches_of(layer)[0].pages.start
+    }
+
+    fn vectors(&self, CacheId { layer, cache }: CacheId) -> Vectors<'_> {
+        Vectors::new(&self.slab, &self.shard.caches_of(layer)[cache], self.element)
     }
 
     /// Fills [`Scratch::hidden`], which has its size, with the embeddings of the tokens.
@@ -180,7 +192,7 @@ impl Backend for Cpu {
         self.scratch.gates.clear();
         Ok(Pass {
             input,
-            batches: Batches::new(input.rows, &self.attention),
+            batches: self.attention.batches(input.rows),
             angles: self.ropes.iter().map(|rope| Angles::new(rope, input.rows)).collect(),
             segments: self.state_block_tokens.map(|block_tokens| recurrent::segments(input.rows, block_tokens)).unwrap_or_default(),
             attended_len: None,
@@ -243,6 +255,18 @@ impl Backend for Cpu {
         net.mix((hidden, layer.input_norm.get()), states, &mut self.multiplier, between, qkv)
     }
 
+    fn placed<'a>(&self, rows: &[Row<'a>]) -> Vec<Row<'a>> {
+        rows.to_vec()
+    }
+
+    fn write_entries(&mut self, cache: CacheId, places: &Tensor, entries: &Tensor) -> Result<(), ModelError> {
+        self.vectors(cache).write(places, entries, self.team())
+    }
+
+    fn gather_entries(&self, cache: CacheId, places: &Tensor, kind: Kind) -> Result<Tensor, ModelError> {
+        self.vectors(cache).gather(places, kind, self.team())
+    }
+
     fn write_back(&mut self, _: &mut Pass<'_>, layer: &Layer<Self>, report: &mut dyn FnMut(u16)) -> Result<(), ModelError> {
         report(layer.index as u16);
         Ok(())
@@ -252,16 +276,16 @@ impl Backend for Cpu {
         let (tail, tokens) = (pass.input.tail.expect("the pass has a tail"), pass.batches.tokens());
         let Scratch { hidden, layer_inputs, qkv, gates, .. } = &mut self.scratch;
         [hidden, layer_inputs, qkv, gates].into_iter().for_each(|numbers| tail.keep(numbers, numbers.len() / tokens));
-        pass.batches = Batches::new(&tail.rows, &self.attention);
+        pass.batches = self.attention.batches(&tail.rows);
         self.multiplier.lora.select(&tail.rows)
     }
 
     fn attend(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, sinks: Option<&Vec<f32>>) -> Result<(), ModelError> {
-        let page = self.page_of(layer.index);
+        let Attending { kind, pages } = &self.attention.of(layer.index);
         let Self { attention, multiplier, scratch: Scratch { qkv, gates, attended, .. }, slab, .. } = self;
-        let (batch, team) = (pass.batches.of(layer.index, attention), multiplier.products.team());
+        let (attention, batch, team) = (&mut attention.all[*kind], &pass.batches.of_kinds[*kind], multiplier.products.team());
         let attended = sized(attended, pass.batches.tokens() * attention.out_width());
-        attention.attend(&LayerStep { batch, qkv, slab, layer: page, team, sinks: sinks.map(Vec::as_slice) }, attended)?;
+        attention.attend(&LayerStep { batch, qkv, slab, pages, team, sinks: sinks.map(Vec::as_slice) }, attended)?;
         attended.iter_mut().zip(&*gates).for_each(|(x, gate)| *x /= 1.0 + (-gate).exp());
         gates.clear();
         pass.attended_len = Some(attended.len());

@@ -5,9 +5,11 @@
 mod attend;
 mod backend;
 mod delta;
+mod entries;
 mod experts;
 mod feed;
 mod heads;
+mod kinds;
 mod latent;
 mod layer_inputs;
 mod linear;

@@ -1,15 +1,19 @@
 //! Attention of a step over the device's pool: rows of one token by the paged kernel, longer rows by LibTorch over their gathered
 //! context, with its flash operator where that takes the shape and with a mask otherwise.
 
-use millrace_checkpoint::spec::{AttentionShape, GpuNeeds};
+use millrace_checkpoint::ModelSpec;
+use millrace_checkpoint::spec::{AttentionShape, GpuNeeds, Mixer};
 use millrace_core::layout::KvLayout;
 use millrace_kernels::DecodeShape;
-use millrace_kernels::cuda::{Flash, FlashCall, TorchTensor};
+use millrace_kernels::cuda::{Flash, FlashCall, TorchTensor, attention_kernel};
 use tch::{Kind, TchError, Tensor};
 
 use crate::ModelError;
-use crate::cuda::plan::{Batch, Chunk, Plan};
+use crate::backend::attention_shape;
+use crate::cuda::latent::expanded_layout;
+use crate::cuda::plan::{Batch, Chunk, Plan, View};
 use crate::cuda::pool::Pool;
+use crate::fast_paths::{FastPath, FastPaths};
 use crate::tensors::Sdpa;
 
 /// What attention needs beside the cells.
@@ -20,11 +24,43 @@ pub(super) struct Attention {
     pub(super) model: AttentionShape,
     /// The engine's type.
     pub(super) kind: Kind,
+    /// For each window that attention layers have.
+    pub(super) views: Vec<View>,
     /// See [`flash`].
-    pub(super) flash: Option<Flash>,
+    flash: Option<Flash>,
 }
 
 impl Attention {
+    /// For blocks of `layout`, which has the engine's type. See [`flash`] for `capability`. With `own_kernels`, the paged kernel is ours,
+    /// which takes sinks and a soft cap.
+    pub(super) fn new(
+        spec: &ModelSpec,
+        (layout, kind): (KvLayout, Kind),
+        capability: Option<(i32, i32)>,
+        (paths, own_kernels): (FastPaths, bool),
+    ) -> Self {
+        let mut all = Self { windows: spec.windows(), model: spec.attention, kind, views: Vec::new(), flash: None };
+        let is_capped = spec.attention.softcap.is_some();
+        for (index, layer) in spec.layers.iter().enumerate() {
+            let Some(shape) = attention_shape(spec, index, layout) else { continue };
+            let has_sinks = matches!(&layer.mixer, Mixer::Attention(heads) if heads.sinks.is_some());
+            let pages = attention_kernel(&shape).is_some() && (own_kernels || !(is_capped || has_sinks));
+            let found =
+                flash(expanded_layout(layer, &shape, layout), capability).filter(|_| paths.has(FastPath::Flash) && !is_capped);
+            match all.views.iter_mut().find(|view| view.window == layer.window) {
+                Some(view) => (view.pages, view.flash) = (view.pages && pages, view.flash && found.is_some()),
+                None => all.views.push(View { window: layer.window, pages, flash: found.is_some() }),
+            }
+            all.flash = all.flash.or(found);
+        }
+        all
+    }
+
+    /// The flash operator, if a layer's plan counts on it.
+    pub(super) fn flash_of(&self, layer: usize) -> Option<&Flash> {
+        self.flash.as_ref().filter(|_| self.views.iter().any(|view| view.window == self.windows[layer] && view.flash))
+    }
+
     /// `queries`: `[tokens, heads, head_dim]`. Gives `[tokens, heads, value_dim]`. Both are in the engine's type.
     /// `sinks`: `[heads]`.
     pub(super) fn attend(
@@ -47,7 +83,7 @@ impl Attention {
             (Some((attended, None)), _) => Ok(attended),
             (None, [chunk]) => self.chunk((layer, sinks), queries, chunk, pool),
             (single, chunks) => {
-                let sides = [plan.tokens(), pool.shape().heads as i64, pool.shape().value_dim() as i64];
+                let sides = [plan.tokens(), pool.shape(layer).heads as i64, pool.shape(layer).value_dim() as i64];
                 let mut out = Tensor::f_empty(sides, (self.kind, queries.device()))?;
                 for chunk in chunks {
                     let attended = self.chunk((layer, sinks), queries, chunk, pool)?;
@@ -71,8 +107,8 @@ impl Attention {
     ) -> Result<Tensor, ModelError> {
         let own = queries.f_narrow(0, chunk.tokens.start, chunk.tokens.end - chunk.tokens.start)?;
         let kv = pool.gather(layer, &chunk.table, chunk.gathered)?;
-        let row = Gathered { queries: &own, kv: &kv, sinks, shape: pool.shape() };
-        match (&self.flash, &chunk.mask) {
+        let row = Gathered { queries: &own, kv: &kv, sinks, shape: pool.shape(layer) };
+        match (self.flash_of(layer), &chunk.mask) {
             (Some(flash), None) => row.by_flash(flash, self.windows[layer]),
             (_, mask) => row.by_sdpa(mask.as_ref(), self.model.softcap),
         }

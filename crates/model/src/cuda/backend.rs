@@ -13,18 +13,17 @@ use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{self, KvShard};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::layout::{KvCacheDtype, KvLayout};
-use millrace_kernels::cuda::{DeltaKernels, Ops, attention_kernel, device_capability};
+use millrace_kernels::cuda::{DeltaKernels, Ops, device_capability};
 use millrace_kernels::{KvSlab, Team};
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
 use crate::backend::recurrent::{self, Segment};
 use crate::backend::weights::{DeltaNet, Ends, Heads, Latent, Layer, LayerInput, Mixer, Mlp, Moe, Norm};
-use crate::backend::{Backend, Collective, PassInput, Row, Tail, attention_shape};
-use crate::cuda::attention::{self, Attention};
+use crate::backend::{Backend, CacheId, Collective, PassInput, Row, Tail, element};
+use crate::cuda::attention::Attention;
 use crate::cuda::delta::{self, SequenceNumbers, Sequences};
 use crate::cuda::experts::Experts;
 use crate::cuda::graphs::{Graphs, Padded, copied};
-use crate::cuda::latent::expanded_layout;
 use crate::cuda::layer::{Absorbed, HeadNorms};
 use crate::cuda::lora::Lora;
 use crate::cuda::plan::{self, Ground, Plan, Spans};
@@ -54,8 +53,6 @@ pub(crate) struct Cuda {
     delta: Option<DeltaKernels>,
     /// Of the device's pool.
     layout: KvLayout,
-    /// Whether the paged kernel is for this model.
-    pages: bool,
     is_recurrent: bool,
     /// Whether it is the only rank.
     is_alone: bool,
@@ -116,33 +113,29 @@ impl Cuda {
         let shard = KvShard::new(spec, whole);
         // What attention computes with. Only the pool knows whether it keeps that in FP8.
         let layout = shard.layout().with_dtype(dtype);
-        let (kind, shape) = (tensors::kind(dtype), attention_shape(spec, layout));
-        let pool = Pool::new(shape, (shard, kind), slab, (blocks, 1 + usize::from(spec.long_rope().is_some())), (device, paths))?;
-        let ops = paths.kernels_on(device).map(|ordinal| Ops::open(ordinal, shape.element)).transpose()?;
+        let kind = tensors::kind(dtype);
+        let pool =
+            Pool::new((spec, layout), (shard, kind), slab, (blocks, 1 + usize::from(spec.long_rope().is_some())), (device, paths))?;
+        let ops = paths.kernels_on(device).map(|ordinal| Ops::open(ordinal, element(layout.dtype))).transpose()?;
         let capability = if let Device::Cuda(ordinal) = device { Some(device_capability(ordinal)?) } else { None };
-        let flash = attention::flash(expanded_layout(spec, layout), capability).filter(|_| paths.has(FastPath::Flash));
-        let has_sinks = |layer: &spec::Layer| matches!(&layer.mixer, spec::Mixer::Attention(heads) if heads.sinks.is_some());
-        let plain_scores = spec.attention.softcap.is_none() && !spec.layers.iter().any(has_sinks);
-        let pages = attention_kernel(&shape).is_some() && (plain_scores || ops.is_some());
+        let attention = Attention::new(spec, (layout, kind), capability, (paths, ops.is_some()));
+        let gathers = spec.layers.iter().flat_map(|layer| &layer.caches).any(|cache| cache.entries().is_some_and(|it| it.gathered));
+        let pages = !gathers && attention.views.iter().all(|view| view.pages);
         let (is_recurrent, is_alone) = (recurrent::is_recurrent(spec), spec.placement.rank.parallel.world() == 1);
         let delta = paths.kernels_on(device).map(|ordinal| delta::kernels(spec, kind, ordinal)).transpose()?.flatten();
         let has_graphs = paths.has(FastPath::Graphs) && pages && is_recurrent == delta.is_some();
         // Rank 0 locks host pages for the other ranks only during a step, and windows move pages between blocks.
-        let pool = pool.deferring_states(is_recurrent && is_alone && spec.windows().iter().all(Option::is_none));
+        let is_apart = |layer: &spec::Layer| layer.caches.len() == 1 || !layer.is_recurrent();
+        let is_apart = spec.layers.iter().all(is_apart);
+        let pool = pool.deferring_states(is_recurrent && is_alone && is_apart && spec.windows().iter().all(Option::is_none));
         Ok(Self {
             graphs: if has_graphs { decode::graphs(spec, &pool, device)? } else { None },
             ropes: spec.ropes.iter().map(|rope| Rope::new(rope, device)).collect::<Result<_, _>>()?,
-            attention: Attention {
-                windows: spec.windows(),
-                model: spec.attention,
-                kind,
-                flash: flash.filter(|_| spec.attention.softcap.is_none()),
-            },
+            attention,
             pool,
             ops,
             delta,
             layout,
-            pages,
             is_recurrent,
             is_alone,
             device,
@@ -162,15 +155,8 @@ impl Cuda {
     }
 
     fn ground(&self) -> Ground<'_> {
-        let Self { layout, attention, pages, device, .. } = self;
-        Ground {
-            layout,
-            windows: &attention.windows,
-            model: attention.model,
-            pages: *pages,
-            flash: attention.flash.is_some(),
-            device: *device,
-        }
+        let Self { layout, attention, device, .. } = self;
+        Ground { layout, views: &attention.views, model: attention.model, device: *device }
     }
 
     fn plan_tail(&self, tail: &Tail<'_>) -> Result<(Tensor, Plan), ModelError> {
@@ -306,6 +292,18 @@ impl Backend for Cuda {
             None => net.mix(&projected, &pass.segments, &self.pool, layer.index)?,
         };
         Ok(())
+    }
+
+    fn placed<'a>(&self, rows: &[Row<'a>]) -> Vec<Row<'a>> {
+        self.pool.on_device(rows)
+    }
+
+    fn write_entries(&mut self, cache: CacheId, places: &Tensor, entries: &Tensor) -> Result<(), ModelError> {
+        self.pool.write_entries(cache, places, entries)
+    }
+
+    fn gather_entries(&self, cache: CacheId, places: &Tensor, kind: Kind) -> Result<Tensor, ModelError> {
+        self.pool.gather_entries(cache, places, kind)
     }
 
     fn write_back(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, report: &mut dyn FnMut(u16)) -> Result<(), ModelError> {

@@ -3,7 +3,7 @@
 //! A single token takes its queries into the latent space, so that each latent is read once for all heads. A longer row expands its
 //! context to keys and values for the flash operator, which then does about a third of the arithmetic and needs no mask.
 
-use millrace_checkpoint::ModelSpec;
+use millrace_checkpoint::spec::{Layer, Mixer};
 use millrace_core::layout::{KvLayout, KvParts};
 use millrace_kernels::DecodeShape;
 use millrace_kernels::cuda::Flash;
@@ -20,18 +20,13 @@ const EXPANDED_BYTES: usize = 256 << 20;
 /// The flash operator takes heads of a multiple of so many numbers.
 const HEAD_ALIGN: usize = 8;
 
-/// The keys and values that the flash operator gets from a pool of this layout.
-pub(super) fn expanded_layout(spec: &ModelSpec, layout: KvLayout) -> KvLayout {
-    let width = |layer: &millrace_checkpoint::spec::Layer| match &layer.mixer {
-        millrace_checkpoint::spec::Mixer::Mla(mla) => {
-            Some(head_width(mla.shape.plain_dim + mla.shape.turned_dim, mla.shape.value_dim))
-        }
-        _ => None,
+/// The keys and values that the flash operator gets from a layer of this shape, in the type of `layout`.
+pub(super) fn expanded_layout(layer: &Layer, shape: &DecodeShape, layout: KvLayout) -> KvLayout {
+    let width = match &layer.mixer {
+        Mixer::Mla(mla) => head_width(mla.shape.plain_dim + mla.shape.turned_dim, mla.shape.value_dim),
+        _ => shape.head_dim,
     };
-    match spec.layers.iter().find_map(width) {
-        Some(width) => KvLayout { parts: KvParts::KeysValues, head_dim: width as u16, ..layout },
-        None => layout,
-    }
+    KvLayout { parts: KvParts::KeysValues, head_dim: width as u16, ..layout }
 }
 
 /// The operator wants keys and values of one width, so both are padded with zeros.
@@ -49,14 +44,14 @@ impl Attention {
         pool: &Pool,
     ) -> Result<Tensor, ModelError> {
         let Batch { chunks, singles } = plan.of(self.windows[layer]);
-        let Some(flash) = self.flash.as_ref().filter(|_| !chunks.is_empty()) else {
+        let Some(flash) = self.flash_of(layer).filter(|_| !chunks.is_empty()) else {
             return up.values(&self.attend((layer, None), &up.absorb(queries)?, plan, pool)?);
         };
         let mut out = Tensor::f_empty([plan.tokens(), queries.size()[1], up.from_latent.size()[2]], (self.kind, queries.device()))?;
         for chunk in chunks {
             let own = |all: &Tensor| all.f_slice(0, chunk.tokens.start, chunk.tokens.end, 1);
             let cached = pool.gather(layer, &chunk.table, chunk.gathered)?;
-            let row = Gathered { queries: &own(queries)?, kv: &cached, sinks: None, shape: pool.shape() };
+            let row = Gathered { queries: &own(queries)?, kv: &cached, sinks: None, shape: pool.shape(layer) };
             match &chunk.mask {
                 None => up.attend_expanded(&row, (flash, self.windows[layer]), &own(&out)?, EXPANDED_BYTES)?,
                 Some(mask) => {

@@ -166,7 +166,7 @@ impl PlanBuffer {
         (positions, is_recurrent): (usize, bool),
         device: Device,
     ) -> Result<Option<Self>, ModelError> {
-        let block_tokens = pool.shape().block_tokens;
+        let block_tokens = pool.block_tokens();
         // A GPU's scratch memory is measured with a small pool, so it must not depend on that. Emulated threads are slow even when idle.
         let context_max = if device.is_cuda() { positions } else { positions.min(pool.spare_slot() * block_tokens) };
         let mut windows: Vec<_> = windows.iter().map(|window| (*window, window.unwrap_or(usize::MAX).min(context_max))).collect();

@@ -94,18 +94,24 @@ pub(super) struct SingleTokens {
     pub(super) parts_max: usize,
 }
 
+/// How the layers of one window attend.
+#[derive(Clone, Copy)]
+pub(super) struct View {
+    pub(super) window: Option<usize>,
+    /// Whether the paged kernel takes them all.
+    pub(super) pages: bool,
+    /// Whether flash attention does, which needs no masks.
+    pub(super) flash: bool,
+}
+
 /// What a plan follows from beside the step.
 #[derive(Clone, Copy)]
 pub(super) struct Ground<'a> {
     pub(super) layout: &'a KvLayout,
-    /// Of each layer.
-    pub(super) windows: &'a [Option<usize>],
+    /// One for each window that attention layers have.
+    pub(super) views: &'a [View],
     /// Says what a token sees of a window.
     pub(super) model: AttentionShape,
-    /// Whether the paged kernel is for this model.
-    pub(super) pages: bool,
-    /// Whether flash attention is, which needs no masks.
-    pub(super) flash: bool,
     pub(super) device: Device,
 }
 
@@ -116,16 +122,13 @@ impl Plan {
         let place = |(row, _, at): (&Row, u32, usize)| (row.table[at / block].0 as usize * block + at % block) as i32;
         let long = |numbers: Vec<i64>| whole(&numbers, ground.device);
         let written: Vec<Written> = step.iter().flat_map(|row| written(row, block)).collect();
-        let mut windows = ground.windows.to_vec();
-        windows.sort_unstable();
-        windows.dedup();
-        let batch = |window: Option<usize>| Ok((window, Batch::new(step, ground, window)?));
+        let batch = |view: &View| Ok((view.window, Batch::new(step, ground, *view)?));
         Ok(Self {
             ids: long(each().map(|(_, id, _)| id.into()).collect())?,
             positions: long(each().map(|(_, _, at)| at as i64).collect())?,
             places: small(&each().map(place).collect::<Vec<_>>(), ground.device)?,
             spans: Spans::new(written, ground.device)?,
-            batches: windows.into_iter().map(batch).collect::<Result<_, ModelError>>()?,
+            batches: ground.views.iter().map(batch).collect::<Result<_, ModelError>>()?,
         })
     }
 
@@ -142,28 +145,28 @@ impl Plan {
 }
 
 impl Batch {
-    fn new(step: &[Row], ground: Ground<'_>, window: Option<usize>) -> Result<Self, ModelError> {
+    fn new(step: &[Row], ground: Ground<'_>, view: View) -> Result<Self, ModelError> {
         let (mut chunks, mut singles, mut first) = (Vec::new(), Vec::new(), 0);
         for row in step {
-            if row.tokens.len() == 1 && ground.pages {
+            if row.tokens.len() == 1 && view.pages {
                 singles.push((row, first));
             } else {
-                chunks.push(Chunk::new(row, first, ground, window)?);
+                chunks.push(Chunk::new(row, first, ground, view)?);
             }
             first += row.tokens.len() as i64;
         }
-        let singles = if singles.is_empty() { None } else { Some(SingleTokens::new(&singles, first, ground, window)?) };
+        let singles = if singles.is_empty() { None } else { Some(SingleTokens::new(&singles, first, ground, view.window)?) };
         Ok(Self { chunks, singles })
     }
 }
 
 impl Chunk {
-    fn new(row: &Row, first: i64, ground: Ground<'_>, window: Option<usize>) -> Result<Self, ModelError> {
+    fn new(row: &Row, first: i64, ground: Ground<'_>, View { window, flash, .. }: View) -> Result<Self, ModelError> {
         let (start, end, tokens) = (row.start as usize, row.end() as usize, row.tokens.len());
         let block = usize::from(ground.layout.block_tokens);
         let from = ground.model.context(start, window).start / block * block;
         let table: Vec<i32> = row.table[from / block..ground.layout.blocks(end)].iter().map(|slot| slot.0 as i32).collect();
-        let masked = !ground.flash && (start > 0 || window.is_some_and(|window| end > window));
+        let masked = !flash && (start > 0 || window.is_some_and(|window| end > window));
         let mask = match window.filter(|&window| ground.model.chunked && end > window) {
             Some(chunk) => Some(chunked_mask(start..end, from, chunk, ground.device)?),
             None if row.is_bidirectional() => Some(bidirectional_mask(start..end, from, window, ground.device)?),

@@ -7,28 +7,31 @@
 //! A rank's pool holds only its [`KvShard`] of each block, and counts layers from the rank's first.
 
 mod ahead;
+mod caches;
 #[cfg(test)]
 mod fp8_tests;
 mod states;
 mod upload;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use millrace_checkpoint::spec::{KvShard, PageRun};
+use millrace_checkpoint::ModelSpec;
+use millrace_checkpoint::spec::KvShard;
 use millrace_core::device::DeviceReport;
 use millrace_core::layout::{KvCacheDtype, KvLayout};
-use millrace_kernels::cuda::{CellRun, CellShape, Gpu, OnDevice, Pool as GpuPool, SPAN_NUMBERS, Scores, Singles, Split};
+use millrace_kernels::KvSlab;
+use millrace_kernels::cuda::{CellShape, Gpu, OnDevice, Pool as GpuPool, SPAN_NUMBERS, Scores, Shard, Singles, Split};
 use millrace_kernels::slab::SeizedCell;
-use millrace_kernels::{DecodeShape, KvSlab};
 use tch::{Device, Kind, Tensor};
 
 use self::ahead::Prepared;
+use self::caches::LayerCaches;
 use self::states::Deferred;
 use crate::ModelError;
 use crate::cuda::layer::HeadNorms;
-use crate::cuda::plan::{Plan, SingleTokens, Spans};
+use crate::cuda::plan::{Plan, SingleTokens, Spans, Written};
 use crate::cuda::reference;
 use crate::cuda::rope::Angles;
 use crate::cuda::slot_map::SlotMap;
@@ -43,10 +46,10 @@ pub(super) struct Pool {
     shard: KvShard,
     /// Of [`Self::cells`].
     layout: KvLayout,
-    shape: CellShape,
+    layers: Vec<LayerCaches>,
     /// Of activations. The cells have it too, unless they are bytes of FP8.
     kind: Kind,
-    /// `[slots + 1, layers, parts, kv_heads, block_tokens, head_dim]`. See [`Self::spare_slot`].
+    /// `[slots + 1, bytes]`. See [`Self::spare_slot`].
     cells: Tensor,
     map: SlotMap,
     /// Slots for each of the scheduler's blocks: two with LongRoPE (`long_rope`).
@@ -57,8 +60,8 @@ pub(super) struct Pool {
     prepared: Option<Prepared>,
 }
 
-/// The slab's cells of one layer, by the device's slot.
-type Seized = BTreeMap<usize, SeizedCell>;
+/// Cells of the slab, by the device's slot and the host's page.
+type Seized = BTreeMap<(usize, usize), SeizedCell>;
 
 /// Who copies and attends.
 enum Kernels {
@@ -69,22 +72,22 @@ enum Kernels {
 }
 
 impl Pool {
-    /// A pool of `blocks` blocks with `halves` slots each, of numbers of `kind`.
+    /// A pool of `blocks` blocks with `halves` slots each, for attention in the type of `computed`, which is `kind`.
     pub(super) fn new(
-        shape: DecodeShape,
+        (spec, computed): (&ModelSpec, KvLayout),
         (shard, kind): (KvShard, Kind),
         slab: &Arc<KvSlab>,
         (blocks, halves): (usize, usize),
         (device, paths): (Device, FastPaths),
     ) -> Result<Self, ModelError> {
-        let (slots, layout, layers) = (blocks * halves, shard.layout(), shard.layers().len());
-        let sides = [slots + 1, layers, layout.parts.count(), shape.kv_heads, shape.block_tokens, shape.head_dim];
-        let shape = CellShape::new(shape, layout.cache_dtype() == KvCacheDtype::Fp8);
-        let cells = Tensor::f_zeros(sides.map(|side| side as i64), (if shape.is_fp8() { Kind::Uint8 } else { kind }, device))?;
+        let (slots, layout) = (blocks * halves, shard.layout());
+        let cells = Tensor::f_zeros([slots as i64 + 1, shard.slot_bytes() as i64], (Kind::Uint8, device))?;
+        let stored = if layout.cache_dtype() == KvCacheDtype::Fp8 { Kind::Uint8 } else { kind };
+        let layers = caches::layers(spec, (computed, &shard), &cells, stored)?;
         let kernels = match paths.kernels_on(device) {
             Some(ordinal) => {
-                let pool = GpuPool { cells: on_device(&cells), layers, slots };
-                Kernels::Gpu(Box::new(open_gpu(ordinal, (shape, pool), slab, &shard)?))
+                let pool = GpuPool { cells: on_device(&cells), layers: layers.len(), slots };
+                Kernels::Gpu(Box::new(open_gpu(ordinal, (&layers, pool), slab, &shard)?))
             }
             None => Kernels::Reference,
         };
@@ -95,7 +98,7 @@ impl Pool {
             slab: slab.clone(),
             shard,
             layout,
-            shape,
+            layers,
             kind,
             cells,
             map,
@@ -121,16 +124,19 @@ impl Pool {
         if let Kernels::Gpu(gpu) = &self.kernels { Some(gpu) } else { None }
     }
 
-    /// The pool from a layer's page of slot 0 on, and the bytes from slot to slot.
+    /// The pool from a layer's first cache in slot 0 on, and the bytes from slot to slot.
     pub(super) fn pages(&self, layer: usize) -> (OnDevice<u8>, usize) {
-        let (page, layers) = (self.shape.cell_bytes(), self.shard.layers().len());
-        let bytes = ((self.spare_slot() + 1) * layers - layer) * page;
-        (OnDevice::new(self.cells.data_ptr() as u64 + (layer * page) as u64, bytes), layers * page)
+        let offset = self.first_cache(layer).offset;
+        (OnDevice::new(self.cells.data_ptr() as u64 + offset as u64, self.cells.numel() - offset), self.shard.slot_bytes())
     }
 
-    /// The shape of attention.
-    pub(super) fn shape(&self) -> &DecodeShape {
-        &self.shape
+    pub(super) fn block_tokens(&self) -> usize {
+        self.layout.block_tokens.into()
+    }
+
+    /// The shape of a layer's attention.
+    pub(super) fn shape(&self, layer: usize) -> &CellShape {
+        self.layers[layer].shape.as_ref().expect("the layer attends")
     }
 
     /// Queries, `[tokens, heads, head_dim]`, of a layer's product, `[tokens, heads + 2 * kv_heads, head_dim]`, both in the engine's type. Its keys and
@@ -143,11 +149,12 @@ impl Pool {
         angles: Option<&Angles>,
         plan: &Plan,
     ) -> Result<Tensor, ModelError> {
+        let shape = self.shape(layer);
         // The CUDA kernel rotates whole heads only.
-        let whole = angles.is_none_or(|angles| angles.dim() == self.shape.head_dim as i64);
+        let whole = angles.is_none_or(|angles| angles.dim() == shape.head_dim as i64);
         match &self.kernels {
             Kernels::Gpu(gpu) if whole => {
-                let sides = [plan.tokens(), self.shape.heads as i64, self.shape.head_dim as i64];
+                let sides = [plan.tokens(), shape.heads as i64, shape.head_dim as i64];
                 let queries = Tensor::f_empty(sides, (product.kind(), product.device()))?;
                 let launched = Split {
                     tokens: plan.tokens() as usize,
@@ -161,7 +168,7 @@ impl Pool {
                 Ok(queries)
             }
             _ => {
-                let [queries, cached] = reference::split(product, norms, angles, &self.shape)?;
+                let [queries, cached] = reference::split(product, norms, angles, shape)?;
                 self.store(layer, &cached, plan)?;
                 Ok(queries.f_contiguous()?)
             }
@@ -172,10 +179,10 @@ impl Pool {
     pub(super) fn store(&self, layer: usize, new: &Tensor, plan: &Plan) -> Result<(), ModelError> {
         match &self.kernels {
             Kernels::Gpu(gpu) => {
-                let row_bytes = self.shape.dense_token_bytes();
+                let row_bytes = self.shape(layer).dense_token_bytes();
                 Ok(gpu.scatter(layer, on_device(new), row_bytes, on_device(&plan.places), plan.tokens() as usize)?)
             }
-            Kernels::Reference => reference::scatter(&self.layer(layer)?, new, &plan.places),
+            Kernels::Reference => reference::scatter(self.layer(layer), new, &plan.places),
         }
     }
 
@@ -187,26 +194,44 @@ impl Pool {
         spills: &mut Spills,
         on_layer: &mut dyn FnMut(u16),
     ) -> Result<(), ModelError> {
-        if spans.written.is_empty() {
+        let pages = self.layers[layer].pages.clone();
+        if spans.written.is_empty() || pages.is_empty() {
             spills.push(Landing::nothing());
             return Ok(());
         }
-        let slots: BTreeSet<usize> = spans.written.iter().map(|span| span.slot).collect();
-        let host = |slot: usize| self.map.host_of(slot).expect("the step's blocks are placed");
-        let page = self.shard.layers().start + layer;
-        let cells: Option<Seized> = slots.iter().map(|&slot| Some((slot, self.slab.try_seize(host(slot), page)?))).collect();
-        if let Some(cells) = cells {
+        if let Ok(cells) = self.try_seize(&self.homes(&spans.written), pages.clone()) {
             spills.push(self.copy_out(layer, spans, 0..spans.written.len(), cells)?);
             return Ok(());
         }
         // Somebody reads one of these cells. Who waits for it holds no other.
         spills.wait(on_layer)?;
         for (index, span) in spans.written.iter().enumerate() {
-            let cell = Seized::from([(span.slot, self.slab.seize(host(span.slot), page))]);
-            self.copy_out(layer, spans, index..index + 1, cell)?.wait()?;
+            let cells = self.seize(&self.homes(std::slice::from_ref(span)), pages.clone());
+            self.copy_out(layer, spans, index..index + 1, cells)?.wait()?;
         }
         spills.push(Landing::nothing());
         Ok(())
+    }
+
+    /// The host's slot of each of the device's that a step has written.
+    fn homes(&self, spans: &[Written]) -> BTreeMap<usize, usize> {
+        spans.iter().map(|span| (span.slot, self.map.host_of(span.slot).expect("the step's blocks are placed"))).collect()
+    }
+
+    /// Locks some pages of the host's blocks, or names one that somebody holds.
+    fn try_seize(&self, homes: &BTreeMap<usize, usize>, pages: Range<usize>) -> Result<Seized, (usize, usize)> {
+        let cells = homes.iter().flat_map(|(&slot, &host)| pages.clone().map(move |page| (slot, host, page)));
+        cells.map(|(slot, host, page)| Ok(((slot, page), self.slab.try_seize(host, page).ok_or((host, page))?))).collect()
+    }
+
+    /// Whoever holds one of them may be waiting for another, so this waits with none in hand.
+    fn seize(&self, homes: &BTreeMap<usize, usize>, pages: Range<usize>) -> Seized {
+        loop {
+            match self.try_seize(homes, pages.clone()) {
+                Ok(cells) => return cells,
+                Err((host, page)) => drop(self.slab.seize(host, page)),
+            }
+        }
     }
 
     /// Copies some of the spans that a step wrote of a layer to the cells that they are in.
@@ -217,22 +242,30 @@ impl Pool {
                 Ok(Landing::Device(gpu.spill(layer, on_device(&at), spans.len(), cells.into_values().collect())?))
             }
             Kernels::Reference => {
-                let (pool, runs) = (self.layer(layer)?, self.shard.runs(self.shard.layers().start + layer));
-                for span in &all.written[spans] {
-                    let cell = cells.get_mut(&span.slot).expect("the cell of each span is seized");
-                    reference::spill(&pool.f_select(0, span.slot as i64)?, runs, span.first..span.first + span.count, cell)?;
-                }
+                self.copy_out_by_libtorch(layer, &all.written[spans], &mut cells)?;
                 Ok(Landing::Here { written: cells.into_values().collect(), _read: Vec::new() })
             }
         }
     }
 
+    fn copy_out_by_libtorch(&self, layer: usize, spans: &[Written], cells: &mut Seized) -> Result<(), ModelError> {
+        for span in spans {
+            let (slot, tokens) = (self.cells.f_select(0, span.slot as i64)?, span.first..span.first + span.count);
+            for (page, offset, run) in self.layers[layer].runs(&self.shard) {
+                let cell = cells.get_mut(&(span.slot, page)).expect("the cells of each span are seized");
+                reference::spill(&slot, (offset, run), &tokens, cell)?;
+            }
+        }
+        Ok(())
+    }
+
     /// What a sequence has cached at `tokens` positions, from the first slot of `table` on: `[parts, kv_heads, tokens, head_dim]`.
     pub(super) fn gather(&self, layer: usize, table: &Tensor, tokens: i64) -> Result<Tensor, ModelError> {
         match &self.kernels {
-            Kernels::Reference => Ok(reference::gather(&self.layer(layer)?, table, tokens)?.f_to_kind(self.kind)?),
+            Kernels::Reference => Ok(reference::gather(self.layer(layer), table, tokens)?.f_to_kind(self.kind)?),
             Kernels::Gpu(gpu) => {
-                let sides = [self.layout.parts.count() as i64, self.shape.kv_heads as i64, tokens, self.shape.head_dim as i64];
+                let sides = self.layer(layer).size();
+                let sides = [sides[1], sides[2], tokens, sides[4]];
                 let to = Tensor::f_empty(sides, (self.kind, self.cells.device()))?;
                 gpu.gather(layer, on_device(table), tokens as usize, on_device(&to))?;
                 Ok(to)
@@ -257,13 +290,14 @@ impl Pool {
         singles: &SingleTokens,
         (sinks, softcap): (Option<&Tensor>, Option<f64>),
     ) -> Result<Tensor, ModelError> {
+        let shape = self.shape(layer);
         match &self.kernels {
-            Kernels::Reference => reference::attend(&self.layer(layer)?, queries, singles, &self.shape),
+            Kernels::Reference => reference::attend(self.layer(layer), queries, singles, shape),
             Kernels::Gpu(gpu) => {
                 let count = queries.size()[0];
-                let sides = [count, self.shape.heads as i64, self.shape.value_dim() as i64];
+                let sides = [count, shape.heads as i64, shape.value_dim() as i64];
                 let out = Tensor::f_empty(sides, (self.kind, self.cells.device()))?;
-                let numbers = count * (singles.parts_max * self.shape.part_numbers()) as i64;
+                let numbers = count * (singles.parts_max * shape.part_numbers()) as i64;
                 let parts = Tensor::f_empty([numbers], (Kind::Float, self.cells.device()))?;
                 let launched = Singles {
                     count: count as usize,
@@ -283,24 +317,27 @@ impl Pool {
         }
     }
 
-    /// A view of the first `bytes` of a cell as f32: a recurrent layer's state.
+    /// A view of the first `bytes` of a recurrent layer's state, as f32.
     pub(super) fn state(&self, slot: usize, layer: usize, bytes: usize) -> Result<Tensor, ModelError> {
-        let cell = self.layer(layer)?.f_select(0, slot as i64)?.f_view([-1])?;
-        let elements = bytes / cell.kind().elt_size_in_bytes();
-        Ok(cell.f_narrow(0, 0, elements as i64)?.f_view_dtype(Kind::Float)?)
+        Ok(self.layer(layer).f_select(0, slot as i64)?.f_narrow(0, 0, (bytes / size_of::<f32>()) as i64)?)
     }
 
-    /// `[slots, parts, kv_heads, block_tokens, head_dim]`.
-    fn layer(&self, layer: usize) -> Result<Tensor, ModelError> {
-        Ok(self.cells.f_select(1, layer as i64)?)
+    /// See [`caches::DeviceCache::view`].
+    fn layer(&self, layer: usize) -> &Tensor {
+        &self.first_cache(layer).view
     }
 }
 
-fn open_gpu(ordinal: usize, (shape, pool): (CellShape, GpuPool), slab: &KvSlab, shard: &KvShard) -> Result<Gpu, ModelError> {
-    if shard.is_whole() {
+fn open_gpu(ordinal: usize, (layers, pool): (&[LayerCaches], GpuPool), slab: &KvSlab, shard: &KvShard) -> Result<Gpu, ModelError> {
+    let mut shapes = layers.iter().filter_map(|layer| layer.shape);
+    let only_shape = shapes.next().filter(|first| shapes.all(|shape| shape == *first));
+    if let Some(shape) = only_shape.filter(|_| shard.is_whole()) {
         return Ok(Gpu::open(ordinal, shape, pool, slab)?);
     }
-    let run = |run: &PageRun| CellRun::new(run.local, run.host.clone(), run.token_bytes);
-    let layers: Vec<Vec<CellRun>> = shard.layers().map(|layer| shard.runs(layer).iter().map(run).collect()).collect();
-    Ok(Gpu::open_shard(ordinal, (shape, pool), slab, (shard.layers().start, &layers))?)
+    Ok(Gpu::open_shard(
+        ordinal,
+        pool,
+        slab,
+        &Shard::new(shard.slot_bytes(), shard.own_pages(), caches::for_kernels(layers, shard)),
+    )?)
 }

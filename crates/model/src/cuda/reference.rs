@@ -5,9 +5,8 @@
 
 use std::ops::Range;
 
-use millrace_checkpoint::spec::{KvShard, PageRun};
+use millrace_checkpoint::spec::PageRun;
 use millrace_kernels::DecodeShape;
-use millrace_kernels::slab::SharedCell;
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
@@ -60,34 +59,33 @@ pub(super) fn scatter(cells: &Tensor, new: &Tensor, places: &Tensor) -> Result<(
 pub(super) fn gather(cells: &Tensor, table: &Tensor, tokens: i64) -> Result<Tensor, ModelError> {
     let sides = cells.size();
     let [_, parts, kv_heads, _, dim] = sides[..] else { return Err(shape_error(&sides)) };
-    let mut blocks = cells.f_index_select(0, &table.f_to_kind(Kind::Int64)?)?;
-    if cells.kind() == Kind::Uint8 {
-        blocks = blocks.f_view_dtype(Kind::Float8e4m3fn)?.f_to_kind(Kind::BFloat16)?;
-    }
+    let blocks = numbers(cells.f_index_select(0, &table.f_to_kind(Kind::Int64)?)?)?;
     Ok(blocks.f_permute([1, 2, 0, 3, 4])?.f_reshape([parts, kv_heads, -1, dim])?.f_narrow(2, 0, tokens)?)
 }
 
-/// What `tokens` changed of the runs of a cell `[parts, kv_heads, block_tokens, head_dim]`, to their places in the host's cell `to`.
-pub(super) fn spill(cell: &Tensor, runs: &[PageRun], tokens: Range<usize>, to: &mut [u8]) -> Result<(), ModelError> {
-    let bytes = bytes_of(cell)?;
-    for (host, local) in runs.iter().map(|run| run.of_tokens(&tokens)) {
-        bytes.f_narrow(0, local as i64, host.len() as i64)?.f_copy_data_u8(&mut to[host.clone()], host.len())?;
+/// What was read of cells, with FP8 widened.
+pub(super) fn numbers(read: Tensor) -> Result<Tensor, ModelError> {
+    Ok(if read.kind() == Kind::Uint8 { read.f_view_dtype(Kind::Float8e4m3fn)?.f_to_kind(Kind::BFloat16)? } else { read })
+}
+
+/// What `tokens` changed of a run of the cache at `offset` of a slot's bytes, to its place in the host's cell `to`.
+pub(super) fn spill(
+    slot: &Tensor,
+    (offset, run): (usize, &PageRun),
+    tokens: &Range<usize>,
+    to: &mut [u8],
+) -> Result<(), ModelError> {
+    let (host, local) = run.of_tokens(tokens);
+    if !host.is_empty() {
+        slot.f_narrow(0, (offset + local) as i64, host.len() as i64)?.f_copy_data_u8(&mut to[host.clone()], host.len())?;
     }
     Ok(())
 }
 
-/// The runs of the host's cells of a slot, all layers of the rank, to `[layers, parts, kv_heads, block_tokens, head_dim]`.
-pub(super) fn load(slot: &Tensor, shard: &KvShard, cells: &[SharedCell]) -> Result<(), ModelError> {
-    for (index, (layer, cell)) in (0..).zip(shard.layers().zip(cells)) {
-        let own = shard.runs(layer).iter().map(|run| &cell.as_ref()[run.host.clone()]).collect::<Vec<_>>().concat();
-        bytes_of(&slot.f_select(0, index)?)?.f_narrow(0, 0, own.len() as i64)?.f_copy_(&Tensor::f_from_slice(&own)?)?;
-    }
-    Ok(())
-}
-
-/// A flat view of a cell.
-fn bytes_of(cell: &Tensor) -> Result<Tensor, ModelError> {
-    Ok(cell.f_view([-1])?.f_view_dtype(Kind::Uint8)?)
+/// The reverse, for all of a run.
+pub(super) fn load(slot: &Tensor, (offset, run): (usize, &PageRun), from: &[u8]) -> Result<(), ModelError> {
+    let own = Tensor::f_from_slice(&from[run.host.clone()])?;
+    Ok(slot.f_narrow(0, (offset + run.local) as i64, run.host.len() as i64)?.f_copy_(&own)?)
 }
 
 /// Attention of single tokens over their contexts, in f32, one after the other. `queries`: `[singles, heads, head_dim]`.

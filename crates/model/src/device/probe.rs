@@ -82,11 +82,18 @@ impl Probe<'_> {
         Ok(Some(Probed { name, gpu: device.is_cuda().then_some(gpu), paths, failed }))
     }
 
-    /// Of the device's pool, for a model with as many layers as `spec`.
+    /// Of a pool for `spec` as a whole model, with the blocks and, if they are plain, the pages that this rank has.
     fn layout(&self, spec: &ModelSpec) -> KvLayout {
         let Settings { compute, dtype, block_tokens, .. } = self.settings;
-        let own = KvShard::new(self.spec, self.checkpoint.kv_layout(compute.cached_as(dtype), block_tokens)).layout();
-        KvLayout { layers: (usize::from(own.layers) / self.spec.layers.len() * spec.layers.len()) as u16, ..own }
+        let shard = KvShard::new(self.spec, self.checkpoint.kv_layout(compute.cached_as(dtype), block_tokens));
+        let (own, versions) = (shard.layout(), 1 + usize::from(spec.long_rope().is_some()));
+        let layout = match shard.map().is_plain() {
+            true => {
+                KvLayout { layers: (versions * spec.layers.iter().map(|layer| layer.caches.len()).sum::<usize>()) as u16, ..own }
+            }
+            false => spec.kv_layout(own.cache_dtype(), own.block_tokens),
+        };
+        KvLayout { layers: layout.layers.max(1), ..layout }
     }
 
     fn load(&self, excerpt: &ModelSpec, slots: usize, paths: FastPaths) -> Result<Loaded, ModelError> {

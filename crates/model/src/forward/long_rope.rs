@@ -4,29 +4,21 @@
 //! shared and never rewritten, so each block holds both versions of its KV: the short one in its first pages, the long one in the rest.
 //! A backend sees the two halves as two physical blocks, `2 slot` and `2 slot + 1`, and each row as up to two rows of the same step.
 
-use std::ops::Range;
-
 use millrace_checkpoint::ModelSpec;
 use millrace_core::ids::Slot;
 
 use crate::backend::Row;
 
-/// Maps a step's rows and layers to those of a slab whose blocks are halved.
+/// Maps a step's rows to those of a slab whose blocks are halved.
 #[derive(Clone, Copy)]
 pub(super) struct LongRope {
     /// Tokens of the longest sequence that samples from the short version.
     short_tokens: u32,
-    /// Layers of the model.
-    layers: u16,
-    /// The first of this rank's layers, and their end.
-    own: [u16; 2],
 }
 
 impl LongRope {
     pub(super) fn of(spec: &ModelSpec) -> Option<Self> {
-        let (first, layers) = (spec.placement.first_layer as u16, spec.placement.model_layers as u16);
-        let own = [first, first + spec.layers.len() as u16];
-        spec.long_rope().map(|long| Self { short_tokens: long.short_tokens as u32, layers, own })
+        spec.long_rope().map(|long| Self { short_tokens: long.short_tokens as u32 })
     }
 
     /// The short version of each row, as far as there is one, and the long one. Only one of them samples.
@@ -44,11 +36,5 @@ impl LongRope {
             (left > 0).then(|| version(false, left)).into_iter().chain([version(true, row.tokens.len())])
         };
         rows.iter().flat_map(versions).collect()
-    }
-
-    /// The long version's pages to report after the short one's of `layer`. Reports go in order, so they all follow the rank's last layer.
-    pub(super) fn long_pages_after(self, layer: u16) -> Range<u16> {
-        let [first, end] = self.own;
-        if layer + 1 == end { self.layers + first..self.layers + end } else { 0..0 }
     }
 }

@@ -11,12 +11,12 @@ mod state_backup;
 mod tests;
 
 use std::cell::Cell;
-use std::iter::{Chain, Once, once};
+use std::iter::Chain;
 use std::ops::Range;
 use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
-use millrace_checkpoint::spec::Placement;
+use millrace_checkpoint::spec::{PageMap, Placement};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::OnLayer;
 use millrace_core::layout::KvLayout;
@@ -76,6 +76,8 @@ pub(crate) struct Decoder<B: Backend> {
     backend: B,
     model: Model<B>,
     placement: Placement,
+    /// Of the whole model, without LongRoPE's second version.
+    pages: Arc<PageMap>,
     hidden_size: usize,
     /// Elements of a token between stages.
     stage_width: usize,
@@ -85,7 +87,7 @@ pub(crate) struct Decoder<B: Backend> {
     block_tokens: usize,
 }
 
-type Pages = Chain<Once<u16>, Range<u16>>;
+type Pages = Chain<Range<u16>, Range<u16>>;
 
 /// A pass on its way through the layers.
 struct Running<'a, 'r, B: Backend> {
@@ -115,13 +117,35 @@ impl<B: Backend> Decoder<B> {
         loader.finish(&mut backend, &mut model)?;
         let (placement, hidden_size) = (spec.placement.clone(), spec.hidden_size);
         let stage_width = hidden_size + spec.layer_inputs_width();
-        Ok(Self { backend, model, placement, hidden_size, stage_width, long_rope, slab, block_tokens: layout.block_tokens.into() })
+        let pages = Arc::new(spec.page_map(layout));
+        Ok(Self {
+            backend,
+            model,
+            placement,
+            pages,
+            hidden_size,
+            stage_width,
+            long_rope,
+            slab,
+            block_tokens: layout.block_tokens.into(),
+        })
     }
 
-    /// The pages of a whole block that are complete once the backend reports one of its layers.
+    /// The pages of a whole block that are complete once the backend reports one of its layers. Reports go in order, so those of
+    /// LongRoPE's second version all follow the rank's last layer.
     fn pages_after(&self) -> impl Fn(u16) -> Pages + use<B> {
-        let (first, long_rope) = (self.placement.first_layer as u16, self.long_rope);
-        move |layer| once(first + layer).chain(long_rope.map_or(0..0, |rope| rope.long_pages_after(first + layer)))
+        let (own, map, has_versions) = (self.own_layers(), self.pages.clone(), self.long_rope.is_some());
+        let moved = |pages: Range<usize>, by: usize| (pages.start + by) as u16..(pages.end + by) as u16;
+        move |layer| {
+            let layer = own.start + usize::from(layer);
+            let long = if has_versions && layer + 1 == own.end { map.pages(own.clone()) } else { 0..0 };
+            moved(map.pages(layer..layer + 1), 0).chain(moved(long, map.page_count()))
+        }
+    }
+
+    /// The model's layers that this rank computes.
+    fn own_layers(&self) -> Range<usize> {
+        self.placement.first_layer..self.placement.first_layer + self.model.layers.len()
     }
 
     /// Calls a pass's `operations`, unless the backend replays them.
@@ -138,8 +162,8 @@ impl<B: Backend> Decoder<B> {
         }
         // A replayed pass changes host memory only in `finish`.
         if let Some(backup) = &mut run.backup {
-            let recurrent = self.model.layers.iter().filter(|layer| layer.is_recurrent());
-            recurrent.for_each(|layer| backup.save(run.input.rows, layer.index, &self.slab, self.block_tokens));
+            let states = self.pages.state_pages(self.own_layers());
+            states.for_each(|page| backup.save(run.input.rows, page, &self.slab, self.block_tokens));
         }
         Ok(())
     }
@@ -149,8 +173,9 @@ impl<B: Backend> Decoder<B> {
         let Self { backend, model, slab, block_tokens, .. } = self;
         for layer in &model.layers {
             images::apply(backend, &mut run.pass, run.input.rows, self.placement.first_layer + layer.index)?;
-            if let (Some(backup), true) = (&mut run.backup, layer.is_recurrent()) {
-                backup.save(run.input.rows, layer.index, slab, *block_tokens);
+            if let Some(backup) = &mut run.backup {
+                let own = self.placement.first_layer + layer.index;
+                self.pages.state_pages(own..own + 1).for_each(|page| backup.save(run.input.rows, page, slab, *block_tokens));
             }
             write_cache(backend, &mut run.pass, layer)?;
             backend.write_back(&mut run.pass, layer, run.report)?;

@@ -139,6 +139,8 @@ impl<B: Backend> Stage for Decoder<B> {
     fn back_up(&self, rows: &[Row], backup: &mut StateBackup) {
         let versions = self.long_rope.map(|rope| rope.versions(rows));
         let rows = versions.as_deref().unwrap_or(rows);
-        self.placement.recurrent_layers.iter().for_each(|layer| backup.save(rows, *layer, &self.slab, self.block_tokens));
+        self.pages
+            .state_pages(0..self.placement.model_layers)
+            .for_each(|page| backup.save(rows, page, &self.slab, self.block_tokens));
     }
 }

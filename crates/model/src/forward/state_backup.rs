@@ -9,23 +9,23 @@ use millrace_kernels::KvSlab;
 
 use crate::backend::Row;
 
-/// Pages as they were before the step, by physical block and layer.
+/// Pages as they were before the step, by physical block and page.
 #[derive(Default)]
 pub(crate) struct StateBackup(BTreeMap<(usize, usize), Vec<u8>>);
 
 impl StateBackup {
     /// Call before a recurrent layer computes `rows`. A device writes through, so the host's page is current on both backends.
-    pub(super) fn save(&mut self, rows: &[Row], layer: usize, slab: &KvSlab, block_tokens: usize) {
+    pub(super) fn save(&mut self, rows: &[Row], index: usize, slab: &KvSlab, block_tokens: usize) {
         for row in rows.iter().filter(|row| !(row.start as usize).is_multiple_of(block_tokens)) {
             let slot = row.table[row.start as usize / block_tokens].0 as usize;
-            self.0.entry((slot, layer)).or_insert_with(|| slab.read(slot, layer).to_vec());
+            self.0.entry((slot, index)).or_insert_with(|| slab.read(slot, index).to_vec());
         }
     }
 
     /// These count as external writes, so a device uploads the blocks again.
     pub(super) fn restore(self, slab: &KvSlab) {
-        for ((slot, layer), page) in self.0 {
-            slab.write(slot, layer).copy_from_slice(&page);
+        for ((slot, index), page) in self.0 {
+            slab.write(slot, index).copy_from_slice(&page);
         }
     }
 }

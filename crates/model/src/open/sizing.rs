@@ -63,10 +63,8 @@ fn host_budget(request: &Request<'_>, checkpoint: &Checkpoint, specs: &[ModelSpe
 
 fn device_budget(request: &Request<'_>, checkpoint: &Checkpoint, spec: &ModelSpec, (gpu, paths): (Gpu, FastPaths)) -> DeviceBudget {
     let (Gpu { free_bytes, total_bytes, step_bytes, context_token_bytes }, whole) = (gpu, request.layout(checkpoint));
-    let (layout, ranks) = match &request.topology {
-        Some(topology) => (KvShard::new(spec, whole).layout(), topology.ranks_per_host() as u64),
-        None => (whole, 1),
-    };
+    let (layout, ranks) =
+        (KvShard::new(spec, whole).layout(), request.topology.as_ref().map_or(1, Topology::ranks_per_host) as u64);
     let needs = GpuNeeds::new(spec, weight_bytes(checkpoint, spec, request.model.dtype, paths), [step_bytes, context_token_bytes]);
     let devices = tch::Cuda::device_count().unsigned_abs() / ranks;
     DeviceBudget { free_bytes, total_bytes, devices, layout, needs }

@@ -106,7 +106,7 @@ impl Config {
         setup.roles = self.roles;
         setup.speculation = engine.speculation();
         setup.device = engine.device_report();
-        setup.reads_by_layer = engine.reads_by_layer();
+        (setup.reads_by_layer, setup.layer_pages_max) = (engine.reads_by_layer(), engine.layer_pages_max());
         (setup.pipeline_depth, setup.step_timeout_us) = (engine.pipeline_depth(), self.step_timeout_us);
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let masks = engine.masker().map(|masker| masks::MaskWorkers::start(&masker, &events_tx, role, cores));

@@ -1,4 +1,5 @@
-//! The pool of a rank that holds only part of each block: some layers, and of their cells some runs of bytes (`cuda/shard.cu`).
+//! A pool whose slots differ from the host's (`cuda/shard.cu`): it has some of the host's cells, and of those some runs of bytes. Its layers
+//! may differ in shape.
 //!
 //! Uploads are kernels here, like spills. A recurrent state has too many runs for a copy call each.
 
@@ -7,41 +8,90 @@ use std::sync::Arc;
 
 use cudarc::driver::{CudaContext, CudaStream, PushKernelArg};
 
-use super::{Gpu, GpuError, Mapped, Pool, config, doing};
+use super::{Gpu, GpuError, LayerCells, Mapped, Pool, config, doing};
+use crate::attention::DecodeShape;
 use crate::cuda::CellShape;
+use crate::element::Element;
 use crate::piece::Piece;
 use crate::slab::{CELL_ALIGN, KvSlab};
 
 /// Blocks of threads that upload a slot.
 const LOAD_BLOCKS: usize = 32;
 
-/// `Run` of `shard.cu`.
-type Run = [u64; 4];
+/// The kernels that copy runs come with those of any shape. This one has no others that take long to compile.
+const COPIES_ONLY: DecodeShape =
+    DecodeShape { heads: 1, kv_heads: 1, head_dim: 2, latent: None, block_tokens: 1, element: Element::F32, scale: 1.0 };
 
-/// Bytes of a device's cell, and their place in the host's.
+/// `Run` of `shard.cu`.
+type Run = [u64; 6];
+
+/// Bytes of a device's slot, and their place in the host's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CellRun {
     device: usize,
+    cell: usize,
     host: usize,
     bytes: usize,
-    token_bytes: usize,
+    entry_bytes: usize,
+    first_entry: usize,
+    tokens_per_entry: usize,
+}
+
+/// One layer of a [`Shard`].
+#[derive(Clone, Debug)]
+pub struct ShardLayer {
+    attends: Option<(CellShape, usize)>,
+    runs: Vec<CellRun>,
+}
+
+/// What each slot of a pool holds.
+#[derive(Clone, Debug)]
+pub struct Shard {
+    slot_bytes: usize,
+    cells: Range<usize>,
+    layers: Vec<ShardLayer>,
 }
 
 impl CellRun {
-    /// The bytes `host` of the host's cell begin at `device` in the device's. They are a block's tokens of `token_bytes` each, or with
-    /// `None` a part of a recurrent state, which is always copied whole.
+    /// The bytes `host` of the host's cell `cell` begin at `device` in the device's slot. They are always copied whole.
     #[must_use]
-    pub fn new(device: usize, host: Range<usize>, token_bytes: Option<usize>) -> Self {
-        Self { device, host: host.start, bytes: host.len(), token_bytes: token_bytes.unwrap_or(0) }
+    pub fn new(device: usize, cell: usize, host: Range<usize>) -> Self {
+        Self { device, cell, host: host.start, bytes: host.len(), entry_bytes: 0, first_entry: 0, tokens_per_entry: 1 }
     }
 
-    fn check(&self, shape: &CellShape, slab: &KvSlab) -> Result<(), GpuError> {
-        let ends = [
-            ("end of a run on the device", self.device + self.bytes, shape.cell_bytes()),
-            ("end of a run on the host", self.host + self.bytes, slab.cell_bytes()),
-            ("bytes of a run's tokens", self.token_bytes * shape.block_tokens, self.bytes),
-        ];
-        let over = ends.into_iter().find(|(_, got, most)| got > most);
+    /// The same bytes as a block's entries from `first_entry` on. A spill copies those that its tokens complete.
+    #[must_use]
+    pub fn of_entries(self, first_entry: usize, entry_bytes: usize, tokens_per_entry: usize) -> Self {
+        Self { first_entry, entry_bytes, tokens_per_entry: tokens_per_entry.max(1), ..self }
+    }
+}
+
+impl ShardLayer {
+    /// `attends` has the shape of the cell that its kernels use, and where that begins in a slot. `runs` are what it spills.
+    #[must_use]
+    pub fn new(attends: Option<(CellShape, usize)>, runs: Vec<CellRun>) -> Self {
+        Self { attends, runs }
+    }
+}
+
+impl Shard {
+    /// Slots of `slot_bytes` bytes, with runs of these cells of the host's.
+    #[must_use]
+    pub fn new(slot_bytes: usize, cells: Range<usize>, layers: Vec<ShardLayer>) -> Self {
+        Self { slot_bytes, cells, layers }
+    }
+
+    fn check(&self, slab: &KvSlab) -> Result<(), GpuError> {
+        let of_run = |run: &CellRun| {
+            [
+                ("end of a run on the device", run.device + run.bytes, self.slot_bytes),
+                ("end of a run on the host", run.host + run.bytes, slab.cell_bytes()),
+                ("cell of a run", run.cell + 1, self.cells.end),
+            ]
+        };
+        let of_cell = |(shape, offset): (CellShape, usize)| ("end of a layer's cell", offset + shape.cell_bytes(), self.slot_bytes);
+        let ends = self.layers.iter().flat_map(|layer| layer.runs.iter().flat_map(of_run).chain(layer.attends.map(of_cell)));
+        let over = [("layers", self.cells.end, slab.layers())].into_iter().chain(ends).find(|(_, got, most)| got > most);
         over.map_or(Ok(()), |(what, got, expected)| Err(GpuError::Shape { what, got, expected }))
     }
 }
@@ -52,21 +102,19 @@ pub(super) struct RunTable {
     /// The index of each layer's first run, then their number.
     starts: Vec<usize>,
     host_slot_bytes: usize,
-    /// Where the host's cell of the pool's first layer begins in a slot.
+    /// Where the first of the host's cells that the pool has begins in a slot, and how many it has.
     first_cell: usize,
+    pub(super) cells: usize,
 }
 
 impl RunTable {
-    fn new(
-        shape: &CellShape,
-        slab: &KvSlab,
-        (first_layer, layers): (usize, &[Vec<CellRun>]),
-        context: &Arc<CudaContext>,
-    ) -> Result<Self, GpuError> {
+    fn new(shard: &Shard, slab: &KvSlab, context: &Arc<CudaContext>) -> Result<Self, GpuError> {
         let (mut runs, mut starts, stride) = (Vec::<Run>::new(), vec![0], slab.cell_bytes().next_multiple_of(CELL_ALIGN));
-        for (layer, own) in layers.iter().enumerate() {
-            let (device, host) = (layer * shape.cell_bytes(), (first_layer + layer) * stride);
-            runs.extend(own.iter().map(|run| [device + run.device, host + run.host, run.bytes, run.token_bytes].map(|n| n as u64)));
+        let numbers = |&CellRun { device, cell, host, bytes, entry_bytes, first_entry, tokens_per_entry }: &CellRun| {
+            [device, cell * stride + host, bytes, entry_bytes, first_entry, tokens_per_entry].map(|n| n as u64)
+        };
+        for layer in &shard.layers {
+            runs.extend(layer.runs.iter().map(numbers));
             starts.push(runs.len());
         }
         let bytes = runs.len().max(1) * size_of::<Run>();
@@ -74,8 +122,8 @@ impl RunTable {
         let (piece, mut parts) = Piece::zeroed(bytes, bytes, 1).map_err(no_memory)?;
         let mut table = parts.next().expect("one part was asked for");
         bytemuck::cast_slice_mut::<u8, Run>(&mut table)[..runs.len()].copy_from_slice(&runs);
-        let mapped = Mapped::new(&piece, context)?;
-        Ok(Self { mapped, starts, host_slot_bytes: slab.layers() * stride, first_cell: first_layer * stride })
+        let (mapped, host_slot_bytes) = (Mapped::new(&piece, context)?, slab.layers() * stride);
+        Ok(Self { mapped, starts, host_slot_bytes, first_cell: shard.cells.start * stride, cells: shard.cells.len() })
     }
 
     /// The address and the number of the runs of some layers.
@@ -84,31 +132,35 @@ impl RunTable {
         (self.mapped.address + (first * size_of::<Run>()) as u64, (end - first) as u32)
     }
 
-    /// Where the cell of the pool's first layer is in the host's memory.
+    /// Where the pool's first cell is in the host's memory.
     pub(super) fn first_cell(&self, host_slot: usize) -> usize {
         host_slot * self.host_slot_bytes + self.first_cell
     }
 }
 
 impl Gpu {
-    /// As [`Gpu::open`], for a pool whose layers are those of `slab` from `first_layer` on, and hold the given runs of their cells.
-    /// Every method counts layers from the pool's first.
+    /// As [`Gpu::open`], for a pool whose slots hold a [`Shard`]. Every method counts layers from the shard's first.
     ///
     /// # Errors
     /// As [`Gpu::open`], or a run is outside its cell.
-    pub fn open_shard(
-        ordinal: usize,
-        (shape, pool): (impl Into<CellShape>, Pool),
-        slab: &KvSlab,
-        (first_layer, layers): (usize, &[Vec<CellRun>]),
-    ) -> Result<Self, GpuError> {
-        let shape = shape.into();
-        if layers.len() != pool.layers || first_layer + pool.layers > slab.layers() {
-            return Err(GpuError::Shape { what: "layers", got: first_layer + layers.len(), expected: slab.layers() });
+    pub fn open_shard(ordinal: usize, pool: Pool, slab: &KvSlab, shard: &Shard) -> Result<Self, GpuError> {
+        if shard.layers.len() != pool.layers {
+            return Err(GpuError::Shape { what: "layers", got: shard.layers.len(), expected: pool.layers });
         }
-        layers.iter().flatten().try_for_each(|run| run.check(&shape, slab))?;
-        let gpu = Self::open_checked(ordinal, shape, pool, slab)?;
-        let runs = RunTable::new(&shape, slab, (first_layer, layers), gpu.compute.context())?;
+        shard.check(slab)?;
+        let mut shapes = Vec::new();
+        let mut cells_of = |(shape, offset): (CellShape, usize)| {
+            if !shapes.contains(&shape) {
+                shapes.push(shape);
+            }
+            LayerCells { kind: shapes.iter().take_while(|known| **known != shape).count(), offset }
+        };
+        let layers = shard.layers.iter().map(|layer| layer.attends.map(&mut cells_of)).collect();
+        if shapes.is_empty() {
+            shapes.push(COPIES_ONLY.into());
+        }
+        let gpu = Self::open_checked(ordinal, (&shapes, layers), (pool, shard.slot_bytes), slab)?;
+        let runs = RunTable::new(shard, slab, gpu.compute.context())?;
         Ok(Self { runs: Some(runs), ..gpu })
     }
 
@@ -120,9 +172,9 @@ impl Gpu {
         (spans, count): (u64, u32),
         (stream, blocks_max): (&CudaStream, usize),
     ) -> Result<(), GpuError> {
-        let ((cells, slot_bytes), host_slot_bytes) = (self.cells(0)?, table.host_slot_bytes as u64);
+        let ((cells, slot_bytes), host_slot_bytes) = (self.slots(), table.host_slot_bytes as u64);
         let (runs, run_count) = table.of(layers);
-        let mut launch = stream.launch_builder(&self.functions.spill_runs);
+        let mut launch = stream.launch_builder(&self.kinds[0].spill_runs);
         launch.arg(&cells).arg(&self.mapped.address).arg(&slot_bytes).arg(&host_slot_bytes).arg(&spans).arg(&count);
         launch.arg(&self.homes.mapped.address).arg(&runs).arg(&run_count);
         let grid = config([((count * run_count) as usize).clamp(1, blocks_max), 1, 1]);
@@ -133,10 +185,10 @@ impl Gpu {
 
     /// Launches the upload of a slot.
     pub(super) fn load_runs(&self, table: &RunTable, slot: usize, stream: &CudaStream) -> Result<(), GpuError> {
-        let ((cells, slot_bytes), (runs, run_count)) = (self.cells(0)?, table.of(0..self.pool.layers));
+        let ((cells, slot_bytes), (runs, run_count)) = (self.slots(), table.of(0..self.pool.layers));
         let to = cells + slot as u64 * slot_bytes;
         let from = self.mapped.address + (self.homes.of(slot) * table.host_slot_bytes) as u64;
-        let mut launch = stream.launch_builder(&self.functions.load_runs);
+        let mut launch = stream.launch_builder(&self.kinds[0].load_runs);
         launch.arg(&to).arg(&from).arg(&runs).arg(&run_count);
         let grid = config([(run_count as usize).clamp(1, LOAD_BLOCKS), 1, 1]);
         // SAFETY: the arguments are those of `load_runs` in shard.cu; `assign` keeps slots within their pools, and `open_shard` runs

@@ -123,7 +123,7 @@ impl Gpu {
         if let Some(table) = &self.runs {
             return (slot..slot + count).try_for_each(|slot| self.load_runs(table, slot, stream));
         }
-        let slot_bytes = self.pool.layers * self.shape.cell_bytes();
+        let slot_bytes = self.slot_bytes;
         // SAFETY: `assign` keeps host slots within the piece, whose slots are as large as the pool's (`open`).
         let from = unsafe { self.mapped.piece.start().add(self.homes.of(slot) * slot_bytes) };
         let to = self.pool.cells.address + (slot * slot_bytes) as u64;

@@ -3,10 +3,6 @@
 //! A state is megabytes and changes with every token. Prefix hits, storage and migration read only full blocks, so a sequence that is not
 //! transferred ([`Row::defers_state`]) writes its state to the host when a block fills, or when the device evicts the block.
 
-use std::collections::BTreeSet;
-
-use millrace_kernels::slab::SeizedCell;
-
 use super::{Kernels, Pool, Seized};
 use crate::ModelError;
 use crate::backend::Row;
@@ -58,8 +54,7 @@ impl Pool {
 
     /// Brings `spans` of all layers to the host in one launch, and waits for the device. The caller holds no page.
     pub(in crate::cuda) fn spill_step(&self, spans: &Spans) -> Result<(), ModelError> {
-        let host = |span: &Written| self.map.host_of(span.slot).expect("the step's blocks are placed");
-        self.copy_step_out(spans, self.seize_blocks(&spans.written.iter().map(host).collect()))
+        self.copy_step_out(spans, self.seize(&self.homes(&spans.written), self.shard.own_pages()))
     }
 
     /// Writes back the states in the slots that `placed` gives to other blocks, before anything overwrites them.
@@ -91,31 +86,23 @@ impl Pool {
         };
         let is_ours = || self.slab.writes(host) == version;
         // Asked again under the locks, and before them so as not to wait for the new owner.
-        let Some(cells) = is_ours().then(|| self.seize_blocks(&[host].into())).filter(|_| is_ours()) else { return Ok(()) };
+        let Some(cells) = is_ours().then(|| self.seize(&[(slot, host)].into(), self.shard.own_pages())).filter(|_| is_ours())
+        else {
+            return Ok(());
+        };
         let whole = Written { slot, first: 0, count: self.layout.block_tokens.into() };
         self.copy_step_out(&Spans::new(vec![whole], self.cells.device())?, cells)
     }
 
-    /// `cells` are from [`Self::seize_blocks`]. The reference kernels take one span only.
-    fn copy_step_out(&self, spans: &Spans, cells: Vec<SeizedCell>) -> Result<(), ModelError> {
+    /// `cells` are the rank's pages of the spans' blocks.
+    fn copy_step_out(&self, spans: &Spans, mut cells: Seized) -> Result<(), ModelError> {
         match &self.kernels {
             Kernels::Gpu(gpu) => {
                 let has_pages = spans.written.iter().any(|span| span.count > 1);
-                Ok(gpu.spill_step((on_device(&spans.numbers), spans.written.len()), has_pages, cells)?)
+                Ok(gpu.spill_step((on_device(&spans.numbers), spans.written.len()), has_pages, cells.into_values().collect())?)
             }
-            Kernels::Reference => cells.into_iter().enumerate().try_for_each(|(layer, cell)| {
-                self.copy_out(layer, spans, 0..spans.written.len(), Seized::from([(spans.written[0].slot, cell)]))?.wait()
-            }),
-        }
-    }
-
-    /// Locks this rank's pages of the host's blocks. Whoever holds one may be waiting for another, so this waits with none in hand.
-    fn seize_blocks(&self, hosts: &BTreeSet<usize>) -> Vec<SeizedCell> {
-        loop {
-            let pages = hosts.iter().flat_map(|&host| self.shard.layers().map(move |page| (host, page)));
-            match pages.map(|(host, page)| self.slab.try_seize(host, page).ok_or((host, page))).collect() {
-                Ok(cells) => return cells,
-                Err((host, page)) => drop(self.slab.seize(host, page)),
+            Kernels::Reference => {
+                (0..self.layers.len()).try_for_each(|layer| self.copy_out_by_libtorch(layer, &spans.written, &mut cells))
             }
         }
     }

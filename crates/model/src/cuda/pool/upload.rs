@@ -90,7 +90,7 @@ impl Pool {
                     // The write counts are read. This waits for a writer that they include; a later one makes the copy stale.
                     uploads
                         .iter()
-                        .for_each(|upload| self.shard.layers().for_each(|layer| drop(self.slab.read(upload.host, layer))));
+                        .for_each(|upload| self.shard.own_pages().for_each(|page| drop(self.slab.read(upload.host, page))));
                     gpu.prefetch(&uploads.iter().map(|upload| upload.slot).collect::<Vec<_>>())?;
                 }
                 Kernels::Reference => uploads.iter().try_for_each(|upload| self.load(upload).map(drop))?,
@@ -119,11 +119,14 @@ impl Pool {
     }
 
     fn load(&self, &Placed { slot, host, .. }: &Placed) -> Result<Landing, ModelError> {
-        let cells: Vec<SharedCell> = self.shard.layers().map(|layer| self.slab.share(host, layer)).collect();
+        let cells: Vec<SharedCell> = self.shard.own_pages().map(|page| self.slab.share(host, page)).collect();
         match &self.kernels {
             Kernels::Gpu(gpu) => Ok(Landing::Device(gpu.load(slot, cells)?)),
             Kernels::Reference => {
-                reference::load(&self.cells.f_select(0, slot as i64)?, &self.shard, &cells)?;
+                let (bytes, first) = (self.cells.f_select(0, slot as i64)?, self.shard.own_pages().start);
+                for (page, offset, run) in self.layers.iter().flat_map(|layer| layer.runs(&self.shard)) {
+                    reference::load(&bytes, (offset, run), cells[page - first].as_ref())?;
+                }
                 Ok(Landing::Here { written: Vec::new(), _read: cells })
             }
         }

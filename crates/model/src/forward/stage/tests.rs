@@ -13,7 +13,7 @@ use millrace_kernels::Element;
 use tch::Device;
 
 use super::*;
-use crate::backend::Sample;
+use crate::backend::{Sample, element};
 use crate::{Compute, Dtype};
 
 const SLOTS: usize = 8;
@@ -116,7 +116,7 @@ impl<'a> Case<'a> {
             assert_near(&node.prefill(), &prefilled, tolerance, &format!("prefill of {what}"));
             assert_near(&node.decode(), &decoded, tolerance, &format!("decode of {what}"));
             for page in 0..node.pool.layers() {
-                let [got, want] = [&node, &single].map(|node| node.numbers(page, self.checkpoint));
+                let [got, want] = [&node, &single].map(|node| node.numbers(page));
                 assert_near(&got, &want, tolerance, &format!("page {page} of {what}"));
             }
             node.receive(&prompt);
@@ -178,7 +178,7 @@ impl Node {
                 }
             }
             for (rank, page) in pages() {
-                for run in rank.shard.runs(page).iter().filter(|run| run.token_bytes.is_some()) {
+                for run in rank.shard.runs(page).iter().filter(|run| run.entries.is_some()) {
                     let bytes = run.of_tokens(&(first..first + positions.len())).0;
                     assert!(rank.slab.read(slot, page)[bytes.clone()] == self.pool.read(slot, page)[bytes], "replicas agree");
                 }
@@ -202,18 +202,13 @@ impl Node {
     }
 
     /// One page of every slot, decoded.
-    fn numbers(&self, page: usize, checkpoint: &Checkpoint) -> Vec<f32> {
-        let bytes: Vec<u8> = (0..SLOTS).flat_map(|slot| self.pool.read(slot, page).to_vec()).collect();
-        let element = match self.layout.dtype {
-            KvDtype::Bf16 => Element::Bf16,
-            KvDtype::Int8 => Element::Int8,
-            KvDtype::F32 => Element::F32,
-        };
-        if element == Element::F32 || checkpoint.extras().delta_net_of(page).is_some() {
-            return bytes.as_chunks().0.iter().map(|word| f32::from_le_bytes(*word)).collect();
-        }
-        let dim = usize::from(self.layout.head_dim);
-        let mut numbers = vec![0.0; bytes.len() / self.layout.vector_bytes() * dim];
+    fn numbers(&self, page: usize) -> Vec<f32> {
+        let (map, layers) = (self.ranks[0].shard.map(), self.ranks[self.ranks.len() - 1].shard.layers().end);
+        let placed = map.caches(0..layers).iter().find(|placed| placed.pages.contains(&(page % map.page_count()))).unwrap();
+        let used = placed.cache.block_bytes(self.layout.block_tokens.into(), map.dtype()) / placed.pages.len();
+        let bytes: Vec<u8> = (0..SLOTS).flat_map(|slot| self.pool.read(slot, page)[..used].to_vec()).collect();
+        let (element, dim) = placed.cache.entries().map_or((Element::F32, 1), |entries| (element(self.layout.dtype), entries.dim));
+        let mut numbers = vec![0.0; bytes.len() / element.vector_bytes(dim) * dim];
         element.read(&bytes, dim, &mut numbers);
         numbers
     }

@@ -1,0 +1,106 @@
+//! Where each layer's caches are in a slot of the device's pool, and tensor operations on single entries.
+//!
+//! A cache is in one piece there, so kernels see whole blocks however many pages it has on the host ([`KvShard`]).
+
+use std::ops::Range;
+
+use millrace_checkpoint::ModelSpec;
+use millrace_checkpoint::spec::{Cache, KvShard, PageRun};
+use millrace_core::layout::{KvCacheDtype, KvLayout};
+use millrace_kernels::cuda::{CellRun, CellShape, ShardLayer};
+use tch::{Kind, Tensor};
+
+use super::Pool;
+use crate::ModelError;
+use crate::backend::{CacheId, attention_shape};
+use crate::cuda::reference;
+
+/// One of the rank's layers.
+pub(super) struct LayerCaches {
+    /// `None` if no attention kernel computes it.
+    pub(super) shape: Option<CellShape>,
+    /// The layer whose first cache its kernels use: itself, unless it shares another's KV.
+    pub(super) source: usize,
+    pub(super) caches: Vec<DeviceCache>,
+    /// Its pages of the host's block.
+    pub(super) pages: Range<usize>,
+}
+
+/// A cache of all slots.
+pub(super) struct DeviceCache {
+    /// Where it begins in a slot.
+    pub(super) offset: usize,
+    /// Of the host's block.
+    pub(super) pages: Range<usize>,
+    /// `[slots, parts, heads, entries, dim]`, or a state's `[slots, numbers]` in f32.
+    pub(super) view: Tensor,
+}
+
+/// Lays the rank's layers over `slots`, `[slots, bytes]`. `layout` has the type of the activations, and `kind` is that of the entries.
+pub(super) fn layers(
+    spec: &ModelSpec,
+    (layout, shard): (KvLayout, &KvShard),
+    slots: &Tensor,
+    kind: Kind,
+) -> Result<Vec<LayerCaches>, ModelError> {
+    let (mut all, mut count, dtype) = (Vec::new(), 0, shard.map().dtype());
+    for (index, layer) in spec.layers.iter().enumerate() {
+        let mut caches = Vec::new();
+        for (cache, placed) in layer.caches.iter().zip(shard.caches_of(index)) {
+            let offset = shard.cache_offset(count);
+            let bytes = slots.f_narrow(1, offset as i64, cache.block_bytes(layout.block_tokens.into(), dtype) as i64)?;
+            caches.push(DeviceCache { offset, pages: placed.pages.clone(), view: view(cache, &bytes, kind)? });
+            count += 1;
+        }
+        let shape = attention_shape(spec, index, layout).map(|shape| CellShape::new(shape, dtype == KvCacheDtype::Fp8));
+        let own = shard.layers().start + index;
+        all.push(LayerCaches { shape, source: spec.kv_source(index), caches, pages: shard.map().pages(own..own + 1) });
+    }
+    Ok(all)
+}
+
+fn view(cache: &Cache, bytes: &Tensor, kind: Kind) -> Result<Tensor, ModelError> {
+    let Some(entries) = cache.entries() else { return Ok(bytes.f_view_dtype(Kind::Float)?) };
+    Ok(bytes.f_view_dtype(kind)?.f_unflatten(1, [entries.parts.count() as i64, entries.heads as i64, -1, entries.dim as i64])?)
+}
+
+/// The layers as the kernels take them.
+pub(super) fn for_kernels(layers: &[LayerCaches], shard: &KvShard) -> Vec<ShardLayer> {
+    let run = |(page, offset, run): (usize, usize, &PageRun)| {
+        let whole = CellRun::new(offset + run.local, page, run.host.clone());
+        run.entries.map_or(whole, |entries| whole.of_entries(entries.first, entries.bytes, entries.tokens_per_entry))
+    };
+    let layer = |layer: &LayerCaches| {
+        let offset = layers[layer.source].caches.first().map_or(0, |first| first.offset);
+        ShardLayer::new(layer.shape.map(|shape| (shape, offset)), layer.runs(shard).map(run).collect())
+    };
+    layers.iter().map(layer).collect()
+}
+
+impl LayerCaches {
+    /// Each of its runs, after the host's page and the offset of its cache in a slot.
+    pub(super) fn runs<'a>(&'a self, shard: &'a KvShard) -> impl Iterator<Item = (usize, usize, &'a PageRun)> {
+        let pages = self.caches.iter().flat_map(|cache| cache.pages.clone().map(|page| (page, cache.offset)));
+        pages.flat_map(|(page, offset)| shard.runs(page).iter().map(move |run| (page, offset, run)))
+    }
+}
+
+impl Pool {
+    /// See [`crate::backend::Backend::write_entries`].
+    pub(in crate::cuda) fn write_entries(&self, id: CacheId, places: &Tensor, entries: &Tensor) -> Result<(), ModelError> {
+        reference::scatter(&self.layers[id.layer].caches[id.cache].view, &entries.f_to_kind(self.kind)?, places)
+    }
+
+    /// See [`crate::backend::Backend::gather_entries`].
+    pub(in crate::cuda) fn gather_entries(&self, id: CacheId, places: &Tensor, kind: Kind) -> Result<Tensor, ModelError> {
+        let vectors = self.layers[id.layer].caches[id.cache].view.f_flatten(1, 3)?;
+        let block_entries = vectors.size()[1];
+        let at = [places.f_divide_scalar_mode(block_entries, "floor")?, places.f_remainder(block_entries)?];
+        Ok(reference::numbers(vectors.f_index(&at.map(Some))?)?.f_to_kind(kind)?)
+    }
+
+    /// The cache that a layer's kernels use.
+    pub(super) fn first_cache(&self, layer: usize) -> &DeviceCache {
+        &self.layers[self.layers[layer].source].caches[0]
+    }
+}
