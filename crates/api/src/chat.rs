@@ -9,6 +9,7 @@ mod calls;
 mod constraint;
 mod format;
 mod gbnf;
+mod gemma;
 mod grammar;
 mod harmony;
 mod json;
@@ -118,7 +119,7 @@ impl Chat {
         if self.forces_a_call() || answer.is_some() || tools.iter().any(|tool| tool.strict) {
             grammar::check_expansion(&dialect, tools)?;
         }
-        let grammar = grammar::Builder::new(&dialect, &markers).build(self, tools, thinking, answer);
+        let grammar = grammar::Builder::new(&dialect, &markers).build(self, tools, thinking, answer)?;
         let calls_max = if self.allows_several_calls() { usize::MAX } else { 1 };
         let calls = Calls::new(dialect.syntaxes, all, calls_max, self.expected());
         let parser = Parser::new(calls, thinking);

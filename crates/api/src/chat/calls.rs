@@ -227,6 +227,7 @@ impl Calls {
             Body::Tags(tags) => cursor.sees(tags.key_open)? || cursor.sees(syntax.tail[0])?,
             // Without a marker, text such as `[see(1)]` is a call only if it names a declared tool.
             Body::Python => cursor.starts_with("(")? && (syntax.is_marked() || self.tool(name).is_some()),
+            Body::Gemma => cursor.sees("{")? || cursor.starts_with("(")?,
             _ => cursor.sees("{")?,
         };
         cursor.skip_space();
@@ -265,6 +266,7 @@ impl Calls {
         match &syntax.body {
             Body::Tags(tags) => State::Tagged(syntax, Tagged::new(syntax, tags), self.tool(name)),
             Body::Python => State::Json(syntax, JsonObject::keyword_arguments()),
+            Body::Gemma => State::Json(syntax, JsonObject::gemma()),
             _ => State::Json(syntax, JsonObject::default()),
         }
     }
@@ -310,7 +312,8 @@ fn unpack(mut envelope: Map<String, Value>, marked: bool) -> Option<(String, Str
 
 /// The bytes of what closes a call, and the list of calls if it is the last.
 fn tail(syntax: &Syntax, mut cursor: Cursor<'_>) -> Result<usize, Miss> {
-    if matches!(syntax.body, Body::Envelope(_)) {
+    // The envelope's brace, or one too many.
+    if matches!(syntax.body, Body::Envelope(_) | Body::Gemma) {
         cursor.accept(&["}"])?;
     }
     for piece in syntax.tail.iter().chain(syntax.close) {

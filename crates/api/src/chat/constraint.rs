@@ -75,7 +75,7 @@ pub(super) fn escaped(text: &str) -> String {
 }
 
 /// A Lark regular expression. `\d`, `\w` and `\s` are ASCII, so that the answer matches in every language's dialect.
-fn regex(pattern: &str) -> Result<String, String> {
+pub(super) fn regex(pattern: &str) -> Result<String, String> {
     let (mut out, mut chars) = (String::new(), pattern.chars());
     while let Some(c) = chars.next() {
         let escape = c == '\\';

@@ -2,7 +2,7 @@
 //!
 //! A syntax is data: the prompt's writer, the grammar and the parser all read the same table, so they cannot disagree.
 
-use super::Overrides;
+use super::{Overrides, gemma};
 use millrace_checkpoint::{TemplateTraits, TextCodec, python_json};
 use serde_json::{Map, Value};
 use std::fmt;
@@ -28,7 +28,7 @@ pub enum ToolFormat {
 pub enum ReasoningFormat {
     /// Reasoning stays in the content.
     None,
-    /// `<think>` to `</think>`.
+    /// `<think>` to `</think>`, or with Gemma 4's template its thought channel.
     Think,
     /// `[THINK]` to `[/THINK]`.
     Mistral,
@@ -56,6 +56,10 @@ const TOOL_NAMES: &[(&str, ToolFormat)] = &[
     ("granite4", ToolFormat::Hermes),
     ("olmo3", ToolFormat::Hermes),
     ("llama4_pythonic", ToolFormat::Hermes),
+    ("gemma4", ToolFormat::Hermes),
+    ("nemotron_json", ToolFormat::Hermes),
+    ("deepseek_v32", ToolFormat::DeepSeekV31),
+    ("deepseek_v4", ToolFormat::DeepSeekV31),
 ];
 const REASONING_NAMES: &[(&str, ReasoningFormat)] = &[
     ("none", ReasoningFormat::None),
@@ -67,6 +71,9 @@ const REASONING_NAMES: &[(&str, ReasoningFormat)] = &[
     ("kimi_k2", ReasoningFormat::Think),
     ("minimax_m2", ReasoningFormat::Think),
     ("olmo3", ReasoningFormat::Think),
+    ("deepseek_v4", ReasoningFormat::Think),
+    ("nemotron_v3", ReasoningFormat::Think),
+    ("gemma4", ReasoningFormat::Think),
     ("mistral", ReasoningFormat::Mistral),
     ("openai_gptoss", ReasoningFormat::Harmony),
 ];
@@ -112,6 +119,9 @@ impl fmt::Display for ReasoningFormat {
 /// Literal text, cut wherever a special token may begin or end. The parser allows any whitespace between pieces.
 pub(super) type Pieces = &'static [&'static str];
 
+/// The tokens that may be special although they are only part of a piece.
+pub(super) const INNER_TOKENS: Pieces = &[DSML_SIGN, gemma::QUOTE, "<|channel>"];
+
 /// A piece that stands for an id that the model makes up for its call.
 pub(super) const CALL_ID: &str = "\0";
 
@@ -137,43 +147,57 @@ pub(super) enum Body {
     Tags(Tags),
     /// Python's keyword arguments: `(a="b", c=1)`.
     Python,
+    /// Gemma 4's notation: `{a:<|"|>b<|"|>,c:1}`.
+    Gemma,
 }
 
-/// An argument is written `key_open KEY key_close padding VALUE padding value_close "\n"`.
+/// An argument is written `key_open KEY key_close padding VALUE padding value_close end`.
 #[derive(Debug)]
 pub(super) struct Tags {
     pub key_open: &'static str,
     pub key_close: Pieces,
     pub padding: &'static str,
     pub value_close: &'static str,
+    pub end: &'static str,
+    /// The key is followed by [`STRING_ATTRIBUTE`] and `true` or `false`, which says whether the value is a string or JSON.
+    pub typed: bool,
 }
+
+pub(super) const STRING_ATTRIBUTE: &str = "\" string=\"";
 
 const BARE: Syntax = Syntax { open: &[], head: &[], middle: &[], body: Body::Json, tail: &[], separator: &[], close: &[] };
 const JSON_LIST: Syntax = Syntax { body: Body::Envelope("\"arguments\""), separator: &[", "], close: &["]"], ..BARE };
+const PARAMETER: Tags =
+    Tags { key_open: "<parameter=", key_close: &[">"], padding: "\n", value_close: "</parameter>", end: "\n", typed: false };
+const NAMED_PARAMETER: Tags = Tags { key_open: "<parameter name=\"", key_close: &["\"", ">"], padding: "", ..PARAMETER };
 const HERMES: Syntax =
     Syntax { head: &["<tool_call>", "\n"], tail: &["\n", "</tool_call>"], separator: &["\n"], close: &[], ..JSON_LIST };
 const QWEN3_CODER: Syntax = Syntax {
     head: &["<tool_call>", "\n", "<function="],
     middle: &[">", "\n"],
-    body: Body::Tags(Tags { key_open: "<parameter=", key_close: &[">"], padding: "\n", value_close: "</parameter>" }),
+    body: Body::Tags(PARAMETER),
     tail: &["</function>", "\n", "</tool_call>"],
     separator: &["\n"],
     ..BARE
 };
 /// Qwen3-Coder often leaves out the outer tag.
 const QWEN3_CODER_SHORT: Syntax = Syntax { head: &["<function="], ..QWEN3_CODER };
+const GLM_ARGUMENT: Tags =
+    Tags { key_open: "<arg_key>", key_close: &["</arg_key>", "\n", "<arg_value>"], value_close: "</arg_value>", ..NAMED_PARAMETER };
 const GLM: Syntax = Syntax {
     head: &["<tool_call>"],
     middle: &["\n"],
-    body: Body::Tags(Tags {
-        key_open: "<arg_key>",
-        key_close: &["</arg_key>", "\n", "<arg_value>"],
-        padding: "",
-        value_close: "</arg_value>",
-    }),
+    body: Body::Tags(GLM_ARGUMENT),
     tail: &["</tool_call>"],
     separator: &["\n"],
     ..BARE
+};
+/// From GLM-4.7 on there are no line feeds.
+const GLM_47: Syntax = Syntax {
+    middle: &[],
+    body: Body::Tags(Tags { key_close: &["</arg_key>", "<arg_value>"], end: "", ..GLM_ARGUMENT }),
+    separator: &[],
+    ..GLM
 };
 const LLAMA: Syntax = Syntax { body: Body::Envelope("\"parameters\""), separator: &["; "], ..BARE };
 const LLAMA_TAGGED: Syntax = Syntax { open: &["<|python_tag|>"], ..LLAMA };
@@ -209,11 +233,30 @@ const MINIMAX: Syntax = Syntax {
     open: &["<minimax:tool_call>", "\n"],
     head: &["<invoke name=\""],
     middle: &["\">", "\n"],
-    body: Body::Tags(Tags { key_open: "<parameter name=\"", key_close: &["\"", ">"], padding: "", value_close: "</parameter>" }),
+    body: Body::Tags(NAMED_PARAMETER),
     tail: &["</invoke>"],
     separator: &["\n"],
     close: &["\n", "</minimax:tool_call>"],
 };
+const DEEPSEEK_V32: Syntax = Syntax {
+    open: &["<｜DSML｜function_calls>", "\n"],
+    head: &["<｜DSML｜invoke name=\""],
+    body: Body::Tags(Tags {
+        key_open: "<｜DSML｜parameter name=\"",
+        value_close: "</｜DSML｜parameter>",
+        typed: true,
+        ..NAMED_PARAMETER
+    }),
+    tail: &["</｜DSML｜invoke>"],
+    close: &["\n", "</｜DSML｜function_calls>"],
+    ..MINIMAX
+};
+const DEEPSEEK_V4: Syntax =
+    Syntax { open: &["<｜DSML｜tool_calls>", "\n"], close: &["\n", "</｜DSML｜tool_calls>"], ..DEEPSEEK_V32 };
+const GEMMA: Syntax = Syntax { head: &[GEMMA_SIGN, "call:"], body: Body::Gemma, tail: &["<tool_call|>"], ..BARE };
+/// Some checkpoints leave out the word.
+const GEMMA_SHORT: Syntax = Syntax { head: &[GEMMA_SIGN, ":"], ..GEMMA };
+const NEMOTRON: Syntax = Syntax { open: &[NEMOTRON_SIGN, "["], close: &["]", "</TOOLCALL>"], ..JSON_LIST };
 const GRANITE: Syntax = Syntax { open: &["<|tool_call|>", "["], ..JSON_LIST };
 const PYTHON_LIST: Syntax = Syntax { open: &["["], body: Body::Python, ..JSON_LIST };
 const PYTHON_TAGGED: Syntax = Syntax { open: &["<|python_start|>", "["], close: &["]", "<|python_end|>"], ..PYTHON_LIST };
@@ -233,6 +276,7 @@ impl Syntax {
                 Body::Json => format!("{name}{middle}{}", json()),
                 Body::Envelope(key) => format!("{{\"name\": {}, {key}: {}}}", Value::from(*name), json()),
                 Body::Tags(tags) => format!("{name}{middle}{}", arguments.iter().map(|each| tags.write(each)).collect::<String>()),
+                Body::Gemma => format!("{name}{}", gemma::write(&arguments.clone().into())),
                 Body::Python => {
                     let each = arguments.iter().map(|(key, value)| format!("{}={}", keyword(key), python_json(value)));
                     format!("{name}({})", each.collect::<Vec<_>>().join(", "))
@@ -259,9 +303,15 @@ impl Syntax {
         self.trigger().is_some()
     }
 
+    /// Whether it is DeepSeek's DSML.
+    pub fn is_typed(&self) -> bool {
+        matches!(&self.body, Body::Tags(tags) if tags.typed)
+    }
+
     fn pieces(&self) -> impl Iterator<Item = &'static str> {
         let tags = match &self.body {
             Body::Tags(tags) => [tags.key_close, &[tags.key_open, tags.value_close]].concat(),
+            Body::Gemma => vec![gemma::QUOTE],
             _ => Vec::new(),
         };
         [self.open, self.head, self.middle, self.tail, self.close, &tags].concat().into_iter()
@@ -275,10 +325,16 @@ pub(super) fn keyword(key: &str) -> String {
 }
 
 impl Tags {
+    /// What stands between a key and `key_close`.
+    pub fn attribute(&self, is_string: bool) -> String {
+        if self.typed { format!("{STRING_ATTRIBUTE}{is_string}") } else { String::new() }
+    }
+
     fn write(&self, (key, value): (&String, &Value)) -> String {
-        let Self { key_open, padding, value_close, .. } = self;
+        let Self { key_open, padding, value_close, end, .. } = self;
+        let attribute = self.attribute(value.is_string());
         let value = value.as_str().map_or_else(|| python_json(value), str::to_owned);
-        format!("{key_open}{key}{}{padding}{value}{padding}{value_close}\n", self.key_close.concat())
+        format!("{key_open}{key}{attribute}{}{padding}{value}{padding}{value_close}{end}", self.key_close.concat())
     }
 }
 
@@ -309,22 +365,25 @@ pub(super) struct Dialect {
     /// The template renders tools, so the model was trained on them.
     pub native: bool,
     reasoning: ReasoningFormat,
+    /// The markers of [`ReasoningFormat::Think`].
+    think: (&'static str, &'static str),
 }
 
 impl Dialect {
     pub fn of(traits: &TemplateTraits, text: &TextCodec, overrides: Overrides) -> Self {
         let template = traits.source.as_str();
         let tools = overrides.tool_parser.unwrap_or_else(|| detect_tools(template));
+        let think = if template.contains(gemma::THOUGHT.1) { gemma::THOUGHT } else { ("<think>", "</think>") };
         let reasoning = match overrides.reasoning_parser {
             // Channels carry calls and reasoning alike, so neither can be parsed without the other.
             _ if tools == ToolFormat::Harmony => ReasoningFormat::Harmony,
             Some(chosen) => chosen,
-            None if template.contains("<think>") || template.contains("</think>") => ReasoningFormat::Think,
+            None if template.contains(think.0) || template.contains(think.1) => ReasoningFormat::Think,
             None if template.contains("[THINK]") || text.special_id("[THINK]").is_some() => ReasoningFormat::Mistral,
             None => ReasoningFormat::None,
         };
         let tools = if reasoning == ReasoningFormat::Harmony { ToolFormat::Harmony } else { tools };
-        Self { tools, syntaxes: tools.syntaxes(template), native: traits.renders_tools, reasoning }
+        Self { tools, syntaxes: tools.syntaxes(template), native: traits.renders_tools, reasoning, think }
     }
 
     /// `continued` is the content of the message that the answer continues.
@@ -332,7 +391,7 @@ impl Dialect {
         let (open, close) = match self.reasoning {
             ReasoningFormat::None => return Thinking::Off,
             ReasoningFormat::Harmony => return Thinking::Harmony { in_message: continued.is_some() },
-            ReasoningFormat::Think => ("<think>", "</think>"),
+            ReasoningFormat::Think => self.think,
             ReasoningFormat::Mistral => ("[THINK]", "[/THINK]"),
         };
         match continued {
@@ -348,11 +407,14 @@ impl Dialect {
     pub fn markers(&self, text: &TextCodec, with_calls: bool) -> Vec<(&'static str, u32)> {
         let mut pieces: Vec<&str> = match self.reasoning {
             ReasoningFormat::None => Vec::new(),
-            ReasoningFormat::Think => vec!["<think>", "</think>"],
+            ReasoningFormat::Think => vec![self.think.0, self.think.1],
             ReasoningFormat::Mistral => vec!["[THINK]", "[/THINK]"],
             ReasoningFormat::Harmony => HARMONY_MARKERS.to_vec(),
         };
         pieces.extend(self.syntaxes.iter().filter(|_| with_calls).flat_map(Syntax::pieces));
+        let inner: Vec<&str> =
+            INNER_TOKENS.iter().copied().filter(|token| pieces.iter().any(|piece| piece.contains(token))).collect();
+        pieces.extend(inner);
         pieces.sort_unstable();
         pieces.dedup();
         pieces.into_iter().filter_map(|piece| Some((piece, text.special_id(piece)?))).collect()
@@ -363,6 +425,8 @@ impl ToolFormat {
     pub(super) fn syntaxes(self, template: &str) -> &'static [Syntax] {
         match self {
             Self::Hermes if template.contains(PYTHON_SIGN) => &[PYTHON_LIST, PYTHON_TAGGED],
+            Self::Hermes if template.contains(GEMMA_SIGN) => &[GEMMA, GEMMA_SHORT],
+            Self::Hermes if template.contains(NEMOTRON_SIGN) => &[NEMOTRON],
             Self::Hermes if template.contains("<tool_call>") => &[HERMES],
             Self::Hermes if template.contains("<function_calls>") => &[OLMO],
             Self::Hermes if template.contains("<|start_of_role|>") => &[GRANITE],
@@ -374,7 +438,10 @@ impl ToolFormat {
             Self::Mistral if template.contains("[ARGS]") => &[MISTRAL_ARGS, MISTRAL_ID_ARGS, MISTRAL_LIST],
             Self::Mistral => &[MISTRAL_LIST, MISTRAL_ARGS, MISTRAL_ID_ARGS],
             Self::DeepSeekV3 => &[DEEPSEEK_V3],
-            Self::DeepSeekV31 => &[DEEPSEEK_V31],
+            Self::DeepSeekV31 if !template.contains(DSML_SIGN) => &[DEEPSEEK_V31],
+            Self::DeepSeekV31 if template.contains("function_calls>") => &[DEEPSEEK_V32],
+            Self::DeepSeekV31 => &[DEEPSEEK_V4],
+            Self::Glm45 if template.contains("</arg_key><arg_value>") => &[GLM_47],
             Self::Glm45 => &[GLM],
             Self::Harmony => &[HARMONY],
             Self::Phi4Mini if template.contains("functools") => &[PHI_FUNCTOOLS, PHI],
@@ -386,12 +453,18 @@ impl ToolFormat {
 
 /// From the example with which Llama's templates ask for Python calls.
 const PYTHON_SIGN: &str = "[func_name1(";
+const GEMMA_SIGN: &str = "<|tool_call>";
+const NEMOTRON_SIGN: &str = "<TOOLCALL>";
+const DSML_SIGN: &str = "｜DSML｜";
 
 /// By the markers that the template writes; the more specific come first.
 fn detect_tools(template: &str) -> ToolFormat {
-    let signs: [(&[&str], ToolFormat); 15] = [
+    let signs: [(&[&str], ToolFormat); 18] = [
         (&["<|channel|>", "<|message|>"], ToolFormat::Harmony),
         (&[PYTHON_SIGN], ToolFormat::Hermes),
+        (&[GEMMA_SIGN], ToolFormat::Hermes),
+        (&[NEMOTRON_SIGN], ToolFormat::Hermes),
+        (&[DSML_SIGN], ToolFormat::DeepSeekV31),
         (&["<minimax:tool_call>"], ToolFormat::Qwen3Coder),
         (&["<arg_key>"], ToolFormat::Glm45),
         (&["<function=", "<parameter="], ToolFormat::Qwen3Coder),

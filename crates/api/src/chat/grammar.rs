@@ -4,10 +4,11 @@
 //! cut into the same lexemes as `%json` uses: then a call and a JSON answer can begin alike.
 
 mod arguments;
+mod gemma;
 
 use super::Chat;
 use super::constraint::{escaped, literal};
-use super::format::{Body, CALL_ID, Dialect, Syntax, Thinking, ToolFormat};
+use super::format::{Body, CALL_ID, Dialect, INNER_TOKENS, Syntax, Thinking, ToolFormat};
 use super::tools::Tool;
 use crate::error::ApiError;
 use std::collections::HashMap;
@@ -30,7 +31,7 @@ pub(super) fn check_expansion(dialect: &Dialect, tools: &[Tool]) -> Result<(), A
         let declared = tool.parameters["properties"].as_object().map_or(0, serde_json::Map::len);
         declared.max(tool.parameters["required"].as_array().map_or(0, Vec::len))
     };
-    let problem = if !matches!(dialect.syntaxes[0].body, Body::Tags(_) | Body::Python) {
+    let problem = if !matches!(dialect.syntaxes[0].body, Body::Tags(_) | Body::Python | Body::Gemma) {
         return Ok(());
     } else if tools.iter().map(arguments::expanded_bytes).sum::<usize>() > EXPANDED_BYTES_MAX {
         format!("the tools' references expand to more than {EXPANDED_BYTES_MAX} bytes, which is the limit")
@@ -54,6 +55,10 @@ pub(super) struct Builder<'a> {
     calls: Option<String>,
     /// What is left for JSON arguments in any order.
     budget: arguments::Budget,
+    /// The sum of the squares of the counts of properties, in the objects of Gemma's notation.
+    properties_squared: usize,
+    /// Why a tool cannot have a grammar.
+    refusal: Option<String>,
 }
 
 impl<'a> Builder<'a> {
@@ -66,11 +71,24 @@ impl<'a> Builder<'a> {
             values: HashMap::new(),
             calls: None,
             budget: Default::default(),
+            properties_squared: 0,
+            refusal: None,
         }
     }
 
     /// `tools` are those that may be called, and `answer` is the expression of the request's constraint. `None` if the answer is free.
-    pub fn build(mut self, chat: &Chat, tools: &[Tool], thinking: Thinking, answer: Option<String>) -> Option<String> {
+    pub fn build(
+        mut self,
+        chat: &Chat,
+        tools: &[Tool],
+        thinking: Thinking,
+        answer: Option<String>,
+    ) -> Result<Option<String>, ApiError> {
+        let grammar = self.start(chat, tools, thinking, answer).map(|start| format!("start: {start}\n{}\n", self.rules.join("\n")));
+        self.refusal.map_or(Ok(grammar), |refusal| Err(ApiError::invalid("tools", refusal)))
+    }
+
+    fn start(&mut self, chat: &Chat, tools: &[Tool], thinking: Thinking, answer: Option<String>) -> Option<String> {
         let forced = chat.forces_a_call();
         let several = chat.allows_several_calls() && self.dialect.tools != ToolFormat::Harmony;
         let strict = tools.iter().any(|tool| tool.strict);
@@ -87,24 +105,22 @@ impl<'a> Builder<'a> {
             (_, None) => return None,
         };
         let (open, close) = match thinking {
-            Thinking::Off | Thinking::Harmony { .. } => return Some(format!("start: {body}\n{}\n", self.rules.join("\n"))),
+            Thinking::Off | Thinking::Harmony { .. } => return Some(body),
             Thinking::Open { close } => (None, close),
             Thinking::Optional { open, close } => (Some(self.opening(open)), close),
         };
         let body = self.rule(&body);
         let mut reasoned = format!("{} {BREAK} {body}", self.text_through(close));
         reasoned.extend(self.calls_in_reasoning(tools, several, close).map(|calls| format!(" | {calls}")));
-        let start = open.map_or_else(|| reasoned.clone(), |open| format!("{open} ({reasoned}) | {body}"));
-        Some(format!("start: {start}\n{}\n", self.rules.join("\n")))
+        Some(open.map_or_else(|| reasoned.clone(), |open| format!("{open} ({reasoned}) | {body}")))
     }
 
     /// Reasoning that the model leaves open when it begins a call. Without this the model could not end its turn after that call.
     fn calls_in_reasoning(&mut self, tools: &[Tool], several: bool, close: &str) -> Option<String> {
         let trigger = self.syntax.trigger().filter(|trigger| !tools.is_empty() && trigger.starts_with(['<', '[']))?;
         let opening = [self.syntax.open, self.syntax.head].concat();
-        if let Some(token) = self.special(trigger) {
-            let text = self.terminal(&format!("{TEXT} & {} & {}", without(close), without(trigger)));
-            return Some(format!("{text} {token} {}", self.calls(tools, several, 1)));
+        if let Some(text) = self.through_token(&format!("{TEXT} & {} & {}", without(close), without(trigger)), trigger) {
+            return Some(format!("{text} {}", self.calls(tools, several, 1)));
         }
         // As much of the opening as is text, so that reasoning can mention the first tag.
         let spelled = opening.iter().take_while(|piece| self.special(piece).is_none()).count();
@@ -138,7 +154,14 @@ impl<'a> Builder<'a> {
     fn calls(&mut self, tools: &[Tool], several: bool, skipped: usize) -> String {
         let rest = self.calls.clone().unwrap_or_else(|| self.calls_after_opening(tools, several));
         self.calls = Some(rest.clone());
-        format!("{} {rest}", self.pieces(&[self.syntax.open, self.syntax.head].concat()[skipped..]))
+        let opening = [self.syntax.open, self.syntax.head].concat();
+        if skipped > 0 || !self.syntax.is_typed() {
+            return format!("{} {rest}", self.pieces(&opening[skipped..]));
+        }
+        // DeepSeek writes an empty line before its calls. It is in the tag's lexeme, since `<think>` may follow one too.
+        let first = self.through_token(BREAK, opening[0]);
+        let first = first.unwrap_or_else(|| self.shared_terminal(&format!("{BREAK} {}", literal(opening[0]))));
+        format!("{first} {} {rest}", self.pieces(&opening[1..]))
     }
 
     fn calls_after_opening(&mut self, tools: &[Tool], several: bool) -> String {
@@ -160,6 +183,7 @@ impl<'a> Builder<'a> {
         let arguments = match &self.syntax.body {
             Body::Tags(tags) => self.tagged_arguments(tool, tags),
             Body::Python => self.keyword_arguments(tool),
+            Body::Gemma => self.gemma_arguments(tool),
             _ => self.json_arguments(tool),
         };
         if let Body::Envelope(key) = self.syntax.body {
@@ -171,17 +195,22 @@ impl<'a> Builder<'a> {
 
     /// Any text up to the first `marker`, and the marker.
     fn text_through(&mut self, marker: &str) -> String {
-        match self.special(marker) {
-            // The parser sees text, so the marker must not be spelled out before its token.
-            Some(token) => format!("{} {token}", self.terminal(&format!("{TEXT} & {}", without(marker)))),
-            None => self.lazy(&format!("{TEXT} {}", literal(marker))),
-        }
+        // The parser sees text, so the marker must not be spelled out before its token.
+        let text = self.through_token(&format!("{TEXT} & {}", without(marker)), marker);
+        text.unwrap_or_else(|| self.lazy(&format!("{TEXT} {}", literal(marker))))
+    }
+
+    /// The terminal `text` and then `marker`, if that is or holds a special token. What stands before the token joins the terminal.
+    fn through_token(&mut self, text: &str, marker: &str) -> Option<String> {
+        let (spelled, rest) = marker.split_at(self.first_token(marker)?.0);
+        let text = if spelled.is_empty() { text.to_owned() } else { format!("({text}) {}", literal(spelled)) };
+        Some(format!("{} {}", self.shared_terminal(&text), self.piece(rest)))
     }
 
     /// The marker that opens reasoning. Lazy, so that it wins over free text that begins with it.
     fn opening(&mut self, marker: &str) -> String {
-        match self.special(marker) {
-            Some(token) => format!("{BREAK} {token}"),
+        match self.first_token(marker) {
+            Some(_) => format!("{BREAK} {}", self.piece(marker)),
             None => self.lazy(&format!("{BREAK} {}", literal(marker))),
         }
     }
@@ -189,9 +218,22 @@ impl<'a> Builder<'a> {
     fn pieces(&self, pieces: &[&str]) -> String {
         let each = pieces.iter().filter(|piece| !piece.is_empty()).map(|&piece| match piece {
             CALL_ID => "/[0-9A-Za-z]{1,9}/".into(),
-            _ => self.special(piece).unwrap_or_else(|| literal(piece)),
+            _ => self.piece(piece),
         });
         each.collect::<Vec<_>>().join(" ")
+    }
+
+    /// A piece as its special tokens and the text around them.
+    fn piece(&self, piece: &str) -> String {
+        let Some((_, token)) = self.first_token(piece) else { return literal(piece) };
+        let spelled = piece.split(token).map(|text| if text.is_empty() { String::new() } else { literal(text) });
+        spelled.collect::<Vec<_>>().join(&format!(" {} ", self.special(token).unwrap_or_default())).trim().to_owned()
+    }
+
+    /// The special token that a piece is or holds, with its first offset.
+    fn first_token(&self, piece: &str) -> Option<(usize, &'static str)> {
+        let tokens = self.markers.iter().map(|&(token, _)| token).filter(|token| *token == piece || INNER_TOKENS.contains(token));
+        tokens.filter_map(|token| Some((piece.find(token)?, token))).min()
     }
 
     fn special(&self, piece: &str) -> Option<String> {
@@ -208,6 +250,22 @@ impl<'a> Builder<'a> {
 
     fn terminal(&mut self, body: &str) -> String {
         self.define("TERMINAL", "", body)
+    }
+
+    /// As [`Self::rule`], but one for all equal bodies.
+    fn shared_rule(&mut self, body: &str) -> String {
+        self.shared("rule", body)
+    }
+
+    fn shared_terminal(&mut self, body: &str) -> String {
+        self.shared("TERMINAL", body)
+    }
+
+    fn shared(&mut self, kind: &str, body: &str) -> String {
+        let key = format!("{kind}: {body}");
+        let name = self.values.get(&key).cloned().unwrap_or_else(|| self.define(kind, "", body));
+        self.values.insert(key, name.clone());
+        name
     }
 
     fn define(&mut self, kind: &str, options: &str, body: &str) -> String {

@@ -4,6 +4,7 @@
 //! many or too few, a raw control character, an unknown escape, and closing brackets that are missing or come too early. After any other
 //! fault the text passes as it is and the object counts as broken, because a guess could make a tool run with other arguments.
 
+use super::gemma::{self, QUOTE};
 use super::scan::{Cursor, Miss, before};
 use serde_json::Value;
 
@@ -22,6 +23,8 @@ pub(super) struct JsonObject {
     has_members: bool,
     /// The outermost level is written `(key=value)`.
     keywords: bool,
+    /// Keys may be any bare text, and strings may stand between Gemma's quotes.
+    gemma: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +38,10 @@ enum At {
     Element,
     String {
         quote: char,
+        is_key: bool,
+    },
+    /// Between Gemma's quotes, where nothing is escaped.
+    Verbatim {
         is_key: bool,
     },
     AfterValue,
@@ -52,6 +59,11 @@ impl JsonObject {
         Self { keywords: true, ..Self::default() }
     }
 
+    /// Reads Gemma 4's notation.
+    pub fn gemma() -> Self {
+        Self { gemma: true, ..Self::default() }
+    }
+
     /// Once the object has ended, whether the text that was given out is valid.
     pub fn ended(&self) -> Option<bool> {
         if let At::Ended { valid } = self.at { Some(valid) } else { None }
@@ -62,7 +74,8 @@ impl JsonObject {
         match self.at {
             At::Ended { .. } => None,
             At::String { quote, is_key } => self.string(text, ended, (quote, is_key), out),
-            At::Closed if self.keywords => {
+            At::Verbatim { is_key } => self.verbatim(text, ended, is_key, out),
+            At::Closed if self.keywords || self.gemma => {
                 self.close(out);
                 Some(0)
             }
@@ -108,6 +121,17 @@ impl JsonObject {
     fn token(&mut self, text: &str, ended: bool, out: &mut String) -> Option<usize> {
         let (first, inner) = (text.chars().next()?, self.open.last().copied());
         let is_value = matches!(self.at, At::Value | At::Element);
+        if self.gemma && (is_value || self.at == At::Key) && Cursor::new(text, ended).starts_with(QUOTE).ok()? {
+            self.give("\"", At::Verbatim { is_key: !is_value }, out);
+            return Some(QUOTE.len());
+        }
+        // Gemma sometimes writes a call's outer brackets as Python does.
+        self.keywords |= self.gemma && self.at == At::Start && first == '(';
+        let belongs = match self.gemma {
+            true if is_value => gemma::is_value_char,
+            true => gemma::is_key_char,
+            false => is_word_char,
+        };
         let first = match first {
             '(' if self.keywords && self.at == At::Start => '{',
             ')' if self.keywords && self.open.len() == 1 => '}',
@@ -130,8 +154,8 @@ impl JsonObject {
                 self.give("\"", At::String { quote: first, is_key: true }, out);
             }
             (At::Key | At::Value | At::Element, '"' | '\'') => self.give("\"", At::String { quote: first, is_key: !is_value }, out),
-            (At::Key | At::Value | At::Element, _) if is_word_char(first) => {
-                return Some(self.word(Cursor::new(text, ended).word(is_word_char).ok()?, out));
+            (At::Key | At::Value | At::Element, _) if belongs(first) && !first.is_whitespace() => {
+                return Some(self.word(Cursor::new(text, ended).word(belongs).ok()?.trim_end(), out));
             }
             _ => {
                 self.give("", At::Broken, out);
@@ -141,11 +165,12 @@ impl JsonObject {
         Some(1)
     }
 
-    /// A key without quotes, a number or a literal.
+    /// A key without quotes, a number or a literal; from Gemma also a string without quotes.
     fn word(&mut self, word: &str, out: &mut String) -> usize {
         match json_literal(word) {
             _ if self.at == At::Key => self.give(&Value::from(word).to_string(), At::Colon, out),
             json if serde_json::from_str::<Value>(json).is_ok() => self.give(json, At::AfterValue, out),
+            _ if self.gemma => self.give(&Value::from(word).to_string(), At::AfterValue, out),
             _ => self.give(word, At::Broken, out),
         }
         word.len()
@@ -191,6 +216,15 @@ impl JsonObject {
             out.push_str(&string_contents(&text[..1]));
         }
         Some(1)
+    }
+
+    fn verbatim(&mut self, text: &str, ended: bool, is_key: bool, out: &mut String) -> Option<usize> {
+        let (plain, quote) = before(text, &[QUOTE], ended);
+        out.push_str(&string_contents(plain));
+        if quote.is_some() {
+            self.give("\"", if is_key { At::Colon } else { At::AfterValue }, out);
+        }
+        Some(plain.len() + quote.map_or(0, str::len)).filter(|&taken| taken > 0)
     }
 
     /// Members after the last brace are arguments too, unless they are the envelope's.

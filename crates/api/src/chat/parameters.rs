@@ -1,4 +1,4 @@
-//! The types of arguments in formats that write each between tags (Qwen3-Coder, GLM).
+//! The types of arguments in formats that write each between tags (Qwen3-Coder, GLM, DSML).
 //!
 //! There a string is written without quotes, so only the tool's schema tells the string `1` from the number.
 
@@ -15,7 +15,7 @@ pub(super) struct Types {
     null: bool,
     /// Numbers, booleans, arrays or objects.
     other: bool,
-    /// A string has a keyword that only a JSON grammar enforces.
+    /// A string is written in JSON, as one is that has a keyword which only a JSON grammar enforces.
     restricted: bool,
 }
 
@@ -66,6 +66,15 @@ impl Types {
         self.restricted |= ["pattern", "format", "allOf"].iter().any(|key| schema.get(key).is_some());
     }
 
+    /// With what the argument's tag says about the value, as far as the schema allows that.
+    pub fn marked(self, is_string: Option<bool>) -> Self {
+        match is_string {
+            Some(true) if self.string => Self { string: true, ..Self::default() },
+            Some(false) => Self { restricted: true, ..self },
+            _ => self,
+        }
+    }
+
     /// Whether the value is a string whatever it says, so that it can be streamed.
     pub fn is_text(&self) -> bool {
         self.string && !(self.null || self.other || self.restricted)
@@ -93,8 +102,7 @@ impl Types {
 /// The form that a grammar gives to the argument `key`, such that [`Types::read`] gets a valid value back.
 pub(super) fn form<'a>(parameters: &'a Value, key: &str) -> Form<'a> {
     let (types, schema) = (Types::of(parameters, key), resolve(parameters, &parameters["properties"][key]));
-    let plain = |schema: &Value| ["enum", "const", "minLength", "maxLength", "$ref"].iter().all(|key| schema.get(key).is_none());
-    let branches = ["anyOf", "oneOf"].iter().filter_map(|key| schema[key].as_array()).flatten().collect::<Vec<_>>();
+    let branches = branches(schema);
     match values(schema) {
         Some(values) if types.is_text() => Form::Choice(values.iter().filter_map(Value::as_str).collect()),
         None if types.is_text() && branches.is_empty() => {
@@ -108,19 +116,42 @@ pub(super) fn form<'a>(parameters: &'a Value, key: &str) -> Form<'a> {
                 Form::Choice(choices.into_iter().filter_map(Value::as_str).collect())
             }
         }
-        _ if types.string && !types.other && !types.restricted && plain(schema) && branches.into_iter().all(plain) => {
-            Form::Text(0, None)
-        }
+        _ if !types.other && takes_any_string(&types, schema) => Form::Text(0, None),
         _ => Form::Json,
     }
 }
 
-fn values(schema: &Value) -> Option<&[Value]> {
+/// The forms of an argument whose tag says whether it is a string, so that one with several types can have both.
+pub(super) fn marked_forms<'a>(parameters: &'a Value, key: &str) -> Vec<Form<'a>> {
+    let (types, schema) = (Types::of(parameters, key), resolve(parameters, &parameters["properties"][key]));
+    let listed = branches(schema).into_iter().map(|branch| resolve(parameters, branch)).chain([schema]).filter_map(values);
+    let choices: Vec<&str> = listed.flatten().filter_map(Value::as_str).collect();
+    if types.is_text() {
+        vec![form(parameters, key)]
+    } else if takes_any_string(&types, schema) {
+        vec![Form::Text(0, None), Form::Json]
+    } else if types.string && !choices.is_empty() {
+        vec![Form::Choice(choices), Form::Json]
+    } else {
+        vec![Form::Json]
+    }
+}
+
+fn takes_any_string(types: &Types, schema: &Value) -> bool {
+    let plain = |schema: &Value| ["enum", "const", "minLength", "maxLength", "$ref"].iter().all(|key| schema.get(key).is_none());
+    types.string && !types.restricted && plain(schema) && branches(schema).into_iter().all(plain)
+}
+
+fn branches(schema: &Value) -> Vec<&Value> {
+    ["anyOf", "oneOf"].iter().filter_map(|key| schema[key].as_array()).flatten().collect()
+}
+
+pub(super) fn values(schema: &Value) -> Option<&[Value]> {
     schema["enum"].as_array().map(Vec::as_slice).or_else(|| schema.get("const").map(std::slice::from_ref))
 }
 
 /// Follows local references.
-fn resolve<'a>(root: &'a Value, mut schema: &'a Value) -> &'a Value {
+pub(super) fn resolve<'a>(root: &'a Value, mut schema: &'a Value) -> &'a Value {
     for _ in 0..STEPS_MAX {
         match schema["$ref"].as_str().and_then(|target| root.pointer(target.strip_prefix('#')?)) {
             Some(target) => schema = target,

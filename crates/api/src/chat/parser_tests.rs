@@ -2,12 +2,23 @@
 
 use super::super::format::Syntax;
 use super::super::format::ToolFormat::{self, *};
+use super::super::gemma::THOUGHT;
 use super::super::{ToolChoice, tools};
 use super::*;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
+/// A format with the signs in a template that choose one of its variants.
+type Variant = (ToolFormat, &'static str);
+
 const THINK: Thinking = Thinking::Optional { open: "<think>", close: "</think>" };
+const MINIMAX: Variant = (Qwen3Coder, "<minimax:tool_call>");
+const PYTHON: Variant = (Hermes, "[func_name1(");
+const GEMMA: Variant = (Hermes, "<|tool_call>");
+const NEMOTRON: Variant = (Hermes, "<TOOLCALL>");
+const GLM_47: Variant = (Glm45, "</arg_key><arg_value>");
+const DSML_V32: Variant = (DeepSeekV31, "<｜DSML｜function_calls>");
+const DSML_V4: Variant = (DeepSeekV31, "｜DSML｜");
 
 fn parser(format: ToolFormat, calls_max: usize) -> Parser {
     parser_for(format, "", calls_max)
@@ -23,7 +34,12 @@ fn parser_for(format: ToolFormat, template: &str, calls_max: usize) -> Parser {
         calls_max,
         Expected::TextAndCalls,
     );
-    Parser::new(calls, if format == ToolFormat::Harmony { Thinking::Harmony { in_message: false } } else { THINK })
+    let thinking = match format {
+        ToolFormat::Harmony => Thinking::Harmony { in_message: false },
+        _ if template == GEMMA.1 => Thinking::Optional { open: THOUGHT.0, close: THOUGHT.1 },
+        _ => THINK,
+    };
+    Parser::new(calls, thinking)
 }
 
 /// The merged deltas, as `R(reasoning) C(content) name arguments`.
@@ -163,45 +179,99 @@ const SAMPLES: &[(ToolFormat, &str, &str)] = &[
     (Hermes, r#"<tool_call>{"n": 1 2}</tool_call>"#, r#"C(<tool_call>{"n": 1 2}</tool_call>)"#),
 ];
 
+const VARIANT_SAMPLES: &[(Variant, &str, &str)] = &[
+    (
+        MINIMAX,
+        "Hi\n<minimax:tool_call>\n<invoke name=\"f\">\n<parameter name=\"s\">1 < 2</parameter>\n<parameter name=\"n\">1</parameter>\n\
+             </invoke>\n<invoke name=\"g\">\n</invoke>\n</minimax:tool_call>",
+        r#"C(Hi) f {"s": "1 < 2", "n": 1} g {}"#,
+    ),
+    (MINIMAX, "<minimax:tool_call><invoke name=\"f\"><parameter name=\"s\">a</invoke>\n</minimax:tool_call>", r#"f {"s": "a"}"#),
+    (
+        (Hermes, "<|start_of_role|>"),
+        r#"<|tool_call|>[{"name": "g", "arguments": {}}, {"name": "f", "arguments": {"n": 1}}]"#,
+        r#"g {} f {"n": 1}"#,
+    ),
+    (PYTHON, r#"[f(s='a)', n=[1, {'x': True}]), g()]"#, r#"f {"s": "a)", "n": [1, {"x": true}]} g {}"#),
+    (PYTHON, "<|python_start|>[Other(n=None,)]<|python_end|>", r#"Other {"n": null}"#),
+    (PYTHON, "[see(1)] and [f(n=1)]", "C([see(1)] and [f(n=1)])"),
+    (PYTHON, "[f(1)]", r#"f {"1")] BROKEN"#),
+    ((Hermes, "<function_calls>"), "Sure. <function_calls>f(s=\"a\")\ng()</function_calls>", r#"C(Sure.) f {"s": "a"} g {}"#),
+    (
+        GLM_47,
+        "<tool_call>f<arg_key>s</arg_key><arg_value>2</arg_value><arg_key>n</arg_key><arg_value>2</arg_value></tool_call><tool_call>g</tool_call>",
+        r#"f {"s": "2", "n": 2} g {}"#,
+    ),
+    (
+        NEMOTRON,
+        r#"<think>a</think> Ok <TOOLCALL>[{"name": "f", "arguments": {"n": 1}}, {"name": "g", "arguments": "{}"}]</TOOLCALL>"#,
+        r#"R(a) C( Ok) f {"n": 1} g {}"#,
+    ),
+    (NEMOTRON, "<TOOLCALL>[f(n=1)]</TOOLCALL>", "C(<TOOLCALL>[f(n=1)]</TOOLCALL>)"),
+    (
+        GEMMA,
+        "<|channel>thought\nhm\n<channel|>Wait.<|tool_call>call:f{s:<|\"|>a \"b\"\\n\n}<tool_call|>é<|\"|>,n:-1.5e3}<tool_call|>\
+         <|tool_call>call:g{}<tool_call|>",
+        r#"R(hm) C(Wait.) f {"s":"a \"b\"\\n\n}<tool_call|>é","n":-1.5e3} g {}"#,
+    ),
+    (
+        GEMMA,
+        r#"<|tool_call>call:f{x:[{a b:null,<|"|>c:d<|"|>:[true,<|"|><|"|>]},[]],1:{}}<tool_call|>"#,
+        r#"f {"x":[{"a b":null,"c:d":[true,""]},[]],"1":{}}"#,
+    ),
+    (GEMMA, "<|channel>thought\n<channel|>Yes", "C(Yes)"),
+    (GEMMA, "<|channel>thought\nhm<|tool_call>call:g{}<tool_call|>", "R(hm) g {}"),
+    (GEMMA, r#"<|tool_call>:f{s: New York ,o:None, "x":'a',}}<tool_call|>"#, r#"f {"s": "New York" ,"o":null, "x":"a"}"#),
+    (GEMMA, r#"<|tool_call>call:f(s=<|"|>a)<|"|>, n=1)<tool_call|>"#, r#"f {"s": "a)", "n": 1}"#),
+    (GEMMA, "<|tool_call>call:f{x:[1<tool_call|>", r#"f {"x":[1]}"#),
+    (GEMMA, r#"<|tool_call>call:f{s:a<|"|>}<tool_call|><|tool_call>call:g{}"#, r#"f {"s":"a"<|"|>} g {} BROKEN"#),
+    (GEMMA, r#"<|tool_call>call:f{s:<|"|>a}<tool_call|>"#, r#"f {"s":"a}<tool_call|> BROKEN"#),
+    (GEMMA, "<|tool_call>call: it<tool_call|>", "C(<|tool_call>call: it<tool_call|>)"),
+    (
+        DSML_V32,
+        "<think>a</think>Hi\n\n<｜DSML｜function_calls>\n<｜DSML｜invoke name=\"f\">\n\
+         <｜DSML｜parameter name=\"s\" string=\"true\">\n1 <b>\n</｜DSML｜parameter>\n\
+         <｜DSML｜parameter name=\"x\" string=\"false\">[1, {\"a\": null}]</｜DSML｜parameter>\n\
+         <｜DSML｜parameter name=\"y\" string=\"true\">[1]</｜DSML｜parameter>\n</｜DSML｜invoke>\n\
+         <｜DSML｜invoke name=\"g\">\n\n</｜DSML｜invoke>\n</｜DSML｜function_calls>",
+        r#"R(a) C(Hi) f {"s": "\n1 <b>\n", "x": [1, {"a": null}], "y": "[1]"} g {}"#,
+    ),
+    // The attribute decides as far as the schema lets it.
+    (
+        DSML_V4,
+        "<｜DSML｜tool_calls><｜DSML｜invoke name=\"f\"><｜DSML｜parameter name=\"o\" string=\"true\">null</｜DSML｜parameter>\
+         <｜DSML｜parameter name=\"n\" string=\"true\">1</｜DSML｜parameter>\
+         <｜DSML｜parameter name=\"s\" string=\"false\">2</｜DSML｜parameter></｜DSML｜invoke></｜DSML｜tool_calls>",
+        r#"f {"o": "null", "n": 1, "s": "2"}"#,
+    ),
+    (
+        DSML_V4,
+        "<｜DSML｜invoke name=\"f\"><｜DSML｜parameter name=\"s\">a<｜DSML｜parameter name=\"o\" string=\"false\">null</｜DSML｜parameter>\
+         </｜DSML｜tool_calls>",
+        r#"f {"s": "a", "o": null}"#,
+    ),
+    (DSML_V4, "<｜DSML｜tool_calls>\n<｜DSML｜invoke>", "C(<｜DSML｜tool_calls>\n<｜DSML｜invoke>)"),
+];
+
+fn all_samples() -> Vec<(Variant, &'static str, &'static str)> {
+    SAMPLES.iter().map(|&(format, text, want)| ((format, ""), text, want)).chain(VARIANT_SAMPLES.iter().copied()).collect()
+}
+
 #[test]
 fn each_format_is_parsed_whole_and_by_character() {
-    for &(format, text, want) in SAMPLES {
-        assert_eq!(parse(parser(format, 9), [text]), want, "{text}");
-        assert_eq!(parse(parser(format, 9), characters(text)), want, "{text}");
+    for ((format, template), text, want) in all_samples() {
+        assert_eq!(parse(parser_for(format, template, 9), [text]), want, "{text}");
+        assert_eq!(parse(parser_for(format, template, 9), characters(text)), want, "{text}");
     }
 }
 
 #[test]
-fn the_variants_that_templates_choose_are_parsed() {
-    let (minimax, python, olmo) = ((Qwen3Coder, "<minimax:tool_call>"), (Hermes, "[func_name1("), (Hermes, "<function_calls>"));
-    let samples = [
-        (
-            minimax,
-            "Hi\n<minimax:tool_call>\n<invoke name=\"f\">\n<parameter name=\"s\">1 < 2</parameter>\n<parameter name=\"n\">1</parameter>\n\
-             </invoke>\n<invoke name=\"g\">\n</invoke>\n</minimax:tool_call>",
-            r#"C(Hi) f {"s": "1 < 2", "n": 1} g {}"#,
-        ),
-        (
-            minimax,
-            "<minimax:tool_call><invoke name=\"f\"><parameter name=\"s\">a</invoke>\n</minimax:tool_call>",
-            r#"f {"s": "a"}"#,
-        ),
-        (
-            (Hermes, "<|start_of_role|>"),
-            r#"<|tool_call|>[{"name": "g", "arguments": {}}, {"name": "f", "arguments": {"n": 1}}]"#,
-            r#"g {} f {"n": 1}"#,
-        ),
-        (python, r#"[f(s='a)', n=[1, {'x': True}]), g()]"#, r#"f {"s": "a)", "n": [1, {"x": true}]} g {}"#),
-        (python, "<|python_start|>[Other(n=None,)]<|python_end|>", r#"Other {"n": null}"#),
-        (python, "[see(1)] and [f(n=1)]", "C([see(1)] and [f(n=1)])"),
-        (python, "[f(1)]", r#"f {"1")] BROKEN"#),
-        (olmo, "Sure. <function_calls>f(s=\"a\")\ng()</function_calls>", r#"C(Sure.) f {"s": "a"} g {}"#),
-    ];
-    for ((format, template), text, want) in samples {
-        assert_eq!(parse(parser_for(format, template, 9), [text]), want, "{text}");
-        assert_eq!(parse(parser_for(format, template, 9), characters(text)), want, "{text}");
-        let call = written(&format.syntaxes(template)[0], "f", json!({"n": 2, "s": "a", "a b": [1]}));
-        assert_eq!(parse(parser_for(format, template, 9), [&call[..]]), r#"f {"n": 2, "s": "a", "a b": [1]}"#, "{call}");
+fn the_variants_that_templates_choose_are_read_as_they_are_written() {
+    let arguments = json!({"n": 2, "s": "a", "a b": [1], "c:d": {"": "e"}});
+    for &((format, template), ..) in VARIANT_SAMPLES {
+        let call = written(&format.syntaxes(template)[0], "f", arguments.clone());
+        let read = parse(parser_for(format, template, 9), [&call[..]]);
+        assert_eq!(read.strip_prefix("f ").and_then(|json| serde_json::from_str(json).ok()), Some(arguments.clone()), "{call}");
     }
 }
 
@@ -261,10 +331,10 @@ fn slips_in_json_are_repaired_or_reported_in_every_syntax() {
 
 #[test]
 fn a_call_that_is_cut_off_is_never_completed() {
-    for format in FORMATS {
-        let call = written(&format.syntaxes("")[0], "f", json!({"n": 12, "s": "ab"}));
+    for (format, template) in FORMATS.map(|format| (format, "")).into_iter().chain([GEMMA, NEMOTRON, GLM_47, DSML_V32, DSML_V4]) {
+        let call = written(&format.syntaxes(template)[0], "f", json!({"n": 12, "s": "ab"}));
         for text in [call[..call.find("12").unwrap() + 1].to_owned(), call[..call.rfind("ab").unwrap() + 1].to_owned()] {
-            let mut parser = parser(format, 9);
+            let mut parser = parser_for(format, template, 9);
             parser.push(&text);
             parser.end(Ending::CutOff);
             assert!(parser.has_broken_call(), "{text}");
@@ -274,11 +344,14 @@ fn a_call_that_is_cut_off_is_never_completed() {
 
 #[test]
 fn arguments_stream_before_the_call_ends() {
-    for (format, text) in
-        [(Hermes, r#"<tool_call>{"name": "f", "arguments": {"s": "a"#), (Qwen3Coder, "<function=f><parameter=s>a")]
-    {
+    for ((format, template), text) in [
+        ((Hermes, ""), r#"<tool_call>{"name": "f", "arguments": {"s": "a"#),
+        ((Qwen3Coder, ""), "<function=f><parameter=s>a"),
+        (GEMMA, r#"<|tool_call>call:f{s: <|"|>a"#),
+        (DSML_V4, r#"<｜DSML｜invoke name="f"><｜DSML｜parameter name="s" string="true">a"#),
+    ] {
         let want = [Delta::ToolCall { index: 0, name: "f".into() }, Delta::Arguments { index: 0, json: r#"{"s": "a"#.into() }];
-        assert_eq!(parser(format, 9).push(text), want);
+        assert_eq!(parser_for(format, template, 9).push(text), want);
     }
 }
 
@@ -292,10 +365,14 @@ fn calls_beyond_the_limit_are_dropped_and_plain_text_is_untouched() {
 /// What is pending is scanned again by every push.
 #[test]
 fn pending_text_is_bounded() {
-    for (opening, filler) in
-        [("<tool_call>", " "), ("<tool_call>{\"", "a"), ("<tool_call>{\"id\": \"", "a"), ("", "\n"), ("<think>", " ")]
+    let hermes = [("<tool_call>", " "), ("<tool_call>{\"", "a"), ("<tool_call>{\"id\": \"", "a"), ("", "\n"), ("<think>", " ")];
+    let gemma = [("<|tool_call>call:f{", "a"), ("<|tool_call>call:f{s:", "a "), ("<|tool_call>call:f{s:<|\"|>", "<|\"")];
+    let dsml = [(r#"<｜DSML｜invoke name="f"><｜DSML｜parameter name=""#, "a"), ("<｜DSML｜tool_calls>", "\n")];
+    let all = [((Hermes, ""), &hermes[..]), (GEMMA, &gemma), (DSML_V4, &dsml)];
+    for ((format, template), &(opening, filler)) in
+        all.into_iter().flat_map(|(variant, cases)| cases.iter().map(move |case| (variant, case)))
     {
-        let mut parser = parser(Hermes, 9);
+        let mut parser = parser_for(format, template, 9);
         parser.push(opening);
         for _ in 0..100 {
             parser.push(&filler.repeat(50));
@@ -305,13 +382,13 @@ fn pending_text_is_bounded() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 3000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 4500, failure_persistence: None, ..ProptestConfig::default() })]
 
     /// A sample with slices of others spliced in, so that markers break off and appear where they should not.
     #[test]
     fn the_result_is_the_same_wherever_the_text_is_cut(
-        sample in prop::sample::select(SAMPLES),
-        splices in prop::collection::vec((prop::sample::select(SAMPLES), 0..200usize, 0..200usize, 0..60usize), 0..4),
+        sample in prop::sample::select(all_samples()),
+        splices in prop::collection::vec((prop::sample::select(all_samples()), 0..200usize, 0..200usize, 0..60usize), 0..4),
         lengths in prop::collection::vec(1..12usize, 1..20),
     ) {
         let mut text = sample.1.to_owned();
@@ -325,12 +402,14 @@ proptest! {
             (piece, rest) = rest.split_at(rest.ceil_char_boundary(length));
             (!piece.is_empty()).then_some(piece)
         });
-        let whole = parse(parser(sample.0, 9), [text.as_str()]);
-        prop_assert_eq!(parse(parser(sample.0, 9), pieces), whole.clone());
-        let mut parser = parser(sample.0, 9);
+        let (format, template) = sample.0;
+        let mut parser = parser_for(format, template, 9);
+        let whole = parse(parser.clone(), [text.as_str()]);
+        prop_assert_eq!(parse(parser.clone(), pieces), whole.clone());
         let deltas = [parser.push(&text), parser.finish()].concat();
         // Nothing is lost: without a call or reasoning, the content is the text.
-        if sample.0 != ToolFormat::Harmony && !text.contains("<think>") && deltas.iter().all(|d| matches!(d, Delta::Content(_))) {
+        let reasons = format == ToolFormat::Harmony || text.contains("<think>") || text.contains(THOUGHT.0);
+        if !reasons && deltas.iter().all(|d| matches!(d, Delta::Content(_))) {
             prop_assert_eq!(whole, format!("C({text})"));
         }
         let mut calls: Vec<String> = Vec::new();

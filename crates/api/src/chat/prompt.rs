@@ -1,7 +1,7 @@
 //! Renders a chat's prompt, and adapts its tools and history where the model's template cannot take them as OpenAI's clients send them.
 
-use super::format::{Dialect, Syntax, ToolFormat};
-use super::{Chat, ToolChoice};
+use super::format::{Body, Dialect, Syntax, ToolFormat};
+use super::{Chat, ToolChoice, gemma};
 use millrace_checkpoint::{ChatOptions, TextCodec, TextError, call_arguments, message_text, python_json};
 use serde_json::{Map, Value, json};
 use std::collections::HashMap;
@@ -13,7 +13,11 @@ const HARMONY_DEVELOPER: &str = "<|end|><|start|>developer<|message|>";
 pub(super) fn render(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, dialect: &Dialect) -> Result<String, TextError> {
     let harmony_user = "<|start|>user<|message|>";
     if dialect.tools != ToolFormat::Harmony || !text.template_traits(!chat.tools.is_empty())?.source.contains(harmony_user) {
-        return render_with_tools(chat, messages, text, dialect);
+        let mut prompt = render_with_tools(chat, messages, text, dialect)?;
+        if chat.add_generation_prompt && matches!(dialect.syntaxes[0].body, Body::Gemma) {
+            gemma::open_turn(&mut prompt);
+        }
+        return Ok(prompt);
     }
     // The format has developer messages anywhere, but its template shows only the first.
     let later = messages.iter_mut().skip_while(|message| message["role"] == "system");
@@ -42,7 +46,7 @@ fn render_with_tools(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, di
         text.render_chat_with(&messages.into(), &options)
     };
     if traits.renders_calls {
-        messages = adapt_history(messages, dialect.tools);
+        messages = adapt_history(messages, dialect);
     }
     if chat.tools.is_empty() {
         // Templates that insist on alternating roles (Gemma's) refuse tool results, and others leave them out.
@@ -65,17 +69,24 @@ fn render_with_tools(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, di
     if phi {
         return render(&with_phi_tools(messages, &chat.tools), &chat.tools);
     }
-    render(&with_instructions(messages, &instructions(&chat.tools, syntax)), &chat.tools)
+    if traits.source.contains("<functions></functions>") {
+        return render(&with_olmo_tools(messages, &chat.tools, syntax), &chat.tools);
+    }
+    let own = traits.source.contains("xml_tools").then(|| with_smollm_tools(&messages, &chat.tools, text, options)).flatten();
+    own.map_or_else(|| render(&with_instructions(messages, &instructions(&chat.tools, syntax)), &chat.tools), Ok)
 }
 
 /// The generic prompt, for templates that know no tools.
 fn instructions(tools: &[Value], syntax: &Syntax) -> String {
     let list: Vec<String> = tools.iter().map(python_json).collect();
+    format!("You can call these functions:\n<tools>\n{}\n</tools>\n\n{}", list.join("\n"), how_to_call(syntax))
+}
+
+fn how_to_call(syntax: &Syntax) -> String {
     let example = syntax.write(&[("FUNCTION_NAME", Map::from_iter([("ARGUMENT_NAME".into(), "VALUE".into())]))]);
     format!(
-        "You can call these functions:\n<tools>\n{}\n</tools>\n\nTo call a function, reply in exactly this form:\n{example}\n\
-         You will then be given its result. If no function is needed, answer in plain text.",
-        list.join("\n")
+        "To call a function, reply in exactly this form:\n{example}\n\
+         You will then be given its result. If no function is needed, answer in plain text."
     )
 }
 
@@ -95,6 +106,22 @@ fn with_phi_tools(mut messages: Vec<Value>, tools: &[Value]) -> Vec<Value> {
     }
     messages[0]["tools"] = python_json(&tools.iter().map(|tool| tool["function"].clone()).collect()).into();
     messages
+}
+
+/// OLMo 3 Think's template tells the model that it has no functions unless the system message has them in a field.
+fn with_olmo_tools(messages: Vec<Value>, tools: &[Value], syntax: &Syntax) -> Vec<Value> {
+    let mut messages = with_instructions(messages, &how_to_call(syntax));
+    messages[0]["functions"] = python_json(&tools.into()).into();
+    messages
+}
+
+/// The prompt of SmolLM3's template, which takes the tools in a variable of its own; `None` if it leaves them out.
+fn with_smollm_tools(messages: &[Value], tools: &[Value], text: &TextCodec, options: ChatOptions<'_>) -> Option<String> {
+    let mut kwargs = options.kwargs.cloned().unwrap_or_default();
+    kwargs.entry("xml_tools").or_insert_with(|| tools.into());
+    let mut options = options;
+    options.kwargs = Some(&kwargs);
+    text.render_chat_with(&messages.into(), &options).ok().filter(|prompt| prompt.contains("<tools>"))
 }
 
 /// Earlier calls as the assistant's text. Unless the template has a role for them, results become user messages, merged with their
@@ -143,8 +170,9 @@ fn completed(tools: &[Value]) -> Vec<Value> {
     tools
 }
 
-fn adapt_history(mut messages: Vec<Value>, format: ToolFormat) -> Vec<Value> {
-    match format {
+fn adapt_history(mut messages: Vec<Value>, dialect: &Dialect) -> Vec<Value> {
+    match dialect.tools {
+        _ if dialect.syntaxes[0].is_typed() => sort_results(&mut messages),
         // Mistral's templates refuse other ids.
         ToolFormat::Mistral => rename_ids(&mut messages, |number, id, _| {
             let valid = id.len() == 9 && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
@@ -187,6 +215,16 @@ fn rename_ids(messages: &mut [Value], new_id: impl Fn(usize, &str, &str) -> Stri
             let new = renamed.get(old).cloned().unwrap_or_else(|| new_id(number, old, ""));
             message["tool_call_id"] = new.into();
         }
+    }
+}
+
+/// Puts results in the order of their calls, for prompts in which only that order tells them apart.
+fn sort_results(messages: &mut [Value]) {
+    for turn in messages.chunk_by_mut(|_, next| next["role"] == "tool") {
+        let Some((caller, results)) = turn.split_first_mut() else { continue };
+        let calls = caller["tool_calls"].as_array().into_iter().flatten().enumerate();
+        let places: HashMap<&str, usize> = calls.filter_map(|(at, call)| Some((call["id"].as_str()?, at))).collect();
+        results.sort_by_cached_key(|result| result["tool_call_id"].as_str().and_then(|id| places.get(id).copied()).unwrap_or(0));
     }
 }
 

@@ -68,7 +68,7 @@ fn drop_unsupported_patterns(node: &mut Value) {
 }
 
 /// Whether a pattern has look-around, a word boundary, an atomic group or a backreference.
-fn needs_backtracking(pattern: &str) -> bool {
+pub(super) fn needs_backtracking(pattern: &str) -> bool {
     let mut rest = pattern;
     while let Some(at) = rest.find(['\\', '(']) {
         let (escape, after) = (rest[at..].starts_with('\\'), &rest[at + 1..]);

@@ -1,9 +1,9 @@
-//! Reads the arguments of a call that gives each its own tags (Qwen3-Coder, GLM), and passes them on as JSON while they arrive.
+//! Reads the arguments of a call that gives each its own tags (Qwen3-Coder, GLM, DSML), and passes them on as JSON while they arrive.
 //!
 //! Values are not escaped, and models leave out closing tags. So a tag ends a value only where the markup around it fits: a closing tag
 //! before the next argument or the call's end; the opening tag of an argument that has not been given; or the call's end.
 
-use super::format::{Syntax, Tags};
+use super::format::{STRING_ATTRIBUTE, Syntax, Tags};
 use super::json::string_contents;
 use super::parameters::Types;
 use super::scan::{Cursor, Miss, before};
@@ -31,6 +31,13 @@ enum At {
     Ended {
         valid: bool,
     },
+}
+
+/// An argument's opening tag.
+struct Key<'a> {
+    name: &'a str,
+    /// What the tag says of the value, if anything.
+    is_string: Option<bool>,
 }
 
 impl Tagged {
@@ -79,7 +86,7 @@ impl Tagged {
     }
 
     fn begin_value(&mut self, mut cursor: Cursor<'_>, parameters: &Value, out: &mut String) -> Result<usize, Miss> {
-        let Some(key) = cursor.attempt(|cursor| self.key(cursor))? else {
+        let Some(Key { name: key, is_string }) = cursor.attempt(|cursor| self.key(cursor))? else {
             if cursor.sees(self.tags.key_open)? {
                 self.cut_off(out)
             } else {
@@ -87,7 +94,7 @@ impl Tagged {
             }
             return Ok(0);
         };
-        self.types = Types::of(parameters, key);
+        self.types = Types::of(parameters, key).marked(is_string);
         let (before, quote) = (if self.given.is_empty() { "{" } else { ", " }, if self.types.is_text() { "\"" } else { "" });
         out.push_str(&format!("{before}{}: {quote}", Value::from(key)));
         self.given.insert(key.to_owned());
@@ -96,13 +103,15 @@ impl Tagged {
     }
 
     /// Reads up to a value and gives its key.
-    fn key<'a>(&self, cursor: &mut Cursor<'a>) -> Result<&'a str, Miss> {
+    fn key<'a>(&self, cursor: &mut Cursor<'a>) -> Result<Key<'a>, Miss> {
         cursor.expect(&[self.tags.key_open])?;
         let key = cursor.word(|c| !matches!(c, '<' | '>' | '\n'))?.trim().trim_matches('"');
+        let attribute = key.rsplit_once(STRING_ATTRIBUTE).filter(|_| self.tags.typed);
+        let (name, is_string) = attribute.map_or((key, None), |(name, flag)| (name, flag.parse().ok()));
         for piece in self.tags.key_close {
             cursor.accept(&[piece])?;
         }
-        if key.is_empty() { Err(Miss::No) } else { Ok(key) }
+        if name.is_empty() { Err(Miss::No) } else { Ok(Key { name, is_string }) }
     }
 
     fn value(&mut self, text: &str, ended: bool, parameters: &Value, out: &mut String) -> Option<usize> {
@@ -134,8 +143,8 @@ impl Tagged {
             return Ok(None);
         }
         let ends = if cursor.accept_here(value_close)? {
-            cursor.sees(key_open)? || self.sees_tail(cursor)? || cursor.is_blank()?
-        } else if let Some(key) = { cursor }.attempt(|cursor| self.key(cursor))? {
+            cursor.sees(key_open)? || self.sees_tail(cursor)? || self.sees_close(cursor)? || cursor.is_blank()?
+        } else if let Some(Key { name: key, .. }) = { cursor }.attempt(|cursor| self.key(cursor))? {
             !self.given.contains(key) && (padded || parameters["properties"].get(key).is_some())
         } else {
             self.call_ends(cursor, padded)?

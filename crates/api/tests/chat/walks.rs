@@ -23,16 +23,30 @@ const FORMATS: [&str; 10] = [
 const MARKERS: &str = "<think> </think> <tool_call> </tool_call> <arg_key> </arg_key> <arg_value> </arg_value> [TOOL_CALLS] [ARGS] \
     <｜tool▁calls▁begin｜> <｜tool▁call▁begin｜> <｜tool▁sep｜> <｜tool▁call▁end｜> <｜tool▁calls▁end｜> <|start|> <|channel|> <|constrain|> \
     <|message|> <|end|> <|tool_call|> <|/tool_call|> <|tool_call_begin|> <|tool_call_argument_begin|> <|tool_call_end|>";
+const EXITS: [&str; 11] =
+    ["\"", "}", "]", ",", "\n</parameter>", "</arg_value>", "</think>", "<|end|>", "</｜DSML｜parameter>", "<|\"|>", "<channel|>"];
+/// The formats that a template chooses: the parser's name, the signs in the template, and the tokens that may be special.
+const VARIANTS: [(&str, &str, &str); 9] = [
+    ("minimax_m2", "<minimax:tool_call>", "<minimax:tool_call> </minimax:tool_call>"),
+    ("granite", "<|start_of_role|>", "<|tool_call|>"),
+    ("olmo3", "<function_calls>", "<function_calls> </function_calls>"),
+    ("llama4_pythonic", "[func_name1(", "<|python_start|>"),
+    ("glm47", "</arg_key><arg_value>", "<tool_call> </tool_call> <arg_key> </arg_key> <arg_value> </arg_value>"),
+    ("nemotron_json", "<TOOLCALL>", "<TOOLCALL> </TOOLCALL>"),
+    ("deepseek_v32", "<｜DSML｜function_calls>", "｜DSML｜"),
+    ("deepseek_v4", "<｜DSML｜tool_calls>", "｜DSML｜ <think> </think>"),
+    ("gemma4", "<|tool_call> <channel|>", "<|tool_call> <tool_call|> <|\"|> <|channel> <channel|>"),
+];
 const STEPS_MAX: usize = 2000;
 
 #[derive(Debug, Default)]
-struct Answer {
-    content: String,
-    reasoning: String,
-    calls: Vec<(String, String)>,
+pub(crate) struct Answer {
+    pub content: String,
+    pub reasoning: String,
+    pub calls: Vec<(String, String)>,
 }
 
-fn parse(model: &Checkpoint, plan: &Plan, tokens: &[u32]) -> Answer {
+pub(crate) fn parse(model: &Checkpoint, plan: &Plan, tokens: &[u32]) -> Answer {
     let mut stream = model.text.as_ref().unwrap().decode_stream_with(&[], Special::KeepOnly(plan.markers.clone()));
     let (mut parser, mut answer) = (plan.parser.clone(), Answer::default());
     let mut deltas: Vec<Delta> = tokens.iter().filter_map(|&id| stream.push(id)).flat_map(|text| parser.push(&text)).collect();
@@ -52,8 +66,7 @@ fn parse(model: &Checkpoint, plan: &Plan, tokens: &[u32]) -> Answer {
 fn walk(model: &Checkpoint, plan: &Plan, random: &mut StdRng) -> Answer {
     let (text, grammar) = (model.text.as_ref().unwrap(), plan.grammar.as_ref().unwrap());
     let mut matcher = model.grammars().unwrap().compile(grammar).unwrap_or_else(|error| panic!("{error}\n{grammar}"));
-    let exits =
-        ["\"", "}", "]", ",", "\n</parameter>", "</arg_value>", "</think>", "<|end|>"].map(|exit| text.encode_bare(exit).unwrap());
+    let exits = EXITS.map(|exit| text.encode_bare(exit).unwrap());
     let (mut tokens, mut exit) = (Vec::new(), &[][..]);
     for _ in 0..STEPS_MAX {
         let mut logits = vec![0.0; model.config.vocab_size];
@@ -148,6 +161,12 @@ fn marked() -> Checkpoint {
     model_with("{{ messages[0].content }}", &MARKERS.split_whitespace().collect::<Vec<_>>())
 }
 
+/// Two models whose template has these signs: one that spells the markers, and one that has them as special tokens.
+pub(crate) fn spelled_and_special(signs: &str, special: &str) -> [Checkpoint; 2] {
+    let template = format!("{{# {signs} #}}{{{{ messages[0].content }}}}");
+    ["", special].map(|special| model_with(&template, &special.split_whitespace().collect::<Vec<_>>()))
+}
+
 #[test]
 fn structured_answers_are_valid() {
     let mut random = StdRng::seed_from_u64(1);
@@ -161,18 +180,8 @@ fn structured_answers_are_valid() {
 #[test]
 fn forced_calls_are_valid_in_every_format() {
     let (mut random, marked) = (StdRng::seed_from_u64(2), marked());
-    let variant = |(format, sign): (&'static str, &str)| {
-        let template = format!("{{# {sign} #}}{{{{ messages[0].content }}}}");
-        (model_with(&template, &["<|tool_call|>", "<minimax:tool_call>", "</minimax:tool_call>"]), [format])
-    };
-    let signs = [
-        ("minimax_m2", "<minimax:tool_call>"),
-        ("granite", "<|start_of_role|>"),
-        ("olmo3", "<function_calls>"),
-        ("llama4_pythonic", "[func_name1("),
-    ];
-    let variants = signs.map(variant);
-    let variants = variants.iter().map(|(model, format)| (model, &format[..], 15));
+    let variants = VARIANTS.map(|(format, signs, special)| spelled_and_special(signs, special).map(|model| (model, [format])));
+    let variants = variants.iter().flatten().map(|(model, format)| (model, &format[..], 15));
     for (model, formats, rounds) in [(&*DEMO, &FORMATS[..], 6), (&marked, &FORMATS[..], 24)].into_iter().chain(variants) {
         for (format, round) in formats.iter().flat_map(|format| (0..rounds).map(move |round| (format, round))) {
             let named = tools()[round / 3 % 5]["function"]["name"].as_str().unwrap().to_owned();
@@ -196,7 +205,7 @@ fn forced_calls_are_valid_in_every_format() {
 }
 
 /// The answer, if the plan's grammar allows `output` and may end there.
-fn accepted(model: &Checkpoint, plan: &Plan, output: &str) -> Option<Answer> {
+pub(crate) fn accepted(model: &Checkpoint, plan: &Plan, output: &str) -> Option<Answer> {
     let mut matcher = model.grammars().unwrap().compile(plan.grammar.as_ref().unwrap()).unwrap();
     let tokens = model.text.as_ref().unwrap().encode_bare(output).unwrap();
     let allowed = tokens.iter().chain(&model.config.eos[..1]).all(|&token| {

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 /// Bits of a rule's parameter. An object with more properties has them in the schema's order.
-const ANY_ORDER_MAX: usize = 64;
+pub(super) const ANY_ORDER_MAX: usize = 64;
 /// Levels of objects and arrays whose properties may come in any order; references may form a cycle.
 const ANY_ORDER_DEPTH_MAX: usize = 4;
 /// Keywords that constrain nothing.
@@ -34,11 +34,11 @@ impl Default for Budget {
     }
 }
 
-struct Member {
-    rule: String,
-    required: bool,
+pub(super) struct Member {
+    pub rule: String,
+    pub required: bool,
     /// Another way to write it, which ends the arguments.
-    last: Option<String>,
+    pub last: Option<String>,
 }
 
 /// Where each argument has a grammar of its own, every `$ref` may copy its tool's schema. The bytes that this may come to.
@@ -52,13 +52,21 @@ impl Builder<'_> {
     pub(super) fn tagged_arguments(&mut self, tool: &Tool, tags: &Tags) -> String {
         let required = required(&tool.parameters);
         let member = |key: &str| {
-            let opening = self.pieces(&[&[tags.key_open, key], tags.key_close, &[tags.padding]].concat());
-            let rule = format!("{opening} {} \"\\n\"", self.tagged_value(tool, key, tags));
-            let last = self.unclosed_value(tool, key, tags).map(|value| format!("{opening} {value}"));
+            let opening = self.pieces(&[tags.key_open, key]);
+            let forms = if tags.typed {
+                parameters::marked_forms(&tool.parameters, key)
+            } else {
+                vec![parameters::form(&tool.parameters, key)]
+            };
+            let values: Vec<String> = forms.into_iter().map(|form| self.tagged_value(tool, key, tags, form)).collect();
+            let rule = format!("{opening} ({}) {}", values.join(" | "), self.pieces(&[tags.end]));
+            let last =
+                self.unclosed_value(tool, key, tags).map(|value| format!("{opening} {} {value}", self.after_key(tags, true)));
             Member { rule, required: required.contains(key), last }
         };
         let members: Vec<Member> = keys(&tool.parameters).map(member).collect();
-        let tail = self.pieces(self.syntax.tail);
+        // DeepSeek's calls without arguments have an empty line.
+        let tail = format!("{}{}", if tags.typed && required.is_empty() { "\"\\n\"? " } else { "" }, self.pieces(self.syntax.tail));
         if (1..=ANY_ORDER_MAX).contains(&members.len()) {
             return self.any_order(members, None, ("", &tail));
         }
@@ -91,18 +99,21 @@ impl Builder<'_> {
         let (next, end) = ([tags.padding, tags.key_open].concat(), [tags.padding, &self.syntax.tail[..spelled].concat()].concat());
         let text = format!("({TEXT} & {}) ({} {TEXT})?", without(tags.value_close), literal(&next));
         let body = format!("(({text}) & {}) {}", without(&end), literal(&end));
-        let terminal = self.values.get(&body).cloned().unwrap_or_else(|| self.terminal(&body));
-        self.values.insert(body, terminal.clone());
-        Some(format!("{terminal} {}", self.pieces(&self.syntax.tail[spelled..])))
+        Some(format!("{} {}", self.shared_terminal(&body), self.pieces(&self.syntax.tail[spelled..])))
     }
 
-    /// A value with its closing tag.
-    fn tagged_value(&mut self, tool: &Tool, key: &str, tags: &Tags) -> String {
-        let close = self.pieces(&[tags.padding, tags.value_close]);
-        let text = match parameters::form(&tool.parameters, key) {
+    /// What stands between a key and its value.
+    fn after_key(&self, tags: &Tags, is_string: bool) -> String {
+        self.pieces(&[&[tags.attribute(is_string).as_str()], tags.key_close, &[tags.padding]].concat())
+    }
+
+    /// All that follows a key, through the value's closing tag.
+    fn tagged_value(&mut self, tool: &Tool, key: &str, tags: &Tags, form: Form<'_>) -> String {
+        let (before, close) = (self.after_key(tags, !matches!(form, Form::Json)), self.pieces(&[tags.padding, tags.value_close]));
+        let text = match form {
             Form::Json => {
                 let schema = tool.parameters["properties"].get(key).unwrap_or(&Value::Bool(true));
-                return format!("{} {close}", self.json_value(tool, schema, 1));
+                return format!("{before} {} {close}", self.json_value(tool, schema, 1));
             }
             Form::Choice(choices) => choices.into_iter().map(literal).collect::<Vec<_>>().join(" | "),
             Form::Text(min, max) => {
@@ -110,10 +121,8 @@ impl Builder<'_> {
                 format!("/(?s:.{{{min},{max}}})/ & {}", without(tags.value_close))
             }
         };
-        match self.special(tags.value_close) {
-            Some(token) => format!("{} {token}", self.terminal(&format!("({text}) {}", literal(tags.padding)))),
-            None => self.terminal(&format!("({text}) {close}")),
-        }
+        let value = self.through_token(&format!("({text}) {}", literal(tags.padding)), tags.value_close);
+        format!("{before} {}", value.unwrap_or_else(|| self.terminal(&format!("({text}) {close}"))))
     }
 
     pub(super) fn json_arguments(&mut self, tool: &Tool) -> String {
@@ -130,10 +139,7 @@ impl Builder<'_> {
         if let Some(rule) = self.json_container(tool, schema, depth) {
             return rule;
         }
-        let expression = schema::expression(&standing_alone(tool, schema), !tool.strict);
-        let rule = self.values.get(&expression).cloned().unwrap_or_else(|| self.rule(&expression));
-        self.values.insert(expression, rule.clone());
-        rule
+        self.shared_rule(&schema::expression(&standing_alone(tool, schema), !tool.strict))
     }
 
     /// The rule for an object with properties, or an array of them, that has no other constraint.
@@ -178,7 +184,7 @@ impl Builder<'_> {
     }
 
     /// Each of `members` at most once and the required ones for certain, among any number of `other`; then `end`.
-    fn any_order(&mut self, mut members: Vec<Member>, other: Option<String>, (separator, end): (&str, &str)) -> String {
+    pub(super) fn any_order(&mut self, mut members: Vec<Member>, other: Option<String>, (separator, end): (&str, &str)) -> String {
         members.sort_by_key(|member| !member.required);
         let required = members.iter().filter(|member| member.required).count();
         let rules: Vec<String> = members.iter().map(|member| self.rule(&member.rule)).collect();
@@ -201,12 +207,12 @@ impl Builder<'_> {
 }
 
 /// The declared properties, then those that are only required.
-fn keys(schema: &Value) -> impl Iterator<Item = &str> {
+pub(super) fn keys(schema: &Value) -> impl Iterator<Item = &str> {
     let declared = schema["properties"].as_object().into_iter().flatten().map(|(key, _)| key.as_str());
     declared.chain(required(schema).into_iter().filter(|key| schema["properties"].get(key).is_none()))
 }
 
-fn required(schema: &Value) -> BTreeSet<&str> {
+pub(super) fn required(schema: &Value) -> BTreeSet<&str> {
     schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
