@@ -91,6 +91,11 @@ impl Extras {
             layer_table,
             window_heads,
             shared_kv_layers,
+            indexing,
+            compression,
+            streams,
+            sqrt_softplus_scores,
+            hashed_layers,
         } = self;
         let mut digest = Digest(blake3::Hasher::new_derive_key("millrace 2026 model extras v1"));
         digest.0.update(&config);
@@ -102,6 +107,7 @@ impl Extras {
         match *activation {
             Activation::Silu => digest.counts(&[0]),
             Activation::Gelu => digest.counts(&[1]),
+            Activation::ClampedSilu { limit } => digest.part("clamped_silu", [limit]),
             Activation::Relu2 => digest.flag("relu2", true),
             Activation::Clamped { alpha, limit } => {
                 digest.counts(&[2]);
@@ -132,6 +138,11 @@ impl Extras {
         digest.part("no_mlp_layers", no_mlp_layers.iter().map(|&layer| layer as f64));
         digest.part("expert_latent", expert_latent.map(|width| width as f64));
         digest.flag("unbiased_experts", *unbiased_experts);
+        digest.part("indexing", indexing.iter().flat_map(crate::Indexing::numbers));
+        digest.part("compression", compression.iter().flat_map(crate::Compression::numbers));
+        digest.part("streams", streams.iter().flat_map(crate::Streams::numbers));
+        digest.flag("sqrt_softplus_scores", *sqrt_softplus_scores);
+        digest.part("hashed_layers", hashed_layers.iter().map(|&layer| layer as f64));
         digest.flag("value_norm", *value_norm);
         digest.part("keys_as_values", keys_as_values.iter().map(|&layer| layer as f64));
         digest.flag("layer_scales", *layer_scales);

@@ -88,6 +88,16 @@ pub struct Extras {
     pub window_heads: Option<crate::Grouped>,
     /// So many last layers have no keys and values. Each reads those of the last other layer with the same window.
     pub shared_kv_layers: usize,
+    /// Attention reads only the entries that an indexer chooses. The model's attention is described as MLA.
+    pub indexing: Option<crate::Indexing>,
+    /// With [`Self::indexing`]: those entries are compressed.
+    pub compression: Option<crate::Compression>,
+    /// With [`Self::indexing`]: hyper-connections.
+    pub streams: Option<crate::Streams>,
+    /// An expert's score is `sqrt(softplus(logit))`, whatever [`Router::score`](crate::Router::score) says.
+    pub sqrt_softplus_scores: bool,
+    /// Layers in which a table gives each token id its experts; ascending.
+    pub hashed_layers: Vec<usize>,
 }
 
 /// The table of [per-layer embeddings](crate::spec::LayerEmbeddings).
@@ -162,6 +172,11 @@ pub enum Activation {
     },
     /// `relu(up)^2`. There is no gate: see [`GateUp::UpOnly`].
     Relu2,
+    /// `silu(gate) * up`, with `gate` at most `limit` and `up` within `-limit..=limit`.
+    ClampedSilu {
+        /// Bound of both inputs.
+        limit: f64,
+    },
 }
 
 /// How the gate and up projections of a gated MLP are stored. Fused ones stay fused, because quantised checkpoints scale them as one.
@@ -253,8 +268,10 @@ impl Extras {
         positive("embedding_multiplier", self.embedding_scale)?;
         positive("residual_multiplier", self.residual_scale)?;
         positive("logits_scaling", self.logit_scale)?;
-        if let Activation::Clamped { alpha, limit } = self.activation {
+        if let Activation::Clamped { alpha, .. } = self.activation {
             positive("swiglu_alpha", Some(alpha))?;
+        }
+        if let Activation::Clamped { limit, .. } | Activation::ClampedSilu { limit } = self.activation {
             positive("swiglu_limit", Some(limit))?;
         }
         if let Some(heads) = &self.window_heads {
@@ -263,6 +280,9 @@ impl Extras {
         }
         self.window_rope.iter().try_for_each(|rope| rope.validate(file, self.window_rotated(config)))?;
         self.long_rope.iter().try_for_each(|long| long.rope.validate(file, self.rotated(config)))?;
+        self.indexing.iter().try_for_each(|indexing| indexing.validate(file, self.rotated(config)))?;
+        self.compression.iter().try_for_each(|compression| compression.validate(file, config))?;
+        self.streams.iter().try_for_each(|streams| streams.validate(file))?;
         self.layer_table.map_or(Ok(()), |table| table.validate(file, config))?;
         self.expert_latent.map_or(Ok(()), |width| count(file, "moe_latent_size", width, crate::HIDDEN_MAX))?;
         self.delta_net.as_ref().map_or(Ok(()), |net| net.validate(file))?;

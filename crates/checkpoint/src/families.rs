@@ -4,6 +4,8 @@
 
 mod deepseek_v2;
 mod deepseek_v3;
+mod deepseek_v32;
+mod deepseek_v4;
 #[cfg(test)]
 mod example;
 mod gemma2;
@@ -12,6 +14,7 @@ mod gemma4;
 mod gemma4_unified;
 mod glm4_moe;
 mod glm4_moe_lite;
+mod glm_moe_dsa;
 mod gpt2;
 mod gpt_oss;
 mod granite;
@@ -104,6 +107,9 @@ families! {
     Gemma4 => gemma4: "Gemma 4 E2B, E4B, 26B-A4B and 31B",
     Gemma4Unified => gemma4_unified: "Gemma 4 12B",
     NemotronH => nemotron_h: "Nemotron-H, Nemotron Nano 2, Nemotron 3",
+    DeepseekV32 => deepseek_v32: "DeepSeek-V3.2",
+    GlmMoeDsa => glm_moe_dsa: "GLM-5 to 5.2",
+    DeepseekV4 => deepseek_v4: "DeepSeek-V4",
     #[cfg(test)]
     Example => example: "",
 }

@@ -43,6 +43,7 @@ mod python_json;
 mod quantized;
 mod rope;
 mod safetensors;
+mod sparse;
 pub mod spec;
 mod stream;
 mod strftime;
@@ -75,6 +76,7 @@ pub use parts::{
 pub use quantized::{Code, QuantizedMatrix};
 pub use rope::{Llama3Scaling, ROPE_THETA_MAX, Rope, Scaling, Yarn};
 pub use safetensors::SAFETENSORS_HEADER_BYTES_MAX;
+pub use sparse::{Compress, Compression, Indexing, Streams};
 pub use spec::ModelSpec;
 pub use stream::{DecodeStream, Special};
 pub use template::{CHAT_FUEL, CHAT_TEXT_BYTES_MAX, ChatOptions, TemplateTraits};

@@ -13,6 +13,7 @@ mod list;
 mod page_map;
 mod page_size;
 mod parallel;
+mod sparse;
 mod split;
 mod weight;
 
@@ -23,6 +24,7 @@ pub use layer_inputs::{LayerEmbeddings, LayerInput};
 pub use page_map::{BlockBytes, CachePages, PageMap};
 pub(crate) use page_size::BLOCK_TOKENS_MAX;
 pub use parallel::{Parallel, ParallelError, Placement, Rank};
+pub use sparse::{CompressedKeys, Compressor, HyperConnections, IndexKeys, Indexer, SparseAttention, SparseKeys, StreamMix};
 pub(crate) use weight::Values;
 pub use weight::{Axis, Cut, Linear, Norm, Part, Shard, Unit, Weight};
 
@@ -46,6 +48,10 @@ pub struct ModelSpec {
     pub positions: Option<Weight>,
     /// What [`Layer::input`] reads.
     pub layer_embeddings: Option<LayerEmbeddings>,
+    /// Set where the model has several residual streams.
+    pub hyper_connections: Option<HyperConnections>,
+    /// [`SparseAttention::top_k`], if layers share what an indexer chooses. That then goes from stage to stage too.
+    pub shared_top_k: Option<usize>,
     /// The RoPEs that [`Layer::rope`] refers to; empty where no layer has one.
     pub ropes: Vec<Rotary>,
     /// What all attention layers have in common.
@@ -142,6 +148,8 @@ pub struct Layer {
     pub input: Option<Box<LayerInput>>,
     /// `[1]`: multiplies the hidden state at the layer's end.
     pub scale: Option<Weight>,
+    /// With hyper-connections: around the mixer, and around the MLP.
+    pub stream_mixes: Option<[StreamMix; 2]>,
 }
 
 /// The part of a layer that mixes tokens.
@@ -154,6 +162,8 @@ pub enum Mixer {
     Mla(Box<Mla>),
     /// Gated DeltaNet or Mamba-2.
     DeltaNet(Box<GatedDeltaNet>),
+    /// Attention that reads only some of its cache.
+    Sparse(Box<SparseAttention>),
     /// The layer is only an MLP.
     Absent,
 }
@@ -295,6 +305,10 @@ pub struct Moe {
     pub router_bias: Option<Weight>,
     /// `[experts]`, added to the scores for the choice only.
     pub score_bias: Option<Weight>,
+    /// Scores are `sqrt(softplus(logit))`, whatever `shape` says.
+    pub sqrt_softplus: bool,
+    /// `[vocab, chosen]`: the experts of each token id. The router then only weighs them.
+    pub token_experts: Option<Weight>,
     /// The routed experts, all of one shape. With expert parallelism, a rank has only some.
     pub experts: Vec<GatedMlp>,
     /// The router's index of the first of them.

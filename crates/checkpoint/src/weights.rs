@@ -48,6 +48,8 @@ pub(crate) enum Order {
     ZeroCentred,
     /// `x` is stored as `-exp(x)`: GGUF's `A_log`.
     NegatedExp,
+    /// Signed integers of 4 or 8 bytes, which are read as f32.
+    Integers { bytes: usize },
 }
 
 /// The files of a model's weights and what is in them.
@@ -126,6 +128,9 @@ impl Weights {
             return Some(TensorView { dtype: TensorType::F32, shape: stored.shape, bytes: bytes.into() });
         }
         let bytes = match (slot.order, slot.shape.as_slice()) {
+            (Order::Integers { bytes }, _) => {
+                raw.chunks_exact(bytes).flat_map(|one| integer(one).to_le_bytes()).collect::<Vec<_>>().into()
+            }
             (Order::Paired { heads, turned }, &[rows, _]) if heads > 0 && rows.is_multiple_of(heads) && rows / heads >= turned => {
                 rows_in_halves(&raw, rows, heads, turned).into()
             }
@@ -179,6 +184,13 @@ pub(crate) fn rows_in_halves<T: Copy>(raw: &[T], rows: usize, heads: usize, turn
         }
     }
     out
+}
+
+/// A signed little-endian integer of at most 8 bytes.
+fn integer(bytes: &[u8]) -> f32 {
+    let mut wide = [0; 8];
+    wide[8 - bytes.len()..].copy_from_slice(bytes);
+    (i64::from_le_bytes(wide) >> (64 - 8 * bytes.len())) as f32
 }
 
 /// `[columns, rows]` numbers of whole bytes as `[rows, columns]`.

@@ -2,7 +2,8 @@
 //!
 //! | Format | Codes | Scales | Zero points | Groups |
 //! |---|---|---|---|---|
-//! | FP8 | `weight` `[out, in]` | `weight_scale_inv` or `weight_scale` | | |
+//! | FP8 | `weight` `[out, in]` | `weight_scale_inv`, `weight_scale` or `scale` | | |
+//! | MXFP4 beside FP8 (DeepSeek-V4) | `weight` `[out, in / 2]`, in I8 | the same, `[out, in / 32]` | | |
 //! | MXFP4 | `X_blocks` `[.., out, in / 32, 16]` | `X_scales` `[.., out, in / 32]` | | |
 //! | NVFP4 of ModelOpt | `weight` `[out, in / 2]` | `weight_scale` `[out, in / 16]`, times `weight_scale_2` | | |
 //! | NVFP4 of compressed-tensors | `weight_packed` `[out, in / 2]` | the same, over `weight_global_scale` | | |
@@ -15,7 +16,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::Code;
-use super::method::{Kind, Method, NV_BLOCK};
+use super::method::{Kind, MX_BLOCK, Method, NV_BLOCK};
 use crate::mapping::MappedFile;
 use crate::weights::{Order, Slot};
 use crate::{CheckpointError, TensorType};
@@ -93,6 +94,7 @@ pub(crate) fn assemble(method: &Method, files: &[MappedFile], slots: Vec<(String
             Kind::Awq | Kind::Gptq { .. } if name.ends_with(".qweight") => tensors.qweight(name)?,
             Kind::Mxfp4 if name.ends_with("_blocks") => tensors.blocks(name)?,
             Kind::CompressedTensors if name.ends_with(".weight_packed") => tensors.packed(name)?,
+            Kind::Fp8 if type_name(slot) == "I8" && name.ends_with(".weight") => tensors.fp4(name)?,
             Kind::ModelOpt if type_name(slot) == "U8" && !is_scale(name) => tensors.nvfp4(name, name, "scale_2")?,
             Kind::ModelOpt if name.ends_with("pre_quant_scale") => {
                 let stored = Stored { name: name.clone(), slot: slot.clone() };
@@ -131,10 +133,7 @@ struct Tensors<'a> {
 impl Tensors<'_> {
     fn fp8(&self, name: &str) -> Result<(String, Slot)> {
         let codes = self.get(name, &["F8_E4M3"])?;
-        let scales = match self.find(&format!("{name}_scale"), FP8_SCALES)? {
-            Some(scales) => scales,
-            None => self.beside(&codes, &format!("{name}_scale_inv"), FP8_SCALES)?,
-        };
+        let scales = self.scales_of(&codes, FP8_SCALES)?;
         let shape = codes.slot.shape.clone();
         let ([rows, columns] | [_, rows, columns]) = shape[..] else { return self.misfit(&codes, "a matrix") };
         let grid = match scales.slot.shape.strip_prefix(&shape[..shape.len() - 2]) {
@@ -147,6 +146,22 @@ impl Tensors<'_> {
         };
         let block = self.block(&scales, [rows, columns], grid)?;
         self.finish(name, shape, self.layout(Code::Fp8, block, codes, scales))
+    }
+
+    fn fp4(&self, name: &str) -> Result<(String, Slot)> {
+        let codes = self.get(name, &["I8"])?;
+        let scales = self.scales_of(&codes, &["U8", "F8_E8M0"])?;
+        let [rows, bytes] = codes.slot.shape[..] else { return self.misfit(&codes, "a matrix") };
+        self.shaped(&scales, &[rows, (2 * bytes).div_ceil(MX_BLOCK)])?;
+        self.finish(name, vec![rows, 2 * bytes], self.layout(Code::Fp4, [1, MX_BLOCK], codes, scales))
+    }
+
+    /// The scales of a weight in an FP8 checkpoint, under any of their names.
+    fn scales_of(&self, codes: &Stored, types: &[&str]) -> Result<Stored> {
+        let name = &codes.name;
+        let others = [format!("{name}_scale"), format!("{}scale", name.strip_suffix("weight").unwrap_or(name))];
+        let found = others.into_iter().find(|other| self.slots.contains_key(other.as_str()));
+        self.beside(codes, &found.unwrap_or_else(|| format!("{name}_scale_inv")), types)
     }
 
     fn blocks(&self, name: &str) -> Result<(String, Slot)> {

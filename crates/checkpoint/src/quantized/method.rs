@@ -11,7 +11,7 @@ use crate::json_file::JsonFile;
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
-const MX_BLOCK: usize = 32;
+pub(super) const MX_BLOCK: usize = 32;
 pub(super) const NV_BLOCK: usize = 16;
 /// ModelOpt's FP8 blocks have this height and width.
 const MODELOPT_BLOCK: usize = 128;
@@ -35,6 +35,8 @@ pub(crate) struct Method {
     pub(super) act_order: bool,
     /// What most quantised weights are; the widest, where the config names several.
     pub(super) code: Code,
+    /// Except that routed experts are MXFP4.
+    pub(super) fp4_experts: bool,
     /// Names or patterns of modules that are not quantised.
     pub(super) ignored: Vec<String>,
 }
@@ -72,7 +74,8 @@ impl Method {
             "compressed-tensors" => compressed_tensors(&json),
             other => refuse(&json, "quant_method", other),
         };
-        Ok(Some(Self { ignored: ignored(&json), ..method? }))
+        let fp4_experts = json.text("expert_dtype")?.or(config.text("expert_dtype")?) == Some("fp4");
+        Ok(Some(Self { ignored: ignored(&json), fp4_experts, ..method? }))
     }
 
     /// Older exports have only their own file, and newer ones repeat it in `config.json`.
@@ -85,7 +88,15 @@ impl Method {
     }
 
     fn new(kind: Kind, code: Code, block: Option<[usize; 2]>) -> Self {
-        Self { kind, blocks: block.into_iter().collect(), asymmetric: false, act_order: false, code, ignored: Vec::new() }
+        Self {
+            kind,
+            blocks: block.into_iter().collect(),
+            asymmetric: false,
+            act_order: false,
+            code,
+            fp4_experts: false,
+            ignored: Vec::new(),
+        }
     }
 }
 
@@ -130,7 +141,7 @@ fn fp8(json: &JsonFile) -> Result<Method> {
     one_of(json, "fmt", &["e4m3"])?;
     one_of(json, "activation_scheme", &["dynamic", "static"])?;
     one_of(json, "scale_fmt", &["float", "ue8m0"])?;
-    one_of(json, "expert_dtype", &["fp8"])?;
+    one_of(json, "expert_dtype", &["fp8", "fp4"])?;
     Ok(Method::new(Kind::Fp8, Code::Fp8, block(json, "weight_block_size")?))
 }
 

@@ -8,8 +8,8 @@ use millrace_core::layout::Dtype;
 use tokenizers::utils::SysRegex;
 
 use super::Code;
-use super::method::{Kind, Method};
-use crate::spec::{Mixer, Weight};
+use super::method::{Kind, MX_BLOCK, Method};
+use crate::spec::{Mixer, Shard, SparseKeys, Weight};
 use crate::{Checkpoint, ModelSpec, directory_config};
 
 /// A GPU's kernels read so many neighbouring weights at a time.
@@ -38,6 +38,7 @@ impl Checkpoint {
             // MLA's up projection is absorbed into two plain tensors.
             let absorbed = spec.layers.iter().filter_map(|layer| match &layer.mixer {
                 Mixer::Mla(mla) => Some(&mla.kv_up.name),
+                Mixer::Sparse(sparse) if let SparseKeys::Latent(up) = &sparse.keys => Some(&up.name),
                 _ => None,
             });
             let absorbed: BTreeSet<&String> = absorbed.collect();
@@ -60,7 +61,11 @@ impl Checkpoint {
             taken && ignored.iter().all(|pattern| pattern.find_iter(module).next().is_none())
         };
         let group = method.blocks.iter().map(|[_, columns]| *columns).max().unwrap_or(usize::MAX);
-        spec.weights().into_iter().filter(is_quantized).map(|weight| (weight.name.clone(), (method.code, group))).collect()
+        let format = |weight: &Weight| match weight.shard {
+            Shard::Expert(_) if method.fp4_experts => (Code::Fp4, MX_BLOCK),
+            _ => (method.code, group),
+        };
+        spec.weights().into_iter().filter(is_quantized).map(|weight| (weight.name.clone(), format(weight))).collect()
     }
 }
 

@@ -5,6 +5,7 @@
 mod branches;
 mod layer_inputs;
 mod mamba;
+mod sparse;
 
 use super::{
     Attention, AttentionShape, GatedDeltaNet, GatedMlp, GeluMlp, Layer, Linear, LongRotary, Mixer, Mla, Mlp, ModelSpec, Moe, Norm,
@@ -39,6 +40,8 @@ pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
             .or(extras.embedding_scale),
         positions: learned.then(|| model.replicated("embed_positions.weight", &[config.max_positions, config.hidden_size])),
         layer_embeddings: model.layer_embeddings(),
+        hyper_connections: model.hyper_connections(),
+        shared_top_k: model.shared_top_k(),
         ropes: ropes(config, extras),
         attention: attention_shape(&config.attention, extras),
         norm,
@@ -134,11 +137,15 @@ impl Module<'_> {
             mlp_output_norm: sandwich("post_feedforward_layernorm"),
             input: self.layer_input(index),
             scale: extras.layer_scales.then(|| self.replicated("layer_scalar", &[1])),
+            stream_mixes: self.stream_mixes(),
         }
     }
 
     /// The mixer and its output projection.
     fn attention(&self, layer: usize, rotary: bool) -> (Mixer, Linear) {
+        if let Some(sparse) = self.sparse_attention(layer) {
+            return sparse;
+        }
         let attention = &self.config.attention;
         let (mixer, value_dim) = match &attention.kind {
             AttentionKind::Grouped(grouped) => {
@@ -243,6 +250,7 @@ impl Module<'_> {
         let width = self.mlp_width(layer);
         match (self.extras.experts_of(self.config, layer), self.config.mlp.kind) {
             _ if self.extras.no_mlp_layers.contains(&layer) => Mlp::Absent,
+            (Some(experts), _) if self.extras.hashed_layers.contains(&layer) => Mlp::Moe(Box::new(self.hashed_moe(experts))),
             (Some(experts), _) => Mlp::Moe(Box::new(self.moe(experts))),
             (None, MlpKind::SwiGlu) => Mlp::Gated(self.gated(width)),
             (None, MlpKind::Gelu) => Mlp::Gelu(GeluMlp {
@@ -275,6 +283,8 @@ impl Module<'_> {
             router_bias: (self.extras.mlp_bias && !self.extras.unbiased_experts).then(|| self.replicated("gate.bias", &[count])),
             score_bias: experts.router.bias.then(|| self.replicated("gate.e_score_correction_bias", &[count])),
             experts: (0..count).map(|index| self.expert(index, experts.width)).collect(),
+            sqrt_softplus: self.extras.sqrt_softplus_scores,
+            token_experts: None,
             first_expert: 0,
             latent: self.extras.expert_latent.map(latent),
             shared: (experts.shared_width > 0).then(|| self.child("shared_experts").gated(experts.shared_width)),

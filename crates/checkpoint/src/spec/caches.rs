@@ -105,6 +105,7 @@ impl Mixer {
             Self::Absent => Vec::new(),
             Self::Attention(attention) => vec![Cache::keys_values(attention.kv_heads, attention.head_dim, window)],
             Self::Mla(mla) => vec![Cache::latent(mla.shape.rank + mla.shape.turned_dim, window)],
+            Self::Sparse(sparse) => sparse.caches(),
             Self::DeltaNet(net) => {
                 let mut parts = value_heads(&net.shape, net.shape.key_dim * net.shape.value_dim);
                 (1..net.shape.conv_taps).for_each(|_| parts.extend(conv_channels(&net.shape)));

@@ -5,14 +5,16 @@ use super::{GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Norm, Weight};
 impl ModelSpec {
     /// Every tensor that the model needs, once, layer by layer. Of the ranks, only the leader needs those outside the layers.
     pub fn weights(&self) -> Vec<&Weight> {
+        let merges = self.hyper_connections.iter().filter(|_| self.placement.rank.is_last_stage());
+        let of_stage = self.layers.iter().flat_map(Layer::weights).chain(merges.flat_map(|own| own.head.tensors()));
         if !self.placement.rank.is_leader() {
-            return self.layers.iter().flat_map(Layer::weights).collect();
+            return of_stage.collect();
         }
         let mut all: Vec<&Weight> = self.embedding.tensors().chain(&self.positions).collect();
         if let Some(embeddings) = &self.layer_embeddings {
             all.extend(embeddings.table.tensors().chain(embeddings.projection.tensors()).chain(embeddings.norm.tensors()));
         }
-        all.extend(self.layers.iter().flat_map(Layer::weights));
+        all.extend(of_stage);
         all.extend(self.norm.tensors().chain(self.head.iter().flat_map(Linear::tensors)));
         all
     }
@@ -35,6 +37,7 @@ impl Layer {
             all.extend(input.gate.tensors().chain(input.output.tensors()).chain(input.output_norm.tensors()));
         }
         all.extend(&self.scale);
+        all.extend(self.stream_mixes.iter().flatten().flat_map(super::StreamMix::tensors));
         all.retain(|weight| weight.is_stored());
         all
     }
@@ -66,6 +69,7 @@ impl Mixer {
                 all.extend(net.input.tensors().chain([&net.conv, &net.a_log, &net.dt_bias]).chain(net.norm.tensors()));
                 all.extend(net.conv_bias.iter().chain(&net.skip));
             }
+            Self::Sparse(sparse) => sparse.list(all),
             Self::Absent => {}
         }
     }
@@ -78,7 +82,7 @@ impl Mlp {
             Self::Gelu(mlp) => all.extend(mlp.up.tensors().chain(mlp.down.tensors())),
             Self::Moe(moe) => {
                 all.extend([&moe.router].into_iter().chain(&moe.router_bias).chain(&moe.score_bias));
-                all.extend(&moe.expert_scales);
+                all.extend(moe.expert_scales.iter().chain(&moe.token_experts));
                 if let Some(super::BranchNorms { router, routed_input, routed_output, shared_output }) = &moe.branch_norms {
                     all.extend([router, routed_input, routed_output, shared_output].into_iter().flat_map(Norm::tensors));
                 }
@@ -97,13 +101,13 @@ impl GatedMlp {
 }
 
 impl Linear {
-    fn tensors(&self) -> impl Iterator<Item = &Weight> {
+    pub(super) fn tensors(&self) -> impl Iterator<Item = &Weight> {
         self.weights.iter().enumerate().flat_map(|(index, weight)| [weight].into_iter().chain(self.biases.get(index)))
     }
 }
 
 impl Norm {
-    fn tensors(&self) -> impl Iterator<Item = &Weight> {
+    pub(super) fn tensors(&self) -> impl Iterator<Item = &Weight> {
         [&self.weight].into_iter().chain(&self.bias)
     }
 }

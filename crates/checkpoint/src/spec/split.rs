@@ -35,6 +35,7 @@ impl ModelSpec {
             embedding: self.embedding.clone(),
             positions: self.positions.clone(),
             layer_embeddings: self.layer_embeddings.clone(),
+            hyper_connections: self.hyper_connections.clone(),
             ropes: self.ropes.clone(),
             norm: self.norm.clone(),
             head: self.head.clone(),
@@ -90,6 +91,17 @@ impl Rank {
                 self.split_linear(&mut net.input);
                 let weights = [&mut net.conv, &mut net.a_log, &mut net.dt_bias, &mut net.norm.weight];
                 weights.into_iter().chain(&mut net.conv_bias).chain(&mut net.skip).for_each(|weight| self.split_weight(weight));
+            }
+            Mixer::Sparse(sparse) => {
+                sparse.heads /= size;
+                self.split_linear(&mut sparse.query_up);
+                match &mut sparse.keys {
+                    super::SparseKeys::Latent(up) => self.split_weight(up),
+                    super::SparseKeys::Compressed(keys) => {
+                        keys.groups /= size;
+                        [&mut keys.sinks, &mut keys.group_output].into_iter().for_each(|weight| self.split_weight(weight));
+                    }
+                }
             }
             Mixer::Absent => {}
         }

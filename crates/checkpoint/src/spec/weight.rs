@@ -27,6 +27,8 @@ pub(crate) enum Values {
     Scaled(u32),
     /// All are the same, and the checkpoint has no tensor.
     Constant(u32),
+    /// The stored ones, which must be indices below this.
+    Below(usize),
 }
 
 /// Some rows or columns of a tensor, joined in order.

@@ -28,6 +28,14 @@ impl Checkpoint {
             Values::Scaled(factor) => {
                 self.stored_weight(weight, reblock)?.to_f32().into_iter().map(|x| x * f32::from_bits(factor)).collect()
             }
+            Values::Below(end) => {
+                let numbers = self.stored_weight(weight, reblock)?.to_f32();
+                if let Some(wrong) = numbers.iter().find(|x| !(0.0..end as f32).contains(*x) || x.fract() != 0.0) {
+                    let reason = format!("holds {wrong}, which is not an index below {end}");
+                    return Err(CheckpointError::malformed(self.path(), format!("tensor {}", weight.name), reason));
+                }
+                numbers
+            }
             Values::Constant(number) => vec![f32::from_bits(number); weight.elements()],
         };
         let bytes: Vec<u8> = numbers.into_iter().flat_map(f32::to_le_bytes).collect();
