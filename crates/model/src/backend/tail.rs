@@ -1,5 +1,5 @@
-//! What of a step still matters once the last layer has stored its keys and values. No later layer reads what that layer makes of a token, so it is
-//! computed only for tokens that something is drawn after: of a prompt one token at most (`docs/design/engine.md`).
+//! What of a step still matters once the last layer with a cache has written it. No other token reads what becomes of a token from there
+//! on, so that is computed only for tokens that something is drawn after: of a prompt one token at most (`docs/design/engine.md`).
 
 use super::Row;
 

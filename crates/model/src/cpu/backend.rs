@@ -62,7 +62,8 @@ struct Scratch {
 
 pub(crate) struct Pass<'a> {
     input: PassInput<'a>,
-    /// Of the tokens that are still computed.
+    /// The rows that are still computed.
+    rows: &'a [Row<'a>],
     batches: Batches<'a>,
     /// For each RoPE.
     angles: Vec<Angles>,
@@ -192,6 +193,7 @@ impl Backend for Cpu {
         self.scratch.gates.clear();
         Ok(Pass {
             input,
+            rows: input.rows,
             batches: self.attention.batches(input.rows),
             angles: self.ropes.iter().map(|rope| Angles::new(rope, input.rows)).collect(),
             segments: self.state_block_tokens.map(|block_tokens| recurrent::segments(input.rows, block_tokens)).unwrap_or_default(),
@@ -234,7 +236,7 @@ impl Backend for Cpu {
 
     fn qkv(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, heads: &Heads<Self>) -> Result<(), ModelError> {
         let Scratch { hidden, qkv, gates, .. } = &mut self.scratch;
-        let tokens = Tokens { rows: pass.input.rows, angles: pass.angles(layer), group: self.group.as_deref() };
+        let tokens = Tokens { rows: pass.rows, angles: pass.angles(layer), group: self.group.as_deref() };
         heads.project(hidden, layer.input_norm.get(), &mut self.multiplier, tokens, [qkv, gates])?;
         self.store(pass, layer.index);
         Ok(())
@@ -276,7 +278,8 @@ impl Backend for Cpu {
         let (tail, tokens) = (pass.input.tail.expect("the pass has a tail"), pass.batches.tokens());
         let Scratch { hidden, layer_inputs, qkv, gates, .. } = &mut self.scratch;
         [hidden, layer_inputs, qkv, gates].into_iter().for_each(|numbers| tail.keep(numbers, numbers.len() / tokens));
-        pass.batches = self.attention.batches(&tail.rows);
+        (pass.rows, pass.batches) = (&tail.rows, self.attention.batches(&tail.rows));
+        pass.angles = self.ropes.iter().map(|rope| Angles::new(rope, &tail.rows)).collect();
         self.multiplier.lora.select(&tail.rows)
     }
 

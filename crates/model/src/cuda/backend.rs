@@ -326,7 +326,10 @@ impl Backend for Cuda {
         self.lora.keep_tail();
         // A stage without a mixer has no `mixed`.
         let mixed = Some(&mut pass.mixed).filter(|mixed| mixed.defined());
-        for activations in [pass.hidden.states()?].into_iter().chain(mixed).chain(&mut pass.gates).chain(&mut pass.layer_inputs) {
+        let angles = pass.angles.iter_mut().flat_map(|angles| [&mut angles.cos, &mut angles.sin]);
+        for activations in
+            [pass.hidden.states()?].into_iter().chain(mixed).chain(angles).chain(&mut pass.gates).chain(&mut pass.layer_inputs)
+        {
             *activations = activations.f_index_select(0, tokens)?;
         }
         Ok(())

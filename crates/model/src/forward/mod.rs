@@ -81,6 +81,8 @@ pub(crate) struct Decoder<B: Backend> {
     hidden_size: usize,
     /// Elements of a token between stages.
     stage_width: usize,
+    /// The last layer that caches anything. From there on only the [`Tail`] is computed.
+    tail_layer: usize,
     long_rope: Option<LongRope>,
     /// The KV memory as the backend sees it.
     slab: Arc<KvSlab>,
@@ -125,6 +127,7 @@ impl<B: Backend> Decoder<B> {
             pages,
             hidden_size,
             stage_width,
+            tail_layer: spec.layers.iter().rposition(|layer| !layer.caches.is_empty()).unwrap_or(spec.layers.len() - 1),
             long_rope,
             slab,
             block_tokens: layout.block_tokens.into(),
@@ -179,7 +182,7 @@ impl<B: Backend> Decoder<B> {
             }
             write_cache(backend, &mut run.pass, layer)?;
             backend.write_back(&mut run.pass, layer, run.report)?;
-            let tail = run.input.tail.filter(|_| layer.index + 1 == model.layers.len());
+            let tail = run.input.tail.filter(|_| layer.index == self.tail_layer);
             if run.cancelled.get() || tail.is_some_and(|tail| tail.rows.is_empty()) {
                 return Ok(false);
             }
