@@ -242,7 +242,7 @@ impl GatedDeltaNet {
     /// The projection to the convolution's channels, the output's gate, then `beta` and the decay of each value head.
     /// Mamba-2 has the gate, the channels, then the time step of each value head.
     pub fn ordered_input(&self) -> Linear {
-        let ([qkvz, ba], true) = (&self.input.weights[..2], self.input_by_head) else { return self.input.clone() };
+        let ([qkvz, ba], true) = (&self.input.weights[..], self.input_by_head) else { return self.input.clone() };
         let DeltaNet { key_heads, value_heads, key_dim, value_dim, .. } = self.shape;
         let by_part = |weight: &Weight, lens: &[usize]| -> Vec<Weight> {
             let (stride, start) = (lens.iter().sum::<usize>(), |part: usize| lens[..part].iter().sum::<usize>());
