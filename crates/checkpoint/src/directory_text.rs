@@ -7,7 +7,7 @@ use crate::directory_vocabulary::Origin;
 use crate::mapping::read_small;
 use crate::template::{ChatTemplates, SpecialTokens};
 use crate::text::{CONTRADICTION, guarded};
-use crate::{CheckpointError, ModelConfig, TextCodec, directory_vocabulary, template_mistral};
+use crate::{CheckpointError, ModelConfig, TextCodec, directory_vocabulary, template_deepseek, template_mistral};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,6 +17,8 @@ use tokenizers::{AddedToken, Tokenizer};
 pub(crate) const TOKENIZER_BYTES_MAX: u64 = 256 << 20;
 /// Largest chat template and tokenizer_config.json.
 const TEMPLATE_BYTES_MAX: u64 = 16 << 20;
+/// Gemma 4 ends a turn with the first and waits for its tools' results with the second. Only generation_config.json lists both.
+const GEMMA4_ENDS: [&str; 2] = ["<turn|>", "<|tool_response>"];
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
@@ -68,9 +70,14 @@ pub(crate) fn open(
     let ends = [eos.as_ref(), special.get("eos_token")].map(|token| id(&tokenizer, token));
     // End tokens are in the fingerprint, and the other kinds of file were not read when those models got theirs.
     config.eos.extend(ends.into_iter().flatten().filter(|_| origin == Origin::Transformers));
+    if config.architecture.name().starts_with("gemma4") {
+        let ends = GEMMA4_ENDS.map(|token| id(&tokenizer, Some(&token.into())));
+        config.eos.extend(ends.into_iter().flatten());
+    }
     config.eos.sort_unstable();
     config.eos.dedup();
     let template = template.or_else(|| named_template(&files.processor["chat_template"], "default"));
+    let template = template.or_else(|| template_deepseek::of_model_type(config.architecture.name()));
     let tool_use = files.template("tool_use", "additional_chat_templates/tool_use.jinja")?;
     let template = match (template, &origin) {
         (None, Origin::Tekken { version }) => template_mistral::of_version(version),

@@ -48,6 +48,7 @@ pub mod spec;
 mod stream;
 mod strftime;
 mod template;
+mod template_deepseek;
 mod template_fit;
 mod template_messages;
 mod template_mistral;

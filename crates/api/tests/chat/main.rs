@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 mod adapters;
+mod builtin;
 mod families;
 mod fitting;
 mod limits;
@@ -24,8 +25,16 @@ static DEMO: LazyLock<Checkpoint> = LazyLock::new(|| {
     Checkpoint::open(&path).unwrap()
 });
 
-/// A model without weights whose tokens are `</s>`, the bytes and the `special` ones.
+/// A model without weights whose tokens are `</s>`, the `special` ones and the bytes.
 fn model_with(template: &str, special: &[&str]) -> Checkpoint {
+    let config = json!({
+        "model_type": "llama", "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1,
+        "max_position_embeddings": 4096, "rms_norm_eps": 1e-5,
+    });
+    model_of(config, Some(template), special)
+}
+
+fn model_of(mut config: Value, template: Option<&str>, special: &[&str]) -> Checkpoint {
     let directory = tempfile::tempdir().unwrap();
     let write = |name: &str, text: String| std::fs::write(directory.path().join(name), text).unwrap();
     let added = ["</s>"].iter().chain(special).map(|token| (*token).to_owned());
@@ -39,13 +48,12 @@ fn model_with(template: &str, special: &[&str]) -> Checkpoint {
         "decoder": {"type": "Sequence", "decoders": [{"type": "ByteFallback"}, {"type": "Fuse"}]},
         "model": {"type": "BPE", "byte_fallback": true, "vocab": vocab, "merges": []},
     });
-    let config = json!({
-        "model_type": "llama", "vocab_size": tokens.len(), "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1,
-        "num_attention_heads": 1, "max_position_embeddings": 4096, "rms_norm_eps": 1e-5, "eos_token_id": 0,
-    });
+    (config["vocab_size"], config["eos_token_id"]) = (tokens.len().into(), 0.into());
     write("tokenizer.json", tokenizer.to_string());
     write("config.json", config.to_string());
-    write("chat_template.jinja", template.into());
+    if let Some(template) = template {
+        write("chat_template.jinja", template.into());
+    }
     Checkpoint::open_weights_optional(directory.path()).unwrap()
 }
 
