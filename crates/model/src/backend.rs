@@ -8,17 +8,19 @@ pub(crate) mod recurrent;
 mod row;
 mod shape;
 mod tail;
+mod tensor_ops;
 pub(crate) mod weights;
 
 use millrace_checkpoint::spec;
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_kernels::Team;
-use tch::{Kind, Tensor};
+use tch::{Device, Kind, Tensor};
 
 pub(crate) use self::collective::Collective;
 pub(crate) use self::row::{Row, Sample};
 pub(crate) use self::shape::{CacheId, attention_shape, element};
 pub(crate) use self::tail::Tail;
+pub(crate) use self::tensor_ops::{TensorOps, sinkhorn};
 use self::weights::{Bytes, DeltaNet, Ends, GatedMlp, Heads, Latent, Layer, LayerInput, Mlp, Model, Moe, Norm};
 use crate::ModelError;
 use crate::sampler::Output;
@@ -187,6 +189,12 @@ pub(crate) trait Loader<B: Backend>: Sync {
     fn linear(&self, linear: &spec::Linear) -> Result<B::Linear, ModelError>;
 
     fn floats(&self, weight: &spec::Weight) -> Result<B::Floats, ModelError>;
+
+    /// A weight that LibTorch's operators read, on the backend's device.
+    fn f32_tensor(&self, weight: &spec::Weight) -> Result<Tensor, ModelError>;
+
+    /// The type in which those operators multiply fastest, within the engine's dtype, and that device.
+    fn tensor_options(&self) -> (Kind, Device);
 
     /// The scale of a norm, which a loader of random weights sets to one.
     fn norm_scale(&self, weight: &spec::Weight) -> Result<B::Floats, ModelError> {

@@ -45,6 +45,9 @@ pub enum ModelError {
     /// Something that only processors do.
     #[error("a CUDA device does not do {0}; --device cpu does")]
     OnlyOnProcessors(&'static str),
+    /// Sparse attention runs in LibTorch's operators.
+    #[error("--batch-invariant is not available for a model with sparse attention")]
+    SparseNotInvariant,
     /// Products in f32 take weights as they are.
     #[error("with --dtype f32 weights are kept as the file has them; --weights bf16 and q8_0 are for --dtype bf16")]
     ExactWeights,

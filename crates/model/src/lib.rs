@@ -25,6 +25,7 @@ mod memory;
 pub mod open;
 pub mod ranks;
 mod sampling;
+mod sparse;
 mod tensors;
 mod vision;
 mod warm_up;

@@ -13,6 +13,7 @@ mod misplaced;
 mod quantized;
 mod ranks;
 mod smollm;
+mod sparse;
 mod spec;
 mod tokenizer_files;
 mod vision;

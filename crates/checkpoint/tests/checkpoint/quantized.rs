@@ -51,7 +51,9 @@ impl Model {
             let [start, end] = [0, 1].map(|end| info["data_offsets"][end].as_u64().unwrap() as usize);
             (name, Tensor { dtype: info["dtype"].clone(), shape: info["shape"].clone(), bytes: data[start..end].into() })
         };
-        let tensors = serde_json::from_slice::<BTreeMap<_, _>>(header).unwrap().into_iter().map(tensor).collect();
+        let mut header: BTreeMap<_, _> = serde_json::from_slice(header).unwrap();
+        header.retain(|_, info: &mut Value| info.get("dtype").is_some());
+        let tensors = header.into_iter().map(tensor).collect();
         let modelopt = Some(dir.join("hf_quant_config.json")).filter(|path| path.exists()).map(|path| read_json(&path));
         Self { config: read_json(&dir.join("config.json")), modelopt, tensors }
     }
@@ -137,7 +139,7 @@ fn options_that_are_not_implemented_are_refused_by_name() {
         ("gptq-v2", "rotation", json!("hadamard")),
         ("gptq-v2", "dynamic.+:mlp.bits", json!(8)),
         ("fp8-tensor", "fmt", json!("e5m2")),
-        ("fp8-tensor", "expert_dtype", json!("fp4")),
+        ("fp8-tensor", "expert_dtype", json!("int4")),
         ("fp8-tensor", "kv_cache_scheme", json!("static")),
         ("compressed-int4", "format", json!("marlin-24")),
         ("compressed-int4", "sparsity_config.format", json!("sparse-24-bitmask")),
@@ -153,6 +155,39 @@ fn options_that_are_not_implemented_are_refused_by_name() {
         let model = Model::read(fixture).set(field, value);
         model.refused(&format!("quantization_config.{field} = "));
         assert!(Checkpoint::open_without_weights(model.write().path()).is_err(), "a coordinator refuses {field} too");
+    }
+}
+
+/// DeepSeek-V4 calls its scales `scale`, and has two FP4 codes in each I8 of an expert.
+#[test]
+fn fp4_experts_load_beside_fp8() {
+    let mut model = Model::read("../tiny-deepseek-v4").set("quant_method", json!("fp8")).set("weight_block_size", json!([16, 64]));
+    let mut put = |name: &str, dtype: &str, shape: [usize; 2], bytes: &[u8]| {
+        let bytes = bytes.iter().copied().cycle().take(shape[0] * shape[1]).collect();
+        model.tensors.insert(format!("layers.0.{name}"), Tensor { dtype: json!(dtype), shape: json!(shape), bytes });
+    };
+    put("ffn.experts.0.w2.weight", "I8", [48, 16], &[0xf1]);
+    put("ffn.experts.0.w2.scale", "F8_E8M0", [48, 1], &[127, 129]);
+    put("attn.wo_a.weight", "F8_E4M3", [32, 64], &[0x3c]);
+    put("attn.wo_a.scale", "F8_E8M0", [2, 1], &[126, 128]);
+    let folder = model.write();
+    let checkpoint = Checkpoint::open(folder.path()).unwrap();
+    let numbers = |name: &str| checkpoint.tensor(&format!("model.layers.0.{name}.weight")).unwrap().to_f32();
+    assert_eq!(numbers("mlp.experts.0.down_proj")[30..34], [0.5, -6.0, 2.0, -24.0]);
+    assert_eq!(numbers("self_attn.o_a_proj")[16 * 64 - 1..][..2], [0.75, 3.0]);
+    model.tensors.remove("layers.0.ffn.experts.0.w2.scale");
+    model.refused("needs tensor layers.0.ffn.experts.0.w2.weight_scale_inv");
+}
+
+#[test]
+fn a_table_of_experts_names_only_those_that_exist() {
+    for wrong in [6i64, -1, 1 << 32] {
+        let mut model = Model::read("../tiny-deepseek-v4");
+        model.tensors.get_mut("layers.0.ffn.gate.tid2eid").unwrap().bytes[8..16].copy_from_slice(&wrong.to_le_bytes());
+        let folder = model.write();
+        let checkpoint = Checkpoint::open(folder.path()).unwrap();
+        let error = checkpoint.spec().weights().into_iter().find_map(|weight| checkpoint.weight(weight).err()).unwrap().to_string();
+        assert!(error.contains(&format!("tid2eid: holds {}, which is not an index below 6", wrong as f32)), "{error}");
     }
 }
 

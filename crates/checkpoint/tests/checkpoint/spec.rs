@@ -89,6 +89,9 @@ fn check_mixer(layer: &Layer) {
             own.chain(net.shape.mamba.map(|_| &net.norm.weight)).chain(tensors(&net.input)).collect()
         }
         Mixer::Absent => return assert!(layer.output.is_none() && layer.caches.is_empty()),
+        // Its output projection takes groups of heads.
+        Mixer::Sparse(sparse) if let Some(keys) = sparse.compressed() => vec![&keys.group_output],
+        Mixer::Sparse(sparse) => tensors(&sparse.query_up),
         other => panic!("{other:?} is not checked"),
     };
     assert_pair(&inputs, layer.output.as_ref().unwrap());

@@ -4,6 +4,7 @@
 use millrace_checkpoint::{Activation, DeltaNet as DeltaShape, Experts as MoeShape, GateUp, Latent as MlaShape, QueryScale};
 
 use super::Backend;
+use crate::sparse::{SparseAttention, SparseModel, StreamMix};
 
 /// Added to the sum of a token's expert weights before they are divided by it.
 pub(crate) const ROUTER_SUM_EPS: f32 = 1e-20;
@@ -17,6 +18,8 @@ pub(crate) struct Model<B: Backend> {
     pub(crate) layers: Vec<Layer<B>>,
     /// `None` on all ranks but the leader.
     pub(crate) ends: Option<Ends<B>>,
+    /// Set where the layers' mixers are sparse.
+    pub(crate) sparse: Option<SparseModel>,
 }
 
 /// What comes before the first layer and after the last.
@@ -44,6 +47,7 @@ pub(crate) struct Layer<B: Backend> {
     pub(crate) mlp_norm: Norm<B>,
     pub(crate) mlp: FeedForward<B>,
     pub(crate) mlp_output_norm: Option<Norm<B>>,
+    pub(crate) stream_mixes: Option<[StreamMix; 2]>,
     pub(crate) input: Option<Box<LayerInput<B>>>,
     /// `[1]`.
     pub(crate) scale: Option<B::Floats>,
@@ -78,6 +82,7 @@ pub(crate) enum Mixer<B: Backend> {
     Attention(Box<Heads<B>>),
     Mla(Box<Latent<B>>),
     DeltaNet(Box<DeltaNet<B>>),
+    Sparse(Box<SparseAttention<B>>),
     Absent,
 }
 
@@ -165,6 +170,9 @@ pub(crate) struct Moe<B: Backend> {
     pub(crate) router_bias: Option<B::Floats>,
     /// Added to the scores, for the choice only.
     pub(crate) score_bias: Option<B::Floats>,
+    pub(crate) sqrt_softplus: bool,
+    /// `[vocab, chosen]`.
+    pub(crate) token_experts: Option<B::Floats>,
     pub(crate) experts: B::Experts,
     /// The router's index of the first of `experts`.
     pub(crate) first_expert: usize,
@@ -231,6 +239,7 @@ impl<B: Backend> Bytes for Mixer<B> {
             Self::Attention(heads) => heads.qkv.bytes(),
             Self::Mla(mla) => mla.down.bytes() + mla.query.as_ref().map_or(0, |(_, up)| up.bytes()) + mla.up.bytes(),
             Self::DeltaNet(net) => net.input.bytes(),
+            Self::Sparse(attention) => attention.bytes(),
             Self::Absent => 0,
         }
     }

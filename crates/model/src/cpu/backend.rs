@@ -1,5 +1,7 @@
 //! The CPU's operations, over scratch buffers that outlive the step.
 
+mod tensor_ops;
+
 use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
@@ -12,7 +14,7 @@ use crate::backend::recurrent::{self, Segment};
 use crate::backend::weights::{
     DeltaNet, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, LayerInput, Mixer, Mlp, Model, Moe, Norm,
 };
-use crate::backend::{Backend, CacheId, Collective, PassInput, Row, element, split_layer_inputs};
+use crate::backend::{Backend, CacheId, Collective, PassInput, Row, TensorOps, element, split_layer_inputs};
 use crate::cpu::ALONE_MAX;
 use crate::cpu::attend::LayerStep;
 use crate::cpu::delta::States;
@@ -29,8 +31,8 @@ use crate::{ModelError, Settings, tensors};
 
 pub(crate) struct Cpu {
     ropes: Vec<Rotary>,
-    /// Tokens of a block, where the model has recurrent layers.
-    state_block_tokens: Option<usize>,
+    block_tokens: usize,
+    is_recurrent: bool,
     attention: Kinds,
     /// Of the cached entries.
     element: Element,
@@ -79,7 +81,8 @@ impl Cpu {
         let shard = KvShard::new(spec, layout);
         Self {
             ropes: spec.ropes.clone(),
-            state_block_tokens: recurrent::is_recurrent(spec).then(|| layout.block_tokens.into()),
+            block_tokens: layout.block_tokens.into(),
+            is_recurrent: recurrent::is_recurrent(spec),
             attention: Kinds::new(spec, (layout, &shard), dtype, compute.batch_invariant),
             element: element(layout.dtype),
             multiplier: Multiplier::new(compute, dtype),
@@ -100,6 +103,9 @@ impl Cpu {
 
     /// Decides which matmuls LibTorch runs, and makes its copy of their weights.
     pub(super) fn choose_matmuls(&mut self, loader: &Loader<'_>, model: &mut Model<Self>) -> Result<(), ModelError> {
+        if loader.compute.batch_invariant && model.sparse.is_some() {
+            return Err(ModelError::SparseNotInvariant);
+        }
         let (Self { multiplier, attention, slab, .. }, weight_bytes) = (self, model.decode_bytes());
         let pool_bytes = (slab.cell_bytes() * slab.layers() * slab.whole_slots()) as u64;
         let layers = model.layers.iter_mut().map(Layer::linears).collect();
@@ -196,7 +202,7 @@ impl Backend for Cpu {
             rows: input.rows,
             batches: self.attention.batches(input.rows),
             angles: self.ropes.iter().map(|rope| Angles::new(rope, input.rows)).collect(),
-            segments: self.state_block_tokens.map(|block_tokens| recurrent::segments(input.rows, block_tokens)).unwrap_or_default(),
+            segments: if self.is_recurrent { recurrent::segments(input.rows, self.block_tokens) } else { Vec::new() },
             attended_len: None,
             output: Output::default(),
             _no_grad: tch::no_grad_guard(),
@@ -225,12 +231,11 @@ impl Backend for Cpu {
     }
 
     fn hidden(&mut self, pass: &mut Pass<'_>) -> Result<Tensor, ModelError> {
-        let shape = [pass.batches.tokens() as i64, self.hidden_size as i64];
-        let hidden = tensors::from_f32(&self.scratch.hidden, &shape, Kind::Float, Device::Cpu)?;
+        let hidden = self.states(pass)?;
         if self.layer_inputs_width == 0 || self.is_last_stage {
             return Ok(hidden);
         }
-        let shape = [shape[0], self.layer_inputs_width as i64];
+        let shape = [hidden.size()[0], self.layer_inputs_width as i64];
         Ok(Tensor::f_cat(&[hidden, tensors::from_f32(&self.scratch.layer_inputs, &shape, Kind::Float, Device::Cpu)?], 1)?)
     }
 
@@ -312,8 +317,13 @@ impl Backend for Cpu {
         mlp.add(&mut self.scratch.hidden, layer.around_mlp(self.group.as_deref()), &mut self.multiplier, &mut self.scratch.between)
     }
 
-    fn moe_add(&mut self, _: &mut Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError> {
-        moe.add(&mut self.scratch.hidden, layer.around_mlp(self.group.as_deref()), &mut self.multiplier, &mut self.scratch.between)
+    fn moe_add(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError> {
+        moe.add(
+            (&mut self.scratch.hidden, pass.rows),
+            layer.around_mlp(self.group.as_deref()),
+            &mut self.multiplier,
+            &mut self.scratch.between,
+        )
     }
 
     fn layer_input_add(&mut self, _: &mut Pass<'_>, input: &LayerInput<Self>) -> Result<(), ModelError> {
@@ -375,7 +385,7 @@ impl Layer<Cpu> {
             Mixer::Attention(heads) => vec![&mut heads.qkv],
             Mixer::Mla(mla) => [&mut mla.down].into_iter().chain(mla.query.as_mut().map(|(_, up)| up)).collect(),
             Mixer::DeltaNet(net) => vec![&mut net.input],
-            Mixer::Absent => Vec::new(),
+            Mixer::Sparse(_) | Mixer::Absent => Vec::new(),
         };
         all.extend(&mut self.output);
         match &mut self.mlp {

@@ -8,6 +8,7 @@ use millrace_checkpoint::{Experts as Shape, Groups, Router, Score};
 use millrace_kernels::{Into, Norm, Team, elementwise};
 
 use crate::ModelError;
+use crate::backend::Row;
 use crate::backend::weights::{BranchNorms, Bytes, GatedMlp, Moe, ROUTER_SUM_EPS};
 use crate::cpu::attend::rows_of;
 use crate::cpu::feed::Exit;
@@ -15,6 +16,8 @@ use crate::cpu::linear::Linear;
 use crate::cpu::matmul::{Between, Multiplier, sized};
 use crate::cpu::{ALONE_MAX, Cpu};
 
+/// For each of the router's experts its tokens, with their weights.
+type Chosen = [Vec<(usize, f32)>];
 /// An expert with its tokens and their weights, and whether those multiply its input.
 type Weighted<'a> = ((&'a GatedMlp<Cpu>, &'a Vec<(usize, f32)>), bool);
 
@@ -28,19 +31,19 @@ impl Moe<Cpu> {
     /// `hidden += shared(norm(hidden)) + sum over a token's experts of weight * expert(norm(hidden))`. That whole sum goes through `exit`.
     pub(crate) fn add(
         &self,
-        hidden: &mut [f32],
+        (hidden, rows): (&mut [f32], &[Row]),
         (norm, exit): (Norm<'_>, Exit<'_>),
         multiplier: &mut Multiplier,
         between: &mut Between,
     ) -> Result<(), ModelError> {
+        let chosen = self.route((hidden, rows), self.branch_norms.as_ref().map_or(norm, |norms| norms.router.get()), multiplier);
         if let Some(norms) = &self.branch_norms {
-            return self.add_branches(hidden, (norm, norms, exit), multiplier, between);
+            return self.add_branches((hidden, &chosen), (norm, norms, exit), multiplier, between);
         }
         if let Some(projections) = &self.latent {
-            return self.add_latent(hidden, (norm, projections, exit), multiplier, between);
+            return self.add_latent((hidden, &chosen), (norm, projections, exit), multiplier, between);
         }
         let ([gated, own, sum], width) = (between, self.router.columns());
-        let chosen = self.route(hidden, norm, multiplier);
         // A gated shared expert is one more expert, chosen by every token.
         let shared_weights = self.shared_gate.as_ref().map(|gate| {
             let mut logits = vec![0.0; hidden.len() / width];
@@ -62,15 +65,15 @@ impl Moe<Cpu> {
     /// As [`Self::add`], where each branch is summed over the ranks and normalised before the two join.
     fn add_branches(
         &self,
-        hidden: &mut [f32],
+        (hidden, chosen): (&mut [f32], &Chosen),
         (norm, norms, exit): (Norm<'_>, &BranchNorms<Cpu>, Exit<'_>),
         multiplier: &mut Multiplier,
         [gated, own, both]: &mut Between,
     ) -> Result<(), ModelError> {
         let (shared, width) = (self.shared.as_ref().expect("one branch is the shared expert"), self.router.columns());
-        let (chosen, both) = (self.route(hidden, norms.router.get(), multiplier), sized(both, 2 * hidden.len()));
+        let both = sized(both, 2 * hidden.len());
         let (routed, dense) = both.split_at_mut(hidden.len());
-        self.sum(self.routed(&chosen), (hidden, Some(norms.routed_input.get())), multiplier, ([gated, own], routed))?;
+        self.sum(self.routed(chosen), (hidden, Some(norms.routed_input.get())), multiplier, ([gated, own], routed))?;
         let gated = shared.gate(hidden, Some(norm), multiplier, gated)?;
         multiplier.multiply(gated, None, &shared.down, Into::Set(dense))?;
         exit.group.map_or(Ok(()), |group| group.all_reduce_f32(both))?;
@@ -83,17 +86,17 @@ impl Moe<Cpu> {
     /// As [`Self::add`], with the routed experts in a latent. The projection back is linear, so each rank applies it to its own sum.
     fn add_latent(
         &self,
-        hidden: &mut [f32],
+        (hidden, chosen): (&mut [f32], &Chosen),
         (norm, [into, back], exit): (Norm<'_>, &[Linear; 2], Exit<'_>),
         multiplier: &mut Multiplier,
         [gated, own, all]: &mut Between,
     ) -> Result<(), ModelError> {
-        let (chosen, width) = (self.route(hidden, norm, multiplier), self.router.columns());
+        let width = self.router.columns();
         let latent_len = hidden.len() / width * into.matrix.rows();
         let (sum, latents) = sized(all, hidden.len() + 2 * latent_len).split_at_mut(hidden.len());
         let (latent, routed) = latents.split_at_mut(latent_len);
         multiplier.multiply(hidden, Some(norm), into, Into::Set(latent))?;
-        self.sum(self.routed(&chosen), (latent, None), multiplier, ([gated, own], routed))?;
+        self.sum(self.routed(chosen), (latent, None), multiplier, ([gated, own], routed))?;
         multiplier.multiply(routed, None, back, Into::Set(sum))?;
         if let Some(shared) = &self.shared {
             let gated = shared.gate(hidden, Some(norm), multiplier, gated)?;
@@ -102,14 +105,24 @@ impl Moe<Cpu> {
         exit.add(hidden, (sum, width), multiplier)
     }
 
-    /// For each of the router's experts its tokens, with their weights.
-    fn route(&self, hidden: &[f32], norm: Norm<'_>, multiplier: &mut Multiplier) -> Vec<Vec<(usize, f32)>> {
+    fn route(&self, (hidden, rows): (&[f32], &[Row]), norm: Norm<'_>, multiplier: &mut Multiplier) -> Vec<Vec<(usize, f32)>> {
         let mut logits = vec![0.0; hidden.len() / self.router.columns() * self.shape.count];
         multiplier.products.multiply(hidden, Some(norm), &self.router, Into::Set(&mut logits));
         if let Some(bias) = &self.router_bias {
             logits.chunks_exact_mut(bias.len()).for_each(|logits| elementwise::add(logits, bias));
         }
-        let mut chosen = tokens_of_experts(&self.shape, self.score_bias.as_deref(), &logits, multiplier.products.team());
+        let ids: Vec<usize> = rows.iter().flat_map(|row| row.tokens).map(|id| *id as usize).collect();
+        let Self { shape, sqrt_softplus, token_experts, .. } = self;
+        let of_token = |token: usize| {
+            let logits = &logits[token * shape.count..][..shape.count];
+            let all =
+                if *sqrt_softplus { logits.iter().map(root_of_softplus).collect() } else { scores(shape.router.score, logits) };
+            match token_experts {
+                Some(table) => of_listed(&all, &table[ids[token] * shape.chosen..][..shape.chosen]),
+                None => all,
+            }
+        };
+        let mut chosen = tokens_of_experts(shape, self.score_bias.as_deref(), (ids.len(), &of_token), multiplier.products.team());
         for (tokens, scale) in chosen.iter_mut().zip(self.expert_scales.iter().flatten()) {
             tokens.iter_mut().for_each(|(_, weight)| *weight *= scale);
         }
@@ -117,7 +130,7 @@ impl Moe<Cpu> {
     }
 
     /// This rank's routed experts.
-    fn routed<'a>(&'a self, chosen: &'a [Vec<(usize, f32)>]) -> impl Iterator<Item = Weighted<'a>> {
+    fn routed<'a>(&'a self, chosen: &'a Chosen) -> impl Iterator<Item = Weighted<'a>> {
         self.experts.iter().zip(&chosen[self.first_expert..]).map(|expert| (expert, self.weighted_input))
     }
 
@@ -154,11 +167,16 @@ impl Moe<Cpu> {
     }
 }
 
-/// For each expert its tokens, in order, with their weights; `logits`: `[tokens, experts]`.
-pub(crate) fn tokens_of_experts(shape: &Shape, bias: Option<&[f32]>, logits: &[f32], team: &Team) -> Vec<Vec<(usize, f32)>> {
-    let mut chosen = vec![Vec::new(); logits.len() / shape.count];
+/// For each expert its tokens, in order, with their weights, from the `scores` of so many `tokens`.
+pub(crate) fn tokens_of_experts(
+    shape: &Shape,
+    bias: Option<&[f32]>,
+    (tokens, scores): (usize, &(impl Fn(usize) -> Vec<f32> + Sync)),
+    team: &Team,
+) -> Vec<Vec<(usize, f32)>> {
+    let mut chosen = vec![Vec::new(); tokens];
     team.chunks(&mut chosen, 1, 1, |token, chosen| {
-        chosen[0] = choose(&shape.router, shape.chosen, bias, &logits[token * shape.count..][..shape.count]);
+        chosen[0] = choose(&shape.router, shape.chosen, bias, &scores(token));
     });
     let mut all = vec![Vec::new(); shape.count];
     for (token, chosen) in chosen.into_iter().enumerate() {
@@ -168,9 +186,8 @@ pub(crate) fn tokens_of_experts(shape: &Shape, bias: Option<&[f32]>, logits: &[f
 }
 
 /// A token's experts and their weights. Equal scores: the lower number first.
-fn choose(router: &Router, chosen: usize, bias: Option<&[f32]>, logits: &[f32]) -> Vec<(usize, f32)> {
-    let scores = scores(router.score, logits);
-    let mut wanted = scores.clone();
+fn choose(router: &Router, chosen: usize, bias: Option<&[f32]>, scores: &[f32]) -> Vec<(usize, f32)> {
+    let mut wanted = scores.to_vec();
     bias.into_iter().flatten().zip(&mut wanted).for_each(|(bias, wanted)| *wanted += bias);
     let candidates = match router.groups {
         None => (0..scores.len()).collect(),
@@ -182,7 +199,7 @@ fn choose(router: &Router, chosen: usize, bias: Option<&[f32]>, logits: &[f32]) 
     experts.into_iter().map(|expert| (expert, scores[expert] / divisor * router.scale as f32)).collect()
 }
 
-fn scores(score: Score, logits: &[f32]) -> Vec<f32> {
+pub(crate) fn scores(score: Score, logits: &[f32]) -> Vec<f32> {
     match score {
         Score::Sigmoid => logits.iter().map(|x| 1.0 / (1.0 + (-x).exp())).collect(),
         Score::Softmax => {
@@ -192,6 +209,17 @@ fn scores(score: Score, logits: &[f32]) -> Vec<f32> {
             exponentials.into_iter().map(|x| x / sum).collect()
         }
     }
+}
+
+fn root_of_softplus(x: &f32) -> f32 {
+    (x.max(0.0) + (-x.abs()).exp().ln_1p()).sqrt()
+}
+
+/// Each score counts as often as its expert is `listed`, so that the others get no weight.
+fn of_listed(scores: &[f32], listed: &[f32]) -> Vec<f32> {
+    let mut all = vec![0.0; scores.len()];
+    listed.iter().map(|expert| *expert as usize).for_each(|expert| all[expert] += scores[expert]);
+    all
 }
 
 /// The experts of the best groups.
@@ -221,6 +249,10 @@ mod tests {
     use super::*;
 
     const PLAIN: Router = Router { score: Score::Softmax, bias: false, groups: None, normalised: false, scale: 1.0 };
+
+    fn choose(router: &Router, chosen: usize, bias: Option<&[f32]>, logits: &[f32]) -> Vec<(usize, f32)> {
+        super::choose(router, chosen, bias, &scores(router.score, logits))
+    }
 
     #[test]
     fn the_best_by_softmax() {

@@ -149,12 +149,13 @@ impl GatedMlp<Cpu> {
 fn activate(isa: Isa, activation: Activation, pairs: impl Iterator<Item = (f32, f32)> + Clone, out: &mut [f32]) {
     let (limit, shift) = match activation {
         Activation::Clamped { limit, .. } => (limit as f32, 1.0),
+        Activation::ClampedSilu { limit } => (limit as f32, 0.0),
         _ => (f32::INFINITY, 0.0),
     };
     // `clamp` keeps a NaN, which `min` would hide.
     out.iter_mut().zip(pairs.clone()).for_each(|(out, (gate, _))| *out = gate.clamp(f32::NEG_INFINITY, limit));
     match activation {
-        Activation::Silu => elementwise::swish(isa, 1.0, out),
+        Activation::Silu | Activation::ClampedSilu { .. } => elementwise::swish(isa, 1.0, out),
         Activation::Gelu => elementwise::gelu(isa, out),
         Activation::Clamped { alpha, .. } => elementwise::swish(isa, alpha as f32, out),
         other => unreachable!("no kernel for {other:?}"),

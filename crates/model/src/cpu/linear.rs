@@ -7,7 +7,7 @@ use millrace_checkpoint::spec::{self, Shard, Weight};
 use millrace_checkpoint::{Checkpoint, ModelSpec, TensorType, TensorView};
 use millrace_kernels::matrix::BLOCK;
 use millrace_kernels::{Format, Isa, Matrix, Norm, Packer, Source, convert};
-use tch::{Device, Tensor};
+use tch::{Device, Kind, Tensor};
 
 use crate::backend::weights::{self, Bytes, GatedMlp, Model};
 use crate::compute::{Compute, Switch, Weights};
@@ -78,6 +78,15 @@ impl backend::Loader<Cpu> for Loader<'_> {
 
     fn floats(&self, weight: &Weight) -> Result<Vec<f32>, ModelError> {
         Ok(self.checkpoint.weight(weight)?.to_f32())
+    }
+
+    fn f32_tensor(&self, weight: &Weight) -> Result<Tensor, ModelError> {
+        tensors::from_file(&[self.checkpoint.weight(weight)?], Dtype::F32, Device::Cpu)
+    }
+
+    /// Most CPUs have no instruction that LibTorch multiplies bf16 with.
+    fn tensor_options(&self) -> (Kind, Device) {
+        (Kind::Float, Device::Cpu)
     }
 
     fn router(&self, weight: &Weight) -> Result<Matrix, ModelError> {

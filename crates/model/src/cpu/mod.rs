@@ -21,7 +21,7 @@ mod rope;
 
 pub(crate) use backend::Cpu;
 #[cfg(test)]
-pub(crate) use experts::tokens_of_experts;
+pub(crate) use experts::{scores, tokens_of_experts};
 pub(crate) use linear::{Loader, resident_bytes};
 pub(crate) use matmul::libtorch_lacks_bf16;
 

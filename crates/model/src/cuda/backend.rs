@@ -6,6 +6,7 @@
 mod branches;
 mod decode;
 mod stage;
+mod tensor_ops;
 
 use std::sync::Arc;
 
@@ -367,7 +368,7 @@ impl Backend for Cuda {
             return pass.hidden.add(out, layer.mlp_output_norm.as_ref());
         }
         let normed = pass.hidden.normed_f32(&layer.mlp_norm, self.attention.kind, self.ops.as_ref())?;
-        let out = moe.apply(&normed, self.attention.kind, self.ops.as_ref(), &self.lora)?;
+        let out = moe.apply([&normed, &pass.plan.ids], self.attention.kind, self.ops.as_ref(), &self.lora)?;
         self.add(pass, out, layer.mlp_output_norm.as_ref())
     }
 

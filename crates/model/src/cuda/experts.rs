@@ -34,10 +34,10 @@ pub(crate) struct Experts {
 }
 
 impl Moe<Cuda> {
-    /// `shared(x) + sum over a token's experts of weight * expert(x)`, in f32; `normed`: `[tokens, hidden]` in f32.
+    /// `shared(x) + sum over a token's experts of weight * expert(x)`, in f32; `normed`: `[tokens, hidden]` in f32, of the tokens `ids`.
     pub(super) fn apply(
         &self,
-        normed: &Tensor,
+        [normed, ids]: [&Tensor; 2],
         kind: Kind,
         ops: Option<&Ops>,
         lora: &super::lora::Lora,
@@ -46,10 +46,10 @@ impl Moe<Cuda> {
         let sum = match &self.latent {
             // The projection back is linear, so each rank applies it to its own sum.
             Some([into, back]) => {
-                let routed = self.routed(normed, &lora.apply(into, &x)?, ops)?;
+                let routed = self.routed([normed, ids], &lora.apply(into, &x)?, ops)?;
                 lora.apply(back, &routed.f_to_kind(kind)?)?.f_to_kind(Kind::Float)?
             }
-            None => self.routed(normed, &x, ops)?,
+            None => self.routed([normed, ids], &x, ops)?,
         };
         match (&self.shared, &self.shared_gate) {
             (Some(shared), Some(gate)) => {
@@ -60,9 +60,19 @@ impl Moe<Cuda> {
         }
     }
 
+    /// `[tokens, experts]`. With a table of experts, each counts as often as a token's id lists it, so that others get no weight.
+    fn scores(&self, normed: &Tensor, ids: &Tensor) -> Result<Tensor, ModelError> {
+        let logits = normed.f_linear(&self.router, self.router_bias.as_ref())?;
+        let all = if self.sqrt_softplus { logits.f_softplus()?.f_sqrt_()? } else { scores(self.shape.router.score, &logits)? };
+        let Some(table) = &self.token_experts else { return Ok(all) };
+        let experts = Tensor::f_arange(self.shape.count as i64, (Kind::Float, all.device()))?;
+        let listed = table.f_index_select(0, ids)?.f_unsqueeze(2)?.f_eq_tensor(&experts)?;
+        Ok(all.f_mul(&listed.f_sum_dim_intlist(1, false, Kind::Float)?)?)
+    }
+
     /// The weighted sum of this rank's routed experts for `x`, in f32. The router reads `normed`, which is in f32.
-    pub(super) fn routed(&self, normed: &Tensor, x: &Tensor, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
-        let mut routed = route(&self.shape, self.score_bias.as_ref(), &normed.f_linear(&self.router, self.router_bias.as_ref())?)?;
+    pub(super) fn routed(&self, [normed, ids]: [&Tensor; 2], x: &Tensor, ops: Option<&Ops>) -> Result<Tensor, ModelError> {
+        let mut routed = route(&self.shape, self.score_bias.as_ref(), &self.scores(normed, ids)?)?;
         if let Some(scales) = &self.expert_scales {
             routed[1] = routed[1].f_mul(&scales.f_index_select(0, &routed[0].f_reshape([-1])?)?.f_view_as(&routed[1])?)?;
         }
@@ -167,13 +177,16 @@ fn has_grouped_kernel((major, _): (i32, i32), kind: Kind, experts: usize) -> boo
     matches!(major, 9 | 10) && kind == Kind::BFloat16 && experts <= GROUPS_MAX
 }
 
-/// Each token's experts and their weights, `[tokens, chosen]` each, from the router's `[tokens, experts]`.
-pub(crate) fn route(shape: &Shape, bias: Option<&Tensor>, logits: &Tensor) -> Result<[Tensor; 2], ModelError> {
-    let router = &shape.router;
-    let scores = match router.score {
+pub(crate) fn scores(score: Score, logits: &Tensor) -> Result<Tensor, ModelError> {
+    Ok(match score {
         Score::Sigmoid => logits.f_sigmoid()?,
         Score::Softmax => logits.f_softmax(1, Kind::Float)?,
-    };
+    })
+}
+
+/// Each token's experts and their weights, `[tokens, chosen]` each, from the scores `[tokens, experts]`.
+pub(crate) fn route(shape: &Shape, bias: Option<&Tensor>, scores: &Tensor) -> Result<[Tensor; 2], ModelError> {
+    let router = &shape.router;
     let mut wanted = bias.map_or_else(|| Ok(scores.shallow_clone()), |bias| scores.f_add(bias))?;
     if let Some(groups) = router.groups {
         wanted = mask_other_groups(groups, &wanted)?;
@@ -233,7 +246,9 @@ mod tests {
             // One token leaves most experts without rows, and some ranks too.
             for tokens in [1, 5] {
                 let x = mocks::noise(&[tokens, checkpoint.config.hidden_size as i64], 1);
-                let routed = route(&whole[0].shape, None, &x.to_kind(Kind::Float).matmul(&whole[0].router.tr())).unwrap();
+                let routed =
+                    route(&whole[0].shape, None, &x.to_kind(Kind::Float).matmul(&whole[0].router.tr()).softmax(1, Kind::Float))
+                        .unwrap();
                 let sum = |moes: &[Moe<Cuda>], way: &str| {
                     let part = |moe: &Moe<Cuda>| {
                         let matmul = |sorted: &Tensor| match way {

@@ -106,6 +106,7 @@ impl Gate {
             Activation::Relu2 => GateKind::Relu2,
             Activation::Gelu => GateKind::Gelu,
             Activation::Clamped { alpha, limit } => GateKind::Clamped { alpha: alpha as f32, limit: limit as f32 },
+            Activation::ClampedSilu { limit } => GateKind::ClampedSilu { limit: limit as f32 },
             _ => return self.apply(both),
         };
         let ((tokens, inputs), both) = (both.size2()?, both.f_contiguous()?);
@@ -127,6 +128,7 @@ impl Gate {
         Ok(match self.activation {
             Activation::Silu => gate.f_silu()?.f_mul(&up)?,
             Activation::Gelu => gate.f_gelu("tanh")?.f_mul(&up)?,
+            Activation::ClampedSilu { limit } => gate.f_clamp_max(limit)?.f_silu()?.f_mul(&up.f_clamp(-limit, limit)?)?,
             Activation::Clamped { alpha, limit } => {
                 let gate = gate.f_clamp_max(limit)?;
                 gate.f_mul(&gate.f_mul_scalar(alpha)?.f_sigmoid()?)?.f_mul(&up.f_clamp(-limit, limit)?.f_add_scalar(1.0)?)?
@@ -144,7 +146,8 @@ mod tests {
     #[test]
     fn the_fused_activation_agrees_with_libtorch() {
         let (ops, both) = (mocks::ops(), mocks::noise(&[3, 2 * 301], 1) * 12.0);
-        for activation in [Activation::Silu, Activation::Gelu, Activation::Clamped { alpha: 1.702, limit: 7.0 }] {
+        let clamped = [Activation::Clamped { alpha: 1.702, limit: 7.0 }, Activation::ClampedSilu { limit: 2.0 }];
+        for activation in [Activation::Silu, Activation::Gelu].into_iter().chain(clamped) {
             for stored in [GateUp::Concatenated, GateUp::Interleaved] {
                 let gate = Gate { activation, stored };
                 let (got, want) = (gate.fused(&both, Some(&ops)).unwrap(), gate.apply(&both.to_kind(Kind::Float)).unwrap());

@@ -35,7 +35,7 @@ use crate::{ModelError, Settings};
 
 pub(crate) use backend::Cuda;
 #[cfg(test)]
-pub(crate) use experts::route;
+pub(crate) use experts::{route, scores};
 pub(crate) use padded::padded_rows;
 pub(crate) use stream::StepStream;
 pub(crate) use weights::Loader;

@@ -105,6 +105,14 @@ impl backend::Loader<Cuda> for Loader<'_> {
         Ok(if self.checkpoint.is_some() { scale } else { scale.f_fill_(1.0)? })
     }
 
+    fn f32_tensor(&self, weight: &Weight) -> Result<Tensor, ModelError> {
+        self.floats(weight)
+    }
+
+    fn tensor_options(&self) -> (Kind, Device) {
+        (tensors::kind(self.dtype), self.device)
+    }
+
     fn router(&self, weight: &Weight) -> Result<Tensor, ModelError> {
         self.floats(weight)
     }

@@ -8,11 +8,12 @@ use crate::backend::weights::{
     Model, Moe, Norm,
 };
 use crate::backend::{Backend, Loader};
+use crate::sparse::{SparseAttention, SparseModel, StreamMix};
 
 pub(crate) fn model<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Result<Model<B>, ModelError> {
     // The largest first: a tensor is in memory twice while it is converted.
     let ends = spec.placement.rank.is_leader().then(|| ends(loader, spec)).transpose()?;
-    Ok(Model { layers: layers(loader, &spec.layers)?, ends })
+    Ok(Model { layers: layers(loader, spec)?, ends, sparse: SparseModel::load(loader, spec)? })
 }
 
 fn ends<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Result<Ends<B>, ModelError> {
@@ -27,9 +28,10 @@ fn ends<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Result<Ends<B>
     })
 }
 
-fn layers<B: Backend>(loader: &impl Loader<B>, specs: &[spec::Layer]) -> Result<Vec<Layer<B>>, ModelError> {
+fn layers<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec) -> Result<Vec<Layer<B>>, ModelError> {
+    let specs = &model.layers;
     let load = &|first: usize, specs: &[spec::Layer]| -> Result<Vec<_>, _> {
-        (first..).zip(specs).map(|(index, spec)| layer(loader, index, spec)).collect()
+        (first..first + specs.len()).map(|index| layer(loader, model, index)).collect()
     };
     let each = specs.len().div_ceil(loader.layers_at_once()).max(1);
     let (own, others) = specs.split_at(each.min(specs.len()));
@@ -44,7 +46,8 @@ fn layers<B: Backend>(loader: &impl Loader<B>, specs: &[spec::Layer]) -> Result<
     })
 }
 
-fn layer<B: Backend>(loader: &impl Loader<B>, index: usize, spec: &spec::Layer) -> Result<Layer<B>, ModelError> {
+fn layer<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec, index: usize) -> Result<Layer<B>, ModelError> {
+    let spec = &model.layers[index];
     let norm_if = |spec: &Option<spec::Norm>| spec.as_ref().map(|spec| norm(loader, spec)).transpose();
     Ok(Layer {
         index,
@@ -53,6 +56,7 @@ fn layer<B: Backend>(loader: &impl Loader<B>, index: usize, spec: &spec::Layer) 
             spec::Mixer::Attention(spec) => Mixer::Attention(Box::new(heads(loader, spec)?)),
             spec::Mixer::Mla(spec) => Mixer::Mla(Box::new(latent(loader, spec)?)),
             spec::Mixer::DeltaNet(spec) => Mixer::DeltaNet(Box::new(delta_net(loader, spec)?)),
+            spec::Mixer::Sparse(spec) => Mixer::Sparse(Box::new(SparseAttention::load(loader, spec, model.attention.scale)?)),
             spec::Mixer::Absent => Mixer::Absent,
             other => unreachable!("the decoder has no such mixer: {other:?}"),
         },
@@ -70,6 +74,10 @@ fn layer<B: Backend>(loader: &impl Loader<B>, index: usize, spec: &spec::Layer) 
             other => unreachable!("the decoder has no such MLP: {other:?}"),
         },
         mlp_output_norm: norm_if(&spec.mlp_output_norm)?,
+        stream_mixes: match spec.stream_mixes.as_ref().zip(model.hyper_connections.as_ref()) {
+            Some(([mixer, mlp], own)) => Some([StreamMix::load(loader, mixer, own)?, StreamMix::load(loader, mlp, own)?]),
+            None => None,
+        },
         input: spec.input.as_ref().map(|input| layer_input(loader, input).map(Box::new)).transpose()?,
         scale: spec.scale.as_ref().map(|scale| loader.norm_scale(scale)).transpose()?,
     })
@@ -123,6 +131,8 @@ fn moe<B: Backend>(loader: &impl Loader<B>, spec: &spec::Moe) -> Result<Moe<B>, 
     Ok(Moe {
         shape: spec.shape.clone(),
         experts: loader.experts(spec.experts.len(), |index| gated_mlp(loader, &spec.experts[index]))?,
+        sqrt_softplus: spec.sqrt_softplus,
+        token_experts: floats_if(loader, &spec.token_experts)?,
         first_expert: spec.first_expert,
         latent: match &spec.latent {
             Some([into, back]) => Some([loader.linear(into)?, loader.linear(back)?]),

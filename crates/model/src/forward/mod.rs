@@ -27,9 +27,10 @@ pub(crate) use self::stage::{RankSetup, Stage, load_stage};
 pub(crate) use self::state_backup::StateBackup;
 use crate::ModelError;
 use crate::backend::weights::{Ends, FeedForward, Layer, Mixer, Model};
-use crate::backend::{Backend, Loader, PassInput, Row, Tail};
+use crate::backend::{Backend, Loader, PassInput, Row, Tail, TensorOps};
 use crate::lora::AnyStore;
 use crate::sampler::Output;
+use crate::sparse::SparseModel;
 
 /// A [`Decoder`] of either backend. The engine calls it a few times a step; everything below is dispatched statically.
 pub(crate) trait Forward: Send {
@@ -101,7 +102,7 @@ struct Running<'a, 'r, B: Backend> {
     cancelled: &'a Cell<bool>,
 }
 
-impl<B: Backend> Decoder<B> {
+impl<B: TensorOps> Decoder<B> {
     /// `open` makes the backend for its view of the KV memory. It comes first, so that an unusable device fails before the weights load.
     pub(crate) fn load(
         spec: &ModelSpec,
@@ -118,7 +119,7 @@ impl<B: Backend> Decoder<B> {
         let mut model = load::model(loader, spec)?;
         loader.finish(&mut backend, &mut model)?;
         let (placement, hidden_size) = (spec.placement.clone(), spec.hidden_size);
-        let stage_width = hidden_size + spec.layer_inputs_width();
+        let stage_width = hidden_size + spec.layer_inputs_width() + model.sparse.as_ref().map_or(0, SparseModel::carried_width);
         let pages = Arc::new(spec.page_map(layout));
         Ok(Self {
             backend,
@@ -174,28 +175,36 @@ impl<B: Backend> Decoder<B> {
     /// Runs the layers. Returns whether hidden states are left for the LM head: not if no row samples, or the step is cancelled.
     fn layers(&mut self, run: &mut Running<'_, '_, B>) -> Result<bool, ModelError> {
         let Self { backend, model, slab, block_tokens, .. } = self;
+        let mut sparse = model.sparse.as_ref().map(|own| own.begin(backend, &mut run.pass, run.input.rows)).transpose()?;
         for layer in &model.layers {
             images::apply(backend, &mut run.pass, run.input.rows, self.placement.first_layer + layer.index)?;
             if let Some(backup) = &mut run.backup {
                 let own = self.placement.first_layer + layer.index;
                 self.pages.state_pages(own..own + 1).for_each(|page| backup.save(run.input.rows, page, slab, *block_tokens));
             }
-            write_cache(backend, &mut run.pass, layer)?;
+            match &mut sparse {
+                Some(sparse) => sparse.write_cache(backend, &mut run.pass, layer)?,
+                None => write_cache(backend, &mut run.pass, layer)?,
+            }
             backend.write_back(&mut run.pass, layer, run.report)?;
             let tail = run.input.tail.filter(|_| layer.index == self.tail_layer);
             if run.cancelled.get() || tail.is_some_and(|tail| tail.rows.is_empty()) {
                 return Ok(false);
             }
+            // A sparse layer has its activations outside the backend, so it keeps all tokens to its end.
+            sparse.iter_mut().try_for_each(|sparse| sparse.update_hidden(backend, &mut run.pass, layer))?;
             if tail.is_some() {
                 backend.keep_tail(&mut run.pass)?;
             }
-            update_hidden(backend, &mut run.pass, layer)?;
-            end_layer(backend, &mut run.pass, layer)?;
+            if sparse.is_none() {
+                update_hidden(backend, &mut run.pass, layer)?;
+            }
             backend.poll(&mut run.pass, run.report);
             if run.cancelled.get() {
                 return Ok(false);
             }
         }
+        sparse.map_or(Ok(()), |sparse| sparse.end(backend, &mut run.pass))?;
         Ok(true)
     }
 }
@@ -217,6 +226,7 @@ fn write_cache<B: Backend>(backend: &mut B, pass: &mut B::Pass<'_>, layer: &Laye
         Mixer::Attention(heads) => backend.qkv(pass, layer, heads),
         Mixer::Mla(mla) => backend.mla_qkv(pass, layer, mla),
         Mixer::DeltaNet(net) => backend.delta_net(pass, layer, net),
+        Mixer::Sparse(_) => unreachable!("a sparse pass computes it"),
         Mixer::Absent => Ok(()),
     }
 }
@@ -229,23 +239,31 @@ fn update_hidden<B: Backend>(backend: &mut B, pass: &mut B::Pass<'_>, layer: &La
             backend.attend(pass, layer, None)?;
             backend.mla_values(pass, mla)?;
         }
-        Mixer::DeltaNet(_) | Mixer::Absent => {}
+        Mixer::DeltaNet(_) | Mixer::Sparse(_) | Mixer::Absent => {}
     }
-    layer.output.iter().try_for_each(|output| backend.project_add(pass, output, layer.output_norm.as_ref()))?;
-    match &layer.mlp {
-        FeedForward::Dense(mlp) => backend.mlp_add(pass, layer, mlp),
-        FeedForward::Moe(moe) => backend.moe_add(pass, layer, moe),
-        FeedForward::Absent => Ok(()),
+    layer.add_mixed(backend, pass)?;
+    layer.add_mlp(backend, pass)
+}
+
+impl<B: Backend> Layer<B> {
+    /// Adds the output projection of `mixed` to the hidden states.
+    pub(crate) fn add_mixed(&self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<(), ModelError> {
+        self.output.iter().try_for_each(|output| backend.project_add(pass, output, self.output_norm.as_ref()))
+    }
+
+    /// Adds the MLP, and what follows it in some models.
+    pub(crate) fn add_mlp(&self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<(), ModelError> {
+        match &self.mlp {
+            FeedForward::Dense(mlp) => backend.mlp_add(pass, self, mlp)?,
+            FeedForward::Moe(moe) => backend.moe_add(pass, self, moe)?,
+            FeedForward::Absent => {}
+        }
+        self.input.iter().try_for_each(|input| backend.layer_input_add(pass, input))?;
+        self.scale.iter().try_for_each(|scale| backend.scale_hidden(pass, scale))
     }
 }
 
-/// What follows the MLP in some models.
-fn end_layer<B: Backend>(backend: &mut B, pass: &mut B::Pass<'_>, layer: &Layer<B>) -> Result<(), ModelError> {
-    layer.input.iter().try_for_each(|input| backend.layer_input_add(pass, input))?;
-    layer.scale.iter().try_for_each(|scale| backend.scale_hidden(pass, scale))
-}
-
-impl<B: Backend> Forward for Decoder<B> {
+impl<B: TensorOps> Forward for Decoder<B> {
     fn forward(&mut self, rows: &[Row], step: &mut StepState, on_layer: &mut OnLayer) -> Result<Option<Output>, ModelError> {
         assert_eq!(self.placement.rank.parallel.world(), 1, "ranks compute through `Stage`");
         let (pages_after, cancelled) = (self.pages_after(), Cell::new(false));

@@ -16,7 +16,7 @@ use millrace_kernels::KvSlab;
 use tch::Tensor;
 
 use super::{Decoder, Forward, Running, StateBackup};
-use crate::backend::{Backend, Collective, PassInput, Row, Tail};
+use crate::backend::{Collective, PassInput, Row, Tail, TensorOps};
 use crate::cpu::{self, Cpu};
 use crate::cuda::{self, Cuda};
 use crate::engine::BackendChoice;
@@ -87,7 +87,7 @@ pub(crate) fn load_stage(setup: RankSetup<'_>) -> Result<Box<dyn Stage>, ModelEr
     })
 }
 
-impl<B: Backend> Stage for Decoder<B> {
+impl<B: TensorOps> Stage for Decoder<B> {
     fn run(
         &mut self,
         rows: &[Row],

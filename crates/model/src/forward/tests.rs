@@ -7,8 +7,8 @@ use millrace_core::engine::Step;
 use millrace_kernels::Team;
 use tch::{Device, Tensor};
 
-use crate::cpu::tokens_of_experts;
-use crate::cuda::route;
+use crate::cpu::{self, tokens_of_experts};
+use crate::cuda::{self, route};
 use crate::engine::{BackendChoice, Source};
 use crate::{Compute, Dtype, ModelEngine, Settings, bench, tensors};
 
@@ -56,11 +56,12 @@ fn routing_is_the_same_also_on_ties() {
     for router in [plain, Router { groups: grouped(1, 1), ..plain }, Router { groups: grouped(4, 1), ..plain }, v3] {
         let bias = router.bias.then_some(&bias[..]);
         let shape = Shape { count: 16, chosen: 3, width: 8, shared_width: 0, first_layer: 0, router };
-        let on_device = Tensor::from_slice(&logits).reshape([-1, 16]);
+        let on_device = cuda::scores(router.score, &Tensor::from_slice(&logits).reshape([-1, 16])).unwrap();
+        let scores = |token: usize| cpu::scores(router.score, &logits[token * 16..][..16]);
         let [chosen, weights] = route(&shape, bias.map(Tensor::from_slice).as_ref(), &on_device).unwrap();
         let got = tensors::to_f32(&on_device.zeros_like().scatter(1, &chosen, &weights)).unwrap();
         let mut want = vec![0.0; logits.len()];
-        for (expert, tokens) in tokens_of_experts(&shape, bias, &logits, &Team::new(1)).iter().enumerate() {
+        for (expert, tokens) in tokens_of_experts(&shape, bias, (logits.len() / 16, &scores), &Team::new(1)).iter().enumerate() {
             tokens.iter().for_each(|(token, weight)| want[token * 16 + expert] = *weight);
         }
         assert!(got.iter().zip(&want).all(|(a, b)| (a - b).abs() < 1e-6), "{router:?}");

@@ -10,6 +10,7 @@ mod published;
 mod quantized;
 mod sampling;
 mod smollm2;
+mod sparse;
 mod speculation;
 #[path = "../support/mod.rs"]
 mod support;

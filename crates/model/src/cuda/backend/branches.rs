@@ -18,7 +18,8 @@ impl Cuda {
         let (shared, ops) = (moe.shared.as_ref().expect("one branch is the shared expert"), self.ops.as_ref());
         let dense = shared.fused(&self.normed(pass, norm)?, ops, &self.lora)?.f_to_kind(Kind::Float)?;
         let for_router = pass.hidden.normed_f32(&norms.router, self.attention.kind, ops)?;
-        let mut both = vec![dense, moe.routed(&for_router, &self.normed(pass, &norms.routed_input)?, ops)?];
+        let for_experts = self.normed(pass, &norms.routed_input)?;
+        let mut both = vec![dense, moe.routed([&for_router, &pass.plan.ids], &for_experts, ops)?];
         if self.group.is_some() {
             both = self.summed(Tensor::f_stack(&both, 0)?)?.f_unbind(0)?;
         }

@@ -1,0 +1,43 @@
+//! What a backend offers to layers that are written once, in LibTorch's operators (`sparse`).
+
+use tch::{Kind, Tensor};
+
+use super::weights::Norm;
+use super::{Backend, Row};
+use crate::ModelError;
+use crate::sparse::Sequences;
+
+/// Tensors are on the backend's device, in f32, with the pass's tokens as their first side.
+pub(crate) trait TensorOps: Backend {
+    /// Where the tokens of a pass over `rows` are in their sequences and in the pool.
+    fn sequences(&self, pass: &Self::Pass<'_>, rows: &[Row]) -> Result<Sequences, ModelError>;
+
+    /// `hidden`, whatever its width. The next operation that adds to it may change the result.
+    fn states(&mut self, pass: &mut Self::Pass<'_>) -> Result<Tensor, ModelError>;
+
+    /// `hidden = states`, which later operations may change.
+    fn set_states(&mut self, pass: &mut Self::Pass<'_>, states: Tensor) -> Result<(), ModelError>;
+
+    /// The norm of `hidden`.
+    fn normed_states(&mut self, pass: &mut Self::Pass<'_>, norm: &Norm<Self>) -> Result<Tensor, ModelError>;
+
+    /// `linear(x)`, with the adapters of the pass's rows.
+    fn matmul(&mut self, linear: &Self::Linear, x: &Tensor) -> Result<Tensor, ModelError>;
+
+    /// Sets `mixed`, for [`Backend::project_add`].
+    fn set_mixed(&mut self, pass: &mut Self::Pass<'_>, mixed: &Tensor) -> Result<(), ModelError>;
+
+    /// See [`sinkhorn`].
+    fn sinkhorn(&self, matrices: Tensor, iterations: usize, eps: f64) -> Result<Tensor, ModelError> {
+        sinkhorn(matrices, iterations, eps)
+    }
+}
+
+/// Makes `[count, side, side]`, whose rows add up to one, doubly stochastic. Columns are normalised first and last.
+pub(crate) fn sinkhorn(mut matrices: Tensor, iterations: usize, eps: f64) -> Result<Tensor, ModelError> {
+    for pass in 1..2 * iterations {
+        let sums = matrices.f_sum_dim_intlist(if pass % 2 == 1 { 1 } else { 2 }, true, Kind::Float)?.f_add_scalar_(eps)?;
+        let _ = matrices.f_div_(&sums)?;
+    }
+    Ok(matrices)
+}

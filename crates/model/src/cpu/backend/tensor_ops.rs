@@ -1,0 +1,48 @@
+//! The CPU's scratch buffers as tensors. Each crossing is a copy, which is small beside the matmuls around it.
+
+use millrace_kernels::{Into, elementwise};
+use tch::{Device, Kind, Tensor};
+
+use super::{Cpu, Pass};
+use crate::backend::weights::Norm;
+use crate::backend::{Row, TensorOps};
+use crate::cpu::linear::Linear;
+use crate::sparse::Sequences;
+use crate::{ModelError, tensors};
+
+impl TensorOps for Cpu {
+    fn sequences(&self, _: &Pass<'_>, rows: &[Row]) -> Result<Sequences, ModelError> {
+        Sequences::of(rows, self.block_tokens, None, Device::Cpu)
+    }
+
+    fn states(&mut self, pass: &mut Pass<'_>) -> Result<Tensor, ModelError> {
+        matrix(&self.scratch.hidden, pass.batches.tokens())
+    }
+
+    fn set_states(&mut self, _: &mut Pass<'_>, states: Tensor) -> Result<(), ModelError> {
+        self.scratch.hidden = tensors::to_f32(&states)?;
+        Ok(())
+    }
+
+    fn normed_states(&mut self, pass: &mut Pass<'_>, norm: &Norm<Self>) -> Result<Tensor, ModelError> {
+        let (mut normed, isa) = (self.scratch.hidden.clone(), self.multiplier.products.isa());
+        normed.chunks_exact_mut(self.hidden_size).for_each(|token| elementwise::norm(isa, norm.get(), token));
+        matrix(&normed, pass.batches.tokens())
+    }
+
+    fn matmul(&mut self, linear: &Linear, x: &Tensor) -> Result<Tensor, ModelError> {
+        let tokens = x.size()[0] as usize;
+        let mut out = vec![0.0; tokens * linear.matrix.rows()];
+        self.multiplier.multiply(&tensors::to_f32(x)?, None, linear, Into::Set(&mut out))?;
+        matrix(&out, tokens)
+    }
+
+    fn set_mixed(&mut self, pass: &mut Pass<'_>, mixed: &Tensor) -> Result<(), ModelError> {
+        (self.scratch.qkv, pass.attended_len) = (tensors::to_f32(mixed)?, None);
+        Ok(())
+    }
+}
+
+fn matrix(numbers: &[f32], tokens: usize) -> Result<Tensor, ModelError> {
+    tensors::from_f32(numbers, &[tokens as i64, (numbers.len() / tokens) as i64], Kind::Float, Device::Cpu)
+}

@@ -1,0 +1,223 @@
+//! Which entries of a cache the tokens of a pass see, and where those are in the pool. All of it is computed on the device.
+
+use std::ops::Range;
+
+use tch::{Device, Kind, Tensor};
+
+use super::Scope;
+use crate::ModelError;
+use crate::backend::{Backend, CacheId, Row};
+
+/// Numbers that a piece may have in its scores and gathered entries. A CPU is faster with few, and a GPU with fewer launches.
+/// Unit tests get several pieces from a tiny model's steps.
+const PIECE_NUMBERS_ON_CPU: i64 = if cfg!(test) { 32 << 10 } else { 4 << 20 };
+const PIECE_NUMBERS_ON_GPU: i64 = 128 << 20;
+
+/// The tokens of a pass, and the block tables of their sequences.
+pub(crate) struct Sequences {
+    /// `[tokens]`, in i64.
+    positions: Tensor,
+    /// `[tokens]`: the index in `tables` of the token's first slot.
+    table_starts: Tensor,
+    tables: Tensor,
+    block_tokens: i64,
+    /// A slot that no sequence has. With one, neighbouring rows of one token are computed together.
+    spare_slot: Option<i64>,
+    groups: Vec<Piece>,
+}
+
+/// Neighbouring tokens of a pass that are computed together.
+#[derive(Clone)]
+pub(super) struct Piece {
+    pub(super) tokens: Range<i64>,
+    /// They follow one another in one sequence, and end its context. Otherwise each has a sequence of its own.
+    is_chunk: bool,
+    /// No token sees more positions.
+    pub(super) context: i64,
+}
+
+/// One of a layer's caches.
+#[derive(Clone, Copy)]
+pub(super) struct Cache {
+    /// In the layer's list.
+    pub(super) index: usize,
+    /// Tokens of an entry.
+    pub(super) ratio: i64,
+}
+
+/// Some tokens: their positions and the starts of their tables, `[tokens, 1]` each.
+pub(super) struct Tokens {
+    pub(super) positions: Tensor,
+    table_starts: Tensor,
+}
+
+/// Entries of a cache for some tokens.
+pub(super) struct Entries {
+    /// `[tokens, count]`, or `[1, count]` if all tokens have the same. An entry that no token sees is the sequence's first.
+    indices: Tensor,
+    /// `[tokens, count]`: which of them a token must not see.
+    pub(super) hidden: Tensor,
+    /// `[tokens, 1]` or `[1, 1]`.
+    table_starts: Tensor,
+}
+
+impl Sequences {
+    /// Of `rows` that have the backend's slots.
+    pub(crate) fn of(rows: &[Row], block_tokens: usize, spare_slot: Option<usize>, device: Device) -> Result<Self, ModelError> {
+        let (mut positions, mut starts, mut tables, mut groups) = (Vec::new(), Vec::new(), Vec::new(), Vec::<Piece>::new());
+        for row in rows {
+            let (first, is_chunk) = (positions.len() as i64, row.tokens.len() > 1 || spare_slot.is_none());
+            positions.extend((row.start..row.end()).map(i64::from));
+            starts.resize(positions.len(), tables.len() as i64);
+            tables.extend(row.table[..(row.end() as usize).div_ceil(block_tokens)].iter().map(|slot| i64::from(slot.0)));
+            let own = Piece { tokens: first..positions.len() as i64, is_chunk, context: row.end().into() };
+            match groups.last_mut().filter(|last| !last.is_chunk && !is_chunk) {
+                Some(last) => (last.tokens.end, last.context) = (own.tokens.end, last.context.max(own.context)),
+                None => groups.push(own),
+            }
+        }
+        let (count, all) =
+            (positions.len() as i64, Tensor::f_from_slice(&[positions, starts, tables].concat())?.f_to_device(device)?);
+        Ok(Self {
+            positions: all.f_narrow(0, 0, count)?,
+            table_starts: all.f_narrow(0, count, count)?,
+            tables: all.f_slice(0, 2 * count, None, 1)?,
+            block_tokens: block_tokens as i64,
+            spare_slot: spare_slot.map(|slot| slot as i64),
+            groups,
+        })
+    }
+
+    pub(super) fn positions(&self) -> &Tensor {
+        &self.positions
+    }
+
+    /// The most positions that any token sees.
+    pub(super) fn longest(&self) -> i64 {
+        self.groups.iter().map(|group| group.context).max().unwrap_or(0)
+    }
+
+    /// `0..count` for each token.
+    pub(super) fn first_entries(&self, count: i64) -> Result<Tensor, ModelError> {
+        Ok(self.range(0..count)?.f_expand([self.positions.size()[0], count], false)?)
+    }
+
+    /// All tokens in pieces of bounded memory, where one with a context of `c` positions takes `numbers(c)`.
+    pub(super) fn pieces(&self, numbers: impl Fn(i64) -> i64) -> Vec<Piece> {
+        let budget = if self.positions.device().is_cuda() { PIECE_NUMBERS_ON_GPU } else { PIECE_NUMBERS_ON_CPU };
+        let mut all = Vec::new();
+        for group in &self.groups {
+            let step = (budget / numbers(group.context).max(1)).max(1);
+            for first in group.tokens.clone().step_by(step as usize) {
+                let tokens = first..group.tokens.end.min(first + step);
+                let later = if group.is_chunk { group.tokens.end - tokens.end } else { 0 };
+                all.push(Piece { tokens, context: group.context - later, ..*group });
+            }
+        }
+        all
+    }
+
+    pub(super) fn tokens(&self, piece: &Piece) -> Result<Tokens, ModelError> {
+        self.every(piece.tokens.clone(), 1)
+    }
+
+    /// The tokens of a piece that end a run of `ratio`, if any may. Of separate sequences it is all, so that shapes do not depend on
+    /// positions; [`Scope::write`] drops the others' entries.
+    pub(super) fn ending_runs(&self, piece: &Piece, ratio: i64) -> Result<Option<Tokens>, ModelError> {
+        if !piece.is_chunk {
+            return self.tokens(piece).map(Some);
+        }
+        let Range { start, end } = piece.tokens;
+        let first = start + ratio - 1 - (piece.context - (end - start)) % ratio;
+        (first < end).then(|| self.every(first..end, ratio)).transpose()
+    }
+
+    /// For each token the last `span` positions, its own included.
+    pub(super) fn recent(&self, tokens: &Tokens, span: i64) -> Result<Entries, ModelError> {
+        let positions = tokens.positions.f_add(&self.range(1 - span..1)?)?;
+        Ok(Entries {
+            indices: positions.f_clamp_min(0)?,
+            hidden: positions.f_lt(0)?,
+            table_starts: tokens.table_starts.shallow_clone(),
+        })
+    }
+
+    /// All entries of `ratio` tokens that are complete.
+    pub(super) fn all(&self, piece: &Piece, ratio: i64) -> Result<Entries, ModelError> {
+        let (tokens, indices) = (self.tokens(piece)?, self.range(0..piece.context / ratio)?.f_unsqueeze(0)?);
+        if !piece.is_chunk {
+            return tokens.chosen(&indices, ratio);
+        }
+        Ok(Entries { hidden: tokens.lack(&indices, ratio)?, indices, table_starts: tokens.table_starts.f_narrow(0, 0, 1)? })
+    }
+
+    fn every(&self, Range { start, end }: Range<i64>, step: i64) -> Result<Tokens, ModelError> {
+        let own = |all: &Tensor| all.f_slice(0, start, end, step)?.f_unsqueeze(1);
+        Ok(Tokens { positions: own(&self.positions)?, table_starts: own(&self.table_starts)? })
+    }
+
+    fn range(&self, range: Range<i64>) -> Result<Tensor, ModelError> {
+        Ok(Tensor::f_arange_start(range.start, range.end, (Kind::Int64, self.positions.device()))?)
+    }
+
+    /// Where entries of `ratio` tokens are, as the backend counts them.
+    fn places(&self, table_starts: &Tensor, indices: &Tensor, ratio: i64) -> Result<Tensor, ModelError> {
+        let each = self.block_tokens / ratio;
+        let slots = self.tables.f_take(&indices.f_divide_scalar_mode(each, "trunc")?.f_add_(table_starts)?)?;
+        Ok(indices.f_fmod(each)?.f_add_(&slots.f_to_kind(Kind::Int64)?.f_mul_scalar_(each)?)?)
+    }
+}
+
+impl Piece {
+    /// Its part of a tensor that has all tokens of the pass.
+    pub(super) fn of(&self, all: &Tensor) -> Result<Tensor, ModelError> {
+        Ok(all.f_slice(0, self.tokens.start, self.tokens.end, 1)?)
+    }
+
+    /// Whether some of its tokens may end no run.
+    pub(super) fn is_batch(&self) -> bool {
+        !self.is_chunk
+    }
+}
+
+impl Tokens {
+    /// These entries of `ratio` tokens, as far as they are complete.
+    pub(super) fn chosen(&self, indices: &Tensor, ratio: i64) -> Result<Entries, ModelError> {
+        let hidden = self.lack(indices, ratio)?;
+        Ok(Entries { indices: indices.f_masked_fill(&hidden, 0)?, hidden, table_starts: self.table_starts.shallow_clone() })
+    }
+
+    /// Which of these entries end after a token.
+    fn lack(&self, indices: &Tensor, ratio: i64) -> Result<Tensor, ModelError> {
+        let last = if ratio == 1 { indices.shallow_clone() } else { indices.f_mul_scalar(ratio)?.f_add_scalar_(ratio - 1)? };
+        Ok(last.f_gt_tensor(&self.positions)?)
+    }
+}
+
+impl<B: Backend> Scope<'_, B> {
+    /// `[sequences, count, dim]`. What stands in for a hidden entry may be anything, even NaN.
+    pub(super) fn gather(&self, cache: Cache, entries: &Entries, kind: Kind) -> Result<Tensor, ModelError> {
+        let places = self.sequences.places(&entries.table_starts, &entries.indices, cache.ratio)?;
+        let (sequences, count) = places.size2()?;
+        let id = CacheId { layer: self.layer, cache: cache.index };
+        Ok(self.backend.gather_entries(id, &places.f_flatten(0, 1)?, kind)?.f_view([sequences, count, -1])?)
+    }
+
+    /// Caches a vector for each token of the pass.
+    pub(super) fn write_all(&mut self, cache: usize, vectors: &Tensor) -> Result<(), ModelError> {
+        let tokens = self.sequences.every(0..vectors.size()[0], 1)?;
+        self.write(Cache { index: cache, ratio: 1 }, (&tokens, false), vectors)
+    }
+
+    /// Caches the entries that `tokens` complete. With `is_batch`, those that complete none write to the spare slot.
+    pub(super) fn write(&mut self, cache: Cache, (tokens, is_batch): (&Tokens, bool), vectors: &Tensor) -> Result<(), ModelError> {
+        let (Sequences { block_tokens, spare_slot, .. }, ratio) = (self.sequences, cache.ratio);
+        let mut places =
+            self.sequences.places(&tokens.table_starts, &tokens.positions.f_divide_scalar_mode(ratio, "trunc")?, ratio)?;
+        if let Some(spare) = spare_slot.filter(|_| is_batch) {
+            let _ = places.f_masked_fill_(&tokens.positions.f_fmod(ratio)?.f_ne(ratio - 1)?, spare * (block_tokens / ratio))?;
+        }
+        let id = CacheId { layer: self.layer, cache: cache.index };
+        self.backend.write_entries(id, &places.f_flatten(0, 1)?, &vectors.f_flatten(1, -1)?.f_contiguous()?)
+    }
+}
