@@ -55,6 +55,8 @@ pub(crate) struct Cuda {
     /// Of the device's pool.
     layout: KvLayout,
     is_recurrent: bool,
+    /// The model's context, if its attention is sparse.
+    sparse_positions: Option<usize>,
     /// Whether it is the only rank.
     is_alone: bool,
     device: Device,
@@ -120,8 +122,7 @@ impl Cuda {
         let ops = paths.kernels_on(device).map(|ordinal| Ops::open(ordinal, element(layout.dtype))).transpose()?;
         let capability = if let Device::Cuda(ordinal) = device { Some(device_capability(ordinal)?) } else { None };
         let attention = Attention::new(spec, (layout, kind), capability, (paths, ops.is_some()));
-        let gathers = spec.layers.iter().flat_map(|layer| &layer.caches).any(|cache| cache.entries().is_some_and(|it| it.gathered));
-        let pages = !gathers && attention.views.iter().all(|view| view.pages);
+        let pages = attention.views.iter().all(|view| view.pages);
         let (is_recurrent, is_alone) = (recurrent::is_recurrent(spec), spec.placement.rank.parallel.world() == 1);
         let delta = paths.kernels_on(device).map(|ordinal| delta::kernels(spec, kind, ordinal)).transpose()?.flatten();
         let has_graphs = paths.has(FastPath::Graphs) && pages && is_recurrent == delta.is_some();
@@ -138,6 +139,7 @@ impl Cuda {
             delta,
             layout,
             is_recurrent,
+            sparse_positions: spec.is_sparse().then_some(spec.max_positions),
             is_alone,
             device,
             stream: StepStream::of(device, paths),

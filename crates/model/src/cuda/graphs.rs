@@ -24,9 +24,9 @@ const CAUSE_CHARS_MAX: usize = 300;
 
 /// The graphs of one backend, and the tensors that they read and write.
 pub(super) struct Graphs {
-    captured: BTreeMap<usize, Captured>,
+    captured: BTreeMap<Size, Captured>,
     /// The thread that last launched each size. A capture cannot make that thread's cuBLAS handle.
-    launched: BTreeMap<usize, ThreadId>,
+    launched: BTreeMap<Size, ThreadId>,
     /// The GPU, until a capture fails.
     ordinal: Option<usize>,
     /// Why it failed.
@@ -38,6 +38,15 @@ pub(super) struct Graphs {
     output: Option<Tensor>,
 }
 
+/// What the shapes of a padded pass follow from.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Size {
+    /// With the padding.
+    pub(super) rows: usize,
+    /// Positions that sparse attention computes for each; 0 for other models, whose kernels read the length.
+    pub(super) context: usize,
+}
+
 struct Captured {
     graph: Graph,
     output: Tensor,
@@ -46,8 +55,7 @@ struct Captured {
 /// What a padded pass has beyond others.
 pub(super) struct Padded {
     capture: Option<(Capture, OnStream)>,
-    /// Rows with the padding.
-    size: usize,
+    pub(super) size: Size,
     /// Rows whose result is used. They come first.
     results: usize,
     pub(super) rope: RopeInput,
@@ -65,7 +73,7 @@ pub(super) fn is_replayable(row: &Row) -> bool {
 }
 
 impl Padded {
-    pub(super) fn new(size: usize, results: usize, rope: RopeInput) -> Self {
+    pub(super) fn new(size: Size, results: usize, rope: RopeInput) -> Self {
         Self { capture: None, size, results, rope, input: None, logits: None, output: None }
     }
 
@@ -89,7 +97,7 @@ impl Graphs {
             None => self.input.insert(Tensor::f_zeros([ROWS_MAX as i64, width], (Kind::Float, hidden.device()))?),
         };
         input.f_narrow(0, 0, rows)?.f_copy_(hidden)?;
-        pass.input = Some(input.f_narrow(0, 0, pass.size as i64)?);
+        pass.input = Some(input.f_narrow(0, 0, pass.size.rows as i64)?);
         Ok(())
     }
 
@@ -103,7 +111,7 @@ impl Graphs {
         if let Some(ordinal) = self.ordinal.filter(|_| self.launched.get(&pass.size) == Some(&thread::current().id())) {
             match self.begin_capture(ordinal) {
                 Ok(capture) => pass.capture = Some(capture),
-                Err(error) => self.stop_capturing(pass.size, &error),
+                Err(error) => self.stop_capturing(pass.size.rows, &error),
             }
         }
         Ok(false)
@@ -113,7 +121,7 @@ impl Graphs {
     pub(super) fn launched(&mut self, pass: &mut Padded, result: Result<Tensor, ModelError>) -> Result<bool, ModelError> {
         let Some((capture, _stream)) = pass.capture.take() else {
             let result = result?;
-            if self.ordinal.is_some() && self.output.as_ref().is_none_or(|output| output.size()[0] < pass.size as i64) {
+            if self.ordinal.is_some() && self.output.as_ref().is_none_or(|output| output.size()[0] < pass.size.rows as i64) {
                 self.output = Some(result.shallow_clone());
             }
             self.launched.insert(pass.size, thread::current().id());
@@ -121,13 +129,13 @@ impl Graphs {
             return Ok(true);
         };
         let output = result.and_then(|result| {
-            let mut output = self.output.as_ref().expect("the size was launched before").f_narrow(0, 0, pass.size as i64)?;
+            let mut output = self.output.as_ref().expect("the size was launched before").f_narrow(0, 0, pass.size.rows as i64)?;
             output.f_copy_(&result)?;
             Ok(output)
         });
         match (output, capture.end().map_err(torch_error)) {
             (Ok(output), Ok(graph)) => drop(self.captured.insert(pass.size, Captured { graph, output })),
-            (Err(error), _) | (_, Err(error)) => self.stop_capturing(pass.size, &error),
+            (Err(error), _) | (_, Err(error)) => self.stop_capturing(pass.size.rows, &error),
         }
         Ok(false)
     }

@@ -13,6 +13,11 @@ use crate::backend::{Backend, CacheId, Row};
 const PIECE_NUMBERS_ON_CPU: i64 = if cfg!(test) { 32 << 10 } else { 4 << 20 };
 const PIECE_NUMBERS_ON_GPU: i64 = 128 << 20;
 
+/// Positions of padding that cost about as much as the launches of one more group.
+const PADDING_FREE: usize = 2 << 20;
+/// The shortest context that a CUDA graph is captured for. The graph that a node measures then fills its pieces, as later ones will.
+const GRAPH_CONTEXT_MIN: usize = 4096;
+
 /// The tokens of a pass, and the block tables of their sequences.
 pub(crate) struct Sequences {
     /// `[tokens]`, in i64.
@@ -65,15 +70,21 @@ impl Sequences {
     /// Of `rows` that have the backend's slots.
     pub(crate) fn of(rows: &[Row], block_tokens: usize, spare_slot: Option<usize>, device: Device) -> Result<Self, ModelError> {
         let (mut positions, mut starts, mut tables, mut groups) = (Vec::new(), Vec::new(), Vec::new(), Vec::<Piece>::new());
+        let mut last_positions = 0;
         for row in rows {
             let (first, is_chunk) = (positions.len() as i64, row.tokens.len() > 1 || spare_slot.is_none());
             positions.extend((row.start..row.end()).map(i64::from));
             starts.resize(positions.len(), tables.len() as i64);
             tables.extend(row.table[..(row.end() as usize).div_ceil(block_tokens)].iter().map(|slot| i64::from(slot.0)));
             let own = Piece { tokens: first..positions.len() as i64, is_chunk, context: row.end().into() };
-            match groups.last_mut().filter(|last| !last.is_chunk && !is_chunk) {
+            last_positions += own.context as usize;
+            let padded = |last: &Piece| ((own.tokens.end - last.tokens.start) * last.context.max(own.context)) as usize;
+            match groups.last_mut().filter(|last| !last.is_chunk && !is_chunk && is_worth_padding(padded(last), last_positions)) {
                 Some(last) => (last.tokens.end, last.context) = (own.tokens.end, last.context.max(own.context)),
-                None => groups.push(own),
+                None => {
+                    last_positions = own.context as usize;
+                    groups.push(own);
+                }
             }
         }
         let (count, all) =
@@ -85,6 +96,33 @@ impl Sequences {
             block_tokens: block_tokens as i64,
             spare_slot: spare_slot.map(|slot| slot as i64),
             groups,
+        })
+    }
+
+    /// The context that a CUDA graph of `size` rows computes for these one-token `rows`: a power of two, or the model's `positions`.
+    /// `None` if they differ so much in length that they are better computed in groups.
+    pub(crate) fn graph_context(rows: &[Row], size: usize, positions: usize) -> Option<usize> {
+        let contexts = || rows.iter().map(|row| row.end() as usize);
+        let context = contexts().fold(GRAPH_CONTEXT_MIN, usize::max).next_power_of_two().min(positions);
+        is_worth_padding(size * context, contexts().sum()).then_some(context)
+    }
+
+    /// Of one token for each of `positions`, with shapes that follow from their number and `context` alone. `tables` begins with the index
+    /// in it of each token's first slot.
+    pub(crate) fn padded(
+        [positions, tables]: [&Tensor; 2],
+        context: usize,
+        block_tokens: usize,
+        spare_slot: usize,
+    ) -> Result<Self, ModelError> {
+        let count = positions.size()[0];
+        Ok(Self {
+            positions: positions.shallow_clone(),
+            table_starts: tables.f_narrow(0, 0, count)?,
+            tables: tables.shallow_clone(),
+            block_tokens: block_tokens as i64,
+            spare_slot: Some(spare_slot as i64),
+            groups: vec![Piece { tokens: 0..count, is_chunk: false, context: context as i64 }],
         })
     }
 
@@ -168,6 +206,11 @@ impl Sequences {
     }
 }
 
+/// Whether sequences of so many `positions` together are computed as `padded` ones. One long context must not multiply the work of a batch.
+fn is_worth_padding(padded: usize, positions: usize) -> bool {
+    padded <= 3 * positions + PADDING_FREE
+}
+
 impl Piece {
     /// Its part of a tensor that has all tokens of the pass.
     pub(super) fn of(&self, all: &Tensor) -> Result<Tensor, ModelError> {
@@ -219,5 +262,26 @@ impl<B: Backend> Scope<'_, B> {
         }
         let id = CacheId { layer: self.layer, cache: cache.index };
         self.backend.write_entries(id, &places.f_flatten(0, 1)?, &vectors.f_flatten(1, -1)?.f_contiguous()?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use millrace_core::ids::Slot;
+
+    use super::*;
+
+    #[test]
+    fn one_long_context_does_not_pad_a_whole_batch() {
+        let table = vec![Slot(0); 1 << 10];
+        let rows = |long: u32| -> Vec<Row> { (0..200).map(|at| Row::of(&[1], if at == 90 { long } else { 99 }, &table)).collect() };
+        let padded = |rows: &[Row]| -> Vec<i64> {
+            let groups = Sequences::of(rows, 128, Some(1), Device::Cpu).unwrap().groups;
+            groups.iter().map(|group| (group.tokens.end - group.tokens.start) * group.context).collect()
+        };
+        assert_eq!((padded(&rows(4999)), Sequences::graph_context(&rows(4999), 224, 1 << 17)), (vec![200 * 5000], Some(8192)));
+        let groups = padded(&rows(99_999));
+        assert!(groups.len() == 3 && groups.iter().sum::<i64>() < 3_000_000, "{groups:?}");
+        assert_eq!(Sequences::graph_context(&rows(99_999), 224, 1 << 17), None);
     }
 }

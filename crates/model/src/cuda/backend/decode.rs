@@ -8,10 +8,11 @@ use tch::Device;
 use super::{Cuda, Pass};
 use crate::ModelError;
 use crate::backend::{Row, recurrent};
-use crate::cuda::graphs::{Graphs, Padded, copied, is_replayable};
+use crate::cuda::graphs::{Graphs, Padded, Size, copied, is_replayable};
 use crate::cuda::padded::{PaddedPlan, PlanBuffer, padded_rows};
 use crate::cuda::pool::Pool;
 use crate::cuda::sample::SamplePlan;
+use crate::sparse::Sequences;
 
 /// `None` if the pool does not run our kernels.
 pub(super) fn graphs(spec: &ModelSpec, pool: &Pool, device: Device) -> Result<Option<Graphs>, ModelError> {
@@ -27,12 +28,18 @@ impl Cuda {
         let may_reorder = self.is_alone && !self.is_recurrent && results > 0;
         let fits = self.graphs.as_ref().is_some_and(|graphs| graphs.buffer.takes(rows));
         let is_decode = fits && rows.iter().all(is_replayable) && (results == rows.len() || may_reorder);
-        let Some(size) = padded_rows(rows.len()).filter(|_| is_decode) else { return Ok(None) };
+        let Some(size) = self.padded_size(rows).filter(|_| is_decode) else { return Ok(None) };
         rows.sort_by_key(|row| row.sample.is_none());
         let uploaded = self.with_buffer(|this, buffer| buffer.upload(rows, this.ground(), &this.pool))?;
         let Some(PaddedPlan { plan, rope, sequences, sampling }) = uploaded else { return Ok(None) };
         let pass = Pass::new(plan, SamplePlan::uploaded(rows, &sampling)?);
         Ok(Some(Pass { padded: Some(Padded::new(size, results, rope)), sequences: Some(sequences), ..pass }))
+    }
+
+    fn padded_size(&self, rows: &[Row]) -> Option<Size> {
+        let size = padded_rows(rows.len())?;
+        let context = self.sparse_positions.map_or(Some(0), |positions| Sequences::graph_context(rows, size, positions))?;
+        Some(Size { rows: size, context })
     }
 
     /// See [`crate::backend::Backend::replay`].

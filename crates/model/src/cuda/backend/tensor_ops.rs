@@ -12,8 +12,14 @@ use crate::sparse::Sequences;
 use crate::tensors::on_device;
 
 impl TensorOps for Cuda {
-    fn sequences(&self, _: &Pass<'_>, rows: &[Row]) -> Result<Sequences, ModelError> {
-        Sequences::of(&self.placed(rows), self.layout.block_tokens.into(), Some(self.pool.spare_slot()), self.device)
+    fn sequences(&self, pass: &Pass<'_>, rows: &[Row]) -> Result<Sequences, ModelError> {
+        let (block_tokens, spare_slot) = (self.layout.block_tokens.into(), self.pool.spare_slot());
+        match pass.padded.as_ref().zip(pass.plan.batches.first().and_then(|(_, batch)| batch.singles.as_ref())) {
+            Some((padded, rows)) => {
+                Sequences::padded([&pass.plan.positions, &rows.tables], padded.size.context, block_tokens, spare_slot)
+            }
+            None => Sequences::of(&self.placed(rows), block_tokens, Some(spare_slot), self.device),
+        }
     }
 
     fn states(&mut self, pass: &mut Pass<'_>) -> Result<Tensor, ModelError> {
