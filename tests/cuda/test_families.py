@@ -29,7 +29,8 @@ def layers_and_dtype(model: Path) -> tuple[int, str]:
     if "n_layer" in config:
         return config["n_layer"], "bf16"
     head_dim = config.get("head_dim") or config["hidden_size"] // config["num_attention_heads"]
-    return config["num_hidden_layers"], "f32" if head_dim % 8 and "kv_lora_rank" not in config else "bf16"
+    layers = config.get("num_hidden_layers") or len(config.get("layers_block_type") or config["hybrid_override_pattern"])
+    return layers, "f32" if head_dim % 8 and "kv_lora_rank" not in config else "bf16"
 
 
 class Families(unittest.TestCase):

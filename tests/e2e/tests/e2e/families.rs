@@ -22,7 +22,7 @@ const POOL_BLOCKS: u32 = 256;
 const MODELS_AT_ONCE: usize = 4;
 
 /// One model for each kind of layer and of cached state.
-const KILLED: [&str; 12] = [
+const KILLED: [&str; 13] = [
     "tiny-qwen3-moe",
     "tiny-mixtral",
     "tiny-glm4-moe",
@@ -33,6 +33,7 @@ const KILLED: [&str; 12] = [
     "tiny-qwen3-5",
     "tiny-qwen3-5-moe-multimodal",
     "tiny-qwen3-next",
+    "tiny-nemotron-h",
     "tiny-llama4",
     "tiny-ministral3",
 ];

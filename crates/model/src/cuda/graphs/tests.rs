@@ -66,7 +66,8 @@ impl Pair {
 
     /// The same for its recurrent states. In a slot that was used before, other pages end in bytes without meaning.
     fn states_agree(&self, slot: usize) -> bool {
-        self.pages_agree(slot, &Checkpoint::open(&mocks::tiny(self.model)).unwrap().spec().placement.recurrent_layers)
+        let spec = Checkpoint::open(&mocks::tiny(self.model)).unwrap().spec();
+        self.pages_agree(slot, &spec.page_map(self.engines[0].layout()).state_pages(0..spec.layers.len()).collect::<Vec<_>>())
     }
 
     fn pages_agree(&self, slot: usize, layers: &[usize]) -> bool {
@@ -98,6 +99,11 @@ fn padded_steps_agree(models: &[&'static str]) {
 #[test]
 fn padded_steps_agree_with_the_cpu_with_sinks_and_recurrent_layers() {
     padded_steps_agree(&["tiny-gpt-oss", "tiny-qwen3-5"]);
+}
+
+#[test]
+fn padded_steps_agree_with_the_cpu_with_mamba_layers() {
+    padded_steps_agree(&["tiny-nemotron-h", "tiny-nemotron-h-biases"]);
 }
 
 #[test]

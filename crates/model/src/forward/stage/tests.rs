@@ -277,6 +277,17 @@ fn every_family_on_the_cuda_backend() {
     check_families(CUDA);
 }
 
+/// Such a stage has no page, and as the last it drops tokens without having run a mixer.
+#[test]
+fn a_stage_may_be_only_an_mlp() {
+    for (checkpoint, backend) in
+        ["tiny-nemotron-h", "tiny-nemotron-h-biases"].map(open).iter().flat_map(|it| [(it, CPU), (it, CUDA)])
+    {
+        let stages = checkpoint.config.layers;
+        Case::f32(checkpoint, backend).check(&[Parallel::new(1, stages, false), Parallel::new(2, stages, true)], 1e-4);
+    }
+}
+
 #[test]
 fn quantised_weights_on_the_cpu() {
     check_folder("quantized", 14, CPU);
