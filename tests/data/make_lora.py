@@ -22,6 +22,8 @@ ADAPTERS: dict[str, dict[str, Any]] = {
     "tiny-phi3": {"target_modules": "all-linear", "rank_pattern": {r"^model\.layers\.[02]\..*qkv_proj": 5}},
     "tiny-qwen2": {"target_modules": ["k_proj", "up_proj"], "layers_to_transform": [0, 2], "use_rslora": True},
     "tiny-gemma3-multimodal": {"target_modules": r".*language_model.*_proj"},
+    "tiny-gemma4-edge": {"target_modules": "all-linear"},
+    "tiny-gemma4-moe-multimodal": {"target_modules": r".*\.(self_attn|mlp)\..*_proj"},
     "tiny-deepseek-v3": {"target_modules": ["q_a_proj", "q_b_proj", "kv_a_proj_with_mqa", "o_proj"]},
     "tiny-qwen3-5": {"target_modules": "all-linear"},
     "tiny-qwen3-next": {"target_modules": ["in_proj_qkvz", "in_proj_ba", "out_proj", *ATTENTION]},

@@ -106,6 +106,13 @@ MODELS = {
         "num_key_value_heads": 2, "head_dim": 16, "query_pre_attn_scalar": 12, "sliding_window": 20, "attn_logit_softcapping": 2.0,
         "final_logit_softcapping": 6.0, "tie_word_embeddings": True,
     }),
+    # Its heads are saved in `per_layer_config`.
+    "tiny-gemma4-moe-multimodal": ("gemma4", {
+        "num_key_value_heads": 2, "head_dim": 16, "num_global_key_value_heads": 1, "global_head_dim": 48, "attention_k_eq_v": True,
+        "sliding_window": 20, "layer_types": ["full_attention", "sliding_attention", "full_attention"],
+        "enable_moe_block": True, "num_experts": 4, "top_k_experts": 2, "moe_intermediate_size": 24, "intermediate_size": 40,
+        "hidden_size_per_layer_input": 0, "use_bidirectional_attention": "vision", "final_logit_softcapping": 30.0,
+    }),
     "tiny-qwen3-vl-moe": ("qwen3_vl_moe", {
         "num_key_value_heads": 2, "head_dim": 16, "num_experts": 5, "num_experts_per_tok": 2, "moe_intermediate_size": 32,
         "rope_parameters": {"rope_type": "default", "rope_theta": 5e6, "mrope_section": [4, 2, 2], "mrope_interleaved": True},
@@ -118,6 +125,7 @@ MODELS = {
 TOWER = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "image_size": 8, "patch_size": 2}
 VISION = {
     "gemma3": TOWER,
+    "gemma4": {},  # It needs none.
     "mistral3": TOWER | {"model_type": "pixtral", "head_dim": 8},
     "qwen3_5_moe": {
         "depth": 1, "hidden_size": 8, "intermediate_size": 8, "num_heads": 1, "patch_size": 2, "out_hidden_size": 48,
@@ -136,7 +144,7 @@ def build(kind, settings):
     if kind not in VISION:
         return AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **settings), attn_implementation="eager")
     tied = settings["tie_word_embeddings"]
-    config = AutoConfig.for_model(kind, text_config=settings, vision_config=dict(VISION[kind]), tie_word_embeddings=tied)
+    config = AutoConfig.for_model(kind, text_config=settings, vision_config=dict(VISION[kind]) or None, tie_word_embeddings=tied)
     return AutoModelForImageTextToText.from_config(config, attn_implementation="eager")
 
 
@@ -171,8 +179,10 @@ def make(name, seed):
                 # Recurrent layers normalise small outputs, which amplifies rounding; a wide head keeps ties rare.
                 factor = 1 if not kind.startswith(("qwen3_5", "qwen3_next")) else 4 if "lm_head" in key else 0.5
                 weights.normal_(0, SCALE * factor)
-            elif key.endswith("bias") or (kind.startswith(("gemma", "qwen3_5", "qwen3_next")) and zero_centred(key)):
+            elif key.endswith("bias") or (kind.startswith(("gemma2", "gemma3", "qwen3_5", "qwen3_next")) and zero_centred(key)):
                 weights.normal_(0, 0.1)
+            elif kind == "gemma4" and key.endswith("q_norm.weight"):
+                weights.uniform_(0.7, 1.3).mul_(len(weights) ** -0.5)  # Nothing else scales its attention scores.
             elif key.endswith("A_log"):
                 weights.uniform_(-5, 0)  # Slow decay, so that old tokens still count.
             else:
