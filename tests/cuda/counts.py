@@ -39,8 +39,9 @@ class Counts:
 
     @property
     def launches(self) -> int:
-        """Kernels that run, those in a graph too."""
-        return self.of("launch") + sum(int(call[1]) for call in self.calls if call[0] == "replayed")
+        """Kernels that run, those in a graph too. `load_runs` is a block's upload, as a copy is where pages are alike."""
+        own = self.of("launch") - self.calls.count(["launch", "load_runs"])
+        return own + sum(int(call[1]) for call in self.calls if call[0] == "replayed")
 
     @property
     def host_calls(self) -> int:

@@ -27,6 +27,7 @@ ADAPTERS: dict[str, dict[str, Any]] = {
     "tiny-deepseek-v3": {"target_modules": ["q_a_proj", "q_b_proj", "kv_a_proj_with_mqa", "o_proj"]},
     "tiny-qwen3-5": {"target_modules": "all-linear"},
     "tiny-qwen3-next": {"target_modules": ["in_proj_qkvz", "in_proj_ba", "out_proj", *ATTENTION]},
+    "tiny-nemotron-h": {"target_modules": r".*\.((in|[qkvo]|fc._latent)_proj|(shared_experts|mixer)\.(up|down)_proj)"},
     "tiny-llama4": {"target_modules": ATTENTION + MLP},
 }
 

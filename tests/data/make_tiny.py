@@ -93,6 +93,12 @@ MODELS = {
         "linear_key_head_dim": 16, "linear_value_head_dim": 12, "num_experts": 5, "num_experts_per_tok": 2, "moe_intermediate_size": 24,
         "shared_expert_intermediate_size": 40, "mlp_only_layers": [1], "norm_topk_prob": False,
     }),
+    # What tiny-nemotron-h lacks: biases, experts without a latent, and an MLP first, two mixers in a row and one last.
+    "tiny-nemotron-h-biases": ("nemotron_h", {
+        "hybrid_override_pattern": "-M*EM", "num_key_value_heads": 2, "head_dim": 16, "mamba_num_heads": 4, "mamba_head_dim": 20,
+        "n_groups": 2, "ssm_state_size": 8, "conv_kernel": 3, "chunk_size": 32, "use_conv_bias": False, "use_bias": True, "mlp_bias": True,
+        "n_routed_experts": 4, "moe_intermediate_size": 24, "moe_shared_expert_intermediate_size": 40, "time_step_min": 1e-9,
+    }),
     "tiny-smollm3": ("smollm3", {"num_key_value_heads": 2, "no_rope_layer_interval": 2, "tie_word_embeddings": True}),
     "tiny-granite": ("granite", {
         "num_key_value_heads": 2, "embedding_multiplier": 3.0, "residual_multiplier": 0.22, "attention_multiplier": 0.2,
@@ -177,7 +183,7 @@ def make(name, seed):
         for key, weights in sorted(model.state_dict().items()):
             if weights.dim() > 1:
                 # Recurrent layers normalise small outputs, which amplifies rounding; a wide head keeps ties rare.
-                factor = 1 if not kind.startswith(("qwen3_5", "qwen3_next")) else 4 if "lm_head" in key else 0.5
+                factor = 1 if not kind.startswith(("qwen3_5", "qwen3_next", "nemotron")) else 4 if "lm_head" in key else 0.5
                 weights.normal_(0, SCALE * factor)
             elif key.endswith("bias") or (kind.startswith(("gemma2", "gemma3", "qwen3_5", "qwen3_next")) and zero_centred(key)):
                 weights.normal_(0, 0.1)
