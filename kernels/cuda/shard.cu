@@ -6,9 +6,9 @@
 struct Run {
     // Offsets from the start of a slot.
     u64 device, host, bytes;
-    // Bytes of one entry, where entries lie one after another; 0 for a run that is always copied whole.
+    // Bytes of one entry, where entries lie one after another; 0 for a run that is copied whole or not at all.
     u64 entry_bytes;
-    // The block's index of the run's first entry, and the tokens that complete an entry.
+    // The block's index of the run's first entry, and the tokens that complete an entry, or that a span needs to copy a whole run.
     u64 first_entry, tokens_per_entry;
 };
 
@@ -37,6 +37,7 @@ extern "C" __global__ void spill_runs(const u8 *cells, u8 *host, u64 slot_bytes,
     for (u32 item = blockIdx.x; item < count * run_count; item += gridDim.x) {
         const u32 *span = spans + 3 * (item / run_count);
         Run run = runs[item % run_count];
+        if (!run.entry_bytes && span[2] < run.tokens_per_entry) continue;
         u64 skipped = completed(run, span[1]), bytes = run.entry_bytes ? completed(run, span[1] + span[2]) - skipped : run.bytes;
         copy_run(host + homes[span[0]] * host_slot_bytes + run.host + skipped, cells + span[0] * slot_bytes + run.device + skipped, bytes);
     }

@@ -67,12 +67,12 @@ class Cluster:
     url: str
     traces: Path
 
-    def complete(self, prompt: list[int], tokens: int) -> Any:
+    def complete(self, prompt: list[int], tokens: int, **options: object) -> Any:
         """The usage of one completion."""
         body = {"model": "model", "prompt": prompt, "max_tokens": tokens, "temperature": 0, "ignore_eos": True}
         try:
             with urllib.request.urlopen(
-                f"{self.url}/v1/completions", json.dumps(body).encode(), REQUEST_TIMEOUT_S
+                f"{self.url}/v1/completions", json.dumps(body | options).encode(), REQUEST_TIMEOUT_S
             ) as response:
                 return json.load(response)["usage"]
         except urllib.error.HTTPError as error:
@@ -88,7 +88,7 @@ class Cluster:
 
     def gpu_warning(self) -> str:
         """Waits until that is a warning."""
-        deadline = time.monotonic() + REQUEST_TIMEOUT_S
+        deadline = time.monotonic() + 60
         while (check := self.gpu_check())["verdict"] != "warn":
             assert time.monotonic() < deadline, check
             time.sleep(0.2)

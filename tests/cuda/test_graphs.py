@@ -50,6 +50,16 @@ class Decode(unittest.TestCase):
                     small, large = engine.decode(33), engine.decode(96)
                     self.assertEqual((small.of("graph"), small.launches), (0, large.launches))
 
+    def test_prompts_share_their_launches_and_uploads(self) -> None:
+        with counts.engine("L4", FLAGS) as engine:
+            for model in ["llama-heads-128", "qwen3-5", "deepseek-v2"]:
+                with self.subTest(model):
+                    engine.open(DATA / f"tiny-{model}")
+                    # Their contexts together are within the model's.
+                    few, many = (engine.step((2, 1, 9), (prompts, 24 // prompts, 4)) for prompts in (2, 4))
+                    self.assertEqual((few.launches, few.blocking_uploads), (many.launches, many.blocking_uploads))
+                    self.assertTrue(any("flash" in call[-1] for call in many.calls))
+
     def test_after_a_failed_capture_steps_launch_their_kernels(self) -> None:
         with mock.patch.dict(os.environ, NULL_DEVICE_BREAKS_CAPTURES="0,0"), counts.engine("H100") as engine:
             engine.open(LLAMA)
@@ -64,13 +74,22 @@ class Decode(unittest.TestCase):
             self.assertEqual(running.complete([5, 6, 7], 4)["completion_tokens"], 4)
             self.assertRegex(running.gpu_warning(), "`graphs` has failed.*rank 1: the capture for 2 rows failed")
 
+    def test_rank_0_of_two_makes_the_same_calls_as_a_single_rank(self) -> None:
+        flags = "--prefill=0 --decode=1 --device=cuda:0 --kv-blocks=64 --max-num-seqs=1 --tensor-parallel-size=2"
+        with cluster("L4", DATA / "tiny-qwen3-5", flags) as running:
+            running.complete([5, 6, 7], 4)
+            calls = host_calls(counts.Counts(running.calls()[0], 0))
+            self.assertEqual(calls[-2 * len(HOST_CALLS) :], 2 * HOST_CALLS)
+
     def test_doctor_shows_a_capture_that_fails_while_the_node_serves(self) -> None:
-        # The warm-up captures the model's only size. The draft model's first capture is in a request.
-        flags = f"--prefill=0 --decode=1 --device=cuda:0 --kv-blocks=64 --max-num-seqs=1 --draft-model={LLAMA}"
+        # The warm-up captures one row. Scoring a prompt takes a row for each token, and the second time is captured.
+        flags = "--prefill=0 --decode=1 --device=cuda:0 --kv-blocks=64 --max-num-seqs=1"
         with mock.patch.dict(os.environ, NULL_DEVICE_BREAKS_CAPTURES="0,1"), cluster("L4", LLAMA, flags) as running:
             self.assertEqual(running.gpu_check()["verdict"], "ok")
-            self.assertEqual(running.complete([5, 6, 7], 32)["completion_tokens"], 32)
-            self.assertRegex(running.gpu_warning(), "`graphs` has failed.*the capture for")
+            for first in (5, 6):
+                usage = running.complete([first, 6, 7, 8, 9], 2, echo=True, logprobs=1)
+                self.assertEqual(usage["completion_tokens"], 2)
+            self.assertRegex(running.gpu_warning(), "`graphs` has failed.*the capture for 4 rows")
 
 
 class Binding(unittest.TestCase):

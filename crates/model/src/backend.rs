@@ -167,6 +167,16 @@ pub(crate) trait Backend: Send + Sized {
         None
     }
 
+    /// Whether rank 0 of several ends this pass with [`Self::logits`], in place of a later [`Self::head`].
+    fn takes_head(&self, _pass: &Self::Pass<'_>) -> bool {
+        false
+    }
+
+    /// Between passes: copies the recurrent states of these blocks that a device has kept to the host. The caller holds their locks.
+    fn write_back_states(&mut self, _blocks: &[millrace_core::ids::Slot]) -> Result<(), ModelError> {
+        Ok(())
+    }
+
     /// Why it captures no more CUDA graphs.
     fn graph_fault(&self) -> Option<&str> {
         None

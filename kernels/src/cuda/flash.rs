@@ -48,7 +48,7 @@ impl TorchTensor {
     }
 }
 
-/// Causal attention of the last tokens of one sequence. Only the last dimension of each input must be contiguous.
+/// Causal attention of the last tokens of one sequence, or of [several](Self::packed). Only the last dimension of each input must be contiguous.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct FlashCall {
@@ -70,6 +70,9 @@ pub struct FlashCall {
     pub out: TorchTensor,
     /// Is replaced by the logarithm of each softmax's denominator: `[1, heads, tokens]` in f32.
     pub log_sum_exp: TorchTensor,
+    /// For sequences that lie one after another, in i32: the index of each one's first query and then their number, the same for keys,
+    /// and how many of its keys each one uses. No tensor has the first dimension then, and `tokens` and `context` are the most of one.
+    pub packed: Option<[TorchTensor; 3]>,
 }
 
 impl FlashCall {
@@ -81,7 +84,7 @@ impl FlashCall {
         scale: f64,
         [out, log_sum_exp]: [TorchTensor; 2],
     ) -> Self {
-        Self { queries, keys, values, tokens, context, scale, window: None, out, log_sum_exp }
+        Self { queries, keys, values, tokens, context, scale, window: None, out, log_sum_exp, packed: None }
     }
 }
 
@@ -122,6 +125,8 @@ impl Flash {
         // The operator counts the positions to the left and right of a token, in 32 bits. A window that covers the context is none.
         let window = call.window.filter(|&window| window < call.context as usize).map(|window| [window as i64 - 1, 0]);
         let [left, right] = window.as_ref().map_or([null(); 2], |sides| sides.each_ref().map(from_ref));
+        let [query_starts, key_starts, contexts] =
+            call.packed.as_ref().map_or([null(); 3], |packed| packed.each_ref().map(|tensor| from_ref(&tensor.0)));
         let mut results: [Handle; 5] = [null_mut(); 5];
         let [output, log_sum_exp, rng_state, unused, debug_mask] = &mut results;
         // SAFETY: the tensors live (`TorchTensor`), and the operator checks their shapes. Each result is a new handle that we own.
@@ -130,8 +135,8 @@ impl Flash {
                 call.queries.0,
                 call.keys.0,
                 call.values.0,
-                null(),
-                null(),
+                query_starts,
+                key_starts,
                 call.tokens,
                 call.context,
                 0.0,
@@ -140,7 +145,7 @@ impl Flash {
                 &raw const call.scale,
                 left,
                 right,
-                null(),
+                contexts,
                 null(),
                 output,
                 log_sum_exp,

@@ -31,6 +31,13 @@ pub(crate) fn is_recurrent(spec: &ModelSpec) -> bool {
     spec.layers.iter().any(spec::Layer::is_recurrent)
 }
 
+/// Whether a device may keep the states of a block until that is full ([`Row::defers_state`]). Not where a layer's other caches are copied
+/// with its state, or where windows move pages between blocks.
+pub(crate) fn may_defer_states(spec: &ModelSpec) -> bool {
+    let is_apart = |layer: &spec::Layer| layer.caches.len() == 1 || !layer.is_recurrent();
+    is_recurrent(spec) && spec.layers.iter().all(is_apart) && spec.windows().iter().all(Option::is_none)
+}
+
 /// The segments of a step in its order, in which they must be computed: rows of one sequence may follow one another.
 pub(crate) fn segments(rows: &[Row], block_tokens: usize) -> Vec<Segment> {
     let (mut all, mut next) = (Vec::new(), 0);

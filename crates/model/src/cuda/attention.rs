@@ -11,7 +11,7 @@ use tch::{Kind, TchError, Tensor};
 use crate::ModelError;
 use crate::backend::attention_shape;
 use crate::cuda::latent::expanded_layout;
-use crate::cuda::plan::{Batch, Chunk, Plan, View};
+use crate::cuda::plan::{Batch, Chunk, Packed, Plan, View};
 use crate::cuda::pool::Pool;
 use crate::fast_paths::{FastPath, FastPaths};
 use crate::tensors::Sdpa;
@@ -97,7 +97,7 @@ impl Attention {
         }
     }
 
-    /// One row over its gathered context: `[tokens, heads, value_dim]`.
+    /// A chunk over its gathered context: `[tokens, heads, value_dim]`.
     fn chunk(
         &self,
         (layer, sinks): (usize, Option<&Tensor>),
@@ -107,7 +107,7 @@ impl Attention {
     ) -> Result<Tensor, ModelError> {
         let own = queries.f_narrow(0, chunk.tokens.start, chunk.tokens.end - chunk.tokens.start)?;
         let kv = pool.gather(layer, &chunk.table, chunk.gathered)?;
-        let row = Gathered { queries: &own, kv: &kv, sinks, shape: pool.shape(layer) };
+        let row = Gathered { queries: &own, kv: &kv, sinks, shape: pool.shape(layer), packed: chunk.packed.as_ref() };
         match (self.flash_of(layer), &chunk.mask) {
             (Some(flash), None) => row.by_flash(flash, self.windows[layer]),
             (_, mask) => row.by_sdpa(mask.as_ref(), self.model.softcap),
@@ -129,22 +129,29 @@ pub(super) struct Gathered<'a> {
     pub(super) kv: &'a Tensor,
     pub(super) sinks: Option<&'a Tensor>,
     pub(super) shape: &'a DecodeShape,
+    /// For several rows, which only [`Self::by_flash`] takes.
+    pub(super) packed: Option<&'a Packed>,
 }
 
 impl Gathered<'_> {
     pub(super) fn by_flash(&self, flash: &Flash, window: Option<usize>) -> Result<Tensor, ModelError> {
-        let (queries, kv) = (self.queries.f_unsqueeze(0)?, self.kv.f_transpose(1, 2)?);
-        let (keys, values) = (kv.f_narrow(0, 0, 1)?, kv.f_narrow(0, 1, 1)?);
+        // One row is a batch of one, and packed rows have no such dimension.
+        let batched = |tensor: &Tensor| if self.packed.is_some() { Ok(tensor.shallow_clone()) } else { tensor.f_unsqueeze(0) };
+        let unbatched = |tensor: Tensor| if self.packed.is_some() { Ok(tensor) } else { tensor.f_squeeze_dim(0) };
+        let (queries, kv) = (batched(self.queries)?, self.kv.f_transpose(1, 2)?);
+        let (keys, values) = (batched(&kv.f_select(0, 0)?)?, batched(&kv.f_select(0, 1)?)?);
+        let longest = self.packed.map_or([self.queries.size()[0], kv.size()[1]], |packed| packed.longest);
         let (mut out, mut log_sum_exp) = (Tensor::new(), Tensor::new());
         let inputs = [queries.as_ptr(), keys.as_ptr(), values.as_ptr()].map(TorchTensor::new);
         let results = [out.as_mut_ptr(), log_sum_exp.as_mut_ptr()].map(|tensor| TorchTensor::new(tensor));
-        let mut call = FlashCall::new(inputs, [queries.size()[1], keys.size()[1]], self.shape.scale.into(), results);
+        let mut call = FlashCall::new(inputs, longest, self.shape.scale.into(), results);
         call.window = window;
+        call.packed = self.packed.map(|packed| packed.numbers.each_ref().map(|numbers| TorchTensor::new(numbers.as_ptr())));
         flash.attend(&call).map_err(|error| TchError::Torch(error.to_string()))?;
-        let mut out = out.f_squeeze_dim(0)?;
+        let mut out = unbatched(out)?;
         let Some(sinks) = self.sinks else { return Ok(out) };
         // A sink adds e^sink to the softmax's denominator.
-        let share = log_sum_exp.f_squeeze_dim(0)?.f_transpose(0, 1)?.f_sub(sinks)?.f_sigmoid()?;
+        let share = unbatched(log_sum_exp)?.f_transpose(0, 1)?.f_sub(sinks)?.f_sigmoid()?;
         Ok(out.f_mul_(&share.f_unsqueeze(2)?)?)
     }
 
@@ -207,7 +214,7 @@ mod tests {
         }
         crate::cuda::latent::compare_expanded_with_absorbed(&flash);
         let (queries, kv) = (mocks::noise(&[2, 6, 16], 1).to_kind(Kind::Float), mocks::noise(&[2, 2, 2, 16], 2));
-        let refused = Gathered { queries: &queries, kv: &kv, sinks: None, shape: &SHAPE }.by_flash(&flash, None);
+        let refused = Gathered { queries: &queries, kv: &kv, sinks: None, shape: &SHAPE, packed: None }.by_flash(&flash, None);
         assert!(refused.unwrap_err().to_string().contains("flash attention failed"));
         for model in ["tiny-llama-gqa-tied", "tiny-gemma3-softcap", "tiny-mistral", "tiny-gpt-oss", "tiny-deepseek-v2"] {
             std::fs::write(&calls, "").unwrap();
@@ -217,6 +224,10 @@ mod tests {
             assert!(error < 0.1, "{model}: {error}");
             // The last layer attends for one token only.
             assert!(std::fs::read(&calls).unwrap().len() >= 3 * (layers - 1), "{model}");
+            let (apart, _) = several_rows(model, &calls, false);
+            let (together, count) = several_rows(model, &calls, true);
+            let error = mocks::relative_error(&together, &apart);
+            assert!(error < 0.02 && (layers - 1..=2 * layers).contains(&count), "{model}: {error} in {count} calls");
         }
     }
 
@@ -225,11 +236,30 @@ mod tests {
         let exact = [&queries, &kv].map(|tensor| tensor.to_kind(Kind::Float));
         let mask = plan::mask(context - tokens..context, 0, window, Device::Cpu).unwrap();
         for sinks in [None, Some(&(mocks::noise(&[6], 3).to_kind(Kind::Float) * 3.0))] {
-            let got = Gathered { queries: &queries, kv: &kv, sinks, shape: &SHAPE }.by_flash(flash, window).unwrap();
-            let want = Gathered { queries: &exact[0], kv: &exact[1], sinks, shape: &SHAPE }.by_sdpa(Some(&mask), None).unwrap();
+            let got = Gathered { queries: &queries, kv: &kv, sinks, shape: &SHAPE, packed: None }.by_flash(flash, window).unwrap();
+            let want = Gathered { queries: &exact[0], kv: &exact[1], sinks, shape: &SHAPE, packed: None }
+                .by_sdpa(Some(&mask), None)
+                .unwrap();
             let error = mocks::relative_error(&got, &want);
             assert!(got.kind() == Kind::BFloat16 && error < 0.005, "{tokens} of {context}, window {window:?}: {error}");
         }
+    }
+
+    /// The logits of a decode and three chunks, two of them on cached prefixes, and the operator's calls for them.
+    fn several_rows(model: &str, calls: &std::path::Path, together: bool) -> (Tensor, usize) {
+        let settings =
+            Settings { device: Device::Cpu, dtype: Dtype::Bf16, slots: 16, block_tokens: 16, compute: Compute::fixed(1) };
+        let mut engine = ModelEngine::in_tensors(&Checkpoint::open(&mocks::tiny(model)).unwrap(), settings).unwrap();
+        let tokens: Vec<u32> = (0..100).map(|i| i * 37 % 290).collect();
+        let row = |(index, at): (usize, std::ops::Range<usize>)| {
+            bench::row(&tokens[index..][at.clone()], at.start, 4 * index..4 * index + 4)
+        };
+        let mut run = |rows: &[_]| engine.logits(&Step { rows: rows.to_vec() }, &mut |_| ()).unwrap();
+        [(0, 0..9), (1, 0..41), (3, 0..16)].into_iter().for_each(|prefix| drop(run(&[row(prefix)])));
+        std::fs::write(calls, "").unwrap();
+        let rows = [(0, 9..10), (1, 41..46), (2, 0..19), (3, 16..32)].map(row);
+        let logits: Vec<f32> = rows.chunks(if together { rows.len() } else { 1 }).flat_map(&mut run).collect();
+        (Tensor::from_slice(&logits), std::fs::read(calls).unwrap().len())
     }
 
     /// The logits after each of three chunks, the last a short one on a long prefix, and the number of layers.

@@ -11,7 +11,7 @@ mod tensor_ops;
 use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
-use millrace_checkpoint::spec::{self, KvShard};
+use millrace_checkpoint::spec::KvShard;
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::layout::{KvCacheDtype, KvLayout};
 use millrace_kernels::cuda::{DeltaKernels, Ops, device_capability};
@@ -54,11 +54,15 @@ pub(crate) struct Cuda {
     delta: Option<DeltaKernels>,
     /// Of the device's pool.
     layout: KvLayout,
+    /// See [`Ground::context_max`].
+    context_max: usize,
     is_recurrent: bool,
     /// The model's context, if its attention is sparse.
     sparse_positions: Option<usize>,
     /// Whether it is the only rank.
     is_alone: bool,
+    /// Whether it has both the last layer and the LM head.
+    has_head: bool,
     device: Device,
     stream: StepStream,
     team: Team,
@@ -126,10 +130,7 @@ impl Cuda {
         let (is_recurrent, is_alone) = (recurrent::is_recurrent(spec), spec.placement.rank.parallel.world() == 1);
         let delta = paths.kernels_on(device).map(|ordinal| delta::kernels(spec, kind, ordinal)).transpose()?.flatten();
         let has_graphs = paths.has(FastPath::Graphs) && pages && is_recurrent == delta.is_some();
-        // Rank 0 locks host pages for the other ranks only during a step, and windows move pages between blocks.
-        let is_apart = |layer: &spec::Layer| layer.caches.len() == 1 || !layer.is_recurrent();
-        let is_apart = spec.layers.iter().all(is_apart);
-        let pool = pool.deferring_states(is_recurrent && is_alone && is_apart && spec.windows().iter().all(Option::is_none));
+        let pool = pool.deferring_states(recurrent::may_defer_states(spec));
         Ok(Self {
             graphs: if has_graphs { decode::graphs(spec, &pool, device)? } else { None },
             ropes: spec.ropes.iter().map(|rope| Rope::new(rope, device)).collect::<Result<_, _>>()?,
@@ -138,9 +139,11 @@ impl Cuda {
             ops,
             delta,
             layout,
+            context_max: spec.max_positions.min(blocks * usize::from(layout.block_tokens)),
             is_recurrent,
             sparse_positions: spec.is_sparse().then_some(spec.max_positions),
             is_alone,
+            has_head: spec.placement.rank.is_leader() && spec.placement.rank.is_last_stage(),
             device,
             stream: StepStream::of(device, paths),
             lora: Lora::new(kind, device),
@@ -159,7 +162,7 @@ impl Cuda {
 
     fn ground(&self) -> Ground<'_> {
         let Self { layout, attention, device, .. } = self;
-        Ground { layout, views: &attention.views, model: attention.model, device: *device }
+        Ground { layout, views: &attention.views, model: attention.model, context_max: self.context_max, device: *device }
     }
 
     fn plan_tail(&self, tail: &Tail<'_>) -> Result<(Tensor, Plan), ModelError> {
@@ -211,6 +214,7 @@ impl Backend for Cuda {
         let _stream = self.stream.enter()?;
         self.lora.begin(input.rows, input.tail.map_or(&[], |tail| &tail.rows))?;
         let (mut rows, arriving) = self.pool.arrive(input.rows, input.prefetches)?;
+        self.pool.defer_states(&rows, !self.is_alone);
         if let Some(pass) = self.begin_padded(&mut rows)? {
             return Ok(Pass { arriving, _stream, rows: input.rows, ..pass });
         }
@@ -429,6 +433,14 @@ impl Backend for Cuda {
 
     fn device_report(&mut self, prefetches: &[Prefetch]) -> Option<DeviceReport> {
         Some(self.pool.report(prefetches))
+    }
+
+    fn takes_head(&self, pass: &Pass<'_>) -> bool {
+        self.has_head && pass.padded.is_some()
+    }
+
+    fn write_back_states(&mut self, blocks: &[millrace_core::ids::Slot]) -> Result<(), ModelError> {
+        self.pool.write_back_states(blocks)
     }
 
     fn graph_fault(&self) -> Option<&str> {

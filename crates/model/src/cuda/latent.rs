@@ -51,7 +51,13 @@ impl Attention {
         for chunk in chunks {
             let own = |all: &Tensor| all.f_slice(0, chunk.tokens.start, chunk.tokens.end, 1);
             let cached = pool.gather(layer, &chunk.table, chunk.gathered)?;
-            let row = Gathered { queries: &own(queries)?, kv: &cached, sinks: None, shape: pool.shape(layer) };
+            let row = Gathered {
+                queries: &own(queries)?,
+                kv: &cached,
+                sinks: None,
+                shape: pool.shape(layer),
+                packed: chunk.packed.as_ref(),
+            };
             match &chunk.mask {
                 None => up.attend_expanded(&row, (flash, self.windows[layer]), &own(&out)?, EXPANDED_BYTES)?,
                 Some(mask) => {
@@ -109,7 +115,7 @@ impl Absorbed {
                 latent: None,
                 ..*row.shape
             };
-            let some = Gathered { queries: &queries.f_narrow(1, first, count)?, kv: &kv, sinks: None, shape: &shape };
+            let some = Gathered { queries: &queries.f_narrow(1, first, count)?, kv: &kv, shape: &shape, ..*row };
             out.f_narrow(1, first, count)?.f_copy_(&some.by_flash(flash, window)?.f_narrow(2, 0, value_dim)?)?;
         }
         Ok(())
@@ -132,11 +138,11 @@ pub(super) fn compare_expanded_with_absorbed(flash: &Flash) {
         let exact = Absorbed { to_latent: up.to_latent.to_kind(Kind::Float), from_latent: up.from_latent.to_kind(Kind::Float) };
         let mask = crate::cuda::plan::mask((context - tokens) as usize..context as usize, 0, None, Device::Cpu).unwrap();
         let absorbed = exact.absorb(&queries.to_kind(Kind::Float)).unwrap();
-        let row = Gathered { queries: &absorbed, kv: &kv.to_kind(Kind::Float), sinks: None, shape: &shape };
+        let row = Gathered { queries: &absorbed, kv: &kv.to_kind(Kind::Float), sinks: None, shape: &shape, packed: None };
         let want = exact.values(&row.by_sdpa(Some(&mask), None).unwrap()).unwrap();
         for piece_bytes in [1, 2 * 2 * 70 * 24 * 2, EXPANDED_BYTES] {
             let out = Tensor::zeros([tokens, 5, value_dim], (Kind::BFloat16, Device::Cpu));
-            let row = Gathered { queries: &queries, kv: &kv, sinks: None, shape: &shape };
+            let row = Gathered { queries: &queries, kv: &kv, sinks: None, shape: &shape, packed: None };
             up.attend_expanded(&row, (flash, None), &out, piece_bytes).unwrap();
             let error = relative_error(&out, &want);
             assert!(error < 0.01, "{tokens} of {context} in pieces of {piece_bytes} bytes: {error}");

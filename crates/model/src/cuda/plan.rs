@@ -70,7 +70,7 @@ pub(super) struct Batch {
     pub(super) singles: Option<SingleTokens>,
 }
 
-/// A row of several tokens.
+/// A row of several tokens, or neighbouring ones that flash attention takes in one call.
 pub(super) struct Chunk {
     /// Its tokens in the step.
     pub(super) tokens: Range<i64>,
@@ -80,6 +80,16 @@ pub(super) struct Chunk {
     pub(super) gathered: i64,
     /// `[tokens, gathered]`, whether a token sees a position; `None` where attention is plainly causal, or flash.
     pub(super) mask: Option<Tensor>,
+    /// `Some` for several rows, whose whole blocks are gathered one after another.
+    pub(super) packed: Option<Packed>,
+}
+
+/// Where the rows of a [`Chunk`] are.
+pub(super) struct Packed {
+    /// See [`millrace_kernels::cuda::FlashCall::packed`].
+    pub(super) numbers: [Tensor; 3],
+    /// The most tokens of a row, and the most positions.
+    pub(super) longest: [i64; 2],
 }
 
 /// Rows of one token, for the paged kernel.
@@ -112,6 +122,8 @@ pub(super) struct Ground<'a> {
     pub(super) views: &'a [View],
     /// Says what a token sees of a window.
     pub(super) model: AttentionShape,
+    /// The longest that the model and the pool allow. The node has room to gather that.
+    pub(super) context_max: usize,
     pub(super) device: Device,
 }
 
@@ -144,35 +156,95 @@ impl Plan {
     }
 }
 
+/// The rows of a step that become one [`Chunk`].
+struct Run {
+    rows: Range<usize>,
+    /// Its first token in the step.
+    first: i64,
+    blocks: usize,
+    /// Whether more rows may join it.
+    packs: bool,
+}
+
+impl View {
+    /// Whether a row needs no mask, so that it can share a call of the flash operator.
+    fn packs(self, row: &Row, ground: Ground<'_>) -> bool {
+        let is_chunked = ground.model.chunked && self.window.is_some_and(|window| row.end() as usize > window);
+        self.flash && row.tokens.len() > 1 && !is_chunked && !row.is_bidirectional()
+    }
+}
+
+/// The entries of a row's table that its tokens see.
+fn gathered_blocks(row: &Row, ground: Ground<'_>, view: View) -> Range<usize> {
+    let from = ground.model.context(row.start as usize, view.window).start;
+    from / usize::from(ground.layout.block_tokens)..ground.layout.blocks(row.end() as usize)
+}
+
 impl Batch {
     fn new(step: &[Row], ground: Ground<'_>, view: View) -> Result<Self, ModelError> {
-        let (mut chunks, mut singles, mut first) = (Vec::new(), Vec::new(), 0);
-        for row in step {
-            if row.tokens.len() == 1 && view.pages {
-                singles.push((row, first));
-            } else {
-                chunks.push(Chunk::new(row, first, ground, view)?);
+        let (mut runs, mut singles, mut first) = (Vec::<Run>::new(), Vec::new(), 0);
+        let tokens: usize = step.iter().map(|row| row.tokens.len()).sum();
+        let blocks_max =
+            ground.layout.blocks(view.window.map_or(usize::MAX, |window| window.saturating_add(tokens)).min(ground.context_max));
+        for (index, row) in step.iter().enumerate() {
+            let (blocks, packs) = (gathered_blocks(row, ground, view).len(), view.packs(row, ground));
+            match runs.last_mut() {
+                _ if row.tokens.len() == 1 && view.pages => singles.push((row, first)),
+                Some(run) if packs && run.packs && run.rows.end == index && run.blocks + blocks <= blocks_max => {
+                    (run.rows.end, run.blocks) = (index + 1, run.blocks + blocks);
+                }
+                _ => runs.push(Run { rows: index..index + 1, first, blocks, packs }),
             }
             first += row.tokens.len() as i64;
         }
+        let chunk = |run: Run| match &step[run.rows] {
+            [row] => Chunk::new(row, run.first, ground, view),
+            rows => Chunk::packed(rows, run.first, ground, view),
+        };
+        let chunks = runs.into_iter().map(chunk).collect::<Result<_, _>>()?;
         let singles = if singles.is_empty() { None } else { Some(SingleTokens::new(&singles, first, ground, view.window)?) };
         Ok(Self { chunks, singles })
     }
 }
 
 impl Chunk {
-    fn new(row: &Row, first: i64, ground: Ground<'_>, View { window, flash, .. }: View) -> Result<Self, ModelError> {
+    fn new(row: &Row, first: i64, ground: Ground<'_>, view @ View { window, flash, .. }: View) -> Result<Self, ModelError> {
         let (start, end, tokens) = (row.start as usize, row.end() as usize, row.tokens.len());
-        let block = usize::from(ground.layout.block_tokens);
-        let from = ground.model.context(start, window).start / block * block;
-        let table: Vec<i32> = row.table[from / block..ground.layout.blocks(end)].iter().map(|slot| slot.0 as i32).collect();
+        let blocks = gathered_blocks(row, ground, view);
+        let from = blocks.start * usize::from(ground.layout.block_tokens);
+        let table: Vec<i32> = row.table[blocks].iter().map(|slot| slot.0 as i32).collect();
         let masked = !flash && (start > 0 || window.is_some_and(|window| end > window));
         let mask = match window.filter(|&window| ground.model.chunked && end > window) {
             Some(chunk) => Some(chunked_mask(start..end, from, chunk, ground.device)?),
             None if row.is_bidirectional() => Some(bidirectional_mask(start..end, from, window, ground.device)?),
             None => masked.then(|| mask(start..end, from, window, ground.device)).transpose()?,
         };
-        Ok(Self { tokens: first..first + tokens as i64, table: small(&table, ground.device)?, gathered: (end - from) as i64, mask })
+        Ok(Self {
+            tokens: first..first + tokens as i64,
+            table: small(&table, ground.device)?,
+            gathered: (end - from) as i64,
+            mask,
+            packed: None,
+        })
+    }
+
+    fn packed(rows: &[Row], first: i64, ground: Ground<'_>, view: View) -> Result<Self, ModelError> {
+        let block = usize::from(ground.layout.block_tokens);
+        let (mut table, mut query_starts, mut key_starts, mut contexts) = (Vec::new(), vec![0], vec![0], Vec::new());
+        for row in rows {
+            let blocks = gathered_blocks(row, ground, view);
+            contexts.push((row.end() as usize - blocks.start * block) as i32);
+            table.extend(row.table[blocks].iter().map(|slot| slot.0 as i32));
+            query_starts.push(query_starts[query_starts.len() - 1] + row.tokens.len() as i32);
+            key_starts.push((table.len() * block) as i32);
+        }
+        let (tokens, gathered) = (i64::from(query_starts[rows.len()]), i64::from(key_starts[rows.len()]));
+        let tokens_max = rows.iter().map(|row| row.tokens.len() as i64).max().unwrap_or(0);
+        let longest = [tokens_max, contexts.iter().max().map_or(0, |most| (*most).into())];
+        let lists = [table, query_starts, key_starts, contexts];
+        let parts = small(&lists.concat(), ground.device)?.f_split_with_sizes(lists.map(|list| list.len() as i64), 0)?;
+        let [table, numbers @ ..] = <[Tensor; 4]>::try_from(parts).expect("one for each list");
+        Ok(Self { tokens: first..first + tokens, table, gathered, mask: None, packed: Some(Packed { numbers, longest }) })
     }
 }
 

@@ -88,6 +88,8 @@ pub(crate) struct Decoder<B: Backend> {
     /// The KV memory as the backend sees it.
     slab: Arc<KvSlab>,
     block_tokens: usize,
+    /// Of a rank's last pass, if that [took the LM head](Backend::takes_head).
+    output: Option<Output>,
 }
 
 type Pages = Chain<Range<u16>, Range<u16>>;
@@ -132,6 +134,7 @@ impl<B: TensorOps> Decoder<B> {
             long_rope,
             slab,
             block_tokens: layout.block_tokens.into(),
+            output: None,
         })
     }
 

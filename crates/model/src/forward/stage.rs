@@ -1,6 +1,7 @@
 //! The forward pass of one rank among several: its stage's layers, and on the leader the LM head, as separate calls.
 //!
-//! Nothing is kept from one call to the next, so the leader can run its layers for a step while earlier steps are in later stages.
+//! In a pipeline nothing is kept from one call to the next, so the leader can run its layers for a step while earlier steps are in later
+//! stages. Without one, a GPU's decode step has the LM head in its graph, and the output waits for the second call.
 //! Hidden states, pages and locks are moved between processes by the caller.
 
 #[cfg(test)]
@@ -11,6 +12,7 @@ use std::sync::Arc;
 
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 use millrace_core::device::Prefetch;
+use millrace_core::ids::Slot;
 use millrace_core::layout::KvLayout;
 use millrace_kernels::KvSlab;
 use tch::Tensor;
@@ -39,6 +41,9 @@ pub(crate) trait Stage: Forward {
 
     /// On the leader: the output for `rows`, from what the last stage gave.
     fn head(&mut self, rows: &[Row], hidden: Option<Tensor>) -> Result<Output, ModelError>;
+
+    /// See [`Backend::write_back_states`].
+    fn write_back_states(&mut self, blocks: &[Slot]) -> Result<(), ModelError>;
 
     /// The shapes of the f32 hidden states for `rows`: between stages, and after the last.
     fn hidden_shapes(&self, rows: &[Row]) -> [[i64; 2]; 2];
@@ -106,20 +111,26 @@ impl<B: TensorOps> Stage for Decoder<B> {
         if let Some(hidden) = hidden {
             self.backend.set_hidden(&mut run.pass, hidden)?;
         }
-        let mut has_hidden = true;
+        let (takes_head, mut has_hidden) = (self.backend.takes_head(&run.pass), true);
         self.launch(&mut run, |this, run| {
             if rank.stage == 0 {
                 this.backend.embed(&mut run.pass, this.model.ends.as_ref())?;
             }
             has_hidden = this.layers(run)?;
+            if takes_head {
+                this.backend.logits(&mut run.pass, this.model.leader_ends())?;
+            }
             Ok(())
         })?;
-        let hidden = has_hidden.then(|| self.backend.hidden(&mut run.pass)).transpose()?;
-        self.backend.finish(run.pass, run.report)?;
+        let hidden = (has_hidden && !takes_head).then(|| self.backend.hidden(&mut run.pass)).transpose()?;
+        self.output = Some(self.backend.finish(run.pass, run.report)?).filter(|_| takes_head);
         Ok(hidden)
     }
 
     fn head(&mut self, rows: &[Row], hidden: Option<Tensor>) -> Result<Output, ModelError> {
+        if let Some(output) = self.output.take() {
+            return Ok(output);
+        }
         let shape = self.hidden_shapes(rows)[1];
         assert_eq!(hidden.as_ref().map(Tensor::size), (shape[0] > 0).then(|| shape.to_vec()));
         match hidden {
@@ -127,6 +138,10 @@ impl<B: TensorOps> Stage for Decoder<B> {
             Some(hidden) => self.backend.head(rows, &hidden, self.model.leader_ends()),
             None => Ok(Output::default()),
         }
+    }
+
+    fn write_back_states(&mut self, blocks: &[Slot]) -> Result<(), ModelError> {
+        self.backend.write_back_states(blocks)
     }
 
     fn hidden_shapes(&self, rows: &[Row]) -> [[i64; 2]; 2] {

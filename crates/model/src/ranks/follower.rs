@@ -25,7 +25,7 @@ use super::fate::Fate;
 use super::ledger::{DONE, Ledger};
 use super::link::{Frame, Link, Lost};
 use super::message::{Message, Setup};
-use super::pages::{self, Share, Span};
+use super::pages::{Share, Span};
 use super::worker::{Place, Worker};
 use super::{Topology, child_rank, handshake};
 use crate::open::{Request, sizing};
@@ -192,7 +192,7 @@ impl Relay {
             return Ok(true);
         }
         if let Message::Pass(pass) = message {
-            let spans = pages::spans(&pass.rows(), &self.layout);
+            let spans = pass.spans(&self.layout);
             self.ledger.open(pass.number, spans.clone(), Vec::new());
             self.opened.try_send((pass.number, spans)).map_err(|error| error.to_string())?;
         }

@@ -12,15 +12,16 @@ use millrace_core::message::Ranks;
 use millrace_kernels::KvSlab;
 use tch::{Device, Tensor};
 
+use super::Topology;
 use super::crew::Crew;
+use super::deferred::{DeferredStates, Due};
 use super::fate::Fate;
 use super::ledger::{self, DONE};
 use super::link::Frame;
 use super::message::{Message, Pass, Setup};
 use super::worker::{Place, Worker};
-use super::{Topology, pages};
 use crate::ModelError;
-use crate::backend::Row;
+use crate::backend::{Row, recurrent};
 use crate::device::probe::Probed;
 use crate::fast_paths::FastPaths;
 use crate::forward::{Forward, StateBackup, StepState};
@@ -74,7 +75,9 @@ impl<'a> Gathered<'a> {
             memory: Vec::new(),
         };
         let (worker, memory) = crew.load(&place, setup).inspect_err(|cause| _ = guard.0.end(cause))?;
+        let defers = place.request.has_device_pool() && recurrent::may_defer_states(&place.checkpoint.spec());
         Ok(Leader {
+            deferred: defers.then(|| DeferredStates::new([pools.host, pools.device], place.layout().block_tokens.into())),
             slab: memory.view().map_err(|error| error.to_string())?,
             layout: place.layout(),
             ranks: place.topology.summary(),
@@ -99,6 +102,8 @@ pub(crate) struct Leader {
     pub(crate) ranks: Ranks,
     /// Each block's write count when the ranks last used it.
     seen_writes: Vec<u64>,
+    /// `None` where every pass brings its recurrent states to the host.
+    deferred: Option<DeferredStates>,
     /// Oldest first.
     started: VecDeque<Started>,
     passes: u64,
@@ -159,15 +164,27 @@ impl Leader {
 
     /// Starts a pass over checked rows and runs the first stage. Returns its number for [`Self::finish`]. Without a pipeline, the first
     /// layers already go to `on_layer`.
-    pub(crate) fn start(&mut self, rows: &[Row], state: &mut StepState, on_layer: &mut OnLayer) -> Result<u64, EngineError> {
+    pub(crate) fn start<'a>(
+        &mut self,
+        rows: &[Row<'a>],
+        state: &mut StepState,
+        on_layer: &mut OnLayer,
+    ) -> Result<u64, EngineError> {
         self.guard.0.cause().map_or(Ok(()), |cause| Err(EngineError(cause)))?;
-        (self.is_busy, self.passes) = (true, self.passes + 1);
+        self.is_busy = true;
+        let as_sent = |row: &Row<'a>| Row { defers_state: row.defers_state && self.deferred.is_some(), ..row.clone() };
+        let rows: &[Row] = &rows.iter().map(as_sent).collect::<Vec<_>>();
+        let number = self.next_number();
+        let mut pass = Pass::new(number, rows, &state.prefetches, &self.layout);
+        let spans = pass.spans(&self.layout);
+        let due = self.deferred.as_mut().map(|deferred| deferred.begin(rows, pass.blocks(), &spans));
+        let mut changed = self.write_back(due.unwrap_or_default())?;
         if let Some(backup) = &mut state.backup {
             self.worker.stage.back_up(rows, backup);
         }
-        let mut pass = Pass::new(self.passes, rows, &state.prefetches, &self.layout);
-        pass.changed = pass.blocks().filter(|slot| self.refresh(*slot)).collect();
-        let (number, spans) = (pass.number, pages::spans(rows, &self.layout));
+        changed.extend(pass.blocks().filter(|slot| self.refresh(*slot)));
+        pass.changed = changed;
+        self.deferred.iter_mut().for_each(|deferred| deferred.note(&spans, &self.seen_writes));
         let locks = ledger::lock(&self.slab, &spans);
         self.crew.ledger.open(number, spans, locks);
         self.crew.send(&Message::Pass(pass.clone()));
@@ -212,8 +229,44 @@ impl Leader {
     /// See [`Forward::restore`].
     pub(crate) fn restore(&mut self, backup: StateBackup) {
         self.worker.stage.restore(backup);
-        // That went through rank 0's own view, which the real counts do not see.
-        self.seen_writes.fill(u64::MAX);
+        // That went through rank 0's own view, which the real counts do not see. It left the states that the devices keep alone.
+        let is_kept = |slot: &usize| self.deferred.as_ref().is_some_and(|deferred| deferred.has(*slot));
+        self.seen_writes.iter_mut().enumerate().filter(|(slot, _)| !is_kept(slot)).for_each(|(_, seen)| *seen = u64::MAX);
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.passes += 1;
+        self.passes
+    }
+
+    /// Has the ranks copy these states to the host, and waits for that. Returns the blocks that belong to other sequences by now, whose
+    /// states the ranks must forget.
+    fn write_back(&mut self, due: Vec<Due>) -> Result<Vec<Slot>, EngineError> {
+        if due.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (slab, slot) = (self.slab.clone(), |due: &Due| Slot(due.slot as u32));
+        let ours = || due.iter().filter(|due| slab.writes(due.slot) == due.version).map(slot).collect::<Vec<_>>();
+        // Asked again under the locks, and before them so as not to wait for a new owner.
+        let (pass, spans, locks) = loop {
+            let pass = Pass::write_back(self.next_number(), ours());
+            let spans = pass.spans(&self.layout);
+            let locks = ledger::lock(&slab, &spans);
+            if pass.write_backs == ours() {
+                break (pass, spans, locks);
+            }
+        };
+        if !spans.is_empty() {
+            let (ledger, mut complete) = (&self.crew.ledger, 0);
+            ledger.open(pass.number, spans, locks);
+            self.crew.send(&Message::Pass(pass.clone()));
+            let done = self.worker.run(&pass, &[], &mut |pages| _ = ledger.advance(0, pass.number, pages, &[]));
+            done.map_err(|error| self.fail(&error))?;
+            while complete != DONE {
+                complete = ledger.wait(pass.number, complete).map_err(EngineError)?;
+            }
+        }
+        Ok(due.iter().map(slot).filter(|slot| !pass.write_backs.contains(slot)).collect())
     }
 
     /// Returns whether a block has changed behind the ranks' backs, and sends it to the other hosts if so.

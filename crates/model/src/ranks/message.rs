@@ -9,6 +9,7 @@ use millrace_core::layout::KvLayout;
 use millrace_core::message::{Adapter, AdapterDigest};
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::pages::{self, Span};
 use crate::backend::{Row, Sample};
 use crate::device::probe::Probed;
 use crate::fast_paths::FastPaths;
@@ -61,7 +62,7 @@ pub(super) struct Setup {
     pub(super) memory: Vec<u8>,
 }
 
-/// One forward pass.
+/// One forward pass, or without rows a copy of recurrent states to the host.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub(super) struct Pass {
     pub(super) number: u64,
@@ -69,6 +70,8 @@ pub(super) struct Pass {
     prefetches: Vec<(AttemptId, Vec<Slot>)>,
     /// Blocks that something other than the ranks has written since they last used them.
     pub(super) changed: Vec<Slot>,
+    /// The blocks of those states.
+    pub(super) write_backs: Vec<Slot>,
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -81,6 +84,7 @@ struct PassRow {
     images: Option<RowImages>,
     adapter: Option<AdapterDigest>,
     pooled: bool,
+    defers_state: bool,
 }
 
 impl Pass {
@@ -94,9 +98,20 @@ impl Pass {
             images: row.images.map(|images| images.cut_to(&(row.start..row.end()))),
             adapter: row.adapter,
             pooled: row.pooled,
+            defers_state: row.defers_state,
         };
         let prefetches = prefetches.iter().map(|prefetch| (prefetch.attempt, prefetch.table.clone())).collect();
-        Self { number, rows: rows.iter().map(row).collect(), prefetches, changed: Vec::new() }
+        Self { number, rows: rows.iter().map(row).collect(), prefetches, changed: Vec::new(), write_backs: Vec::new() }
+    }
+
+    pub(super) fn write_back(number: u64, blocks: Vec<Slot>) -> Self {
+        Self { number, rows: Vec::new(), prefetches: Vec::new(), changed: Vec::new(), write_backs: blocks }
+    }
+
+    /// What it brings to the host.
+    pub(super) fn spans(&self, layout: &KvLayout) -> Vec<Span> {
+        let states = self.write_backs.iter().map(|slot| Span { slot: slot.0 as usize, tokens: 0..0, has_states: true });
+        pages::spans(&self.rows(), layout.block_tokens.into()).into_iter().chain(states).collect()
     }
 
     /// Only rank 0 samples, so these rows do not say how.
@@ -111,7 +126,7 @@ impl Pass {
             images: row.images.as_ref(),
             adapter: row.adapter,
             pooled: row.pooled,
-            defers_state: false,
+            defers_state: row.defers_state,
         });
         rows.collect()
     }

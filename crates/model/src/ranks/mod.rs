@@ -6,6 +6,7 @@
 
 mod adapters;
 mod crew;
+mod deferred;
 mod fate;
 pub(crate) mod follower;
 mod handshake;

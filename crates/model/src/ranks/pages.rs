@@ -14,17 +14,20 @@ use crate::backend::Row;
 pub(super) struct Span {
     pub(super) slot: usize,
     pub(super) tokens: Range<usize>,
+    /// Whether the block's recurrent states come to the host too.
+    pub(super) has_states: bool,
 }
 
 /// One for each block that `rows` write, by slot.
-pub(super) fn spans(rows: &[Row], layout: &KvLayout) -> Vec<Span> {
-    let (block_tokens, mut by_slot) = (usize::from(layout.block_tokens), BTreeMap::<usize, Range<usize>>::new());
+pub(super) fn spans(rows: &[Row], block_tokens: usize) -> Vec<Span> {
+    let mut by_slot = BTreeMap::<usize, Span>::new();
     for (row, positions) in rows.iter().flat_map(|row| row.by_block(block_tokens).map(move |positions| (row, positions))) {
-        let first = positions.start % block_tokens;
-        let tokens = by_slot.entry(row.table[positions.start / block_tokens].0 as usize).or_insert(first..first);
-        *tokens = tokens.start.min(first)..tokens.end.max(first + positions.len());
+        let (slot, first) = (row.table[positions.start / block_tokens].0 as usize, positions.start % block_tokens);
+        let span = by_slot.entry(slot).or_insert(Span { slot, tokens: first..first, has_states: true });
+        span.tokens = span.tokens.start.min(first)..span.tokens.end.max(first + positions.len());
+        span.has_states = !row.keeps_state(positions.end, block_tokens);
     }
-    by_slot.into_iter().map(|(slot, tokens)| Span { slot, tokens }).collect()
+    by_slot.into_values().collect()
 }
 
 /// The part of each block that some ranks compute.
@@ -60,7 +63,9 @@ impl Share {
 
     /// The bytes of a page that these ranks own once `span` is computed.
     pub(super) fn written(&self, page: usize, span: &Span) -> impl Iterator<Item = Range<usize>> {
-        self.holders[page].iter().flat_map(move |index| self.shards[*index].writes(page, span.tokens.clone()))
+        let is_due = move |shard: &&KvShard| span.has_states || shard.runs(page).iter().all(|run| run.entries.is_some());
+        let shards = self.holders[page].iter().map(|index| &self.shards[*index]).filter(is_due);
+        shards.flat_map(move |shard| shard.writes(page, span.tokens.clone()))
     }
 
     /// What these ranks need of a block.
@@ -94,17 +99,14 @@ pub(super) fn scatter(bytes: &mut &[u8], ranges: impl Iterator<Item = Range<usiz
 #[cfg(test)]
 mod tests {
     use millrace_core::ids::Slot;
-    use millrace_core::layout::{KvDtype, KvParts};
 
     use super::*;
 
     #[test]
     fn rows_that_write_one_block_share_a_span() {
-        let layout =
-            KvLayout { layers: 1, parts: KvParts::KeysValues, kv_heads: 1, head_dim: 2, block_tokens: 4, dtype: KvDtype::F32 };
         let table = [Slot(7), Slot(2), Slot(5)];
         let rows = [Row::of(&[1, 1], 3, &table), Row::of(&[1], 5, &table), Row::of(&[1; 4], 0, &[Slot(9)])];
-        let span = |slot, tokens| Span { slot, tokens };
-        assert_eq!(spans(&rows, &layout), [span(2, 0..2), span(7, 3..4), span(9, 0..4)]);
+        let span = |slot, tokens| Span { slot, tokens, has_states: true };
+        assert_eq!(spans(&rows, 4), [span(2, 0..2), span(7, 3..4), span(9, 0..4)]);
     }
 }

@@ -1,5 +1,7 @@
 //! Ranks as threads. Each is a host of its own, so none starts a process.
 
+mod states;
+
 use std::ops::{ControlFlow, Range};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -16,6 +18,7 @@ use super::{Hosts, Topology};
 use crate::args::ComputeArgs;
 use crate::bench::greedy_row;
 use crate::open::{ModelOptions, Opened};
+use crate::pool_size::{PoolSize, StepLimits};
 use crate::{DeviceChoice, Dtype};
 
 /// Physical blocks of each sequence.
@@ -31,7 +34,13 @@ struct Flags {
 
 /// Rank 0, and the other ranks' threads, which return why they ended.
 fn start(model: &'static str, ranks: usize, flags: &str) -> (Opened, Vec<JoinHandle<String>>) {
-    let model = ModelOptions { path: Path::new(model), name: None, dtype: Dtype::F32, block_tokens: 16, slots: 4 * BLOCKS };
+    start_with(model, ranks, flags, None)
+}
+
+/// `device_blocks` gives devices a pool that is smaller than the host's, which `flags` may size.
+fn start_with(model: &'static str, ranks: usize, flags: &str, device_blocks: Option<usize>) -> (Opened, Vec<JoinHandle<String>>) {
+    let slots = device_blocks.unwrap_or(4 * BLOCKS);
+    let model = ModelOptions { path: Path::new(model), name: None, dtype: Dtype::F32, block_tokens: 16, slots };
     let host = |index, streams: Vec<UnixStream>| {
         let streams = Mutex::new(streams);
         let hosts = Hosts::new(index, ranks, move || Ok((streams.lock().pop().unwrap(), [127u8, 0, 0, 1].into())));
@@ -43,7 +52,11 @@ fn start(model: &'static str, ranks: usize, flags: &str) -> (Opened, Vec<JoinHan
         thread::spawn(move || compute.follow(&model, 1, &|| {}, Arc::new(|_: EngineError| {})))
     });
     let followers = followers.collect();
-    (host(0, near).open(&model, 1).unwrap(), followers)
+    let opened = match device_blocks {
+        Some(_) => host(0, near).open_sized(&model, 1, PoolSize::Blocks, StepLimits::new(8, 2)).unwrap(),
+        None => host(0, near).open(&model, 1).unwrap(),
+    };
+    (opened, followers)
 }
 
 /// One row for each sequence, with these positions.

@@ -146,6 +146,11 @@ impl Worker {
     /// Computes its part of a pass, reports its progress, and sends the hidden states on. Without a next stage it returns them.
     pub(super) fn run(&mut self, pass: &Pass, rows: &[Row], report: &mut dyn FnMut(u16)) -> Result<Option<Tensor>, ModelError> {
         let _stream = self.stream.enter()?;
+        if !pass.write_backs.is_empty() {
+            self.stage.write_back_states(&pass.write_backs)?;
+            report(DONE);
+            return Ok(None);
+        }
         // This raises the write count, so that a device uploads the block again.
         pass.changed.iter().for_each(|slot| drop(self.view.write(slot.0 as usize, 0)));
         let hidden = (self.rank.stage > 0).then(|| self.receive(self.stage.hidden_shapes(rows)[0])).transpose()?;

@@ -59,6 +59,12 @@ impl CellRun {
         Self { device, cell, host: host.start, bytes: host.len(), entry_bytes: 0, first_entry: 0, tokens_per_entry: 1 }
     }
 
+    /// The same bytes as a part of a recurrent state. A spill copies it only for a span of all `block_tokens`.
+    #[must_use]
+    pub fn of_state(self, block_tokens: usize) -> Self {
+        Self { tokens_per_entry: block_tokens.max(1), ..self }
+    }
+
     /// The same bytes as a block's entries from `first_entry` on. A spill copies those that its tokens complete.
     #[must_use]
     pub fn of_entries(self, first_entry: usize, entry_bytes: usize, tokens_per_entry: usize) -> Self {

@@ -65,7 +65,7 @@ impl Cuda {
 
     /// Samples, prepares the next step while the device works, and brings all layers to the host.
     pub(super) fn finish_padded(&mut self, pass: &mut Pass<'_>, report: &mut dyn FnMut(u16)) -> Result<(), ModelError> {
-        if let (Some(padded), true) = (&pass.padded, self.is_alone) {
+        if let (Some(padded), true) = (&pass.padded, self.has_head) {
             pass.launched = Some(pass.sampling.launch(padded.output()?, self.ops.as_ref())?);
         }
         self.pool.prepare_next(pass.rows);

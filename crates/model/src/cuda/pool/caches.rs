@@ -66,9 +66,11 @@ fn view(cache: &Cache, bytes: &Tensor, kind: Kind) -> Result<Tensor, ModelError>
 
 /// The layers as the kernels take them.
 pub(super) fn for_kernels(layers: &[LayerCaches], shard: &KvShard) -> Vec<ShardLayer> {
+    let block_tokens = shard.layout().block_tokens.into();
     let run = |(page, offset, run): (usize, usize, &PageRun)| {
         let whole = CellRun::new(offset + run.local, page, run.host.clone());
-        run.entries.map_or(whole, |entries| whole.of_entries(entries.first, entries.bytes, entries.tokens_per_entry))
+        let state = whole.of_state(block_tokens);
+        run.entries.map_or(state, |entries| whole.of_entries(entries.first, entries.bytes, entries.tokens_per_entry))
     };
     let layer = |layer: &LayerCaches| {
         let offset = layers[layer.source].caches.first().map_or(0, |first| first.offset);

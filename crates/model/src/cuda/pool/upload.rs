@@ -37,7 +37,6 @@ impl Pool {
         })?;
         let rows: Vec<Row> = rows.iter().zip(known).map(|(row, known)| self.row_on_device(row, known)).collect();
         let landings = self.upload(&rows, &placed, prefetches).inspect_err(|_| self.forget_all())?;
-        self.defer_states(&rows);
         Ok((rows, landings))
     }
 
@@ -45,7 +44,7 @@ impl Pool {
     pub(in crate::cuda) fn report(&mut self, prefetches: &[Prefetch]) -> DeviceReport {
         let mut report = self.report.clone();
         for prefetch in prefetches {
-            let slots: Vec<usize> = self.host_slots(prefetch).filter_map(|host| self.map.slot_of(host)).collect();
+            let slots: Vec<usize> = self.host_slots(&prefetch.table).filter_map(|host| self.map.slot_of(host)).collect();
             let has_ended = match &mut self.kernels {
                 Kernels::Gpu(gpu) => gpu.is_prefetched(slots),
                 Kernels::Reference => true,
@@ -81,7 +80,7 @@ impl Pool {
 
     fn start_prefetches(&mut self, prefetches: &[Prefetch]) -> Result<(), ModelError> {
         for prefetch in prefetches {
-            let needs: Vec<Need> = self.host_slots(prefetch).map(|host| Need { host, read: true }).collect();
+            let needs: Vec<Need> = self.host_slots(&prefetch.table).map(|host| Need { host, read: true }).collect();
             // What has no room now is uploaded by the step that reads it.
             let placed = self.map.place(needs.into_iter(), |host| self.slab.writes(host)).unwrap_or_default();
             let uploads = self.assign(&placed)?;
@@ -99,10 +98,10 @@ impl Pool {
         Ok(())
     }
 
-    /// The slots of the slab that a prefetch names.
-    fn host_slots<'a>(&self, prefetch: &'a Prefetch) -> impl Iterator<Item = usize> + use<'a> {
+    /// The slots of the slab that some of the scheduler's blocks have.
+    pub(super) fn host_slots<'a>(&self, blocks: &'a [Slot]) -> impl Iterator<Item = usize> + use<'a> {
         let halves = self.halves;
-        prefetch.table.iter().flat_map(move |slot| slot.0 as usize * halves..(slot.0 as usize + 1) * halves)
+        blocks.iter().flat_map(move |slot| slot.0 as usize * halves..(slot.0 as usize + 1) * halves)
     }
 
     /// Tells the kernels of the new places. Counts and returns those that need an upload.

@@ -20,8 +20,9 @@ use crate::{Dtype, ModelError};
 pub(super) const VOCAB: usize = 2048;
 /// The first spans several parts of the paged kernel.
 const PROMPTS: [usize; 6] = [150, 33, 17, 9, 2, 1];
-/// Tokens that the first two sequences add in the second step.
+/// Tokens that these sequences add in the second step. The first two share a call of the flash operator, and the others have their own.
 const CHUNK: usize = 18;
+const CHUNKED: [usize; 4] = [0, 1, 3, 5];
 /// Decode steps of each kind. A graph is replayed in the last at the latest.
 const DECODES: usize = 3;
 /// Tokens after a prompt.
@@ -182,7 +183,7 @@ fn steps(spec: &ModelSpec, blocks: usize) -> Vec<(Phase, Vec<StepRow>)> {
         let row = |(sequence, done): (usize, &mut usize)| {
             let new = match phase {
                 Phase::Prefill => PROMPTS[sequence].min(spec.max_positions.saturating_sub(LATER_TOKENS)).max(1),
-                Phase::Mixed if sequence < 2 => CHUNK,
+                Phase::Mixed if CHUNKED.contains(&sequence) => CHUNK,
                 _ => 1,
             };
             let token = |position: usize| (mix(((sequence << 16) + position) as u64) % spec.vocab_size as u64) as TokenId;
