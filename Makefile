@@ -34,7 +34,7 @@ long_tests := a_hundred_worlds sixty_worlds twenty_worlds_with corruption:: half
 	published::bf16 smollm2::bf16 invariant::a_quantised speculation::a_model_that_repeats
 long_tests += tiny::bf16 tiny::int8 tiny::rows_of_one_sequence
 long_tests += two_hundred_nodes fairness::sessions_that fairness::one_tenants_sessions
-long_tests += graphs::tests::padded_steps graphs::tests::a_deferred_state
+long_tests += graphs::tests::padded_steps graphs::tests::a_deferred_state graphs::tests::steps_of_the_same pool::states::tests
 long_tests += weights::tests::an_engine_with_packed weights::tests::every_safetensors fp8_tests::kernels_round
 long_tests += stage::tests::smollm2 stage::tests::every_family_on_the_cuda stage::tests::quantised_weights_on_the_cuda
 quick_e2e := e2e::api::streams_chats e2e::bad_input e2e::data_connections e2e::families::every_family e2e::faults::sampled_answers \

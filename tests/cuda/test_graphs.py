@@ -25,7 +25,9 @@ HOST_CALLS = [["upload"], ["graph"], ["launch", "sample"], ["launch", "spill"], 
 
 
 def host_calls(step: counts.Counts) -> list[list[str]]:
-    return [call[: 2 if call[0] == "launch" else 1] for call in step.calls if call[0] not in counts.NOT_CALLS]
+    """A pool whose slots differ from the host's spills with `spill_runs`."""
+    calls = [call for call in step.calls if call[0] not in counts.NOT_CALLS]
+    return [[call[0], call[1].removesuffix("_runs")] if call[0] == "launch" else call[:1] for call in calls]
 
 
 class Decode(unittest.TestCase):

@@ -224,10 +224,13 @@ mod tests {
             assert!(error < 0.1, "{model}: {error}");
             // The last layer attends for one token only.
             assert!(std::fs::read(&calls).unwrap().len() >= 3 * (layers - 1), "{model}");
-            let (apart, _) = several_rows(model, &calls, false);
+            let (apart, calls_apart) = several_rows(model, &calls, false);
             let (together, count) = several_rows(model, &calls, true);
             let error = mocks::relative_error(&together, &apart);
-            assert!(error < 0.02 && (layers - 1..=2 * layers).contains(&count), "{model}: {error} in {count} calls");
+            assert!(
+                error < 0.02 && (layers - 1..calls_apart).contains(&count),
+                "{model}: {error} in {count} of {calls_apart} calls"
+            );
         }
     }
 

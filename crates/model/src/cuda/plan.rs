@@ -10,6 +10,9 @@ use tch::{Device, Tensor};
 use crate::backend::Row;
 use crate::{ModelError, tensors};
 
+/// A row that gathers more has a call of the flash operator to itself: only then is its context split across multiprocessors.
+const PACKED_POSITIONS_MAX: usize = 4096;
+
 /// A step, planned.
 pub(super) struct Plan {
     /// Tokens of the step, row by row: `[tokens]`.
@@ -167,10 +170,11 @@ struct Run {
 }
 
 impl View {
-    /// Whether a row needs no mask, so that it can share a call of the flash operator.
+    /// Whether a row is short and needs no mask, so that it shares a call of the flash operator.
     fn packs(self, row: &Row, ground: Ground<'_>) -> bool {
         let is_chunked = ground.model.chunked && self.window.is_some_and(|window| row.end() as usize > window);
-        self.flash && row.tokens.len() > 1 && !is_chunked && !row.is_bidirectional()
+        let is_short = gathered_blocks(row, ground, self).len() <= ground.layout.blocks(PACKED_POSITIONS_MAX);
+        self.flash && row.tokens.len() > 1 && is_short && !is_chunked && !row.is_bidirectional()
     }
 }
 

@@ -121,8 +121,9 @@ fn padded_steps_of_other_families_agree_with_the_cpu() {
 #[test]
 fn a_deferred_state_reaches_the_host_when_its_block_fills_or_is_evicted() {
     let _lock = mocks::ops();
-    for paths in [FastPaths::ALL_ON_MOCK_DRIVER, FastPaths::ALL_ON_MOCK_DRIVER.without(FastPath::Graphs), FastPaths::ALL] {
-        let mut pair = Pair::new("tiny-qwen3-5", 2, paths);
+    let all = [FastPaths::ALL_ON_MOCK_DRIVER, FastPaths::ALL_ON_MOCK_DRIVER.without(FastPath::Graphs), FastPaths::ALL];
+    for (model, paths) in all.map(|paths| ("tiny-qwen3-5", paths)).into_iter().chain([("tiny-nemotron-h", all[0])]) {
+        let mut pair = Pair::new(model, 2, paths);
         pair.step(&[(0, pair.block - 2), (1, 2)], true);
         pair.step(&[(0, 1), (1, 1)], true);
         assert!(!pair.states_agree(0) && !pair.states_agree(4));
