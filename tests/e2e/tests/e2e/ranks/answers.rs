@@ -1,6 +1,7 @@
 //! A model gives the reference's ids however it is split, and its KV does not depend on the split.
 
 use millrace_checkpoint::Checkpoint;
+use millrace_core::layout::KvDtype;
 use millrace_e2e::turns;
 
 use super::*;
@@ -60,26 +61,46 @@ async fn kv_moves_between_stages_experts_backends_and_a_single_rank() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn gemma4_moves_its_kv_between_stages_experts_and_backends() {
+    check_all(&[
+        ("tiny-gemma4-edge", [&[TP2, PP2], &[PP2, DEVICE_POOL]]),
+        ("tiny-gemma4-moe-multimodal", [&[PP2], &[TP2, EP, DEVICE_POOL]]),
+    ])
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn kv_stored_at_one_size_is_hit_at_another() {
-    let mut fleet = fleet(&[MODEL], &[]).await;
-    let (disk, row) = (fleet.dir.path().join("disk"), golden(MODEL).into_iter().max_by_key(|row| row.prompt_ids.len()).unwrap());
+    stored_and_hit(MODEL).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gemma4_hits_kv_of_unlike_and_shared_layers_on_disk() {
+    stored_and_hit("tiny-gemma4-edge").await;
+    stored_and_hit("tiny-gemma4-moe-multimodal").await;
+}
+
+async fn stored_and_hit(model: &str) {
+    let block_tokens = Checkpoint::open(&path(model)).unwrap().kv_layout(KvDtype::F32, 16).block_tokens.into();
+    let mut fleet = fleet(&[model], &[]).await;
+    let (disk, row) = (fleet.dir.path().join("disk"), golden(model).into_iter().max_by_key(|row| row.prompt_ids.len()).unwrap());
     for (round, split) in [&[TP2][..], &[][..], &[TP4, DEVICE_POOL][..]].into_iter().enumerate() {
-        start(&mut fleet, "decode-1", MODEL, &[split, &["--kv-disk", disk.to_str().unwrap(), "--kv-disk-size=64MiB"][..]].concat());
-        fleet.usable(1, MODEL, 1).await;
-        let answer = ask(&fleet, MODEL, &row).await;
+        start(&mut fleet, "decode-1", model, &[split, &["--kv-disk", disk.to_str().unwrap(), "--kv-disk-size=64MiB"][..]].concat());
+        fleet.usable(1, model, 1).await;
+        let answer = ask(&fleet, model, &row).await;
         assert_eq!(
             answer["millrace"]["cache"]["disk_tokens"].as_u64().unwrap_or(0),
-            (round.min(1) * row.cacheable(16)) as u64,
+            (round.min(1) * row.cacheable(block_tokens)) as u64,
             "{answer}"
         );
         eventually("the disk has the prompt", WAIT_MAX, async || {
             let records = std::process::Command::new("find").arg(&disk).args(["-name", "*.kv"]).output().unwrap().stdout;
             let records = String::from_utf8_lossy(&records).lines().count();
-            if 16 * records >= row.cacheable(16) { Ok(()) } else { Err(records.to_string()) }
+            if block_tokens * records >= row.cacheable(block_tokens) { Ok(()) } else { Err(records.to_string()) }
         })
         .await;
         fleet.stop("decode-1", "TERM").await;
-        fleet.usable(1, MODEL, 0).await;
+        fleet.usable(1, model, 0).await;
     }
 }
 
