@@ -179,6 +179,11 @@ pub trait Engine: Send {
         None
     }
 
+    /// Whether its caches differ in size, so that its layout states only the size of a page. No release has stored such blocks.
+    fn has_mixed_pages(&self) -> bool {
+        false
+    }
+
     /// How the model is split, for operators. `None` on one rank.
     fn ranks(&self) -> Option<Ranks> {
         None

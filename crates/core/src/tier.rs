@@ -79,6 +79,8 @@ pub struct TierConfig {
     pub forwards: bool,
     /// Bytes of one record ([`record::Format::bytes`]).
     pub record_bytes: u64,
+    /// Bytes of a bare record: one without window pages. With `None` the driver gets no [`Job::WriteBare`] and no [`Job::ProbeHit`].
+    pub bare_record_bytes: Option<u64>,
     /// The rate to which the driver holds its reads.
     pub read_bytes_per_s: Option<u64>,
 }
@@ -176,6 +178,17 @@ pub enum Job {
     Sweep(u64, Quotas, Vec<Evict>),
     /// Store the log index up to which all evictions have been carried out: [`Done::Touched`].
     Mark(u64),
+    /// As [`Job::Write`], without the block's window pages. It replaces no record, while a `Write` replaces a bare one.
+    WriteBare {
+        /// The block.
+        key: Key,
+        /// Where the pool has it.
+        slot: Slot,
+        /// Its stamp, from now.
+        keep_us: u64,
+    },
+    /// As [`Job::Probe`], for the [longest prefix](crate::layout::Windows::longest_hit) whose records have the windows before its end.
+    ProbeHit(AttemptId, Vec<Key>),
 }
 
 /// The result of a [`Job`]. An error is the system's message.
@@ -198,6 +211,8 @@ pub enum Done {
     Swept(Result<Usage, String>),
     /// A write failed because the file system, or the quota of this user, is full.
     Full(Key, String),
+    /// A write has replaced a bare record.
+    Extended(Key),
 }
 
 /// How a read ended.
@@ -212,6 +227,16 @@ pub enum Read {
     Damaged,
     /// The storage failed.
     Failed(String),
+    /// The record was intact, and had no window pages.
+    Bare,
+}
+
+impl Read {
+    /// Whether the record's pages were copied.
+    #[must_use]
+    pub const fn is_intact(&self) -> bool {
+        matches!(self, Self::Hit | Self::Bare)
+    }
 }
 
 /// What shared storage holds.

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use millrace_checkpoint::spec::PageMap;
 use millrace_checkpoint::{Checkpoint, CheckpointError, Extras, ModelConfig, ModelSpec};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::{
@@ -43,7 +44,7 @@ pub struct ModelEngine {
     slab: Arc<KvSlab>,
     layout: KvLayout,
     windows: Option<Windows>,
-    layer_pages_max: u16,
+    pages: PageMap,
     limits: Limits,
     config_digest: [u8; 32],
     sampler: Sampler,
@@ -196,7 +197,7 @@ impl ModelEngine {
             prefetches: Vec::new(),
             in_flight: VecDeque::new(),
             windows: spec.kv_windows(layout),
-            layer_pages_max: spec.page_map(layout).layer_pages_max() as u16,
+            pages: spec.page_map(layout),
             decoder,
             slab,
             layout,
@@ -416,7 +417,11 @@ impl Engine for ModelEngine {
     }
 
     fn layer_pages_max(&self) -> u16 {
-        self.layer_pages_max
+        self.pages.layer_pages_max() as u16
+    }
+
+    fn has_mixed_pages(&self) -> bool {
+        !self.pages.is_plain()
     }
 
     fn ranks(&self) -> Option<Ranks> {

@@ -270,7 +270,10 @@ impl Node {
                 assert!(mapped <= Some(self.pages), "I7: {} maps {mapped:?} of {} pages", self.name, self.pages);
             }
             NodeOutput::Storage(medium, job) => {
-                let pages = if let Job::Write { slot, .. } = job { self.memory.pages(slot, self.layers) } else { Vec::new() };
+                let pages = match job {
+                    Job::Write { slot, .. } | Job::WriteBare { slot, .. } => self.memory.pages(slot, self.layers),
+                    _ => Vec::new(),
+                };
                 self.acts.push(Act::Tier(TierAct::Storage(medium, job, pages)));
             }
             NodeOutput::StorageHealth(_, health) => self.acts.extend(health.err().map(|_| Act::Tier(TierAct::Down))),

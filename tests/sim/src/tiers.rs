@@ -120,6 +120,7 @@ pub fn run(seed: u64, steps: u64) -> Reached {
 pub fn run_with_windows(seed: u64, steps: u64) -> Reached {
     let mut world = World::new(seed);
     world.plan.window = Some(world.random.pick(&[1, 3, 4, 7, 12]));
+    world.storage.pack(&world.plan, &mut world.config);
     run_world(world, seed, steps)
 }
 

@@ -85,8 +85,8 @@ impl KvShard {
         }
         let (bytes, least) = (self.slot_bytes(), KvLayout { parts: KvParts::Latent, kv_heads: 1, ..self.whole });
         let layers = bytes.div_ceil(least.cell_bytes()).max(1);
-        let head_dim = (bytes * usize::from(least.vector_len())).div_ceil(layers * least.cell_bytes()).max(1) as u16;
-        KvLayout { layers: (versions * layers) as u16, head_dim, ..least }.with_dtype(self.whole.cache_dtype())
+        let of = |head_dim| KvLayout { layers: (versions * layers) as u16, head_dim, ..least }.with_dtype(self.whole.cache_dtype());
+        (1..least.vector_len()).map(of).find(|own| own.block_bytes() >= versions * bytes).unwrap_or(of(least.vector_len()))
     }
 
     /// Whether the rank has all of every block, and that has one plain page for each layer.

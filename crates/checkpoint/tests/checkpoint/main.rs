@@ -10,6 +10,7 @@ mod gguf;
 mod grammar;
 mod lora;
 mod misplaced;
+mod pages;
 mod quantized;
 mod ranks;
 mod smollm;

@@ -238,6 +238,9 @@ impl Sequence {
     }
 
     pub(super) fn offer(&self, pool: &mut Pool, block: usize) -> Published {
+        if pool.windows().is_some_and(|windows| self.values_window(windows, block)) {
+            pool.value_window(self.table[block]);
+        }
         let parent = block.checked_sub(1).map(|before| self.names[before]);
         pool.publish(self.table[block], parent, self.names[block], self.owner)
     }

@@ -55,6 +55,11 @@ impl Batch {
         (!ops.is_empty()).then_some(ops)
     }
 
+    /// See [`Pool::take_valued`].
+    pub(crate) fn take_valued_windows(&mut self) -> Vec<BlockHash> {
+        self.pool.take_valued()
+    }
+
     /// Takes a sequence whose KV will arrive, unless the sender lacks pages that its windows need.
     pub(super) fn take_transfer(&mut self, now: Time, open: OpenTransfer) {
         let (ticket, from) = (&open.assignment.ticket, open.window_from as usize);
@@ -215,20 +220,15 @@ impl Batch {
         self.sequence(rank).held.blocks = 0..0;
     }
 
-    /// Those before the branch point and before the end of the prompt are valuable, and the last ones of a sequence that `ends`.
+    /// Gives back a sequence's windows before block `before`. If it `ends`, its last ones are valuable too.
     fn drop_windows(&mut self, rank: Rank, before: usize, ends: bool) {
-        let (Some(windows), Some(sequence)) = (self.pool.windows(), self.sequences.get_mut(&rank)) else { return };
-        let (held, block_tokens) = (&mut sequence.held, windows.block_tokens());
-        let positions = [held.branch * block_tokens, sequence.prompt_tokens, if ends { sequence.computed } else { 0 }];
-        // The same prompt again hits up to its last token.
-        let valuable = positions.map(|end| {
-            let again = end.saturating_sub(1) / block_tokens * block_tokens;
-            windows.first_kept(end).min(windows.first_needed(again))..end.div_ceil(block_tokens)
-        });
-        for block in (held.blocks.start..before.min(held.blocks.end)).rev() {
-            self.pool.release_window(sequence.table[block], valuable.iter().any(|blocks| blocks.contains(&block)));
+        let (Some(windows), Some(sequence)) = (self.pool.windows().cloned(), self.sequences.get_mut(&rank)) else { return };
+        let held = sequence.held.blocks.clone();
+        for block in (held.start..before.min(held.end)).rev() {
+            let valuable = sequence.values_window(&windows, block) || ends && ends_prefix(&windows, sequence.computed, block);
+            self.pool.release_window(sequence.table[block], valuable);
         }
-        held.blocks = before..held.blocks.end.max(before);
+        sequence.held.blocks = before..held.end.max(before);
         self.blocked = None;
     }
 
@@ -260,6 +260,22 @@ impl Batch {
         self.holds.values().for_each(|hold| count(&hold.table, &hold.windows));
         self.pool.check_windows(&refs);
     }
+}
+
+impl Sequence {
+    /// Whether a block's window comes before the branch point, the end of the prompt, or the end of a prefix that is to be retained.
+    pub(super) fn values_window(&self, windows: &Windows, block: usize) -> bool {
+        let retained = self.extras.iter().flat_map(|extras| &extras.options.retain).map(|retain| retain.tokens as usize);
+        let mut ends = [self.held.branch * windows.block_tokens(), self.prompt_tokens].into_iter().chain(retained);
+        ends.any(|end| ends_prefix(windows, end, block))
+    }
+}
+
+/// Whether a hit on a prefix of `tokens` tokens takes a block's window.
+fn ends_prefix(windows: &Windows, tokens: usize, block: usize) -> bool {
+    // The same prompt again hits up to its last token.
+    let again = tokens.saturating_sub(1) / windows.block_tokens() * windows.block_tokens();
+    (windows.first_kept(tokens).min(windows.first_needed(again))..tokens.div_ceil(windows.block_tokens())).contains(&block)
 }
 
 /// References on blocks, and on the windows of some.

@@ -55,6 +55,15 @@ impl Windows {
         (position + 1).saturating_sub(self.tokens) / self.block_tokens
     }
 
+    /// The longest prefix of up to `blocks` blocks that has the windows which the token after it reads.
+    pub fn longest_hit(&self, mut blocks: usize, has_window: impl Fn(usize) -> bool) -> usize {
+        // A prefix that ends after a missing window, and no later than this one, needs it too.
+        while let Some(missing) = (self.first_needed(blocks * self.block_tokens)..blocks).find(|block| !has_window(*block)) {
+            blocks = missing;
+        }
+        blocks
+    }
+
     /// The first block that they keep and transfer when that token is next: the window and some slack, together at most two windows.
     #[must_use]
     pub fn first_kept(&self, position: usize) -> usize {

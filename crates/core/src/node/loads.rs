@@ -15,7 +15,7 @@ use crate::ids::{AttemptId, BlockHash, Generation, RequestId, Time};
 use crate::message::{Fetch, FetchRequest, Frame, Hits, Source};
 use crate::planted::{TierBug, planted_tier};
 use crate::route::reads::LOAD_SLACK_US;
-use crate::tier::{Done, Job, Key, Medium, Read};
+use crate::tier::{Done, Job, Key, Medium};
 use crate::transfer::Cells;
 use crate::transfer::gate::{Gate, Standing};
 
@@ -224,7 +224,7 @@ impl Node {
             Done::Read(_, gate, block, read) => {
                 if let Some(part) = self.tiers.loads.parts.get_mut(&gate) {
                     part.reading -= 1;
-                    part.end = if read == Read::Hit { part.end } else { part.end.min(block as usize) };
+                    part.end = if read.is_intact() { part.end } else { part.end.min(block as usize) };
                     self.settle(gate);
                 }
             }
@@ -354,7 +354,9 @@ impl Node {
         let probes = load.sources.shared == Shared::Unknown && end < chain.names.len() && in_time;
         // Shared storage is asked for the rest only after the other sources have delivered.
         if parts.is_empty() && probes && self.tiers.readable(Medium::Shared).is_some() {
-            let job = Job::Probe(id, (0..chain.names.len()).map(|at| Key::of(chain.owner, &chain.names, at)).collect());
+            let keys = (0..chain.names.len()).map(|at| Key::of(chain.owner, &chain.names, at)).collect();
+            let needs_windows = load.purpose == Purpose::Sequence && self.tiers.config.bare_record_bytes.is_some();
+            let job = if needs_windows { Job::ProbeHit(id, keys) } else { Job::Probe(id, keys) };
             self.tiers.loads.loads.entry(id).and_modify(|load| load.sources.shared = Shared::Probing);
             self.tiers.store_mut(Medium::Shared).expect("it is readable").read(self.now, job);
             return self.drain_stores();
@@ -395,7 +397,11 @@ impl Node {
             }
             at
         };
-        let on_disk = self.tiers.disk().filter(|_| !sources.no_disk).map_or(0, |disk| disk.prefix(names));
+        let on_disk = match load.purpose {
+            _ if sources.no_disk => 0,
+            Purpose::Sequence => self.usable_on_disk(names, load.have, load.reach_without_disk()),
+            _ => self.tiers.disk().map_or(0, |disk| disk.prefix(names)),
+        };
         let mut start = add(Path::Storage(Medium::Disk), on_disk, None);
         if let Some((holder, blocks)) = &sources.holder {
             start = add(Path::Peer, *blocks, Some(holder));
@@ -549,6 +555,13 @@ impl Node {
 }
 
 impl Load {
+    /// The block up to which its other sources go.
+    fn reach_without_disk(&self) -> usize {
+        let shared = if let Shared::Holds(end) = self.sources.shared { end } else { 0 };
+        let others = self.finished.iter().map(|(.., reached)| *reached).chain(self.sources.holder.iter().map(|(_, end)| *end));
+        others.fold(shared, usize::max).min(self.chain.names.len())
+    }
+
     const fn count(&mut self, path: Path, tokens: u64) {
         match path {
             Path::Storage(Medium::Disk) => self.hits.disk += tokens,

@@ -236,6 +236,9 @@ impl Node {
             // Coordinators of protocol 2 send no policy.
             self.tiers.stores.iter_mut().filter(|store| !store.knows_quotas()).for_each(|store| store.set_quotas(self.now, &[]));
         }
+        for name in self.batch.take_valued_windows() {
+            self.tiers.stores.iter_mut().for_each(|store| store.offer_window(name));
+        }
         self.tiers.stores.iter_mut().for_each(|store| store.turn(self.now, self.batch.pool()));
         self.drain_stores();
         self.tiers.loaded.retain(|attempt, _| self.gateways.contains_key(attempt));

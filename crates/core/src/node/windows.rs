@@ -8,9 +8,10 @@ use alloc::vec::Vec;
 
 use super::{LinkNo, Node, NodeOutput};
 use crate::batch::SchedulerInput;
-use crate::ids::{AttemptId, Time};
+use crate::ids::{AttemptId, BlockHash, Time};
 use crate::message::Assignment;
 use crate::pool::PageOp;
+use crate::tier::Medium;
 use crate::transfer::Skip;
 use crate::version::Version;
 
@@ -63,6 +64,18 @@ impl Node {
     /// The first block whose windowed pages a prefix of so many blocks needs.
     pub(super) fn window_before(&self, blocks: usize) -> usize {
         self.batch.pool().windows().map_or(0, |windows| windows.first_needed(blocks * windows.block_tokens()))
+    }
+
+    /// The leading blocks of a sequence's chain that are worth reading from the disk, if it has the first `have` and other sources
+    /// reach up to block `later`. The blocks before the end of a load need their windows.
+    pub(super) fn usable_on_disk(&self, names: &[BlockHash], have: usize, later: usize) -> usize {
+        let Some(disk) = self.tiers.store(Medium::Disk) else { return 0 };
+        let (stored, has) = (disk.index().prefix(names), |block: usize| block < have || disk.has_window(&names[block]));
+        match self.batch.pool().windows() {
+            None => stored,
+            Some(_) if later > stored => (self.window_before(later)..stored).find(|block| !has(*block)).unwrap_or(stored),
+            Some(windows) => windows.longest_hit(stored, has),
+        }
     }
 
     /// What the load or the hold `id` does without.

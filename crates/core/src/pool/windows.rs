@@ -65,6 +65,8 @@ pub(super) struct WindowPages {
     pinned: BTreeSet<u32>,
     pinned_idle: BTreeSet<u32>,
     evictable: BTreeSet<Turn>,
+    /// Windows that have become valuable after their block was cached, until storage hears of them.
+    valued: BTreeSet<u32>,
     ops: VecDeque<PageOp>,
 }
 
@@ -87,6 +89,7 @@ impl WindowPages {
 
     fn remove(&mut self, slot: u32) {
         self.dequeue(slot);
+        self.valued.remove(&slot);
         self.present -= usize::from(self.by_slot[slot as usize].take().is_some());
     }
 
@@ -124,6 +127,7 @@ impl Pool {
             pinned: BTreeSet::new(),
             pinned_idle: BTreeSet::new(),
             evictable: BTreeSet::new(),
+            valued: BTreeSet::new(),
             ops: VecDeque::new(),
         };
         (Self { pages: Some(pages), ..Self::new(slots) }, longest)
@@ -161,14 +165,8 @@ impl Pool {
 
     /// The longest cached prefix of a chain that has the windows which the token after it reads.
     pub(crate) fn hit(&self, names: &[BlockHash]) -> usize {
-        let mut blocks = self.prefix(names);
-        let Some(windows) = self.windows() else { return blocks };
-        let needed = |blocks: usize| windows.first_needed(blocks * windows.block_tokens())..blocks;
-        // A prefix that ends after a missing window, and no later than this one, needs it too.
-        while let Some(missing) = needed(blocks).find(|block| !self.has_window(&names[*block])) {
-            blocks = missing;
-        }
-        blocks
+        let blocks = self.prefix(names);
+        self.windows().map_or(blocks, |windows| windows.longest_hit(blocks, |block| self.has_window(&names[block])))
     }
 
     /// The longest cached prefix of a chain that has all its windows from block `from` on.
@@ -180,6 +178,26 @@ impl Pool {
     /// Whether a block is cached with its window.
     pub(crate) fn has_window(&self, name: &BlockHash) -> bool {
         self.pages.as_ref().zip(self.by_name.get(name)).is_some_and(|(pages, slot)| pages.by_slot[*slot as usize].is_some())
+    }
+
+    /// Whether a block is cached with a window that ends a likely prefix.
+    pub(crate) fn has_valuable_window(&self, name: &BlockHash) -> bool {
+        let window = self.pages.as_ref().zip(self.by_name.get(name)).and_then(|(pages, slot)| pages.by_slot[*slot as usize]);
+        window.is_some_and(|window| window.valuable)
+    }
+
+    /// A block that is about to be cached ends a likely prefix, so that storage takes its window with it.
+    pub(crate) fn value_window(&mut self, at: SlotRef) {
+        let is_new = self.entries[at.slot.0 as usize].block.is_none();
+        if let Some(window) = self.pages.as_mut().and_then(|pages| pages.by_slot[at.slot.0 as usize].as_mut()) {
+            window.valuable |= is_new;
+        }
+    }
+
+    /// The cached blocks whose windows have become valuable since the last call.
+    pub(crate) fn take_valued(&mut self) -> Vec<BlockHash> {
+        let slots = self.pages.as_mut().map(|pages| core::mem::take(&mut pages.valued)).unwrap_or_default();
+        slots.into_iter().filter_map(|slot| Some(self.entries[slot as usize].block?.name)).collect()
     }
 
     /// Takes a reference on the window of a block that the caller holds. One that is not there yet needs [room](Self::has_room),
@@ -216,6 +234,9 @@ impl Pool {
             }
             let Some(cached) = cached else { return };
             slot = cached;
+        }
+        if valuable && !pages.window(slot).valuable {
+            pages.valued.insert(slot);
         }
         let window = pages.window(slot);
         (window.valuable, window.used) = (window.valuable || valuable, self.clock);

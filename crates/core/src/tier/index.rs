@@ -116,8 +116,29 @@ impl Index {
         self.all.bytes
     }
 
-    /// Adds a record whose parent is here, evicting others. False if only its own chain or retained records could make room.
+    pub(crate) fn bytes_of(&self, name: &BlockHash) -> Option<u64> {
+        self.entries.get(name).map(|entry| entry.bytes)
+    }
+
+    /// Adds a record whose parent is here, or lets one grow to `bytes`, evicting others. False if only its own chain or retained
+    /// records could make room.
     pub(crate) fn admit(&mut self, key: Key, bytes: u64, retained: bool) -> bool {
+        let before = self.bytes_of(&key.name);
+        let added = bytes - before.unwrap_or(0);
+        if !self.make_room(key, added, retained) {
+            return false;
+        }
+        self.clock += 1;
+        if before.is_some() {
+            self.update(&key.name, |entry| entry.bytes = bytes);
+            [&mut self.all, self.tenants.entry(key.owner).or_default()].into_iter().for_each(|share| share.bytes += added);
+        } else {
+            self.link(Entry { key, bytes, children: Vec::new(), used: self.clock, retained });
+        }
+        true
+    }
+
+    fn make_room(&mut self, key: Key, bytes: u64, retained: bool) -> bool {
         loop {
             let own = self.tenants.get(&key.owner);
             let over_quota = own.map_or(0, |own| own.bytes) + bytes > self.quotas.of(key.owner);
@@ -126,16 +147,13 @@ impl Index {
             } else if self.all.bytes + bytes > self.bytes_max {
                 Some(&self.all)
             } else {
-                break;
+                return true;
             };
-            match share.and_then(|share| share.leaves.iter().find(|(.., name)| Some(*name) != key.parent)) {
+            match share.and_then(|share| share.leaves.iter().find(|(.., name)| Some(*name) != key.parent && *name != key.name)) {
                 Some(&(is_retained, _, victim)) if retained || !is_retained => self.unlink(&victim),
                 _ => return false,
             }
         }
-        self.clock += 1;
-        self.link(Entry { key, bytes, children: Vec::new(), used: self.clock, retained });
-        true
     }
 
     /// Removes what exceeds the new size.

@@ -1,17 +1,20 @@
 //! The stored form of one block (`docs/protocol.md`). A record is accepted only under the model, tenant and hash it was written for.
 
-use core::ops::Range;
+use alloc::vec::Vec;
+use core::ops::{Deref, Range};
 
 use super::Key;
 use crate::identity::{Fingerprint, cell_digest};
 use crate::ids::BlockHash;
 use crate::planted::{TierBug, planted_tier};
 
-/// The format's version. Records of another version are misses.
+/// The version of the directories, and of records that have room for every page.
 pub const VERSION: u32 = 1;
-/// Records are padded to this, for direct I/O.
+/// Records of that version are padded to this, for direct I/O.
 pub const ALIGN: usize = 4096;
 
+/// The version of [packed](Format::packed) records.
+const PACKED_VERSION: u32 = 2;
 const MAGIC: [u8; 8] = *b"MILLRKV\0";
 const HEADER_BYTES: usize = 96;
 const CHECKSUM_BYTES: usize = 8;
@@ -22,13 +25,28 @@ pub struct Format {
     fingerprint: Fingerprint,
     layers: u16,
     page_bytes: usize,
+    is_packed: bool,
 }
 
 impl Format {
     /// For blocks of `layers` opaque pages.
     #[must_use]
     pub const fn new(fingerprint: Fingerprint, layers: u16, page_bytes: usize) -> Self {
-        Self { fingerprint, layers, page_bytes }
+        Self { fingerprint, layers, page_bytes, is_packed: false }
+    }
+
+    /// The same blocks in records that have neither absent pages nor padding at their end.
+    #[must_use]
+    pub const fn packed(self) -> Self {
+        Self { is_packed: true, ..self }
+    }
+
+    /// The name of the directory of such records. Release 9a27f77 takes that of packed ones for another model's: it trims and
+    /// evicts there, but does not read them, which would delete them as damaged.
+    #[must_use]
+    pub fn directory(&self) -> [u8; 16] {
+        let packed = || blake3::derive_key("millrace KV records 2", &self.fingerprint.0);
+        *if self.is_packed { packed() } else { self.fingerprint.0 }.first_chunk().expect("a fingerprint has 32 bytes")
     }
 
     /// The model.
@@ -43,13 +61,26 @@ impl Format {
         self.layers
     }
 
-    /// Bytes of a record.
+    /// Bytes of a record that has all pages.
     #[must_use]
     pub const fn bytes(&self) -> usize {
-        self.page(self.layers).start.next_multiple_of(ALIGN)
+        self.bytes_with(self.layers)
     }
 
-    /// Where a layer's page is in a record.
+    /// Bytes of a record that has so many.
+    #[must_use]
+    pub const fn bytes_with(&self, pages: u16) -> usize {
+        if self.is_packed { self.page(pages).start } else { self.page(self.layers).start.next_multiple_of(ALIGN) }
+    }
+
+    /// Whether a record can have this length.
+    #[must_use]
+    pub fn allows(&self, bytes: u64) -> bool {
+        let pages = bytes.saturating_sub(self.page(0).start as u64) / self.page_bytes.max(1) as u64;
+        bytes == self.bytes_with(pages.min(self.layers.into()) as u16) as u64
+    }
+
+    /// Where a layer's page is in a record that has all pages before it, or is not packed.
     #[must_use]
     pub const fn page(&self, layer: u16) -> Range<usize> {
         let start = self.checksum_at(self.layers).next_multiple_of(64) + layer as usize * self.page_bytes;
@@ -62,14 +93,36 @@ impl Format {
         u64::from_le_bytes(*record[self.checksum_at(layer)..].first_chunk().expect("a record holds its checksums"))
     }
 
-    /// Puts a layer's page into a record. A sliding-window layer may have none; zeros then take its place.
+    /// Each page that a record has, and where it is.
+    pub fn pages<'a>(&'a self, name: &'a BlockHash, record: &'a [u8]) -> impl Iterator<Item = (u16, Range<usize>)> + 'a {
+        let present = (0..self.layers).filter(|layer| self.has_page(name, record, *layer));
+        present.enumerate().map(|(index, layer)| (layer, self.page(if self.is_packed { index as u16 } else { layer })))
+    }
+
+    /// Puts the pages that a block has into a record of [`Self::bytes_with`] so many.
+    pub fn fill<P: Deref<Target = [u8]>>(&self, name: &BlockHash, record: &mut [u8], page_of: impl Fn(u16) -> Option<P>) {
+        let mut next = 0;
+        for layer in 0..self.layers {
+            let page = page_of(layer);
+            if !self.is_packed {
+                self.set_page(name, record, layer, page.as_deref());
+                continue;
+            }
+            self.set_present(name, record, layer, page.is_some());
+            if let Some(page) = page {
+                record[self.page(next)].copy_from_slice(&page);
+                next += 1;
+            }
+        }
+    }
+
+    /// Puts a layer's page into a record that is not packed. A sliding-window layer may have none; zeros then take its place.
     pub fn set_page(&self, name: &BlockHash, record: &mut [u8], layer: u16, page: Option<&[u8]>) {
         match page {
             Some(page) => record[self.page(layer)].copy_from_slice(page),
             None => record[self.page(layer)].fill(0),
         }
-        let absent = absent_checksum(name, layer);
-        self.set_checksum(record, layer, if page.is_some() { !absent } else { absent });
+        self.set_present(name, record, layer, page.is_some());
     }
 
     /// Whether a record has a page for a layer.
@@ -82,25 +135,27 @@ impl Format {
     pub fn seal(&self, key: &Key, record: &mut [u8]) {
         record[..HEADER_BYTES].copy_from_slice(&self.header(key));
         record[self.checksum_at(self.layers)..self.page(0).start].fill(0);
-        record[self.page(self.layers).start..].fill(0);
-        for layer in 0..self.layers {
-            if self.has_page(&key.name, record, layer) {
-                let checksum = cell_digest(&key.name, layer, &record[self.page(layer)]);
-                self.set_checksum(record, layer, checksum);
-            }
+        if !self.is_packed {
+            record[self.page(self.layers).start..].fill(0);
+        }
+        for (layer, page) in self.pages(&key.name, record).collect::<Vec<_>>() {
+            self.set_checksum(record, layer, cell_digest(&key.name, layer, &record[page]));
         }
     }
 
     /// Whether these bytes are the intact record of `key`.
     #[must_use]
     pub fn verify(&self, key: &Key, record: &[u8]) -> bool {
-        let intact = |layer| {
-            !self.has_page(&key.name, record, layer)
-                || cell_digest(&key.name, layer, &record[self.page(layer)]) == self.checksum(record, layer)
-        };
-        record.len() == self.bytes()
+        let intact = |(layer, page)| cell_digest(&key.name, layer, &record[page]) == self.checksum(record, layer);
+        record.len() >= self.page(0).start
             && record[..HEADER_BYTES] == self.header(key)
-            && (planted_tier(TierBug::RecordUnverified) || (0..self.layers).all(intact))
+            && record.len() == self.bytes_with(self.pages(&key.name, record).count() as u16)
+            && (planted_tier(TierBug::RecordUnverified) || self.pages(&key.name, record).all(intact))
+    }
+
+    fn set_present(&self, name: &BlockHash, record: &mut [u8], layer: u16, is_present: bool) {
+        let absent = absent_checksum(name, layer);
+        self.set_checksum(record, layer, if is_present { !absent } else { absent });
     }
 
     fn set_checksum(&self, record: &mut [u8], layer: u16, checksum: u64) {
@@ -114,7 +169,7 @@ impl Format {
     fn header(&self, key: &Key) -> [u8; HEADER_BYTES] {
         let fields: [&[u8]; 8] = [
             &MAGIC,
-            &VERSION.to_le_bytes(),
+            &if self.is_packed { PACKED_VERSION } else { VERSION }.to_le_bytes(),
             &u32::from(self.layers).to_le_bytes(),
             &(self.page_bytes as u64).to_le_bytes(),
             &self.fingerprint.0,

@@ -6,6 +6,7 @@
 mod policy;
 mod rate;
 mod space;
+mod windows;
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::format;
@@ -15,7 +16,7 @@ use core::iter::successors;
 
 use super::{Cause, Done, Index, Job, Key, Limits, Medium, Opened, Quotas, Read, Retention, TierConfig, Usage};
 use crate::identity::Owner;
-use crate::ids::{BlockHash, Time};
+use crate::ids::{BlockHash, Slot, Time};
 use crate::message::{Evict, StoreLoad};
 use crate::pool::Pool;
 
@@ -107,7 +108,9 @@ pub(crate) struct Store {
     medium: Medium,
     limits: Limits,
     quotas: Quotas,
+    /// Of a record with all pages, and of one without its window pages.
     record_bytes: u64,
+    bare_bytes: Option<u64>,
     state: State,
     retry_us: u64,
     /// Empty for shared storage.
@@ -116,6 +119,8 @@ pub(crate) struct Store {
     queue: VecDeque<BlockHash>,
     /// The last block that found no room. Its children will not find any either.
     refused: Option<BlockHash>,
+    /// The size of each write in flight, in order, and their sum.
+    writes: VecDeque<u64>,
     buffered_bytes: u64,
     updates: Flow,
     reads: Flow,
@@ -147,12 +152,14 @@ impl Store {
             limits,
             quotas: Quotas::default(),
             record_bytes,
+            bare_bytes: config.bare_record_bytes,
             state: State::Opening,
             retry_us: RETRY_US.0,
             index: Index::new(limits.bytes, Quotas::default()),
             retention: Retention::new(blocks, blocks),
             queue: VecDeque::new(),
             refused: None,
+            writes: VecDeque::new(),
             buffered_bytes: 0,
             updates: Flow::default(),
             reads: Flow::default(),
@@ -302,6 +309,10 @@ impl Store {
             Done::Opened(Ok(opened)) => self.opened(now, opened),
             Done::Opened(Err(error)) => self.go_down(now, error),
             Done::Written(key, result) => self.written(now, &key, result),
+            Done::Extended(_) => {
+                let bytes = self.end_write(now);
+                self.stored(bytes, (0, bytes - self.bare_bytes.unwrap_or(0)));
+            }
             Done::Full(key, error) => self.was_full(now, &key, error),
             Done::Removed(keys, result) => {
                 self.removals -= 1;
@@ -335,13 +346,13 @@ impl Store {
     }
 
     fn write_some(&mut self, now: Time, pool: &Pool) {
-        let mut budget = (COPY_BYTES_PER_TURN / self.record_bytes).max(1);
-        while budget > 0
+        let mut copied = 0;
+        while (copied == 0 || copied + self.record_bytes <= COPY_BYTES_PER_TURN)
             && self.may_write()
             && let Some(name) = self.queue.pop_front()
         {
             match pool.record(&name) {
-                _ if self.index.has(&name) => {}
+                _ if self.is_current(pool, &name) => {}
                 Some((key, _)) if key.parent.is_some() && key.parent == self.refused => self.refuse(name),
                 Some((key, _)) if self.medium == Medium::Disk && key.parent.is_some_and(|parent| !self.index.has(&parent)) => {
                     // The pool has the whole chain: what the disk lacks of it goes first.
@@ -349,24 +360,41 @@ impl Store {
                     chain.for_each(|name| self.queue.push_front(name));
                 }
                 Some((key, slot)) => {
-                    budget -= 1;
-                    let keep_us = self.retention.left_us(now, &name);
-                    self.write(now, key, Job::Write { key, slot, keep_us }, keep_us > 0);
+                    let bytes = self.bytes_to_write(pool, &name);
+                    copied += bytes;
+                    self.write(now, (key, slot), bytes);
                 }
                 None => self.load.dropped_blocks += 1,
             }
         }
     }
 
-    fn write(&mut self, now: Time, key: Key, job: Job, retained: bool) {
-        let admitted = self.medium == Medium::Shared || self.index.admit(key, self.record_bytes, retained);
+    fn write(&mut self, now: Time, (key, slot): (Key, Slot), bytes: u64) {
+        let keep_us = self.retention.left_us(now, &key.name);
+        let admitted = self.medium == Medium::Shared || self.index.admit(key, bytes, keep_us > 0);
         self.delete_removed(now, Some(Cause::Space));
         if !admitted {
-            return self.refuse(key.name);
+            // A bare record that cannot grow stays as it is.
+            if !self.index.has(&key.name) {
+                self.refuse(key.name);
+            }
+            return;
         }
-        self.buffered_bytes += self.record_bytes;
-        self.sweeps.written += self.record_bytes;
-        self.update(now, job);
+        self.writes.push_back(bytes);
+        self.buffered_bytes += bytes;
+        self.sweeps.written += bytes;
+        self.update(
+            now,
+            if bytes < self.record_bytes { Job::WriteBare { key, slot, keep_us } } else { Job::Write { key, slot, keep_us } },
+        );
+    }
+
+    /// Returns the size of the oldest write, which has ended.
+    fn end_write(&mut self, now: Time) -> u64 {
+        let bytes = self.writes.pop_front().expect("each result follows its write");
+        self.updates.end(now);
+        self.buffered_bytes -= bytes;
+        bytes
     }
 
     fn refuse(&mut self, name: BlockHash) {
@@ -445,16 +473,10 @@ impl Store {
     }
 
     fn written(&mut self, now: Time, key: &Key, result: Result<bool, String>) {
-        self.updates.end(now);
-        self.buffered_bytes -= self.record_bytes;
+        let bytes = self.end_write(now);
         match result {
-            Ok(new) => {
-                let added = u64::from(new) * self.record_bytes;
-                self.load.written_bytes += added;
-                (self.load.blocks, self.load.bytes) = (self.load.blocks + u64::from(new), self.load.bytes + added);
-                (self.updates.failures, self.retry_us) = (0, RETRY_US.0);
-                self.space.wrote();
-            }
+            Ok(true) => self.stored(bytes, (1, bytes)),
+            Ok(false) => self.stored(0, (0, 0)),
             Err(error) => {
                 self.lose(now, &key.name);
                 self.failed(now, error, |store| &mut store.updates);
@@ -462,15 +484,24 @@ impl Store {
         }
     }
 
+    /// A write of `written` bytes has added so many records and bytes to the storage.
+    fn stored(&mut self, written: u64, (blocks, bytes): (u64, u64)) {
+        self.load.written_bytes += written;
+        (self.load.blocks, self.load.bytes) = (self.load.blocks + blocks, self.load.bytes + bytes);
+        (self.updates.failures, self.retry_us) = (0, RETRY_US.0);
+        self.space.wrote();
+    }
+
     fn was_read(&mut self, now: Time, key: &Key, read: Read) {
-        self.rate.add(if read == Read::Hit { self.record_bytes } else { 0 }, self.reads.end(now));
-        if read != Read::Hit {
+        // The rate counts a bare record as a whole one, as do all who predict a read from it.
+        self.rate.add(if read.is_intact() { self.record_bytes } else { 0 }, self.reads.end(now));
+        if !read.is_intact() {
             self.lose(now, &key.name);
         }
         match read {
-            Read::Hit => {
+            Read::Hit | Read::Bare => {
                 self.reads.failures = 0;
-                self.load.read_bytes += self.record_bytes;
+                self.load.read_bytes += self.bytes_read(&read);
             }
             Read::Missing => {}
             Read::Damaged => self.load.damaged_blocks += 1,

@@ -46,6 +46,35 @@ fn a_record_is_valid_only_unchanged_and_under_its_own_key() {
 }
 
 #[test]
+fn a_packed_record_has_only_its_pages_and_is_valid_only_unchanged() {
+    let (whole, names) = (Format::new(Fingerprint([1; 32]), 3, 100), chain(1, 2));
+    let (format, key) = (whole.packed(), Key::of(Owner(7), &names, 1));
+    let mut record = vec![5; format.bytes_with(2)];
+    format.fill(&key.name, &mut record, |page| (page != 1).then(|| vec![page as u8; 100]));
+    format.seal(&key, &mut record);
+    assert!(record.len() == 128 + 200 && format.verify(&key, &record) && !whole.verify(&key, &record));
+    assert!(format.pages(&key.name, &record).map(|(page, bytes)| (page, record[bytes][99])).eq([(0, 0), (2, 2)]));
+    for at in (0..96 + 3 * 8).chain(128..record.len()) {
+        record[at] ^= 1;
+        assert!(!format.verify(&key, &record) && !format.verify(&key, &record[..at]), "byte {at}");
+        record[at] ^= 1;
+    }
+    assert!((0..600).filter(|bytes| format.allows(*bytes)).eq([128, 228, 328, 428]));
+}
+
+#[test]
+fn a_record_grows_at_the_cost_of_other_chains_only() {
+    let (mut index, [a, b]) = (Index::new(6, Quotas::default()), [1, 2].map(|first| chain(first, 3)));
+    admit(&mut index, 1, &a, false);
+    admit(&mut index, 1, &b, false);
+    assert!(index.admit(Key::of(Owner(1), &a, 2), 3, false));
+    assert_eq!(([&a, &b].map(|chain| index.prefix(chain)), index.bytes()), ([3, 1], 6));
+    assert!(!index.admit(Key::of(Owner(1), &a, 2), 5, false));
+    assert_eq!((index.prefix(&a), index.bytes_of(&a[2])), (3, Some(3)));
+    index.check();
+}
+
+#[test]
 fn the_least_recently_used_chain_shrinks_from_its_end() {
     let (mut index, [a, b, c]) = (Index::new(8, Quotas::default()), [1, 2, 3].map(|first| chain(first, 4)));
     admit(&mut index, 1, &a, false);

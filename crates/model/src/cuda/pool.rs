@@ -9,6 +9,8 @@
 mod ahead;
 mod caches;
 #[cfg(test)]
+mod entries_tests;
+#[cfg(test)]
 mod fp8_tests;
 mod states;
 mod upload;

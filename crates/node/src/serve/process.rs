@@ -108,7 +108,7 @@ fn run_to_end(
         opened.slab.populate().context("taking the KV pool's memory (--kv-populate)")?;
     }
     loading.abort();
-    let storage = super::storage::Setup::new(&args.tiers, &opened.identity)?;
+    let storage = super::storage::Setup::new(&args.tiers, &opened.identity, opened.engine.as_ref())?;
     let mut config = args.config(opened.identity, opened.positions);
     config.batch.slots = opened.slab.whole_slots().try_into().context("the KV pool has too many blocks")?;
     let result = runtime.block_on(async {

@@ -82,24 +82,19 @@ impl StreamContext {
         }
     }
 
-    /// Copies the pages that the block in `slot` has into a record.
-    pub(super) fn fill_record(&self, (name, slot): (&BlockHash, usize), format: &Format, record: &mut [u8]) {
-        for layer in 0..format.layers() {
-            let page = self.slab.is_mapped(slot, layer.into()).then(|| self.slab.read(slot, layer.into()));
-            format.set_page(name, record, layer, page.as_deref());
-        }
-    }
-
     /// Copies a verified record through a gate, as block `block`. The gate checks what then stands in the pool.
-    pub(super) fn place_record(&self, (gate, generation, block): (AttemptId, Generation, u32), format: &Format, record: &[u8]) {
+    pub(super) fn place_record(
+        &self,
+        (gate, generation, block): (AttemptId, Generation, u32),
+        format: &Format,
+        (name, record): (&BlockHash, &[u8]),
+    ) {
         let Some(entry) = self.gates.get(gate) else { return };
-        for layer in 0..format.layers() {
+        for (layer, bytes) in format.pages(name, record) {
             let (_, gate) = &mut *entry.lock();
-            if let Place::Write(slot, name) = gate.place(generation, layer, block)
-                && format.has_page(&name, record, layer)
-            {
+            if let Place::Write(slot, name) = gate.place(generation, layer, block) {
                 let mut page = self.slab.write(slot.0 as usize, layer.into());
-                page.copy_from_slice(&record[format.page(layer)]);
+                page.copy_from_slice(&record[bytes]);
                 gate.placed(layer, block, cell_digest(&name, layer, &page), format.checksum(record, layer));
             }
         }

@@ -11,6 +11,7 @@ pub(super) mod options;
 mod tests;
 
 use std::collections::HashMap;
+use std::convert::identity;
 use std::io::{self, ErrorKind};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Once};
@@ -18,7 +19,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytesize::ByteSize;
+use millrace_core::engine::Engine;
 use millrace_core::ids::BlockHash;
+use millrace_core::layout::Windows;
 use millrace_core::message::ModelIdentity;
 use millrace_core::node::NodeInput;
 use millrace_core::tier::record::Format;
@@ -38,13 +41,18 @@ const READERS: usize = 8;
 pub(super) struct Setup {
     pub(super) config: TierConfig,
     directories: Vec<(Medium, Directory)>,
+    windows: Option<Windows>,
 }
 
 impl Setup {
     /// Checks the flags and locks the disk. Any other trouble with storage only takes its tier down.
-    pub(super) fn new(options: &TierOptions, model: &ModelIdentity) -> Result<Self> {
+    pub(super) fn new(options: &TierOptions, model: &ModelIdentity, engine: &dyn Engine) -> Result<Self> {
         let format = Format::new(model.fingerprint(), model.layout.layers, model.layout.cell_bytes());
-        let config = options.config(format.bytes() as u64)?;
+        // Other models keep the records that nodes of release 9a27f77 read.
+        let windows = engine.windows();
+        let format = if windows.is_some() || engine.has_mixed_pages() { format.packed() } else { format };
+        let mut config = options.config(format.bytes() as u64)?;
+        config.bare_record_bytes = windows.as_ref().map(|windows| bare_bytes(&format, windows));
         let paths = [(Medium::Disk, &options.kv_disk), (Medium::Shared, &options.kv_shared)];
         let directory = |(medium, path): (Medium, &Option<_>)| match (medium, options.kv_disk_slots) {
             (Medium::Disk, Some(slots)) => Some((medium, Directory::with_slots(path.as_deref()?, format, slots))),
@@ -61,7 +69,7 @@ impl Setup {
             );
             tracing::info!("--kv-disk {busy}");
         }
-        Ok(Self { config, directories })
+        Ok(Self { config, directories, windows })
     }
 
     /// Starts the threads. They end when the result is dropped.
@@ -78,6 +86,7 @@ impl Setup {
                 size_checked: Once::new(),
                 told_full: Once::new(),
                 directory,
+                windows: self.windows.clone(),
                 context,
                 throttle,
                 writing: Mutex::default(),
@@ -90,6 +99,11 @@ impl Setup {
     }
 }
 
+/// Of a record without window pages.
+fn bare_bytes(format: &Format, windows: &Windows) -> u64 {
+    format.bytes_with(windows.full_pages() as u16) as u64
+}
+
 /// The running tiers.
 pub(super) struct Storage(Vec<Queues>);
 
@@ -99,8 +113,11 @@ impl Storage {
         let Some(Queues { tier, reads, updates }) = self.0.iter().find(|queues| queues.tier.medium == medium) else { return };
         // The threads outlive their queues.
         match job {
-            Job::Read { .. } | Job::Probe(..) => drop(reads.send(job)),
-            Job::Write { key, slot, .. } => drop(updates.send((job, Some(tier.copy(&key, slot.0 as usize))))),
+            Job::Read { .. } | Job::Probe(..) | Job::ProbeHit(..) => drop(reads.send(job)),
+            Job::Write { key, slot, .. } => drop(updates.send((job, Some(tier.copy(&key, slot.0 as usize, None))))),
+            Job::WriteBare { key, slot, .. } => {
+                drop(updates.send((job, Some(tier.copy(&key, slot.0 as usize, tier.windows.as_ref())))))
+            }
             _ => drop(updates.send((job, None))),
         }
     }
@@ -154,19 +171,24 @@ struct Tier {
     size_checked: Once,
     told_full: Once,
     directory: Directory,
+    windows: Option<Windows>,
     context: StreamContext,
     throttle: Option<Arc<Throttle>>,
     /// Writes that have been submitted and have not ended, by block. A read waits for them.
     writing: Mutex<HashMap<BlockHash, u32>>,
     written: Condvar,
-    spare: Mutex<Vec<Buffer>>,
+    /// Buffers by their length.
+    spare: Mutex<HashMap<usize, Vec<Buffer>>>,
 }
 
 impl Tier {
-    fn copy(&self, key: &Key, slot: usize) -> Buffer {
-        let format = self.directory.format();
-        let mut record = self.spare.lock().pop().unwrap_or_else(|| Buffer::new(format.bytes()));
-        self.context.fill_record((&key.name, slot), format, &mut record);
+    /// The record of the pages that the block in `slot` has, but for those of the windows `without`.
+    fn copy(&self, key: &Key, slot: usize, without: Option<&Windows>) -> Buffer {
+        let (format, slab) = (self.directory.format(), &self.context.slab);
+        let takes = |page: usize| slab.is_mapped(slot, page) && without.is_none_or(|windows| !windows.layers()[page]);
+        let bytes = format.bytes_with((0..slab.layers()).filter(|page| takes(*page)).count() as u16);
+        let mut record = self.spare.lock().get_mut(&bytes).and_then(Vec::pop).unwrap_or_else(|| Buffer::new(bytes));
+        format.fill(&key.name, &mut record, |page| takes(page.into()).then(|| slab.read(slot, page.into())));
         *self.writing.lock().entry(key.name).or_default() += 1;
         record
     }
@@ -190,9 +212,9 @@ impl Tier {
         let (directory, explain) = (&self.directory, |error| self.directory.explain(&error));
         Some(match job {
             Job::Open => Done::Opened(directory.open().inspect(|opened| self.check_size(opened)).map_err(explain)),
-            Job::Write { key, keep_us, .. } => match self.write(&key, record?, keep_us) {
+            Job::Write { key, keep_us, .. } | Job::WriteBare { key, keep_us, .. } => match self.write(&key, record?, keep_us) {
                 Err(error) if files::is_full(&error) => self.full(key, explain(error)),
-                written => Done::Written(key, written.map_err(explain)),
+                written => written.unwrap_or_else(|error| Done::Written(key, Err(explain(error)))),
             },
             Job::Touch(key, keep_us) => Done::Touched(directory.touch(&key, keep_us).map_err(explain)),
             Job::Remove(keys) => {
@@ -225,14 +247,18 @@ impl Tier {
         Done::Full(key, error)
     }
 
-    fn write(&self, key: &Key, mut record: Buffer, keep_us: u64) -> io::Result<bool> {
-        let result = if self.medium == Medium::Shared && self.directory.has(key) {
-            self.directory.touch(key, keep_us).map(|()| false)
+    fn write(&self, key: &Key, mut record: Buffer, keep_us: u64) -> io::Result<Done> {
+        let stored = (self.medium == Medium::Shared || self.windows.is_some()).then(|| self.directory.stored_bytes(key)).flatten();
+        let is_extended = stored.is_some_and(|bytes| self.is_bare(bytes) && bytes < record.len() as u64);
+        let result = if self.medium == Medium::Shared && stored.is_some() && !is_extended {
+            self.directory.touch(key, keep_us).map(|()| Done::Written(*key, Ok(false)))
         } else {
             self.directory.format().seal(key, &mut record);
-            self.directory.write(key, &record, keep_us).map(|()| true)
+            let keep_us = if is_extended { keep_us.max(self.directory.retained_us(key)) } else { keep_us };
+            let done = if is_extended { Done::Extended(*key) } else { Done::Written(*key, Ok(true)) };
+            self.directory.write(key, &record, keep_us).map(|()| done)
         };
-        self.spare.lock().push(record);
+        self.spare.lock().entry(record.len()).or_default().push(record);
         let mut writing = self.writing.lock();
         if let Some(more) = writing.remove(&key.name).filter(|writes| *writes > 1) {
             writing.insert(key.name, more - 1);
@@ -242,39 +268,51 @@ impl Tier {
     }
 
     fn run_reads(&self, jobs: &Mutex<Receiver<Job>>) {
-        let mut record = Buffer::new(self.directory.format().bytes());
+        let mut record = self.directory.read_buffer();
         for job in std::iter::from_fn(|| jobs.lock().recv().ok()) {
             self.report(match job {
                 Job::Read { key, gate, generation, block } => {
-                    let read = self.read(&key, &mut record);
-                    if read == Read::Hit {
-                        self.context.place_record((gate, generation, block), self.directory.format(), &record);
-                    }
+                    let read = self.read(&key, &mut record).map_or_else(identity, |format| {
+                        self.context.place_record((gate, generation, block), format, (&key.name, &record));
+                        if self.is_bare(record.len() as u64) { Read::Bare } else { Read::Hit }
+                    });
                     Some(Done::Read(key, gate, block, read))
                 }
-                Job::Probe(load, keys) => {
-                    let stored = |key: &Key| {
-                        let writing = self.writing.lock().contains_key(&key.name);
-                        writing || self.directory.has(key)
-                    };
-                    Some(Done::Probed(load, keys.partition_point(stored) as u32))
-                }
+                Job::Probe(load, keys) => Some(Done::Probed(load, self.probe(&keys, None) as u32)),
+                Job::ProbeHit(load, keys) => Some(Done::Probed(load, self.probe(&keys, self.windows.as_ref()) as u32)),
                 _ => None,
             });
         }
     }
 
-    fn read(&self, key: &Key, record: &mut Buffer) -> Read {
+    /// The leading blocks that have a record, and before whose end the records have these `windows`. What is being written counts.
+    fn probe(&self, keys: &[Key], windows: Option<&Windows>) -> usize {
+        let is_writing = |key: &Key| self.writing.lock().contains_key(&key.name);
+        let stored = keys.partition_point(|key| is_writing(key) || self.directory.has(key));
+        let has_window = |key: &Key| is_writing(key) || self.directory.stored_bytes(key).is_some_and(|bytes| !self.is_bare(bytes));
+        windows.map_or(stored, |windows| windows.longest_hit(stored, |block| has_window(&keys[block])))
+    }
+
+    fn is_bare(&self, record_bytes: u64) -> bool {
+        self.windows.as_ref().is_some_and(|windows| record_bytes == bare_bytes(self.directory.format(), windows))
+    }
+
+    /// Reads and verifies a record, and gives its format.
+    fn read(&self, key: &Key, record: &mut Buffer) -> Result<&Format, Read> {
         self.written.wait_while(&mut self.writing.lock(), |writing| writing.contains_key(&key.name));
-        self.throttle.iter().for_each(|throttle| throttle.wait(record.len()));
-        match self.directory.read(key, record) {
-            Ok(true) if self.directory.format().verify(key, record) => Read::Hit,
+        let read = self.directory.read(key, record);
+        self.throttle.iter().filter(|_| read.is_ok()).for_each(|throttle| throttle.wait(record.len()));
+        match read {
+            Ok(Some(format)) if format.verify(key, record) => Ok(format),
             Ok(_) => {
                 tracing::warn!(tier = self.medium.as_str(), block = %key.name, "deleting a damaged KV record");
-                self.directory.remove(&[*key]).map_or_else(|error| Read::Failed(self.directory.explain(&error)), |()| Read::Damaged)
+                Err(self
+                    .directory
+                    .remove(&[*key])
+                    .map_or_else(|error| Read::Failed(self.directory.explain(&error)), |()| Read::Damaged))
             }
-            Err(error) if files::is_gone(&error) => Read::Missing,
-            Err(error) => Read::Failed(self.directory.explain(&error)),
+            Err(error) if files::is_gone(&error) => Err(Read::Missing),
+            Err(error) => Err(Read::Failed(self.directory.explain(&error))),
         }
     }
 }

@@ -1,14 +1,14 @@
 //! Sliding-window models in real clusters: what is held and sent, and that answers keep their ids when pages are left out.
 #![allow(clippy::unwrap_used)]
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::golden::{Row, read};
 use millrace_e2e::stream::{Answer, End, complete};
 use millrace_e2e::{WAIT_MAX, eventually, http, repository};
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// Every tiny model has three layers, and pages of 16 tokens.
 const LAYERS: u64 = 3;
@@ -62,12 +62,27 @@ fn hits(answer: &Answer, tier: &str) -> u64 {
     answer.timings["cache"][format!("{tier}_tokens")].as_u64().unwrap()
 }
 
-/// The pages that the KV transfer of an uncached prompt moves.
-async fn moved_pages(cluster: &Cluster, name: &str, prompt: &[u32]) -> u64 {
+/// What `millctl model show` says of a model, and of its own kind of attention.
+async fn shown(name: &str) -> [Value; 2] {
     let path = model(name).display().to_string();
     let shown = millrace_e2e::process::run("millctl", &["model", "show", &path, "--kv-dtype", "f32", "-o", "json"], WAIT_MAX).await;
-    let shown: serde_json::Value = serde_json::from_str(&shown.stdout).unwrap();
-    let own = shown["kv"].as_array().unwrap().iter().find(|kv| kv["own"] == true).unwrap();
+    let shown: Value = serde_json::from_str(&shown.stdout).unwrap();
+    let own = shown["kv"].as_array().unwrap().iter().find(|kv| kv["own"] == true).unwrap().clone();
+    [shown, own]
+}
+
+/// The size of each record below a directory.
+fn record_sizes(path: &Path) -> Vec<u64> {
+    let of_entry = |entry: std::fs::DirEntry| match entry.path() {
+        path if path.is_dir() => record_sizes(&path),
+        path => path.metadata().iter().filter(|_| path.extension().is_some_and(|end| end == "kv")).map(|file| file.len()).collect(),
+    };
+    std::fs::read_dir(path).unwrap().flat_map(|entry| of_entry(entry.unwrap())).collect()
+}
+
+/// The pages that the KV transfer of an uncached prompt moves.
+async fn moved_pages(cluster: &Cluster, name: &str, prompt: &[u32]) -> u64 {
+    let [_, own] = shown(name).await;
     let page_bytes = own["block_bytes"].as_u64().unwrap() / LAYERS;
     let answer = ask(cluster, prompt, 8, "transfer").await;
     assert_eq!(answer.ids.len(), 8);
@@ -86,6 +101,58 @@ async fn at_eight_windows_a_quarter_is_held_and_sent() {
         assert_eq!(http::metric(cluster.http, "millrace_migrations", "").await, Ok(0.0));
         check(&cluster, &row(name, 100), "reference").await;
         cluster.rests().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pool_wire_and_storage_take_at_most_a_tenth_more_than_the_true_bytes() {
+    for name in ["tiny-gemma3", "tiny-mistral", "tiny-gemma4-edge", "tiny-nemotron-h"] {
+        let ([shown, own], prompt) = (shown(name).await, other_prompt(4, 481));
+        let number = |value: &Value| value.as_u64().unwrap_or(0);
+        let (block_tokens, per_token) =
+            (number(&shown["block_tokens"]), |kind| number(&shown["pages"][format!("{kind}_token_bytes")]));
+        let lasting = (per_token("full") + per_token("state")) * 481u64.next_multiple_of(block_tokens);
+        let allowed = (lasting + per_token("window") * number(&shown["window_kept_tokens"])) * 11 / 10;
+        let (shared, kv_blocks) = (tempfile::tempdir().unwrap(), allowed / number(&own["block_bytes"]));
+        let tiers = ["--kv-disk-size", "16MiB", "--kv-shared", shared.path().to_str().unwrap()];
+        let mut cluster = Cluster::start_with(plan(name, kv_blocks as u32), &tiers).await;
+        let first = ask(&cluster, &prompt, 4, "").await;
+        assert!((lasting / 2 + 1..=allowed).contains(&number(&first.timings["handover"]["bytes"])), "{name}: {}", first.timings);
+        cluster.restart().await;
+        cluster.rests().await;
+        let counted = cluster.ctl("cache stat").await;
+        for node in counted["nodes"].as_array().unwrap() {
+            let sizes = record_sizes(&cluster.dir().join("kv").join(node["name"].as_str().unwrap()));
+            assert_eq!(node["disk"]["bytes"], sizes.iter().sum::<u64>(), "{name}");
+        }
+        for path in [&cluster.dir().join("kv/prefill-1"), shared.path()] {
+            let sizes = record_sizes(path);
+            assert!(
+                sizes.len() as u64 == 480 / block_tokens && sizes.iter().sum::<u64>() <= allowed,
+                "{name}: {sizes:?}, {allowed}"
+            );
+        }
+        let again = ask(&cluster, &prompt, 4, "").await;
+        assert_eq!((&again.ids, hits(&again, "disk")), (&first.ids, 480 / block_tokens * block_tokens), "{name}");
+    }
+}
+
+/// The first prompt's records have windows before its end only. A second prompt that leaves it earlier adds those before that point.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_gets_its_window_when_a_prompt_branches_there() {
+    let (name, shared) = ("tiny-gemma3", tempfile::tempdir().unwrap());
+    for (tier, flags) in [("disk", ["--kv-disk-size", "16MiB"]), ("shared", ["--kv-shared", shared.path().to_str().unwrap()])] {
+        let mut cluster = Cluster::start_with(Plan { prefill: 0, route: "auto", ..plan(name, 64) }, &flags).await;
+        let common = other_prompt(5, 400);
+        let leaving_at = |tokens: usize, number| [&common[..tokens], &other_prompt(number, 20)].concat();
+        ask(&cluster, &common, 4, "").await;
+        assert_eq!(cached(&ask(&cluster, &leaving_at(130, 6), 4, "").await), 128);
+        cluster.restart().await;
+        cluster.rests().await;
+        // No record has the windows before token 256, so the load ends at the last point that has.
+        let third = ask(&cluster, &leaving_at(260, 7), 4, "").await;
+        assert_eq!((cached(&third), hits(&third, tier)), (128, 128), "{tier}");
+        assert_eq!(third.ids, ask(&cluster, &leaving_at(260, 7), 4, "fresh").await.ids);
     }
 }
 

@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 
 use millrace_core::ids::{BlockHash, Time};
+use millrace_core::layout::Windows;
 use millrace_core::node::NodeInput;
 use millrace_core::tier::record::Format;
 use millrace_core::tier::{Done, Found, Job, Key, Medium, Opened, Read, Sweep};
+use millrace_core::tier::{Limits, TierConfig};
 
 use super::{Event, HOSTS, World};
 use crate::event::{Host, Life};
+use crate::memory::Memory;
 use crate::memory::digest;
 use crate::node::Cell;
 use crate::plan::Plan;
@@ -28,6 +31,8 @@ struct Health {
 
 pub(super) struct Storage {
     format: Format,
+    /// Where records may be bare.
+    windows: Option<Windows>,
     disks: [Records; 3],
     pub(super) shared: Records,
     /// When each record last came into being on shared storage, as a serial number.
@@ -44,7 +49,36 @@ impl Storage {
         let layout = &plan.model.layout;
         let format = Format::new(plan.model.fingerprint(), layout.layers, usize::from(layout.block_tokens) * size_of::<u64>());
         let (disks, shared, births, marks, health) = Default::default();
-        Self { format, disks, shared, births, records_max, marks, health }
+        Self { format, windows: None, disks, shared, births, records_max, marks, health }
+    }
+
+    /// Packs the records of a model with sliding windows. The tiers keep their size in whole records.
+    pub(super) fn pack(&mut self, plan: &Plan, config: &mut TierConfig) {
+        let (layout, memory) = (&plan.model.layout, Memory::new(plan.model.layout.block_tokens).with_window(plan.window));
+        self.windows = Windows::new(layout, &(0..layout.layers).map(|layer| memory.window(layer)).collect::<Vec<_>>(), usize::MAX);
+        self.format = self.format.packed();
+        for limits in config.disk.iter_mut().chain(&mut config.shared) {
+            let scaled = |bytes: u64| bytes / config.record_bytes * self.record_bytes();
+            *limits = Limits::new(scaled(limits.bytes), Some(scaled(limits.tenant_bytes)));
+        }
+        (config.record_bytes, config.bare_record_bytes) = (self.record_bytes(), self.bare_bytes().map(|bytes| bytes as u64));
+    }
+
+    fn bare_bytes(&self) -> Option<usize> {
+        self.windows.as_ref().map(|windows| self.format.bytes_with(windows.full_pages() as u16))
+    }
+
+    /// See [`Job::ProbeHit`].
+    fn longest_hit(&self, keys: &[Key]) -> usize {
+        let has_window =
+            |block: usize| self.shared.get(&keys[block]).is_some_and(|(bytes, _)| Some(bytes.len()) != self.bare_bytes());
+        let stored = keys.partition_point(|key| self.shared.contains_key(key));
+        self.windows.as_ref().map_or(stored, |windows| windows.longest_hit(stored, has_window))
+    }
+
+    fn without_windows(&self, pages: &[Vec<u64>]) -> Vec<Vec<u64>> {
+        let windowed = self.windows.as_ref().expect("only a model with windows has bare records").layers();
+        pages.iter().zip(windowed).map(|(page, windowed)| if *windowed { Vec::new() } else { page.clone() }).collect()
     }
 
     pub(super) fn record_bytes(&self) -> u64 {
@@ -79,8 +113,11 @@ impl Storage {
         let other = records.values().next().map(|(bytes, _)| bytes.clone()).filter(|_| random.chance(300));
         let at = random.below(records.len().max(1) as u64) as usize;
         match (records.values_mut().nth(at), other) {
-            (Some((bytes, _)), Some(other)) => *bytes = other,
-            (Some((bytes, _)), None) => bytes[page.start + random.below(page.len() as u64) as usize] ^= 1,
+            (Some((bytes, _)), Some(other)) if other.len() == bytes.len() => *bytes = other,
+            (Some((bytes, _)), _) => {
+                let (at, len) = (page.start + random.below(page.len() as u64) as usize, bytes.len());
+                bytes[at % len] ^= 1;
+            }
             (None, _) => {}
         }
     }
@@ -114,19 +151,17 @@ impl Storage {
     }
 
     fn seal(&self, key: &Key, pages: &[Vec<u64>]) -> Vec<u8> {
-        let mut record = vec![0; self.format.bytes()];
-        for (layer, words) in pages.iter().enumerate() {
-            let page: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-            self.format.set_page(&key.name, &mut record, layer as u16, Some(&page[..]).filter(|page| !page.is_empty()));
-        }
+        let mut record = vec![0; self.format.bytes_with(pages.iter().filter(|words| !words.is_empty()).count() as u16)];
+        let page = |layer: u16| pages[usize::from(layer)].iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
+        self.format.fill(&key.name, &mut record, |layer| Some(page(layer)).filter(|page| !page.is_empty()));
         self.format.seal(key, &mut record);
         record
     }
 
     fn cells(&self, key: &Key, record: &[u8], block: u32) -> Vec<Cell> {
-        let words = |layer| record[self.format.page(layer)].as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
-        let cell = |layer| Cell { layer, block, words: words(layer), digest: self.format.checksum(record, layer) };
-        (0..self.format.layers()).filter(|layer| self.format.has_page(&key.name, record, *layer)).map(cell).collect()
+        let words = |page: &[u8]| page.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
+        let cell = |(layer, page)| Cell { layer, block, words: words(&record[page]), digest: self.format.checksum(record, layer) };
+        self.format.pages(&key.name, record).map(cell).collect()
     }
 }
 
@@ -135,7 +170,7 @@ impl World {
     pub(super) fn submit(&mut self, (host, life): (Host, Life), medium: Medium, job: Job, pages: Vec<Vec<u64>>) {
         let health = &mut self.storage.health[host];
         let done = health.ordered.max(health.hanging_until).max(self.now).after(self.random.between(self.plan.layer_us));
-        if !matches!(job, Job::Read { .. } | Job::Probe(..)) {
+        if !matches!(job, Job::Read { .. } | Job::Probe(..) | Job::ProbeHit(..)) {
             health.ordered = done;
         }
         self.after(done.since(self.now), Event::Storage(host, life, medium, job, pages));
@@ -150,11 +185,14 @@ impl World {
         let done = match job {
             Job::Open => Done::Opened(result.map(|()| self.storage.open(now, host, medium))),
             Job::Mark(index) => Done::Touched(result.map(|()| *self.storage.mark(host, medium) = index)),
-            Job::Write { key, .. } if self.storage.is_full(host, medium, &key) => {
+            Job::Write { key, .. } | Job::WriteBare { key, .. } if self.storage.is_full(host, medium, &key) => {
                 self.reached.full_writes += 1;
                 Done::Full(key, "no space left".into())
             }
-            Job::Write { key, keep_us, .. } => Done::Written(key, result.map(|()| self.write((host, medium), key, pages, keep_us))),
+            Job::Write { key, .. } | Job::WriteBare { key, .. } if failing => Done::Written(key, result.map(|()| false)),
+            Job::Write { key, keep_us, .. } => self.write((host, medium), key, pages, keep_us),
+            Job::WriteBare { key, keep_us, .. } => self.write((host, medium), key, &self.storage.without_windows(pages), keep_us),
+            Job::ProbeHit(load, keys) => Done::Probed(load, self.storage.longest_hit(&keys) as u32),
             Job::Touch(key, keep_us) => {
                 self.storage.of(host, medium).entry(key).and_modify(|(_, stamp)| *stamp = now.after(keep_us).max(*stamp));
                 Done::Touched(Ok(()))
@@ -172,7 +210,7 @@ impl World {
                         let intact = cells.iter().all(|cell| digest(&key.name, cell.layer, &cell.words) == cell.digest);
                         assert!(intact, "I2: a damaged record is copied into the pool");
                         self.node(host, life).into_iter().for_each(|node| node.record_arrives(gate, generation, &cells));
-                        Read::Hit
+                        if Some(record.len()) == self.storage.bare_bytes() { Read::Bare } else { Read::Hit }
                     }
                     Some(_) => {
                         self.storage.of(host, medium).remove(&key);
@@ -196,19 +234,24 @@ impl World {
     }
 
     /// Now and then the power fails before all of a record is on the disk.
-    fn write(&mut self, (host, medium): (Host, Medium), key: Key, pages: &[Vec<u64>], keep_us: u64) -> bool {
+    fn write(&mut self, (host, medium): (Host, Medium), key: Key, pages: &[Vec<u64>], keep_us: u64) -> Done {
         let (mut record, stamp) = (self.storage.seal(&key, pages), self.now.after(keep_us));
         if self.fault(2) {
             record[self.random.below(self.storage.format.page(0).end as u64) as usize..].fill(0);
             self.crash(host);
         }
-        let new = self.storage.of(host, medium).insert(key, (record, stamp)).is_none();
+        let (before, len) = (self.storage.of(host, medium).get(&key).map(|(bytes, _)| bytes.len()), record.len());
+        if medium == Medium::Disk || before.is_none_or(|before| before <= len) {
+            self.storage.of(host, medium).insert(key, (record, stamp));
+        }
+        let new = before.is_none();
         if new && medium == Medium::Shared {
             self.serial += 1;
             self.storage.births.insert(key.name, (self.serial, key));
         }
-        let (shared_bytes, limits) = (self.storage.shared.len() as u64 * self.storage.record_bytes(), self.config.shared);
+        let (shared_bytes, limits) =
+            (self.storage.shared.values().map(|(bytes, _)| bytes.len() as u64).sum::<u64>(), self.config.shared);
         assert!(limits.is_none_or(|limits| shared_bytes <= limits.bytes), "I7: shared storage holds {shared_bytes} bytes");
-        new
+        if before.is_some_and(|before| before < len) { Done::Extended(key) } else { Done::Written(key, Ok(new)) }
     }
 }

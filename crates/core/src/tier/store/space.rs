@@ -60,8 +60,7 @@ impl Store {
 
     /// A write found no space.
     pub(super) fn was_full(&mut self, now: Time, key: &Key, error: String) {
-        self.updates.end(now);
-        self.buffered_bytes -= self.record_bytes;
+        self.end_write(now);
         self.load.full_writes += 1;
         // On a disk the blocks that continue it go too. All are written again.
         let names = if self.medium == Medium::Disk { self.index.remove(&key.name) } else { alloc::vec![key.name] };

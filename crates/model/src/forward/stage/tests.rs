@@ -2,6 +2,8 @@
 //!
 //! Each rank has a pool of its own, as on another host, and only the bytes that its [`KvShard`] names travel.
 
+mod split_pages;
+
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -91,8 +93,12 @@ impl<'a> Case<'a> {
     }
 
     fn node_in<G: Collective + 'static>(&self, parallel: Parallel, groups: impl Iterator<Item = G>) -> Node {
+        self.node_of(parallel, self.checkpoint.kv_layout(self.compute.cached_as(self.dtype), 16), groups)
+    }
+
+    fn node_of<G: Collective + 'static>(&self, parallel: Parallel, layout: KvLayout, groups: impl Iterator<Item = G>) -> Node {
         let Self { checkpoint, backend, dtype, compute } = *self;
-        let (whole, layout) = (checkpoint.spec(), checkpoint.kv_layout(compute.cached_as(dtype), 16));
+        let whole = checkpoint.spec();
         let settings = Settings { device: Device::Cpu, dtype, slots: SLOTS, block_tokens: 16, compute };
         let new_slab = || KvSlab::new(layout.cell_bytes(), layout.layers.into(), SLOTS).unwrap();
         let load = |(rank, group): (_, G)| {

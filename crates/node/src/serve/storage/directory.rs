@@ -1,4 +1,5 @@
 //! A tier's files: one for each block, at `MODEL/TENANT/HASH-PARENT.kv` (`docs/protocol.md`).
+//! A model whose records are packed has a second directory for those, and still reads the first.
 //!
 //! A record is written under a temporary name and then renamed, so concurrent writers need no lock. Nothing is synced: a record that a
 //! power cut has torn fails its checksums. A file's modification time is its last use, or the end of its retention.
@@ -38,14 +39,35 @@ const MARK: &str = "evicted";
 pub(super) struct Buffer {
     memory: Vec<u8>,
     start: usize,
+    len: usize,
 }
 
 impl Buffer {
     pub(super) fn new(bytes: usize) -> Self {
-        let mut memory = vec![0; bytes + ALIGN];
+        let padded = bytes.next_multiple_of(ALIGN);
+        let mut memory = vec![0; padded + ALIGN];
         let start = memory.as_ptr().addr().wrapping_neg() % ALIGN;
-        memory.truncate(start + bytes);
-        Self { memory, start }
+        memory.truncate(start + padded);
+        Self { memory, start, len: bytes }
+    }
+
+    /// With what follows it up to a multiple of [`ALIGN`].
+    fn padded(&self) -> &[u8] {
+        &self.memory[self.start..][..self.len.next_multiple_of(ALIGN)]
+    }
+
+    /// Becomes a file's `len` bytes, for which it has room. Direct I/O must ask for whole blocks, also at the end.
+    fn read_from(&mut self, file: &mut File, len: usize) -> io::Result<()> {
+        let (room, mut filled) = (&mut self.memory[self.start..][..len.next_multiple_of(ALIGN)], 0);
+        while filled < len {
+            filled += match file.read(&mut room[filled..]) {
+                Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
+                Err(error) if error.kind() == ErrorKind::Interrupted => 0,
+                read => read?,
+            };
+        }
+        self.len = len;
+        Ok(())
     }
 }
 
@@ -53,13 +75,13 @@ impl Deref for Buffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        &self.memory[self.start..]
+        &self.memory[self.start..][..self.len]
     }
 }
 
 impl DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [u8] {
-        &mut self.memory[self.start..]
+        &mut self.memory[self.start..][..self.len]
     }
 }
 
@@ -71,7 +93,8 @@ pub(super) struct Directory {
     /// The slot that it has locked, which it never changes.
     slot: OnceLock<usize>,
     has_slots: bool,
-    format: Format,
+    /// Those that it reads, in the order in which it looks for a record. It writes the last.
+    formats: Vec<Format>,
     /// Names this process among the writers.
     writer: String,
     /// Whether the file system can bypass the page cache.
@@ -83,7 +106,9 @@ impl Directory {
     pub(super) fn new(medium: Medium, path: &Path, format: Format) -> Self {
         let (root, writer) = (path.join(format!("{}-v{VERSION}", medium.as_str())), format!("{:016x}", rand::random::<u64>()));
         let (roots, slot) = (vec![root], OnceLock::new());
-        Self { medium, roots, slot, has_slots: false, format, writer, direct: AtomicBool::new(true), lock: Mutex::new(None) }
+        let mut formats = vec![Format::new(*format.fingerprint(), format.layers(), format.page(0).len()), format];
+        formats.dedup_by_key(|format| format.directory());
+        Self { medium, roots, slot, has_slots: false, formats, writer, direct: AtomicBool::new(true), lock: Mutex::new(None) }
     }
 
     /// A disk that takes the first of `slots` directories that no other process has: `path` itself, then `path/slot-1` and so on.
@@ -99,8 +124,14 @@ impl Directory {
         &self.roots[self.slot.get().copied().unwrap_or(0)]
     }
 
-    pub(super) const fn format(&self) -> &Format {
-        &self.format
+    /// That of the records which it writes.
+    pub(super) fn format(&self) -> &Format {
+        &self.formats[self.formats.len() - 1]
+    }
+
+    /// Room for any record.
+    pub(super) fn read_buffer(&self) -> Buffer {
+        Buffer::new(self.formats[0].bytes())
     }
 
     /// An error's message, with the place.
@@ -178,16 +209,18 @@ impl Directory {
             return Ok(opened);
         }
         entries(&self.root().join("tmp"))?.iter().try_for_each(|path| remove(path).map(drop))?;
-        let own = self.model();
-        self.models()?.iter().filter(|model| **model != own).try_for_each(fs::remove_dir_all)?;
+        let own: Vec<PathBuf> = self.own_models().collect();
+        self.models()?.iter().filter(|model| !own.contains(model)).try_for_each(fs::remove_dir_all)?;
         let now = SystemTime::now();
-        each_record(&own, |key, entry| {
-            match found(key, entry, now) {
-                Some(torn) if torn.bytes != self.format.bytes() as u64 => _ = remove(&entry.path())?,
-                whole => opened.found.extend(whole),
-            }
-            Ok(())
-        })?;
+        for (model, format) in own.iter().zip(&self.formats) {
+            each_record(model, |key, entry| {
+                match found(key, entry, now) {
+                    Some(torn) if !format.allows(torn.bytes) => _ = remove(&entry.path())?,
+                    whole => opened.found.extend(whole),
+                }
+                Ok(())
+            })?;
+        }
         Ok(opened)
     }
 
@@ -200,46 +233,63 @@ impl Directory {
     fn write_mark(&self, index: u64) -> io::Result<()> {
         let model = self.model();
         make_directory(&model)?;
-        entries(&model)?.iter().filter(|path| path.is_dir()).try_for_each(|tenant| File::open(tenant)?.sync_all())?;
+        for own in self.own_models() {
+            entries(&own)?.iter().filter(|path| path.is_dir()).try_for_each(|tenant| File::open(tenant)?.sync_all())?;
+        }
         let mut file = create(File::options().write(true).truncate(true), &self.temporary())?;
         writeln!(file, "{index}")?;
         fs::rename(self.temporary(), model.join(MARK))
     }
 
     pub(super) fn has(&self, key: &Key) -> bool {
-        path(&self.model(), key).exists()
+        self.stored_bytes(key).is_some()
+    }
+
+    /// The size of a block's record, if it has one.
+    pub(super) fn stored_bytes(&self, key: &Key) -> Option<u64> {
+        self.own_models().find_map(|model| path(&model, key).metadata().ok()).map(|metadata| metadata.len())
+    }
+
+    /// How much longer the record that a write would replace is retained.
+    pub(super) fn retained_us(&self, key: &Key) -> u64 {
+        let stamp = path(&self.model_of(self.format()), key).metadata().and_then(|metadata| metadata.modified());
+        stamp.ok().and_then(|stamp| stamp.duration_since(SystemTime::now()).ok()).map_or(0, |left| left.as_micros() as u64)
     }
 
     /// Stores a sealed record.
     pub(super) fn write(&self, key: &Key, record: &Buffer, keep_us: u64) -> io::Result<()> {
-        let (from, to) = (self.temporary(), path(&self.model(), key));
+        let model = self.model_of(self.format());
+        let (from, to) = (self.temporary(), path(&model, key));
         let written = self.write_temporary(record, keep_us).and_then(|()| match fs::rename(&from, &to) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                make_directory(&tenant(&self.model(), key.owner)).and_then(|()| fs::rename(&from, &to))
+                make_directory(&tenant(&model, key.owner)).and_then(|()| fs::rename(&from, &to))
             }
             renamed => renamed,
         });
         written.inspect_err(|_| drop(fs::remove_file(&from)))
     }
 
-    /// Reads a record. False if the file has another length.
-    pub(super) fn read(&self, key: &Key, record: &mut Buffer) -> io::Result<bool> {
-        let mut file = self.options().read(true).open(path(&self.model(), key))?;
-        let whole = file.metadata()?.len() == record.len() as u64;
-        if whole {
-            file.read_exact(record)?;
+    /// Reads a record into a [`Self::read_buffer`], and gives its format. `None` if the file has a length that no record has.
+    pub(super) fn read(&self, key: &Key, record: &mut Buffer) -> io::Result<Option<&Format>> {
+        for format in &self.formats {
+            let mut file = match self.options().read(true).open(path(&self.model_of(format), key)) {
+                Err(error) if is_gone(&error) => continue,
+                opened => opened?,
+            };
+            let len = file.metadata()?.len();
+            return format.allows(len).then(|| record.read_from(&mut file, len as usize).map(|()| format)).transpose();
         }
-        Ok(whole)
+        Err(ErrorKind::NotFound.into())
     }
 
     /// Moves a record's stamp forward to this long from now.
     pub(super) fn touch(&self, key: &Key, keep_us: u64) -> io::Result<()> {
-        stamp(&path(&self.model(), key), SystemTime::now() + Duration::from_micros(keep_us))
+        let until = SystemTime::now() + Duration::from_micros(keep_us);
+        self.own_models().try_for_each(|model| stamp(&path(&model, key), until))
     }
 
     pub(super) fn remove(&self, keys: &[Key]) -> io::Result<()> {
-        let model = self.model();
-        keys.iter().try_for_each(|key| remove(&path(&model, key)).map(drop))
+        self.own_models().try_for_each(|model| keys.iter().try_for_each(|key| remove(&path(&model, key)).map(drop)))
     }
 
     /// The most that the tier could hold after this opening. For shared storage, whose records are not known yet, that is the whole
@@ -259,7 +309,13 @@ impl Directory {
         let mut usage = loop {
             match sweep.poll() {
                 Step::List => list_for(&mut sweep, &models, start, &mut deleted)?,
-                Step::Remove(model, key, cause) => deleted.count(cause, remove(&path(&models[model as usize], &key))?.into()),
+                Step::Remove(model, key, cause) => {
+                    deleted.count(cause, remove(&path(&models[model as usize], &key))?.into());
+                    // An older node may have stored the block in its own format too, and a sweep evicts each name once.
+                    if cause == Cause::Operator && self.formats.len() > 1 {
+                        self.remove(&[key])?;
+                    }
+                }
                 Step::Stamp(model, key, stamp_us) => {
                     let distance = Duration::from_micros(stamp_us.unsigned_abs());
                     let time = if stamp_us < 0 { start.checked_sub(distance) } else { start.checked_add(distance) };
@@ -298,7 +354,10 @@ impl Directory {
 
     fn write_temporary(&self, record: &Buffer, keep_us: u64) -> io::Result<()> {
         let mut file = create(self.options().write(true).truncate(true), &self.temporary())?;
-        file.write_all(record)?;
+        file.write_all(record.padded())?;
+        if record.len() < record.padded().len() {
+            file.set_len(record.len() as u64)?;
+        }
         if self.medium == Medium::Shared && !self.direct.load(Relaxed) {
             // A network file system reports a lack of space only when the data leaves the page cache.
             file.sync_data()?;
@@ -316,8 +375,17 @@ impl Directory {
         self.root().join("tmp").join(&self.writer)
     }
 
+    /// The directory with the mark, which all releases share.
     fn model(&self) -> PathBuf {
-        self.root().join(HEXLOWER.encode(&self.format.fingerprint().0[..16]))
+        self.model_of(&self.formats[0])
+    }
+
+    fn model_of(&self, format: &Format) -> PathBuf {
+        self.root().join(HEXLOWER.encode(&format.directory()))
+    }
+
+    fn own_models(&self) -> impl Iterator<Item = PathBuf> {
+        self.formats.iter().map(|format| self.model_of(format))
     }
 
     fn models(&self) -> io::Result<Vec<PathBuf>> {

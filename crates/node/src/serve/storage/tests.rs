@@ -50,10 +50,44 @@ fn a_disk_reopens_with_its_whole_records_of_this_model() {
     assert_eq!(found.iter().map(|found| found.key).collect::<Vec<_>>(), keys[..2]);
     assert!(found.iter().all(|found| found.stamp_us > 0), "retention is in the stamp");
     let mut record = Buffer::new(again.format().bytes());
-    assert!(again.read(&keys[1], &mut record).unwrap() && again.format().verify(&keys[1], &record));
+    assert!(again.read(&keys[1], &mut record).unwrap().unwrap().verify(&keys[1], &record));
     drop(again);
     assert!(directory(Medium::Disk, scratch.path(), 2).open().unwrap().found.is_empty());
     assert!(records(scratch.path()).is_empty(), "another model's records would exceed the size");
+}
+
+#[test]
+fn packed_records_continue_a_chain_of_released_ones_which_a_released_node_does_not_read() {
+    for medium in [Medium::Disk, Medium::Shared] {
+        let scratch = tempfile::tempdir().unwrap();
+        let released = directory(medium, scratch.path(), 1);
+        released.open().unwrap();
+        let (root, format) = (write(&released, 1, 1, 0)[0], released.format().packed());
+        drop(released);
+        let (packed, child) =
+            (Directory::new(medium, scratch.path(), format), Key::new(root.owner, Some(root.name), BlockHash([9; 16])));
+        packed.open().unwrap();
+        let mut record = Buffer::new(format.bytes_with(1));
+        format.fill(&child.name, &mut record, |page| (page == 1).then_some(&[7u8; 100][..]));
+        format.seal(&child, &mut record);
+        packed.write(&child, &record, 0).unwrap();
+        assert_eq!([&root, &child].map(|key| packed.stored_bytes(key)), [Some(4096), Some(228)]);
+        assert_eq!(packed.open().unwrap().found.len(), if medium == Medium::Disk { 2 } else { 0 });
+        let mut read = packed.read_buffer();
+        for (key, pages) in [(child, vec![(1, 128..228)]), (root, vec![(0, 128..228), (1, 228..328)])] {
+            let format = packed.read(&key, &mut read).unwrap().unwrap();
+            assert!(format.verify(&key, &read) && format.pages(&key.name, &read).eq(pages), "{key:?}");
+        }
+        drop(packed);
+        let released = directory(medium, scratch.path(), 1);
+        released.open().unwrap();
+        assert_eq!([&root, &child].map(|key| released.stored_bytes(key).is_some()), [true, false]);
+        if medium == Medium::Shared {
+            assert_eq!(released.sweep(Sweep::new(u64::MAX, Quotas::default(), &[])).unwrap().bytes, 4096 + 228);
+            released.sweep(Sweep::new(u64::MAX, Quotas::default(), &[Evict::Owner(root.owner)])).unwrap();
+        }
+        assert_eq!(records(scratch.path()).len(), usize::from(medium == Medium::Disk), "none is left that nobody counts");
+    }
 }
 
 #[test]
