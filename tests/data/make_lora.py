@@ -25,6 +25,8 @@ ADAPTERS: dict[str, dict[str, Any]] = {
     "tiny-gemma4-edge": {"target_modules": "all-linear"},
     "tiny-gemma4-moe-multimodal": {"target_modules": r".*\.(self_attn|mlp)\..*_proj"},
     "tiny-deepseek-v3": {"target_modules": ["q_a_proj", "q_b_proj", "kv_a_proj_with_mqa", "o_proj"]},
+    "tiny-deepseek-v32": {"target_modules": ["q_a_proj", "q_b_proj", "kv_a_proj_with_mqa", "o_proj"]},
+    "tiny-deepseek-v4": {"target_modules": r".*\.(self_attn\.(q_a|q_b|kv|o_b)|shared_experts\.(gate|up|down))_proj"},
     "tiny-qwen3-5": {"target_modules": "all-linear"},
     "tiny-qwen3-next": {"target_modules": ["in_proj_qkvz", "in_proj_ba", "out_proj", *ATTENTION]},
     "tiny-nemotron-h": {"target_modules": r".*\.((in|[qkvo]|fc._latent)_proj|(shared_experts|mixer)\.(up|down)_proj)"},

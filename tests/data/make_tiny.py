@@ -88,6 +88,11 @@ MODELS = {
         "n_group": 2, "topk_group": 1, "first_k_dense_replace": 2, "index_topk": 40, "index_n_heads": 16, "index_head_dim": 16,
         "rope_parameters": YARN | {"mscale": 1.0, "mscale_all_dim": 1.0},
     }),
+    # The second of two pipeline stages begins with a layer that shares an indexer.
+    "tiny-glm-moe-dsa": ("glm_moe_dsa", LATENT | {
+        "num_hidden_layers": 4, "first_k_dense_replace": 3, "indexer_types": ["full", "shared", "shared", "full"], "index_topk": 48,
+        "index_n_heads": 16, "index_head_dim": 16,
+    }),
     "tiny-qwen3-next": ("qwen3_next", {
         "num_key_value_heads": 2, "head_dim": 16, "full_attention_interval": 3, "linear_num_key_heads": 2, "linear_num_value_heads": 4,
         "linear_key_head_dim": 16, "linear_value_head_dim": 12, "num_experts": 5, "num_experts_per_tok": 2, "moe_intermediate_size": 24,
@@ -193,8 +198,11 @@ def make(name, seed):
                 weights.uniform_(-5, 0)  # Slow decay, so that old tokens still count.
             else:
                 weights.uniform_(0.7, 1.3)
-    rows = [answer(model, length, seed) for length in [*LENGTHS[:-1], LONG.get(name, LENGTHS[-1])]]
-    return (model, rows) if all(rows) and all(sturdy(model, row) for row in rows) else None
+    lengths = [*LENGTHS[:-1], LONG.get(name, LENGTHS[-1])]
+    if not all((row := answer(model, length, seed, 1)) and sturdy(model, row) for length in reversed(lengths)):
+        return None
+    rows = [answer(model, length, seed) for length in lengths]
+    return (model, rows) if all(rows) else None
 
 
 def zero_centred(key):
@@ -213,12 +221,12 @@ def sturdy(model, row):
     return float((logits - right).norm() / right.norm()) < ROUNDED_MAX
 
 
-def answer(model, length, seed):
+def answer(model, length, seed, tokens=ANSWER):
     """The row of one prompt, every position computed anew without a cache."""
     generator = torch.Generator().manual_seed(1000 * seed + length)
     prompt = torch.randint(3, VOCAB, (length,), generator=generator).tolist()
     ids, top5, first = list(prompt), [], None
-    for _ in range(ANSWER):
+    for _ in range(tokens):
         with torch.no_grad():
             logits = model(torch.tensor([ids]), use_cache=False).logits[0, -1]
         first = logits if first is None else first

@@ -146,7 +146,7 @@ fn adaptable(layer: &Layer) -> Vec<Linear> {
     let mut all = match &layer.mixer {
         Mixer::Attention(attention) => vec![attention.qkv.clone()],
         Mixer::Mla(mla) => [&mla.down].into_iter().chain(mla.query_up.iter().map(|(_, up)| up)).cloned().collect(),
-        Mixer::Sparse(sparse) => [&sparse.down, &sparse.query_up].into_iter().chain(&layer.output).cloned().collect(),
+        Mixer::Sparse(sparse) => vec![sparse.down.clone(), sparse.query_up.clone()],
         // GGUF files order its value heads otherwise than the model that an adapter was trained on.
         Mixer::DeltaNet(net) if net.shape.tiled => Vec::new(),
         Mixer::DeltaNet(net) => vec![net.ordered_input()],

@@ -88,7 +88,9 @@ fn ranks_hold_each_weight_once_unless_it_is_replicated() {
                 let has_kv_heads = ["k_proj", "k_norm", "v_proj", "self_attn.qkv_proj"].iter().any(|word| name.contains(word));
                 let mut caches = spec.layers.iter().filter_map(|layer| layer.caches.first()?.entries());
                 let few_kv_heads = caches.any(|entries| entries.heads < parallel.tensor);
-                if !name.starts_with("model.layers.") {
+                if name.starts_with("model.hc_head.") {
+                    assert_eq!(parts.len(), parallel.tensor, "the last stage has {name}");
+                } else if !name.starts_with("model.layers.") {
                     assert_eq!(parts.len(), 1, "only the leader has {name}");
                 } else if weight.shard != Shard::Replicated && !(has_kv_heads && few_kv_heads) {
                     assert_eq!(parts.iter().sum::<usize>(), weight.elements(), "{name} at {parallel:?}");

@@ -31,9 +31,9 @@ fn other_spellings_give_the_same_model() {
         "attention_factor": 1.0, "partial_rotary_factor": 0.25});
     let (sliding, indexed, heavy) = ("sliding_attention", "compressed_sparse_attention", "heavily_compressed_attention");
     let cases = [
-        (GLM, json!({"indexer_types": null, "index_topk_pattern": "FSFS"})),
-        (GLM, json!({"indexer_types": null, "index_topk_freq": 2, "index_skip_topk_offset": 1})),
-        (GLM, json!({"n_routed_experts": 256, "num_experts": 6})),
+        (GLM, json!({"indexer_types": null, "index_topk_pattern": "FSSF"})),
+        (GLM, json!({"indexer_types": null, "index_topk_freq": 3, "index_skip_topk_offset": 1})),
+        (GLM, json!({"n_routed_experts": 256, "num_experts": 8})),
         (V4, json!({"compress_ratios": [0, 4, 128, 4, 0]})),
         (V4, json!({"compress_ratios": null, "layer_types": [sliding, indexed, heavy, indexed]})),
         (V4, json!({"num_hash_layers": null, "mlp_layer_types": ["hash_moe", "moe", "moe", "moe"]})),
@@ -48,7 +48,7 @@ fn other_spellings_give_the_same_model() {
 #[test]
 fn options_change_the_fingerprint() {
     let cases = [
-        (GLM, json!({"index_topk": 23})),
+        (GLM, json!({"index_topk": 47})),
         (GLM, json!({"indexer_types": ["full", "shared", "shared", "shared"]})),
         (V4, json!({"compress_rate_hca": 64})),
         (V4, json!({"sliding_window": 23})),

@@ -103,8 +103,11 @@ impl Cpu {
 
     /// Decides which matmuls LibTorch runs, and makes its copy of their weights.
     pub(super) fn choose_matmuls(&mut self, loader: &Loader<'_>, model: &mut Model<Self>) -> Result<(), ModelError> {
-        if loader.compute.batch_invariant && model.sparse.is_some() {
-            return Err(ModelError::SparseNotInvariant);
+        if model.sparse.is_some() {
+            // Its many small operators would each wake LibTorch's threads, and their bits depend on the batch.
+            tch::set_num_threads(1);
+            self.multiplier.same_bits_rows = 0;
+            return if loader.compute.batch_invariant { Err(ModelError::SparseNotInvariant) } else { Ok(()) };
         }
         let (Self { multiplier, attention, slab, .. }, weight_bytes) = (self, model.decode_bytes());
         let pool_bytes = (slab.cell_bytes() * slab.layers() * slab.whole_slots()) as u64;

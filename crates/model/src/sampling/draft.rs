@@ -48,7 +48,9 @@ impl DraftModel {
     /// Loads `draft` to serve `target`, which runs with `settings`.
     pub(crate) fn load(draft: &Checkpoint, target: &Checkpoint, settings: Settings, paths: FastPaths) -> Result<Self, ModelError> {
         let vocab = draft.config.vocab_size.min(target.config.vocab_size);
-        if let Some(reason) = mismatch(draft, target, vocab) {
+        let is_unused = target.extras().indexing.is_some() && !settings.device.is_cuda();
+        let unused = is_unused.then(|| "the served model has sparse attention, which speculates only on a GPU".into());
+        if let Some(reason) = unused.or_else(|| mismatch(draft, target, vocab)) {
             return Err(CheckpointError::Malformed { file: draft.path().into(), field: "--draft-model".into(), reason }.into());
         }
         let compute = Compute { switch: Switch::Never, batch_invariant: false, ..settings.compute };

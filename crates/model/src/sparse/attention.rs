@@ -141,8 +141,8 @@ impl<B: TensorOps> SparseAttention<B> {
         let far = |context: i64| self.keys.far().map_or(0, |cache| (context / cache.ratio).min(self.top_k.unwrap_or(i64::MAX)));
         let numbers = |context: i64| (far(context) + self.keys.window().min(context)) * (3 * self.heads + queries.size()[2]);
         let of_piece = |piece: Piece| self.weighted_sum(&piece.of(&queries)?, &self.gather(scope, &piece, chosen.as_ref())?);
-        let attended = scope.sequences.pieces(numbers).into_iter().map(of_piece).collect::<Result<Vec<_>, _>>()?;
-        self.values(scope, &Tensor::f_cat(&attended, 0)?)
+        let attended = scope.sequences.by_piece(numbers, of_piece)?;
+        self.values(scope, &attended)
     }
 
     /// `[tokens, heads, dim]`, in the space of the entries and times the scale.

@@ -94,8 +94,7 @@ impl<B: TensorOps> Indexer<B> {
             true => piece.of(&scope.sequences.first_entries(top_k)?),
             false => Ok(self.scores(scope, &piece, [&queries, &weights])?.f_topk(top_k, 1, true, false)?.1),
         };
-        let pieces = scope.sequences.pieces(|context| context / ratio * (2 * self.heads + self.head_dim));
-        Ok(Some(Tensor::f_cat(&pieces.into_iter().map(best).collect::<Result<Vec<_>, _>>()?, 0)?))
+        scope.sequences.by_piece(|context| context / ratio * (2 * self.heads + self.head_dim), best).map(Some)
     }
 
     /// `[tokens, entries]`.

@@ -13,6 +13,8 @@ use crate::backend::{Backend, CacheId, Row};
 const PIECE_NUMBERS_ON_CPU: i64 = if cfg!(test) { 32 << 10 } else { 4 << 20 };
 const PIECE_NUMBERS_ON_GPU: i64 = 128 << 20;
 
+/// Numbers of a piece from which several threads of a CPU are faster than one.
+const THREADED_NUMBERS_MIN: i64 = 1 << 20;
 /// Positions of padding that cost about as much as the launches of one more group.
 const PADDING_FREE: usize = 2 << 20;
 /// The shortest context that a CUDA graph is captured for. The graph that a node measures then fills its pieces, as later ones will.
@@ -29,6 +31,8 @@ pub(crate) struct Sequences {
     /// A slot that no sequence has. With one, neighbouring rows of one token are computed together.
     spare_slot: Option<i64>,
     groups: Vec<Piece>,
+    /// That LibTorch may use for large pieces, on a CPU.
+    threads: usize,
 }
 
 /// Neighbouring tokens of a pass that are computed together.
@@ -96,6 +100,7 @@ impl Sequences {
             block_tokens: block_tokens as i64,
             spare_slot: spare_slot.map(|slot| slot as i64),
             groups,
+            threads: 1,
         })
     }
 
@@ -123,7 +128,13 @@ impl Sequences {
             block_tokens: block_tokens as i64,
             spare_slot: Some(spare_slot as i64),
             groups: vec![Piece { tokens: 0..count, is_chunk: false, context: context as i64 }],
+            threads: 1,
         })
+    }
+
+    /// For a CPU backend, in which LibTorch otherwise has one thread.
+    pub(crate) fn with_threads(self, threads: usize) -> Self {
+        Self { threads, ..self }
     }
 
     pub(super) fn positions(&self) -> &Tensor {
@@ -138,6 +149,27 @@ impl Sequences {
     /// `0..count` for each token.
     pub(super) fn first_entries(&self, count: i64) -> Result<Tensor, ModelError> {
         Ok(self.range(0..count)?.f_expand([self.positions.size()[0], count], false)?)
+    }
+
+    /// What `compute` gives for each of [`Self::pieces`], joined.
+    pub(super) fn by_piece(
+        &self,
+        numbers: impl Fn(i64) -> i64,
+        compute: impl Fn(Piece) -> Result<Tensor, ModelError>,
+    ) -> Result<Tensor, ModelError> {
+        let is_large = |piece: &Piece| (piece.tokens.end - piece.tokens.start) * numbers(piece.context) >= THREADED_NUMBERS_MIN;
+        let mut results = Vec::new();
+        for run in self.pieces(&numbers).chunk_by(|a, b| is_large(a) == is_large(b)) {
+            let is_threaded = self.threads > 1 && is_large(&run[0]);
+            if is_threaded {
+                tch::set_num_threads(self.threads as i32);
+            }
+            results.extend(run.iter().cloned().map(&compute));
+            if is_threaded {
+                tch::set_num_threads(1);
+            }
+        }
+        Ok(Tensor::f_cat(&results.into_iter().collect::<Result<Vec<_>, _>>()?, 0)?)
     }
 
     /// All tokens in pieces of bounded memory, where one with a context of `c` positions takes `numbers(c)`.

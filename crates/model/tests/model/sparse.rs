@@ -13,9 +13,9 @@ use crate::support::{check, goldens, in_tensors, load, repository, run, sequence
 #[test]
 fn a_decode_step_reads_only_the_chosen_entries() {
     // The cache with the last layer's far entries, and `index_topk`.
-    for (name, cache, top_k) in [("tiny-glm-moe-dsa", 0, 24), ("tiny-deepseek-v4", 2, 6)] {
+    for (name, cache, top_k) in [("tiny-glm-moe-dsa", 0, 48), ("tiny-deepseek-v4", 2, 6)] {
         let model = repository().join("tests/data").join(name);
-        let (spec, prompt) = (Checkpoint::open(&model).unwrap().spec(), goldens(&model).remove(4).prompt);
+        let (spec, prompt) = (Checkpoint::open(&model).unwrap().spec(), goldens(&model).remove(5).prompt);
         let mut engine = load(&model, settings(Dtype::F32, Compute::fixed(1)));
         let (layout, cached) = (engine.layout(), prompt.len() - 2);
         let table = || 0..layout.blocks(prompt.len());

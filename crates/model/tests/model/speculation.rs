@@ -99,8 +99,11 @@ fn requests(prompt: &[TokenId], max_new: u32) -> [Request; 3] {
 /// The model drafts for itself, so that most drafts are accepted; the lookup supplies wrong ones.
 #[test]
 fn every_family_gives_the_same_bits_with_drafts() {
-    let rewinds = |model: &std::path::PathBuf| Checkpoint::open(model).unwrap().extras().delta_net.is_none();
-    each(models().into_iter().filter(rewinds).collect(), |model| {
+    let speculates = |model: &std::path::PathBuf| {
+        let checkpoint = Checkpoint::open(model).unwrap();
+        checkpoint.extras().delta_net.is_none() && checkpoint.extras().indexing.is_none()
+    };
+    each(models().into_iter().filter(speculates).collect(), |model| {
         let mut plain = open(model, Dtype::F32, &OFF).unwrap();
         let mut fast = open(model, Dtype::F32, &["--draft-model", model.to_str().unwrap()]).unwrap();
         let golden = goldens(model).into_iter().find(|golden| golden.prompt.len() == 33).unwrap();
@@ -148,11 +151,13 @@ fn cancelled_steps_leave_no_trace_in_drafts_logits_processors_or_prompt_scores()
 }
 
 #[test]
-fn recurrent_models_do_not_speculate() {
-    let model = repository().join("tests/data/tiny-qwen3-5");
-    let [request, ..] = requests(&[5; 40], 30);
-    let (answer, stats) = run(&mut open(&model, Dtype::F32, &[]).unwrap(), &request);
-    assert_eq!((answer.len(), stats.drafts), (30, 0));
+fn recurrent_and_sparse_models_do_not_speculate() {
+    for name in ["tiny-qwen3-5", "tiny-deepseek-v32"] {
+        let model = repository().join("tests/data").join(name);
+        let [request, ..] = requests(&[5; 40], 30);
+        let (answer, stats) = run(&mut open(&model, Dtype::F32, &[]).unwrap(), &request);
+        assert_eq!((answer.len(), stats.drafts), (30, 0));
+    }
 }
 
 #[test]
@@ -161,6 +166,7 @@ fn a_draft_model_that_does_not_fit_is_refused() {
     for (model, draft, reason) in [
         (&small(), &recurrent, "it has recurrent layers"),
         (&recurrent, &small(), "the served model has recurrent layers"),
+        (&repository().join("tests/data/tiny-deepseek-v32"), &small(), "the served model has sparse attention"),
         (&small(), &gpt2, "its vocabulary has 50257 tokens"),
         (&published("smollm2-135m-instruct"), &gpt2, "its tokenizer is not the served model's"),
     ] {

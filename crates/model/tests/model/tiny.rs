@@ -83,6 +83,7 @@ fn int8_kv_stays_near_f32() {
             // For some prompts a rounded score chooses another expert.
             let (usual, worst) = (errors[errors.len() / 2], errors[errors.len() - 1]);
             let room = if support::has_experts(model) { 0.15 } else { INT8_TOLERANCE };
+            let room = support::room_for(model, &together[together.len() - 1].golden, room);
             assert!(usual < INT8_TOLERANCE && worst < room, "{} in chunks of {chunk}: {errors:?}", model.display());
             for sequence in &together {
                 let pairs = sequence.output.iter().zip(&sequence.golden.output);
@@ -108,7 +109,7 @@ fn int8_kv_stays_near_bf16() {
                 one.remove(0).logits_first
             });
             let (error, room) = (relative_error(&eight, &plain), if support::has_experts(model) { 0.15 } else { 0.1 });
-            assert!(error < room, "{}: relative error {error}", model.display());
+            assert!(error < support::room_for(model, golden, room), "{}: relative error {error}", model.display());
         }
     });
 }

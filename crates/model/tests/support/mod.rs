@@ -254,6 +254,15 @@ pub fn bf16_room(model: &Path) -> f32 {
     if has_experts(model) { 0.02 } else { 0.01 }
 }
 
+/// `room`, unless an indexer leaves out some of the prompt. Rounding may then choose other entries, and in a random model those weigh as
+/// much as any: transformers in bf16 can be off by most of the logits' size. Wrong KV is off by more than that size.
+pub fn room_for(model: &Path, golden: &Golden, room: f32) -> f32 {
+    let extras = Checkpoint::open(model).unwrap().extras().clone();
+    let compressing = extras.compression.iter().flat_map(|compression| compression.layers.iter().flatten());
+    let entries = golden.prompt.len() / compressing.filter(|layer| layer.indexed).map(|layer| layer.ratio).min().unwrap_or(1);
+    if extras.indexing.is_some_and(|indexing| entries > indexing.top_k) { 0.6 } else { room }
+}
+
 pub fn has_experts(model: &Path) -> bool {
     Checkpoint::open(model).unwrap().config.experts.is_some()
 }
@@ -403,7 +412,8 @@ pub fn bf16_near(model: &Path, engine: &mut ModelEngine) {
         run(engine, &mut together, chunk);
         for sequence in &together {
             let error = relative_error(&sequence.logits_first, &sequence.golden.logits_first);
-            assert!(error.powi(2) < bf16_room(model), "{} in chunks of {chunk}: relative error {error}", model.display());
+            let room = room_for(model, &sequence.golden, bf16_room(model).sqrt());
+            assert!(error < room, "{} in chunks of {chunk}: relative error {error}", model.display());
         }
     }
 }

@@ -22,7 +22,7 @@ const POOL_BLOCKS: u32 = 256;
 const MODELS_AT_ONCE: usize = 4;
 
 /// One model for each kind of layer and of cached state.
-const KILLED: [&str; 13] = [
+const KILLED: [&str; 15] = [
     "tiny-qwen3-moe",
     "tiny-mixtral",
     "tiny-glm4-moe",
@@ -35,6 +35,8 @@ const KILLED: [&str; 13] = [
     "tiny-qwen3-next",
     "tiny-nemotron-h",
     "tiny-llama4",
+    "tiny-glm-moe-dsa",
+    "tiny-deepseek-v4",
     "tiny-ministral3",
 ];
 

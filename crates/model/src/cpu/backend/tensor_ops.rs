@@ -12,7 +12,11 @@ use crate::{ModelError, tensors};
 
 impl TensorOps for Cpu {
     fn sequences(&self, _: &Pass<'_>, rows: &[Row]) -> Result<Sequences, ModelError> {
-        Sequences::of(rows, self.block_tokens, None, Device::Cpu)
+        // Another engine of this process may have asked for more. Each small operator would then wake them.
+        if tch::get_num_threads() > 1 {
+            tch::set_num_threads(1);
+        }
+        Ok(Sequences::of(rows, self.block_tokens, None, Device::Cpu)?.with_threads(self.multiplier.products.team().threads()))
     }
 
     fn states(&mut self, pass: &mut Pass<'_>) -> Result<Tensor, ModelError> {
