@@ -16,6 +16,8 @@ from null_device import LLAMA_8B, MEMORY_BYTES, cluster, environment, sparse_lla
 
 # Bounds of a decode step. LibTorch's sort, which experts use, has more kernels for 64 rows than for one.
 LAUNCHES_PER_LAYER_MAX = 90
+# Sparse attention and hyper-connections are made of LibTorch's operators.
+SPARSE_LAUNCHES_PER_LAYER_MAX = 300
 LAUNCH_GROWTH_MAX = 1.5
 HOST_CALLS_MAX = 9
 # What the allocator may add after the warm-up: one segment for small tensors.
@@ -29,7 +31,8 @@ def layers_and_dtype(model: Path) -> tuple[int, str]:
     if "n_layer" in config:
         return config["n_layer"], "bf16"
     head_dim = config.get("head_dim") or config["hidden_size"] // config["num_attention_heads"]
-    layers = config.get("num_hidden_layers") or len(config.get("layers_block_type") or config["hybrid_override_pattern"])
+    types = config.get("layers_block_type") or config.get("hybrid_override_pattern")
+    layers = config.get("num_hidden_layers") or len(types)
     return layers, "f32" if head_dim % 8 and "kv_lora_rank" not in config else "bf16"
 
 
@@ -46,7 +49,9 @@ class Families(unittest.TestCase):
                 self.assertTrue(0 < more.launches <= LAUNCH_GROWTH_MAX * few.launches, note)
                 one, many = running.decode(1), running.decode(64)
                 self.assertLessEqual(many.launches, LAUNCH_GROWTH_MAX * one.launches, note)
-                self.assertLessEqual(many.launches, LAUNCHES_PER_LAYER_MAX * layers, note)
+                is_sparse = "index_topk" in (model / "config.json").read_text()
+                per_layer = SPARSE_LAUNCHES_PER_LAYER_MAX if is_sparse else LAUNCHES_PER_LAYER_MAX
+                self.assertLessEqual(many.launches, per_layer * layers, note)
                 for step in (one, many):
                     self.assertLessEqual(step.host_calls, HOST_CALLS_MAX, note)
                     self.assertEqual((step.blocking_uploads, step.blocking_copies), (0, 1), note)

@@ -18,7 +18,7 @@ from null_device import CUDA, cluster, driver, environment
 ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "tests/data"
 # Sinks with experts, both kinds of recurrent layer, and a soft cap. test_families.py bounds all families.
-MODELS = ["gpt-oss", "qwen3-5", "nemotron-h", "gemma2"]
+MODELS = ["gpt-oss", "qwen3-5", "nemotron-h", "gemma2", "glm-moe-dsa", "deepseek-v4"]
 LLAMA = DATA / "tiny-llama-heads-128"
 FLAGS = "--kv-blocks=512 --max-num-seqs=96"
 HOST_CALLS = [["upload"], ["graph"], ["launch", "sample"], ["launch", "spill"], ["wait"], ["download"], ["wait"]]

@@ -22,7 +22,7 @@ const POOL_BLOCKS: u32 = 256;
 const MODELS_AT_ONCE: usize = 4;
 
 /// One model for each kind of layer and of cached state.
-const KILLED: [&str; 15] = [
+const KILLED: [&str; 16] = [
     "tiny-qwen3-moe",
     "tiny-mixtral",
     "tiny-glm4-moe",
@@ -35,6 +35,7 @@ const KILLED: [&str; 15] = [
     "tiny-qwen3-next",
     "tiny-nemotron-h",
     "tiny-llama4",
+    "tiny-gemma4-edge",
     "tiny-glm-moe-dsa",
     "tiny-deepseek-v4",
     "tiny-ministral3",
@@ -145,7 +146,9 @@ async fn answers_keep_their_ids_when_the_decode_node_is_killed() {
         }
         in_tries(name, 20, async |number| {
             cluster.rests().await;
-            let (victim, salt) = (cluster.pid(["decode-1", "decode-2"][number % 2], None).await, format!("{name}, try {number}"));
+            // Each node twice in a row, because the router may prefer the one that has just restarted.
+            let (victim, salt) =
+                (cluster.pid(["decode-1", "decode-2"][number / 2 % 2], None).await, format!("{name}, try {number}"));
             let (ready, running): (Vec<_>, Vec<_>) = (0..rows.len()).map(|n| asked.start(n, &salt, 3)).unzip();
             drop(join_all(ready).await);
             process::kill(victim).await;

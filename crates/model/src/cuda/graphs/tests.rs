@@ -107,6 +107,11 @@ fn padded_steps_agree_with_the_cpu_with_mamba_layers() {
 }
 
 #[test]
+fn padded_steps_agree_with_the_cpu_with_sparse_attention() {
+    padded_steps_agree(&["tiny-glm-moe-dsa", "tiny-deepseek-v4"]);
+}
+
+#[test]
 fn padded_steps_of_other_families_agree_with_the_cpu() {
     padded_steps_agree(&[
         "tiny-gemma2",
