@@ -56,7 +56,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         values.sort_by(f64::total_cmp);
         values
     };
-    let ([sparse, dense, ratios], middle) = ([|ms| ms[0], |ms| ms[1], |ms| ms[1] / ms[0]].map(sorted), args.steps / 2);
+    let (sparse, dense, ratios, middle) = (sorted(|ms| ms[0]), sorted(|ms| ms[1]), sorted(|ms| ms[1] / ms[0]), args.steps / 2);
     println!("{context} tokens: sparse {:.1} ms a step, dense {:.1} ms", sparse[middle], dense[middle]);
     println!("speedup {:.2} ({:.2} to {:.2})", ratios[middle], ratios[0], ratios[args.steps - 1]);
     Ok(())
