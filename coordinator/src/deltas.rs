@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 pub use millrace_control::deltas::{BATCH_DELTAS_MAX, BATCH_OPS_MAX, FOLD_WAIT, REPORTS_MAX, Report, Reported, must_join_again};
-use millrace_control::deltas::{Batch, RETRY_PAUSE, next_batch, tell};
+use millrace_control::deltas::{Batch, RETRY_PAUSE, drop_confirmed, next_batch, tell};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::debug;
@@ -24,6 +24,7 @@ pub async fn run(proposer: Proposer, mut inbox: mpsc::Receiver<Reported>) {
         {
             queue.push_back(reported);
         }
+        drop_confirmed(&mut queue, &proposer.cluster.read());
         if let Some(batch) = next_batch(&mut queue) {
             commit(&proposer, batch).await;
         }

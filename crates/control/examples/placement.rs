@@ -1,6 +1,6 @@
 //! Times a gateway's whole placement of a request as the cluster grows: hashing, the queue, the KV index, the cost model and sending.
 //!
-//! Half of the nodes have each role. All hold the system prompt and report tiers, and four requests run for each node.
+//! Half of the nodes have each role. All hold the system prompt and have a disk tier, and four requests run for each node.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,7 +15,7 @@ use millrace_core::cluster::{Answer, Command};
 use millrace_core::identity::TenantKey;
 use millrace_core::ids::{ReplicaId, RequestId, TokenId};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{BlockOp, Delta, Join, Load, ModelIdentity, Role, TierLoad};
+use millrace_core::message::{BlockOp, Delta, Join, Load, ModelIdentity, Role, StoreLoad, TierLoad};
 use millrace_core::sampling::Sampling;
 use millrace_core::version::Version;
 
@@ -58,6 +58,8 @@ fn cluster(now: Instant, nodes: usize) -> Gateway {
     };
     apply(Command::PutTenant { name: DEFAULT_TENANT.into(), key: TenantKey([5; 32]) });
     let system = gateway.names_of(DEFAULT_TENANT, &Vec::from_iter(0..SYSTEM_TOKENS)).expect("the tenant exists");
+    let mut tiers = TierLoad::default();
+    tiers.disk = Some(StoreLoad::default());
     for number in 0..nodes as u32 {
         let role = if number % 2 == 0 { Role::Prefill } else { Role::Decode };
         let (name, address, slots) = (format!("millrace-{}-{number}", role.as_str()), "127.0.0.1:9".into(), 30_000);
@@ -76,7 +78,7 @@ fn cluster(now: Instant, nodes: usize) -> Gateway {
         };
         let link = gateway.nodes.connect(now, &name, 1, Version::MAX, Arc::new(|_| true));
         gateway.nodes.heartbeat(now, &name, link, (node, epoch), load);
-        gateway.nodes.reported_tiers(&name, link, TierLoad::default());
+        gateway.nodes.reported_tiers(&name, link, tiers.clone());
     }
     assert_eq!(gateway.cluster.read().holders().prefix_lengths(&system).len(), nodes, "every node holds the system prompt");
     gateway

@@ -2,12 +2,13 @@
 //!
 //! One entry for each block event is the known mistake; so is losing their order. One batch is in flight at a time and is tried
 //! until the log has it, so a node's deltas keep their order; what does not fit the queue meanwhile is dropped, and the index
-//! notices the gap and asks the node for a snapshot.
+//! notices the gap and asks the node for a snapshot. Only each node's own order counts, so the number of entries does not grow with
+//! the number of nodes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use millrace_core::cluster::{Answer, Command, DELTAS_OPS_MAX, DeltaVerdict, DigestVerdict, NODES_MAX, SnapshotVerdict};
+use millrace_core::cluster::{Answer, Cluster, Command, DELTAS_OPS_MAX, DeltaVerdict, DigestVerdict, NODES_MAX, SnapshotVerdict};
 use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::{CacheDigest, Delta, Message, SnapshotPage};
 use tracing::{debug, info, warn};
@@ -39,6 +40,30 @@ pub enum Report {
     Digest(CacheDigest),
 }
 
+impl Report {
+    /// Whether it is a digest that agrees with the index, or that deltas have overtaken. The log would do nothing about it.
+    #[must_use]
+    pub fn is_confirmed(&self, cluster: &Cluster) -> bool {
+        let Self::Digest(said) = self else { return false };
+        let tally = cluster.current(said.node, said.epoch).and_then(|_| cluster.holders().tally(said.node));
+        tally.is_some_and(|own| said.seq < own.seq || (said.seq, said.blocks, said.digest) == (own.seq, own.blocks, own.digest))
+    }
+
+    const fn sender(&self) -> (NodeId, Epoch) {
+        match self {
+            Self::Delta(Delta { node, epoch, .. })
+            | Self::Page(SnapshotPage { node, epoch, .. })
+            | Self::Digest(CacheDigest { node, epoch, .. }) => (*node, *epoch),
+        }
+    }
+
+    const fn seq(&self) -> u64 {
+        match self {
+            Self::Delta(Delta { seq, .. }) | Self::Page(SnapshotPage { seq, .. }) | Self::Digest(CacheDigest { seq, .. }) => *seq,
+        }
+    }
+}
+
 /// A report and the way back to its node.
 pub struct Reported {
     /// What.
@@ -53,53 +78,75 @@ pub struct Batch {
     pub waiting: Vec<(Epoch, Outbox)>,
 }
 
-/// The longest run of deltas at the front of the queue that one entry takes, or of digests, or one page. A digest lets the deltas of
-/// other nodes pass.
+/// Drops the digests that this replica's index confirms. An idle cluster thus commits no reports.
+pub fn drop_confirmed(queue: &mut VecDeque<Reported>, cluster: &Cluster) {
+    queue.retain(|reported| !reported.report.is_confirmed(cluster));
+}
+
+/// The oldest report, if it is a page. Else also all others of its kind that one entry takes, unless an earlier report of their node
+/// has to wait. O(reports log nodes).
 pub fn next_batch(queue: &mut VecDeque<Reported>) -> Option<Batch> {
-    if matches!(queue.front()?.report, Report::Digest(_)) {
-        return Some(digests(queue));
+    match queue.front()?.report {
+        Report::Delta(_) => {
+            let (mut deltas, mut ops) = (Vec::new(), 0);
+            let waiting = take_in_order(queue, |report| match report {
+                Report::Delta(delta)
+                    if deltas.is_empty() || (ops + delta.ops.len() <= BATCH_OPS_MAX && deltas.len() < BATCH_DELTAS_MAX) =>
+                {
+                    ops += delta.ops.len();
+                    deltas.push(delta);
+                    None
+                }
+                other => Some(other),
+            });
+            Some(Batch { command: Command::Deltas(deltas), waiting })
+        }
+        Report::Digest(_) => {
+            let mut digests = Vec::new();
+            let waiting = take_in_order(queue, |report| match report {
+                Report::Digest(digest) if digests.len() < NODES_MAX => {
+                    digests.push(digest);
+                    None
+                }
+                other => Some(other),
+            });
+            Some(Batch { command: Command::Digests(digests), waiting })
+        }
+        Report::Page(_) => next_page(queue),
     }
-    let (mut deltas, mut waiting, mut ops) = (Vec::new(), Vec::new(), 0);
-    let mut passed: Vec<Reported> = Vec::new();
-    while let Some(Reported { report, reply }) = queue.pop_front() {
-        match report {
-            Report::Digest(_) => passed.push(Reported { report, reply }),
-            Report::Delta(delta) if passed.iter().any(|p| matches!(p.report, Report::Digest(d) if d.node == delta.node)) => {
-                queue.push_front(Reported { report: Report::Delta(delta), reply });
-                break;
-            }
-            Report::Page(page) if deltas.is_empty() => {
-                let waiting = vec![(page.epoch, reply)];
-                return Some(Batch { command: Command::Snapshot(page), waiting });
-            }
-            Report::Delta(delta)
-                if deltas.is_empty() || (ops + delta.ops.len() <= BATCH_OPS_MAX && deltas.len() < BATCH_DELTAS_MAX) =>
-            {
-                ops += delta.ops.len();
-                waiting.push((delta.epoch, reply));
-                deltas.push(delta);
-            }
-            report => {
-                queue.push_front(Reported { report, reply });
-                break;
+}
+
+/// Offers each report to `take`, until that gives one of the same node back. Returns who waits for those that it took.
+fn take_in_order(queue: &mut VecDeque<Reported>, mut take: impl FnMut(Report) -> Option<Report>) -> Vec<(Epoch, Outbox)> {
+    let (mut waiting, mut held) = (Vec::new(), BTreeSet::new());
+    for Reported { report, reply } in std::mem::take(queue) {
+        let (node, epoch) = report.sender();
+        match if held.contains(&node) { Some(report) } else { take(report) } {
+            None => waiting.push((epoch, reply)),
+            Some(report) => {
+                held.insert(node);
+                queue.push_back(Reported { report, reply });
             }
         }
     }
-    passed.into_iter().rev().for_each(|digest| queue.push_front(digest));
-    (!deltas.is_empty()).then(|| Batch { command: Command::Deltas(deltas), waiting })
+    waiting
 }
 
-/// The digests at the front of the queue.
-fn digests(queue: &mut VecDeque<Reported>) -> Batch {
-    let (mut digests, mut waiting) = (Vec::new(), Vec::new());
-    while digests.len() < NODES_MAX
-        && let Some(&Reported { report: Report::Digest(digest), .. }) = queue.front()
-        && let Some(Reported { reply, .. }) = queue.pop_front()
+/// Pages take an entry each. When many nodes resynchronise at once, they therefore give their snapshots up and send new ones, and hear
+/// only the answer to the newest. That one replaces what its node said before, and inherits its place. Nodes without a snapshot go next.
+fn next_page(queue: &mut VecDeque<Reported>) -> Option<Batch> {
+    let mut snapshots = BTreeMap::new();
+    for (place, Reported { report, .. }) in
+        queue.iter().enumerate().filter(|(_, reported)| matches!(reported.report, Report::Page(_)))
     {
-        waiting.push((digest.epoch, reply));
-        digests.push(digest);
+        let (_, newest) = snapshots.entry(report.sender()).or_insert((place, 0));
+        *newest = report.seq().max(*newest);
     }
-    Batch { command: Command::Digests(digests), waiting }
+    queue.retain(|Reported { report, .. }| snapshots.get(&report.sender()).is_none_or(|(_, newest)| report.seq() >= *newest));
+    queue.make_contiguous().sort_by_cached_key(|Reported { report, .. }| snapshots.get(&report.sender()).map(|(place, _)| *place));
+    let first = queue.iter().position(|reported| matches!(reported.report, Report::Page(_)))?;
+    let Reported { report: Report::Page(page), reply } = queue.remove(first)? else { return None };
+    Some(Batch { waiting: vec![(page.epoch, reply)], command: Command::Snapshot(page) })
 }
 
 /// Sends each node of a committed batch its own verdict.
@@ -216,6 +263,31 @@ mod tests {
         let mut queue = self::queue(vec![delta(1, 1), digest(2, 7), delta(2, 1)]);
         assert_eq!(seqs(&next_batch(&mut queue).unwrap()), [1, 2], "another node's deltas pass");
         assert!(matches!(next_batch(&mut queue).unwrap().command, Command::Digests(_)));
+    }
+
+    #[test]
+    fn the_number_of_entries_does_not_grow_with_the_nodes() {
+        let said = |node| {
+            let delta = Delta { node: NodeId(node), epoch: EPOCH, base_seq: 0, seq: 1, ops: Vec::new() };
+            [Report::Digest(CacheDigest { node: NodeId(node), epoch: EPOCH, seq: 0, blocks: 0, digest: 0 }), Report::Delta(delta)]
+        };
+        let mut queue = queue((0..1000).flat_map(said).collect());
+        let sizes: Vec<_> = std::iter::from_fn(|| next_batch(&mut queue)).map(|batch| batch.waiting.len()).collect();
+        assert_eq!(sizes, [1000, 1000]);
+    }
+
+    #[test]
+    fn a_newer_snapshot_takes_the_place_of_the_older_and_deltas_pass_between_pages() {
+        let page = |node, seq, page| {
+            Report::Page(SnapshotPage { node: NodeId(node), epoch: EPOCH, seq, page, pages: 2, blocks: Vec::new() })
+        };
+        let mut queue = queue(vec![page(2, 5, 0), page(2, 5, 1), page(3, 1, 0), page(2, 6, 0), page(2, 6, 1), delta(1, 1)]);
+        let describe = |batch: Batch| match batch.command {
+            Command::Snapshot(page) => (page.node.0, page.seq, Some(page.page)),
+            _ => (1, seqs(&batch)[0], None),
+        };
+        let order: Vec<_> = std::iter::from_fn(|| next_batch(&mut queue)).map(describe).collect();
+        assert_eq!(order, [(2, 6, Some(0)), (1, 1, None), (2, 6, Some(1)), (3, 1, Some(0))]);
     }
 
     #[test]

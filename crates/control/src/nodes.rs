@@ -75,6 +75,14 @@ impl Seen {
     }
 }
 
+/// All that a placement reads of a node.
+pub(crate) struct Look<'a> {
+    pub seen: Seen,
+    pub is_usable: bool,
+    pub tiers: Option<&'a TierLoad>,
+    pub role: Option<RoleReport>,
+}
+
 /// Another live process under a name that somebody wants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Holder {
@@ -252,6 +260,19 @@ impl Nodes {
         let process = table.process(&node.name, node.epoch)?;
         let seen = process.seen(now);
         Some((seen, node.state.usable() && process.takes_work(&seen)))
+    }
+
+    /// [`Self::look`] for each of `members`, with what it reported beside its load, under one lock.
+    pub(crate) fn look_at_all(&self, now: Instant, members: &[&Node], mut each: impl FnMut(&Node, Option<&Look<'_>>)) {
+        let table = self.table.read();
+        for node in members {
+            let look = table.process(&node.name, node.epoch).map(|process| {
+                let seen = process.seen(now);
+                let is_usable = node.state.usable() && process.takes_work(&seen);
+                Look { seen, is_usable, tiers: process.tiers.as_ref(), role: process.role }
+            });
+            each(node, look.as_ref());
+        }
     }
 
     fn link(&self, name: &str, epoch: Epoch) -> Option<Link> {

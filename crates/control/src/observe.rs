@@ -45,6 +45,8 @@ pub struct Watch {
     pub plan: Plan,
     pub placed: Instant,
     observed: Observed,
+    /// The prompt's tokens and pairs that were believed uncached. Every placement reads them.
+    uncached: (u64, u64),
     /// Index and time of the token that the time between tokens counts from, and of the newest.
     steady: Option<(u32, Instant)>,
     newest: Option<(u32, Instant)>,
@@ -52,14 +54,15 @@ pub struct Watch {
 
 impl Watch {
     pub fn new(placed: Instant, plan: Plan) -> Self {
-        Self { plan, placed, observed: Observed::default(), steady: None, newest: None }
+        let (tokens, cached) =
+            (u64::from(plan.tokens), u64::from(plan.decision.prefill_cached_blocks) * u64::from(plan.block_tokens));
+        let uncached = (tokens.saturating_sub(cached), pairs(cached, tokens));
+        Self { plan, placed, observed: Observed::default(), uncached, steady: None, newest: None }
     }
 
     /// Prompt tokens that are still to be computed, as far as is known, and their [`pairs`].
     pub fn to_compute(&self) -> (u64, u64) {
-        let Plan { decision, tokens, block_tokens, .. } = &self.plan;
-        let (tokens, cached) = (u64::from(*tokens), u64::from(decision.prefill_cached_blocks) * u64::from(*block_tokens));
-        if self.observed.cached_tokens.is_some() { (0, 0) } else { (tokens.saturating_sub(cached), pairs(cached, tokens)) }
+        if self.observed.cached_tokens.is_some() { (0, 0) } else { self.uncached }
     }
 
     /// Blocks of the sequence, with the next token.

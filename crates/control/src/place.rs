@@ -10,6 +10,7 @@ use millrace_core::message::{self, Frame, Peer, Reads, Ticket};
 use millrace_core::route::correct::Correction;
 use millrace_core::route::hot::Hot;
 use millrace_core::route::policy::{Fallback, Policy};
+use millrace_core::route::reads::TierView;
 use millrace_core::route::{self, Ask, Candidate, CostModel, Decision, NoPlace, NodeView, Query, Slo};
 use millrace_core::version::Version;
 
@@ -131,13 +132,13 @@ impl Gateway {
     /// The part of [`Self::route`] that holds the state's lock.
     fn choose(&self, now: Instant, request: &RequestState, names: &[BlockHash], ask: Ask) -> Result<Chosen, NoPlace> {
         let (cluster, spec, attempt, new) = (self.cluster.read(), request.spec(), request.next_attempt(), request.is_new());
-        let (mut views, needed) = (self.views(now, &cluster, names), spec.options.min_version());
+        let ((mut views, nodes), needed) = (self.views(now, &cluster, names), spec.options.min_version());
         if needed > Version::MIN {
             views.retain(|view| !cluster.node(view.node).is_some_and(|node| self.is_older(node, needed)));
         }
         self.narrow(&cluster, &mut views, Narrowing { spec, exclude: ask.exclude, holder: request.holder(), blocks: names.len() });
         let mut policy = new.then(|| beside(&mut views, &spec.beside, names.len())).flatten().unwrap_or(self.routing.policy());
-        let mut nodes = self.candidates(now, &cluster, views, names);
+        let mut nodes = self.candidates(&cluster, nodes, &views, names);
         if let Some(holder) = request.holder() {
             nodes.iter_mut().for_each(|node| node.leave(holder));
             policy = Policy::Split;
@@ -285,38 +286,45 @@ impl Gateway {
         Ok(self.names(self.chain(&key, &[]), tokens))
     }
 
-    /// What is known of each live node, with a view to these blocks; sorted by node. O(blocks + nodes + requests).
-    fn views(&self, now: Instant, cluster: &Cluster, names: &[BlockHash]) -> Vec<NodeView> {
-        let prefixes = cluster.holders().prefix_lengths(names);
-        let (mut views, mut loaded) = (Vec::new(), Vec::new());
-        for n in self.pool(cluster) {
-            let (seen, usable) = self.nodes.look(now, n).unzip();
-            loaded.push(seen.map_or(now, |seen| now - seen.load_age));
-            views.push(NodeView {
-                node: n.node,
-                role: n.role,
-                usable: usable.unwrap_or(false),
-                epoch: n.epoch,
-                load: seen.map(|seen| seen.load).unwrap_or_default(),
-                prefix_blocks: prefixes.binary_search_by_key(&n.node, |(node, _)| *node).map_or(0, |i| prefixes[i].1),
+    /// What is known of each live node, with a view to these blocks, and its reports for [`Self::candidates`]. Both are sorted by node.
+    /// O(blocks + nodes + requests), with one look-up for each node.
+    fn views(&self, now: Instant, cluster: &Cluster, names: &[BlockHash]) -> (Vec<NodeView>, Vec<Candidate>) {
+        let (members, prefixes) = (Vec::from_iter(self.pool(cluster)), cluster.holders().prefixes(names));
+        let (mut views, mut nodes) = (Vec::with_capacity(members.len()), Vec::with_capacity(members.len()));
+        let (mut loaded, mut prefixes) = (Vec::with_capacity(members.len()), prefixes.iter().peekable());
+        let is_elastic = self.routing.policy() == Policy::Auto;
+        self.nodes.look_at_all(now, &members, |member, look| {
+            while prefixes.next_if(|prefix| prefix.node < member.node).is_some() {}
+            let view = NodeView {
+                node: member.node,
+                role: member.role,
+                usable: look.is_some_and(|look| look.is_usable),
+                epoch: member.epoch,
+                load: look.map(|look| look.seen.load).unwrap_or_default(),
+                prefix_blocks: prefixes.next_if(|prefix| prefix.node == member.node).map_or(0, |prefix| prefix.blocks),
                 inflight_tokens: 0,
                 inflight_pairs: 0,
                 inflight_sequences: 0,
                 correction: Correction::default(),
-            });
-        }
+            };
+            loaded.push(look.map_or(now, |look| now - look.seen.load_age));
+            views.push(view);
+            nodes.push(Candidate::new(view));
+            if let Some((node, look)) = nodes.last_mut().zip(look) {
+                node.tiers = look.tiers.map(|load| TierView::new(member.node, 0, look.seen.usable(), load.clone()));
+                node.report = look.role.filter(|_| is_elastic);
+            }
+        });
         self.registry.add_in_flight(&mut views, &loaded);
         self.routing.correct(now, &mut views);
-        views
+        (views, nodes)
     }
 
-    fn candidates(&self, now: Instant, cluster: &Cluster, views: Vec<NodeView>, names: &[BlockHash]) -> Vec<Candidate> {
-        let candidate = |view| {
-            let mut node = Candidate::new(view);
-            node.tiers = self.tiers(now, cluster, &view, names);
-            node
-        };
-        let mut nodes: Vec<_> = views.into_iter().map(candidate).collect();
+    /// Those of `nodes` that are left in `views`, as they are there, and in their current roles.
+    fn candidates(&self, cluster: &Cluster, mut nodes: Vec<Candidate>, views: &[NodeView], names: &[BlockHash]) -> Vec<Candidate> {
+        let mut views = views.iter().peekable();
+        nodes.retain_mut(|node| views.next_if(|view| view.node == node.view.node).map(|view| node.view = *view).is_some());
+        reads::find_memory_blocks(cluster, &mut nodes, names);
         self.apply_roles(cluster, &mut nodes);
         nodes
     }
@@ -326,7 +334,8 @@ impl Gateway {
         let names = self.names_of(tenant, tokens)?;
         let hot = self.routing.hot(now, &names, false);
         let cluster = self.cluster.read();
-        let mut nodes = self.candidates(now, &cluster, self.views(now, &cluster, &names), &names);
+        let (views, nodes) = self.views(now, &cluster, &names);
+        let mut nodes = self.candidates(&cluster, nodes, &views, &names);
         let ask = Ask { slo: objective(cluster.config(), None), ..self.ask(tokens.len(), max_new, &hot) };
         self.share_cores(now, &mut nodes, &ask);
         let route = self.decide(cluster.config(), &mut nodes, &names, ask, self.routing.policy());

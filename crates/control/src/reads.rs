@@ -1,14 +1,14 @@
 //! The gateway's part in storage tiers: what it tells the router of them, what it advises the prefill node, and who succeeds a node.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Instant;
 
 use millrace_core::cluster::{Cluster, Node, NodeState};
 use millrace_core::identity::Owner;
 use millrace_core::ids::{BlockHash, Epoch, NodeId};
 use millrace_core::message::{Reads, Source, Tier, TierLoad};
-use millrace_core::route::reads::{Reach, TierView, decode_percent};
-use millrace_core::route::{Ask, Candidate, Decision, NodeView};
+use millrace_core::route::reads::{Reach, decode_percent};
+use millrace_core::route::{Ask, Candidate, Decision};
 
 use crate::gateway::Gateway;
 
@@ -48,19 +48,23 @@ impl StoredPrompts {
     }
 }
 
-impl Gateway {
-    /// The tiers of a node, with a view to the blocks `names`. O(log blocks), and one look-up if its whole prefix is in its pool.
-    pub(crate) fn tiers(&self, now: Instant, cluster: &Cluster, view: &NodeView, names: &[BlockHash]) -> Option<TierView> {
-        let node = cluster.node(view.node)?;
-        let load = self.nodes.tiers(&node.name, node.epoch)?;
+/// Notes how much of each node's prefix of `names` is in its pool. O(log blocks) for a node with a disk. Each block is looked up once,
+/// because every node may hold it.
+pub(crate) fn find_memory_blocks(cluster: &Cluster, nodes: &mut [Candidate], names: &[BlockHash]) {
+    let mut holders = BTreeMap::new();
+    for Candidate { view, tiers, .. } in nodes {
+        let Some(tiers) = tiers else { continue };
         let held = &names[..names.len().min(view.prefix_blocks as usize)];
-        let in_pool = |name: &BlockHash| !cluster.holders().tiers_of(name).contains(&(view.node, Tier::Disk));
-        let memory_blocks =
-            if load.disk.is_none() || held.last().is_none_or(in_pool) { held.len() } else { held.partition_point(in_pool) };
-        let serves = self.nodes.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.usable());
-        Some(TierView::new(view.node, memory_blocks as u32, serves, load))
+        let mut in_pool = |name: &BlockHash| {
+            let holders = holders.entry(*name).or_insert_with(|| cluster.holders().tiers_of(name));
+            holders.binary_search(&(view.node, Tier::Disk)).is_err()
+        };
+        let is_all = tiers.load.disk.is_none() || held.last().is_none_or(&mut in_pool);
+        tiers.memory_blocks = if is_all { held.len() } else { held.partition_point(in_pool) } as u32;
     }
+}
 
+impl Gateway {
     /// The tenants that exist, once this replica has applied the join of an incarnation. It then knows all that are older.
     #[must_use]
     pub fn tenants_for(&self, node: NodeId, epoch: Epoch) -> Option<Vec<Owner>> {

@@ -140,20 +140,22 @@ impl Registry {
     /// computed yet, and sequences that will be decoded there. The views must be sorted by node. O(requests).
     pub fn add_in_flight(&self, views: &mut [NodeView], since: &[Instant]) {
         let Some(oldest) = since.iter().min() else { return };
-        let find = |views: &[NodeView], node| views.binary_search_by_key(&node, |view| view.node).ok();
+        // Searching the views themselves would miss the cache at every step.
+        let nodes: Vec<NodeId> = views.iter().map(|view| view.node).collect();
+        let find = |node| nodes.binary_search(&node).ok();
         for entry in self.entries.lock().values() {
             // Most decode for long, and every load shows them.
             let late = |watch: &&Watch| entry.stage == Stage::Placed || watch.placed >= *oldest;
             let Some(watch) = entry.running().filter(late) else { continue };
             let (prefill, decode) = (watch.plan.prefill.0, watch.plan.decode.0);
-            let unseen = find(views, prefill).filter(|at| watch.placed >= since[*at]);
+            let unseen = find(prefill).filter(|at| watch.placed >= since[*at]);
             if let Some(at) = unseen {
                 let (tokens, pairs) = watch.to_compute();
                 views[at].inflight_tokens = views[at].inflight_tokens.saturating_add(tokens);
                 views[at].inflight_pairs = views[at].inflight_pairs.saturating_add(pairs);
             }
             let comes = if prefill == decode { unseen.is_some() } else { entry.stage == Stage::Placed };
-            if let Some(at) = find(views, decode).filter(|_| comes) {
+            if let Some(at) = comes.then(|| find(decode)).flatten() {
                 views[at].inflight_sequences += 1;
             }
         }

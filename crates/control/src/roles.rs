@@ -87,14 +87,11 @@ impl Gateway {
         self.pool(cluster).any(|node| self.is_older(node, Version::V4))
     }
 
-    /// Gives the router each node's current role and report.
+    /// Gives the router each node's current role, by its report.
     pub(crate) fn apply_roles(&self, cluster: &Cluster, nodes: &mut [Candidate]) {
-        let mut is_mixed = false;
-        for candidate in nodes.iter_mut() {
-            let Some(node) = cluster.node(candidate.view.node) else { continue };
-            candidate.report = self.role_report(node);
-            is_mixed |= candidate.report.is_none() && self.is_older(node, Version::V4);
-        }
+        let is_older = |node: &Candidate| cluster.node(node.view.node).is_some_and(|node| self.is_older(node, Version::V4));
+        let is_elastic = nodes.iter().any(|node| node.report.is_some());
+        let is_mixed = is_elastic && nodes.iter().filter(|node| node.report.is_none()).any(is_older);
         // A node that has never decoded a batch is taken to be like one that has.
         let known = nodes.iter().filter_map(|node| Some(node.report?.step)).find(StepModel::is_known).unwrap_or_default();
         let is_shared = self.is_shared(nodes);

@@ -125,6 +125,7 @@ impl Coordinator {
     }
 
     pub fn commit_reports(&mut self) {
+        deltas::drop_confirmed(&mut self.reports, &self.gateway.cluster.read());
         while let Some(batch) = deltas::next_batch(&mut self.reports) {
             deltas::tell(&self.commit(batch.command), &batch.waiting);
         }

@@ -14,10 +14,11 @@ use fleet::{BLOCK_TOKENS, Client, Fleet, Record, SECOND_US, Shape};
 pub type Scenario = fn(u64) -> String;
 
 /// All of them.
-pub const SCENARIOS: [(&str, Scenario); 5] = [
+pub const SCENARIOS: [(&str, Scenario); 6] = [
     ("weights", weights),
     ("light tenant", light_tenant),
     ("starvation", starvation),
+    ("impatience", impatience),
     ("sessions", sessions),
     ("sessions of two tenants", sessions_of_two_tenants),
 ];
@@ -103,6 +104,20 @@ pub fn starvation(seed: u64) -> String {
     format!("longest TTFT {ttft_s:.1} s")
 }
 
+/// Clients that all leave three times, most of them before their first token. That must leave nothing in the way of later requests.
+pub fn impatience(seed: u64) -> String {
+    let client = Client { prompt_tokens: 4000, answer_tokens: 4, ..Client::default() };
+    let mut fleet = Fleet::new(seed, &shape(&[1]), &[client; 8]);
+    for seconds in [4, 5, 6] {
+        fleet.run_until(seconds * SECOND_US);
+        fleet.stop();
+    }
+    fleet.run_until(20 * SECOND_US);
+    let ttft_s = ttft_max_s(fleet.records.iter().filter(|record| record.sent >= Time(6 * SECOND_US)), 20);
+    assert!(ttft_s < 10.0, "I14: after clients have left, a request waits for {ttft_s:.0} s");
+    format!("longest TTFT afterwards {ttft_s:.1} s")
+}
+
 /// A session grows from 4,000 tokens to about 8,000.
 fn agent(seed: u64, turns: u32) -> Client {
     let (prompt_tokens, added_tokens) = (4000, 4000 / turns as usize);
@@ -148,6 +163,7 @@ pub fn sessions_of_two_tenants(seed: u64) -> String {
     let records = simulate(seed, &agent_shape(&[1, 1]), &[vec![endless; 60], vec![late; 6]].concat(), 200);
     let [first, second] = [0, 1].map(|tenant| ttft_max_s(records.iter().filter(|record| record.tenant == tenant), 200));
     assert!(second < 15.0, "I15: a tenant within its share waits for {second:.0} s");
-    assert!(first < 165.0, "I15: a session waits for {first:.0} s");
+    // The gateway holds a turn for 120 s, and then it queues like any other.
+    assert!(first < 140.0, "I15: a session waits for {first:.0} s");
     format!("longest TTFT {first:.1} s for the tenant that fills the pool, {second:.1} s for the other")
 }

@@ -123,6 +123,7 @@ impl Mutant {
             Self::Tier(_) => ("tiers", None),
             Self::Queue(QueueBug::LightWaits) => ("light tenant", Some(fairness::light_tenant)),
             Self::Queue(QueueBug::LongPromptStarves) => ("starvation", Some(fairness::starvation)),
+            Self::Queue(QueueBug::WindowLeaks) => ("impatience", Some(fairness::impatience)),
             Self::Queue(QueueBug::SessionsThrash) => ("sessions", Some(fairness::sessions)),
             Self::Queue(QueueBug::SessionsUnshared | QueueBug::HeldForGood) => {
                 ("two tenants", Some(fairness::sessions_of_two_tenants))

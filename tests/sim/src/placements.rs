@@ -43,6 +43,8 @@ pub struct Coverage {
     pub role_migrations: u64,
     /// Times that a node changed its role.
     pub role_changes: u64,
+    /// Nodes that were rolled back to an older release after such a change.
+    pub rollbacks: u64,
     /// KV transfers that were sent to a prefill node in the decode role.
     pub transfers_to_prefill_nodes: u64,
     /// Control frames that were sent on links of the newest protocol version.

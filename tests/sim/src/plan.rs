@@ -18,6 +18,8 @@ const QUIC_ONE_IN: u64 = 4;
 const WORK_MAX_US: u64 = 2_000_000;
 /// How long all their hand-overs may take, over one link and with the slots of one pool, microseconds: mostly there are more.
 const HANDOVERS_MAX_US: u64 = 6_000_000;
+/// The shortest mean time between two orders about caches, microseconds.
+const ORDERS_OFTEN_US: u64 = 50_000;
 /// Replicas of the coordinator.
 pub const REPLICAS: usize = 3;
 const HOSTS: usize = REPLICAS + 2 * NODES_PER_ROLE;
@@ -139,7 +141,7 @@ pub struct Plan {
     pub system_prompt: u64,
     /// The newest protocol version of the release that is installed on each host.
     pub versions: Vec<Version>,
-    /// Whether some host begins with an older release.
+    /// Whether some host begins with an older release, or may get one.
     pub mixed: bool,
     /// Whether those hosts are upgraded, one at a time.
     pub rolls: bool,
@@ -196,7 +198,7 @@ impl Plan {
             shared: random.pick(&[0, 300, 900]),
             sampled: random.pick(&[0, 500]),
             leaves_us: random.pick(&[10_000, 1_000_000]),
-            orders_us: random.pick(&[0, 0, 50_000, 500_000]),
+            orders_us: random.pick(&[0, 0, ORDERS_OFTEN_US, 500_000]),
             sync_us: (100, random.pick(&[1_000, 10_000, 60_000])),
             skew_ppm: random.pick(&[0, 200, 20_000]),
             entries_max: random.pick(&[30, 200, 100_000]),
@@ -212,7 +214,11 @@ impl Plan {
             logits: random.pick(&[0, 300, 300, 900]),
             prioritized: random.pick(&[0, 100, 500]),
         };
-        plan.mixed = plan.versions != [Version::MAX; HOSTS];
+        plan.mixed = plan.versions != [Version::MAX; HOSTS] || plan.rolls_back();
+        // Only frequent orders grant a priority while clients still come.
+        if plan.orders_us == ORDERS_OFTEN_US && !plan.mixed {
+            plan.prioritized = 900;
+        }
         let crowd = (WORK_MAX_US / plan.compute_us()).min(HANDOVERS_MAX_US / plan.handover_us().max(1));
         plan.live_max = crowd.clamp(3, 100) as usize;
         plan
@@ -241,6 +247,12 @@ impl Plan {
     /// Whether nodes of the newest release have elastic roles, as in half of the worlds.
     pub const fn is_elastic(&self) -> bool {
         self.slots.is_multiple_of(2)
+    }
+
+    /// Whether a node is rolled back once roles have changed, as in a quarter of the small elastic worlds. Those with orders
+    /// are left out, because they grant priorities only where every host is of the newest release.
+    pub const fn rolls_back(&self) -> bool {
+        self.slots.is_multiple_of(4) && self.orders_us == 0 && self.nodes_per_role == NODES_PER_ROLE
     }
 
     /// Most worlds run the newest release everywhere; the others one older release, or any on each host.

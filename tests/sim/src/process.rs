@@ -204,7 +204,7 @@ impl World {
         if let Frame::Message(Message::Heartbeat { load, .. }) = &mut *message
             && let Some((peer, _)) = self.other_end(link, host)
         {
-            load.queued_tokens += if self.hosts[peer].role == Role::Decode { self.plan.split_bias } else { 0 };
+            load.queued_tokens += if self.current_role(peer) == Role::Decode { self.plan.split_bias } else { 0 };
             // Pings are not simulated: they are as frequent as heartbeats, and acknowledged while both directions are open.
             if !self.unreachable(host, peer) {
                 self.tell_replica(host, ReplicaEvent::Acknowledged(link));

@@ -229,7 +229,7 @@ impl Replica {
 
     /// What is still under way; `None` at rest.
     pub fn unrest(&self) -> Option<String> {
-        let busy = !self.reports.is_idle() || !self.inbox.is_empty();
+        let busy = !self.reports.is_idle(&self.cluster()) || !self.inbox.is_empty();
         busy.then(|| format!("replica {} has reports to put into the log", self.id))
     }
 

@@ -10,6 +10,7 @@ use millrace_core::node::{ROLE_HOLD_US, RoleSetup};
 use millrace_core::version::Version;
 
 use crate::event::{Host, Life};
+use crate::plan::REPLICAS;
 use crate::world::World;
 
 /// The demand changes sides after this long, microseconds.
@@ -54,6 +55,31 @@ impl World {
         assert!(is_held, "I17: {} changes its role again after {changed:?}", state.name);
         (*role, *changed) = (report.role, Some(self.now));
         self.gateway.placements.coverage.role_changes += 1;
+        if !self.calm
+            && let Some(host) = self.roll_back()
+        {
+            self.stop(host);
+        }
+    }
+
+    /// The role that a host has now.
+    pub(crate) fn current_role(&self, host: Host) -> Role {
+        self.hosts[host].node().and_then(|node| node.machine.role()).unwrap_or(self.hosts[host].role)
+    }
+
+    /// Whether this world rolls a node back, and no node has an older release yet.
+    pub(crate) fn awaits_rollback(&self) -> bool {
+        self.plan.rolls_back() && self.plan.versions.iter().all(|version| *version >= Version::V4)
+    }
+
+    /// Once a prefill node has the decode role, installs an older release on the other, which cannot follow that. Returns its host.
+    pub(crate) fn roll_back(&mut self) -> Option<Host> {
+        let pairs = [(REPLICAS, REPLICAS + 1), (REPLICAS + 1, REPLICAS)];
+        let (_, host) =
+            pairs.into_iter().find(|(changed, _)| self.awaits_rollback() && self.current_role(*changed) == Role::Decode)?;
+        self.plan.versions[host] = Version::V3;
+        self.gateway.placements.coverage.rollbacks += 1;
+        Some(host)
     }
 
     /// The real endpoint refuses a certificate of another role than was dialed.

@@ -17,7 +17,7 @@ use crate::gateway::Gateway;
 /// How often the demand is looked at.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// A change must be wanted for this long.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PATIENCE: Duration = Duration::from_secs(1);
 /// The same for the return of a quiet cluster to its preferred roles, which nothing waits for.
 const QUIET_PATIENCE: Duration = Duration::from_secs(15);
 
@@ -60,7 +60,8 @@ impl Balancer {
             *wanted = (role, now);
         }
         let patience = if demand.is_quiet(&members) { QUIET_PATIENCE } else { PATIENCE };
-        let is_settling = members.iter().any(|member| member.report.held_us.is_some_and(|held_us| held_us < ROLE_HOLD_US));
+        // Decode nodes stand in for missing prefill nodes at little cost, so only a lack of decode nodes is urgent.
+        let is_settling = role == Role::Prefill && members.iter().any(is_held);
         if (now < wanted.1 + patience || is_settling) && !planted_role(RoleBug::ChangeUndamped) {
             return;
         }
@@ -79,10 +80,14 @@ impl Balancer {
     }
 }
 
+fn is_held(member: &Member) -> bool {
+    member.report.held_us.is_some_and(|held_us| held_us < ROLE_HOLD_US) && !planted_role(RoleBug::ChangeUndamped)
+}
+
 /// The members that should change their role now, by index.
 fn changes(members: &[Member], demand: &Demand) -> Vec<(usize, Role)> {
     let is_free = |member: &Member| !member.report.pinned && member.report.core_group == 0 || planted_role(RoleBug::PinIgnored);
-    let free = members.iter().enumerate().filter(|(_, member)| is_free(member));
+    let free = members.iter().enumerate().filter(|(_, member)| is_free(member) && !is_held(member));
     if demand.is_quiet(members) {
         return free
             .filter(|(_, member)| member.report.role != member.preferred)
@@ -97,8 +102,9 @@ fn changes(members: &[Member], demand: &Demand) -> Vec<(usize, Role)> {
     free.sort_by_key(|(_, Member { preferred, load, .. })| {
         (*preferred != role, if role == Role::Prefill { load.running.into() } else { load.queued_tokens })
     });
-    // Half of the way: the demand was measured under the old split.
-    free.into_iter().take(current.abs_diff(target).div_ceil(2)).map(|(at, _)| (at, role)).collect()
+    // Only half of the way towards prefill: a load shows its prompts before the decoding that they bring.
+    let count = if role == Role::Prefill { (target - current).div_ceil(2) } else { current - target };
+    free.into_iter().take(count).map(|(at, _)| (at, role)).collect()
 }
 
 #[cfg(test)]
@@ -123,11 +129,20 @@ mod tests {
     }
 
     #[test]
-    fn a_pressed_cluster_goes_half_of_the_way_and_a_quiet_one_home() {
-        assert_eq!(changed(&members("pppd", 20, 600)), [(0, Role::Decode), (1, Role::Decode)]);
+    fn a_pressed_cluster_goes_all_the_way_to_decode_and_half_to_prefill_and_a_quiet_one_home() {
+        assert_eq!(changed(&members("pppd", 20, 600)), [(0, Role::Decode), (1, Role::Decode), (2, Role::Decode)]);
+        assert_eq!(changed(&members("pddddd", 900, 0)), [(1, Role::Prefill), (2, Role::Prefill)]);
         assert_eq!(changed(&members("DDDd", 20, 600)), []);
         assert_eq!(changed(&members("DDPd", 10, 10)), [(0, Role::Prefill), (1, Role::Prefill), (2, Role::Decode)]);
         assert_eq!(changed(&members("pddd", 100, 200)), [], "it is neither pressed nor quiet");
+    }
+
+    #[test]
+    fn equal_demands_leave_few_prefill_nodes_and_a_held_role_stays() {
+        let mut members = members("ppppdddd", 500, 375);
+        assert_eq!(Demand::of(&members, None).prefill_nodes(&members), 1);
+        members[0].report.held_us = Some(ROLE_HOLD_US - 1);
+        assert_eq!(changed(&members), [1, 2, 3].map(|at| (at, Role::Decode)));
     }
 
     #[test]

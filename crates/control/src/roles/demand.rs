@@ -12,6 +12,9 @@ const RELAXED: f64 = 0.35;
 const BACKLOG_S: f64 = 10.0;
 /// Without an SLO a decode step may take this many times its floor.
 const STEP_FLOORS: f64 = 4.0;
+/// Decode demand counts this many times in a split. Decode nodes take the prompts that prefill nodes have no time for, and their weight
+/// reads hide part of that work; a sequence on a busy prefill node misses its SLO. Chosen with `tests/load/sizing.py`.
+const DECODE_WEIGHT: f64 = 5.0;
 /// A split stays until the ideal one is this far beyond it, in nodes.
 const HYSTERESIS: f64 = 0.25;
 
@@ -105,8 +108,7 @@ impl Demand {
         if self.pressure(current, nodes) < PRESSED {
             return current;
         }
-        // Rounded down: decode nodes take the prompts that prefill nodes have no time for.
-        let ideal = nodes as f64 * self.prefill / (self.prefill + self.decode);
+        let ideal = nodes as f64 * self.prefill / (self.prefill + DECODE_WEIGHT * self.decode);
         let is_near = (current as f64 - HYSTERESIS..current as f64 + 1.0 + HYSTERESIS).contains(&ideal);
         if is_near { current } else { ideal as usize }.min(nodes - 1)
     }

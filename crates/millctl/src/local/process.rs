@@ -29,6 +29,8 @@ pub const BACKOFF_MAX: Duration = Duration::from_secs(5);
 pub const STARTS_MAX: u32 = 3;
 /// Time that a process has to stop when asked; then it is killed.
 pub const STOP_WAIT_MAX: Duration = Duration::from_secs(8);
+/// In a large cluster it has this long for each process: all stop at once, and unloading LibTorch takes each 0.1 s of CPU.
+const STOP_WAIT_EACH: Duration = Duration::from_millis(400);
 /// Lines of a log that are shown when a process fails.
 const LOG_LINES: usize = 15;
 /// Bytes at the end of a log that are searched for them.
@@ -258,10 +260,11 @@ impl Keeper {
     async fn stop(&self, mut life: Life) {
         if self.state().serves {
             drop(life.stdin.take());
-            if timeout(STOP_WAIT_MAX, life.child.wait()).await.is_ok() {
+            let wait = STOP_WAIT_MAX.max(STOP_WAIT_EACH * self.board.borrow().len() as u32);
+            if timeout(wait, life.child.wait()).await.is_ok() {
                 return;
             }
-            (self.say)(&format!("{} did not stop in {} s and is killed", self.spec.name, STOP_WAIT_MAX.as_secs()));
+            (self.say)(&format!("{} did not stop in {} s and is killed", self.spec.name, wait.as_secs()));
         }
         // A process in an uninterruptible system call is not waited for for ever.
         let _ = timeout(STOP_WAIT_MAX, life.child.kill()).await;

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use millrace_control::deltas::{Batch, FOLD_WAIT, REPORTS_MAX, RETRY_PAUSE, Reported, next_batch, tell};
-use millrace_core::cluster::Answer;
+use millrace_control::deltas::{Batch, FOLD_WAIT, REPORTS_MAX, RETRY_PAUSE, Reported, drop_confirmed, next_batch, tell};
+use millrace_core::cluster::{Answer, Cluster};
 use millrace_core::ids::Time;
 
 use super::Replica;
@@ -27,8 +27,9 @@ impl Reports {
         }
     }
 
-    pub fn is_idle(&self) -> bool {
-        self.queue.is_empty() && !self.flying && self.again.is_none()
+    /// Digests never stop coming, and in a large cluster some always wait.
+    pub fn is_idle(&self, cluster: &Cluster) -> bool {
+        self.queue.iter().all(|reported| reported.report.is_confirmed(cluster)) && !self.flying && self.again.is_none()
     }
 
     pub fn deadline(&self) -> Option<Time> {
@@ -38,13 +39,14 @@ impl Reports {
         }
     }
 
-    fn next(&mut self, now: Time) -> Option<Batch> {
+    fn next(&mut self, now: Time, cluster: &Cluster) -> Option<Batch> {
         if let Some((_, batch)) = self.again.take_if(|(time, _)| *time <= now) {
             return Some(batch);
         }
         if self.flying || self.again.is_some() || self.due.is_none_or(|due| now < due) {
             return None;
         }
+        drop_confirmed(&mut self.queue, cluster);
         let batch = next_batch(&mut self.queue);
         self.due = (!self.queue.is_empty()).then_some(now);
         batch
@@ -54,7 +56,8 @@ impl Reports {
 impl Replica {
     /// Puts the next batch on its way, if its time has come.
     pub(super) fn send_reports(&mut self) {
-        if let Some(batch) = self.reports.next(self.now) {
+        let batch = self.reports.next(self.now, &self.gateway.cluster.read());
+        if let Some(batch) = batch {
             self.reports.flying = true;
             self.propose(batch.command.clone(), Asker::Reports(batch));
         }

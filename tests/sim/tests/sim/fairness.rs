@@ -22,6 +22,11 @@ fn quick_short_prompts_do_not_starve_a_long_one() {
 }
 
 #[test]
+fn quick_clients_that_leave_do_not_close_the_queue() {
+    holds(fairness::impatience, 1);
+}
+
+#[test]
 fn sessions_that_outgrow_memory_take_turns() {
     holds(fairness::sessions, 2);
 }

@@ -1,4 +1,4 @@
-//! A large cluster with faults. `make sim SIM_ARGS='--nodes 1000'` takes minutes.
+//! A large cluster with faults. `make sim SIM_ARGS='--nodes 1000'` takes about a minute.
 
 #[test]
 fn two_hundred_nodes_hold_every_invariant() {
