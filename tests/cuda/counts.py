@@ -39,7 +39,7 @@ class Counts:
 
     @property
     def launches(self) -> int:
-        """Kernels that run, those in a graph too. `load_runs` is a block's upload, as a copy is where pages are alike."""
+        """Kernels that run, those in a graph too. `load_runs` is a block's upload, and does not count."""
         own = self.of("launch") - self.calls.count(["launch", "load_runs"])
         return own + sum(int(call[1]) for call in self.calls if call[0] == "replayed")
 
