@@ -1,4 +1,5 @@
 //! The pages of models whose caches differ in size, at the sizes of published models.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use millrace_checkpoint::spec::{Cache, KvShard};
 use millrace_checkpoint::{Checkpoint, ModelSpec};
