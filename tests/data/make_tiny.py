@@ -91,7 +91,7 @@ MODELS = {
     # The second of two pipeline stages begins with a layer that shares an indexer.
     "tiny-glm-moe-dsa": ("glm_moe_dsa", LATENT | {
         "num_hidden_layers": 4, "first_k_dense_replace": 3, "indexer_types": ["full", "shared", "shared", "full"], "index_topk": 48,
-        "index_n_heads": 16, "index_head_dim": 16,
+        "index_n_heads": 16, "index_head_dim": 16, "max_position_embeddings": 512,
     }),
     "tiny-qwen3-next": ("qwen3_next", {
         "num_key_value_heads": 2, "head_dim": 16, "full_attention_interval": 3, "linear_num_key_heads": 2, "linear_num_value_heads": 4,

@@ -7,6 +7,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
+use millrace_checkpoint::Checkpoint;
+use millrace_core::layout::KvDtype;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan, Status};
 use millrace_e2e::golden::{Row, read};
@@ -92,7 +94,9 @@ async fn check(fleet: &Fleet, path: &Path) {
     }
     holds_no_block(fleet, path).await;
     let warm = join_all(rows.iter().map(|row| ask(at, model, row))).await;
-    let long = rows.iter().zip(&warm).filter(|(row, _)| row.prompt_ids.len() > 64);
+    // Some models raise the block size, and hits come in whole blocks.
+    let block_tokens = Checkpoint::open(path).unwrap().kv_layout(KvDtype::F32, 16).block_tokens;
+    let long = rows.iter().zip(&warm).filter(|(row, _)| row.prompt_ids.len() > block_tokens.max(64).into());
     let hits: Vec<(usize, u64)> = long.map(|(row, answer)| (row.prompt_ids.len(), cached(answer))).collect();
     let is_mostly_cached = |&(tokens, cached): &(usize, u64)| 2 * cached >= tokens as u64;
     assert!(!hits.is_empty() && hits.iter().all(is_mostly_cached), "{model}: prompt and cached tokens: {hits:?}");

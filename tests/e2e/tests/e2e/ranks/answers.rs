@@ -69,6 +69,13 @@ async fn gemma4_moves_its_kv_between_stages_experts_and_backends() {
     .await;
 }
 
+/// Stages pass on a shared indexer's choice, and all residual streams.
+#[tokio::test(flavor = "multi_thread")]
+async fn sparse_attention_moves_its_kv_between_stages_experts_and_backends() {
+    check_all(&[("tiny-glm-moe-dsa", [&[PP2], &[TP2, EP, DEVICE_POOL]]), ("tiny-deepseek-v4", [&[TP2, PP2], &[PP2, DEVICE_POOL]])])
+        .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn kv_stored_at_one_size_is_hit_at_another() {
     stored_and_hit(MODEL).await;
