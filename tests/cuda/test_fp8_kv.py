@@ -24,7 +24,7 @@ class Fp8Kv(unittest.TestCase):
         return Path(self.enterContext(tempfile.TemporaryDirectory()))
 
     def cluster(self, stack: contextlib.ExitStack, route: str) -> Cluster:
-        running = Cluster(MODEL, self.folder(), stack)
+        running = Cluster(MODEL, self.folder(), stack, "f32")
         running.start("coordinator", f"--route {route} {FP8}")
         return running
 

@@ -39,14 +39,14 @@ def serve_golden_ids(model: Path) -> None:
         for row in rows[3:]:
             running.check([row])
         running.check(rows[-1:], salt="again")
-        assert running.check(rows[-2:-1]) > 0
+        assert running.check([next(row for row in rows[-2:] if len(row["prompt_ids"]) > block_tokens)]) > 0
         running.wait("a host hit", lambda: running.metric("prefill", "millrace_node_host_hit_tokens_total"))
         running.wait("a KV transfer", lambda: running.metric("decode", "millrace_node_kv_received_bytes_total"))
 
         def outgrow_the_pool() -> float:
             """These all fit at first. They preempt one another unless the first end before the last begin."""
             first_blocks = len(rows[2]["prompt_ids"]) // block_tokens + 1
-            running.check([rows[2]] * max(2, (blocks - 1) // first_blocks - 1), more_tokens=min(2 * block_tokens, 160))
+            running.check([rows[2]] * max(3, (blocks - 1) // first_blocks - 1), more_tokens=min(2 * block_tokens, 160))
             return running.metric("decode", "millrace_node_preemptions_total")
 
         running.wait("a preemption", outgrow_the_pool)
