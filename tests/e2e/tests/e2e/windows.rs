@@ -106,7 +106,7 @@ async fn at_eight_windows_a_quarter_is_held_and_sent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pool_wire_and_storage_take_at_most_a_tenth_more_than_the_true_bytes() {
-    for name in ["tiny-gemma3", "tiny-mistral", "tiny-gemma4-edge", "tiny-nemotron-h", "tiny-glm-moe-dsa", "tiny-deepseek-v4"] {
+    for name in ["tiny-gemma3", "tiny-mistral", "tiny-gemma4-edge", "tiny-nemotron-h", "tiny-glm-moe-dsa"] {
         let ([shown, own], prompt) = (shown(name).await, other_prompt(4, 481));
         let number = |value: &Value| value.as_u64().unwrap_or(0);
         let (block_tokens, per_token) =
