@@ -258,9 +258,7 @@ fn quic_on(
     let mut udp = quinn::EndpointConfig::default();
     udp.max_udp_payload_size(config.datagram_max).map_err(|e| io::Error::other(format!("datagram_max: {e}")))?;
     let socket = CappedSocket::wrap(socket, config.datagram_max)?;
-    // Fragments are part of protocol 3.
-    let fragments = traffic == Traffic::Kv && negotiate::version_max().is_ok_and(|max| max >= Version::V3);
-    let socket: Arc<dyn quinn::AsyncUdpSocket> = if fragments { fragmenting(socket, &mut udp) } else { socket };
+    let socket: Arc<dyn quinn::AsyncUdpSocket> = if traffic == Traffic::Kv { fragmenting(socket, &mut udp) } else { socket };
     quinn::Endpoint::new_with_abstract_socket(udp, server, socket, Arc::new(quinn::TokioRuntime))
 }
 

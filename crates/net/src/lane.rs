@@ -10,6 +10,8 @@ mod dedicated;
 mod fragment;
 mod paths;
 mod socket;
+#[cfg(test)]
+mod tests;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -28,7 +30,7 @@ use tokio::time::timeout;
 
 use self::dedicated::{Lease, Sockets};
 pub use self::paths::{PathStats, Paths};
-pub(crate) use self::socket::fragmenting;
+pub(crate) use self::socket::{fragmenting, packet_max};
 use crate::endpoint::{BindError, CloseCode, Connection, EndpointConfig, Port, explain, who};
 use crate::link::LinkError;
 use crate::pki::{Identity, PeerIdentity, PkiError};
@@ -37,7 +39,7 @@ use crate::threads::LaneThreads;
 use crate::transport::Traffic;
 
 /// The largest [`EndpointConfig::datagram_max`] at which an endpoint neither sends fragments nor invites them.
-pub const UNFRAGMENTED_DATAGRAM_MAX: u16 = fragment::PACKET_BYTES_MAX as u16 - 1;
+pub const UNFRAGMENTED_DATAGRAM_MAX: u16 = fragment::SHORT_PACKET_BYTES_MAX as u16 - 1;
 /// Lanes of one link; a further one is refused.
 pub const LANES_MAX: usize = 8;
 /// Lanes of all links of an endpoint; a further one is refused. Of the second half each must first show that it hears at its address.

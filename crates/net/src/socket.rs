@@ -16,6 +16,8 @@ use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 
 /// Bytes that one super-packet may have; the kernel's limit is 65,535 with headers.
 pub const SUPER_PACKET_MAX: usize = 65_000;
+/// Bytes that one GRO batch may have.
+pub(crate) const GRO_BYTES_MAX: usize = 64 << 10;
 /// Kernel buffer asked for, each way, in bytes; the kernel may grant less (`net.core.rmem_max`).
 pub const SOCKET_BUFFER: usize = 4 << 20;
 /// Super-packets that are taken from the kernel at a time. quinn asks for 32, 2 MiB: the first have left a core's cache by the time the last is
@@ -46,7 +48,7 @@ impl CappedSocket {
         let segments_max = (SUPER_PACKET_MAX / usize::from(mtu_max)).max(1);
         tracing::debug!(segments = inner.max_transmit_segments().min(segments_max), "UDP segmentation offload");
         // quinn would allocate 18 MB for each socket, though a GRO batch never exceeds 64 KiB.
-        let receive_segments = inner.max_receive_segments().min((64_usize << 10).div_ceil(mtu_max.into()));
+        let receive_segments = inner.max_receive_segments().min(GRO_BYTES_MAX.div_ceil(mtu_max.into()));
         Ok(Arc::new(Self { inner, segments_max, receive_segments }))
     }
 }

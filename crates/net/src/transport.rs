@@ -11,6 +11,7 @@ use quinn::TransportConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 
 use crate::endpoint::EndpointConfig;
+use crate::lane::packet_max;
 use crate::negotiate;
 use crate::pki::{ALPN, Identity, KV_ALPN, PkiError};
 
@@ -62,7 +63,7 @@ impl Both {
     }
 
     pub(crate) fn of(&self, addr: SocketAddr) -> &Settings {
-        if addr.ip().to_canonical().is_loopback() { &self.near } else { &self.far }
+        if is_near(addr) { &self.near } else { &self.far }
     }
 
     /// For connections whose address is not known yet.
@@ -89,6 +90,11 @@ impl Settings {
         client.transport_config(transport);
         Ok(Self { client, server: Arc::new(server) })
     }
+}
+
+/// Whether `addr` is on this machine's loopback.
+pub(crate) fn is_near(addr: SocketAddr) -> bool {
+    addr.ip().to_canonical().is_loopback()
 }
 
 fn transport(config: &EndpointConfig, traffic: Traffic, near: bool) -> TransportConfig {
@@ -118,7 +124,7 @@ fn transport(config: &EndpointConfig, traffic: Traffic, near: bool) -> Transport
         transport.initial_mtu(first).min_mtu(first);
     }
     let mut discovery = quinn::MtuDiscoveryConfig::default();
-    discovery.upper_bound(config.datagram_max);
+    discovery.upper_bound(if traffic == Traffic::Kv && !near { packet_max(config.datagram_max) } else { config.datagram_max });
     let known = near && first == config.datagram_max;
     transport.mtu_discovery_config((!known).then_some(discovery));
     transport

@@ -1,6 +1,6 @@
-//! Carries one large QUIC packet in up to six UDP datagrams, so that QUIC's work per packet at MTU 1500 is that of jumbo frames.
+//! Carries one large QUIC packet in up to 22 UDP datagrams, so that QUIC's work per packet is small even at MTU 1500.
 //!
-//! A fragment's size follows from its packet's size alone and never falls as that grows. QUIC's own MTU discovery therefore finds
+//! A fragment's size follows from its packet's size and never falls as that grows. QUIC's own MTU discovery therefore finds
 //! the largest packet whose fragments pass, and its black hole detection falls back to unfragmented packets. A lost fragment is a
 //! lost packet, which QUIC retransmits. Packets are authenticated after reassembly, so a forged fragment can only cause a loss.
 //!
@@ -12,34 +12,76 @@ use std::time::Duration;
 
 use quinn::{ConnectionId, ConnectionIdGenerator};
 
-/// The largest packet that is fragmented: its fragments fill a 1,500-byte IPv4 frame. A larger one needs jumbo frames.
-pub(super) const PACKET_BYTES_MAX: usize = FRAGMENTS_MAX * (1472 - HEADER_BYTES);
-/// Fragments of one packet. Seven packets, the most that quinn is allowed to send at a time, then fill one GSO send.
-const FRAGMENTS_MAX: usize = 6;
+use crate::transport::DATAGRAM_MAX;
+
+/// The largest packet that is fragmented for a receiver of short packets: its fragments fill a 1,500-byte IPv4 frame.
+pub(super) const SHORT_PACKET_BYTES_MAX: usize = SHORT_FRAGMENTS_MAX * ETHERNET_STRIDE;
+/// The largest packet for a receiver of long packets: its fragments fill a jumbo frame.
+pub(super) const LONG_PACKET_BYTES_MAX: usize = JUMBO_FRAGMENTS * (DATAGRAM_MAX as usize - HEADER_BYTES);
+/// Fragments of a short packet. Seven packets fill one GSO send.
+const SHORT_FRAGMENTS_MAX: usize = 6;
+/// Fragments of a long packet at MTU 1500 or below. Two packets fill one GSO send.
+const LONG_FRAGMENTS_MAX: usize = 22;
+/// Fragments of a packet that is too long for that.
+const JUMBO_FRAGMENTS: usize = 7;
+/// Payload of a fragment in a 1,500-byte IPv4 frame.
+const ETHERNET_STRIDE: usize = 1472 - HEADER_BYTES;
 /// Every path that carries QUIC carries datagrams of this size (RFC 9000, section 14).
 const SAFE_DATAGRAM_BYTES: usize = 1200;
 const HEADER_BYTES: usize = 18;
 /// Begins a fragment. It reads as a short header, with a connection ID that no receiver of fragments issues.
 const FRAGMENT_PREFIX: [u8; 5] = *b"\x40MRfr";
-/// Begins the connection IDs of a receiver that reassembles.
-const ID_PREFIX: [u8; 4] = *b"MRid";
-const ID_BYTES: usize = ID_PREFIX.len() + 8;
+const ID_RANDOM_BYTES: usize = 8;
 /// Set in the first byte of a handshake packet.
 const LONG_HEADER: u8 = 0x80;
 /// Incomplete packets kept for one sender, and for all. The oldest is dropped to make space.
 const PARTIALS_OF_SENDER_MAX: usize = 8;
 const PARTIALS_MAX: usize = 256;
 
-/// Issues connection IDs that invite fragments.
-pub(super) struct ReassemblingIds;
+/// The packets that a receiver reassembles. It issues connection IDs that say so.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Invitation {
+    /// Up to [`SHORT_PACKET_BYTES_MAX`].
+    Short,
+    /// Up to [`LONG_PACKET_BYTES_MAX`]. A sender that knows only short packets reads it as `Short`.
+    Long,
+}
 
-impl ConnectionIdGenerator for ReassemblingIds {
+impl Invitation {
+    /// What the receiver of `packet` invites; `None` for a handshake.
+    pub(super) fn of(packet: &[u8]) -> Option<Self> {
+        let (_, id) = packet.split_first().filter(|(first, _)| *first & LONG_HEADER == 0)?;
+        [Self::Long, Self::Short].into_iter().find(|invitation| id.starts_with(invitation.id_prefix()))
+    }
+
+    /// The size of the datagrams that carry a packet, or `None` if it is sent whole.
+    pub(super) fn datagram_bytes(self, packet_bytes: usize) -> Option<usize> {
+        let count_max = match self {
+            _ if packet_bytes <= SAFE_DATAGRAM_BYTES => return None,
+            Self::Short if packet_bytes <= SHORT_PACKET_BYTES_MAX => SHORT_FRAGMENTS_MAX,
+            Self::Long if packet_bytes <= LONG_FRAGMENTS_MAX * ETHERNET_STRIDE => LONG_FRAGMENTS_MAX,
+            Self::Long if packet_bytes <= LONG_PACKET_BYTES_MAX => JUMBO_FRAGMENTS,
+            _ => return None,
+        };
+        let count = packet_bytes.div_ceil(SAFE_DATAGRAM_BYTES - HEADER_BYTES).min(count_max);
+        Some(HEADER_BYTES + packet_bytes.div_ceil(count))
+    }
+
+    fn id_prefix(self) -> &'static [u8] {
+        match self {
+            Self::Short => b"MRid",
+            Self::Long => b"MRidlong",
+        }
+    }
+}
+
+impl ConnectionIdGenerator for Invitation {
     fn generate_cid(&mut self) -> ConnectionId {
-        ConnectionId::new(&[&ID_PREFIX[..], &rand::random::<[u8; ID_BYTES - ID_PREFIX.len()]>()].concat())
+        ConnectionId::new(&[self.id_prefix(), &rand::random::<[u8; ID_RANDOM_BYTES]>()].concat())
     }
 
     fn cid_len(&self) -> usize {
-        ID_BYTES
+        self.id_prefix().len() + ID_RANDOM_BYTES
     }
 
     fn cid_lifetime(&self) -> Option<Duration> {
@@ -47,16 +89,13 @@ impl ConnectionIdGenerator for ReassemblingIds {
     }
 }
 
-/// The size of the datagrams that carry `packet`, or `None` if it is sent whole.
-pub(super) fn datagram_bytes(packet: &[u8]) -> Option<usize> {
-    let fits = (SAFE_DATAGRAM_BYTES + 1..=PACKET_BYTES_MAX).contains(&packet.len());
-    let invited = fits && packet[0] & LONG_HEADER == 0 && packet[1..].starts_with(&ID_PREFIX);
-    let count = packet.len().div_ceil(SAFE_DATAGRAM_BYTES - HEADER_BYTES).min(FRAGMENTS_MAX);
-    invited.then(|| HEADER_BYTES + packet.len().div_ceil(count))
+/// The fragments that [`split`] makes of a packet.
+pub(super) fn count(packet_bytes: usize, datagram_bytes: usize) -> usize {
+    packet_bytes.div_ceil(datagram_bytes - HEADER_BYTES)
 }
 
 /// Appends the fragments of `packet` to `out`, each at a multiple of `datagram_bytes`, as GSO requires. That size comes from
-/// [`datagram_bytes`] for this packet or a larger one.
+/// [`Invitation::datagram_bytes`] for this packet or a larger one.
 pub(super) fn split(packet: &[u8], datagram_bytes: usize, out: &mut Vec<u8>) {
     let stride = datagram_bytes - HEADER_BYTES;
     let mut header = [0; HEADER_BYTES];
@@ -96,14 +135,46 @@ struct Fragment<'a> {
 
 impl<'a> Fragment<'a> {
     fn parse(from: SocketAddr, datagram: &'a [u8]) -> Option<Self> {
-        let (header, rest) = datagram.split_first_chunk::<HEADER_BYTES>()?;
+        let (header, rest) = datagram.split_first_chunk::<HEADER_BYTES>().filter(|_| is_fragment(datagram))?;
         let number = |at: usize| usize::from(u16::from_le_bytes([header[at], header[at + 1]]));
         let (packet_bytes, stride, index) = (number(13), number(15), usize::from(header[17]));
-        if packet_bytes > PACKET_BYTES_MAX.min(stride * FRAGMENTS_MAX) || index * stride >= packet_bytes {
+        if packet_bytes > LONG_PACKET_BYTES_MAX.min(stride * LONG_FRAGMENTS_MAX) || index * stride >= packet_bytes {
             return None;
         }
         let key = Key { id: u64::from_le_bytes(*header[5..].first_chunk()?), packet_bytes, stride, from };
         Some(Self { key, index, payload: rest.get(..stride.min(packet_bytes - index * stride))? })
+    }
+}
+
+/// All fragments of one packet, in order in one GRO batch, as they usually arrive. They need no [`Reassembler`] and its copy.
+pub(super) struct Run<'a> {
+    datagrams: &'a [u8],
+    datagram_bytes: usize,
+    key: Key,
+}
+
+impl<'a> Run<'a> {
+    /// The run that `batch` begins with, and the rest of the batch.
+    pub(super) fn split(from: SocketAddr, batch: &'a [u8], datagram_bytes: usize) -> Option<(Self, &'a [u8])> {
+        let mut fragments = batch.chunks(datagram_bytes).map(|datagram| Fragment::parse(from, datagram));
+        let key = fragments.next()?.filter(|first| first.index == 0)?.key;
+        let count = key.packet_bytes.div_ceil(key.stride);
+        for index in 1..count {
+            fragments.next()?.filter(|fragment| (fragment.key, fragment.index) == (key, index))?;
+        }
+        let (datagrams, rest) = batch.split_at(batch.len().min(count * datagram_bytes));
+        Some((Self { datagrams, datagram_bytes, key }, rest))
+    }
+
+    pub(super) fn packet_bytes(&self) -> usize {
+        self.key.packet_bytes
+    }
+
+    /// Joins the fragments in `packet`, which has [`Self::packet_bytes`].
+    pub(super) fn copy_to(&self, packet: &mut [u8]) {
+        for (payload, datagram) in packet.chunks_mut(self.key.stride).zip(self.datagrams.chunks(self.datagram_bytes)) {
+            payload.copy_from_slice(&datagram[HEADER_BYTES..][..payload.len()]);
+        }
     }
 }
 
@@ -119,7 +190,7 @@ pub(super) struct Packet {
 struct Partial {
     key: Key,
     /// One bit for each fragment that has not arrived.
-    missing: u8,
+    missing: u32,
     packet: Packet,
 }
 
@@ -171,11 +242,12 @@ pub(super) mod tests {
     /// A short-header packet for a receiver that reassembles.
     pub(in crate::lane) fn packet(seed: u64, bytes: usize) -> Vec<u8> {
         let noise = (0..).flat_map(|i| millrace_core::sampling::mix((seed << 32) | i).to_le_bytes());
-        [0x41].into_iter().chain(ID_PREFIX).chain(noise).take(bytes).collect()
+        [0x41].into_iter().chain(*b"MRid").chain(noise).take(bytes).collect()
     }
 
     fn fragments(packet: &[u8]) -> Vec<Vec<u8>> {
-        let (size, mut out) = (datagram_bytes(packet).unwrap(), Vec::new());
+        let invitation = if packet.len() > SHORT_PACKET_BYTES_MAX { Invitation::Long } else { Invitation::Short };
+        let (size, mut out) = (invitation.datagram_bytes(packet.len()).unwrap(), Vec::new());
         split(packet, size, &mut out);
         out.chunks(size).map(<[u8]>::to_vec).collect()
     }
@@ -186,23 +258,31 @@ pub(super) mod tests {
 
     #[test]
     fn a_path_that_carries_a_packet_carries_every_smaller_one() {
-        let (packet, mut needed) = (packet(1, 9000), SAFE_DATAGRAM_BYTES);
-        for bytes in 21..=packet.len() {
-            let size = datagram_bytes(&packet[..bytes]).unwrap_or(bytes).max(SAFE_DATAGRAM_BYTES);
-            assert!(size >= needed && (size <= 1472) == (bytes <= PACKET_BYTES_MAX), "{bytes} bytes in datagrams of {size}");
-            needed = size;
+        for (invitation, at_mtu_1500, at_mtu_9000) in
+            [(Invitation::Short, 8724, 8952), (Invitation::Long, 31_988, LONG_PACKET_BYTES_MAX)]
+        {
+            let mut needed = SAFE_DATAGRAM_BYTES;
+            for bytes in 21..65_000 {
+                let size = invitation.datagram_bytes(bytes).unwrap_or(bytes).max(SAFE_DATAGRAM_BYTES);
+                let as_expected = (size <= 1472, size <= 8952) == (bytes <= at_mtu_1500, bytes <= at_mtu_9000);
+                assert!(size >= needed && as_expected, "{bytes} bytes in datagrams of {size}");
+                needed = size;
+            }
         }
     }
 
     #[test]
     fn handshakes_and_packets_for_other_receivers_stay_whole() {
-        let mut ours = packet(1, 5000);
-        ours[1..=ID_BYTES].copy_from_slice(&ReassemblingIds.generate_cid());
-        assert!(datagram_bytes(&ours).is_some() && !is_fragment(&ours));
-        for (at, byte) in [(0, 0xc1), (4, 0)] {
-            let mut other = ours.clone();
-            other[at] = byte;
-            assert_eq!(datagram_bytes(&other), None);
+        for mut invitation in [Invitation::Short, Invitation::Long] {
+            let mut ours = packet(1, 5000);
+            ours[1..=invitation.cid_len()].copy_from_slice(&invitation.generate_cid());
+            assert!(Invitation::of(&ours) == Some(invitation) && !is_fragment(&ours));
+            assert!(ours[1..].starts_with(b"MRid"), "released senders look for this");
+            for (at, byte) in [(0, 0xc1), (4, 0)] {
+                let mut other = ours.clone();
+                other[at] = byte;
+                assert_eq!(Invitation::of(&other), None);
+            }
         }
     }
 
@@ -216,7 +296,7 @@ pub(super) mod tests {
     #[test]
     fn fragments_may_be_reordered_repeated_and_mixed_with_another_senders() {
         let mut reassembler = Reassembler::default();
-        for bytes in (1201..PACKET_BYTES_MAX).step_by(97).chain([PACKET_BYTES_MAX]) {
+        for bytes in (1201..LONG_PACKET_BYTES_MAX).step_by(397).chain([SHORT_PACKET_BYTES_MAX, 31_988, LONG_PACKET_BYTES_MAX]) {
             let packet = packet(bytes as u64, bytes);
             let fragments = fragments(&packet);
             for fragment in fragments[1..].iter().rev().chain(&fragments[1..]) {
@@ -229,6 +309,33 @@ pub(super) mod tests {
             }
         }
         assert!(reassembler.partials.is_empty());
+    }
+
+    #[test]
+    fn a_run_is_all_fragments_of_one_packet_in_order() {
+        let (first, second) = (packet(1, 31_980), packet(2, 31_980));
+        let (ours, others) = (fragments(&first), fragments(&second));
+        let size = ours[0].len();
+        let padded = |fragment: &Vec<u8>| [&fragment[..], &vec![0; size - fragment.len()]].concat();
+        let batch = [ours.iter().flat_map(padded).collect(), others.concat()].concat();
+        let mut rest = &batch[..];
+        for packet in [first, second] {
+            let (run, after) = Run::split(sender(1), rest, size).unwrap();
+            let mut joined = vec![0; run.packet_bytes()];
+            run.copy_to(&mut joined);
+            assert!(joined == packet);
+            rest = after;
+        }
+        assert!(rest.is_empty());
+
+        let is_run = |fragments: &[Vec<u8>]| Run::split(sender(1), &fragments.concat(), size).is_some();
+        assert!(is_run(&ours) && !is_run(&ours[1..]) && !is_run(&ours[..21]));
+        let whole = [b"\x41", &ours[7][1..]].concat();
+        for (at, other) in [(7, &others[7]), (7, &ours[6]), (7, &whole), (21, &ours[21][..100].to_vec())] {
+            let mut changed = ours.clone();
+            changed[at].clone_from(other);
+            assert!(!is_run(&changed));
+        }
     }
 
     #[test]
@@ -253,7 +360,7 @@ pub(super) mod tests {
             assert!(reassembler.push(sender(1), &good[..bytes], false).is_none());
         }
         for (packet_bytes, stride, index) in
-            [(0u16, 0u16, 0), (0, 9, 0), (9, 0, 0), (70, 10, 0), (60, 10, 6), (65_535, 65_535, 255)]
+            [(0u16, 0u16, 0), (0, 9, 0), (9, 0, 0), (230, 10, 0), (60, 10, 6), (65_535, 65_535, 255)]
         {
             let bad = [&good[..13], &packet_bytes.to_le_bytes(), &stride.to_le_bytes(), &[index], &good[18..]].concat();
             assert!(reassembler.push(sender(1), &bad, false).is_none());

@@ -7,54 +7,98 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use millrace_core::version::Version;
 use parking_lot::Mutex;
 use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
-use super::fragment::{self, Reassembler, ReassemblingIds};
-use crate::socket::{CappedSocket, RECEIVE_BATCH, SUPER_PACKET_MAX};
+use super::fragment::{self, Invitation, LONG_PACKET_BYTES_MAX, Reassembler, Run, SHORT_PACKET_BYTES_MAX};
+use crate::negotiate;
+use crate::socket::{GRO_BYTES_MAX, RECEIVE_BATCH, SUPER_PACKET_MAX};
+use crate::transport::{DATAGRAM_MAX, is_near};
+
+/// Datagrams of one GSO send: the limit of older kernels.
+const GSO_SEGMENTS_MAX: usize = 64;
 
 thread_local! {
     /// The fragments of one send. Connections on several threads may share a socket.
     static FRAGMENTS: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Makes `socket` fragment and reassemble, and `config` invite fragments. With a `datagram_max` below jumbo frames, quinn makes no
-/// packets that are large enough to gain from it, and both stay as they are.
-pub(crate) fn fragmenting(socket: Arc<CappedSocket>, config: &mut quinn::EndpointConfig) -> Arc<dyn AsyncUdpSocket> {
-    let large = config.get_max_udp_payload_size() >= fragment::PACKET_BYTES_MAX as u64;
-    // Reassembled packets go into the receive buffers that the kernel was not given.
-    if !large || quinn::udp::BATCH_SIZE <= RECEIVE_BATCH {
-        return socket;
-    }
-    config.cid_generator(|| Box::new(ReassemblingIds));
-    Arc::new(FragmentSocket { inner: socket, reassembler: Mutex::default(), proven: Mutex::default() })
+/// Whether a data port reassembles, and what. With a `datagram_max` below jumbo frames, quinn makes no packets that are large enough
+/// to gain from it. The sizes of long packets are made for the default.
+fn invitation(datagram_max: u16) -> Option<Invitation> {
+    // Fragments are part of protocol 3. Reassembled packets go into the receive buffers that the kernel was not given.
+    let able = negotiate::version_max().is_ok_and(|max| max >= Version::V3) && quinn::udp::BATCH_SIZE > RECEIVE_BATCH;
+    let invitation = if datagram_max == DATAGRAM_MAX { Invitation::Long } else { Invitation::Short };
+    (able && usize::from(datagram_max) >= SHORT_PACKET_BYTES_MAX).then_some(invitation)
+}
+
+/// The largest QUIC packet of a data port, whole or in fragments.
+pub(crate) fn packet_max(datagram_max: u16) -> u16 {
+    if invitation(datagram_max) == Some(Invitation::Long) { LONG_PACKET_BYTES_MAX as u16 } else { datagram_max }
+}
+
+/// Makes `socket` fragment and reassemble, and `config` invite fragments, if the size of datagram that `config` takes allows it.
+pub(crate) fn fragmenting(socket: Arc<dyn AsyncUdpSocket>, config: &mut quinn::EndpointConfig) -> Arc<dyn AsyncUdpSocket> {
+    let datagram_max = config.get_max_udp_payload_size() as u16;
+    let Some(invitation) = invitation(datagram_max) else { return socket };
+    config.max_udp_payload_size(packet_max(datagram_max)).expect("a UDP payload's size");
+    config.cid_generator(move || Box::new(invitation));
+    Arc::new(FragmentSocket { inner: socket, datagram_max, reassembler: Mutex::default(), last_batch: Mutex::default() })
 }
 
 #[derive(Debug)]
 struct FragmentSocket {
-    inner: Arc<CappedSocket>,
+    inner: Arc<dyn AsyncUdpSocket>,
+    datagram_max: u16,
     reassembler: Mutex<Reassembler>,
-    /// The destination and datagram size of the last batch of packets. quinn batches only sizes that it has probed.
-    proven: Mutex<Option<(SocketAddr, usize)>>,
+    /// The last transmit of several fragmented packets. quinn batches only sizes that it has probed.
+    last_batch: Mutex<Option<Shape>>,
+}
+
+/// How the packets of a transmit are fragmented.
+#[derive(Clone, Copy, Debug)]
+struct Shape {
+    destination: SocketAddr,
+    datagram_bytes: usize,
+    /// The packets that fill one GSO send.
+    send_packets: usize,
+}
+
+impl Shape {
+    /// `None` if packets such as this one are sent whole.
+    fn of(packet: &[u8], destination: SocketAddr) -> Option<Self> {
+        // Loopback connections start with the largest whole packets, and keep them.
+        let wanted = if is_near(destination) { Invitation::Short } else { Invitation::Long };
+        let datagram_bytes = Invitation::of(packet)?.min(wanted).datagram_bytes(packet.len())?;
+        let send_datagrams = (SUPER_PACKET_MAX / datagram_bytes).min(GSO_SEGMENTS_MAX);
+        Some(Self { destination, datagram_bytes, send_packets: send_datagrams / fragment::count(packet.len(), datagram_bytes) })
+    }
 }
 
 impl FragmentSocket {
     /// After `WouldBlock` quinn repeats the whole transmit; the receiver ignores what it already has.
-    fn send_fragments(&self, transmit: &Transmit, fragments: &[u8], datagram_bytes: usize) -> io::Result<()> {
-        let offloaded = self.fits_path(transmit, datagram_bytes) && self.inner.max_transmit_segments() > 1;
-        let send_bytes = if offloaded { fragments.len() } else { datagram_bytes };
-        let send = |contents| self.inner.try_send(&Transmit { contents, segment_size: Some(datagram_bytes), ..*transmit });
-        fragments.chunks(send_bytes).try_for_each(send)
+    fn send_fragments(&self, transmit: &Transmit, packet_bytes: usize, shape: Shape) -> io::Result<()> {
+        let Shape { datagram_bytes, send_packets, .. } = shape;
+        let offloaded = self.fits_path(transmit, shape) && self.inner.max_transmit_segments() > 1;
+        let send = |contents: &[u8]| self.inner.try_send(&Transmit { contents, segment_size: Some(datagram_bytes), ..*transmit });
+        FRAGMENTS.with_borrow_mut(|fragments| {
+            transmit.contents.chunks(send_packets * packet_bytes).try_for_each(|packets| {
+                fragments.clear();
+                packets.chunks(packet_bytes).for_each(|packet| fragment::split(packet, datagram_bytes, fragments));
+                fragments.chunks(if offloaded { fragments.len() } else { datagram_bytes }).try_for_each(send)
+            })
+        })
     }
 
     /// False for what may be an MTU probe. Linux can reject oversized GSO segments with EINVAL, and quinn-udp then stops using GSO.
-    fn fits_path(&self, transmit: &Transmit, datagram_bytes: usize) -> bool {
-        let mut proven = self.proven.lock();
+    fn fits_path(&self, transmit: &Transmit, shape: Shape) -> bool {
+        let mut last = self.last_batch.lock();
         if transmit.segment_size.is_some() {
-            *proven = Some((transmit.destination, datagram_bytes));
+            *last = Some(shape);
         }
-        proven.is_some_and(|(destination, bytes)| destination == transmit.destination && datagram_bytes <= bytes)
+        last.is_some_and(|last| last.destination == shape.destination && shape.datagram_bytes <= last.datagram_bytes)
     }
 }
 
@@ -64,15 +108,13 @@ impl AsyncUdpSocket for FragmentSocket {
     }
 
     fn try_send(&self, transmit: &Transmit) -> io::Result<()> {
-        let packets = transmit.contents.chunks(transmit.segment_size.unwrap_or(usize::MAX));
-        let Some(datagram_bytes) = packets.clone().next().and_then(fragment::datagram_bytes) else {
-            return self.inner.try_send(transmit);
-        };
-        FRAGMENTS.with_borrow_mut(|fragments| {
-            fragments.clear();
-            packets.for_each(|packet| fragment::split(packet, datagram_bytes, fragments));
-            self.send_fragments(transmit, fragments, datagram_bytes)
-        })
+        let first = &transmit.contents[..transmit.segment_size.unwrap_or(usize::MAX).min(transmit.contents.len())];
+        match Shape::of(first, transmit.destination) {
+            Some(shape) => self.send_fragments(transmit, first.len(), shape),
+            // An MTU probe for a peer that takes larger datagrams than we may send: it is lost.
+            None if first.len() > self.datagram_max.into() => Ok(()),
+            None => self.inner.try_send(transmit),
+        }
     }
 
     fn poll_recv(&self, cx: &mut Context, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> Poll<io::Result<usize>> {
@@ -84,7 +126,7 @@ impl AsyncUdpSocket for FragmentSocket {
         // Unfragmented packets are copied too, to keep the order: QUIC takes reordering for loss.
         let (mut reassembler, mut out) = (self.reassembler.lock(), Batches { bufs, meta, count: 0 });
         for (buf, about) in received.iter().zip(about) {
-            datagrams(buf, about).for_each(|datagram| out.take(datagram, about, &mut reassembler));
+            out.take(&buf[..about.len], about, &mut reassembler);
             about.len = 0;
         }
         Poll::Ready(Ok(count + out.count))
@@ -94,12 +136,14 @@ impl AsyncUdpSocket for FragmentSocket {
         self.inner.local_addr()
     }
 
+    /// What fills one GSO send, so that a transmit is sent or blocks as a whole. At least two, or no batch would follow.
     fn max_transmit_segments(&self) -> usize {
-        self.inner.max_transmit_segments()
+        let send_packets = self.last_batch.lock().map_or(usize::MAX, |last| last.send_packets);
+        self.inner.max_transmit_segments().min(send_packets.max(2))
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.inner.max_receive_segments()
+        self.inner.max_receive_segments().min(GRO_BYTES_MAX.div_ceil(packet_max(self.datagram_max).into()))
     }
 
     fn may_fragment(&self) -> bool {
@@ -120,31 +164,48 @@ struct Batches<'a, 'b> {
 }
 
 impl Batches<'_, '_> {
-    fn take(&mut self, datagram: &[u8], about: &RecvMeta, reassembler: &mut Reassembler) {
-        if !fragment::is_fragment(datagram) {
-            self.push(datagram, about);
-        } else if let Some(packet) = reassembler.push(about.addr, datagram, about.ecn == Some(EcnCodepoint::Ce)) {
-            let ecn = if packet.congested { Some(EcnCodepoint::Ce) } else { about.ecn };
-            self.push(&packet.bytes, &RecvMeta { ecn, ..*about });
+    /// Takes the datagrams of one GRO batch.
+    fn take(&mut self, mut batch: &[u8], about: &RecvMeta, reassembler: &mut Reassembler) {
+        let datagram_bytes = about.stride.max(1);
+        while !batch.is_empty() {
+            if let Some((run, rest)) = Run::split(about.addr, batch, datagram_bytes) {
+                self.push(run.packet_bytes(), about, |place| run.copy_to(place));
+                batch = rest;
+            } else {
+                let (datagram, rest) = batch.split_at(datagram_bytes.min(batch.len()));
+                self.take_datagram(datagram, about, reassembler);
+                batch = rest;
+            }
         }
     }
 
-    /// Drops the packet if no buffer is left, as a full socket would.
-    fn push(&mut self, packet: &[u8], about: &RecvMeta) {
-        if !self.continues(packet, about) {
-            let Some(meta) = self.meta.get_mut(self.count) else { return };
-            *meta = RecvMeta { len: 0, stride: packet.len(), ..*about };
+    fn take_datagram(&mut self, datagram: &[u8], about: &RecvMeta, reassembler: &mut Reassembler) {
+        if !fragment::is_fragment(datagram) {
+            self.push(datagram.len(), about, |place| place.copy_from_slice(datagram));
+        } else if let Some(packet) = reassembler.push(about.addr, datagram, about.ecn == Some(EcnCodepoint::Ce)) {
+            let ecn = if packet.congested { Some(EcnCodepoint::Ce) } else { about.ecn };
+            self.push(packet.bytes.len(), &RecvMeta { ecn, ..*about }, |place| place.copy_from_slice(&packet.bytes));
+        }
+    }
+
+    /// Adds the packet that `write` writes. Drops it if no buffer is left or large enough, as a full socket would.
+    fn push(&mut self, packet_bytes: usize, about: &RecvMeta, write: impl FnOnce(&mut [u8])) {
+        if !self.continues(packet_bytes, about) {
+            if self.bufs.get(self.count).is_none_or(|buf| buf.len() < packet_bytes) {
+                return;
+            }
+            self.meta[self.count] = RecvMeta { len: 0, stride: packet_bytes, ..*about };
             self.count += 1;
         }
         let meta = &mut self.meta[self.count - 1];
-        self.bufs[self.count - 1][meta.len..][..packet.len()].copy_from_slice(packet);
-        meta.len += packet.len();
+        write(&mut self.bufs[self.count - 1][meta.len..][..packet_bytes]);
+        meta.len += packet_bytes;
     }
 
-    fn continues(&self, packet: &[u8], about: &RecvMeta) -> bool {
+    fn continues(&self, packet_bytes: usize, about: &RecvMeta) -> bool {
         self.meta[..self.count].last().is_some_and(|last| {
-            let fits = last.len + packet.len() <= SUPER_PACKET_MAX.min(self.bufs[self.count - 1].len());
-            let aligned = last.len.is_multiple_of(last.stride) && packet.len() <= last.stride;
+            let fits = last.len + packet_bytes <= SUPER_PACKET_MAX.min(self.bufs[self.count - 1].len());
+            let aligned = last.len.is_multiple_of(last.stride) && packet_bytes <= last.stride;
             fits && aligned && (last.addr, last.dst_ip, last.ecn) == (about.addr, about.dst_ip, about.ecn)
         })
     }
@@ -156,7 +217,7 @@ mod tests {
 
     use super::*;
     use crate::lane::fragment::tests::packet;
-    use crate::transport::DATAGRAM_MAX;
+    use crate::socket::CappedSocket;
 
     fn socket() -> Arc<dyn AsyncUdpSocket> {
         let mut config = quinn::EndpointConfig::default();
