@@ -4,14 +4,16 @@
 //! al. 2022): each byte of K and V is read from memory once for all query heads that share it (`row`). What stands in cells is widened to
 //! f32, or taken in pairs where the processor has products of such (`numbers`). A row is computed by itself and in a fixed order, so its bits
 //! do not depend on what else is in the batch. A long context is cut into parts of a fixed length, whoever computes them, and the
-//! parts are merged in order.
+//! parts are merged in order. Rows that share a part read it once, and keep their bits (`cascade`).
 
+mod cascade;
 mod numbers;
 mod row;
 
 use std::cell::RefCell;
 use std::ops::Range;
 
+pub use self::cascade::{RowSums, SharedPart, shared_part};
 use self::numbers::{Pairs, Round};
 use self::row::Row;
 #[allow(deprecated)]
@@ -226,10 +228,7 @@ pub fn paged_part(isa: Isa, shape: &DecodeShape, part: &RowPart<'_>, sums: &mut 
 /// As [`paged_part`].
 pub fn paged_part_of_heads(isa: Isa, heads: Heads<'_>, part: &RowPart<'_>, sums: &mut [f32]) -> Result<(), AttentionError> {
     let (Heads { shape, range, .. }, query) = (heads, part.query);
-    check(shape, range, part)?;
-    if sums.len() != shape.part_numbers() {
-        return Err(AttentionError::Query { got: sums.len(), expected: shape.part_numbers() });
-    }
+    check(shape, range, part, sums)?;
     match shape.element {
         Element::F32 => run(isa, Row::<f32>::new(heads, part, query, sums)),
         Element::Bf16 if isa.has_bf16() && Pairs::fit(shape) => ROUNDED.with_borrow_mut(|rounded| {
@@ -284,25 +283,35 @@ impl Kernel for Merge<'_> {
     #[inline(always)]
     fn run<S: Simd>(self, _: S) {
         let (heads, value_dim) = (self.shape.heads, self.shape.value_dim());
-        let parts = self.parts.chunks_exact(self.shape.part_numbers());
-        for (head, out) in self.out.chunks_exact_mut(value_dim).enumerate() {
-            let of = |part: &[f32]| [part[heads * value_dim + 2 * head], part[heads * value_dim + 2 * head + 1]];
-            let largest = parts.clone().map(|part| of(part)[0]).fold(f32::NEG_INFINITY, |a, b| if b > a { b } else { a });
-            let mut total = self.sinks.map_or(0.0, |sinks| (sinks[head] - largest).exp());
-            out.fill(0.0);
-            for part in parts.clone() {
-                let [score, sum] = of(part);
-                let weight = (score - largest).exp();
-                total += weight * sum;
-                out.iter_mut().zip(&part[head * value_dim..]).for_each(|(out, x)| *out += x * weight);
+        let parts = self.parts.chunks_exact(self.shape.part_numbers()).map(|part| part.split_at(heads * value_dim));
+        // Of each head: the largest score, and the sum of exponentials.
+        let mut merged = vec![[f32::NEG_INFINITY, 0.0]; heads];
+        for (_, running) in parts.clone() {
+            for ([largest, _], [score, _]) in merged.iter_mut().zip(running.as_chunks().0) {
+                *largest = if *score > *largest { *score } else { *largest };
             }
+        }
+        for ([largest, total], sink) in merged.iter_mut().zip(self.sinks.unwrap_or_default()) {
+            *total = (sink - *largest).exp();
+        }
+        self.out.fill(0.0);
+        // In the order of memory: other cores wrote most of it.
+        for (sums, running) in parts {
+            let heads = self.out.chunks_exact_mut(value_dim).zip(sums.chunks_exact(value_dim));
+            for (([largest, total], [score, sum]), (out, sums)) in merged.iter_mut().zip(running.as_chunks().0).zip(heads) {
+                let weight = (score - *largest).exp();
+                *total += weight * sum;
+                out.iter_mut().zip(sums).for_each(|(out, x)| *out += x * weight);
+            }
+        }
+        for (out, [_, total]) in self.out.chunks_exact_mut(value_dim).zip(merged) {
             out.iter_mut().for_each(|out| *out /= total);
         }
     }
 }
 
 /// Everything that the kernel relies on.
-fn check(shape: &DecodeShape, range: HeadRange, part: &RowPart<'_>) -> Result<(), AttentionError> {
+fn check(shape: &DecodeShape, range: HeadRange, part: &RowPart<'_>, sums: &[f32]) -> Result<(), AttentionError> {
     shape.check()?;
     range.check(shape)?;
     let RowPart { query, cells, context, .. } = part;
@@ -316,6 +325,9 @@ fn check(shape: &DecodeShape, range: HeadRange, part: &RowPart<'_>) -> Result<()
     let expected = range.cell_bytes(shape);
     match cells.iter().find(|cell| cell.len() != expected) {
         Some(cell) => Err(AttentionError::Cell { got: cell.len(), expected }),
+        None if sums.len() != shape.part_numbers() => {
+            Err(AttentionError::Query { got: sums.len(), expected: shape.part_numbers() })
+        }
         None => Ok(()),
     }
 }

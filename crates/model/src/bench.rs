@@ -4,6 +4,8 @@
 //! Every round measures everything, so that figures of one round saw the same neighbours; ratios are taken within a round. Machines of many
 //! guests change their speed within a second, so a prompt and its limit take turns, and each figure is the best of its turns.
 
+mod shared_prefix;
+
 use std::hint::black_box;
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -16,6 +18,7 @@ use millrace_core::ids::{AttemptId, RequestId, Slot, TokenId};
 use millrace_kernels::{Isa, Team};
 use tch::{Device, Kind, Tensor};
 
+use self::shared_prefix::SharedPrefix;
 #[allow(deprecated)]
 pub use crate::compat::row;
 use crate::compute::Weights;
@@ -110,10 +113,13 @@ pub fn measure(model: &Path, plan: &Plan, out: &mut Out<'_>) -> Result<(), Model
             engines.push((name, ModelEngine::load(&checkpoint, settings)?));
         }
     }
+    let failed = |error: EngineError| ModelError::Bench(error.to_string());
+    let mut shared = SharedPrefix::new(&checkpoint, plan)?;
     tch::set_num_threads(i32::try_from(plan.threads).unwrap_or(i32::MAX));
     let limits = Limits::new(&checkpoint, plan.threads);
     for _ in 0..plan.rounds {
-        round(&limits, &mut engines, plan, out).map_err(|error| ModelError::Bench(error.to_string()))?;
+        round(&limits, &mut engines, plan, out).map_err(failed)?;
+        shared.iter_mut().try_for_each(|shared| shared.measure(plan.steps, out)).map_err(failed)?;
     }
     Ok(())
 }

@@ -97,7 +97,7 @@ pub(crate) enum Source<'a> {
 #[derive(Clone, Copy)]
 pub(crate) enum BackendChoice {
     /// With `paged`, a model with sliding windows gets a [paged](KvSlab::paged) slab, whose pages the caller must map.
-    Cpu { paged: bool },
+    Cpu { paged: bool, cascade: bool },
     /// The device holds so many of the host's blocks. It computes the addresses of host pages, so its slab is never paged.
     Cuda { device_blocks: usize, paths: FastPaths },
 }
@@ -110,7 +110,7 @@ impl ModelEngine {
     pub fn load(checkpoint: &Checkpoint, settings: Settings) -> Result<Self, ModelError> {
         let backend = match settings.device.is_cuda() {
             true => BackendChoice::cuda(settings.slots),
-            false => BackendChoice::Cpu { paged: false },
+            false => BackendChoice::CPU,
         };
         Self::new(Source::Checkpoint(checkpoint), &checkpoint.spec(), settings, backend)
     }
@@ -146,7 +146,7 @@ impl ModelEngine {
         heap::keep_freed();
         let (windows, slots) = (spec.kv_windows(layout), settings.slots);
         let slab = match (&windows, backend) {
-            (Some(windows), BackendChoice::Cpu { paged: true }) => {
+            (Some(windows), BackendChoice::Cpu { paged: true, .. }) => {
                 KvSlab::paged(layout.cell_bytes(), layout.layers.into(), slots, windows.slots(slots))?
             }
             _ => KvSlab::new(layout.cell_bytes(), layout.layers.into(), slots)?,
@@ -460,6 +460,8 @@ impl Settings {
 }
 
 impl BackendChoice {
+    pub(crate) const CPU: Self = Self::Cpu { paged: false, cascade: true };
+
     /// The CUDA backend with all of its fast paths.
     pub(crate) const fn cuda(device_blocks: usize) -> Self {
         Self::Cuda { device_blocks, paths: FastPaths::ALL }
@@ -474,10 +476,11 @@ impl BackendChoice {
     ) -> Result<Box<dyn Forward>, ModelError> {
         let Settings { device, dtype, compute, slots, .. } = settings;
         Ok(match self {
-            Self::Cpu { .. } => {
+            Self::Cpu { cascade, .. } => {
                 tch::set_num_threads(i32::try_from(compute.threads.max(1)).unwrap_or(i32::MAX));
                 let loader = cpu::Loader::new(checkpoint.expect("the CPU backend loads a checkpoint"), dtype, compute);
-                Box::new(Decoder::load(spec, &loader, kv, |layout, slab| Ok(Cpu::new(spec, layout, slab, settings)))?)
+                let open = |layout, slab: &Arc<KvSlab>| Ok(Cpu::new(spec, layout, slab, settings).with_cascade_attention(cascade));
+                Box::new(Decoder::load(spec, &loader, kv, open)?)
             }
             Self::Cuda { device_blocks, paths } => {
                 let _no_grad = tch::no_grad_guard();

@@ -36,12 +36,14 @@ pub(crate) struct FastPaths {
     off: u8,
     /// Whether the tests' mock driver runs our kernels on CPU tensors.
     mock_driver: bool,
+    /// Cascade attention, which only the CPU backend has.
+    pub(crate) cascade: bool,
 }
 
 impl FastPaths {
-    pub(crate) const ALL: Self = Self { off: 0, mock_driver: false };
+    pub(crate) const ALL: Self = Self { off: 0, mock_driver: false, cascade: true };
     /// The mock driver must be loaded.
-    pub(crate) const ALL_ON_MOCK_DRIVER: Self = Self { off: 0, mock_driver: true };
+    pub(crate) const ALL_ON_MOCK_DRIVER: Self = Self { mock_driver: true, ..Self::ALL };
 
     pub(crate) fn has(self, path: FastPath) -> bool {
         self.off & (1 << path as u8) == 0 && (path != FastPath::Graphs || self.has(FastPath::Kernels))
@@ -71,7 +73,7 @@ impl FastPaths {
     }
 }
 
-/// The flags that choose a GPU's fast paths.
+/// The flags that choose fast paths.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct FastPathArgs {
     /// Do not use CUDA graphs; the same as --disable-fast-paths graphs
@@ -83,6 +85,9 @@ pub(crate) struct FastPathArgs {
     /// Do not compare a GPU's fast paths with the plain operators at startup
     #[arg(long, env = "MILLRACE_SKIP_FAST_PATH_CHECK")]
     pub(crate) skip_fast_path_check: bool,
+    /// On a CPU, read a shared prefix's KV once for each sequence; results are the same
+    #[arg(long, env = "MILLRACE_DISABLE_CASCADE_ATTN")]
+    disable_cascade_attn: bool,
     /// Run the CUDA decoder and its kernels on the CPU, with the mock driver on the loader's path: for tests
     #[arg(long, hide = true, env = "MILLRACE_MOCK_DRIVER")]
     pub(crate) mock_driver: bool,
@@ -91,6 +96,7 @@ pub(crate) struct FastPathArgs {
 impl FastPathArgs {
     pub(crate) fn paths(&self) -> FastPaths {
         let off = self.disable_fast_paths.iter().copied().chain(self.enforce_eager.then_some(FastPath::Graphs));
-        off.fold(if self.mock_driver { FastPaths::ALL_ON_MOCK_DRIVER } else { FastPaths::ALL }, FastPaths::without)
+        let all = if self.mock_driver { FastPaths::ALL_ON_MOCK_DRIVER } else { FastPaths::ALL };
+        off.fold(FastPaths { cascade: !self.disable_cascade_attn, ..all }, FastPaths::without)
     }
 }

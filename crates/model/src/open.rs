@@ -187,7 +187,9 @@ impl Request<'_> {
         match self.has_device_pool() {
             true => BackendChoice::Cuda { device_blocks, paths },
             // Ranks do not share a page table.
-            false => BackendChoice::Cpu { paged: self.placement.sizing.is_some() && self.topology.is_none() },
+            false => {
+                BackendChoice::Cpu { paged: self.placement.sizing.is_some() && self.topology.is_none(), cascade: paths.cascade }
+            }
         }
     }
 

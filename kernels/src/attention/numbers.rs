@@ -40,7 +40,7 @@ pub(super) trait Numbers {
 }
 
 /// Numbers that are widened to f32 as they are read; nothing is rounded.
-trait Widened: Pod {
+pub(super) trait Widened: Pod {
     /// See [`Numbers::len`].
     fn len(dim: usize) -> usize {
         dim

@@ -14,6 +14,7 @@ pub(super) const SPAN_TILES: usize = 4;
 
 /// The running softmax of one query head: largest score so far, sum of the exponentials relative to it.
 type Running = [f32; 2];
+pub(super) const NO_SCORES: Running = [f32::NEG_INFINITY, 0.0];
 
 /// One part of a row, checked.
 pub(super) struct Row<'a, T: Numbers> {
@@ -39,7 +40,7 @@ impl<T: Numbers> Kernel for Row<'_, T> {
         let RowPart { context, ahead, .. } = part;
         let (group, tokens) = (shape.heads / shape.kv_heads, context.len());
         out.fill(0.0);
-        running.fill([f32::NEG_INFINITY, 0.0]);
+        running.fill(NO_SCORES);
         let mut ahead = Ahead::new(ahead, (shape, range), 2 * shape.kv_heads * tokens.div_ceil(LANES));
         let heads = query.chunks_exact(group * T::query_len(shape.head_dim)).zip(running.chunks_exact_mut(group));
         for (kv_head, ((query, running), out)) in heads.zip(out.chunks_exact_mut(group * shape.value_dim())).enumerate() {
@@ -55,7 +56,7 @@ impl<T: Numbers> Kernel for Row<'_, T> {
 
 /// What is attended next, prefetched while this is: one line with each that is read. Many at a time would wait for one another, and the
 /// arithmetic with them. Cells lie anywhere, so the processor does not see by itself what comes next.
-struct Ahead<'a> {
+pub(super) struct Ahead<'a> {
     /// Cells that have pieces left.
     places: &'a [Place],
     /// Where in the first of them, counting only the heads that are attended.
@@ -66,13 +67,13 @@ struct Ahead<'a> {
     /// The value of `at` where the values begin.
     values_at: usize,
     /// What one tile has of keys, or of values.
-    piece: usize,
+    pub(super) piece: usize,
 }
 
 impl<'a> Ahead<'a> {
     /// For a part whose tiles prefetch so many pieces; what is more is prefetched at once.
     #[inline(always)]
-    fn new(places: &'a [Place], (shape, range): (&DecodeShape, HeadRange), pieces: usize) -> Self {
+    pub(super) fn new(places: &'a [Place], (shape, range): (&DecodeShape, HeadRange), pieces: usize) -> Self {
         let (cell_bytes, piece) = (shape.cell_bytes(), LANES.min(shape.block_tokens) * shape.vector_bytes());
         let run_bytes = shape.block_tokens * shape.vector_bytes();
         let skipped = [range.run(0, 0), range.run(1, 0) - shape.kv_heads].map(|runs| runs * run_bytes);
@@ -88,7 +89,7 @@ impl<'a> Ahead<'a> {
 
     /// The next piece.
     #[inline(always)]
-    fn next(&mut self) -> Option<Place> {
+    pub(super) fn next(&mut self) -> Option<Place> {
         let (first, rest) = self.places.split_first()?;
         let place = first.behind(self.at + self.skipped[usize::from(self.at >= self.values_at)]);
         self.at += self.piece;
@@ -109,7 +110,7 @@ impl<'a> Ahead<'a> {
 pub(super) type Tile<'a, N> = [&'a [N]; 2];
 
 /// Up to [`SPAN_TILES`] tiles of one KV head.
-struct Span<'a, N> {
+pub(super) struct Span<'a, N> {
     tiles: [Tile<'a, N>; SPAN_TILES],
     count: usize,
     /// The first token behind it.
@@ -118,14 +119,14 @@ struct Span<'a, N> {
 
 impl<'a, N> Span<'a, N> {
     #[inline(always)]
-    fn tiles(&self) -> &[Tile<'a, N>] {
+    pub(super) fn tiles(&self) -> &[Tile<'a, N>] {
         &self.tiles[..self.count]
     }
 }
 
 /// Tiles of a KV head from a token on. A tile ends with its block.
 #[inline(always)]
-fn span<'a, N: bytemuck::Pod>(
+pub(super) fn span<'a, N: bytemuck::Pod>(
     (shape, range): (&DecodeShape, HeadRange),
     part: &'a RowPart<'_>,
     kv_head: usize,
@@ -201,16 +202,39 @@ fn step<T: Numbers, S: Simd, const G: usize>(
         let mask = s.load(LACKING[lacking..].first_chunk().expect("no tile lacks more than it has"));
         let sums = T::scores::<S, G>(s, shape.head_dim, query, keys, place);
         for g in 0..G {
-            scores[g][at] = match softcap {
-                None => s.fma(sums[g], s.splat(shape.scale), mask),
-                // tanh(x) is 2 sigmoid(2 x) - 1.
-                Some(cap) => {
-                    let share = sigmoid(s, s.mul(sums[g], s.splat(2.0 * shape.scale / cap)));
-                    s.fma(s.sub(share, s.splat(0.5)), s.splat(2.0 * cap), mask)
-                }
-            };
+            scores[g][at] = scaled(s, (shape, softcap), sums[g], mask);
         }
     }
+    let (weights, shrink) = softmax_step::<T, S, G>(s, &scores, tiles.len(), running);
+    let mut places = [Place::of(tiles[0][1]); SPAN_TILES];
+    for at in 0..tiles.len() {
+        places[at] = ahead.next_or(tiles[at][1]);
+    }
+    T::weigh::<S, G>(s, shape, &weights, &shrink, tiles, places, out);
+}
+
+/// The scores of a tile, from its dot products.
+#[inline(always)]
+pub(super) fn scaled<S: Simd>(s: S, (shape, softcap): (&DecodeShape, Option<f32>), sums: S::V, mask: S::V) -> S::V {
+    match softcap {
+        None => s.fma(sums, s.splat(shape.scale), mask),
+        // tanh(x) is 2 sigmoid(2 x) - 1.
+        Some(cap) => {
+            let share = sigmoid(s, s.mul(sums, s.splat(2.0 * shape.scale / cap)));
+            s.fma(s.sub(share, s.splat(0.5)), s.splat(2.0 * cap), mask)
+        }
+    }
+}
+
+/// Advances the softmax of `G` heads by so many `tiles` of scores. Gives their weights, and by what each head's sums so far shrink.
+#[allow(clippy::needless_range_loop, reason = "it counts in several slices")]
+#[inline(always)]
+pub(super) fn softmax_step<T: Numbers, S: Simd, const G: usize>(
+    s: S,
+    scores: &[[S::V; SPAN_TILES]; G],
+    tiles: usize,
+    running: &mut [Running],
+) -> ([[S::V; SPAN_TILES]; G], [f32; LANES]) {
     let mut shrink = [0.0; LANES];
     for g in 0..G {
         let mut largest = scores[g][0];
@@ -225,17 +249,13 @@ fn step<T: Numbers, S: Simd, const G: usize>(
     let mut weights = [[s.splat(0.0); SPAN_TILES]; G];
     for g in 0..G {
         let (base, mut total) = (s.splat(running[g][0]), s.splat(0.0));
-        for at in 0..tiles.len() {
+        for at in 0..tiles {
             weights[g][at] = T::exponential(s, s.sub(scores[g][at], base));
             total = s.add(total, weights[g][at]);
         }
         running[g][1] = running[g][1] * shrink[g] + s.sum(total);
     }
-    let mut places = [Place::of(tiles[0][1]); SPAN_TILES];
-    for at in 0..tiles.len() {
-        places[at] = ahead.next_or(tiles[at][1]);
-    }
-    T::weigh::<S, G>(s, shape, &weights, &shrink, tiles, places, out);
+    (weights, shrink)
 }
 
 #[cfg(test)]

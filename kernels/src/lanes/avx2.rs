@@ -1,6 +1,7 @@
 //! The lanes in two registers of AVX2.
 
 use super::{FP8_BITS, LANES, Simd};
+use crate::buffer::Line;
 use crate::isa::Isa;
 use std::arch::x86_64::*;
 
@@ -127,6 +128,33 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
             _mm256_castsi256_ps(_mm256_add_epi32(bits, _mm256_set1_epi32(127 << 23)))
         };
     }
+
+    /// Four rows at a time in each half of a register, which the loads put there.
+    #[inline(always)]
+    fn transpose(self, from: &[Line; LANES], to: &mut [Line; LANES]) {
+        for (half, rows) in from.as_chunks::<8>().0.iter().enumerate() {
+            for (quarter, columns) in to.as_chunks_mut::<4>().0.iter_mut().enumerate() {
+                // SAFETY: `self` proves AVX2; 4 words are read from a line's quarter, and 8 written to a line's half.
+                unsafe {
+                    let mut x = [_mm256_setzero_ps(); 4];
+                    for (i, x) in x.iter_mut().enumerate() {
+                        *x = _mm256_loadu2_m128(
+                            rows[i + 4].0[4 * quarter..].as_ptr().cast(),
+                            rows[i].0[4 * quarter..].as_ptr().cast(),
+                        );
+                    }
+                    let low = [_mm256_unpacklo_ps(x[0], x[1]), _mm256_unpacklo_ps(x[2], x[3])];
+                    let high = [_mm256_unpackhi_ps(x[0], x[1]), _mm256_unpackhi_ps(x[2], x[3])];
+                    for ([first, second], [a, b]) in columns.as_chunks_mut().0.iter_mut().zip([low, high]) {
+                        _mm256_storeu_ps(first.0[8 * half..].as_mut_ptr().cast(), _mm256_shuffle_ps::<0b01_00_01_00>(a, b));
+                        _mm256_storeu_ps(second.0[8 * half..].as_mut_ptr().cast(), _mm256_shuffle_ps::<0b11_10_11_10>(a, b));
+                    }
+                }
+            }
+        }
+    }
+
+    const FOLD_ORDER: [usize; LANES] = [0, 8, 1, 9, 2, 10, 3, 11, 4, 12, 5, 13, 6, 14, 7, 15];
 
     /// Pairs of lanes, then pairs of those, then halves: each register's sum in its lane of the first eight.
     #[inline(always)]

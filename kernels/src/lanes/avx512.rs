@@ -115,6 +115,8 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
         unsafe { _mm512_storeu_ps(to.as_mut_ptr(), x) }
     }
 
+    const FOLD_ORDER: [usize; LANES] = [0, 2, 1, 3, 4, 6, 5, 7, 8, 10, 9, 11, 12, 14, 13, 15];
+
     /// Pairs of lanes, then pairs of those, until each group of four holds the sums of four registers over a quarter of their lanes; then halves.
     #[inline(always)]
     fn fold(self, x: [__m512; 8]) -> __m512 {

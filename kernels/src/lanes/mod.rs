@@ -72,6 +72,8 @@ pub(crate) trait Simd: Copy {
     fn sum(self, x: Self::V) -> f32 {
         halve(self, x, |a, b| a + b)
     }
+    /// The lanes, as the leaves of the balanced tree in which [`Self::fold`] and [`Self::join`] sum them.
+    const FOLD_ORDER: [usize; LANES] = [0, 8, 4, 12, 2, 10, 6, 14, 1, 9, 5, 13, 3, 11, 7, 15];
     /// Begins the sums of the lanes of eight registers; [`Self::join`] ends them.
     #[inline(always)]
     fn fold(self, x: [Self::V; LANES / 2]) -> Self::V {

@@ -4,6 +4,7 @@
 #![allow(deprecated)]
 
 mod attention;
+mod cascade;
 mod chunk;
 mod cuda;
 mod grouped;

@@ -32,6 +32,9 @@ pub struct DeviceArgs {
     /// Do not compare a GPU's fast paths with the plain operators at startup
     #[arg(long)]
     skip_fast_path_check: bool,
+    /// On a CPU, read a shared prefix's KV once for each sequence; results are the same
+    #[arg(long)]
+    disable_cascade_attn: bool,
 }
 
 impl DeviceArgs {
@@ -65,6 +68,7 @@ impl DeviceArgs {
         flags.extend(self.enforce_eager.then(|| "--enforce-eager".into()));
         flags.extend(self.disable_fast_paths.iter().map(|path| format!("--disable-fast-paths={path}")));
         flags.extend(self.skip_fast_path_check.then(|| "--skip-fast-path-check".into()));
+        flags.extend(self.disable_cascade_attn.then(|| "--disable-cascade-attn".into()));
         flags
     }
 

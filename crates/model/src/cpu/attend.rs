@@ -1,6 +1,7 @@
 //! Attention of a step over paged KV: stores the new keys and values, then attends row by row.
 //!
-//! A row of one token runs the paged kernel on the cells in place, its context cut into parts that threads share. A longer row goes through our own
+//! A row of one token runs the paged kernel on the cells in place, its context cut into parts that threads share; a part that
+//! several tokens see is read once (`cascade`). A longer row goes through our own
 //! kernel for chunks where there are vectors for it and the activations are bfloat16. Elsewhere it gathers keys and
 //! values of a KV head into one tensor and calls LibTorch's scaled dot product attention, heads shared by our threads: LibTorch's own spin long
 //! after their work is done, on the processors that the next product needs. In batch-invariant mode it goes token by token through the paged
@@ -11,14 +12,15 @@ use std::ops::Range;
 use std::sync::OnceLock;
 
 use millrace_checkpoint::spec::{AttentionShape, CachePages, KvShard, Layer};
-use millrace_kernels::attention::{HeadRange, Heads, merge_with_sinks, paged_part_of_heads};
+use millrace_kernels::attention::{HeadRange, Heads, RowSums, SharedPart, merge_with_sinks, shared_part};
 use millrace_kernels::slab::CellRef;
-use millrace_kernels::{AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, KvSlab, RowPart, Team};
+use millrace_kernels::{AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, KvSlab, Team};
 use tch::{Device, Tensor};
 
 use crate::backend::Row;
+use crate::cpu::cascade::{Jobs, Part};
 use crate::tensors::Sdpa;
-use crate::{Dtype, ModelError, tensors};
+use crate::{Compute, Dtype, ModelError, tensors};
 
 /// Tokens of a step whose keys and values one thread stores alone.
 const STORED_ALONE_MAX: usize = 16;
@@ -36,6 +38,8 @@ pub(super) struct Form {
     range: HeadRange,
     /// Bytes of a page without its padding.
     cell_bytes: usize,
+    /// Pages of one of the pool's blocks.
+    block_pages: usize,
     window: Option<usize>,
     /// Vectors that a token has in [`LayerStep::qkv`] for each KV head: none if it shares another layer's KV.
     new_parts: usize,
@@ -50,6 +54,9 @@ pub(crate) struct Attention {
     dtype: Dtype,
     /// Chunks go token by token.
     batch_invariant: bool,
+    /// Tokens that share a part of their contexts attend over it together.
+    pub(super) cascade: bool,
+    threads: usize,
     /// LibTorch has threads of its own here, because it multiplies too.
     pub(crate) libtorch_threads: bool,
     /// Our own kernel for chunks; `None` where LibTorch attends for them.
@@ -102,6 +109,7 @@ impl Form {
             shape: DecodeShape { block_tokens: placed.page_entries, ..shape },
             range: HeadRange::new(shard.heads(whole), whole.heads),
             cell_bytes: placed.page_entries * whole.bytes(shard.map().dtype()),
+            block_pages: placed.pages.len(),
             window: layer.window,
             new_parts: if layer.kv_from.is_some() { 0 } else { whole.parts.count() },
         }
@@ -115,6 +123,7 @@ pub(crate) struct Batch<'a> {
     singles: Vec<Single<'a>>,
     /// Parts of their contexts: which single, and its first block.
     parts: Vec<(usize, usize)>,
+    turns: Vec<Turn>,
     /// What the step writes of each cell: which row, and positions of one block.
     written: Vec<(usize, Range<usize>)>,
     tokens: usize,
@@ -150,11 +159,20 @@ struct Single<'a> {
     leader: usize,
 }
 
+/// As many singles as [`PARTS_MAX`] allows at a time.
+struct Turn {
+    singles: Range<usize>,
+    parts: Range<usize>,
+    /// Counts parts from the turn's first.
+    jobs: Jobs,
+}
+
 impl<'a> Batch<'a> {
     /// Places the rows one after the other, cuts contexts into parts and makes the masks.
     pub(super) fn new(step: &'a [Row<'a>], attention: &Attention) -> Self {
         let (rows, window) = (Vec::with_capacity(step.len()), attention.form.window);
-        let mut batch = Self { rows, singles: Vec::new(), parts: Vec::new(), written: Vec::new(), tokens: 0, window };
+        let mut batch =
+            Self { rows, singles: Vec::new(), parts: Vec::new(), turns: Vec::new(), written: Vec::new(), tokens: 0, window };
         for row in step {
             let (first, single) = (batch.tokens, row.tokens.len() == 1 || attention.batch_invariant || row.is_bidirectional());
             let block = attention.form.shape.block_tokens;
@@ -171,7 +189,34 @@ impl<'a> Batch<'a> {
             batch.rows.push(Placed { row, first, from, mask, single, by_kernel });
             batch.tokens += row.tokens.len();
         }
+        batch.turns = batch.plan_turns(attention);
         batch
+    }
+
+    fn plan_turns(&self, attention: &Attention) -> Vec<Turn> {
+        let number = |single: &Single<'_>| single.parts.end * attention.form.shape.part_numbers() / PARTS_MAX;
+        let mut end = 0;
+        let turn = |singles: &[Single<'_>]| {
+            let parts = singles[0].parts.start..singles[singles.len() - 1].parts.end;
+            let all: Vec<_> = parts.clone().map(|index| self.part(index, &attention.form)).collect();
+            let jobs = if attention.cascade { Jobs::cascade(&all, attention.threads) } else { Jobs::apart(&all) };
+            end += singles.len();
+            Turn { singles: end - singles.len()..end, parts, jobs }
+        };
+        self.singles.chunk_by(|a, b| number(a) == number(b)).map(turn).collect()
+    }
+
+    fn single_of(&self, part: usize) -> &Single<'a> {
+        &self.singles[self.parts[part].0]
+    }
+
+    fn part(&self, index: usize, Form { shape, block_pages, .. }: &Form) -> Part<'a> {
+        let (single, first) = (self.single_of(index), self.parts[index].1);
+        let cells = first..single.context.end.div_ceil(shape.block_tokens).min(first + shape.part_blocks());
+        let of_part = |position: usize| position.saturating_sub(first * shape.block_tokens).min(cells.len() * shape.block_tokens);
+        let context = of_part(single.context.start)..of_part(single.context.end);
+        let slots = &single.row.table[first / block_pages..cells.end.div_ceil(*block_pages)];
+        Part { cells, slots, context, sequence: single.leader }
     }
 
     /// The token `index` of `row`, whose first token is the batch's next. Parts lie where they lie without a window.
@@ -204,10 +249,21 @@ impl<'a> Batch<'a> {
 }
 
 impl Attention {
-    pub(super) fn new(form: Form, model: AttentionShape, dtype: Dtype, batch_invariant: bool) -> Self {
+    pub(super) fn new(form: Form, model: AttentionShape, dtype: Dtype, compute: Compute) -> Self {
+        let (batch_invariant, threads) = (compute.batch_invariant, compute.threads.max(1));
         let halves = dtype == Dtype::Bf16 && form.shape.element != Element::F32;
         let chunk_kernel = (halves && Isa::best() != Isa::Portable).then(|| ChunkAttention::of_heads(form.range));
-        Self { form, model, dtype, batch_invariant, libtorch_threads: true, chunk_kernel, parts: Vec::new() }
+        Self {
+            form,
+            model,
+            dtype,
+            batch_invariant,
+            cascade: true,
+            threads,
+            libtorch_threads: true,
+            chunk_kernel,
+            parts: Vec::new(),
+        }
     }
 
     /// Vectors of one token together: queries and what is cached.
@@ -301,8 +357,7 @@ impl Attention {
         Ok(())
     }
 
-    /// The tokens that attend alone, as many at a time as [`PARTS_MAX`] says: the parts of their contexts, then each token's merged in order. `room` is
-    /// for the parts, whatever stands there.
+    /// The singles, turn by turn: the parts of their contexts, then each token's merged in order. `room` is for the parts, whatever stands there.
     fn singles(&self, step: &LayerStep<'_>, room: &mut Vec<f32>, out: &mut [f32]) -> Result<(), ModelError> {
         let numbers = self.form.shape.part_numbers();
         let failed: OnceLock<AttentionError> = OnceLock::new();
@@ -310,17 +365,11 @@ impl Attention {
         let singles = &step.batch.singles;
         let mut singles: Vec<_> =
             singles.iter().zip(rows_of(out, self.out_width(), singles.iter().map(|single| single.token))).collect();
-        let turn = |single: &Single<'_>| single.parts.end * numbers / PARTS_MAX;
-        for singles in singles.chunk_by_mut(|(a, _), (b, _)| turn(a) == turn(b)) {
-            let (begin, end) = (singles[0].0.parts.start, singles[singles.len() - 1].0.parts.end);
-            room.resize(room.len().max((end - begin) * numbers), 0.0);
-            let parts = &mut room[..(end - begin) * numbers];
-            // Tokens of one sequence read a partition one after the other, while it is in the cache.
-            let mut jobs: Vec<_> = (begin..).zip(parts.chunks_exact_mut(numbers)).collect();
-            jobs.sort_by_key(|(index, _)| (step.batch.singles[step.batch.parts[*index].0].leader, step.batch.parts[*index].1));
-            let order: Vec<usize> = jobs.iter().map(|(index, _)| *index).collect();
-            step.team.chunks(&mut jobs, 1, 1, |at, job| note(self.part(step, job[0].0, order.get(at + 1).copied(), job[0].1)));
-            step.team.chunks(singles, 1, MERGED_ALONE_MAX, |_, merged| {
+        for turn in &step.batch.turns {
+            room.resize(room.len().max(turn.parts.len() * numbers), 0.0);
+            let (parts, begin) = (&mut room[..turn.parts.len() * numbers], turn.parts.start);
+            self.run_jobs(step, turn, parts, &note);
+            step.team.chunks(&mut singles[turn.singles.clone()], 1, MERGED_ALONE_MAX, |_, merged| {
                 let (single, out) = &mut merged[0];
                 let own = (single.parts.start - begin) * numbers..(single.parts.end - begin) * numbers;
                 note(merge_with_sinks(Isa::best(), &self.form.shape, &parts[own], step.sinks, out));
@@ -329,26 +378,36 @@ impl Attention {
         failed.into_inner().map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Part `index` of the batch, as [`paged_part_of_heads`] gives it. Part `next` is prefetched.
-    fn part(&self, step: &LayerStep<'_>, index: usize, next: Option<usize>, sums: &mut [f32]) -> Result<(), AttentionError> {
-        let LayerStep { batch, qkv, slab, .. } = *step;
-        let shape = &self.form.shape;
-        let cells_of = |index: usize| {
-            let (single, first) = batch.parts[index];
-            let single = &batch.singles[single];
-            let last = single.context.end.div_ceil(shape.block_tokens).min(first + shape.part_blocks());
-            (single, first, first..last)
+    /// Fills the `parts` of a turn. Shared jobs are a call of their own, so that each thread's share of a call is about as much work.
+    fn run_jobs(&self, step: &LayerStep<'_>, turn: &Turn, parts: &mut [f32], note: &(impl Fn(Result<(), AttentionError>) + Sync)) {
+        let (shape, Jobs { order, shared }) = (&self.form.shape, &turn.jobs);
+        let mut parts: Vec<_> = parts.chunks_exact_mut(shape.part_numbers()).collect();
+        let row = |index: &usize| {
+            let token = step.batch.single_of(turn.parts.start + index).token;
+            (&step.qkv[token * self.qkv_width()..][..shape.heads * shape.head_dim], std::mem::take(&mut parts[*index]))
         };
-        let (single, first, own) = cells_of(index);
-        let cells: Vec<_> = own.map(|cell| step.cell(single.row, cell, &self.form)).collect();
-        // This thread's next, but for the last of its share.
-        let more = next.map(cells_of).map(|(single, _, cells)| cells.map(|cell| step.page(single.row, cell)));
-        let ahead: Vec<_> = more.into_iter().flatten().map(|(slot, page)| slab.place(slot, page)).collect();
-        let of_part = |position: usize| position.saturating_sub(first * shape.block_tokens).min(cells.len() * shape.block_tokens);
-        let context = of_part(single.context.start)..of_part(single.context.end);
-        let query = &qkv[single.token * self.qkv_width()..][..shape.heads * shape.head_dim];
-        let heads = Heads::new(shape, self.form.range, self.model.softcap.map(|cap| cap as f32));
-        paged_part_of_heads(Isa::best(), heads, &RowPart { query, cells: &cells, context, ahead: &ahead }, sums)
+        let mut rows: Vec<RowSums<'_>> = order.iter().map(row).collect();
+        let part = |at: usize| order.get(at).map(|index| turn.parts.start + index);
+        let job =
+            |at: usize, rows: &mut [RowSums<'_>]| note(self.job(step, turn.parts.start + order[at], part(at + rows.len()), rows));
+        let (mut rest, mut jobs) = (&mut rows[..], Vec::with_capacity(shared.len()));
+        for size in shared {
+            jobs.push((order.len() - rest.len(), rest.split_off_mut(..*size).expect("each part is in one job")));
+        }
+        step.team.chunks(&mut jobs, 1, 1, |_, shared| job(shared[0].0, shared[0].1));
+        let first_alone = order.len() - rest.len();
+        step.team.chunks(rest, 1, 1, |at, alone| job(first_alone + at, alone));
+    }
+
+    /// Part `index` of the batch for all `rows` that share it. Part `next`, mostly this thread's next, is prefetched.
+    fn job(&self, step: &LayerStep<'_>, index: usize, next: Option<usize>, rows: &mut [RowSums<'_>]) -> Result<(), AttentionError> {
+        let (batch, slab, form) = (step.batch, step.slab, &self.form);
+        let Part { cells, context, .. } = batch.part(index, form);
+        let cells: Vec<_> = cells.map(|cell| step.cell(batch.single_of(index).row, cell, form)).collect();
+        let pages = next.map(|next| batch.part(next, form).cells.map(move |cell| step.page(batch.single_of(next).row, cell)));
+        let ahead: Vec<_> = pages.into_iter().flatten().map(|(slot, page)| slab.place(slot, page)).collect();
+        let heads = Heads::new(&form.shape, form.range, self.model.softcap.map(|cap| cap as f32));
+        shared_part(Isa::best(), heads, &SharedPart::new(&cells, context, &ahead), rows)
     }
 
     /// Some query heads of one KV head for one row of several tokens: `[some, tokens, value_dim]`.
@@ -438,9 +497,16 @@ mod tests {
             element: Element::F32,
             scale: 0.25,
         };
-        let form = Form { shape, range: HeadRange::all(&shape), cell_bytes: shape.cell_bytes(), window: None, new_parts: 2 };
+        let form = Form {
+            shape,
+            range: HeadRange::all(&shape),
+            cell_bytes: shape.cell_bytes(),
+            block_pages: 1,
+            window: None,
+            new_parts: 2,
+        };
         let model = Checkpoint::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-llama-mha").as_ref()).unwrap();
-        Attention::new(form, model.spec().attention, Dtype::F32, true)
+        Attention::new(form, model.spec().attention, Dtype::F32, Compute { batch_invariant: true, ..Compute::fixed(2) })
     }
 
     /// `len` numbers of -1 to 1.

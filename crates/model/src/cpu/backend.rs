@@ -83,7 +83,7 @@ impl Cpu {
             ropes: spec.ropes.clone(),
             block_tokens: layout.block_tokens.into(),
             is_recurrent: recurrent::is_recurrent(spec),
-            attention: Kinds::new(spec, (layout, &shard), dtype, compute.batch_invariant),
+            attention: Kinds::new(spec, (layout, &shard), dtype, compute),
             element: element(layout.dtype),
             multiplier: Multiplier::new(compute, dtype),
             scratch: Scratch::default(),
@@ -99,6 +99,11 @@ impl Cpu {
     /// With the ranks that share its layers.
     pub(crate) fn in_group(self, group: Option<Box<dyn Collective>>) -> Self {
         Self { group, ..self }
+    }
+
+    pub(crate) fn with_cascade_attention(mut self, cascade: bool) -> Self {
+        self.attention.all.iter_mut().for_each(|kind| kind.cascade = cascade);
+        self
     }
 
     /// Decides which matmuls LibTorch runs, and makes its copy of their weights.

@@ -6,9 +6,9 @@ use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::KvShard;
 use millrace_core::layout::KvLayout;
 
-use crate::Dtype;
 use crate::backend::{Row, attention_shape};
 use crate::cpu::attend::{Attention, Batch, Form};
+use crate::{Compute, Dtype};
 
 /// One [`Attention`] for all layers of the same heads and window.
 pub(super) struct Kinds {
@@ -33,13 +33,13 @@ pub(super) struct Batches<'a> {
 }
 
 impl Kinds {
-    pub(super) fn new(spec: &ModelSpec, (whole, shard): (KvLayout, &KvShard), dtype: Dtype, batch_invariant: bool) -> Self {
+    pub(super) fn new(spec: &ModelSpec, (whole, shard): (KvLayout, &KvShard), dtype: Dtype, compute: Compute) -> Self {
         let mut all: Vec<Attention> = Vec::new();
         let attending = |(index, layer): (usize, &millrace_checkpoint::spec::Layer)| {
             let (shape, placed) = (attention_shape(spec, index, whole)?, &shard.caches_of(spec.kv_source(index))[0]);
             let form = Form::new(shape, (placed, shard), layer);
             let kind = all.iter().position(|known| known.form == form).unwrap_or_else(|| {
-                all.push(Attention::new(form, spec.attention, dtype, batch_invariant));
+                all.push(Attention::new(form, spec.attention, dtype, compute));
                 all.len() - 1
             });
             Some(Attending { kind, pages: placed.pages.clone() })

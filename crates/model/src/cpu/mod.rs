@@ -4,6 +4,7 @@
 
 mod attend;
 mod backend;
+mod cascade;
 mod delta;
 mod entries;
 mod experts;

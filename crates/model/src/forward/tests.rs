@@ -27,10 +27,10 @@ fn output_norms_go_with_every_mixer_and_mlp() {
             let mut engine = ModelEngine::new(Source::Checkpoint(&checkpoint), spec, settings, backend).unwrap();
             engine.logits(&Step { rows: vec![bench::row(&[5, 80, 13, 44, 7], 0, [1])] }, &mut |_| ()).unwrap()
         };
-        let cpu = logits(&normed, BackendChoice::Cpu { paged: false });
+        let cpu = logits(&normed, BackendChoice::CPU);
         let distance = |other: Vec<f32>| cpu.iter().zip(other).map(|(a, b)| (a - b).abs()).sum::<f32>() / cpu.len() as f32;
         assert!(distance(logits(&normed, BackendChoice::cuda(2))) < 1e-4, "{model}");
-        assert!(distance(logits(&plain, BackendChoice::Cpu { paged: false })) > 1e-2, "{model}");
+        assert!(distance(logits(&plain, BackendChoice::CPU)) > 1e-2, "{model}");
     }
 }
 

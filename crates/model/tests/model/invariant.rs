@@ -105,6 +105,42 @@ fn check_hits(model: &Path, types: Types) {
     }
 }
 
+/// Sequences in two groups, one with a nested prefix, decode together by cascade attention. Each has the bits that it has alone.
+fn check_shared_prefixes(model: &Path, types: Types) {
+    let mut engine = engine(model, types, 2);
+    let vocab = engine.vocab();
+    let sequence = |index: usize| {
+        let owners = [index / 12 * 12, index / 6 * 6, index];
+        let tokens = owners.iter().zip([64, 64, 2 + index % 5]).flat_map(|(owner, len)| prompt(*owner, len, vocab));
+        let slots = owners.into_iter().enumerate().flat_map(|(part, owner)| (0..4).map(move |at| (3 * owner + part) * 4 + at));
+        (tokens.collect::<Vec<_>>(), slots.collect::<Vec<_>>())
+    };
+    let (mut rows, mut want) = (Vec::new(), Vec::new());
+    for (index, (tokens, slots)) in (0..14).map(sequence).enumerate() {
+        let (cached, last) = ([12, 6].iter().filter(|group| index % *group > 0).count() * 64, tokens.len() - 1);
+        let row = |range: std::ops::Range<usize>| {
+            let own = bench::row(&tokens[range.clone()], range.start, slots.iter().copied());
+            Row { attempt: row(index, &[], 0).attempt, ..own }
+        };
+        engine.step(&Step { rows: vec![row(cached..last)] }, &mut |_| ()).unwrap();
+        want.extend(engine.logits(&Step { rows: vec![row(last..last + 1)] }, &mut |_| ()).unwrap());
+        rows.push(row(last..last + 1));
+    }
+    let got = engine.logits(&Step { rows }, &mut |_| ()).unwrap();
+    assert!(bits(&got) == bits(&want), "{} {types:?}", model.display());
+}
+
+#[test]
+fn shared_prefixes() {
+    let data = repository().join("tests/data");
+    for name in ["tiny-qwen3", "tiny-mistral", "tiny-deepseek-v3", "tiny-gpt-oss", "tiny-gemma2", "tiny-gemma4-edge"] {
+        for types in [F32, BF16, INT8[1]] {
+            check_shared_prefixes(&data.join(name), types);
+        }
+    }
+    check_shared_prefixes(&smollm2(), BF16);
+}
+
 #[test]
 fn tiny_models() {
     let model = small();

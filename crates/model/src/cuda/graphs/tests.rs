@@ -32,7 +32,7 @@ struct Pair {
 
 impl Pair {
     fn new(model: &'static str, device_blocks: usize, paths: FastPaths) -> Self {
-        let engines = [BackendChoice::Cuda { device_blocks, paths }, BackendChoice::Cpu { paged: false }].map(|on| open(model, on));
+        let engines = [BackendChoice::Cuda { device_blocks, paths }, BackendChoice::CPU].map(|on| open(model, on));
         Self { model, block: engines[0].layout().block_tokens.into(), engines, computed: [0; SLOTS / 4] }
     }
 

@@ -40,6 +40,6 @@ fn kernels_round_as_libtorch_does_for_latents_and_beside_recurrent_states() {
 
 #[test]
 fn the_cpu_backend_refuses_them() {
-    let refused = engine("tiny-mistral", KvCacheDtype::Fp8, BackendChoice::Cpu { paged: false });
+    let refused = engine("tiny-mistral", KvCacheDtype::Fp8, BackendChoice::CPU);
     assert!(refused.is_err_and(|error| error.to_string().contains("fp8 needs a GPU")));
 }

@@ -19,7 +19,7 @@ use crate::backend::{Sample, element};
 use crate::{Compute, Dtype};
 
 const SLOTS: usize = 8;
-const CPU: BackendChoice = BackendChoice::Cpu { paged: false };
+const CPU: BackendChoice = BackendChoice::CPU;
 const CUDA: BackendChoice = BackendChoice::cuda(SLOTS);
 
 /// Sums in rank order. A rank that panics drops its channels, which ends the others.

@@ -1,0 +1,331 @@
+//! Cascade attention: one part of a context for all rows that share it (Hydragen, Juravsky et al. 2024). Decides when that pays.
+//!
+//! Each span of a KV head is read and packed once, so that a lane is a token and scores need no sum across lanes. Sums are taken in the
+//! order of `row`. A row therefore has the bits that it has alone, which batch invariance and speculative decoding rely on.
+
+#![allow(clippy::needless_range_loop, reason = "the loops count in several arrays")]
+
+mod pack;
+
+use std::cell::RefCell;
+use std::marker::PhantomData;
+use std::ops::Range;
+
+use self::pack::{Pack, Packed, Packs};
+use super::numbers::Pairs;
+use super::row::{Ahead, LINE_BYTES, NO_SCORES, SPAN_TILES, scaled, softmax_step};
+use super::{AttentionError, DecodeShape, Heads, RowPart, check, paged_part_of_heads};
+use crate::buffer::Line;
+use crate::element::Element;
+use crate::isa::Isa;
+use crate::lanes::{Kernel, LANES, Simd, run};
+use crate::multiply::load;
+use crate::slab::{CellRef, Place};
+
+/// Tokens that are packed at a time.
+const SPAN: usize = SPAN_TILES * LANES;
+/// Queries of one KV head from which packing pays. Every number from here on is a sum of threes and fours.
+const QUERIES_MIN: usize = 6;
+
+/// A row's query, `[heads, head_dim]`, and room for its [`DecodeShape::part_numbers`].
+pub type RowSums<'a> = (&'a [f32], &'a mut [f32]);
+
+/// A part of a context that several rows see alike.
+#[derive(Clone)]
+pub struct SharedPart<'a> {
+    cells: &'a [CellRef<'a>],
+    context: Range<usize>,
+    ahead: &'a [Place],
+}
+
+impl<'a> SharedPart<'a> {
+    /// The arguments are those of a [`RowPart`].
+    #[must_use]
+    pub const fn new(cells: &'a [CellRef<'a>], context: Range<usize>, ahead: &'a [Place]) -> Self {
+        Self { cells, context, ahead }
+    }
+
+    fn for_row(&self, query: &'a [f32]) -> RowPart<'a> {
+        RowPart { query, cells: self.cells, context: self.context.clone(), ahead: self.ahead }
+    }
+
+    /// Whether it is made of whole spans, tiles and registers.
+    fn is_whole(&self, shape: &DecodeShape) -> bool {
+        let in_lanes = [self.context.start, shape.block_tokens, shape.head_dim, shape.value_dim()];
+        self.context.len().is_multiple_of(SPAN) && in_lanes.iter().all(|count| count.is_multiple_of(LANES))
+    }
+}
+
+/// Gives each of `rows` the bits that [`paged_part_of_heads`] gives it.
+///
+/// # Errors
+/// As [`paged_part_of_heads`].
+pub fn shared_part(isa: Isa, heads: Heads<'_>, part: &SharedPart<'_>, rows: &mut [RowSums<'_>]) -> Result<(), AttentionError> {
+    let shape = heads.shape;
+    shape.check()?;
+    if rows.len() < 2 || rows.len() * (shape.heads / shape.kv_heads) < QUERIES_MIN || !part.is_whole(shape) {
+        let mut ahead = part.ahead;
+        return rows.iter_mut().try_for_each(|(query, sums)| {
+            paged_part_of_heads(isa, heads, &RowPart { ahead: std::mem::take(&mut ahead), ..part.for_row(query) }, sums)
+        });
+    }
+    for (query, sums) in rows.iter() {
+        check(shape, heads.range, &part.for_row(query), sums)?;
+    }
+    match shape.element {
+        Element::F32 => attend::<f32>(isa, heads, part, rows),
+        Element::Bf16 if isa.has_bf16() && Pairs::fit(shape) => attend::<Pairs>(isa, heads, part, rows),
+        Element::Bf16 => attend::<u16>(isa, heads, part, rows),
+        Element::Int8 => attend::<u8>(isa, heads, part, rows),
+    }
+    Ok(())
+}
+
+thread_local! {
+    static PACKED: RefCell<Packed> = RefCell::default();
+}
+
+fn attend<T: Packs>(isa: Isa, heads: Heads<'_>, part: &SharedPart<'_>, rows: &mut [RowSums<'_>]) {
+    let shape = heads.shape;
+    let blocks = (rows.len() * shape.heads).div_ceil(4) * (part.context.len() / SPAN);
+    let ahead = &mut Prefetch::new(heads, part.ahead, blocks * (SPAN_TILES + shape.value_dim() / T::ELEMENTS));
+    PACKED.with_borrow_mut(|packed| {
+        for kv_head in 0..shape.kv_heads {
+            for from in part.context.clone().step_by(SPAN) {
+                run(isa, Pack::<T> { heads, part, rows, kv_head, from, packed, numbers: PhantomData });
+                let is_first = from == part.context.start;
+                run(isa, Span::<T::Product> { heads, packed, kv_head, is_first, rows, ahead, numbers: PhantomData });
+            }
+        }
+    });
+}
+
+/// Prefetches the next part evenly over the time of this one.
+struct Prefetch<'a> {
+    pieces: Ahead<'a>,
+    /// The next line of the current piece, and how many are left of that.
+    current: (Place, usize),
+    lines_per_call: usize,
+}
+
+impl<'a> Prefetch<'a> {
+    fn new(Heads { shape, range, .. }: Heads<'_>, cells: &'a [Place], calls: usize) -> Self {
+        let lines_per_call = (cells.len() * shape.cell_bytes()).div_ceil(calls * LINE_BYTES);
+        Self { pieces: Ahead::new(cells, (shape, range), usize::MAX), current: (Place::of(cells), 0), lines_per_call }
+    }
+
+    #[inline(always)]
+    fn advance(&mut self) {
+        let (mut place, mut left) = self.current;
+        for _ in 0..self.lines_per_call {
+            if left == 0 {
+                let Some(next) = self.pieces.next() else { break };
+                (place, left) = (next, self.pieces.piece.div_ceil(LINE_BYTES));
+            }
+            (place, left) = (place.prefetch().behind(LINE_BYTES), left - 1);
+        }
+        self.current = (place, left);
+    }
+}
+
+/// One packed span of one KV head, for its query heads in all rows. `T` is [`Pairs`] or `f32`.
+struct Span<'a, 'rows, 'cells, T> {
+    heads: Heads<'a>,
+    packed: &'a Packed,
+    kv_head: usize,
+    /// The rows' sums hold nothing yet.
+    is_first: bool,
+    rows: &'a mut [RowSums<'rows>],
+    ahead: &'a mut Prefetch<'cells>,
+    numbers: PhantomData<T>,
+}
+
+/// A query head of a row.
+#[derive(Clone, Copy)]
+struct Query {
+    row: usize,
+    head: usize,
+}
+
+impl<T: Packs> Kernel for Span<'_, '_, '_, T> {
+    #[inline(always)]
+    fn run<S: Simd>(mut self, s: S) {
+        let count = self.rows.len() * (self.heads.shape.heads / self.heads.shape.kv_heads);
+        let in_fours = count - 3 * (count.next_multiple_of(4) - count);
+        for first in (0..in_fours).step_by(4) {
+            self.block::<S, 4>(s, first);
+        }
+        for first in (in_fours..count).step_by(3) {
+            self.block::<S, 3>(s, first);
+        }
+    }
+}
+
+impl<T: Packs> Span<'_, '_, '_, T> {
+    /// For `G` of the packed queries: scores, softmax step, weighted sum.
+    #[inline(always)]
+    fn block<S: Simd, const G: usize>(&mut self, s: S, first: usize) {
+        let Heads { shape, softcap, .. } = self.heads;
+        let (group, steps) = (shape.heads / shape.kv_heads, shape.head_dim / T::ELEMENTS);
+        let (mut queries, mut lines) = ([Query { row: 0, head: 0 }; G], [&self.packed.queries[..0]; G]);
+        let mut running = [NO_SCORES; G];
+        let running_at = |query: Query| shape.heads * shape.value_dim() + 2 * query.head;
+        for g in 0..G {
+            queries[g] = Query { row: (first + g) / group, head: self.kv_head * group + (first + g) % group };
+            lines[g] = &self.packed.queries[(first + g) * steps..][..steps];
+            if !self.is_first {
+                running[g].copy_from_slice(&self.rows[queries[g].row].1[running_at(queries[g])..][..2]);
+            }
+        }
+        let mut scores = [[s.splat(0.0); SPAN_TILES]; G];
+        for tile in 0..SPAN_TILES {
+            self.ahead.advance();
+            let sums = Tile::<T, G> { queries: lines, keys: &self.packed.keys[tile * steps..][..steps], numbers: PhantomData };
+            let sums = sums.scores(s);
+            for g in 0..G {
+                scores[g][tile] = scaled(s, (shape, softcap), sums[g], s.splat(0.0));
+            }
+        }
+        let (weights, shrink) = softmax_step::<T, S, G>(s, &scores, SPAN_TILES, &mut running);
+        for g in 0..G {
+            self.rows[queries[g].row].1[running_at(queries[g])..][..2].copy_from_slice(&running[g]);
+        }
+        if T::PAIRED { self.weigh_pairs(s, queries, &weights, &shrink) } else { self.weigh(s, queries, &weights, &shrink) }
+    }
+
+    /// As `Numbers::weigh` of widened numbers.
+    #[inline(always)]
+    fn weigh<S: Simd, const G: usize>(
+        &mut self,
+        s: S,
+        queries: [Query; G],
+        weights: &[[S::V; SPAN_TILES]; G],
+        shrink: &[f32; LANES],
+    ) {
+        let mut stored = [[[0.0; LANES]; SPAN_TILES]; G];
+        for g in 0..G {
+            for tile in 0..SPAN_TILES {
+                s.store(weights[g][tile], &mut stored[g][tile]);
+            }
+        }
+        for (column, values) in self.packed.values.iter().enumerate() {
+            self.ahead.advance();
+            let mut sums = [s.splat(0.0); G];
+            for g in 0..G {
+                sums[g] = s.mul(self.sums_so_far(s, queries[g], column), s.splat(shrink[g]));
+            }
+            for token in 0..SPAN {
+                let value = load(s, &values[token]);
+                for g in 0..G {
+                    sums[g] = s.fma(s.splat(stored[g].as_flattened()[token]), value, sums[g]);
+                }
+            }
+            for g in 0..G {
+                s.store(sums[g], self.sums(queries[g], column));
+            }
+        }
+    }
+
+    /// As `Numbers::weigh` of [`Pairs`].
+    #[inline(always)]
+    fn weigh_pairs<S: Simd, const G: usize>(
+        &mut self,
+        s: S,
+        queries: [Query; G],
+        weights: &[[S::V; SPAN_TILES]; G],
+        shrink: &[f32; LANES],
+    ) {
+        let mut stored = [[[0; LANES]; SPAN_TILES / 2]; G];
+        for g in 0..G {
+            for two in 0..SPAN_TILES / 2 {
+                s.store_words(s.narrow(weights[g][2 * two], weights[g][2 * two + 1]), &mut stored[g][two]);
+            }
+        }
+        for (column, values) in self.packed.values.iter().enumerate() {
+            self.ahead.advance();
+            let mut sums = [[s.splat(0.0); 2]; G];
+            for pair in 0..SPAN / 2 {
+                let (low, high) = (s.words(&values[2 * pair].0), s.words(&values[2 * pair + 1].0));
+                for g in 0..G {
+                    let weight = s.splat_word(stored[g].as_flattened()[pair]);
+                    sums[g] = [s.dot_pairs(sums[g][0], low, weight), s.dot_pairs(sums[g][1], high, weight)];
+                }
+            }
+            for g in 0..G {
+                let sums = s.in_order(sums[g]);
+                for half in 0..2 {
+                    let before = self.sums_so_far(s, queries[g], 2 * column + half);
+                    s.store(s.fma(before, s.splat(shrink[g]), sums[half]), self.sums(queries[g], 2 * column + half));
+                }
+            }
+        }
+    }
+
+    /// Register `index` of a query's weighted sums.
+    #[inline(always)]
+    fn sums(&mut self, Query { row, head }: Query, index: usize) -> &mut [f32; LANES] {
+        let at = head * self.heads.shape.value_dim() + index * LANES;
+        self.rows[row].1[at..].first_chunk_mut().expect("a head has so many numbers")
+    }
+
+    #[inline(always)]
+    fn sums_so_far<S: Simd>(&mut self, s: S, query: Query, index: usize) -> S::V {
+        if self.is_first { s.splat(0.0) } else { s.load(self.sums(query, index)) }
+    }
+}
+
+/// `G` queries and 16 packed keys, a register's worth of elements in each step.
+struct Tile<'a, T, const G: usize> {
+    queries: [&'a [Line]; G],
+    keys: &'a [[Line; LANES]],
+    numbers: PhantomData<T>,
+}
+
+impl<T: Packs, const G: usize> Tile<'_, T, G> {
+    /// As `Numbers::scores`: what is a lane there is a register here.
+    #[inline(always)]
+    fn scores<S: Simd>(&self, s: S) -> [S::V; G] {
+        let first = add(s, self.four_leaves(s, 0), self.four_leaves(s, 4));
+        add(s, first, add(s, self.four_leaves(s, 8), self.four_leaves(s, 12)))
+    }
+
+    /// Of [`Simd::FOLD_ORDER`], as many at a time as keep their sums in registers.
+    #[inline(always)]
+    fn four_leaves<S: Simd>(&self, s: S, first: usize) -> [S::V; G] {
+        if S::ROWS >= 2 * G {
+            let [a, b, c, d] = self.leaves(s, first);
+            return add(s, add(s, a, b), add(s, c, d));
+        }
+        let ([a], [b]) = (self.leaves(s, first), self.leaves(s, first + 1));
+        let two = add(s, a, b);
+        let ([c], [d]) = (self.leaves(s, first + 2), self.leaves(s, first + 3));
+        add(s, two, add(s, c, d))
+    }
+
+    #[inline(always)]
+    fn leaves<S: Simd, const L: usize>(&self, s: S, first: usize) -> [[S::V; G]; L] {
+        let mut sums = [[s.splat(0.0); G]; L];
+        assert!(!self.keys.is_empty());
+        for (step, keys) in self.keys.iter().enumerate() {
+            for l in 0..L {
+                let lane = S::FOLD_ORDER[first + l];
+                for g in 0..G {
+                    let query = self.queries[g][step].0[lane];
+                    sums[l][g] = match T::PAIRED {
+                        true => s.dot_pairs(sums[l][g], s.words(&keys[lane].0), s.splat_word(query)),
+                        false => s.fma(s.splat(f32::from_bits(query)), load(s, &keys[lane]), sums[l][g]),
+                    };
+                }
+            }
+        }
+        sums
+    }
+}
+
+#[inline(always)]
+fn add<S: Simd, const G: usize>(s: S, mut a: [S::V; G], b: [S::V; G]) -> [S::V; G] {
+    for g in 0..G {
+        a[g] = s.add(a[g], b[g]);
+    }
+    a
+}
