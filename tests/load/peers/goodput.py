@@ -4,14 +4,19 @@ Every server gets all processors and the same KV memory in total. A point sends 
 arrivals, starting from a cache without them; at one rate all servers get the same requests at the same times. Rates
 double or halve until the limit is bracketed, and are then bisected down to a factor of 2^(1/4).
 
+With several rounds the servers take turns, and those that wait stay up. Later rounds have only the best step size
+of each kind of server, and search from its last goodput. The figure is the median round.
+
 OUT gets millload's results of each point. points.json, goodput.md and goodput.svg are written there too.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import pathlib
+import re
 import signal
 import subprocess
 import sys
@@ -56,24 +61,39 @@ def vllm_with(step_tokens: int, dtype: str) -> Any:
     return vllm(dtype, "--block-size", 32, "--max-num-batched-tokens", step_tokens, "--max-num-seqs", 64, *quiet)
 
 
-def servers(dtype: str) -> dict[str, Any]:
-    """Each kind of server with each step size, as KIND-TOKENS."""
+def servers(dtype: str, folder: pathlib.Path = pathlib.Path()) -> dict[str, Any]:
+    """Each kind of server with each step size, as KIND-TOKENS or KIND-slo. The latter keeps its state in `folder`."""
 
-    def kinds(tokens: int) -> dict[str, Any]:
-        step = ("--step-tokens", tokens)
+    def kinds(*step: Any) -> dict[str, Any]:
         return {
             "disaggregated": ours("bf16", *PAIR, *step, sharing=2),
             "always-split": ours("bf16", *PAIR, *step, "--route", "split", sharing=2),
             "aggregated": ours("bf16", *WHOLE, *step),
-            "vllm": vllm_with(tokens, dtype),
         }
 
-    return {f"{kind}-{tokens}": start for tokens in STEP_TOKENS for kind, start in kinds(tokens).items()}
+    steps = {tokens: kinds("--step-tokens", tokens) | {"vllm": vllm_with(tokens, dtype)} for tokens in STEP_TOKENS}
+    sized = [*steps.items(), ("slo", kinds("--dir", folder))]
+    return {f"{kind}-{step}": start for step, starts in sized for kind, start in starts.items()}
+
+
+def tpot_ms(slo: str) -> int | None:
+    found = re.search(r"tpot=([\d.]+)(ms|s)\b", slo)
+    return round(float(found[1]) * (1 if found[2] == "ms" else 1000)) if found else None
+
+
+def start(args: argparse.Namespace, name: str, stack: contextlib.ExitStack) -> Any:
+    print(f"starting {name}", file=sys.stderr, flush=True)
+    scratch = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    server = stack.enter_context(Server(args, servers(args.vllm_dtype, scratch / "cluster")[name], scratch))
+    if name.endswith("-slo"):
+        run([args.bin / "millctl", "config", "set", f"slo.tpot_ms={tpot_ms(args.slo)}", "--dir", scratch / "cluster"])
+    return server
 
 
 class Point(NamedTuple):
     server: str
     trace: str
+    round: int
     number: int
     rate: float
     requests: int
@@ -86,9 +106,11 @@ class Point(NamedTuple):
 
 
 class Curve(NamedTuple):
-    """The points of one server on one trace, in the order in which they were measured."""
+    """The points of one server on one trace in one round, in the order in which they were measured."""
 
     first_rate: int
+    # Between rates, until the limit is bracketed.
+    stride: int
     points: list[Point]
 
     def best(self) -> Point | None:
@@ -97,6 +119,14 @@ class Curve(NamedTuple):
     def failed(self) -> Point | None:
         return min((point for point in self.points if not point.passed()), key=lambda point: point.rate, default=None)
 
+    def merit(self) -> tuple[float, float]:
+        """Goodput, and for ties the share within the SLO at the next rate."""
+        best, failed = self.best(), self.failed()
+        return best.rate if best else 0.0, failed.good / failed.requests if failed else 1.0
+
+    def next_round(self) -> Curve:
+        return Curve((self.best() or self.points[-1]).number, 1, [])
+
     def next_rate(self) -> int | None:
         best, failed = self.best(), self.failed()
         if len(self.points) == POINTS_MAX:
@@ -104,8 +134,12 @@ class Curve(NamedTuple):
         if best and failed:
             return (best.number + failed.number) // 2 if failed.number - best.number > 1 else None
         if failed:
-            return failed.number - RATES_PER_DOUBLING
-        return best.number + RATES_PER_DOUBLING if best else self.first_rate
+            return failed.number - self.stride
+        return best.number + self.stride if best else self.first_rate
+
+
+# The rounds of each trace and server.
+Curves = dict[tuple[str, str], list[Curve]]
 
 
 def longest_gap_ms(record: dict[str, Any]) -> float:
@@ -114,15 +148,16 @@ def longest_gap_ms(record: dict[str, Any]) -> float:
     return max(record["gap_max_us"] / 1e3, (record["end_ns"] - record["last_ns"]) / 1e6 if cut_off else 0.0)
 
 
-def measure(args: argparse.Namespace, url: str, server: str, name: str, number: int) -> Point:
+def measure(args: argparse.Namespace, url: str, curve: tuple[str, str], round_: int, number: int) -> Point:
+    name, server = curve
     trace, rate = TRACES[name], 2 ** (number / RATES_PER_DOUBLING)
-    out = args.out / f"{server}-{name}-{rate:.2f}"
+    out = args.out / f"{server}-{name}-{rate:.2f}{f'-round-{round_ + 1}' if round_ else ''}"
     out.mkdir(parents=True, exist_ok=True)
     millload, plan = args.bin / "millload", out / "plan.jsonl"
     rows = ["--requests", max(2, round(rate * args.seconds * trace.duration)), "--arrivals", "poisson"]
     sizes = ["--block-tokens", trace.block_tokens, "--output-max", OUTPUT_TOKENS_MAX]
     # Another vocabulary gives other tokens and the same arrivals.
-    tokens = ["--vocabulary", f"{1000 + number}..30000"]
+    tokens = ["--vocabulary", f"{1000 + 100 * round_ + number}..30000"]
     run([millload, "plan", "-o", plan, "trace", args.traces / trace.file, *rows, *sizes, *tokens])
     # The rate of a few random arrivals is far from their mean rate, so their span is set exactly.
     due_s = [json.loads(line)["due_ns"] / 1e9 for line in plan.read_text().splitlines()[1:]]
@@ -132,16 +167,22 @@ def measure(args: argparse.Namespace, url: str, server: str, name: str, number: 
     result = json.loads((out / "result.json").read_text())
     good = sum(goodput["good"] for goodput in result["goodput"])
     stall_ms = max(longest_gap_ms(json.loads(line)) for line in (out / "requests.jsonl").read_text().splitlines())
-    return Point(server, name, number, rate, result["counted"], good, result["counted"] - result["ok"], stall_ms)
+    return Point(
+        server, name, round_, number, rate, result["counted"], good, result["counted"] - result["ok"], stall_ms
+    )
 
 
-def summary(curves: dict[tuple[str, str], Curve]) -> list[dict[str, Any]]:
+def summary(curves: Curves) -> list[dict[str, Any]]:
     rows = []
-    for (trace, server), curve in sorted(curves.items(), key=lambda item: item[0][0]):
-        if curve.points:
-            best, failed = curve.best(), curve.failed()
+    for (trace, server), all_rounds in sorted(curves.items(), key=lambda item: item[0][0]):
+        if rounds := [curve for curve in all_rounds if curve.points]:
+            median = sorted(rounds, key=Curve.merit)[(len(rounds) - 1) // 2]
+            best, failed = median.best(), median.failed()
             limit = {"best": best and best._asdict(), "failed": failed and failed._asdict()}
-            rows.append({"trace": trace, "server": server, **limit, "points": [p._asdict() for p in curve.points]})
+            points = [point._asdict() for curve in rounds for point in curve.points]
+            rows.append(
+                {"trace": trace, "server": server, **limit, "points": points, "rounds": [c.merit()[0] for c in rounds]}
+            )
     return rows
 
 
@@ -150,33 +191,38 @@ def table(rows: list[dict[str, Any]]) -> str:
         return f"{point['rate']:.2f} ({point['good']} of {point['requests']})" if point else "–"
 
     lines = [
-        "| Trace | Server | Goodput/s (within SLO) | Next rate | Longest stall at goodput, ms | At the first rate |",
-        "|---|---|---:|---:|---:|---:|",
+        "| Trace | Server | Goodput/s (in SLO) | Next rate | Longest stall at goodput, ms | At first rate | Rounds |",
+        "|---|---|---:|---:|---:|---:|---|",
     ]
     for row in rows:
         best, first = row["best"], row["points"][0]
         stalls = [f"{best['stall_ms']:.0f}" if best else "–", f"{first['stall_ms']:.0f} ({first['rate']:g}/s)"]
-        lines.append(f"| {' | '.join([row['trace'], row['server'], rate(best), rate(row['failed']), *stalls])} |")
+        rounds = ", ".join(f"{goodput:.2f}" for goodput in row["rounds"])
+        lines.append(
+            f"| {' | '.join([row['trace'], row['server'], rate(best), rate(row['failed']), *stalls, rounds])} |"
+        )
     return "\n".join(lines) + "\n"
 
 
-def save(args: argparse.Namespace, curves: dict[tuple[str, str], Curve]) -> None:
+def save(args: argparse.Namespace, curves: Curves) -> None:
     rows = summary(curves)
     about = {"slo": args.slo, "attainment": ATTAINMENT, "curves": rows}
     (args.out / "points.json").write_text(json.dumps(about, indent=1) + "\n")
     (args.out / "goodput.md").write_text(table(rows))
 
 
-def search(args: argparse.Namespace, curves: dict[tuple[str, str], Curve], server: Any, name: str, end: float) -> None:
-    """Measures one server until `end`, which its traces share. A curve's first point is measured in any case."""
-    for index, trace in enumerate(TRACES):
-        durations = [later.duration for later in list(TRACES.values())[index:]]
+def search(args: argparse.Namespace, curves: Curves, server: Any, name: str, end: float) -> None:
+    """One server's round, until `end`, which its traces share. A curve's first point is measured in any case."""
+    for index, trace in enumerate(args.names):
+        durations = [TRACES[later].duration for later in args.names[index:]]
         curve_end = time.monotonic() + (end - time.monotonic()) * durations[0] / sum(durations)
-        curve = curves.setdefault((trace, name), Curve(TRACES[trace].first_rate, []))
+        rounds = curves.setdefault((trace, name), [])
+        curve = rounds[-1].next_round() if rounds else Curve(TRACES[trace].first_rate, RATES_PER_DOUBLING, [])
+        rounds.append(curve)
         while (number := curve.next_rate()) is not None:
             if curve.points and time.monotonic() + args.seconds * durations[0] > curve_end:
                 break
-            point = measure(args, server.url, name, trace, number)
+            point = measure(args, server.url, (trace, name), len(rounds) - 1, number)
             curve.points.append(point)
             save(args, curves)
             print(f"  {point}", file=sys.stderr, flush=True)
@@ -185,12 +231,55 @@ def search(args: argparse.Namespace, curves: dict[tuple[str, str], Curve], serve
                 raise RuntimeError(f"stopped answering:\n{server.log.read_text(errors='replace')[-2000:]}")
 
 
+def kind_of(name: str) -> str:
+    return name.rpartition("-")[0]
+
+
+def best_of_kinds(args: argparse.Namespace, curves: Curves, names: list[str]) -> list[str]:
+    """The servers whose first round was the best of their kind on some trace."""
+    best = set()
+    for trace in args.names:
+        ranked = sorted((curves[trace, name][0].merit(), name) for name in names)
+        best |= {*{kind_of(name): name for _, name in ranked}.values()}
+    return [name for name in names if name in best]
+
+
+def run_rounds(args: argparse.Namespace, curves: Curves) -> list[str]:
+    """Gives the servers that failed."""
+    end, failed = time.monotonic() + 60 * args.minutes, []
+    turns = len(args.servers) + (args.rounds - 1) * len({kind_of(name) for name in args.servers})
+    with contextlib.ExitStack() as everything:
+        stacks = {name: everything.enter_context(contextlib.ExitStack()) for name in args.servers}
+        running: dict[str, Any] = {}
+        for round_ in range(args.rounds):
+            for name in list(running) if round_ else args.servers:
+                try:
+                    running[name] = running.get(name) or start(args, name, stacks[name])
+                    search(
+                        args, curves, running[name], name, time.monotonic() + (end - time.monotonic()) / max(turns, 1)
+                    )
+                except FAILURES as error:
+                    failed.append(name)
+                    running.pop(name, None)
+                    print(f"{name} failed: {error}", file=sys.stderr, flush=True)
+                turns -= 1
+                kept = best_of_kinds(args, curves, list(running)) if args.rounds > 1 else []
+                running = {name: running[name] for name in kept}
+                for other in stacks.keys() - running.keys():
+                    stacks[other].close()
+    return failed
+
+
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name in ("bin", "model", "cache", "traces", "out"):
         parser.add_argument(f"--{name}", type=pathlib.Path, required=True)
-    default = "vllm-64,vllm-128,vllm-256,disaggregated-128,always-split-256,aggregated-128"
-    parser.add_argument("--servers", default=default, help="KIND-N computes at most N tokens in a step")
+    default = "vllm-64,vllm-128,vllm-256,disaggregated-128,always-split-256,aggregated-slo"
+    parser.add_argument(
+        "--servers", default=default, help="KIND-N computes at most N tokens in a step; KIND-slo sizes steps"
+    )
+    parser.add_argument("--only", choices=TRACES, help="one of the traces")
+    parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--vllm-dtype", default="bfloat16", help="float32 is faster on AVX2")
     parser.add_argument("--slo", default=SLO)
     parser.add_argument("--timeout", type=int, default=TIMEOUT_S, help="seconds for a request; raise it with the SLO")
@@ -201,7 +290,12 @@ def arguments() -> argparse.Namespace:
     args.servers = args.servers.split(",")
     if unknown := {*args.servers} - {*servers(args.vllm_dtype)}:
         parser.error(f"no server {', '.join(sorted(unknown))}; there are {', '.join(servers(args.vllm_dtype))}")
-    for trace in TRACES.values():
+    if any(name.endswith("-slo") for name in args.servers) and not tpot_ms(args.slo):
+        parser.error("KIND-slo needs a tpot of at least 1ms in --slo")
+    if args.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    args.names = [args.only] if args.only else list(TRACES)
+    for trace in (TRACES[name] for name in args.names):
         if not (args.traces / trace.file).is_file():
             parser.error(f"no {trace.file} in {args.traces}")
     return args
@@ -212,19 +306,10 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     args = arguments()
     plot = [plotting_python(args.cache), pathlib.Path(__file__).with_name("goodput_plot.py")]
-    end = time.monotonic() + 60 * args.minutes
-    curves: dict[tuple[str, str], Curve] = {}
-    failed = []
-    for index, name in enumerate(args.servers):
-        print(f"starting {name}", file=sys.stderr, flush=True)
-        start = servers(args.vllm_dtype)[name]
-        try:
-            with tempfile.TemporaryDirectory() as scratch, Server(args, start, pathlib.Path(scratch)) as server:
-                share = (end - time.monotonic()) / (len(args.servers) - index)
-                search(args, curves, server, name, time.monotonic() + share)
-        except FAILURES as error:
-            failed.append(name)
-            print(f"{name} failed: {error}", file=sys.stderr, flush=True)
+    curves: Curves = {}
+    try:
+        failed = run_rounds(args, curves)
+    finally:
         if summary(curves):
             subprocess.run([*plot, args.out / "points.json", args.out / "goodput.svg"], check=True)
     print(f"SLO {args.slo}, met by {ATTAINMENT:.0%} of requests; results are in {args.out}\n\n{table(summary(curves))}")
