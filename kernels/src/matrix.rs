@@ -4,18 +4,22 @@
 //! load serves sixteen outputs. For bfloat16 this is also the order that AMX wants. Quantised weights stay quantised, bit for bit, and take the
 //! bytes they take in a GGUF file; block formats: `ggml-common.h`.
 
+mod blocks;
 pub(crate) mod grouped;
+pub(crate) mod integer;
 mod pack;
 
 use half::f16;
 
+pub use self::blocks::BlockFormat;
 pub use self::grouped::GroupedSource;
 use self::grouped::{FP4, FP8, Groups, INT4, NVFP4, Panel};
+use self::integer::{IntegerPanel, Q4_0, Q4_1, Q4_K, Q5_0, Q5_1, Q5_K, Q6_K, Q8_0};
 pub use self::pack::{MatrixError, Packer};
 use crate::buffer::{Buffer, Line};
 use crate::int16::GROUP_STEPS;
 use crate::isa::Isa;
-use crate::lanes::{LANES, Simd, prefetch_l2};
+use crate::lanes::{LANES, Simd};
 use crate::multiply::{load, store};
 
 /// Numbers of one quantised block; every row is filled up to a multiple of it.
@@ -109,19 +113,30 @@ pub struct Matrix {
 
 /// The rows of one source.
 pub(crate) struct Part {
-    /// With `groups`: the format whose codes take as many lines.
+    /// With another encoding than [`Encoding::Plain`]: the format whose arithmetic it takes.
     pub(crate) format: Format,
-    /// Set where the weights are group-quantised; `scales` then is theirs.
-    pub(crate) groups: Option<Groups>,
+    pub(crate) encoding: Encoding,
     /// Index of its first row in the matrix.
     pub(crate) first: usize,
     pub(crate) rows: usize,
     /// Blocks of a row.
     pub(crate) steps: usize,
-    /// `[panels, steps, Format::lines]`.
+    /// Lines of one step of a panel.
+    step_lines: usize,
+    /// Sets of 16 halves that the scales of a panel take.
+    scale_sets: usize,
+    /// `[panels, steps, step_lines]`.
     lines: Buffer,
-    /// `[panels, steps, Format::scales, 16]` halves; of [`Format::Int16`] `[panels, groups, 16]` f32.
+    /// `[panels, steps, Format::scales, 16]` halves; of [`Format::Int16`] `[panels, groups, 16]` f32. Other encodings have their own.
     scales: Buffer,
+}
+
+/// How a part's lines and scales hold its weights.
+pub(crate) enum Encoding {
+    /// As its format says.
+    Plain,
+    Grouped(Groups),
+    Blocks(BlockFormat),
 }
 
 impl Matrix {
@@ -140,7 +155,7 @@ impl Matrix {
     /// Bytes that a product reads at least.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let groups = |part: &Part| part.groups.as_ref().map_or(0, |groups| size_of_val(&*groups.of_column));
+        let groups = |part: &Part| part.groups().map_or(0, |groups| size_of_val(&*groups.of_column));
         self.parts.iter().map(|part| 64 * (part.lines.len() + part.scales.len()) + groups(part)).sum()
     }
 
@@ -187,8 +202,12 @@ impl Matrix {
 impl Part {
     /// Whether the same kernel multiplies both.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
-        let kind = |part: &Self| (part.format, part.groups.as_ref().map(|groups| (groups.code, groups.has_integer_blocks())));
+        let kind = |part: &Self| (part.format, part.groups().map(|groups| groups.code), part.integer_format());
         kind(self) == kind(other)
+    }
+
+    pub(crate) fn groups(&self) -> Option<&Groups> {
+        if let Encoding::Grouped(groups) = &self.encoding { Some(groups) } else { None }
     }
 
     /// Panels of 16 rows; the last may hold fewer, with zeroes behind them.
@@ -199,15 +218,14 @@ impl Part {
     /// The numbers of one panel.
     #[inline(always)]
     pub(crate) fn panel(&self, panel: usize) -> &[Line] {
-        let lines = self.steps * self.format.lines();
+        let lines = self.steps * self.step_lines;
         &self.lines[panel * lines..][..lines]
     }
 
     /// Scales (and minima) of one panel.
     #[inline(always)]
     pub(crate) fn panel_scales(&self, panel: usize) -> &[[u16; LANES]] {
-        let sets = self.steps * self.format.scales();
-        &bytemuck::cast_slice::<Line, [u16; LANES]>(&self.scales)[panel * sets..][..sets]
+        &bytemuck::cast_slice::<Line, [u16; LANES]>(&self.scales)[panel * self.scale_sets..][..self.scale_sets]
     }
 
     /// Scales of one panel of [`Format::Int16`], `[groups, 16]` f32.
@@ -219,7 +237,10 @@ impl Part {
 
     /// Up to 32 numbers of one row.
     fn block(&self, panel: usize, step: usize, lane: usize, out: &mut [f32]) {
-        match self.groups.as_ref().map(|groups| groups.code) {
+        if let Encoding::Blocks(format) = self.encoding {
+            return format.block(self, (panel, step, lane), out);
+        }
+        match self.groups().map(|groups| groups.code) {
             Some(FP8) => return Panel::<FP8>::new(self, panel).block(step, lane, out),
             Some(INT4) => return Panel::<INT4>::new(self, panel).block(step, lane, out),
             Some(NVFP4) => return Panel::<NVFP4>::new(self, panel).block(step, lane, out),
@@ -250,7 +271,15 @@ impl Part {
     /// One panel as `out` takes it, column pair by column pair; those of the later half of a block come between those of the first.
     #[inline(always)]
     pub(crate) fn unpack<S: Simd>(&self, s: S, panel: usize, out: &mut impl Unpacked) {
-        match self.groups.as_ref().map(|groups| groups.code) {
+        match &self.encoding {
+            Encoding::Blocks(BlockFormat::Q5_0) => return IntegerPanel::<Q5_0>::unpack(s, self, panel, out),
+            Encoding::Blocks(BlockFormat::Q5_1) => return IntegerPanel::<Q5_1>::unpack(s, self, panel, out),
+            Encoding::Blocks(BlockFormat::Q4_K) => return IntegerPanel::<Q4_K>::unpack(s, self, panel, out),
+            Encoding::Blocks(BlockFormat::Q5_K) => return IntegerPanel::<Q5_K>::unpack(s, self, panel, out),
+            Encoding::Blocks(BlockFormat::Q6_K) => return IntegerPanel::<Q6_K>::unpack(s, self, panel, out),
+            Encoding::Plain | Encoding::Grouped(_) => (),
+        }
+        match self.groups().map(|groups| groups.code) {
             Some(FP8) => return Panel::<FP8>::new(self, panel).unpack(s, out),
             Some(INT4) => return Panel::<INT4>::new(self, panel).unpack(s, out),
             Some(NVFP4) => return Panel::<NVFP4>::new(self, panel).unpack(s, out),
@@ -277,33 +306,9 @@ impl Part {
                     out.put(s, pair, s.mul(s.floats(low), scale), s.mul(s.floats(high), scale));
                 }
             }
-            Format::Q8_0 => self.unpack_blocks::<S, 8>(s, panel, out),
-            Format::Q4_0 | Format::Q4_1 => self.unpack_blocks::<S, 4>(s, panel, out),
-        }
-    }
-
-    /// As [`Self::unpack`], of blocks of `LINES` lines.
-    #[inline(always)]
-    fn unpack_blocks<S: Simd, const LINES: usize>(&self, s: S, panel: usize, out: &mut impl Unpacked) {
-        let (sets, scales) = (self.format.scales(), self.panel_scales(panel));
-        // Who multiplies goes through pairs of panels: this one's place in the next pair.
-        let next = if panel + 2 < self.panels() { panel + 2 } else { panel };
-        let (next, next_scales) = (self.panel(next).as_chunks::<LINES>().0, self.panel_scales(next));
-        for (step, lines) in self.panel(panel).as_chunks::<LINES>().0.iter().enumerate() {
-            let scale = s.load_f16(&scales[step * sets]);
-            let min = if sets == 2 { s.load_f16(&scales[step * sets + 1]) } else { s.splat(0.0) };
-            let block = Scaled { scale, min, zero: self.format.zero() };
-            prefetch_l2(&next[step]);
-            prefetch_l2(&next_scales[step * sets..][..1]);
-            for (index, line) in lines.iter().enumerate() {
-                let (words, pair) = (s.words(&line.0), step * BLOCK / 2 + 2 * index);
-                if LINES == 8 {
-                    out.quad::<S, false>(s, pair, words, &block);
-                } else {
-                    out.quad::<S, true>(s, pair, s.low_nibbles(words), &block);
-                    out.quad::<S, true>(s, pair + BLOCK / 4, s.high_nibbles(words), &block);
-                }
-            }
+            Format::Q8_0 => IntegerPanel::<Q8_0>::unpack(s, self, panel, out),
+            Format::Q4_0 => IntegerPanel::<Q4_0>::unpack(s, self, panel, out),
+            Format::Q4_1 => IntegerPanel::<Q4_1>::unpack(s, self, panel, out),
         }
     }
 }
@@ -312,7 +317,7 @@ impl Part {
 pub(crate) trait Unpacked {
     /// Takes columns `2 pair` and `2 pair + 1` of all 16 rows. Implementations are `inline(always)`.
     fn put<S: Simd>(&mut self, s: S, pair: usize, low: S::V, high: S::V);
-    /// Takes the four columns from `2 pair` on, which are bytes of a block; with `NIBBLES` none is above 15.
+    /// Takes the four columns from `2 pair` on, which are bytes of a block; with `NIBBLES` none is above 127.
     fn quad<S: Simd, const NIBBLES: bool>(&mut self, s: S, pair: usize, words: S::I, block: &Scaled<S::V>);
 }
 

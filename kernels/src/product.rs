@@ -13,21 +13,19 @@
 //!
 //! Where no instruction multiplies pairs of bfloat16, f32 stands for it, and int16 is the faster format ([`Format::for_bf16`]).
 
+mod ahead;
 mod bytes;
 mod grouped;
 mod int16;
-mod wide;
 
 use std::cell::RefCell;
 use std::ops::Range;
 
-use self::bytes::Bytes;
 use self::grouped::Grouped;
 use self::int16::Int16;
 use crate::buffer::Line;
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, Simd, claim, run, silu};
-use crate::matrix::grouped::Groups;
 use crate::matrix::{BLOCK, Format, InF32, InHalves, Matrix, Part};
 use crate::multiply::{Fetch, LATER_LINES, Later, Multiply, NO_BLOCK, load, rows_by_lanes};
 use crate::rows::{Forms, Norm, Rows, TILE_ROWS};
@@ -148,7 +146,7 @@ fn path(isa: Isa, part: &Part, count: usize, precision: Precision, mixed: bool) 
         Format::Bf16 => halves,
         Format::Int16 => Path::Int16,
         _ if count > precision.bytes_rows_max => halves,
-        _ if part.groups.as_ref().is_none_or(Groups::has_integer_blocks) => Path::Bytes,
+        _ if part.integer_format().is_some() => Path::Bytes,
         _ if isa == Isa::Amx => Path::Plain,
         _ => halves,
     }
@@ -224,7 +222,11 @@ impl Call<'_> {
         let outputs = part.first + panel * LANES..part.first + part.rows.min(panel * LANES + width);
         let far = next.map(|(part, panel)| Far::new(part.panel(panel), last - first));
         let item = Item { call: self, pair, next, far, first, last, outputs };
-        match Grouped::of(&item, path(self.isa, part, self.rows.count(), self.precision, self.mixed)) {
+        let path = path(self.isa, part, self.rows.count(), self.precision, self.mixed);
+        if path == Path::Bytes {
+            return PANELS.with_borrow_mut(|scratch| bytes::compute(&item, scratch));
+        }
+        match Grouped::of(&item, path) {
             Some(grouped) => run(self.isa, grouped),
             None => PANELS.with_borrow_mut(|scratch| run(self.isa, (item, scratch))),
         }
@@ -269,7 +271,7 @@ impl Kernel for (Item<'_>, &mut [Vec<Line>; 2]) {
     #[inline(always)]
     fn run<S: Simd>(self, s: S) {
         let (item, [first, second]) = self;
-        let (call, pair, format) = (item.call, item.pair, item.pair[0].0.format);
+        let (call, pair) = (item.call, item.pair);
         match path(call.isa, pair[0].0, call.rows.count(), call.precision, call.mixed) {
             Path::Plain
                 if item.last - item.first <= WIDENED_ROWS_MAX && pair.iter().all(|(part, _)| part.format == Format::Bf16) =>
@@ -288,15 +290,7 @@ impl Kernel for (Item<'_>, &mut [Vec<Line>; 2]) {
                 }
             }
             Path::Int16 => item.sweep(s, Int16::new(&item)),
-            Path::Bytes if S::PAIRS && format != Format::Q8_0 && item.last - item.first >= wide::ROWS_MIN => match format {
-                Format::Q4_0 => wide::sweep::<S, false>(s, &item, first),
-                _ => wide::sweep::<S, true>(s, &item, first),
-            },
-            Path::Bytes => match format {
-                Format::Q8_0 => item.sweep(s, Bytes::<8, false>::new(&item)),
-                Format::Q4_0 => item.sweep(s, Bytes::<4, false>::new(&item)),
-                _ => item.sweep(s, Bytes::<4, true>::new(&item)),
-            },
+            Path::Bytes => unreachable!("bytes have kernels of their own"),
         }
     }
 }

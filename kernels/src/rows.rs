@@ -16,6 +16,13 @@ const ALONE_MAX: usize = 4096;
 /// Rows of a tile of bfloat16.
 pub(crate) const TILE_ROWS: usize = 16;
 
+/// Rows of a tile of bytes.
+pub(crate) const BYTE_TILE_ROWS: usize = 4;
+/// The codes that stand for zero in the formats of weights that have one.
+pub(crate) const ZERO_CODES: [i32; 4] = [8, 12, 16, 128];
+/// The same in Q6_K, which has a scale for each half of a block.
+pub(crate) const HALF_ZERO_CODE: i32 = 32;
+
 /// Which forms a product reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Forms {
@@ -65,19 +72,23 @@ pub(crate) struct Rows {
     int16: Vec<Line>,
     /// `[rows, groups]`: what those are multiplied by.
     group_scales: Vec<f32>,
-    /// `[rows, steps]` blocks of 32 signed bytes.
-    bytes: Vec<[u32; BLOCK / 4]>,
-    /// `[rows, steps]`.
-    scales: Vec<Scale>,
+    /// `[tiles of 4 rows, steps, 4 rows]`. The last tile has only the rows that are left.
+    bytes: Vec<ByteBlock>,
 }
 
-/// What belongs to a block of bytes.
+/// 32 activations in int8, with all that a matmul needs of them in one cache line.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Scale {
+#[repr(C, align(64))]
+pub(crate) struct ByteBlock {
+    pub(crate) quads: [u32; BLOCK / 4],
     /// What its bytes are multiplied with.
     pub(crate) scale: f32,
     /// The same times their sum.
     pub(crate) shift: f32,
+    /// For each of [`ZERO_CODES`], minus the dot product with weights of that code. Sums start there.
+    pub(crate) offsets: [i32; ZERO_CODES.len()],
+    /// The same for each half, with [`HALF_ZERO_CODE`].
+    pub(crate) half_offsets: [i32; 2],
 }
 
 impl Rows {
@@ -104,13 +115,12 @@ impl Rows {
         grow(&mut self.halves, if forms.halves { count.next_multiple_of(TILE_ROWS) * steps } else { 0 }, Line([0; 16]));
         grow(&mut self.int16, if forms.int16 { count * steps } else { 0 }, Line([0; 16]));
         grow(&mut self.group_scales, if forms.int16 { count * steps.div_ceil(GROUP_STEPS) } else { 0 }, 0.0);
-        grow(&mut self.bytes, if forms.bytes { count * steps } else { 0 }, [0; BLOCK / 4]);
-        grow(&mut self.scales, if forms.bytes { count * steps } else { 0 }, Scale::default());
+        grow(&mut self.bytes, if forms.bytes { count * steps } else { 0 }, ByteBlock::default());
         let (plain, halves) = (&Parts::new(&mut self.plain), &Parts::new(&mut self.halves));
         let (int16, group_scales) = (&Parts::new(&mut self.int16), &Parts::new(&mut self.group_scales));
-        let (bytes, scales) = (&Parts::new(&mut self.bytes), &Parts::new(&mut self.scales));
+        let bytes = &Parts::new(&mut self.bytes);
         team.each(count, ALONE_MAX / columns, |row| {
-            let place = Place { row, steps, forms, plain, halves, int16, group_scales, bytes, scales };
+            let place = Place { row, count, steps, forms, plain, halves, int16, group_scales, bytes };
             SCRATCH.with_borrow_mut(|scratch| {
                 run(isa, Prepare { x: &x[row * columns..][..columns], norm, order, place, scratch });
             });
@@ -148,17 +158,17 @@ impl Rows {
         &self.group_scales[row * groups..][..groups]
     }
 
-    /// `[steps]` blocks of bytes.
-    pub(crate) fn bytes(&self, row: usize) -> &[[u32; BLOCK / 4]] {
-        let steps = self.steps();
-        &self.bytes[row * steps..][..steps]
+    /// The blocks from the first of `row` on, and the distance between its steps. Later rows of its tile follow each.
+    pub(crate) fn bytes(&self, row: usize) -> (&[ByteBlock], usize) {
+        let (first, stride) = byte_row(row, self.count, self.steps);
+        (&self.bytes[first..], stride)
     }
+}
 
-    /// `[steps]`.
-    pub(crate) fn scales(&self, row: usize) -> &[Scale] {
-        let steps = self.steps();
-        &self.scales[row * steps..][..steps]
-    }
+/// The index of a row's first block of bytes, and the distance between its steps.
+fn byte_row(row: usize, count: usize, steps: usize) -> (usize, usize) {
+    let top = row - row % BYTE_TILE_ROWS;
+    (top * steps + row - top, BYTE_TILE_ROWS.min(count - top))
 }
 
 fn grow<T: Clone>(buffer: &mut Vec<T>, len: usize, empty: T) {
@@ -175,14 +185,14 @@ thread_local! {
 /// Where a row goes.
 struct Place<'a> {
     row: usize,
+    count: usize,
     steps: usize,
     forms: Forms,
     plain: &'a Parts<'a, f32>,
     halves: &'a Parts<'a, Line>,
     int16: &'a Parts<'a, Line>,
     group_scales: &'a Parts<'a, f32>,
-    bytes: &'a Parts<'a, [u32; BLOCK / 4]>,
-    scales: &'a Parts<'a, Scale>,
+    bytes: &'a Parts<'a, ByteBlock>,
 }
 
 /// One row.
@@ -200,12 +210,13 @@ impl Kernel for Prepare<'_> {
     fn run<S: Simd>(self, s: S) {
         let Self { x, norm, order, place, scratch } = self;
         let Place { row, steps, forms, .. } = place;
-        let own = if forms.bytes { row * steps..(row + 1) * steps } else { 0..0 };
-        // SAFETY: this row's own ranges, and each row comes once.
-        let (bytes, scales) = unsafe { (place.bytes.part(own.clone()), place.scales.part(own)) };
+        let (first, stride) = byte_row(row, place.count, steps);
+        let own_bytes = (first..).step_by(stride).take(if forms.bytes { steps } else { 0 });
         // Other threads have read what stood there, and stores would wait for each line.
-        claim(bytes);
-        claim(scales);
+        for at in own_bytes.clone() {
+            // SAFETY: this row's own block, and each row comes once.
+            claim(unsafe { place.bytes.part(at..at + 1) });
+        }
         scratch.clear();
         scratch.extend_from_slice(x);
         scratch.resize(steps * BLOCK, 0.0);
@@ -242,8 +253,9 @@ impl Kernel for Prepare<'_> {
                 *scale = round_row(s, blocks, lines);
             }
         }
-        for ((block, bytes), scale) in blocks.iter().zip(bytes).zip(scales) {
-            *scale = quantise(s, block, bytes);
+        for (block, at) in blocks.iter().zip(own_bytes) {
+            // SAFETY: as above.
+            quantise(s, block, &mut unsafe { place.bytes.part(at..at + 1) }[0]);
         }
     }
 }
@@ -279,7 +291,7 @@ fn inverse_rms<S: Simd>(s: S, x: &[f32], eps: f64) -> f32 {
 /// 32 numbers as bytes `q` of -127..=127 with `x = d q`. A block with a number that is not finite has a
 /// `d` that is none either, so it is not lost.
 #[inline(always)]
-fn quantise<S: Simd>(s: S, block: &[[f32; LANES]; 2], bytes: &mut [u32; BLOCK / 4]) -> Scale {
+fn quantise<S: Simd>(s: S, block: &[[f32; LANES]; 2], out: &mut ByteBlock) {
     /// A block without a number so large is taken for zeroes: 127 divided by its largest may be infinite.
     const SMALLEST: f32 = 127.0 * f32::MIN_POSITIVE;
     let x = [s.load(&block[0]), s.load(&block[1])];
@@ -289,9 +301,15 @@ fn quantise<S: Simd>(s: S, block: &[[f32; LANES]; 2], bytes: &mut [u32; BLOCK / 
     let inverse = if largest >= SMALLEST { 127.0 / largest } else { 0.0 };
     let (inverse, round) = (s.splat(inverse), s.splat(ROUND));
     let shifted = [s.fma(x[0], inverse, round), s.fma(x[1], inverse, round)];
-    s.store_bytes(shifted[0], shifted[1], bytes);
+    s.store_bytes(shifted[0], shifted[1], &mut out.quads);
     // A number that is not finite is none here either: infinity by an inverse of zero.
-    let sum = s.sum(s.add(s.sub(shifted[0], round), s.sub(shifted[1], round)));
-    let scale = largest / 127.0 + 0.0 * sum;
-    Scale { scale, shift: scale * sum }
+    let (first, second) = (s.sum(s.sub(shifted[0], round)), s.sum(s.sub(shifted[1], round)));
+    out.scale = largest / 127.0 + 0.0 * (first + second);
+    out.shift = out.scale * (first + second);
+    // Sums of 32 bytes fit 16 bits, so nothing overflows below.
+    let (first, second) = (i32::from(first as i16), i32::from(second as i16));
+    out.half_offsets = [-HALF_ZERO_CODE * first, -HALF_ZERO_CODE * second];
+    for (offset, zero) in out.offsets.iter_mut().zip(ZERO_CODES) {
+        *offset = -zero * (first + second);
+    }
 }

@@ -45,6 +45,8 @@ const STREAM_BYTES: usize = 512 << 20;
 /// Bytes that one thread takes at a time there.
 const STREAM_PART: usize = 4 << 20;
 
+const INT8_FIGURE: &str = "limit: int8 dot products, GMAC/s";
+
 /// Takes one value of a named figure.
 pub type Out<'a> = dyn FnMut(&str, f64) + 'a;
 
@@ -158,6 +160,9 @@ fn round(limits: &Limits, engines: &mut [(&str, ModelEngine)], plan: &Plan, out:
         if let Some(figure) = turn_figure(name).filter(|figure| plan.wants(figure)) {
             out(&figure, turn_ms(engine)?);
         }
+    }
+    if plan.wants(INT8_FIGURE) {
+        out(INT8_FIGURE, millrace_kernels::peak::int8_macs_per_s(&limits.team) / 1e9);
     }
     PROMPTS.into_iter().try_for_each(|tokens| prefill(limits, engines, tokens, plan, out))
 }

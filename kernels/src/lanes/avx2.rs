@@ -101,6 +101,18 @@ multiply_add! {
     add_nibbles = "vpmaddubsw", "vpaddw";
 }
 
+/// `sum` and both halves of each word of `halves`. Assembly, as above.
+#[inline]
+#[target_feature(enable = "avx2")]
+fn add_halves(mut sum: __m256i, halves: __m256i) -> __m256i {
+    let words = _mm256_madd_epi16(halves, _mm256_set1_epi16(1));
+    // SAFETY: an instruction of AVX2, which this function asks for, between registers.
+    unsafe {
+        std::arch::asm!("vpaddd {0}, {0}, {1}", inout(ymm_reg) sum, in(ymm_reg) words, options(nomem, nostack, preserves_flags))
+    };
+    sum
+}
+
 impl<const DOT: bool> Simd for Avx2<DOT> {
     type V = [__m256; 2];
     type I = [__m256i; 2];
@@ -108,6 +120,7 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
     const ROWS_ALONE: usize = 6;
     const BYTE_ROWS: usize = 2;
     const BYTE_ROWS_ALONE: usize = 4;
+    const CENTERS_Q8: bool = !DOT;
 
     avx2! {
         add(a: Self::V, b: Self::V) -> Self::V = _mm256_add_ps(a, b);
@@ -118,6 +131,7 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
         max(a: Self::V, b: Self::V) -> Self::V = _mm256_max_ps(a, b);
         low_nibbles(x: Self::I) -> Self::I = _mm256_and_si256(x, _mm256_set1_epi8(15));
         high_nibbles(x: Self::I) -> Self::I = _mm256_and_si256(_mm256_srli_epi16::<4>(x), _mm256_set1_epi8(15));
+        or(a: Self::I, b: Self::I) -> Self::I = _mm256_or_si256(a, b);
         floats(x: Self::I) -> Self::V = _mm256_cvtepi32_ps(x);
         cast_floats(x: Self::I) -> Self::V = _mm256_castsi256_ps(x);
         low_halves(x: Self::I) -> Self::V = _mm256_castsi256_ps(_mm256_slli_epi32::<16>(x));
@@ -250,6 +264,18 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
     }
 
     #[inline(always)]
+    fn shift_left(self, x: Self::I, bits: u32) -> Self::I {
+        // SAFETY: `self` proves AVX2.
+        unsafe { both!(x => _mm256_sllv_epi32(x, _mm256_set1_epi32(bits as i32))) }
+    }
+
+    #[inline(always)]
+    fn shift_right(self, x: Self::I, bits: u32) -> Self::I {
+        // SAFETY: `self` proves AVX2.
+        unsafe { both!(x => _mm256_srlv_epi32(x, _mm256_set1_epi32(bits as i32))) }
+    }
+
+    #[inline(always)]
     fn lookup(self, x: Self::I, table: &[u8; 16]) -> Self::I {
         // SAFETY: `self` proves AVX2; 16 bytes are read from an array of 16.
         unsafe {
@@ -292,6 +318,36 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
         }
     }
 
+    /// The weight's sign moves to the activation, so that two products are 2 * 128 * 127 at most, which 16 bits hold.
+    #[inline(always)]
+    fn dot_q8(self, sum: Self::I, w: Self::I, x: u32) -> Self::I {
+        if DOT {
+            return self.dot_bytes(sum, w, x);
+        }
+        // SAFETY: `self` proves AVX2.
+        unsafe {
+            let signed = both!(w => _mm256_xor_si256(w, _mm256_set1_epi8(-128)));
+            let x = _mm256_set1_epi32(x as i32);
+            let halves = both!(signed => _mm256_maddubs_epi16(_mm256_abs_epi8(signed), _mm256_sign_epi8(x, signed)));
+            both!(sum, halves => add_halves(sum, halves))
+        }
+    }
+
+    /// Four products are 4 * 63 * 127 at most, which 16 bits hold.
+    #[inline(always)]
+    fn dot_q6(self, sum: Self::I, [first, second]: [Self::I; 2], x: [u32; 2]) -> Self::I {
+        if DOT {
+            return self.dot_bytes(self.dot_bytes(sum, first, x[0]), second, x[1]);
+        }
+        // SAFETY: `self` proves AVX2.
+        unsafe {
+            let x = [_mm256_set1_epi32(x[0] as i32), _mm256_set1_epi32(x[1] as i32)];
+            both!(sum, first, second => {
+                add_halves(sum, _mm256_add_epi16(_mm256_maddubs_epi16(first, x[0]), _mm256_maddubs_epi16(second, x[1])))
+            })
+        }
+    }
+
     /// Sums of two products in each half of a word: eight of them are 8 * 2 * 15 * 127 at most, which 16 bits hold.
     #[inline(always)]
     fn dot_nibbles(self, sum: Self::I, w: Self::I, x: u32) -> Self::I {
@@ -303,12 +359,17 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
     }
 
     #[inline(always)]
-    fn dots(self, sum: Self::I) -> Self::I {
+    fn begin_dots(self, offset: i32) -> Self::I {
+        self.splat_word(if DOT { offset as u32 } else { 0 })
+    }
+
+    #[inline(always)]
+    fn dots(self, sum: Self::I, offset: i32) -> Self::I {
         if DOT {
             return sum;
         }
         // SAFETY: `self` proves AVX2.
-        unsafe { both!(sum => _mm256_madd_epi16(sum, _mm256_set1_epi16(1))) }
+        unsafe { both!(sum => _mm256_add_epi32(_mm256_madd_epi16(sum, _mm256_set1_epi16(1)), _mm256_set1_epi32(offset))) }
     }
 
     #[inline(always)]

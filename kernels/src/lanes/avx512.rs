@@ -58,6 +58,9 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
         dot_int16(sum: __m512i, w: __m512i, x: u32) -> __m512i = _mm512_add_epi32(sum, _mm512_madd_epi16(w, _mm512_set1_epi32(x as i32)));
         floats(x: __m512i) -> __m512 = _mm512_cvtepi32_ps(x);
         masked(x: __m512i, mask: u32) -> __m512i = _mm512_and_si512(x, _mm512_set1_epi32(mask as i32));
+        or(a: __m512i, b: __m512i) -> __m512i = _mm512_or_si512(a, b);
+        shift_left(x: __m512i, bits: u32) -> __m512i = _mm512_sllv_epi32(x, _mm512_set1_epi32(bits as i32));
+        shift_right(x: __m512i, bits: u32) -> __m512i = _mm512_srlv_epi32(x, _mm512_set1_epi32(bits as i32));
         cast_floats(x: __m512i) -> __m512 = _mm512_castsi512_ps(x);
         low_halves(x: __m512i) -> __m512 = _mm512_castsi512_ps(_mm512_slli_epi32::<16>(x));
         high_halves(x: __m512i) -> __m512 = _mm512_castsi512_ps(_mm512_and_si512(x, _mm512_set1_epi32(0xffff_0000u32 as i32)));
@@ -209,7 +212,7 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
         unsafe {
             let x = _mm512_set1_epi32(x as i32);
             if DOT {
-                return _mm512_dpbusd_epi32(sum, w, x);
+                return vpdpbusd(sum, w, x);
             }
             // Bytes 0 and 2, then 1 and 3, as 16-bit numbers: no product or sum of two leaves 32 bits.
             let even =
@@ -220,25 +223,34 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
     }
 
     #[inline(always)]
-    fn dot_bytes_in_order(self, sum: __m512i, w: __m512i, x: u32) -> __m512i {
-        // SAFETY: `self` proves AVX-512, and VNNI where `DOT` is set.
-        if DOT { unsafe { vpdpbusd(sum, w, self.splat_word(x)) } } else { self.dot_bytes(sum, w, x) }
+    fn dot_q6(self, sum: __m512i, w: [__m512i; 2], x: [u32; 2]) -> __m512i {
+        if DOT {
+            return self.dot_bytes(self.dot_bytes(sum, w[0], x[0]), w[1], x[1]);
+        }
+        let halves = self.dot_nibbles(self.dot_nibbles(self.splat_word(0), w[0], x[0]), w[1], x[1]);
+        // SAFETY: `self` proves AVX-512.
+        unsafe { _mm512_add_epi32(sum, self.dots(halves, 0)) }
     }
 
     /// As in `Avx2`.
     #[inline(always)]
     fn dot_nibbles(self, sum: __m512i, w: __m512i, x: u32) -> __m512i {
         if DOT {
-            return self.dot_bytes_in_order(sum, w, x);
+            return self.dot_bytes(sum, w, x);
         }
         // SAFETY: `self` proves AVX-512.
         unsafe { _mm512_add_epi16(sum, _mm512_maddubs_epi16(w, _mm512_set1_epi32(x as i32))) }
     }
 
     #[inline(always)]
-    fn dots(self, sum: __m512i) -> __m512i {
+    fn begin_dots(self, offset: i32) -> __m512i {
+        self.splat_word(if DOT { offset as u32 } else { 0 })
+    }
+
+    #[inline(always)]
+    fn dots(self, sum: __m512i, offset: i32) -> __m512i {
         // SAFETY: `self` proves AVX-512.
-        if DOT { sum } else { unsafe { _mm512_madd_epi16(sum, _mm512_set1_epi16(1)) } }
+        if DOT { sum } else { unsafe { _mm512_add_epi32(_mm512_madd_epi16(sum, _mm512_set1_epi16(1)), _mm512_set1_epi32(offset)) } }
     }
 
     #[inline(always)]
@@ -341,7 +353,7 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
     }
 }
 
-/// Assembly, which the compiler does not reorder.
+/// Assembly, because the compiler otherwise puts those of one sum together, where each waits for the last.
 #[inline]
 #[target_feature(enable = "avx512f,avx512vnni")]
 fn vpdpbusd(mut sum: __m512i, w: __m512i, x: __m512i) -> __m512i {

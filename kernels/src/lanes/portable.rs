@@ -96,6 +96,21 @@ impl Simd for Portable {
     }
 
     #[inline(always)]
+    fn or(self, a: Self::I, b: Self::I) -> Self::I {
+        std::array::from_fn(|i| a[i] | b[i])
+    }
+
+    #[inline(always)]
+    fn shift_left(self, x: Self::I, bits: u32) -> Self::I {
+        x.map(|x| x << bits)
+    }
+
+    #[inline(always)]
+    fn shift_right(self, x: Self::I, bits: u32) -> Self::I {
+        x.map(|x| x >> bits)
+    }
+
+    #[inline(always)]
     fn cast_floats(self, x: Self::I) -> Self::V {
         x.map(f32::from_bits)
     }

@@ -168,7 +168,7 @@ pub(crate) struct Panel<'a, const CODE: Code> {
 impl<'a, const CODE: Code> Panel<'a, CODE> {
     #[inline(always)]
     pub(crate) fn new(part: &'a Part, panel: usize) -> Self {
-        let groups = part.groups.as_ref().filter(|groups| groups.code == CODE).expect("a kernel is chosen by the part's code");
+        let groups = part.groups().filter(|groups| groups.code == CODE).expect("a kernel is chosen by the part's code");
         let each = groups.scale_lines();
         Self {
             lines: part.panel(panel),

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use parking_lot::Mutex;
 
 use super::grouped::{FP8, GroupedSource, Groups, INT4};
-use super::{BLOCK, Format, Matrix, Part, Source};
+use super::{BLOCK, BlockFormat, Encoding, Format, Matrix, Part, Source};
 use crate::buffer::{Arena, Buffer, Line};
 use crate::int16::{GROUP_STEPS, round_panel};
 use crate::isa::Isa;
@@ -99,12 +99,33 @@ impl Packer {
             source.copy_codes(index * LANES, panel[0].0);
             source.copy_scales(index * LANES, groups.count, panel[0].1);
         });
-        Ok(Matrix {
-            parts: vec![Part { format, groups: Some(groups), first: 0, rows, steps, lines, scales }],
-            rows,
-            columns,
-            order: None,
-        })
+        let (step_lines, scale_sets, encoding) = (format.lines(), 2 * groups.scale_lines(), Encoding::Grouped(groups));
+        Ok(Part { format, encoding, first: 0, rows, steps, step_lines, scale_sets, lines, scales }.into_matrix(columns))
+    }
+
+    /// Copies rows of GGUF blocks into order. They keep their size and their values.
+    ///
+    /// # Errors
+    /// [`MatrixError`] when `bytes` are not whole rows of whole blocks, or none, or there is no memory for them.
+    pub fn pack_blocks(&self, columns: usize, blocks: BlockFormat, bytes: &[u8]) -> Result<Matrix, MatrixError> {
+        let ((weights, block_bytes), got) = (blocks.block_size(), bytes.len());
+        let row = columns.div_ceil(weights) * block_bytes;
+        if got == 0 || !got.is_multiple_of(row) || !columns.is_multiple_of(weights) {
+            return Err(MatrixError::Rows { got, row });
+        }
+        let (rows, steps) = (got / row, columns / BLOCK);
+        let (step_lines, scale_sets) = (blocks.step_lines(), columns / weights * blocks.scale_sets());
+        let mut lines = self.zeroed(rows.div_ceil(LANES) * steps * step_lines)?;
+        let mut scales = self.zeroed((rows.div_ceil(LANES) * scale_sets).div_ceil(2))?;
+        let sets = bytemuck::cast_slice_mut::<Line, [u16; LANES]>(&mut scales).chunks_mut(scale_sets);
+        let mut panels: Vec<_> = lines.chunks_mut(steps * step_lines).zip(sets).collect();
+        self.team.chunks(&mut panels, 1, 1, |index, panel| {
+            for (lane, row) in bytes.chunks_exact(row).skip(index * LANES).take(LANES).enumerate() {
+                blocks.copy_row(row, lane, panel[0].0, panel[0].1);
+            }
+        });
+        let (format, encoding) = (Format::Q4_0, Encoding::Blocks(blocks));
+        Ok(Part { format, encoding, first: 0, rows, steps, step_lines, scale_sets, lines, scales }.into_matrix(columns))
     }
 
     fn zeroed(&self, lines: usize) -> Result<Buffer, MatrixError> {
@@ -123,7 +144,8 @@ impl Packer {
         let (rows, steps) = (bytes.len() / row, columns.div_ceil(BLOCK));
         let lines = self.zeroed(rows.div_ceil(LANES) * steps * format.lines())?;
         let scales = self.zeroed((rows.div_ceil(LANES) * panel_sets(format, steps)).div_ceil(2))?;
-        Ok(Part { format, groups: None, first, rows, steps, lines, scales })
+        let (step_lines, scale_sets) = (format.lines(), panel_sets(format, steps));
+        Ok(Part { format, encoding: Encoding::Plain, first, rows, steps, step_lines, scale_sets, lines, scales })
     }
 
     fn fill(&self, part: &mut Part, bytes: &[u8]) {
@@ -133,6 +155,12 @@ impl Packer {
         let places = bytes.chunks(LANES * row_bytes).zip(part.lines.chunks_mut(steps * format.lines())).zip(scales);
         let mut panels: Vec<_> = places.map(|((rows, lines), scales)| Panel { format, rows, row_bytes, lines, scales }).collect();
         self.team.chunks(&mut panels, 1, 1, |_, panel| run(Isa::best(), &mut panel[0]));
+    }
+}
+
+impl Part {
+    fn into_matrix(self, columns: usize) -> Matrix {
+        Matrix { rows: self.rows, parts: vec![self], columns, order: None }
     }
 }
 

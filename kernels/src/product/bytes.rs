@@ -1,85 +1,218 @@
-//! The sums of a product of quantised weights with activations of 8 bits, in whole numbers for each block.
+//! Matmuls of integer weights with int8 activations: an exact dot product for each block of 32, scaled and summed in f32.
+//!
+//! Many rows first expand a pair of panels to a byte for each weight. The arithmetic is the same, so a row has the same bits either way.
 
+#![allow(clippy::needless_range_loop, reason = "iterators over rows and panels, and closures, become calls in the innermost loop")]
+
+use super::ahead::Ahead;
 use super::{Inner, Item};
 use crate::buffer::Line;
-use crate::lanes::{LANES, Simd};
+use crate::lanes::{Kernel, LANES, Simd, run};
+use crate::matrix::integer::{
+    INT4, IntegerFormat, IntegerPanel, MXFP4, Q4_0, Q4_1, Q4_K, Q5_0, Q5_1, Q5_K, Q6_K, Q8_0, QUADS, Scaling,
+};
+use crate::multiply::{load, store};
+use crate::rows::ByteBlock;
 
-/// Quantised weights by bytes: `LINES` lines of numbers for a block, with minima where `MIN`.
-#[derive(Clone, Copy)]
-pub(super) struct Bytes<'a, const LINES: usize, const MIN: bool> {
-    item: &'a Item<'a>,
-    panels: [&'a [[Line; LINES]]; 2],
-    scales: [&'a [[u16; LANES]]; 2],
-}
+/// From this many rows on, expanding the weights once pays.
+const EXPANDED_ROWS_MIN: usize = 32;
+/// Lines of an expanded step: its quads, then its two scales in f32.
+const EXPANDED_LINES: usize = QUADS + 2;
 
-impl<'a, const LINES: usize, const MIN: bool> Bytes<'a, LINES, MIN> {
-    #[inline(always)]
-    pub(super) fn new(item: &'a Item<'a>) -> Self {
-        let panels = item.pair.map(|(part, index)| part.panel(index).as_chunks().0);
-        Self { item, panels, scales: item.pair.map(|(part, index)| part.panel_scales(index)) }
+/// Computes an item whose parts have the same integer format.
+pub(super) fn compute(item: &Item<'_>, scratch: &mut [Vec<Line>; 2]) {
+    let isa = item.call.isa;
+    match item.pair[0].0.integer_format().expect("only integer formats are multiplied in bytes") {
+        Q8_0 => run(isa, Sweep::<Q8_0> { item, scratch }),
+        Q4_0 => run(isa, Sweep::<Q4_0> { item, scratch }),
+        Q4_1 => run(isa, Sweep::<Q4_1> { item, scratch }),
+        Q5_0 => run(isa, Sweep::<Q5_0> { item, scratch }),
+        Q5_1 => run(isa, Sweep::<Q5_1> { item, scratch }),
+        Q4_K => run(isa, Sweep::<Q4_K> { item, scratch }),
+        Q5_K => run(isa, Sweep::<Q5_K> { item, scratch }),
+        Q6_K => run(isa, Sweep::<Q6_K> { item, scratch }),
+        INT4 => run(isa, Sweep::<INT4> { item, scratch }),
+        _ => run(isa, Sweep::<MXFP4> { item, scratch }),
     }
 }
 
-impl<const LINES: usize, const MIN: bool> Inner for Bytes<'_, LINES, MIN> {
+struct Sweep<'a, const F: IntegerFormat> {
+    item: &'a Item<'a>,
+    scratch: &'a mut [Vec<Line>; 2],
+}
+
+impl<const F: IntegerFormat> Kernel for Sweep<'_, F> {
+    #[inline(always)]
+    fn run<S: Simd>(self, s: S) {
+        let Self { item, scratch } = self;
+        let [(first, first_index), (second, second_index)] = item.pair;
+        let panels = [IntegerPanel::<F>::new(first, first_index), IntegerPanel::new(second, second_index)];
+        let (ahead, mut row) = ([Ahead::new(item, 0), Ahead::new(item, 1)], item.first);
+        if const { F != Q8_0 && S::BYTE_ROWS_ALONE >= 4 } && item.last - item.first >= EXPANDED_ROWS_MIN {
+            for p in 0..2 {
+                scratch[p].resize(first.steps * EXPANDED_LINES, Line([0; LANES]));
+                expand(s, &panels[p], &mut scratch[p]);
+            }
+            let tiles = &Tiles::<F, true> { item, panels, ahead, expanded: [scratch[0].as_chunks().0, scratch[1].as_chunks().0] };
+            while row + 4 <= item.last {
+                row += item.tile::<S, _, 4>(s, tiles, row);
+            }
+        }
+        let tiles = &Tiles::<F, false> { item, panels, ahead, expanded: [&[]; 2] };
+        while row < item.last {
+            row += match item.last - row {
+                4.. if const { S::BYTE_ROWS_ALONE >= 4 } => item.tile::<S, _, 4>(s, tiles, row),
+                2.. if const { S::BYTE_ROWS_ALONE >= 2 } => item.tile::<S, _, 2>(s, tiles, row),
+                _ => item.tile::<S, _, 1>(s, tiles, row),
+            };
+        }
+    }
+}
+
+#[inline(always)]
+fn expand<S: Simd, const F: IntegerFormat>(s: S, panel: &IntegerPanel<'_, F>, out: &mut [Line]) {
+    for (step, out) in out.as_chunks_mut::<EXPANDED_LINES>().0.iter_mut().enumerate() {
+        let (lines, scales) = (panel.step(step), panel.scales(s, step));
+        for quad in 0..QUADS {
+            s.store_words(IntegerPanel::<F>::quad(s, lines, quad), &mut out[quad].0);
+        }
+        store(s, scales[0], &mut out[QUADS]);
+        store(s, scales[1], &mut out[QUADS + 1]);
+    }
+}
+
+/// Reads `panels`, or with `EXPANDED` what [`expand`] made of them.
+struct Tiles<'a, const F: IntegerFormat, const EXPANDED: bool> {
+    item: &'a Item<'a>,
+    panels: [IntegerPanel<'a, F>; 2],
+    ahead: [Ahead; 2],
+    expanded: [&'a [[Line; EXPANDED_LINES]]; 2],
+}
+
+impl<const F: IntegerFormat, const EXPANDED: bool> Inner for &Tiles<'_, F, EXPANDED> {
     #[inline(always)]
     fn rows<S: Simd>() -> [usize; 2] {
         [S::BYTE_ROWS, S::BYTE_ROWS_ALONE]
     }
 
-    /// Plain loops over indices: iterators over both panels, and arrays made by closures, become calls and jumps in the innermost loop.
     #[inline(always)]
-    #[allow(clippy::needless_range_loop, reason = "said above")]
     fn tile<S: Simd, const R: usize, const P: usize>(self, s: S, row: usize, panel: usize) -> [[S::V; P]; R] {
-        let rows = self.item.call.rows;
-        let (steps, zero, sets) = (rows.steps(), -self.item.pair[0].0.format.zero(), if MIN { 2 } else { 1 });
-        let (mut panels, mut scales): ([&[[Line; LINES]]; P], [&[_]; P]) = ([&[]; P], [&[]; P]);
-        for p in 0..P {
-            (panels[p], scales[p]) = (&self.panels[panel + p][..steps], &self.scales[panel + p][..steps * sets]);
+        let (rows, mut sums) = (self.item.call.rows, [[s.splat(0.0); P]; R]);
+        let (blocks, stride) = rows.bytes(row);
+        let mut ahead = [self.ahead[panel].at(row - self.item.first, R), self.ahead[panel + P - 1].at(row - self.item.first, R)];
+        for step in 0..rows.steps() {
+            let x: &[ByteBlock; R] = blocks[step.wrapping_mul(stride)..].first_chunk().expect("a tile's rows are in one of `Rows`");
+            let (mut lines, mut scales): ([&[Line]; P], _) = ([&[]; P], [[s.splat(0.0); 2]; P]);
+            for p in 0..P {
+                ahead[p].prefetch();
+                (lines[p], scales[p]) = if EXPANDED {
+                    let lines = &self.expanded[panel + p][step];
+                    (&lines[..], [load(s, &lines[QUADS]), load(s, &lines[QUADS + 1])])
+                } else {
+                    (self.panels[panel + p].step(step), self.panels[panel + p].scales(s, step))
+                };
+            }
+            sums = Step::<F, EXPANDED, R, P> { x, lines }.add_to(s, scales, sums);
         }
-        let (mut x, mut x_scales): ([&[_]; R], [&[_]; R]) = ([&[]; R], [&[]; R]);
-        for r in 0..R {
-            (x[r], x_scales[r]) = (&rows.bytes(row + r)[..steps], &rows.scales(row + r)[..steps]);
-        }
-        let mut later = self.item.later::<R, P>(row, panel);
-        let mut sums = [[s.splat(0.0); P]; R];
-        for step in 0..steps {
-            let later = later.next().line_by_line(LINES == 4);
-            let mut dots = [[s.splat_word(0); P]; R];
-            for i in 0..LINES {
-                later.prefetch(i);
+        sums
+    }
+}
+
+/// 32 columns of `R` rows and `P` panels.
+#[derive(Clone, Copy)]
+struct Step<'a, const F: IntegerFormat, const EXPANDED: bool, const R: usize, const P: usize> {
+    x: &'a [ByteBlock; R],
+    lines: [&'a [Line]; P],
+}
+
+impl<const F: IntegerFormat, const EXPANDED: bool, const R: usize, const P: usize> Step<'_, F, EXPANDED, R, P> {
+    const SCALING: Scaling = IntegerPanel::<F>::SCALING;
+    /// MXFP4's codes go up to 24.
+    const NIBBLES: bool = IntegerPanel::<F>::BITS == 4 && F != MXFP4;
+
+    #[inline(always)]
+    fn add_to<S: Simd>(self, s: S, scales: [[S::V; 2]; P], mut sums: [[S::V; P]; R]) -> [[S::V; P]; R] {
+        if const { matches!(Self::SCALING, Scaling::Halves) } {
+            let (first, second) = (self.dots::<S, 0, 4>(s), self.dots::<S, 4, 8>(s));
+            for r in 0..R {
                 for p in 0..P {
-                    let words = s.words(&panels[p][step][i].0);
-                    if LINES == 8 {
-                        for r in 0..R {
-                            dots[r][p] = s.dot_bytes(dots[r][p], words, x[r][step][i]);
-                        }
-                    } else {
-                        let (low, high) = (s.low_nibbles(words), s.high_nibbles(words));
-                        for r in 0..R {
-                            dots[r][p] = s.dot_nibbles(dots[r][p], low, x[r][step][i]);
-                        }
-                        for r in 0..R {
-                            dots[r][p] = s.dot_nibbles(dots[r][p], high, x[r][step][i + 4]);
-                        }
-                    }
+                    let both = s.fma(second[r][p], scales[p][1], s.mul(first[r][p], scales[p][0]));
+                    sums[r][p] = s.fma(both, s.splat(self.x[r].scale), sums[r][p]);
                 }
             }
+            return sums;
+        }
+        let dots = self.dots::<S, 0, QUADS>(s);
+        for r in 0..R {
             for p in 0..P {
-                let scale = s.load_f16(&scales[p][step * sets]);
-                let min = if MIN { s.load_f16(&scales[p][step * sets + 1]) } else { s.splat(0.0) };
-                for r in 0..R {
-                    let dots = if LINES == 4 { s.dots(dots[r][p]) } else { dots[r][p] };
-                    let (x, dot) = (x_scales[r][step], s.floats(dots));
-                    let product = if MIN {
-                        sums[r][p] = s.fma(min, s.splat(x.shift), sums[r][p]);
-                        s.mul(dot, s.splat(x.scale))
-                    } else {
-                        s.fma(dot, s.splat(x.scale), s.splat(zero * x.shift))
-                    };
-                    sums[r][p] = s.fma(scale, product, sums[r][p]);
+                if const { matches!(Self::SCALING, Scaling::Min) } {
+                    sums[r][p] = s.fma(scales[p][1], s.splat(self.x[r].shift), sums[r][p]);
                 }
+                sums[r][p] = s.fma(scales[p][0], s.mul(dots[r][p], s.splat(self.x[r].scale)), sums[r][p]);
             }
         }
         sums
+    }
+
+    /// The dot products of quads `FROM..TO`, with the format's zero taken off the codes.
+    #[inline(always)]
+    fn dots<S: Simd, const FROM: usize, const TO: usize>(self, s: S) -> [[S::V; P]; R] {
+        let (mut offsets, mut dots) = ([0; R], [[s.splat_word(0); P]; R]);
+        for r in 0..R {
+            offsets[r] = match Self::SCALING {
+                Scaling::Zero(_) if F == Q8_0 && S::CENTERS_Q8 => 0,
+                Scaling::Zero(index) => self.x[r].offsets[index],
+                Scaling::Halves => self.x[r].half_offsets[FROM / 4],
+                Scaling::Min => 0,
+            };
+            dots[r] = [if Self::NIBBLES { s.begin_dots(offsets[r]) } else { s.splat_word(offsets[r] as u32) }; P];
+        }
+        // Written out, because the compiler does not unroll a loop of this size, and a quad's place must be a constant.
+        dots = self.add_two::<S, 0>(s, FROM, dots);
+        dots = self.add_two::<S, 2>(s, FROM, dots);
+        if const { TO - FROM == QUADS } {
+            dots = self.add_two::<S, 4>(s, FROM, dots);
+            dots = self.add_two::<S, 6>(s, FROM, dots);
+        }
+        let mut floats = [[s.splat(0.0); P]; R];
+        for r in 0..R {
+            for p in 0..P {
+                floats[r][p] = s.floats(if Self::NIBBLES { s.dots(dots[r][p], offsets[r]) } else { dots[r][p] });
+            }
+        }
+        floats
+    }
+
+    /// `dots` and the products of quads `from + AT` and the next.
+    #[inline(always)]
+    fn add_two<S: Simd, const AT: usize>(self, s: S, from: usize, mut dots: [[S::I; P]; R]) -> [[S::I; P]; R] {
+        let at = from + AT;
+        if const { F == Q8_0 || Self::NIBBLES } {
+            return self.add_one(s, at + 1, self.add_one(s, at, dots));
+        }
+        for p in 0..P {
+            let codes = [self.quad(s, p, at), self.quad(s, p, at + 1)];
+            for r in 0..R {
+                dots[r][p] = s.dot_q6(dots[r][p], codes, [self.x[r].quads[at], self.x[r].quads[at + 1]]);
+            }
+        }
+        dots
+    }
+
+    #[inline(always)]
+    fn add_one<S: Simd>(self, s: S, at: usize, mut dots: [[S::I; P]; R]) -> [[S::I; P]; R] {
+        for p in 0..P {
+            let codes = self.quad(s, p, at);
+            for r in 0..R {
+                let x = self.x[r].quads[at];
+                dots[r][p] = if Self::NIBBLES { s.dot_nibbles(dots[r][p], codes, x) } else { s.dot_q8(dots[r][p], codes, x) };
+            }
+        }
+        dots
+    }
+
+    #[inline(always)]
+    fn quad<S: Simd>(self, s: S, panel: usize, quad: usize) -> S::I {
+        if EXPANDED { s.words(&self.lines[panel][quad].0) } else { IntegerPanel::<F>::quad(s, self.lines[panel], quad) }
     }
 }

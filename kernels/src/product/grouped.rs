@@ -4,7 +4,7 @@ use super::{Inner, Item, Path};
 use crate::isa::Isa;
 use crate::lanes::{Kernel, Simd};
 use crate::matrix::BLOCK;
-use crate::matrix::grouped::{Code, FP4, FP8, INT4, NVFP4, Panel};
+use crate::matrix::grouped::{Code, FP8, INT4, NVFP4, Panel};
 use crate::rows::TILE_ROWS;
 
 /// Up to this many rows, weights are dequantised in registers. For more it pays to dequantise the panel once.
@@ -20,12 +20,12 @@ pub(super) struct Grouped<'a> {
 impl<'a> Grouped<'a> {
     /// `None` where the item's weights are not group-quantised or are better dequantised first.
     pub(super) fn of(item: &'a Item<'a>, path: Path) -> Option<Self> {
-        let [first, second] = item.pair.map(|(part, _)| part.groups.as_ref().map(|groups| (groups.code, groups.aligned)));
+        let [first, second] = item.pair.map(|(part, _)| part.groups().map(|groups| (groups.code, groups.aligned)));
         let (code, aligned) = first.filter(|_| first == second)?;
         // Tiles sum in another order.
         let few = item.last - item.first <= DECODED_ROWS_MAX && (path == Path::Plain || item.call.isa != Isa::Amx);
         let decoded = few && (code == INT4 || (matches!(code, FP8 | NVFP4) && aligned));
-        (path == Path::Bytes || decoded).then_some(Self { item, code, path })
+        decoded.then_some(Self { item, code, path })
     }
 }
 
@@ -34,8 +34,6 @@ impl Kernel for Grouped<'_> {
     fn run<S: Simd>(self, s: S) {
         let Self { item, code, path } = self;
         match (path, code) {
-            (Path::Bytes, INT4) => sweep(s, item, Nibbles::<INT4>(item)),
-            (Path::Bytes, _) => sweep(s, item, Nibbles::<FP4>(item)),
             (Path::Halves, FP8) if S::PAIRS => sweep(s, item, Decoded::<FP8, true, true>(item)),
             (Path::Halves, NVFP4) if S::PAIRS => sweep(s, item, Decoded::<NVFP4, true, true>(item)),
             (Path::Halves, _) if S::PAIRS => sweep(s, item, Decoded::<INT4, false, true>(item)),
@@ -104,65 +102,6 @@ impl<const CODE: Code, const ALIGNED: bool, const HALVES: bool> Inner for Decode
                             };
                         }
                     }
-                }
-            }
-        }
-        sums
-    }
-}
-
-/// int8 activations by 4-bit weights whose groups are whole steps: an integer dot product for each step.
-#[derive(Clone, Copy)]
-struct Nibbles<'a, const CODE: Code>(&'a Item<'a>);
-
-impl<const CODE: Code> Nibbles<'_, CODE> {
-    /// FP4's values go up to 24, which overflows the 16-bit sums of `dot_nibbles`.
-    #[inline(always)]
-    fn dot<S: Simd>(s: S, sum: S::I, values: S::I, x: u32) -> S::I {
-        if CODE == FP4 { s.dot_bytes(sum, values, x) } else { s.dot_nibbles(sum, values, x) }
-    }
-}
-
-impl<const CODE: Code> Inner for Nibbles<'_, CODE> {
-    #[inline(always)]
-    fn rows<S: Simd>() -> [usize; 2] {
-        [S::BYTE_ROWS, S::BYTE_ROWS_ALONE]
-    }
-
-    #[inline(always)]
-    #[allow(clippy::needless_range_loop, reason = "as in `Bytes`")]
-    fn tile<S: Simd, const R: usize, const P: usize>(self, s: S, row: usize, panel: usize) -> [[S::V; P]; R] {
-        let (rows, panels) = (self.0.call.rows, panels::<CODE, P>(self.0, panel));
-        let steps = rows.steps();
-        let lines: [&[[_; 4]]; P] = std::array::from_fn(|p| &panels[p].lines.as_chunks().0[..steps]);
-        let x: [&[_]; R] = std::array::from_fn(|r| &rows.bytes(row + r)[..steps]);
-        let x_scales: [&[_]; R] = std::array::from_fn(|r| &rows.scales(row + r)[..steps]);
-        let mut later = self.0.later::<R, P>(row, panel);
-        let mut sums = [[s.splat(0.0); P]; R];
-        for step in 0..steps {
-            let later = later.next();
-            let mut dots = [[s.splat_word(0); P]; R];
-            for i in 0..4 {
-                later.prefetch(i);
-                for p in 0..P {
-                    let words = s.words(&lines[p][step][i].0);
-                    let low = Panel::<CODE>::values(s, s.low_nibbles(words));
-                    let high = Panel::<CODE>::values(s, s.high_nibbles(words));
-                    for r in 0..R {
-                        dots[r][p] = Self::dot(s, dots[r][p], low, x[r][step][i]);
-                    }
-                    for r in 0..R {
-                        dots[r][p] = Self::dot(s, dots[r][p], high, x[r][step][i + 4]);
-                    }
-                }
-            }
-            for p in 0..P {
-                let [scale, zero] = panels[p].group(s, panels[p].groups[step][0]);
-                let minus_zero = s.sub(s.splat(0.0), zero);
-                for r in 0..R {
-                    let (x, dot) = (x_scales[r][step], s.floats(if CODE == FP4 { dots[r][p] } else { s.dots(dots[r][p]) }));
-                    let product = s.fma(dot, s.splat(x.scale), s.mul(minus_zero, s.splat(x.shift)));
-                    sums[r][p] = s.fma(scale, product, sums[r][p]);
                 }
             }
         }

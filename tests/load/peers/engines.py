@@ -1,6 +1,6 @@
 """Our engines and other systems', each behind its own server, asked by the same client with the same plans, in turn and in one run.
 
-usage: engines.py --bin target/release --model MODEL --cache FOLDER [--rounds 3] [--short] [--together] [--servers A,B] [--cases C,D] [--beside A] [--kv-gib 2]
+usage: engines.py --bin target/release --model MODEL --cache FOLDER [--rounds 3] [--short] [--together] [--servers A,B] [--cases C,D] [--beside A] [--kv-gib 2] [--ik-bench PATH]
 
 Servers are installed by `install.py` into FOLDER; those that are not there are left out, and that is said. Every round starts each
 server once, asks it everything, and stops it; the figure is the median over rounds, beside the least and the most. All run
@@ -8,6 +8,7 @@ on all processors of this machine; ours is one prefill and one decode node, or (
 as quantised in the file. With `--together` all run from the beginning to the end and take turns at every case, so that a machine whose speed
 changes by the minute is as fast for one as for the other; those that wait have to leave the processors alone. `--beside` adds each figure's ratio
 to that server's in the same round. `llama.cpp-file` needs a GGUF file; transformers is called as a library, for prefill and decode only.
+`--ik-bench` names your own build of ik_llama.cpp's `llama-batched-bench`, which times itself, for prefill and decode only.
 The last table compares Millrace with the best peer in each weight format. Speculative decoding is off: answers to random prompts loop.
 `--short` makes prefill 2 requests, and decode 32 tokens in and 24 out.
 
@@ -37,6 +38,7 @@ import typing
 import urllib.error
 import urllib.request
 
+import ik_llama
 from install import GGUF_TYPES, OFFLINE, OPENVINO_FORMATS, as_directory, as_gguf, as_openvino
 
 # The first start of some compiles for many minutes.
@@ -204,6 +206,8 @@ FORMATS = {
     "Q8_0": ["ours-q8_0-whole", "llama.cpp-q8_0", "openvino-int8", "openvino-int8-f32"],
     "Q4_K_M": ["ours-q4_k_m-whole", "llama.cpp-q4_k_m", "openvino-int4", "openvino-int4-f32"],
 }
+for ik_name, (ik_weights, _) in ik_llama.SETTINGS.items():
+    next(peers for name, peers in FORMATS.items() if name.lower() == ik_weights).append(ik_name)
 
 
 def free_port():
@@ -278,6 +282,22 @@ class Library:
         return case.rows(json.loads(run([*self.command, *case.batch]))) if case.batch else {}
 
 
+class IkLlama:
+    """ik_llama.cpp, in a new process for each case."""
+
+    def __init__(self, args: argparse.Namespace, name: str) -> None:
+        if not args.ik_bench:
+            raise FileNotFoundError("--ik-bench is not given")
+        weights, flags = ik_llama.SETTINGS[name]
+        self.command = [args.ik_bench, "-m", as_gguf(args.cache, args.model, weights), *flags]
+
+    def ask(self, case: Case, _seed: int) -> dict[str, float]:
+        if not case.batch:
+            return {}
+        prompt, output, users, _ = case.batch
+        return case.rows(ik_llama.result(run([*self.command, *ik_llama.arguments(prompt, output, users)])))
+
+
 def run(words):
     done = subprocess.run([str(word) for word in words], capture_output=True, text=True)
     if done.returncode != 0:
@@ -297,7 +317,10 @@ def run_servers(args, names, rounds, figures, left_out):
         for name in names:
             scratch = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
             try:
-                server = Library(args, name) if name in LIBRARIES else stack.enter_context(Server(args, SERVERS[name], scratch))
+                if name in SERVERS:
+                    server = stack.enter_context(Server(args, SERVERS[name], scratch))
+                else:
+                    server = Library(args, name) if name in LIBRARIES else IkLlama(args, name)
                 servers.append((name, server))
             except FAILURES as error:
                 leave_out(name, error, left_out)
@@ -323,13 +346,14 @@ def arguments():
     parser.add_argument("--together", action="store_true")
     parser.add_argument("--short", action="store_true")
     servers = ",".join(itertools.chain(*FORMATS.values()))
-    parser.add_argument("--servers", default=servers, help=f"of {', '.join([*SERVERS, *LIBRARIES])}")
+    parser.add_argument("--servers", default=servers, help=f"of {', '.join([*SERVERS, *LIBRARIES, *ik_llama.SETTINGS])}")
     parser.add_argument("--cases", default="prefill-512,decode-1,decode-8,turn", help=f"of {', '.join(CASES)}")
     parser.add_argument("--beside")
     parser.add_argument("--kv-gib", type=int, default=2)
+    parser.add_argument("--ik-bench", type=pathlib.Path)
     args = parser.parse_args()
     args.cases, args.servers = args.cases.split(","), args.servers.split(",")
-    unknown = {*args.servers} - {*SERVERS, *LIBRARIES} | {*args.cases} - {*CASES} | {args.beside} - {None, *args.servers}
+    unknown = {*args.servers} - {*SERVERS, *LIBRARIES, *ik_llama.SETTINGS} | {*args.cases} - {*CASES} | {args.beside} - {None, *args.servers}
     if unknown:
         parser.error(f"not among the servers or cases: {', '.join(sorted(unknown))}")
     args.cases = [(SHORT_CASES if args.short else CASES)[case] for case in args.cases]

@@ -6,7 +6,7 @@ use half::f16;
 use millrace_checkpoint::spec::{self, Shard, Weight};
 use millrace_checkpoint::{Checkpoint, ModelSpec, TensorType, TensorView};
 use millrace_kernels::matrix::BLOCK;
-use millrace_kernels::{Format, Isa, Matrix, Norm, Packer, Source, convert};
+use millrace_kernels::{BlockFormat, Format, Isa, Matrix, Norm, Packer, Source, convert};
 use tch::{Device, Kind, Tensor};
 
 use crate::backend::weights::{self, Bytes, GatedMlp, Model};
@@ -140,11 +140,7 @@ impl<'a> Loader<'a> {
         let order = quantized::shared_order(&parts);
         let mut matrices = weights.iter().zip(parts).map(|(weight, part)| match part {
             Some(part) => quantized::pack(&self.packer, part, order.as_deref()),
-            None => {
-                let view = self.checkpoint.weight_reblocked(weight, &|rows| self.reblocked(rows))?;
-                let (format, bytes) = self.kept(&view);
-                Ok(self.packer.pack(view.shape.last().copied().unwrap_or(0), &[Source { format, bytes: &bytes }])?)
-            }
+            None => self.pack(&self.checkpoint.weight_reblocked(weight, &|rows| self.reblocked(rows))?),
         });
         let mut matrix = matrices.next().expect("a linear layer has weights")?;
         matrices.try_for_each(|part| part.map(|part| matrix.append(part)))?;
@@ -154,13 +150,22 @@ impl<'a> Loader<'a> {
         Ok(matrix)
     }
 
+    fn pack(&self, view: &TensorView<'_>) -> Result<Matrix, ModelError> {
+        let columns = view.shape.last().copied().unwrap_or(0);
+        if let Some(blocks) = kept_blocks(view.dtype, self.compute.weights) {
+            return Ok(self.packer.pack_blocks(columns, blocks, &view.bytes)?);
+        }
+        let (format, bytes) = self.kept(view);
+        Ok(self.packer.pack(columns, &[Source { format, bytes: &bytes }])?)
+    }
+
     /// Whether the kernels keep any weights in the form of a quantised safetensors checkpoint.
     pub(crate) fn keeps_quantized(&self) -> bool {
         self.compute.weights == Weights::Kept
             && self.checkpoint.tensor_names().any(|name| self.checkpoint.quantized_bytes(name).is_some())
     }
 
-    /// Rows in the blocks of 32 that they would be kept in, so that a rank's slice need not fall between blocks of 256.
+    /// Rows in blocks of 32, for a rank whose slice cuts through blocks of 256.
     fn reblocked<'v>(&self, rows: TensorView<'v>) -> TensorView<'v> {
         let dtype = match kept_format(rows.dtype, &rows.shape, self.compute.weights, self.dtype) {
             Format::Q8_0 if rows.dtype != TensorType::Q8_0 => TensorType::Q8_0,
@@ -219,12 +224,27 @@ pub(crate) fn resident_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, compute:
         let copy = if copied && !never_copied { format(dtype).block_bytes() } else { 0 };
         let blocks = weight.elements().div_ceil(BLOCK);
         let quantized = checkpoint.quantized_weight_bytes(weight).filter(|_| compute.weights == Weights::Kept);
-        Some((quantized.unwrap_or(blocks * kept.block_bytes()) + blocks * copy) as u64)
+        let whole_blocks = weight.cut.as_ref().is_none_or(|cut| !cut.splits_blocks(stored.block().0));
+        let in_blocks = kept_blocks(stored, compute.weights).filter(|_| whole_blocks).and_then(|_| stored.bytes_for(&weight.shape));
+        Some((quantized.or(in_blocks).unwrap_or(blocks * kept.block_bytes()) + blocks * copy) as u64)
     };
     spec.weights().into_iter().filter_map(bytes).sum()
 }
 
-/// The format in memory of a tensor that the file has as `stored`.
+/// The 5-bit and K-quant blocks that stay as the file has them.
+fn kept_blocks(stored: TensorType, weights: Weights) -> Option<BlockFormat> {
+    match stored {
+        _ if weights != Weights::Kept => None,
+        TensorType::Q5_0 => Some(BlockFormat::Q5_0),
+        TensorType::Q5_1 => Some(BlockFormat::Q5_1),
+        TensorType::Q4_K => Some(BlockFormat::Q4_K),
+        TensorType::Q5_K => Some(BlockFormat::Q5_K),
+        TensorType::Q6_K => Some(BlockFormat::Q6_K),
+        _ => None,
+    }
+}
+
+/// The format in memory of a tensor that the file has as `stored`, where [`kept_blocks`] does not apply.
 fn kept_format(stored: TensorType, shape: &[usize], weights: Weights, dtype: Dtype) -> Format {
     let whole_blocks = shape.last().is_some_and(|columns| columns.is_multiple_of(BLOCK));
     match (stored, dtype) {
@@ -267,6 +287,9 @@ fn quantised(numbers: &[f32]) -> Vec<u8> {
     }
     bytes
 }
+
+#[cfg(test)]
+mod block_tests;
 
 #[cfg(test)]
 mod tests {

@@ -1,0 +1,192 @@
+//! Reads the formats whose weights are small integers with a scale for every 32 or 16 columns. Matmuls and dequantisation see them all
+//! through [`IntegerPanel`].
+//!
+//! A step is 32 columns, or eight *quads*: lines with a byte for each of four columns and 16 rows. Q8_0 stores those as they are. Other
+//! formats store four lines of nibbles, quads 0 to 3 in the low ones. A fifth bit takes one more line, with bit `q` of each byte for
+//! quad `q`. A fifth and sixth take two, with two bits for each of four quads.
+
+use super::grouped::{self, Panel};
+use super::{BLOCK, BlockFormat, Encoding, Format, Part, Scaled, Unpacked};
+use crate::buffer::Line;
+use crate::lanes::{LANES, Simd, prefetch_l2};
+use crate::rows::{HALF_ZERO_CODE, ZERO_CODES};
+
+/// Plain numbers, because kernels take them as const parameters.
+pub(crate) type IntegerFormat = u8;
+pub(crate) const Q8_0: IntegerFormat = 0;
+pub(crate) const Q4_0: IntegerFormat = 1;
+pub(crate) const Q4_1: IntegerFormat = 2;
+pub(crate) const Q5_0: IntegerFormat = 3;
+pub(crate) const Q5_1: IntegerFormat = 4;
+pub(crate) const Q4_K: IntegerFormat = 5;
+pub(crate) const Q5_K: IntegerFormat = 6;
+pub(crate) const Q6_K: IntegerFormat = 7;
+pub(crate) const INT4: IntegerFormat = 8;
+pub(crate) const MXFP4: IntegerFormat = 9;
+
+/// Quads of a step.
+pub(crate) const QUADS: usize = BLOCK / 4;
+/// Steps of a K-quant's block of 256.
+pub(super) const K_STEPS: usize = 8;
+/// Sets of 16 halves for such a block. Q4_K and Q5_K: the factors of scales and of minima, then three lines of words with a nibble for
+/// each step: the low bits of its scale, those of its minimum, and the two high bits of both.
+pub(super) const K_SETS: usize = 8;
+/// Q6_K: the factor, then for each step the signed scale of each half.
+pub(super) const Q6_K_SETS: usize = 1 + K_STEPS;
+
+/// What a step's codes `q` stand for, given its two scales `a` and `b`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scaling {
+    /// `a (q - zero)`, with this index into [`ZERO_CODES`].
+    Zero(usize),
+    /// `a q + b`.
+    Min,
+    /// `a (q - 32)` in the first 16 columns, and `b (q - 32)` in the others.
+    Halves,
+}
+
+impl Part {
+    /// `None` unless integer dot products apply.
+    pub(crate) fn integer_format(&self) -> Option<IntegerFormat> {
+        match (&self.encoding, self.format) {
+            (Encoding::Blocks(BlockFormat::Q5_0), _) => Some(Q5_0),
+            (Encoding::Blocks(BlockFormat::Q5_1), _) => Some(Q5_1),
+            (Encoding::Blocks(BlockFormat::Q4_K), _) => Some(Q4_K),
+            (Encoding::Blocks(BlockFormat::Q5_K), _) => Some(Q5_K),
+            (Encoding::Blocks(BlockFormat::Q6_K), _) => Some(Q6_K),
+            (Encoding::Grouped(groups), _) if groups.has_integer_blocks() => {
+                Some(if groups.code == grouped::FP4 { MXFP4 } else { INT4 })
+            }
+            (Encoding::Plain, Format::Q8_0) => Some(Q8_0),
+            (Encoding::Plain, Format::Q4_0) => Some(Q4_0),
+            (Encoding::Plain, Format::Q4_1) => Some(Q4_1),
+            _ => None,
+        }
+    }
+}
+
+/// Sixteen rows of a part in format `F`.
+#[derive(Clone, Copy)]
+pub(crate) struct IntegerPanel<'a, const F: IntegerFormat> {
+    lines: &'a [Line],
+    scales: &'a [[u16; LANES]],
+    int4: Option<Panel<'a, { grouped::INT4 }>>,
+    mxfp4: Option<Panel<'a, { grouped::FP4 }>>,
+}
+
+impl<'a, const F: IntegerFormat> IntegerPanel<'a, F> {
+    /// Stored bits of a weight, and so the lines of a step.
+    pub(crate) const BITS: usize = match F {
+        Q8_0 => 8,
+        Q6_K => 6,
+        Q5_0 | Q5_1 | Q5_K => 5,
+        _ => 4,
+    };
+    pub(crate) const SCALING: Scaling = match F {
+        Q4_0 => Scaling::Zero(0),
+        MXFP4 => Scaling::Zero(1),
+        Q5_0 => Scaling::Zero(2),
+        Q8_0 => Scaling::Zero(3),
+        Q6_K => Scaling::Halves,
+        _ => Scaling::Min,
+    };
+
+    #[inline(always)]
+    pub(crate) fn new(part: &'a Part, panel: usize) -> Self {
+        Self {
+            lines: part.panel(panel),
+            scales: part.panel_scales(panel),
+            int4: (F == INT4).then(|| Panel::new(part, panel)),
+            mxfp4: (F == MXFP4).then(|| Panel::new(part, panel)),
+        }
+    }
+
+    /// The lines of a step, for [`Self::quad`].
+    #[inline(always)]
+    pub(crate) fn step(&self, step: usize) -> &'a [Line] {
+        &self.lines[step * Self::BITS..][..Self::BITS]
+    }
+
+    /// The codes of columns `4 quad..4 quad + 4`, as unsigned bytes.
+    #[inline(always)]
+    pub(crate) fn quad<S: Simd>(s: S, lines: &[Line], quad: usize) -> S::I {
+        if F == Q8_0 {
+            return s.words(&lines[quad].0);
+        }
+        let words = s.words(&lines[quad % 4].0);
+        let low = if quad < 4 { s.low_nibbles(words) } else { s.high_nibbles(words) };
+        let (line, bit, mask) = match Self::BITS {
+            5 => (4, quad as u32, 0x1010_1010),
+            6 => (4 + quad / 4, 2 * (quad % 4) as u32, 0x3030_3030),
+            _ if F == MXFP4 => return Panel::<{ grouped::FP4 }>::values(s, low),
+            _ => return low,
+        };
+        let high = s.words(&lines[line].0);
+        let high = if bit < 4 { s.shift_left(high, 4 - bit) } else { s.shift_right(high, bit - 4) };
+        s.or(low, s.masked(high, mask))
+    }
+
+    /// The two scales of a step, as [`Scaling`] names them.
+    #[inline(always)]
+    pub(crate) fn scales<S: Simd>(&self, s: S, step: usize) -> [S::V; 2] {
+        match (F, self.int4, self.mxfp4) {
+            (Q4_K | Q5_K, ..) => self.k_scales(s, step),
+            (Q6_K, ..) => {
+                let sets = &self.scales[step / K_STEPS * Q6_K_SETS..][..Q6_K_SETS];
+                let (factor, halves) = (s.load_f16(&sets[0]), bytemuck::cast_ref::<_, [[u8; LANES]; 2]>(&sets[1 + step % K_STEPS]));
+                [s.mul(factor, s.load_bytes(&halves[0])), s.mul(factor, s.load_bytes(&halves[1]))]
+            }
+            (Q4_1 | Q5_1, ..) => {
+                let sets = &self.scales.as_chunks::<2>().0[step];
+                [s.load_f16(&sets[0]), s.load_f16(&sets[1])]
+            }
+            (INT4, Some(panel), _) => {
+                let [scale, zero] = panel.group(s, panel.groups[step][0]);
+                [scale, s.mul(scale, s.sub(s.splat(0.0), zero))]
+            }
+            (MXFP4, _, Some(panel)) => panel.group(s, panel.groups[step][0]),
+            _ => [s.load_f16(&self.scales[step]), s.splat(0.0)],
+        }
+    }
+
+    #[inline(always)]
+    fn k_scales<S: Simd>(&self, s: S, step: usize) -> [S::V; 2] {
+        let sets = &self.scales.as_chunks::<K_SETS>().0[step / K_STEPS];
+        let (words, bit) = (&bytemuck::cast_ref::<_, [[u32; LANES]; 4]>(sets)[1..], 4 * (step % K_STEPS) as u32);
+        let high = s.shift_right(s.words(&words[2]), bit);
+        let scale = s.or(s.masked(s.shift_right(s.words(&words[0]), bit), 15), s.masked(s.shift_left(high, 4), 48));
+        let min = s.or(s.masked(s.shift_right(s.words(&words[1]), bit), 15), s.masked(s.shift_left(high, 2), 48));
+        [s.mul(s.load_f16(&sets[0]), s.floats(scale)), s.mul(s.load_f16(&sets[1]), s.floats(min))]
+    }
+
+    /// How to dequantise each half of a step.
+    #[inline(always)]
+    pub(super) fn scaled<S: Simd>(&self, s: S, step: usize) -> [Scaled<S::V>; 2] {
+        let ([a, b], none) = (self.scales(s, step), s.splat(0.0));
+        let (second, min, zero) = match Self::SCALING {
+            Scaling::Zero(index) => (a, none, ZERO_CODES[index] as f32),
+            Scaling::Min => (a, b, 0.0),
+            Scaling::Halves => (b, none, HALF_ZERO_CODE as f32),
+        };
+        [Scaled { scale: a, min, zero }, Scaled { scale: second, min, zero }]
+    }
+
+    /// All columns of a panel, dequantised.
+    #[inline(always)]
+    pub(super) fn unpack<S: Simd>(s: S, part: &'a Part, panel: usize, out: &mut impl Unpacked) {
+        // Matmuls go through pairs of panels: this one's place in the next pair.
+        let (this, next) = (Self::new(part, panel), Self::new(part, if panel + 2 < part.panels() { panel + 2 } else { panel }));
+        for step in 0..part.steps {
+            prefetch_l2(next.step(step));
+            prefetch_l2(&next.scales[step * next.scales.len() / part.steps..][..1]);
+            let (lines, scaled) = (this.step(step), this.scaled(s, step));
+            for quad in 0..QUADS {
+                let (pair, codes) = (step * BLOCK / 2 + 2 * quad, Self::quad(s, lines, quad));
+                match F {
+                    Q8_0 => out.quad::<S, false>(s, pair, codes, &scaled[0]),
+                    _ => out.quad::<S, true>(s, pair, codes, &scaled[quad / 4]),
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,26 @@
+"""The arguments and the output of ik_llama.cpp's `llama-batched-bench`, which the user builds."""
+
+import os
+from typing import Any
+
+# Weights and flags by name. Repacking at load is faster for some formats and slower for others.
+SETTINGS: dict[str, tuple[str, list[str]]] = {
+    f"ik-{weights}{suffix}": (weights, flags)
+    for weights in ("bf16", "q8_0", "q4_k_m")
+    for suffix, flags in (("", []), ("-repacked", ["-rtr"]))
+}
+
+
+def arguments(prompt: int, output: int, users: int) -> list[object]:
+    context = max(1024, users * (prompt + output))
+    return ["-c", context, "-t", os.cpu_count(), "-npp", prompt, "-ntg", output, "-npl", users]
+
+
+def result(printed: str) -> dict[str, Any]:
+    """The last row of its table, as `millload` would report it."""
+    rows = [[cell.strip() for cell in line.strip("| ").split("|")] for line in printed.splitlines() if line.startswith("|")]
+    if len(rows) < 3:
+        raise ValueError(f"llama-batched-bench printed no result: {printed[-500:]}")
+    row = dict(zip(rows[0], rows[-1], strict=True))
+    itl_ms = 1e3 * float(row["T_TG s"]) / int(row["TG"])
+    return {"times": {"ttft_sent": {"mean": 1e3 * float(row["T_PP s"])}, "itl": {"percentiles": [itl_ms]}}}
