@@ -20,7 +20,7 @@ use parking_lot::lock_api::{ArcRwLockReadGuard, ArcRwLockWriteGuard};
 use parking_lot::{MappedRwLockReadGuard, MappedRwLockWriteGuard, RawRwLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub use self::shared::SharedSlab;
-use self::table::PageTable;
+pub(crate) use self::table::PageTable;
 use crate::lanes::prefetch_line;
 use crate::piece::{Part, Piece};
 
@@ -64,6 +64,36 @@ pub enum SlabError {
     },
 }
 
+/// The sizes of a slab.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SlabShape {
+    cell_bytes: usize,
+    layers: usize,
+    slots: usize,
+    /// `None` if every cell has its own page.
+    pages: Option<usize>,
+}
+
+impl SlabShape {
+    /// That of [`KvSlab::new`].
+    #[must_use]
+    pub const fn new(cell_bytes: usize, layers: usize, slots: usize) -> Self {
+        Self { cell_bytes, layers, slots, pages: None }
+    }
+
+    /// The same cells, none of them [mapped](KvSlab::set_mapped), with memory for only so many.
+    #[must_use]
+    pub const fn paged(self, pages: usize) -> Self {
+        Self { pages: Some(pages), ..self }
+    }
+
+    fn table(self) -> Result<PageTable, SlabError> {
+        let Self { cell_bytes, layers, slots, pages } = self;
+        check(cell_bytes, layers, pages.map_or(slots, |pages| pages / layers.max(1)))?;
+        Ok(pages.map_or_else(|| PageTable::fixed(layers, slots), |pages| PageTable::paged(layers, slots, pages)))
+    }
+}
+
 /// The cells of a node. See the module text.
 pub struct KvSlab {
     pages: Vec<Arc<RwLock<Part>>>,
@@ -84,8 +114,7 @@ impl KvSlab {
     /// # Errors
     /// [`SlabError`] when a size is zero, the whole is over the limits, or the system has no room for it.
     pub fn new(cell_bytes: usize, layers: usize, slots: usize) -> Result<Arc<Self>, SlabError> {
-        check(cell_bytes, layers, slots)?;
-        Self::with_table(cell_bytes, layers, PageTable::fixed(layers * slots), None)
+        Self::of(SlabShape::new(cell_bytes, layers, slots))
     }
 
     /// A slab of `slots x layers` cells, none of them [mapped](Self::set_mapped), with memory for `whole_slots x layers`.
@@ -93,11 +122,19 @@ impl KvSlab {
     /// # Errors
     /// As [`Self::new`].
     pub fn paged(cell_bytes: usize, layers: usize, whole_slots: usize, slots: usize) -> Result<Arc<Self>, SlabError> {
-        check(cell_bytes, layers, whole_slots)?;
-        Self::with_table(cell_bytes, layers, PageTable::paged(layers * slots, layers * whole_slots), None)
+        Self::of(SlabShape::new(cell_bytes, layers, slots).paged(layers.saturating_mul(whole_slots)))
     }
 
-    fn with_table(cell_bytes: usize, layers: usize, table: PageTable, file: Option<&File>) -> Result<Arc<Self>, SlabError> {
+    /// A slab of either kind.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn of(shape: SlabShape) -> Result<Arc<Self>, SlabError> {
+        Self::over(shape, None)
+    }
+
+    fn over(shape: SlabShape, file: Option<&File>) -> Result<Arc<Self>, SlabError> {
+        let (SlabShape { cell_bytes, layers, .. }, table) = (shape, shape.table()?);
         let (piece, parts) = Piece::map(cell_bytes, cell_bytes.next_multiple_of(CELL_ALIGN), table.pages_with_spares(), file)
             .map_err(|error| SlabError::NoMemory { bytes: cell_bytes * table.pages(), error: error.to_string() })?;
         let pages = parts.map(|part| Arc::new(RwLock::new(part))).collect();
@@ -152,6 +189,43 @@ impl KvSlab {
     #[must_use]
     pub fn whole_slots(&self) -> usize {
         self.table.pages() / self.layers
+    }
+
+    /// The pages that it has beyond those of [`Self::whole_slots`].
+    #[must_use]
+    pub fn extra_pages(&self) -> usize {
+        self.table.pages() % self.layers
+    }
+
+    /// The page of each cell of a slot, for another view of the same memory.
+    ///
+    /// # Panics
+    /// When `slot` is out of range.
+    #[must_use]
+    pub fn mapping(&self, slot: usize) -> Vec<Option<u32>> {
+        (0..self.layers).map(|layer| self.table.page(self.index(slot, layer)).map(|page| page as u32)).collect()
+    }
+
+    /// Adopts another view's [`Self::mapping`] of a slot. Such a view must not [map](Self::set_mapped) cells itself.
+    ///
+    /// # Panics
+    /// When `slot` or a page is out of range.
+    pub fn follow_mapping(&self, slot: usize, pages: &[Option<u32>]) {
+        pages.iter().enumerate().for_each(|(layer, page)| self.table.follow(self.index(slot, layer), *page));
+    }
+
+    /// How often the [`Self::mapping`] of a slot has changed. Read it before the mapping.
+    ///
+    /// # Panics
+    /// When `slot` is out of range.
+    #[must_use]
+    pub fn remaps(&self, slot: usize) -> u64 {
+        self.table.remaps(self.index(slot, 0))
+    }
+
+    /// Which page each cell has, where the cell of `(slot, layer)` is `slot * layers + layer`.
+    pub(crate) fn table(&self) -> &Arc<PageTable> {
+        &self.table
     }
 
     /// Whether a cell holds anything. Reading an unmapped cell gives bytes without meaning, and what is written to it is lost.

@@ -25,12 +25,26 @@ impl Prefetch {
     }
 }
 
+/// The one budget from which a device's blocks and their sliding windows come, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeviceMemory {
+    /// All of it.
+    pub total_bytes: usize,
+    /// Of a block without its window.
+    pub block_bytes: usize,
+    /// Of a block's window.
+    pub window_bytes: usize,
+}
+
 /// The state of an engine's device pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeviceReport {
-    /// Blocks that the device holds at most.
+    /// Blocks that the device holds at most with all their pages.
     pub blocks: u32,
+    /// One for each kind of device that a step runs on, if those keep only the sliding windows that it reads. Otherwise none.
+    pub memories: Vec<DeviceMemory>,
     /// Tokens of blocks that the device had evicted and took back from host memory, since the start.
     pub host_hit_tokens: u64,
     /// Bytes of all uploads since the start, including KV that arrived from other nodes and from storage.

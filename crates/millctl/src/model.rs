@@ -97,7 +97,7 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
     let spec = checkpoint.spec();
     let (sliding, true_bytes) = (spec.kv_windows(layout), kv_bytes::TrueBytes::of(&spec, layout));
     let (blocks, layers) = (layout.blocks(context), usize::from(layout.layers));
-    let pages = sliding.as_ref().map_or(blocks * layers, |sliding| sliding.sequence_pages(context));
+    let pages = sliding.as_ref().map_or(blocks * layers, |sliding| sliding.pool_pages(blocks));
     let kv = |kind: Kind| {
         let own = kind.letters == attention.letters();
         let token_bytes = if own { true_bytes.token_bytes() } else { kind.cached(|numbers| dtype.vector_bytes(numbers)) * layers };

@@ -99,6 +99,11 @@ pub(crate) trait Backend: Send + Sized {
     /// The rows of a pass that has begun, with this backend's slots in their tables.
     fn placed<'a>(&self, rows: &[Row<'a>]) -> Vec<Row<'a>>;
 
+    /// Whether a cache is in slots of its own, which have their own block tables.
+    fn is_windowed(&self, _: CacheId) -> bool {
+        false
+    }
+
     /// Writes `entries`, `[n, dim]` in f32, to a cache of single vectors, in the KV dtype. See [`Self::gather_entries`] for `places`.
     /// [`Self::write_back`] takes the entries that the pass's tokens complete.
     fn write_entries(&mut self, cache: CacheId, places: &Tensor, entries: &Tensor) -> Result<(), ModelError>;

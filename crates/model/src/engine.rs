@@ -29,6 +29,7 @@ use crate::cuda::{self, Cuda};
 use crate::fast_paths::{FastPath, FastPaths};
 use crate::forward::{Decoder, Forward, StateBackup, StepState};
 use crate::lora::{LoraArgs, RankLoader};
+use crate::pool_size::slab_shape;
 use crate::ranks::Leader;
 use crate::sampler::Output;
 use crate::sampling::draft::DraftModel;
@@ -93,13 +94,17 @@ pub(crate) enum Source<'a> {
     Random(&'a ModelConfig, KvLayout),
 }
 
-/// Which backend computes, and over what KV memory.
+/// Which backend computes.
 #[derive(Clone, Copy)]
 pub(crate) enum BackendChoice {
-    /// With `paged`, a model with sliding windows gets a [paged](KvSlab::paged) slab, whose pages the caller must map.
-    Cpu { paged: bool, cascade: bool },
-    /// The device holds so many of the host's blocks. It computes the addresses of host pages, so its slab is never paged.
-    Cuda { device_blocks: usize, paths: FastPaths },
+    Cpu {
+        cascade: bool,
+    },
+    /// The device has the memory of so many of the host's blocks.
+    Cuda {
+        device_blocks: usize,
+        paths: FastPaths,
+    },
 }
 
 impl ModelEngine {
@@ -124,10 +129,21 @@ impl ModelEngine {
         Self::new(Source::Random(config, layout), &spec, settings, backend)
     }
 
+    /// Every block has all its pages.
     pub(crate) fn new(
         source: Source<'_>,
         spec: &ModelSpec,
         settings: Settings,
+        backend: BackendChoice,
+    ) -> Result<Self, ModelError> {
+        Self::paged(source, spec, (settings, None), backend)
+    }
+
+    /// See [`slab_shape`] for `extra_pages`.
+    pub(crate) fn paged(
+        source: Source<'_>,
+        spec: &ModelSpec,
+        (settings, extra_pages): (Settings, Option<usize>),
         backend: BackendChoice,
     ) -> Result<Self, ModelError> {
         match backend {
@@ -144,13 +160,7 @@ impl ModelEngine {
         }
         // Logits of each step, some megabytes.
         heap::keep_freed();
-        let (windows, slots) = (spec.kv_windows(layout), settings.slots);
-        let slab = match (&windows, backend) {
-            (Some(windows), BackendChoice::Cpu { paged: true, .. }) => {
-                KvSlab::paged(layout.cell_bytes(), layout.layers.into(), slots, windows.slots(slots))?
-            }
-            _ => KvSlab::new(layout.cell_bytes(), layout.layers.into(), slots)?,
-        };
+        let slab = KvSlab::of(slab_shape(spec, layout, settings.slots, extra_pages))?;
         let decoder = backend.load(checkpoint, spec, (layout, &slab), settings)?;
         Self::over(Passes::Alone(decoder), source, spec, (layout, slab))
     }
@@ -276,7 +286,7 @@ impl ModelEngine {
         }
         self.sampler.sample(&rows, computed?, &mut output.rows, self.decoder.own().team());
         self.draft(&rows, &mut output.rows);
-        output.device = self.decoder.own_mut().device_report(&state.prefetches);
+        output.device = self.decoder.device_report(&state.prefetches);
         Ok(output)
     }
 
@@ -395,7 +405,7 @@ impl Engine for ModelEngine {
     }
 
     fn device_report(&mut self) -> Option<DeviceReport> {
-        self.decoder.own_mut().device_report(&std::mem::take(&mut self.prefetches))
+        self.decoder.device_report(&std::mem::take(&mut self.prefetches))
     }
 
     fn is_lost(&self) -> bool {
@@ -460,7 +470,7 @@ impl Settings {
 }
 
 impl BackendChoice {
-    pub(crate) const CPU: Self = Self::Cpu { paged: false, cascade: true };
+    pub(crate) const CPU: Self = Self::Cpu { cascade: true };
 
     /// The CUDA backend with all of its fast paths.
     pub(crate) const fn cuda(device_blocks: usize) -> Self {
@@ -476,7 +486,7 @@ impl BackendChoice {
     ) -> Result<Box<dyn Forward>, ModelError> {
         let Settings { device, dtype, compute, slots, .. } = settings;
         Ok(match self {
-            Self::Cpu { cascade, .. } => {
+            Self::Cpu { cascade } => {
                 tch::set_num_threads(i32::try_from(compute.threads.max(1)).unwrap_or(i32::MAX));
                 let loader = cpu::Loader::new(checkpoint.expect("the CPU backend loads a checkpoint"), dtype, compute);
                 let open = |layout, slab: &Arc<KvSlab>| Ok(Cpu::new(spec, layout, slab, settings).with_cascade_attention(cascade));

@@ -186,10 +186,7 @@ impl Request<'_> {
     pub(crate) fn backend(&self, device_blocks: usize, paths: FastPaths) -> BackendChoice {
         match self.has_device_pool() {
             true => BackendChoice::Cuda { device_blocks, paths },
-            // Ranks do not share a page table.
-            false => {
-                BackendChoice::Cpu { paged: self.placement.sizing.is_some() && self.topology.is_none(), cascade: paths.cascade }
-            }
+            false => BackendChoice::Cpu { cascade: paths.cascade },
         }
     }
 
@@ -223,7 +220,7 @@ impl Request<'_> {
         let (settings, backend) = (self.settings(device, pools.host), self.backend(pools.device, paths));
         let mut engine = match gathered {
             Some(ranks) => ModelEngine::on_ranks(checkpoint, &spec, ranks.load(pools, paths).map_err(PoolError::Ranks)?)?,
-            None => ModelEngine::new(Source::Checkpoint(checkpoint), &spec, settings, backend)?,
+            None => ModelEngine::paged(Source::Checkpoint(checkpoint), &spec, (settings, pools.extra_pages), backend)?,
         };
         engine.take_images(vision);
         engine.gpu = Probed::details(&probed, paths);

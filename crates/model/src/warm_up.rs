@@ -56,6 +56,10 @@ fn singles(slots: Range<usize>) -> impl Iterator<Item = StepRow> {
 pub(crate) fn warm_up(engine: &mut ModelEngine, limits: StepLimits, blocks: usize, positions: usize) -> Result<(), EngineError> {
     let (worst, began) = (WorstSteps { limits, layout: engine.layout(), blocks }, std::time::Instant::now());
     let context = positions.min(blocks * usize::from(worst.layout.block_tokens));
+    let slab = engine.slab().clone();
+    let cells = (0..blocks).flat_map(|slot| (0..slab.layers()).map(move |page| (slot, page)));
+    let borrowed: Vec<_> = cells.filter(|&(slot, page)| !slab.is_mapped(slot, page)).collect();
+    borrowed.iter().for_each(|&(slot, page)| slab.set_mapped(slot, page, true));
     let mut run = |rows: Vec<StepRow>| engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(())).map(drop);
     worst.short(context).into_iter().try_for_each(&mut run)?;
     if tch::Cuda::is_available() {
@@ -64,6 +68,7 @@ pub(crate) fn warm_up(engine: &mut ModelEngine, limits: StepLimits, blocks: usiz
     if let Err(error) = worst.long(context).into_iter().try_for_each(&mut run) {
         tracing::warn!(context, %error, "prompts near the longest context will fail; lower --step-tokens or the KV pool's size");
     }
+    borrowed.iter().rev().for_each(|&(slot, page)| slab.set_mapped(slot, page, false));
     tracing::info!(seconds = began.elapsed().as_secs_f64(), "warmed up");
     Ok(())
 }

@@ -7,6 +7,7 @@
 
 #![allow(unsafe_code)]
 
+mod numbers;
 mod shard;
 mod step;
 mod upload;
@@ -21,8 +22,9 @@ use cudarc::driver::{
 };
 use cudarc::nvrtc::Ptx;
 
+use self::numbers::Numbers;
 use self::shard::RunTable;
-pub use self::shard::{CellRun, Shard, ShardLayer};
+pub use self::shard::{CellRun, Shard, ShardLayer, WindowPool};
 pub use self::step::Staging;
 use self::upload::{Homes, Prefetches};
 use super::cells::CellShape;
@@ -176,6 +178,7 @@ pub struct Scores {
 struct LayerCells {
     kind: usize,
     offset: usize,
+    is_windowed: bool,
 }
 
 /// The kernels of one shape.
@@ -253,22 +256,28 @@ impl Gpu {
     /// [`GpuError`]: no driver, no NVRTC, no such device, or the slab cannot be page-locked.
     pub fn open(ordinal: usize, shape: impl Into<CellShape>, pool: Pool, slab: &KvSlab) -> Result<Self, GpuError> {
         let shape = shape.into();
-        let sizes = [("bytes of a cell", slab.cell_bytes(), shape.cell_bytes()), ("layers", slab.layers(), pool.layers)];
+        let sizes = [
+            ("bytes of a cell", slab.cell_bytes(), shape.cell_bytes()),
+            ("layers", slab.layers(), pool.layers),
+            ("slots with memory", slab.whole_slots(), slab.slots()),
+        ];
         if let Some((what, got, expected)) = sizes.into_iter().find(|(_, got, expected)| got != expected) {
             return Err(GpuError::Shape { what, got, expected });
         }
         if !shape.cell_bytes().is_multiple_of(CELL_ALIGN) {
             return Err(GpuError::Shape { what: "bytes of a cell", got: shape.cell_bytes(), expected: CELL_ALIGN });
         }
-        let layers = (0..pool.layers).map(|layer| Some(LayerCells { kind: 0, offset: layer * shape.cell_bytes() })).collect();
-        Self::open_checked(ordinal, (&[shape], layers), (pool, pool.layers * shape.cell_bytes()), slab)
+        let layers = (0..pool.layers)
+            .map(|layer| Some(LayerCells { kind: 0, offset: layer * shape.cell_bytes(), is_windowed: false }))
+            .collect();
+        Self::open_checked(ordinal, (&[shape], layers), (pool, pool.layers * shape.cell_bytes(), 0), slab)
     }
 
     /// The caller has checked that the pool's cells have their places in those of `slab`.
     fn open_checked(
         ordinal: usize,
         (shapes, layers): (&[CellShape], Vec<Option<LayerCells>>),
-        (pool, slot_bytes): (Pool, usize),
+        (pool, slot_bytes, window_slots): (Pool, usize, usize),
         slab: &KvSlab,
     ) -> Result<Self, GpuError> {
         pool.cells.at_least("bytes of the device's pool", pool.slots * slot_bytes)?;
@@ -281,7 +290,8 @@ impl Gpu {
         let copies = doing("making a stream", context.new_stream())?;
         let piece = slab.piece();
         let mapped = Mapped::new(piece, &context)?;
-        let (homes, prefetches) = (Homes::new(pool.slots, slab.slots(), &context)?, Prefetches::new(pool.slots, &context)?);
+        let slots = pool.slots + window_slots;
+        let (homes, prefetches) = (Homes::new(slots, slab.slots(), &context)?, Prefetches::new(slots, &context)?);
         Ok(Self { pool, slot_bytes, layers, compute, copies, kinds, mapped, homes, prefetches, runs: None })
     }
 
@@ -421,9 +431,9 @@ impl Gpu {
     /// Launches [`Gpu::spill`] for a pool of whole blocks.
     fn spill_cells(&self, layer: usize, (spans, count): (u64, u32)) -> Result<(), GpuError> {
         let (kind, (from, slot_bytes)) = self.cells(layer)?;
-        let to = self.mapped.address + (layer * kind.shape.cell_bytes()) as u64;
+        let (to, homes) = (self.mapped.address + (layer * kind.shape.cell_bytes()) as u64, self.homes.table.address());
         let mut launch = self.copies.launch_builder(&kind.spill);
-        launch.arg(&from).arg(&to).arg(&slot_bytes).arg(&spans).arg(&count).arg(&self.homes.mapped.address);
+        launch.arg(&from).arg(&to).arg(&slot_bytes).arg(&spans).arg(&count).arg(&homes);
         let grid = config([SPILL_BLOCKS.min(count.max(1) as usize), 1, 1]);
         // SAFETY: the arguments are those of `spill` in spill.cu; slots of pool and mapped memory have one shape (`open`). The cells that are written are locked
         // by the caller's landing until the device is through; were it leaked, so would be the memory.
@@ -435,12 +445,14 @@ impl Gpu {
     /// # Errors
     /// As [`Gpu::scatter`].
     pub fn load(&self, slot: usize, cells: Vec<SharedCell>) -> Result<Landing, GpuError> {
-        let layers = self.runs.as_ref().map_or(self.pool.layers, |table| table.cells);
-        if cells.len() != layers || slot >= self.pool.slots {
+        upload::below("slot of the device", slot, self.homes.table.len())?;
+        let (layers, first_cell) = match &self.runs {
+            Some(table) => (table.page_starts(slot).count(), table.page_starts(slot).next().unwrap_or(0)),
+            None => (self.pool.layers, self.homes.of(slot) * self.slot_bytes),
+        };
+        if cells.len() != layers {
             return Err(GpuError::Shape { what: "cells of a slot", got: cells.len(), expected: layers });
         }
-        let home = self.homes.of(slot);
-        let first_cell = self.runs.as_ref().map_or(home * self.slot_bytes, |table| table.first_cell(home));
         let from = self.mapped.piece.start().as_ptr().wrapping_add(first_cell);
         assert!(cells.first().is_none_or(|cell| cell.as_ref().as_ptr() == from), "cells of another slot");
         self.upload(slot, 1, &self.compute)?;
@@ -460,7 +472,8 @@ impl Gpu {
     /// A layer's kernels, and [`Self::slots`] from its cell on.
     fn cells(&self, layer: usize) -> Result<(&Functions, (u64, u64)), GpuError> {
         let cells = self.layer(layer)?.ok_or(GpuError::Shape { what: "cells of the layer", got: 0, expected: 1 })?;
-        Ok((&self.kinds[cells.kind], (self.pool.cells.address + cells.offset as u64, self.slot_bytes as u64)))
+        let (first, slot_bytes) = self.runs.as_ref().filter(|_| cells.is_windowed).map_or(self.slots(), RunTable::window_slots);
+        Ok((&self.kinds[cells.kind], (first + cells.offset as u64, slot_bytes)))
     }
 }
 

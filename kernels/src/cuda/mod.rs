@@ -20,8 +20,8 @@ pub use compile::machine_code;
 pub use delta_net::{DeltaCall, DeltaKernels, DeltaShape, SEGMENT_NUMBERS};
 pub use flash::{Flash, FlashCall, FlashError, TorchTensor};
 pub use gpu::{
-    CellRun, Gpu, GpuError, Landing, OnDevice, Pool, Scores, Shard, ShardLayer, Singles, Split, Staging, device_capability,
-    device_memory, device_name,
+    CellRun, Gpu, GpuError, Landing, OnDevice, Pool, Scores, Shard, ShardLayer, Singles, Split, Staging, WindowPool,
+    device_capability, device_memory, device_name,
 };
 pub use library::{
     LibraryError, driver_version, leave_cudnn_attention, libtorch_version, open_library, open_nvrtc, runtime_version,

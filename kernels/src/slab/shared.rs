@@ -8,24 +8,21 @@ use std::sync::Arc;
 
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, memfd_create};
 
-use super::table::PageTable;
-use super::{CELL_ALIGN, KvSlab, SlabError, check};
+use super::{CELL_ALIGN, KvSlab, SlabError, SlabShape};
 
 /// The memory of a [`KvSlab`], without its locks.
 pub struct SharedSlab {
     file: File,
-    cell_bytes: usize,
-    layers: usize,
-    slots: usize,
+    shape: SlabShape,
 }
 
 impl SharedSlab {
-    /// Memory as for [`KvSlab::new`].
+    /// Memory as for [`KvSlab::of`].
     ///
     /// # Errors
     /// As [`KvSlab::new`].
-    pub fn new(cell_bytes: usize, layers: usize, slots: usize) -> Result<Self, SlabError> {
-        Self::with_file(cell_bytes, layers, slots, |bytes| {
+    pub fn new(shape: SlabShape) -> Result<Self, SlabError> {
+        Self::with_file(shape, |bytes| {
             let file = File::from(memfd_create("millrace-kv", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
             file.set_len(bytes as u64)?;
             fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW)?;
@@ -37,8 +34,8 @@ impl SharedSlab {
     ///
     /// # Errors
     /// As [`KvSlab::new`], or the path is no such memory.
-    pub fn open(path: &Path, cell_bytes: usize, layers: usize, slots: usize) -> Result<Self, SlabError> {
-        Self::with_file(cell_bytes, layers, slots, |_| {
+    pub fn open(path: &Path, shape: SlabShape) -> Result<Self, SlabError> {
+        Self::with_file(shape, |_| {
             let file = File::options().read(true).write(true).open(path)?;
             let is_sealed = fcntl_get_seals(&file)?.contains(SealFlags::SHRINK);
             if is_sealed { Ok(file) } else { Err(io::Error::other("the shared memory is not sealed")) }
@@ -53,25 +50,19 @@ impl SharedSlab {
         Path::new("/proc").join(process).join(format!("fd/{}", self.file.as_raw_fd()))
     }
 
-    /// Maps the memory as a slab with its own locks and write counts. These do not exclude other views: as for a device, the owner of
+    /// Maps the memory as a slab with its own locks, write counts and page table. These do not exclude other views: as for a device, the owner of
     /// one view must hold the locks of the cells that the users of the others write.
     ///
     /// # Errors
     /// [`SlabError::NoMemory`].
     pub fn view(&self) -> Result<Arc<KvSlab>, SlabError> {
-        KvSlab::with_table(self.cell_bytes, self.layers, PageTable::fixed(self.layers * self.slots), Some(&self.file))
+        KvSlab::over(self.shape, Some(&self.file))
     }
 
-    fn with_file(
-        cell_bytes: usize,
-        layers: usize,
-        slots: usize,
-        open: impl FnOnce(usize) -> io::Result<File>,
-    ) -> Result<Self, SlabError> {
-        check(cell_bytes, layers, slots)?;
-        let bytes = cell_bytes.next_multiple_of(CELL_ALIGN) * layers * slots;
+    fn with_file(shape: SlabShape, open: impl FnOnce(usize) -> io::Result<File>) -> Result<Self, SlabError> {
+        let bytes = shape.cell_bytes.next_multiple_of(CELL_ALIGN) * shape.table()?.pages_with_spares();
         let file = open(bytes).map_err(|error| SlabError::NoMemory { bytes, error: error.to_string() })?;
-        Ok(Self { file, cell_bytes, layers, slots })
+        Ok(Self { file, shape })
     }
 }
 
@@ -81,13 +72,26 @@ mod tests {
 
     #[test]
     fn views_share_bytes_but_not_locks_or_counts() {
-        let memory = SharedSlab::new(100, 3, 5).unwrap();
-        let (first, second) = (memory.view().unwrap(), SharedSlab::open(&memory.path(), 100, 3, 5).unwrap().view().unwrap());
+        let shape = SlabShape::new(100, 3, 5);
+        let memory = SharedSlab::new(shape).unwrap();
+        let (first, second) = (memory.view().unwrap(), SharedSlab::open(&memory.path(), shape).unwrap().view().unwrap());
         let held = first.seize(4, 2);
         second.write(4, 2).fill(7);
         drop(held);
         assert_eq!((&*first.read(4, 2), &*first.read(4, 1)), (&[7; 100][..], &[0; 100][..]));
         assert_eq!((first.writes(4), second.writes(4)), (0, 1));
-        assert!(SharedSlab::open(&memory.path(), 100, 3, 6).unwrap().view().is_err());
+        assert!(SharedSlab::open(&memory.path(), SlabShape::new(100, 3, 6)).unwrap().view().is_err());
+    }
+
+    #[test]
+    fn a_view_finds_a_page_once_it_follows_the_mapping() {
+        let memory = SharedSlab::new(SlabShape::new(64, 2, 4).paged(3)).unwrap();
+        let (first, second) = (memory.view().unwrap(), memory.view().unwrap());
+        first.set_mapped(3, 1, true);
+        first.write(3, 1).fill(7);
+        first.move_cell(3, 2, 1);
+        assert_eq!((first.extra_pages(), [1, 2, 3].map(|slot| first.remaps(slot)), second.read(2, 1)[0]), (1, [0, 1, 2], 0));
+        second.follow_mapping(2, &first.mapping(2));
+        assert_eq!((second.is_mapped(2, 0), second.read(2, 1)[0]), (false, 7));
     }
 }

@@ -1,15 +1,18 @@
 //! Which page of a slab's memory each cell has.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
 const UNMAPPED: u32 = u32::MAX;
 
 /// A page for each cell, or none.
-pub(super) struct PageTable {
+pub(crate) struct PageTable {
     of_cell: Vec<AtomicU32>,
     pages: usize,
+    /// For each slot of `layers` cells, how often one of them got or lost a page.
+    remaps: Vec<AtomicU64>,
+    layers: usize,
     /// The last one is used first, so that memory is touched only when it is needed. `None` where page `i` belongs to cell `i`,
     /// mapped or not.
     free: Option<Mutex<Vec<u32>>>,
@@ -17,14 +20,16 @@ pub(super) struct PageTable {
 
 impl PageTable {
     /// Every cell has its own page, and is mapped.
-    pub(super) fn fixed(cells: usize) -> Self {
-        Self { of_cell: (0..cells as u32).map(AtomicU32::new).collect(), pages: cells, free: None }
+    pub(super) fn fixed(layers: usize, slots: usize) -> Self {
+        let (pages, remaps) = (layers * slots, (0..slots).map(|_| AtomicU64::new(0)).collect());
+        Self { of_cell: (0..pages as u32).map(AtomicU32::new).collect(), pages, remaps, layers, free: None }
     }
 
     /// No cell is mapped.
-    pub(super) fn paged(cells: usize, pages: usize) -> Self {
+    pub(super) fn paged(layers: usize, slots: usize, pages: usize) -> Self {
         let free = Some(Mutex::new((0..pages as u32).rev().collect()));
-        Self { of_cell: (0..cells).map(|_| AtomicU32::new(UNMAPPED)).collect(), pages, free }
+        let remaps = (0..slots).map(|_| AtomicU64::new(0)).collect();
+        Self { of_cell: (0..layers * slots).map(|_| AtomicU32::new(UNMAPPED)).collect(), pages, remaps, layers, free }
     }
 
     pub(super) fn cells(&self) -> usize {
@@ -44,7 +49,7 @@ impl PageTable {
         self.page(cell).unwrap_or(self.pages)
     }
 
-    pub(super) fn to_write(&self, cell: usize) -> usize {
+    pub(crate) fn to_write(&self, cell: usize) -> usize {
         self.page(cell).unwrap_or(self.pages + 1)
     }
 
@@ -63,6 +68,19 @@ impl PageTable {
             let page = self.of_cell[cell].swap(UNMAPPED, Ordering::AcqRel);
             self.free.iter().for_each(|free| free.lock().push(page));
         }
+        if self.free.is_some() {
+            self.remaps[cell / self.layers].fetch_add(1, Ordering::Release);
+        }
+    }
+
+    pub(super) fn remaps(&self, cell: usize) -> u64 {
+        self.remaps[cell / self.layers].load(Ordering::Acquire)
+    }
+
+    /// Gives a cell the page that it has in another table.
+    pub(super) fn follow(&self, cell: usize, page: Option<u32>) {
+        assert!(page.is_none_or(|page| (page as usize) < self.pages), "page {page:?} of {}", self.pages);
+        self.of_cell[cell].store(page.unwrap_or(UNMAPPED), Ordering::Release);
     }
 
     /// Unmaps one cell and maps another. Returns whether the page went along.
@@ -74,7 +92,7 @@ impl PageTable {
         self.free.is_some()
     }
 
-    fn page(&self, cell: usize) -> Option<usize> {
+    pub(super) fn page(&self, cell: usize) -> Option<usize> {
         if self.free.is_none() {
             return Some(cell);
         }

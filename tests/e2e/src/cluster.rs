@@ -35,7 +35,7 @@ pub struct Plan {
     pub prefill: u32,
     /// Decode nodes.
     pub decode: u32,
-    /// Blocks of each node's pool.
+    /// Blocks of each node's pool; 0 leaves its size to other flags.
     pub kv_blocks: u32,
     /// How requests are placed: a word of `--route`.
     pub route: &'static str,
@@ -80,7 +80,9 @@ impl Plan {
         add("--coordinators", self.coordinators.to_string());
         add("--prefill", self.prefill.to_string());
         add("--decode", self.decode.to_string());
-        add("--kv-blocks", self.kv_blocks.to_string());
+        if self.kv_blocks > 0 {
+            add("--kv-blocks", self.kv_blocks.to_string());
+        }
         add("--route", self.route.to_owned());
         add("--dir", dir.display().to_string());
         if let Some(word) = self.kv_dtype {

@@ -4,7 +4,7 @@
 
 use millrace_core::layout::{Dtype, KvDtype, KvLayout, KvParts};
 
-use super::{Mlp, ModelSpec};
+use super::{Cache, Mlp, ModelSpec};
 
 const GIB: u64 = 1 << 30;
 /// What NCCL's buffers and the hidden states between stages take of each GPU.
@@ -48,6 +48,8 @@ pub struct GpuNeeds {
     pub context_token_bytes: u64,
     /// The model's longest context.
     pub positions: u64,
+    /// At most how many times more blocks a long context has than the pool holds with their windows. 0 counts as 1.
+    context_factor: u64,
 }
 
 impl GpuNeeds {
@@ -78,13 +80,15 @@ impl GpuNeeds {
             step_bytes: ((tokens * token_numbers + logits) * size_of::<f32>()) as u64 + communication,
             context_token_bytes: (2 * entry_bytes + mask_bytes) as u64,
             positions: spec.max_positions as u64,
+            context_factor: context_factor(spec),
         }
     }
 
     /// Adds the buffers of collectives to a step, if `spec` is a rank's.
     pub fn new(spec: &ModelSpec, weight_bytes: u64, [step_bytes, context_token_bytes]: [u64; 2]) -> Self {
         let communication = if spec.placement.rank.parallel.world() > 1 { COMMUNICATION_BYTES } else { 0 };
-        Self { weight_bytes, step_bytes: step_bytes + communication, context_token_bytes, positions: spec.max_positions as u64 }
+        let (positions, context_factor) = (spec.max_positions as u64, context_factor(spec));
+        Self { weight_bytes, step_bytes: step_bytes + communication, context_token_bytes, positions, context_factor }
     }
 
     /// The weights on a device that dequantises them as it loads. Otherwise see [`crate::Checkpoint::gpu_weight_bytes`].
@@ -107,13 +111,21 @@ impl GpuNeeds {
 
     /// The blocks of `layout` that fit with all this, and with CUDA itself, in `share_bytes` of a GPU.
     pub fn blocks(&self, layout: KvLayout, share_bytes: u64) -> u64 {
-        let Self { weight_bytes, step_bytes, context_token_bytes, positions } = *self;
+        let Self { weight_bytes, step_bytes, context_token_bytes, positions, context_factor } = *self;
         let (rest, block_bytes) =
             (share_bytes.saturating_sub(Self::CUDA_BYTES + weight_bytes + step_bytes), layout.block_bytes() as u64);
         // The longest context is the model's or the pool's, whichever is shorter.
         let beside_longest = rest.saturating_sub(positions.saturating_mul(context_token_bytes)) / block_bytes;
-        beside_longest.max(rest / (block_bytes + u64::from(layout.block_tokens) * context_token_bytes))
+        beside_longest.max(rest / (block_bytes + u64::from(layout.block_tokens) * context_factor.max(1) * context_token_bytes))
     }
+}
+
+/// A layer with a window gathers only that, so a model that has no others needs no more for a longer context.
+fn context_factor(spec: &ModelSpec) -> u64 {
+    let bytes = |cache: &Cache| cache.block_bytes(spec.max_positions, KvDtype::Bf16.into()) as u64;
+    let caches = || spec.layers.iter().flat_map(|layer| &layer.caches);
+    let full: u64 = caches().filter(|cache| cache.window().is_none_or(|window| window >= spec.max_positions)).map(bytes).sum();
+    if full == 0 { 1 } else { caches().map(bytes).sum::<u64>().div_ceil(full) }
 }
 
 /// Elements of one token's intermediate state. Each routed expert also gets a copy of the token.

@@ -1,7 +1,7 @@
 //! Which bytes of a block one rank computes. Blocks have the same layout for any number of ranks, so each rank works on runs of their pages.
 //!
 //! A device keeps only those runs. There each cache of a block is in one piece, however many pages it has on the host: a state of the
-//! rank's shape, or `[parts, the rank's heads, entries of a block]` vectors.
+//! rank's shape, or `[parts, the rank's heads, entries of a block]` vectors. Windowed caches are together in a slot of their own.
 
 use std::ops::Range;
 
@@ -21,8 +21,10 @@ pub struct KvShard {
     map: PageMap,
     /// Of each of the rank's pages.
     runs: Vec<Vec<PageRun>>,
-    /// Where each of the rank's caches begins in a device's block, then where the last ends.
-    offsets: Vec<usize>,
+    /// For each of the rank's caches, whether it is windowed, and where it begins in a device's slot of that kind.
+    places: Vec<(bool, usize)>,
+    /// Of a full slot and of a window slot.
+    slot_bytes: [usize; 2],
     is_whole: bool,
 }
 
@@ -65,14 +67,18 @@ impl KvShard {
         };
         let runs = map.caches(layers.clone()).iter().flat_map(of_cache).collect();
         // Only then are a device's bytes the same as the host's.
-        let is_whole =
-            rank.parallel.world() == 1 && map.is_plain() && map.layer_pages_max() == 1 && map.page_count() == layers.len();
-        let mut offsets = vec![0];
-        for cache in spec.layers.iter().flat_map(|layer| &layer.caches) {
+        let slides = |cache: &Cache| cache.window().is_some_and(|window| window < spec.max_positions);
+        let caches = || spec.layers.iter().flat_map(|layer| &layer.caches);
+        let is_plain = map.is_plain() && map.layer_pages_max() == 1 && map.page_count() == layers.len();
+        let is_whole = rank.parallel.world() == 1 && is_plain && !caches().any(slides);
+        let (mut places, mut slot_bytes) = (Vec::new(), [0; 2]);
+        for cache in caches() {
             let bytes = cache.block_bytes(whole.block_tokens.into(), whole.cache_dtype()).next_multiple_of(CACHE_ALIGN);
-            offsets.push(offsets[offsets.len() - 1] + if is_whole { whole.cell_bytes() } else { bytes });
+            let end = &mut slot_bytes[usize::from(slides(cache))];
+            places.push((slides(cache), *end));
+            *end += if is_whole { whole.cell_bytes() } else { bytes };
         }
-        Self { whole, placement, layers, map, runs, offsets, is_whole }
+        Self { whole, placement, layers, map, runs, places, slot_bytes, is_whole }
     }
 
     /// The layout of a pool that holds only this rank's part, as a device's does. Unless the model's pages are
@@ -89,7 +95,12 @@ impl KvShard {
         (1..least.vector_len()).map(of).find(|own| own.block_bytes() >= versions * bytes).unwrap_or(of(least.vector_len()))
     }
 
-    /// Whether the rank has all of every block, and that has one plain page for each layer.
+    /// The layout that it was made for.
+    pub fn whole_layout(&self) -> KvLayout {
+        self.whole
+    }
+
+    /// Whether the rank has all of every block, and that has one plain page for each layer and no window.
     pub fn is_whole(&self) -> bool {
         self.is_whole
     }
@@ -125,14 +136,19 @@ impl KvShard {
         self.versions().flat_map(move |first| first + own.start..first + own.end)
     }
 
-    /// Where one of the rank's caches, counted over all its layers, begins in a device's block.
-    pub fn cache_offset(&self, cache: usize) -> usize {
-        self.offsets[cache]
+    /// Whether one of the rank's caches, counted over all its layers, is in a device's window slot, and where it begins in its slot.
+    pub fn cache_place(&self, cache: usize) -> (bool, usize) {
+        self.places[cache]
     }
 
-    /// Bytes of a device's block, without LongRoPE's second version.
+    /// Bytes of a device's block with its window, without LongRoPE's second version.
     pub fn slot_bytes(&self) -> usize {
-        self.offsets[self.offsets.len() - 1]
+        self.slot_bytes[0] + self.slot_bytes[1]
+    }
+
+    /// Those of them that are its window.
+    pub fn window_bytes(&self) -> usize {
+        self.slot_bytes[1]
     }
 
     /// Its runs of a page of the block; none if the page is another stage's.

@@ -3,15 +3,19 @@
 //! A sequence is admitted only if it fits on the device beside the others. When they outgrow it, the last in rank pause: their blocks
 //! stay in host memory, so nothing is recomputed. A sequence that starts with computed blocks sits out while they are uploaded, if
 //! others decode, so that an arrival delays nobody else.
+//!
+//! With sliding windows a sequence counts with the windows that it keeps while it decodes. A chunk that reads more takes what is left.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use super::sequence::{Phase, Sequence};
 use super::{Batch, Rank};
-use crate::device::{DeviceReport, Prefetch};
+use crate::device::{DeviceMemory, DeviceReport, Prefetch};
 use crate::ids::SlotRef;
+use crate::layout::Windows;
 use crate::message::Load;
+use crate::pool::largest;
 
 /// What a batch keeps about the device.
 #[derive(Debug, Default)]
@@ -21,27 +25,53 @@ pub(super) struct Device {
     present: BTreeSet<Rank>,
     /// Those whose blocks are uploaded beside the step in flight.
     uploading: Vec<Rank>,
+    /// What both need for the step that is being planned.
+    planned: Need,
+}
+
+/// Blocks on the device, and at most so many windows.
+#[derive(Clone, Copy, Debug, Default)]
+struct Need {
+    blocks: usize,
+    windows: usize,
+}
+
+impl Need {
+    const fn plus(self, blocks: usize, windows: usize) -> Self {
+        Self { blocks: self.blocks + blocks, windows: self.windows + windows }
+    }
+
+    /// How much of the fullest device it takes, rounded up, if all of that is `total`.
+    fn share(self, report: &DeviceReport, total: usize) -> usize {
+        let bytes = |memory: &DeviceMemory| self.blocks * memory.block_bytes + self.windows.min(self.blocks) * memory.window_bytes;
+        let of =
+            |memory: &DeviceMemory| (bytes(memory) as u128 * total as u128).div_ceil(memory.total_bytes.max(1) as u128) as usize;
+        report.memories.iter().map(of).max().unwrap_or(self.blocks)
+    }
+
+    fn fits(self, report: &DeviceReport) -> bool {
+        self.share(report, report.blocks as usize) <= report.blocks as usize
+    }
 }
 
 /// A set of slots. Sequences share the blocks of a common prefix, which the device holds once.
 struct Distinct {
     bits: Vec<u64>,
-    count: usize,
+    need: Need,
+    /// The most windows that a sequence counts with.
+    kept: usize,
 }
 
 impl Distinct {
-    fn new(slots: u32) -> Self {
-        Self { bits: alloc::vec![0; slots.div_ceil(u64::BITS) as usize], count: 0 }
-    }
-
-    /// Returns the size of the set with `table` in it.
-    fn add(&mut self, table: &[SlotRef]) -> usize {
+    /// Returns what the set needs with a sequence in it that has `table` and `more` other blocks.
+    fn add(&mut self, table: &[SlotRef], more: usize) -> Need {
         for at in table {
             let (word, bit) = (&mut self.bits[(at.slot.0 / u64::BITS) as usize], 1 << (at.slot.0 % u64::BITS));
-            self.count += usize::from(*word & bit == 0);
+            self.need.blocks += usize::from(*word & bit == 0);
             *word |= bit;
         }
-        self.count
+        self.need = self.need.plus(more, self.kept.min(table.len() + more));
+        self.need
     }
 }
 
@@ -49,7 +79,10 @@ impl Batch {
     /// Bounds steps and contexts by the engine's device. Call it before the first input; later reports come with each step's result.
     pub fn device_reported(&mut self, report: DeviceReport) {
         assert!(report.blocks > 0, "a device without blocks");
-        self.config.context_max = self.config.context_max.min(report.blocks.saturating_mul(self.config.block_tokens.into()));
+        let (block_tokens, kept) = (u32::from(self.config.block_tokens), self.device_windows_kept());
+        let fits = |blocks: usize| Need { blocks, windows: kept }.fits(&report);
+        let longest = largest(self.config.context_max.div_ceil(block_tokens) as usize, fits) as u32;
+        self.config.context_max = self.config.context_max.min(longest.saturating_mul(block_tokens));
         let device = self.device.get_or_insert_default();
         let prefetched = report.prefetched.iter().filter_map(|attempt| self.ranks.get(attempt));
         device.present.extend(prefetched.filter(|rank| device.uploading.contains(rank)));
@@ -59,7 +92,8 @@ impl Batch {
     /// The engine's last report, and the blocks that admitted sequences need on the device. They exceed it while some pause.
     #[must_use]
     pub fn device_stats(&self) -> Option<(&DeviceReport, u32)> {
-        self.device.as_ref().map(|device| (&device.report, self.device_need().count as u32))
+        let report = &self.device.as_ref()?.report;
+        Some((report, self.device_need().need.share(report, report.blocks as usize) as u32))
     }
 
     /// What the engine is to upload beside the step in flight.
@@ -74,18 +108,41 @@ impl Batch {
     }
 
     /// Restates the blocks of `host` as the device's, because the router asks what can be admitted. The host pool still bounds the room, and
-    /// its pins count as far as they leave less than the device holds.
+    /// its pins count as far as they leave less than the device holds. With windows the unit is as in [`Pool::reported_stats`](crate::pool::Pool).
     pub(super) fn within_device(&self, host: Load) -> Load {
-        let Some((report, active_blocks)) = self.device_stats() else { return host };
-        let room = report.blocks.saturating_sub(active_blocks).min(host.free_blocks + host.evictable_blocks);
+        let Some(Device { report, .. }) = &self.device else { return host };
+        let total_blocks = report.blocks.max(self.config.context_max.div_ceil(self.config.block_tokens.into()));
+        let active_blocks = self.device_need().need.share(report, total_blocks as usize) as u32;
+        let room = total_blocks.saturating_sub(active_blocks).min(host.free_blocks + host.evictable_blocks);
         let free_blocks = room.min(host.free_blocks);
-        let pinned_blocks = report.blocks.saturating_sub(host.total_blocks.saturating_sub(host.pinned_blocks));
-        Load { total_blocks: report.blocks, free_blocks, evictable_blocks: room - free_blocks, pinned_blocks, ..host }
+        let pinned_blocks = total_blocks.saturating_sub(host.total_blocks.saturating_sub(host.pinned_blocks));
+        Load { total_blocks, free_blocks, evictable_blocks: room - free_blocks, pinned_blocks, ..host }
     }
 
     /// Whether the device has room for the blocks `cached` and `more` others, beside those of the admitted sequences.
     pub(super) fn fits_device(&self, cached: &[SlotRef], more: usize) -> bool {
-        self.device.as_ref().is_none_or(|device| self.device_need().add(cached) + more <= device.report.blocks as usize)
+        self.device.as_ref().is_none_or(|device| self.device_need().add(cached, more).fits(&device.report))
+    }
+
+    /// Adds new blocks to the step that is being planned, if they fit.
+    pub(super) fn take_device_blocks(&mut self, blocks: usize) -> bool {
+        let Some(Device { planned, report, .. }) = &mut self.device else { return true };
+        let fits = planned.plus(blocks, blocks).fits(report);
+        if fits {
+            *planned = planned.plus(blocks, blocks);
+        }
+        fits
+    }
+
+    /// How many of a sequence's next `tokens` tokens the device has windows for. Adds those to the step that is being planned.
+    pub(super) fn fit_device_windows(&mut self, rank: Rank, tokens: usize) -> usize {
+        let (Some(Device { planned, report, .. }), Some(windows)) = (&mut self.device, self.pool.windows()) else { return tokens };
+        let (start, block_tokens) = (self.sequences[&rank].computed, windows.block_tokens());
+        let counted_end = windows.first_needed(start) + windows.kept_blocks_max();
+        let lacking = (start + tokens).div_ceil(block_tokens).saturating_sub(counted_end);
+        let more = largest(lacking, |more| planned.plus(0, more).fits(report));
+        *planned = planned.plus(0, more);
+        tokens.min((counted_end + more) * block_tokens - start)
     }
 
     /// Whether a running sequence may be in the next step.
@@ -96,10 +153,14 @@ impl Batch {
     /// Decides which running sequences may be in the next step, which are uploaded beside it, and which pause.
     pub(super) fn share_device(&mut self) {
         let Some(device) = &self.device else { return };
-        let mut needed = Distinct::new(self.pool.stats().total);
+        let mut needed = self.no_blocks();
         // A step in flight keeps its blocks there, also those of a sequence that has ended meanwhile.
-        self.sequences.values().filter(|s| s.in_flight).for_each(|s| _ = needed.add(&s.table));
-        let fits = |(_, sequence): &(Rank, &Sequence)| needed.add(&sequence.table) <= device.report.blocks as usize;
+        self.sequences.values().filter(|s| s.in_flight).for_each(|s| _ = needed.add(&s.table, 0));
+        let mut planned = needed.need;
+        let fits = |(_, sequence): &(Rank, &Sequence)| {
+            let need = if sequence.in_flight { needed.need } else { needed.add(&sequence.table, 0) };
+            need.fits(&device.report).then(|| planned = need).is_some()
+        };
         let mut order = self.by_priority(Phase::Running);
         // One that waits for an adapter must not keep out those whose end it waits for.
         order.sort_by_key(|(_, sequence)| (!sequence.in_flight, sequence.lacks_its_adapter()));
@@ -110,14 +171,24 @@ impl Batch {
         let uploading = fitting.iter().filter(|entry| waits(entry)).map(|(rank, _)| *rank).collect();
         let present = fitting.iter().filter(|entry| !waits(entry)).map(|(rank, _)| *rank).collect();
         if let Some(device) = &mut self.device {
-            (device.present, device.uploading) = (present, uploading);
+            (device.present, device.uploading, device.planned) = (present, uploading, planned);
         }
     }
 
     /// Blocks that are only being sent are read from host memory, and do not count.
     fn device_need(&self) -> Distinct {
-        let mut needed = Distinct::new(self.pool.stats().total);
-        self.seated().chain(self.in_phase(Phase::Receiving)).for_each(|(_, sequence)| _ = needed.add(&sequence.table));
+        let mut needed = self.no_blocks();
+        self.seated().chain(self.in_phase(Phase::Receiving)).for_each(|(_, sequence)| _ = needed.add(&sequence.table, 0));
         needed
+    }
+
+    fn no_blocks(&self) -> Distinct {
+        let bits = alloc::vec![0; self.pool.stats().total.div_ceil(u64::BITS) as usize];
+        Distinct { bits, need: Need::default(), kept: self.device_windows_kept() }
+    }
+
+    /// A scheduler without windows may have an engine with them, which then needs no more than all.
+    fn device_windows_kept(&self) -> usize {
+        self.pool.windows().map_or(usize::MAX, Windows::kept_blocks_max)
     }
 }

@@ -87,7 +87,7 @@ impl Batch {
         let lacking = (sequence.tokens.len() + count).div_ceil(block_tokens).saturating_sub(sequence.table.len());
         let is_spare =
             || self.in_phase(Phase::Waiting).next().is_none() && self.pool.has_room(lacking + self.kept(), self.kept_windows());
-        if lacking > 0 && is_spare() && self.fits_device(&[], lacking) {
+        if lacking > 0 && is_spare() && self.fits_device(&[], lacking) && self.take_device_blocks(lacking) {
             let slots = self.pool.alloc(lacking as u32).unwrap_or_default();
             self.sequence(rank).table.extend(slots);
         }

@@ -42,8 +42,14 @@ impl Batch {
     /// A batch whose pool has `slots` physical blocks and the memory of `config.slots` with all their pages.
     #[must_use]
     pub fn with_windows(config: BatchConfig, windows: Windows, slots: u32) -> Self {
+        Self::with_extra_pages(config, windows, slots, 0)
+    }
+
+    /// The same with the memory of so many more pages.
+    pub(crate) fn with_extra_pages(config: BatchConfig, windows: Windows, slots: u32, extra_pages: usize) -> Self {
+        let pages = config.slots as usize * windows.layers().len() + extra_pages;
         let (block_tokens, context_max) = (u32::from(config.block_tokens), config.context_max);
-        let (pool, longest) = Pool::with_windows(windows, config.slots, slots, context_max.div_ceil(block_tokens) as usize);
+        let (pool, longest) = Pool::with_windows(windows, pages, slots, context_max.div_ceil(block_tokens) as usize);
         let mut batch = Self { pool, ..Self::new(config) };
         batch.config.context_max = context_max.min((longest as u32).saturating_mul(block_tokens));
         batch
@@ -194,7 +200,7 @@ impl Batch {
         if end > held.blocks.end {
             self.extend_windows(rank, end, (self.kept(), self.kept_windows()));
         }
-        tokens.min(self.sequences[&rank].held.blocks.end * block_tokens - start)
+        self.fit_device_windows(rank, tokens.min(self.sequences[&rank].held.blocks.end * block_tokens - start))
     }
 
     /// When nothing computes and nothing else will give room back, the last prompt that waits for a window is given up.

@@ -7,8 +7,10 @@ use crate::transfer::Skip;
 
 /// Most tokens that are kept beyond the window, so that a prompt which diverges a little before the end of another still has a hit.
 const SLACK_TOKENS_MAX: usize = 128;
-/// A pool holds at most this many times more blocks than it would if every block had all its pages.
-const BLOCKS_FACTOR_MAX: usize = 16;
+/// A pool holds at most this many times more blocks than it would if every block had all its pages. DeepSeek-V4 needs about 28.
+const BLOCKS_FACTOR_MAX: usize = 64;
+/// The same where all layers have a window, so that a block without one costs no page.
+const BLOCKS_FACTOR_WITHOUT_FULL_PAGES: usize = 16;
 
 /// The sliding-window layers of a model. They form one group, with the longest of their windows.
 ///
@@ -86,8 +88,22 @@ impl Windows {
     /// Physical blocks for a pool with the memory of `whole_blocks` blocks that have all their pages.
     #[must_use]
     pub fn slots(&self, whole_blocks: usize) -> usize {
-        let most = whole_blocks.saturating_mul(BLOCKS_FACTOR_MAX);
+        let most = whole_blocks.saturating_mul(self.blocks_factor_max());
         whole_blocks.saturating_mul(self.windowed.len()).checked_div(self.full_pages()).map_or(most, |slots| slots.min(most))
+    }
+
+    /// Pages of the smallest pool that holds a sequence of so many blocks at each of its positions.
+    #[must_use]
+    pub fn pool_pages(&self, blocks: usize) -> usize {
+        let held = blocks * self.full_pages() + blocks.min(self.kept_blocks_max()) * self.window_pages();
+        held.max(blocks.div_ceil(self.blocks_factor_max()) * self.windowed.len())
+    }
+
+    /// The blocks of the longest sequence that fits in so many pages, up to `blocks_max`.
+    #[must_use]
+    pub fn longest_in(&self, pages: usize, blocks_max: usize) -> usize {
+        let (full, window, kept) = (self.full_pages(), self.window_pages(), self.kept_blocks_max());
+        crate::pool::largest(blocks_max, |blocks| blocks * full + blocks.min(kept) * window <= pages)
     }
 
     /// What a transfer leaves out when windowed layers start at block `from`.
@@ -98,6 +114,10 @@ impl Windows {
 
     pub(crate) const fn block_tokens(&self) -> usize {
         self.block_tokens
+    }
+
+    fn blocks_factor_max(&self) -> usize {
+        if self.full_pages() > 0 { BLOCKS_FACTOR_MAX } else { BLOCKS_FACTOR_WITHOUT_FULL_PAGES }
     }
 
     fn blocks_with_slack(&self) -> usize {
@@ -129,6 +149,19 @@ mod tests {
                 let first = windows.first_kept(position);
                 assert!(first * 16 <= (position + 1).saturating_sub(tokens) && first <= windows.first_kept(position + 1));
                 assert!(position / 16 + 1 - first <= windows.kept_blocks_max(), "window {tokens}, position {position}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_pool_of_the_stated_pages_holds_its_sequence_also_with_few_full_pages() {
+        for (full, window_tokens) in [(0, 32), (1, 8), (1, 128), (20, 24)] {
+            let by_layer: alloc::vec::Vec<_> = (0..28).map(|layer| (layer >= full).then_some(window_tokens)).collect();
+            let windows = Windows::new(&KvLayout { layers: 28, ..LAYOUT }, &by_layer, usize::MAX).unwrap();
+            for blocks in [1, 2, 7, 100, 5000] {
+                let pages = windows.pool_pages(blocks);
+                assert_eq!(windows.longest_in(pages, blocks.min(windows.slots(pages.div_ceil(28)))), blocks);
+                assert!(full == 0 || pages <= blocks * full + windows.kept_blocks_max() * 28, "{full} full pages, {blocks} blocks");
             }
         }
     }

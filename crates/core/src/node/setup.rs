@@ -25,6 +25,8 @@ pub struct NodeSetup {
     pub batch: BatchConfig,
     /// The sliding-window layers, and the physical blocks of a pool that keeps only their windows ([`Batch::with_windows`]).
     pub windows: Option<(Windows, u32)>,
+    /// With `windows`: the pages that the KV memory has beyond `batch.slots` whole blocks.
+    pub extra_pages: usize,
     /// Turns on storage tiers, retention and fetching.
     pub tiers: Option<TierConfig>,
     /// [`Engine::speculation`](crate::engine::Engine::speculation).
@@ -57,6 +59,7 @@ impl NodeSetup {
             join,
             batch,
             windows: None,
+            extra_pages: 0,
             tiers: None,
             speculation: Speculation::default(),
             device: None,
@@ -80,6 +83,7 @@ impl Node {
             join,
             batch,
             windows,
+            extra_pages,
             tiers,
             speculation,
             device,
@@ -94,7 +98,7 @@ impl Node {
         } = setup;
         let roles = roles.map(|setup| Roles::new(setup, join.role, batch.rows_max));
         let mut scheduler = match windows {
-            Some((windows, slots)) => Batch::with_windows(batch, windows, slots),
+            Some((windows, slots)) => Batch::with_extra_pages(batch, windows, slots, extra_pages),
             None => Batch::new(batch),
         };
         scheduler.enable_pipeline(pipeline_depth);

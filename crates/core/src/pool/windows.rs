@@ -109,19 +109,17 @@ pub(crate) fn largest(most: usize, fits: impl Fn(usize) -> bool) -> usize {
 }
 
 impl Pool {
-    /// A pool of `slots` physical blocks, with the memory of `whole_blocks` that have all their pages. Also returns the blocks of
-    /// the longest sequence that fits, up to `context_blocks`.
-    pub(crate) fn with_windows(windows: Windows, whole_blocks: u32, slots: u32, context_blocks: usize) -> (Self, usize) {
-        let (per_block, per_window, kept) = (windows.full_pages(), windows.window_pages(), windows.kept_blocks_max());
-        let total = whole_blocks as usize * (per_block + per_window);
-        let fits = |blocks: usize| blocks * per_block + blocks.min(kept) * per_window <= total;
-        let longest = largest(context_blocks.min(slots as usize), fits);
+    /// A pool of `slots` physical blocks, with the memory of `total` pages. Also returns the blocks of the longest sequence that
+    /// fits, up to `context_blocks`.
+    pub(crate) fn with_windows(windows: Windows, total: usize, slots: u32, context_blocks: usize) -> (Self, usize) {
+        let (per_block, per_window) = (windows.full_pages(), windows.window_pages());
+        let longest = windows.longest_in(total, context_blocks.min(slots as usize));
         let pages = WindowPages {
             windows,
             total,
             per_block,
             per_window,
-            reported_blocks: longest.max(whole_blocks as usize),
+            reported_blocks: longest.max(total / (per_block + per_window)),
             by_slot: alloc::vec![None; slots as usize],
             present: 0,
             pinned: BTreeSet::new(),

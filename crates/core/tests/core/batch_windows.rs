@@ -1,9 +1,10 @@
 //! Sliding windows in the scheduler and the pool, over a KV memory that has only the pages that the pool maps. The engine checks
 //! every position that it reads, so a window that is missing, stale or another block's fails the test at once.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use millrace_core::batch::{Batch, BatchConfig, Input, Output};
+use millrace_core::device::{DeviceMemory, DeviceReport};
 use millrace_core::engine::{Sampled, Step};
 use millrace_core::ids::{AttemptId, BlockHash, SlotRef, Time, TokenId};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts, Windows};
@@ -47,6 +48,7 @@ struct Rig {
     finished: usize,
     moved_windows: usize,
     steps: VecDeque<Step>,
+    device: Option<DeviceReport>,
     now: Time,
 }
 
@@ -72,8 +74,39 @@ impl Rig {
             finished: 0,
             moved_windows: 0,
             steps: VecDeque::new(),
+            device: None,
             now: Time(0),
         }
+    }
+
+    /// Gives the engine a device with the memory of so many whole blocks. A page counts as a byte.
+    fn on_device(&mut self, blocks: u32) {
+        let (mut report, mut memory) = (DeviceReport::default(), DeviceMemory::default());
+        memory.total_bytes = blocks as usize * self.by_layer.len();
+        (memory.block_bytes, memory.window_bytes) = (self.windows.full_pages(), self.windows.window_pages());
+        (report.blocks, report.memories) = (blocks, vec![memory]);
+        self.batch.device_reported(report.clone());
+        self.device = Some(report);
+    }
+
+    /// A step must fit on the device. Its prefetches end at once.
+    fn check_device(&mut self, step: &Step) {
+        let Some(mut report) = self.device.clone() else { return };
+        let count = |first: &dyn Fn(usize) -> usize| {
+            step.rows
+                .iter()
+                .flat_map(|row| &row.table[first(row.start as usize)..])
+                .map(|slot| slot.0)
+                .collect::<BTreeSet<_>>()
+                .len()
+        };
+        let (blocks, windows, memory) = (count(&|_| 0), count(&|start| self.windows.first_needed(start)), report.memories[0]);
+        assert!(
+            blocks * memory.block_bytes + windows * memory.window_bytes <= memory.total_bytes,
+            "{blocks}, {windows}: {memory:?}"
+        );
+        report.prefetched = self.batch.prefetches().iter().map(|prefetch| prefetch.attempt).collect();
+        self.batch.device_reported(report);
     }
 
     fn apply(&mut self, op: PageOp) {
@@ -176,6 +209,7 @@ impl Rig {
         let begun = self.batch.next_step(self.now);
         self.drain();
         if let Some(step) = begun {
+            self.check_device(&step);
             self.steps.push_back(step);
             return true;
         }
@@ -237,6 +271,17 @@ fn the_same_memory_holds_longer_sequences() {
     // 20 whole blocks are 80 tokens.
     for (by_layer, tokens) in [(&HYBRID[..], 220), (&HYBRID[..1], 900)] {
         let mut rig = Rig::new(config(20), by_layer);
+        rig.ask(&prompt(0, tokens), 10);
+        assert_eq!((rig.tokens[&attempt(0)].len(), rig.failures.len()), (tokens + 10, 0));
+        assert!(rig.batch.load().total_blocks as usize * BLOCK >= tokens + 10, "the router must know");
+    }
+}
+
+#[test]
+fn a_device_holds_as_long_a_sequence_as_a_pool_of_its_size() {
+    for (by_layer, tokens) in [(&HYBRID[..], 220), (&HYBRID[..1], 900)] {
+        let mut rig = Rig::new(BatchConfig { step_tokens_max: 256, ..config(400) }, by_layer);
+        rig.on_device(20);
         rig.ask(&prompt(0, tokens), 10);
         assert_eq!((rig.tokens[&attempt(0)].len(), rig.failures.len()), (tokens + 10, 0));
         assert!(rig.batch.load().total_blocks as usize * BLOCK >= tokens + 10, "the router must know");
@@ -310,13 +355,16 @@ fn random_request(rig: &mut Rig, dice: &mut Dice, tokens_max: usize) {
 #[test]
 fn random_histories_read_only_right_kv_and_end() {
     let (mut finished, mut hits, mut preemptions, mut moved, mut given_up) = (0, 0, 0, 0, 0);
-    for seed in 0..180 {
+    for seed in 0..270 {
         let mut dice = Dice(seed);
         let window = Some([1, 3, 4, 5, 8, 13, 24][dice.roll(7) as usize]);
         let by_layer = [&[window][..], &[None, window], &[window, Some(1), None]][dice.roll(3) as usize].to_vec();
         let (slots, step_tokens_max) = (3 + dice.roll(30) as u32, [1, 6, 16, 64][dice.roll(4) as usize]);
         let mut rig = Rig::new(BatchConfig { step_tokens_max, context_max: 160, ..config(slots) }, &by_layer);
-        rig.batch.enable_pipeline(if seed < 120 { 1 } else { 2 + seed as usize % 2 });
+        rig.batch.enable_pipeline(if (120..210).contains(&seed) { 2 + seed as usize % 2 } else { 1 });
+        if seed >= 180 {
+            rig.on_device(2 + dice.roll(u64::from(slots) - 1) as u32);
+        }
         let tokens_max = (rig.batch.load().total_blocks as usize * BLOCK - 2).min(120);
         for _ in 0..250 {
             match dice.roll(40) {

@@ -145,7 +145,15 @@ impl Fit<'_> {
         json!({
             "gpus": parallel.world(), "tensor_parallel_size": parallel.tensor, "pipeline_parallel_size": parallel.pipeline,
             "fits": kv_tokens > 0, "weight_bytes": weight_bytes, "kv_tokens": kv_tokens, "expert_parallel_kv_tokens": with_experts,
+            "longest_context_tokens": self.longest_context(kv_tokens),
         })
+    }
+
+    /// What one sequence can have of a pool of `kv_tokens`. It keeps only the last of its sliding windows.
+    fn longest_context(&self, kv_tokens: u64) -> u64 {
+        let Some(windows) = self.spec.kv_windows(self.layout) else { return kv_tokens };
+        let (blocks, block_tokens) = (self.layout.blocks(kv_tokens as usize), u64::from(self.layout.block_tokens));
+        windows.longest_in(blocks * windows.layers().len(), windows.slots(blocks)) as u64 * block_tokens
     }
 
     /// The most weight bytes on one GPU, and the tokens that all GPUs hold. In a stage the first or the last rank has the most.
@@ -198,7 +206,7 @@ pub(super) fn add_to(page: Page, device: &Value, context_tokens: u64) -> Page {
 
 /// Names the fewest GPUs that hold one whole context. Fewer may start, with too little KV for it.
 fn advice(layouts: &[Value], context_tokens: u64) -> String {
-    match layouts.iter().find(|layout| layout["kv_tokens"].as_u64() >= Some(context_tokens)) {
+    match layouts.iter().find(|layout| layout["longest_context_tokens"].as_u64() >= Some(context_tokens)) {
         Some(fewest) => format!(
             "Fewest GPUs for a context of {context_tokens} tokens: --tensor-parallel-size {} --pipeline-parallel-size {}",
             fewest["tensor_parallel_size"], fewest["pipeline_parallel_size"]
@@ -263,6 +271,16 @@ mod tests {
         // Half of 68.45 billion bytes in layers, and 2.1 billion bf16 outside.
         assert_eq!(gib(&layout(&h100, 2, 1)["weight_bytes"]), "35.8");
         assert!(layout(&h100, 2, 1)["kv_tokens"].as_u64().unwrap() > 131_072, "{h100}");
+    }
+
+    #[test]
+    fn sliding_windows_make_room_for_a_longer_context() {
+        let mut config = llama_70b();
+        (config["model_type"], config["architectures"]) = (json!("mistral"), json!(["MistralForCausalLM"]));
+        config["sliding_window"] = json!(4096);
+        let device = shown(&config, "88GiB", KvDtype::Bf16).unwrap();
+        assert!(layout(&device, 2, 1)["kv_tokens"].as_u64().unwrap() < 131_072, "{device}");
+        assert!(advice(list(&device["layouts"]), 131_072).contains("size 2 --pipeline-parallel-size 1"), "{device}");
     }
 
     #[test]

@@ -29,7 +29,7 @@ impl SharedPrefix {
         let slots = PREFIX_BLOCKS + SEQUENCES * own_blocks(plan.steps);
         let settings = Settings { device: Device::Cpu, dtype: Dtype::Bf16, slots, block_tokens: BLOCK_TOKENS, compute };
         let load = |cascade: bool| {
-            let backend = BackendChoice::Cpu { paged: false, cascade };
+            let backend = BackendChoice::Cpu { cascade };
             let mut engine = ModelEngine::new(Source::Checkpoint(checkpoint), &checkpoint.spec(), settings, backend)?;
             let prefix: Vec<_> = (0..PREFIX_TOKENS).map(|at| token(&engine, at)).collect();
             for (index, chunk) in prefix.chunks(PROMPTS[0]).enumerate() {

@@ -131,6 +131,7 @@ impl Cuda {
         let delta = paths.kernels_on(device).map(|ordinal| delta::kernels(spec, kind, ordinal)).transpose()?.flatten();
         let has_graphs = paths.has(FastPath::Graphs) && pages && is_recurrent == delta.is_some();
         let pool = pool.deferring_states(recurrent::may_defer_states(spec));
+        let context_max = spec.max_positions.min(pool.blocks_max() * usize::from(layout.block_tokens));
         Ok(Self {
             graphs: if has_graphs { decode::graphs(spec, &pool, device)? } else { None },
             ropes: spec.ropes.iter().map(|rope| Rope::new(rope, device)).collect::<Result<_, _>>()?,
@@ -139,7 +140,7 @@ impl Cuda {
             ops,
             delta,
             layout,
-            context_max: spec.max_positions.min(blocks * usize::from(layout.block_tokens)),
+            context_max,
             is_recurrent,
             sparse_positions: spec.is_sparse().then_some(spec.max_positions),
             is_alone,
@@ -161,8 +162,8 @@ impl Cuda {
     }
 
     fn ground(&self) -> Ground<'_> {
-        let Self { layout, attention, device, .. } = self;
-        Ground { layout, views: &attention.views, model: attention.model, context_max: self.context_max, device: *device }
+        let Self { pool, layout, attention, device, .. } = self;
+        Ground { pool, layout, views: &attention.views, model: attention.model, context_max: self.context_max, device: *device }
     }
 
     fn plan_tail(&self, tail: &Tail<'_>) -> Result<(Tensor, Plan), ModelError> {
@@ -303,6 +304,10 @@ impl Backend for Cuda {
 
     fn placed<'a>(&self, rows: &[Row<'a>]) -> Vec<Row<'a>> {
         self.pool.on_device(rows)
+    }
+
+    fn is_windowed(&self, cache: CacheId) -> bool {
+        self.pool.is_windowed(cache)
     }
 
     fn write_entries(&mut self, cache: CacheId, places: &Tensor, entries: &Tensor) -> Result<(), ModelError> {

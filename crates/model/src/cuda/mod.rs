@@ -37,6 +37,7 @@ pub(crate) use backend::Cuda;
 #[cfg(test)]
 pub(crate) use experts::{route, scores};
 pub(crate) use padded::padded_rows;
+pub(crate) use pool::device_memory;
 pub(crate) use stream::StepStream;
 pub(crate) use weights::Loader;
 

@@ -17,7 +17,7 @@ use crate::ModelError;
 use crate::backend::{Row, recurrent};
 use crate::cuda::delta::{SequenceNumbers, Sequences};
 use crate::cuda::plan::{Batch, Ground, Plan, SingleTokens, Spans, Written};
-use crate::cuda::pool::Pool;
+use crate::cuda::pool::{Pool, SPARE_WINDOW};
 use crate::cuda::sample::SamplePlan;
 use crate::tensors::on_device;
 
@@ -56,6 +56,7 @@ pub(super) struct PlanBuffer {
     table_numbers: usize,
     block_tokens: usize,
     is_recurrent: bool,
+    has_windows: bool,
     /// The plan of the step that is expected next.
     ahead: Option<Staged>,
 }
@@ -124,18 +125,23 @@ struct Sections {
     rope_positions: Range<usize>,
     rope_versions: Range<usize>,
     places: Range<usize>,
+    /// Empty without window slots, like `window_starts`.
+    window_places: Range<usize>,
     sampling: Range<usize>,
     spans: Range<usize>,
     sequences: Range<usize>,
     segments: Range<usize>,
     /// For each window.
     contexts: Vec<Range<usize>>,
+    /// For each row, how far behind the start of this section its table of window slots is, which is in `tables` too.
+    window_starts: Range<usize>,
     /// The index in this section of each row's table, then the tables. It comes last, because only its start is uploaded.
     tables: Range<usize>,
 }
 
 impl Sections {
-    fn new(rows: usize, windows: usize, table_numbers: usize) -> Self {
+    fn new(rows: usize, windows: usize, table_numbers: usize, has_windows: bool) -> Self {
+        let window_rows = if has_windows { rows } else { 0 };
         let mut end = 0usize;
         let mut next = |len: usize| {
             let start = end.next_multiple_of(ALIGN_NUMBERS);
@@ -148,12 +154,14 @@ impl Sections {
             rope_positions: next(2 * rows),
             rope_versions: next(2 * rows),
             places: next(rows),
+            window_places: next(window_rows),
             sampling: next(rows * SampleRow::WORDS),
             spans: next(rows * SPAN_NUMBERS),
             sequences: next(rows + 1),
             segments: next(rows * SEGMENT_NUMBERS),
             contexts: (0..windows).map(|_| next(rows * CONTEXT_NUMBERS)).collect(),
-            tables: next(2 * rows + table_numbers),
+            window_starts: next(window_rows),
+            tables: next((2 * rows + table_numbers) * (1 + usize::from(has_windows))),
         }
     }
 }
@@ -173,7 +181,7 @@ impl PlanBuffer {
         windows.sort_unstable();
         windows.dedup();
         let table_numbers = (ROWS_MAX * context_max.div_ceil(block_tokens)).min(TABLE_NUMBERS_MAX);
-        let len = Sections::new(ROWS_MAX, windows.len(), table_numbers).tables.end;
+        let len = Sections::new(ROWS_MAX, windows.len(), table_numbers, pool.has_windows()).tables.end;
         let Some(gpu) = pool.gpu() else { return Ok(None) };
         Ok(Some(Self {
             hosts: [gpu.staging(len)?, gpu.staging(len)?],
@@ -182,6 +190,7 @@ impl PlanBuffer {
             table_numbers,
             block_tokens,
             is_recurrent,
+            has_windows: pool.has_windows(),
             ahead: None,
         }))
     }
@@ -227,7 +236,7 @@ impl PlanBuffer {
     /// Writes all but the tokens and what [`Self::place`] does.
     fn lay_out(&mut self, rows: &[Row], shape: StepShape, ground: Ground<'_>, pool: &Pool) -> Result<Staged, ModelError> {
         let size = padded_rows(rows.len()).expect("the buffer takes the rows");
-        let (at, parts_max) = (Sections::new(size, self.windows.len(), self.table_numbers), self.parts_max(size));
+        let (at, parts_max) = (Sections::new(size, self.windows.len(), self.table_numbers, self.has_windows), self.parts_max(size));
         let numbers = self.hosts[0].numbers();
         fill_longs(&mut numbers[at.positions.clone()], shape.rows.iter().map(|row| row.position.into()));
         fill_longs(&mut numbers[at.rope_positions.clone()], shape.rows.iter().map(|row| row.rope_position));
@@ -238,8 +247,12 @@ impl PlanBuffer {
             let three = |context: Range<usize>| [context.start, context.end, part_tokens_within(context.len(), *parts_max)];
             fill(&mut numbers[section.clone()], contexts.flat_map(three).map(|n| n as i32));
         }
-        let tables = fill_tables(&mut numbers[at.tables.clone()], (rows, size), self.block_tokens, pool.spare_slot());
-        Ok(Staged { views: self.views(&at, &parts_max)?, len: at.tables.start + tables, shape, at, is_placed: false })
+        let mut len =
+            fill_tables(numbers, (at.tables.start, at.tables.start + size), (rows, size), (self.block_tokens, pool.spare_slot()));
+        if let Some(rows) = pool.window_rows(rows) {
+            len = fill_tables(numbers, (at.window_starts.start, len), (&rows, size), (self.block_tokens, SPARE_WINDOW));
+        }
+        Ok(Staged { views: self.views(&at, &parts_max, pool)?, len, shape, at, is_placed: false })
     }
 
     /// Writes all that names the blocks of the new tokens. False if one launch cannot compute the recurrent layers.
@@ -253,10 +266,14 @@ impl PlanBuffer {
         fill(&mut numbers[at.segments.clone()], sequences.segments.into_iter());
         fill(&mut numbers[at.spans.clone()], spans.iter().flat_map(Written::numbers));
         numbers[at.places.clone()].fill((spare * block) as i32);
+        numbers[at.window_places.clone()].fill((SPARE_WINDOW * block) as i32);
         for (index, (row, span)) in rows.iter().zip(&spans).enumerate() {
-            let (position, table) = (row.start as usize, at.tables.start + numbers[at.tables.start + index] as usize);
-            numbers[at.places.start + index] = (span.slot * block + position % block) as i32;
-            numbers[table + position / block] = span.slot as i32;
+            let window = self.has_windows.then(|| (&at.window_places, &at.window_starts, pool.window_slot(span.slot)));
+            for (places, starts, slot) in [(&at.places, &at.tables, span.slot)].into_iter().chain(window) {
+                let (position, table) = (row.start as usize, starts.start + numbers[starts.start + index] as usize);
+                numbers[places.start + index] = (slot * block + position % block) as i32;
+                numbers[table + position / block] = slot as i32;
+            }
         }
         views.plan.spans.written = spans;
         true
@@ -286,17 +303,22 @@ impl PlanBuffer {
         self.windows.iter().map(|(_, longest)| longest.div_ceil(part_tokens(1)).clamp(1, parts_limit(size))).collect()
     }
 
-    fn views(&self, at: &Sections, parts_max: &[usize]) -> Result<PaddedPlan, ModelError> {
+    fn views(&self, at: &Sections, parts_max: &[usize], pool: &Pool) -> Result<PaddedPlan, ModelError> {
         let view = |section: &Range<usize>| self.device.f_narrow(0, section.start as i64, section.len() as i64);
         let longs = |section| view(section)?.f_view_dtype(Kind::Int64);
-        let mut batches = Vec::new();
+        let (mut batches, window_tables) = (Vec::new(), at.window_starts.start..at.tables.end);
         for (((window, _), contexts), &parts_max) in self.windows.iter().zip(&at.contexts).zip(parts_max) {
-            let singles = SingleTokens { index: None, tables: view(&at.tables)?, contexts: view(contexts)?, parts_max };
+            let tables = view(if pool.slides(*window) { &window_tables } else { &at.tables })?;
+            let singles = SingleTokens { index: None, tables, contexts: view(contexts)?, parts_max };
             batches.push((*window, Batch { chunks: Vec::new(), singles: Some(singles) }));
         }
         let spans = Spans { written: Vec::new(), numbers: view(&at.spans)? };
+        let window_places = self.has_windows.then(|| view(&at.window_places)).transpose()?;
+        let flat_tables =
+            self.has_windows.then_some(&window_tables).into_iter().chain([&at.tables]).map(view).collect::<Result<_, _>>()?;
+        let (ids, positions, places) = (longs(&at.ids)?, longs(&at.positions)?, view(&at.places)?);
         Ok(PaddedPlan {
-            plan: Plan { ids: longs(&at.ids)?, positions: longs(&at.positions)?, places: view(&at.places)?, spans, batches },
+            plan: Plan { ids, positions, places, window_places, flat_tables, spans, batches },
             rope: RopeInput { positions: longs(&at.rope_positions)?, versions: longs(&at.rope_versions)? },
             sequences: Sequences { starts: view(&at.sequences)?, segments: view(&at.segments)? },
             sampling: view(&at.sampling)?,
@@ -313,14 +335,20 @@ fn fill_longs(section: &mut [i32], numbers: impl Iterator<Item = i64>) {
     fill(bytemuck::cast_slice_mut(section), numbers.chain(std::iter::repeat(0)));
 }
 
-/// Leaves room for a block that a table lacks. Returns how many numbers are in use.
-fn fill_tables(section: &mut [i32], (rows, size): (&[Row], usize), block_tokens: usize, spare_slot: usize) -> usize {
-    section[rows.len()..size].fill(size as i32);
-    section[size] = spare_slot as i32;
-    let mut end = size + 1;
+/// Writes tables from `first` on, and at `starts` how far behind that each is. Leaves room for a block that a table lacks. Returns
+/// where they end.
+fn fill_tables(
+    numbers: &mut [i32],
+    (starts, first): (usize, usize),
+    (rows, size): (&[Row], usize),
+    (block_tokens, spare_slot): (usize, usize),
+) -> usize {
+    numbers[starts + rows.len()..starts + size].fill((first - starts) as i32);
+    numbers[first] = spare_slot as i32;
+    let mut end = first + 1;
     for (index, row) in rows.iter().enumerate() {
-        section[index] = end as i32;
-        fill(&mut section[end..], row.table.iter().map(|slot| slot.0 as i32));
+        numbers[starts + index] = (end - starts) as i32;
+        fill(&mut numbers[end..], row.table.iter().map(|slot| slot.0 as i32));
         end += (row.end() as usize).div_ceil(block_tokens);
     }
     end

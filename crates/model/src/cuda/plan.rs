@@ -8,6 +8,7 @@ use millrace_kernels::cuda::{part_tokens_within, parts_limit};
 use tch::{Device, Tensor};
 
 use crate::backend::Row;
+use crate::cuda::pool::Pool;
 use crate::{ModelError, tensors};
 
 /// A row that gathers more has a call of the flash operator to itself: only then is its context split across multiprocessors.
@@ -21,6 +22,10 @@ pub(super) struct Plan {
     pub(super) positions: Tensor,
     /// Where the KV of each goes: slot times tokens of a block, plus the place in it.
     pub(super) places: Tensor,
+    /// The same in window slots, if the pool has any.
+    pub(super) window_places: Option<Tensor>,
+    /// Of a padded step: the tables of window slots, if any, then those of full slots. See [`SingleTokens::tables`].
+    pub(super) flat_tables: Vec<Tensor>,
     /// What the step writes of each cell.
     pub(super) spans: Spans,
     /// For each window that layers have.
@@ -120,6 +125,7 @@ pub(super) struct View {
 /// What a plan follows from beside the step.
 #[derive(Clone, Copy)]
 pub(super) struct Ground<'a> {
+    pub(super) pool: &'a Pool,
     pub(super) layout: &'a KvLayout,
     /// One for each window that attention layers have.
     pub(super) views: &'a [View],
@@ -133,15 +139,23 @@ pub(super) struct Ground<'a> {
 impl Plan {
     pub(super) fn new(step: &[Row], ground: Ground<'_>) -> Result<Self, ModelError> {
         let block = usize::from(ground.layout.block_tokens);
-        let each = || step.iter().flat_map(|row| row.tokens.iter().zip(row.start..).map(move |(id, at)| (row, *id, at as usize)));
-        let place = |(row, _, at): (&Row, u32, usize)| (row.table[at / block].0 as usize * block + at % block) as i32;
+        let each = || step.iter().flat_map(|row| row.tokens.iter().zip(row.start..));
+        let places = |rows: &[Row]| {
+            let of_row = |row: &Row, at: usize| (row.table[at / block].0 as usize * block + at % block) as i32;
+            let all = rows.iter().flat_map(|row| (row.start..row.end()).map(move |at| of_row(row, at as usize)));
+            small(&all.collect::<Vec<_>>(), ground.device)
+        };
+        let windowed = ground.pool.window_rows(step);
+        let rows_of = |view: &View| windowed.as_deref().filter(|_| ground.pool.slides(view.window)).unwrap_or(step);
         let long = |numbers: Vec<i64>| whole(&numbers, ground.device);
         let written: Vec<Written> = step.iter().flat_map(|row| written(row, block)).collect();
-        let batch = |view: &View| Ok((view.window, Batch::new(step, ground, *view)?));
+        let batch = |view: &View| Ok((view.window, Batch::new(rows_of(view), ground, *view)?));
         Ok(Self {
-            ids: long(each().map(|(_, id, _)| id.into()).collect())?,
-            positions: long(each().map(|(_, _, at)| at as i64).collect())?,
-            places: small(&each().map(place).collect::<Vec<_>>(), ground.device)?,
+            ids: long(each().map(|(id, _)| (*id).into()).collect())?,
+            positions: long(each().map(|(_, at)| at.into()).collect())?,
+            places: places(step)?,
+            window_places: windowed.as_deref().map(places).transpose()?,
+            flat_tables: Vec::new(),
             spans: Spans::new(written, ground.device)?,
             batches: ground.views.iter().map(batch).collect::<Result<_, ModelError>>()?,
         })

@@ -14,6 +14,7 @@ mod entries_tests;
 mod fp8_tests;
 mod states;
 mod upload;
+mod windows;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,13 +25,16 @@ use millrace_checkpoint::spec::KvShard;
 use millrace_core::device::DeviceReport;
 use millrace_core::layout::{KvCacheDtype, KvLayout};
 use millrace_kernels::KvSlab;
-use millrace_kernels::cuda::{CellShape, Gpu, OnDevice, Pool as GpuPool, SPAN_NUMBERS, Scores, Shard, Singles, Split};
+use millrace_kernels::cuda::{CellShape, Gpu, OnDevice, Pool as GpuPool, SPAN_NUMBERS, Scores, Shard, Singles, Split, WindowPool};
 use millrace_kernels::slab::SeizedCell;
 use tch::{Device, Kind, Tensor};
 
 use self::ahead::Prepared;
 use self::caches::LayerCaches;
 use self::states::Deferred;
+pub(super) use self::windows::SPARE_WINDOW;
+pub(crate) use self::windows::device_memory;
+use self::windows::{Slots, WindowSlots};
 use crate::ModelError;
 use crate::cuda::layer::HeadNorms;
 use crate::cuda::plan::{Plan, SingleTokens, Spans, Written};
@@ -54,6 +58,10 @@ pub(super) struct Pool {
     /// `[slots + 1, bytes]`. See [`Self::spare_slot`].
     cells: Tensor,
     map: SlotMap,
+    /// `None` if the rank has no windowed cache.
+    windows: Option<WindowSlots>,
+    /// The rank's pages of the host's block that a full slot holds, and those of a window slot.
+    host_pages: [Vec<usize>; 2],
     /// Slots for each of the scheduler's blocks: two with LongRoPE (`long_rope`).
     halves: usize,
     report: DeviceReport,
@@ -83,18 +91,33 @@ impl Pool {
         (device, paths): (Device, FastPaths),
     ) -> Result<Self, ModelError> {
         let (slots, layout) = (blocks * halves, shard.layout());
-        let cells = Tensor::f_zeros([slots as i64 + 1, shard.slot_bytes() as i64], (Kind::Uint8, device))?;
+        let mut report = DeviceReport::default();
+        report.blocks = blocks as u32;
+        let (Slots { cells, map }, windows) = match spec.kv_windows(shard.whole_layout()).filter(|_| shard.window_bytes() > 0) {
+            Some(windows) => {
+                let mut memory = device_memory(spec, &shard, blocks, slab);
+                report.memories.push(memory);
+                memory.total_bytes *= halves;
+                WindowSlots::new((windows, spec.max_positions), memory, slab.slots(), device)
+                    .map(|(full, own)| (full, Some(own)))?
+            }
+            None => {
+                let cells = Tensor::f_zeros([slots as i64 + 1, shard.slot_bytes() as i64], (Kind::Uint8, device))?;
+                (Slots { cells, map: SlotMap::new(slots, slab.slots()) }, None)
+            }
+        };
         let stored = if layout.cache_dtype() == KvCacheDtype::Fp8 { Kind::Uint8 } else { kind };
-        let layers = caches::layers(spec, (computed, &shard), &cells, stored)?;
+        let window_cells = windows.as_ref().map_or(&cells, |own| &own.slots.cells);
+        let layers = caches::layers(spec, (computed, &shard), [&cells, window_cells], stored)?;
+        let host_pages = [false, true].map(|is_windowed| caches::host_pages(&layers, is_windowed));
         let kernels = match paths.kernels_on(device) {
             Some(ordinal) => {
-                let pool = GpuPool { cells: on_device(&cells), layers: layers.len(), slots };
-                Kernels::Gpu(Box::new(open_gpu(ordinal, (&layers, pool), slab, &shard)?))
+                let pool = GpuPool { cells: on_device(&cells), layers: layers.len(), slots: map.capacity() };
+                let windows = WindowPool::new(on_device(window_cells), shard.window_bytes(), host_pages[1].clone());
+                Kernels::Gpu(Box::new(open_gpu(ordinal, (&layers, pool, windows), slab, &shard)?))
             }
             None => Kernels::Reference,
         };
-        let (map, mut report) = (SlotMap::new(slots, slab.slots()), DeviceReport::default());
-        report.blocks = blocks as u32;
         Ok(Self {
             kernels,
             slab: slab.clone(),
@@ -104,6 +127,8 @@ impl Pool {
             kind,
             cells,
             map,
+            windows,
+            host_pages,
             halves,
             report,
             deferred: None,
@@ -118,7 +143,12 @@ impl Pool {
 
     /// The slot after those that hold blocks, which padding rows write to.
     pub(super) fn spare_slot(&self) -> usize {
-        self.map.slots()
+        self.map.capacity()
+    }
+
+    /// No sequence on the device has more of the scheduler's blocks.
+    pub(super) fn blocks_max(&self) -> usize {
+        self.map.capacity() / self.halves
     }
 
     /// `None` where LibTorch's operations stand in for our kernels.
@@ -129,7 +159,7 @@ impl Pool {
     /// The pool from a layer's first cache in slot 0 on, and the bytes from slot to slot.
     pub(super) fn pages(&self, layer: usize) -> (OnDevice<u8>, usize) {
         let offset = self.first_cache(layer).offset;
-        (OnDevice::new(self.cells.data_ptr() as u64 + offset as u64, self.cells.numel() - offset), self.shard.slot_bytes())
+        (OnDevice::new(self.cells.data_ptr() as u64 + offset as u64, self.cells.numel() - offset), self.cells.size()[1] as usize)
     }
 
     pub(super) fn block_tokens(&self) -> usize {
@@ -163,7 +193,7 @@ impl Pool {
                     product: on_device(product),
                     norms: norms.map(|norms| (on_device(&norms.weights), norms.eps as f32)),
                     angles: angles.map(|angles| [on_device(&angles.cos), on_device(&angles.sin)]),
-                    places: on_device(&plan.places),
+                    places: on_device(self.places(layer, plan)),
                     queries: on_device(&queries),
                 };
                 gpu.split(layer, &launched)?;
@@ -182,9 +212,9 @@ impl Pool {
         match &self.kernels {
             Kernels::Gpu(gpu) => {
                 let row_bytes = self.shape(layer).dense_token_bytes();
-                Ok(gpu.scatter(layer, on_device(new), row_bytes, on_device(&plan.places), plan.tokens() as usize)?)
+                Ok(gpu.scatter(layer, on_device(new), row_bytes, on_device(self.places(layer, plan)), plan.tokens() as usize)?)
             }
-            Kernels::Reference => reference::scatter(self.layer(layer), new, &plan.places),
+            Kernels::Reference => reference::scatter(self.layer(layer), new, self.places(layer, plan)),
         }
     }
 
@@ -252,10 +282,10 @@ impl Pool {
 
     fn copy_out_by_libtorch(&self, layer: usize, spans: &[Written], cells: &mut Seized) -> Result<(), ModelError> {
         for span in spans {
-            let (slot, tokens) = (self.cells.f_select(0, span.slot as i64)?, span.first..span.first + span.count);
-            for (page, offset, run) in self.layers[layer].runs(&self.shard) {
+            for (page, cache, run) in self.layers[layer].runs(&self.shard) {
+                let slot = if cache.is_windowed { self.map.capacity() + self.window_slot(span.slot) } else { span.slot };
                 let cell = cells.get_mut(&(span.slot, page)).expect("the cells of each span are seized");
-                reference::spill(&slot, (offset, run), &tokens, cell)?;
+                reference::spill(&self.slot(slot)?, (cache.offset, run), &(span.first..span.first + span.count), cell)?;
             }
         }
         Ok(())
@@ -324,22 +354,35 @@ impl Pool {
         Ok(self.layer(layer).f_select(0, slot as i64)?.f_narrow(0, 0, (bytes / size_of::<f32>()) as i64)?)
     }
 
+    /// The bytes of a slot of either kind, counted as uploads count them.
+    fn slot(&self, slot: usize) -> Result<Tensor, ModelError> {
+        let window = self.windows.as_ref().zip(slot.checked_sub(self.map.capacity()));
+        let (cells, index) = window.map_or((&self.cells, slot), |(own, index)| (&own.slots.cells, index));
+        Ok(cells.f_select(0, index as i64)?)
+    }
+
+    /// Where the step's tokens go in a layer's first cache.
+    fn places<'a>(&self, layer: usize, plan: &'a Plan) -> &'a Tensor {
+        plan.window_places.as_ref().filter(|_| self.first_cache(layer).is_windowed).unwrap_or(&plan.places)
+    }
+
     /// See [`caches::DeviceCache::view`].
     fn layer(&self, layer: usize) -> &Tensor {
         &self.first_cache(layer).view
     }
 }
 
-fn open_gpu(ordinal: usize, (layers, pool): (&[LayerCaches], GpuPool), slab: &KvSlab, shard: &KvShard) -> Result<Gpu, ModelError> {
+fn open_gpu(
+    ordinal: usize,
+    (layers, pool, windows): (&[LayerCaches], GpuPool, WindowPool),
+    slab: &KvSlab,
+    shard: &KvShard,
+) -> Result<Gpu, ModelError> {
     let mut shapes = layers.iter().filter_map(|layer| layer.shape);
     let only_shape = shapes.next().filter(|first| shapes.all(|shape| shape == *first));
     if let Some(shape) = only_shape.filter(|_| shard.is_whole()) {
         return Ok(Gpu::open(ordinal, shape, pool, slab)?);
     }
-    Ok(Gpu::open_shard(
-        ordinal,
-        pool,
-        slab,
-        &Shard::new(shard.slot_bytes(), shard.own_pages(), caches::for_kernels(layers, shard)),
-    )?)
+    let own = Shard::new(shard.slot_bytes() - shard.window_bytes(), shard.own_pages(), caches::for_kernels(layers, shard));
+    Ok(Gpu::open_shard(ordinal, pool, slab, &own.with_windows(windows))?)
 }

@@ -3,6 +3,11 @@
 //! Every computed token is written through to the host, so eviction is free: the least recently used block goes, and of one sequence
 //! the last block first, as in vLLM. A copy is stale when its host block's write count has changed.
 
+use std::ops::Range;
+
+/// A block that none of so many steps has needed is idle. Batches that take turns in a pipeline come back sooner.
+const RECENT_STEPS: u64 = 16;
+
 /// A block that is needed on the device.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Need {
@@ -56,7 +61,9 @@ struct Link {
 pub(super) struct SlotMap {
     /// By host slot.
     blocks: Vec<Block>,
-    /// A ring of the device slots. Its last entry is no slot: it follows the newest and precedes the oldest.
+    /// The slots in use. The memory of the others is lent.
+    active: Range<usize>,
+    /// A ring of those slots. Its last entry is no slot: it follows the newest and precedes the oldest.
     links: Vec<Link>,
     step: u64,
     /// Slots that this step holds.
@@ -65,14 +72,54 @@ pub(super) struct SlotMap {
 
 impl SlotMap {
     pub(super) fn new(slots: usize, host_slots: usize) -> Self {
-        let ring = slots as u32 + 1;
-        let links = (0..ring).map(|at| Link { host: None, older: (at + ring - 1) % ring, newer: (at + 1) % ring }).collect();
-        Self { blocks: vec![Block::default(); host_slots], links, step: 1, held: 0 }
+        Self::with_active(0..slots, slots, host_slots)
     }
 
-    /// Slots of the device.
+    /// With only some of its `capacity` slots in use.
+    pub(super) fn with_active(active: Range<usize>, capacity: usize, host_slots: usize) -> Self {
+        let links = vec![Link { host: None, older: capacity as u32, newer: capacity as u32 }; capacity + 1];
+        let mut map = Self { blocks: vec![Block::default(); host_slots], active: 0..0, links, step: 1, held: 0 };
+        map.resize(active);
+        map
+    }
+
+    /// Slots in use.
     pub(super) fn slots(&self) -> usize {
+        self.active.len()
+    }
+
+    /// All slots are below this.
+    pub(super) fn capacity(&self) -> usize {
         self.links.len() - 1
+    }
+
+    /// Blocks that this step has claimed.
+    pub(super) fn held(&self) -> usize {
+        self.held
+    }
+
+    /// Uses these slots from now on, and evicts the blocks in others. New slots are taken first. O(slots that change).
+    pub(super) fn resize(&mut self, active: Range<usize>) {
+        let (before, end) = (std::mem::replace(&mut self.active, active.clone()), self.capacity());
+        let outside = |own: &Range<usize>, other: &Range<usize>| {
+            (own.start..own.end.min(other.start)).chain(own.start.max(other.end)..own.end)
+        };
+        for slot in outside(&before, &active) {
+            self.unlink(slot);
+            if let Some(host) = self.links[slot].host.take() {
+                self.blocks[host as usize].slot = None;
+            }
+        }
+        outside(&active, &before).rev().for_each(|slot| self.link_after(end, slot));
+    }
+
+    /// How many slots, up to `most`, are empty or hold a block that no recent step has needed.
+    pub(super) fn idle(&self, most: usize) -> usize {
+        let newer = |slot: &usize| Some(self.links[*slot].newer as usize).filter(|slot| *slot != self.capacity());
+        let last_steps =
+            std::iter::successors(newer(&self.capacity()), newer).map(|slot| Some(self.blocks[self.host_of(slot)?].step));
+        let unclaimed = last_steps.filter(|step| *step != Some(self.step));
+        unclaimed.take(most).take_while(|step| step.is_none_or(|step| step + RECENT_STEPS <= self.step)).count()
     }
 
     /// The blocks of the last step may be evicted again.
@@ -83,13 +130,25 @@ impl SlotMap {
     /// Gives each block a slot until the next step, and says which slots changed. A block's first mention in a step decides whether it is
     /// read. `version` gives a host block's write count. O(needs).
     pub(super) fn place(&mut self, needs: impl Iterator<Item = Need>, version: impl Fn(usize) -> u64) -> Result<Vec<Placed>, Full> {
+        let needs = self.claim(needs);
+        self.fill(&needs, version)
+    }
+
+    /// The first half of [`Self::place`]. Returns the blocks that are new to this step.
+    pub(super) fn claim(&mut self, needs: impl Iterator<Item = Need>) -> Vec<Need> {
         let step = self.step;
         let needs: Vec<Need> = needs.filter(|need| std::mem::replace(&mut self.blocks[need.host].step, step) != step).collect();
-        if self.held + needs.len() > self.slots() {
+        self.held += needs.len();
+        needs
+    }
+
+    /// The second half, for what the last [`Self::claim`] returned.
+    pub(super) fn fill(&mut self, needs: &[Need], version: impl Fn(usize) -> u64) -> Result<Vec<Placed>, Full> {
+        if self.held > self.slots() {
             needs.iter().for_each(|need| self.blocks[need.host].step = 0);
+            self.held -= needs.len();
             return Err(Full { needed: self.held + needs.len() });
         }
-        self.held += needs.len();
         // Those that are there come first, so that none of them is the oldest.
         needs.iter().for_each(|need| self.touch(need.host));
         let placed = needs.iter().filter_map(|need| self.place_one(*need, version(need.host))).collect();
@@ -122,7 +181,7 @@ impl SlotMap {
 
     /// Forgets all copies, when it is not known which uploads failed.
     pub(super) fn clear(&mut self) {
-        *self = Self::new(self.slots(), self.blocks.len());
+        *self = Self::with_active(self.active.clone(), self.capacity(), self.blocks.len());
     }
 
     fn place_one(&mut self, Need { host, read }: Need, version: u64) -> Option<Placed> {
@@ -141,7 +200,7 @@ impl SlotMap {
     }
 
     fn take_oldest(&mut self, host: usize) -> usize {
-        let slot = self.links[self.slots()].newer;
+        let slot = self.links[self.capacity()].newer;
         if let Some(evicted) = self.links[slot as usize].host.replace(host as u32) {
             self.blocks[evicted as usize].slot = None;
         }
@@ -152,14 +211,21 @@ impl SlotMap {
 
     /// Makes a block the newest, if the device has it.
     fn touch(&mut self, host: usize) {
-        let (Some(slot), end) = (self.blocks[host].slot, self.slots()) else { return };
-        let Link { older, newer, .. } = self.links[slot as usize];
+        let Some(slot) = self.slot_of(host) else { return };
+        self.unlink(slot);
+        self.link_after(self.links[self.capacity()].older as usize, slot);
+    }
+
+    fn unlink(&mut self, slot: usize) {
+        let Link { older, newer, .. } = self.links[slot];
         self.links[older as usize].newer = newer;
         self.links[newer as usize].older = older;
-        let newest = std::mem::replace(&mut self.links[end].older, slot);
-        self.links[newest as usize].newer = slot;
-        let link = &mut self.links[slot as usize];
-        (link.older, link.newer) = (newest, end as u32);
+    }
+
+    fn link_after(&mut self, older: usize, slot: usize) {
+        let newer = std::mem::replace(&mut self.links[older].newer, slot as u32);
+        self.links[newer as usize].older = slot as u32;
+        (self.links[slot].older, self.links[slot].newer) = (older as u32, newer);
     }
 }
 
@@ -185,6 +251,18 @@ mod tests {
         assert_eq!(step(&mut map, &[0, 1, 2, 3, 4], true), Err(Full { needed: 5 }));
         map.clear();
         assert_eq!(step(&mut map, &[1], true), Ok(vec![(1, Fill::Arrival)]));
+    }
+
+    #[test]
+    fn lent_slots_lose_their_blocks_and_returned_ones_are_taken_first() {
+        let mut map = SlotMap::with_active(2..5, 5, 10);
+        step(&mut map, &[1, 2, 3], false).unwrap();
+        map.resize(3..5);
+        assert_eq!(([1, 2, 3].map(|host| map.slot_of(host)), map.idle(9)), ([None, Some(3), Some(4)], 0));
+        map.resize(1..5);
+        assert_eq!((map.idle(9), step(&mut map, &[1, 7], true)), (2, Ok(vec![(1, Fill::HostHit), (7, Fill::Arrival)])));
+        (0..RECENT_STEPS).for_each(|_| drop(step(&mut map, &[7], true)));
+        assert_eq!((map.idle(9), map.slot_of(2)), (3, Some(3)));
     }
 
     /// Blocks are numbers. Others write to the host, steps read and write on the device, and a list is the reference for the LRU order.

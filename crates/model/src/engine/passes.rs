@@ -1,5 +1,6 @@
 //! Who runs an engine's forward passes: one decoder, or the ranks that this process leads.
 
+use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::{EngineError, OnLayer};
 use millrace_core::message::Ranks;
 
@@ -37,10 +38,10 @@ impl Passes {
         }
     }
 
-    pub(super) fn own_mut(&mut self) -> &mut dyn Forward {
+    pub(super) fn device_report(&mut self, prefetches: &[Prefetch]) -> Option<DeviceReport> {
         match self {
-            Self::Alone(decoder) => decoder.as_mut(),
-            Self::Ranks(leader) => leader.own_mut(),
+            Self::Alone(decoder) => decoder.device_report(prefetches),
+            Self::Ranks(leader) => leader.device_report(prefetches),
         }
     }
 

@@ -78,7 +78,7 @@ pub(crate) fn load_stage(setup: RankSetup<'_>) -> Result<Box<dyn Stage>, ModelEr
     let (Settings { device, dtype, compute, slots, .. }, kv) = (settings, (layout, slab));
     tch::set_num_threads(i32::try_from(compute.threads.max(1)).unwrap_or(i32::MAX));
     Ok(match backend {
-        BackendChoice::Cpu { cascade, .. } => {
+        BackendChoice::Cpu { cascade } => {
             compute.check(dtype)?;
             let open = |layout, slab: &Arc<KvSlab>| {
                 Ok(Cpu::new(spec, layout, slab, settings).with_cascade_attention(cascade).in_group(group))

@@ -7,10 +7,11 @@ mod device;
 use bytesize::{ByteSize, MIB};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
+use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::ParallelError;
 use millrace_core::engine::EngineError;
 use millrace_core::layout::KvLayout;
-use millrace_kernels::slab::{CELL_ALIGN, SLAB_CELLS_MAX};
+use millrace_kernels::slab::{CELL_ALIGN, SLAB_CELLS_MAX, SlabShape};
 
 pub(crate) use self::device::{CUDA_BYTES, DeviceBudget, DeviceSize, Pools, weight_bytes};
 use crate::ModelError;
@@ -36,7 +37,7 @@ pub enum PoolSize {
     Unstated,
     /// `--kv-blocks N`.
     Blocks,
-    /// `--kv-cache-size SIZE`, rounded down to whole blocks.
+    /// `--kv-cache-size SIZE`, rounded down to whole blocks, or to pages for a model with sliding windows.
     Bytes(u64),
     /// `--kv-cache-size auto`.
     Auto,
@@ -157,6 +158,16 @@ fn advice(blocks_fit: u64) -> String {
     match blocks_fit {
         ..BLOCKS_MIN => "give the node more memory or use a smaller model".into(),
         _ => format!("at most {blocks_fit} blocks fit: lower --kv-cache-size or --kv-blocks, or give the node more memory"),
+    }
+}
+
+/// The KV memory for `blocks` whole blocks. With `extra_pages`, a model with sliding windows has that many more pages, and the
+/// caller must [map](millrace_kernels::KvSlab::set_mapped) them.
+pub(crate) fn slab_shape(spec: &ModelSpec, layout: KvLayout, blocks: usize, extra_pages: Option<usize>) -> SlabShape {
+    let (shape, layers) = (|slots| SlabShape::new(layout.cell_bytes(), layout.layers.into(), slots), usize::from(layout.layers));
+    match spec.kv_windows(layout).zip(extra_pages) {
+        Some((windows, extra)) => shape(windows.slots(blocks + extra.div_ceil(layers))).paged(blocks * layers + extra),
+        None => shape(blocks),
     }
 }
 

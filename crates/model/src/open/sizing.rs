@@ -19,20 +19,23 @@ pub(super) fn pools(
 ) -> Result<Pools, PoolError> {
     let flag_blocks = request.model.slots;
     let Some((size, device_size, _)) = request.placement.sizing else {
-        return Ok(Pools { host: flag_blocks, device: flag_blocks });
+        return Ok(Pools { host: flag_blocks, device: flag_blocks, extra_pages: None });
     };
     let specs = rank_specs(request, checkpoint)?;
     let adapter_bytes = request.lora.reserved_bytes(request.model.dtype);
     let host = host_budget(request, checkpoint, &specs, draft_bytes + adapter_bytes);
+    let layout = request.layout(checkpoint);
+    let has_windows = checkpoint.spec().kv_windows(layout).is_some();
+    let paged = |pools| if has_windows { device_size.paged(pools, layout, size) } else { pools };
     if !request.has_device_pool() {
-        return device_size.one_pool(&host, size, flag_blocks as u64);
+        return device_size.one_pool(&host, size, flag_blocks as u64).map(paged);
     }
     let mut devices: Vec<_> =
         specs.iter().zip(gpus).map(|(spec, gpu)| device_budget(request, checkpoint, spec, (*gpu, paths))).collect();
     devices.iter_mut().take(1).for_each(|first| first.needs = first.needs.beside(draft_bytes));
     // A device has a stacked copy too. One of the two matrices of each pair is whole on every rank.
     devices.iter_mut().for_each(|device| device.needs = device.needs.beside(2 * adapter_bytes));
-    device_size.pools(&host, &devices, size, flag_blocks as u64)
+    device_size.pools(&host, &devices, size, flag_blocks as u64).map(paged)
 }
 
 /// Whether another host has room for its ranks and its copy of the leader's pool.

@@ -96,8 +96,7 @@ impl Crew {
 
     /// Makes the host's KV memory, and has all ranks load at once.
     pub(super) fn load(&self, place: &Place<'_>, setup: Setup) -> Result<(Worker, SharedSlab), String> {
-        let layout = place.layout();
-        let memory = SharedSlab::new(layout.cell_bytes(), layout.layers.into(), setup.host_blocks as usize);
+        let memory = SharedSlab::new(place.slab_shape(&setup));
         let (memory, bytes) = (memory.map_err(|error| error.to_string())?, |path: &Path| path.as_os_str().as_bytes().to_vec());
         let setup = Setup { address: self.address.to_string(), memory: bytes(&memory.path()), ..setup };
         self.send(&Message::Setup(setup.clone()));

@@ -71,8 +71,7 @@ impl Follower<'_> {
         let place = Place { request, topology, index, device, checkpoint: &checkpoint };
         parent.send(&Frame::of(&Message::Offer(place.probe(step)?)));
         let setup = self.setup(&inbox)?;
-        let (layout, path) = (place.layout(), Path::new(OsStr::from_bytes(&setup.memory)));
-        let memory = SharedSlab::open(path, layout.cell_bytes(), layout.layers.into(), setup.host_blocks as usize);
+        let memory = SharedSlab::open(Path::new(OsStr::from_bytes(&setup.memory)), place.slab_shape(&setup));
         let worker = place.load(&setup, &memory.map_err(|error| named(&error))?, fate)?;
         drop(checkpoint);
         parent.send(&Frame::of(&Message::Loaded));
@@ -183,8 +182,8 @@ struct Relay {
 impl Relay {
     /// Returns whether the message is for this rank's own worker too.
     fn pass_down(&self, message: &Message) -> Result<bool, String> {
-        if let Message::Block { slot, bytes } = message {
-            let written = self.share.write_block(&self.slab, slot.0 as usize, bytes);
+        if let Message::Block { mapping, bytes } = message {
+            let written = self.share.write_block(&self.slab, mapping, bytes);
             return written.map(|()| false).ok_or_else(|| "the leader sent a block of another size".into());
         }
         if matches!(message, Message::LoadAdapter(_) | Message::EvictAdapter(_)) {
@@ -192,6 +191,7 @@ impl Relay {
             return Ok(true);
         }
         if let Message::Pass(pass) = message {
+            pass.remapped.iter().for_each(|mapping| mapping.apply(&self.slab));
             let spans = pass.spans(&self.layout);
             self.ledger.open(pass.number, spans.clone(), Vec::new());
             self.opened.try_send((pass.number, spans)).map_err(|error| error.to_string())?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use millrace_c10d::Store;
 use millrace_checkpoint::Checkpoint;
+use millrace_core::device::{DeviceMemory, DeviceReport, Prefetch};
 use millrace_core::engine::{EngineError, FailureHandler, OnLayer};
 use millrace_core::ids::Slot;
 use millrace_core::layout::KvLayout;
@@ -18,7 +19,7 @@ use super::deferred::{DeferredStates, Due};
 use super::fate::Fate;
 use super::ledger::{self, DONE};
 use super::link::Frame;
-use super::message::{Message, Pass, Setup};
+use super::message::{Mapping, Message, Pass, Setup};
 use super::worker::{Place, Worker};
 use crate::ModelError;
 use crate::backend::{Row, recurrent};
@@ -69,6 +70,7 @@ impl<'a> Gathered<'a> {
         let setup = Setup {
             host_blocks: pools.host as u32,
             device_blocks: pools.device as u32,
+            extra_pages: pools.extra_pages.map(|pages| pages as u32),
             paths,
             store: store.address().to_string(),
             address: String::new(),
@@ -76,12 +78,15 @@ impl<'a> Gathered<'a> {
         };
         let (worker, memory) = crew.load(&place, setup).inspect_err(|cause| _ = guard.0.end(cause))?;
         let defers = place.request.has_device_pool() && recurrent::may_defer_states(&place.checkpoint.spec());
+        let slab = memory.view().map_err(|error| error.to_string())?;
         Ok(Leader {
             deferred: defers.then(|| DeferredStates::new([pools.host, pools.device], place.layout().block_tokens.into())),
-            slab: memory.view().map_err(|error| error.to_string())?,
+            memories: place.device_memories(pools.device, &slab)?,
             layout: place.layout(),
             ranks: place.topology.summary(),
-            seen_writes: vec![0; pools.host],
+            seen_writes: vec![0; slab.slots()],
+            seen_remaps: vec![0; slab.slots()],
+            slab,
             started: VecDeque::new(),
             passes: 0,
             is_busy: false,
@@ -102,6 +107,10 @@ pub(crate) struct Leader {
     pub(crate) ranks: Ranks,
     /// Each block's write count when the ranks last used it.
     seen_writes: Vec<u64>,
+    /// The same for [`KvSlab::remaps`].
+    seen_remaps: Vec<u64>,
+    /// Of all ranks' devices.
+    memories: Vec<DeviceMemory>,
     /// `None` where every pass brings its recurrent states to the host.
     deferred: Option<DeferredStates>,
     /// Oldest first.
@@ -139,8 +148,10 @@ impl Leader {
         &*self.worker.stage
     }
 
-    pub(crate) fn own_mut(&mut self) -> &mut dyn Forward {
-        &mut *self.worker.stage
+    pub(crate) fn device_report(&mut self, prefetches: &[Prefetch]) -> Option<DeviceReport> {
+        let mut report = self.worker.stage.device_report(prefetches)?;
+        report.memories.clone_from(&self.memories);
+        Some(report)
     }
 
     pub(crate) fn adapter_loader(&self) -> Arc<dyn millrace_core::engine::AdapterLoader> {
@@ -182,6 +193,7 @@ impl Leader {
         if let Some(backup) = &mut state.backup {
             self.worker.stage.back_up(rows, backup);
         }
+        pass.remapped = pass.blocks().filter_map(|slot| self.remapped(slot)).collect();
         changed.extend(pass.blocks().filter(|slot| self.refresh(*slot)));
         pass.changed = changed;
         self.deferred.iter_mut().for_each(|deferred| deferred.note(&spans, &self.seen_writes));
@@ -269,6 +281,12 @@ impl Leader {
         Ok(due.iter().map(slot).filter(|slot| !pass.write_backs.contains(slot)).collect())
     }
 
+    /// A block's pages, if the ranks do not know them.
+    fn remapped(&mut self, slot: Slot) -> Option<Mapping> {
+        let remaps = self.slab.remaps(slot.0 as usize);
+        (std::mem::replace(&mut self.seen_remaps[slot.0 as usize], remaps) != remaps).then(|| Mapping::of(&self.slab, slot))
+    }
+
     /// Returns whether a block has changed behind the ranks' backs, and sends it to the other hosts if so.
     fn refresh(&mut self, slot: Slot) -> bool {
         let index = slot.0 as usize;
@@ -279,7 +297,8 @@ impl Leader {
         // A writer counts before it writes, and the ranks cannot wait for its lock.
         (0..self.slab.layers()).for_each(|page| drop(self.slab.read(index, page)));
         for (link, source) in self.crew.remotes() {
-            link.send(&Frame::of(&Message::Block { slot, bytes: source.share.read_block(&self.slab, index) }));
+            let mapping = Mapping::of(&self.slab, slot);
+            link.send(&Frame::of(&Message::Block { bytes: source.share.read_block(&self.slab, &mapping), mapping }));
         }
         true
     }

@@ -7,6 +7,7 @@ use millrace_core::engine::RowImages;
 use millrace_core::ids::{AttemptId, Slot, TokenId};
 use millrace_core::layout::KvLayout;
 use millrace_core::message::{Adapter, AdapterDigest};
+use millrace_kernels::KvSlab;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::pages::{self, Span};
@@ -31,8 +32,8 @@ pub(super) enum Message {
     Loaded,
     /// Down: all ranks have loaded and warmed up.
     Serving,
-    /// Down, to another host: its bytes of a block that the next pass needs.
-    Block { slot: Slot, bytes: Vec<u8> },
+    /// Down, to another host: its bytes of the mapped pages of a block that the next pass needs.
+    Block { mapping: Mapping, bytes: Vec<u8> },
     /// Down.
     Pass(Pass),
     /// Up: the sender's ranks have written their pages below `pages`. Another host adds the bytes that are new since its last report.
@@ -53,6 +54,8 @@ pub(super) enum Message {
 pub(super) struct Setup {
     pub(super) host_blocks: u32,
     pub(super) device_blocks: u32,
+    /// See [`crate::pool_size::slab_shape`].
+    pub(super) extra_pages: Option<u32>,
     pub(super) paths: FastPaths,
     /// The address of c10d's store.
     pub(super) store: String,
@@ -60,6 +63,23 @@ pub(super) struct Setup {
     pub(super) address: String,
     /// The path of the shared KV memory.
     pub(super) memory: Vec<u8>,
+}
+
+/// Which pages of the KV memory a block has. Each process has a page table of its own, and rank 0's is the real one.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub(super) struct Mapping {
+    pub(super) slot: Slot,
+    pub(super) pages: Vec<Option<u32>>,
+}
+
+impl Mapping {
+    pub(super) fn of(slab: &KvSlab, slot: Slot) -> Self {
+        Self { slot, pages: slab.mapping(slot.0 as usize) }
+    }
+
+    pub(super) fn apply(&self, view: &KvSlab) {
+        view.follow_mapping(self.slot.0 as usize, &self.pages);
+    }
 }
 
 /// One forward pass, or without rows a copy of recurrent states to the host.
@@ -70,6 +90,8 @@ pub(super) struct Pass {
     prefetches: Vec<(AttemptId, Vec<Slot>)>,
     /// Blocks that something other than the ranks has written since they last used them.
     pub(super) changed: Vec<Slot>,
+    /// Blocks that have other pages since then.
+    pub(super) remapped: Vec<Mapping>,
     /// The blocks of those states.
     pub(super) write_backs: Vec<Slot>,
 }
@@ -101,11 +123,18 @@ impl Pass {
             defers_state: row.defers_state,
         };
         let prefetches = prefetches.iter().map(|prefetch| (prefetch.attempt, prefetch.table.clone())).collect();
-        Self { number, rows: rows.iter().map(row).collect(), prefetches, changed: Vec::new(), write_backs: Vec::new() }
+        Self {
+            number,
+            rows: rows.iter().map(row).collect(),
+            prefetches,
+            changed: Vec::new(),
+            remapped: Vec::new(),
+            write_backs: Vec::new(),
+        }
     }
 
     pub(super) fn write_back(number: u64, blocks: Vec<Slot>) -> Self {
-        Self { number, rows: Vec::new(), prefetches: Vec::new(), changed: Vec::new(), write_backs: blocks }
+        Self { number, rows: Vec::new(), prefetches: Vec::new(), changed: Vec::new(), remapped: Vec::new(), write_backs: blocks }
     }
 
     /// What it brings to the host.

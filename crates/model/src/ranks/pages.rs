@@ -7,6 +7,7 @@ use millrace_checkpoint::spec::KvShard;
 use millrace_core::layout::KvLayout;
 use millrace_kernels::KvSlab;
 
+use super::message::Mapping;
 use crate::backend::Row;
 
 /// The tokens of one block that a pass computes, as offsets in the block.
@@ -69,21 +70,26 @@ impl Share {
     }
 
     /// What these ranks need of a block.
-    pub(super) fn read_block(&self, slab: &KvSlab, slot: usize) -> Vec<u8> {
+    pub(super) fn read_block(&self, slab: &KvSlab, block: &Mapping) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for (page, ranges) in self.reads.iter().enumerate().filter(|(_, ranges)| !ranges.is_empty()) {
-            let cell = slab.read(slot, page);
+        for (page, ranges) in self.reads_of(block) {
+            let cell = slab.read(block.slot.0 as usize, page);
             ranges.iter().for_each(|range| bytes.extend_from_slice(&cell[range.clone()]));
         }
         bytes
     }
 
     /// The reverse of [`Self::read_block`]. `None` if the bytes are too few or too many.
-    pub(super) fn write_block(&self, slab: &KvSlab, slot: usize, mut bytes: &[u8]) -> Option<()> {
-        for (page, ranges) in self.reads.iter().enumerate().filter(|(_, ranges)| !ranges.is_empty()) {
-            scatter(&mut bytes, ranges.iter().cloned(), &mut slab.write(slot, page))?;
+    pub(super) fn write_block(&self, slab: &KvSlab, block: &Mapping, mut bytes: &[u8]) -> Option<()> {
+        block.apply(slab);
+        for (page, ranges) in self.reads_of(block) {
+            scatter(&mut bytes, ranges.iter().cloned(), &mut slab.write(block.slot.0 as usize, page))?;
         }
         bytes.is_empty().then_some(())
+    }
+
+    fn reads_of(&self, block: &Mapping) -> impl Iterator<Item = (usize, &Vec<Range<usize>>)> {
+        self.reads.iter().enumerate().filter(|(page, ranges)| !ranges.is_empty() && block.pages[*page].is_some())
     }
 }
 

@@ -11,8 +11,9 @@ use millrace_c10d::memory::release_cached;
 use millrace_c10d::{Group, Member, Store};
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::spec::{KvShard, Rank};
+use millrace_core::device::DeviceMemory;
 use millrace_core::layout::KvLayout;
-use millrace_kernels::slab::SharedSlab;
+use millrace_kernels::slab::{SharedSlab, SlabShape};
 use millrace_kernels::{KvSlab, heap};
 use tch::{Device, Kind, TchError, Tensor};
 
@@ -22,12 +23,12 @@ use super::ledger::DONE;
 use super::message::{Pass, Setup};
 use super::pages::Share;
 use crate::backend::{Collective, Row};
-use crate::cuda::StepStream;
+use crate::cuda::{StepStream, device_memory};
 use crate::device::probe::Probed;
 use crate::forward::{RankSetup, Stage, load_stage};
 use crate::lora::RankLoader;
 use crate::open::Request;
-use crate::{ModelError, device};
+use crate::{ModelError, device, pool_size};
 
 /// What a rank has before it loads.
 pub(super) struct Place<'a> {
@@ -59,6 +60,22 @@ pub(super) struct Worker {
 impl Place<'_> {
     pub(super) fn layout(&self) -> KvLayout {
         self.request.layout(self.checkpoint)
+    }
+
+    pub(super) fn slab_shape(&self, setup: &Setup) -> SlabShape {
+        let extra_pages = setup.extra_pages.map(|pages| pages as usize);
+        pool_size::slab_shape(&self.checkpoint.spec(), self.layout(), setup.host_blocks as usize, extra_pages)
+    }
+
+    /// See [`DeviceReport::memories`](millrace_core::device::DeviceReport::memories).
+    pub(super) fn device_memories(&self, blocks: usize, slab: &KvSlab) -> Result<Vec<DeviceMemory>, String> {
+        let (whole, layout, mut all) = (self.checkpoint.spec(), self.layout(), Vec::new());
+        for rank in self.topology.parallel.ranks().filter(|_| whole.kv_windows(layout).is_some()) {
+            let spec = whole.for_rank(rank).map_err(|error| error.to_string())?;
+            all.push(device_memory(&spec, &KvShard::new(&spec, layout), blocks, slab));
+        }
+        all.dedup();
+        Ok(all)
     }
 
     pub(super) fn share(&self, ranks: Range<usize>) -> Result<Share, String> {
@@ -151,6 +168,7 @@ impl Worker {
             report(DONE);
             return Ok(None);
         }
+        pass.remapped.iter().for_each(|mapping| mapping.apply(&self.view));
         // This raises the write count, so that a device uploads the block again.
         pass.changed.iter().for_each(|slot| drop(self.view.write(slot.0 as usize, 0)));
         let hidden = (self.rank.stage > 0).then(|| self.receive(self.stage.hidden_shapes(rows)[0])).transpose()?;

@@ -24,9 +24,10 @@ const GRAPH_CONTEXT_MIN: usize = 4096;
 pub(crate) struct Sequences {
     /// `[tokens]`, in i64.
     positions: Tensor,
-    /// `[tokens]`: the index in `tables` of the token's first slot.
+    /// `[tokens, tables]`: the index in each of `tables` of the token's first slot.
     table_starts: Tensor,
-    tables: Tensor,
+    /// Those of [windowed](Backend::is_windowed) caches, if there are any, then those of the others.
+    tables: Vec<Tensor>,
     block_tokens: i64,
     /// A slot that no sequence has. With one, neighbouring rows of one token are computed together.
     spare_slot: Option<i64>,
@@ -54,7 +55,7 @@ pub(super) struct Cache {
     pub(super) ratio: i64,
 }
 
-/// Some tokens: their positions and the starts of their tables, `[tokens, 1]` each.
+/// Some tokens: their positions, `[tokens, 1]`, and the starts of their tables.
 pub(super) struct Tokens {
     pub(super) positions: Tensor,
     table_starts: Tensor,
@@ -66,7 +67,7 @@ pub(super) struct Entries {
     indices: Tensor,
     /// `[tokens, count]`: which of them a token must not see.
     pub(super) hidden: Tensor,
-    /// `[tokens, 1]` or `[1, 1]`.
+    /// `[tokens, tables]` or `[1, tables]`.
     table_starts: Tensor,
 }
 
@@ -95,13 +96,20 @@ impl Sequences {
             (positions.len() as i64, Tensor::f_from_slice(&[positions, starts, tables].concat())?.f_to_device(device)?);
         Ok(Self {
             positions: all.f_narrow(0, 0, count)?,
-            table_starts: all.f_narrow(0, count, count)?,
-            tables: all.f_slice(0, 2 * count, None, 1)?,
+            table_starts: all.f_narrow(0, count, count)?.f_unsqueeze(1)?,
+            tables: vec![all.f_slice(0, 2 * count, None, 1)?],
             block_tokens: block_tokens as i64,
             spare_slot: spare_slot.map(|slot| slot as i64),
             groups,
             threads: 1,
         })
+    }
+
+    /// With the same `rows` in the slots of windowed caches.
+    pub(crate) fn with_window_slots(mut self, rows: &[Row]) -> Result<Self, ModelError> {
+        let slots: Vec<i64> = rows.iter().flat_map(|row| row.table.iter()).map(|slot| slot.0.into()).collect();
+        self.tables.insert(0, Tensor::f_from_slice(&slots)?.f_to_device(self.positions.device())?);
+        Ok(Self { table_starts: self.table_starts.f_expand([-1, 2], false)?, ..self })
     }
 
     /// The context that a CUDA graph of `size` rows computes for these one-token `rows`: a power of two, or the model's `positions`.
@@ -112,19 +120,20 @@ impl Sequences {
         is_worth_padding(size * context, contexts().sum()).then_some(context)
     }
 
-    /// Of one token for each of `positions`, with shapes that follow from their number and `context` alone. `tables` begins with the index
-    /// in it of each token's first slot.
+    /// Of one token for each of `positions`, with shapes that follow from their number and `context` alone. Each of `tables` begins with
+    /// the index in it of each token's first slot, and the last is the end of the first.
     pub(crate) fn padded(
-        [positions, tables]: [&Tensor; 2],
+        (positions, tables): (&Tensor, &[Tensor]),
         context: usize,
         block_tokens: usize,
         spare_slot: usize,
     ) -> Result<Self, ModelError> {
         let count = positions.size()[0];
+        let apart = (tables[0].numel() - tables[tables.len() - 1].numel()) as i64;
         Ok(Self {
             positions: positions.shallow_clone(),
-            table_starts: tables.f_narrow(0, 0, count)?,
-            tables: tables.shallow_clone(),
+            table_starts: tables[0].f_as_strided([count, tables.len() as i64], [1, apart], None)?,
+            tables: tables.iter().map(Tensor::shallow_clone).collect(),
             block_tokens: block_tokens as i64,
             spare_slot: Some(spare_slot as i64),
             groups: vec![Piece { tokens: 0..count, is_chunk: false, context: context as i64 }],
@@ -222,8 +231,8 @@ impl Sequences {
     }
 
     fn every(&self, Range { start, end }: Range<i64>, step: i64) -> Result<Tokens, ModelError> {
-        let own = |all: &Tensor| all.f_slice(0, start, end, step)?.f_unsqueeze(1);
-        Ok(Tokens { positions: own(&self.positions)?, table_starts: own(&self.table_starts)? })
+        let own = |all: &Tensor| all.f_slice(0, start, end, step);
+        Ok(Tokens { positions: own(&self.positions)?.f_unsqueeze(1)?, table_starts: own(&self.table_starts)? })
     }
 
     fn range(&self, range: Range<i64>) -> Result<Tensor, ModelError> {
@@ -231,9 +240,10 @@ impl Sequences {
     }
 
     /// Where entries of `ratio` tokens are, as the backend counts them.
-    fn places(&self, table_starts: &Tensor, indices: &Tensor, ratio: i64) -> Result<Tensor, ModelError> {
-        let each = self.block_tokens / ratio;
-        let slots = self.tables.f_take(&indices.f_divide_scalar_mode(each, "trunc")?.f_add_(table_starts)?)?;
+    fn places(&self, table_starts: &Tensor, indices: &Tensor, ratio: i64, is_windowed: bool) -> Result<Tensor, ModelError> {
+        let (each, kind) = (self.block_tokens / ratio, if is_windowed { 0 } else { self.tables.len() - 1 });
+        let blocks = indices.f_divide_scalar_mode(each, "trunc")?.f_add_(&table_starts.f_narrow(1, kind as i64, 1)?)?;
+        let slots = self.tables[kind].f_take(&blocks)?;
         Ok(indices.f_fmod(each)?.f_add_(&slots.f_to_kind(Kind::Int64)?.f_mul_scalar_(each)?)?)
     }
 }
@@ -272,9 +282,9 @@ impl Tokens {
 impl<B: Backend> Scope<'_, B> {
     /// `[sequences, count, dim]`. What stands in for a hidden entry may be anything, even NaN.
     pub(super) fn gather(&self, cache: Cache, entries: &Entries, kind: Kind) -> Result<Tensor, ModelError> {
-        let places = self.sequences.places(&entries.table_starts, &entries.indices, cache.ratio)?;
-        let (sequences, count) = places.size2()?;
         let id = CacheId { layer: self.layer, cache: cache.index };
+        let places = self.sequences.places(&entries.table_starts, &entries.indices, cache.ratio, self.backend.is_windowed(id))?;
+        let (sequences, count) = places.size2()?;
         Ok(self.backend.gather_entries(id, &places.f_flatten(0, 1)?, kind)?.f_view([sequences, count, -1])?)
     }
 
@@ -287,12 +297,12 @@ impl<B: Backend> Scope<'_, B> {
     /// Caches the entries that `tokens` complete. With `is_batch`, those that complete none write to the spare slot.
     pub(super) fn write(&mut self, cache: Cache, (tokens, is_batch): (&Tokens, bool), vectors: &Tensor) -> Result<(), ModelError> {
         let (Sequences { block_tokens, spare_slot, .. }, ratio) = (self.sequences, cache.ratio);
-        let mut places =
-            self.sequences.places(&tokens.table_starts, &tokens.positions.f_divide_scalar_mode(ratio, "trunc")?, ratio)?;
+        let (id, indices) =
+            (CacheId { layer: self.layer, cache: cache.index }, tokens.positions.f_divide_scalar_mode(ratio, "trunc")?);
+        let mut places = self.sequences.places(&tokens.table_starts, &indices, ratio, self.backend.is_windowed(id))?;
         if let Some(spare) = spare_slot.filter(|_| is_batch) {
             let _ = places.f_masked_fill_(&tokens.positions.f_fmod(ratio)?.f_ne(ratio - 1)?, spare * (block_tokens / ratio))?;
         }
-        let id = CacheId { layer: self.layer, cache: cache.index };
         self.backend.write_entries(id, &places.f_flatten(0, 1)?, &vectors.f_flatten(1, -1)?.f_contiguous()?)
     }
 }

@@ -102,6 +102,7 @@ impl Config {
         let slots = if slab.whole_slots() < slab.slots() { slab.slots() as u32 } else { self.batch.slots };
         let mut setup = NodeSetup::new(join, self.batch);
         setup.windows = windows.clone().map(|windows| (windows, slots));
+        setup.extra_pages = slab.extra_pages();
         setup.tiers = Some(storage.config);
         setup.roles = self.roles;
         setup.speculation = engine.speculation();

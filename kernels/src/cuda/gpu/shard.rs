@@ -2,18 +2,19 @@
 //! may differ in shape.
 //!
 //! Uploads are kernels here, like spills. A recurrent state has too many runs for a copy call each.
+//!
+//! Windowed caches have slots of their own. Attention counts those from 0, and uploads after the other slots.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use cudarc::driver::{CudaContext, CudaStream, PushKernelArg};
+use cudarc::driver::{CudaContext, CudaStream, DeviceRepr, PushKernelArg};
 
-use super::{Gpu, GpuError, LayerCells, Mapped, Pool, config, doing};
+use super::{Gpu, GpuError, LayerCells, Numbers, OnDevice, Pool, config, doing};
 use crate::attention::DecodeShape;
 use crate::cuda::CellShape;
 use crate::element::Element;
-use crate::piece::Piece;
-use crate::slab::{CELL_ALIGN, KvSlab};
+use crate::slab::{CELL_ALIGN, KvSlab, PageTable};
 
 /// Blocks of threads that upload a slot.
 const LOAD_BLOCKS: usize = 32;
@@ -23,7 +24,20 @@ const COPIES_ONLY: DecodeShape =
     DecodeShape { heads: 1, kv_heads: 1, head_dim: 2, latent: None, block_tokens: 1, element: Element::F32, scale: 1.0 };
 
 /// `Run` of `shard.cu`.
-type Run = [u64; 6];
+type Run = [u64; 8];
+
+/// `Slots` of `shard.cu`.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Slots {
+    cells: u64,
+    slot_bytes: u64,
+    pages: u64,
+    page_count: u64,
+}
+
+// SAFETY: it is four numbers, laid out as the kernels declare them.
+unsafe impl DeviceRepr for Slots {}
 
 /// Bytes of a device's slot, and their place in the host's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +55,7 @@ pub struct CellRun {
 #[derive(Clone, Debug)]
 pub struct ShardLayer {
     attends: Option<(CellShape, usize)>,
+    is_windowed: bool,
     runs: Vec<CellRun>,
 }
 
@@ -50,6 +65,28 @@ pub struct Shard {
     slot_bytes: usize,
     cells: Range<usize>,
     layers: Vec<ShardLayer>,
+    windows: WindowPool,
+}
+
+/// The slots of windowed caches. They may overlap the other slots, if no two that overlap are in use together.
+#[derive(Clone, Debug, Default)]
+pub struct WindowPool {
+    memory: OnDevice<u8>,
+    slot_bytes: usize,
+    slots: usize,
+    cells: Vec<usize>,
+}
+
+impl WindowPool {
+    /// Slots of `slot_bytes` bytes in `memory`, for the runs of the host's `cells`, which ascend.
+    #[must_use]
+    pub fn new(memory: OnDevice<u8>, slot_bytes: usize, cells: Vec<usize>) -> Self {
+        Self { memory, slot_bytes, slots: memory.len.checked_div(slot_bytes).unwrap_or(0), cells }
+    }
+
+    fn has(&self, cell: usize) -> bool {
+        self.cells.binary_search(&cell).is_ok()
+    }
 }
 
 impl CellRun {
@@ -76,7 +113,13 @@ impl ShardLayer {
     /// `attends` has the shape of the cell that its kernels use, and where that begins in a slot. `runs` are what it spills.
     #[must_use]
     pub fn new(attends: Option<(CellShape, usize)>, runs: Vec<CellRun>) -> Self {
-        Self { attends, runs }
+        Self { attends, is_windowed: false, runs }
+    }
+
+    /// Says whether the cell that its kernels use is in a window slot.
+    #[must_use]
+    pub fn windowed(self, is_windowed: bool) -> Self {
+        Self { is_windowed, ..self }
     }
 }
 
@@ -84,63 +127,122 @@ impl Shard {
     /// Slots of `slot_bytes` bytes, with runs of these cells of the host's.
     #[must_use]
     pub fn new(slot_bytes: usize, cells: Range<usize>, layers: Vec<ShardLayer>) -> Self {
-        Self { slot_bytes, cells, layers }
+        Self { slot_bytes, cells, layers, windows: WindowPool::default() }
+    }
+
+    /// With slots of their own for some of those cells.
+    #[must_use]
+    pub fn with_windows(self, windows: WindowPool) -> Self {
+        Self { windows, ..self }
+    }
+
+    fn bytes(&self, is_windowed: bool) -> usize {
+        if is_windowed { self.windows.slot_bytes } else { self.slot_bytes }
     }
 
     fn check(&self, slab: &KvSlab) -> Result<(), GpuError> {
         let of_run = |run: &CellRun| {
             [
-                ("end of a run on the device", run.device + run.bytes, self.slot_bytes),
+                ("end of a run on the device", run.device + run.bytes, self.bytes(self.windows.has(run.cell))),
                 ("end of a run on the host", run.host + run.bytes, slab.cell_bytes()),
                 ("cell of a run", run.cell + 1, self.cells.end),
+                ("first cell", self.cells.start, run.cell),
             ]
         };
-        let of_cell = |(shape, offset): (CellShape, usize)| ("end of a layer's cell", offset + shape.cell_bytes(), self.slot_bytes);
-        let ends = self.layers.iter().flat_map(|layer| layer.runs.iter().flat_map(of_run).chain(layer.attends.map(of_cell)));
+        let of_cell = |layer: &ShardLayer| {
+            let end = |(shape, offset): (CellShape, usize)| offset + shape.cell_bytes();
+            ("end of a layer's cell", layer.attends.map_or(0, end), self.bytes(layer.is_windowed))
+        };
+        let ends = self.layers.iter().flat_map(|layer| layer.runs.iter().flat_map(of_run).chain([of_cell(layer)]));
         let over = [("layers", self.cells.end, slab.layers())].into_iter().chain(ends).find(|(_, got, most)| got > most);
         over.map_or(Ok(()), |(what, got, expected)| Err(GpuError::Shape { what, got, expected }))
     }
 }
 
-/// The runs of a slot, in page-locked memory that the kernels read.
+/// The runs of a block and the host's pages of each slot, in page-locked memory that the kernels read.
 pub(super) struct RunTable {
-    mapped: Mapped,
+    runs: Numbers<Run>,
     /// The index of each layer's first run, then their number.
     starts: Vec<usize>,
-    host_slot_bytes: usize,
-    /// Where the first of the host's cells that the pool has begins in a slot, and how many it has.
-    first_cell: usize,
-    pub(super) cells: usize,
+    /// Full slots, then window slots.
+    kinds: [SlotKind; 2],
+    /// By full slot.
+    window_of: Numbers<u32>,
+    host_pages: Arc<PageTable>,
+    host_layers: usize,
+    page_bytes: u64,
+}
+
+struct SlotKind {
+    slots: Slots,
+    count: usize,
+    /// Those of the host's block that a slot holds.
+    cells: Vec<usize>,
+    /// Their pages, slot by slot.
+    pages: Numbers<u32>,
+}
+
+impl SlotKind {
+    fn new(of: WindowPool, context: &Arc<CudaContext>) -> Result<Self, GpuError> {
+        let pages = Numbers::zeroed(of.slots * of.cells.len(), context)?;
+        let (slot_bytes, page_count) = (of.slot_bytes as u64, of.cells.len() as u64);
+        let slots = Slots { cells: of.memory.address, slot_bytes, pages: pages.address(), page_count };
+        Ok(Self { slots, count: of.slots, cells: of.cells, pages })
+    }
 }
 
 impl RunTable {
-    fn new(shard: &Shard, slab: &KvSlab, context: &Arc<CudaContext>) -> Result<Self, GpuError> {
-        let (mut runs, mut starts, stride) = (Vec::<Run>::new(), vec![0], slab.cell_bytes().next_multiple_of(CELL_ALIGN));
+    fn new(shard: &Shard, pool: Pool, slab: &KvSlab, context: &Arc<CudaContext>) -> Result<Self, GpuError> {
+        let cells = shard.cells.clone().filter(|cell| !shard.windows.has(*cell)).collect();
+        let full = WindowPool { memory: pool.cells, slot_bytes: shard.slot_bytes, slots: pool.slots, cells };
+        let kinds = [SlotKind::new(full, context)?, SlotKind::new(shard.windows.clone(), context)?];
         let numbers = |&CellRun { device, cell, host, bytes, entry_bytes, first_entry, tokens_per_entry }: &CellRun| {
-            [device, cell * stride + host, bytes, entry_bytes, first_entry, tokens_per_entry].map(|n| n as u64)
+            let kind = usize::from(shard.windows.has(cell));
+            let page = kinds[kind].cells.partition_point(|earlier| *earlier < cell);
+            [device, host, bytes, entry_bytes, first_entry, tokens_per_entry, page, kind].map(|n| n as u64)
         };
+        let (mut all, mut starts) = (Vec::<Run>::new(), vec![0]);
         for layer in &shard.layers {
-            runs.extend(layer.runs.iter().map(numbers));
-            starts.push(runs.len());
+            all.extend(layer.runs.iter().map(numbers));
+            starts.push(all.len());
         }
-        let bytes = runs.len().max(1) * size_of::<Run>();
-        let no_memory = |_| GpuError::Shape { what: "bytes for the table of runs", got: 0, expected: bytes };
-        let (piece, mut parts) = Piece::zeroed(bytes, bytes, 1).map_err(no_memory)?;
-        let mut table = parts.next().expect("one part was asked for");
-        bytemuck::cast_slice_mut::<u8, Run>(&mut table)[..runs.len()].copy_from_slice(&runs);
-        let (mapped, host_slot_bytes) = (Mapped::new(&piece, context)?, slab.layers() * stride);
-        Ok(Self { mapped, starts, host_slot_bytes, first_cell: shard.cells.start * stride, cells: shard.cells.len() })
+        let mut runs = Numbers::zeroed(all.len(), context)?;
+        runs.copy_from_slice(&all);
+        let (window_of, page_bytes) =
+            (Numbers::zeroed(pool.slots, context)?, slab.cell_bytes().next_multiple_of(CELL_ALIGN) as u64);
+        Ok(Self { runs, starts, kinds, window_of, host_pages: slab.table().clone(), host_layers: slab.layers(), page_bytes })
     }
 
     /// The address and the number of the runs of some layers.
     fn of(&self, layers: Range<usize>) -> (u64, u32) {
         let (first, end) = (self.starts[layers.start], self.starts[layers.end]);
-        (self.mapped.address + (first * size_of::<Run>()) as u64, (end - first) as u32)
+        (self.runs.address() + (first * size_of::<Run>()) as u64, (end - first) as u32)
     }
 
-    /// Where the pool's first cell is in the host's memory.
-    pub(super) fn first_cell(&self, host_slot: usize) -> usize {
-        host_slot * self.host_slot_bytes + self.first_cell
+    /// A slot's kind, and its index among those.
+    fn find(&self, slot: usize) -> (usize, usize) {
+        slot.checked_sub(self.kinds[0].count).map_or((0, slot), |window| (1, window))
+    }
+
+    /// Notes the pages that a host slot has now.
+    pub(super) fn assign(&mut self, slot: usize, host_slot: usize) {
+        let (kind, slot) = self.find(slot);
+        let SlotKind { cells, pages, .. } = &mut self.kinds[kind];
+        for (page, cell) in pages[slot * cells.len()..].iter_mut().zip(cells) {
+            *page = self.host_pages.to_write(host_slot * self.host_layers + *cell) as u32;
+        }
+    }
+
+    /// Where the pages of a slot begin in the host's memory.
+    pub(super) fn page_starts(&self, slot: usize) -> impl Iterator<Item = usize> {
+        let (kind, slot) = self.find(slot);
+        let SlotKind { cells, pages, .. } = &self.kinds[kind];
+        pages[slot * cells.len()..][..cells.len()].iter().map(|page| *page as usize * self.page_bytes as usize)
+    }
+
+    /// Where window slot 0 begins, and the bytes from slot to slot.
+    pub(super) fn window_slots(&self) -> (u64, u64) {
+        (self.kinds[1].slots.cells, self.kinds[1].slots.slot_bytes)
     }
 }
 
@@ -155,19 +257,30 @@ impl Gpu {
         }
         shard.check(slab)?;
         let mut shapes = Vec::new();
-        let mut cells_of = |(shape, offset): (CellShape, usize)| {
+        let mut cells_of = |(shape, offset): (CellShape, usize), is_windowed| {
             if !shapes.contains(&shape) {
                 shapes.push(shape);
             }
-            LayerCells { kind: shapes.iter().take_while(|known| **known != shape).count(), offset }
+            LayerCells { kind: shapes.iter().take_while(|known| **known != shape).count(), offset, is_windowed }
         };
-        let layers = shard.layers.iter().map(|layer| layer.attends.map(&mut cells_of)).collect();
+        let layers = shard.layers.iter().map(|layer| layer.attends.map(|cell| cells_of(cell, layer.is_windowed))).collect();
         if shapes.is_empty() {
             shapes.push(COPIES_ONLY.into());
         }
-        let gpu = Self::open_checked(ordinal, (&shapes, layers), (pool, shard.slot_bytes), slab)?;
-        let runs = RunTable::new(shard, slab, gpu.compute.context())?;
+        let gpu = Self::open_checked(ordinal, (&shapes, layers), (pool, shard.slot_bytes, shard.windows.slots), slab)?;
+        let runs = RunTable::new(shard, pool, slab, gpu.compute.context())?;
         Ok(Self { runs: Some(runs), ..gpu })
+    }
+
+    /// From now on a span of `slot` also spills this window slot. No spill of `slot` may be under way.
+    ///
+    /// # Errors
+    /// [`GpuError::Shape`] when either is out of range.
+    pub fn pair(&mut self, slot: usize, window_slot: usize) -> Result<(), GpuError> {
+        super::upload::below("slot of the device", slot, self.pool.slots)?;
+        super::upload::below("window slot", window_slot, self.runs.as_ref().map_or(0, |table| table.kinds[1].count))?;
+        self.runs.iter_mut().for_each(|table| table.window_of[slot] = window_slot as u32);
+        Ok(())
     }
 
     /// Launches [`Gpu::spill`] for `count` spans at `spans`, with at most `blocks_max` blocks of threads.
@@ -178,11 +291,10 @@ impl Gpu {
         (spans, count): (u64, u32),
         (stream, blocks_max): (&CudaStream, usize),
     ) -> Result<(), GpuError> {
-        let ((cells, slot_bytes), host_slot_bytes) = (self.slots(), table.host_slot_bytes as u64);
-        let (runs, run_count) = table.of(layers);
+        let ((runs, run_count), window_of) = (table.of(layers), table.window_of.address());
         let mut launch = stream.launch_builder(&self.kinds[0].spill_runs);
-        launch.arg(&cells).arg(&self.mapped.address).arg(&slot_bytes).arg(&host_slot_bytes).arg(&spans).arg(&count);
-        launch.arg(&self.homes.mapped.address).arg(&runs).arg(&run_count);
+        launch.arg(&table.kinds[0].slots).arg(&table.kinds[1].slots).arg(&window_of).arg(&self.mapped.address);
+        launch.arg(&table.page_bytes).arg(&spans).arg(&count).arg(&runs).arg(&run_count);
         let grid = config([((count * run_count) as usize).clamp(1, blocks_max), 1, 1]);
         // SAFETY: the arguments are those of `spill_runs` in shard.cu; `open_shard` keeps runs within their cells, and the caller holds
         // the locks of those that are written.
@@ -191,11 +303,14 @@ impl Gpu {
 
     /// Launches the upload of a slot.
     pub(super) fn load_runs(&self, table: &RunTable, slot: usize, stream: &CudaStream) -> Result<(), GpuError> {
-        let ((cells, slot_bytes), (runs, run_count)) = (self.slots(), table.of(0..self.pool.layers));
-        let to = cells + slot as u64 * slot_bytes;
-        let from = self.mapped.address + (self.homes.of(slot) * table.host_slot_bytes) as u64;
+        let ((kind, slot), (runs, run_count)) = (table.find(slot), table.of(0..self.pool.layers));
+        if table.kinds[kind].cells.is_empty() {
+            return Ok(());
+        }
+        let (slot, windowed) = (slot as u32, kind as u32);
         let mut launch = stream.launch_builder(&self.kinds[0].load_runs);
-        launch.arg(&to).arg(&from).arg(&runs).arg(&run_count);
+        launch.arg(&table.kinds[kind].slots).arg(&slot).arg(&windowed).arg(&self.mapped.address).arg(&table.page_bytes);
+        launch.arg(&runs).arg(&run_count);
         let grid = config([(run_count as usize).clamp(1, LOAD_BLOCKS), 1, 1]);
         // SAFETY: the arguments are those of `load_runs` in shard.cu; `assign` keeps slots within their pools, and `open_shard` runs
         // within their cells.

@@ -65,9 +65,9 @@ impl Gpu {
         if let Some(table) = &self.runs {
             self.spill_runs(table, 0..self.pool.layers, (spans, count as u32), (&self.compute, COPY_BLOCKS_MAX))?;
         } else {
-            let ((from, slot_bytes), count) = (self.slots(), count as u32);
+            let ((from, slot_bytes), count, homes) = (self.slots(), count as u32, self.homes.table.address());
             let mut launch = self.compute.launch_builder(&self.kinds[0].spill);
-            launch.arg(&from).arg(&self.mapped.address).arg(&slot_bytes).arg(&spans).arg(&count).arg(&self.homes.mapped.address);
+            launch.arg(&from).arg(&self.mapped.address).arg(&slot_bytes).arg(&spans).arg(&count).arg(&homes);
             let grid = config([blocks, self.pool.layers, if has_pages { PAGE_BLOCKS } else { 1 }]);
             // SAFETY: as in `spill_cells`, for each layer of the pool; `cells` are locked until the wait below has returned.
             doing("spill", unsafe { launch.launch(grid) })?;

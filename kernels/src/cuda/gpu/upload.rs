@@ -8,13 +8,11 @@ use std::sync::Arc;
 
 use cudarc::driver::{CudaContext, CudaEvent, CudaStream, sys};
 
-use super::{Gpu, GpuError, Mapped, doing};
-use crate::piece::{Part, Piece};
+use super::{Gpu, GpuError, Numbers, doing};
 
 /// The host slot of each device slot, in page-locked memory that the spill kernel reads: a change needs no upload.
 pub(super) struct Homes {
-    pub(super) mapped: Mapped,
-    table: Part,
+    pub(super) table: Numbers<u32>,
     host_slots: usize,
 }
 
@@ -32,16 +30,13 @@ pub(super) struct Prefetches {
 impl Homes {
     /// Each device slot starts with the host slot of its own number.
     pub(super) fn new(slots: usize, host_slots: usize, context: &Arc<CudaContext>) -> Result<Self, GpuError> {
-        let bytes = slots.max(1) * size_of::<u32>();
-        let no_memory = |_| GpuError::Shape { what: "bytes for the slot map", got: 0, expected: bytes };
-        let (piece, mut parts) = Piece::zeroed(bytes, bytes, 1).map_err(no_memory)?;
-        let mut table = parts.next().expect("one part was asked for");
-        bytemuck::cast_slice_mut::<u8, u32>(&mut table).iter_mut().zip(0..).for_each(|(home, slot)| *home = slot);
-        Ok(Self { mapped: Mapped::new(&piece, context)?, table, host_slots })
+        let mut table = Numbers::zeroed(slots, context)?;
+        table.iter_mut().zip(0..).for_each(|(home, slot)| *home = slot);
+        Ok(Self { table, host_slots })
     }
 
     pub(super) fn of(&self, slot: usize) -> usize {
-        bytemuck::cast_slice::<u8, u32>(&self.table)[slot] as usize
+        self.table[slot] as usize
     }
 }
 
@@ -67,13 +62,15 @@ impl Prefetches {
 
 impl Gpu {
     /// From now on `slot` of the device's pool is loaded from `host_slot`, and spills to it. No spill of `slot` may be under way.
+    /// A [`Shard`](super::Shard) must be assigned again when the host slot has got other pages.
     ///
     /// # Errors
     /// [`GpuError::Shape`] when either is out of range.
     pub fn assign(&mut self, slot: usize, host_slot: usize) -> Result<(), GpuError> {
-        below("slot of the device", slot, self.pool.slots)?;
+        below("slot of the device", slot, self.homes.table.len())?;
         below("slot of the host", host_slot, self.homes.host_slots)?;
-        bytemuck::cast_slice_mut::<u8, u32>(&mut self.homes.table)[slot] = host_slot as u32;
+        self.homes.table[slot] = host_slot as u32;
+        self.runs.iter_mut().for_each(|table| table.assign(slot, host_slot));
         Ok(())
     }
 
@@ -83,7 +80,7 @@ impl Gpu {
     /// # Errors
     /// [`GpuError`] when a slot is out of range or the driver refuses.
     pub fn prefetch(&mut self, slots: &[usize]) -> Result<(), GpuError> {
-        slots.iter().try_for_each(|&slot| below("slot of the device", slot, self.pool.slots))?;
+        slots.iter().try_for_each(|&slot| below("slot of the device", slot, self.homes.table.len()))?;
         if slots.is_empty() {
             return Ok(());
         }
@@ -134,6 +131,6 @@ impl Gpu {
     }
 }
 
-fn below(what: &'static str, got: usize, end: usize) -> Result<(), GpuError> {
+pub(super) fn below(what: &'static str, got: usize, end: usize) -> Result<(), GpuError> {
     if got < end { Ok(()) } else { Err(GpuError::Shape { what, got, expected: end.saturating_sub(1) }) }
 }

@@ -106,16 +106,21 @@ async fn at_eight_windows_a_quarter_is_held_and_sent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pool_wire_and_storage_take_at_most_a_tenth_more_than_the_true_bytes() {
-    for name in ["tiny-gemma3", "tiny-mistral", "tiny-gemma4-edge", "tiny-nemotron-h", "tiny-glm-moe-dsa"] {
-        let ([shown, own], prompt) = (shown(name).await, other_prompt(4, 481));
+    let on_one_cpu = ["tiny-gemma3", "tiny-mistral", "tiny-gemma4-edge", "tiny-nemotron-h", "tiny-glm-moe-dsa", "tiny-deepseek-v4"];
+    // The ranks of each node, and whether they have device pools.
+    let others = [("tiny-gemma3", "2", false), ("tiny-gemma3", "1", true), ("tiny-deepseek-v4", "2", true)];
+    for (name, ranks, on_device) in on_one_cpu.map(|name| (name, "1", false)).into_iter().chain(others) {
+        let ([shown, _], prompt) = (shown(name).await, other_prompt(4, 481));
         let number = |value: &Value| value.as_u64().unwrap_or(0);
         let (block_tokens, per_token) =
             (number(&shown["block_tokens"]), |kind| number(&shown["pages"][format!("{kind}_token_bytes")]));
         let lasting = (per_token("full") + per_token("state")) * 481u64.next_multiple_of(block_tokens);
         let allowed = (lasting + per_token("window") * number(&shown["window_kept_tokens"])) * 11 / 10;
-        let (shared, kv_blocks) = (tempfile::tempdir().unwrap(), allowed / number(&own["block_bytes"]));
-        let tiers = ["--kv-disk-size", "16MiB", "--kv-shared", shared.path().to_str().unwrap()];
-        let mut cluster = Cluster::start_with(plan(name, kv_blocks as u32), &tiers).await;
+        let (shared, size) = (tempfile::tempdir().unwrap(), allowed.to_string());
+        let mut flags = vec!["--kv-disk-size", "16MiB", "--kv-shared", shared.path().to_str().unwrap(), "--kv-cache-size", &size];
+        flags.extend(["--tensor-parallel-size", ranks]);
+        let env = on_device.then(|| ("MILLRACE_LIBTORCH_DECODER".into(), "true".into())).into_iter().collect();
+        let mut cluster = Cluster::start_with(Plan { env, ..plan(name, 0) }, &flags).await;
         let first = ask(&cluster, &prompt, 4, "").await;
         assert!((lasting / 2 + 1..=allowed).contains(&number(&first.timings["handover"]["bytes"])), "{name}: {}", first.timings);
         cluster.restart().await;
@@ -135,6 +140,14 @@ async fn pool_wire_and_storage_take_at_most_a_tenth_more_than_the_true_bytes() {
         let again = ask(&cluster, &prompt, 4, "").await;
         assert_eq!((&again.ids, hits(&again, "disk")), (&first.ids, 480 / block_tokens * block_tokens), "{name}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deepseek_v4_fills_its_context_in_the_bytes_that_are_shown() {
+    let name = "tiny-deepseek-v4";
+    let [_, own] = shown(name).await;
+    let cluster = Cluster::start_with(plan(name, 0), &["--kv-cache-size", &own["context_bytes"].to_string()]).await;
+    assert_eq!(ask(&cluster, &other_prompt(1, 370), 141, "").await.ids.len(), 141);
 }
 
 /// The first prompt's records have windows before its end only. A second prompt that leaves it earlier adds those before that point.
@@ -215,7 +228,7 @@ async fn a_peer_of_protocol_2_gets_every_page() {
     assert_eq!(cached(&next_turn(&cluster, &first, 12).await), 192);
 }
 
-/// The CUDA decoder, on the CPU: its blocks keep all their memory, but it sends and receives only windows.
+/// The CUDA decoder, on the CPU: it sends and receives only windows.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_a_device_pool_transfers_only_windows() {
     let name = "tiny-gemma3";

@@ -14,11 +14,19 @@ use crate::tensors::on_device;
 impl TensorOps for Cuda {
     fn sequences(&self, pass: &Pass<'_>, rows: &[Row]) -> Result<Sequences, ModelError> {
         let (block_tokens, spare_slot) = (self.layout.block_tokens.into(), self.pool.spare_slot());
-        match pass.padded.as_ref().zip(pass.plan.batches.first().and_then(|(_, batch)| batch.singles.as_ref())) {
-            Some((padded, rows)) => {
-                Sequences::padded([&pass.plan.positions, &rows.tables], padded.size.context, block_tokens, spare_slot)
-            }
-            None => Sequences::of(&self.placed(rows), block_tokens, Some(spare_slot), self.device),
+        if let Some(padded) = &pass.padded {
+            return Sequences::padded(
+                (&pass.plan.positions, &pass.plan.flat_tables),
+                padded.size.context,
+                block_tokens,
+                spare_slot,
+            );
+        }
+        let rows = self.placed(rows);
+        let sequences = Sequences::of(&rows, block_tokens, Some(spare_slot), self.device)?;
+        match self.pool.window_rows(&rows) {
+            Some(rows) => sequences.with_window_slots(&rows),
+            None => Ok(sequences),
         }
     }
 

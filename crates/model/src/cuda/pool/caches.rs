@@ -28,6 +28,8 @@ pub(super) struct LayerCaches {
 
 /// A cache of all slots.
 pub(super) struct DeviceCache {
+    /// Whether it is in window slots.
+    pub(super) is_windowed: bool,
     /// Where it begins in a slot.
     pub(super) offset: usize,
     /// Of the host's block.
@@ -36,20 +38,25 @@ pub(super) struct DeviceCache {
     pub(super) view: Tensor,
 }
 
-/// Lays the rank's layers over `slots`, `[slots, bytes]`. `layout` has the type of the activations, and `kind` is that of the entries.
+/// Lays the rank's layers over the full and the window `slots`, `[slots, bytes]` each.
+/// `layout` has the type of the activations, and `kind` is that of the entries.
 pub(super) fn layers(
     spec: &ModelSpec,
     (layout, shard): (KvLayout, &KvShard),
-    slots: &Tensor,
+    slots: [&Tensor; 2],
     kind: Kind,
 ) -> Result<Vec<LayerCaches>, ModelError> {
     let (mut all, mut count, dtype) = (Vec::new(), 0, shard.map().dtype());
     for (index, layer) in spec.layers.iter().enumerate() {
         let mut caches = Vec::new();
         for (cache, placed) in layer.caches.iter().zip(shard.caches_of(index)) {
-            let offset = shard.cache_offset(count);
-            let bytes = slots.f_narrow(1, offset as i64, cache.block_bytes(layout.block_tokens.into(), dtype) as i64)?;
-            caches.push(DeviceCache { offset, pages: placed.pages.clone(), view: view(cache, &bytes, kind)? });
+            let (is_windowed, offset) = shard.cache_place(count);
+            let bytes = slots[usize::from(is_windowed)].f_narrow(
+                1,
+                offset as i64,
+                cache.block_bytes(layout.block_tokens.into(), dtype) as i64,
+            )?;
+            caches.push(DeviceCache { is_windowed, offset, pages: placed.pages.clone(), view: view(cache, &bytes, kind)? });
             count += 1;
         }
         let shape = attention_shape(spec, index, layout).map(|shape| CellShape::new(shape, dtype == KvCacheDtype::Fp8));
@@ -64,26 +71,33 @@ fn view(cache: &Cache, bytes: &Tensor, kind: Kind) -> Result<Tensor, ModelError>
     Ok(bytes.f_view_dtype(kind)?.f_unflatten(1, [entries.parts.count() as i64, entries.heads as i64, -1, entries.dim as i64])?)
 }
 
+/// The pages of the host's block that are in slots of one kind, ascending.
+pub(super) fn host_pages(layers: &[LayerCaches], is_windowed: bool) -> Vec<usize> {
+    let caches = layers.iter().flat_map(|layer| &layer.caches).filter(|cache| cache.is_windowed == is_windowed);
+    caches.flat_map(|cache| cache.pages.clone()).collect()
+}
+
 /// The layers as the kernels take them.
 pub(super) fn for_kernels(layers: &[LayerCaches], shard: &KvShard) -> Vec<ShardLayer> {
     let block_tokens = shard.layout().block_tokens.into();
-    let run = |(page, offset, run): (usize, usize, &PageRun)| {
-        let whole = CellRun::new(offset + run.local, page, run.host.clone());
+    let run = |(page, cache, run): (usize, &DeviceCache, &PageRun)| {
+        let whole = CellRun::new(cache.offset + run.local, page, run.host.clone());
         let state = whole.of_state(block_tokens);
         run.entries.map_or(state, |entries| whole.of_entries(entries.first, entries.bytes, entries.tokens_per_entry))
     };
     let layer = |layer: &LayerCaches| {
-        let offset = layers[layer.source].caches.first().map_or(0, |first| first.offset);
-        ShardLayer::new(layer.shape.map(|shape| (shape, offset)), layer.runs(shard).map(run).collect())
+        let (is_windowed, offset) =
+            layers[layer.source].caches.first().map_or((false, 0), |first| (first.is_windowed, first.offset));
+        ShardLayer::new(layer.shape.map(|shape| (shape, offset)), layer.runs(shard).map(run).collect()).windowed(is_windowed)
     };
     layers.iter().map(layer).collect()
 }
 
 impl LayerCaches {
-    /// Each of its runs, after the host's page and the offset of its cache in a slot.
-    pub(super) fn runs<'a>(&'a self, shard: &'a KvShard) -> impl Iterator<Item = (usize, usize, &'a PageRun)> {
-        let pages = self.caches.iter().flat_map(|cache| cache.pages.clone().map(|page| (page, cache.offset)));
-        pages.flat_map(|(page, offset)| shard.runs(page).iter().map(move |run| (page, offset, run)))
+    /// Each of its runs, after the host's page and its cache.
+    pub(super) fn runs<'a>(&'a self, shard: &'a KvShard) -> impl Iterator<Item = (usize, &'a DeviceCache, &'a PageRun)> {
+        let pages = self.caches.iter().flat_map(|cache| cache.pages.clone().map(move |page| (page, cache)));
+        pages.flat_map(|(page, cache)| shard.runs(page).iter().map(move |run| (page, cache, run)))
     }
 }
 
@@ -99,6 +113,11 @@ impl Pool {
         let block_entries = vectors.size()[1];
         let at = [places.f_divide_scalar_mode(block_entries, "floor")?, places.f_remainder(block_entries)?];
         Ok(reference::numbers(vectors.f_index(&at.map(Some))?)?.f_to_kind(kind)?)
+    }
+
+    /// See [`crate::backend::Backend::is_windowed`].
+    pub(in crate::cuda) fn is_windowed(&self, id: CacheId) -> bool {
+        self.layers[id.layer].caches[id.cache].is_windowed
     }
 
     /// The cache that a layer's kernels use.

@@ -85,6 +85,7 @@ impl Pool {
             }
         }
         self.map.clear();
+        self.windows.iter_mut().for_each(|own| own.slots.map.clear());
     }
 
     /// See [`crate::backend::Backend::write_back_states`].

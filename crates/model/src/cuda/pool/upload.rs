@@ -1,5 +1,7 @@
 //! Brings blocks from host memory to the device: those that a step reads before it, and those of later steps beside it.
 
+use std::collections::BTreeSet;
+
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::ids::Slot;
 use millrace_kernels::slab::SharedCell;
@@ -18,16 +20,14 @@ impl Pool {
         rows: &[Row<'a>],
         prefetches: &[Prefetch],
     ) -> Result<(Vec<Row<'a>>, Vec<Landing>), ModelError> {
-        let (layout, known) = (self.layout, self.take_prepared(rows));
-        let needs = rows.iter().zip(&known).flat_map(|(row, known)| {
-            let (read, end) = (layout.blocks(row.start as usize), layout.blocks(row.end() as usize));
-            row.table[..end]
-                .iter()
-                .enumerate()
-                .skip(known.len())
-                .map(move |(block, slot)| Need { host: slot.0 as usize, read: block < read })
-        });
-        let placed = self.map.place(needs, |host| self.slab.writes(host)).map_err(|Full { needed }| ModelError::Row {
+        let mut known = self.take_prepared(rows);
+        let mut claimed = [self.claim_blocks(rows, &known), self.claim_windows(rows)];
+        if self.rebalance(&claimed, prefetches)? {
+            (self.prepared, known) = (None, vec![Vec::new(); rows.len()]);
+            self.map.begin_step();
+            claimed[0] = self.claim_blocks(rows, &known);
+        }
+        let mut placed = self.map.fill(&claimed[0], |host| self.slab.writes(host)).map_err(|Full { needed }| ModelError::Row {
             row: 0,
             what: format!(
                 "the step needs {} blocks at once, the device holds {}",
@@ -35,16 +35,27 @@ impl Pool {
                 self.report.blocks
             ),
         })?;
+        placed.extend(self.fill_windows(&claimed[1]).expect("the boundary leaves room for the step's windows"));
         let rows: Vec<Row> = rows.iter().zip(known).map(|(row, known)| self.row_on_device(row, known)).collect();
-        let landings = self.upload(&rows, &placed, prefetches).inspect_err(|_| self.forget_all())?;
+        let landings = self.upload((&rows, &claimed[1]), &placed, prefetches).inspect_err(|_| self.forget_all())?;
         Ok((rows, landings))
+    }
+
+    /// Claims the blocks of `rows` but for the first of each, whose slots are `known`.
+    fn claim_blocks(&mut self, rows: &[Row], known: &[Vec<Slot>]) -> Vec<Need> {
+        let layout = self.layout;
+        self.map.claim(rows.iter().zip(known).flat_map(|(row, known)| {
+            let (read, end) = (layout.blocks(row.start as usize), layout.blocks(row.end() as usize));
+            (known.len()..end).map(move |block| Need { host: row.table[block].0 as usize, read: block < read })
+        }))
     }
 
     /// See [`crate::backend::Backend::device_report`].
     pub(in crate::cuda) fn report(&mut self, prefetches: &[Prefetch]) -> DeviceReport {
         let mut report = self.report.clone();
         for prefetch in prefetches {
-            let slots: Vec<usize> = self.host_slots(&prefetch.table).filter_map(|host| self.map.slot_of(host)).collect();
+            let blocks = self.host_slots(&prefetch.table).filter_map(|host| self.map.slot_of(host));
+            let slots: Vec<usize> = blocks.chain(self.uploaded_windows(self.prefetched_windows(prefetch).into_iter())).collect();
             let has_ended = match &mut self.kernels {
                 Kernels::Gpu(gpu) => gpu.is_prefetched(slots),
                 Kernels::Reference => true,
@@ -67,11 +78,18 @@ impl Pool {
     }
 
     /// The step's own uploads use the compute stream, where they do not queue behind prefetches.
-    fn upload(&mut self, rows: &[Row], placed: &[Placed], prefetches: &[Prefetch]) -> Result<Vec<Landing>, ModelError> {
+    fn upload(
+        &mut self,
+        (rows, windows): (&[Row], &[Need]),
+        placed: &[Placed],
+        prefetches: &[Prefetch],
+    ) -> Result<Vec<Landing>, ModelError> {
         let uploads = self.assign(placed)?;
+        self.assign_written(rows)?;
         self.write_back_read_states(rows)?;
+        let windows: Vec<usize> = self.uploaded_windows(windows.iter().map(|need| need.host)).collect();
         if let Kernels::Gpu(gpu) = &mut self.kernels {
-            gpu.order_after_prefetch(rows.iter().flat_map(|row| row.table.iter()).map(|slot| slot.0 as usize))?;
+            gpu.order_after_prefetch(rows.iter().flat_map(|row| row.table.iter()).map(|slot| slot.0 as usize).chain(windows))?;
         }
         let landings = uploads.iter().map(|upload| self.load(upload)).collect::<Result<_, _>>()?;
         self.start_prefetches(prefetches)?;
@@ -82,7 +100,10 @@ impl Pool {
         for prefetch in prefetches {
             let needs: Vec<Need> = self.host_slots(&prefetch.table).map(|host| Need { host, read: true }).collect();
             // What has no room now is uploaded by the step that reads it.
-            let placed = self.map.place(needs.into_iter(), |host| self.slab.writes(host)).unwrap_or_default();
+            let mut placed = self.map.place(needs.into_iter(), |host| self.slab.writes(host)).unwrap_or_default();
+            let needs = self.prefetched_windows(prefetch).into_iter().map(|host| Need { host, read: true });
+            let claimed = self.windows.as_mut().map(|own| own.slots.map.claim(needs)).unwrap_or_default();
+            placed.extend(self.fill_windows(&claimed).unwrap_or_default());
             let uploads = self.assign(&placed)?;
             match &mut self.kernels {
                 Kernels::Gpu(gpu) => {
@@ -112,19 +133,29 @@ impl Pool {
         }
         let uploads: Vec<Placed> = placed.iter().filter(|placed| placed.fill != Fill::Nothing).copied().collect();
         let hits = uploads.iter().filter(|upload| upload.fill == Fill::HostHit && (upload.host + 1).is_multiple_of(self.halves));
-        self.report.host_hit_tokens += hits.count() as u64 * u64::from(self.layout.block_tokens);
-        self.report.uploaded_bytes += (uploads.len() * self.layout.block_bytes()) as u64;
+        let hit_blocks = hits.map(|upload| upload.host).collect::<BTreeSet<_>>().len();
+        self.report.host_hit_tokens += hit_blocks as u64 * u64::from(self.layout.block_tokens);
+        let window_bytes = self.shard.window_bytes();
+        let bytes = [self.layout.block_bytes().saturating_sub(window_bytes), window_bytes];
+        self.report.uploaded_bytes += uploads.iter().map(|upload| bytes[self.kind_of(upload.slot)] as u64).sum::<u64>();
         Ok(uploads)
     }
 
+    /// 0 for a full slot, 1 for a window slot.
+    fn kind_of(&self, slot: usize) -> usize {
+        usize::from(slot >= self.map.capacity())
+    }
+
     fn load(&self, &Placed { slot, host, .. }: &Placed) -> Result<Landing, ModelError> {
-        let cells: Vec<SharedCell> = self.shard.own_pages().map(|page| self.slab.share(host, page)).collect();
+        let pages = &self.host_pages[self.kind_of(slot)];
+        let cells: Vec<SharedCell> = pages.iter().map(|page| self.slab.share(host, *page)).collect();
         match &self.kernels {
             Kernels::Gpu(gpu) => Ok(Landing::Device(gpu.load(slot, cells)?)),
             Kernels::Reference => {
-                let (bytes, first) = (self.cells.f_select(0, slot as i64)?, self.shard.own_pages().start);
-                for (page, offset, run) in self.layers.iter().flat_map(|layer| layer.runs(&self.shard)) {
-                    reference::load(&bytes, (offset, run), cells[page - first].as_ref())?;
+                let bytes = self.slot(slot)?;
+                for (page, cache, run) in self.layers.iter().flat_map(|layer| layer.runs(&self.shard)) {
+                    let Ok(index) = pages.binary_search(&page) else { continue };
+                    reference::load(&bytes, (cache.offset, run), cells[index].as_ref())?;
                 }
                 Ok(Landing::Here { written: Vec::new(), _read: cells })
             }

@@ -32,6 +32,8 @@ pub(crate) struct DeviceSize {
 pub(crate) struct Pools {
     pub(crate) host: usize,
     pub(crate) device: usize,
+    /// What both have beyond those. See [`super::slab_shape`].
+    pub(crate) extra_pages: Option<usize>,
 }
 
 /// A GPU's memory, and what has to fit in it.
@@ -60,7 +62,11 @@ impl DeviceSize {
         match self {
             Self { kv_host_size: Some(_), .. } => Err(PoolError::NeedsDevice("--kv-host-size")),
             Self { gpu_memory_utilization: Some(_), .. } => Err(PoolError::NeedsDevice("--gpu-memory-utilization")),
-            _ => host.blocks(size, flag_blocks).map(|blocks| Pools { host: blocks as usize, device: blocks as usize }),
+            _ => host.blocks(size, flag_blocks).map(|blocks| Pools {
+                host: blocks as usize,
+                device: blocks as usize,
+                extra_pages: None,
+            }),
         }
     }
 
@@ -98,9 +104,20 @@ impl DeviceSize {
         if host_blocks < wanted {
             tracing::warn!(wanted, host_blocks, "host memory limits the GPU's KV pool; raise --kv-host-size or the memory limit");
         }
-        let pools = Pools { host: host_blocks as usize, device: wanted.min(host_blocks) as usize };
+        let pools = Pools { host: host_blocks as usize, device: wanted.min(host_blocks) as usize, extra_pages: None };
         tracing::info!(device_blocks = pools.device, host_blocks, block_bytes = layout.block_bytes(), "KV pools sized");
         Ok(pools)
+    }
+
+    /// The same pools for a model with sliding windows, which can use what a stated size leaves of a block.
+    pub(crate) fn paged(&self, pools: Pools, layout: KvLayout, size: PoolSize) -> Pools {
+        let left = |bytes: u64| bytes as usize % layout.block_bytes() / layout.cell_bytes();
+        let wanted = if let PoolSize::Bytes(bytes) = size { left(bytes) } else { 0 };
+        match self.kv_host_size.map(|size| left(size.0)).filter(|on_host| *on_host < wanted) {
+            None => Pools { extra_pages: Some(wanted), ..pools },
+            Some(_) if pools.host > pools.device => Pools { host: pools.host - 1, extra_pages: Some(wanted), ..pools },
+            on_host => Pools { extra_pages: on_host, ..pools },
+        }
     }
 }
 
@@ -202,6 +219,18 @@ mod tests {
     fn a_stated_size_wins() {
         assert_eq!(pools(flags(Some(0.1), None), gpu(80), PoolSize::Blocks), Ok((2048, 4096)));
         assert_eq!(pools(flags(None, Some(60)), gpu(80), PoolSize::Bytes(60 * GIB)), Ok((60 * 512, 60 * 512)));
+    }
+
+    #[test]
+    fn paged_pools_take_the_rest_of_a_block_within_both_stated_sizes() {
+        let paged = |host_bytes: Option<u64>| {
+            let (flags, size) =
+                (DeviceSize { kv_host_size: host_bytes.map(ByteSize), ..flags(None, None) }, PoolSize::Bytes(9 * MIB));
+            let pools = flags.paged(flags.pools(&host(1024, false), &[gpu(80)], size, 0).unwrap(), LAYOUT, size);
+            (pools.device, pools.host, pools.extra_pages.unwrap())
+        };
+        let sizes = [None, Some(9 * MIB), Some(12 * MIB), Some(8 * MIB)];
+        assert_eq!(sizes.map(paged), [(4, 8, 16), (4, 4, 16), (4, 5, 16), (4, 4, 0)]);
     }
 
     #[test]

@@ -30,8 +30,12 @@ fn follow(fleet: &mut Fleet, node: &str, model: &str, flags: &[String]) -> Strin
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kv_travels_to_and_from_other_hosts_and_a_signal_to_one_drains_all() {
-    // Across hosts: stages and heads, then recurrent states and stages of two ranks with device pools.
-    let cases: [(&str, [&[&str]; 2]); 2] = [(MODEL, [&[PP2], &[TP4]]), ("tiny-qwen3-5", [&[TP2], &[TP2, PP2, DEVICE_POOL]])];
+    // Across hosts: stages and heads, then recurrent states and stages of two ranks with device pools, then page tables.
+    let cases: [(&str, [&[&str]; 2]); 3] = [
+        (MODEL, [&[PP2], &[TP4]]),
+        ("tiny-qwen3-5", [&[TP2], &[TP2, PP2, DEVICE_POOL]]),
+        ("tiny-gemma3", [&[PP2], &[TP2, DEVICE_POOL]]),
+    ];
     let mut fleet = fleet(&cases.map(|(model, _)| model), &[]).await;
     for (model, splits) in cases {
         let nodes = ["prefill", "decode"].map(|role| format!("{role}-{model}"));
