@@ -265,6 +265,14 @@ impl Piece {
     }
 }
 
+impl Entries {
+    /// In parts of at most `count` entries for each token.
+    pub(super) fn split(&self, count: i64) -> Result<Vec<Self>, ModelError> {
+        let parts = self.indices.f_split(count, 1)?.into_iter().zip(self.hidden.f_split(count, 1)?);
+        Ok(parts.map(|(indices, hidden)| Self { indices, hidden, table_starts: self.table_starts.shallow_clone() }).collect())
+    }
+}
+
 impl Tokens {
     /// These entries of `ratio` tokens, as far as they are complete.
     pub(super) fn chosen(&self, indices: &Tensor, ratio: i64) -> Result<Entries, ModelError> {
