@@ -1,6 +1,6 @@
 //! One model of every family through a whole cluster, in f32 and with the KV handed over from one node to the other: every id must be the
 //! reference's, near ties aside, cold and on a cached prefix, one request after the other and all at once. Then with the
-//! decode node killed in the middle of answers.
+//! decode node killed in the middle of answers, and from disk.
 #![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ const POOL_BLOCKS: u32 = 256;
 const MODELS_AT_ONCE: usize = 4;
 
 /// One model for each kind of layer and of cached state.
-const KILLED: [&str; 16] = [
+const KINDS: [&str; 26] = [
     "tiny-qwen3-moe",
     "tiny-mixtral",
     "tiny-glm4-moe",
@@ -41,6 +41,16 @@ const KILLED: [&str; 16] = [
     "tiny-glm-moe-dsa",
     "tiny-deepseek-v4",
     "tiny-ministral3",
+    "tiny-glm4-moe-lite",
+    "tiny-minimax-m2",
+    "tiny-smollm3",
+    "tiny-granite",
+    "tiny-olmo3",
+    "tiny-gemma2",
+    "tiny-qwen2-5-vl",
+    "tiny-qwen3-vl-moe",
+    "tiny-gemma4-moe-multimodal",
+    "tiny-deepseek-v32",
 ];
 
 /// `tiny-*` in `tests/data`, or in the folder `MILLRACE_TINY_MODELS`.
@@ -136,7 +146,7 @@ fn split(model: PathBuf, decode: u32) -> (Plan, Vec<Row>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_keep_their_ids_when_the_decode_node_is_killed() {
     let is_chosen = std::env::var_os("MILLRACE_TINY_MODELS").is_some();
-    for model in if is_chosen { models() } else { KILLED.map(fixture).into() } {
+    for model in if is_chosen { models() } else { KINDS.map(fixture).into() } {
         let (name, (plan, rows)) = (name(&model), split(model.clone(), 2));
         let cluster = Cluster::start(plan).await;
         let rows: Vec<_> = rows.iter().filter(|row| (16..=100).contains(&row.prompt_ids.len())).collect();
@@ -163,6 +173,21 @@ async fn answers_keep_their_ids_when_the_decode_node_is_killed() {
             }
         })
         .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_keep_their_ids_from_disk_after_a_restart() {
+    for name in KINDS {
+        let (plan, rows) = split(fixture(name), 1);
+        let mut cluster = Cluster::start_with(Plan { prefill: 0, route: "auto", ..plan }, &["--kv-disk-size", "16MiB"]).await;
+        let longest = rows.iter().max_by_key(|row| row.prompt_ids.len()).unwrap();
+        ask(cluster.http, &cluster.model, longest).await;
+        cluster.restart().await;
+        cluster.rests().await;
+        let again = ask(cluster.http, &cluster.model, longest).await;
+        let from_disk = again["millrace"]["cache"]["disk_tokens"].as_u64().unwrap();
+        assert!(2 * from_disk >= longest.prompt_ids.len() as u64, "{name}: {again}");
     }
 }
 
