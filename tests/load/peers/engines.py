@@ -295,7 +295,7 @@ class IkLlama:
         if not case.batch:
             return {}
         prompt, output, users, _ = case.batch
-        return case.rows(ik_llama.result(run([*self.command, *ik_llama.arguments(prompt, output, users)])))
+        return case.rows(ik_llama.measure(self.command, prompt, output, users))
 
 
 def run(words):

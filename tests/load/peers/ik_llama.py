@@ -1,6 +1,7 @@
-"""The arguments and the output of ik_llama.cpp's `llama-batched-bench`, which the user builds."""
+"""Runs ik_llama.cpp's `llama-batched-bench`, which the user builds."""
 
 import os
+import subprocess
 from typing import Any
 
 # Weights and flags by name. Repacking at load is faster for some formats and slower for others.
@@ -11,13 +12,15 @@ SETTINGS: dict[str, tuple[str, list[str]]] = {
 }
 
 
-def arguments(prompt: int, output: int, users: int) -> list[object]:
+def measure(command: list[object], prompt: int, output: int, users: int) -> dict[str, Any]:
+    """The times of one batch, as `millload` would report them."""
     context = max(1024, users * (prompt + output))
-    return ["-c", context, "-t", os.cpu_count(), "-npp", prompt, "-ntg", output, "-npl", users]
+    words = [*command, "-c", context, "-t", os.cpu_count(), "-npp", prompt, "-ntg", output, "-npl", users]
+    done = subprocess.run([str(word) for word in words], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
+    return result(done.stdout.decode(errors="replace"))
 
 
 def result(printed: str) -> dict[str, Any]:
-    """The last row of its table, as `millload` would report it."""
     rows = [[cell.strip() for cell in line.strip("| ").split("|")] for line in printed.splitlines() if line.startswith("|")]
     if len(rows) < 3:
         raise ValueError(f"llama-batched-bench printed no result: {printed[-500:]}")
