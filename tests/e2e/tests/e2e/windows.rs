@@ -150,22 +150,23 @@ async fn deepseek_v4_fills_its_context_in_the_bytes_that_are_shown() {
     assert_eq!(ask(&cluster, &other_prompt(1, 370), 141, "").await.ids.len(), 141);
 }
 
-/// The pool has room for both prompts and for one whole sequence, so one of the two must give way.
+/// The pool has three windows. Each sequence needs two as it enters its second block, so one must give way.
 #[tokio::test(flavor = "multi_thread")]
 async fn deepseek_v4_keeps_its_ids_when_it_is_preempted() {
     let name = "tiny-deepseek-v4";
     let [_, own] = shown(name).await;
     let alone = Plan { prefill: 0, route: "auto", ..plan(name, 0) };
-    let cluster = Cluster::start_with(alone, &["--kv-cache-size", &own["context_bytes"].to_string()]).await;
+    let size = (own["context_bytes"].as_u64().unwrap() * 3 / 2).to_string();
+    let cluster = Cluster::start_with(alone, &["--kv-cache-size", &size, "--threads", "1"]).await;
     let prompts = [other_prompt(1, 20), other_prompt(2, 20)];
-    let together = join_all(prompts.iter().map(|prompt| ask(&cluster, prompt, 400, "together"))).await;
+    let together = join_all(prompts.iter().map(|prompt| ask(&cluster, prompt, 150, "together"))).await;
     eventually("a preemption is counted", WAIT_MAX, async || {
         let status = cluster.ctl("cluster status").await;
         if status["nodes"][0]["preemptions"].as_u64() > Some(0) { Ok(()) } else { Err(status.to_string()) }
     })
     .await;
     for (prompt, answer) in prompts.iter().zip(together) {
-        assert_eq!(answer.ids, ask(&cluster, prompt, 400, "alone").await.ids);
+        assert_eq!(answer.ids, ask(&cluster, prompt, 150, "alone").await.ids);
     }
 }
 

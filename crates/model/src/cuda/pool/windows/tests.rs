@@ -74,7 +74,7 @@ fn a_sequence_outgrows_the_whole_blocks_of_its_device_without_uploading_them_aga
 #[test]
 fn sequences_that_take_turns_on_a_small_device_agree_with_the_cpu() {
     let _lock = mocks::ops();
-    let models = [("tiny-gemma3", [5, 7], 13), ("tiny-mistral", [5, 7], 13), ("tiny-deepseek-v4", [3, 4], 60)];
+    let models = [("tiny-gemma3", [5, 7], 13), ("tiny-mistral", [5, 7], 13), ("tiny-deepseek-v4", [4, 4], 60)];
     for ((model, sizes, chunk), paths) in
         models.into_iter().flat_map(|model| [(model, FastPaths::ALL), (model, FastPaths::ALL_ON_MOCK_DRIVER)])
     {
