@@ -1,5 +1,7 @@
 """Runs ik_llama.cpp's `llama-batched-bench`, which the user builds."""
 
+from __future__ import annotations
+
 import os
 import subprocess
 from typing import Any
@@ -21,7 +23,8 @@ def measure(command: list[object], prompt: int, output: int, users: int) -> dict
 
 
 def result(printed: str) -> dict[str, Any]:
-    rows = [[cell.strip() for cell in line.strip("| ").split("|")] for line in printed.splitlines() if line.startswith("|")]
+    table = [line.strip("| ") for line in printed.splitlines() if line.startswith("|")]
+    rows = [[cell.strip() for cell in line.split("|")] for line in table]
     if len(rows) < 3:
         raise ValueError(f"llama-batched-bench printed no result: {printed[-500:]}")
     row = dict(zip(rows[0], rows[-1], strict=True))
