@@ -56,7 +56,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Each sequence has blocks of its own, the same in every step of one shape.
-fn step(Opened { engine, identity, .. }: &mut Opened, line: &str) -> Result<(), Box<dyn Error>> {
+fn step(Opened { engine, slab, identity, .. }: &mut Opened, line: &str) -> Result<(), Box<dyn Error>> {
     let (mut rows, mut slots) = (Vec::new(), (0..).map(Slot));
     for group in line.split(' ') {
         let numbers = group.split(',').map(str::parse).collect::<Result<Vec<usize>, _>>()?;
@@ -68,6 +68,10 @@ fn step(Opened { engine, identity, .. }: &mut Opened, line: &str) -> Result<(), 
             row.sample = Some(sampler::greedy());
             rows.push(row);
         }
+    }
+    // A node's event loop does this for models with sliding windows.
+    for slot in rows.iter().flat_map(|row| &row.table) {
+        (0..slab.layers()).for_each(|page| slab.set_mapped(slot.0 as usize, page, true));
     }
     engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(()))?;
     Ok(())
