@@ -67,7 +67,7 @@ pub struct ComputeArgs {
 impl ComputeArgs {
     /// Opens a model on `threads` threads, with a KV pool of `size` that is checked against the memory limit first. A GPU is warmed up
     /// with `steps`.
-    /// On a CPU and one rank, the slab of a model with sliding windows is [paged](millrace_kernels::KvSlab::paged).
+    /// The slab of a model with sliding windows is [paged](millrace_kernels::KvSlab::paged): map the cells of a step before it runs.
     ///
     /// With several ranks this starts the program again for each, so its `main` must check [`crate::ranks::child_rank`] first.
     ///
