@@ -264,13 +264,15 @@ impl Gateway {
         bound.pool(&self.cluster.read()).filter(|node| self.nodes.is_usable(now, node)).cloned().collect()
     }
 
-    /// Tokens of the largest KV pool among the usable nodes of `served`, once all of them have reported theirs. Takes the state's lock.
+    /// Tokens of the largest KV pool that a node of `served` has reported. A node counts until the log drains or removes it, so a late
+    /// heartbeat does not change the answer. Takes the state's lock.
     pub fn pool_tokens_max(&self, now: Instant, served: &Arc<Served>) -> Option<usize> {
         let tokens = |node: &Node| {
             let blocks = self.nodes.seen(now, &node.name, node.epoch)?.load.total_blocks as usize;
             (blocks > 0).then(|| blocks * usize::from(node.model.layout.block_tokens))
         };
-        self.usable_nodes(now, served).iter().map(tokens).collect::<Option<Vec<_>>>()?.into_iter().max()
+        let bound = self.bind(served, None).ok()?;
+        bound.pool(&self.cluster.read()).filter(|node| node.state.usable()).filter_map(tokens).max()
     }
 
     /// Whether any model has a usable node. Takes the state's lock.

@@ -109,7 +109,8 @@ struct Process {
     config: Option<[u8; 32]>,
     link: Option<Link>,
     linked: Instant,
-    load: Load,
+    /// `None` until its first heartbeat.
+    load: Option<Load>,
     tiers: Option<TierLoad>,
     details: NodeDetails,
     role: Option<RoleReport>,
@@ -149,11 +150,13 @@ impl Process {
     fn seen(&self, now: Instant) -> Seen {
         let since = |then| now.saturating_duration_since(then);
         let (load_age, silent, deaf) = (since(self.loaded), since(self.heard), since(self.answered));
-        Seen { load: self.load, load_age, silent, deaf, link_age: since(self.linked), linked: self.link.is_some() }
+        let load = self.load.unwrap_or_default();
+        Seen { load, load_age, silent, deaf, link_age: since(self.linked), linked: self.link.is_some() }
     }
 
+    /// Until the first heartbeat, which follows the report of its tiers, nothing is known of its pool.
     fn takes_work(&self, seen: &Seen) -> bool {
-        seen.usable() && !self.link.as_ref().is_some_and(|link| link.indexing)
+        seen.usable() && self.load.is_some() && !self.link.as_ref().is_some_and(|link| link.indexing)
     }
 
     fn outbox(&self) -> Option<FrameOutbox> {
@@ -196,7 +199,7 @@ impl Nodes {
                     let oldest = (0..processes.len()).min_by_key(|&i| processes[i].heard);
                     oldest.map(|i| processes.swap_remove(i));
                 }
-                let (node, epoch, load) = (NodeId(0), Epoch(0), Load::default());
+                let (node, epoch, load) = (NodeId(0), Epoch(0), None);
                 let (linked, loaded, heard, answered) = (now, now, now, now);
                 processes.push(Process {
                     instance,
@@ -299,7 +302,7 @@ impl Nodes {
     pub fn heartbeat(&self, now: Instant, name: &str, link: LinkId, who: (NodeId, Epoch), load: Load) {
         self.with_link(name, link, |process| {
             (process.node, process.epoch) = who;
-            (process.load, process.loaded, process.heard) = (load, now, now);
+            (process.load, process.loaded, process.heard) = (Some(load), now, now);
         });
     }
 

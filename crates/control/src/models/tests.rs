@@ -225,6 +225,22 @@ fn requests_with_one_prompt_cache_key_break_ties_alike() {
 }
 
 #[test]
+fn a_node_takes_work_once_its_pool_is_known_and_a_late_heartbeat_does_not_hide_the_pool() {
+    let replica = Replica::new(3, vec![local("m", 1)]);
+    let (gateway, now) = (&replica.gateway, replica.now);
+    let served = gateway.models.iter().next().unwrap();
+    let Answer::Joined { node, epoch } = replica.apply(&Command::Join(joining("a", model("m", 1)))) else { panic!("refused") };
+    let link = replica.link("a", CONFIG);
+    gateway.nodes.joined("a", link, (node, epoch));
+    assert_eq!((gateway.can_serve(now), gateway.pool_tokens_max(now, served)), (false, None));
+    gateway.nodes.heartbeat(now, "a", link, (node, epoch), Load { total_blocks: 8, ..Load::default() });
+    let tokens = Some(8 * usize::from(model("m", 1).layout.block_tokens));
+    assert_eq!((gateway.can_serve(now), gateway.pool_tokens_max(now, served)), (true, tokens));
+    let later = now + 2 * crate::nodes::FRESH;
+    assert_eq!((gateway.can_serve(later), gateway.pool_tokens_max(later, served)), (false, tokens));
+}
+
+#[test]
 fn history_on_shared_storage_counts_for_slo_admission() {
     let replica = Replica::new(3, vec![local("m", 1)]);
     let Answer::Joined { node, epoch } = replica.apply(&Command::Join(joining("a", model("m", 1)))) else { panic!("refused") };
