@@ -46,7 +46,7 @@ fn main() -> ExitCode {
     let node = limits.on_device(node, gpu_defaults);
     run_node(Role::Prefill, &node, &hosts, |links| {
         let steps = StepLimits::new(node.step_tokens, node.rows);
-        let opened = compute(links).open_sized(&model(&node), node.threads(), pool_size, steps)?;
+        let opened = compute(links).paged_on_gpu().open_sized(&model(&node), node.threads(), pool_size, steps)?;
         let open::Opened { engine, slab, identity, positions } = opened;
         let positions = limits.context(positions, &slab, identity.layout.block_tokens)?;
         Ok(Opened { engine, slab, identity, positions })

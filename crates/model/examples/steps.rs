@@ -34,6 +34,7 @@ struct Args {
 
 fn main() -> Result<(), Box<dyn Error>> {
     let (args, mut opened) = (Args::parse(), None);
+    let compute = args.compute.paged_on_gpu();
     for line in std::io::stdin().lines() {
         let line = line?;
         match line.strip_prefix("open ") {
@@ -42,7 +43,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 let model =
                     ModelOptions { path: Path::new(path), name: None, dtype: args.dtype, block_tokens: 16, slots: args.kv_blocks };
                 let steps = StepLimits::new(args.step_tokens, args.max_num_seqs);
-                let Opened { engine, identity, .. } = opened.insert(args.compute.open_sized(&model, 1, args.pool_size, steps)?);
+                let Opened { engine, identity, .. } = opened.insert(compute.open_sized(&model, 1, args.pool_size, steps)?);
                 let blocks = engine.device_report().map_or(0, |report| report.blocks);
                 println!("{}", blocks * u32::from(identity.layout.block_tokens));
             }

@@ -46,6 +46,8 @@ pub struct ComputeArgs {
     lora: crate::lora::LoraArgs,
     #[arg(skip)]
     hosts: Hosts,
+    #[arg(skip)]
+    pages_device_pool: bool,
     /// Run the CUDA decoder, with its device and host pools, on the CPU: for tests
     #[arg(long, hide = true, env = "MILLRACE_LIBTORCH_DECODER")]
     libtorch_decoder: bool,
@@ -67,7 +69,7 @@ pub struct ComputeArgs {
 impl ComputeArgs {
     /// Opens a model on `threads` threads, with a KV pool of `size` that is checked against the memory limit first. A GPU is warmed up
     /// with `steps`.
-    /// The slab of a model with sliding windows is [paged](millrace_kernels::KvSlab::paged): map the cells of a step before it runs.
+    /// On a CPU, the slab of a model with sliding windows is [paged](millrace_kernels::KvSlab::paged). See also [`Self::paged_on_gpu`].
     ///
     /// With several ranks this starts the program again for each, so its `main` must check [`crate::ranks::child_rank`] first.
     ///
@@ -98,6 +100,13 @@ impl ComputeArgs {
         Self { hosts, ..self }
     }
 
+    /// Has [`Self::open_sized`] page the slab on a GPU too, so that KV outside a sliding window takes no memory. The caller must map
+    /// the cells of a step before it runs, as a node does.
+    #[must_use]
+    pub fn paged_on_gpu(self) -> Self {
+        Self { pages_device_pool: true, ..self }
+    }
+
     /// Runs a rank other than 0, and returns why the node has ended. `on_serving` is called once all ranks have loaded. `on_end` hears
     /// the cause first and should end the process, because the rank may be blocked in a collective.
     pub fn follow(&self, model: &ModelOptions<'_>, threads: usize, on_serving: &dyn Fn(), on_end: FailureHandler) -> String {
@@ -122,11 +131,12 @@ impl ComputeArgs {
         let switch = if topology.is_some() && libtorch_above == Switch::Measured { Switch::Never } else { libtorch_above };
         let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype: kv_dtype.map(KvCacheDtype::in_layout) };
         let (libtorch_decoder, paths) = (libtorch_decoder || self.fast_paths.mock_driver, self.fast_paths.paths());
+        let (checks_paths, pages_device_pool) = (!self.fast_paths.skip_fast_path_check, self.pages_device_pool);
         Request {
             model,
             compute,
             kv_dtype: kv_dtype.unwrap_or(model.dtype.into()),
-            placement: Placement { device, libtorch_decoder, paths, checks_paths: !self.fast_paths.skip_fast_path_check, sizing },
+            placement: Placement { device, libtorch_decoder, paths, checks_paths, pages_device_pool, sizing },
             engine: self.engine(),
             lora: &self.lora,
             topology,

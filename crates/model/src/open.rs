@@ -48,6 +48,8 @@ pub(crate) struct Placement {
     pub(crate) paths: FastPaths,
     /// Whether they are compared with the plain path first.
     pub(crate) checks_paths: bool,
+    /// Whether the caller maps pages for the CUDA backend too.
+    pub(crate) pages_device_pool: bool,
     /// `None`: [`ModelOptions::slots`] blocks, unchecked, and no warm-up.
     pub(crate) sizing: Option<(PoolSize, DeviceSize, StepLimits)>,
 }

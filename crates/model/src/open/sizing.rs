@@ -25,8 +25,9 @@ pub(super) fn pools(
     let adapter_bytes = request.lora.reserved_bytes(request.model.dtype);
     let host = host_budget(request, checkpoint, &specs, draft_bytes + adapter_bytes);
     let layout = request.layout(checkpoint);
-    let has_windows = checkpoint.spec().kv_windows(layout).is_some();
-    let paged = |pools| if has_windows { device_size.paged(pools, layout, size) } else { pools };
+    let caller_maps = request.placement.pages_device_pool || !request.has_device_pool();
+    let is_paged = caller_maps && checkpoint.spec().kv_windows(layout).is_some();
+    let paged = |pools| if is_paged { device_size.paged(pools, layout, size) } else { pools };
     if !request.has_device_pool() {
         return device_size.one_pool(&host, size, flag_blocks as u64).map(paged);
     }

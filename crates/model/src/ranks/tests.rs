@@ -25,6 +25,7 @@ use crate::{DeviceChoice, Dtype};
 const BLOCKS: usize = 3;
 const HYBRID: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-qwen3-5");
 const LLAMA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-llama-mha");
+const WINDOWED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-gemma3");
 
 #[derive(Parser)]
 struct Flags {
@@ -96,6 +97,20 @@ fn a_cancelled_step_repeats_with_the_same_bits_and_all_ranks_end_with_the_leader
         drop(opened);
         followers.into_iter().for_each(|follower| assert_eq!(follower.join().unwrap(), "rank 0 has stopped"));
     }
+}
+
+#[test]
+fn the_cuda_backend_leaves_pages_to_its_caller_only_on_request() {
+    let tokens = |mut opened: Opened| [run(&mut opened, &[0..5, 0..40]), run(&mut opened, &[5..6, 40..41])].concat();
+    let expected = tokens(start(WINDOWED, 1, "--libtorch-decoder").0);
+    for (ranks, flags) in [(1, "--libtorch-decoder"), (2, "--libtorch-decoder --pipeline-parallel-size 2")] {
+        let (opened, _) = start_with(WINDOWED, ranks, flags, Some(4 * BLOCKS));
+        assert!(opened.slab.is_mapped(0, 0), "{flags}");
+        assert!(tokens(opened).iter().map(|token| token.0).eq(expected.iter().map(|token| token.0)), "{flags}");
+    }
+    let model = ModelOptions { path: Path::new(WINDOWED), name: None, dtype: Dtype::F32, block_tokens: 16, slots: 4 * BLOCKS };
+    let compute = Flags::parse_from(["node", "--libtorch-decoder"]).compute.paged_on_gpu();
+    assert!(!compute.open_sized(&model, 1, PoolSize::Blocks, StepLimits::new(8, 2)).unwrap().slab.is_mapped(0, 0));
 }
 
 #[test]
