@@ -24,7 +24,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quinn::{ConnectionError, RecvStream, VarInt};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
@@ -218,6 +218,7 @@ pub(crate) struct Lanes {
     /// Whether we dialed the link, and so opened them.
     pub(crate) ours: bool,
     up: Mutex<Vec<Lane>>,
+    added: Notify,
     /// Whose turn it is.
     next: AtomicUsize,
     /// Begins when the first of them is lost while the link lives, and says why.
@@ -240,6 +241,7 @@ impl Lanes {
             secret,
             ours: dialed,
             up: Mutex::default(),
+            added: Notify::new(),
             next: AtomicUsize::new(0),
             lost: Shutdown::new(),
             arriving,
@@ -304,6 +306,18 @@ impl Lanes {
         idlest.filter(|_| self.control.close_reason().is_none()).cloned()
     }
 
+    /// [`Self::lane`], as soon as there is one; `None` when the link ends, or after [`LANE_TIMEOUT`].
+    pub(crate) async fn wait_for_lane(&self) -> Option<Lane> {
+        let added = self.added.notified();
+        if self.count() == 0 {
+            tokio::select! {
+                _ = timeout(LANE_TIMEOUT, added) => {}
+                _ = self.control.closed() => {}
+            }
+        }
+        self.lane()
+    }
+
     /// The next KV stream of the peer; `None` when the link has ended. Cancel-safe.
     pub(crate) async fn stream(&self) -> Option<Arriving> {
         let mut arrived = self.arrived.lock().await;
@@ -341,6 +355,7 @@ impl Lanes {
         }
         up.push(Lane { quic: quic.clone(), thread: Handle::current(), shared: Arc::new(lease) });
         drop(up);
+        self.added.notify_waiters();
         // The link may have ended since it was looked up, and its lanes with it.
         if self.control.close_reason().is_some() {
             quic.close(DONE, b"the connection has ended");

@@ -320,6 +320,11 @@ impl Link {
         self.0.lanes.lane()
     }
 
+    /// As [`Self::lane`], but waits for the first. The side that accepted the link can be asked for KV before it has accepted a lane.
+    pub async fn wait_for_lane(&self) -> Option<Lane> {
+        self.0.lanes.wait_for_lane().await
+    }
+
     /// The number of its data connections. It is final on the side that dialed.
     #[must_use]
     pub fn lane_count(&self) -> usize {
@@ -513,4 +518,44 @@ fn frame_name(frame: &Frame) -> String {
     let mut text = [0; 32];
     let _ = write!(&mut text[..], "{message:?}");
     text.into_iter().map(char::from).take_while(char::is_ascii_alphanumeric).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use millrace_core::ids::{Epoch, NodeId};
+
+    use super::*;
+    use crate::endpoint::EndpointConfig;
+    use crate::pki::{Authority, Identity};
+
+    #[tokio::test]
+    async fn the_side_that_accepted_a_link_waits_for_its_first_lane() {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::create(&dir.path().join("ca"), "demo").unwrap();
+        let [(asker, asker_hello), (holder, holder_hello)] = [(Role::Prefill, "p1"), (Role::Decode, "d1")].map(|(role, name)| {
+            authority.issue(role, name, &dir.path().join(name)).unwrap();
+            let config = EndpointConfig { idle_timeout: Duration::from_secs(60), ..EndpointConfig::default() };
+            let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), Identity::load(&dir.path().join(name)).unwrap(), config);
+            let (node, epoch) = (NodeId(1), Epoch(1));
+            (endpoint.unwrap(), Hello { cluster: "demo".into(), name: name.into(), instance: 1, node, epoch, model: None })
+        });
+        let target = Target { addr: holder.local_addr().unwrap(), role: Role::Decode, name: None };
+        let link_without_lanes = async || {
+            let dial = async { Link::begin(asker.connect(&target).await.unwrap(), &asker_hello, true).await.unwrap() };
+            let accept =
+                async { Link::accept(holder.accept().await.unwrap().finish().await.unwrap(), &holder_hello).await.unwrap() };
+            tokio::join!(dial, accept)
+        };
+        let ((_dialed, mut receiver), (accepted, _receiver)) = link_without_lanes().await;
+        let mut lane = pin!(accepted.wait_for_lane());
+        assert!(timeout(Duration::ZERO, &mut lane).await.is_err());
+        receiver.open_lanes().await.unwrap();
+        assert!(lane.await.is_some());
+
+        let ((dialed, _receiver), (accepted, _other_receiver)) = link_without_lanes().await;
+        dialed.close("no lanes");
+        assert!(accepted.wait_for_lane().await.is_none());
+    }
 }

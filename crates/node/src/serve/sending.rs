@@ -71,6 +71,7 @@ impl Spans {
         self.running.retain(|_, running| !running.is_closed());
         let mut stop = self.running.entry(job.attempt).or_default().subscribe();
         let (lane, context) = (link.and_then(Link::lane), self.context.clone());
+        let awaited = link.filter(|_| lane.is_none()).cloned();
         let thread = lane.as_ref().map_or_else(Handle::current, |lane| lane.thread.clone());
         let passed = self.wire.as_mut().map(|wire| wire.pass(Instant::now(), job.cells.len() * context.slab.cell_bytes()));
         thread.spawn(async move {
@@ -79,6 +80,13 @@ impl Spans {
                 // A transfer that ends meanwhile cuts the wait short.
                 let _ = tokio::time::timeout_at(passed.into(), stop.changed()).await;
             }
+            let lane = match awaited {
+                Some(link) => tokio::select! {
+                    lane = link.wait_for_lane() => lane,
+                    _ = stop.changed() => None,
+                },
+                None => lane,
+            };
             let error = match lane {
                 Some(lane) => send_span(&job, lane, stop, &context).await.err(),
                 None => Some("the connection has ended".into()),
