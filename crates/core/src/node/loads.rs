@@ -14,7 +14,7 @@ use crate::batch::Chain;
 use crate::ids::{AttemptId, BlockHash, Generation, RequestId, Time};
 use crate::message::{Fetch, FetchRequest, Frame, Hits, Source};
 use crate::planted::{TierBug, planted_tier};
-use crate::route::reads::LOAD_SLACK_US;
+use crate::route::reads;
 use crate::tier::{Done, Job, Key, Medium};
 use crate::transfer::Cells;
 use crate::transfer::gate::{Gate, Standing};
@@ -33,10 +33,16 @@ const NO_LINK: LinkNo = LinkNo(u64::MAX);
 pub(super) enum Purpose {
     /// The sequence with the load's id.
     Sequence,
-    /// The node that fetches under the load's id.
-    Serve,
+    /// The node that fetches under the load's id. Blocks before `from` are not loaded.
+    Serve { from: usize },
     /// The draining node on this link, which offered the chain.
     Offer(LinkNo),
+}
+
+impl Purpose {
+    const fn first_block(self) -> usize {
+        if let Self::Serve { from } = self { from } else { 0 }
+    }
 }
 
 /// A node to fetch from.
@@ -80,7 +86,7 @@ enum Path {
 struct Load {
     purpose: Purpose,
     chain: Chain,
-    /// Leading blocks that are in place.
+    /// Leading blocks that are in place, or that nobody waits for.
     have: usize,
     sources: Sources,
     /// Finished parts that are not counted in `have` yet: what was asked, and up to where it arrived.
@@ -189,9 +195,10 @@ impl Node {
     }
 
     pub(super) fn begin_load(&mut self, id: AttemptId, purpose: Purpose, chain: Chain, sources: Sources) {
-        let until = self.now.after(LOAD_US + 3 * self.compute_us(chain.names.len() - chain.cached));
+        let have = purpose.first_block().max(chain.cached);
+        let until = self.now.after(LOAD_US + 3 * self.compute_us(chain.names.len() - have));
         let (finished, hits, overlapped, paused) = Default::default();
-        let load = Load { purpose, have: chain.cached, chain, sources, finished, hits, until, overlapped, paused };
+        let load = Load { purpose, have, chain, sources, finished, hits, until, overlapped, paused };
         self.tiers.loads.loads.insert(id, load);
         self.next_round(id);
     }
@@ -335,7 +342,7 @@ impl Node {
         let Some(store) = self.tiers.readable(medium) else { return false };
         let bytes = read_blocks * self.tiers.config.record_bytes;
         let read_us = bytes.saturating_mul(1_000_000).checked_div(store.read_rate(self.now)).unwrap_or(0);
-        read_us <= 2 * self.compute_us(saved_blocks) + LOAD_SLACK_US
+        reads::is_worth_reading(read_us, self.compute_us(saved_blocks))
     }
 
     /// Whether a sequence should compute the rest of a part, now that more is known of its storage.
@@ -544,7 +551,10 @@ impl Node {
             self.tiers.loaded.entry(id).or_default().add(&load.hits);
             return self.end_overlap(id, load.have);
         }
-        self.batch.publish_held(&load.chain, load.have);
+        // The pool caches only whole prefixes.
+        if load.purpose.first_block() <= load.chain.cached {
+            self.batch.publish_held(&load.chain, load.have);
+        }
         if let Purpose::Offer(link) = load.purpose {
             self.batch.release(id);
             self.effects.push_back(NodeOutput::Send(link, Frame::OfferDone));

@@ -82,7 +82,8 @@ impl Node {
             Served { link, generation, chain: chain.clone(), from, by_layer, spans: None, failed: false, undrained: 0, told };
         self.tiers.serving.fetches.insert(id, served);
         let sources = Sources { shared: Shared::Holds(if shared { held } else { 0 }), ..Sources::default() };
-        self.begin_load(id, Purpose::Serve, chain, sources);
+        // A decode node that forwards from shared storage needs the whole prefix itself.
+        self.begin_load(id, Purpose::Serve { from: if shared { 0 } else { from } }, chain, sources);
     }
 
     /// The first `blocks` blocks of a fetched chain are in the pool.

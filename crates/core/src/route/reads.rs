@@ -4,8 +4,11 @@
 //! disk(x)    = (queued reads + blocks only on x's disk) / read rate(x)
 //! fetch(x)   = disk(q) for those blocks + bytes / send rate(q) + round trip      q holds the longest prefix
 //! ```
-//! Each is used unless computing the same blocks is clearly faster. Shared storage is not in the index and is the same from every node, so it
-//! does not change a placement; [`decode_percent`] divides its reads between the two nodes (DualPath, arXiv 2602.21548, section 6).
+//! Each is used unless computing the same blocks is clearly faster. A holder's disk is held to the same rule as a node's own: a disk
+//! that the router avoids is not measured again, so a stricter rule would let one slow moment keep it unread.
+//!
+//! Shared storage is not in the index and is the same from every node, so it does not change a placement; [`decode_percent`]
+//! divides its reads between the two nodes (DualPath, arXiv 2602.21548, section 6).
 
 use alloc::vec::Vec;
 
@@ -20,7 +23,7 @@ use crate::message::{StoreLoad, TierLoad};
 const READ_BYTES_PER_S: u64 = 1_000_000_000;
 /// Nodes load unless that takes this much longer than computing twice.
 pub const LOAD_SLACK_US: u64 = 500_000;
-/// A fetch may take this much longer than computing, which would also delay other requests.
+/// Sending blocks may take this much longer than computing, which would also delay other requests.
 const FETCH_SLACK_US: u64 = 10_000;
 /// A path's share below this is not worth its round trip, in percent.
 const SHARE_MIN: u64 = 10;
@@ -118,16 +121,17 @@ impl<'a> Store<'a> {
         let memory_blocks = self.tiers.memory_blocks.min(self.node.prefix_blocks);
         let mut reach = Reach { node: self.node.node, memory_blocks, ..Reach::default() };
         let own = self.node.prefix_blocks.min(blocks_max).max(memory_blocks);
-        let (load_us, recompute_us) = (self.disk_us(ask, own), self.compute_us(ask, memory_blocks, own));
-        if load_us <= 2 * recompute_us + LOAD_SLACK_US {
+        let (load_us, recompute_us) = (self.disk_us(ask, 0, own), self.compute_us(ask, memory_blocks, own));
+        if is_worth_reading(load_us, recompute_us) {
             (reach.disk_blocks, reach.load_us, reach.recompute_us) = (own - memory_blocks, load_us, recompute_us);
         }
         let Some(holder) = holder.filter(|holder| holder.node.node != self.node.node) else { return reach };
         let (from, to) = (reach.blocks(), holder.node.prefix_blocks.min(blocks_max));
         let bytes = u64::from(to.saturating_sub(from)).saturating_mul(ask.block_bytes);
-        let fetch_us = term(holder.disk_us(ask, to) + holder.speed.transfer_us(bytes).saturating_add(holder.speed.handover_us));
-        let recompute_us = self.compute_us(ask, from, to);
-        if to > from && fetch_us <= recompute_us + FETCH_SLACK_US {
+        let send_us = term(holder.speed.transfer_us(bytes).saturating_add(holder.speed.handover_us));
+        let (read_us, recompute_us) = (holder.disk_us(ask, from, to), self.compute_us(ask, from, to));
+        if to > from && is_worth_reading(read_us, recompute_us) && send_us <= recompute_us + FETCH_SLACK_US {
+            let fetch_us = term(read_us + send_us);
             (reach.peer_blocks, reach.holder) = (to - from, Some(holder.node.node));
             (reach.load_us, reach.recompute_us) = (term(reach.load_us + fetch_us), term(reach.recompute_us + recompute_us));
             reach.copy_us = (recompute_us / 2).saturating_sub(fetch_us);
@@ -135,9 +139,9 @@ impl<'a> Store<'a> {
         reach
     }
 
-    /// Time to have the first `blocks` blocks in the pool.
-    fn disk_us(&self, ask: &Ask, blocks: u32) -> u64 {
-        let bytes = u64::from(blocks.saturating_sub(self.tiers.memory_blocks)).saturating_mul(ask.block_bytes);
+    /// Time to have the blocks `from..to` in the pool.
+    fn disk_us(&self, ask: &Ask, from: u32, to: u32) -> u64 {
+        let bytes = u64::from(to.saturating_sub(from.max(self.tiers.memory_blocks))).saturating_mul(ask.block_bytes);
         let disk = self.tiers.load.disk.as_ref().filter(|_| bytes > 0);
         disk.map_or(0, |disk| time_us(disk.queued_read_bytes.saturating_add(bytes), rate(disk)))
     }
@@ -171,6 +175,11 @@ pub fn decode_percent(
         percent if percent > 100 - SHARE_MIN => 100,
         percent => percent as u8,
     })
+}
+
+/// Whether storage is read, for the router and for nodes.
+pub(crate) const fn is_worth_reading(read_us: u64, recompute_us: u64) -> bool {
+    read_us <= 2 * recompute_us + LOAD_SLACK_US
 }
 
 const fn rate(store: &StoreLoad) -> u64 {

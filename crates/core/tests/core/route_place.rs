@@ -3,10 +3,11 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{Load, Role};
+use millrace_core::message::{Load, Role, StoreLoad, TierLoad};
 use millrace_core::route::correct::{Correction, Ratio};
 use millrace_core::route::hot::Hot;
-use millrace_core::route::{Ask, CostModel, NoPlace, NodeView, Slo, TIE_PERCENT, View, cost, place};
+use millrace_core::route::reads::{self, TierView};
+use millrace_core::route::{Ask, Candidate, CostModel, NoPlace, NodeView, Slo, TIE_PERCENT, View, cost, place};
 use proptest::prelude::*;
 
 fn node(id: u32, role: Role) -> NodeView {
@@ -41,6 +42,30 @@ fn ask(tokens: u32, max_new: u32) -> Ask<'static> {
         hot: None,
         copying: &[],
     }
+}
+
+/// What a node with `own_blocks` of 100 in its pool would fetch from one that has all on a disk, and how long that takes.
+fn fetch_from_disk(own_blocks: u32, read_bytes_per_s: u64) -> (u32, u64) {
+    let mut nodes = [(1, own_blocks, own_blocks), (2, 100, 0)].map(|(id, prefix_blocks, memory_blocks)| {
+        let (mut candidate, mut disk, mut load) =
+            (Candidate::new(NodeView { prefix_blocks, ..node(id, Role::Prefill) }), StoreLoad::default(), TierLoad::default());
+        (disk.up, disk.read_bytes_per_s) = (true, read_bytes_per_s);
+        load.disk = Some(disk);
+        candidate.tiers = Some(TierView::new(NodeId(id), memory_blocks, true, load));
+        candidate
+    });
+    reads::plan(&mut nodes, &CostModel::default(), &Ask { block_bytes: 1_000_000, ..ask(1601, 1) });
+    let [asker, holder] = nodes.map(|node| node.reach.unwrap());
+    assert!(own_blocks > 0 || asker.peer_blocks == holder.disk_blocks, "one rule for a disk, whoever needs the blocks");
+    (asker.peer_blocks, asker.load_us)
+}
+
+#[test]
+fn a_fetch_pays_for_the_blocks_that_it_lacks_and_reads_any_disk_that_its_holder_would() {
+    // A block takes 16 ms to compute and 2 ms to send.
+    assert_eq!(fetch_from_disk(97, 100_000_000), (3, 30_000 + 6_000 + 2_000));
+    assert_eq!(fetch_from_disk(0, 50_000_000), (100, 2_000_000 + 200_000 + 2_000));
+    assert_eq!(fetch_from_disk(0, 25_000_000), (0, 0));
 }
 
 fn view(nodes: &[NodeView]) -> View<'_> {

@@ -241,6 +241,28 @@ async fn the_prefill_node_fetches_what_the_decode_node_wrote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_holder_reads_from_its_disk_only_the_blocks_that_are_fetched() {
+    let mut cluster = Cluster::start_with(plan(48, "split"), &DISK).await;
+    let mut history = prompt(1, FIRST_TOKENS);
+    history.extend(ask_with(&cluster, &history, json!({"max_tokens": 56})).await.ids);
+    indexed(&cluster, &history, "decode-1", 28).await;
+    cluster.restart().await;
+    cluster.rests().await;
+    let next = ask(&cluster, &history).await;
+    assert_eq!((hits(&next, "disk"), hits(&next, "peer")), (400, 48));
+    eventually("the decode node has read three records", WAIT_MAX, async || {
+        let stat = cluster.ctl("cache stat").await;
+        let disk = &stat["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "decode-1").unwrap()["disk"];
+        let [read_bytes, bytes, blocks] = ["read_bytes", "bytes", "blocks"].map(|name| disk[name].as_u64().unwrap());
+        if read_bytes * blocks == 3 * bytes { Ok(()) } else { Err(disk.to_string()) }
+    })
+    .await;
+    assert_eq!(next.ids, ask_with(&cluster, &history, json!({"cache_salt": "uncached"})).await.ids);
+    // The blocks that it did not read were not cached.
+    assert_eq!(next.ids, ask(&cluster, &history).await.ids);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn shared_storage_is_read_by_both_paths_and_stays_within_its_size() {
     let shared = tempfile::tempdir().unwrap();
     let args = ["--kv-shared", shared.path().to_str().unwrap(), "--kv-shared-size", "8MiB", "--kv-read-rate", "4MB"];
