@@ -9,7 +9,7 @@ import random
 import shutil
 import struct
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -30,20 +30,22 @@ XML_TEMPLATE = Path(__file__).with_name("template.jinja")
 
 
 def as_pieces(text: str) -> str:
-    return text.replace(" ", "Ġ").replace("\n", "Ċ")
+    """In the letters of a byte-level vocabulary, where bytes that do not print follow U+00FF in their order."""
+    moved = [*range(33), *range(127, 161), 173]
+    return "".join(chr(256 + moved.index(byte) if byte in moved else byte) for byte in text.encode())
 
 
 class Model:
-    """Writes the model into `folder`. Without `template`, it has SmolLM2's."""
+    """Writes the model into `folder`. Without `template`, it has SmolLM2's. `markup` may repeat in a script."""
 
-    def __init__(self, folder: Path, context: int, template: Path | None) -> None:
+    def __init__(self, folder: Path, context: int, template: Path | None, markup: Sequence[str] = MARKUP) -> None:
         if not SMOL.exists():
             raise FileNotFoundError(f"{SMOL} is missing; `make setup-test` fetches it")
         self.folder = folder
         folder.mkdir()
         tokenizer = json.loads((SMOL / "tokenizer.json").read_text())
         self.vocab: dict[str, int] = tokenizer["model"]["vocab"]
-        add_spare_pieces(self.vocab)
+        add_spare_pieces(self.vocab, markup)
         config = json.loads((SMOL / "config.json").read_text())
         config.update(hidden_size=WIDTH, intermediate_size=WIDTH, num_attention_heads=1, num_key_value_heads=1)
         config.update(num_hidden_layers=1, vocab_size=len(self.vocab), max_position_embeddings=context)
@@ -95,11 +97,11 @@ class Model:
                 cluster.terminate()
 
 
-def add_spare_pieces(vocab: dict[str, int]) -> None:
+def add_spare_pieces(vocab: dict[str, int], markup: Sequence[str]) -> None:
     """A script can use each token once, so text that repeats needs several spellings."""
     letters = [chr(code) for code in range(33, 127)] + ["Ġ", "Ċ"]
     spare = [first + second for first in letters for second in letters]
-    for text in map(as_pieces, MARKUP):
+    for text in map(as_pieces, markup):
         spare += [text[at : at + length] for at in range(len(text)) for length in range(3, PIECE_MAX + 1)]
     for piece in spare:
         vocab.setdefault(piece, len(vocab))

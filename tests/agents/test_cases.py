@@ -14,6 +14,23 @@ from pathlib import Path
 import scripted
 
 CASES = [json.loads(line) for line in Path(__file__).with_name("cases.jsonl").read_text().splitlines()]
+DSML = (
+    '<｜DSML｜{0}>\n<｜DSML｜invoke name="f">\n<｜DSML｜parameter name="a" string="false">7</｜DSML｜parameter>\n'
+    "</｜DSML｜invoke>\n</｜DSML｜{0}>"
+)
+# The text in a chat template that chooses a tool format, and the call f(a=7) in that format.
+FORMATS = {
+    "<minimax:tool_call>": '<minimax:tool_call>\n<invoke name="f">\n<parameter name="a">7</parameter>\n</invoke>\n'
+    "</minimax:tool_call>",
+    "<|start_of_role|>": '<|tool_call|>[{"name": "f", "arguments": {"a": 7}}]',
+    "<function_calls>": "<function_calls>f(a=7)</function_calls>",
+    "[func_name1(": "[f(a=7)]",
+    "</arg_key><arg_value> <arg_key>": "<tool_call>f<arg_key>a</arg_key><arg_value>7</arg_value></tool_call>",
+    "<TOOLCALL>": '<TOOLCALL>[{"name": "f", "arguments": {"a": 7}}]</TOOLCALL>',
+    "<｜DSML｜function_calls>": DSML.format("function_calls"),
+    "<｜DSML｜tool_calls>": DSML.format("tool_calls"),
+    "<|tool_call> <channel|>": "<|tool_call>call:f{a:7}<tool_call|>",
+}
 
 
 def post(address, path, body):
@@ -65,6 +82,24 @@ class Cases(unittest.TestCase):
 
     def test_with_xml_calls_and_reasoning(self):
         self.run_cases(scripted.XML_TEMPLATE, [case for case in CASES if "template" in case.get("setup", {})])
+
+    def test_a_template_chooses_its_tool_format(self):
+        parameters = {"type": "object", "properties": {"a": {"type": "integer"}}, "required": ["a"]}
+        body = {"model": scripted.NAME, "messages": [{"role": "user", "content": "Call f."}], "max_tokens": 200}
+        body["tools"] = [{"type": "function", "function": {"name": "f", "parameters": parameters}}]
+        call = "/choices/0/message/tool_calls/0/function"
+        right = {"status": 200, "json_equals": {f"{call}/arguments": {"a": 7}}}
+        right["equals"] = {f"{call}/name": "f", "/choices/0/finish_reason": "tool_calls"}
+        for sign, text in FORMATS.items():
+            with self.subTest(sign), tempfile.TemporaryDirectory() as folder:
+                template = Path(folder, "template.jinja")
+                template.write_text(sign + "{{ tools | tojson }}{% for m in messages %}{{ m.content }}{% endfor %}")
+                model = scripted.Model(Path(folder, "model"), 1024, template, [text])
+                with model.serving() as address:
+                    for choice in ("auto", "required"):
+                        for stream in ({"stream": False}, {"stream": True, "stream_options": {"include_usage": True}}):
+                            asked = {**body, **model.script(text), **stream, "tool_choice": choice}
+                            self.check(right, *post(address, "/v1/chat/completions", asked))
 
     def run_cases(self, template, cases):
         self.assertTrue(cases)
