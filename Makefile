@@ -32,7 +32,7 @@ long_tests := a_hundred_worlds sixty_worlds twenty_worlds_with corruption:: half
 	four_million_records tests::history:: tests::members:: what_a_crash_leaves paged_attention_agrees \
 	tensor::batched tensor::bf16 tensor::cached tensor::host_memory tensor::sequences_go tiny::cached \
 	published::bf16 smollm2::bf16 invariant::a_quantised speculation::a_model_that_repeats
-long_tests += tiny::bf16 tiny::int8 tiny::rows_of_one_sequence
+long_tests += tiny::bf16 tiny::int8 tiny::rows_of_one_sequence tiny::batched cancel::a_cancelled_step_repeats
 long_tests += two_hundred_nodes fairness::sessions_that fairness::one_tenants_sessions
 long_tests += graphs::tests::padded_steps graphs::tests::a_deferred_state graphs::tests::steps_of_the_same pool::states::tests
 long_tests += weights::tests::an_engine_with_packed weights::tests::every_safetensors fp8_tests::kernels_round
