@@ -7,6 +7,8 @@ double or halve until the limit is bracketed, and are then bisected down to a fa
 With several rounds the servers take turns, and those that wait stay up. Later rounds have only the best step size
 of each kind of server, and search from its last goodput. The figure is the median round.
 
+On a virtual machine, a point during which the host took processor time away is measured again, whatever its result.
+
 OUT gets millload's results of each point. points.json, goodput.md and goodput.svg are written there too.
 """
 
@@ -37,6 +39,9 @@ STEP_TOKENS = (64, 128, 256, 512, 2048)
 OUTPUT_TOKENS_MAX = 64
 # No answer of OUTPUT_TOKENS_MAX that takes longer meets the default SLO. It bounds the time of an overloaded point.
 TIMEOUT_S = 15
+# A point counts if the host took at most this share of the processors' time, or else at its last try.
+STEAL_MAX = 0.03
+TRIES_MAX = 12
 
 
 class Trace(NamedTuple):
@@ -100,6 +105,7 @@ class Point(NamedTuple):
     good: int
     errors: int
     stall_ms: float
+    steal: float
 
     def passed(self) -> bool:
         return self.good >= ATTAINMENT * self.requests
@@ -148,7 +154,13 @@ def longest_gap_ms(record: dict[str, Any]) -> float:
     return max(record["gap_max_us"] / 1e3, (record["end_ns"] - record["last_ns"]) / 1e6 if cut_off else 0.0)
 
 
-def measure(args: argparse.Namespace, url: str, curve: tuple[str, str], round_: int, number: int) -> Point:
+def processor_ticks() -> tuple[int, int]:
+    """Those that the host took away since boot, and all."""
+    ticks = [int(word) for word in pathlib.Path("/proc/stat").read_text().split()[1:9]]
+    return ticks[-1], sum(ticks)
+
+
+def measure(args: argparse.Namespace, url: str, curve: tuple[str, str], round_: int, number: int, tried: int) -> Point:
     name, server = curve
     trace, rate = TRACES[name], 2 ** (number / RATES_PER_DOUBLING)
     out = args.out / f"{server}-{name}-{rate:.2f}{f'-round-{round_ + 1}' if round_ else ''}"
@@ -157,19 +169,20 @@ def measure(args: argparse.Namespace, url: str, curve: tuple[str, str], round_: 
     rows = ["--requests", max(2, round(rate * args.seconds * trace.duration)), "--arrivals", "poisson"]
     sizes = ["--block-tokens", trace.block_tokens, "--output-max", OUTPUT_TOKENS_MAX]
     # Another vocabulary gives other tokens and the same arrivals.
-    tokens = ["--vocabulary", f"{1000 + 100 * round_ + number}..30000"]
+    tokens = ["--vocabulary", f"{1000 + 100 * (round_ * TRIES_MAX + tried) + number}..30000"]
     run([millload, "plan", "-o", plan, "trace", args.traces / trace.file, *rows, *sizes, *tokens])
     # The rate of a few random arrivals is far from their mean rate, so their span is set exactly.
     due_s = [json.loads(line)["due_ns"] / 1e9 for line in plan.read_text().splitlines()[1:]]
     speed = (due_s[-1] - due_s[0]) * rate / (len(due_s) - 1)
     limits = ["--slo", args.slo, "--timeout", args.timeout, "--allow-lag", "--fresh-connections"]
+    before = processor_ticks()
     run([millload, "run", plan, "--url", url, "--speed", speed, *limits, "--quiet", "-o", out])
+    stolen, ticks = (now - then for now, then in zip(processor_ticks(), before))
     result = json.loads((out / "result.json").read_text())
     good = sum(goodput["good"] for goodput in result["goodput"])
     stall_ms = max(longest_gap_ms(json.loads(line)) for line in (out / "requests.jsonl").read_text().splitlines())
-    return Point(
-        server, name, round_, number, rate, result["counted"], good, result["counted"] - result["ok"], stall_ms
-    )
+    counted, steal = result["counted"], round(stolen / max(ticks, 1), 3)
+    return Point(server, name, round_, number, rate, counted, good, counted - result["ok"], stall_ms, steal)
 
 
 def summary(curves: Curves) -> list[dict[str, Any]]:
@@ -198,6 +211,8 @@ def table(rows: list[dict[str, Any]]) -> str:
         best, first = row["best"], row["points"][0]
         stalls = [f"{best['stall_ms']:.0f}" if best else "–", f"{first['stall_ms']:.0f} ({first['rate']:g}/s)"]
         rounds = ", ".join(f"{goodput:.2f}" for goodput in row["rounds"])
+        if disturbed := sum(point["steal"] > STEAL_MAX for point in row["points"]):
+            rounds += f"; the host took processor time from {disturbed} points"
         lines.append(
             f"| {' | '.join([row['trace'], row['server'], rate(best), rate(row['failed']), *stalls, rounds])} |"
         )
@@ -222,13 +237,16 @@ def search(args: argparse.Namespace, curves: Curves, server: Any, name: str, end
         while (number := curve.next_rate()) is not None:
             if curve.points and time.monotonic() + args.seconds * durations[0] > curve_end:
                 break
-            point = measure(args, server.url, (trace, name), len(rounds) - 1, number)
+            for tried in range(TRIES_MAX):
+                point = measure(args, server.url, (trace, name), len(rounds) - 1, number, tried)
+                print(f"  {point}", file=sys.stderr, flush=True)
+                # The answer waits behind what is left of an overloaded point.
+                if not server.ready():
+                    raise RuntimeError(f"stopped answering:\n{server.log.read_text(errors='replace')[-2000:]}")
+                if point.steal <= STEAL_MAX or time.monotonic() > curve_end:
+                    break
             curve.points.append(point)
             save(args, curves)
-            print(f"  {point}", file=sys.stderr, flush=True)
-            # The answer waits behind what is left of an overloaded point.
-            if not server.ready():
-                raise RuntimeError(f"stopped answering:\n{server.log.read_text(errors='replace')[-2000:]}")
 
 
 def kind_of(name: str) -> str:
