@@ -32,7 +32,8 @@ def goodput_label(curve: dict[str, Any]) -> str:
 
 
 def shown(curves: list[dict[str, Any]], trace: str) -> dict[str, dict[str, Any]]:
-    ranked = sorted((curve for curve in curves if curve["trace"] == trace), key=goodput)
+    """The best step size of each kind. With several rounds, that is the one which went on after the first."""
+    ranked = sorted((curve for curve in curves if curve["trace"] == trace), key=lambda curve: curve["rounds"][0])
     best = {curve["server"].rpartition("-")[0]: curve for curve in ranked}
     return {name: best[name] for name in STYLES if name in best}
 
