@@ -1,6 +1,7 @@
 // A C interface to c10d. Only `millrace_group_open` knows the backend: every operation is a virtual call on `c10d::Backend`.
 // A tensor is an `at::Tensor *`. A function returns false on failure, and `millrace_c10d_error` then has the cause.
 
+#include <cstdlib>
 #include <dlfcn.h>
 #include <netdb.h>
 #include <sched.h>
@@ -42,6 +43,10 @@ template <class Body> bool caught(Body body) {
     }
     return false;
 }
+
+// LibTorch's flight recorder keeps all groups of a process in one map, which their first collectives can corrupt from different threads.
+// Nothing here reads the recorder. This runs before main, while there is one thread, and leaves a value that the user has set.
+__attribute__((constructor)) void turn_off_flight_recorder() { setenv("TORCH_FR_BUFFER_SIZE", "0", 0); }
 
 // Threads that start during its life do not preempt others when they wake. Where ranks have no spare processor, Gloo's threads otherwise
 // interrupt each other and spin on each other's locks.
