@@ -109,7 +109,7 @@ test-programs: setup-test
 	@# --tests leaves out examples, which `make check` type-checks, and doctests, of which a layout test allows none.
 	cargo build --release --workspace --bins --tests
 
-test: test-programs ## run the in-process tests and a few real clusters (under 5 minutes once compiled)
+test: test-programs ## run the in-process tests and a few real clusters (about 6 minutes on 2 cores once compiled)
 	cd deploy && python3 -B -m unittest test_fetch
 	$(cargo_test) --tests -- $(addprefix --skip ,e2e:: $(long_tests))
 	$(e2e) $(quick_e2e)
