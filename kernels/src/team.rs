@@ -1,6 +1,9 @@
 //! The threads that share one kernel call. Decides who does which part and when all are done; knows nothing of what is done.
 //!
 //! A call takes a few microseconds and there are hundreds in a step, so members spin for a moment before they park, and a call allocates nothing.
+//!
+//! On a shared host a member may not be running when a call begins. So members join a call, and a caller that has run out of items
+//! closes it and waits only for those that joined.
 
 #![allow(unsafe_code)]
 
@@ -8,7 +11,7 @@ use std::cell::UnsafeCell;
 use std::marker::PhantomData;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant};
@@ -20,8 +23,15 @@ pub const TEAM_MAX: usize = 256;
 /// How long a thread looks for what it waits for before it parks: longer than what lies between two calls of a step, and than the last item of a product, for
 /// which the others wait. Who wakes comes some ten microseconds late, so one that parks within a step costs the next call, too (`docs/design/kernels.md`).
 const SPIN: Duration = Duration::from_micros(200);
+/// A thread that has spun this long lets others on its processor run. One of them may hold the item that it waits for.
+const YIELD_AFTER: Duration = Duration::from_micros(10);
 /// Looks between two looks at the clock. A look takes 25 to 50 ns, the processor's pause.
 const LOOKS: u32 = 32;
+
+/// [`Shared::call`] counts the members that joined in the bits below this one, which is set when no more may join.
+const CLOSED: usize = 2 * TEAM_MAX;
+/// The bits above number the calls.
+const CALL: usize = 2 * CLOSED;
 
 /// Most shares that the items of a call are cut in; members of larger teams have one together.
 const SHARES_MAX: usize = 16;
@@ -69,11 +79,14 @@ pub struct Team {
 
 /// What caller and members see.
 struct Shared {
-    /// Counts calls; a member that sees a new number does its part.
-    call: AtomicU32,
-    /// Members that have not done their part of this call. On lines of its own: who is done looks at `call` all the time.
+    /// The number of the call, [`CLOSED`], and how many have joined. A member that sees a new number tries to join.
+    call: AtomicUsize,
+    /// Members that the caller waits for. It wraps below 0 when members finish before the caller has counted them.
+    /// On lines of its own: who is done looks at `call` all the time.
     left: Apart,
     job: UnsafeCell<Job>,
+    /// The processor that the caller runs on.
+    processor: AtomicUsize,
     failed: AtomicBool,
     stop: AtomicBool,
 }
@@ -82,11 +95,17 @@ struct Shared {
 struct Job {
     work: *const (dyn Fn(usize) + Sync),
     caller: Thread,
-    /// The processor that the caller runs on.
-    processor: usize,
 }
 
-// SAFETY: `job` is written by the caller while no member reads it (`left` is 0) and read by members only between the increase of `call` and
+/// Which members a call waits for.
+#[derive(Clone, Copy)]
+enum WaitFor {
+    All,
+    /// Those that joined before the caller's own part ended.
+    Joined,
+}
+
+// SAFETY: `job` is written by the caller while no member reads it (`left` is 0 and none can join) and read by members only between joining and
 // their decrease of `left`; both orders are release and acquire. The work itself is `Sync`.
 unsafe impl Sync for Shared {}
 // SAFETY: as above.
@@ -97,9 +116,9 @@ impl Team {
     /// more threads the team is smaller.
     #[must_use]
     pub fn new(threads: usize) -> Self {
-        let job = UnsafeCell::new(Job { work: &|_| (), caller: thread::current(), processor: sched_getcpu() });
-        let (call, left) = (AtomicU32::new(0), Apart(AtomicUsize::new(0)));
-        let shared = Arc::new(Shared { call, left, job, failed: AtomicBool::new(false), stop: AtomicBool::new(false) });
+        let job = UnsafeCell::new(Job { work: &|_| (), caller: thread::current() });
+        let (call, left, processor) = (AtomicUsize::new(CLOSED), Apart(AtomicUsize::new(0)), AtomicUsize::new(0));
+        let shared = Arc::new(Shared { call, left, job, processor, failed: AtomicBool::new(false), stop: AtomicBool::new(false) });
         let start = |member: usize| {
             let shared = shared.clone();
             thread::Builder::new().name(format!("kernel {member}")).spawn(move || shared.serve(member)).ok()
@@ -120,6 +139,10 @@ impl Team {
     /// # Panics
     /// When `work` does, on any member, after all are done.
     pub fn run(&self, work: &(dyn Fn(usize) + Sync)) {
+        self.call(work, WaitFor::All);
+    }
+
+    fn call(&self, work: &(dyn Fn(usize) + Sync), wait_for: WaitFor) {
         let guard = if self.members.is_empty() { None } else { self.busy.try_lock().ok() };
         if guard.is_none() {
             return (0..self.threads()).for_each(work);
@@ -127,12 +150,17 @@ impl Team {
         // SAFETY: members use the pointer only until they decrease `left`, and this function does not return before `left` is 0, whatever
         // panics; so the erased lifetime is not outlived.
         let work_ptr = unsafe { std::mem::transmute::<*const (dyn Fn(usize) + Sync), *const (dyn Fn(usize) + Sync)>(work) };
-        // SAFETY: `busy` is held and `left` is 0, so nobody else reads or writes the job.
-        unsafe { *self.shared.job.get() = Job { work: work_ptr, caller: thread::current(), processor: sched_getcpu() } };
-        self.shared.left.0.store(self.members.len(), Ordering::Relaxed);
-        self.shared.call.fetch_add(1, Ordering::Release);
+        // SAFETY: `busy` is held and the last call is over, so nobody else reads or writes the job.
+        unsafe { *self.shared.job.get() = Job { work: work_ptr, caller: thread::current() } };
+        self.shared.processor.store(sched_getcpu(), Ordering::Relaxed);
+        self.shared.open();
         self.members.iter().for_each(|member| member.thread().unpark());
         let own = catch_unwind(AssertUnwindSafe(|| work(0)));
+        let joined = match wait_for {
+            WaitFor::All => self.members.len(),
+            WaitFor::Joined => self.shared.call.fetch_or(CLOSED, Ordering::Relaxed) % CLOSED,
+        };
+        self.shared.left.0.fetch_add(joined, Ordering::Relaxed);
         wait(|| self.shared.left.0.load(Ordering::Acquire) == 0);
         let failed = self.shared.failed.swap(false, Ordering::Relaxed);
         drop(guard);
@@ -150,7 +178,7 @@ impl Team {
             return (0..items).for_each(work);
         }
         let shares = Shares::new(items, self.threads());
-        self.run(&|member| shares.of(member).for_each(&work));
+        self.call(&|member| shares.of(member).for_each(&work), WaitFor::Joined);
     }
 
     /// Calls `work` for every chunk of `data` of `size` elements (the last may be shorter) with its number; `alone` as in [`Self::each`].
@@ -168,7 +196,7 @@ impl Team {
 impl Drop for Team {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
-        self.shared.call.fetch_add(1, Ordering::Release);
+        self.shared.open();
         for member in self.members.drain(..) {
             member.thread().unpark();
             let _ = member.join(); // it cannot have panicked: `serve` catches
@@ -177,23 +205,34 @@ impl Drop for Team {
 }
 
 impl Shared {
+    /// Begins the next call.
+    fn open(&self) {
+        let number = self.call.load(Ordering::Relaxed) / CALL;
+        self.call.store((number * CALL).wrapping_add(CALL), Ordering::Release);
+    }
+
     /// A member's life.
     fn serve(&self, member: usize) {
         let (mut seen, mut caller) = (0, thread::current());
         loop {
-            let parked = wait(|| self.call.load(Ordering::Acquire) != seen);
-            seen = seen.wrapping_add(1);
+            let parked = wait(|| self.call.load(Ordering::Relaxed) / CALL != seen);
+            if parked {
+                leave(self.processor.load(Ordering::Relaxed));
+            }
+            // This may be a later call than the one that ended the wait.
+            let call = self.call.fetch_add(1, Ordering::Acquire);
+            seen = call / CALL;
             if self.stop.load(Ordering::Relaxed) {
                 return;
             }
-            // SAFETY: the call counter has moved and this member has not decreased `left`: the job stands still.
+            if call & CLOSED != 0 {
+                continue;
+            }
+            // SAFETY: the call was open when this member joined, and this member has not decreased `left`: the job stands still.
             let job = unsafe { &*self.job.get() };
             // Kept from call to call: members that each take one anew would wait for one another at its counter.
             if caller.id() != job.caller.id() {
                 caller = job.caller.clone();
-            }
-            if parked {
-                leave(job.processor);
             }
             // SAFETY: the caller waits for `left` to be 0 before the work goes away.
             if catch_unwind(AssertUnwindSafe(|| unsafe { (*job.work)(member) })).is_err() {
@@ -216,8 +255,10 @@ fn wait(done: impl Fn() -> bool) -> bool {
             }
             std::hint::spin_loop();
         }
-        if begin.elapsed() >= SPIN {
-            break;
+        match begin.elapsed() {
+            waited if waited >= SPIN => break,
+            waited if waited >= YIELD_AFTER => thread::yield_now(),
+            _ => {}
         }
     }
     while !done() {
@@ -386,6 +427,29 @@ mod tests {
             one_more(&done);
         });
         assert_eq!((held.into_inner(), done.into_inner()), (50, 100));
+    }
+
+    #[test]
+    fn items_do_not_wait_for_a_member_that_is_not_running() {
+        let mut team = Team::new(1);
+        let (shared, (resume, paused)) = (team.shared.clone(), std::sync::mpsc::channel());
+        team.members.push(thread::spawn(move || paused.recv().map_or((), |()| shared.serve(1))));
+        let count = AtomicUsize::new(0);
+        (0..3).for_each(|_| team.each(10, 1, |_| one_more(&count)));
+        assert_eq!(count.load(Ordering::Relaxed), 30);
+        resume.send(()).unwrap();
+        team.run(&|_| one_more(&count));
+        assert_eq!(count.into_inner(), 32, "the member repeats no call that it missed");
+    }
+
+    #[test]
+    fn late_members_never_touch_a_call_that_is_over() {
+        let team = Team::new(8);
+        for call in 0..20_000 {
+            let mut marks = [0; 5];
+            team.chunks(&mut marks, 1, 1, |_, mark| mark[0] += call);
+            assert_eq!(marks, [call; 5]);
+        }
     }
 
     #[test]
