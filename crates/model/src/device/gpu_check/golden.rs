@@ -49,15 +49,18 @@ pub(super) fn check(folder: &Path, asked: Target, report: &mut Report) -> Outcom
     let target = asked.checked(checkpoint, Dtype::F32, report);
     let load = |device_blocks| target.load(checkpoint, Dtype::F32, [slots, device_blocks]);
     report.check(name, "golden tokens in f32", || in_turns(&mut [load(slots)?], goldens, 64));
-    report.check(name, "KV transfer between CPU and device", || {
-        let cpu = ModelEngine::load(checkpoint, Settings { device: Device::Cpu, ..target.settings(Dtype::F32, slots) })?;
-        in_turns(&mut [load(slots)?, cpu], goldens, 7)
-    });
+    let cpu = |dtype| ModelEngine::load(checkpoint, Settings { device: Device::Cpu, ..asked.settings(dtype, slots) });
+    report.check(name, "KV transfer between CPU and device", || in_turns(&mut [load(slots)?, cpu(Dtype::F32)?], goldens, 7));
     let longest = goldens.iter().map(|golden| golden.blocks(layout)).max().unwrap_or(1);
     report.check(name, "eviction to host memory and prefetch", || evicting(&mut load(longest)?, goldens));
     let target = asked.checked(checkpoint, Dtype::Bf16, report);
     report.check(name, "golden logits in bf16", || {
-        first_logits(&mut target.load(checkpoint, Dtype::Bf16, [slots; 2])?, goldens, checkpoint.config.experts.is_some())
+        let engine = &mut target.load(checkpoint, Dtype::Bf16, [slots; 2])?;
+        for golden in far_in_bf16(engine, goldens, checkpoint.config.experts.is_some())? {
+            let answer = |engine: &mut ModelEngine| answer_logits(engine, golden);
+            answer_is_near(&answer(engine)?, &answer(&mut cpu(Dtype::Bf16)?)?, &answer(&mut cpu(Dtype::F32)?)?)?;
+        }
+        Ok(())
     });
     Ok(())
 }
@@ -110,17 +113,44 @@ fn evicting(engine: &mut ModelEngine, goldens: &[Golden]) -> Outcome {
     if was_evicted || goldens.len() == 1 { Ok(()) } else { Err("no block came back from host memory".into()) }
 }
 
-fn first_logits(engine: &mut ModelEngine, goldens: &[Golden], has_experts: bool) -> Outcome {
+/// The prompts whose first logits are beyond the tolerance. Rounding may send a token to another expert, which gives other logits and
+/// is no fault, so a model with experts may have a few. Even those must be nearer than logits of 0.
+fn far_in_bf16<'a>(engine: &mut ModelEngine, goldens: &'a [Golden], has_experts: bool) -> Outcome<Vec<&'a Golden>> {
     let rows: Vec<StepRow> = sequences(goldens, engine.layout()).iter().map(|sequence| sequence.row(usize::MAX)).collect();
     let logits = engine.logits_of(&rows.iter().map(|row| Row::new(row, true)).collect::<Vec<_>>(), &mut |_| ())?;
     let errors = logits.chunks(engine.vocab()).zip(goldens).map(|(logits, golden)| relative_error(logits, &golden.logits_first));
     let errors: Vec<f32> = errors.collect();
-    // Rounding may send a token to another expert, which gives other logits and is no fault.
-    let (far, far_max) =
-        (errors.iter().filter(|error| **error > TOLERANCE_BF16).count(), if has_experts { errors.len() / 3 } else { 0 });
-    match far <= far_max && errors.iter().all(|error| error.is_finite()) {
-        true => Ok(()),
+    let far: Vec<&Golden> = goldens.iter().zip(&errors).filter(|(_, error)| **error > TOLERANCE_BF16).map(|(far, _)| far).collect();
+    let far_max = if has_experts { errors.len() / 3 } else { 0 };
+    match far.len() <= far_max && errors.iter().all(|error| *error < 1.0) {
+        true => Ok(far),
         false => Err(format!("the logits after each prompt have relative errors of {errors:?}").into()),
+    }
+}
+
+/// The logits at each position of the golden answer.
+fn answer_logits(engine: &mut ModelEngine, golden: &Golden) -> Outcome<Vec<Vec<f32>>> {
+    let (mut sequence, mut logits) = (sequences(std::slice::from_ref(golden), engine.layout()).remove(0), Vec::new());
+    while !sequence.is_finished() {
+        let row = sequence.row(usize::MAX);
+        logits.push(engine.logits_of(&[Row::new(&row, true)], &mut |_| ())?);
+        sequence.done = row.end() as usize;
+    }
+    Ok(logits)
+}
+
+/// Another expert changes the logits of a few positions, and a fault those of most. With sparse attention, rounding also changes which
+/// entries are read at every position, so the CPU backend's error in bf16 widens the tolerance.
+fn answer_is_near(device: &[Vec<f32>], cpu: &[Vec<f32>], exact: &[Vec<f32>]) -> Outcome {
+    let median_error = |answer: &[Vec<f32>]| {
+        let mut errors: Vec<f32> = answer.iter().zip(exact).map(|(got, want)| relative_error(got, want)).collect();
+        errors.sort_by(f32::total_cmp);
+        if errors.iter().all(|error| error.is_finite()) { errors[errors.len() / 2] } else { f32::INFINITY }
+    };
+    let (error, cpu_error) = (median_error(device), median_error(cpu));
+    match error.is_finite() && error <= TOLERANCE_BF16.max(2.0 * cpu_error) {
+        true => Ok(()),
+        false => Err(format!("the logits of an answer have a median relative error of {error}, and {cpu_error} on the CPU").into()),
     }
 }
 
@@ -170,5 +200,22 @@ impl Sequence<'_> {
         let mut row = greedy_row(tokens, self.done, self.slots.iter().copied());
         row.sample.take_if(|_| self.done + tokens.len() < prompt.len());
         row
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_may_be_far_at_a_few_positions_or_as_far_as_on_the_cpu() {
+        let is_near = |device: [f32; 5], cpu: [f32; 5]| {
+            let [device, cpu, exact] = [device, cpu, [0.0; 5]].map(|errors| errors.map(|error| vec![1.0 + error]));
+            answer_is_near(&device, &cpu, &exact).is_ok()
+        };
+        assert!(is_near([0.6, 0.02, 0.02, 0.5, 0.02], [0.02; 5]));
+        assert!(is_near([0.3; 5], [0.2; 5]));
+        assert!(!is_near([0.3; 5], [0.02; 5]));
+        assert!(!is_near([0.6, 0.02, 0.02, f32::NAN, 0.02], [0.02; 5]));
     }
 }
