@@ -8,7 +8,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-agents test-isa test-nvrtc check check-rust check-python
-.PHONY: programs test-programs docs dist install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
+.PHONY: build-tests test-docs test-heavy test-packages programs test-programs docs dist install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
 .PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-sizing bench-speculation bench-isolation bench-scale bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
@@ -26,25 +26,24 @@ peers_python := $(cache)/peers/bin/python-with-peers
 # Where Cargo puts what it builds: its configuration and CARGO_TARGET_DIR decide, so Cargo is asked.
 target_dir = $$(cargo metadata --format-version 1 --no-deps | python3 -c 'import json, sys; print(json.load(sys.stdin)["target_directory"])')
 
-# `make test` runs the in-process tests except long_tests, and the end-to-end tests in quick_e2e. `make test-long` runs the others.
-# Each word is a filter on test names.
-long_tests := a_hundred_worlds sixty_worlds twenty_worlds_with corruption:: half_of_the_parsers the_other_half \
-	four_million_records tests::history:: tests::members:: what_a_crash_leaves paged_attention_agrees \
-	tensor::batched tensor::bf16 tensor::cached tensor::host_memory tensor::sequences_go tiny::cached \
-	published::bf16 smollm2::bf16 invariant::a_quantised speculation::a_model_that_repeats
-long_tests += tiny::bf16 tiny::int8 tiny::rows_of_one_sequence tiny::batched cancel::a_cancelled_step_repeats
-long_tests += two_hundred_nodes fairness::sessions_that fairness::one_tenants_sessions
-long_tests += graphs::tests::padded_steps graphs::tests::a_deferred_state graphs::tests::steps_of_the_same pool::states::tests
-long_tests += weights::tests::an_engine_with_packed weights::tests::every_safetensors fp8_tests::kernels_round
-long_tests += stage::tests::smollm2 stage::tests::every_family_on_the_cuda stage::tests::quantised_weights_on_the_cuda
-quick_e2e := e2e::api::streams_chats e2e::bad_input e2e::data_connections e2e::families::every_family e2e::faults::sampled_answers \
-	e2e::images::every_tower e2e::proxy e2e::ranks::answers::kv_stored e2e::replicas::three_replicas e2e::tiers::twelve_sessions e2e::upgrade
-cargo_test := cargo test --release --workspace --no-fail-fast
-# A thread for each test: tests/e2e/src/turns.rs decides how many clusters run at once.
-e2e := $(cargo_test) --test e2e -- --test-threads 256
-# A clone with the project's history. Its commit chooses the slice of the failure matrix.
+# A clone with the project's history.
 GIT_CLONE ?= .
-MILLRACE_MATRIX_SEED ?= $(shell echo $$((16#$$(git -C '$(GIT_CLONE)' rev-parse HEAD 2>/dev/null | cut -c1-6 | grep . || echo 0))))
+# Chooses the tiny models that sweeps add to the representative ones, and the cases of the failure matrix: a number, or `all`.
+SLICE ?= $(shell echo $$((16#$$(git -C '$(GIT_CLONE)' rev-parse HEAD 2>/dev/null | cut -c1-6 | grep . || echo 0))))
+export MILLRACE_SLICE := $(SLICE)
+MILLRACE_MATRIX_SEED ?= $(patsubst all,0,$(SLICE))
+# Heavy suites that `test-all` leaves out, by their names in .ci/suites.py.
+SKIP ?=
+
+# `make test` leaves out the tests in modules named `slow`, and the end-to-end tests outside modules named `quick`.
+# The test harness prints each test's time only with RUSTC_BOOTSTRAP, which is set for the tests and not for the compiler.
+# Tests share the cores, so LibTorch's threads must not spin.
+cargo_test := cargo test --release --workspace --no-fail-fast \
+	--config 'target."cfg(unix)".runner = ["env", "RUSTC_BOOTSTRAP=1", "OMP_WAIT_POLICY=passive"]'
+in_process := $(cargo_test) --tests -- -Zunstable-options --report-time --skip e2e::
+# A thread for each test: tests/e2e/src/turns.rs decides how many clusters run at once, and prints their times.
+e2e := $(cargo_test) --test e2e -- --test-threads 256
+unittest = MILLRACE_BIN="$(bin)" python3 -B -m unittest
 
 # The simulator's first seed, and steps for each; SEEDS=n runs n seeds.
 SEED ?= 1
@@ -105,26 +104,36 @@ images: dist ## build container images (REPOSITORY=, TAG=, IMAGES=, BASE=, BUILD
 		$(if $(filter 1,$(PUSH)),$(BUILDER) push "$(REPOSITORY)/$$image:$(TAG)";) \
 	done
 
-test-programs: setup-test
+test-programs: setup-test build-tests
+
+build-tests:
+	@$(fetch) --models
 	@# --tests leaves out examples, which `make check` type-checks, and doctests, of which a layout test allows none.
 	cargo build --release --workspace --bins --tests
 
-test: test-programs ## run the in-process tests and a few real clusters (about 6 minutes on 2 cores once compiled)
+test: test-programs ## run the in-process tests and a few real clusters (about 4 minutes on 2 cores once compiled)
 	cd deploy && python3 -B -m unittest test_fetch
-	$(cargo_test) --tests -- $(addprefix --skip ,e2e:: $(long_tests))
-	$(e2e) $(quick_e2e)
+	$(unittest) discover -s .ci
+	$(in_process) --skip slow::
+	$(e2e) ::quick::
 	MILLRACE_BIN="$(target_dir)/release" python3 -B docs/generate_cli.py --check
 
-test-long: test-programs ## run the simulator, fuzzer, cluster and packaging tests that `make test` leaves out
+test-long: test-programs ## run the slow tests and the other real clusters (SLICE=)
 	status=0; \
-	$(cargo_test) --tests -- $(long_tests) || status=1; \
-	MILLRACE_MATRIX_SEED=$(MILLRACE_MATRIX_SEED) $(e2e) e2e:: $(addprefix --skip ,$(quick_e2e)) || status=1; \
-	MILLRACE_BIN="$(target_dir)/release" python3 -B -m unittest discover -s deploy -p test_packages.py || status=1; \
-	MILLRACE_BIN="$(target_dir)/release" python3 -B -m unittest discover -s tests/agents -p test_cases.py || status=1; \
-	MILLRACE_BIN="$(target_dir)/release" python3 -B -m unittest discover -s deploy -p test_downloads.py || status=1; \
+	$(in_process) slow:: || status=1; \
+	MILLRACE_MATRIX_SEED=$(MILLRACE_MATRIX_SEED) $(e2e) e2e:: --skip ::quick:: || status=1; \
+	$(unittest) discover -s tests/agents -p test_cases.py || status=1; \
 	exit $$status
 
-test-all: test test-long test-released-api test-openssl test-clients ## run every suite that needs no root, GPU or older binaries
+test-all: ## run every test that needs no GPU, on every tiny model; takes hours and needs root (SKIP=suites)
+	$(MAKE) --keep-going SLICE=all check test test-long test-released-api test-openssl test-docs test-heavy
+
+test-heavy: programs ## run all the suites that CI rotates (SKIP=suites)
+	python3 -B .ci/suites.py run --all --repository '$(GIT_CLONE)' --skip '$(SKIP)'
+
+test-packages: setup-test programs ## test the archive, `make install` and model downloads
+	$(unittest) discover -s deploy -p test_packages.py
+	$(unittest) discover -s deploy -p test_downloads.py
 
 test-released-api: setup ## type-check the tests, examples and programs of the released commits against today's crates
 	python3 -B tests/released/check_rust_api.py --repository '$(GIT_CLONE)'
@@ -150,10 +159,10 @@ test-vocabs: setup ## test GGUF tokenizers against llama.cpp's vocabularies (VOC
 	$(if $(VOCABS),,$(error set VOCABS to the models directory of a llama.cpp checkout))
 	MILLRACE_VOCABS='$(abspath $(VOCABS))' cargo test --release --workspace --lib whole_vocabularies -- --ignored --nocapture
 
-test-upgrade: setup ## roll a cluster from a release's binaries to this checkout's (PREVIOUS=directory)
-	$(if $(PREVIOUS),,$(error set PREVIOUS to the directory with the binaries of the previous release))
-	cargo build --release
-	MILLRACE_PREVIOUS_BIN='$(abspath $(PREVIOUS))' cargo test --release --workspace --test e2e previous_release -- --ignored
+test-upgrade: programs ## roll a cluster from a release to this checkout (RELEASE=a name in tests/data/released, or PREVIOUS=its binaries)
+	$(if $(PREVIOUS)$(RELEASE),,$(error set RELEASE to one of $(notdir $(wildcard tests/data/released/*)), or PREVIOUS to a folder of binaries))
+	previous=$(if $(PREVIOUS),'$(abspath $(PREVIOUS))',$$(python3 -B tests/released/build_programs.py '$(RELEASE)' --repository '$(GIT_CLONE)')); \
+	MILLRACE_PREVIOUS_BIN="$$previous" $(e2e) previous_release --ignored
 
 test-openssl: setup ## test certificate chains, bundles and CA rotation with files made by OpenSSL 3
 	@command -v openssl >/dev/null || { echo "test-openssl: openssl is missing" >&2; exit 1; }
@@ -163,10 +172,10 @@ test-openssl: setup ## test certificate chains, bundles and CA rotation with fil
 test-namespaces: test-programs ## join a cluster, and run a pipeline, across network namespaces; needs root, and `ip` from iproute2
 	$(e2e) another_network_namespace --ignored
 
-test-cuda: setup-cuda programs ## run the CUDA engine on a mock driver and a null device; needs no GPU (fetches 2.5 GB once; LARGE=1: all models and layers)
+test-cuda: setup-cuda programs ## run the CUDA engine on a mock driver and a null device; needs no GPU (fetches 2.5 GB once; TESTS=; LARGE=1: all models and layers)
 	cargo build --release --workspace --example steps
 	MILLRACE_STEPS="$(target_dir)/release/examples/steps" \
-	LARGE=$(LARGE) MILLRACE_BIN="$(bin)" python3 -B -m unittest discover -s tests/cuda
+	LARGE=$(LARGE) $(unittest) discover -v -s tests/cuda $(addprefix -k ,$(TESTS))
 
 test-clients: setup ## run real API clients and schemathesis against a cluster (installs 1.4 GB once; PYTEST_ARGS=...)
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
@@ -203,8 +212,7 @@ bench-sweep: setup ## memory and time of a sweep of shared storage, over a synth
 
 sim: ## run the whole cluster in the deterministic simulator (SEED=, SEEDS=, STEPS=; MUTANTS=1: planted bugs; CORRUPTIONS=n: damaged KV)
 ifdef MUTANTS
-	@# A target directory of its own shares nothing, so here -p saves the features that only other packages need.
-	RUSTFLAGS="--cfg millrace_planted" CARGO_TARGET_DIR="$(target_dir)/planted" cargo run --release -p millrace-sim -- \
+	RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/.cargo/rustc-planted' cargo run --release --bin millrace-sim -- \
 		--mutants '$(filter-out 1,$(MUTANTS))' --seed $(SEED) --steps $(STEPS) --seeds $(or $(SEEDS),40) $(SIM_ARGS)
 else
 	cargo run --release --bin millrace-sim -- --seed $(SEED) --steps $(STEPS) $(if $(SEEDS),--seeds $(SEEDS)) \

@@ -22,6 +22,7 @@ from null_device import CUDA
 ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "tests/data"
 WAIT_S = 300
+SLICES = 8
 FLAGS = "-std=c++17 -O1 -U_FORTIFY_SOURCE -Wno-unknown-pragmas -shared -fPIC"
 
 
@@ -30,13 +31,13 @@ def program(name: str) -> str:
 
 
 def families() -> list[Path]:
-    """One golden model of each `model_type`, and every one with LARGE=1."""
-    models = sorted(golden.parent for golden in DATA.glob("tiny-*/golden.jsonl"))
-    assert len(models) >= 28, "golden models are missing"
-    if os.environ.get("LARGE"):
-        return models
-    # The last has the longest name, and so the most options.
-    return list({json.loads((model / "config.json").read_text())["model_type"]: model for model in models}.values())
+    """The sample of tiny models that tests/data/tiny.rs describes, and every one with LARGE=1."""
+    rows = [line.split() for line in (DATA / "tiny.txt").read_text().splitlines() if not line.startswith("#")]
+    chosen = "all" if os.environ.get("LARGE") else os.environ.get("MILLRACE_SLICE", "0")
+    representatives, others = [row[0] for row in rows if row[1:]], [row[0] for row in rows if not row[1:]]
+    if chosen != "all":
+        others = others[int(chosen) % SLICES :: SLICES]
+    return [DATA / name for name in representatives + others]
 
 
 @functools.cache

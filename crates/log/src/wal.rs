@@ -506,17 +506,21 @@ mod tests {
         assert_eq!(bodies(&any, dir), [vec![1], vec![2]]);
     }
 
-    #[test]
-    fn what_a_crash_leaves_of_a_record_that_was_not_synced_is_cut() {
-        for keep in 0..60 {
-            let (disk, any, dir, mut wal) = forgetful();
-            wal.write(&[7; 40]).unwrap();
-            disk.crash(&mut |_| keep);
-            let mut left = vec![b"kept".to_vec()];
-            if keep >= 40 + HEAD_BYTES {
-                left.push(vec![7; 40]);
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn what_a_crash_leaves_of_a_record_that_was_not_synced_is_cut() {
+            for keep in 0..60 {
+                let (disk, any, dir, mut wal) = forgetful();
+                wal.write(&[7; 40]).unwrap();
+                disk.crash(&mut |_| keep);
+                let mut left = vec![b"kept".to_vec()];
+                if keep >= 40 + HEAD_BYTES {
+                    left.push(vec![7; 40]);
+                }
+                assert_eq!(bodies(&any, dir), left, "{keep} bytes kept");
             }
-            assert_eq!(bodies(&any, dir), left, "{keep} bytes kept");
         }
     }
 }

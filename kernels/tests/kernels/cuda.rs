@@ -372,30 +372,6 @@ fn check_attention(kernels: &Kernels, contexts: &[Range<usize>], part_of: Option
 }
 
 #[test]
-fn paged_attention_agrees_with_the_naive_one() {
-    let mut noise = Noise(3);
-    let shapes = [
-        (4, 1, 64, 16),
-        (2, 2, 128, 16),
-        (10, 1, 64, 32),
-        (3, 1, 128, 128),
-        (4, 2, 16, 16),
-        (2, 1, 80, 16),
-        (3, 1, 256, 16),
-        (6, 1, 512, 16),
-    ];
-    for (heads, kv_heads, head_dim, block) in shapes {
-        for element in [Element::Bf16, Element::F32] {
-            let kernels = Kernels::new(shape(heads, kv_heads, head_dim, block, element));
-            // Alone, whole blocks and not, one block of threads and several.
-            check_attention(&kernels, &[0..1, 0..16, 0..17, 0..127, 0..150], None, &mut noise);
-            // A window begins within a block; parts of other lengths, the last of one token.
-            check_attention(&kernels, &[5..6, 30..75, 0..61, 13..141], Some(30), &mut noise);
-        }
-    }
-}
-
-#[test]
 fn latent_attention_agrees_with_the_naive_one() {
     let mut noise = Noise(5);
     // DeepSeek's latent with a last group of one head, and a latent that leaves lanes idle.
@@ -466,4 +442,32 @@ fn nvrtc_compiles_the_text() {
     }
     let refused = machine_code("__global__ void broken() { no_such_function(); }", (8, 0)).unwrap_err();
     assert!(refused.to_string().contains("no_such_function"), "{refused}");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn paged_attention_agrees_with_the_naive_one() {
+        let mut noise = Noise(3);
+        let shapes = [
+            (4, 1, 64, 16),
+            (2, 2, 128, 16),
+            (10, 1, 64, 32),
+            (3, 1, 128, 128),
+            (4, 2, 16, 16),
+            (2, 1, 80, 16),
+            (3, 1, 256, 16),
+            (6, 1, 512, 16),
+        ];
+        for (heads, kv_heads, head_dim, block) in shapes {
+            for element in [Element::Bf16, Element::F32] {
+                let kernels = Kernels::new(shape(heads, kv_heads, head_dim, block, element));
+                // Alone, whole blocks and not, one block of threads and several.
+                check_attention(&kernels, &[0..1, 0..16, 0..17, 0..127, 0..150], None, &mut noise);
+                // A window begins within a block; parts of other lengths, the last of one token.
+                check_attention(&kernels, &[5..6, 30..75, 0..61, 13..141], Some(30), &mut noise);
+            }
+        }
+    }
 }

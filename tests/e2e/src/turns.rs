@@ -4,7 +4,9 @@
 //! A turn belongs to the test's thread: while the test holds one, the clusters that it starts use the same.
 
 use std::cell::RefCell;
+use std::io::Write;
 use std::sync::{Arc, LazyLock, Weak};
+use std::time::Instant;
 
 use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit, watch};
 
@@ -31,7 +33,25 @@ pub struct Turn {
 }
 
 #[derive(Debug)]
-enum Held {
+struct Held {
+    place: Place,
+    since: Instant,
+    test: std::thread::Thread,
+}
+
+/// Prints how long the test held it, because the harness's own times include the wait for a turn.
+impl Drop for Held {
+    fn drop(&mut self) {
+        let Some(test) = self.test.name() else { return };
+        let how = if matches!(self.place, Place::Alone { .. }) { "alone" } else { "shared" };
+        // Unlike `eprintln!`, this is not captured.
+        let line = format!("turn of {test}: {:.1} s, {how}\n", self.since.elapsed().as_secs_f64());
+        _ = std::io::stderr().write_all(line.as_bytes());
+    }
+}
+
+#[derive(Debug)]
+enum Place {
     Shared { _slot: SemaphorePermit<'static>, _counted: watch::Receiver<()> },
     Alone { _guard: MutexGuard<'static, ()> },
 }
@@ -52,7 +72,7 @@ pub async fn busy() -> Turn {
 /// When this test already has a turn.
 pub async fn alone() -> Turn {
     assert!(own().is_none(), "call `alone` before starting a cluster");
-    keep(Held::Alone { _guard: exclusive().await })
+    keep(Place::Alone { _guard: exclusive().await })
 }
 
 /// Tests that share go first. Otherwise the machine would empty before each test that runs alone.
@@ -72,15 +92,15 @@ async fn share(slots: &'static Semaphore) -> Turn {
     }
     let _counted = SHARERS.subscribe();
     drop(EXCLUSIVE.lock().await);
-    keep(Held::Shared { _slot: slots.acquire().await.expect("it is never closed"), _counted })
+    keep(Place::Shared { _slot: slots.acquire().await.expect("it is never closed"), _counted })
 }
 
 fn own() -> Option<Turn> {
     OWN.with_borrow(Weak::upgrade).map(|_held| Turn { _held })
 }
 
-fn keep(held: Held) -> Turn {
-    let _held = Arc::new(held);
+fn keep(place: Place) -> Turn {
+    let _held = Arc::new(Held { place, since: Instant::now(), test: std::thread::current() });
     OWN.set(Arc::downgrade(&_held));
     Turn { _held }
 }

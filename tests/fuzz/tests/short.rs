@@ -27,16 +27,6 @@ fn half(first: usize) {
 }
 
 #[test]
-fn half_of_the_parsers_hold_their_promises() {
-    half(0);
-}
-
-#[test]
-fn the_other_half_holds_them_too() {
-    half(1);
-}
-
-#[test]
 fn what_is_no_target_is_refused() {
     let (sound, said) = run(&["nothing"]);
     assert!(!sound && said.contains("nothing"), "{said}");
@@ -52,5 +42,19 @@ fn every_example_is_taken() {
         let mut parse = (target.open)();
         let refused = (target.examples)().iter().position(|example| parse(example) != Ok(true));
         assert_eq!(refused, None, "{}: the place of an example that is refused", target.name);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn half_of_the_parsers_hold_their_promises() {
+        half(0);
+    }
+
+    #[test]
+    fn the_other_half_holds_them_too() {
+        half(1);
     }
 }

@@ -37,39 +37,43 @@ fn stamp_us(number: u64, records: u64) -> i64 {
     if is_hot(number) && number % CHAIN_BLOCKS == CHAIN_BLOCKS - 1 { -1 } else { (number as i64 - records as i64) * 1000 }
 }
 
-#[test]
-fn four_million_records_are_swept_within_64_mib() {
-    let records = std::env::var("SWEEP_RECORDS").map_or(4_000_000, |text| text.parse::<u64>().unwrap());
-    let records = records.next_multiple_of(8 * CHAIN_BLOCKS);
-    let mut stamps: Vec<Option<i64>> = (0..records).map(|number| Some(stamp_us(number, records))).collect();
-    let number = |key: Key| u128::from_le_bytes(key.name.0) as u64 as usize - 1;
-    let (start, mut listings) = (Instant::now(), 0);
-    MEMORY.reset_peak_memory();
-    let mut sweep = Sweep::new(records / 8 * 7 * RECORD_BYTES, Quotas::default(), &[]);
-    let usage = loop {
-        match sweep.poll() {
-            Step::List => {
-                listings += 1;
-                for at in (0..records).map(|at| at * STRIDE % records) {
-                    let (key, Some(stamp_us)) = (key(at), stamps[at as usize]) else { continue };
-                    if sweep.listed(&key) == Want::Metadata {
-                        sweep.found(0, &Found::new(key, RECORD_BYTES, stamp_us));
+mod slow {
+    use super::*;
+
+    #[test]
+    fn four_million_records_are_swept_within_64_mib() {
+        let records = std::env::var("SWEEP_RECORDS").map_or(4_000_000, |text| text.parse::<u64>().unwrap());
+        let records = records.next_multiple_of(8 * CHAIN_BLOCKS);
+        let mut stamps: Vec<Option<i64>> = (0..records).map(|number| Some(stamp_us(number, records))).collect();
+        let number = |key: Key| u128::from_le_bytes(key.name.0) as u64 as usize - 1;
+        let (start, mut listings) = (Instant::now(), 0);
+        MEMORY.reset_peak_memory();
+        let mut sweep = Sweep::new(records / 8 * 7 * RECORD_BYTES, Quotas::default(), &[]);
+        let usage = loop {
+            match sweep.poll() {
+                Step::List => {
+                    listings += 1;
+                    for at in (0..records).map(|at| at * STRIDE % records) {
+                        let (key, Some(stamp_us)) = (key(at), stamps[at as usize]) else { continue };
+                        if sweep.listed(&key) == Want::Metadata {
+                            sweep.found(0, &Found::new(key, RECORD_BYTES, stamp_us));
+                        }
                     }
                 }
+                Step::Remove(_, key, Cause::Space) => stamps[number(key)] = None,
+                Step::Stamp(_, key, stamp_us) => stamps[number(key)] = Some(stamp_us),
+                Step::Done(usage) => break usage,
+                other => panic!("{other:?}"),
             }
-            Step::Remove(_, key, Cause::Space) => stamps[number(key)] = None,
-            Step::Stamp(_, key, stamp_us) => stamps[number(key)] = Some(stamp_us),
-            Step::Done(usage) => break usage,
-            other => panic!("{other:?}"),
-        }
-    };
-    let mib = MEMORY.get_peak_memory() as f64 / f64::from(1 << 20);
-    println!("{records} records, an eighth evicted: peak {mib:.1} MiB, {listings} listings, {:.1?}", start.elapsed());
-    assert!((0.01..40.0).contains(&mib), "{mib} MiB; retention takes up to 20 more");
-    assert_eq!((usage.blocks, stamps.iter().flatten().count() as u64), (records / 8 * 7, records / 8 * 7));
-    let mut cold = (0..records).filter(|at| !is_hot(*at)).map(|at| stamps[at as usize].is_some());
-    assert!(
-        cold.by_ref().take(records as usize / 8).all(|kept| !kept) && cold.all(|kept| kept),
-        "exactly the oldest cold chains go"
-    );
+        };
+        let mib = MEMORY.get_peak_memory() as f64 / f64::from(1 << 20);
+        println!("{records} records, an eighth evicted: peak {mib:.1} MiB, {listings} listings, {:.1?}", start.elapsed());
+        assert!((0.01..40.0).contains(&mib), "{mib} MiB; retention takes up to 20 more");
+        assert_eq!((usage.blocks, stamps.iter().flatten().count() as u64), (records / 8 * 7, records / 8 * 7));
+        let mut cold = (0..records).filter(|at| !is_hot(*at)).map(|at| stamps[at as usize].is_some());
+        assert!(
+            cold.by_ref().take(records as usize / 8).all(|kept| !kept) && cold.all(|kept| kept),
+            "exactly the oldest cold chains go"
+        );
+    }
 }

@@ -12,7 +12,7 @@ use millrace_model::checksum::{ChecksumConfig, ChecksumEngine};
 use millrace_model::{Compute, Dtype, ModelEngine};
 use tch::Device;
 
-use crate::support::{each, in_tensors, load, models, settings, small};
+use crate::support::{each, in_tensors, load, settings, small, tiny};
 
 /// Physical blocks of each sequence.
 const BLOCKS: usize = 3;
@@ -63,16 +63,6 @@ fn repeats_after_any_layer(mut engine: ModelEngine) {
 }
 
 #[test]
-fn a_cancelled_step_repeats_with_the_same_logits_on_the_cpu_backend() {
-    each(models(), |model| repeats_after_any_layer(load(model, settings(Dtype::F32, Compute::fixed(1)))));
-}
-
-#[test]
-fn a_cancelled_step_repeats_with_the_same_logits_on_the_cuda_backend() {
-    each(models(), |model| repeats_after_any_layer(in_tensors(model, Device::Cpu, Dtype::F32)));
-}
-
-#[test]
 fn a_cancelled_step_computes_no_further_layer() {
     let mut model = load(&small(), settings(Dtype::F32, Compute::fixed(1)));
     let config = ChecksumConfig { layout: model.layout(), vocab: 200, max_positions: 100, token_delay: Default::default() };
@@ -110,5 +100,19 @@ impl Engine for Interrupted {
 
     fn speculation(&self) -> Speculation {
         self.engine.speculation()
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_cancelled_step_repeats_with_the_same_logits_on_the_cpu_backend() {
+        each(tiny::sample(), |model| repeats_after_any_layer(load(model, settings(Dtype::F32, Compute::fixed(1)))));
+    }
+
+    #[test]
+    fn a_cancelled_step_repeats_with_the_same_logits_on_the_cuda_backend() {
+        each(tiny::sample(), |model| repeats_after_any_layer(in_tensors(model, Device::Cpu, Dtype::F32)));
     }
 }

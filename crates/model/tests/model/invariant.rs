@@ -184,9 +184,13 @@ fn check_chunks(model: &Path, types: Types) {
     assert!(bits(&got[..want.len()]) == bits(&want), "{} {types:?}", model.display());
 }
 
-#[test]
-fn a_quantised_model() {
-    check(&smollm2(), BF16, &[70], &[31]);
-    check(&smollm2(), F32, &[5], &[3]);
-    check_hits(&smollm2(), INT8[1]);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_quantised_model() {
+        check(&smollm2(), BF16, &[70], &[31]);
+        check(&smollm2(), F32, &[5], &[3]);
+        check_hits(&smollm2(), INT8[1]);
+    }
 }

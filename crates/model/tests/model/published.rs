@@ -56,20 +56,24 @@ fn f32_gives_the_reference_tokens_and_logits() {
     }
 }
 
-#[test]
-fn bf16_gives_tokens_that_the_reference_finds_about_as_likely() {
-    // GPT-2's logits are about -100, where one step of bfloat16 is 0.5.
-    for (model, gap_max, equal_percent_min) in [(MODELS[0], 0.25, 95), (MODELS[1], 1.0, 80)] {
-        let (mut equal, mut total) = (0, 0);
-        for Sequence { golden, output, .. } in answers(model, Dtype::Bf16) {
-            for (token, top) in output.iter().zip(&golden.top) {
-                let own = top.iter().find(|(id, _)| id == token).unwrap_or(&top[top.len() - 1]);
-                assert!(top[0].1 - own.1 < gap_max, "{model} {}: {token} in place of {top:?}", golden.name);
-                equal += usize::from(*token == top[0].0);
-                total += 1;
+mod slow {
+    use super::*;
+
+    #[test]
+    fn bf16_gives_tokens_that_the_reference_finds_about_as_likely() {
+        // GPT-2's logits are about -100, where one step of bfloat16 is 0.5.
+        for (model, gap_max, equal_percent_min) in [(MODELS[0], 0.25, 95), (MODELS[1], 1.0, 80)] {
+            let (mut equal, mut total) = (0, 0);
+            for Sequence { golden, output, .. } in answers(model, Dtype::Bf16) {
+                for (token, top) in output.iter().zip(&golden.top) {
+                    let own = top.iter().find(|(id, _)| id == token).unwrap_or(&top[top.len() - 1]);
+                    assert!(top[0].1 - own.1 < gap_max, "{model} {}: {token} in place of {top:?}", golden.name);
+                    equal += usize::from(*token == top[0].0);
+                    total += 1;
+                }
             }
+            println!("{model}: {equal} of {total} tokens equal");
+            assert!(equal * 100 >= total * equal_percent_min, "{model}: {equal} of {total}");
         }
-        println!("{model}: {equal} of {total} tokens equal");
-        assert!(equal * 100 >= total * equal_percent_min, "{model}: {equal} of {total}");
     }
 }

@@ -12,13 +12,13 @@ use millrace_model::sampler::greedy;
 use millrace_model::{Compute, Dtype, ModelEngine};
 use tch::Device;
 
-use crate::support::{self, SLOTS, each, in_tensors, models, repository, settings};
+use crate::support::{self, SLOTS, each, in_tensors, repository, settings, tiny};
 
 const NEW_TOKENS: usize = 24;
 
 #[test]
 fn tokens_follow_the_logits_and_nan_fails_one_sequence() {
-    each(models(), |model| support::sampling(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
+    each(tiny::sample(), |model| support::sampling(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
 }
 
 #[test]

@@ -50,19 +50,23 @@ fn f32_batched_and_chunked_gives_the_reference_ids() {
     all.iter().for_each(|s| s.golden.assert_same(&s.output, "batched"));
 }
 
-#[test]
-fn bf16_mostly_gives_the_reference_ids() {
-    let mut engine = engine(Dtype::Bf16);
-    for forced in [true, false] {
-        let (mut equal, mut total) = (0, 0);
-        for golden in goldens() {
-            let mut one = sequences([&golden], &engine);
-            one[0].forced = forced;
-            run(&mut engine, &mut one, 512);
-            equal += one[0].output.iter().zip(&golden.output).filter(|(a, b)| a == b).count();
-            total += golden.output.len();
+mod slow {
+    use super::*;
+
+    #[test]
+    fn bf16_mostly_gives_the_reference_ids() {
+        let mut engine = engine(Dtype::Bf16);
+        for forced in [true, false] {
+            let (mut equal, mut total) = (0, 0);
+            for golden in goldens() {
+                let mut one = sequences([&golden], &engine);
+                one[0].forced = forced;
+                run(&mut engine, &mut one, 512);
+                equal += one[0].output.iter().zip(&golden.output).filter(|(a, b)| a == b).count();
+                total += golden.output.len();
+            }
+            println!("bf16, reference tokens fed: {forced}: {equal} of {total} tokens equal");
+            assert!(!forced || equal * 10 >= total * 9, "{equal} of {total}");
         }
-        println!("bf16, reference tokens fed: {forced}: {equal} of {total} tokens equal");
-        assert!(!forced || equal * 10 >= total * 9, "{equal} of {total}");
     }
 }

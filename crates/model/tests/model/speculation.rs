@@ -17,7 +17,7 @@ use millrace_model::sampler::greedy;
 use millrace_model::{Dtype, ModelError};
 
 use crate::cancel::Interrupted;
-use crate::support::{each, goldens, models, published, repository, small};
+use crate::support::{each, goldens, published, repository, small, tiny};
 
 const SLOTS: usize = 64;
 const OFF: [&str; 2] = ["--speculative-tokens", "0"];
@@ -98,12 +98,12 @@ fn requests(prompt: &[TokenId], max_new: u32) -> [Request; 3] {
 
 /// The model drafts for itself, so that most drafts are accepted; the lookup supplies wrong ones.
 #[test]
-fn every_family_gives_the_same_bits_with_drafts() {
+fn models_give_the_same_bits_with_drafts() {
     let speculates = |model: &std::path::PathBuf| {
         let checkpoint = Checkpoint::open(model).unwrap();
         checkpoint.extras().delta_net.is_none() && checkpoint.extras().indexing.is_none()
     };
-    each(models().into_iter().filter(speculates).collect(), |model| {
+    each(tiny::sample().into_iter().filter(speculates).collect(), |model| {
         let mut plain = open(model, Dtype::F32, &OFF).unwrap();
         let mut fast = open(model, Dtype::F32, &["--draft-model", model.to_str().unwrap()]).unwrap();
         let golden = goldens(model).into_iter().find(|golden| golden.prompt.len() == 33).unwrap();
@@ -113,24 +113,6 @@ fn every_family_gives_the_same_bits_with_drafts() {
             assert!(want.len() == 60 && none.drafts == 0 && stats.accepted_tokens > 0, "{stats:?}");
         }
     });
-}
-
-#[test]
-fn a_model_that_repeats_its_prompt_takes_few_steps_also_under_a_grammar() {
-    let model = published("smollm2-135m-instruct");
-    let text = Checkpoint::open(&model).unwrap().text.unwrap();
-    let line = |n: u32| format!("{{\"id\": {n}, \"tool\": \"read_file\", \"status\": \"ok\"}}\n");
-    let prompt = text.encode(&(1..10).map(line).collect::<String>()).unwrap();
-    let (mut plain, mut fast) = (open(&model, Dtype::Bf16, &OFF).unwrap(), open(&model, Dtype::Bf16, &[]).unwrap());
-    let [greedy, _, mut constrained] = requests(&prompt, 48);
-    let grammar = r#"start: line+
-line: "{\"id\": " /[0-9]{1,2}/ ", \"tool\": \"read_file\", \"status\": \"" /failed|lost/ "\"}\n""#;
-    constrained.options.logits.grammar = Some(grammar.into());
-    for request in [greedy, constrained] {
-        let ((want, _), (got, stats)) = (run(&mut plain, &request), run(&mut fast, &request));
-        assert_eq!(got, want);
-        assert!(stats.accepted_tokens >= 20 && stats.draft_tokens > stats.accepted_tokens, "{stats:?}");
-    }
 }
 
 #[test]
@@ -172,5 +154,27 @@ fn a_draft_model_that_does_not_fit_is_refused() {
     ] {
         let error = open(model, Dtype::F32, &["--draft-model", draft.to_str().unwrap()]).err().unwrap().to_string();
         assert!(error.contains("--draft-model") && error.contains(reason), "{error}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_model_that_repeats_its_prompt_takes_few_steps_also_under_a_grammar() {
+        let model = published("smollm2-135m-instruct");
+        let text = Checkpoint::open(&model).unwrap().text.unwrap();
+        let line = |n: u32| format!("{{\"id\": {n}, \"tool\": \"read_file\", \"status\": \"ok\"}}\n");
+        let prompt = text.encode(&(1..10).map(line).collect::<String>()).unwrap();
+        let (mut plain, mut fast) = (open(&model, Dtype::Bf16, &OFF).unwrap(), open(&model, Dtype::Bf16, &[]).unwrap());
+        let [greedy, _, mut constrained] = requests(&prompt, 48);
+        let grammar = r#"start: line+
+line: "{\"id\": " /[0-9]{1,2}/ ", \"tool\": \"read_file\", \"status\": \"" /failed|lost/ "\"}\n""#;
+        constrained.options.logits.grammar = Some(grammar.into());
+        for request in [greedy, constrained] {
+            let ((want, _), (got, stats)) = (run(&mut plain, &request), run(&mut fast, &request));
+            assert_eq!(got, want);
+            assert!(stats.accepted_tokens >= 20 && stats.draft_tokens > stats.accepted_tokens, "{stats:?}");
+        }
     }
 }

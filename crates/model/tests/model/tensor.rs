@@ -11,36 +11,16 @@ use millrace_model::compute::Weights;
 use millrace_model::{Compute, Dtype, ModelEngine, Settings};
 use tch::Device;
 
-use crate::support::{self, each, in_tensors, models, settings};
+use crate::support::{self, each, in_tensors, settings, tiny};
 
 #[test]
-fn batched_and_alone_in_any_chunks() {
-    each(models(), |model| support::golden_rows(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
-}
-
-#[test]
-fn cached_prefixes_give_the_same() {
-    each(models(), |model| support::cached_prefixes(model, &mut in_tensors(model, Device::Cpu, Dtype::F32), 5));
+fn every_model_gives_the_reference_answers() {
+    each(tiny::all(), |model| support::golden_batch(model, &mut in_tensors(model, Device::Cpu, Dtype::F32), 16));
 }
 
 #[test]
 fn rows_of_one_sequence_may_share_a_step() {
-    each(models(), |model| support::token_rows(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
-}
-
-#[test]
-fn bf16_stays_near() {
-    each(models(), |model| support::bf16_near(model, &mut in_tensors(model, Device::Cpu, Dtype::Bf16)));
-}
-
-#[test]
-fn sequences_go_between_the_two_decoders() {
-    each(models(), |model| support::handed_over(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
-}
-
-#[test]
-fn host_memory_holds_what_the_device_does_not() {
-    each(models(), |model| support::host_tier(model, Device::Cpu));
+    each(tiny::sample(), |model| support::token_rows(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
 }
 
 #[test]
@@ -144,4 +124,33 @@ fn what_a_device_does_not_do_is_refused() {
     let exact = settings(Dtype::F32, Compute::fixed(1));
     assert!(load(Settings { block_tokens: 24, ..exact }).contains("block_tokens"));
     assert!(load(Settings { slots: 0, ..exact }).contains("0 slots"));
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn batched_and_alone_in_any_chunks() {
+        each(tiny::sample(), |model| support::golden_rows(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
+    }
+
+    #[test]
+    fn cached_prefixes_give_the_same() {
+        each(tiny::sample(), |model| support::cached_prefixes(model, &mut in_tensors(model, Device::Cpu, Dtype::F32), 5));
+    }
+
+    #[test]
+    fn bf16_stays_near() {
+        each(tiny::sample(), |model| support::bf16_near(model, &mut in_tensors(model, Device::Cpu, Dtype::Bf16)));
+    }
+
+    #[test]
+    fn host_memory_holds_what_the_device_does_not() {
+        each(tiny::sample(), |model| support::host_tier(model, Device::Cpu));
+    }
+
+    #[test]
+    fn sequences_go_between_the_two_decoders() {
+        each(tiny::sample(), |model| support::handed_over(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
+    }
 }

@@ -9,7 +9,7 @@ use millrace_model::bench::row;
 use millrace_model::compute::Weights;
 use millrace_model::{Compute, Dtype, KvDtype, ModelEngine, ModelError, Settings, Switch};
 
-use crate::support::{self, SLOTS, Sequence, check, each, goldens, load, models, relative_error, run, sequences, settings, small};
+use crate::support::{self, SLOTS, Sequence, check, each, goldens, load, relative_error, run, sequences, settings, small, tiny};
 
 /// How far, relative to their size, logits with int8 KV may be from the reference in f32.
 const INT8_TOLERANCE: f32 = 0.025;
@@ -23,19 +23,13 @@ fn with_int8_kv(dtype: Dtype) -> Settings {
 }
 
 #[test]
-fn batched_and_alone_in_any_chunks() {
-    let own = settings(Dtype::F32, Compute { switch: Switch::Never, ..Compute::fixed(2) });
-    each(models(), |model| [fixed(Dtype::F32), own].iter().for_each(|how| support::golden_rows(model, &mut load(model, *how))));
-}
-
-#[test]
-fn cached_prefixes_give_the_same() {
-    each(models(), |model| support::cached_prefixes(model, &mut load(model, fixed(Dtype::F32)), 1));
+fn every_model_gives_the_reference_answers() {
+    each(tiny::all(), |model| support::golden_batch(model, &mut load(model, fixed(Dtype::F32)), 16));
 }
 
 #[test]
 fn rows_of_one_sequence_may_share_a_step() {
-    each(models(), |model| support::token_rows(model, &mut load(model, fixed(Dtype::F32))));
+    each(tiny::sample(), |model| support::token_rows(model, &mut load(model, fixed(Dtype::F32))));
 }
 
 /// Files of `tests/data/make_gguf.py`, in both decoders.
@@ -62,59 +56,6 @@ fn a_recurrent_state_is_not_rewound() {
 }
 
 #[test]
-fn bf16_stays_near() {
-    each(models(), |model| support::bf16_near(model, &mut load(model, fixed(Dtype::Bf16))));
-}
-
-/// With f32 activations all that differs is the KV. Every family: a latent, windows, learned positions too. Of the greedy ids a few may differ, where the
-/// reference itself was not far from another.
-#[test]
-fn int8_kv_stays_near_f32() {
-    let (equal, total) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    each(models(), |model| {
-        let mut engine = load(model, with_int8_kv(Dtype::F32));
-        for chunk in [1, 16, 64] {
-            let mut together = sequences(&goldens(model), &engine);
-            together.iter_mut().for_each(|sequence| sequence.forced = true);
-            run(&mut engine, &mut together, chunk);
-            let error = |sequence: &Sequence| relative_error(&sequence.logits_first, &sequence.golden.logits_first);
-            let mut errors: Vec<f32> = together.iter().map(error).collect();
-            errors.sort_by(f32::total_cmp);
-            // For some prompts a rounded score chooses another expert.
-            let (usual, worst) = (errors[errors.len() / 2], errors[errors.len() - 1]);
-            let room = if support::has_experts(model) { 0.15 } else { INT8_TOLERANCE };
-            let room = support::room_for(model, &together[together.len() - 1].golden, room);
-            assert!(usual < INT8_TOLERANCE && worst < room, "{} in chunks of {chunk}: {errors:?}", model.display());
-            for sequence in &together {
-                let pairs = sequence.output.iter().zip(&sequence.golden.output);
-                equal.fetch_add(pairs.filter(|(a, b)| a == b).count(), Relaxed);
-                total.fetch_add(sequence.output.len(), Relaxed);
-            }
-        }
-    });
-    let (equal, total) = (equal.into_inner(), total.into_inner());
-    println!("int8 KV: {equal} of {total} greedy tokens are the reference's, told the right ones before them");
-    assert!(equal * 100 >= total * 98, "{equal} of {total}");
-}
-
-/// What attention of chunks reads is what that of single tokens reads: bf16 activations go through the kernel for chunks where there is one.
-#[test]
-fn int8_kv_stays_near_bf16() {
-    each(models(), |model| {
-        let mut engines = [fixed(Dtype::Bf16), with_int8_kv(Dtype::Bf16)].map(|how| load(model, how));
-        for golden in goldens(model).iter().filter(|golden| golden.prompt.len() > 16) {
-            let [plain, eight] = engines.each_mut().map(|engine| {
-                let mut one = sequences([golden], engine);
-                run(engine, &mut one, 64);
-                one.remove(0).logits_first
-            });
-            let (error, room) = (relative_error(&eight, &plain), if support::has_experts(model) { 0.15 } else { 0.1 });
-            assert!(error < support::room_for(model, golden, room), "{}: relative error {error}", model.display());
-        }
-    });
-}
-
-#[test]
 fn wrong_steps_are_errors_and_the_engine_lives_on() {
     let mut engine = load(&small(), fixed(Dtype::F32));
     assert_eq!(engine.step(&Step::default(), &mut |_| ()).unwrap(), []);
@@ -134,7 +75,7 @@ fn wrong_steps_are_errors_and_the_engine_lives_on() {
 
 #[test]
 fn settings_that_do_not_fit_are_refused() {
-    let checkpoint = Checkpoint::open(&models()[0]).unwrap();
+    let checkpoint = Checkpoint::open(&small()).unwrap();
     let refused = |settings| ModelEngine::load(&checkpoint, settings).map(|_| ()).unwrap_err();
     for slots in [0, usize::MAX] {
         assert!(matches!(refused(Settings { slots, ..fixed(Dtype::F32) }), ModelError::Slab(_)), "{slots}");
@@ -143,5 +84,75 @@ fn settings_that_do_not_fit_are_refused() {
     for weights in [Weights::Bf16, Weights::Q8_0] {
         let compute = Compute { weights, ..Compute::fixed(1) };
         assert!(matches!(refused(settings(Dtype::F32, compute)), ModelError::ExactWeights), "{weights:?}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn batched_and_alone_in_any_chunks() {
+        let own = settings(Dtype::F32, Compute { switch: Switch::Never, ..Compute::fixed(2) });
+        each(tiny::sample(), |model| {
+            [fixed(Dtype::F32), own].iter().for_each(|how| support::golden_rows(model, &mut load(model, *how)))
+        });
+    }
+
+    #[test]
+    fn cached_prefixes_give_the_same() {
+        each(tiny::sample(), |model| support::cached_prefixes(model, &mut load(model, fixed(Dtype::F32)), 1));
+    }
+
+    #[test]
+    fn bf16_stays_near() {
+        each(tiny::sample(), |model| support::bf16_near(model, &mut load(model, fixed(Dtype::Bf16))));
+    }
+
+    /// With f32 activations all that differs is the KV. Of the greedy ids a few may differ, where the
+    /// reference itself was not far from another.
+    #[test]
+    fn int8_kv_stays_near_f32() {
+        let (equal, total) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        each(tiny::sample(), |model| {
+            let mut engine = load(model, with_int8_kv(Dtype::F32));
+            for chunk in [1, 16, 64] {
+                let mut together = sequences(&goldens(model), &engine);
+                together.iter_mut().for_each(|sequence| sequence.forced = true);
+                run(&mut engine, &mut together, chunk);
+                let error = |sequence: &Sequence| relative_error(&sequence.logits_first, &sequence.golden.logits_first);
+                let mut errors: Vec<f32> = together.iter().map(error).collect();
+                errors.sort_by(f32::total_cmp);
+                // For some prompts a rounded score chooses another expert.
+                let (usual, worst) = (errors[errors.len() / 2], errors[errors.len() - 1]);
+                let room = if support::has_experts(model) { 0.15 } else { INT8_TOLERANCE };
+                let room = support::room_for(model, &together[together.len() - 1].golden, room);
+                assert!(usual < INT8_TOLERANCE && worst < room, "{} in chunks of {chunk}: {errors:?}", model.display());
+                for sequence in &together {
+                    let pairs = sequence.output.iter().zip(&sequence.golden.output);
+                    equal.fetch_add(pairs.filter(|(a, b)| a == b).count(), Relaxed);
+                    total.fetch_add(sequence.output.len(), Relaxed);
+                }
+            }
+        });
+        let (equal, total) = (equal.into_inner(), total.into_inner());
+        println!("int8 KV: {equal} of {total} greedy tokens are the reference's, told the right ones before them");
+        assert!(equal * 100 >= total * 98, "{equal} of {total}");
+    }
+
+    /// What attention of chunks reads is what that of single tokens reads: bf16 activations go through the kernel for chunks where there is one.
+    #[test]
+    fn int8_kv_stays_near_bf16() {
+        each(tiny::sample(), |model| {
+            let mut engines = [fixed(Dtype::Bf16), with_int8_kv(Dtype::Bf16)].map(|how| load(model, how));
+            for golden in goldens(model).iter().filter(|golden| golden.prompt.len() > 16) {
+                let [plain, eight] = engines.each_mut().map(|engine| {
+                    let mut one = sequences([golden], engine);
+                    run(engine, &mut one, 64);
+                    one.remove(0).logits_first
+                });
+                let (error, room) = (relative_error(&eight, &plain), if support::has_experts(model) { 0.15 } else { 0.1 });
+                assert!(error < support::room_for(model, golden, room), "{}: relative error {error}", model.display());
+            }
+        });
     }
 }

@@ -2,6 +2,9 @@
 //! engines, and what every way to compute must pass.
 #![allow(dead_code, deprecated, missing_docs, clippy::unwrap_used)]
 
+#[path = "../../../../tests/data/tiny.rs"]
+pub mod tiny;
+
 use std::path::{Path, PathBuf};
 
 use millrace_checkpoint::Checkpoint;
@@ -267,18 +270,6 @@ pub fn has_experts(model: &Path) -> bool {
     Checkpoint::open(model).unwrap().config.experts.is_some()
 }
 
-/// All golden models: `tiny-*` in `tests/data`, or in the folder `MILLRACE_TINY_MODELS`.
-pub fn models() -> Vec<PathBuf> {
-    let (folder, count_min) =
-        std::env::var_os("MILLRACE_TINY_MODELS").map_or((repository().join("tests/data"), 27), |own| (own.into(), 1));
-    let entries = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap());
-    let tiny = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("tiny-"));
-    let mut models: Vec<PathBuf> = tiny.map(|entry| entry.path()).collect();
-    models.sort();
-    assert!(models.len() >= count_min, "golden models are missing from {folder:?}: found only {models:?}");
-    models
-}
-
 /// One model's name and what went wrong with it, so that a failure of one does not hide the others.
 pub fn each(models: Vec<PathBuf>, check: impl Fn(&Path) + std::panic::RefUnwindSafe) {
     let wrong: Vec<String> = models
@@ -300,13 +291,18 @@ pub fn goldens(model: &Path) -> Vec<Golden> {
     read_golden(&model.join("golden.jsonl"))
 }
 
-/// The reference's tokens and logits in f32, in chunks of any length, batched and alone.
+/// The reference's tokens and logits in f32, with all prompts in one batch.
+pub fn golden_batch(model: &Path, engine: &mut ModelEngine, chunk: usize) {
+    let mut together = sequences(&goldens(model), engine);
+    run(engine, &mut together, chunk);
+    together.iter().for_each(|sequence| check(sequence, &format!("{} batched, chunks of {chunk}", model.display())));
+}
+
+/// The same in chunks of any length, batched and alone.
 pub fn golden_rows(model: &Path, engine: &mut ModelEngine) {
     let goldens = goldens(model);
     for chunk in CHUNKS {
-        let mut together = sequences(&goldens, engine);
-        run(engine, &mut together, chunk);
-        together.iter().for_each(|sequence| check(sequence, &format!("{} batched, chunks of {chunk}", model.display())));
+        golden_batch(model, engine, chunk);
         for golden in &goldens {
             let mut alone = sequences([golden], engine);
             run(engine, &mut alone, chunk);

@@ -185,19 +185,6 @@ async fn pages(cluster: &Cluster) {
     assert_eq!(named("# TYPE "), named("# HELP "), "every metric says what it is");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn streams_chats_stops_limits_and_pages_are_as_clients_expect() {
-    let cluster = Cluster::start(Plan { prefill: 1, decode: 1, ..Plan::of(real_model()) }).await;
-    chunks(&cluster).await;
-    chat(&cluster).await;
-    stops(&cluster).await;
-    end_token(&cluster).await;
-    characters(&cluster).await;
-    prompts_and_special_tokens(&cluster).await;
-    pages(&cluster).await;
-    cluster.rests().await;
-}
-
 /// A sampled answer of the tiny model, and which nodes gave it.
 async fn drawn(cluster: &Cluster, seed: i64, salt: &str) -> (Vec<u64>, String) {
     let body = json!({
@@ -300,4 +287,21 @@ async fn a_stream_says_where_the_time_to_its_first_token_went() {
         assert_eq!(chunk.get("millrace_front").is_some(), through_front);
     }
     cluster.rests().await;
+}
+
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn streams_chats_stops_limits_and_pages_are_as_clients_expect() {
+        let cluster = Cluster::start(Plan { prefill: 1, decode: 1, ..Plan::of(real_model()) }).await;
+        chunks(&cluster).await;
+        chat(&cluster).await;
+        stops(&cluster).await;
+        end_token(&cluster).await;
+        characters(&cluster).await;
+        prompts_and_special_tokens(&cluster).await;
+        pages(&cluster).await;
+        cluster.rests().await;
+    }
 }

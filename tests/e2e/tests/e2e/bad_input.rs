@@ -138,30 +138,34 @@ async fn too_large(cluster: &Cluster) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn every_bad_request_gets_a_clear_error_and_no_process_minds() {
-    let cluster = Cluster::start(Plan { prefill: 1, decode: 1, ..Plan::checksum(100) }).await;
-    let before = lives(&cluster.rests().await);
-    let mut wrong = Vec::new();
-    for case in cases(&cluster.model) {
-        let reply = http::send(cluster.http, "POST", case.path, case.body.clone()).await;
-        let checked = reply.and_then(|reply| check(&case, &reply));
-        wrong.extend(checked.err().map(|reason| format!("{} {:.200}: {reason}", case.path, case.body)));
-    }
-    for (method, path) in
-        [("GET", COMPLETIONS), ("GET", CHAT), ("DELETE", "/v1/models"), ("POST", "/metrics"), ("PUT", COMPLETIONS)]
-    {
-        let reply = http::send(cluster.http, method, path, "").await.unwrap();
-        if reply.status != 405 || reply.error().is_err() {
-            wrong.push(format!("{method} {path}: {} {}", reply.status, reply.text));
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn every_bad_request_gets_a_clear_error_and_no_process_minds() {
+        let cluster = Cluster::start(Plan { prefill: 1, decode: 1, ..Plan::checksum(100) }).await;
+        let before = lives(&cluster.rests().await);
+        let mut wrong = Vec::new();
+        for case in cases(&cluster.model) {
+            let reply = http::send(cluster.http, "POST", case.path, case.body.clone()).await;
+            let checked = reply.and_then(|reply| check(&case, &reply));
+            wrong.extend(checked.err().map(|reason| format!("{} {:.200}: {reason}", case.path, case.body)));
         }
+        for (method, path) in
+            [("GET", COMPLETIONS), ("GET", CHAT), ("DELETE", "/v1/models"), ("POST", "/metrics"), ("PUT", COMPLETIONS)]
+        {
+            let reply = http::send(cluster.http, method, path, "").await.unwrap();
+            if reply.status != 405 || reply.error().is_err() {
+                wrong.push(format!("{method} {path}: {} {}", reply.status, reply.text));
+            }
+        }
+        let unknown = http::send(cluster.http, "GET", "/v1/models/gpt-9", "").await.unwrap();
+        assert_eq!((unknown.status, unknown.error().unwrap()["code"].as_str()), (404, Some("model_not_found")));
+        assert!(wrong.is_empty(), "{} are wrong: {wrong:#?}", wrong.len());
+        too_large(&cluster).await;
+        let good = json!({"model": cluster.model, "prompt": [5, 6, 7], "max_tokens": 4, "return_token_ids": true});
+        let answer = http::send(cluster.http, "POST", COMPLETIONS, good.to_string()).await.unwrap().ok();
+        assert_eq!(answer["choices"][0]["token_ids"].as_array().unwrap().len(), 4);
+        assert_eq!(lives(&cluster.rests().await), before, "the same processes serve");
     }
-    let unknown = http::send(cluster.http, "GET", "/v1/models/gpt-9", "").await.unwrap();
-    assert_eq!((unknown.status, unknown.error().unwrap()["code"].as_str()), (404, Some("model_not_found")));
-    assert!(wrong.is_empty(), "{} are wrong: {wrong:#?}", wrong.len());
-    too_large(&cluster).await;
-    let good = json!({"model": cluster.model, "prompt": [5, 6, 7], "max_tokens": 4, "return_token_ids": true});
-    let answer = http::send(cluster.http, "POST", COMPLETIONS, good.to_string()).await.unwrap().ok();
-    assert_eq!(answer["choices"][0]["token_ids"].as_array().unwrap().len(), 4);
-    assert_eq!(lives(&cluster.rests().await), before, "the same processes serve");
 }

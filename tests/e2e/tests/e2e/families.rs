@@ -1,4 +1,4 @@
-//! One model of every family through a whole cluster, in f32 and with the KV handed over from one node to the other: every id must be the
+//! A sample of the tiny models through a whole cluster, in f32 and with the KV handed over from one node to the other: every id must be the
 //! reference's, near ties aside, cold and on a cached prefix, one request after the other and all at once. Then with the
 //! decode node killed in the middle of answers, and from disk.
 #![allow(clippy::unwrap_used)]
@@ -16,54 +16,13 @@ use millrace_e2e::{WAIT_MAX, eventually, http, in_tries, process, repository, tu
 use serde_json::{Value, json};
 
 use crate::e2e::fleet::Fleet;
+use crate::tiny;
 
 /// Blocks of a pool that keeps all prompts and answers of one model.
 const POOL_BLOCKS: u32 = 256;
 
 /// Models whose nodes run at the same time.
 const MODELS_AT_ONCE: usize = 4;
-
-/// One model for each kind of layer and of cached state.
-const KINDS: [&str; 26] = [
-    "tiny-qwen3-moe",
-    "tiny-mixtral",
-    "tiny-glm4-moe",
-    "tiny-phi3",
-    "tiny-phi3-longrope",
-    "tiny-gemma3",
-    "tiny-gpt-oss",
-    "tiny-qwen3-5",
-    "tiny-qwen3-5-moe-multimodal",
-    "tiny-qwen3-next",
-    "tiny-nemotron-h",
-    "tiny-llama4",
-    "tiny-gemma4-edge",
-    "tiny-glm-moe-dsa",
-    "tiny-deepseek-v4",
-    "tiny-ministral3",
-    "tiny-glm4-moe-lite",
-    "tiny-minimax-m2",
-    "tiny-smollm3",
-    "tiny-granite",
-    "tiny-olmo3",
-    "tiny-gemma2",
-    "tiny-qwen2-5-vl",
-    "tiny-qwen3-vl-moe",
-    "tiny-gemma4-moe-multimodal",
-    "tiny-deepseek-v32",
-];
-
-/// `tiny-*` in `tests/data`, or in the folder `MILLRACE_TINY_MODELS`.
-pub fn models() -> Vec<PathBuf> {
-    let (folder, count_min) =
-        std::env::var_os("MILLRACE_TINY_MODELS").map_or((repository().join("tests/data"), 27), |own| (own.into(), 1));
-    let entries = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap());
-    let tiny = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("tiny-"));
-    let mut models: Vec<PathBuf> = tiny.map(|entry| entry.path()).collect();
-    models.sort();
-    assert!(models.len() >= count_min, "golden models are missing from {folder:?}: found only {models:?}");
-    models
-}
 
 pub fn name(model: &Path) -> &str {
     model.file_name().unwrap().to_str().unwrap()
@@ -113,27 +72,6 @@ async fn check(fleet: &Fleet, path: &Path) {
     holds_no_block(fleet, path).await;
 }
 
-/// One coordinator serves all models.
-#[tokio::test(flavor = "multi_thread")]
-async fn every_family_gives_the_reference_ids_through_a_hand_over() {
-    let _turn = turns::busy().await;
-    let (mut fleet, models) = (Fleet::new(1).await, models());
-    let served: Vec<String> = models.iter().map(|path| format!("--serve={}={}", name(path), path.display())).collect();
-    fleet.coordinator(1, &served.iter().map(String::as_str).collect::<Vec<_>>()).await;
-    for group in models.chunks(MODELS_AT_ONCE) {
-        for path in group {
-            node_names(path).iter().for_each(|node| fleet.node(node, (name(path), path.to_str().unwrap()), &[]));
-        }
-        for path in group {
-            fleet.usable(1, name(path), 2).await;
-        }
-        join_all(group.iter().map(|path| check(&fleet, path))).await;
-        for node in group.iter().flat_map(|path| node_names(path)) {
-            fleet.stop(&node, "KILL").await;
-        }
-    }
-}
-
 fn fixture(name: &str) -> PathBuf {
     repository().join("tests/data").join(name)
 }
@@ -145,8 +83,7 @@ fn split(model: PathBuf, decode: u32) -> (Plan, Vec<Row>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_keep_their_ids_when_the_decode_node_is_killed() {
-    let is_chosen = std::env::var_os("MILLRACE_TINY_MODELS").is_some();
-    for model in if is_chosen { models() } else { KINDS.map(fixture).into() } {
+    for model in tiny::sample() {
         let (name, (plan, rows)) = (name(&model), split(model.clone(), 2));
         let cluster = Cluster::start(plan).await;
         let rows: Vec<_> = rows.iter().filter(|row| (16..=100).contains(&row.prompt_ids.len())).collect();
@@ -178,8 +115,8 @@ async fn answers_keep_their_ids_when_the_decode_node_is_killed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_keep_their_ids_from_disk_after_a_restart() {
-    for name in KINDS {
-        let (plan, rows) = split(fixture(name), 1);
+    for model in tiny::sample() {
+        let (name, (plan, rows)) = (name(&model), split(model.clone(), 1));
         let mut cluster = Cluster::start_with(Plan { prefill: 0, route: "auto", ..plan }, &["--kv-disk-size", "16MiB"]).await;
         let longest = rows.iter().max_by_key(|row| row.prompt_ids.len()).unwrap();
         ask(cluster.http, &cluster.model, longest).await;
@@ -207,5 +144,30 @@ async fn the_second_turn_of_a_hybrid_model_reuses_the_first() {
         let answer = http::send(cluster.http, "POST", "/v1/completions", body.to_string()).await.unwrap().ok();
         assert_eq!(answer["choices"][0]["token_ids"], json!(rest), "{name}");
         assert_eq!(cached(&answer), 96, "{name}");
+    }
+}
+
+mod quick {
+    use super::*;
+
+    /// One coordinator serves all models.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn families_give_the_reference_ids_through_a_kv_transfer() {
+        let _turn = turns::busy().await;
+        let (mut fleet, models) = (Fleet::new(1).await, tiny::sample());
+        let served: Vec<String> = models.iter().map(|path| format!("--serve={}={}", name(path), path.display())).collect();
+        fleet.coordinator(1, &served.iter().map(String::as_str).collect::<Vec<_>>()).await;
+        for group in models.chunks(MODELS_AT_ONCE) {
+            for path in group {
+                node_names(path).iter().for_each(|node| fleet.node(node, (name(path), path.to_str().unwrap()), &[]));
+            }
+            for path in group {
+                fleet.usable(1, name(path), 2).await;
+            }
+            join_all(group.iter().map(|path| check(&fleet, path))).await;
+            for node in group.iter().flat_map(|path| node_names(path)) {
+                fleet.stop(&node, "KILL").await;
+            }
+        }
     }
 }

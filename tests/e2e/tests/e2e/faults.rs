@@ -127,14 +127,18 @@ async fn a_decode_node_that_stands_still_and_goes_on_later_does_no_harm() {
     cluster.rests().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn sampled_answers_of_a_model_keep_their_tokens_when_their_node_is_killed() {
-    let cluster = Cluster::start(Plan::of(tiny_model())).await;
-    let asked = undisturbed(&cluster).await;
-    for who in ["decode-1", "decode-2", "prefill-1"] {
-        let before = cluster.rests().await;
-        let (name, pid) = victim(&before, who);
-        disturbed(&asked, &format!("kill -9 of {who} under a model"), async || kill(pid).await).await;
-        back(&cluster, &before, &name, pid).await;
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn sampled_answers_of_a_model_keep_their_tokens_when_their_node_is_killed() {
+        let cluster = Cluster::start(Plan::of(tiny_model())).await;
+        let asked = undisturbed(&cluster).await;
+        for who in ["decode-1", "decode-2", "prefill-1"] {
+            let before = cluster.rests().await;
+            let (name, pid) = victim(&before, who);
+            disturbed(&asked, &format!("kill -9 of {who} under a model"), async || kill(pid).await).await;
+            back(&cluster, &before, &name, pid).await;
+        }
     }
 }

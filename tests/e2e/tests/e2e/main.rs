@@ -7,8 +7,11 @@
 
 mod compat;
 mod layout;
+#[path = "../../../data/tiny.rs"]
+mod tiny;
 
-/// Gives the tests that start processes one prefix, by which the Makefile selects them.
+/// Gives the tests that start processes one prefix, by which the Makefile selects them. They count as slow, unless they
+/// are in a module named `quick`.
 #[path = "."]
 mod e2e {
     mod agents;

@@ -10,31 +10,36 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-#[tokio::test]
-async fn streams_survive_a_killed_gateway_and_finish_after_sigterm() {
-    let plan = Plan { model: tiny_model(), checksum_us: Some((100, 8000)), kv_blocks: 256, step_tokens: 64 };
-    let mut parts = Parts::start(&plan).await.unwrap();
-    let gateways: Vec<String> = parts.whole(WAIT_MAX).await.unwrap().members.into_iter().filter_map(|member| member.http).collect();
-    let mut command = Command::new(binary("millproxy"));
-    command.args(["--listen", "127.0.0.1:0", "--gateways", &gateways.join(",")]);
-    let mut proxy = command.stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
-    let line = BufReader::new(proxy.stdout.take().unwrap()).lines().next_line().await.unwrap().unwrap();
-    let ready: Value = serde_json::from_str(line.strip_prefix("ready ").unwrap()).unwrap();
-    let asked = crate::e2e::upgrade::streams(&parts, ready["http"].as_str().unwrap().parse().unwrap()).await;
+mod quick {
+    use super::*;
 
-    // Round robin puts two of the six streams on each gateway.
-    let (started, running): (Vec<_>, Vec<_>) = (0..asked.bodies.len()).map(|n| asked.start(n, "killed", 2)).unzip();
-    futures_util::future::try_join_all(started).await.unwrap();
-    parts.kill(parts.find("coordinator-1").unwrap()).await.unwrap();
-    assert!(process::signal("TERM", proxy.id().unwrap()));
-    asked.same("a killed gateway", running).await;
-    assert!(proxy.wait().await.unwrap().success());
-}
+    #[tokio::test]
+    async fn streams_survive_a_killed_gateway_and_finish_after_sigterm() {
+        let plan = Plan { model: tiny_model(), checksum_us: Some((100, 8000)), kv_blocks: 256, step_tokens: 64 };
+        let mut parts = Parts::start(&plan).await.unwrap();
+        let gateways: Vec<String> =
+            parts.whole(WAIT_MAX).await.unwrap().members.into_iter().filter_map(|member| member.http).collect();
+        let mut command = Command::new(binary("millproxy"));
+        command.args(["--listen", "127.0.0.1:0", "--gateways", &gateways.join(",")]);
+        let mut proxy = command.stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
+        let line = BufReader::new(proxy.stdout.take().unwrap()).lines().next_line().await.unwrap().unwrap();
+        let ready: Value = serde_json::from_str(line.strip_prefix("ready ").unwrap()).unwrap();
+        let asked = crate::e2e::upgrade::streams(&parts, ready["http"].as_str().unwrap().parse().unwrap()).await;
 
-#[tokio::test]
-async fn a_bad_gateway_address_is_a_usage_error() {
-    for address in ["localhost", ":80", "localhost:99999", "https://localhost:80", "localhost:80/v1"] {
-        let ended = process::run("millproxy", &["--gateways", address], WAIT_MAX).await;
-        assert!(ended.code == Some(2) && ended.stderr.contains("expected HOST:PORT"), "{address}: {ended:?}");
+        // Round robin puts two of the six streams on each gateway.
+        let (started, running): (Vec<_>, Vec<_>) = (0..asked.bodies.len()).map(|n| asked.start(n, "killed", 2)).unzip();
+        futures_util::future::try_join_all(started).await.unwrap();
+        parts.kill(parts.find("coordinator-1").unwrap()).await.unwrap();
+        assert!(process::signal("TERM", proxy.id().unwrap()));
+        asked.same("a killed gateway", running).await;
+        assert!(proxy.wait().await.unwrap().success());
+    }
+
+    #[tokio::test]
+    async fn a_bad_gateway_address_is_a_usage_error() {
+        for address in ["localhost", ":80", "localhost:99999", "https://localhost:80", "localhost:80/v1"] {
+            let ended = process::run("millproxy", &["--gateways", address], WAIT_MAX).await;
+            assert!(ended.code == Some(2) && ended.stderr.contains("expected HOST:PORT"), "{address}: {ended:?}");
+        }
     }
 }

@@ -26,12 +26,16 @@ fn quick_clients_that_leave_do_not_close_the_queue() {
     holds(fairness::impatience, 1);
 }
 
-#[test]
-fn sessions_that_outgrow_memory_take_turns() {
-    holds(fairness::sessions, 2);
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn one_tenants_sessions_do_not_keep_anothers_out() {
-    holds(fairness::sessions_of_two_tenants, 2);
+    #[test]
+    fn sessions_that_outgrow_memory_take_turns() {
+        holds(fairness::sessions, 2);
+    }
+
+    #[test]
+    fn one_tenants_sessions_do_not_keep_anothers_out() {
+        holds(fairness::sessions_of_two_tenants, 2);
+    }
 }

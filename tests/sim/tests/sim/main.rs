@@ -1,9 +1,13 @@
 //! The simulator's integration tests, in one executable.
 
-mod corruption;
 mod fairness;
-mod large;
 mod quick;
 mod seeds;
-mod tiers;
-mod windows;
+
+#[path = "."]
+mod slow {
+    mod corruption;
+    mod large;
+    mod tiers;
+    mod windows;
+}

@@ -8,29 +8,6 @@ fn outcome(seed: u64, steps: u64) -> Outcome {
     run(Options { seed, steps, trace: false })
 }
 
-#[test]
-fn a_hundred_worlds_hold_every_invariant() {
-    let worlds = (1..=100).map(|seed| run_with_coverage(Options { seed, steps: 15_000, trace: false }));
-    let (outcomes, coverage): (Vec<_>, Vec<_>) = worlds.unzip();
-    assert_gateway_rules_are_reached(&coverage);
-    assert_versions_and_options_are_reached(&coverage);
-    let sum = |of: fn(&Outcome) -> u64| outcomes.iter().map(of).sum::<u64>();
-    // The worlds must be worth running: answers, hand-overs and faults in numbers.
-    let (whole, split, broken) = (sum(|o| o.ends[0]), sum(|o| o.split), sum(|o| o.broken.values().sum()));
-    assert!(whole > 1_000 && split > 500 && broken > 100, "{whole} whole, {split} handed over, {broken} broken");
-    let resumed = sum(|o| o.resumed);
-    assert!(resumed > 20, "{resumed} hand-overs went on after their link was cut");
-    // Gateways are lost, leaders too, and operators see a history worth judging.
-    let (moved, leaders, answered) = (sum(|o| o.moved), sum(|o| o.leaders), sum(|o| o.answered));
-    assert!(moved > 200 && leaders > 110 && answered > 600, "{moved} moved, {leaders} terms, {answered} answered");
-    // Some of them over QUIC that loses datagrams.
-    let (sent, lost) = (sum(|o| o.datagrams.0), sum(|o| o.datagrams.1));
-    assert!(sent > 50_000 && lost > 500, "{sent} datagrams, {lost} lost");
-    // Each world came to rest, so each index is that of its caches; some were wrong before and must have been found to be.
-    let (planted, found, mended) = (sum(|o| o.drift_planted), sum(|o| o.drift.found), sum(|o| o.drift.repaired));
-    assert!(planted > 10 && found > 5 && mended > 5, "{planted} planted, {found} found, {mended} mended");
-}
-
 /// The invariants on admission, hot prefixes and drains say nothing unless the worlds get there.
 fn assert_gateway_rules_are_reached(coverage: &[Coverage]) {
     let sum = |of: fn(&Coverage) -> u64| coverage.iter().map(of).sum::<u64>();
@@ -96,4 +73,31 @@ fn a_seed_is_one_history_in_every_process() {
         assert_eq!(text, here);
     }
     assert_ne!(outcome(3, 1_000).trace, outcome(4, 1_000).trace);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_hundred_worlds_hold_every_invariant() {
+        let worlds = (1..=100).map(|seed| run_with_coverage(Options { seed, steps: 15_000, trace: false }));
+        let (outcomes, coverage): (Vec<_>, Vec<_>) = worlds.unzip();
+        assert_gateway_rules_are_reached(&coverage);
+        assert_versions_and_options_are_reached(&coverage);
+        let sum = |of: fn(&Outcome) -> u64| outcomes.iter().map(of).sum::<u64>();
+        // The worlds must be worth running: answers, hand-overs and faults in numbers.
+        let (whole, split, broken) = (sum(|o| o.ends[0]), sum(|o| o.split), sum(|o| o.broken.values().sum()));
+        assert!(whole > 1_000 && split > 500 && broken > 100, "{whole} whole, {split} handed over, {broken} broken");
+        let resumed = sum(|o| o.resumed);
+        assert!(resumed > 20, "{resumed} hand-overs went on after their link was cut");
+        // Gateways are lost, leaders too, and operators see a history worth judging.
+        let (moved, leaders, answered) = (sum(|o| o.moved), sum(|o| o.leaders), sum(|o| o.answered));
+        assert!(moved > 200 && leaders > 110 && answered > 600, "{moved} moved, {leaders} terms, {answered} answered");
+        // Some of them over QUIC that loses datagrams.
+        let (sent, lost) = (sum(|o| o.datagrams.0), sum(|o| o.datagrams.1));
+        assert!(sent > 50_000 && lost > 500, "{sent} datagrams, {lost} lost");
+        // Each world came to rest, so each index is that of its caches; some were wrong before and must have been found to be.
+        let (planted, found, mended) = (sum(|o| o.drift_planted), sum(|o| o.drift.found), sum(|o| o.drift.repaired));
+        assert!(planted > 10 && found > 5 && mended > 5, "{planted} planted, {found} found, {mended} mended");
+    }
 }

@@ -97,58 +97,6 @@ fn padded_steps_agree(models: &[&'static str]) {
 }
 
 #[test]
-fn padded_steps_agree_with_the_cpu_with_sinks_and_recurrent_layers() {
-    padded_steps_agree(&["tiny-gpt-oss", "tiny-qwen3-5"]);
-}
-
-#[test]
-fn padded_steps_agree_with_the_cpu_with_mamba_layers() {
-    padded_steps_agree(&["tiny-nemotron-h", "tiny-nemotron-h-biases"]);
-}
-
-#[test]
-fn padded_steps_agree_with_the_cpu_with_sparse_attention() {
-    padded_steps_agree(&["tiny-glm-moe-dsa", "tiny-deepseek-v4"]);
-}
-
-#[test]
-fn padded_steps_of_other_families_agree_with_the_cpu() {
-    padded_steps_agree(&[
-        "tiny-gemma2",
-        "tiny-gemma3-softcap",
-        "tiny-gpt2",
-        "tiny-deepseek-v3",
-        "tiny-phi3-longrope",
-        "tiny-llama4",
-    ]);
-}
-
-#[test]
-fn a_deferred_state_reaches_the_host_when_its_block_fills_or_is_evicted() {
-    let _lock = mocks::ops();
-    let all = [FastPaths::ALL_ON_MOCK_DRIVER, FastPaths::ALL_ON_MOCK_DRIVER.without(FastPath::Graphs), FastPaths::ALL];
-    for (model, paths) in all.map(|paths| ("tiny-qwen3-5", paths)).into_iter().chain([("tiny-nemotron-h", all[0])]) {
-        let mut pair = Pair::new(model, 2, paths);
-        pair.step(&[(0, pair.block - 2), (1, 2)], true);
-        pair.step(&[(0, 1), (1, 1)], true);
-        assert!(!pair.states_agree(0) && !pair.states_agree(4));
-        pair.step(&[(0, 1), (1, 1)], true);
-        assert!(pair.hosts_agree(0) && !pair.states_agree(4));
-        // Two other sequences take the device, and sequence 1 comes back.
-        pair.step(&[(2, 1), (3, 1)], true);
-        assert!(pair.hosts_agree(4));
-        // Sequence 2 has ended, and its block is given to a transfer, which its old state must not overwrite.
-        let slab = pair.engines[0].slab().clone();
-        (0..slab.layers()).for_each(|layer| slab.write(8, layer).fill(7));
-        pair.step(&[(1, 1), (4, 1)], true);
-        assert!((0..slab.layers()).all(|layer| slab.read(8, layer).iter().all(|byte| *byte == 7)));
-        // A row that is transferred writes through.
-        pair.step(&[(1, 1), (4, 1)], false);
-        assert!(pair.states_agree(4) && pair.states_agree(16));
-    }
-}
-
-#[test]
 fn a_cancelled_padded_step_is_undone_also_after_deferred_ones() {
     let _lock = mocks::ops();
     let mut pair = Pair::new("tiny-qwen3-5", 4, FastPaths::ALL_ON_MOCK_DRIVER);
@@ -173,24 +121,6 @@ fn a_prepared_step_uploads_a_block_that_was_written_meanwhile() {
 }
 
 #[test]
-fn steps_of_the_same_sequences_find_their_plan_written_also_across_blocks() {
-    let _lock = mocks::ops();
-    for model in ["tiny-gpt-oss", "tiny-qwen3-5"] {
-        let (mut pair, before) = (Pair::new(model, 6, FastPaths::ALL_ON_MOCK_DRIVER), UNPREPARED.get());
-        pair.step(&[(0, pair.block - 3), (1, 2)], true);
-        (0..5).for_each(|_| pair.step(&[(0, 1), (1, 1)], true));
-        assert!(UNPREPARED.get() - before == 1 && pair.hosts_agree(0), "{model}");
-        // Rows that write their states through, and then another sequence at an expected position.
-        pair.step(&[(0, 1), (1, 1)], false);
-        assert!(UNPREPARED.get() - before == 2 && pair.hosts_agree(4), "{model}");
-        pair.step(&[(2, 9)], false);
-        pair.step(&[(1, 1)], false);
-        pair.step(&[(2, 1)], false);
-        assert_eq!(UNPREPARED.get() - before, 4, "{model}");
-    }
-}
-
-#[test]
 fn a_prepared_step_samples_with_the_parameters_and_position_of_its_own_rows() {
     let _lock = mocks::ops();
     let mut pair = Pair::new("tiny-llama-gqa-tied", 4, FastPaths::ALL_ON_MOCK_DRIVER);
@@ -202,5 +132,79 @@ fn a_prepared_step_samples_with_the_parameters_and_position_of_its_own_rows() {
             output.rows.into_iter().map(|row| row.token.unwrap().id).collect::<Vec<_>>()
         });
         assert_eq!(got, want, "up to {:?}", pair.computed);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn padded_steps_agree_with_the_cpu_with_sinks_and_recurrent_layers() {
+        padded_steps_agree(&["tiny-gpt-oss", "tiny-qwen3-5"]);
+    }
+
+    #[test]
+    fn padded_steps_agree_with_the_cpu_with_mamba_layers() {
+        padded_steps_agree(&["tiny-nemotron-h", "tiny-nemotron-h-biases"]);
+    }
+
+    #[test]
+    fn padded_steps_agree_with_the_cpu_with_sparse_attention() {
+        padded_steps_agree(&["tiny-glm-moe-dsa", "tiny-deepseek-v4"]);
+    }
+
+    #[test]
+    fn padded_steps_of_other_families_agree_with_the_cpu() {
+        padded_steps_agree(&[
+            "tiny-gemma2",
+            "tiny-gemma3-softcap",
+            "tiny-gpt2",
+            "tiny-deepseek-v3",
+            "tiny-phi3-longrope",
+            "tiny-llama4",
+        ]);
+    }
+
+    #[test]
+    fn a_deferred_state_reaches_the_host_when_its_block_fills_or_is_evicted() {
+        let _lock = mocks::ops();
+        let all = [FastPaths::ALL_ON_MOCK_DRIVER, FastPaths::ALL_ON_MOCK_DRIVER.without(FastPath::Graphs), FastPaths::ALL];
+        for (model, paths) in all.map(|paths| ("tiny-qwen3-5", paths)).into_iter().chain([("tiny-nemotron-h", all[0])]) {
+            let mut pair = Pair::new(model, 2, paths);
+            pair.step(&[(0, pair.block - 2), (1, 2)], true);
+            pair.step(&[(0, 1), (1, 1)], true);
+            assert!(!pair.states_agree(0) && !pair.states_agree(4));
+            pair.step(&[(0, 1), (1, 1)], true);
+            assert!(pair.hosts_agree(0) && !pair.states_agree(4));
+            // Two other sequences take the device, and sequence 1 comes back.
+            pair.step(&[(2, 1), (3, 1)], true);
+            assert!(pair.hosts_agree(4));
+            // Sequence 2 has ended, and its block is given to a transfer, which its old state must not overwrite.
+            let slab = pair.engines[0].slab().clone();
+            (0..slab.layers()).for_each(|layer| slab.write(8, layer).fill(7));
+            pair.step(&[(1, 1), (4, 1)], true);
+            assert!((0..slab.layers()).all(|layer| slab.read(8, layer).iter().all(|byte| *byte == 7)));
+            // A row that is transferred writes through.
+            pair.step(&[(1, 1), (4, 1)], false);
+            assert!(pair.states_agree(4) && pair.states_agree(16));
+        }
+    }
+
+    #[test]
+    fn steps_of_the_same_sequences_find_their_plan_written_also_across_blocks() {
+        let _lock = mocks::ops();
+        for model in ["tiny-gpt-oss", "tiny-qwen3-5"] {
+            let (mut pair, before) = (Pair::new(model, 6, FastPaths::ALL_ON_MOCK_DRIVER), UNPREPARED.get());
+            pair.step(&[(0, pair.block - 3), (1, 2)], true);
+            (0..5).for_each(|_| pair.step(&[(0, 1), (1, 1)], true));
+            assert!(UNPREPARED.get() - before == 1 && pair.hosts_agree(0), "{model}");
+            // Rows that write their states through, and then another sequence at an expected position.
+            pair.step(&[(0, 1), (1, 1)], false);
+            assert!(UNPREPARED.get() - before == 2 && pair.hosts_agree(4), "{model}");
+            pair.step(&[(2, 9)], false);
+            pair.step(&[(1, 1)], false);
+            pair.step(&[(2, 1)], false);
+            assert_eq!(UNPREPARED.get() - before, 4, "{model}");
+        }
     }
 }

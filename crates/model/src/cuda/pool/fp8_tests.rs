@@ -28,18 +28,22 @@ fn logits(model: &str, kv_dtype: KvCacheDtype, paths: FastPaths) -> Tensor {
 }
 
 #[test]
-fn kernels_round_as_libtorch_does_for_latents_and_beside_recurrent_states() {
-    let _driver = mocks::ops();
-    for model in ["tiny-deepseek-v2", "tiny-qwen3-5"] {
-        let [own, plain] = [FastPaths::ALL_ON_MOCK_DRIVER, FastPaths::ALL].map(|paths| logits(model, KvCacheDtype::Fp8, paths));
-        let exact = logits(model, Dtype::F32.into(), FastPaths::ALL);
-        let (between, from_exact) = (mocks::relative_error(&own, &plain), mocks::relative_error(&plain, &exact));
-        assert!(between < from_exact / 10.0 && from_exact < 0.3, "{model}: {between}, {from_exact}");
-    }
-}
-
-#[test]
 fn the_cpu_backend_refuses_them() {
     let refused = engine("tiny-mistral", KvCacheDtype::Fp8, BackendChoice::CPU);
     assert!(refused.is_err_and(|error| error.to_string().contains("fp8 needs a GPU")));
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn kernels_round_as_libtorch_does_for_latents_and_beside_recurrent_states() {
+        let _driver = mocks::ops();
+        for model in ["tiny-deepseek-v2", "tiny-qwen3-5"] {
+            let [own, plain] = [FastPaths::ALL_ON_MOCK_DRIVER, FastPaths::ALL].map(|paths| logits(model, KvCacheDtype::Fp8, paths));
+            let exact = logits(model, Dtype::F32.into(), FastPaths::ALL);
+            let (between, from_exact) = (mocks::relative_error(&own, &plain), mocks::relative_error(&plain, &exact));
+            assert!(between < from_exact / 10.0 && from_exact < 0.3, "{model}: {between}, {from_exact}");
+        }
+    }
 }

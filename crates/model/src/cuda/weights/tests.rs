@@ -59,28 +59,6 @@ fn assert_same(packed: &Packed, want: &Tensor, what: &str) {
 }
 
 #[test]
-fn every_safetensors_format_stays_packed_and_gives_its_weights_also_on_a_rank() {
-    let _driver = mocks::ops();
-    for fixture in fixtures() {
-        let checkpoint = Checkpoint::open(&fixture).unwrap();
-        let (loader, target) = loader(Some(&checkpoint), Dtype::F32);
-        let rank = checkpoint.spec().for_rank(Parallel::new(2, 1, false).ranks().last().unwrap()).unwrap();
-        for spec in [checkpoint.spec(), rank] {
-            let all: Vec<&Weight> = spec.weights().into_iter().filter(|weight| checkpoint.packed_bytes(weight).is_some()).collect();
-            assert!(all.len() >= 4, "{}", fixture.display());
-            // The first is cut by rows and the last by columns.
-            for weight in [all[0], all[all.len() - 1]] {
-                let what = format!("{}: {} {:?}", fixture.display(), weight.name, weight.cut);
-                let parts = loader.packed_matrices((&checkpoint, std::slice::from_ref(weight)), &target, None).unwrap();
-                let [Matrix::Packed(packed)] = &parts[..] else { panic!("{what} is not packed") };
-                assert_same(packed, &exact(&checkpoint.weight(weight).unwrap()), &what);
-                assert!(packed.bytes() < 3 * weight.elements() / 2, "{what}: {}", packed.bytes());
-            }
-        }
-    }
-}
-
-#[test]
 fn every_gguf_type_gives_its_weights() {
     use TensorType::{Q4_0, Q4_1, Q4_K, Q5_0, Q5_1, Q5_K, Q6_K, Q8_0};
     let _driver = mocks::ops();
@@ -183,28 +161,57 @@ fn experts_in_different_formats_are_dequantised() {
     }
 }
 
-#[test]
-fn an_engine_with_packed_weights_gives_the_logits_of_one_without_and_has_the_predicted_size() {
-    let _driver = mocks::ops();
-    for checkpoint in [open("mxfp4-gpt-oss"), open("fp8-block-deepseek")] {
-        let settings = Settings { device: Device::Cpu, dtype: Dtype::F32, slots: 4, block_tokens: 16, compute: Compute::fixed(1) };
-        let on_mock = FastPaths::ALL_ON_MOCK_DRIVER;
-        let [(packed, bytes), (plain, plain_bytes)] = [on_mock, on_mock.without(FastPath::PackedMatmul)].map(|paths| {
-            let backend = BackendChoice::Cuda { device_blocks: 4, paths };
-            let mut engine = ModelEngine::new(Source::Checkpoint(&checkpoint), &checkpoint.spec(), settings, backend).unwrap();
-            let tokens: Vec<u32> = (0..25).map(|i| i * 37 % 200).collect();
-            let logits = [0..24, 24..25].map(|chunk| {
-                engine.logits(&Step { rows: vec![bench::row(&tokens[chunk.clone()], chunk.start, 0..2)] }, &mut |_| ()).unwrap()
+mod slow {
+    use super::*;
+
+    #[test]
+    fn an_engine_with_packed_weights_gives_the_logits_of_one_without_and_has_the_predicted_size() {
+        let _driver = mocks::ops();
+        for checkpoint in [open("mxfp4-gpt-oss"), open("fp8-block-deepseek")] {
+            let settings =
+                Settings { device: Device::Cpu, dtype: Dtype::F32, slots: 4, block_tokens: 16, compute: Compute::fixed(1) };
+            let on_mock = FastPaths::ALL_ON_MOCK_DRIVER;
+            let [(packed, bytes), (plain, plain_bytes)] = [on_mock, on_mock.without(FastPath::PackedMatmul)].map(|paths| {
+                let backend = BackendChoice::Cuda { device_blocks: 4, paths };
+                let mut engine = ModelEngine::new(Source::Checkpoint(&checkpoint), &checkpoint.spec(), settings, backend).unwrap();
+                let tokens: Vec<u32> = (0..25).map(|i| i * 37 % 200).collect();
+                let logits = [0..24, 24..25].map(|chunk| {
+                    engine.logits(&Step { rows: vec![bench::row(&tokens[chunk.clone()], chunk.start, 0..2)] }, &mut |_| ()).unwrap()
+                });
+                (Tensor::from_slice(&logits.concat()), engine.weight_bytes() as u64)
             });
-            (Tensor::from_slice(&logits.concat()), engine.weight_bytes() as u64)
-        });
-        assert!(relative_error(&packed, &plain) < 1e-4, "{}", checkpoint.config.name);
-        let spec = checkpoint.spec();
-        let predicted_saving = 4 * spec.parameters() as u64 - checkpoint.gpu_weight_bytes(Dtype::F32)(&spec);
-        // An engine counts only as many experts as a token reads.
-        let chosen = checkpoint.config.experts.as_ref().unwrap().chosen;
-        let unread = spec.weights().into_iter().filter(|weight| matches!(weight.shard, Shard::Expert(index) if index >= chosen));
-        let unread: usize = unread.filter_map(|weight| Some(4 * weight.elements() - checkpoint.packed_bytes(weight)?)).sum();
-        assert_eq!(plain_bytes - bytes + unread as u64, predicted_saving, "{}", checkpoint.config.name);
+            assert!(relative_error(&packed, &plain) < 1e-4, "{}", checkpoint.config.name);
+            let spec = checkpoint.spec();
+            let predicted_saving = 4 * spec.parameters() as u64 - checkpoint.gpu_weight_bytes(Dtype::F32)(&spec);
+            // An engine counts only as many experts as a token reads.
+            let chosen = checkpoint.config.experts.as_ref().unwrap().chosen;
+            let unread =
+                spec.weights().into_iter().filter(|weight| matches!(weight.shard, Shard::Expert(index) if index >= chosen));
+            let unread: usize = unread.filter_map(|weight| Some(4 * weight.elements() - checkpoint.packed_bytes(weight)?)).sum();
+            assert_eq!(plain_bytes - bytes + unread as u64, predicted_saving, "{}", checkpoint.config.name);
+        }
+    }
+
+    #[test]
+    fn every_safetensors_format_stays_packed_and_gives_its_weights_also_on_a_rank() {
+        let _driver = mocks::ops();
+        for fixture in fixtures() {
+            let checkpoint = Checkpoint::open(&fixture).unwrap();
+            let (loader, target) = loader(Some(&checkpoint), Dtype::F32);
+            let rank = checkpoint.spec().for_rank(Parallel::new(2, 1, false).ranks().last().unwrap()).unwrap();
+            for spec in [checkpoint.spec(), rank] {
+                let all: Vec<&Weight> =
+                    spec.weights().into_iter().filter(|weight| checkpoint.packed_bytes(weight).is_some()).collect();
+                assert!(all.len() >= 4, "{}", fixture.display());
+                // The first is cut by rows and the last by columns.
+                for weight in [all[0], all[all.len() - 1]] {
+                    let what = format!("{}: {} {:?}", fixture.display(), weight.name, weight.cut);
+                    let parts = loader.packed_matrices((&checkpoint, std::slice::from_ref(weight)), &target, None).unwrap();
+                    let [Matrix::Packed(packed)] = &parts[..] else { panic!("{what} is not packed") };
+                    assert_same(packed, &exact(&checkpoint.weight(weight).unwrap()), &what);
+                    assert!(packed.bytes() < 3 * weight.elements() / 2, "{what}: {}", packed.bytes());
+                }
+            }
+        }
     }
 }

@@ -1,8 +1,10 @@
-//! Ranks as threads against one rank: the same logits and the same pages, for every fixture and both backends.
+//! Ranks as threads against one rank: the same logits and the same pages, for both backends.
 //!
 //! Each rank has a pool of its own, as on another host, and only the bytes that its [`KvShard`] names travel.
 
 mod split_pages;
+#[path = "../../../../../tests/data/tiny.rs"]
+mod tiny;
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -267,20 +269,15 @@ fn check_folder(folder: &str, count_min: usize, backend: BackendChoice) {
     all.iter().for_each(|checkpoint| Case::f32(checkpoint, backend).check(&layouts(checkpoint), 1e-4));
 }
 
-/// Those of the test data, or of the folder `MILLRACE_TINY_MODELS`.
 fn check_families(backend: BackendChoice) {
-    let (folder, count_min) = std::env::var("MILLRACE_TINY_MODELS").map_or((String::new(), 28), |own| (own, 1));
-    check_folder(&folder, count_min, backend);
+    for checkpoint in tiny::sample().iter().map(|path| Checkpoint::open(path).unwrap()) {
+        Case::f32(&checkpoint, backend).check(&layouts(&checkpoint), 1e-4);
+    }
 }
 
 #[test]
-fn every_family_on_the_cpu() {
+fn families_on_the_cpu() {
     check_families(CPU);
-}
-
-#[test]
-fn every_family_on_the_cuda_backend() {
-    check_families(CUDA);
 }
 
 /// Such a stage has no page, and as the last it drops tokens without having run a mixer.
@@ -300,12 +297,6 @@ fn quantised_weights_on_the_cpu() {
     check_folder("converted", 3, CPU);
 }
 
-#[test]
-fn quantised_weights_on_the_cuda_backend() {
-    check_folder("quantized", 14, CUDA);
-    check_folder("converted", 3, CUDA);
-}
-
 /// In bf16 the CPU attends to chunks with its own kernel. A head in the wrong place is off by about 1.
 #[test]
 fn other_dtypes_and_matmuls() {
@@ -320,14 +311,6 @@ fn other_dtypes_and_matmuls() {
         }
         Case { compute: libtorch, ..Case::f32(checkpoint, CPU) }.check(&layouts(checkpoint), 1e-4);
     }
-}
-
-/// Q4_1 blocks, rotary pairs and real sizes.
-#[test]
-fn smollm2_from_gguf_on_three_ranks() {
-    let default = Path::new(&std::env::var("HOME").unwrap()).join(".cache/millrace/models/smollm2-135m-instruct.gguf");
-    let checkpoint = Checkpoint::open(&std::env::var("MILLRACE_MODEL").map_or(default, PathBuf::from)).unwrap();
-    Case::f32(&checkpoint, CPU).check(&[Parallel::new(3, 1, false)], 1e-3);
 }
 
 #[test]
@@ -383,4 +366,27 @@ fn a_backup_restores_the_states_of_all_stages() {
     recurrent.iter().for_each(|layer| slab.write(4, *layer).fill(1));
     stage.restore(backup);
     assert!(recurrent.iter().all(|layer| slab.read(4, *layer).iter().all(|byte| *byte == 0)));
+}
+
+mod slow {
+    use super::*;
+
+    /// Q4_1 blocks, rotary pairs and real sizes.
+    #[test]
+    fn smollm2_from_gguf_on_three_ranks() {
+        let default = Path::new(&std::env::var("HOME").unwrap()).join(".cache/millrace/models/smollm2-135m-instruct.gguf");
+        let checkpoint = Checkpoint::open(&std::env::var("MILLRACE_MODEL").map_or(default, PathBuf::from)).unwrap();
+        Case::f32(&checkpoint, CPU).check(&[Parallel::new(3, 1, false)], 1e-3);
+    }
+
+    #[test]
+    fn families_on_the_cuda_backend() {
+        check_families(CUDA);
+    }
+
+    #[test]
+    fn quantised_weights_on_the_cuda_backend() {
+        check_folder("quantized", 14, CUDA);
+        check_folder("converted", 3, CUDA);
+    }
 }

@@ -112,11 +112,6 @@ async fn check_all(families: &[&str], flags: [&[&str]; 2]) {
     join_all(families.iter().map(|family| check(&fleet, family))).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn every_tower_gives_the_reference_ids_and_encodes_each_image_once() {
-    check_all(&FAMILIES, [&[], &[]]).await;
-}
-
 /// Chunks of 16 tokens end inside images.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cuda_backend_gives_them_in_small_chunks() {
@@ -202,5 +197,14 @@ async fn smolvlm_answers_as_in_transformers() {
         row.check(cluster.http, row.body(&cluster.model, &folder), 0.02).await;
         let cached = row.check(cluster.http, row.body(&cluster.model, &folder), 0.02).await;
         assert_eq!(cached as usize, (row.prompt_ids.len() - 1) / 16 * 16);
+    }
+}
+
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn every_tower_gives_the_reference_ids_and_encodes_each_image_once() {
+        check_all(&FAMILIES, [&[], &[]]).await;
     }
 }

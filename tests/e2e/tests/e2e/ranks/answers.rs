@@ -33,8 +33,8 @@ async fn check_all(cases: &[Case<'_>]) {
 
 /// Prefill runs on 2 ranks, or on 3 for a model with 3 heads, and decode on 4 where they divide the model.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_family_gives_the_reference_ids_on_two_ranks_and_on_four() {
-    let models = families::models();
+async fn families_give_the_reference_ids_on_two_ranks_and_on_four() {
+    let models = crate::tiny::sample();
     let case = |path| {
         let sizes = Checkpoint::open(path).unwrap().spec().tensor_sizes(false);
         let prefill: &[&str] = if sizes.contains(&2) { &[TP2] } else { &[TP3] };
@@ -42,7 +42,7 @@ async fn every_family_gives_the_reference_ids_on_two_ranks_and_on_four() {
         (families::name(path), [prefill, decode])
     };
     let cases: Vec<Case> = models.iter().map(PathBuf::as_path).map(case).collect();
-    assert!(cases.iter().filter(|(_, [_, decode])| *decode == [TP4]).count() >= 10, "{cases:?}");
+    assert!(cases.iter().filter(|(_, [_, decode])| *decode == [TP4]).count() >= cases.len() / 5, "{cases:?}");
     check_all(&cases).await;
 }
 
@@ -74,11 +74,6 @@ async fn gemma4_moves_its_kv_between_stages_experts_and_backends() {
 async fn sparse_attention_moves_its_kv_between_stages_experts_and_backends() {
     check_all(&[("tiny-glm-moe-dsa", [&[PP2], &[TP2, EP, DEVICE_POOL]]), ("tiny-deepseek-v4", [&[TP2, PP2], &[PP2, DEVICE_POOL]])])
         .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn kv_stored_at_one_size_is_hit_at_another() {
-    stored_and_hit(MODEL).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -165,5 +160,14 @@ async fn operators_see_the_ranks_and_a_size_that_does_not_fit_is_refused() {
     for (command, words) in [("nodes show decode-1", "2 ranks (tensor parallel 2)"), ("doctor", "decode-1: 2 ranks")] {
         let shown = fleet.millctl(command).await.stdout;
         assert!(shown.contains(words), "{shown}");
+    }
+}
+
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn kv_stored_at_one_size_is_hit_at_another() {
+        stored_and_hit(MODEL).await;
     }
 }

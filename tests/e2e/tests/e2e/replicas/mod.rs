@@ -20,77 +20,6 @@ fn leader_of(status: &Value) -> Option<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_replicas_take_nodes_in_and_survive_the_leader() {
-    let mut cluster = Cluster::start().await;
-    let whole = |s: &Value| {
-        s["quorum"] == true && s["stale"] == false && s["members"].as_array().unwrap().iter().all(|m| m["reachable"] == true)
-    };
-    let mut operators = [operator(&cluster, 0).await, operator(&cluster, 1).await, operator(&cluster, 2).await];
-    let status = operators[0].until(json!({"q": "status"}), whole).await;
-    let leader = leader_of(&status).unwrap();
-    let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
-    assert_eq!(status["leader"], format!("coordinator-{}", leader + 1));
-    assert_eq!(status["members"][follower]["http"], cluster.replicas[follower].as_ref().unwrap().ready["http"]);
-
-    // A node joins through a follower.
-    let endpoint = cluster.endpoint(Role::Decode, "decode-0");
-    let mut links = Vec::new();
-    for addr in &cluster.addresses {
-        links.push(Peer::dial(&endpoint, *addr, 7, Some(model())).await);
-    }
-    let asked = join("decode-0", Role::Decode, 7, model());
-    let (node, epoch) = links[follower].join(&asked).await.unwrap();
-    assert_eq!(links[third].join(&asked).await, Ok((node, epoch)), "the same process may ask again");
-    let beating = beat(links.iter().map(|peer| peer.link.clone()).collect(), node, epoch);
-
-    // Its name is taken while it lives, and other models do not fit.
-    let mut usurper = Peer::dial(&endpoint, cluster.addresses[third], 8, Some(model())).await;
-    let (reason, retry) = usurper.join(&join("decode-0", Role::Decode, 8, model())).await.unwrap_err();
-    assert!(retry && reason.contains("held by a live process (pid 4242"), "{reason}");
-    let other = ModelIdentity { weights: [9; 32], ..model() };
-    let stranger_endpoint = cluster.endpoint(Role::Prefill, "prefill-0");
-    let mut stranger = Peer::dial(&stranger_endpoint, cluster.addresses[leader], 9, Some(other.clone())).await;
-    let (reason, retry) = stranger.join(&join("prefill-0", Role::Prefill, 9, other)).await.unwrap_err();
-    assert!(!retry && reason.contains("weights"), "{reason}");
-
-    // What it caches reaches every replica, whichever it tells.
-    links[follower].link.send(&delta(node, epoch, 0, 1)).unwrap();
-    assert_eq!(links[follower].recv().await, Message::DeltaApplied { epoch, seq: 1 });
-    links[third].link.send(&delta(node, epoch, 5, 2)).unwrap();
-    assert_eq!(links[third].recv().await, Message::WantSnapshot { epoch });
-    for operator in &mut operators {
-        operator.until(json!({"q": "cache_stat"}), |stat| stat["blocks"] == 1 && stat["nodes"][0]["seq"] == 1).await;
-    }
-
-    // A cache that differs after the same deltas is found, on every replica; and the replicas find each other equal.
-    let said = CacheDigest { node, epoch, seq: 1, blocks: 2, digest: 5 };
-    links[follower].link.send(&Message::CacheDigest(said)).unwrap();
-    assert_eq!(links[follower].recv().await, Message::WantSnapshot { epoch });
-    let agree = |s: &Value| s["replicas"]["agreed"].as_u64() > Some(0) && s["replicas"]["differing"] == json!([]);
-    for operator in &mut operators {
-        operator.until(json!({"q": "cache_stat"}), |stat| stat["drift"]["found"] == 1 && agree(stat)).await;
-    }
-
-    // The leader is lost; the others go on, with the same node and the same blocks.
-    cluster.replicas[leader] = None;
-    let went_on = |s: &Value| s["quorum"] == true && s["members"][leader]["reachable"] == false && s["nodes"][0]["usable"] == true;
-    let status = operators[follower].until(json!({"q": "status"}), went_on).await;
-    assert_eq!((&status["nodes"][0]["state"], &status["nodes"][0]["blocks"]["in_use"]), (&json!("up"), &json!(3)));
-    links[follower].link.send(&delta(node, epoch, 1, 2)).unwrap();
-    assert_eq!(links[follower].recv().await, Message::DeltaApplied { epoch, seq: 2 });
-
-    // It comes back with its log.
-    cluster.replicas[leader] = Some(cluster.launch(leader));
-    let mut back = operator(&cluster, leader).await;
-    back.until(json!({"q": "cache_stat"}), |stat| stat["blocks"] == 2).await;
-    back.until(json!({"q": "status"}), whole).await;
-
-    // Silence ends a lease.
-    beating.abort();
-    operators[third].until(json!({"q": "status"}), |s| s["nodes"][0]["state"] == "dead").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn the_default_tenant_exists_before_the_first_node_joins() {
     let cluster = Cluster::start().await;
     let mut operator = operator(&cluster, 0).await;
@@ -322,4 +251,80 @@ async fn members_come_vote_go_and_are_replaced() {
     newcomer.until(json!({"q": "status"}), whole).await;
     beating.abort();
     beating_there.abort();
+}
+
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn three_replicas_take_nodes_in_and_survive_the_leader() {
+        let mut cluster = Cluster::start().await;
+        let whole = |s: &Value| {
+            s["quorum"] == true && s["stale"] == false && s["members"].as_array().unwrap().iter().all(|m| m["reachable"] == true)
+        };
+        let mut operators = [operator(&cluster, 0).await, operator(&cluster, 1).await, operator(&cluster, 2).await];
+        let status = operators[0].until(json!({"q": "status"}), whole).await;
+        let leader = leader_of(&status).unwrap();
+        let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
+        assert_eq!(status["leader"], format!("coordinator-{}", leader + 1));
+        assert_eq!(status["members"][follower]["http"], cluster.replicas[follower].as_ref().unwrap().ready["http"]);
+
+        // A node joins through a follower.
+        let endpoint = cluster.endpoint(Role::Decode, "decode-0");
+        let mut links = Vec::new();
+        for addr in &cluster.addresses {
+            links.push(Peer::dial(&endpoint, *addr, 7, Some(model())).await);
+        }
+        let asked = join("decode-0", Role::Decode, 7, model());
+        let (node, epoch) = links[follower].join(&asked).await.unwrap();
+        assert_eq!(links[third].join(&asked).await, Ok((node, epoch)), "the same process may ask again");
+        let beating = beat(links.iter().map(|peer| peer.link.clone()).collect(), node, epoch);
+
+        // Its name is taken while it lives, and other models do not fit.
+        let mut usurper = Peer::dial(&endpoint, cluster.addresses[third], 8, Some(model())).await;
+        let (reason, retry) = usurper.join(&join("decode-0", Role::Decode, 8, model())).await.unwrap_err();
+        assert!(retry && reason.contains("held by a live process (pid 4242"), "{reason}");
+        let other = ModelIdentity { weights: [9; 32], ..model() };
+        let stranger_endpoint = cluster.endpoint(Role::Prefill, "prefill-0");
+        let mut stranger = Peer::dial(&stranger_endpoint, cluster.addresses[leader], 9, Some(other.clone())).await;
+        let (reason, retry) = stranger.join(&join("prefill-0", Role::Prefill, 9, other)).await.unwrap_err();
+        assert!(!retry && reason.contains("weights"), "{reason}");
+
+        // What it caches reaches every replica, whichever it tells.
+        links[follower].link.send(&delta(node, epoch, 0, 1)).unwrap();
+        assert_eq!(links[follower].recv().await, Message::DeltaApplied { epoch, seq: 1 });
+        links[third].link.send(&delta(node, epoch, 5, 2)).unwrap();
+        assert_eq!(links[third].recv().await, Message::WantSnapshot { epoch });
+        for operator in &mut operators {
+            operator.until(json!({"q": "cache_stat"}), |stat| stat["blocks"] == 1 && stat["nodes"][0]["seq"] == 1).await;
+        }
+
+        // A cache that differs after the same deltas is found, on every replica; and the replicas find each other equal.
+        let said = CacheDigest { node, epoch, seq: 1, blocks: 2, digest: 5 };
+        links[follower].link.send(&Message::CacheDigest(said)).unwrap();
+        assert_eq!(links[follower].recv().await, Message::WantSnapshot { epoch });
+        let agree = |s: &Value| s["replicas"]["agreed"].as_u64() > Some(0) && s["replicas"]["differing"] == json!([]);
+        for operator in &mut operators {
+            operator.until(json!({"q": "cache_stat"}), |stat| stat["drift"]["found"] == 1 && agree(stat)).await;
+        }
+
+        // The leader is lost; the others go on, with the same node and the same blocks.
+        cluster.replicas[leader] = None;
+        let went_on =
+            |s: &Value| s["quorum"] == true && s["members"][leader]["reachable"] == false && s["nodes"][0]["usable"] == true;
+        let status = operators[follower].until(json!({"q": "status"}), went_on).await;
+        assert_eq!((&status["nodes"][0]["state"], &status["nodes"][0]["blocks"]["in_use"]), (&json!("up"), &json!(3)));
+        links[follower].link.send(&delta(node, epoch, 1, 2)).unwrap();
+        assert_eq!(links[follower].recv().await, Message::DeltaApplied { epoch, seq: 2 });
+
+        // It comes back with its log.
+        cluster.replicas[leader] = Some(cluster.launch(leader));
+        let mut back = operator(&cluster, leader).await;
+        back.until(json!({"q": "cache_stat"}), |stat| stat["blocks"] == 2).await;
+        back.until(json!({"q": "status"}), whole).await;
+
+        // Silence ends a lease.
+        beating.abort();
+        operators[third].until(json!({"q": "status"}), |s| s["nodes"][0]["state"] == "dead").await;
+    }
 }

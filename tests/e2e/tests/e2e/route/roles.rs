@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
-use millrace_e2e::{WAIT_MAX, eventually, http, process, prompt};
+use millrace_e2e::{WAIT_MAX, eventually, http, process, prompt, turns};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -66,6 +66,7 @@ impl Clients {
 
 /// Both clusters serve at the same time, so whatever slows the machine slows both.
 async fn serves_as_much_as_aggregated_nodes((prefill, decode): (u32, u32), mix: Mix) {
+    let _turn = turns::alone().await;
     let plan = |prefill, decode, route| Plan { coordinators: 1, prefill, decode, route, ..Plan::checksum(TOKEN_US) };
     let clusters = [Cluster::start(plan(0, 4, "whole")).await, Cluster::start(plan(prefill, decode, "auto")).await];
     let [mut aggregated, mut elastic] = clusters.each_ref().map(|cluster| Clients::start(cluster, 32, mix));
