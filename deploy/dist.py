@@ -21,6 +21,8 @@ CHECKOUT = Path(__file__).resolve().parent.parent
 NODES = ("prefill-node", "decode-node")
 PROGRAMS = ("coordinator", "millctl", "millproxy", "millload", *NODES)
 RELATIVE_RPATH = b"$ORIGIN/../lib"
+# The files in docs/ that build the manual.
+NOT_MANUAL = ("*build.py", "generate_cli.py", "book.toml", "site.css", "__pycache__")
 
 
 class DistError(Exception):
@@ -65,9 +67,17 @@ def fill(binaries: Path, package: Path) -> None:
     # For `millctl gpu-check`.
     for golden in CHECKOUT.glob("tests/data/tiny-*/golden.jsonl"):
         shutil.copytree(golden.parent, package / "share/golden" / golden.parent.name)
+    copy_manual(package / "share/doc")
     # Containers run as another user, whatever the builder's umask was.
     for path in (package, *package.rglob("*")):
         path.chmod(0o755 if path.is_dir() or path.parent.name == "bin" else 0o644)
+
+
+def copy_manual(folder: Path) -> None:
+    """The pages that `millctl docs` prints, in the checkout's layout, so that the links between them work."""
+    shutil.copytree(CHECKOUT / "docs", folder / "docs", ignore=shutil.ignore_patterns(*NOT_MANUAL))
+    for page in CHECKOUT.glob("*.md"):
+        shutil.copy(page, folder)
 
 
 def relocate(binary: Path) -> Path:

@@ -91,6 +91,17 @@ class Packages(Case):
         self.dist("--prefix", "prefix")
         self.assert_serves(self.dir / "prefix/bin/millctl", self.dir / "prefix/lib/millrace")
 
+    def test_an_error_leads_to_a_page_of_the_installed_manual(self):
+        self.dist("--prefix", "prefix")
+        millctl, manual = self.dir / "prefix/bin/millctl", self.dir / "prefix/lib/millrace/share/doc/docs"
+        error = self.command(self.dir / "prefix/bin/decode-node", "--hf-overrides", "{}", code=2)
+        page = error.split("`millctl docs ")[1].split("`")[0]
+        self.assertIn("--hf-overrides", self.command(millctl, "docs", page))
+        self.assertIn(f"({page}.md)", self.command(millctl, "docs"))
+        (manual / f"{page}.md").write_text("the installed copy, not the checkout's")
+        self.assertEqual(self.command(millctl, "docs", page), "the installed copy, not the checkout's")
+        self.assertIn("no page", self.command(millctl, "docs", "absent", code=5))
+
     def test_uninstall_removes_only_what_was_installed(self) -> None:
         self.dist("--prefix", "prefix")
         (self.dir / "prefix/bin/millload").unlink()

@@ -4,6 +4,7 @@ ARG BASE=gcr.io/distroless/cc-debian13
 FROM ${BASE}
 LABEL org.opencontainers.image.title="Millrace control plane" org.opencontainers.image.licenses="Apache-2.0"
 COPY licenses/millrace /opt/millrace/licenses/millrace
+COPY share/doc /opt/millrace/share/doc
 COPY bin/coordinator bin/millproxy bin/millctl /opt/millrace/bin/
 ENV PATH=/opt/millrace/bin:${PATH}
 USER 65532:65532

@@ -6,7 +6,8 @@ LABEL org.opencontainers.image.title="Millrace CPU node" org.opencontainers.imag
 # LibTorch goes first, so that an upgrade pulls only the binaries.
 COPY lib /opt/millrace/lib
 COPY licenses /opt/millrace/licenses
-COPY bin/prefill-node bin/decode-node /opt/millrace/bin/
+COPY share/doc /opt/millrace/share/doc
+COPY bin/millctl bin/prefill-node bin/decode-node /opt/millrace/bin/
 ENV PATH=/opt/millrace/bin:${PATH}
 USER 65532:65532
 CMD ["decode-node", "--help"]

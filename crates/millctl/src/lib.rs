@@ -19,6 +19,7 @@ mod context;
 mod contexts;
 mod dates;
 mod demo;
+mod docs;
 mod doctor;
 mod download;
 pub mod exit;
@@ -130,6 +131,8 @@ enum Command {
     /// Name clusters and switch between them
     #[command(subcommand)]
     Context(contexts::ContextCommand),
+    /// Print a page of the manual, or its table of contents
+    Docs(docs::DocsArgs),
     /// Print or install shell completions
     Completion(completion::Completion),
     /// Run a cluster, talk to it, kill its leader in the middle of a response, and stop it
@@ -189,6 +192,7 @@ fn run(cli: Cli) -> Result<()> {
             Command::Top(args) => top::run(args).await,
             Command::Doctor(args) => doctor::run(args).await,
             Command::GpuCheck(args) => gpu_check::run(args),
+            Command::Docs(args) => docs::run(&args),
             Command::Completion(args) => completion::run(args),
             Command::Demo(args) => demo::run(args).await,
         }

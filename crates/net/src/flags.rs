@@ -20,7 +20,7 @@ use crate::telemetry::tell;
 
 /// `PROGRAM --completion SHELL` prints a completion script. `millctl completion` calls it.
 pub const COMPLETION_FLAG: &str = "--completion";
-const SEE_ALSO: &str = "docs/from-vllm.md lists the vLLM flags that Millrace takes";
+const SEE_ALSO: &str = "`millctl docs from-vllm` lists the vLLM flags that Millrace takes";
 
 /// Parses the process's arguments, or exits as clap does.
 #[must_use]

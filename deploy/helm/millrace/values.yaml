@@ -1,4 +1,4 @@
-# A first install needs image.repository and one entry in models. See docs/kubernetes.md.
+# A first install needs image.repository and one entry in models. See `millctl docs kubernetes`.
 
 image:
   # Prefix of the images REPOSITORY/control, REPOSITORY/node-cpu and REPOSITORY/node-cuda.

@@ -1,4 +1,4 @@
-# For a Prometheus whose job "millrace" scrapes every --health port. docs/observability.md says what to do about each alert.
+# For a Prometheus whose job "millrace" scrapes every --health port. `millctl docs observability` says what to do about each alert.
 groups:
   - name: millrace
     rules:
