@@ -1,11 +1,10 @@
 """Traces, metrics, alerts, the dashboard and the live page, against a real collector, Prometheus and Chromium.
 
-`make test-observability` runs it. With SCREENSHOT=FILE, it saves the README's picture of the page.
+`make test-observability` runs it.
 """
 
 import itertools
 import json
-import os
 import re
 import secrets
 import shutil
@@ -23,7 +22,6 @@ from playwright.sync_api import expect, sync_playwright
 
 HERE = Path(__file__).parent
 CHART = HERE / "../../deploy/helm/millrace"
-SCREENSHOT = os.environ.get("SCREENSHOT")
 SYSTEM = "You answer questions about water mills, in one short sentence and in plain words. " * 3
 CALLER_SPAN = "00000000000000ff"
 
@@ -305,7 +303,7 @@ class Running(unittest.TestCase):
             expect(page.locator(".member.leader")).to_have_count(1)
             self.load(9, max_tokens=24)
 
-            text = "What does a water mill do? Answer briefly." if SCREENSHOT else "<img src=x onerror=alert(1)> <b>hi"
+            text = "<img src=x onerror=alert(1)> <b>hi"
             page.get_by_label("Message").fill(text)
             page.get_by_role("button", name="Send").click()
             expect(page.locator(".went")).to_contain_text(re.compile(r"prefill-\d → decode-\d .* TTFT \d"))
@@ -316,12 +314,9 @@ class Running(unittest.TestCase):
             phases = ["read", "tokenize", "route", "queue", "prefill", "kv.transfer", "decode"]
             expect(page.locator("#waterfall .phase")).to_contain_text(phases)
             self.load(6, max_tokens=12)
-            page.get_by_role("button", name="New chat").click(trial=bool(SCREENSHOT))
-            expect(page.locator(".message")).to_have_count(2 if SCREENSHOT else 0)
+            page.get_by_role("button", name="New chat").click()
+            expect(page.locator(".message")).to_have_count(0)
             expect(page.locator("#flows path")).not_to_have_count(0)
-            if SCREENSHOT:
-                page.wait_for_timeout(1200)
-                page.screenshot(path=SCREENSHOT, full_page=True)
 
             request_id, victim = self.migrate("tell me a long story")
             expect(page.locator(f".node[data-node={victim}]:not(.down)")).to_have_count(0)
