@@ -1,4 +1,7 @@
-"""Writes docs/cli.md from the programs' --help. The binaries are those in MILLRACE_BIN, or in target/release."""
+"""Writes docs/cli.md and a page for each program in docs/cli from their --help.
+
+The binaries are those in MILLRACE_BIN, or in target/release.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Iterator
 
-PAGE = Path(__file__).resolve().parent / "cli.md"
+DOCS = Path(__file__).resolve().parent
 PROGRAMS = ["millctl", "coordinator", "prefill-node", "decode-node", "millproxy", "millload"]
 # An option that this many commands of a program have, word for word, is described once.
 SHARED_MIN = 3
@@ -21,8 +24,11 @@ TIMEOUT_S = 60
 INTRO = """\
 # CLI reference
 
-`make docs` generates this page from the programs' `--help`; to change it, edit the doc comments of their arguments.
+`make docs` generates these pages from the programs' `--help`; to change them, edit the doc comments of their arguments.
 Every command takes `-h` and `--help`, and every program `-V` and `--version`.
+
+| Program | Purpose |
+|---|---|
 """
 
 
@@ -144,7 +150,7 @@ def table(options: list[Option]) -> str:
 
 def section(command: Command, shared: list[Option], earlier: list[Command]) -> Iterator[str]:
     """The paragraphs of one command. One with the options of an earlier program refers to that."""
-    yield f"{'#' * (len(command.name.split()) + 1)} {command.name}"
+    yield f"{'#' * len(command.name.split())} {command.name}"
     yield from (prose(paragraph.rstrip(".") + ".") for paragraph in command.about)
     if command.subcommands:
         yield "Commands: " + ", ".join(link(word, f"{command.name} {word}") for word in command.subcommands) + "."
@@ -152,7 +158,7 @@ def section(command: Command, shared: list[Option], earlier: list[Command]) -> I
         yield "\n".join(["```text", *command.usage, *(f"$ {example}" for example in command.examples), "```"])
     twin = next((other for other in earlier if other.options == command.options), None)
     if twin and command.options:
-        yield f"The options are those of {link(twin.name, twin.name)}."
+        yield f"The options are those of [{twin.name}]({twin.name}.md)."
         return
     if own := [option for option in command.options if option not in shared]:
         yield table(own)
@@ -160,39 +166,53 @@ def section(command: Command, shared: list[Option], earlier: list[Command]) -> I
         yield f"{link('Shared options', command.name.split()[0] + ' shared options')}: {', '.join(names)}."
 
 
-def page(binaries: Path) -> str:
-    paragraphs = [INTRO.strip(), "Programs: " + ", ".join(link(program, program) for program in PROGRAMS) + "."]
+def program_page(commands: list[Command], earlier: list[Command]) -> str:
+    root, *below = commands
+    shared = shared_options(commands)
+    paragraphs = list(section(root, shared, earlier))
+    if shared:
+        paragraphs += [f"## {root.name} shared options", "Each command lists those that it takes.", table(shared)]
+    for command in below:
+        paragraphs += section(command, shared, earlier)
+    return "\n\n".join(paragraphs) + "\n"
+
+
+def pages(binaries: Path) -> dict[str, str]:
+    """The text of the index and of each program's page, by path below docs/."""
+    made = {"cli.md": INTRO}
     earlier: list[Command] = []
     for program in PROGRAMS:
-        root, *below = walk(binaries, program)
-        shared = shared_options([root, *below])
-        paragraphs += section(root, shared, earlier)
-        if shared:
-            paragraphs += [f"### {program} shared options", "Each command lists those that it takes.", table(shared)]
-        for command in below:
-            paragraphs += section(command, shared, earlier)
-        earlier.append(root)
-    return "\n\n".join(paragraphs) + "\n"
+        commands = list(walk(binaries, program))
+        made[f"cli/{program}.md"] = program_page(commands, earlier)
+        made["cli.md"] += f"| [{program}](cli/{program}.md) | {prose(commands[0].about[0].rstrip('.'))} |\n"
+        earlier.append(commands[0])
+    return made
+
+
+def difference(name: str, fresh: str) -> str:
+    stored = (DOCS / name).read_text(encoding="utf-8") if (DOCS / name).exists() else ""
+    return "".join(difflib.unified_diff(stored.splitlines(True), fresh.splitlines(True), name, "--help"))
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="write nothing; fail with a diff if the page is stale")
+    parser.add_argument("--check", action="store_true", help="write nothing; fail with a diff if a page is stale")
     args = parser.parse_args()
     try:
-        fresh = page(Path(os.environ.get("MILLRACE_BIN") or PAGE.parent.parent / "target/release").resolve())
+        fresh = pages(Path(os.environ.get("MILLRACE_BIN") or DOCS.parent / "target/release").resolve())
     except Failure as error:
         print(f"generate_cli: {error}", file=sys.stderr)
         return 2
     if not args.check:
-        PAGE.write_text(fresh, encoding="utf-8")
+        (DOCS / "cli").mkdir(exist_ok=True)
+        for name, text in fresh.items():
+            (DOCS / name).write_text(text, encoding="utf-8")
         return 0
-    stored = PAGE.read_text(encoding="utf-8") if PAGE.exists() else ""
-    if stored == fresh:
-        return 0
-    sys.stdout.writelines(difflib.unified_diff(stored.splitlines(True), fresh.splitlines(True), "cli.md", "--help"))
-    print("generate_cli: docs/cli.md is stale; run `make docs`", file=sys.stderr)
-    return 1
+    if stale := "".join(difference(name, text) for name, text in fresh.items()):
+        sys.stdout.write(stale)
+        print("generate_cli: the CLI reference is stale; run `make docs`", file=sys.stderr)
+        return 1
+    return 0
 
 
 if __name__ == "__main__":

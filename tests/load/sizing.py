@@ -1,7 +1,7 @@
 """Simulated goodput per GPU of elastic roles, aggregated nodes and the best fixed split, and the simulator's own speed.
 
 Each cell is one `millload size --devices N`: the highest rate at which 90 % of the requests meet the SLO. Simulations
-are deterministic, so only the last line, the speed, needs a quiet machine. Method and results: docs/sizing.md.
+are deterministic, so only the last line, the speed, needs a quiet machine. Results: docs/benchmarks.md.
 """
 
 from __future__ import annotations
