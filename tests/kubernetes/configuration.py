@@ -15,7 +15,9 @@ from release import CHART, Release
 from shell import CHECKOUT, Failure, check, run, wait_for
 
 MINIMAL = "--set=image.repository=example.com/millrace,models.a.huggingFace=org/a"
-RELEASED_VALUES = CHECKOUT / "tests/data/released/9a27f77/chart-values.yaml"
+RELEASES = CHECKOUT / "tests/data/released"
+# f7d2599 had no chart.
+RELEASED_CHARTS = ("9a27f77", "d5ab9fd")
 DIGEST = "sha256:" + "0" * 64
 ROLES = ("prefill", "decode")
 WRONG_VALUES = {
@@ -103,12 +105,16 @@ def check_refused(setting: str, pattern: str) -> None:
 
 def released_values() -> None:
     """`helm upgrade --reuse-values` gives the new templates the defaults of the chart that it replaces."""
+    cases = ((), OPTIONS, (*OPTIONS, *NEWER_OPTIONS, *CUSTOM_RESOURCES))
+    today = {settings: specs_of(*settings) for settings in cases}
     with tempfile.TemporaryDirectory() as folder:
         reused = shutil.copytree(CHART, Path(folder, "chart"))
-        shutil.copy(RELEASED_VALUES, reused / "values.yaml")
-        for settings in ((), OPTIONS, (*OPTIONS, *NEWER_OPTIONS, *CUSTOM_RESOURCES)):
-            old, new = specs_of(*settings, chart=reused), specs_of(*settings)
-            check(old == new, f"{settings}: {[name for name in new if old.get(name) != new[name]]} differ")
+        for commit in RELEASED_CHARTS:
+            shutil.copy(RELEASES / commit / "chart-values.yaml", reused / "values.yaml")
+            for settings, new in today.items():
+                old = specs_of(*settings, chart=reused)
+                differing = [name for name in {*old, *new} if old.get(name) != new.get(name)]
+                check(old == new, f"with the values of {commit} and {settings}, {differing} differ")
 
 
 def gpu_defaults() -> None:

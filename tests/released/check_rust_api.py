@@ -39,6 +39,16 @@ def extract(repository: Path, commit: str, to: Path) -> None:
     subprocess.run(["tar", "-x", "-C", str(to)], input=archive.stdout, check=True)
 
 
+def releases() -> list[str]:
+    return sorted(folder.name for folder in (ROOT / "tests/data/released").iterdir())
+
+
+def with_todays_profiles(manifest: str) -> str:
+    """Cargo reuses a compiled dependency only under the same profile. Profiles are the last tables of a manifest."""
+    _, start, profiles = (ROOT / "Cargo.toml").read_text().partition("\n[profile.")
+    return manifest.partition(start)[0] + start + profiles
+
+
 def dependencies(today: Any) -> list[str]:
     """Today's library crates, and every external dependency with all the features that any member turns on."""
     lines = []
@@ -73,11 +83,10 @@ def check(repository: Path, commit: str, today: Any) -> bool:
     shutil.rmtree(package, ignore_errors=True)
     extract(repository, commit, package / "source")
     release = metadata(package / "source")
-    profiles = (ROOT / "Cargo.toml").read_text().partition("\n[profile.")
     tables = targets(release)
     head = f'[workspace]\n[package]\nname = "release-{commit}"\nedition = "2024"\n[lints.rust]\nwarnings = "allow"'
-    manifest = "\n".join([head, "[dependencies]", *dependencies(today), *tables]) + "".join(profiles[1:])
-    (package / "Cargo.toml").write_text(manifest)
+    manifest = "\n".join([head, "[dependencies]", *dependencies(today), *tables])
+    (package / "Cargo.toml").write_text(with_todays_profiles(manifest))
     shutil.copy(ROOT / "Cargo.lock", package)
     env = dict(os.environ, CARGO_TARGET_DIR=today["target_directory"])
     for target in (target for old in release["packages"] for target in old["targets"] if "bin" in target["kind"]):
@@ -92,9 +101,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repository", type=Path, default=ROOT, help="a clone that has the releases")
     args = parser.parse_args()
-    commits = sorted(folder.name for folder in (ROOT / "tests/data/released").iterdir())
     today = metadata(ROOT)
-    results = [check(args.repository, commit, today) for commit in commits]
+    results = [check(args.repository, commit, today) for commit in releases()]
     sys.exit(0 if all(results) else 1)
 
 

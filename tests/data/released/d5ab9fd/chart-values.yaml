@@ -1,0 +1,258 @@
+# A first install needs image.repository and one entry in models. See docs/kubernetes.md.
+
+image:
+  # Prefix of the images REPOSITORY/control, REPOSITORY/node-cpu and REPOSITORY/node-cuda.
+  repository: ""
+  # Defaults to the chart's appVersion.
+  tag: ""
+  # Pins each image that the release runs, such as {control: "sha256:...", node-cuda: "sha256:..."}.
+  digests: {}
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# Each model gets a prefill pool and a decode pool. Give it either huggingFace or volume.
+models: {}
+#  smollm2:
+#    huggingFace: HuggingFaceTB/SmolLM2-135M-Instruct  # ORG/NAME[@REVISION]; every pod downloads it
+#    downloadSize: 300MB                # requested as ephemeral storage, so that a pod lands on a disk with space
+#  llama:
+#    volume:                            # any volume source; mounted read-only
+#      persistentVolumeClaim: {claimName: models}
+#    path: llama-3-8b                   # directory or GGUF file in the volume; defaults to its root
+#    servedName: meta-llama/Llama-3-8B  # "model" in requests; defaults to the key
+#    dtype: bf16                        # or f32
+#    kvDtype: bf16                      # or f32, int8 (CPU), fp8 (GPU); defaults to dtype
+#    blockTokens: 16
+#    draftModel: {path: llama-3-1b}     # for the decode pool: in this volume, or with its own volume or huggingFace
+#    lora:
+#      modules:                         # LoRA adapters, by the name that requests give as "model"
+#        sql: {path: adapters/sql}      # in this volume; an absolute path is in the pools' extraVolumeMounts
+#        chat: {huggingFace: org/name}  # every node downloads it
+#      maxLoras: 8                      # in a node's memory
+#      maxLoraRank: 256
+#    prefill: {replicas: 4}             # overrides the pool defaults below
+#    decode: {gpu: true, kvCacheSize: 16GiB}
+
+huggingFace:
+  # A Secret with the key "token", for gated and private models.
+  tokenSecret: ""
+  # A mirror of the Hub.
+  endpoint: ""
+  # More environment for the download, such as HTTPS_PROXY.
+  extraEnv: []
+
+# coordinator, proxy, prefill and decode also take extraArgs, extraEnv, extraVolumes, extraVolumeMounts,
+# podAnnotations, podLabels, nodeSelector, tolerations, affinity, topologySpreadConstraints, priorityClassName,
+# runtimeClassName and serviceAccountName.
+
+coordinator:
+  # 1, 3, 5 or 7.
+  replicas: 3
+  resources:
+    requests: {cpu: 250m, memory: 1Gi}
+    limits: {memory: 1Gi}
+  storage:
+    size: 8Gi
+    # Empty selects the default StorageClass.
+    className: ""
+  # Holds the cluster's protocol version, so that an upgrade can be rolled back. 0 means no limit.
+  protocolMax: 0
+  # Pause between pods in a rollout, so that DNS caches learn each new address.
+  minReadySeconds: 30
+  # After SIGTERM: time to keep serving while not ready, then time for running requests to finish.
+  # The proxy resumes the remaining streams on another coordinator.
+  shutdownDelaySeconds: 2
+  drainSeconds: 10
+
+proxy:
+  replicas: 2
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 1Gi}
+  # Must cover the time that your load balancer takes to stop sending to a terminating pod.
+  shutdownDelaySeconds: 10
+  # Must cover your longest response: a stream cannot move to another proxy.
+  drainSeconds: 300
+
+# Defaults of every model's prefill pool. With 0 replicas, decode nodes prefill too.
+prefill:
+  replicas: 1
+  # Uses the CUDA image and one nvidia.com/gpu per rank.
+  gpu: false
+  # Each replica is one node of tensorParallelSize x pipelineParallelSize ranks.
+  tensorParallelSize: 1
+  pipelineParallelSize: 1
+  # Gives each tensor rank whole experts.
+  enableExpertParallel: false
+  # Pods among which a replica's ranks are divided. Above 1 the pool is a LeaderWorkerSet, whose controller you install.
+  nnodes: 1
+  # Keeps the pool's nodes in its role, as for unlike hardware. Otherwise roles follow the load.
+  pinRole: false
+  # Prompt tokens in one step. 0 lets the node choose: 256 on a CPU, and 2048 or 8192 by the size of its GPU.
+  maxNumBatchedTokens: 0
+  # A size such as 8GiB, or auto: derived from the memory limit, or on a GPU from gpuMemoryUtilization.
+  kvCacheSize: auto
+  # Share of the GPU's memory for weights, activations and the KV pool.
+  gpuMemoryUtilization: 0.9
+  # Host memory for KV on a GPU, such as 200GiB, including a copy of the GPU's pool. Empty: twice that pool, within the memory limit.
+  kvHostSize: ""
+  # QUIC connections that carry KV to each peer, 1 to 8; 0 takes one per four cores, at most 4.
+  dataConnections: 0
+  kvDisk:
+    # With a size such as 100GiB, each pod also keeps so much KV on disk. Without claim or volume it ends with the pod.
+    size: ""
+    # With a size such as 120Gi, each pod has its own PersistentVolumeClaim, and the pool is a StatefulSet.
+    claim: {size: "", className: ""}
+    # Or a volume source, such as a claim or a hostPath. Pods that share it each lock a directory, which their successor takes over.
+    volume: {}
+    # Such directories in the volume. 0 takes replicas, or maxReplicas. For a hostPath, set the pods per machine.
+    slots: 0
+  # A node runs one compute thread per requested CPU, rounded up. While the memory limit is this default, a GPU pool gets
+  # 2 CPUs and 32Gi per GPU instead, or the memory that kvHostSize needs.
+  resources:
+    requests: {cpu: 1, memory: 2Gi}
+    limits: {memory: 2Gi}
+  # Swap the numbers if there is no spare GPU or memory for one more pod.
+  rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  autoscaling:
+    enabled: false
+    minReplicas: 1
+    maxReplicas: 8
+    # recommended follows millrace_pool_recommended_nodes, and perPod the target below. Both need a metrics adapter.
+    # Empty: recommended, unless there is a target or the pool already scales per pod.
+    signal: ""
+    # Mean of millrace_node_queued_tokens per pod; empty takes 2048.
+    target: ""
+
+# Defaults of every model's decode pool.
+decode:
+  replicas: 2
+  gpu: false
+  tensorParallelSize: 1
+  pipelineParallelSize: 1
+  enableExpertParallel: false
+  nnodes: 1
+  pinRole: false
+  maxNumBatchedTokens: 0
+  kvCacheSize: auto
+  gpuMemoryUtilization: 0.9
+  kvHostSize: ""
+  dataConnections: 0
+  kvDisk: {size: "", claim: {size: "", className: ""}, volume: {}, slots: 0}
+  resources:
+    requests: {cpu: 1, memory: 2Gi}
+    limits: {memory: 2Gi}
+  rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  autoscaling:
+    enabled: false
+    minReplicas: 2
+    maxReplicas: 8
+    signal: ""
+    # Mean of millrace_node_kv_cache_usage_ratio per pod; empty takes 700m.
+    target: ""
+
+# KV storage that all prefill and decode pods mount. It outlives the pods.
+kvShared:
+  # A volume source, such as a ReadWriteMany persistentVolumeClaim. It must be writable by user 65532.
+  volume: {}
+  size: 100GiB
+
+service:
+  type: ClusterIP
+  port: 8080
+  # For NodePort and LoadBalancer. 0 lets Kubernetes choose.
+  nodePort: 0
+  annotations: {}
+
+# An Ingress for the Service. Turn off your controller's response buffering, and raise its timeouts and body limit.
+ingress:
+  enabled: false
+  className: ""
+  annotations: {}
+  hosts: []
+  #  - host: llm.example.com
+  #    paths: [{path: /v1, pathType: Prefix}]  # defaults to all paths
+  tls: []
+  #  - {secretName: llm-tls, hosts: [llm.example.com]}
+
+# A Gateway API HTTPRoute for the Service.
+httpRoute:
+  enabled: false
+  annotations: {}
+  parentRefs: []
+  #  - {name: public, namespace: gateways}
+  hostnames: []
+  # Defaults to all paths.
+  matches: []
+  # 0s lifts the gateway's limit on the length of a response. Empty leaves that limit.
+  requestTimeout: 0s
+
+# For workload identity or image pull secrets. No pod calls the Kubernetes API, so none mounts a token.
+serviceAccount:
+  create: false
+  # Defaults to the release's name with create, and otherwise to the namespace's default account.
+  name: ""
+  annotations: {}
+
+api:
+  # A Secret with the key "api-key". Without it, anyone who can reach the Service can use it.
+  keySecret: ""
+  # A kubernetes.io/tls Secret. With it, the Service speaks HTTPS.
+  tlsSecret: ""
+  # A Secret with the key "admin-key", which opens the live page at /ui and all of /metrics on the Service.
+  adminKeySecret: ""
+
+# Mutual TLS inside the cluster, with one certificate per role.
+certificates:
+  # chart or cert-manager. Tools that only render charts, such as Argo CD, need cert-manager.
+  source: chart
+  # chart: raise this to issue new certificates from the same CA. Pods reload them without a restart.
+  generation: 1
+  days: 365
+  # cert-manager: an issuer that fills ca.crt. If empty, the chart creates a CA issuer.
+  issuerRef: {}
+
+networkPolicy:
+  enabled: true
+  # NetworkPolicy peers that may reach the API and the metrics ports. Empty allows all.
+  apiFrom: []
+  metricsFrom: []
+  # Peers that may reach the coordinators' API port past the proxy, such as an endpoint picker and its gateway. Empty allows none.
+  gatewayFrom: []
+
+podDisruptionBudgets: true
+
+backup:
+  # A volume source. If set, a CronJob saves snapshots of the coordinators' state to it.
+  volume: {}
+  schedule: "0 3 * * *"
+  # A snapshot in that volume from which to fill empty coordinator volumes. Unset it after the restore.
+  restore: ""
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+log:
+  format: json
+  filter: info
+
+monitoring:
+  # podMonitor and alerts need the Prometheus Operator.
+  podMonitor: false
+  interval: 30s
+  alerts: false
+  # A ConfigMap for Grafana's dashboard sidecar.
+  dashboard: false
+  # Added to all three, for example the release label that your Prometheus selects by.
+  labels: {}
+  # OTEL_* variables for every server.
+  otel: {}
+  #  OTEL_EXPORTER_OTLP_ENDPOINT: http://otel-collector.monitoring:4318
+
+clusterDomain: cluster.local
+fullnameOverride: ""
