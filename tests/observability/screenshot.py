@@ -20,7 +20,7 @@ from playwright.sync_api import Page, expect, sync_playwright
 
 NODES = ["prefill-1", "prefill-2", "decode-1", "decode-2"]
 TOPICS = ["water mills", "canals", "bridges", "wind turbines", "dams", "lighthouses"]
-QUESTION = "What is the capital of France?"
+QUESTION = "What is a load balancer? Answer in one sentence."
 # The period of the load's rise and fall.
 WAVE_S = 400
 
@@ -43,7 +43,7 @@ def chat_and_shoot(page: Page, url: str, out: Path) -> None:
     page.get_by_label("Admin key").fill(ADMIN_KEY)
     page.get_by_role("button", name="Use in this tab").click()
     expect(page.locator(".node[data-state=up]")).to_have_count(len(NODES))
-    # A model this small answers sensibly only without sampling.
+    # Greedy decoding makes the answer repeatable. A model this small is often wrong, so read it in the picture.
     page.route(
         "**/v1/chat/completions",
         lambda route: route.continue_(post_data={**route.request.post_data_json, "temperature": 0}),
