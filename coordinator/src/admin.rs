@@ -162,7 +162,7 @@ impl Admin {
             Query::Members { op, passed_on } => self.members_op(&op, passed_on).await?,
             Query::Member => self.member(),
             Query::CacheLookup(text) => self.cache_lookup(&text)?,
-            Query::CacheStat { model } => self.cache_stat(model.as_deref())?,
+            Query::CacheStat { model } => self.cache_stat(model.as_deref()).await?,
             Query::AcceptsModel { offer } => json!(self.models().accepting(&offer).is_some()),
             Query::RouteExplain(text) => self.route_explain(&text)?,
             Query::RouteDecisions(which) => self.route_decisions(&which).await?,

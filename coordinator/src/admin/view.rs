@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use millrace_core::cluster::Node;
+use millrace_core::cluster::{Cluster, Node};
 use millrace_core::holders::BLOCKS_MAX;
 use millrace_core::ids::ReplicaId;
 use millrace_core::message::{Hits, StoreLoad};
@@ -179,9 +179,18 @@ impl Admin {
     }
 
     /// What the index holds.
-    pub(super) fn cache_stat(&self, model: Option<&str>) -> Result<Value, String> {
+    pub(super) async fn cache_stat(&self, model: Option<&str>) -> Result<Value, String> {
         self.check_filter(model)?;
-        let cluster = self.proposer.cluster.read();
+        let (stat, holders) = {
+            let cluster = self.proposer.cluster.read();
+            (self.index_stat(&cluster, model), cluster.holders().clone())
+        };
+        // Counting can read the whole index, which must hold up neither the log nor placement.
+        let blocks = tokio::task::spawn_blocking(move || holders.blocks()).await.map_err(|error| error.to_string())?;
+        Ok(with(json!({"blocks": blocks}), stat))
+    }
+
+    fn index_stat(&self, cluster: &Cluster, model: Option<&str>) -> Value {
         let holders = cluster.holders();
         let mut hits = Hits::default();
         let per_node: Vec<Value> = cluster
@@ -202,8 +211,7 @@ impl Admin {
             .collect();
         let (drift, audit) = (holders.drift(), cluster.audit());
         let differing: Vec<Value> = audit.differing().map(|(id, entry)| json!({"replica": id.0, "entry": entry})).collect();
-        Ok(json!({
-            "blocks": holders.blocks(),
+        json!({
             "holders": holders.locations(),
             "holders_max": BLOCKS_MAX,
             "applied": cluster.applied(),
@@ -211,6 +219,6 @@ impl Admin {
             "replicas": {"agreed": audit.agreed(), "differing": differing},
             "hits": hits_json(&hits),
             "nodes": per_node,
-        }))
+        })
     }
 }

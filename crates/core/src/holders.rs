@@ -288,11 +288,16 @@ impl Holders {
         self.drift
     }
 
-    /// Different blocks in the tables, those of dead nodes included that no sweep has reached yet. O(shards). For an operator only:
-    /// replicas may differ in it.
+    /// Different blocks that living nodes hold. O(shards), but O(blocks) from a node's end until it has been swept,
+    /// so count a clone where others wait for the index.
     #[must_use]
     pub fn blocks(&self) -> usize {
-        self.shards.iter().map(|shard| shard.len()).sum()
+        if self.incarnations.dead_locations() == 0 {
+            return self.shards.iter().map(|shard| shard.len()).sum();
+        }
+        let alive = |location: &Location| self.incarnations.owner(location.holder()).is_some();
+        let all = self.shards.iter().flat_map(|shard| shard.iter());
+        all.filter(|(_, locations)| locations.as_slice().iter().any(alive)).count()
     }
 
     /// Names the first invariant that does not hold. O(locations).

@@ -174,7 +174,7 @@ fn the_dead_are_gone_at_once_and_swept_later() {
     holders.drop_node(NodeId(1));
     holders.begin(NodeId(1));
     holders.validate().unwrap();
-    assert_eq!((holders.locations(), holders.blocks()), (50, 75));
+    assert_eq!((holders.locations(), holders.blocks()), (50, 50));
     assert_eq!((holders.of(&block(0)), holders.of(&block(30))), (vec![], vec![NodeId(2)]));
     stored(&mut holders, 1, 40..60);
     for step in 0..SHARDS {
