@@ -74,16 +74,17 @@ class Release:
         self.helm("upgrade", "--install", "millrace", CHART, *self.values({}))
         self.settle()
 
-    def revert(self, *names: str) -> None:
-        """Upgrades without these settings."""
-        for name in names:
-            del self.settings[name]
-        self.upgrade({})
+    def reset(self) -> None:
+        """Upgrades back to the values of the first install."""
+        if self.settings:
+            self.settings.clear()
+            self.upgrade({})
 
     def settle(self) -> None:
         """Waits until every workload has rolled out and the old pods are gone."""
-        wait_for("the rollout", self.is_settled, 2)
-        self.url = self.url or f"http://{wait_for('the address of the Service', self.address)}:8080"
+        wait_for("the rollout", self.is_settled)
+        scheme = "https" if self.settings.get("api.tlsSecret") else "http"
+        self.url = f"{scheme}://{wait_for('the address of the Service', self.address)}:8080"
 
     def is_settled(self) -> bool:
         wanted = 0

@@ -19,6 +19,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Iterator
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "deploy"))
 
@@ -53,7 +54,7 @@ SCENARIOS = {
     "errors": configuration.errors,
     "replace-model": scenarios.replace_model,
 }
-SHORT = {"chart", "notes", "files", "metrics", "forget", "kill", "restart"}
+SHORT = ("chart", "notes", "files", "metrics", "forget", "kill", "restart")
 # These use the container runtime, images or ports of the private cluster.
 PRIVATE_ONLY = {"notes", "forget", "kill", "upgrade", "https", "errors"}
 VALUES = Path(__file__).with_name("values.yaml")
@@ -61,7 +62,10 @@ VALUES = Path(__file__).with_name("values.yaml")
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("scenarios", nargs="*", help=f"short, or any of: {', '.join(SCENARIOS)} (default: all)")
+    parser.add_argument(
+        "scenarios", nargs="*", help="short, or names to run in this order after install (default: all)"
+    )
+    parser.add_argument("--list", action="store_true", help="only print the names of the scenarios, one a line")
     parser.add_argument("--bin", type=Path, default=CHECKOUT / "target/release", help="folder of the built binaries")
     parser.add_argument("--kubeconfig", type=Path, help="use a temporary namespace on this cluster instead")
     parser.add_argument("--values", type=Path, help="for --kubeconfig: values with the image and a reachable Service")
@@ -80,21 +84,30 @@ def parse_arguments() -> argparse.Namespace:
     available = [name for name in SCENARIOS if not (args.kubeconfig and name in PRIVATE_ONLY)]
     if unknown := set(args.scenarios) - {"short", *available}:
         parser.error(f"no scenario {', '.join(sorted(unknown))} on this cluster; choose from {', '.join(available)}")
-    chosen = {"install", *(args.scenarios or available), *(SHORT if "short" in args.scenarios else ())}
-    args.scenarios = [name for name in available if name in chosen]
+    chosen = [name for word in args.scenarios or available for name in (SHORT if word == "short" else [word])]
+    args.scenarios = [name for name in dict.fromkeys(["install", *chosen]) if name in available]
     return args
+
+
+@contextlib.contextmanager
+def timed(what: str) -> Iterator[None]:
+    started = time.monotonic()
+    yield
+    print(f"{what}: ok ({time.monotonic() - started:.0f} s)")
 
 
 def run_scenarios(release: Release, names: list[str]) -> None:
     for name in names:
-        started = time.monotonic()
         print(f"{name} ...")
         try:
-            SCENARIOS[name](release)
+            if name != "install":
+                with timed("  prepare"):
+                    scenarios.prepare(release)
+            with timed(name):
+                SCENARIOS[name](release)
         except Failure as error:
             release.report()
             raise Failure(f"{name} FAILED: {error}") from error
-        print(f"{name}: ok ({time.monotonic() - started:.0f} s)")
     print(f"test result: ok. {len(names)} scenarios passed")
 
 
@@ -117,7 +130,7 @@ def on_private_cluster(args: argparse.Namespace, work: Path) -> None:
     os.umask(0o022)
     sandbox.prepare(work)
     cluster.start_runtime()
-    with ThreadPoolExecutor() as pool:
+    with timed("cluster and images"), ThreadPoolExecutor() as pool:
         building = pool.submit(images.build_all, args.bin)
         cluster.start()
         building.result()
@@ -163,6 +176,9 @@ def keep(release: Release, host_pid: str) -> None:
 
 def main() -> int:
     args = parse_arguments()
+    if args.list:
+        print("\n".join(args.scenarios))
+        return 0
     if args.inside:
         on_private_cluster(args, args.inside)
         return 0

@@ -1,4 +1,7 @@
-"""Operations and faults on a running release. Each leaves 3 coordinators, 2 prefill and 2 decode pods."""
+"""Operations and faults on a running release.
+
+They run in any order. Each begins with what `prepare` establishes, and with whatever KV and tenants the others left.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +24,19 @@ def install(release: Release) -> None:
         release.settle()
         release.helm("upgrade", "millrace", CHART, "--reuse-values")
     release.upgrade({})
-    wait_for("the Service's endpoints", lambda: release.complete()[0] == 200)
-    kinds = sorted(node["kind"] for node in check_quorum(release)["nodes"] if node["usable"])
-    check(kinds == ["decode", "decode", "prefill", "prefill"], f"nodes: {kinds}")
+    check_serving(release)
     release.check_golden(rows=3)
     check(release.complete("wrong-key")[0] == 401, "a wrong API key was accepted")
     for name, pod in release.pods().items():
         check(container(pod)["restartCount"] == 0, f"{name} restarted: {container(pod)}")
     check("smollm2" in release.helm("test", "millrace", "--logs"), "helm test did not reach the model")
     wait_for("helm to delete its test pod", lambda: not release.pods("test"))
+
+
+def prepare(release: Release) -> None:
+    """Undoes the settings of the scenario before."""
+    release.reset()
+    check_serving(release)
 
 
 def notes(release: Release) -> None:
@@ -83,18 +90,15 @@ def kv_disk(release: Release) -> None:
     for first, disk in ((1000, {"claim": {"size": "1Gi"}}), (2000, {"volume": shared})):
         release.upgrade({"prefill.kvDisk": {"size": "256MiB", **disk}})
         check_disk_survives(release, list(range(first, first + 100)))
-    release.revert("prefill.kvDisk")
 
 
 def ranks(release: Release) -> None:
     """A prefill pod of two pipeline ranks sends KV to a decode pod of three tensor ranks: SmolLM2 has nine heads."""
     sizes = {"prefill.pipelineParallelSize": 2, "decode.tensorParallelSize": 3}
-    settings: dict[str, object] = {**sizes, "prefill.replicas": 1, "decode.replicas": 1}
-    release.upgrade(settings)
+    release.upgrade({**sizes, "prefill.replicas": 1, "decode.replicas": 1})
     found = {node["kind"]: node["ranks"] for node in check_quorum(release)["nodes"] if node["usable"]}
     check((found["prefill"]["pipeline_parallel_size"], found["decode"]["tensor_parallel_size"]) == (2, 3), str(found))
     release.check_golden()
-    release.revert(*settings)
 
 
 def upgrade(release: Release) -> None:
@@ -191,27 +195,23 @@ def backup(release: Release) -> None:
     release.kubectl("wait", "job/manual", "--for=condition=Complete", "--timeout=120s")
     release.helm("uninstall", "millrace", "--cascade=foreground", "--wait")
     release.kubectl("delete", "pvc", "-l", "app.kubernetes.io/instance=millrace")
-    release.url = ""
     release.upgrade({"backup.restore": "manual.mr"})
     release.upgrade({"backup.restore": ""})
     check_recovered(release, key)
 
 
 def https(release: Release) -> None:
-    cert, key, plain = release.work / "api.crt", release.work / "api.key", release.url
+    cert, key = release.work / "api.crt", release.work / "api.key"
     extensions = f"-addext subjectAltName=IP:{release.address()} -addext basicConstraints=CA:FALSE"
     run(*f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=api {extensions}".split(), "-out", cert, "-keyout", key)
     release.kubectl("create", "secret", "tls", "api-tls", "--cert", cert, "--key", key)
     release.upgrade({"api.tlsSecret": "api-tls"})
-    release.url = plain.replace("http:", "https:")
     with mock.patch.dict(os.environ, SSL_CERT_FILE=str(cert)), streaming(release):
         release.helm("test", "millrace")
-    release.url = plain
-    release.upgrade({"api.tlsSecret": ""})
 
 
 def replace_model(release: Release) -> None:
-    """Adds a model from the Hub, moves the clients to it and removes the old one. Must run last."""
+    """Adds a model from the Hub, moves the clients to it and removes the old one."""
     with streaming(release):
         release.upgrade({"models.gpt2": {"huggingFace": "openai-community/gpt2", "dtype": "f32"}})
         release.check_golden("gpt2")
@@ -220,6 +220,16 @@ def replace_model(release: Release) -> None:
     release.check_golden("gpt2")
     check(release.complete()[0] == 404, "the old model is still served")
     check(all("gpt2" in name for name in release.pods("prefill,decode")), "the old model's pods remain")
+
+
+def check_serving(release: Release) -> None:
+    """Three coordinators, two prefill and two decode nodes answer through the Service."""
+    wait_for("the Service's endpoints", lambda: release.complete()[0] == 200)
+    kinds = sorted(node["kind"] for node in check_quorum(release)["nodes"] if node["usable"])
+    check(kinds == ["decode", "decode", "prefill", "prefill"], f"nodes: {kinds}")
+    stat = release.millctl("cache", "stat")
+    held = [node["blocks"] for node in stat["nodes"]]
+    check(max(held) <= stat["blocks"] <= sum(held), f"{stat['blocks']} blocks in the KV index, but nodes hold {held}")
 
 
 def check_quorum(release: Release, voters: int = 3, reachable: int | None = None) -> Any:
@@ -256,7 +266,12 @@ def check_disk_survives(release: Release, prompt: list[int]) -> None:
         check([disk["up"] for disk in disks] == [True, True], f"not every pod has its disk: {disks}")
         return sum(disk["blocks"] for disk in disks)
 
-    wait_for("two empty disks", lambda: stored() == 0)
+    def evict_all() -> bool:
+        release.millctl("cache", "evict", "--all")
+        return stored() == 0 and release.millctl("cache", "stat")["blocks"] == 0
+
+    # Draining nodes pass their hot prefixes on, so earlier prompts would outlive every rollout.
+    wait_for("two empty disks and an empty KV index", evict_all)
     answer = release.complete(prompt=prompt)[1]["choices"]
     wait_for("the prompt to be stored", lambda: stored() == blocks)
     release.kubectl("rollout", "restart", "deployments,statefulsets", "-l", "millrace/model")
@@ -266,6 +281,7 @@ def check_disk_survives(release: Release, prompt: list[int]) -> None:
     again = release.complete(prompt=prompt)[1]
     cached = again["usage"]["prompt_tokens_details"]["cached_tokens"]
     check(cached == blocks * 16 and again["choices"] == answer, f"no hit after the rollout: {again}")
+    wait_for("the hit to be the disk's", lambda: release.millctl("cache", "stat")["hits"]["disk"] == cached)
     print(f"  {cached} of {len(prompt)} prompt tokens came from a disk after the rollout")
 
 
