@@ -5,6 +5,7 @@
 mod collective;
 mod images;
 pub(crate) mod recurrent;
+pub(crate) mod rope;
 mod row;
 mod shape;
 mod tail;
@@ -214,6 +215,11 @@ pub(crate) trait Loader<B: Backend>: Sync {
     /// The scale of a norm, which a loader of random weights sets to one.
     fn norm_scale(&self, weight: &spec::Weight) -> Result<B::Floats, ModelError> {
         self.floats(weight)
+    }
+
+    fn norm(&self, norm: &spec::Norm) -> Result<Norm<B>, ModelError> {
+        let bias = norm.bias.as_ref().map(|bias| self.floats(bias)).transpose()?;
+        Ok(Norm { weight: self.norm_scale(&norm.weight)?, bias, eps: norm.eps })
     }
 
     fn router(&self, weight: &spec::Weight) -> Result<B::Router, ModelError>;

@@ -20,6 +20,7 @@ mod engine;
 mod error;
 mod fast_paths;
 mod forward;
+mod hyper_connections;
 mod lora;
 mod memory;
 pub mod open;

@@ -81,6 +81,19 @@ pub(crate) fn to_f32(tensor: &Tensor) -> Result<Vec<f32>, ModelError> {
     Ok(values)
 }
 
+/// The RMS norm of the last side of `x`, or its LayerNorm if there is a bias.
+pub(crate) fn norm(x: &Tensor, weight: &Tensor, bias: Option<&Tensor>, eps: f64) -> Result<Tensor, ModelError> {
+    Ok(match bias {
+        None => x.f_rms_norm(weight.size(), Some(weight), eps)?,
+        bias => x.f_layer_norm(weight.size(), Some(weight), bias, eps, false)?,
+    })
+}
+
+/// The RMS norm of the last side, without weights.
+pub(crate) fn unweighted_norm(x: &Tensor, eps: f64) -> Result<Tensor, ModelError> {
+    Ok(x.f_rms_norm([x.size()[x.dim() - 1]], None::<&Tensor>, eps)?)
+}
+
 /// A contiguous tensor as the kernels take it, in numbers of `T`.
 pub(crate) fn on_device<T>(tensor: &Tensor) -> OnDevice<T> {
     assert!(tensor.is_contiguous(), "a kernel does not know strides: {tensor:?}");

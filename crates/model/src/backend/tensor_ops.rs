@@ -1,4 +1,4 @@
-//! What a backend offers to layers that are written once, in LibTorch's operators (`sparse`).
+//! What a backend offers to layers that are written once, in LibTorch's operators (`sparse`, `hyper_connections`).
 
 use tch::{Kind, Tensor};
 
@@ -20,6 +20,9 @@ pub(crate) trait TensorOps: Backend {
 
     /// The norm of `hidden`.
     fn normed_states(&mut self, pass: &mut Self::Pass<'_>, norm: &Norm<Self>) -> Result<Tensor, ModelError>;
+
+    /// The norm of the last side of `x`.
+    fn norm(norm: &Norm<Self>, x: &Tensor) -> Result<Tensor, ModelError>;
 
     /// `linear(x)`, with the adapters of the pass's rows.
     fn matmul(&mut self, linear: &Self::Linear, x: &Tensor) -> Result<Tensor, ModelError>;

@@ -4,7 +4,8 @@
 use millrace_checkpoint::{Activation, DeltaNet as DeltaShape, Experts as MoeShape, GateUp, Latent as MlaShape, QueryScale};
 
 use super::Backend;
-use crate::sparse::{SparseAttention, SparseModel, StreamMix};
+use crate::hyper_connections::{HyperConnections, StreamMix};
+use crate::sparse::{SparseAttention, SparseModel};
 
 /// Added to the sum of a token's expert weights before they are divided by it.
 pub(crate) const ROUTER_SUM_EPS: f32 = 1e-20;
@@ -18,7 +19,8 @@ pub(crate) struct Model<B: Backend> {
     pub(crate) layers: Vec<Layer<B>>,
     /// `None` on all ranks but the leader.
     pub(crate) ends: Option<Ends<B>>,
-    /// Set where the layers' mixers are sparse.
+    pub(crate) hyper_connections: Option<HyperConnections>,
+    /// Set where a layer's mixer is sparse.
     pub(crate) sparse: Option<SparseModel>,
 }
 

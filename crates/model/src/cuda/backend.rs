@@ -19,6 +19,7 @@ use millrace_kernels::{KvSlab, Team};
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
 use crate::backend::recurrent::{self, Segment};
+use crate::backend::rope::{Angles, Rope};
 use crate::backend::weights::{DeltaNet, Ends, Heads, Latent, Layer, LayerInput, Mixer, Mlp, Moe, Norm};
 use crate::backend::{Backend, CacheId, Collective, PassInput, Row, Tail, element};
 use crate::cuda::attention::Attention;
@@ -30,7 +31,6 @@ use crate::cuda::lora::Lora;
 use crate::cuda::plan::{self, Ground, Plan, Spans};
 use crate::cuda::pool::Pool;
 use crate::cuda::residual::Residual;
-use crate::cuda::rope::{Angles, Rope};
 use crate::cuda::sample::{Launched, SamplePlan};
 use crate::cuda::spills::{Landing, Spills};
 use crate::cuda::stream::{OnStream, StepStream};

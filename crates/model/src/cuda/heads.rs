@@ -5,9 +5,9 @@ use tch::{Kind, Tensor};
 
 use crate::ModelError;
 use crate::backend::Collective;
+use crate::backend::rope::Angles;
 use crate::backend::weights::{Heads, Norm};
 use crate::cuda::Cuda;
-use crate::cuda::rope::Angles;
 
 impl Heads<Cuda> {
     /// The projected heads, `[tokens, .., head_dim]`, ending in the values that are cached.

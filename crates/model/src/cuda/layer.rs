@@ -5,10 +5,10 @@ use millrace_kernels::cuda::{GateKind, GatedActivation, Ops};
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
+use crate::backend::rope::Angles;
 use crate::backend::weights::{Bytes, GatedMlp, Heads, Latent, Mlp};
 use crate::cuda::Cuda;
 use crate::cuda::lora::Lora;
-use crate::cuda::rope::Angles;
 use crate::tensors::on_device;
 
 /// RMS norms of each query and each key.

@@ -10,9 +10,9 @@ use millrace_kernels::DecodeShape;
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
+use crate::backend::rope::Angles;
 use crate::cuda::layer::HeadNorms;
 use crate::cuda::plan::SingleTokens;
-use crate::cuda::rope::Angles;
 
 /// The largest number of E4M3. LibTorch would turn larger ones into NaN.
 const FP8_MAX: f64 = 448.0;

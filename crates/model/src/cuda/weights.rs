@@ -82,11 +82,7 @@ impl Bytes for Tensor {
 impl Norm<Cuda> {
     /// The norm of the last side of `x`, computed in f32.
     pub(super) fn apply(&self, x: &Tensor) -> Result<Tensor, ModelError> {
-        let (x, sides) = (x.f_to_kind(Kind::Float)?, self.weight.size());
-        match &self.bias {
-            None => Ok(x.f_rms_norm(&sides, Some(&self.weight), self.eps)?),
-            bias => Ok(x.f_layer_norm(&sides, Some(&self.weight), bias.as_ref(), self.eps, false)?),
-        }
+        tensors::norm(&x.f_to_kind(Kind::Float)?, &self.weight, self.bias.as_ref(), self.eps)
     }
 }
 

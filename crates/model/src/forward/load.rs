@@ -5,15 +5,21 @@ use millrace_checkpoint::{ModelSpec, spec};
 use crate::ModelError;
 use crate::backend::weights::{
     BranchNorms, DeltaNet, DeltaRule, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, LayerEmbeddings, LayerInput, Mixer, Mlp,
-    Model, Moe, Norm,
+    Model, Moe,
 };
 use crate::backend::{Backend, Loader};
-use crate::sparse::{SparseAttention, SparseModel, StreamMix};
+use crate::hyper_connections::{HyperConnections, StreamMix};
+use crate::sparse::{SparseAttention, SparseModel};
 
 pub(crate) fn model<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Result<Model<B>, ModelError> {
     // The largest first: a tensor is in memory twice while it is converted.
     let ends = spec.placement.rank.is_leader().then(|| ends(loader, spec)).transpose()?;
-    Ok(Model { layers: layers(loader, spec)?, ends, sparse: SparseModel::load(loader, spec)? })
+    Ok(Model {
+        layers: layers(loader, spec)?,
+        ends,
+        hyper_connections: HyperConnections::load(loader, spec)?,
+        sparse: SparseModel::load(loader, spec)?,
+    })
 }
 
 fn ends<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Result<Ends<B>, ModelError> {
@@ -21,7 +27,7 @@ fn ends<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Result<Ends<B>
         layer_embeddings: spec.layer_embeddings.as_ref().map(|own| layer_embeddings(loader, own, spec.vocab_size)).transpose()?,
         embedding: loader.linear(&spec.embedding)?,
         head: spec.head.as_ref().map(|head| loader.linear(head)).transpose()?,
-        norm: norm(loader, &spec.norm)?,
+        norm: loader.norm(&spec.norm)?,
         positions: floats_if(loader, &spec.positions)?,
         embedding_scale: spec.embedding_scale,
         logit_softcap: spec.logit_softcap,
@@ -48,10 +54,10 @@ fn layers<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec) -> Result<Vec<
 
 fn layer<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec, index: usize) -> Result<Layer<B>, ModelError> {
     let spec = &model.layers[index];
-    let norm_if = |spec: &Option<spec::Norm>| spec.as_ref().map(|spec| norm(loader, spec)).transpose();
+    let norm_if = |spec: &Option<spec::Norm>| spec.as_ref().map(|spec| loader.norm(spec)).transpose();
     Ok(Layer {
         index,
-        input_norm: norm(loader, &spec.input_norm)?,
+        input_norm: loader.norm(&spec.input_norm)?,
         mixer: match &spec.mixer {
             spec::Mixer::Attention(spec) => Mixer::Attention(Box::new(heads(loader, spec)?)),
             spec::Mixer::Mla(spec) => Mixer::Mla(Box::new(latent(loader, spec)?)),
@@ -63,7 +69,7 @@ fn layer<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec, index: usize) -
         rope: spec.rope,
         output: spec.output.as_ref().map(|output| loader.linear(output)).transpose()?,
         output_norm: norm_if(&spec.output_norm)?,
-        mlp_norm: norm(loader, &spec.mlp_norm)?,
+        mlp_norm: loader.norm(&spec.mlp_norm)?,
         mlp: match &spec.mlp {
             spec::Mlp::Gated(spec) => FeedForward::Dense(Mlp::Gated(gated_mlp(loader, spec)?)),
             spec::Mlp::Gelu(spec) => {
@@ -84,13 +90,13 @@ fn layer<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec, index: usize) -
 }
 
 fn heads<B: Backend>(loader: &impl Loader<B>, spec: &spec::Attention) -> Result<Heads<B>, ModelError> {
-    let both = |[query, key]: &[spec::Norm; 2]| Ok::<_, ModelError>([norm(loader, query)?, norm(loader, key)?]);
+    let both = |[query, key]: &[spec::Norm; 2]| Ok::<_, ModelError>([loader.norm(query)?, loader.norm(key)?]);
     Ok(Heads {
         qkv: loader.linear(&spec.qkv)?,
         norms: spec.qk_norms.as_ref().map(|norms| loader.qk_norms(both(norms)?)).transpose()?,
         wide_norms: spec.wide_qk_norms.as_ref().map(both).transpose()?,
         keys_as_values: spec.keys_as_values,
-        value_norm: spec.value_norm.as_ref().map(|spec| norm(loader, spec)).transpose()?,
+        value_norm: spec.value_norm.as_ref().map(|spec| loader.norm(spec)).transpose()?,
         query_scale: spec.query_scale,
         sinks: floats_if(loader, &spec.sinks)?,
         gated: spec.gated,
@@ -106,10 +112,10 @@ fn latent<B: Backend>(loader: &impl Loader<B>, spec: &spec::Mla) -> Result<Laten
         heads: spec.heads,
         down: loader.linear(&spec.down)?,
         query: match &spec.query_up {
-            Some((query_norm, up)) => Some((norm(loader, query_norm)?, loader.linear(up)?)),
+            Some((query_norm, up)) => Some((loader.norm(query_norm)?, loader.linear(up)?)),
             None => None,
         },
-        norm: norm(loader, &spec.kv_norm)?,
+        norm: loader.norm(&spec.kv_norm)?,
         up: loader.absorbed(spec)?,
     })
 }
@@ -122,7 +128,7 @@ fn delta_net<B: Backend>(loader: &impl Loader<B>, spec: &spec::GatedDeltaNet) ->
         rates: loader.decay_rates(&spec.a_log)?,
         dt_bias: loader.floats(&spec.dt_bias)?,
         skip: floats_if(loader, &spec.skip)?,
-        norm: norm(loader, &spec.norm)?,
+        norm: loader.norm(&spec.norm)?,
     };
     Ok(DeltaNet { input: loader.linear(&spec.ordered_input())?, rule })
 }
@@ -151,10 +157,10 @@ fn moe<B: Backend>(loader: &impl Loader<B>, spec: &spec::Moe) -> Result<Moe<B>, 
 
 fn branch_norms<B: Backend>(loader: &impl Loader<B>, spec: &spec::BranchNorms) -> Result<BranchNorms<B>, ModelError> {
     Ok(BranchNorms {
-        router: norm(loader, &spec.router)?,
-        routed_input: norm(loader, &spec.routed_input)?,
-        routed_output: norm(loader, &spec.routed_output)?,
-        shared_output: norm(loader, &spec.shared_output)?,
+        router: loader.norm(&spec.router)?,
+        routed_input: loader.norm(&spec.routed_input)?,
+        routed_output: loader.norm(&spec.routed_output)?,
+        shared_output: loader.norm(&spec.shared_output)?,
     })
 }
 
@@ -167,28 +173,24 @@ fn layer_embeddings<B: Backend>(
         table: loader.linear(&spec.table.first_rows(vocab_size))?,
         table_scale: spec.table_scale,
         projection: loader.linear(&spec.projection)?,
-        norm: norm(loader, &spec.norm)?,
+        norm: loader.norm(&spec.norm)?,
     })
 }
 
 fn layer_input<B: Backend>(loader: &impl Loader<B>, spec: &spec::LayerInput) -> Result<LayerInput<B>, ModelError> {
     Ok(LayerInput {
         offset: spec.offset,
-        input_norm: norm(loader, &spec.input_norm)?,
+        input_norm: loader.norm(&spec.input_norm)?,
         gate: loader.linear(&spec.gate)?,
         activation: spec.activation,
         output: loader.linear(&spec.output)?,
-        output_norm: norm(loader, &spec.output_norm)?,
+        output_norm: loader.norm(&spec.output_norm)?,
     })
 }
 
 fn gated_mlp<B: Backend>(loader: &impl Loader<B>, spec: &spec::GatedMlp) -> Result<GatedMlp<B>, ModelError> {
     let (gate_up, down) = (loader.linear(&spec.gate_up)?, loader.linear(&spec.down)?);
     Ok(GatedMlp { gate_up, stored: spec.stored, activation: spec.activation, down })
-}
-
-fn norm<B: Backend>(loader: &impl Loader<B>, spec: &spec::Norm) -> Result<Norm<B>, ModelError> {
-    Ok(Norm { weight: loader.norm_scale(&spec.weight)?, bias: floats_if(loader, &spec.bias)?, eps: spec.eps })
 }
 
 fn floats_if<B: Backend>(loader: &impl Loader<B>, weight: &Option<spec::Weight>) -> Result<Option<B::Floats>, ModelError> {

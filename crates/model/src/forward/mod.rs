@@ -3,6 +3,7 @@
 //! All rows of a step form one `[tokens, hidden]` batch without padding. Nothing here asks for a model family's name.
 
 mod images;
+mod layer;
 pub(crate) mod load;
 mod long_rope;
 mod stage;
@@ -22,15 +23,15 @@ use millrace_core::engine::OnLayer;
 use millrace_core::layout::KvLayout;
 use millrace_kernels::{KvSlab, Team};
 
+use self::layer::Activations;
 use self::long_rope::LongRope;
 pub(crate) use self::stage::{RankSetup, Stage, load_stage};
 pub(crate) use self::state_backup::StateBackup;
 use crate::ModelError;
-use crate::backend::weights::{Ends, FeedForward, Layer, Mixer, Model};
+use crate::backend::weights::{Ends, Model};
 use crate::backend::{Backend, Loader, PassInput, Row, Tail, TensorOps};
 use crate::lora::AnyStore;
 use crate::sampler::Output;
-use crate::sparse::SparseModel;
 
 /// A [`Decoder`] of either backend. The engine calls it a few times a step; everything below is dispatched statically.
 pub(crate) trait Forward: Send {
@@ -121,7 +122,8 @@ impl<B: TensorOps> Decoder<B> {
         let mut model = load::model(loader, spec)?;
         loader.finish(&mut backend, &mut model)?;
         let (placement, hidden_size) = (spec.placement.clone(), spec.hidden_size);
-        let stage_width = hidden_size + spec.layer_inputs_width() + model.sparse.as_ref().map_or(0, SparseModel::carried_width);
+        let streams = spec.hyper_connections.as_ref().map_or(1, |own| own.shape.count);
+        let stage_width = streams * hidden_size + spec.layer_inputs_width() + spec.shared_top_k.unwrap_or(0);
         let pages = Arc::new(spec.page_map(layout));
         Ok(Self {
             backend,
@@ -178,36 +180,32 @@ impl<B: TensorOps> Decoder<B> {
     /// Runs the layers. Returns whether hidden states are left for the LM head: not if no row samples, or the step is cancelled.
     fn layers(&mut self, run: &mut Running<'_, '_, B>) -> Result<bool, ModelError> {
         let Self { backend, model, slab, block_tokens, .. } = self;
-        let mut sparse = model.sparse.as_ref().map(|own| own.begin(backend, &mut run.pass, run.input.rows)).transpose()?;
+        let (mut activations, mut tail) = (Activations::begin(model, backend, &mut run.pass, run.input.rows)?, run.input.tail);
         for layer in &model.layers {
             images::apply(backend, &mut run.pass, run.input.rows, self.placement.first_layer + layer.index)?;
             if let Some(backup) = &mut run.backup {
                 let own = self.placement.first_layer + layer.index;
                 self.pages.state_pages(own..own + 1).for_each(|page| backup.save(run.input.rows, page, slab, *block_tokens));
             }
-            match &mut sparse {
-                Some(sparse) => sparse.write_cache(backend, &mut run.pass, layer)?,
-                None => write_cache(backend, &mut run.pass, layer)?,
-            }
+            activations.write_cache(backend, &mut run.pass, layer)?;
             backend.write_back(&mut run.pass, layer, run.report)?;
-            let tail = run.input.tail.filter(|_| layer.index == self.tail_layer);
-            if run.cancelled.get() || tail.is_some_and(|tail| tail.rows.is_empty()) {
+            let is_cached = layer.index >= self.tail_layer;
+            if run.cancelled.get() || is_cached && tail.is_some_and(|tail| tail.rows.is_empty()) {
                 return Ok(false);
             }
-            // A sparse layer has its activations outside the backend, so it keeps all tokens to its end.
-            sparse.iter_mut().try_for_each(|sparse| sparse.update_hidden(backend, &mut run.pass, layer))?;
-            if tail.is_some() {
+            if is_cached && activations.is_empty() && tail.take().is_some() {
                 backend.keep_tail(&mut run.pass)?;
             }
-            if sparse.is_none() {
-                update_hidden(backend, &mut run.pass, layer)?;
-            }
+            activations.update_hidden(backend, &mut run.pass, layer)?;
             backend.poll(&mut run.pass, run.report);
             if run.cancelled.get() {
                 return Ok(false);
             }
         }
-        sparse.map_or(Ok(()), |sparse| sparse.end(backend, &mut run.pass))?;
+        if tail.is_some() {
+            backend.keep_tail(&mut run.pass)?;
+        }
+        activations.end(backend, &mut run.pass)?;
         Ok(true)
     }
 }
@@ -221,49 +219,6 @@ impl<B: Backend> Model<B> {
 /// The output of a [pooled](Row::pooled) pass.
 fn hidden_states(hidden: &tch::Tensor) -> Result<Output, ModelError> {
     Ok(Output::of_logits(hidden.size()[0] as usize, crate::tensors::to_f32(hidden)?))
-}
-
-/// The first half of a layer, up to its new KV or recurrent state.
-fn write_cache<B: Backend>(backend: &mut B, pass: &mut B::Pass<'_>, layer: &Layer<B>) -> Result<(), ModelError> {
-    match &layer.mixer {
-        Mixer::Attention(heads) => backend.qkv(pass, layer, heads),
-        Mixer::Mla(mla) => backend.mla_qkv(pass, layer, mla),
-        Mixer::DeltaNet(net) => backend.delta_net(pass, layer, net),
-        Mixer::Sparse(_) => unreachable!("a sparse pass computes it"),
-        Mixer::Absent => Ok(()),
-    }
-}
-
-/// The second half: attention and the MLP, each added to the hidden states.
-fn update_hidden<B: Backend>(backend: &mut B, pass: &mut B::Pass<'_>, layer: &Layer<B>) -> Result<(), ModelError> {
-    match &layer.mixer {
-        Mixer::Attention(heads) => backend.attend(pass, layer, heads.sinks.as_ref())?,
-        Mixer::Mla(mla) => {
-            backend.attend(pass, layer, None)?;
-            backend.mla_values(pass, mla)?;
-        }
-        Mixer::DeltaNet(_) | Mixer::Sparse(_) | Mixer::Absent => {}
-    }
-    layer.add_mixed(backend, pass)?;
-    layer.add_mlp(backend, pass)
-}
-
-impl<B: Backend> Layer<B> {
-    /// Adds the output projection of `mixed` to the hidden states.
-    pub(crate) fn add_mixed(&self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<(), ModelError> {
-        self.output.iter().try_for_each(|output| backend.project_add(pass, output, self.output_norm.as_ref()))
-    }
-
-    /// Adds the MLP, and what follows it in some models.
-    pub(crate) fn add_mlp(&self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<(), ModelError> {
-        match &self.mlp {
-            FeedForward::Dense(mlp) => backend.mlp_add(pass, self, mlp)?,
-            FeedForward::Moe(moe) => backend.moe_add(pass, self, moe)?,
-            FeedForward::Absent => {}
-        }
-        self.input.iter().try_for_each(|input| backend.layer_input_add(pass, input))?;
-        self.scale.iter().try_for_each(|scale| backend.scale_hidden(pass, scale))
-    }
 }
 
 impl<B: TensorOps> Forward for Decoder<B> {

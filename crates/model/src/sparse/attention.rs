@@ -6,11 +6,12 @@ use tch::{Kind, Tensor};
 use super::Scope;
 use super::compressor::{self, Compressor};
 use super::indexer::Indexer;
-use super::parts::{Norm, Rotation, unweighted_norm};
 use super::sequences::{Cache, Entries, Piece};
 use crate::ModelError;
-use crate::backend::weights::Bytes;
+use crate::backend::rope::Rotation;
+use crate::backend::weights::{Bytes, Norm};
 use crate::backend::{Backend, Loader, TensorOps};
+use crate::tensors::unweighted_norm;
 
 /// The layer's first cache: a vector for each token.
 const TOKENS: Cache = Cache { index: 0, ratio: 1 };
@@ -20,9 +21,13 @@ const MLA_ROTATION: Rotation = Rotation { leading: false, pairs: false };
 /// See [`spec::SparseAttention`].
 pub(crate) struct SparseAttention<B: Backend> {
     down: B::Linear,
-    query_norm: Norm,
+    query_norm: Norm<B>,
+    /// Width of the queries' latent.
+    query_rank: i64,
     query_up: B::Linear,
-    kv_norm: Norm,
+    kv_norm: Norm<B>,
+    /// Leading elements of an entry that `kv_norm` spans. They are its value.
+    value_dim: i64,
     top_k: Option<i64>,
     indexer: Option<Indexer<B>>,
     keys: Keys<B>,
@@ -59,9 +64,11 @@ impl<B: Backend> SparseAttention<B> {
         let caches = keys.far().map_or(TOKENS.index, |cache| cache.index) + 1;
         Ok(Self {
             down: loader.linear(&spec.down)?,
-            query_norm: Norm::load(loader, &spec.query_norm)?,
+            query_norm: loader.norm(&spec.query_norm)?,
+            query_rank: spec.query_norm.weight.elements() as i64,
             query_up: loader.linear(&spec.query_up)?,
-            kv_norm: Norm::load(loader, &spec.kv_norm)?,
+            kv_norm: loader.norm(&spec.kv_norm)?,
+            value_dim: spec.kv_norm.weight.elements() as i64,
             top_k: spec.top_k.map(|top_k| top_k as i64),
             indexer: spec.indexer.as_ref().map(|indexer| Indexer::load(loader, indexer, caches)).transpose()?,
             keys,
@@ -114,17 +121,17 @@ impl<B: Backend> Keys<B> {
 impl<B: TensorOps> SparseAttention<B> {
     /// Caches all that the pass's tokens add. `normed` is the layer's input.
     pub(super) fn write_cache(&self, scope: &mut Scope<'_, B>, normed: &Tensor) -> Result<Queries, ModelError> {
-        let (down, query_rank) = (scope.backend.matmul(&self.down, normed)?, self.query_norm.width());
+        let (down, query_rank) = (scope.backend.matmul(&self.down, normed)?, self.query_rank);
         let cached = down.f_slice(1, query_rank, None, 1)?.f_unsqueeze(1)?;
-        let mut latent = cached.f_narrow(2, 0, self.kv_norm.width())?;
-        latent.f_copy_(&self.kv_norm.apply(&latent)?)?;
+        let mut latent = cached.f_narrow(2, 0, self.value_dim)?;
+        latent.f_copy_(&B::norm(&self.kv_norm, &latent)?)?;
         scope.angles.rotate(&cached, self.keys.rotation())?;
         scope.write_all(TOKENS.index, &cached)?;
         if let Keys::Compressed { compressor: Some(compressor), .. } = &self.keys {
             compressor.write_cache(scope, normed)?;
         }
         self.indexer.as_ref().map_or(Ok(()), |indexer| indexer.write_cache(scope, normed))?;
-        Ok(Queries { normed: normed.shallow_clone(), latent: self.query_norm.apply(&down.f_narrow(1, 0, query_rank)?)? })
+        Ok(Queries { normed: normed.shallow_clone(), latent: B::norm(&self.query_norm, &down.f_narrow(1, 0, query_rank)?)? })
     }
 
     /// The input of the output projection. An indexer replaces `chosen`.
@@ -196,7 +203,7 @@ impl<B: TensorOps> SparseAttention<B> {
         let scores = if scores.len() == 1 { scores.remove(0) } else { Tensor::f_cat(&scores, 2)? };
         let (weights, mut first, mut sum) = (scores.f_softmax(2, Kind::Float)?.f_to_kind(self.kind)?, 0, None::<Tensor>);
         for (_, vectors) in gathered {
-            let ((sequences, count, _), values) = (vectors.size3()?, vectors.f_narrow(2, 0, self.kv_norm.width())?);
+            let ((sequences, count, _), values) = (vectors.size3()?, vectors.f_narrow(2, 0, self.value_dim)?);
             let own = weights
                 .f_narrow(2, first, count)?
                 .f_reshape([sequences, -1, count])?

@@ -4,10 +4,10 @@ use millrace_checkpoint::spec;
 use tch::{Kind, Tensor};
 
 use super::Scope;
-use super::parts::{Norm, Rotation};
 use super::sequences::{Cache, Tokens};
 use crate::ModelError;
-use crate::backend::weights::Bytes;
+use crate::backend::rope::Rotation;
+use crate::backend::weights::{Bytes, Norm};
 use crate::backend::{Backend, Loader, TensorOps};
 
 /// Of the vectors that are both key and value, and of their queries.
@@ -18,7 +18,9 @@ pub(super) struct Compressor<B: Backend> {
     input: B::Linear,
     /// `[runs * ratio, dim]`, for the tokens of an entry in order.
     position_bias: Tensor,
-    norm: Norm,
+    norm: Norm<B>,
+    /// Elements of an entry.
+    dim: i64,
     runs: i64,
     /// Of the tokens' values and gates.
     inputs: Cache,
@@ -32,7 +34,8 @@ impl<B: Backend> Compressor<B> {
         Ok(Self {
             input: loader.linear(&spec.input)?,
             position_bias: loader.f32_tensor(&spec.position_bias)?.f_view([ratio, runs, -1])?.f_transpose(0, 1)?.f_flatten(0, 1)?,
-            norm: Norm::load(loader, &spec.norm)?,
+            norm: loader.norm(&spec.norm)?,
+            dim: spec.norm.weight.elements() as i64,
             runs,
             inputs: Cache { index: first_cache, ratio: 1 },
             entries: Cache { index: first_cache + 1, ratio },
@@ -61,13 +64,14 @@ impl<B: TensorOps> Compressor<B> {
 
     /// The entry that ends with each of `tokens`.
     fn pool(&self, scope: &Scope<'_, B>, tokens: &Tokens) -> Result<Tensor, ModelError> {
-        let (runs, ratio, dim) = (self.runs, self.entries.ratio, self.norm.width());
+        let (runs, ratio, dim) = (self.runs, self.entries.ratio, self.dim);
         let recent = scope.sequences.recent(tokens, runs * ratio)?;
         let inputs = scope.gather(self.inputs, &recent, Kind::Float)?.f_view([-1, runs, ratio, 2, runs, dim])?;
         // A token has a value and a gate for each place that its run takes in an entry.
         let own = inputs.f_diagonal(0, 1, 4)?.f_permute([2, 0, 4, 1, 3])?.f_flatten(2, 3)?;
         let gates =
             own.f_select(0, 1)?.f_add(&self.position_bias)?.f_masked_fill_(&recent.hidden.f_unsqueeze(2)?, f64::NEG_INFINITY)?;
-        self.norm.apply(&gates.f_softmax(1, Kind::Float)?.f_mul_(&own.f_select(0, 0)?)?.f_sum_dim_intlist(1, false, Kind::Float)?)
+        let weighted = gates.f_softmax(1, Kind::Float)?.f_mul_(&own.f_select(0, 0)?)?;
+        B::norm(&self.norm, &weighted.f_sum_dim_intlist(1, false, Kind::Float)?)
     }
 }

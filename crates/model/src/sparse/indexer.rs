@@ -5,10 +5,10 @@ use tch::{Kind, Tensor};
 
 use super::Scope;
 use super::compressor::Compressor;
-use super::parts::{Norm, Rotation};
 use super::sequences::{Cache, Entries, Piece};
 use crate::ModelError;
-use crate::backend::weights::Bytes;
+use crate::backend::rope::Rotation;
+use crate::backend::weights::{Bytes, Norm};
 use crate::backend::{Backend, Loader, TensorOps};
 
 /// Entries that a CPU scores at a time. Keys of 32 MiB or more would be a fresh mapping in every step, which the OS must clear.
@@ -29,7 +29,7 @@ pub(super) struct Indexer<B: Backend> {
 }
 
 enum Keys<B: Backend> {
-    PerToken(B::Linear, Norm),
+    PerToken(B::Linear, Norm<B>),
     Compressed(Compressor<B>),
 }
 
@@ -38,7 +38,7 @@ impl<B: Backend> Indexer<B> {
     pub(super) fn load(loader: &impl Loader<B>, spec: &spec::Indexer, first_cache: usize) -> Result<Self, ModelError> {
         let (keys, cache) = match &spec.keys {
             spec::IndexKeys::PerToken(input, norm) => {
-                (Keys::PerToken(loader.linear(input)?, Norm::load(loader, norm)?), Cache { index: first_cache, ratio: 1 })
+                (Keys::PerToken(loader.linear(input)?, loader.norm(norm)?), Cache { index: first_cache, ratio: 1 })
             }
             spec::IndexKeys::Compressed(compressor) => {
                 let compressor = Compressor::load(loader, compressor, first_cache)?;
@@ -73,7 +73,7 @@ impl<B: TensorOps> Indexer<B> {
         match &self.keys {
             Keys::Compressed(compressor) => compressor.write_cache(scope, normed),
             Keys::PerToken(input, norm) => {
-                let keys = norm.apply(&scope.backend.matmul(input, normed)?)?.f_unsqueeze(1)?;
+                let keys = B::norm(norm, &scope.backend.matmul(input, normed)?)?.f_unsqueeze(1)?;
                 scope.angles.rotate(&keys, self.rotation)?;
                 scope.write_all(self.cache.index, &keys)
             }

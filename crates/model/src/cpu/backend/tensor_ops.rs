@@ -34,6 +34,11 @@ impl TensorOps for Cpu {
         matrix(&normed, pass.batches.tokens())
     }
 
+    fn norm(norm: &Norm<Self>, x: &Tensor) -> Result<Tensor, ModelError> {
+        let bias = norm.bias.as_deref().map(Tensor::f_from_slice).transpose()?;
+        tensors::norm(x, &Tensor::f_from_slice(&norm.weight)?, bias.as_ref(), norm.eps)
+    }
+
     fn matmul(&mut self, linear: &Linear, x: &Tensor) -> Result<Tensor, ModelError> {
         let tokens = x.size()[0] as usize;
         let mut out = vec![0.0; tokens * linear.matrix.rows()];

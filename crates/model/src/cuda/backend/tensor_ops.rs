@@ -43,6 +43,10 @@ impl TensorOps for Cuda {
         pass.hidden.normed_f32(norm, self.attention.kind, self.ops.as_ref())
     }
 
+    fn norm(norm: &Norm<Self>, x: &Tensor) -> Result<Tensor, ModelError> {
+        norm.apply(x)
+    }
+
     fn matmul(&mut self, linear: &Linear, x: &Tensor) -> Result<Tensor, ModelError> {
         Ok(self.lora.apply(linear, &x.f_to_kind(self.attention.kind)?.f_contiguous()?)?.f_to_kind(Kind::Float)?)
     }
