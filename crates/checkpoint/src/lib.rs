@@ -127,7 +127,7 @@ impl Checkpoint {
         let metadata = std::fs::metadata(path).map_err(|e| CheckpointError::io(path, e))?;
         misplaced::refuse_other_weights(path)?;
         let (parts, extras) = if metadata.is_dir() { directory::open(path)? } else { open_gguf(path)? };
-        parts.weights.check(path, &ModelSpec::new(&parts.config, &extras))?;
+        parts.weights.check(path, ModelSpec::new(&parts.config, &extras).weights())?;
         Ok(Self::from_parts(path, parts, extras))
     }
 

@@ -15,6 +15,7 @@ mod page_size;
 mod parallel;
 mod sparse;
 mod split;
+mod vision;
 mod weight;
 
 pub use caches::{Cache, Entries, State};
@@ -25,6 +26,7 @@ pub use page_map::{BlockBytes, CachePages, PageMap};
 pub(crate) use page_size::BLOCK_TOKENS_MAX;
 pub use parallel::{Parallel, ParallelError, Placement, Rank};
 pub use sparse::{CompressedKeys, Compressor, HyperConnections, IndexKeys, Indexer, SparseAttention, SparseKeys, StreamMix};
+pub use vision::{Projection, Projector, TowerLayer, TowerSpec};
 pub(crate) use weight::Values;
 pub use weight::{Axis, Cut, Linear, Norm, Part, Shard, Unit, Weight};
 

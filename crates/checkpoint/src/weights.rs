@@ -7,7 +7,7 @@ mod slice;
 use crate::mapping::MappedFile;
 use crate::quantized::{Layout, QuantizedMatrix};
 use crate::spec::Weight;
-use crate::{CheckpointError, ModelSpec, TensorType, TensorView};
+use crate::{CheckpointError, TensorType, TensorView};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Range;
@@ -75,9 +75,9 @@ impl Weights {
         }
     }
 
-    /// Whether every weight of the spec is there with its shape, in a type that is read. Extra tensors are left alone.
-    pub(crate) fn check(&self, file: &Path, spec: &ModelSpec) -> Result<(), CheckpointError> {
-        for Weight { name, shape, .. } in spec.weights() {
+    /// Whether every weight of a spec is there with its shape, in a type that is read. Extra tensors are left alone.
+    pub(crate) fn check(&self, file: &Path, weights: Vec<&Weight>) -> Result<(), CheckpointError> {
+        for Weight { name, shape, .. } in weights {
             let (tensor, expected) = (name.clone(), shape.clone());
             let Some(slot) = self.slots.get(&tensor) else {
                 return Err(CheckpointError::MissingTensor { file: file.into(), tensor, expected });

@@ -1,10 +1,11 @@
 //! The vision encoder: from an image file to the embeddings of its tokens.
 //!
-//! It is written on LibTorch tensors for every device; in bf16 a CPU runs its transformer layers in our own kernels. It runs
-//! on the engine's device in threads beside the engine's. Rank 0 has all of it.
+//! It follows the tower's spec, and knows no weight's name. LibTorch computes it on every device, but in bf16 a CPU runs the operations
+//! of its transformer layers in our own kernels. It runs on the engine's device in threads beside the engine's. Rank 0 has all of it.
 
 mod cpu;
 mod layers;
+mod libtorch;
 #[cfg(test)]
 mod tests;
 mod tower;
@@ -20,9 +21,11 @@ use millrace_kernels::Isa;
 use parking_lot::Mutex;
 use tch::Device;
 
+use self::libtorch::Loader;
 use self::tower::Tower;
 use crate::{Dtype, ModelError, Settings, tensors};
 
+type Result<T, E = ModelError> = std::result::Result<T, E>;
 type Failure = (FailKind, String);
 
 /// A loaded tower, or why the model has none.
@@ -47,10 +50,7 @@ impl VisionEncoder {
             Ok(None) => return Self::absent("it has no vision encoder"),
             Err(reason) => return Self::failed(reason),
         };
-        let _no_grad = tch::no_grad_guard();
-        let has_kernels = settings.device == Device::Cpu && settings.dtype == Dtype::Bf16 && Isa::best() != Isa::Portable;
-        let tower = Tower::load(checkpoint, vision, (tensors::kind(compute_dtype(settings)), settings.device));
-        match tower.and_then(|tower| if has_kernels { tower.pack(settings.compute.threads.max(1)) } else { Ok(tower) }) {
+        match load_tower(checkpoint, vision, settings) {
             Ok(tower) => {
                 let bytes = tower.bytes(vision);
                 tracing::info!(bytes, layers = vision.tower.layers, "vision encoder loaded");
@@ -78,6 +78,13 @@ impl VisionEncoder {
             };
         })
     }
+}
+
+fn load_tower(checkpoint: &Checkpoint, vision: &Vision, settings: Settings) -> Result<Tower> {
+    let _no_grad = tch::no_grad_guard();
+    let has_kernels = settings.device == Device::Cpu && settings.dtype == Dtype::Bf16 && Isa::best() != Isa::Portable;
+    let loader = Loader { checkpoint, dtype: compute_dtype(settings), device: settings.device };
+    Tower::load(&loader, &checkpoint.tower_spec(vision)?, has_kernels.then_some(settings.compute.threads.max(1)))
 }
 
 /// LibTorch emulates bf16 on older CPUs, many times slower than f32.

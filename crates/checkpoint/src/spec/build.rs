@@ -6,6 +6,7 @@ mod branches;
 mod layer_inputs;
 mod mamba;
 mod sparse;
+pub(super) mod vision;
 
 use super::{
     Attention, AttentionShape, GatedDeltaNet, GatedMlp, GeluMlp, Layer, Linear, LongRotary, Mixer, Mla, Mlp, ModelSpec, Moe, Norm,
@@ -352,13 +353,7 @@ impl Module<'_> {
     }
 
     fn replicated(&self, name: &str, shape: &[usize]) -> Weight {
-        Weight {
-            name: format!("{}{name}", self.prefix),
-            shape: shape.to_vec(),
-            shard: Shard::Replicated,
-            cut: None,
-            values: Values::Stored,
-        }
+        Weight::replicated(format!("{}{name}", self.prefix), shape)
     }
 
     fn query_heads(&self, len: usize) -> Part {

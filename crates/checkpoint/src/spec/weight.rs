@@ -126,6 +126,11 @@ pub struct Norm {
 }
 
 impl Weight {
+    /// A stored tensor that is not split.
+    pub(super) fn replicated(name: String, shape: &[usize]) -> Self {
+        Self { name, shape: shape.to_vec(), shard: Shard::Replicated, cut: None, values: Values::Stored }
+    }
+
     /// False for a weight whose numbers the architecture fixes.
     pub fn is_stored(&self) -> bool {
         !matches!(self.values, Values::Constant(_))

@@ -83,3 +83,27 @@ fn a_model_without_a_usable_processor_still_opens_for_text() {
     }
     assert!(Checkpoint::open(copy.path()).unwrap().vision().unwrap_err().contains("preprocessor_config.json"));
 }
+
+#[test]
+fn every_tensor_is_in_the_spec_of_the_decoder_or_of_the_tower() {
+    for family in ["idefics3", "gemma3", "qwen3_vl", "qwen3_5"] {
+        let model = Checkpoint::open(&data(family)).unwrap();
+        let (decoder, tower) = (model.spec(), model.tower_spec(&vision(family)).unwrap());
+        let mut names: Vec<&str> =
+            [decoder.weights(), tower.weights()].concat().iter().map(|weight| weight.name.as_str()).collect();
+        names.sort_unstable();
+        assert_eq!(names, model.tensor_names().collect::<Vec<_>>(), "{family}");
+    }
+}
+
+#[test]
+fn a_tower_that_the_files_do_not_have_is_refused_by_the_name_of_a_tensor() {
+    let model = Checkpoint::open(&data("qwen3_vl")).unwrap();
+    let (mut deeper, mut wider) = (vision("qwen3_vl"), vision("qwen3_vl"));
+    deeper.tower.layers += 1;
+    wider.tower.intermediate += 1;
+    for (vision, tensor) in [(deeper, "norm1.weight"), (wider, "blocks.0.mlp.linear_fc1.weight")] {
+        let message = model.tower_spec(&vision).unwrap_err().to_string();
+        assert!(message.contains(tensor), "{message}");
+    }
+}

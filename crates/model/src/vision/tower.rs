@@ -1,141 +1,70 @@
-//! The towers: patch embedding, transformer, and the projection into the decoder.
+//! A loaded tower: patch embedding, transformer, and the projections into the decoder. It follows a [`spec::TowerSpec`].
 //!
-//! Attention has no mask, so the order of patches is free. All towers here keep the patches of one token next to each other, which
-//! makes pixel shuffle, pooling and merging one reshape.
+//! Attention has no mask, so the order of patches is free. The patches of one token are kept next to each other, which makes pixel
+//! shuffle, pooling and merging one reshape.
 
 use std::sync::Arc;
 
-use millrace_checkpoint::Checkpoint;
-use millrace_checkpoint::vision::{self, Processor, Tile, TowerKind, Vision};
+use millrace_checkpoint::spec;
+use millrace_checkpoint::vision::{self, Processor, Tile, Vision};
 use millrace_kernels::Packer;
 use tch::{Device, Kind, Tensor};
 
-use super::cpu::{CpuBlock, CpuPass};
-use super::layers::{Angles, Block, LayerNorm, Linear, Module, Weight};
-use crate::{ModelError, tensors};
-
-type Result<T> = std::result::Result<T, ModelError>;
+use super::Result;
+use super::cpu::{self, CpuPass};
+use super::layers::{Layer, TowerPass};
+use super::libtorch::{Linear, Loader, Norm, TensorPass, Weight};
+use crate::backend::rope::Angles;
+use crate::tensors;
 
 #[derive(Clone)]
 pub(super) struct Tower {
     patches: Linear,
     /// `[side * side, hidden]`, row by row.
     positions: Weight,
-    /// Empty once they are packed.
-    blocks: Vec<Block>,
-    /// The same for the CPU's kernels, and their threads.
-    packed: Option<(Arc<[CpuBlock]>, usize)>,
-    /// After the last block.
-    norm: LayerNorm,
-    projection: Projection,
-    /// Each takes the output of a block, with the patches of a token side by side.
-    deepstack: Vec<(usize, LayerNorm, Projection)>,
     rope_theta: Option<f64>,
+    layers: Layers,
+    projectors: Vec<Projector>,
 }
 
-/// From the patches of a token, side by side, to its embedding.
+/// The transformer layers, for the backend that computes them.
+#[derive(Clone)]
+enum Layers {
+    LibTorch(Vec<Layer<Linear, Norm>>),
+    Cpu { layers: Arc<[Layer<cpu::Linear, cpu::Norm>]>, threads: usize },
+}
+
+/// See [`spec::Projector`].
+#[derive(Clone)]
+struct Projector {
+    layer: usize,
+    norm: Norm,
+    projection: Projection,
+}
+
+/// See [`spec::Projection`].
 #[derive(Clone)]
 enum Projection {
     Linear(Linear),
-    /// Their mean, an RMS norm with this scale, and a linear layer.
-    Pooled(Weight, Linear),
+    Pooled(Norm, Linear),
     Mlp([Linear; 2]),
 }
 
 impl Tower {
-    pub(super) fn load(checkpoint: &Checkpoint, vision: &Vision, place: (Kind, Device)) -> Result<Self> {
-        let (spec, find) = (&vision.tower, |prefixes: &[&str]| Module::find(checkpoint, prefixes, place));
-        match &spec.kind {
-            TowerKind::Idefics3 => {
-                let shape = [spec.output, spec.hidden * spec.merge.pow(2)];
-                let weight = find(&["connector"]).tensor("modality_projection.proj.weight", &shape)?;
-                Self::siglip(&find(&["vision_model"]), spec, Projection::Linear(Linear { weight, bias: None }))
-            }
-            TowerKind::Gemma3 => {
-                let projector = find(&["multi_modal_projector"]);
-                let weight =
-                    Weight(projector.tensor("mm_input_projection_weight", &[spec.hidden, spec.output])?.f_transpose(0, 1)?);
-                let scale = projector.tensor("mm_soft_emb_norm.weight", &[spec.hidden])?;
-                let module = find(&["vision_tower.vision_model", "vision_tower"]);
-                Self::siglip(&module, spec, Projection::Pooled(scale, Linear { weight, bias: None }))
-            }
-            TowerKind::Qwen3 { deepstack, frames, theta } => Self::qwen3(&find(&["visual"]), spec, (deepstack, *frames, *theta)),
-            other => unreachable!("there is no such tower: {other:?}"),
-        }
-    }
-
-    fn siglip(module: &Module, spec: &vision::Tower, projection: Projection) -> Result<Self> {
-        let &vision::Tower { hidden, intermediate, patch, eps, .. } = spec;
-        let block = |index| {
-            let layer = module.at(format_args!("encoder.layers.{index}"));
-            let square = |name| layer.at("self_attn").linear(name, &[hidden, hidden]);
-            Ok(Block {
-                norms: [layer.norm("layer_norm1", hidden, eps)?, layer.norm("layer_norm2", hidden, eps)?],
-                qkv: Linear::fused(&[square("q_proj")?, square("k_proj")?, square("v_proj")?])?,
-                output: square("out_proj")?,
-                mlp: [layer.linear("mlp.fc1", &[intermediate, hidden])?, layer.linear("mlp.fc2", &[hidden, intermediate])?],
-                heads: spec.heads as i64,
-            })
-        };
+    /// With `cpu_threads`, the CPU's bf16 kernels compute the transformer layers.
+    pub(super) fn load(loader: &Loader<'_>, spec: &spec::TowerSpec, cpu_threads: Option<usize>) -> Result<Self> {
         Ok(Self {
-            patches: module.linear("embeddings.patch_embedding", &[hidden, 3, patch, patch])?,
-            positions: module.tensor("embeddings.position_embedding.weight", &[spec.positions_side.pow(2), hidden])?,
-            blocks: (0..spec.layers).map(block).collect::<Result<_>>()?,
-            norm: module.norm("post_layernorm", hidden, eps)?,
-            packed: None,
-            projection,
-            deepstack: Vec::new(),
-            rope_theta: None,
+            patches: patch_embedding(loader, &spec.patches)?,
+            positions: loader.single(&spec.positions)?,
+            rope_theta: spec.rope_theta,
+            layers: Layers::load(loader, &spec.layers, cpu_threads)?,
+            projectors: spec.projectors.iter().map(|projector| Projector::load(loader, projector)).collect::<Result<_>>()?,
         })
-    }
-
-    fn qwen3(module: &Module, spec: &vision::Tower, (deepstack, frames, theta): (&[usize], usize, f64)) -> Result<Self> {
-        let &vision::Tower { hidden, intermediate, patch, eps, .. } = spec;
-        let mlp = |module: Module, [input, middle, output]: [usize; 3]| {
-            Ok::<_, ModelError>([module.linear("linear_fc1", &[middle, input])?, module.linear("linear_fc2", &[output, middle])?])
-        };
-        let block = |index| {
-            let layer = module.at(format_args!("blocks.{index}"));
-            Ok(Block {
-                norms: [layer.norm("norm1", hidden, eps)?, layer.norm("norm2", hidden, eps)?],
-                qkv: layer.linear("attn.qkv", &[3 * hidden, hidden])?,
-                output: layer.linear("attn.proj", &[hidden, hidden])?,
-                mlp: mlp(layer.at("mlp"), [hidden, intermediate, hidden])?,
-                heads: spec.heads as i64,
-            })
-        };
-        let merged = hidden * spec.merge.pow(2);
-        let merger = |module: Module| mlp(module, [merged, merged, spec.output]).map(Projection::Mlp);
-        let level = |(index, layer): (usize, &usize)| {
-            let module = module.at(format_args!("deepstack_merger_list.{index}"));
-            Ok((*layer, module.norm("norm", merged, eps)?, merger(module)?))
-        };
-        // A still image is the same in every frame, so the frames' weights add up.
-        let mut patches = module.linear("patch_embed.proj", &[hidden, 3, frames, patch, patch])?;
-        let by_frame = patches.weight.f_reshape([hidden as i64, 3, frames as i64, -1])?;
-        patches.weight = Weight(by_frame.f_sum_dim_intlist(2, false, None)?.f_flatten(1, -1)?);
-        Ok(Self {
-            patches,
-            positions: module.tensor("pos_embed.weight", &[spec.positions_side.pow(2), hidden])?,
-            blocks: (0..spec.layers).map(block).collect::<Result<_>>()?,
-            norm: module.norm("merger.norm", hidden, eps)?,
-            packed: None,
-            projection: merger(module.at("merger"))?,
-            deepstack: deepstack.iter().enumerate().map(level).collect::<Result<_>>()?,
-            rope_theta: Some(theta),
-        })
-    }
-
-    /// Has the CPU's bf16 kernels compute the transformer layers.
-    pub(super) fn pack(mut self, threads: usize) -> Result<Self> {
-        let packer = Packer::new(threads);
-        let blocks = std::mem::take(&mut self.blocks).into_iter().map(|block| CpuBlock::new(&block, &packer));
-        Ok(Self { packed: Some((blocks.collect::<Result<_>>()?, threads)), ..self })
     }
 
     /// See [`millrace_core::engine::ImageEmbeddings`].
     pub(super) fn levels(&self) -> u16 {
-        1 + self.deepstack.len() as u16
+        self.projectors.len() as u16
     }
 
     /// About the memory of its weights, and of the activations of the largest tile.
@@ -149,7 +78,7 @@ impl Tower {
             _ => positions_side.pow(2),
         };
         let size = self.positions.kind().elt_size_in_bytes();
-        let (weight_bytes, activation_bytes) = if self.packed.is_some() { (2, 4) } else { (size, size) };
+        let (weight_bytes, activation_bytes) = if let Layers::Cpu { .. } = self.layers { (2, 4) } else { (size, size) };
         (weights * weight_bytes + patches * (8 * hidden + intermediate) * activation_bytes) as u64
     }
 
@@ -157,32 +86,34 @@ impl Tower {
     pub(super) fn encode(&self, vision: &Vision, tile: &Tile, is_wanted: &dyn Fn() -> bool) -> Result<Option<Tensor>> {
         let spec = &vision.tower;
         let grid = Grid::of(tile, spec);
-        let mut hidden = self.patches.apply(&self.pixels(vision, tile, grid)?)?.f_add(&self.positions_on(grid, spec)?)?;
+        let hidden = self.patches.apply(&self.pixels(vision, tile, grid)?)?.f_add(&self.positions_on(grid, spec)?)?;
         let angles = self.rope_theta.map(|theta| grid.angles(theta, spec.hidden / spec.heads, hidden.device())).transpose()?;
-        let by_token = |hidden: &Tensor| hidden.f_reshape([grid.rows * grid.columns, -1]);
-        let mut levels = Vec::new();
-        let begin = |(blocks, threads): &(Arc<[CpuBlock]>, usize)| {
-            CpuPass::new(&hidden, spec.heads, angles.as_ref(), *threads).map(|pass| (pass, blocks.clone()))
-        };
-        let mut cpu = self.packed.as_ref().map(begin).transpose()?;
-        for index in 0..spec.layers {
+        match &self.layers {
+            Layers::LibTorch(layers) => self.run(TensorPass::new(hidden, spec.heads, angles), layers, grid, is_wanted),
+            Layers::Cpu { layers, threads } => {
+                self.run(CpuPass::new(&hidden, spec.heads, angles, *threads)?, layers, grid, is_wanted)
+            }
+        }
+    }
+
+    /// Runs the layers, and each projector after its layer.
+    fn run<P: TowerPass>(
+        &self,
+        mut pass: P,
+        layers: &[Layer<P::Linear, P::Norm>],
+        grid: Grid,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<Option<Tensor>> {
+        let mut levels: Vec<Tensor> = self.projectors.iter().map(|_| Tensor::new()).collect();
+        for (index, layer) in layers.iter().enumerate() {
             if !is_wanted() {
                 return Ok(None);
             }
-            let level = self.deepstack.iter().find(|(layer, ..)| *layer == index);
-            if let Some((pass, blocks)) = &mut cpu {
-                pass.apply(&blocks[index])?;
-                if level.is_some() || index + 1 == spec.layers {
-                    hidden = pass.hidden(hidden.kind())?;
-                }
-            } else {
-                self.blocks[index].apply(&mut hidden, angles.as_ref())?;
-            }
-            if let Some((_, norm, projection)) = level {
-                levels.push(projection.apply(&norm.apply(&by_token(&hidden)?)?, spec)?);
+            layer.apply(&mut pass)?;
+            for (level, projector) in levels.iter_mut().zip(&self.projectors).filter(|(_, projector)| projector.layer == index) {
+                *level = projector.apply(&pass.hidden()?, grid.rows * grid.columns)?;
             }
         }
-        levels.insert(0, self.projection.apply(&by_token(&self.norm.apply(&hidden)?)?, spec)?);
         Ok(Some(Tensor::f_stack(&levels, 1)?))
     }
 
@@ -209,15 +140,51 @@ impl Tower {
     }
 }
 
-impl Projection {
-    fn apply(&self, tokens: &Tensor, spec: &vision::Tower) -> Result<Tensor> {
-        match self {
-            Self::Linear(linear) => linear.apply(tokens),
-            Self::Mlp([up, down]) => down.apply(&up.apply(tokens)?.f_gelu("none")?),
-            Self::Pooled(scale, linear) => {
-                let mean = tokens.f_reshape([tokens.size()[0], -1, spec.hidden as i64])?.f_mean_dim(1, false, Kind::Float)?;
-                let inverse = mean.f_square()?.f_mean_dim(1, true, None)?.f_add_scalar(spec.eps)?.f_rsqrt()?;
-                linear.apply(&mean.f_mul(&inverse)?.f_mul(scale)?.f_to_kind(tokens.kind())?)
+/// The convolution as a matmul. A still image is the same in every frame, so the frames' weights add up.
+fn patch_embedding(loader: &Loader<'_>, spec: &spec::Linear) -> Result<Linear> {
+    let Linear { weight, bias } = loader.linear(spec)?;
+    let by_frame = weight.f_flatten(-2, -1)?;
+    let summed = if by_frame.dim() == 4 { by_frame.f_sum_dim_intlist(2, false, None)? } else { by_frame };
+    Ok(Linear { weight: Weight(summed.f_flatten(1, -1)?), bias })
+}
+
+impl Layers {
+    fn load(loader: &Loader<'_>, specs: &[spec::TowerLayer], cpu_threads: Option<usize>) -> Result<Self> {
+        let Some(threads) = cpu_threads else {
+            let layer = |spec| Layer::load(spec, |linear| loader.linear(linear), |norm| loader.norm(norm));
+            return Ok(Self::LibTorch(specs.iter().map(layer).collect::<Result<_>>()?));
+        };
+        let packer = Packer::new(threads);
+        let linear = |linear: &spec::Linear| cpu::Linear::pack(&loader.linear(linear)?, &packer);
+        let layer = |spec| Layer::load(spec, linear, |norm| cpu::Norm::of(&loader.norm(norm)?));
+        Ok(Self::Cpu { layers: specs.iter().map(layer).collect::<Result<_>>()?, threads })
+    }
+}
+
+impl Projector {
+    fn load(loader: &Loader<'_>, spec: &spec::Projector) -> Result<Self> {
+        let projection = match &spec.projection {
+            spec::Projection::Linear(linear) => Projection::Linear(loader.linear(linear)?),
+            spec::Projection::Pooled(norm, matrix) => {
+                let weight = Weight(loader.single(matrix)?.f_transpose(0, 1)?);
+                Projection::Pooled(loader.norm(norm)?, Linear { weight, bias: None })
+            }
+            spec::Projection::Mlp([up, down]) => Projection::Mlp([loader.linear(up)?, loader.linear(down)?]),
+            other => unreachable!("the encoder has no such projection: {other:?}"),
+        };
+        Ok(Self { layer: spec.layer, norm: loader.norm(&spec.norm)?, projection })
+    }
+
+    /// From `[patches, hidden]` to `[tokens, output]`.
+    fn apply(&self, hidden: &Tensor, tokens: i64) -> Result<Tensor> {
+        let merged = self.norm.apply(&hidden.f_reshape([-1, self.norm.weight.size()[0]])?)?.f_reshape([tokens, -1])?;
+        match &self.projection {
+            Projection::Linear(linear) => linear.apply(&merged),
+            Projection::Mlp([up, down]) => down.apply(&up.apply(&merged)?.f_gelu("none")?),
+            Projection::Pooled(norm, linear) => {
+                let mean = merged.f_reshape([tokens, -1, hidden.size()[1]])?.f_mean_dim(1, false, Kind::Float)?;
+                let inverse = mean.f_square()?.f_mean_dim(1, true, None)?.f_add_scalar(norm.eps)?.f_rsqrt()?;
+                linear.apply(&mean.f_mul(&inverse)?.f_mul(&norm.weight)?.f_to_kind(merged.kind())?)
             }
         }
     }
@@ -253,6 +220,6 @@ impl Grid {
             angles.f_unsqueeze(other)?.f_expand([rows, columns, -1], false)
         };
         let angles = self.by_token(&Tensor::f_cat(&[axis(rows, 1)?, axis(columns, 0)?], 2)?)?;
-        Ok(Angles([angles.f_cos()?, angles.f_sin()?]))
+        Ok(Angles { cos: angles.f_cos()?, sin: angles.f_sin()? })
     }
 }
