@@ -2,8 +2,11 @@
 //!
 //! As in `parts`, these are data: an engine follows them and never asks for a family's name.
 
+mod layers;
+
 use std::path::Path;
 
+pub(crate) use self::layers::{LayerParts, Mamba2, MixerPart, MlpBiases, MlpPart};
 use crate::parts::count;
 use crate::{CheckpointError, Experts, HEAD_DIM_MAX, HEADS_MAX, ModelConfig, Rope};
 
@@ -65,12 +68,15 @@ pub struct Extras {
     /// A routed expert's weight multiplies its input, not its output.
     pub weighted_expert_input: bool,
     /// Layers that are only an MLP; ascending.
+    #[cfg_attr(clippy, deprecated = "only the encoding of `LayerParts` and `MlpBiases`")]
     pub no_mixer_layers: Vec<usize>,
     /// Layers that are only attention or a recurrent layer; ascending.
+    #[cfg_attr(clippy, deprecated = "only the encoding of `LayerParts` and `MlpBiases`")]
     pub no_mlp_layers: Vec<usize>,
     /// Routed experts work in a latent of this width, between two projections that they share.
     pub expert_latent: Option<usize>,
     /// In spite of [`Self::mlp_bias`], the router and the routed experts have no biases.
+    #[cfg_attr(clippy, deprecated = "only the encoding of `LayerParts` and `MlpBiases`")]
     pub unbiased_experts: bool,
     /// Each value head goes through an RMS norm without weights.
     pub value_norm: bool,
@@ -231,8 +237,7 @@ pub struct Mamba {
 impl Extras {
     /// The experts of a layer; `None` where it has a dense MLP, or none.
     pub fn experts_of<'a>(&self, config: &'a ModelConfig, layer: usize) -> Option<&'a Experts> {
-        let is_listed = self.dense_layers.contains(&layer) || self.no_mlp_layers.contains(&layer);
-        config.experts.as_ref().filter(|experts| layer >= experts.first_layer && !is_listed)
+        config.experts.as_ref().filter(|_| self.mlp_part(config, layer) == MlpPart::Experts)
     }
 
     /// The shape of a recurrent layer; `None` for other layers.

@@ -22,7 +22,7 @@ pub(crate) use self::row::{Row, Sample};
 pub(crate) use self::shape::{CacheId, attention_shape, element};
 pub(crate) use self::tail::Tail;
 pub(crate) use self::tensor_ops::{TensorOps, sinkhorn};
-use self::weights::{Bytes, DeltaNet, Ends, GatedMlp, Heads, Latent, Layer, LayerInput, Mlp, Model, Moe, Norm};
+use self::weights::{Bytes, DeltaNet, Ends, GatedMlp, Heads, Latent, Layer, LayerInput, Mamba2, Mlp, Model, Moe, Norm};
 use crate::ModelError;
 use crate::sampler::Output;
 
@@ -94,8 +94,11 @@ pub(crate) trait Backend: Send + Sized {
     /// As [`Self::qkv`]. Caches the latent and the rotary key; `mixed` = the queries in the latent's space.
     fn mla_qkv(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, mla: &Latent<Self>) -> Result<(), ModelError>;
 
-    /// Input norm, projection, convolution, and the delta rule or Mamba-2's. Advances the cached states; `mixed` = the output.
+    /// Input norm, projection, convolution and the delta rule. Advances the cached states; `mixed` = the output.
     fn delta_net(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, net: &DeltaNet<Self>) -> Result<(), ModelError>;
+
+    /// As [`Self::delta_net`], with Mamba-2's selective scan.
+    fn mamba2(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, mamba: &Mamba2<Self>) -> Result<(), ModelError>;
 
     /// The rows of a pass that has begun, with this backend's slots in their tables.
     fn placed<'a>(&self, rows: &[Row<'a>]) -> Vec<Row<'a>>;

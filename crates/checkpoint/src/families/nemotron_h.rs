@@ -5,12 +5,13 @@ use serde_json::{Value, json};
 
 use super::{Family, InGguf, Result, deepseek_v3};
 use crate::directory_parts::{Parts, expert_count, positive_count, refuse_options};
+use crate::extras::{LayerParts, Mamba2, MixerPart, MlpBiases, MlpPart};
 use crate::json_file::JsonFile;
 use crate::parts::count;
 use crate::weights::Slot;
 use crate::{
-    Activation, Attention, AttentionKind, CheckpointError, DeltaNet, Experts, Extras, GateUp, Grouped, LAYERS_MAX, Mamba, Mlp,
-    MlpKind, Norm, NormKind, Positions, Rope, Scaling,
+    Activation, Attention, AttentionKind, CheckpointError, Experts, Extras, GateUp, Grouped, LAYERS_MAX, Mlp, MlpKind, Norm,
+    NormKind, Positions, Rope, Scaling,
 };
 
 pub(super) const FAMILY: Family = Family {
@@ -22,15 +23,6 @@ pub(super) const FAMILY: Family = Family {
     gguf: InGguf::Refused("nemotron_h"),
     ..Family::BASE
 };
-
-/// What a layer is.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Block {
-    Mamba,
-    Attention,
-    Mlp,
-    Moe,
-}
 
 fn defaults() -> Value {
     json!({
@@ -47,30 +39,23 @@ fn read(json: &JsonFile) -> Result<Parts> {
     if json.get("block_configs").is_some() {
         return Err(CheckpointError::unsupported(&json.path, "block_configs", "settings of single layers"));
     }
-    let blocks = blocks(json)?;
-    let layers_of = |kinds: &[Block]| (0..blocks.len()).filter(|&layer| kinds.contains(&blocks[layer])).collect::<Vec<_>>();
-    let (has_experts, mlp_bias) = (blocks.contains(&Block::Moe), json.is_true("mlp_bias")?);
+    let layers = layers(json)?;
+    let has_experts = layers.iter().any(|layer| layer.mlp == MlpPart::Experts);
+    let biases = if json.is_true("mlp_bias")? { MlpBiases::Dense } else { MlpBiases::None };
     let extras = Extras {
-        delta_net: blocks.contains(&Block::Mamba).then(|| mamba(json, layers_of(&[Block::Mamba]))).transpose()?,
-        no_mixer_layers: layers_of(&[Block::Mlp, Block::Moe]),
-        no_mlp_layers: layers_of(&[Block::Mamba, Block::Attention]),
-        no_rope_layers: (0..blocks.len()).collect(),
-        dense_layers: layers_of(&[Block::Mlp]),
         activation: Activation::Relu2,
         gate_up: GateUp::UpOnly,
-        mlp_bias,
-        unbiased_experts: mlp_bias,
         expert_latent: json.count("moe_latent_size")?.filter(|_| has_experts),
-        ..Extras::default()
+        ..Extras::of_layers(&layers, biases)
     };
     Ok(Parts {
         hidden_size: json.needed("hidden_size")?,
-        layers: blocks.len(),
+        layers: layers.len(),
         max_positions: json.needed("max_position_embeddings")?,
         norm: norm(json)?,
         // No layer uses it. Published files have a `rope_theta`, which no implementation reads.
         positions: Positions::Rotary(Rope { theta: 1e4, scaling: Scaling::Plain }),
-        attention: attention(json, blocks.len())?,
+        attention: attention(json, layers.len())?,
         mlp: Mlp { width: json.needed("intermediate_size")?, kind: MlpKind::SwiGlu },
         experts: has_experts.then(|| experts(json)).transpose()?,
         extras,
@@ -78,7 +63,7 @@ fn read(json: &JsonFile) -> Result<Parts> {
 }
 
 /// As in transformers, a list wins over the pattern, and both over `num_hidden_layers`.
-fn blocks(json: &JsonFile) -> Result<Vec<Block>> {
+fn layers(json: &JsonFile) -> Result<Vec<LayerParts>> {
     let field = first_set(json, &["layer_types", "layers_block_type", "hybrid_override_pattern"]);
     let words: Vec<String> = match json.get(field) {
         Some(Value::String(pattern)) => pattern.chars().map(String::from).collect(),
@@ -86,16 +71,19 @@ fn blocks(json: &JsonFile) -> Result<Vec<Block>> {
         _ => return json.wrong(field, "is not a type for each layer"),
     };
     count(&json.path, field, words.len(), LAYERS_MAX)?;
-    let block = |word: &String| match word.as_str() {
-        "M" | "mamba" | "linear_attention" => Ok(Block::Mamba),
-        "*" | "attention" | "full_attention" => Ok(Block::Attention),
-        "-" | "mlp" => Ok(Block::Mlp),
-        "E" | "moe" => Ok(Block::Moe),
-        other => Err(CheckpointError::unsupported(&json.path, field, other)),
+    let layer = |word: &String| {
+        let (mixer, mlp) = match word.as_str() {
+            "M" | "mamba" | "linear_attention" => (MixerPart::Mamba2(mamba(json)?), MlpPart::Absent),
+            "*" | "attention" | "full_attention" => (MixerPart::Attention, MlpPart::Absent),
+            "-" | "mlp" => (MixerPart::Absent, MlpPart::Dense),
+            "E" | "moe" => (MixerPart::Absent, MlpPart::Experts),
+            other => return Err(CheckpointError::unsupported(&json.path, field, other)),
+        };
+        Ok(LayerParts { mixer, rotary: false, mlp })
     };
-    let blocks = words.iter().map(block).collect::<Result<Vec<_>>>()?;
-    match blocks.contains(&Block::Mamba) || blocks.contains(&Block::Attention) {
-        true => Ok(blocks),
+    let layers = words.iter().map(layer).collect::<Result<Vec<_>>>()?;
+    match layers.iter().any(|layer| layer.mixer != MixerPart::Absent) {
+        true => Ok(layers),
         false => json.wrong(field, "has neither a Mamba nor an attention layer"),
     }
 }
@@ -126,22 +114,21 @@ fn attention(json: &JsonFile, layers: usize) -> Result<Attention> {
     })
 }
 
-fn mamba(json: &JsonFile, layers: Vec<usize>) -> Result<DeltaNet> {
+fn mamba(json: &JsonFile) -> Result<Mamba2> {
     json.only("mamba_hidden_act", &["silu", "swish"])?;
     refuse_step_limit(json)?;
     let bias = json.is_true("use_bias")?;
     if !bias {
         json.only_flag("mamba_proj_bias", false)?;
     }
-    Ok(DeltaNet {
-        layers,
-        key_heads: json.needed(first_set(json, &["mamba_n_groups", "n_groups"]))?,
-        value_heads: json.needed("mamba_num_heads")?,
-        key_dim: json.needed("ssm_state_size")?,
-        value_dim: json.needed("mamba_head_dim")?,
+    Ok(Mamba2 {
+        groups: json.needed(first_set(json, &["mamba_n_groups", "n_groups"]))?,
+        heads: json.needed("mamba_num_heads")?,
+        state_size: json.needed("ssm_state_size")?,
+        head_dim: json.needed("mamba_head_dim")?,
         conv_taps: json.needed(first_set(json, &["mamba_d_conv", "conv_kernel"]))?,
-        tiled: false,
-        mamba: Some(Mamba { bias, conv_bias: json.flag(first_set(json, &["mamba_conv_bias", "use_conv_bias"]), true)? }),
+        bias,
+        conv_bias: json.flag(first_set(json, &["mamba_conv_bias", "use_conv_bias"]), true)?,
     })
 }
 

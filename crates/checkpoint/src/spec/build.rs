@@ -4,17 +4,18 @@
 
 mod branches;
 mod layer_inputs;
-mod mamba;
+pub(super) mod recurrent;
 mod sparse;
 pub(super) mod vision;
 
 use super::{
-    Attention, AttentionShape, GatedDeltaNet, GatedMlp, GeluMlp, Layer, Linear, LongRotary, Mixer, Mla, Mlp, ModelSpec, Moe, Norm,
-    Parallel, Part, Placement, Rotary, Shard, Unit, Values, Weight,
+    Attention, AttentionShape, GatedMlp, GeluMlp, Layer, Linear, LongRotary, Mixer, Mla, Mlp, ModelSpec, Moe, Norm, Parallel, Part,
+    Placement, Rotary, Shard, Unit, Values, Weight,
 };
+use crate::extras::{LayerParts, MixerPart, MlpBiases, MlpPart};
 use crate::{
-    AttentionKind, DeltaNet, Experts, Extras, GateUp, Grouped, LATENT_NORM_EPS, Latent, LongRope, MlpKind, ModelConfig, NormKind,
-    Positions, QkNorm, Rope,
+    AttentionKind, Experts, Extras, GateUp, Grouped, LATENT_NORM_EPS, Latent, LongRope, MlpKind, ModelConfig, NormKind, Positions,
+    QkNorm, Rope,
 };
 
 /// Beside this epsilon, 2^80, any mean square is rounded away, so that an RMS norm whose weights are its root changes no bit. Layers
@@ -100,16 +101,16 @@ struct Module<'a> {
 impl Module<'_> {
     fn layer(&self, index: usize) -> Layer {
         let Self { config, extras, .. } = self;
-        let (net, window) = (extras.delta_net_of(index), config.attention.windows.get(index).copied().flatten());
-        let rotary = net.is_none() && config.positions != Positions::Learned && !extras.no_rope_layers.contains(&index);
-        let [has_mixer, has_mlp] = [&extras.no_mixer_layers, &extras.no_mlp_layers].map(|lacking| !lacking.contains(&index));
-        let (mixer, output) = has_mixer
-            .then(|| match net {
-                Some(net @ DeltaNet { mamba: Some(mamba), .. }) => self.child("linear_attn").mamba(net, *mamba),
-                Some(net) => self.child("linear_attn").delta_net(net),
-                None => self.child("self_attn").attention(index, rotary),
-            })
-            .unzip();
+        let (LayerParts { mixer, rotary, mlp }, window) =
+            (extras.layer(config, index), config.attention.windows.get(index).copied().flatten());
+        let has_both = mixer != MixerPart::Absent && mlp != MlpPart::Absent;
+        let (mixer, output) = match mixer {
+            MixerPart::Attention => Some(self.child("self_attn").attention(index, rotary)),
+            MixerPart::DeltaNet => Some(self.child("linear_attn").delta_net()),
+            MixerPart::Mamba2(mamba) => Some(self.child("linear_attn").mamba2(mamba)),
+            MixerPart::Absent => None,
+        }
+        .unzip();
         let mixer = mixer.unwrap_or(Mixer::Absent);
         let input_norm = |name: &str| match extras.no_input_norms {
             true => self.identity_norm(name),
@@ -127,13 +128,14 @@ impl Module<'_> {
             output,
             output_norm: sandwich("post_attention_layernorm"),
             mlp_norm: input_norm(match extras.sandwich_norms {
-                _ if !(has_mixer && has_mlp) => "input_layernorm",
+                _ if !has_both => "input_layernorm",
                 true => "pre_feedforward_layernorm",
                 false => "post_attention_layernorm",
             }),
-            mlp: match extras.experts_of(config, index).filter(|_| extras.expert_branch) {
-                Some(experts) => Mlp::Moe(Box::new(self.branches(experts, self.mlp_width(index)))),
-                None => self.child("mlp").mlp(index),
+            mlp: match mlp {
+                MlpPart::Dense => self.child("mlp").dense_mlp(self.mlp_width(index)),
+                MlpPart::Experts => Mlp::Moe(Box::new(self.mixture(index))),
+                MlpPart::Absent => Mlp::Absent,
             },
             mlp_output_norm: sandwich("post_feedforward_layernorm"),
             input: self.layer_input(index),
@@ -220,68 +222,56 @@ impl Module<'_> {
         }
     }
 
-    /// The mixer and its output projection.
-    fn delta_net(&self, net: &DeltaNet) -> (Mixer, Linear) {
-        let (channels, values, scalars) = (conv_channels(net), value_heads(net, net.value_dim), value_heads(net, 1));
-        let by_head = |parts: &[&[Part]]| vec![Part { len: total_len(&parts.concat()) / net.key_heads, ..channels[0] }];
-        let inputs = match self.extras.delta_inputs_by_head {
-            true => vec![("qkvz", by_head(&[&channels, &values])), ("ba", by_head(&[&scalars, &scalars]))],
-            false => vec![("qkv", channels.clone()), ("z", values.clone()), ("b", scalars.clone()), ("a", scalars.clone())],
-        };
-        let inputs: Vec<_> = inputs.iter().map(|(name, parts)| self.input(&format!("in_proj_{name}.weight"), parts)).collect();
-        let mixer = GatedDeltaNet {
-            shape: net.clone(),
-            input: linear(inputs, false),
-            input_by_head: self.extras.delta_inputs_by_head,
-            conv: self.rows("conv1d.weight", &channels, &[1, net.conv_taps]),
-            conv_bias: None,
-            a_log: self.rows("A_log", &scalars, &[]),
-            dt_bias: self.rows("dt_bias", &scalars, &[]),
-            skip: None,
-            norm: self.rms_norm("norm", net.value_dim, self.config.norm.eps),
-        };
-        (Mixer::DeltaNet(Box::new(mixer)), linear([self.output("out_proj.weight", &values)], false))
-    }
-
     fn mlp_width(&self, layer: usize) -> usize {
         self.config.mlp.width * if self.extras.double_mlp_layers.contains(&layer) { 2 } else { 1 }
     }
 
-    fn mlp(&self, layer: usize) -> Mlp {
-        let width = self.mlp_width(layer);
-        match (self.extras.experts_of(self.config, layer), self.config.mlp.kind) {
-            _ if self.extras.no_mlp_layers.contains(&layer) => Mlp::Absent,
-            (Some(experts), _) if self.extras.hashed_layers.contains(&layer) => Mlp::Moe(Box::new(self.hashed_moe(experts))),
-            (Some(experts), _) => Mlp::Moe(Box::new(self.moe(experts))),
-            (None, MlpKind::SwiGlu) => Mlp::Gated(self.gated(width)),
-            (None, MlpKind::Gelu) => Mlp::Gelu(GeluMlp {
+    /// Of a layer.
+    fn mixture(&self, layer: usize) -> Moe {
+        let experts = self.config.experts.as_ref().expect("the model has experts");
+        match self.extras.hashed_layers.contains(&layer) {
+            _ if self.extras.expert_branch => self.branches(experts, self.mlp_width(layer)),
+            true => self.child("mlp").hashed_moe(experts),
+            false => self.child("mlp").moe(experts),
+        }
+    }
+
+    fn dense_mlp(&self, width: usize) -> Mlp {
+        match self.config.mlp.kind {
+            MlpKind::SwiGlu => Mlp::Gated(self.gated(width)),
+            MlpKind::Gelu => Mlp::Gelu(GeluMlp {
                 up: linear([self.input("up_proj.weight", &[channels(width, 1)])], true),
                 down: linear([self.output("down_proj.weight", &[channels(width, 1)])], true),
             }),
         }
     }
 
+    /// One that every token goes through.
     fn gated(&self, width: usize) -> GatedMlp {
-        let (Extras { gate_up: stored, activation, mlp_bias, .. }, one) = (self.extras, channels(width, 1));
+        self.gated_with(width, self.extras.mlp_biases() != MlpBiases::None)
+    }
+
+    fn gated_with(&self, width: usize, biased: bool) -> GatedMlp {
+        let (Extras { gate_up: stored, activation, .. }, one) = (self.extras, channels(width, 1));
         let names: &[&str] = match stored {
             GateUp::Separate => &["gate_proj.weight", "up_proj.weight"],
             GateUp::Concatenated | GateUp::Interleaved => &["gate_up_proj.weight"],
             GateUp::UpOnly => &["up_proj.weight"],
         };
         let gate_up: Vec<Weight> = names.iter().map(|name| self.input(name, &gate_up_rows(*stored, width))).collect();
-        let down = linear([self.output("down_proj.weight", &[one])], *mlp_bias);
-        GatedMlp { gate_up: linear(gate_up, *mlp_bias), stored: *stored, activation: *activation, down }
+        let down = linear([self.output("down_proj.weight", &[one])], biased);
+        GatedMlp { gate_up: linear(gate_up, biased), stored: *stored, activation: *activation, down }
     }
 
     fn moe(&self, experts: &Experts) -> Moe {
-        let (count, hidden) = (experts.count, self.config.hidden_size);
-        let projection = |name: &str, shape: [usize; 2]| linear([self.replicated(name, &shape)], self.extras.mlp_bias);
+        let (count, hidden, biases) = (experts.count, self.config.hidden_size, self.extras.mlp_biases());
+        let projection = |name: &str, shape: [usize; 2]| linear([self.replicated(name, &shape)], biases != MlpBiases::None);
         let latent =
             |width| [projection("fc1_latent_proj.weight", [width, hidden]), projection("fc2_latent_proj.weight", [hidden, width])];
         Moe {
             shape: experts.clone(),
             router: self.replicated("gate.weight", &[count, hidden]),
-            router_bias: (self.extras.mlp_bias && !self.extras.unbiased_experts).then(|| self.replicated("gate.bias", &[count])),
+            router_bias: (biases == MlpBiases::All).then(|| self.replicated("gate.bias", &[count])),
             score_bias: experts.router.bias.then(|| self.replicated("gate.e_score_correction_bias", &[count])),
             experts: (0..count).map(|index| self.expert(index, experts.width)).collect(),
             sqrt_softplus: self.extras.sqrt_softplus_scores,
@@ -297,15 +287,12 @@ impl Module<'_> {
     }
 
     fn expert(&self, index: usize, width: usize) -> GatedMlp {
-        let mut expert = self.child(&format!("experts.{index}")).gated(width);
+        let mut expert = self.child(&format!("experts.{index}")).gated_with(width, self.extras.mlp_biases() == MlpBiases::All);
         if let Some(latent) = self.extras.expert_latent {
             expert.gate_up.weights.iter_mut().for_each(|weight| weight.shape[1] = latent);
             expert.down.weights[0].shape[0] = latent;
         }
         for Linear { weights, biases } in [&mut expert.gate_up, &mut expert.down] {
-            if self.extras.unbiased_experts {
-                biases.clear();
-            }
             weights.iter_mut().chain(biases).for_each(|weight| weight.shard = Shard::Expert(index));
         }
         expert
@@ -395,19 +382,6 @@ pub(super) fn gate_up_rows(stored: GateUp, width: usize) -> Vec<Part> {
 
 pub(super) fn channels(count: usize, len: usize) -> Part {
     Part { unit: Unit::Channel, count, len }
-}
-
-/// Queries, keys and values, as the convolution has them.
-pub(super) fn conv_channels(net: &DeltaNet) -> Vec<Part> {
-    let keys = Part { unit: Unit::DeltaHead, count: net.key_heads, len: net.key_dim };
-    let (keys, values) = (vec![keys; 2], value_heads(net, net.value_dim));
-    if net.mamba.is_some() { [values, keys] } else { [keys, values] }.concat()
-}
-
-/// `len` elements for each value head, grouped by the key head that it reads.
-pub(super) fn value_heads(net: &DeltaNet, len: usize) -> Vec<Part> {
-    let (per_key_head, part) = (net.value_heads / net.key_heads, Part { unit: Unit::DeltaHead, count: net.key_heads, len });
-    if net.tiled { vec![part; per_key_head] } else { vec![Part { len: per_key_head * len, ..part }] }
 }
 
 fn total_len(parts: &[Part]) -> usize {

@@ -2,7 +2,7 @@
 
 use millrace_core::layout::{KvCacheDtype, KvParts};
 
-use super::build::{conv_channels, value_heads};
+use super::build::recurrent::{conv_channels, value_heads};
 use super::{Layer, Mixer, ModelSpec, Part};
 
 /// One of a layer's caches.

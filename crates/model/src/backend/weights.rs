@@ -1,7 +1,7 @@
 //! A loaded model: the structure of its [`ModelSpec`](millrace_checkpoint::ModelSpec), with a backend's types in place of weight names.
 //! Fields have the meaning of the spec's.
 
-use millrace_checkpoint::{Activation, DeltaNet as DeltaShape, Experts as MoeShape, GateUp, Latent as MlaShape, QueryScale};
+use millrace_checkpoint::{Activation, DeltaNet as StateShape, Experts as MoeShape, GateUp, Latent as MlaShape, QueryScale};
 
 use super::Backend;
 use crate::hyper_connections::{HyperConnections, StreamMix};
@@ -84,6 +84,7 @@ pub(crate) enum Mixer<B: Backend> {
     Attention(Box<Heads<B>>),
     Mla(Box<Latent<B>>),
     DeltaNet(Box<DeltaNet<B>>),
+    Mamba2(Box<Mamba2<B>>),
     Sparse(Box<SparseAttention<B>>),
     Absent,
 }
@@ -123,24 +124,32 @@ pub(crate) struct Latent<B: Backend> {
     pub(crate) up: B::Absorbed,
 }
 
-/// A Gated DeltaNet or Mamba-2 layer, without its output projection.
+/// A Gated DeltaNet layer (arXiv 2412.06464), without its output projection.
 pub(crate) struct DeltaNet<B: Backend> {
     /// In the order of [`ordered_input`](millrace_checkpoint::spec::GatedDeltaNet::ordered_input).
     pub(crate) input: B::Linear,
-    pub(crate) rule: DeltaRule<B>,
+    pub(crate) recurrence: Recurrence<B>,
 }
 
-/// What follows the input projection.
-pub(crate) struct DeltaRule<B: Backend> {
-    pub(crate) shape: DeltaShape,
+/// A Mamba-2 layer (arXiv 2405.21060), without its output projection.
+pub(crate) struct Mamba2<B: Backend> {
+    /// To the gate, the convolution's channels, then the time step of each head.
+    pub(crate) input: B::Linear,
+    /// Its groups are the key heads of the shape, and its state size their length.
+    pub(crate) recurrence: Recurrence<B>,
+    /// `[heads]`: each head's input times this is added to its output.
+    pub(crate) skip: B::Floats,
+}
+
+/// What both have after their input projection: a short causal convolution, a matrix of state for each head that decays, and a norm.
+pub(crate) struct Recurrence<B: Backend> {
+    pub(crate) shape: StateShape,
     /// From [`Loader::conv`](super::Loader::conv).
     pub(crate) conv: B::Floats,
     pub(crate) conv_bias: Option<B::Floats>,
     /// From [`Loader::decay_rates`](super::Loader::decay_rates).
     pub(crate) rates: B::Floats,
     pub(crate) dt_bias: B::Floats,
-    /// Only Mamba-2 has it.
-    pub(crate) skip: Option<B::Floats>,
     pub(crate) norm: Norm<B>,
 }
 
@@ -215,7 +224,7 @@ impl<B: Backend> Model<B> {
 impl<B: Backend> Layer<B> {
     /// Whether its pages hold a state instead of keys and values.
     pub(crate) fn is_recurrent(&self) -> bool {
-        matches!(self.mixer, Mixer::DeltaNet(_))
+        matches!(self.mixer, Mixer::DeltaNet(_) | Mixer::Mamba2(_))
     }
 }
 
@@ -241,6 +250,7 @@ impl<B: Backend> Bytes for Mixer<B> {
             Self::Attention(heads) => heads.qkv.bytes(),
             Self::Mla(mla) => mla.down.bytes() + mla.query.as_ref().map_or(0, |(_, up)| up.bytes()) + mla.up.bytes(),
             Self::DeltaNet(net) => net.input.bytes(),
+            Self::Mamba2(mamba) => mamba.input.bytes(),
             Self::Sparse(attention) => attention.bytes(),
             Self::Absent => 0,
         }

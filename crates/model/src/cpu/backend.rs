@@ -12,12 +12,11 @@ use tch::{Device, Kind, NoGradGuard, Tensor};
 
 use crate::backend::recurrent::{self, Segment};
 use crate::backend::weights::{
-    DeltaNet, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, LayerInput, Mixer, Mlp, Model, Moe, Norm,
+    DeltaNet, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, LayerInput, Mamba2, Mixer, Mlp, Model, Moe, Norm,
 };
 use crate::backend::{Backend, CacheId, Collective, PassInput, Row, TensorOps, element, split_layer_inputs};
 use crate::cpu::ALONE_MAX;
 use crate::cpu::attend::LayerStep;
-use crate::cpu::delta::States;
 use crate::cpu::entries::Vectors;
 use crate::cpu::feed::{Exit, project_add};
 use crate::cpu::heads::Tokens;
@@ -25,6 +24,7 @@ use crate::cpu::kinds::{Attending, Batches, Kinds};
 use crate::cpu::latent::Absorbed;
 use crate::cpu::linear::{Linear, Loader};
 use crate::cpu::matmul::{Between, Multiplier, sized};
+use crate::cpu::recurrent::{RecurrentStep, States};
 use crate::cpu::rope::Angles;
 use crate::sampler::Output;
 use crate::{ModelError, Settings, tensors};
@@ -135,9 +135,13 @@ impl Cpu {
         self.attention.all[*kind].store(&LayerStep { batch, qkv, slab: &self.slab, pages, team, sinks: None });
     }
 
-    /// The slab's first page of one of this rank's layers.
-    fn page_of(&self, layer: usize) -> usize {
-        self.shard.caches_of(layer)[0].pages.start
+    /// Its output is [`Scratch::qkv`].
+    fn recurrent_step<'a>(&'a mut self, pass: &'a Pass<'_>, layer: &'a Layer<Self>) -> RecurrentStep<'a> {
+        let page = self.shard.caches_of(layer.index)[0].pages.start;
+        let runs = self.group.is_some().then(|| self.shard.runs(page));
+        let Scratch { hidden, qkv, between, .. } = &mut self.scratch;
+        let states = States { segments: &pass.segments, slab: &self.slab, layer: page, runs };
+        RecurrentStep { hidden, norm: layer.input_norm.get(), states, multiplier: &mut self.multiplier, between, out: qkv }
     }
 
     fn vectors(&self, CacheId { layer, cache }: CacheId) -> Vectors<'_> {
@@ -263,11 +267,11 @@ impl Backend for Cpu {
     }
 
     fn delta_net(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, net: &DeltaNet<Self>) -> Result<(), ModelError> {
-        let page = self.page_of(layer.index);
-        let runs = self.group.is_some().then(|| self.shard.runs(page));
-        let Scratch { hidden, qkv, between, .. } = &mut self.scratch;
-        let states = States { segments: &pass.segments, slab: &self.slab, layer: page, runs };
-        net.mix((hidden, layer.input_norm.get()), states, &mut self.multiplier, between, qkv)
+        net.mix(self.recurrent_step(pass, layer))
+    }
+
+    fn mamba2(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, mamba: &Mamba2<Self>) -> Result<(), ModelError> {
+        mamba.mix(self.recurrent_step(pass, layer))
     }
 
     fn placed<'a>(&self, rows: &[Row<'a>]) -> Vec<Row<'a>> {
@@ -393,6 +397,7 @@ impl Layer<Cpu> {
             Mixer::Attention(heads) => vec![&mut heads.qkv],
             Mixer::Mla(mla) => [&mut mla.down].into_iter().chain(mla.query.as_mut().map(|(_, up)| up)).collect(),
             Mixer::DeltaNet(net) => vec![&mut net.input],
+            Mixer::Mamba2(mamba) => vec![&mut mamba.input],
             Mixer::Sparse(_) | Mixer::Absent => Vec::new(),
         };
         all.extend(&mut self.output);

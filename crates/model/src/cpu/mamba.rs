@@ -1,43 +1,51 @@
-//! What a Mamba-2 layer has of its own on the CPU; `delta` has its projection, convolution and states. Source: transformers'
-//! `modeling_nemotron_h.py`.
+//! Mamba-2 on the CPU. Source: transformers' `modeling_nemotron_h.py`.
 
 use millrace_checkpoint::DeltaNet as Shape;
-use millrace_kernels::{Isa, Norm, Team, elementwise, mamba};
+use millrace_kernels::{Isa, Norm, elementwise, mamba};
 
-use crate::backend::weights::DeltaRule;
-use crate::cpu::delta::softplus;
+use crate::ModelError;
+use crate::backend::weights::{Mamba2, Recurrence};
+use crate::cpu::recurrent::{Head, RecurrentStep, Rule, softplus};
 use crate::cpu::{ALONE_MAX, Cpu};
 
-impl DeltaRule<Cpu> {
-    /// The recurrence, the skip connection and the gate of one head, token by token. `out`: `[tokens, value_dim]`.
-    pub(super) fn scan_head(
-        &self,
-        isa: Isa,
-        (head, skip): (usize, f32),
-        [inputs, convolved]: [&[f32]; 2],
-        [state, out]: [&mut [f32]; 2],
-    ) {
-        let Shape { key_heads, value_heads, key_dim, value_dim, .. } = self.shape;
-        let (channels, values, group) = (self.shape.channels(), value_heads * value_dim, head / (value_heads / key_heads));
-        let tokens = inputs.chunks_exact(values + channels + value_heads).zip(convolved.chunks_exact(channels));
-        let mut gates = vec![0.0; value_dim];
-        for ((input, convolved), out) in tokens.zip(out.chunks_exact_mut(value_dim)) {
-            let [key, query] = [group, key_heads + group].map(|at| &convolved[values + at * key_dim..][..key_dim]);
-            let (value, step) =
-                (&convolved[head * value_dim..][..value_dim], softplus(input[values + channels + head] + self.dt_bias[head]));
-            mamba::advance(isa, state, [query, key, value], [(-self.rates[head] * step).exp(), step], out);
-            gates.copy_from_slice(&input[head * value_dim..][..value_dim]);
-            elementwise::swish(isa, 1.0, &mut gates);
-            out.iter_mut().zip(value).zip(&gates).for_each(|((out, value), gate)| *out = (*out + skip * value) * gate);
-        }
-    }
-
-    /// The RMS norm over the heads of each group. `out`: `[tokens, value_heads, value_dim]`.
-    pub(super) fn norm_groups(&self, (team, isa): (&Team, Isa), out: &mut [f32]) {
-        let (norm, groups) = (self.norm.get(), self.shape.key_heads);
-        let width = norm.weight.len() / groups;
-        team.chunks(out, width, ALONE_MAX / width, |index, out| {
+impl Mamba2<Cpu> {
+    /// The scan, then an RMS norm over the heads of each group.
+    pub(super) fn mix(&self, mut step: RecurrentStep<'_>) -> Result<(), ModelError> {
+        step.run(&self.input, &self.recurrence, &Scan { recurrence: &self.recurrence, skip: &self.skip })?;
+        let (norm, groups, products) = (self.recurrence.norm.get(), self.recurrence.shape.key_heads, &step.multiplier.products);
+        let (width, isa) = (norm.weight.len() / groups, products.isa());
+        products.team().chunks(step.out, width, ALONE_MAX / width, |index, out| {
             elementwise::norm(isa, Norm { weight: &norm.weight[index % groups * width..][..width], ..norm }, out);
         });
+        Ok(())
+    }
+}
+
+struct Scan<'a> {
+    recurrence: &'a Recurrence<Cpu>,
+    skip: &'a [f32],
+}
+
+impl Rule for Scan<'_> {
+    /// After the gate.
+    fn first_channel(&self) -> usize {
+        self.recurrence.shape.value_heads * self.recurrence.shape.value_dim
+    }
+
+    /// With the skip connection and the gate.
+    fn advance(&self, isa: Isa, Head { index: head, inputs, convolved, state, out }: Head<'_>) {
+        let (Recurrence { shape, rates, dt_bias, .. }, skip) = (self.recurrence, self.skip[head]);
+        let Shape { key_heads: groups, value_heads: heads, key_dim: state_size, value_dim: head_dim, .. } = *shape;
+        let (channels, width, group) = (shape.channels(), heads * head_dim, head / (heads / groups));
+        let tokens = inputs.chunks_exact(width + channels + heads).zip(convolved.chunks_exact(channels));
+        let mut gates = vec![0.0; head_dim];
+        for ((input, convolved), out) in tokens.zip(out.chunks_exact_mut(head_dim)) {
+            let [b, c] = [group, groups + group].map(|at| &convolved[width + at * state_size..][..state_size]);
+            let (x, step) = (&convolved[head * head_dim..][..head_dim], softplus(input[width + channels + head] + dt_bias[head]));
+            mamba::advance(isa, state, [c, b, x], [(-rates[head] * step).exp(), step], out);
+            gates.copy_from_slice(&input[head * head_dim..][..head_dim]);
+            elementwise::swish(isa, 1.0, &mut gates);
+            out.iter_mut().zip(x).zip(&gates).for_each(|((out, x), gate)| *out = (*out + skip * x) * gate);
+        }
     }
 }

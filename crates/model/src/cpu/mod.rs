@@ -18,6 +18,7 @@ mod lora;
 mod mamba;
 mod matmul;
 mod quantized;
+mod recurrent;
 mod rope;
 
 pub(crate) use backend::Cpu;

@@ -20,16 +20,16 @@ use tch::{Device, Kind, NoGradGuard, Tensor};
 
 use crate::backend::recurrent::{self, Segment};
 use crate::backend::rope::{Angles, Rope};
-use crate::backend::weights::{DeltaNet, Ends, Heads, Latent, Layer, LayerInput, Mixer, Mlp, Moe, Norm};
+use crate::backend::weights::{DeltaNet, Ends, Heads, Latent, Layer, LayerInput, Mamba2, Mixer, Mlp, Moe, Norm};
 use crate::backend::{Backend, CacheId, Collective, PassInput, Row, Tail, element};
 use crate::cuda::attention::Attention;
-use crate::cuda::delta::{self, SequenceNumbers, Sequences};
 use crate::cuda::experts::Experts;
 use crate::cuda::graphs::{Graphs, Padded, copied};
 use crate::cuda::layer::{Absorbed, HeadNorms};
 use crate::cuda::lora::Lora;
 use crate::cuda::plan::{self, Ground, Plan, Spans};
 use crate::cuda::pool::Pool;
+use crate::cuda::recurrent::{RecurrentStep, SequenceNumbers, Sequences, open_kernels};
 use crate::cuda::residual::Residual;
 use crate::cuda::sample::{Launched, SamplePlan};
 use crate::cuda::spills::{Landing, Spills};
@@ -128,7 +128,7 @@ impl Cuda {
         let attention = Attention::new(spec, (layout, kind), capability, (paths, ops.is_some()));
         let pages = attention.views.iter().all(|view| view.pages);
         let (is_recurrent, is_alone) = (recurrent::is_recurrent(spec), spec.placement.rank.parallel.world() == 1);
-        let delta = paths.kernels_on(device).map(|ordinal| delta::kernels(spec, kind, ordinal)).transpose()?.flatten();
+        let delta = paths.kernels_on(device).map(|ordinal| open_kernels(spec, kind, ordinal)).transpose()?.flatten();
         let has_graphs = paths.has(FastPath::Graphs) && pages && is_recurrent == delta.is_some();
         let pool = pool.deferring_states(recurrent::may_defer_states(spec));
         let context_max = spec.max_positions.min(pool.blocks_max() * usize::from(layout.block_tokens));
@@ -174,6 +174,18 @@ impl Cuda {
     /// The norm of the hidden states, in the engine's dtype.
     fn normed(&self, pass: &mut Pass<'_>, norm: &Norm<Self>) -> Result<Tensor, ModelError> {
         pass.hidden.normed(norm, self.attention.kind, self.ops.as_ref())
+    }
+
+    /// Begins a recurrent layer with its norm and its `input` projection.
+    fn recurrent_step<'a>(
+        &'a self,
+        pass: &'a mut Pass<'_>,
+        layer: &Layer<Self>,
+        input: &Linear,
+    ) -> Result<RecurrentStep<'a>, ModelError> {
+        let projected = self.lora.apply(input, &self.normed(pass, &layer.input_norm)?)?;
+        let batched = pass.sequences.as_ref().zip(self.delta.as_ref());
+        Ok(RecurrentStep { projected, segments: &pass.segments, batched, pool: &self.pool, layer: layer.index })
     }
 
     /// `part` summed over the ranks of the stage.
@@ -294,11 +306,12 @@ impl Backend for Cuda {
     }
 
     fn delta_net(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, net: &DeltaNet<Self>) -> Result<(), ModelError> {
-        let projected = self.lora.apply(&net.input, &self.normed(pass, &layer.input_norm)?)?;
-        pass.mixed = match pass.sequences.as_ref().zip(self.delta.as_ref()) {
-            Some(batched) => net.mix_batched(&projected, batched, &self.pool, layer.index)?,
-            None => net.mix(&projected, &pass.segments, &self.pool, layer.index)?,
-        };
+        pass.mixed = net.mix(&self.recurrent_step(pass, layer, &net.input)?)?;
+        Ok(())
+    }
+
+    fn mamba2(&mut self, pass: &mut Pass<'_>, layer: &Layer<Self>, mamba: &Mamba2<Self>) -> Result<(), ModelError> {
+        pass.mixed = mamba.mix(&self.recurrent_step(pass, layer, &mamba.input)?)?;
         Ok(())
     }
 

@@ -21,6 +21,7 @@ mod mocks;
 mod padded;
 mod plan;
 mod pool;
+mod recurrent;
 mod reference;
 mod residual;
 mod rope;

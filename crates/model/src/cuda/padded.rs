@@ -15,9 +15,9 @@ use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
 use crate::backend::{Row, recurrent};
-use crate::cuda::delta::{SequenceNumbers, Sequences};
 use crate::cuda::plan::{Batch, Ground, Plan, SingleTokens, Spans, Written};
 use crate::cuda::pool::{Pool, SPARE_WINDOW};
+use crate::cuda::recurrent::{SequenceNumbers, Sequences};
 use crate::cuda::sample::SamplePlan;
 use crate::tensors::on_device;
 

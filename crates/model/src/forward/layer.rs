@@ -40,6 +40,7 @@ impl<'m> Activations<'m> {
             Mixer::Attention(heads) => backend.qkv(pass, layer, heads),
             Mixer::Mla(mla) => backend.mla_qkv(pass, layer, mla),
             Mixer::DeltaNet(net) => backend.delta_net(pass, layer, net),
+            Mixer::Mamba2(mamba) => backend.mamba2(pass, layer, mamba),
             Mixer::Sparse(attention) => self.sparse().write_cache(backend, pass, layer, attention),
             Mixer::Absent => Ok(()),
         }
@@ -59,7 +60,7 @@ impl<'m> Activations<'m> {
                 backend.mla_values(pass, mla)?;
             }
             Mixer::Sparse(attention) => self.sparse().attend(backend, pass, layer, attention)?,
-            Mixer::DeltaNet(_) | Mixer::Absent => {}
+            Mixer::DeltaNet(_) | Mixer::Mamba2(_) | Mixer::Absent => {}
         }
         layer.output.iter().try_for_each(|output| backend.project_add(pass, output, layer.output_norm.as_ref()))?;
         self.join(backend, pass)?;

@@ -4,8 +4,8 @@ use millrace_checkpoint::{ModelSpec, spec};
 
 use crate::ModelError;
 use crate::backend::weights::{
-    BranchNorms, DeltaNet, DeltaRule, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, LayerEmbeddings, LayerInput, Mixer, Mlp,
-    Model, Moe,
+    BranchNorms, DeltaNet, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, LayerEmbeddings, LayerInput, Mamba2, Mixer, Mlp,
+    Model, Moe, Recurrence,
 };
 use crate::backend::{Backend, Loader};
 use crate::hyper_connections::{HyperConnections, StreamMix};
@@ -61,7 +61,7 @@ fn layer<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec, index: usize) -
         mixer: match &spec.mixer {
             spec::Mixer::Attention(spec) => Mixer::Attention(Box::new(heads(loader, spec)?)),
             spec::Mixer::Mla(spec) => Mixer::Mla(Box::new(latent(loader, spec)?)),
-            spec::Mixer::DeltaNet(spec) => Mixer::DeltaNet(Box::new(delta_net(loader, spec)?)),
+            spec::Mixer::DeltaNet(spec) => recurrent(loader, spec)?,
             spec::Mixer::Sparse(spec) => Mixer::Sparse(Box::new(SparseAttention::load(loader, spec, model.attention.scale)?)),
             spec::Mixer::Absent => Mixer::Absent,
             other => unreachable!("the decoder has no such mixer: {other:?}"),
@@ -120,17 +120,21 @@ fn latent<B: Backend>(loader: &impl Loader<B>, spec: &spec::Mla) -> Result<Laten
     })
 }
 
-fn delta_net<B: Backend>(loader: &impl Loader<B>, spec: &spec::GatedDeltaNet) -> Result<DeltaNet<B>, ModelError> {
-    let rule = DeltaRule {
+/// The spec has one released variant for both kinds.
+fn recurrent<B: Backend>(loader: &impl Loader<B>, spec: &spec::GatedDeltaNet) -> Result<Mixer<B>, ModelError> {
+    let recurrence = Recurrence {
         shape: spec.shape.clone(),
         conv: loader.conv(&spec.conv)?,
         conv_bias: floats_if(loader, &spec.conv_bias)?,
         rates: loader.decay_rates(&spec.a_log)?,
         dt_bias: loader.floats(&spec.dt_bias)?,
-        skip: floats_if(loader, &spec.skip)?,
         norm: loader.norm(&spec.norm)?,
     };
-    Ok(DeltaNet { input: loader.linear(&spec.ordered_input())?, rule })
+    let input = loader.linear(&spec.ordered_input())?;
+    Ok(match floats_if(loader, &spec.skip)? {
+        Some(skip) => Mixer::Mamba2(Box::new(Mamba2 { input, recurrence, skip })),
+        None => Mixer::DeltaNet(Box::new(DeltaNet { input, recurrence })),
+    })
 }
 
 fn moe<B: Backend>(loader: &impl Loader<B>, spec: &spec::Moe) -> Result<Moe<B>, ModelError> {

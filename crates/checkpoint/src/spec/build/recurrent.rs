@@ -1,0 +1,67 @@
+//! The weights of recurrent layers, Gated DeltaNet and Mamba-2, and how ranks divide their heads.
+
+use super::{Module, linear, total_len};
+use crate::DeltaNet;
+use crate::extras::Mamba2;
+use crate::spec::{GatedDeltaNet, Linear, Mixer, Norm, Part, Unit};
+
+impl Module<'_> {
+    /// The mixer and its output projection.
+    pub(super) fn delta_net(&self) -> (Mixer, Linear) {
+        let net = self.state_shape();
+        let (channels, values, scalars) = (conv_channels(net), value_heads(net, net.value_dim), value_heads(net, 1));
+        let by_head = |parts: &[&[Part]]| vec![Part { len: total_len(&parts.concat()) / net.key_heads, ..channels[0] }];
+        let inputs = match self.extras.delta_inputs_by_head {
+            true => vec![("qkvz", by_head(&[&channels, &values])), ("ba", by_head(&[&scalars, &scalars]))],
+            false => vec![("qkv", channels.clone()), ("z", values.clone()), ("b", scalars.clone()), ("a", scalars.clone())],
+        };
+        let inputs: Vec<_> = inputs.iter().map(|(name, parts)| self.input(&format!("in_proj_{name}.weight"), parts)).collect();
+        let mixer = GatedDeltaNet {
+            shape: net.clone(),
+            input: linear(inputs, false),
+            input_by_head: self.extras.delta_inputs_by_head,
+            conv: self.rows("conv1d.weight", &channels, &[1, net.conv_taps]),
+            conv_bias: None,
+            a_log: self.rows("A_log", &scalars, &[]),
+            dt_bias: self.rows("dt_bias", &scalars, &[]),
+            skip: None,
+            norm: self.rms_norm("norm", net.value_dim, self.config.norm.eps),
+        };
+        (Mixer::DeltaNet(Box::new(mixer)), linear([self.output("out_proj.weight", &values)], false))
+    }
+
+    /// The mixer and its output projection. Released programs expect it as a [`Mixer::DeltaNet`] that has a `skip`.
+    pub(super) fn mamba2(&self, mamba: Mamba2) -> (Mixer, Linear) {
+        let net = self.state_shape();
+        let (channels, values, scalars) = (conv_channels(net), value_heads(net, net.value_dim), value_heads(net, 1));
+        let mixer = GatedDeltaNet {
+            shape: net.clone(),
+            input: linear([self.input("in_proj.weight", &[&values[..], &channels, &scalars].concat())], mamba.bias),
+            input_by_head: false,
+            conv: self.rows("conv1d.weight", &channels, &[1, net.conv_taps]),
+            conv_bias: mamba.conv_bias.then(|| self.rows("conv1d.bias", &channels, &[])),
+            a_log: self.rows("A_log", &scalars, &[]),
+            dt_bias: self.rows("dt_bias", &scalars, &[]),
+            skip: Some(self.rows("D", &scalars, &[])),
+            norm: Norm { weight: self.rows("norm.weight", &values, &[]), bias: None, eps: self.config.norm.eps },
+        };
+        (Mixer::DeltaNet(Box::new(mixer)), linear([self.output("out_proj.weight", &values)], mamba.bias))
+    }
+
+    fn state_shape(&self) -> &DeltaNet {
+        self.extras.delta_net.as_ref().expect("the model has recurrent layers")
+    }
+}
+
+/// Queries, keys and values, as the convolution has them.
+pub(in crate::spec) fn conv_channels(net: &DeltaNet) -> Vec<Part> {
+    let keys = Part { unit: Unit::DeltaHead, count: net.key_heads, len: net.key_dim };
+    let (keys, values) = (vec![keys; 2], value_heads(net, net.value_dim));
+    if net.mamba.is_some() { [values, keys] } else { [keys, values] }.concat()
+}
+
+/// `len` elements for each value head, grouped by the key head that it reads.
+pub(in crate::spec) fn value_heads(net: &DeltaNet, len: usize) -> Vec<Part> {
+    let (per_key_head, part) = (net.value_heads / net.key_heads, Part { unit: Unit::DeltaHead, count: net.key_heads, len });
+    if net.tiled { vec![part; per_key_head] } else { vec![Part { len: per_key_head * len, ..part }] }
+}
