@@ -2,15 +2,14 @@
 //!
 //! Canonical names are those of Hugging Face's Llama, and its siblings' where Llama has no such part. `names` maps a file's own to them.
 
-mod branches;
 mod layer_inputs;
 pub(super) mod recurrent;
 mod sparse;
 pub(super) mod vision;
 
 use super::{
-    Attention, AttentionShape, GatedMlp, GeluMlp, Layer, Linear, LongRotary, Mixer, Mla, Mlp, ModelSpec, Moe, Norm, Parallel, Part,
-    Placement, Rotary, Shard, Unit, Values, Weight,
+    Attention, AttentionShape, BranchNorms, GatedMlp, GeluMlp, Layer, Linear, LongRotary, Mixer, Mla, Mlp, ModelSpec, Moe, Norm,
+    Parallel, Part, Placement, Rotary, Shard, Unit, Values, Weight,
 };
 use crate::extras::{LayerParts, MixerPart, MlpBiases, MlpPart};
 use crate::{
@@ -283,6 +282,28 @@ impl Module<'_> {
             weighted_input: self.extras.weighted_expert_input,
             expert_scales: None,
             branch_norms: None,
+        }
+    }
+
+    /// Routed experts beside a dense MLP, named as in Gemma 4. That MLP is the shared expert.
+    /// The router's `hidden^-0.5` goes into the weights of its norm.
+    fn branches(&self, experts: &Experts, dense_width: usize) -> Moe {
+        let hidden = self.config.hidden_size;
+        let mut router = self.norm("router");
+        router.weight = self.replicated("router.scale", &[hidden]);
+        router.weight.values = Values::Scaled((hidden as f32).sqrt().recip().to_bits());
+        Moe {
+            shape: Experts { shared_width: dense_width, ..experts.clone() },
+            router: self.replicated("router.proj.weight", &[experts.count, hidden]),
+            expert_scales: Some(self.replicated("router.per_expert_scale", &[experts.count])),
+            shared: Some(self.child("mlp").gated(dense_width)),
+            branch_norms: Some(BranchNorms {
+                router,
+                routed_input: self.norm("pre_feedforward_layernorm_2"),
+                routed_output: self.norm("post_feedforward_layernorm_2"),
+                shared_output: self.norm("post_feedforward_layernorm_1"),
+            }),
+            ..self.moe(experts)
         }
     }
 

@@ -3,7 +3,6 @@
 //! The host only launches: it runs ahead of the device by as many layers as it can, and reports each layer when its pages are in host
 //! memory. What it waits for is the sampled tokens.
 
-mod branches;
 mod decode;
 mod stage;
 mod tensor_ops;
@@ -20,7 +19,7 @@ use tch::{Device, Kind, NoGradGuard, Tensor};
 
 use crate::backend::recurrent::{self, Segment};
 use crate::backend::rope::{Angles, Rope};
-use crate::backend::weights::{DeltaNet, Ends, Heads, Latent, Layer, LayerInput, Mamba2, Mixer, Mlp, Moe, Norm};
+use crate::backend::weights::{BranchNorms, DeltaNet, Ends, Heads, Latent, Layer, LayerInput, Mamba2, Mixer, Mlp, Moe, Norm};
 use crate::backend::{Backend, CacheId, Collective, PassInput, Row, Tail, element};
 use crate::cuda::attention::Attention;
 use crate::cuda::experts::Experts;
@@ -186,6 +185,26 @@ impl Cuda {
         let projected = self.lora.apply(input, &self.normed(pass, &layer.input_norm)?)?;
         let batched = pass.sequences.as_ref().zip(self.delta.as_ref());
         Ok(RecurrentStep { projected, segments: &pass.segments, batched, pool: &self.pool, layer: layer.index })
+    }
+
+    /// A mixture whose routed experts and shared expert have norms of their own: their sum over all ranks, in f32. `norm` is that of the
+    /// shared expert's input. One all-reduce takes both.
+    fn branches(
+        &self,
+        pass: &mut Pass<'_>,
+        moe: &Moe<Self>,
+        norm: &Norm<Self>,
+        norms: &BranchNorms<Self>,
+    ) -> Result<Tensor, ModelError> {
+        let (shared, ops) = (moe.shared.as_ref().expect("one branch is the shared expert"), self.ops.as_ref());
+        let dense = shared.fused(&self.normed(pass, norm)?, ops, &self.lora)?.f_to_kind(Kind::Float)?;
+        let for_router = pass.hidden.normed_f32(&norms.router, self.attention.kind, ops)?;
+        let for_experts = self.normed(pass, &norms.routed_input)?;
+        let mut both = vec![dense, moe.routed([&for_router, &pass.plan.ids], &for_experts, ops)?];
+        if self.group.is_some() {
+            both = self.summed(Tensor::f_stack(&both, 0)?)?.f_unbind(0)?;
+        }
+        Ok(norms.shared_output.apply(&both[0])?.f_add(&norms.routed_output.apply(&both[1])?)?)
     }
 
     /// `part` summed over the ranks of the stage.
