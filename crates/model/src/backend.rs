@@ -19,7 +19,7 @@ use tch::{Device, Kind, Tensor};
 
 pub(crate) use self::collective::Collective;
 pub(crate) use self::row::{Row, Sample};
-pub(crate) use self::shape::{CacheId, attention_shape, element};
+pub(crate) use self::shape::{CacheId, attention_shape, element, host_element};
 pub(crate) use self::tail::Tail;
 pub(crate) use self::tensor_ops::{TensorOps, sinkhorn};
 use self::weights::{Bytes, DeltaNet, Ends, GatedMlp, Heads, Latent, Layer, LayerInput, Mamba2, Mlp, Model, Moe, Norm};

@@ -25,7 +25,7 @@ use self::pooling::FinalNorm;
 use crate::backend::{Row, recurrent};
 use crate::check::{self, Limits};
 use crate::cpu::{self, Cpu};
-use crate::cuda::{self, Cuda};
+use crate::cuda::{self, Cuda, CudaSetup};
 use crate::fast_paths::{FastPath, FastPaths};
 use crate::forward::{Decoder, Forward, StateBackup, StepState};
 use crate::lora::{LoraArgs, RankLoader};
@@ -496,7 +496,7 @@ impl BackendChoice {
                 let _no_grad = tch::no_grad_guard();
                 let (loader, blocks) = (cuda::Loader { checkpoint, dtype, device, paths }, device_blocks.clamp(1, slots.max(1)));
                 Box::new(Decoder::load(spec, &loader, kv, |layout, slab| {
-                    Cuda::new(spec, (layout, slab), settings, (blocks, paths))
+                    Cuda::new(spec, CudaSetup { layout, slab, settings, blocks, paths })
                 })?)
             }
         })

@@ -166,7 +166,7 @@ impl Setup {
     /// The layout that nodes and the gateway are told. Its pages are about [`COARSENESS`] times too small, so that a transfer has
     /// that many times fewer spans to simulate. Links and storage take the real pages' time, so the rates that nodes measure fit.
     pub(crate) fn nominal_layout(&self) -> KvLayout {
-        KvLayout { head_dim: self.model.layout.vector_len().div_ceil(COARSENESS), ..self.model.layout }
+        self.model.layout.with_vector_len(self.model.layout.vector_len().div_ceil(COARSENESS))
     }
 
     /// The real bytes of pages that have so many in the nominal layout.

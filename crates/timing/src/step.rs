@@ -83,7 +83,7 @@ impl Shape {
         let mut shape = Self {
             ranks,
             fp8: model.weights == Precision::Fp8,
-            kv8: layout.dtype == KvDtype::Int8,
+            kv8: matches!(layout.cache_dtype(), KvCacheDtype::Fp8 | KvCacheDtype::Plain(KvDtype::Int8)),
             layers: 0.0,
             hidden: spec.hidden_size as f64,
             vocab: spec.vocab_size as f64,

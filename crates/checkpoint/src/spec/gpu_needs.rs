@@ -2,7 +2,7 @@
 //!
 //! A node measures what its steps take. `millctl model show` and the simulator have no GPU to ask, and estimate it.
 
-use millrace_core::layout::{Dtype, KvDtype, KvLayout, KvParts};
+use millrace_core::layout::{Dtype, KvCacheDtype, KvDtype, KvLayout, KvParts};
 
 use super::{Cache, Mlp, ModelSpec};
 
@@ -61,12 +61,14 @@ impl GpuNeeds {
     pub const BLOCKS_MIN: u64 = 2;
 
     /// An estimate, for planning only.
-    /// `layout` is that of the device's pool, whose type the activations have too. Without flash attention, prefill needs a mask.
+    /// `layout` is that of the device's pool, whose type the activations have too; with FP8 they are bf16.
+    /// Without flash attention, prefill needs a mask.
     pub fn of(spec: &ModelSpec, layout: KvLayout, step: GpuStep, has_flash: bool) -> Self {
-        let (dtype, rank) = (if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 }, spec.placement.rank);
+        let gathered = gathered_as(layout.cache_dtype());
+        let (dtype, rank) = (if gathered == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 }, spec.placement.rank);
         let entries = || spec.layers.iter().filter_map(|layer| layer.caches.first()?.entries());
         let queries = spec.attention.heads * entries().map(|entries| entries.dim).fold(spec.attention.query_dim, usize::max);
-        let entry_bytes = entries().map(|entries| entries.bytes(layout.cache_dtype())).max().unwrap_or(0);
+        let entry_bytes = entries().map(|entries| entries.bytes(gathered.into())).max().unwrap_or(0);
         let mlp_width = spec.layers.iter().map(|layer| mlp_width(&layer.mlp, spec.hidden_size)).max().unwrap_or(0);
         // Temporaries of one layer that can be alive together, counted in f32. LongRoPE computes each token twice.
         let token_numbers = 4 * spec.hidden_size + 2 * queries + 3 * mlp_width + 3 * spec.layer_inputs_width();
@@ -96,11 +98,16 @@ impl GpuNeeds {
         (spec.parameters() * number_bytes(dtype)) as u64
     }
 
-    /// Whether LibTorch's flash operator takes such a pool, on a GPU of this major compute capability. The limits are those of
-    /// `mha_fwd` in `flash_api.cpp`. Values must be as wide as keys, which rules out a latent.
+    /// Whether LibTorch's flash operator takes such a pool, on a GPU of this major compute capability. Values must be as wide as keys,
+    /// which rules out a latent.
     pub fn flash_takes(layout: KvLayout, capability: i32) -> bool {
-        let heads = layout.parts == KvParts::KeysValues && layout.head_dim.is_multiple_of(8) && layout.head_dim <= 256;
-        heads && layout.dtype == KvDtype::Bf16 && capability >= 8
+        layout.parts == KvParts::KeysValues
+            && Self::flash_takes_heads(layout.vector_len().into(), gathered_as(layout.cache_dtype()), capability)
+    }
+
+    /// The same for keys and values of `head_dim` numbers in `dtype`. The limits are those of `mha_fwd` in `flash_api.cpp`.
+    pub fn flash_takes_heads(head_dim: usize, dtype: KvDtype, capability: i32) -> bool {
+        head_dim.is_multiple_of(8) && head_dim <= 256 && dtype == KvDtype::Bf16 && capability >= 8
     }
 
     /// With a draft model that takes so much.
@@ -118,6 +125,11 @@ impl GpuNeeds {
         let beside_longest = rest.saturating_sub(positions.saturating_mul(context_token_bytes)) / block_bytes;
         beside_longest.max(rest / (block_bytes + u64::from(layout.block_tokens) * context_factor.max(1) * context_token_bytes))
     }
+}
+
+/// The type of the context that prefill attention gathers from a pool.
+fn gathered_as(dtype: KvCacheDtype) -> KvDtype {
+    if let KvCacheDtype::Plain(dtype) = dtype { dtype } else { KvDtype::Bf16 }
 }
 
 /// A layer with a window gathers only that, so a model that has no others needs no more for a longer context.

@@ -91,7 +91,7 @@ impl KvShard {
         }
         let (bytes, least) = (self.slot_bytes(), KvLayout { parts: KvParts::Latent, kv_heads: 1, ..self.whole });
         let layers = bytes.div_ceil(least.cell_bytes()).max(1);
-        let of = |head_dim| KvLayout { layers: (versions * layers) as u16, head_dim, ..least }.with_dtype(self.whole.cache_dtype());
+        let of = |numbers| KvLayout { layers: (versions * layers) as u16, ..least }.with_vector_len(numbers);
         (1..least.vector_len()).map(of).find(|own| own.block_bytes() >= versions * bytes).unwrap_or(of(least.vector_len()))
     }
 

@@ -3,6 +3,9 @@
 //! Released programs match on all of [`KvDtype`] and build [`KvLayout`]s, so neither can grow. An FP8 layout is therefore an 8-bit
 //! one with the top bit of `head_dim` set. It differs from every other layout, so fingerprints, block hashes, KV transfers and stored
 //! records keep it apart without knowing it.
+//!
+//! Only this file knows the bit. Other code reads [`KvLayout::cache_dtype`] and [`KvLayout::vector_len`], and changes them with
+//! [`KvLayout::with_dtype`] and [`KvLayout::with_vector_len`].
 
 use core::str::FromStr;
 
@@ -86,6 +89,13 @@ impl KvLayout {
         self.head_dim & !FP8_BIT
     }
 
+    /// The same type with vectors of another length, which is below 2^15.
+    #[must_use]
+    pub const fn with_vector_len(self, numbers: u16) -> Self {
+        assert!(numbers & FP8_BIT == 0, "a vector has fewer than 2^15 numbers");
+        Self { head_dim: numbers | (self.head_dim & FP8_BIT), ..self }
+    }
+
     /// The same shape in another type.
     #[must_use]
     pub fn with_dtype(self, dtype: impl Into<KvCacheDtype>) -> Self {
@@ -108,6 +118,8 @@ mod tests {
         assert_eq!((2 * fp8.block_bytes(), fp8.vector_len(), fp8.cache_dtype().as_str()), (bf16.block_bytes(), 64, "fp8"));
         assert_eq!([fp8.differs(&int8), fp8.differs(&bf16), fp8.differs(&fp8)], [Some("kv_dtype"), Some("kv_dtype"), None]);
         assert_eq!(fp8.with_dtype(Dtype::Bf16), bf16);
+        assert_eq!(fp8.with_vector_len(8), bf16.with_vector_len(8).with_dtype(KvCacheDtype::Fp8));
+        assert_eq!([fp8, int8, bf16].map(|layout| layout.with_vector_len(8).vector_bytes()), [8, 10, 16]);
         assert!("fp8_e5m2".parse::<KvCacheDtype>().is_err());
     }
 }

@@ -2,7 +2,7 @@
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::Mixer;
-use millrace_core::layout::{KvDtype, KvLayout};
+use millrace_core::layout::{KvCacheDtype, KvDtype, KvLayout};
 use millrace_kernels::{DecodeShape, Element};
 
 /// One of a rank's caches.
@@ -14,8 +14,8 @@ pub(crate) struct CacheId {
     pub(crate) cache: usize,
 }
 
-/// Over whole blocks of `layout`, in its type. `None` for a layer that no attention kernel computes.
-pub(crate) fn attention_shape(spec: &ModelSpec, layer: usize, layout: KvLayout) -> Option<DecodeShape> {
+/// Over whole blocks whose numbers are read as `element`. `None` for a layer that no attention kernel computes.
+pub(crate) fn attention_shape(spec: &ModelSpec, layer: usize, block_tokens: u16, element: Element) -> Option<DecodeShape> {
     let (heads, latent) = match &spec.layers[layer].mixer {
         Mixer::Attention(attention) => (attention.heads, None),
         Mixer::Mla(mla) => (mla.heads, Some(mla.shape.rank)),
@@ -27,10 +27,16 @@ pub(crate) fn attention_shape(spec: &ModelSpec, layer: usize, layout: KvLayout) 
         kv_heads: entries.heads,
         head_dim: entries.dim,
         latent,
-        block_tokens: layout.block_tokens.into(),
-        element: element(layout.dtype),
+        block_tokens: block_tokens.into(),
+        element,
         scale: spec.attention.scale as f32,
     })
+}
+
+/// Of a pool that a CPU computes in.
+pub(crate) fn host_element(layout: KvLayout) -> Element {
+    let KvCacheDtype::Plain(dtype) = layout.cache_dtype() else { unreachable!("only GPUs keep FP8") };
+    element(dtype)
 }
 
 pub(crate) fn element(dtype: KvDtype) -> Element {

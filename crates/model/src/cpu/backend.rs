@@ -14,7 +14,7 @@ use crate::backend::recurrent::{self, Segment};
 use crate::backend::weights::{
     DeltaNet, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, LayerInput, Mamba2, Mixer, Mlp, Model, Moe, Norm,
 };
-use crate::backend::{Backend, CacheId, Collective, PassInput, Row, TensorOps, element, split_layer_inputs};
+use crate::backend::{Backend, CacheId, Collective, PassInput, Row, TensorOps, host_element, split_layer_inputs};
 use crate::cpu::ALONE_MAX;
 use crate::cpu::attend::LayerStep;
 use crate::cpu::entries::Vectors;
@@ -84,7 +84,7 @@ impl Cpu {
             block_tokens: layout.block_tokens.into(),
             is_recurrent: recurrent::is_recurrent(spec),
             attention: Kinds::new(spec, (layout, &shard), dtype, compute),
-            element: element(layout.dtype),
+            element: host_element(layout),
             multiplier: Multiplier::new(compute, dtype),
             scratch: Scratch::default(),
             slab: slab.clone(),

@@ -6,7 +6,7 @@ use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::KvShard;
 use millrace_core::layout::KvLayout;
 
-use crate::backend::{Row, attention_shape};
+use crate::backend::{Row, attention_shape, host_element};
 use crate::cpu::attend::{Attention, Batch, Form};
 use crate::{Compute, Dtype};
 
@@ -36,7 +36,10 @@ impl Kinds {
     pub(super) fn new(spec: &ModelSpec, (whole, shard): (KvLayout, &KvShard), dtype: Dtype, compute: Compute) -> Self {
         let mut all: Vec<Attention> = Vec::new();
         let attending = |(index, layer): (usize, &millrace_checkpoint::spec::Layer)| {
-            let (shape, placed) = (attention_shape(spec, index, whole)?, &shard.caches_of(spec.kv_source(index))[0]);
+            let (shape, placed) = (
+                attention_shape(spec, index, whole.block_tokens, host_element(whole))?,
+                &shard.caches_of(spec.kv_source(index))[0],
+            );
             let form = Form::new(shape, (placed, shard), layer);
             let kind = all.iter().position(|known| known.form == form).unwrap_or_else(|| {
                 all.push(Attention::new(form, spec.attention, dtype, compute));

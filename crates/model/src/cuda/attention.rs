@@ -3,18 +3,18 @@
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{AttentionShape, GpuNeeds, Mixer};
-use millrace_core::layout::KvLayout;
 use millrace_kernels::DecodeShape;
 use millrace_kernels::cuda::{Flash, FlashCall, TorchTensor, attention_kernel};
 use tch::{Kind, TchError, Tensor};
 
-use crate::ModelError;
-use crate::backend::attention_shape;
-use crate::cuda::latent::expanded_layout;
+use crate::backend::{attention_shape, element};
+use crate::cuda::CudaSetup;
+use crate::cuda::latent::expanded_dim;
 use crate::cuda::plan::{Batch, Chunk, Packed, Plan, View};
 use crate::cuda::pool::Pool;
-use crate::fast_paths::{FastPath, FastPaths};
-use crate::tensors::Sdpa;
+use crate::fast_paths::FastPath;
+use crate::tensors::{self, Sdpa};
+use crate::{Dtype, ModelError};
 
 /// What attention needs beside the cells.
 pub(super) struct Attention {
@@ -31,22 +31,19 @@ pub(super) struct Attention {
 }
 
 impl Attention {
-    /// For blocks of `layout`, which has the engine's type. See [`flash`] for `capability`. With `own_kernels`, the paged kernel is ours,
-    /// which takes sinks and a soft cap.
-    pub(super) fn new(
-        spec: &ModelSpec,
-        (layout, kind): (KvLayout, Kind),
-        capability: Option<(i32, i32)>,
-        (paths, own_kernels): (FastPaths, bool),
-    ) -> Self {
+    /// See [`flash`] for `capability`.
+    pub(super) fn new(spec: &ModelSpec, setup: CudaSetup<'_>, capability: Option<(i32, i32)>) -> Self {
+        let CudaSetup { layout, settings, paths, .. } = setup;
+        // Our paged kernel takes sinks and a soft cap.
+        let (kind, own_kernels) = (tensors::kind(settings.dtype), paths.kernels_on(settings.device).is_some());
         let mut all = Self { windows: spec.windows(), model: spec.attention, kind, views: Vec::new(), flash: None };
         let is_capped = spec.attention.softcap.is_some();
         for (index, layer) in spec.layers.iter().enumerate() {
-            let Some(shape) = attention_shape(spec, index, layout) else { continue };
+            let Some(shape) = attention_shape(spec, index, layout.block_tokens, element(settings.dtype.into())) else { continue };
             let has_sinks = matches!(&layer.mixer, Mixer::Attention(heads) if heads.sinks.is_some());
             let pages = attention_kernel(&shape).is_some() && (own_kernels || !(is_capped || has_sinks));
             let found =
-                flash(expanded_layout(layer, &shape, layout), capability).filter(|_| paths.has(FastPath::Flash) && !is_capped);
+                flash(expanded_dim(layer, &shape), settings.dtype, capability).filter(|_| paths.has(FastPath::Flash) && !is_capped);
             match all.views.iter_mut().find(|view| view.window == layer.window) {
                 Some(view) => (view.pages, view.flash) = (view.pages && pages, view.flash && found.is_some()),
                 None => all.views.push(View { window: layer.window, pages, flash: found.is_some() }),
@@ -115,10 +112,10 @@ impl Attention {
     }
 }
 
-/// The flash operator of a device, if there is one and it takes such a pool. `capability` is `None` for the CPU, where only tests have one.
-pub(crate) fn flash(layout: KvLayout, capability: Option<(i32, i32)>) -> Option<Flash> {
+/// The flash operator of a device, if there is one and it takes such heads. `capability` is `None` for the CPU, where only tests have one.
+pub(crate) fn flash(head_dim: usize, dtype: Dtype, capability: Option<(i32, i32)>) -> Option<Flash> {
     let (device_type, major) = capability.map_or(("cpu", i32::MAX), |(major, _)| ("cuda", major));
-    Flash::find(device_type).filter(|_| GpuNeeds::flash_takes(layout, major))
+    Flash::find(device_type).filter(|_| GpuNeeds::flash_takes_heads(head_dim, dtype.into(), major))
 }
 
 /// A row and its context, which ends with the row's own tokens.
@@ -177,13 +174,13 @@ impl Gathered<'_> {
 mod tests {
     use millrace_checkpoint::Checkpoint;
     use millrace_core::engine::Step;
-    use millrace_core::layout::{KvDtype, KvParts};
+    use millrace_core::layout::{KvDtype, KvLayout, KvParts};
     use millrace_kernels::Element;
     use tch::Device;
 
     use super::*;
     use crate::cuda::{mocks, plan};
-    use crate::{Compute, Dtype, ModelEngine, Settings, bench};
+    use crate::{Compute, ModelEngine, Settings, bench};
 
     const SHAPE: DecodeShape =
         DecodeShape { heads: 6, kv_heads: 2, head_dim: 16, latent: None, block_tokens: 16, element: Element::Bf16, scale: 0.9 };
@@ -204,9 +201,9 @@ mod tests {
     fn flash_agrees_with_masked_attention() {
         let folder = tempfile::tempdir().unwrap();
         let calls = folder.path().join("calls");
-        assert!(flash(LAYOUT, None).is_none());
+        assert!(flash(SHAPE.head_dim, Dtype::Bf16, None).is_none());
         mocks::load_flash(&calls);
-        let flash = flash(LAYOUT, None).unwrap();
+        let flash = flash(SHAPE.head_dim, Dtype::Bf16, None).unwrap();
         for (tokens, context) in [(1, 1), (1, 40), (9, 9), (3, 200), (30, 50)] {
             for window in [None, Some(1), Some(4), Some(39), Some(40), Some(1 << 32)] {
                 compare_row(&flash, (tokens, context), window);

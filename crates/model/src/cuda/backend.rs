@@ -10,7 +10,6 @@ mod tensor_ops;
 use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
-use millrace_checkpoint::spec::KvShard;
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::layout::{KvCacheDtype, KvLayout};
 use millrace_kernels::cuda::{DeltaKernels, Ops, device_capability};
@@ -40,6 +39,18 @@ use crate::{ModelError, Settings, tensors};
 
 /// Rows of a step with drafts. A step on a GPU is bound by memory up to about this many.
 const DRAFT_ROWS_MAX: usize = 64;
+
+/// What the backend is opened with.
+#[derive(Clone, Copy)]
+pub(crate) struct CudaSetup<'a> {
+    /// Of the whole model, as `slab` is. Only the pool knows its type; attention computes in that of `settings`.
+    pub(crate) layout: KvLayout,
+    pub(crate) slab: &'a Arc<KvSlab>,
+    pub(crate) settings: Settings,
+    /// The device's pool holds so many of the scheduler's blocks.
+    pub(crate) blocks: usize,
+    pub(crate) paths: FastPaths,
+}
 
 pub(crate) struct Cuda {
     /// First, so that they are dropped before the kernels and the memory that they use.
@@ -106,25 +117,17 @@ pub(crate) struct Pass<'a> {
 }
 
 impl Cuda {
-    /// Opens the device, and makes a pool there for `blocks` of the scheduler's blocks.
-    pub(crate) fn new(
-        spec: &ModelSpec,
-        (whole, slab): (KvLayout, &Arc<KvSlab>),
-        Settings { device, dtype, compute, .. }: Settings,
-        (blocks, paths): (usize, FastPaths),
-    ) -> Result<Self, ModelError> {
+    /// Opens the device, and makes its pool.
+    pub(crate) fn new(spec: &ModelSpec, setup: CudaSetup<'_>) -> Result<Self, ModelError> {
+        let CudaSetup { layout: whole, settings: Settings { device, dtype, compute, .. }, paths, .. } = setup;
         if ![dtype.into(), KvCacheDtype::Fp8].contains(&whole.cache_dtype()) {
             return Err(ModelError::OnlyOnProcessors("KV of another type than the activations or fp8"));
         }
-        let shard = KvShard::new(spec, whole);
-        // What attention computes with. Only the pool knows whether it keeps that in FP8.
-        let layout = shard.layout().with_dtype(dtype);
-        let kind = tensors::kind(dtype);
-        let pool =
-            Pool::new((spec, layout), (shard, kind), slab, (blocks, 1 + usize::from(spec.long_rope().is_some())), (device, paths))?;
-        let ops = paths.kernels_on(device).map(|ordinal| Ops::open(ordinal, element(layout.dtype))).transpose()?;
+        let pool = Pool::new(spec, setup)?;
+        let (layout, kind) = (pool.layout(), tensors::kind(dtype));
+        let ops = paths.kernels_on(device).map(|ordinal| Ops::open(ordinal, element(dtype.into()))).transpose()?;
         let capability = if let Device::Cuda(ordinal) = device { Some(device_capability(ordinal)?) } else { None };
-        let attention = Attention::new(spec, (layout, kind), capability, (paths, ops.is_some()));
+        let attention = Attention::new(spec, setup, capability);
         let pages = attention.views.iter().all(|view| view.pages);
         let (is_recurrent, is_alone) = (recurrent::is_recurrent(spec), spec.placement.rank.parallel.world() == 1);
         let delta = paths.kernels_on(device).map(|ordinal| open_kernels(spec, kind, ordinal)).transpose()?.flatten();

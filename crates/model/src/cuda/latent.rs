@@ -4,7 +4,6 @@
 //! context to keys and values for the flash operator, which then does about a third of the arithmetic and needs no mask.
 
 use millrace_checkpoint::spec::{Layer, Mixer};
-use millrace_core::layout::{KvLayout, KvParts};
 use millrace_kernels::DecodeShape;
 use millrace_kernels::cuda::Flash;
 use tch::Tensor;
@@ -20,13 +19,12 @@ const EXPANDED_BYTES: usize = 256 << 20;
 /// The flash operator takes heads of a multiple of so many numbers.
 const HEAD_ALIGN: usize = 8;
 
-/// The keys and values that the flash operator gets from a layer of this shape, in the type of `layout`.
-pub(super) fn expanded_layout(layer: &Layer, shape: &DecodeShape, layout: KvLayout) -> KvLayout {
-    let width = match &layer.mixer {
+/// Numbers of a key and of a value as the flash operator gets them from a layer of this shape.
+pub(super) fn expanded_dim(layer: &Layer, shape: &DecodeShape) -> usize {
+    match &layer.mixer {
         Mixer::Mla(mla) => head_width(mla.shape.plain_dim + mla.shape.turned_dim, mla.shape.value_dim),
         _ => shape.head_dim,
-    };
-    KvLayout { parts: KvParts::KeysValues, head_dim: width as u16, ..layout }
+    }
 }
 
 /// The operator wants keys and values of one width, so both are padded with zeros.

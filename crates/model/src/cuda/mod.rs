@@ -34,7 +34,7 @@ mod weights;
 use crate::compute::Weights;
 use crate::{ModelError, Settings};
 
-pub(crate) use backend::Cuda;
+pub(crate) use backend::{Cuda, CudaSetup};
 #[cfg(test)]
 pub(crate) use experts::{route, scores};
 pub(crate) use padded::padded_rows;

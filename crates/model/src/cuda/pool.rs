@@ -23,11 +23,11 @@ use std::sync::Arc;
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::KvShard;
 use millrace_core::device::DeviceReport;
-use millrace_core::layout::{KvCacheDtype, KvLayout};
+use millrace_core::layout::KvLayout;
 use millrace_kernels::KvSlab;
 use millrace_kernels::cuda::{CellShape, Gpu, OnDevice, Pool as GpuPool, SPAN_NUMBERS, Scores, Shard, Singles, Split, WindowPool};
 use millrace_kernels::slab::SeizedCell;
-use tch::{Device, Kind, Tensor};
+use tch::{Kind, Tensor};
 
 use self::ahead::Prepared;
 use self::caches::LayerCaches;
@@ -35,15 +35,15 @@ use self::states::Deferred;
 pub(super) use self::windows::SPARE_WINDOW;
 pub(crate) use self::windows::device_memory;
 use self::windows::{Slots, WindowSlots};
-use crate::ModelError;
 use crate::backend::rope::Angles;
+use crate::cuda::CudaSetup;
 use crate::cuda::layer::HeadNorms;
 use crate::cuda::plan::{Plan, SingleTokens, Spans, Written};
 use crate::cuda::reference;
 use crate::cuda::slot_map::SlotMap;
 use crate::cuda::spills::{Landing, Spills};
-use crate::fast_paths::FastPaths;
-use crate::tensors::on_device;
+use crate::tensors::{self, on_device};
+use crate::{ModelError, Settings};
 
 /// The two places of a cell. See the module text.
 pub(super) struct Pool {
@@ -82,14 +82,9 @@ enum Kernels {
 }
 
 impl Pool {
-    /// A pool of `blocks` blocks with `halves` slots each, for attention in the type of `computed`, which is `kind`.
-    pub(super) fn new(
-        (spec, computed): (&ModelSpec, KvLayout),
-        (shard, kind): (KvShard, Kind),
-        slab: &Arc<KvSlab>,
-        (blocks, halves): (usize, usize),
-        (device, paths): (Device, FastPaths),
-    ) -> Result<Self, ModelError> {
+    pub(super) fn new(spec: &ModelSpec, setup: CudaSetup<'_>) -> Result<Self, ModelError> {
+        let CudaSetup { layout: whole, slab, settings: Settings { device, dtype, .. }, blocks, paths } = setup;
+        let (shard, halves) = (KvShard::new(spec, whole), 1 + usize::from(spec.long_rope().is_some()));
         let (slots, layout) = (blocks * halves, shard.layout());
         let mut report = DeviceReport::default();
         report.blocks = blocks as u32;
@@ -106,9 +101,8 @@ impl Pool {
                 (Slots { cells, map: SlotMap::new(slots, slab.slots()) }, None)
             }
         };
-        let stored = if layout.cache_dtype() == KvCacheDtype::Fp8 { Kind::Uint8 } else { kind };
         let window_cells = windows.as_ref().map_or(&cells, |own| &own.slots.cells);
-        let layers = caches::layers(spec, (computed, &shard), [&cells, window_cells], stored)?;
+        let layers = caches::layers(spec, &shard, [&cells, window_cells], dtype)?;
         let host_pages = [false, true].map(|is_windowed| caches::host_pages(&layers, is_windowed));
         let kernels = match paths.kernels_on(device) {
             Some(ordinal) => {
@@ -124,7 +118,7 @@ impl Pool {
             shard,
             layout,
             layers,
-            kind,
+            kind: tensors::kind(dtype),
             cells,
             map,
             windows,
@@ -134,6 +128,11 @@ impl Pool {
             deferred: None,
             prepared: None,
         })
+    }
+
+    /// Of the device's blocks.
+    pub(super) fn layout(&self) -> KvLayout {
+        self.layout
     }
 
     /// Lets recurrent states stay on the device (`states`).

@@ -20,7 +20,7 @@ use tch::Tensor;
 use super::{Decoder, Forward, Running, StateBackup};
 use crate::backend::{Collective, PassInput, Row, Tail, TensorOps};
 use crate::cpu::{self, Cpu};
-use crate::cuda::{self, Cuda};
+use crate::cuda::{self, Cuda, CudaSetup};
 use crate::engine::BackendChoice;
 use crate::sampler::Output;
 use crate::{ModelError, Settings, Switch};
@@ -88,7 +88,9 @@ pub(crate) fn load_stage(setup: RankSetup<'_>) -> Result<Box<dyn Stage>, ModelEr
         BackendChoice::Cuda { device_blocks, paths } => {
             cuda::refuse(&settings)?;
             let (_no_grad, blocks) = (tch::no_grad_guard(), device_blocks.clamp(1, slots.max(1)));
-            let open = |layout, slab: &Arc<KvSlab>| Ok(Cuda::new(spec, (layout, slab), settings, (blocks, paths))?.in_group(group));
+            let open = |layout, slab: &Arc<KvSlab>| {
+                Ok(Cuda::new(spec, CudaSetup { layout, slab, settings, blocks, paths })?.in_group(group))
+            };
             Box::new(Decoder::load(spec, &cuda::Loader { checkpoint: Some(checkpoint), dtype, device, paths }, kv, open)?)
         }
     })

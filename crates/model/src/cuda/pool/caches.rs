@@ -6,13 +6,13 @@ use std::ops::Range;
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{Cache, KvShard, PageRun};
-use millrace_core::layout::{KvCacheDtype, KvLayout};
+use millrace_core::layout::{Dtype, KvCacheDtype};
 use millrace_kernels::cuda::{CellRun, CellShape, ShardLayer};
 use tch::{Kind, Tensor};
 
 use super::Pool;
 use crate::ModelError;
-use crate::backend::{CacheId, attention_shape};
+use crate::backend::{CacheId, attention_shape, element};
 use crate::cuda::reference;
 
 /// One of the rank's layers.
@@ -39,27 +39,26 @@ pub(super) struct DeviceCache {
 }
 
 /// Lays the rank's layers over the full and the window `slots`, `[slots, bytes]` each.
-/// `layout` has the type of the activations, and `kind` is that of the entries.
+/// Attention computes in `computed`, which is also the type of the entries unless they are bytes of FP8.
 pub(super) fn layers(
     spec: &ModelSpec,
-    (layout, shard): (KvLayout, &KvShard),
+    shard: &KvShard,
     slots: [&Tensor; 2],
-    kind: Kind,
+    computed: Dtype,
 ) -> Result<Vec<LayerCaches>, ModelError> {
-    let (mut all, mut count, dtype) = (Vec::new(), 0, shard.map().dtype());
+    let (mut all, mut count, dtype, block_tokens) = (Vec::new(), 0, shard.map().dtype(), shard.whole_layout().block_tokens);
+    let kind = if dtype == KvCacheDtype::Fp8 { Kind::Uint8 } else { crate::tensors::kind(computed) };
     for (index, layer) in spec.layers.iter().enumerate() {
         let mut caches = Vec::new();
         for (cache, placed) in layer.caches.iter().zip(shard.caches_of(index)) {
             let (is_windowed, offset) = shard.cache_place(count);
-            let bytes = slots[usize::from(is_windowed)].f_narrow(
-                1,
-                offset as i64,
-                cache.block_bytes(layout.block_tokens.into(), dtype) as i64,
-            )?;
+            let bytes =
+                slots[usize::from(is_windowed)].f_narrow(1, offset as i64, cache.block_bytes(block_tokens.into(), dtype) as i64)?;
             caches.push(DeviceCache { is_windowed, offset, pages: placed.pages.clone(), view: view(cache, &bytes, kind)? });
             count += 1;
         }
-        let shape = attention_shape(spec, index, layout).map(|shape| CellShape::new(shape, dtype == KvCacheDtype::Fp8));
+        let shape = attention_shape(spec, index, block_tokens, element(computed.into()))
+            .map(|shape| CellShape::new(shape, dtype == KvCacheDtype::Fp8));
         let own = shard.layers().start + index;
         all.push(LayerCaches { shape, source: spec.kv_source(index), caches, pages: shard.map().pages(own..own + 1) });
     }

@@ -50,7 +50,11 @@ impl Fixture {
 
     fn cuda(&self, slab: &Arc<KvSlab>, paths: FastPaths) -> (Cuda, impl Loader<Cuda>) {
         let loader = cuda::Loader { checkpoint: Some(&self.checkpoint), dtype: self.settings.dtype, device: Device::Cpu, paths };
-        (Cuda::new(&self.spec, (self.layout, slab), self.settings, (3, paths)).unwrap(), loader)
+        (
+            Cuda::new(&self.spec, cuda::CudaSetup { layout: self.layout, slab, settings: self.settings, blocks: 3, paths })
+                .unwrap(),
+            loader,
+        )
     }
 
     /// Of the sequence, which ends within its third block.
