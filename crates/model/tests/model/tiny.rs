@@ -116,7 +116,7 @@ mod slow {
         each(tiny::sample(), |model| {
             let mut engine = load(model, with_int8_kv(Dtype::F32));
             for chunk in [1, 16, 64] {
-                let mut together = sequences(&goldens(model), &engine);
+                let mut together = sequences(&support::goldens_for_rounding(model), &engine);
                 together.iter_mut().for_each(|sequence| sequence.forced = true);
                 run(&mut engine, &mut together, chunk);
                 let error = |sequence: &Sequence| relative_error(&sequence.logits_first, &sequence.golden.logits_first);
@@ -125,7 +125,6 @@ mod slow {
                 // For some prompts a rounded score chooses another expert.
                 let (usual, worst) = (errors[errors.len() / 2], errors[errors.len() - 1]);
                 let room = if support::has_experts(model) { 0.15 } else { INT8_TOLERANCE };
-                let room = support::room_for(model, &together[together.len() - 1].golden, room);
                 assert!(usual < INT8_TOLERANCE && worst < room, "{} in chunks of {chunk}: {errors:?}", model.display());
                 for sequence in &together {
                     let pairs = sequence.output.iter().zip(&sequence.golden.output);
@@ -144,14 +143,14 @@ mod slow {
     fn int8_kv_stays_near_bf16() {
         each(tiny::sample(), |model| {
             let mut engines = [fixed(Dtype::Bf16), with_int8_kv(Dtype::Bf16)].map(|how| load(model, how));
-            for golden in goldens(model).iter().filter(|golden| golden.prompt.len() > 16) {
+            for golden in support::goldens_for_rounding(model).iter().filter(|golden| golden.prompt.len() > 16) {
                 let [plain, eight] = engines.each_mut().map(|engine| {
                     let mut one = sequences([golden], engine);
                     run(engine, &mut one, 64);
                     one.remove(0).logits_first
                 });
                 let (error, room) = (relative_error(&eight, &plain), if support::has_experts(model) { 0.15 } else { 0.1 });
-                assert!(error < support::room_for(model, golden, room), "{}: relative error {error}", model.display());
+                assert!(error < room, "{}: relative error {error}", model.display());
             }
         });
     }

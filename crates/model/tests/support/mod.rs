@@ -257,13 +257,19 @@ pub fn bf16_room(model: &Path) -> f32 {
     if has_experts(model) { 0.02 } else { 0.01 }
 }
 
-/// `room`, unless an indexer leaves out some of the prompt. Rounding may then choose other entries, and in a random model those weigh as
-/// much as any: transformers in bf16 can be off by most of the logits' size. Wrong KV is off by more than that size.
-pub fn room_for(model: &Path, golden: &Golden, room: f32) -> f32 {
+/// Whether an indexer leaves out some of the prompt.
+pub fn drops_entries(model: &Path, golden: &Golden) -> bool {
     let extras = Checkpoint::open(model).unwrap().extras().clone();
     let compressing = extras.compression.iter().flat_map(|compression| compression.layers.iter().flatten());
     let entries = golden.prompt.len() / compressing.filter(|layer| layer.indexed).map(|layer| layer.ratio).min().unwrap_or(1);
-    if extras.indexing.is_some_and(|indexing| entries > indexing.top_k) { 0.6 } else { room }
+    extras.indexing.is_some_and(|indexing| entries > indexing.top_k)
+}
+
+/// The prompts that bf16 and int8 can be compared on. In the others rounding may choose other entries, and `sparse::slow` tests those.
+pub fn goldens_for_rounding(model: &Path) -> Vec<Golden> {
+    let kept: Vec<Golden> = goldens(model).into_iter().filter(|golden| !drops_entries(model, golden)).collect();
+    assert!(!kept.is_empty(), "{}: every prompt drops entries", model.display());
+    kept
 }
 
 pub fn has_experts(model: &Path) -> bool {
@@ -403,12 +409,12 @@ pub fn sampling(model: &Path, engine: &mut ModelEngine) {
 
 /// An engine in bf16.
 pub fn bf16_near(model: &Path, engine: &mut ModelEngine) {
+    let (goldens, room) = (goldens_for_rounding(model), bf16_room(model).sqrt());
     for chunk in [1, 16, 64] {
-        let mut together = sequences(&goldens(model), engine);
+        let mut together = sequences(&goldens, engine);
         run(engine, &mut together, chunk);
         for sequence in &together {
             let error = relative_error(&sequence.logits_first, &sequence.golden.logits_first);
-            let room = room_for(model, &sequence.golden, bf16_room(model).sqrt());
             assert!(error < room, "{} in chunks of {chunk}: relative error {error}", model.display());
         }
     }
