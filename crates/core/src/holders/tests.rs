@@ -34,6 +34,11 @@ fn with_nodes(n: u32) -> Holders {
     holders
 }
 
+/// Blocks that take memory, whether or not a living node holds them.
+fn entries(holders: &Holders) -> usize {
+    holders.shards.iter().map(|shard| shard.len()).sum()
+}
+
 /// SplitMix64.
 struct Rng(u64);
 
@@ -163,6 +168,7 @@ fn a_snapshot_replaces_everything() {
     assert_eq!(holders.tally(NodeId(1)).unwrap().seq, 9);
     assert_eq!(holders.of(&block(3)), &[NodeId(1), NodeId(2)]);
     assert_eq!(holders.of(&block(0)), &[]);
+    assert_eq!((holders.locations(), holders.blocks()), (5, 4));
 }
 
 #[test]
@@ -174,7 +180,7 @@ fn the_dead_are_gone_at_once_and_swept_later() {
     holders.drop_node(NodeId(1));
     holders.begin(NodeId(1));
     holders.validate().unwrap();
-    assert_eq!((holders.locations(), holders.blocks()), (50, 50));
+    assert_eq!((holders.locations(), holders.blocks(), entries(&holders)), (50, 50, 75));
     assert_eq!((holders.of(&block(0)), holders.of(&block(30))), (vec![], vec![NodeId(2)]));
     stored(&mut holders, 1, 40..60);
     for step in 0..SHARDS {
@@ -185,7 +191,7 @@ fn the_dead_are_gone_at_once_and_swept_later() {
         }
         holders.validate().unwrap();
     }
-    assert_eq!((holders.locations(), holders.blocks()), (20, 20));
+    assert_eq!((holders.locations(), holders.blocks(), entries(&holders)), (20, 20, 20));
     assert_eq!(holders.incarnations.dead_locations(), 0);
 }
 
@@ -204,7 +210,7 @@ fn incarnations_do_not_run_out() {
 /// Random changes against a plain model, with clones that must not change, and bytes that give the same index again.
 #[test]
 fn any_changes_agree_with_a_plain_model() {
-    use alloc::collections::BTreeMap;
+    use alloc::collections::{BTreeMap, BTreeSet};
     for seed in 0..60 {
         let mut rng = Rng(seed);
         let mut holders = with_nodes(12);
@@ -232,6 +238,7 @@ fn any_changes_agree_with_a_plain_model() {
             }
         }
         holders.validate().unwrap();
+        assert_eq!(holders.blocks(), BTreeSet::from_iter(model.keys().map(|(i, _)| i)).len(), "seed {seed}");
         for i in 0..20 {
             let expected: Vec<_> = model.range((i, 0)..(i + 1, 0)).map(|((_, n), tier)| (NodeId(*n), *tier)).collect();
             assert_eq!(holders.tiers_of(&block(i)), expected, "seed {seed} block {i}");

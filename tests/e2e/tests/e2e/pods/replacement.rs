@@ -10,6 +10,11 @@ async fn the_cluster_is_healthy_once_a_lost_node_has_been_replaced() {
     let (coordinator, old) = (site.coordinator(1, ""), site.node("--checksum-engine 0"));
     coordinator.ready().await;
     assert_serves(coordinator.api).await;
+    eventually("the index has the prompt", WAIT_MAX, async || {
+        let counts = indexed(&site).await;
+        if counts == [2, 2] { Ok(()) } else { Err(format!("{counts:?}")) }
+    })
+    .await;
     old.kill().await;
     let new = site.node_named("d-2", 11, "--checksum-engine 0");
     eventually("the old name is gone and all is well", WAIT_MAX, async || {
@@ -18,8 +23,15 @@ async fn the_cluster_is_healthy_once_a_lost_node_has_been_replaced() {
         if (checked, examined) == (0, 0) && names == ["d-2"] { Ok(()) } else { Err(format!("{names:?} {report}")) }
     })
     .await;
+    assert_eq!(indexed(&site).await, [0, 0], "the lost node's blocks are not counted");
     assert_serves(coordinator.api).await;
     assert!(!new.log().contains("only looking"), "doctor's handshake is no fault: {}", new.log());
+}
+
+/// The different blocks in the KV index, and their copies.
+async fn indexed(site: &Site) -> [u64; 2] {
+    let stat = site.millctl("cache stat").await.1;
+    ["blocks", "holders"].map(|field| stat[field].as_u64().unwrap())
 }
 
 async fn has_prompt_on_disk(site: &Site, name: &str) {
