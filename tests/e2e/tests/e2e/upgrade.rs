@@ -11,9 +11,6 @@ use millrace_e2e::{WAIT_MAX, eventually, prompt, repository, tiny_model, turns};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-/// The newest cluster version. Protocol 4 changed no stored format.
-const CLUSTER_VERSION: u8 = Version::V3.number();
-
 /// Runs the check in `tests/data/released/COMMIT`.
 async fn check_release(commit: &str, args: &[&str]) {
     let _turn = turns::shared().await;
@@ -34,6 +31,11 @@ async fn state_kv_records_and_names_of_9a27f77_still_work() {
 }
 
 #[tokio::test]
+async fn state_kv_records_and_names_of_d5ab9fd_still_work() {
+    check_release("d5ab9fd", &[]).await;
+}
+
+#[tokio::test]
 async fn a_cluster_rolls_from_protocol_2() {
     assert_eq!(roll_from(|program| limited(program, "2")).await, 2);
 }
@@ -46,7 +48,12 @@ async fn a_cluster_rolls_from_protocol_3() {
 #[tokio::test]
 #[ignore = "needs the binaries of a release: make test-upgrade PREVIOUS=directory"]
 async fn a_cluster_rolls_from_the_previous_release() {
-    roll_from(|program| Command::new(Path::new(&std::env::var("MILLRACE_PREVIOUS_BIN").unwrap()).join(program))).await;
+    roll_from(released).await;
+}
+
+fn released(program: &str) -> Command {
+    let folder = std::env::var_os("MILLRACE_PREVIOUS_BIN").expect("MILLRACE_PREVIOUS_BIN names a release's binaries");
+    Command::new(Path::new(&folder).join(program))
 }
 
 fn limited(program: &str, protocol_max: &str) -> Command {
@@ -65,14 +72,19 @@ async fn roll_from(previous: fn(&str) -> Command) -> u8 {
     let plan = Plan { model: tiny_model(), checksum_us: Some((100, 3000)), kv_blocks: 256, step_tokens: 64 };
     let mut parts = Parts::start_with(&plan, previous).await.unwrap();
     let from = protocols(&parts).await[0];
-    let first_version = from.min(CLUSTER_VERSION);
-    reaches_version(&parts, first_version).await;
+    // The cluster version that new coordinators reach by themselves.
+    let automatic = Version::MAX.for_log().number();
+    reaches_version(&parts, from.min(automatic)).await;
     let mut bodies = bodies(&parts);
     if from >= Version::V3.number() {
         add_options(&mut bodies);
     }
     let asked = Asked::undisturbed(parts.http, "/v1/completions", bodies).await;
-    millctl(&parts, "tenants create acme").await;
+    // A weight raises the cluster version to 4, so each release writes the newest formats that it has.
+    let create = if from >= Version::V4.number() { "tenants create acme --weight 3" } else { "tenants create acme" };
+    millctl(&parts, create).await;
+    reaches_version(&parts, from).await;
+    let last_version = from.max(automatic);
     let tenants = millctl(&parts, "tenants list --fresh").await["tenants"].take();
     assert_eq!(tenants[0]["name"], "acme");
 
@@ -88,16 +100,16 @@ async fn roll_from(previous: fn(&str) -> Command) -> u8 {
     restart(&mut parts, "coordinator-2", &asked).await;
     parts.kill(parts.find("coordinator-3").unwrap()).await.unwrap();
     millctl(&parts, "config set slo.ttft_ms=58000").await;
-    assert_eq!(cluster_version(&parts).await, first_version, "an older or absent coordinator holds the version back");
+    assert_eq!(cluster_version(&parts).await, from, "an older or absent coordinator holds the version back");
 
     parts.spawn(parts.find("coordinator-3").unwrap()).unwrap();
-    reaches_version(&parts, CLUSTER_VERSION).await;
+    reaches_version(&parts, last_version).await;
     // The coordinator replays a log with entries of both formats.
     for name in ["prefill-2", "decode-2", "coordinator-1"] {
         restart(&mut parts, name, &asked).await;
     }
     assert_eq!(protocols(&parts).await, [Version::MAX.number(); 3]);
-    if first_version == CLUSTER_VERSION {
+    if from == last_version {
         // Nothing was stored that the previous version cannot read.
         parts.launcher = previous;
         for name in ["coordinator-1", "prefill-1"] {
