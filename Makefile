@@ -8,7 +8,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-agents test-isa test-nvrtc check check-rust check-python
-.PHONY: build-tests test-docs test-heavy test-packages programs test-programs docs dist install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
+.PHONY: site build-tests test-docs test-heavy test-packages programs test-programs docs dist install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
 .PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-sizing bench-speculation bench-isolation bench-scale bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
@@ -138,7 +138,13 @@ test-packages: setup-test programs ## test the archive, `make install` and model
 test-released-api: setup ## type-check the tests, examples and programs of the released commits against today's crates
 	python3 -B tests/released/check_rust_api.py --repository '$(GIT_CLONE)'
 
-docs: programs ## regenerate docs/cli.md from the programs' --help
+site: ## build the manual as a searchable site in target/site/html, and check its links (installs mdBook once)
+	python3 -B docs/build.py
+
+test-docs: site ## the same, and test the link checker
+	python3 -B -m unittest discover -s docs -p test_build.py
+
+docs: programs ## regenerate the CLI reference from the programs' --help
 	MILLRACE_BIN="$(bin)" python3 -B docs/generate_cli.py
 
 test-kubernetes: programs ## test the images and the chart on a private Kubernetes; needs root (SCENARIOS=, KUBERNETES_ARGS=)

@@ -1,6 +1,4 @@
-"""Builds a release's servers from the git history, once, and prints their folder.
-
-    make test-upgrade PREVIOUS="$(python3 -B tests/released/build_programs.py d5ab9fd)"
+"""Builds a release's servers from the git history, once, and prints their folder, for `make test-upgrade`.
 
 The sources, the lock file and the features are the release's. The build has a temporary target directory, which starts
 with a copy of the dependencies that this checkout has compiled, so build the checkout first. The release's own crates,

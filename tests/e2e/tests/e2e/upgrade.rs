@@ -20,19 +20,23 @@ async fn check_release(commit: &str, args: &[&str]) {
     assert!(output.status.success() && output.stdout.starts_with(b"ok:"), "{output:?}");
 }
 
-#[tokio::test]
-async fn state_files_and_flags_of_f7d2599_still_work() {
-    check_release("f7d2599", &["--host", &process::home().to_string()]).await;
-}
+mod quick {
+    use super::*;
 
-#[tokio::test]
-async fn state_kv_records_and_names_of_9a27f77_still_work() {
-    check_release("9a27f77", &[]).await;
-}
+    #[tokio::test]
+    async fn state_files_and_flags_of_f7d2599_still_work() {
+        check_release("f7d2599", &["--host", &process::home().to_string()]).await;
+    }
 
-#[tokio::test]
-async fn state_kv_records_and_names_of_d5ab9fd_still_work() {
-    check_release("d5ab9fd", &[]).await;
+    #[tokio::test]
+    async fn state_kv_records_and_names_of_9a27f77_still_work() {
+        check_release("9a27f77", &[]).await;
+    }
+
+    #[tokio::test]
+    async fn state_kv_records_and_names_of_d5ab9fd_still_work() {
+        check_release("d5ab9fd", &[]).await;
+    }
 }
 
 #[tokio::test]
