@@ -205,7 +205,7 @@ impl Terms {
         let (load, block_tokens) = (&view.load, u64::from(ask.block_tokens.max(1)));
         let (tokens, answer) = (u64::from(ask.tokens), u64::from(ask.max_new.clamp(1, costs.answer_tokens.max(1))));
         let held_blocks = u64::from(view.prefix_blocks).min(tokens / block_tokens);
-        let hot_blocks = held_blocks.max(ask.hot.map_or(0, |hot| u64::from(hot.blocks)).min(tokens / block_tokens));
+        let hot_blocks = ask.hot.map_or(0, |hot| u64::from(hot.blocks)).min(tokens / block_tokens);
         let copies = hot_blocks > held_blocks && ask.copying.contains(&view.node);
         let cached_blocks = if copies { hot_blocks } else { held_blocks };
         let reach = reach.filter(|_| !copies);
