@@ -1,46 +1,36 @@
-//! The task that commits nodes' cache reports, one batch at a time. Batching and replies are in `millrace_control::deltas`.
+//! The task that drives [`CacheReports`].
 
-use std::collections::VecDeque;
+use std::time::Instant;
 
 pub use millrace_control::deltas::{BATCH_DELTAS_MAX, BATCH_OPS_MAX, FOLD_WAIT, REPORTS_MAX, Report, Reported, must_join_again};
-use millrace_control::deltas::{Batch, RETRY_PAUSE, drop_confirmed, next_batch, tell};
+use millrace_control::drive::{CacheReports, ReportsInput};
+use millrace_core::cluster::Entry;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
-use tracing::debug;
+use tokio::time::sleep_until;
 
 use crate::propose::Proposer;
 
 /// Takes reports off `inbox` until it closes, and puts them into the log.
 pub async fn run(proposer: Proposer, mut inbox: mpsc::Receiver<Reported>) {
-    let mut queue = VecDeque::new();
+    let mut reports = CacheReports::new(proposer.cluster.clone());
     loop {
-        if queue.is_empty() {
-            let Some(first) = inbox.recv().await else { return };
-            queue.push_back(first);
-            sleep(FOLD_WAIT).await;
-        }
-        while queue.len() < REPORTS_MAX
+        let input = if let Some(command) = reports.poll_output() {
+            ReportsInput::Proposed(proposer.propose_entry(Entry::Command(command)).await)
+        } else if let Some(deadline) = reports.deadline() {
+            sleep_until(deadline.into()).await;
+            ReportsInput::Tick
+        } else {
+            let Some(reported) = inbox.recv().await else { return };
+            reports.feed(Instant::now(), ReportsInput::Report(reported));
+            continue;
+        };
+        // What has arrived meanwhile belongs in the next batch.
+        while !reports.is_full()
             && let Ok(reported) = inbox.try_recv()
         {
-            queue.push_back(reported);
+            reports.feed(Instant::now(), ReportsInput::Report(reported));
         }
-        drop_confirmed(&mut queue, &proposer.cluster.read());
-        if let Some(batch) = next_batch(&mut queue) {
-            commit(&proposer, batch).await;
-        }
-    }
-}
-
-/// Proposes until there is an answer. A repeat is harmless: the index knows what it has.
-async fn commit(proposer: &Proposer, batch: Batch) {
-    loop {
-        match proposer.propose(&batch.command).await {
-            Ok(answer) => return tell(&answer, &batch.waiting),
-            Err(error) => {
-                debug!(%error, "cache changes wait");
-                sleep(RETRY_PAUSE).await;
-            }
-        }
+        reports.feed(Instant::now(), input);
     }
 }
 
@@ -48,6 +38,7 @@ async fn commit(proposer: &Proposer, batch: Batch) {
 mod tests {
     use std::sync::Arc;
 
+    use millrace_control::deltas::next_batch;
     use millrace_core::ids::{BlockHash, Epoch, NodeId};
     use millrace_core::message::{BlockOp, DELTA_OPS_MAX, Delta};
 

@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use millrace_control::drive::Request;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::{Models, Served, Unbound};
 use millrace_control::types::{NodeEvent, Output, RequestSpec, RequestStats};
@@ -44,7 +45,6 @@ use decisions::Decisions;
 use image_files::ImageFiles;
 pub(crate) use inboxes::INPUTS_MAX;
 use inboxes::Inboxes;
-use request::RequestState;
 pub use routing::BeliefCounts;
 use routing::Routing;
 pub use types::{
@@ -179,17 +179,10 @@ impl Dispatcher {
     /// Starts a request, or goes on with one that another gateway began, as if an attempt had been lost. Must be called on a tokio
     /// runtime. After an error nothing runs.
     pub(crate) fn submit(&self, spec: RequestSpec) -> Result<RequestHandle, SubmitError> {
-        self.0.gateway.validate(&spec)?;
         let (now, id) = (Instant::now(), RequestId(rand::random()));
-        let inbox = self.0.inboxes.open(id, &self.0.gateway.registry)?;
-        let (mut request, turn) = (RequestState::new(now, id, spec), self.0.wakers.open(id));
-        self.0.record(|call| call.submitted(now, &request));
-        let placed = self.0.place(now, &mut request);
-        if let Err(error) = self.0.gateway.admit(now, &mut request, placed) {
-            self.0.close(id);
-            return Err(error);
-        }
-        let nodes = request.running().into_iter().flat_map(request::Running::needs).map(|peer| peer.node).collect();
+        let (inbox, turn) = (self.0.inboxes.open(id), self.0.wakers.open(id));
+        let request = Request::submit(now, self.0.gateway.clone(), id, spec, &mut &*self.0).inspect_err(|_| self.0.close(id))?;
+        let nodes = request.state().running().into_iter().flat_map(request::Running::needs).map(|peer| peer.node).collect();
         let ((sender, outputs), (mut took, stats)) = (mpsc::channel(EVENTS_MAX), oneshot::channel());
         let task = run::Task::new(self.0.clone(), request, (inbox, turn), sender);
         let task = async move {
@@ -282,16 +275,15 @@ impl Dispatcher {
         self.0.gateway.registry.needed()
     }
 
-    /// Takes what a node says. A KV transfer is counted here and not by its request, which may have ended.
-    pub(crate) fn hear(&self, from: NodeId, event: NodeEvent) {
-        let now = Instant::now();
-        if self.0.gateway.hear(now, from, &event)
-            && let NodeEvent::Transferred(stats) = &event
-        {
-            self.0.journal.transferred(now, stats);
-            self.0.transfers.get().into_iter().for_each(|count| count(stats));
-        }
+    /// Passes a node's event to the task of its request.
+    pub(crate) fn deliver(&self, from: NodeId, event: NodeEvent) {
         self.0.inboxes.deliver(from, event);
+    }
+
+    /// A KV transfer is counted here and not by its request, which may have ended.
+    pub(crate) fn count_transfer(&self, stats: &HandoverStats) {
+        self.0.journal.transferred(Instant::now(), stats);
+        self.0.transfers.get().into_iter().for_each(|count| count(stats));
     }
 
     /// Takes no new requests; those that run go on.

@@ -1,10 +1,10 @@
 //! One replica of the coordinator: keeps the cluster's state in a replicated log, takes nodes in, and serves clients.
 //!
 //! A replica is a few parts that know each other by name: `state` applies the log (`millrace-log` keeps it), `propose` is the way into
-//! it; `links` talks to `replicas` and `nodes`, `roster` knows who the replicas are, `join` takes nodes in, `deltas` batches what their
+//! it; `links` talks to `replicas` and `nodes`, `roster` knows who the replicas are, `deltas` batches what their
 //! caches say, `orders` tells caches what to do and `pins` what to keep, `duties` is what a replica does unasked; `dispatch` owns running
 //! requests and `traffic` counts what was served, `http` is the OpenAI gateway over it, `admin` answers operators; `serve` puts them
-//! together. What the rules are is decided in `millrace-core`; no KV byte passes through here, and no LibTorch is linked.
+//! together. What the rules are is decided in `millrace-control` and `millrace-core`; no KV byte passes through here, and no LibTorch is linked.
 #![cfg_attr(test, allow(deprecated))]
 
 pub mod admin;
@@ -19,7 +19,6 @@ pub mod dispatch;
 mod duties;
 mod freshness;
 pub mod http;
-mod join;
 mod journal;
 mod lifecycle;
 mod links;
@@ -29,12 +28,10 @@ mod orders;
 mod pins;
 mod propose;
 mod replicas;
-mod roles;
 mod roster;
 pub mod serve;
 pub mod state;
 mod ui;
-mod upgrade;
 
 #[allow(deprecated)]
 pub use compat::App;

@@ -9,6 +9,7 @@ mod replica;
 
 use std::sync::Arc;
 
+use millrace_control::drive::NodeLinks;
 use millrace_core::ids::{Epoch, NodeId, ReplicaId};
 use millrace_core::message::{Frame, Hello, Message, Role};
 use millrace_net::endpoint::{Connection, Endpoint};
@@ -39,8 +40,7 @@ pub struct Links {
     pub dispatcher: Dispatcher,
     pub admin: Arc<Admin>,
     pub reports: mpsc::Sender<Reported>,
-    /// Places for joins that are being handled, [`crate::join::JOINS_MAX`].
-    pub joins: Arc<Semaphore>,
+    pub nodes: NodeLinks,
     /// Places for commands and queries that are being answered, [`ANSWERING_MAX`].
     pub answering: Arc<Semaphore>,
 }

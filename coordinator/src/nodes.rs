@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use millrace_control::nodes::Nodes as Table;
-pub use millrace_control::nodes::{LinkId, Outbox};
+pub use millrace_control::nodes::Outbox;
 use tokio::sync::watch;
 
 use crate::orders::Orders;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millrace_control::drive::Proposed;
 use millrace_control::join;
 use millrace_core::cluster::{self, Answer, Command, Entry};
 use millrace_core::ids::ReplicaId;
@@ -77,6 +78,12 @@ impl Proposer {
     pub async fn propose(&self, command: &Command) -> Result<Answer, NoAnswer> {
         let bytes = self.cluster.read().encode_command(command);
         self.submit(bytes).await
+    }
+
+    /// [`Self::propose`] for any entry, with the outcome as the machines of `millrace_control::drive` take it.
+    pub(crate) async fn propose_entry(&self, entry: Entry) -> Proposed {
+        let bytes = self.cluster.read().encode_entry(&entry).map_err(|error| error.to_string())?;
+        self.submit(bytes).await.map_err(|error| error.to_string())
     }
 
     /// Puts an operator's change into the log. It waits out an election, so that the operator need not try again.

@@ -10,6 +10,7 @@ use futures_util::future::OptionFuture;
 use millrace_api::key_file::KeyFile;
 use millrace_api::probes::HealthServer;
 use millrace_api::server::Server;
+use millrace_control::drive::NodeLinks;
 use millrace_control::models::Models;
 use millrace_core::cluster::ReplicaInfo;
 use millrace_core::message::Role;
@@ -30,9 +31,8 @@ pub use crate::compat::run;
 use crate::config::ReplicaConfig;
 use crate::deltas::{self, REPORTS_MAX};
 use crate::dispatch::Dispatcher;
-use crate::duties::Duties;
+use crate::duties::{Duties, new_tenant_key};
 use crate::http;
-use crate::join::JOINS_MAX;
 use crate::links::{ANSWERING_MAX, Links, RAFT_FRAMES_MAX, carry_raft};
 use crate::models::Checkpoints;
 use crate::nodes::Nodes;
@@ -42,7 +42,6 @@ use crate::replicas::Replicas;
 use crate::roster::Roster;
 use crate::state::{Replicated, SharedCluster};
 use crate::ui::Ui;
-use crate::upgrade;
 use millrace_log::{self as raft, RaftConfig, RaftHandle};
 
 /// How long each part may take to stop.
@@ -149,6 +148,7 @@ fn start(
     let Opened { checkpoints, models, endpoint, listener, http } = opened;
     let http = if config.flags.server.tls_cert.is_some() { format!("https://{http}") } else { http.to_string() };
     let (cluster, nodes, replicas) = (SharedCluster::default(), Arc::new(Nodes::default()), Arc::new(Replicas::default()));
+    negotiate::version_max().map_err(anyhow::Error::msg)?;
     let (raft, frames) = start_raft(&config, cluster.clone())?;
     let roster = Arc::new(Roster::new(config.clone(), raft.clone(), cluster.clone()));
     let me = config.me;
@@ -167,16 +167,14 @@ fn start(
         dispatcher: dispatcher.clone(),
         admin: admin.clone(),
         reports,
-        joins: Arc::new(Semaphore::new(JOINS_MAX)),
+        nodes: NodeLinks::new(dispatcher.gateway().clone(), new_tenant_key),
         answering: Arc::new(Semaphore::new(ANSWERING_MAX)),
     });
     let info = ReplicaInfo { http_address: http.to_string(), pid: std::process::id(), instance };
     let duties = Duties::new(proposer.clone(), config.clone(), info);
     tokio::spawn(carry_raft(proposer.clone(), frames));
     tokio::spawn(deltas::run(proposer.clone(), inbox));
-    tokio::spawn(duties.run(over.clone()));
-    tokio::spawn(upgrade::run(proposer.clone(), negotiate::version_max().map_err(anyhow::Error::msg)?, over.clone()));
-    tokio::spawn(crate::roles::run(raft.clone(), dispatcher.gateway().clone(), over.clone()));
+    tokio::spawn(duties.run(dispatcher.gateway().clone(), over.clone()));
     tokio::spawn(pins::run(proposer.clone(), over.clone()));
     tokio::spawn(links.clone().keep(endpoint.clone(), over.clone()));
     tokio::spawn(renew::keep_renewed(endpoint.clone(), config.flags.certs.clone(), renew::LOOK_INTERVAL, over));

@@ -42,7 +42,7 @@ impl Admin {
     }
 
     /// Whether a node passes a query's `model` filter.
-    pub(crate) fn is_of(&self, node: &Node, model: Option<&str>) -> bool {
+    pub(super) fn is_of(&self, node: &Node, model: Option<&str>) -> bool {
         model.is_none_or(|model| self.model_of(node) == model)
     }
 

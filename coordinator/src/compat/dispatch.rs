@@ -82,4 +82,14 @@ impl Dispatcher {
     pub fn handover(&self, from: NodeId, stats: HandoverStats) {
         self.hear(from, NodeEvent::Transferred(stats));
     }
+
+    /// Takes an event that did not come over a link.
+    pub(crate) fn hear(&self, from: NodeId, event: NodeEvent) {
+        if self.gateway().hear(Instant::now(), from, &event)
+            && let NodeEvent::Transferred(stats) = &event
+        {
+            self.count_transfer(stats);
+        }
+        self.deliver(from, event);
+    }
 }

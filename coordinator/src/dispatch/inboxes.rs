@@ -2,8 +2,7 @@
 
 use std::collections::HashMap;
 
-use millrace_control::registry::Registry;
-use millrace_control::types::{NodeEvent, SubmitError};
+use millrace_control::types::NodeEvent;
 use millrace_core::ids::{NodeId, RequestId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -18,14 +17,11 @@ pub(super) type Inbox = mpsc::Receiver<(NodeId, NodeEvent)>;
 pub(super) struct Inboxes(Mutex<HashMap<RequestId, mpsc::Sender<(NodeId, NodeEvent)>>>);
 
 impl Inboxes {
-    /// Enters a new request in `registry`, which may refuse it.
-    pub(super) fn open(&self, id: RequestId, registry: &Registry) -> Result<Inbox, SubmitError> {
-        // Locked first, so that `close_all` cannot miss the inbox of a request that the registry has accepted.
-        let mut senders = self.0.lock();
-        registry.open(id)?;
+    /// Comes before the request enters the registry, so that `close_all` cannot miss one that the registry has accepted.
+    pub(super) fn open(&self, id: RequestId) -> Inbox {
         let (sender, inbox) = mpsc::channel(INPUTS_MAX);
-        senders.insert(id, sender);
-        Ok(inbox)
+        self.0.lock().insert(id, sender);
+        inbox
     }
 
     /// Drops the event if its request has ended; ends the request if its inbox is full.

@@ -1,26 +1,25 @@
-//! The task of one request: waits for what nodes say, for the client and for the time, and does what [`RequestState`] asks.
+//! The task of one request: waits for nodes, the client and the time, and feeds them to its [`Request`].
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use millrace_control::migrate;
-use millrace_control::place::NotPlaced;
-use millrace_control::request::{Action, RequestState};
+use millrace_control::drive::{Cause, Observer, Request, RequestInput};
+use millrace_control::place::Placement;
+use millrace_control::request::RequestState;
 use millrace_control::types::{FailureKind, NodeEvent, Output, RequestStats};
-use millrace_core::ids::{NodeId, RequestId};
+use millrace_core::ids::{AttemptId, NodeId, RequestId};
 use tokio::sync::{Notify, mpsc, watch};
-use tracing::warn;
+use tokio::time::sleep_until;
 
 use super::inboxes::Inbox;
 use super::{CLIENT_WAIT_MAX, Inner};
 use crate::journal::Call;
 
-/// How often a request looks whether its nodes still live, when nothing wakes it.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const SLOW_CLIENT: RequestInput = RequestInput::Cancel(FailureKind::SlowClient, "the client does not read");
 
 pub(super) struct Task {
     inner: Arc<Inner>,
-    request: RequestState,
+    request: Request,
     inbox: Inbox,
     /// Its turn in the queue.
     turn: Arc<Notify>,
@@ -31,14 +30,15 @@ pub(super) struct Task {
 /// Takes the request out of the table however its task ends.
 impl Drop for Task {
     fn drop(&mut self) {
-        self.inner.close(self.request.id());
+        self.inner.close(self.request.state().id());
+        self.request.close(Instant::now());
     }
 }
 
 impl Task {
     pub(super) fn new(
         inner: Arc<Inner>,
-        request: RequestState,
+        request: Request,
         (inbox, turn): (Inbox, Arc<Notify>),
         outputs: mpsc::Sender<Output>,
     ) -> Self {
@@ -53,127 +53,100 @@ impl Task {
             () = self.await_report() => {}
             () = unwanted => {}
         }
-        self.request.stats(ended)
+        self.request.state().stats(ended)
     }
 
     async fn generate(&mut self) {
-        let (id, mut decoding) = (self.request.id(), false);
         loop {
-            self.act().await;
-            if self.request.ended() {
+            while let Some(output) = self.request.poll_output() {
+                self.deliver(output).await;
+            }
+            if self.request.state().ended() {
                 return;
             }
-            if self.request.running().is_none() {
-                self.inner.gateway.registry.waits(id);
-            }
-            let wake = self.wake();
-            tokio::select! {
-                event = self.inbox.recv() => self.hear(event),
-                () = self.outputs.closed() => self.request.cancel(FailureKind::SlowClient, "the client is gone"),
-                _ = self.links_changed.changed() => {}
-                () = self.turn.notified(), if self.request.is_queued() => {}
-                () = wake => {}
-            }
-            self.look();
-            let decodes = self.request.running().is_some_and(|running| running.handed_over());
-            if decodes && !decoding {
-                self.inner.gateway.registry.decoding(id);
-            }
-            decoding = decodes;
+            let input = tokio::select! {
+                event = self.inbox.recv() => match event {
+                    Some((from, event)) => RequestInput::Event(from, event),
+                    None if self.inner.gateway.registry.stopping() => RequestInput::Cancel(FailureKind::Stopping, "the replica is stopping"),
+                    None => SLOW_CLIENT,
+                },
+                () = self.outputs.closed() => RequestInput::Cancel(FailureKind::SlowClient, "the client is gone"),
+                _ = self.links_changed.changed() => RequestInput::Tick,
+                () = self.turn.notified(), if self.request.state().is_queued() => RequestInput::Tick,
+                () = sleep_until(self.request.deadline().into()) => RequestInput::Tick,
+            };
+            self.feed(input);
         }
     }
 
     /// Waits while the timings of a request that has ended lack a KV transfer report that may still come.
     async fn await_report(&mut self) {
-        while self.request.awaited_report().is_some() {
-            let wake = self.wake();
-            tokio::select! {
+        while !self.request.is_finished() {
+            let input = tokio::select! {
                 // A report that is here counts, even if its node is gone by now.
                 biased;
                 event = self.inbox.recv() => match event {
-                    Some((from, event)) => self.request.handle(Instant::now(), from, event),
+                    Some((from, event)) => RequestInput::Event(from, event),
                     None => return,
                 },
-                _ = self.links_changed.changed() => self.look(),
-                () = wake => self.look(),
-            }
+                _ = self.links_changed.changed() => RequestInput::Tick,
+                () = sleep_until(self.request.deadline().into()) => RequestInput::Tick,
+            };
+            self.feed(input);
         }
     }
 
-    fn wake(&self) -> tokio::time::Sleep {
-        tokio::time::sleep_until(self.request.deadline().min(Instant::now() + LOOK_INTERVAL).into())
-    }
-
-    /// Takes a node's event; `None` when the inbox was closed.
-    fn hear(&mut self, event: Option<(NodeId, NodeEvent)>) {
-        match event {
-            Some((from, event)) => {
-                let now = Instant::now();
-                self.inner.record(|call| call.heard(now, &self.request, from, &event));
-                self.request.handle(now, from, event);
-            }
-            None if self.inner.gateway.registry.stopping() => self.request.cancel(FailureKind::Stopping, "the replica is stopping"),
-            None => self.request.cancel(FailureKind::SlowClient, "the client does not read"),
-        }
-    }
-
-    /// Tells the request the time, and which of its nodes are lost.
-    fn look(&mut self) {
-        let now = Instant::now();
-        self.inner.gateway.look_after(now, &mut self.request);
-        self.request.on_time(now);
-        self.inner.record(|call| call.follow(now, &self.request));
-    }
-
-    /// Does all that the request wants done.
-    async fn act(&mut self) {
-        while let Some(action) = self.request.poll() {
-            match action {
-                Action::Deliver(output) => self.deliver(output).await,
-                // Without a link the node has noticed by itself that this gateway is gone.
-                Action::Cancel(peer, attempt) => self.inner.nodes.cancel(&peer.name, attempt),
-                Action::Place => {
-                    let now = Instant::now();
-                    let placed = self.inner.place(now, &mut self.request);
-                    migrate::retried(now, &mut self.request, placed);
-                }
-                other => unreachable!("the gateway has no handler for {other:?}"),
-            }
-        }
+    fn feed(&mut self, input: RequestInput) {
+        self.request.feed(Instant::now(), input, &mut &*self.inner);
     }
 
     async fn deliver(&mut self, output: Output) {
-        let request = &mut self.request;
-        self.inner.record(|call| call.delivered(Instant::now(), request.id(), &output));
-        // A client that leaves is no trouble of the cluster's.
-        if let Output::Failed { kind, detail } = &output
-            && *kind != FailureKind::SlowClient
-        {
-            warn!(request = %request.id(), answer = %request.answer_id(), ?kind, detail, "request failed");
-        }
+        self.inner.record(|call| call.delivered(Instant::now(), self.request.state().id(), &output));
         if self.outputs.send_timeout(output, CLIENT_WAIT_MAX).await.is_err() {
-            request.cancel(FailureKind::SlowClient, "the client does not read");
+            self.feed(SLOW_CLIENT);
         }
     }
 }
 
 impl Inner {
-    pub(super) fn record(&self, write: impl FnMut(&Call)) {
-        self.call.as_deref().into_iter().for_each(write);
+    fn record(&self, write: impl FnOnce(&Call)) {
+        if let Some(call) = &self.call {
+            write(call);
+        }
     }
 
-    /// Finds nodes for the next attempt and sends the assignment.
-    pub(super) fn place(&self, now: Instant, request: &mut RequestState) -> Result<(), NotPlaced> {
-        let mut placement = self.gateway.route(now, request, &[])?;
-        let attempt = placement.assignment.ticket.attempt;
-        self.record(|call| call.placed(&mut placement, self.gateway.model.layout.block_tokens));
-        self.gateway.assign(Instant::now(), request, placement).inspect_err(|_| self.record(|call| call.unsent(attempt)))
-    }
-
-    /// Forgets a request that has ended or was refused.
+    /// Closes the channels of a request that has ended or was refused.
     pub(super) fn close(&self, id: RequestId) {
         self.inboxes.close(id);
         self.wakers.close(id);
-        self.gateway.close(Instant::now(), id);
+    }
+}
+
+/// Writes the journal.
+impl Observer for &Inner {
+    fn submitted(&mut self, now: Instant, request: &RequestState) {
+        self.record(|call| call.submitted(now, request));
+    }
+
+    fn routed(&mut self, _: &RequestState, placement: Option<&mut Placement>) {
+        if let Some(placement) = placement {
+            self.record(|call| call.placed(placement, self.gateway.model.layout.block_tokens));
+        }
+    }
+
+    fn send_time(&mut self, _: Instant) -> Instant {
+        Instant::now()
+    }
+
+    fn unsent(&mut self, _: &RequestState, attempt: AttemptId) {
+        self.record(|call| call.unsent(attempt));
+    }
+
+    fn heard(&mut self, now: Instant, request: &RequestState, from: NodeId, event: &NodeEvent) {
+        self.record(|call| call.heard(now, request, from, event));
+    }
+
+    fn abandoned(&mut self, now: Instant, request: &RequestState, _: Cause) {
+        self.record(|call| call.follow(now, request));
     }
 }

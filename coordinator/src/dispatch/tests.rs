@@ -5,6 +5,7 @@ mod reports;
 
 use std::time::Duration;
 
+use millrace_control::nodes::LinkId;
 use millrace_core::cluster::{Answer, Command, Limits, NodeState, PolicyCommand};
 use millrace_core::identity::TenantKey;
 use millrace_core::ids::{AttemptId, Epoch};
@@ -14,8 +15,9 @@ use millrace_core::route::NoPlace;
 use millrace_core::sampling::Sampling;
 
 use super::decisions::Outcome;
+use super::request::RequestState;
 use super::*;
-use crate::nodes::{LinkId, Outbox};
+use crate::nodes::Outbox;
 
 /// A node whose process is the test.
 struct Fake {

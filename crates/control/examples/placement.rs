@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use millrace_control::decisions::Decisions;
+use millrace_control::drive::Request;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::Models;
-use millrace_control::request::RequestState;
 use millrace_control::routing::Routing;
 use millrace_control::types::{DEFAULT_TENANT, RequestSpec};
 use millrace_core::cluster::{Answer, Command};
@@ -89,8 +89,6 @@ fn place(gateway: &Gateway, now: Instant, number: usize) {
     let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new: 256, eos: Vec::new(), ignore_eos: false };
     let (id, spec) =
         (RequestId(number as u128), RequestSpec::new(DEFAULT_TENANT.into(), (0..SYSTEM_TOKENS).chain(own).collect(), sampling));
-    gateway.validate(&spec).and_then(|()| gateway.registry.open(id)).expect("the gateway has room");
-    let mut request = RequestState::new(now, id, spec);
-    let placement = gateway.route(now, &mut request, &[]).expect("the nodes have room");
-    gateway.assign(now, &mut request, placement).expect("the link is up");
+    let request = Request::submit(now, gateway.clone(), id, spec, &mut ()).expect("the gateway has room");
+    assert!(request.state().running().is_some(), "the nodes have room");
 }

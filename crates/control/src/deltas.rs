@@ -16,7 +16,7 @@ use tracing::{debug, info, warn};
 use crate::nodes::Outbox;
 
 /// The log target that operators filter by.
-const LOG: &str = "coordinator::deltas";
+pub(crate) const LOG: &str = "coordinator::deltas";
 
 /// How long the first report of a batch waits for others.
 pub const FOLD_WAIT: Duration = Duration::from_millis(10);
@@ -70,6 +70,12 @@ pub struct Reported {
     pub report: Report,
     /// Takes the answer.
     pub reply: Outbox,
+}
+
+impl std::fmt::Debug for Reported {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.report.fmt(f)
+    }
 }
 
 /// One entry to be, and who waits for its answer.

@@ -1,8 +1,6 @@
 //! The state that one replica's requests share. Its rules are in `admission`, `queue`, `place` and `migrate`.
 //!
-//! A driver starts a request with `validate`, `Registry::open`, `route`, `assign` and `admit`. It passes each node event to `hear` and
-//! `RequestState::handle`, calls `look_after` whenever it wakes, answers `Action::Place` with `route`, `assign` and `migrate::retried`,
-//! and ends with `close`.
+//! [`crate::drive::Request`] calls them in order for one request.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -14,7 +14,7 @@ use crate::deltas::must_join_again;
 use crate::nodes::Nodes;
 
 /// The log target that operators filter by.
-const LOG: &str = "coordinator::duties";
+pub(crate) const LOG: &str = "coordinator::duties";
 
 /// How often leases are renewed.
 pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,8 +1,8 @@
 //! The coordinator's rules, without I/O: admission, placement, migration, joins, leases and cache reports.
 //!
-//! The coordinator drives them with tasks and the simulator with virtual time. The caller passes in the time, request ids and an outbox
-//! for each link; nothing here waits, reads a clock or depends on hash order. Hidden modules are shared within the workspace and are
-//! not a stable API.
+//! `drive` puts them together as state machines, which the coordinator runs in tasks and the simulators in virtual time. The caller
+//! passes in the time, request ids and an outbox for each link; nothing here waits, reads a clock or depends on hash order. Hidden
+//! modules are shared within the workspace and are not a stable API.
 #![cfg_attr(test, allow(deprecated))]
 
 pub mod adapters;
@@ -15,6 +15,8 @@ mod compat;
 pub mod decisions;
 #[doc(hidden)]
 pub mod deltas;
+#[doc(hidden)]
+pub mod drive;
 #[doc(hidden)]
 pub mod fallback;
 #[doc(hidden)]

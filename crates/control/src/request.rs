@@ -1,7 +1,7 @@
 //! One running request as a machine: which tokens count, when an attempt is broken, when to try again and when to give up.
 //!
-//! It decides everything that concerns one request alone. Where the next attempt runs is the router's; the driver
-//! (`run`) places, sends and waits. `handle`-style methods take the time and change the state; [`RequestState::poll`] is drained
+//! It decides everything that concerns one request alone. Where the next attempt runs is the router's; the caller
+//! (`drive::Request`) places and sends. `handle`-style methods take the time and change the state; [`RequestState::poll`] is drained
 //! to `None` after each; [`RequestState::deadline`] says when to call [`RequestState::on_time`].
 
 mod attempt;

@@ -1,0 +1,214 @@
+//! One request at a gateway, from its submission to its removal from the registry.
+//!
+//! [`RequestState`] holds the rules that concern the request alone, and [`Gateway`] those that need the cluster. This file calls both
+//! in the right order.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use millrace_core::ids::{AttemptId, NodeId, RequestId};
+use tracing::warn;
+
+use crate::gateway::Gateway;
+use crate::migrate::{self, LOG};
+use crate::place::{NotPlaced, Placement};
+use crate::request::{Action, RequestState, Running};
+use crate::types::{FailureKind, NodeEvent, Output, RequestSpec, SubmitError};
+
+/// How often a request checks its nodes when nothing else happens.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// What happens to a request.
+#[derive(Debug)]
+#[non_exhaustive]
+#[allow(clippy::large_enum_variant, reason = "passed once, never stored")]
+pub enum RequestInput {
+    /// A node's event, from [`LinkOutput::Event`](super::LinkOutput::Event).
+    Event(NodeId, NodeEvent),
+    /// The deadline has passed, a node's link came or went, or the gateway's queue has named the request.
+    Tick,
+    /// The client is gone or the replica stops. The text is for the client.
+    Cancel(FailureKind, &'static str),
+}
+
+/// What made a request abandon an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Cause {
+    /// The event that was just heard.
+    Event,
+    /// Its node is lost, is draining or is needed for prefill.
+    Node,
+    /// No token came in time.
+    Timeout,
+}
+
+/// Sees the steps of a request as they happen. The coordinator's journal records them, and the fault simulator checks them.
+#[allow(unused_variables)]
+pub trait Observer {
+    /// The request is valid, and is about to be placed for the first time.
+    fn submitted(&mut self, now: Instant, request: &RequestState) {}
+
+    /// Further nodes that the next placement should avoid.
+    fn avoided(&mut self, request: &RequestState) -> Vec<NodeId> {
+        Vec::new()
+    }
+
+    /// The router has answered: `None` if the request is queued or has no place. The assignment may still be amended.
+    fn routed(&mut self, request: &RequestState, placement: Option<&mut Placement>) {}
+
+    /// When the assignment leaves. A real clock must be read again here; see [`Gateway::assign`].
+    fn send_time(&mut self, routed: Instant) -> Instant {
+        routed
+    }
+
+    /// The link of the chosen node did not take the assignment.
+    fn unsent(&mut self, request: &RequestState, attempt: AttemptId) {}
+
+    /// A node's event, before the request handles it.
+    fn heard(&mut self, now: Instant, request: &RequestState, from: NodeId, event: &NodeEvent) {}
+
+    /// The running attempt was abandoned, and another will follow.
+    fn abandoned(&mut self, now: Instant, request: &RequestState, cause: Cause) {}
+}
+
+/// Observes nothing.
+impl Observer for () {}
+
+/// An admitted request. The driver must [`close`](Self::close) it.
+pub struct Request {
+    gateway: Gateway,
+    state: RequestState,
+    /// The registry knows that the running attempt has reached its decode node.
+    is_decoding: bool,
+    next_check: Instant,
+    outputs: VecDeque<Output>,
+}
+
+impl std::fmt::Debug for Request {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.state.fmt(f)
+    }
+}
+
+impl Request {
+    /// Validates a request, enters it in the registry, and places or queues it. O(tokens).
+    ///
+    /// # Errors
+    /// The gateway refuses it. Nothing is left of it then, and no node has heard of it.
+    pub fn submit(
+        now: Instant,
+        gateway: Gateway,
+        id: RequestId,
+        spec: RequestSpec,
+        observer: &mut impl Observer,
+    ) -> Result<Self, SubmitError> {
+        gateway.validate(&spec)?;
+        gateway.registry.open(id)?;
+        let state = RequestState::new(now, id, spec);
+        let mut request = Self { gateway, state, is_decoding: false, next_check: now + CHECK_INTERVAL, outputs: VecDeque::new() };
+        observer.submitted(now, &request.state);
+        let placed = request.place(now, observer);
+        request.gateway.admit(now, &mut request.state, placed).inspect_err(|_| request.gateway.close(now, id))?;
+        request.act(now, observer);
+        Ok(request)
+    }
+
+    /// Takes an input. Assignments and cancellations are sent before it returns.
+    pub fn feed(&mut self, now: Instant, input: RequestInput, observer: &mut impl Observer) {
+        match input {
+            // No check follows, so that a KV transfer report that has arrived counts even if its node is lost by now.
+            RequestInput::Event(from, event) if self.state.ended() => return self.state.handle(now, from, event),
+            RequestInput::Event(from, event) => {
+                observer.heard(now, &self.state, from, &event);
+                self.change(now, Cause::Event, observer, |_, state| state.handle(now, from, event));
+            }
+            RequestInput::Cancel(kind, detail) => self.state.cancel(kind, detail),
+            RequestInput::Tick => {}
+        }
+        self.change(now, Cause::Node, observer, |gateway, state| gateway.look_after(now, state));
+        self.change(now, Cause::Timeout, observer, |_, state| state.on_time(now));
+        self.next_check = now + CHECK_INTERVAL;
+        self.act(now, observer);
+    }
+
+    /// The next output for the client.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    /// When to feed [`RequestInput::Tick`].
+    pub fn deadline(&self) -> Instant {
+        self.state.deadline().min(self.next_check)
+    }
+
+    /// Whether it has ended, and its timings wait for no KV transfer report.
+    pub fn is_finished(&self) -> bool {
+        self.state.ended() && self.state.awaited_report().is_none()
+    }
+
+    /// Removes it from the registry and the queue, which may release another request.
+    pub fn close(&self, now: Instant) {
+        self.gateway.close(now, self.state.id());
+    }
+
+    /// Its attempt, tokens and statistics.
+    pub fn state(&self) -> &RequestState {
+        &self.state
+    }
+
+    /// Applies a rule, and tells the observer if that abandons the running attempt.
+    fn change(&mut self, now: Instant, cause: Cause, observer: &mut impl Observer, rule: impl FnOnce(&Gateway, &mut RequestState)) {
+        let was_running = self.state.running().is_some();
+        rule(&self.gateway, &mut self.state);
+        if was_running && self.state.running().is_none() && !self.state.ended() {
+            observer.abandoned(now, &self.state, cause);
+        }
+    }
+
+    fn act(&mut self, now: Instant, observer: &mut impl Observer) {
+        while let Some(action) = self.state.poll() {
+            match action {
+                Action::Deliver(output) => self.deliver(output),
+                // A node without a link has noticed by itself that this gateway is gone.
+                Action::Cancel(peer, attempt) => self.gateway.nodes.cancel(&peer.name, attempt),
+                Action::Place => {
+                    let placed = self.place(now, observer);
+                    migrate::retried(now, &mut self.state, placed);
+                }
+            }
+        }
+        self.update_registry();
+    }
+
+    /// Finds nodes for the next attempt and sends the assignment.
+    fn place(&mut self, now: Instant, observer: &mut impl Observer) -> Result<(), NotPlaced> {
+        let avoided = observer.avoided(&self.state);
+        let mut routed = self.gateway.route(now, &mut self.state, &avoided);
+        observer.routed(&self.state, routed.as_mut().ok());
+        let (placement, attempt) = (routed?, self.state.next_attempt());
+        let sent = self.gateway.assign(observer.send_time(now), &mut self.state, placement);
+        sent.inspect_err(|_| observer.unsent(&self.state, attempt))
+    }
+
+    fn deliver(&mut self, output: Output) {
+        // A client that leaves is no fault of the cluster.
+        if let Output::Failed { kind, detail } = &output
+            && *kind != FailureKind::SlowClient
+        {
+            warn!(target: LOG, request = %self.state.id(), answer = %self.state.answer_id(), ?kind, detail, "request failed");
+        }
+        self.outputs.push_back(output);
+    }
+
+    /// Tells the registry which nodes the request occupies, for the placement of others.
+    fn update_registry(&mut self) {
+        let (registry, running) = (&self.gateway.registry, self.state.running());
+        let was_decoding = std::mem::replace(&mut self.is_decoding, running.is_some_and(Running::handed_over));
+        if self.is_decoding && !was_decoding {
+            registry.decoding(self.state.id());
+        } else if running.is_none() && !self.state.ended() {
+            registry.waits(self.state.id());
+        }
+    }
+}
