@@ -19,10 +19,8 @@ pub(crate) struct ProcessId {
 pub(crate) enum Event {
     Node(ProcessId, NodeEvent),
     Stream(Stream),
-    Duties,
-    CommitReports,
-    /// A request's pause is over.
-    Request(u64),
+    /// The timer of a coordinator.
+    Coordinator(usize),
 }
 
 pub(crate) enum NodeEvent {

@@ -2,7 +2,7 @@
 //!
 //! Every decision is the product's: `millrace_core::node` schedules, caches and transfers, and `millrace_control` admits, routes and
 //! migrates. This crate is only their driver. It gives steps a duration (`engine`), links and storage a bandwidth (`network`, `storage`),
-//! and stands in for the tasks of a node (`node`) and of one coordinator (`coordinator`, `requests`). There are no KV bytes and no Raft.
+//! and drives the machines of nodes (`node`) and coordinators (`coordinator`). There are no KV bytes and no Raft.
 //! Runs are deterministic. `tests/sim` drives the same machines with faults and real bytes, to find bugs instead of times.
 
 mod coordinator;
@@ -10,15 +10,17 @@ mod engine;
 mod events;
 mod network;
 mod node;
-mod requests;
 mod setup;
 mod storage;
 #[cfg(test)]
 mod tests;
 
+use std::collections::VecDeque;
+use std::time::Instant;
+
 use millrace_control::gateway::Gateway;
 use millrace_control::types::Output;
-use millrace_core::cluster::{Command, NodeState};
+use millrace_core::cluster::{Command, Entry, NodeState};
 use millrace_core::ids::Time;
 use millrace_core::message::Role;
 use millrace_core::node::NodeInput;
@@ -28,7 +30,6 @@ use crate::coordinator::Coordinator;
 use crate::events::{Event, Next, Queue};
 use crate::network::Network;
 use crate::node::Host;
-use crate::requests::Requests;
 
 /// The nodes join during this time, before the clock that callers see begins.
 const STARTUP_US: u64 = 2_000_000;
@@ -43,8 +44,13 @@ pub struct Simulator {
     due: Vec<usize>,
     network: Network,
     shared: storage::Records,
-    coordinator: Coordinator,
-    requests: Requests,
+    /// What [`Time`] 0 is for the coordinators. Only differences matter.
+    base: Instant,
+    coordinators: Vec<Coordinator>,
+    /// The one that gets the next request.
+    next_gateway: usize,
+    /// For clients, with the numbers of their requests.
+    outputs: VecDeque<(u64, Output)>,
 }
 
 /// What an operator or a failure does to a node.
@@ -95,20 +101,21 @@ impl Simulator {
             }
         }
         setup.check_size(&hosts)?;
-        let coordinator = Coordinator::new(&setup)?;
+        let base = Instant::now();
         let mut simulator = Self {
             now: Time(0),
             queue: Queue::default(),
             due: Vec::new(),
             network: Network::new(hosts.len()),
             shared: storage::Records::default(),
-            requests: Requests::new(&coordinator.gateway),
-            coordinator,
+            base,
+            coordinators: coordinator::start(&setup, base)?,
+            next_gateway: 0,
+            outputs: VecDeque::new(),
             hosts,
             setup,
         };
         (0..simulator.hosts.len()).for_each(|host| simulator.start(host));
-        simulator.queue.push(Time(0), Event::Duties);
         simulator.run_until(0);
         Ok(simulator)
     }
@@ -123,7 +130,7 @@ impl Simulator {
     pub fn run_until(&mut self, until_us: u64) -> Option<(u64, Output)> {
         let until = Time(until_us.saturating_add(STARTUP_US));
         loop {
-            if let Some(output) = self.requests.outputs.pop_front() {
+            if let Some(output) = self.outputs.pop_front() {
                 return Some(output);
             }
             // A process takes all that has arrived before it has a turn.
@@ -141,7 +148,6 @@ impl Simulator {
                 Next::Frame(delivery) => self.deliver(delivery),
                 Next::Event(event) => self.handle(event),
             }
-            self.send_from_coordinator();
         }
     }
 
@@ -150,9 +156,7 @@ impl Simulator {
             Event::Node(process, event) if self.is_alive(process) => self.on_node_event(process.host, event),
             Event::Node(..) => {}
             Event::Stream(stream) => self.stream_ends(stream),
-            Event::Duties => self.duties(),
-            Event::CommitReports => self.coordinator.commit_reports(),
-            Event::Request(number) => self.look_after(number),
+            Event::Coordinator(at) => self.on_coordinator_timer(at),
         }
     }
 
@@ -165,17 +169,23 @@ impl Simulator {
             Fault::Start => self.start(host),
             Fault::SetState(state) => {
                 let node = self.gateway().cluster.read().node_named(node).map(|node| node.node);
-                node.into_iter().for_each(|node| _ = self.coordinator.commit(Command::SetState { node, state }));
+                if let Some(node) = node {
+                    self.coordinators[0].machine.commit(&Entry::Command(Command::SetState { node, state }));
+                }
             }
         }
-        self.send_from_coordinator();
         true
     }
 
-    /// The coordinator's rules and its applied state.
+    /// The first coordinator's rules and the applied state.
     #[must_use]
     pub const fn gateway(&self) -> &Gateway {
-        &self.coordinator.gateway
+        self.coordinators.as_slice()[0].machine.gateway()
+    }
+
+    /// The rules of each coordinator.
+    pub fn gateways(&self) -> impl Iterator<Item = &Gateway> {
+        self.coordinators.iter().map(|coordinator| coordinator.machine.gateway())
     }
 
     /// One for each node, prefill nodes first.

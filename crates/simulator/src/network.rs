@@ -15,7 +15,7 @@ const LATENCY_US: u64 = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    Coordinator,
+    Coordinator(usize),
     Node(usize),
 }
 
@@ -76,7 +76,7 @@ impl Simulator {
     pub(crate) fn deliver(&mut self, Delivery { link, to, frame }: Delivery) {
         match to {
             _ if self.network.links[link.0 as usize].is_none() => {}
-            End::Coordinator => self.hear_node(link, frame),
+            End::Coordinator(at) => self.coordinate(at, |machine, now| machine.receive(now, link, frame)),
             End::Node(host) => self.feed(host, NodeInput::Frame(link, Box::new(frame))),
         }
     }
@@ -100,7 +100,7 @@ impl Simulator {
     pub(crate) fn close(&mut self, link: LinkNo) {
         for end in self.network.links[link.0 as usize].take().into_iter().flatten() {
             match end {
-                End::Coordinator => self.coordinator.disconnect(link),
+                End::Coordinator(at) => self.coordinate(at, |machine, now| machine.disconnect(now, link)),
                 End::Node(host) => self.tell(host, NodeInput::Down(link)),
             }
         }

@@ -7,6 +7,7 @@ use millrace_core::ids::{AttemptId, Generation, ReplicaId, Time};
 use millrace_core::message::{Join, Role};
 use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, NodeSetup};
 use millrace_core::transfer::gate::{Gate, Place};
+use millrace_core::version::Version;
 
 use crate::engine::Engine;
 use crate::events::{Event, NodeEvent, ProcessId};
@@ -83,11 +84,13 @@ impl Simulator {
         setup.pipeline_depth = host.pool.parallel.pipeline;
         let (machine, gates, storage) = (Node::from_setup(setup), BTreeMap::new(), Storage::default());
         host.process = Some(Box::new(Process { machine, gates, storage, engine, timer: NO_TIMER, is_due: false }));
-        let link = self.network.connect(End::Node(index), End::Coordinator);
-        self.coordinator.connect(self.now, link, &join);
         // Real nodes do not start together, so their heartbeats are spread.
         let linked = self.now.after(millrace_core::sampling::mix(index as u64) % 200_000);
-        self.schedule(linked, index, NodeEvent::Input(Box::new(NodeInput::UplinkUp(ReplicaId(1), link))));
+        for at in 0..self.coordinators.len() {
+            let link = self.network.connect(End::Node(index), End::Coordinator(at));
+            self.coordinate(at, |machine, now| machine.connect(now, link, &join, Version::MAX));
+            self.schedule(linked, index, NodeEvent::Input(Box::new(NodeInput::UplinkUp(ReplicaId(at as u64 + 1), link))));
+        }
     }
 
     pub(crate) fn kill(&mut self, host: usize) {

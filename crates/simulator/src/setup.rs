@@ -2,7 +2,7 @@
 
 use millrace_checkpoint::spec::{GpuNeeds, GpuStep, Parallel};
 use millrace_core::batch::BatchConfig;
-use millrace_core::cluster::NODES_MAX;
+use millrace_core::cluster::{NODES_MAX, REPLICAS_MAX};
 use millrace_core::layout::KvLayout;
 use millrace_core::message::ModelIdentity;
 use millrace_core::route::policy::Policy;
@@ -62,6 +62,8 @@ pub struct Setup {
     pub prefill: Pool,
     /// The decode nodes.
     pub decode: Pool,
+    /// Coordinators. Each is a gateway with its own queue and its own view of the nodes' loads.
+    pub gateways: u32,
     /// The coordinator's `--route`.
     pub policy: Policy,
     /// No node changes its role.
@@ -105,6 +107,7 @@ impl Setup {
             device,
             prefill: pool(0),
             decode: pool(1),
+            gateways: 1,
             policy: Policy::Auto,
             pins_roles: false,
             settings: Vec::new(),
@@ -150,6 +153,9 @@ impl Setup {
     pub(crate) fn check_size(&self, hosts: &[Host]) -> Result<(), SetupError> {
         if !(1..=NODES_MAX).contains(&hosts.len()) {
             return Err(SetupError(format!("a cluster has 1 to {NODES_MAX} nodes, not {}", hosts.len())));
+        }
+        if !(1..=REPLICAS_MAX).contains(&(self.gateways as usize)) {
+            return Err(SetupError(format!("a cluster has 1 to {REPLICAS_MAX} gateways, not {}", self.gateways)));
         }
         if hosts.iter().map(|host| u64::from(host.blocks.host)).sum::<u64>() > BLOCKS_MAX {
             return Err(SetupError(format!(

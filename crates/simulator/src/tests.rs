@@ -126,6 +126,21 @@ fn an_answer_survives_the_loss_or_the_drain_of_its_node() {
 }
 
 #[test]
+fn several_gateways_share_the_requests_and_give_the_same_answers() {
+    let requests: Vec<_> = (0..6).map(|topic| request(topic, 500, 20)).collect();
+    let mut three = setup(1, 2);
+    three.gateways = 3;
+    let mut simulator = Simulator::new(three).unwrap();
+    (0..).zip(&requests).for_each(|(number, spec)| simulator.submit(number, spec.clone()).unwrap());
+    assert_eq!(simulator.gateways().map(|gateway| gateway.registry.running()).collect::<Vec<_>>(), [2, 2, 2]);
+    assert_eq!(simulator.gateway().cluster.read().replicas().count(), 3, "their queues know of one another");
+    assert!(simulator.inject("decode-1", Fault::Kill));
+    let tokens = |answers: Vec<Answer>| answers.into_iter().map(|answer| answer.tokens).collect::<Vec<_>>();
+    assert_eq!(tokens(finish(&mut simulator, requests.len())), tokens(serve(setup(1, 2), &requests)));
+    assert!(simulator.gateways().all(|gateway| gateway.registry.running() == 0));
+}
+
+#[test]
 fn pipeline_stages_overlap_their_steps() {
     let ttft_us = |stages| {
         let mut setup = setup(0, 1);
@@ -144,6 +159,7 @@ fn impossible_clusters_are_refused_with_the_cause() {
         Simulator::new(setup).err().unwrap().to_string()
     };
     assert!(error(|setup| setup.decode.replicas = 0).contains("not 0"));
+    assert!(error(|setup| setup.gateways = 0).contains("gateways, not 0"));
     assert!(error(|setup| (setup.device_blocks, setup.gpu_memory_utilization) = (None, 0.1)).contains("no memory for KV"));
     assert!(error(|setup| setup.settings = vec![("slo".into(), "1".into())]).contains("slo.ttft_ms"));
 }
