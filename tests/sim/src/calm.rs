@@ -52,7 +52,10 @@ impl World {
         self.outages.clear();
         self.plan.faults = Faults::NONE;
         for host in 0..self.hosts.len() {
-            self.hosts[host].paused = Time(0);
+            // The next layer of a step is queued for the end of the pause, so an earlier end would look like a blocked engine.
+            if self.hosts[host].node().is_none_or(|node| node.unfinished_steps() == 0) {
+                self.hosts[host].paused = Time(0);
+            }
             self.hosts[host].disk.free();
             self.schedule(0, Event::Start(host)); // one that lives is not started
         }
@@ -111,7 +114,7 @@ impl World {
         if !cluster.current(number, epoch).is_some_and(|node| node.state.usable()) {
             return Some(format!("I6: epoch {epoch} of {} is not current, or drained", host.name));
         }
-        let mut cached: Vec<_> = node.machine.batch().cached_names().collect();
+        let mut cached = node.machine.held_blocks();
         cached.sort_unstable();
         let indexed = cluster.holders().blocks_of(number);
         let drift = cached != indexed;

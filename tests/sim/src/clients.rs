@@ -94,6 +94,7 @@ impl World {
         match (event, desk) {
             (RequestEvent::Due, Some(desk)) => gateway.due(id, desk),
             (RequestEvent::Due, None) => gateway.move_on(id),
+            (RequestEvent::Tick, desk) => desk.into_iter().for_each(|desk| gateway.tick(id, desk)),
             (RequestEvent::ClientLeaves, desk) => gateway.cancel(id, FailureKind::SlowClient, desk),
             (RequestEvent::Deadline, desk) => gateway.cancel(id, FailureKind::Deadline, desk),
         }

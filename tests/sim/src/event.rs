@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::quic::QuicEvent;
 use crate::replica::{Asked, Outcome};
+use crate::storage::Task;
 
 /// A place in the world, which outlives its processes. Replicas come first, then nodes.
 pub type Host = usize;
@@ -32,6 +33,8 @@ pub enum Event {
     Acts(Host, Life, Later),
     /// The engine of a node computes a layer of its step.
     Layer(Host, Life, u16),
+    /// The storage of a node gets on with a task.
+    Storage(Host, Life, Task),
     /// A control message at the end of its way.
     Arrives {
         /// The link.
@@ -139,8 +142,10 @@ pub enum StreamEvent {
 /// Something about one request.
 #[derive(Clone, Copy, Debug)]
 pub enum RequestEvent {
-    /// Its front asks a gateway, or that one's pause is over.
+    /// Its front asks a gateway.
     Due,
+    /// Its timer at the gateway fires, or the queue has released it.
+    Tick,
     /// The client is gone.
     ClientLeaves,
     /// Its time is used up.
@@ -171,7 +176,7 @@ pub enum Act {
     Look,
     /// What an operator gets.
     Operated(u64, Outcome),
-    /// Only in the worlds of [`crate::tiers`].
+    /// Only of a node with storage tiers.
     Tier(TierAct),
 }
 

@@ -29,6 +29,9 @@ impl World {
         let after_us = self.random.below(2 * gap_us);
         self.schedule(after_us, Event::Fault);
         let host = self.random.below(self.hosts.len() as u64) as Host;
+        if let Some(storage) = &mut self.storage {
+            storage.rot(host, &mut self.random);
+        }
         match self.random.below(20) {
             0..=4 => self.crash(host),
             5..=6 => self.stop(host),

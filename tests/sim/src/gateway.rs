@@ -1,28 +1,27 @@
-//! Clients' fronts and gateways. Admission, placement and migration are decided by `millrace-control`: a gateway passes on what nodes say
-//! and the time, and does what the rules want done. When a gateway is lost, the client's front goes on at another one, under another request id, after
-//! the tokens that went through. Every token is compared with the undisturbed answer.
+//! Clients' fronts, and their requests at the gateways, each of which is a `millrace_control::drive::Request`. When a gateway is lost, the
+//! client's front goes on at another one, under another request id, after the tokens that went through. Every token is compared with the
+//! undisturbed answer.
+
+mod checks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use millrace_control::migrate;
-use millrace_control::place::NotPlaced;
-use millrace_control::request::{Action, RequestState as Machine, Running};
+use millrace_control::drive::{Request as Machine, RequestInput};
+use millrace_control::request::Running;
 use millrace_control::types::{ATTEMPTS_MAX, FailureKind, NodeEvent, Output, RequestSpec, SubmitError, Usage};
 use millrace_core::ids::{AttemptId, Epoch, NodeId, RequestId, Time, TokenId};
-use millrace_core::message::{AttemptFailed, FailKind, Finish, Frame, Role, ScoredToken, Scores, TokenOut};
-use millrace_core::sampling::mix;
+use millrace_core::message::{AttemptFailed, FailKind, Finish, Frame, ScoredToken, Scores, TokenOut};
 
-use crate::event::{Client, Host, LinkNo};
+use crate::event::{Client, Host, LinkNo, RequestEvent};
 use crate::logits;
 use crate::placements::Placements;
 use crate::plan::{Plan, REPLICAS};
 use crate::replica::Replica;
+use checks::Checks;
 
 /// How long the front waits before it asks another gateway, microseconds.
 const FRONT_PAUSE_US: u64 = 100_000;
-/// Attempts that are given up for these reasons met no fault.
-const NO_FAULT: [&str; 2] = ["NoRoom", "drained"];
 
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +54,8 @@ pub struct Request {
     until: Time,
     /// What its gateway knows of it; `None` while it has none.
     machine: Option<Machine>,
+    /// When the timer of `machine` fires.
+    timer: Option<Time>,
     /// Attempts that met a fault at this gateway and were followed by another.
     faults: u16,
     /// It has waited in a gateway's queue.
@@ -69,8 +70,8 @@ pub struct Request {
 pub enum Act {
     /// Say this on a link.
     Send(LinkNo, Frame),
-    /// The request is due after so many microseconds.
-    DueIn(u64, Client),
+    /// This happens to a request after so many microseconds.
+    After(u64, Client, RequestEvent),
 }
 
 /// A gateway: its host, its replica and what its clock shows.
@@ -130,11 +131,22 @@ impl Gateway {
     /// A client's request; its front asks a gateway at once.
     pub fn open(&mut self, home: Host, spec: RequestSpec, expected: Vec<TokenId>, until: Time) {
         let id = self.requests.len() as Client + 1;
-        let request =
-            Request { home, moves: 0, spec, expected, delivered: 0, until, machine: None, faults: 0, was_queued: false, end: None };
+        let request = Request {
+            home,
+            moves: 0,
+            spec,
+            expected,
+            delivered: 0,
+            until,
+            machine: None,
+            timer: None,
+            faults: 0,
+            was_queued: false,
+            end: None,
+        };
         self.requests.insert(id, request);
         self.live.insert(id);
-        self.acts.push(Act::DueIn(0, id));
+        self.acts.push(Act::After(0, id, RequestEvent::Due));
     }
 
     /// The gateway of a request is lost, or cannot serve it: the front asks the next one in a while.
@@ -142,7 +154,7 @@ impl Gateway {
         let Some(request) = self.requests.get_mut(&id).filter(|r| r.end.is_none()) else { return };
         self.moved += u64::from(request.machine.take().is_some());
         (request.home, request.moves) = ((request.home + 1) % REPLICAS, request.moves + 1);
-        self.acts.push(Act::DueIn(FRONT_PAUSE_US, id));
+        self.acts.push(Act::After(FRONT_PAUSE_US, id, RequestEvent::Due));
     }
 
     /// The gateway on a host is gone, with all that it ran.
@@ -151,38 +163,28 @@ impl Gateway {
         self.run_on(host).into_iter().for_each(|id| self.move_on(id));
     }
 
-    /// The front asks this gateway, or the pause before the next try to place is over.
+    /// The front asks this gateway, for the tokens after those that its client has.
     pub fn due(&mut self, id: Client, desk: Desk<'_>) {
-        let Some(request) = self.requests.get_mut(&id).filter(|r| r.end.is_none()) else { return };
-        if request.machine.as_ref().is_some_and(Machine::is_queued) {
-            return self.look_after(id, desk);
-        }
-        if request.machine.is_some() {
-            return self.tell(id, desk, "no token in time", Machine::on_time);
-        }
-        request.faults = 0;
-        match self.submit(id, desk) {
-            Ok(machine) => self.drive(id, desk, machine, desk.clock),
+        let Some(request) = self.requests.get_mut(&id).filter(|r| r.end.is_none() && r.machine.is_none()) else { return };
+        (request.faults, request.timer) = (0, None);
+        let (mut spec, name) = (request.spec.clone(), name(id, request.moves));
+        spec.delivered = request.expected[..request.delivered].to_vec();
+        match Machine::submit(desk.clock, desk.replica.gateway.clone(), name, spec, &mut Checks::new(self, id, desk)) {
+            Ok(machine) => self.settle(id, desk, machine),
             Err(error) => self.refused(id, desk, &error),
         }
     }
 
-    /// Starts a request at a gateway, after the tokens that its client has.
-    fn submit(&mut self, id: Client, desk: Desk<'_>) -> Result<Machine, SubmitError> {
-        let (request, rules) = (&self.requests[&id], &desk.replica.gateway);
-        let (mut spec, name) = (request.spec.clone(), name(id, request.moves));
-        spec.delivered = request.expected[..request.delivered].to_vec();
-        rules.validate(&spec)?;
-        rules.registry.open(name)?;
-        let mut machine = Machine::new(desk.clock, name, spec);
-        let placed = self.place(id, &mut machine, desk);
-        rules.admit(desk.clock, &mut machine, placed).inspect_err(|_| rules.close(desk.clock, name))?;
-        Ok(machine)
+    /// A request's timer fires, or the queue has released it.
+    pub fn tick(&mut self, id: Client, desk: Desk<'_>) {
+        self.requests.entry(id).and_modify(|request| _ = request.timer.take_if(|timer| *timer <= desk.now));
+        self.feed(id, desk, RequestInput::Tick);
     }
 
     /// A gateway does not admit a request: only for a reason that the world gave it.
     fn refused(&mut self, id: Client, desk: Desk<'_>, error: &SubmitError) {
-        assert!(desk.replica.take_sent().is_empty(), "I9: request {id} is refused and a node hears of it");
+        assert!(desk.replica.machines.poll_frame().is_none(), "I9: request {id} is refused and a node hears of it");
+        self.flush(desk);
         let end = match error {
             SubmitError::NotReady(_) | SubmitError::NoNodes { .. } => return self.move_on(id),
             SubmitError::TooLate { retry_after_s, .. } => {
@@ -199,7 +201,7 @@ impl Gateway {
     /// The client waits no longer. The gateway of the request, if it has one, tells the nodes.
     pub fn cancel(&mut self, id: Client, kind: FailureKind, desk: Option<Desk<'_>>) {
         if let Some(desk) = desk {
-            self.tell(id, desk, "cancelled", |machine, _| machine.cancel(kind, "the client waits no longer"));
+            self.feed(id, desk, RequestInput::Cancel(kind, "the client waits no longer"));
         }
         if self.live.contains(&id) {
             self.deliver(id, Output::Failed { kind, detail: "no gateway has it".into() });
@@ -209,20 +211,14 @@ impl Gateway {
     /// The node `from` says something about an attempt. A token must be right, whether or not it still counts.
     pub fn hear(&mut self, from: NodeId, event: NodeEvent, desk: Desk<'_>) {
         let id = client(event.attempt().request);
-        let what = match &event {
-            NodeEvent::Token(token) => {
-                self.requests[&id].check(token);
-                "a token is missing".to_owned()
-            }
-            NodeEvent::Failed(failed) => {
-                self.check_failure(failed);
-                format!("{:?}", failed.kind)
-            }
-            _ => "handed over".to_owned(),
-        };
-        desk.replica.gateway.hear(desk.clock, from, &event);
-        self.tell(id, desk, &what, |machine, now| machine.handle(now, from, event));
-        self.look_after(id, desk);
+        match &event {
+            NodeEvent::Token(token) => self.requests[&id].check(token),
+            NodeEvent::Failed(failed) => self.check_failure(failed),
+            NodeEvent::Hits(_, hits) => self.placements.coverage.hits.add(hits),
+            _ => {}
+        }
+        self.feed(id, desk, RequestInput::Event(from, event));
+        self.flush(desk);
     }
 
     fn check_failure(&self, failed: &AttemptFailed) {
@@ -238,23 +234,18 @@ impl Gateway {
     /// An attempt, if it runs.
     pub fn running(&self, attempt: AttemptId) -> Option<&Running> {
         let machine = self.requests.get(&client(attempt.request))?.machine.as_ref()?;
-        machine.running().filter(|running| running.id == attempt)
+        machine.state().running().filter(|running| running.id == attempt)
     }
 
     /// Incarnations that attempts wait for.
     pub fn waits_for(&self) -> impl Iterator<Item = (AttemptId, NodeId, Epoch)> {
-        let running = self.live.iter().filter_map(|id| self.requests[id].machine.as_ref()?.running());
+        let running = self.live.iter().filter_map(|id| self.requests[id].machine.as_ref()?.state().running());
         running.flat_map(|running| running.needs().map(|peer| (running.id, peer.node, peer.epoch)))
     }
 
-    /// Looks after what this gateway runs: whose node is lost, or drained, or too slow.
+    /// Gives each request of this gateway a tick.
     pub fn sweep(&mut self, desk: Desk<'_>) {
-        self.run_on(desk.host).into_iter().for_each(|id| self.look_after(id, desk));
-    }
-
-    fn look_after(&mut self, id: Client, desk: Desk<'_>) {
-        self.tell(id, desk, "node lost", |machine, now| desk.replica.gateway.look_after(now, machine));
-        self.tell(id, desk, "no token in time", Machine::on_time);
+        self.run_on(desk.host).into_iter().for_each(|id| self.feed(id, desk, RequestInput::Tick));
     }
 
     /// Requests that the gateway on a host has.
@@ -263,53 +254,36 @@ impl Gateway {
         self.live.iter().filter(here).copied().collect()
     }
 
-    /// Tells a request's machine something, and does what it wants done. An attempt that it gives up for another counts as broken by `what`.
-    fn tell(&mut self, id: Client, desk: Desk<'_>, what: &str, say: impl FnOnce(&mut Machine, Instant)) {
-        let Some(request) = self.requests.get_mut(&id).filter(|r| r.home == desk.host) else { return };
-        let Some(mut machine) = request.machine.take() else { return };
-        let (ran, due) = (machine.running().is_some(), machine.deadline());
-        say(&mut machine, desk.clock);
-        if ran && machine.running().is_none() && !machine.ended() {
-            let what = if machine.holder().is_some() { "drained" } else { what };
-            request.faults += u16::from(!NO_FAULT.contains(&what));
-            *self.broken.entry(what.to_owned()).or_default() += 1;
-        }
-        self.drive(id, desk, machine, due);
+    fn feed(&mut self, id: Client, desk: Desk<'_>, input: RequestInput) {
+        let request = self.requests.get_mut(&id).filter(|request| request.home == desk.host);
+        let Some(mut machine) = request.and_then(|request| request.machine.take()) else { return };
+        machine.feed(desk.clock, input, &mut Checks::new(self, id, desk));
+        self.settle(id, desk, machine);
     }
 
-    /// Does what a machine wants done, and keeps it unless it has ended. `due` is the deadline that it had before.
-    fn drive(&mut self, id: Client, desk: Desk<'_>, mut machine: Machine, due: Instant) {
-        let rules = &desk.replica.gateway;
-        while let Some(effect) = machine.poll() {
-            match effect {
-                Action::Deliver(event) => self.deliver(id, event),
-                Action::Cancel(peer, attempt) => rules.nodes.cancel(&peer.name, attempt),
-                Action::Place => {
-                    let placed = self.place(id, &mut machine, desk);
-                    migrate::retried(desk.clock, &mut machine, placed);
-                }
-                other => panic!("{other:?} is not simulated"),
+    /// Passes a machine's outputs on, and keeps it with a timer unless it has finished.
+    fn settle(&mut self, id: Client, desk: Desk<'_>, mut machine: Machine) {
+        while let Some(output) = machine.poll_output() {
+            self.deliver(id, output);
+        }
+        if machine.is_finished() {
+            machine.close(desk.clock);
+        } else if let Some(request) = self.requests.get_mut(&id) {
+            let after_us = machine.deadline().saturating_duration_since(desk.clock).as_micros() as u64 + 1;
+            if request.timer.is_none_or(|timer| desk.now.after(after_us) < timer) {
+                request.timer = Some(desk.now.after(after_us));
+                self.acts.push(Act::After(after_us, id, RequestEvent::Tick));
             }
-        }
-        self.acts.extend(desk.replica.take_sent().into_iter().map(|(link, message)| Act::Send(link, message)));
-        if machine.ended() {
-            rules.close(desk.clock, machine.id());
-        }
-        self.acts.extend(desk.replica.take_woken().into_iter().map(|woken| Act::DueIn(0, client(woken))));
-        match machine.running() {
-            _ if machine.ended() => return,
-            None => rules.registry.waits(machine.id()),
-            Some(running) if running.handed_over() => rules.registry.decoding(machine.id()),
-            Some(_) => {}
-        }
-        // A new pause. What an attempt waits for is looked after by `sweep`.
-        if machine.running().is_none() && machine.deadline() != due {
-            let pause = machine.deadline().saturating_duration_since(desk.clock);
-            self.acts.push(Act::DueIn(pause.as_micros() as u64, id));
-        }
-        if let Some(request) = self.requests.get_mut(&id) {
             request.machine = Some(machine);
         }
+        self.flush(desk);
+    }
+
+    /// Sends the frames of a gateway's requests, and wakes those that its queue has released.
+    fn flush(&mut self, desk: Desk<'_>) {
+        let machines = &desk.replica.machines;
+        self.acts.extend(std::iter::from_fn(|| machines.poll_frame()).map(|(link, frame)| Act::Send(link, frame)));
+        self.acts.extend(std::iter::from_fn(|| machines.poll_woken()).map(|id| Act::After(0, client(id), RequestEvent::Tick)));
     }
 
     /// The client gets something; nothing comes after the last.
@@ -336,39 +310,12 @@ impl Gateway {
         request.end = Some(end);
         self.live.remove(&id);
     }
-
-    /// Finds nodes for the next attempt and sends the ticket.
-    fn place(&mut self, id: Client, machine: &mut Machine, desk: Desk<'_>) -> Result<(), NotPlaced> {
-        let Desk { replica, plan, clock, .. } = desk;
-        let mut avoid = Vec::new();
-        if machine.next_attempt().attempt == 0 && mix(id) % 1000 < plan.whole {
-            avoid.extend(replica.cluster().nodes().filter(|n| n.role == Role::Decode).map(|n| n.node));
-        }
-        let placed = replica.gateway.route(clock, machine, &avoid);
-        if machine.is_queued() {
-            self.placements.coverage.queued += 1;
-            self.requests.entry(id).and_modify(|request| request.was_queued = true);
-            return placed.map(drop);
-        }
-        if machine.is_new() {
-            self.placements.submitted(desk, machine);
-        }
-        self.placements.check(desk, machine, &avoid);
-        let mut placement = placed?;
-        // The product gives a day. Here it is what the client has left, so that nodes see deadlines pass.
-        placement.assignment.ticket.budget_us = self.requests[&id].until.since(desk.now);
-        let (prefill, split) = (placement.prefill.node, placement.assignment.ticket.decode.is_some());
-        let sent = replica.gateway.assign(clock, machine, placement);
-        assert!(sent.is_ok() || machine.holder() == Some(prefill), "usable nodes are linked");
-        self.split += u64::from(split && sent.is_ok());
-        sent
-    }
 }
 
 impl Request {
     /// The name of the node that decodes it now.
     pub fn decode_node(&self) -> Option<&str> {
-        self.machine.as_ref()?.decoding().map(|peer| peer.name.as_str())
+        self.machine.as_ref()?.state().decoding().map(|peer| peer.name.as_str())
     }
 
     /// What the client asked for.

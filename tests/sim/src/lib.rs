@@ -3,10 +3,10 @@
 //!
 //! What is real: `node` with all that is in it (`batch`, `transfer`, `publish`), `cluster`, `holders`, `route`, the replicated log
 //! (`millrace-log`: raft-rs, its files, its snapshots) of three replicas over disks that lose what was not synced, and the coordinator's
-//! rules (`millrace-control`: admission, placement, migration, joins, leases, cache reports). Every frame goes through the
+//! machines (`millrace_control::drive`: requests, links to nodes, duties, cache reports). Every frame goes through the
 //! real codec at its link's protocol version (`wire`).
 //! What is modelled: the shell of a node (`node`), links and KV streams (`net`;
-//! in some worlds they are real QUIC, `quic`), the tasks of a replica (`replica`) and of its requests (`gateway`), KV memory
+//! in some worlds they are real QUIC, `quic`), how a proposal reaches the leader (`replica`), clients' proxies (`gateway`), storage, KV memory
 //! and the arithmetic of the `checksum` engine (`memory`, `logits`), so that a lost, stale or misplaced cell changes an answer.
 //!
 //! To find the way, follow an event. `plan` has drawn the world. `world` takes the earliest event of its queue (`event`). What concerns a
@@ -42,6 +42,7 @@ mod random;
 mod reception;
 mod replica;
 mod roles;
+mod storage;
 pub mod tiers;
 mod wire;
 mod world;

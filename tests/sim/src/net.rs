@@ -242,7 +242,8 @@ impl World {
         let state = &mut self.hosts[stream.host];
         let alive = state.life == stream.life;
         let Some(Process::Node(node)) = state.process.as_mut().filter(|_| alive) else { return };
-        let tokens = node.tokens[&stream.job.attempt];
+        // A fetch has no assignment here, and only full blocks.
+        let tokens = node.tokens.get(&stream.job.attempt).copied().unwrap_or(u32::MAX);
         for (layer, block, slot, name) in &stream.job.cells {
             let words = node.memory.lend(slot.slot, *layer);
             let digest = digest(name, *layer, &words);
@@ -354,6 +355,6 @@ fn may_come_twice(frame: &Frame) -> bool {
     let once = |message: &Message| matches!(message, Message::Join(_) | Message::Leave { .. } | Message::Forward { .. });
     match frame {
         Frame::Message(message) => !once(message),
-        _ => !matches!(frame, Frame::Assignment(_) | Frame::OpenTransfer(_)),
+        _ => !matches!(frame, Frame::Assignment(_) | Frame::OpenTransfer(_) | Frame::FetchRequest(_) | Frame::Indexing),
     }
 }

@@ -59,7 +59,7 @@ impl World {
         let link = |host: &HostState| {
             let replica = host.replica()?;
             let epoch = replica.cluster().node(node)?.epoch;
-            Some((replica.link_of(node, epoch)?, epoch))
+            Some((replica.machines.link_of(node, epoch)?, epoch))
         };
         let Some((link, epoch)) = self.hosts.iter().find_map(link) else { return };
         self.send(link, false, Message::CacheOrder(CacheOrder { id: self.orders, epoch, task }).into());

@@ -11,7 +11,7 @@ use millrace_control::request::RequestState;
 use millrace_core::cluster::{Cluster, NodeState, Setting};
 use millrace_core::identity::{Chain, block_names};
 use millrace_core::ids::{BlockHash, NodeId};
-use millrace_core::message::Role;
+use millrace_core::message::{Hits, Role};
 use millrace_core::route::hot::{HOT_HALF_LIFE_US, HOT_REQUESTS_MIN, Hot};
 use millrace_core::route::{Decision, NoPlace};
 use millrace_core::version::Version;
@@ -75,6 +75,12 @@ pub struct Coverage {
     pub scored_prompts: u64,
     /// Requests that waited in a gateway's queue.
     pub queued: u64,
+    /// Storage policies that reached a node with storage tiers.
+    pub storage_policies: u64,
+    /// Assignments in which the router named another node to fetch cached blocks from.
+    pub advised_fetches: u64,
+    /// The cached tokens of prompts that loaded some, by source, as the gateways heard them.
+    pub hits: Hits,
 }
 
 /// Exact request counts of one prefix at one gateway.

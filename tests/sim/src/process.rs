@@ -10,11 +10,12 @@ use millrace_log::RaftStartError;
 use millrace_log::testing::simdisk::SimDisk;
 
 use crate::engine::STEP_TIMEOUT_US;
-use crate::event::{Act, Event, Host, Later, Life, LinkNo, ReplicaEvent};
+use crate::event::{Act, Event, Host, Later, Life, LinkNo, ReplicaEvent, TierAct};
 use crate::gateway::Desk;
 use crate::node::Node;
 use crate::plan::REPLICAS;
 use crate::replica::{Replica, Setup};
+use crate::storage::{Access, Progress, Task};
 use crate::world::World;
 
 /// How long a replica's loop lets an event wait, microseconds.
@@ -195,6 +196,8 @@ impl World {
     pub(crate) fn end_message(&mut self, (host, life): (Host, Life), link: LinkNo, mut message: Box<Frame>) {
         if host >= REPLICAS {
             self.check_arrival(&message);
+            let is_policy = self.storage.is_some() && matches!(*message, Frame::StoragePolicy(_));
+            self.gateway.placements.coverage.storage_policies += u64::from(is_policy);
             return self.tell_node(host, life, NodeInput::Frame(link, message));
         }
         let report = matches!(*message, Frame::Message(Message::Delta(_) | Message::Snapshot(_)));
@@ -329,9 +332,27 @@ impl World {
             Act::Step => self.submit_step(host, life),
             Act::Exit => self.crash(host),
             Act::Gateway(from, event) => self.tell_gateway(host, from, event),
-            Act::Tier(act) => panic!("{act:?} in a world without tiers"),
+            Act::Tier(TierAct::Storage(medium, job, pages)) => {
+                let storage = self.storage.as_mut().expect("only nodes with tiers use storage");
+                let after_us = storage.submit(self.now, host, &job, &mut self.random);
+                self.schedule(after_us, Event::Storage(host, life, Task::Job(medium, job, pages)));
+            }
+            Act::Tier(TierAct::Down) => {}
             Act::Look => self.sweep(host),
             Act::Operated(no, outcome) => self.operators.answered_with(no, outcome),
+        }
+    }
+
+    pub(crate) fn storage_task(&mut self, host: Host, life: Life, task: Task) {
+        let state = &mut self.hosts[host];
+        let (Some(storage), Some(Process::Node(node)), true) = (&mut self.storage, &mut state.process, state.life == life) else {
+            return;
+        };
+        let is_calm = self.plan.faults.gap_us == 0;
+        match storage.run(&mut Access { host, node, now: self.now, random: &mut self.random, is_calm }, task) {
+            Progress::Done => self.wake(host, 0),
+            Progress::Paused(after_us, task) => self.schedule(after_us, Event::Storage(host, life, task)),
+            Progress::PowerFailed => self.crash(host),
         }
     }
 
@@ -370,6 +391,7 @@ impl World {
         };
         let mut setup = NodeSetup::new(join, self.plan.batch.clone());
         setup.roles = roles;
+        setup.tiers = self.storage.as_ref().filter(|_| state.version >= Version::V3).map(|storage| storage.config);
         (setup.pipeline_depth, setup.step_timeout_us) = ([1, 1, 2, 3][state.instance as usize % 4], STEP_TIMEOUT_US);
         state.process = Some(Process::Node(Box::new(Node::new(&self.plan, setup))));
         let life = state.life;

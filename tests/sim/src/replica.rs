@@ -1,9 +1,8 @@
-//! A replica of the coordinator: the real driver of the log with the real state machine over a disk that behaves badly, and the rules of
-//! `millrace-control`. In place of the coordinator's tasks, it is stepped in virtual time like a node: events go in, acts come out.
+//! A replica of the coordinator: the real driver of the log with the real state machine over a disk that behaves badly, and the machines
+//! of `millrace_control::drive`. It is stepped in virtual time like a node: events go in, acts come out.
 
 mod applied;
 mod calls;
-mod reports;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,29 +10,23 @@ use std::time::{Duration, Instant};
 
 use millrace_control::SharedCluster;
 use millrace_control::decisions::Decisions;
-use millrace_control::deltas::{Report, Reported};
-use millrace_control::forget::{Forgetting, Retention};
+use millrace_control::drive::{self, DutiesSetup, LinkInput, LinkOutput, LogStatus, SteppedOutput};
+use millrace_control::forget::Retention;
 use millrace_control::gateway::Gateway;
-use millrace_control::join::{self, Identity};
-use millrace_control::leases::Leases;
 use millrace_control::models::Models;
-use millrace_control::nodes::{FrameOutbox, LinkId, Nodes, Outbox};
-use millrace_control::roles::Balancer;
 use millrace_control::routing::Routing;
-use millrace_control::types::NodeEvent;
-use millrace_core::cluster::{Cluster, Command, NodeState};
-use millrace_core::ids::{Epoch, NodeId, ReplicaId, RequestId, Time};
-use millrace_core::message::{self, Frame, Hello, Message, ModelIdentity};
+use millrace_core::cluster::{Cluster, Command, Member, NodeState, ReplicaInfo};
+use millrace_core::ids::{ReplicaId, Time};
+use millrace_core::message::{Frame, Message, ModelIdentity};
 use millrace_core::version::Version;
 use millrace_log::testing::simdisk::SimDisk;
 use millrace_log::{LogLimits, RaftConfig, RaftFailure, RaftStartError, RaftStatus, Role, Stepped, Stop};
-use parking_lot::{Mutex, RwLockReadGuard};
+use parking_lot::RwLockReadGuard;
 
 use applied::Applied;
 pub use applied::Ledger;
 pub use calls::{Asked, Outcome};
 use calls::{Asker, Calls};
-use reports::Reports;
 
 #[cfg(millrace_planted)]
 use millrace_core::planted::{Bug, planted};
@@ -44,15 +37,8 @@ use crate::callers::{TENANTS, tenant_key};
 use crate::event::{Act, LinkNo, ReplicaEvent};
 use crate::invariants::check_report;
 
-/// Between two looks at what a replica does unasked, microseconds.
-const LOOK_US: u64 = 250_000;
-
-/// A node's link.
-struct Linked {
-    who: Identity,
-    id: LinkId,
-    outbox: Outbox,
-}
+/// Between two checks of the leader that the world's tenants exist, microseconds.
+const TENANTS_US: u64 = 250_000;
 
 /// What a replica's process is started with.
 pub struct Setup {
@@ -86,20 +72,13 @@ pub struct Replica {
     pub gateway: Gateway,
     /// When the process started, on its own clock.
     pub started: Instant,
-    /// What the rules have put into the outboxes of nodes.
-    sent: Arc<Mutex<Vec<(LinkNo, Frame)>>>,
-    /// Requests that the queue has released.
-    woken: Arc<Mutex<Vec<RequestId>>>,
+    /// Its links to nodes, its duties and its cache reports.
+    pub machines: drive::Stepped,
     now: Time,
-    nodes: BTreeMap<LinkNo, Linked>,
     /// Links to other replicas; the newest is written to.
     others: BTreeMap<ReplicaId, Vec<(LinkNo, Version)>>,
     calls: Calls,
-    reports: Reports,
-    leases: Leases,
-    forgetting: Forgetting,
-    balancer: Balancer,
-    next_look: Time,
+    next_tenants: Time,
     inbox: VecDeque<ReplicaEvent>,
     acts: Vec<Act>,
 }
@@ -124,14 +103,15 @@ impl Replica {
             () if planted(Bug::EarlyAck) => Planted::EarlyAck,
             () => Planted::Nothing,
         });
-        let (nodes, started) = (Arc::new(Nodes::default()), base + Duration::from_micros(now.0));
-        let leases = Leases::new(cluster.clone(), nodes.clone());
+        let started = base + Duration::from_micros(now.0);
+        let gateway =
+            Gateway::serving(id, Models::single(model), cluster, Arc::default(), Routing::new(started, Decisions::default()));
+        let info = ReplicaInfo { http_address: format!("gateway-{id}"), pid: 1, instance: seed.into() };
+        let mut duties = DutiesSetup::new(info, || tenant_key(0));
         // Short, so that nodes return to a cluster that has forgotten them.
-        let forgetting = Forgetting::new(cluster.clone(), nodes.clone(), Retention { left_us: 2_000_000, dead_us: 7_000_000 });
-        let gateway = Gateway::serving(id, Models::single(model), cluster, nodes, Routing::new(started, Decisions::default()));
-        let woken = Arc::<Mutex<Vec<RequestId>>>::default();
-        let wakes = woken.clone();
-        gateway.enable_queue(move |id| wakes.lock().push(id));
+        duties.retention = Retention { left_us: 2_000_000, dead_us: 7_000_000 };
+        let machines = drive::Stepped::new(started, &gateway, duties);
+        gateway.enable_queue(machines.waker());
         Ok(Self {
             id,
             version,
@@ -139,17 +119,11 @@ impl Replica {
             raft,
             gateway,
             started,
-            sent: Arc::default(),
-            woken,
+            machines,
             now,
-            nodes: BTreeMap::new(),
             others: BTreeMap::new(),
             calls: Calls::default(),
-            reports: Reports::default(),
-            leases,
-            forgetting,
-            balancer: Balancer::default(),
-            next_look: now,
+            next_tenants: now,
             inbox: VecDeque::new(),
             acts: Vec::new(),
         })
@@ -158,16 +132,6 @@ impl Replica {
     /// The applied state.
     pub fn cluster(&self) -> RwLockReadGuard<'_, Cluster> {
         self.gateway.cluster.read()
-    }
-
-    /// Takes the messages that wait in the outboxes of nodes, oldest first.
-    pub fn take_sent(&self) -> Vec<(LinkNo, Frame)> {
-        std::mem::take(&mut self.sent.lock())
-    }
-
-    /// Takes the requests whose turn in the queue has come.
-    pub fn take_woken(&self) -> Vec<RequestId> {
-        std::mem::take(&mut self.woken.lock())
     }
 
     fn clock(&self) -> Instant {
@@ -190,8 +154,12 @@ impl Replica {
         while let Some(event) = self.inbox.pop_front() {
             self.on_event(event);
         }
-        self.duties();
-        self.send_reports();
+        let status = self.log_status();
+        if status.is_leader && now >= self.next_tenants {
+            self.put_tenants();
+        }
+        self.machines.tick(self.clock(), || status);
+        self.act_on_outputs();
         match self.raft.step(self.clock()) {
             Ok(()) => {}
             Err(Stop::Failed(RaftFailure::Disk(_))) => self.acts.push(Act::Exit),
@@ -205,7 +173,8 @@ impl Replica {
             self.tell_replica(ReplicaId(to), Message::Raft(frame));
         }
         self.settle_calls();
-        self.acts.extend(self.take_sent().into_iter().map(|(link, message)| Act::Send(link, message)));
+        self.act_on_outputs();
+        self.acts.extend(std::iter::from_fn(|| self.machines.poll_frame()).map(|(link, frame)| Act::Send(link, frame)));
         std::mem::take(&mut self.acts)
     }
 
@@ -214,12 +183,9 @@ impl Replica {
         if !self.inbox.is_empty() || self.calls.fresh() {
             return self.now;
         }
-        let tick = Time(self.raft.next_tick().saturating_duration_since(self.base).as_micros() as u64);
-        [Some(tick), Some(self.next_look), self.calls.deadline(), self.reports.deadline()]
-            .into_iter()
-            .flatten()
-            .min()
-            .unwrap_or(tick)
+        let next = self.raft.next_tick().min(self.machines.deadline());
+        let next = Time(next.saturating_duration_since(self.base).as_micros() as u64);
+        self.calls.deadline().map_or(next, |call| call.min(next))
     }
 
     /// Events that wait.
@@ -229,34 +195,23 @@ impl Replica {
 
     /// What is still under way; `None` at rest.
     pub fn unrest(&self) -> Option<String> {
-        let busy = !self.reports.is_idle(&self.cluster()) || !self.inbox.is_empty();
+        let busy = !self.machines.reports().is_settled() || !self.inbox.is_empty();
         busy.then(|| format!("replica {} has reports to put into the log", self.id))
     }
-
-    // --- what is known of nodes ------------------------------------------------------------------------------------
-
-    /// The link of an incarnation.
-    pub fn link_of(&self, node: NodeId, epoch: Epoch) -> Option<LinkNo> {
-        let mine = |linked: &Linked| self.gateway.nodes.who(&linked.who.name, linked.id) == Some((node, epoch));
-        self.nodes.iter().find(|(_, linked)| mine(linked)).map(|(link, _)| *link)
-    }
-
-    // --- events ----------------------------------------------------------------------------------------------------
 
     fn on_event(&mut self, event: ReplicaEvent) {
         match event {
             ReplicaEvent::ReplicaUp(id, link, version) => self.others.entry(id).or_default().push((link, version)),
-            ReplicaEvent::NodeUp(link, version, role, hello) => self.node_up(link, version, role, &hello),
-            ReplicaEvent::Acknowledged(link) => {
-                if let Some(linked) = self.nodes.get(&link) {
-                    self.gateway.nodes.answered(self.clock(), &linked.who.name, linked.id);
-                }
+            ReplicaEvent::NodeUp(link, version, role, hello) => {
+                self.machines.connect(self.clock(), link, &hello, role, version);
+                self.acts.push(Act::Look);
             }
+            ReplicaEvent::Acknowledged(link) => self.machines.feed(self.clock(), link, LinkInput::Acknowledged),
             ReplicaEvent::Down(link) => self.down(link),
             ReplicaEvent::Frame(link, frame) => match (self.replica_on(link), *frame) {
                 (Some(id), Frame::Message(message)) => self.on_replica(id, link, message),
                 (Some(_), frame) => panic!("a replica got {frame:?} from another"),
-                (None, frame) => self.on_node(link, frame),
+                (None, frame) => self.machines.feed(self.clock(), link, LinkInput::Frame(frame)),
             },
             ReplicaEvent::Operator(no, asked) => self.operate(no, asked),
             ReplicaEvent::SetState(node, state) => self.propose(Command::SetState { node, state }, Asker::Nobody),
@@ -264,27 +219,10 @@ impl Replica {
         }
     }
 
-    fn node_up(&mut self, link: LinkNo, version: Version, role: message::Role, hello: &Hello) {
-        let sent = self.sent.clone();
-        let frames: FrameOutbox = Arc::new(move |frame| {
-            sent.lock().push((link, frame));
-            true
-        });
-        let who = Identity { name: hello.name.clone(), role, instance: hello.instance };
-        let id = self.gateway.nodes.connect(self.clock(), &who.name, who.instance, version, frames.clone());
-        let outbox: Outbox = Arc::new(move |message| frames(message.into()));
-        if hello.epoch != Epoch(0) {
-            self.gateway.nodes.joined(&who.name, id, (hello.node, hello.epoch));
-        }
-        self.nodes.insert(link, Linked { who, id, outbox });
-        self.acts.push(Act::Look);
-    }
-
     fn down(&mut self, link: LinkNo) {
         self.others.values_mut().for_each(|links| links.retain(|(other, _)| *other != link));
         self.calls.lose(link);
-        if let Some(linked) = self.nodes.remove(&link) {
-            self.gateway.nodes.detach(&linked.who.name, linked.id);
+        if self.machines.disconnect(link) {
             self.acts.push(Act::Look);
         }
     }
@@ -312,90 +250,40 @@ impl Replica {
         }
     }
 
-    fn on_node(&mut self, link: LinkNo, frame: Frame) {
-        let Some(Linked { who, id, outbox }) = self.nodes.get(&link) else { return };
-        let (now, nodes) = (self.clock(), &self.gateway.nodes);
-        let reported = |report| Reported { report, reply: outbox.clone() };
-        nodes.heard(now, &who.name, *id);
-        let for_gateway = |event| nodes.who(&who.name, *id).map(|(node, _)| Act::Gateway(node, event));
-        let message = match frame {
-            Frame::ScoredToken(token) => return self.acts.extend(for_gateway(NodeEvent::Token(token))),
-            Frame::RoleReport(report) => return nodes.reported_role(&who.name, *id, report),
-            Frame::Message(message) => message,
-            other => panic!("a replica got {other:?} from a node"),
-        };
-        match message {
-            Message::Heartbeat { node, epoch, load } => nodes.heartbeat(now, &who.name, *id, (node, epoch), load),
-            Message::Join(join) => match join::refusal(&self.gateway, now, who, &join) {
-                Some(refused) => self.answer_join(link, refused),
-                None => self.propose(Command::Join(join), Asker::Join(link)),
-            },
-            Message::Delta(delta) => self.reports.push(self.now, reported(Report::Delta(delta))),
-            Message::CacheDigest(digest) => self.reports.push(self.now, reported(Report::Digest(digest))),
-            Message::Snapshot(page) => self.reports.push(self.now, reported(Report::Page(page))),
-            Message::Leave { node, epoch } => self.propose(Command::Leave { node, epoch }, Asker::Nobody),
-            Message::Drain { node, epoch } => {
-                if self.cluster().current(node, epoch).is_some() {
-                    self.propose(Command::SetState { node, state: NodeState::Draining }, Asker::Nobody);
+    fn act_on_outputs(&mut self) {
+        while let Some(output) = self.machines.poll_output() {
+            match output {
+                SteppedOutput::Propose(origin, entry) => self.propose_entry(&entry, Asker::Machine(origin)),
+                SteppedOutput::Link(_, LinkOutput::Event(from, event)) => self.acts.push(Act::Gateway(from, event)),
+                SteppedOutput::Link(_, LinkOutput::OrderResult(report)) => check_report(&report),
+                SteppedOutput::Link(_, LinkOutput::Refused { reason, retry }) => {
+                    assert!(retry, "I3: a node is refused for good: {reason}")
                 }
+                // The network decides what is acknowledged; see `World::end_message`.
+                SteppedOutput::Link(_, LinkOutput::Ping | LinkOutput::Transferred(_)) => {}
+                SteppedOutput::Link(_, LinkOutput::Close(reason)) => panic!("I6: replica {} ends a link: {reason}", self.id),
+                SteppedOutput::Stop => panic!("I6: the state of replica {} is not the majority's", self.id),
+                other => panic!("{other:?} is not simulated"),
             }
-            Message::Failed(failed) => self.acts.extend(for_gateway(NodeEvent::Failed(failed))),
-            Message::Handover(stats) => self.acts.extend(for_gateway(NodeEvent::Transferred(stats))),
-            Message::CacheReport(report) => check_report(&report),
-            other => panic!("a replica got {other:?} from a node"),
         }
     }
 
-    fn answer_join(&self, link: LinkNo, answer: Message) {
-        let Some(Linked { who, id, outbox }) = self.nodes.get(&link) else { return };
-        assert!(!matches!(answer, Message::JoinRefused { retry: false, .. }), "I3: {} is refused for good: {answer:?}", who.name);
-        if let Message::Joined { node, epoch } = answer {
-            self.gateway.nodes.joined(&who.name, *id, (node, epoch));
-        }
-        outbox(answer);
-    }
-
-    // --- what a replica does unasked -------------------------------------------------------------------------------
-
-    fn duties(&mut self) {
-        if self.now < self.next_look {
-            return;
-        }
-        self.next_look = self.now.after(LOOK_US);
-        self.acts.push(Act::Look);
-        // The coordinator awaits each renewal before its next duty.
-        if self.calls.renewing() {
-            return;
-        }
-        let status = self.status();
-        if status.role == Role::Leader {
-            self.raise_version(&status);
-            self.put_tenants();
-            self.balancer.turn(self.clock(), &self.gateway);
-            if let Some(renewal) = self.leases.renew(self.clock()) {
-                return self.propose(renewal.command(), Asker::Renew(renewal));
-            }
-        } else {
-            self.leases.follow();
-            self.forgetting.follow();
-            self.balancer.follow();
-        }
-        if status.leader.is_some()
-            && !status.disk_full
-            && let Some(renewal) = self.leases.vouch(self.clock())
-        {
-            self.propose(renewal.command(), Asker::Vouch);
-        }
-    }
-
-    fn raise_version(&mut self, status: &RaftStatus) {
+    fn log_status(&self) -> LogStatus {
+        let (raft, mut status) = (self.status(), LogStatus::default());
         let version = |id: &u64| if *id == self.id.0 { Some(self.version) } else { Some(self.link_to(ReplicaId(*id))?.1) };
-        let raise = self.cluster().next_version(status.members.voters.iter().map(version));
-        raise.into_iter().for_each(|entry| self.propose_entry(&entry, Asker::Nobody));
+        status.is_leader = raft.role == Role::Leader;
+        status.has_leader = raft.leader.is_some();
+        status.is_disk_full = raft.disk_full;
+        status.versions = raft.members.voters.iter().map(version).collect();
+        let name = format!("coordinator-{}", self.id);
+        status.member = Some(Member { address: name.clone(), name, log: Some(raft.log) });
+        status
     }
 
+    /// Stands in for the operator who creates the tenants beside the default one.
     fn put_tenants(&mut self) {
-        for (number, name) in TENANTS.into_iter().enumerate() {
+        self.next_tenants = self.now.after(TENANTS_US);
+        for (number, name) in TENANTS.into_iter().enumerate().skip(1) {
             if self.cluster().tenant(name).is_none() {
                 self.propose(Command::PutTenant { name: name.into(), key: tenant_key(number) }, Asker::Nobody);
             }

@@ -1,5 +1,5 @@
-//! A smaller world for storage tiers and fetches: three real node machines, their disks, shared storage, and a gateway that gives
-//! any advice, right or wrong. Records are real bytes in the real format. Storage rots, fills, fails and hangs; nodes crash while
+//! A smaller world for storage tiers and fetches: three real node machines, their disks, shared storage, and a coordinator whose
+//! assignments give any advice, right or wrong. Records are real bytes in the real format. Storage rots, fills, fails and hangs; nodes crash while
 //! they write.
 //!
 //! The invariants are those of [`crate::invariants`]: I1 nothing is left, I2 only the undisturbed answer, I5 no write under a reader,
@@ -7,8 +7,6 @@
 //! sweep takes a record of a whole chain for an orphan.
 
 mod gateway;
-mod storage;
-mod sweeps;
 
 use std::collections::BTreeMap;
 
@@ -16,17 +14,15 @@ use millrace_core::engine::EngineError;
 use millrace_core::ids::{Epoch, ReplicaId, Time};
 use millrace_core::message::{Evict, Frame, Hits, Join, Role};
 use millrace_core::node::{LinkNo, NodeInput, NodeSetup, PeerLink, SpanJob};
-use millrace_core::tier::{Job, Limits, Medium, TierConfig};
 use millrace_core::version::Version;
 
 use self::gateway::Gateway;
-use self::storage::Storage;
-use self::sweeps::Sweeping;
 use crate::event::{Act, Host, Life, TierAct};
 use crate::memory::digest;
 use crate::node::{Cell, Node};
 use crate::plan::Plan;
 use crate::random::Random;
+use crate::storage::{Access, Progress, Storage, Task};
 use crate::wire;
 
 const HOSTS: [(&str, Role); 3] = [("prefill", Role::Prefill), ("decode-1", Role::Decode), ("decode-2", Role::Decode)];
@@ -63,8 +59,9 @@ enum Event {
     Dial(Host, Life, Host),
     /// A stream has delivered this many of its cells.
     Stream(Host, Life, SpanJob, Vec<Cell>, usize),
-    Storage(Host, Life, Medium, Job, Vec<Vec<u64>>),
-    Sweep(Host, Life, Box<Sweeping>),
+    Storage(Host, Life, Task),
+    /// The timer of the coordinator.
+    Tick,
     Start(Host),
     Request,
     Fault,
@@ -89,7 +86,6 @@ struct Link {
 
 struct World {
     plan: Plan,
-    config: TierConfig,
     random: Random,
     now: Time,
     queue: BTreeMap<(Time, u64), Event>,
@@ -120,7 +116,7 @@ pub fn run(seed: u64, steps: u64) -> Reached {
 pub fn run_with_windows(seed: u64, steps: u64) -> Reached {
     let mut world = World::new(seed);
     world.plan.window = Some(world.random.pick(&[1, 3, 4, 7, 12]));
-    world.storage.pack(&world.plan, &mut world.config);
+    world.storage.pack(&world.plan);
     run_world(world, seed, steps)
 }
 
@@ -139,23 +135,16 @@ fn run_world(mut world: World, seed: u64, steps: u64) -> Reached {
     }
     world.rest();
     assert!(world.storage.is_empty(), "I8: records are left after everything was evicted");
-    world.reached
+    Reached { damaged: world.storage.damaged, full_writes: world.storage.full_writes, ..world.reached }
 }
 
 impl World {
     fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let plan = Plan::draw(&mut random);
-        let storage = Storage::new(&plan, random.pick(&[16, 60, usize::MAX, usize::MAX, usize::MAX]));
-        let mut config = TierConfig::default();
-        (config.record_bytes, config.forwards) = (storage.record_bytes(), true);
-        let mut limits = |one_in: u64| {
-            let bytes = random.pick(&[24, 200]) * storage.record_bytes();
-            (random.below(one_in) > 0).then(|| Limits::new(bytes, random.chance(500).then_some(bytes / 4)))
-        };
-        (config.disk, config.shared) = (limits(4), limits(2));
-        let (queue, links, hosts, gateway, reached) = Default::default();
-        Self { plan, config, random, now: Time(1), queue, serial: 0, hosts, links, storage, gateway, calm: false, reached }
+        let (storage, gateway) = (Storage::draw(&plan, 0..HOSTS.len(), &mut random), Gateway::new(&plan));
+        let (queue, links, hosts, reached) = Default::default();
+        Self { plan, random, now: Time(1), queue, serial: 0, hosts, links, storage, gateway, calm: false, reached }
     }
 
     fn after(&mut self, us: u64, event: Event) {
@@ -197,8 +186,8 @@ impl World {
             Event::Frame(link, to, frame) => self.deliver(link, to, *frame),
             Event::Dial(host, life, to) => self.connect(host, life, to),
             Event::Stream(host, life, job, cells, sent) => self.stream((host, life), job, cells, sent),
-            Event::Storage(host, life, medium, job, pages) => self.storage_job((host, life), medium, job, &pages),
-            Event::Sweep(host, life, run) => self.sweep((host, life), run),
+            Event::Storage(host, life, task) => self.storage_task(host, life, task),
+            Event::Tick => self.tick(),
             Event::Start(host) => self.start(host),
             Event::Request | Event::Fault if self.calm => {}
             Event::Request => self.request(),
@@ -210,12 +199,24 @@ impl World {
         let ((name, role), model) = (HOSTS[host], self.plan.model.clone());
         let (instance, slots) = (self.random.word().into(), self.plan.slots);
         let join = Join { name: name.into(), role, address: name.into(), instance, pid: 0, model, slots };
-        let mut setup = NodeSetup::new(join, self.plan.batch.clone());
-        (setup.tiers, setup.reads_by_layer) = (Some(self.config), self.random.chance(750));
+        let mut setup = NodeSetup::new(join.clone(), self.plan.batch.clone());
+        (setup.tiers, setup.reads_by_layer) = (Some(self.storage.config), self.random.chance(750));
         let node = Node::new(&self.plan, setup);
         let uplink = self.link([Some(host), None]);
         self.hosts[host] = Place { node: Some(node), life: self.hosts[host].life + 1, turn: None, uplink, awaited: None };
         self.tell(host, NodeInput::UplinkUp(ReplicaId(1), uplink));
+        let version = self.links[&uplink].version;
+        self.coordinate(|coordinator, now| coordinator.connect(now, uplink, &join, version));
+    }
+
+    fn storage_task(&mut self, host: Host, life: Life, task: Task) {
+        let place = &mut self.hosts[host];
+        let Some(node) = place.node.as_mut().filter(|_| place.life == life) else { return };
+        match self.storage.run(&mut Access { host, node, now: self.now, random: &mut self.random, is_calm: self.calm }, task) {
+            Progress::Done => self.wake(host, 0),
+            Progress::Paused(after_us, task) => self.after(after_us, Event::Storage(host, life, task)),
+            Progress::PowerFailed => self.crash(host),
+        }
     }
 
     fn crash(&mut self, host: Host) {
@@ -261,7 +262,10 @@ impl World {
     fn act(&mut self, host: Host, life: Life, act: Act) {
         match act {
             Act::Send(link, frame) => self.send(link, Some(host), frame),
-            Act::Tier(TierAct::Storage(medium, job, pages)) => self.submit((host, life), medium, job, pages),
+            Act::Tier(TierAct::Storage(medium, job, pages)) => {
+                let after_us = self.storage.submit(self.now, host, &job, &mut self.random);
+                self.after(after_us, Event::Storage(host, life, Task::Job(medium, job, pages)));
+            }
             Act::Tier(TierAct::Down) => self.reached.outages += 1,
             Act::Dial(millrace_core::message::Source { peer, .. }) => {
                 let to = HOSTS.iter().position(|(name, _)| *name == peer.name).expect("a name of this world");
@@ -330,6 +334,7 @@ impl World {
     fn cut(&mut self, link: LinkNo) {
         let ends = self.links.remove(&link).into_iter().flat_map(|link| link.ends).flatten();
         ends.for_each(|host| self.tell(host, NodeInput::Down(link)));
+        self.coordinate(|coordinator, now| coordinator.disconnect(now, link));
     }
 
     fn send(&mut self, no: LinkNo, from: Option<Host>, frame: Frame) {
@@ -345,7 +350,7 @@ impl World {
     fn deliver(&mut self, link: LinkNo, to: Option<Host>, frame: Frame) {
         match (self.links.get(&link).and_then(|link| link.ends[0]), to) {
             (None, _) => {}
-            (Some(from), None) => self.hear(from, frame),
+            (Some(_), None) => self.hear(link, frame),
             (Some(_), Some(host)) => {
                 self.hosts[host].node.as_mut().expect("a crash ends a node's links").push(NodeInput::Frame(link, Box::new(frame)));
                 self.wake(host, 0);
@@ -412,9 +417,9 @@ impl World {
         let on_disk = load.disk.as_ref().map_or(0, |disk| disk.blocks);
         let wrong = [
             (load.stores().any(|(_, store)| !store.up), "I3: a tier stays down"),
-            (self.queue.values().any(|event| matches!(event, Event::Storage(..) | Event::Sweep(..))), "I1: storage stays busy"),
+            (self.queue.values().any(|event| matches!(event, Event::Storage(..))), "I1: storage stays busy"),
             (on_disk != self.storage.records(host), "I6: the disk holds other records than its node knows of"),
-            (held != self.gateway.indexed(host), "I6: the index lists other blocks than the node holds"),
+            (held != self.indexed(host), "I6: the index lists other blocks than the node holds"),
         ];
         node.unrest().or_else(|| wrong.iter().find(|(wrong, _)| *wrong).map(|(_, what)| format!("{what}: {name}")))
     }

@@ -12,7 +12,7 @@ use millrace_core::version::Version;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::aborts::Aborts;
-use crate::event::{Event, Host, Later, LinkNo, RequestEvent, StreamEvent, StreamNo};
+use crate::event::{Event, Host, Later, LinkNo, StreamEvent, StreamNo};
 use crate::gateway::{self, End, Gateway};
 use crate::invariants::Watch;
 use crate::net::{Link, Stream};
@@ -23,6 +23,10 @@ use crate::process::HostState;
 use crate::quic::Quic;
 use crate::random::Random;
 use crate::replica::Ledger;
+use crate::storage::Storage;
+
+/// Small worlds whose nodes have storage tiers, in thousandths.
+const TIERS_CHANCE: u64 = 333;
 
 /// What to run.
 #[derive(Clone, Copy, Debug)]
@@ -119,6 +123,8 @@ pub struct World {
     pub(crate) outages: BTreeMap<(Host, Host), Time>,
     /// The network, where it is not the light one.
     pub(crate) quic: Option<Quic>,
+    /// The nodes' disks and shared storage, in worlds with tiers.
+    pub(crate) storage: Option<Storage>,
     pub(crate) gateway: Gateway,
     pub(crate) operators: Operators,
     pub(crate) watch: Watch,
@@ -197,7 +203,11 @@ pub fn run_large(seed: u64, nodes: usize, seconds: u64) -> Outcome {
 impl World {
     pub(crate) fn new(options: Options) -> Self {
         let mut random = Random::new(options.seed);
-        Self::of_plan(Plan::draw(&mut random), random, options.trace)
+        let mut world = Self::of_plan(Plan::draw(&mut random), random, options.trace);
+        if world.random.chance(TIERS_CHANCE) {
+            world.storage = Some(Storage::draw(&world.plan, REPLICAS..world.hosts.len(), &mut world.random));
+        }
+        world
     }
 
     fn of_plan(plan: Plan, random: Random, trace: bool) -> Self {
@@ -223,6 +233,7 @@ impl World {
             link_versions: BTreeMap::new(),
             streams: BTreeMap::new(),
             outages: BTreeMap::new(),
+            storage: None,
             gateway,
             operators: Operators::default(),
             watch: Watch::default(),
@@ -283,7 +294,7 @@ impl World {
                     self.watch_gateway(&message);
                     self.send(link, false, message);
                 }
-                gateway::Act::DueIn(after_us, id) => self.schedule(after_us, Event::Request(id, RequestEvent::Due)),
+                gateway::Act::After(after_us, id, event) => self.schedule(after_us, Event::Request(id, event)),
             }
         }
     }
@@ -308,7 +319,11 @@ impl World {
     /// Until when an event has to wait, because the process that it concerns stands still.
     fn frozen(&self, event: &Event) -> Option<Time> {
         let host = match event {
-            Event::Layer(host, ..) | Event::Acts(host, ..) | Event::Dial(host, ..) | Event::Quic(host, ..) => Some(*host),
+            Event::Layer(host, ..)
+            | Event::Storage(host, ..)
+            | Event::Acts(host, ..)
+            | Event::Dial(host, ..)
+            | Event::Quic(host, ..) => Some(*host),
             Event::Stream(no, StreamEvent::Opens | StreamEvent::Piece) => {
                 self.streams.get(no).and_then(|stream| self.other_end(stream.job.link, stream.host)).map(|(host, _)| host)
             }
@@ -324,6 +339,7 @@ impl World {
             Event::Turn(host, life) => self.turn(host, life),
             Event::Acts(host, life, Later(acts)) => self.acts(host, life, acts),
             Event::Layer(host, life, layer) => self.compute(host, life, layer),
+            Event::Storage(host, life, task) => self.storage_task(host, life, task),
             Event::Arrives { link, to_dialler, message } => self.arrives(link, to_dialler, message.0),
             Event::Notices { link, dialler } => self.notices(link, dialler),
             Event::Dial(host, life, to) => self.dial(host, life, to),

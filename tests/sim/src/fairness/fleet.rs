@@ -4,27 +4,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millrace_control::SharedCluster;
 use millrace_control::decisions::Decisions;
-use millrace_control::deltas::{Report, Reported, next_batch, tell};
+use millrace_control::drive::InMemory;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::Models;
-use millrace_control::nodes::{LinkId, Outbox};
-use millrace_control::request::{Action, RequestState};
 use millrace_control::routing::Routing;
-use millrace_control::types::{FailureKind, NodeEvent, Output, RequestSpec};
-use millrace_control::{SharedCluster, migrate};
+use millrace_control::types::{DEFAULT_TENANT, FailureKind, Output, RequestSpec};
 use millrace_core::batch::BatchConfig;
-use millrace_core::cluster::{Answer, Command, Entry, ReplicaInfo, TenantSetting};
+use millrace_core::cluster::{Command, Entry, TenantSetting};
 use millrace_core::engine::{SampledToken, StepInput, StepOutput};
 use millrace_core::identity::TenantKey;
 use millrace_core::ids::{ReplicaId, RequestId, Time, TokenId};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Frame, Join, Message, ModelIdentity, Role};
+use millrace_core::message::{Frame, Join, ModelIdentity, Role};
 use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, NodeSetup};
 use millrace_core::sampling::Sampling;
 use millrace_core::tier::TierConfig;
 use millrace_core::version::Version;
-use parking_lot::Mutex;
 
 use crate::random::Random;
 
@@ -33,7 +30,6 @@ pub const BLOCK_TOKENS: u16 = 32;
 /// A step takes the first, and the second for each token, microseconds.
 const STEP_US: (u64, u64) = (10_000, 100);
 const LINK_US: u64 = 300;
-const LOOK_US: u64 = 250_000;
 /// The only token that the engine samples.
 const SAMPLED: TokenId = 7;
 
@@ -83,17 +79,21 @@ pub struct Record {
 #[allow(clippy::large_enum_variant, reason = "few are queued at a time")]
 enum Event {
     Ask(usize),
-    Look,
+    Tick(usize),
     Turn(usize),
     ToNode(usize, NodeInput),
     ToGateway { gateway: usize, node: usize, frame: Frame },
 }
 
+/// A node's links have the numbers of their gateways, and a gateway's those of their nodes.
 struct Host {
-    name: String,
     machine: Node,
-    links: Vec<(LinkId, Outbox)>,
     turn: Option<Time>,
+}
+
+struct Coordinator {
+    machine: InMemory,
+    tick: Option<Time>,
 }
 
 #[derive(Default)]
@@ -104,21 +104,17 @@ struct Conversation {
 }
 
 pub struct Fleet {
-    pub gateways: Vec<Gateway>,
+    gateways: Vec<Coordinator>,
     /// By request id.
     pub records: Vec<Record>,
     cluster: SharedCluster,
     hosts: Vec<Host>,
     clients: Vec<(Client, Conversation)>,
-    live: BTreeMap<RequestId, RequestState>,
     events: BTreeMap<(Time, u64), Event>,
     serial: u64,
     now: Time,
     base: Instant,
     random: Random,
-    /// What the gateways have sent, by gateway and node, and whom their queues have released.
-    sent: Arc<Mutex<Vec<(usize, usize, Frame)>>>,
-    woken: Arc<Mutex<Vec<RequestId>>>,
 }
 
 impl Fleet {
@@ -139,26 +135,23 @@ impl Fleet {
             cluster: SharedCluster::default(),
             hosts: Vec::new(),
             clients: clients.iter().map(|client| (*client, Conversation::default())).collect(),
-            live: BTreeMap::new(),
             events: BTreeMap::new(),
             serial: 0,
             now: Time(0),
             base: Instant::now(),
             random: Random::new(seed),
-            sent: Arc::default(),
-            woken: Arc::default(),
         };
-        for (tenant, weight) in shape.weights.iter().enumerate() {
-            fleet.apply(&Entry::Command(Command::PutTenant { name: format!("t{tenant}"), key: TenantKey([tenant as u8; 32]) }));
-            fleet.apply(&Entry::SetTenantSettings { tenant: format!("t{tenant}"), values: vec![(TenantSetting::WEIGHT, *weight)] });
-        }
         (0..shape.gateways).for_each(|_| fleet.add_gateway(shape, &model));
+        for (tenant, weight) in shape.weights.iter().enumerate() {
+            let (leader, name) = (&fleet.gateways[0].machine, tenant_name(tenant));
+            leader.commit(&Entry::Command(Command::PutTenant { name: name.clone(), key: TenantKey([tenant as u8; 32]) }));
+            leader.commit(&Entry::SetTenantSettings { tenant: name, values: vec![(TenantSetting::WEIGHT, *weight)] });
+        }
         (0..shape.nodes).for_each(|_| fleet.add_node(shape, &model));
         for (number, client) in clients.iter().enumerate() {
             let after_us = SECOND_US + client.from_us + fleet.random.below(SECOND_US / 2);
             fleet.schedule(after_us, Event::Ask(number));
         }
-        fleet.schedule(0, Event::Look);
         fleet
     }
 
@@ -167,16 +160,13 @@ impl Fleet {
             let ((now, _), event) = entry.remove_entry();
             self.now = now;
             self.handle(event);
-            self.settle();
         }
     }
 
     /// All clients leave, and nothing may be left of their requests.
     pub fn stop(&mut self) {
-        for id in self.live.keys().copied().collect::<Vec<_>>() {
-            self.tell(id, |_, request| request.cancel(FailureKind::SlowClient, "the client has left"));
-        }
-        let queues = self.gateways.iter().flat_map(|gateway| gateway.queue_stats(self.clock()).into_values());
+        (0..self.gateways.len()).for_each(|gateway| self.coordinate(gateway, InMemory::cancel_all));
+        let queues = self.gateways.iter().flat_map(|gateway| gateway.machine.gateway().queue_stats(self.clock()).into_values());
         for (tenant, stats) in queues.flat_map(|queue| queue.tenants) {
             assert_eq!((stats.waiting, stats.running), (0, 0), "I14: requests of {tenant} have ended and are still counted");
         }
@@ -189,20 +179,18 @@ impl Fleet {
     fn add_gateway(&mut self, shape: &Shape, model: &ModelIdentity) {
         let (replica, routing) = (ReplicaId(self.gateways.len() as u64 + 1), Routing::new(self.base, Decisions::default()));
         let gateway = Gateway::serving(replica, Models::single(model.clone()), self.cluster.clone(), Arc::default(), routing);
-        let http_address = format!("127.0.0.1:{}", replica.0);
-        self.apply(&Entry::Command(Command::Announce { replica, info: ReplicaInfo { http_address, pid: 1, instance: 1 } }));
-        let woken = self.woken.clone();
-        if shape.has_queue {
-            gateway.enable_queue(move |id| woken.lock().push(id));
-        }
         gateway.keep_sessions(shape.has_sessions);
-        self.gateways.push(gateway);
+        let machine = InMemory::new(self.base, gateway);
+        if shape.has_queue {
+            machine.enable_queue();
+        }
+        self.gateways.push(Coordinator { machine, tick: None });
     }
 
     fn add_node(&mut self, shape: &Shape, model: &ModelIdentity) {
         let (node, name) = (self.hosts.len(), format!("decode-{}", self.hosts.len()));
         let (address, slots) = ("127.0.0.1:9".into(), shape.blocks);
-        let join = Join { name: name.clone(), role: Role::Decode, address, instance: 1, pid: 1, model: model.clone(), slots };
+        let join = Join { name, role: Role::Decode, address, instance: 1, pid: 1, model: model.clone(), slots };
         let batch = BatchConfig {
             block_tokens: BLOCK_TOKENS,
             slots,
@@ -214,26 +202,13 @@ impl Fleet {
             waiting_max: 1024,
             fingerprint: model.fingerprint(),
         };
-        let mut setup = NodeSetup::new(join, batch);
+        let mut setup = NodeSetup::new(join.clone(), batch);
         setup.tiers = Some(TierConfig::default());
-        let mut host = Host { name, machine: Node::from_setup(setup), links: Vec::new(), turn: None };
+        self.hosts.push(Host { machine: Node::from_setup(setup), turn: None });
         for gateway in 0..self.gateways.len() {
-            let sent = self.sent.clone();
-            let frames = Arc::new(move |frame| {
-                sent.lock().push((gateway, node, frame));
-                true
-            });
-            let link = self.gateways[gateway].nodes.connect(self.base, &host.name, 1, Version::MAX, frames.clone());
-            host.links.push((link, Arc::new(move |message| frames(message.into()))));
+            self.coordinate(gateway, |machine, now| machine.connect(now, LinkNo(node as u64), &join, Version::MAX));
             self.schedule(0, Event::ToNode(node, NodeInput::UplinkUp(ReplicaId(gateway as u64 + 1), LinkNo(gateway as u64))));
         }
-        self.hosts.push(host);
-    }
-
-    fn apply(&self, entry: &Entry) -> Answer {
-        let mut cluster = self.cluster.write();
-        let index = cluster.applied() + 1;
-        cluster.apply_entry(index, entry)
     }
 
     fn schedule(&mut self, after_us: u64, event: Event) {
@@ -244,35 +219,40 @@ impl Fleet {
     fn handle(&mut self, event: Event) {
         match event {
             Event::Ask(client) => self.ask(client),
-            Event::Look => {
-                self.live.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.tell(id, |_, _| {}));
-                self.schedule(LOOK_US, Event::Look);
+            Event::Tick(gateway) if self.gateways[gateway].tick == Some(self.now) => {
+                self.gateways[gateway].tick = None;
+                self.coordinate(gateway, InMemory::tick);
             }
             Event::Turn(node) if self.hosts[node].turn == Some(self.now) => {
                 self.hosts[node].turn = None;
                 self.turn(node);
             }
-            Event::Turn(_) => {}
+            Event::Tick(_) | Event::Turn(_) => {}
             Event::ToNode(node, input) => {
                 self.hosts[node].machine.feed(self.now, input);
                 self.turn(node);
             }
-            Event::ToGateway { gateway, node, frame } => self.hear(gateway, node, frame),
+            Event::ToGateway { gateway, node, frame } => {
+                self.coordinate(gateway, |machine, now| machine.receive(now, LinkNo(node as u64), frame))
+            }
         }
     }
 
-    /// Lets released requests go, and puts the gateways' frames on their way.
-    fn settle(&mut self) {
-        loop {
-            let woken = std::mem::take(&mut *self.woken.lock());
-            if woken.is_empty() {
-                break;
-            }
-            woken.into_iter().for_each(|id| self.tell(id, |_, _| {}));
+    /// Calls a gateway, passes on its frames and outputs, and sets its timer.
+    fn coordinate(&mut self, gateway: usize, call: impl FnOnce(&mut InMemory, Instant)) {
+        let now = self.clock();
+        call(&mut self.gateways[gateway].machine, now);
+        while let Some((link, frame)) = self.gateways[gateway].machine.poll_frame() {
+            self.schedule(LINK_US, Event::ToNode(link.0 as usize, NodeInput::Frame(LinkNo(gateway as u64), Box::new(frame))));
         }
-        let sent = std::mem::take(&mut *self.sent.lock());
-        for (gateway, node, frame) in sent {
-            self.schedule(LINK_US, Event::ToNode(node, NodeInput::Frame(LinkNo(gateway as u64), Box::new(frame))));
+        while let Some((id, output)) = self.gateways[gateway].machine.poll_output() {
+            self.deliver(id, output);
+        }
+        let Coordinator { machine, tick } = &mut self.gateways[gateway];
+        let after_us = machine.deadline().saturating_duration_since(now).as_nanos().div_ceil(1000) as u64;
+        if tick.is_none_or(|tick| self.now.after(after_us) < tick) {
+            *tick = Some(self.now.after(after_us));
+            self.schedule(after_us, Event::Tick(gateway));
         }
     }
 
@@ -301,36 +281,6 @@ impl Fleet {
         self.schedule(elapsed_us, Event::ToNode(node, NodeInput::Stepped { result: Ok(output), elapsed_us }));
     }
 
-    fn hear(&mut self, gateway: usize, node: usize, frame: Frame) {
-        let (now, host, nodes) = (self.clock(), &self.hosts[node], &self.gateways[gateway].nodes);
-        let (link, reply) = host.links[gateway].clone();
-        let report = match frame {
-            Frame::ScoredToken(token) => return self.hear_event(gateway, node, NodeEvent::Token(token)),
-            Frame::Message(Message::Failed(failed)) => return self.hear_event(gateway, node, NodeEvent::Failed(failed)),
-            Frame::Message(Message::Heartbeat { node, epoch, load }) => {
-                nodes.answered(now, &host.name, link);
-                return nodes.heartbeat(now, &host.name, link, (node, epoch), load);
-            }
-            Frame::Message(Message::Join(join)) => {
-                if let Answer::Joined { node, epoch } = self.apply(&Entry::Command(Command::Join(join))) {
-                    reply(Message::Joined { node, epoch });
-                }
-                return;
-            }
-            Frame::Message(Message::Delta(delta)) => Report::Delta(delta),
-            Frame::Message(Message::Snapshot(page)) => Report::Page(page),
-            _ => return,
-        };
-        let batch = next_batch(&mut [Reported { report, reply }].into()).expect("a report makes a batch");
-        tell(&self.apply(&Entry::Command(batch.command)), &batch.waiting);
-    }
-
-    fn hear_event(&mut self, gateway: usize, node: usize, event: NodeEvent) {
-        let (from, _) = self.hosts[node].machine.joined().expect("only members get requests");
-        self.gateways[gateway].hear(self.clock(), from, &event);
-        self.tell(event.attempt().request, |now, request| request.handle(now, from, event));
-    }
-
     fn ask(&mut self, number: usize) {
         let (client, conversation) = &mut self.clients[number];
         if conversation.turn % client.turns.max(1) == 0 {
@@ -341,7 +291,7 @@ impl Fleet {
         // Equal answers would end together.
         let max_new = client.answer_tokens - self.random.below(u64::from(client.answer_tokens) / 4 + 1) as u32;
         let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new, eos: Vec::new(), ignore_eos: true };
-        let mut spec = RequestSpec::new(format!("t{}", client.tenant), conversation.tokens.clone(), sampling);
+        let mut spec = RequestSpec::new(tenant_name(client.tenant), conversation.tokens.clone(), sampling);
         spec.session = conversation.id;
         conversation.tokens.extend(std::iter::repeat_n(SAMPLED, max_new as usize));
         conversation.turn += 1;
@@ -353,46 +303,26 @@ impl Fleet {
             prompt_tokens: spec.tokens.len() as u32,
             ..Record::default()
         });
-        let (now, gateway) = (self.clock(), &self.gateways[gateway]);
-        gateway.validate(&spec).and_then(|()| gateway.registry.open(id)).expect("I14: a request is refused");
-        let mut request = RequestState::new(now, id, spec);
-        let placed = gateway.route(now, &mut request, &[]).and_then(|placement| gateway.assign(now, &mut request, placement));
-        gateway.admit(now, &mut request, placed).expect("I14: a request is refused");
-        self.live.insert(id, request);
+        self.coordinate(gateway, |machine, now| machine.submit(now, id, spec).expect("I14: a request is refused"));
     }
 
-    /// Tells a request something, looks after it, and does what it wants done.
-    fn tell(&mut self, id: RequestId, say: impl FnOnce(Instant, &mut RequestState)) {
-        let Some(mut request) = self.live.remove(&id) else { return };
-        let (now, record) = (self.clock(), &mut self.records[id.0 as usize]);
-        let (number, client) = (record.client, self.clients[record.client].0);
-        let gateway = &self.gateways[client.gateway];
-        say(now, &mut request);
-        gateway.look_after(now, &mut request);
-        request.on_time(now);
-        while let Some(action) = request.poll() {
-            match action {
-                Action::Deliver(Output::Prefilled { cached_tokens }) => record.cached_tokens = cached_tokens,
-                Action::Deliver(Output::Token { .. }) => record.tokens.push(self.now),
-                Action::Deliver(Output::Finished { .. }) => record.ended = Some(self.now),
-                Action::Deliver(Output::Failed { kind: FailureKind::SlowClient, .. }) => {}
-                Action::Cancel(peer, attempt) => gateway.nodes.cancel(&peer.name, attempt),
-                Action::Place => {
-                    let placed =
-                        gateway.route(now, &mut request, &[]).and_then(|placement| gateway.assign(now, &mut request, placement));
-                    migrate::retried(now, &mut request, placed);
-                }
-                other => panic!("I14: a request in a cluster without faults gets {other:?}"),
-            }
+    /// Records an output. After the last of a request, its client pauses and asks again.
+    fn deliver(&mut self, id: RequestId, output: Output) {
+        let record = &mut self.records[id.0 as usize];
+        match output {
+            Output::Prefilled { cached_tokens } => return record.cached_tokens = cached_tokens,
+            Output::Token { .. } => return record.tokens.push(self.now),
+            Output::Finished { .. } => record.ended = Some(self.now),
+            Output::Failed { kind: FailureKind::SlowClient, .. } => {}
+            other => panic!("I14: a request in a cluster without faults gets {other:?}"),
         }
-        if request.ended() {
-            gateway.close(now, id);
-            let after_us = client.pause_us / 2 + self.random.below(client.pause_us / 2 + 1);
-            return self.schedule(after_us, Event::Ask(number));
-        }
-        if request.running().is_some_and(|running| running.handed_over()) {
-            gateway.registry.decoding(id);
-        }
-        self.live.insert(id, request);
+        let (client, pause_us) = (record.client, self.clients[record.client].0.pause_us);
+        let after_us = pause_us / 2 + self.random.below(pause_us / 2 + 1);
+        self.schedule(after_us, Event::Ask(client));
     }
+}
+
+/// Tenant 0 is the default one, which every cluster has: a further tenant would count as its rival.
+fn tenant_name(tenant: usize) -> String {
+    if tenant == 0 { DEFAULT_TENANT.into() } else { format!("t{tenant}") }
 }

@@ -5,9 +5,8 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use millrace_control::deltas::Batch;
+use millrace_control::drive::Origin;
 use millrace_control::join;
-use millrace_control::leases::Renewal;
 use millrace_core::cluster::{self, Answer, Command, Entry, PolicyCommand, Setting, Spec};
 use millrace_core::ids::{ReplicaId, Time};
 use millrace_core::message::Message;
@@ -43,10 +42,8 @@ pub enum Outcome {
 /// Who waits for an answer of the state machine.
 pub(super) enum Asker {
     Nobody,
-    Join(LinkNo),
-    Reports(Batch),
-    Renew(Renewal),
-    Vouch,
+    /// A machine of this replica.
+    Machine(Origin),
     /// Another replica, for its own asker.
     Replica(LinkNo, u64),
     /// An operator, with the number of the question.
@@ -88,12 +85,7 @@ pub(super) struct Calls {
 impl Calls {
     /// Whether the log has something to do for a call.
     pub fn fresh(&self) -> bool {
-        self.fresh
-    }
-
-    /// Whether a lease renewal awaits its answer.
-    pub fn renewing(&self) -> bool {
-        self.waiting.values().any(|call| matches!(call.asker, Asker::Renew(_) | Asker::Vouch))
+        self.fresh || !self.done.is_empty()
     }
 
     /// When the first is given up.
@@ -262,18 +254,8 @@ impl Replica {
                 };
                 self.acts.push(Act::Operated(no, outcome));
             }
-            (Asker::Reports(batch), answer) => self.reports_answered(batch, answer.ok()),
-            (Asker::Join(link), answer @ (Ok(Answer::Joined { .. } | Answer::Held(_)) | Err(_))) => {
-                self.answer_join(link, join::told(answer.map_err(|no| no.reason)));
-            }
-            (Asker::Renew(renewal), Ok(answer @ Answer::Renewed { .. })) => {
-                self.leases.renewed(&renewal, &answer);
-                for command in self.forgetting.due(self.clock()) {
-                    self.propose(command, Asker::Nobody);
-                }
-            }
-            (Asker::Join(_) | Asker::Renew(_), Ok(other)) => panic!("an entry is answered {other:?}"),
-            (Asker::Nobody | Asker::Vouch | Asker::Renew(_) | Asker::Replica(..), _) => {}
+            (Asker::Machine(origin), answer) => self.machines.proposed(self.clock(), origin, answer.map_err(|no| no.reason)),
+            (Asker::Nobody | Asker::Replica(..), _) => {}
         }
     }
 }

@@ -1,16 +1,20 @@
-//! The coordinator of the tier world: conversations that take turns, placed anywhere, with advice that is often right.
+//! The coordinator of the tier world. Joins, the KV index and the storage policy are the product's. Requests bypass its router:
+//! conversations take turns and are placed anywhere, with advice that is often right.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{DeltaVerdict, DigestVerdict};
-use millrace_core::holders::Holders;
+use millrace_control::decisions::Decisions;
+use millrace_control::drive::InMemory;
+use millrace_control::models::Models;
+use millrace_control::routing::Routing;
+use millrace_core::cluster::{Command, Entry, Eviction};
 use millrace_core::identity::{Chain, block_names};
-use millrace_core::ids::{AttemptId, BlockHash, Epoch, NodeId, ReplicaId, TokenId};
+use millrace_core::ids::{AttemptId, BlockHash, NodeId, ReplicaId, Time, TokenId};
 use millrace_core::message::{
-    Assignment, CacheOrder, CacheTask, Evict, Frame, LogitsOptions, Message, Peer, Retain, ScoredToken, Scores, Source,
-    StoragePolicy, Ticket,
+    Assignment, CacheOrder, CacheTask, Evict, Frame, LogitsOptions, Message, Peer, Retain, ScoredToken, Scores, Source, Ticket,
 };
-use millrace_core::node::NodeInput;
+use millrace_core::node::{LinkNo, NodeInput};
 use millrace_core::sampling::Sampling;
 use millrace_core::version::Version;
 
@@ -25,24 +29,27 @@ use crate::plan::Plan;
 /// A multiple of the tenants, so that a conversation stays with its tenant.
 const SESSIONS: usize = 2 * TENANTS.len();
 
-#[derive(Default)]
 pub(super) struct Gateway {
-    holders: Holders,
-    epochs: u64,
+    coordinator: InMemory,
+    /// What [`Time`] 0 is.
+    base: Instant,
+    timer: Option<Time>,
     requests: u64,
-    policy: StoragePolicy,
     histories: [Vec<TokenId>; SESSIONS],
     /// The right answer of each attempt, with its scores.
     answers: BTreeMap<AttemptId, Vec<(TokenId, Scores)>>,
 }
 
-const fn number(host: Host) -> NodeId {
-    NodeId(host as u32 + 1)
-}
-
 impl Gateway {
-    pub(super) fn indexed(&self, host: Host) -> Vec<BlockHash> {
-        self.holders.blocks_of(number(host))
+    pub(super) fn new(plan: &Plan) -> Self {
+        let (base, models) = (Instant::now(), Models::single(plan.model.clone()));
+        let (cluster, nodes, routing) = (Default::default(), Default::default(), Routing::new(base, Decisions::default()));
+        let coordinator =
+            InMemory::new(base, millrace_control::gateway::Gateway::serving(ReplicaId(1), models, cluster, nodes, routing));
+        for (number, name) in TENANTS.into_iter().enumerate() {
+            coordinator.commit(&Entry::Command(Command::PutTenant { name: name.into(), key: tenant_key(number) }));
+        }
+        Self { coordinator, base, timer: None, requests: 0, histories: Default::default(), answers: BTreeMap::new() }
     }
 
     /// About the time that a request takes.
@@ -56,43 +63,53 @@ impl World {
         self.send(self.hosts[host].uplink, None, frame);
     }
 
-    fn source(&self, host: Host) -> Option<Source> {
-        let (name, role) = HOSTS[host];
-        Some(Source::new(Peer { node: number(host), epoch: self.epoch(host)?, name: name.into(), address: name.into() }, role))
+    fn number(&self, host: Host) -> Option<NodeId> {
+        Some(self.gateway.coordinator.gateway().cluster.read().node_named(HOSTS[host].0)?.node)
     }
 
-    pub(super) fn hear(&mut self, host: Host, frame: Frame) {
-        let (node, joined, holders) = (number(host), self.epoch(host).is_some(), &mut self.gateway.holders);
-        let answer = match frame {
-            Frame::Message(Message::Join(_)) if !joined => {
-                self.gateway.epochs += 1;
-                self.gateway.holders.begin(node);
-                self.say(host, Frame::StoragePolicy(self.gateway.policy.clone()));
-                Message::Joined { node, epoch: Epoch(self.gateway.epochs) }
-            }
-            Frame::Message(Message::Delta(delta)) => match holders.apply(&delta) {
-                DeltaVerdict::Applied { seq } | DeltaVerdict::AlreadyApplied { seq } => {
-                    Message::DeltaApplied { epoch: delta.epoch, seq }
-                }
-                _ => Message::WantSnapshot { epoch: delta.epoch },
-            },
-            Frame::Message(Message::Snapshot(page)) => {
-                holders.replace_node(node, page.seq, &page.blocks);
-                Message::DeltaApplied { epoch: page.epoch, seq: page.seq }
-            }
-            Frame::Message(Message::CacheDigest(digest)) => {
-                return assert!(
-                    holders.compare(&digest) != DigestVerdict::Drifted,
-                    "I6: the index of {} has drifted",
-                    HOSTS[host].0
-                );
-            }
-            Frame::ScoredToken(token) => return self.check_token(&token),
-            Frame::Message(Message::Failed(failed)) => return self.cancel(failed.attempt),
-            Frame::Hits(_, hits) => return self.reached.hits.add(&hits),
-            _ => return,
-        };
-        self.say(host, Frame::Message(answer));
+    fn source(&self, host: Host) -> Option<Source> {
+        let (name, role) = HOSTS[host];
+        Some(Source::new(
+            Peer { node: self.number(host)?, epoch: self.epoch(host)?, name: name.into(), address: name.into() },
+            role,
+        ))
+    }
+
+    pub(super) fn indexed(&self, host: Host) -> Vec<BlockHash> {
+        let cluster = &self.gateway.coordinator.gateway().cluster;
+        self.number(host).map(|node| cluster.read().holders().blocks_of(node)).unwrap_or_default()
+    }
+
+    /// Calls the coordinator, sends its frames, and sets its timer.
+    pub(super) fn coordinate(&mut self, call: impl FnOnce(&mut InMemory, Instant)) {
+        let now = self.gateway.base + Duration::from_micros(self.now.0);
+        call(&mut self.gateway.coordinator, now);
+        while let Some((link, frame)) = self.gateway.coordinator.poll_frame() {
+            self.send(link, None, frame);
+        }
+        let after_us = self.gateway.coordinator.deadline().saturating_duration_since(now).as_micros() as u64;
+        if self.gateway.timer.is_none_or(|timer| self.now.after(after_us) < timer) {
+            self.gateway.timer = Some(self.now.after(after_us));
+            self.after(after_us, Event::Tick);
+        }
+    }
+
+    pub(super) fn tick(&mut self) {
+        if self.gateway.timer.take_if(|timer| *timer == self.now).is_some() {
+            self.coordinate(InMemory::tick);
+            let drift = self.gateway.coordinator.gateway().cluster.read().holders().drift();
+            assert_eq!(drift.found, 0, "I6: the index has drifted");
+        }
+    }
+
+    /// A frame for the coordinator. Those about requests are checked here, because it knows none of them.
+    pub(super) fn hear(&mut self, link: LinkNo, frame: Frame) {
+        match frame {
+            Frame::ScoredToken(token) => self.check_token(&token),
+            Frame::Message(Message::Failed(failed)) => self.cancel(failed.attempt),
+            Frame::Hits(_, hits) => self.reached.hits.add(&hits),
+            other => self.coordinate(|coordinator, now| coordinator.receive(now, link, other)),
+        }
     }
 
     fn check_token(&mut self, ScoredToken { token, scores, .. }: &ScoredToken) {
@@ -123,8 +140,8 @@ impl World {
         options.retain.extend(self.random.chance(200).then(|| Retain::new(ticket.tokens.len() as u32 / 2, 1)));
         options.reads.decode_percent = self.random.pick(&[0, 50, 100]);
         let holder = self.random.below(HOSTS.len() as u64) as Host;
-        let indexed =
-            self.gateway.holders.prefix_lengths(&self.names(ticket)).into_iter().find(|(node, _)| *node == number(holder));
+        let prefixes = self.gateway.coordinator.gateway().cluster.read().holders().prefix_lengths(&self.names(ticket));
+        let indexed = prefixes.into_iter().find(|(node, _)| Some(*node) == self.number(holder));
         let blocks = if self.random.chance(200) { self.random.below(30) as u32 } else { indexed.map_or(0, |(_, blocks)| blocks) };
         options.reads.holder = self.source(holder).map(|source| (source, blocks));
         self.say(host, Frame::Assignment(assignment));
@@ -182,20 +199,12 @@ impl World {
 
     /// An eviction that every node learns of from the log, now or when it joins.
     pub(super) fn log_eviction(&mut self, what: Evict) {
-        let policy = &mut self.gateway.policy;
-        policy.evictions.push((policy.index + 1, what));
-        self.publish_policy();
+        self.gateway.coordinator.commit(&Entry::Evicted(Eviction::new(what, None, Vec::new())));
     }
 
     pub(super) fn set_quota(&mut self) {
-        let tenant = self.random.below(TENANTS.len() as u64) as usize;
-        self.gateway.policy.quotas = vec![(tenant_key(tenant).owner(), self.random.pick(&[3, 100]) * self.config.record_bytes)];
-        self.publish_policy();
-    }
-
-    fn publish_policy(&mut self) {
-        self.gateway.policy.index += 1;
-        (0..HOSTS.len()).for_each(|host| self.say(host, Frame::StoragePolicy(self.gateway.policy.clone())));
+        let (tenant, records) = (self.random.pick(&TENANTS).into(), self.random.pick(&[3, 100]));
+        self.gateway.coordinator.commit(&Entry::SetStorageQuota { tenant, bytes: records * self.storage.config.record_bytes });
     }
 
     /// An operator drains a node, or stops it.

@@ -12,6 +12,7 @@ fn quick_cluster_worlds_hold_every_invariant() {
     assert_reached(&[
         ("whole answers", outcomes.iter().map(|outcome| outcome.ends[0]).sum(), 100),
         ("KV transfers with logits options", sum(|c| c.transfers_with_options), 10),
+        ("tokens from a storage tier", sum(|c| c.hits.disk + c.hits.shared), 20),
         ("tokens with scores", sum(|c| c.scored_tokens), 50),
         ("frames of older protocols", sum(|c| c.older_frames), 1_000),
     ]);

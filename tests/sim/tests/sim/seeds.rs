@@ -46,6 +46,18 @@ fn assert_versions_and_options_are_reached(coverage: &[Coverage]) {
     ]);
 }
 
+/// Coordinators send the storage policy, the router names nodes to fetch from, and prompts load blocks from every source.
+fn assert_tiers_are_reached(coverage: &[Coverage]) {
+    let sum = |of: fn(&Coverage) -> u64| coverage.iter().map(of).sum::<u64>();
+    assert_reached(&[
+        ("storage policies", sum(|c| c.storage_policies), 300),
+        ("fetches that the router advised", sum(|c| c.advised_fetches), 50),
+        ("tokens from disk", sum(|c| c.hits.disk), 500),
+        ("tokens from shared storage", sum(|c| c.hits.shared), 500),
+        ("tokens from a peer", sum(|c| c.hits.peer), 200),
+    ]);
+}
+
 /// Each row is what was counted, how often, and the least that is expected.
 pub fn assert_reached(reached: &[(&str, u64, u64)]) {
     println!("{reached:?}");
@@ -84,6 +96,7 @@ mod slow {
         let (outcomes, coverage): (Vec<_>, Vec<_>) = worlds.unzip();
         assert_gateway_rules_are_reached(&coverage);
         assert_versions_and_options_are_reached(&coverage);
+        assert_tiers_are_reached(&coverage);
         let sum = |of: fn(&Outcome) -> u64| outcomes.iter().map(of).sum::<u64>();
         // The worlds must be worth running: answers, hand-overs and faults in numbers.
         let (whole, split, broken) = (sum(|o| o.ends[0]), sum(|o| o.split), sum(|o| o.broken.values().sum()));

@@ -1,5 +1,7 @@
 //! Each host's disk and the shared storage, with the jobs of `millrace_core::tier` carried out on real records.
 
+mod sweeps;
+
 use std::collections::BTreeMap;
 
 use millrace_core::ids::{BlockHash, Time};
@@ -9,13 +11,55 @@ use millrace_core::tier::record::Format;
 use millrace_core::tier::{Done, Found, Job, Key, Medium, Opened, Read, Sweep};
 use millrace_core::tier::{Limits, TierConfig};
 
-use super::{Event, HOSTS, World};
-use crate::event::{Host, Life};
-use crate::memory::Memory;
-use crate::memory::digest;
-use crate::node::Cell;
+use crate::event::Host;
+use crate::memory::{Memory, digest};
+use crate::node::{Cell, Node};
 use crate::plan::Plan;
 use crate::random::Random;
+use sweeps::Sweeping;
+
+/// Work of one node's storage.
+pub enum Task {
+    /// A job; a write has its block's pages.
+    Job(Medium, Job, Vec<Vec<u64>>),
+    /// The rest of a sweep.
+    Sweep(Box<Sweeping>),
+}
+
+impl std::fmt::Debug for Task {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Job(medium, job, _) => write!(f, "{medium:?}, {job:?}"),
+            Self::Sweep(_) => f.write_str("Sweep"),
+        }
+    }
+}
+
+/// Where and when a task runs.
+pub struct Access<'a> {
+    pub host: Host,
+    pub node: &'a mut Node,
+    pub now: Time,
+    pub random: &'a mut Random,
+    /// Nothing fails by chance.
+    pub is_calm: bool,
+}
+
+impl Access<'_> {
+    fn fault(&mut self, per_mille: u64) -> bool {
+        !self.is_calm && self.random.chance(per_mille)
+    }
+}
+
+/// What became of a task.
+pub enum Progress {
+    /// The result is in the node's inbox.
+    Done,
+    /// It goes on after so many microseconds.
+    Paused(u64, Task),
+    /// The host lost power during a write.
+    PowerFailed,
+}
 
 /// A record's bytes and its stamp.
 type Records = BTreeMap<Key, (Vec<u8>, Time)>;
@@ -29,31 +73,65 @@ struct Health {
     hanging_until: Time,
 }
 
-pub(super) struct Storage {
+pub struct Storage {
+    /// The tiers of every node.
+    pub config: TierConfig,
+    /// Reads of damaged records.
+    pub damaged: u64,
+    /// Writes that found their file system full.
+    pub full_writes: u64,
+    /// How long a job takes, microseconds.
+    job_us: (u64, u64),
+    /// Nodes that write to shared storage.
+    writers: u32,
     format: Format,
     /// Where records may be bare.
     windows: Option<Windows>,
-    disks: [Records; 3],
-    pub(super) shared: Records,
+    disks: Vec<Records>,
+    shared: Records,
     /// When each record last came into being on shared storage, as a serial number.
     births: BTreeMap<BlockHash, (u64, Key)>,
+    serial: u64,
     /// What each file system has room for.
     records_max: usize,
     /// Each disk's, then that of shared storage.
-    marks: [u64; 4],
-    health: [Health; 3],
+    marks: Vec<u64>,
+    health: Vec<Health>,
 }
 
 impl Storage {
-    pub(super) fn new(plan: &Plan, records_max: usize) -> Self {
+    /// Empty storage with tiers and sizes drawn from `random`, for nodes on these hosts.
+    pub fn draw(plan: &Plan, hosts: std::ops::Range<Host>, random: &mut Random) -> Self {
         let layout = &plan.model.layout;
         let format = Format::new(plan.model.fingerprint(), layout.layers, usize::from(layout.block_tokens) * size_of::<u64>());
-        let (disks, shared, births, marks, health) = Default::default();
-        Self { format, windows: None, disks, shared, births, records_max, marks, health }
+        let (records_max, mut config) = (random.pick(&[16, 60, usize::MAX, usize::MAX, usize::MAX]), TierConfig::default());
+        (config.record_bytes, config.forwards) = (format.bytes() as u64, true);
+        let mut limits = |one_in: u64| {
+            let bytes = random.pick(&[24, 200]) * format.bytes() as u64;
+            (random.below(one_in) > 0).then(|| Limits::new(bytes, random.chance(500).then_some(bytes / 4)))
+        };
+        (config.disk, config.shared) = (limits(4), limits(2));
+        Self {
+            config,
+            damaged: 0,
+            full_writes: 0,
+            job_us: plan.layer_us,
+            writers: hosts.len() as u32,
+            format,
+            windows: None,
+            disks: vec![Records::new(); hosts.end],
+            shared: Records::new(),
+            births: BTreeMap::new(),
+            serial: 0,
+            records_max,
+            marks: vec![0; hosts.end + 1],
+            health: vec![Health::default(); hosts.end],
+        }
     }
 
     /// Packs the records of a model with sliding windows. The tiers keep their size in whole records.
-    pub(super) fn pack(&mut self, plan: &Plan, config: &mut TierConfig) {
+    pub fn pack(&mut self, plan: &Plan) {
+        let mut config = self.config;
         let (layout, memory) = (&plan.model.layout, Memory::new(plan.model.layout.block_tokens).with_window(plan.window));
         self.windows = Windows::new(layout, &(0..layout.layers).map(|layer| memory.window(layer)).collect::<Vec<_>>(), usize::MAX);
         self.format = self.format.packed();
@@ -62,6 +140,7 @@ impl Storage {
             *limits = Limits::new(scaled(limits.bytes), Some(scaled(limits.tenant_bytes)));
         }
         (config.record_bytes, config.bare_record_bytes) = (self.record_bytes(), self.bare_bytes().map(|bytes| bytes as u64));
+        self.config = config;
     }
 
     fn bare_bytes(&self) -> Option<usize> {
@@ -81,20 +160,20 @@ impl Storage {
         pages.iter().zip(windowed).map(|(page, windowed)| if *windowed { Vec::new() } else { page.clone() }).collect()
     }
 
-    pub(super) fn record_bytes(&self) -> u64 {
+    fn record_bytes(&self) -> u64 {
         self.format.bytes() as u64
     }
 
-    pub(super) fn records(&self, host: Host) -> u64 {
+    pub fn records(&self, host: Host) -> u64 {
         self.disks[host].len() as u64
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.shared.is_empty() && self.disks.iter().all(Records::is_empty)
     }
 
     /// Whether all records before this one have been on shared storage since before it was written.
-    pub(super) fn was_always_whole(&self, key: &Key) -> bool {
+    fn was_always_whole(&self, key: &Key) -> bool {
         let birth = |name: &BlockHash| self.births.get(name).filter(|(_, key)| self.shared.contains_key(key));
         let Some(&(born, _)) = birth(&key.name) else { return false };
         let earlier = |key: &Key| birth(&key.parent?).filter(|(at, _)| *at < born).map(|(_, key)| *key);
@@ -107,7 +186,7 @@ impl Storage {
     }
 
     /// Flips a bit of a record, or puts another record's bytes in its place.
-    pub(super) fn rot(&mut self, host: Host, random: &mut Random) {
+    pub fn rot(&mut self, host: Host, random: &mut Random) {
         let page = self.format.page(random.below(self.format.layers().into()) as u16);
         let records = self.of(host, random.pick(&[Medium::Disk, Medium::Shared]));
         let other = records.values().next().map(|(bytes, _)| bytes.clone()).filter(|_| random.chance(300));
@@ -122,7 +201,7 @@ impl Storage {
         }
     }
 
-    pub(super) fn break_for_a_while(&mut self, now: Time, host: Host, random: &mut Random) {
+    pub fn break_for_a_while(&mut self, now: Time, host: Host, random: &mut Random) {
         let (until, health) = (now.after(random.pick(&[10_000, 1_000_000, 12_000_000])), &mut self.health[host]);
         *if random.chance(500) { &mut health.failing_until } else { &mut health.hanging_until } = until;
     }
@@ -132,7 +211,7 @@ impl Storage {
     }
 
     fn mark(&mut self, host: Host, medium: Medium) -> &mut u64 {
-        &mut self.marks[if medium == Medium::Disk { host } else { HOSTS.len() }]
+        &mut self.marks[if medium == Medium::Disk { host } else { self.disks.len() }]
     }
 
     fn open(&mut self, now: Time, host: Host, medium: Medium) -> Opened {
@@ -165,93 +244,98 @@ impl Storage {
     }
 }
 
-impl World {
-    /// Reads wait for the writes before them, and then end in any order.
-    pub(super) fn submit(&mut self, (host, life): (Host, Life), medium: Medium, job: Job, pages: Vec<Vec<u64>>) {
-        let health = &mut self.storage.health[host];
-        let done = health.ordered.max(health.hanging_until).max(self.now).after(self.random.between(self.plan.layer_us));
+impl Storage {
+    /// The time until a job runs, microseconds. Reads wait for the writes before them, and then end in any order.
+    pub fn submit(&mut self, now: Time, host: Host, job: &Job, random: &mut Random) -> u64 {
+        let health = &mut self.health[host];
+        let done = health.ordered.max(health.hanging_until).max(now).after(random.between(self.job_us));
         if !matches!(job, Job::Read { .. } | Job::Probe(..) | Job::ProbeHit(..)) {
             health.ordered = done;
         }
-        self.after(done.since(self.now), Event::Storage(host, life, medium, job, pages));
+        done.since(now)
     }
 
-    pub(super) fn storage_job(&mut self, (host, life): (Host, Life), medium: Medium, job: Job, pages: &[Vec<u64>]) {
-        if self.node(host, life).is_none() {
-            return;
+    pub fn run(&mut self, access: &mut Access<'_>, task: Task) -> Progress {
+        match task {
+            Task::Job(medium, job, pages) => self.run_job(access, medium, job, &pages),
+            Task::Sweep(run) => self.sweep(access, run),
         }
-        let (now, failing) = (self.now, self.now < self.storage.health[host].failing_until || self.fault(3));
+    }
+
+    fn run_job(&mut self, access: &mut Access<'_>, medium: Medium, job: Job, pages: &[Vec<u64>]) -> Progress {
+        let (now, host) = (access.now, access.host);
+        let failing = now < self.health[host].failing_until || access.fault(3);
         let result = if failing { Err("I/O error".to_owned()) } else { Ok(()) };
         let done = match job {
-            Job::Open => Done::Opened(result.map(|()| self.storage.open(now, host, medium))),
-            Job::Mark(index) => Done::Touched(result.map(|()| *self.storage.mark(host, medium) = index)),
-            Job::Write { key, .. } | Job::WriteBare { key, .. } if self.storage.is_full(host, medium, &key) => {
-                self.reached.full_writes += 1;
+            Job::Open => Done::Opened(result.map(|()| self.open(now, host, medium))),
+            Job::Mark(index) => Done::Touched(result.map(|()| *self.mark(host, medium) = index)),
+            Job::Write { key, .. } | Job::WriteBare { key, .. } if self.is_full(host, medium, &key) => {
+                self.full_writes += 1;
                 Done::Full(key, "no space left".into())
             }
             Job::Write { key, .. } | Job::WriteBare { key, .. } if failing => Done::Written(key, result.map(|()| false)),
-            Job::Write { key, keep_us, .. } => self.write((host, medium), key, pages, keep_us),
-            Job::WriteBare { key, keep_us, .. } => self.write((host, medium), key, &self.storage.without_windows(pages), keep_us),
-            Job::ProbeHit(load, keys) => Done::Probed(load, self.storage.longest_hit(&keys) as u32),
+            Job::Write { key, keep_us, .. } => {
+                return self.write(access, medium, key, (self.seal(&key, pages), now.after(keep_us)));
+            }
+            Job::WriteBare { key, keep_us, .. } => {
+                return self.write(access, medium, key, (self.seal(&key, &self.without_windows(pages)), now.after(keep_us)));
+            }
+            Job::ProbeHit(load, keys) => Done::Probed(load, self.longest_hit(&keys) as u32),
             Job::Touch(key, keep_us) => {
-                self.storage.of(host, medium).entry(key).and_modify(|(_, stamp)| *stamp = now.after(keep_us).max(*stamp));
+                self.of(host, medium).entry(key).and_modify(|(_, stamp)| *stamp = now.after(keep_us).max(*stamp));
                 Done::Touched(Ok(()))
             }
             Job::Remove(keys) => {
-                Done::Removed(keys.clone(), result.map(|()| self.storage.of(host, medium).retain(|key, _| !keys.contains(key))))
+                Done::Removed(keys.clone(), result.map(|()| self.of(host, medium).retain(|key, _| !keys.contains(key))))
             }
             Job::Read { key, gate, block, .. } if failing => Done::Read(key, gate, block, Read::Failed("I/O error".into())),
             Job::Read { key, gate, generation, block } => {
-                let record = self.storage.of(host, medium).get(&key).map(|(bytes, _)| bytes.clone());
+                let record = self.of(host, medium).get(&key).map(|(bytes, _)| bytes.clone());
                 let read = match record {
                     None => Read::Missing,
-                    Some(record) if self.storage.format.verify(&key, &record) => {
-                        let cells = self.storage.cells(&key, &record, block);
+                    Some(record) if self.format.verify(&key, &record) => {
+                        let cells = self.cells(&key, &record, block);
                         let intact = cells.iter().all(|cell| digest(&key.name, cell.layer, &cell.words) == cell.digest);
                         assert!(intact, "I2: a damaged record is copied into the pool");
-                        self.node(host, life).into_iter().for_each(|node| node.record_arrives(gate, generation, &cells));
-                        if Some(record.len()) == self.storage.bare_bytes() { Read::Bare } else { Read::Hit }
+                        access.node.record_arrives(gate, generation, &cells);
+                        if Some(record.len()) == self.bare_bytes() { Read::Bare } else { Read::Hit }
                     }
                     Some(_) => {
-                        self.storage.of(host, medium).remove(&key);
-                        self.reached.damaged += 1;
+                        self.of(host, medium).remove(&key);
+                        self.damaged += 1;
                         Read::Damaged
                     }
                 };
                 Done::Read(key, gate, block, read)
             }
-            Job::Probe(load, keys) => Done::Probed(load, keys.partition_point(|key| self.storage.shared.contains_key(key)) as u32),
+            Job::Probe(load, keys) => Done::Probed(load, keys.partition_point(|key| self.shared.contains_key(key)) as u32),
             Job::Sweep(..) if failing => Done::Swept(Err("I/O error".into())),
-            Job::Sweep(bytes, quotas, evictions) => return self.begin_sweep((host, life), Sweep::new(bytes, quotas, &evictions)),
+            Job::Sweep(bytes, quotas, evictions) => return self.begin_sweep(access, Sweep::new(bytes, quotas, &evictions)),
             other => panic!("{other:?} is not simulated"),
         };
-        self.storage_done((host, life), medium, done);
-    }
-
-    pub(super) fn storage_done(&mut self, (host, life): (Host, Life), medium: Medium, done: Done) {
-        self.node(host, life).into_iter().zip([done]).for_each(|(node, done)| node.push(NodeInput::StorageDone(medium, done)));
-        self.wake(host, 0);
+        access.node.push(NodeInput::StorageDone(medium, done));
+        Progress::Done
     }
 
     /// Now and then the power fails before all of a record is on the disk.
-    fn write(&mut self, (host, medium): (Host, Medium), key: Key, pages: &[Vec<u64>], keep_us: u64) -> Done {
-        let (mut record, stamp) = (self.storage.seal(&key, pages), self.now.after(keep_us));
-        if self.fault(2) {
-            record[self.random.below(self.storage.format.page(0).end as u64) as usize..].fill(0);
-            self.crash(host);
+    fn write(&mut self, access: &mut Access<'_>, medium: Medium, key: Key, (mut record, stamp): (Vec<u8>, Time)) -> Progress {
+        let (host, is_torn) = (access.host, access.fault(2));
+        if is_torn {
+            record[access.random.below(self.format.page(0).end as u64) as usize..].fill(0);
         }
-        let (before, len) = (self.storage.of(host, medium).get(&key).map(|(bytes, _)| bytes.len()), record.len());
+        let (before, len) = (self.of(host, medium).get(&key).map(|(bytes, _)| bytes.len()), record.len());
         if medium == Medium::Disk || before.is_none_or(|before| before <= len) {
-            self.storage.of(host, medium).insert(key, (record, stamp));
+            self.of(host, medium).insert(key, (record, stamp));
         }
         let new = before.is_none();
         if new && medium == Medium::Shared {
             self.serial += 1;
-            self.storage.births.insert(key.name, (self.serial, key));
+            self.births.insert(key.name, (self.serial, key));
         }
-        let (shared_bytes, limits) =
-            (self.storage.shared.values().map(|(bytes, _)| bytes.len() as u64).sum::<u64>(), self.config.shared);
+        let (shared_bytes, limits) = (self.shared.values().map(|(bytes, _)| bytes.len() as u64).sum::<u64>(), self.config.shared);
         assert!(limits.is_none_or(|limits| shared_bytes <= limits.bytes), "I7: shared storage holds {shared_bytes} bytes");
-        if before.is_some_and(|before| before < len) { Done::Extended(key) } else { Done::Written(key, Ok(new)) }
+        let done = if before.is_some_and(|before| before < len) { Done::Extended(key) } else { Done::Written(key, Ok(new)) };
+        access.node.push(NodeInput::StorageDone(medium, done));
+        if is_torn { Progress::PowerFailed } else { Progress::Done }
     }
 }
