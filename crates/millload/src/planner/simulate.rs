@@ -109,7 +109,7 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
         }
     }
     let (began, mut simulator) = (Instant::now(), Simulator::new(setup.clone())?);
-    simulator.gateway().keep_sessions(!args.no_sessions);
+    simulator.gateways().for_each(|gateway| gateway.keep_sessions(!args.no_sessions));
     // A real cluster restarts its nodes by itself, so the timeline has no such verb.
     let timeline = args.faults.as_deref().unwrap_or_default().replace(" start ", " millctl start ");
     let steps = faults::parse(&timeline).map_err(anyhow::Error::msg).context("--faults")?;
