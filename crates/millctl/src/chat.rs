@@ -2,6 +2,8 @@
 //!
 //! Standard output gets only the model's output. Reasoning, prompts and figures go to standard error.
 
+pub mod sse;
+
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -13,6 +15,7 @@ use reqwest::blocking::{Client, RequestBuilder, Response};
 use reqwest::{StatusCode, Url};
 use serde_json::{Value, json};
 
+use self::sse::{Chunks, EVENT_BYTES_MAX};
 use crate::exit::Exit;
 use crate::local::{Endpoint, Secret};
 use crate::output::write_out;
@@ -22,7 +25,6 @@ const DEFAULT_URL: &str = "http://localhost:8000";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest wait for the next bytes. A long prompt on a CPU takes minutes.
 const READ_TIMEOUT: Duration = Duration::from_secs(900);
-const EVENT_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Example:\n  millctl chat\n  millctl chat --url http://10.0.0.1:8000/v1 -q 'Why is the sky blue?'")]
@@ -129,7 +131,7 @@ impl Server {
         if status.is_success() {
             return Ok(response);
         }
-        let body: Value = serde_json::from_reader(response.take(EVENT_BYTES_MAX)).unwrap_or_default();
+        let body: Value = serde_json::from_reader(response.take(EVENT_BYTES_MAX as u64)).unwrap_or_default();
         let message = format!("{status}: {}", body["error"]["message"].as_str().unwrap_or(&self.base));
         Err(match status {
             StatusCode::UNAUTHORIZED => Exit::Denied.hinted(message, "give --api-key, or set OPENAI_API_KEY"),
@@ -181,25 +183,26 @@ struct Reply {
 impl Reply {
     /// Reads server-sent events up to `[DONE]`, and gives each piece of content to `show`.
     fn read(mut events: impl BufRead, mut show: impl FnMut(&str) -> Result<()>) -> Result<Self> {
-        let mut reply = Self::default();
-        loop {
-            let mut line = String::new();
-            if events.by_ref().take(EVENT_BYTES_MAX).read_line(&mut line).context("the stream broke")? == 0 {
+        let (mut reply, mut chunks) = (Self::default(), Chunks::default());
+        while !chunks.is_done() {
+            let mut line = Vec::new();
+            if events.by_ref().take(EVENT_BYTES_MAX as u64).read_until(b'\n', &mut line).context("the stream broke")? == 0 {
                 bail!("the stream ended early");
             }
-            match line.strip_prefix("data:").map(str::trim) {
-                None => {}
-                Some("[DONE]") => return Ok(reply),
-                Some(data) => show(reply.take(&serde_json::from_str(data).context("an event is not JSON")?)?)?,
+            // The stream may end without a newline.
+            if line.len() < EVENT_BYTES_MAX {
+                line.push(b'\n');
+            }
+            chunks.push(&line);
+            while let Some(chunk) = chunks.pop()? {
+                show(reply.take(&chunk))?;
             }
         }
+        Ok(reply)
     }
 
     /// Returns the chunk's content.
-    fn take<'a>(&mut self, chunk: &'a Value) -> Result<&'a str> {
-        if !chunk["error"].is_null() {
-            bail!("{}", chunk["error"]["message"].as_str().unwrap_or("the stream ended with an error"));
-        }
+    fn take<'a>(&mut self, chunk: &'a Value) -> &'a str {
         let delta = &chunk["choices"][0]["delta"];
         let reasoning = delta["reasoning"].as_str().or(delta["reasoning_content"].as_str()).unwrap_or_default();
         let content = delta["content"].as_str().unwrap_or_default();
@@ -209,7 +212,7 @@ impl Reply {
         let _ = write!(io::stderr(), "{reasoning}");
         self.tokens = chunk["usage"]["completion_tokens"].as_u64().unwrap_or(self.tokens);
         self.content.push_str(content);
-        Ok(content)
+        content
     }
 }
 

@@ -4,13 +4,14 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use serde_json::{Value, json};
 
-use crate::front::{Boundary, HttpClient, http_client, whole_events};
+use crate::chat::sse::Chunks;
+use crate::front::{HttpClient, http_client};
 
 /// Characters of an error's body that are shown.
 const ERROR_CHARS_MAX: usize = 400;
@@ -87,7 +88,7 @@ pub struct Running {
 impl Running {
     /// The next piece of text, which may be empty; `None` after the end.
     pub async fn next(&mut self) -> Result<Option<String>> {
-        while self.parser.texts.is_empty() && !self.parser.done {
+        while self.parser.texts.is_empty() && !self.parser.chunks.is_done() {
             let frame = self.body.frame().await.context("the stream ended without [DONE]")?.context("the stream broke")?;
             self.parser.take(&frame.into_data().unwrap_or_default())?;
         }
@@ -115,46 +116,35 @@ impl Running {
 /// An answer out of events.
 #[derive(Default)]
 struct Parser {
-    boundary: Boundary,
+    chunks: Chunks,
     /// Pieces of text that were not asked for yet.
     texts: VecDeque<String>,
     answer: Answer,
     tokens: u32,
-    done: bool,
 }
 
 impl Parser {
     fn take(&mut self, data: &[u8]) -> Result<()> {
-        let events = self.boundary.push(data);
-        ensure!(events.is_empty() || events.ends_with(b"\n\n"), "an event is too long");
-        whole_events(&events).try_for_each(|event| self.read(event))
+        self.chunks.push(data);
+        while let Some(chunk) = self.chunks.pop()? {
+            self.read(&chunk);
+        }
+        Ok(())
     }
 
-    fn read(&mut self, event: &[u8]) -> Result<()> {
-        // Without data it is a comment.
-        let Some(data) = event.strip_prefix(b"data: ") else { return Ok(()) };
-        if data == b"[DONE]" {
-            self.done = true;
-            return Ok(());
-        }
-        let value: Value =
-            serde_json::from_slice(data).with_context(|| format!("an event is no JSON: {:?}", String::from_utf8_lossy(data)))?;
-        if let Some(error) = value.get("error") {
-            bail!("the stream ended with an error: {}", error["message"].as_str().unwrap_or("of no name"));
-        }
+    fn read(&mut self, value: &Value) {
         for (field, place) in [("usage", &mut self.answer.usage), ("millrace", &mut self.answer.timings)] {
             if let Some(figures) = value.get(field).filter(|figures| figures.is_object()) {
                 *place = figures.clone();
             }
         }
-        let Some(choice) = value["choices"].get(0) else { return Ok(()) };
+        let Some(choice) = value["choices"].get(0) else { return };
         let text = choice["delta"]["content"].as_str().unwrap_or_default();
         self.answer.text.push_str(text);
         // The first chunk says who speaks and the last why it ended; neither is a token.
         let token = choice["delta"].get("role").is_none() && choice["finish_reason"].is_null();
         self.tokens += u32::from(token);
         self.texts.extend((token || !text.is_empty()).then(|| text.to_owned()));
-        Ok(())
     }
 }
 
@@ -179,7 +169,7 @@ mod tests {
             parser.take(&stream[..cut]).unwrap();
             parser.take(&stream[cut..]).unwrap();
             assert_eq!(parser.texts, ["Grüß", "", "!"]);
-            assert_eq!((parser.answer.text.as_str(), parser.tokens, parser.done), ("Grüß!", 2, true));
+            assert_eq!((parser.answer.text.as_str(), parser.tokens, parser.chunks.is_done()), ("Grüß!", 2, true));
             assert_eq!((&parser.answer.usage["prompt_tokens"], &parser.answer.timings["attempts"]), (&json!(7), &json!(1)));
         }
     }
