@@ -10,35 +10,28 @@ use millrace_model::open::{self, ModelOptions};
 use millrace_model::pool_size::{PoolSize, StepLimits};
 use millrace_model::ranks::{Hosts, child_rank};
 use millrace_node::flags;
-use millrace_node::limits::{Limits, Shared};
-use millrace_node::serve::args::{NodeFlags, OLDER_NAMES};
+use millrace_node::serve::args::OLDER_NAMES;
 use millrace_node::serve::follower::{Follower, Following};
-use millrace_node::serve::hosts::{HostFlags, HostLinks};
+use millrace_node::serve::hosts::HostLinks;
 use millrace_node::serve::process::{Opened, run_node};
+use millrace_options::{NodeCommandLine, NodeFlags, Shared};
 
 /// A Millrace decode node: generates tokens from KV that prefill nodes transfer to it, or that it computes itself.
 #[derive(Parser, Clone, Debug)]
 #[command(name = "decode-node", version, after_help = OLDER_NAMES)]
 struct Args {
     #[command(flatten)]
-    node: Shared<NodeFlags>,
-    #[command(flatten)]
-    limits: Limits,
-    #[command(flatten, next_help_heading = "KV cache")]
-    pool_size: PoolSize,
-    #[command(flatten, next_help_heading = "Engine")]
-    compute: ComputeArgs,
-    #[command(flatten, next_help_heading = "Several hosts")]
-    hosts: HostFlags,
+    flags: NodeCommandLine,
 }
 
 fn main() -> ExitCode {
     if let Some(code) = millrace_model::device::gpu_check::run_if_asked() {
         return code;
     }
-    let Args { node: Shared(node), limits, pool_size, compute, hosts } = flags::parse();
+    let NodeCommandLine { node: Shared(node), limits, pool_size, engine, hosts, .. } = flags::parse::<Args>().flags;
     let node = limits.apply(node, pool_size != PoolSize::Unstated);
-    let gpu_defaults = compute.gpu_step_defaults();
+    let compute = ComputeArgs::from(engine);
+    let default_step = compute.default_step();
     let compute = move |links: HostLinks| compute.on_hosts(Hosts::new(links.index, links.count, move || links.connect()));
     if let Some(follower) = Follower::of(Role::Decode, &node, &hosts, child_rank().is_some()) {
         let node = node.clone();
@@ -46,12 +39,14 @@ fn main() -> ExitCode {
             compute(links).follow(&model(&node), node.threads(), &on_serving, on_end)
         });
     }
-    let node = limits.on_device(node, gpu_defaults);
+    let node = limits.on_device(node, default_step);
     run_node(Role::Decode, &node, &hosts, |links| {
         let steps = StepLimits::new(node.step_tokens, node.rows);
         let opened = compute(links).paged_on_gpu().open_sized(&model(&node), node.threads(), pool_size, steps)?;
         let open::Opened { engine, slab, identity, positions } = opened;
-        let positions = limits.context(positions, &slab, identity.layout.block_tokens)?;
+        // With sliding windows there are more blocks than whole ones, and this is an upper bound.
+        let pool_tokens = slab.slots().saturating_mul(identity.layout.block_tokens.into());
+        let positions = limits.context(positions, pool_tokens).map_err(std::io::Error::other)?;
         Ok(Opened { engine, slab, identity, positions })
     })
 }

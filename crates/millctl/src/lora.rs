@@ -1,10 +1,9 @@
-//! `millctl lora`, and the flags with which `serve`, `local up` and `join` give their nodes adapters.
+//! `millctl lora`: lists, adds and removes a cluster's adapters.
 
 use std::path::Path;
 
 use anyhow::Result;
-use clap::{Args, Subcommand};
-use millrace_checkpoint::lora::{LORA_RANK_MAX, LoraModule};
+use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::output::{Ask, Change};
@@ -68,32 +67,8 @@ pub async fn run(command: Lora) -> Result<()> {
     }
 }
 
-/// What the nodes of a local cluster are told.
-#[derive(Args, Clone, Debug)]
-pub struct LoraArgs {
-    /// Serve LoRA adapters: each a PEFT directory or a Hugging Face id, under the name that requests give as `model`
-    #[arg(long, value_name = "NAME=PATH", num_args = 1..)]
-    lora_modules: Vec<LoraModule>,
-    /// Most adapters in a node's memory, and so in one step [default: 8]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
-    max_loras: Option<u16>,
-    /// Refuse adapters of a higher rank [default: 256]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=LORA_RANK_MAX as i64))]
-    max_lora_rank: Option<u16>,
-}
-
-impl LoraArgs {
-    pub fn flags(&self) -> Vec<String> {
-        let module =
-            |module: &LoraModule| format!("--lora-modules={}", json!({"name": module.name, "path": absolute(&module.path)}));
-        let limits = [("max-loras", self.max_loras), ("max-lora-rank", self.max_lora_rank)];
-        let limits = limits.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?)));
-        self.lora_modules.iter().map(module).chain(limits).collect()
-    }
-}
-
 /// A path that exists here, for a process with another working directory. Anything else stays as it is.
-fn absolute(path: &str) -> String {
+pub fn absolute(path: &str) -> String {
     let found = std::path::absolute(path).ok().filter(|_| Path::new(path).exists());
     found.map_or_else(|| path.into(), |path| path.display().to_string())
 }

@@ -13,6 +13,7 @@ use clap::{Args, Subcommand};
 use millrace_checkpoint::hub::Files;
 use millrace_checkpoint::{AttentionKind, Checkpoint, Experts, ModelConfig, Positions};
 use millrace_core::layout::KvCacheDtype;
+use millrace_options::FromNode;
 use serde_json::{Value, json};
 
 use super::output::Shape;
@@ -39,17 +40,17 @@ pub enum Model {
 }
 
 #[derive(Args, Clone, Debug)]
+#[command(mut_arg("block_tokens", |arg| arg.value_parser(clap::value_parser!(u16).range(1..))))]
 pub struct ShowArgs {
     /// The model: a directory, a GGUF file or a Hugging Face id, of which no weights are downloaded
     model: PathBuf,
-    /// Tokens per KV block, as on the nodes
-    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(from_node = "block-tokens", help = "Tokens per KV block, as on the nodes")]
     block_tokens: u16,
     /// Tokens of a context; the model's longest if absent
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1..))]
     context: Option<u32>,
-    /// Data type of the KV cache: bf16, int8, fp8 or f32
-    #[arg(long, alias = "dtype", value_name = "TYPE", default_value = "bf16")]
+    #[arg(from_node = "kv-dtype", alias = "dtype", default_value = "bf16")]
+    #[arg(help = "Data type of the KV cache: bf16, int8, fp8 or f32")]
     kv_dtype: KvCacheDtype,
     #[command(flatten)]
     layouts: layouts::LayoutArgs,
@@ -244,6 +245,14 @@ mod tests {
     fn own(shown: &Value) -> &Value {
         let [own] = list(&shown["kv"]).iter().filter(|kv| kv["own"] == true).collect::<Vec<_>>()[..] else { panic!("{shown}") };
         own
+    }
+
+    #[test]
+    fn blocks_may_have_sizes_that_no_node_takes() {
+        let command = ShowArgs::augment_args(clap::Command::new("show"));
+        let matches = command.try_get_matches_from(["show", "m", "--block-tokens", "1", "--dtype", "f32"]).unwrap();
+        let args: ShowArgs = clap::FromArgMatches::from_arg_matches(&matches).unwrap();
+        assert_eq!((args.block_tokens, args.kv_dtype), (1, KvDtype::F32.into()));
     }
 
     #[test]

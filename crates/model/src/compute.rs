@@ -4,32 +4,9 @@
 //! in the engine's type; where a measurement at the start says that it wins for many rows, that copy is made, and the log says so.
 
 use millrace_core::layout::KvDtype;
+pub use millrace_options::{Switch, Weights};
 
 use crate::{Dtype, ModelError};
-
-/// From how many rows on LibTorch multiplies.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Switch {
-    /// As a short measurement at the start says.
-    #[default]
-    Measured,
-    /// With more rows than this.
-    Above(usize),
-    /// Never: no second copy of the weights.
-    Never,
-}
-
-/// What the weights of linear layers are kept as.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Weights {
-    /// As the file has them.
-    #[default]
-    Kept,
-    /// bfloat16, dequantised where they were quantised.
-    Bf16,
-    /// Blocks of 32 8-bit numbers, quantised where they were not. Layers whose rows are not whole blocks are kept.
-    Q8_0,
-}
 
 /// What an engine may choose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -7,6 +7,7 @@ pub(crate) mod probe;
 use std::path::{Path, PathBuf};
 
 use millrace_kernels::cuda::{self, LibraryError, leave_cudnn_attention, open_library, open_nvrtc};
+use millrace_options::{StepSize, defaults};
 use tch::{Cuda, Device};
 
 use crate::fast_paths::FastPaths;
@@ -85,15 +86,17 @@ impl DeviceChoice {
     }
 }
 
+impl From<millrace_options::Device> for DeviceChoice {
+    fn from(device: millrace_options::Device) -> Self {
+        device.cuda.map_or(Self::Cpu, Self::Cuda)
+    }
+}
+
 impl std::str::FromStr for DeviceChoice {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match (text, text.strip_prefix("cuda:")) {
-            ("cpu", _) => Ok(Self::Cpu),
-            (_, Some(ordinal)) => ordinal.parse().map(Self::Cuda).map_err(|_| "expected cuda:N with a number N".into()),
-            _ => Err("expected `cpu` or `cuda:N`".into()),
-        }
+        text.parse::<millrace_options::Device>().map(Into::into)
     }
 }
 
@@ -106,11 +109,11 @@ impl std::fmt::Display for DeviceChoice {
     }
 }
 
-/// The default `(step tokens, sequences)` of a GPU, which are those of vLLM's API server. `None` if the driver does not know it.
-pub(crate) fn step_defaults(ordinal: usize) -> Option<(u32, u32)> {
+/// The default step of a GPU. `None` if the driver does not know it.
+pub(crate) fn default_step(ordinal: usize) -> Option<StepSize> {
     cuda::driver_version()?;
     let (name, (_, total_bytes)) = (cuda::device_name(ordinal).ok()?, cuda::device_memory(ordinal).ok()?);
-    Some(if total_bytes >= 70 << 30 && !name.contains("A100") { (8192, 1024) } else { (2048, 256) })
+    Some(defaults::gpu_step(&name, total_bytes))
 }
 
 /// Refuses the mock driver for a GPU, and any other driver for CPU tensors.

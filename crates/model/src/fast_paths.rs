@@ -1,33 +1,10 @@
-//! The CUDA backend's fast paths, and the flags that turn them off. Each has a plain path through LibTorch's own operators.
+//! The CUDA backend's fast paths that the flags leave on. Each has a plain path through LibTorch's own operators.
 //!
 //! A backend is given its [`FastPaths`] when it loads. By then `probe` has turned off those that are wrong on this device.
 
-use clap::{Args, ValueEnum};
+pub(crate) use millrace_options::FastPath;
+use millrace_options::FastPathFlags;
 use tch::Device;
-
-/// A way to compute that is faster than LibTorch's plain operators, and must agree with them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum FastPath {
-    /// Millrace's own CUDA kernels
-    Kernels,
-    /// LibTorch's flash attention operator
-    Flash,
-    /// Matmuls on weights that stay quantised
-    PackedMatmul,
-    /// CUDA graphs for decode steps; they need `kernels`
-    Graphs,
-}
-
-impl FastPath {
-    /// Each comes after those that it needs.
-    pub(crate) const ALL: [Self; 4] = [Self::Kernels, Self::Flash, Self::PackedMatmul, Self::Graphs];
-}
-
-impl std::fmt::Display for FastPath {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.to_possible_value().expect("no variant is skipped").get_name())
-    }
-}
 
 /// The fast paths that a backend may use, where its device and model have them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
@@ -73,30 +50,10 @@ impl FastPaths {
     }
 }
 
-/// The flags that choose fast paths.
-#[derive(Args, Clone, Debug, Default)]
-pub(crate) struct FastPathArgs {
-    /// Do not use CUDA graphs; the same as --disable-fast-paths graphs
-    #[arg(long, env = "MILLRACE_ENFORCE_EAGER")]
-    enforce_eager: bool,
-    /// Fast paths of a GPU to replace with LibTorch's plain operators
-    #[arg(long, env = "MILLRACE_DISABLE_FAST_PATHS", value_delimiter = ',', value_name = "PATHS")]
-    disable_fast_paths: Vec<FastPath>,
-    /// Do not compare a GPU's fast paths with the plain operators at startup
-    #[arg(long, env = "MILLRACE_SKIP_FAST_PATH_CHECK")]
-    pub(crate) skip_fast_path_check: bool,
-    /// On a CPU, read a shared prefix's KV once for each sequence; results are the same
-    #[arg(long, env = "MILLRACE_DISABLE_CASCADE_ATTN")]
-    disable_cascade_attn: bool,
-    /// Run the CUDA decoder and its kernels on the CPU, with the mock driver on the loader's path: for tests
-    #[arg(long, hide = true, env = "MILLRACE_MOCK_DRIVER")]
-    pub(crate) mock_driver: bool,
-}
-
-impl FastPathArgs {
-    pub(crate) fn paths(&self) -> FastPaths {
-        let off = self.disable_fast_paths.iter().copied().chain(self.enforce_eager.then_some(FastPath::Graphs));
-        let all = if self.mock_driver { FastPaths::ALL_ON_MOCK_DRIVER } else { FastPaths::ALL };
-        off.fold(FastPaths { cascade: !self.disable_cascade_attn, ..all }, FastPaths::without)
+impl From<&FastPathFlags> for FastPaths {
+    fn from(flags: &FastPathFlags) -> Self {
+        let off = flags.disable_fast_paths.iter().copied().chain(flags.enforce_eager.then_some(FastPath::Graphs));
+        let all = if flags.mock_driver { Self::ALL_ON_MOCK_DRIVER } else { Self::ALL };
+        off.fold(Self { cascade: !flags.disable_cascade_attn, ..all }, Self::without)
     }
 }

@@ -1,4 +1,4 @@
-//! LoRA adapters in an engine: their flags, their weights in memory, and loading them beside the steps.
+//! LoRA adapters in an engine: their weights in memory, and loading them beside the steps.
 //!
 //! The scheduler decides which adapters are loaded. A backend keeps them in a [`Store`], and adds their part to its matmuls.
 
@@ -6,48 +6,30 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use clap::Args;
 use millrace_checkpoint::lora::{LORA_RANK_MAX, LoraAdapter, LoraBase, LoraDelta, LoraModule};
 use millrace_checkpoint::{Checkpoint, CheckpointError};
 use millrace_core::engine::{AdapterCache, AdapterLoader};
 use millrace_core::message::{Adapter, AdapterDigest};
+use millrace_options::LoraFlags;
 use parking_lot::Mutex;
 
 use crate::ModelError;
 use crate::backend::Row;
 
-/// The flags of LoRA adapters.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct LoraArgs {
-    /// Serve LoRA adapters: each a PEFT directory or a Hugging Face id, under the name that requests give as `model`
-    #[arg(long, value_name = "NAME=PATH", num_args = 1..)]
-    lora_modules: Vec<LoraModule>,
-    /// Most adapters in memory, and so in one step; others are loaded when a request needs them
-    #[arg(long, env = "MILLRACE_MAX_LORAS", default_value_t = 8, value_name = "N")]
-    #[arg(value_parser = clap::value_parser!(u16).range(1..=1024))]
-    max_loras: u16,
-    /// Refuse adapters of a higher rank
-    #[arg(long, env = "MILLRACE_MAX_LORA_RANK", default_value_t = 256, value_name = "N")]
-    #[arg(value_parser = clap::value_parser!(u16).range(1..=LORA_RANK_MAX as i64))]
-    max_lora_rank: u16,
-}
-
-impl Default for LoraArgs {
-    fn default() -> Self {
-        Self { lora_modules: Vec::new(), max_loras: 8, max_lora_rank: 256 }
-    }
-}
+/// Applies the flags of LoRA adapters.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LoraArgs(pub(crate) LoraFlags);
 
 impl LoraArgs {
     /// Reads and checks the adapters of `--lora-modules`. Their weights are loaded later, on demand.
     pub(crate) fn declared(&self, checkpoint: &Checkpoint) -> Result<Vec<Adapter>, ModelError> {
         let mut declared: Vec<Adapter> = Vec::new();
-        for LoraModule { name, path, .. } in &self.lora_modules {
+        for LoraModule { name, path, .. } in &self.0.lora_modules {
             let refuse = |reason: String| CheckpointError::NotAnAdapter { name: name.clone(), reason };
             if declared.iter().any(|adapter| adapter.name == *name) {
                 return Err(refuse("--lora-modules has this name twice".into()).into());
             }
-            let files = open(path, self.max_lora_rank.into()).map_err(refuse)?;
+            let files = open(path, self.0.max_lora_rank.into()).map_err(refuse)?;
             files.check(&checkpoint.lora_base(&checkpoint.spec())).map_err(|error| refuse(error.to_string()))?;
             declared.push(files.named(name));
         }
@@ -56,16 +38,16 @@ impl LoraArgs {
 
     /// Memory for as many of the declared adapters as the cache holds, the largest first. [`Self::declared`] has checked them.
     pub(crate) fn reserved_bytes(&self, dtype: crate::Dtype) -> u64 {
-        let files = self.lora_modules.iter().filter_map(|module| open(&module.path, LORA_RANK_MAX).ok());
+        let files = self.0.lora_modules.iter().filter_map(|module| open(&module.path, LORA_RANK_MAX).ok());
         let mut sizes: Vec<usize> = files.map(|files| files.parameters()).collect();
         sizes.sort_unstable();
-        (sizes.iter().rev().take(self.max_loras.into()).sum::<usize>() * crate::tensors::kind(dtype).elt_size_in_bytes()) as u64
+        (sizes.iter().rev().take(self.0.max_loras.into()).sum::<usize>() * crate::tensors::kind(dtype).elt_size_in_bytes()) as u64
     }
 
     /// The cache that the node drives. `ranks` loads into every rank.
     pub(crate) fn cache(&self, declared: Vec<Adapter>, ranks: Arc<dyn AdapterLoader>) -> AdapterCache {
-        let loader = NodeLoader { declared: declared.clone(), rank_max: self.max_lora_rank.into(), ranks };
-        AdapterCache::new(self.max_loras.into(), declared, Arc::new(loader))
+        let loader = NodeLoader { declared: declared.clone(), rank_max: self.0.max_lora_rank.into(), ranks };
+        AdapterCache::new(self.0.max_loras.into(), declared, Arc::new(loader))
     }
 }
 

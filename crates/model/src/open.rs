@@ -62,7 +62,7 @@ pub(crate) struct Request<'a> {
     pub(crate) kv_dtype: KvCacheDtype,
     pub(crate) placement: Placement,
     pub(crate) engine: EngineKind<'a>,
-    pub(crate) lora: &'a crate::lora::LoraArgs,
+    pub(crate) lora: crate::lora::LoraArgs,
     /// `None` for a single rank.
     pub(crate) topology: Option<Topology>,
 }
@@ -120,7 +120,7 @@ impl Request<'_> {
                 let declared = self.lora.declared(&checkpoint)?;
                 let (mut engine, draft_model) = self.load(&checkpoint, device, draft_model.filter(|_| draft_tokens > 0))?;
                 engine.speculate(draft_tokens, draft_model);
-                engine.offer_adapters(self.lora, declared);
+                engine.offer_adapters(&self.lora, declared);
                 let slab = engine.slab().clone();
                 (Box::new(engine), slab)
             }

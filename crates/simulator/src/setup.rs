@@ -7,6 +7,7 @@ use millrace_core::layout::KvLayout;
 use millrace_core::message::ModelIdentity;
 use millrace_core::route::policy::Policy;
 use millrace_core::tier::{Limits, TierConfig};
+use millrace_options::{StepFlags, StepSize, defaults};
 use millrace_timing::{Device, Model};
 
 use crate::node::Host;
@@ -15,9 +16,6 @@ use crate::node::Host;
 const BLOCKS_MAX: u64 = 100_000_000;
 /// See [`Setup::nominal_layout`]. A span then has 32 MiB, which take 2.7 ms at 100 Gb/s.
 const COARSENESS: u16 = 16;
-/// The defaults of a node's `--prompt-step-ms` and `--waiting`.
-const PROMPT_STEP_US: u64 = 400_000;
-const WAITING_MAX: u32 = 1024;
 
 /// A cluster that cannot be simulated. The text names the cause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -74,6 +72,8 @@ pub struct Setup {
     pub tenants: Vec<(String, u32)>,
     /// `--max-num-seqs`.
     pub sequences_max: u32,
+    /// `--prompt-step-ms`.
+    prompt_step_ms: u32,
     /// `--gpu-memory-utilization`.
     pub gpu_memory_utilization: f64,
     /// `--num-gpu-blocks-override`.
@@ -98,10 +98,11 @@ pub(crate) struct Blocks {
 }
 
 impl Setup {
-    /// One decode node on one GPU, with a 100 Gb/s network and no storage tier.
+    /// One decode node on one GPU, with that GPU's default step, a 100 Gb/s network and no storage tier.
     #[must_use]
     pub fn new(model: Model, device: Device) -> Self {
-        let pool = |replicas| Pool::new(replicas, Parallel::new(1, 1, false), 8192);
+        let step = default_step(&device);
+        let pool = |replicas| Pool::new(replicas, Parallel::new(1, 1, false), step.tokens);
         Self {
             model,
             device,
@@ -112,8 +113,9 @@ impl Setup {
             pins_roles: false,
             settings: Vec::new(),
             tenants: Vec::new(),
-            sequences_max: 256,
-            gpu_memory_utilization: GpuNeeds::UTILIZATION,
+            sequences_max: step.sequences,
+            prompt_step_ms: defaults::PROMPT_STEP_MS,
+            gpu_memory_utilization: defaults::GPU_MEMORY_UTILIZATION,
             device_blocks: None,
             host_bytes: None,
             disk_bytes: 0,
@@ -121,6 +123,13 @@ impl Setup {
             storage_bytes_per_s: 5e9,
             link_bytes_per_s: 12.5e9,
         }
+    }
+
+    /// Gives both pools the step that a node with these flags has on the device.
+    pub fn size_steps(&mut self, flags: StepFlags) {
+        let step = flags.on_device(default_step(&self.device));
+        (self.prefill.step_tokens, self.decode.step_tokens, self.sequences_max) = (step.tokens, step.tokens, step.sequences);
+        self.prompt_step_ms = flags.prompt_step_ms(defaults::PROMPT_STEP_MS);
     }
 
     /// GPUs of the cluster.
@@ -146,7 +155,10 @@ impl Setup {
             let (model, ranks, gpu) = (&self.model.name, pool.parallel.world(), &self.device.name);
             return Err(SetupError(format!("{model} leaves no memory for KV on {ranks} x {gpu}; raise --tensor-parallel-size")));
         }
-        let host = self.host_bytes.map_or(2 * device, |bytes| bytes / self.model.layout.block_bytes() as u64).max(device);
+        let host = self
+            .host_bytes
+            .map_or(defaults::HOST_POOL_RATIO * device, |bytes| bytes / self.model.layout.block_bytes() as u64)
+            .max(device);
         Ok(Blocks { device: device.min(BLOCKS_MAX) as u32, host: host.min(BLOCKS_MAX + 1) as u32 })
     }
 
@@ -189,11 +201,11 @@ impl Setup {
             block_tokens: self.model.layout.block_tokens,
             slots: host.blocks.host,
             step_tokens_max: host.pool.step_tokens,
-            prompt_step_us: PROMPT_STEP_US,
+            prompt_step_us: u64::from(self.prompt_step_ms) * 1000,
             rows_max: self.sequences_max,
             context_max: u32::try_from(self.model.spec.max_positions).unwrap_or(u32::MAX),
             headroom_blocks: 1,
-            waiting_max: WAITING_MAX,
+            waiting_max: defaults::WAITING,
             fingerprint: self.identity().fingerprint(),
         }
     }
@@ -206,4 +218,8 @@ impl Setup {
         (config.forwards, config.record_bytes) = (true, record_bytes);
         config
     }
+}
+
+fn default_step(device: &Device) -> StepSize {
+    defaults::gpu_step(&device.name, (device.datasheet.memory_gib * f64::from(1 << 30)) as u64)
 }

@@ -13,6 +13,7 @@ use super::*;
 fn setup(prefill: u32, decode: u32) -> Setup {
     let mut setup = Setup::new(Model::open("llama-8b", KvDtype::Bf16, 64).unwrap(), Device::open("h100").unwrap());
     (setup.prefill.replicas, setup.decode.replicas, setup.device_blocks) = (prefill, decode, Some(200));
+    setup.sequences_max = 256;
     setup.policy = if prefill > 0 { Policy::Split } else { Policy::Auto };
     setup
 }

@@ -11,9 +11,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser};
-use millrace_core::layout::{Dtype, KvDtype};
+use millrace_core::layout::{Dtype, KvCacheDtype};
 use millrace_core::message::Role;
 use millrace_net::shutdown::Shutdown;
+use millrace_options::FromNode;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -43,12 +44,10 @@ pub struct DemoArgs {
     /// Model directory, GGUF file or Hugging Face id: an instruct model
     #[arg(long)]
     model: PathBuf,
-    /// Data type of weights and activations: bf16 or f32
-    #[arg(long, default_value = "bf16")]
+    #[arg(from_node = "dtype")]
     dtype: Dtype,
-    /// Data type of the KV cache: bf16, int8 or f32 [default: as --dtype]
-    #[arg(long, value_name = "TYPE")]
-    kv_dtype: Option<KvDtype>,
+    #[arg(from_node = "kv-dtype")]
+    kv_dtype: Option<KvCacheDtype>,
     /// Compute threads of each node; 0 divides the CPUs among the nodes
     #[arg(long, default_value_t = 0)]
     threads: u16,
@@ -66,7 +65,7 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     // What `local up` starts by default, at any free port and with a disk tier.
     let usual = UpArgs::parse_from(["up", "--http", "127.0.0.1:0", "--model", ".", "--kv-disk-size", "1GiB"]);
     let DemoArgs { dtype, kv_dtype, threads, .. } = args;
-    let mut up = UpArgs { model, dtype, kv_dtype: kv_dtype.map(Into::into), ..usual };
+    let mut up = UpArgs { model, dtype, kv_dtype, ..usual };
     up.nodes.threads = threads;
     let mut local = Local::launch(&up, say).await?;
     let shown = tokio::select! {

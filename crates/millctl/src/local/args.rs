@@ -7,8 +7,8 @@ use clap::Parser;
 use clap::builder::NonEmptyStringValueParser;
 use millrace_api::options::ApiArgs;
 use millrace_core::layout::{Dtype, KvCacheDtype};
-use millrace_net::args::parse_block_tokens;
 use millrace_net::flags::{ChatTemplateSource, ModelFlags};
+use millrace_options::FromNode;
 
 use super::join;
 use super::keys::KeyArgs;
@@ -28,14 +28,11 @@ pub struct UpArgs {
     pub model_name: Option<String>,
     #[command(flatten)]
     pub served: ModelFlags,
-    /// Data type of weights and activations: bf16 (bfloat16, auto) or f32 (float32)
-    #[arg(long, default_value = "bf16")]
+    #[arg(from_node = "dtype")]
     pub dtype: Dtype,
-    /// Data type of the KV cache: auto (as --dtype), bf16 or f32; int8 on CPUs and fp8 on GPUs halve its size
-    #[arg(long, visible_alias = "kv-cache-dtype", env = "MILLRACE_KV_DTYPE", value_name = "TYPE")]
+    #[arg(from_node_with_env = "kv-dtype")]
     pub kv_dtype: Option<KvCacheDtype>,
-    /// Tokens per KV block: 16, 32, 64 or 128
-    #[arg(long, alias = "block-tokens", default_value_t = 16, value_name = "TOKENS", value_parser = parse_block_tokens)]
+    #[arg(from_node = "block-tokens", long = "block-size", alias = None, alias = "block-tokens")]
     pub block_size: u16,
     /// Jinja chat template in place of the model's: a file, or the template itself
     #[arg(long, value_name = "FILE|TEXT")]
@@ -86,8 +83,7 @@ pub struct UpArgs {
 
     #[command(flatten)]
     pub nodes: NodeArgs,
-    /// Use the mock engine, with this delay for each token: for tests
-    #[arg(long, hide = true, value_name = "MICROSECONDS")]
+    #[arg(from_node = "checksum-engine")]
     pub checksum_engine: Option<u64>,
 }
 

@@ -5,9 +5,9 @@ use std::ops::Range;
 
 use bytesize::ByteSize;
 use clap::Args;
+use millrace_options::FromNode;
+use millrace_options::defaults::GPU_MEMORY_UTILIZATION;
 
-/// The nodes' default for `--gpu-memory-utilization`.
-const UTILIZATION: f64 = 0.9;
 const CPU: &str = "cpu";
 const AUTO: &str = "auto";
 
@@ -17,30 +17,23 @@ pub struct DeviceArgs {
     /// next GPUs. `auto` takes all GPUs, or else the CPU
     #[arg(long, env = "MILLRACE_DEVICE", value_name = "LIST", value_delimiter = ',', default_value = CPU, value_parser = parse_device)]
     device: Vec<String>,
-    /// Share of each GPU's memory that is used; nodes on one GPU divide it equally
-    #[arg(long, value_name = "FRACTION", default_value_t = UTILIZATION, value_parser = parse_fraction)]
-    gpu_memory_utilization: f64,
-    /// Host memory for the KV of each GPU node, such as 100GiB [default: twice its GPU's pool, if it fits]
-    #[arg(long, value_name = "SIZE")]
+    #[arg(from_node = "gpu-memory-utilization")]
+    #[arg(help = format!("Share of each GPU's memory that is used; nodes on one GPU divide it equally [default: {GPU_MEMORY_UTILIZATION}]"))]
+    gpu_memory_utilization: Option<f64>,
+    #[arg(from_node = "kv-host-size")]
     kv_host_size: Option<ByteSize>,
-    /// Do not use CUDA graphs
-    #[arg(long)]
-    enforce_eager: bool,
-    /// Fast paths of a GPU to replace with LibTorch's plain operators
-    #[arg(long, value_name = "PATHS", value_delimiter = ',', value_parser = ["kernels", "flash", "packed-matmul", "graphs"])]
-    disable_fast_paths: Vec<String>,
-    /// Do not compare a GPU's fast paths with the plain operators at startup
-    #[arg(long)]
-    skip_fast_path_check: bool,
-    /// On a CPU, read a shared prefix's KV once for each sequence; results are the same
-    #[arg(long)]
-    disable_cascade_attn: bool,
 }
 
 impl DeviceArgs {
     /// The number of different GPUs in `--device`.
     pub fn gpus(&self) -> u16 {
         self.list().into_iter().flatten().collect::<BTreeSet<_>>().len().try_into().unwrap_or(u16::MAX)
+    }
+
+    /// Says so if a flag for GPUs has no effect.
+    pub fn note(&self) -> Option<&'static str> {
+        (self.gpu_memory_utilization.is_some() && self.gpus() == 0)
+            .then_some("--gpu-memory-utilization is ignored: no node has a GPU")
     }
 
     /// The flags of each node, given how many ranks each has.
@@ -55,20 +48,16 @@ impl DeviceArgs {
 
     fn node_flags(&self, gpus: &Range<usize>, nodes: &[Range<usize>]) -> Vec<String> {
         let sharing = gpus.clone().map(|gpu| nodes.iter().filter(|other| other.contains(&gpu)).count()).max();
+        let utilization = self.gpu_memory_utilization.unwrap_or(GPU_MEMORY_UTILIZATION);
         let mut flags = match sharing {
             None => vec![format!("--device={CPU}")],
-            Some(sharing) => vec![
-                format!("--device=cuda:{}", gpus.start),
-                format!("--gpu-memory-utilization={}", self.gpu_memory_utilization / sharing as f64),
-            ],
+            Some(sharing) => {
+                vec![format!("--device=cuda:{}", gpus.start), format!("--gpu-memory-utilization={}", utilization / sharing as f64)]
+            }
         };
         // Without any GPU the nodes get it too, and say why they refuse it.
         let takes_size = !gpus.is_empty() || nodes.iter().all(Range::is_empty);
         flags.extend(self.kv_host_size.filter(|_| takes_size).map(|size| format!("--kv-host-size={}", size.as_u64())));
-        flags.extend(self.enforce_eager.then(|| "--enforce-eager".into()));
-        flags.extend(self.disable_fast_paths.iter().map(|path| format!("--disable-fast-paths={path}")));
-        flags.extend(self.skip_fast_path_check.then(|| "--skip-fast-path-check".into()));
-        flags.extend(self.disable_cascade_attn.then(|| "--disable-cascade-attn".into()));
         flags
     }
 
@@ -118,10 +107,6 @@ fn parse_device(text: &str) -> Result<String, &'static str> {
         None if [CPU, AUTO].contains(&text.trim()) => Ok(text.trim().into()),
         _ => Err("expected `auto`, `cpu` or `cuda:N`"),
     }
-}
-
-fn parse_fraction(text: &str) -> Result<f64, &'static str> {
-    text.parse().ok().filter(|fraction| *fraction > 0.0 && *fraction <= 1.0).ok_or("expected a number above 0 and at most 1")
 }
 
 #[cfg(test)]

@@ -69,7 +69,7 @@ pub struct JoinArgs {
     #[arg(long)]
     dir: Option<PathBuf>,
     #[command(flatten)]
-    nodes: NodeArgs,
+    pub(super) nodes: NodeArgs,
 }
 
 /// What a machine remembers of its cluster.

@@ -8,6 +8,7 @@ mod args;
 mod control;
 mod crew;
 mod devices;
+mod forwarded;
 pub mod join;
 mod keys;
 mod loading;
@@ -17,7 +18,6 @@ mod place;
 mod process;
 pub mod serve;
 mod specs;
-mod tiers;
 mod watcher;
 
 use std::net::{Ipv4Addr, SocketAddr};

@@ -4,44 +4,34 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use anyhow::Result;
+use bytesize::ByteSize;
 use clap::Args;
+use millrace_checkpoint::lora::LoraModule;
 use millrace_core::message::Role;
-use millrace_net::args::{parse_data_connections, parse_step_tokens};
+use millrace_net::telemetry::tell;
+use millrace_options::FromNode;
+use serde_json::json;
 
 use super::devices::DeviceArgs;
+use super::forwarded::Forwarded;
 use super::model::HubArgs;
-use super::tiers::TierArgs;
 use crate::exit::Exit;
+use crate::lora::absolute;
 
 #[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "Scheduler")]
 pub struct NodeArgs {
-    /// Most sequences that a node runs at a time [default: 64; on a GPU 256 or 1024]
-    #[arg(long, alias = "rows", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
-    max_num_seqs: Option<u32>,
-    /// Token budget of every step, such as 2048 or 8K
-    #[arg(long, value_name = "TOKENS", value_parser = parse_step_tokens, conflicts_with = "step_tokens")]
-    max_num_batched_tokens: Option<u32>,
-    /// Token budget of a step while sequences decode (default: 256; on a GPU 2048 or 8192); lower values reduce inter-token latency
-    #[arg(long, value_name = "N", value_parser = parse_step_tokens)]
-    step_tokens: Option<u32>,
-    /// Restart a node whose step makes no progress for this long and for 20 times its predicted duration (default: 30); 0 turns this off
-    #[arg(long, value_name = "SECONDS")]
-    step_timeout: Option<u32>,
-    /// Most draft tokens that speculative decoding verifies for a sequence in one step (default: 15); 0 turns it off
-    #[arg(long, alias = "spec-tokens", value_name = "N", value_parser = clap::value_parser!(u8).range(..=63))]
-    speculative_tokens: Option<u8>,
-    /// A small model with the same tokenizer that drafts tokens on decode nodes
-    #[arg(long, value_name = "MODEL")]
+    #[command(flatten)]
+    forwarded: Forwarded,
+    #[arg(from_node = "draft-model", help_heading = "Engine")]
     draft_model: Option<PathBuf>,
-    /// Do not load the model's vision encoder; requests with images are refused
-    #[arg(long)]
-    language_model_only: bool,
+    #[arg(from_node = "lora-modules", help_heading = "Engine")]
+    lora_modules: Vec<LoraModule>,
+    #[arg(from_node = "kv-disk-size", help_heading = "Storage tiers")]
+    #[arg(help = "Also keep this much KV of each node on disk, such as 20GiB; it is under --dir and survives restarts")]
+    kv_disk_size: Option<ByteSize>,
 
     #[command(flatten, next_help_heading = "Model")]
     pub hub: HubArgs,
-    #[command(flatten)]
-    lora: crate::lora::LoraArgs,
 
     #[command(flatten, next_help_heading = "Devices")]
     pub devices: DeviceArgs,
@@ -51,9 +41,6 @@ pub struct NodeArgs {
     /// Pipeline stages of a node; P,D gives prefill and decode nodes different sizes. Short: -pp
     #[arg(long, env = "MILLRACE_PIPELINE_PARALLEL_SIZE", value_name = "N|P,D", default_value = "1")]
     pipeline_parallel_size: Sizes,
-    /// Give each tensor-parallel rank its own experts, instead of a slice of every expert. Short: -ep
-    #[arg(long)]
-    enable_expert_parallel: bool,
     /// Keep the nodes of these pools in their role, such as prefill,decode; otherwise roles follow the load
     #[arg(long, value_name = "POOLS", value_delimiter = ',', value_parser = ["prefill", "decode"])]
     #[arg(num_args = 0..=1, default_missing_value = "prefill,decode")]
@@ -61,24 +48,6 @@ pub struct NodeArgs {
     /// Compute threads of each node, for all its ranks; with 0, CPU nodes share all cores under --route auto, and else divide them
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub threads: u16,
-
-    #[command(flatten, next_help_heading = "KV cache")]
-    pub tiers: TierArgs,
-    /// Blocks of each node's KV pool; on a GPU, those on the device
-    #[arg(long, visible_alias = "num-gpu-blocks-override", value_name = "N")]
-    kv_blocks: Option<u32>,
-    /// Size of each node's KV pool, such as 4GiB; vLLM's --kv-cache-memory-bytes also sets it
-    #[arg(long, value_name = "SIZE", conflicts_with = "kv_blocks")]
-    kv_cache_size: Option<bytesize::ByteSize>,
-    /// Allocate each node's KV pool at startup instead of on first use
-    #[arg(long)]
-    kv_populate: bool,
-    /// QUIC connections that carry KV from each node to each peer, 1 to 8 [default: one per 4 cores, at most 4]
-    #[arg(long, env = "MILLRACE_DATA_CONNECTIONS", value_name = "N", value_parser = parse_data_connections)]
-    data_connections: Option<usize>,
-    /// Start the KV transfer after prefill instead of layer by layer: for measurements
-    #[arg(long, hide = true)]
-    hand_over_after_prefill: bool,
 
     /// Do not restart a process that exits
     #[arg(long, help_heading = "Processes")]
@@ -138,9 +107,7 @@ impl NodeArgs {
     /// The flags of each of `nodes`, which share this machine and keep their files under `dir`.
     /// With a `core_group` they each get all cores where that is possible: the router then keeps them from computing at once.
     pub fn flags(&self, dir: &Path, nodes: &[(Role, &str)], core_group: Option<u64>) -> Result<Vec<Vec<String>>> {
-        if let Some((seqs, tokens)) = self.max_num_seqs.zip(self.max_num_batched_tokens).filter(|(seqs, tokens)| seqs > tokens) {
-            return Err(Exit::Usage.error(format!("--max-num-batched-tokens {tokens} is less than --max-num-seqs {seqs}")));
-        }
+        self.notes(nodes).iter().for_each(|note| tell(&format!("note: {note}")));
         let ranks: Vec<usize> = nodes.iter().map(|(kind, _)| self.ranks().of(*kind).into()).collect();
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let devices = self.devices.flags(&ranks).map_err(|reason| Exit::Usage.error(reason))?;
@@ -150,42 +117,41 @@ impl NodeArgs {
         let shares = devices.into_iter().zip(threads);
         let node = |(&(kind, name), (devices, threads)): (&(Role, &str), (Vec<String>, usize))| {
             let cores = [flag("threads", Some(threads)), flag("core-group", core_group)];
-            [cores.into_iter().flatten().collect(), devices, self.of_kind(kind), self.lora.flags(), self.tiers.flags(dir, name)]
+            [cores.into_iter().flatten().collect(), devices, self.of_kind(kind), self.disk(dir, name), self.forwarded.0.clone()]
                 .concat()
         };
         Ok(nodes.iter().zip(shares).map(node).collect())
     }
 
+    /// Names the flags that none of `nodes` can apply. They are no error, so that one command line suits every machine.
+    fn notes(&self, nodes: &[(Role, &str)]) -> Vec<&'static str> {
+        let is_unused = self.draft_model.is_some() && nodes.iter().all(|(kind, _)| *kind != Role::Decode);
+        let draft = is_unused.then_some("--draft-model is ignored: only decode nodes load it");
+        draft.into_iter().chain(self.devices.note()).collect()
+    }
+
     fn of_kind(&self, kind: Role) -> Vec<String> {
         let flags = [
-            flag("max-num-seqs", self.max_num_seqs),
-            flag("max-num-batched-tokens", self.max_num_batched_tokens),
-            flag("step-tokens", self.step_tokens),
-            flag("step-timeout", self.step_timeout),
-            flag("speculative-tokens", self.speculative_tokens),
             flag("draft-model", self.draft_model.as_deref().filter(|_| kind == Role::Decode).map(Path::display)),
             flag("tensor-parallel-size", Some(self.tensor_parallel_size.of(kind))),
             flag("pipeline-parallel-size", Some(self.pipeline_parallel_size.of(kind))),
-            flag("kv-blocks", self.kv_blocks),
-            flag("kv-cache-size", self.kv_cache_size.map(|size| size.as_u64())),
-            flag("data-connections", self.data_connections),
-            switch("enable-expert-parallel", self.enable_expert_parallel),
-            switch("pin-role", self.pin_roles.iter().any(|pool| pool == kind.as_str())),
-            switch("language-model-only", self.language_model_only),
-            switch("kv-populate", self.kv_populate),
-            switch("hand-over-after-prefill", self.hand_over_after_prefill),
+            self.pin_roles.iter().any(|pool| pool == kind.as_str()).then(|| "--pin-role".into()),
         ];
-        flags.into_iter().flatten().collect()
+        let adapter =
+            |module: &LoraModule| format!("--lora-modules={}", json!({"name": module.name, "path": absolute(&module.path)}));
+        flags.into_iter().flatten().chain(self.lora_modules.iter().map(adapter)).collect()
+    }
+
+    /// The disk tier of the node `name`.
+    fn disk(&self, dir: &Path, name: &str) -> Vec<String> {
+        let Some(size) = self.kv_disk_size else { return Vec::new() };
+        vec![format!("--kv-disk={}", dir.join("kv").join(name).display()), format!("--kv-disk-size={}", size.as_u64())]
     }
 }
 
 /// `--name=value`, if there is a value.
 pub fn flag(name: &str, value: Option<impl std::fmt::Display>) -> Option<String> {
     value.map(|value| format!("--{name}={value}"))
-}
-
-fn switch(name: &str, on: bool) -> Option<String> {
-    on.then(|| format!("--{name}"))
 }
 
 /// Every rank gets as many threads, and at least one. Engines that wait for one another's cores are slower than engines with fewer threads.
@@ -244,8 +210,10 @@ mod tests {
     }
 
     #[test]
-    fn a_step_must_hold_all_sequences() {
-        let error = flags("--max-num-seqs 64 --max-num-batched-tokens 32").unwrap_err();
-        assert_eq!(Exit::of(&error), Exit::Usage);
+    fn a_flag_that_no_node_can_apply_gets_a_note() {
+        let notes = |words: &str, kind| UpArgs::parse_from(format!("up --model m {words}").split(' ')).nodes.notes(&[(kind, "n")]);
+        assert!(notes("--draft-model d", Role::Prefill)[0].starts_with("--draft-model is ignored"));
+        assert!(notes("--gpu-memory-utilization 0.5", Role::Decode)[0].starts_with("--gpu-memory-utilization is ignored"));
+        assert!(notes("--draft-model d --gpu-memory-utilization 0.5 --device cuda:0", Role::Decode).is_empty());
     }
 }

@@ -10,6 +10,8 @@ use clap::Args;
 use millrace_checkpoint::spec::{GpuNeeds, GpuStep, KvShard, Parallel};
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 use millrace_core::layout::{Dtype, KvCacheDtype, KvDtype, KvLayout};
+use millrace_options::defaults::{GPU_MEMORY_UTILIZATION, gpu_step};
+use millrace_options::{FromNode, StepFlags};
 use serde_json::{Value, json};
 
 use crate::table::{Column, Page, cell, column, list, text, yes_no};
@@ -35,20 +37,24 @@ const CAPABILITY: i32 = 8;
 /// The limits of a node's flags.
 const TENSOR_MAX: usize = 64;
 const PIPELINE_MAX: usize = 16;
-/// The step that is estimated.
-const STEP_TOKENS: u32 = 256;
-const ROWS: u32 = 64;
 /// Layouts are listed up to so many GPUs, or twice the fewest that fit.
 const LISTED_GPUS: usize = 8;
 
 #[derive(Args, Clone, Debug, Default)]
+#[command(
+    mut_arg("step_tokens", |arg| arg.requires("device")),
+    mut_arg("max_num_batched_tokens", |arg| arg.requires("device")),
+    mut_arg("max_num_seqs", |arg| arg.requires("device"))
+)]
 pub(super) struct LayoutArgs {
     /// Also show the parallel sizes that fit this GPU: a name such as H100 or L4, or its memory, such as 48GiB
     #[arg(long, visible_alias = "gpu", value_name = "GPU")]
     device: Option<Gpu>,
-    /// Share of each GPU's memory that a node uses [default: 0.9]
-    #[arg(long, value_name = "FRACTION", requires = "device", value_parser = parse_fraction)]
+    #[arg(from_node = "gpu-memory-utilization", requires = "device")]
+    #[arg(help = format!("Share of each GPU's memory that a node uses [default: {GPU_MEMORY_UTILIZATION}]"))]
     gpu_memory_utilization: Option<f64>,
+    #[command(flatten)]
+    step: StepFlags,
 }
 
 #[derive(Clone, Debug)]
@@ -80,10 +86,6 @@ impl FromStr for Gpu {
     }
 }
 
-fn parse_fraction(text: &str) -> Result<f64, &'static str> {
-    text.parse().ok().filter(|fraction| *fraction > 0.0 && *fraction <= 1.0).ok_or("expected a number above 0 and at most 1")
-}
-
 /// A model on GPUs of one kind.
 struct Fit<'a> {
     spec: &'a ModelSpec,
@@ -92,6 +94,7 @@ struct Fit<'a> {
     layout: KvLayout,
     capability: i32,
     share_bytes: u64,
+    step: GpuStep,
 }
 
 impl LayoutArgs {
@@ -101,7 +104,8 @@ impl LayoutArgs {
         if layout.cache_dtype() == KvDtype::Int8.into() {
             bail!("a GPU does not keep int8 KV; use --kv-dtype bf16, fp8 or f32 with --device");
         }
-        let utilization = self.gpu_memory_utilization.unwrap_or(GpuNeeds::UTILIZATION);
+        let utilization = self.gpu_memory_utilization.unwrap_or(GPU_MEMORY_UTILIZATION);
+        let step = self.step.on_device(gpu_step(name, *bytes));
         let weight_bytes = &checkpoint.gpu_weight_bytes(if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 });
         let fit = Fit {
             spec: &checkpoint.spec(),
@@ -109,8 +113,12 @@ impl LayoutArgs {
             layout,
             capability: *capability,
             share_bytes: (*bytes as f64 * utilization) as u64,
+            step: GpuStep::new(step.tokens, step.sequences),
         };
-        Ok(json!({"name": name, "memory_bytes": bytes, "gpu_memory_utilization": utilization, "layouts": fit.layouts()}))
+        Ok(json!({
+            "name": name, "memory_bytes": bytes, "gpu_memory_utilization": utilization,
+            "step_tokens": step.tokens, "max_num_seqs": step.sequences, "layouts": fit.layouts(),
+        }))
     }
 }
 
@@ -171,7 +179,7 @@ impl Fit<'_> {
     fn needs(&self, spec: &ModelSpec, layout: KvLayout) -> GpuNeeds {
         // Attention reads FP8 as bf16.
         let layout = if layout.cache_dtype() == KvCacheDtype::Fp8 { layout.with_dtype(Dtype::Bf16) } else { layout };
-        let mut needs = GpuNeeds::of(spec, layout, GpuStep::new(STEP_TOKENS, ROWS), GpuNeeds::flash_takes(layout, self.capability));
+        let mut needs = GpuNeeds::of(spec, layout, self.step, GpuNeeds::flash_takes(layout, self.capability));
         needs.weight_bytes = (self.weight_bytes)(spec);
         needs
     }
@@ -200,6 +208,7 @@ pub(super) fn add_to(page: Page, device: &Value, context_tokens: u64) -> Page {
             "Estimate for {name}: {} of {memory} GiB; weights are those of the fullest GPU",
             device["gpu_memory_utilization"]
         ))
+        .line(format_args!("Steps have up to {} tokens and {} sequences", device["step_tokens"], device["max_num_seqs"]))
         .line(advice)
         .table(&COLUMNS[..COLUMNS.len() - usize::from(!has_experts)], layouts)
 }
@@ -235,11 +244,17 @@ mod tests {
         })
     }
 
+    fn parse(words: &str) -> Result<LayoutArgs, clap::Error> {
+        let command = LayoutArgs::augment_args(clap::Command::new("show")).no_binary_name(true);
+        clap::FromArgMatches::from_arg_matches(&command.try_get_matches_from(words.split(' '))?)
+    }
+
+    /// `device` may be followed by flags.
     fn shown(config: &Value, device: &str, dtype: KvDtype) -> Result<Value> {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
         let checkpoint = Checkpoint::open_without_weights(folder.path()).unwrap();
-        let args = LayoutArgs { device: Some(device.parse().unwrap()), gpu_memory_utilization: None };
+        let args = parse(&format!("--device {device}"))?;
         args.describe(&checkpoint, checkpoint.kv_layout(dtype, 16))
     }
 
@@ -253,9 +268,9 @@ mod tests {
         let h100 = shown(&llama_70b(), "h100", KvDtype::Bf16).unwrap();
         let tokens = |tensor, pipeline| layout(&h100, tensor, pipeline)["kv_tokens"].as_u64().unwrap();
         assert!(tokens(1, 1) == 0 && tokens(2, 1) < 16_384, "{h100}");
-        // The leader has a quarter of 68.45 billion parameters in layers, and 2.1 billion outside. 33 GiB are left, for 80 KiB a token.
+        // The leader has a quarter of 68.45 billion parameters in layers, and 2.1 billion outside. 30 GiB are left, for 80 KiB a token.
         assert_eq!(gib(&layout(&h100, 4, 1)["weight_bytes"]), "35.8");
-        assert!((425_000..445_000).contains(&tokens(4, 1)) && tokens(2, 2) > 400_000 && tokens(8, 1) > 1_200_000, "{h100}");
+        assert!((385_000..400_000).contains(&tokens(4, 1)) && tokens(2, 2) > 360_000 && tokens(8, 1) > 1_200_000, "{h100}");
         assert!(layout(&h100, 3, 1).is_null() && layout(&h100, 16, 1).is_null());
         let page = add_to(Page::new(), &h100, 131_072).render(false, false);
         assert!(page.contains("Estimate for H100: 0.9 of 79.6 GiB") && !page.contains("EXPERT"), "{page}");
@@ -271,6 +286,28 @@ mod tests {
         // Half of 68.45 billion bytes in layers, and 2.1 billion bf16 outside.
         assert_eq!(gib(&layout(&h100, 2, 1)["weight_bytes"]), "35.8");
         assert!(layout(&h100, 2, 1)["kv_tokens"].as_u64().unwrap() > 131_072, "{h100}");
+        assert_eq!(layout(&h100, 1, 1)["fits"], false, "an H100's default step leaves no memory for KV");
+        let small_step = shown(&config, "H100 --step-tokens 256 --max-num-seqs 64", KvDtype::Bf16).unwrap();
+        assert_eq!(layout(&small_step, 1, 1)["fits"], true, "{small_step}");
+    }
+
+    #[test]
+    fn the_step_is_that_of_a_node_on_the_gpu() {
+        for (device, tokens, sequences) in [
+            ("H100", 8192, 1024),
+            ("96GiB", 8192, 1024),
+            ("A100", 2048, 256),
+            ("L40S", 2048, 256),
+            ("H100 --step-tokens 512", 512, 512),
+            ("H100 --max-num-batched-tokens 32", 32, 32),
+            ("A100 --max-num-batched-tokens 16K --max-num-seqs 8", 16_384, 8),
+        ] {
+            let shown = shown(&llama_70b(), device, KvDtype::Bf16).unwrap();
+            assert_eq!([&shown["step_tokens"], &shown["max_num_seqs"]], [tokens, sequences], "{device}");
+        }
+        for flag in ["--step-tokens", "--max-num-batched-tokens", "--max-num-seqs", "--gpu-memory-utilization"] {
+            assert!(parse(&format!("{flag} 1")).unwrap_err().to_string().contains("--device"), "{flag}");
+        }
     }
 
     #[test]
@@ -278,7 +315,7 @@ mod tests {
         let mut config = llama_70b();
         (config["model_type"], config["architectures"]) = (json!("mistral"), json!(["MistralForCausalLM"]));
         config["sliding_window"] = json!(4096);
-        let device = shown(&config, "88GiB", KvDtype::Bf16).unwrap();
+        let device = shown(&config, "88GiB --step-tokens 256 --max-num-seqs 64", KvDtype::Bf16).unwrap();
         assert!(layout(&device, 2, 1)["kv_tokens"].as_u64().unwrap() < 131_072, "{device}");
         assert!(advice(list(&device["layouts"]), 131_072).contains("size 2 --pipeline-parallel-size 1"), "{device}");
     }

@@ -16,7 +16,8 @@ use millrace_checkpoint::spec::Parallel;
 use millrace_core::layout::KvCacheDtype;
 use millrace_files::escape::terminal;
 use millrace_files::table::{Row, Table};
-use millrace_simulator::{Pool, Setup, Simulator};
+use millrace_options::{FromNode, StepFlags};
+use millrace_simulator::{Setup, Simulator};
 use millrace_timing::Precision;
 
 use super::flags::NodeArgs;
@@ -24,17 +25,18 @@ use super::map_parallel;
 use super::measurements::{cell, count, milliseconds};
 use super::replay::{Options, Replay};
 
+// The step describes the measured server, so its defaults do not follow the device.
 #[derive(Args, Debug)]
+#[command(
+    mut_arg("step_tokens", |arg| arg.default_value("8192").help("Token budget of a step while sequences decode")),
+    mut_arg("max_num_seqs", |arg| arg.default_value("256").help("Most sequences that the measured server ran at a time"))
+)]
 pub struct CheckArgs {
     /// Requests of one run (arrival_ms, input_tokens, output_tokens, ttft_ms, e2e_ms), or closed-loop runs (input_tokens,
     /// output_tokens, concurrency, ttft_ms, tpot_ms, and optionally model, gpu, weights, tp)
     table: PathBuf,
-    /// GPUs of the node
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u8).range(1..))]
+    #[arg(from_node = "tensor-parallel-size", help = "GPUs of the node")]
     tensor_parallel_size: u8,
-    /// Token budget of a step
-    #[arg(long, visible_alias = "max-num-batched-tokens", default_value_t = 8192, value_parser = value_parser!(u32).range(1..=65_536))]
-    step_tokens: u32,
     /// Also print each closed-loop run
     #[arg(short, long)]
     verbose: bool,
@@ -43,6 +45,8 @@ pub struct CheckArgs {
     jobs: Option<u16>,
     #[command(flatten)]
     nodes: NodeArgs,
+    #[command(flatten, next_help_heading = "Simulated nodes")]
+    step: StepFlags,
 }
 
 /// Milliseconds.
@@ -92,8 +96,8 @@ fn times(record: &Record) -> Times {
 impl CheckArgs {
     /// The measured servers had no host tier, unless a flag says so.
     fn setup(&self, nodes: &NodeArgs, tensor: usize) -> Result<Setup> {
-        let mut setup = nodes.setup(&Slo::default())?;
-        setup.decode = Pool::new(1, Parallel::new(tensor, 1, false), self.step_tokens);
+        let mut setup = nodes.setup(&Slo::default(), self.step)?;
+        setup.decode.parallel = Parallel::new(tensor, 1, false);
         setup.host_bytes.get_or_insert(0);
         Ok(setup)
     }
@@ -136,7 +140,6 @@ impl CheckArgs {
             nodes.weights = weights.parse()?;
             nodes.kv_dtype = if nodes.weights == Precision::Fp8 { KvCacheDtype::Fp8 } else { nodes.kv_dtype };
         }
-        nodes.max_num_seqs = nodes.max_num_seqs.max(users);
         let tensor =
             if table.find(&["tp"])?.is_some() { count(table, row, "tp")? as usize } else { self.tensor_parallel_size.into() };
         let engine = cell(table, row, "engine")?.unwrap_or_default();
@@ -148,7 +151,8 @@ impl CheckArgs {
 
     /// The steady state: each user's second request, between the burst at the start and the drain at the end. `None` if it does not fit.
     fn simulate_loop(&self, run: &ClosedLoop) -> Result<Option<Times>> {
-        let (setup, users) = (self.setup(&run.nodes, run.tensor)?, run.users as usize);
+        let (mut setup, users) = (self.setup(&run.nodes, run.tensor)?, run.users as usize);
+        setup.sequences_max = setup.sequences_max.max(run.users);
         let Ok(mut simulator) = Simulator::new(setup) else { return Ok(None) };
         let (plan, mut left) = (plan(std::iter::repeat_n((0.0, run.tokens), 4 * users), Some(run.users))?, users);
         let records = Replay::new(&mut simulator, &plan, &Options { speed: 1.0, ..Options::default() }).run(|record| {

@@ -1,10 +1,11 @@
-//! The flags that describe simulated nodes. Where a node has the flag too, it has the same name.
+//! The flags that describe simulated nodes. Those that a node has too are its own declarations.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use bytesize::ByteSize;
-use clap::{Args, value_parser};
+use clap::Args;
 use millload::plan::Slo;
-use millrace_core::layout::KvCacheDtype;
+use millrace_core::layout::{KvCacheDtype, KvDtype};
+use millrace_options::{FromNode, StepFlags};
 use millrace_simulator::Setup;
 use millrace_timing::{Device, Model, Precision};
 
@@ -20,29 +21,21 @@ pub struct NodeArgs {
     /// Format of the model's matrices: bf16 or fp8
     #[arg(long, default_value = "bf16")]
     pub weights: Precision,
-    /// Data type of the KV cache: bf16 or fp8
-    #[arg(long, visible_alias = "kv-cache-dtype", default_value = "bf16", value_name = "TYPE")]
+    #[arg(from_node = "kv-dtype", default_value = "bf16", help = "Data type of the KV cache: bf16 or fp8")]
     pub kv_dtype: KvCacheDtype,
-    /// Tokens per KV block: 16, 32, 64 or 128. Small blocks simulate more slowly
-    #[arg(long, visible_alias = "block-size", default_value_t = 64, value_parser = block_tokens)]
+    #[arg(from_node = "block-tokens", default_value = "64")]
+    #[arg(help = "Tokens per KV block: 16, 32, 64 or 128. Small blocks simulate more slowly")]
     pub block_tokens: u16,
-    /// Most sequences that run on a node at a time
-    #[arg(long, default_value_t = 256, value_name = "N", value_parser = value_parser!(u32).range(1..=4096))]
-    pub max_num_seqs: u32,
-    /// Share of a GPU's memory for weights, activations and the KV pool
-    #[arg(long, default_value_t = 0.9, value_name = "SHARE", value_parser = share)]
-    pub gpu_memory_utilization: f64,
-    /// Blocks of a node's KV pool on its GPUs [default: from their memory]
-    #[arg(long, visible_alias = "num-gpu-blocks-override", value_parser = value_parser!(u32).range(2..=4_194_304))]
+    #[arg(from_node = "gpu-memory-utilization")]
+    gpu_memory_utilization: Option<f64>,
+    #[arg(from_node = "kv-blocks", default_value = None)]
     pub kv_blocks: Option<u32>,
-    /// A node's host memory for KV, including a copy of the GPUs' pool; 0 for no host tier [default: twice that pool]
-    #[arg(long, value_name = "SIZE")]
+    #[arg(from_node = "kv-host-size")]
+    #[arg(help = "A node's host memory for KV, including a copy of the GPUs' pool; 0 for no host tier [default: twice that pool]")]
     pub kv_host_size: Option<ByteSize>,
-    /// Each node's disk tier
-    #[arg(long, value_name = "SIZE")]
+    #[arg(from_node = "kv-disk-size", help = "Each node's disk tier")]
     pub kv_disk_size: Option<ByteSize>,
-    /// Shared storage for all nodes together
-    #[arg(long, value_name = "SIZE")]
+    #[arg(from_node = "kv-shared-size", help = "Shared storage for all nodes together")]
     pub kv_shared_size: Option<ByteSize>,
     /// A node's bandwidth to its disk, and to shared storage, in gigabits a second
     #[arg(long, default_value_t = 40.0, value_name = "GBPS", value_parser = positive)]
@@ -59,8 +52,9 @@ pub struct NodeArgs {
 }
 
 impl NodeArgs {
-    /// A cluster of such nodes that is told of `slo`. The caller sets its pools.
-    pub fn setup(&self, slo: &Slo) -> Result<Setup> {
+    /// A cluster of such nodes that is told of `slo`. The caller sets the replicas and ranks of its pools.
+    pub fn setup(&self, slo: &Slo, step: StepFlags) -> Result<Setup> {
+        ensure!(self.kv_dtype != KvDtype::Int8.into(), "a GPU does not keep int8 KV; use --kv-dtype bf16 or fp8");
         let model = Model::open(&self.model, self.kv_dtype, self.block_tokens)?.with_weights(self.weights);
         let mut setup = Setup::new(model, Device::open(&self.device)?);
         let between_tokens = slo.tpot_ms.into_iter().chain(slo.gap_ms).reduce(f64::min);
@@ -70,7 +64,8 @@ impl NodeArgs {
             }
         }
         setup.settings.extend(self.settings.iter().cloned());
-        (setup.sequences_max, setup.gpu_memory_utilization) = (self.max_num_seqs, self.gpu_memory_utilization);
+        setup.size_steps(step);
+        setup.gpu_memory_utilization = self.gpu_memory_utilization.unwrap_or(setup.gpu_memory_utilization);
         (setup.device_blocks, setup.host_bytes) = (self.kv_blocks, self.kv_host_size.map(|size| size.as_u64()));
         [setup.disk_bytes, setup.shared_bytes] =
             [self.kv_disk_size, self.kv_shared_size].map(|size| size.unwrap_or_default().as_u64());
@@ -90,10 +85,6 @@ pub fn share(text: &str) -> Result<f64, String> {
 
 pub fn seconds(text: &str) -> Result<f64, String> {
     text.parse().ok().filter(|seconds| (0.0..=1e7).contains(seconds)).ok_or_else(|| "expected seconds from 0 to 1e7".into())
-}
-
-fn block_tokens(text: &str) -> Result<u16, String> {
-    text.parse().ok().filter(|tokens| [16, 32, 64, 128].contains(tokens)).ok_or_else(|| "expected 16, 32, 64 or 128".into())
 }
 
 fn setting(text: &str) -> Result<(String, String), String> {

@@ -11,6 +11,7 @@ use millload::record::Record;
 use millload::summary::{Summary, good, summarise};
 use millrace_core::cluster::NODES_MAX;
 use millrace_core::route::policy::Policy;
+use millrace_options::StepFlags;
 use millrace_simulator::{Pool, Setup, Simulator};
 
 use super::replay::{Options, Replay};
@@ -43,6 +44,8 @@ pub struct Family {
     pub mode: Mode,
     pub prefill: Pool,
     pub decode: Pool,
+    /// The flags that gave the pools their token budget.
+    pub step: StepFlags,
 }
 
 /// One simulated run.
@@ -70,12 +73,19 @@ impl Family {
         self
     }
 
+    /// With another budget on the decode nodes, if `step` states one.
+    pub fn with_step(mut self, step: StepFlags) -> Self {
+        self.decode.step_tokens = step.max_num_batched_tokens.or(step.step_tokens).unwrap_or(self.decode.step_tokens);
+        Self { step, ..self }
+    }
+
     pub const fn devices(&self) -> u32 {
         self.prefill.devices() + self.decode.devices()
     }
 
     pub fn setup(&self, base: &Setup) -> Setup {
         let mut setup = base.clone();
+        setup.size_steps(self.step);
         (setup.prefill, setup.decode, setup.pins_roles) = (self.prefill, self.decode, self.mode != Mode::Elastic);
         setup.policy = if self.mode == Mode::Disaggregated { Policy::Split } else { Policy::Auto };
         setup

@@ -9,6 +9,7 @@ use millload::report::svg::{bars, escape};
 use millload::report::text::{ms, percent};
 use millload::summary::Summary;
 use millrace_files::escape::terminal;
+use millrace_options::defaults::HOST_POOL_RATIO;
 use millrace_simulator::Pool;
 use millrace_timing::Precision;
 use serde_json::{Value, json};
@@ -160,7 +161,7 @@ impl<'a> Recommendation<'a> {
 
     /// Values for the chart's two pools, which hold for each of its models.
     fn helm_values(&self, Trial { layout, .. }: &Trial) -> String {
-        let nodes = self.nodes;
+        let (nodes, setup) = (self.nodes, layout.setup(self.search.base));
         let mut out = format!("# {}\n# {}\n", terminal(&self.question()), self.answer());
         let _ = write!(
             out,
@@ -180,21 +181,23 @@ impl<'a> Recommendation<'a> {
         for (key, pool) in [("prefill", layout.prefill), ("decode", layout.decode)] {
             let (tensor, stages) = (pool.parallel.tensor, pool.parallel.pipeline);
             let _ = writeln!(out, "{key}:\n  replicas: {}\n  gpu: true\n  tensorParallelSize: {tensor}", pool.replicas);
-            let _ =
-                writeln!(out, "  pipelineParallelSize: {stages}\n  nnodes: {stages}\n  maxNumBatchedTokens: {}", pool.step_tokens);
-            let _ = writeln!(out, "  gpuMemoryUtilization: {}", nodes.gpu_memory_utilization);
+            let _ = writeln!(out, "  pipelineParallelSize: {stages}\n  nnodes: {stages}");
+            let _ = writeln!(out, "  gpuMemoryUtilization: {}", setup.gpu_memory_utilization);
             let block_bytes = self.search.base.model.layout.block_bytes() as u64;
             let mib = |bytes: u64| format!("{}MiB", bytes.div_ceil(1 << 20));
-            let device_bytes = self.search.base.device_tokens(&pool).unwrap_or(0)
-                / u64::from(self.search.base.model.layout.block_tokens)
-                * block_bytes;
+            let device_bytes =
+                setup.device_tokens(&pool).unwrap_or(0) / u64::from(self.search.base.model.layout.block_tokens) * block_bytes;
             // The chart's default memory limit would leave less than was simulated.
-            let host_bytes = nodes.kv_host_size.map_or(2 * device_bytes, |size| size.as_u64().max(device_bytes));
+            let host_bytes = nodes.kv_host_size.map_or(HOST_POOL_RATIO * device_bytes, |size| size.as_u64().max(device_bytes));
             let _ = writeln!(out, "  kvHostSize: {}", mib(host_bytes));
             nodes.kv_blocks.iter().for_each(|_| _ = writeln!(out, "  kvCacheSize: {}", mib(device_bytes)));
             nodes.kv_disk_size.iter().for_each(|size| _ = writeln!(out, "  kvDisk: {{size: {}}}", mib(size.as_u64())));
             let _ = writeln!(out, "  pinRole: {}", layout.mode != Mode::Elastic);
-            let _ = writeln!(out, "  extraArgs: [--max-num-seqs={}]", nodes.max_num_seqs);
+            let (tokens, sequences) = (pool.step_tokens, setup.sequences_max);
+            let _ = match layout.step.max_num_batched_tokens {
+                Some(_) => writeln!(out, "  maxNumBatchedTokens: {tokens}\n  extraArgs: [--max-num-seqs={sequences}]"),
+                None => writeln!(out, "  extraArgs: [--step-tokens={tokens}, --max-num-seqs={sequences}]"),
+            };
         }
         if let Some(size) = nodes.kv_shared_size {
             let _ = writeln!(out, "kvShared:\n  # Add its volume.\n  size: {}MiB", size.as_u64() >> 20);

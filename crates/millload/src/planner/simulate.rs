@@ -15,6 +15,7 @@ use millload::summary::{About, Summary, summarise};
 use millrace_checkpoint::spec::Parallel;
 use millrace_core::cluster::{NodeState, TenantSetting};
 use millrace_core::route::policy::Policy;
+use millrace_options::{FromNode, StepFlags};
 use millrace_simulator::{Fault, NodeStats, Pool, Setup, Simulator};
 
 use super::flags::NodeArgs;
@@ -42,18 +43,13 @@ pub struct SimulateArgs {
     /// Decode nodes
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u32).range(..=1024), help_heading = "Layout")]
     decode: u32,
-    /// GPUs that share each layer of a node
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u8).range(1..), help_heading = "Layout")]
+    #[arg(from_node = "tensor-parallel-size", help = "GPUs that share each layer of a node", help_heading = "Layout")]
     tensor_parallel_size: u8,
     /// The same for prefill nodes, if it differs
     #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..), help_heading = "Layout")]
     prefill_tensor_parallel_size: Option<u8>,
-    /// Pipeline stages of a node
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u8).range(1..), help_heading = "Layout")]
+    #[arg(from_node = "pipeline-parallel-size", help_heading = "Layout")]
     pipeline_parallel_size: u8,
-    /// Token budget of a step
-    #[arg(long, visible_alias = "max-num-batched-tokens", default_value_t = 8192, value_parser = value_parser!(u32).range(1..=65_536), help_heading = "Layout")]
-    step_tokens: u32,
     /// Routing policy: auto, cache, round-robin, least-loaded, split or whole
     #[arg(long, default_value = "auto", value_name = "POLICY", value_parser = policy, help_heading = "Layout")]
     route: Policy,
@@ -74,6 +70,8 @@ pub struct SimulateArgs {
     faults: Option<String>,
     #[command(flatten)]
     nodes: NodeArgs,
+    #[command(flatten, next_help_heading = "Simulated nodes")]
+    step: StepFlags,
 }
 
 fn policy(word: &str) -> Result<Policy, String> {
@@ -88,9 +86,10 @@ fn weight(text: &str) -> Result<(String, u32), String> {
 
 impl SimulateArgs {
     fn setup(&self) -> Result<Setup> {
-        let mut setup = self.nodes.setup(&self.workload.slo)?;
+        let mut setup = self.nodes.setup(&self.workload.slo, self.step)?;
+        let step_tokens = setup.decode.step_tokens;
         let pool = |replicas, tensor: u8| {
-            Pool::new(replicas, Parallel::new(tensor.into(), self.pipeline_parallel_size.into(), false), self.step_tokens)
+            Pool::new(replicas, Parallel::new(tensor.into(), self.pipeline_parallel_size.into(), false), step_tokens)
         };
         setup.prefill = pool(self.prefill, self.prefill_tensor_parallel_size.unwrap_or(self.tensor_parallel_size));
         setup.decode = pool(self.decode, self.tensor_parallel_size);

@@ -7,6 +7,7 @@ use clap::{Args, value_parser};
 use millload::command::Verdict;
 use millload::plan::{Plan, Slo};
 use millrace_checkpoint::spec::Parallel;
+use millrace_options::{FromNode, StepFlags};
 use millrace_simulator::{Pool, Setup};
 
 use super::flags::{NodeArgs, share};
@@ -43,13 +44,17 @@ pub struct SizeArgs {
     /// Modes to try
     #[arg(long, value_enum, value_delimiter = ',', default_value = "elastic,aggregated,disaggregated")]
     modes: Vec<Mode>,
-    /// Sizes to try, such as 2,4,8 [default: the two smallest that hold the longest request]
-    #[arg(long, value_delimiter = ',', value_name = "N", value_parser = value_parser!(u8).range(1..))]
+    #[arg(from_node = "tensor-parallel-size", value_delimiter = ',', default_value = None)]
+    #[arg(help = "Sizes to try, such as 2,4,8 [default: the two smallest that hold the longest request]")]
     tensor_parallel_size: Vec<u8>,
-    /// Token budgets of a step to try on aggregated nodes; the other modes take the largest
-    #[arg(long, visible_alias = "max-num-batched-tokens", value_delimiter = ',', default_value = "8192")]
-    #[arg(value_parser = value_parser!(u32).range(1..=65_536))]
+    #[arg(from_node = "step-tokens", value_delimiter = ',', default_value = None)]
+    #[arg(help = "Token budgets of a step to try on aggregated nodes; the other modes take the largest [default: the GPU's]")]
     step_tokens: Vec<u32>,
+    #[arg(from_node = "max-num-batched-tokens", value_delimiter = ',', conflicts_with = "step_tokens")]
+    #[arg(help = "The same, as budgets of every step: no prompt exceeds them, even while nothing decodes")]
+    max_num_batched_tokens: Vec<u32>,
+    #[arg(from_node = "max-num-seqs", default_value = None)]
+    max_num_seqs: Option<u32>,
     /// Simulations that run at a time [default: one for each CPU]
     #[arg(short, long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     jobs: Option<u16>,
@@ -58,7 +63,7 @@ pub struct SizeArgs {
 }
 
 pub fn main(args: &SizeArgs) -> Result<Verdict> {
-    let (plan, base) = (args.workload.plan()?, args.nodes.setup(&args.workload.slo)?);
+    let (plan, base) = (args.workload.plan()?, args.nodes.setup(&args.workload.slo, args.largest_step())?);
     let has_slo = args.workload.slo != Slo::default() || plan.header.classes.iter().any(|class| class.slo != Slo::default());
     ensure!(has_slo, "give an SLO, such as --slo ttft=2s,tpot=30ms");
     let search = Search { base: &base, plan: &plan, workload: &args.workload, attainment: args.attainment };
@@ -84,10 +89,27 @@ pub fn main(args: &SizeArgs) -> Result<Verdict> {
 }
 
 impl SizeArgs {
+    /// The flags of a node with each budget to try.
+    fn steps(&self) -> Vec<StepFlags> {
+        let step = |step_tokens, max_num_batched_tokens| {
+            let mut flags = StepFlags::default();
+            (flags.step_tokens, flags.max_num_batched_tokens) = (step_tokens, max_num_batched_tokens);
+            flags.max_num_seqs = self.max_num_seqs;
+            flags
+        };
+        let while_decoding = self.step_tokens.iter().map(|tokens| step(Some(*tokens), None));
+        let steps: Vec<_> =
+            while_decoding.chain(self.max_num_batched_tokens.iter().map(|tokens| step(None, Some(*tokens)))).collect();
+        if steps.is_empty() { vec![step(None, None)] } else { steps }
+    }
+
+    fn largest_step(&self) -> StepFlags {
+        self.steps().into_iter().max_by_key(|step| step.step_tokens.or(step.max_num_batched_tokens)).unwrap_or_default()
+    }
+
     /// One pool for each parallel size to try.
     fn pools(&self, base: &Setup, plan: &Plan) -> Result<Vec<Pool>> {
-        let step_tokens = self.step_tokens.iter().copied().max().unwrap_or(1);
-        let pool = |(tensor, stages)| Pool::new(0, Parallel::new(tensor, stages, false), step_tokens);
+        let pool = |(tensor, stages)| Pool::new(0, Parallel::new(tensor, stages, false), base.decode.step_tokens);
         if !self.tensor_parallel_size.is_empty() {
             let given = self.tensor_parallel_size.iter().map(|tensor| pool((usize::from(*tensor), 1)));
             return given.map(|pool| Ok(base.device_tokens(&pool).map(|_| pool)?)).collect();
@@ -108,12 +130,10 @@ impl SizeArgs {
     fn families(&self, pools: &[Pool]) -> Vec<Family> {
         let mut families = Vec::new();
         for (&mode, &decode) in self.modes.iter().flat_map(|mode| pools.iter().map(move |pool| (mode, pool))) {
-            let family = Family { mode, prefill: decode, decode };
+            let family = Family { mode, prefill: decode, decode, step: self.largest_step() };
             match mode {
                 Mode::Elastic => families.push(family),
-                Mode::Aggregated => families.extend(
-                    self.step_tokens.iter().map(|tokens| Family { decode: Pool::new(0, decode.parallel, *tokens), ..family }),
-                ),
+                Mode::Aggregated => families.extend(self.steps().into_iter().map(|step| family.with_step(step))),
                 Mode::Disaggregated | Mode::Pinned => families.extend(pools.iter().map(|&prefill| Family { prefill, ..family })),
             }
         }

@@ -80,6 +80,33 @@ fn the_recommended_size_meets_the_slo_and_one_node_less_does_not() {
 }
 
 #[test]
+fn the_recommended_values_have_the_step_that_was_simulated() {
+    let dir = with_trace();
+    for (flags, step) in [
+        ("--device h100", "extraArgs: [--step-tokens=8192, --max-num-seqs=1024]"),
+        ("--device a100", "extraArgs: [--step-tokens=2048, --max-num-seqs=256]"),
+        ("--step-tokens 512", "extraArgs: [--step-tokens=512, --max-num-seqs=512]"),
+        ("--max-num-batched-tokens 4K --max-num-seqs 8", "maxNumBatchedTokens: 4096\n  extraArgs: [--max-num-seqs=8]"),
+    ] {
+        run(&dir, 0, &format!("size --slo ttft=60s --modes aggregated {flags} --tensor-parallel-size 1 trace.jsonl"));
+        let values = fs::read_to_string(dir.path().join("sizing/values.yaml")).unwrap();
+        assert!(values.split_once("\ndecode:").unwrap().1.contains(step), "{flags}: {values}");
+    }
+}
+
+#[test]
+fn simulated_steps_follow_the_device_and_the_flags_as_on_a_node() {
+    let dir = with_trace();
+    let records = |flags: &str| {
+        run(&dir, 0, &format!("simulate trace.jsonl --device a100 {flags}"));
+        Results::load(&dir.path().join("results")).unwrap().records
+    };
+    let default = records("--decode 1");
+    assert!(default == records("--step-tokens 2048 --max-num-seqs 256") && default != records("--step-tokens 8192"));
+    assert!(records("--step-tokens 256") != records("--max-num-batched-tokens 256"), "only the first lets a prompt exceed it");
+}
+
+#[test]
 fn the_rate_found_for_given_gpus_is_their_limit() {
     let (dir, slo) = (with_trace(), "--slo ttft=100ms");
     run(&dir, 0, &format!("size trace.jsonl {slo} --devices 1"));
@@ -119,6 +146,7 @@ fn bad_input_is_refused_with_its_cause() {
         ("simulate absent.jsonl", "absent.jsonl"),
         ("simulate trace.jsonl --model llama-70b", "raise --tensor-parallel-size"),
         ("simulate trace.jsonl --device tpu", "none of h100"),
+        ("simulate trace.jsonl --kv-dtype int8", "does not keep int8"),
         ("simulate trace.jsonl --decode 0", "not 0"),
         ("simulate trace.jsonl --speed 0", "--speed"),
         ("simulate trace.jsonl --warm-up 60", "leaves no request"),

@@ -1,4 +1,4 @@
-//! The released way to open a model without sizing its KV pool.
+//! Released methods of [`ComputeArgs`].
 #![allow(deprecated)]
 
 use super::ComputeArgs;
@@ -7,6 +7,12 @@ use crate::open::{ModelOptions, Opened};
 use crate::pool_size::PoolError;
 
 impl ComputeArgs {
+    /// [`Self::default_step`] as `(step tokens, sequences)`.
+    #[must_use]
+    pub fn gpu_step_defaults(&self) -> Option<(u32, u32)> {
+        self.default_step().map(|step| (step.tokens, step.sequences))
+    }
+
     /// As [`Self::open_sized`], with exactly [`ModelOptions::slots`] blocks, no check against the memory limit and no warm-up.
     ///
     /// # Errors

@@ -19,7 +19,7 @@ use tch::Device;
 
 use crate::device::probe::Probe;
 use crate::engine::{BackendChoice, Source};
-use crate::fast_paths::{FastPathArgs, FastPaths};
+use crate::fast_paths::FastPaths;
 use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings, device, open};
 
 /// The first argument by which a node's program is asked for this.
@@ -48,7 +48,7 @@ struct Args {
     #[arg(long, value_parser = clap::value_parser!(u16).range(2..), conflicts_with = "model")]
     layers: Option<u16>,
     #[command(flatten)]
-    fast_paths: FastPathArgs,
+    fast_paths: millrace_options::FastPathFlags,
 }
 
 /// The device, and the fast paths that it uses.
@@ -94,7 +94,7 @@ pub fn run_if_asked() -> Option<ExitCode> {
 }
 
 fn run(args: &Args, report: &mut Report) -> Outcome {
-    let asked = Target { device: args.device.open()?, paths: args.fast_paths.paths() };
+    let asked = Target { device: args.device.open()?, paths: FastPaths::from(&args.fast_paths) };
     device::check_mock_driver(asked.device, asked.paths)?;
     report.facts["device"] = asked.describe()?;
     println!("device {}: {}", args.device, report.facts["device"]["name"].as_str().unwrap_or_default());

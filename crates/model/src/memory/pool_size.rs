@@ -5,13 +5,12 @@
 mod device;
 
 use bytesize::{ByteSize, MIB};
-use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command};
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::ParallelError;
 use millrace_core::engine::EngineError;
 use millrace_core::layout::KvLayout;
 use millrace_kernels::slab::{CELL_ALIGN, SLAB_CELLS_MAX, SlabShape};
+pub use millrace_options::PoolSize;
 
 pub(crate) use self::device::{CUDA_BYTES, DeviceBudget, DeviceSize, Pools, weight_bytes};
 use crate::ModelError;
@@ -28,20 +27,6 @@ const PAGE_OVERHEAD_BYTES: u64 = 128;
 /// The range of `--kv-blocks`.
 const BLOCKS_MIN: u64 = millrace_checkpoint::spec::GpuNeeds::BLOCKS_MIN;
 const BLOCKS_MAX: u64 = 1 << 22;
-
-/// How the size of the pool was given. Flatten it into a command that has `--kv-blocks`, before the field that takes that flag.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum PoolSize {
-    /// No flag: the default of `--kv-blocks`, or less if that does not fit. On a GPU, what its memory allows.
-    Unstated,
-    /// `--kv-blocks N`.
-    Blocks,
-    /// `--kv-cache-size SIZE`, rounded down to whole blocks, or to pages for a model with sliding windows.
-    Bytes(u64),
-    /// `--kv-cache-size auto`.
-    Auto,
-}
 
 /// Why a model cannot be opened with the requested pool.
 #[derive(Debug, thiserror::Error)]
@@ -206,8 +191,8 @@ impl Budget {
                 tracing::warn!("--kv-cache-size auto needs a cgroup memory limit; using the default size");
                 return self.blocks(PoolSize::Unstated, flag_blocks);
             }
-            PoolSize::Unstated if default_blocks <= blocks_fit => default_blocks,
-            PoolSize::Unstated => {
+            _ if default_blocks <= blocks_fit => default_blocks,
+            _ => {
                 tracing::warn!(default_blocks, blocks_fit, "the default KV pool does not fit in memory; shrinking it");
                 auto
             }
@@ -245,41 +230,6 @@ impl Budget {
     }
 }
 
-// Not derived, because a derived struct cannot tell `--kv-blocks 2048` from the default.
-impl clap::Args for PoolSize {
-    fn augment_args(command: Command) -> Command {
-        let help =
-            "Size of the KV pool, such as 512MiB or 4GB; `auto` derives it from the cgroup memory limit, or from the GPU's memory";
-        let arg = Arg::new("kv_cache_size").long("kv-cache-size").value_name("SIZE|auto").help(help);
-        command.arg(arg.value_parser(parse).conflicts_with("kv_blocks"))
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        Self::augment_args(command)
-    }
-}
-
-impl clap::FromArgMatches for PoolSize {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let unstated = matches.value_source("kv_blocks") == Some(ValueSource::DefaultValue);
-        Ok(matches.get_one("kv_cache_size").copied().unwrap_or(if unstated { Self::Unstated } else { Self::Blocks }))
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        Self::from_arg_matches(matches).map(|size| *self = size)
-    }
-}
-
-fn parse(text: &str) -> Result<PoolSize, &'static str> {
-    match text.trim() {
-        auto if auto.eq_ignore_ascii_case("auto") => Ok(PoolSize::Auto),
-        size => size
-            .parse()
-            .map(|ByteSize(bytes)| PoolSize::Bytes(bytes))
-            .map_err(|_| "expected `auto` or a size such as 512MiB or 4GB"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use millrace_core::layout::{KvDtype, KvParts};
@@ -291,15 +241,6 @@ mod tests {
         let layout =
             KvLayout { layers: 16, parts: KvParts::KeysValues, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
         Budget { layout, weight_bytes: Some(300 * MIB), limit_bytes: limit_mib * MIB, contained: true, block_growth: 1 }
-    }
-
-    #[test]
-    fn sizes_take_binary_decimal_and_kubernetes_units() {
-        for (text, bytes) in [("512MiB", 512 * MIB), ("512Mi", 512 * MIB), ("1.5 gib", 1536 * MIB), ("2MB", 2_000_000), ("77", 77)]
-        {
-            assert_eq!(parse(text), Ok(PoolSize::Bytes(bytes)));
-        }
-        assert!(["", "-1GiB", "GiB", "50%", "1,5GiB"].iter().all(|text| parse(text).is_err()));
     }
 
     #[test]

@@ -26,45 +26,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use clap::{Args, value_parser};
 use millrace_checkpoint::spec::{Parallel, Rank};
 use millrace_core::message::Ranks;
+use millrace_options::ParallelFlags;
 
 pub(crate) use self::leader::{Gathered, Leader};
 use crate::DeviceChoice;
 
 /// Set for the processes that a node starts. It holds their rank.
 const RANK_VARIABLE: &str = "MILLRACE_INTERNAL_RANK";
-
-/// How a model is split.
-#[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct ParallelArgs {
-    /// Split each layer over this many ranks, one process and one device each; with --device cuda:N they take cuda:N, cuda:N+1, ...
-    #[arg(long, env = "MILLRACE_TENSOR_PARALLEL_SIZE", default_value_t = 1, value_name = "N")]
-    #[arg(value_parser = value_parser!(u8).range(1..=64))]
-    tensor_parallel_size: u8,
-    /// Split the layers into this many pipeline stages, each with --tensor-parallel-size ranks
-    #[arg(long, env = "MILLRACE_PIPELINE_PARALLEL_SIZE", default_value_t = 1, value_name = "N")]
-    #[arg(value_parser = value_parser!(u8).range(1..=16))]
-    pipeline_parallel_size: u8,
-    /// Give each tensor-parallel rank whole experts instead of a slice of every expert
-    #[arg(long, env = "MILLRACE_ENABLE_EXPERT_PARALLEL")]
-    enable_expert_parallel: bool,
-    /// End the node when one of its ranks has been silent for this long
-    #[arg(long, env = "MILLRACE_RANK_TIMEOUT", default_value_t = 5, value_name = "SECONDS")]
-    #[arg(value_parser = value_parser!(u16).range(1..=3600))]
-    rank_timeout: u16,
-}
-
-impl ParallelArgs {
-    /// `None` for a single rank on a single host.
-    pub(crate) fn topology(self, hosts: &Hosts) -> Option<Topology> {
-        let (tensor, pipeline) = (self.tensor_parallel_size.into(), self.pipeline_parallel_size.into());
-        let parallel = Parallel::new(tensor, pipeline, self.enable_expert_parallel);
-        let timeout = Duration::from_secs(self.rank_timeout.into());
-        (parallel.world() > 1 || hosts.count > 1).then(|| Topology { parallel, hosts: hosts.clone(), timeout })
-    }
-}
 
 /// Gives an authenticated stream to another host, and this host's address on it.
 type Connect = dyn Fn() -> io::Result<(UnixStream, IpAddr)> + Send + Sync;
@@ -116,6 +86,14 @@ pub(crate) struct Topology {
 }
 
 impl Topology {
+    /// `None` for a single rank on a single host.
+    pub(crate) fn new(flags: ParallelFlags, hosts: &Hosts) -> Option<Self> {
+        let (tensor, pipeline) = (flags.tensor_parallel_size.into(), flags.pipeline_parallel_size.into());
+        let parallel = Parallel::new(tensor, pipeline, flags.enable_expert_parallel);
+        let timeout = Duration::from_secs(flags.rank_timeout.into());
+        (parallel.world() > 1 || hosts.count > 1).then(|| Self { parallel, hosts: hosts.clone(), timeout })
+    }
+
     pub(crate) fn check(&self) -> Result<(), String> {
         let (ranks, hosts) = (self.parallel.world(), self.hosts.count);
         match ranks.is_multiple_of(hosts) {

@@ -9,14 +9,13 @@ use millrace_checkpoint::{Checkpoint, CheckpointError};
 use millrace_core::engine::{DraftRequest, EngineError, RowOutput, StepRow};
 use millrace_core::ids::{AttemptId, Slot, TokenId};
 use millrace_core::speculate::{DRAFT_CONTEXT_MAX, DRAFT_MODEL_SEQUENCES_MAX};
+use millrace_options::DRAFT_TOKENS_MAX;
 
 use crate::backend::{Row, Sample};
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::FastPaths;
 use crate::{Compute, ModelEngine, ModelError, Settings, Switch, cpu, pool_size, sampler};
 
-/// Most draft tokens of a sequence in one step.
-pub(crate) const DRAFT_TOKENS_MAX: usize = 63;
 /// Tokens of context that are computed in one step, which bounds the pause between two tokens of a stream.
 const CHUNK_TOKENS: usize = 128;
 /// Drafting stops when the draft model's own probability of the whole draft falls below this.

@@ -18,7 +18,7 @@ use millrace_net::address::HostPort;
 use millrace_net::args::{literal_replicas, parse_block_tokens, parse_data_connections, parse_replica, parse_replica_host};
 use tokio::sync::watch;
 
-use super::args::{NodeFlags, TierOptions};
+use super::args::{NodeFlags, TierOptions, bind, config};
 use super::hosts::HostFlags;
 use super::process::{Opened, run_node};
 use super::{Config, Parts, storage};
@@ -29,12 +29,12 @@ use crate::telemetry::LogFormat;
 
 /// Runs a node until it is told to stop; see [`run_node`].
 pub fn run(role: Role, args: &NodeArgs, open: impl FnOnce() -> Result<Opened> + Send) -> ExitCode {
-    run_node(role, &args.flags(), &HostFlags::ONE, |_| open())
+    run_node(role, &args.flags(), &HostFlags::default(), |_| open())
 }
 
 /// [`run`] for the full command line.
 pub fn run_cli(role: Role, cli: &NodeCli, open: impl FnOnce() -> Result<Opened> + Send) -> ExitCode {
-    run_node(role, &cli.clone().into_flags(), &HostFlags::ONE, |_| open())
+    run_node(role, &cli.clone().into_flags(), &HostFlags::default(), |_| open())
 }
 
 /// What a node serves, and whom.
@@ -151,13 +151,13 @@ impl NodeArgs {
     /// # Errors
     /// A port is taken, the certificate is not this node's, or an argument is wrong.
     pub fn bind(&self, role: Role, identity: Identity) -> Result<Endpoint> {
-        self.flags().bind(role, identity)
+        bind(&self.flags(), role, identity)
     }
 
     /// The node's configuration for a model of `positions` tokens of context.
     #[must_use]
     pub fn config(&self, model: ModelIdentity, positions: usize) -> NodeConfig {
-        let Config { model, batch, by_layer, .. } = self.flags().config(model, positions);
+        let Config { model, batch, by_layer, .. } = config(&self.flags(), model, positions);
         let coordinators = self.coordinators.iter().map(|&(id, address)| (ReplicaId(id), address)).collect();
         NodeConfig { advertise: self.advertise, coordinators, model, batch, by_layer }
     }
@@ -203,37 +203,34 @@ pub struct NodeCli {
 impl NodeCli {
     fn into_flags(self) -> NodeFlags {
         let Self { args, options: NodeOptions { health, data_connections, tiers }, advertise, coordinators } = self;
-        NodeFlags {
-            advertise,
-            coordinators,
-            health,
-            data_connections,
-            no_kv_fragments: false,
-            pin_role: false,
-            core_group: None,
-            tiers,
-            name: args.name,
-            cluster: args.cluster,
-            listen: args.listen,
-            lanes_port: args.lanes_port,
-            advertise_lanes_port: args.advertise_lanes_port,
-            certs: args.certs,
-            model: args.model,
-            model_name: args.model_name,
-            dtype: args.dtype,
-            block_tokens: args.block_tokens,
-            kv_blocks: args.kv_blocks,
-            kv_populate: args.kv_populate,
-            step_tokens: args.step_tokens,
-            prompt_step_ms: args.prompt_step_ms,
-            step_timeout: 0,
-            rows: args.rows,
-            waiting: args.waiting,
-            threads: args.threads,
-            hand_over_after_prefill: args.hand_over_after_prefill,
-            exit_with_parent: args.exit_with_parent,
-            log: args.log,
-        }
+        let mut flags = NodeFlags::default();
+        flags.advertise = advertise;
+        flags.coordinators = coordinators;
+        flags.health = health;
+        flags.data_connections = data_connections;
+        flags.tiers = tiers;
+        flags.name = args.name;
+        flags.cluster = args.cluster;
+        flags.listen = args.listen;
+        flags.lanes_port = args.lanes_port;
+        flags.advertise_lanes_port = args.advertise_lanes_port;
+        flags.certs = args.certs;
+        flags.model = args.model;
+        flags.model_name = args.model_name;
+        flags.dtype = args.dtype;
+        flags.block_tokens = args.block_tokens;
+        flags.kv_blocks = args.kv_blocks;
+        flags.kv_populate = args.kv_populate;
+        flags.step_tokens = args.step_tokens;
+        flags.prompt_step_ms = args.prompt_step_ms;
+        flags.step_timeout = 0;
+        flags.rows = args.rows;
+        flags.waiting = args.waiting;
+        flags.threads = args.threads;
+        flags.hand_over_after_prefill = args.hand_over_after_prefill;
+        flags.exit_with_parent = args.exit_with_parent;
+        flags.log = args.log;
+        flags
     }
 }
 
@@ -295,10 +292,9 @@ mod tests {
              --hand-over-after-prefill --exit-with-parent --log json --health 127.0.0.1:11 --data-connections 2 --kv-disk kv"
         );
         for line in [required, &all] {
-            assert_eq!(
-                format!("{:?}", parse::<NodeCli>(line).into_flags()),
-                format!("{:?}", NodeFlags { step_timeout: 0, ..parse(line) })
-            );
+            let mut flags: NodeFlags = parse(line);
+            flags.step_timeout = 0;
+            assert_eq!(format!("{:?}", parse::<NodeCli>(line).into_flags()), format!("{flags:?}"));
         }
     }
 }

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use clap::{Args, value_parser};
 use millrace_net::address::HostPort;
+pub use millrace_options::HostFlags;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -33,42 +33,19 @@ const HANDSHAKES_MAX: usize = 256;
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// The flags of a node that spans several hosts, for `#[command(flatten)]`.
-#[derive(Args, Clone, Debug)]
-#[non_exhaustive]
-pub struct HostFlags {
-    /// Hosts that this node's ranks are spread over; each runs this command with its own --node-rank
-    #[arg(long, env = "MILLRACE_NNODES", default_value_t = 1, value_name = "N", value_parser = value_parser!(u16).range(1..=1024))]
-    pub nnodes: u16,
-    /// This host's index; 0 is the leader, which alone joins the cluster
-    #[arg(long, env = "MILLRACE_NODE_RANK", default_value_t = 0, value_name = "INDEX")]
-    pub node_rank: u16,
-    /// The leader's name or IP address; needed with --nnodes above 1
-    #[arg(long, env = "MILLRACE_MASTER_ADDR", value_name = "HOST")]
-    pub master_addr: Option<String>,
-    /// TCP port on which the leader accepts the other hosts
-    #[arg(long, env = "MILLRACE_MASTER_PORT", default_value_t = 29501, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
-    pub master_port: u16,
-}
-
-impl HostFlags {
-    pub(super) const ONE: Self = Self { nnodes: 1, node_rank: 0, master_addr: None, master_port: 29501 };
-
-    /// `None` on a single host.
-    fn leader(&self) -> Result<Option<HostPort>> {
-        let Self { nnodes, node_rank, master_addr, master_port } = self;
-        ensure!(node_rank < nnodes, "--node-rank {node_rank} must be below --nnodes {nnodes}");
-        if *nnodes == 1 {
-            return Ok(None);
-        }
-        let host = master_addr.as_ref().context("--nnodes above 1 needs --master-addr, the leader's name or IP address")?;
-        let text =
-            host.parse().map_or_else(|_| format!("{host}:{master_port}"), |ip| SocketAddr::new(ip, *master_port).to_string());
-        let leader: HostPort =
-            text.parse().map_err(|error| anyhow!("--master-addr {host}: {error}; give the port in --master-port"))?;
-        ensure!(*node_rank == 0 || !leader.is_unspecified(), "--master-addr {host} is no address that a follower can dial");
-        Ok(Some(leader))
+/// `None` on a single host.
+fn leader(flags: &HostFlags) -> Result<Option<HostPort>> {
+    let HostFlags { nnodes, node_rank, master_addr, master_port, .. } = flags;
+    ensure!(node_rank < nnodes, "--node-rank {node_rank} must be below --nnodes {nnodes}");
+    if *nnodes == 1 {
+        return Ok(None);
     }
+    let host = master_addr.as_ref().context("--nnodes above 1 needs --master-addr, the leader's name or IP address")?;
+    let text = host.parse().map_or_else(|_| format!("{host}:{master_port}"), |ip| SocketAddr::new(ip, *master_port).to_string());
+    let leader: HostPort =
+        text.parse().map_err(|error| anyhow!("--master-addr {host}: {error}; give the port in --master-port"))?;
+    ensure!(*node_rank == 0 || !leader.is_unspecified(), "--master-addr {host} is no address that a follower can dial");
+    Ok(Some(leader))
 }
 
 /// This host's place in its node, and its way to the others.
@@ -93,7 +70,7 @@ impl HostLinks {
     pub(super) async fn open(flags: &HostFlags, identity: &Identity, shutdown: Shutdown) -> Result<Self> {
         let (index, count, me) = (usize::from(flags.node_rank), usize::from(flags.nnodes), identity.me.clone());
         super::follower::stop_with_children(shutdown.clone()).context("signal handlers")?;
-        let way = match flags.leader()? {
+        let way = match leader(flags)? {
             None => Way::Alone,
             Some(leader) if index > 0 => Way::Dial { leader, tls: Arc::new(identity.client_tls(ALPN)?).into(), me },
             Some(leader) => {
@@ -265,8 +242,11 @@ mod tests {
     #[test]
     fn flags_that_contradict_each_other_are_named() {
         let leader = |nnodes, node_rank, host: Option<&str>| {
-            let flags = HostFlags { nnodes, node_rank, master_addr: host.map(str::to_owned), master_port: 7 };
-            flags.leader().map_or_else(|error| error.to_string(), |leader| leader.map(|at| at.to_string()).unwrap_or_default())
+            let mut flags = HostFlags::default();
+            (flags.nnodes, flags.node_rank) = (nnodes, node_rank);
+            (flags.master_addr, flags.master_port) = (host.map(str::to_owned), 7);
+            super::leader(&flags)
+                .map_or_else(|error| error.to_string(), |leader| leader.map(|at| at.to_string()).unwrap_or_default())
         };
         assert_eq!([leader(1, 0, None), leader(2, 1, Some("::1")), leader(2, 0, Some("a.b"))], ["", "[::1]:7", "a.b:7"]);
         assert!(leader(1, 1, None).contains("below --nnodes 1"));

@@ -11,7 +11,7 @@ use millrace_core::message::{ModelIdentity, Role};
 use millrace_kernels::slab::KvSlab;
 use tokio::sync::watch;
 
-use super::args::NodeFlags;
+use super::args::{NodeFlags, bind, config};
 #[allow(deprecated)]
 pub use super::compat::{run, run_cli};
 use super::health::{NodeProbe, Status};
@@ -95,7 +95,7 @@ fn run_to_end(
     // A model takes minutes to load: what else is wrong is said before.
     let (shutdown, status) = (Shutdown::new(), watch::Sender::new(Status::default()));
     let links = runtime.block_on(HostLinks::open(hosts, &identity, shutdown.clone()))?;
-    let endpoint = runtime.block_on(async { args.bind(role, identity) })?;
+    let endpoint = runtime.block_on(async { bind(args, role, identity) })?;
     runtime.block_on(async { shutdown.on_signals() }).context("signal handlers")?;
     let health = runtime.block_on(HealthServer::bind(args.health))?;
     let probe = Arc::new(NodeProbe { name: args.name.clone(), status: status.subscribe(), shutdown: shutdown.clone() });
@@ -109,7 +109,7 @@ fn run_to_end(
     }
     loading.abort();
     let storage = super::storage::Setup::new(&args.tiers, &opened.identity, opened.engine.as_ref())?;
-    let mut config = args.config(opened.identity, opened.positions);
+    let mut config = config(args, opened.identity, opened.positions);
     config.batch.slots = opened.slab.whole_slots().try_into().context("the KV pool has too many blocks")?;
     let result = runtime.block_on(async {
         if args.exit_with_parent {

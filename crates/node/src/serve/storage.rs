@@ -6,7 +6,7 @@
 mod directory;
 mod files;
 pub(super) mod metrics;
-pub(super) mod options;
+mod options;
 #[cfg(test)]
 mod tests;
 
@@ -29,7 +29,7 @@ use millrace_core::tier::{Done, Job, Key, Medium, Opened, Read, Sweep, TierConfi
 use parking_lot::{Condvar, Mutex};
 
 use self::directory::{Buffer, Directory};
-use self::options::TierOptions;
+use super::args::TierOptions;
 use super::event::Event;
 use super::receiving::StreamContext;
 
@@ -51,7 +51,7 @@ impl Setup {
         // Other models keep the records that nodes of release 9a27f77 read.
         let windows = engine.windows();
         let format = if windows.is_some() || engine.has_mixed_pages() { format.packed() } else { format };
-        let mut config = options.config(format.bytes() as u64)?;
+        let mut config = options::config(options, format.bytes() as u64)?;
         config.bare_record_bytes = windows.as_ref().map(|windows| bare_bytes(&format, windows));
         let paths = [(Medium::Disk, &options.kv_disk), (Medium::Shared, &options.kv_shared)];
         let directory = |(medium, path): (Medium, &Option<_>)| match (medium, options.kv_disk_slots) {

@@ -16,6 +16,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("millrace-kernels", &[]),
     ("millrace-checkpoint", &["millrace-core"]),
     ("millrace-net", &["millrace-core"]),
+    ("millrace-options", &["millrace-checkpoint", "millrace-core", "millrace-net"]),
     ("millrace-control", &["millrace-core"]),
     ("millrace-api", &["millrace-checkpoint", "millrace-control", "millrace-core"]),
     ("millrace-proxy", &["millrace-net", "millrace-api"]),
@@ -28,23 +29,35 @@ const EDGES: &[(&str, &[&str])] = &[
             "millrace-files",
             "millrace-log",
             "millrace-net",
+            "millrace-options",
             "millrace-proxy",
         ],
     ),
     ("millrace-log", &[]),
     ("millrace-files", &[]),
-    ("millrace-simulator", &["millrace-checkpoint", "millrace-control", "millrace-core", "millrace-timing"]),
+    ("millrace-simulator", &["millrace-checkpoint", "millrace-control", "millrace-core", "millrace-options", "millrace-timing"]),
     // All but the first are for the program alone: see `the_load_generators_library_uses_no_cluster_code`.
     (
         "millload",
-        &["millrace-files", "millrace-checkpoint", "millrace-control", "millrace-core", "millrace-simulator", "millrace-timing"],
+        &[
+            "millrace-files",
+            "millrace-checkpoint",
+            "millrace-control",
+            "millrace-core",
+            "millrace-options",
+            "millrace-simulator",
+            "millrace-timing",
+        ],
     ),
     ("millrace-timing", &["millrace-checkpoint", "millrace-core"]),
     ("millrace-c10d", &[]),
-    ("millrace-model", &["millrace-c10d", "millrace-core", "millrace-checkpoint", "millrace-kernels", "millrace-timing"]),
-    ("millrace-node", &["millrace-api", "millrace-core", "millrace-kernels", "millrace-net"]),
-    ("prefill-node", &["millrace-core", "millrace-model", "millrace-node"]),
-    ("decode-node", &["millrace-core", "millrace-model", "millrace-node"]),
+    (
+        "millrace-model",
+        &["millrace-c10d", "millrace-core", "millrace-checkpoint", "millrace-kernels", "millrace-options", "millrace-timing"],
+    ),
+    ("millrace-node", &["millrace-api", "millrace-core", "millrace-kernels", "millrace-net", "millrace-options"]),
+    ("prefill-node", &["millrace-core", "millrace-model", "millrace-node", "millrace-options"]),
+    ("decode-node", &["millrace-core", "millrace-model", "millrace-node", "millrace-options"]),
     (
         "coordinator",
         &["millctl", "millrace-api", "millrace-checkpoint", "millrace-control", "millrace-core", "millrace-log", "millrace-net"],
@@ -181,7 +194,7 @@ pub fn code(line: &str) -> &str {
 #[test]
 fn the_load_generators_library_uses_no_cluster_code() {
     let (library, planner) = (Path::new("crates/millload/src"), Path::new("crates/millload/src/planner"));
-    let crates = ["checkpoint", "control", "core", "simulator", "timing"].map(|name| format!("millrace_{name}::"));
+    let crates = ["checkpoint", "control", "core", "options", "simulator", "timing"].map(|name| format!("millrace_{name}::"));
     for (path, text) in sources().into_iter().filter(|(path, _)| path.starts_with(library) && !path.starts_with(planner)) {
         assert!(!crates.iter().any(|name| text.contains(name)), "{}", path.display());
         assert!(!text.contains("mod planner") || path.ends_with("main.rs"), "{}", path.display());

@@ -3,28 +3,29 @@
 //! What a model needs besides its pool is in [`GpuNeeds`]: its weights, and the largest step as `probe` has measured it.
 
 use bytesize::ByteSize;
-use clap::Args;
 use millrace_checkpoint::spec::GpuNeeds;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 use millrace_core::layout::KvLayout;
+use millrace_options::GpuMemoryFlags;
+use millrace_options::defaults::{GPU_MEMORY_UTILIZATION, HOST_POOL_RATIO};
 
 use super::{AUTO_PERCENT, BLOCKS_MIN, Budget, PoolError, PoolSize};
 use crate::Dtype;
 use crate::fast_paths::{FastPath, FastPaths};
 
 pub(crate) const CUDA_BYTES: u64 = GpuNeeds::CUDA_BYTES;
-/// The default host pool, in device pools. SGLang's hierarchical cache has the same.
-const HOST_RATIO: u64 = 2;
 
-/// The flags that size a GPU node's pools, besides [`PoolSize`].
-#[derive(Args, Clone, Copy, Debug, Default)]
+/// Sizes a GPU node's pools by its flags.
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DeviceSize {
-    /// Share of the GPU's memory for weights, activations and the KV pool, unless --kv-blocks or --kv-cache-size is given [default: 0.9]
-    #[arg(long, value_name = "FRACTION", value_parser = parse_fraction)]
     gpu_memory_utilization: Option<f64>,
-    /// Host memory for the KV of a GPU node, such as 200GiB, including a copy of the GPU's pool [default: twice that pool, if it fits]
-    #[arg(long, value_name = "SIZE")]
     kv_host_size: Option<ByteSize>,
+}
+
+impl From<GpuMemoryFlags> for DeviceSize {
+    fn from(GpuMemoryFlags { gpu_memory_utilization, kv_host_size, .. }: GpuMemoryFlags) -> Self {
+        Self { gpu_memory_utilization, kv_host_size }
+    }
 }
 
 /// Blocks of the scheduler's pool, and how many of them the device holds. On a CPU they are one pool.
@@ -79,11 +80,11 @@ impl DeviceSize {
         size: PoolSize,
         flag_blocks: u64,
     ) -> Result<Pools, PoolError> {
-        let (utilization, layout) = (self.gpu_memory_utilization.unwrap_or(GpuNeeds::UTILIZATION), &host.layout);
+        let (utilization, layout) = (self.gpu_memory_utilization.unwrap_or(GPU_MEMORY_UTILIZATION), &host.layout);
         let stated = match size {
             PoolSize::Blocks => Some(flag_blocks),
             PoolSize::Bytes(bytes) => Some(host.blocks_in(bytes)?),
-            PoolSize::Auto | PoolSize::Unstated => None,
+            _ => None,
         };
         let fit = |device: &DeviceBudget| stated.map_or_else(|| device.blocks(utilization), |blocks| device.check(blocks));
         let each = devices.iter().map(fit).collect::<Result<Vec<_>, _>>()?;
@@ -93,7 +94,7 @@ impl DeviceSize {
             Some(size) => size.0 / layout.block_bytes() as u64,
             None => {
                 let share = devices.first().map_or(1.0, |device| utilization / device.devices.max(1) as f64);
-                (HOST_RATIO * wanted).min(host.pinned_blocks_max(share)).max(least)
+                (HOST_POOL_RATIO * wanted).min(host.pinned_blocks_max(share)).max(least)
             }
         };
         let blocks_fit = host.blocks_fit().min(host.blocks_max());
@@ -159,10 +160,6 @@ impl DeviceBudget {
         }
         Ok(blocks)
     }
-}
-
-fn parse_fraction(text: &str) -> Result<f64, &'static str> {
-    text.parse().ok().filter(|fraction| *fraction > 0.0 && *fraction <= 1.0).ok_or("expected a number above 0 and at most 1")
 }
 
 #[cfg(test)]
@@ -257,6 +254,5 @@ mod tests {
             let error = pools(flags, gpu, size).unwrap_err();
             assert!(error.contains(words), "{error}");
         }
-        assert!(["0", "-0.5", "1.01", "90", "NaN", "half"].iter().all(|text| parse_fraction(text).is_err()));
     }
 }

@@ -183,7 +183,8 @@ fn the_group_can_write_under_any_umask() {
 
 #[test]
 fn a_size_below_one_block_names_its_flag() {
-    let options = TierOptions { kv_disk: Some("d".into()), kv_disk_size: Some(bytesize::ByteSize(100)), ..TierOptions::default() };
-    let error = options.config(4096).unwrap_err().to_string();
+    let mut options = TierOptions::default();
+    (options.kv_disk, options.kv_disk_size) = (Some("d".into()), Some(bytesize::ByteSize(100)));
+    let error = super::options::config(&options, 4096).unwrap_err().to_string();
     assert_eq!(error, "--kv-disk-size is 100 bytes, but one KV block of this model takes 4096");
 }

@@ -1,0 +1,50 @@
+//! The defaults that depend on a node's device, and those that commands without a node must know.
+
+use millrace_checkpoint::spec::GpuNeeds;
+
+use crate::StepSize;
+
+/// The step of a CPU.
+pub const CPU_STEP: StepSize = StepSize::new(256, 64);
+/// The steps of GPUs are those of vLLM's API server.
+const SMALL_GPU_STEP: StepSize = StepSize::new(2048, 256);
+const LARGE_GPU_STEP: StepSize = StepSize::new(8192, 1024);
+const LARGE_GPU_BYTES: u64 = 70 << 30;
+
+/// `--gpu-memory-utilization`.
+pub const GPU_MEMORY_UTILIZATION: f64 = GpuNeeds::UTILIZATION;
+/// `--kv-host-size`, as a multiple of the GPU's KV pool. SGLang's hierarchical cache has the same.
+pub const HOST_POOL_RATIO: u64 = 2;
+/// `--prompt-step-ms`.
+pub const PROMPT_STEP_MS: u32 = 400;
+/// `--waiting`.
+pub const WAITING: u32 = 1024;
+
+/// The step of the GPU with this name and this much memory.
+#[must_use]
+pub fn gpu_step(name: &str, memory_bytes: u64) -> StepSize {
+    let is_large = memory_bytes >= LARGE_GPU_BYTES && !name.to_ascii_uppercase().contains("A100");
+    if is_large { LARGE_GPU_STEP } else { SMALL_GPU_STEP }
+}
+
+/// The help of a flag whose default is this `part` of the device's step.
+pub(crate) fn step_help(help: &str, part: fn(StepSize) -> u32) -> String {
+    format!("{help}; on a GPU the default is {}, or {} on an H100 and larger", part(SMALL_GPU_STEP), part(LARGE_GPU_STEP))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gpu_is_large_by_its_memory_unless_it_is_an_a100() {
+        for (name, mib, tokens, sequences) in [
+            ("NVIDIA H100 80GB HBM3", 81_559, 8192, 1024),
+            ("NVIDIA A100-SXM4-80GB", 81_920, 2048, 256),
+            ("a100", 81_920, 2048, 256),
+            ("NVIDIA L40S", 46_068, 2048, 256),
+        ] {
+            assert_eq!(gpu_step(name, mib << 20), StepSize::new(tokens, sequences), "{name}");
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Every flag of a node and every default of a device, each declared once, in a crate without LibTorch.
+//!
+//! | Command | Gets the flags by |
+//! |---|---|
+//! | `prefill-node`, `decode-node` | flattening [`NodeCommandLine`] |
+//! | `millctl serve`, `local up`, `join` | accepting all [`declarations`] that they do not set themselves, and forwarding what was given |
+//! | `millctl model show`, the planner | flattening [`StepFlags`], and taking other flags that they can apply with [`FromNode`] |
+//!
+//! To add a flag, add a field to one of the groups here, and read it in the node.
+
+mod declarations;
+pub mod defaults;
+mod engine;
+mod hosts;
+mod limits;
+mod node;
+mod pool;
+mod step;
+mod tiers;
+
+pub use self::declarations::{FromNode, NodeCommandLine, Shared, declarations};
+pub use self::engine::{DRAFT_TOKENS_MAX, Device, EngineFlags, FastPath, FastPathFlags, LoraFlags, ParallelFlags, Switch, Weights};
+pub use self::hosts::HostFlags;
+pub use self::limits::LimitFlags;
+pub use self::node::NodeFlags;
+pub use self::pool::{GpuMemoryFlags, PoolSize};
+pub use self::step::{StepFlags, StepSize};
+pub use self::tiers::TierOptions;
