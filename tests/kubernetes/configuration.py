@@ -126,9 +126,12 @@ def gpu_defaults() -> None:
     expect(gpu["resources"]["limits"], {"memory": "32Gi", "nvidia.com/gpu": 1})
     expect(gpu["resources"]["requests"], {"memory": "32Gi", "cpu": 2})
     expect(cpu["resources"], {"limits": {"memory": "2Gi"}, "requests": {"memory": "2Gi", "cpu": 1}})
-    expect([flags(gpu, "--step-tokens"), flags(cpu, "--step-tokens")], [[], []])
-    stated = main_container(specs_of("decode.gpu=true,decode.maxNumBatchedTokens=4096")["Deployment/a-decode"])
-    expect(flags(stated, "--step-tokens"), ["--step-tokens=4096"])
+    for flag in ("--step-tokens", "--max-num-batched-tokens", "--gpu-memory-utilization"):
+        expect([flags(gpu, flag), flags(cpu, flag)], [[], []])
+    for extra, flag in {"--waiting=8": "--max-num-batched-tokens", "--prompt-step-ms=100": "--step-tokens"}.items():
+        specs = specs_of(f"decode.gpu=true,decode.maxNumBatchedTokens=4096,decode.extraArgs[0]={extra}")
+        stated = main_container(specs["Deployment/a-decode"])
+        expect(flags(stated, "--max-num-batched-tokens") + flags(stated, "--step-tokens"), [f"{flag}=4096"])
     for settings, memory in {
         "decode.kvHostSize=200GiB": "214Gi",
         "decode.kvCacheSize=60GiB": "67Gi",

@@ -88,15 +88,15 @@ prefill:
   nnodes: 1
   # Keeps the pool's nodes in its role, as for unlike hardware. Otherwise roles follow the load.
   pinRole: false
-  # Prompt tokens in one step. 0 lets the node choose: 256 on a CPU, and 2048 or 8192 by the size of its GPU.
+  # Token budget of every step, as --max-num-batched-tokens. 0 leaves the step to the node, which sizes it for its device.
   maxNumBatchedTokens: 0
   # A size such as 8GiB, or auto: derived from the memory limit, or on a GPU from gpuMemoryUtilization.
   kvCacheSize: auto
-  # Share of the GPU's memory for weights, activations and the KV pool.
-  gpuMemoryUtilization: 0.9
-  # Host memory for KV on a GPU, such as 200GiB, including a copy of the GPU's pool. Empty: twice that pool, within the memory limit.
+  # Share of the GPU's memory for weights, activations and the KV pool, such as 0.8. Empty takes the node's default.
+  gpuMemoryUtilization: ""
+  # Host memory for KV on a GPU, such as 200GiB, including a copy of the GPU's pool. Empty takes the node's default.
   kvHostSize: ""
-  # QUIC connections that carry KV to each peer, 1 to 8; 0 takes one per four cores, at most 4.
+  # QUIC connections that carry KV to each peer, 1 to 8; 0 takes the node's default.
   dataConnections: 0
   kvDisk:
     # With a size such as 100GiB, each pod also keeps so much KV on disk. Without claim or volume it ends with the pod.
@@ -135,7 +135,7 @@ decode:
   pinRole: false
   maxNumBatchedTokens: 0
   kvCacheSize: auto
-  gpuMemoryUtilization: 0.9
+  gpuMemoryUtilization: ""
   kvHostSize: ""
   dataConnections: 0
   kvDisk: {size: "", claim: {size: "", className: ""}, volume: {}, slots: 0}

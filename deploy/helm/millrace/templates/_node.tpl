@@ -148,11 +148,12 @@ spec:
 {{- end }}
 {{- end }}
 - --kv-cache-size={{ $values.kvCacheSize }}
-{{- if $values.gpu }}
+{{- if and $values.gpu $values.gpuMemoryUtilization }}
 - --gpu-memory-utilization={{ $values.gpuMemoryUtilization }}
 {{- end }}
 {{- with $values.maxNumBatchedTokens }}
-- --step-tokens={{ int . }}
+{{- /* --prompt-step-ms lets a prompt exceed the budget, so a node refuses it beside --max-num-batched-tokens. */}}
+- --{{ include "millrace.hasPromptStepArg" $values | empty | ternary "max-num-batched-tokens" "step-tokens" }}={{ int . }}
 {{- end }}
 {{- with $values.kvHostSize }}
 - --kv-host-size={{ . }}
@@ -188,4 +189,9 @@ spec:
 {{/* Whether a pool's extraArgs set the tokens of a step. */}}
 {{- define "millrace.hasStepArg" -}}
 {{- range .extraArgs }}{{ if regexMatch "^--(step.tokens|max.num.batched.tokens)(=|$)" . }}true{{ end }}{{ end -}}
+{{- end -}}
+
+{{/* Whether a pool's extraArgs set --prompt-step-ms. */}}
+{{- define "millrace.hasPromptStepArg" -}}
+{{- range .extraArgs }}{{ if regexMatch "^--prompt.step.ms(=|$)" . }}true{{ end }}{{ end -}}
 {{- end -}}
