@@ -9,7 +9,7 @@ use bytesize::{ByteSize, GIB, MIB};
 use clap::Args;
 use millrace_checkpoint::spec::{GpuNeeds, GpuStep, KvShard, Parallel};
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_core::layout::{Dtype, KvCacheDtype, KvDtype, KvLayout};
+use millrace_core::layout::{Dtype, KvDtype, KvLayout};
 use millrace_options::defaults::{GPU_MEMORY_UTILIZATION, gpu_step};
 use millrace_options::{FromNode, StepFlags};
 use serde_json::{Value, json};
@@ -177,8 +177,6 @@ impl Fit<'_> {
     }
 
     fn needs(&self, spec: &ModelSpec, layout: KvLayout) -> GpuNeeds {
-        // Attention reads FP8 as bf16.
-        let layout = if layout.cache_dtype() == KvCacheDtype::Fp8 { layout.with_dtype(Dtype::Bf16) } else { layout };
         let mut needs = GpuNeeds::of(spec, layout, self.step, GpuNeeds::flash_takes(layout, self.capability));
         needs.weight_bytes = (self.weight_bytes)(spec);
         needs
