@@ -49,7 +49,6 @@ impl ModelConfig {
 
 impl Extras {
     /// Extends the digest of a [`ModelConfig`]. A model without extras keeps it, and with it its fingerprint.
-    #[allow(deprecated, reason = "it hashes the fields as they are stored")]
     pub(crate) fn digest(&self, config: [u8; 32]) -> [u8; 32] {
         if *self == Self::default() {
             return config;

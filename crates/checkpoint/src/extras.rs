@@ -68,15 +68,12 @@ pub struct Extras {
     /// A routed expert's weight multiplies its input, not its output.
     pub weighted_expert_input: bool,
     /// Layers that are only an MLP; ascending.
-    #[cfg_attr(clippy, deprecated = "only the encoding of `LayerParts` and `MlpBiases`")]
     pub no_mixer_layers: Vec<usize>,
     /// Layers that are only attention or a recurrent layer; ascending.
-    #[cfg_attr(clippy, deprecated = "only the encoding of `LayerParts` and `MlpBiases`")]
     pub no_mlp_layers: Vec<usize>,
     /// Routed experts work in a latent of this width, between two projections that they share.
     pub expert_latent: Option<usize>,
     /// In spite of [`Self::mlp_bias`], the router and the routed experts have no biases.
-    #[cfg_attr(clippy, deprecated = "only the encoding of `LayerParts` and `MlpBiases`")]
     pub unbiased_experts: bool,
     /// Each value head goes through an RMS norm without weights.
     pub value_norm: bool,

@@ -2,7 +2,6 @@
 //!
 //! Released programs read and set the fields of [`Extras`], and fingerprints hash them. So they remain how the list is stored: as lists of
 //! exceptions, with Mamba-2 as a [`DeltaNet`]. This module translates in both directions.
-#![allow(deprecated)]
 
 use super::{DeltaNet, Extras, Mamba};
 use crate::{ModelConfig, Positions};
