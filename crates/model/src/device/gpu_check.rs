@@ -186,12 +186,30 @@ fn golden_models(named: Option<&Path>) -> Outcome<Vec<PathBuf>> {
     let packaged = std::env::current_exe()?.with_file_name(PACKAGED_MODELS);
     let folder = named.unwrap_or(&packaged);
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut found: Vec<PathBuf> = entries.chain([folder.to_owned()]).filter(|path| path.join(golden::FILE).is_file()).collect();
+    // The test data also has answers without a model, for one that is downloaded.
+    let is_golden_model = |path: &PathBuf| [golden::FILE, "config.json"].iter().all(|file| path.join(file).is_file());
+    let mut found: Vec<PathBuf> = entries.chain([folder.to_owned()]).filter(is_golden_model).collect();
     found.sort();
     match found.is_empty() {
-        true => {
-            Err(format!("no model with {} in {}; in a checkout, pass --models tests/data", golden::FILE, folder.display()).into())
-        }
+        true => Err(format!(
+            "no model with config.json and {} in {}; in a checkout, pass --models tests/data",
+            golden::FILE,
+            folder.display()
+        )
+        .into()),
         false => Ok(found),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_folder_that_the_error_advises_gives_the_tiny_models() {
+        let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data");
+        let listed = std::fs::read_to_string(data.join("tiny.txt")).unwrap();
+        let listed: Vec<PathBuf> = listed.lines().skip(1).map(|line| data.join(line.split(' ').next().unwrap())).collect();
+        assert_eq!(golden_models(Some(&data)).unwrap(), listed);
     }
 }
