@@ -49,6 +49,8 @@ def fill(binaries: Path, package: Path) -> None:
         (package / folder).mkdir(parents=True)
     for name in PROGRAMS:
         shutil.copy(binaries / name, package / "bin")
+    # Symbols are a quarter of millctl, which is in every image. The servers keep theirs, for backtraces and profiles.
+    subprocess.run(["strip", package / "bin/millctl"], check=True)
     folders = {relocate(package / "bin" / name) for name in NODES}
     if len(folders) > 1:
         raise DistError(f"the nodes in {binaries} link different LibTorch builds: run `cargo build --release`")

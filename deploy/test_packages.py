@@ -80,7 +80,8 @@ class Packages(Case):
         self.command("rm", "-r", "out")
         self.assert_serves(place / "bin/millctl", place)
         goldens = sorted((place / "share/golden").iterdir())
-        self.assertGreaterEqual(len(goldens), 28)
+        listed = (TINY.parent / "tiny.txt").read_text().splitlines()[1:]
+        self.assertEqual([golden.name for golden in goldens], [line.split()[0] for line in listed])
         self.command("rm", "-r", *goldens[1:])
         self.command(place / "bin/millctl", "gpu-check", "--device", "cpu", "--report", "report.json")
         report = json.loads((self.dir / "report.json").read_text())
