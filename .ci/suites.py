@@ -205,7 +205,8 @@ def run(slices: list[Slice], history: History, elapsed_s: float | None) -> bool:
         has_passed = succeeds(it.suite.install) and succeeds(it.suite.command.format(shlex.quote(it.name)))
         history.note(it, has_passed)
         results.append(f"{it.key}: {'passed' if has_passed else 'FAILED'} in {time.monotonic() - started:.0f} s")
-    print("".join(f"ci: {result}\n" for result in results), end="")
+        print(f"ci: {results[-1]}", flush=True)
+    print("ci: heavy suites:", *results, sep="\n  ")
     return not any(": FAILED" in result for result in results)
 
 
