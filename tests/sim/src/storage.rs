@@ -333,7 +333,12 @@ impl Storage {
             self.births.insert(key.name, (self.serial, key));
         }
         let (shared_bytes, limits) = (self.shared.values().map(|(bytes, _)| bytes.len() as u64).sum::<u64>(), self.config.shared);
-        assert!(limits.is_none_or(|limits| shared_bytes <= limits.bytes), "I7: shared storage holds {shared_bytes} bytes");
+        // A sweep leaves an eighth free for all writers, but each may write at least one record before its next sweep.
+        let bytes_max = |bytes: u64| bytes.max(bytes - bytes / 8 + u64::from(self.writers) * self.record_bytes());
+        assert!(
+            limits.is_none_or(|limits| shared_bytes <= bytes_max(limits.bytes)),
+            "I7: shared storage holds {shared_bytes} bytes"
+        );
         let done = if before.is_some_and(|before| before < len) { Done::Extended(key) } else { Done::Written(key, Ok(new)) };
         access.node.push(NodeInput::StorageDone(medium, done));
         if is_torn { Progress::PowerFailed } else { Progress::Done }
