@@ -179,8 +179,10 @@ async fn reaches_version(parts: &Parts, wanted: u8) {
     .await;
 }
 
+/// A coordinator of f7d2599 reports none, because it knows only version 2.
 async fn cluster_version(parts: &Parts) -> Value {
-    millctl(parts, "cluster status --fresh").await["cluster_version"].take()
+    let version = millctl(parts, "cluster status --fresh").await["cluster_version"].take();
+    if version.is_null() { json!(Version::V2.number()) } else { version }
 }
 
 async fn millctl(parts: &Parts, line: &str) -> Value {
