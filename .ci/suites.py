@@ -91,7 +91,7 @@ def all_suites() -> list[Suite]:
             "cuda",
             "make test-cuda TESTS={}",
             "tests/cuda kernels/*cuda* crates/c10d crates/model/src/cuda crates/model/src/device* "
-            "crates/model/src/forward",
+            "crates/model/src/forward crates/options/src/defaults.rs",
             slice_s=90,
             slices=test_modules("tests/cuda"),
             install="make setup-cuda",
@@ -107,7 +107,7 @@ def all_suites() -> list[Suite]:
             "agents",
             "make test-agents",
             "tests/agents crates/api/src/adapters*",
-            slice_s=120,
+            slice_s=90,
         ),
         Suite(
             "observability",
@@ -130,7 +130,7 @@ def all_suites() -> list[Suite]:
             "make test-upgrade RELEASE={}",
             "tests/released tests/e2e/tests/e2e/upgrade.rs crates/core/src/message* crates/core/src/cluster* "
             "crates/core/src/version.rs crates/log",
-            slice_s=360,
+            slice_s=270,
             slices=tuple(sorted(path.name for path in (ROOT / "tests/data/released").iterdir())),
         ),
     ]
