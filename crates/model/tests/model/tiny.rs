@@ -113,7 +113,8 @@ mod slow {
     #[test]
     fn int8_kv_stays_near_f32() {
         let (equal, total) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        each(tiny::sample(), |model| {
+        // The floor of equal tokens is for all models together: sparse ones differ more often, and are a larger part of a sample.
+        each(tiny::all(), |model| {
             let mut engine = load(model, with_int8_kv(Dtype::F32));
             for chunk in [1, 16, 64] {
                 let mut together = sequences(&support::goldens_for_rounding(model), &engine);
