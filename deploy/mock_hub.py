@@ -39,7 +39,7 @@ class Hub(ThreadingHTTPServer):
 
 @functools.lru_cache
 def describe(name: str, content: bytes) -> dict[str, object]:
-    lfs = {"sha256": hashlib.sha256(content).hexdigest()} if name.endswith(".safetensors") else None
+    lfs = {"sha256": hashlib.sha256(content).hexdigest()} if name.endswith((".safetensors", ".gguf")) else None
     return {"rfilename": name, "size": len(content), "blobId": hashlib.sha1(content).hexdigest(), "lfs": lfs}
 
 

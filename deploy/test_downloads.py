@@ -20,6 +20,7 @@ import mock_hub
 
 MILLCTL = Path(os.environ.get("MILLRACE_BIN", dist.CHECKOUT / "target/release")).resolve() / "millctl"
 TINY = dist.CHECKOUT / "tests/data/tiny-llama-gqa-tied"
+GGUF = dist.CHECKOUT / "tests/data/converted/tiny-gemma3-multimodal.gguf"
 WEIGHTS = "model.safetensors"
 WAIT_MAX_S = 120
 # Preloaded: flock succeeds for everyone, as across machines on some mounts, or fails with FLOCK_ERRNO.
@@ -120,6 +121,81 @@ class Downloads(unittest.TestCase):
         self.model("pull", "org/tiny")
         self.assert_complete(self.snapshot)
         self.assertEqual((sizes.count(len(self.files[WEIGHTS])), sizes.count(100)), (1, 2))
+
+    def test_shards_are_downloaded_at_once(self) -> None:
+        shards = {f"{number}.safetensors": bytes([number]) * 5000 for number in range(3)}
+        index = json.dumps({"weight_map": {name: name for name in shards}}).encode()
+        del self.files[WEIGHTS]
+        self.files.update({**shards, "model.safetensors.index.json": index})
+        together = threading.Barrier(len(shards), timeout=WAIT_MAX_S)
+
+        def send(body: bytes) -> bytes:
+            if body in shards.values():
+                together.wait()
+            return body
+
+        self.hub.send = send
+        self.model("pull", "org/tiny", "--no-check")
+        self.assert_complete(self.snapshot)
+        self.assertFalse(together.broken)
+
+    def test_a_gguf_model_is_named_by_its_quantization(self) -> None:
+        split = {f"Q8_0/tiny-Q8_0-0000{part}-of-00002.gguf": bytes([part]) * 9 for part in (1, 2)}
+        self.hub.repositories["org/gguf"] = {"tiny-F32.gguf": GGUF.read_bytes(), "mmproj-F32.gguf": b"x", **split}
+        self.assertIn(
+            "name one as org/gguf:QUANTIZATION, with one of Q8_0, F32", self.model("pull", "org/gguf", code=1)
+        )
+        self.assertIn("no GGUF file for Q2_K; it has Q8_0, F32", self.model("pull", "org/gguf:Q2_K", code=5))
+        self.assertIn("00001-of-00002.gguf: org/gguf:q8_0@", self.model("pull", "org/gguf:q8_0"))
+        self.assertCountEqual(self.hub.downloads, split)
+        self.model("pull", "org/gguf:F32", "--dir", "own")
+        self.assertIn("holds org/gguf:F32@main", self.model("pull", "org/gguf:Q8_0", "--dir", "own", code=6))
+        self.model("pull", "org/gguf:F32@main")
+        self.env["HF_HUB_OFFLINE"] = "1"
+        shown = [json.loads(self.model("show", name, "-o", "json")) for name in ("org/gguf:F32", "own", str(GGUF))]
+        self.assertEqual(*({**each, "name": ""} for each in shown[:2]))
+        self.assertEqual({**shown[0], "name": GGUF.stem}, shown[2])
+        line = "local up --model org/gguf:F32 --http 127.0.0.1:0 --coordinators 1 --prefill 0"
+        up = [str(MILLCTL), *line.split()]
+        with subprocess.Popen(up, env=self.env, cwd=self.dir, stdout=subprocess.PIPE, text=True) as cluster:
+            try:
+                assert cluster.stdout
+                self.model("test", "org/gguf:F32", "--url", cluster.stdout.readline().split()[1])
+            finally:
+                cluster.terminate()
+
+    def test_models_are_listed_and_removed_without_what_others_share(self) -> None:
+        def listed() -> list[tuple[str, list[str], int, bool]]:
+            models = json.loads(self.model("list", "-o", "json"))["models"]
+            return [(model["name"], model["refs"], model["bytes"], model["weights"]) for model in models]
+
+        self.assertEqual(listed(), [])
+        self.hub.repositories["org/gguf"] = {"m-Q4_0.gguf": b"4444", "m-Q8_0.gguf": b"88888888"}
+        for name in ("org/tiny", "org/gguf:Q4_0", "org/gguf:Q8_0"):
+            self.model("pull", name)
+        older = self.snapshot.with_name("a" * 40)
+        older.mkdir()
+        (older / "config.json").symlink_to(os.readlink(self.snapshot / "config.json"))
+        config, weights = (len(content) for content in self.files.values())
+        q4, q8 = ("org/gguf:Q4_0", ["main"], 4, True), ("org/gguf:Q8_0", ["main"], 8, True)
+        everything = [q4, q8, ("org/tiny", [], config, False), ("org/tiny", ["main"], config + weights, True)]
+        self.assertIn("would remove org/tiny", self.model("remove", "org/tiny", "--dry-run"))
+        self.assertRegex(self.model("list"), r"org/gguf:Q4_0 +c0ffee000000 +main +4 B +yes")
+        for absent in ("org/absent", "org/tiny@v2", "org/gguf:Q2_K"):
+            self.assertIn("it is not in", self.model("remove", absent, code=5))
+        self.model("remove", "../org", code=2)
+        with next(self.dir.glob("cache/.locks/models--org--tiny/*")).open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            self.assertIn("another process is downloading", self.model("remove", "org/tiny", code=6))
+        self.assertEqual(listed(), everything)
+        freed = json.loads(self.model("remove", "org/tiny@main", "-o", "json"))["freed_bytes"]
+        self.assertEqual(freed, weights + len(mock_hub.Hub.COMMIT))
+        self.model("remove", "org/gguf:q4_0")
+        self.assertEqual(listed(), everything[1:3])
+        self.assertEqual(len(list(self.dir.glob("cache/*/blobs/*"))), 2)
+        self.model("remove", "org/tiny@aaaaaaa")
+        self.model("remove", "org/gguf")
+        self.assertEqual(list(self.dir.glob("cache/models--*")), [])
 
     def test_an_error_names_the_limit_of_plain_http(self) -> None:
         listed = mock_hub.describe(WEIGHTS, self.files[WEIGHTS])

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
-use millrace_checkpoint::hub::{Files, Hub, Requirements};
+use millrace_checkpoint::hub::{Files, Hub, ModelId, Requirements};
 use millrace_checkpoint::{Checkpoint, HfOverrides, WeightFiles};
 use millrace_control::models::{Models, Served, Weights};
 use millrace_core::cluster::NAME_BYTES_MAX;
@@ -104,7 +104,7 @@ impl ModelSpec {
         if let Some(sanitize) = defaults.api.sanitizes() {
             checkpoint.text = checkpoint.text.map(|text| text.with_sanitized_chats(sanitize));
         }
-        let model = self.name.clone().unwrap_or_else(|| checkpoint.default_name());
+        let model = self.name.clone().or_else(|| ModelId::name_of_gguf(&self.path)).unwrap_or_else(|| checkpoint.default_name());
         if let Some(note) = defaults.api.defaults.apply(&mut checkpoint).map_err(anyhow::Error::msg)? {
             info!(model, "{note}");
         }

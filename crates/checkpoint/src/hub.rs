@@ -4,9 +4,11 @@
 //! five seconds, and fails on mirrors that send ETags only for HEAD requests.
 
 mod cache;
+mod cached;
 mod client;
 mod commit;
 mod download;
+mod gguf;
 mod partial;
 mod requirements;
 mod retry;
@@ -16,19 +18,25 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 pub(crate) use self::cache::snapshot_of;
+pub use self::cached::{CachedModel, Removal};
 pub use self::commit::Commit;
+use self::gguf::GgufModels;
 pub use self::requirements::Requirements;
 
 /// The Hub's own address.
 pub const ENDPOINT: &str = "https://huggingface.co";
+
+/// The file that marks a directory as filled by `millctl model pull`.
+pub const PULL_MARKER: &str = ".millrace-pull";
 
 /// Takes progress messages, one line at a time.
 pub type Progress<'a> = &'a (dyn Fn(&str) + Sync);
 
 type Result<T> = std::result::Result<T, HubError>;
 
-/// The local path of a `--model` argument. An existing path is returned as it is, and so is anything that is not `ORG/NAME[@REVISION]`.
-/// An id is downloaded into the cache, with the settings of [`Hub::from_env`].
+/// The local path of a `--model` argument. An existing path is returned as it is, and so is anything that is no [`ModelId`],
+/// except that a directory into which a GGUF model was pulled gives that file. An id is downloaded into the cache, with the settings of
+/// [`Hub::from_env`].
 ///
 /// # Errors
 /// When the model is neither on the Hub nor in the cache, access is denied, or the download fails.
@@ -36,7 +44,7 @@ pub fn resolve(model: &Path, files: Files, progress: Progress<'_>) -> Result<Pat
     Hub::from_env().resolve(model, files, progress)
 }
 
-/// The course of one file's download, for [`Hub::observer`].
+/// The course of one file's download, for [`Hub::observer`]. Several files are downloaded at once, each on its own thread.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum Event<'a> {
@@ -72,13 +80,13 @@ pub enum Event<'a> {
 pub enum Files {
     /// Config, tokenizer and weights.
     All,
-    /// Config and tokenizer.
+    /// Config and tokenizer. A GGUF model has them in one file with its weights.
     NoWeights,
     /// A LoRA adapter's config and weights.
     Adapter,
 }
 
-/// A repository, and a branch, tag or commit of it.
+/// `ORG/NAME[:QUANTIZATION][@REVISION]`: a repository, and a branch, tag or commit of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ModelId {
@@ -86,20 +94,53 @@ pub struct ModelId {
     pub repository: String,
     /// `main` unless another was given.
     pub revision: String,
+    /// Selects a GGUF model by the end of its file's name, such as `Q4_K_M`.
+    pub quantization: Option<String>,
 }
 
 impl ModelId {
-    /// The id that a `--model` argument stands for: `None` if the path exists or does not look like `ORG/NAME[@REVISION]`.
+    /// The id that a `--model` argument stands for: `None` if the path exists or does not look like an id.
     pub fn of_missing_path(path: &Path) -> Option<Self> {
         let id: Self = path.to_str()?.parse().ok()?;
-        let looks_like_id = id.repository.contains('/') && !id.repository.ends_with(".gguf");
+        let looks_like_id = id.repository.contains('/') && (id.quantization.is_some() || !id.repository.ends_with(".gguf"));
         (looks_like_id && path.symlink_metadata().is_err()).then_some(id)
     }
 
     /// The same repository at another revision.
     #[must_use]
     pub fn at(&self, revision: &str) -> Self {
-        Self { repository: self.repository.clone(), revision: revision.into() }
+        Self { revision: revision.into(), ..self.clone() }
+    }
+
+    /// The id without its revision.
+    #[must_use]
+    pub fn name(&self) -> String {
+        self.quantization.iter().fold(self.repository.clone(), |name, quantization| format!("{name}:{quantization}"))
+    }
+
+    /// The name that clients use for the GGUF model that a `--model` argument names by its id. Its file has another.
+    pub fn name_of_gguf(model: &Path) -> Option<String> {
+        Self::of_missing_path(model).filter(|id| id.quantization.is_some()).map(|id| id.name())
+    }
+
+    /// The id at the commit of `path`, which is in a snapshot of the cache.
+    #[must_use]
+    pub fn pinned_to(&self, path: &Path) -> Option<Self> {
+        path.ancestors().find_map(snapshot_of).map(|(_, commit)| self.at(&commit))
+    }
+
+    /// What to open of the complete model in `dir`: the directory, or its GGUF file.
+    ///
+    /// # Errors
+    /// `dir` lacks the GGUF file.
+    pub fn path_in(&self, dir: &Path) -> Result<PathBuf> {
+        let Some(quantization) = &self.quantization else { return Ok(dir.into()) };
+        Ok(dir.join(GgufModels::in_directory(dir).select(quantization)?))
+    }
+
+    /// The repository's directory in the cache.
+    fn folder(&self) -> String {
+        format!("models--{}", self.repository.replace('/', "--"))
     }
 
     /// Whether it is named as an EAGLE-3 head. Those may have pickled weights, and a config that is no model's.
@@ -118,10 +159,11 @@ impl FromStr for ModelId {
 
     fn from_str(text: &str) -> std::result::Result<Self, String> {
         let (repository, revision) = text.split_once('@').unwrap_or((text, "main"));
-        if !repository.splitn(2, '/').chain(revision.split('/')).all(is_plain) {
-            return Err("expected ORG/NAME or ORG/NAME@REVISION, such as openai-community/gpt2".into());
+        let (repository, quantization) = repository.split_once(':').map_or((repository, None), |(name, own)| (name, Some(own)));
+        if !repository.splitn(2, '/').chain(revision.split('/')).chain(quantization).all(is_plain) {
+            return Err("expected ORG/NAME[:QUANTIZATION][@REVISION], such as openai-community/gpt2".into());
         }
-        Ok(Self { repository: repository.into(), revision: revision.into() })
+        Ok(Self { repository: repository.into(), revision: revision.into(), quantization: quantization.map(str::to_owned) })
     }
 }
 
@@ -180,11 +222,27 @@ impl Hub {
     /// # Errors
     /// As there.
     pub fn resolve(&self, model: &Path, files: Files, progress: Progress<'_>) -> Result<PathBuf> {
-        let Some(id) = ModelId::of_missing_path(model) else { return Ok(model.into()) };
-        self.snapshot(&id, files, progress).map_err(|error| match error.kind {
+        let Some(id) = ModelId::of_missing_path(model) else {
+            return Ok(model.join(PULL_MARKER).exists().then(|| only_gguf(model)).flatten().unwrap_or_else(|| model.into()));
+        };
+        self.snapshot(&id, files, progress).and_then(|dir| id.path_in(&dir)).map_err(|error| match error.kind {
             HubErrorKind::Unsupported | HubErrorKind::Mismatch => error,
             _ => error.within("no such file or directory, and as a Hugging Face id"),
         })
+    }
+
+    fn root(&self) -> Result<PathBuf> {
+        let no_home = || HubError::new(HubErrorKind::Settings, "there is no home directory for the cache; set HF_HOME");
+        let root = self.cache.as_ref().ok_or_else(no_home)?;
+        std::path::absolute(root).map_err(HubError::io(root))
+    }
+}
+
+/// The GGUF model in `dir`, if it has exactly one.
+fn only_gguf(dir: &Path) -> Option<PathBuf> {
+    match GgufModels::in_directory(dir).names() {
+        [only] => Some(dir.join(only)),
+        _ => None,
     }
 }
 
@@ -231,6 +289,8 @@ pub enum HubErrorKind {
     Unsupported,
     /// The model contradicts another of the [`Requirements`].
     Mismatch,
+    /// Another process is downloading the files.
+    Busy,
 }
 
 impl HubError {
@@ -269,7 +329,22 @@ mod tests {
         let id = |text: &str| ModelId::of_missing_path(text.as_ref()).map(|id| (id.repository, id.revision));
         assert_eq!(id("Qwen/Qwen3-0.6B"), Some(("Qwen/Qwen3-0.6B".into(), "main".into())));
         assert_eq!(id("org/model@refs/pr/1"), Some(("org/model".into(), "refs/pr/1".into())));
-        for path in ["src/hub", "model", "/org/model", "./model", "../model", "a/b/c", "models/tiny.gguf", "org/model/", "a/b@.."] {
+        let gguf = ModelId::of_missing_path("org/m-GGUF:Q4_K_M@v2".as_ref()).unwrap();
+        assert_eq!((gguf.name().as_str(), gguf.revision.as_str()), ("org/m-GGUF:Q4_K_M", "v2"));
+        for path in [
+            "llama3.2:1b",
+            "a/b:",
+            "a/b:../c",
+            "src/hub",
+            "model",
+            "/org/model",
+            "./model",
+            "../model",
+            "a/b/c",
+            "models/tiny.gguf",
+            "org/model/",
+            "a/b@..",
+        ] {
             assert_eq!(id(path), None, "{path}");
         }
     }

@@ -28,11 +28,8 @@ pub fn explain_missing(path: &Path, error: io::Error) -> io::Error {
     let on_hub = ["huggingface.co/", "hf.co/"].iter().find_map(|host| Some(text.split_once(host)?.1));
     let advice = match (on_hub.unwrap_or(&text).split_once(':'), on_hub) {
         (Some((_, rest)), _) if rest.starts_with("//") => "; URLs are not read".into(),
-        (Some((repository, quantization)), _) if repository.contains('/') => {
-            format!(
-                "; GGUF files are not downloaded: run `hf download {repository} --include '*{quantization}*'`, and give the file"
-            )
-        }
+        (Some((repository, quantization)), Some(_)) => format!("; the id in this name is {repository}:{quantization}"),
+        (Some((repository, _)), _) if repository.contains('/') => "; a GGUF file's id is ORG/NAME:QUANTIZATION[@REVISION]".into(),
         (Some(_), _) => "; Ollama's names are not read: give the same model's id, such as meta-llama/Llama-3.2-1B-Instruct".into(),
         (None, Some(rest)) => format!("; the id in this URL is {}", rest.split('/').take(2).collect::<Vec<_>>().join("/")),
         (None, None) => String::new(),

@@ -1,11 +1,12 @@
-//! Shows model downloads on stderr: a bar on a terminal, plain lines elsewhere.
+//! Shows model downloads on stderr: a bar for each file on a terminal, plain lines elsewhere.
 
+use std::cell::RefCell;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use millrace_checkpoint::hub::{Event, Files, Hub, HubError};
 use millrace_net::telemetry;
 
@@ -15,8 +16,13 @@ const VERIFYING: &str = "{prefix:<32} {bytes:>10} verifying";
 /// Rate and remaining time are redrawn this often, also while no data arrives.
 const TICK: Duration = Duration::from_millis(200);
 
-/// The bar of the file that is being downloaded. A process has one terminal.
-static BAR: Mutex<Option<ProgressBar>> = Mutex::new(None);
+/// A process has one terminal.
+static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
+
+thread_local! {
+    /// The bar of the file that this thread is downloading.
+    static BAR: RefCell<Option<ProgressBar>> = const { RefCell::new(None) };
+}
 
 /// The local path of a model argument, after downloading it if it is a Hugging Face id.
 pub(crate) fn resolve(model: &Path, files: Files) -> Result<PathBuf, HubError> {
@@ -33,16 +39,9 @@ pub(crate) fn hub() -> Hub {
     hub
 }
 
-/// Prints a line above the bar.
+/// Prints a line above the bars.
 pub(crate) fn tell(line: &str) {
-    match &*bar() {
-        Some(bar) => bar.suspend(|| telemetry::tell(line)),
-        None => telemetry::tell(line),
-    }
-}
-
-fn bar() -> MutexGuard<'static, Option<ProgressBar>> {
-    BAR.lock().unwrap_or_else(PoisonError::into_inner)
+    BARS.suspend(|| telemetry::tell(line));
 }
 
 fn style(template: &str) -> ProgressStyle {
@@ -50,11 +49,14 @@ fn style(template: &str) -> ProgressStyle {
 }
 
 fn draw(event: Event<'_>) {
-    let mut shown = bar();
+    BAR.with_borrow_mut(|shown| update(shown, event));
+}
+
+fn update(shown: &mut Option<ProgressBar>, event: Event<'_>) {
     match (event, &*shown) {
         (Event::Started { file, bytes, total_bytes, .. }, old) => {
             old.iter().for_each(ProgressBar::finish_and_clear);
-            let bar = total_bytes.map_or_else(ProgressBar::no_length, ProgressBar::new);
+            let bar = BARS.add(total_bytes.map_or_else(ProgressBar::no_length, ProgressBar::new));
             let template = if total_bytes.is_some() { RUNNING } else { RUNNING_WITHOUT_SIZE };
             let bar = bar.with_style(style(template)).with_prefix(file.to_owned()).with_position(bytes);
             // What an earlier attempt fetched does not count for the rate.
@@ -77,7 +79,7 @@ fn draw(event: Event<'_>) {
             );
             bar.finish_and_clear();
             *shown = None;
-            telemetry::tell(&line);
+            tell(&line);
         }
         _ => {}
     }

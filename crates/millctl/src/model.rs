@@ -1,6 +1,7 @@
 //! `millctl model`: what a model on this machine is made of, and what its KV takes. Asks no cluster; reads headers only.
-//! The other subcommands are in `pull` and `smoke`.
+//! The other subcommands are in `cached`, `pull` and `smoke`.
 
+mod cached;
 mod kv_bytes;
 mod layouts;
 mod pull;
@@ -29,11 +30,22 @@ pub enum Model {
         after_help = "Examples:\n  millctl model show model.gguf --context 4096\n  millctl model show Qwen/Qwen3-32B --device L4"
     )]
     Show(ShowArgs),
-    /// Download a safetensors model from the Hugging Face Hub
+    /// Download a model from the Hugging Face Hub
     ///
     /// Run it again to resume. A --dir stays at the commit of its first pull.
-    #[command(after_help = "Example:\n  millctl model pull HuggingFaceTB/SmolLM2-135M-Instruct --dir smollm2")]
+    #[command(after_help = "Examples:\n  millctl model pull HuggingFaceTB/SmolLM2-135M-Instruct --dir smollm2\n  \
+                      millctl model pull Qwen/Qwen3-8B-GGUF:Q4_K_M")]
     Pull(pull::PullArgs),
+    /// List the models that this machine has downloaded
+    ///
+    /// The Hugging Face cache also holds what transformers and vLLM have downloaded.
+    #[command(after_help = "Example:\n  millctl model list -o wide")]
+    List(cached::CacheArgs),
+    /// Delete a downloaded model from this machine
+    ///
+    /// A running node keeps serving it, and the disk space is free when that node has stopped.
+    #[command(after_help = "Examples:\n  millctl model remove Qwen/Qwen3-8B\n  millctl model remove Qwen/Qwen3-8B-GGUF:Q4_K_M")]
+    Remove(cached::RemoveArgs),
     /// Check that models serve a short completion through the API
     #[command(after_help = "Example:\n  millctl model test smollm2 --url http://127.0.0.1:8080")]
     Test(smoke::TestArgs),
@@ -42,7 +54,7 @@ pub enum Model {
 #[derive(Args, Clone, Debug)]
 #[command(mut_arg("block_tokens", |arg| arg.value_parser(clap::value_parser!(u16).range(1..))))]
 pub struct ShowArgs {
-    /// The model: a directory, a GGUF file or a Hugging Face id, of which no weights are downloaded
+    /// The model: a directory, a GGUF file or a Hugging Face id, of which no weights are downloaded unless it names a GGUF file
     model: PathBuf,
     #[arg(from_node = "block-tokens", help = "Tokens per KV block, as on the nodes")]
     block_tokens: u16,
@@ -64,6 +76,8 @@ pub async fn run(command: Model) -> Result<()> {
     match command {
         Model::Show(args) => show(args),
         Model::Pull(args) => pull::run(&args),
+        Model::List(args) => cached::list(&args),
+        Model::Remove(args) => cached::remove(&args),
         Model::Test(args) => smoke::run(&args).await,
     }
 }
@@ -73,7 +87,7 @@ fn show(args: ShowArgs) -> Result<()> {
         bail!("--block-tokens {} is not a power of two", args.block_tokens);
     }
     let found = crate::download::resolve(&args.model, Files::NoWeights).with_context(|| args.model.display().to_string())?;
-    let weights = if found == args.model { WeightFiles::Optional } else { WeightFiles::Skipped };
+    let weights = if found == args.model || found.is_file() { WeightFiles::Optional } else { WeightFiles::Skipped };
     let mut checkpoint = Checkpoint::open_with(&found, weights, &args.hf_overrides.clone().unwrap_or_default())?;
     let kv_dtype = checkpoint.cache_as(args.kv_dtype);
     let mut answer = describe(&checkpoint, &args);

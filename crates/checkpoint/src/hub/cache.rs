@@ -19,9 +19,8 @@ impl Hub {
     /// # Errors
     /// When the files are not cached and cannot be downloaded.
     pub fn snapshot(&self, id: &ModelId, files: Files, progress: Progress<'_>) -> Result<PathBuf> {
-        let no_home = || HubError::new(HubErrorKind::Settings, "there is no home directory for the cache; set HF_HOME");
-        let root = self.cache.as_ref().ok_or_else(no_home)?;
-        let store = Store::new(std::path::absolute(root).map_err(HubError::io(root))?, id);
+        let root = self.root()?;
+        let store = Store::new(&root, id);
         if self.offline {
             let message = format!(
                 "TRANSFORMERS_OFFLINE or HF_HUB_OFFLINE is set, and the model is missing or incomplete in {}",
@@ -65,8 +64,8 @@ struct Store<'a> {
 }
 
 impl<'a> Store<'a> {
-    fn new(root: PathBuf, id: &'a ModelId) -> Self {
-        let folder = format!("models--{}", id.repository.replace('/', "--"));
+    fn new(root: &Path, id: &'a ModelId) -> Self {
+        let folder = id.folder();
         let dir = root.join(&folder);
         Self { id, ref_path: dir.join("refs").join(&id.revision), locks: root.join(".locks").join(&folder), dir }
     }
@@ -82,6 +81,9 @@ impl<'a> Store<'a> {
     /// The snapshot of the revision, if it has the files. A revision without a ref may be a commit.
     fn cached(&self, files: Files) -> Option<PathBuf> {
         let by_ref = fs::read_to_string(&self.ref_path).ok().map(|commit| self.snapshot(&commit));
+        if self.id.quantization.is_some() {
+            return by_ref.into_iter().chain([self.snapshot(&self.id.revision)]).find(|dir| self.id.path_in(dir).is_ok());
+        }
         let config = if files == Files::Adapter { crate::lora::CONFIG } else { CONFIG };
         let dir = by_ref.filter(|dir| dir.join(config).exists()).unwrap_or_else(|| self.snapshot(&self.id.revision));
         let has_rest = match files {

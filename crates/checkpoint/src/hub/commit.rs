@@ -7,11 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{BufReader, Read};
 use std::path::Path;
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use serde::Deserialize;
 
 use super::client::Client;
 use super::download::Download;
+use super::gguf::{self, GgufModels};
 use super::{Files, Hub, HubError, ModelId, Progress, Result, is_plain, outside_runtime};
 
 pub(super) const CONFIG: &str = "config.json";
@@ -44,6 +46,8 @@ const POOLING: [&str; 5] = [
 ];
 /// Read only where there is no `tokenizer.json`.
 const VOCABULARIES: [&str; 4] = ["vocab.json", "merges.txt", "tokenizer.model", "tiktoken.model"];
+/// Weight files that are downloaded at once, as in `huggingface_hub`.
+const PARALLEL_FILES_MAX: usize = 8;
 const LISTING_BYTES_MAX: u64 = 64 << 20;
 
 /// The file list of one commit.
@@ -87,7 +91,8 @@ impl Hub {
     /// Asks which commit `id` names and which files it has.
     ///
     /// # Errors
-    /// When the Hub refuses or cannot be reached, or the repository holds no safetensors model.
+    /// When the Hub refuses or cannot be reached, or the repository holds no safetensors model, or no GGUF model of that
+    /// quantization.
     pub fn commit(&self, id: &ModelId) -> Result<Commit> {
         self.list(id, Files::All, Some(&|line: &str| self.notify.iter().for_each(|notify| notify(line))))
     }
@@ -106,11 +111,17 @@ impl Hub {
             return Err(HubError::failed(format_args!("{sha:?} is not a commit")));
         }
         let commit = Commit { hub: self.clone(), id: id.at(&sha), files };
-        if needed == Files::Adapter {
-            return Ok(commit);
+        match (&id.quantization, needed) {
+            (None, Files::Adapter) => return Ok(commit),
+            (Some(_), Files::Adapter) => return Err(HubError::failed("LoRA adapters are not read from GGUF files")),
+            (Some(quantization), _) => return commit.gguf_files(quantization).map(|_| commit),
+            (None, _) => {}
         }
         if commit.single_weights().is_none() && commit.file(INDEX).is_none() {
-            let found = crate::misplaced::other_weights(commit.files.iter().map(|file| file.name.as_str()));
+            let ggufs = commit.ggufs();
+            let choice = || format!("GGUF files; name one as {}:QUANTIZATION, with one of {}", id.repository, ggufs.labels());
+            let found = (!ggufs.names().is_empty()).then(choice);
+            let found = found.or_else(|| crate::misplaced::other_weights(commit.files.iter().map(|file| file.name.as_str())));
             let found = found.map(|found| format!(", but {found}")).unwrap_or_default();
             return Err(HubError::failed(format_args!("the repository has neither {WEIGHTS} nor {INDEX}{found}")));
         }
@@ -147,7 +158,7 @@ impl Commit {
     ) -> Result<()> {
         outside_runtime(|| {
             let client = &Client::new(&self.hub, &self.id, Some(progress))?;
-            let save = |name: &str, saved_as: &str| {
+            let save = |client: &Client<'_>, name: &str, saved_as: &str| {
                 let file = self.file(name).ok_or_else(|| HubError::failed("not in the repository"))?;
                 if file.is_at(&dir.join(name)) || file.is_at(&dir.join(saved_as)) {
                     return Ok(());
@@ -155,12 +166,21 @@ impl Commit {
                 let path = format!("{}/resolve/{}/{name}", self.id.repository, self.hash());
                 fetch(Download { client, path, file: file.clone(), progress, observer: self.hub.observer }, saved_as)
             };
-            let one = |name: &str| save(name, name).map_err(|error| error.within(name));
+            let one = |name: &str| save(client, name, name).map_err(|error| error.within(name));
+            // A client has one thread, and may have only one connection.
+            let large = |name: &str| save(&Client::new(&self.hub, &self.id, Some(progress))?, name, name);
+            let all_large = |names: Vec<&str>| {
+                let missing = names.into_iter().filter(|name| !self.file(name).is_some_and(|file| file.is_at(&dir.join(name))));
+                in_parallel(missing.collect(), |name| large(name).map_err(|error| error.within(name)))
+            };
+            if let Some(quantization) = &self.id.quantization {
+                return all_large(self.gguf_files(quantization)?.iter().map(String::as_str).collect());
+            }
             if files == Files::Adapter {
                 let weights = crate::lora::WEIGHTS.into_iter().find(|name| self.file(name).is_some());
                 return [weights.unwrap_or(crate::lora::WEIGHTS[0]), crate::lora::CONFIG].into_iter().try_for_each(one);
             }
-            save(CONFIG, PENDING_CONFIG).map_err(|error| error.within(CONFIG))?;
+            save(client, CONFIG, PENDING_CONFIG).map_err(|error| error.within(CONFIG))?;
             let vocabularies = VOCABULARIES.into_iter().filter(|_| self.file(TOKENIZER).is_none());
             let mut small = OPTIONAL.into_iter().chain(POOLING).chain(vocabularies).filter(|name| self.file(name).is_some());
             small.try_for_each(one)?;
@@ -169,10 +189,22 @@ impl Commit {
                 let index = if single.is_some() { Index::default() } else { one(INDEX).and_then(|()| Index::read(dir))? };
                 let weights = single.map_or_else(|| index.shards(), |name| [name].into());
                 self.check(dir, &weights, &index, progress)?;
-                weights.into_iter().try_for_each(one)?;
+                all_large(weights.into_iter().collect())?;
             }
             self.name_config(dir)
         })
+    }
+
+    fn ggufs(&self) -> GgufModels {
+        GgufModels::among(self.files.iter().map(|file| file.name.as_str()))
+    }
+
+    fn gguf_files(&self, quantization: &str) -> Result<Vec<String>> {
+        let names = gguf::parts(self.ggufs().select(quantization)?);
+        match names.iter().find(|name| self.file(name).is_none()) {
+            Some(absent) => Err(HubError::failed("not in the repository").within(absent)),
+            None => Ok(names),
+        }
     }
 
     /// The file with all weights, unless there are shards.
@@ -207,6 +239,15 @@ impl Commit {
     fn file(&self, name: &str) -> Option<&HubFile> {
         self.files.iter().find(|file| file.name == name)
     }
+}
+
+/// After a failure no further download begins, and those that run are finished.
+fn in_parallel(names: Vec<&str>, download: impl Fn(&str) -> Result<()> + Sync) -> Result<()> {
+    let (threads, queue, failure) = (names.len().min(PARALLEL_FILES_MAX), Mutex::new(names.into_iter()), OnceLock::new());
+    let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next().filter(|_| failure.get().is_none());
+    let work = || std::iter::from_fn(next).try_for_each(&download).map_err(|error| failure.set(error));
+    std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
+    failure.into_inner().map_or(Ok(()), Err)
 }
 
 /// Whether `dir` has all weight files.

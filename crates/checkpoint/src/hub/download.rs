@@ -1,11 +1,9 @@
 //! The download of one file: resumption, verification and progress.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 use std::time::{Duration, Instant};
-
-use data_encoding::HEXLOWER;
 
 use super::client::{Client, causes};
 use super::commit::{HubFile, Lfs};
@@ -64,6 +62,8 @@ impl Download<'_> {
     fn resume(&self, partial: &mut Partial) -> Result<()> {
         // One byte back, so that the range is valid even if the file is already complete.
         let offset_bytes = partial.bytes().saturating_sub(1);
+        // Before the request, which would time out while a large file is read.
+        partial.hash_up_to(offset_bytes).map_err(HubError::io(partial.path()))?;
         let response = self.client.get(&self.path, offset_bytes)?;
         partial.rewind(if response.status() == 206 { offset_bytes } else { 0 });
         let total_bytes = response.content_length().map(|rest| partial.bytes().saturating_add(rest)).or(self.file.size);
@@ -86,30 +86,24 @@ impl Download<'_> {
         Ok(())
     }
 
-    fn finish(&self, partial: &Partial, complete: &Path) -> Result<()> {
+    fn finish(&self, partial: &mut Partial, complete: &Path) -> Result<()> {
         self.observe(Event::Verifying);
-        let path = partial.path();
-        if let Some(mismatch) = partial.flush().and_then(|()| self.mismatch(path)).map_err(HubError::io(path))? {
+        let path = &partial.path().to_owned();
+        if let Some(mismatch) = partial.flush().and_then(|()| self.mismatch(partial)).map_err(HubError::io(path))? {
             fs::remove_file(path).map_err(HubError::io(path))?;
             return Err(HubError::failed(mismatch).finally());
         }
         fs::rename(path, complete).map_err(HubError::io(complete))
     }
 
-    /// How the file at `path` differs from what the Hub lists.
-    fn mismatch(&self, path: &Path) -> io::Result<Option<String>> {
-        let bytes = fs::metadata(path)?.len();
+    /// How the file differs from what the Hub lists.
+    fn mismatch(&self, partial: &mut Partial) -> io::Result<Option<String>> {
+        let bytes = partial.bytes();
         if let Some(size) = self.file.size.filter(|&size| size != bytes) {
             return Ok(Some(format!("received {bytes} bytes, expected {size}")));
         }
         let Some(Lfs { sha256 }) = &self.file.lfs else { return Ok(None) };
-        let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
-        let mut reader = BufReader::with_capacity(BUFFER_BYTES, File::open(path)?);
-        while !reader.fill_buf()?.is_empty() {
-            digest.update(reader.buffer());
-            reader.consume(reader.buffer().len());
-        }
-        let found = HEXLOWER.encode(digest.finish().as_ref());
+        let found = partial.sha256()?;
         Ok((found != *sha256).then(|| format!("SHA-256 is {found}, expected {sha256}")))
     }
 

@@ -11,10 +11,14 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
+use ring::digest::{Context, SHA256};
+
 /// A partial file that does not grow for this long is taken over.
 const QUIET: Duration = Duration::from_secs(1);
 /// Tells our names from those of `huggingface_hub`.
 const MARK: &str = "millrace-";
+const READ_BYTES: u64 = 1 << 20;
 
 pub(super) struct Partial {
     path: PathBuf,
@@ -22,6 +26,9 @@ pub(super) struct Partial {
     common: PathBuf,
     file: File,
     bytes: u64,
+    /// Of the first `hashed_bytes`. It stays one byte behind the writes, because a download resumes one byte back.
+    digest: Context,
+    hashed_bytes: u64,
 }
 
 /// A name beside `path` that no other process uses: `STEM.millrace-RANDOM.EXTENSION`.
@@ -50,7 +57,7 @@ impl Partial {
 
     fn at(path: PathBuf, common: PathBuf) -> io::Result<Self> {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
-        Ok(Self { bytes: file.metadata()?.len(), path, common, file })
+        Ok(Self { bytes: file.metadata()?.len(), path, common, file, digest: Context::new(&SHA256), hashed_bytes: 0 })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -75,15 +82,39 @@ impl Partial {
     }
 
     /// The next write goes to this offset, which is at most the length.
-    pub(super) const fn rewind(&mut self, offset_bytes: u64) {
+    pub(super) fn rewind(&mut self, offset_bytes: u64) {
         self.bytes = offset_bytes;
+        if offset_bytes < self.hashed_bytes {
+            (self.digest, self.hashed_bytes) = (Context::new(&SHA256), 0);
+        }
     }
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.check_owner()?;
         self.file.write_all_at(bytes, self.bytes)?;
+        self.hash_up_to(self.bytes)?;
+        let hashed = &bytes[..bytes.len().saturating_sub(1)];
+        self.digest.update(hashed);
+        self.hashed_bytes += hashed.len() as u64;
         self.bytes += bytes.len() as u64;
         Ok(())
+    }
+
+    /// Reads what the digest lacks before this offset, such as an earlier process's bytes.
+    pub(super) fn hash_up_to(&mut self, offset_bytes: u64) -> io::Result<()> {
+        while self.hashed_bytes < offset_bytes {
+            let mut buffer = vec![0; READ_BYTES.min(offset_bytes - self.hashed_bytes) as usize];
+            self.file.read_exact_at(&mut buffer, self.hashed_bytes)?;
+            self.digest.update(&buffer);
+            self.hashed_bytes += buffer.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Of all its bytes, in hexadecimal.
+    pub(super) fn sha256(&mut self) -> io::Result<String> {
+        self.hash_up_to(self.bytes)?;
+        Ok(HEXLOWER.encode(self.digest.clone().finish().as_ref()))
     }
 
     /// Cuts off what an earlier attempt left beyond the end, and syncs.
@@ -135,6 +166,7 @@ mod tests {
         stalled.renew().unwrap();
         stalled.write(b"a").unwrap();
         assert_eq!([&stalled, &next].map(|partial| fs::read_to_string(partial.path()).unwrap()), ["a", "abcdef"]);
+        assert_eq!(next.sha256().unwrap(), HEXLOWER.encode(ring::digest::digest(&SHA256, b"abcdef").as_ref()));
         next.remove_all();
         assert!(stalled.is_lost() && foreign.exists());
     }

@@ -45,8 +45,8 @@ fn weights_in_another_format_are_named() {
 fn a_name_of_another_program_gets_what_to_give_instead() {
     for (name, words) in [
         ("llama3.2:1b", "Ollama's names are not read"),
-        ("org/name-GGUF:Q4_K_M", "hf download org/name-GGUF --include '*Q4_K_M*'"),
-        ("hf.co/org/name-GGUF:Q8_0", "hf download org/name-GGUF --include '*Q8_0*'"),
+        ("org/name-GGUF@v2:Q4_K_M", "ORG/NAME:QUANTIZATION[@REVISION]"),
+        ("hf.co/org/name-GGUF:Q8_0", "the id in this name is org/name-GGUF:Q8_0"),
         ("https://huggingface.co/org/name/tree/main", "the id in this URL is org/name"),
         ("s3://bucket/model", "URLs are not read"),
         ("gpt2", "a directory, a GGUF file or a Hugging Face id (ORG/NAME)"),

@@ -30,6 +30,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use millrace_api::probes::HealthServer;
 use millrace_api::server::{Server, ServerArgs};
+use millrace_checkpoint::hub::ModelId;
 use millrace_core::message::Role;
 use millrace_net::shutdown::Shutdown;
 use millrace_net::telemetry::{otlp, tell};
@@ -69,6 +70,9 @@ pub async fn up(mut args: UpArgs) -> Result<()> {
         tell("note: --revision is ignored: the model is a local path");
     }
     let named = args.served.at_revision(&args.model).map_err(|reason| Exit::Usage.error(reason))?;
+    if args.first_name().is_none() {
+        args.served.served_model_name.extend(ModelId::name_of_gguf(&named));
+    }
     let joins = bind_joins(&mut args).await?;
     let requirements = args.requirements();
     let ranks: Vec<usize> = requirements.parallel.iter().map(|parallel| parallel.world()).collect();

@@ -125,8 +125,8 @@ fn exit_of(error: &HubError) -> Exit {
 
 /// How another machine finds the model that was `named` and is at `path` here: the id with its commit, or the same path.
 pub fn source(named: &Path, path: &Path) -> PathBuf {
-    match ModelId::of_missing_path(named).zip(path.file_name()) {
-        Some((id, commit)) => format!("{}@{}", id.repository, commit.display()).into(),
+    match ModelId::of_missing_path(named).and_then(|id| id.pinned_to(path)) {
+        Some(id) => format!("{}@{}", id.name(), id.revision).into(),
         None => path.into(),
     }
 }
@@ -139,6 +139,7 @@ mod tests {
     fn another_machine_gets_the_same_commit() {
         let snapshot = Path::new("/cache/models--org--name/snapshots/0123");
         assert_eq!(source(Path::new("org/name@main"), snapshot), Path::new("org/name@0123"));
+        assert_eq!(source(Path::new("org/name:Q8_0"), &snapshot.join("Q8_0/m.gguf")), Path::new("org/name:Q8_0@0123"));
         assert_eq!(source(Path::new("./m.gguf"), Path::new("/models/m.gguf")), Path::new("/models/m.gguf"));
     }
 }

@@ -41,7 +41,7 @@ impl ServeArgs {
     pub fn with_defaults(self) -> UpArgs {
         let mut args = self.up;
         if args.first_name().is_none() {
-            let id = ModelId::of_missing_path(&args.model).map(|id| id.repository);
+            let id = ModelId::of_missing_path(&args.model).map(|id| id.name());
             let typed = id.or_else(|| args.model.to_str().map(str::to_owned));
             args.served.served_model_name.extend(typed.filter(|name| name.len() <= NAME_BYTES_MAX));
         }

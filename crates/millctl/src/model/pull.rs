@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use clap::Args;
 use millrace_checkpoint::HfOverrides;
-use millrace_checkpoint::hub::{ENDPOINT, Files, Hub, HubError, HubErrorKind, ModelId, Requirements};
+use millrace_checkpoint::hub::{ENDPOINT, Files, Hub, HubError, HubErrorKind, ModelId, PULL_MARKER, Requirements};
 use millrace_options::FromNode;
 use serde_json::json;
 
@@ -16,18 +16,18 @@ use crate::exit::Exit;
 use crate::output::Shape;
 use crate::table::Page;
 
-/// Holds `REPOSITORY@REVISION COMMIT`, so that a directory never mixes two commits. Locked during a pull.
-const MARKER: &str = ".millrace-pull";
+/// Holds `NAME@REVISION COMMIT`, so that a directory never mixes two commits. Locked during a pull.
+const MARKER: &str = PULL_MARKER;
 
 #[derive(Args, Debug)]
 pub struct PullArgs {
-    /// The repository, and a branch, tag or commit (default: main)
-    #[arg(value_name = "ORG/NAME[@REVISION]")]
+    /// The repository, the quantization of a GGUF model, and a branch, tag or commit (default: main)
+    #[arg(value_name = "ORG/NAME[:QUANTIZATION][@REVISION]")]
     source: ModelId,
     /// The directory to fill, created if absent (default: the Hugging Face cache)
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Download only the config and tokenizer, which is all that a coordinator needs
+    /// Download only the config and tokenizer, which is all that a coordinator needs; a GGUF file is downloaded whole
     #[arg(long)]
     no_weights: bool,
     /// Download the weights even if the config or the tensor index shows that Millrace cannot serve the model
@@ -55,7 +55,7 @@ pub fn run(args: &PullArgs) -> Result<()> {
     let mut requirements = Requirements::default();
     requirements.overrides = args.hf_overrides.clone().unwrap_or_default();
     hub.requirements = (!args.no_check).then_some(requirements);
-    let (name, files) = (&args.source.repository, if args.no_weights { Files::NoWeights } else { Files::All });
+    let (name, files) = (args.source.name(), if args.no_weights { Files::NoWeights } else { Files::All });
     let (dir, commit) = match &args.dir {
         Some(dir) => {
             let commit = pull_into(dir, &hub, &args.source, files);
@@ -67,16 +67,18 @@ pub fn run(args: &PullArgs) -> Result<()> {
             (dir, commit)
         }
     };
-    let dir = dir.display().to_string();
-    let answer = json!({"name": name, "commit": commit, "dir": dir, "weights": !args.no_weights});
-    args.shape.print(&answer, &Page::new().line(format_args!("{dir}: {name}@{commit}")).named("model", "name", [&answer]))
+    let (path, dir) = (args.source.path_in(&dir)?.display().to_string(), dir.display().to_string());
+    let weights = !args.no_weights || args.source.quantization.is_some();
+    let answer = json!({"name": name, "commit": commit, "dir": dir, "path": path, "weights": weights});
+    args.shape.print(&answer, &Page::new().line(format_args!("{path}: {name}@{commit}")).named("model", "name", [&answer]))
 }
 
-fn with_exit(error: HubError) -> anyhow::Error {
+pub(super) fn with_exit(error: HubError) -> anyhow::Error {
     match error.kind() {
         HubErrorKind::Settings => Exit::Usage.error(error),
         HubErrorKind::Denied => Exit::Denied.error(error),
         HubErrorKind::NotFound => Exit::NotFound.error(error),
+        HubErrorKind::Busy => Exit::Conflict.error(error),
         HubErrorKind::Unsupported => Exit::Failed.hinted(error, "--no-check downloads the weights all the same"),
         _ => Exit::Failed.error(error),
     }
@@ -88,7 +90,7 @@ fn pull_into(dir: &Path, hub: &Hub, source: &ModelId, files: Files) -> Result<St
     let recorded = recorded_commit(&marker, source)?;
     let commit = hub.commit(&source.at(recorded.as_ref().unwrap_or(&source.revision))).map_err(with_exit)?;
     if recorded.is_none() {
-        marker.write_all(format!("{}@{} {}\n", source.repository, source.revision, commit.hash()).as_bytes())?;
+        marker.write_all(format!("{}@{} {}\n", source.name(), source.revision, commit.hash()).as_bytes())?;
         marker.sync_all()?;
         // Without a working lock, another pull may have written the first line.
         if recorded_commit(&File::open(dir.join(MARKER))?, source)?.is_some_and(|first| first != commit.hash()) {
@@ -112,11 +114,13 @@ fn lock(dir: &Path) -> Result<File> {
     Ok(marker)
 }
 
-fn recorded_commit(marker: &File, ModelId { repository, revision, .. }: &ModelId) -> Result<Option<String>> {
+fn recorded_commit(marker: &File, source: &ModelId) -> Result<Option<String>> {
     let text = io::read_to_string(marker)?;
     let Some((held, commit)) = text.lines().next().and_then(|line| line.trim().split_once(' ')) else { return Ok(None) };
     match held.split_once('@') {
-        Some((name, asked)) if name == repository && (asked == revision || commit == revision) => Ok(Some(commit.into())),
+        Some((name, asked)) if name == source.name() && [asked, commit].contains(&source.revision.as_str()) => {
+            Ok(Some(commit.into()))
+        }
         _ => Err(Exit::Conflict.hinted(format!("the directory holds {held}"), "choose a new --dir")),
     }
 }
