@@ -9,7 +9,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-agents test-isa test-nvrtc check check-rust check-python
 .PHONY: site build-tests test-docs test-heavy test-packages test-weights programs test-programs docs dist install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
-.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-sizing bench-mock-cluster bench-speculation bench-draft-head bench-isolation bench-scale bench-memory bench-load bench-routing cached gpu-check clean clean-cache
+.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-sizing bench-mock-cluster bench-weights bench-speculation bench-draft-head bench-isolation bench-scale bench-memory bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
 named_model := $(or $(MODEL),$(MILLRACE_MODEL))
@@ -134,6 +134,7 @@ test-heavy: programs ## run all the suites that CI rotates (SKIP=suites)
 test-packages: setup-test programs ## test the archive, `make install` and model downloads
 	$(unittest) discover -s deploy -p test_packages.py
 	$(unittest) discover -s deploy -p test_downloads.py
+	$(unittest) discover -s deploy -p test_peer_weights.py
 
 # The published models that are too large for `make test`, at the commits of their reference answers.
 WEIGHTS ?= granite-4.0-350m olmo-2-0425-1b-instruct smollm3-3b
@@ -267,6 +268,9 @@ bench-sizing: ## simulated goodput per GPU of the default cluster and the best s
 	$(if $(TRACES),,$(error set TRACES to the folder of the traces; see docs/load.md))
 	cargo build --release --bin millload
 	python3 -B tests/load/sizing.py --bin "$(target_dir)/release" --traces '$(TRACES)' --out "$(target_dir)/sizing" $(SIZING_ARGS)
+
+bench-weights: programs ## the rate of weights from a peer beside that of KV transfers (WEIGHTS_ARGS=...)
+	python3 -B tests/load/weights.py --bin "$(bin)" --dir "$(target_dir)/weights" $(WEIGHTS_ARGS)
 
 bench-mock-cluster: programs ## attainment of real processes with a mock engine beside the simulator's, on a trace in the folder TRACES= (MOCK_ARGS=...)
 	$(if $(TRACES),,$(error set TRACES to the folder of the traces; see docs/load.md))

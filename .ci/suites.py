@@ -77,8 +77,9 @@ def all_suites() -> list[Suite]:
         Suite(
             "packages",
             "make test-packages",
-            "deploy/*.py crates/checkpoint/src/hub* crates/model/src/device/gpu_check*",
-            slice_s=120,
+            "deploy/*.py crates/checkpoint/src/hub* crates/model/src/device/gpu_check* crates/node/src/serve/weights* "
+            "crates/control/src/weights.rs",
+            slice_s=200,
         ),
         Suite(
             "weights",

@@ -6,15 +6,18 @@
 
 mod node;
 mod replica;
+mod weights;
 
 use std::sync::Arc;
 
 use millrace_control::drive::NodeLinks;
+use millrace_control::weights::Downloads;
 use millrace_core::ids::{Epoch, NodeId, ReplicaId};
 use millrace_core::message::{Frame, Hello, Message, Role};
 use millrace_net::endpoint::{Connection, Endpoint};
 use millrace_net::frame::FRAME_MAX;
 use millrace_net::link::{Link, LinkError, LinkReceiver};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{debug, info, warn};
 
@@ -41,6 +44,7 @@ pub struct Links {
     pub admin: Arc<Admin>,
     pub reports: mpsc::Sender<Reported>,
     pub nodes: NodeLinks,
+    pub downloads: Mutex<Downloads>,
     /// Places for commands and queries that are being answered, [`ANSWERING_MAX`].
     pub answering: Arc<Semaphore>,
 }
@@ -95,6 +99,7 @@ impl Links {
         }
         match link.peer().role {
             Role::Coordinator => self.serve_replica(link, receiver).await,
+            Role::Prefill | Role::Decode if link.hello().is_for_weights() => self.serve_weights(link, receiver).await,
             Role::Prefill | Role::Decode => self.serve_node(link, receiver).await,
             Role::Admin => self.serve_admin(link, receiver).await,
         }

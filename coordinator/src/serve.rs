@@ -170,6 +170,7 @@ fn start(
         admin: admin.clone(),
         reports,
         nodes: NodeLinks::new(dispatcher.gateway().clone(), new_tenant_key),
+        downloads: Default::default(),
         answering: Arc::new(Semaphore::new(ANSWERING_MAX)),
     });
     let info = ReplicaInfo { http_address: http.to_string(), pid: std::process::id(), instance };

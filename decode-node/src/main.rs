@@ -30,17 +30,20 @@ fn main() -> ExitCode {
     }
     let NodeCommandLine { node: Shared(node), limits, pool_size, engine, hosts, .. } = flags::parse::<Args>().flags;
     let node = limits.apply(node, pool_size != PoolSize::Unstated);
+    let overrides = engine.hf_overrides.clone().unwrap_or_default();
     let compute = ComputeArgs::from(engine);
     let default_step = compute.default_step();
     let compute = move |links: HostLinks| compute.on_hosts(Hosts::new(links.index, links.count, move || links.connect()));
     if let Some(follower) = Follower::of(Role::Decode, &node, &hosts, child_rank().is_some()) {
         let node = node.clone();
-        return follower.run(move |Following { links, on_serving, on_end, .. }| {
-            compute(links).follow(&model(&node), node.threads(), &on_serving, on_end)
+        return follower.run(move |Following { links, on_serving, on_end, .. }| match links.fetch_model(&node, &overrides) {
+            Ok(node) => compute(links).follow(&model(&node), node.threads(), &on_serving, on_end),
+            Err(error) => format!("{error:#}"),
         });
     }
     let node = limits.on_device(node, default_step);
     run_node(Role::Decode, &node, &hosts, |links| {
+        let node = links.fetch_model(&node, &overrides)?;
         let steps = StepLimits::new(node.step_tokens, node.rows);
         let opened = compute(links).paged_on_gpu().open_sized(&model(&node), node.threads(), pool_size, steps)?;
         let open::Opened { engine, slab, identity, positions } = opened;

@@ -30,6 +30,7 @@ WRONG_VALUES = {
     "decode.kvHostSize=8GiB": "models.a.decode.kvHostSize needs gpu",
     "decode.gpuMemoryUtilization=90": "decode.gpuMemoryUtilization",
     "prefill.autoscaling.minReplicas=9": "minReplicas exceeds maxReplicas",
+    "huggingFace.peers=false,huggingFace.cacheVolume.hostPath.path=/m": "cacheVolume needs huggingFace.peers",
     "models.a.dtype=fp8": "models.a.dtype",
     "models.a.volume.nfs.path=/": "models.a needs exactly one of",
     "models.b.dtype=f32": "models.b needs exactly one of",
@@ -93,7 +94,7 @@ def rendering() -> None:
         list(pool.map(check_refused, WRONG_VALUES, WRONG_VALUES.values()))
     managed = render("certificates.source=cert-manager")
     check(managed.count("kind: Certificate\n") == 5 and "kind: Secret" not in managed, managed)
-    for group in (released_values, gpu_defaults, shared_claim, disks, ranks, speculation, options):
+    for group in (released_values, gpu_defaults, shared_claim, peer_weights, disks, ranks, speculation, options):
         group()
 
 
@@ -130,6 +131,20 @@ def shared_claim() -> None:
         expect(found, {f"/models/{pair[0]}": f"model-{pair[1]}" for pair in wanted.split()})
         volumes = [each["name"] for each in specs[name]["template"]["spec"]["volumes"]]
         expect([volume for volume in volumes if volume.startswith("model-")], sorted(set(found.values())))
+
+
+def peer_weights() -> None:
+    def pod(*settings: str) -> Any:
+        specs = specs_of("models.a.huggingFace=org/a:Q8_0@v2,models.a.downloadSize=1GB", *settings)
+        expect(specs["StatefulSet/coordinator"]["template"]["spec"]["initContainers"][0]["args"][2], "org/a:Q8_0@v2")
+        return specs["Deployment/a-decode"]["template"]["spec"]
+
+    usual, kept, alone = pod(), pod("huggingFace.cacheVolume.hostPath.path=/m"), pod("huggingFace.peers=false")
+    check("initContainers" not in usual and "--model=org/a:Q8_0@v2" in usual["containers"][0]["args"], usual)
+    check({"name": "hub-cache", "emptyDir": {}} in usual["volumes"] and "ephemeral-storage" in str(usual), usual)
+    check({"name": "hub-cache", "hostPath": {"path": "/m"}} in kept["volumes"] and "ephemeral" not in str(kept), kept)
+    check({"--model=/models/a", "--no-peer-weights"} <= set(alone["containers"][0]["args"]), alone)
+    expect([each["name"] for each in alone["initContainers"]], ["pull-a"])
 
 
 def gpu_defaults() -> None:
@@ -191,7 +206,7 @@ def ranks() -> None:
 
     specs = specs_of(sizes, "decode.nnodes=2,decode.kvDisk.size=1GiB,decode.autoscaling.enabled=true")
     group = specs["LeaderWorkerSet/a-decode"]["leaderWorkerTemplate"]
-    expect((group["size"], group["restartPolicy"]), (2, "RecreateGroupOnPodRestart"))
+    expect((group["size"], group["restartPolicy"]), (2, "None"))
     hosts = {"--nnodes=2", "--node-rank=$(LWS_WORKER_INDEX)", "--master-addr=$(LWS_LEADER_ADDRESS)", *wanted}
     for template, has_disk in (("leaderTemplate", True), ("workerTemplate", False)):
         each = group[template]["spec"]["containers"][0]
@@ -229,7 +244,7 @@ def options() -> None:
         expect("/extra" in str(pod) and "extra-files" in str(pod["volumes"]), has_extra)
     for name, path in {"a-decode": "/models/a-draft", "b-decode": "/models/b/small"}.items():
         expect(flags(pods[f"Deployment/{name}"]["containers"][0], "--draft"), [f"--draft-model={path}"])
-    expect([each["name"] for each in pods["Deployment/a-decode"]["initContainers"]], ["pull-a", "pull-a-draft"])
+    expect([each["name"] for each in pods["Deployment/a-decode"]["initContainers"]], ["pull-a-draft"])
     check("draft" not in str(pods["StatefulSet/a-prefill"]), "a prefill pod has the draft model")
     expect(specs["Service/x-millrace"]["ports"][0]["nodePort"], 30080)
     rule = specs["Ingress/x-millrace"]["rules"][0]

@@ -47,7 +47,8 @@ def example() -> None:
         expect(pod["tolerations"], [{"key": "nvidia.com/gpu", "operator": "Exists"}])
         host_mib = int(flags(node, "--kv-host-size")[0].removeprefix("--kv-host-size=").removesuffix("MiB"))
         check(host_mib < int(node["resources"]["limits"]["memory"].removesuffix("Gi")) * 1024 < 1.2 * host_mib, node)
-        expect(pod["initContainers"][0]["env"][0]["valueFrom"]["secretKeyRef"]["name"], "hf-token")
+        [token] = [each for each in node["env"] if each["name"] == "HF_TOKEN"]
+        expect(token["valueFrom"]["secretKeyRef"]["name"], "hf-token")
     expect(specs["StatefulSet/coordinator"]["replicas"], 3)
     check("block-tokens=64" in served(specs)[0], str(served(specs)))
     expect(list(jobs(specs).values()), [["config", "set", "slo.tpot_ms=50", "slo.ttft_ms=2000"]])

@@ -10,6 +10,7 @@ mod commit;
 mod download;
 mod gguf;
 mod partial;
+pub mod peers;
 mod requirements;
 mod retry;
 
@@ -170,6 +171,11 @@ impl FromStr for ModelId {
 /// Whether `name` is safe as one segment of a URL and of a path.
 fn is_plain(name: &str) -> bool {
     !name.is_empty() && !name.starts_with('.') && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+}
+
+/// `name` without what [`is_plain`] forbids.
+fn plain(name: &str) -> String {
+    name.trim_start_matches('.').replace(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c), "_")
 }
 
 /// Where the Hub and the cache are.

@@ -43,11 +43,9 @@ impl Checkpoint {
     /// first digest. Reads all weights once.
     #[must_use]
     pub fn identity(&self, name: &str, dtype: KvDtype, block_tokens: u16) -> ModelIdentity {
-        let mut weights = blake3::Hasher::new();
-        weights.update(&self.weights_digest()).update(&self.config_digest());
         ModelIdentity {
             name: name.to_owned(),
-            weights: *weights.finalize().as_bytes(),
+            weights: with_config(&self.weights_digest(), &self.config_digest()),
             tokenizer: self.tokenizer_digest(),
             layout: self.kv_layout(dtype, block_tokens),
         }
@@ -64,6 +62,11 @@ impl Checkpoint {
     pub fn default_alias(&self) -> Option<String> {
         crate::hub::snapshot_of(self.path()).map(|(_, commit)| commit)
     }
+}
+
+/// [`ModelIdentity::weights`].
+pub(crate) fn with_config(weights: &[u8; 32], config: &[u8; 32]) -> [u8; 32] {
+    *blake3::Hasher::new().update(weights).update(config).finalize().as_bytes()
 }
 
 /// Refuses a recurrent state that no block could hold in some KV dtype.

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 /// How much of a file is resident at a time for its digest.
 const DIGESTED_BYTES: usize = 8 << 20;
+pub(crate) const DIGEST_CONTEXT: &str = "millrace 2026 weights v1";
 
 /// Where one tensor lies.
 #[derive(Clone)]
@@ -160,19 +161,26 @@ impl Weights {
         self.slots.keys().map(String::as_str)
     }
 
-    /// Digest of all weight bytes and what says how to read them. Reads every byte.
+    /// Digest of all weight bytes and what says how to read them. Reads every byte. [`crate::hub::peers`] cuts the same input into
+    /// pieces.
     pub(crate) fn digest(&self) -> [u8; 32] {
-        let mut hasher = blake3::Hasher::new_derive_key("millrace 2026 weights v1");
+        let mut hasher = blake3::Hasher::new_derive_key(DIGEST_CONTEXT);
         for (file, range) in self.files.iter().zip(&self.digested) {
             hasher.update(&(range.len() as u64).to_le_bytes());
             for start in range.clone().step_by(DIGESTED_BYTES) {
                 hasher.update(&file.lend(start..range.end.min(start + DIGESTED_BYTES)));
             }
         }
-        for setting in self.slots.values().filter_map(|slot| slot.quantized.as_ref()).flat_map(|layout| layout.settings()) {
-            hasher.update(&setting.to_le_bytes());
-        }
-        *hasher.finalize().as_bytes()
+        *hasher.update(&self.settings().collect::<Vec<_>>()).finalize().as_bytes()
+    }
+
+    /// The end of the digest's input: how the quantised weights are read.
+    pub(crate) fn settings(&self) -> impl Iterator<Item = u8> {
+        self.slots
+            .values()
+            .filter_map(|slot| slot.quantized.as_ref())
+            .flat_map(|layout| layout.settings())
+            .flat_map(u64::to_le_bytes)
     }
 }
 

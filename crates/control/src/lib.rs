@@ -53,6 +53,8 @@ pub mod roles;
 pub mod routing;
 mod sessions;
 pub mod types;
+#[doc(hidden)]
+pub mod weights;
 
 /// The applied state. The log writes it; the rules only read it.
 pub type SharedCluster = std::sync::Arc<parking_lot::RwLock<millrace_core::cluster::Cluster>>;

@@ -27,6 +27,7 @@ mod tests;
 mod tiers;
 mod trial;
 mod upkeep;
+mod weights;
 mod work;
 
 pub use adapter::*;
@@ -43,6 +44,7 @@ pub use roles::*;
 pub use tiers::*;
 pub use trial::*;
 pub use upkeep::*;
+pub use weights::*;
 pub(crate) use work::{StepCurve, StepShape};
 pub use work::{StepTimes, Work};
 

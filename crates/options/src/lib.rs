@@ -23,7 +23,7 @@ pub use self::declarations::{FromNode, NodeCommandLine, Shared, declarations};
 pub use self::engine::{DRAFT_TOKENS_MAX, Device, EngineFlags, FastPath, FastPathFlags, LoraFlags, ParallelFlags, Switch, Weights};
 pub use self::hosts::HostFlags;
 pub use self::limits::LimitFlags;
-pub use self::node::NodeFlags;
+pub use self::node::{CLUSTER_MODEL, NodeFlags};
 pub use self::pool::{GpuMemoryFlags, PoolSize};
 pub use self::speculative::{SpeculativeConfig, SpeculativeMethod};
 pub use self::step::{StepFlags, StepSize};

@@ -13,6 +13,9 @@ use crate::TierOptions;
 use crate::declarations::with_defaults;
 use crate::defaults::{CPU_STEP, PROMPT_STEP_MS, WAITING, step_help};
 
+/// As `--model`: the model that the cluster serves, from its nodes.
+pub const CLUSTER_MODEL: &str = "auto";
+
 /// The flags of a node's process and scheduler, for `#[command(flatten)]`.
 #[derive(Args, Clone, Debug)]
 #[non_exhaustive]
@@ -46,12 +49,18 @@ pub struct NodeFlags {
     /// Directory of the certificates
     #[arg(long, help_heading = "Cluster")]
     pub certs: PathBuf,
-    /// Model directory, GGUF file or Hugging Face id
+    /// Model directory, GGUF file or Hugging Face id; `auto` takes the cluster's model from its nodes
     #[arg(long, help_heading = "Model")]
     pub model: PathBuf,
     /// The name that clients use [default: from the id or path]
     #[arg(long, help_heading = "Model")]
     pub model_name: Option<String>,
+    /// Neither fetch the model from other nodes nor send it to them
+    #[arg(long, help_heading = "Model")]
+    pub no_peer_weights: bool,
+    /// How long a node that lacks its model waits for the coordinators or for a source, while no other node is downloading it
+    #[arg(long, env = "MILLRACE_PEER_WEIGHTS_TIMEOUT", value_name = "SECONDS", default_value_t = 10, help_heading = "Model")]
+    pub peer_weights_timeout: u32,
     /// Data type of weights and activations: bf16 (bfloat16, auto) or f32 (float32)
     #[arg(long, default_value = "bf16", help_heading = "Model")]
     pub dtype: Dtype,

@@ -13,7 +13,7 @@ image:
 # Each model gets a prefill pool and a decode pool. Give it either huggingFace or volume.
 models: {}
 #  smollm2:
-#    huggingFace: HuggingFaceTB/SmolLM2-135M-Instruct  # ORG/NAME[@REVISION]; every pod downloads it
+#    huggingFace: HuggingFaceTB/SmolLM2-135M-Instruct  # ORG/NAME[:QUANTIZATION][@REVISION]
 #    downloadSize: 300MB                # requested as ephemeral storage, so that a pod lands on a disk with space
 #  llama:
 #    volume:                            # any volume source; mounted read-only
@@ -53,6 +53,10 @@ huggingFace:
   endpoint: ""
   # More environment for the download, such as HTTPS_PROXY.
   extraEnv: []
+  # Nodes get the weights from each other, and one from the Hub. With false, an init container of every pod downloads them.
+  peers: true
+  # With peers: a writable volume source, such as a hostPath, that keeps the nodes' downloads beyond their pods.
+  cacheVolume: {}
 
 # coordinator, proxy, prefill and decode also take extraArgs, extraEnv, extraVolumes, extraVolumeMounts,
 # podAnnotations, podLabels, nodeSelector, tolerations, affinity, topologySpreadConstraints, priorityClassName,

@@ -212,10 +212,21 @@ pub fn current_frames() -> Vec<Frame> {
         .chain(others)
         .chain(image_frames(Assignment::new(ticket.clone())))
         .chain(fault_frames(ticket))
+        .chain(weights_frames())
         .chain([drafted(token)])
         .chain(deadline_frames(ticket))
         .chain(head_frames(ticket))
         .collect()
+}
+
+fn weights_frames() -> [Frame; 5] {
+    let (mut details, mut query, mut answer) = (NodeDetails::default(), WeightsQuery::default(), WeightsAnswer::default());
+    details.offers_model = Some("org/name@c0ffee".into());
+    (query.model, query.claims) = ("m".into(), true);
+    (answer.model, answer.digests, answer.downloader) = ("m".into(), Some(([1; 32], [2; 32])), Some("decode-2".into()));
+    answer.sources.push(WeightsSource::new("decode-1".into(), Epoch(5), Role::Decode, "127.0.0.1:4000".into()));
+    let (query, answer) = (Frame::WeightsQuery(query), Frame::WeightsAnswer(Some(answer)));
+    [Frame::NodeDetails(details), Frame::WeightsReady, query, answer, Frame::WeightsRead(7)]
 }
 
 fn deadline_frames(ticket: &Ticket) -> [Frame; 3] {

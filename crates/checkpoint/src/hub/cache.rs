@@ -56,30 +56,30 @@ pub(crate) fn snapshot_of(path: &Path) -> Option<(String, String)> {
 }
 
 /// One repository's part of the cache.
-struct Store<'a> {
+pub(super) struct Store<'a> {
     id: &'a ModelId,
     dir: PathBuf,
     ref_path: PathBuf,
-    locks: PathBuf,
+    pub(super) locks: PathBuf,
 }
 
 impl<'a> Store<'a> {
-    fn new(root: &Path, id: &'a ModelId) -> Self {
+    pub(super) fn new(root: &Path, id: &'a ModelId) -> Self {
         let folder = id.folder();
         let dir = root.join(&folder);
         Self { id, ref_path: dir.join("refs").join(&id.revision), locks: root.join(".locks").join(&folder), dir }
     }
 
-    fn snapshot(&self, commit: &str) -> PathBuf {
+    pub(super) fn snapshot(&self, commit: &str) -> PathBuf {
         self.dir.join("snapshots").join(commit)
     }
 
-    fn blob(&self, name: &str) -> PathBuf {
+    pub(super) fn blob(&self, name: &str) -> PathBuf {
         self.dir.join("blobs").join(name)
     }
 
     /// The snapshot of the revision, if it has the files. A revision without a ref may be a commit.
-    fn cached(&self, files: Files) -> Option<PathBuf> {
+    pub(super) fn cached(&self, files: Files) -> Option<PathBuf> {
         let by_ref = fs::read_to_string(&self.ref_path).ok().map(|commit| self.snapshot(&commit));
         if self.id.quantization.is_some() {
             return by_ref.into_iter().chain([self.snapshot(&self.id.revision)]).find(|dir| self.id.path_in(dir).is_ok());
@@ -95,7 +95,7 @@ impl<'a> Store<'a> {
     }
 
     /// Points the revision's ref at `commit`.
-    fn record(&self, commit: &str) -> std::io::Result<()> {
+    pub(super) fn record(&self, commit: &str) -> std::io::Result<()> {
         let known = self.id.revision == commit || fs::read_to_string(&self.ref_path).is_ok_and(|held| held == commit);
         if known {
             return Ok(());

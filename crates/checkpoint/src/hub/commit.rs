@@ -241,6 +241,11 @@ impl Commit {
     }
 }
 
+/// Every file besides the weights that Millrace may read of a model's directory.
+pub(super) fn small_files() -> impl Iterator<Item = &'static str> {
+    [CONFIG, INDEX].into_iter().chain(OPTIONAL).chain(POOLING).chain(VOCABULARIES)
+}
+
 /// After a failure no further download begins, and those that run are finished.
 fn in_parallel(names: Vec<&str>, download: impl Fn(&str) -> Result<()> + Sync) -> Result<()> {
     let (threads, queue, failure) = (names.len().min(PARALLEL_FILES_MAX), Mutex::new(names.into_iter()), OnceLock::new());

@@ -95,7 +95,7 @@ pub(super) fn files_below(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Without the directory, the part's number and the ending.
-fn stem(name: &str) -> &str {
+pub(super) fn stem(name: &str) -> &str {
     let name = split(name).map_or_else(|| name.strip_suffix(".gguf").unwrap_or(name), |(whole, ..)| whole);
     name.rsplit('/').next().unwrap_or(name)
 }

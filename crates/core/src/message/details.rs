@@ -11,6 +11,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub struct NodeDetails {
     /// `None` for a node of one rank.
     pub ranks: Option<Ranks>,
+    /// `Some` if it sends its model to nodes that lack it: the Hugging Face id with the commit, or else an empty string.
+    pub offers_model: Option<String>,
     /// `None` for a node on CPUs.
     pub gpu: Option<GpuDetails>,
     /// The adapters of its `--lora-modules`.

@@ -72,6 +72,14 @@ pub enum Frame {
     ImageRequest(super::ImageRequest),
     /// The gateway's answer; empty if it has the file no more.
     ImagePiece(super::ImageRequest, Vec<u8>),
+    /// A coordinator's first frame on a link for weights.
+    WeightsReady,
+    /// From a node that lacks its model.
+    WeightsQuery(super::WeightsQuery),
+    /// The coordinator's answer; `None` if it does not serve the model.
+    WeightsAnswer(Option<super::WeightsAnswer>),
+    /// Asks a node for a piece of its model, or for [`WEIGHTS_MANIFEST`](super::WEIGHTS_MANIFEST).
+    WeightsRead(u32),
     /// From a node to every coordinator.
     RoleReport(RoleReport),
     /// From a coordinator to a node.
@@ -110,6 +118,11 @@ crate::kinds! {
     81 rev 1 since 4: (change) => { Self::RoleChange(change) }
     85 rev 1 since 4: (asked) => { Self::ImageRequest(asked) }
     86 rev 1 since 4: (asked, bytes) => { Self::ImagePiece(asked, bytes) }
+    // Sent only in answer to `Hello::for_weights`, after `WeightsReady`, or to a node that has sent the tag 130.
+    130 rev 1 since 4: () => { Self::WeightsReady }
+    131 rev 1 since 4: (query) => { Self::WeightsQuery(query) }
+    132 rev 1 since 4: (answer) => { Self::WeightsAnswer(answer) }
+    133 rev 1 since 4: (piece) => { Self::WeightsRead(piece) }
     // Sent only in answer to `Assignment::suspicion`, so it never reaches a release that lacks it.
     87 rev 1 since 4: (attempt, step) => { Self::Trial(attempt, step) }
     // Sent only after `RoleChange::REPORT_WORK`, and only to a node that has sent `Work`.
@@ -193,6 +206,8 @@ impl Frame {
     pub const fn may_send(&self, role: Role) -> bool {
         match self {
             Self::Message(message) => message.may_send(role),
+            Self::WeightsReady | Self::WeightsAnswer(_) => matches!(role, Role::Coordinator),
+            Self::WeightsQuery(_) | Self::WeightsRead(_) => matches!(role, Role::Prefill | Role::Decode),
             Self::ImagePiece(..) => matches!(role, Role::Coordinator),
             Self::Assignment(_) | Self::Assign(..) | Self::Tenants(_) | Self::Successor(..) | Self::StoragePolicy(_) => {
                 matches!(role, Role::Coordinator)

@@ -104,6 +104,7 @@ tables! {
     }
     NodeDetails {
         40 optional: ranks,
+        130 optional: offers_model,
         75 optional: gpu,
         68 optional: adapters,
         69 optional: cached_adapters,

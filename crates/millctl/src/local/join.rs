@@ -15,9 +15,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use millrace_checkpoint::hub::ModelId;
 use millrace_core::message::Role;
 use millrace_net::pki::enroll::OwnKey;
 use millrace_net::telemetry::tell;
+use millrace_options::CLUSTER_MODEL;
 use serde::{Deserialize, Serialize};
 
 use self::token::Token;
@@ -39,6 +41,7 @@ const DEFAULT_PORT: u16 = 7400;
 pub const TOKEN_VARIABLE: &str = "MILLRACE_JOIN_TOKEN";
 const FILE: &str = "node.json";
 const VERSION: u32 = 1;
+const COPY_HINT: &str = "copy the model to this machine, and run `millctl join --model PATH`";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Args, Clone, Debug)]
@@ -59,7 +62,7 @@ pub struct JoinArgs {
     /// The node's name, unique in the cluster [default: as before, or ROLE-HOSTNAME]
     #[arg(long)]
     name: Option<String>,
-    /// This machine's copy of the model [default: the cluster's Hugging Face id, or its path]
+    /// This machine's copy of the model [default: the cluster's, from its nodes or the Hub if this machine lacks it]
     #[arg(long)]
     model: Option<PathBuf>,
     /// The address of this machine that other nodes reach [default: the one that reaches the first machine]
@@ -193,14 +196,14 @@ fn requirements(args: &JoinArgs, welcome: &Welcome) -> millrace_checkpoint::hub:
 fn node_spec(args: &JoinArgs, membership: &Membership, (bin, dir): (&Path, &Path)) -> Result<Spec> {
     let Welcome { name, role, cluster, coordinators, model, settings } = &membership.welcome;
     let kind = kind_of(role);
-    let model = args
-        .nodes
-        .hub
-        .fetch("the model", membership.own_model.as_ref().unwrap_or(model), &requirements(args, &membership.welcome))
-        .map_err(|error| match Exit::of(&error) {
-            Exit::Usage => Exit::Usage.hinted(error, "copy the model to this machine, and run `millctl join --model PATH`"),
-            _ => error,
-        })?;
+    let model = membership.own_model.as_ref().unwrap_or(model);
+    let is_left_to_node = membership.own_model.is_none() && args.nodes.uses_peer_weights() && !args.nodes.hub.has(model);
+    let model = if is_left_to_node {
+        ModelId::of_missing_path(model).map_or_else(|| CLUSTER_MODEL.into(), |_| model.clone())
+    } else {
+        let fetched = args.nodes.hub.fetch("the model", model, &requirements(args, &membership.welcome));
+        fetched.map_err(|error| if Exit::of(&error) == Exit::Usage { Exit::Usage.hinted(error, COPY_HINT) } else { error })?
+    };
     let own = vec![
         format!("--cluster={cluster}"),
         format!("--certs={}", dir.join("certs").display()),
@@ -209,7 +212,8 @@ fn node_spec(args: &JoinArgs, membership: &Membership, (bin, dir): (&Path, &Path
         "--health=127.0.0.1:0".into(),
     ];
     let flags = [own, settings.node_flags(&model), args.nodes.flags(dir, &[(kind, name)], None)?.concat()].concat();
-    Ok(Spec::new((bin, dir), (kind, name), flags, !args.nodes.no_restart))
+    let env = if is_left_to_node { args.nodes.hub.variables() } else { Vec::new() };
+    Ok(Spec { env, ..Spec::new((bin, dir), (kind, name), flags, !args.nodes.no_restart) })
 }
 
 /// Waits until the node's `/readyz` says that it has joined.
@@ -230,14 +234,26 @@ async fn wait_until_ready(crew: &Crew, wait: Duration, log: &Path) -> Result<()>
             let message = format!("{} has not joined after {} s; the end of its log:{}", state.name, wait.as_secs(), log_tail(log));
             return Err(Exit::Timeout.hinted(message, "UDP must be open between the machines"));
         }
-        loading.show(&[state]);
+        match download_progress(log).filter(|_| !state.serves) {
+            Some(line) => loading.show_download(line),
+            None => loading.show(&[state]),
+        }
         tokio::time::sleep(TICK).await;
     }
 }
 
+/// The last line of the node's log, if that tells the progress of a download from peers or from the Hub.
+fn download_progress(log: &Path) -> Option<String> {
+    let tail = log_tail(log);
+    tail.lines().last().filter(|line| line.contains("fetching weights: ") || line.contains(" MiB/s")).map(str::to_owned)
+}
+
 fn failure(state: &State, log: &Path) -> anyhow::Error {
     let why = state.failed.as_deref().unwrap_or("keeps exiting");
-    Exit::Failed.error(format!("{} {why}; the end of its log:{}", state.name, log_tail(log)))
+    let message = format!("{} {why}; the end of its log:{}", state.name, log_tail(log));
+    let last = message.lines().last().unwrap_or_default();
+    let lacks_model = ["as a Hugging Face id", "cannot get --model"].iter().any(|words| last.contains(words));
+    if lacks_model { Exit::Usage.hinted(message, COPY_HINT) } else { Exit::Failed.error(message) }
 }
 
 #[cfg(test)]

@@ -21,12 +21,13 @@ pub struct Loading {
     say: Say,
     is_terminal: bool,
     drawn: bool,
+    download: String,
 }
 
 impl Loading {
     pub fn new(say: Say) -> Self {
         let is_terminal = std::io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
-        Self { began: Instant::now(), told: Instant::now(), say, is_terminal, drawn: false }
+        Self { began: Instant::now(), told: Instant::now(), say, is_terminal, drawn: false, download: String::new() }
     }
 
     pub fn elapsed(&self) -> Duration {
@@ -35,13 +36,26 @@ impl Loading {
 
     pub fn show(&mut self, states: &[State]) {
         let Some(line) = line(states, self.elapsed(), resident_bytes) else { return self.clear() };
+        self.draw(&line);
+    }
+
+    /// Shows a node's log line about its download. The time until a new one does not count as loading.
+    pub fn show_download(&mut self, line: String) {
+        // After the time, the level and the module.
+        self.draw(line.split_once(": ").map_or(&line, |(_, message)| message));
+        if line != self.download {
+            (self.began, self.download) = (Instant::now(), line);
+        }
+    }
+
+    fn draw(&mut self, line: &str) {
         if self.is_terminal {
             // The cursor goes back to the start, so that a message overwrites the line instead of continuing it.
             let _ = write!(std::io::stderr(), "\x1b[K{line:.COLUMNS_MAX$}\r");
             self.drawn = true;
         } else if self.told.elapsed() >= LINE_INTERVAL {
             self.told = Instant::now();
-            (self.say)(&line);
+            (self.say)(line);
         }
     }
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use millrace_checkpoint::hub::{Files, HubError, HubErrorKind, ModelId, Requirements};
+use millrace_checkpoint::hub::{Files, Hub, HubError, HubErrorKind, ModelId, Requirements};
 use millrace_checkpoint::{Checkpoint, WeightFiles, explain_missing};
 use millrace_core::message::Role;
 use millrace_net::flags::ModelLen;
@@ -108,14 +108,30 @@ pub struct HubArgs {
 impl HubArgs {
     /// Downloads a model that is named by its id, once for all processes. Call it before handling signals, so that they end a download.
     pub fn fetch(&self, flag: &str, model: &Path, requirements: &Requirements) -> Result<PathBuf> {
-        let mut hub = download::hub().requiring(requirements.clone());
-        hub.cache = self.download_dir.clone().or(hub.cache);
-        hub.token = self.hf_token.clone().map(|token| token.0).or(hub.token);
+        let hub = self.hub().requiring(requirements.clone());
         let wrong = |exit: Exit, error: &dyn std::fmt::Display| exit.error(format!("{flag} {}: {error}", model.display()));
         let path = hub.resolve(model, Files::All, &download::tell).map_err(|error| wrong(exit_of(&error), &error))?;
         // Not `canonicalize`: the model is named as the path that was given.
         let found = std::path::absolute(path).and_then(|path| path.metadata().map(|_| path));
         found.map_err(|error| wrong(Exit::Usage, &explain_missing(model, error)))
+    }
+
+    /// Whether this machine has the model already.
+    pub fn has(&self, model: &Path) -> bool {
+        model.exists() || ModelId::of_missing_path(model).is_some_and(|id| self.hub().cached(&id).is_some())
+    }
+
+    /// These flags, for a node that gets its model by itself.
+    pub fn variables(&self) -> Vec<(&'static str, Secret)> {
+        let cache = self.download_dir.as_ref().map(|dir| ("HF_HUB_CACHE", Secret(dir.display().to_string())));
+        cache.into_iter().chain(self.hf_token.clone().map(|token| ("HF_TOKEN", token))).collect()
+    }
+
+    fn hub(&self) -> Hub {
+        let mut hub = download::hub();
+        hub.cache = self.download_dir.clone().or(hub.cache);
+        hub.token = self.hf_token.clone().map(|token| token.0).or(hub.token);
+        hub
     }
 }
 

@@ -117,6 +117,11 @@ impl NodeArgs {
         requirements
     }
 
+    /// Whether the nodes may get their model from other nodes.
+    pub fn uses_peer_weights(&self) -> bool {
+        !self.forwarded.words.iter().any(|word| word == "--no-peer-weights")
+    }
+
     /// Processes of a node.
     pub fn ranks(&self) -> Sizes {
         let ranks = |kind| self.tensor_parallel_size.of(kind) * self.pipeline_parallel_size.of(kind);

@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::join::TOKEN_VARIABLE;
-use super::keys::KEY_VARIABLE;
+use super::keys::{KEY_VARIABLE, Secret};
 use super::{Say, place};
 
 /// The first wait before a restart; doubles up to [`BACKOFF_MAX`].
@@ -53,6 +53,8 @@ pub struct Spec {
     pub kind: Role,
     pub program: PathBuf,
     pub args: Vec<String>,
+    /// Added to its environment.
+    pub env: Vec<(&'static str, Secret)>,
     /// Where its output goes, appended.
     pub log: PathBuf,
     /// Start it again when it dies.
@@ -63,7 +65,15 @@ impl Spec {
     /// The process `name`, whose binary is in `bin` and whose log is under `dir`.
     pub fn new((bin, dir): (&Path, &Path), (kind, name): (Role, &str), flags: Vec<String>, restart: bool) -> Self {
         let args = [format!("--name={name}")].into_iter().chain(flags).collect();
-        Self { name: name.into(), kind, program: bin.join(binary(kind)), args, log: place::log(dir, name), restart }
+        Self {
+            name: name.into(),
+            kind,
+            program: bin.join(binary(kind)),
+            args,
+            env: Vec::new(),
+            log: place::log(dir, name),
+            restart,
+        }
     }
 }
 
@@ -243,6 +253,7 @@ impl Keeper {
             .arg("--exit-with-parent")
             // The engines share the machine: a thread that waits must not spin.
             .env("OMP_WAIT_POLICY", "passive")
+            .envs(spec.env.iter().map(|(name, value)| (name, &value.0)))
             .env_remove(KEY_VARIABLE)
             .env_remove(TOKEN_VARIABLE)
             .stdin(Stdio::piped())
@@ -345,7 +356,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let args = ["-c".into(), script.into(), dir.path().display().to_string()];
         let (program, log) = ("/bin/sh".into(), dir.path().join("log"));
-        let spec = Spec { name: "x".into(), kind: Role::Decode, program, args: args.into(), log, restart };
+        let spec = Spec { name: "x".into(), kind: Role::Decode, program, args: args.into(), env: Vec::new(), log, restart };
         let (board, (orders, inbox)) = (watch::Sender::new(vec![State::new("x", Role::Decode)]), mpsc::channel(4));
         let task = tokio::spawn(Keeper::new(spec, 0, board.clone(), inbox, Arc::new(|_| {})).run());
         Kept { board, orders, task, _dir: dir }

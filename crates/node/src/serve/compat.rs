@@ -63,7 +63,15 @@ impl NodeConfig {
         let config =
             Config { advertise: advertise.map(Into::into), coordinators, model, batch, by_layer, roles: None, step_timeout_us: 0 };
         config
-            .serve(Parts { endpoint, engine, slab, storage: storage::Setup::default(), shutdown, status: watch::Sender::default() })
+            .serve(Parts {
+                endpoint,
+                engine,
+                slab,
+                storage: storage::Setup::default(),
+                offer: None,
+                shutdown,
+                status: watch::Sender::default(),
+            })
             .await
     }
 }

@@ -20,6 +20,7 @@ use super::args::NodeFlags;
 use super::hosts::{HostFlags, HostLinks};
 use super::priority;
 use super::process::exit_on_signal;
+use super::weights::Weights;
 use crate::pki::Identity;
 use crate::shutdown::Shutdown;
 use crate::telemetry::{self, fatal};
@@ -109,7 +110,9 @@ impl<'a> Follower<'a> {
             priority::lower(role);
             follow(following)
         };
-        let cause = start(HostLinks::open(hosts, &identity, shutdown.clone()).await?, on_serving, lowered)?.recv().await;
+        let weights = Weights::new(None, Default::default(), hosts.nnodes.into());
+        let links = HostLinks::open(hosts, &identity, shutdown.clone()).await?.with_weights(weights);
+        let cause = start(links, on_serving, lowered)?.recv().await;
         if shutdown.has_begun() { Ok(()) } else { bail!(cause.unwrap_or_default()) }
     }
 }

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bytesize::ByteSize;
 use millrace_api::probes::Probe;
 use millrace_core::device::DeviceReport;
 use millrace_core::message::{Load, TierLoad};
@@ -22,12 +23,31 @@ use crate::shutdown::Shutdown;
 pub(super) enum Phase {
     #[default]
     Loading,
+    /// It lacks the model, and asks who has it or waits for another node's download.
+    AwaitingWeights,
+    FetchingWeights {
+        bytes: u64,
+        total_bytes: u64,
+    },
     Joining,
     /// It has joined, and the KV index does not list its stored blocks yet.
     Indexing,
     Ready,
     /// The drive loop has ended with an error, and the process is about to exit.
     Failed,
+}
+
+impl Phase {
+    /// `millctl join` knows this in the log by its first words.
+    pub(super) fn weights_progress(self) -> Option<String> {
+        match self {
+            Self::AwaitingWeights => Some("fetching weights: waiting for a source".into()),
+            Self::FetchingWeights { bytes, total_bytes } => {
+                Some(format!("fetching weights: {} of {}", ByteSize(bytes), ByteSize(total_bytes)))
+            }
+            _ => None,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -55,6 +75,7 @@ impl Probe for NodeProbe {
         match self.status.borrow().phase {
             _ if self.shutdown.has_begun() => Err("draining".into()),
             Phase::Loading => Err("loading the model".into()),
+            phase @ (Phase::AwaitingWeights | Phase::FetchingWeights { .. }) => Err(phase.weights_progress().unwrap_or_default()),
             Phase::Joining => Err("not joined to the cluster yet".into()),
             Phase::Indexing => Err("indexing the stored KV".into()),
             Phase::Failed => Err("exiting after a fatal error".into()),

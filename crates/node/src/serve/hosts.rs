@@ -11,8 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use millrace_checkpoint::HfOverrides;
 use millrace_net::address::HostPort;
 pub use millrace_options::HostFlags;
+use millrace_options::NodeFlags;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -21,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
+use super::weights::Weights;
 use crate::pki::{Identity, PeerIdentity, TLS_NAME};
 use crate::shutdown::Shutdown;
 
@@ -55,6 +58,8 @@ pub struct HostLinks {
     /// `--nnodes`.
     pub count: usize,
     way: Way,
+    /// `None` for a rank that another rank started, which is told where the model is.
+    weights: Option<Arc<Weights>>,
     runtime: Handle,
     shutdown: Shutdown,
 }
@@ -81,12 +86,34 @@ impl HostLinks {
                 Way::Accept(Mutex::new(queue))
             }
         };
-        Ok(Self { index, count, way, runtime: Handle::current(), shutdown })
+        Ok(Self { index, count, way, weights: None, runtime: Handle::current(), shutdown })
     }
 
     /// For a rank that reaches other hosts only through the rank that started it.
     pub(super) fn of_child(flags: &HostFlags, runtime: Handle) -> Self {
-        Self { index: flags.node_rank.into(), count: flags.nnodes.into(), way: Way::Alone, runtime, shutdown: Shutdown::new() }
+        Self {
+            index: flags.node_rank.into(),
+            count: flags.nnodes.into(),
+            way: Way::Alone,
+            weights: None,
+            runtime,
+            shutdown: Shutdown::new(),
+        }
+    }
+
+    pub(super) fn with_weights(self, weights: Arc<Weights>) -> Self {
+        Self { weights: Some(weights), ..self }
+    }
+
+    /// `node` with the model that the engine is to open. If this host lacks the model, it comes from other nodes first, or is left
+    /// for the engine to download. A leader that has called this offers its model in turn.
+    ///
+    /// # Errors
+    /// The cache cannot be written, or no node supplies `--model auto`.
+    pub fn fetch_model(&self, node: &NodeFlags, overrides: &HfOverrides) -> Result<NodeFlags> {
+        self.weights
+            .as_ref()
+            .map_or_else(|| Ok(node.clone()), |weights| weights.fetch((&self.runtime, &self.shutdown), node, overrides))
     }
 
     /// The leader waits for the next follower, and a follower dials the leader. Gives a stream to that peer, and this host's address.

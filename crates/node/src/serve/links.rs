@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, watch};
 use super::event::Event;
 use super::receiving::{StreamContext, receive_stream};
 use super::replicas::Told;
+use super::weights::Offer;
 use crate::dial::{Claims, Dialer};
 use crate::endpoint::{Accepting, Endpoint};
 use crate::link::{Link, LinkError, LinkReceiver};
@@ -75,22 +76,24 @@ impl Links {
     }
 
     /// Accepts links from other nodes until the endpoint closes.
-    pub(super) async fn accept(self) {
+    pub(super) async fn accept(self, offer: Option<Arc<Offer>>) {
         while let Some(accepting) = self.endpoint.accept().await {
-            tokio::spawn(self.clone().serve(accepting));
+            tokio::spawn(self.clone().serve(accepting, offer.clone()));
         }
     }
 
-    async fn serve(self, accepting: Accepting) {
+    async fn serve(self, accepting: Accepting, offer: Option<Arc<Offer>>) {
         let connection = match accepting.finish().await {
             Ok(connection) => connection,
             Err(error) => return tracing::warn!(%error, "connection refused"),
         };
         let hello = self.hello.borrow().clone();
         match Link::accept(connection, &hello).await {
-            Ok((link, receiver)) if matches!(link.peer().role, Role::Prefill | Role::Decode) => {
-                self.read(link, receiver, None).await;
-            }
+            Ok((link, receiver)) if matches!(link.peer().role, Role::Prefill | Role::Decode) => match offer {
+                _ if !link.hello().is_for_weights() => self.read(link, receiver, None).await,
+                Some(offer) => offer.serve(link, receiver).await,
+                None => link.close("this node offers no weights"),
+            },
             Ok((link, _)) => link.close("a node accepts connections only from nodes"),
             // `millctl doctor` reads the certificate and hangs up.
             Err(LinkError::Closed { peer, .. }) if peer.role == Role::Admin => tracing::debug!(%peer, "certificate inspected"),

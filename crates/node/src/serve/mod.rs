@@ -28,6 +28,7 @@ mod sending;
 mod storage;
 #[cfg(test)]
 mod testing;
+mod weights;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -78,6 +79,7 @@ struct Parts {
     engine: Box<dyn Engine>,
     slab: Arc<KvSlab>,
     storage: storage::Setup,
+    offer: Option<Arc<weights::Offer>>,
     shutdown: Shutdown,
     status: watch::Sender<health::Status>,
 }
@@ -85,7 +87,7 @@ struct Parts {
 impl Config {
     /// Serves until shutdown. Fails if the cluster refuses the node, or its device or one of its threads is gone.
     async fn serve(self, parts: Parts) -> Result<()> {
-        let Parts { endpoint, mut engine, slab, storage, shutdown, status } = parts;
+        let Parts { endpoint, mut engine, slab, storage, offer, shutdown, status } = parts;
         let (hello, join) = self.introduction(&endpoint)?;
         let (events_tx, events) = mpsc::channel(event::EVENTS_MAX);
         let pages = pages::Pages::new(slab).with_head_of(engine.as_ref())?;
@@ -95,11 +97,12 @@ impl Config {
             dialer.report_config(digest);
         }
         let mut details = NodeDetails::default();
+        details.offers_model = offer.as_ref().map(|offer| offer.origin());
         details.ranks = engine.ranks();
         details.gpu = engine.gpu();
         let (replicas, told) = mpsc::channel(links::LISTS_MAX);
         tokio::spawn(dialer.clone().keep_uplinks(self.coordinators, told));
-        tokio::spawn(dialer.clone().accept());
+        tokio::spawn(dialer.clone().accept(offer.clone()));
         let (name, role, windows, slab) = (join.name.clone(), join.role, engine.windows(), &streams.pages.model);
         let slots = if slab.whole_slots() < slab.slots() { slab.slots() as u32 } else { self.batch.slots };
         let mut setup = NodeSetup::new(join, self.batch);
@@ -144,7 +147,7 @@ impl Config {
             images,
             adapters,
             adapter_failures: adapters::Failures::default(),
-            spans: sending::Spans::new(streams.clone()),
+            spans: sending::Spans::new(streams.clone(), offer.map(|offer| offer.kv.clone()).unwrap_or_default()),
             streams,
             windows,
             details,

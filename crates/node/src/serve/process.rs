@@ -16,6 +16,7 @@ use super::args::{NodeFlags, bind, config};
 pub use super::compat::{run, run_cli};
 use super::health::{NodeProbe, Status};
 use super::hosts::{HostFlags, HostLinks};
+use super::weights::Weights;
 use super::{Parts, priority};
 use crate::pki::Identity;
 use crate::renew;
@@ -102,6 +103,8 @@ fn run_to_end(
     health.attach(probe.clone());
     otlp::export_prometheus(move || probe.gather().unwrap_or_default());
     let loading = runtime.spawn(exit_on_signal(shutdown.clone()));
+    let weights = Weights::new(Some(endpoint.clone()), status.clone(), links.count);
+    let links = links.with_weights(weights.clone());
     let opened = priority::lowered(role, || open(links)).context("a thread for the engine")?;
     let opened = opened.with_context(|| format!("model {}", args.model.display()))?;
     if args.kv_populate {
@@ -111,6 +114,7 @@ fn run_to_end(
     let storage = super::storage::Setup::new(&args.tiers, &opened.identity, opened.engine.as_ref())?;
     let mut config = config(args, opened.identity, opened.positions);
     config.batch.slots = opened.slab.whole_slots().try_into().context("the KV pool has too many blocks")?;
+    let offer = weights.offer().map(Arc::new);
     let result = runtime.block_on(async {
         if args.exit_with_parent {
             shutdown.on_stdin_end().context("watching standard input")?;
@@ -120,7 +124,7 @@ fn run_to_end(
         // Whoever starts a node without reading what it says gets one that serves all the same.
         let _ = writeln!(std::io::stdout(), "ready {{\"name\":\"{name}\",\"quic\":\"{quic}\",\"pid\":{pid}{health}}}");
         tokio::spawn(renew::keep_renewed(endpoint.clone(), args.certs.clone(), renew::LOOK_INTERVAL, shutdown.clone()));
-        config.serve(Parts { endpoint, engine: opened.engine, slab: opened.slab, storage, shutdown, status }).await
+        config.serve(Parts { endpoint, engine: opened.engine, slab: opened.slab, storage, offer, shutdown, status }).await
     });
     runtime.shutdown_background();
     result

@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use super::event::Event;
 use super::pages::Pages;
 use super::receiving::StreamContext;
+use super::weights::KvTraffic;
 use crate::cells::send_cells;
 use crate::endpoint::CloseCode;
 use crate::lane::Lane;
@@ -39,6 +40,7 @@ pub(super) struct Spans {
     running: HashMap<AttemptId, watch::Sender<()>>,
     context: StreamContext,
     wire: Option<MockWire>,
+    traffic: KvTraffic,
 }
 
 /// For mock clusters: `MILLRACE_CHECKSUM_LINK_RATE`, such as `10MB`, is the KV that this node can send in a second.
@@ -63,8 +65,8 @@ impl MockWire {
 }
 
 impl Spans {
-    pub(super) fn new(context: StreamContext) -> Self {
-        Self { running: HashMap::new(), context, wire: MockWire::from_env() }
+    pub(super) fn new(context: StreamContext, traffic: KvTraffic) -> Self {
+        Self { running: HashMap::new(), context, wire: MockWire::from_env(), traffic }
     }
 
     /// Sends a span over a link; without one it fails at once.
@@ -75,7 +77,9 @@ impl Spans {
         let awaited = link.filter(|_| lane.is_none()).cloned();
         let thread = lane.as_ref().map_or_else(Handle::current, |lane| lane.thread.clone());
         let passed = self.wire.as_mut().map(|wire| wire.pass(Instant::now(), job.cells.len() * context.pages.model.cell_bytes()));
+        let on_its_way = self.traffic.begin();
         thread.spawn(async move {
+            let _on_its_way = on_its_way;
             let (attempt, link, span, started) = (job.attempt, job.link, job.span, Instant::now());
             if let Some(passed) = passed {
                 // A transfer that ends meanwhile cuts the wait short.

@@ -17,7 +17,10 @@
 {{- end -}}
 {{- $downloadsAdapters := false -}}
 {{- range dig "lora" "modules" dict $model }}{{ $downloadsAdapters = or $downloadsAdapters .huggingFace }}{{ end -}}
-{{- $models := list $model -}}
+{{- /* The node itself fetches such a model, into the Hugging Face cache. */ -}}
+{{- $fetches := include "millrace.fetchesModel" . -}}
+{{- $models := empty $fetches | ternary (list $model) list -}}
+{{- $pulls := false -}}
 {{- $draft := include "millrace.draftWeights" . | fromYaml -}}
 {{- if $draft -}}
   {{- $draft = merge (dict "key" $model.key) $draft -}}
@@ -26,13 +29,14 @@
     {{- $models = append $models (set $draft "key" (printf "%s-draft" $model.key)) -}}
   {{- end -}}
 {{- end -}}
+{{- range $models }}{{ $pulls = or $pulls .huggingFace }}{{ end -}}
 metadata:
   {{- include "millrace.podMetadata" $this | nindent 2 }}
 spec:
   {{- include "millrace.podSpec" $this | nindent 2 }}
   # A node migrates its requests within 20 s of SIGTERM.
   terminationGracePeriodSeconds: 30
-  {{- if or $model.huggingFace (and $draft $draft.huggingFace) }}
+  {{- if $pulls }}
   initContainers:
     {{- range $models }}
     {{- if .huggingFace }}
@@ -62,7 +66,12 @@ spec:
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
         - name: CPU_REQUEST
           valueFrom: {resourceFieldRef: {resource: requests.cpu, divisor: "1"}}
-        {{- if $downloadsAdapters }}
+        {{- if $fetches }}
+        - {name: HF_HUB_CACHE, value: /hub-cache}
+        # Coordinators may start at the same time.
+        - {name: MILLRACE_PEER_WEIGHTS_TIMEOUT, value: "120"}
+        {{- include "millrace.hubEnv" .root | trim | nindent 8 }}
+        {{- else if $downloadsAdapters }}
         - {name: HF_HUB_CACHE, value: /adapter-cache}
         {{- end }}
         {{- if .disk.slots }}
@@ -80,7 +89,9 @@ spec:
         {{- range $models }}
         - {name: model-{{ .key }}, mountPath: /models/{{ .key }}, readOnly: true}
         {{- end }}
-        {{- if $downloadsAdapters }}
+        {{- if $fetches }}
+        - {name: hub-cache, mountPath: /model-cache}
+        {{- else if $downloadsAdapters }}
         - {name: adapter-cache, mountPath: /adapter-cache}
         {{- end }}
         {{- if .disk }}
@@ -104,7 +115,10 @@ spec:
     - name: kv-shared
       {{- toYaml . | nindent 6 }}
     {{- end }}
-    {{- if $downloadsAdapters }}
+    {{- if $fetches }}
+    - name: hub-cache
+      {{- .root.Values.huggingFace.cacheVolume | default (dict "emptyDir" dict) | toYaml | nindent 6 }}
+    {{- else if $downloadsAdapters }}
     - name: adapter-cache
       emptyDir: {}
     {{- end }}
@@ -121,6 +135,11 @@ spec:
     {{- with .values.extraVolumes }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
+{{- end -}}
+
+{{/* Whether a pool's nodes get their model from each other and the Hub, not from an init container. */}}
+{{- define "millrace.fetchesModel" -}}
+{{- if and .model.huggingFace (ne (toString .root.Values.huggingFace.peers) "false") }}true{{ end -}}
 {{- end -}}
 
 {{/* Where a pool has its draft model or head from, as draftModel says it. Prefill nodes compute a head's KV too. */}}
@@ -146,7 +165,10 @@ spec:
 - --data-connections={{ . }}
 {{- end }}
 - --certs=/certs
-- {{ printf "--model=%s" .model.location | quote }}
+- {{ printf "--model=%s" (include "millrace.fetchesModel" . | empty | ternary .model.location .model.huggingFace) | quote }}
+{{- if eq (toString .root.Values.huggingFace.peers) "false" }}
+- --no-peer-weights
+{{- end }}
 - {{ printf "--model-name=%s" .model.servedName | quote }}
 - --dtype={{ .model.dtype }}
 - --kv-dtype={{ .model.kvDtype }}

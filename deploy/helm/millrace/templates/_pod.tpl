@@ -124,23 +124,27 @@ readinessProbe:
   {{- toYaml $source | nindent 2 }}
 {{- end -}}
 
+{{/* The environment of a container that downloads from the Hub. Takes the root context. */}}
+{{- define "millrace.hubEnv" -}}
+{{- with .Values.huggingFace.endpoint }}
+- {name: HF_ENDPOINT, value: {{ quote . }}}
+{{- end }}
+{{- with .Values.huggingFace.tokenSecret }}
+- name: HF_TOKEN
+  valueFrom: {secretKeyRef: {name: {{ quote . }}, key: token}}
+{{- end }}
+{{- with .Values.huggingFace.extraEnv }}
+{{ toYaml . }}
+{{- end }}
+{{- end -}}
+
 {{/* The init container that downloads a model. Takes root, model and weights. */}}
 {{- define "millrace.pullContainer" -}}
-{{- $hub := .root.Values.huggingFace -}}
 - name: pull-{{ .model.key }}
   {{- include "millrace.millctlContainer" .root | nindent 2 }}
   args: [model, pull, {{ quote .model.huggingFace }}, --dir=/model{{ if not .weights }}, --no-weights{{ end }}]
   env:
-    {{- with $hub.endpoint }}
-    - {name: HF_ENDPOINT, value: {{ quote . }}}
-    {{- end }}
-    {{- with $hub.tokenSecret }}
-    - name: HF_TOKEN
-      valueFrom: {secretKeyRef: {name: {{ quote . }}, key: token}}
-    {{- end }}
-    {{- with $hub.extraEnv }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+    {{- include "millrace.hubEnv" .root | trim | nindent 4 }}
   volumeMounts:
     - {name: model-{{ .model.key }}, mountPath: /model}
 {{- end -}}

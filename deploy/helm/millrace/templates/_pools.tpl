@@ -125,7 +125,8 @@ so a GPU pool that still has them gets its own.
 {{/* GiB that a pod of a pool writes to the machine's own disk, as far as the values tell. */}}
 {{- define "millrace.ephemeralGib" -}}
 {{- $sizes := list -}}
-{{- if .model.huggingFace }}{{ $sizes = append $sizes .model.downloadSize }}{{ end -}}
+{{- $cache := include "millrace.fetchesModel" . | empty | ternary dict .root.Values.huggingFace.cacheVolume -}}
+{{- if and .model.huggingFace (or (not $cache) (hasKey $cache "emptyDir")) }}{{ $sizes = append $sizes .model.downloadSize }}{{ end -}}
 {{- $draft := include "millrace.draftWeights" . | fromYaml -}}
 {{- if $draft.huggingFace }}{{ $sizes = append $sizes $draft.downloadSize }}{{ end -}}
 {{- $volume := .disk.volume | default dict -}}

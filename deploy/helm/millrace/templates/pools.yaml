@@ -23,7 +23,8 @@ spec:
       {{- toYaml $values.rollingUpdate | nindent 6 }}
   leaderWorkerTemplate:
     size: {{ .hosts }}
-    restartPolicy: RecreateGroupOnPodRestart
+    # When one host ends, the others exit too. Their containers restart in place and keep their downloads.
+    restartPolicy: None
     leaderTemplate:
       {{- include "millrace.nodePod" $this | nindent 6 }}
     # Only the leader reads and writes the storage tiers.

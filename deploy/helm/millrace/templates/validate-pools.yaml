@@ -64,7 +64,7 @@
   {{- else -}}
     {{- if dig "claim" "className" "" $disk }}{{ fail (printf "%s.kvDisk.claim needs a size" $at) }}{{ end -}}
   {{- end -}}
-  {{- $gib := include "millrace.ephemeralGib" . | int64 -}}
+  {{- $gib := include "millrace.ephemeralGib" (set . "root" $) | int64 -}}
   {{- with dig "limits" "ephemeral-storage" "" $values.resources -}}
     {{- if lt (include "millrace.bytes" . | int64) (mul $gib 0x40000000) -}}
       {{- fail (printf "%s.resources.limits.ephemeral-storage is %v, but kvDisk.size and downloadSize need %dGi" $at . $gib) -}}

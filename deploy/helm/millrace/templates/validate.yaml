@@ -31,6 +31,9 @@
   {{- if not (regexMatch "^[a-z0-9]([-a-z0-9]{0,38}[a-z0-9])?$" .key) -}}
     {{- fail (printf "%s: the key must be a DNS label of at most 40 characters; put other names in servedName" $at) -}}
   {{- end -}}
+  {{- if and $.Values.huggingFace.cacheVolume (eq (toString $.Values.huggingFace.peers) "false") -}}
+    {{- fail "huggingFace.cacheVolume needs huggingFace.peers" -}}
+  {{- end -}}
   {{- if eq (empty .huggingFace) (empty .volume) -}}
     {{- fail (printf "%s needs exactly one of huggingFace and volume" $at) -}}
   {{- end -}}

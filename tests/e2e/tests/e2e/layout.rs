@@ -64,7 +64,10 @@ const EDGES: &[(&str, &[&str])] = &[
             "millrace-timing",
         ],
     ),
-    ("millrace-node", &["millrace-api", "millrace-core", "millrace-kernels", "millrace-net", "millrace-options"]),
+    (
+        "millrace-node",
+        &["millrace-api", "millrace-checkpoint", "millrace-core", "millrace-kernels", "millrace-net", "millrace-options"],
+    ),
     ("prefill-node", &["millrace-core", "millrace-model", "millrace-node", "millrace-options"]),
     ("decode-node", &["millrace-core", "millrace-model", "millrace-node", "millrace-options"]),
     (
