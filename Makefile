@@ -8,7 +8,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-agents test-isa test-nvrtc check check-rust check-python
-.PHONY: site build-tests test-docs test-heavy test-packages test-weights programs test-programs docs dist install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
+.PHONY: site build-tests test-docs test-heavy test-packages test-weights programs test-programs docs dist wheel wheel-cuda test-wheel install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
 .PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-sizing bench-mock-cluster bench-weights bench-speculation bench-draft-head bench-isolation bench-scale bench-memory bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
@@ -91,6 +91,14 @@ endif
 dist: programs ## write a relocatable archive of the programs and LibTorch to dist/
 	python3 -B deploy/dist.py --bin "$(bin)"
 
+# MILLRACE_BIN keeps the build hook from compiling the programs again.
+wheel: programs ## write a wheel of the programs to dist/; it takes LibTorch from the `torch` package
+	MILLRACE_BIN="$$(realpath "$(bin)")" python3 -m pip wheel --no-deps --wheel-dir dist .
+
+wheel-cuda: ## write the wheel's `cuda` extra, with vLLM's kernels and the NCCL backend, to dist/ (fetches 2.8 GB once)
+	python3 deploy/fetch.py cuda
+	python3 -m pip wheel --no-deps --wheel-dir dist ./deploy/wheel/cuda
+
 install: programs ## install the programs and LibTorch under PREFIX (default ~/.local)
 	python3 -B deploy/dist.py --bin "$(bin)" --prefix '$(PREFIX)'
 
@@ -135,6 +143,10 @@ test-packages: setup-test programs ## test the archive, `make install` and model
 	$(unittest) discover -s deploy -p test_packages.py
 	$(unittest) discover -s deploy -p test_downloads.py
 	$(unittest) discover -s deploy -p test_peer_weights.py
+
+test-wheel: programs ## install the wheel with pip, uv and pipx and serve from it; lint the units and the release workflow (installs 5 GB once; TESTS=)
+	deploy/wheel/install-tools
+	$(unittest) discover -s deploy -p test_wheel.py $(addprefix -k ,$(TESTS))
 
 # The published models that are too large for `make test`, at the commits of their reference answers.
 WEIGHTS ?= granite-4.0-350m olmo-2-0425-1b-instruct smollm3-3b

@@ -82,6 +82,13 @@ def all_suites() -> list[Suite]:
             slice_s=200,
         ),
         Suite(
+            "wheel",
+            "make test-wheel TESTS={}",
+            "pyproject.toml deploy/wheel deploy/dist.py deploy/test_wheel.py deploy/systemd .github",
+            slice_s=120,
+            slices=("Pip", "Tools", "CudaExtra"),
+        ),
+        Suite(
             "weights",
             "make test-weights WEIGHTS={}",
             "crates/model/tests/data crates/checkpoint/src/families/granite* crates/checkpoint/src/families/olmo2.rs",

@@ -21,6 +21,8 @@ CHECKOUT = Path(__file__).resolve().parent.parent
 NODES = ("prefill-node", "decode-node")
 PROGRAMS = ("coordinator", "millctl", "millproxy", "millload", *NODES)
 RELATIVE_RPATH = b"$ORIGIN/../lib"
+# All golden models would take a third of PyPI's limit.
+WHEEL_GOLDEN = ("llama-gqa-tied", "qwen3", "qwen3-moe", "qwen3-5", "gemma3", "gpt-oss", "deepseek-v3")
 # The files in docs/ that build the manual.
 NOT_MANUAL = ("*build.py", "generate_cli.py", "book.toml", "site.css", "__pycache__")
 
@@ -31,8 +33,6 @@ class DistError(Exception):
 
 def stage(binaries: Path, package: Path) -> None:
     """Writes the package. An earlier one is replaced only when the new one is complete."""
-    if missing := [name for name in PROGRAMS if not (binaries / name).is_file()]:
-        raise DistError(f"{binaries} lacks {', '.join(missing)}: run `cargo build --release`")
     if package.exists() and not (package / "licenses/millrace").is_dir():
         raise DistError(f"{package} exists and is not a Millrace package")
     package.parent.mkdir(parents=True, exist_ok=True)
@@ -45,34 +45,55 @@ def stage(binaries: Path, package: Path) -> None:
 
 
 def fill(binaries: Path, package: Path) -> None:
-    for folder in ("bin", "lib", "licenses/millrace", "setup"):
-        (package / folder).mkdir(parents=True)
-    for name in PROGRAMS:
-        shutil.copy(binaries / name, package / "bin")
-    # Symbols are a quarter of millctl, which is in every image. The servers keep theirs, for backtraces and profiles.
-    subprocess.run(["strip", package / "bin/millctl"], check=True)
-    folders = {relocate(package / "bin" / name) for name in NODES}
-    if len(folders) > 1:
-        raise DistError(f"the nodes in {binaries} link different LibTorch builds: run `cargo build --release`")
-    libraries = folders.pop()
+    libraries = copy_programs(binaries, package)
+    # Symbols are a quarter of a program. The coordinator and the nodes keep theirs, for backtraces and profiles.
+    subprocess.run(["strip", package / "bin/millctl", package / "bin/millproxy"], check=True)
     if not (libraries / "libtorch_cpu.so").is_file():
         raise DistError(f"LibTorch is no longer in {libraries}: run `make setup`")
+    for folder in ("lib", "setup"):
+        (package / folder).mkdir()
     for library in filter(is_elf, libraries.glob("*.so*")):
         shutil.copy(library, package / "lib")
     if (libraries.parent / "licenses").is_dir():
-        shutil.copytree(libraries.parent / "licenses", package / "licenses", dirs_exist_ok=True)
+        shutil.copytree(libraries.parent / "licenses", package / "licenses")
+    (package / "licenses/millrace").mkdir(parents=True)
     shutil.copy(CHECKOUT / "LICENSE", package / "licenses/millrace")
     # `setup/fetch.py cuda` fetches LibTorch's CUDA libraries, which are too large to package.
     for script in ("fetch.py", "download.py"):
         shutil.copy(CHECKOUT / "deploy" / script, package / "setup")
     shutil.copy(CHECKOUT / "crates" / "c10d" / "cpp" / "nccl.cpp", package / "setup")
-    # For `millctl gpu-check`.
-    for golden in CHECKOUT.glob("tests/data/tiny-*/golden.jsonl"):
-        shutil.copytree(golden.parent, package / "share/golden" / golden.parent.name)
-    copy_manual(package / "share/doc")
+    copy_share(package / "share", [path.parent for path in CHECKOUT.glob("tests/data/tiny-*/golden.jsonl")])
     # Containers run as another user, whatever the builder's umask was.
     for path in (package, *package.rglob("*")):
         path.chmod(0o755 if path.is_dir() or path.parent.name == "bin" else 0o644)
+
+
+def fill_wheel(binaries: Path, package: Path) -> None:
+    """A wheel has no LibTorch, and no symbols, so that it stays under PyPI's limit."""
+    copy_programs(binaries, package)
+    subprocess.run(["strip", *(package / "bin").iterdir()], check=True)
+    copy_share(package / "share", [CHECKOUT / f"tests/data/tiny-{name}" for name in WHEEL_GOLDEN])
+
+
+def copy_programs(binaries: Path, package: Path) -> Path:
+    """Returns the folder of the LibTorch that the nodes were linked with."""
+    if missing := [name for name in PROGRAMS if not (binaries / name).is_file()]:
+        raise DistError(f"{binaries} lacks {', '.join(missing)}: run `cargo build --release`")
+    (package / "bin").mkdir(parents=True)
+    for name in PROGRAMS:
+        shutil.copy(binaries / name, package / "bin")
+    folders = {relocate(package / "bin" / name) for name in NODES}
+    if len(folders) > 1:
+        raise DistError(f"the nodes in {binaries} link different LibTorch builds: run `cargo build --release`")
+    return folders.pop()
+
+
+def copy_share(share: Path, golden: list[Path]) -> None:
+    """`golden`: the models that `millctl gpu-check` runs."""
+    for model in golden:
+        shutil.copytree(model, share / "golden" / model.name)
+    copy_manual(share / "doc")
+    shutil.copytree(CHECKOUT / "deploy/systemd", share / "systemd")
 
 
 def copy_manual(folder: Path) -> None:

@@ -213,7 +213,9 @@ pub(crate) fn open_nccl() -> Result<(), LibraryError> {
     let mappings = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
     let beside = folder_of(CUDA_LIBRARY, &mappings).map(|folder| folder.join(NCCL_LIBRARY)).filter(|path| path.exists());
     open_library(&beside.unwrap_or_else(|| NCCL_LIBRARY.into())).map_err(|LibraryError { path, reason }| {
-        let reason = format!("{reason}; `make setup-cuda` builds it (in a package, `python3 setup/fetch.py cuda`)");
+        let reason = format!(
+            "{reason}; `make setup-cuda` builds it (in a package, `python3 setup/fetch.py cuda`; with pip, the `cuda` extra)"
+        );
         LibraryError { path, reason }
     })
 }

@@ -83,7 +83,8 @@ fn folder(named: Option<PathBuf>, device: Device) -> Result<PathBuf, String> {
     let Some(folder) = places.iter().find(|place| place.is_dir()) else {
         let places = places.iter().map(|place| place.display().to_string()).collect::<Vec<_>>().join(", ");
         return Err(format!(
-            "they are not in {places}; run `make setup-cuda` (in a package, `python3 setup/fetch.py cuda`), or set {VARIABLE}"
+            "they are not in {places}; run `make setup-cuda` (in a package, `python3 setup/fetch.py cuda`; with pip, \
+             the `cuda` extra), or set {VARIABLE}"
         ));
     };
     torch.map_or(Ok(()), |torch| open_operators(&torch.join("libtorch.so")))?;
