@@ -9,7 +9,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-agents test-isa test-nvrtc check check-rust check-python
 .PHONY: site build-tests test-docs test-heavy test-packages test-weights programs test-programs docs dist wheel wheel-cuda test-wheel install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
-.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-sizing bench-mock-cluster bench-weights bench-speculation bench-draft-head bench-isolation bench-scale bench-memory bench-load bench-routing cached gpu-check clean clean-cache
+.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-sizing bench-mock-cluster bench-weights bench-speculation bench-draft-head bench-responses bench-isolation bench-scale bench-memory bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
 named_model := $(or $(MODEL),$(MILLRACE_MODEL))
@@ -212,7 +212,7 @@ test-clients: setup ## run real API clients and schemathesis against a cluster (
 	cargo build --release
 	MILLRACE_BIN="$(target_dir)/release" tests/clients/run $(PYTEST_ARGS)
 
-test-agents: programs ## run Codex, Claude Code, opencode and Qwen Code through a tool call, without network (installs 1.3 GB once)
+test-agents: programs ## run Codex, Claude Code, opencode and Qwen Code through a tool call, and SDKs against responses in S3, without network (installs 1.5 GB once)
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
 	MILLRACE_BIN="$(bin)" tests/agents/run
 
@@ -298,6 +298,9 @@ bench-speculation: programs ## measure speculative decoding against plain decodi
 
 bench-draft-head: setup ## decode steps with an MTP head against plain ones, on a random model of 1B parameters (DRAFT_HEAD_ARGS=...; writes 2.6 GB)
 	cargo run --release --example draft_head -- $(DRAFT_HEAD_ARGS)
+
+bench-responses: programs ## the time that a chain of stored responses adds to the first token, and its space (RESPONSES_ARGS=...)
+	python3 -B tests/load/responses.py --bin "$(bin)" $(RESPONSES_ARGS)
 
 bench-isolation: programs ## one tenant's gaps between tokens while another does the worst that the limits allow (ISOLATION_ARGS=...)
 	python3 -B tests/load/isolation.py --bin "$(bin)" $(ISOLATION_ARGS)

@@ -128,7 +128,7 @@ def all_suites() -> list[Suite]:
         Suite(
             "agents",
             "make test-agents",
-            "tests/agents crates/api/src/adapters*",
+            "tests/agents crates/api/src/adapters* coordinator/src/http/stored*",
             slice_s=90,
         ),
         Suite(

@@ -73,6 +73,7 @@ pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
         .transpose()?;
     let admin_keys = config.flags.admin_key_file.as_deref().map(|path| KeyFile::load_as("--admin-key-file", path));
     let admin_keys = OptionFuture::from(admin_keys).await.transpose()?;
+    let responses = http::ResponseStore::open(&config.flags.api.responses)?;
     let opened = open(&config).await?;
     let (http, quic) = (opened.http, opened.endpoint.local_addr()?);
     let checkpoints = opened.checkpoints.clone();
@@ -83,7 +84,7 @@ pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
     let over = Shutdown::new();
     let (app, admin, endpoint, listener) = start(config, opened, (Shutdown::new(), over.clone()))?;
     let ui = Ui { admin, cluster: app.cluster.clone(), admin_keys, api_keys: keys.clone() };
-    let port = http::Port { ui, listener, server: server.clone(), keys, api: app.config.flags.api.clone() };
+    let port = http::Port { ui, listener, server: server.clone(), keys, api: app.config.flags.api.clone(), responses };
     let mut gateway = tokio::spawn(http::serve(app.clone(), checkpoints, port, &health));
     let name = &app.config.flags.name;
     let ready = json!({"name": name, "http": http.to_string(), "quic": quic.to_string(), "health": health.address(), "pid": std::process::id()});

@@ -9,7 +9,7 @@ import random
 import shutil
 import struct
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -81,12 +81,12 @@ class Model:
         return None
 
     @contextlib.contextmanager
-    def serving(self) -> Iterator[str]:
+    def serving(self, flags: Sequence[str] = (), variables: Mapping[str, str] | None = None) -> Iterator[str]:
         """Serves the model on loopback and gives the address."""
         command = [str(Path(os.environ["MILLRACE_BIN"]) / "millctl"), "local", "up", "--model", str(self.folder)]
         command += ["--model-name", NAME, "--dir", f"{self.folder}-cluster", "--http", "127.0.0.1:0"]
-        command += ["--coordinators", "1", "--prefill", "0", "--decode", "1", "--threads", "1"]
-        environment = {**os.environ, "XDG_STATE_HOME": f"{self.folder}-state"}
+        command += ["--coordinators", "1", "--prefill", "0", "--decode", "1", "--threads", "1", *flags]
+        environment = {**os.environ, **(variables or {}), "XDG_STATE_HOME": f"{self.folder}-state"}
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as cluster:
             try:
                 ready = next((line for line in cluster.stdout or [] if line.startswith("ready ")), None)

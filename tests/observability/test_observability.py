@@ -56,6 +56,22 @@ class Chart(unittest.TestCase):
         manual = (HERE / "../../docs/observability.md").read_text()
         self.assertEqual(set(re.findall(r"^\| `(Millrace\w+)`", manual, re.MULTILINE)), names)
 
+    def test_responses_are_stored_only_where_the_values_say(self):
+        def coordinator(*settings):
+            sets = [item["spec"]["template"]["spec"] for item in rendered(*settings)["StatefulSet"]]
+            [pod] = [pod for pod in sets if pod["containers"][0]["name"] == "coordinator"]
+            return pod, [arg for arg in pod["containers"][0]["args"] if arg.startswith("--response")]
+
+        self.assertEqual(coordinator()[1], [])
+        pod, args = coordinator("responses.volume.persistentVolumeClaim.claimName=c", "responses.ttl=7d")
+        self.assertEqual(args, ["--response-store=/responses", "--response-ttl=7d"])
+        self.assertIn({"name": "responses", "persistentVolumeClaim": {"claimName": "c"}}, pod["volumes"])
+        pod, args = coordinator("responses.s3.url=s3://b/p", "responses.s3.credentialsSecret=s")
+        self.assertEqual(args, ["--response-store=s3://b/p"])
+        self.assertIn("AWS_SECRET_ACCESS_KEY", [variable["name"] for variable in pod["containers"][0]["env"]])
+        for incomplete in ("responses.s3.url=s3://b", "responses.s3.region=r", "responses.quota=1GiB"):
+            self.assertRaises(subprocess.CalledProcessError, rendered, incomplete)
+
     def test_the_monitor_selects_every_server_and_the_rules_select_its_job(self):
         self.assertNotIn("PodMonitor", rendered())
         on = [f"monitoring.{name}=true" for name in ("podMonitor", "alerts", "dashboard")]

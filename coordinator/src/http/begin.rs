@@ -16,6 +16,7 @@ use super::front::{Given, Order, Resume};
 use super::metrics::Watch;
 use super::places::Places;
 use super::respond::{Count, Reply};
+use super::stored::Keeper;
 use crate::dispatch::Dispatcher;
 use crate::tenant::Client;
 
@@ -43,6 +44,7 @@ pub(super) struct Context<'a> {
     pub session: u64,
     pub trace: [u8; 25],
     pub count: Count,
+    pub keeper: Option<Keeper>,
 }
 
 /// Takes what a front hands over off the beginning of `body`.
@@ -108,7 +110,7 @@ impl Begin {
         context: Context<'_>,
     ) -> Result<(Reply, Vec<(usize, Choice)>), ApiError> {
         let Self { api, generation, writer, mut head, carried, resumed, parts } = self;
-        let Context { client, ttft_max, session, trace, mut count } = context;
+        let Context { client, ttft_max, session, trace, mut count, keeper } = context;
         // The first token of what is resumed came long ago.
         let ttft_max = ttft_max.filter(|_| !resumed);
         let (mut open, mut total, mut beside) = (Vec::new(), Counts::default(), Vec::new());
@@ -148,7 +150,7 @@ impl Begin {
         let choice = |(index, running, transcript)| (index, Choice::new(running, transcript, Watch::start(&count.meter)));
         let open = open.into_iter().map(choice).collect();
         let Generation { n, stream, timings, .. } = generation;
-        Ok((Reply { api, head, writer, count, total, n, stream, timings, noted: carried, resumed }, open))
+        Ok((Reply { api, head, writer, count, total, n, stream, timings, noted: carried, resumed, keeper }, open))
     }
 }
 

@@ -42,6 +42,7 @@ const RUNNING: Metric = ("millrace.requests.running", "Requests running on this 
 const MIGRATIONS: Metric = ("millrace.migrations", "Requests that were retried or migrated");
 const TOKENS_RECOMPUTED: Metric = ("millrace.tokens.recomputed", "Tokens recomputed by retries and migrations");
 const CACHE_HITS: Metric = ("millrace.cache.hit_tokens", "Cached prompt tokens by source: memory, disk, shared, peer");
+const RESPONSES_STORED: Metric = ("millrace.responses.stored", "Responses that were to be stored: ok, or with an error's code");
 const KV_MOVED: Metric = ("millrace.kv.moved", "KV that went from node to node for requests of this gateway");
 const KV_EXPOSED: Metric = ("millrace.kv.exposed_time", "KV transfer time that did not overlap with prefill");
 
@@ -115,6 +116,7 @@ pub struct Metrics {
     migrations: Counter<u64>,
     recomputed: Counter<u64>,
     cache_hits: Counter<u64>,
+    responses_stored: Counter<u64>,
     model_requests: Counter<u64>,
     model_tokens: Counter<u64>,
     model_first_token: Histogram<f64>,
@@ -148,6 +150,7 @@ impl Metrics {
             migrations: count(MIGRATIONS),
             recomputed: count(TOKENS_RECOMPUTED),
             cache_hits: count(CACHE_HITS),
+            responses_stored: count(RESPONSES_STORED),
             model_requests: count(MODEL_REQUESTS),
             model_tokens: count(MODEL_TOKENS),
             model_first_token: seconds(MODEL_FIRST_TOKEN),
@@ -159,6 +162,7 @@ impl Metrics {
         let kv_moved = meter.u64_counter(KV_MOVED.0).with_description(KV_MOVED.1).with_unit("By").build();
         // A series that begins at 1 shows no increase.
         [&metrics.migrations, &metrics.recomputed, &kv_moved].iter().for_each(|counter| counter.add(0, &[]));
+        metrics.responses_stored.add(0, &[KeyValue::new("outcome", "ok")]);
         let exposed = seconds(KV_EXPOSED);
         app.dispatcher.count_transfers(move |stats| {
             kv_moved.add(stats.bytes, &[]);
@@ -228,6 +232,10 @@ impl Metrics {
         if let Some(app) = self.app.upgrade() {
             count(app.dispatcher.traffic());
         }
+    }
+
+    pub fn response_stored(&self, outcome: &'static str) {
+        self.responses_stored.add(1, &[KeyValue::new("outcome", outcome)]);
     }
 
     /// A request that never ran.
@@ -448,9 +456,9 @@ pub struct TenantMeter {
 }
 
 impl TenantMeter {
-    /// The same for `/v1/embeddings`.
-    pub fn for_embeddings(mut self) -> Self {
-        self.gen_ai[0] = KeyValue::new("gen_ai.operation.name", "embeddings");
+    /// The same for a route that generates no text.
+    pub fn for_operation(mut self, name: &'static str) -> Self {
+        self.gen_ai[0] = KeyValue::new("gen_ai.operation.name", name);
         self
     }
 

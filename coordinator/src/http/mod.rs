@@ -6,6 +6,7 @@
 //! dispatcher's decision.
 
 mod answer;
+mod batch;
 mod begin;
 mod clock;
 mod embeddings;
@@ -16,8 +17,10 @@ mod models;
 mod parsing;
 mod places;
 mod respond;
+mod scores;
 mod scrape;
 mod session;
+mod stored;
 mod usage;
 
 use std::sync::Arc;
@@ -30,7 +33,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Json, Router};
 use data_encoding::HEXLOWER;
-use millrace_api::adapters::{self, Api};
+use millrace_api::adapters::{self, Api, ScoreRoute};
 use millrace_api::chat::Overrides;
 use millrace_api::fields::{self, Object};
 use millrace_api::generation::GrammarCheck;
@@ -58,6 +61,8 @@ use self::metrics::Metrics;
 use self::parsing::{Parsing, Turns, Work};
 use self::request::Rules;
 use self::respond::Count;
+pub(crate) use self::stored::Store as ResponseStore;
+use self::stored::{Keeper, Stateful};
 use crate::app::App;
 use crate::dispatch::{REQUEST_BUDGET, SubmitError};
 use crate::journal::Call;
@@ -80,6 +85,8 @@ struct Gateway {
     checkpoints: Checkpoints,
     metrics: Arc<Metrics>,
     embeddings: embeddings::Configs,
+    scorers: scores::Scorers,
+    responses: Option<Arc<ResponseStore>>,
     limiter: Arc<Limiter>,
     parsing: Parsing,
     overrides: Overrides,
@@ -95,6 +102,7 @@ struct Parsed {
     begin: Begin,
     grammar: Option<GrammarCheck>,
     turns: Arc<Turns>,
+    keeper: Option<Keeper>,
 }
 
 /// The API's port and how clients get in.
@@ -104,6 +112,7 @@ pub(crate) struct Port {
     pub(crate) keys: Option<KeyFile>,
     pub(crate) api: ApiArgs,
     pub(crate) ui: Ui,
+    pub(crate) responses: Option<Arc<ResponseStore>>,
 }
 
 /// Serves until `app.shutdown` begins, then ends the open connections.
@@ -115,8 +124,13 @@ pub(crate) fn serve(
 ) -> impl Future<Output = ()> + use<> {
     let (shutdown, metrics) = (app.shutdown.clone(), Metrics::new(&app));
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    if let Some(store) = &port.responses {
+        tokio::spawn(stored::maintain(store.clone(), app.clone()));
+    }
     let gateway = Gateway {
         embeddings: embeddings::configs(&checkpoints),
+        scorers: scores::scorers(&checkpoints),
+        responses: port.responses,
         app,
         checkpoints,
         metrics,
@@ -138,9 +152,16 @@ fn router(gateway: Gateway) -> Router {
         .route("/v1/completions", generates(Api::Completions))
         .route("/v1/chat/completions", generates(Api::Chat))
         .route("/v1/responses", generates(Api::Responses))
+        .route("/v1/responses/{id}", get(stored::retrieve).delete(stored::delete))
+        .route("/v1/responses/{id}/input_items", get(stored::input_items))
         .route("/v1/messages", generates(Api::Messages))
         .route("/v1/messages/count_tokens", tokenizes(Api::Messages, adapters::count_tokens))
         .route("/v1/embeddings", post(embeddings::create))
+        .route("/v1/rerank", scores::route(ScoreRoute::Rerank))
+        .route("/v2/rerank", scores::route(ScoreRoute::Rerank))
+        .route("/rerank", scores::route(ScoreRoute::Rerank))
+        .route("/v1/score", scores::route(ScoreRoute::Score))
+        .route("/score", scores::route(ScoreRoute::Score))
         .route("/tokenize", tokenizes(Api::Chat, adapters::tokenize))
         .route("/detokenize", tokenizes(Api::Chat, adapters::detokenize))
         .route("/tokenizer_info", get(models::tokenizer))
@@ -271,6 +292,10 @@ impl Gateway {
         clock.read();
         self.limiter.check(&caller).inspect_err(|error| self.refused_early(&caller, api, error))?;
         let (mut bytes, held) = read;
+        let state = match api {
+            Api::Responses => self.take_history(&caller, &turns, &mut bytes, resume_bytes).await?,
+            _ => Stateful::default(),
+        };
         let images = self.take_images(Asker { api, caller: &caller, turns: &turns }, &mut bytes, resume_bytes).await?;
         let described = images.clone();
         let (gateway, asker, required, size) = (self.clone(), caller.clone(), models::required_fingerprint(headers)?, bytes.len());
@@ -289,18 +314,19 @@ impl Gateway {
             }
             let context = gateway.context(&asker, served);
             let mut accepted = api.read(&context, &body)?;
+            state.announce(accepted.1.as_mut());
             target.apply(&mut accepted.0.extras.options, &mut accepted.0.cache_salt);
             let grammar = GrammarCheck::of(&context, &body, &accepted.0)?;
             let begin = Begin::new((context.rules.checkpoint, target.name()), (api, accepted), order, resume)?;
-            Ok::<_, ApiError>((served.clone(), target.header(), begin, grammar))
+            Ok::<_, ApiError>((served.clone(), target.header(), begin, grammar, state.keeper))
         };
         let read = Instant::now();
-        let (served, adapter, begin, grammar) = turns.run(Work::Body(size), parse).await??;
+        let (served, adapter, begin, grammar, keeper) = turns.run(Work::Body(size), parse).await??;
         images.check(caller.id.owner.unwrap_or_default(), &turns).await?;
         clock.parsed();
         call.tokenized(read, &served);
         let submitted =
-            self.submit(&caller, Parsed { served: served.clone(), begin, grammar, turns }, headers, (clock, call)).await;
+            self.submit(&caller, Parsed { served: served.clone(), begin, grammar, turns, keeper }, headers, (clock, call)).await;
         if let Some(error) = submitted.as_ref().err().filter(|error| !front::is_counted_elsewhere(headers, error)) {
             self.metrics.of_tenant(&caller.id, served.name(), api).refused(error.code);
         }
@@ -310,7 +336,7 @@ impl Gateway {
     async fn submit(
         &self,
         caller: &Client,
-        Parsed { served, begin, grammar, turns }: Parsed,
+        Parsed { served, begin, grammar, turns, keeper }: Parsed,
         headers: &HeaderMap,
         (mut clock, call): (Clock, &Arc<Call>),
     ) -> Result<Response, ApiError> {
@@ -328,7 +354,7 @@ impl Gateway {
         let memory = turns.hold();
         memory.grow(begin.held_bytes())?;
         let count = Count { meter: self.metrics.of_tenant(&caller.id, served.name(), begin.api), permit, clock, turns, memory };
-        let context = Context { client: caller, ttft_max, session: session::id(headers), trace, count };
+        let context = Context { client: caller, ttft_max, session: session::id(headers), trace, count, keeper };
         let (reply, choices) = begin.start(&dispatcher, context).await?;
         let (api, id) = (reply.api, reply.api.response_id(reply.head.id));
         // What has run is counted, also where it failed.

@@ -32,7 +32,7 @@ const HELD_BYTES_MAX: usize = 256 << 20;
 const PROCESSORS_PER_JOB: usize = 4;
 /// Images that a tenant decodes at a time, however many processors there are. Each may take hundreds of megabytes.
 const IMAGE_JOBS_MAX: usize = 4;
-/// Image URLs that a tenant fetches at a time.
+/// Image URLs that a tenant fetches, and calls that it makes to the response store, at a time.
 const FETCHES_MAX: usize = 16;
 /// Memory for each byte of a body: at least for its copies, and at most for text whose every byte is a token. The parser and the
 /// tokenizer check their own need once they know it.
@@ -47,7 +47,7 @@ const GRAMMAR_BYTES: RangeInclusive<u64> = 32 << 20..=256 << 20;
 pub(super) enum Work {
     /// Parsing and tokenizing a body of so many bytes.
     Body(usize),
-    /// Taking the images out of a body of so many bytes, or reading the header of such a file.
+    /// Taking the images or stored items out of a body of so many bytes, or reading the header of such a file.
     Files(usize),
     /// Compiling a large grammar.
     Grammar,
@@ -166,7 +166,7 @@ impl Turns {
         self.memory.hold(&self.tenant)
     }
 
-    /// A turn to fetch an image, until it is dropped.
+    /// A turn to fetch an image or call the response store, until it is dropped.
     pub(super) async fn fetch(&self) -> impl Sized {
         self.fetches.acquire().await
     }

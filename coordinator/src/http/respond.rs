@@ -13,6 +13,7 @@ use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream::{self, Peekable, Stream, StreamExt};
+use millrace_api::adapters::stored::Finished;
 use millrace_api::adapters::{Answer, Api, Event, Head, Writer};
 use millrace_api::generation::RESPONSE_SCORES_MAX;
 use millrace_api::transcript::{Counts, End, Token};
@@ -29,6 +30,7 @@ use super::front::{HEADER, JOINT, NO_EVENT, NOTED, Note, OVER};
 use super::limits::Permit;
 use super::metrics::TenantMeter;
 use super::parsing::{Turns, Work};
+use super::stored::Keeper;
 use crate::dispatch::FailureKind;
 
 /// A stream says something at least so often, from the request on: balancers end a connection that is silent, many after a minute.
@@ -58,6 +60,8 @@ pub struct Reply {
     pub noted: bool,
     /// The client has its beginning.
     pub resumed: bool,
+    /// Stores it before its end is sent.
+    pub(super) keeper: Option<Keeper>,
 }
 
 /// Where a response is counted, for as long as it lasts.
@@ -95,8 +99,11 @@ impl Reply {
         let (scores, tokens) = (scores.into_inner(), self.total.output as usize + self.total.prompt as usize * (self.n - 1));
         let (items, work) = (scores + tokens, self.writing(scores, tokens));
         let turns = self.count.turns.clone();
-        let write = move || Json(self.writer.whole(&self.head, answers, self.total)).into_response();
-        if items > INLINE_ITEMS_MAX { turns.run(work, write).await } else { Ok(write()) }
+        let (id, keeper) = (self.head.id, self.keeper.take());
+        let whole = move || self.writer.whole(&self.head, answers, self.total);
+        let Some(keeper) = keeper else { return write(&turns, (items, work), move || Json(whole()).into_response()).await };
+        let finished = write(&turns, (items, work), move || Finished::new(whole())).await?;
+        Ok(keeper.keep_whole(id, finished).await)
     }
 
     async fn streamed(mut self, choices: Vec<(usize, Choice)>) -> Result<Response, ApiError> {
@@ -114,14 +121,15 @@ impl Reply {
                 Some((index, Piece::Token(token))) if scores_of(&token) > INLINE_ITEMS_MAX => {
                     let (turns, work) = (reply.count.turns.clone(), reply.writing(scores_of(&token), 1));
                     let written = turns.run_or_refuse(work, move |memory| match memory {
-                        Ok(()) => (reply.piece(index, Piece::Token(token)), Some(reply)),
-                        Err(shortage) => (reply.piece(index, Piece::Failed(shortage.into())), None),
+                        Ok(()) => (reply.token(index, token), Some(reply)),
+                        Err(shortage) => (reply.failure(&shortage.into()), None),
                     });
                     let (events, reply) = written.await.ok()?;
                     (events, reply.map(|reply| (pieces, reply)))
                 }
-                Some((index, piece @ (Piece::Token(_) | Piece::End(..)))) => (reply.piece(index, piece), Some((pieces, reply))),
-                Some((index, failed)) => (reply.piece(index, failed), None),
+                Some((index, Piece::Token(token))) => (reply.token(index, token), Some((pieces, reply))),
+                Some((index, Piece::End(end, stats))) => (reply.end(index, end, &stats).await, Some((pieces, reply))),
+                Some((_, Piece::Failed(error))) => (reply.failure(&error), None),
                 None => (reply.closing(), None),
             })
         });
@@ -148,30 +156,33 @@ impl Reply {
         End { timings: self.timings.then(|| timings_json(stats, &self.count.clock)), ..end }
     }
 
-    fn piece(&mut self, choice: usize, piece: Piece) -> String {
-        let (note, events) = match piece {
-            Piece::Token(token) => {
-                // The first token of what is resumed was another gateway's.
-                if !self.resumed {
-                    self.count.clock.token();
-                }
-                let note = Note::Token { choice, token: token.id, cached_tokens: token.counts.cached };
-                (note, self.writer.token(&self.head, choice, token))
-            }
-            Piece::End(end, stats) => {
-                let end = self.ended(choice, end, &stats);
-                (Note::End { choice, timed: self.timings }, self.writer.end(&self.head, choice, end))
-            }
-            Piece::Failed(error) => {
-                let event = vec![self.api.error_event(self.api.error_body(&error), self.writer.events())];
-                if error.status != StatusCode::SERVICE_UNAVAILABLE {
-                    return self.group(Some(OVER), event);
-                }
-                // This gateway cannot go on; the cluster may.
-                (Note::Elsewhere, event)
-            }
-        };
+    fn token(&mut self, choice: usize, token: Token) -> String {
+        // The first token of what is resumed was another gateway's.
+        if !self.resumed {
+            self.count.clock.token();
+        }
+        let note = Note::Token { choice, token: token.id, cached_tokens: token.counts.cached };
+        let events = self.writer.token(&self.head, choice, token);
         self.group(Some(note), events)
+    }
+
+    async fn end(&mut self, choice: usize, end: End, stats: &RequestStats) -> String {
+        let end = self.ended(choice, end, stats);
+        let mut events = self.writer.end(&self.head, choice, end);
+        if let Some((keeper, last)) = self.keeper.take().zip(events.last_mut()) {
+            keeper.keep_streamed(self.head.id, last).await;
+        }
+        self.group(Some(Note::End { choice, timed: self.timings }), events)
+    }
+
+    fn failure(&self, error: &ApiError) -> String {
+        let event = vec![self.api.error_event(self.api.error_body(error), self.writer.events())];
+        // After a 503 this gateway cannot go on; the cluster may.
+        if error.status == StatusCode::SERVICE_UNAVAILABLE {
+            self.group(Some(Note::Elsewhere), event)
+        } else {
+            self.group(Some(OVER), event)
+        }
     }
 
     fn closing(&mut self) -> String {
@@ -191,6 +202,15 @@ impl Reply {
             (None, false) => events + "\n\n",
         }
     }
+}
+
+/// Writes a response of so many tokens and log probabilities: here if they are few, and else in the tenant's turn.
+async fn write<T: Send + 'static>(
+    turns: &Arc<Turns>,
+    (items, work): (usize, Work),
+    write: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    if items > INLINE_ITEMS_MAX { turns.run(work, write).await } else { Ok(write()) }
 }
 
 /// The log probabilities that come with a token, counted as for [`RESPONSE_SCORES_MAX`].

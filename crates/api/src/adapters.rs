@@ -19,8 +19,9 @@ use crate::fields::{Fields, Object};
 use crate::generation::{Accepted, Context, GrammarCheck};
 use crate::transcript::{Counts, End, Token};
 
-pub use embeddings::Embeddings;
+pub use embeddings::{Embeddings, ScoreRequest, ScoreRoute, Scorer};
 pub use messages::count_tokens;
+pub use responses::stored;
 pub use tokenize::{detokenize, tokenize, tokenizer_info};
 
 /// The APIs that generate text.
@@ -162,6 +163,9 @@ pub struct Answer {
 pub trait Writer: Send {
     /// The body of a response that is not streamed.
     fn whole(&mut self, head: &Head, answers: Vec<Answer>, total: Counts) -> Value;
+
+    /// Says whether the response will be stored, and which one it continues. Comes before all other calls.
+    fn set_state(&mut self, _is_stored: bool, _previous: Option<stored::ResponseId>) {}
 
     /// The events that precede the first token.
     fn open(&mut self, _head: &Head) -> Vec<Event> {

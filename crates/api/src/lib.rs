@@ -35,6 +35,8 @@ pub mod probes;
 mod reload;
 pub mod request;
 #[doc(hidden)]
+pub mod response_store;
+#[doc(hidden)]
 pub mod seeds;
 #[doc(hidden)]
 pub mod server;

@@ -32,7 +32,7 @@ paths:
   /v1/responses:
     post:
       operationId: createResponse
-      summary: OpenAI's Responses API, without stored state
+      summary: OpenAI's Responses API
       requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/ResponseRequest"}}}}
       responses:
         "200":
@@ -40,6 +40,51 @@ paths:
           content:
             application/json: {schema: {$ref: "#/components/schemas/Response"}}
             text/event-stream: {}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/responses/{id}:
+    parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
+    get:
+      operationId: getResponse
+      summary: A stored response
+      responses:
+        "200": {description: The response, content: {application/json: {schema: {$ref: "#/components/schemas/Response"}}}}
+        default: {$ref: "#/components/responses/Error"}
+    delete:
+      operationId: deleteResponse
+      summary: Delete a stored response
+      responses:
+        "200":
+          description: It is deleted
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [id, object, deleted]
+                properties: {id: {type: string}, object: {const: response.deleted}, deleted: {const: true}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/responses/{id}/input_items:
+    get:
+      operationId: listInputItems
+      summary: The input items of a stored response, with those of its chain
+      parameters:
+        - {name: id, in: path, required: true, schema: {type: string, minLength: 1}}
+        - {name: after, in: query, schema: {type: string}}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 100, default: 20}}
+        - {name: order, in: query, schema: {enum: [asc, desc], default: desc}}
+      responses:
+        "200":
+          description: One page
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [object, data, first_id, last_id, has_more]
+                properties:
+                  object: {const: list}
+                  data: {type: array, items: {type: object, required: [id, type]}}
+                  first_id: {type: string}
+                  last_id: {type: string}
+                  has_more: {type: boolean}
         default: {$ref: "#/components/responses/Error"}
   /v1/messages:
     post:
@@ -115,6 +160,22 @@ paths:
                         index: {$ref: "#/components/schemas/Count"}
                         embedding: {anyOf: [{type: array, items: {type: number}}, {type: string}]}
                   usage: {type: object, required: [prompt_tokens, total_tokens]}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/rerank:
+    post:
+      operationId: rerank
+      summary: Sort documents by their relevance to a query; also at /rerank and /v2/rerank
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/RerankRequest"}}}}
+      responses:
+        "200": {description: The scores, content: {application/json: {schema: {$ref: "#/components/schemas/Rerank"}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/score:
+    post:
+      operationId: score
+      summary: Score pairs of a query and a document; also at /score
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/ScoreRequest"}}}}
+      responses:
+        "200": {description: The scores, content: {application/json: {schema: {$ref: "#/components/schemas/Score"}}}}
         default: {$ref: "#/components/responses/Error"}
   /tokenize:
     post:
@@ -232,6 +293,72 @@ components:
       type: object
       required: [id, object, created, owned_by, max_model_len]
       properties: {id: {type: string}, object: {const: model}, created: {type: integer}, owned_by: {type: string}, max_model_len: {type: integer}, parent: {type: string}}
+
+    Texts: {anyOf: [{type: string}, {type: array, minItems: 1, maxItems: 2048, items: {type: string}}]}
+    ScoreFields:
+      type: object
+      properties:
+        model: {type: string, description: The first model by default}
+        instruction: {type: string, description: The task of a decoder reranker}
+        use_activation: {type: boolean, description: False gives a reranker's logit in place of its probability}
+        max_tokens_per_query: {$ref: "#/components/schemas/Count"}
+        max_tokens_per_doc: {$ref: "#/components/schemas/Count"}
+        truncate_prompt_tokens: {type: integer, minimum: -1}
+        truncation_side: {enum: [left, right]}
+        chat_template_kwargs: {type: object}
+        cache_salt: {type: string, maxLength: 256}
+        priority: {type: integer}
+    ScoreUsage: {type: object, required: [prompt_tokens, total_tokens, prompt_tokens_details]}
+    RerankRequest:
+      allOf:
+        - $ref: "#/components/schemas/ScoreFields"
+        - type: object
+          required: [query, documents]
+          properties:
+            query: {type: string}
+            documents: {$ref: "#/components/schemas/Texts"}
+            top_n: {$ref: "#/components/schemas/Count"}
+            return_documents: {type: boolean}
+    Rerank:
+      type: object
+      required: [id, model, usage, results]
+      properties:
+        usage: {$ref: "#/components/schemas/ScoreUsage"}
+        results:
+          type: array
+          items:
+            type: object
+            required: [index, relevance_score]
+            properties:
+              index: {$ref: "#/components/schemas/Count"}
+              relevance_score: {type: number}
+              document: {type: object, required: [text], properties: {text: {type: string}}}
+    ScoreRequest:
+      allOf:
+        - $ref: "#/components/schemas/ScoreFields"
+        - type: object
+          description: "The two lists may also be named queries and items, text_1 and text_2, or data_1 and data_2"
+          anyOf: [{required: [queries, documents]}, {required: [queries, items]}, {required: [text_1, text_2]}, {required: [data_1, data_2]}]
+          properties:
+            queries: {$ref: "#/components/schemas/Texts"}
+            documents: {$ref: "#/components/schemas/Texts"}
+            items: {$ref: "#/components/schemas/Texts"}
+            text_1: {$ref: "#/components/schemas/Texts"}
+            text_2: {$ref: "#/components/schemas/Texts"}
+            data_1: {$ref: "#/components/schemas/Texts"}
+            data_2: {$ref: "#/components/schemas/Texts"}
+    Score:
+      type: object
+      required: [id, object, created, model, data, usage]
+      properties:
+        object: {const: list}
+        usage: {$ref: "#/components/schemas/ScoreUsage"}
+        data:
+          type: array
+          items:
+            type: object
+            required: [index, object, score]
+            properties: {index: {$ref: "#/components/schemas/Count"}, object: {const: score}, score: {type: number}}
 
     Shared:
       description: Fields of every generation request
@@ -573,7 +700,10 @@ components:
                           call_id: {type: string}
                           tools: {$ref: "#/components/schemas/ResponseTools"}
                       - $ref: "#/components/schemas/Reasoning"
+                      - {type: object, required: [type, id], properties: {type: {const: item_reference}, id: {type: string}}}
             instructions: {type: string}
+            store: {type: boolean, default: true}
+            previous_response_id: {type: string}
             max_output_tokens: {$ref: "#/components/schemas/Limit"}
             include: {type: array, items: {type: string, examples: [message.output_text.logprobs]}}
             top_logprobs: {$ref: "#/components/schemas/Top"}
@@ -604,6 +734,9 @@ components:
         completed_at: {type: [integer, "null"]}
         model: {type: string}
         status: {enum: [completed, incomplete]}
+        store: {type: boolean, description: Whether it was stored}
+        previous_response_id: {type: [string, "null"]}
+        millrace_store_error: {type: object, description: Why it could not be stored, required: [code, message]}
         incomplete_details: {type: [object, "null"], properties: {reason: {const: max_output_tokens}}}
         output:
           type: array

@@ -39,6 +39,9 @@ pub struct ApiArgs {
     /// Most images in a request, as image=N or {"image": N}; 0 refuses all [default: 500]
     #[arg(long, value_name = "LIMIT", env = "MILLRACE_LIMIT_MM_PER_PROMPT", value_parser = parse_image_limit)]
     pub limit_mm_per_prompt: Option<usize>,
+    /// Stored responses.
+    #[command(flatten)]
+    pub responses: crate::response_store::ResponseStoreArgs,
     /// What a request leaves out.
     #[command(flatten)]
     pub defaults: crate::defaults::DefaultArgs,
@@ -71,7 +74,10 @@ impl ApiArgs {
             origins if origins.iter().any(|origin| origin == "*") => AllowOrigin::any(),
             origins => AllowOrigin::list(origins.to_vec()),
         };
-        let layer = CorsLayer::new().allow_origin(origins).allow_methods([Method::GET, Method::POST]).max_age(PREFLIGHT_LIFETIME);
+        let layer = CorsLayer::new()
+            .allow_origin(origins)
+            .allow_methods([Method::GET, Method::POST, Method::DELETE])
+            .max_age(PREFLIGHT_LIFETIME);
         Some(layer.allow_headers(AllowHeaders::mirror_request()).expose_headers(ExposeHeaders::any()))
     }
 }

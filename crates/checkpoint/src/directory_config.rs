@@ -75,7 +75,9 @@ fn architecture(json: &JsonFile) -> Result<Architecture> {
     let named = json.get("architectures").and_then(|list| list.get(0)).and_then(Value::as_str);
     let name = json.need("architectures", named.map_or_else(|| json.text("model_type"), |name| Ok(Some(name)))?)?;
     // Embedding models name the class without the LM head.
-    let with_head = name.strip_suffix("Model").map(|stem| format!("{stem}ForCausalLM"));
+    // vLLM's overrides for a reranker name a classifier, whose head is two rows of the LM head.
+    let classifier = name.strip_suffix("ForSequenceClassification").filter(|_| json.get(crate::embedding::TOKENS_FIELD).is_some());
+    let with_head = name.strip_suffix("Model").or(classifier).map(|stem| format!("{stem}ForCausalLM"));
     let is_alias = |alias: &&str| *alias == name || Some(*alias) == with_head.as_deref();
     let found =
         Architecture::SUPPORTED.iter().copied().find(|known| known.name() == name || known.family().aliases.iter().any(is_alias));

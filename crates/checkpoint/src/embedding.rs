@@ -1,6 +1,7 @@
 //! How a model's hidden states become embeddings, from its sentence-transformers files or its GGUF keys.
 
 mod input;
+mod reranker;
 
 use std::path::{Component, Path, PathBuf};
 
@@ -13,6 +14,8 @@ use crate::mapping::read_small;
 use crate::{Checkpoint, CheckpointError};
 
 pub use input::{EmbeddingInput, EmbeddingTemplate};
+pub use reranker::Reranker;
+pub(crate) use reranker::TOKENS_FIELD;
 
 const MODULES: &str = "modules.json";
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -55,6 +58,13 @@ struct Module {
     class: String,
     #[serde(default)]
     path: String,
+}
+
+impl Module {
+    /// A class of the model's own code may do anything, whatever its name, so only the library's lose their package.
+    fn name(&self) -> &str {
+        self.class.strip_prefix("sentence_transformers.").and_then(|class| class.rsplit('.').next()).unwrap_or(&self.class)
+    }
 }
 
 impl Checkpoint {
@@ -131,20 +141,20 @@ fn of_directory(directory: &Path) -> Result<(EmbeddingConfig, EmbeddingInput)> {
     Ok((EmbeddingConfig { pooling, normalize: modules.len() == 3, truncate_dim, takes_prompts }, input))
 }
 
-/// The transformer, the pooling and perhaps the normalisation. A class of the model's own code may do anything, whatever its name.
+/// The transformer, the pooling and perhaps the normalisation.
 fn modules(directory: &Path) -> Result<Option<Vec<Module>>> {
-    let path = directory.join(MODULES);
-    let Some(text) = read_small(&path, FILE_BYTES_MAX)? else { return Ok(None) };
-    let modules: Vec<Module> =
-        crate::python_json::parse(&text).map_err(|error| CheckpointError::malformed(&path, "JSON", error.to_string()))?;
-    let classes = modules.iter().map(|Module { class, .. }| {
-        class.strip_prefix("sentence_transformers.").and_then(|class| class.rsplit('.').next()).unwrap_or(class)
-    });
-    let classes: Vec<&str> = classes.collect();
+    let Some(modules) = listed_modules(directory)? else { return Ok(None) };
+    let classes: Vec<&str> = modules.iter().map(Module::name).collect();
     match classes[..] {
         ["Transformer", "Pooling"] | ["Transformer", "Pooling", "Normalize"] => Ok(Some(modules)),
-        _ => Err(CheckpointError::unsupported(&path, "modules", classes.join(", "))),
+        _ => Err(CheckpointError::unsupported(&directory.join(MODULES), "modules", classes.join(", "))),
     }
+}
+
+fn listed_modules(directory: &Path) -> Result<Option<Vec<Module>>> {
+    let path = directory.join(MODULES);
+    let Some(text) = read_small(&path, FILE_BYTES_MAX)? else { return Ok(None) };
+    crate::python_json::parse(&text).map(Some).map_err(|error| CheckpointError::malformed(&path, "JSON", error.to_string()))
 }
 
 fn module_config(directory: &Path, module: &Module) -> Result<(PathBuf, Option<JsonFile>)> {

@@ -71,7 +71,7 @@ pub use config::{
 };
 pub use control_tokens::ControlTokens;
 pub use draft_head::DraftHead;
-pub use embedding::{EmbeddingConfig, EmbeddingInput, EmbeddingTemplate};
+pub use embedding::{EmbeddingConfig, EmbeddingInput, EmbeddingTemplate, Reranker};
 pub use error::{CheckpointError, TextError};
 pub use extras::{Activation, DeltaNet, Extras, GateUp, LayerTable, LongRope, Mamba, QkNorm, QueryScale, ShortConv};
 pub use families::Architecture;

@@ -134,6 +134,10 @@ impl ChatTemplate {
         if options.continue_final_message { cut_at_tag(prompt) } else { Ok(prompt) }
     }
 
+    pub(crate) fn render_verbatim(&self, messages: Vec<Json>, options: &ChatOptions<'_>) -> Result<String, TextError> {
+        self.run(messages, CallShape::default(), options)
+    }
+
     pub(crate) fn traits(&self) -> &TemplateTraits {
         self.traits.get_or_init(|| self.probe())
     }

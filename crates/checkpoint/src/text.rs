@@ -136,6 +136,11 @@ impl TextCodec {
         self.template(!options.tools.is_empty())?.render(messages, options)
     }
 
+    /// Renders messages of any roles as they are, without the checks and repairs of a chat.
+    pub fn render_verbatim(&self, messages: Vec<serde_json::Value>, options: &ChatOptions<'_>) -> Result<String, TextError> {
+        self.template(false)?.render_verbatim(messages, options)
+    }
+
     /// Describes the template that renders requests with tools, or without.
     pub fn template_traits(&self, with_tools: bool) -> Result<&TemplateTraits, TextError> {
         self.template(with_tools).map(ChatTemplate::traits)

@@ -216,6 +216,25 @@ serviceAccount:
   name: ""
   annotations: {}
 
+# Where the Responses API stores responses: a volume or S3. With neither, nothing is stored.
+responses:
+  # A volume source that all coordinators mount, such as a ReadWriteMany persistentVolumeClaim. It must be writable by user 65532.
+  volume: {}
+  s3:
+    # s3://BUCKET[/PREFIX]
+    url: ""
+    # For a server other than AWS, such as https://minio.example.com:9000.
+    endpoint: ""
+    region: ""
+    # A Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+    credentialsSecret: ""
+    # In place of that Secret, use the role of the ServiceAccount or the machine.
+    instanceCredentials: false
+  # How long a response stays, such as 7d. Empty means 30d.
+  ttl: ""
+  # For each tenant, such as 10GiB. Empty means 1GiB.
+  quota: ""
+
 api:
   # A Secret with the key "api-key". Without it, anyone who can reach the Service can use it.
   keySecret: ""

@@ -1,6 +1,8 @@
 //! OpenAI's `/v1/embeddings`: reads a request, and writes the response from the nodes' pooled states.
 
 mod inputs;
+mod pairs;
+mod scores;
 
 use millrace_checkpoint::EmbeddingConfig;
 use millrace_core::ids::TokenId;
@@ -10,6 +12,7 @@ use crate::error::ApiError;
 use crate::fields::{Fields, Object};
 use crate::generation::Context;
 use inputs::Encoder;
+pub use scores::{ScoreRequest, ScoreRoute, Scorer};
 
 /// Inputs of one request, and their tokens together: OpenAI's limits.
 const INPUTS_MAX: usize = 2048;
@@ -67,14 +70,15 @@ impl Embeddings {
                 fields.invalid(source, format!("has {} items; the limit is {inputs_max} at {dimensions} dimensions", items.len()))
             );
         }
-        let priority_max = i64::from(millrace_control::types::PRIORITY_MAX);
+        let encoder = Encoder::new(context, config, fields)?;
+        let encode = |item: &Value| if source == "messages" { encoder.messages(item.clone()) } else { encoder.input(item) };
         Ok(Self {
-            cache_salt: fields.string("cache_salt")?.unwrap_or_default().into(),
-            priority: fields.integer("priority")?.unwrap_or(0).clamp(-priority_max, priority_max) as i32,
+            cache_salt: cache_salt(fields)?,
+            priority: priority(fields)?,
             // sentence-transformers cuts to the model's `truncate_dim` after normalising.
             normalized_dimensions: if asked.is_some() || normalize.is_some() { dimensions } else { width },
             normalize: normalize.unwrap_or(config.normalize),
-            inputs: inputs(&Encoder::new(context, config, fields)?, source, items)?,
+            inputs: tokenize_all(source, encoder.context_tokens(), items.iter().map(encode))?,
             dimensions,
             base64,
         })
@@ -112,16 +116,29 @@ impl Embeddings {
     }
 }
 
-/// The tokens of the `items` of the field `source`.
-fn inputs(encoder: &Encoder, source: &'static str, items: &[Value]) -> Result<Vec<Vec<TokenId>>, ApiError> {
-    let (context_max, mut inputs, mut tokens) = (encoder.context_tokens(), Vec::with_capacity(items.len()), 0);
-    for (index, item) in items.iter().enumerate() {
+fn cache_salt(fields: Fields) -> Result<Vec<u8>, ApiError> {
+    Ok(fields.string("cache_salt")?.unwrap_or_default().into())
+}
+
+fn priority(fields: Fields) -> Result<i32, ApiError> {
+    let priority_max = i64::from(millrace_control::types::PRIORITY_MAX);
+    Ok(fields.integer("priority")?.unwrap_or(0).clamp(-priority_max, priority_max) as i32)
+}
+
+/// Collects the tokens of the items of the field `source`, and stops at the first that is beyond a limit.
+fn tokenize_all(
+    source: &'static str,
+    context_max: usize,
+    items: impl Iterator<Item = Result<Vec<TokenId>, ApiError>>,
+) -> Result<Vec<Vec<TokenId>>, ApiError> {
+    let (mut inputs, mut tokens) = (Vec::new(), 0);
+    for (index, item) in items.enumerate() {
         let blame = |error: ApiError| ApiError {
             param: Some(source.into()),
             message: format!("input {index}: {}", error.message),
             ..error
         };
-        let input = if source == "messages" { encoder.messages(item.clone()) } else { encoder.input(item) }.map_err(blame)?;
+        let input = item.map_err(blame)?;
         if input.len() > context_max {
             let message = format!("This model's maximum context length is {context_max} tokens; input {index} has {}", input.len());
             return Err(ApiError { code: "context_length_exceeded", ..ApiError::invalid(source, message) });

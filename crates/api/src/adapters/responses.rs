@@ -1,7 +1,9 @@
-//! OpenAI's `POST /v1/responses`, without stored state: requests and errors. `output` writes the response.
+//! OpenAI's `POST /v1/responses`: requests and errors. `output` writes the response. With a store, the gateway has replaced
+//! the ids of earlier responses and items by now (`stored`).
 
 mod output;
 mod settings;
+pub mod stored;
 mod tools;
 
 use serde_json::{Value, json};
@@ -18,10 +20,14 @@ use output::{ResponseWriter, Shape};
 use tools::Toolbox;
 pub(super) use tools::is_hosted;
 
+const NO_CONVERSATIONS: &str = "use `previous_response_id`, or send the whole history in `input`";
 const STATELESS: &str = "this server stores no responses, so set `store: false` and send the whole history in `input`";
 
 pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
-    fields.refuse(&["previous_response_id", "conversation"]).map_err(stateless)?;
+    fields.refuse(&["previous_response_id"]).map_err(stateless)?;
+    fields
+        .refuse(&["conversation"])
+        .map_err(|error| ApiError { message: format!("{}: {NO_CONVERSATIONS}", error.message), ..error })?;
     fields.refuse(&["background", "prompt", "moderation"])?;
     let mut toolbox = Toolbox::read(fields)?;
     let mut chat = with_template_fields(fields, messages(fields, &mut toolbox)?.into())?;
@@ -79,13 +85,17 @@ fn messages(fields: Fields, toolbox: &mut Toolbox) -> Result<Vec<Value>, ApiErro
     Ok(messages)
 }
 
-fn convert(item: Fields, toolbox: &mut Toolbox, messages: &mut Vec<Value>) -> Result<(), ApiError> {
+fn item_type(item: Fields<'_>) -> Result<&str, ApiError> {
     let untyped = if item.get("role").is_none() && item.get("id").is_some() { "item_reference" } else { "message" };
+    Ok(item.string("type")?.unwrap_or(untyped))
+}
+
+fn convert(item: Fields, toolbox: &mut Toolbox, messages: &mut Vec<Value>) -> Result<(), ApiError> {
     let name = || Ok::<_, ApiError>(joined_name(item.string("namespace")?, item.required("name", Fields::string)?));
     let result = |content: Value| {
         Ok::<_, ApiError>(json!({"role": "tool", "tool_call_id": item.required("call_id", Fields::string)?, "content": content}))
     };
-    match item.string("type")?.unwrap_or(untyped) {
+    match item_type(item)? {
         "message" => message(item, messages)?,
         "function_call" => call(item, (name()?, item.required("arguments", Fields::string)?.into()), messages)?,
         "custom_tool_call" => call(item, (name()?, json!({"input": item.required("input", Fields::string)?})), messages)?,

@@ -11,6 +11,7 @@ mod families;
 mod fitting;
 mod limits;
 mod prompts;
+mod scores;
 mod walks;
 
 use millrace_api::chat::Chat;

@@ -156,7 +156,7 @@ impl EmbeddingInput {
         Ok(())
     }
 
-    fn read_prompts(&mut self, model: &JsonFile) -> Result<()> {
+    pub(super) fn read_prompts(&mut self, model: &JsonFile) -> Result<()> {
         if let Some(prompts) = model.object("prompts")? {
             for name in prompts.fields() {
                 self.prompts.insert(name.into(), prompts.text(name)?.unwrap_or_default().into());

@@ -36,10 +36,11 @@ const OPTIONAL: [&str; 12] = [
     "preprocessor_config.json",
     "processor_config.json",
 ];
-/// What sentence-transformers adds to an embedding model.
-const POOLING: [&str; 5] = [
+/// What sentence-transformers adds to an embedding model or a reranker.
+const POOLING: [&str; 6] = [
     "modules.json",
     "1_Pooling/config.json",
+    "1_LogitScore/config.json",
     "2_Normalize/config.json",
     "sentence_bert_config.json",
     "config_sentence_transformers.json",

@@ -40,7 +40,7 @@ impl Specs {
         let names = args.served.served_model_name.iter().map(|name| flag("served-model-name", Some(name)));
         let origins = args.api.cors_origins.iter().map(|origin| flag("cors-origins", origin.to_str().ok()));
         let own = own.into_iter().chain(names).chain(origins).flatten().chain(args.api.image_flags());
-        let own = own.chain(args.api.defaults.flags()).collect();
+        let own = own.chain(args.api.defaults.flags()).chain(args.api.responses.flags(place.dir.join("responses"))).collect();
         let gateway = [own, settings.flags(&args.model), args.keys.store(&place.dir)?].concat();
         Ok(Self { args, settings, bin, gateway })
     }

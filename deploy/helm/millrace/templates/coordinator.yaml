@@ -2,6 +2,8 @@
 {{- $values := .Values.coordinator -}}
 {{- $this := dict "root" . "name" (printf "%s-coordinator" $cluster) "component" "coordinator" "image" "control" "values" $values -}}
 {{- $models := include "millrace.models" . | fromJsonArray -}}
+{{- $responses := .Values.responses | default dict -}}
+{{- $s3 := $responses.s3 | default dict -}}
 {{- /* The kubelet cannot mount one claim as two volumes, so models in one claim use the volume of the first. */ -}}
 {{- $claims := dict -}}
 {{- range $models -}}
@@ -106,6 +108,18 @@ spec:
             {{- if .Values.api.adminKeySecret }}
             - --admin-key-file=/admin-key/admin-key
             {{- end }}
+            {{- if or $responses.volume $s3.url }}
+            - {{ printf "--response-store=%s" ($s3.url | default "/responses") | quote }}
+            {{- end }}
+            {{- if $s3.instanceCredentials }}
+            - --response-store-instance-credentials
+            {{- end }}
+            {{- with $responses.ttl }}
+            - --response-ttl={{ . }}
+            {{- end }}
+            {{- with $responses.quota }}
+            - --response-quota={{ . }}
+            {{- end }}
             {{- include "millrace.args" $this | nindent 12 }}
           env:
             {{- include "millrace.memberEnv" . | nindent 12 }}
@@ -114,6 +128,18 @@ spec:
             - {name: XDG_CONFIG_HOME, value: /config}
             {{- with $values.protocolMax }}
             - {name: MILLRACE_PROTOCOL_MAX, value: {{ quote . }}}
+            {{- end }}
+            {{- with $s3.endpoint }}
+            - {name: AWS_ENDPOINT_URL, value: {{ quote . }}}
+            {{- end }}
+            {{- with $s3.region }}
+            - {name: AWS_REGION, value: {{ quote . }}}
+            {{- end }}
+            {{- with $s3.credentialsSecret }}
+            - name: AWS_ACCESS_KEY_ID
+              valueFrom: {secretKeyRef: {name: {{ quote . }}, key: AWS_ACCESS_KEY_ID}}
+            - name: AWS_SECRET_ACCESS_KEY
+              valueFrom: {secretKeyRef: {name: {{ quote . }}, key: AWS_SECRET_ACCESS_KEY}}
             {{- end }}
             {{- include "millrace.env" $this | nindent 12 }}
           ports:
@@ -136,6 +162,9 @@ spec:
             {{- end }}
             {{- if .Values.api.adminKeySecret }}
             - {name: admin-key, mountPath: /admin-key, readOnly: true}
+            {{- end }}
+            {{- if $responses.volume }}
+            - {name: responses, mountPath: /responses}
             {{- end }}
             {{- with $values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
@@ -160,6 +189,10 @@ spec:
         {{- with .Values.api.adminKeySecret }}
         - name: admin-key
           secret: {secretName: {{ quote . }}}
+        {{- end }}
+        {{- with $responses.volume }}
+        - name: responses
+          {{- toYaml . | nindent 10 }}
         {{- end }}
         {{- if .Values.backup.restore }}
         - name: backup

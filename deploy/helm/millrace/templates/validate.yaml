@@ -15,6 +15,20 @@
 {{- if and .Values.service.nodePort (eq .Values.service.type "ClusterIP") -}}
   {{- fail "service.nodePort needs service.type NodePort or LoadBalancer" -}}
 {{- end -}}
+{{- $responses := .Values.responses | default dict -}}
+{{- $s3 := $responses.s3 | default dict -}}
+{{- if and $responses.volume $s3.url -}}
+  {{- fail "responses takes only one of volume and s3.url" -}}
+{{- end -}}
+{{- if and $s3.url (eq (empty $s3.credentialsSecret) (empty $s3.instanceCredentials)) -}}
+  {{- fail "responses.s3 needs exactly one of credentialsSecret and instanceCredentials" -}}
+{{- end -}}
+{{- if and (not $s3.url) (or $s3.endpoint $s3.region $s3.credentialsSecret $s3.instanceCredentials) -}}
+  {{- fail "responses.s3 needs a url" -}}
+{{- end -}}
+{{- if and (or $responses.ttl $responses.quota) (not (or $responses.volume $s3.url)) -}}
+  {{- fail "responses.ttl and responses.quota need responses.volume or responses.s3.url" -}}
+{{- end -}}
 {{- with .Values.ingress -}}
   {{- if and .enabled (not .hosts) }}{{ fail "ingress.hosts needs an entry, such as {host: llm.example.com}" }}{{ end -}}
 {{- end -}}

@@ -240,6 +240,8 @@ const WALL_CLOCKS: &[(&str, &str)] = &[
     ("crates/millload/src/command/execute.rs", "the start time of a load test"),
     ("crates/checkpoint/src/strftime.rs", "the date that a chat template asks for"),
     ("crates/node/src/serve/storage/directory.rs", "the age of KV records, which must outlive the process"),
+    ("coordinator/src/http/stored/objects.rs", "the age of stored responses, which must outlive the process"),
+    ("coordinator/src/http/stored/tests.rs", "the same, in its tests"),
     ("crates/net/src/pki.rs", "the validity of certificates"),
     ("crates/net/src/renew.rs", "the same"),
     ("crates/net/src/telemetry/trace.rs", "the timestamps of spans"),

@@ -46,12 +46,14 @@ mod e2e {
     mod refusals;
     mod relay;
     mod replicas;
+    mod rerank;
     mod resumed_adapters;
     mod revocation;
     mod route;
     mod scheduling;
     mod soak;
     mod speculation;
+    mod stored_responses;
     mod tenants;
     mod tiers;
     mod upgrade;

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
+use super::stored::ResponseId;
 use super::tools::{Target, Targets, ToolKind, custom_input};
 use crate::adapters::logprobs::TextLogprobs;
 use crate::adapters::parts::{Kind, Part, classify};
@@ -40,6 +41,8 @@ struct Item {
     target: Target,
     /// Of a text.
     logprobs: Vec<Value>,
+    /// Its id leads to its response.
+    is_stored: bool,
 }
 
 impl ResponseWriter {
@@ -123,7 +126,8 @@ impl ResponseWriter {
     fn begin_item(&mut self, head: &Head, kind: Kind, events: &mut Vec<Event>) {
         self.end_item(head, self.items.last().map_or("", Item::status), events);
         let target = if let Kind::Call(name) = &kind { self.shape.targets.of(name) } else { Target::default() };
-        let (index, item) = (self.items.len(), Item { part: Part { kind, text: String::new() }, target, logprobs: Vec::new() });
+        let (part, is_stored) = (Part { kind, text: String::new() }, self.shape.settings["store"] == true);
+        let (index, item) = (self.items.len(), Item { part, target, logprobs: Vec::new(), is_stored });
         let mut json = item.json(head, index, "in_progress");
         let content = json.get_mut("content").and_then(Value::as_array_mut).and_then(Vec::pop);
         self.items.push(item);
@@ -162,6 +166,10 @@ impl ResponseWriter {
 }
 
 impl Writer for ResponseWriter {
+    fn set_state(&mut self, is_stored: bool, previous: Option<ResponseId>) {
+        (self.shape.settings["store"], self.shape.settings["previous_response_id"]) = (is_stored.into(), json!(previous));
+    }
+
     fn events(&self) -> u64 {
         self.sequence
     }
@@ -207,7 +215,7 @@ impl Item {
             (_, ToolKind::Custom) => "ctc",
             (_, ToolKind::Search) => "tsc",
         };
-        head.item_id(prefix, 0, index)
+        if self.is_stored { ResponseId(head.id).item(prefix, index) } else { head.item_id(prefix, 0, index) }
     }
 
     fn json(&self, head: &Head, index: usize, status: &str) -> Value {

@@ -1,0 +1,166 @@
+//! Runs the inputs of an embedding or scoring request. Each is a request of its own, which ends with its first token.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use millrace_api::adapters::Api;
+use millrace_api::fields::Object;
+use millrace_control::types::{Output, RequestSpec};
+use millrace_core::ids::TokenId;
+use millrace_core::message::Scores;
+use millrace_core::sampling::Sampling;
+
+use super::Gateway;
+use super::error::ApiError;
+use super::limits::Permit;
+use super::metrics::{TenantMeter, Watch};
+use super::models::Target;
+use super::parsing::{Turns, Work};
+use super::places::Places;
+use crate::dispatch::FailureKind;
+use crate::tenant::Client;
+
+/// Inputs of one request that are on the nodes at a time, so that a large batch leaves room in their queues.
+const RUNNING_MAX: usize = 32;
+
+/// The inputs of one request, and how they are scheduled.
+#[derive(Clone, Copy)]
+pub(super) struct Batch<'a> {
+    pub(super) inputs: &'a [Vec<TokenId>],
+    pub(super) cache_salt: &'a [u8],
+    pub(super) priority: i32,
+}
+
+impl Batch<'_> {
+    pub(super) fn tokens(self) -> usize {
+        self.inputs.iter().map(Vec::len).sum()
+    }
+}
+
+/// A batch that its tenant's limits have admitted.
+pub(super) struct Runner {
+    /// What all inputs have in common.
+    shared: RequestSpec,
+    places: Places,
+    running: usize,
+    meter: TenantMeter,
+    permit: Permit,
+}
+
+impl Gateway {
+    /// Authenticates a request, and has `read` validate its body in the tenant's turn.
+    pub(super) async fn read_batch<T: Send + 'static>(
+        &self,
+        headers: &HeaderMap,
+        body: Body,
+        read: impl FnOnce(&Self, &Client, &Object) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<(Client, Arc<Turns>, T), ApiError> {
+        let caller = self.await_caller(headers).await?;
+        let turns = self.parsing.of(&caller.tenant);
+        let (bytes, held) = turns.read(headers, body, 0).await?;
+        self.limiter.check(&caller).inspect_err(|error| self.refused_early(&caller, Api::Completions, error))?;
+        let (gateway, asker, size) = (self.clone(), caller.clone(), bytes.len());
+        let parse = move || {
+            let body = gateway.parse(&bytes)?;
+            drop((bytes, held));
+            read(&gateway, &asker, &body)
+        };
+        let request = turns.run(Work::Body(size), parse).await??;
+        Ok((caller, turns, request))
+    }
+
+    /// `operation` names the route in metrics.
+    pub(super) fn admit_batch(
+        &self,
+        caller: &Client,
+        target: &Target,
+        batch: Batch,
+        operation: &'static str,
+    ) -> Result<Runner, ApiError> {
+        let meter = self.metrics.of_tenant(&caller.id, target.served.name(), Api::Completions).for_operation(operation);
+        let own_max = Some(caller.limits.running_max as usize).filter(|running| *running > 0).unwrap_or(usize::MAX);
+        let places = Places::new(&self.app.dispatcher.bind(&target.served, None)?);
+        let running = batch.inputs.len().min(RUNNING_MAX).min(own_max).min(places.free());
+        let permit =
+            self.limiter.admit(caller, running as u32, batch.tokens() as u64).inspect_err(|error| meter.refused(error.code))?;
+        let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new: 1, eos: Vec::new(), ignore_eos: true };
+        let mut shared = caller.request(Vec::new(), sampling);
+        (shared.priority, shared.cache_salt) = (batch.priority, batch.cache_salt.to_vec());
+        target.apply(&mut shared.options, &mut shared.cache_salt);
+        Ok(Runner { shared, places, running, meter, permit })
+    }
+}
+
+impl Runner {
+    /// The batch begins, so its tokens count against the tenant's rate whatever comes.
+    pub(super) fn begin(&mut self) {
+        self.permit.spend();
+    }
+
+    pub(super) fn spec(&self, tokens: &[TokenId]) -> RequestSpec {
+        let mut spec = self.shared.clone();
+        spec.tokens = tokens.to_vec();
+        spec
+    }
+
+    /// The results of `one` for these inputs, in order.
+    pub(super) async fn each<T: Send, F: Future<Output = Result<T, ApiError>> + Send>(
+        &self,
+        inputs: std::ops::Range<usize>,
+        one: impl Fn(usize) -> F + Sync,
+    ) -> Result<Vec<T>, ApiError> {
+        let in_turn = |index: usize| {
+            let run = one(index);
+            async move {
+                if index >= self.running {
+                    self.places.room().await;
+                }
+                run.await
+            }
+        };
+        stream::iter(inputs).map(in_turn).buffered(self.running).boxed().try_collect().await
+    }
+
+    /// Runs one request, and gives what `take` finds in the scores of its token, and its cached tokens.
+    pub(super) async fn run<T>(
+        &self,
+        spec: RequestSpec,
+        take: impl Fn(Scores) -> Result<T, ApiError>,
+    ) -> Result<(T, u32), ApiError> {
+        let submitted = self.places.dispatcher.submit(spec).map_err(ApiError::from);
+        let mut request = submitted.inspect_err(|error| self.meter.refused(error.code))?;
+        let (mut watch, mut last) = (Watch::start(&self.meter), Scores::default());
+        let error = loop {
+            match request.next().await {
+                Some(Output::Token { scores, .. }) => last = scores,
+                Some(Output::Finished { mut stats, .. }) => {
+                    let taken = match take(last) {
+                        Ok(taken) => taken,
+                        Err(error) => break error,
+                    };
+                    stats.usage.completion_tokens = 0;
+                    watch.hits(&stats.hits);
+                    watch.end(&stats.usage);
+                    // The next input needs its place in the gateway's table.
+                    request.finish().await;
+                    return Ok((taken, stats.usage.cached_tokens));
+                }
+                Some(Output::Failed { kind, detail }) => break ApiError::failed(kind, &detail),
+                Some(_) => {}
+                None => break ApiError::failed(FailureKind::Stopping, "the request ended without a result"),
+            }
+        };
+        watch.failed(error.code);
+        Err(error)
+    }
+
+    /// A response with the tenant's rate limit headers.
+    pub(super) fn respond(&self, json: String) -> Response {
+        let mut response = ([(header::CONTENT_TYPE, "application/json")], json).into_response();
+        self.permit.tokens.iter().for_each(|left| left.write(response.headers_mut()));
+        response
+    }
+}

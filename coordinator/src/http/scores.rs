@@ -1,0 +1,95 @@
+//! `/v1/rerank` and `/v1/score`. To the nodes, a reranker's pair is a prompt that samples one token and reports log probabilities.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use axum::routing::{MethodRouter, post};
+use millrace_api::adapters::{self, Api, ScoreRequest, ScoreRoute, Scorer};
+use millrace_api::fields::Object;
+use millrace_checkpoint::Checkpoint;
+use millrace_core::ids::TokenId;
+use millrace_core::message::{Logprobs, Scores, TOP_LOGPROBS_MAX};
+
+use super::batch::{Batch, Runner};
+use super::error::ApiError;
+use super::parsing::Work;
+use super::respond::unix_seconds;
+use super::{Gateway, embeddings};
+use crate::models::Checkpoints;
+use crate::tenant::Client;
+
+/// Memory for writing a result, and each byte of a document that it repeats.
+const WRITTEN_BYTES: [usize; 2] = [1024, 4];
+
+/// How each model scores, or why it does not.
+pub(super) type Scorers = Arc<BTreeMap<String, Result<Scorer, String>>>;
+
+pub(super) fn scorers(checkpoints: &Checkpoints) -> Scorers {
+    let scorer = |files: &Checkpoint| match files.reranker()? {
+        Some(reranker) => Ok(Scorer::Reranker(reranker)),
+        None => files.embedding_config().map(Scorer::Cosine),
+    };
+    Arc::new(checkpoints.iter().map(|(name, files)| (name.clone(), scorer(files).map_err(|error| error.to_string()))).collect())
+}
+
+pub(super) fn route(route: ScoreRoute) -> MethodRouter<Gateway> {
+    post(async move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| {
+        gateway.count(Api::Completions, &headers, gateway.score(route, &headers, body).await)
+    })
+}
+
+impl Gateway {
+    async fn score(&self, route: ScoreRoute, headers: &HeaderMap, body: Body) -> Result<Response, ApiError> {
+        let read = move |gateway: &Self, caller: &Client, body: &Object| {
+            let target = gateway.target(caller, adapters::model(body)?.unwrap_or(gateway.models().first().name()))?;
+            let refuse = |reason: String| ApiError::invalid("model", format!("this model gives no scores: {reason}"));
+            let scorer = gateway.scorers[target.served.name()].clone().map_err(refuse)?;
+            Ok((ScoreRequest::read(&gateway.context(caller, &target.served), scorer, route, body)?, target))
+        };
+        let (caller, turns, (request, target)) = self.read_batch(headers, body, read).await?;
+        let batch = Batch { inputs: &request.inputs, cache_salt: &request.cache_salt, priority: request.priority };
+        let (mut runner, inputs) = (self.admit_batch(&caller, &target, batch, "rerank")?, batch.inputs);
+        let is_cosine = matches!(request.scorer, Scorer::Cosine(_));
+        let numbers = if is_cosine { inputs.len() * self.checkpoints[target.served.name()].config.hidden_size } else { 0 };
+        let (memory, written_bytes) = (turns.hold(), inputs.len() * WRITTEN_BYTES[0] + request.repeated_bytes() * WRITTEN_BYTES[1]);
+        memory.grow((batch.tokens() + numbers) * size_of::<f32>() + request.repeated_bytes())?;
+        runner.begin();
+        let one = |index: usize| compute(&runner, &request.scorer, &inputs[index]);
+        // The first pair runs alone, so that the others find its prefix cached.
+        let alone = usize::from(!is_cosine && self.prefix_caching);
+        let mut results = runner.each(0..alone, one).await?;
+        results.extend(runner.each(alone..inputs.len(), one).await?);
+        let (results, cached): (Vec<Vec<f32>>, Vec<u32>) = results.into_iter().unzip();
+        let write = move || request.response(target.name(), unix_seconds(), &results, cached.into_iter().map(u64::from).sum());
+        Ok(runner.respond(turns.run(Work::Response(written_bytes as u64), write).await?))
+    }
+}
+
+/// What [`Scorer`] asks of an input, and its cached tokens.
+async fn compute(runner: &Runner, scorer: &Scorer, input: &[TokenId]) -> Result<(Vec<f32>, u32), ApiError> {
+    let reranker = match scorer {
+        Scorer::Cosine(config) => return embeddings::pool(runner, config.pooling, input).await,
+        Scorer::Reranker(reranker) => reranker,
+        _ => unreachable!("`scorers` makes no other"),
+    };
+    // Log probabilities differ as their logits do. A trained reranker has "yes" among its likeliest tokens, so it runs once.
+    let (no, cached_tokens) = force(runner, input, reranker.no).await?;
+    let yes = match no.top.iter().find(|(token, _)| *token == reranker.yes) {
+        Some(&(_, logprob)) => logprob,
+        None => force(runner, input, reranker.yes).await?.0.logprob,
+    };
+    Ok((vec![yes - no.logprob], cached_tokens))
+}
+
+/// Samples `token` after `prompt`. Its log probabilities are those before the mask.
+async fn force(runner: &Runner, prompt: &[TokenId], token: TokenId) -> Result<(Logprobs, u32), ApiError> {
+    let mut spec = runner.spec(prompt);
+    (spec.options.logits.allowed_tokens, spec.options.logits.logprobs) = (vec![token], Some(TOP_LOGPROBS_MAX));
+    let none =
+        || ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "the node's engine gives no log probabilities");
+    runner.run(spec, |scores: Scores| scores.token.ok_or_else(none)).await
+}

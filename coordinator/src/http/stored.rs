@@ -1,0 +1,200 @@
+//! Stored responses in the gateway. Before the adapter reads a request, its `previous_response_id` and item references become input
+//! items; before the last event is sent, the response is written. Nodes and the Raft log know nothing of it.
+//!
+//! `objects` is the directory or bucket, `record` the format of one response, `store` reads and writes those, `cache` keeps the chains
+//! that are in use, `quota` counts each tenant's bytes, and `sweep` removes what has expired or lost its tenant.
+
+mod cache;
+mod objects;
+mod quota;
+mod record;
+mod store;
+mod sweep;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, RawQuery, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use millrace_api::adapters::stored::{self, Finished, Item, Page, Request, ResponseId};
+use millrace_api::adapters::{Event, Writer};
+use millrace_api::body::BODY_BYTES_MAX;
+use millrace_control::types::DEFAULT_TENANT;
+
+use self::record::Links;
+pub(crate) use self::store::Store;
+use self::store::{Access, READS_MAX, Space};
+pub(super) use self::sweep::maintain;
+use super::Gateway;
+use super::error::ApiError;
+use super::metrics::Metrics;
+use super::parsing::{Turns, Work};
+use crate::tenant::{Client, TenantId};
+
+/// What a request has to do with the store.
+#[derive(Default)]
+pub(super) struct Stateful {
+    previous: Option<ResponseId>,
+    pub(super) keeper: Option<Keeper>,
+}
+
+/// Stores the response to one request.
+pub(super) struct Keeper {
+    /// An error while the cluster has no default tenant yet.
+    access: Result<Access, ApiError>,
+    links: Option<Links>,
+    input: Vec<Item>,
+    metrics: Arc<Metrics>,
+}
+
+impl Stateful {
+    /// Tells the writer what its response says of the store.
+    pub(super) fn announce(&self, writer: &mut dyn Writer) {
+        writer.set_state(self.keeper.is_some(), self.previous);
+    }
+}
+
+impl Keeper {
+    /// Returns the response's body, which says whether it was stored.
+    pub(super) async fn keep_whole(self, id: u128, finished: Finished) -> Response {
+        match self.keep(id, &finished).await {
+            Ok(()) => json_response(finished.json),
+            Err(reason) => Json(finished.unstored(&reason)).into_response(),
+        }
+    }
+
+    /// The same for the last event of a stream.
+    pub(super) async fn keep_streamed(self, id: u128, last: &mut Event) {
+        let finished = Finished::of_event(last);
+        if let Err(reason) = self.keep(id, &finished).await {
+            *last = finished.unstored_event(last, &reason);
+        }
+    }
+
+    async fn keep(self, id: u128, finished: &Finished) -> Result<(), ApiError> {
+        let Self { access, links, input, metrics } = self;
+        let id = ResponseId(id);
+        let kept = async { access?.put(id, links.unwrap_or_else(|| Links::first(id)), input, finished).await }.await;
+        metrics.response_stored(kept.as_ref().map_or_else(|error| error.code, |()| "ok"));
+        kept
+    }
+}
+
+impl Gateway {
+    /// Replaces the ids in the body of a Responses request, which is behind the first `resume_bytes`, with what they stand for.
+    /// Without a store it does nothing, and the adapter refuses the ids.
+    pub(super) async fn take_history(
+        &self,
+        caller: &Client,
+        turns: &Arc<Turns>,
+        bytes: &mut Bytes,
+        resume_bytes: usize,
+    ) -> Result<Stateful, ApiError> {
+        let Some(store) = self.responses.as_ref().filter(|_| resume_bytes <= bytes.len()) else { return Ok(Stateful::default()) };
+        let (gateway, resume, body) = (self.clone(), bytes.slice(..resume_bytes), bytes.slice(resume_bytes..));
+        let size = body.len();
+        let Some(mut request) = turns.run(Work::Files(size), move || Request::read(gateway.parse(&body)?)).await?? else {
+            return Ok(Stateful::default());
+        };
+        let (access, mut links) = (self.access(store, caller), None);
+        access.iter().try_for_each(|access| access.hold(size))?;
+        if request.needs_history() {
+            let access = access.as_ref().map_err(Clone::clone)?;
+            let history;
+            (history, links) = resolve(access, &mut request).await?;
+            let (size, bytes_max) = (request.body_bytes(&history), BODY_BYTES_MAX + self.image_bytes_max());
+            if size > bytes_max {
+                let message = format!("the request and its stored history have {size} bytes; the limit is {bytes_max}");
+                return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", message));
+            }
+            let join = move || {
+                let mut whole = resume.to_vec();
+                whole.reserve_exact(size + 16);
+                request.body(&history, &mut whole);
+                (whole.into(), request)
+            };
+            access.hold(size)?;
+            (*bytes, request) = turns.run(Work::Files(size), join).await?;
+        }
+        let Request { store, previous, items: input, .. } = request;
+        Ok(Stateful { previous, keeper: store.then(|| Keeper { access, links, input, metrics: self.metrics.clone() }) })
+    }
+
+    fn access(&self, store: &Arc<Store>, caller: &Client) -> Result<Access, ApiError> {
+        let cluster = TenantId::named(self.app.cluster.read().policy(), DEFAULT_TENANT).owner;
+        let (cluster, tenant) = cluster.zip(caller.id.owner).ok_or_else(objects::unavailable)?;
+        Ok(Access::new(store.clone(), Space { cluster, tenant }, self.parsing.of(&caller.tenant)))
+    }
+
+    /// The caller's part of the store, and the id in the path.
+    async fn stored(&self, headers: &HeaderMap, path: IdPath) -> Result<(Access, ResponseId), ApiError> {
+        let caller = self.await_caller(headers).await?;
+        let text = path.map(|Path(text)| text).unwrap_or_default();
+        let Some(store) = &self.responses else {
+            return Err(ApiError { message: "this server stores no responses".into(), ..stored::no_response(&text) });
+        };
+        let id = ResponseId::parse(&text).ok_or_else(|| stored::no_response(&text))?;
+        Ok((self.access(store, &caller)?, id))
+    }
+}
+
+/// Gives each reference its item. Returns the items of the chain that the request continues, and its response's place in that chain.
+async fn resolve(access: &Access, request: &mut Request) -> Result<(Vec<Bytes>, Option<Links>), ApiError> {
+    let ids: Vec<String> = request.items.iter().filter_map(|item| item.reference.clone()).collect();
+    let read = |id: String| async move { access.item(&id).await?.ok_or_else(|| stored::no_item("input", &id)) };
+    let found: Vec<Bytes> = stream::iter(ids).map(read).buffered(READS_MAX).boxed().try_collect().await?;
+    request.items.iter_mut().filter(|item| item.reference.is_some()).zip(found).for_each(|(item, json)| item.json = json);
+    let Some(previous) = request.previous else { return Ok((Vec::new(), None)) };
+    let missing = |id: ResponseId| stored::no_previous(&id.to_string());
+    let last = access.record(previous).await?.ok_or_else(|| missing(previous))?.turn;
+    let (mut items, gap) = access.history(&last.links).await?;
+    gap.map_or(Ok(()), |id| Err(missing(id)))?;
+    items.extend(last.input.into_iter().chain(last.output));
+    Ok((items, Some(last.links.next(previous)?)))
+}
+
+type IdPath = Result<Path<String>, PathRejection>;
+
+pub(super) async fn retrieve(
+    State(gateway): State<Gateway>,
+    headers: HeaderMap,
+    path: IdPath,
+    RawQuery(query): RawQuery,
+) -> Result<Response, ApiError> {
+    let (access, id) = gateway.stored(&headers, path).await?;
+    stored::check_retrieval(&query.unwrap_or_default())?;
+    let record = access.record(id).await?.ok_or_else(|| stored::no_response(&id.to_string()))?;
+    Ok(json_response(access.keep_for(record.response)))
+}
+
+pub(super) async fn delete(State(gateway): State<Gateway>, headers: HeaderMap, path: IdPath) -> Result<Response, ApiError> {
+    let (access, id) = gateway.stored(&headers, path).await?;
+    if access.delete(id).await? { Ok(Json(stored::deleted(id)).into_response()) } else { Err(stored::no_response(&id.to_string())) }
+}
+
+/// Lists the items of the prompt: those of the chain, back to any response that is gone, and the request's own.
+pub(super) async fn input_items(
+    State(gateway): State<Gateway>,
+    headers: HeaderMap,
+    path: IdPath,
+    RawQuery(query): RawQuery,
+) -> Result<Response, ApiError> {
+    let (access, id) = gateway.stored(&headers, path).await?;
+    let page = Page::read(&query.unwrap_or_default())?;
+    let last = access.record(id).await?.ok_or_else(|| stored::no_response(&id.to_string()))?.turn;
+    let (mut items, _) = access.history(&last.links).await?;
+    items.extend(last.input);
+    let size = items.iter().map(Bytes::len).sum();
+    let list = access.turns.run(Work::Files(size), move || page.of(items)).await??;
+    Ok(json_response(access.keep_for(list.into())))
+}
+
+fn json_response(json: Bytes) -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], json).into_response()
+}

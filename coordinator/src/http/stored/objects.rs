@@ -1,0 +1,211 @@
+//! The directory or bucket. Every call ends in time, and a write that succeeds is durable.
+//!
+//! After a failure, a probe finds out whether the store takes writes. While it does not, they fail at once, so no response waits for it.
+
+use std::fs::{DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, bail, ensure};
+use axum::http::StatusCode;
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use millrace_api::response_store::Location;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use tokio::sync::Semaphore;
+use tracing::{debug, info, warn};
+
+use crate::http::error::ApiError;
+
+/// Of a call. A write gets a second more for each [`WRITE_BYTES_PER_S`].
+const TIMEOUT: Duration = Duration::from_secs(5);
+const WRITE_BYTES_PER_S: usize = 8 << 20;
+const RETRIES_MAX: usize = 2;
+/// Calls that have not returned, also after their timeout. Each may block a thread on a file system that hangs.
+const CALLS_MAX: usize = 128;
+
+pub(super) struct Objects {
+    pub(super) store: Arc<dyn ObjectStore>,
+    /// `object_store` syncs nothing in a directory.
+    directory: Option<PathBuf>,
+    calls: Arc<Semaphore>,
+    needs_probe: AtomicBool,
+    is_down: AtomicBool,
+}
+
+/// What clients are told. The cause names paths and hosts, so it is only logged.
+pub(super) fn unavailable() -> ApiError {
+    let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "store_unavailable", "the response store is unavailable");
+    ApiError { retry_after_s: Some(1), ..error }
+}
+
+/// When an object was written, by the store's clock.
+#[derive(Clone, Copy)]
+pub(super) struct Written(SystemTime);
+
+impl Written {
+    pub(super) fn of(meta: &ObjectMeta) -> Self {
+        Self(UNIX_EPOCH + Duration::from_millis(meta.last_modified.timestamp_millis().try_into().unwrap_or(0)))
+    }
+
+    pub(super) fn is_older(self, age: Duration) -> bool {
+        self.0.elapsed().is_ok_and(|elapsed| elapsed >= age)
+    }
+}
+
+/// Without keys, `object_store` would ask the instance metadata service, so that needs the operator's word.
+pub(super) fn check_credentials(s3: &AmazonS3Builder, allows_instance: bool) -> anyhow::Result<()> {
+    let has = |key| s3.get_config_value(&key).is_some_and(|value| !value.is_empty());
+    ensure!(
+        allows_instance || has(AmazonS3ConfigKey::AccessKeyId) && has(AmazonS3ConfigKey::SecretAccessKey),
+        "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or pass --response-store-instance-credentials to use the role of this pod or machine"
+    );
+    Ok(())
+}
+
+impl Objects {
+    /// Creates a directory that is absent. Sends nothing to S3, which may be down for now.
+    pub(super) fn open(location: &Location, instance_credentials: bool) -> anyhow::Result<Self> {
+        let (store, directory): (Arc<dyn ObjectStore>, _) = match location {
+            Location::Directory(path) => {
+                ensure!(!instance_credentials, "--response-store-instance-credentials applies only to S3");
+                DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+                (Arc::new(LocalFileSystem::new_with_prefix(path)?.with_automatic_cleanup(true)), Some(path.clone()))
+            }
+            Location::S3 { bucket, prefix } => {
+                let s3 = AmazonS3Builder::from_env();
+                check_credentials(&s3, instance_credentials)?;
+                let endpoint =
+                    s3.get_config_value(&AmazonS3ConfigKey::S3Endpoint).or(s3.get_config_value(&AmazonS3ConfigKey::Endpoint));
+                let is_url = |endpoint: &String| endpoint.parse::<axum::http::Uri>().is_ok_and(|uri| uri.scheme().is_some());
+                ensure!(endpoint.as_ref().is_none_or(is_url), "AWS_ENDPOINT_URL must be a URL such as https://HOST:PORT");
+                let retry = RetryConfig { max_retries: RETRIES_MAX, retry_timeout: TIMEOUT, ..RetryConfig::default() };
+                let s3 = s3.with_allow_http(endpoint.is_some_and(|endpoint| endpoint.starts_with("http://")));
+                let s3 = s3.with_bucket_name(bucket).with_retry(retry).build()?;
+                (Arc::new(PrefixStore::new(s3, Path::parse(prefix).context("the prefix")?)), None)
+            }
+            _ => bail!("this kind of store is not supported"),
+        };
+        Ok(Self { store, directory, calls: Arc::new(Semaphore::new(CALLS_MAX)), needs_probe: true.into(), is_down: false.into() })
+    }
+
+    /// Waits for `turn` to write. The calls ahead may all hang, so it fails after a call's timeout, or at once if the store is down.
+    pub(super) async fn await_turn<T>(&self, turn: impl Future<Output = T>) -> Result<T, ApiError> {
+        if self.is_down.load(Relaxed) {
+            return Err(unavailable());
+        }
+        tokio::time::timeout(TIMEOUT, turn).await.map_err(|_| unavailable())
+    }
+
+    pub(super) async fn put(&self, path: Path, bytes: Bytes) -> Result<(), ApiError> {
+        self.write(path, bytes).await.map_err(|error| self.failed(&error))
+    }
+
+    /// The object, or at most its first `bytes_max`. `admit` is asked for the memory before they are read.
+    pub(super) async fn get(
+        &self,
+        path: Path,
+        bytes_max: Option<u64>,
+        admit: impl FnOnce(usize) -> Result<(), ApiError> + Send + 'static,
+    ) -> Result<Option<(ObjectMeta, Bytes)>, ApiError> {
+        let store = self.store.clone();
+        let get = async move {
+            let options = GetOptions { range: bytes_max.map(|end| GetRange::Bounded(0..end)), ..GetOptions::default() };
+            let found = match store.get_opts(&path, options).await {
+                Err(object_store::Error::NotFound { .. }) => return Ok(Ok(None)),
+                found => found?,
+            };
+            if let Err(refusal) = admit((found.range.end - found.range.start) as usize) {
+                return Ok(Err(refusal));
+            }
+            Ok(Ok(Some((found.meta.clone(), found.bytes().await?))))
+        };
+        self.call(TIMEOUT, get).await.map_err(|error| self.failed(&error))?
+    }
+
+    /// The names of the objects under `prefix`.
+    pub(super) async fn names(&self, prefix: Path) -> Result<Vec<String>, ApiError> {
+        let store = self.store.clone();
+        let name = |meta: ObjectMeta| meta.location.filename().unwrap_or_default().to_owned();
+        let list = async move { Ok(store.list(Some(&prefix)).map_ok(name).try_collect().await?) };
+        self.call(TIMEOUT, list).await.map_err(|error| self.failed(&error))
+    }
+
+    pub(super) async fn delete(&self, path: Path) -> Result<(), ApiError> {
+        let (store, directory) = (self.store.clone(), self.directory.clone());
+        let delete = async move {
+            match store.delete(&path).await {
+                Ok(()) | Err(object_store::Error::NotFound { .. }) => sync(directory, path).await,
+                Err(error) => Err(error.into()),
+            }
+        };
+        self.call(TIMEOUT, delete).await.map_err(|error| self.failed(&error))
+    }
+
+    /// Writes to `path` if a call has failed since the last probe that succeeded.
+    pub(super) async fn probe(&self, path: Path) {
+        if !self.needs_probe.swap(false, Relaxed) {
+            return;
+        }
+        let probed = self.write(path, "probe\n".into()).await;
+        self.needs_probe.fetch_or(probed.is_err(), Relaxed);
+        match (self.is_down.swap(probed.is_err(), Relaxed), probed) {
+            (false, Err(error)) => {
+                warn!(error = format!("{error:#}"), "the response store takes no writes; responses are not stored")
+            }
+            (true, Ok(())) => info!("the response store takes writes again"),
+            _ => {}
+        }
+    }
+
+    async fn write(&self, path: Path, bytes: Bytes) -> anyhow::Result<()> {
+        let (store, directory) = (self.store.clone(), self.directory.clone());
+        let timeout = TIMEOUT + Duration::from_secs((bytes.len() / WRITE_BYTES_PER_S) as u64);
+        let write = async move {
+            store.put(&path, bytes.into()).await?;
+            sync(directory, path).await
+        };
+        self.call(timeout, write).await
+    }
+
+    async fn call<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        call: impl Future<Output = anyhow::Result<T>> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let run = async {
+            let permit = self.calls.clone().acquire_owned().await?;
+            tokio::spawn(async move { (call.await, permit).0 }).await?
+        };
+        tokio::time::timeout(timeout, run).await.context("the store did not answer in time")?
+    }
+
+    /// Warns at most once for each probe.
+    fn failed(&self, error: &anyhow::Error) -> ApiError {
+        if self.needs_probe.swap(true, Relaxed) || self.is_down.load(Relaxed) {
+            debug!(error = format!("{error:#}"), "a call to the response store failed");
+        } else {
+            warn!(error = format!("{error:#}"), "a call to the response store failed");
+        }
+        unavailable()
+    }
+}
+
+/// Syncs a file and the directories above it, any of which may be new, or gone after a deletion.
+async fn sync(directory: Option<PathBuf>, path: Path) -> anyhow::Result<()> {
+    let Some(directory) = directory else { return Ok(()) };
+    let one = |path: &std::path::Path| match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        file => file?.sync_all(),
+    };
+    let all = move || directory.join(path.as_ref()).ancestors().take_while(|path| path.starts_with(&directory)).try_for_each(one);
+    tokio::task::spawn_blocking(all).await?.context("fsync")
+}

@@ -1,0 +1,108 @@
+//! Each tenant's stored bytes as one gateway knows them, and when to count them again. Does no I/O.
+//!
+//! Gateways share only the store. Each adds its own writes to its last count, and counts again after it has written an eighth of the
+//! quota, so together they overshoot by about that much each.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use millrace_core::identity::Owner;
+
+/// The least that an object counts, which bounds their number.
+const OBJECT_BYTES_MIN: u64 = 4096;
+const RECOUNT_SHARE: u64 = 8;
+/// A tenant's next sweep waits so many times as long as its last one took.
+const REST_FACTOR: u32 = 20;
+
+pub(super) struct Quotas {
+    quota_bytes: u64,
+    /// Between the sweeps of a tenant that is not near its quota.
+    interval: Duration,
+    tenants: HashMap<Owner, Usage>,
+}
+
+#[derive(Default)]
+struct Usage {
+    bytes: u64,
+    /// By this gateway, since its last sweep began.
+    written_bytes: u64,
+    was_refused: bool,
+    /// This gateway has seen the tenant exist, so its absence means that it was deleted.
+    was_seen: bool,
+    /// When its last sweep ended, and how long it took.
+    swept: Option<(Instant, Duration)>,
+}
+
+/// Why a tenant's objects are listed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    Exists,
+    Deleted,
+    /// It may be newer than this replica's state.
+    Unknown,
+}
+
+/// What an object counts.
+pub(super) fn cost(bytes: u64) -> u64 {
+    bytes.max(OBJECT_BYTES_MIN)
+}
+
+impl Quotas {
+    pub(super) fn new(quota_bytes: u64, interval: Duration) -> Self {
+        Self { quota_bytes, interval, tenants: HashMap::new() }
+    }
+
+    /// Counts an object that is about to be written. The error is the quota that it would exceed.
+    pub(super) fn reserve(&mut self, tenant: Owner, bytes: u64) -> Result<(), u64> {
+        let usage = self.tenants.entry(tenant).or_default();
+        usage.was_seen = true;
+        if usage.bytes + cost(bytes) > self.quota_bytes {
+            usage.was_refused = true;
+            return Err(self.quota_bytes);
+        }
+        usage.bytes += cost(bytes);
+        usage.written_bytes += cost(bytes);
+        Ok(())
+    }
+
+    /// An object was deleted, or could not be written.
+    pub(super) fn release(&mut self, tenant: Owner, bytes: u64) {
+        self.tenants.entry(tenant).and_modify(|usage| usage.bytes = usage.bytes.saturating_sub(cost(bytes)));
+    }
+
+    /// The store has a folder of this tenant.
+    pub(super) fn found(&mut self, tenant: Owner) {
+        self.tenants.entry(tenant).or_default();
+    }
+
+    /// The tenants to sweep now.
+    pub(super) fn due(&mut self, now: Instant, exists: impl Fn(Owner) -> bool) -> Vec<(Owner, Standing)> {
+        let due = self.tenants.iter_mut().filter_map(|(&tenant, usage)| {
+            usage.was_seen |= exists(tenant);
+            let standing = match (exists(tenant), usage.was_seen) {
+                (true, _) => Standing::Exists,
+                (false, true) => Standing::Deleted,
+                (false, false) => Standing::Unknown,
+            };
+            let is_urgent =
+                standing == Standing::Deleted || usage.was_refused || usage.written_bytes > self.quota_bytes / RECOUNT_SHARE;
+            let wait = if is_urgent { Duration::ZERO } else { self.interval };
+            usage.swept.is_none_or(|(ended, took)| now >= ended + wait.max(took * REST_FACTOR)).then_some((tenant, standing))
+        });
+        due.collect()
+    }
+
+    pub(super) fn begin_sweep(&mut self, tenant: Owner) {
+        self.tenants.entry(tenant).and_modify(|usage| (usage.written_bytes, usage.was_refused) = (0, false));
+    }
+
+    /// `counted` is what a sweep of that span left, unless it failed. What was written meanwhile may count twice until the next.
+    pub(super) fn end_sweep(&mut self, tenant: Owner, span: std::ops::Range<Instant>, counted: Option<u64>) {
+        let Some(usage) = self.tenants.get_mut(&tenant) else { return };
+        usage.swept = Some((span.end, span.end - span.start));
+        usage.bytes = counted.map_or(usage.bytes, |counted| counted + usage.written_bytes);
+        if counted.is_some() && usage.bytes == 0 {
+            self.tenants.remove(&tenant);
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Gateways that share a directory.
+
+use std::collections::HashSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use clap::Parser;
+use futures_util::FutureExt;
+use millrace_api::adapters::stored::{Finished, Request, ResponseId};
+use millrace_api::response_store::ResponseStoreArgs;
+use millrace_core::identity::Owner;
+use object_store::aws::AmazonS3Builder;
+use serde_json::{Value, json};
+
+use super::objects::check_credentials;
+use super::quota::{Quotas, Standing};
+use super::record::Links;
+use super::resolve;
+use super::store::{Access, Space, Store};
+use crate::http::error::ApiError;
+use crate::http::parsing::Parsing;
+
+const CLUSTER: Owner = Owner(1);
+const TENANT: Owner = Owner(2);
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+#[derive(Parser)]
+struct Line {
+    #[command(flatten)]
+    store: ResponseStoreArgs,
+}
+
+struct Shared(tempfile::TempDir);
+
+impl Shared {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn gateway(&self, flags: &[&str]) -> Arc<Store> {
+        let line = ["x", "--response-store", self.0.path().to_str().unwrap()];
+        Store::open(&Line::parse_from(line.iter().chain(flags)).store).unwrap().unwrap()
+    }
+
+    fn file(&self, tenant: Owner, id: u128) -> PathBuf {
+        self.0.path().join(Space { cluster: CLUSTER, tenant }.folder().as_ref()).join(ResponseId(id).to_string())
+    }
+
+    fn age(&self, tenant: Owner, id: u128, age: Duration) {
+        std::fs::File::open(self.file(tenant, id)).unwrap().set_modified(SystemTime::now() - age).unwrap();
+    }
+}
+
+fn access(store: &Arc<Store>, tenant: Owner) -> Access {
+    Access::new(store.clone(), Space { cluster: CLUSTER, tenant }, Parsing::new(1, millrace_memory::Budget::default()).of("t"))
+}
+
+/// Stores response `id`, and returns the texts of its prompt.
+async fn answer(access: Access, id: u128, body: Value) -> Result<Vec<String>, ApiError> {
+    let mut request = Request::read(body.as_object().unwrap().clone())?.unwrap();
+    let ((history, links), mut whole) = (resolve(&access, &mut request).await?, Vec::new());
+    request.body(&history, &mut whole);
+    let output = json!({"role": "assistant", "content": [{"text": format!("a{id}")}], "id": format!("msg_{id:032x}00000000")});
+    let links = links.unwrap_or(Links::first(ResponseId(id)));
+    access.put(ResponseId(id), links, request.items, &Finished::new(json!({"output": [output]}))).await?;
+    let whole: Value = serde_json::from_slice(&whole).unwrap();
+    Ok(whole["input"].as_array().unwrap().iter().map(|item| item["content"][0]["text"].as_str().unwrap().into()).collect())
+}
+
+/// Response `id` of a chain that begins with 1.
+async fn turn(store: &Arc<Store>, id: u128) -> Result<Vec<String>, ApiError> {
+    let body = json!({"input": format!("q{id}"), "previous_response_id": (id > 1).then(|| ResponseId(id - 1))});
+    answer(access(store, TENANT), id, body).await
+}
+
+#[tokio::test]
+async fn any_gateway_continues_a_long_chain_until_one_of_its_responses_is_deleted() {
+    let shared = Shared::new();
+    let gateways = [shared.gateway(&[]), shared.gateway(&[])];
+    let mut want = Vec::new();
+    for id in 1..=70 {
+        want.push(format!("q{id}"));
+        assert_eq!(turn(&gateways[id as usize % 2], id).await.unwrap(), want);
+        want.push(format!("a{id}"));
+    }
+    assert_eq!(turn(&shared.gateway(&[]), 71).await.unwrap()[..140], want, "with nothing cached");
+    let size = |id| std::fs::metadata(shared.file(TENANT, id)).unwrap().len();
+    assert!(size(70) <= size(6) + 16, "a record does not grow with its chain");
+
+    assert!(!access(&gateways[0], Owner(3)).delete(ResponseId(5)).await.unwrap(), "another tenant's");
+    assert!(access(&gateways[0], TENANT).delete(ResponseId(5)).await.unwrap());
+    let refused = turn(&gateways[1], 72).await.unwrap_err();
+    assert!(refused.code == "previous_response_not_found" && refused.message.contains(&ResponseId(5).to_string()), "{refused:?}");
+    let reader = access(&gateways[1], TENANT);
+    let (items, gap) = reader.history(&reader.record(ResponseId(71)).await.unwrap().unwrap().turn.links).await.unwrap();
+    assert_eq!((items.len(), gap), (2 * 65, Some(ResponseId(5))));
+}
+
+#[tokio::test]
+async fn references_find_input_and_output_items_wherever_they_are_in_a_record() {
+    let shared = Shared::new();
+    let (store, long) = (shared.gateway(&[]), "x".repeat(20_000));
+    let input = [&long[..], "last"].map(|text| json!({"role": "user", "content": text}));
+    answer(access(&store, TENANT), 1, json!({"input": input})).await.unwrap();
+    let refer = |number: &str| json!({"id": format!("msg_{:032x}{number}", 1)});
+    let body = json!({"input": [refer("80000001"), refer("00000000")]});
+    assert_eq!(answer(access(&store, TENANT), 2, body.clone()).await.unwrap(), ["last", "a1"]);
+    assert_eq!(answer(access(&store, Owner(3)), 3, body).await.unwrap_err().code, "item_not_found");
+    assert_eq!(answer(access(&store, TENANT), 3, json!({"input": [refer("00000001")]})).await.unwrap_err().code, "item_not_found");
+}
+
+#[tokio::test]
+async fn format_1_is_read_and_other_formats_and_damage_are_named() {
+    let shared = Shared::new();
+    let (store, path) = (shared.gateway(&[]), shared.file(TENANT, 1));
+    let record = concat!(
+        r#"{"format":1,"links":{"root":"resp_00000000000000000000000000000001","depth":0,"earlier":[]},"output_items":1,"input_items":1}"#,
+        "\n",
+        r#"{"id":"b","role":"assistant","content":[{"text":"a1"}]}"#,
+        "\n",
+        r#"{"id":"a","role":"user","content":[{"text":"q1"}]}"#,
+        "\n{}\n"
+    );
+    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+    std::fs::write(&path, record).unwrap();
+    assert_eq!(turn(&store, 2).await.unwrap(), ["q1", "a1", "q2"]);
+    for (bytes, words) in [(&record[..record.len() - 1], "is damaged"), ("{\"format\":2}\n", "has format 2")] {
+        std::fs::write(&path, bytes).unwrap();
+        assert!(turn(&store, 2).await.unwrap_err().message.contains(words), "{words}");
+    }
+    assert!(access(&store, TENANT).delete(ResponseId(1)).await.unwrap() && !path.exists());
+}
+
+#[tokio::test]
+async fn a_sweep_removes_what_has_expired_or_lost_its_tenant_and_counts_the_rest() {
+    let (shared, gone, new) = (Shared::new(), Owner(3), Owner(4));
+    let first = shared.gateway(&[]);
+    for (tenant, id) in [(TENANT, 1), (TENANT, 2), (gone, 1), (new, 1)] {
+        answer(access(&first, tenant), id, json!({"input": "q"})).await.unwrap();
+    }
+    shared.age(TENANT, 1, 31 * DAY);
+    shared.age(gone, 1, DAY);
+    assert!(access(&first, TENANT).record(ResponseId(1)).await.unwrap().is_none(), "it has expired before it is swept");
+    let left = || [(TENANT, 1), (TENANT, 2), (gone, 1), (new, 1)].map(|(tenant, id)| shared.file(tenant, id).exists());
+
+    let second = shared.gateway(&["--response-quota=8KiB"]);
+    second.scan(Owner(9)).await.unwrap();
+    second.sweep_due(Owner(9), HashSet::new).await;
+    assert_eq!(left(), [true; 4], "another cluster's");
+    second.scan(CLUSTER).await.unwrap();
+    second.sweep_due(CLUSTER, || [TENANT].into()).await;
+    assert_eq!(left(), [false, true, false, true], "a tenant that it has never seen may be new");
+    let store = async |id| answer(access(&second, TENANT), id, json!({"input": "q"})).await.map(drop).map_err(|error| error.code);
+    assert_eq!([store(3).await, store(4).await], [Ok(()), Err("store_quota_exceeded")]);
+    assert!(access(&second, TENANT).delete(ResponseId(3)).await.unwrap());
+    assert_eq!(store(4).await, Ok(()));
+
+    first.sweep_due(CLUSTER, || [TENANT].into()).await;
+    assert_eq!(left(), [false, true, false, false], "this one has seen it");
+}
+
+#[tokio::test]
+async fn a_response_does_not_wait_for_its_tenants_calls_that_hang() {
+    let shared = Shared::new();
+    let access = access(&shared.gateway(&[]), TENANT);
+    let turns = access.turns.clone();
+    let mut hanging = Vec::new();
+    while let Some(turn) = turns.fetch().now_or_never() {
+        hanging.push(turn);
+    }
+    assert_eq!(answer(access, 1, json!({"input": "q"})).await.unwrap_err().code, "store_unavailable");
+}
+
+#[test]
+fn a_tenant_is_counted_again_when_much_was_written_but_not_at_once() {
+    let (mut quotas, start) = (Quotas::new(80 << 10, DAY), Instant::now());
+    let at = |seconds| start + Duration::from_secs(seconds);
+    quotas.reserve(TENANT, 1).unwrap();
+    quotas.begin_sweep(TENANT);
+    quotas.end_sweep(TENANT, at(0)..at(1), Some(60 << 10));
+    assert_eq!(quotas.due(at(100), |_| true), []);
+    quotas.reserve(TENANT, 11 << 10).unwrap();
+    assert_eq!((quotas.due(at(20), |_| true), quotas.due(at(21), |_| true)), (vec![], vec![(TENANT, Standing::Exists)]));
+    assert_eq!(quotas.reserve(TENANT, 10 << 10), Err(80 << 10));
+}
+
+/// Looks only at the settings; no client is built.
+#[test]
+fn s3_needs_keys_or_the_operators_word() {
+    let with = |id: &str, secret: &str| AmazonS3Builder::new().with_access_key_id(id).with_secret_access_key(secret);
+    for lacking in [AmazonS3Builder::new(), AmazonS3Builder::new().with_access_key_id("a"), with("", "")] {
+        assert!(check_credentials(&lacking, false).unwrap_err().to_string().contains("--response-store-instance-credentials"));
+        assert!(check_credentials(&lacking, true).is_ok());
+    }
+    assert!(check_credentials(&with("a", "b"), false).is_ok());
+    assert!(Store::open(&Line::parse_from(["x", "--response-ttl=1d"]).store).is_err(), "a limit without a store");
+}
