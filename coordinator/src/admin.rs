@@ -5,6 +5,7 @@
 
 mod cache;
 mod config;
+mod groups;
 mod health;
 mod lora;
 mod members;
@@ -222,7 +223,12 @@ impl Admin {
     async fn set_state(&self, name: &str, state: &str) -> Result<Value, String> {
         let states = [NodeState::Up, NodeState::Cordoned, NodeState::Draining];
         let state = states.into_iter().find(|s| s.as_str() == state).ok_or("usage: state: up, cordoned or draining")?;
-        self.change_node(name, state.as_str(), |node| Command::SetState { node, state }).await
+        let set = async |name: &str| self.change_node(name, state.as_str(), |node| Command::SetState { node, state }).await;
+        let answer = set(name).await?;
+        for other in self.group_names(name).iter().filter(|other| *other != name) {
+            set(other).await?;
+        }
+        Ok(answer)
     }
 
     /// Puts a change of one node into the log; `state` is what the node is after it.

@@ -40,6 +40,7 @@ const NODE_FIELDS: &[&str] = &[
     "queued_tokens",
     "tiers",
     "ranks",
+    "data_parallel",
 ];
 const SCRIPTS: &[(&str, &str)] = &[
     ("page.js", include_str!("ui/page.js")),

@@ -28,7 +28,7 @@ fn main() -> ExitCode {
     if let Some(code) = millrace_model::device::gpu_check::run_if_asked() {
         return code;
     }
-    let NodeCommandLine { node: Shared(node), limits, pool_size, engine, hosts, .. } = flags::parse::<Args>().flags;
+    let NodeCommandLine { node: Shared(node), limits, pool_size, engine, hosts, .. } = flags::parse::<Args>().flags.of_process();
     let node = limits.apply(node, pool_size != PoolSize::Unstated);
     let overrides = engine.hf_overrides.clone().unwrap_or_default();
     let compute = ComputeArgs::from(engine);

@@ -25,7 +25,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    let NodeCommandLine { node: Shared(node), limits, pool_size, engine, hosts, .. } = flags::parse::<Args>().flags;
+    let NodeCommandLine { node: Shared(node), limits, pool_size, engine, hosts, .. } = flags::parse::<Args>().flags.of_process();
     let node = limits.apply(node, pool_size != PoolSize::Unstated);
     let overrides = engine.hf_overrides.clone().unwrap_or_default();
     let compute = ComputeArgs::from(engine);

@@ -129,9 +129,10 @@ class Cluster:
             assert time.monotonic() < deadline, f"timed out waiting for {what}"
             time.sleep(0.05)
 
-    def wait_until_ready(self) -> None:
+    def wait_until_ready(self, further_ranks: int = 0) -> None:
+        """Each further data-parallel rank is a node too."""
         self.wait("readiness", lambda: all(self.get(role, "readyz") for role in self.health))
-        nodes = len(self.health) - 1
+        nodes = len(self.health) - 1 + further_ranks
         self.wait("usable nodes", lambda: self.metric("coordinator", "millrace_node_usable") == nodes)
 
     def get(self, role: str, path: str) -> str:

@@ -7,7 +7,7 @@
 // It is also refused what CUDA would accept but not replay correctly: work on any other stream, and copies from or to the host.
 // NULL_DEVICE_BREAKS_CAPTURES=DEVICE,COUNT makes captures on that device fail after their first kernels, once COUNT have succeeded.
 //
-// The ranks of a communicator must all launch, capture or replay an all-reduce alike. NCCL would hang; here the later one is refused.
+// The ranks of a communicator must all launch, capture or replay a collective alike. NCCL would hang; here the later one is refused.
 //
 // A call on the default stream is traced after a line `default-stream`.
 
@@ -25,6 +25,7 @@
 #include <map>
 #include <mutex>
 #include <string>
+#include <tuple>
 #include <utility>
 #include <vector>
 
@@ -40,7 +41,7 @@ struct Card {
 
 constexpr Card H100{"Null device (H100)", 81'090ull << 20, 9, 0, 132, 232'448, 2048, 32};
 constexpr Card L4{"Null device (L4)", 22'563ull << 20, 8, 9, 58, 101'376, 1536, 24};
-constexpr int DEVICES = 8;
+constexpr int DEVICES = 16;
 constexpr size_t CONTEXT_BYTES = 600 << 20;
 // Larger copies are left out, so that weights take no memory.
 constexpr size_t COPY_BYTES_MAX = 1 << 20;
@@ -69,15 +70,15 @@ struct Launch {
     void *stream;
 };
 
-// Its ranks share a file, which has a letter for each all-reduce: launched, captured or replayed.
+// Its ranks share a file, which has a word for each collective: its elements, and whether it was launched, captured or replayed.
 struct Communicator {
     int file;
     off_t calls;
 
-    bool agrees(char way) {
-        char first = way;
+    bool agrees(char how, size_t count) {
+        size_t way = count << 8 | how, first = way;
         flock(file, LOCK_EX);
-        bool is_noted = pread(file, &first, 1, calls) == 1 || pwrite(file, &way, 1, calls) == 1;
+        bool is_noted = pread(file, &first, 8, 8 * calls) == 8 || pwrite(file, &way, 8, 8 * calls) == 8;
         flock(file, LOCK_UN);
         return calls++, is_noted && first == way;
     }
@@ -92,8 +93,8 @@ struct Graph {
     unsigned long long id;
     bool is_invalid;
     size_t kernels;
-    // The elements of each.
-    std::vector<std::pair<size_t, Communicator *>> all_reduces;
+    // The kind and the elements of each.
+    std::vector<std::tuple<const char *, size_t, Communicator *>> collectives;
 };
 
 thread_local Graph *capturing;
@@ -168,6 +169,14 @@ cudaError_t launch(const char *name, const Launch &how) {
 const char *kernel_name(const void *kernel) {
     std::lock_guard guard(state().lock);
     return state().kernels[kernel];
+}
+
+int collective(const char *kind, const char *name, size_t count, Communicator *communicator, void *stream) {
+    constexpr int INVALID_USAGE = 5;
+    if (!communicator->agrees(capturing ? 'c' : 'l', count)) return trace("refused an %s unlike another rank's\n", name), INVALID_USAGE;
+    if (!capturing) return note_stream(stream, name), trace("%s %zu\n", kind, count);
+    capturing->collectives.emplace_back(kind, count, communicator);
+    return enqueue("launch", name, stream);
 }
 
 int succeed() { return 0; }
@@ -335,9 +344,9 @@ DEFINE(cudaGraphDestroy, (Graph *graph), (delete graph, 0)) DEFINE(cudaGraphExec
 cudaError_t cudaGraphLaunch(cudaGraphExec_t ready, cudaStream_t stream) {
     const Graph &graph = *reinterpret_cast<Graph *>(ready);
     if (cudaError_t error = uncaptured_on(stream, "graph", "cudaGraphLaunch")) return error;
-    for (auto [count, communicator] : graph.all_reduces) {
-        if (!communicator->agrees('r')) return trace("refused a replay unlike another rank's\n"), last_error = cudaErrorLaunchFailure;
-        trace("replayed 0 all-reduce %zu\n", count);
+    for (auto [kind, count, communicator] : graph.collectives) {
+        if (!communicator->agrees('r', count)) return trace("refused a replay unlike another rank's\n"), last_error = cudaErrorLaunchFailure;
+        trace("replayed 0 %s %zu\n", kind, count);
     }
     return trace("replayed %zu\n", graph.kernels);
 }
@@ -369,13 +378,14 @@ IGNORED(ncclGroupStart) IGNORED(ncclGroupEnd)
 IGNORED(ncclCommAbort) IGNORED(ncclCommFinalize) IGNORED(ncclCommDestroy)
 int ncclCommGetAsyncError(void *, int *error) { return give(error, 0); }
 int ncclAllReduce(void *, void *, size_t count, int, int, Communicator *communicator, void *stream) {
-    constexpr int INVALID_USAGE = 5;
-    if (!communicator->agrees(capturing ? 'c' : 'l')) return trace("refused an all-reduce unlike another rank's\n"), INVALID_USAGE;
-    if (!capturing) return note_stream(stream, "ncclAllReduce"), trace("all-reduce %zu\n", count);
-    capturing->all_reduces.emplace_back(count, communicator);
-    return enqueue("launch", "ncclAllReduce", stream);
+    return collective("all-reduce", "ncclAllReduce", count, communicator, stream);
 }
-int ncclAllGather(void *, void *, size_t count) { return trace("all-gather %zu\n", count); }
+int ncclAllGather(void *, void *, size_t count, int, Communicator *communicator, void *stream) {
+    return collective("all-gather", "ncclAllGather", count, communicator, stream);
+}
+int ncclReduceScatter(void *, void *, size_t count, int, int, Communicator *communicator, void *stream) {
+    return collective("reduce-scatter", "ncclReduceScatter", count, communicator, stream);
+}
 int ncclSend(void *, size_t count) { return trace("send %zu\n", count); }
 int ncclRecv(void *, size_t count) { return trace("receive %zu\n", count); }
 

@@ -99,7 +99,7 @@ class Cluster:
 
     def calls(self) -> dict[int, list[list[str]]]:
         """The words of each traced call, by the device that its process allocates on."""
-        processes = [[line.split() for line in path.read_text().splitlines()] for path in self.traces.iterdir()]
+        processes = [[line.split() for line in path.read_text().splitlines()] for path in self.traces.glob("[0-9]*")]
         # The first is an allocation. Memory may be freed while another device is current.
         firsts = [(next((call for call in calls if call[0] == "used"), None), calls) for calls in processes]
         return {int(first[3]): calls for first, calls in firsts if first}

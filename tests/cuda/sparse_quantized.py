@@ -60,13 +60,15 @@ def gpt_oss(folder: Path, config: dict[str, Any]) -> int:
 
 
 def deepseek(folder: Path, config: dict[str, Any]) -> int:
-    """Writes a DeepSeek-V3 without dense layers in blocks of FP8. Returns the bytes of its weights."""
+    """Writes a DeepSeek-V3 in blocks of FP8. Returns the bytes of its weights."""
     hidden, width, experts = config["hidden_size"], config["moe_intermediate_size"], config["n_routed_experts"]
     heads, queries, rank = config["num_attention_heads"], config["q_lora_rank"], config["kv_lora_rank"]
     plain, rotary, value = config["qk_nope_head_dim"], config["qk_rope_head_dim"], config["v_head_dim"]
     attention = {"q_a_proj": (queries, hidden), "q_b_proj": (heads * (plain + rotary), queries)}
     attention |= {"kv_a_proj_with_mqa": (rank + rotary, hidden), "kv_b_proj": (heads * (plain + value), rank)}
     shapes = {f"self_attn.{name}": shape for name, shape in (attention | {"o_proj": (hidden, heads * value)}).items()}
+    dense = {f"mlp.{part}_proj": (config["intermediate_size"], hidden) for part in ("gate", "up")}
+    dense["mlp.down_proj"] = (hidden, config["intermediate_size"])
     for mlp in ["shared_experts", *(f"experts.{index}" for index in range(experts))]:
         shapes |= {f"mlp.{mlp}.{part}_proj": (width, hidden) for part in ("gate", "up")}
         shapes[f"mlp.{mlp}.down_proj"] = (hidden, width)
@@ -76,15 +78,20 @@ def deepseek(folder: Path, config: dict[str, Any]) -> int:
     layer["self_attn.kv_a_layernorm.weight"] = ("BF16", [rank])
     for name, shape in shapes.items():
         layer |= {f"{name}.{part}": tensor for part, tensor in projection("fp8-block", *shape).items()}
-    return write(folder, config | {"quantization_config": FORMATS["fp8-block"]}, layer)
+    first = {name: tensor for name, tensor in layer.items() if not name.startswith("mlp.")}
+    for name, shape in dense.items():
+        first |= {f"{name}.{part}": tensor for part, tensor in projection("fp8-block", *shape).items()}
+    firsts = [first] * config["first_k_dense_replace"]
+    return write(folder, config | {"quantization_config": FORMATS["fp8-block"]}, *firsts, layer)
 
 
-def write(folder: Path, config: dict[str, Any], layer: Tensors) -> int:
-    """Adds the norms, the embedding and the LM head."""
+def write(folder: Path, config: dict[str, Any], *layers: Tensors) -> int:
+    """Adds the norms, the embedding and the LM head. The last of `layers` repeats."""
     norm, table = ("BF16", [config["hidden_size"]]), ("BF16", [config["vocab_size"], config["hidden_size"]])
-    layer = layer | {"input_layernorm.weight": norm, "post_attention_layernorm.weight": norm}
+    norms = {"input_layernorm.weight": norm, "post_attention_layernorm.weight": norm}
     tensors = {"model.embed_tokens.weight": table, "lm_head.weight": table, "model.norm.weight": norm}
     for at in range(config["num_hidden_layers"]):
+        layer = layers[min(at, len(layers) - 1)] | norms
         tensors |= {f"model.layers.{at}.{name}": tensor for name, tensor in layer.items()}
     header, size = {}, 0
     for name, (dtype, shape) in tensors.items():

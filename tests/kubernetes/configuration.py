@@ -94,7 +94,8 @@ def rendering() -> None:
         list(pool.map(check_refused, WRONG_VALUES, WRONG_VALUES.values()))
     managed = render("certificates.source=cert-manager")
     check(managed.count("kind: Certificate\n") == 5 and "kind: Secret" not in managed, managed)
-    for group in (released_values, gpu_defaults, shared_claim, peer_weights, disks, ranks, speculation, options):
+    groups = (released_values, gpu_defaults, shared_claim, peer_weights, disks, ranks, data_parallel, speculation)
+    for group in (*groups, options):
         group()
 
 
@@ -220,6 +221,23 @@ def ranks() -> None:
     expect(signal, {"name": "millrace_pool_recommended_nodes", "selector": {"matchLabels": {"pool": "decode-a"}}})
     pinned = specs_of("prefill.pinRole=true")
     expect(["--pin-role" in str(pinned[f"Deployment/a-{role}"]) for role in ("prefill", "decode")], [True, False])
+
+
+def data_parallel() -> None:
+    sizes = "decode.gpu=true,decode.dataParallelSize=16,decode.nnodes=2,decode.enableExpertParallel=true"
+    more = "decode.kvHostSize=20GiB,decode.kvDisk.size=1GiB,decode.autoscaling.enabled=true,monitoring.podMonitor=true"
+    specs = specs_of(sizes, more)
+    for template in ("leaderTemplate", "workerTemplate"):
+        each = specs["LeaderWorkerSet/a-decode"]["leaderWorkerTemplate"][template]["spec"]["containers"][0]
+        check({"--data-parallel-size=16", "--nnodes=2", "--kv-disk=/kv-disk"} <= set(each["args"]), each)
+        expect(each["resources"]["limits"], {"memory": "200Gi", "nvidia.com/gpu": 8})
+        expect(each["ports"][-1], {"name": "health-dp7", "containerPort": 9104})
+    ports = [rule["ports"] for rule in specs["NetworkPolicy/x-millrace"]["ingress"]]
+    check({"port": 7015, "protocol": "UDP"} in ports[0] and {"port": 9104, "protocol": "TCP"} in ports[1], str(ports))
+    expect(specs["PodMonitor/x-millrace"]["podMetricsEndpoints"][-1]["port"], "health-dp7")
+    expect(specs["HorizontalPodAutoscaler/a-decode"]["metrics"][0]["external"]["target"]["averageValue"], "16")
+    replicas = specs_of("decode.dataParallelSize=3")["Deployment/a-decode"]
+    check(replicas["replicas"] == 6 and "data-parallel" not in str(replicas), replicas)
 
 
 def speculation() -> None:

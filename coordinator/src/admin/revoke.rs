@@ -14,6 +14,10 @@ impl Admin {
     /// `role` is needed for a node that is not listed any more. `unconfirmed` names the replicas that do not report the revocation.
     pub(super) async fn revoke(&self, name: &str, role: Option<&str>) -> Result<Value, String> {
         self.freshen().await?;
+        let holder = millrace_net::pki::certified_name(name);
+        if holder != name {
+            return Err(format!("conflict: {name} has the certificate of {holder}; revoke that"));
+        }
         if self.dispatcher.backlog().link_to(name).is_some_and(|link| link.has_role_certificate()) {
             return Err(format!(
                 "conflict: {name} has a role certificate, with which it can take any name; replace the CA instead"

@@ -126,7 +126,8 @@ impl Admin {
         let cluster = self.proposer.cluster.read();
         let cached = |node| cluster.holders().tally(node).map_or(0, |tally| tally.blocks);
         let role = |node| super::roles::of_node(self.dispatcher.gateway(), node);
-        let all = cluster.nodes().map(|node| with(self.node(node, cached(node.node), now), role(node)));
+        let own = |node: &Node| with(self.node(node, cached(node.node), now), self.group_view(&cluster, node));
+        let all = cluster.nodes().map(|node| with(own(node), role(node)));
         let all = all.map(|node| with(node.clone(), health::unusable_at(members, &node)));
         all.map(|node| with(node.clone(), health::requests(members, &node["name"]))).collect()
     }

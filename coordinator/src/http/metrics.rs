@@ -73,6 +73,7 @@ const NODE_STALE: Metric = ("millrace.node.stale_frames", "Frames ignored becaus
 const NODE_RESUMES: Metric = ("millrace.node.handovers_resumed", "KV transfers resumed after a lost connection; each side counts");
 const NODE_PREEMPTIONS: Metric = ("millrace.node.preemptions", "Sequences preempted and recomputed");
 const NODE_RESIDENT: Metric = ("millrace.node.resident_bytes_max", "Peak resident memory of the process");
+const NODE_IMBALANCE: Metric = ("millrace.node.expert_imbalance_percent", "Tokens of a group's busiest experts; 100 is even");
 
 const NODE_ROLE_CHANGES: Metric = ("millrace.node.role_changes", "Times that a node has changed its role");
 const POOL_NODES: Metric = ("millrace.pool.nodes", "Usable nodes that have a role now");
@@ -295,6 +296,7 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(NODE_RESUMES, |app| of_nodes(app, |load| load.resumes));
     counter(NODE_PREEMPTIONS, |app| of_nodes(app, |load| load.preemptions));
     gauge(NODE_RESIDENT, |app| of_nodes(app, |load| load.resident_bytes_max));
+    gauge(NODE_IMBALANCE, expert_imbalance);
     counter(ROUTE_BELIEF, |app| of_sides(app, |counts| [counts.prefill_belief, counts.decode_belief]));
     counter(ROUTE_FOUND, |app| of_sides(app, |counts| [counts.prefill_found, counts.decode_found]));
     counter(ROUTE_FALLBACKS, fallbacks);
@@ -327,6 +329,15 @@ fn queued_by_tenant(app: &App, accounts: &Mutex<Accounts>) -> Values {
 
 fn one(value: u64) -> Values {
     vec![(value, Vec::new())]
+}
+
+/// Of each data-parallel rank that has measured it.
+fn expert_imbalance(app: &App) -> Values {
+    let (cluster, nodes) = (app.cluster.read(), &app.dispatcher.gateway().nodes);
+    let live = cluster.nodes().filter(|node| nodes.is_usable(Instant::now(), node));
+    let all =
+        live.filter_map(|node| Some((nodes.data_parallel(&node.name, node.epoch)?.imbalance_permille / 10, node.name.clone())));
+    all.filter(|(percent, _)| *percent > 0).map(|(percent, name)| (percent.into(), vec![KeyValue::new("node", name)])).collect()
 }
 
 /// What each node says of itself.

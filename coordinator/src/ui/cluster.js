@@ -17,8 +17,12 @@ function tier([name, store]) {
   return html("div", { class: "store" }, html("div", { class: "split" }, span("muted", name), used), meter([["tier", store.bytes]], store.bytes_max));
 }
 
+function groupOf({ data_parallel: data }) {
+  return data ? html("div", { class: "muted group" }, `DP rank ${data.rank} of ${data.size}, ${size(data.weight_bytes)} of weights`) : null;
+}
+
 function ranksOf({ ranks }) {
-  if (!ranks) return null;
+  if (!ranks || ranks.tensor_parallel_size * ranks.pipeline_parallel_size === 1) return null;
   const { tensor_parallel_size: tensor, pipeline_parallel_size: pipeline, expert_parallel: experts, hosts } = ranks;
   const sizes = [tensor > 1 && `TP ${tensor}`, pipeline > 1 && `PP ${pipeline}`, experts && "EP", hosts > 1 && `${hosts} hosts`];
   return html("div", { class: "muted ranks" }, `${tensor * pipeline} ranks: ${sizes.filter(Boolean).join(", ")}`);
@@ -46,6 +50,7 @@ function nodeCard(node, severalModels) {
     { class: down ? "node down" : "node", "data-node": node.name, "data-state": state, title },
     html("div", { class: "split" }, html("b", {}, shortName(node.name)), span(`state ${down ? "bad" : state === "up" ? "muted" : "warn"}`, state)),
     severalModels && html("div", { class: "muted" }, node.serves),
+    groupOf(node),
     ranksOf(node),
     !down && roleNote(node),
     meter(down ? [] : ["in_use", "pinned", "evictable"].map((kind) => [kind, blocks[kind]]), blocks.total),

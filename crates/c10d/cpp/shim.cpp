@@ -150,6 +150,13 @@ bool millrace_all_gather(Group *group, const at::Tensor *all, const at::Tensor *
     });
 }
 
+bool millrace_reduce_scatter(Group *group, const at::Tensor *own, const at::Tensor *all) {
+    return caught([&] {
+        at::Tensor to = *own, from = *all;
+        finish(group->backend->_reduce_scatter_base(to, from, in_order<c10d::ReduceScatterOptions>()));
+    });
+}
+
 bool millrace_send(Group *group, const at::Tensor *tensor, int peer) {
     return caught([&] {
         Tensors tensors{*tensor};

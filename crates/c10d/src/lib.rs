@@ -42,6 +42,7 @@ unsafe extern "C" {
     fn millrace_all_reduce(group: Handle, tensor: TensorPtr) -> bool;
     fn millrace_all_reduce_f32(group: Handle, values: *mut f32, count: i64) -> bool;
     fn millrace_all_gather(group: Handle, all: TensorPtr, own: TensorPtr) -> bool;
+    fn millrace_reduce_scatter(group: Handle, own: TensorPtr, all: TensorPtr) -> bool;
     fn millrace_send(group: Handle, tensor: TensorPtr, peer: c_int) -> bool;
     fn millrace_finish_sends(group: Handle, left: usize) -> bool;
     fn millrace_recv(group: Handle, tensor: TensorPtr, peer: c_int) -> bool;
@@ -211,6 +212,20 @@ impl Group {
         all.f_view(&[vec![self.size as i64], own.size()].concat()[..]).map_err(failed)
     }
 
+    /// This member's slice of the sum of all members' tensors, which are `[size, ..shape]`.
+    ///
+    /// # Errors
+    /// A member is gone, or the tensor has another shape.
+    pub fn reduce_scatter(&self, all: &Tensor) -> Result<Tensor, Error> {
+        let failed = |error: tch::TchError| Error(error.to_string());
+        let flat = all.f_view([-1]).map_err(failed)?;
+        let own = Tensor::f_empty([(all.numel() / self.size) as i64], (all.kind(), all.device())).map_err(failed)?;
+        let shaped = own.f_view(all.size().get(1..).unwrap_or_default()).map_err(failed)?;
+        // SAFETY: as in `all_reduce`.
+        checked(unsafe { millrace_reduce_scatter(*self.handle(), pointer(&own)?, pointer(&flat)?) })?;
+        Ok(shaped)
+    }
+
     /// Starts to send `tensor` and returns, even if `peer` is not receiving yet. Nothing may write to its storage afterwards.
     ///
     /// # Errors
@@ -297,6 +312,7 @@ mod tests {
             let tensor = Tensor::from_slice(&own);
             let all = group.all_gather(&tensor).unwrap();
             assert_eq!((all.size(), numbers(&all)), (vec![3, 2], vec![0.0, 1.0, 1.0, 1.0, 2.0, 1.0]));
+            assert_eq!(numbers(&group.reduce_scatter(&all).unwrap()), own.map(|number| 3.0 * number));
             group.all_reduce(&tensor).unwrap();
             group.all_reduce_f32(&mut own).unwrap();
             assert_eq!((numbers(&tensor), own), (vec![3.0, 3.0], [3.0, 3.0]));

@@ -283,6 +283,11 @@ impl Checkpoint {
         *self.weights_digest.get_or_init(|| self.weights.digest())
     }
 
+    /// Takes [`Self::weights_digest`] from another process that has read the same files, unless it is known already.
+    pub fn adopt_weights_digest(&self, digest: [u8; 32]) {
+        let _ = self.weights_digest.set(digest);
+    }
+
     /// Digest of the tokenizer and chat template as they are in the files.
     pub fn tokenizer_digest(&self) -> [u8; 32] {
         self.tokenizer_digest

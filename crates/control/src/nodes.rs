@@ -84,6 +84,7 @@ pub(crate) struct Look<'a> {
     pub role: Option<RoleReport>,
     /// With its age.
     pub work: Option<(&'a Work, Duration)>,
+    pub group: Option<u64>,
 }
 
 /// Another live process under a name that somebody wants.
@@ -280,7 +281,8 @@ impl Nodes {
                 let seen = process.seen(now);
                 let is_usable = node.state.usable() && process.takes_work(&seen);
                 let work = process.work.as_ref().map(|reported| reported.with_age(now));
-                Look { seen, is_usable, tiers: process.tiers.as_ref(), role: process.role, work }
+                let group = process.details.data_parallel.map(|own| own.group);
+                Look { seen, is_usable, tiers: process.tiers.as_ref(), role: process.role, work, group }
             });
             each(node, look.as_ref());
         }
@@ -364,6 +366,12 @@ impl Nodes {
     #[must_use]
     pub fn details(&self, name: &str, epoch: Epoch) -> Option<NodeDetails> {
         Some(self.table.read().process(name, epoch)?.details.clone())
+    }
+
+    /// A process's place in its data-parallel group.
+    #[must_use]
+    pub fn data_parallel(&self, name: &str, epoch: Epoch) -> Option<millrace_core::message::DataParallel> {
+        self.table.read().process(name, epoch)?.details.data_parallel
     }
 
     /// The process on this link is a member from now on.

@@ -153,6 +153,7 @@ impl Gateway {
     fn choose(&self, now: Instant, request: &RequestState, names: &[BlockHash], ask: Ask) -> Result<Chosen, NotNow> {
         let (cluster, spec, attempt, new) = (self.cluster.read(), request.spec(), request.next_attempt(), request.is_new());
         let (mut nodes, split) = self.candidates(now, &cluster, names);
+        self.keep_suspect_apart(&cluster, request, &mut nodes);
         let (mut views, needed) = (Vec::from_iter(nodes.iter().map(|node| node.view)), spec.options.min_version());
         if needed > Version::MIN {
             views.retain(|view| !cluster.node(view.node).is_some_and(|node| self.is_older(node, needed)));
@@ -203,6 +204,18 @@ impl Gateway {
         }
         let (prefill, decode) = peers(&cluster, decision).ok_or(NoPlace::NoNodes)?;
         Ok(Chosen { advice: reads.advice(&cluster), route, prefill, decode, held_blocks, context_max, split })
+    }
+
+    /// A data-parallel group ends with any of its ranks. On another of them, the request would be blamed for a second death.
+    /// A trial that can convict it runs on a group's first rank, which tries one suspect at a time.
+    fn keep_suspect_apart(&self, cluster: &Cluster, request: &RequestState, nodes: &mut [Candidate]) {
+        for node in nodes.iter_mut().filter(|node| node.group.is_some() && request.deaths.needs_one_node()) {
+            let own = cluster.node(node.view.node).and_then(|listed| self.nodes.data_parallel(&listed.name, listed.epoch));
+            node.view.usable &= own.is_none_or(|own| own.rank == 0);
+        }
+        for lost in request.deaths.list.iter().filter_map(|death| self.nodes.data_parallel(&death.node.name, death.node.epoch)) {
+            nodes.iter_mut().filter(|node| node.group == Some(lost.group)).for_each(|node| node.view.usable = false);
+        }
     }
 
     /// Sends the assignment. Read the clock again for `leaves`: hashing takes time, and a link younger than its attempt counts as lost.
@@ -370,7 +383,7 @@ impl Gateway {
             nodes.push(Candidate::new(view));
             if let Some((node, look)) = nodes.last_mut().zip(look) {
                 node.tiers = look.tiers.map(|load| TierView::new(member.node, 0, look.seen.usable(), load.clone()));
-                node.report = look.role.filter(|_| is_elastic);
+                (node.report, node.group) = (look.role.filter(|_| is_elastic), look.group);
                 (node.work, node.work_age_us) = look.work.map_or((None, 0), |(work, age)| (Some(*work), age.as_micros() as u64));
             }
         });
@@ -379,6 +392,7 @@ impl Gateway {
         nodes.iter_mut().zip(views).for_each(|(node, view)| node.view = view);
         self.registry.add_unreported(now, &mut nodes, self.model.layout.block_bytes() as u64);
         let split = self.assign_roles(cluster.config(), &mut nodes);
+        route::groups::link(&mut nodes);
         (nodes, split)
     }
 

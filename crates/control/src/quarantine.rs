@@ -211,6 +211,9 @@ impl Gateway {
     pub(crate) fn may_place(&self, now: Instant, request: &mut RequestState) -> bool {
         let quarantine = &self.routing.quarantine;
         request.deaths.list.retain(|death| !self.is_excused(now, death));
+        for death in &mut request.deaths.list {
+            death.is_in_group |= self.nodes.data_parallel(&death.node.name, death.node.epoch).is_some();
+        }
         let is_concerned = !request.deaths.list.is_empty() || request.deaths.key.is_some() || request.is_untried();
         if !is_concerned || request.deaths.suspicion() != Suspicion::Strong && quarantine.is_empty() {
             return true;

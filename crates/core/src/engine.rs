@@ -1,6 +1,7 @@
 //! What an engine is asked and what it answers. `millrace-model` has the model engine, and the `checksum` one for tests.
 
 mod adapters;
+mod group;
 mod images;
 mod masks;
 mod released;
@@ -16,6 +17,7 @@ use crate::layout::{HeadPages, Windows};
 use crate::message::{Options, Ranks};
 use crate::speculate::Speculation;
 pub use adapters::{AdapterCache, AdapterJob, AdapterLoader};
+pub use group::{GroupState, RankGroup, RoundLoad};
 pub use images::{ImageEmbeddings, ImageEncoder, ImageJob, RowImages, RowSpan};
 pub use masks::{MaskJob, Masker, TokenMask};
 pub use released::{Row, RowResult, Sampled, Step, step_by_execute};
@@ -240,6 +242,16 @@ pub trait Engine: Send {
     /// How the model is split, for operators. `None` on one rank.
     fn ranks(&self) -> Option<Ranks> {
         None
+    }
+
+    /// `None` unless it is a rank of a data-parallel group.
+    fn group(&self) -> Option<Arc<dyn RankGroup>> {
+        None
+    }
+
+    /// Between steps: computes its experts for the round that other ranks [wait in](GroupState::is_awaited). An error is fatal.
+    fn join_round(&mut self) -> Result<(), EngineError> {
+        Ok(())
     }
 
     /// The GPU and its fast paths, for operators. `None` on CPUs.

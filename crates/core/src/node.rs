@@ -15,6 +15,7 @@ mod batching;
 mod compat;
 mod doubts;
 mod engine_health;
+mod group;
 mod head;
 mod io;
 mod leaving;
@@ -141,6 +142,8 @@ pub struct Node {
     /// The last that a reservation was given.
     generation: Generation,
     stopping: Option<Stopping>,
+    /// `None` unless it is a rank of a data-parallel group.
+    group: Option<group::Group>,
     effects: VecDeque<NodeOutput>,
 }
 
@@ -196,6 +199,8 @@ impl Node {
             NodeInput::Digested(blocks) => self.on_digested(blocks),
             NodeInput::StorageDone(medium, done) => self.on_storage_done(medium, done),
             NodeInput::EngineFailed => self.on_engine_failed(),
+            NodeInput::Group(state) => self.on_group(state),
+            NodeInput::RoundEnded => self.on_round_ended(),
             NodeInput::Stop => self.stop(),
             NodeInput::Turn => self.turn(),
         }
@@ -213,7 +218,7 @@ impl Node {
     pub fn deadline(&self) -> Time {
         let leaving = self.leaving.values().filter_map(|leaving| leaving.machine.deadline()).min();
         let arriving = self.arriving.values().filter_map(|arriving| arriving.machine.deadline()).min();
-        let stop = self.stopping.as_ref().map(|stopping| stopping.deadline(self.may_leave()));
+        let stop = self.stopping.filter(|_| !self.has_drained()).map(|stopping| stopping.deadline(self.may_leave()));
         let parts = [self.batch.deadline(), self.peers.doubts.deadline(), self.upkeep.deadline(self.now), self.tiers_deadline()];
         let all = [Some(self.uplinks.deadline()), leaving, arriving, stop, self.watchdog.deadline()].into_iter().chain(parts);
         let all = all.chain([self.reports.deadline()]);
@@ -359,6 +364,7 @@ impl Node {
         self.turn_tiers();
         self.turn_startup();
         self.begin_step();
+        self.join_round();
         self.look_on();
         self.drain_batch();
         let (now, batch, rates, counts) = (self.now, &self.batch, &self.rates, self.counts);
@@ -367,7 +373,8 @@ impl Node {
         self.report_role();
         self.report_work();
         self.note_freed();
-        if self.stopped() {
+        let has_stopped = self.stopped();
+        if self.may_exit(has_stopped) {
             self.uplinks.tell_all(&mut self.effects, |node, epoch| Message::Leave { node, epoch });
             self.effects.push_back(NodeOutput::Exit);
         }
@@ -398,7 +405,7 @@ impl Node {
         if self.stopping.is_none() {
             self.stopping = Some(Stopping { last: self.now.after(DRAIN_MAX_US), quiet: self.now });
             self.pass_on();
-            if !self.is_empty() || self.tiers.succession.is_under_way() {
+            if !self.is_empty() || self.tiers.succession.is_under_way() || self.group.is_some() {
                 self.uplinks.tell_all(&mut self.effects, |node, epoch| Message::Drain { node, epoch });
             }
         }

@@ -14,6 +14,7 @@ mod compat;
 pub mod correct;
 mod cost;
 pub mod deadline;
+pub mod groups;
 pub mod hot;
 pub mod order;
 pub mod policy;
@@ -110,13 +111,18 @@ pub struct Candidate {
     pub work: Option<Work>,
     /// The age of that report.
     pub work_age_us: u64,
+    /// Its data-parallel group, if it is a rank of one.
+    pub group: Option<u64>,
+    /// What a prompt there holds up on the other ranks of that group ([`groups::link`]).
+    pub other_ranks: groups::OtherRanks,
 }
 
 impl Candidate {
     /// A node without storage tiers.
     #[must_use]
     pub const fn new(view: NodeView) -> Self {
-        Self { view, tiers: None, reach: None, report: None, lends: false, work: None, work_age_us: 0 }
+        let other_ranks = groups::OtherRanks::NONE;
+        Self { view, tiers: None, reach: None, report: None, lends: false, work: None, work_age_us: 0, group: None, other_ranks }
     }
 
     /// Changes the node for a request that leaves `holder`: its KV is read there, whatever that node's state and role, and nowhere else.

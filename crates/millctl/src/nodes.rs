@@ -108,6 +108,9 @@ async fn show(name: &str, ask: &Ask) -> Result<()> {
         let mut status = line.ask(&json!({"q": "status"})).await?;
         find(&read(&status)?, name)?;
         let mut node = list(&status["nodes"]).iter().find(|node| node["name"] == name).cloned().unwrap_or_default();
+        if !node["data_parallel"].is_null() {
+            node["data_parallel"]["ranks"] = json!(group(&status["nodes"], &node));
+        }
         node["stale"] = status["stale"].take();
         Ok(node)
     };
@@ -123,12 +126,17 @@ async fn set(named: &Named, state: &str, wait: Option<Wait>) -> Result<()> {
 }
 
 async fn set_on(line: &mut Line, Named { name, change }: &Named, state: &str, wait: Option<Wait>) -> Result<Option<Value>> {
-    let status: Status = line.get(&json!({"q": "status"})).await?;
-    find(&status, name)?;
+    let status = line.ask(&json!({"q": "status"})).await?;
+    find(&read(&status)?, name)?;
     if change.dry_run {
         return Ok(None);
     }
     line.ask(&json!({"q": "set_state", "node": name, "state": state})).await?;
+    let own = list(&status["nodes"]).iter().filter(|node| node["name"] == *name);
+    let others = own.flat_map(|node| list(&node["data_parallel"]["nodes"])).map(text).filter(|other| other != name);
+    for (other, wait) in others.collect::<Vec<_>>().into_iter().filter_map(|other| Some((other, wait?))) {
+        drained(line, &other, wait).await?;
+    }
     let node = match wait {
         Some(wait) => drained(line, name, wait).await?,
         None => find(&line.get(&json!({"q": "status"})).await?, name)?.clone(),
@@ -235,11 +243,38 @@ fn mib(bytes: &Value) -> u64 {
     bytes.as_u64().unwrap_or(0) >> 20
 }
 
+/// Those of `nodes` that are in the data-parallel group of `node`, by rank.
+pub(crate) fn group<'a>(nodes: &'a Value, node: &Value) -> Vec<&'a Value> {
+    list(&node["data_parallel"]["nodes"])
+        .iter()
+        .filter_map(|name| list(nodes).iter().find(|other| other["name"] == *name))
+        .collect()
+}
+
+/// The columns of a data-parallel group's ranks.
+const GROUP: &[Column] = &[
+    column("RANK", "data_parallel.rank"),
+    column("NODE", "name"),
+    column("WEIGHTS MIB", "data_parallel.weight_bytes").by(|bytes| cell(mib(bytes))),
+    column("EXPERTS MIB", "data_parallel.expert_bytes").by(|bytes| cell(mib(bytes))),
+    column("RUNNING", "running"),
+    column("WAITING", "waiting"),
+    column("QUEUED TOKENS", "queued_tokens"),
+    column("IN USE", "blocks.in_use"),
+    column("BLOCKS", "blocks.total"),
+];
+
 /// How a node is split, such as `8 ranks (tensor parallel 4, 2 pipeline stages) on 2 hosts`. `None` for one rank.
 pub(super) fn ranks(node: &Value) -> Option<String> {
     let size = |field: &str| node["ranks"][field].as_u64();
     let (tensor, stages, hosts) = (size("tensor_parallel_size")?, size("pipeline_parallel_size")?, size("hosts")?);
+    let data = &node["data_parallel"];
+    let place = (!data.is_null()).then(|| format!("data-parallel rank {} of {}", data["rank"], data["size"]));
+    if tensor.saturating_mul(stages) == 1 && place.is_some() {
+        return place;
+    }
     let parts = [
+        place,
         (tensor > 1).then(|| format!("tensor parallel {tensor}")),
         (node["ranks"]["expert_parallel"] == true).then(|| "expert parallel".to_owned()),
         (stages > 1).then(|| format!("{stages} pipeline stages")),
@@ -257,7 +292,7 @@ fn shown(node: &Value) -> Page {
     let by = node["requests_by"].as_object().into_iter().flatten().map(|(gateway, count)| format!("{gateway} {count}"));
     let heard = node["last_heard_ms"].as_u64().map_or("never".into(), |ms| format!("{ms} ms ago"));
     let usable = if node["usable"] == true { "yes" } else { "no" };
-    Page::new()
+    let page = Page::new()
         .cells([cell(format_args!("{} {}", of("kind"), of("name"))), state(&node["state"])])
         .line(format_args!("number {}   epoch {}   pid {}   address {}", of("id"), of("epoch"), of("pid"), of("address")))
         .line(format_args!("model {}   {}", text(&node["model"]["name"]), text(&node["model"]["fingerprint"])))
@@ -272,7 +307,13 @@ fn shown(node: &Value) -> Page {
         ))
         .line(format_args!("blocks   {pool}"))
         .line(format_args!("cached {} blocks in the index", blocks("cached")))
-        .named("node", "name", [node])
+        .named("node", "name", [node]);
+    let data = &node["data_parallel"];
+    if data.is_null() {
+        return page;
+    }
+    let imbalance = data["expert_imbalance"].as_f64().map_or("not measured yet".into(), |ratio| format!("{ratio:.2}"));
+    page.line(format_args!("expert imbalance {imbalance}")).table(GROUP, list(&data["ranks"]))
 }
 
 /// What a change has made of a node.

@@ -58,7 +58,8 @@ impl ComputeArgs {
     /// The GPU's default step. `None` on a CPU, and in a rank that another started, which is told the node's.
     #[must_use]
     pub fn default_step(&self) -> Option<StepSize> {
-        match self.flags.device.into() {
+        let (first, topology) = (self.flags.device.into(), Topology::new(self.flags.parallel, &self.hosts));
+        match topology.map_or(first, |topology| topology.device(first, 0)) {
             DeviceChoice::Cuda(ordinal) if child_rank().is_none() => crate::device::default_step(ordinal),
             _ => None,
         }
@@ -97,7 +98,7 @@ impl ComputeArgs {
         let EngineFlags { libtorch_above, batch_invariant, weights, kv_dtype, libtorch_decoder, ref fast_paths, .. } = self.flags;
         let device = self.flags.device.into();
         let topology = Topology::new(self.flags.parallel, &self.hosts);
-        let threads = (threads / topology.as_ref().map_or(1, Topology::ranks_per_host)).max(1);
+        let threads = (threads / topology.as_ref().map_or(1, |own| own.ranks_per_host() * own.nodes_per_host())).max(1);
         // Ranks would measure while they compete for processors, and each would count all free memory as its own.
         let switch = if topology.is_some() && libtorch_above == Switch::Measured { Switch::Never } else { libtorch_above };
         let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype: kv_dtype.map(KvCacheDtype::in_layout) };

@@ -3,6 +3,7 @@
 //! Operations are fused and layer-sized. With a general tensor type the CPU could not fuse norm, matmul, SwiGLU and residual.
 
 mod collective;
+pub(crate) mod exchange;
 mod graph_mode;
 mod images;
 mod launcher;
@@ -20,6 +21,7 @@ use millrace_kernels::Team;
 use tch::{Device, Kind, Tensor};
 
 pub(crate) use self::collective::Collective;
+use self::exchange::{GraphOffer, GraphSize};
 pub(crate) use self::graph_mode::GraphMode;
 pub(crate) use self::launcher::{Launcher, Tokens};
 pub(crate) use self::row::{Row, Sample};
@@ -156,6 +158,9 @@ pub(crate) trait Backend: Send + Sized + 'static {
     /// As [`Self::mlp_add`], with routing, the routed experts and the shared one.
     fn moe_add(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, moe: &Moe<Self>) -> Result<(), ModelError>;
 
+    /// Outside a pass: the part of [`Self::moe_add`] that the tokens of other data-parallel ranks need.
+    fn serve_experts(&mut self, moe: &Moe<Self>) -> Result<(), ModelError>;
+
     /// `hidden += output_norm(output(activation(gate(input_norm(hidden))) * input))`. Nothing is summed over ranks.
     fn layer_input_add(&mut self, pass: &mut Self::Pass<'_>, input: &LayerInput<Self>) -> Result<(), ModelError>;
 
@@ -202,6 +207,14 @@ pub(crate) trait Backend: Send + Sized + 'static {
     fn decide_graph(&mut self, _rows: &[Row]) -> GraphMode {
         GraphMode::Eager
     }
+
+    /// On a data-parallel rank: how a graph could compute these rows, of which there may be none.
+    fn offer_graph(&self, _rows: &[Row], _model: &Model<Self>) -> Option<GraphOffer> {
+        None
+    }
+
+    /// On a data-parallel rank: the size that passes are padded to from now on, if any.
+    fn set_graph_size(&mut self, _size: Option<GraphSize>) {}
 
     /// Applies to the next pass, which would otherwise decide for itself.
     fn set_graph_mode(&mut self, _mode: GraphMode) {}

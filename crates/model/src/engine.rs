@@ -1,6 +1,7 @@
 //! The engine: checks a step, has the decoder compute it, and samples the tokens.
 
 mod confirm;
+mod group;
 mod head;
 mod launch;
 mod passes;
@@ -14,8 +15,8 @@ use millrace_checkpoint::spec::PageMap;
 use millrace_checkpoint::{Checkpoint, CheckpointError, Extras, ModelConfig, ModelSpec};
 use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_core::engine::{
-    AdapterCache, AdapterLoader, Engine, EngineError, FailureHandler, HeadKv, ImageEncoder, Masker, OnLayer, RowOptions, RowOutput,
-    RowResult, Sampled, Step, StepInput, StepOutput, StepRow, step_by_execute,
+    AdapterCache, AdapterLoader, Engine, EngineError, FailureHandler, HeadKv, ImageEncoder, Masker, OnLayer, RankGroup, RowOptions,
+    RowOutput, RowResult, Sampled, Step, StepInput, StepOutput, StepRow, step_by_execute,
 };
 use millrace_core::layout::{KvCacheDtype, KvLayout, Windows};
 use millrace_core::message::{Adapter, GpuDetails, Ranks};
@@ -273,6 +274,7 @@ impl ModelEngine {
         if rows.is_empty() {
             return Ok(Output::default());
         }
+        self.await_turn(rows)?;
         self.decoder.forward(rows, state, on_layer)
     }
 
@@ -489,6 +491,14 @@ impl Engine for ModelEngine {
 
     fn ranks(&self) -> Option<Ranks> {
         self.decoder.ranks()
+    }
+
+    fn group(&self) -> Option<Arc<dyn RankGroup>> {
+        if let Passes::Ranks(leader) = &self.decoder { leader.group() } else { None }
+    }
+
+    fn join_round(&mut self) -> Result<(), EngineError> {
+        if self.is_awaited() { self.idle_round().map(drop) } else { Ok(()) }
     }
 
     fn gpu(&self) -> Option<GpuDetails> {

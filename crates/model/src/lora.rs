@@ -23,8 +23,8 @@ use crate::backend::Row;
 pub(crate) struct LoraArgs(pub(crate) LoraFlags);
 
 impl LoraArgs {
-    /// Reads and checks the adapters of `--lora-modules`. Their weights are loaded later, on demand.
-    pub(crate) fn declared(&self, checkpoint: &Checkpoint) -> Result<Vec<Adapter>, ModelError> {
+    /// Reads and checks the adapters of `--lora-modules`. Their weights are loaded later, on demand. `spec` is any rank's.
+    pub(crate) fn declared(&self, checkpoint: &Checkpoint, spec: &ModelSpec) -> Result<Vec<Adapter>, ModelError> {
         let mut declared: Vec<Adapter> = Vec::new();
         for LoraModule { name, path, .. } in &self.0.lora_modules {
             let refuse = |reason: String| CheckpointError::NotAnAdapter { name: name.clone(), reason };
@@ -32,7 +32,7 @@ impl LoraArgs {
                 return Err(refuse("--lora-modules has this name twice".into()).into());
             }
             let files = open(path, self.0.max_lora_rank.into()).map_err(refuse)?;
-            files.check(&checkpoint.lora_base(&checkpoint.spec())).map_err(|error| refuse(error.to_string()))?;
+            files.check(&checkpoint.lora_base(spec)).map_err(|error| refuse(error.to_string()))?;
             declared.push(files.named(name));
         }
         Ok(declared)

@@ -126,7 +126,8 @@ impl Request<'_> {
         if child_rank().is_some() {
             return Err(PoolError::Ranks("this program was started as a rank, but does not call ComputeArgs::follow".into()));
         }
-        let device = self.device(self.placement.device)?;
+        let first = self.placement.device;
+        let device = self.device(self.topology.as_ref().map_or(first, |topology| topology.device(first, 0)))?;
         let checkpoint = self.checkpoint(self.model.path)?;
         self.check_ranks(&checkpoint)?;
         let schedules_async = self.async_scheduling.unwrap_or(self.has_device_pool());
@@ -134,7 +135,7 @@ impl Request<'_> {
             EngineKind::Model { speculative, .. } => {
                 let has_draft_model = speculative.method == SpeculativeMethod::DraftModel && speculative.tokens_max > 0;
                 let draft_model = speculative.model.as_deref().filter(|_| has_draft_model);
-                let declared = self.lora.declared(&checkpoint)?;
+                let declared = self.lora.declared(&checkpoint, &sizing::rank_specs(self, &checkpoint)?[0])?;
                 let (mut engine, draft_model) = self.load(&checkpoint, device, draft_model)?;
                 engine.speculate(speculative, draft_model);
                 if let Some((.., steps)) = self.placement.sizing.filter(|_| speculative.policy.is_fixed && self.has_device_pool()) {
@@ -196,6 +197,10 @@ impl Request<'_> {
             return Err(PoolError::Ranks("--checksum-engine runs on one rank only".into()));
         }
         topology.check().map_err(PoolError::Ranks)?;
+        // A collective adds three or more parts in an order that depends on their place in the batch.
+        if self.compute.batch_invariant && topology.parallel.data > 2 {
+            return Err(PoolError::Ranks("--batch-invariant allows a --data-parallel-size of at most 2".into()));
+        }
         Ok(checkpoint.spec().check_parallel(topology.parallel)?)
     }
 
@@ -270,6 +275,7 @@ impl Request<'_> {
         if let Some((_, _, steps)) = self.placement.sizing.filter(|_| self.has_device_pool()) {
             warm_up(&mut engine, steps, pools.device, spec.max_positions).map_err(PoolError::WarmUp)?;
         }
+        engine.await_group().map_err(|error| PoolError::Ranks(error.0))?;
         Ok((engine, draft_model))
     }
 

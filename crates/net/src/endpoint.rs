@@ -338,7 +338,8 @@ impl Endpoint {
         let addr = target.addr;
         let connecting = self.port.dial(addr).map_err(|e| ConnectError::Handshake { addr, reason: e.to_string() })?;
         let connection = self.prove(addr, connecting).await?;
-        let name = target.name.as_ref().filter(|_| !connection.peer.is_shared()).unwrap_or(&connection.peer.name);
+        let name = target.name.as_deref().map(crate::pki::certified_name);
+        let name = name.filter(|_| !connection.peer.is_shared()).unwrap_or(&connection.peer.name);
         expect(&connection, "role", connection.peer.role.as_str(), target.role.as_str())?;
         expect(&connection, "name", &connection.peer.name, name)?;
         Ok(connection)

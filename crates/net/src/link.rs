@@ -125,9 +125,10 @@ fn judge(ours: &Hello, theirs: &Hello, peer: &PeerIdentity) -> Result<(), String
     if theirs.cluster != ours.cluster {
         return Err(format!("cluster: yours is {:?}, ours is {:?}", theirs.cluster, ours.cluster));
     }
-    if peer.is_shared() {
-        checked_name(&theirs.name).map_err(|error| error.to_string())?;
-    } else if theirs.name != peer.name {
+    if peer.claimed(&theirs.name).name != theirs.name || theirs.name == crate::pki::ANY_NAME {
+        if peer.is_shared() {
+            checked_name(&theirs.name).map_err(|error| error.to_string())?;
+        }
         return Err(format!("name: you say {:?}, your certificate says {:?}", theirs.name, peer.name));
     }
     let (Some(our_model), Some(their_model)) = (&ours.model, &theirs.model) else { return Ok(()) };

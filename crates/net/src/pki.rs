@@ -10,6 +10,8 @@
 pub mod enroll;
 mod folder;
 
+mod ranks;
+
 use std::fmt;
 use std::fs;
 use std::io::{self, Write};
@@ -33,6 +35,8 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 pub use self::folder::has_certificate;
 use self::folder::{CA_CERT, KEY_TYPES, LEAF_CERT, LEAF_KEY, Paths};
+
+pub use self::ranks::{certified_name, rank_name};
 
 /// The [`PeerIdentity::name`] of a role certificate. No process can have this name.
 pub const ANY_NAME: &str = "*";
@@ -162,8 +166,14 @@ impl PeerIdentity {
     }
 
     /// The identity of a holder that calls itself `name`. Only a role certificate lets it choose, and only a valid name.
+    /// A node may add its [data-parallel rank](rank_name).
     pub(crate) fn claimed(&self, name: &str) -> Self {
-        if self.is_shared() && is_name(name) { Self { name: name.to_owned(), ..self.clone() } } else { self.clone() }
+        let own = if matches!(self.role, Role::Prefill | Role::Decode) { certified_name(name) } else { name };
+        if is_name(own) && (self.is_shared() || own == self.name) {
+            Self { name: name.to_owned(), ..self.clone() }
+        } else {
+            self.clone()
+        }
     }
 }
 
@@ -360,7 +370,8 @@ impl Identity {
     /// # Errors
     /// [`PkiError::Name`].
     pub fn named(self, name: &str) -> Result<Self, PkiError> {
-        Ok(Self { me: self.me.claimed(checked_name(name)?), ..self })
+        checked_name(certified_name(name))?;
+        Ok(Self { me: self.me.claimed(name), ..self })
     }
 
     /// Checks the chain as a TLS client's and as a server's. Operators are never dialed.

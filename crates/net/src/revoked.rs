@@ -26,8 +26,9 @@ struct List {
 
 impl List {
     fn refusal(&self, peer: &PeerIdentity) -> Option<String> {
-        let is_revoked = matches!(peer.role, Role::Prefill | Role::Decode) && self.names.contains(&peer.name);
-        is_revoked.then(|| format!("the certificate of {} is revoked", peer.name))
+        let name = crate::pki::certified_name(&peer.name);
+        let is_revoked = matches!(peer.role, Role::Prefill | Role::Decode) && self.names.contains(name);
+        is_revoked.then(|| format!("the certificate of {name} is revoked"))
     }
 
     fn parse(json: &str) -> Option<Self> {

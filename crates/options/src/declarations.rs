@@ -30,6 +30,19 @@ pub struct NodeCommandLine {
     pub hosts: HostFlags,
 }
 
+impl NodeCommandLine {
+    /// The flags of this process, which differ from those that were typed if it is a data-parallel rank. Exits on a usage error.
+    #[must_use]
+    pub fn of_process(mut self) -> Self {
+        let rank = crate::DataRank::of(&self.engine.parallel, self.hosts.node_rank.into(), self.hosts.nnodes.into());
+        if let Some(Err(reason)) = rank.map(|rank| rank.apply(&mut self.node.0, &mut self.hosts)) {
+            clap::Error::raw(clap::error::ErrorKind::ValueValidation, reason + "\n").exit();
+        }
+        self.engine.parallel.data_rank = rank;
+        self
+    }
+}
+
 /// The flags of [`NodeCommandLine`].
 pub fn declarations() -> impl Iterator<Item = &'static Arg> {
     NODE.get_arguments()

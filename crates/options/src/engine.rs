@@ -108,13 +108,19 @@ pub struct ParallelFlags {
     #[arg(long, env = "MILLRACE_PIPELINE_PARALLEL_SIZE", default_value_t = 1, value_name = "N")]
     #[arg(value_parser = value_parser!(u8).range(1..=16))]
     pub pipeline_parallel_size: u8,
-    /// Give each tensor-parallel rank whole experts instead of a slice of every expert
+    /// With --enable-expert-parallel: run this many data-parallel ranks that share the experts, each a node with its own sequences and KV
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u8).range(1..=64))]
+    pub data_parallel_size: u8,
+    /// Give each rank whole experts instead of a slice of every expert
     #[arg(long, env = "MILLRACE_ENABLE_EXPERT_PARALLEL")]
     pub enable_expert_parallel: bool,
     /// End the node when one of its ranks has been silent for this long
     #[arg(long, env = "MILLRACE_RANK_TIMEOUT", default_value_t = 5, value_name = "SECONDS")]
     #[arg(value_parser = value_parser!(u16).range(1..=3600))]
     pub rank_timeout: u16,
+    /// Set by [`crate::NodeCommandLine::of_process`].
+    #[arg(skip)]
+    pub data_rank: Option<crate::DataRank>,
 }
 
 /// The flags of LoRA adapters.

@@ -8,6 +8,7 @@
 //!
 //! To add a flag, add a field to one of the groups here, and read it in the node.
 
+mod data_rank;
 mod declarations;
 pub mod defaults;
 mod engine;
@@ -19,6 +20,7 @@ mod speculative;
 mod step;
 mod tiers;
 
+pub use self::data_rank::DataRank;
 pub use self::declarations::{FromNode, NodeCommandLine, Shared, declarations};
 pub use self::engine::{DRAFT_TOKENS_MAX, Device, EngineFlags, FastPath, FastPathFlags, LoraFlags, ParallelFlags, Switch, Weights};
 pub use self::hosts::HostFlags;

@@ -34,8 +34,8 @@ impl Engine {
     pub fn new(setup: &Setup, host: &Host) -> Self {
         let parallel = host.pool.parallel;
         Self {
-            shape: Shape::new(&setup.model, parallel.tensor),
-            head: setup.draft_head(parallel.tensor),
+            shape: setup.shape(parallel),
+            head: setup.draft_head(parallel),
             stages: parallel.pipeline as u64,
             first_free: Time(0),
             last_free: Time(0),
@@ -44,10 +44,9 @@ impl Engine {
         }
     }
 
-    /// Takes a step, and returns when it begins and ends.
-    pub fn submit(&mut self, now: Time, step: &StepInput, setup: &Setup, stats: &mut NodeStats) -> (Time, Time) {
-        let (work, mut output, vocab_size) =
-            (self.work(&step.rows, stats), StepOutput::for_step(step), setup.model.spec.vocab_size);
+    /// Takes a step that computes `work`, and returns when it begins and ends.
+    pub fn submit(&mut self, now: Time, (step, work): (&StepInput, Work), setup: &Setup, stats: &mut NodeStats) -> (Time, Time) {
+        let (mut output, vocab_size) = (StepOutput::for_step(step), setup.model.spec.vocab_size);
         for (row, result) in step.rows.iter().zip(&mut output.rows) {
             result.token = row.sample.as_ref().map(|sampling| SampledToken::new(token_at(sampling, row.end(), vocab_size), 0.0));
         }
@@ -67,7 +66,7 @@ impl Engine {
     }
 
     /// A sequence's rows after its first are its draft.
-    fn work(&self, rows: &[StepRow], stats: &mut NodeStats) -> Work {
+    pub fn work(&self, rows: &[StepRow], stats: &mut NodeStats) -> Work {
         let (mut work, mut previous) = (Work::default(), None);
         for row in rows {
             if previous.replace(row.attempt) == Some(row.attempt) {
@@ -100,7 +99,7 @@ const ABSENT: (u32, u32) = (u32::MAX, u32::MAX);
 impl DeviceCache {
     fn new(setup: &Setup, host: &Host) -> Self {
         let (layout, head) = (setup.model.layout, host.blocks.host);
-        let bytes_per_us = setup.device.datasheet.host_gb_per_s * 1e3 * host.pool.parallel.world() as f64;
+        let bytes_per_us = setup.device.datasheet.host_gb_per_s * 1e3 * host.pool.parallel.node_ranks() as f64;
         let mut ring = vec![ABSENT; head as usize];
         ring.push((head, head));
         let (block_tokens, upload_block_us) = (layout.block_tokens.into(), layout.block_bytes() as f64 / bytes_per_us);

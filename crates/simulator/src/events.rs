@@ -29,6 +29,8 @@ pub(crate) enum NodeEvent {
     /// The oldest step has computed the layers before this one.
     Layers(u16),
     Stepped,
+    /// The host's data-parallel group begins its next round.
+    Round,
     Storage(Medium, Box<Job>),
 }
 

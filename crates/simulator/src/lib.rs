@@ -9,6 +9,7 @@ mod coordinator;
 mod drafts;
 mod engine;
 mod events;
+mod group;
 mod network;
 mod node;
 mod setup;
@@ -102,7 +103,8 @@ impl Simulator {
         for (role, pool) in [(Role::Prefill, &setup.prefill), (Role::Decode, &setup.decode)] {
             if pool.replicas > 0 {
                 let blocks = setup.blocks(pool)?;
-                hosts.extend((1..=pool.replicas).map(|number| Host::new(role, number, *pool, blocks)));
+                let ranks = (1..=pool.replicas).flat_map(|number| (0..pool.parallel.data).map(move |rank| (number, rank)));
+                hosts.extend(ranks.map(|place| Host::new(role, place, *pool, blocks)));
             }
         }
         setup.check_size(&hosts)?;
@@ -165,21 +167,25 @@ impl Simulator {
         }
     }
 
-    /// Applies a fault to the node of this name. False if there is none.
+    /// Applies a fault to the node of this name, or to its data-parallel group. False if there is none.
     pub fn inject(&mut self, node: &str, fault: Fault) -> bool {
         let Some(host) = self.hosts.iter().position(|host| host.stats.name == node) else { return false };
+        self.group(host).for_each(|host| self.inject_into(host, fault));
+        true
+    }
+
+    fn inject_into(&mut self, host: usize, fault: Fault) {
         match fault {
             Fault::Kill => self.kill(host),
             Fault::Terminate => self.feed(host, NodeInput::Stop),
             Fault::Start => self.start(host),
             Fault::SetState(state) => {
-                let node = self.gateway().cluster.read().node_named(node).map(|node| node.node);
+                let node = self.gateway().cluster.read().node_named(&self.hosts[host].stats.name).map(|node| node.node);
                 if let Some(node) = node {
                     self.coordinators[0].machine.commit(&Entry::Command(Command::SetState { node, state }));
                 }
             }
         }
-        true
     }
 
     /// The first coordinator's rules and the applied state.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::engine::StepInput;
+use millrace_core::engine::{RoundLoad, StepInput};
 use millrace_core::ids::{AttemptId, Generation, ReplicaId, Time};
 use millrace_core::message::{Join, Role};
 use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, NodeSetup};
@@ -11,6 +11,7 @@ use millrace_core::version::Version;
 
 use crate::engine::Engine;
 use crate::events::{Event, NodeEvent, ProcessId};
+use crate::group::Member;
 use crate::network::End;
 use crate::setup::Blocks;
 use crate::storage::Storage;
@@ -25,6 +26,8 @@ const NO_TIMER: Time = Time(u64::MAX);
 pub(crate) struct Host {
     pub role: Role,
     pub pool: Pool,
+    /// In its data-parallel group.
+    pub rank: usize,
     pub blocks: Blocks,
     pub life: u32,
     pub process: Option<Box<Process>>,
@@ -35,15 +38,17 @@ pub(crate) struct Process {
     pub machine: Node,
     pub gates: BTreeMap<AttemptId, (LinkNo, Gate)>,
     pub storage: Storage,
-    engine: Engine,
+    pub engine: Engine,
+    pub member: Member,
     timer: Time,
     is_due: bool,
 }
 
 impl Host {
-    pub fn new(role: Role, number: u32, pool: Pool, blocks: Blocks) -> Self {
-        let stats = NodeStats { name: format!("{}-{number}", role.as_str()), ..NodeStats::default() };
-        Self { role, pool, blocks, life: 0, process: None, stats }
+    pub fn new(role: Role, (number, rank): (u32, usize), pool: Pool, blocks: Blocks) -> Self {
+        let suffix = if rank > 0 { format!(":dp{rank}") } else { String::new() };
+        let stats = NodeStats { name: format!("{}-{number}{suffix}", role.as_str()), ..NodeStats::default() };
+        Self { role, pool, rank, blocks, life: 0, process: None, stats }
     }
 }
 
@@ -86,14 +91,17 @@ impl Simulator {
         }
         setup.pipeline_depth = host.pool.parallel.pipeline;
         let (machine, gates, storage) = (Node::from_setup(setup), BTreeMap::new(), Storage::default());
-        host.process = Some(Box::new(Process { machine, gates, storage, engine, timer: NO_TIMER, is_due: false }));
+        host.process =
+            Some(Box::new(Process { machine, gates, storage, engine, member: Member::default(), timer: NO_TIMER, is_due: false }));
         // Real nodes do not start together, so their heartbeats are spread.
         let linked = self.now.after(millrace_core::sampling::mix(index as u64) % 200_000);
         for at in 0..self.coordinators.len() {
             let link = self.network.connect(End::Node(index), End::Coordinator(at));
             self.coordinate(at, |machine, now| machine.connect(now, link, &join, Version::MAX));
             self.schedule(linked, index, NodeEvent::Input(Box::new(NodeInput::UplinkUp(ReplicaId(at as u64 + 1), link))));
+            self.report_group(index, link);
         }
+        self.tell_group(index, RoundLoad::default());
     }
 
     pub(crate) fn kill(&mut self, host: usize) {
@@ -138,6 +146,7 @@ impl Simulator {
             NodeEvent::Input(input) => self.feed(host, *input),
             NodeEvent::Layers(end) => self.report_layers(host, end),
             NodeEvent::Stepped => self.finish_step(host),
+            NodeEvent::Round => self.begin_round(host),
             NodeEvent::Storage(medium, job) => self.finish_job(host, medium, *job),
         }
     }
@@ -146,7 +155,8 @@ impl Simulator {
         let Some(process) = &mut self.hosts[host].process else { return };
         match output {
             NodeOutput::Send(link, frame) => self.send(link, End::Node(host), frame),
-            NodeOutput::Step(step) => self.begin_step(host, &step),
+            NodeOutput::Step(step) => self.on_step(host, step),
+            NodeOutput::Drained => self.on_drained(host),
             NodeOutput::Dial(source) => self.dial(host, &source.peer.name),
             NodeOutput::Close(link, _) => self.close(link),
             NodeOutput::Span(job) => self.queue_span(host, job),
@@ -169,9 +179,19 @@ impl Simulator {
         }
     }
 
-    fn begin_step(&mut self, host: usize, step: &StepInput) {
+    fn on_step(&mut self, host: usize, step: StepInput) {
         let Host { process: Some(process), stats, pool, .. } = &mut self.hosts[host] else { return };
-        let (begins, ends) = process.engine.submit(self.now, step, &self.setup, stats);
+        let work = process.engine.work(&step.rows, stats);
+        if pool.parallel.data > 1 {
+            return self.await_round(host, step, work);
+        }
+        let times = process.engine.submit(self.now, (&step, work), &self.setup, stats);
+        self.schedule_step(host, &step, times);
+    }
+
+    /// The reports of a step that the engine has taken.
+    pub(crate) fn schedule_step(&mut self, host: usize, step: &StepInput, (begins, ends): (Time, Time)) {
+        let Host { process: Some(process), pool, .. } = &mut self.hosts[host] else { return };
         let sends = step.rows.iter().any(|row| process.machine.is_leaving(row.attempt));
         let layers = self.setup.model.layout.layers;
         if !sends {

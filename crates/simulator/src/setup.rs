@@ -27,7 +27,7 @@ pub struct SetupError(pub(crate) String);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Pool {
-    /// How many.
+    /// How many. A data-parallel group counts as one.
     pub replicas: u32,
     /// The ranks of each.
     pub parallel: Parallel,
@@ -40,6 +40,12 @@ impl Pool {
     #[must_use]
     pub const fn new(replicas: u32, parallel: Parallel, step_tokens: u32) -> Self {
         Self { replicas, parallel, step_tokens }
+    }
+
+    /// Its nodes as the cluster lists them: one for each data-parallel rank.
+    #[must_use]
+    pub const fn nodes(&self) -> u32 {
+        self.replicas * self.parallel.data as u32
     }
 
     /// GPUs of all its nodes.
@@ -164,15 +170,20 @@ impl Setup {
         bytes + self.drafts.as_ref().map_or(0, |_| bytes / u64::from(self.model.layout.layers))
     }
 
-    pub(crate) fn draft_head(&self, tensor: usize) -> Option<DraftHead> {
-        self.drafts.as_ref().map(|drafts| DraftHead::new(&Shape::new(&self.model, tensor), drafts.vocab_size))
+    pub(crate) fn shape(&self, parallel: Parallel) -> Shape {
+        Shape::new(&self.model, parallel.tensor).with_data(parallel.data)
+    }
+
+    pub(crate) fn draft_head(&self, parallel: Parallel) -> Option<DraftHead> {
+        self.drafts.as_ref().map(|drafts| DraftHead::new(&self.shape(parallel), drafts.vocab_size))
     }
 
     pub(crate) fn blocks(&self, pool: &Pool) -> Result<Blocks, SetupError> {
         let step = GpuStep::new(pool.step_tokens, self.sequences_max);
         let fitting = self.model.device_blocks(pool.parallel, step, &self.device.datasheet, self.gpu_memory_utilization);
         let fitting = fitting.map_err(|error| SetupError(error.to_string()))?;
-        let head_blocks = self.draft_head(1).map_or(0, |head| head.weight_bytes()) / self.model.layout.block_bytes() as u64;
+        let head_blocks = self.draft_head(Parallel::SINGLE.with_data(pool.parallel.data)).map_or(0, |head| head.weight_bytes())
+            / self.model.layout.block_bytes() as u64;
         let (layers, fitting) = (u64::from(self.model.layout.layers), fitting.saturating_sub(head_blocks));
         let device = self.device_blocks.map_or(fitting * layers / self.with_head_kv(layers), u64::from);
         if device < GpuNeeds::BLOCKS_MIN {

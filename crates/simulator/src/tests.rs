@@ -1,5 +1,7 @@
 //! Whole clusters with a few requests, whose times follow from the timing model and the bandwidths.
 
+mod groups;
+
 use std::collections::BTreeMap;
 
 use millrace_control::types::{DEFAULT_TENANT, RequestSpec, RequestStats};

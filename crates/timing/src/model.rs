@@ -112,7 +112,8 @@ impl Model {
         let share_bytes = (gpu.memory_gib * utilization * f64::from(1 << 30)) as u64;
         let mut blocks = u64::MAX;
         self.spec.check_parallel(parallel).map_err(|error| TimingError(error.to_string()))?;
-        for rank in parallel.ranks() {
+        // The last data-parallel rank has the most experts.
+        for rank in parallel.ranks_of(parallel.data - 1) {
             let spec = self.spec.for_rank(rank).map_err(|error| TimingError(error.to_string()))?;
             let layout = KvShard::new(&spec, self.layout).layout();
             let mut needs = GpuNeeds::of(&spec, layout, step, true);

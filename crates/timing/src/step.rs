@@ -1,4 +1,6 @@
 //! The time of one step: a roofline for the matmuls, attention by its FLOPs or its bytes, and the all-reduces of tensor parallelism.
+//!
+//! The exchange between data-parallel ranks is unmeasured: it takes the coefficients that were fitted to those all-reduces.
 
 mod draft;
 
@@ -17,6 +19,9 @@ const REREAD_CONTEXT_TOKENS: f64 = 2500.0;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shape {
     ranks: f64,
+    /// The data-parallel ranks that share the routed experts, and the layers that have such experts.
+    data_ranks: f64,
+    expert_layers: f64,
     fp8: bool,
     kv8: bool,
     layers: f64,
@@ -55,6 +60,8 @@ pub struct Work {
     decode_bytes: f64,
     draft_tokens: f64,
     samples: f64,
+    /// Of all data-parallel ranks, and whether they differ between the ranks. `None`: all ranks have as many as this one.
+    round_tokens: Option<(f64, bool)>,
 }
 
 impl Work {
@@ -78,6 +85,14 @@ impl Work {
         self.samples += sequences;
     }
 
+    /// Makes the work of each data-parallel rank a part of one round.
+    pub fn join(ranks: &mut [Self]) {
+        let (tokens, is_uneven) = (ranks.iter().map(Self::tokens).sum(), ranks.iter().any(|rank| rank.prompt_tokens > 0.0));
+        // Decode steps are padded to one graph.
+        let padded = ranks.len() as f64 * ranks.iter().map(Self::tokens).fold(0.0, f64::max);
+        ranks.iter_mut().for_each(|rank| rank.round_tokens = Some((if is_uneven { tokens } else { padded }, is_uneven)));
+    }
+
     fn tokens(&self) -> f64 {
         self.prompt_tokens + self.decodes + self.draft_tokens
     }
@@ -90,6 +105,8 @@ impl Shape {
         let (spec, layout, ranks) = (&model.spec, model.layout, tensor.max(1) as f64);
         let mut shape = Self {
             ranks,
+            data_ranks: 1.0,
+            expert_layers: 0.0,
             fp8: model.weights == Precision::Fp8,
             kv8: matches!(layout.cache_dtype(), KvCacheDtype::Fp8 | KvCacheDtype::Plain(KvDtype::Int8)),
             layers: 0.0,
@@ -111,6 +128,13 @@ impl Shape {
         shape
     }
 
+    /// The same as one of `data` data-parallel ranks that share the routed experts.
+    #[must_use]
+    pub fn with_data(self, data: usize) -> Self {
+        let data_ranks = data.max(1) as f64;
+        Self { data_ranks, expert_parameters: self.expert_parameters * self.data_ranks / data_ranks, ..self }
+    }
+
     fn add_layer(&mut self, layer: &Layer) {
         let mut parameters = layer.weights().into_iter().map(|weight| weight.elements()).sum::<usize>() as f64;
         if let Mlp::Moe(moe) = &layer.mlp {
@@ -122,6 +146,7 @@ impl Shape {
             .sum::<usize>() as f64;
             parameters -= routed;
             self.expert_parameters += routed / self.ranks;
+            self.expert_layers += 1.0;
             self.expert_share = moe.shape.chosen as f64 / moe.shape.count as f64;
         }
         self.dense_parameters += parameters / self.ranks;
@@ -166,17 +191,26 @@ impl Shape {
 
     fn dense_us(&self, device: &Device, work: &Work) -> f64 {
         let (c, tokens) = (&device.coefficients, work.tokens());
+        let (routed, is_uneven) = work.round_tokens.unwrap_or((tokens * self.data_ranks, false));
         // Tokens are taken to choose experts independently and evenly.
-        let experts_read = if self.expert_share > 0.0 { 1.0 - (1.0 - self.expert_share).powf(tokens) } else { 0.0 };
+        let experts_read = if self.expert_share > 0.0 { 1.0 - (1.0 - self.expert_share).powf(routed) } else { 0.0 };
         let read = self.dense_parameters + self.expert_parameters * experts_read;
-        let flops = 2.0 * tokens * (self.dense_parameters + self.expert_parameters * self.expert_share);
+        let flops = 2.0 * (tokens * self.dense_parameters + routed * self.expert_parameters * self.expert_share);
         let (matmuls, quantising) = match self.fp8 {
             true => (matmul_us(device, read, flops / c.fp8_matmul_flops), c.fp8_layer_us),
             false => (matmul_us(device, 2.0 * read, flops / c.matmul_flops), 0.0),
         };
         let launches = c.layer_us + quantising + if work.prompt_tokens > 0.0 { c.prefill_layer_us } else { 0.0 };
         let activations = memory_us(device, tokens * self.hidden * c.activation_bytes);
-        matmuls + self.layers * (launches + activations + 2.0 * self.all_reduce_us(device, tokens))
+        let exchanges = self.expert_layers * self.exchange_us(device, routed) * if is_uneven { 2.0 } else { 1.0 };
+        matmuls + self.layers * (launches + activations + 2.0 * self.all_reduce_us(device, tokens)) + exchanges
+    }
+
+    /// An all-gather in bf16 and a reduce-scatter in f32, each half of an all-reduce. Uneven rounds use two whole ones.
+    fn exchange_us(&self, device: &Device, tokens: f64) -> f64 {
+        let c = &device.coefficients;
+        let bytes = (2.0 + 4.0) * tokens * self.hidden * (self.data_ranks - 1.0) / self.data_ranks;
+        c.all_reduce_us * self.data_ranks.log2() + bytes / (device.datasheet.peer_gb_per_s * 1e3 * c.all_reduce_bandwidth)
     }
 
     /// A ring moves each byte twice, except a rank's own part.
@@ -258,6 +292,20 @@ mod tests {
             let speedup = ms("llama-70b", 4, step) / ms("llama-70b", 8, step);
             assert!((1.2..1.95).contains(&speedup), "{speedup}");
         }
+    }
+
+    #[test]
+    fn a_prompt_on_one_data_parallel_rank_slows_the_other() {
+        let model = Model::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-mixtral"), KvDtype::Bf16, 16).unwrap();
+        let (whole, device) = (Shape::new(&model, 1), Device::open("h100").unwrap());
+        let (shape, mut ranks) = (whole.clone().with_data(2), [Work::default(); 2]);
+        assert_eq!(2.0 * shape.expert_parameters, whole.expert_parameters);
+        ranks[0].decode(&shape, 100.0, 8.0);
+        let balanced_us = shape.step_us(&device, &ranks[0]);
+        assert!(balanced_us > whole.step_us(&device, &ranks[0]), "the exchange costs more than tiny experts");
+        ranks[1].prefill(&shape, 0.0, 8192.0, true);
+        Work::join(&mut ranks);
+        assert!(shape.step_us(&device, &ranks[0]) > 1.1 * balanced_us);
     }
 
     #[test]

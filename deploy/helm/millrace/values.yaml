@@ -101,7 +101,10 @@ prefill:
   # Each replica is one node of tensorParallelSize x pipelineParallelSize ranks.
   tensorParallelSize: 1
   pipelineParallelSize: 1
-  # Gives each tensor rank whole experts.
+  # With enableExpertParallel, a replica of a MoE model is so many nodes that share the experts, and kvCacheSize and kvHostSize are
+  # for each of them. Otherwise it multiplies replicas.
+  dataParallelSize: 1
+  # Gives each rank whole experts.
   enableExpertParallel: false
   # Pods among which a replica's ranks are divided. Above 1 the pool is a LeaderWorkerSet, whose controller you install.
   nnodes: 1
@@ -151,6 +154,7 @@ decode:
   gpu: false
   tensorParallelSize: 1
   pipelineParallelSize: 1
+  dataParallelSize: 1
   enableExpertParallel: false
   nnodes: 1
   pinRole: false

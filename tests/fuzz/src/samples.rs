@@ -214,6 +214,7 @@ pub fn current_frames() -> Vec<Frame> {
         .chain(fault_frames(ticket))
         .chain(weights_frames())
         .chain([drafted(token)])
+        .chain([data_parallel()])
         .chain(deadline_frames(ticket))
         .chain(head_frames(ticket))
         .collect()
@@ -247,6 +248,13 @@ fn drafted(token: &Frame) -> Frame {
     let Frame::ScoredToken(mut scored) = token.clone().into_current() else { panic!("the order of the samples") };
     scored.draft = Some(millrace_core::speculate::DraftOutcome::new(1, 2));
     Frame::ScoredToken(scored)
+}
+
+fn data_parallel() -> Frame {
+    let (mut details, mut own) = (millrace_core::message::NodeDetails::default(), millrace_core::message::DataParallel::default());
+    (own.group, own.rank, own.size, own.weight_bytes, own.expert_bytes, own.imbalance_permille) = (7, 1, 2, 5000, 3000, 1250);
+    details.data_parallel = Some(own);
+    Frame::NodeDetails(details)
 }
 
 fn fault_frames(ticket: &Ticket) -> [Frame; 3] {

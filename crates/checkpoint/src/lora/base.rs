@@ -22,6 +22,8 @@ pub struct LoraBase {
     pub(super) config: ModelConfig,
     /// `[out, in]` of each weight that can be adapted, by its canonical name.
     pub(super) shapes: BTreeMap<String, [usize; 2]>,
+    /// Its routed experts also compute the tokens of other data-parallel ranks, whose adapters it does not have.
+    pub(super) shares_experts: bool,
     own: Vec<Adaptable>,
 }
 
@@ -74,7 +76,8 @@ impl Checkpoint {
         for Weight { name, shape, .. } in weights {
             shapes.entry(name).or_insert([0, shape[1]])[0] += shape[0];
         }
-        LoraBase { config: self.config.clone(), shapes, own: adaptable_of(own) }
+        let shares_experts = own.placement.rank.parallel.data > 1;
+        LoraBase { config: self.config.clone(), shapes, shares_experts, own: adaptable_of(own) }
     }
 }
 

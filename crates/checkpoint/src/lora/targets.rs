@@ -37,6 +37,9 @@ impl LoraAdapter {
                     routers, and the projections of attention, MLPs and experts";
                 return Err(module.refusal(&self.file, reason));
             }
+            if base.shares_experts && targets.iter().any(|(name, _)| name.contains(".experts.")) {
+                return Err(module.refusal(&self.file, "adapts routed experts, which does not work with --data-parallel-size"));
+            }
             if targets.into_iter().any(|(name, target)| all.insert(name, target).is_some()) {
                 return Err(module.refusal(&self.file, "is there twice"));
             }

@@ -4,7 +4,7 @@
 
 use millrace_core::layout::{Dtype, KvCacheDtype, KvDtype, KvLayout, KvParts};
 
-use super::{Cache, Layer, Mlp, ModelSpec};
+use super::{Cache, Layer, Mixer, Mlp, ModelSpec};
 
 const GIB: u64 = 1 << 30;
 /// What NCCL's buffers and the hidden states between stages take of each GPU.
@@ -72,11 +72,15 @@ impl GpuNeeds {
         let mlp_width = spec.layers.iter().map(|layer| mlp_width(&layer.mlp, spec.hidden_size)).max().unwrap_or(0);
         // Temporaries of one layer that can be alive together, counted in f32. LongRoPE computes each token twice.
         let token_numbers = 4 * spec.hidden_size + 2 * queries + 3 * mlp_width + 3 * spec.layer_inputs_width();
+        // MLA's queries are so wide that this would be twice what a node measures. They are in the engine's type, and freed before the
+        // MLP. Its context is expanded for flash attention, so there is no mask.
+        let is_mla = spec.layers.iter().any(|layer| matches!(layer.mixer, Mixer::Mla(_))) && dtype == Dtype::Bf16;
+        let token_numbers = if is_mla { 4 * spec.hidden_size + (2 * queries).max(3 * mlp_width) / 2 } else { token_numbers };
         let tokens = step.tokens * if spec.long_rope().is_some() { 2 } else { 1 };
         let logits = if rank.is_leader() { 3 * step.rows.max(LOGIT_ROWS_MIN) * spec.vocab_size } else { 0 };
         let communication = if rank.parallel.world() > 1 { COMMUNICATION_BYTES } else { 0 };
         // A layer's KV is gathered. A mask is there as booleans and as numbers.
-        let mask_bytes = if has_flash { 0 } else { step.tokens * (1 + number_bytes(dtype)) };
+        let mask_bytes = if has_flash || is_mla { 0 } else { step.tokens * (1 + number_bytes(dtype)) };
         Self {
             weight_bytes: Self::weight_bytes(spec, dtype),
             step_bytes: ((tokens * token_numbers + logits) * size_of::<f32>()) as u64 + communication,

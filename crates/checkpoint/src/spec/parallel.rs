@@ -14,6 +14,8 @@ pub struct Parallel {
     pub pipeline: usize,
     /// The ranks of a stage hold whole routed experts, instead of a slice of each.
     pub expert: bool,
+    /// Data-parallel ranks. Each has the whole model but for the routed experts, which all their ranks divide.
+    pub data: usize,
 }
 
 /// One of the ranks.
@@ -26,6 +28,8 @@ pub struct Rank {
     pub tensor: usize,
     /// Its pipeline stage.
     pub stage: usize,
+    /// Its data-parallel rank.
+    pub data: usize,
 }
 
 /// Where a spec's layers are in the whole model.
@@ -81,6 +85,14 @@ pub enum ParallelError {
     /// Expert parallelism for a dense model.
     #[error("--enable-expert-parallel needs a mixture-of-experts model, and this one is dense")]
     NoExperts,
+    /// The experts cannot be divided between so many data-parallel ranks.
+    #[error("--data-parallel-size {size} {reason}")]
+    Data {
+        /// What was asked for.
+        size: usize,
+        /// What stands in the way.
+        reason: String,
+    },
 }
 
 impl Parallel {
@@ -89,21 +101,44 @@ impl Parallel {
 
     /// Unchecked; see [`ModelSpec::check_parallel`].
     pub const fn new(tensor: usize, pipeline: usize, expert: bool) -> Self {
-        Self { tensor, pipeline, expert }
+        Self { tensor, pipeline, expert, data: 1 }
+    }
+
+    /// The same for each of `data` data-parallel ranks.
+    #[must_use]
+    pub const fn with_data(self, data: usize) -> Self {
+        Self { data, ..self }
     }
 
     /// The number of ranks.
     pub const fn world(self) -> usize {
+        self.node_ranks().saturating_mul(self.data)
+    }
+
+    /// The ranks that compute one sequence. The cluster sees them as one node.
+    pub const fn node_ranks(self) -> usize {
         self.tensor.saturating_mul(self.pipeline)
     }
 
-    /// Ranks are numbered stage by stage.
+    /// Ranks are numbered node by node, and within a node stage by stage.
     ///
     /// # Panics
     /// When there is no such rank.
     pub fn rank(self, index: usize) -> Rank {
         assert!(index < self.world(), "rank {index} of {}", self.world());
-        Rank { parallel: self, tensor: index % self.tensor, stage: index / self.tensor }
+        let (data, index) = (index / self.node_ranks(), index % self.node_ranks());
+        Rank { parallel: self, tensor: index % self.tensor, stage: index / self.tensor, data }
+    }
+
+    /// The ranks of one data-parallel rank, its leader first.
+    pub fn ranks_of(self, data: usize) -> impl Iterator<Item = Rank> {
+        self.ranks().filter(move |rank| rank.data == data)
+    }
+
+    /// With expert parallelism: which of `count` routed experts each rank of a stage holds, over all data-parallel ranks.
+    pub fn expert_shares(self, count: usize) -> impl Iterator<Item = Range<usize>> {
+        let parts = self.data * self.tensor;
+        (0..parts).map(move |index| share(count, index, parts))
     }
 
     /// All ranks, the leader first.
@@ -121,12 +156,12 @@ impl Default for Parallel {
 impl Rank {
     /// Its number among all ranks.
     pub const fn index(self) -> usize {
-        self.stage * self.parallel.tensor + self.tensor
+        self.data * self.parallel.node_ranks() + self.stage * self.parallel.tensor + self.tensor
     }
 
-    /// Rank 0, which alone has the embedding and the LM head.
+    /// A node's first rank, which alone has the embedding and the LM head.
     pub const fn is_leader(self) -> bool {
-        self.index() == 0
+        self.stage == 0 && self.tensor == 0
     }
 
     /// Whether it has the model's last layer.
@@ -139,6 +174,11 @@ impl Rank {
         share(count, self.tensor, self.parallel.tensor)
     }
 
+    /// Its share of `count` whole experts.
+    pub(super) fn experts(self, count: usize) -> Range<usize> {
+        share(count, self.data * self.parallel.tensor + self.tensor, self.parallel.data * self.parallel.tensor)
+    }
+
     /// The KV heads that its query heads read. With fewer of them than ranks, several ranks have the same one.
     pub(super) fn kv_heads(self, count: usize) -> Range<usize> {
         let first = self.share(count).start;
@@ -149,12 +189,15 @@ impl Rank {
 impl ModelSpec {
     /// Whether the whole model can be divided so.
     pub fn check_parallel(&self, parallel: Parallel) -> Result<(), ParallelError> {
-        let Parallel { tensor: size, pipeline, expert } = parallel;
+        let Parallel { tensor: size, pipeline, expert, data } = parallel;
         if expert && !self.has_experts() {
             return Err(ParallelError::NoExperts);
         }
         if let Some(reason) = self.tensor_obstacle(size, expert) {
             return Err(ParallelError::Tensor { size, reason, sizes: self.tensor_sizes(expert) });
+        }
+        if let Some(reason) = self.data_obstacle(parallel) {
+            return Err(ParallelError::Data { size: data, reason });
         }
         let layers = self.layers.len();
         if !(1..=layers).contains(&pipeline) {
@@ -188,6 +231,18 @@ impl ModelSpec {
     /// Whether any layer has routed experts.
     pub fn has_experts(&self) -> bool {
         self.layers.iter().any(|layer| matches!(layer.mlp, Mlp::Moe(_)))
+    }
+
+    fn data_obstacle(&self, Parallel { tensor, pipeline, expert, data }: Parallel) -> Option<String> {
+        let count = |layer: &super::Layer| if let Mlp::Moe(moe) = &layer.mlp { Some(moe.shape.count) } else { None };
+        let experts = self.layers.iter().filter_map(count).min().unwrap_or(0);
+        match data {
+            1 => None,
+            _ if !expert => Some("needs --enable-expert-parallel on a node; for replicas, start several nodes".into()),
+            _ if pipeline > 1 => Some("with --enable-expert-parallel does not work with --pipeline-parallel-size".into()),
+            _ if (1..=experts).contains(&data.saturating_mul(tensor)) => None,
+            _ => Some(format!("times --tensor-parallel-size {tensor} exceeds the model's {experts} experts")),
+        }
     }
 
     fn tensor_obstacle(&self, size: usize, expert_parallel: bool) -> Option<String> {

@@ -41,6 +41,9 @@ impl ModelSpec {
             head: self.head.clone(),
             ..*self
         };
+        if rank.parallel.expert {
+            own.layers.iter_mut().for_each(|layer| rank.keep_experts(&mut layer.mlp));
+        }
         if rank.parallel.tensor > 1 {
             own.attention.heads /= rank.parallel.tensor;
             own.layers.iter_mut().for_each(|layer| rank.split_layer(layer));
@@ -111,12 +114,16 @@ impl Rank {
         }
     }
 
-    fn split_moe(self, moe: &mut Moe) {
-        if self.parallel.expert {
-            let own = self.share(moe.experts.len());
+    fn keep_experts(self, mlp: &mut Mlp) {
+        if let Mlp::Moe(moe) = mlp {
+            let own = self.experts(moe.experts.len());
             moe.first_expert = own.start;
             moe.experts = moe.experts.drain(own).collect();
-        } else {
+        }
+    }
+
+    fn split_moe(self, moe: &mut Moe) {
+        if !self.parallel.expert {
             moe.experts.iter_mut().for_each(|expert| self.split_gated(expert));
             moe.shape.width = moe.experts[0].down.columns();
         }

@@ -26,6 +26,8 @@ pub(crate) struct Death {
     pub noticed: Instant,
     /// The node said that its engine failed in a step with the request.
     pub is_reported: bool,
+    /// The node was a rank of a data-parallel group, so a suspect on another rank may have ended it.
+    pub is_in_group: bool,
     before_first_token: bool,
 }
 
@@ -60,8 +62,11 @@ impl Deaths {
         self.suspicion() == Suspicion::Strong && (self.list.len() > 1 || self.was_interrupted)
     }
 
+    /// The ranks of a group try their suspects at the same time, so only a trial that [needs one node](Self::needs_one_node) convicts
+    /// there. All of those are on its first rank.
     pub fn is_guilty(&self) -> bool {
-        self.list.len() >= DEATHS_MAX || self.strong() >= STRONG_DEATHS_MAX
+        let was_alone = self.list.last().is_some_and(|death| !death.is_in_group);
+        self.list.len() >= DEATHS_MAX || self.strong() >= STRONG_DEATHS_MAX && was_alone
     }
 
     fn strong(&self) -> usize {
@@ -103,7 +108,7 @@ impl RequestState {
         };
         if was_computing && self.deaths.list.iter().all(|death| death.node != *peer) {
             let (node, placed, before_first_token) = (peer.clone(), running.placed, self.delivered() == 0);
-            self.deaths.list.push(Death { node, placed, noticed: now, is_reported, before_first_token });
+            self.deaths.list.push(Death { node, placed, noticed: now, is_reported, is_in_group: false, before_first_token });
         }
     }
 

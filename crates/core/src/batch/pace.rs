@@ -10,10 +10,14 @@
 //!
 //! Prompts get the time that decoding leaves. Where that is too little for an efficient chunk, the step only decodes, and its
 //! sequences save up time for a later one. The budget is time, not tokens, because a token deep in a context costs more.
+//!
+//! The sequences of other data-parallel ranks wait for this one's step too. Their deadlines are not known here, so while they decode,
+//! each step keeps to the time of one token.
 
 use super::schedule::{ROW_TOKENS_MAX, chunk};
 use super::sequence::{Phase, Sequence};
 use super::{Batch, Rank};
+use crate::engine::RoundLoad;
 use crate::ids::{AttemptId, Time};
 use crate::message::{Assignment, StepCurve, StepShape};
 use crate::planted::{ScheduleBug, planted_schedule};
@@ -40,6 +44,7 @@ pub(super) struct Pace {
     /// `None` before the first prompt.
     pub(super) curve: Option<StepCurve>,
     tokens_per_step: f64,
+    other_ranks: RoundLoad,
 }
 
 impl Pace {
@@ -76,6 +81,15 @@ impl Batch {
         (self.pace.curve, self.pace.tokens_per_step) = (curve, tokens_per_step);
     }
 
+    pub(crate) const fn set_other_ranks(&mut self, load: RoundLoad) {
+        self.pace.other_ranks = load;
+    }
+
+    /// Whether sequences of other data-parallel ranks wait for each step of this one.
+    pub(super) const fn other_ranks_decode(&self) -> bool {
+        self.pace.other_ranks.sequences > 0
+    }
+
     /// Another node has sent the first token of a sequence that decodes here.
     pub(super) fn first_token_sent(&mut self, attempt: AttemptId) {
         if let Some(&rank) = self.ranks.get(&attempt) {
@@ -103,7 +117,8 @@ impl Batch {
     /// The budget of a step that decodes `shape`, while all of `decoding` wait for a token. `None` if nothing limits its time.
     pub(super) fn chunk_budget(&self, decoding: &[(Rank, usize)], shape: StepShape, is_overdue: bool) -> Option<ChunkBudget> {
         let Pace { tpot_slo_us, step_target_us, ttft_slo_us, .. } = self.pace;
-        let curve = self.pace.curve.filter(|_| tpot_slo_us > 0 || ttft_slo_us > 0 || step_target_us > 0 && !decoding.is_empty())?;
+        let decodes = !decoding.is_empty() || self.other_ranks_decode();
+        let curve = self.pace.curve.filter(|_| tpot_slo_us > 0 || ttft_slo_us > 0 || step_target_us > 0 && decodes)?;
         let mut budget = ChunkBudget {
             curve,
             shape,
@@ -114,10 +129,20 @@ impl Batch {
         };
         if tpot_slo_us > 0 {
             self.meet_deadlines(&mut budget, decoding, is_overdue);
-        } else if step_target_us > 0 && !decoding.is_empty() {
+            budget.limit_us = budget.limit_us.min(self.other_ranks_limit_us(&curve));
+        } else if step_target_us > 0 && decodes {
             (budget.limit_us, budget.sure_tokens) = (step_target_us as f64, UNPROMISED_TOKENS.max(budget.sure_tokens));
         }
         Some(budget)
+    }
+
+    fn other_ranks_limit_us(&self, curve: &StepCurve) -> f64 {
+        if !self.other_ranks_decode() {
+            return f64::MAX;
+        }
+        let RoundLoad { sequences, context_tokens, .. } = self.pace.other_ranks;
+        let decode_us = curve.decode_us(sequences as f64, context_tokens as f64);
+        (self.pace.token_us() * self.pace.tokens_per_step).max(OVERRUN * decode_us)
     }
 
     fn paced_tokens_max(&self, curve: &StepCurve, decodes: bool) -> usize {
@@ -146,6 +171,10 @@ impl Batch {
         } else {
             let worthwhile_tokens = ((budget.curve.corner_tokens() - budget.shape.sequences) as usize).min(budget.tokens_max / 2);
             (budget.limit_us, budget.worthwhile_tokens, budget.sure_tokens) = (slack_us, worthwhile_tokens, 0);
+            // Beside other ranks, a step is not longer for saved time.
+            if slack_us >= self.other_ranks_limit_us(&budget.curve) {
+                (budget.worthwhile_tokens, budget.sure_tokens) = (0, self.config.block_tokens.into());
+            }
         }
     }
 }

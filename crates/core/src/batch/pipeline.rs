@@ -33,6 +33,11 @@ impl Batch {
         self.depth
     }
 
+    /// Whether a step is in flight, or waits only for token masks.
+    pub(crate) fn has_a_step_soon(&self, now: Time) -> bool {
+        !self.flight.is_empty() || self.masking.wait_until.is_some_and(|until| until > now)
+    }
+
     /// Whether the engine has a free stage.
     pub(crate) fn takes_a_step(&self) -> bool {
         self.flight.len() < self.depth || self.may_schedule_ahead()

@@ -227,7 +227,7 @@ impl Batch {
         self.order_prompts(&mut prompts, self.decoding_shape(&plan));
         // Large steps are faster. So the first prompt may take longer where nobody waits for a next token, and no other is nearer to its first.
         let is_nearest = prompts.first() == prompts.iter().min_by_key(|(_, pending)| pending);
-        let mut alone = if plan.is_empty() && is_nearest { self.tokens_alone() } else { 0 };
+        let mut alone = if plan.is_empty() && is_nearest && !self.other_ranks_decode() { self.tokens_alone() } else { 0 };
         let first = prompts.first().copied();
         let decoding = plan.clone();
         self.keep_share(&mut plan);

@@ -25,6 +25,26 @@ pub struct NodeDetails {
     pub capabilities: Option<Capabilities>,
     /// The adapters whose last load failed, oldest first.
     pub adapter_failures: Vec<AdapterFailure>,
+    /// `None` unless it is a rank of a data-parallel group.
+    pub data_parallel: Option<DataParallel>,
+}
+
+/// A node's place in a data-parallel group, whose ranks share the routed experts and step together.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DataParallel {
+    /// The same on all ranks of the group, and new at each start.
+    pub group: u64,
+    /// Below `size`.
+    pub rank: u16,
+    /// Ranks of the group.
+    pub size: u16,
+    /// Of the model's weights on the node's first device.
+    pub weight_bytes: u64,
+    /// Of the routed experts among them.
+    pub expert_bytes: u64,
+    /// Recent tokens of the device with the busiest experts, in thousandths of the mean; 0 until there are any.
+    pub imbalance_permille: u32,
 }
 
 /// Which requests a node can serve. Nodes of one fingerprint may differ in this.

@@ -111,6 +111,7 @@ tables! {
         70 optional: adapter_load,
         77 optional: capabilities,
         78 optional: adapter_failures,
+        100 optional: data_parallel,
     }
 }
 

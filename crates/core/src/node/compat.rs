@@ -300,6 +300,7 @@ fn action(output: NodeOutput) -> Action {
         NodeOutput::Mask(_) => unreachable!("the released interface leaves masks to the engine"),
         NodeOutput::Stalled(_) => unreachable!("the released interface has no step deadline"),
         NodeOutput::EngineBroken(_) => unreachable!("the released interface does not check its engine"),
+        NodeOutput::JoinRound | NodeOutput::Drained => unreachable!("the released interface has no data-parallel groups"),
         NodeOutput::Exit => Effect::Exit,
     })
 }

@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::{LinkNo, Note, SpanJob};
-use crate::engine::{AdapterJob, EngineError, ImageJob, MaskJob, StepInput, StepOutput};
+use crate::engine::{AdapterJob, EngineError, GroupState, ImageJob, MaskJob, StepInput, StepOutput};
 use crate::ids::{AttemptId, Epoch, NodeId, ReplicaId};
 use crate::message::{AdapterDigest, Frame, ReplicaAddress, Source};
 use crate::pool::{PageOp, Resident};
@@ -85,6 +85,10 @@ pub enum NodeInput {
     StorageDone(Medium, Done),
     /// The engine has failed for good. The process ends once it has sent the frames that this causes.
     EngineFailed,
+    /// The state of the node's data-parallel group: before each [`Self::Turn`] and each [`Self::Stepped`].
+    Group(GroupState),
+    /// The end of a [`NodeOutput::JoinRound`].
+    RoundEnded,
     /// An operator stops the process.
     Stop,
     /// All that has happened is told, and time has passed: see to what is due, begin the next step. After each batch of other inputs,
@@ -174,6 +178,10 @@ pub enum NodeOutput {
     Stalled(Stall),
     /// The engine cannot compute even the node's own test prompt, and why. End the process with an error.
     EngineBroken(String),
+    /// Have the engine [join a round](crate::engine::Engine::join_round): [`NodeInput::RoundEnded`] follows.
+    JoinRound,
+    /// Tell the group that this rank has [drained](crate::engine::RankGroup::drained).
+    Drained,
     /// Everything is finished: end.
     Exit,
 }

@@ -7,7 +7,7 @@ use alloc::collections::VecDeque;
 
 use super::Counts;
 use crate::batch::Batch;
-use crate::engine::{StepInput, StepRow};
+use crate::engine::{RoundLoad, StepInput, StepRow};
 use crate::ids::Time;
 use crate::message::{Load, StepShape};
 use crate::route::CostModel;
@@ -98,6 +98,8 @@ pub(super) struct Rates {
     steps: VecDeque<Shape>,
     /// When the last one began.
     begun: Time,
+    /// Of a data-parallel group, in the step that has just ended.
+    pub(super) other_ranks: RoundLoad,
 }
 
 impl Rates {
@@ -125,6 +127,11 @@ impl Rates {
 
     /// Comes before [`Self::stepped`] for the same step.
     pub(super) fn metered(&mut self, now: Time, accepted_drafts: u64, elapsed_us: u64) {
+        // A round lasts as long as its longest prompt, on whichever rank that is.
+        let RoundLoad { prompt_tokens, pairs, .. } = self.other_ranks;
+        if let Some(Shape { step, .. }) = self.steps.front_mut() {
+            (step.prompt_tokens, step.pairs) = (step.prompt_tokens.max(prompt_tokens as f64), step.pairs.max(pairs as f64));
+        }
         self.steps.front().into_iter().for_each(|shape| self.meter.stepped(now, *shape, accepted_drafts, elapsed_us));
     }
 

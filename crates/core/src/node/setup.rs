@@ -159,6 +159,7 @@ impl Node {
             counts: Counts::default(),
             generation: Generation(0),
             stopping: None,
+            group: None,
             effects: VecDeque::new(),
         };
         tiers.into_iter().for_each(|config| node.open_tiers(config));

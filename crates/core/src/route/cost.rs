@@ -16,7 +16,8 @@
 //! step'(d)     = step(d) * (1 + growth)                                 with one sequence more
 //! decode(d)    = w_tbt * (a-1) * step'(d)
 //! stall(x)     = w_stall * (running(x) + 1 if x decodes) * prefill(x)   a prompt computed where others decode stops them; a decode
-//!                                                                       node is kept free for one sequence that is not there yet
+//!                                                                       node is kept free for one sequence that is not there yet;
+//!                                                                       here `running` counts x's whole data-parallel group
 //! join(d)      = w_tbt * (a-1) * running(d) * growth * step(d)
 //! slo          = w_slo * (max(0, TTFT - slo.ttft) + (a-1) * max(0, step'(d) - slo.tpot))
 //! spread(x)    = min(saved, w_spread * r / (k+1) * min(busy, saved))    taken off: a copy of a hot prefix is made on purpose;
@@ -197,7 +198,11 @@ struct Compute {
 }
 
 impl Terms {
-    pub(super) fn new(Candidate { view, reach, report, work, work_age_us, .. }: &Candidate, ask: &Ask, costs: &CostModel) -> Self {
+    pub(super) fn new(
+        Candidate { view, reach, report, work, work_age_us, other_ranks, .. }: &Candidate,
+        ask: &Ask,
+        costs: &CostModel,
+    ) -> Self {
         let (load, block_tokens) = (&view.load, u64::from(ask.block_tokens.max(1)));
         let (tokens, answer) = (u64::from(ask.tokens), u64::from(ask.max_new.clamp(1, costs.answer_tokens.max(1))));
         let held_blocks = u64::from(view.prefix_blocks).min(tokens / block_tokens);
@@ -221,7 +226,8 @@ impl Terms {
         };
         let tpot_slo_us = ask.slo.map(|slo| slo.tpot_us);
         let gap_us = modelled.map_or(step_us + growth_us, |report| report.token_gap_us(step_us + growth_us, tpot_slo_us));
-        let stopped = (running + u64::from(view.role == Role::Decode)).min(if work.is_some() { STALLED_MAX } else { u64::MAX });
+        let stopped = running + other_ranks.sequences + u64::from(view.role == Role::Decode);
+        let stopped = stopped.min(if work.is_some() { STALLED_MAX } else { u64::MAX });
         let compute = |blocks: u64| {
             let prefill_us = speed.prompt_us(blocks * block_tokens, tokens);
             Compute { prefill_us, stall_us: percent(prefill_us.saturating_mul(stopped), costs.stall_percent) }

@@ -137,7 +137,8 @@ impl<'a> Planner<'a> {
     fn side(&self, node: &Candidate, at: usize, terms: Terms, goal: &Goal, byte_us: f64) -> Side {
         let (ask, work) = (&self.query.ask, node.work.unwrap_or_default());
         let (curve, tokens) = (StepCurve::from(&work.times), u64::from(ask.tokens));
-        let speed = work.speed(&curve, self.period);
+        let speed_beside = |work: &Work| work.speed(&curve, self.period);
+        let speed = node.other_ranks.busiest.iter().map(speed_beside).fold(speed_beside(&work), f64::min);
         let backlog = (work.backlog_us as f64 - node.work_age_us as f64 * speed).max(0.0);
         let wait = (backlog + if goal.is_late { work.late_backlog_us as f64 } else { 0.0 }) / speed;
         let own = work.times.prompt_us(u64::from(terms.reused_blocks) * u64::from(ask.block_tokens), tokens) as f64;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
 use clap::Parser;
-use clap::builder::NonEmptyStringValueParser;
+use clap::builder::{ArgPredicate, NonEmptyStringValueParser};
 use millrace_api::options::ApiArgs;
 use millrace_checkpoint::HfOverrides;
 use millrace_checkpoint::hub::Requirements;
@@ -75,7 +75,8 @@ pub struct UpArgs {
     #[arg(help_heading = "Cluster")]
     pub prefill: Option<u16>,
     /// Number of decode nodes, which also run aggregated requests
-    #[arg(long, visible_alias = "data-parallel-size", default_value = "2", value_name = "N", help_heading = "Cluster")]
+    #[arg(long, default_value = "2", value_name = "N", help_heading = "Cluster")]
+    #[arg(default_value_if("data_parallel_size", ArgPredicate::IsPresent, "1"))]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
     pub decode: Option<u16>,
     /// Routing policy: auto, or a baseline: cache, round-robin, least-loaded, disaggregated (split), aggregated (whole)
@@ -112,7 +113,8 @@ impl UpArgs {
         let third = if self.decode.is_some() { 0 } else { gpus / 3 / sizes.prefill };
         let prefill = self.prefill.unwrap_or(third.max(unlike));
         let rest = gpus.saturating_sub(prefill.saturating_mul(sizes.prefill)) / sizes.decode;
-        (prefill, self.decode.unwrap_or(rest.max(1)))
+        let (prefill_replicas, decode_replicas) = self.nodes.replicas();
+        (prefill * prefill_replicas, self.decode.unwrap_or(rest.max(1)) * decode_replicas)
     }
 
     /// What these flags ask of the model.

@@ -28,6 +28,7 @@ const OWNED: &[&str] = &[
     "core-group",
     "tensor-parallel-size",
     "pipeline-parallel-size",
+    "data-parallel-size",
     "pin-role",
     // A launcher's node has all its ranks on one host.
     "nnodes",

@@ -204,6 +204,12 @@ fn node_spec(args: &JoinArgs, membership: &Membership, (bin, dir): (&Path, &Path
         let fetched = args.nodes.hub.fetch("the model", model, &requirements(args, &membership.welcome));
         fetched.map_err(|error| if Exit::of(&error) == Exit::Usage { Exit::Usage.hinted(error, COPY_HINT) } else { error })?
     };
+    let mut nodes = args.nodes.clone();
+    nodes.resolve_data_parallel(&model, &requirements(args, &membership.welcome))?;
+    if nodes.replicas() != (1, 1) {
+        let message = "--data-parallel-size needs --enable-expert-parallel and a mixture-of-experts model here";
+        return Err(Exit::Usage.hinted(message, "for replicas, join once for each, with its own --dir"));
+    }
     let own = vec![
         format!("--cluster={cluster}"),
         format!("--certs={}", dir.join("certs").display()),
@@ -211,7 +217,7 @@ fn node_spec(args: &JoinArgs, membership: &Membership, (bin, dir): (&Path, &Path
         format!("--listen={}", SocketAddr::new(args.listen.unwrap_or(membership.own_ip), 0)),
         "--health=127.0.0.1:0".into(),
     ];
-    let flags = [own, settings.node_flags(&model), args.nodes.flags(dir, &[(kind, name)], None)?.concat()].concat();
+    let flags = [own, settings.node_flags(&model), nodes.flags(dir, &[(kind, name)], None)?.concat()].concat();
     let env = if is_left_to_node { args.nodes.hub.variables() } else { Vec::new() };
     Ok(Spec { env, ..Spec::new((bin, dir), (kind, name), flags, !args.nodes.no_restart) })
 }

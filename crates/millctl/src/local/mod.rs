@@ -78,6 +78,10 @@ pub async fn up(mut args: UpArgs) -> Result<()> {
     let ranks: Vec<usize> = requirements.parallel.iter().map(|parallel| parallel.world()).collect();
     args.nodes.devices.flags(&ranks).map_err(|reason| Exit::Usage.error(reason))?;
     args.model = args.nodes.hub.fetch("--model", &named, &requirements)?;
+    // Mock engines have no experts.
+    if args.checksum_engine.is_none() {
+        args.nodes.resolve_data_parallel(&args.model, &requirements)?;
+    }
     args.nodes.fetch_draft_model()?;
     millrace_api::seeds::start(args.api.defaults.seed, 0);
     let shutdown = watch_for_stop(&args.nodes)?;

@@ -9,6 +9,7 @@ use clap::Args;
 use millrace_checkpoint::hub::Requirements;
 use millrace_checkpoint::lora::LoraModule;
 use millrace_checkpoint::spec::Parallel;
+use millrace_checkpoint::{Checkpoint, WeightFiles};
 use millrace_core::message::Role;
 use millrace_net::telemetry::tell;
 use millrace_options::{FromNode, SpeculativeConfig, SpeculativeMethod};
@@ -45,6 +46,13 @@ pub struct NodeArgs {
     /// Pipeline stages of a node; P,D gives prefill and decode nodes different sizes. Short: -pp
     #[arg(long, env = "MILLRACE_PIPELINE_PARALLEL_SIZE", value_name = "N|P,D", default_value = "1")]
     pipeline_parallel_size: Sizes,
+    /// With --enable-expert-parallel and a MoE model: data-parallel ranks of a node, which share the experts; P,D gives prefill and decode
+    /// nodes different sizes. Otherwise it multiplies the decode nodes. Short: -dp
+    #[arg(long, value_name = "N|P,D")]
+    data_parallel_size: Option<Sizes>,
+    /// See [`Self::resolve_data_parallel`].
+    #[arg(skip)]
+    shares_experts: bool,
     /// Keep the nodes of these pools in their role, such as prefill,decode; otherwise roles follow the load
     #[arg(long, value_name = "POOLS", value_delimiter = ',', value_parser = ["prefill", "decode"])]
     #[arg(num_args = 0..=1, default_missing_value = "prefill,decode")]
@@ -104,11 +112,31 @@ impl NodeArgs {
         Ok(())
     }
 
+    /// Decides whether `--data-parallel-size` makes groups or replicas. A model that the node has yet to fetch is taken to have
+    /// experts, and the node refuses it otherwise.
+    pub fn resolve_data_parallel(&mut self, model: &Path, requirements: &Requirements) -> Result<()> {
+        if self.data_parallel_size.is_some() && self.forwarded.expert_parallel {
+            self.shares_experts = !model.exists()
+                || Checkpoint::open_with(model, WeightFiles::Required, &requirements.overrides)?.spec().has_experts();
+        }
+        Ok(())
+    }
+
+    /// The factors on the numbers of prefill and of decode nodes, where `--data-parallel-size` makes replicas.
+    pub fn replicas(&self) -> (u16, u16) {
+        let sizes = self.data_parallel_size.filter(|_| !self.shares_experts);
+        sizes.map_or((1, 1), |sizes| (if sizes.both { sizes.prefill } else { 1 }, sizes.decode))
+    }
+
+    fn data_ranks(&self, kind: Role) -> u16 {
+        self.data_parallel_size.filter(|_| self.shares_experts).map_or(1, |sizes| sizes.of(kind))
+    }
+
     /// What nodes of these `kinds` ask of the model.
     pub fn requirements(&self, kinds: &[Role]) -> Requirements {
         let parallel = |&kind: &Role| {
             let (tensor, pipeline) = (self.tensor_parallel_size.of(kind), self.pipeline_parallel_size.of(kind));
-            Parallel::new(tensor.into(), pipeline.into(), self.forwarded.expert_parallel)
+            Parallel::new(tensor.into(), pipeline.into(), self.forwarded.expert_parallel).with_data(self.data_ranks(kind).into())
         };
         let mut requirements = Requirements::default();
         requirements.parallel = kinds.iter().map(parallel).collect();
@@ -124,13 +152,17 @@ impl NodeArgs {
 
     /// Processes of a node.
     pub fn ranks(&self) -> Sizes {
-        let ranks = |kind| self.tensor_parallel_size.of(kind) * self.pipeline_parallel_size.of(kind);
+        let ranks = |kind| {
+            (self.tensor_parallel_size.of(kind) * self.pipeline_parallel_size.of(kind)).saturating_mul(self.data_ranks(kind))
+        };
         Sizes { prefill: ranks(Role::Prefill), decode: ranks(Role::Decode), both: self.names_both_sizes() }
     }
 
     /// Whether a parallel size was given for prefill nodes in particular.
     pub fn names_both_sizes(&self) -> bool {
-        self.tensor_parallel_size.both || self.pipeline_parallel_size.both
+        self.tensor_parallel_size.both
+            || self.pipeline_parallel_size.both
+            || self.data_parallel_size.is_some_and(|sizes| sizes.both)
     }
 
     /// The flags of each of `nodes`, which share this machine and keep their files under `dir`.
@@ -172,6 +204,7 @@ impl NodeArgs {
             flag("speculative-config", self.speculative_config(kind)),
             flag("tensor-parallel-size", Some(self.tensor_parallel_size.of(kind))),
             flag("pipeline-parallel-size", Some(self.pipeline_parallel_size.of(kind))),
+            flag("data-parallel-size", Some(self.data_ranks(kind)).filter(|size| *size > 1)),
             self.pin_roles.iter().any(|pool| pool == kind.as_str()).then(|| "--pin-role".into()),
         ];
         let adapter =
@@ -220,6 +253,23 @@ mod tests {
         for wrong in ["0", "65", "1,", "1,2,3", "two"] {
             assert!(flags(&format!("--tensor-parallel-size {wrong}")).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn data_parallel_ranks_need_experts_to_share_and_are_replicas_otherwise() {
+        let up = |model: &str, words: &str| {
+            let line = format!("up --model {}/../../tests/data/{model} {words}", env!("CARGO_MANIFEST_DIR"));
+            let mut args = UpArgs::parse_from(line.split(' '));
+            args.nodes.resolve_data_parallel(&args.model, &Requirements::default()).unwrap();
+            let flags = args.nodes.flags(Path::new("/c"), &[(Role::Prefill, "p"), (Role::Decode, "d")], None).unwrap();
+            let sizes = flags.concat().into_iter().filter_map(|flag| flag.strip_prefix("--data-parallel-size=").map(str::to_owned));
+            (args.layout(), sizes.collect::<Vec<_>>().join(","))
+        };
+        let shared = "--data-parallel-size 3 --enable-expert-parallel";
+        assert_eq!(up("tiny-mixtral", shared), ((2, 1), "3,3".into()));
+        assert_eq!(up("tiny-mixtral", "--data-parallel-size 1,4 --enable-expert-parallel --decode 2"), ((2, 2), "4".into()));
+        assert_eq!(up("tiny-mixtral", "--data-parallel-size 3"), ((2, 3), String::new()));
+        assert_eq!(up("tiny-qwen3", shared), ((2, 3), String::new()));
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub struct View {
     pub nodes: BTreeMap<String, u32>,
     /// The replicas that are members; nobody where no quorum says so.
     pub members: Vec<CoordinatorEntry>,
-    /// Nodes that are up and that some gateway cannot use yet.
+    /// Nodes that are up and that some gateway cannot use yet, or whose data-parallel group is incomplete.
     pub unsettled: Vec<String>,
     /// The names of all nodes, in any state.
     pub known: Vec<String>,
@@ -54,8 +54,13 @@ pub struct View {
 impl View {
     fn of(answer: &Value) -> Self {
         let status = Status::deserialize(answer).unwrap_or_default();
-        let unsettled =
-            list(&answer["nodes"]).iter().filter(|node| node["state"] == "up" && !list(&node["unusable_at"]).is_empty());
+        let is_unsettled = |node: &Value| node["state"] == "up" && !list(&node["unusable_at"]).is_empty();
+        let lacks_a_rank = |node: &Value| {
+            let ranks = crate::nodes::group(&answer["nodes"], node);
+            let is_there = |rank: &&&Value| !is_unsettled(rank) && (rank["usable"] == true || rank["state"] == "cordoned");
+            node["data_parallel"]["size"].as_u64().is_some_and(|size| (ranks.iter().filter(is_there).count() as u64) < size)
+        };
+        let unsettled = list(&answer["nodes"]).iter().filter(|node| is_unsettled(node) || lacks_a_rank(node));
         let revoked = list(&answer["nodes"]).iter().filter(|node| node["revoked"] == true);
         let ready = status.members.iter().filter(|member| member.reachable && member.not_ready.is_none());
         // A member added as `localhost:PORT` is started here like one at a loopback address.

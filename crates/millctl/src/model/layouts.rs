@@ -1,4 +1,4 @@
-//! `millctl model show --device`: which tensor- and pipeline-parallel sizes fit GPUs of one kind, and with how much KV.
+//! `millctl model show --device`: which tensor-, pipeline- and data-parallel sizes fit GPUs of one kind, and with how much KV.
 //!
 //! A node measures its steps; here they are estimated. It reads no weights.
 
@@ -38,6 +38,9 @@ const CAPABILITY: i32 = 8;
 /// The limits of a node's flags.
 const TENSOR_MAX: usize = 64;
 const PIPELINE_MAX: usize = 16;
+/// The data-parallel sizes that are tried, each with these tensor-parallel sizes.
+const DATA_SIZES: [usize; 6] = [2, 4, 8, 16, 32, 64];
+const DATA_TENSOR_SIZES: [usize; 2] = [1, 2];
 /// Layouts are listed up to so many GPUs, or twice the fewest that fit.
 const LISTED_GPUS: usize = 8;
 
@@ -119,6 +122,7 @@ impl LayoutArgs {
         Ok(json!({
             "name": name, "memory_bytes": bytes, "gpu_memory_utilization": utilization,
             "step_tokens": step.tokens, "max_num_seqs": step.sequences, "layouts": fit.layouts(),
+            "data_parallel_layouts": fit.data_parallel_layouts(),
             "sequence_state_tokens": fit.sequence_state_tokens(),
         }))
     }
@@ -143,6 +147,26 @@ impl Fit<'_> {
                 gpus_max = gpus_max.min(LISTED_GPUS.max(2 * parallel.world()));
             }
             rows.extend((row["fits"] == true || parallel.pipeline == 1).then_some(row));
+        }
+        rows
+    }
+
+    /// Those that fit, by their number of GPUs.
+    fn data_parallel_layouts(&self) -> Vec<Value> {
+        let sizes = DATA_SIZES.map(|data| DATA_TENSOR_SIZES.map(|tensor| Parallel::new(tensor, 1, true).with_data(data)));
+        let mut all: Vec<_> = sizes.concat().into_iter().filter(|parallel| self.spec.check_parallel(*parallel).is_ok()).collect();
+        all.sort_by_key(|parallel| (parallel.world(), parallel.tensor));
+        let (mut rows, mut gpus_max) = (Vec::new(), usize::MAX);
+        for parallel in all {
+            let fitting =
+                (parallel.world() <= gpus_max).then(|| self.weights_and_tokens(parallel)).filter(|(_, tokens)| *tokens > 0);
+            let Some((weight_bytes, tokens)) = fitting else { continue };
+            gpus_max = gpus_max.min(LISTED_GPUS.max(2 * parallel.world()));
+            rows.push(json!({
+                "gpus": parallel.world(), "data_parallel_size": parallel.data, "tensor_parallel_size": parallel.tensor,
+                "weight_bytes": weight_bytes, "kv_tokens": tokens * parallel.data as u64,
+                "longest_context_tokens": self.longest_context(tokens),
+            }));
         }
         rows
     }
@@ -172,10 +196,11 @@ impl Fit<'_> {
         windows.longest_in(blocks * windows.layers().len(), windows.slots(blocks)) as u64 * block_tokens
     }
 
-    /// The most weight bytes on one GPU, and the tokens that all GPUs hold. In a stage the first or the last rank has the most.
+    /// The most weight bytes on one GPU, and the tokens that all GPUs of a node hold. In a stage the first or the last rank has the
+    /// most, and of data-parallel ranks the last.
     fn weights_and_tokens(&self, parallel: Parallel) -> (u64, u64) {
         let (mut weight_bytes, mut blocks, mut specs) = (0, u64::MAX, Vec::new());
-        for rank in parallel.ranks().filter(|rank| rank.tensor == 0 || rank.tensor + 1 == parallel.tensor) {
+        for rank in parallel.ranks_of(parallel.data - 1).filter(|rank| rank.tensor == 0 || rank.tensor + 1 == parallel.tensor) {
             let spec = self.spec.for_rank(rank).expect("only sizes that the model allows are tried");
             let layout = KvShard::new(&spec, self.layout).layout();
             let needs = self.needs(&spec, layout);
@@ -215,6 +240,15 @@ const COLUMNS: &[Column] = &[
     column("WEIGHTS GIB", "weight_bytes").by(|bytes| cell(gib(bytes))),
     column("KV TOKENS", "kv_tokens"),
 ];
+const DATA_COLUMNS: &[Column] = &[
+    column("GPUS", "gpus"),
+    column("DATA", "data_parallel_size"),
+    column("TENSOR", "tensor_parallel_size"),
+    column("WEIGHTS GIB", "weight_bytes").by(|bytes| cell(gib(bytes))),
+    column("KV TOKENS", "kv_tokens"),
+    WINDOWS_COLUMN,
+];
+const DATA_NOTE: &str = "With --data-parallel-size and --enable-expert-parallel; a sequence has the KV of one data-parallel rank";
 const WINDOWS_COLUMN: Column = column("ONE SEQUENCE", "longest_context_tokens");
 const EXPERTS_COLUMN: Column = column("WITH EXPERT PARALLEL", "expert_parallel_kv_tokens");
 const WINDOWS_NOTE: &str =
@@ -244,7 +278,11 @@ pub(super) fn add_to(page: Page, device: &Value, context_tokens: u64) -> Page {
         }
         None => page,
     };
-    if has_windows { page.line(WINDOWS_NOTE) } else { page }.table(&columns, layouts)
+    let page = if has_windows { page.line(WINDOWS_NOTE) } else { page }.table(&columns, layouts);
+    match list(&device["data_parallel_layouts"]) {
+        [] => page,
+        layouts => page.line("").line(DATA_NOTE).table(DATA_COLUMNS, layouts),
+    }
 }
 
 /// Names the fewest GPUs that hold one whole context. Fewer may start, with too little KV for it.
@@ -392,6 +430,27 @@ mod tests {
         assert!(tokens(4, 1) < 1.01 * tokens(2, 1) && tokens(2, 2) > 1.4 * tokens(2, 1), "{device}");
         assert!(layout(&device, 2, 1)["expert_parallel_kv_tokens"].as_u64().unwrap() > 0);
         assert!(add_to(Page::new(), &device, 1).render(false, false).contains("WITH EXPERT PARALLEL"));
+        let four = &device["data_parallel_layouts"][1];
+        assert!(four["data_parallel_size"] == 4 && four["kv_tokens"].as_f64().unwrap() > 3.5 * tokens(4, 1), "{device}");
+        assert!(add_to(Page::new(), &device, 1).render(false, false).contains(DATA_NOTE));
+    }
+
+    #[test]
+    fn deepseek_v3_fits_sixteen_data_parallel_ranks() {
+        let deepseek = json!({
+            "model_type": "deepseek_v3", "vocab_size": 129_280, "eos_token_id": 1, "max_position_embeddings": 163_840,
+            "hidden_size": 7168, "intermediate_size": 18_432, "moe_intermediate_size": 2048, "num_hidden_layers": 61,
+            "num_attention_heads": 128, "num_key_value_heads": 128, "n_routed_experts": 256, "n_shared_experts": 1,
+            "num_experts_per_tok": 8, "n_group": 8, "topk_group": 4, "first_k_dense_replace": 3, "q_lora_rank": 1536,
+            "kv_lora_rank": 512, "qk_nope_head_dim": 128, "qk_rope_head_dim": 64, "v_head_dim": 128,
+            "quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]},
+        });
+        let device = shown(&deepseek, "H100", KvDtype::Bf16).unwrap();
+        let is_sixteen = |row: &&Value| row["data_parallel_size"] == 16 && row["gpus"] == 16;
+        let group = list(&device["data_parallel_layouts"]).iter().find(is_sixteen).unwrap();
+        let tokens = |row: &Value| row["kv_tokens"].as_f64().unwrap();
+        // Nodes on the null device measure steps that leave 1.04 million tokens.
+        assert!((0.9e6..1.1e6).contains(&tokens(group)) && tokens(group) > tokens(layout(&device, 8, 2)), "{device}");
     }
 
     #[test]

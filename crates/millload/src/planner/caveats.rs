@@ -12,6 +12,9 @@ const MISSES_SHARE: f64 = 0.8;
 /// A queue still grows if a run of twice the length has this many times the TTFT. It would be 2 under a steady overload.
 const TTFT_GROWTH: f64 = 1.5;
 
+const UNMEASURED: &str =
+    "the time of the exchange between data-parallel ranks is unmeasured, and experts are taken to be evenly loaded";
+
 /// The warnings about the winner. `is_limit` says that the search was for the highest rate.
 pub fn warnings(search: &Search<'_>, settled: &Settled, is_limit: bool) -> Result<Vec<String>> {
     let Some((_, Some(best))) = settled.found.first() else { return Ok(Vec::new()) };
@@ -19,7 +22,8 @@ pub fn warnings(search: &Search<'_>, settled: &Settled, is_limit: bool) -> Resul
         true => Some("this rate is the layout's limit, so it barely passes; plan for less".into()),
         false => margin(search, best)?,
     };
-    Ok(margin.into_iter().chain(length(best, settled)).collect())
+    let has_groups = [best.layout.prefill, best.layout.decode].iter().any(|pool| pool.replicas > 0 && pool.parallel.data > 1);
+    Ok(margin.into_iter().chain(length(best, settled)).chain(has_groups.then(|| UNMEASURED.into())).collect())
 }
 
 fn margin(search: &Search<'_>, best: &Trial) -> Result<Option<String>> {

@@ -17,6 +17,7 @@ const CONNECTION_BYTES_PER_S: f64 = 1e9;
 const CONNECTIONS_MAX: u32 = 8;
 /// As in the chart's default for a GPU pool.
 const CPUS_PER_GPU: usize = 2;
+const GPUS_PER_HOST: usize = 8;
 /// A coordinator's memory (docs/tuning.md): the chart's default, the KV index, and the large prompts that it parses at a time.
 const COORDINATOR_BYTES: u64 = 1 << 30;
 const INDEX_BYTES_PER_BLOCK: u64 = 48;
@@ -66,7 +67,7 @@ impl<'a> Values<'a> {
 
     fn coordinator(&self, out: &mut Formatter<'_>) -> fmt::Result {
         let Self { layout, setup, .. } = self;
-        let cached_bytes = |pool: &Pool| u64::from(pool.replicas) * (self.host_bytes(pool) + setup.disk_bytes);
+        let cached_bytes = |pool: &Pool| u64::from(pool.nodes()) * (self.host_bytes(pool) + setup.disk_bytes);
         let blocks = (cached_bytes(&layout.prefill) + cached_bytes(&layout.decode) + setup.shared_bytes) / self.block_bytes();
         let parsing = PARSING_CORES * (PARSING_BYTES + PARSING_BYTES_PER_TOKEN * setup.model.spec.max_positions as u64);
         let gib = (COORDINATOR_BYTES + INDEX_BYTES_PER_BLOCK * blocks.min(INDEX_BLOCKS_MAX) + parsing).div_ceil(1 << 30);
@@ -84,7 +85,11 @@ impl<'a> Values<'a> {
     fn pool(&self, out: &mut Formatter<'_>, role: &str, pool: &Pool) -> fmt::Result {
         let (tensor, stages) = (pool.parallel.tensor, pool.parallel.pipeline);
         writeln!(out, "{role}:\n  replicas: {}\n  gpu: true\n  tensorParallelSize: {tensor}", pool.replicas)?;
-        writeln!(out, "  pipelineParallelSize: {stages}\n  nnodes: {stages}")?;
+        let (data, pod_nodes) = (pool.parallel.data, pod_nodes(pool));
+        writeln!(out, "  pipelineParallelSize: {stages}\n  nnodes: {}", stages * data / pod_nodes)?;
+        if data > 1 {
+            writeln!(out, "  dataParallelSize: {data}\n  enableExpertParallel: true")?;
+        }
         writeln!(out, "  pinRole: {}", self.layout.mode != Mode::Elastic)?;
         let (tokens, sequences) = (pool.step_tokens, self.setup.sequences_max);
         match self.layout.step.max_num_batched_tokens {
@@ -94,7 +99,7 @@ impl<'a> Values<'a> {
         self.memory(out, pool)?;
         let connections = self.data_connections();
         writeln!(out, "  dataConnections: {connections}")?;
-        writeln!(out, "  resources: {{requests: {{cpu: {}}}}}", CPUS_PER_GPU * tensor + connections as usize)?;
+        writeln!(out, "  resources: {{requests: {{cpu: {}}}}}", pod_nodes * (CPUS_PER_GPU * tensor + connections as usize))?;
         writeln!(out, "  tolerations: [{{key: nvidia.com/gpu, operator: Exists}}]")?;
         writeln!(out, "  rollingUpdate: {{maxSurge: 0, maxUnavailable: 1}}  # no spare GPUs, so an upgrade runs one node short")
     }
@@ -106,7 +111,7 @@ impl<'a> Values<'a> {
             writeln!(out, "  kvCacheSize: {}", mib(self.device_bytes(pool)))?;
         }
         if self.setup.disk_bytes > 0 {
-            writeln!(out, "  kvDisk: {{size: {}}}", mib(self.setup.disk_bytes))?;
+            writeln!(out, "  kvDisk: {{size: {}}}", mib(self.setup.disk_bytes * pod_nodes(pool) as u64))?;
         }
         Ok(())
     }
@@ -114,7 +119,7 @@ impl<'a> Values<'a> {
     /// Enough for the KV that a prefill node computes at full speed, as far as its link carries it.
     fn data_connections(&self) -> u32 {
         let (Setup { model, device, link_bytes_per_s, .. }, pool) = (&self.setup, self.layout.prefill);
-        let (shape, mut work) = (Shape::new(model, pool.parallel.tensor), Work::default());
+        let (shape, mut work) = (Shape::new(model, pool.parallel.tensor).with_data(pool.parallel.data), Work::default());
         work.prefill(&shape, 0.0, pool.step_tokens.into(), true);
         let step_bytes = self.block_bytes() as f64 * f64::from(pool.step_tokens) / f64::from(model.layout.block_tokens);
         let bytes_per_s = (step_bytes * 1e6 * pool.parallel.pipeline as f64 / shape.step_us(device, &work)).min(*link_bytes_per_s);
@@ -135,6 +140,11 @@ impl<'a> Values<'a> {
         let device_bytes = self.device_bytes(pool);
         self.setup.host_bytes.map_or(HOST_POOL_RATIO * device_bytes, |bytes| bytes.max(device_bytes))
     }
+}
+
+/// The data-parallel ranks of one pod.
+fn pod_nodes(pool: &Pool) -> usize {
+    (1..=GPUS_PER_HOST / pool.parallel.tensor).rfind(|nodes| pool.parallel.data.is_multiple_of(*nodes)).unwrap_or(1)
 }
 
 fn mib(bytes: u64) -> String {

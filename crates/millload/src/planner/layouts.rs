@@ -123,10 +123,19 @@ impl Family {
 
 /// Such as `6 x TP4`.
 pub fn describe_pool(pool: &Pool) -> String {
-    match (pool.replicas, pool.parallel.tensor, pool.parallel.pipeline) {
-        (0, ..) => "none".into(),
-        (replicas, tensor, 1) => format!("{replicas} x TP{tensor}"),
-        (replicas, tensor, stages) => format!("{replicas} x TP{tensor} PP{stages}"),
+    match (pool.replicas, pool.parallel.pipeline) {
+        (0, _) => "none".into(),
+        (replicas, 1) => format!("{replicas} x {}", describe_ranks(pool)),
+        (replicas, stages) => format!("{replicas} x {} PP{stages}", describe_ranks(pool)),
+    }
+}
+
+/// Such as `TP4` or `DP8`.
+pub fn describe_ranks(pool: &Pool) -> String {
+    match (pool.parallel.data, pool.parallel.tensor) {
+        (1, tensor) => format!("TP{tensor}"),
+        (data, 1) => format!("DP{data}"),
+        (data, tensor) => format!("DP{data} TP{tensor}"),
     }
 }
 
@@ -162,7 +171,8 @@ impl Search<'_> {
 
     /// The family's smallest layout that meets the SLO, within `devices_max`.
     pub fn fewest_devices(&self, family: Family, devices_max: u32) -> Result<Option<Trial>> {
-        let most = |pool: Pool, devices: u32| (devices / pool.parallel.world() as u32).min(NODES_MAX as u32 / 2);
+        let most =
+            |pool: Pool, devices: u32| (devices / pool.parallel.world() as u32).min((NODES_MAX / 2 / pool.parallel.data) as u32);
         let decode_max = most(family.decode, devices_max);
         match family.mode {
             Mode::Aggregated => self.fewest(decode_max, |nodes| family.with(0, nodes)),

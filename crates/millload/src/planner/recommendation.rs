@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::flags::NodeArgs;
 use super::helm::Values;
-use super::layouts::{Family, Mode, Search, Trial, describe_pool};
+use super::layouts::{Family, Mode, Search, Trial, describe_pool, describe_ranks};
 use super::length::Settled;
 
 const HEAD: [&str; 12] = [
@@ -94,7 +94,7 @@ impl<'a> Recommendation<'a> {
     fn host_memory(&self, Trial { layout, .. }: &Trial) -> String {
         let values = Values::new(layout, self.search.base, self.nodes);
         let pools = [("prefill", layout.prefill), ("decode", layout.decode)].into_iter().filter(|(_, pool)| pool.replicas > 0);
-        let total: u64 = pools.clone().map(|(_, pool)| u64::from(pool.replicas) * values.host_bytes(&pool)).sum();
+        let total: u64 = pools.clone().map(|(_, pool)| u64::from(pool.nodes()) * values.host_bytes(&pool)).sum();
         let line = |(role, pool): (&str, Pool)| {
             let (host, device) = (values.host_bytes(&pool), values.device_bytes(&pool));
             let [host, copy, cache] = [host, device, host - device].map(gib);
@@ -114,7 +114,7 @@ impl<'a> Recommendation<'a> {
             [layout.mode_name()].into_iter().chain(pools).chain(counts).chain(figures).chain(times).chain(served).collect()
         });
         let failed = self.failed.iter().map(|family| {
-            let size = |pool: Pool| format!("TP{}", pool.parallel.tensor);
+            let size = |pool: Pool| describe_ranks(&pool);
             let prefill = if family.mode == Mode::Aggregated { "none".into() } else { size(family.prefill) };
             let cells = [family.mode_name(), prefill, size(family.decode), family.decode.step_tokens.to_string()];
             cells.into_iter().chain(["–", "–", "–", "never", "–", "–", "–", "–"].map(String::from)).collect()
@@ -175,7 +175,8 @@ impl<'a> Recommendation<'a> {
     fn json(&self) -> Value {
         let pool = |pool: Pool| {
             let (tensor, stages) = (pool.parallel.tensor, pool.parallel.pipeline);
-            json!({"replicas": pool.replicas, "tensor_parallel_size": tensor, "pipeline_parallel_size": stages, "step_tokens": pool.step_tokens})
+            json!({"replicas": pool.replicas, "tensor_parallel_size": tensor, "pipeline_parallel_size": stages, "step_tokens": pool.step_tokens,
+                "data_parallel_size": pool.parallel.data})
         };
         let layout = |trial @ Trial { layout, speed, .. }: &Trial| {
             let values = Values::new(layout, self.search.base, self.nodes);

@@ -50,6 +50,12 @@ pub struct SimulateArgs {
     prefill_tensor_parallel_size: Option<u8>,
     #[arg(from_node = "pipeline-parallel-size", help_heading = "Layout")]
     pipeline_parallel_size: u8,
+    #[arg(from_node = "data-parallel-size", help_heading = "Layout")]
+    #[arg(help = "Data-parallel ranks of a node, which share the experts of a MoE model")]
+    data_parallel_size: u8,
+    /// The same for prefill nodes, if it differs
+    #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..=64), help_heading = "Layout")]
+    prefill_data_parallel_size: Option<u8>,
     /// Routing policy: auto, cache, round-robin, least-loaded, split or whole
     #[arg(long, default_value = "auto", value_name = "POLICY", value_parser = policy, help_heading = "Layout")]
     route: Policy,
@@ -88,11 +94,13 @@ impl SimulateArgs {
     fn setup(&self) -> Result<Setup> {
         let mut setup = self.nodes.setup(&self.workload.slo, self.step)?;
         let step_tokens = setup.decode.step_tokens;
-        let pool = |replicas, tensor: u8| {
-            Pool::new(replicas, Parallel::new(tensor.into(), self.pipeline_parallel_size.into(), false), step_tokens)
+        let pool = |replicas, tensor: Option<u8>, data: Option<u8>| {
+            let (tensor, data) = (tensor.unwrap_or(self.tensor_parallel_size), data.unwrap_or(self.data_parallel_size));
+            let parallel = Parallel::new(tensor.into(), self.pipeline_parallel_size.into(), data > 1);
+            Pool::new(replicas, parallel.with_data(data.into()), step_tokens)
         };
-        setup.prefill = pool(self.prefill, self.prefill_tensor_parallel_size.unwrap_or(self.tensor_parallel_size));
-        setup.decode = pool(self.decode, self.tensor_parallel_size);
+        setup.prefill = pool(self.prefill, self.prefill_tensor_parallel_size, self.prefill_data_parallel_size);
+        setup.decode = pool(self.decode, None, None);
         (setup.policy, setup.pins_roles) = (self.route, self.pin_roles);
         Ok(setup)
     }

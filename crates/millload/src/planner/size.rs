@@ -20,7 +20,9 @@ use super::workload::WorkloadArgs;
 
 /// By default tensor parallelism stays within a host of eight GPUs, and beyond it come pipeline stages.
 const PARALLEL_SIZES: [(usize, usize); 7] = [(1, 1), (2, 1), (4, 1), (8, 1), (8, 2), (8, 4), (8, 8)];
-/// So many of the smallest that fit are tried.
+/// For a model with experts these data-parallel sizes are tried too, each rank on one GPU.
+const DATA_SIZES: [usize; 6] = [2, 4, 8, 16, 32, 64];
+/// So many of the smallest of each list that fit are tried.
 const SIZES_TRIED: usize = 2;
 
 #[derive(Args, Debug)]
@@ -50,6 +52,11 @@ pub struct SizeArgs {
     #[arg(from_node = "tensor-parallel-size", value_delimiter = ',', default_value = None)]
     #[arg(help = "Sizes to try, such as 2,4,8 [default: the two smallest that hold the longest request]")]
     tensor_parallel_size: Vec<u8>,
+    #[arg(from_node = "data-parallel-size", value_delimiter = ',', default_value = None)]
+    #[arg(
+        help = "Sizes of groups that share a MoE model's experts to try, such as 1,8,16 [default: 1, and the two smallest that fit]"
+    )]
+    data_parallel_size: Vec<u8>,
     #[arg(from_node = "step-tokens", value_delimiter = ',', default_value = None)]
     #[arg(help = "Token budgets of a step to try on aggregated nodes; the other modes take the largest [default: the GPU's]")]
     step_tokens: Vec<u32>,
@@ -134,15 +141,20 @@ impl SizeArgs {
 
     /// One pool for each parallel size to try.
     fn pools(&self, base: &Setup, plan: &Plan) -> Result<Vec<Pool>> {
-        let pool = |(tensor, stages)| Pool::new(0, Parallel::new(tensor, stages, false), base.decode.step_tokens);
-        if !self.tensor_parallel_size.is_empty() {
-            let given = self.tensor_parallel_size.iter().map(|tensor| pool((usize::from(*tensor), 1)));
+        let pool =
+            |(tensor, stages), data| Pool::new(0, Parallel::new(tensor, stages, data > 1).with_data(data), base.decode.step_tokens);
+        if !self.tensor_parallel_size.is_empty() || !self.data_parallel_size.is_empty() {
+            let sizes =
+                |given: &[u8]| if given.is_empty() { vec![1] } else { given.iter().map(|size| usize::from(*size)).collect() };
+            let with_data = |tensor| sizes(&self.data_parallel_size).into_iter().map(move |data| pool((tensor, 1), data));
+            let given = sizes(&self.tensor_parallel_size).into_iter().flat_map(with_data);
             return given.map(|pool| Ok(base.device_tokens(&pool).map(|_| pool)?)).collect();
         }
         let lengths = plan.requests.iter().map(|request| request.prompt_tokens() + u64::from(request.out));
         let longest = lengths.max().unwrap_or(0).min(base.model.spec.max_positions as u64);
         let fits = |pool: &Pool| base.device_tokens(pool).is_ok_and(|tokens| tokens >= longest);
-        let pools: Vec<_> = PARALLEL_SIZES.into_iter().map(pool).filter(fits).take(SIZES_TRIED).collect();
+        let mut pools: Vec<_> = PARALLEL_SIZES.into_iter().map(|sizes| pool(sizes, 1)).filter(fits).take(SIZES_TRIED).collect();
+        pools.extend(DATA_SIZES.into_iter().map(|data| pool((1, 1), data)).filter(fits).take(SIZES_TRIED));
         ensure!(
             !pools.is_empty(),
             "no node of up to 64 x {} holds {} and {longest} tokens of KV",

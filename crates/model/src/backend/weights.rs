@@ -207,6 +207,8 @@ pub(crate) struct Moe<B: Backend> {
     pub(crate) experts: B::Experts,
     /// The router's index of the first of `experts`.
     pub(crate) first_expert: usize,
+    /// Set if other data-parallel ranks have the other experts.
+    pub(crate) exchange: Option<super::exchange::Exchange>,
     pub(crate) latent: Option<[B::Linear; 2]>,
     pub(crate) shared: Option<GatedMlp<B>>,
     /// `[1, hidden]`: its sigmoid weighs the shared expert. With its key.
@@ -231,6 +233,11 @@ impl<B: Backend> Ends<B> {
 }
 
 impl<B: Backend> Model<B> {
+    /// Its mixtures of experts, in the order of the layers.
+    pub(crate) fn mixtures(&self) -> impl Iterator<Item = &Moe<B>> {
+        self.layers.iter().filter_map(|layer| if let FeedForward::Moe(moe) = &layer.mlp { Some(&**moe) } else { None })
+    }
+
     /// Bytes of weights that a decode step of one row reads.
     pub(crate) fn decode_bytes(&self) -> usize {
         let layer =

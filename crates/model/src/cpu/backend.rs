@@ -346,6 +346,10 @@ impl Backend for Cpu {
         )
     }
 
+    fn serve_experts(&mut self, moe: &Moe<Self>) -> Result<(), ModelError> {
+        moe.serve(&mut self.multiplier, &mut self.scratch.between)
+    }
+
     fn layer_input_add(&mut self, _: &mut Pass<'_>, input: &LayerInput<Self>) -> Result<(), ModelError> {
         let Scratch { hidden, layer_inputs, between, .. } = &mut self.scratch;
         input.add(hidden, layer_inputs, &mut self.multiplier, between)

@@ -6,15 +6,17 @@
 
 use millrace_checkpoint::{Experts as Shape, Groups, Router, Score};
 use millrace_kernels::{Into, Norm, Team, elementwise};
+use tch::{Device, Kind, Tensor};
 
-use crate::ModelError;
 use crate::backend::Row;
+use crate::backend::exchange::{Exchange, Routed};
 use crate::backend::weights::{BranchNorms, Bytes, GatedMlp, Moe, ROUTER_SUM_EPS};
 use crate::cpu::attend::rows_of;
 use crate::cpu::feed::Exit;
 use crate::cpu::linear::Linear;
 use crate::cpu::matmul::{Between, Multiplier, sized};
 use crate::cpu::{ALONE_MAX, Cpu};
+use crate::{ModelError, tensors};
 
 /// For each of the router's experts its tokens, with their weights.
 type Chosen = [Vec<(usize, f32)>];
@@ -52,9 +54,9 @@ impl Moe<Cpu> {
         // So is one whose output cannot go straight to `hidden`.
         let shared_weights =
             shared_weights.or_else(|| (!exit.is_direct()).then(|| (0..hidden.len() / width).map(|token| (token, 1.0)).collect()));
-        let weighted = self.routed(&chosen).chain(self.shared.iter().zip(&shared_weights).map(|shared| (shared, false)));
+        let shared = self.shared.as_ref().zip(shared_weights.as_ref()).map(|shared| (shared, false));
         let sum = sized(sum, hidden.len());
-        self.sum(weighted, (hidden, Some(norm)), multiplier, ([gated, own], sum))?;
+        self.mix((&chosen, shared), (hidden, Some(norm)), multiplier, ([gated, own], sum))?;
         if let (Some(shared), None) = (&self.shared, &shared_weights) {
             shared.add(hidden, norm, multiplier, gated)?;
         }
@@ -72,7 +74,7 @@ impl Moe<Cpu> {
         let (shared, width) = (self.shared.as_ref().expect("one branch is the shared expert"), self.router.columns());
         let both = sized(both, 2 * hidden.len());
         let (routed, dense) = both.split_at_mut(hidden.len());
-        self.sum(self.routed(chosen), (hidden, Some(norms.routed_input.get())), multiplier, ([gated, own], routed))?;
+        self.mix((chosen, None), (hidden, Some(norms.routed_input.get())), multiplier, ([gated, own], routed))?;
         let gated = shared.gate(hidden, Some(norm), multiplier, gated)?;
         multiplier.multiply(gated, None, &shared.down, Into::Set(dense))?;
         exit.group.map_or(Ok(()), |group| group.all_reduce_f32(both))?;
@@ -95,7 +97,7 @@ impl Moe<Cpu> {
         let (sum, latents) = sized(all, hidden.len() + 2 * latent_len).split_at_mut(hidden.len());
         let (latent, routed) = latents.split_at_mut(latent_len);
         multiplier.multiply(hidden, Some(norm), into, Into::Set(latent))?;
-        self.sum(self.routed(chosen), (latent, None), multiplier, ([gated, own], routed))?;
+        self.mix((chosen, None), (latent, None), multiplier, ([gated, own], routed))?;
         multiplier.multiply(routed, None, back, Into::Set(sum))?;
         if let Some(shared) = &self.shared {
             let gated = shared.gate(hidden, Some(norm), multiplier, gated)?;
@@ -125,6 +127,47 @@ impl Moe<Cpu> {
             tokens.iter_mut().for_each(|(_, weight)| *weight *= scale);
         }
         chosen
+    }
+
+    /// See [`crate::backend::Backend::serve_experts`].
+    pub(crate) fn serve(&self, multiplier: &mut Multiplier, [gated, own, _]: &mut Between) -> Result<(), ModelError> {
+        let none = Routed::none(self.experts[0].gate_up.matrix.columns(), self.shape.chosen, (Kind::Float, Device::Cpu))?;
+        self.exchange.iter().try_for_each(|exchange| self.exchanged((exchange, &none), multiplier, [gated, own]).map(drop))
+    }
+
+    /// [`Self::sum`] of the `chosen` experts, on whichever data-parallel rank they are, and of a shared one.
+    fn mix<'a>(
+        &'a self,
+        (chosen, shared): (&'a Chosen, Option<Weighted<'a>>),
+        (hidden, norm): (&[f32], Option<Norm<'_>>),
+        multiplier: &mut Multiplier,
+        ([gated, own], sum): ([&mut Vec<f32>; 2], &mut [f32]),
+    ) -> Result<(), ModelError> {
+        let Some(exchange) = &self.exchange else {
+            return self.sum(self.routed(chosen).chain(shared), (hidden, norm), multiplier, ([gated, own], sum));
+        };
+        let (width, mut x) = (self.experts[0].gate_up.matrix.columns(), hidden.to_vec());
+        if let Some(norm) = norm {
+            x.chunks_exact_mut(width).for_each(|token| elementwise::norm(multiplier.products.isa(), norm, token));
+        }
+        let routed = self.exchanged((exchange, &by_token(chosen, &x, width)?), multiplier, [gated, own])?;
+        self.sum(shared.into_iter(), (hidden, norm), multiplier, ([gated, own], sum))?;
+        elementwise::add(sum, &tensors::to_f32(&routed)?);
+        Ok(())
+    }
+
+    fn exchanged(
+        &self,
+        (exchange, tokens): (&Exchange, &Routed),
+        multiplier: &mut Multiplier,
+        [gated, own]: [&mut Vec<f32>; 2],
+    ) -> Result<Tensor, ModelError> {
+        exchange.run(tokens, |all| {
+            let (x, chosen) = (tensors::to_f32(&all.x)?, by_expert(all, &self.shape)?);
+            let mut sum = vec![0.0; x.len()];
+            self.sum(self.routed(&chosen), (&x, None), multiplier, ([gated, own], &mut sum))?;
+            tensors::from_f32(&sum, &all.x.size(), Kind::Float, Device::Cpu)
+        })
     }
 
     /// This rank's routed experts.
@@ -165,6 +208,30 @@ impl Moe<Cpu> {
         }
         Ok(())
     }
+}
+
+/// The rows of `x`, each with its experts.
+fn by_token(chosen: &Chosen, x: &[f32], width: usize) -> Result<Routed, ModelError> {
+    let of_expert = |(expert, tokens): (i32, &'_ Vec<(usize, f32)>)| tokens.iter().map(|pair| (*pair, expert)).collect::<Vec<_>>();
+    let mut pairs: Vec<_> = (0..).zip(chosen).flat_map(of_expert).collect();
+    pairs.sort_by_key(|((token, _), _)| *token);
+    let (experts, weights): (Vec<i32>, Vec<f32>) = pairs.into_iter().map(|((_, weight), expert)| (expert, weight)).unzip();
+    let rows = |numbers: Tensor| numbers.f_view([(x.len() / width) as i64, -1]);
+    Ok(Routed {
+        x: rows(Tensor::f_from_slice(x)?)?,
+        experts: rows(Tensor::f_from_slice(&experts)?)?,
+        weights: rows(Tensor::f_from_slice(&weights)?)?,
+    })
+}
+
+/// The reverse.
+fn by_expert(tokens: &Routed, shape: &Shape) -> Result<Vec<Vec<(usize, f32)>>, ModelError> {
+    let (experts, weights) = (Vec::<i64>::try_from(tokens.experts.f_view([-1])?)?, tensors::to_f32(&tokens.weights)?);
+    let mut all = vec![Vec::new(); shape.count];
+    for (pair, (expert, weight)) in experts.into_iter().zip(weights).enumerate() {
+        all[expert as usize].push((pair / shape.chosen, weight));
+    }
+    Ok(all)
 }
 
 /// For each expert its tokens, in order, with their weights, from the `scores` of so many `tokens`.

@@ -3,6 +3,7 @@
 //! The host only launches: it runs ahead of the device by as many layers as it can, and reports each layer when its pages are in host
 //! memory. What it waits for is the sampled tokens.
 
+mod branches;
 mod check;
 mod decode;
 mod launch;
@@ -22,11 +23,10 @@ use tch::{Device, Kind, NoGradGuard, Tensor};
 
 pub(crate) use self::check::Reference;
 use self::states::{Drafts, StatePlan};
+use crate::backend::exchange::{GraphOffer, GraphSize};
 use crate::backend::recurrent;
 use crate::backend::rope::{Angles, Rope};
-use crate::backend::weights::{
-    BranchNorms, DeltaNet, Ends, Heads, Latent, Layer, LayerInput, Mamba2, Mixer, Mlp, Model, Moe, Norm, ShortConv,
-};
+use crate::backend::weights::{DeltaNet, Ends, Heads, Latent, Layer, LayerInput, Mamba2, Mixer, Mlp, Model, Moe, Norm, ShortConv};
 use crate::backend::{Backend, CacheId, Collective, GraphMode, Launcher, PassInput, Row, Tail, element};
 use crate::cuda::attention::Attention;
 use crate::cuda::chunks::Chunking;
@@ -90,6 +90,9 @@ pub(crate) struct Cuda {
     sparse_positions: Option<usize>,
     /// Whether it is the only rank.
     is_alone: bool,
+    /// The ranks of a data-parallel group pad a pass only to a size that they have agreed on.
+    is_data_parallel: bool,
+    agreed_size: Option<GraphSize>,
     /// Whether it has both the last layer and the LM head.
     has_head: bool,
     device: Device,
@@ -175,6 +178,8 @@ impl Cuda {
             batches_states,
             sparse_positions: spec.is_sparse().then_some(spec.max_positions),
             is_alone,
+            is_data_parallel: spec.placement.rank.parallel.data > 1,
+            agreed_size: None,
             has_head: spec.placement.rank.is_leader() && spec.placement.rank.is_last_stage() && !spec.is_draft_head(),
             device,
             stream: StepStream::of(device, paths),
@@ -205,26 +210,6 @@ impl Cuda {
     /// The norm of the hidden states, in the engine's dtype.
     fn normed(&self, pass: &mut Pass<'_>, norm: &Norm<Self>) -> Result<Tensor, ModelError> {
         pass.hidden.normed(norm, self.attention.kind, self.ops.as_ref())
-    }
-
-    /// A mixture whose routed experts and shared expert have norms of their own: their sum over all ranks, in f32. `norm` is that of the
-    /// shared expert's input. One all-reduce takes both.
-    fn branches(
-        &self,
-        pass: &mut Pass<'_>,
-        moe: &Moe<Self>,
-        norm: &Norm<Self>,
-        norms: &BranchNorms<Self>,
-    ) -> Result<Tensor, ModelError> {
-        let (shared, ops) = (moe.shared.as_ref().expect("one branch is the shared expert"), self.ops.as_ref());
-        let dense = shared.fused(&self.normed(pass, norm)?, ops, &self.lora)?.f_to_kind(Kind::Float)?;
-        let for_router = pass.hidden.normed_f32(&norms.router, self.attention.kind, ops)?;
-        let for_experts = self.normed(pass, &norms.routed_input)?;
-        let mut both = vec![dense, moe.routed([&for_router, &pass.plan.ids], &for_experts, ops, &self.lora)?];
-        if self.group.is_some() {
-            both = self.summed(Tensor::f_stack(&both, 0)?)?.f_unbind(0)?;
-        }
-        Ok(norms.shared_output.apply(&both[0])?.f_add(&norms.routed_output.apply(&both[1])?)?)
     }
 
     /// `part` summed over the ranks of the stage.
@@ -451,6 +436,10 @@ impl Backend for Cuda {
         self.add(pass, out, layer.mlp_output_norm.as_ref())
     }
 
+    fn serve_experts(&mut self, moe: &Moe<Self>) -> Result<(), ModelError> {
+        moe.serve(self.hidden_size, (self.attention.kind, self.device), self.ops.as_ref(), &self.lora)
+    }
+
     fn layer_input_add(&mut self, pass: &mut Pass<'_>, input: &LayerInput<Self>) -> Result<(), ModelError> {
         let normed = self.normed(pass, &input.input_norm)?;
         let out = input.apply(&normed, pass.layer_inputs.as_ref().expect("the pass has per-layer embeddings"), &self.lora)?;
@@ -530,6 +519,14 @@ impl Backend for Cuda {
 
     fn decide_graph(&mut self, rows: &[Row]) -> GraphMode {
         self.next_graph_mode(rows)
+    }
+
+    fn offer_graph(&self, rows: &[Row], model: &Model<Self>) -> Option<GraphOffer> {
+        self.graph_offer(rows, model)
+    }
+
+    fn set_graph_size(&mut self, size: Option<GraphSize>) {
+        self.agree_on_size(size);
     }
 
     fn set_graph_mode(&mut self, mode: GraphMode) {

@@ -11,6 +11,7 @@ use millrace_kernels::cuda::{Ops, device_capability};
 use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
+use crate::backend::exchange::Routed;
 use crate::backend::weights::{Bytes, GatedMlp, Moe, ROUTER_SUM_EPS};
 use crate::cuda::Cuda;
 use crate::cuda::layer::Gate;
@@ -99,7 +100,8 @@ impl Moe<Cuda> {
         Ok(all.f_mul(&listed.f_sum_dim_intlist(1, false, Kind::Float)?)?)
     }
 
-    /// The weighted sum of this rank's routed experts for `x`, in f32. The router reads `normed`, which is in f32.
+    /// The weighted sum for `x` of this rank's routed experts and of those that it exchanges tokens with, in f32. The router reads
+    /// `normed`, which is in f32.
     pub(super) fn routed(
         &self,
         [normed, ids]: [&Tensor; 2],
@@ -111,6 +113,42 @@ impl Moe<Cuda> {
         if let Some(scales) = &self.expert_scales {
             routed[1] = routed[1].f_mul(&scales.f_index_select(0, &routed[0].f_reshape([-1])?)?.f_view_as(&routed[1])?)?;
         }
+        let Some(exchange) = &self.exchange else { return self.own_experts([normed, x], routed, ops, lora) };
+        let [experts, weights] = routed;
+        exchange.run(&Routed { x: x.shallow_clone(), experts, weights }, |all| self.gathered(all, ops, lora))
+    }
+
+    /// See [`crate::backend::Backend::serve_experts`]. `hidden_size` and `options` are those of the model's activations.
+    pub(super) fn serve(
+        &self,
+        hidden_size: usize,
+        options: (Kind, Device),
+        ops: Option<&Ops>,
+        lora: &Lora,
+    ) -> Result<(), ModelError> {
+        let width = self.latent.as_ref().map_or(hidden_size, |[_, back]| back.inputs);
+        let none = Routed::none(width, self.shape.chosen, options)?;
+        self.exchange.iter().try_for_each(|exchange| exchange.run(&none, |all| self.gathered(all, ops, lora)).map(drop))
+    }
+
+    /// Most tokens that its experts compute at once without waiting for the device.
+    pub(super) fn captured_tokens_max(&self) -> usize {
+        let has_kernel = matches!(self.experts.grouped(self.shape.count), Some(GroupedGemm::Kernel));
+        if self.experts.marlin.is_some() || has_kernel { usize::MAX } else { CAPTURED_TOKENS_MAX as usize }
+    }
+
+    fn gathered(&self, Routed { x, experts, weights }: &Routed, ops: Option<&Ops>, lora: &Lora) -> Result<Tensor, ModelError> {
+        self.own_experts([x, x], [experts.shallow_clone(), weights.shallow_clone()], ops, lora)
+    }
+
+    /// The weighted sum of this rank's experts. `normed` is `x`, perhaps in a wider type.
+    fn own_experts(
+        &self,
+        [normed, x]: [&Tensor; 2],
+        routed: [Tensor; 2],
+        ops: Option<&Ops>,
+        lora: &Lora,
+    ) -> Result<Tensor, ModelError> {
         let matmul = |sorted: &Tensor| self.experts.matmul(sorted, (x.size()[0], self.shape.count), ops);
         let first = (self.experts.count() < self.shape.count as i64).then_some(self.first_expert as i64);
         let mix = |x: &Tensor, routed: &[Tensor; 2]| {
@@ -222,7 +260,7 @@ impl Experts {
     ) -> Result<Tensor, ModelError> {
         let (per_token, mut chosen) = (chosen.size()[1], chosen.f_reshape([-1])?);
         if let Some(first) = first {
-            chosen = chosen.f_sub_scalar(first)?.f_masked_fill(&chosen.f_lt(first)?, self.count())?;
+            chosen = chosen.f_sub_scalar(first)?.f_masked_fill(&chosen.f_lt(first)?, self.count())?.f_clamp_max_(self.count())?;
         }
         let (experts, pairs) = match self.fused {
             Some(fused) => fused.sort(&chosen.f_view([-1, per_token])?, self.count() + 1)?,

@@ -18,6 +18,7 @@ use tch::{Device, Kind, TchError, Tensor};
 
 pub(super) use self::schedule::Schedule;
 use crate::ModelError;
+pub(super) use crate::backend::exchange::GraphSize as Size;
 use crate::backend::{GraphMode, Row};
 use crate::cuda::padded::{PlanBuffer, ROWS_MAX, RopeInput};
 use crate::cuda::stream::OnStream;
@@ -38,15 +39,6 @@ pub(super) struct Graphs {
     input: Option<Tensor>,
     /// The largest result so far, which later graphs write theirs to.
     output: Option<Tensor>,
-}
-
-/// What the shapes of a padded pass follow from.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Size {
-    /// With the padding.
-    pub(super) rows: usize,
-    /// Positions that sparse attention computes for each; 0 for other models, whose kernels read the length.
-    pub(super) context: usize,
 }
 
 struct Captured {

@@ -60,6 +60,8 @@ pub(super) struct PlanBuffer {
     has_windows: bool,
     /// The plan of the step that is expected next.
     ahead: Option<Staged>,
+    /// Steps are padded to at least so many rows, which another data-parallel rank has.
+    rows_min: usize,
 }
 
 /// A plan in the first host buffer, without its tokens.
@@ -195,14 +197,31 @@ impl PlanBuffer {
             is_recurrent,
             has_windows: pool.has_windows(),
             ahead: None,
+            rows_min: 0,
         }))
     }
 
     /// Whether `rows` and their tables fit.
     pub(super) fn takes(&self, rows: &[Row]) -> bool {
         let blocks = rows.iter().map(|row| (row.end() as usize).div_ceil(self.block_tokens));
-        let keeps_drafts = self.is_recurrent && rows.iter().any(|row| row.is_draft);
-        rows.len() <= if keeps_drafts { DRAFT_ROWS_MAX } else { ROWS_MAX } && blocks.sum::<usize>() <= self.table_numbers
+        rows.len() <= self.rows_max(rows) && blocks.sum::<usize>() <= self.table_numbers
+    }
+
+    /// The largest size that `rows` may be padded to.
+    pub(super) fn rows_max(&self, rows: &[Row]) -> usize {
+        if self.is_recurrent && rows.iter().any(|row| row.is_draft) { DRAFT_ROWS_MAX } else { ROWS_MAX }
+    }
+
+    /// Whether [`Self::upload`] will find that one launch computes the recurrent layers of `rows`.
+    pub(super) fn batches_states(&self, rows: &[Row]) -> bool {
+        !self.is_recurrent || SequenceNumbers::of(&recurrent::segments(rows, self.block_tokens)).is_some()
+    }
+
+    /// Pads later steps to at least so many rows.
+    pub(super) fn pad_to(&mut self, rows: usize) {
+        if std::mem::replace(&mut self.rows_min, rows) != rows {
+            self.ahead = None;
+        }
     }
 
     /// Starts to upload the plan of one-token `rows` that it [takes](Self::takes), with the device's slots. `None` if one launch cannot
@@ -239,7 +258,7 @@ impl PlanBuffer {
 
     /// Writes all but the tokens and what [`Self::place`] does.
     fn lay_out(&mut self, rows: &[Row], shape: StepShape, ground: Ground<'_>, pool: &Pool) -> Result<Staged, ModelError> {
-        let size = padded_rows(rows.len()).expect("the buffer takes the rows");
+        let size = padded_rows(rows.len().max(self.rows_min)).expect("the buffer takes the rows");
         let (at, parts_max) = (Sections::new(size, self.windows.len(), self.table_numbers, self.has_windows), self.parts_max(size));
         let numbers = self.hosts[0].numbers();
         fill_longs(&mut numbers[at.positions.clone()], shape.rows.iter().map(|row| row.position.into()));

@@ -12,7 +12,7 @@ use std::any::Any;
 
 use millrace_checkpoint::DraftHead;
 use millrace_checkpoint::spec::{HeadLayout, HeadSpec};
-use millrace_core::engine::{HeadKv, OnLayer, RowOutput, StepRow};
+use millrace_core::engine::{EngineError, HeadKv, OnLayer, RowOutput, StepRow};
 use millrace_core::ids::TokenId;
 use millrace_kernels::KvSlab;
 use millrace_kernels::slab::SharedSlab;
@@ -22,6 +22,7 @@ use self::memory::Memory;
 use self::runs::Run;
 use super::{BackendChoice, ModelEngine, Passes};
 use crate::backend::Row;
+use crate::backend::exchange::Round;
 use crate::cuda::StepStream;
 use crate::fast_paths::FastPaths;
 use crate::forward::{Forward, HeadForward, HeadSetup, load_head};
@@ -93,6 +94,14 @@ impl ModelEngine {
             self.speculation.rows_max = SPARSE_ROWS_MAX;
         }
         Ok(())
+    }
+
+    /// See [`HeadForward::serve`]. An error is fatal, because the other ranks are in the round.
+    pub(super) fn serve_head(&mut self, round: Round) -> Result<(), EngineError> {
+        let drafter = self.head.as_mut().and_then(|head| head.drafter.as_mut());
+        let absent = || ModelError::other("another data-parallel rank has a draft head, and this one has none".into());
+        let served = drafter.ok_or_else(absent).and_then(|drafter| drafter.decoder.serve(round));
+        served.map_err(|error| self.decoder.leader().expect("a data-parallel rank has a leader").fail(&error))
     }
 
     /// After a pass that scores or pools: all its tokens stand.

@@ -10,7 +10,7 @@ use std::cell::Cell;
 use tch::Tensor;
 
 pub(crate) use self::load::{HeadSetup, load_head};
-use super::{Decoder, Running};
+use super::{Decoder, Running, SharedExperts};
 use crate::ModelError;
 use crate::backend::weights::{Ends, Norm};
 use crate::backend::{Backend, GraphMode, PassInput, Row, Tail, TensorOps};
@@ -36,6 +36,14 @@ pub(crate) trait HeadForward: Send {
 
     /// See [`Backend::graph_fault`].
     fn graph_fault(&self) -> Option<&str>;
+
+    /// Its decoder, as a part of a data-parallel group.
+    fn experts(&mut self) -> &mut dyn SharedExperts;
+
+    /// On the leader of a data-parallel rank: computes the head's experts for a round of the others.
+    fn serve(&mut self, _round: crate::backend::exchange::Round) -> Result<(), ModelError> {
+        Err(ModelError::other("this data-parallel rank has no part of the other ranks' draft head".into()))
+    }
 }
 
 /// What a head gives for the rows that draft.
@@ -153,5 +161,9 @@ impl<B: TensorOps> HeadForward for Head<B> {
 
     fn graph_fault(&self) -> Option<&str> {
         self.decoder.backend.graph_fault()
+    }
+
+    fn experts(&mut self) -> &mut dyn SharedExperts {
+        &mut self.decoder
     }
 }

@@ -154,6 +154,7 @@ fn moe<B: Backend>(loader: &impl Loader<B>, spec: &spec::Moe) -> Result<Moe<B>, 
         sqrt_softplus: spec.sqrt_softplus,
         token_experts: floats_if(loader, &spec.token_experts)?,
         first_expert: spec.first_expert,
+        exchange: None,
         latent: match &spec.latent {
             Some([into, back]) => Some([loader.linear(into)?, loader.linear(back)?]),
             None => None,

@@ -7,6 +7,7 @@ mod images;
 mod layer;
 pub(crate) mod load;
 mod long_rope;
+mod shared;
 mod stage;
 mod state_backup;
 mod taps;
@@ -30,10 +31,12 @@ use tch::{Device, Tensor};
 pub(crate) use self::head::{HeadForward, HeadSetup, Prediction, load_head};
 use self::layer::Activations;
 use self::long_rope::LongRope;
+pub(crate) use self::shared::SharedExperts;
 pub(crate) use self::stage::{RankSetup, Stage, load_stage};
 pub(crate) use self::state_backup::StateBackup;
 use self::taps::Taps;
 use crate::ModelError;
+use crate::backend::exchange::ExpertGroup;
 use crate::backend::weights::{Ends, Model};
 use crate::backend::{Backend, Launcher, Loader, PassInput, Row, Tail, TensorOps};
 use crate::fast_paths::Used;
@@ -127,6 +130,8 @@ pub(crate) struct Decoder<B: Backend> {
     taps: Option<Taps>,
     /// Replaces `hidden` once the next layer has written its cache.
     residual: Option<Tensor>,
+    /// Set on a data-parallel rank.
+    expert_group: Option<Arc<ExpertGroup>>,
 }
 
 type Pages = Chain<Range<u16>, Range<u16>>;
@@ -161,6 +166,11 @@ impl<B: TensorOps> Decoder<B> {
         let streams = spec.streams();
         let stage_width = streams * hidden_size + spec.layer_inputs_width() + spec.shared_top_k.unwrap_or(0);
         let pages = Arc::new(spec.page_map(layout));
+        // The exchanges of a round have the same tokens in every layer. A head's pass that samples nothing needs no round.
+        let tail_layer = match placement.rank.parallel.data > 1 && !spec.is_draft_head() {
+            true => usize::MAX,
+            false => spec.layers.iter().rposition(|layer| !layer.caches.is_empty()).unwrap_or(spec.layers.len() - 1),
+        };
         Ok(Self {
             backend,
             model,
@@ -169,13 +179,14 @@ impl<B: TensorOps> Decoder<B> {
             hidden_size,
             streams,
             stage_width,
-            tail_layer: spec.layers.iter().rposition(|layer| !layer.caches.is_empty()).unwrap_or(spec.layers.len() - 1),
+            tail_layer,
             long_rope,
             slab,
             block_tokens: layout.block_tokens.into(),
             output: None,
             taps: None,
             residual: None,
+            expert_group: None,
         })
     }
 
@@ -239,7 +250,7 @@ impl<B: TensorOps> Decoder<B> {
             if run.cancelled.get() || is_cached && tail.is_some_and(|tail| tail.rows.is_empty()) {
                 return Ok(false);
             }
-            if is_cached && activations.is_empty() && tail.take().is_some() {
+            if is_cached && activations.is_empty() && self.expert_group.is_none() && tail.take().is_some() {
                 backend.keep_tail(&mut run.pass)?;
             }
             activations.update_hidden(backend, &mut run.pass, layer)?;

@@ -17,7 +17,7 @@ use millrace_core::layout::KvLayout;
 use millrace_kernels::KvSlab;
 use tch::Tensor;
 
-use super::{Decoder, Forward, Running, StateBackup, Taps};
+use super::{Decoder, Forward, Running, SharedExperts, StateBackup, Taps};
 use crate::backend::{Collective, GraphMode, PassInput, Row, Tail, TensorOps};
 use crate::cpu::{self, Cpu};
 use crate::cuda::{self, Cuda, CudaSetup};
@@ -26,7 +26,7 @@ use crate::sampler::Output;
 use crate::{ModelError, Settings, Switch};
 
 /// One rank's [`Decoder`]. Every rank runs the same rows in the same order. [`Forward::forward`] is not for it.
-pub(crate) trait Stage: Forward {
+pub(crate) trait Stage: Forward + SharedExperts {
     /// Computes the rank's layers. The first stage takes no `hidden`, and each later one what the stage before gave. The last gives
     /// the hidden states of the rows that sample, if there are any. It cannot be cancelled, because the other ranks would wait.
     ///

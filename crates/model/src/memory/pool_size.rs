@@ -178,6 +178,11 @@ impl Budget {
         Self { layout, weight_bytes, limit_bytes: cgroup.unwrap_or(machine), contained: cgroup.is_some(), block_growth }
     }
 
+    /// The share of one of so many data-parallel ranks on the host.
+    pub(crate) fn divided(self, nodes: usize) -> Self {
+        Self { limit_bytes: self.limit_bytes / nodes as u64, ..self }
+    }
+
     /// Blocks of the pool. `flag_blocks` is the value of `--kv-blocks`, or its default.
     pub(crate) fn blocks(&self, size: PoolSize, flag_blocks: u64) -> Result<u64, PoolError> {
         let blocks_fit = self.blocks_fit();

@@ -67,8 +67,8 @@ impl Request<'_> {
             let reason = "its KV does not fit the pages of the served model; raise --block-tokens".into();
             return Err(CheckpointError::Malformed { file, field: "--speculative-config".into(), reason });
         };
-        let parallel = self.topology.as_ref().map_or(Parallel::SINGLE, |topology| topology.of_head(&head.spec));
-        let specs = parallel.ranks().map(|rank| head.spec.for_rank(rank).expect("the head allows its ranks"));
+        let ranks = self.topology.as_ref().map_or_else(|| vec![Parallel::SINGLE.rank(0)], |topology| topology.of_head(&head.spec));
+        let specs = ranks.into_iter().map(|rank| head.spec.for_rank(rank).expect("the head allows its ranks"));
         let parts: Vec<Part> = specs.map(|spec| self.part(&head.checkpoint, spec, layout)).collect();
         let (ranks, rank_bytes) = (parts.len(), parts[0].bytes);
         tracing::info!(path = %file.display(), pages = layout.pages(), ranks, rank_bytes, "drafting with a trained head");

@@ -117,10 +117,18 @@ pub(crate) fn check_follower(request: &Request<'_>, checkpoint: &Checkpoint, blo
         .map(drop)
 }
 
-fn rank_specs(request: &Request<'_>, checkpoint: &Checkpoint) -> Result<Vec<ModelSpec>, PoolError> {
+/// Of the weights of the rank with this `spec`, on its device.
+pub(crate) fn resident_bytes(request: &Request<'_>, checkpoint: &Checkpoint, spec: &ModelSpec, paths: FastPaths) -> u64 {
+    match request.has_device_pool() {
+        true => weight_bytes(checkpoint, spec, request.model.dtype, paths),
+        false => cpu::resident_bytes(checkpoint, spec, request.compute, request.model.dtype),
+    }
+}
+
+pub(super) fn rank_specs(request: &Request<'_>, checkpoint: &Checkpoint) -> Result<Vec<ModelSpec>, PoolError> {
     let spec = checkpoint.spec();
     match &request.topology {
-        Some(topology) => Ok(topology.parallel.ranks().map(|rank| spec.for_rank(rank)).collect::<Result<_, _>>()?),
+        Some(topology) => Ok(topology.ranks().map(|rank| spec.for_rank(rank)).collect::<Result<_, _>>()?),
         None => Ok(vec![spec]),
     }
 }
@@ -137,12 +145,13 @@ fn host_budget(request: &Request<'_>, checkpoint: &Checkpoint, specs: &[ModelSpe
     let others = (local.len() > 1).then(|| weight_bytes.unwrap_or(0) + process_bytes * (local.len() as u64 - 1));
     let layout = request.layout(checkpoint);
     Budget::of_process(beside.host_layout(layout), request.model.block_tokens, others.or(weight_bytes))
+        .divided(request.topology.as_ref().map_or(1, Topology::nodes_per_host))
 }
 
 fn device_budget(request: &Request<'_>, checkpoint: &Checkpoint, spec: &ModelSpec, (gpu, paths): (Gpu, FastPaths)) -> DeviceBudget {
     let (Gpu { free_bytes, total_bytes, step_bytes, context_token_bytes }, whole) = (gpu, request.layout(checkpoint));
-    let (layout, ranks) =
-        (KvShard::new(spec, whole).layout(), request.topology.as_ref().map_or(1, Topology::ranks_per_host) as u64);
+    let layout = KvShard::new(spec, whole).layout();
+    let ranks = request.topology.as_ref().map_or(1, |topology| topology.ranks_per_host() * topology.nodes_per_host()) as u64;
     let needs = GpuNeeds::new(spec, weight_bytes(checkpoint, spec, request.model.dtype, paths), [step_bytes, context_token_bytes]);
     let devices = tch::Cuda::device_count().unsigned_abs() / ranks;
     let shard = KvShard::on_device(spec, whole);

@@ -51,7 +51,7 @@ impl Crew {
     /// Starts the host's other ranks. Rank 0 also waits for the other hosts.
     pub(super) fn gather(place: &Place<'_>, fate: &Arc<Fate>) -> Result<Self, String> {
         let (topology, local) = (place.topology, place.topology.local_ranks());
-        let remote = 1..if place.index == 0 { topology.hosts.count } else { 1 };
+        let remote = 1..if place.index == 0 { topology.node_hosts() } else { 1 };
         let runs =
             local.clone().map(|rank| (rank..rank + 1, false)).chain(remote.clone().map(|host| (topology.ranks_of(host), true)));
         let sources = runs.map(|(ranks, is_remote)| place.share(ranks).map(|share| Source { share, is_remote }));
@@ -59,11 +59,11 @@ impl Crew {
         let mut crew =
             Self { members: Vec::new(), ledger, address: Ipv4Addr::LOCALHOST.into(), answers: Arc::default(), fate: fate.clone() };
         for rank in local.clone().skip(1) {
-            let (child, stream) = start_child(rank).map_err(|error| format!("starting rank {rank}: {error}"))?;
+            let (child, stream) = start_child(RANK_VARIABLE, rank).map_err(|error| format!("starting rank {rank}: {error}"))?;
             let child = Arc::new(Mutex::new(child));
             let doomed = child.clone();
             fate.at_end(move |_| drop(doomed.lock().kill()));
-            crew.add(rank - local.start, stream, move |lost| describe(rank, &child, &lost))?;
+            crew.add(rank - local.start, stream, move |lost| describe(&format!("rank {rank}"), &child, &lost))?;
         }
         if !remote.is_empty() {
             handshake::accept(place, |host, stream, address| {
@@ -152,12 +152,12 @@ impl Crew {
 }
 
 /// The child asks to be killed when its parent ends. Linux means the parent thread by that, so the thread that starts it never ends.
-fn start_child(rank: usize) -> io::Result<(Child, UnixStream)> {
+pub(super) fn start_child(variable: &str, rank: usize) -> io::Result<(Child, UnixStream)> {
     let (near, far) = UnixStream::pair()?;
     // An upgrade may have replaced the file since this process began.
     let program = env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into());
     let (mut command, mut args) = (Command::new(program), env::args_os());
-    command.arg0(args.next().unwrap_or_default()).args(args).env(RANK_VARIABLE, rank.to_string());
+    command.arg0(args.next().unwrap_or_default()).args(args).env(variable, rank.to_string());
     // Standard output is for the node's `ready` line alone.
     command.stdin(Stdio::from(OwnedFd::from(far))).stdout(io::stderr());
     let (told, started) = sync_channel(1);
@@ -171,10 +171,10 @@ fn start_child(rank: usize) -> io::Result<(Child, UnixStream)> {
     Ok((started.recv().map_err(io::Error::other)??, near))
 }
 
-fn describe(rank: usize, child: &Mutex<Child>, lost: &Lost) -> String {
+pub(super) fn describe(name: &str, child: &Mutex<Child>, lost: &Lost) -> String {
     let mut child = child.lock();
     let status = (*lost == Lost::Closed).then(|| exit_status(&mut child)).flatten();
-    format!("rank {rank} (pid {}) {lost}{}", child.id(), status.map(|status| format!(" with {status}")).unwrap_or_default())
+    format!("{name} (pid {}) {lost}{}", child.id(), status.map(|status| format!(" with {status}")).unwrap_or_default())
 }
 
 fn exit_status(child: &mut Child) -> Option<std::process::ExitStatus> {

@@ -162,7 +162,7 @@ impl Follower<'_> {
 }
 
 /// A parent that is stopped cannot end itself, and would keep its memory and its GPU.
-fn end_parent(lost: Lost) -> String {
+pub(super) fn end_parent(lost: Lost) -> String {
     if let (Lost::Silent(_), Some(parent)) = (&lost, getppid()) {
         tracing::error!(pid = parent.as_raw_nonzero().get(), "killing the first rank of this host, which {lost}");
         let _ = kill_process(parent, Signal::KILL);

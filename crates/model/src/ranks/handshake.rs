@@ -68,6 +68,7 @@ fn terms(Place { request, topology, checkpoint, device, .. }: &Place<'_>) -> Ter
         ("--nnodes", topology.hosts.count.to_string()),
         ("--tensor-parallel-size", parallel.tensor.to_string()),
         ("--pipeline-parallel-size", parallel.pipeline.to_string()),
+        ("--data-parallel-size", parallel.data.to_string()),
         ("--enable-expert-parallel", parallel.expert.to_string()),
         ("--device", device.to_owned()),
         ("--dtype", request.model.dtype.as_str().to_owned()),

@@ -2,6 +2,8 @@
 //!
 //! Rank 0 has the model's hidden states and the LM head, so it starts each of the head's passes and waits for its end. The head's KV is
 //! shared memory of its own, whose locks rank 0 holds meanwhile. Later stages and other hosts take no part.
+//!
+//! Data-parallel ranks divide the head's routed experts too, so each of its passes that reaches them is a round of their group.
 
 use std::any::Any;
 use std::ffi::OsStr;
@@ -9,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use millrace_checkpoint::spec::{HeadSpec, Parallel};
+use millrace_checkpoint::spec::{HeadSpec, Parallel, Rank};
 use millrace_core::ids::Slot;
 use millrace_core::layout::KvLayout;
 use millrace_kernels::KvSlab;
@@ -19,15 +21,18 @@ use tch::{Device, Kind, Tensor};
 use super::Topology;
 use super::crew::Crew;
 use super::fate::Fate;
+use super::group::DataGroup;
 use super::ledger::{self, DONE, Ledger};
 use super::link::{Frame, Link};
 use super::message::{HeadLoad, Message, Pass};
+use super::rounds::{Turn, Vote};
 use super::worker::{Place, TensorGroup, Worker};
 use crate::ModelError;
+use crate::backend::exchange::Round;
 use crate::backend::{Collective, GraphMode, Row};
 use crate::cuda::StepStream;
 use crate::engine::BackendChoice;
-use crate::forward::{HeadForward, HeadSetup, Prediction, load_head};
+use crate::forward::{HeadForward, HeadSetup, Prediction, SharedExperts, load_head};
 
 /// The number of every pass of a head. Only one is under way, and those of the model count from 1.
 const PASS: u64 = 0;
@@ -37,7 +42,7 @@ pub(super) struct HeadPart {
     decoder: Box<dyn HeadForward>,
     /// The head's KV, with this rank's own locks and write counts.
     view: Arc<KvSlab>,
-    group: TensorGroup,
+    group: Option<TensorGroup>,
     stream: StepStream,
     /// Elements of a hidden state.
     width: i64,
@@ -50,6 +55,8 @@ struct SplitHead {
     others: Vec<Link>,
     ledger: Arc<Ledger>,
     fate: Arc<Fate>,
+    /// Set if its experts are shared.
+    data_group: Option<Arc<DataGroup>>,
     layout: KvLayout,
     /// The node's view of the head's KV, whose locks and write counts are the real ones.
     slab: Arc<KvSlab>,
@@ -61,11 +68,13 @@ struct SplitHead {
 struct Busy(Arc<Fate>);
 
 impl Topology {
-    /// How `head` is split. Rank 0 has all of it if the first stage spans hosts, or if the head does not allow that many ranks.
-    pub(crate) fn of_head(&self, head: &HeadSpec) -> Parallel {
-        let parallel = Parallel::new(self.parallel.tensor, 1, self.parallel.expert && head.decoder.has_experts());
+    /// This node's ranks of `head`. Rank 0 has all of it if the first stage spans hosts, or if the head does not allow that many ranks.
+    pub(crate) fn of_head(&self, head: &HeadSpec) -> Vec<Rank> {
+        let expert = self.parallel.expert && head.decoder.has_experts();
+        let parallel = Parallel::new(self.parallel.tensor, 1, expert).with_data(if expert { self.parallel.data } else { 1 });
         let fits = parallel.tensor <= self.ranks_per_host() && head.decoder.check_parallel(parallel).is_ok();
-        if fits { parallel } else { Parallel::SINGLE }
+        let parallel = if fits { parallel } else { Parallel::SINGLE };
+        parallel.ranks_of(self.data_index() % parallel.data).collect()
     }
 }
 
@@ -74,9 +83,11 @@ pub(super) fn load_split(
     setup: HeadSetup<'_>,
     memory: &SharedSlab,
     (crew, worker): (&Crew, &Worker),
-    fate: &Arc<Fate>,
+    (fate, data_group): (&Arc<Fate>, Option<Arc<DataGroup>>),
 ) -> Result<Box<dyn HeadForward>, String> {
-    let (slab, layout, count) = (setup.slab.clone(), setup.layout, setup.spec.decoder.placement.rank.parallel.tensor - 1);
+    let parallel = setup.spec.decoder.placement.rank.parallel;
+    let (slab, layout, count) = (setup.slab.clone(), setup.layout, parallel.tensor - 1);
+    let data_group = data_group.filter(|_| parallel.data > 1);
     let device_blocks = if let BackendChoice::Cuda { device_blocks, .. } = setup.backend { device_blocks } else { 0 };
     let memory_path = memory.path().as_os_str().as_bytes().to_vec();
     let load = HeadLoad { memory: memory_path, host_blocks: slab.slots() as u32, device_blocks: device_blocks as u32 };
@@ -86,7 +97,7 @@ pub(super) fn load_split(
     let own = HeadPart::load(HeadSetup { slab: &view, ..setup }, worker).map_err(|error| format!("rank 0: {error}"))?;
     crew.await_loaded(count)?;
     let (ledger, seen_writes) = (crew.ledger.clone(), vec![0; slab.slots()]);
-    Ok(Box::new(SplitHead { own, others, ledger, fate: fate.clone(), layout, slab, seen_writes }))
+    Ok(Box::new(SplitHead { own, others, ledger, fate: fate.clone(), data_group, layout, slab, seen_writes }))
 }
 
 /// That of a head's KV memory.
@@ -115,9 +126,12 @@ impl Place<'_> {
 
 impl HeadPart {
     fn load(setup: HeadSetup<'_>, worker: &Worker) -> Result<Self, ModelError> {
-        let (group, device) = (worker.group.expect("a split head has a tensor group"), setup.settings.device);
+        let (group, device) = (worker.group, setup.settings.device);
+        let expert_group = worker.expert_group.filter(|_| setup.spec.decoder.placement.rank.parallel.data > 1);
         let (view, width, stream) = (setup.slab.clone(), setup.spec.state_width() as i64, StepStream::of(device, worker.paths));
-        Ok(Self { decoder: load_head(setup, Some(Box::new(group)))?, view, group, stream, width, device })
+        let mut decoder = load_head(setup, group.map(|group| Box::new(group) as Box<dyn Collective>))?;
+        expert_group.map_or(Ok(()), |group| decoder.experts().share(group, device))?;
+        Ok(Self { decoder, view, group, stream, width, device })
     }
 
     /// On another rank than 0.
@@ -132,15 +146,41 @@ impl HeadPart {
     fn run(&mut self, pass: &Pass, rows: &[Row], states: Tensor, model: Option<&dyn Any>) -> Result<Option<Tensor>, ModelError> {
         // This raises the write count, so that a device uploads the block again.
         pass.changed.iter().for_each(|slot| drop(self.view.write(slot.0 as usize, 0)));
-        self.group.all_reduce(&states)?;
+        if let Some(round) = &pass.round {
+            self.decoder.experts().set_round(round);
+            if rows.is_empty() {
+                return self.decoder.experts().serve().map(|()| None);
+            }
+        }
+        self.group.map_or(Ok(()), |group| group.all_reduce(&states))?;
         self.decoder.set_graph_mode(pass.graph);
         self.decoder.forward(rows, states, model)
     }
 }
 
 impl SplitHead {
-    fn lead(&mut self, rows: &[Row], states: Tensor, model: Option<&dyn Any>) -> Result<Option<Tensor>, ModelError> {
+    /// `None` if the pass needs no other data-parallel rank. Where no row samples, it ends before the experts.
+    fn vote(&mut self, rows: &[Row]) -> Result<Option<Round>, ModelError> {
+        let Some(group) = self.data_group.as_ref().filter(|_| rows.iter().any(|row| row.sample.is_some())) else { return Ok(None) };
+        let vote = Vote { tokens: self.own.decoder.experts().tokens(rows), is_head: true, ..Vote::default() };
+        let Turn::Head(round) = group.agree(vote).map_err(ModelError::other)? else { unreachable!("a head goes first") };
+        Ok(Some(round))
+    }
+
+    /// A failure ends the node, because the other ranks wait in a collective.
+    fn fatally<T>(&mut self, pass: impl FnOnce(&mut Self) -> Result<T, ModelError>) -> Result<T, ModelError> {
+        let busy = Busy(self.fate.clone());
+        pass(self).map_err(|error| ModelError::other(busy.0.fail_in_collective(format!("rank 0: the draft head: {error}"))))
+    }
+
+    fn lead(
+        &mut self,
+        (rows, round): (&[Row], Option<Round>),
+        states: Tensor,
+        model: Option<&dyn Any>,
+    ) -> Result<Option<Tensor>, ModelError> {
         let mut pass = Pass::new(PASS, rows, &[], &self.layout);
+        pass.round = round;
         pass.graph = self.own.decoder.decide_graph(rows);
         pass.changed = pass.blocks().filter(|slot| self.has_changed(*slot)).collect();
         let _locks = ledger::lock(&self.slab, &pass.spans(&self.layout));
@@ -173,11 +213,19 @@ impl HeadForward for SplitHead {
         self.own.decoder.combine(tapped, model)
     }
 
-    /// A failure ends the node, because the other ranks wait in a collective.
     fn forward(&mut self, rows: &[Row], states: Tensor, model: Option<&dyn Any>) -> Result<Option<Tensor>, ModelError> {
-        let busy = Busy(self.fate.clone());
-        let fail = |error| ModelError::other(busy.0.fail_in_collective(format!("rank 0: the draft head: {error}")));
-        self.lead(rows, states, model).map_err(fail)
+        self.fatally(|this| this.vote(rows).and_then(|round| this.lead((rows, round), states, model)))
+    }
+
+    fn serve(&mut self, round: Round) -> Result<(), ModelError> {
+        self.fatally(|this| {
+            let _stream = this.own.stream.enter()?;
+            this.lead((&[], Some(round)), Tensor::new(), None).map(drop)
+        })
+    }
+
+    fn experts(&mut self) -> &mut dyn SharedExperts {
+        self.own.decoder.experts()
     }
 
     fn predict(&mut self, hidden: &Tensor, model: &dyn Any) -> Result<Prediction, ModelError> {

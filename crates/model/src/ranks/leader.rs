@@ -1,5 +1,7 @@
 //! Rank 0: starts a pass on all ranks, and later finishes it with the LM head. With a pipeline, several passes are under way.
 
+mod data;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -14,9 +16,11 @@ use millrace_kernels::KvSlab;
 use millrace_kernels::slab::SharedSlab;
 use tch::{Device, Tensor};
 
+use self::data::Membership;
 use super::crew::Crew;
 use super::deferred::{DeferredStates, Due};
 use super::fate::Fate;
+use super::group::DataGroup;
 use super::ledger::{self, DONE};
 use super::link::Frame;
 use super::message::{Mapping, Message, Pass, Setup};
@@ -31,12 +35,12 @@ use crate::open::{Chosen, Request};
 use crate::pool_size::Pools;
 use crate::sampler::Output;
 
-/// Ends the other ranks when it is dropped.
-struct Guard(Arc<Fate>);
+/// Ends the other ranks when it is dropped, in the name of this one.
+struct Guard(Arc<Fate>, String);
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        self.0.end("rank 0 has stopped");
+        self.0.end(&format!("{} has stopped", self.1));
     }
 }
 
@@ -44,6 +48,7 @@ impl Drop for Guard {
 pub(crate) struct Gathered<'a> {
     place: Place<'a>,
     crew: Crew,
+    group: Option<Arc<DataGroup>>,
     guard: Guard,
 }
 
@@ -54,9 +59,12 @@ impl<'a> Gathered<'a> {
         checkpoint: &'a Checkpoint,
         device: Device,
     ) -> Result<Self, String> {
-        let (place, guard) = (Place { request, topology, index: 0, device, checkpoint }, Guard(Fate::new(topology.timeout)));
-        let crew = Crew::gather(&place, &guard.0)?;
-        Ok(Self { place, crew, guard })
+        let name = topology.data_rank.map_or_else(|| "rank 0".into(), |rank| format!("data-parallel rank {}", rank.index));
+        let (place, guard) = (Place { request, topology, index: 0, device, checkpoint }, Guard(Fate::new(topology.timeout), name));
+        let group = topology.data_rank.map(|rank| DataGroup::gather(&place, rank, &guard.0)).transpose()?;
+        let mut crew = Crew::gather(&place, &guard.0)?;
+        crew.address = group.as_ref().map_or(crew.address, |group| group.address);
+        Ok(Self { place, crew, group, guard })
     }
 
     /// See [`Request::probe`]. One entry for each rank, or none on CPUs.
@@ -65,7 +73,7 @@ impl<'a> Gathered<'a> {
     }
 
     pub(crate) fn load(self, pools: Pools, paths: FastPaths, head: Option<&Chosen>) -> Result<Leader, String> {
-        let Self { place, crew, guard } = self;
+        let Self { place, crew, group, guard } = self;
         // NCCL uses the store for as long as the process lives.
         let store = Box::leak(Box::new(Store::listen(crew.address).map_err(|error| error.to_string())?));
         let setup = Setup {
@@ -76,6 +84,7 @@ impl<'a> Gathered<'a> {
             taps: head.iter().flat_map(|chosen| &chosen.head.spec.taps).map(|layers| *layers as u32).collect(),
             head_ranks: head.map_or(0, |chosen| chosen.parts.len() as u32),
             store: store.address().to_string(),
+            group_store: group.as_ref().map(|group| group.store.clone()),
             address: String::new(),
             memory: Vec::new(),
         };
@@ -83,7 +92,14 @@ impl<'a> Gathered<'a> {
         let defers = place.request.has_device_pool() && recurrent::may_defer_states(&place.checkpoint.spec());
         let slab = memory.view().map_err(|error| error.to_string())?;
         let memories = place.device_memories(pools.device, &slab)?;
+        if let Some(group) = &group {
+            let spec = place.checkpoint.spec().for_rank(place.topology.rank(0)).map_err(|error| error.to_string())?;
+            let mut details = group.details.lock();
+            details.weight_bytes = crate::open::sizing::resident_bytes(place.request, place.checkpoint, &spec, paths);
+            details.expert_bytes = worker.stage.expert_bytes() as u64;
+        }
         Ok(Leader {
+            membership: group.map(Membership::new),
             deferred: defers.then(|| DeferredStates::new(pools.host, &memories, place.layout().block_tokens.into())),
             memories,
             layout: place.layout(),
@@ -105,6 +121,8 @@ pub(crate) struct Leader {
     guard: Guard,
     worker: Worker,
     crew: Crew,
+    /// `None` without data parallelism.
+    membership: Option<Membership>,
     /// The node's view of the KV memory, whose locks and write counts are the real ones.
     pub(crate) slab: Arc<KvSlab>,
     pub(crate) layout: KvLayout,
@@ -164,7 +182,8 @@ impl Leader {
 
     /// Loads a draft head that is split. Its KV is in `memory`.
     pub(crate) fn load_head(&self, setup: HeadSetup<'_>, memory: &SharedSlab) -> Result<Box<dyn HeadForward>, ModelError> {
-        let loaded = head::load_split(setup, memory, (&self.crew, &self.worker), &self.guard.0);
+        let group = self.membership.as_ref().map(|own| own.group.clone());
+        let loaded = head::load_split(setup, memory, (&self.crew, &self.worker), (&self.guard.0, group));
         loaded.inspect_err(|cause| _ = self.guard.0.end(cause)).map_err(ModelError::other)
     }
 
@@ -187,6 +206,7 @@ impl Leader {
         let rows: &[Row] = &self.as_sent(rows);
         let number = self.next_number();
         let mut pass = Pass::new(number, rows, &state.prefetches, &self.layout);
+        pass.round = self.membership.as_mut().map(|own| own.round.take().expect("the group has voted for this pass"));
         pass.graph = self.worker.stage.decide_graph(rows);
         self.send(&mut pass, rows, state.backup.as_mut())?;
         let (ledger, layers, mut reports) = (&self.crew.ledger, self.layout.layers, Reports::default());
@@ -339,7 +359,8 @@ impl Leader {
         Ok(())
     }
 
-    fn fail(&self, error: &ModelError) -> EngineError {
-        EngineError(self.guard.0.fail_in_collective(format!("rank 0: {error}")))
+    /// Ends all ranks.
+    pub(crate) fn fail(&self, error: &ModelError) -> EngineError {
+        EngineError(self.guard.0.fail_in_collective(format!("{}: {error}", self.guard.1)))
     }
 }

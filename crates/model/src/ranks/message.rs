@@ -11,6 +11,8 @@ use millrace_kernels::KvSlab;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::pages::{self, Span};
+use super::signals::Signal;
+use crate::backend::exchange::Round;
 use crate::backend::{GraphMode, Row, Sample};
 use crate::device::probe::Probed;
 use crate::fast_paths::FastPaths;
@@ -48,6 +50,10 @@ pub(super) enum Message {
     AdapterLoaded { digest: AdapterDigest, error: Option<String> },
     /// Down: no later pass names it.
     EvictAdapter(AdapterDigest),
+    /// Down, between the leaders of data-parallel ranks: all hosts are there.
+    Group(GroupSetup),
+    /// Either way, between the same.
+    Signal(Signal),
     /// Either way: why the sender ends.
     Failed(String),
 }
@@ -65,10 +71,23 @@ pub(super) struct Setup {
     pub(super) head_ranks: u32,
     /// The address of c10d's store.
     pub(super) store: String,
+    /// That of the data-parallel group's store, if there is a group.
+    pub(super) group_store: Option<String>,
     /// The rest is about the receiver's host, and is filled in by that host's first rank. Its IP address.
     pub(super) address: String,
     /// The path of the shared KV memory.
     pub(super) memory: Vec<u8>,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub(super) struct GroupSetup {
+    pub(super) id: u64,
+    /// The address of c10d's store.
+    pub(super) store: String,
+    /// The rest is about the sender's host: its IP address, and the model's path and digest, which one rank computes for all there.
+    pub(super) address: String,
+    pub(super) model: Vec<u8>,
+    pub(super) weights: [u8; 32],
 }
 
 #[derive(Archive, Serialize, Deserialize, Debug, PartialEq)]
@@ -96,12 +115,13 @@ impl Mapping {
     }
 }
 
-/// One forward pass, or without rows a copy of recurrent states to the host.
+/// One forward pass. Without rows it is a copy of recurrent states to the host, or a round of other data-parallel ranks.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub(super) struct Pass {
     pub(super) number: u64,
     rows: Vec<PassRow>,
     pub(super) graph: GraphMode,
+    pub(super) round: Option<Round>,
     prefetches: Vec<(AttemptId, Vec<Slot>)>,
     /// Blocks that something other than the ranks has written since they last used them.
     pub(super) changed: Vec<Slot>,
@@ -146,6 +166,7 @@ impl Pass {
             number,
             rows: rows.iter().map(row).collect(),
             graph: GraphMode::Eager,
+            round: None,
             prefetches,
             changed: Vec::new(),
             remapped: Vec::new(),
@@ -159,6 +180,7 @@ impl Pass {
             number,
             rows: Vec::new(),
             graph: GraphMode::Eager,
+            round: None,
             prefetches: Vec::new(),
             changed: Vec::new(),
             remapped: Vec::new(),

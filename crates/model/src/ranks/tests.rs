@@ -147,7 +147,7 @@ fn a_step_that_fails_after_its_checks_is_fatal() {
 
 fn topology(tensor: usize, pipeline: usize, host: usize, count: usize) -> Topology {
     let hosts = Hosts { index: host, count, ..Hosts::default() };
-    Topology { parallel: Parallel::new(tensor, pipeline, false), hosts, timeout: Duration::ZERO }
+    Topology { parallel: Parallel::new(tensor, pipeline, false), hosts, data_rank: None, timeout: Duration::ZERO }
 }
 
 #[test]

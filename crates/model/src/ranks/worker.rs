@@ -50,6 +50,8 @@ pub(super) struct Worker {
     pub(super) head: Option<HeadPart>,
     /// The ranks of its stage, if there are several.
     pub(super) group: Option<TensorGroup>,
+    /// The ranks that have its place in each data-parallel rank.
+    pub(super) expert_group: Option<&'static Group>,
     pub(super) paths: FastPaths,
     rank: Rank,
     device: Device,
@@ -74,7 +76,7 @@ impl Place<'_> {
     /// See [`DeviceReport::memories`](millrace_core::device::DeviceReport::memories).
     pub(super) fn device_memories(&self, blocks: usize, slab: &KvSlab) -> Result<Vec<DeviceMemory>, String> {
         let (whole, layout, mut all) = (self.checkpoint.spec(), self.layout(), Vec::new());
-        for rank in self.topology.parallel.ranks().filter(|_| KvShard::on_device(&whole, layout).window_bytes() > 0) {
+        for rank in self.topology.ranks().filter(|_| KvShard::on_device(&whole, layout).window_bytes() > 0) {
             let spec = whole.for_rank(rank).map_err(|error| error.to_string())?;
             all.push(device_memory(&spec, &KvShard::on_device(&spec, layout), blocks, slab));
         }
@@ -102,7 +104,7 @@ impl Place<'_> {
     pub(super) fn load(&self, setup: &Setup, memory: &SharedSlab, fate: &Fate) -> Result<Worker, String> {
         let (rank, named) =
             (self.topology.rank(self.index), |error: &dyn std::fmt::Display| format!("rank {}: {error}", self.index));
-        let [tensor, previous, next] = self.join(setup).map_err(|error| fate.fail_in_collective(named(&error)))?;
+        let [tensor, previous, next, expert_group] = self.join(setup).map_err(|error| fate.fail_in_collective(named(&error)))?;
         let spec = self.checkpoint.spec().for_rank(rank).map_err(|error| named(&error))?;
         let view = memory.view().map_err(|error| named(&error))?;
         let settings = self.request.settings(self.device, setup.host_blocks as usize);
@@ -120,6 +122,7 @@ impl Place<'_> {
         let (mut stage, share) = (stage.map_err(|error| named(&error))?, self.share(self.index..self.index + 1)?);
         let taps: Vec<usize> = setup.taps.iter().map(|layers| *layers as usize).collect();
         stage.tap(&taps, self.device).map_err(|error| named(&error))?;
+        expert_group.map_or(Ok(()), |group| stage.share(group, self.device)).map_err(|error| named(&error))?;
         release_cached(self.device).map_err(|error| named(&error))?;
         tracing::info!(rank = self.index, stage = rank.stage, pid = std::process::id(), device = ?self.device, "rank loaded");
         let adapters = Arc::new(RankLoader { base: checkpoint.lora_base(&spec), store: stage.adapters() });
@@ -131,6 +134,7 @@ impl Place<'_> {
             stream,
             head: None,
             group: tensor,
+            expert_group,
             paths,
             rank,
             device: self.device,
@@ -141,8 +145,8 @@ impl Place<'_> {
         })
     }
 
-    /// The group of its stage and its two hops. Joining waits for the other members, so all ranks go in the order of the stages.
-    fn join(&self, setup: &Setup) -> Result<[Option<&'static Group>; 3], Box<dyn std::error::Error>> {
+    /// The group of its stage, its two hops and its expert group. Joining waits for the other members, so all ranks go in the order of the stages.
+    fn join(&self, setup: &Setup) -> Result<[Option<&'static Group>; 4], Box<dyn std::error::Error>> {
         let (store, address) = (Store::connect(setup.store.parse()?)?, setup.address.parse::<IpAddr>()?);
         let (Self { topology, index, .. }, nccl) = (self, self.device.is_cuda());
         if nccl {
@@ -168,7 +172,13 @@ impl Place<'_> {
         } else if stages > 1 && *index == last {
             next = Some(hop(last, 0)?);
         }
-        Ok([tensor, previous, next])
+        let mut experts = None;
+        if let Some(store) = &setup.group_store {
+            let member =
+                Member { name: &format!("experts-{}", rank.tensor), rank: rank.data, size: rank.parallel.data, nccl, address };
+            experts = Some(&*Box::leak(Box::new(Group::open(&Store::connect(store.parse()?)?, &member)?)));
+        }
+        Ok([tensor, previous, next, experts])
     }
 }
 
@@ -188,6 +198,14 @@ impl Worker {
             self.stage.confirm_drafts(rows)?;
             report(DONE);
             return Ok(None);
+        }
+        if let Some(round) = &pass.round {
+            self.stage.set_round(round);
+            if rows.is_empty() && round.graph.is_none() {
+                self.stage.serve()?;
+                report(DONE);
+                return Ok(None);
+            }
         }
         let hidden = (self.rank.stage > 0).then(|| self.receive(self.stage.hidden_shapes(rows)[0])).transpose()?;
         let (share, reports_layers) = (&self.share, pass.reports_layers());

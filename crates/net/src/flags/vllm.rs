@@ -133,7 +133,7 @@ const FLAGS: &[(&str, Verdict)] = &[
     ("host port", Refused("`millctl serve` takes it; a coordinator takes --http, and a node --listen")),
     ("chat-template tool-call-parser reasoning-parser", Refused(COORDINATORS)),
     ("max-num-seqs max-num-batched-tokens gpu-memory-utilization", Refused("give it to the nodes, or to `millctl serve`")),
-    ("tensor-parallel-size pipeline-parallel-size", Refused("give it to the nodes, or to `millctl serve`")),
+    ("tensor-parallel-size pipeline-parallel-size data-parallel-size", Refused("give it to the nodes, or to `millctl serve`")),
 ];
 
 pub(super) fn verdict(name: &str) -> Option<Verdict> {

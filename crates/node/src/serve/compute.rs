@@ -33,6 +33,7 @@ enum Order {
     Execute(StepInput),
     Submit(StepInput),
     Collect,
+    JoinRound,
 }
 
 /// The layers that a step may begin; `None` stops it.
@@ -79,7 +80,7 @@ impl Compute {
         by_layer: bool,
     ) -> std::io::Result<Self> {
         let depth = if is_async(engine.as_ref()) { 2 } else { engine.pipeline_depth() };
-        let ((orders, inbox), limit) = (sync_channel(depth + 1), Arc::new(LayerLimit::new()));
+        let ((orders, inbox), limit) = (sync_channel(depth + 2), Arc::new(LayerLimit::new()));
         engine.set_failure_handler(failure_handler(events.clone()));
         let reporter = Reporter { events, limit: limit.clone(), by_layer };
         std::thread::Builder::new().name("engine".into()).spawn(move || {
@@ -102,6 +103,11 @@ impl Compute {
             (self.uncollected, self.is_collecting) = (self.uncollected - 1, true);
             _ = self.orders.try_send(Order::Collect);
         }
+    }
+
+    /// See [`Engine::join_round`]. A thread that is gone has said why in an event.
+    pub(super) fn join_round(&self) {
+        _ = self.orders.try_send(Order::JoinRound);
     }
 
     /// The node has been told a step's result.
@@ -167,11 +173,20 @@ impl Worker<'_> {
                 self.submitted.push_back((begun, taken));
                 Ok(())
             }
+            Order::JoinRound => self.join_round(),
             Order::Collect => {
                 let (begun, taken) = self.submitted.pop_front().expect("each collect follows its submit");
                 self.finish(begun, |engine, on_layer| taken.and_then(|()| engine.collect(on_layer)))
             }
         }
+    }
+
+    fn join_round(&mut self) -> Result<(), EngineError> {
+        guarded(|| self.engine.join_round())?;
+        self.reporter
+            .events
+            .blocking_send(Event::Node(NodeInput::RoundEnded))
+            .map_err(|_| EngineError("the node has stopped".into()))
     }
 
     /// Runs a step to its end, and reports its result unless that is fatal.

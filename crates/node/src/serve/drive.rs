@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use millrace_core::engine::StepInput;
+use millrace_core::engine::{GroupState, StepInput};
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::Time;
 use millrace_core::layout::Windows;
@@ -47,6 +47,7 @@ pub(super) struct Drive {
     pub(super) links: HashMap<LinkNo, Link>,
     pub(super) dialer: Links,
     pub(super) compute: Compute,
+    pub(super) group: super::group::Group,
     pub(super) masks: Option<MaskWorkers>,
     pub(super) images: Option<super::images::ImageWorkers>,
     pub(super) adapters: Option<super::adapters::AdapterWorkers>,
@@ -79,12 +80,16 @@ impl Drive {
         let mut stopping = false;
         let mut status_due = Time(0);
         loop {
+            if self.read_group()?.is_some_and(|state| state.is_draining) {
+                shutdown.begin("another data-parallel rank is shutting down");
+            }
             self.tell(NodeInput::Turn)?;
             self.compute.collect();
             if self.now() >= status_due {
                 status_due = self.now().after(STATUS_INTERVAL_US);
                 self.observer.sweep(self.node.batch());
                 self.report_adapters();
+                self.report_group();
                 self.publish_status();
             }
             if self.over {
@@ -94,12 +99,27 @@ impl Drive {
             tokio::select! {
                 event = self.events.recv() => self.on_events(event.context("every source of events is gone")?)?,
                 () = tokio::time::sleep(wait) => {}
+                () = self.group.changed() => {}
                 _ = shutdown.wait(), if !stopping => {
                     tracing::info!("stopping: no new work, finishing what is here");
                     stopping = true;
+                    self.group.ranks.iter().for_each(|ranks| ranks.drain());
                     self.tell(NodeInput::Stop)?;
                 }
             }
+        }
+    }
+
+    /// Tells the machine the state of its data-parallel group, if it has one.
+    fn read_group(&mut self) -> Result<Option<GroupState>> {
+        let state = self.group.ranks.as_ref().map(|ranks| ranks.state());
+        state.map_or(Ok(()), |state| self.tell(NodeInput::Group(state))).map(|()| state)
+    }
+
+    fn report_group(&mut self) {
+        let now = self.group.ranks.as_ref().map(|ranks| ranks.details());
+        if std::mem::replace(&mut self.details.data_parallel, now) != now {
+            self.send_details();
         }
     }
 
@@ -189,6 +209,8 @@ impl Drive {
                 Some(standing) => NodeInput::Standing(attempt, standing),
                 None => return Ok(()), // closed meanwhile
             },
+            // The other ranks are leaving, as this one will.
+            Event::EngineLost(_) if self.group.has_ended() => return Ok(()),
             // What it had to do moves when its links end, and whoever started the process starts another.
             Event::EngineLost(error) => {
                 self.tell(NodeInput::EngineFailed)?;
@@ -208,6 +230,7 @@ impl Drive {
             }
             Event::Node(input @ NodeInput::Stepped { .. }) => {
                 self.compute.stepped();
+                self.read_group()?;
                 input
             }
             Event::Node(input) => input,
@@ -297,6 +320,8 @@ impl Drive {
             NodeOutput::Refused(reason) => bail!("the cluster refuses {}: {reason}", self.name),
             NodeOutput::Stalled(stall) => bail!("the engine is blocked: {stall} (--step-timeout)"),
             NodeOutput::EngineBroken(error) => bail!("the engine has failed on a test prompt: {error}"),
+            NodeOutput::JoinRound => self.compute.join_round(),
+            NodeOutput::Drained => self.group.ranks.iter().for_each(|ranks| ranks.drained()),
             NodeOutput::Exit => self.over = true,
             other => bail!("this driver cannot do {other:?}"),
         }

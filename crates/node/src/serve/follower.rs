@@ -46,10 +46,10 @@ pub struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    /// `None` for rank 0. `is_child` says whether another rank started this process.
+    /// `None` for rank 0, which each data-parallel rank has. `is_child` says whether another rank started this process.
     #[must_use]
     pub fn of(role: Role, node: &'a NodeFlags, hosts: &'a HostFlags, is_child: bool) -> Option<Self> {
-        (is_child || hosts.node_rank > 0).then_some(Self { role, node, hosts, is_child })
+        (is_child || hosts.node_rank > 0 && hosts.data_rank.is_none()).then_some(Self { role, node, hosts, is_child })
     }
 
     /// Runs `follow`, which returns why the node has ended. The exit code is 0 if the node was told to stop.

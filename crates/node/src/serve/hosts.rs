@@ -75,7 +75,8 @@ impl HostLinks {
     pub(super) async fn open(flags: &HostFlags, identity: &Identity, shutdown: Shutdown) -> Result<Self> {
         let (index, count, me) = (usize::from(flags.node_rank), usize::from(flags.nnodes), identity.me.clone());
         super::follower::stop_with_children(shutdown.clone()).context("signal handlers")?;
-        let way = match leader(flags)? {
+        let is_first = flags.data_rank.is_none_or(|rank| rank.local_index() == 0);
+        let way = match leader(flags)?.filter(|_| is_first) {
             None => Way::Alone,
             Some(leader) if index > 0 => Way::Dial { leader, tls: Arc::new(identity.client_tls(ALPN)?).into(), me },
             Some(leader) => {

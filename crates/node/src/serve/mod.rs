@@ -12,6 +12,7 @@ mod compute;
 mod drive;
 mod event;
 pub mod follower;
+mod group;
 mod health;
 pub mod hosts;
 mod images;
@@ -100,6 +101,8 @@ impl Config {
         details.offers_model = offer.as_ref().map(|offer| offer.origin());
         details.ranks = engine.ranks();
         details.gpu = engine.gpu();
+        let group = group::Group::watch(engine.group());
+        details.data_parallel = group.ranks.as_ref().map(|ranks| ranks.details());
         let (replicas, told) = mpsc::channel(links::LISTS_MAX);
         tokio::spawn(dialer.clone().keep_uplinks(self.coordinators, told));
         tokio::spawn(dialer.clone().accept(offer.clone()));
@@ -143,6 +146,7 @@ impl Config {
             links: HashMap::new(),
             dialer,
             compute,
+            group: group.clone(),
             masks,
             images,
             adapters,
@@ -159,6 +163,7 @@ impl Config {
         drive.observer.metrics.paths.get_or_init(|| endpoint.data_paths().unwrap_or_default());
         let result = drive.run(shutdown).await;
         endpoint.close("the node has stopped").await;
+        group.close().await;
         result
     }
 

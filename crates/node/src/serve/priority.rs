@@ -13,6 +13,10 @@ fn nicer(role: Role) -> i32 {
 
 /// Makes this thread, and those that it starts, go after others.
 pub(super) fn lower(role: Role) {
+    // The first data-parallel rank of a host starts the others from its engine, so they have that priority already.
+    if std::env::var_os(millrace_options::DataRank::VARIABLE).is_some() {
+        return;
+    }
     if let Err(error) = rustix::process::nice(nicer(role)) {
         tracing::warn!(%error, "cannot lower the priority of the engine's threads");
     }

@@ -122,7 +122,9 @@ fn run_to_end(
         let (name, quic, pid) = (&args.name, endpoint.local_addr()?, std::process::id());
         let health = health.address().map(|address| format!(",\"health\":\"{address}\"")).unwrap_or_default();
         // Whoever starts a node without reading what it says gets one that serves all the same.
-        let _ = writeln!(std::io::stdout(), "ready {{\"name\":\"{name}\",\"quic\":\"{quic}\",\"pid\":{pid}{health}}}");
+        if hosts.data_rank.is_none_or(|rank| rank.local_index() == 0) {
+            let _ = writeln!(std::io::stdout(), "ready {{\"name\":\"{name}\",\"quic\":\"{quic}\",\"pid\":{pid}{health}}}");
+        }
         tokio::spawn(renew::keep_renewed(endpoint.clone(), args.certs.clone(), renew::LOOK_INTERVAL, shutdown.clone()));
         config.serve(Parts { endpoint, engine: opened.engine, slab: opened.slab, storage, offer, shutdown, status }).await
     });

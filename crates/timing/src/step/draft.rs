@@ -32,6 +32,7 @@ impl DraftHead {
         };
         let shape = Shape {
             layers: 1.0,
+            expert_layers: share * model.expert_layers,
             vocab: vocab_size.map_or(model.vocab, |size| model.vocab.min(size.into())),
             dense_parameters: share * model.dense_parameters + projection_parameters,
             expert_parameters: share * model.expert_parameters,
@@ -42,7 +43,7 @@ impl DraftHead {
         Self { shape, projection_parameters }
     }
 
-    /// Bytes of its layer and its projection, over all ranks.
+    /// Bytes of its layer and its projection, over all tensor ranks.
     #[must_use]
     pub fn weight_bytes(&self) -> u64 {
         let Shape { dense_parameters, expert_parameters, ranks, fp8, .. } = self.shape;

@@ -83,6 +83,10 @@ spec:
         - {name: quic, containerPort: 7000, protocol: UDP}
         - {name: kv, containerPort: 7001, protocol: UDP}
         - {name: health, containerPort: 9090}
+        {{- /* Each further data-parallel rank has the ports of the one before, plus 2. */}}
+        {{- range untilStep 1 (int .nodes) 1 }}
+        - {name: health-dp{{ . }}, containerPort: {{ add 9090 (mul 2 .) }}}
+        {{- end }}
       {{- include "millrace.probes" .root | nindent 6 }}
       volumeMounts:
         - {name: certs, mountPath: /certs, readOnly: true}
@@ -213,6 +217,9 @@ spec:
 {{- end }}
 {{- if gt (int $values.pipelineParallelSize) 1 }}
 - --pipeline-parallel-size={{ $values.pipelineParallelSize }}
+{{- end }}
+{{- if gt (int .data) 1 }}
+- --data-parallel-size={{ .data }}
 {{- end }}
 {{- if $values.pinRole }}
 - --pin-role

@@ -18,18 +18,24 @@ Templates read values that 9a27f77 lacked with `dig` or `default`: `helm upgrade
 
 {{/*
 The pools as a JSON list. Each has name, at (its place in the values), component, model, image, values with their final resources,
-hosts, ranks on each host, and disk.
+hosts, data (the data-parallel ranks of a replica), nodes and ranks on each host, and disk.
 */}}
 {{- define "millrace.pools" -}}
 {{- $pools := list -}}
 {{- range $model := include "millrace.models" . | fromJsonArray -}}
   {{- range $role, $values := pick $model "prefill" "decode" -}}
     {{- $hosts := $values.nnodes | default 1 | int -}}
-    {{- $ranks := mul ($values.tensorParallelSize | default 1) ($values.pipelineParallelSize | default 1) -}}
+    {{- $data := $values.dataParallelSize | default 1 | int -}}
+    {{- if not $values.enableExpertParallel -}}
+      {{- $_ := set $values "replicas" (mul $values.replicas $data) -}}
+      {{- $data = 1 -}}
+    {{- end -}}
+    {{- $ranks := mul ($values.tensorParallelSize | default 1) ($values.pipelineParallelSize | default 1) $data -}}
     {{- $pool := dict
         "name" (printf "%s-%s-%s" (include "millrace.name" $) $model.key $role)
         "at" (printf "models.%s.%s" $model.key $role)
         "component" $role "model" $model "values" $values "hosts" $hosts "ranks" (div $ranks $hosts)
+        "data" $data "nodes" (div $data $hosts | max 1)
         "image" ($values.gpu | ternary "node-cuda" "node-cpu") -}}
     {{- $_ := set $values "resources" ($values.resources | default dict) -}}
     {{- $_ = set $pool "disk" (include "millrace.disk" $pool | fromJson) -}}
@@ -48,6 +54,13 @@ hosts, ranks on each host, and disk.
   {{- end -}}
 {{- end -}}
 {{- toJson $pools -}}
+{{- end -}}
+
+{{/* The most data-parallel ranks that one pod has. Each has ports of its own. */}}
+{{- define "millrace.podNodesMax" -}}
+{{- $most := 1 -}}
+{{- range include "millrace.pools" . | fromJsonArray }}{{ $most = max $most .nodes }}{{ end -}}
+{{- $most -}}
 {{- end -}}
 
 {{/* A pool's KV disk as JSON: size, path, and either claim or volume. A volume that several pods can reach also has slots. */}}
@@ -76,15 +89,16 @@ so a GPU pool that still has them gets its own.
 {{- define "millrace.setGpuResources" -}}
 {{- $values := .pool.values -}}
 {{- $gpus := .pool.ranks -}}
+{{- $nodes := .pool.nodes -}}
 {{- $limits := $values.resources.limits | default dict -}}
 {{- $requests := $values.resources.requests | default dict -}}
 {{- if and (eq (toString $limits.memory) "2Gi") (not (dig "limits" "memory" "" .own)) -}}
   {{- $gib := mul 32 $gpus -}}
   {{- with $values.kvHostSize -}}
-    {{- $gib = add (include "millrace.gibFor" .) (mul 4 $gpus) -}}
+    {{- $gib = add (include "millrace.gibFor" . | mul $nodes) (mul 4 $gpus) -}}
   {{- else -}}
     {{- if ne $values.kvCacheSize "auto" -}}
-      {{- $gib = add (include "millrace.gibFor" $values.kvCacheSize) (mul 4 $gpus) | max $gib -}}
+      {{- $gib = add (include "millrace.gibFor" $values.kvCacheSize | mul $nodes) (mul 4 $gpus) | max $gib -}}
     {{- end -}}
   {{- end -}}
   {{- $_ := set $limits "memory" (printf "%dGi" $gib) -}}
@@ -112,7 +126,7 @@ so a GPU pool that still has them gets its own.
 {{- $bytes := div (include "millrace.bytes" $model.downloadSize | int64) .pool.hosts -}}
 {{- if and (eq (toString $limits.memory) "2Gi") (not (dig "limits" "memory" "" .own)) $model.huggingFace (gt $bytes 0x80000000) -}}
   {{- $gib := include "millrace.gibFor" $bytes | mul (eq $model.dtype "f32" | ternary 2 1) | add 2 -}}
-  {{- if ne $values.kvCacheSize "auto" }}{{ $gib = add $gib (include "millrace.gibFor" $values.kvCacheSize) }}{{ end -}}
+  {{- if ne $values.kvCacheSize "auto" }}{{ $gib = add $gib (include "millrace.gibFor" $values.kvCacheSize | mul .pool.nodes) }}{{ end -}}
   {{- $_ := set $limits "memory" (printf "%dGi" $gib) -}}
   {{- if and (eq (toString $requests.memory) "2Gi") (not (dig "requests" "memory" "" .own)) -}}
     {{- $_ = set $requests "memory" $limits.memory -}}

@@ -14,11 +14,13 @@ spec:
     matchLabels:
       {{- include "millrace.selector" (dict "root" .) | nindent 6 }}
   podMetricsEndpoints:
-    - port: health
+    {{- range until (include "millrace.podNodesMax" . | int) }}
+    - port: health{{ if . }}-dp{{ . }}{{ end }}
       path: /metrics
       interval: {{ $values.interval | default "30s" }}
       relabelings:
         - {action: replace, targetLabel: job, replacement: {{ quote $job }}}
+    {{- end }}
 {{- end }}
 {{- if $values.alerts }}
 ---

@@ -1,6 +1,7 @@
 {{- if .Values.networkPolicy.enabled }}
 {{- $all := dict "root" . "name" (include "millrace.name" .) }}
 {{- $proxy := dict "root" . "name" (printf "%s-api" $all.name) "component" "proxy" }}
+{{- $nodes := include "millrace.podNodesMax" . | int }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -12,15 +13,18 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - ports:
-        - {port: 7000, protocol: UDP}
-        - {port: 7001, protocol: UDP}
+        {{- range until (mul 2 $nodes | int) }}
+        - {port: {{ add 7000 . }}, protocol: UDP}
+        {{- end }}
         - {port: 8080, protocol: TCP}
       from:
         - podSelector:
             matchLabels:
               {{- include "millrace.selector" $all | nindent 14 }}
     - ports:
-        - {port: 9090, protocol: TCP}
+        {{- range until $nodes }}
+        - {port: {{ add 9090 (mul 2 .) }}, protocol: TCP}
+        {{- end }}
       {{- with .Values.networkPolicy.metricsFrom }}
       from:
         {{- toYaml . | nindent 8 }}

@@ -27,9 +27,9 @@ spec:
     restartPolicy: None
     leaderTemplate:
       {{- include "millrace.nodePod" $this | nindent 6 }}
-    # Only the leader reads and writes the storage tiers.
+    # Only the leader reads and writes the storage tiers, unless the pods have data-parallel ranks.
     workerTemplate:
-      {{- include "millrace.nodePod" (set (omit $this "kvShared") "disk" dict) | nindent 6 }}
+      {{- include "millrace.nodePod" (gt (int .data) 1 | ternary $this (set (omit $this "kvShared") "disk" dict)) | nindent 6 }}
   {{- else }}
   {{- with .disk.claim }}
   serviceName: {{ $this.name }}
@@ -83,7 +83,7 @@ spec:
         metric:
           name: millrace_pool_recommended_nodes
           selector: {matchLabels: {pool: {{ quote $label }}}}
-        target: {type: AverageValue, averageValue: "1"}
+        target: {type: AverageValue, averageValue: {{ quote .data }}}
     {{- end }}
   behavior:
     {{- /* Each removed pod takes its prefix cache with it. */}}

@@ -16,7 +16,13 @@
   {{- end -}}
 
   {{- $ranks := mul ($values.tensorParallelSize | default 1) ($values.pipelineParallelSize | default 1) -}}
-  {{- if mod $ranks $hosts -}}
+  {{- $nodes := int .nodes -}}
+  {{- if gt (int .data) 1 -}}
+    {{- if mod .data $hosts }}{{ fail (printf "%s.nnodes is %d, which does not divide dataParallelSize" $at $hosts) }}{{ end -}}
+    {{- if gt (int $values.pipelineParallelSize) 1 }}{{ fail (printf "%s.dataParallelSize does not work with pipelineParallelSize" $at) }}{{ end -}}
+  {{- else if and (gt (int $values.dataParallelSize) 1) $values.autoscaling.enabled -}}
+    {{- fail (printf "%s.dataParallelSize without enableExpertParallel multiplies replicas, which autoscaling replaces" $at) -}}
+  {{- else if mod $ranks $hosts -}}
     {{- fail (printf "%s.nnodes is %d, which does not divide tensorParallelSize x pipelineParallelSize = %d" $at $hosts $ranks) -}}
   {{- end -}}
   {{- if $values.gpu -}}
@@ -45,7 +51,7 @@
     {{- fail (printf "%s.resources.limits.memory is %v, but CUDA alone takes %dGi" $at $limit $cudaGib) -}}
   {{- end -}}
   {{- range $name, $size := $sizes -}}
-    {{- if and $limit (ge (add (include "millrace.bytes" $size) (mul $cudaGib 0x40000000)) $limitBytes) -}}
+    {{- if and $limit (ge (add (include "millrace.bytes" $size | mul $nodes) (mul $cudaGib 0x40000000)) $limitBytes) -}}
       {{- fail (printf "%s.%s of %s does not fit in resources.limits.memory of %v; raise the limit" $at $name $size $limit) -}}
     {{- end -}}
   {{- end -}}

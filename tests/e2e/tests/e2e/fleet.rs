@@ -34,7 +34,12 @@ pub struct Fleet {
 impl Fleet {
     /// Starts only the proxy.
     pub async fn new(coordinators: usize) -> Self {
-        let (_turn, dir, home) = (turns::shared().await, tempfile::tempdir().unwrap(), home());
+        Self::at(coordinators, home()).await
+    }
+
+    /// The same with the coordinators at this address.
+    pub async fn at(coordinators: usize, home: std::net::Ipv4Addr) -> Self {
+        let (_turn, dir) = (turns::shared().await, tempfile::tempdir().unwrap());
         let sockets: Vec<_> = (0..coordinators).map(|_| UdpSocket::bind((home, 0)).unwrap()).collect();
         let gateways: Vec<_> = sockets.iter().map(|socket| socket.local_addr().unwrap()).collect();
         let (certs, admin_certs) = (dir.path().join("certs"), dir.path().join("certs/admin"));
@@ -106,7 +111,10 @@ impl Fleet {
             self.authority.issue(role, name, &certs).unwrap();
         }
         let log = File::options().create(true).append(true).open(self.dir.path().join(format!("{name}.log"))).unwrap();
-        command.args(["--name", name, "--cluster", "local", "--dtype", "f32", "--exit-with-parent", "--certs"]).arg(certs);
+        if !command.as_std().get_args().any(|flag| flag.to_string_lossy().starts_with("--name=")) {
+            command.args(["--name", name]);
+        }
+        command.args(["--cluster", "local", "--dtype", "f32", "--exit-with-parent", "--certs"]).arg(certs);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).kill_on_drop(true);
         self.processes.insert(name.into(), command.spawn().unwrap());
     }

@@ -9,6 +9,8 @@ use tch::Device;
 
 use super::{Cuda, Pass};
 use crate::ModelError;
+use crate::backend::exchange::GraphOffer;
+use crate::backend::weights::{Model, Moe};
 use crate::backend::{GraphMode, Row, recurrent};
 use crate::cuda::graphs::{Graphs, Padded, Size, copied, is_replayable};
 use crate::cuda::padded::{PaddedPlan, PlanBuffer, padded_rows};
@@ -30,7 +32,10 @@ impl Cuda {
         let Some(size) = self.padded_size(rows).filter(|_| self.graphs.is_some()) else { return Ok(None) };
         rows.sort_by_key(|row| row.sample.is_none());
         let uploaded = self.with_buffer(|this, buffer| buffer.upload(rows, this.ground(), &this.pool))?;
-        let Some(PaddedPlan { plan, rope, sequences, sampling }) = uploaded else { return Ok(None) };
+        let Some(PaddedPlan { plan, rope, sequences, sampling }) = uploaded else {
+            assert!(!self.is_data_parallel, "the other data-parallel ranks run the graph that this one has offered");
+            return Ok(None);
+        };
         let pass = Pass::new(plan, SamplePlan::uploaded(rows, &sampling)?);
         let mode = ordered.unwrap_or_else(|| self.schedule.next(size, thread::current().id()));
         Ok(Some(Pass { padded: Some(Padded::new(size, mode, results, rope)), sequences: Some(sequences), ..pass }))
@@ -43,6 +48,26 @@ impl Cuda {
 
     /// `None` if no graph can replay `rows`. A rank without graphs still answers, for the later stages.
     pub(super) fn padded_size(&self, rows: &[Row]) -> Option<Size> {
+        if self.is_data_parallel { self.agreed_size } else { self.own_size(rows) }
+    }
+
+    /// See [`crate::backend::Backend::offer_graph`].
+    pub(super) fn graph_offer(&self, rows: &[Row], model: &Model<Self>) -> Option<GraphOffer> {
+        let buffer = &self.graphs.as_ref()?.buffer;
+        let least = self.own_size(rows).filter(|_| buffer.batches_states(rows))?;
+        let exchange_tokens_max = model.mixtures().map(Moe::captured_tokens_max).min()?;
+        Some(GraphOffer { least, rows_max: buffer.rows_max(rows), exchange_tokens_max })
+    }
+
+    /// See [`crate::backend::Backend::set_graph_size`].
+    pub(super) fn agree_on_size(&mut self, size: Option<Size>) {
+        self.agreed_size = size;
+        if let Some((graphs, size)) = self.graphs.as_mut().zip(size) {
+            graphs.buffer.pad_to(size.rows);
+        }
+    }
+
+    fn own_size(&self, rows: &[Row]) -> Option<Size> {
         let results = rows.iter().filter(|row| row.sample.is_some()).count();
         // LongRoPE has rows that do not sample. They go last, unless states or other ranks depend on the order.
         let may_reorder = self.is_alone && !self.is_recurrent && results > 0 && rows.iter().any(|row| row.long_rope);
@@ -78,6 +103,10 @@ impl Cuda {
 
     /// Samples, prepares the next step while the device works, and brings all layers to the host.
     pub(super) fn finish_padded(&mut self, pass: &mut Pass<'_>, report: &mut dyn FnMut(u16)) -> Result<(), ModelError> {
+        // An idle data-parallel rank has computed only padding.
+        if pass.rows.is_empty() {
+            return self.pool.wait();
+        }
         if let (Some(padded), true) = (&pass.padded, self.has_head) {
             pass.launched = Some(pass.sampling.launch(padded.output()?, self.ops.as_ref())?);
         }

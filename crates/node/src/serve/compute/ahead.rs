@@ -40,6 +40,7 @@ impl Queue {
                 self.steps.push_back((begun, step));
                 Ok(())
             }
+            Order::JoinRound => worker.join_round(),
             Order::Collect => self.collect(worker).and_then(|()| self.advance(worker.engine.as_mut())),
         }
     }

@@ -6,22 +6,22 @@ use std::process::Command;
 use super::*;
 
 /// The flags of one host.
-fn host(leader: SocketAddr, index: usize, more: &[&str]) -> Vec<String> {
+pub(super) fn host(leader: SocketAddr, index: usize, more: &[&str]) -> Vec<String> {
     let own =
         [format!("--node-rank={index}"), format!("--master-addr={}", leader.ip()), format!("--master-port={}", leader.port())];
     own.into_iter().chain(["--nnodes=2"].iter().chain(more).map(ToString::to_string)).collect()
 }
 
-fn free_address() -> SocketAddr {
+pub(super) fn free_address() -> SocketAddr {
     TcpListener::bind((process::home(), 0)).unwrap().local_addr().unwrap()
 }
 
-fn words(flags: &[String]) -> Vec<&str> {
+pub(super) fn words(flags: &[String]) -> Vec<&str> {
     flags.iter().map(String::as_str).collect()
 }
 
 /// Starts a follower under the name `NODE-follower`, with the certificate of `node`.
-fn follow(fleet: &mut Fleet, node: &str, model: &str, flags: &[String]) -> String {
+pub(super) fn follow(fleet: &mut Fleet, node: &str, model: &str, flags: &[String]) -> String {
     let name = format!("{node}-follower");
     fleet.share_certificate(node, &name);
     start(fleet, &name, model, &words(flags));
@@ -96,13 +96,13 @@ const FOLLOWER_NAMESPACE: &str = "MILLRACE_TEST_FOLLOWER_NAMESPACE";
 /// Two network namespaces, joined by a veth pair and to nothing else.
 struct Namespaces([String; 2]);
 
-fn ip(line: &str) {
+pub(super) fn ip(line: &str) {
     assert!(Command::new("ip").args(line.split(' ')).status().expect("iproute2 is installed").success(), "ip {line}");
 }
 
 impl Namespaces {
-    fn new() -> Self {
-        let namespaces = Self([1, 2].map(|host| format!("millrace-{}-{host}", std::process::id())));
+    fn new(test: &str) -> Self {
+        let namespaces = Self([1, 2].map(|host| format!("millrace-{}-{test}-{host}", std::process::id())));
         let [first, second] = &namespaces.0;
         namespaces.0.iter().for_each(|name| ip(&format!("netns add {name}")));
         ip(&format!("-n {first} link add ranks type veth peer name ranks netns {second}"));
@@ -121,17 +121,23 @@ impl Drop for Namespaces {
     }
 }
 
+/// Runs the `test` again in the first of two namespaces, and checks that it passes. Only that copy gets the name of the second.
+pub(super) fn in_namespaces(test: &str) -> Option<String> {
+    if let Ok(other) = std::env::var(FOLLOWER_NAMESPACE) {
+        return Some(other);
+    }
+    let (namespaces, mut again) = (Namespaces::new(test), Command::new("ip"));
+    again.args(["netns", "exec", &namespaces.0[0]]).arg(std::env::current_exe().unwrap());
+    let output = again.args(["--ignored", test]).env(FOLLOWER_NAMESPACE, &namespaces.0[1]).output().unwrap();
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && said.contains("1 passed"), "{said}{}", String::from_utf8_lossy(&output.stderr));
+    None
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and iproute2: make test-namespaces"]
 async fn a_second_stage_runs_in_another_network_namespace_until_the_network_fails() {
-    let Ok(other) = std::env::var(FOLLOWER_NAMESPACE) else {
-        let (namespaces, mut again) = (Namespaces::new(), Command::new("ip"));
-        again.args(["netns", "exec", &namespaces.0[0]]).arg(std::env::current_exe().unwrap());
-        let output =
-            again.args(["--ignored", "a_second_stage_runs_in"]).env(FOLLOWER_NAMESPACE, &namespaces.0[1]).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
-        return assert!(output.status.success() && said.contains("1 passed"), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    };
+    let Some(other) = in_namespaces("a_second_stage_runs_in") else { return };
     let (mut fleet, leader) = (fleet(&[MODEL], &[]).await, "192.0.2.1:29501".parse().unwrap());
     start(&mut fleet, "prefill-1", MODEL, &[]);
     start(&mut fleet, "decode-1", MODEL, &words(&host(leader, 0, &[PP2, "--rank-timeout=2"])));

@@ -1,6 +1,7 @@
 //! Nodes with several ranks, in f32 through real clusters.
 
 mod answers;
+mod data;
 mod failures;
 mod hosts;
 

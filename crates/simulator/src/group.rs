@@ -1,0 +1,95 @@
+//! Data-parallel groups: the ranks' steps wait for a round, which lasts as long as the slowest of them. Idle ranks join it at once.
+
+use std::ops::Range;
+
+use millrace_core::engine::{GroupState, RoundLoad, StepInput};
+use millrace_core::ids::Time;
+use millrace_core::message::{DataParallel, Frame, NodeDetails};
+use millrace_core::node::{LinkNo, NodeInput};
+use millrace_timing::Work;
+
+use crate::Simulator;
+use crate::events::NodeEvent;
+use crate::network::End;
+use crate::node::Host;
+
+/// What a rank's process keeps for its group.
+#[derive(Default)]
+pub(crate) struct Member {
+    /// For the next round.
+    step: Option<(StepInput, Work)>,
+    /// When the last round ends.
+    free: Time,
+    has_drained: bool,
+}
+
+impl Simulator {
+    /// The hosts of the group that `host` is in. Without data parallelism that is itself.
+    pub(crate) fn group(&self, host: usize) -> Range<usize> {
+        let Host { rank, pool, .. } = &self.hosts[host];
+        host - rank..host - rank + pool.parallel.data
+    }
+
+    pub(crate) fn report_group(&mut self, host: usize, link: LinkNo) {
+        let (group, mut details, mut own) = (self.group(host), NodeDetails::default(), DataParallel::default());
+        if group.len() > 1 {
+            own.group = (group.start as u64) << 32 | u64::from(self.hosts[host].life);
+            (own.rank, own.size) = ((host - group.start) as u16, group.len() as u16);
+            details.data_parallel = Some(own);
+            self.send(link, End::Node(host), Frame::NodeDetails(details));
+        }
+    }
+
+    pub(crate) fn tell_group(&mut self, host: usize, others: RoundLoad) {
+        let (group, mut state) = (self.group(host), GroupState::default());
+        if group.len() > 1 {
+            let has_drained = |host: &Host| host.process.as_ref().is_none_or(|process| process.member.has_drained);
+            (state.others, state.has_ended) = (others, self.hosts[group].iter().all(has_drained));
+            self.feed(host, NodeInput::Group(state));
+        }
+    }
+
+    pub(crate) fn on_drained(&mut self, host: usize) {
+        self.member(host).into_iter().for_each(|member| member.has_drained = true);
+        self.group(host).for_each(|rank| self.tell_group(rank, RoundLoad::default()));
+    }
+
+    /// The round begins a moment later, when all ranks have had their turn.
+    pub(crate) fn await_round(&mut self, host: usize, step: StepInput, work: Work) {
+        let is_first = self.group(host).all(|rank| self.member(rank).is_none_or(|member| member.step.is_none()));
+        let Some(member) = self.member(host) else { return };
+        member.step = Some((step, work));
+        let begins = member.free.max(self.now).after(1);
+        if is_first {
+            self.schedule(begins, host, NodeEvent::Round);
+        }
+    }
+
+    pub(crate) fn begin_round(&mut self, host: usize) {
+        let group = self.group(host);
+        let (steps, mut works): (Vec<_>, Vec<_>) =
+            group.clone().map(|rank| self.member(rank).and_then(|member| member.step.take()).unwrap_or_default()).unzip();
+        Work::join(&mut works);
+        let mut ends = self.now;
+        for ((rank, step), work) in group.clone().zip(&steps).zip(works).filter(|((_, step), _)| !step.rows.is_empty()) {
+            let Host { process: Some(process), stats, .. } = &mut self.hosts[rank] else { continue };
+            ends = ends.max(process.engine.submit(self.now, (step, work), &self.setup, stats).1);
+        }
+        let load = |step: &StepInput| {
+            step.rows.iter().fold(RoundLoad::default(), |all, row| all.with_row(row.start.into(), row.end().into()))
+        };
+        let loads: Vec<_> = group.clone().zip(steps.iter().map(load)).collect();
+        for (rank, step) in group.zip(&steps) {
+            self.member(rank).into_iter().for_each(|member| member.free = ends);
+            let others = loads.iter().filter(|(other, _)| *other != rank).map(|(_, load)| *load);
+            self.tell_group(rank, others.fold(RoundLoad::default(), RoundLoad::max));
+            if !step.rows.is_empty() {
+                self.schedule_step(rank, step, (self.now, ends));
+            }
+        }
+    }
+
+    fn member(&mut self, host: usize) -> Option<&mut Member> {
+        self.hosts[host].process.as_mut().map(|process| &mut process.member)
+    }
+}
