@@ -9,7 +9,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-agents test-isa test-nvrtc check check-rust check-python
 .PHONY: site build-tests test-docs test-heavy test-packages test-weights programs test-programs docs dist wheel wheel-cuda test-wheel install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
-.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-sizing bench-mock-cluster bench-weights bench-speculation bench-draft-head bench-responses bench-isolation bench-scale bench-memory bench-load bench-routing cached gpu-check clean clean-cache
+.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-sizing bench-mock-cluster bench-weights bench-speculation bench-draft-head bench-responses bench-migration bench-isolation bench-scale bench-memory bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
 named_model := $(or $(MODEL),$(MILLRACE_MODEL))
@@ -301,6 +301,9 @@ bench-draft-head: setup ## decode steps with an MTP head against plain ones, on 
 
 bench-responses: programs ## the time that a chain of stored responses adds to the first token, and its space (RESPONSES_ARGS=...)
 	python3 -B tests/load/responses.py --bin "$(bin)" $(RESPONSES_ARGS)
+
+bench-migration: programs ## the gap that a drain adds to a 32,000-token stream, on mock nodes at GPU speed (MIGRATION_ARGS=...)
+	python3 -B tests/load/migration.py --bin "$(bin)" $(MIGRATION_ARGS)
 
 bench-isolation: programs ## one tenant's gaps between tokens while another does the worst that the limits allow (ISOLATION_ARGS=...)
 	python3 -B tests/load/isolation.py --bin "$(bin)" $(ISOLATION_ARGS)

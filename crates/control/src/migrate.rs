@@ -1,16 +1,19 @@
 //! When a running request moves: its node is lost, reports a failure, or is drained while another has free capacity.
+//!
+//! A sequence leaves a live node by live migration. With a node of an older release, or after failed copies, it stops first.
 
 use std::time::Instant;
 
 use millrace_core::cluster::{Node, NodeState};
-use millrace_core::message::{Load, Peer};
+use millrace_core::message::{Load, Peer, Source};
 use millrace_core::route::{NoPlace, Speed};
-use tracing::info;
+use tracing::{debug, info};
 
 #[allow(deprecated)]
 pub use crate::compat::take;
 use crate::gateway::Gateway;
 use crate::place::NotPlaced;
+use crate::request::moving::Stage;
 use crate::request::{RequestState, Running};
 use crate::types::{FailureKind, SLO_MISSED_PREFIX};
 
@@ -57,7 +60,6 @@ impl Gateway {
             request.measured(&speed);
         }
         let Some(running) = request.running() else { return };
-        let tokens = request.spec().tokens.len() + request.delivered() as usize;
         let lost = running.needs().find(|peer| self.is_lost(now, running, peer)).cloned();
         if let Some(peer) = lost {
             // A node closes its link right after its last words, which may still be on their way to the request.
@@ -66,13 +68,58 @@ impl Gateway {
             }
             info!(target: LOG, attempt = %running.id, node = peer.name, "the node of an attempt is lost");
             request.lost(now, peer.node);
-        } else if let Some(peer) = request.decoding().filter(|peer| self.to_be_emptied(now, peer, tokens)) {
-            tracing::debug!(target: LOG, attempt = %running.id, node = peer.name, "decodes on a node that is drained");
-            request.drained(now);
-        } else if let Some(peer) = request.decoding().filter(|peer| self.should_relieve(now, peer, request)) {
-            tracing::debug!(target: LOG, attempt = %running.id, node = peer.name, "decodes on a node that misses the TPOT SLO");
-            request.drained(now);
+        } else if request.moving.stage == Stage::None {
+            self.begin_move(now, request);
+        } else {
+            self.continue_move(now, request);
         }
+    }
+
+    fn begin_move(&self, now: Instant, request: &mut RequestState) {
+        let Some(peer) = request.decoding().filter(|_| request.moving.may_begin(now)) else { return };
+        let is_drain = self.to_be_emptied(now, peer, request.spec().tokens.len() + request.delivered() as usize);
+        if !is_drain && !self.should_relieve(now, peer, request) {
+            return;
+        }
+        let why = if is_drain { "is drained" } else { "misses the TPOT SLO" };
+        debug!(target: LOG, request = %request.id(), node = peer.name, "decodes on a node that {why}");
+        if request.moving.may_copy() && self.migrates_live(peer) { request.ask_to_move(is_drain) } else { request.drained(now) }
+    }
+
+    fn continue_move(&self, now: Instant, request: &mut RequestState) {
+        let Some(source) = request.decoding() else { return };
+        let state = self.cluster.read().current(source.node, source.epoch).map(|node| node.state);
+        if request.moving.is_drain && state != Some(NodeState::Draining) {
+            return request.withdraw(now);
+        }
+        match &request.moving.stage {
+            Stage::Next => self.choose_target(now, request),
+            Stage::Copying(target) | Stage::Paused(target) if !self.is_usable(now, target) => request.withdraw(now),
+            &Stage::Paused(Peer { node, .. }) => request.switch(now, node),
+            _ => {}
+        }
+    }
+
+    /// The sequence's turn has come. Those before it may have taken the room that there was.
+    fn choose_target(&self, now: Instant, request: &mut RequestState) {
+        let tokens = request.spec().tokens.len() + request.delivered() as usize;
+        let has_place = !request.moving.is_drain || request.decoding().is_some_and(|peer| self.to_be_emptied(now, peer, tokens));
+        let target = has_place.then(|| self.migration_target(now, request)).flatten();
+        match target.and_then(|peer| Some(Source::new(peer.clone(), self.cluster.read().node(peer.node)?.role))) {
+            Some(target) if self.migrates_live(&target.peer) => request.copy_to(target),
+            Some(_) => request.drained(now),
+            // The router would not read the KV at the source. A drain must still empty the node.
+            None if has_place && request.moving.is_drain => request.drained(now),
+            None => request.withdraw(now),
+        }
+    }
+
+    fn migrates_live(&self, peer: &Peer) -> bool {
+        self.nodes.details(&peer.name, peer.epoch).is_some_and(|details| details.live_migration)
+    }
+
+    fn is_usable(&self, now: Instant, peer: &Peer) -> bool {
+        self.cluster.read().current(peer.node, peer.epoch).is_some_and(|node| self.nodes.is_usable(now, node))
     }
 
     fn is_lost(&self, now: Instant, attempt: &Running, peer: &Peer) -> bool {

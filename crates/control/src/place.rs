@@ -149,6 +149,18 @@ impl Gateway {
         Ok(Placement { prefill, assignment, route })
     }
 
+    /// The node that would decode a running request if it left its own now. Starts nothing. O(tokens).
+    pub(crate) fn migration_target(&self, now: Instant, request: &mut RequestState) -> Option<Peer> {
+        let (spec, tokens) = (request.spec(), request.tokens());
+        let key = spec.key_in(&self.cluster.read())?;
+        let names = self.names(self.chain(&key, &spec.cache_salt).with_images(&spec.options.images), &tokens);
+        let (max_new, hot) = (spec.sampling.max_new.saturating_sub(request.delivered()).max(1), HotNow::default());
+        let avoid: Vec<NodeId> = request.avoid().iter().chain(&request.moving.failed).copied().collect();
+        let ask = Ask { exclude: &avoid, ..self.ask(tokens.len(), max_new, &hot) };
+        let Chosen { prefill, decode, .. } = request.as_if_drained(|request| self.choose(now, request, &names, ask).ok())?;
+        decode.filter(|_| request.decoding() == Some(&prefill))
+    }
+
     /// The part of [`Self::route`] that holds the state's lock.
     fn choose(&self, now: Instant, request: &RequestState, names: &[BlockHash], ask: Ask) -> Result<Chosen, NotNow> {
         let (cluster, spec, attempt, new) = (self.cluster.read(), request.spec(), request.next_attempt(), request.is_new());
@@ -170,6 +182,9 @@ impl Gateway {
             // With a split, prefill nodes stay usable: one of them may have to take the sequence.
             nodes.iter_mut().filter(|node| split.is_none() || node.view.node == holder).for_each(|node| node.leave(holder));
             policy = if split.is_none() { Policy::Split } else { policy };
+            if let Some(target) = request.moving.target {
+                nodes.iter_mut().for_each(|node| node.view.usable &= [holder, target].contains(&node.view.node));
+            }
         } else if request.deaths.needs_one_node() {
             policy = Policy::Whole;
         } else if policy == Policy::Auto {

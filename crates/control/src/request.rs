@@ -8,6 +8,7 @@ mod attempt;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
 mod deaths;
+pub(crate) mod moving;
 mod queued;
 mod report;
 
@@ -73,6 +74,8 @@ pub enum Action {
     Cancel(Peer, AttemptId),
     /// Confirm to this node that its trial of the attempt is noted.
     BeginTrial(Peer, AttemptId),
+    /// Send this step of a live migration to the node that decodes the attempt.
+    Migrate(Peer, AttemptId, millrace_core::message::Migration),
     /// Find nodes for the next attempt and call [`RequestState::placed`] or [`RequestState::unplaced`].
     Place,
 }
@@ -109,6 +112,7 @@ pub struct RequestState {
     holder: Option<NodeId>,
     /// The node that was left last in this way. One that comes back to it for want of another stays.
     left: Option<Peer>,
+    pub(crate) moving: moving::Moving,
     usage: Usage,
     hits: Option<Hits>,
     speculation: SpeculationStats,
@@ -146,6 +150,7 @@ impl RequestState {
             context_max: 0,
             holder: None,
             left: None,
+            moving: moving::Moving::default(),
             usage,
             hits: None,
             speculation: SpeculationStats::default(),
@@ -312,7 +317,7 @@ impl RequestState {
         self.usage.timings.attempts = self.tickets;
         self.usage.timings.decode_node = Some(decode.as_ref().unwrap_or(&prefill).name.clone());
         self.pause.no_nodes_since = None;
-        self.holder = None;
+        (self.holder, self.moving.target) = (None, None);
         let first = self.delivered();
         if first == 0 {
             self.usage.timings.route_us = self.elapsed_us(now);
@@ -332,7 +337,7 @@ impl RequestState {
         }
         // A node that failed before may be the only one left, or may have come back.
         self.avoid.clear();
-        self.holder = None;
+        (self.holder, self.moving.target) = (None, None);
         self.pause.retry = now + self.pause.length;
         self.pause.length = (self.pause.length * 2).min(PAUSE.1);
     }
@@ -347,6 +352,7 @@ impl RequestState {
             NodeEvent::Token(token) => self.token(now, from, token),
             NodeEvent::Transferred(stats) => self.transferred(now, from, stats),
             NodeEvent::Trial(attempt, step) => self.on_trial(from, attempt, step),
+            NodeEvent::Migration(attempt, step) => self.on_migration(now, (attempt, from), &step),
             NodeEvent::Failed(failed) => {
                 let attempt = failed.attempt;
                 info!(target: LOG, %attempt, node = %from, kind = ?failed.kind, detail = failed.detail, "an attempt failed");
@@ -534,6 +540,7 @@ impl RequestState {
     fn stop_attempt(&mut self) {
         self.early.clear();
         self.end_trial();
+        self.moving = moving::Moving::default();
         let Some(running) = self.running.take() else { return };
         // The decode node has all KV, so the prefill node has only its report left to send. A cancellation could overtake the
         // decode node's receipt and suppress it.

@@ -127,6 +127,8 @@ pub enum NodeEvent {
     Failed(AttemptFailed),
     /// The trial of a suspect is next on that node, or has ended.
     Trial(AttemptId, Trial),
+    /// A step of its live migration off that node.
+    Migration(AttemptId, millrace_core::message::Migration),
 }
 
 impl NodeEvent {
@@ -134,7 +136,7 @@ impl NodeEvent {
     #[must_use]
     pub const fn attempt(&self) -> AttemptId {
         match self {
-            Self::Hits(attempt, _) | Self::Trial(attempt, _) => *attempt,
+            Self::Hits(attempt, _) | Self::Trial(attempt, _) | Self::Migration(attempt, _) => *attempt,
             Self::Token(scored) => scored.token.attempt,
             Self::Transferred(stats) => stats.attempt,
             Self::Failed(failed) => failed.attempt,

@@ -15,6 +15,7 @@ mod images;
 mod io;
 mod loading;
 mod masks;
+mod migration;
 mod options;
 mod order;
 mod pace;
@@ -400,6 +401,7 @@ impl Batch {
         let mut sequence = Sequence::new(now, assignment, &self.config, receives);
         sequence.held.fixed_from = fixed_from;
         self.add_grammar(&mut sequence);
+        let rank = self.inherit(&mut sequence).unwrap_or(rank);
         self.arrivals += 1;
         self.ranks.insert(attempt, rank);
         self.sequences.insert(rank, sequence);

@@ -20,9 +20,11 @@ mod head;
 mod io;
 mod leaving;
 mod loads;
+mod migrating;
 mod note;
 mod overlap;
 mod peers;
+mod precopies;
 mod rates;
 mod roles;
 mod serving;
@@ -62,7 +64,7 @@ use tiers::Tiers;
 use upkeep::Upkeep;
 use uplinks::Uplinks;
 
-/// A stopping node hands over or finishes what it has for at most this long.
+/// A stopping node hands over or finishes what it has for at most this long, unless [`NodeSetup`] says otherwise.
 pub const DRAIN_MAX_US: u64 = 20_000_000;
 /// A stopping node that had work leaves when it has had none for so long: a gateway that moves a sequence cancels it here before it asks for
 /// its KV.
@@ -120,6 +122,8 @@ pub struct Node {
     /// The last KV transfers that were cancelled after their manifest had left, oldest first.
     unconfirmed: VecDeque<Unconfirmed>,
     startup: Startup,
+    migrating: migrating::Migrating,
+    precopies: precopies::Precopies,
     upkeep: Upkeep,
     tiers: Tiers,
     rates: Rates,
@@ -144,6 +148,7 @@ pub struct Node {
     stopping: Option<Stopping>,
     /// `None` unless it is a rank of a data-parallel group.
     group: Option<group::Group>,
+    shutdown_timeout_us: u64,
     effects: VecDeque<NodeOutput>,
 }
 
@@ -221,7 +226,7 @@ impl Node {
         let stop = self.stopping.filter(|_| !self.has_drained()).map(|stopping| stopping.deadline(self.may_leave()));
         let parts = [self.batch.deadline(), self.peers.doubts.deadline(), self.upkeep.deadline(self.now), self.tiers_deadline()];
         let all = [Some(self.uplinks.deadline()), leaving, arriving, stop, self.watchdog.deadline()].into_iter().chain(parts);
-        let all = all.chain([self.reports.deadline()]);
+        let all = all.chain([self.reports.deadline(), self.migrating.deadline()]);
         all.flatten().min().unwrap_or(self.now)
     }
 
@@ -326,6 +331,13 @@ impl Node {
             (Frame::RoleChange(_), Some(_)) => {}
             (Frame::FirstToken(attempt), Some(_)) => self.batch.feed(self.now, SchedulerInput::FirstToken(attempt)),
             (Frame::SameHead(id), None) if from_node => self.on_same_head(link, id),
+            (Frame::Migration(attempt, step), Some(replica)) if self.gateways.get(&attempt) == Some(&replica) => {
+                self.on_migration(attempt, step);
+            }
+            (Frame::Migration(..), Some(_)) => {}
+            (Frame::Precopy(precopy), None) if from_node => self.on_precopy(link, &precopy),
+            (Frame::Precopied(attempt, blocks), None) => self.on_precopied(link, attempt, blocks),
+            (Frame::PrecopyEnd(attempt), None) => self.on_precopy_end(link, attempt),
             (frame, _) if frame.is_about_tiers() => self.on_tier_frame(link, frame),
             _ => self.counts.stale_frames += 1,
         }
@@ -361,6 +373,8 @@ impl Node {
         self.tick();
         self.dial_again();
         self.drain_batch();
+        self.turn_migrations();
+        self.turn_precopies();
         self.turn_tiers();
         self.turn_startup();
         self.begin_step();
@@ -403,7 +417,7 @@ impl Node {
     /// One that has nothing to do leaves at once; else it asks to be drained, hands over and finishes what it has.
     fn stop(&mut self) {
         if self.stopping.is_none() {
-            self.stopping = Some(Stopping { last: self.now.after(DRAIN_MAX_US), quiet: self.now });
+            self.stopping = Some(Stopping { last: self.now.after(self.shutdown_timeout_us), quiet: self.now });
             self.pass_on();
             if !self.is_empty() || self.tiers.succession.is_under_way() || self.group.is_some() {
                 self.uplinks.tell_all(&mut self.effects, |node, epoch| Message::Drain { node, epoch });

@@ -217,6 +217,7 @@ pub fn current_frames() -> Vec<Frame> {
         .chain([data_parallel()])
         .chain(deadline_frames(ticket))
         .chain(head_frames(ticket))
+        .chain(migration_frames(ticket))
         .collect()
 }
 
@@ -235,6 +236,21 @@ fn deadline_frames(ticket: &Ticket) -> [Frame; 3] {
     (assignment.step_target_us, assignment.ttft_slo_us, assignment.waited_us, assignment.short_answer_tokens) = (1, 2, 3, 4);
     (work.times, work.sequences, work.backlog_us) = (millrace_core::message::StepTimes::linear(7_000, 100, 25), 5, 6);
     [Frame::Assignment(assignment), Frame::Work(work, vec![ticket.attempt]), Frame::FirstToken(ticket.attempt)]
+}
+
+fn migration_frames(ticket: &Ticket) -> [Frame; 6] {
+    use millrace_core::message::{Migration, NodeDetails, Precopy};
+    let (attempt, mut details, mut precopy) = (ticket.attempt, NodeDetails::default(), Precopy::default());
+    let target = Source::new(ticket.decode.clone().expect("the sample names a decode node"), Role::Decode);
+    (details.live_migration, precopy.attempt, precopy.names, precopy.window_from) = (true, attempt, vec![BlockHash([3; 16])], 1);
+    [
+        Frame::NodeDetails(details),
+        Frame::Migration(attempt, Migration::CopyTo(target)),
+        Frame::Migration(attempt, Migration::Failed),
+        Frame::Precopy(precopy),
+        Frame::Precopied(attempt, Some(1)),
+        Frame::PrecopyEnd(attempt),
+    ]
 }
 
 fn head_frames(ticket: &Ticket) -> [Frame; 3] {

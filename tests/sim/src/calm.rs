@@ -28,6 +28,12 @@ impl World {
         self.operators.check();
     }
 
+    /// The same without the probe's requests, for worlds that have a script.
+    pub(crate) fn come_to_rest_after_faults(&mut self) {
+        self.heal();
+        self.come_to_rest();
+    }
+
     /// Runs until nothing is left to do.
     pub(crate) fn come_to_rest(&mut self) {
         let (ends, rest) = (self.now.after(ENDS_MAX_US), self.now.after(REST_MAX_US));

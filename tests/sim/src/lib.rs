@@ -27,6 +27,7 @@ mod gateway;
 mod invariants;
 mod logits;
 mod memory;
+pub mod migration;
 #[cfg(millrace_planted)]
 pub mod mutants;
 mod net;

@@ -32,6 +32,9 @@ struct Arguments {
     /// Run the worlds with a request that ends its nodes, and those with a run of lost nodes.
     #[arg(long)]
     poison: bool,
+    /// Run the worlds with live migration: scripted ones, and one with random faults.
+    #[arg(long)]
+    migration: bool,
     /// Run large worlds, of so many nodes.
     #[arg(long, value_parser = clap::value_parser!(u16).range(4..=1024))]
     nodes: Option<u16>,
@@ -62,7 +65,7 @@ fn main() -> ExitCode {
     if let Some(corruptions) = arguments.corruptions {
         return corrupt(arguments.seed, corruptions);
     }
-    let Arguments { seed, steps, seeds, trace, tiers, fairness, poison, nodes, seconds, .. } = arguments;
+    let Arguments { seed, steps, seeds, trace, tiers, fairness, poison, migration, nodes, seconds, .. } = arguments;
     for seed in seed..seed.saturating_add(seeds) {
         let world = || match nodes {
             Some(nodes) => run_large(seed, nodes.into(), seconds).to_string(),
@@ -71,6 +74,7 @@ fn main() -> ExitCode {
                 millrace_sim::poison::run_losses(seed);
                 format!("seed {seed}: {:?}", millrace_sim::poison::run(seed))
             }
+            None if migration => migrate(seed, steps),
             None if fairness => {
                 let all = SCENARIOS.iter().chain(&deadlines::SCENARIOS);
                 Vec::from_iter(all.map(|(name, scenario)| format!("seed {seed}, {name}: {}", scenario(seed)))).join("\n")
@@ -83,6 +87,16 @@ fn main() -> ExitCode {
         }
     }
     ExitCode::SUCCESS
+}
+
+fn migrate(seed: u64, steps: u64) -> String {
+    use millrace_sim::migration::{self, Party, Stage};
+    let (tokens, paused) = (migration::run_drain(seed), migration::run_faults(seed, steps));
+    Stage::ALL.into_iter().for_each(|stage| Party::ALL.into_iter().for_each(|party| migration::run_kill(seed, stage, party)));
+    [Party::Source, Party::Target].into_iter().for_each(|party| migration::run_released(seed, party));
+    migration::run_relief(seed);
+    migration::run_deadline(seed);
+    format!("seed {seed}: {tokens} tokens during a copy; {paused} sequences paused among faults")
 }
 
 fn corrupt(seed: u64, corruptions: u64) -> ExitCode {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use millrace_core::engine::{MaskJob, StepInput};
 use millrace_core::ids::{AttemptId, Time, TokenId};
 use millrace_core::layout::Windows;
-use millrace_core::message::{Assignment, Frame, Message};
+use millrace_core::message::{Assignment, Frame, Message, NodeDetails};
 use millrace_core::node::{self, NodeInput, NodeOutput, NodeSetup, Note};
 use millrace_core::speculate::Speculation;
 use millrace_core::tier::Job;
@@ -78,6 +78,8 @@ pub struct Node {
     aborted: BTreeSet<(LinkNo, AttemptId)>,
     /// Attempts that were cancelled in this turn while they were known, for the watcher.
     pub ended: Vec<AttemptId>,
+    /// What it tells each coordinator about itself.
+    pub details: Option<NodeDetails>,
 }
 
 impl Node {
@@ -119,6 +121,7 @@ impl Node {
             closed: Vec::new(),
             aborted: BTreeSet::new(),
             ended: Vec::new(),
+            details: None,
         }
     }
 
@@ -235,6 +238,9 @@ impl Node {
             Waiting::Arrived(attempt) => NodeInput::Standing(attempt, self.gates.get(&attempt)?.1.standing().clone()),
         };
         match &mut input {
+            NodeInput::UplinkUp(_, link) => {
+                self.acts.extend(self.details.clone().map(|own| Act::Send(*link, Frame::NodeDetails(own))))
+            }
             NodeInput::Down(link) => _ = self.downs.insert(*link),
             NodeInput::Frame(link, frame) => match &**frame {
                 Frame::Assignment(Assignment { ticket, .. }) => _ = self.tokens.insert(ticket.attempt, ticket.tokens.len() as u32),

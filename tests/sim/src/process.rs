@@ -202,6 +202,7 @@ impl World {
 
     /// A message on a link of a process. What nodes report is lost or changed on its way, now and then.
     pub(crate) fn end_message(&mut self, (host, life): (Host, Life), link: LinkNo, mut message: Box<Frame>) {
+        self.migration_frame((host, self.other_end(link, host).map(|(peer, _)| peer)), &mut message);
         if host >= REPLICAS {
             self.check_arrival(&message);
             let is_policy = self.storage.is_some() && matches!(*message, Frame::StoragePolicy(_));
@@ -312,6 +313,7 @@ impl World {
 
     /// Lets the watcher see what a node wants done.
     fn watch(&mut self, host: Host, life: Life, act: &Act) {
+        self.watch_migration(host, act);
         let Some(node) = self.hosts[host].node() else { return };
         match act {
             Act::Send(_, message) => {
@@ -406,7 +408,7 @@ impl World {
     }
 
     fn start_node(&mut self, host: Host) {
-        let roles = self.role_setup(host);
+        let (roles, details) = (self.role_setup(host), self.node_details(host));
         let state = &mut self.hosts[host];
         let join = Join {
             name: state.name.clone(),
@@ -422,7 +424,10 @@ impl World {
         setup.tiers = self.storage.as_ref().filter(|_| state.version >= Version::V3).map(|storage| storage.config);
         (setup.pipeline_depth, setup.step_timeout_us) = ([1, 1, 2, 3][state.instance as usize % 4], STEP_TIMEOUT_US);
         setup.async_scheduling = state.instance % 4 == 1;
-        state.process = Some(Process::Node(Box::new(Node::new(&self.plan, setup))));
+        setup.tiers = setup.tiers.or(details.as_ref().map(|_| Default::default()));
+        let mut node = Box::new(Node::new(&self.plan, setup));
+        node.details = details;
+        state.process = Some(Process::Node(node));
         let life = state.life;
         (0..REPLICAS).for_each(|to| self.schedule(0, Event::Dial(host, life, to)));
         self.wake(host, 0);

@@ -141,6 +141,8 @@ pub struct World {
     began_at: Version,
     pub(crate) calm: bool,
     pub(crate) poison: Option<crate::poison::Poison>,
+    /// Only in worlds whose nodes migrate live.
+    pub(crate) migrations: Option<crate::migration::Migrations>,
     pub(crate) drift_planted: u64,
     trace: Trace,
 }
@@ -252,6 +254,7 @@ impl World {
             truth: BTreeMap::new(),
             calm: false,
             poison: None,
+            migrations: None,
             drift_planted: 0,
             trace: Trace { hash: Xxh3::new(), line: String::new(), print: trace },
         };

@@ -207,6 +207,7 @@ impl NodeLink {
             Frame::ScoredToken(token) => self.on_event(now, NodeEvent::Token(token)),
             Frame::Hits(attempt, hits) => self.on_event(now, NodeEvent::Hits(attempt, hits)),
             Frame::Trial(attempt, step) => self.on_event(now, NodeEvent::Trial(attempt, step)),
+            Frame::Migration(attempt, step) => self.on_event(now, NodeEvent::Migration(attempt, step)),
             Frame::ImageRequest(asked) => self.outputs.push_back(LinkOutput::ImageRequest(asked)),
             Frame::Indexing => nodes.set_indexing(name, self.id, true),
             Frame::Indexed(epoch, seq) => self.indexed = Some(Indexed { epoch, seq, until: now + APPLY_TIMEOUT }),

@@ -178,6 +178,9 @@ impl Request {
                 Action::BeginTrial(peer, attempt) => {
                     self.gateway.nodes.send_frame(&peer.name, peer.epoch, Frame::Trial(attempt, Trial::Begin));
                 }
+                Action::Migrate(peer, attempt, step) => {
+                    self.gateway.nodes.send_frame(&peer.name, peer.epoch, Frame::Migration(attempt, step));
+                }
                 Action::Place => {
                     if self.gateway.may_place(now, &mut self.state) && self.gateway.keep_if_servable(now, &mut self.state) {
                         let placed = self.place(now, observer);

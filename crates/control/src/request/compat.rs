@@ -87,7 +87,7 @@ impl Request {
             Action::Deliver(output) => Effect::Deliver(output.into()),
             Action::Cancel(peer, attempt) => Effect::Cancel(peer, attempt),
             Action::Place => Effect::Place,
-            Action::BeginTrial(..) => unreachable!("the released interface has no trials"),
+            Action::BeginTrial(..) | Action::Migrate(..) => unreachable!("the released interface has no trials or live migration"),
         })
     }
 

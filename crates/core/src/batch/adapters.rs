@@ -210,7 +210,7 @@ impl Adapters {
 impl Sequence {
     /// Whether it has to sit out steps, for a token mask, its adapter or its trial.
     pub(super) fn sits_out(&self) -> bool {
-        self.lacks_a_mask() || self.lacks_its_adapter() || self.awaits_trial()
+        self.lacks_a_mask() || self.lacks_its_adapter() || self.awaits_trial() || self.is_paused
     }
 
     pub(super) fn lacks_its_adapter(&self) -> bool {

@@ -84,7 +84,7 @@ impl Sequence {
     /// Whether it decodes here, and nothing on the host has to see its token before the next is sampled.
     fn may_run_ahead(&self) -> bool {
         let is_plain = self.extras.as_ref().is_none_or(|extras| extras.options.logits.is_plain() && !extras.options.needs_engine());
-        is_plain && !self.split && !self.stats_due && self.images().is_none() && !self.is_suspect()
+        is_plain && !self.split && !self.is_paused && !self.stats_due && self.images().is_none() && !self.is_suspect()
     }
 
     fn row_ahead(&self, follows: u32) -> StepRow {

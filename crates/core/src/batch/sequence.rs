@@ -53,6 +53,8 @@ pub(super) struct Sequence {
     pub gave_way: u8,
     /// It has a row in a step in flight.
     pub in_flight: bool,
+    /// It is about to migrate, and computes nothing more.
+    pub is_paused: bool,
     /// It ended before its row in a step ahead began.
     pub drops_results: bool,
     /// Its adapter is loaded, and stays so once it is seated.
@@ -131,6 +133,7 @@ impl Sequence {
             waits_since: now,
             gave_way: 0,
             in_flight: false,
+            is_paused: false,
             drops_results: false,
             has_lease: false,
             is_load_asked: false,

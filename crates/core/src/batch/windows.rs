@@ -207,7 +207,7 @@ impl Batch {
 
     /// When nothing computes and nothing else will give room back, the last prompt that waits for a window is given up.
     pub(super) fn end_deadlock(&mut self) {
-        let may_free = |s: &Sequence| !matches!(s.phase, Phase::Waiting | Phase::Running);
+        let may_free = |s: &Sequence| s.is_paused || !matches!(s.phase, Phase::Waiting | Phase::Running);
         let Some((last, _)) = self.in_phase(Phase::Running).rfind(|(_, s)| self.lacks_a_window(s)) else { return };
         if self.holds.is_empty() && !self.is_computing() && !self.sequences.values().any(may_free) {
             self.fail(last, FailKind::NoRoom, "no free blocks for the KV of sliding-window layers".into());

@@ -25,6 +25,8 @@ pub struct NodeDetails {
     pub capabilities: Option<Capabilities>,
     /// The adapters whose last load failed, oldest first.
     pub adapter_failures: Vec<AdapterFailure>,
+    /// It knows the frames of a [live migration](super::Migration).
+    pub live_migration: bool,
     /// `None` unless it is a rank of a data-parallel group.
     pub data_parallel: Option<DataParallel>,
 }

@@ -92,6 +92,14 @@ pub enum Frame {
     FirstToken(AttemptId),
     /// Before the first answer to a KV transfer or a fetch that named this node's draft head: the head's pages move too.
     SameHead(AttemptId),
+    /// Between a gateway and the node that a sequence leaves.
+    Migration(AttemptId, super::Migration),
+    /// From that node to the one that the sequence moves to.
+    Precopy(super::Precopy),
+    /// The answer: the leading blocks that are held now, or `None` if there is no room.
+    Precopied(AttemptId, Option<u32>),
+    /// The sequence is not coming, so its copy need not be held.
+    PrecopyEnd(AttemptId),
 }
 
 crate::kinds! {
@@ -130,6 +138,11 @@ crate::kinds! {
     89 rev 1 since 4: (attempt) => { Self::FirstToken(attempt) }
     // Sent only in answer to the tags 90 and 91.
     90 rev 1 since 4: (id) => { Self::SameHead(id) }
+    // Sent only to nodes that have reported the tag 110, or in answer to one of these.
+    110 rev 1 since 4: (attempt, step) => { Self::Migration(attempt, step) }
+    111 rev 1 since 4: (precopy) => { Self::Precopy(precopy) }
+    112 rev 1 since 4: (attempt, blocks) => { Self::Precopied(attempt, blocks) }
+    113 rev 1 since 4: (attempt) => { Self::PrecopyEnd(attempt) }
     by Tagged;
     70 rev 1 since 4: Assignment
     71 rev 1 since 4: OpenTransfer
@@ -209,6 +222,10 @@ impl Frame {
             Self::WeightsReady | Self::WeightsAnswer(_) => matches!(role, Role::Coordinator),
             Self::WeightsQuery(_) | Self::WeightsRead(_) => matches!(role, Role::Prefill | Role::Decode),
             Self::ImagePiece(..) => matches!(role, Role::Coordinator),
+            Self::Migration(_, step) if step.is_from_gateway() => matches!(role, Role::Coordinator),
+            Self::Migration(..) | Self::Precopy(_) | Self::Precopied(..) | Self::PrecopyEnd(_) => {
+                matches!(role, Role::Prefill | Role::Decode)
+            }
             Self::Assignment(_) | Self::Assign(..) | Self::Tenants(_) | Self::Successor(..) | Self::StoragePolicy(_) => {
                 matches!(role, Role::Coordinator)
             }

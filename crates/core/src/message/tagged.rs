@@ -112,6 +112,7 @@ tables! {
         77 optional: capabilities,
         78 optional: adapter_failures,
         100 optional: data_parallel,
+        110 optional: live_migration,
     }
 }
 

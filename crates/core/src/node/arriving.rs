@@ -60,6 +60,7 @@ impl Node {
         self.gateways.insert(attempt, ticket.gateway);
         self.asking
             .insert(attempt, Asking { link, until: self.now.after(ticket.budget_us), has_head: self.shares_head(open.head) });
+        self.claim_precopy(attempt.request);
         self.batch.feed(self.now, SchedulerInput::Reserve(open));
         self.note_use(attempt);
     }

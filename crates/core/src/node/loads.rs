@@ -40,6 +40,8 @@ pub(super) enum Purpose {
     Serve { from: usize },
     /// The draining node on this link, which offered the chain.
     Offer(LinkNo),
+    /// The node from which a sequence is migrating here.
+    Precopy,
 }
 
 impl Purpose {
@@ -561,11 +563,10 @@ impl Node {
         if load.purpose.first_block() <= load.chain.cached {
             self.batch.publish_held(&load.chain, load.have);
         }
-        if let Purpose::Offer(link) = load.purpose {
-            self.batch.release(id);
-            self.effects.push_back(NodeOutput::Send(link, Frame::OfferDone));
-        } else {
-            self.send_blocks(id, load.have);
+        match load.purpose {
+            Purpose::Offer(link) => self.on_offer_loaded(id, link),
+            Purpose::Precopy => self.on_round_loaded(id, load.have),
+            _ => self.send_blocks(id, load.have),
         }
     }
 }

@@ -52,6 +52,8 @@ pub struct NodeSetup {
     pub async_scheduling: bool,
     /// The shortest [step deadline](crate::watchdog); 0 for none.
     pub step_timeout_us: u64,
+    /// How long a stopping node drains.
+    pub shutdown_timeout_us: u64,
     /// The node tests its engine after repeated failures, and the driver handles
     /// [`NodeOutput::EngineBroken`](super::NodeOutput::EngineBroken).
     pub checks_engine: bool,
@@ -80,6 +82,7 @@ impl NodeSetup {
             pipeline_depth: 1,
             async_scheduling: false,
             step_timeout_us: 0,
+            shutdown_timeout_us: super::DRAIN_MAX_US,
             checks_engine: false,
             roles: None,
         }
@@ -107,6 +110,7 @@ impl Node {
             pipeline_depth,
             async_scheduling,
             step_timeout_us,
+            shutdown_timeout_us,
             checks_engine,
             roles,
         } = setup;
@@ -144,6 +148,8 @@ impl Node {
             received: VecDeque::new(),
             unconfirmed: VecDeque::new(),
             startup: Startup::Ready,
+            migrating: Default::default(),
+            precopies: Default::default(),
             upkeep: Upkeep::default(),
             tiers: Tiers::default(),
             rates: Rates::default(),
@@ -160,6 +166,7 @@ impl Node {
             generation: Generation(0),
             stopping: None,
             group: None,
+            shutdown_timeout_us,
             effects: VecDeque::new(),
         };
         tiers.into_iter().for_each(|config| node.open_tiers(config));

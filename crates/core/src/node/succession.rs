@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use super::loads::{Holder, Purpose, Shared, Sources};
 use super::{LinkNo, Node, NodeOutput};
 use crate::identity::Owner;
-use crate::ids::{BlockHash, Time};
+use crate::ids::{AttemptId, BlockHash, Time};
 use crate::message::{Frame, Offer, Source};
 use crate::tier::Medium;
 
@@ -33,6 +33,8 @@ pub(super) struct Succession {
     link: Option<LinkNo>,
     /// While an offer or a dial is unanswered: when the successor is given up.
     until: Option<Time>,
+    /// The next offer waits for migrations, which need the link more.
+    is_deferred: bool,
 }
 
 impl Succession {
@@ -112,7 +114,12 @@ impl Node {
         if self.tiers.succession.link != Some(link) {
             return;
         }
-        self.tiers.succession.until = None;
+        let succession = &mut self.tiers.succession;
+        succession.is_deferred = self.migrating.len() > 0 && !succession.left.is_empty();
+        succession.until = succession.is_deferred.then(|| self.now.after(WAIT_US));
+        if succession.is_deferred {
+            return;
+        }
         while let Some(end) = self.tiers.succession.left.pop() {
             let Some((owner, names)) = self.held_chain(end) else { continue };
             let on_disk_us = self.tiers.store(Medium::Disk).map_or(0, |disk| disk.retained_us(self.now, &end));
@@ -123,12 +130,20 @@ impl Node {
     }
 
     pub(super) fn turn_succession(&mut self) {
+        if let Some(link) = self.tiers.succession.link.filter(|_| self.tiers.succession.is_deferred) {
+            return self.offer_next(link);
+        }
         let succession = &mut self.tiers.succession;
         if self.tiers.serving.len() > 0 {
             succession.until = succession.until.map(|_| self.now.after(WAIT_US));
         } else if succession.until.take_if(|until| *until <= self.now).is_some() {
             succession.left.clear();
         }
+    }
+
+    pub(super) fn on_offer_loaded(&mut self, id: AttemptId, link: LinkNo) {
+        self.batch.release(id);
+        self.send(link, Frame::OfferDone);
     }
 
     pub(super) fn on_offer(&mut self, link: LinkNo, offer: Offer) {

@@ -31,6 +31,8 @@ pub const STARTS_MAX: u32 = 3;
 pub const STOP_WAIT_MAX: Duration = Duration::from_secs(8);
 /// In a large cluster it has this long for each process: all stop at once, and unloading LibTorch takes each 0.1 s of CPU.
 const STOP_WAIT_EACH: Duration = Duration::from_millis(400);
+/// A node has this long to exit after its `--shutdown-timeout`.
+const EXIT_WAIT: Duration = Duration::from_secs(2);
 /// Lines of a log that are shown when a process fails.
 const LOG_LINES: usize = 15;
 /// Bytes at the end of a log that are searched for them.
@@ -74,6 +76,13 @@ impl Spec {
             log: place::log(dir, name),
             restart,
         }
+    }
+
+    /// The time to stop that a node's `--shutdown-timeout` asks for, if the user has set that.
+    fn shutdown_wait(&self) -> Option<Duration> {
+        let given = self.args.iter().rev().find_map(|arg| arg.strip_prefix("--shutdown-timeout=")).map(str::to_owned);
+        let seconds = given.or_else(|| std::env::var("MILLRACE_SHUTDOWN_TIMEOUT").ok())?.parse::<u32>().ok()?;
+        (self.kind != Role::Coordinator).then(|| Duration::from_secs(seconds.into()) + EXIT_WAIT)
     }
 }
 
@@ -289,6 +298,7 @@ impl Keeper {
         if self.state().serves {
             drop(life.stdin.take());
             let wait = STOP_WAIT_MAX.max(STOP_WAIT_EACH * self.board.borrow().len() as u32);
+            let wait = wait.max(self.spec.shutdown_wait().unwrap_or_default());
             if timeout(wait, life.child.wait()).await.is_ok() {
                 return;
             }
@@ -381,6 +391,13 @@ mod tests {
         kept.task.await.unwrap();
         assert_eq!(kept.board.borrow()[0].pid, None);
         assert!(kept._dir.path().join("polite").exists(), "the closed pipe is what stopped it");
+    }
+
+    #[test]
+    fn a_node_is_not_killed_before_its_shutdown_timeout() {
+        let spec =
+            Spec::new((Path::new("bin"), Path::new("dir")), (Role::Decode, "x"), vec!["--shutdown-timeout=110".into()], false);
+        assert_eq!(spec.shutdown_wait(), Some(Duration::from_secs(112)));
     }
 
     #[tokio::test]

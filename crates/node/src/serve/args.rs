@@ -59,5 +59,15 @@ pub(super) fn config(flags: &NodeFlags, model: ModelIdentity, positions: usize) 
     let (by_layer, step_timeout_us) = (!flags.hand_over_after_prefill, u64::from(flags.step_timeout) * 1_000_000);
     let mut roles = RoleSetup::default();
     (roles.pinned, roles.core_group) = (flags.pin_role, flags.core_group.unwrap_or(0));
-    Config { advertise: flags.advertise.clone(), coordinators, model, batch, by_layer, step_timeout_us, roles: Some(roles) }
+    let shutdown_timeout_us = u64::from(flags.shutdown_timeout) * 1_000_000;
+    Config {
+        advertise: flags.advertise.clone(),
+        coordinators,
+        model,
+        batch,
+        by_layer,
+        step_timeout_us,
+        shutdown_timeout_us,
+        roles: Some(roles),
+    }
 }

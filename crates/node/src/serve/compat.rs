@@ -60,8 +60,16 @@ impl NodeConfig {
     pub async fn serve(self, endpoint: Endpoint, engine: Box<dyn Engine>, slab: Arc<KvSlab>, shutdown: Shutdown) -> Result<()> {
         let Self { advertise, coordinators, model, batch, by_layer } = self;
         let coordinators = coordinators.into_iter().map(|(id, address)| (id, address.into())).collect();
-        let config =
-            Config { advertise: advertise.map(Into::into), coordinators, model, batch, by_layer, roles: None, step_timeout_us: 0 };
+        let config = Config {
+            advertise: advertise.map(Into::into),
+            coordinators,
+            model,
+            batch,
+            by_layer,
+            roles: None,
+            step_timeout_us: 0,
+            shutdown_timeout_us: millrace_core::node::DRAIN_MAX_US,
+        };
         config
             .serve(Parts {
                 endpoint,

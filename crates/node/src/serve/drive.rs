@@ -361,8 +361,12 @@ fn log(note: Note) {
 
 /// The steps of a hand-over, for whoever follows one request.
 fn log_step(frame: &Frame) {
-    if let Frame::OpenTransfer(open) = frame {
-        tracing::debug!(attempt = %open.assignment.ticket.attempt, "hand-over: asked for slots");
+    match frame {
+        Frame::OpenTransfer(open) => tracing::debug!(attempt = %open.assignment.ticket.attempt, "hand-over: asked for slots"),
+        Frame::Migration(attempt, step) => tracing::debug!(%attempt, "migration: {step:?}"),
+        Frame::Precopy(round) => tracing::debug!(attempt = %round.attempt, blocks = round.names.len(), "migration: round begins"),
+        Frame::Precopied(attempt, blocks) => tracing::debug!(%attempt, blocks, "migration: round ends"),
+        _ => {}
     }
     let Frame::Message(message) = frame else { return };
     match message {

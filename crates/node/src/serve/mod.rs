@@ -70,6 +70,7 @@ struct Config {
     by_layer: bool,
     /// The shortest step deadline; 0 for none.
     step_timeout_us: u64,
+    shutdown_timeout_us: u64,
     roles: Option<RoleSetup>,
 }
 
@@ -103,6 +104,7 @@ impl Config {
         details.gpu = engine.gpu();
         let group = group::Group::watch(engine.group());
         details.data_parallel = group.ranks.as_ref().map(|ranks| ranks.details());
+        details.live_migration = true;
         let (replicas, told) = mpsc::channel(links::LISTS_MAX);
         tokio::spawn(dialer.clone().keep_uplinks(self.coordinators, told));
         tokio::spawn(dialer.clone().accept(offer.clone()));
@@ -114,6 +116,7 @@ impl Config {
         setup.head = engine.head_kv().map(|head| head.pages);
         setup.tiers = Some(storage.config);
         setup.roles = self.roles;
+        setup.shutdown_timeout_us = self.shutdown_timeout_us;
         setup.speculation = engine.speculation();
         setup.async_scheduling = engine.schedules_async();
         setup.device = engine.device_report();

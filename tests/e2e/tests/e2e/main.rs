@@ -35,6 +35,7 @@ mod e2e {
     mod liveness;
     mod lora;
     mod matrix;
+    mod migration;
     mod millctl;
     mod models;
     mod pods;

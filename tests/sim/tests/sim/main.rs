@@ -8,6 +8,7 @@ mod seeds;
 mod slow {
     mod corruption;
     mod large;
+    mod migration;
     mod poison;
     mod tiers;
     mod windows;

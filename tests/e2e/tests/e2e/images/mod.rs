@@ -156,6 +156,16 @@ async fn answers_keep_their_ids_when_the_decode_node_is_killed() {
     }
 }
 
+/// This family's positions depend on the image, so the target needs more than the KV.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_answer_about_an_image_moves_live() {
+    let cluster = crate::e2e::migration::start(Plan::of(data("qwen3_vl")), &["--batch-invariant", "--speculative-tokens=0"]).await;
+    let mut body = goldens(&data("qwen3_vl"))[4].body(&cluster.model, &data("pictures"));
+    (body["max_tokens"], body["stream"], body["logprobs"]) = (200.into(), true.into(), false.into());
+    body["millrace_timings"] = true.into();
+    crate::e2e::migration::assert_moves_live(&cluster, CHAT, vec![body]).await;
+}
+
 /// The next gateway has the files from the proxy's copy of the body, and gives them to a node that has never seen them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_survives_its_gateway_and_both_its_nodes() {
