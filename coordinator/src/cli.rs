@@ -2,10 +2,12 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Parser;
 use millrace_api::options::ApiArgs;
 use millrace_api::server::ServerArgs;
+use millrace_control::standby::ScaleToZero;
 use millrace_core::layout::{Dtype, KvCacheDtype};
 use millrace_core::route::policy::Policy;
 use millrace_net::address::HostPort;
@@ -72,6 +74,14 @@ pub struct Flags {
     /// Serve a request that cannot meet the cluster's SLO after those that can, instead of refusing it with 429
     #[arg(long, env = "MILLRACE_SERVE_LATE", value_parser = clap::builder::BoolishValueParser::new(), help_heading = "Cluster")]
     pub serve_late: bool,
+    /// Hold requests for a model without nodes for up to this many seconds while one starts, and be ready without nodes; 0 refuses them
+    #[arg(long, env = "MILLRACE_SCALE_FROM_ZERO_TIMEOUT", default_value_t = 0, value_name = "SECONDS", help_heading = "Cluster")]
+    #[arg(value_parser = clap::value_parser!(u64).range(..=3600))]
+    pub scale_from_zero_timeout: u64,
+    /// With --scale-from-zero-timeout, recommend no nodes for a model that has been idle for this many seconds [default: 300]
+    #[arg(long, env = "MILLRACE_SCALE_TO_ZERO_AFTER", value_name = "SECONDS", help_heading = "Cluster")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    pub scale_to_zero_after: Option<u64>,
     /// Seconds that running requests get to finish at shutdown; a failover proxy resumes the rest on another replica
     #[arg(long, default_value_t = 4, help_heading = "Process")]
     pub drain_seconds: u64,
@@ -98,6 +108,13 @@ pub struct Flags {
     /// With an empty --dir, bootstrap the cluster if all --peers are empty too; otherwise join it as a new Raft member, replacing any member of the same --name
     #[arg(long, conflicts_with = "join", help_heading = "Cluster")]
     pub auto_join: bool,
+}
+
+impl Flags {
+    pub(crate) fn scale_to_zero(&self) -> Option<ScaleToZero> {
+        let idle_s = self.scale_to_zero_after.unwrap_or(300);
+        ScaleToZero::new(Duration::from_secs(self.scale_from_zero_timeout), Duration::from_secs(idle_s))
+    }
 }
 
 pub(crate) fn parse_policy(text: &str) -> Result<Policy, String> {

@@ -55,6 +55,10 @@ impl ReplicaConfig {
             flags.id
         );
         ensure!(!flags.join || !all.is_empty(), "--peers: --join needs a replica to join");
+        ensure!(
+            flags.scale_to_zero_after.is_none() || flags.scale_from_zero_timeout > 0,
+            "--scale-to-zero-after needs a --scale-from-zero-timeout above 0"
+        );
         check_name("--name", &flags.name, NAME_BYTES_MAX)?;
         check_name("--cluster", &flags.cluster, CLUSTER_ID_BYTES_MAX)?;
         let family = flags.name.strip_suffix(&format!("-{}", flags.id)).filter(|family| !family.is_empty());
@@ -169,6 +173,19 @@ mod tests {
         assert_eq!(parse(&["--serve", "m=p"]).unwrap().model, None);
         assert_eq!(ReplicaConfig::new(parse(&["--model", "m"]).unwrap()).unwrap().address(&Cluster::new()), "localhost:1");
         assert_eq!(parse(&[]).unwrap_err().exit_code(), 2);
+    }
+
+    #[test]
+    fn an_idle_time_is_refused_where_no_request_would_wait_for_a_node() {
+        let fixed =
+            "coordinator --id 1 --name c-1 --listen 127.0.0.1:1 --dir d --certs c --cluster x --peers 1=localhost:1 --model m";
+        let config = |more: &str| {
+            ReplicaConfig::new(Flags::parse_from(format!("{fixed} --scale-to-zero-after=5 {more}").split_whitespace()))
+        };
+        for more in ["", "--scale-from-zero-timeout=0"] {
+            assert!(config(more).err().unwrap().to_string().starts_with("--scale-to-zero-after needs"));
+        }
+        assert_eq!(config("--scale-from-zero-timeout=60").unwrap().flags.scale_to_zero().unwrap().idle.as_secs(), 5);
     }
 
     #[test]

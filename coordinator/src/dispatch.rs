@@ -236,7 +236,8 @@ impl Dispatcher {
         if self.0.gateway.cluster.read().tenant(DEFAULT_TENANT).is_none() {
             return Err("the default tenant has no key yet".into());
         }
-        if self.0.gateway.can_serve(Instant::now()) { Ok(()) } else { Err("no usable node".into()) }
+        let (gateway, now) = (&self.0.gateway, Instant::now());
+        if gateway.holds_requests(now) || gateway.can_serve(now) { Ok(()) } else { Err("no usable node".into()) }
     }
 
     /// What is served.

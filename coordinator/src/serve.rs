@@ -158,6 +158,7 @@ fn start(
     let dispatcher = Dispatcher::serving(config.me, models, cluster.clone(), nodes.clone(), raft.watch_status());
     dispatcher.place_by(config.flags.route);
     dispatcher.gateway().routing.serve_late(config.flags.serve_late);
+    config.flags.scale_to_zero().into_iter().for_each(|settings| dispatcher.gateway().scale_to_zero(settings));
     let admin = Admin::serving(config.clone(), proposer.clone(), dispatcher.clone(), checkpoints, http.to_string());
     let admin = Arc::new(admin);
     let (reports, inbox) = mpsc::channel(REPORTS_MAX);

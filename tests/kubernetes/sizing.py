@@ -12,10 +12,15 @@ from release import CHART
 from shell import CHECKOUT, check, run
 
 TEMPLATE = '{% for m in messages %}\n  "{{ m.content }}", <é>\\n\n{% endfor %}'
+SCALE_TO_ZERO = (
+    "coordinator.scaleFromZeroTimeoutSeconds=600,decode.autoscaling.enabled=true,decode.autoscaling.minReplicas=0"
+)
 WRONG_VALUES = {
     r"settings.slo\.ttft=5": "slo.ttft",
     "modelDefaults.blockTokens=17": "blockTokens",
     "models.a.maxModelLen=8kb": "maxModelLen",
+    "decode.autoscaling.enabled=true,decode.autoscaling.minReplicas=0": "needs coordinator.scaleFromZeroTimeoutSeconds",
+    f"{SCALE_TO_ZERO},decode.autoscaling.signal=perPod": "minReplicas of 0 needs signal: recommended",
     "models.a.chatTemplate=chat.jinja": "models.a.chatTemplate needs Jinja text",
     "decode.autoscaling.behavior.scaleUp.tolerence=0": "tolerence",
 }
@@ -24,7 +29,7 @@ WRONG_VALUES = {
 def rendering() -> None:
     for setting, pattern in WRONG_VALUES.items():
         check_refused(setting, pattern)
-    for group in (example, model_options, chat_templates, settings, cpu_memory, tolerance):
+    for group in (example, model_options, chat_templates, settings, cpu_memory, tolerance, scale_to_zero):
         group()
 
 
@@ -108,6 +113,15 @@ def tolerance() -> None:
     default = {"scaleDown": {"policies": [{"type": "Pods", "value": 1, "periodSeconds": 120}]}}
     behaviors = [specs[f"HorizontalPodAutoscaler/a-{role}"]["behavior"] for role in ROLES]
     expect(behaviors, [default, {**default, "scaleUp": {"tolerance": 0}}])
+
+
+def scale_to_zero() -> None:
+    specs = specs_of(SCALE_TO_ZERO, "decode.shutdownTimeoutSeconds=110")
+    expect(specs["HorizontalPodAutoscaler/a-decode"]["minReplicas"], 0)
+    expect(flags(main_container(specs["StatefulSet/coordinator"]), "--scale-from"), ["--scale-from-zero-timeout=600"])
+    expect(flags(main_container(specs["Deployment/a-decode"]), "--shutdown"), ["--shutdown-timeout=110"])
+    grace = [specs[f"Deployment/a-{role}"]["template"]["spec"]["terminationGracePeriodSeconds"] for role in ROLES]
+    expect(grace, [30, 120])
 
 
 def served(specs: dict[str, Any]) -> list[str]:

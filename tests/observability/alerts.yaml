@@ -126,6 +126,8 @@ tests:
     input_series:
       - {series: 'millrace_model_usable_nodes{job="millrace", model="m", kind="decode"}', values: 2x40}
       - {series: 'millrace_model_usable_nodes{job="millrace", model="m", kind="prefill"}', values: 0x40}
+      - {series: 'millrace_model_usable_nodes{job="millrace", model="idle", kind="decode"}', values: 0x40}
+      - {series: 'millrace_pool_recommended_nodes{job="millrace", model="idle", role="decode"}', values: 0x40}
     alert_rule_test: [{eval_time: 29m, alertname: MillraceModelUnavailable}]
   - name: MillraceRequestsFailing fires
     interval: 1m

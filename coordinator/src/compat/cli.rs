@@ -189,6 +189,8 @@ fn flags(Cli { args, peers, options }: Cli) -> Flags {
     let model = Some(model).filter(|model| !model.as_os_str().is_empty());
     Flags {
         serve_late: false,
+        scale_from_zero_timeout: 0,
+        scale_to_zero_after: None,
         id,
         name,
         join,

@@ -20,6 +20,7 @@ use super::metrics::{TenantMeter, Watch};
 use super::models::Target;
 use super::parsing::{Turns, Work};
 use super::places::Places;
+use super::standby::Wait;
 use crate::dispatch::FailureKind;
 use crate::tenant::Client;
 
@@ -32,6 +33,7 @@ pub(super) struct Batch<'a> {
     pub(super) inputs: &'a [Vec<TokenId>],
     pub(super) cache_salt: &'a [u8],
     pub(super) priority: i32,
+    pub(super) turns: &'a Arc<Turns>,
 }
 
 impl Batch<'_> {
@@ -73,15 +75,17 @@ impl Gateway {
     }
 
     /// `operation` names the route in metrics.
-    pub(super) fn admit_batch(
+    pub(super) async fn admit_batch(
         &self,
         caller: &Client,
         target: &Target,
-        batch: Batch,
+        batch: Batch<'_>,
         operation: &'static str,
     ) -> Result<Runner, ApiError> {
         let meter = self.metrics.of_tenant(&caller.id, target.served.name(), Api::Completions).for_operation(operation);
         let own_max = Some(caller.limits.running_max as usize).filter(|running| *running > 0).unwrap_or(usize::MAX);
+        let wait = Wait { ttft_max: None, turns: batch.turns, bytes: batch.tokens() * size_of::<TokenId>() };
+        self.await_node(caller, &target.served, wait).await.inspect_err(|error| meter.refused(error.code))?;
         let places = Places::new(&self.app.dispatcher.bind(&target.served, None)?);
         let running = batch.inputs.len().min(RUNNING_MAX).min(own_max).min(places.free());
         let permit =

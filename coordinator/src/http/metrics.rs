@@ -102,6 +102,7 @@ const SESSIONS_DELAYED: Metric = ("millrace.sessions.delayed", "Turns that waite
 const MODEL_REQUESTS: Metric = ("millrace.model.requests", "Requests for a model that ended: ok, or with an error's code");
 const MODEL_TOKENS: Metric = ("millrace.model.tokens", "Tokens of a model: input, cached, output");
 const MODEL_FIRST_TOKEN: Metric = ("millrace.model.time_to_first_token", "From arrival to the first token, by model");
+const MODEL_HELD: Metric = ("millrace.model.held_requests", "Requests that wait for a model's first node");
 const MODEL_NODES: Metric = ("millrace.model.usable_nodes", "Nodes that can take a new request for a model");
 
 const LATENCY_BOUNDS: [f64; 16] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0];
@@ -284,8 +285,9 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(DRIFT_REPAIRED, |app| one(app.cluster.read().holders().drift().repaired));
     gauge(REPLICAS_DIFFERING, |app| one(app.cluster.read().audit().differing().count() as u64));
     gauge(MODEL_NODES, model_nodes);
+    gauge(MODEL_HELD, held_requests);
     gauge(POOL_NODES, |app| of_pools(app, |pools, role| pools.nodes(role) as u64));
-    gauge(POOL_RECOMMENDED, |app| of_pools(app, |pools, role| pools.demand.recommended(role).into()));
+    gauge(POOL_RECOMMENDED, |app| of_pools(app, |pools, role| pools.recommended(role).into()));
     counter(NODE_ROLE_CHANGES, role_changes);
     gauge(NODE_USABLE, usable);
     gauge(NODE_QUEUED, |app| of_nodes(app, |load| load.queued_tokens));
@@ -387,10 +389,15 @@ fn model_nodes(app: &App) -> Values {
     values.collect()
 }
 
+fn held_requests(app: &App) -> Values {
+    let models = app.dispatcher.gateway().models.iter();
+    models.map(|served| (served.held_requests() as u64, vec![KeyValue::new("model", served.name().to_owned())])).collect()
+}
+
 fn of_pools(app: &App, read: fn(&Pools, message::Role) -> u64) -> Values {
     let gateway = app.dispatcher.gateway();
     let values = gateway.models.iter().flat_map(|served| {
-        let pools = gateway.bind(served, None).map(|bound| bound.pools(Instant::now())).unwrap_or_default();
+        let pools = gateway.pools_of(Instant::now(), served);
         [message::Role::Prefill, message::Role::Decode].map(|role| {
             let labels =
                 [("model", served.name().to_owned()), ("role", role.as_str().into()), ("pool", pool_label(role, served.name()))];

@@ -20,6 +20,7 @@ mod respond;
 mod scores;
 mod scrape;
 mod session;
+mod standby;
 mod stored;
 mod usage;
 
@@ -61,6 +62,7 @@ use self::metrics::Metrics;
 use self::parsing::{Parsing, Turns, Work};
 use self::request::Rules;
 use self::respond::Count;
+use self::standby::Wait;
 pub(crate) use self::stored::Store as ResponseStore;
 use self::stored::{Keeper, Stateful};
 use crate::app::App;
@@ -341,7 +343,12 @@ impl Gateway {
         (mut clock, call): (Clock, &Arc<Call>),
     ) -> Result<Response, ApiError> {
         let (ttft_max, trace) = (ttft_max(headers)?, call.trace.to_bytes());
-        let dispatcher = self.app.dispatcher.bind(&served, models::required_fingerprint(headers)?)?.recording(call);
+        let required = models::required_fingerprint(headers)?;
+        // The proxy takes a resumed stream to the next gateway instead.
+        if required.is_none() {
+            self.await_node(caller, &served, Wait { ttft_max, turns: &turns, bytes: begin.held_bytes() }).await?;
+        }
+        let dispatcher = self.app.dispatcher.bind(&served, required)?.recording(call);
         let fingerprint = HEXLOWER.encode(&dispatcher.gateway().fingerprint().0);
         // What is resumed counts like anything else: a front's word is anybody's.
         let (requests, tokens) = begin.size(caller.limits.prompt_tokens_per_minute);

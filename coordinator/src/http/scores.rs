@@ -51,8 +51,8 @@ impl Gateway {
             Ok((ScoreRequest::read(&gateway.context(caller, &target.served), scorer, route, body)?, target))
         };
         let (caller, turns, (request, target)) = self.read_batch(headers, body, read).await?;
-        let batch = Batch { inputs: &request.inputs, cache_salt: &request.cache_salt, priority: request.priority };
-        let (mut runner, inputs) = (self.admit_batch(&caller, &target, batch, "rerank")?, batch.inputs);
+        let batch = Batch { inputs: &request.inputs, cache_salt: &request.cache_salt, priority: request.priority, turns: &turns };
+        let (mut runner, inputs) = (self.admit_batch(&caller, &target, batch, "rerank").await?, batch.inputs);
         let is_cosine = matches!(request.scorer, Scorer::Cosine(_));
         let numbers = if is_cosine { inputs.len() * self.checkpoints[target.served.name()].config.hidden_size } else { 0 };
         let (memory, written_bytes) = (turns.hold(), inputs.len() * WRITTEN_BYTES[0] + request.repeated_bytes() * WRITTEN_BYTES[1]);

@@ -52,6 +52,8 @@ pub mod roles;
 #[doc(hidden)]
 pub mod routing;
 mod sessions;
+#[doc(hidden)]
+pub mod standby;
 pub mod types;
 #[doc(hidden)]
 pub mod weights;

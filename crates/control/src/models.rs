@@ -39,6 +39,7 @@ pub struct Served {
     pub(crate) turns: AtomicU64,
     pub(crate) fallbacks: Mutex<Fallbacks>,
     pub(crate) answers: crate::place::Answers,
+    pub(crate) standby: Mutex<crate::standby::Standby>,
     alias: Option<String>,
     other_names: Vec<String>,
 }
@@ -53,6 +54,7 @@ impl Served {
             turns: AtomicU64::new(0),
             fallbacks: Mutex::default(),
             answers: crate::place::Answers::default(),
+            standby: Mutex::default(),
             alias: None,
             other_names: Vec::new(),
         }

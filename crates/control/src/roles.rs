@@ -7,6 +7,7 @@ mod compat;
 mod cores;
 mod demand;
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use millrace_core::cluster::{Cluster, Config, Node};
@@ -22,6 +23,7 @@ use demand::Queued;
 pub use demand::{Demand, Member};
 
 use crate::gateway::Gateway;
+use crate::models::Served;
 use crate::request::RequestState;
 
 /// A sequence looks for a better node once in so many tokens, and moves only if it may have twice as many left.
@@ -36,9 +38,16 @@ pub struct Pools {
     pub demand: Demand,
     prefill_nodes: usize,
     decode_nodes: usize,
+    /// The model may scale to zero.
+    is_idle: bool,
 }
 
 impl Pools {
+    /// The size that the pool of a role should have; 0 only for an idle model that may scale to zero.
+    pub fn recommended(&self, role: Role) -> u32 {
+        if self.is_idle { 0 } else { self.demand.recommended(role) }
+    }
+
     /// Usable nodes that have a role now.
     pub fn nodes(&self, role: Role) -> usize {
         if role == Role::Prefill { self.prefill_nodes } else { self.decode_nodes }
@@ -56,9 +65,15 @@ impl Gateway {
         self.role_report(node).map_or(node.role, |report| report.role)
     }
 
+    /// [`Self::pools`] of any model, also of one that cannot be bound for lack of nodes.
+    pub fn pools_of(&self, now: Instant, served: &Arc<Served>) -> Pools {
+        let unbound = |_| Pools { is_idle: self.is_idle(now, served), ..Pools::default() };
+        self.bind(served, None).map_or_else(unbound, |bound| bound.pools(now))
+    }
+
     /// The demand on the bound model's nodes, and their split. Takes the state's lock. O(nodes).
     pub fn pools(&self, now: Instant) -> Pools {
-        let mut queued = Queued::default();
+        let (mut queued, is_idle) = (Queued::default(), self.is_idle(now, &self.served));
         for tenant in self.queue_stats(now).get(self.served.name()).iter().flat_map(|stats| stats.tenants.values()) {
             (queued.requests, queued.tokens) = (queued.requests + tenant.waiting, queued.tokens + tenant.waiting_tokens);
         }
@@ -66,7 +81,7 @@ impl Gateway {
         let (nodes, members): (Vec<&Node>, Vec<Member>) = self.members(now, &cluster).unzip();
         let prefill_nodes = nodes.iter().filter(|node| self.role_of(node) == Role::Prefill).count();
         let demand = Demand::of(&members, tpot_slo_us(cluster.config())).with_queued(&members, queued);
-        Pools { demand, prefill_nodes, decode_nodes: nodes.len() - prefill_nodes }
+        Pools { demand, prefill_nodes, decode_nodes: nodes.len() - prefill_nodes, is_idle }
     }
 
     /// The usable nodes. One that reports no role counts as pinned, and as fully used while it has work.

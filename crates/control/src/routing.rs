@@ -45,6 +45,7 @@ pub struct Routing {
     beliefs: Mutex<BeliefCounts>,
     policy: OnceLock<Policy>,
     serves_late: AtomicBool,
+    pub(crate) scale_to_zero: OnceLock<crate::standby::ScaleToZero>,
     pub(crate) stored: Mutex<StoredPrompts>,
     /// When requests last overlapped on nodes that share cores.
     pub(crate) overlapped: Mutex<Option<Instant>>,
@@ -75,6 +76,7 @@ impl Routing {
             quarantine: Quarantine::default(),
             policy: OnceLock::new(),
             serves_late: AtomicBool::new(false),
+            scale_to_zero: OnceLock::new(),
         }
     }
 

@@ -76,6 +76,10 @@ coordinator:
   protocolMax: 0
   # Serves requests that cannot meet the SLO of `settings` late, instead of refusing them.
   serveLate: false
+  # Lets pools scale to zero: a request waits this long for its model's first node. 0 refuses it at once.
+  scaleFromZeroTimeoutSeconds: 0
+  # A model is then recommended no nodes after this long without a request.
+  scaleToZeroAfterSeconds: 300
   # Pause between pods in a rollout, so that DNS caches learn each new address.
   minReadySeconds: 30
   # After SIGTERM: time to keep serving while not ready, then time for running requests to finish.
@@ -136,8 +140,11 @@ prefill:
     limits: {memory: 2Gi}
   # Swap the numbers if there is no spare GPU or memory for one more pod.
   rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  # After SIGTERM: time to migrate requests. Keep it below the notice of a spot machine.
+  shutdownTimeoutSeconds: 20
   autoscaling:
     enabled: false
+    # 0 needs coordinator.scaleFromZeroTimeoutSeconds.
     minReplicas: 1
     maxReplicas: 8
     # recommended follows millrace_pool_recommended_nodes, and perPod the target below. Both need a metrics adapter.
@@ -168,6 +175,7 @@ decode:
     requests: {cpu: 1, memory: 2Gi}
     limits: {memory: 2Gi}
   rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  shutdownTimeoutSeconds: 20
   autoscaling:
     enabled: false
     minReplicas: 2

@@ -261,3 +261,40 @@ fn history_on_shared_storage_counts_for_slo_admission() {
     assert!(place(8, Some(600)).unwrap_err().contains("Overloaded"));
     place(7, Some(600)).unwrap();
 }
+
+#[test]
+fn requests_wait_for_a_first_node_and_an_idle_model_needs_none() {
+    use std::time::Duration;
+
+    use crate::standby::{Availability, ScaleToZero};
+    let replica = Replica::new(3, vec![weightless("a"), local("b", 2)]);
+    let (gateway, at) = (&replica.gateway, |seconds| replica.now + Duration::from_secs(seconds));
+    let [a, b] = ["a", "b"].map(|name| gateway.models.named(name).unwrap());
+    let recommended = |seconds, served| gateway.pools_of(at(seconds), served).recommended(Role::Decode);
+    assert_eq!(
+        (gateway.availability(at(0), a), recommended(0, a), gateway.holds_requests(at(0))),
+        (Availability::Routed, 1, false)
+    );
+
+    let timeout = Duration::from_secs(60);
+    gateway.scale_to_zero(ScaleToZero::new(timeout, Duration::from_secs(300)).unwrap());
+    assert_eq!((gateway.availability(at(0), a), recommended(0, a)), (Availability::Held(timeout), 0));
+    a.note_request(at(0));
+    assert_eq!([recommended(299, a), recommended(300, a), recommended(0, b)], [1, 0, 0]);
+
+    replica.member("decode-b", model("b", 2), CONFIG);
+    assert_eq!((gateway.availability(at(0), b), recommended(0, b)), (Availability::Routed, 1));
+    // The node falls silent here, but the log keeps it: this gateway is cut off, and the proxy should ask another.
+    assert_eq!([2, 16, 17].map(|seconds| gateway.availability(at(seconds), b) == Availability::Routed), [false, false, true]);
+}
+
+#[test]
+fn one_tenant_cannot_take_all_places_of_held_requests() {
+    use crate::standby::HELD_MAX;
+    let served = Arc::new(local("a", 1));
+    let flood = |tenant| Vec::from_iter(std::iter::from_fn(|| served.hold(tenant)));
+    let (first, second) = (flood("first"), flood("second"));
+    assert_eq!([first.len(), second.len(), served.held_requests()], [HELD_MAX / 2, HELD_MAX / 4, HELD_MAX / 4 * 3]);
+    drop((first, second));
+    assert_eq!(served.held_requests(), 0);
+}

@@ -44,7 +44,9 @@ groups:
         annotations:
           summary: "The KV index is over 90 % full."
       - alert: MillraceModelUnavailable
-        expr: max by (job, model) (millrace_model_usable_nodes{job="millrace", kind="decode"}) == 0
+        expr: |-
+          max by (job, model) (millrace_model_usable_nodes{job="millrace", kind="decode"}) == 0
+          unless max by (job, model) (millrace_pool_recommended_nodes{job="millrace"}) == 0
         for: 2m
         labels: {severity: critical}
         annotations:

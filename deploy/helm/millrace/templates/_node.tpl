@@ -34,8 +34,8 @@ metadata:
   {{- include "millrace.podMetadata" $this | nindent 2 }}
 spec:
   {{- include "millrace.podSpec" $this | nindent 2 }}
-  # A node migrates its requests within 20 s of SIGTERM.
-  terminationGracePeriodSeconds: 30
+  {{- $shutdownTimeout := .values.shutdownTimeoutSeconds | default 20 | int }}
+  terminationGracePeriodSeconds: {{ add $shutdownTimeout 10 }}
   {{- if $pulls }}
   initContainers:
     {{- range $models }}
@@ -50,6 +50,9 @@ spec:
       command: [{{ .component }}-node]
       args:
         {{- include "millrace.nodeArgs" $this | nindent 8 }}
+        {{- if ne $shutdownTimeout 20 }}
+        - --shutdown-timeout={{ $shutdownTimeout }}
+        {{- end }}
         {{- $draftPath := "" }}
         {{- with $draft }}{{ $draftPath = printf "/models/%s/%s" .key (.path | default "") | clean }}{{ end }}
         {{- $speculative := $model.speculativeConfig | default dict }}

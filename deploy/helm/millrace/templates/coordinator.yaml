@@ -99,6 +99,10 @@ spec:
             {{- if $values.serveLate }}
             - --serve-late
             {{- end }}
+            {{- with $values.scaleFromZeroTimeoutSeconds }}
+            - --scale-from-zero-timeout={{ . }}
+            - --scale-to-zero-after={{ $values.scaleToZeroAfterSeconds | default 300 }}
+            {{- end }}
             {{- range $models }}
             - {{ include "millrace.serveArg" . | quote }}
             {{- end }}

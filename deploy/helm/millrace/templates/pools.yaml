@@ -72,6 +72,9 @@ spec:
     {{- $running := lookup "autoscaling/v2" "HorizontalPodAutoscaler" $.Release.Namespace .name | dig "spec" "metrics" list | first | default dict }}
     {{- $perPod := or $values.autoscaling.target (hasKey $running "pods") }}
     {{- if eq ($values.autoscaling.signal | default ($perPod | empty | ternary "recommended" "perPod")) "perPod" }}
+    {{- if not $values.autoscaling.minReplicas }}
+    {{- fail (printf "%s.autoscaling.minReplicas of 0 needs signal: recommended; a pool without pods has no per-pod metric" .at) }}
+    {{- end }}
     - type: Pods
       pods:
         metric: {name: {{ get $signals .component }}}

@@ -6,6 +6,9 @@
   {{- if gt $values.autoscaling.minReplicas $values.autoscaling.maxReplicas -}}
     {{- fail (printf "%s.autoscaling.minReplicas exceeds maxReplicas" $at) -}}
   {{- end -}}
+  {{- if and $values.autoscaling.enabled (not $values.autoscaling.minReplicas) (not $.Values.coordinator.scaleFromZeroTimeoutSeconds) -}}
+    {{- fail (printf "%s.autoscaling.minReplicas of 0 needs coordinator.scaleFromZeroTimeoutSeconds" $at) -}}
+  {{- end -}}
   {{- if and $values.maxNumBatchedTokens (include "millrace.hasStepArg" $values) -}}
     {{- fail (printf "%s.maxNumBatchedTokens is also set in extraArgs" $at) -}}
   {{- end -}}

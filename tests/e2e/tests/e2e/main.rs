@@ -54,6 +54,7 @@ mod e2e {
     mod scheduling;
     mod soak;
     mod speculation;
+    mod standby;
     mod stored_responses;
     mod tenants;
     mod tiers;
