@@ -20,7 +20,7 @@ from null_device import MEMORY_BYTES, cluster
 from test_null_device import PROMPT, of_kind
 from test_vllm_counts import DEEPSEEK
 
-DEEPSEEK_V3 = DEEPSEEK | {
+DEEPSEEK_V3: dict[str, Any] = DEEPSEEK | {
     "vocab_size": 129280,
     "max_position_embeddings": 163840,
     "intermediate_size": 18432,
@@ -33,7 +33,7 @@ DEEPSEEK_V3 = DEEPSEEK | {
     "quantization_config": sparse_quantized.FORMATS["fp8-block"],
 }
 SLICED = ("intermediate_size", "moe_intermediate_size", "num_attention_heads", "num_key_value_heads")
-TENSOR_RANK = {name: int(DEEPSEEK_V3[name]) // 8 for name in SLICED}
+TENSOR_RANK = {name: DEEPSEEK_V3[name] // 8 for name in SLICED}
 # The latent and the rotary key of one token in one layer, in bf16.
 ENTRY_BYTES = 2 * (512 + 64)
 # What a rank sets aside for CUDA and for collectives.

@@ -197,3 +197,23 @@ fn serving_late_refuses_nothing_and_reaches_the_chart() {
     run(&dir, 0, "size --slo ttft=60s --modes aggregated --tensor-parallel-size 1 --serve-late trace.jsonl");
     assert!(fs::read_to_string(dir.path().join("sizing/values.yaml")).unwrap().contains("\n  serveLate: true\n"));
 }
+
+#[test]
+fn data_parallel_groups_are_searched_and_reach_the_chart_with_their_caveat() {
+    let dir = with_trace();
+    let mixtral = json!({"model_type": "mixtral", "hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 32,
+        "num_attention_heads": 32, "num_key_value_heads": 8, "vocab_size": 32000, "max_position_embeddings": 32768,
+        "num_local_experts": 8, "num_experts_per_tok": 2, "eos_token_id": 2});
+    fs::create_dir(dir.path().join("moe")).unwrap();
+    fs::write(dir.path().join("moe/config.json"), mixtral.to_string()).unwrap();
+    let size = "size trace.jsonl --model moe --slo ttft=60s --modes aggregated";
+    let text = run(&dir, 0, size);
+    assert!(["TP2", "DP2", "DP4"].iter().all(|layout| text.contains(layout)), "{text}");
+    assert!(run(&dir, 0, &format!("{size} --data-parallel-size 4")).contains("unmeasured"));
+    let values = fs::read_to_string(dir.path().join("sizing/values.yaml")).unwrap();
+    assert!(values.contains("  nnodes: 1\n  dataParallelSize: 4\n  enableExpertParallel: true\n"), "{values}");
+    run(&dir, 0, "simulate trace.jsonl --model moe --prefill 0 --decode 1 --data-parallel-size 2 -o out");
+    let records = Results::load(&dir.path().join("out")).unwrap().records;
+    assert!(records.iter().any(|record| record.server.as_ref().unwrap().decode == "decode-1:dp1"));
+    assert!(run(&dir, 2, "simulate trace.jsonl --data-parallel-size 2").contains("dense"));
+}
