@@ -9,7 +9,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-cuda setup-q4 setup-test demo test test-long test-all test-released-api test-vocabs test-upgrade test-openssl test-clients test-agents test-isa test-nvrtc check check-rust check-python
 .PHONY: site build-tests test-docs test-heavy test-packages test-weights programs test-programs docs dist wheel wheel-cuda test-wheel install uninstall test-cuda test-namespaces images test-kubernetes test-observability bench-tracing bench-sweep audit
-.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-sizing bench-mock-cluster bench-weights bench-speculation bench-draft-head bench-responses bench-migration bench-isolation bench-scale bench-memory bench-load bench-routing cached gpu-check clean clean-cache
+.PHONY: sim matrix fuzz bench bench-engines bench-goodput bench-sizing bench-mock-cluster bench-weights bench-wan bench-speculation bench-draft-head bench-responses bench-migration bench-isolation bench-scale bench-memory bench-load bench-routing cached gpu-check clean clean-cache
 
 cache := $(HOME)/.cache/millrace
 named_model := $(or $(MODEL),$(MILLRACE_MODEL))
@@ -283,6 +283,10 @@ bench-sizing: ## simulated goodput per GPU of the default cluster and the best s
 
 bench-weights: programs ## the rate of weights from a peer beside that of KV transfers (WEIGHTS_ARGS=...)
 	python3 -B tests/load/weights.py --bin "$(bin)" --dir "$(target_dir)/weights" $(WEIGHTS_ARGS)
+
+bench-wan: programs ## KV transfer and TLS over TCP on an emulated link with delay and loss (WAN_ARGS=...)
+	$(if $(BIN),,cargo build --release --bin millbench)
+	python3 -B tests/load/wan.py --bin "$(bin)" $(WAN_ARGS)
 
 bench-mock-cluster: programs ## attainment of real processes with a mock engine beside the simulator's, on a trace in the folder TRACES= (MOCK_ARGS=...)
 	$(if $(TRACES),,$(error set TRACES to the folder of the traces; see docs/load.md))

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, RwLock};
 use quinn::VarInt;
 use rustls::pki_types::CertificateDer;
 
-use crate::lane::{LanePort, fragmenting};
+use crate::lane::{LanePort, Sizers, fragmenting};
 use crate::negotiate;
 use crate::pki::{Identity, Leaf, PeerIdentity, PkiError, TLS_NAME};
 use crate::revoked::Revoked;
@@ -182,6 +182,7 @@ pub(crate) struct Port {
     pub(crate) config: EndpointConfig,
     traffic: Traffic,
     settings: RwLock<Both>,
+    pub(crate) sizers: Arc<Sizers>,
 }
 
 impl Port {
@@ -198,13 +199,15 @@ impl Port {
             // Set only after `bind`, so that a second node on this port still fails. Without it, all data connections share the socket.
             let _ = socket.set_reuse_port(true);
         }
-        let quic = quic_on(socket, Some(both.server()), config, traffic).map_err(BindError::at(addr))?;
-        Ok(Self { quic, config: config.clone(), traffic, settings: RwLock::new(both) })
+        let sizers = Arc::<Sizers>::default();
+        let quic = quic_on(socket, Some(both.server()), config, (traffic == Traffic::Kv).then_some(&sizers))
+            .map_err(BindError::at(addr))?;
+        Ok(Self { quic, config: config.clone(), traffic, settings: RwLock::new(both), sizers })
     }
 
     /// QUIC with this port's settings on another socket. Must be called on a tokio runtime.
     pub(crate) fn beside(&self, socket: socket2::Socket, server: Option<quinn::ServerConfig>) -> io::Result<quinn::Endpoint> {
-        quic_on(socket, server, &self.config, self.traffic)
+        quic_on(socket, server, &self.config, (self.traffic == Traffic::Kv).then_some(&self.sizers))
     }
 
     pub(crate) fn client(&self, addr: SocketAddr) -> quinn::ClientConfig {
@@ -252,16 +255,20 @@ impl Port {
     }
 }
 
+/// Only a data port has `sizers`.
 fn quic_on(
     socket: socket2::Socket,
     server: Option<quinn::ServerConfig>,
     config: &EndpointConfig,
-    traffic: Traffic,
+    sizers: Option<&Arc<Sizers>>,
 ) -> io::Result<quinn::Endpoint> {
     let mut udp = quinn::EndpointConfig::default();
     udp.max_udp_payload_size(config.datagram_max).map_err(|e| io::Error::other(format!("datagram_max: {e}")))?;
     let socket = CappedSocket::wrap(socket, config.datagram_max)?;
-    let socket: Arc<dyn quinn::AsyncUdpSocket> = if traffic == Traffic::Kv { fragmenting(socket, &mut udp) } else { socket };
+    let socket: Arc<dyn quinn::AsyncUdpSocket> = match sizers {
+        Some(sizers) => fragmenting(socket, &mut udp, Arc::clone(sizers)),
+        None => socket,
+    };
     quinn::Endpoint::new_with_abstract_socket(udp, server, socket, Arc::new(quinn::TokioRuntime))
 }
 

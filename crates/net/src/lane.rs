@@ -8,18 +8,22 @@
 
 mod dedicated;
 mod fragment;
+#[cfg(test)]
+mod long_paths;
 mod paths;
+mod sizing;
 mod socket;
 #[cfg(test)]
 mod tests;
+mod tuning;
 
 use std::collections::HashMap;
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quinn::{ConnectionError, RecvStream, VarInt};
@@ -30,13 +34,16 @@ use tokio::time::timeout;
 
 use self::dedicated::{Lease, Sockets};
 pub use self::paths::{PathStats, Paths};
+use self::sizing::Sizer;
+pub(crate) use self::sizing::Sizers;
 pub(crate) use self::socket::{fragmenting, packet_max};
+use self::tuning::{Budget, Tuner};
 use crate::endpoint::{BindError, CloseCode, Connection, EndpointConfig, Port, explain, who};
 use crate::link::LinkError;
 use crate::pki::{Identity, PeerIdentity, PkiError};
 use crate::shutdown::Shutdown;
 use crate::threads::LaneThreads;
-use crate::transport::Traffic;
+use crate::transport::{KV_SEND_WINDOW, Traffic, is_near};
 
 /// The largest [`EndpointConfig::datagram_max`] at which an endpoint neither sends fragments nor invites them.
 pub const UNFRAGMENTED_DATAGRAM_MAX: u16 = fragment::SHORT_PACKET_BYTES_MAX as u16 - 1;
@@ -65,6 +72,7 @@ pub(crate) struct LanePort {
     threads: LaneThreads,
     sockets: Sockets,
     pub(crate) paths: Arc<Paths>,
+    budget: Arc<Budget>,
     /// Links that we accepted, by what their lanes must know.
     accepted: Mutex<HashMap<Secret, Weak<Lanes>>>,
 }
@@ -89,8 +97,8 @@ impl LanePort {
         let bound = port.quic.local_addr().map_err(BindError::at(addr))?.port();
         let told = config.lanes_advertise.unwrap_or(bound);
         let sockets = Sockets::new(Arc::clone(&port));
-        let (paths, accepted) = Default::default();
-        let this = Arc::new(Self { port: Arc::clone(&port), told, lanes, threads, sockets, paths, accepted });
+        let (paths, budget, accepted) = Default::default();
+        let this = Arc::new(Self { port: Arc::clone(&port), told, lanes, threads, sockets, paths, budget, accepted });
         on.spawn(take_lanes(port, Arc::downgrade(&this)));
         Ok(this)
     }
@@ -101,6 +109,18 @@ impl LanePort {
 
     pub(crate) fn close(&self) {
         self.port.quic.close(DONE, b"the endpoint closes");
+    }
+
+    /// Loopback connections keep the packet size that they start with.
+    fn sizer(&self, peer: SocketAddr, rtt: Duration) -> Option<Arc<Mutex<Sizer>>> {
+        (!is_near(peer)).then(|| self.port.sizers.open(peer, rtt))
+    }
+
+    /// The round trip of an accepted link from the host of `peer`, or zero. A lane names its link only after its handshake.
+    fn rtt_to(&self, peer: SocketAddr) -> Duration {
+        let links: Vec<_> = self.accepted.lock().values().filter_map(Weak::upgrade).collect();
+        let link = links.iter().find(|link| link.control.remote_address().ip() == peer.ip());
+        link.map_or(Duration::ZERO, |link| link.control.min_rtt())
     }
 
     /// One lane to `addr`, where the peer takes those of the link.
@@ -137,6 +157,7 @@ impl LanePort {
 
     /// Does the handshake of a lane, and finds its link.
     async fn accept(&self, incoming: quinn::Incoming) -> Result<(quinn::Connection, Arc<Lanes>), String> {
+        let sizer = self.sizer(incoming.remote_address(), self.rtt_to(incoming.remote_address()));
         let quic = self.port.answer(incoming).map_err(|e| explain(&e))?.await.map_err(|e| explain(&e))?;
         let mut secret = Secret::default();
         let mut proof = quic.accept_uni().await.map_err(|e| explain(&e))?;
@@ -144,7 +165,7 @@ impl LanePort {
         let lanes = self.accepted.lock().get(&secret).and_then(Weak::upgrade);
         let Some(lanes) = lanes else { return Err(refuse(&quic, "no control connection has this secret".into())) };
         lanes.check(&quic)?;
-        lanes.add(&quic, None)?;
+        lanes.add(&quic, None, sizer)?;
         Ok((quic, lanes))
     }
 }
@@ -218,6 +239,8 @@ pub(crate) struct Lanes {
     /// Whether we dialed the link, and so opened them.
     pub(crate) ours: bool,
     up: Mutex<Vec<Lane>>,
+    /// The largest send window among them.
+    pub(crate) window_bytes: Arc<AtomicU64>,
     added: Notify,
     /// Whose turn it is.
     next: AtomicUsize,
@@ -241,6 +264,7 @@ impl Lanes {
             secret,
             ours: dialed,
             up: Mutex::default(),
+            window_bytes: Arc::new(KV_SEND_WINDOW.into()),
             added: Notify::new(),
             next: AtomicUsize::new(0),
             lost: Shutdown::new(),
@@ -274,8 +298,9 @@ impl Lanes {
         for thread in port.threads.each() {
             let (lanes, port) = (Arc::clone(self), Arc::clone(port));
             let dial = async move {
+                let sizer = port.sizer(addr, lanes.control.min_rtt());
                 let (quic, lease) = port.dial(addr, &lanes).await?;
-                lanes.add(&quic, lease)
+                lanes.add(&quic, lease, sizer)
             };
             dialing.spawn_on(dial, &thread);
         }
@@ -348,13 +373,17 @@ impl Lanes {
     }
 
     /// Adds a lane that lives on the thread that this is called on.
-    fn add(&self, quic: &quinn::Connection, lease: Option<Lease>) -> Result<(), String> {
+    fn add(&self, quic: &quinn::Connection, lease: Option<Lease>, sizer: Option<Arc<Mutex<Sizer>>>) -> Result<(), String> {
         let mut up = self.up.lock();
         if up.len() >= LANES_MAX {
             return Err(refuse(quic, format!("more than {LANES_MAX} lanes")));
         }
         up.push(Lane { quic: quic.clone(), thread: Handle::current(), shared: Arc::new(lease) });
         drop(up);
+        if let Some(port) = &self.port {
+            let tuner = Tuner::new(Instant::now(), sizer, Arc::clone(&port.budget));
+            tokio::spawn(tuner.run(quic.clone(), Arc::clone(&self.window_bytes)));
+        }
         self.added.notify_waiters();
         // The link may have ended since it was looked up, and its lanes with it.
         if self.control.close_reason().is_some() {

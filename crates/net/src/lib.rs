@@ -11,6 +11,7 @@
 pub mod address;
 pub mod args;
 pub mod cells;
+mod congestion;
 pub mod dial;
 pub mod endpoint;
 pub mod flags;

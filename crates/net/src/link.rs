@@ -338,6 +338,18 @@ impl Link {
         self.0.lanes.count()
     }
 
+    /// Bytes that each of its data connections may have in flight. It grows with the path's bandwidth-delay product.
+    #[must_use]
+    pub fn window_bytes(&self) -> u64 {
+        self.0.lanes.window_bytes.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// The shortest round trip so far.
+    #[must_use]
+    pub fn min_rtt(&self) -> Duration {
+        self.0.connection.quic.min_rtt()
+    }
+
     /// The next KV stream of the peer, to be read by a [`crate::cells::CellsReader`] in its own task; `None` when the link has ended.
     /// Cancel-safe.
     pub async fn accept_cells(&self) -> Option<Arriving> {

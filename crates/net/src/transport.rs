@@ -26,13 +26,16 @@ pub const FIRST_DATAGRAM_MAX: u16 = 16_000;
 pub const RECEIVE_WINDOW: u32 = 16 << 20;
 /// Unacknowledged bytes of a link.
 pub const CONTROL_SEND_WINDOW: u64 = 64 << 20;
-/// Unacknowledged bytes of one KV connection: 100 Gb/s at 0.6 ms, 10 Gb/s at 6 ms. quinn looks for a packet's bytes among all that are not
-/// acknowledged, one cell after the other, so more is not faster.
+/// Unacknowledged bytes of one KV connection at first: 100 Gb/s at 0.6 ms, 10 Gb/s at 6 ms. quinn looks for a packet's bytes among all that are not
+/// acknowledged, one cell after the other, so more is faster only on a long path, where both windows grow.
 pub const KV_SEND_WINDOW: u64 = 8 << 20;
 /// KV streams that a peer may have open at once on one connection; a further one waits at the peer.
 pub const KV_STREAMS_MAX: u32 = 256;
 /// What a connection may send before the first acknowledgement.
-const FIRST_WINDOW: u64 = 2 << 20;
+pub(crate) const FIRST_WINDOW: u64 = 2 << 20;
+/// When a data connection searches for larger packets again: after a search, and after it has fallen back to the smallest.
+const KV_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+const KV_BLACK_HOLE_COOLDOWN: Duration = Duration::from_millis(250);
 
 /// What a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +100,7 @@ pub(crate) fn is_near(addr: SocketAddr) -> bool {
     addr.ip().to_canonical().is_loopback()
 }
 
-fn transport(config: &EndpointConfig, traffic: Traffic, near: bool) -> TransportConfig {
+pub(crate) fn transport(config: &EndpointConfig, traffic: Traffic, near: bool) -> TransportConfig {
     let mut transport = TransportConfig::default();
     let mut cubic = quinn::congestion::CubicConfig::default();
     cubic.initial_window(FIRST_WINDOW);
@@ -125,6 +128,10 @@ fn transport(config: &EndpointConfig, traffic: Traffic, near: bool) -> Transport
     }
     let mut discovery = quinn::MtuDiscoveryConfig::default();
     discovery.upper_bound(if traffic == Traffic::Kv && !near { packet_max(config.datagram_max) } else { config.datagram_max });
+    if traffic == Traffic::Kv {
+        transport.congestion_controller_factory(Arc::new(crate::congestion::Factory));
+        discovery.interval(KV_SEARCH_INTERVAL).black_hole_cooldown(KV_BLACK_HOLE_COOLDOWN);
+    }
     let known = near && first == config.datagram_max;
     transport.mtu_discovery_config((!known).then_some(discovery));
     transport

@@ -19,13 +19,14 @@ pub(super) const SHORT_PACKET_BYTES_MAX: usize = SHORT_FRAGMENTS_MAX * ETHERNET_
 /// The largest packet for a receiver of long packets: its fragments fill a jumbo frame.
 pub(super) const LONG_PACKET_BYTES_MAX: usize = JUMBO_FRAGMENTS * (DATAGRAM_MAX as usize - HEADER_BYTES);
 /// Fragments of a short packet. Seven packets fill one GSO send.
-const SHORT_FRAGMENTS_MAX: usize = 6;
+pub(super) const SHORT_FRAGMENTS_MAX: usize = 6;
 /// Fragments of a long packet at MTU 1500 or below. Two packets fill one GSO send.
-const LONG_FRAGMENTS_MAX: usize = 22;
+pub(super) const LONG_FRAGMENTS_MAX: usize = 22;
 /// Fragments of a packet that is too long for that.
 const JUMBO_FRAGMENTS: usize = 7;
-/// Payload of a fragment in a 1,500-byte IPv4 frame.
-const ETHERNET_STRIDE: usize = 1472 - HEADER_BYTES;
+/// The UDP payload of a 1,500-byte IPv4 frame, and that of a fragment in it.
+pub(super) const ETHERNET_DATAGRAM_BYTES: usize = 1472;
+pub(super) const ETHERNET_STRIDE: usize = ETHERNET_DATAGRAM_BYTES - HEADER_BYTES;
 /// Every path that carries QUIC carries datagrams of this size (RFC 9000, section 14).
 const SAFE_DATAGRAM_BYTES: usize = 1200;
 const HEADER_BYTES: usize = 18;
@@ -54,16 +55,16 @@ impl Invitation {
         [Self::Long, Self::Short].into_iter().find(|invitation| id.starts_with(invitation.id_prefix()))
     }
 
-    /// The size of the datagrams that carry a packet, or `None` if it is sent whole.
-    pub(super) fn datagram_bytes(self, packet_bytes: usize) -> Option<usize> {
+    /// The size of the datagrams that carry a packet in at most `fragments_max` fragments, or `None` if it is sent whole.
+    pub(super) fn datagram_bytes(self, packet_bytes: usize, fragments_max: usize) -> Option<usize> {
         let count_max = match self {
-            _ if packet_bytes <= SAFE_DATAGRAM_BYTES => return None,
+            _ if packet_bytes <= SAFE_DATAGRAM_BYTES || fragments_max == 1 => return None,
             Self::Short if packet_bytes <= SHORT_PACKET_BYTES_MAX => SHORT_FRAGMENTS_MAX,
             Self::Long if packet_bytes <= LONG_FRAGMENTS_MAX * ETHERNET_STRIDE => LONG_FRAGMENTS_MAX,
             Self::Long if packet_bytes <= LONG_PACKET_BYTES_MAX => JUMBO_FRAGMENTS,
             _ => return None,
         };
-        let count = packet_bytes.div_ceil(SAFE_DATAGRAM_BYTES - HEADER_BYTES).min(count_max);
+        let count = packet_bytes.div_ceil(SAFE_DATAGRAM_BYTES - HEADER_BYTES).min(count_max).min(fragments_max);
         Some(HEADER_BYTES + packet_bytes.div_ceil(count))
     }
 
@@ -247,7 +248,7 @@ pub(super) mod tests {
 
     fn fragments(packet: &[u8]) -> Vec<Vec<u8>> {
         let invitation = if packet.len() > SHORT_PACKET_BYTES_MAX { Invitation::Long } else { Invitation::Short };
-        let (size, mut out) = (invitation.datagram_bytes(packet.len()).unwrap(), Vec::new());
+        let (size, mut out) = (invitation.datagram_bytes(packet.len(), usize::MAX).unwrap(), Vec::new());
         split(packet, size, &mut out);
         out.chunks(size).map(<[u8]>::to_vec).collect()
     }
@@ -263,7 +264,7 @@ pub(super) mod tests {
         {
             let mut needed = SAFE_DATAGRAM_BYTES;
             for bytes in 21..65_000 {
-                let size = invitation.datagram_bytes(bytes).unwrap_or(bytes).max(SAFE_DATAGRAM_BYTES);
+                let size = invitation.datagram_bytes(bytes, usize::MAX).unwrap_or(bytes).max(SAFE_DATAGRAM_BYTES);
                 let as_expected = (size <= 1472, size <= 8952) == (bytes <= at_mtu_1500, bytes <= at_mtu_9000);
                 assert!(size >= needed && as_expected, "{bytes} bytes in datagrams of {size}");
                 needed = size;

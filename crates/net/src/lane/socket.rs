@@ -13,6 +13,7 @@ use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
 use super::fragment::{self, Invitation, LONG_PACKET_BYTES_MAX, Reassembler, Run, SHORT_PACKET_BYTES_MAX};
+use super::sizing::{Limit, Sizers};
 use crate::negotiate;
 use crate::socket::{GRO_BYTES_MAX, RECEIVE_BATCH, SUPER_PACKET_MAX};
 use crate::transport::{DATAGRAM_MAX, is_near};
@@ -40,18 +41,23 @@ pub(crate) fn packet_max(datagram_max: u16) -> u16 {
 }
 
 /// Makes `socket` fragment and reassemble, and `config` invite fragments, if the size of datagram that `config` takes allows it.
-pub(crate) fn fragmenting(socket: Arc<dyn AsyncUdpSocket>, config: &mut quinn::EndpointConfig) -> Arc<dyn AsyncUdpSocket> {
+pub(crate) fn fragmenting(
+    socket: Arc<dyn AsyncUdpSocket>,
+    config: &mut quinn::EndpointConfig,
+    sizers: Arc<Sizers>,
+) -> Arc<dyn AsyncUdpSocket> {
     let datagram_max = config.get_max_udp_payload_size() as u16;
     let Some(invitation) = invitation(datagram_max) else { return socket };
     config.max_udp_payload_size(packet_max(datagram_max)).expect("a UDP payload's size");
     config.cid_generator(move || Box::new(invitation));
-    Arc::new(FragmentSocket { inner: socket, datagram_max, reassembler: Mutex::default(), last_batch: Mutex::default() })
+    Arc::new(FragmentSocket { inner: socket, datagram_max, sizers, reassembler: Mutex::default(), last_batch: Mutex::default() })
 }
 
 #[derive(Debug)]
 struct FragmentSocket {
     inner: Arc<dyn AsyncUdpSocket>,
     datagram_max: u16,
+    sizers: Arc<Sizers>,
     reassembler: Mutex<Reassembler>,
     /// The last transmit of several fragmented packets. quinn batches only sizes that it has probed.
     last_batch: Mutex<Option<Shape>>,
@@ -68,10 +74,10 @@ struct Shape {
 
 impl Shape {
     /// `None` if packets such as this one are sent whole.
-    fn of(packet: &[u8], destination: SocketAddr) -> Option<Self> {
+    fn of(packet: &[u8], destination: SocketAddr, limit: Limit) -> Option<Self> {
         // Loopback connections start with the largest whole packets, and keep them.
         let wanted = if is_near(destination) { Invitation::Short } else { Invitation::Long };
-        let datagram_bytes = Invitation::of(packet)?.min(wanted).datagram_bytes(packet.len())?;
+        let datagram_bytes = limit.datagram_bytes(Invitation::of(packet)?.min(wanted), packet.len())?;
         let send_datagrams = (SUPER_PACKET_MAX / datagram_bytes).min(GSO_SEGMENTS_MAX);
         Some(Self { destination, datagram_bytes, send_packets: send_datagrams / fragment::count(packet.len(), datagram_bytes) })
     }
@@ -109,11 +115,19 @@ impl AsyncUdpSocket for FragmentSocket {
 
     fn try_send(&self, transmit: &Transmit) -> io::Result<()> {
         let first = &transmit.contents[..transmit.segment_size.unwrap_or(usize::MAX).min(transmit.contents.len())];
-        match Shape::of(first, transmit.destination) {
+        // A peer that takes no fragments may have jumbo frames, and a lost datagram costs it no others.
+        let limit = if Invitation::of(first).is_some() { self.sizers.limit(transmit.destination) } else { Limit::NONE };
+        match Shape::of(first, transmit.destination, limit) {
+            _ if !limit.allows(first.len()) => Ok(()),
             Some(shape) => self.send_fragments(transmit, first.len(), shape),
             // An MTU probe for a peer that takes larger datagrams than we may send: it is lost.
             None if first.len() > self.datagram_max.into() => Ok(()),
-            None => self.inner.try_send(transmit),
+            None => {
+                if transmit.segment_size.is_some() {
+                    self.last_batch.lock().take_if(|last| last.destination == transmit.destination);
+                }
+                self.inner.try_send(transmit)
+            }
         }
     }
 
@@ -222,7 +236,7 @@ mod tests {
     fn socket() -> Arc<dyn AsyncUdpSocket> {
         let mut config = quinn::EndpointConfig::default();
         config.max_udp_payload_size(DATAGRAM_MAX).unwrap();
-        fragmenting(CappedSocket::bind(([127, 0, 0, 1], 0).into(), DATAGRAM_MAX).unwrap(), &mut config)
+        fragmenting(CappedSocket::bind(([127, 0, 0, 1], 0).into(), DATAGRAM_MAX).unwrap(), &mut config, Arc::default())
     }
 
     #[tokio::test]

@@ -120,7 +120,7 @@ impl Pair {
             let mut udp = quinn::EndpointConfig::default();
             udp.max_udp_payload_size(datagram_max).unwrap();
             let socket = Arc::new(Socket { addr, path: Arc::clone(&path), outgoing, incoming: Mutex::new(incoming) });
-            let (socket, runtime) = (fragmenting(socket, &mut udp), Arc::new(quinn::TokioRuntime));
+            let (socket, runtime) = (fragmenting(socket, &mut udp, Arc::default()), Arc::new(quinn::TokioRuntime));
             (quinn::Endpoint::new_with_abstract_socket(udp, Some(settings.server()), socket, runtime).unwrap(), settings)
         };
         let [here, there] = [1, 2].map(|host| SocketAddr::from(([192, 0, 2, host], 1)));

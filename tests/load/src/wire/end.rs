@@ -66,7 +66,7 @@ impl Setup {
     /// Cells of each end's memory.
     #[must_use]
     pub fn cells(&self) -> usize {
-        MEMORY_BYTES / self.cell_bytes
+        MEMORY_BYTES.min(self.bytes.max(self.cell_bytes)) / self.cell_bytes
     }
 
     /// Cells of a round: whole turns around the memory.

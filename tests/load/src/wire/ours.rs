@@ -9,7 +9,6 @@ use bytes::Bytes;
 use millrace_core::ids::{AttemptId, Epoch, Generation, NodeId};
 use millrace_core::message::{CellsHeader, Frame, Hello, Message, Role};
 use millrace_core::transfer::SPAN_BYTES_MAX;
-use millrace_core::transfer::pace::ON_THE_WAY_MAX;
 use millrace_kernels::slab::SharedCell;
 use millrace_node::cells::{CellsReader, send_cells};
 use millrace_node::endpoint::{Endpoint, Target};
@@ -19,9 +18,6 @@ use tokio::runtime::Runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::end::{Bench, RoundFn};
-
-/// Streams on their way at a time: as many as a node gives to one data connection.
-const STREAMS: usize = (ON_THE_WAY_MAX / SPAN_BYTES_MAX) as usize;
 
 /// The dialing end of a link, on a runtime of its own.
 pub(super) struct Dialed {
@@ -100,12 +96,16 @@ fn hello(endpoint: &Endpoint) -> Hello {
 }
 
 async fn send(bench: &Arc<Bench>, link: &Link) -> Result<()> {
-    let credit = Arc::new(Semaphore::new(STREAMS * link.lane_count()));
+    let (credit, mut permits) = (Arc::new(Semaphore::new(0)), 0);
     let span_cells = SPAN_BYTES_MAX as usize / bench.setup.cell_bytes;
     let slots: Vec<_> = bench.round().collect();
     let mut streams = Vec::new();
     // A span is a run of neighbouring blocks, so none goes over the end of the memory.
     for span in slots.chunks(bench.setup.cells()).flat_map(|turn| turn.chunks(span_cells)) {
+        // As many streams as a node has on their way.
+        let wanted = (link.window_bytes() / SPAN_BYTES_MAX) as usize * link.lane_count().max(1);
+        credit.add_permits(wanted.saturating_sub(permits));
+        permits = permits.max(wanted);
         let permit = Arc::clone(&credit).acquire_owned().await?;
         let lane = link.lane().context("no lane")?;
         streams.push(lane.spawn(send_span(Arc::clone(bench), lane.clone(), span.to_vec(), permit)));
