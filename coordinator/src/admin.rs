@@ -17,6 +17,7 @@ mod route;
 mod snapshot;
 mod tenants;
 mod view;
+mod zones;
 
 use std::time::{Duration, Instant};
 

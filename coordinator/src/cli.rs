@@ -82,6 +82,10 @@ pub struct Flags {
     #[arg(long, env = "MILLRACE_SCALE_TO_ZERO_AFTER", value_name = "SECONDS", help_heading = "Cluster")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     pub scale_to_zero_after: Option<u64>,
+    /// Cap on the mean rate of KV from one zone to another, in gigabits a second; 0 keeps KV in its zone [default: no cap]
+    #[arg(long = "max-cross-zone-gbps", env = "MILLRACE_MAX_CROSS_ZONE_GBPS", value_name = "GBPS", help_heading = "Cluster")]
+    #[arg(value_parser = millrace_net::args::parse_gbps)]
+    pub cross_zone_bytes_per_s: Option<u64>,
     /// Seconds that running requests get to finish at shutdown; a failover proxy resumes the rest on another replica
     #[arg(long, default_value_t = 4, help_heading = "Process")]
     pub drain_seconds: u64,

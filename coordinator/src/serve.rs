@@ -159,6 +159,7 @@ fn start(
     dispatcher.place_by(config.flags.route);
     dispatcher.gateway().routing.serve_late(config.flags.serve_late);
     config.flags.scale_to_zero().into_iter().for_each(|settings| dispatcher.gateway().scale_to_zero(settings));
+    config.flags.cross_zone_bytes_per_s.into_iter().for_each(|cap| dispatcher.gateway().routing.zones.cap(cap));
     let admin = Admin::serving(config.clone(), proposer.clone(), dispatcher.clone(), checkpoints, http.to_string());
     let admin = Arc::new(admin);
     let (reports, inbox) = mpsc::channel(REPORTS_MAX);

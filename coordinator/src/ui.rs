@@ -41,6 +41,7 @@ const NODE_FIELDS: &[&str] = &[
     "tiers",
     "ranks",
     "data_parallel",
+    "zone",
 ];
 const SCRIPTS: &[(&str, &str)] = &[
     ("page.js", include_str!("ui/page.js")),
@@ -107,6 +108,7 @@ async fn state(State(ui): State<Ui>, request: Request) -> Result<Response, ApiEr
         "adapters": pick(&adapters, &["name", "model", "tenant"]),
         "members": pick(&status["members"], &member_fields),
         "nodes": pick(&status["nodes"], NODE_FIELDS),
+        "zone_links": pick(&status["zone_links"], &["from", "to", "bytes_per_s", "rtt_us", "state"]),
         "requests": requests["requests"],
     });
     Ok(typed("application/json", Json(state)))

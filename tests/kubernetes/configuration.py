@@ -95,7 +95,7 @@ def rendering() -> None:
     managed = render("certificates.source=cert-manager")
     check(managed.count("kind: Certificate\n") == 5 and "kind: Secret" not in managed, managed)
     groups = (released_values, gpu_defaults, shared_claim, peer_weights, disks, ranks, data_parallel, speculation)
-    for group in (*groups, options):
+    for group in (*groups, zones, options):
         group()
 
 
@@ -146,6 +146,19 @@ def peer_weights() -> None:
     check({"name": "hub-cache", "hostPath": {"path": "/m"}} in kept["volumes"] and "ephemeral" not in str(kept), kept)
     check({"--model=/models/a", "--no-peer-weights"} <= set(alone["containers"][0]["args"]), alone)
     expect([each["name"] for each in alone["initContainers"]], ["pull-a"])
+
+
+def zones() -> None:
+    def found(*settings: str) -> list[Any]:
+        specs = specs_of(*settings)
+        envs = [main_container(specs[f"Deployment/a-{role}"])["env"] for role in ("prefill", "decode")]
+        named = [[each.get("value") or each["valueFrom"] for each in env if "ZONE" in each["name"]] for env in envs]
+        return [*named, flags(main_container(specs["StatefulSet/coordinator"]), "--max-cross-zone")]
+
+    label = [{"fieldRef": {"fieldPath": "metadata.labels['topology.kubernetes.io/zone']"}}]
+    expect(found(), [label, label, []])
+    expect(found("models.a.prefill.zone=e,zones.maxCrossZoneGbps=0"), [["e"], label, ["--max-cross-zone-gbps=0"]])
+    expect(found("zones.label=,zones.maxCrossZoneGbps=2.5"), [[], [], ["--max-cross-zone-gbps=2.5"]])
 
 
 def gpu_defaults() -> None:

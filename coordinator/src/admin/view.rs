@@ -119,6 +119,7 @@ impl Admin {
             "stale": !quorum || behind,
             "members": members,
             "nodes": nodes,
+            "zone_links": super::zones::links(self.dispatcher.gateway(), now),
         })
     }
 
@@ -166,6 +167,7 @@ impl Admin {
             "revoked": crate::revocation::is_revoked(node),
             "pid": node.pid,
             "address": node.address,
+            "zone": super::zones::name(&details.zone),
             "model": health::model(&node.model),
             "serves": self.model_of(node),
             "ranks": ranks,

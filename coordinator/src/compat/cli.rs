@@ -191,6 +191,7 @@ fn flags(Cli { args, peers, options }: Cli) -> Flags {
         serve_late: false,
         scale_from_zero_timeout: 0,
         scale_to_zero_after: None,
+        cross_zone_bytes_per_s: None,
         id,
         name,
         join,

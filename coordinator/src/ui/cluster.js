@@ -44,13 +44,14 @@ function nodeCard(node, severalModels) {
   const { blocks } = node;
   const [state, down] = [stateOf(node), isDown(node)];
   const load = loadOf(node);
-  const title = `${node.name}\n${node.kind} node${node.role_pinned ? ", pinned" : ""}\n${node.serves}\n${load}\n${blocks.total} KV blocks`;
+  const title = `${node.name}\n${node.kind} node${node.role_pinned ? ", pinned" : ""}\n${node.serves}\n${load}\n${blocks.total} KV blocks${node.zone ? `\nzone ${node.zone}` : ""}`;
   return html(
     "div",
     { class: down ? "node down" : "node", "data-node": node.name, "data-state": state, title },
     html("div", { class: "split" }, html("b", {}, shortName(node.name)), span(`state ${down ? "bad" : state === "up" ? "muted" : "warn"}`, state)),
     severalModels && html("div", { class: "muted" }, node.serves),
     groupOf(node),
+    node.zone && html("div", { class: "muted zone" }, `zone ${node.zone}`),
     ranksOf(node),
     !down && roleNote(node),
     meter(down ? [] : ["in_use", "pinned", "evictable"].map((kind) => [kind, blocks[kind]]), blocks.total),
@@ -93,7 +94,14 @@ function drawPool(kind, nodes, severalModels) {
   return pool.length;
 }
 
+function zoneLink({ from, to, bytes_per_s: rate, rtt_us: rtt, state }) {
+  const facts = [rate ? `${size(rate)}/s` : "not measured", rtt !== null && `${(rtt / 1e3).toFixed(1)} ms round trip`];
+  const name = html("b", {}, `${from ?? "no zone"} → ${to ?? "no zone"}`);
+  return html("div", { "data-state": state }, name, span("muted", facts.filter(Boolean).join(", ")), state !== "open" && span("warn", state));
+}
+
 export function drawCluster(state) {
+  $("zones").replaceChildren(...(state.zone_links ?? []).filter((link) => link.rtt_us !== null || link.state !== "open").map(zoneLink));
   const member = ({ name, role, reachable }) => span(`member ${reachable ? role : "down"}`, `${name} · ${reachable ? role : "unreachable"}`);
   $("members").replaceChildren(...state.members.map(member));
   const nodes = state.nodes.filter((node) => node.state !== "left");

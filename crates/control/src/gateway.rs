@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use millrace_core::identity::Fingerprint;
 use millrace_core::ids::{AttemptId, NodeId, ReplicaId, RequestId};
-use millrace_core::message::ModelIdentity;
+use millrace_core::message::{FailKind, ModelIdentity};
 
 use crate::SharedCluster;
 use crate::models::{Models, Served};
@@ -52,6 +52,9 @@ impl Gateway {
         self.routing.learn(now, learned);
         if let NodeEvent::Token(scored) = event {
             self.routing.queues.token(now, &scored.token);
+        }
+        if matches!(event, NodeEvent::Failed(failed) if failed.kind == FailKind::PeerLost) {
+            self.note_peer_lost(now, event.attempt());
         }
         matches!(event, NodeEvent::Transferred(_))
     }

@@ -57,6 +57,8 @@ pub mod standby;
 pub mod types;
 #[doc(hidden)]
 pub mod weights;
+#[doc(hidden)]
+pub mod zones;
 
 /// The applied state. The log writes it; the rules only read it.
 pub type SharedCluster = std::sync::Arc<parking_lot::RwLock<millrace_core::cluster::Cluster>>;

@@ -131,6 +131,7 @@ impl Gateway {
         let Chosen { route, prefill, decode, held_blocks, advice, context_max, split } = chosen.map_err(NotPlaced::NoPlace)?;
         let decision = &route.decision;
         self.routing.placed(now, &names, hot.hot, decision);
+        self.charge_zones(now, &route, tokens.len());
         tracing::debug!(
             target: LOG, %attempt, prefill = prefill.name, decode = decode.as_ref().map(|peer| peer.name.as_str()),
             cached_blocks = decision.prefill_cached_blocks, cost_us = decision.cost.total_us(), "placed"
@@ -405,6 +406,7 @@ impl Gateway {
         self.registry.add_in_flight(&mut views, &loaded);
         self.routing.correct(now, &mut views);
         nodes.iter_mut().zip(views).for_each(|(node, view)| node.view = view);
+        self.locate(now, &members, &mut nodes);
         self.registry.add_unreported(now, &mut nodes, self.model.layout.block_bytes() as u64);
         let split = self.assign_roles(cluster.config(), &mut nodes);
         route::groups::link(&mut nodes);

@@ -73,15 +73,19 @@ impl Gateway {
     }
 
     /// The node that takes over `node`'s prefixes, and whether `node` is draining now. It is the next usable one of the same model,
-    /// and of the same role if there is one.
+    /// in the same zone and of the same role if there is one. Under a cap on traffic, prefixes stay in their zone.
     #[must_use]
     pub fn successor(&self, now: Instant, node: NodeId) -> (Option<Source>, bool) {
         let cluster = self.cluster.read();
         let Some(own) = cluster.node(node) else { return (None, false) };
         let heard = |other: &Node| self.nodes.seen(now, &other.name, other.epoch).is_some_and(|seen| seen.usable());
+        let zone = self.zone_of(own);
         let fits = |other: &&Node| other.state.usable() && other.model == own.model && heard(other);
-        let ring = || cluster.nodes_around(node);
-        let next = ring().filter(|other| other.role == own.role).find(fits).or_else(|| ring().find(fits));
+        let next_of = |may_cross: bool| {
+            let ring = || cluster.nodes_around(node).filter(|other| may_cross || self.zone_of(other) == zone);
+            ring().filter(|other| other.role == own.role).find(fits).or_else(|| ring().find(fits))
+        };
+        let next = next_of(false).or_else(|| self.may_cross_freely().then(|| next_of(true))?);
         (next.and_then(|next| source(&cluster, next.node)), own.state == NodeState::Draining)
     }
 }
@@ -100,7 +104,9 @@ impl ReadPlan {
         let find = |id| nodes.iter().find(|node| node.view.node == id);
         let (reach, load) = (|id| find(id)?.reach, |id| Some(&find(id)?.tiers.as_ref()?.load));
         let (Some(own), Some(prefill)) = (reach(decision.prefill), load(decision.prefill)) else { return Self::default() };
-        let decode = decision.decode.and_then(load);
+        // A node in another zone does not read shared storage for this one.
+        let is_near = |id: &NodeId| find(*id).zip(find(decision.prefill)).is_some_and(|(d, p)| d.zone.link_to(&p.zone).is_none());
+        let decode = decision.decode.filter(is_near).and_then(load);
         let at_decode = decision.decode.and_then(reach).map_or(0, |reach| reach.memory_blocks + reach.disk_blocks);
         let rest = (ask.tokens / ask.block_tokens.max(1)).saturating_sub(own.blocks()).max(1);
         let bytes = [rest, own.blocks().saturating_sub(at_decode)].map(|blocks| u64::from(blocks) * ask.block_bytes);

@@ -119,6 +119,13 @@ impl Registry {
         }
     }
 
+    /// The prefill node and the decode node of a request's newest attempt.
+    pub(crate) fn nodes_of(&self, attempt: AttemptId) -> Option<(NodeId, NodeId)> {
+        let entries = self.entries.lock();
+        let plan = &entries.get(&attempt.request)?.watch.as_ref()?.plan;
+        (plan.attempt == attempt).then_some((plan.prefill.0, plan.decode.0))
+    }
+
     /// How many events with evidence the links have passed on to a request.
     pub(crate) fn evidence(&self, id: RequestId) -> u32 {
         self.entries.lock().get(&id).map_or(0, |entry| entry.evidence)

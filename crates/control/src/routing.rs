@@ -52,6 +52,7 @@ pub struct Routing {
     pub(crate) queues: Queues,
     /// Requests that have ended nodes.
     pub quarantine: Quarantine,
+    pub zones: super::zones::Zones,
 }
 
 /// The hot prefix of a prompt, and where it is being computed.
@@ -74,6 +75,7 @@ impl Routing {
             overlapped: Mutex::default(),
             queues: Queues::default(),
             quarantine: Quarantine::default(),
+            zones: super::zones::Zones::default(),
             policy: OnceLock::new(),
             serves_late: AtomicBool::new(false),
             scale_to_zero: OnceLock::new(),

@@ -38,7 +38,7 @@ impl Downloads {
         answer.downloader = self.downloader(now, served.name(), asker, query.claims);
         if let Ok(bound) = gateway.bind(served, None) {
             answer.digests = Some((bound.model.weights, bound.model.tokenizer));
-            answer.sources = sources(&bound, asker);
+            answer.sources = sources(&bound, asker, &query.zone);
         }
         Some(answer)
     }
@@ -57,8 +57,8 @@ impl Downloads {
     }
 }
 
-/// Each asker gets them in another order, which spreads the load.
-fn sources(bound: &Gateway, asker: &Hello) -> Vec<WeightsSource> {
+/// Each asker gets them in another order, which spreads the load. Those of its `zone` come first.
+fn sources(bound: &Gateway, asker: &Hello, zone: &str) -> Vec<WeightsSource> {
     let cluster = bound.cluster.read();
     let members: Vec<&Node> = bound.pool(&cluster).filter(|node| node.name != asker.name).collect();
     let mut sources = Vec::new();
@@ -66,11 +66,13 @@ fn sources(bound: &Gateway, asker: &Hello) -> Vec<WeightsSource> {
         if let Some(origin) = details.offers_model.as_ref().filter(|origin| origin.len() <= ORIGIN_BYTES_MAX) {
             let mut source = WeightsSource::new(node.name.clone(), node.epoch, node.role, node.address.clone());
             source.origin.clone_from(origin);
+            source.is_far = details.zone != zone;
             sources.push(source);
         }
     });
     let first = asker.instance % sources.len().max(1) as u128;
     sources.rotate_left(first as usize);
+    sources.sort_by_key(|source| source.is_far);
     sources.truncate(SOURCES_MAX);
     sources
 }

@@ -30,6 +30,7 @@ mod trial;
 mod upkeep;
 mod weights;
 mod work;
+mod zones;
 
 pub use adapter::*;
 pub use assignment::*;
@@ -49,6 +50,7 @@ pub use upkeep::*;
 pub use weights::*;
 pub(crate) use work::{StepCurve, StepShape};
 pub use work::{StepTimes, Work};
+pub use zones::*;
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -23,6 +23,7 @@ mod loads;
 mod migrating;
 mod note;
 mod overlap;
+mod paths;
 mod peers;
 mod precopies;
 mod rates;
@@ -45,6 +46,7 @@ use alloc::vec::Vec;
 pub use compat::{Action, Effect, Input};
 pub use io::{NodeInput, NodeOutput, PeerLink};
 pub use note::Note;
+pub use paths::PathState;
 pub use roles::{ROLE_HOLD_US, RoleSetup};
 pub use setup::NodeSetup;
 
@@ -116,6 +118,7 @@ pub struct Node {
     leaving: BTreeMap<AttemptId, Leaving>,
     /// What waits for each link that KV leaves on.
     paces: BTreeMap<LinkNo, Pace>,
+    paths: paths::Paths,
     arriving: BTreeMap<AttemptId, Arriving>,
     /// The last hand-overs that arrived whole, in the order of their ends, and who sent them.
     received: VecDeque<(AttemptId, (String, Epoch))>,
@@ -181,6 +184,7 @@ impl Node {
             }
             NodeInput::Dialed(link) => self.on_dialed(link),
             NodeInput::PeerUp(link, name, epoch) => _ = self.peers.by_link.insert(link, (name, epoch)),
+            NodeInput::Path(link, state) => self.on_path(link, state),
             NodeInput::Down(link) => self.on_down(link),
             NodeInput::Frame(link, frame) => self.on_frame(link, *frame),
             NodeInput::DialFailed { name, reason } => self.on_dial_failed(&name, &reason),

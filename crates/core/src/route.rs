@@ -21,6 +21,7 @@ pub mod policy;
 pub mod reads;
 mod speed;
 pub mod split;
+pub mod zones;
 
 #[allow(deprecated)]
 pub use compat::{View, cost, place, read_at};
@@ -115,14 +116,28 @@ pub struct Candidate {
     pub group: Option<u64>,
     /// What a prompt there holds up on the other ranks of that group ([`groups::link`]).
     pub other_ranks: groups::OtherRanks,
+    /// Where it is.
+    pub zone: zones::Zone,
 }
 
 impl Candidate {
     /// A node without storage tiers.
     #[must_use]
     pub const fn new(view: NodeView) -> Self {
+        let zone = zones::Zone::ONLY;
         let other_ranks = groups::OtherRanks::NONE;
-        Self { view, tiers: None, reach: None, report: None, lends: false, work: None, work_age_us: 0, group: None, other_ranks }
+        Self {
+            view,
+            zone,
+            tiers: None,
+            reach: None,
+            report: None,
+            lends: false,
+            work: None,
+            work_age_us: 0,
+            group: None,
+            other_ranks,
+        }
     }
 
     /// Changes the node for a request that leaves `holder`: its KV is read there, whatever that node's state and role, and nowhere else.
@@ -260,6 +275,8 @@ struct Plan {
     cost_us: u64,
     prefill: NodeId,
     decode: Option<NodeId>,
+    /// Its KV goes to another zone.
+    crosses: bool,
 }
 
 impl<'a> Query<'a> {
@@ -365,7 +382,8 @@ impl Options {
             let decodes = best_of(decodes, Terms::as_decode_us);
             options.plans.reserve(prefills.len() * decodes.len());
             for prefill in prefills {
-                decodes.iter().for_each(|decode| options.add(prefill, Some(decode), ask, spread));
+                let reached = decodes.iter().filter(|decode| prefill.zone.reaches(&decode.zone));
+                reached.for_each(|decode| options.add(prefill, Some(decode), ask, spread));
             }
         }
         options
@@ -373,7 +391,8 @@ impl Options {
 
     fn add(&mut self, prefill: &Terms, decode: Option<&Terms>, ask: &Ask, spread: &Spread) {
         let cost = predict(prefill, decode, ask, spread);
-        self.plans.push(Plan { cost_us: cost.total_us(), prefill: prefill.node, decode: decode.map(|d| d.node) });
+        let crosses = decode.is_some_and(|decode| prefill.zone.link_to(&decode.zone).is_some());
+        self.plans.push(Plan { cost_us: cost.total_us(), prefill: prefill.node, decode: decode.map(|d| d.node), crosses });
         if let Some(slo) = ask.slo {
             self.compare(&slo, &cost, prefill, decode.unwrap_or(prefill));
         }
@@ -402,7 +421,13 @@ fn best_of(mut side: Vec<&Terms>, partial_us: impl Fn(&Terms) -> u64) -> Vec<&Te
 }
 
 /// Picks among the best of the non-empty `plans` and explains it. O(plans): only the best few are sorted.
-fn decide(terms: &[Terms], ask: &Ask, (spread, tie_percent): (&Spread, u32), plans: &mut [Plan]) -> Decision {
+fn decide(terms: &[Terms], ask: &Ask, (spread, tie_percent): (&Spread, u32), plans: &mut Vec<Plan>) -> Decision {
+    let find = |node| terms.iter().find(|t| t.node == node).expect("plans are made of these terms");
+    let until_decode_us = |plan: &Plan| {
+        let cost = predict(find(plan.prefill), plan.decode.map(find), ask, spread);
+        cost.queue_us + cost.prefill_us + cost.tail_us + cost.wait_us
+    };
+    zones::keep_sooner(plans, |plan| plan.crosses, until_decode_us);
     let best_us = plans.iter().map(|plan| plan.cost_us).min().unwrap_or(0);
     let band_us = best_us.saturating_add(best_us / 100 * u64::from(tie_percent));
     let ties = plans.iter().filter(|plan| plan.cost_us <= band_us).count();
@@ -411,7 +436,6 @@ fn decide(terms: &[Terms], ask: &Ask, (spread, tie_percent): (&Spread, u32), pla
     let plans = &mut plans[..kept];
     plans.sort_unstable();
     let at = (mix(ask.seed) % ties as u64) as usize; // neighbouring seeds pick independently
-    let find = |node| terms.iter().find(|t| t.node == node).expect("plans are made of these terms");
     let (prefill, decode) = (find(plans[at].prefill), plans[at].decode.map(find));
     let others = plans.iter().enumerate().filter(|(i, _)| *i != at).take(ALTERNATIVES_MAX);
     let alternative = |plan: &Plan| Alternative {
@@ -425,7 +449,7 @@ fn decide(terms: &[Terms], ask: &Ask, (spread, tie_percent): (&Spread, u32), pla
         prefill_cached_blocks: prefill.reused_blocks,
         decode_cached_blocks: decode.map_or(0, |d| d.memory_blocks),
         cost: predict(prefill, decode, ask, spread),
-        prefill_speed: prefill.speed,
+        prefill_speed: prefill.speed_to(decode),
         decode_speed: decode.unwrap_or(prefill).speed,
         ties: ties as u32, // at most SIDE_MAX^2 and the nodes of a view
         alternatives: others.map(|(_, plan)| alternative(plan)).collect(),

@@ -81,3 +81,12 @@ pub fn parse_step_tokens(text: &str) -> Result<u32, String> {
         _ => Err("expected 1 to 65536 tokens".into()),
     }
 }
+
+/// A rate in gigabits a second, as bytes a second.
+///
+/// # Errors
+/// It is not a number from 0 to 10 million.
+pub fn parse_gbps(text: &str) -> Result<u64, String> {
+    let gbps = text.trim().parse::<f64>().ok().filter(|gbps| (0.0..=1e7).contains(gbps));
+    gbps.map(|gbps| (gbps * 1e9 / 8.0).ceil() as u64).ok_or_else(|| "expected gigabits a second, such as 10 or 0.5".into())
+}

@@ -29,6 +29,9 @@ pub struct NodeFlags {
     /// Keep this node's role. Otherwise the role is a preference, which the coordinator overrides when the load calls for it
     #[arg(long, env = "MILLRACE_PIN_ROLE", help_heading = "Cluster", value_parser = clap::builder::BoolishValueParser::new())]
     pub pin_role: bool,
+    /// This node's site or availability zone. KV moves to another zone only when that is sooner
+    #[arg(long, env = "MILLRACE_ZONE", value_name = "NAME", value_parser = millrace_core::message::parse_zone, help_heading = "Cluster")]
+    pub zone: Option<String>,
     /// QUIC address for other nodes; port 0 picks a free port
     #[arg(long, default_value = "127.0.0.1:0", help_heading = "Network")]
     pub listen: SocketAddr,
@@ -118,7 +121,7 @@ pub struct NodeFlags {
     /// QUIC connections that carry KV to each peer, 1 to 8; each has its own thread, socket and window [default: one per 4 cores, at most 4]
     #[arg(long, env = "MILLRACE_DATA_CONNECTIONS", value_name = "N", value_parser = parse_data_connections, help_heading = "Network")]
     pub data_connections: Option<usize>,
-    /// Send and receive each QUIC packet of KV as one UDP datagram. Costs more CPU time at MTU 1500, and suits lossy networks
+    /// Send and receive each QUIC packet of KV as one UDP datagram. Costs more CPU time at MTU 1500. Otherwise packets shrink only under loss
     #[arg(long, env = "MILLRACE_NO_KV_FRAGMENTS", help_heading = "Network", value_parser = clap::builder::BoolishValueParser::new())]
     pub no_kv_fragments: bool,
     /// Storage tiers.

@@ -33,6 +33,7 @@ pub(crate) fn start(setup: &Setup, base: Instant) -> Result<Vec<Coordinator>, Se
         let routing = Routing::new(base, Decisions::default());
         routing.place_by(setup.policy);
         routing.serve_late(setup.serves_late);
+        setup.nominal_cap().into_iter().for_each(|cap| routing.zones.cap(cap));
         let gateway = Gateway::serving(replica, Models::single(setup.identity()), cluster.clone(), Default::default(), routing);
         let machine = InMemory::new(base, gateway);
         machine.enable_queue();

@@ -19,6 +19,8 @@ pub(crate) struct ProcessId {
 pub(crate) enum Event {
     Node(ProcessId, NodeEvent),
     Stream(Stream),
+    /// A frame from another zone.
+    Frame(Box<Delivery>),
     /// The timer of a coordinator.
     Coordinator(usize),
 }
@@ -47,7 +49,7 @@ pub(crate) struct Queue {
     events: Vec<Option<Event>>,
     free: Vec<usize>,
     serial: u64,
-    /// Frames all have one latency, so they are in order already. They are most of what happens.
+    /// Frames within a zone all have one latency, so they are in order already. They are most of what happens.
     frames: VecDeque<(Time, Delivery)>,
 }
 

@@ -4,13 +4,12 @@ use std::ops::Range;
 
 use millrace_core::engine::{GroupState, RoundLoad, StepInput};
 use millrace_core::ids::Time;
-use millrace_core::message::{DataParallel, Frame, NodeDetails};
-use millrace_core::node::{LinkNo, NodeInput};
+use millrace_core::message::DataParallel;
+use millrace_core::node::NodeInput;
 use millrace_timing::Work;
 
 use crate::Simulator;
 use crate::events::NodeEvent;
-use crate::network::End;
 use crate::node::Host;
 
 /// What a rank's process keeps for its group.
@@ -30,14 +29,11 @@ impl Simulator {
         host - rank..host - rank + pool.parallel.data
     }
 
-    pub(crate) fn report_group(&mut self, host: usize, link: LinkNo) {
-        let (group, mut details, mut own) = (self.group(host), NodeDetails::default(), DataParallel::default());
-        if group.len() > 1 {
-            own.group = (group.start as u64) << 32 | u64::from(self.hosts[host].life);
-            (own.rank, own.size) = ((host - group.start) as u16, group.len() as u16);
-            details.data_parallel = Some(own);
-            self.send(link, End::Node(host), Frame::NodeDetails(details));
-        }
+    pub(crate) fn group_details(&self, host: usize) -> Option<DataParallel> {
+        let (group, mut own) = (self.group(host), DataParallel::default());
+        own.group = (group.start as u64) << 32 | u64::from(self.hosts[host].life);
+        (own.rank, own.size) = ((host - group.start) as u16, group.len() as u16);
+        (group.len() > 1).then_some(own)
     }
 
     pub(crate) fn tell_group(&mut self, host: usize, others: RoundLoad) {

@@ -16,6 +16,7 @@ mod setup;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod zones;
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -29,6 +30,7 @@ use millrace_core::message::Role;
 use millrace_core::node::NodeInput;
 use millrace_core::speculate::SpeculationStats;
 pub use setup::{Pool, Setup, SetupError};
+pub use zones::Zones;
 
 use crate::coordinator::Coordinator;
 use crate::events::{Event, Next, Queue};
@@ -87,6 +89,8 @@ pub struct NodeStats {
     pub decode_tokens: u64,
     /// KV sent to other nodes.
     pub sent_bytes: u64,
+    /// The part of it that went to other zones.
+    pub cross_zone_bytes: u64,
     /// Preemptions in its current process.
     pub preemptions: u64,
     /// The drafts of its current process.
@@ -108,6 +112,7 @@ impl Simulator {
             }
         }
         setup.check_size(&hosts)?;
+        setup.zones.assign(&mut hosts)?;
         let base = Instant::now();
         let mut simulator = Self {
             now: Time(0),
@@ -162,6 +167,7 @@ impl Simulator {
         match event {
             Event::Node(process, event) if self.is_alive(process) => self.on_node_event(process.host, event),
             Event::Node(..) => {}
+            Event::Frame(delivery) => self.deliver(*delivery),
             Event::Stream(stream) => self.stream_ends(stream),
             Event::Coordinator(at) => self.on_coordinator_timer(at),
         }

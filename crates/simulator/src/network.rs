@@ -1,10 +1,10 @@
 //! Links between processes. Frames have a fixed latency. KV also queues for the sender's and the receiver's network interface.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use millrace_core::ids::Time;
 use millrace_core::message::Frame;
-use millrace_core::node::{LinkNo, NodeInput, PeerLink, SpanJob};
+use millrace_core::node::{LinkNo, NodeInput, PathState, PeerLink, SpanJob};
 use millrace_core::version::Version;
 
 use crate::Simulator;
@@ -44,11 +44,13 @@ pub(crate) struct Network {
     /// By link number; `None` once closed.
     links: Vec<Option<[End; 2]>>,
     interfaces: Vec<Interface>,
+    /// Until when the link from one zone to another is busy.
+    pub crossings: BTreeMap<(String, String), Time>,
 }
 
 impl Network {
     pub fn new(hosts: usize) -> Self {
-        Self { links: Vec::new(), interfaces: (0..hosts).map(|_| Interface::default()).collect() }
+        Self { links: Vec::new(), interfaces: (0..hosts).map(|_| Interface::default()).collect(), crossings: BTreeMap::new() }
     }
 
     pub fn connect(&mut self, dialer: End, listener: End) -> LinkNo {
@@ -61,15 +63,17 @@ impl Network {
         links.filter(|(_, ends)| ends.is_some_and(|ends| ends.contains(&End::Node(host)))).map(|(link, _)| link).collect()
     }
 
-    fn other_end(&self, link: LinkNo, from: End) -> Option<End> {
+    pub fn other_end(&self, link: LinkNo, from: End) -> Option<End> {
         self.links[link.0 as usize]?.into_iter().find(|end| *end != from)
     }
 }
 
 impl Simulator {
     pub(crate) fn send(&mut self, link: LinkNo, from: End, frame: Frame) {
-        if let Some(to) = self.network.other_end(link, from) {
-            self.queue.push_frame(self.now.after(LATENCY_US), Delivery { link, to, frame });
+        let Some(to) = self.network.other_end(link, from) else { return };
+        match self.distance_us(from, to) {
+            0 => self.queue.push_frame(self.now.after(LATENCY_US), Delivery { link, to, frame }),
+            us => self.queue.push(self.now.after(LATENCY_US + us), Event::Frame(Box::new(Delivery { link, to, frame }))),
         }
     }
 
@@ -129,7 +133,7 @@ impl Simulator {
         let received = interfaces[to].receives_until.max(self.now).after(takes_us);
         (interfaces[from].sends_until, interfaces[to].receives_until) = (sent, received);
         self.hosts[from].stats.sent_bytes += bytes;
-        sent.max(received).after(LATENCY_US)
+        sent.max(received).max(self.cross(from, to, bytes)).after(LATENCY_US)
     }
 
     pub(crate) fn stream_ends(&mut self, Stream { sender, opened, job }: Stream) {
@@ -139,7 +143,13 @@ impl Simulator {
         }
         if self.is_alive(sender) {
             let SpanJob { attempt, link, span, .. } = job;
-            let (elapsed_us, error) = (self.now.since(opened), receiver.is_none().then(|| "the connection has ended".into()));
+            let (mut elapsed_us, error) = (self.now.since(opened), receiver.is_none().then(|| "the connection has ended".into()));
+            if let Some(receiver) = receiver.filter(|_| self.has_zones()) {
+                // A stream ends on arrival, without the way back.
+                let rtt_us = 2 * self.distance_us(End::Node(sender.host), receiver);
+                self.feed(sender.host, NodeInput::Path(link, PathState::new(0, rtt_us)));
+                elapsed_us += rtt_us / 2;
+            }
             self.feed(sender.host, NodeInput::SpanDrained { attempt, link, span, elapsed_us, error });
         }
     }

@@ -25,6 +25,8 @@ const NO_TIMER: Time = Time(u64::MAX);
 
 pub(crate) struct Host {
     pub role: Role,
+    /// Empty for that of the coordinators.
+    pub zone: String,
     pub pool: Pool,
     /// In its data-parallel group.
     pub rank: usize,
@@ -48,7 +50,7 @@ impl Host {
     pub fn new(role: Role, (number, rank): (u32, usize), pool: Pool, blocks: Blocks) -> Self {
         let suffix = if rank > 0 { format!(":dp{rank}") } else { String::new() };
         let stats = NodeStats { name: format!("{}-{number}{suffix}", role.as_str()), ..NodeStats::default() };
-        Self { role, pool, rank, blocks, life: 0, process: None, stats }
+        Self { role, zone: String::new(), pool, rank, blocks, life: 0, process: None, stats }
     }
 }
 
@@ -99,7 +101,7 @@ impl Simulator {
             let link = self.network.connect(End::Node(index), End::Coordinator(at));
             self.coordinate(at, |machine, now| machine.connect(now, link, &join, Version::MAX));
             self.schedule(linked, index, NodeEvent::Input(Box::new(NodeInput::UplinkUp(ReplicaId(at as u64 + 1), link))));
-            self.report_group(index, link);
+            self.send_details(index, link, Vec::new());
         }
         self.tell_group(index, RoundLoad::default());
     }
@@ -124,6 +126,7 @@ impl Simulator {
     pub(crate) fn turn(&mut self, host: usize) {
         self.feed(host, NodeInput::Turn);
         self.send_spans(host);
+        self.report_paths(host);
         let Some(process) = &mut self.hosts[host].process else { return };
         process.is_due = false;
         let deadline = process.machine.deadline().max(self.now.after(TURN_GAP_US));

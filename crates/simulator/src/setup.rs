@@ -99,6 +99,8 @@ pub struct Setup {
     pub storage_bytes_per_s: f64,
     /// Of a node's network interface, in each direction.
     pub link_bytes_per_s: f64,
+    /// Nodes at other sites than the coordinators.
+    pub zones: crate::Zones,
 }
 
 /// The KV pool of one node.
@@ -135,6 +137,7 @@ impl Setup {
             shared_bytes: 0,
             storage_bytes_per_s: 5e9,
             link_bytes_per_s: 12.5e9,
+            zones: crate::Zones::default(),
         }
     }
 

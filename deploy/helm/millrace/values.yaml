@@ -58,6 +58,13 @@ huggingFace:
   # With peers: a writable volume source, such as a hostPath, that keeps the nodes' downloads beyond their pods.
   cacheVolume: {}
 
+zones:
+  # The pod label that names a node's zone. Kubernetes 1.35 and later copy this one, and topology.kubernetes.io/region, from the machine.
+  # Empty puts all pools that set no zone of their own in one.
+  label: topology.kubernetes.io/zone
+  # Cap on the mean rate of KV from one zone to another, in gigabits a second. 0 keeps KV in its zone, and "" sets no cap.
+  maxCrossZoneGbps: ""
+
 # coordinator, proxy, prefill and decode also take extraArgs, extraEnv, extraVolumes, extraVolumeMounts,
 # podAnnotations, podLabels, nodeSelector, tolerations, affinity, topologySpreadConstraints, priorityClassName,
 # runtimeClassName and serviceAccountName.
@@ -114,6 +121,8 @@ prefill:
   nnodes: 1
   # Keeps the pool's nodes in its role, as for unlike hardware. Otherwise roles follow the load.
   pinRole: false
+  # The zone of all its nodes, instead of zones.label. Select the machines with nodeSelector.
+  zone: ""
   # Token budget of every step, as --max-num-batched-tokens. 0 leaves the step to the node, which sizes it for its device.
   maxNumBatchedTokens: 0
   # A size such as 8GiB, or auto: derived from the memory limit, or on a GPU from gpuMemoryUtilization.
@@ -165,6 +174,7 @@ decode:
   enableExpertParallel: false
   nnodes: 1
   pinRole: false
+  zone: ""
   maxNumBatchedTokens: 0
   kvCacheSize: auto
   gpuMemoryUtilization: ""

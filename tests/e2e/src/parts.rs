@@ -276,7 +276,11 @@ impl Parts {
         serde_json::from_value(self.status_json().await?).map_err(|e| e.to_string())
     }
 
-    async fn status_json(&mut self) -> Result<serde_json::Value, String> {
+    /// [`Self::status`] with all its fields.
+    ///
+    /// # Errors
+    /// Nobody answers.
+    pub async fn status_json(&mut self) -> Result<serde_json::Value, String> {
         let query = json!({"q": "status"});
         match timeout(ANSWER_WAIT_MAX, self.asker.ask(&query)).await {
             Ok(Ok(status)) => Ok(status),

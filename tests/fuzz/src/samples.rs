@@ -213,6 +213,7 @@ pub fn current_frames() -> Vec<Frame> {
         .chain(image_frames(Assignment::new(ticket.clone())))
         .chain(fault_frames(ticket))
         .chain(weights_frames())
+        .chain([zone_frame()])
         .chain([drafted(token)])
         .chain([data_parallel()])
         .chain(deadline_frames(ticket))
@@ -270,6 +271,13 @@ fn data_parallel() -> Frame {
     let (mut details, mut own) = (millrace_core::message::NodeDetails::default(), millrace_core::message::DataParallel::default());
     (own.group, own.rank, own.size, own.weight_bytes, own.expert_bytes, own.imbalance_permille) = (7, 1, 2, 5000, 3000, 1250);
     details.data_parallel = Some(own);
+    Frame::NodeDetails(details)
+}
+
+fn zone_frame() -> Frame {
+    let (mut details, mut sample) = (millrace_core::message::NodeDetails::default(), millrace_core::message::PathSample::default());
+    (sample.peer, sample.bytes, sample.busy_us, sample.rtt_us) = ("decode-1".into(), 1 << 21, 170_000, 31_000);
+    (details.zone, details.rtt_us, details.paths) = ("east".into(), 30_000, vec![sample]);
     Frame::NodeDetails(details)
 }
 

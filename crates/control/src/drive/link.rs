@@ -211,7 +211,10 @@ impl NodeLink {
             Frame::ImageRequest(asked) => self.outputs.push_back(LinkOutput::ImageRequest(asked)),
             Frame::Indexing => nodes.set_indexing(name, self.id, true),
             Frame::Indexed(epoch, seq) => self.indexed = Some(Indexed { epoch, seq, until: now + APPLY_TIMEOUT }),
-            Frame::NodeDetails(details) => nodes.reported_details(name, self.id, details),
+            Frame::NodeDetails(mut details) => {
+                self.shared.gateway.hear_zone(now, &mut details);
+                nodes.reported_details(name, self.id, details);
+            }
             Frame::RoleReport(report) => {
                 nodes.reported_role(name, self.id, report);
                 let is_wanted = self.shared.gateway.routing.policy() == Policy::Auto;

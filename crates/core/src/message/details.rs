@@ -29,6 +29,12 @@ pub struct NodeDetails {
     pub live_migration: bool,
     /// `None` unless it is a rank of a data-parallel group.
     pub data_parallel: Option<DataParallel>,
+    /// Its `--zone`; empty for none.
+    pub zone: String,
+    /// The shortest round trip between the node and the receiver of this frame.
+    pub rtt_us: u64,
+    /// What it has sent to other nodes since the last frame that had any. Unlike the other fields, these are not repeated.
+    pub paths: Vec<super::PathSample>,
 }
 
 /// A node's place in a data-parallel group, whose ranks share the routed experts and step together.

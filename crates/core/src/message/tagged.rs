@@ -113,6 +113,9 @@ tables! {
         78 optional: adapter_failures,
         100 optional: data_parallel,
         110 optional: live_migration,
+        120 optional: zone,
+        121 optional: rtt_us,
+        122 optional: paths,
     }
 }
 

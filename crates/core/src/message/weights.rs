@@ -35,6 +35,8 @@ pub struct WeightsQuery {
     pub model: String,
     /// Takes or renews the claim to download it from the Hub, if no other node has that. Otherwise gives the claim up.
     pub claims: bool,
+    /// The asker's `--zone`; empty for none.
+    pub zone: String,
 }
 
 /// A coordinator's answer about a model that it serves.
@@ -65,12 +67,14 @@ pub struct WeightsSource {
     pub address: String,
     /// Its [`NodeDetails::offers_model`](super::NodeDetails::offers_model).
     pub origin: String,
+    /// It is in another zone than the asker.
+    pub is_far: bool,
 }
 
 impl WeightsSource {
     /// One whose model has no Hugging Face id.
     #[must_use]
     pub const fn new(name: String, epoch: Epoch, role: Role, address: String) -> Self {
-        Self { name, epoch, role, address, origin: String::new() }
+        Self { name, epoch, role, address, origin: String::new(), is_far: false }
     }
 }

@@ -25,6 +25,8 @@ pub enum NodeInput {
     Dialed(PeerLink),
     /// Another node has made a link to this one, to hand over KV: its name and incarnation.
     PeerUp(LinkNo, String, Epoch),
+    /// What the transport knows now of a link to another node. Without it, the path counts as short and is not measured.
+    Path(LinkNo, super::PathState),
     /// A link is gone. Nothing comes from it after this.
     Down(LinkNo),
     /// A frame has arrived, in its [current form](Frame::into_current).

@@ -182,7 +182,7 @@ impl Node {
     }
 
     /// Sends what waits for a link, as far as there is room on it.
-    fn take_turns(&mut self, link: LinkNo) {
+    pub(super) fn take_turns(&mut self, link: LinkNo) {
         let Some(pace) = self.paces.get_mut(&link) else { return };
         while let Some((attempt, waiting, due)) = pace.next(self.now, |attempt| self.leaving[&attempt].claim()) {
             let leaving = self.leaving.get_mut(&attempt).expect("what is over waits no more");
@@ -203,6 +203,7 @@ impl Node {
         }
         if error.is_none() {
             self.rates.sent(self.now, bytes, elapsed_us);
+            self.paths.sent(self.now, link, bytes, elapsed_us);
         }
         if let Some(leaving) = self.leaving.get_mut(&attempt) {
             leaving.undrained -= 1;

@@ -55,6 +55,7 @@ impl Node {
         self.peers.by_link.remove(&link);
         self.peers.dialed.retain(|_, (dialed, _)| *dialed != link);
         self.paces.remove(&link);
+        self.paths.forget(link);
         self.negotiation.links.remove(&link);
         self.on_holder_down(link);
         self.end_fetches(link, None);

@@ -16,7 +16,7 @@ use crate::transfer::{SPAN_BYTES_MAX, Span};
 
 /// Fetches served at a time. A further one gets no block.
 const SERVED_MAX: usize = 256;
-/// Streams of one fetch in flight. While a request's own KV transfer is sending, there is one.
+/// Streams of one fetch in flight, on a short path. While a request's own KV transfer is sending, there is one.
 const STREAMS_MAX: u32 = 4;
 /// A fetch by layer sends small layers together, in streams of about this size.
 const LAYERS_BYTES: usize = 256 << 10;
@@ -116,7 +116,9 @@ impl Node {
         let Some(served) = self.tiers.serving.fetches.get_mut(&id) else { return };
         served.undrained -= 1;
         if let Some(elapsed_us) = elapsed_us {
-            self.rates.sent(self.now, span.cells() * self.layout.cell_bytes() as u64, elapsed_us);
+            let bytes = span.cells() * self.layout.cell_bytes() as u64;
+            self.rates.sent(self.now, bytes, elapsed_us);
+            self.paths.sent(self.now, served.link, bytes, elapsed_us);
             let completes = span.layer + span.layers == served.layers;
             self.tiers.serving.served_blocks += if completes { u64::from(span.blocks) } else { 0 };
         } else if served.give_up() {
@@ -151,7 +153,7 @@ impl Node {
         let streams_max = if self.leaving.values().any(|leaving| leaving.undrained > 0) { 1 } else { STREAMS_MAX };
         let served = self.tiers.serving.fetches.get_mut(&id).expect("it is being served");
         let spans = served.spans.get_or_insert_default();
-        while served.undrained < streams_max
+        while served.undrained < streams_max * self.paths.scale(served.link)
             && let Some(span) = spans.pop_front()
         {
             let Chain { table, names, .. } = &served.chain;

@@ -144,6 +144,7 @@ impl Node {
             negotiation: Negotiation::default(),
             leaving: BTreeMap::new(),
             paces: BTreeMap::new(),
+            paths: super::paths::Paths::default(),
             arriving: BTreeMap::new(),
             received: VecDeque::new(),
             unconfirmed: VecDeque::new(),

@@ -46,6 +46,7 @@ use crate::message::{Load, Role, RoleReport, StepModel};
 
 use super::correct::Ratio;
 use super::speed::{CostModel, Speed, percent, term};
+use super::zones::Zone;
 use super::{Ask, Candidate, NodeView};
 
 /// Sequences that a prompt counts as stalling, at most, on a node that sizes its chunks by time.
@@ -146,9 +147,10 @@ impl Side {
 }
 
 /// What one node contributes to any plan with it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Terms {
     pub node: NodeId,
+    pub zone: Zone,
     pub role: Role,
     /// Leading full blocks of the prompt that it has, or will have when it comes to this prompt.
     pub cached_blocks: u32,
@@ -199,7 +201,7 @@ struct Compute {
 
 impl Terms {
     pub(super) fn new(
-        Candidate { view, reach, report, work, work_age_us, other_ranks, .. }: &Candidate,
+        Candidate { view, reach, report, work, work_age_us, other_ranks, zone, .. }: &Candidate,
         ask: &Ask,
         costs: &CostModel,
     ) -> Self {
@@ -247,11 +249,12 @@ impl Terms {
         let compute_now = compute(reused_blocks);
         Self {
             node: view.node,
+            zone: zone.clone(),
             role: view.role,
             cached_blocks: cached_blocks as u32, // at most the prompt's, a u32
             memory_blocks: memory_blocks as u32,
             reused_blocks: reused_blocks as u32,
-            load_us: reach.map_or(0, |reach| reach.load_us),
+            load_us: term(reach.map_or(0, |reach| reach.load_us) + zone.distance_us()),
             copy_us: reach.map_or(0, |reach| reach.copy_us),
             copies,
             total_blocks,
@@ -270,6 +273,11 @@ impl Terms {
             ttft_aim_us: ask.slo.map_or(u64::MAX, |slo| slo.ttft_us),
             slo_percent: costs.slo_percent,
         }
+    }
+
+    /// Its speed in a plan that decodes on `decode`.
+    pub(super) fn speed_to(&self, decode: Option<&Self>) -> Speed {
+        decode.map_or(self.speed, |decode| self.zone.speed_to(&decode.zone, self.speed))
     }
 
     /// Whether its pool, if empty, holds so many blocks.
@@ -322,8 +330,9 @@ impl RoleReport {
 /// `prefill` computes the prompt and hands its KV to `decode`, if there is one; else it does everything.
 pub(super) fn predict(prefill: &Terms, decode: Option<&Terms>, ask: &Ask, spread: &Spread) -> Breakdown {
     let (now, hot) = (&prefill.compute, &prefill.compute_hot);
-    let transfer_us = decode.map(|decode| prefill.speed.transfer_us(decode.missing_bytes));
-    let tail_us = |compute: &Compute| transfer_us.map_or(0, |us| prefill.speed.tail_us(us, compute.prefill_us, ask.layers));
+    let (speed, backlog_us) = (prefill.speed_to(decode), |decode: &Terms| prefill.zone.backlog_us(&decode.zone, prefill.queue_us));
+    let transfer_us = decode.map(|decode| speed.transfer_us(decode.missing_bytes) + backlog_us(decode));
+    let tail_us = |compute: &Compute| transfer_us.map_or(0, |us| speed.tail_us(us, compute.prefill_us, ask.layers));
     let all_us = |compute: &Compute| compute.prefill_us + compute.stall_us + tail_us(compute);
     let side = spread.side(prefill.role);
     let saved_us = if side.percent == 0 { 0 } else { all_us(now).saturating_sub(all_us(hot)) };

@@ -96,6 +96,7 @@ struct Plan {
     decode: usize,
     stall_us: u64,
     tpot_us: u64,
+    crosses: bool,
 }
 
 struct Planner<'a> {
@@ -112,6 +113,10 @@ impl Query<'_> {
     /// No node is usable, or none is large enough.
     pub fn outlook(&self, goal: &Goal) -> Result<Outlook, NoPlace> {
         match Planner::new(self, goal, self.ask.exclude).outlook() {
+            // The holder's KV may not leave its zone, so another node computes it again.
+            Err(_) if goal.holder.is_some() && self.nodes.iter().any(|node| node.zone.has_closed_link()) => {
+                self.outlook(&Goal { holder: None, ..*goal })
+            }
             Err(_) if !self.ask.exclude.is_empty() => {
                 let outlook = Planner::new(self, goal, &[]).outlook()?;
                 Ok(Outlook { decision: Decision { exclusion_ignored: true, ..outlook.decision }, ..outlook })
@@ -187,12 +192,21 @@ impl<'a> Planner<'a> {
 
     fn plan(&self, prefill: usize, decode: usize) -> Plan {
         let (p, d) = (&self.sides[prefill], &self.sides[decode]);
-        let exposed = (LINK_HEADROOM * (d.send + d.inbound) - p.finish).max(0.0);
-        let stall = if prefill == decode { 0.0 } else { exposed + d.step / 2.0 + self.query.costs.handover_us as f64 };
+        let (crosses, speed) = (p.terms.zone.link_to(&d.terms.zone).is_some(), p.terms.speed_to(Some(&d.terms)));
+        let link_us = match crosses {
+            // The KV cannot leave before its prompt starts.
+            true => {
+                let backlog_us = p.terms.zone.backlog_us(&d.terms.zone, p.wait as u64);
+                p.wait + LINK_HEADROOM * (speed.transfer_us(d.terms.missing_bytes) + backlog_us) as f64
+            }
+            false => LINK_HEADROOM * (d.send + d.inbound),
+        };
+        let exposed = (link_us - p.finish).max(0.0);
+        let stall = if prefill == decode { 0.0 } else { exposed + d.step / 2.0 + speed.handover_us as f64 };
         let tpot = if self.query.ask.max_new <= 1 { 0.0 } else { d.step + stall * self.per_token };
         let fits = self.query.ask.max_new <= 1 || d.takes && (tpot <= self.period || stall == 0.0);
         let (finish_us, stall_us, tpot_us) = (p.finish as u64, stall as u64, tpot as u64);
-        Plan { misses: !fits, lacks_room: !p.has_room, finish_us, prefill, decode, stall_us, tpot_us }
+        Plan { misses: !fits, lacks_room: !p.has_room, finish_us, prefill, decode, stall_us, tpot_us, crosses }
     }
 
     /// The best plan of each node that is tried for the prompt.
@@ -217,18 +231,25 @@ impl<'a> Planner<'a> {
             (
                 plan.misses,
                 plan.misses || !stays,
+                plan.crosses,
                 plan.tpot_us.saturating_add(if stays { 0 } else { (send * self.per_token) as u64 }),
             )
         };
         let of = |prefill: usize| {
             let own = self.sides[prefill].decodes.then_some(prefill);
-            own.into_iter().chain(decodes.iter().copied()).map(|decode| self.plan(prefill, decode)).min_by_key(order)
+            let is_reached = |decode: &usize| self.sides[prefill].terms.zone.reaches(&self.sides[*decode].terms.zone);
+            own.into_iter()
+                .chain(decodes.iter().copied().filter(is_reached))
+                .map(|decode| self.plan(prefill, decode))
+                .min_by_key(order)
         };
         prefills.into_iter().filter_map(of).collect()
     }
 
     fn outlook(&self) -> Result<Outlook, NoPlace> {
         let (ask, mut plans) = (&self.query.ask, self.plans());
+        let until_decode = |plan: &Plan| (plan.misses, plan.lacks_room, plan.finish_us.saturating_add(plan.stall_us));
+        super::zones::keep_sooner(&mut plans, |plan| plan.crosses, until_decode);
         plans.sort_unstable();
         let Some(&best) = plans.first() else {
             let largest_blocks = self.sides.iter().map(|side| side.terms.total_blocks).max().ok_or(NoPlace::NoNodes)?;
@@ -250,7 +271,7 @@ impl<'a> Planner<'a> {
             prefill_cached_blocks: p.terms.reused_blocks,
             decode_cached_blocks: decode.map_or(0, |_| d.terms.memory_blocks),
             cost,
-            prefill_speed: p.terms.speed,
+            prefill_speed: p.terms.speed_to(Some(&d.terms)),
             decode_speed: d.terms.speed,
             ties: ties as u32,
             alternatives: plans.iter().take(ALTERNATIVES_MAX).map(alternative).collect(),

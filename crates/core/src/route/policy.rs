@@ -72,11 +72,14 @@ pub enum Fallback {
     /// Every KV pool of one role is too small.
     #[error("the request fits no prefill node's KV pool, or no decode node's")]
     KvCapacity,
+    /// The KV would go to another zone, over a link that is at its cap or has just failed.
+    #[error("the link to the decode nodes' zone is at its cap or has failed")]
+    ZoneLink,
 }
 
 impl Fallback {
     /// All reasons.
-    pub const ALL: &[Self] = &[Self::NoPrefillNode, Self::NoDecodeNode, Self::NodesFailed, Self::KvCapacity];
+    pub const ALL: &[Self] = &[Self::NoPrefillNode, Self::NoDecodeNode, Self::NodesFailed, Self::KvCapacity, Self::ZoneLink];
 
     /// Why the answer to `query` is not what [`Policy::Split`] asks for; `None` if it is. O(nodes).
     #[must_use]
@@ -84,6 +87,9 @@ impl Fallback {
         let on_prefill_node = query.views().any(|n| n.node == decision.prefill && n.role == Role::Prefill);
         if decision.decode.is_some() || on_prefill_node && query.ask.max_new <= 1 {
             return None;
+        }
+        if query.nodes.iter().any(|n| n.view.usable && n.view.role == Role::Prefill && n.zone.has_closed_link()) {
+            return Some(Self::ZoneLink);
         }
         let (role, none) = if on_prefill_node { (Role::Decode, Self::NoDecodeNode) } else { (Role::Prefill, Self::NoPrefillNode) };
         let mut usable = query.views().filter(|n| n.usable && n.role == role);
@@ -101,6 +107,7 @@ impl Fallback {
             Self::NoDecodeNode => "no_decode_node",
             Self::NodesFailed => "nodes_failed",
             Self::KvCapacity => "kv_capacity",
+            Self::ZoneLink => "zone_link",
         }
     }
 }

@@ -10,11 +10,13 @@
 //! Shared storage is not in the index and is the same from every node, so it does not change a placement; [`decode_percent`]
 //! divides its reads between the two nodes (DualPath, arXiv 2602.21548, section 6).
 
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 #[allow(deprecated)]
 pub use super::compat::reaches;
 use super::speed::{Speed, pairs, term};
+use super::zones::Zone;
 use super::{Ask, Candidate, CostModel, NodeView};
 use crate::ids::NodeId;
 use crate::message::{StoreLoad, TierLoad};
@@ -98,8 +100,14 @@ pub fn plan(nodes: &mut [Candidate], costs: &CostModel, ask: &Ask) {
     let costs = costs.informed(nodes);
     let serves = |store: &Store| store.tiers.serves && !ask.exclude.contains(&store.node.node);
     let stores = nodes.iter().filter_map(|node| Store::of(node, &costs));
-    let holder = stores.filter(serves).max_by_key(|store| (store.node.prefix_blocks, store.tiers.memory_blocks));
-    let reaches: Vec<_> = nodes.iter().map(|node| Some(Store::of(node, &costs)?.reach(ask, holder.as_ref()))).collect();
+    // The best holder of each zone; of equals, the last.
+    let mut holders = BTreeMap::<usize, Store>::new();
+    for store in stores.filter(serves) {
+        if holders.get(&store.zone.index()).is_none_or(|best| best.held() <= store.held()) {
+            holders.insert(store.zone.index(), store);
+        }
+    }
+    let reaches: Vec<_> = nodes.iter().map(|node| Some(Store::of(node, &costs)?.best_reach(ask, &holders))).collect();
     nodes.iter_mut().zip(reaches).for_each(|(node, reach)| node.reach = reach);
 }
 
@@ -108,11 +116,26 @@ struct Store<'a> {
     node: &'a NodeView,
     tiers: &'a TierView,
     speed: Speed,
+    zone: &'a Zone,
 }
 
 impl<'a> Store<'a> {
     fn of(node: &'a Candidate, costs: &CostModel) -> Option<Self> {
-        Some(Self { node: &node.view, tiers: node.tiers.as_ref()?, speed: Speed::of(&node.view, costs) })
+        Some(Self { node: &node.view, tiers: node.tiers.as_ref()?, speed: Speed::of(&node.view, costs), zone: &node.zone })
+    }
+
+    const fn held(&self) -> (u32, u32) {
+        (self.node.prefix_blocks, self.tiers.memory_blocks)
+    }
+
+    /// With the holder of its own zone, unless one of another saves more time.
+    fn best_reach(&self, ask: &Ask, holders: &BTreeMap<usize, Self>) -> Reach {
+        let saved_us = |reach: &Reach| reach.recompute_us as i64 - reach.load_us as i64;
+        let others = holders.values().filter(|holder| holder.zone.link_to(self.zone).is_some_and(|link| !link.is_closed));
+        let own = self.reach(ask, holders.get(&self.zone.index()));
+        others
+            .map(|holder| self.reach(ask, Some(holder)))
+            .fold(own, |best, far| if saved_us(&far) > saved_us(&best) { far } else { best })
     }
 
     fn reach(&self, ask: &Ask, holder: Option<&Self>) -> Reach {
@@ -128,7 +151,8 @@ impl<'a> Store<'a> {
         let Some(holder) = holder.filter(|holder| holder.node.node != self.node.node) else { return reach };
         let (from, to) = (reach.blocks(), holder.node.prefix_blocks.min(blocks_max));
         let bytes = u64::from(to.saturating_sub(from)).saturating_mul(ask.block_bytes);
-        let send_us = term(holder.speed.transfer_us(bytes).saturating_add(holder.speed.handover_us));
+        let (speed, backlog_us) = (holder.zone.speed_to(self.zone, holder.speed), holder.zone.backlog_us(self.zone, 0));
+        let send_us = term((speed.transfer_us(bytes) + backlog_us).saturating_add(speed.handover_us));
         let (read_us, recompute_us) = (holder.disk_us(ask, from, to), self.compute_us(ask, from, to));
         if to > from && is_worth_reading(read_us, recompute_us) && send_us <= recompute_us + FETCH_SLACK_US {
             let fetch_us = term(read_us + send_us);

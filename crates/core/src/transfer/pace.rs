@@ -16,7 +16,7 @@ use super::Span;
 use crate::ids::{AttemptId, Generation, Time};
 use crate::planted::{Bug, planted};
 
-/// Bytes on their way over one data connection at a time, unless one span is larger: given to the transport and not known to have arrived. 100 Gb/s at
+/// Bytes on their way over one data connection of a short path at a time, unless one span is larger: given to the transport and not known to have arrived. 100 Gb/s at
 /// 0.6 ms, 10 Gb/s at 6 ms; and what waits for a link of 1 Gb/s at most 70 ms, within which the transport still goes by [`priority`].
 pub const ON_THE_WAY_MAX: u64 = 8 << 20;
 
@@ -82,12 +82,19 @@ pub struct Pace {
     on_the_way_spans: u64,
     /// Data connections of the link beyond the first.
     further_lanes: u64,
+    /// What each has in flight beyond [`ON_THE_WAY_MAX`].
+    further_bytes: u64,
 }
 
 impl Pace {
     /// Gives each of the link's `lanes` data connections a window of its own. There is one unless this is called.
     pub fn widen(&mut self, lanes: usize) {
         self.further_lanes = self.further_lanes.max(lanes.saturating_sub(1) as u64);
+    }
+
+    /// Raises the window of each data connection to `window_bytes`, for a path with a large bandwidth-delay product.
+    pub(crate) fn deepen(&mut self, window_bytes: u64) {
+        self.further_bytes = self.further_bytes.max(window_bytes.min(super::CREDIT_MAX).saturating_sub(ON_THE_WAY_MAX));
     }
 
     /// A span of a hand-over waits from now on, behind those that it has here.
@@ -147,6 +154,6 @@ impl Pace {
     }
 
     fn window_bytes(&self) -> u64 {
-        ON_THE_WAY_MAX * (1 + self.further_lanes)
+        (ON_THE_WAY_MAX + self.further_bytes) * (1 + self.further_lanes)
     }
 }

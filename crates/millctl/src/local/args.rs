@@ -85,6 +85,9 @@ pub struct UpArgs {
     /// Serve a request that cannot meet the cluster's SLO after those that can, instead of refusing it with 429
     #[arg(long, help_heading = "Cluster")]
     pub serve_late: bool,
+    /// Cap on the mean rate of KV from one zone to another, in gigabits a second; 0 keeps KV in its zone [default: no cap]
+    #[arg(long = "max-cross-zone-gbps", value_name = "GBPS", value_parser = millrace_net::args::parse_gbps, help_heading = "Cluster")]
+    pub cross_zone_bytes_per_s: Option<u64>,
     /// Let other machines join at this address of this machine, and print the command for them. Takes TCP port PORT, and a UDP port for
     /// each coordinator from PORT on [default port: 7400]
     #[arg(long, value_name = "HOST[:PORT]", value_parser = join::parse_listen, help_heading = "Cluster")]

@@ -31,6 +31,7 @@ impl Specs {
         let own = [
             flag("route", Some(&args.route)),
             args.serve_late.then(|| "--serve-late".into()),
+            flag("max-cross-zone-gbps", args.cross_zone_bytes_per_s.map(|bytes| bytes as f64 * 8.0 / 1e9)),
             flag("model-name", args.model_name.as_ref()),
             flag("chat-template", template.transpose()?),
             flag("tool-call-parser", args.api.tool_call_parser),

@@ -18,7 +18,7 @@ use millrace_core::route::policy::Policy;
 use millrace_options::{FromNode, StepFlags};
 use millrace_simulator::{Fault, NodeStats, Pool, Setup, Simulator};
 
-use super::flags::NodeArgs;
+use super::flags::{NodeArgs, positive};
 use super::layouts::describe_pools;
 use super::replay::{Options, Replay};
 use super::workload::WorkloadArgs;
@@ -62,6 +62,19 @@ pub struct SimulateArgs {
     /// Keep every node in its role
     #[arg(long, help_heading = "Layout")]
     pin_roles: bool,
+    /// Put nodes at another site than the coordinators, such as east=prefill or east=prefill-1,decode-2; may be repeated
+    #[arg(long, value_name = "NAME=NODES", value_parser = zone, help_heading = "Zones")]
+    zone: Vec<(String, Vec<String>)>,
+    /// The bandwidth from each zone to each other, in gigabits a second
+    #[arg(long, default_value_t = 10.0, value_name = "GBPS", value_parser = positive, requires = "zone", help_heading = "Zones")]
+    zone_gbps: f64,
+    /// The round trip between two zones, in milliseconds
+    #[arg(long, default_value_t = 30, value_name = "MS", value_parser = value_parser!(u64).range(..=500))]
+    #[arg(requires = "zone", help_heading = "Zones")]
+    zone_rtt_ms: u64,
+    /// Cap on the mean rate of KV from one zone to another, in gigabits a second; 0 keeps KV in its zone [default: no cap]
+    #[arg(long, value_name = "GBPS", value_parser = gbps, requires = "zone", help_heading = "Zones")]
+    max_cross_zone_gbps: Option<f64>,
     /// Do not recognise agent sessions or keep their KV
     #[arg(long)]
     no_sessions: bool,
@@ -84,6 +97,16 @@ fn policy(word: &str) -> Result<Policy, String> {
     Policy::from_word(word).ok_or_else(|| format!("expected one of {}", Policy::WORDS.map(|(word, _)| word).join(", ")))
 }
 
+fn zone(text: &str) -> Result<(String, Vec<String>), String> {
+    let (name, nodes) =
+        text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=NODES, such as east=prefill")?;
+    Ok((millrace_core::message::parse_zone(name)?, nodes.split(',').map(str::to_owned).collect()))
+}
+
+fn gbps(text: &str) -> Result<f64, String> {
+    if text.parse() == Ok(0.0) { Ok(0.0) } else { positive(text) }
+}
+
 fn weight(text: &str) -> Result<(String, u32), String> {
     let parsed = text.rsplit_once('=').and_then(|(class, weight)| Some((class.to_owned(), weight.parse().ok()?)));
     let valid = parsed.filter(|(_, weight)| (1..=TenantSetting::WEIGHT_MAX).contains(weight));
@@ -102,6 +125,9 @@ impl SimulateArgs {
         setup.prefill = pool(self.prefill, self.prefill_tensor_parallel_size, self.prefill_data_parallel_size);
         setup.decode = pool(self.decode, None, None);
         (setup.policy, setup.pins_roles) = (self.route, self.pin_roles);
+        let zones = &mut setup.zones;
+        (zones.members, zones.bytes_per_s, zones.rtt_us) = (self.zone.clone(), self.zone_gbps * 1e9 / 8.0, self.zone_rtt_ms * 1000);
+        zones.cap_bytes_per_s = self.max_cross_zone_gbps.map(|gbps| gbps * 1e9 / 8.0);
         Ok(setup)
     }
 }
@@ -169,6 +195,11 @@ fn devices(summary: &Summary, setup: &Setup, simulator: &Simulator) -> String {
             let _ =
                 writeln!(out, "{name:<14}{busy:>8}{steps:>12}{prefill_tokens:>16}{decode_tokens:>15}{sent:>14.1}{preemptions:>13}");
         }
+    }
+    if !setup.zones.members.is_empty() {
+        let bytes = nodes.iter().map(|node| node.cross_zone_bytes).sum::<u64>() as f64;
+        let gbps = bytes * 8e-3 / simulator.now_us().max(1) as f64;
+        let _ = writeln!(out, "simulated KV between zones: {:.1} GB, {gbps:.2} Gb/s", bytes / 1e9);
     }
     if setup.drafts.is_some() {
         let sum = |count: fn(&NodeStats) -> u64| nodes.iter().map(count).sum::<u64>();

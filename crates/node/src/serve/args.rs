@@ -69,5 +69,6 @@ pub(super) fn config(flags: &NodeFlags, model: ModelIdentity, positions: usize) 
         step_timeout_us,
         shutdown_timeout_us,
         roles: Some(roles),
+        zone: flags.zone.clone().unwrap_or_default(),
     }
 }

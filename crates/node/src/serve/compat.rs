@@ -69,6 +69,7 @@ impl NodeConfig {
             roles: None,
             step_timeout_us: 0,
             shutdown_timeout_us: millrace_core::node::DRAIN_MAX_US,
+            zone: String::new(),
         };
         config
             .serve(Parts {

@@ -9,7 +9,7 @@ use millrace_core::identity::cell_digest;
 use millrace_core::ids::Time;
 use millrace_core::layout::Windows;
 use millrace_core::message::{Frame, Load, Message, NodeDetails};
-use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, Note, PeerLink};
+use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, Note, PathState, PeerLink};
 use millrace_core::pool::Resident;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -90,6 +90,7 @@ impl Drive {
                 self.observer.sweep(self.node.batch());
                 self.report_adapters();
                 self.report_group();
+                self.report_paths();
                 self.publish_status();
             }
             if self.over {
@@ -135,6 +136,14 @@ impl Drive {
         (self.details.cached_adapters, self.details.adapter_load) = now;
         self.observer.metrics.adapters.lock().clone_from(&self.details.adapter_load);
         self.send_details();
+    }
+
+    fn report_paths(&mut self) {
+        if let Some(samples) = self.node.take_path_samples() {
+            self.details.paths = samples;
+            self.send_details();
+            self.details.paths.clear();
+        }
     }
 
     fn send_details(&self) {
@@ -233,6 +242,12 @@ impl Drive {
                 self.read_group()?;
                 input
             }
+            Event::Node(input @ NodeInput::SpanDrained { link: no, .. }) => {
+                if let Some(link) = self.links.get(&no) {
+                    self.tell(NodeInput::Path(no, PathState::new(link.window_bytes(), link.min_rtt().as_micros() as u64)))?;
+                }
+                input
+            }
             Event::Node(input) => input,
         };
         self.tell(input)
@@ -259,6 +274,9 @@ impl Drive {
         if let Frame::Message(Message::Heartbeat { load, .. }) = &mut frame {
             // Only the process knows.
             load.resident_bytes_max = resident_bytes_max();
+        }
+        if let (Frame::NodeDetails(details), Some(link)) = (&mut frame, self.links.get(&no)) {
+            details.rtt_us = link.min_rtt().as_micros() as u64;
         }
         let is_needed = |link: &&Link| !frame.is_about_tiers() || frame.min_version() <= link.version();
         // A closed link is told by its own event.

@@ -72,6 +72,8 @@ struct Config {
     step_timeout_us: u64,
     shutdown_timeout_us: u64,
     roles: Option<RoleSetup>,
+    /// Empty for none.
+    zone: String,
 }
 
 /// What a node runs on.
@@ -105,6 +107,7 @@ impl Config {
         let group = group::Group::watch(engine.group());
         details.data_parallel = group.ranks.as_ref().map(|ranks| ranks.details());
         details.live_migration = true;
+        details.zone = self.zone;
         let (replicas, told) = mpsc::channel(links::LISTS_MAX);
         tokio::spawn(dialer.clone().keep_uplinks(self.coordinators, told));
         tokio::spawn(dialer.clone().accept(offer.clone()));

@@ -18,7 +18,7 @@ use anyhow::{Context, Result, bail, ensure};
 use millrace_checkpoint::HfOverrides;
 use millrace_checkpoint::hub::peers::Agreed;
 use millrace_checkpoint::hub::{Hub, ModelId};
-use millrace_core::message::{Hello, WeightsAnswer, WeightsSource};
+use millrace_core::message::{Hello, WeightsAnswer, WeightsQuery, WeightsSource};
 use millrace_options::{CLUSTER_MODEL, NodeFlags};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -116,8 +116,10 @@ impl Weights {
     ) -> Result<Option<(PathBuf, String)>> {
         let endpoint = self.endpoint.clone().map_or_else(|| bind_for_follower(node), Ok)?;
         let hello = Hello::for_weights(endpoint.me().cluster.clone(), endpoint.me().name.clone(), rand::random());
-        let name = node.model_name.clone().or_else(|| wanted.id().map(ModelId::name)).unwrap_or_default();
-        let mut coordinators = Coordinators::new(endpoint.clone(), hello.clone(), &node.coordinators, name);
+        let mut query = WeightsQuery::default();
+        query.model = node.model_name.clone().or_else(|| wanted.id().map(ModelId::name)).unwrap_or_default();
+        query.zone = node.zone.clone().unwrap_or_default();
+        let mut coordinators = Coordinators::new(endpoint.clone(), hello.clone(), &node.coordinators, query);
         let may_download = !hub.offline && matches!(wanted, Wanted::Id { commit: Some(_), .. });
         let timeout = Duration::from_secs(node.peer_weights_timeout.into());
         let mut seeker = Seeker::new(Instant::now(), timeout, may_download, self.is_alone);
@@ -179,7 +181,8 @@ impl Wanted {
         if let Self::Id { id, .. } = self { Some(id) } else { None }
     }
 
-    /// Without the Hub, the cluster's commit stands for `main`, but for no other branch or tag.
+    /// Without the Hub, the cluster's commit stands for `main`, but for no other branch or tag. Other zones are used only while
+    /// this one has no source that may be tried.
     fn offered(&self, answer: &WeightsAnswer, fetcher: &Fetcher) -> Option<Offered> {
         let agreed = answer.digests.map(|(weights, tokenizer)| Agreed::new(weights, tokenizer))?;
         let place = |source: &WeightsSource| {
@@ -192,7 +195,10 @@ impl Wanted {
             Self::Cluster => ModelId::of_cluster(&answer.model, &agreed),
             Self::Id { .. } => usable.clone().find_map(place)?,
         };
-        let sources = usable.filter(|source| place(source).as_ref() == Some(&id)).cloned().collect();
+        let mut sources: Vec<_> = usable.filter(|source| place(source).as_ref() == Some(&id)).cloned().collect();
+        if sources.iter().any(|source| !source.is_far) {
+            sources.retain(|source| !source.is_far);
+        }
         Some(Offered { model: answer.model.clone(), id, agreed, sources })
     }
 }

@@ -67,6 +67,13 @@ spec:
         {{- include "millrace.memberEnv" .root | nindent 8 }}
         - name: POD_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
+        {{- $zoneLabel := dig "label" "topology.kubernetes.io/zone" (.root.Values.zones | default dict) }}
+        {{- if .values.zone }}
+        - {name: MILLRACE_ZONE, value: {{ quote .values.zone }}}
+        {{- else if $zoneLabel }}
+        - name: MILLRACE_ZONE
+          valueFrom: {fieldRef: {fieldPath: {{ printf "metadata.labels['%s']" $zoneLabel | quote }}}}
+        {{- end }}
         - name: CPU_REQUEST
           valueFrom: {resourceFieldRef: {resource: requests.cpu, divisor: "1"}}
         {{- if $fetches }}

@@ -103,6 +103,9 @@ spec:
             - --scale-from-zero-timeout={{ . }}
             - --scale-to-zero-after={{ $values.scaleToZeroAfterSeconds | default 300 }}
             {{- end }}
+            {{- with dig "maxCrossZoneGbps" "" ($.Values.zones | default dict) | toString }}
+            - --max-cross-zone-gbps={{ . }}
+            {{- end }}
             {{- range $models }}
             - {{ include "millrace.serveArg" . | quote }}
             {{- end }}

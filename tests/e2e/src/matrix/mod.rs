@@ -168,7 +168,13 @@ impl Matrix {
     /// # Errors
     /// It does not serve.
     pub async fn of(plan: &Plan) -> Result<Self, String> {
-        Ok(Self { parts: Parts::start(plan).await?, asked: Vec::new(), salts: 0 })
+        Parts::start(plan).await.map(Self::over)
+    }
+
+    /// For a cluster that runs already.
+    #[must_use]
+    pub const fn over(parts: Parts) -> Self {
+        Self { parts, asked: Vec::new(), salts: 0 }
     }
 
     /// A request: greedy ones and ones that are sampled with a seed.

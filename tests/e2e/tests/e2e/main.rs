@@ -60,4 +60,5 @@ mod e2e {
     mod tiers;
     mod upgrade;
     mod windows;
+    mod zones;
 }

@@ -19,7 +19,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct Coordinators {
     endpoint: Endpoint,
     hello: Hello,
-    model: String,
+    query: WeightsQuery,
     all: Vec<(HostPort, State)>,
 }
 
@@ -36,15 +36,15 @@ pub(super) struct Round {
 }
 
 impl Coordinators {
-    pub(super) fn new(endpoint: Endpoint, hello: Hello, addresses: &[(u64, HostPort)], model: String) -> Self {
-        Self { endpoint, hello, model, all: addresses.iter().map(|(_, address)| (address.clone(), State::Down)).collect() }
+    pub(super) fn new(endpoint: Endpoint, hello: Hello, addresses: &[(u64, HostPort)], query: WeightsQuery) -> Self {
+        Self { endpoint, hello, query, all: addresses.iter().map(|(_, address)| (address.clone(), State::Down)).collect() }
     }
 
     pub(super) async fn ask(&mut self, claims: bool) -> Round {
         self.connect().await;
         let (mut answers, mut replies, mut downloader) = (Vec::new(), 0, None);
         for (_, state) in &mut self.all {
-            let Some(reply) = state.ask(&self.model, claims && downloader.is_none()).await else { continue };
+            let Some(reply) = state.ask(&self.query, claims && downloader.is_none()).await else { continue };
             replies += 1;
             downloader = downloader.or_else(|| reply.as_ref()?.downloader.clone());
             answers.extend(reply);
@@ -63,7 +63,7 @@ impl Coordinators {
     pub(super) async fn renew(&mut self) {
         self.connect().await;
         for (_, state) in &mut self.all {
-            state.ask(&self.model, true).await;
+            state.ask(&self.query, true).await;
         }
     }
 
@@ -91,10 +91,10 @@ impl State {
     }
 
     /// `None` without a reply.
-    async fn ask(&mut self, model: &str, claims: bool) -> Option<Option<WeightsAnswer>> {
+    async fn ask(&mut self, query: &WeightsQuery, claims: bool) -> Option<Option<WeightsAnswer>> {
         let Self::Up(receiver) = self else { return matches!(self, Self::Older).then_some(None) };
-        let mut query = WeightsQuery::default();
-        (query.model, query.claims) = (model.into(), claims);
+        let mut query = query.clone();
+        query.claims = claims;
         let _ = receiver.link().send_frame(&Frame::WeightsQuery(query));
         if let Ok(Some(Frame::WeightsAnswer(answer))) = timeout(ANSWER_TIMEOUT, receiver.receive()).await {
             return Some(answer);

@@ -153,3 +153,15 @@ async fn only_a_source_of_the_wanted_commit_and_quantization_is_used() {
     assert_eq!([id("o/m", Some(&old)), id("o/m", None), id("o/m:q8_0", None)], ["old", "old", "gguf"]);
     assert_eq!([id("o/m", Some(&new)), id("o/m@v2", None), id("o/m:Q4_0", None), id("o/other", None)], [""; 4]);
 }
+
+#[tokio::test]
+async fn another_zone_is_used_only_without_a_source_in_this_one() {
+    let (fetcher, mut answer) = (Cluster::new().fetcher(), WeightsAnswer::default());
+    answer.digests = Some(([1; 32], [2; 32]));
+    for (name, is_far, used) in [("far", true, "far"), ("near", false, "near")] {
+        answer.sources.push(WeightsSource::new(name.into(), Epoch(1), Role::Decode, String::new()));
+        answer.sources.last_mut().unwrap().is_far = is_far;
+        let sources = Wanted::Cluster.offered(&answer, &fetcher).unwrap().sources;
+        assert_eq!(Vec::from_iter(sources.iter().map(|source| &source.name)), [used]);
+    }
+}
