@@ -143,6 +143,9 @@ def peer_weights() -> None:
     usual, kept, alone = pod(), pod("huggingFace.cacheVolume.hostPath.path=/m"), pod("huggingFace.peers=false")
     check("initContainers" not in usual and "--model=org/a:Q8_0@v2" in usual["containers"][0]["args"], usual)
     check({"name": "hub-cache", "emptyDir": {}} in usual["volumes"] and "ephemeral-storage" in str(usual), usual)
+    node = usual["containers"][0]
+    cache = next(each["value"] for each in node["env"] if each["name"] == "HF_HUB_CACHE")
+    check({"name": "hub-cache", "mountPath": cache} in node["volumeMounts"], node)
     check({"name": "hub-cache", "hostPath": {"path": "/m"}} in kept["volumes"] and "ephemeral" not in str(kept), kept)
     check({"--model=/models/a", "--no-peer-weights"} <= set(alone["containers"][0]["args"]), alone)
     expect([each["name"] for each in alone["initContainers"]], ["pull-a"])

@@ -104,7 +104,7 @@ spec:
         - {name: model-{{ .key }}, mountPath: /models/{{ .key }}, readOnly: true}
         {{- end }}
         {{- if $fetches }}
-        - {name: hub-cache, mountPath: /model-cache}
+        - {name: hub-cache, mountPath: /hub-cache}
         {{- else if $downloadsAdapters }}
         - {name: adapter-cache, mountPath: /adapter-cache}
         {{- end }}
