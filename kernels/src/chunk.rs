@@ -242,6 +242,8 @@ struct Span {
 }
 
 impl Kernel for Item<'_, '_> {
+    const INTEGER: bool = true;
+
     #[inline(always)]
     fn run<S: Simd>(mut self, s: S) {
         let (units, Chunk { start, window, .. }) = (self.units.len(), *self.chunk);

@@ -1,6 +1,11 @@
 //! Which instruction set the kernels of this process use. Decides nothing else.
 
+mod features;
+
 use std::sync::OnceLock;
+
+pub(crate) use features::Feature;
+pub use features::{UnknownFeature, check_hidden_features};
 
 /// An instruction set that the kernels are compiled for, weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -11,7 +16,7 @@ pub enum Isa {
     Avx2,
     /// The same with AVX-VNNI: dot products of bytes.
     Avx2Dot,
-    /// AVX-512 foundation, byte/word, doubleword/quadword and vector-length parts.
+    /// AVX-512 foundation, byte/word, doubleword/quadword and vector-length parts. Integer kernels also use VNNI where the CPU has it.
     Avx512,
     /// The same with BF16 and VNNI, dot products of bfloat16 and of bytes, and with VBMI.
     Avx512Dot,
@@ -41,34 +46,15 @@ impl Isa {
     }
 
     /// Whether this machine can run it.
-    #[cfg(target_arch = "x86_64")]
     #[must_use]
     pub fn is_available(self) -> bool {
         match self {
             Self::Portable => true,
-            Self::Avx2 => is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") && is_x86_feature_detected!("f16c"),
-            Self::Avx2Dot => Self::Avx2.is_available() && is_x86_feature_detected!("avxvnni"),
-            Self::Avx512 => {
-                Self::Avx2.is_available()
-                    && is_x86_feature_detected!("avx512f")
-                    && is_x86_feature_detected!("avx512bw")
-                    && is_x86_feature_detected!("avx512dq")
-                    && is_x86_feature_detected!("avx512vl")
-            }
-            Self::Avx512Dot => {
-                Self::Avx512.is_available()
-                    && is_x86_feature_detected!("avx512bf16")
-                    && is_x86_feature_detected!("avx512vnni")
-                    && is_x86_feature_detected!("avx512vbmi")
-            }
-            Self::Amx => Self::Avx512Dot.is_available() && crate::tiles::permitted(),
+            Self::Avx2 => Feature::Avx2.is_usable(),
+            Self::Avx2Dot => Feature::AvxVnni.is_usable(),
+            Self::Avx512 => Feature::Avx512.is_usable(),
+            Self::Avx512Dot => Feature::Avx512Bf16.is_usable(),
+            Self::Amx => Feature::Amx.is_usable(),
         }
-    }
-
-    /// Whether this machine can run it.
-    #[cfg(not(target_arch = "x86_64"))]
-    #[must_use]
-    pub fn is_available(self) -> bool {
-        self == Self::Portable
     }
 }

@@ -25,6 +25,8 @@ pub fn int8_macs_per_s(team: &Team) -> f64 {
 struct DotProducts;
 
 impl Kernel for DotProducts {
+    const INTEGER: bool = true;
+
     #[inline(always)]
     fn run<S: Simd>(self, s: S) {
         let (used, weights) = (SUMS.min(2 * S::ROWS), s.splat_word(black_box(1)));

@@ -226,6 +226,9 @@ impl Call<'_> {
         if path == Path::Bytes {
             return PANELS.with_borrow_mut(|scratch| bytes::compute(&item, scratch));
         }
+        if path == Path::Int16 {
+            return run(self.isa, Int16::new(&item));
+        }
         match Grouped::of(&item, path) {
             Some(grouped) => run(self.isa, grouped),
             None => PANELS.with_borrow_mut(|scratch| run(self.isa, (item, scratch))),
@@ -289,8 +292,7 @@ impl Kernel for (Item<'_>, &mut [Vec<Line>; 2]) {
                     _ => item.sweep(s, Halves { rows: call.rows, panels, item: &item }),
                 }
             }
-            Path::Int16 => item.sweep(s, Int16::new(&item)),
-            Path::Bytes => unreachable!("bytes have kernels of their own"),
+            Path::Int16 | Path::Bytes => unreachable!("integers have kernels of their own"),
         }
     }
 }

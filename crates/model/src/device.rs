@@ -67,6 +67,8 @@ impl DeviceChoice {
     /// # Errors
     /// [`DeviceError`] for a CUDA device that cannot be used.
     pub fn open(self) -> Result<Device, DeviceError> {
+        millrace_kernels::isa::check_hidden_features()
+            .map_err(|unknown| LibraryError { path: PathBuf::new(), reason: unknown.to_string() })?;
         let loaded = libtorch_folder(&std::fs::read_to_string("/proc/self/maps").unwrap_or_default());
         // `tch` has the same switch for its check at build time.
         if std::env::var_os("LIBTORCH_BYPASS_VERSION_CHECK").is_none() {

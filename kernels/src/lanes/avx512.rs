@@ -2,7 +2,7 @@
 
 use super::{FP8_BITS, LANES, Simd};
 use crate::buffer::Line;
-use crate::isa::Isa;
+use crate::isa::Feature;
 use std::arch::x86_64::*;
 
 /// Quarters 0 and 2 of two registers, and 1 and 3.
@@ -12,14 +12,18 @@ const ODD: i32 = 0b11_01_11_01;
 const LOW: i32 = 0b01_00_01_00;
 const HIGH: i32 = 0b11_10_11_10;
 
-/// The AVX-512 parts of [`Isa::Avx512`] are there; with `DOT` those of [`Isa::Avx512Dot`] too. Made only by [`Avx512::new`].
+/// AVX-512 is there; with `VNNI` its integer dot products too, and with `DOT` also BF16 and VBMI. Made only by [`Avx512::new`].
 #[derive(Clone, Copy)]
-pub(crate) struct Avx512<const DOT: bool>(());
+pub(crate) struct Avx512<const DOT: bool, const VNNI: bool = DOT>(());
 
-impl<const DOT: bool> Avx512<DOT> {
+impl<const DOT: bool, const VNNI: bool> Avx512<DOT, VNNI> {
     pub(crate) fn new() -> Option<Self> {
-        let isa = if DOT { Isa::Avx512Dot } else { Isa::Avx512 };
-        isa.is_available().then_some(Self(()))
+        let feature = match (DOT, VNNI) {
+            (true, _) => Feature::Avx512Bf16,
+            (false, true) => Feature::Avx512Vnni,
+            (false, false) => Feature::Avx512,
+        };
+        feature.is_usable().then_some(Self(()))
     }
 }
 
@@ -34,7 +38,7 @@ macro_rules! avx512 {
     )+};
 }
 
-impl<const DOT: bool> Simd for Avx512<DOT> {
+impl<const DOT: bool, const VNNI: bool> Simd for Avx512<DOT, VNNI> {
     type V = __m512;
     type I = __m512i;
     const ROWS: usize = 8;
@@ -55,7 +59,6 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
         splat_word(x: u32) -> __m512i = _mm512_set1_epi32(x as i32);
         low_nibbles(x: __m512i) -> __m512i = _mm512_and_si512(x, _mm512_set1_epi8(15));
         high_nibbles(x: __m512i) -> __m512i = _mm512_and_si512(_mm512_srli_epi16::<4>(x), _mm512_set1_epi8(15));
-        dot_int16(sum: __m512i, w: __m512i, x: u32) -> __m512i = _mm512_add_epi32(sum, _mm512_madd_epi16(w, _mm512_set1_epi32(x as i32)));
         floats(x: __m512i) -> __m512 = _mm512_cvtepi32_ps(x);
         masked(x: __m512i, mask: u32) -> __m512i = _mm512_and_si512(x, _mm512_set1_epi32(mask as i32));
         or(a: __m512i, b: __m512i) -> __m512i = _mm512_or_si512(a, b);
@@ -207,11 +210,18 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
     }
 
     #[inline(always)]
+    fn dot_int16(self, sum: __m512i, w: __m512i, x: u32) -> __m512i {
+        let x = self.splat_word(x);
+        // SAFETY: `self` proves AVX-512, and VNNI where `VNNI` is set.
+        unsafe { if VNNI { vpdpwssd(sum, w, x) } else { _mm512_add_epi32(sum, _mm512_madd_epi16(w, x)) } }
+    }
+
+    #[inline(always)]
     fn dot_bytes(self, sum: __m512i, w: __m512i, x: u32) -> __m512i {
-        // SAFETY: `self` proves AVX-512, and VNNI where `DOT` is set.
+        // SAFETY: `self` proves AVX-512, and VNNI where `VNNI` is set.
         unsafe {
             let x = _mm512_set1_epi32(x as i32);
-            if DOT {
+            if VNNI {
                 return vpdpbusd(sum, w, x);
             }
             // Bytes 0 and 2, then 1 and 3, as 16-bit numbers: no product or sum of two leaves 32 bits.
@@ -224,7 +234,7 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
 
     #[inline(always)]
     fn dot_q6(self, sum: __m512i, w: [__m512i; 2], x: [u32; 2]) -> __m512i {
-        if DOT {
+        if VNNI {
             return self.dot_bytes(self.dot_bytes(sum, w[0], x[0]), w[1], x[1]);
         }
         let halves = self.dot_nibbles(self.dot_nibbles(self.splat_word(0), w[0], x[0]), w[1], x[1]);
@@ -235,7 +245,7 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
     /// As in `Avx2`.
     #[inline(always)]
     fn dot_nibbles(self, sum: __m512i, w: __m512i, x: u32) -> __m512i {
-        if DOT {
+        if VNNI {
             return self.dot_bytes(sum, w, x);
         }
         // SAFETY: `self` proves AVX-512.
@@ -244,13 +254,17 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
 
     #[inline(always)]
     fn begin_dots(self, offset: i32) -> __m512i {
-        self.splat_word(if DOT { offset as u32 } else { 0 })
+        self.splat_word(if VNNI { offset as u32 } else { 0 })
     }
 
     #[inline(always)]
     fn dots(self, sum: __m512i, offset: i32) -> __m512i {
         // SAFETY: `self` proves AVX-512.
-        if DOT { sum } else { unsafe { _mm512_add_epi32(_mm512_madd_epi16(sum, _mm512_set1_epi16(1)), _mm512_set1_epi32(offset)) } }
+        if VNNI {
+            sum
+        } else {
+            unsafe { _mm512_add_epi32(_mm512_madd_epi16(sum, _mm512_set1_epi16(1)), _mm512_set1_epi32(offset)) }
+        }
     }
 
     #[inline(always)]
@@ -354,15 +368,27 @@ impl<const DOT: bool> Simd for Avx512<DOT> {
 }
 
 /// Assembly, because the compiler otherwise puts those of one sum together, where each waits for the last.
-#[inline]
-#[target_feature(enable = "avx512f,avx512vnni")]
-fn vpdpbusd(mut sum: __m512i, w: __m512i, x: __m512i) -> __m512i {
-    // SAFETY: an instruction between registers, of a feature that this function has.
-    unsafe {
-        std::arch::asm!("vpdpbusd {}, {}, {}", inout(zmm_reg) sum, in(zmm_reg) w, in(zmm_reg) x, options(nomem, nostack, preserves_flags));
-    }
-    sum
+macro_rules! vnni {
+    ($($name:ident),+) => {$(
+        #[inline]
+        #[target_feature(enable = "avx512f,avx512vnni")]
+        fn $name(mut sum: __m512i, w: __m512i, x: __m512i) -> __m512i {
+            // SAFETY: an instruction between registers, of a feature that this function has.
+            unsafe {
+                std::arch::asm!(
+                    concat!(stringify!($name), " {}, {}, {}"),
+                    inout(zmm_reg) sum,
+                    in(zmm_reg) w,
+                    in(zmm_reg) x,
+                    options(nomem, nostack, preserves_flags),
+                );
+            }
+            sum
+        }
+    )+};
 }
+
+vnni!(vpdpbusd, vpdpwssd);
 
 /// Aligned as a vector is.
 #[repr(align(64))]

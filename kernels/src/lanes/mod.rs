@@ -276,6 +276,8 @@ fn halve<S: Simd>(s: S, x: S::V, f: impl Fn(f32, f32) -> f32) -> f32 {
 
 /// Work that is compiled once for each instruction set.
 pub(crate) trait Kernel {
+    /// Whether it has integer dot products. Only such kernels are also compiled for AVX-512 with VNNI but without BF16.
+    const INTEGER: bool = false;
     /// Does it. Implementations are `inline(always)`.
     fn run<S: Simd>(self, s: S);
 }
@@ -285,6 +287,10 @@ pub(crate) trait Kernel {
 pub(crate) fn run<K: Kernel>(isa: Isa, kernel: K) {
     #[target_feature(enable = "avx2,fma,f16c,avx512f,avx512bw,avx512dq,avx512vl,avx512bf16,avx512vnni,avx512vbmi")]
     fn avx512_dot<K: Kernel>(s: Avx512<true>, kernel: K) {
+        kernel.run(s);
+    }
+    #[target_feature(enable = "avx2,fma,f16c,avx512f,avx512bw,avx512dq,avx512vl,avx512vnni")]
+    fn avx512_vnni<K: Kernel>(s: Avx512<false, true>, kernel: K) {
         kernel.run(s);
     }
     #[target_feature(enable = "avx2,fma,f16c,avx512f,avx512bw,avx512dq,avx512vl")]
@@ -307,6 +313,12 @@ pub(crate) fn run<K: Kernel>(isa: Isa, kernel: K) {
             }
         }
         Isa::Avx512 => {
+            if const { K::INTEGER }
+                && let Some(s) = Avx512::<false, true>::new()
+            {
+                // SAFETY: as above.
+                return unsafe { avx512_vnni(s, kernel) };
+            }
             if let Some(s) = Avx512::<false>::new() {
                 // SAFETY: as above.
                 return unsafe { avx512(s, kernel) };

@@ -175,6 +175,7 @@ fn every_instruction_set() {
         Avx2::<false>::new().into_iter().for_each(all);
         Avx2::<true>::new().into_iter().for_each(all);
         Avx512::<false>::new().into_iter().for_each(all);
+        Avx512::<false, true>::new().into_iter().for_each(all);
         Avx512::<true>::new().into_iter().for_each(all);
     }
 }

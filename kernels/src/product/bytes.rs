@@ -42,6 +42,8 @@ struct Sweep<'a, const F: IntegerFormat> {
 }
 
 impl<const F: IntegerFormat> Kernel for Sweep<'_, F> {
+    const INTEGER: bool = true;
+
     #[inline(always)]
     fn run<S: Simd>(self, s: S) {
         let Self { item, scratch } = self;

@@ -3,7 +3,7 @@
 use super::{Inner, Item};
 use crate::buffer::Line;
 use crate::int16::{GROUP_STEPS, add_step};
-use crate::lanes::{LANES, Simd};
+use crate::lanes::{Kernel, LANES, Simd};
 use crate::multiply::load;
 
 /// Up to so many rows wait for memory and not for arithmetic: they prefetch a line with each that they read.
@@ -22,6 +22,15 @@ impl<'a> Int16<'a> {
     pub(super) fn new(item: &'a Item<'a>) -> Self {
         let panels = item.pair.map(|(part, index)| part.panel(index).as_chunks().0);
         Self { item, panels, scales: item.pair.map(|(part, index)| part.group_scales(index)) }
+    }
+}
+
+impl Kernel for Int16<'_> {
+    const INTEGER: bool = true;
+
+    #[inline(always)]
+    fn run<S: Simd>(self, s: S) {
+        self.item.sweep(s, self);
     }
 }
 

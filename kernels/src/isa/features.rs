@@ -1,0 +1,93 @@
+//! The CPU features that choose kernels, and the variable that hides them.
+
+use std::sync::OnceLock;
+
+/// A comma-separated list of features that the kernels must not use, so that one machine can time or test several tiers.
+const HIDE_VARIABLE: &str = "MILLRACE_HIDE_CPU_FEATURES";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Feature {
+    Avx2,
+    AvxVnni,
+    Avx512,
+    Avx512Vnni,
+    Avx512Bf16,
+    Amx,
+}
+
+/// As in /proc/cpuinfo, and in the order of the variants.
+const NAMES: [(&str, Feature); 6] = [
+    ("avx2", Feature::Avx2),
+    ("avx_vnni", Feature::AvxVnni),
+    ("avx512f", Feature::Avx512),
+    ("avx512_vnni", Feature::Avx512Vnni),
+    ("avx512_bf16", Feature::Avx512Bf16),
+    ("amx_bf16", Feature::Amx),
+];
+
+/// `MILLRACE_HIDE_CPU_FEATURES` has a name that is not a feature.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{HIDE_VARIABLE}: {0:?} is not one of {names}", names = NAMES.map(|(name, _)| name).join(", "))]
+pub struct UnknownFeature(String);
+
+/// Checks `MILLRACE_HIDE_CPU_FEATURES`. The kernels hide nothing while it is invalid.
+///
+/// # Errors
+/// For the first name that is not a feature.
+pub fn check_hidden_features() -> Result<(), UnknownFeature> {
+    hidden().as_ref().map(drop).map_err(Clone::clone)
+}
+
+impl Feature {
+    /// Whether the CPU has it and all that it builds on, and none of those is hidden. Every kernel call asks.
+    pub(crate) fn is_usable(self) -> bool {
+        static USABLE: OnceLock<[bool; NAMES.len()]> = OnceLock::new();
+        USABLE.get_or_init(|| NAMES.map(|(_, feature)| feature.detect()))[self as usize]
+    }
+
+    #[cfg(target_arch = "x86_64")]
+    fn detect(self) -> bool {
+        use std::arch::is_x86_feature_detected as has;
+        let is_hidden = hidden().as_ref().is_ok_and(|hidden| hidden.contains(&self));
+        !is_hidden
+            && match self {
+                Self::Avx2 => has!("avx2") && has!("fma") && has!("f16c"),
+                Self::AvxVnni => Self::Avx2.detect() && has!("avxvnni"),
+                Self::Avx512 => Self::Avx2.detect() && has!("avx512f") && has!("avx512bw") && has!("avx512dq") && has!("avx512vl"),
+                Self::Avx512Vnni => Self::Avx512.detect() && has!("avx512vnni"),
+                Self::Avx512Bf16 => Self::Avx512Vnni.detect() && has!("avx512bf16") && has!("avx512vbmi"),
+                Self::Amx => Self::Avx512Bf16.detect() && crate::tiles::permitted(),
+            }
+    }
+
+    #[cfg(not(target_arch = "x86_64"))]
+    fn detect(self) -> bool {
+        false
+    }
+}
+
+fn hidden() -> &'static Result<Vec<Feature>, UnknownFeature> {
+    static HIDDEN: OnceLock<Result<Vec<Feature>, UnknownFeature>> = OnceLock::new();
+    HIDDEN.get_or_init(|| parse(&std::env::var_os(HIDE_VARIABLE).unwrap_or_default().to_string_lossy()))
+}
+
+fn parse(list: &str) -> Result<Vec<Feature>, UnknownFeature> {
+    let feature = |word: &str| {
+        let known = NAMES.iter().find(|(name, _)| name.eq_ignore_ascii_case(word));
+        known.map(|(_, feature)| *feature).ok_or_else(|| UnknownFeature(word.into()))
+    };
+    list.split([',', ' ']).filter(|word| !word.is_empty()).map(feature).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_takes_cpuinfo_names_and_refuses_others() {
+        assert_eq!(parse(""), Ok(vec![]));
+        assert_eq!(parse("AVX512_BF16, avx_vnni,"), Ok(vec![Feature::Avx512Bf16, Feature::AvxVnni]));
+        let error = parse("avx2,sse9").unwrap_err().to_string();
+        assert!(error.starts_with("MILLRACE_HIDE_CPU_FEATURES: \"sse9\" is not one of avx2, "), "{error}");
+    }
+}
