@@ -203,7 +203,11 @@ impl Part {
     /// Whether the same kernel multiplies both.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         let kind = |part: &Self| (part.format, part.groups().map(|groups| groups.code), part.integer_format());
-        kind(self) == kind(other)
+        kind(self) == kind(other) && self.has_nvfp4_blocks() == other.has_nvfp4_blocks()
+    }
+
+    pub(crate) fn has_nvfp4_blocks(&self) -> bool {
+        self.groups().is_some_and(|groups| groups.code == NVFP4 && groups.aligned)
     }
 
     pub(crate) fn groups(&self) -> Option<&Groups> {

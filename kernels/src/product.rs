@@ -9,6 +9,7 @@
 //! | bf16 | f32 | bf16: AMX tiles or `vdpbf16ps` |
 //! | int16 | f32 | int16 |
 //! | quantised | f32 on dequantised panels | up to `bytes_rows_max` rows 8-bit dot products; above, dequantised panels in bf16 |
+//! | NVFP4 | f32 | up to `bytes_rows_max` rows int16; above, as quantised |
 //! | FP8, or groups that are not whole blocks | f32 | bf16; with AMX f32 up to `bytes_rows_max` rows |
 //!
 //! Where no instruction multiplies pairs of bfloat16, f32 stands for it, and int16 is the faster format ([`Format::for_bf16`]).
@@ -17,12 +18,14 @@ mod ahead;
 mod bytes;
 mod grouped;
 mod int16;
+mod nvfp4;
 
 use std::cell::RefCell;
 use std::ops::Range;
 
 use self::grouped::Grouped;
 use self::int16::Int16;
+use self::nvfp4::Nvfp4;
 use crate::buffer::Line;
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, Simd, claim, run, silu};
@@ -147,6 +150,7 @@ fn path(isa: Isa, part: &Part, count: usize, precision: Precision, mixed: bool) 
         Format::Int16 => Path::Int16,
         _ if count > precision.bytes_rows_max => halves,
         _ if part.integer_format().is_some() => Path::Bytes,
+        _ if part.has_nvfp4_blocks() => Path::Int16,
         _ if isa == Isa::Amx => Path::Plain,
         _ => halves,
     }
@@ -225,6 +229,9 @@ impl Call<'_> {
         let path = path(self.isa, part, self.rows.count(), self.precision, self.mixed);
         if path == Path::Bytes {
             return PANELS.with_borrow_mut(|scratch| bytes::compute(&item, scratch));
+        }
+        if path == Path::Int16 && part.has_nvfp4_blocks() {
+            return PANELS.with_borrow_mut(|scratch| run(self.isa, Nvfp4 { item: &item, scratch }));
         }
         if path == Path::Int16 {
             return run(self.isa, Int16::new(&item));

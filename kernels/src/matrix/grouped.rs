@@ -20,6 +20,11 @@ pub(crate) const INT4: Code = 1;
 pub(crate) const FP4: Code = 2;
 pub(crate) const NVFP4: Code = 3;
 
+/// The byte of a word that holds each of four columns. NVFP4 is widened to int16, so neighbours are in different halves.
+const fn byte_order(code: Code) -> [usize; 4] {
+    if code == NVFP4 { [0, 2, 1, 3] } else { [0, 1, 2, 3] }
+}
+
 /// Rows of group-quantised weights. `groups` has the group of each column; `scales` is `[rows, groups]`.
 #[derive(Clone, Copy, Debug)]
 pub struct GroupedSource<'a> {
@@ -80,7 +85,8 @@ impl<'a> GroupedSource<'a> {
                 block[..codes.len()].copy_from_slice(codes);
                 let spread = |at: usize| {
                     let (a, b) = (u32::from(block[at]), u32::from(block[at + 1]));
-                    (a & 15) | (a >> 4) << 8 | (b & 15) << 16 | (b >> 4) << 24
+                    let [_, second, third, _] = byte_order(self.code);
+                    (a & 15) | (a >> 4) << (8 * second) | (b & 15) << (8 * third) | (b >> 4) << 24
                 };
                 lines.iter_mut().enumerate().for_each(|(i, line)| line.0[lane] = spread(2 * i) | spread(2 * i + 8) << 4);
             }
@@ -227,7 +233,7 @@ impl<'a, const CODE: Code> Panel<'a, CODE> {
     pub(super) fn block(&self, step: usize, lane: usize, out: &mut [f32]) {
         for (i, out) in out.iter_mut().enumerate() {
             let group = usize::from(self.groups[step][i]);
-            let nibble = || self.lines[4 * step + i / 4 % 4].0[lane].to_le_bytes()[i % 4] >> (4 * (i / 16)) & 15;
+            let nibble = || self.lines[4 * step + i / 4 % 4].0[lane].to_le_bytes()[byte_order(CODE)[i % 4]] >> (4 * (i / 16)) & 15;
             let byte = |lines: &[Line], index: usize| bytemuck::cast_slice::<Line, [u8; LANES]>(lines)[index][lane];
             *out = match CODE {
                 FP8 => fp8_over_256(byte(self.lines, step * BLOCK + i)) * f32::from_bits(self.scales[group].0[lane]),
@@ -269,7 +275,8 @@ impl<S: Simd, const CODE: Code, const ALIGNED: bool> Step<'_, S, CODE, ALIGNED> 
         } else {
             let words = s.words(&self.lines[quad % 4].0);
             let bytes = Panel::<CODE>::values(s, if quad < 4 { s.low_nibbles(words) } else { s.high_nibbles(words) });
-            [s.byte::<0>(bytes), s.byte::<1>(bytes), s.byte::<2>(bytes), s.byte::<3>(bytes)]
+            let all = [s.byte::<0>(bytes), s.byte::<1>(bytes), s.byte::<2>(bytes), s.byte::<3>(bytes)];
+            [all[0], all[byte_order(CODE)[1]], all[byte_order(CODE)[2]], all[3]]
         };
         for i in 0..4 {
             let [scale, zero] = if ALIGNED { self.halves[quad / 4] } else { self.panel.group(s, self.groups[4 * quad + i]) };

@@ -13,6 +13,7 @@ enum Code {
     Fp8,
     Int4,
     Fp4,
+    Nvfp4,
 }
 
 fn noise(index: usize) -> u32 {
@@ -36,7 +37,10 @@ fn matrix(code: Code, rows: usize, groups: &[u16]) -> (Matrix, Vec<f32>) {
     let bits =
         |i: usize| if code == Code::Fp8 { (noise(i) % 127) as u8 | (noise(i) >> 31 << 7) as u8 } else { noise(i) as u8 & 15 };
     let codes: Vec<u8> = (0..rows * columns).map(bits).collect();
+    let scale_codes: Vec<u8> = (0..rows * count).map(|i| (noise(i) % 127) as u8).collect();
+    let row_scales: Vec<f32> = (0..rows).map(|i| (1 + noise(i) % 1000) as f32 / 3e5).collect();
     let scale = |i: usize| match code {
+        Code::Nvfp4 => fp8(scale_codes[i]) * row_scales[i / count],
         Code::Fp8 => (1 + noise(i) % 1000) as f32 / 3e5,
         Code::Int4 => f16::from_f32((noise(i) % 1000) as f32 / 5e3 - 0.05).to_f32(),
         Code::Fp4 => 0.5f32.powi(noise(i) as i32 & 3),
@@ -49,7 +53,7 @@ fn matrix(code: Code, rows: usize, groups: &[u16]) -> (Matrix, Vec<f32>) {
             * match code {
                 Code::Fp8 => fp8(bits),
                 Code::Int4 => f32::from(bits) - f32::from(zeros[at]),
-                Code::Fp4 => FP4_VALUES[usize::from(bits & 7)] * if bits < 8 { 1.0 } else { -1.0 },
+                Code::Fp4 | Code::Nvfp4 => FP4_VALUES[usize::from(bits & 7)] * if bits < 8 { 1.0 } else { -1.0 },
             }
     };
     let nibbles: Vec<u8> = codes.chunks(2).map(|pair| pair[0] | pair[1] << 4).collect();
@@ -57,6 +61,7 @@ fn matrix(code: Code, rows: usize, groups: &[u16]) -> (Matrix, Vec<f32>) {
         Code::Fp8 => GroupedSource::fp8(&codes, &scales, groups),
         Code::Int4 => GroupedSource::int4(&nibbles, &scales, &zeros, groups),
         Code::Fp4 => GroupedSource::mxfp4(&nibbles, &scales, groups),
+        Code::Nvfp4 => GroupedSource::nvfp4(&nibbles, &scale_codes, &row_scales, groups),
     };
     (Packer::new(2).pack_grouped(&source).unwrap(), codes.iter().enumerate().map(weight).collect())
 }
@@ -68,8 +73,11 @@ fn runs(columns: usize, size: usize) -> Vec<u16> {
 /// Each code with one group, whole steps, a partial last step, groups inside of a step, and groups in activation order.
 fn cases() -> Vec<(Code, Vec<u16>)> {
     let scattered = (0..192).map(|column| (noise(column) % 3) as u16).collect();
-    let layouts = [runs(96, 96), runs(224, 32), runs(152, 64), runs(48, 8), scattered];
-    [Code::Fp8, Code::Int4, Code::Fp4].into_iter().flat_map(|code| layouts.clone().map(|groups| (code, groups))).collect()
+    let layouts = [runs(96, 96), runs(224, 32), runs(152, 64), runs(48, 8), runs(304, 16), scattered];
+    [Code::Fp8, Code::Int4, Code::Fp4, Code::Nvfp4]
+        .into_iter()
+        .flat_map(|code| layouts.clone().map(|groups| (code, groups)))
+        .collect()
 }
 
 fn multiply(isa: Isa, precision: Precision, x: &[f32], matrix: &Matrix) -> Vec<f32> {
@@ -118,17 +126,29 @@ fn every_instruction_set_is_near_the_plain_sum_and_batch_invariant() {
 }
 
 #[test]
+fn nvfp4_is_multiplied_more_exactly_than_in_bfloat16() {
+    let (matrix, weights) = matrix(Code::Nvfp4, 37, &runs(1024, 16));
+    let x = activations(1024);
+    for isa in Isa::available() {
+        for (got, row) in multiply(isa, BYTES, &x, &matrix).iter().zip(weights.chunks(1024)) {
+            let (want, size) = dot(&x, row);
+            assert!((f64::from(*got) - want).abs() <= 2e-4 * size, "{isa:?}: {got}, not {want}");
+        }
+    }
+}
+
+#[test]
 fn gate_and_up_may_be_quantised_differently() {
     const SIZE: usize = 64;
     let plain = || {
         let weights = activations(SIZE * SIZE);
         (Packer::new(1).pack(SIZE, &[Source { format: Format::F32, bytes: bytemuck::cast_slice(&weights) }]).unwrap(), weights)
     };
-    let kinds = [(Code::Fp8, 32), (Code::Int4, 32), (Code::Int4, 8), (Code::Fp4, 32)];
+    let kinds = [(Code::Fp8, 32), (Code::Int4, 32), (Code::Int4, 8), (Code::Fp4, 32), (Code::Nvfp4, 16), (Code::Nvfp4, 8)];
     let make = |kind: usize| kinds.get(kind).map_or_else(plain, |(code, size)| matrix(*code, SIZE, &runs(SIZE, *size)));
     let x = activations(2 * SIZE);
-    for pair in 0..25 {
-        let ((mut both, gate), (other, up)) = (make(pair / 5), make(pair % 5));
+    for pair in 0..49 {
+        let ((mut both, gate), (other, up)) = (make(pair / 7), make(pair % 7));
         both.append(other);
         for (precision, tolerance) in [(EXACT, 1e-5), (HALVES, 1e-2), (BYTES, 1e-2)] {
             let mut out = vec![f32::NAN; x.len()];
