@@ -17,6 +17,7 @@ pub mod element;
 pub mod elementwise;
 mod gated;
 pub mod heap;
+pub mod indexer;
 mod int16;
 pub mod isa;
 mod lanes;

@@ -3,7 +3,7 @@
 use tch::{Kind, Tensor};
 
 use super::weights::Norm;
-use super::{Backend, Row};
+use super::{Backend, CacheId, Row};
 use crate::ModelError;
 use crate::lora::absorbed::AbsorbedDeltas;
 use crate::sparse::Sequences;
@@ -33,6 +33,15 @@ pub(crate) trait TensorOps: Backend {
 
     /// Sets `mixed`, for [`Backend::project_add`].
     fn set_mixed(&mut self, pass: &mut Self::Pass<'_>, mixed: &Tensor) -> Result<(), ModelError>;
+
+    /// An indexer's scores, `[tokens, count]`, of the keys at `places`, `[sequences, count]`. Each sequence has as many of the tokens.
+    /// `queries` is `[tokens, heads, dim]` in the type of [`super::Loader::tensor_options`], and `weights` is `[tokens, heads]`.
+    fn index_scores(&self, cache: CacheId, places: &Tensor, [queries, weights]: &[Tensor; 2]) -> Result<Tensor, ModelError> {
+        let ((sequences, count), (_, heads, dim)) = (places.size2()?, queries.size3()?);
+        let keys = self.gather_entries(cache, &places.f_flatten(0, 1)?, queries.kind())?.f_view([sequences, count, -1])?;
+        let of_heads = queries.f_reshape([sequences, -1, dim])?.f_bmm(&keys.f_transpose(1, 2)?)?.f_relu_()?;
+        Ok(weights.f_unsqueeze(1)?.f_bmm(&of_heads.f_to_kind(Kind::Float)?.f_view([-1, heads, count])?)?.f_squeeze_dim(1)?)
+    }
 
     /// See [`sinkhorn`].
     fn sinkhorn(&self, matrices: Tensor, iterations: usize, eps: f64) -> Result<Tensor, ModelError> {

@@ -1,14 +1,17 @@
-//! Writes and gathers single entries of a cache of vectors, in the pages of the slab.
+//! Writes, gathers and scores single entries of a cache of vectors, in the pages of the slab.
 
 use millrace_checkpoint::spec::{CachePages, Entries};
 use millrace_core::layout::KvParts;
-use millrace_kernels::{Element, KvSlab, Team, convert};
-use tch::{Kind, Tensor};
+use millrace_kernels::indexer::IndexQuery;
+use millrace_kernels::{Element, KvSlab, Products, Team, convert};
+use tch::{Device, Kind, Tensor};
 
 use crate::{ModelError, tensors};
 
 /// Numbers that one thread copies at a time.
 const SHARE_NUMBERS: usize = 1 << 15;
+/// Keys that are widened and scored at a time: whole tiles of every instruction set, within a first-level cache.
+const SCORED_KEYS: usize = 48;
 
 /// One cache in the slab. See [`crate::backend::Backend::gather_entries`] for its places.
 pub(super) struct Vectors<'a> {
@@ -55,15 +58,47 @@ impl<'a> Vectors<'a> {
     pub(super) fn gather(&self, places: &Tensor, kind: Kind, team: &Team) -> Result<Tensor, ModelError> {
         assert!(matches!(kind, Kind::Float | Kind::BFloat16), "entries are not gathered as {kind:?}");
         let (places, share) = (self.checked(places)?, self.share());
-        let (stored, wanted) = (self.element.vector_bytes(self.dim), self.dim * kind.elt_size_in_bytes());
+        let wanted = self.dim * kind.elt_size_in_bytes();
         Ok(millrace_c10d::bytes::filled(&[places.len() as i64, self.dim as i64], kind, |all| {
-            team.chunks(all, share * wanted, 1, |index, mut out| {
-                for run in self.runs(&places[index * share..][..out.len() / wanted]) {
-                    let to = out.split_off_mut(..run.count * wanted).expect("the runs have these places");
-                    self.convert(&self.slab.read(run.slot, run.page)[run.first * stored..][..run.count * stored], kind, to);
-                }
-            });
+            team.chunks(all, share * wanted, 1, |index, out| self.read(&places[index * share..][..out.len() / wanted], kind, out));
         })?)
+    }
+
+    /// See [`crate::backend::TensorOps::index_scores`].
+    pub(super) fn index_scores(
+        &self,
+        places: &Tensor,
+        [queries, weights]: &[Tensor; 2],
+        products: &Products,
+    ) -> Result<Tensor, ModelError> {
+        let ((sequences, count), (tokens, heads)) = (places.size2()?, weights.size2()?);
+        let (shape, each, count, heads) = ([tokens, count], (tokens / sequences) as usize, count as usize, heads as usize);
+        let (places, queries, weights) = (self.checked(places)?, tensors::to_f32(queries)?, tensors::to_f32(weights)?);
+        let heads = queries.chunks_exact(heads * self.dim).zip(weights.chunks_exact(heads));
+        let queries: Vec<_> = heads.map(|(queries, weights)| IndexQuery::new(queries, weights)).collect();
+        let (mut scores, mut tasks, share) =
+            (vec![0.0; queries.len() * count], Vec::new(), self.share().next_multiple_of(SCORED_KEYS));
+        for (token, (query, scores)) in queries.iter().zip(scores.chunks_exact_mut(count)).enumerate() {
+            let shares = places[token / each * count..][..count].chunks(share).zip(scores.chunks_mut(share));
+            tasks.extend(shares.map(|(places, scores)| (query, places, scores)));
+        }
+        products.team().chunks(&mut tasks, 1, 1, |_, task| {
+            let ((query, places, scores), mut keys) = (&mut task[0], vec![0.0f32; SCORED_KEYS * self.dim]);
+            for (places, scores) in places.chunks(SCORED_KEYS).zip(scores.chunks_mut(SCORED_KEYS)) {
+                let keys = &mut keys[..places.len() * self.dim];
+                self.read(places, Kind::Float, bytemuck::cast_slice_mut(keys));
+                query.score(products.isa(), keys, scores);
+            }
+        });
+        tensors::from_f32(&scores, &shape, Kind::Float, Device::Cpu)
+    }
+
+    fn read(&self, places: &[i64], kind: Kind, mut out: &mut [u8]) {
+        let (stored, wanted) = (self.element.vector_bytes(self.dim), self.dim * kind.elt_size_in_bytes());
+        for run in self.runs(places) {
+            let to = out.split_off_mut(..run.count * wanted).expect("the runs have these places");
+            self.convert(&self.slab.read(run.slot, run.page)[run.first * stored..][..run.count * stored], kind, to);
+        }
     }
 
     fn convert(&self, vectors: &[u8], kind: Kind, to: &mut [u8]) {

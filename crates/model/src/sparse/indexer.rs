@@ -5,15 +5,11 @@ use tch::{Kind, Tensor};
 
 use super::Scope;
 use super::compressor::Compressor;
-use super::sequences::{Cache, Entries, Piece};
+use super::sequences::{Cache, Piece};
 use crate::ModelError;
 use crate::backend::rope::Rotation;
 use crate::backend::weights::{Bytes, Norm};
 use crate::backend::{Backend, Loader, TensorOps};
-
-/// Entries that a CPU scores at a time. Keys of 32 MiB or more would be a fresh mapping in every step, which the OS must clear.
-/// Unit tests get several parts from a tiny model's context.
-const ENTRIES_ON_CPU_MAX: i64 = if cfg!(test) { 40 } else { 16 << 10 };
 
 /// See [`spec::Indexer`]. Its positive factors are left out, since they change no choice.
 pub(super) struct Indexer<B: Backend> {
@@ -104,18 +100,7 @@ impl<B: TensorOps> Indexer<B> {
     /// `[tokens, entries]`.
     fn scores(&self, scope: &Scope<'_, B>, piece: &Piece, [queries, weights]: [&Tensor; 2]) -> Result<Tensor, ModelError> {
         let (entries, own) = (scope.sequences.all(piece, self.cache.ratio)?, [piece.of(queries)?, piece.of(weights)?]);
-        if queries.device().is_cuda() || piece.context / self.cache.ratio <= ENTRIES_ON_CPU_MAX {
-            return self.scores_of(scope, &entries, &own);
-        }
-        let parts = entries.split(ENTRIES_ON_CPU_MAX)?;
-        Ok(Tensor::f_cat(&parts.iter().map(|part| self.scores_of(scope, part, &own)).collect::<Result<Vec<_>, _>>()?, 1)?)
-    }
-
-    fn scores_of(&self, scope: &Scope<'_, B>, entries: &Entries, [queries, weights]: &[Tensor; 2]) -> Result<Tensor, ModelError> {
-        let keys = scope.gather(self.cache, entries, self.kind)?;
-        let (sequences, count, _) = keys.size3()?;
-        let of_heads = queries.f_reshape([sequences, -1, self.head_dim])?.f_bmm(&keys.f_transpose(1, 2)?)?.f_relu_()?;
-        let scores = weights.f_unsqueeze(1)?.f_bmm(&of_heads.f_to_kind(Kind::Float)?.f_view([-1, self.heads, count])?)?;
-        Ok(scores.f_squeeze_dim(1)?.f_masked_fill_(&entries.hidden, f64::NEG_INFINITY)?)
+        let (id, places) = scope.places(self.cache, &entries)?;
+        Ok(scope.backend.index_scores(id, &places, &own)?.f_masked_fill_(&entries.hidden, f64::NEG_INFINITY)?)
     }
 }

@@ -277,14 +277,6 @@ impl Piece {
     }
 }
 
-impl Entries {
-    /// In parts of at most `count` entries for each token.
-    pub(super) fn split(&self, count: i64) -> Result<Vec<Self>, ModelError> {
-        let parts = self.indices.f_split(count, 1)?.into_iter().zip(self.hidden.f_split(count, 1)?);
-        Ok(parts.map(|(indices, hidden)| Self { indices, hidden, table_starts: self.table_starts.shallow_clone() }).collect())
-    }
-}
-
 impl Tokens {
     /// These entries of `ratio` tokens, as far as they are complete.
     pub(super) fn chosen(&self, indices: &Tensor, ratio: i64) -> Result<Entries, ModelError> {
@@ -302,10 +294,15 @@ impl Tokens {
 }
 
 impl<B: Backend> Scope<'_, B> {
+    /// Where the backend has the entries: `[sequences, count]`.
+    pub(super) fn places(&self, cache: Cache, entries: &Entries) -> Result<(CacheId, Tensor), ModelError> {
+        let id = CacheId { layer: self.layer, cache: cache.index };
+        Ok((id, self.sequences.places(&entries.table_starts, &entries.indices, cache.ratio, self.backend.is_windowed(id))?))
+    }
+
     /// `[sequences, count, dim]`. What stands in for a hidden entry may be anything, even NaN.
     pub(super) fn gather(&self, cache: Cache, entries: &Entries, kind: Kind) -> Result<Tensor, ModelError> {
-        let id = CacheId { layer: self.layer, cache: cache.index };
-        let places = self.sequences.places(&entries.table_starts, &entries.indices, cache.ratio, self.backend.is_windowed(id))?;
+        let (id, places) = self.places(cache, entries)?;
         let (sequences, count) = places.size2()?;
         Ok(self.backend.gather_entries(id, &places.f_flatten(0, 1)?, kind)?.f_view([sequences, count, -1])?)
     }

@@ -5,7 +5,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::{Cpu, Pass};
 use crate::backend::weights::Norm;
-use crate::backend::{Row, TensorOps};
+use crate::backend::{CacheId, Row, TensorOps};
 use crate::cpu::linear::Linear;
 use crate::lora::absorbed::AbsorbedDeltas;
 use crate::sparse::Sequences;
@@ -49,6 +49,10 @@ impl TensorOps for Cpu {
 
     fn absorbed_deltas(&self, key: u64, heads: i64) -> Result<Option<AbsorbedDeltas>, ModelError> {
         self.multiplier.lora.absorbed(key, heads)
+    }
+
+    fn index_scores(&self, cache: CacheId, places: &Tensor, query: &[Tensor; 2]) -> Result<Tensor, ModelError> {
+        self.vectors(cache).index_scores(places, query, &self.multiplier.products)
     }
 
     fn set_mixed(&mut self, pass: &mut Pass<'_>, mixed: &Tensor) -> Result<(), ModelError> {
