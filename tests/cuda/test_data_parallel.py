@@ -7,7 +7,7 @@ import unittest
 import mock_driver
 import null_device
 from mock_driver import DATA, goldens
-from test_null_device import PROMPT, of_kind
+from test_null_device import PROMPT, calls_since, of_kind
 
 GROUP = "--data-parallel-size 2 --enable-expert-parallel"
 
@@ -33,7 +33,7 @@ class NullDevice(unittest.TestCase):
         with null_device.cluster("H100", DATA / "tiny-deepseek-v3", flags) as running:
             before = running.calls()
             self.assertEqual(running.complete(PROMPT, 4)["completion_tokens"], 4)
-            served = [calls[len(before[device]) :] for device, calls in running.calls().items()]
+            served = calls_since(running, before, range(2)).values()
         self.assertEqual(len(served), 2)
         for calls in served:
             self.assertEqual(of_kind(calls, "refused") + of_kind(calls, "default-stream"), [])

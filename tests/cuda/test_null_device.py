@@ -7,11 +7,12 @@ No number is computed, so tokens are not checked.
 import itertools
 import os
 import tempfile
+import time
 import unittest
 from pathlib import Path
 
 from counts import Counts
-from null_device import cluster, sparse_llama
+from null_device import REQUEST_TIMEOUT_S, cluster, sparse_llama
 
 DATA = Path(__file__).parent / "../data"
 PROMPT = list(range(10, 60))
@@ -36,16 +37,31 @@ def of_kind(calls, kind):
     return [call[1] for call in (call[2:] if call[0] == "replayed" else call for call in calls) if call[:1] == [kind]]
 
 
+def calls_since(running, before, decoding):
+    """Each device's calls, once the `decoding` ones have ended three graphs and all that was received has been sent.
+
+    The null device's collectives do not wait, so a rank may be behind the answer. The caller's checks name what is
+    still missing at the timeout.
+    """
+    deadline = time.monotonic() + REQUEST_TIMEOUT_S
+    while True:
+        served = {device: calls[len(before[device]) :] for device, calls in running.calls().items()}
+        graphs = [sum(call[:1] == ["replayed"] and len(call) == 2 for call in served[device]) for device in decoding]
+        unsent = sum(len(of_kind(calls, "receive")) - len(of_kind(calls, "send")) for calls in served.values())
+        if (min(graphs) >= 3 and not unsent) or time.monotonic() > deadline:
+            return served
+        time.sleep(0.05)
+
+
 class SeveralGpus(unittest.TestCase):
-    def serve(self, running, devices):
+    def serve(self, running, devices, decoding):
         """Each device's calls for one request of a prefill step and three decode steps."""
         before = running.calls()
         self.assertEqual(sorted(before), list(range(devices)))
         self.assertEqual(running.complete(PROMPT, 4)["completion_tokens"], 4)
-        after = running.calls()
-        for calls in after.values():
+        served = calls_since(running, before, decoding)
+        for calls in running.calls().values():
             self.assertEqual(of_kind(calls, "refused") + of_kind(calls, "out-of-memory"), [])
-        served = {device: calls[len(before[device]) :] for device, calls in after.items()}
         for calls in served.values():
             self.assertEqual(of_kind(calls, "default-stream"), [])
         # The last device decodes in every cluster here.
@@ -63,7 +79,7 @@ class SeveralGpus(unittest.TestCase):
         # A step has one for the embedding and two for each layer. The last layer's are for the last token only.
         each = 1 + 2 * LLAMA_70B["num_hidden_layers"]
         reduced = [8192 * len(PROMPT)] * (each - 2) + [8192] * (2 + 3 * each)
-        for calls in self.serve(running, 4).values():
+        for calls in self.serve(running, 4, range(4)).values():
             self.assertEqual(list(map(int, of_kind(calls, "all-reduce"))), reduced)
         peaks = {device: max(map(int, of_kind(calls, "used"))) for device, calls in sorted(running.calls().items())}
         print(
@@ -79,7 +95,7 @@ class SeveralGpus(unittest.TestCase):
         flags = (
             "--prefill=0 --decode=1 --device=cuda:0 --pipeline-parallel-size=2 --kv-blocks=64 --speculative-tokens=0"
         )
-        calls = self.serve(self.enterContext(cluster("L4", DATA / "tiny-llama-heads-128", flags)), 2)
+        calls = self.serve(self.enterContext(cluster("L4", DATA / "tiny-llama-heads-128", flags)), 2, [1])
         self.assertEqual(len(of_kind(calls[0], "send")), 4)
         self.assertEqual(of_kind(calls[0], "send"), of_kind(calls[1], "receive"))
         self.assertEqual(of_kind(calls[1], "send"), of_kind(calls[0], "receive"))
@@ -90,6 +106,6 @@ class SeveralGpus(unittest.TestCase):
         running = self.enterContext(
             cluster("H100", DATA / "tiny-qwen3-moe", f"{flags} --kv-blocks=64 --speculative-tokens=0")
         )
-        calls = self.serve(running, 3)
+        calls = self.serve(running, 3, [1, 2])
         self.assertEqual([bool(of_kind(calls[device], "all-reduce")) for device in range(3)], [False, True, True])
         self.assertEqual(of_kind(calls[1], "all-reduce"), of_kind(calls[2], "all-reduce"))
