@@ -5,6 +5,7 @@
 //! This is the only crate that may use `unsafe`; each place says on what fact it rests. Every kernel has one body, compiled for the portable target,
 //! for AVX2+FMA and for AVX-512, and picked at run time ([`isa::Isa`]). Kernels for CUDA devices are text, compiled when a device is opened ([`cuda`]).
 
+mod all_reduce;
 pub mod attention;
 mod buffer;
 pub mod chunk;
@@ -31,11 +32,13 @@ mod piece;
 pub mod product;
 pub mod rope;
 mod rows;
+mod shared_file;
 pub mod slab;
 pub mod team;
 #[cfg(target_arch = "x86_64")]
 mod tiles;
 
+pub use all_reduce::SharedAllReduce;
 pub use attention::{AttentionError, DecodeShape, RowPart, context_of, paged_part};
 pub use chunk::{Chunk, ChunkAttention};
 #[allow(deprecated)]

@@ -247,24 +247,31 @@ impl Shared {
 
 /// Spins, then parks, until `done`. Whoever makes it true unparks this thread. Gives whether it parked.
 fn wait(done: impl Fn() -> bool) -> bool {
-    let begin = Instant::now();
-    loop {
-        for _ in 0..LOOKS {
-            if done() {
-                return false;
-            }
-            std::hint::spin_loop();
-        }
-        match begin.elapsed() {
-            waited if waited >= SPIN => break,
-            waited if waited >= YIELD_AFTER => thread::yield_now(),
-            _ => {}
-        }
+    if spin(&done) {
+        return false;
     }
     while !done() {
         thread::park();
     }
     true
+}
+
+/// Spins until `done`, for at most [`SPIN`]. Returns whether it is done.
+pub(crate) fn spin(done: impl Fn() -> bool) -> bool {
+    let begin = Instant::now();
+    loop {
+        for _ in 0..LOOKS {
+            if done() {
+                return true;
+            }
+            std::hint::spin_loop();
+        }
+        match begin.elapsed() {
+            waited if waited >= SPIN => return false,
+            waited if waited >= YIELD_AFTER => thread::yield_now(),
+            _ => {}
+        }
+    }
 }
 
 /// Has this thread go on elsewhere if it runs on `processor`, and come back there only if the system wants. In a virtual machine Linux may wake a thread

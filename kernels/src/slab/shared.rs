@@ -1,14 +1,12 @@
 //! KV memory that the processes of one host share. It is an anonymous file, so it is gone with the last of them however they end.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, memfd_create};
-
 use super::{CELL_ALIGN, KvSlab, SlabError, SlabShape};
+use crate::shared_file;
 
 /// The memory of a [`KvSlab`], without its locks.
 pub struct SharedSlab {
@@ -22,12 +20,7 @@ impl SharedSlab {
     /// # Errors
     /// As [`KvSlab::new`].
     pub fn new(shape: SlabShape) -> Result<Self, SlabError> {
-        Self::with_file(shape, |bytes| {
-            let file = File::from(memfd_create("millrace-kv", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
-            file.set_len(bytes as u64)?;
-            fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW)?;
-            Ok(file)
-        })
+        Self::with_file(shape, |bytes| shared_file::create("millrace-kv", bytes))
     }
 
     /// Opens the memory at another process's [`Self::path`].
@@ -35,19 +28,13 @@ impl SharedSlab {
     /// # Errors
     /// As [`KvSlab::new`], or the path is no such memory.
     pub fn open(path: &Path, shape: SlabShape) -> Result<Self, SlabError> {
-        Self::with_file(shape, |_| {
-            let file = File::options().read(true).write(true).open(path)?;
-            let is_sealed = fcntl_get_seals(&file)?.contains(SealFlags::SHRINK);
-            if is_sealed { Ok(file) } else { Err(io::Error::other("the shared memory is not sealed")) }
-        })
+        Self::with_file(shape, |_| shared_file::open(path))
     }
 
     /// Where processes of the same user can open it while this value lives.
     #[must_use]
     pub fn path(&self) -> PathBuf {
-        // /proc may belong to another PID namespace, where this process has another id.
-        let process = fs::read_link("/proc/self").unwrap_or_else(|_| std::process::id().to_string().into());
-        Path::new("/proc").join(process).join(format!("fd/{}", self.file.as_raw_fd()))
+        shared_file::path(&self.file)
     }
 
     /// Maps the memory as a slab with its own locks, write counts and page table. These do not exclude other views: as for a device, the owner of

@@ -26,7 +26,8 @@ use super::ledger::{self, DONE, Ledger};
 use super::link::{Frame, Link};
 use super::message::{HeadLoad, Message, Pass};
 use super::rounds::{Turn, Vote};
-use super::worker::{Place, TensorGroup, Worker};
+use super::tensor_group::TensorGroup;
+use super::worker::{Place, Worker};
 use crate::ModelError;
 use crate::backend::exchange::Round;
 use crate::backend::{Collective, GraphMode, Row};
@@ -126,10 +127,10 @@ impl Place<'_> {
 
 impl HeadPart {
     fn load(setup: HeadSetup<'_>, worker: &Worker) -> Result<Self, ModelError> {
-        let (group, device) = (worker.group, setup.settings.device);
+        let (group, device) = (worker.group.clone(), setup.settings.device);
         let expert_group = worker.expert_group.filter(|_| setup.spec.decoder.placement.rank.parallel.data > 1);
         let (view, width, stream) = (setup.slab.clone(), setup.spec.state_width() as i64, StepStream::of(device, worker.paths));
-        let mut decoder = load_head(setup, group.map(|group| Box::new(group) as Box<dyn Collective>))?;
+        let mut decoder = load_head(setup, group.clone().map(|group| Box::new(group) as Box<dyn Collective>))?;
         expert_group.map_or(Ok(()), |group| decoder.experts().share(group, device))?;
         Ok(Self { decoder, view, group, stream, width, device })
     }
@@ -152,7 +153,7 @@ impl HeadPart {
                 return self.decoder.experts().serve().map(|()| None);
             }
         }
-        self.group.map_or(Ok(()), |group| group.all_reduce(&states))?;
+        self.group.as_ref().map_or(Ok(()), |group| group.all_reduce(&states))?;
         self.decoder.set_graph_mode(pass.graph);
         self.decoder.forward(rows, states, model)
     }

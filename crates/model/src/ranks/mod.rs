@@ -2,7 +2,8 @@
 //!
 //! Rank 0 (`leader`) is the node: it has the scheduler, the KV pool's locks, the LM head and the sampler. The first rank of each host
 //! starts that host's other ranks and shares its KV memory with them (`crew`). Step messages go down this tree and progress comes back
-//! up (`ledger`), over byte streams (`link`). Activations travel through c10d (`worker`). Any failure ends all ranks (`fate`).
+//! up (`ledger`), over byte streams (`link`). Activations travel through c10d (`worker`) or shared memory (`tensor_group`). Any failure
+//! ends all ranks (`fate`).
 //!
 //! With data parallelism there are several such nodes, whose leaders form a `group` and agree on each pass (`rounds`). Except in
 //! [`Rank`], a rank's number counts within its own node.
@@ -22,6 +23,7 @@ mod message;
 mod pages;
 mod rounds;
 mod signals;
+mod tensor_group;
 #[cfg(test)]
 mod tests;
 mod worker;

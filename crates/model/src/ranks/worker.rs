@@ -15,7 +15,7 @@ use millrace_core::device::DeviceMemory;
 use millrace_core::layout::KvLayout;
 use millrace_kernels::slab::{SharedSlab, SlabShape};
 use millrace_kernels::{KvSlab, heap};
-use tch::{Device, Kind, TchError, Tensor};
+use tch::{Device, Kind, Tensor};
 
 use super::Topology;
 use super::fate::Fate;
@@ -23,6 +23,7 @@ use super::head::HeadPart;
 use super::ledger::DONE;
 use super::message::{Pass, Setup};
 use super::pages::Share;
+use super::tensor_group::{TensorGroup, torch};
 use crate::backend::{Collective, Row};
 use crate::cuda::{StepStream, device_memory};
 use crate::device::probe::{Probed, check_all_reduce};
@@ -101,17 +102,17 @@ impl Place<'_> {
     }
 
     /// Joins the rank's groups and loads its weights.
-    pub(super) fn load(&self, setup: &Setup, memory: &SharedSlab, fate: &Fate) -> Result<Worker, String> {
+    pub(super) fn load(&self, setup: &Setup, memory: &SharedSlab, fate: &Arc<Fate>) -> Result<Worker, String> {
         let (rank, named) =
             (self.topology.rank(self.index), |error: &dyn std::fmt::Display| format!("rank {}: {error}", self.index));
         let [tensor, previous, next, expert_group] = self.join(setup).map_err(|error| fate.fail_in_collective(named(&error)))?;
+        let tensor = tensor.map(|group| self.tensor_group(group, fate)).transpose();
+        let tensor = tensor.map_err(|error| fate.fail_in_collective(named(&error)))?;
         let spec = self.checkpoint.spec().for_rank(rank).map_err(|error| named(&error))?;
         let view = memory.view().map_err(|error| named(&error))?;
         let settings = self.request.settings(self.device, setup.host_blocks as usize);
         let backend = self.request.backend(setup.device_blocks as usize, setup.paths);
-        let in_rank_order = settings.compute.batch_invariant && rank.parallel.tensor > 2;
-        let tensor = tensor.map(|group| TensorGroup { group, in_rank_order });
-        let group = tensor.map(|group| Box::new(group) as Box<dyn Collective>);
+        let group = tensor.clone().map(|group| Box::new(group) as Box<dyn Collective>);
         if let Some(group) = group.as_deref().filter(|_| setup.paths.is_checked) {
             let checked = check_all_reduce(group, &spec, (settings, setup.paths));
             checked.map_err(|error| fate.fail_in_collective(named(&error)))?;
@@ -143,6 +144,14 @@ impl Place<'_> {
             previous,
             next,
         })
+    }
+
+    fn tensor_group(&self, group: &'static Group, fate: &Arc<Fate>) -> Result<TensorGroup, ModelError> {
+        let (first, local) = (self.index - group.rank(), self.topology.local_ranks());
+        if !self.device.is_cuda() && local.contains(&first) && local.contains(&(first + group.size() - 1)) {
+            return TensorGroup::on_one_host(group, fate);
+        }
+        Ok(TensorGroup::new(group, self.request.settings(self.device, 0).compute.batch_invariant))
     }
 
     /// The group of its stage, its two hops and its expert group. Joining waits for the other members, so all ranks go in the order of the stages.
@@ -231,32 +240,4 @@ impl Worker {
         self.previous.expect("a pipeline has a stage before").recv(&hidden, 0).map_err(torch)?;
         Ok(hidden)
     }
-}
-
-#[derive(Clone, Copy)]
-pub(super) struct TensorGroup {
-    group: &'static Group,
-    /// A ring all-reduce adds three or more parts in an order that depends on their place in the batch.
-    in_rank_order: bool,
-}
-
-impl Collective for TensorGroup {
-    fn all_reduce(&self, tensor: &Tensor) -> Result<(), ModelError> {
-        self.group.all_reduce(tensor).map_err(torch)
-    }
-
-    fn all_reduce_f32(&self, values: &mut [f32]) -> Result<(), ModelError> {
-        if !self.in_rank_order || values.is_empty() {
-            return self.group.all_reduce_f32(values).map_err(torch);
-        }
-        let all = self.group.all_gather(&Tensor::f_from_slice(values)?).map_err(torch)?;
-        let parts = Vec::<f32>::try_from(all.f_view([-1])?)?;
-        values.fill(0.0);
-        parts.chunks_exact(values.len()).for_each(|part| values.iter_mut().zip(part).for_each(|(sum, value)| *sum += value));
-        Ok(())
-    }
-}
-
-fn torch(error: millrace_c10d::Error) -> ModelError {
-    TchError::Torch(error.to_string()).into()
 }

@@ -70,8 +70,10 @@ async fn an_idle_node_leaves_no_process_however_it_ends() {
 async fn ranks_share_one_pool_listen_on_loopback_and_survive_a_pause_of_all() {
     let mut fleet = fleet(&[MODEL], &[]).await;
     let pids = ranks(&mut fleet, &[TP2, QUICK], 1).await;
-    let pools: Vec<Vec<String>> = pids.iter().map(|pid| pools(*pid)).collect();
-    assert!(pools[0].len() == 1 && pools[0] == pools[1], "{pools:?}");
+    for name in ["memfd:millrace-kv", "memfd:millrace-all-reduce"] {
+        let files: Vec<Vec<String>> = pids.iter().map(|pid| mapped(*pid, name)).collect();
+        assert!(files[0].len() == 1 && files[0] == files[1], "{name}: {files:?}");
+    }
     let sockets: Vec<String> = pids.iter().flat_map(|pid| tcp_addresses(*pid)).collect();
     assert!(!sockets.is_empty() && sockets.iter().all(|address| address.contains("0100007F:")), "{sockets:?}");
     pids.iter().for_each(|pid| assert!(process::signal("STOP", *pid)));
@@ -83,10 +85,10 @@ async fn ranks_share_one_pool_listen_on_loopback_and_survive_a_pause_of_all() {
     assert!(pids.iter().all(|pid| process::lives(*pid)));
 }
 
-/// The inodes of the shared KV memory that a process maps.
-fn pools(pid: u32) -> Vec<String> {
+/// The inodes of the files with this name that a process maps.
+fn mapped(pid: u32, name: &str) -> Vec<String> {
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap();
-    let inodes = maps.lines().filter(|line| line.contains("memfd:millrace-kv")).filter_map(|line| line.split_whitespace().nth(4));
+    let inodes = maps.lines().filter(|line| line.contains(name)).filter_map(|line| line.split_whitespace().nth(4));
     inodes.map(str::to_owned).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
 }
 
