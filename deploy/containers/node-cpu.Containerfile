@@ -9,5 +9,7 @@ COPY licenses /opt/millrace/licenses
 COPY share/doc /opt/millrace/share/doc
 COPY bin/millctl bin/prefill-node bin/decode-node /opt/millrace/bin/
 ENV PATH=/opt/millrace/bin:${PATH}
+# On a shared host, LibTorch's spinning threads would use up the CPU time that the others need.
+ENV OMP_WAIT_POLICY=passive
 USER 65532:65532
 CMD ["decode-node", "--help"]

@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use millrace_core::engine::{Engine, EngineError, FailureHandler, OnLayer, StepInput, StepOutput};
-use millrace_core::message::{GpuDetails, Role};
+use millrace_core::message::GpuDetails;
 use millrace_core::node::NodeInput;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::mpsc;
@@ -73,18 +73,13 @@ impl Reporter {
 
 impl Compute {
     /// Starts the thread. It ends when this handle is dropped.
-    pub(super) fn start(
-        mut engine: Box<dyn Engine>,
-        events: mpsc::Sender<Event>,
-        role: Role,
-        by_layer: bool,
-    ) -> std::io::Result<Self> {
+    pub(super) fn start(mut engine: Box<dyn Engine>, events: mpsc::Sender<Event>, by_layer: bool) -> std::io::Result<Self> {
         let depth = if is_async(engine.as_ref()) { 2 } else { engine.pipeline_depth() };
         let ((orders, inbox), limit) = (sync_channel(depth + 2), Arc::new(LayerLimit::new()));
         engine.set_failure_handler(failure_handler(events.clone()));
         let reporter = Reporter { events, limit: limit.clone(), by_layer };
         std::thread::Builder::new().name("engine".into()).spawn(move || {
-            priority::lower(role);
+            priority::lower(priority::ENGINE);
             run(engine, &inbox, &reporter);
         })?;
         Ok(Self { orders, limit, is_pipelined: depth > 1, uncollected: 0, is_collecting: false })
@@ -265,7 +260,7 @@ mod tests {
     #[test]
     fn a_step_waits_at_the_limit_and_a_stopped_one_reports_no_further_layer() {
         let (events_tx, mut events) = mpsc::channel(8);
-        let mut compute = Compute::start(Box::new(Layered), events_tx, Role::Prefill, true).unwrap();
+        let mut compute = Compute::start(Box::new(Layered), events_tx, true).unwrap();
         let mut next = || match events.blocking_recv() {
             Some(Event::Node(NodeInput::Layer(layer))) => layer.to_string(),
             Some(Event::Node(NodeInput::Stepped { result, .. })) => result.map_or_else(|error| error.0, |_| "done".into()),
@@ -323,7 +318,7 @@ mod tests {
     fn a_pipeline_is_refilled_before_it_is_waited_for_and_its_results_keep_their_order() {
         let ((events_tx, mut events), engine) = (mpsc::channel(8), Staged::default());
         let calls = engine.calls.clone();
-        let mut compute = Compute::start(Box::new(engine), events_tx, Role::Decode, true).unwrap();
+        let mut compute = Compute::start(Box::new(engine), events_tx, true).unwrap();
         let results = [&[false, false][..], &[true], &[], &[]].map(|steps| {
             steps.iter().for_each(|refused| assert!(compute.begin(step(*refused))));
             (0..2).for_each(|_| compute.collect());
@@ -339,7 +334,7 @@ mod tests {
     fn a_fatal_failure_ends_the_node_from_a_step_or_from_any_thread() {
         let ((events_tx, mut events), engine) = (mpsc::channel(8), Staged { is_lost: true, ..Staged::default() });
         let handler = engine.handler.clone();
-        let mut compute = Compute::start(Box::new(engine), events_tx, Role::Decode, true).unwrap();
+        let mut compute = Compute::start(Box::new(engine), events_tx, true).unwrap();
         let mut lost =
             || if let Some(Event::EngineLost(error)) = events.blocking_recv() { error.0 } else { "another event".into() };
         handler.lock().as_ref().unwrap()(EngineError("rank 1 has died".into()));

@@ -84,7 +84,7 @@ impl<'a> Follower<'a> {
     }
 
     async fn host(self, follow: impl FnOnce(Following) -> String + Send + 'static) -> Result<()> {
-        let Self { role, node, hosts, .. } = self;
+        let Self { node, hosts, .. } = self;
         let identity = Identity::load(&node.certs).with_context(|| format!("certificates of {}", node.certs.display()))?;
         let (shutdown, probe) = (Shutdown::new(), Arc::new(Readiness::default()));
         shutdown.on_signals().context("signal handlers")?;
@@ -107,7 +107,7 @@ impl<'a> Follower<'a> {
             let _ = writeln!(std::io::stdout(), "{line}");
         });
         let lowered = move |following| {
-            priority::lower(role);
+            priority::lower(priority::ENGINE);
             follow(following)
         };
         let weights = Weights::new(None, Default::default(), hosts.nnodes.into());

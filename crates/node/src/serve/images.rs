@@ -8,7 +8,7 @@ use std::time::Instant;
 use anyhow::Context;
 use millrace_core::batch::IMAGE_JOBS_MAX;
 use millrace_core::engine::{ImageEncoder, ImageJob};
-use millrace_core::message::{FailKind, Role};
+use millrace_core::message::FailKind;
 use millrace_core::node::NodeInput;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -20,13 +20,13 @@ use super::priority;
 pub(super) struct ImageWorkers(SyncSender<ImageJob>);
 
 impl ImageWorkers {
-    pub(super) fn start(encoder: &ImageEncoder, events: &mpsc::Sender<Event>, role: Role) -> anyhow::Result<Self> {
+    pub(super) fn start(encoder: &ImageEncoder, events: &mpsc::Sender<Event>) -> anyhow::Result<Self> {
         let (sender, jobs) = sync_channel(IMAGE_JOBS_MAX);
         let jobs = Arc::new(Mutex::new(jobs));
         for _ in 0..IMAGE_JOBS_MAX {
             let (jobs, encoder, events) = (jobs.clone(), encoder.clone(), events.clone());
             let work = move || {
-                priority::lower(role);
+                priority::lower(priority::ENGINE);
                 let next = || jobs.lock().recv();
                 while let Ok(mut job) = next() {
                     run(&encoder, &mut job);

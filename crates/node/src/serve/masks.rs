@@ -10,7 +10,6 @@ use std::time::Instant;
 
 use millrace_core::engine::{MaskJob, Masker};
 use millrace_core::identity::Owner;
-use millrace_core::message::Role;
 use millrace_core::node::NodeInput;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::mpsc;
@@ -49,7 +48,7 @@ struct Queue {
 
 impl MaskWorkers {
     /// Starts the threads for an engine that has `cores`.
-    pub(super) fn start(masker: &Masker, events: &mpsc::Sender<Event>, role: Role, cores: usize) -> std::io::Result<Self> {
+    pub(super) fn start(masker: &Masker, events: &mpsc::Sender<Event>, cores: usize) -> std::io::Result<Self> {
         let tenant_jobs_max = (cores / CORES_PER_JOB).clamp(1, TENANT_JOBS_MAX);
         let pool = || Arc::new(Pool { queue: Mutex::new(Queue { tenant_jobs_max, ..Queue::default() }), changed: Condvar::new() });
         let workers = Self { quick: pool(), slow: pool() };
@@ -57,8 +56,7 @@ impl MaskWorkers {
             for _ in 0..SHARES * tenant_jobs_max {
                 let (pool, masker, events) = (pool.clone(), masker.clone(), events.clone());
                 std::thread::Builder::new().name("masks".into()).spawn(move || {
-                    priority::lower(role);
-                    _ = rustix::process::nice(nicer);
+                    priority::lower(priority::ENGINE + nicer);
                     pool.work(&masker, &events);
                 })?;
             }
@@ -187,7 +185,7 @@ mod tests {
             assert_ne!(job.attempt.request.0, 4, "the panic under test");
             job.masks = Ok(vec![TokenMask::Any]);
         });
-        let workers = MaskWorkers::start(&masker, &events_tx, Role::Prefill, 2).unwrap();
+        let workers = MaskWorkers::start(&masker, &events_tx, 2).unwrap();
         let submit = |id, tenant, is_slow| {
             let mut job = job(id, tenant, &options);
             job.is_slow = is_slow;

@@ -111,7 +111,7 @@ impl Config {
         let (replicas, told) = mpsc::channel(links::LISTS_MAX);
         tokio::spawn(dialer.clone().keep_uplinks(self.coordinators, told));
         tokio::spawn(dialer.clone().accept(offer.clone()));
-        let (name, role, windows, slab) = (join.name.clone(), join.role, engine.windows(), &streams.pages.model);
+        let (name, windows, slab) = (join.name.clone(), engine.windows(), &streams.pages.model);
         let slots = if slab.whole_slots() < slab.slots() { slab.slots() as u32 } else { self.batch.slots };
         let mut setup = NodeSetup::new(join, self.batch);
         setup.windows = windows.clone().map(|windows| (windows, slots));
@@ -126,10 +126,10 @@ impl Config {
         (setup.reads_by_layer, setup.layer_pages_max) = (engine.reads_by_layer(), engine.layer_pages_max());
         (setup.pipeline_depth, setup.step_timeout_us) = (engine.pipeline_depth(), self.step_timeout_us);
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let masks = engine.masker().map(|masker| masks::MaskWorkers::start(&masker, &events_tx, role, cores));
+        let masks = engine.masker().map(|masker| masks::MaskWorkers::start(&masker, &events_tx, cores));
         let masks = masks.transpose().context("starting the threads for grammars")?;
         setup.offloads_masks = masks.is_some();
-        let images = engine.image_encoder().map(|encoder| images::ImageWorkers::start(&encoder, &events_tx, role)).transpose()?;
+        let images = engine.image_encoder().map(|encoder| images::ImageWorkers::start(&encoder, &events_tx)).transpose()?;
         setup.encodes_images = images.is_some();
         let cache = engine.adapters();
         details.adapters = cache.iter().flat_map(|cache| cache.declared.clone()).collect();
@@ -142,7 +142,7 @@ impl Config {
         capabilities.context_tokens = node.batch().context_max();
         details.capabilities = Some(capabilities);
         let adapters = cache.map(|cache| adapters::AdapterWorkers::new(cache.loader, events_tx.clone()));
-        let compute = Compute::start(engine, events_tx, role, self.by_layer).context("starting the engine's thread")?;
+        let compute = Compute::start(engine, events_tx, self.by_layer).context("starting the engine's thread")?;
         let drive = drive::Drive {
             name,
             began: Instant::now(),

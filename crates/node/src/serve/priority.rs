@@ -1,23 +1,17 @@
-//! What an engine's threads leave to others where threads share processors. Decides the order of who goes first, nothing else (`docs/design/scheduler.md`).
+//! The nice values of a node's threads, which matter where they share processors (`docs/design/scheduler.md`).
 //!
-//! Links, lanes and gateways go first: they need little, and an engine waits for them. Prompts go before tokens: a decode engine computes whatever it has,
-//! however few sequences that are, and with equal shares prompts would wait for it and its batches stay small.
+//! Each step makes a thread's share of a contested processor 1.25 times as small. That also holds against unrelated processes.
 
-use millrace_core::message::Role;
-
-/// How much nicer than its process an engine is, in the system's steps: each makes its share of a contested processor 1.25 times as small, so where prompts and
-/// tokens meet, tokens have a sixth.
-fn nicer(role: Role) -> i32 {
-    if role == Role::Prefill { 3 } else { 10 }
-}
+/// Engines go just after links, lanes and gateways, which need little and which an engine waits for.
+pub(super) const ENGINE: i32 = 1;
+/// Work that no request waits for.
+pub(super) const BACKGROUND: i32 = 10;
 
 /// Makes this thread, and those that it starts, go after others.
-pub(super) fn lower(role: Role) {
-    // The first data-parallel rank of a host starts the others from its engine, so they have that priority already.
-    if std::env::var_os(millrace_options::DataRank::VARIABLE).is_some() {
-        return;
-    }
-    if let Err(error) = rustix::process::nice(nicer(role)) {
+pub(super) fn lower(steps: i32) {
+    // The first data-parallel rank of a host starts the others from its engine, so they have an engine's priority already.
+    let inherited = if std::env::var_os(millrace_options::DataRank::VARIABLE).is_some() { ENGINE } else { 0 };
+    if let Err(error) = rustix::process::nice(steps - inherited) {
         tracing::warn!(%error, "cannot lower the priority of the engine's threads");
     }
 }
@@ -26,9 +20,9 @@ pub(super) fn lower(role: Role) {
 ///
 /// # Errors
 /// The system gives no thread.
-pub(super) fn lowered<T: Send>(role: Role, work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
+pub(super) fn lowered<T: Send>(steps: i32, work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
     let work = || {
-        lower(role);
+        lower(steps);
         work()
     };
     std::thread::scope(|scope| {
@@ -47,9 +41,9 @@ mod tests {
     fn only_the_thread_and_those_it_starts_go_later() {
         let here = || nice(0).unwrap();
         let before = here();
-        for role in [Role::Prefill, Role::Decode] {
-            let (own, started) = lowered(role, || (here(), std::thread::spawn(here).join().unwrap())).unwrap();
-            let expected = (before + nicer(role)).min(19);
+        for (steps, added) in [(ENGINE, 1), (BACKGROUND, 10)] {
+            let (own, started) = lowered(steps, || (here(), std::thread::spawn(here).join().unwrap())).unwrap();
+            let expected = (before + added).min(19);
             assert_eq!((own, started, here()), (expected, expected, before));
         }
     }

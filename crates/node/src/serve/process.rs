@@ -105,7 +105,7 @@ fn run_to_end(
     let loading = runtime.spawn(exit_on_signal(shutdown.clone()));
     let weights = Weights::new(Some(endpoint.clone()), status.clone(), links.count);
     let links = links.with_weights(weights.clone());
-    let opened = priority::lowered(role, || open(links)).context("a thread for the engine")?;
+    let opened = priority::lowered(priority::ENGINE, || open(links)).context("a thread for the engine")?;
     let opened = opened.with_context(|| format!("model {}", args.model.display()))?;
     if args.kv_populate {
         opened.slab.populate().context("taking the KV pool's memory (--kv-populate)")?;

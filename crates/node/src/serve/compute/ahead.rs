@@ -97,7 +97,6 @@ mod tests {
 
     use millrace_core::engine::{OnLayer, Sampled, SampledToken, StepRow};
     use millrace_core::ids::AttemptId;
-    use millrace_core::message::Role;
     use millrace_core::node::NodeInput;
     use parking_lot::Mutex;
 
@@ -153,7 +152,7 @@ mod tests {
     fn calls(launches: &'static [u32]) -> String {
         let ((events_tx, mut events), calls) = (tokio::sync::mpsc::channel(8), Arc::default());
         let engine = Logged { launches, calls: Arc::clone(&calls), launched: VecDeque::new() };
-        let mut compute = Compute::start(Box::new(engine), events_tx, Role::Decode, true).unwrap();
+        let mut compute = Compute::start(Box::new(engine), events_tx, true).unwrap();
         for (planned, token) in [(0..2, 1), (2..3, 2), (3..3, 3)] {
             for start in planned {
                 let mut row = StepRow::new(AttemptId::default(), vec![0], start, Vec::new());

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use millrace_checkpoint::hub::ModelId;
 use millrace_checkpoint::hub::peers::Holder;
 use millrace_checkpoint::{Checkpoint, HfOverrides, WeightFiles};
-use millrace_core::message::{Frame, Role, WEIGHTS_MANIFEST};
+use millrace_core::message::{Frame, WEIGHTS_MANIFEST};
 use tokio::sync::{Mutex, OnceCell, Semaphore, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
@@ -120,7 +120,7 @@ impl Offer {
 
 async fn manifest(holder: Arc<Holder>) -> Result<Bytes> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(HASH_THREADS_MAX);
-    let json = spawn_blocking(move || priority::lowered(Role::Decode, || holder.manifest(threads))).await??;
+    let json = spawn_blocking(move || priority::lowered(priority::BACKGROUND, || holder.manifest(threads))).await??;
     Ok(json.context("reading the model")?.into())
 }
 
