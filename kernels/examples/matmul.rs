@@ -1,47 +1,58 @@
-//! Matmul rates of the group-quantised formats, in alternating rounds. The matrix is larger than a CPU's caches.
+//! Matmul rates of the weight formats, in alternating rounds. Each matrix is larger than a CPU's caches.
 //!
-//! The one argument is the number of threads, 2 by default.
+//! The optional arguments are the threads (2) and the columns (2048, a multiple of 256).
 
 use std::error::Error;
 use std::time::Instant;
 
-use millrace_kernels::{GroupedSource, Into, Isa, Matrix, Packer, Precision, Products};
+use millrace_kernels::{BlockFormat, Format, GroupedSource, Into, Isa, Matrix, Packer, Precision, Products, Source};
 
-const COLUMNS: usize = 2048;
-const OUTPUTS: usize = 96 << 10;
-const ROUNDS: usize = 9;
+const WEIGHTS: usize = 192 << 20;
+/// Rows of activations, and how many rounds are timed for them.
+const CASES: [(usize, usize); 4] = [(1, 15), (8, 15), (64, 5), (256, 3)];
+/// Every byte of the weights. It makes normal numbers of all scales.
+const BYTE: u8 = 0x35;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let threads = std::env::args().nth(1).map_or(Ok(2), |count| count.parse())?;
+    let argument = |index, default| std::env::args().nth(index).map_or(Ok(default), |text| text.parse::<usize>());
+    let (threads, columns) = (argument(1, 2)?, argument(2, 2048)?);
     let mut products = Products::new(threads, Isa::best(), Precision { exact: false, bytes_rows_max: usize::MAX });
-    let matrices = matrices(threads)?;
-    println!("{:?}; 10^9 multiplications a second, and the time against the first format's", products.isa());
-    for rows in [1, 8, 64] {
-        let (x, mut out) = (vec![0.5; rows * COLUMNS], vec![0.0; rows * OUTPUTS]);
+    let matrices = matrices(&Packer::new(threads), columns)?;
+    println!("{:?}\nrows  format  GMAC/s   GB/s  time against {}", products.isa(), matrices[0].0);
+    for (rows, rounds) in CASES {
+        let (x, mut out) = (vec![0.5; rows * columns], vec![1.0; rows * matrices[0].1.rows()]);
         let mut seconds = |matrix: &Matrix| {
             let began = Instant::now();
             products.multiply(&x, None, matrix, Into::Set(&mut out));
             began.elapsed().as_secs_f64()
         };
-        let rounds: Vec<Vec<f64>> = (0..ROUNDS).map(|_| matrices.iter().map(|(_, matrix)| seconds(matrix)).collect()).collect();
-        for (index, (name, _)) in matrices.iter().enumerate() {
-            let rate = (rows * COLUMNS * OUTPUTS) as f64 / median(rounds.iter().map(|round| round[index])) / 1e9;
-            println!("{rows:3} rows, {name:5} {rate:6.1} {:5.2}", median(rounds.iter().map(|round| round[index] / round[0])));
+        let rounds: Vec<Vec<f64>> = (0..rounds).map(|_| matrices.iter().map(|(_, matrix)| seconds(matrix)).collect()).collect();
+        for (index, (name, matrix)) in matrices.iter().enumerate() {
+            let nanoseconds = 1e9 * median(rounds.iter().map(|round| round[index]));
+            let [macs, bytes] = [rows * columns * matrix.rows(), matrix.bytes()].map(|count| count as f64 / nanoseconds);
+            let ratio = median(rounds.iter().map(|round| round[index] / round[0]));
+            println!("{rows:4}  {name:6} {macs:7.1} {bytes:6.1} {ratio:5.2}");
         }
     }
     Ok(())
 }
 
-fn matrices(threads: usize) -> Result<Vec<(&'static str, Matrix)>, Box<dyn Error>> {
-    let groups = |size: usize| (0..COLUMNS).map(|column| (column / size) as u16).collect::<Vec<_>>();
-    let (of_16, of_32, blocks) = (groups(16), groups(32), OUTPUTS * COLUMNS / 32);
-    let (codes, scales, bytes) = (vec![0x35; 16 * blocks], vec![0.25; blocks], vec![8; 2 * blocks]);
-    let sources = [
-        ("MXFP4", GroupedSource::mxfp4(&codes, &scales, &of_32)),
-        ("INT4", GroupedSource::int4(&codes, &scales, &bytes[..blocks], &of_32)),
-        ("NVFP4", GroupedSource::nvfp4(&codes, &bytes, &scales[..OUTPUTS], &of_16)),
-    ];
-    sources.iter().map(|(name, source)| Ok((*name, Packer::new(threads).pack_grouped(source)?))).collect()
+fn matrices(packer: &Packer, columns: usize) -> Result<Vec<(&'static str, Matrix)>, Box<dyn Error>> {
+    let (outputs, bytes) = (WEIGHTS.div_ceil(columns), vec![BYTE; 2 * (WEIGHTS + columns)]);
+    let of_blocks = |(weights, block_bytes): (usize, usize)| &bytes[..outputs * columns / weights * block_bytes];
+    let plain = |format: Format| packer.pack(columns, &[Source { format, bytes: of_blocks((32, format.block_bytes())) }]);
+    let blocks = |format: BlockFormat| packer.pack_blocks(columns, format, of_blocks(format.block_size()));
+    let groups = |size: usize| (0..columns).map(|column| (column / size) as u16).collect::<Vec<_>>();
+    let (codes, scales) = (of_blocks((2, 1)), vec![0.25; outputs * columns / 32]);
+    Ok(vec![
+        ("MXFP4", packer.pack_grouped(&GroupedSource::mxfp4(codes, &scales, &groups(32)))?),
+        ("INT4", packer.pack_grouped(&GroupedSource::int4(codes, &scales, &vec![8; scales.len()], &groups(32)))?),
+        ("NVFP4", packer.pack_grouped(&GroupedSource::nvfp4(codes, of_blocks((16, 1)), &scales[..outputs], &groups(16)))?),
+        ("Q4_K", blocks(BlockFormat::Q4_K)?),
+        ("Q6_K", blocks(BlockFormat::Q6_K)?),
+        ("Q8_0", plain(Format::Q8_0)?),
+        ("bf16", plain(Format::for_bf16(Isa::best()))?),
+    ])
 }
 
 fn median(values: impl Iterator<Item = f64>) -> f64 {

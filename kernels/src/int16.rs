@@ -8,9 +8,9 @@
 #![allow(clippy::needless_range_loop, reason = "iterators over rows and panels become calls, and check each number's place")]
 
 use crate::buffer::Line;
-use crate::lanes::{LANES, ROUND, Simd};
+use crate::lanes::{LANES, ROUND, Simd, prefetch_line};
 use crate::matrix::BLOCK;
-use crate::multiply::{Later, load, store};
+use crate::multiply::{load, store};
 
 /// Blocks of a row of weights or activations that share a scale. With 256 numbers the error is an eighth of bfloat16's, and one outlier coarsens no more than these.
 pub(crate) const GROUP_STEPS: usize = 8;
@@ -21,6 +21,13 @@ pub(crate) struct Operand<'a> {
     pub(crate) lines: &'a [Line],
     /// f32.
     pub(crate) scales: &'a Line,
+}
+
+/// Addresses to prefetch, one for each line of a step.
+#[derive(Clone, Copy)]
+pub(crate) struct Stride {
+    pub(crate) start: *const u8,
+    pub(crate) bytes: usize,
 }
 
 /// Rounds consecutive numbers; gives their scale.
@@ -103,7 +110,7 @@ pub(crate) fn product<S: Simd, const ADD: bool>(s: S, tile: Operand<'_>, panel: 
         let mut dots = [[s.splat_word(0)]; ROWS];
         for (rows, columns) in tile.lines.as_chunks::<LANES>().0.iter().zip(panel.lines.as_chunks().0) {
             let rows = [&rows[first], &rows[first + 1], &rows[first + 2], &rows[first + 3]];
-            dots = add_step(s, rows, [columns], Later::NONE, dots);
+            dots = add_step(s, rows, [columns], [None], dots);
         }
         for r in 0..ROWS {
             let scales = s.mul(load(s, panel.scales), s.splat(f32::from_bits(tile.scales.0[first + r])));
@@ -113,18 +120,35 @@ pub(crate) fn product<S: Simd, const ADD: bool>(s: S, tile: Operand<'_>, panel: 
     }
 }
 
-/// `dots` and the products of 32 columns of `R` rows with those of `P` panels. Prefetches `later` on the way.
+/// `dots` and the products of 32 columns of `R` rows with those of `P` panels. Prefetches `ahead` on the way.
 #[inline(always)]
 pub(crate) fn add_step<S: Simd, const R: usize, const P: usize>(
     s: S,
     rows: [&Line; R],
     panels: [&[Line; LANES]; P],
-    later: Later<'_>,
+    ahead: [Option<Stride>; P],
     mut dots: [[S::I; P]; R],
 ) -> [[S::I; P]; R] {
-    for i in 0..LANES {
-        later.prefetch(i);
+    // Written out, because the compiler does not unroll a loop with assembly in it.
+    dots = add_pairs::<S, R, P, 0>(s, rows, panels, ahead, dots);
+    dots = add_pairs::<S, R, P, 4>(s, rows, panels, ahead, dots);
+    dots = add_pairs::<S, R, P, 8>(s, rows, panels, ahead, dots);
+    add_pairs::<S, R, P, 12>(s, rows, panels, ahead, dots)
+}
+
+#[inline(always)]
+fn add_pairs<S: Simd, const R: usize, const P: usize, const FROM: usize>(
+    s: S,
+    rows: [&Line; R],
+    panels: [&[Line; LANES]; P],
+    ahead: [Option<Stride>; P],
+    mut dots: [[S::I; P]; R],
+) -> [[S::I; P]; R] {
+    for i in FROM..FROM + 4 {
         for p in 0..P {
+            if let Some(Stride { start, bytes }) = ahead[p] {
+                prefetch_line(start.wrapping_add(i.wrapping_mul(bytes)));
+            }
             let columns = s.words(&panels[p][i].0);
             for r in 0..R {
                 dots[r][p] = s.dot_int16(dots[r][p], columns, rows[r].0[i]);

@@ -144,23 +144,6 @@ impl<'a> Later<'a> {
         next
     }
 
-    /// Itself where that is `wanted`, for [`Self::prefetch`]. Else all of it is prefetched now, and the innermost loop has no branch.
-    #[inline(always)]
-    pub(crate) fn line_by_line(self, wanted: bool) -> Self {
-        if wanted {
-            return self;
-        }
-        let [left, right] = self.lines;
-        if self.to_second {
-            prefetch_l2(left);
-            prefetch_l2(right);
-        } else {
-            prefetch_l1(left);
-            prefetch_l1(right);
-        }
-        Self::NONE
-    }
-
     /// Prefetches line `i` of each, where there is one.
     #[inline(always)]
     pub(crate) fn prefetch(self, i: usize) {

@@ -357,16 +357,32 @@ impl<'a> Item<'a> {
 
     #[inline(always)]
     fn sweep<S: Simd, I: Inner>(&self, s: S, inner: I) {
-        let mut row = self.first;
+        self.sweep_from(s, inner, self.first);
+    }
+
+    #[inline(always)]
+    fn sweep_from<S: Simd, I: Inner>(&self, s: S, inner: I, mut row: usize) {
         while row < self.last {
-            row += match I::rows::<S>()[1].min(self.last - row) {
+            let left = self.last - row;
+            row += match I::rows::<S>()[1].min(left) {
                 8.. => self.tile::<S, _, 8>(s, inner, row),
-                6.. => self.tile::<S, _, 6>(s, inner, row),
+                // Two tiles of four are faster than one of six and one of two.
+                6.. if left != 8 => self.tile::<S, _, 6>(s, inner, row),
                 4.. => self.tile::<S, _, 4>(s, inner, row),
                 2.. => self.tile::<S, _, 2>(s, inner, row),
                 _ => self.tile::<S, _, 1>(s, inner, row),
             };
         }
+    }
+
+    /// Computes whole tiles of four rows. Returns the first row that is left.
+    #[inline(always)]
+    fn sweep_fours<S: Simd, I: Inner>(&self, s: S, inner: I) -> usize {
+        let mut row = self.first;
+        while row + 4 <= self.last {
+            row += self.tile::<S, _, 4>(s, inner, row);
+        }
+        row
     }
 
     #[inline(always)]

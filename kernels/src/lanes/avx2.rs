@@ -120,6 +120,7 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
     const ROWS_ALONE: usize = 6;
     const BYTE_ROWS: usize = 2;
     const BYTE_ROWS_ALONE: usize = 4;
+    const EXPANDED_ROWS_MIN: usize = 12;
     const CENTERS_Q8: bool = !DOT;
 
     avx2! {
@@ -359,8 +360,12 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
     }
 
     #[inline(always)]
-    fn begin_dots(self, offset: i32) -> Self::I {
-        self.splat_word(if DOT { offset as u32 } else { 0 })
+    fn begin_dots(self, offset: i32, w: Self::I, x: u32) -> Self::I {
+        if DOT {
+            return self.dot_bytes(self.splat_word(offset as u32), w, x);
+        }
+        // SAFETY: `self` proves AVX2.
+        unsafe { both!(w => _mm256_maddubs_epi16(w, _mm256_set1_epi32(x as i32))) }
     }
 
     #[inline(always)]

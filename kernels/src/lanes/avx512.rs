@@ -253,8 +253,8 @@ impl<const DOT: bool, const VNNI: bool> Simd for Avx512<DOT, VNNI> {
     }
 
     #[inline(always)]
-    fn begin_dots(self, offset: i32) -> __m512i {
-        self.splat_word(if VNNI { offset as u32 } else { 0 })
+    fn begin_dots(self, offset: i32, w: __m512i, x: u32) -> __m512i {
+        self.dot_nibbles(self.splat_word(if VNNI { offset as u32 } else { 0 }), w, x)
     }
 
     #[inline(always)]

@@ -38,6 +38,8 @@ pub(crate) trait Simd: Copy {
     const BYTE_ROWS: usize;
     /// As [`Self::ROWS_ALONE`].
     const BYTE_ROWS_ALONE: usize = Self::BYTE_ROWS;
+    /// From this many rows on, it pays to expand a panel of packed codes to bytes once.
+    const EXPANDED_ROWS_MIN: usize = 32;
     /// Whether one instruction multiplies and sums pairs of bfloat16.
     const PAIRS: bool = false;
     /// Whether [`Self::dot_q8`] subtracts 128 from the weights itself.
@@ -153,15 +155,15 @@ pub(crate) trait Simd: Copy {
         self.dot_bytes(self.dot_bytes(sum, w[0], x[0]), w[1], x[1])
     }
     /// As [`Self::dot_bytes`] for bytes of `w` below 16 and none of `x` that is -128, in a form of the set's own: after [`Self::begin_dots`]
-    /// and eight of them at most, [`Self::dots`] gives the words.
+    /// and seven of them at most, [`Self::dots`] gives the words.
     #[inline(always)]
     fn dot_nibbles(self, sum: Self::I, w: Self::I, x: u32) -> Self::I {
         self.dot_bytes(sum, w, x)
     }
-    /// The first `sum` for [`Self::dot_nibbles`]. Either this or [`Self::dots`] adds `offset`, and both are given it.
+    /// The first [`Self::dot_nibbles`] of a sum. Either this or [`Self::dots`] adds `offset`, and both are given it.
     #[inline(always)]
-    fn begin_dots(self, offset: i32) -> Self::I {
-        self.splat_word(offset as u32)
+    fn begin_dots(self, offset: i32, w: Self::I, x: u32) -> Self::I {
+        self.dot_bytes(self.splat_word(offset as u32), w, x)
     }
     /// What [`Self::dot_nibbles`] has summed, as words.
     #[inline(always)]

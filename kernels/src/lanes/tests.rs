@@ -75,7 +75,8 @@ fn words_are_what_they_say<S: Simd>(s: S) {
     let nibbles = s.dot_bytes(s.splat_word(0), s.low_nibbles(w), 0x0101_0101);
     let high = s.dot_bytes(s.splat_word(0), s.high_nibbles(w), 0x0100_0000);
     let extremes = [127i8, -127, 127, 127].map(|x| x as u8);
-    let eight = (0..8).fold(s.begin_dots(-70_000), |sum, _| s.dot_nibbles(sum, s.low_nibbles(w), u32::from_le_bytes(extremes)));
+    let first = s.begin_dots(-70_000, s.low_nibbles(w), u32::from_le_bytes(extremes));
+    let eight = (1..8).fold(first, |sum, _| s.dot_nibbles(sum, s.low_nibbles(w), u32::from_le_bytes(extremes)));
     let (mut got, mut low) = ([0.0; LANES], [0.0; LANES]);
     for i in 0..LANES {
         let plain: i32 = bytes[i].iter().zip(x).map(|(w, x)| i32::from(*w) * i32::from(x)).sum::<i32>() + i32::from(bytes[i][0]);

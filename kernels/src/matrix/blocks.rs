@@ -63,7 +63,12 @@ impl BlockFormat {
         for (block, sets) in row.chunks_exact(block_bytes).zip(scales.chunks_exact_mut(self.scale_sets())) {
             self.copy_scales(block, lane, sets);
             for (step, lines) in steps.by_ref().take(weights / super::BLOCK).enumerate() {
-                copy_codes(self.codes(block, step), lane, lines);
+                let codes = self.codes(block, step);
+                match lines.len() {
+                    4 => copy_codes::<4>(codes, lane, lines),
+                    5 => copy_codes::<5>(codes, lane, lines),
+                    _ => copy_codes::<6>(codes, lane, lines),
+                }
             }
         }
     }
@@ -133,15 +138,12 @@ fn scale_and_min(packed: &[u8], step: usize) -> (u8, u8) {
     }
 }
 
-/// Writes a step's codes into `lane` of its lines, which are zero there.
-fn copy_codes(quads: [u32; QUADS], lane: usize, lines: &mut [Line]) {
+/// Writes a step's codes into `lane` of its `BITS` lines, which are zero there.
+fn copy_codes<const BITS: usize>(quads: [u32; QUADS], lane: usize, lines: &mut [Line]) {
     for (quad, codes) in quads.into_iter().enumerate() {
-        lines[quad % 4].0[lane] |= (codes & NIBBLES) << (4 * (quad / 4));
-        let high = codes >> 4 & NIBBLES;
-        match lines.len() {
-            5 => lines[4].0[lane] |= high << quad,
-            6 => lines[4 + quad / 4].0[lane] |= high << (2 * (quad % 4)),
-            _ => (),
+        let (first, [second, third]) = integer::fields(BITS, quad);
+        for field in [Some(first), second, third].into_iter().flatten() {
+            lines[field.line].0[lane] |= (codes & field.mask) << field.shift;
         }
     }
 }

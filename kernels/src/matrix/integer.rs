@@ -2,8 +2,8 @@
 //! through [`IntegerPanel`].
 //!
 //! A step is 32 columns, or eight *quads*: lines with a byte for each of four columns and 16 rows. Q8_0 stores those as they are. Other
-//! formats store four lines of nibbles, quads 0 to 3 in the low ones. A fifth bit takes one more line, with bit `q` of each byte for
-//! quad `q`. A fifth and sixth take two, with two bits for each of four quads.
+//! formats have a line for each bit of a code, and [`fields`] says where a quad's bits are. As many quads as possible lie whole in the
+//! low bits of a line, because one mask then unpacks them.
 
 use super::grouped::{self, Panel};
 use super::{BLOCK, BlockFormat, Encoding, Format, Part, Scaled, Unpacked};
@@ -43,6 +43,41 @@ pub(crate) enum Scaling {
     Min,
     /// `a (q - 32)` in the first 16 columns, and `b (q - 32)` in the others.
     Halves,
+}
+
+/// Some bits of a quad's codes: each byte of `line`, shifted right and masked.
+#[derive(Clone, Copy)]
+pub(super) struct Field {
+    pub(super) line: usize,
+    pub(super) shift: u32,
+    /// Has the same bits in each byte.
+    pub(super) mask: u32,
+}
+
+/// Where the codes of a quad are, if they have 4 to 6 `bits`.
+#[inline(always)]
+pub(super) const fn fields(bits: usize, quad: usize) -> (Field, [Option<Field>; 2]) {
+    const fn field(line: usize, shift: u32, mask: u8) -> Field {
+        Field { line, shift, mask: u32::from_le_bytes([mask; 4]) }
+    }
+    match (bits, quad) {
+        (4, _) => (field(quad % 4, 4 * (quad / 4) as u32, 0x0f), [None; 2]),
+        (5, 0..5) => (field(quad, 0, 0x1f), [None; 2]),
+        (5, 5 | 6) => (field(quad - 5, 3, 0x1c), [Some(field(quad - 2, 5, 0x03)), None]),
+        (5, _) => (field(2, 3, 0x1c), [Some(field(3, 7, 0x01)), Some(field(4, 6, 0x02))]),
+        (_, 3 | 7) => {
+            let first = quad / 4 * 3;
+            (field(first, 6, 0x03), [Some(field(first + 1, 4, 0x0c)), Some(field(first + 2, 2, 0x30))])
+        }
+        _ => (field(quad - quad / 4, 0, 0x3f), [None; 2]),
+    }
+}
+
+impl Field {
+    #[inline(always)]
+    fn read<S: Simd>(self, s: S, lines: &[Line]) -> S::I {
+        s.masked(s.shift_right(s.words(&lines[self.line].0), self.shift), self.mask)
+    }
 }
 
 impl Part {
@@ -113,17 +148,15 @@ impl<'a, const F: IntegerFormat> IntegerPanel<'a, F> {
         if F == Q8_0 {
             return s.words(&lines[quad].0);
         }
-        let words = s.words(&lines[quad % 4].0);
-        let low = if quad < 4 { s.low_nibbles(words) } else { s.high_nibbles(words) };
-        let (line, bit, mask) = match Self::BITS {
-            5 => (4, quad as u32, 0x1010_1010),
-            6 => (4 + quad / 4, 2 * (quad % 4) as u32, 0x3030_3030),
-            _ if F == MXFP4 => return Panel::<{ grouped::FP4 }>::values(s, low),
-            _ => return low,
-        };
-        let high = s.words(&lines[line].0);
-        let high = if bit < 4 { s.shift_left(high, 4 - bit) } else { s.shift_right(high, bit - 4) };
-        s.or(low, s.masked(high, mask))
+        let (first, [second, third]) = fields(Self::BITS, quad);
+        let mut codes = first.read(s, lines);
+        if let Some(second) = second {
+            codes = s.or(codes, second.read(s, lines));
+        }
+        if let Some(third) = third {
+            codes = s.or(codes, third.read(s, lines));
+        }
+        if F == MXFP4 { Panel::<{ grouped::FP4 }>::values(s, codes) } else { codes }
     }
 
     /// The two scales of a step, as [`Scaling`] names them.

@@ -1,7 +1,8 @@
 //! Prefetches weights for the integer kernels, whose steps are too short for a branch at every line.
 
 use super::Item;
-use crate::lanes::prefetch_line;
+use crate::int16::Stride;
+use crate::lanes::{LANES, prefetch_line};
 
 /// One panel of the next item, codes and scales. Each row of this item prefetches a share of them, a piece at each step.
 #[derive(Clone, Copy)]
@@ -54,6 +55,20 @@ impl Prefetcher {
             prefetch_line(self.codes.wrapping_add(offset));
             offset = offset.wrapping_add(64);
         }
+        self.advance();
+    }
+
+    /// In place of [`Self::prefetch`], for a kernel that spreads the step's prefetches over its 16 lines.
+    #[inline(always)]
+    pub(super) fn spread(&mut self) -> Stride {
+        prefetch_line(self.scales);
+        let stride = Stride { start: self.codes, bytes: self.codes_step / LANES };
+        self.advance();
+        stride
+    }
+
+    #[inline(always)]
+    fn advance(&mut self) {
         (self.codes, self.scales) = (self.codes.wrapping_add(self.codes_step), self.scales.wrapping_add(self.scales_step));
     }
 }

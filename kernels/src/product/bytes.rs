@@ -14,8 +14,6 @@ use crate::matrix::integer::{
 use crate::multiply::{load, store};
 use crate::rows::ByteBlock;
 
-/// From this many rows on, expanding the weights once pays.
-const EXPANDED_ROWS_MIN: usize = 32;
 /// Lines of an expanded step: its quads, then its two scales in f32.
 const EXPANDED_LINES: usize = QUADS + 2;
 
@@ -50,24 +48,15 @@ impl<const F: IntegerFormat> Kernel for Sweep<'_, F> {
         let [(first, first_index), (second, second_index)] = item.pair;
         let panels = [IntegerPanel::<F>::new(first, first_index), IntegerPanel::new(second, second_index)];
         let (ahead, mut row) = ([Ahead::new(item, 0), Ahead::new(item, 1)], item.first);
-        if const { F != Q8_0 && S::BYTE_ROWS_ALONE >= 4 } && item.last - item.first >= EXPANDED_ROWS_MIN {
+        if const { F != Q8_0 && S::BYTE_ROWS_ALONE >= 4 } && item.last - item.first >= S::EXPANDED_ROWS_MIN {
             for p in 0..2 {
                 scratch[p].resize(first.steps * EXPANDED_LINES, Line([0; LANES]));
                 expand(s, &panels[p], &mut scratch[p]);
             }
             let tiles = &Tiles::<F, true> { item, panels, ahead, expanded: [scratch[0].as_chunks().0, scratch[1].as_chunks().0] };
-            while row + 4 <= item.last {
-                row += item.tile::<S, _, 4>(s, tiles, row);
-            }
+            row = item.sweep_fours(s, tiles);
         }
-        let tiles = &Tiles::<F, false> { item, panels, ahead, expanded: [&[]; 2] };
-        while row < item.last {
-            row += match item.last - row {
-                4.. if const { S::BYTE_ROWS_ALONE >= 4 } => item.tile::<S, _, 4>(s, tiles, row),
-                2.. if const { S::BYTE_ROWS_ALONE >= 2 } => item.tile::<S, _, 2>(s, tiles, row),
-                _ => item.tile::<S, _, 1>(s, tiles, row),
-            };
-        }
+        item.sweep_from(s, &Tiles::<F, false> { item, panels, ahead, expanded: [&[]; 2] }, row);
     }
 }
 
@@ -167,7 +156,12 @@ impl<const F: IntegerFormat, const EXPANDED: bool, const R: usize, const P: usiz
                 Scaling::Halves => self.x[r].half_offsets[FROM / 4],
                 Scaling::Min => 0,
             };
-            dots[r] = [if Self::NIBBLES { s.begin_dots(offsets[r]) } else { s.splat_word(offsets[r] as u32) }; P];
+            for p in 0..P {
+                dots[r][p] = match Self::NIBBLES {
+                    true => s.begin_dots(offsets[r], self.quad(s, p, 0), self.x[r].quads[0]),
+                    false => s.splat_word(offsets[r] as u32),
+                };
+            }
         }
         // Written out, because the compiler does not unroll a loop of this size, and a quad's place must be a constant.
         dots = self.add_two::<S, 0>(s, FROM, dots);
@@ -185,17 +179,23 @@ impl<const F: IntegerFormat, const EXPANDED: bool, const R: usize, const P: usiz
         floats
     }
 
-    /// `dots` and the products of quads `from + AT` and the next.
+    /// `dots` and the products of quads `from + AT` and the next. With 4-bit codes it takes the two quads of a line instead, which frees
+    /// that line's registers.
     #[inline(always)]
     fn add_two<S: Simd, const AT: usize>(self, s: S, from: usize, mut dots: [[S::I; P]; R]) -> [[S::I; P]; R] {
-        let at = from + AT;
+        let [first, second] =
+            if const { IntegerPanel::<F>::BITS == 4 } { [AT / 2, AT / 2 + 4] } else { [from + AT, from + AT + 1] };
+        if const { Self::NIBBLES && AT == 0 } {
+            // The sums began with the first.
+            return self.add_one(s, second, dots);
+        }
         if const { F == Q8_0 || Self::NIBBLES } {
-            return self.add_one(s, at + 1, self.add_one(s, at, dots));
+            return self.add_one(s, second, self.add_one(s, first, dots));
         }
         for p in 0..P {
-            let codes = [self.quad(s, p, at), self.quad(s, p, at + 1)];
+            let codes = [self.quad(s, p, first), self.quad(s, p, second)];
             for r in 0..R {
-                dots[r][p] = s.dot_q6(dots[r][p], codes, [self.x[r].quads[at], self.x[r].quads[at + 1]]);
+                dots[r][p] = s.dot_q6(dots[r][p], codes, [self.x[r].quads[first], self.x[r].quads[second]]);
             }
         }
         dots

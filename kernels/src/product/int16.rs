@@ -1,5 +1,6 @@
 //! The sums of a product of weights and activations of 16 bits, in whole numbers for each group of blocks.
 
+use super::ahead::Ahead;
 use super::{Inner, Item};
 use crate::buffer::Line;
 use crate::int16::{GROUP_STEPS, add_step};
@@ -15,13 +16,15 @@ pub(super) struct Int16<'a> {
     item: &'a Item<'a>,
     panels: [&'a [[Line; LANES]]; 2],
     scales: [&'a [Line]; 2],
+    ahead: [Ahead; 2],
 }
 
 impl<'a> Int16<'a> {
     #[inline(always)]
     pub(super) fn new(item: &'a Item<'a>) -> Self {
         let panels = item.pair.map(|(part, index)| part.panel(index).as_chunks().0);
-        Self { item, panels, scales: item.pair.map(|(part, index)| part.group_scales(index)) }
+        let scales = item.pair.map(|(part, index)| part.group_scales(index));
+        Self { item, panels, scales, ahead: [Ahead::new(item, 0), Ahead::new(item, 1)] }
     }
 }
 
@@ -48,19 +51,24 @@ impl Inner for Int16<'_> {
         for r in 0..R {
             (x[r], x_scales[r]) = (&rows.int16(row + r)[..steps], &rows.group_scales(row + r)[..groups]);
         }
-        let mut later = self.item.later::<R, P>(row, panel);
+        let mut ahead = [self.ahead[panel].at(row - self.item.first, R), self.ahead[panel + P - 1].at(row - self.item.first, R)];
         let mut sums = [[s.splat(0.0); P]; R];
         for group in 0..groups {
             let mut dots = [[s.splat_word(0); P]; R];
             for step in group * GROUP_STEPS..steps.min((group + 1) * GROUP_STEPS) {
-                let (mut blocks, mut lines) = ([&x[0][step]; R], [&panels[0][step]; P]);
+                let (mut blocks, mut lines, mut strides) = ([&x[0][step]; R], [&panels[0][step]; P], [None; P]);
                 for r in 0..R {
                     blocks[r] = &x[r][step];
                 }
                 for p in 0..P {
                     lines[p] = &panels[p][step];
+                    if R <= WAITING_ROWS_MAX {
+                        strides[p] = Some(ahead[p].spread());
+                    } else {
+                        ahead[p].prefetch();
+                    }
                 }
-                dots = add_step(s, blocks, lines, later.next().line_by_line(R <= WAITING_ROWS_MAX), dots);
+                dots = add_step(s, blocks, lines, strides, dots);
             }
             for r in 0..R {
                 for p in 0..P {

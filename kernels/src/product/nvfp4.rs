@@ -43,18 +43,9 @@ impl Kernel for Nvfp4<'_> {
                 expand(s, &panels[p], &mut scratch[p]);
             }
             let tiles = &Tiles::<true> { item, panels, ahead, expanded: [scratch[0].as_chunks().0, scratch[1].as_chunks().0] };
-            while row + 4 <= item.last {
-                row += item.tile::<S, _, 4>(s, tiles, row);
-            }
+            row = item.sweep_fours(s, tiles);
         }
-        let tiles = &Tiles::<false> { item, panels, ahead, expanded: [&[]; 2] };
-        while row < item.last {
-            row += match item.last - row {
-                4.. if const { S::BYTE_ROWS_ALONE >= 4 } => item.tile::<S, _, 4>(s, tiles, row),
-                2.. if const { S::BYTE_ROWS_ALONE >= 2 } => item.tile::<S, _, 2>(s, tiles, row),
-                _ => item.tile::<S, _, 1>(s, tiles, row),
-            };
-        }
+        item.sweep_from(s, &Tiles::<false> { item, panels, ahead, expanded: [&[]; 2] }, row);
     }
 }
 

@@ -216,7 +216,7 @@ fn a_row_has_the_same_bits_in_any_company_on_any_threads() {
             for precision in [EXACT, HALVES, BYTES] {
                 let together = case.run(isa, precision, 3);
                 for first in [0, 1, 7, 8, 15, 16, 39] {
-                    for count in [1, 2, 3, 8, 9, 16, 17] {
+                    for count in [1, 2, 3, 8, 9, 12, 14, 16, 17] {
                         let last = 40.min(first + count);
                         let mut out = vec![0.0; (last - first) * case.outputs];
                         let x = &case.x[first * columns..last * columns];
