@@ -207,7 +207,7 @@ FORMATS = {
     "Q4_K_M": ["ours-q4_k_m-whole", "llama.cpp-q4_k_m", "openvino-int4", "openvino-int4-f32"],
 }
 for ik_name, (ik_weights, _) in ik_llama.SETTINGS.items():
-    next(peers for name, peers in FORMATS.items() if name.lower() == ik_weights).append(ik_name)
+    FORMATS[ik_weights.upper() if ik_weights in QUANTISED else "bf16"].append(ik_name)
 
 
 def free_port():

@@ -7,9 +7,10 @@ import subprocess
 from typing import Any
 
 # Weights and flags by name. Repacking at load is faster for some formats and slower for others.
+# Without BF16 instructions, f16 can be faster than bf16.
 SETTINGS: dict[str, tuple[str, list[str]]] = {
     f"ik-{weights}{suffix}": (weights, flags)
-    for weights in ("bf16", "q8_0", "q4_k_m")
+    for weights in ("bf16", "f16", "q8_0", "q4_k_m")
     for suffix, flags in (("", []), ("-repacked", ["-rtr"]))
 }
 

@@ -154,9 +154,9 @@ model.save_pretrained({str(target)!r})
 
 
 def gguf_files(cache, model):
-    """The model in each of GGUF_TYPES, made by llama.cpp's own tools. The quantised ones come from the first."""
+    """The model in each of GGUF_TYPES and in f16, made by llama.cpp's own tools. The quantised ones come from the first."""
     home = cache / "llama"
-    for kind in GGUF_TYPES:
+    for kind in (*GGUF_TYPES, "f16"):
         if as_gguf(cache, model, kind).exists():
             continue
         with making(as_gguf(cache, model, kind)) as target:
