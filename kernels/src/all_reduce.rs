@@ -11,6 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use rustix::thread::futex::{self, Flags, Timespec};
 
@@ -22,6 +23,8 @@ const CHUNK: usize = 32 << 10;
 /// A rank's memory begins with its round number, on cache lines of its own. Its two buffers follow.
 const HEADER_BYTES: usize = 128;
 const RANK_BYTES: usize = HEADER_BYTES + 2 * CHUNK * size_of::<f32>();
+/// How long a rank spins and yields before it sleeps. Ranks rarely differ by more, and Linux may wake one on the other's processor.
+const SPIN: Duration = Duration::from_millis(20);
 /// How often a rank that sleeps checks whether its group has ended.
 const POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 
@@ -96,7 +99,7 @@ impl SharedAllReduce {
         // The other rank is one round behind, level, or one round ahead.
         let (round, behind) = (self.round_of(rank), self.round.wrapping_sub(1));
         let has_arrived = || round.load(Ordering::Acquire) != behind;
-        if team::spin(has_arrived) {
+        if team::spin(SPIN, has_arrived) {
             return Ok(());
         }
         while !has_arrived() {

@@ -247,7 +247,7 @@ impl Shared {
 
 /// Spins, then parks, until `done`. Whoever makes it true unparks this thread. Gives whether it parked.
 fn wait(done: impl Fn() -> bool) -> bool {
-    if spin(&done) {
+    if spin(SPIN, &done) {
         return false;
     }
     while !done() {
@@ -256,8 +256,8 @@ fn wait(done: impl Fn() -> bool) -> bool {
     true
 }
 
-/// Spins until `done`, for at most [`SPIN`]. Returns whether it is done.
-pub(crate) fn spin(done: impl Fn() -> bool) -> bool {
+/// Spins until `done`, for at most `limit`. Returns whether it is done.
+pub(crate) fn spin(limit: Duration, done: impl Fn() -> bool) -> bool {
     let begin = Instant::now();
     loop {
         for _ in 0..LOOKS {
@@ -267,7 +267,7 @@ pub(crate) fn spin(done: impl Fn() -> bool) -> bool {
             std::hint::spin_loop();
         }
         match begin.elapsed() {
-            waited if waited >= SPIN => return false,
+            waited if waited >= limit => return false,
             waited if waited >= YIELD_AFTER => thread::yield_now(),
             _ => {}
         }
