@@ -101,6 +101,23 @@ multiply_add! {
     add_nibbles = "vpmaddubsw", "vpaddw";
 }
 
+/// Assembly, because the compiler splits the intrinsic into a multiplication and an addition.
+#[inline]
+#[target_feature(enable = "avx2,avxvnni")]
+fn vpdpwssd(mut sum: __m256i, w: __m256i, x: __m256i) -> __m256i {
+    // SAFETY: an instruction of AVX-VNNI, which this function asks for, between registers. Without `{vex}` it would need AVX-512.
+    unsafe {
+        std::arch::asm!(
+            "{{vex}} vpdpwssd {}, {}, {}",
+            inout(ymm_reg) sum,
+            in(ymm_reg) w,
+            in(ymm_reg) x,
+            options(nomem, nostack, preserves_flags),
+        );
+    }
+    sum
+}
+
 /// `sum` and both halves of each word of `halves`. Assembly, as above.
 #[inline]
 #[target_feature(enable = "avx2")]
@@ -383,7 +400,7 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
         unsafe {
             let x = _mm256_set1_epi32(x as i32);
             if DOT {
-                return both!(sum, w => _mm256_dpwssd_avx_epi32(sum, w, x));
+                return both!(sum, w => vpdpwssd(sum, w, x));
             }
             add_int16(sum, w, x)
         }

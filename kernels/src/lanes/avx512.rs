@@ -44,6 +44,7 @@ impl<const DOT: bool, const VNNI: bool> Simd for Avx512<DOT, VNNI> {
     const ROWS: usize = 8;
     const BYTE_ROWS: usize = 4;
     const PAIRS: bool = DOT;
+    const CENTERS_Q8: bool = !VNNI;
 
     avx512! {
         splat(x: f32) -> __m512 = _mm512_set1_ps(x);
@@ -213,7 +214,7 @@ impl<const DOT: bool, const VNNI: bool> Simd for Avx512<DOT, VNNI> {
     fn dot_int16(self, sum: __m512i, w: __m512i, x: u32) -> __m512i {
         let x = self.splat_word(x);
         // SAFETY: `self` proves AVX-512, and VNNI where `VNNI` is set.
-        unsafe { if VNNI { vpdpwssd(sum, w, x) } else { _mm512_add_epi32(sum, _mm512_madd_epi16(w, x)) } }
+        unsafe { if VNNI { vpdpwssd(sum, w, x) } else { add_int16(sum, w, x) } }
     }
 
     #[inline(always)]
@@ -232,14 +233,27 @@ impl<const DOT: bool, const VNNI: bool> Simd for Avx512<DOT, VNNI> {
         }
     }
 
+    /// As in `Avx2`. A masked subtraction moves the sign, because AVX-512 has no `vpsignb`.
+    #[inline(always)]
+    fn dot_q8(self, sum: __m512i, w: __m512i, x: u32) -> __m512i {
+        if VNNI {
+            return self.dot_bytes(sum, w, x);
+        }
+        // SAFETY: `self` proves AVX-512.
+        unsafe {
+            let (signed, x) = (_mm512_xor_si512(w, _mm512_set1_epi8(-128)), self.splat_word(x));
+            let x = _mm512_mask_sub_epi8(x, _mm512_movepi8_mask(signed), _mm512_setzero_si512(), x);
+            add_int16(sum, _mm512_maddubs_epi16(_mm512_abs_epi8(signed), x), _mm512_set1_epi16(1))
+        }
+    }
+
     #[inline(always)]
     fn dot_q6(self, sum: __m512i, w: [__m512i; 2], x: [u32; 2]) -> __m512i {
         if VNNI {
             return self.dot_bytes(self.dot_bytes(sum, w[0], x[0]), w[1], x[1]);
         }
-        let halves = self.dot_nibbles(self.dot_nibbles(self.splat_word(0), w[0], x[0]), w[1], x[1]);
-        // SAFETY: `self` proves AVX-512.
-        unsafe { _mm512_add_epi32(sum, self.dots(halves, 0)) }
+        let halves = self.dot_nibbles(self.begin_dots(0, w[0], x[0]), w[1], x[1]);
+        self.dot_int16(sum, halves, 0x0001_0001)
     }
 
     /// As in `Avx2`.
@@ -249,12 +263,16 @@ impl<const DOT: bool, const VNNI: bool> Simd for Avx512<DOT, VNNI> {
             return self.dot_bytes(sum, w, x);
         }
         // SAFETY: `self` proves AVX-512.
-        unsafe { _mm512_add_epi16(sum, _mm512_maddubs_epi16(w, _mm512_set1_epi32(x as i32))) }
+        unsafe { add_nibbles(sum, w, self.splat_word(x)) }
     }
 
     #[inline(always)]
     fn begin_dots(self, offset: i32, w: __m512i, x: u32) -> __m512i {
-        self.dot_nibbles(self.splat_word(if VNNI { offset as u32 } else { 0 }), w, x)
+        if VNNI {
+            return self.dot_bytes(self.splat_word(offset as u32), w, x);
+        }
+        // SAFETY: `self` proves AVX-512.
+        unsafe { _mm512_maddubs_epi16(w, self.splat_word(x)) }
     }
 
     #[inline(always)]
@@ -367,19 +385,23 @@ impl<const DOT: bool, const VNNI: bool> Simd for Avx512<DOT, VNNI> {
     }
 }
 
-/// Assembly, because the compiler otherwise puts those of one sum together, where each waits for the last.
-macro_rules! vnni {
-    ($($name:ident),+) => {$(
+/// `sum + w . x`. Assembly, because the compiler otherwise puts those of one sum together, where each waits for the last, or computes
+/// more products than there are registers.
+macro_rules! multiply_add {
+    ($($name:ident($features:literal $(, $product:ident)?) = $($instruction:literal),+;)+) => {$(
         #[inline]
-        #[target_feature(enable = "avx512f,avx512vnni")]
+        #[target_feature(enable = $features)]
         fn $name(mut sum: __m512i, w: __m512i, x: __m512i) -> __m512i {
-            // SAFETY: an instruction between registers, of a feature that this function has.
+            // An output without a type does not get a zmm register.
+            $(let $product: __m512i;)?
+            // SAFETY: instructions between registers, of features that this function has.
             unsafe {
                 std::arch::asm!(
-                    concat!(stringify!($name), " {}, {}, {}"),
-                    inout(zmm_reg) sum,
-                    in(zmm_reg) w,
-                    in(zmm_reg) x,
+                    $($instruction,)+
+                    sum = inout(zmm_reg) sum,
+                    w = in(zmm_reg) w,
+                    x = in(zmm_reg) x,
+                    $(product = out(zmm_reg) $product,)?
                     options(nomem, nostack, preserves_flags),
                 );
             }
@@ -388,7 +410,12 @@ macro_rules! vnni {
     )+};
 }
 
-vnni!(vpdpbusd, vpdpwssd);
+multiply_add! {
+    vpdpbusd("avx512f,avx512vnni") = "vpdpbusd {sum}, {w}, {x}";
+    vpdpwssd("avx512f,avx512vnni") = "vpdpwssd {sum}, {w}, {x}";
+    add_int16("avx512f,avx512bw", _product) = "vpmaddwd {product}, {w}, {x}", "vpaddd {sum}, {sum}, {product}";
+    add_nibbles("avx512f,avx512bw", _product) = "vpmaddubsw {product}, {w}, {x}", "vpaddw {sum}, {sum}, {product}";
+}
 
 /// Aligned as a vector is.
 #[repr(align(64))]
