@@ -105,6 +105,9 @@ fn run_to_end(
     let loading = runtime.spawn(exit_on_signal(shutdown.clone()));
     let weights = Weights::new(Some(endpoint.clone()), status.clone(), links.count);
     let links = links.with_weights(weights.clone());
+    if let Some(cpus) = std::thread::available_parallelism().ok().filter(|cpus| cpus.get() < args.threads()) {
+        tracing::warn!(threads = args.threads(), cpus, "--threads exceeds the CPUs that the affinity mask and the CPU quota allow");
+    }
     let opened = priority::lowered(priority::ENGINE, || open(links)).context("a thread for the engine")?;
     let opened = opened.with_context(|| format!("model {}", args.model.display()))?;
     if args.kv_populate {
