@@ -35,7 +35,7 @@ ATTAINMENT = 0.9
 # Rate number n is 2 ** (n / RATES_PER_DOUBLING) requests a second.
 RATES_PER_DOUBLING = 4
 POINTS_MAX = 10
-STEP_TOKENS = (64, 128, 256, 512, 2048)
+STEP_TOKENS = (32, 64, 128, 256, 512, 2048)
 OUTPUT_TOKENS_MAX = 64
 # No answer of OUTPUT_TOKENS_MAX that takes longer meets the default SLO. It bounds the time of an overloaded point.
 TIMEOUT_S = 15
@@ -63,7 +63,8 @@ TRACES = {
 def vllm_with(step_tokens: int, dtype: str) -> Any:
     """Its default block of 128 tokens would lose prefix hits. Its KV offloading refuses to start on a CPU."""
     quiet = ["--disable-log-stats", "--disable-uvicorn-access-log"]
-    return vllm(dtype, "--block-size", 32, "--max-num-batched-tokens", step_tokens, "--max-num-seqs", 64, *quiet)
+    step = ["--max-num-batched-tokens", step_tokens, "--max-num-seqs", min(step_tokens, 64)]
+    return vllm(dtype, "--block-size", 32, *step, *quiet)
 
 
 def servers(dtype: str, folder: pathlib.Path = pathlib.Path()) -> dict[str, Any]:
