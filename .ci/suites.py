@@ -105,7 +105,7 @@ def all_suites() -> list[Suite]:
         Suite(
             "planted-bugs",
             "make sim MUTANTS=1 SEEDS=1",
-            "tests/sim crates/control crates/core/src/planted*",
+            "tests/sim crates/control crates/types/src/planted*",
             slice_s=420,
         ),
         Suite(
@@ -151,8 +151,8 @@ def all_suites() -> list[Suite]:
         Suite(
             "upgrade",
             "make test-upgrade RELEASE={}",
-            "tests/released tests/e2e/tests/e2e/upgrade.rs crates/core/src/message* crates/core/src/cluster* "
-            "crates/core/src/version.rs crates/log",
+            "tests/released tests/e2e/tests/e2e/upgrade.rs crates/types/src/message* crates/core/src/cluster* "
+            "crates/types/src/version.rs crates/log",
             slice_s=270,
             slices=tuple(sorted(path.name for path in (ROOT / "tests/data/released").iterdir())),
         ),

@@ -16,12 +16,12 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+pub use millrace_simd::slab::{CellRef, Place};
 use parking_lot::lock_api::{ArcRwLockReadGuard, ArcRwLockWriteGuard};
-use parking_lot::{MappedRwLockReadGuard, MappedRwLockWriteGuard, RawRwLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{MappedRwLockWriteGuard, RawRwLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub use self::shared::SharedSlab;
 pub(crate) use self::table::PageTable;
-use crate::lanes::prefetch_line;
 use crate::piece::{Part, Piece};
 
 /// Most cells of one slab.
@@ -321,7 +321,7 @@ impl KvSlab {
     #[must_use]
     pub fn place(&self, slot: usize, layer: usize) -> Place {
         let page = self.table.to_read(self.index(slot, layer));
-        Place(self.piece.start().as_ptr().wrapping_add(page * self.cell_bytes.next_multiple_of(CELL_ALIGN)))
+        Place::at(self.piece.start().as_ptr().wrapping_add(page * self.cell_bytes.next_multiple_of(CELL_ALIGN)))
     }
 
     /// The cell's lock.
@@ -350,34 +350,6 @@ fn check(cell_bytes: usize, layers: usize, slots: usize) -> Result<(), SlabError
     }
     Ok(())
 }
-
-/// Where a cell stands: only to be prefetched, nobody's to read or write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place(*const u8);
-
-impl Place {
-    /// Where `what` stands.
-    #[inline(always)]
-    pub(crate) fn of<T>(what: &[T]) -> Self {
-        Self(what.as_ptr().cast())
-    }
-
-    /// What stands so many bytes behind it.
-    #[inline(always)]
-    pub(crate) fn behind(self, bytes: usize) -> Self {
-        Self(self.0.wrapping_add(bytes))
-    }
-
-    /// [`prefetch_line`] for what stands here.
-    #[inline(always)]
-    pub(crate) fn prefetch(self) -> Self {
-        prefetch_line(self.0);
-        self
-    }
-}
-
-/// A cell borrowed for reading.
-pub type CellRef<'a> = MappedRwLockReadGuard<'a, [u8]>;
 
 /// A cell borrowed for writing.
 pub type CellMut<'a> = MappedRwLockWriteGuard<'a, [u8]>;

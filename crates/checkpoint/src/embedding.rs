@@ -5,7 +5,7 @@ mod reranker;
 
 use std::path::{Component, Path, PathBuf};
 
-use millrace_core::message::Pooling;
+use millrace_types::message::Pooling;
 use serde_json::Value;
 
 use crate::gguf::Gguf;

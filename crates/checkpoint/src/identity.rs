@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use millrace_core::layout::{KvCacheDtype, KvDtype, KvLayout};
-use millrace_core::message::ModelIdentity;
+use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout};
+use millrace_types::message::ModelIdentity;
 
 use crate::spec::BLOCK_TOKENS_MAX;
 use crate::{Checkpoint, CheckpointError, Extras, ModelConfig};

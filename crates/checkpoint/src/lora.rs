@@ -11,7 +11,7 @@ mod targets;
 
 use std::path::Path;
 
-use millrace_core::message::{Adapter, AdapterDigest};
+use millrace_types::message::{Adapter, AdapterDigest};
 
 pub use self::base::{EMBEDDING_KEY, LoraBase, LoraDelta};
 use self::config::Config;
@@ -27,7 +27,7 @@ pub(crate) const WEIGHTS: [&str; 2] = ["adapter_model.safetensors", "adapter_mod
 pub const LORA_RANK_MAX: usize = 512;
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 /// Bytes of an adapter's name.
-const NAME_BYTES_MAX: usize = millrace_core::cluster::NAME_BYTES_MAX;
+const NAME_BYTES_MAX: usize = millrace_types::limits::NAME_BYTES_MAX;
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use millrace_core::layout::KvParts;
+use millrace_types::layout::KvParts;
 
 use crate::{CheckpointError, HEAD_DIM_MAX, HEADS_MAX, HIDDEN_MAX, INTERMEDIATE_MAX, Rope};
 

@@ -11,7 +11,7 @@ mod pixels;
 mod processor_keys;
 mod segments;
 
-use millrace_core::message::{ImageGeometry, ImagePositions};
+use millrace_types::message::{ImageGeometry, ImagePositions};
 
 pub use decode::{IMAGE_PIXELS_MAX, IMAGE_SIDE_MAX, ImageError, ImageHeader, check_image, image_size};
 pub use layout::{ImageLayout, Processor};

@@ -26,7 +26,7 @@ fn grammars_texts_and_images_fail_for_memory_and_work_again_with_it() {
     let checkpoint = Checkpoint::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data/vision/qwen3_vl")).unwrap();
     let (grammars, codec, lark) = (checkpoint.grammars().unwrap(), checkpoint.text.as_ref().unwrap(), "start: /[a-z]{1,999}/");
     let (mut matcher, letter, text) = (grammars.compile(lark).unwrap(), codec.encode_bare("a").unwrap()[0], "1.".repeat(50_000));
-    let (mut webp, noise) = (Vec::new(), (0..1 << 16).map(|at| millrace_core::sampling::mix(at) as u8).collect::<Vec<_>>());
+    let (mut webp, noise) = (Vec::new(), (0..1 << 16).map(|at| millrace_types::sampling::mix(at) as u8).collect::<Vec<_>>());
     WebPEncoder::new_lossless(&mut webp).encode(&noise, 256, 256, image::ExtendedColorType::L8).unwrap();
 
     exhaust(true);

@@ -28,6 +28,7 @@ pub use command::{Answer, Command, DeltaVerdict, DigestVerdict, Node, NodeState,
 pub use compat::{decode, encode, encode_answer};
 pub use entry::{Entry, UnreadableEntry};
 pub use members::{Estranged, Member, MemberChange, REPLICA_NUMBERS_MAX};
+pub use millrace_types::limits::NAME_BYTES_MAX;
 pub use policy::{
     API_KEYS_MAX, ApiKeyDigest, Change, Config, Kind, Limits, LimitsChange, PIN_BLOCKS_MAX, PINNED_BLOCKS_MAX, PINS_MAX, Pin,
     Policy, PolicyAnswer, PolicyCommand, PolicyError, SETTINGS, Setting, Spec, Tenant, ValueError,
@@ -59,8 +60,6 @@ pub const TENANTS_MAX: usize = 1 << 16;
 pub const REPLICAS_MAX: usize = 64;
 /// Blocks in all snapshots of nodes that are being assembled, 16 bytes each; what does not fit must be sent again later.
 pub const ASSEMBLED_BLOCKS_MAX: usize = 1 << 23;
-/// Bytes of a name or an address; a longer one is refused.
-pub const NAME_BYTES_MAX: usize = 256;
 
 /// Pages of a node's snapshot that have come so far.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]

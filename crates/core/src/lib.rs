@@ -11,24 +11,17 @@ extern crate alloc;
 
 pub mod batch;
 pub mod cluster;
-pub mod device;
-pub mod engine;
 pub mod holders;
-pub mod identity;
-pub mod ids;
-pub mod kinds;
-pub mod layout;
-pub mod message;
 pub mod node;
-pub mod planted;
 pub mod pool;
 pub mod publish;
 pub mod quota;
 pub mod route;
-pub mod sampling;
 pub mod speculate;
 pub mod tier;
-pub mod top;
 pub mod transfer;
-pub mod version;
 pub mod watchdog;
+
+pub use millrace_types::{device, engine, identity, ids, kinds, layout, message, planted, sampling, top, version};
+
+use millrace_types::internal;

@@ -9,9 +9,9 @@ mod tiers;
 mod upkeep;
 mod windows;
 
+pub(crate) use millrace_types::internal::largest;
 pub use upkeep::{PIN_PERCENT_MAX, Resident, pins_max};
 pub use windows::PageOp;
-pub(crate) use windows::largest;
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;

@@ -27,7 +27,8 @@ pub mod zones;
 pub use compat::{View, cost, place, read_at};
 pub use cost::Breakdown;
 use cost::{Spread, Terms, predict};
-pub use speed::{CostModel, Speed, pairs};
+pub use millrace_types::internal::pairs;
+pub use speed::{CostModel, Speed};
 
 use alloc::vec::Vec;
 

@@ -16,12 +16,10 @@ pub mod gate;
 pub mod pace;
 pub mod recv;
 pub mod send;
-mod skip;
 
-pub use skip::Skip;
+pub use millrace_types::limits::CREDIT_MAX;
+pub use millrace_types::transfer::{Grid, Skip};
 
-/// Bytes that a receiver lets a sender have on the way before it has placed any.
-pub const CREDIT_MAX: u64 = 64 << 20;
 /// Below this a group of layers waits for the next layer, so that small models do not pay for a stream per layer.
 pub const GROUP_BYTES_MIN: u64 = 1 << 20;
 
@@ -34,25 +32,6 @@ pub const SPAN_BYTES_MAX: u64 = pace::ON_THE_WAY_MAX / 4;
 pub const RESUME_WAIT_US: u64 = 1_000_000;
 /// How long a receiver keeps what stands for a sender whose link was lost: it may notice earlier than the sender does.
 pub const RESUME_KEEP_US: u64 = 2 * RESUME_WAIT_US;
-
-/// The grid of one hand-over.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Grid {
-    /// Decoder layers.
-    pub layers: u16,
-    /// Blocks of the sequence, the unfinished last one included.
-    pub blocks: u32,
-    /// Bytes of one cell.
-    pub cell_bytes: u64,
-}
-
-impl Grid {
-    /// Cells of the blocks from `block` on.
-    #[must_use]
-    pub const fn cells_from(&self, block: u32) -> u64 {
-        self.layers as u64 * (self.blocks - block) as u64
-    }
-}
 
 /// A set of the cells that move: one bit for each, layer by layer, of the blocks that the receiver did not have.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -133,6 +112,20 @@ pub struct Span {
 }
 
 impl Span {
+    /// Its parts that move.
+    pub(crate) fn without(self, skip: &Skip) -> Vec<Self> {
+        let (mut parts, end) = (Vec::<Self>::new(), self.block + self.blocks);
+        for layer in self.layer..self.layer + self.layers {
+            let block = skip.first_block(layer).max(self.block);
+            match parts.last_mut().filter(|part| (part.layer + part.layers, part.block) == (layer, block)) {
+                Some(part) => part.layers += 1,
+                None if block < end => parts.push(Self { layer, layers: 1, block, blocks: end - block }),
+                None => {}
+            }
+        }
+        parts
+    }
+
     /// Cells in it.
     #[must_use]
     pub const fn cells(&self) -> u64 {

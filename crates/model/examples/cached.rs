@@ -10,9 +10,9 @@ use std::time::Instant;
 
 use clap::Parser;
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{Engine, Step};
-use millrace_core::ids::TokenId;
 use millrace_model::{Compute, Dtype, ModelEngine, Settings, Switch, bench};
+use millrace_types::engine::{Engine, Step};
+use millrace_types::ids::TokenId;
 use tch::Device;
 
 type Failure = Box<dyn std::error::Error>;

@@ -11,14 +11,14 @@ use std::time::Instant;
 
 use clap::Parser;
 use millrace_core::batch::{Batch, BatchConfig, SchedulerInput, SchedulerOutput};
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{AttemptId, ReplicaId, RequestId, Time};
-use millrace_core::message::{Assignment, Ticket};
-use millrace_core::sampling::{Sampling, mix};
 use millrace_model::args::ComputeArgs;
 use millrace_model::open::{ModelOptions, Opened};
 use millrace_model::pool_size::{PoolSize, StepLimits};
 use millrace_model::{Dtype, sampler};
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::{AttemptId, ReplicaId, RequestId, Time};
+use millrace_types::message::{Assignment, Ticket};
+use millrace_types::sampling::{Sampling, mix};
 use serde_json::json;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;

@@ -15,9 +15,9 @@ use std::time::Instant;
 
 use clap::Parser;
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{Engine, Row, Step};
-use millrace_core::ids::TokenId;
 use millrace_model::{Compute, Dtype, KvDtype, ModelEngine, Settings, Switch, bench};
+use millrace_types::engine::{Engine, Row, Step};
+use millrace_types::ids::TokenId;
 use tch::Device;
 
 type Failure = Box<dyn std::error::Error>;

@@ -9,10 +9,10 @@ use std::time::Instant;
 
 use clap::Parser;
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{Engine, StepInput, StepRow};
-use millrace_core::ids::{AttemptId, RequestId, Slot};
-use millrace_core::message::{Adapter, Options};
 use millrace_model::{Compute, Dtype, ModelEngine, Settings, Switch, sampler};
+use millrace_types::engine::{Engine, StepInput, StepRow};
+use millrace_types::ids::{AttemptId, RequestId, Slot};
+use millrace_types::message::{Adapter, Options};
 use tch::Device;
 
 const BLOCK_TOKENS: u16 = 16;

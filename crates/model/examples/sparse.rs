@@ -10,10 +10,10 @@ use std::time::Instant;
 use clap::Parser;
 use half::bf16;
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{Engine, StepInput, StepRow};
-use millrace_core::ids::{AttemptId, Slot};
-use millrace_core::sampling::mix;
 use millrace_model::{Compute, Dtype, ModelEngine, Settings, Switch, sampler};
+use millrace_types::engine::{Engine, StepInput, StepRow};
+use millrace_types::ids::{AttemptId, Slot};
+use millrace_types::sampling::mix;
 use serde_json::{Map, Value, json};
 use tch::Device;
 

@@ -8,12 +8,12 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use clap::Parser;
-use millrace_core::engine::{StepInput, StepRow};
-use millrace_core::ids::{AttemptId, RequestId, Slot};
 use millrace_model::args::ComputeArgs;
 use millrace_model::open::{ModelOptions, Opened};
 use millrace_model::pool_size::{PoolSize, StepLimits};
 use millrace_model::{Dtype, sampler};
+use millrace_types::engine::{StepInput, StepRow};
+use millrace_types::ids::{AttemptId, RequestId, Slot};
 
 #[derive(Parser)]
 struct Args {

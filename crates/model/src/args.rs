@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use clap::Args;
 use millrace_checkpoint::hub::Requirements;
-use millrace_core::engine::FailureHandler;
-use millrace_core::layout::KvCacheDtype;
 use millrace_options::{EngineFlags, StepSize};
+use millrace_types::engine::FailureHandler;
+use millrace_types::layout::KvCacheDtype;
 
 use crate::compute::{Compute, Switch};
 use crate::device::DeviceChoice;

@@ -16,8 +16,8 @@ mod tensor_ops;
 pub(crate) mod weights;
 
 use millrace_checkpoint::spec;
-use millrace_core::device::{DeviceReport, Prefetch};
 use millrace_kernels::Team;
+use millrace_types::device::{DeviceReport, Prefetch};
 use tch::{Device, Kind, Tensor};
 
 pub(crate) use self::collective::Collective;
@@ -199,7 +199,7 @@ pub(crate) trait Backend: Send + Sized + 'static {
     }
 
     /// Between passes: copies the recurrent states of these blocks that a device has kept to the host. The caller holds their locks.
-    fn write_back_states(&mut self, _blocks: &[millrace_core::ids::Slot]) -> Result<(), ModelError> {
+    fn write_back_states(&mut self, _blocks: &[millrace_types::ids::Slot]) -> Result<(), ModelError> {
         Ok(())
     }
 
@@ -239,7 +239,7 @@ pub(crate) trait Backend: Send + Sized + 'static {
         None
     }
 
-    /// See [`millrace_core::engine::Engine::is_lost`].
+    /// See [`millrace_types::engine::Engine::is_lost`].
     fn is_lost(&self) -> bool {
         false
     }

@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{Engine, EngineError, StepInput, StepOutput, StepRow};
-use millrace_core::ids::{AttemptId, RequestId, Slot, TokenId};
 use millrace_kernels::{Isa, Team};
+use millrace_types::engine::{Engine, EngineError, StepInput, StepOutput, StepRow};
+use millrace_types::ids::{AttemptId, RequestId, Slot, TokenId};
 use tch::{Device, Kind, Tensor};
 
 use self::shared_prefix::SharedPrefix;

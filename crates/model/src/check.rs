@@ -1,6 +1,6 @@
 //! Whether a step can be computed at all. Both engines ask this first, so that a wrong step is an error and not a panic.
 
-use millrace_core::layout::KvLayout;
+use millrace_types::layout::KvLayout;
 
 use crate::ModelError;
 use crate::backend::Row;
@@ -48,8 +48,8 @@ fn check_row(row: &Row, layout: &KvLayout, limits: Limits) -> Result<(), String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use millrace_core::ids::Slot;
-    use millrace_core::layout::{KvDtype, KvParts};
+    use millrace_types::ids::Slot;
+    use millrace_types::layout::{KvDtype, KvParts};
 
     #[test]
     fn each_wrong_row_is_refused() {

@@ -15,16 +15,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::engine::{
-    Engine, EngineError, OnLayer, RowOptions, RowResult, Sampled, SampledToken, Step, StepInput, StepOutput, step_by_execute,
-};
-use millrace_core::ids::TokenId;
-use millrace_core::layout::KvLayout;
-use millrace_core::sampling::mix;
-use millrace_core::speculate::Speculation;
 use millrace_kernels::{KvSlab, SlabError};
 use millrace_options::{SpeculativeConfig, SpeculativeMethod};
 use millrace_timing::MockTiming;
+use millrace_types::engine::{
+    Engine, EngineError, OnLayer, RowOptions, RowResult, Sampled, SampledToken, Step, StepInput, StepOutput, step_by_execute,
+};
+use millrace_types::ids::TokenId;
+use millrace_types::layout::KvLayout;
+use millrace_types::sampling::mix;
+use millrace_types::speculate::Speculation;
 
 use crate::backend::Row;
 use crate::check::{self, Limits};

@@ -2,8 +2,8 @@
 #![allow(deprecated)]
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{Row, StepRow};
-use millrace_core::ids::TokenId;
+use millrace_types::engine::{Row, StepRow};
+use millrace_types::ids::TokenId;
 
 use crate::engine::{BackendChoice, Source};
 use crate::{ModelEngine, ModelError, Settings};

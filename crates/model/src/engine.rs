@@ -13,15 +13,15 @@ use std::sync::Arc;
 
 use millrace_checkpoint::spec::PageMap;
 use millrace_checkpoint::{Checkpoint, CheckpointError, Extras, ModelConfig, ModelSpec};
-use millrace_core::device::{DeviceReport, Prefetch};
-use millrace_core::engine::{
+use millrace_kernels::{KvSlab, heap};
+use millrace_types::device::{DeviceReport, Prefetch};
+use millrace_types::engine::{
     AdapterCache, AdapterLoader, Engine, EngineError, FailureHandler, HeadKv, ImageEncoder, Masker, OnLayer, RankGroup, RowOptions,
     RowOutput, RowResult, Sampled, Step, StepInput, StepOutput, StepRow, step_by_execute,
 };
-use millrace_core::layout::{KvCacheDtype, KvLayout, Windows};
-use millrace_core::message::{Adapter, GpuDetails, Ranks};
-use millrace_core::speculate::Speculation;
-use millrace_kernels::{KvSlab, heap};
+use millrace_types::layout::{KvCacheDtype, KvLayout, Windows};
+use millrace_types::message::{Adapter, GpuDetails, Ranks};
+use millrace_types::speculate::Speculation;
 use tch::Device;
 
 use self::head::Head;
@@ -301,7 +301,7 @@ impl ModelEngine {
         for (row, output) in rows.iter_mut().zip(&mut output.rows) {
             match score_prompt(row, |rows| self.side_pass(rows, state))? {
                 Some(scores) => output.prompt_logprobs = scores,
-                None => output.error = Some(millrace_core::engine::LOGITS_NOT_FINITE.into()),
+                None => output.error = Some(millrace_types::engine::LOGITS_NOT_FINITE.into()),
             }
         }
         Ok(())

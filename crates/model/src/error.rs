@@ -1,9 +1,9 @@
 //! What can go wrong in the computing of a model.
 
 use millrace_checkpoint::CheckpointError;
-use millrace_core::engine::EngineError;
 use millrace_kernels::cuda::GpuError;
 use millrace_kernels::{AttentionError, MatrixError, SlabError};
+use millrace_types::engine::EngineError;
 
 use crate::device::DeviceError;
 

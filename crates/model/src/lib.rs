@@ -41,5 +41,5 @@ pub use device::DeviceChoice;
 pub use engine::{ModelEngine, Settings};
 pub use error::ModelError;
 pub use memory::pool_size;
-pub use millrace_core::layout::{Dtype, KvDtype};
+pub use millrace_types::layout::{Dtype, KvDtype};
 pub use sampling::sampler;

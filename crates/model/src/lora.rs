@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use millrace_checkpoint::lora::{LORA_RANK_MAX, LoraAdapter, LoraBase, LoraDelta, LoraModule};
 use millrace_checkpoint::{Checkpoint, CheckpointError, ModelSpec};
-use millrace_core::engine::{AdapterCache, AdapterLoader};
-use millrace_core::message::{Adapter, AdapterDigest};
 use millrace_options::LoraFlags;
+use millrace_types::engine::{AdapterCache, AdapterLoader};
+use millrace_types::message::{Adapter, AdapterDigest};
 use parking_lot::Mutex;
 
 use crate::ModelError;

@@ -10,11 +10,11 @@ use std::time::Duration;
 use millrace_c10d::memory::release_cached;
 use millrace_checkpoint::hub::{Files, Hub, Requirements};
 use millrace_checkpoint::{Checkpoint, CheckpointError, ModelSpec, WeightFiles};
-use millrace_core::engine::Engine;
-use millrace_core::layout::{KvCacheDtype, KvLayout};
-use millrace_core::message::ModelIdentity;
 use millrace_kernels::KvSlab;
 use millrace_options::{SpeculativeConfig, SpeculativeMethod};
+use millrace_types::engine::Engine;
+use millrace_types::layout::{KvCacheDtype, KvLayout};
+use millrace_types::message::ModelIdentity;
 use tch::Device;
 
 pub(crate) use self::head::Chosen;

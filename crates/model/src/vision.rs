@@ -15,10 +15,10 @@ use std::sync::Arc;
 
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::vision::{ImageError, ImageHeader, Vision};
-use millrace_core::engine::{ImageEmbeddings, ImageEncoder, ImageJob};
-use millrace_core::message::{FailKind, IMAGE_MEMORY_PREFIX};
 use millrace_kernels::Isa;
 use millrace_memory::{Budget, Limit, Shortage};
+use millrace_types::engine::{ImageEmbeddings, ImageEncoder, ImageJob};
+use millrace_types::message::{FailKind, IMAGE_MEMORY_PREFIX};
 use parking_lot::Mutex;
 use tch::Device;
 

@@ -4,8 +4,8 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use millrace_core::engine::{DraftRequest, Engine, EngineError, RowOptions, StepInput, StepRow};
-use millrace_core::layout::KvLayout;
+use millrace_types::engine::{DraftRequest, Engine, EngineError, RowOptions, StepInput, StepRow};
+use millrace_types::layout::KvLayout;
 
 use crate::ModelEngine;
 use crate::bench::greedy_row as row;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 use std::{fmt, io};
 
-use millrace_core::cluster::NAME_BYTES_MAX;
+use millrace_types::limits::NAME_BYTES_MAX;
 
 /// Bytes of one DNS label (RFC 1035 2.3.4).
 const LABEL_BYTES_MAX: usize = 63;

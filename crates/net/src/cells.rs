@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use millrace_core::message::{CellsHeader, STREAM_CELLS_MAX};
+use millrace_types::message::{CellsHeader, STREAM_CELLS_MAX};
 use quinn::{RecvStream, SendStream, VarInt};
 
 use crate::frame::{Assembler, FrameError, FrameKind, encode_cells_header};
@@ -97,7 +97,7 @@ pub struct Cell<'a> {
     pub layer: u16,
     /// Its block in the sequence.
     pub block: u32,
-    /// What [`millrace_core::identity::cell_digest`] must give for its bytes.
+    /// What [`millrace_types::identity::cell_digest`] must give for its bytes.
     pub digest: u64,
     pieces: &'a [Bytes],
 }

@@ -13,7 +13,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::message::{Hello, Role};
+use millrace_types::message::{Hello, Role};
 use parking_lot::Mutex;
 use rand::Rng;
 use tokio::sync::{mpsc, watch};
@@ -190,7 +190,7 @@ fn report(address: &HostPort, error: &DialError, last: &mut String) {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::{Epoch, NodeId};
+    use millrace_types::ids::{Epoch, NodeId};
 
     use super::*;
     use crate::endpoint::{CONNECTIONS_OF_PEER_MAX, EndpointConfig};

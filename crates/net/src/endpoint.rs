@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use millrace_core::message::Role;
-use millrace_core::version::Version;
+use millrace_types::message::Role;
+use millrace_types::version::Version;
 use parking_lot::{Mutex, RwLock};
 use quinn::VarInt;
 use rustls::pki_types::CertificateDer;

@@ -15,12 +15,12 @@ mod compat;
 pub use compat::{encode, encode_at};
 
 use bytes::{Buf, Bytes};
-use millrace_core::kinds::{Kinds, Tag};
-use millrace_core::message::{
+use millrace_types::kinds::{Kinds, Tag};
+use millrace_types::message::{
     AttemptFailed, CellsHeader, DELTA_OPS_MAX, FetchRequest, Frame, Message, ModelIdentity, REPLICAS_TOLD_MAX, SNAPSHOT_PAGE_MAX,
     TEXT_MAX, TOKENS_MAX, Ticket,
 };
-use millrace_core::version::Version;
+use millrace_types::version::Version;
 use quinn::RecvStream;
 use rkyv::rancor;
 use rkyv::util::AlignedVec;

@@ -1,7 +1,7 @@
 //! Lanes: QUIC connections that carry KV beside a link, on a UDP port of their own, so that no control frame waits behind KV: not in a
 //! window, not in a socket's buffer, not in a connection's task.
 //!
-//! Whoever accepted a link says on it where its lanes are taken ([`Message::Lanes`](millrace_core::message::Message::Lanes)). Whoever dialed
+//! Whoever accepted a link says on it where its lanes are taken ([`Message::Lanes`](millrace_types::message::Message::Lanes)). Whoever dialed
 //! it opens them, and proves on each that it belongs to the link, by a secret that only the two ends of the link's TLS session can derive.
 //! A link between nodes is up when its lanes are, and ends with the first of them that is lost: so there is one way to go on after a loss,
 //! a new link, and a closed port reads as a node that cannot be reached (`docs/design/kv-transfer.md`). What goes over a lane is [`crate::cells`]'s.

@@ -14,8 +14,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use millrace_core::message::{Frame, Hello, Message, Refusal, Role};
-use millrace_core::version::Version;
+use millrace_types::message::{Frame, Hello, Message, Refusal, Role};
+use millrace_types::version::Version;
 use quinn::{ConnectionError, RecvStream, SendStream};
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio::time::timeout;
@@ -554,7 +554,7 @@ fn frame_name(frame: &Frame) -> String {
 mod tests {
     use std::pin::pin;
 
-    use millrace_core::ids::{Epoch, NodeId};
+    use millrace_types::ids::{Epoch, NodeId};
 
     use super::*;
     use crate::endpoint::EndpointConfig;

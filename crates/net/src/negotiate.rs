@@ -1,6 +1,6 @@
 //! Protocol version negotiation. Each peer lists its range as ALPN names, and the TLS handshake picks the newest common one.
 
-use millrace_core::version::Version;
+use millrace_types::version::Version;
 use quinn::crypto::rustls::HandshakeData;
 
 /// Caps the versions that this process offers. On a coordinator it also holds back the cluster version, which keeps a rollback possible.

@@ -97,7 +97,7 @@ fn take(endpoint: &Endpoint, dir: &Path) -> Result<Leaf, PkiError> {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::message::Role;
+    use millrace_types::message::Role;
 
     use super::*;
     use crate::endpoint::EndpointConfig;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use millrace_core::message::{Frame, Message, Role};
+use millrace_types::message::{Frame, Message, Role};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 

@@ -9,7 +9,7 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
 
-use millrace_core::message::FailKind;
+use millrace_types::message::FailKind;
 use tracing_subscriber::EnvFilter;
 
 /// The environment variable with the filter, in the syntax of `tracing_subscriber::EnvFilter`; `info` without it.

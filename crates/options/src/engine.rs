@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum, value_parser};
 use millrace_checkpoint::HfOverrides;
 use millrace_checkpoint::lora::{LORA_RANK_MAX, LoraModule};
-use millrace_core::layout::KvCacheDtype;
+use millrace_types::layout::KvCacheDtype;
 
 use crate::declarations::with_defaults;
 use crate::speculative::DRAFT_TOKENS;
 use crate::{GpuMemoryFlags, SpeculativeConfig};
 
 /// Most draft tokens of a sequence in one step.
-pub const DRAFT_TOKENS_MAX: usize = millrace_core::speculate::DRAFT_POSITIONS_MAX;
+pub const DRAFT_TOKENS_MAX: usize = millrace_types::speculate::DRAFT_POSITIONS_MAX;
 
 /// How the engine computes.
 #[derive(Args, Clone, Debug)]

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
-use millrace_core::layout::Dtype;
 use millrace_net::address::HostPort;
 use millrace_net::args::{parse_block_tokens, parse_coordinator, parse_data_connections, parse_step_tokens};
 use millrace_net::telemetry::LogFormat;
+use millrace_types::layout::Dtype;
 
 use crate::TierOptions;
 use crate::declarations::with_defaults;
@@ -30,7 +30,7 @@ pub struct NodeFlags {
     #[arg(long, env = "MILLRACE_PIN_ROLE", help_heading = "Cluster", value_parser = clap::builder::BoolishValueParser::new())]
     pub pin_role: bool,
     /// This node's site or availability zone. KV moves to another zone only when that is sooner
-    #[arg(long, env = "MILLRACE_ZONE", value_name = "NAME", value_parser = millrace_core::message::parse_zone, help_heading = "Cluster")]
+    #[arg(long, env = "MILLRACE_ZONE", value_name = "NAME", value_parser = millrace_types::message::parse_zone, help_heading = "Cluster")]
     pub zone: Option<String>,
     /// QUIC address for other nodes; port 0 picks a free port
     #[arg(long, default_value = "127.0.0.1:0", help_heading = "Network")]

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use millrace_core::speculate::DraftPolicy;
+use millrace_types::speculate::DraftPolicy;
 use serde_json::{Map, Value};
 
 use crate::{DRAFT_TOKENS_MAX, EngineFlags};

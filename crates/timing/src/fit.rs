@@ -160,7 +160,7 @@ fn solve(mut rows: Vec<Vec<f64>>) -> Vec<f64> {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::layout::KvDtype;
+    use millrace_types::layout::KvDtype;
 
     use super::*;
     use crate::Model;

@@ -3,8 +3,8 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use millrace_core::engine::StepInput;
-use millrace_core::layout::KvDtype;
+use millrace_types::engine::StepInput;
+use millrace_types::layout::KvDtype;
 
 use crate::{Device, Model, Precision, Shape, TimingError, Work};
 
@@ -62,8 +62,8 @@ impl FromStr for MockTiming {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::engine::StepRow;
-    use millrace_core::ids::AttemptId;
+    use millrace_types::engine::StepRow;
+    use millrace_types::ids::AttemptId;
 
     use super::*;
 

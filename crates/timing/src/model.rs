@@ -9,7 +9,7 @@ use millrace_checkpoint::{
     Architecture, Attention, AttentionKind, Checkpoint, Extras, Grouped, Mlp, MlpKind, ModelConfig, ModelSpec, Norm, NormKind,
     Positions, Rope, Scaling,
 };
-use millrace_core::layout::{KvCacheDtype, KvDtype, KvLayout, KvParts};
+use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout, KvParts};
 
 use crate::{Datasheet, TimingError};
 

@@ -6,7 +6,7 @@ mod draft;
 
 pub use draft::DraftHead;
 use millrace_checkpoint::spec::{Cache, Layer, Mixer, Mlp};
-use millrace_core::layout::{KvCacheDtype, KvDtype};
+use millrace_types::layout::{KvCacheDtype, KvDtype};
 
 use crate::{Device, Model, Part, Precision};
 
@@ -263,7 +263,7 @@ fn matmul_us(device: &Device, weight_bytes: f64, flops: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::layout::KvDtype;
+    use millrace_types::layout::KvDtype;
 
     use super::*;
 

@@ -418,7 +418,7 @@ mod tests {
 
     /// The names of an enum's variants, out of its source.
     fn variants(file: &str, name: &str) -> BTreeSet<String> {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/core/src").join(file);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates").join(file);
         let source = std::fs::read_to_string(path).unwrap();
         let body = source.split(&format!("pub enum {name} {{\n")).nth(1).unwrap().split("\n}").next().unwrap();
         let own = body.lines().filter(|line| line.starts_with("    ") && line[4..].starts_with(char::is_uppercase));
@@ -438,9 +438,13 @@ mod tests {
 
     #[test]
     fn there_is_an_example_of_everything() {
-        assert_eq!(lacking(&messages(), "message.rs", "Message"), Vec::<String>::new(), "add examples to `messages`");
-        assert_eq!(lacking(&commands(), "cluster/command.rs", "Command"), Vec::<String>::new(), "add examples to `commands`");
-        assert_eq!(lacking(&answers(), "cluster/command.rs", "Answer"), Vec::<String>::new(), "add examples to `answers`");
+        assert_eq!(lacking(&messages(), "types/src/message.rs", "Message"), Vec::<String>::new(), "add examples to `messages`");
+        assert_eq!(
+            lacking(&commands(), "core/src/cluster/command.rs", "Command"),
+            Vec::<String>::new(),
+            "add examples to `commands`"
+        );
+        assert_eq!(lacking(&answers(), "core/src/cluster/command.rs", "Answer"), Vec::<String>::new(), "add examples to `answers`");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use millrace_core::layout::Dtype;
+use millrace_types::layout::Dtype;
 use tokenizers::utils::SysRegex;
 
 use super::method::{Format, Kind, Method};

@@ -1,6 +1,6 @@
 //! What a layer keeps from step to step: recurrent states, and entries for its tokens. `page_map` says where they are in a block.
 
-use millrace_core::layout::{KvCacheDtype, KvParts};
+use millrace_types::layout::{KvCacheDtype, KvParts};
 
 use super::build::recurrent::{conv_channels, single_channels, value_heads};
 use super::{Layer, Mixer, ModelSpec, Part};

@@ -1,6 +1,6 @@
 //! A trained draft head: a decoder of its own, and how its input follows from the model's hidden states (`docs/design/speculation.md`).
 
-use millrace_core::layout::{Dtype, KvDtype, KvLayout};
+use millrace_types::layout::{Dtype, KvDtype, KvLayout};
 
 use super::page_map::page_count;
 use super::{Linear, ModelSpec, Norm, ParallelError, Rank, Weight};

@@ -2,7 +2,7 @@
 //!
 //! A node measures what its steps take. `millctl model show` and the simulator have no GPU to ask, and estimate it.
 
-use millrace_core::layout::{Dtype, KvCacheDtype, KvDtype, KvLayout, KvParts};
+use millrace_types::layout::{Dtype, KvCacheDtype, KvDtype, KvLayout, KvParts};
 
 use super::{Cache, Layer, Mixer, Mlp, ModelSpec};
 

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use millrace_core::layout::{KvLayout, KvParts};
+use millrace_types::layout::{KvLayout, KvParts};
 
 use super::{Cache, CachePages, Entries, ModelSpec, PageMap, Placement, Rank, State};
 

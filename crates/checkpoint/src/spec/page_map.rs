@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use millrace_core::layout::{KvCacheDtype, KvLayout, Windows};
+use millrace_types::layout::{KvCacheDtype, KvLayout, Windows};
 
 use super::{Cache, ModelSpec};
 

@@ -4,7 +4,7 @@
 //! within that, because a long sequence has little but the first and a short one mostly the second. The choice is part of the
 //! fingerprint, so it must not change for a model that a release has served.
 
-use millrace_core::layout::{KvCacheDtype, KvDtype, KvLayout, KvParts};
+use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout, KvParts};
 
 use super::page_map::page_count;
 use super::{Cache, ModelSpec};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use millrace_core::message::ImagePositions;
+use millrace_types::message::ImagePositions;
 use serde_json::{Value, json};
 
 use super::pixels::Filter;

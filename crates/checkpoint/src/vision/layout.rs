@@ -1,7 +1,7 @@
 //! From an image's size to its resizes, tiles and prompt text. The arithmetic is that of transformers' image processors, down to
 //! their rounding, because it decides the number of tokens.
 
-use millrace_core::message::ImageGeometry;
+use millrace_types::message::ImageGeometry;
 use serde_json::{Map, Value};
 
 use super::{TokenTexts, Vision};

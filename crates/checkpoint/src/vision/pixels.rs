@@ -4,7 +4,7 @@ use fast_image_resize::images::Image;
 use fast_image_resize::{FilterType, PixelType, ResizeAlg, ResizeOptions, Resizer};
 use image::DynamicImage;
 use image::metadata::Orientation;
-use millrace_core::message::ImageGeometry;
+use millrace_types::message::ImageGeometry;
 
 use super::Vision;
 use super::decode::{IMAGE_PIXELS_MAX, ImageError, ImageHeader, damaged, decode, is_sideways};

@@ -6,7 +6,7 @@ mod latent;
 mod nemotron;
 
 use millrace_checkpoint::{Architecture, Checkpoint, CheckpointError, Scaling};
-use millrace_core::layout::KvDtype;
+use millrace_types::layout::KvDtype;
 use serde_json::{Value, json};
 
 use crate::common::{self, Gguf, Seeded, fixture, gguf_name, grouped, mutate, open_bytes, rope, rows_in_pairs, tiny_gguf, use_all};

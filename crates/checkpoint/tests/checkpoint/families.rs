@@ -4,7 +4,7 @@
 use millrace_checkpoint::{
     Architecture, AttentionKind, Checkpoint, Groups, Latent, MlpKind, ModelConfig, NormKind, Positions, Scaling, Score,
 };
-use millrace_core::layout::{KvDtype, KvParts};
+use millrace_types::layout::{KvDtype, KvParts};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

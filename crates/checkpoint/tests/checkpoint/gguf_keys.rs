@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::message::Pooling;
+use millrace_types::message::Pooling;
 
 use crate::common::{Gguf, open_bytes, refused, tiny_gguf, with_pieces};
 

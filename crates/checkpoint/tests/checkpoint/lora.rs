@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::lora::{LoraAdapter, LoraDelta, LoraModule};
 use millrace_checkpoint::spec::Parallel;
-use millrace_core::message::Pooling;
+use millrace_types::message::Pooling;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

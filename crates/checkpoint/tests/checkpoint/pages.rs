@@ -3,7 +3,7 @@
 
 use millrace_checkpoint::spec::{Cache, GpuNeeds, GpuStep, KvShard};
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_core::layout::{KvCacheDtype, KvDtype};
+use millrace_types::layout::{KvCacheDtype, KvDtype};
 
 use crate::common::fixture;
 

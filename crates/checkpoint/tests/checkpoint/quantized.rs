@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use millrace_checkpoint::{Checkpoint, CheckpointError};
-use millrace_core::layout::Dtype;
+use millrace_types::layout::Dtype;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use tempfile::TempDir;

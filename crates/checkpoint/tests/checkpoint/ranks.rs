@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use millrace_checkpoint::spec::{Axis, KvShard, Parallel, Shard, Weight};
 use millrace_checkpoint::{Checkpoint, ModelSpec, TensorType};
-use millrace_core::layout::KvDtype;
+use millrace_types::layout::KvDtype;
 
 use crate::common::{Seeded, fixture, open_bytes, tiny_gguf};
 use crate::spec::models;

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use millrace_checkpoint::{Checkpoint, CheckpointError};
-use millrace_core::layout::KvDtype;
+use millrace_types::layout::KvDtype;
 use serde_json::{Value, json};
 
 use crate::common::fixture;

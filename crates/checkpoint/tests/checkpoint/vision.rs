@@ -8,7 +8,7 @@ use image::metadata::Orientation;
 use image::{DynamicImage, GrayImage, ImageEncoder};
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::vision::{ImageError, Processor, Vision, check_image, file_digest, image_size};
-use millrace_core::message::ImageGeometry;
+use millrace_types::message::ImageGeometry;
 use serde_json::{Map, Value, json};
 
 fn data(name: &str) -> PathBuf {

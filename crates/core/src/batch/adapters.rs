@@ -54,7 +54,11 @@ impl Batch {
             let names: BTreeSet<&String> = wanting.filter_map(|s| Some(&s.adapter()?.name)).collect();
             names.into_iter().cloned().collect()
         };
-        AdapterLoad { capacity: self.adapters.capacity as u32, running: names(true), waiting: names(false) }
+        let mut load = AdapterLoad::default();
+        load.capacity = self.adapters.capacity as u32;
+        load.running = names(true);
+        load.waiting = names(false);
+        load
     }
 
     /// [`Self::admit`], also for those that get a lease now.

@@ -90,7 +90,10 @@ impl Sequence {
     fn row_ahead(&self, follows: u32) -> StepRow {
         let start = self.tokens.len();
         let table = self.table[..=start / self.block_tokens].iter().map(|at| at.slot).collect();
-        let row = StepRow::new(self.attempt, alloc::vec![0], start as u32, table);
-        StepRow { sample: Some(self.sampling.clone()), defers_state: true, follows: Some(follows), ..row }
+        let mut row = StepRow::new(self.attempt, alloc::vec![0], start as u32, table);
+        row.sample = Some(self.sampling.clone());
+        row.defers_state = true;
+        row.follows = Some(follows);
+        row
     }
 }

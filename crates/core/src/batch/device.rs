@@ -103,7 +103,7 @@ impl Batch {
         let ranks = self.device.iter().flat_map(|device| &device.uploading);
         let prefetch = |sequence: &Sequence| {
             let computed = sequence.table.iter().take(sequence.computed.div_ceil(self.config.block_tokens.into()));
-            Prefetch { attempt: sequence.attempt, table: computed.map(|at| at.slot).collect() }
+            Prefetch::new(sequence.attempt, computed.map(|at| at.slot).collect())
         };
         ranks.filter_map(|rank| self.sequences.get(rank)).map(prefetch).collect()
     }

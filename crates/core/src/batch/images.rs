@@ -217,7 +217,8 @@ impl Images {
             return None;
         }
         let wanted = Arc::new(());
-        let job = ImageJob { owner, ..ImageJob::new((*image).clone(), self.files.remove(&key)?.bytes, &wanted) };
+        let mut job = ImageJob::new((*image).clone(), self.files.remove(&key)?.bytes, &wanted);
+        job.owner = owner;
         self.jobs.insert(key, Some(wanted));
         Some(SchedulerOutput::Encode(job))
     }

@@ -94,20 +94,15 @@ impl Batch {
             return None;
         }
         let (end, sample) = (start + tokens, start + tokens == sequence.tokens.len());
-        let row = StepRow {
-            attempt,
-            tokens: sequence.tokens[start..end].to_vec(),
-            start: start as u32,
-            table: sequence.table[..end.div_ceil(block_tokens)].iter().map(|at| at.slot).collect(),
-            sample: sample.then(|| sequence.sampling.clone()),
-            options: None,
-            defers_state: false,
-            images: None,
-            follows: None,
-        };
+        let table = sequence.table[..end.div_ceil(block_tokens)].iter().map(|at| at.slot).collect();
+        let mut row = StepRow::new(attempt, sequence.tokens[start..end].to_vec(), start as u32, table);
+        row.sample = sample.then(|| sequence.sampling.clone());
         let rows = alloc::vec![Flight { rank, attempt, tokens, sample, draft: Vec::new(), wanted_draft: 0 }];
         self.start_step(StepInFlight { began: now, rows, cost: None });
-        Some(StepInput { rows: alloc::vec![row], prefetches: self.prefetches(), repeatable: true })
+        let mut step = StepInput::new(alloc::vec![row]);
+        step.prefetches = self.prefetches();
+        step.repeatable = true;
+        Some(step)
     }
 
     /// The load has delivered what the step beside it assumed. That step is an ordinary one from now on.

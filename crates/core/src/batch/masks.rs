@@ -160,7 +160,11 @@ impl Sequence {
         let is_large = extras.options.logits.grammar.as_ref()?.len() > QUICK_GRAMMAR_BYTES_MAX;
         let is_slow = if grammar.position == 0 { is_large || tokens.len() > QUICK_REPLAY_TOKENS_MAX } else { grammar.is_slow };
         (grammar.asked, grammar.position) = (Some(now), self.tokens.len());
-        let state = core::mem::take(&mut grammar.state);
-        Some(MaskJob { tokens, draft, is_slow, state, ..MaskJob::new(self.attempt, self.owner, &extras.options) })
+        let mut job = MaskJob::new(self.attempt, self.owner, &extras.options);
+        job.state = core::mem::take(&mut grammar.state);
+        job.tokens = tokens;
+        job.draft = draft;
+        job.is_slow = is_slow;
+        Some(job)
     }
 }

@@ -19,7 +19,7 @@ impl Batch {
     pub(crate) fn precopy(&self, attempt: AttemptId) -> Option<Precopy> {
         let (owner, names) = self.chain(attempt)?;
         let names = names[..self.pool.prefix(names)].to_vec();
-        Some(Precopy { attempt, owner, names, window_from: self.window_from(attempt) as u32 })
+        Some(Precopy::new(attempt, owner, names, self.window_from(attempt) as u32))
     }
 
     /// A paused sequence keeps its row and its blocks, and is in no further step.

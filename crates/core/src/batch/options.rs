@@ -65,7 +65,11 @@ impl Extras {
     /// What goes with a token: its own scores and, with the first, the prompt's.
     pub fn scores(&mut self, token: Option<Logprobs>) -> Scores {
         self.to_score = 0;
-        Scores { token, prompt: core::mem::take(&mut self.prompt_logprobs), embedding: core::mem::take(&mut self.pooled) }
+        let mut scores = Scores::default();
+        scores.token = token;
+        scores.prompt = core::mem::take(&mut self.prompt_logprobs);
+        scores.embedding = core::mem::take(&mut self.pooled);
+        scores
     }
 
     /// Leading tokens whose logits are not needed, so that the prefix cache may supply their KV.
@@ -91,29 +95,21 @@ pub(super) fn row_options(sequence: &mut Sequence, row: &Flight) -> Option<RowOp
     let draft = (row.wanted_draft > 0).then(|| sequence.draft_request(row.wanted_draft));
     let Some(extras) = sequence.extras.as_mut().filter(|extras| !extras.options.logits.is_plain() || extras.options.needs_engine())
     else {
-        let (new_tokens, targets, masks) = (Vec::new(), Vec::new(), Vec::new());
-        return draft.is_some().then(|| RowOptions {
-            attempt,
-            options: Arc::default(),
-            prompt_tokens,
-            new_tokens,
-            targets,
-            draft,
-            masks,
-        });
+        let draft = draft?;
+        let mut options = RowOptions::new(attempt, Arc::default(), prompt_tokens);
+        options.draft = Some(draft);
+        return Some(options);
     };
     let (start, synced) = (sequence.computed, extras.synced);
     let scored_end = (start + row.tokens).min(extras.to_score).max(start);
     if row.sample {
         extras.synced = sequence.tokens.len();
     }
-    Some(RowOptions {
-        attempt,
-        options: extras.options.clone(),
-        prompt_tokens,
-        new_tokens: sequence.tokens[synced..extras.synced].to_vec(),
-        targets: sequence.tokens[start + 1..scored_end + 1].to_vec(),
-        draft,
-        masks: extras.grammar.as_ref().filter(|_| row.sample).map(|grammar| grammar.masks(row.draft.len())).unwrap_or_default(),
-    })
+    let mut options = RowOptions::new(attempt, extras.options.clone(), prompt_tokens);
+    options.new_tokens = sequence.tokens[synced..extras.synced].to_vec();
+    options.targets = sequence.tokens[start + 1..scored_end + 1].to_vec();
+    options.draft = draft;
+    options.masks =
+        extras.grammar.as_ref().filter(|_| row.sample).map(|grammar| grammar.masks(row.draft.len())).unwrap_or_default();
+    Some(options)
 }

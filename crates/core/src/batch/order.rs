@@ -9,7 +9,8 @@ use alloc::vec::Vec;
 use super::sequence::{Phase, Sequence};
 use super::{Batch, OVERDUE_US, Rank};
 use crate::ids::Time;
-use crate::message::{StepCurve, StepShape, Work};
+use crate::internal::{StepCurve, StepShape};
+use crate::message::Work;
 use crate::route::order::{Job, Servers, yielding};
 use crate::route::pairs;
 
@@ -52,8 +53,8 @@ impl Batch {
     /// The sequences, blocks and prompts of a [`Work`]. O(sequences and their blocks).
     pub(crate) fn work(&self, now: Time, curve: &StepCurve) -> Work {
         let (load, block_tokens) = (self.load(), usize::from(self.config.block_tokens));
-        let mut work =
-            Work { used_blocks: load.total_blocks.saturating_sub(load.free_blocks + load.evictable_blocks), ..Work::default() };
+        let mut work = Work::default();
+        work.used_blocks = load.total_blocks.saturating_sub(load.free_blocks + load.evictable_blocks);
         for sequence in self.sequences.values().filter(|s| s.is_live() && !s.awaits_adapter()) {
             let done = self.done_tokens(sequence);
             if !sequence.split {

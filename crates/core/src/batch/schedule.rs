@@ -51,7 +51,9 @@ impl Batch {
             own[0].options = row_options(self.sequence(row.rank), row);
         }
         self.start_step(StepInFlight { began: now, rows: flight, cost });
-        Some(StepInput { prefetches: self.prefetches(), ..StepInput::new(rows) })
+        let mut step = StepInput::new(rows);
+        step.prefetches = self.prefetches();
+        Some(step)
     }
 
     /// Notes how long a step took, and whether it ended well.
@@ -273,17 +275,10 @@ impl Batch {
         let (start, end) = (sequence.computed, sequence.computed + tokens);
         let sample = end == sequence.tokens.len();
         let back = usize::from(planted(Bug::TokenOffByOne) && start > 0);
-        let row = StepRow {
-            attempt: sequence.attempt,
-            tokens: sequence.tokens[start - back..end - back].to_vec(),
-            start: start as u32,
-            table: sequence.table[..end.div_ceil(block_tokens)].iter().map(|at| at.slot).collect(),
-            sample: sample.then(|| sequence.sampling.clone()),
-            options: None,
-            defers_state: !sequence.split,
-            images: None,
-            follows: None,
-        };
+        let table = sequence.table[..end.div_ceil(block_tokens)].iter().map(|at| at.slot).collect();
+        let mut row = StepRow::new(sequence.attempt, sequence.tokens[start - back..end - back].to_vec(), start as u32, table);
+        row.sample = sample.then(|| sequence.sampling.clone());
+        row.defers_state = !sequence.split;
         let flight = Flight { rank, attempt: sequence.attempt, tokens, sample, draft: Vec::new(), wanted_draft: 0 };
         if begins && sequence.split {
             let (attempt, table, names) = (sequence.attempt, sequence.table.clone(), sequence.all_names());

@@ -175,16 +175,12 @@ impl Batch {
 
     fn with_draft(&self, flight: &Flight, row: StepRow) -> Vec<StepRow> {
         let (table, block_tokens) = (&self.sequences[&flight.rank].table, usize::from(self.config.block_tokens));
-        let draft_row = |(&token, start): (&TokenId, u32)| StepRow {
-            attempt: row.attempt,
-            tokens: alloc::vec![token],
-            start,
-            table: table[..=start as usize / block_tokens].iter().map(|at| at.slot).collect(),
-            sample: row.sample.clone(),
-            options: None,
-            defers_state: row.defers_state,
-            images: None,
-            follows: None,
+        let draft_row = |(&token, start): (&TokenId, u32)| {
+            let table = table[..=start as usize / block_tokens].iter().map(|at| at.slot).collect();
+            let mut draft = StepRow::new(row.attempt, alloc::vec![token], start, table);
+            draft.sample.clone_from(&row.sample);
+            draft.defers_state = row.defers_state;
+            draft
         };
         let mut rows: Vec<StepRow> = flight.draft.iter().zip(row.end()..).map(draft_row).collect();
         rows.insert(0, row);
@@ -252,6 +248,6 @@ impl Sequence {
         }
         let half = DRAFT_CONTEXT_MAX / 2;
         let start = self.tokens.len().saturating_sub(half) / half * half;
-        DraftRequest { context: self.tokens[start..].to_vec(), tokens, table: Vec::new() }
+        DraftRequest::of_model(tokens, self.tokens[start..].to_vec())
     }
 }

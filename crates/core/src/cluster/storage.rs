@@ -94,7 +94,7 @@ impl Cluster {
         let listed = evictions.iter().filter(|(_, eviction)| concerns(eviction)).map(|(index, eviction)| (*index, &eviction.what));
         let all = [(*forgotten, &Evict::All)].into_iter().chain(listed);
         let evictions = all.filter(|(index, _)| *index > told.unwrap_or(0)).map(|(index, what)| (index, what.clone())).collect();
-        Some(StoragePolicy { index: *changed, quotas: quotas.clone(), evictions })
+        Some(StoragePolicy::new(*changed, quotas.clone(), evictions))
     }
 
     pub(super) fn set_storage_quota(&mut self, name: &str, bytes: u64) -> Answer {

@@ -472,9 +472,13 @@ impl Node {
         let Some(part) = parts.get_mut(&gate).filter(|part| !part.closing) else { return };
         (part.holder, part.heard) = (Some(Holder::Linked(link)), self.now);
         let chain = &loads[&part.load].chain;
-        let (names, from) = (chain.names[..part.end].to_vec(), part.asked.start as u32);
-        let shared = part.path == Path::Forwarded;
-        let fetch = Fetch { id: gate, generation: part.generation, owner: chain.owner, names, from, shared };
+        let mut fetch = Fetch::default();
+        fetch.id = gate;
+        fetch.generation = part.generation;
+        fetch.owner = chain.owner;
+        fetch.names = chain.names[..part.end].to_vec();
+        fetch.from = part.asked.start as u32;
+        fetch.shared = part.path == Path::Forwarded;
         self.effects.push_back(NodeOutput::MoveGate(gate, link));
         let mut request = FetchRequest::new(fetch);
         (request.window_from, request.by_layer) = (self.batch.load_window_from(part.load) as u32, part.layers.is_some());

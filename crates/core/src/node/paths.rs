@@ -84,7 +84,12 @@ impl Node {
         let sample = |(link, path): (&LinkNo, &mut Path)| {
             let (bytes, busy_us) = (core::mem::take(&mut path.bytes), core::mem::take(&mut path.busy_us));
             let (peer, _) = self.peers.by_link.get(link).filter(|_| bytes > 0)?;
-            Some(PathSample { peer: peer.clone(), bytes, busy_us, rtt_us: path.state.rtt_us })
+            let mut sample = PathSample::default();
+            sample.peer.clone_from(peer);
+            sample.bytes = bytes;
+            sample.busy_us = busy_us;
+            sample.rtt_us = path.state.rtt_us;
+            Some(sample)
         };
         Some(paths.by_link.iter_mut().filter_map(sample).collect())
     }

@@ -9,7 +9,8 @@ use super::Counts;
 use crate::batch::Batch;
 use crate::engine::{RoundLoad, StepInput, StepRow};
 use crate::ids::Time;
-use crate::message::{Load, StepShape};
+use crate::internal::StepShape;
+use crate::message::Load;
 use crate::route::CostModel;
 use meter::{Meter, Shape};
 

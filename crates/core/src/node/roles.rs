@@ -34,7 +34,9 @@ pub(super) struct Roles {
 
 impl Roles {
     pub(super) fn new(RoleSetup { pinned, core_group }: RoleSetup, role: Role, sequences_max: u32) -> Self {
-        let report = RoleReport { pinned, core_group, ..RoleReport::new(role, sequences_max) };
+        let mut report = RoleReport::new(role, sequences_max);
+        report.pinned = pinned;
+        report.core_group = core_group;
         Self { report, certified: role, prefilled: None, decoded: None, changed: None, next_report: Time(0) }
     }
 
@@ -69,9 +71,10 @@ impl Node {
         let Some(roles) = self.roles.as_mut().filter(|roles| joined && now >= roles.next_report) else { return };
         roles.next_report = now.after(REPORT_US);
         roles.update(now);
-        let [prefill_permille, decode_permille] = self.rates.meter.shares(now, !self.in_flight.is_empty());
-        let (held_us, step) = (roles.changed.map(|changed| now.since(changed)), self.rates.meter.step_model());
-        let report = RoleReport { held_us, prefill_permille, decode_permille, step, ..roles.report };
+        let mut report = roles.report;
+        [report.prefill_permille, report.decode_permille] = self.rates.meter.shares(now, !self.in_flight.is_empty());
+        report.held_us = roles.changed.map(|changed| now.since(changed));
+        report.step = self.rates.meter.step_model();
         self.effects.extend(self.uplinks.all().map(|link| NodeOutput::Send(link, Frame::RoleReport(report))));
     }
 }

@@ -65,7 +65,7 @@ impl Served {
 impl Node {
     pub(super) fn on_fetch(&mut self, link: LinkNo, request: FetchRequest) {
         let FetchRequest { fetch, window_from, by_layer, head, .. } = request;
-        let Fetch { id, generation, owner, names, from, shared } = fetch;
+        let Fetch { id, generation, owner, names, from, shared, .. } = fetch;
         if id.attempt != FETCH || self.tiers.serving.has(id) {
             self.counts.stale_frames += 1;
             return;
@@ -106,7 +106,7 @@ impl Node {
         let Some(served) = self.tiers.serving.fetches.get_mut(&id) else { return };
         let layout = KvLayout { layers: served.layers, ..self.layout };
         served.spans =
-            Some(spans(&layout, served.from..blocks, served.by_layer).into_iter().flat_map(|span| skip.cut(span)).collect());
+            Some(spans(&layout, served.from..blocks, served.by_layer).into_iter().flat_map(|span| span.without(&skip)).collect());
         self.effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(id, Some(blocks as u32))));
         self.send_more(id);
     }

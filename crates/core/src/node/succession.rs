@@ -125,7 +125,7 @@ impl Node {
             let on_disk_us = self.tiers.store(Medium::Disk).map_or(0, |disk| disk.retained_us(self.now, &end));
             let keep_us = self.tiers.retention.left_us(self.now, &end).max(on_disk_us);
             self.tiers.succession.until = Some(self.now.after(WAIT_US));
-            return self.effects.push_back(NodeOutput::Send(link, Frame::Offer(Offer { owner, names, keep_us })));
+            return self.effects.push_back(NodeOutput::Send(link, Frame::Offer(Offer::new(owner, names, keep_us))));
         }
     }
 
@@ -147,7 +147,7 @@ impl Node {
     }
 
     pub(super) fn on_offer(&mut self, link: LinkNo, offer: Offer) {
-        let Offer { owner, names, keep_us } = offer;
+        let Offer { owner, names, keep_us, .. } = offer;
         if self.stopping.is_some() || !self.tiers.enabled {
             return self.effects.push_back(NodeOutput::Send(link, Frame::OfferDone));
         }

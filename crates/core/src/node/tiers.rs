@@ -11,7 +11,7 @@ use super::{LinkNo, Node, NodeOutput};
 use crate::batch::Batch;
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Time};
-use crate::message::{BlockOp, Evict, EvictCount, Frame, Hits, StoragePolicy, StoreLoad, TierLoad, TokenOut};
+use crate::message::{BlockOp, Evict, EvictCount, Frame, Hits, StoragePolicy, TierLoad, TokenOut};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::{Done, Event, Index, Medium, Retention, Store, TierConfig};
 
@@ -113,18 +113,19 @@ impl Node {
     #[must_use]
     pub fn tier_load(&self) -> TierLoad {
         let tiers = &self.tiers;
-        let load = |medium| {
-            let queued_read_bytes = tiers.loads.queued_blocks(medium) * tiers.config.record_bytes;
-            tiers.store(medium).map(|store| StoreLoad { queued_read_bytes, ..store.load(self.now) })
+        let store_load = |medium| {
+            let mut load = tiers.store(medium)?.load(self.now);
+            load.queued_read_bytes = tiers.loads.queued_blocks(medium) * tiers.config.record_bytes;
+            Some(load)
         };
-        TierLoad {
-            disk: load(Medium::Disk),
-            shared: load(Medium::Shared),
-            forwards: tiers.config.forwards,
-            retained_blocks: tiers.retention.len() as u64,
-            hits: tiers.hits,
-            served_blocks: tiers.serving.served_blocks,
-        }
+        let mut load = TierLoad::default();
+        load.disk = store_load(Medium::Disk);
+        load.shared = store_load(Medium::Shared);
+        load.forwards = tiers.config.forwards;
+        load.retained_blocks = tiers.retention.len() as u64;
+        load.hits = tiers.hits;
+        load.served_blocks = tiers.serving.served_blocks;
+        load
     }
 
     /// The pool gained or lost a block.

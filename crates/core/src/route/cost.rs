@@ -42,7 +42,7 @@
 use alloc::vec::Vec;
 
 use crate::ids::NodeId;
-use crate::message::{Load, Role, RoleReport, StepModel};
+use crate::message::{Load, Role, StepModel};
 
 use super::correct::Ratio;
 use super::speed::{CostModel, Speed, percent, term};
@@ -81,7 +81,7 @@ impl Breakdown {
     /// The one number.
     #[must_use]
     pub const fn total_us(&self) -> u64 {
-        // each term is a sum of at most two that are cut to `speed::TERM_MAX_US`, so seven cannot overflow
+        // each term is a sum of at most two that are cut by `term`, so seven cannot overflow
         let sum = self.queue_us + self.prefill_us + self.tail_us + self.wait_us + self.decode_us + self.harm_us + self.slo_us;
         sum.saturating_sub(self.spread_us)
     }
@@ -315,15 +315,6 @@ impl Terms {
 
     fn slo_us(&self, ttft_us: u64) -> u64 {
         percent(ttft_us.saturating_sub(self.ttft_aim_us).saturating_add(self.tpot_excess_us), self.slo_percent)
-    }
-}
-
-impl RoleReport {
-    /// The mean time between tokens there if a step without prompts takes `step_us`. Prompts stretch it, at most to the SLO.
-    #[must_use]
-    pub fn token_gap_us(&self, step_us: u64, tpot_slo_us: Option<u64>) -> u64 {
-        let shared_us = term(step_us) * 1000 / u64::from(1000 - self.prefill_permille.min(900));
-        term(shared_us.min(tpot_slo_us.unwrap_or(u64::MAX).max(step_us)))
     }
 }
 

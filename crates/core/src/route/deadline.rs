@@ -12,7 +12,8 @@ use alloc::vec::Vec;
 use super::cost::Terms;
 use super::{ALTERNATIVES_MAX, Alternative, Breakdown, Candidate, Decision, HOLD_US, LINK_HEADROOM, NoPlace, Query};
 use crate::ids::NodeId;
-use crate::message::{Role, StepCurve, Work};
+use crate::internal::StepCurve;
+use crate::message::{Role, Work};
 use crate::planted::{ScheduleBug, planted_schedule};
 use crate::sampling::mix;
 
@@ -286,15 +287,5 @@ impl<'a> Planner<'a> {
         let (queue_us, ttft_us) = (term(self.sides[plan.prefill].wait as u64), term(plan.finish_us));
         let (prefill_us, tail_us) = (ttft_us.saturating_sub(queue_us), term(plan.stall_us));
         Breakdown { queue_us, prefill_us, tail_us, ttft_us, tpot_us: term(plan.tpot_us), ..Breakdown::default() }
-    }
-}
-
-impl Work {
-    /// The time between two tokens there, with `more` sequences of `tokens` each and no prompts.
-    #[must_use]
-    pub fn token_us(&self, more: u32, tokens: u64) -> u64 {
-        let (more, curve) = (f64::from(more), StepCurve::from(&self.times));
-        (curve.decode_us(f64::from(self.sequences) + more, self.context_tokens as f64 + more * tokens as f64)
-            / self.tokens_per_step()) as u64
     }
 }

@@ -221,9 +221,12 @@ mod tests {
     const MB: u64 = 1_000_000;
 
     fn shared(id: u64, queued_mb: u64) -> TierLoad {
-        let store =
-            StoreLoad { id, up: true, queued_read_bytes: queued_mb * MB, read_bytes_per_s: 100 * MB, ..StoreLoad::default() };
-        TierLoad { shared: Some(store), forwards: true, ..TierLoad::default() }
+        let mut store = StoreLoad::default();
+        (store.id, store.up) = (id, true);
+        (store.queued_read_bytes, store.read_bytes_per_s) = (queued_mb * MB, 100 * MB);
+        let mut load = TierLoad::default();
+        (load.shared, load.forwards) = (Some(store), true);
+        load
     }
 
     #[test]
@@ -235,7 +238,9 @@ mod tests {
         assert_eq!(share(&shared(1, 200), &shared(1, 0), 1_000), Some(100));
         assert_eq!(share(&shared(1, 0), &shared(1, 200), 1_000), Some(0));
         assert_eq!(share(&shared(1, 200), &shared(2, 0), 1_000), Some(0), "other storage");
-        assert_eq!(share(&shared(1, 200), &TierLoad { forwards: false, ..shared(1, 0) }, 1_000), Some(0));
+        let mut unwilling = shared(1, 0);
+        unwilling.forwards = false;
+        assert_eq!(share(&shared(1, 200), &unwilling, 1_000), Some(0));
         assert_eq!(share(&TierLoad::default(), &shared(1, 0), 1_000), None);
     }
 }

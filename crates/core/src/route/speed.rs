@@ -1,6 +1,8 @@
 //! How fast a node is taken to be: what it measured, or what its peers did, times what its predictions were off by lately.
 //! Turns tokens, pairs and bytes into microseconds; what is added to what is `cost`'s.
 
+pub(super) use millrace_types::{internal::pairs, limits::term};
+
 use crate::message::Load;
 
 use super::correct::Correction;
@@ -148,19 +150,6 @@ impl Speed {
     }
 }
 
-/// Pairs of the tokens at `from..to` of a sequence, each with every token before it: what attention grows with.
-#[must_use]
-pub const fn pairs(from: u64, to: u64) -> u64 {
-    to.saturating_mul(to).saturating_sub(from.saturating_mul(from)) / 2
-}
-
-/// What a term is cut to, microseconds (200 days): sums of terms, and a term times a layer count, stay in 64 bits.
-const TERM_MAX_US: u64 = 1 << 44;
-
 pub(super) fn percent(value_us: u64, percent: u32) -> u64 {
     term(value_us.saturating_mul(u64::from(percent)) / 100)
-}
-
-pub(super) fn term(value_us: u64) -> u64 {
-    value_us.min(TERM_MAX_US)
 }

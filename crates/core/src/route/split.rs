@@ -15,7 +15,8 @@ use alloc::vec::Vec;
 
 use super::order::Servers;
 use super::{Candidate, HOLD_US, LINK_HEADROOM, TPOT_AIM};
-use crate::message::{Role, StepCurve, StepShape, StepTimes, Work};
+use crate::internal::{StepCurve, StepShape};
+use crate::message::{Role, StepTimes, Work};
 use crate::planted::{RoleBug, planted_role};
 
 /// How full the decoding nodes may be before another joins them.
@@ -148,17 +149,6 @@ fn servers<'a>(nodes: impl Iterator<Item = &'a Work>, fastest: &StepTimes, perio
         (total, top) = (total + relative * own, top.max(relative * own));
     }
     Servers::new(ahead_us as u64, total, top)
-}
-
-impl Work {
-    pub(super) fn tokens_per_step(&self) -> f64 {
-        1.0 + f64::from(self.accepted_permille) / 1e3
-    }
-
-    /// The share of its prefill speed that the node has while its sequences get a token every `period_us`.
-    pub(super) fn speed(&self, curve: &StepCurve, period_us: f64) -> f64 {
-        curve.speed(StepShape::decoding(self.sequences.into(), self.context_tokens as f64), period_us * self.tokens_per_step())
-    }
 }
 
 impl Group {

@@ -147,6 +147,8 @@ impl Store {
         let record_bytes = config.record_bytes;
         let blocks =
             (limits.bytes / record_bytes).min(if medium == Medium::Shared { SHARED_LEASES_MAX } else { u64::MAX }) as usize;
+        let mut load = StoreLoad::default();
+        load.bytes_max = limits.bytes;
         Self {
             medium,
             limits,
@@ -173,7 +175,7 @@ impl Store {
             inherited: None,
             existing: None,
             sweeps: Sweeps::default(),
-            load: StoreLoad { bytes_max: limits.bytes, ..StoreLoad::default() },
+            load,
             events: VecDeque::from([Event::Job(Job::Open)]),
         }
     }
@@ -213,7 +215,9 @@ impl Store {
     }
 
     pub fn load(&self, now: Time) -> StoreLoad {
-        let mut load = StoreLoad { up: self.state == State::Up, read_bytes_per_s: self.read_rate(now), ..self.load.clone() };
+        let mut load = self.load.clone();
+        load.up = self.state == State::Up;
+        load.read_bytes_per_s = self.read_rate(now);
         if self.medium == Medium::Disk {
             (load.blocks, load.bytes) = (self.index.len() as u64, self.index.bytes());
         }

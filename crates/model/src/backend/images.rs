@@ -1,6 +1,6 @@
 //! What images change about a row: its rotary positions, and which positions its tokens attend to.
 
-use millrace_core::message::ImagePositions;
+use millrace_types::message::ImagePositions;
 
 use super::Row;
 

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use millrace_checkpoint::{ModelSpec, spec};
-use millrace_core::ids::{AttemptId, Slot};
+use millrace_types::ids::{AttemptId, Slot};
 
 use super::Row;
 use crate::ModelError;

@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use millrace_core::engine::{RowImages, StepRow};
-use millrace_core::ids::{AttemptId, Slot, TokenId};
-use millrace_core::message::AdapterDigest;
-use millrace_core::sampling::Sampling;
+use millrace_types::engine::{RowImages, StepRow};
+use millrace_types::ids::{AttemptId, Slot, TokenId};
+use millrace_types::message::AdapterDigest;
+use millrace_types::sampling::Sampling;
 
 /// Computes `tokens` at positions `start..`, through the block table `table`.
 #[derive(Clone, Debug)]

@@ -2,8 +2,8 @@
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::Mixer;
-use millrace_core::layout::{KvCacheDtype, KvDtype, KvLayout};
 use millrace_kernels::{DecodeShape, Element};
+use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout};
 
 /// One of a rank's caches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

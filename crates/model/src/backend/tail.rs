@@ -42,7 +42,7 @@ impl<'a> Tail<'a> {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::Slot;
+    use millrace_types::ids::Slot;
 
     use super::*;
     use crate::backend::Sample;

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{EngineError, StepRow};
-use millrace_core::ids::{RequestId, TokenId};
+use millrace_types::engine::{EngineError, StepRow};
+use millrace_types::ids::{RequestId, TokenId};
 use tch::Device;
 
 use super::{BLOCK_TOKENS, Out, PROMPTS, Plan, greedy_row, run};

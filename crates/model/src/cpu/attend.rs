@@ -479,7 +479,7 @@ fn chunks_by_kernel(kernel: &mut ChunkAttention, form: &Form, step: &LayerStep<'
 #[cfg(test)]
 mod tests {
     use millrace_checkpoint::Checkpoint;
-    use millrace_core::ids::Slot;
+    use millrace_types::ids::Slot;
 
     use super::*;
 

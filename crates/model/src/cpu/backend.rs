@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{KvShard, Rotary};
-use millrace_core::layout::KvLayout;
 use millrace_kernels::{Element, Into, KvSlab, Matrix, Team, elementwise};
+use millrace_types::layout::KvLayout;
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
 use crate::backend::recurrent::{self, DraftInputs, Segment};

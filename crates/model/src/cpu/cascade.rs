@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use millrace_core::ids::Slot;
+use millrace_types::ids::Slot;
 
 /// Most tokens of one job. Reading and packing the part costs little beside so many.
 const JOB_TOKENS_MAX: usize = 64;

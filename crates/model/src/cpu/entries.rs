@@ -1,9 +1,9 @@
 //! Writes, gathers and scores single entries of a cache of vectors, in the pages of the slab.
 
 use millrace_checkpoint::spec::{CachePages, Entries};
-use millrace_core::layout::KvParts;
 use millrace_kernels::indexer::IndexQuery;
 use millrace_kernels::{Element, KvSlab, Products, Team, convert};
+use millrace_types::layout::KvParts;
 use tch::{Device, Kind, Tensor};
 
 use crate::{ModelError, tensors};

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::KvShard;
-use millrace_core::layout::KvLayout;
+use millrace_types::layout::KvLayout;
 
 use crate::backend::{Row, attention_shape, host_element};
 use crate::cpu::attend::{Attention, Batch, Form};

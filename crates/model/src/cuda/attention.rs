@@ -5,9 +5,9 @@
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{AttentionShape, GpuNeeds, Mixer};
-use millrace_core::layout::KvCacheDtype;
 use millrace_kernels::DecodeShape;
 use millrace_kernels::cuda::{CellShape, Flash, FlashCall, TorchTensor, attention_kernel};
+use millrace_types::layout::KvCacheDtype;
 use tch::{Kind, TchError, Tensor};
 
 use crate::backend::{attention_shape, element};
@@ -213,9 +213,9 @@ impl Gathered<'_> {
 #[cfg(test)]
 mod tests {
     use millrace_checkpoint::Checkpoint;
-    use millrace_core::engine::Step;
-    use millrace_core::layout::{KvDtype, KvLayout, KvParts};
     use millrace_kernels::Element;
+    use millrace_types::engine::Step;
+    use millrace_types::layout::{KvDtype, KvLayout, KvParts};
     use tch::Device;
 
     use super::*;

@@ -15,10 +15,10 @@ mod used;
 use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
-use millrace_core::device::{DeviceReport, Prefetch};
-use millrace_core::layout::{KvCacheDtype, KvLayout};
 use millrace_kernels::cuda::{DeltaKernels, Ops, device_capability};
 use millrace_kernels::{KvSlab, Team};
+use millrace_types::device::{DeviceReport, Prefetch};
+use millrace_types::layout::{KvCacheDtype, KvLayout};
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
 pub(crate) use self::check::Reference;
@@ -505,7 +505,7 @@ impl Backend for Cuda {
         self.has_head && pass.padded.is_some()
     }
 
-    fn write_back_states(&mut self, blocks: &[millrace_core::ids::Slot]) -> Result<(), ModelError> {
+    fn write_back_states(&mut self, blocks: &[millrace_types::ids::Slot]) -> Result<(), ModelError> {
         self.pool.write_back_states(blocks)
     }
 

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
-use millrace_core::sampling::uniform;
 use millrace_kernels::Element;
 use millrace_kernels::cuda::{Ops, open_library};
+use millrace_types::sampling::uniform;
 use tch::{Kind, Tensor};
 
 const FLAGS: &str = "-std=c++17 -O1 -U_FORTIFY_SOURCE -Wno-unknown-pragmas -shared -fPIC";

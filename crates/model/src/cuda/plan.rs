@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use millrace_checkpoint::spec::AttentionShape;
-use millrace_core::layout::KvLayout;
 use millrace_kernels::cuda::{part_tokens_within, parts_limit};
+use millrace_types::layout::KvLayout;
 use tch::{Device, Tensor};
 
 use crate::backend::Row;
@@ -338,7 +338,7 @@ pub(super) fn small(numbers: &[i32], device: Device) -> Result<Tensor, ModelErro
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::Slot;
+    use millrace_types::ids::Slot;
 
     use super::*;
 

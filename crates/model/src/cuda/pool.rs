@@ -25,11 +25,11 @@ use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::KvShard;
-use millrace_core::device::DeviceReport;
-use millrace_core::layout::KvLayout;
 use millrace_kernels::KvSlab;
 use millrace_kernels::cuda::{CellShape, Gpu, OnDevice, Pool as GpuPool, SPAN_NUMBERS, Scores, Shard, Singles, Split, WindowPool};
 use millrace_kernels::slab::SeizedCell;
+use millrace_types::device::DeviceReport;
+use millrace_types::layout::KvLayout;
 use tch::{Kind, Tensor};
 
 use self::ahead::Prepared;

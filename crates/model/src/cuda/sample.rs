@@ -124,9 +124,9 @@ pub(super) fn draw_of([token, logprob]: [u32; 2]) -> Option<Draw> {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::engine::{self, Step, StepInput, StepRow};
-    use millrace_core::ids::AttemptId;
-    use millrace_core::sampling::{Sampling, mix};
+    use millrace_types::engine::{self, Step, StepInput, StepRow};
+    use millrace_types::ids::AttemptId;
+    use millrace_types::sampling::{Sampling, mix};
 
     use super::*;
     use crate::cuda::mocks;

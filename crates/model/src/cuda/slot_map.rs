@@ -247,7 +247,7 @@ impl SlotMap {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::sampling::mix;
+    use millrace_types::sampling::mix;
 
     use super::*;
 

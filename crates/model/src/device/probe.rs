@@ -14,10 +14,10 @@ use std::sync::Arc;
 use millrace_c10d::memory::release_cached;
 use millrace_checkpoint::spec::KvShard;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_core::engine::StepRow;
-use millrace_core::layout::KvLayout;
-use millrace_core::message::GpuDetails;
 use millrace_kernels::{KvSlab, cuda};
+use millrace_types::engine::StepRow;
+use millrace_types::layout::KvLayout;
+use millrace_types::message::GpuDetails;
 use rkyv::{Archive, Deserialize, Serialize};
 use tch::Device;
 

@@ -1,7 +1,7 @@
 //! Finds the draft rows of a step, and advances recurrent states by those that the sampled tokens confirm.
 
-use millrace_core::engine::{EngineError, RowOutput, StepRow};
-use millrace_core::ids::TokenId;
+use millrace_types::engine::{EngineError, RowOutput, StepRow};
+use millrace_types::ids::TokenId;
 
 use super::ModelEngine;
 use crate::backend::Row;
@@ -13,7 +13,7 @@ pub(super) fn push_marked<'a>(mut rows: Vec<Row<'a>>, row: Row<'a>) -> Vec<Row<'
     rows
 }
 
-/// See [`millrace_core::engine::StepInput::rows`].
+/// See [`millrace_types::engine::StepInput::rows`].
 fn is_draft_after(before: &Row, row: &Row) -> bool {
     before.sample.is_some() && row.sample.is_some() && row.tokens.len() == 1 && row.follows(before)
 }

@@ -12,10 +12,10 @@ use std::any::Any;
 
 use millrace_checkpoint::DraftHead;
 use millrace_checkpoint::spec::{HeadLayout, HeadSpec};
-use millrace_core::engine::{EngineError, HeadKv, OnLayer, RowOutput, StepRow};
-use millrace_core::ids::TokenId;
 use millrace_kernels::KvSlab;
 use millrace_kernels::slab::SharedSlab;
+use millrace_types::engine::{EngineError, HeadKv, OnLayer, RowOutput, StepRow};
+use millrace_types::ids::TokenId;
 use tch::{Device, Tensor};
 
 use self::memory::Memory;

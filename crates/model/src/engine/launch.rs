@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use millrace_core::engine::{EngineError, StepInput, StepRow};
+use millrace_types::engine::{EngineError, StepInput, StepRow};
 
 use super::passes::Passes;
 use super::{ModelEngine, main_pass};

@@ -1,8 +1,8 @@
 //! Who runs an engine's forward passes: one decoder, or the ranks that this process leads.
 
-use millrace_core::device::{DeviceReport, Prefetch};
-use millrace_core::engine::{EngineError, OnLayer};
-use millrace_core::message::Ranks;
+use millrace_types::device::{DeviceReport, Prefetch};
+use millrace_types::engine::{EngineError, OnLayer};
+use millrace_types::message::Ranks;
 
 use crate::backend::{Launcher, Row};
 use crate::forward::{Forward, StateBackup, StepState};

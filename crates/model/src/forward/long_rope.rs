@@ -5,7 +5,7 @@
 //! A backend sees the two halves as two physical blocks, `2 slot` and `2 slot + 1`, and each row as up to two rows of the same step.
 
 use millrace_checkpoint::ModelSpec;
-use millrace_core::ids::Slot;
+use millrace_types::ids::Slot;
 
 use crate::backend::Row;
 

@@ -22,10 +22,10 @@ use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{PageMap, Placement};
-use millrace_core::device::{DeviceReport, Prefetch};
-use millrace_core::engine::OnLayer;
-use millrace_core::layout::KvLayout;
 use millrace_kernels::{KvSlab, Team};
+use millrace_types::device::{DeviceReport, Prefetch};
+use millrace_types::engine::OnLayer;
+use millrace_types::layout::KvLayout;
 use tch::{Device, Tensor};
 
 pub(crate) use self::head::{HeadForward, HeadSetup, Prediction, load_head};
@@ -72,7 +72,7 @@ pub(crate) trait Forward: Send {
     /// Most rows that a step with drafts may have.
     fn draft_rows_max(&self) -> usize;
 
-    /// See [`millrace_core::engine::Engine::reads_by_layer`].
+    /// See [`millrace_types::engine::Engine::reads_by_layer`].
     fn reads_by_layer(&self) -> bool;
 
     /// See [`Backend::adapters`].

@@ -11,10 +11,10 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_core::device::Prefetch;
-use millrace_core::ids::Slot;
-use millrace_core::layout::KvLayout;
 use millrace_kernels::KvSlab;
+use millrace_types::device::Prefetch;
+use millrace_types::ids::Slot;
+use millrace_types::layout::KvLayout;
 use tch::Tensor;
 
 use super::{Decoder, Forward, Running, SharedExperts, StateBackup, Taps};

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use millrace_checkpoint::{Checkpoint, Experts as Shape, Groups, Router, Score};
-use millrace_core::engine::Step;
 use millrace_kernels::Team;
+use millrace_types::engine::Step;
 use tch::{Device, Tensor};
 
 use crate::cpu::{self, tokens_of_experts};
@@ -51,7 +51,7 @@ fn routing_is_the_same_also_on_ties() {
     let grouped = |chosen, best| Some(Groups { count: 4, chosen, best });
     let v3 = Router { score: Score::Sigmoid, bias: true, groups: grouped(2, 2), normalised: true, scale: 2.5 };
     // Few distinct values, so that experts and groups tie.
-    let logits: Vec<f32> = (0..50 * 16u64).map(|i| (millrace_core::sampling::mix(i) % 4) as f32 - 2.0).collect();
+    let logits: Vec<f32> = (0..50 * 16u64).map(|i| (millrace_types::sampling::mix(i) % 4) as f32 - 2.0).collect();
     let bias: Vec<f32> = (0..16).map(|i| (i % 3) as f32 * -0.7).collect();
     for router in [plain, Router { groups: grouped(1, 1), ..plain }, Router { groups: grouped(4, 1), ..plain }, v3] {
         let bias = router.bias.then_some(&bias[..]);

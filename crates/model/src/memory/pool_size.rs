@@ -7,11 +7,11 @@ mod device;
 use bytesize::{ByteSize, MIB};
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::ParallelError;
-use millrace_core::engine::EngineError;
-use millrace_core::layout::KvLayout;
 use millrace_kernels::slab::{CELL_ALIGN, SLAB_CELLS_MAX, SlabShape};
 use millrace_memory::Limit;
 pub use millrace_options::PoolSize;
+use millrace_types::engine::EngineError;
+use millrace_types::layout::KvLayout;
 
 pub(crate) use self::device::{CUDA_BYTES, DeviceBudget, DeviceSize, Pools, weight_bytes};
 use crate::ModelError;
@@ -247,7 +247,7 @@ impl Budget {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::layout::{KvDtype, KvParts};
+    use millrace_types::layout::{KvDtype, KvParts};
 
     use super::*;
 

@@ -2,8 +2,8 @@
 
 use millrace_checkpoint::spec::{GpuNeeds, KvShard};
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_core::layout::KvLayout;
 use millrace_memory::Limit;
+use millrace_types::layout::KvLayout;
 
 use super::{Chosen, EngineKind, Request};
 use crate::backend::recurrent;

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 
-use millrace_core::engine::AdapterLoader;
-use millrace_core::message::{Adapter, AdapterDigest};
+use millrace_types::engine::AdapterLoader;
+use millrace_types::message::{Adapter, AdapterDigest};
 use parking_lot::Mutex;
 
 use super::link::{Frame, Link};

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use millrace_core::device::DeviceMemory;
+use millrace_types::device::DeviceMemory;
 
 use crate::backend::Row;
 use crate::backend::recurrent::{segments, written_states};
@@ -96,7 +96,7 @@ impl DeferredStates {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::Slot;
+    use millrace_types::ids::Slot;
 
     use super::*;
 

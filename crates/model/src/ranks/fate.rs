@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use millrace_core::engine::{EngineError, FailureHandler};
+use millrace_types::engine::{EngineError, FailureHandler};
 use parking_lot::{Condvar, Mutex};
 
 /// The least silence that is tolerated until the node serves. Pinning or faulting in memory can stall a whole process.

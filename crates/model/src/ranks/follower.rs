@@ -12,10 +12,10 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 
-use millrace_core::engine::{AdapterLoader, FailureHandler};
-use millrace_core::layout::KvLayout;
 use millrace_kernels::KvSlab;
 use millrace_kernels::slab::SharedSlab;
+use millrace_types::engine::{AdapterLoader, FailureHandler};
+use millrace_types::layout::KvLayout;
 use rustix::process::{Signal, getppid, kill_process, set_parent_process_death_signal};
 
 use super::adapters::TreeLoader;

@@ -14,9 +14,9 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
 use millrace_c10d::{Group, Member, Store};
-use millrace_core::engine::{GroupState, RankGroup, RoundLoad};
-use millrace_core::message::DataParallel;
 use millrace_options::DataRank;
+use millrace_types::engine::{GroupState, RankGroup, RoundLoad};
+use millrace_types::message::DataParallel;
 use parking_lot::Mutex;
 use rustix::process::set_parent_process_death_signal;
 use tch::Tensor;

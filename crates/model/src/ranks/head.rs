@@ -12,10 +12,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use millrace_checkpoint::spec::{HeadSpec, Parallel, Rank};
-use millrace_core::ids::Slot;
-use millrace_core::layout::KvLayout;
 use millrace_kernels::KvSlab;
 use millrace_kernels::slab::{SharedSlab, SlabShape};
+use millrace_types::ids::Slot;
+use millrace_types::layout::KvLayout;
 use tch::{Device, Kind, Tensor};
 
 use super::Topology;

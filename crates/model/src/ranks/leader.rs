@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use millrace_c10d::Store;
 use millrace_checkpoint::Checkpoint;
-use millrace_core::device::{DeviceMemory, DeviceReport, Prefetch};
-use millrace_core::engine::{EngineError, FailureHandler, OnLayer};
-use millrace_core::ids::Slot;
-use millrace_core::layout::KvLayout;
-use millrace_core::message::Ranks;
 use millrace_kernels::KvSlab;
 use millrace_kernels::slab::SharedSlab;
+use millrace_types::device::{DeviceMemory, DeviceReport, Prefetch};
+use millrace_types::engine::{EngineError, FailureHandler, OnLayer};
+use millrace_types::ids::Slot;
+use millrace_types::layout::KvLayout;
+use millrace_types::message::Ranks;
 use tch::{Device, Tensor};
 
 use self::data::Membership;
@@ -176,7 +176,7 @@ impl Leader {
         Some(report)
     }
 
-    pub(crate) fn adapter_loader(&self) -> Arc<dyn millrace_core::engine::AdapterLoader> {
+    pub(crate) fn adapter_loader(&self) -> Arc<dyn millrace_types::engine::AdapterLoader> {
         self.crew.adapter_loader(&self.worker)
     }
 

@@ -2,12 +2,12 @@
 
 use std::borrow::Cow;
 
-use millrace_core::device::Prefetch;
-use millrace_core::engine::RowImages;
-use millrace_core::ids::{AttemptId, Slot, TokenId};
-use millrace_core::layout::KvLayout;
-use millrace_core::message::{Adapter, AdapterDigest};
 use millrace_kernels::KvSlab;
+use millrace_types::device::Prefetch;
+use millrace_types::engine::RowImages;
+use millrace_types::ids::{AttemptId, Slot, TokenId};
+use millrace_types::layout::KvLayout;
+use millrace_types::message::{Adapter, AdapterDigest};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::pages::{self, Span};

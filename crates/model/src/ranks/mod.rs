@@ -36,8 +36,8 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use millrace_checkpoint::spec::{Parallel, Rank};
-use millrace_core::message::Ranks;
 use millrace_options::{DataRank, ParallelFlags};
+use millrace_types::message::Ranks;
 
 pub(crate) use self::head::head_shape;
 pub(crate) use self::leader::{Gathered, Leader};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use millrace_checkpoint::spec::KvShard;
-use millrace_core::layout::KvLayout;
 use millrace_kernels::KvSlab;
+use millrace_types::layout::KvLayout;
 
 use super::message::Mapping;
 use crate::backend::Row;
@@ -105,7 +105,7 @@ pub(super) fn scatter(bytes: &mut &[u8], ranges: impl Iterator<Item = Range<usiz
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::Slot;
+    use millrace_types::ids::Slot;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! How the ranks of a data-parallel group agree on their next forward pass, a *round*. Each says what it has to compute, and all draw
 //! the same conclusion from all votes.
 
-use millrace_core::engine::RoundLoad;
+use millrace_types::engine::RoundLoad;
 
 use crate::backend::Row;
 use crate::backend::exchange::{GraphOffer, GraphSize, Round};

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use millrace_core::engine::{GroupState, RoundLoad};
+use millrace_types::engine::{GroupState, RoundLoad};
 use parking_lot::Mutex;
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use millrace_checkpoint::spec::Parallel;
-use millrace_core::engine::{EngineError, StepInput};
+use millrace_types::engine::{EngineError, StepInput};
 use parking_lot::Mutex;
 
 use super::{Hosts, Topology};

@@ -11,10 +11,10 @@ use millrace_c10d::memory::release_cached;
 use millrace_c10d::{Group, Member, Store};
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::spec::{KvShard, Rank};
-use millrace_core::device::DeviceMemory;
-use millrace_core::layout::KvLayout;
 use millrace_kernels::slab::{SharedSlab, SlabShape};
 use millrace_kernels::{KvSlab, heap};
+use millrace_types::device::DeviceMemory;
+use millrace_types::layout::KvLayout;
 use tch::{Device, Kind, Tensor};
 
 use super::Topology;
@@ -74,7 +74,7 @@ impl Place<'_> {
         pool_size::slab_shape(&self.checkpoint.spec(), self.layout(), setup.host_blocks as usize, extra_pages)
     }
 
-    /// See [`DeviceReport::memories`](millrace_core::device::DeviceReport::memories).
+    /// See [`DeviceReport::memories`](millrace_types::device::DeviceReport::memories).
     pub(super) fn device_memories(&self, blocks: usize, slab: &KvSlab) -> Result<Vec<DeviceMemory>, String> {
         let (whole, layout, mut all) = (self.checkpoint.spec(), self.layout(), Vec::new());
         for rank in self.topology.ranks().filter(|_| KvShard::on_device(&whole, layout).window_bytes() > 0) {

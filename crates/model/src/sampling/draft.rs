@@ -6,10 +6,10 @@
 use std::ops::Range;
 
 use millrace_checkpoint::{Checkpoint, CheckpointError};
-use millrace_core::engine::{DraftRequest, EngineError, RowOutput, StepRow};
-use millrace_core::ids::{AttemptId, Slot, TokenId};
-use millrace_core::speculate::{DRAFT_CONTEXT_MAX, DRAFT_MODEL_SEQUENCES_MAX};
 use millrace_options::DRAFT_TOKENS_MAX;
+use millrace_types::engine::{DraftRequest, EngineError, RowOutput, StepRow};
+use millrace_types::ids::{AttemptId, Slot, TokenId};
+use millrace_types::speculate::{DRAFT_CONTEXT_MAX, DRAFT_MODEL_SEQUENCES_MAX};
 
 use crate::backend::recurrent;
 use crate::backend::{Row, Sample};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millrace_checkpoint::Matcher;
-use millrace_core::engine::{MaskJob, Masker, TokenMask};
-use millrace_core::ids::TokenId;
+use millrace_types::engine::{MaskJob, Masker, TokenMask};
+use millrace_types::ids::TokenId;
 
 use super::processors::Vocabulary;
 

@@ -1,9 +1,9 @@
 //! Samples a step's rows: runs logits processors before the sampler, and reports log probabilities.
 
-use millrace_core::engine::{EngineError, RowOptions, RowOutput, SampledToken, StepRow};
-use millrace_core::ids::TokenId;
-use millrace_core::message::{Logprobs, TOP_LOGPROBS_MAX};
 use millrace_kernels::{Isa, Team, logits};
+use millrace_types::engine::{EngineError, RowOptions, RowOutput, SampledToken, StepRow};
+use millrace_types::ids::TokenId;
+use millrace_types::message::{Logprobs, TOP_LOGPROBS_MAX};
 
 use crate::backend::Row;
 use crate::sampler::{self, Draw, Output, RowSample};

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
 use millrace_checkpoint::{Grammars, TextCodec};
-use millrace_core::engine::{RowOptions, TokenMask};
-use millrace_core::ids::{AttemptId, TokenId};
-use millrace_core::message::{LogitsOptions, Options};
-use millrace_core::sampling::Sampling;
+use millrace_types::engine::{RowOptions, TokenMask};
+use millrace_types::ids::{AttemptId, TokenId};
+use millrace_types::message::{LogitsOptions, Options};
+use millrace_types::sampling::Sampling;
 
 use super::grammar::{self, Grammar};
 use super::thinking::Thinking;

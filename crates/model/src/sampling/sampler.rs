@@ -3,10 +3,10 @@
 //!
 //! Order as in transformers: temperature, then top-k, then top-p. No sort of the whole vocabulary.
 
-use millrace_core::ids::TokenId;
-use millrace_core::sampling::{Sampling, mix, uniform};
 use millrace_kernels::Isa;
 use millrace_kernels::logits::{self, Weights};
+use millrace_types::ids::TokenId;
+use millrace_types::sampling::{Sampling, mix, uniform};
 
 /// A chosen token.
 #[derive(Clone, Copy, Debug, PartialEq)]

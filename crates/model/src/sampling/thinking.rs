@@ -2,8 +2,8 @@
 //!
 //! Markers are found in the text, as the gateway's parser finds them, because a marker that is no special token has many tokenizations.
 
-use millrace_core::ids::TokenId;
-use millrace_core::message::ThinkingBudget;
+use millrace_types::ids::TokenId;
+use millrace_types::message::ThinkingBudget;
 
 /// Where an output stands in its reasoning: a function of its tokens.
 #[derive(Default)]

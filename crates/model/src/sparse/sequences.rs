@@ -328,7 +328,7 @@ impl<B: Backend> Scope<'_, B> {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::Slot;
+    use millrace_types::ids::Slot;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use millrace_checkpoint::vision::image_size;
-use millrace_core::message::PromptImage;
+use millrace_types::message::PromptImage;
 
 use super::*;
 use crate::Compute;

@@ -62,7 +62,7 @@ impl Tower {
         })
     }
 
-    /// See [`millrace_core::engine::ImageEmbeddings`].
+    /// See [`millrace_types::engine::ImageEmbeddings`].
     pub(super) fn levels(&self) -> u16 {
         self.projectors.len() as u16
     }

@@ -3,13 +3,13 @@
 
 use std::ops::{ControlFlow, Range};
 
-use millrace_core::engine::{
-    Engine, EngineError, OnLayer, RowOptions, RowResult, Sampled, Step, StepInput, StepOutput, step_by_execute,
-};
-use millrace_core::speculate::Speculation;
 use millrace_model::bench::row;
 use millrace_model::checksum::{ChecksumConfig, ChecksumEngine};
 use millrace_model::{Compute, Dtype, ModelEngine};
+use millrace_types::engine::{
+    Engine, EngineError, OnLayer, RowOptions, RowResult, Sampled, Step, StepInput, StepOutput, step_by_execute,
+};
+use millrace_types::speculate::Speculation;
 use tch::Device;
 
 use crate::support::{each, in_tensors, load, settings, small, tiny};

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use millrace_core::engine::{Engine, Row, Step};
-use millrace_core::ids::TokenId;
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
 use millrace_kernels::KvSlab;
 use millrace_model::bench;
 use millrace_model::checksum::{ChecksumConfig, ChecksumEngine, RESERVED_TOKENS};
+use millrace_types::engine::{Engine, Row, Step};
+use millrace_types::ids::TokenId;
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
 
 const LAYOUT: KvLayout =
     KvLayout { layers: 3, parts: KvParts::KeysValues, kv_heads: 2, head_dim: 6, block_tokens: 4, dtype: KvDtype::Bf16 };

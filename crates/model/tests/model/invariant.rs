@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use millrace_core::engine::{Engine, Row, Step};
-use millrace_core::ids::TokenId;
 use millrace_model::{Compute, Dtype, KvDtype, ModelEngine, Settings, Switch, bench};
+use millrace_types::engine::{Engine, Row, Step};
+use millrace_types::ids::TokenId;
 
 use crate::support::{load, repository, settings, small};
 

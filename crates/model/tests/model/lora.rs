@@ -8,11 +8,11 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{Engine, RowOutput, StepInput, StepRow};
-use millrace_core::ids::{AttemptId, RequestId, Slot, TokenId};
-use millrace_core::message::{Adapter, Options, Pooling, TOP_LOGPROBS_MAX};
 use millrace_model::sampler::greedy;
 use millrace_model::{Compute, Dtype, ModelEngine, Switch};
+use millrace_types::engine::{Engine, RowOutput, StepInput, StepRow};
+use millrace_types::ids::{AttemptId, RequestId, Slot, TokenId};
+use millrace_types::message::{Adapter, Options, Pooling, TOP_LOGPROBS_MAX};
 use serde_json::{Value, from_value};
 use tch::Device;
 

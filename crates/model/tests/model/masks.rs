@@ -2,14 +2,14 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use millrace_core::batch::{Batch, BatchConfig, SchedulerInput, SchedulerOutput};
-use millrace_core::engine::Engine;
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{AttemptId, ReplicaId, RequestId, Time, TokenId};
-use millrace_core::message::{Assignment, Ticket};
-use millrace_core::sampling::Sampling;
-use millrace_core::speculate::Speculation;
 use millrace_model::sampler::greedy;
 use millrace_model::{Compute, Dtype, ModelEngine};
+use millrace_types::engine::Engine;
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::{AttemptId, ReplicaId, RequestId, Time, TokenId};
+use millrace_types::message::{Assignment, Ticket};
+use millrace_types::sampling::Sampling;
+use millrace_types::speculate::Speculation;
 use tch::Device;
 
 use crate::support::{self, in_tensors, repository, settings};

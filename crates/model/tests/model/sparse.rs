@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::Step;
 use millrace_model::bench::row;
 use millrace_model::{Compute, Dtype, KvDtype, ModelEngine, Settings};
+use millrace_types::engine::Step;
 use tch::Device;
 
 use crate::support::{check, drops_entries, goldens, in_tensors, load, relative_error, repository, run, sequences, settings};

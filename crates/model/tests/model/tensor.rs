@@ -3,12 +3,12 @@
 #![allow(clippy::unwrap_used)]
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::device::Prefetch;
-use millrace_core::engine::{Engine, Step};
-use millrace_core::ids::{AttemptId, Slot};
 use millrace_model::bench::row;
 use millrace_model::compute::Weights;
 use millrace_model::{Compute, Dtype, ModelEngine, Settings};
+use millrace_types::device::Prefetch;
+use millrace_types::engine::{Engine, Step};
+use millrace_types::ids::{AttemptId, Slot};
 use tch::Device;
 
 use crate::support::{self, each, in_tensors, settings, tiny};

@@ -4,10 +4,10 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{Engine, Row, Step};
 use millrace_model::bench::row;
 use millrace_model::compute::Weights;
 use millrace_model::{Compute, Dtype, KvDtype, ModelEngine, ModelError, Settings, Switch};
+use millrace_types::engine::{Engine, Row, Step};
 
 use crate::support::{self, SLOTS, Sequence, check, each, goldens, load, relative_error, run, sequences, settings, small, tiny};
 

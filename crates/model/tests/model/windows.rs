@@ -1,10 +1,10 @@
 //! Neither decoder reads the pages of a sliding-window layer that lie before its window.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use millrace_core::engine::{Engine, Row, Step};
-use millrace_core::ids::{AttemptId, Slot, TokenId};
 use millrace_model::sampler::greedy;
 use millrace_model::{Compute, Dtype, ModelEngine};
+use millrace_types::engine::{Engine, Row, Step};
+use millrace_types::ids::{AttemptId, Slot, TokenId};
 use tch::Device;
 
 use crate::support::{goldens, in_tensors, load, repository, settings};

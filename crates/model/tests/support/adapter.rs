@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::lora::LoraAdapter;
-use millrace_core::engine::{Engine, RowOptions, StepRow};
-use millrace_core::message::{Adapter, Options};
-use millrace_core::sampling::mix;
+use millrace_types::engine::{Engine, RowOptions, StepRow};
+use millrace_types::message::{Adapter, Options};
+use millrace_types::sampling::mix;
 use serde_json::{Map, json};
 
 /// Saves an adapter of `rank` for every projection of attention, MLPs and experts. Its numbers are within `±size`.

@@ -8,12 +8,12 @@ pub mod tiny;
 use std::path::{Path, PathBuf};
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::device::Prefetch;
-use millrace_core::engine::{Engine, Row, Step};
-use millrace_core::ids::{AttemptId, RequestId, Slot, TokenId};
-use millrace_core::sampling::Sampling;
 use millrace_model::sampler::{draw, greedy};
 use millrace_model::{Compute, Dtype, ModelEngine, Settings};
+use millrace_types::device::Prefetch;
+use millrace_types::engine::{Engine, Row, Step};
+use millrace_types::ids::{AttemptId, RequestId, Slot, TokenId};
+use millrace_types::sampling::Sampling;
 use serde_json::Value;
 use tch::Device;
 

@@ -1,7 +1,7 @@
 //! The released function that dials an IP address.
 #![allow(deprecated)]
 
-use millrace_core::message::Hello;
+use millrace_types::message::Hello;
 use tokio::sync::{mpsc, watch};
 
 use super::Dialer;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use millrace_core::cluster::NAME_BYTES_MAX;
+use millrace_types::limits::NAME_BYTES_MAX;
 
 /// The flags, for `#[command(flatten)]` beside `--model` and `--model-name`.
 #[derive(clap::Args, Clone, Debug, Default)]

@@ -9,7 +9,7 @@ use super::vllm::OWN_KERNELS;
 const LACKING: [&str; 7] = ["eagle", "medusa", "mlp_speculator", "dflash", "dspark", "custom_class", "extract_hidden_states"];
 /// Without a method, a model's name tells a trained draft head from a small model.
 const HEAD_NAMES: [&str; 8] = ["eagle", "medusa", "mtp", "assistant", "speculator", "accelerator", "dflash", "dspark"];
-const DRAFT_TOKENS_MAX: u64 = millrace_core::speculate::DRAFT_POSITIONS_MAX as u64;
+const DRAFT_TOKENS_MAX: u64 = millrace_types::speculate::DRAFT_POSITIONS_MAX as u64;
 
 /// The keys to pass on, unless the whole flag is ignored. Adds a note for each other key.
 pub(super) fn translate(mut config: Object, notes: &mut Vec<String>) -> Result<Option<Object>, String> {

@@ -2,8 +2,8 @@
 #![allow(deprecated)]
 
 use bytes::Bytes;
-use millrace_core::message::{Frame, Message};
-use millrace_core::version::Version;
+use millrace_types::message::{Frame, Message};
+use millrace_types::version::Version;
 
 use super::{Assembler, FrameError, FrameReader, encode_frame};
 

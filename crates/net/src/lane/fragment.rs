@@ -242,7 +242,7 @@ pub(super) mod tests {
 
     /// A short-header packet for a receiver that reassembles.
     pub(in crate::lane) fn packet(seed: u64, bytes: usize) -> Vec<u8> {
-        let noise = (0..).flat_map(|i| millrace_core::sampling::mix((seed << 32) | i).to_le_bytes());
+        let noise = (0..).flat_map(|i| millrace_types::sampling::mix((seed << 32) | i).to_le_bytes());
         [0x41].into_iter().chain(*b"MRid").chain(noise).take(bytes).collect()
     }
 

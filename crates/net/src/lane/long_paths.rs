@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use millrace_core::message::Role;
-use millrace_core::sampling::mix;
+use millrace_types::message::Role;
+use millrace_types::sampling::mix;
 use parking_lot::Mutex;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn_proto::{Connection, ConnectionHandle, DatagramEvent, Dir, Endpoint, StreamId, VarInt};

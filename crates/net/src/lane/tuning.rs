@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use millrace_core::transfer::CREDIT_MAX;
+use millrace_types::limits::CREDIT_MAX;
 use parking_lot::Mutex;
 use quinn::{ConnectionStats, VarInt};
 

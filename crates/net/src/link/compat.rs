@@ -1,7 +1,7 @@
 //! Released functions that take or return the frames of protocols 2 and 3.
 #![allow(deprecated)]
 
-use millrace_core::message::{Frame, Message};
+use millrace_types::message::{Frame, Message};
 
 use super::{ClosedKind, Link, LinkClosed, LinkReceiver};
 use crate::endpoint::CloseCode;

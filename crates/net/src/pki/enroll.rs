@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use millrace_core::message::Role;
+use millrace_types::message::Role;
 use rcgen::{CertificateParams, CertificateSigningRequestParams, KeyPair, PublicKeyData};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};

@@ -17,7 +17,7 @@ pub fn certified_name(name: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::message::Role;
+    use millrace_types::message::Role;
 
     use crate::pki::PeerIdentity;
 

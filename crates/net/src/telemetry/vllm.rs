@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use millrace_core::message::AdapterLoad;
-use millrace_core::speculate::DraftOutcome;
+use millrace_types::message::AdapterLoad;
+use millrace_types::speculate::DraftOutcome;
 use prometheus::core::Collector;
 use prometheus::{Gauge, Histogram, HistogramOpts, IntCounter, IntCounterVec, Opts, Registry};
 
@@ -97,7 +97,7 @@ impl Vllm {
     }
 
     /// A prompt is computed.
-    pub fn prefilled(&self, tokens: u32, stats: &millrace_core::message::PrefillStats) {
+    pub fn prefilled(&self, tokens: u32, stats: &millrace_types::message::PrefillStats) {
         self.prompt_tokens.inc_by(tokens.into());
         self.cache_queries.inc_by(tokens.into());
         self.cache_hits.inc_by(stats.cached_tokens.min(tokens).into());
@@ -171,7 +171,7 @@ impl Vllm {
 
 impl Pool {
     /// Adds a node.
-    pub fn add(&mut self, load: &millrace_core::message::Load) {
+    pub fn add(&mut self, load: &millrace_types::message::Load) {
         self.running += u64::from(load.running);
         self.waiting += u64::from(load.waiting);
         self.held_blocks += u64::from(load.total_blocks.saturating_sub(load.free_blocks).saturating_sub(load.evictable_blocks));

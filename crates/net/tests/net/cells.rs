@@ -2,11 +2,11 @@
 
 use crate::common::{Nodes, noise};
 use bytes::Bytes;
-use millrace_core::identity::cell_digest;
-use millrace_core::ids::{AttemptId, BlockHash, Generation};
-use millrace_core::message::{CellsHeader, STREAM_CELLS_MAX};
 use millrace_net::cells::{CellsError, CellsReader, send_cells};
 use millrace_net::frame::encode_cells_header;
+use millrace_types::identity::cell_digest;
+use millrace_types::ids::{AttemptId, BlockHash, Generation};
+use millrace_types::message::{CellsHeader, STREAM_CELLS_MAX};
 
 const CELL_BYTES: usize = 16 << 10;
 

@@ -4,14 +4,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{AttemptId, Epoch, NodeId, ReplicaId, RequestId};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Hello, Message, ModelIdentity, Peer, Role, Ticket};
-use millrace_core::sampling::Sampling;
 use millrace_net::endpoint::{Endpoint, EndpointConfig, Target};
 use millrace_net::link::{Link, LinkError, LinkReceiver};
 use millrace_net::pki::{Authority, Identity};
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::{AttemptId, Epoch, NodeId, ReplicaId, RequestId};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::{Hello, Message, ModelIdentity, Peer, Role, Ticket};
+use millrace_types::sampling::Sampling;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
@@ -150,5 +150,5 @@ impl Nodes {
 
 /// Bytes that look like nothing in particular, the same for the same seed.
 pub fn noise(seed: u64, len: usize) -> Vec<u8> {
-    (0..len.div_ceil(8) as u64).flat_map(|i| millrace_core::sampling::mix(seed ^ i).to_le_bytes()).take(len).collect()
+    (0..len.div_ceil(8) as u64).flat_map(|i| millrace_types::sampling::mix(seed ^ i).to_le_bytes()).take(len).collect()
 }

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use millrace_core::message::Role;
 use millrace_net::endpoint::{Endpoint, EndpointConfig, Target};
 use millrace_net::link::Link;
 use millrace_net::pki::{KV_ALPN, TLS_NAME};
+use millrace_types::message::Role;
 use quinn::crypto::rustls::QuicClientConfig;
 use tokio::net::UdpSocket;
 

@@ -2,10 +2,10 @@
 
 use crate::common::{attempt, ticket};
 use bytes::Bytes;
-use millrace_core::ids::{BlockHash, Epoch, Generation, NodeId};
-use millrace_core::message::*;
-use millrace_core::sampling::mix;
 use millrace_net::frame::{Assembler, FRAME_MAX, FrameError, FrameKind, PREAMBLE_BYTES, encode, encode_cells_header};
+use millrace_types::ids::{BlockHash, Epoch, Generation, NodeId};
+use millrace_types::message::*;
+use millrace_types::sampling::mix;
 
 /// One of each shape that archives differently.
 fn messages() -> Vec<Message> {

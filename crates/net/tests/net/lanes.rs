@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use crate::common::{Nodes, World, hello, meet, pair, patient, with_lanes};
 use bytes::Bytes;
-use millrace_core::ids::{AttemptId, Generation, RequestId};
-use millrace_core::message::{CellsHeader, Message, Role};
 use millrace_net::cells::{CellsReader, send_cells};
 use millrace_net::endpoint::EndpointConfig;
 use millrace_net::lane::LANES_MAX;
 use millrace_net::link::{ClosedKind, Link, LinkError};
 use millrace_net::pki::{KV_ALPN, TLS_NAME};
 use millrace_net::transport::KV_STREAMS_MAX;
+use millrace_types::ids::{AttemptId, Generation, RequestId};
+use millrace_types::message::{CellsHeader, Message, Role};
 use quinn::crypto::rustls::QuicClientConfig;
 
 const CELL_BYTES: usize = 16 << 10;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use crate::common::{World, hello, meet, pair, target};
 use bytes::Bytes;
-use millrace_core::ids::{AttemptId, Epoch, NodeId, RequestId};
-use millrace_core::message::{Load, Message, Role};
 use millrace_net::dial::keep_connected;
 use millrace_net::endpoint::{CONNECTIONS_OF_PEER_MAX, ConnectError, Endpoint, EndpointConfig, Target};
 use millrace_net::link::{ClosedKind, LINK_QUEUE_BYTES_MAX, Link, LinkError};
 use millrace_net::shutdown::Shutdown;
+use millrace_types::ids::{AttemptId, Epoch, NodeId, RequestId};
+use millrace_types::message::{Load, Message, Role};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::{mpsc, watch};

@@ -1,9 +1,9 @@
 //! Tagged options on a link: what a peer of a later release may send.
 
-use millrace_core::kinds::{AlignedVec, Kinds};
-use millrace_core::message::{Assignment, AttemptFailed, FailKind, Frame, Message, Role, Ticket, TokenOut};
-use millrace_core::version::Version;
 use millrace_net::frame::{CACHE_SALT_MAX, FrameError, encode_frame};
+use millrace_types::kinds::{AlignedVec, Kinds};
+use millrace_types::message::{Assignment, AttemptFailed, FailKind, Frame, Message, Role, Ticket, TokenOut};
+use millrace_types::version::Version;
 
 use crate::common::{World, attempt, pair, ticket};
 
@@ -20,7 +20,7 @@ enum Later {
     Token(TokenOut, Vec<Entry>),
 }
 
-millrace_core::kinds! {
+millrace_types::kinds! {
     Later;
     70 rev 1 since 4: (ticket, entries) => { Self::Assignment(ticket, entries) }
     73 rev 1 since 4: (token, entries) => { Self::Token(token, entries) }
@@ -76,7 +76,7 @@ async fn each_receiver_gets_the_form_that_it_knows() {
 #[test]
 fn a_ticket_is_bounded_in_every_version() {
     let ticket = Ticket { cache_salt: vec![0; CACHE_SALT_MAX + 1], ..ticket(3) };
-    for message in [Message::Assign(ticket.clone()), Message::Open(millrace_core::message::Open { ticket })] {
+    for message in [Message::Assign(ticket.clone()), Message::Open(millrace_types::message::Open { ticket })] {
         for version in Version::MAX.and_older() {
             let encoded = encode_frame(version, &Frame::from(message.clone()).into_current());
             assert!(matches!(encoded, Err(FrameError::Bound { max: CACHE_SALT_MAX, .. })), "{encoded:?}");

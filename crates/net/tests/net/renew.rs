@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use crate::common::{World, pair, target};
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{Load, Message, Role};
 use millrace_net::endpoint::{Connection, Endpoint};
 use millrace_net::pki::{Identity, Leaf, PkiError};
 use millrace_net::renew::keep_renewed;
 use millrace_net::shutdown::Shutdown;
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::message::{Load, Message, Role};
 
 /// One handshake from `a` to `b`, both ends.
 async fn handshake(a: &Endpoint, b: &Endpoint) -> (Connection, Connection) {

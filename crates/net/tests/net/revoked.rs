@@ -1,8 +1,8 @@
 //! A revoked node loses its links to coordinators and to other nodes, and gets no new ones.
 
-use millrace_core::message::{Frame, Message, Role};
 use millrace_net::endpoint::Endpoint;
 use millrace_net::link::{ClosedKind, Link, LinkReceiver};
+use millrace_types::message::{Frame, Message, Role};
 
 use crate::common::{World, hello, meet};
 

@@ -69,7 +69,7 @@ impl DraftHead {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::layout::KvDtype;
+    use millrace_types::layout::KvDtype;
 
     use super::*;
     use crate::Model;

@@ -12,12 +12,14 @@ use millrace_e2e::repository;
 const LINES_MAX: usize = 600;
 /// Each member, and the members that it may depend on.
 const EDGES: &[(&str, &[&str])] = &[
-    ("millrace-core", &[]),
-    ("millrace-kernels", &[]),
+    ("millrace-types", &[]),
+    ("millrace-core", &["millrace-types"]),
+    ("millrace-simd", &[]),
+    ("millrace-kernels", &["millrace-simd"]),
     ("millrace-memory", &[]),
-    ("millrace-checkpoint", &["millrace-core", "millrace-files", "millrace-memory"]),
-    ("millrace-net", &["millrace-core", "millrace-files"]),
-    ("millrace-options", &["millrace-checkpoint", "millrace-core", "millrace-net"]),
+    ("millrace-checkpoint", &["millrace-types", "millrace-files", "millrace-memory"]),
+    ("millrace-net", &["millrace-types", "millrace-files"]),
+    ("millrace-options", &["millrace-checkpoint", "millrace-types", "millrace-net"]),
     ("millrace-control", &["millrace-core"]),
     ("millrace-api", &["millrace-checkpoint", "millrace-control", "millrace-core", "millrace-memory"]),
     ("millrace-proxy", &["millrace-net", "millrace-api", "millrace-memory"]),
@@ -50,7 +52,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "millrace-timing",
         ],
     ),
-    ("millrace-timing", &["millrace-checkpoint", "millrace-core", "millrace-files"]),
+    ("millrace-timing", &["millrace-checkpoint", "millrace-types", "millrace-files"]),
     ("millrace-c10d", &[]),
     (
         "millrace-model",
@@ -62,6 +64,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "millrace-memory",
             "millrace-options",
             "millrace-timing",
+            "millrace-types",
         ],
     ),
     (
@@ -138,17 +141,31 @@ fn members_depend_only_on_whom_they_may() {
     assert!(wrong.is_empty(), "edges that are not allowed: {wrong:?}");
 }
 
+/// The names of a package and of all that is compiled for it.
+fn closure<'a>(metadata: &'a Metadata, id: &PackageId) -> BTreeSet<&'a str> {
+    let (mut seen, mut open) = (BTreeSet::new(), vec![id.clone()]);
+    while let Some(id) = open.pop() {
+        if seen.insert(id.clone()) {
+            open.extend(links(metadata, &id));
+        }
+    }
+    seen.iter().map(|id| name(metadata, id)).collect()
+}
+
+#[test]
+fn a_change_of_policy_recompiles_neither_the_model_nor_the_checkpoint_reader_nor_the_transport() {
+    let metadata = metadata();
+    for stable in ["millrace-model", "millrace-checkpoint", "millrace-net"] {
+        let package = metadata.workspace_packages().into_iter().find(|package| package.name.as_str() == stable).unwrap();
+        assert!(!closure(&metadata, &package.id).contains("millrace-core"), "{stable}");
+    }
+}
+
 #[test]
 fn libtorch_is_reached_only_through_the_model() {
     let metadata = metadata();
     for package in metadata.workspace_packages() {
-        let (mut seen, mut open) = (BTreeSet::new(), vec![package.id.clone()]);
-        while let Some(id) = open.pop() {
-            if seen.insert(id.clone()) {
-                open.extend(links(&metadata, &id));
-            }
-        }
-        let torch = seen.iter().map(|id| name(&metadata, id)).find(|name| ["tch", "torch-sys"].contains(name));
+        let torch = closure(&metadata, &package.id).into_iter().find(|name| ["tch", "torch-sys"].contains(name));
         let with = WITH_LIBTORCH.contains(&package.name.as_str());
         assert_eq!(torch.is_some(), with, "{} and LibTorch", package.name);
     }
@@ -215,7 +232,8 @@ pub fn code(line: &str) -> &str {
 #[test]
 fn the_load_generators_library_uses_no_cluster_code() {
     let (library, planner) = (Path::new("crates/millload/src"), Path::new("crates/millload/src/planner"));
-    let crates = ["checkpoint", "control", "core", "options", "simulator", "timing"].map(|name| format!("millrace_{name}::"));
+    let crates =
+        ["checkpoint", "control", "core", "options", "simulator", "timing", "types"].map(|name| format!("millrace_{name}::"));
     for (path, text) in sources().into_iter().filter(|(path, _)| path.starts_with(library) && !path.starts_with(planner)) {
         assert!(!crates.iter().any(|name| text.contains(name)), "{}", path.display());
         assert!(!text.contains("mod planner") || path.ends_with("main.rs"), "{}", path.display());

@@ -29,7 +29,7 @@ const OTHER_BYTES_MAX: u64 = 1 << 30;
 
 pub(super) type Digest = [u8; 32];
 
-/// The digests in a cluster's [`ModelIdentity`](millrace_core::message::ModelIdentity).
+/// The digests in a cluster's [`ModelIdentity`](millrace_types::message::ModelIdentity).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Agreed {

@@ -1,6 +1,6 @@
 //! Models go from a holder into an empty cache, and whatever is not the agreed model is refused.
 
-use millrace_core::layout::KvDtype;
+use millrace_types::layout::KvDtype;
 use serde_json::{Value, json};
 
 use super::*;

@@ -3,7 +3,7 @@
 
 use half::f16;
 use millrace_checkpoint::{AttentionKind, Checkpoint, Grouped, ModelConfig, Positions, Rope, TensorView};
-use millrace_core::layout::KvDtype;
+use millrace_types::layout::KvDtype;
 use std::path::{Path, PathBuf};
 
 /// The repository's own tiny model.

@@ -1,6 +1,6 @@
 //! The configurations of Granite 4.0 and LFM2: published shapes, other spellings, and what is refused.
 
-use millrace_core::layout::KvDtype;
+use millrace_types::layout::KvDtype;
 use serde_json::{Value, json};
 
 use super::{changed, config_of, open};

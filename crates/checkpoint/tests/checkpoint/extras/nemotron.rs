@@ -1,7 +1,7 @@
 //! Nemotron-H's configurations: the published ones, their other spellings, and the options that are refused.
 
 use millrace_checkpoint::spec::Parallel;
-use millrace_core::layout::KvDtype;
+use millrace_types::layout::KvDtype;
 use serde_json::{Value, json};
 
 use super::{changed, config_of, open};

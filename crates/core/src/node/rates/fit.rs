@@ -1,6 +1,7 @@
 //! Fits [`StepTimes`] to the steps that a node runs: least squares of the relative error, with no term below 0.
 
-use crate::message::{StepCurve, StepShape, StepTimes};
+use crate::internal::{StepCurve, StepShape};
+use crate::message::StepTimes;
 
 const TERMS: usize = StepTimes::TERMS;
 /// What a step keeps of its weight with each later one of its kind. The memory is long, because slopes show only over varied loads.

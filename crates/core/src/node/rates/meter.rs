@@ -3,7 +3,8 @@
 use super::Smoothed;
 use super::fit::Fit;
 use crate::ids::Time;
-use crate::message::{StepCurve, StepModel, StepShape, StepTimes};
+use crate::internal::{StepCurve, StepShape};
+use crate::message::{StepModel, StepTimes};
 
 /// Time constant of the shares.
 const SHARE_US: f64 = 4e6;
@@ -75,8 +76,10 @@ impl Meter {
                 _ => 1.0 / stages as f64,
             };
         }
-        let [knows_decode, knows_prefill] = self.fit.knows();
-        StepTimes { terms_ps: terms.map(|us| (us * 1e6) as u64), knows_decode, knows_prefill }
+        let mut times = StepTimes::default();
+        times.terms_ps = terms.map(|us| (us * 1e6) as u64);
+        [times.knows_decode, times.knows_prefill] = self.fit.knows();
+        times
     }
 
     /// A line through the step times of sequences like the recent ones.
@@ -84,8 +87,11 @@ impl Meter {
         let (StepCurve(terms), context) = (self.fit.curve(), self.sequence_context.0.unwrap_or(0.0));
         let sequence_units = self.sequence_context.0.map_or(0, |context| StepModel::units(context as u64));
         let sequence_ps = (terms[StepTimes::SEQUENCE] + terms[StepTimes::CONTEXT] * context) * 1e6;
-        let ps_per_unit = (sequence_ps as u64).checked_div(sequence_units).unwrap_or(0);
-        StepModel { floor_us: terms[StepTimes::FLOOR] as u64, ps_per_unit, sequence_units }
+        let mut model = StepModel::default();
+        model.floor_us = terms[StepTimes::FLOOR] as u64;
+        model.ps_per_unit = (sequence_ps as u64).checked_div(sequence_units).unwrap_or(0);
+        model.sequence_units = sequence_units;
+        model
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::ops::ControlFlow;
 
-use millrace_core::engine::{Engine, StepInput, StepRow};
-use millrace_core::ids::{AttemptId, RequestId, TokenId};
 use millrace_kernels::KvSlab;
+use millrace_types::engine::{Engine, StepInput, StepRow};
+use millrace_types::ids::{AttemptId, RequestId, TokenId};
 use tch::Tensor;
 
 use crate::bench::greedy_row;

@@ -15,8 +15,8 @@ mod tests;
 use std::collections::BTreeMap;
 
 use millrace_checkpoint::ModelSpec;
-use millrace_core::layout::KvLayout;
 use millrace_kernels::cuda::GpuError;
+use millrace_types::layout::KvLayout;
 use tch::{Device, Kind, Tensor};
 
 use self::inputs::{Noise, Step};

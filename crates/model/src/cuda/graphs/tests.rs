@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::{Engine, StepInput, StepRow};
+use millrace_types::engine::{Engine, StepInput, StepRow};
 use tch::{Device, Tensor};
 
 use crate::backend::Row;

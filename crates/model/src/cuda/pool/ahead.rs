@@ -3,7 +3,7 @@
 //! Holding a step's blocks in the slot map and translating its tables takes time in proportion to all contexts. The next step nearly always
 //! has the same sequences, so that is done ahead, and the step itself only checks it and adds the blocks that are new.
 
-use millrace_core::ids::Slot;
+use millrace_types::ids::Slot;
 
 use super::Pool;
 use crate::backend::{Row, Sample};

@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{Cache, KvShard, PageRun};
-use millrace_core::layout::{Dtype, KvCacheDtype};
 use millrace_kernels::cuda::{CellRun, CellShape, ShardLayer};
+use millrace_types::layout::{Dtype, KvCacheDtype};
 use tch::{Kind, Tensor};
 
 use super::Pool;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use millrace_checkpoint::spec::Cache;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_core::ids::Slot;
-use millrace_core::layout::{KvCacheDtype, KvDtype, KvLayout};
 use millrace_kernels::KvSlab;
+use millrace_types::ids::Slot;
+use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout};
 use tch::{Device, Kind, Tensor};
 
 use crate::backend::{Backend, CacheId, Loader, PassInput, Row};

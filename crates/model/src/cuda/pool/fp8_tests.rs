@@ -1,8 +1,8 @@
 //! FP8 cells: our kernels against LibTorch's conversions, through whole models.
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::Step;
-use millrace_core::layout::KvCacheDtype;
+use millrace_types::engine::Step;
+use millrace_types::layout::KvCacheDtype;
 use tch::{Device, Tensor};
 
 use crate::cuda::mocks;

@@ -9,7 +9,7 @@
 #[cfg(test)]
 mod tests;
 
-use millrace_core::ids::Slot;
+use millrace_types::ids::Slot;
 
 use super::{Kernels, Pool, Seized};
 use crate::ModelError;

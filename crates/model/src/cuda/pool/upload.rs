@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use millrace_core::device::{DeviceReport, Prefetch};
-use millrace_core::ids::Slot;
 use millrace_kernels::slab::SharedCell;
+use millrace_types::device::{DeviceReport, Prefetch};
+use millrace_types::ids::Slot;
 
 use super::{Kernels, Pool};
 use crate::ModelError;

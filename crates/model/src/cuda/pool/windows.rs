@@ -14,10 +14,10 @@ use std::ops::Range;
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::KvShard;
-use millrace_core::device::{DeviceMemory, Prefetch};
-use millrace_core::ids::Slot;
-use millrace_core::layout::Windows;
 use millrace_kernels::KvSlab;
+use millrace_types::device::{DeviceMemory, Prefetch};
+use millrace_types::ids::Slot;
+use millrace_types::layout::Windows;
 use tch::{Device, Kind, Tensor};
 
 use super::{Kernels, Pool};

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::sampling::mix;
+use millrace_types::sampling::mix;
 
 use super::*;
 use crate::backend::Row;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use millrace_checkpoint::spec::{Parallel, Shard, Weight};
 use millrace_checkpoint::{Checkpoint, Code, QuantizedMatrix, TensorType, TensorView};
-use millrace_core::engine::Step;
+use millrace_types::engine::Step;
 use tch::{Device, Kind, Tensor};
 
 use super::linear::{self, Matrix};
@@ -69,7 +69,7 @@ fn every_gguf_type_gives_its_weights() {
     let (_, target) = loader(None, Dtype::F32);
     for dtype in [Q8_0, Q4_0, Q4_1, Q5_0, Q5_1, Q4_K, Q5_K, Q6_K] {
         let (shape, size) = (vec![9, 512], dtype.block().1);
-        let random = |at: usize| (millrace_core::sampling::uniform(3, at as u64) * 256.0) as u8;
+        let random = |at: usize| (millrace_types::sampling::uniform(3, at as u64) * 256.0) as u8;
         // The upper bytes of half-precision scales: small, and some subnormal.
         let is_exponent = |at: usize| if dtype == Q6_K { at % size == 209 } else { [1, 3].contains(&(at % size)) };
         let byte = |at: usize| random(at) & if is_exponent(at) { 0x8f } else { 0xff };

@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use millrace_c10d::memory::release_cached;
 use millrace_checkpoint::{Checkpoint, Extras, ModelSpec};
-use millrace_core::engine::StepRow;
-use millrace_core::layout::KvLayout;
+use millrace_types::engine::StepRow;
+use millrace_types::layout::KvLayout;
 use serde_json::{Value, json};
 
 use super::speed::{Shape, llama_8b, median};

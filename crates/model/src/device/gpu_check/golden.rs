@@ -4,10 +4,10 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::device::Prefetch;
-use millrace_core::engine::{Engine, StepInput, StepRow};
-use millrace_core::ids::TokenId;
-use millrace_core::layout::KvLayout;
+use millrace_types::device::Prefetch;
+use millrace_types::engine::{Engine, StepInput, StepRow};
+use millrace_types::ids::TokenId;
+use millrace_types::layout::KvLayout;
 use serde_json::{Value, from_value};
 use tch::Device;
 

@@ -10,11 +10,11 @@ use millrace_checkpoint::{
     Architecture, Attention, AttentionKind, Checkpoint, Extras, Grouped, Mlp, MlpKind, ModelConfig, ModelSpec, Norm, NormKind,
     Positions, Rope, Scaling,
 };
-use millrace_core::device::Prefetch;
-use millrace_core::engine::{Engine, StepInput, StepRow};
-use millrace_core::ids::TokenId;
-use millrace_core::layout::{KvDtype, KvLayout};
-use millrace_core::sampling::mix;
+use millrace_types::device::Prefetch;
+use millrace_types::engine::{Engine, StepInput, StepRow};
+use millrace_types::ids::TokenId;
+use millrace_types::layout::{KvDtype, KvLayout};
+use millrace_types::sampling::mix;
 use serde_json::json;
 use tch::{Cuda, Device, Kind, Tensor};
 

@@ -6,10 +6,10 @@
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{Mlp, Weight};
-use millrace_core::engine::StepRow;
-use millrace_core::ids::TokenId;
-use millrace_core::layout::KvLayout;
-use millrace_core::sampling::{Sampling, mix};
+use millrace_types::engine::StepRow;
+use millrace_types::ids::TokenId;
+use millrace_types::layout::KvLayout;
+use millrace_types::sampling::{Sampling, mix};
 
 use super::{Loaded, Probe};
 use crate::backend::GraphMode;

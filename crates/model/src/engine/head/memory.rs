@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use millrace_checkpoint::DraftHead;
 use millrace_checkpoint::spec::HeadLayout;
-use millrace_core::engine::HeadKv;
-use millrace_core::layout::HeadPages;
 use millrace_kernels::KvSlab;
+use millrace_types::engine::HeadKv;
+use millrace_types::layout::HeadPages;
 use tch::{Device, Kind, Tensor};
 
 use super::runs::Run;

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use millrace_core::engine::{RowOutput, StepRow};
-use millrace_core::ids::{Slot, TokenId};
+use millrace_types::engine::{RowOutput, StepRow};
+use millrace_types::ids::{Slot, TokenId};
 
 use crate::backend::{Row, Sample};
 

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::spec::Parallel;
 use millrace_core::batch::{Batch, BatchConfig, SchedulerInput, SchedulerOutput};
-use millrace_core::engine::Engine;
-use millrace_core::identity::{Fingerprint, TenantKey};
-use millrace_core::ids::{AttemptId, ReplicaId, RequestId, Time};
-use millrace_core::message::{Assignment, Options, Ticket};
-use millrace_core::sampling::Sampling;
+use millrace_types::engine::Engine;
+use millrace_types::identity::{Fingerprint, TenantKey};
+use millrace_types::ids::{AttemptId, ReplicaId, RequestId, Time};
+use millrace_types::message::{Assignment, Options, Ticket};
+use millrace_types::sampling::Sampling;
 use serde_json::{Value, json};
 
 use super::*;

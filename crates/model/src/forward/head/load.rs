@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::spec::{self, HeadInput, HeadSpec};
-use millrace_core::layout::KvLayout;
 use millrace_kernels::KvSlab;
+use millrace_types::layout::KvLayout;
 
 use super::{Combine, Fusion, Head, HeadForward, Input};
 use crate::backend::weights::Ends;

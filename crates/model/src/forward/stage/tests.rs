@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 use millrace_checkpoint::spec::{KvShard, Parallel};
-use millrace_core::ids::Slot;
-use millrace_core::layout::KvDtype;
 use millrace_kernels::Element;
+use millrace_types::ids::Slot;
+use millrace_types::layout::KvDtype;
 use tch::Device;
 
 use super::*;
@@ -80,7 +80,7 @@ struct Node {
     pool: Arc<KvSlab>,
     layout: KvLayout,
     /// Of the first sequence.
-    adapter: Option<millrace_core::message::AdapterDigest>,
+    adapter: Option<millrace_types::message::AdapterDigest>,
 }
 
 impl<'a> Case<'a> {

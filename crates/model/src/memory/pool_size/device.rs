@@ -5,9 +5,9 @@
 use bytesize::ByteSize;
 use millrace_checkpoint::spec::GpuNeeds;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_core::layout::KvLayout;
 use millrace_options::GpuMemoryFlags;
 use millrace_options::defaults::{GPU_MEMORY_UTILIZATION, HOST_POOL_RATIO};
+use millrace_types::layout::KvLayout;
 
 use super::{AUTO_PERCENT, BLOCKS_MIN, Budget, PoolError, PoolSize};
 use crate::Dtype;
@@ -173,7 +173,7 @@ impl DeviceBudget {
 #[cfg(test)]
 mod tests {
     use bytesize::{GIB, MIB};
-    use millrace_core::layout::{KvDtype, KvParts};
+    use millrace_types::layout::{KvDtype, KvParts};
 
     use super::*;
 

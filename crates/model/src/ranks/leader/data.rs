@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::engine::{EngineError, RankGroup};
+use millrace_types::engine::{EngineError, RankGroup};
 
 use super::Leader;
 use crate::backend::Row;

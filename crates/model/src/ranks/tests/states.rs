@@ -1,7 +1,7 @@
 //! Recurrent states that stay on the ranks' devices, against a node that writes them through.
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::sampling::mix;
+use millrace_types::sampling::mix;
 
 use super::*;
 use crate::backend::recurrent::testing::drafts_leave_no_trace;

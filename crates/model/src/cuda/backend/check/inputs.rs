@@ -2,10 +2,10 @@
 
 use std::ops::Range;
 
-use millrace_core::engine::StepRow;
-use millrace_core::ids::TokenId;
-use millrace_core::layout::KvLayout;
-use millrace_core::sampling::mix;
+use millrace_types::engine::StepRow;
+use millrace_types::ids::TokenId;
+use millrace_types::layout::KvLayout;
+use millrace_types::sampling::mix;
 use tch::{Device, Kind, Tensor};
 
 use crate::bench::greedy_row;

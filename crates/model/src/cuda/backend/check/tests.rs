@@ -1,7 +1,7 @@
 //! The check on the mock driver, with the faults of `kernels/tests/cuda/faults.h`.
 
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_core::layout::{KvCacheDtype, KvDtype};
+use millrace_types::layout::{KvCacheDtype, KvDtype};
 use tch::Device;
 
 use crate::cuda::mocks::{self, Planted};

@@ -1,8 +1,8 @@
 //! Window slots over a paged slab, against the CPU backend with whole blocks. Only the windows that a step reads are mapped.
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::engine::Engine;
-use millrace_core::sampling::mix;
+use millrace_types::engine::Engine;
+use millrace_types::sampling::mix;
 
 use super::*;
 use crate::cuda::mocks;

@@ -1,6 +1,6 @@
 //! A cache that takes several pages of a block, with padding behind each, gives the logits that it gives in one page.
 
-use millrace_core::layout::KvParts;
+use millrace_types::layout::KvParts;
 
 use super::*;
 

@@ -177,6 +177,14 @@ pub struct Offer {
     pub keep_us: u64,
 }
 
+impl Offer {
+    /// See the fields.
+    #[must_use]
+    pub const fn new(owner: Owner, names: Vec<BlockHash>, keep_us: u64) -> Self {
+        Self { owner, names, keep_us }
+    }
+}
+
 /// What the log says about storage tiers.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -187,4 +195,12 @@ pub struct StoragePolicy {
     pub quotas: Vec<(Owner, u64)>,
     /// The evictions that this incarnation has not carried out, by log index. The link's earlier frames are not repeated.
     pub evictions: Vec<(u64, Evict)>,
+}
+
+impl StoragePolicy {
+    /// See the fields.
+    #[must_use]
+    pub const fn new(index: u64, quotas: Vec<(Owner, u64)>, evictions: Vec<(u64, Evict)>) -> Self {
+        Self { index, quotas, evictions }
+    }
 }

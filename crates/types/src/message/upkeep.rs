@@ -114,7 +114,7 @@ pub struct Verified {
     pub settled_seq: Option<u64>,
     /// Cached blocks.
     pub blocks: u64,
-    /// XOR of their names ([`crate::holders::toggle`]).
+    /// XOR of their names (`holders::toggle`).
     pub names_digest: u128,
     /// Idle blocks whose bytes equal what an earlier look recorded.
     pub sound: u32,

@@ -50,3 +50,11 @@ pub struct Precopy {
     /// The first block whose sliding-window pages it still needs.
     pub window_from: u32,
 }
+
+impl Precopy {
+    /// See the fields.
+    #[must_use]
+    pub const fn new(attempt: AttemptId, owner: Owner, names: Vec<BlockHash>, window_from: u32) -> Self {
+        Self { attempt, owner, names, window_from }
+    }
+}

@@ -24,7 +24,7 @@ pub struct Assignment {
     /// Lower runs first among the tenant's own requests. From a peer of protocol 2 or 3 it is 0, and `ticket.budget_us` is already
     /// shifted.
     pub priority: i32,
-    /// The part of `priority` that counts against other tenants ([`crate::cluster::Cluster::granted_priority`]).
+    /// The part of `priority` that counts against other tenants (`Cluster::granted_priority`).
     pub granted_priority: i32,
     /// The cluster's inter-token SLO, from which nodes size their prefill chunks; 0 for none.
     pub tpot_slo_us: u64,

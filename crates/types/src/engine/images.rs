@@ -26,7 +26,8 @@ pub struct ImageJob {
     pub result: Option<Result<ImageEmbeddings, (FailKind, String)>>,
     /// The memory that the process has free after the job, or `u64::MAX` if the encoder does not tell. It bounds the cache of embeddings.
     pub free_bytes: u64,
-    pub(crate) owner: Owner,
+    #[doc(hidden)]
+    pub owner: Owner,
 }
 
 impl ImageJob {

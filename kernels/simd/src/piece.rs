@@ -18,7 +18,7 @@ use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, mmap_anonymous, mun
 const HUGE_BYTES: usize = 2 << 20;
 
 /// The run.
-pub(crate) struct Piece {
+pub struct Piece {
     /// What is mapped: the run, and what is skipped before it so that it begins on a huge page.
     mapped: NonNull<c_void>,
     mapped_bytes: usize,
@@ -32,7 +32,7 @@ unsafe impl Send for Piece {}
 unsafe impl Sync for Piece {}
 
 /// One part of a piece, owned: nobody else has it.
-pub(crate) struct Part {
+pub struct Part {
     start: NonNull<u8>,
     bytes: usize,
     /// Keeps the memory.
@@ -52,12 +52,12 @@ impl Piece {
     ///
     /// # Panics
     /// When there are none, they overlap, or they are more than the address space.
-    pub(crate) fn zeroed(bytes: usize, stride: usize, count: usize) -> io::Result<(Arc<Self>, impl Iterator<Item = Part>)> {
+    pub fn zeroed(bytes: usize, stride: usize, count: usize) -> io::Result<(Arc<Self>, impl Iterator<Item = Part>)> {
         Self::map(bytes, stride, count, None)
     }
 
     /// As [`Self::zeroed`], or over the content of `file`. Other mappings of that file then reach the same bytes, as a device does.
-    pub(crate) fn map(
+    pub fn map(
         bytes: usize,
         stride: usize,
         count: usize,
@@ -94,12 +94,12 @@ impl Piece {
     }
 
     /// Where it begins.
-    pub(crate) fn start(&self) -> NonNull<u8> {
+    pub fn start(&self) -> NonNull<u8> {
         self.start
     }
 
     /// Its length.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 
@@ -107,7 +107,7 @@ impl Piece {
     ///
     /// # Errors
     /// When it has not so much, or does not do this.
-    pub(crate) fn populate(&self) -> io::Result<()> {
+    pub fn populate(&self) -> io::Result<()> {
         // SAFETY: this advice has the system back a range of our own memory, as touching it would; it changes nothing that stands there.
         Ok(unsafe { madvise(self.start.as_ptr().cast(), self.bytes, Advice::LinuxPopulateWrite) }?)
     }
@@ -126,7 +126,7 @@ impl Part {
     ///
     /// # Panics
     /// When it has fewer.
-    pub(crate) fn split_to(&mut self, bytes: usize) -> Self {
+    pub fn split_to(&mut self, bytes: usize) -> Self {
         assert!(bytes <= self.bytes);
         let first = Self { start: self.start, bytes, piece: self.piece.clone() };
         // SAFETY: within this part, or at its end.

@@ -1,7 +1,7 @@
 //! Protocol versions. One number covers messages, log entries and state snapshots.
 //!
 //! A link uses the newest version that both peers support. The log uses the replicated cluster version
-//! ([`crate::cluster::Cluster::version`]). See `docs/upgrades.md`.
+//! (`Cluster::version`). See `docs/upgrades.md`.
 
 use core::fmt;
 

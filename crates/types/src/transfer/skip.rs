@@ -1,9 +1,8 @@
 //! The pages that a transfer leaves out: those of sliding-window layers, before the window.
 
 use alloc::sync::Arc;
-use alloc::vec::Vec;
 
-use super::{Grid, Span};
+use super::Grid;
 
 /// The pages of windowed layers in the blocks before [`Self::window_from`]. The default leaves nothing out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,19 +38,5 @@ impl Skip {
     #[must_use]
     pub fn moved(&self, grid: Grid, have_blocks: u32) -> u64 {
         (0..grid.layers).map(|layer| u64::from(grid.blocks.saturating_sub(self.first_block(layer).max(have_blocks)))).sum()
-    }
-
-    /// The parts of a span that move.
-    pub(crate) fn cut(&self, span: Span) -> Vec<Span> {
-        let (mut parts, end) = (Vec::<Span>::new(), span.block + span.blocks);
-        for layer in span.layer..span.layer + span.layers {
-            let block = self.first_block(layer).max(span.block);
-            match parts.last_mut().filter(|part| (part.layer + part.layers, part.block) == (layer, block)) {
-                Some(part) => part.layers += 1,
-                None if block < end => parts.push(Span { layer, layers: 1, block, blocks: end - block }),
-                None => {}
-            }
-        }
-        parts
     }
 }

@@ -29,7 +29,7 @@ mod tiers;
 mod trial;
 mod upkeep;
 mod weights;
-mod work;
+pub(crate) mod work;
 mod zones;
 
 pub use adapter::*;
@@ -48,7 +48,6 @@ pub use tiers::*;
 pub use trial::*;
 pub use upkeep::*;
 pub use weights::*;
-pub(crate) use work::{StepCurve, StepShape};
 pub use work::{StepTimes, Work};
 pub use zones::*;
 

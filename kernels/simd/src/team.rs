@@ -257,7 +257,8 @@ fn wait(done: impl Fn() -> bool) -> bool {
 }
 
 /// Spins until `done`, for at most `limit`. Returns whether it is done.
-pub(crate) fn spin(limit: Duration, done: impl Fn() -> bool) -> bool {
+#[doc(hidden)]
+pub fn spin(limit: Duration, done: impl Fn() -> bool) -> bool {
     let begin = Instant::now();
     loop {
         for _ in 0..LOOKS {

@@ -5,6 +5,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Role;
+use crate::limits::term;
 
 /// What a decoding sequence costs a step beside reading its KV, in tokens of context.
 const SEQUENCE_TOKENS: u64 = 256;
@@ -49,6 +50,13 @@ impl RoleReport {
             decode_permille: 0,
             step,
         }
+    }
+
+    /// The mean time between tokens there if a step without prompts takes `step_us`. Prompts stretch it, at most to the SLO.
+    #[must_use]
+    pub fn token_gap_us(&self, step_us: u64, tpot_slo_us: Option<u64>) -> u64 {
+        let shared_us = term(step_us) * 1000 / u64::from(1000 - self.prefill_permille.min(900));
+        term(shared_us.min(tpot_slo_us.unwrap_or(u64::MAX).max(step_us)))
     }
 }
 

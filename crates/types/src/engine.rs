@@ -64,6 +64,12 @@ pub struct DraftRequest {
 }
 
 impl DraftRequest {
+    /// Asks a draft model for `tokens` after `context`.
+    #[must_use]
+    pub const fn of_model(tokens: usize, context: Vec<TokenId>) -> Self {
+        Self { context, tokens, table: Vec::new() }
+    }
+
     /// For a head. See the fields.
     #[must_use]
     pub const fn of_head(tokens: usize, table: Vec<Slot>) -> Self {
@@ -104,7 +110,8 @@ impl EngineError {
         Self("the step was cancelled".into())
     }
 
-    pub(crate) fn other_rows() -> Self {
+    #[doc(hidden)]
+    pub fn other_rows() -> Self {
         Self("answered for other rows than asked".into())
     }
 }

@@ -49,7 +49,7 @@ pub struct RoundLoad {
     pub context_tokens: u64,
     /// Tokens of prompts.
     pub prompt_tokens: u64,
-    /// Their [attention pairs](crate::route::pairs).
+    /// Their attention pairs.
     pub pairs: u64,
 }
 
@@ -60,7 +60,7 @@ impl RoundLoad {
         match end - start {
             1 => Self { sequences: self.sequences + 1, context_tokens: self.context_tokens + start, ..self },
             tokens => {
-                Self { prompt_tokens: self.prompt_tokens + tokens, pairs: self.pairs + crate::route::pairs(start, end), ..self }
+                Self { prompt_tokens: self.prompt_tokens + tokens, pairs: self.pairs + crate::internal::pairs(start, end), ..self }
             }
         }
     }

@@ -103,7 +103,7 @@ impl Windows {
     #[must_use]
     pub fn longest_in(&self, pages: usize, blocks_max: usize) -> usize {
         let (full, window, kept) = (self.full_pages(), self.window_pages(), self.kept_blocks_max());
-        crate::pool::largest(blocks_max, |blocks| blocks * full + blocks.min(kept) * window <= pages)
+        crate::search::largest(blocks_max, |blocks| blocks * full + blocks.min(kept) * window <= pages)
     }
 
     /// What a transfer leaves out when windowed layers start at block `from`.
@@ -112,7 +112,8 @@ impl Windows {
         Skip::new(self.windowed.clone(), from as u32)
     }
 
-    pub(crate) const fn block_tokens(&self) -> usize {
+    #[doc(hidden)]
+    pub const fn block_tokens(&self) -> usize {
         self.block_tokens
     }
 

@@ -97,7 +97,8 @@ impl From<Step> for StepInput {
 
 impl StepInput {
     /// The rows and their options, apart.
-    pub(crate) fn into_released(self) -> (Step, Vec<RowOptions>) {
+    #[doc(hidden)]
+    pub fn into_released(self) -> (Step, Vec<RowOptions>) {
         let (mut step, mut all_options) = (Step::default(), Vec::new());
         for StepRow { attempt, tokens, start, table, sample, options, .. } in self.rows {
             step.rows.push(Row { attempt, tokens, start, table, sample });
@@ -109,7 +110,8 @@ impl StepInput {
 
 impl StepOutput {
     /// Joins tokens and results to `rows`, each given as its attempt and whether it samples.
-    pub(crate) fn from_released(
+    #[doc(hidden)]
+    pub fn from_released(
         rows: impl Iterator<Item = (AttemptId, bool)>,
         sampled: Vec<Sampled>,
         results: Vec<RowResult>,

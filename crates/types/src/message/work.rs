@@ -2,17 +2,21 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::route::pairs;
-
 /// Tokens of a step beyond which each further one costs more. They trace the roofline's corner: below it, matmuls take as long as
 /// reading their weights.
 const KNOTS: [f64; 3] = [96.0, 192.0, 384.0];
 /// The least share of its prefill speed that a node is taken to keep.
 const SPEED_MIN: f64 = 0.02;
 
+/// Pairs of the tokens at `from..to` of a sequence, each with every token before it: what attention grows with.
+#[must_use]
+pub const fn pairs(from: u64, to: u64) -> u64 {
+    to.saturating_mul(to).saturating_sub(from.saturating_mul(from)) / 2
+}
+
 /// What the time of a step depends on.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct StepShape {
+pub struct StepShape {
     /// Rows that decode one token, and the sum of their contexts.
     pub sequences: f64,
     pub context: f64,
@@ -22,18 +26,18 @@ pub(crate) struct StepShape {
 }
 
 impl StepShape {
-    pub(crate) const fn decoding(sequences: f64, context: f64) -> Self {
+    pub const fn decoding(sequences: f64, context: f64) -> Self {
         Self { sequences, context, prompt_tokens: 0.0, pairs: 0.0 }
     }
 
     /// The same with a chunk of `tokens` that begins at `start`.
-    pub(crate) fn with_chunk(self, start: usize, tokens: usize) -> Self {
+    pub fn with_chunk(self, start: usize, tokens: usize) -> Self {
         let pairs = self.pairs + pairs(start as u64, (start + tokens) as u64) as f64;
         Self { prompt_tokens: self.prompt_tokens + tokens as f64, pairs, ..self }
     }
 
     /// What each term of [`StepTimes`] is multiplied by.
-    pub(crate) fn features(self) -> [f64; StepTimes::TERMS] {
+    pub fn features(self) -> [f64; StepTimes::TERMS] {
         let [first, second, third] = KNOTS.map(|knot| (self.prompt_tokens + self.sequences - knot).max(0.0));
         let has_prompt = f64::from(self.prompt_tokens > 0.0);
         [1.0, self.sequences, self.context, has_prompt, self.prompt_tokens, self.pairs, first, second, third]
@@ -45,7 +49,8 @@ impl StepShape {
 #[non_exhaustive]
 pub struct StepTimes {
     /// Picoseconds for each feature of a step.
-    pub(crate) terms_ps: [u64; 9],
+    #[doc(hidden)]
+    pub terms_ps: [u64; 9],
     /// The node has timed a step without prompts.
     pub knows_decode: bool,
     /// It has timed a step with a prompt.
@@ -53,16 +58,25 @@ pub struct StepTimes {
 }
 
 impl StepTimes {
-    pub(crate) const TERMS: usize = 9;
-    pub(crate) const FLOOR: usize = 0;
-    pub(crate) const SEQUENCE: usize = 1;
-    pub(crate) const CONTEXT: usize = 2;
-    pub(crate) const PROMPT: usize = 3;
-    pub(crate) const TOKEN: usize = 4;
-    pub(crate) const PAIR: usize = 5;
-    pub(crate) const FIRST_KNOT: usize = 6;
+    #[doc(hidden)]
+    pub const TERMS: usize = 9;
+    #[doc(hidden)]
+    pub const FLOOR: usize = 0;
+    #[doc(hidden)]
+    pub const SEQUENCE: usize = 1;
+    #[doc(hidden)]
+    pub const CONTEXT: usize = 2;
+    #[doc(hidden)]
+    pub const PROMPT: usize = 3;
+    #[doc(hidden)]
+    pub const TOKEN: usize = 4;
+    #[doc(hidden)]
+    pub const PAIR: usize = 5;
+    #[doc(hidden)]
+    pub const FIRST_KNOT: usize = 6;
     /// Prompt tokens of a step at full speed.
-    pub(crate) const FULL_TOKENS: usize = 2_048;
+    #[doc(hidden)]
+    pub const FULL_TOKENS: usize = 2_048;
 
     /// Steps that take `floor_us`, `sequence_us` for each decoding sequence and `token_us` for each prompt token.
     #[must_use]
@@ -89,7 +103,7 @@ impl StepTimes {
 
 /// [`StepTimes`] in microseconds, for arithmetic.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct StepCurve(pub [f64; StepTimes::TERMS]);
+pub struct StepCurve(pub [f64; StepTimes::TERMS]);
 
 impl From<&StepTimes> for StepCurve {
     fn from(times: &StepTimes) -> Self {
@@ -98,32 +112,32 @@ impl From<&StepTimes> for StepCurve {
 }
 
 impl StepCurve {
-    pub(crate) fn step_us(&self, shape: StepShape) -> f64 {
+    pub fn step_us(&self, shape: StepShape) -> f64 {
         self.0.iter().zip(shape.features()).map(|(term, feature)| term * feature).sum()
     }
 
-    pub(crate) fn decode_us(&self, sequences: f64, context: f64) -> f64 {
+    pub fn decode_us(&self, sequences: f64, context: f64) -> f64 {
         self.step_us(StepShape::decoding(sequences, context))
     }
 
     /// A prompt token at full speed, without attention.
-    pub(crate) fn token_us(&self) -> f64 {
+    pub fn token_us(&self) -> f64 {
         let full = StepShape { prompt_tokens: StepTimes::FULL_TOKENS as f64, ..StepShape::default() };
         (self.step_us(full) / full.prompt_tokens).max(1e-6)
     }
 
     /// Prompt tokens at full speed.
-    pub(crate) fn prompt_us(&self, tokens: f64, pairs: f64) -> f64 {
+    pub fn prompt_us(&self, tokens: f64, pairs: f64) -> f64 {
         tokens * self.token_us() + pairs * self.0[StepTimes::PAIR]
     }
 
     /// The fewest tokens that are worth a step with prompts: nearly those that take as long as reading the weights.
-    pub(crate) fn corner_tokens(&self) -> f64 {
+    pub fn corner_tokens(&self) -> f64 {
         (0.9 * self.0[StepTimes::FLOOR] / self.token_us()).min(StepTimes::FULL_TOKENS as f64)
     }
 
     /// The share of its full prefill speed that a node keeps beside sequences that need a step every `period_us`.
-    pub(crate) fn speed(&self, decoding: StepShape, period_us: f64) -> f64 {
+    pub fn speed(&self, decoding: StepShape, period_us: f64) -> f64 {
         if decoding.sequences <= 0.0 {
             return 1.0;
         }
@@ -166,4 +180,25 @@ pub struct Work {
     pub late_backlog_us: u64,
     /// KV that other nodes have yet to send there.
     pub inbound_bytes: u64,
+}
+
+impl Work {
+    /// The time between two tokens there, with `more` sequences of `tokens` each and no prompts.
+    #[must_use]
+    pub fn token_us(&self, more: u32, tokens: u64) -> u64 {
+        let (more, curve) = (f64::from(more), StepCurve::from(&self.times));
+        (curve.decode_us(f64::from(self.sequences) + more, self.context_tokens as f64 + more * tokens as f64)
+            / self.tokens_per_step()) as u64
+    }
+
+    #[doc(hidden)]
+    pub fn tokens_per_step(&self) -> f64 {
+        1.0 + f64::from(self.accepted_permille) / 1e3
+    }
+
+    /// The share of its prefill speed that the node has while its sequences get a token every `period_us`.
+    #[doc(hidden)]
+    pub fn speed(&self, curve: &StepCurve, period_us: f64) -> f64 {
+        curve.speed(StepShape::decoding(self.sequences.into(), self.context_tokens as f64), period_us * self.tokens_per_step())
+    }
 }
