@@ -92,6 +92,9 @@ struct Item<'a> {
 impl Kernel for (Item<'_>, &mut [[Vec<Line>; 2]; 2]) {
     #[inline(always)]
     fn run<S: Simd>(self, s: S) {
+        if !S::PAIRS {
+            unreachable!("only sets with BF16 multiply bfloat16");
+        }
         let (item, [first, second]) = self;
         let multiply = Multiply::new(item.isa);
         let count = (item.gate_up[0].panels() - 2 * item.step).min(2);

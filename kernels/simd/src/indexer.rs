@@ -52,9 +52,9 @@ impl Kernel for Score<'_> {
     fn run<S: Simd>(mut self, s: S) {
         let mut first = 0;
         while first < self.scores.len() {
-            first += match S::ROWS_ALONE.min(self.scores.len() - first) {
-                8.. => self.tile::<S, 8>(s, first),
-                6.. => self.tile::<S, 6>(s, first),
+            first += match self.scores.len() - first {
+                8.. if const { S::ROWS_ALONE >= 8 } => self.tile::<S, 8>(s, first),
+                6.. if const { S::ROWS_ALONE >= 6 } => self.tile::<S, 6>(s, first),
                 2.. => self.tile::<S, 2>(s, first),
                 _ => self.tile::<S, 1>(s, first),
             };

@@ -294,13 +294,14 @@ impl Kernel for (Item<'_>, &mut [Vec<Line>; 2]) {
                 let panels = [plain(s, pair[0], first), plain(s, pair[1], second)];
                 item.sweep(s, Plain { rows: call.rows, panels });
             }
-            Path::Halves => {
+            Path::Halves if S::PAIRS => {
                 let panels = [halves(s, pair[0], first), halves(s, pair[1], second)];
                 match call.isa {
                     Isa::Amx => item.in_tiles(s, panels),
                     _ => item.sweep(s, Halves { rows: call.rows, panels, item: &item }),
                 }
             }
+            Path::Halves => unreachable!("only sets with BF16 multiply bfloat16"),
             Path::Int16 | Path::Bytes => unreachable!("integers have kernels of their own"),
         }
     }
@@ -328,12 +329,39 @@ pub(crate) fn halves<'a, S: Simd>(s: S, (part, panel): (&'a Part, usize), scratc
     scratch
 }
 
+/// What a tile multiplies, which decides how many registers are left for its sums.
+#[derive(Clone, Copy)]
+enum Operands {
+    Floats,
+    /// The widened numbers need registers, too.
+    Widened,
+    Integers,
+}
+
+impl Operands {
+    /// Rows whose sums the registers hold with both panels.
+    const fn rows<S: Simd>(self) -> usize {
+        match self {
+            Self::Floats | Self::Widened => S::ROWS,
+            Self::Integers => S::BYTE_ROWS,
+        }
+    }
+
+    /// The same with one panel at a time.
+    const fn rows_alone<S: Simd>(self) -> usize {
+        match self {
+            Self::Floats => S::ROWS_ALONE,
+            Self::Widened if S::ROWS_ALONE <= 4 => S::ROWS_ALONE,
+            Self::Widened if S::ROWS <= 4 => 4,
+            Self::Widened => S::ROWS,
+            Self::Integers => S::BYTE_ROWS_ALONE,
+        }
+    }
+}
+
 /// The sums of up to 8 rows with the panels of a pair.
 trait Inner: Copy {
-    /// Rows whose sums the registers hold: with both panels, and with one at a time.
-    fn rows<S: Simd>() -> [usize; 2] {
-        [S::ROWS, S::ROWS_ALONE]
-    }
+    const OPERANDS: Operands = Operands::Floats;
     /// Sums of `R` rows from `row` on with `P` panels from the pair's `panel` on.
     fn tile<S: Simd, const R: usize, const P: usize>(self, s: S, row: usize, panel: usize) -> [[S::V; P]; R];
 }
@@ -366,13 +394,18 @@ impl<'a> Item<'a> {
     fn sweep_from<S: Simd, I: Inner>(&self, s: S, inner: I, mut row: usize) {
         while row < self.last {
             let left = self.last - row;
-            row += match I::rows::<S>()[1].min(left) {
-                8.. => self.tile::<S, _, 8>(s, inner, row),
-                // Two tiles of four are faster than one of six and one of two.
-                6.. if left != 8 => self.tile::<S, _, 6>(s, inner, row),
-                4.. => self.tile::<S, _, 4>(s, inner, row),
-                2.. => self.tile::<S, _, 2>(s, inner, row),
-                _ => self.tile::<S, _, 1>(s, inner, row),
+            // The conditions are `const`, so that a tile which cannot run is not compiled.
+            row += if const { I::OPERANDS.rows_alone::<S>() >= 8 } && left >= 8 {
+                self.tile::<S, _, 8>(s, inner, row)
+            } else if const { I::OPERANDS.rows_alone::<S>() >= 6 } && left >= 6 && left != 8 {
+                // For 8 rows, two tiles of four are faster than one of six and one of two.
+                self.tile::<S, _, 6>(s, inner, row)
+            } else if const { I::OPERANDS.rows_alone::<S>() >= 4 } && left >= 4 {
+                self.tile::<S, _, 4>(s, inner, row)
+            } else if const { I::OPERANDS.rows_alone::<S>() >= 2 } && left >= 2 {
+                self.tile::<S, _, 2>(s, inner, row)
+            } else {
+                self.tile::<S, _, 1>(s, inner, row)
             };
         }
     }
@@ -395,7 +428,7 @@ impl<'a> Item<'a> {
                 claim(self.out(row + r));
             }
         }
-        if R <= I::rows::<S>()[0] {
+        if const { R <= I::OPERANDS.rows::<S>() } {
             let sums = inner.tile::<S, R, 2>(s, row, 0);
             for r in 0..R {
                 self.finish(s, row + r, sums[r]);

@@ -148,6 +148,8 @@ struct Query {
 }
 
 impl<T: Packs> Kernel for Span<'_, '_, '_, T> {
+    const BF16: bool = T::PAIRED;
+
     #[inline(always)]
     fn run<S: Simd>(mut self, s: S) {
         let count = self.rows.len() * (self.heads.shape.heads / self.heads.shape.kv_heads);
@@ -292,7 +294,7 @@ impl<T: Packs, const G: usize> Tile<'_, T, G> {
     /// Of [`Simd::FOLD_ORDER`], as many at a time as keep their sums in registers.
     #[inline(always)]
     fn four_leaves<S: Simd>(&self, s: S, first: usize) -> [S::V; G] {
-        if S::ROWS >= 2 * G {
+        if const { S::ROWS >= 2 * G } {
             let [a, b, c, d] = self.leaves(s, first);
             return add(s, add(s, a, b), add(s, c, d));
         }

@@ -17,6 +17,8 @@ pub(super) trait Numbers {
     type Number: Pod;
     /// What queries are made of.
     type Query: Pod;
+    /// Whether pairs of bfloat16 are multiplied.
+    const PAIRED: bool = false;
     /// How many numbers of a cell a vector of `dim` takes.
     fn len(dim: usize) -> usize;
     /// How many numbers a query of `dim` takes.
@@ -253,6 +255,8 @@ pub(super) struct Round<'a> {
 }
 
 impl Kernel for Round<'_> {
+    const BF16: bool = true;
+
     #[inline(always)]
     fn run<S: Simd>(self, s: S) {
         for (pair, rounded) in self.query.as_chunks().0.chunks_exact(2).zip(self.rounded.as_chunks_mut().0) {
@@ -264,6 +268,7 @@ impl Kernel for Round<'_> {
 impl Numbers for Pairs {
     type Number = u16;
     type Query = u32;
+    const PAIRED: bool = true;
 
     fn len(dim: usize) -> usize {
         dim

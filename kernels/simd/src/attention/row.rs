@@ -34,6 +34,8 @@ impl<'a, T: Numbers> Row<'a, T> {
 }
 
 impl<T: Numbers> Kernel for Row<'_, T> {
+    const BF16: bool = T::PAIRED;
+
     #[inline(always)]
     fn run<S: Simd>(self, s: S) {
         let Row { heads: Heads { shape, range, softcap }, part, query, out, running } = self;

@@ -39,7 +39,19 @@ pub fn check_hidden_features() -> Result<(), UnknownFeature> {
 }
 
 impl Feature {
-    /// Whether the CPU has it and all that it builds on, and none of those is hidden. Every kernel call asks.
+    /// Whether this build has its kernels. See `build.rs`.
+    #[cfg(target_arch = "x86_64")]
+    pub(crate) const fn is_compiled(self) -> bool {
+        !match self {
+            Self::Avx2 => cfg!(omitted = "avx2"),
+            Self::AvxVnni => cfg!(omitted = "avxvnni"),
+            Self::Avx512 => cfg!(omitted = "avx512f"),
+            Self::Avx512Vnni => cfg!(omitted = "avx512vnni"),
+            Self::Avx512Bf16 | Self::Amx => cfg!(omitted = "avx512bf16"),
+        }
+    }
+
+    /// Whether the CPU has it and all that it builds on, and none of those is hidden or left out of the build. Every kernel call asks.
     pub(crate) fn is_usable(self) -> bool {
         static USABLE: OnceLock<[bool; NAMES.len()]> = OnceLock::new();
         USABLE.get_or_init(|| NAMES.map(|(_, feature)| feature.detect()))[self as usize]
@@ -50,6 +62,7 @@ impl Feature {
         use std::arch::is_x86_feature_detected as has;
         let is_hidden = hidden().as_ref().is_ok_and(|hidden| hidden.contains(&self));
         !is_hidden
+            && self.is_compiled()
             && match self {
                 Self::Avx2 => has!("avx2") && has!("fma") && has!("f16c"),
                 Self::AvxVnni => Self::Avx2.detect() && has!("avxvnni"),

@@ -11,6 +11,8 @@ mod avx512;
 mod portable;
 
 use crate::buffer::Line;
+#[cfg(target_arch = "x86_64")]
+use crate::isa::Feature;
 use crate::isa::Isa;
 #[cfg(target_arch = "x86_64")]
 pub(crate) use avx2::Avx2;
@@ -278,8 +280,10 @@ fn halve<S: Simd>(s: S, x: S::V, f: impl Fn(f32, f32) -> f32) -> f32 {
 
 /// Work that is compiled once for each instruction set.
 pub(crate) trait Kernel {
-    /// Whether it has integer dot products. Only such kernels are also compiled for AVX-512 with VNNI but without BF16.
+    /// Whether it has integer dot products. Only such kernels are compiled for AVX-VNNI, and for AVX-512 with VNNI but without BF16.
     const INTEGER: bool = false;
+    /// Whether it is chosen only where [`Isa::has_bf16`]. Such kernels are not compiled for the other vector sets.
+    const BF16: bool = false;
     /// Does it. Implementations are `inline(always)`.
     fn run<S: Simd>(self, s: S);
 }
@@ -309,31 +313,38 @@ pub(crate) fn run<K: Kernel>(isa: Isa, kernel: K) {
     }
     match isa {
         Isa::Amx | Isa::Avx512Dot => {
-            if let Some(s) = Avx512::<true>::new() {
+            if const { Feature::Avx512Bf16.is_compiled() }
+                && let Some(s) = Avx512::<true>::new()
+            {
                 // SAFETY: the token proves all of the features that the function is compiled for; it has no other demand.
                 return unsafe { avx512_dot(s, kernel) };
             }
         }
         Isa::Avx512 => {
-            if const { K::INTEGER }
+            if const { K::INTEGER && Feature::Avx512Vnni.is_compiled() }
                 && let Some(s) = Avx512::<false, true>::new()
             {
                 // SAFETY: as above.
                 return unsafe { avx512_vnni(s, kernel) };
             }
-            if let Some(s) = Avx512::<false>::new() {
+            if const { !K::BF16 && Feature::Avx512.is_compiled() }
+                && let Some(s) = Avx512::<false>::new()
+            {
                 // SAFETY: as above.
                 return unsafe { avx512(s, kernel) };
             }
         }
-        Isa::Avx2Dot => {
-            if let Some(s) = Avx2::<true>::new() {
+        Isa::Avx2Dot | Isa::Avx2 => {
+            if const { K::INTEGER && Feature::AvxVnni.is_compiled() }
+                && isa == Isa::Avx2Dot
+                && let Some(s) = Avx2::<true>::new()
+            {
                 // SAFETY: as above.
                 return unsafe { avx2_dot(s, kernel) };
             }
-        }
-        Isa::Avx2 => {
-            if let Some(s) = Avx2::<false>::new() {
+            if const { !K::BF16 && Feature::Avx2.is_compiled() }
+                && let Some(s) = Avx2::<false>::new()
+            {
                 // SAFETY: as above.
                 return unsafe { avx2(s, kernel) };
             }

@@ -5,7 +5,7 @@
 #![allow(clippy::needless_range_loop, reason = "iterators over rows and panels, and closures, become calls in the innermost loop")]
 
 use super::ahead::Ahead;
-use super::{Inner, Item};
+use super::{Inner, Item, Operands};
 use crate::buffer::Line;
 use crate::lanes::{Kernel, LANES, Simd, run};
 use crate::matrix::integer::{
@@ -81,10 +81,7 @@ struct Tiles<'a, const F: IntegerFormat, const EXPANDED: bool> {
 }
 
 impl<const F: IntegerFormat, const EXPANDED: bool> Inner for &Tiles<'_, F, EXPANDED> {
-    #[inline(always)]
-    fn rows<S: Simd>() -> [usize; 2] {
-        [S::BYTE_ROWS, S::BYTE_ROWS_ALONE]
-    }
+    const OPERANDS: Operands = Operands::Integers;
 
     #[inline(always)]
     fn tile<S: Simd, const R: usize, const P: usize>(self, s: S, row: usize, panel: usize) -> [[S::V; P]; R] {

@@ -1,6 +1,6 @@
 //! The tiles of matmuls that sum in floating point: f32 or bf16 weights with f32 activations, and bf16 with bf16.
 
-use super::{Inner, Item};
+use super::{Inner, Item, Operands};
 use crate::buffer::Line;
 use crate::lanes::{LANES, Simd};
 use crate::matrix::BLOCK;
@@ -68,10 +68,7 @@ fn rows_in_f32<S: Simd, const R: usize, const P: usize>(
 pub(super) struct Widened<'a>(pub(super) &'a Item<'a>);
 
 impl Inner for Widened<'_> {
-    /// The widened numbers need registers, too.
-    fn rows<S: Simd>() -> [usize; 2] {
-        [S::ROWS, S::ROWS_ALONE.min(4).max(S::ROWS)]
-    }
+    const OPERANDS: Operands = Operands::Widened;
 
     #[inline(always)]
     #[allow(clippy::needless_range_loop, reason = "as in `Bytes`")]

@@ -49,9 +49,9 @@ impl Kernel for Grouped<'_> {
 fn sweep<S: Simd, I: Inner>(s: S, item: &Item<'_>, inner: I) {
     let mut row = item.first;
     while row < item.last {
-        row += match I::rows::<S>()[1].min(item.last - row) {
-            4.. => item.tile::<S, _, 4>(s, inner, row),
-            2.. => item.tile::<S, _, 2>(s, inner, row),
+        row += match item.last - row {
+            4.. if const { I::OPERANDS.rows_alone::<S>() >= 4 } => item.tile::<S, _, 4>(s, inner, row),
+            2.. if const { I::OPERANDS.rows_alone::<S>() >= 2 } => item.tile::<S, _, 2>(s, inner, row),
             _ => item.tile::<S, _, 1>(s, inner, row),
         };
     }

@@ -5,7 +5,7 @@
 #![allow(clippy::needless_range_loop, reason = "iterators over rows and panels, and closures, become calls in the innermost loop")]
 
 use super::ahead::Ahead;
-use super::{Inner, Item};
+use super::{Inner, Item, Operands};
 use crate::buffer::Line;
 use crate::int16::GROUP_STEPS;
 use crate::lanes::{Kernel, LANES, Simd};
@@ -89,10 +89,7 @@ struct Tiles<'a, const EXPANDED: bool> {
 }
 
 impl<const EXPANDED: bool> Inner for &Tiles<'_, EXPANDED> {
-    #[inline(always)]
-    fn rows<S: Simd>() -> [usize; 2] {
-        [S::BYTE_ROWS, S::BYTE_ROWS_ALONE]
-    }
+    const OPERANDS: Operands = Operands::Integers;
 
     #[inline(always)]
     fn tile<S: Simd, const R: usize, const P: usize>(self, s: S, row: usize, panel: usize) -> [[S::V; P]; R] {

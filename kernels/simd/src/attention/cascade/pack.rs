@@ -16,7 +16,6 @@ const ZEROES: Line = Line([0; LANES]);
 pub(super) trait Packs: Numbers {
     /// What the lines are multiplied as.
     type Product: Packs;
-    const PAIRED: bool;
     /// Elements of a vector in one line.
     const ELEMENTS: usize = if Self::PAIRED { 2 * LANES } else { LANES };
     /// Line `index` of a vector of `dim` elements.
@@ -25,7 +24,6 @@ pub(super) trait Packs: Numbers {
 
 impl<T: Widened> Packs for T {
     type Product = f32;
-    const PAIRED: bool = false;
 
     #[inline(always)]
     fn line<S: Simd>(s: S, vector: &[T], dim: usize, index: usize) -> Line {
@@ -37,7 +35,6 @@ impl<T: Widened> Packs for T {
 
 impl Packs for Pairs {
     type Product = Self;
-    const PAIRED: bool = true;
 
     #[inline(always)]
     fn line<S: Simd>(s: S, vector: &[u16], _dim: usize, index: usize) -> Line {
@@ -70,6 +67,8 @@ pub(super) struct Pack<'a, 'rows, T> {
 }
 
 impl<T: Packs> Kernel for Pack<'_, '_, T> {
+    const BF16: bool = T::PAIRED;
+
     #[inline(always)]
     fn run<S: Simd>(mut self, s: S) {
         if self.from == self.part.context.start {
